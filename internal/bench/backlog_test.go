@@ -2,7 +2,6 @@ package bench
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -19,82 +18,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
 )
 
-func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
-
 const drainMax = 5 * time.Minute
-
-func TestAllProgramsDrainTheSameBacklog(t *testing.T) {
-	b := newBacklog(t, 2000, 10)
-	b.inTurn(1, b.drain)
-}
-
-// BenchmarkBacklog drains a backlog of BENCH_ROWS rows BENCH_RUNS times with each program in turn, and prints the
-// medians. Run it once: -benchtime 1x. BENCH_OTHER has the full paths of other builds of the forwarder, which take their
-// turn too: what did a change cost?
-func BenchmarkBacklog(b *testing.B) {
-	rows, runs := setting(b, "BENCH_ROWS", 200_000), setting(b, "BENCH_RUNS", 5)
-	for _, perTransaction := range []int{10, 1} {
-		log := newBacklog(b, rows, perTransaction)
-		for _, way := range []string{"TCP", "a unix socket"} {
-			fmt.Printf("\n%d events, %d a transaction, PostgreSQL over %s\n", rows, perTransaction, way)
-			fmt.Print(row("", "%14s", "events/s", "CPU us", "walsender us", "nats us", "peak MiB"), log.inTurn(runs, log.drain))
-			log.databaseURL = log.socketURL
-		}
-	}
-}
-
-// BenchmarkLatency measures the time from commit to stored at 1,000 commits a second.
-func BenchmarkLatency(b *testing.B) {
-	log := newBacklog(b, 0, 1)
-	log.rows = 5000
-	fmt.Print("\n1000 commits a second\n", row("", "%14s", "p50 us", "p99 us"), log.inTurn(setting(b, "BENCH_RUNS", 5), log.follow))
-}
-
-func setting(tb testing.TB, name string, def int) int {
-	tb.Helper()
-	text := os.Getenv(name)
-	if text == "" {
-		return def
-	}
-	n, err := strconv.Atoi(text)
-	if err != nil || n < 1 {
-		tb.Fatalf("%s=%q is not a positive number", name, text)
-	}
-	return n
-}
-
-func row[T any](name, format string, values ...T) string {
-	text := fmt.Appendf(nil, "%-14s", name)
-	for _, v := range values {
-		text = fmt.Appendf(text, format, v)
-	}
-	return string(text) + "\n"
-}
-
-const forwarder, barePlain, bareBatches = "outbox-cdc", "bare, plain", "bare, batches"
-
-// inTurn measures each program several times, and returns a table of the medians with the range of the first figure.
-func (b *backlog) inTurn(runs int, measure func(program string) []float64) string {
-	programs := append([]string{forwarder, bareBatches, barePlain}, strings.Fields(os.Getenv("BENCH_OTHER"))...)
-	all := map[string][][]float64{}
-	for range runs {
-		for _, program := range programs {
-			all[program] = append(all[program], measure(program))
-		}
-	}
-	var table strings.Builder
-	for _, program := range programs {
-		results := all[program]
-		medians := make([]float64, len(results[0]))
-		for column := range slices.Backward(medians) {
-			slices.SortFunc(results, func(a, b []float64) int { return cmp.Compare(a[column], b[column]) })
-			medians[column] = results[runs/2][column]
-		}
-		fmt.Fprintf(&table, "%s   (%.0f to %.0f)\n", strings.TrimSpace(row(filepath.Base(program), "%14.1f", medians...)), results[0][0],
-			results[runs-1][0])
-	}
-	return table.String()
-}
 
 // backlog is an outbox whose rows wait behind a slot that nobody reads. Each run reads a copy of that slot.
 type backlog struct {

@@ -66,11 +66,11 @@ func run(ctx context.Context, databaseURL, natsURL, slot, publication string, s 
 		if err != nil {
 			return fmt.Errorf("receive: %w", err)
 		}
-		switch kind := kindOf(msg); kind {
+		switch kindOf(msg) {
 		case 'I':
 			publish()
 		case 'C', 'k':
-			if kind == 'C' && time.Since(lastStatus) < statusEvery {
+			if time.Since(lastStatus) < statusEvery { // the server answers each status with another keepalive
 				continue
 			}
 			lastStatus = time.Now()
