@@ -61,9 +61,6 @@ type Stream struct {
 // Server returns the server at the other end.
 func (s *Stream) Server() Server { return s.server }
 
-// Buffered reports whether bytes of further messages are here already.
-func (s *Stream) Buffered() bool { return s.buffered() > 0 }
-
 func (s *Stream) buffered() int { return s.frontend.ReadBufferLen() + s.buffer.Buffered() }
 
 // Receive returns the next frame, or one of kind FrameNone or FramePartial once the deadline has passed. Any

@@ -56,7 +56,6 @@ type slotConn interface {
 type slotStream interface {
 	Server() replication.Server
 	Receive(deadline time.Time) (replication.Frame, error)
-	Buffered() bool
 	SendStatus(confirmedLSN pglogrepl.LSN, replyRequested bool) error
 	Finish(limit time.Duration) error
 	Close()

@@ -153,7 +153,6 @@ func (s *simSlot) Start(context.Context, replication.StartOptions) (slotStream, 
 }
 
 func (s *simSlot) Server() replication.Server { return s.server }
-func (s *simSlot) Buffered() bool             { return len(s.frames) > 0 }
 func (s *simSlot) Finish(time.Duration) error { return nil }
 
 func (s *simSlot) Close() {
