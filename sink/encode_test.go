@@ -417,3 +417,12 @@ func BenchmarkEncode(b *testing.B) {
 		}
 	}
 }
+
+func TestReusedMemoryMixesNoMessages(t *testing.T) {
+	long, short := row(t, nil, fullRow...), row(t, nil, "event_id=1", "topic=a", "payload=1")
+	e := encoder(t, nil)
+	e.Reuse(encode(t, e, long))
+	first, second := encode(t, e, short), encode(t, e, long)
+	expect(t, "first", text(first), text(encode(t, encoder(t, nil), short)))
+	expect(t, "second", text(second), text(encode(t, encoder(t, nil), long)))
+}

@@ -35,9 +35,8 @@ const (
 )
 
 // store takes one message. expected is sink.AnySequence in a shared stream.
-func (s *simStream) store(m *sink.Message, expected uint64) verdict {
-	header := maps.Collect(m.Headers)
-	id := header["Nats-Msg-Id"]
+func (s *simStream) store(header map[string]string, expected uint64) verdict {
+	id, eventID := header["Nats-Msg-Id"], header[sink.HeaderEventID]
 	at, seen := s.ids[id]
 	switch last := uint64(len(s.messages)); {
 	case seen && time.Since(at) < s.window:
@@ -46,8 +45,8 @@ func (s *simStream) store(m *sink.Message, expected uint64) verdict {
 		return refused
 	}
 	s.ids[id] = time.Now()
-	s.add(sink.Scanned{Source: header[sink.HeaderSource], Position: header[sink.HeaderPosition], EventID: m.EventID})
-	s.check(m.EventID, header[sink.HeaderPosition])
+	s.add(sink.Scanned{Source: header[sink.HeaderSource], Position: header[sink.HeaderPosition], EventID: eventID})
+	s.check(eventID, header[sink.HeaderPosition])
 	return stored
 }
 
@@ -73,7 +72,7 @@ func (s *simStream) changeLeader() {
 	for _, p := range s.w.processes {
 		for _, m := range p.late {
 			if s.replicated && s.w.rng.IntN(2) == 0 {
-				s.ghosts[m.EventID] = true
+				s.ghosts[m[sink.HeaderEventID]] = true
 			}
 		}
 		p.late = nil
@@ -179,7 +178,7 @@ func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSeq
 			if !shared {
 				expected += uint64(i)
 			}
-			switch s.store(m, expected) {
+			switch s.store(maps.Collect(m.Headers), expected) {
 			case stored:
 				ack.Stored = i + 1 // sink counts by the sequence, which includes late copies of those before
 				ack.Sequence = uint64(len(s.messages))
@@ -195,7 +194,10 @@ func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSeq
 			return sink.ErrResync
 		}
 		if lost {
-			c.p.late, c.p.lateSeq = messages[arrived:], lastSeq
+			c.p.late, c.p.lateSeq = nil, lastSeq
+			for _, m := range messages[arrived:] {
+				c.p.late = append(c.p.late, maps.Collect(m.Headers))
+			}
 			if lastSeq != sink.AnySequence {
 				c.p.lateSeq += uint64(arrived)
 			}
