@@ -29,6 +29,7 @@ SOAK     ?= 10
 SEEDS    ?= 10000
 SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
 POSTGRES ?= 14 15 16 17 18
+DOCKER   ?= docker
 BENCH_ROWS ?= 200000
 BENCH_EVENTS ?= 20000
 
@@ -113,17 +114,17 @@ golden: ## write the decoder's golden files and docs/FLAGS.md again
 	go test ./internal/cli -count=1 -run TestGolden -update
 
 .PHONY: release
-release: ## static binaries and their checksums in dist; the image too where Docker runs
+release: ## static binaries and their checksums in dist; the image too, by DOCKER=docker or podman
 	@rm -rf dist
 	@for os in linux darwin; do for arch in amd64 arm64; do \
 		GOOS=$$os GOARCH=$$arch go build -trimpath -buildvcs=$(VCS) -ldflags '$(LDFLAGS)' -o dist/outbox-cdc-$(VERSION)-$$os-$$arch .; \
 	done; done
 	@cd dist && shasum -a 256 outbox-cdc-* | tee SHA256SUMS
-	@if docker info >/dev/null 2>&1; then $(MAKE) image; else printf 'no image was built: Docker does not run\nhint: make image\n'; fi
+	@if $(DOCKER) info >/dev/null 2>&1; then $(MAKE) image; else printf 'no image was built: $(DOCKER) does not run\nhint: make image\n'; fi
 
 .PHONY: image
 image: ## build the container image outbox-cdc:VERSION
-	docker build --build-arg VERSION=$(VERSION) -t outbox-cdc:$(VERSION) .
+	$(DOCKER) build --build-arg VERSION=$(VERSION) -t outbox-cdc:$(VERSION) .
 
 .PHONY: clean
 clean: ## remove what was built, tools included
