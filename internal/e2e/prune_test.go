@@ -92,3 +92,21 @@ func TestRowsFromBeforeSetupStayUntilRecovered(t *testing.T) {
 	o.prune(0)
 	o.expectValue("0", "SELECT count(*)::text FROM outbox")
 }
+
+func TestRowCommittedDuringSetupIsNotPruned(t *testing.T) {
+	t.Parallel()
+	o, _ := newDocumentedOutbox(t) // a cluster of its own: the open transaction holds up every new slot
+	o.dropSlot()
+	writer := o.connect()
+	if _, err := writer.Exec(t.Context(), "BEGIN; SELECT outbox_append('order', '1', 'placed', '{}')"); err != nil {
+		t.Fatal(err)
+	}
+	setup := o.run("setup")
+	o.expectValue("1", "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'")
+	if _, err := writer.Exec(t.Context(), "COMMIT"); err != nil {
+		t.Fatal(err)
+	}
+	setup.WaitExit(0, testenv.Deadline)
+	o.startStreaming()
+	o.prune(3)
+}

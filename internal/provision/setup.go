@@ -69,9 +69,6 @@ type Plan struct {
 	pg   Postgres
 }
 
-// CodeSlotBehindRows is the code of the warning that a new slot will not deliver the rows of the table.
-const CodeSlotBehindRows = "slot-behind-rows"
-
 // MakePlan looks at both servers and changes nothing. nats may be nil with NoStream.
 func MakePlan(ctx context.Context, conn *pgx.Conn, nats *sink.Client, opts Options) (*Plan, error) {
 	pg, err := Inspect(ctx, conn, opts.Names)
@@ -98,18 +95,22 @@ func MakePlan(ctx context.Context, conn *pgx.Conn, nats *sink.Client, opts Optio
 		p.Findings = p.Findings.filter(func(f Finding) bool { return !strings.HasPrefix(f.Code, "slot-") })
 		return p, nil
 	}
-	p.add(PartSlot, opts.Slot, pg.Slot != nil, createSlotSQL(opts.Slot, opts.Failover, pg.Server.VersionNumber),
-		func(ctx context.Context, _ string) error {
-			err := CreateSlot(ctx, conn, opts.Slot, opts.Failover, opts.SlotTimeout)
-			if err != nil || !p.Findings.Has(CodeSlotBehindRows) {
-				return err
-			}
-			if _, err := opts.Delivery().StoreGap(ctx, conn, SlotAfterRows, ""); err != nil || pg.Replay != nil {
-				return err
-			}
-			return opts.Delivery().SilenceGap(ctx, conn)
-		})
+	p.add(PartSlot, opts.Slot, pg.Slot != nil, createSlotSQL(opts.Slot, opts.Failover, pg.Server.VersionNumber), p.createSlot)
 	return p, p.checkRows(ctx, pg)
+}
+
+// createSlot creates the slot. Then it notes a gap if the table has rows: some may have been committed meanwhile.
+func (p *Plan) createSlot(ctx context.Context, _ string) error {
+	if err := p.exec(ctx, "SELECT FROM "+p.opts.Table.String()+" LIMIT 0"); err != nil {
+		return err // without that right, the gap could not be noted
+	}
+	if err := CreateSlot(ctx, p.conn, p.opts.Slot, p.opts.Failover, p.opts.SlotTimeout); err != nil || p.pg.Table == nil {
+		return err
+	}
+	if _, err := p.opts.Delivery().StoreGap(ctx, p.conn, SlotAfterRows, ""); err != nil || p.pg.Replay != nil {
+		return err
+	}
+	return p.opts.Delivery().SilenceGap(ctx, p.conn)
 }
 
 func (p *Plan) add(part Part, name string, exists bool, sql string, create func(context.Context, string) error) {
@@ -151,9 +152,9 @@ func (p *Plan) checkRows(ctx context.Context, pg Postgres) error {
 	short, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	var has bool
-	_ = p.conn.QueryRow(short, "SELECT EXISTS (SELECT FROM "+p.opts.Table.String()+")").Scan(&has) // it may be locked, or not ours to read
+	_ = p.conn.QueryRow(short, "SELECT EXISTS (SELECT FROM "+p.opts.Table.String()+")").Scan(&has) // only the warning depends on it
 	if has {
-		p.Findings.warn(CodeSlotBehindRows, "outbox-cdc recover", "table %s has rows already: the new slot delivers only later ones",
+		p.Findings.warn("slot-behind-rows", "outbox-cdc recover", "table %s has rows already: the new slot delivers only later ones",
 			p.opts.Table)
 	}
 	return nil
