@@ -4,6 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgconn"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -26,6 +28,15 @@ func TestExitCodeAfterALongOutage(t *testing.T) {
 		d.Slot.LagBytes = new(int64(1 << 30))
 		if d.decide(); d.Verdict.Code != c.verdict || fault.ExitCode(d.Fault()) != c.exitCode {
 			t.Errorf("%s with exit code %d, want %s with %d", d.Verdict.Code, fault.ExitCode(d.Fault()), c.verdict, c.exitCode)
+		}
+	}
+}
+
+func TestFullServerIsNotCalledAway(t *testing.T) {
+	for state, away := range map[string]bool{"53300": false, "57P03": true} { // too many connections; starting up
+		d := Document{Servers: Servers{postgresErr: &pgconn.PgError{Code: state}}}
+		if d.decide(); (d.Verdict.Code == "postgres-away") != away {
+			t.Errorf("%s: %s", state, d.Verdict.Headline)
 		}
 	}
 }
