@@ -86,7 +86,7 @@ vuln: ## known vulnerabilities in the code that is reached
 .PHONY: bench
 bench: ## forwarder, outbox and inbox beside bare loops: see docs/PERFORMANCE.md
 	@.ci/need
-	@BENCH_ROWS=$(BENCH_ROWS) go test -run '^$$' -bench . -benchtime 1x -timeout 30m ./internal/bench
+	@BENCH_ROWS=$(BENCH_ROWS) go test -run '^$$' -bench . -benchtime 1x -timeout 2h ./internal/bench
 	@go test -run '^$$' -bench Append -benchtime 2s -timeout 10m ./outbox
 	@BENCH_EVENTS=$(BENCH_EVENTS) go test -run '^$$' -bench Inbox -benchtime 1x -timeout 20m ./inbox
 

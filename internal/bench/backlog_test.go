@@ -138,8 +138,9 @@ func (b *backlog) follow(program string) []float64 {
 			delays = append(delays, float64(m.StoredAt.UnixMicro())-committed)
 		}
 	})
+	delays = delays[b.rows/10:] // the program was still connecting
 	slices.Sort(delays)
-	return []float64{delays[b.rows/2], delays[b.rows*99/100]}
+	return []float64{delays[len(delays)/2], delays[len(delays)*99/100]}
 }
 
 // takeSample keeps a message from the middle of a stream that the forwarder filled.

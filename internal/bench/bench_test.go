@@ -47,8 +47,8 @@ func BenchmarkLatency(b *testing.B) {
 	compare(b, log.follow, "p50 us", "p99 us")
 }
 
-// compare measures each program in BENCH_RUNS runs and prints the medians. BENCH_OTHER has the full paths of other
-// builds of the forwarder, which take part too.
+// compare measures each program in BENCH_RUNS runs. It prints the medians, and the highest peak of memory.
+// BENCH_OTHER has the full paths of other builds of the forwarder, which take part too.
 //
 // The speed of a machine drifts. So the first figure is also compared with the yardstick's of the same run.
 func compare(b *testing.B, measure func(program string) []float64, columns ...string) {
@@ -68,7 +68,7 @@ func compare(b *testing.B, measure func(program string) []float64, columns ...st
 	for _, column := range columns {
 		fmt.Printf("%14s", column)
 	}
-	fmt.Printf("   %s beside %s\n", columns[0], bareBatches)
+	fmt.Printf("   %s as ratio ± standard error\n", columns[0])
 	for _, program := range programs {
 		fmt.Printf("%-14s", filepath.Base(program))
 		for _, column := range columns {
@@ -101,8 +101,8 @@ func setting(tb testing.TB, name string, def int) int {
 		return def
 	}
 	n, err := strconv.Atoi(text)
-	if err != nil || n < 1 {
-		tb.Fatalf("%s=%q is not a positive number", name, text)
+	if err != nil || n < 2 {
+		tb.Fatalf("%s=%q is not a number above 1", name, text)
 	}
 	return n
 }
