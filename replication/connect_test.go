@@ -134,3 +134,10 @@ func TestAFailedConnectionNamesEachHostOnceAndNoPassword(t *testing.T) {
 		t.Errorf("%v", err)
 	}
 }
+
+func TestClosedDatabaseIsNotALostSlot(t *testing.T) {
+	err := connect(testenv.Context(t, testenv.Deadline), testenv.Postgres(t).URL("template0"))
+	if !strings.Contains(hintOf(err), "ALLOW_CONNECTIONS") {
+		t.Errorf("%v, hint %q", err, hintOf(err))
+	}
+}

@@ -62,6 +62,8 @@ func connectError(err error) error {
 	case errors.As(err, &certificate):
 		return &hintedError{err,
 			"give sslrootcert in --database-url the authority that signed the server's certificate, and as host a name in it"}
+	case state == stateNotReady:
+		return &hintedError{err, "ALTER DATABASE name ALLOW_CONNECTIONS true"}
 	case state == stateUndefinedObject || state == stateCannotChangeNow:
 		return &hintedError{err, "remove the setting that the server names from --database-url"}
 	}
