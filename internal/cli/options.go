@@ -15,6 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
+	"golang.org/x/term"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -169,7 +170,7 @@ func (o *options) newLogger() {
 	var level slog.Level
 	_ = level.UnmarshalText([]byte(o.logLevel)) // the flag accepts no other names
 	handlerOptions := &slog.HandlerOptions{Level: level}
-	if o.logFormat == "text" || o.logFormat == "" && isTerminal(os.Stderr) {
+	if o.logFormat == "text" || o.logFormat == "" && term.IsTerminal(int(os.Stderr.Fd())) {
 		o.log = slog.New(slog.NewTextHandler(o.stderr, handlerOptions))
 	} else {
 		o.log = slog.New(slog.NewJSONHandler(jsonLines{o}, handlerOptions))

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"os"
 	"strings"
 
 	"github.com/dustin/go-humanize"
@@ -47,11 +46,6 @@ func (o *options) sayProblem(label, problem, hint string) {
 		return
 	}
 	_ = printf(o.stderr, "%s: %s\nhint: %s\n", label, problem, hint) // the exit code says the same
-}
-
-func isTerminal(f *os.File) bool {
-	info, err := f.Stat()
-	return err == nil && info.Mode()&os.ModeCharDevice != 0
 }
 
 func textOr[T any](v *T, without string) string {

@@ -9,7 +9,10 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
+	"github.com/mitchellh/go-wordwrap"
 	urfave "github.com/urfave/cli/v2"
+	"golang.org/x/term"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
@@ -36,15 +39,16 @@ func (o *options) statusReader() *status.Reader {
 }
 
 func (o *options) watchStatus(ctx context.Context, reader *status.Reader) (err error) {
-	const home, clearLine, clearBelow = "\x1b[H", "\x1b[K", "\x1b[J" // writing over the old text does not flicker
 	for every := time.Tick(time.Second); err == nil; {
-		switch d := reader.Read(ctx); {
+		d := reader.Read(ctx)
+		width, height, _ := term.GetSize(int(os.Stdout.Fd())) // some terminals have no size
+		switch {
 		case ctx.Err() != nil:
 			return nil //nolint:nilerr // we were told to stop
 		case o.json:
 			err = json.NewEncoder(o.stdout).Encode(d)
-		case isTerminal(os.Stdout):
-			err = printf(o.stdout, "%s", home+strings.ReplaceAll(statusText(d), "\n", clearLine+"\n")+clearBelow)
+		case term.IsTerminal(int(os.Stdout.Fd())):
+			err = printf(o.stdout, "%s", screen(statusText(d), cmp.Or(width, 80), cmp.Or(height, 24)))
 		default:
 			err = printf(o.stdout, "%s\n", statusText(d))
 		}
@@ -54,6 +58,16 @@ func (o *options) watchStatus(ctx context.Context, reader *status.Reader) (err e
 		}
 	}
 	return err
+}
+
+// screen returns what draws text from the top of a terminal, as much as fits. Writing over the old text does not flicker.
+func screen(text string, width, height int) string {
+	const home, clearLine, clearBelow = "\x1b[H", "\x1b[K", "\x1b[J"
+	lines := strings.Split(wordwrap.WrapString(text, uint(width-1)), "\n")
+	for i, line := range lines {
+		lines[i] = fmt.Sprintf("%.*s", width-1, line) // a word may be longer than a line
+	}
+	return home + strings.Join(lines[:min(len(lines), height)], clearLine+"\n") + clearBelow
 }
 
 func statusText(d status.Document) string {
@@ -89,7 +103,8 @@ func statusText(d status.Document) string {
 		row("publication", "%s: %s", d.Publication.Name, listOrNone(d.Publication.Tables))
 	}
 	if s := d.Stream; s.Messages != nil {
-		row("stream", "%s: %d messages, %s, last sequence %d", s.Name, *s.Messages, bytesOr(s.Bytes, "?"), *s.LastSequence)
+		messages := english.Plural(int(*s.Messages), "message", "")
+		row("stream", "%s: %s, %s, last sequence %d", s.Name, messages, bytesOr(s.Bytes, "?"), *s.LastSequence)
 	}
 	if e := d.LastEvent; e != nil {
 		row("last event", "%s on %s, at %s", e.EventID, e.Subject, e.StoredAt.UTC().Format(time.RFC3339))
