@@ -6,17 +6,27 @@ import (
 	"math/rand/v2"
 	"net"
 	"strconv"
+	"sync"
 )
 
 // The system gives ports from 32768 on to outgoing connections. A server that restarts could not have its port back.
 const portLowest, portHighest = 10000, 32767
 
-// FreePort returns a port of 127.0.0.1 on which nobody listens.
+// reservations holds a UDP socket for each port that was given out. So no caller gets it again, in any process.
+var reservations sync.Map
+
+// FreePort returns a TCP port of 127.0.0.1 on which nobody listens. It stays reserved until this process ends.
 func FreePort(ctx context.Context) (int, error) {
 	for {
 		port := portLowest + rand.IntN(portHighest-portLowest)
-		if listener, err := new(net.ListenConfig).Listen(ctx, "tcp4", Address(port)); err == nil {
-			return port, listener.Close()
+		if reservation, err := new(net.ListenConfig).ListenPacket(ctx, "udp4", Address(port)); err == nil {
+			reservations.Store(port, reservation)
+			// To listen would be no safe test: a child process that is just starting could keep the socket.
+			conn, err := new(net.Dialer).DialContext(ctx, "tcp4", Address(port))
+			if err != nil {
+				return port, ctx.Err()
+			}
+			_ = conn.Close() // nothing was written
 		}
 		if err := ctx.Err(); err != nil {
 			return 0, fmt.Errorf("choose a port: %w", err)
