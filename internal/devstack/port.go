@@ -21,7 +21,7 @@ func FreePort(ctx context.Context) (int, error) {
 		port := portLowest + rand.IntN(portHighest-portLowest)
 		if reservation, err := new(net.ListenConfig).ListenPacket(ctx, "udp4", Address(port)); err == nil {
 			reservations.Store(port, reservation)
-			// To listen would be no safe test: a child process that is just starting could keep the socket.
+			// Dial, do not listen: a child process that is just starting could inherit the listener.
 			conn, err := new(net.Dialer).DialContext(ctx, "tcp4", Address(port))
 			if err != nil {
 				return port, ctx.Err()

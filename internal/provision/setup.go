@@ -101,8 +101,10 @@ func MakePlan(ctx context.Context, conn *pgx.Conn, nats *sink.Client, opts Optio
 
 // createSlot creates the slot. Then it notes a gap if the table has rows: some may have been committed meanwhile.
 func (p *Plan) createSlot(ctx context.Context, _ string) error {
-	if err := p.exec(ctx, "SELECT FROM "+p.opts.Table.String()+" LIMIT 0"); err != nil {
-		return err // without that right, the gap could not be noted
+	limited, cancel := context.WithTimeout(ctx, p.opts.SlotTimeout) // the table may be locked
+	defer cancel()
+	if err := p.exec(limited, "SELECT FROM "+p.opts.Table.String()+" LIMIT 0"); err != nil {
+		return err // a role that cannot read the table could not note the gap
 	}
 	if err := CreateSlot(ctx, p.conn, p.opts.Slot, p.opts.Failover, p.opts.SlotTimeout); err != nil || p.pg.Table == nil {
 		return err

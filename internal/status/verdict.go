@@ -134,7 +134,7 @@ func (d *Document) sayProblem(why *fault.Error) {
 	case why.Code == sink.CodeNoAnswer:
 		d.say("nats-away", broken, sentences("NATS does not answer", d.waiting()), d.kept()+" They go out in order as soon as NATS is back.")
 		next = Next{askYourself, "nats server check connection --server " + d.Way[at].Place}
-	case why.Class == fault.Transient && at == atPostgres && !refused(why):
+	case why.Class == fault.Transient && at == atPostgres && postgresAway(why):
 		d.say("postgres-away", broken, "PostgreSQL does not answer. No events arrive.",
 			"No event is lost: what was committed stays in the slot, and goes out in order as soon as PostgreSQL is back.")
 		host, port, _ := net.SplitHostPort(d.Way[at].Place) // we have joined them
@@ -161,10 +161,10 @@ func (d *Document) sayProblem(why *fault.Error) {
 	}
 }
 
-// refused reports whether PostgreSQL runs and has answered with an error. Classes 08 and 57 are those of connections and restarts.
-func refused(err error) bool {
+// postgresAway reports whether PostgreSQL gave no answer, or one about the connection (class 08) or a restart (class 57).
+func postgresAway(err error) bool {
 	state := replication.SQLState(err)
-	return state != "" && !strings.HasPrefix(state, "08") && !strings.HasPrefix(state, "57")
+	return state == "" || strings.HasPrefix(state, "08") || strings.HasPrefix(state, "57")
 }
 
 func (d *Document) sayWarning(why *fault.Error) {
