@@ -58,7 +58,7 @@ func (f *forwarder) waitLog(message string) map[string]any {
 	return fields
 }
 
-var stateLine = regexp.MustCompile(`"msg":"(connecting|standby|streaming|backing off|draining|stopped|failed)"`)
+var stateLine = regexp.MustCompile(`"msg":"(connecting|standby|streaming|retrying|draining|stopped|failed)"`)
 
 // lastState is the state that the log named last.
 func (f *forwarder) lastState() string {

@@ -88,7 +88,7 @@ func TestForwarderThatCannotPublishNeverTakesOver(t *testing.T) {
 		f := o.start("--ack-timeout", "1s")
 		unable = append(unable, f)
 		testenv.Eventually(t, testenv.Deadline, func() error { // one that a person must help may end
-			if state := f.lastState(); state != "backing off" && state != "failed" {
+			if state := f.lastState(); state != "retrying" && state != "failed" {
 				return fmt.Errorf("state %q", state)
 			}
 			return nil

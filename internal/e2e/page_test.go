@@ -97,5 +97,5 @@ func TestPageExplainsEachState(t *testing.T) {
 	o.insertTx("backlog", 40_000)
 	f.expectPage("nats-away", red, `NATS does not answer\. 4\d,\d+ events wait\.`, "No event is lost", "nats server check")
 	nats.Resume()
-	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events wait, done in about \d+`, "backing off")
+	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events wait, done in about \d+`, "retrying")
 }

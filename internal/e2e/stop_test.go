@@ -104,7 +104,7 @@ func TestPostgresShutsDownAtOnce(t *testing.T) {
 	o.insert("before", 5)
 	o.expectAll()
 	restart("idle")
-	f.waitState("backing off")
+	f.waitState("retrying")
 	f.waitState("streaming")
 	o.updateStream(full(10))
 	o.exec(`INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload)

@@ -251,8 +251,8 @@ func TestSourceOfAnotherSystemMustBeAdopted(t *testing.T) {
 				}
 			}
 			o.insert("a", 3)
-			o.start().expectFailed("42", "--adopt")
-			f := o.startStreaming("--adopt")
+			o.start().expectFailed("42", "--accept-new-cluster")
+			f := o.startStreaming("--accept-new-cluster")
 			o.waitConfirmed()
 			f.Kill()
 			o.startStreaming() // its own messages are the newest now

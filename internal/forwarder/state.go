@@ -19,7 +19,7 @@ const (
 	Connecting State = "connecting"
 	Standby    State = "standby"
 	Streaming  State = "streaming"
-	BackingOff State = "backing off"
+	Retrying   State = "retrying"
 	Draining   State = "draining"
 	Stopped    State = "stopped"
 	Failed     State = "failed"
@@ -36,7 +36,7 @@ type Change struct {
 	Since  time.Time
 	Reason string
 	Effect string       // on events
-	Fault  *fault.Error // with BackingOff and Failed
+	Fault  *fault.Error // with Retrying and Failed
 }
 
 // Status is all that a forwarder knows of itself. The status document and the metrics are made of it.
@@ -83,7 +83,7 @@ func (s *statusLog) enter(state State, reason, effect string, attrs ...any) {
 // fail shows why nothing is delivered.
 func (s *statusLog) fail(why *fault.Error) {
 	reason, hint := fault.Describe(why)
-	to := Change{State: BackingOff, Reason: reason, Effect: "nothing lost; events wait in PostgreSQL", Fault: why}
+	to := Change{State: Retrying, Reason: reason, Effect: "nothing lost; events wait in PostgreSQL", Fault: why}
 	write := s.log.Warn
 	if why.Class != fault.Transient {
 		to.State, to.Effect, write = Failed, "this process delivers nothing until that is fixed", s.log.Error

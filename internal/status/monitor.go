@@ -112,7 +112,7 @@ func (m *Monitor) Live(after int64) Document {
 		Letters: append([]store.StoredDeadLetter{}, d.letters...),
 		Events:  slices.DeleteFunc(s.Events[:], func(e forwarder.Event) bool { return e.StoredAt.IsZero() }),
 	}
-	levels := map[forwarder.State]string{forwarder.Streaming: ok, forwarder.BackingOff: broken, forwarder.Failed: broken}
+	levels := map[forwarder.State]string{forwarder.Streaming: ok, forwarder.Retrying: broken, forwarder.Failed: broken}
 	for _, c := range append([]forwarder.Change{s.Change}, s.Earlier...) {
 		d.Changes = append(d.Changes, Change{c.Since, c.State, cmp.Or(levels[c.State], quiet), sentences(c.Reason, c.Effect)})
 	}

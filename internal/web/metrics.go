@@ -33,7 +33,7 @@ func (out scrape) collect(d status.Document) {
 	out.putEach("dead_letters_total", "Events stored as a dead letter.", "reason", s.DeadLetters)
 	out.putEach("reconnects_total", "Connections made again after one was lost.", "side",
 		map[string]int{"postgres": s.PostgresReconnects, "nats": s.NATSReconnects})
-	states := map[string]int{"connecting": 0, "standby": 0, "streaming": 0, "backing off": 0, "draining": 0, "stopped": 0, "failed": 0}
+	states := map[string]int{"connecting": 0, "standby": 0, "streaming": 0, "retrying": 0, "draining": 0, "stopped": 0, "failed": 0}
 	states[string(s.State)] = 1
 	out.putEach("state", "1 for the state of the forwarder, 0 for the others.", "state", states)
 	out.put("in_flight_events", "Events published and not yet acknowledged.", float64(s.InFlight), nil)

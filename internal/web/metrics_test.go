@@ -27,7 +27,7 @@ func scrapeOf(d status.Document) []string {
 func fullDocument() status.Document {
 	d := status.Document{At: time.Unix(100, 0), Process: &status.Process{Version: "v1", Revision: "abc"}}
 	d.Process.Forwarder = forwarder.Status{
-		Change: forwarder.Change{State: forwarder.BackingOff}, InFlight: 5, Oldest: time.Unix(40, 0), ConfirmedLSN: 7,
+		Change: forwarder.Change{State: forwarder.Retrying}, InFlight: 5, Oldest: time.Unix(40, 0), ConfirmedLSN: 7,
 		Counters: forwarder.Counters{
 			Published: 3, Retries: 6, AlreadyStored: 8, Duplicates: 4, PostgresReconnects: 9, NATSReconnects: 10,
 			DeadLetters: map[string]int{"refused": 11}, Delays: [19]int{16: 1, 17: 1, 18: 1}, DelaySumSeconds: 12,
@@ -59,7 +59,7 @@ reconnects_total{side="postgres"} 9
 slot_lag_bytes 13
 slot_retained_bytes 14
 slot_safe_bytes 15
-state{state="backing off"} 1`
+state{state="retrying"} 1`
 	if got := strings.ReplaceAll(strings.Join(series, "\n"), "outbox_cdc_", ""); got != want {
 		t.Errorf("got\n%s\nwant\n%s", got, want)
 	}
