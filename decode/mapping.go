@@ -74,6 +74,9 @@ func (m Mapping) Column(f Field) string {
 	return *m.columns[f]
 }
 
+// IsZero reports whether no column is mapped.
+func (m Mapping) IsZero() bool { return m.columns == [NumFields]*string{} && len(m.extra) == 0 }
+
 // Explicit reports whether the user named the field's column. Such a column must exist.
 func (m Mapping) Explicit(f Field) bool { return m.columns[f] != nil && *m.columns[f] != "" }
 

@@ -11,6 +11,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // statementTimeout bounds what this package itself does in the database. A connection may be
@@ -29,21 +31,45 @@ var (
 	errConnectionLost = errors.New("the connection was lost")
 )
 
-// checkTables returns an error if a table is missing.
+const schemaVersionSQL = "SELECT coalesce(max(version), 0) FROM inbox_migration"
+
+// checkTables returns an error if the schema is too old, incomplete or inaccessible.
 func (c *Consumer) checkTables(ctx context.Context) error {
-	if !c.awaitDatabase(ctx) {
-		return nil
-	}
-	for _, table := range []string{"inbox", "inbox_attempt", "inbox_dead_letter", "inbox_version"} {
-		_, err := c.pool.Exec(ctx, "SELECT FROM "+table+" LIMIT 0")
-		switch sqlState(err) {
-		case "42P01":
-			return fmt.Errorf("%w: run `outbox-cdc migrate up --inbox`", err)
-		case "42501":
+	for c.awaitDatabase(ctx) {
+		version, err := c.readSchemaVersion(ctx)
+
+		switch latest := migrations.Inbox("").Latest(); {
+		case sqlState(err) == "42P01":
+			return fmt.Errorf("the inbox schema is missing or too old: %w: run `outbox-cdc migrate up --inbox`", err)
+		case sqlState(err) == "42501":
 			return fmt.Errorf("%w: `outbox-cdc migrate sql --inbox` ends with the grants that a consumer needs", err)
+		case err != nil:
+			c.cfg.Logger.Warn("cannot read the schema version, retrying", "error", err)
+			wait(ctx, time.Second)
+			continue
+		case version < latest:
+			return fmt.Errorf("the inbox schema is too old: version %d, need %d: run `outbox-cdc migrate up --inbox`", version, latest)
+		case version > latest:
+			c.cfg.Logger.Warn("the inbox schema is newer than this release", "version", version, "supported", latest)
+		}
+
+		break
+	}
+
+	return nil
+}
+
+// readSchemaVersion returns the recorded version, provided that all tables are readable.
+func (c *Consumer) readSchemaVersion(ctx context.Context) (version int, err error) {
+	for _, table := range []string{"inbox", "inbox_attempt", "inbox_dead_letter", "inbox_version"} {
+		if _, err := c.pool.Exec(ctx, "SELECT FROM "+table+" LIMIT 0"); err != nil {
+			return 0, err
 		}
 	}
-	return nil
+
+	err = c.pool.QueryRow(ctx, schemaVersionSQL).Scan(&version)
+
+	return version, err
 }
 
 // awaitDatabase returns true when the database answers, and false when ctx is done.

@@ -13,7 +13,7 @@ func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
 func TestOutboxAppendStoresAnEventForItsCaller(t *testing.T) {
 	t.Parallel()
-	step := migrations.Outbox(`Shop "EU"`, `Order."Box"`)[0]
+	step := migrations.Outbox(`Shop "EU"`, `Order."Box"`).Migrations[0]
 	url := testenv.Postgres(t).NewDatabase(t)
 	role := testenv.UniqueName("producer")
 	testenv.Exec(t, url, `CREATE SCHEMA "Shop ""EU"""`, step.SQL, "CREATE ROLE "+role+" LOGIN",

@@ -1,5 +1,13 @@
-// Package migrations holds the SQL of the tables, in two sets: Outbox for producers and the forwarder, Inbox for consumers.
+// Package migrations holds the numbered SQL migrations in two sets: Outbox for producers and the
+// forwarder, and Inbox for consumers. It opens no connection; internal/provision applies them.
 //
-// A step is done when its tables exist, so no table of versions can disagree with the database.
-// The package opens no connection: internal/provision runs the steps.
+// Applied migrations are recorded in outbox_migration, per outbox table, and in inbox_migration.
+// The highest recorded number is the schema version.
+//
+// Every migration must:
+//   - be idempotent, because outboxes share tables and a dropped table is restored by reapplying it;
+//   - keep the previous release working, so that upgrades can be rolling;
+//   - contain no transaction control, so that other migration tools can run it.
+//
+// Migration.Objects is derived from the CREATE TABLE statements, which list one column per line.
 package migrations

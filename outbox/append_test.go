@@ -33,7 +33,7 @@ func newOutbox(tb testing.TB, table outbox.Table) string {
 	tb.Helper()
 	url := testenv.Postgres(tb).NewDatabase(tb)
 	testenv.Exec(tb, url, "CREATE SCHEMA IF NOT EXISTS "+pgx.Identifier{table.Schema}.Sanitize(),
-		migrations.Outbox(table.Schema, table.Name)[0].SQL)
+		migrations.Outbox(table.Schema, table.Name).Migrations[0].SQL)
 	return url
 }
 

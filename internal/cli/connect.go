@@ -34,6 +34,22 @@ func (o *options) withSQL(ctx context.Context, work func(*pgx.Conn) error) error
 	return work(conn)
 }
 
+// withSchema is like withSQL, but refuses a schema that is too old or incomplete.
+func (o *options) withSchema(ctx context.Context, work func(*pgx.Conn) error) error {
+	return o.withSQL(ctx, func(conn *pgx.Conn) error {
+		schema, err := provision.ReadSchema(ctx, conn, o.Migrations())
+		if err != nil {
+			return err
+		}
+
+		if err := schema.Check(provision.LevelWarn).Fault(); err != nil {
+			return err
+		}
+
+		return work(conn)
+	})
+}
+
 func (o *options) withBoth(ctx context.Context, work func(*pgx.Conn, *sink.Client) error) error {
 	client, err := sink.Dial(ctx, o.nats)
 	if err != nil {

@@ -32,15 +32,21 @@ func Check(ctx context.Context, conn *pgx.Conn, cfg sink.ClientConfig, opts Opti
 	if err != nil {
 		return nil, err
 	}
-	fs := plan.Findings
+
+	// The plan omits what setup would repair, and only warns about objects that producers use.
+	fs := plan.Findings.filter(func(f Finding) bool { return !strings.HasPrefix(f.Code, "schema-") })
+	if plan.pg.Table != nil {
+		fs = append(fs, plan.pg.Schema.Check(LevelFail)...)
+	}
+
 	if natsErr != nil {
 		fs.fail("stream-unknown", cmp.Or(fault.Classify(natsErr).Hint, "nats server check connection"), "%s", natsErr)
 	}
 	for _, a := range plan.Actions {
 		thing := strings.TrimSuffix(string(a.Part), "s")
 		switch {
-		case a.Result == ResultMissing && a.Part == PartTables && plan.pg.Table != nil:
-			fs.fail("dead-letter-table", "outbox-cdc migrate up", "table %s or %s does not exist", opts.deadLetters(), opts.Table.Replay())
+		case a.Part == PartTables && fs.About("schema").Fault() != nil:
+			continue
 		case a.Result == ResultMissing && a.Part == PartSlot && plan.pg.Publication != nil: // the rest exists, maybe with events
 			fs.fail(thing+"-missing", "outbox-cdc recover", "%s %s does not exist", thing, a.Name)
 		case a.Result == ResultMissing:

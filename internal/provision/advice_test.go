@@ -63,7 +63,7 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			fix: "--max-msg-size=-1"},
 		{code: "stream-overlap", level: provision.LevelFail, stream: func(c *jetstream.StreamConfig) { c.Name = "OTHER" },
 			fix: "--stream OTHER"},
-		{code: "dead-letter-table", level: provision.LevelFail, spoil: []string{"DROP TABLE outbox_dead_letter"}, fix: "migrate up"},
+		{code: "schema-incomplete", level: provision.LevelFail, spoil: []string{"DROP TABLE outbox_dead_letter"}, fix: "migrate up"},
 		{code: "stream-per-subject", level: provision.LevelWarn, stream: func(c *jetstream.StreamConfig) { c.MaxMsgsPerSubject = 1 },
 			fix: "--max-msgs-per-subject=-1"},
 		{code: "stream-window", level: provision.LevelWarn, stream: func(c *jetstream.StreamConfig) { c.Duplicates = time.Second },
@@ -148,7 +148,8 @@ func TestFixesOfMissingRightsWork(t *testing.T) {
 	o, role := newOutbox(t), testenv.UniqueName("role")
 	o.exec(t, "CREATE ROLE "+role+" LOGIN", "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY")
 	limited := outbox{testenv.WithUser(t, o.url, role, ""), o.opts}
-	for _, want := range []string{"table-row-security dead-letter-rights table-rights table-rights server-role", ""} {
+	for _, want := range []string{"table-row-security dead-letter-rights receipt-privileges receipt-privileges schema-privileges " +
+		"table-rights table-rights server-role", ""} {
 		var codes []string
 		for _, f := range limited.check(t, "nats://127.0.0.1:1") {
 			if strings.Contains(f.Fix, role) {

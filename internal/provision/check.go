@@ -38,8 +38,12 @@ func (pg Postgres) Check(names Names) Findings {
 	} else if pg.Table != nil {
 		fs.checkPublication(pg, names)
 	}
+	fs = append(fs, pg.Schema.Check(LevelWarn)...)
 	fs.checkSlot(pg, names)
 	fs.checkDeadLetters(pg, names)
+	for _, g := range pg.missingReceiptGrants {
+		fs.fail("receipt-privileges", g.sql(pg.Server.Role), "role %s lacks privileges on table %s", pg.Server.Role, g.table)
+	}
 	return fs
 }
 
@@ -180,7 +184,7 @@ func (fs *Findings) checkSlot(pg Postgres, names Names) {
 
 func (fs *Findings) checkDeadLetters(pg Postgres, names Names) {
 	t, rights := pg.DeadLetters, []string{"SELECT", "INSERT", "UPDATE"}
-	if t == nil || t.Column("event") == nil {
+	if t == nil {
 		fs.fail("dead-letter-table", "outbox-cdc migrate up",
 			"table %s does not exist: there is no place for events that can never be published", names.deadLetters())
 	} else if !t.allows(rights) {
@@ -195,7 +199,7 @@ func quoted(name string) string { return decode.QuoteIdentifier(name) }
 // Sendable returns why rows in the replay table would not reach the stream, apart from the slot, or nil.
 func (pg Postgres) Sendable(names Names) error {
 	fs := pg.Check(names)
-	if err := cmp.Or(fs.About("server").Fault(), fs.Unpublished()); err != nil {
+	if err := cmp.Or(fs.About("server").Fault(), fs.Unpublished(), fs.About("schema").Fault()); err != nil {
 		return err
 	}
 	for _, f := range fs {

@@ -97,7 +97,7 @@ func (fs Findings) Warnings() Findings {
 	return fs.filter(func(f Finding) bool { return f.Level == LevelWarn })
 }
 
-// About returns the findings about one thing: server, table, publication, slot, stream or dead-letter.
+// About returns the findings about one thing: server, schema, table, publication, slot, stream or dead-letter.
 func (fs Findings) About(thing string) Findings {
 	return fs.filter(func(f Finding) bool { return strings.HasPrefix(f.Code, thing+"-") })
 }

@@ -31,6 +31,7 @@ func (n Names) Delivery() store.Delivery {
 // Postgres is what the database holds under the Names. Pointers are nil for what is missing.
 type Postgres struct {
 	Server      ServerInfo
+	Schema      Schema
 	Table       *TableInfo
 	Replay      *TableInfo
 	DeadLetters *TableInfo
@@ -39,6 +40,8 @@ type Postgres struct {
 	// These end a message with the names that may be meant instead of a missing table or slot.
 	SimilarTables, OtherSlots string
 	Namesake                  string // a table of the same name in another schema of the user's search_path
+
+	missingReceiptGrants []grant
 }
 
 // Inspect looks everything up. A standby server is a transient error: nothing can be said there.
@@ -54,6 +57,12 @@ func Inspect(ctx context.Context, conn *pgx.Conn, names Names) (pg Postgres, err
 		return pg, err
 	}
 	if pg.Publication, err = ReadPublication(ctx, conn, names.Publication); err != nil {
+		return pg, err
+	}
+	if pg.Schema, err = ReadSchema(ctx, conn, names.Migrations()); err != nil {
+		return pg, err
+	}
+	if pg.missingReceiptGrants, err = missingGrants(ctx, conn, names.receiptGrant(), names.sourceGrant()); err != nil {
 		return pg, err
 	}
 	if pg.DeadLetters, err = ReadTable(ctx, conn, names.deadLetters()); err != nil {

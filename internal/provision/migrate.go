@@ -3,58 +3,84 @@ package provision
 import (
 	"context"
 	"fmt"
-	"strings"
+	"slices"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
-// migrationLock is the key of an advisory lock, so that two setups at once do each step once. It is "outbox" in ASCII.
-const migrationLock = 0x6f7574626f78
+// migrationLock is the advisory lock that serializes migrations. It is "outbox" in ASCII.
+const migrationLock int64 = 0x6f7574626f78
 
-// Migrations returns the steps of the outbox.
-func (n Names) Migrations() []migrations.Step {
-	return migrations.Outbox(n.Table.Schema, n.Table.Name, n.Delivery().MappedColumns()...)
-}
-
-// PendingSQL returns the SQL that creates what is missing of a schema and its tables. It is empty if all steps are done.
-func PendingSQL(ctx context.Context, conn *pgx.Conn, schema string, steps ...migrations.Step) (string, error) {
-	var sql strings.Builder
-	for i, step := range steps {
-		var hasSchema, done bool
-		err := conn.QueryRow(ctx, `SELECT to_regnamespace($1) IS NOT NULL, count(*) = cardinality($2::text[])
-			FROM pg_class WHERE relnamespace = to_regnamespace($1) AND relname = ANY ($2::text[]::name[])`,
-			quoted(schema), step.Tables).Scan(&hasSchema, &done)
-		if err != nil {
-			return "", fmt.Errorf("look for tables: %w", err)
-		}
-		if !hasSchema && i == 0 {
-			sql.WriteString("CREATE SCHEMA " + quoted(schema) + ";\n")
-		}
-		if !done {
-			sql.WriteString(step.SQL)
-		}
+// Migrations returns the migrations of the outbox. A column mapping describes a user's table, so
+// the standard table is left out.
+func (n Names) Migrations() migrations.Set {
+	set := migrations.Outbox(n.Table.Schema, n.Table.Name, n.Delivery().MappedColumns()...)
+	if !n.Columns.IsZero() {
+		set.Migrations = slices.DeleteFunc(set.Migrations, func(m migrations.Migration) bool { return m.Optional })
 	}
-	return sql.String(), nil
+
+	return set
 }
 
-// Migrate does the steps that are not done, all in one transaction.
-func Migrate(ctx context.Context, conn *pgx.Conn, schema string, steps []migrations.Step) error {
-	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		// A long wait for a table would make all its users wait too.
-		const lock = "SELECT pg_advisory_xact_lock($1::bigint), set_config('lock_timeout', '3s', true)"
-		if _, err := tx.Exec(ctx, lock, int64(migrationLock)); err != nil {
+// Migrate applies the pending migrations in one transaction. Concurrent calls wait for each other.
+func Migrate(ctx context.Context, conn *pgx.Conn, set migrations.Set) error {
+	// A stricter isolation level would hide what the previous holder of the lock has committed.
+	err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}, func(tx pgx.Tx) error {
+		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock($1::bigint)", migrationLock); err != nil {
 			return err
 		}
-		sql, err := PendingSQL(ctx, conn, schema, steps...)
-		if err == nil {
-			_, err = conn.PgConn().Exec(ctx, sql).ReadAll()
+
+		// Waiting for a table lock would block all other users of that table.
+		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '3s'"); err != nil {
+			return err
 		}
+
+		schema, err := ReadSchema(ctx, conn, set)
+		if err != nil {
+			return err
+		}
+
+		obstacles := schema.Check(LevelWarn).filter(func(f Finding) bool { return !fixedByMigrating(f) })
+		if err := obstacles.Fault(); err != nil {
+			return err
+		}
+
+		_, err = conn.PgConn().Exec(ctx, schema.PendingSQL()).ReadAll()
+
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("create tables: %w", err)
+		return fmt.Errorf("apply migrations: %w", err)
 	}
+
 	return nil
+}
+
+// PendingSQL returns the SQL that upgrades the schema and recreates dropped tables and functions.
+// It is empty if there is nothing to do.
+func (s Schema) PendingSQL() string {
+	first := slices.IndexFunc(s.Migrations, func(m MigrationState) bool { return !m.Applied || m.lacksTableOrFunction() })
+	if first < 0 {
+		return ""
+	}
+
+	// Later migrations may alter what an earlier one recreates, so they are reapplied too.
+	pending := s.set
+	pending.Migrations = nil
+
+	for _, m := range s.Migrations[first:] {
+		if m.Optional && !m.lacksTableOrFunction() {
+			m.SQL = "" // An existing outbox is only recorded, which preserves the user's changes.
+		}
+
+		pending.Migrations = append(pending.Migrations, m.Migration)
+	}
+
+	if !s.exists {
+		return "CREATE SCHEMA " + quoted(s.set.Schema) + ";\n" + pending.Script()
+	}
+
+	return pending.Script()
 }

@@ -40,11 +40,11 @@ func newPlace(tb testing.TB, columns string, sql ...string) *place {
 		Outbox: Outbox{Table: decode.TableName{Schema: "public", Name: "outbox"}, Columns: mapping},
 		Slot:   slot, Publication: slot, Stream: "S", SourceName: "shop",
 	}}
-	steps := migrations.Outbox("public", "outbox", p.MappedColumns()...)
-	if len(sql) == 0 {
-		sql = append(sql, steps[0].SQL)
+	set := migrations.Outbox("public", "outbox", p.MappedColumns()...)
+	if len(sql) > 0 {
+		set.Migrations = set.Migrations[1:] // The test creates its own outbox table.
 	}
-	sql = append(sql, steps[1].SQL)
+	sql = append(sql, set.Script())
 	testenv.Exec(tb, p.url, append(sql, "CREATE PUBLICATION "+slot+" FOR TABLE outbox, outbox_replay WITH (publish = 'insert')",
 		"SELECT pg_create_logical_replication_slot('"+slot+"', 'pgoutput')")...)
 	p.conn = p.connect()

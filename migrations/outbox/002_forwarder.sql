@@ -5,7 +5,7 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_dead_letter (
   position    text        NOT NULL,
   event_id    text,
   subject     text,
-  event       jsonb,                -- the columns of the row, each as text; NULL for a gap, which recover closes
+  event       jsonb,                -- the columns of the row, each as text
   reason_code text        NOT NULL,
   reason      text        NOT NULL,
   attempts    integer     NOT NULL, -- how often this event became a dead letter

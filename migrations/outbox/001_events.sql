@@ -1,6 +1,6 @@
 -- The events. Producers insert here in the transaction of their change. Nothing updates a row,
 -- and prune deletes rows. The last index also finds the events of one aggregate.
-CREATE TABLE {table} (
+CREATE TABLE IF NOT EXISTS {table} (
   id                bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   event_id          uuid        NOT NULL DEFAULT gen_random_uuid() UNIQUE,
   aggregate_type    text        NOT NULL,
