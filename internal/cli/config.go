@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
@@ -66,6 +67,8 @@ func (o *options) readConfig(c *urfave.Context) error {
 	}
 	for name, node := range file {
 		switch {
+		case slices.Contains(commandLineOnly, name):
+			return fault.NewUsage(fmt.Sprintf("%s:%d: --%s is only allowed on the command line", o.config, node.Line, name), "remove the key "+name)
 		case !o.known(name):
 			return fault.NewUsage(fmt.Sprintf("%s:%d: unknown key %s", o.config, node.Line, name), "keys are named as the flags")
 		case find(c.Command.Flags, name) == nil || c.IsSet(name):
@@ -77,6 +80,17 @@ func (o *options) readConfig(c *urfave.Context) error {
 			return fault.NewUsage(fmt.Sprintf("%s:%d: invalid value for %s: %v", o.config, node.Line, name, err), "")
 		}
 	}
+	return nil
+}
+
+// checkEnvironment rejects variables for flags that are only allowed on the command line.
+func checkEnvironment() error {
+	for _, flag := range commandLineOnly {
+		if variable := envName(flag); os.Getenv(variable) != "" {
+			return fault.NewUsage(fmt.Sprintf("%s is set, but --%s is only allowed on the command line", variable, flag), "unset "+variable)
+		}
+	}
+
 	return nil
 }
 

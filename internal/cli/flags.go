@@ -25,8 +25,17 @@ func option[T any](dst *T, name, byDefault, usage string, parse func(string) (T,
 	return &urfave.GenericFlag{Name: name, Value: v, Usage: usage, EnvVars: []string{envName(name)}}
 }
 
+// commandLineOnly lists the flags that express a decision about one invocation. In the environment
+// or a configuration file they would silently apply to every later one.
+var commandLineOnly = []string{"yes", "all", "accept", "dry-run"}
+
 func boolean(dst *bool, name, usage string) urfave.Flag {
-	return &urfave.BoolFlag{Name: name, Destination: dst, Usage: usage, EnvVars: []string{envName(name)}}
+	flag := &urfave.BoolFlag{Name: name, Destination: dst, Usage: usage}
+	if !slices.Contains(commandLineOnly, name) {
+		flag.EnvVars = []string{envName(name)}
+	}
+
+	return flag
 }
 
 const envPrefix = "OUTBOX_CDC_"
@@ -85,10 +94,26 @@ func between(lowest, highest int) func(string) (int, error) {
 	}
 }
 
+var leadingDays = regexp.MustCompile(`^[0-9.]+d`)
+
+// parseDuration extends time.ParseDuration with a leading number of 24-hour days, as in 7d or 1d12h.
+func parseDuration(text string) (time.Duration, error) {
+	if prefix := leadingDays.FindString(text); prefix != "" {
+		days, err := strconv.ParseFloat(strings.TrimSuffix(prefix, "d"), 64)
+		if err != nil {
+			return 0, err
+		}
+
+		text = strconv.FormatFloat(24*days, 'f', -1, 64) + "h" + text[len(prefix):]
+	}
+
+	return time.ParseDuration(text)
+}
+
 func duration(text string) (time.Duration, error) {
-	d, err := time.ParseDuration(text)
+	d, err := parseDuration(text)
 	if err != nil || d <= 0 {
-		return 0, errors.New("must be a duration such as 500ms, 10s or 168h")
+		return 0, errors.New("must be a duration such as 500ms, 10s, 12h or 7d")
 	}
 	return d, nil
 }
@@ -128,7 +153,7 @@ func orNone[T any](parse func(string) (T, error)) func(string) (T, error) {
 
 // moment is a time, or how long ago.
 func moment(text string) (time.Time, error) {
-	if ago, err := time.ParseDuration(text); err == nil {
+	if ago, err := parseDuration(text); err == nil {
 		return time.Now().Add(-ago), nil
 	}
 	for _, form := range []string{time.RFC3339, time.DateTime, time.DateOnly} {

@@ -28,6 +28,8 @@ func (o *options) commonHelp() string {
 	b.WriteString(`
 Every flag has an environment variable (--max-in-flight: OUTBOX_CDC_MAX_IN_FLIGHT) and a key of the same name in
 the file of --config. A flag beats the environment, which beats the file.
+The exceptions are --yes, --all, --accept and --dry-run, which are only allowed on the command line.
+Durations accept days: 7d, 1d12h.
 
 Exit codes:
   0    done, or stopped by a signal after draining

@@ -100,6 +100,9 @@ func (o *options) prepare(c *urfave.Context) error {
 	if err := o.readArguments(c); err != nil {
 		return err
 	}
+	if err := checkEnvironment(); err != nil {
+		return err
+	}
 	if o.config != "" {
 		if err := o.readConfig(c); err != nil {
 			return err
