@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgconn/ctxwatch"
+	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/dial"
 )
@@ -23,6 +24,8 @@ const (
 	hostTimeout    = 5 * time.Second  // for each host: a primary that has vanished must leave time for the next one
 	cancelTimeout  = 3 * time.Second  // for the answer to a cancelled statement
 	closeTimeout   = 2 * time.Second
+
+	poolIdleTimeout = 10 * time.Second
 )
 
 // sessionSettings are those of every connection. Some defaults of roles and databases change values
@@ -76,13 +79,9 @@ func finishSettings(ctx context.Context, pg *pgconn.PgConn) error {
 // passed. Of several hosts it takes the one that accepts writes. When the context of a later call ends, the
 // statement is cancelled on the server too.
 func OpenSQL(ctx context.Context, databaseURL, applicationName string) (*pgx.Conn, error) {
-	cfg, err := parseConfig(databaseURL, applicationName)
+	cfg, err := parseSQLConfig(databaseURL, applicationName)
 	if err != nil {
 		return nil, err
-	}
-	cfg.DefaultQueryExecMode = pgx.QueryExecModeExec
-	cfg.BuildContextWatcherHandler = func(pg *pgconn.PgConn) ctxwatch.Handler {
-		return &pgconn.CancelRequestContextWatcherHandler{Conn: pg, DeadlineDelay: cancelTimeout}
 	}
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
@@ -93,11 +92,60 @@ func OpenSQL(ctx context.Context, databaseURL, applicationName string) (*pgx.Con
 	return conn, nil
 }
 
+// NewPool returns a small pool for a forwarder's own bookkeeping. It connects on demand, as OpenSQL
+// does. Its commits do not wait for synchronous standbys, so that delivery continues without them.
+func NewPool(ctx context.Context, databaseURL, applicationName string) (*pgxpool.Pool, error) {
+	cfg, err := pgxpool.ParseConfig(databaseURL)
+	if err != nil {
+		return nil, errInvalidURL
+	}
+
+	cfg.MinConns = 0
+	cfg.MaxConns = 4
+	cfg.MaxConnIdleTime = poolIdleTimeout
+	cfg.HealthCheckPeriod = poolIdleTimeout
+
+	// Parse the URL for each connection, so that password and certificate files are read again.
+	cfg.BeforeConnect = func(_ context.Context, connConfig *pgx.ConnConfig) error {
+		parsed, err := parseSQLConfig(databaseURL, applicationName)
+		if err != nil {
+			return err
+		}
+
+		parsed.RuntimeParams["synchronous_commit"] = "local"
+
+		// A frozen process must not keep the next leader waiting for its locks.
+		parsed.RuntimeParams["idle_in_transaction_session_timeout"] = "10s"
+		*connConfig = *parsed
+
+		return nil
+	}
+
+	return pgxpool.NewWithConfig(ctx, cfg)
+}
+
+func parseSQLConfig(databaseURL, applicationName string) (*pgx.ConnConfig, error) {
+	cfg, err := parseConfig(databaseURL, applicationName)
+	if err != nil {
+		return nil, err
+	}
+
+	cfg.DefaultQueryExecMode = pgx.QueryExecModeExec
+	cfg.BuildContextWatcherHandler = func(pg *pgconn.PgConn) ctxwatch.Handler {
+		return &pgconn.CancelRequestContextWatcherHandler{Conn: pg, DeadlineDelay: cancelTimeout}
+	}
+
+	return cfg, nil
+}
+
+// errInvalidURL replaces the parser's error, which may contain the password.
+var errInvalidURL = &hintedError{errors.New("database URL: not a valid connection string"), "write postgres://USER@HOST:5432/DATABASE"}
+
 // parseConfig returns the configuration that all connections share.
 func parseConfig(databaseURL, applicationName string) (*pgx.ConnConfig, error) {
 	cfg, err := pgx.ParseConfig(databaseURL)
-	if err != nil { // its text may hold the password
-		return nil, &hintedError{errors.New("database URL: not a valid connection string"), "write postgres://USER@HOST:5432/DATABASE"}
+	if err != nil {
+		return nil, errInvalidURL
 	}
 	if err := keepOwnOptions(cfg.RuntimeParams); err != nil {
 		return nil, err

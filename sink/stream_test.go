@@ -23,8 +23,6 @@ func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
 const ours = "7/outbox"
 
-func isOurs(source string) (bool, error) { return source == ours, nil }
-
 // fixture is a stream on a real nats-server.
 type fixture struct {
 	t  *testing.T
@@ -149,40 +147,6 @@ func TestMessageThatIsTooLargeIsPoison(t *testing.T) {
 	}
 }
 
-func TestNewestMessageOfOursIsFoundBehindOthers(t *testing.T) {
-	f := newFixture(t, nil)
-	ctx := testenv.Context(t, testenv.Deadline)
-	newest := func(after uint64, since time.Time) *sink.Scanned {
-		t.Helper()
-		if _, err := f.Check(ctx); err != nil {
-			t.Fatal(err)
-		}
-		m, err := f.Newest(ctx, after, since, isOurs)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return m
-	}
-	if m := newest(0, time.Time{}); m != nil {
-		t.Errorf("empty stream: got %+v", m)
-	}
-	if _, err := f.publish(0, messages(t, 1, 2, 1)...); err != nil {
-		t.Fatal(err)
-	}
-	for range 40 {
-		f.foreign()
-	}
-	if m := newest(0, time.Time{}); m == nil || m.EventID != "e2" || m.Sequence != 2 {
-		t.Errorf("got %+v", m)
-	}
-	if m := newest(2, time.Time{}); m != nil {
-		t.Errorf("behind the newest: got %+v", m)
-	}
-	if m := newest(0, time.Now().Add(time.Hour)); m != nil {
-		t.Errorf("older than wanted: got %+v", m)
-	}
-}
-
 func TestScanEndsWhereTheLastMessagesAreGone(t *testing.T) {
 	f := newFixture(t, nil)
 	ctx := testenv.Context(t, testenv.Deadline)
@@ -198,13 +162,8 @@ func TestScanEndsWhereTheLastMessagesAreGone(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	client, err := sink.Dial(ctx, sink.ClientConfig{URL: f.js.Conn().ConnectedUrl()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer client.Close()
 	var got []string
-	err = client.ScanFrom(ctx, "S", 1, 5, func(m *sink.Scanned) error { got = append(got, m.EventID); return nil })
+	err = f.Scan(ctx, 1, 5, func(m *sink.Scanned) error { got = append(got, m.EventID); return nil })
 	if err != nil || !slices.Equal(got, []string{"e2", "e4"}) {
 		t.Errorf("got %q, %v", got, err)
 	}

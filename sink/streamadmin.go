@@ -32,8 +32,11 @@ type StreamStatus struct {
 	Subjects        []string
 	Messages        uint64
 	Bytes           uint64
+	Consumers       int
 	FirstSequence   uint64
 	LastSequence    uint64
+	CreatedAt       time.Time
+	FirstTime       time.Time // of the oldest message
 	LastTime        time.Time // of the newest message; zero when there was none
 	Replicas        int
 	DuplicateWindow time.Duration
@@ -101,7 +104,8 @@ func statusOf(info *jetstream.StreamInfo) StreamStatus {
 		MaxMsgs: cfg.MaxMsgs, MaxMsgsPerSubj: cfg.MaxMsgsPerSubject, MaxMsgSize: cfg.MaxMsgSize,
 		AllowBatched: cfg.AllowBatchPublish, NoAck: cfg.NoAck, Sealed: cfg.Sealed, Mirror: cfg.Mirror != nil,
 		Retention: strings.ToLower(cfg.Retention.String()), Discard: strings.ToLower(strings.TrimPrefix(cfg.Discard.String(), "Discard")),
-		Storage: strings.ToLower(cfg.Storage.String()), ServerTime: info.TimeStamp,
+		Storage: strings.ToLower(cfg.Storage.String()), ServerTime: info.TimeStamp, CreatedAt: info.Created, FirstTime: state.FirstTime,
+		Consumers: state.Consumers,
 	}
 	if info.Cluster != nil {
 		status.Leader = info.Cluster.Leader
@@ -242,4 +246,10 @@ func (s StreamSpec) JSON() ([]byte, error) {
 		return nil, fmt.Errorf("write configuration of stream %q: %w", s.Name, err)
 	}
 	return bytes.TrimSpace(text.Bytes()), nil
+}
+
+// RemovesOnlyOldest reports whether the stream's configuration removes messages only from the
+// beginning. Otherwise a missing message may simply have been consumed or superseded.
+func (s StreamStatus) RemovesOnlyOldest() bool {
+	return s.Retention == "limits" && s.MaxMsgsPerSubj <= 0
 }

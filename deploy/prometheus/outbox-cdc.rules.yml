@@ -69,6 +69,34 @@ groups:
           summary: "The slot of {{ $labels.job }} holds {{ $value | humanize1024 }}B of WAL"
           description: "Delivery is behind, or a transaction is open for a long time. Run: outbox-cdc slot show"
 
+      - alert: OutboxCDCGap
+        expr: max by (job) (outbox_cdc_gap_events) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The slot of {{ $labels.job }} has skipped {{ $value }} rows"
+          description: "They are still in the table. Run: outbox-cdc recover"
+
+      # The second term covers events counted before the first scrape of a new process.
+      - alert: OutboxCDCEventsLost
+        expr: >-
+          increase(outbox_cdc_events_lost_total[1h]) > 0
+          or (outbox_cdc_events_lost_total > 0 unless outbox_cdc_events_lost_total offset 1h)
+        labels:
+          severity: critical
+        annotations:
+          summary: "The stream of {{ $labels.job }} has lost events whose rows no longer exist"
+          description: "The log lines 'events lost' name them."
+
+      - alert: OutboxCDCStreamRolledBack
+        expr: sum by (job) (increase(outbox_cdc_events_restored_total[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The stream of {{ $labels.job }} lost acknowledged messages, which have been republished"
+          description: "Find out why nats-server lost them. Run: outbox-cdc verify"
+
       - alert: OutboxCDCDeadLetters
         expr: max by (job) (outbox_cdc_dead_letters) > 0
         for: 1m

@@ -45,6 +45,9 @@ func (o *options) withSchema(ctx context.Context, work func(*pgx.Conn) error) er
 		if err := schema.Check(provision.LevelWarn).Fault(); err != nil {
 			return err
 		}
+		if err := o.resolveSource(ctx, conn); err != nil {
+			return err
+		}
 
 		return work(conn)
 	})
@@ -62,6 +65,7 @@ func (o *options) withBoth(ctx context.Context, work func(*pgx.Conn, *sink.Clien
 func (o *options) delivery() store.Delivery {
 	d := o.Delivery()
 	d.Stream = o.stream
+	d.Progress = o.log
 	return d
 }
 
@@ -71,5 +75,28 @@ func (o *options) checkSendable(ctx context.Context, conn *pgx.Conn, checkSlot f
 	if err != nil {
 		return err
 	}
-	return cmp.Or(checkSlot(pg, o.Names), pg.Sendable(o.Names))
+	if err := cmp.Or(checkSlot(pg, o.Names), pg.Sendable(o.Names)); err != nil {
+		return err
+	}
+
+	return o.resolveSource(ctx, conn)
+}
+
+// resolveSource adopts the leader's source name unless one was given. Under any other name, every
+// row would appear to be undelivered.
+func (o *options) resolveSource(ctx context.Context, conn *pgx.Conn) (err error) {
+	if o.detectSource {
+		o.Source, err = o.Delivery().Ledger(conn).SourceOfSlot(ctx, o.Slot)
+	}
+
+	return err
+}
+
+// allowLostSlot is a slot check for commands that work without a usable slot.
+func allowLostSlot(pg provision.Postgres, _ provision.Names) error {
+	if pg.Slot == nil {
+		return nil
+	}
+
+	return provision.ForeignSlot(pg.Slot, pg.Server.Database)
 }

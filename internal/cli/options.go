@@ -32,6 +32,9 @@ type options struct {
 	nats        sink.ClientConfig
 	stream      string
 
+	// detectSource means that --source was not given, so the name that the leader uses applies.
+	detectSource bool
+
 	json, dryRun, yes bool
 	ids               []string // arguments that are no flags
 
@@ -108,6 +111,7 @@ func (o *options) prepare(c *urfave.Context) error {
 			return err
 		}
 	}
+	o.detectSource = o.Source == ""
 	o.Publication, o.Source = cmp.Or(o.Publication, o.Slot), cmp.Or(o.Source, o.Slot)
 	if err := errors.Join(o.checkDatabaseURL(), o.checkNATS()); err != nil {
 		return err

@@ -8,19 +8,30 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 func (o *options) waitCommand() *urfave.Command {
 	var timeout time.Duration
 	return o.command("wait", "return when everything committed so far is delivered",
-		"Delivered means stored in the stream, or as a dead letter. Exit code 1 after --timeout.",
+		"Delivered means that the row has a receipt or a dead letter. Exit code 1 after --timeout, and 3 if there is a gap.",
 		func(ctx context.Context) error {
 			return o.withSQL(ctx, func(conn *pgx.Conn) error {
 				if err := o.checkSendable(ctx, conn, provision.SlotFault); err != nil {
 					return err
 				}
-				return store.Wait(ctx, conn, o.Slot, timeout)
+
+				// The receipts suffice. If NATS is reachable, they are also checked against the stream.
+				dialCtx, cancel := context.WithTimeout(ctx, min(timeout, 2*time.Second))
+				defer cancel()
+
+				var stream *sink.Reader
+				if client, err := sink.Dial(dialCtx, o.nats); err == nil {
+					defer client.Close()
+					stream = new(client.Reader(o.stream))
+				}
+
+				return o.Delivery().Wait(ctx, conn, stream, timeout)
 			})
 		},
 		option(&timeout, "timeout", "30s", "how long to wait", duration))

@@ -80,8 +80,12 @@ func TestProxyHoldsCutsAndHeals(t *testing.T) {
 	if echoes(conn, answers, 5*time.Second) {
 		t.Error("a connection outlives Cut")
 	}
-	if conn, answers := connect(); echoes(conn, answers, 5*time.Second) {
-		t.Error("a new connection passes while cut")
+	// The proxy may close the connection even before the dialer has named its destination.
+	if conn, err := dial.Context(t.Context(), &net.Dialer{}, dial.ViaNATS, "tcp", server.Addr().String()); err == nil {
+		defer conn.Close()
+		if echoes(conn, bufio.NewReader(conn), 5*time.Second) {
+			t.Error("a new connection passes while cut")
+		}
 	}
 	proxy.Heal()
 	if conn, answers := connect(); !echoes(conn, answers, 5*time.Second) {

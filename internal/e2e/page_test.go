@@ -89,13 +89,13 @@ func TestPageExplainsEachState(t *testing.T) {
 	o.run("dead-letter", "discard", "1", "--yes").WaitExit(0, testenv.Deadline)
 
 	postgres.Cut()
-	f.expectPage("postgres-away", red, "PostgreSQL does not answer", "No event is lost", "pg_isready")
+	f.expectPage("postgres-away", red, "PostgreSQL does not answer", "Delivery resumes", "pg_isready")
 	postgres.Resume()
 	f.waitReady()
 
 	nats.Cut()
 	o.insertTx("backlog", 40_000)
-	f.expectPage("nats-away", red, `NATS does not answer\. 4\d,\d+ events wait\.`, "No event is lost", "nats server check")
+	f.expectPage("nats-away", red, `NATS does not answer\. 4\d,\d+ events wait\.`, "The slot retains new events", "nats server check")
 	nats.Resume()
 	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events wait, done in about \d+`, "retrying")
 }

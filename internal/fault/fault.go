@@ -115,6 +115,11 @@ func oneLine(s string) string {
 // HintRecover is the hint of each failure that a new slot fixes.
 const HintRecover = "outbox-cdc recover"
 
+// NeedsRecover reports whether the recover command resolves err.
+func NeedsRecover(err error) bool {
+	return err != nil && Classify(err).Hint == HintRecover
+}
+
 // Classify returns the *Error in err's chain, or makes one. An error with a method Hint needs a person. An answer of
 // PostgreSQL is classified by its SQLSTATE. All others are transient.
 func Classify(err error) *Error {

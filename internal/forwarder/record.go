@@ -23,6 +23,7 @@ var DelayBounds = [...]float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25
 type Counters struct {
 	Published, Retries                 int
 	AlreadyStored, Duplicates          int // skipped by the high-water mark, and by JetStream
+	Restored, Lost                     int // after the stream lost their messages: republished, and without a row
 	PostgresReconnects, NATSReconnects int
 	DeadLetters                        map[string]int            // by reason code
 	Delays                             [len(DelayBounds) + 1]int // published events by the time from commit to acknowledgement

@@ -2,8 +2,10 @@ package forwarder
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"time"
 
@@ -45,7 +47,7 @@ func (s *simStream) store(header map[string]string, expected uint64) verdict {
 		return refused
 	}
 	s.ids[id] = time.Now()
-	s.add(sink.Scanned{Source: header[sink.HeaderSource], Position: header[sink.HeaderPosition], EventID: eventID})
+	s.add(sink.Scanned{Source: header[sink.HeaderSource], Position: header[sink.HeaderPosition], EventID: eventID, MessageID: id})
 	s.check(eventID, header[sink.HeaderPosition])
 	return stored
 }
@@ -57,14 +59,39 @@ func (s *simStream) add(m sink.Scanned) {
 
 // check holds the promises: in order, and once.
 func (s *simStream) check(id, position string) {
-	if s.shared && s.w.lost[id] { // a late message of a former primary: nothing stops it beside other writers
+	// In a shared stream, nothing stops a former leader's late message that no other leader has sent.
+	if s.shared && (s.w.lost[id] || s.w.inGap[id]) {
+		s.has[id] = true
 		return
 	}
 	at, err := decode.ParsePosition(position)
 	if err != nil || s.has[id] || at.Compare(s.newest) <= 0 {
-		s.w.t.Errorf("event %s at %s is stored after the one at %s, stored before: %t", id, at, s.newest, s.has[id])
+		s.w.violate("event %s at %s is stored after the one at %s, stored before: %t", id, at, s.newest, s.has[id])
 	}
 	s.has[id], s.newest = true, at
+}
+
+// rollBack restarts the server without its newest messages, as after a power failure.
+func (s *simStream) rollBack(keep int) {
+	for _, m := range s.messages[keep:] {
+		delete(s.ids, m.MessageID)
+	}
+	s.messages = s.messages[:keep]
+
+	clear(s.has)
+	clear(s.ghosts)
+	s.newest = decode.Position{}
+	for _, m := range s.messages {
+		if m.EventID != "" {
+			s.check(m.EventID, m.Position)
+		}
+	}
+
+	for _, p := range s.w.processes {
+		p.late = nil
+		p.nats.disconnected = true
+		p.nats.signal()
+	}
 }
 
 // changeLeader drops what is on its way. The new leader may remember ids of messages that it does not have.
@@ -84,6 +111,9 @@ type simClient struct {
 	p       *process
 	changed chan struct{}
 	lastSeq uint64 // at the last Check
+
+	// disconnected makes the next request fail, because the server has restarted.
+	disconnected bool
 }
 
 func noAnswer() error {
@@ -92,7 +122,8 @@ func noAnswer() error {
 
 func (c *simClient) do(work func(*simStream) error) error {
 	return c.p.do(func() error {
-		if c.p.natsAway {
+		if c.p.natsAway || c.disconnected {
+			c.disconnected = false
 			return noAnswer()
 		}
 		return work(c.p.w.nats)
@@ -126,20 +157,33 @@ func (c *simClient) Check(context.Context) (status sink.StreamStatus, err error)
 	return status, err
 }
 
-func (c *simClient) Newest(
-	_ context.Context, afterSeq uint64, since time.Time, isOurs func(string) (bool, error),
-) (newest *sink.Scanned, err error) {
+func (c *simClient) Status(ctx context.Context) (sink.StreamStatus, error) { return c.Check(ctx) }
+
+func (c *simClient) FirstSince(context.Context, time.Time) (*sink.Scanned, error) {
+	return nil, errors.ErrUnsupported
+}
+
+func (c *simClient) Message(_ context.Context, sequence uint64) (m *sink.Scanned, err error) {
 	err = c.do(func(s *simStream) error {
-		for n := c.lastSeq; n > afterSeq && !s.messages[n-1].StoredAt.Before(since); n-- {
-			if ours, err := isOurs(s.messages[n-1].Source); ours || err != nil {
-				m := s.messages[n-1]
-				newest = &m
-				return err
-			}
+		if sequence <= uint64(len(s.messages)) {
+			m = new(s.messages[sequence-1])
 		}
 		return nil
 	})
-	return newest, err
+	return m, err
+}
+
+func (c *simClient) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*sink.Scanned) error) error {
+	for sequence := firstSeq; sequence <= lastSeq; sequence++ {
+		m, err := c.Message(ctx, sequence)
+		if err != nil || m == nil {
+			return err
+		}
+		if err := visit(m); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // Publish stores messages, some of them, or none. What was not stored yet may be stored later, when nobody waits for it.
@@ -185,6 +229,9 @@ func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSeq
 			case duplicate: // in a stream of our own the next one fails, since this one takes no sequence
 				if ack.Duplicate = alone; alone || shared {
 					ack.Stored++
+				}
+				if alone {
+					ack.Sequence = uint64(slices.IndexFunc(s.messages, func(stored sink.Scanned) bool { return stored.MessageID == m.ID() }) + 1)
 				}
 			case refused:
 				return sink.ErrResync

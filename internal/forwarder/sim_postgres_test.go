@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/decode/decodetest"
@@ -29,6 +31,8 @@ type simPostgres struct {
 	holder    *simSlot
 	letters   map[decode.Position]pglogrepl.LSN // and the end of their commits
 	sessions  uint32
+
+	receiptHistory []simReceipts
 }
 
 type simTx struct {
@@ -52,12 +56,16 @@ func (pg *simPostgres) commit(ids ...string) {
 	pg.wal = append(pg.wal, tx)
 }
 
-// unsettled returns the first event between two positions that is neither stored nor has a dead letter.
+// unsettled returns the first event between two positions that has neither a receipt nor a dead letter.
 func (pg *simPostgres) unsettled(from, to pglogrepl.LSN) (simEvent, bool) {
+	if from >= to || pg.w.withoutReceipts {
+		return simEvent{}, false
+	}
+	receipted := pg.receipted()
 	for _, tx := range pg.wal {
 		for _, e := range tx.events {
 			storedLSN, dead := pg.letters[e.at]
-			if tx.commitLSN >= from && tx.commitLSN < to && !pg.w.nats.has[e.id] && (!dead || storedLSN > to) {
+			if tx.commitLSN >= from && tx.commitLSN < to && !receipted[e.id] && !pg.w.inGap[e.id] && (!dead || storedLSN > to) {
 				return e, true
 			}
 		}
@@ -88,6 +96,8 @@ func (pg *simPostgres) promote() {
 			delete(pg.letters, at)
 		}
 	}
+	pg.receiptHistory = slices.DeleteFunc(pg.receiptHistory, func(r simReceipts) bool { return r.endLSN > pg.endLSN })
+	pg.recordGap()
 	pg.history += fmt.Sprintf("%d\t%s\tno recovery target specified\n", pg.timeline, pg.endLSN)
 	pg.timeline++
 	pg.forkLSN = pg.endLSN
@@ -203,23 +213,30 @@ func (s *simSlot) next() replication.Frame {
 	}
 }
 
+var simColumns = []decode.Column{
+	{Name: "event_id", TypeOID: pgtype.TextOID},
+	{Name: "aggregate_type", TypeOID: pgtype.TextOID},
+	{Name: "event_type", TypeOID: pgtype.TextOID},
+	{Name: "payload", TypeOID: pgtype.JSONBOID},
+}
+
+func simRow(id string) [][]byte {
+	return [][]byte{[]byte(id), []byte("order"), []byte("placed"), []byte("{}")}
+}
+
 func (s *simSlot) write(tx simTx) {
-	const text, jsonb = 25, 3802
 	s.frames = append(s.frames, decodetest.Begin(tx.commitLSN, tx.at, 1))
 	if !s.relation {
 		s.relation = true
-		s.frames = append(s.frames, decodetest.Relation(decode.Relation{OID: 1, Schema: "public", Name: "outbox", Columns: []decode.Column{
-			{Name: "event_id", TypeOID: text}, {Name: "aggregate_type", TypeOID: text}, {Name: "event_type", TypeOID: text},
-			{Name: "payload", TypeOID: jsonb},
-		}}))
+		s.frames = append(s.frames, decodetest.Relation(decode.Relation{OID: 1, Schema: "public", Name: "outbox", Columns: simColumns}))
 	}
 	for _, e := range tx.events {
-		s.frames = append(s.frames, decodetest.Insert(1, []byte(e.id), []byte("order"), []byte("placed"), []byte("{}")))
+		s.frames = append(s.frames, decodetest.Insert(1, simRow(e.id)...))
 	}
 	s.frames = append(s.frames, decodetest.Commit(tx.commitLSN, tx.endLSN, tx.at))
 }
 
-// SendStatus confirms a position. Everything before it must be in the stream or have a dead letter.
+// SendStatus confirms a position. Everything before it must have a receipt or a dead letter.
 func (s *simSlot) SendStatus(lsn pglogrepl.LSN, replyRequested bool) error {
 	return s.p.do(func() error {
 		pg := s.pg()
@@ -231,7 +248,7 @@ func (s *simSlot) SendStatus(lsn pglogrepl.LSN, replyRequested bool) error {
 			s.kept = 0 // so that a keepalive follows
 		}
 		if e, found := pg.unsettled(pg.confirmed, lsn); found {
-			pg.w.t.Errorf("confirmed %s, but event %s at %s is not settled", lsn, e.id, e.at)
+			pg.w.violate("confirmed %s, but event %s at %s is not settled", lsn, e.id, e.at)
 		}
 		pg.confirmed = max(pg.confirmed, lsn)
 		return nil

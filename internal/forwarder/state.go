@@ -48,7 +48,10 @@ type Status struct {
 	InFlight     int
 	Oldest       time.Time // commit of the oldest event that is not settled; zero if there is none
 	ConfirmedLSN pglogrepl.LSN
-	WalsenderPID uint32 // when it held the slot last
+	WalsenderPID uint32 // when it held the slot last; 0 if another process has led since
+
+	// ReceiptError says why receipts cannot be written. It is empty if they can.
+	ReceiptError string
 }
 
 // Status returns a copy of the status. Any goroutine may call it.
@@ -61,9 +64,13 @@ func (f *Forwarder) Status() (copied Status) {
 type statusLog struct {
 	log *slog.Logger
 
+	// changed is signalled at each change of state.
+	changed chan struct{}
+
 	mu sync.Mutex
 	Status
-	loggedAt time.Time
+	loggedAt             time.Time
+	receiptErrorLoggedAt time.Time
 }
 
 func (s *statusLog) update(change func(*Status)) {
@@ -76,6 +83,25 @@ func (s *statusLog) setOldest(committed time.Time) {
 	s.update(func(s *Status) { s.Oldest = committed })
 }
 
+// setReceiptError records the result of writing receipts. It logs failures once per minute.
+func (s *statusLog) setReceiptError(err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	if err == nil {
+		s.ReceiptError = ""
+		return
+	}
+
+	reason, hint := fault.Describe(err)
+	s.ReceiptError = reason
+
+	if time.Since(s.receiptErrorLoggedAt) >= reminderEvery {
+		s.receiptErrorLoggedAt = time.Now()
+		s.log.Warn("cannot write receipts", "reason", reason, "effect", "the slot does not advance, so it retains WAL", "hint", hint)
+	}
+}
+
 func (s *statusLog) enter(state State, reason, effect string, attrs ...any) {
 	s.change(Change{State: state, Reason: reason, Effect: effect}, s.log.Info, attrs...)
 }
@@ -83,7 +109,7 @@ func (s *statusLog) enter(state State, reason, effect string, attrs ...any) {
 // fail shows why nothing is delivered.
 func (s *statusLog) fail(why *fault.Error) {
 	reason, hint := fault.Describe(why)
-	to := Change{State: Retrying, Reason: reason, Effect: "nothing lost; events wait in PostgreSQL", Fault: why}
+	to := Change{State: Retrying, Reason: reason, Effect: "new events wait in PostgreSQL", Fault: why}
 	write := s.log.Warn
 	if why.Class != fault.Transient {
 		to.State, to.Effect, write = Failed, "this process delivers nothing until that is fixed", s.log.Error
@@ -112,6 +138,10 @@ func (s *statusLog) change(to Change, write func(string, ...any), attrs ...any) 
 		return
 	}
 	s.Change, s.loggedAt = to, time.Now()
+	select {
+	case s.changed <- struct{}{}:
+	default:
+	}
 	attrs = append([]any{"effect", to.Effect}, attrs...)
 	if to.Reason != "" {
 		attrs = append([]any{"reason", to.Reason}, attrs...)

@@ -56,12 +56,12 @@ func Check(ctx context.Context, conn *pgx.Conn, cfg sink.ClientConfig, opts Opti
 		}
 	}
 	if fs.Fault() == nil {
-		err = fs.CheckGap(ctx, conn, opts.Names)
+		fs.AddError(fs.checkReceipts(ctx, conn, nats.Reader(opts.Stream.Name), opts.Names))
 		fs.AddError(probe(ctx, cfg, opts))
 	}
 	fs.adviseRights(plan.pg.Server.Role, opts.Table, plan.pg.Table, "SELECT", "DELETE")
 	fs.adviseRights(plan.pg.Server.Role, opts.Table.Replay(), plan.pg.Replay, "SELECT", "INSERT", "DELETE")
-	err = cmp.Or(err, fs.adviseServer(ctx, conn), fs.advisePublication(ctx, conn, opts.Names, plan.pg.Publication))
+	err = cmp.Or(fs.adviseServer(ctx, conn), fs.advisePublication(ctx, conn, opts.Names, plan.pg.Publication))
 	if err == nil && nats != nil {
 		err = fs.adviseStream(ctx, nats, opts.Stream.Name)
 	}
@@ -174,6 +174,9 @@ func (fs *Findings) adviseStream(ctx context.Context, nats *sink.Client, name st
 		fs.warn("stream-limit", fmt.Sprintf("nats stream edit %s --max-msgs=-1 --max-bytes=-1", name),
 			"stream %s has %d messages (max_msgs %d) and %d bytes (max_bytes %d): when it is full, %s",
 			name, stream.Messages, stream.MaxMsgs, stream.Bytes, stream.MaxBytes, effect)
+	}
+	if stream.Retention == "interest" && stream.Consumers == 0 {
+		fs.warn("stream-no-interest", "nats consumer add "+name, "stream %s has interest retention and no consumer: it discards every event", name)
 	}
 	if stream.MaxMsgSize > 0 {
 		fs.warn("stream-message-size", fmt.Sprintf("nats stream edit %s --max-msg-size=-1", name),

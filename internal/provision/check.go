@@ -42,7 +42,7 @@ func (pg Postgres) Check(names Names) Findings {
 	fs.checkSlot(pg, names)
 	fs.checkDeadLetters(pg, names)
 	for _, g := range pg.missingReceiptGrants {
-		fs.fail("receipt-privileges", g.sql(pg.Server.Role), "role %s lacks privileges on table %s", pg.Server.Role, g.table)
+		fs.fail(CodeReceiptPrivileges, g.sql(pg.Server.Role), "role %s lacks privileges on table %s", pg.Server.Role, g.table)
 	}
 	return fs
 }

@@ -1,12 +1,9 @@
 package provision
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"strings"
-
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
@@ -51,15 +48,6 @@ func (fs *Findings) fail(code, fix, format string, args ...any) {
 
 func (fs *Findings) warn(code, fix, format string, args ...any) {
 	fs.add(LevelWarn, code, fix, format, args...)
-}
-
-// CheckGap finds rows that the slot never brings. They do not stop other events, so start only logs when it notes them.
-func (fs *Findings) CheckGap(ctx context.Context, conn *pgx.Conn, names Names) error {
-	reason, err := names.Delivery().OpenGap(ctx, conn)
-	if err == nil && reason != "" {
-		fs.fail("gap", "outbox-cdc recover", "%s", reason)
-	}
-	return err
 }
 
 // Fault returns the first failure as an error that a person must fix (exit code 3), or nil.

@@ -41,9 +41,11 @@ type Servers struct {
 	Stream      Stream             `json:"stream"`
 	LastEvent   *sink.Scanned      `json:"last_event"`
 	DeadLetters *int64             `json:"dead_letters"` // open ones
+	GapEvents   *int64             `json:"gap_events"`   // as of the last audit
 
 	leaderSince          *time.Time
 	letters              []store.StoredDeadLetter // the oldest open ones
+	receipts             receiptState
 	findings             provision.Findings
 	postgresErr, natsErr error
 }
@@ -62,6 +64,9 @@ type Stream struct {
 	Messages     *uint64 `json:"messages"`
 	Bytes        *uint64 `json:"bytes"`
 	LastSequence *uint64 `json:"last_sequence"`
+
+	// discardsAll means that the stream has interest retention and no consumer.
+	discardsAll bool
 }
 
 // Levels of verdicts, stops and changes.

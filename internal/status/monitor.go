@@ -93,6 +93,7 @@ func (m *Monitor) Document() Document {
 	d.At, d.Process = time.Now(), &p
 	if p.Leads {
 		d.Leader = &p.Host
+		d.receipts.failure = s.ReceiptError
 	}
 	if keepsUp(s) || s.State == forwarder.Streaming && s.Oldest.IsZero() && d.WaitingEvents == nil {
 		d.Flow = Flow{EventsPerSecond: d.EventsPerSecond, WaitingEvents: new(int64(s.InFlight))}

@@ -34,6 +34,9 @@ type Reader struct {
 	NATS        sink.ClientConfig
 	Stream      string
 
+	// DetectSource replaces Source with the name that the slot's last leader used.
+	DetectSource bool
+
 	conn   *pgx.Conn
 	client *sink.Client
 
@@ -46,6 +49,7 @@ type Reader struct {
 // Read returns the document as it looks from outside of the forwarders. A server that is away is a part of it.
 func (r *Reader) Read(ctx context.Context) Document {
 	d := r.read(ctx, true)
+	r.compareReceipts(ctx, &d)
 	d.decide()
 	return d
 }
@@ -118,7 +122,13 @@ func (r *Reader) readPostgres(ctx context.Context, d *Document) (server provisio
 			d.Publication.Tables = append(d.Publication.Tables, t.Name)
 		}
 	}
-	return pg.Server, cmp.Or(r.readHosts(ctx, d), r.readDeadLetters(ctx, d))
+	if err := r.readHosts(ctx, d); err != nil {
+		return server, err
+	}
+	if err := r.readSourceState(ctx, d); err != nil {
+		return server, err
+	}
+	return pg.Server, r.readDeadLetters(ctx, d)
 }
 
 // readHosts finds the forwarders by their replication connections. A standby keeps one only while it could take over.
@@ -155,7 +165,7 @@ func (r *Reader) readDeadLetters(ctx context.Context, d *Document) error {
 		return nil
 	}
 	d.letters, err = r.Delivery().ListDeadLetters(ctx, r.conn, r.Source, lettersMax)
-	return cmp.Or(err, d.findings.CheckGap(ctx, r.conn, r.Names))
+	return err
 }
 
 func (r *Reader) readStream(ctx context.Context, d *Document, source string) (err error) {
@@ -176,6 +186,7 @@ func (r *Reader) readStream(ctx context.Context, d *Document, source string) (er
 	if d.Stream.Exists = &s.Exists; !s.Exists {
 		return nil
 	}
+	d.Stream.discardsAll = s.Retention == "interest" && s.Consumers == 0
 	d.Stream.Messages, d.Stream.Bytes, d.Stream.LastSequence = &s.Messages, &s.Bytes, &s.LastSequence
 	if d.LastEvent, err = r.client.LastEvent(ctx, r.Stream, source, r.Subject); err != nil {
 		return err
@@ -183,7 +194,7 @@ func (r *Reader) readStream(ctx context.Context, d *Document, source string) (er
 	from := s.ServerTime.Add(-rateWindow)
 	if s.LastTime.Before(from) || d.LastEvent != nil && d.LastEvent.StoredAt.Before(from) {
 		d.EventsPerSecond = new(0.0)
-	} else if first, _ := r.client.FirstSince(ctx, r.Stream, from); first != nil { // an old server leaves the rate unknown
+	} else if first, _ := r.client.Reader(r.Stream).FirstSince(ctx, from); first != nil { // an old server leaves the rate unknown
 		d.EventsPerSecond = new(max(0, float64(s.LastSequence+1)-float64(first.Sequence)) / rateWindow.Seconds())
 	}
 	return nil

@@ -17,6 +17,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -24,7 +26,6 @@ import (
 const (
 	behindAfter = 2 * time.Second // an event that waits for longer is a backlog
 	codeAtRisk  = "slot-unreserved"
-	codeGap     = "gap"
 
 	atPostgres, atForwarder, atNATS = 0, 1, 2 // in Document.Way
 )
@@ -37,10 +38,28 @@ func (d *Document) Fault() error {
 		return why
 	case d.warning() != nil:
 		return d.warning()
-	case d.Delivering || d.WaitingEvents != nil && *d.WaitingEvents == 0:
+	case d.Delivering || d.isNothingWaiting():
 		return nil
 	}
 	return fault.NewTransient("not delivering: "+d.Reason, hint, nil)
+}
+
+func (d *Document) isNothingWaiting() bool {
+	awaitsRestore := d.receipts.restoring || d.receipts.comparison.Outcome != receipt.Intact
+
+	return !awaitsRestore && d.WaitingEvents != nil && *d.WaitingEvents == 0
+}
+
+// isWarning reports whether a finding requires an operator although delivery continues.
+func (d *Document) isWarning(f provision.Finding) bool {
+	switch f.Code {
+	case store.CodeGap, codeAtRisk:
+		return true
+	case provision.CodeReceiptPrivileges:
+		return d.Leader != nil
+	default:
+		return false
+	}
 }
 
 // problem returns why nothing is delivered, or nil. A forwarder knows that better than a look from outside.
@@ -48,8 +67,8 @@ func (d *Document) problem() *fault.Error {
 	if d.Process != nil {
 		return d.Process.Forwarder.Fault
 	}
-	stopping := slices.DeleteFunc(slices.Clone(d.findings), func(f provision.Finding) bool { return f.Code == codeGap })
-	if err := cmp.Or(d.postgresErr, stopping.Fault(), d.natsErr); err != nil {
+	stopping := slices.DeleteFunc(slices.Clone(d.findings), d.isWarning)
+	if err := cmp.Or(d.postgresErr, d.otherTable(), stopping.Fault(), d.leaderFailure(), d.natsErr, d.receipts.comparison.Err()); err != nil {
 		return fault.Classify(err)
 	}
 	return nil
@@ -58,9 +77,12 @@ func (d *Document) problem() *fault.Error {
 // warning returns what needs a person although it stops no delivery, or nil.
 func (d *Document) warning() *fault.Error {
 	for _, f := range d.findings {
-		if f.Code == codeGap || f.Code == codeAtRisk {
+		if d.isWarning(f) {
 			return fault.NewOperator(f.Code, f.Message, f.Fix, nil)
 		}
+	}
+	if d.receipts.failure != "" {
+		return fault.NewOperator(codeReceiptsFailing, "receipts cannot be written: "+d.receipts.failure, "outbox-cdc check", nil)
 	}
 	return nil
 }
@@ -101,12 +123,12 @@ func (d *Document) decide() {
 	case d.warning() != nil:
 		d.sayWarning(d.warning())
 	case d.Leader == nil && d.Process == nil:
-		d.Reason = "no forwarder holds the slot"
+		d.Reason = d.withLeaderReason("no forwarder holds the slot")
 		d.say("no-forwarder", broken, sentences(d.Reason, d.waiting()), d.kept())
 		d.Verdict.Next = &Next{"Start one. If one runs, its log says why it does not lead:", "outbox-cdc start"}
 		d.Way[atForwarder].Level = broken
 	case stalled:
-		d.Reason = "the leader holds the slot, but nothing arrives"
+		d.Reason = d.withLeaderReason("the leader holds the slot, but nothing arrives")
 		d.say("stalled", broken, sentences(d.Reason, d.waiting()), d.kept())
 		d.Verdict.Next = &Next{"The leader's log says why. To look at both servers:", "outbox-cdc check"}
 		d.Way[atForwarder].Level = broken
@@ -131,27 +153,35 @@ func (d *Document) sayProblem(why *fault.Error) {
 	}
 	const askYourself = "Is it the server or the network? See whether it answers you:"
 	switch {
+	case why.Code == codeOtherTable:
+		d.say(why.Code, late, "This slot belongs to another table.", sentences(d.Reason))
+	case why.Code == receipt.CodeRolledBack:
+		d.say(why.Code, broken, "The stream has lost acknowledged messages.",
+			"A running forwarder republishes them automatically, as far as their rows still exist.")
+		next = Next{"If no forwarder is running, start one:", "outbox-cdc start"}
+	case why.Code == receipt.CodeRecreated:
+		d.say(why.Code, broken, "Delivery has stopped: the stream was recreated.", sentences(d.Reason))
+		next.Text = "To refill the stream from the table:"
 	case why.Code == sink.CodeNoAnswer:
 		d.say("nats-away", broken, sentences("NATS does not answer", d.waiting()), d.kept()+" They go out in order as soon as NATS is back.")
 		next = Next{askYourself, "nats server check connection --server " + d.Way[at].Place}
-	case why.Class == fault.Transient && at == atPostgres && postgresAway(why):
+	case why.Class == fault.Transient && at == atPostgres && !fault.NeedsRecover(why) && postgresAway(why):
 		d.say("postgres-away", broken, "PostgreSQL does not answer. No events arrive.",
-			"No event is lost: what was committed stays in the slot, and goes out in order as soon as PostgreSQL is back.")
+			"Delivery resumes when PostgreSQL is reachable again.")
 		host, port, _ := net.SplitHostPort(d.Way[at].Place) // we have joined them
 		next = Next{askYourself, cmp.Or(why.Hint, "pg_isready -h "+host+" -p "+port)}
-	case why.Hint == fault.HintRecover:
+	case fault.NeedsRecover(why):
 		if d.State = "slot-lost"; why.Code == "slot-missing" {
 			d.State = why.Code
 		}
 		d.say(d.State, broken, "Delivery has stopped: the slot is "+strings.TrimPrefix(d.State, "slot-")+".",
-			"No event is lost as long as its row is still in the table.")
-		next.Text = "Make a new slot and send every event that the stream lacks, none twice:"
+			"Undelivered events can be recovered only if their rows are still in the table.")
+		next.Text = "Replace the slot and publish every row that has no receipt:"
 	default:
 		if strings.HasSuffix(why.Code, "-missing") {
 			d.State = "not-set-up"
 		}
-		d.say(why.Code, broken, sentences("Delivery has stopped", d.waiting()),
-			sentences(d.Reason, "No event is lost as long as its row is still in the table"))
+		d.say(why.Code, broken, sentences("Delivery has stopped", d.waiting()), sentences(d.Reason))
 	}
 	d.Verdict.Next = &next
 	d.Way[at].Level, d.Way[at].Note = broken, sentences(d.Reason)
@@ -169,9 +199,13 @@ func postgresAway(err error) bool {
 
 func (d *Document) sayWarning(why *fault.Error) {
 	d.Reason = why.Error()
-	d.say(why.Code, broken, "The slot is about to be lost.", sentences(d.Reason, "No event is lost yet"))
-	if why.Code == codeGap {
-		d.say(why.Code, broken, "There is a gap: some events may be missing in the stream.", sentences(d.Reason, "They are still in the table"))
+	switch why.Code {
+	case codeAtRisk:
+		d.say(why.Code, broken, "The slot is about to be lost.", sentences(d.Reason))
+	case store.CodeGap:
+		d.say(why.Code, broken, "Some rows have not been delivered.", sentences(d.Reason))
+	default:
+		d.say(codeReceiptsFailing, broken, "Receipts cannot be written, so the slot retains WAL.", sentences(d.Reason))
 	}
 	d.Verdict.Since, d.Verdict.Next, d.Way[atPostgres].Level = nil, &Next{"The next step:", why.Hint}, late
 }
@@ -188,12 +222,17 @@ func (d *Document) sayDelivering(s forwarder.Status) {
 		detail = "Before that, delivery had stopped for " + Span(s.Since.Sub(s.Earlier[0].Since).Seconds()) + ". " + sentences(s.Effect)
 	}
 	switch {
+	case d.receipts.restoring:
+		d.say("restoring", late, "Republishing events that the stream has lost.", sentences(speed, "Newer events follow afterwards"))
 	case value(d.OldestSeconds) > behindAfter.Seconds():
 		headline := strings.TrimSuffix("Catching up: "+d.waiting(), ": ")
 		if d.CatchUpSeconds != nil {
 			headline += ", done in about " + Span(math.Ceil(*d.CatchUpSeconds/10)*10)
 		}
-		d.say("catching-up", late, headline+".", sentences(speed, "No event is lost; they go out in order"))
+		d.say("catching-up", late, headline+".", sentences(speed))
+	case d.Stream.discardsAll:
+		d.say("no-consumer", late, sentences(speed+", but the stream discards every event"), "It has interest retention and no consumer.")
+		d.Verdict.Next = &Next{"Create a consumer:", "nats consumer add " + d.Stream.Name}
 	case len(d.letters) > 0:
 		d.say("dead-letters", late, sentences(speed, events(*d.DeadLetters)+" could not be sent"),
 			"Such events are kept: outbox-cdc dead-letter list has the reasons. All others pass.")
@@ -229,6 +268,8 @@ func (d *Document) describeWay() {
 // waiting says how many events wait. It is empty if that is not known. Events that are on their way do not wait.
 func (d *Document) waiting() string {
 	switch n := value(d.WaitingEvents); {
+	case d.receipts.restoring:
+		return "events that the stream has lost are waiting to be republished"
 	case d.WaitingEvents == nil:
 		return ""
 	case n == 0 || d.Delivering && value(d.OldestSeconds) <= behindAfter.Seconds():
@@ -242,12 +283,12 @@ func (d *Document) waiting() string {
 
 func (d *Document) kept() string {
 	if why := d.warning(); why != nil {
-		return sentences(why.Error(), "The events are still in the table")
+		return sentences(why.Error())
 	}
 	if room := value(d.Slot.SafeWALSize); room > 0 {
-		return "No event is lost: PostgreSQL keeps them, with room for another " + humanize.IBytes(uint64(room)) + " of WAL."
+		return "The slot retains new events, with room for another " + humanize.IBytes(uint64(room)) + " of WAL."
 	}
-	return "No event is lost: PostgreSQL keeps them."
+	return "The slot retains new events."
 }
 
 func events(n int64) string {

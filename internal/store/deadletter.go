@@ -21,9 +21,9 @@ func (o Outbox) deadLetters() string {
 
 // DeadLetter is an event that is to be stored instead of published.
 type DeadLetter struct {
-	Source  string        // <system identifier>/<name>
-	Event   *decode.Event // without any value it stands for a gap: rows that the slot never sent
-	Subject string        // empty if there is none
+	Source  string // <system identifier>/<name>
+	Event   *decode.Event
+	Subject string // empty if there is none
 	// ReasonCode and Reason say what is wrong. They never hold a payload.
 	ReasonCode, Reason string
 	// Slot and WalsenderPID show that the caller still reads the slot.
@@ -104,7 +104,7 @@ func (o Outbox) DeadLettersFrom(ctx context.Context, conn *pgx.Conn, source stri
 	positions = map[decode.Position]bool{}
 	var text string
 	rows, err := conn.Query(ctx, "SELECT position FROM "+o.deadLetters()+
-		" WHERE event IS NOT NULL AND source = $1::text AND split_part(position, ':', 2)::pg_lsn >= $2::text::pg_lsn", source, fromLSN.String())
+		" WHERE source = $1::text AND split_part(position, ':', 2)::pg_lsn >= $2::text::pg_lsn", source, fromLSN.String())
 	if err == nil {
 		_, err = pgx.ForEachRow(rows, []any{&text}, func() error {
 			position, err := decode.ParsePosition(text)

@@ -17,6 +17,7 @@ import (
 
 func TestMain(m *testing.M) {
 	stallTimeout = time.Second
+	slotPatience = 0
 	os.Exit(testenv.Main(m))
 }
 

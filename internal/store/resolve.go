@@ -25,7 +25,7 @@ type StoredDeadLetter struct {
 	ResolvedAt *time.Time        `json:"resolved_at,omitempty"`
 	Resolution *string           `json:"resolution,omitempty"`
 	Payload    *string           `json:"payload,omitempty"`
-	Event      map[string]string `json:"event,omitempty"` // by column; nil for a gap
+	Event      map[string]string `json:"event,omitempty"` // by column
 }
 
 const listed = "SELECT id, event_id, subject, position, reason_code, reason, dead_at"
@@ -65,14 +65,14 @@ func (o Outbox) DeadLetter(ctx context.Context, conn *pgx.Conn, sourceName, id s
 const retried = "retried"
 
 // RetryDeadLetters sends open dead letters again and returns how many there are. An event that still cannot be
-// published becomes a new dead letter. IDs are as in DeadLetter; none stands for all, but for gaps.
+// published becomes a new dead letter. IDs are as in DeadLetter; none stands for all.
 func (o Outbox) RetryDeadLetters(ctx context.Context, conn *pgx.Conn, sourceName string, ids []string) (sent int64, err error) {
 	t, err := o.open(ctx, conn)
 	if err != nil {
 		return 0, err
 	}
 	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		numbers, err := o.resolve(ctx, tx, retried, "event IS NOT NULL", sourceName, ids)
+		numbers, err := o.resolve(ctx, tx, retried, sourceName, ids)
 		if err != nil {
 			return err
 		}
@@ -88,7 +88,7 @@ func (o Outbox) RetryDeadLetters(ctx context.Context, conn *pgx.Conn, sourceName
 // DiscardDeadLetters resolves open dead letters: their events are never published. IDs are as in RetryDeadLetters.
 func (o Outbox) DiscardDeadLetters(ctx context.Context, conn *pgx.Conn, sourceName string, ids []string) (discarded int64, err error) {
 	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		numbers, err := o.resolve(ctx, tx, "discarded", "true", sourceName, ids)
+		numbers, err := o.resolve(ctx, tx, "discarded", sourceName, ids)
 		discarded = int64(len(numbers))
 		return err
 	})
@@ -96,8 +96,8 @@ func (o Outbox) DiscardDeadLetters(ctx context.Context, conn *pgx.Conn, sourceNa
 }
 
 // resolve marks open dead letters and returns their numbers. It fails unless there is one for each ID.
-func (o Outbox) resolve(ctx context.Context, tx pgx.Tx, resolution, where, sourceName string, ids []string) (numbers []int64, err error) {
-	sql := "UPDATE " + o.deadLetters() + " SET resolved_at = now(), resolution = '" + resolution + "' WHERE " + openOfSource + " AND " + where
+func (o Outbox) resolve(ctx context.Context, tx pgx.Tx, resolution, sourceName string, ids []string) (numbers []int64, err error) {
+	sql := "UPDATE " + o.deadLetters() + " SET resolved_at = now(), resolution = '" + resolution + "' WHERE " + openOfSource
 	args := []any{sourceName}
 	if len(ids) > 0 { // the number counts first: event ids may be numbers too
 		sql += " AND id IN (SELECT (SELECT id FROM " + o.deadLetters() + " WHERE " + openOfSource +

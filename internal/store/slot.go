@@ -4,61 +4,207 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
-// Wait returns once the slot has confirmed everything that was committed before the call. The error is transient if
-// that takes longer than timeout.
-func Wait(ctx context.Context, conn *pgx.Conn, slot string, timeout time.Duration) error {
-	markLSN, err := mark(ctx, conn)
-	if err != nil {
-		return err
+// ErrSlotTooOld reports that the slot predates its publication, so the server can never decode it.
+var ErrSlotTooOld error = fault.NewOperator("slot-too-old",
+	"the slot is older than its publication: the server cannot read it", fault.HintRecover, nil)
+
+const (
+	slotPollInterval = 50 * time.Millisecond
+
+	// maxCopyLagBytes limits the WAL that is decoded a second time to examine a backlog.
+	maxCopyLagBytes = 512 << 20
+)
+
+// slotPatience is how long a leader is given to pass a barrier before its backlog is examined.
+var slotPatience = 5 * time.Second
+
+// writeBarrier returns an LSN after every transaction committed so far. The message is
+// transactional because the server leaves other messages unflushed for seconds.
+func (c *comparison) writeBarrier(ctx context.Context) (string, error) {
+	c.progress.begin("waiting for the slot", 0)
+
+	var lsn string
+	if err := c.conn.QueryRow(ctx, "SELECT pg_logical_emit_message(true, 'outbox-cdc', '')::text").Scan(&lsn); err != nil {
+		return "", fmt.Errorf("write barrier to WAL: %w", err)
 	}
-	var progress slotProgress
-	done, err := poll(ctx, timeout, 50*time.Millisecond, func() (bool, error) {
-		progress, err = readProgress(ctx, conn, slot, markLSN)
-		return progress.Passed, err
-	})
-	if err != nil || done {
-		return err
-	}
-	why, hint := "slot "+slot+" is at "+progress.ConfirmedLSN+" of "+markLSN, "outbox-cdc status"
-	if !progress.Active {
-		why, hint = "no forwarder reads slot "+slot, "outbox-cdc start"
-	}
-	return fault.NewTransient(fmt.Sprintf("not everything was delivered within %s: %s", timeout, why), hint, nil)
+
+	return lsn, nil
 }
 
-// mark returns a WAL position behind everything that is committed. It takes a transaction of its own: the server
-// would leave another message unflushed for some time.
-func mark(ctx context.Context, conn *pgx.Conn) (markLSN string, err error) {
-	if err := conn.QueryRow(ctx, "SELECT pg_logical_emit_message(true, 'outbox-cdc', '')::text").Scan(&markLSN); err != nil {
-		return "", fmt.Errorf("write a mark into the WAL: %w", err)
-	}
-	return markLSN, nil
-}
-
-// slotProgress is how far a slot has got.
+// slotProgress describes a slot relative to a barrier.
 type slotProgress struct {
-	Active       bool
-	Passed       bool // it has confirmed the mark
-	ConfirmedLSN string
+	active bool
+
+	// lagBytes is the WAL between the slot and the barrier. It is zero once the slot has passed it.
+	lagBytes int64
+
+	// receiptNumber shows progress during a restore or a large transaction, when the slot stands still.
+	receiptNumber int64
 }
 
-func readProgress(ctx context.Context, conn *pgx.Conn, slot, markLSN string) (p slotProgress, err error) {
-	err = conn.QueryRow(ctx, `SELECT active, confirmed_flush_lsn >= $2::text::pg_lsn, confirmed_flush_lsn::text
-		FROM pg_replication_slots WHERE slot_name = $1::text`, slot, markLSN).Scan(&p.Active, &p.Passed, &p.ConfirmedLSN)
+func (p slotProgress) passed() bool {
+	return p.lagBytes == 0
+}
+
+const slotProgressSQL = `
+	SELECT active,
+	       greatest($2::pg_lsn - coalesce(confirmed_flush_lsn, '0/0'), 0)::bigint,
+	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $3)
+	FROM pg_replication_slots
+	WHERE slot_name = $1::text`
+
+func (c *comparison) readSlotProgress(ctx context.Context, barrierLSN string) (slotProgress, error) {
+	var p slotProgress
+
+	err := c.conn.QueryRow(ctx, c.sql(slotProgressSQL), c.Slot, barrierLSN, c.SourceName).Scan(&p.active, &p.lagBytes, &p.receiptNumber)
 	if errors.Is(err, pgx.ErrNoRows) {
-		return p, fault.NewOperator("slot-missing", "slot "+slot+" does not exist", "outbox-cdc recover", nil)
+		return p, fault.NewOperator("slot-missing", "slot "+c.Slot+" does not exist", fault.HintRecover, nil)
 	}
 	if err != nil {
-		return p, fmt.Errorf("read slot %s: %w", slot, err)
+		return p, fmt.Errorf("read slot %s: %w", c.Slot, err)
 	}
+
 	return p, nil
+}
+
+// slotAccess says what awaitSlot may do instead of waiting for a leader.
+type slotAccess struct {
+	// peekIfFree allows reading an inactive slot. No forwarder can start in the meantime.
+	peekIfFree bool
+
+	// copyIfSlow allows reading a temporary copy of the slot while the leader has a backlog.
+	copyIfSlow bool
+}
+
+// awaitSlot returns once every committed event that the slot delivers has a receipt or a dead
+// letter, or is listed in pg_temp.outbox_pending. It fails if the leader makes no progress.
+func (c *comparison) awaitSlot(ctx context.Context, access slotAccess) error {
+	barrierLSN, err := c.writeBarrier(ctx)
+	if err != nil {
+		return err
+	}
+
+	var previous slotProgress
+	startedAt := time.Now()
+	advancedAt := startedAt
+
+	_, err = poll(ctx, math.MaxInt64, slotPollInterval, func() (bool, error) {
+		slot, err := c.readSlotProgress(ctx, barrierLSN)
+		if err != nil || slot.passed() {
+			return true, err
+		}
+
+		isSlow := time.Since(startedAt) > slotPatience && slot.lagBytes <= maxCopyLagBytes
+
+		switch {
+		case access.peekIfFree && !slot.active:
+			// A forwarder may have acquired the slot just now.
+			return retryOn(c.readPending(ctx, false), objectInUse)
+
+		case access.copyIfSlow && isSlow:
+			// Without a free slot for the copy, keep waiting.
+			access.copyIfSlow = false
+			return retryOn(c.readPending(ctx, true), configurationLimitExceeded)
+
+		case slot.lagBytes != previous.lagBytes || slot.receiptNumber != previous.receiptNumber:
+			previous = slot
+			advancedAt = time.Now()
+
+		case time.Since(advancedAt) > stallTimeout:
+			message := fmt.Sprintf("slot %s has made no progress for %s", c.Slot, stallTimeout)
+			return false, fault.NewTransient(message, "outbox-cdc status", nil)
+		}
+
+		return false, nil
+	})
+
+	return err
+}
+
+const (
+	copySlotSQL = `SELECT slot_name FROM pg_copy_logical_replication_slot($1::text::name, 'outbox_cdc_' || pg_backend_pid(), true)`
+
+	peekSlotSQL = `
+		SELECT data
+		FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, 'proto_version', '1', 'publication_names', $2)`
+
+	isOutboxRelationSQL = `
+		SELECT $1::oid = $2::text::regclass OR $1::oid IN (SELECT relid FROM pg_partition_tree($2::text::regclass))`
+)
+
+// readPending lists the events of the slot in pg_temp.outbox_pending, without consuming them.
+func (c *comparison) readPending(ctx context.Context, useCopy bool) error {
+	c.progress.begin("reading the slot", 0)
+
+	// PostgreSQL 18 only warns about a publication that it cannot find, and omits its rows.
+	skippedPublication := false
+	onNotice := func(_ *pgconn.PgConn, notice *pgconn.Notice) {
+		skippedPublication = skippedPublication || notice.File == "pgoutput.c"
+	}
+
+	err := c.onSecondConn(ctx, onNotice, func(conn *pgx.Conn) error {
+		slot := c.Slot
+		if useCopy {
+			if err := conn.QueryRow(ctx, copySlotSQL, c.Slot).Scan(&slot); err != nil {
+				return err
+			}
+		}
+
+		return c.peekSlot(ctx, conn, slot)
+	})
+	if skippedPublication || sqlState(err) == undefinedObject {
+		return ErrSlotTooOld
+	}
+	if err != nil {
+		return fmt.Errorf("read slot %s: %w", c.Slot, err)
+	}
+
+	return nil
+}
+
+func (c *comparison) peekSlot(ctx context.Context, conn *pgx.Conn, slot string) error {
+	pending := &tempTableWriter{conn: c.conn, table: "outbox_pending", columns: []string{"event_id"}}
+	decoder := decode.New(decode.Config{
+		Table:    c.Table,
+		Replay:   c.Table.Replay(),
+		Mapping:  c.Columns,
+		Required: []decode.Field{decode.FieldEventID},
+		AcceptRelation: func(r decode.Relation) (accept bool, err error) {
+			err = c.conn.QueryRow(ctx, isOutboxRelationSQL, r.OID, c.Table.String()).Scan(&accept)
+			return accept, err
+		},
+	})
+
+	rows, err := conn.Query(ctx, peekSlotSQL, slot, decode.QuoteIdentifier(c.Publication))
+	if err != nil {
+		return err
+	}
+
+	var data []byte
+	_, err = pgx.ForEachRow(rows, []any{&data}, func() error {
+		change, err := decoder.Decode(data)
+		if err != nil || change.Kind != decode.ChangeEvent {
+			return err
+		}
+
+		return pending.write(ctx, receipt.NormalizeID(string(change.Event.Value(decode.FieldEventID))))
+	})
+	if err != nil {
+		return err
+	}
+
+	return pending.flush(ctx)
 }
 
 // poll calls done until it returns true. After timeout it returns false.

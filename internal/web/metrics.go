@@ -27,6 +27,9 @@ type scrape chan<- prometheus.Metric
 func (out scrape) collect(d status.Document) {
 	s := d.Process.Forwarder
 	out.put("events_published_total", "Events that the stream stored and acknowledged.", float64(s.Published), nil)
+	out.put("events_restored_total", "Events republished after the stream lost their messages.", float64(s.Restored), nil)
+	out.put("events_lost_total", "Events that the stream lost and whose rows no longer exist.", float64(s.Lost), nil)
+	out.putKnown("gap_events", "Rows that the slot has skipped and that have no receipt, as of the last audit.", d.GapEvents)
 	out.put("publish_retries_total", "Messages sent again after a failure or a timeout.", float64(s.Retries), nil)
 	out.putEach("events_skipped_total", "Events not stored again because the stream holds them.", "reason",
 		map[string]int{"already-stored": s.AlreadyStored, "duplicate": s.Duplicates})

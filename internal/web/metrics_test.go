@@ -29,11 +29,12 @@ func fullDocument() status.Document {
 	d.Process.Forwarder = forwarder.Status{
 		Change: forwarder.Change{State: forwarder.Retrying}, InFlight: 5, Oldest: time.Unix(40, 0), ConfirmedLSN: 7,
 		Counters: forwarder.Counters{
-			Published: 3, Retries: 6, AlreadyStored: 8, Duplicates: 4, PostgresReconnects: 9, NATSReconnects: 10,
+			Published: 3, Restored: 16, Lost: 17, Retries: 6, AlreadyStored: 8, Duplicates: 4, PostgresReconnects: 9, NATSReconnects: 10,
 			DeadLetters: map[string]int{"refused": 11}, Delays: [19]int{16: 1, 17: 1, 18: 1}, DelaySumSeconds: 12,
 		},
 	}
 	d.DeadLetters, d.Slot.LagBytes, d.Slot.RetainedBytes, d.Slot.SafeWALSize = new(int64(2)), new(int64(13)), new(int64(14)), new(int64(15))
+	d.GapEvents = new(int64(18))
 	return d
 }
 
@@ -48,9 +49,12 @@ commit_to_ack_seconds_count 3
 confirmed_lsn 7
 dead_letters 2
 dead_letters_total{reason="refused"} 11
+events_lost_total 17
 events_published_total 3
+events_restored_total 16
 events_skipped_total{reason="already-stored"} 8
 events_skipped_total{reason="duplicate"} 4
+gap_events 18
 in_flight_events 5
 oldest_unacked_seconds 60
 publish_retries_total 6

@@ -1,0 +1,158 @@
+package receipt
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
+
+// newLedger returns an empty ledger and the system identifier of its cluster.
+func newLedger(t *testing.T) (Ledger, string) {
+	t.Helper()
+
+	url := testenv.Postgres(t).NewDatabase(t)
+	testenv.Exec(t, url, migrations.Outbox("public", "outbox").Script())
+	systemID := testenv.Query(t, url, "SELECT system_identifier FROM pg_control_system()")[0]
+
+	return Ledger{DB: testenv.Connect(t, url), Schema: "public", Source: "shop"}, systemID
+}
+
+func event(n uint64) Event {
+	return Event{ID: fmt.Sprint("e", n), Position: decode.Position{Timeline: 1, CommitLSN: 1 << 40, Ordinal: n}, Republished: "replay"[:n%7]}
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestStaleWriterCannotAppendOrRewind(t *testing.T) {
+	ledger, _ := newLedger(t)
+	must(t, ledger.Init(t.Context()))
+	must(t, ledger.Append(t.Context(), Receipt{Number: 2}))
+
+	for _, number := range []int64{2, 4} {
+		if err := ledger.Append(t.Context(), Receipt{Number: number}); !errors.Is(err, ErrConflict) {
+			t.Errorf("append receipt %d: %v", number, err)
+		}
+	}
+
+	if err := ledger.Rewind(t.Context(), Comparison{Newest: Receipt{Number: 1}}, Void); !errors.Is(err, ErrConflict) {
+		t.Errorf("rewind: %v", err)
+	}
+}
+
+func TestVoidReceiptsReturnEveryEventInPages(t *testing.T) {
+	ledger, systemID := newLedger(t)
+	recorder := NewRecorder(Receipt{}, nil)
+
+	var want []Event
+	for n := range uint64(40_000) {
+		want = append(want, event(n))
+		recorder.Add(Mark{SystemID: systemID, Position: event(n).Position, Sequence: n + 1}, event(n))
+	}
+
+	written, err := recorder.Flush(t.Context(), ledger)
+	must(t, err)
+	must(t, ledger.Rewind(t.Context(), Comparison{Newest: Receipt{Number: int64(written)}}, Void))
+
+	var got []Event
+	var after decode.Position
+
+	pages := 0
+	for ; ; pages++ {
+		page, err := ledger.VoidAfter(t.Context(), after)
+		must(t, err)
+		if len(page) == 0 {
+			break
+		}
+
+		for _, r := range page {
+			got = append(got, r.Events...)
+			after = r.Mark.Position
+		}
+	}
+
+	if !slices.Equal(got, want) || pages < 3 {
+		t.Errorf("got %d events in %d pages, want the same %d in at least 3", len(got), pages, len(want))
+	}
+}
+
+func TestStaleAuditCannotReopenAGap(t *testing.T) {
+	ledger, _ := newLedger(t)
+
+	must(t, ledger.CloseGap(t.Context()))
+	must(t, ledger.SaveAudit(t.Context(), SourceState{GapEvents: 5}))
+
+	if state, err := ledger.SourceState(t.Context()); err != nil || state.GapEvents != 0 {
+		t.Errorf("got %+v, %v", state, err)
+	}
+}
+
+type appendResult struct{ err error }
+
+func (a appendResult) Append(context.Context, Receipt) error { return a.err }
+
+func TestUnwrittenReceiptsHoldBackLSNAndPublisher(t *testing.T) {
+	var confirmed pglogrepl.LSN
+	recorder := NewRecorder(Receipt{}, func(lsn pglogrepl.LSN) { confirmed = lsn })
+
+	recorder.Release(1)
+	recorder.Add(Mark{}, Event{ID: string(make([]byte, maxPendingBytes))})
+	recorder.Release(2)
+
+	cancelled, cancel := context.WithCancel(t.Context())
+	cancel()
+
+	if _, err := recorder.Flush(t.Context(), appendResult{os.ErrClosed}); err == nil || confirmed != 1 {
+		t.Errorf("failed write: confirmed %d, error %v", confirmed, err)
+	}
+	if recorder.WaitForCapacity(cancelled) == nil {
+		t.Error("a full recorder has capacity")
+	}
+
+	if _, err := recorder.Flush(t.Context(), appendResult{}); err != nil || confirmed != 2 {
+		t.Errorf("successful write: confirmed %d, error %v", confirmed, err)
+	}
+	must(t, recorder.WaitForCapacity(cancelled))
+}
+
+// secondlyStream has stored message n at n seconds after the Unix epoch.
+type secondlyStream struct{ stream }
+
+func (secondlyStream) FirstSince(_ context.Context, at time.Time) (*sink.Scanned, error) {
+	return &sink.Scanned{Sequence: uint64(at.Unix())}, nil
+}
+
+func TestScanSkipsOnlyMessagesFromIdlePeriods(t *testing.T) {
+	for _, tc := range []struct {
+		lastSeq uint64
+		idleAt  time.Time
+		want    uint64
+	}{
+		{lastSeq: 1_000_000, want: 11},
+		{lastSeq: 50_000, idleAt: time.Unix(40_000, 0), want: 11},
+		{lastSeq: 1_000_000, idleAt: time.Unix(500_000, 0), want: 499_880},
+		{lastSeq: 1_000_000, idleAt: time.Unix(999_999, 0), want: 900_000},
+	} {
+		if got := ScanStart(t.Context(), secondlyStream{}, sink.StreamStatus{LastSequence: tc.lastSeq}, 10, tc.idleAt); got != tc.want {
+			t.Errorf("%+v: got %d", tc, got)
+		}
+	}
+}

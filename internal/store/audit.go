@@ -1,0 +1,336 @@
+package store
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/dustin/go-humanize/english"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+)
+
+const (
+	auditInterval = time.Minute
+
+	// fullAuditInterval is how often the cursor is ignored, to catch rows with an out-of-order key.
+	fullAuditInterval = time.Hour
+
+	// auditRestFactor limits scans of the whole table to 1% of the time.
+	auditRestFactor = 100
+
+	// minCursorAdvance is the number of rows below which checking them again is cheap enough.
+	minCursorAdvance = 10_000
+)
+
+// CodeGap is the code of the error that [GapError] returns.
+const CodeGap = "gap"
+
+// GapError describes rows that have no receipt and that the slot will not deliver.
+func GapError(rows int64) error {
+	message := "there is a gap: the slot has skipped " + english.Plural(int(rows), "row", "") + " for which there is no receipt"
+
+	return fault.NewOperator(CodeGap, message, fault.HintRecover, nil)
+}
+
+// AuditResult is the result of one pass of an [Auditor].
+type AuditResult struct {
+	// Rows is the number of rows checked, which is all of them if Full is set.
+	Rows int64
+	Full bool
+
+	// GapEvents is the number of rows that have no receipt and that the slot will not deliver.
+	GapEvents int64
+
+	// Duration is the time spent in queries, excluding the wait for the slot.
+	Duration time.Duration
+
+	// NextDelay is the pause before the next pass.
+	NextDelay time.Duration
+}
+
+// Auditor repeatedly compares the outbox table with the receipts. The zero value is ready for use.
+//
+// If the table has an indexed column that grows with time, a pass checks only the rows after a
+// cursor. A row that is inserted below the cursor is found by the next full pass.
+type Auditor struct {
+	nextFullAt time.Time
+
+	// proposed becomes the cursor once its writers have finished and a pass has found no gap.
+	proposed *proposedCursor
+}
+
+// proposedCursor is the end of the table at some moment.
+type proposedCursor struct {
+	receipt.AuditCursor
+
+	// writers are the transactions that might still commit rows below the key.
+	writers []string
+}
+
+// Run performs one pass and stores its result. A pass over an unchanged table writes nothing. It
+// needs a connection of its own and a running leader.
+func (a *Auditor) Run(ctx context.Context, conn *pgx.Conn, d Delivery) (AuditResult, error) {
+	c, err := d.newComparison(ctx, conn)
+	if err != nil {
+		return AuditResult{}, err
+	}
+	defer c.close()
+
+	before, err := c.ledger.SourceState(ctx)
+	if err != nil {
+		return AuditResult{}, err
+	}
+
+	nextCursor, err := a.nextCursor(ctx, c)
+	if err != nil {
+		return AuditResult{}, err
+	}
+
+	result, err := a.check(ctx, c, before.AuditCursor)
+	if err != nil {
+		return AuditResult{}, err
+	}
+
+	after := before
+	after.GapEvents = result.GapEvents
+
+	canAdvance := nextCursor != nil && result.Rows >= minCursorAdvance && !sameCursor(nextCursor, before.AuditCursor)
+	if result.GapEvents == 0 && canAdvance {
+		after.AuditCursor = nextCursor
+	} else if result.GapEvents > 0 && result.Full {
+		// The gap may lie below the cursor, where the next pass would overlook it.
+		after.AuditCursor = nil
+	}
+
+	if after == before {
+		return result, nil
+	}
+
+	return result, c.ledger.SaveAudit(ctx, after)
+}
+
+func sameCursor(a, b *receipt.AuditCursor) bool {
+	return b != nil && a.Column == b.Column && a.Key == b.Key
+}
+
+// check looks for a gap and schedules the next pass. A full pass also deletes obsolete receipts.
+func (a *Auditor) check(ctx context.Context, c *comparison, cursor *receipt.AuditCursor) (AuditResult, error) {
+	if a.nextFullAt.IsZero() {
+		a.nextFullAt = time.Now().Add(fullAuditInterval)
+	}
+	if time.Now().After(a.nextFullAt) {
+		cursor = nil
+	}
+
+	result, err := c.findGap(ctx, cursor, slotAccess{copyIfSlow: true})
+	if err != nil {
+		return result, err
+	}
+
+	if result.Full {
+		startedAt := time.Now()
+		if err := c.deleteObsoleteReceipts(ctx); err != nil {
+			return result, err
+		}
+
+		result.Duration += time.Since(startedAt)
+		a.nextFullAt = time.Now().Add(max(fullAuditInterval, auditRestFactor*result.Duration))
+	}
+
+	// The next pass is as expensive as this one if the cursor cannot advance.
+	result.NextDelay = auditInterval
+	if c.table.auditKey() == nil || result.GapEvents > 0 {
+		result.NextDelay = max(auditInterval, auditRestFactor*result.Duration)
+	}
+
+	return result, nil
+}
+
+// auditKey returns the column that the cursor refers to, or nil if there is no suitable one.
+func (t table) auditKey() *key {
+	for _, k := range t.keys {
+		if k.IsIndexed {
+			return &k
+		}
+	}
+
+	return nil
+}
+
+const (
+	integerCursorSQL = `SELECT coalesce(max(o.{key}), 0)::text, now() FROM {outbox} o`
+
+	// A timestamp may be taken some time before its row is inserted, and by another clock.
+	timeCursorSQL = `
+		SELECT least(max(o.{key}), now() - interval '5 minutes')::text, now() - interval '6 minutes'
+		FROM {outbox} o`
+
+	writersSQL = `
+		SELECT coalesce(array_agg(virtualtransaction), '{}')
+		FROM pg_locks
+		WHERE mode = 'RowExclusiveLock'
+		  AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+		  AND (relation = $1::text::regclass OR relation IN (SELECT relid FROM pg_partition_tree($1::text::regclass)))`
+)
+
+// nextCursor returns a cursor below which every row is visible by now, or nil if there is none yet.
+func (a *Auditor) nextCursor(ctx context.Context, c *comparison) (*receipt.AuditCursor, error) {
+	key := c.table.auditKey()
+	if key == nil {
+		return nil, nil
+	}
+
+	query := integerCursorSQL
+	if key.IsTime {
+		query = timeCursorSQL
+	}
+
+	current := &proposedCursor{AuditCursor: receipt.AuditCursor{Column: key.Name}}
+	if err := c.conn.QueryRow(ctx, c.sql(query, "{key}", key.Name)).Scan(&current.Key, &current.ReceiptsSince); err != nil {
+		return nil, fmt.Errorf("read the end of %s: %w", c.Table, err)
+	}
+	if err := c.conn.QueryRow(ctx, writersSQL, c.Table.String()).Scan(&current.writers); err != nil {
+		return nil, fmt.Errorf("list writers of %s: %w", c.Table, err)
+	}
+
+	if a.proposed == nil || len(current.writers) == 0 {
+		a.proposed = current
+	}
+
+	isStillOpen := func(writer string) bool { return slices.Contains(current.writers, writer) }
+	if slices.ContainsFunc(a.proposed.writers, isStillOpen) {
+		return nil, nil
+	}
+
+	ready := a.proposed
+	a.proposed = current
+
+	return &ready.AuditCursor, nil
+}
+
+// cursorConditionSQL yields NULL if the table ends before the cursor, as after RESTART IDENTITY.
+const cursorConditionSQL = `
+	SELECT CASE WHEN max(o.{key}) >= $1 THEN format('o.%s > %L', $2::text, $3::text) END
+	FROM {outbox} o`
+
+// afterCursor returns the condition for the rows after a cursor, or nil if the cursor does not apply.
+func (c *comparison) afterCursor(ctx context.Context, cursor *receipt.AuditCursor) (condition *string, err error) {
+	key := c.table.auditKey()
+	if cursor == nil || key == nil {
+		return nil, nil
+	}
+	if cursor.Column != key.Name {
+		return nil, nil
+	}
+
+	query := c.sql(cursorConditionSQL, "{key}", key.Name)
+	if err := c.conn.QueryRow(ctx, query, cursor.Key, key.Name, cursor.Key).Scan(&condition); err != nil {
+		return nil, fmt.Errorf("read the end of %s: %w", c.Table, err)
+	}
+
+	return condition, nil
+}
+
+const countAuditedSQL = `
+	SELECT (SELECT count(*) FROM {outbox} o WHERE {condition}),
+	       (SELECT count(*) FROM ({unaccounted}) unaccounted)`
+
+// findGap counts the rows after a cursor, or in the whole table, that the slot has skipped.
+func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, access slotAccess) (AuditResult, error) {
+	startedAt := time.Now()
+
+	afterCursor, err := c.afterCursor(ctx, cursor)
+	if err != nil {
+		return AuditResult{}, err
+	}
+
+	result := AuditResult{Full: afterCursor == nil}
+	condition := "true"
+	var receiptsSince time.Time
+
+	if !result.Full {
+		condition = *afterCursor
+		receiptsSince = cursor.ReceiptsSince
+
+		// Outdated statistics must not turn this into a scan of the whole table.
+		if err := exec(ctx, c.conn, "configure session", "SET enable_seqscan = off"); err != nil {
+			return result, err
+		}
+	}
+
+	// Count first, because temporary tables and the barrier would write WAL on an idle server.
+	var unaccounted int64
+	query := c.sql(countAuditedSQL, "{condition}", condition, "{unaccounted}", c.sql(unaccountedRowsSQL, "{condition}", condition))
+	if err := c.conn.QueryRow(ctx, query, c.SourceName, receiptsSince).Scan(&result.Rows, &unaccounted); err != nil {
+		return result, fmt.Errorf("compare %s with its receipts: %w", c.Table, err)
+	}
+
+	if unaccounted == 0 {
+		result.Duration = time.Since(startedAt)
+		return result, nil
+	}
+
+	if err := c.createWorkTables(ctx); err != nil {
+		return result, err
+	}
+	if err := c.selectCandidates(ctx, unaccountedRowsSQL, condition, c.SourceName, receiptsSince); err != nil {
+		return result, err
+	}
+
+	waitingSince := time.Now()
+	if err := c.awaitSlot(ctx, access); err != nil {
+		return result, err
+	}
+	waited := time.Since(waitingSince)
+
+	err = c.ruleOutAccounted(ctx)
+	result.GapEvents = c.candidates
+	result.Duration = time.Since(startedAt) - waited
+
+	return result, err
+}
+
+// deleteObsoleteReceiptsSQL deletes receipts that no longer name any row. It keeps the last hour, so
+// that events lost in a rollback can still be counted, and one older receipt to fall back to.
+const deleteObsoleteReceiptsSQL = `
+	WITH old AS (
+		SELECT id, event_ids
+		FROM {schema}.outbox_receipt
+		WHERE source = $1 AND state <> 'void' AND stored_at < now() - interval '1 hour'
+		  AND coalesce(number, 0) < (
+			SELECT max(number)
+			FROM {schema}.outbox_receipt
+			WHERE source = $1 AND state = 'stored' AND stored_at < now() - interval '1 hour')
+	), in_use AS (
+		SELECT named.id
+		FROM (SELECT id, unnest(event_ids) AS event_id FROM old) named
+		JOIN {outbox} o ON {event_id} = named.event_id
+	)
+	DELETE FROM {schema}.outbox_receipt
+	WHERE id IN (SELECT id FROM old EXCEPT SELECT id FROM in_use)`
+
+func (c *comparison) deleteObsoleteReceipts(ctx context.Context) error {
+	c.progress.begin("deleting obsolete receipts", 0)
+
+	return exec(ctx, c.conn, "delete obsolete receipts", c.sql(deleteObsoleteReceiptsSQL), c.SourceName)
+}
+
+// SuggestAuditIndex returns a statement that lets the audit skip the rows that it has already
+// checked, or an empty string if the table has a suitable index.
+func (o Outbox) SuggestAuditIndex(ctx context.Context, conn *pgx.Conn) (string, error) {
+	t, err := o.open(ctx, conn)
+	if err != nil || t.auditKey() != nil {
+		return "", err
+	}
+
+	if len(t.keys) > 0 {
+		return fmt.Sprintf("CREATE INDEX ON %s (%s)", o.Table, t.keys[0].Name), nil
+	}
+
+	return fmt.Sprintf("ALTER TABLE %[1]s ADD COLUMN inserted_at timestamptz NOT NULL DEFAULT now(); "+
+		"CREATE INDEX ON %[1]s (inserted_at)", o.Table), nil
+}
