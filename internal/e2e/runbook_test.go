@@ -192,6 +192,8 @@ func TestRecipeForPartitionsWorks(t *testing.T) {
 		"INSERT INTO outbox (aggregate_type, aggregate_id, event_type, occurred_at) VALUES ('a', '1', 'x', '2020-01-01')")
 	o.insert("today", 3)
 	o.expectAll()
+	o.waitConfirmed()
+	o.exec("UPDATE outbox_receipt SET stored_at = now() - interval '10 minutes'") // Recently delivered rows are kept.
 	recipe.next()
 	o.expectValue("3 rows, t", "SELECT format('%s rows, %s', count(*), to_regclass('ended') IS NULL) FROM outbox")
 }

@@ -85,7 +85,7 @@ func TestOnlyTheAnswerOfTheStreamCounts(t *testing.T) {
 		t.Run("answer "+answer, func(t *testing.T) {
 			t.Parallel()
 			o := newOutbox(t, testenv.SharedNATS(t))
-			f := o.startStreaming("--ack-timeout", "1s")
+			f := o.startStreaming("--ack-timeout", "1s", "--recover")
 			o.insert("before", 5)
 			o.expectAll()
 			o.waitConfirmed()
@@ -106,7 +106,7 @@ func TestOnlyTheAnswerOfTheStreamCounts(t *testing.T) {
 			if _, err := js.CreateStream(testenv.Context(t, testenv.Deadline), cfg); err != nil {
 				t.Fatal(err)
 			}
-			o.expectStored(o.rows()[5:]...)
+			o.expectAll()
 			o.waitConfirmed()
 			f.waitReady()
 		})

@@ -36,6 +36,11 @@ func (f *Forwarder) writeReceipts(ctx context.Context, recorder *receipt.Recorde
 
 		flushCtx, cancel := context.WithTimeout(ctx, receiptTimeout)
 		written, err := recorder.Flush(flushCtx, f.servers.ledger())
+
+		// A former leader's last receipt may arrive after this session has compared the others.
+		if isIdle := written == 0 && err == nil; isIdle && !isLast {
+			err = recorder.Verify(flushCtx, f.servers.ledger())
+		}
 		cancel()
 
 		if isLast || errors.Is(err, receipt.ErrConflict) {

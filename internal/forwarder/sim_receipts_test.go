@@ -118,6 +118,7 @@ func (l simLedger) write(r receipt.Receipt, change func(*simReceipts)) error {
 
 		switch {
 		case w.withoutReceipts:
+			w.discardedReceipts = r.Number
 			return nil
 		case fails():
 			return errCut
@@ -161,6 +162,8 @@ func (l simLedger) Rewind(_ context.Context, c receipt.Comparison, state receipt
 
 func (l simLedger) Latest(_ context.Context, maxNumber int64, maxSequence uint64) (latest receipt.Receipt, err error) {
 	err = l.read(func(table simReceipts) error {
+		latest.Number = l.p.w.discardedReceipts
+
 		for _, r := range table.stored {
 			if r.Number <= maxNumber && r.Mark.Sequence <= maxSequence {
 				latest = r

@@ -2,6 +2,7 @@ package receipt
 
 import (
 	"context"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -169,6 +170,25 @@ func (r *Recorder) Flush(ctx context.Context, ledger appender) (int, error) {
 	}
 
 	return len(sealed), nil
+}
+
+// Verify returns [ErrConflict] if the newest stored receipt is not the one that the recorder
+// expects. Flush notices that too, but only when there is something to write. Call both from the
+// same goroutine.
+func (r *Recorder) Verify(ctx context.Context, receipts history) error {
+	newest, err := receipts.Latest(ctx, math.MaxInt64, math.MaxInt64)
+	if err != nil {
+		return err
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if newest.Number != r.lastNumber-int64(len(r.pending)) {
+		return ErrConflict
+	}
+
+	return nil
 }
 
 func (r *Recorder) seal() []*pendingReceipt {

@@ -98,8 +98,11 @@ func (a *Auditor) Run(ctx context.Context, conn *pgx.Conn, d Delivery) (AuditRes
 	after := before
 	after.GapEvents = result.GapEvents
 
-	canAdvance := nextCursor != nil && result.Rows >= minCursorAdvance && !sameCursor(nextCursor, before.AuditCursor)
-	if result.GapEvents == 0 && canAdvance {
+	// Rows that are still in the slot have to be checked again, because it may yet skip them.
+	allDelivered := result.GapEvents == 0 && !c.sawPending
+	worthAdvancing := nextCursor != nil && result.Rows >= minCursorAdvance && !sameCursor(nextCursor, before.AuditCursor)
+
+	if allDelivered && worthAdvancing {
 		after.AuditCursor = nextCursor
 	} else if result.GapEvents > 0 && result.Full {
 		// The gap may lie below the cursor, where the next pass would overlook it.
@@ -143,7 +146,7 @@ func (a *Auditor) check(ctx context.Context, c *comparison, cursor *receipt.Audi
 
 	// The next pass is as expensive as this one if the cursor cannot advance.
 	result.NextDelay = auditInterval
-	if c.table.auditKey() == nil || result.GapEvents > 0 {
+	if isStuck := c.table.auditKey() == nil || result.GapEvents > 0; isStuck {
 		result.NextDelay = max(auditInterval, auditRestFactor*result.Duration)
 	}
 

@@ -82,6 +82,17 @@ func TestAuditCursorWaitsForOpenTransactions(t *testing.T) {
 	p.expectAudit(auditor, minCursorAdvance+1, 1)
 }
 
+func TestAuditCursorNeverPassesABacklog(t *testing.T) {
+	t.Parallel()
+
+	p := newPlace(t, "")
+	testenv.Exec(t, p.url, insertRowsSQL(minCursorAdvance))
+	p.expectAudit(new(Auditor), minCursorAdvance, 0)
+
+	p.advanceSlot()
+	p.expectAudit(new(Auditor), minCursorAdvance, minCursorAdvance)
+}
+
 func TestFullAuditFindsRowsBelowTheCursor(t *testing.T) {
 	t.Parallel()
 

@@ -198,6 +198,8 @@ func (c *comparison) peekSlot(ctx context.Context, conn *pgx.Conn, slot string) 
 			return err
 		}
 
+		c.sawPending = true
+
 		return pending.write(ctx, receipt.NormalizeID(string(change.Event.Value(decode.FieldEventID))))
 	})
 	if err != nil {
