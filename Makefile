@@ -30,12 +30,12 @@ SEEDS    ?= 10000
 SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
 POSTGRES ?= 14 15 16 17 18
 DOCKER   ?= docker
-BENCH_ROWS ?= 200000
+BENCH ?= .
 BENCH_EVENTS ?= 20000
 
 .PHONY: help
 help: ## show this list
-	@awk 'BEGIN { FS = ":.*## " } /^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk 'BEGIN { FS = ":.*## " } /^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: build
 build: ## build the static binary bin/outbox-cdc
@@ -84,11 +84,14 @@ vuln: ## known vulnerabilities in the code that is reached
 	@.ci/vuln $(GOVULNCHECK)
 
 .PHONY: bench
-bench: ## forwarder, outbox and inbox beside bare loops: see docs/PERFORMANCE.md
-	@.ci/need
-	@BENCH_ROWS=$(BENCH_ROWS) go test -run '^$$' -bench . -benchtime 1x -timeout 2h ./internal/bench
+bench: bench-forwarder ## forwarder, outbox and inbox beside bare loops: see docs/PERFORMANCE.md
 	@go test -run '^$$' -bench Append -benchtime 2s -timeout 10m ./outbox
 	@BENCH_EVENTS=$(BENCH_EVENTS) go test -run '^$$' -bench Inbox -benchtime 1x -timeout 20m ./inbox
+
+.PHONY: bench-forwarder
+bench-forwarder: ## the forwarder's benchmarks only; BENCH=Receipts for some: see internal/bench/doc.go
+	@.ci/need
+	@go test -run '^$$' -bench '$(BENCH)' -benchtime 1x -timeout 2h ./internal/bench
 
 .PHONY: soak
 soak: ## the tests that kill, with SOAK=10 times as many rounds

@@ -1,9 +1,15 @@
-// Package bench holds the benchmark of make bench: how fast the built forwarder drains a
-// backlog, and what each event costs it, beside the bare loop of package bareloop.
+// Package bench holds the benchmarks behind make bench. They measure the built forwarder against
+// real servers, and compare it with the bare loop of package bareloop or with an earlier build, the
+// baseline. Each figure is printed next to its target. A missed target does not fail a benchmark,
+// because the figures depend on the machine. CPU and memory come from /proc, which requires Linux.
 //
-// Both run as processes of their own against the same PostgreSQL and the same
-// nats-server process. Each run reads a copy of one slot, hence the same WAL, into a
-// fresh stream, and counts only when the stream holds every row. The figures come from
-// the stream's own timestamps and from /proc, so the benchmark needs Linux. Nothing is
-// asserted on them. The package has no code of its own.
+// To run one benchmark, or one of its conditions:
+//
+//	make bench-forwarder BENCH=Receipts/audit
+//
+// These environment variables adjust the benchmarks:
+//
+//	BENCH_BASELINE  git revision of the baseline, or absolute path of its binary (default be1f4d3)
+//	BENCH_RUNS      runs per program and condition (default 5)
+//	BENCH_SCALE     factor for row counts; 0.01 makes a smoke test (default 1)
 package bench

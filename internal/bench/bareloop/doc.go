@@ -1,7 +1,8 @@
-// Command bareloop is the yardstick of make bench: it carries changes from a replication slot to JetStream
-// with pgx and nats.go as they come.
+// Command bareloop is the reference for make bench: the least work that carries changes from a
+// replication slot to JetStream with pgx and nats.go.
 //
-// It receives from the slot and looks at nothing but the type of each message. For each row it publishes a prepared
-// message with nats.go, at most 4096 of them unacknowledged. With -stream they go in fast batches, one batch at a time,
-// with the headers that keep the order. It confirms no position and survives no error.
+// It reads the slot and publication "outbox" and inspects only the type of each message. For each
+// row it publishes a prepared message, with at most 4,096 messages or 32 MiB unacknowledged. With
+// -batches it sends one fast batch at a time, with the headers that enforce order. It never
+// confirms an LSN, and any error is fatal.
 package main

@@ -1,0 +1,221 @@
+package bench
+
+import (
+	"encoding/json"
+	"fmt"
+	"testing"
+	"time"
+)
+
+// BenchmarkReceipts measures what receipts cost, and what they save in recover.
+func BenchmarkReceipts(b *testing.B) {
+	runConditions(b, (*fixture).drain, []condition{{
+		name:       "drain",
+		workload:   standardWorkload(b),
+		references: []program{baseline},
+		targets: []target{
+			{drainRate, percentOf, atLeast, 90},
+			{walPerEvent, absolute, atMost, 100},
+			{peakMemory, absolute, atMost, 96},
+		},
+	}})
+
+	b.Run("audit", benchmarkAudit)
+	b.Run("recover", benchmarkRecover)
+	b.Run("idle", benchmarkIdle)
+}
+
+// newRows is what the audit and recover have to find among the old rows.
+var newRows = workload{rows: 1000, rowsPerCommit: 10, payloadBytes: 300}
+
+// deliver returns a forwarder that has delivered a workload on servers of its own and still runs.
+func deliver(b *testing.B, p program, w workload) *run {
+	r := newFixture(b, newBacklogs(b), condition{workload: w}).newRun(p)
+	r.start()
+	r.waitStored(w.rows)
+	r.db.waitConfirmed(b)
+	return r
+}
+
+// An auditPass is the forwarder's debug log entry for one audit.
+type auditPass struct {
+	Seconds float64 `json:"duration_seconds"`
+	Rows    float64 `json:"rows"`
+	Full    bool    `json:"full"`
+}
+
+// restartAndAudit returns the first audit of a new session. Backlogs are delivered before this
+// restart because the debug level also logs every event.
+func (r *run) restartAndAudit() auditPass {
+	r.stop()
+	r.start("--log-level", "debug")
+	return r.nextAudit()
+}
+
+func (r *run) nextAudit() auditPass {
+	line := r.process.WaitLine(`"msg":"audit"`, 3*time.Minute)
+
+	var pass auditPass
+	must(r.tb, json.Unmarshal([]byte(line), &pass))
+	return pass
+}
+
+const resetAuditCursorSQL = `UPDATE outbox_source SET audit_cursor = NULL`
+
+// benchmarkAudit compares an incremental audit of the same new rows in a large and a small table.
+func benchmarkAudit(b *testing.B) {
+	const (
+		auditTime metric = "ms in SQL"
+		auditRows metric = "rows checked"
+
+		// This size is not scaled: the audit persists its cursor only after 10,000 rows.
+		smallTable = 20_000
+	)
+	largeTable := max(scaled(b, 2_000_000), 2*smallTable)
+
+	var names []string
+	runs := map[string]*run{}
+	for _, rows := range []int{largeTable, smallTable} {
+		// Small rows in large transactions shorten the preparation.
+		r := deliver(b, forwarder, workload{rows: rows, rowsPerCommit: 100, payloadBytes: 100})
+
+		// An audit may have begun in the middle of the backlog. Start over, so that both tables
+		// have their cursor after all old rows and receipts.
+		r.stop()
+		r.db.exec(b, resetAuditCursorSQL)
+		r.start("--log-level", "debug")
+		full := r.nextAudit()
+		fmt.Printf("full audit of %.0f rows: %.3f s in SQL\n", full.Rows, full.Seconds)
+
+		r.db.fill(b, newRows)
+		r.db.waitConfirmed(b)
+		r.db.exec(b, "ANALYZE")
+
+		name := fmt.Sprintf("%d old rows", rows)
+		names = append(names, name)
+		runs[name] = r
+	}
+
+	// A pass takes milliseconds, so it is both noisy and cheap to repeat.
+	results := takeTurns(3*runCount(b), names, func(name string) figures {
+		pass := runs[name].restartAndAudit()
+		if pass.Full {
+			b.Fatalf("%s: the audit scanned the whole table again", name)
+		}
+		return figures{auditTime: 1000 * pass.Seconds, auditRows: pass.Rows}
+	})
+	report(b, results, target{auditTime, percentOf, atMost, 200})
+}
+
+// benchmarkRecover times recover after the loss of the slot, with a million rows delivered.
+func benchmarkRecover(b *testing.B) {
+	const (
+		recoverTime metric = "seconds"
+
+		// A long backlog reveals growth that the drain benchmark is too short for.
+		backlogMemory metric = "peak MiB, initial delivery"
+
+		// The baseline reads the whole stream in every round.
+		maxRounds = 3
+	)
+	delivered := workload{rows: scaled(b, 1_000_000), rowsPerCommit: 10, payloadBytes: 300}
+
+	programs := []program{forwarder, baseline}
+	runs := map[program]*run{}
+	memory := map[program]float64{}
+	for _, p := range programs {
+		runs[p] = deliver(b, p, delivered)
+		memory[p] = peakMiB(b, runs[p].process.PID())
+		runs[p].stop()
+		runs[p].db.exec(b, "ANALYZE")
+	}
+
+	results := takeTurns(min(runCount(b), maxRounds), programs, func(p program) figures {
+		return figures{recoverTime: runs[p].recoverLostSlot().Seconds(), backlogMemory: memory[p]}
+	})
+	report(b, results,
+		target{recoverTime, percentOf, atMost, 100.0 / 3},
+		target{backlogMemory, absolute, atMost, 96})
+}
+
+// recoverLostSlot drops the slot, writes new rows, and returns how long recover takes.
+func (r *run) recoverLostSlot() time.Duration {
+	stored := int(r.stream.CachedInfo().State.Msgs)
+	r.db.dropSlot(r.tb)
+	r.db.fill(r.tb, newRows)
+
+	started := time.Now()
+	command := r.command("recover", "--json")
+	command.WaitExit(0, stepTimeout)
+	elapsed := time.Since(started)
+
+	var result struct{ Queued int }
+	must(r.tb, json.Unmarshal([]byte(command.Stdout()), &result))
+	if result.Queued != newRows.rows {
+		r.tb.Fatalf("%s: recover queued %d rows, want %d", r.program, result.Queued, newRows.rows)
+	}
+
+	// The next round must begin with nothing missing.
+	r.start()
+	r.waitStored(stored + newRows.rows)
+	r.stop()
+
+	return elapsed
+}
+
+const (
+	transactionsSQL = `
+		SELECT xact_commit + xact_rollback
+		FROM pg_stat_database
+		WHERE datname = current_database()`
+	connectionsSQL = `
+		SELECT count(*)
+		FROM pg_stat_activity
+		WHERE datname = current_database() AND pid <> pg_backend_pid()`
+)
+
+// benchmarkIdle measures what an idle forwarder costs PostgreSQL, including one periodic audit.
+func benchmarkIdle(b *testing.B) {
+	const (
+		forwarderWAL metric = "WAL bytes, forwarder"
+		postgresLoad metric = "% of a core, PostgreSQL"
+		transactions metric = "transactions/s"
+
+		// The observation begins and ends this long after an audit's log entry, so that it excludes
+		// the writes of startup and includes any that follow the periodic audit.
+		margin = 3 * time.Second
+	)
+
+	r := deliver(b, forwarder, newRows)
+	r.restartAndAudit()
+	<-time.After(margin)
+
+	startLSN := r.db.checkpoint(b)
+	started := time.Now()
+	postgresBefore := r.db.cpuMicros(b)
+	forwarderBefore := cpuMicros(b, r.process.PID())
+	transactionsBefore := queryValue[float64](b, r.db, transactionsSQL)
+
+	r.nextAudit()
+	<-time.After(margin)
+
+	elapsed := time.Since(started)
+	onePercent := float64(elapsed.Microseconds()) / 100
+	result := figures{
+		postgresLoad:             (r.db.cpuMicros(b) - postgresBefore) / onePercent,
+		"% of a core, forwarder": (cpuMicros(b, r.process.PID()) - forwarderBefore) / onePercent,
+		transactions:             (queryValue[float64](b, r.db, transactionsSQL) - transactionsBefore) / elapsed.Seconds(),
+		"connections":            queryValue[float64](b, r.db, connectionsSQL),
+		"seconds observed":       elapsed.Seconds(),
+		peakMemory:               peakMiB(b, r.process.PID()),
+	}
+
+	wal := r.db.walSince(b, startLSN)
+	result[forwarderWAL] = wal.clients
+	result["WAL bytes, background"] = wal.background
+
+	report(b, []series{{string(forwarder), []figures{result}}},
+		target{forwarderWAL, absolute, atMost, 0},
+		target{postgresLoad, absolute, atMost, 2})
+	fmt.Printf("  WAL bytes by record type: %v\n", wal.byType)
+}
