@@ -19,6 +19,9 @@ func TestDrillFindsNothingAndLeavesNothingBehind(t *testing.T) {
 	if events, _ := report["events"].(float64); events < 500 || report["ok"] != true || !strings.Contains(stderr, "crashes") {
 		t.Errorf("%s\n%s", stderr, stdout)
 	}
+	if repaired, _ := report["repaired"].(float64); repaired == 0 {
+		t.Errorf("no skipped event was repaired:\n%s", stderr)
+	}
 	const left = `SELECT slot_name::text FROM pg_replication_slots WHERE database = current_database()
 		UNION SELECT nspname::text FROM pg_namespace WHERE nspname LIKE 'outbox%' UNION SELECT pubname::text FROM pg_publication`
 	if left := testenv.Query(t, b["DATABASE_URL"], left); len(left) != 1 {

@@ -1,0 +1,125 @@
+package drill
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+const (
+	lockOutboxSQL = `LOCK TABLE %s.outbox IN SHARE MODE`
+
+	lastEventSQL = `
+		SELECT coalesce(max(aggregate_version), 0), pg_current_wal_insert_lsn()::text
+		FROM %s.outbox`
+
+	terminateWalsenderSQL = `
+		SELECT pg_terminate_backend(active_pid, 5000)
+		FROM pg_replication_slots
+		WHERE slot_name = $1 AND active`
+
+	advanceSlotSQL = `SELECT pg_replication_slot_advance($1, $2::text::pg_lsn)`
+)
+
+// skipEvents moves the slot past undelivered events, as a failover manager might. Then it does
+// what an operator would do: it waits for the alert and runs recover once. The forwarders run
+// without --recover, which would also repair the losses that other faults are meant to expose.
+func skipEvents(ctx context.Context, d *drill) (string, error) {
+	// An interrupted drill must finish the repair, or it would report its own fault as a loss.
+	ctx = context.WithoutCancel(ctx)
+	before := d.seen().judge
+
+	d.standby().kill()
+	d.leader.Load().kill()
+	pause(ctx, time.Second)
+	await(ctx, func() bool { return d.written.Load() > d.seen().judge.last })
+
+	lastSkipped, err := d.advanceSlot(ctx)
+	if err != nil {
+		return "", fmt.Errorf("advance slot: %w", err)
+	}
+	moved := time.Now()
+
+	d.mu.Lock()
+	d.judge.excuse(lastSkipped)
+	d.mu.Unlock()
+
+	d.gapFound.Store(false)
+	if err := d.repairForwarders(); err != nil {
+		return "", err
+	}
+
+	// The judge misses the skipped events only once a later event has arrived.
+	noticed := func() bool { return d.gapFound.Load() && d.seen().judge.last > lastSkipped }
+	if !await(ctx, noticed) {
+		return "no forwarder reports the gap and resumes delivery", nil
+	}
+	alert := fmt.Sprintf("+%.1f s %s reports the gap", time.Since(moved).Seconds(), d.leader.Load().name)
+
+	if err := d.runRecover(); err != nil {
+		return fmt.Sprintf("%s; %s", alert, err), nil
+	}
+	await(ctx, func() bool { return !d.seen().judge.excused.contains(lastSkipped) })
+
+	repaired := d.seen().judge.repaired - before.repaired
+	return fmt.Sprintf("%s; +%.1f s recover has repaired %d events", alert, time.Since(moved).Seconds(), repaired), nil
+}
+
+// advanceSlot moves the slot past every committed event, and returns the number of the last one.
+func (d *drill) advanceSlot(ctx context.Context) (lastSkipped int64, err error) {
+	ctx, cancel := context.WithTimeout(ctx, deliveryMax)
+	defer cancel()
+
+	conn, err := replication.OpenSQL(ctx, d.DatabaseURL, d.name)
+	if err != nil {
+		return 0, err
+	}
+	defer func() { _ = conn.Close(ctx) }()
+
+	// The lock pauses the writer, so that the number and the LSN describe the same moment.
+	var targetLSN string
+	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
+		if _, err := tx.Exec(ctx, fmt.Sprintf(lockOutboxSQL, d.name)); err != nil {
+			return err
+		}
+		return tx.QueryRow(ctx, fmt.Sprintf(lastEventSQL, d.name)).Scan(&lastSkipped, &targetLSN)
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	if _, err := conn.Exec(ctx, terminateWalsenderSQL, d.name); err != nil {
+		return 0, err
+	}
+
+	_, err = conn.Exec(ctx, advanceSlotSQL, d.name, targetLSN)
+	return lastSkipped, err
+}
+
+func (d *drill) runRecover() error {
+	command, err := d.command("recover")
+	if err != nil {
+		return err
+	}
+
+	var stderr strings.Builder
+	command.Stderr = &stderr
+	process, err := devstack.StartProcess(command)
+	if err != nil {
+		return err
+	}
+
+	timeout := time.AfterFunc(deliveryMax, func() { _ = process.Kill() })
+	defer timeout.Stop()
+
+	if code := process.ExitCode(); code != 0 {
+		return fmt.Errorf("recover exited with code %d: %s", code, strings.TrimSpace(stderr.String()))
+	}
+	return nil
+}
