@@ -27,6 +27,7 @@ GOVULNCHECK := .bin/govulncheck-$(GOVULNCHECK_VERSION)
 FUZZTIME ?= 10m
 SOAK     ?= 10
 SEEDS    ?= 10000
+POWER_FAILURES ?= 50
 SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
 POSTGRES ?= 14 15 16 17 18
 DOCKER   ?= docker
@@ -57,6 +58,10 @@ test: ## all tests, with -race, against real servers; TEST_FLAGS='-run TestName'
 .PHONY: test-matrix
 test-matrix: ## the tests that touch PostgreSQL, on POSTGRES='14 15 16 17 18'; needs micromamba
 	@.ci/matrix $(POSTGRES)
+
+.PHONY: test-power
+test-power: ## POWER_FAILURES=50 of one NATS server, and as many of a whole cluster, under load
+	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=./internal/e2e .ci/test
 
 .PHONY: screenshots
 screenshots: ## read the live page in Chromium, and write docs/page again

@@ -2,17 +2,24 @@ package e2e
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
 )
 
-func (o *outbox) prune(code int, flags ...string) string {
+type pruned struct{ Deleted, Archived, Kept int }
+
+// prune runs prune with a retention that every row exceeds.
+func (o *outbox) prune(code int, flags ...string) pruned {
 	o.tb.Helper()
-	p := o.run(append([]string{"prune", "--retention", "1ms", "--json"}, flags...)...)
-	p.WaitExit(code, testenv.Deadline)
-	return strings.Join(strings.Fields(p.Stdout()), "")
+	return documentOf[pruned](o, code, append([]string{"prune", "--retention", "1ms"}, flags...)...)
+}
+
+func (o *outbox) expectPrune(want pruned, flags ...string) {
+	o.tb.Helper()
+	if got := o.prune(0, flags...); got != want {
+		o.tb.Fatalf("prune %v: %+v, want %+v", flags, got, want)
+	}
 }
 
 // expectValue waits until a query returns a value.
@@ -31,12 +38,9 @@ func TestPruneDeletesOnlyWhatIsDelivered(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t))
 	f := o.startStreaming()
 	o.insertTx("a", 5)
-	if got := o.prune(0, "--dry-run"); got != `{"deleted":5,"archived":0}` {
-		t.Errorf("dry run: %s", got)
-	}
-	if got := o.prune(0, "--archive-to", "archive"); got != `{"deleted":5,"archived":5}` {
-		t.Errorf("with an archive: %s", got)
-	}
+	o.deliverAll()
+	o.expectPrune(pruned{Deleted: 5}, "--dry-run")
+	o.expectPrune(pruned{Deleted: 5, Archived: 5}, "--archive-to", "archive")
 	o.expectValue("5", "SELECT count(*)::text FROM archive")
 	o.waitStored(5)
 	o.insertTx("delivered", 25_000)
@@ -44,7 +48,7 @@ func TestPruneDeletesOnlyWhatIsDelivered(t *testing.T) {
 	o.waitConfirmed()
 	f.stop()
 	o.insertTx("waiting", 3)
-	o.prune(0)
+	o.expectPrune(pruned{Deleted: 25_000, Kept: 4})
 	o.expectValue("dead waiting waiting waiting", "SELECT string_agg(aggregate_id, ' ' ORDER BY id) FROM outbox")
 }
 
@@ -57,9 +61,8 @@ func TestPruneDropsWholePartitions(t *testing.T) {
 		"CREATE TABLE rest PARTITION OF outbox DEFAULT"))
 	o.startStreaming()
 	o.exec("INSERT INTO outbox (aggregate_type, event_type, payload, occurred_at) SELECT 'a', 'x', '1', at::timestamptz FROM unnest('{2025-01-01,2025-06-01,2026-01-02,2026-01-04}'::text[]) at")
-	if got := o.prune(0, "--archive-to", "archive"); got != `{"deleted":3,"archived":3}` {
-		t.Errorf("%s", got)
-	}
+	o.deliverAll()
+	o.expectPrune(pruned{Deleted: 3, Archived: 3}, "--archive-to", "archive")
 	o.waitStored(4)
 	o.expectValue("current,rest", "SELECT string_agg(relid::regclass::text, ',') FROM pg_partition_tree('outbox') WHERE isleaf")
 }
@@ -78,14 +81,13 @@ func TestRowsFromBeforeSetupStayUntilRecovered(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(`CREATE TABLE outbox AS SELECT unnest(ARRAY[E'a\nb', 'c ', 'd%20e']) AS event_id,
 		'a' AS aggregate_type, '1' AS aggregate_id, 'x' AS event_type, '' AS payload, now() - interval '2 hours' AS occurred_at`))
 	o.startStreaming()
-	o.run("status").WaitExit(0, testenv.Deadline)
-	o.run("recover", "--since", "1h").WaitExit(0, testenv.Deadline)
-	o.prune(3, "--source", "another")
-	for _, want := range []int{3, 0} {
-		if got := documentOf[recovered](o, 0, "recover"); got.Queued != want {
-			t.Errorf("recover queued %d, want %d", got.Queued, want)
-		}
-	}
+	o.waitVerdict("gap", 3)
+	o.expectPrune(pruned{Kept: 3})
+
+	o.expectRecover(recovered{Queued: 3})
+	o.expectRecover(recovered{})
+	o.deliverAll()
+
 	if got := documentOf[replayed](o, 0, "replay", "--aggregate", "a/"); got.Selected != 0 {
 		t.Errorf("an empty aggregate id selects %d rows", got.Selected)
 	}
@@ -108,5 +110,19 @@ func TestRowCommittedDuringSetupIsNotPruned(t *testing.T) {
 	}
 	setup.WaitExit(0, testenv.Deadline)
 	o.startStreaming()
-	o.prune(3)
+	o.expectPrune(pruned{Kept: 1})
+}
+
+func TestArchiveColumnsAreMatchedByName(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.exec(`
+		CREATE TABLE archive AS
+		SELECT id, event_id, aggregate_id, aggregate_type, aggregate_version, event_type,
+		       event_version, topic, payload, headers, traceparent, occurred_at
+		FROM outbox`)
+	o.deliverAndStop("42", 1)
+
+	o.expectPrune(pruned{Deleted: 1, Archived: 1}, "--archive-to", "archive")
+	o.expectValue("order/42", "SELECT aggregate_type || '/' || aggregate_id FROM archive")
 }

@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/nats-io/nats.go/jetstream"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
 )
@@ -29,11 +31,18 @@ func (o *outbox) dropSlot() {
 }
 
 type recovered struct {
-	Rows          int
-	AlreadyStored int `json:"already_stored"`
-	AgedOut       int `json:"aged_out"`
-	Queued        int
-	Slot          string
+	Queued, Accepted, Refill int
+	Slot                     string
+}
+
+// expectRecover runs recover and checks its report.
+func (o *outbox) expectRecover(want recovered, flags ...string) {
+	o.tb.Helper()
+
+	want.Slot = o.slot
+	if got := documentOf[recovered](o, 0, append([]string{"recover"}, flags...)...); got != want {
+		o.tb.Fatalf("recover %v: %+v, want %+v", flags, got, want)
+	}
 }
 
 func TestRecoverSendsWhatTheStreamLacks(t *testing.T) {
@@ -52,23 +61,16 @@ func TestRecoverSendsWhatTheStreamLacks(t *testing.T) {
 		}
 		return nil
 	})
-	o.exec("INSERT INTO outbox_dead_letter (source, position, reason_code, reason, attempts) SELECT source, '1:0/1:0', 'gap', 'a gap', 1 FROM outbox_dead_letter LIMIT 1")
 	o.dropSlot()
 	o.insert("c", 2)
 
-	want := recovered{Rows: 9, AlreadyStored: 4, Queued: 5, Slot: o.slot}
-	if got := documentOf[recovered](o, 0, "recover", "--dry-run"); got != want {
-		t.Errorf("dry run: %+v, want %+v", got, want)
-	}
-	if got := documentOf[recovered](o, 0, "recover"); got != want {
-		t.Errorf("got %+v, want %+v", got, want)
-	}
-	if got := documentOf[recovered](o, 0, "recover"); got != (recovered{Rows: 9, AlreadyStored: 9, Slot: o.slot}) {
-		t.Errorf("again: %+v", got)
-	}
+	o.expectRecover(recovered{Queued: 5}, "--dry-run")
+	o.expectRecover(recovered{Queued: 5})
+	o.expectRecover(recovered{})
+
 	o.startStreaming()
 	o.deliverAll()
-	list := documentOf[deadLetters](o, 0, "dead-letter", "list") // the retried one is dead again, the gap is closed
+	list := documentOf[deadLetters](o, 0, "dead-letter", "list") // the retried one is dead again
 	if list.Open != 2 || list.DeadLetters[0].EventID != rows[4] || list.DeadLetters[1].EventID != rows[3] {
 		t.Errorf("dead letters: %+v", list)
 	}
@@ -151,4 +153,65 @@ func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	expectRefusal(t, o.start().Program, 3, reason, "outbox-cdc recover")
 	o.startStreaming("--setup", "--recover")
 	o.expectAll()
+}
+
+func TestStartRecoverLeavesAHealthyOutboxAlone(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("expired", 3)
+
+	o.updateStream(func(cfg *jetstream.StreamConfig) {
+		shortWindow(cfg)
+		cfg.MaxAge = cfg.Duplicates
+	})
+	o.waitMessageCount(0)
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxAge = 0 })
+
+	// The first start finds an empty stream, the second one that has messages.
+	for _, aggregate := range []string{"first", "second"} {
+		o.insert(aggregate, 3)
+		f := o.startStreaming("--recover")
+		o.deliverAll()
+		o.expectRecover(recovered{}, "--dry-run")
+		f.stop()
+		expectNoOutput(t, f.Program, repairMessages)
+	}
+
+	o.expectStored(o.rows()[3:]...)
+}
+
+func TestUpdatedRowsDoNotMisleadRecover(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("delivered", 3)
+	o.purge(jetstream.WithPurgeKeep(2))
+
+	o.dropSlot()
+	o.insert("skipped", 3)
+	o.exec("UPDATE outbox SET headers = '{}' WHERE id IN (2, 3)")
+
+	o.expectRecover(recovered{Queued: 3})
+	o.startStreaming()
+	o.expectStored(o.rows()[1:]...)
+}
+
+func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.exec("SELECT outbox_append('order', '1', 'placed', '{}'); DELETE FROM outbox")
+	o.dropSlot()
+
+	recovery := o.run("recover")
+	recovery.WaitLine("slot replaced", testenv.Deadline)
+	recovery.WaitExit(0, testenv.Deadline)
+
+	f := o.startStreaming()
+	o.deliverAll()
+	status := o.run("status")
+	status.WaitExit(0, testenv.Deadline)
+	f.stop()
+
+	for _, p := range []*testenv.Program{recovery, f.Program, status} {
+		expectNoOutput(t, p, noLossClaims)
+	}
 }
