@@ -17,7 +17,8 @@ import (
 
 // Wait returns once every row committed before the call has a receipt or a dead letter. If the
 // stream is given and reachable, it must also agree with the receipts. Wait returns a [GapError]
-// if the slot has skipped rows, and a transient error after the timeout.
+// if the slot has skipped rows. After the timeout it returns a transient error, unless the stream
+// is missing or was recreated.
 func (d Delivery) Wait(ctx context.Context, conn *pgx.Conn, stream *sink.Reader, timeout time.Duration) error {
 	c, err := d.newComparison(ctx, conn)
 	if err != nil {
@@ -25,15 +26,23 @@ func (d Delivery) Wait(ctx context.Context, conn *pgx.Conn, stream *sink.Reader,
 	}
 	defer c.close()
 
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	waitCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	slot, err := c.awaitDelivery(ctx, stream)
+	slot, err := c.awaitDelivery(waitCtx, stream)
 	if err == nil {
-		err = c.checkNoGap(ctx)
+		err = c.checkNoGap(waitCtx)
 	}
 
-	if err == nil || !errors.Is(ctx.Err(), context.DeadlineExceeded) {
+	if err == nil || !errors.Is(waitCtx.Err(), context.DeadlineExceeded) {
+		return err
+	}
+
+	// This is reported only now, because a forwarder with --recover might have repaired it in time.
+	ctx, cancelCheck := context.WithTimeout(ctx, time.Second)
+	defer cancelCheck()
+
+	if err := c.streamDamage(ctx, stream); err != nil {
 		return err
 	}
 
@@ -71,16 +80,32 @@ func (c *comparison) awaitDelivery(ctx context.Context, stream *sink.Reader) (la
 
 // isStreamComplete reports whether no delivered event is known to be missing from the stream.
 func (c *comparison) isStreamComplete(ctx context.Context, stream *sink.Reader) (bool, error) {
-	if stream != nil {
-		state, err := receipt.Compare(ctx, c.ledger, stream)
-		if err == nil && state.Outcome != receipt.Intact {
-			return false, nil
-		}
+	if isDamaged := c.streamDamage(ctx, stream) != nil; isDamaged {
+		return false, nil
 	}
 
 	lastVoid, err := c.ledger.LastVoid(ctx)
 
 	return lastVoid == decode.Position{}, err
+}
+
+// streamDamage returns an error if the stream is known to be missing, rolled back or recreated.
+// An unreachable stream is not an error, because the receipts suffice.
+func (c *comparison) streamDamage(ctx context.Context, stream *sink.Reader) error {
+	if stream == nil {
+		return nil
+	}
+
+	state, err := receipt.Compare(ctx, c.ledger, stream)
+
+	switch {
+	case err == nil:
+		return state.Err()
+	case fault.Classify(err).Code == "stream-missing":
+		return err
+	default:
+		return nil
+	}
 }
 
 // checkNoGap does not rely on the leader's last audit, which may be a minute old.
