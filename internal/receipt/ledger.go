@@ -47,14 +47,17 @@ func (l Ledger) sql(statement string) string {
 
 const initSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, number, idle_at)
-	SELECT $1::text, 1, now()
+	SELECT $1::text, 1, CASE WHEN $2::boolean THEN now() END
 	WHERE NOT EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1::text)
 	ON CONFLICT DO NOTHING`
 
 // Init writes an empty first receipt unless the source has one. The newest receipt is never
 // deleted, so a source without receipts has never been set up.
-func (l Ledger) Init(ctx context.Context) error {
-	if _, err := l.DB.Exec(ctx, l.sql(initSQL), l.Source); err != nil {
+//
+// isNew asserts that the source has published nothing yet. Otherwise the first leader searches the
+// whole stream for its messages.
+func (l Ledger) Init(ctx context.Context, isNew bool) error {
+	if _, err := l.DB.Exec(ctx, l.sql(initSQL), l.Source, isNew); err != nil {
 		return fmt.Errorf("write first receipt: %w", err)
 	}
 

@@ -44,7 +44,7 @@ func must(t *testing.T, err error) {
 
 func TestStaleWriterCannotAppendOrRewind(t *testing.T) {
 	ledger, _ := newLedger(t)
-	must(t, ledger.Init(t.Context()))
+	must(t, ledger.Init(t.Context(), true))
 	must(t, ledger.Append(t.Context(), Receipt{Number: 2}))
 
 	for _, number := range []int64{2, 4} {
