@@ -21,6 +21,8 @@ const (
 // runAudits compares the table with the receipts until ctx is cancelled. A failed audit does not
 // affect delivery.
 func (f *Forwarder) runAudits(ctx context.Context, queue *queue, backlogEndLSN pglogrepl.LSN) {
+	defer f.status.setAuditError(nil)
+
 	// Every row of a backlog would be a candidate, which makes the audit needlessly expensive.
 	deadline := time.Now().Add(firstAuditDelay)
 	for pause(ctx, standbyPoll, nil) {
@@ -53,6 +55,7 @@ func (f *Forwarder) audit(ctx context.Context) (time.Duration, error) {
 	}
 
 	result, err := f.servers.audit(ctx)
+	f.status.setAuditError(err)
 	if err != nil {
 		return 0, err
 	}

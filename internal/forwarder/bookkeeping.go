@@ -99,6 +99,7 @@ func (f *Forwarder) leaderReport(status Status) receipt.LeaderReport {
 		State:        string(status.State),
 		Since:        status.Since,
 		ReceiptError: status.ReceiptError,
+		AuditError:   status.AuditError,
 	}
 
 	if status.Fault != nil {

@@ -52,6 +52,9 @@ type Status struct {
 
 	// ReceiptError says why receipts cannot be written. It is empty if they can.
 	ReceiptError string
+
+	// AuditError says why the last audit failed, if that requires operator action.
+	AuditError string
 }
 
 // Status returns a copy of the status. Any goroutine may call it.
@@ -100,6 +103,16 @@ func (s *statusLog) setReceiptError(err error) {
 		s.receiptErrorLoggedAt = time.Now()
 		s.log.Warn("cannot write receipts", "reason", reason, "effect", "the slot does not advance, so it retains WAL", "hint", hint)
 	}
+}
+
+// setAuditError records the result of an audit. A transient failure is only logged.
+func (s *statusLog) setAuditError(err error) {
+	reason := ""
+	if err != nil && classify(err).Class != fault.Transient {
+		reason, _ = fault.Describe(err)
+	}
+
+	s.update(func(s *Status) { s.AuditError = reason })
 }
 
 func (s *statusLog) enter(state State, reason, effect string, attrs ...any) {

@@ -39,6 +39,9 @@ type LeaderReport struct {
 
 	// ReceiptError says why receipts cannot be written. It is empty if they can.
 	ReceiptError string `json:"receipt_error,omitempty"`
+
+	// AuditError says why the last audit failed, if that requires operator action.
+	AuditError string `json:"audit_error,omitempty"`
 }
 
 // AuditCursor separates the rows that an audit has found to be delivered from newer ones.

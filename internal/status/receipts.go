@@ -19,6 +19,7 @@ import (
 
 const (
 	codeReceiptsFailing = "receipts-failing"
+	codeAuditFailing    = "audit-failing"
 	codeOtherTable      = "other-table"
 
 	// receiptOverdue is how long a message may lack its receipt while a leader is running.
@@ -35,6 +36,9 @@ type receiptState struct {
 
 	// failure says why receipts cannot be read or written. It is empty if they can.
 	failure string
+
+	// auditFailure says why the leader cannot audit the table. It is empty if it can.
+	auditFailure string
 }
 
 // readSourceState reads the result of the last audit and the leader's report.
@@ -66,6 +70,7 @@ func (r *Reader) readSourceState(ctx context.Context, d *Document) error {
 	d.receipts.report = value(state.Leader)
 	if d.Leader != nil {
 		d.receipts.failure = d.receipts.report.ReceiptError
+		d.receipts.auditFailure = d.receipts.report.AuditError
 	}
 
 	return nil

@@ -84,6 +84,9 @@ func (d *Document) warning() *fault.Error {
 	if d.receipts.failure != "" {
 		return fault.NewOperator(codeReceiptsFailing, "receipts cannot be written: "+d.receipts.failure, "outbox-cdc check", nil)
 	}
+	if d.receipts.auditFailure != "" {
+		return fault.NewOperator(codeAuditFailing, "the audit cannot run: "+d.receipts.auditFailure, "outbox-cdc check", nil)
+	}
 	return nil
 }
 
@@ -202,6 +205,8 @@ func (d *Document) sayWarning(why *fault.Error) {
 	switch why.Code {
 	case codeAtRisk:
 		d.say(why.Code, broken, "The slot is about to be lost.", sentences(d.Reason))
+	case codeAuditFailing:
+		d.say(why.Code, broken, "A gap would not be detected.", sentences(d.Reason))
 	case store.CodeGap:
 		d.say(why.Code, broken, "Some rows have not been delivered.", sentences(d.Reason))
 	default:
