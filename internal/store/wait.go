@@ -80,8 +80,8 @@ func (c *comparison) awaitDelivery(ctx context.Context, stream *sink.Reader) (la
 
 // isStreamComplete reports whether no delivered event is known to be missing from the stream.
 func (c *comparison) isStreamComplete(ctx context.Context, stream *sink.Reader) (bool, error) {
-	if isDamaged := c.streamDamage(ctx, stream) != nil; isDamaged {
-		return false, nil
+	if c.streamDamage(ctx, stream) != nil {
+		return false, nil //nolint:nilerr // A forwarder may still repair the stream.
 	}
 
 	lastVoid, err := c.ledger.LastVoid(ctx)
