@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/nats-io/nats.go/jetstream"
+
 	tracepb "go.opentelemetry.io/proto/otlp/trace/v1"
 	"google.golang.org/protobuf/proto"
 
@@ -109,5 +111,43 @@ func TestPublishedEventJoinsTheProducersTrace(t *testing.T) {
 	parent, header := fmt.Sprintf("00-%x-%x-01", span.TraceId, span.ParentSpanId), o.stored()[0].Header.Get("traceparent")
 	if parent != traceparent || header != traceparent {
 		t.Errorf("the span's parent is %s and consumers get %s, want %s", parent, header, traceparent)
+	}
+}
+
+func TestStatusNamesTheTableOfTheLeader(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t), func(o *outbox) { o.table = "public.events" })
+	o.startStreaming()
+
+	o.table = "public.outbox"
+	expectRefusal(t, o.run("status"), 3, "public.events", "status --table 'public.events'")
+}
+
+func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.remakeStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.InterestPolicy })
+	o.startStreaming()
+
+	o.waitStatus("no-consumer", 0, "streaming")
+}
+
+func TestLongCommandsLogTheirProgress(t *testing.T) {
+	t.Parallel()
+
+	for _, command := range [][]string{{"verify"}, {"recover"}, {"prune", "--retention", "1h"}} {
+		t.Run(command[0], func(t *testing.T) {
+			t.Parallel()
+
+			// The slot cannot advance while the stream is full, so each command has to wait for it.
+			o := newOutbox(t, testenv.SharedNATS(t))
+			o.updateStream(full(1))
+			o.startStreaming()
+			o.insert("a", 2)
+
+			o.run(command...).WaitLine(`"msg":"progress","step":"waiting for the slot"`, testenv.Deadline)
+		})
 	}
 }

@@ -19,6 +19,9 @@ const (
 	// fullAuditInterval is how often the cursor is ignored, to catch rows with an out-of-order key.
 	fullAuditInterval = time.Hour
 
+	// firstFullAuditDelay is shorter, so that a process that is restarted often still gets to one.
+	firstFullAuditDelay = 10 * time.Minute
+
 	// auditRestFactor limits scans of the whole table to 1% of the time.
 	auditRestFactor = 100
 
@@ -123,7 +126,7 @@ func sameCursor(a, b *receipt.AuditCursor) bool {
 // check looks for a gap and schedules the next pass. A full pass also deletes obsolete receipts.
 func (a *Auditor) check(ctx context.Context, c *comparison, cursor *receipt.AuditCursor) (AuditResult, error) {
 	if a.nextFullAt.IsZero() {
-		a.nextFullAt = time.Now().Add(fullAuditInterval)
+		a.nextFullAt = time.Now().Add(firstFullAuditDelay)
 	}
 	if time.Now().After(a.nextFullAt) {
 		cursor = nil
