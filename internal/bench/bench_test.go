@@ -38,13 +38,6 @@ func BenchmarkBacklog(b *testing.B) {
 	})
 }
 
-// BenchmarkLatency measures the time from commit until JetStream stores the event.
-func BenchmarkLatency(b *testing.B) {
-	runConditions(b, (*fixture).follow, []condition{
-		{name: "R1", references: []program{barePlain}},
-	})
-}
-
 func standardWorkload(tb testing.TB) workload {
 	return workload{rows: scaled(tb, 200_000), rowsPerCommit: 10, payloadBytes: 300}
 }

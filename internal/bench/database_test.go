@@ -19,27 +19,48 @@ type workload struct {
 	rows          int
 	rowsPerCommit int
 	payloadBytes  int
+	defect        defect
+}
+
+// A defect keeps one row in a hundred out of the stream.
+type defect string
+
+const (
+	poisonEvent defect = "poison"
+	repeatedID  defect = "repeated id"
+)
+
+// messages returns how many of the rows reach the stream.
+func (w workload) messages() int {
+	if w.defect != "" {
+		return w.rows - w.rows/100
+	}
+	return w.rows
 }
 
 // createFillSQL defines the producer. A procedure can commit without a round trip to the client.
 const createFillSQL = `
-	CREATE PROCEDURE fill(row_count int, per_commit int, payload_bytes int)
+	CREATE PROCEDURE fill(row_count int, per_commit int, payload_bytes int, defect text)
 	LANGUAGE plpgsql AS $$
 	DECLARE
 		existing int := (SELECT coalesce(max(id), 0) FROM outbox);
 		note text := repeat('benchmark ', (payload_bytes - 100) / 10);
 	BEGIN
 		FOR low IN existing + 1 .. existing + row_count BY per_commit LOOP
-			INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
+			INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload, event_id, topic)
 			SELECT 'order', 'order-' || low / per_commit % 1000, n, 'placed',
 				jsonb_build_object('n', n, 'customer', 'customer-' || n % 77, 'currency', 'EUR',
-					'total', 1234.56, 'note', note)
+					'total', 1234.56, 'note', note),
+				md5((CASE WHEN defect = 'repeated id' AND n % 100 = 50 THEN n - 1 ELSE n END)::text)::uuid,
+				CASE WHEN defect = 'poison' AND n % 100 = 50 THEN 'outside.the.stream' END
 			FROM generate_series(low, low + per_commit - 1) n;
 			COMMIT;
 		END LOOP;
 	END $$`
 
 const (
+	allowRepeatedIDsSQL = `ALTER TABLE outbox DROP CONSTRAINT outbox_event_id_key`
+
 	// The baseline has only some of these tables.
 	stateTablesSQL = `
 		SELECT array_agg(tablename::text)
@@ -90,6 +111,7 @@ func newDatabase(tb testing.TB, binary string) *database {
 	}})
 	url := server.URL("postgres")
 	db := &database{server: server, conn: testenv.Connect(tb, url), binary: binary}
+	db.offerTLS(tb)
 
 	testenv.Run(tb, binary, "setup", "--database-url", url, "--no-stream").WaitExit(0, testenv.Deadline)
 	db.exec(tb, createFillSQL)
@@ -101,8 +123,39 @@ func newDatabase(tb testing.TB, binary string) *database {
 	return db
 }
 
+// offerTLS lets clients choose TLS, and then requires SCRAM authentication, as in production.
+func (db *database) offerTLS(tb testing.TB) {
+	const rules = `
+		local     all all     trust
+		hostnossl all all all trust
+		hostssl   all all all scram-sha-256`
+
+	writeCertificate(tb, db.server.DataDir())
+	must(tb, os.WriteFile(filepath.Join(db.server.DataDir(), "pg_hba.conf"), []byte(rules), 0o600))
+
+	db.exec(tb, "ALTER ROLE postgres PASSWORD 'benchmark'")
+	db.exec(tb, "ALTER SYSTEM SET ssl = on")
+	db.server.Reload(tb)
+}
+
+func (db *database) url(c condition) string {
+	url := db.server.URL("postgres")
+	switch {
+	case c.unixSocket:
+		return url + "&host=" + os.TempDir()
+	case c.tls:
+		return strings.Replace(url, "sslmode=disable", "sslmode=require&password=benchmark", 1)
+	default:
+		return url
+	}
+}
+
 func (db *database) fill(tb testing.TB, w workload) {
-	db.exec(tb, "CALL fill($1, $2, $3)", w.rows, w.rowsPerCommit, w.payloadBytes)
+	if w.defect == repeatedID {
+		db.exec(tb, allowRepeatedIDsSQL)
+	}
+
+	db.exec(tb, "CALL fill($1, $2, $3, $4)", w.rows, w.rowsPerCommit, w.payloadBytes, w.defect)
 	db.endLSN = queryValue[string](tb, db, flushLSNSQL)
 }
 

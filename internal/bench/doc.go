@@ -10,6 +10,7 @@
 // These environment variables adjust the benchmarks:
 //
 //	BENCH_BASELINE  git revision of the baseline, or absolute path of its binary (default be1f4d3)
+//	BENCH_DISK      directory for streams with sync_interval: always (default /var/tmp)
 //	BENCH_RUNS      runs per program and condition (default 5)
 //	BENCH_SCALE     factor for row counts; 0.01 makes a smoke test (default 1)
 package bench

@@ -6,8 +6,10 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
 
@@ -22,6 +24,22 @@ type condition struct {
 	// unixSocket connects to PostgreSQL through a Unix-domain socket instead of TCP.
 	unixSocket bool
 
+	// tls applies to the connections to both servers.
+	tls bool
+
+	// roundTrip is added between the program and NATS.
+	roundTrip time.Duration
+
+	// natsVersion defaults to the release in go.mod, and replicas to 1.
+	natsVersion string
+	replicas    int
+
+	// syncAlways puts the stream on a disk, with sync_interval: always.
+	syncAlways bool
+
+	// foreignMessages are in the stream before the program starts, which makes it a shared stream.
+	foreignMessages int
+
 	// references are measured alongside the forwarder. Relative targets refer to the first.
 	references []program
 	targets    []target
@@ -32,7 +50,7 @@ type fixture struct {
 	condition
 	tb       testing.TB
 	backlogs *backlogs
-	nats     *testenv.NATSServer
+	nats     *natsCluster
 	js       jetstream.JetStream
 
 	// samplePath holds one of the forwarder's messages, for the bare loops to imitate.
@@ -41,6 +59,7 @@ type fixture struct {
 }
 
 func newFixture(tb testing.TB, backlogs *backlogs, c condition) *fixture {
+	c.replicas = max(1, c.replicas)
 	f := &fixture{
 		condition:  c,
 		tb:         tb,
@@ -48,8 +67,8 @@ func newFixture(tb testing.TB, backlogs *backlogs, c condition) *fixture {
 		samplePath: filepath.Join(tb.TempDir(), "sample.json"),
 	}
 
-	f.nats = testenv.NATS(tb)
-	f.js = testenv.JetStream(tb, f.nats.URL())
+	f.nats = startNATS(tb, c)
+	f.js = testenv.JetStream(tb, f.nats.directURL)
 	return f
 }
 
@@ -67,6 +86,7 @@ type run struct {
 	*fixture
 	program    program
 	db         *database
+	natsURL    string
 	streamName string
 	stream     jetstream.Stream
 	process    *testenv.Program
@@ -77,27 +97,32 @@ func (f *fixture) newRun(p program) *run {
 		fixture:    f,
 		program:    p,
 		db:         f.backlogs.get(p, f.workload),
+		natsURL:    f.nats.clientURLs[firstServer],
 		streamName: testenv.UniqueName("RUN"),
 	}
 	r.db.rewind(f.tb)
 
 	// Each build gets the stream configuration that its users would get.
-	r.command("setup").WaitExit(0, testenv.Deadline)
+	r.command("setup", "--replicas", strconv.Itoa(f.replicas)).WaitExit(0, testenv.Deadline)
 	stream, err := f.js.Stream(f.tb.Context(), r.streamName)
 	must(f.tb, err)
 	r.stream = stream
+	r.natsURL = f.nats.leaderURL(stream.CachedInfo())
 
+	for range f.foreignMessages {
+		_, err := f.js.Publish(f.tb.Context(), "outbox.foreign.message", nil)
+		must(f.tb, err)
+	}
 	return r
 }
 
 // connectionFlags returns the flags that outbox-cdc and the bare loop have in common.
 func (r *run) connectionFlags() []string {
-	databaseURL := r.db.server.URL("postgres")
-	if r.unixSocket {
-		databaseURL += "&host=" + os.TempDir()
+	flags := []string{"--database-url", r.db.url(r.condition), "--nats-url", r.natsURL, "--stream", r.streamName}
+	if r.tls {
+		flags = append(flags, "--nats-ca", r.nats.caPath)
 	}
-
-	return []string{"--database-url", databaseURL, "--nats-url", r.nats.URL(), "--stream", r.streamName}
+	return flags
 }
 
 // command starts a command of outbox-cdc.

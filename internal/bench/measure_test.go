@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/nats-io/nats.go/jetstream"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
 )
 
@@ -40,27 +42,38 @@ func takeTurns[S ~string](rounds int, subjects []S, measure func(S) figures) []s
 	return results
 }
 
+// noLimit lets a run deliver the whole backlog.
+const noLimit time.Duration = 0
+
 // drain measures how fast a program delivers the backlog, and what each event costs.
 func (f *fixture) drain(p program) figures {
+	return f.drainFor(p, noLimit)
+}
+
+// drainBriefly is drain with a time limit, so that one backlog suits both fast and slow conditions.
+func (f *fixture) drainBriefly(p program) figures {
+	return f.drainFor(p, 1500*time.Millisecond)
+}
+
+func (f *fixture) drainFor(p program, limit time.Duration) figures {
 	r := f.newRun(p)
 	startLSN := r.db.checkpoint(f.tb)
 	postgresBefore := r.db.cpuMicros(f.tb)
-	natsBefore := cpuMicros(f.tb, f.nats.PID())
+	natsBefore := cpuMicros(f.tb, f.nats.pids...)
 
 	r.start()
-	state := r.waitStored(f.workload.rows)
-	events := float64(state.Msgs)
-	elapsed := state.LastTime.Sub(state.FirstTime)
+	stored, elapsed := r.waitDrained(limit)
+	events := float64(stored)
 
 	result := figures{
 		drainRate:   events / elapsed.Seconds(),
 		programCPU:  cpuMicros(f.tb, r.process.PID()) / events,
 		postgresCPU: (r.db.cpuMicros(f.tb) - postgresBefore) / events,
-		natsCPU:     (cpuMicros(f.tb, f.nats.PID()) - natsBefore) / events,
+		natsCPU:     (cpuMicros(f.tb, f.nats.pids...) - natsBefore) / events,
 	}
 
 	// The WAL is complete only once the last receipt is written.
-	if p == forwarder {
+	if p == forwarder && limit == noLimit {
 		r.db.waitConfirmed(f.tb)
 		result[walPerEvent] = r.db.walSince(f.tb, startLSN).clients / events
 	}
@@ -68,6 +81,27 @@ func (f *fixture) drain(p program) figures {
 
 	r.finish()
 	return result
+}
+
+// waitDrained waits for the end of the backlog or of the time limit. It returns the number of
+// events stored and the time they took, which begins with the first event and so excludes startup.
+func (r *run) waitDrained(limit time.Duration) (events int, elapsed time.Duration) {
+	r.waitStored(r.foreignMessages + 1)
+	first, err := r.stream.GetMsg(r.tb.Context(), uint64(r.foreignMessages+1))
+	must(r.tb, err)
+
+	r.waitStream(func(state jetstream.StreamState) bool {
+		events = int(state.Msgs) - r.foreignMessages
+		if events >= r.workload.messages() {
+			elapsed = state.LastTime.Sub(first.Time)
+			return true
+		}
+
+		// The time of the last message would hide a stall at the end.
+		elapsed = r.stream.CachedInfo().TimeStamp.Sub(first.Time)
+		return limit != noLimit && elapsed >= limit
+	})
+	return events, elapsed
 }
 
 const (
@@ -97,7 +131,7 @@ func (f *fixture) follow(p program) figures {
 	r.waitStored(1 + events)
 
 	commitTimes := queryValue[[]time.Time](f.tb, r.db, commitTimesSQL)
-	messages := testenv.DumpHeaders(f.tb, f.nats.URL(), r.streamName)
+	messages := testenv.DumpHeaders(f.tb, f.nats.directURL, r.streamName)
 	var millis []float64
 	for i := 1; i <= events; i++ {
 		millis = append(millis, 1000*messages[i].StoredAt.Sub(commitTimes[i]).Seconds())

@@ -70,6 +70,7 @@ type relation string
 const (
 	absolute  relation = ""
 	percentOf relation = "as % of"
+	above     relation = "above"
 )
 
 type bound string
@@ -87,7 +88,11 @@ func (t target) verdict(results []series) string {
 	if t.relation != absolute {
 		label = fmt.Sprintf("%s %s %q", t.metric, t.relation, results[1].name)
 		for round, reference := range results[1].values(t.metric) {
-			values[round] *= 100 / reference
+			if t.relation == percentOf {
+				values[round] *= 100 / reference
+			} else {
+				values[round] -= reference
+			}
 		}
 	}
 

@@ -1,50 +1,19 @@
 package e2e
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
 	"fmt"
-	"math/big"
 	"net"
 	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5/pgproto3"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
 )
-
-// certificate returns a new certificate for 127.0.0.1 that signs itself, and its key.
-func certificate(tb testing.TB) (cert, key []byte) {
-	tb.Helper()
-	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		tb.Fatal(err)
-	}
-	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "server"}, NotBefore: time.Now().Add(-time.Hour),
-		NotAfter:    time.Now().Add(time.Hour),
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, IsCA: true, BasicConstraintsValid: true,
-	}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, &private.PublicKey, private)
-	if err != nil {
-		tb.Fatal(err)
-	}
-	raw, err := x509.MarshalPKCS8PrivateKey(private)
-	if err != nil {
-		tb.Fatal(err)
-	}
-	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: raw})
-}
 
 func write(tb testing.TB, file string, content []byte) {
 	tb.Helper()
@@ -63,7 +32,7 @@ func TestCertificatesAreVerifiedAtEachConnect(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		cert, key := certificate(t)
+		cert, key := testenv.Certificate(t)
 		for name, content := range map[string][]byte{"crt": cert, "key": key} {
 			ofPostgres := filepath.Join(cluster.DataDir(), "server."+name)
 			write(t, file("nats."+name), content)
@@ -81,7 +50,7 @@ func TestCertificatesAreVerifiedAtEachConnect(t *testing.T) {
 	o := newOutboxOn(t, cluster, server.URL())
 	testenv.Exec(t, cluster.URL("postgres"), "ALTER SYSTEM SET ssl = on")
 	cluster.Reload(t)
-	other, _ := certificate(t)
+	other, _ := testenv.Certificate(t)
 	write(t, file("other.pem"), other)
 	connect := func(database, databaseCA, nats, natsCA string) {
 		o.forwarderDatabaseURL = strings.Replace(strings.Replace(o.databaseURL, "127.0.0.1", database, 1), "sslmode=disable",

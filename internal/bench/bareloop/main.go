@@ -16,6 +16,7 @@ const statusInterval = time.Second
 type options struct {
 	databaseURL string
 	natsURL     string
+	natsCA      string
 	stream      string
 	samplePath  string
 	batches     bool
@@ -25,6 +26,7 @@ func main() {
 	var opts options
 	flag.StringVar(&opts.databaseURL, "database-url", "", "PostgreSQL URL")
 	flag.StringVar(&opts.natsURL, "nats-url", "", "NATS URL")
+	flag.StringVar(&opts.natsCA, "nats-ca", "", "CA certificate `file`; enables TLS to NATS")
 	flag.StringVar(&opts.stream, "stream", "", "stream that stores the messages")
 	flag.StringVar(&opts.samplePath, "sample", "", "JSON `file` with subject, header and body_size")
 	flag.BoolVar(&opts.batches, "batches", false, "publish in order, using fast batches")

@@ -36,7 +36,11 @@ func newPublisher(opts options) (*publisher, error) {
 		return nil, fmt.Errorf("read sample: %w", err)
 	}
 
-	conn, err := nats.Connect(opts.natsURL)
+	var natsOptions []nats.Option
+	if opts.natsCA != "" {
+		natsOptions = append(natsOptions, nats.RootCAs(opts.natsCA))
+	}
+	conn, err := nats.Connect(opts.natsURL, natsOptions...)
 	if err != nil {
 		return nil, fmt.Errorf("connect to NATS: %w", err)
 	}
