@@ -23,6 +23,7 @@ type StreamSpec struct {
 	MaxAge          time.Duration // 0 is none
 	MaxBytes        int64         // 0 is none
 	AllowBatched    bool          // fast batches, nats-server 2.14 and newer
+	AllowAtomic     bool          // atomic batches, nats-server 2.12 and newer
 }
 
 // StreamStatus is a stream as the server's leader describes it.
@@ -46,6 +47,7 @@ type StreamStatus struct {
 	MaxMsgsPerSubj  int64         // <= 0 is none
 	MaxMsgSize      int32         // bytes with headers; <= 0 is none
 	AllowBatched    bool
+	AllowAtomic     bool
 	NoAck           bool
 	Sealed          bool
 	Mirror          bool
@@ -75,9 +77,10 @@ func (s StreamSpec) config() jetstream.StreamConfig {
 		MaxAge:    s.MaxAge,
 		MaxBytes:  maxBytes,
 		MaxMsgs:   -1, MaxMsgsPerSubject: -1, MaxMsgSize: -1, MaxConsumers: -1,
-		Duplicates:        s.DuplicateWindow,
-		AllowDirect:       true,
-		AllowBatchPublish: s.AllowBatched,
+		Duplicates:         s.DuplicateWindow,
+		AllowDirect:        true,
+		AllowBatchPublish:  s.AllowBatched,
+		AllowAtomicPublish: s.AllowAtomic,
 	}
 }
 
@@ -105,7 +108,7 @@ func statusOf(info *jetstream.StreamInfo) StreamStatus {
 		AllowBatched: cfg.AllowBatchPublish, NoAck: cfg.NoAck, Sealed: cfg.Sealed, Mirror: cfg.Mirror != nil,
 		Retention: strings.ToLower(cfg.Retention.String()), Discard: strings.ToLower(strings.TrimPrefix(cfg.Discard.String(), "Discard")),
 		Storage: strings.ToLower(cfg.Storage.String()), ServerTime: info.TimeStamp, CreatedAt: info.Created, FirstTime: state.FirstTime,
-		Consumers: state.Consumers,
+		Consumers: state.Consumers, AllowAtomic: cfg.AllowAtomicPublish,
 	}
 	if info.Cluster != nil {
 		status.Leader = info.Cluster.Leader
