@@ -2,7 +2,7 @@ package sink
 
 import (
 	"context"
-	"encoding/json"
+	"errors"
 	"fmt"
 	"math"
 	"strconv"
@@ -14,220 +14,249 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-const (
-	leaderEvery = 500 * time.Millisecond // how often we ask who leads a replicated stream while an answer is awaited
-	flowMax     = 500                    // messages of a batch that the server acknowledges at once at most
-	batchMax    = 4096                   // messages of a batch
-)
-
-// AnySequence as last sequence means that others write into the stream too.
+// AnySequence, as the expected last sequence, means that the stream has other publishers.
 const AnySequence = math.MaxUint64
 
-// ErrResync means that the stream does not hold what was expected. The newest message must be read again.
-var ErrResync = error(&fault.Error{Class: fault.Transient, Code: "stream-resync",
-	What: "NATS: the stream has other messages than expected"})
+// ErrResync means that the outcome of a publish is unknown, or that the stream does not end where
+// expected. The caller has to read the stream's newest messages before it continues.
+var ErrResync error = &fault.Error{
+	Class: fault.Transient,
+	Code:  "stream-resync",
+	What:  "NATS: the stream has other messages than expected",
+}
 
-// Ack says what became of published messages.
+// Ack is the outcome of [Stream.Publish].
 type Ack struct {
-	Sent      int    // from the first on
-	Stored    int    // from the first on
-	Duplicate bool   // the only one was stored before
-	Sequence  uint64 // of the last one that is stored
+	// Sent and Stored count messages from the first one on. Stored includes duplicates.
+	Sent   int
+	Stored int
+
+	// Duplicate means that a single message was sent, and that the stream already had its ID.
+	Duplicate bool
+
+	// Sequence and MessageID identify the last message stored, or the original of a duplicate.
+	Sequence  uint64
+	MessageID string
 }
 
-// answer is what JetStream replies to a publish: a PubAck, an error, or a word on an open fast batch.
-// Source: ADR-50.
-type answer struct {
-	publishID uint64
-	Type      string `json:"type"` // of a fast batch: ack, gap or err; a PubAck has none
-	Stream    string `json:"stream"`
-	Seq       uint64 `json:"seq"`
-	Count     uint64 `json:"count"` // messages of the batch that are stored, duplicates included
-	Duplicate bool   `json:"duplicate"`
-	Error     struct {
-		Code int `json:"err_code"`
-	} `json:"error"`
-}
+// maxAtomicBytes limits what the server has to stage before it gives any sign of progress.
+const maxAtomicBytes = 8 << 20
 
-const codeNoResponders = -1 // no stream listens on the subject
-
-// receive takes an answer in a goroutine of the connection. Its subject is <inbox>.<publishID>[.<rest>].
-func (s *Stream) receive(m *nats.Msg) {
-	id, _, _ := strings.Cut(strings.TrimPrefix(m.Subject, s.inbox+"."), ".")
-	a := answer{}
-	if m.Header.Get("Status") == "503" {
-		a.Error.Code = codeNoResponders
-	} else if json.Unmarshal(m.Data, &a) != nil {
-		return // somebody else who listens on the subject replied
+// Mode returns the mode in which a backlog is published at present.
+func (s *Stream) Mode(lastSeq uint64) Mode {
+	if s.tuner.diskIsSlow(s.status) {
+		return ModeAtomicBatch
 	}
-	a.publishID, _ = strconv.ParseUint(id, 10, 64)
-	select {
-	case s.answers <- a:
-	default:
-	}
+
+	return s.status.Mode(lastSeq == AnySequence)
 }
 
-// Publish publishes messages in order and waits for the stream's last word on them. They go as one fast
-// batch where the stream takes batches, else the first one goes alone. Messages behind one that the stream
-// can never store are left out. If that is the first one, the error is a *Poison.
+// MaxBatch returns the most messages that the next Publish would send.
+func (s *Stream) MaxBatch(lastSeq uint64) int {
+	_, size := s.tuner.choose(s.status, lastSeq == AnySequence, math.MaxInt)
+
+	return size
+}
+
+// Publish sends a prefix of the messages, which must not be empty, and waits for the final
+// acknowledgement. The caller passes those that were not stored again. The error is a *[Poison] if
+// the first message can never be stored.
 //
-// With lastSeq each message is stored only if nothing came between: the first one behind that sequence,
-// the next one behind the first one, and so on.
+// Unless lastSeq is [AnySequence], the messages are stored only directly after that sequence.
 func (s *Stream) Publish(ctx context.Context, messages []*Message, lastSeq uint64) (Ack, error) {
-	if s.NeverStores(messages[0]) != nil { // somebody may just have changed the stream for it
+	// The stream may have been reconfigured for this very message.
+	if s.NeverStores(messages[0]) != nil {
 		if _, err := s.Check(ctx); err != nil {
 			return Ack{}, err
 		}
-	}
-	if !s.status.AllowBatched {
-		messages = messages[:1]
-	}
-	messages = messages[:min(len(messages), batchMax)]
-	for i, m := range messages {
-		if why := s.NeverStores(m); why != nil {
-			if i == 0 {
-				return Ack{}, why
-			}
-			messages = messages[:i]
-			break
+		if poison := s.NeverStores(messages[0]); poison != nil {
+			return Ack{}, poison
 		}
 	}
-	a, err := s.exchange(ctx, messages, s.cfg.Name, lastSeq)
-	if err != nil {
-		return Ack{Sent: len(messages)}, err
+
+	b := s.newBatch(messages, lastSeq)
+	ack := Ack{Sent: len(b.messages)}
+
+	startedAt := time.Now()
+	response, err := s.exchange(ctx, b)
+	duration := time.Since(startedAt)
+
+	if err == nil {
+		ack, err = s.interpret(ctx, b, response)
 	}
-	return s.acknowledged(a, messages, lastSeq)
+
+	s.tuner.observe(s.status, batchResult{
+		mode:     b.mode,
+		messages: ack.Sent,
+		bytes:    b.bytes,
+		duration: duration,
+		stored:   ack.Stored == ack.Sent,
+	})
+
+	return ack, err
 }
 
-func (s *Stream) acknowledged(a answer, messages []*Message, lastSeq uint64) (Ack, error) {
-	ack := Ack{Sent: len(messages), Sequence: a.Seq}
-	switch {
-	case a.Error.Code != 0 && ack.Sent == 1:
-		return ack, s.refused(messages[0], a.Error.Code)
-	case a.Error.Code != 0 || a.Type != "": // an error, or a gap: a message was lost
-		return ack, ErrResync
-	case a.Stream != s.cfg.Name:
-		return ack, fault.NewOperator("stream-other", fmt.Sprintf("stream %q answers on subject %q", a.Stream, messages[0].Subject),
-			"nats stream ls --subject "+messages[0].Subject, nil)
-	case ack.Sent == 1:
-		ack.Stored, ack.Duplicate = 1, a.Duplicate
-	case lastSeq == AnySequence:
-		ack.Stored = min(int(a.Count), ack.Sent)
-	case !a.Duplicate: // a message that was skipped as a duplicate has no sequence
-		ack.Stored = min(int(a.Seq-min(a.Seq, lastSeq)), ack.Sent)
+// newBatch returns the longest prefix of the messages that can be sent together.
+func (s *Stream) newBatch(messages []*Message, lastSeq uint64) batch {
+	mode, limit := s.tuner.choose(s.status, lastSeq == AnySequence, len(messages))
+	maxSize := s.maxMessageSize()
+
+	b := batch{mode: mode, messages: messages[:1], stream: s.cfg.Name, lastSeq: lastSeq}
+
+	for i, m := range messages[:limit] {
+		size := m.wireSize(s.cfg.Name)
+
+		// A message that leaves no space for the batch headers is published on its own.
+		exceedsAtomic := size+atomicHeaderBytes > maxSize || b.bytes+size > maxAtomicBytes
+		if mode == ModeAtomicBatch && exceedsAtomic {
+			break
+		}
+		if size > maxSize || !s.status.covers(m.Subject) {
+			break
+		}
+
+		b.messages = messages[:i+1]
+		b.bytes += size
 	}
+
+	if len(b.messages) == 1 {
+		b.mode = ModeSingle
+	}
+
+	return b
+}
+
+// interpret determines from the final response which messages are known to be stored.
+func (s *Stream) interpret(ctx context.Context, b batch, r response) (Ack, error) {
+	ack := Ack{Sent: len(b.messages)}
+
+	if r.Error.Code != 0 {
+		return ack, s.rejection(b, r.Error.Code)
+	}
+
+	// An acknowledgement without a sequence settles nothing. A replicated stream on nats-server 2.10
+	// reports a duplicate in that way for an ID that it has seen but never stored.
+	if r.Type != "" || r.Sequence == 0 {
+		return ack, ErrResync
+	}
+
+	switch {
+	case b.mode == ModeSingle:
+		ack.Stored = 1
+		ack.Duplicate = r.Duplicate
+	case r.Duplicate:
+		return ack, ErrResync
+	case b.lastSeq == AnySequence:
+		ack.Stored = min(int(r.Count), ack.Sent)
+	case r.Sequence > b.lastSeq:
+		// Count would include skipped duplicates, but those take no sequence.
+		ack.Stored = min(int(r.Sequence-b.lastSeq), ack.Sent)
+	}
+
+	if ack.Stored == 0 {
+		return ack, ErrResync
+	}
+
+	ack.Sequence = r.Sequence
+	ack.MessageID = b.messages[ack.Stored-1].ID()
+
+	// Without expected sequences, the last messages of a fast batch may have been skipped as duplicates.
+	if b.mode == ModeFastBatch && b.lastSeq == AnySequence {
+		last, err := s.Message(ctx, r.Sequence)
+		if err != nil {
+			return Ack{Sent: ack.Sent}, err
+		}
+		if last != nil {
+			ack.MessageID = last.MessageID
+		}
+	}
+
 	if ack.Stored < ack.Sent {
 		return ack, ErrResync
 	}
+
 	return ack, nil
 }
 
-// refused says what the refusal of a single message means.
-func (s *Stream) refused(m *Message, code int) error {
-	row := fault.JetStreamRow(strconv.Itoa(code))
-	what := fmt.Sprintf("NATS: stream %q refused a message with error %d: %s", s.cfg.Name, code, row.Title)
-	switch {
-	case row.Resync:
+// JetStream's error codes for atomic batches of which nothing was stored.
+const (
+	codeAtomicIncomplete = 10176
+	codeAtomicTooLarge   = 10199
+	codeAtomicDuplicate  = 10201
+)
+
+// rejection returns the error for a JetStream error code, or nil if a smaller batch can follow at
+// once. Only the rejection of a single message can be attributed to that message.
+func (s *Stream) rejection(b batch, code int) error {
+	switch code {
+	case codeAtomicIncomplete, codeAtomicTooLarge, codeAtomicDuplicate:
+		if b.mode == ModeAtomicBatch {
+			return nil
+		}
+	}
+
+	policy := fault.JetStreamRow(strconv.Itoa(code))
+	if b.mode != ModeSingle || policy.Resync {
 		return ErrResync
-	case row.Class == fault.Poison:
-		return &Poison{Code: PoisonRefused, Subject: m.Subject, Reason: what}
+	}
+
+	reason := fmt.Sprintf("NATS: stream %q refused a message with error %d: %s", s.cfg.Name, code, policy.Title)
+	if policy.Class == fault.Poison {
+		return &Poison{Code: PoisonRefused, Subject: b.messages[0].Subject, Reason: reason}
+	}
+
+	return &fault.Error{
+		Class: policy.Class,
+		Code:  "stream-refuses",
+		What:  reason,
+		Hint:  strings.ReplaceAll(policy.Hint, "STREAM", s.cfg.Name),
+	}
+}
+
+// sendError classifies an error of nats.go. Whatever the client rejects about a message is poison.
+func sendError(b batch, err error) error {
+	isInvalid := errors.Is(err, nats.ErrBadHeaderMsg) || errors.Is(err, nats.ErrBadSubject) || errors.Is(err, nats.ErrMaxPayload)
+
+	switch {
+	case !isInvalid:
+		return noAnswer("%w", err)
+	case b.mode != ModeSingle:
+		return ErrResync
 	default:
-		return &fault.Error{Class: row.Class, Code: "stream-refuses", What: what, Hint: strings.ReplaceAll(row.Hint, "STREAM", s.cfg.Name)}
+		return &Poison{Code: PoisonRefused, Subject: b.messages[0].Subject, Reason: "the NATS client rejected the message: " + err.Error()}
 	}
 }
 
-// exchange publishes messages and returns the last word on them.
-func (s *Stream) exchange(ctx context.Context, messages []*Message, stream string, lastSeq uint64) (answer, error) {
-	if err := s.send(messages, stream, lastSeq); err != nil {
-		return answer{}, noAnswer("%w", err)
-	}
-	silence := time.NewTimer(s.cfg.AckTimeout)
-	defer silence.Stop()
-	leader := time.NewTicker(leaderEvery)
-	defer leader.Stop()
-	for {
-		select {
-		case a := <-s.answers:
-			switch {
-			case a.publishID != s.publishID: // of an earlier publish
-			case a.Type == "ack":
-				silence.Reset(s.cfg.AckTimeout) // the batch gets on
-			case a.Error.Code == codeNoResponders:
-				return answer{}, noAnswer("no stream answers on subject %q", messages[0].Subject)
-			default:
-				return a, nil
-			}
-		case <-s.changed:
-			return answer{}, noAnswer("the connection is lost")
-		case <-leader.C:
-			if s.leaderChanged(ctx) {
-				return answer{}, ErrResync
-			}
-		case <-silence.C:
-			return answer{}, s.client.explain("publish", fmt.Errorf("stream %q did not answer within %s", s.cfg.Name, s.cfg.AckTimeout))
-		case <-ctx.Done():
-			return answer{}, noAnswer("%w", ctx.Err())
-		}
-	}
-}
-
-// leaderChanged reports whether the stream has another leader. The former one has dropped what it had queued, without an answer.
-func (s *Stream) leaderChanged(ctx context.Context) bool {
-	if s.status.Replicas <= 1 {
-		return false
-	}
-	ctx, cancel := context.WithTimeout(ctx, leaderEvery)
-	defer cancel()
-	status, err := s.client.StreamStatus(ctx, s.cfg.Name)
-	return err == nil && status.Leader != s.status.Leader
-}
-
-// send sends messages, as a fast batch if there are several. The reply subject says so:
-// <inbox>.<publishID>.<flow>.<gap mode>.<sequence in the batch>.<operation>.$FI. Source: ADR-50.
-func (s *Stream) send(messages []*Message, stream string, lastSeq uint64) error {
-	s.publishID++
-	reply := strconv.AppendUint(append([]byte(s.inbox), '.'), s.publishID, 10)
-	flow := fmt.Sprintf(".%d.fail.", min(flowMax, max(1, len(messages)/8)))
-	head := len(reply)
-	for i, m := range messages {
-		if len(messages) > 1 {
-			reply = strconv.AppendInt(append(reply[:head], flow...), int64(i+1), 10)
-			switch i {
-			case 0:
-				reply = append(reply, ".0.$FI"...) // start
-			case len(messages) - 1:
-				reply = append(reply, ".2.$FI"...) // store and commit
-			default:
-				reply = append(reply, ".1.$FI"...) // append
-			}
-		}
-		expected := lastSeq
-		if lastSeq != AnySequence {
-			expected += uint64(i)
-		}
-		if err := s.frames.publish(s.client.nc, m, reply, stream, expected); err != nil {
-			return err
-		}
-	}
-	return s.frames.flush()
-}
-
-// NeverStores says why server and stream can never take a message, or returns nil. One that is too large would cost the connection.
+// NeverStores returns why the server or the stream, as of the last Check, cannot store a message.
+// It returns nil if they can.
 func (s *Stream) NeverStores(m *Message) *Poison {
-	most := int(s.client.nc.MaxPayload())
-	if s.status.MaxMsgSize > 0 {
-		most = min(most, int(s.status.MaxMsgSize))
+	if size, maxSize := m.wireSize(s.cfg.Name), s.maxMessageSize(); size > maxSize {
+		reason := fmt.Sprintf("%d bytes with headers, server and stream %q take %d", size, s.cfg.Name, maxSize)
+
+		return &Poison{Code: PoisonTooLarge, Subject: m.Subject, Reason: reason}
 	}
-	if s.status.Discard == discardOld && s.status.MaxBytes > 0 {
-		most = min(most, int(s.status.MaxBytes)) // what is larger is acknowledged and dropped
-	}
-	if size := m.wireSize(s.cfg.Name); size > most {
-		return &Poison{Code: PoisonTooLarge, Subject: m.Subject, Reason: fmt.Sprintf("%d bytes with headers, server and stream %q take %d",
-			size, s.cfg.Name, most)}
-	}
+
 	if !s.status.covers(m.Subject) {
-		return &Poison{Code: PoisonSubjectUncover, Subject: m.Subject, Reason: fmt.Sprintf("stream %q has no subject that covers %q",
-			s.cfg.Name, m.Subject)}
+		reason := fmt.Sprintf("stream %q has no subject that covers %q", s.cfg.Name, m.Subject)
+
+		return &Poison{Code: PoisonSubjectUncover, Subject: m.Subject, Reason: reason}
 	}
+
 	return nil
+}
+
+// maxMessageSize returns the limit in bytes, including headers.
+func (s *Stream) maxMessageSize() int {
+	limit := int(s.client.nc.MaxPayload())
+
+	if s.status.MaxMsgSize > 0 {
+		limit = min(limit, int(s.status.MaxMsgSize))
+	}
+
+	// A message that exceeds the stream's capacity is acknowledged and then discarded.
+	if s.status.Discard == discardOld && s.status.MaxBytes > 0 {
+		limit = min(limit, int(s.status.MaxBytes))
+	}
+
+	return limit
 }

@@ -111,7 +111,7 @@ func (f fixture) ids() (ids []string) {
 
 func TestPublishStoresOnlyBehindTheExpectedMessage(t *testing.T) {
 	f := newFixture(t, nil)
-	if ack, err := f.publish(0, messages(t, 1, 3, 1)...); err != nil || ack != (sink.Ack{Sent: 3, Stored: 3, Sequence: 3}) {
+	if ack, err := f.publish(0, messages(t, 1, 3, 1)...); err != nil || ack != (sink.Ack{Sent: 3, Stored: 3, Sequence: 3, MessageID: "outbox/e3"}) {
 		t.Fatalf("got %+v, %v", ack, err)
 	}
 	f.foreign()

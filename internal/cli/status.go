@@ -105,6 +105,7 @@ func statusText(d status.Document) string {
 	if s := d.Stream; s.Messages != nil {
 		messages := english.Plural(int(*s.Messages), "message", "")
 		row("stream", "%s: %s, %s, last sequence %d", s.Name, messages, bytesOr(s.Bytes, "?"), *s.LastSequence)
+		row("publishing", "%s mode", textOr(s.Mode, "unknown"))
 	}
 	if e := d.LastEvent; e != nil {
 		row("last event", "%s on %s, at %s", e.EventID, e.Subject, e.StoredAt.UTC().Format(time.RFC3339))

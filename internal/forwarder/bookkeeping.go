@@ -97,6 +97,7 @@ func (f *Forwarder) leaderReport(status Status) receipt.LeaderReport {
 		Slot:         f.cfg.Slot,
 		Stream:       f.cfg.Stream,
 		State:        string(status.State),
+		Mode:         string(status.Mode),
 		Since:        status.Since,
 		ReceiptError: status.ReceiptError,
 		AuditError:   status.AuditError,

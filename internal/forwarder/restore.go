@@ -154,7 +154,7 @@ func (r *reader) restoreEvents(ctx context.Context, events []receipt.Event, stor
 	defer func() { r.reportLost(lostIDs) }()
 
 	return r.f.servers.readRows(ctx, ids, func(i int, row *decode.Event) error {
-		e := &entry{event: row, lost: row == nil}
+		e := &entry{id: ids[i], event: row, lost: row == nil}
 		if e.lost {
 			e.event = new(decode.Event)
 		}

@@ -17,15 +17,16 @@ import (
 // simStream is a JetStream stream by its rules: message ids, expected last sequences, and batches that
 // end at the first gap.
 type simStream struct {
-	w          *world
-	shared     bool // others write into it too
-	replicated bool // a new leader may remember ids that were never stored
-	window     time.Duration
-	messages   []sink.Scanned
-	ids        map[string]time.Time
-	ghosts     map[string]bool // ids that are remembered and not stored
-	has        map[string]bool // event ids
-	newest     decode.Position
+	w                        *world
+	shared                   bool // others write into it too
+	replicated               bool // a new leader may remember ids that were never stored
+	allowsFast, allowsAtomic bool
+	window                   time.Duration
+	messages                 []sink.Scanned
+	ids                      map[string]time.Time
+	ghosts                   map[string]bool // ids that are remembered and not stored
+	has                      map[string]bool // event ids
+	newest                   decode.Position
 }
 
 type verdict uint8
@@ -137,6 +138,32 @@ func (c *simClient) NeverStores(m *sink.Message) *sink.Poison {
 	return nil
 }
 
+func (c *simClient) Mode(lastSeq uint64) sink.Mode {
+	s := c.p.w.nats
+
+	status := sink.StreamStatus{AllowBatched: s.allowsFast, AllowAtomic: s.allowsAtomic}
+	if s.replicated {
+		status.Replicas = 3
+	}
+
+	return status.Mode(lastSeq == sink.AnySequence)
+}
+
+func (c *simClient) MaxBatch(lastSeq uint64) int {
+	if c.Mode(lastSeq) == sink.ModeSingle {
+		return 1
+	}
+
+	return 10
+}
+
+// knows reports whether the stream would treat a message as a duplicate.
+func (s *simStream) knows(m *sink.Message) bool {
+	storedAt, seen := s.ids[m.ID()]
+
+	return s.ghosts[m.EventID] || seen && time.Since(storedAt) < s.window
+}
+
 func (c *simClient) Changed() <-chan struct{} { return c.changed }
 func (c *simClient) Close()                   {}
 
@@ -148,7 +175,7 @@ func (c *simClient) Probe(ctx context.Context) error {
 func (c *simClient) Check(context.Context) (status sink.StreamStatus, err error) {
 	err = c.do(func(s *simStream) error {
 		c.lastSeq = uint64(len(s.messages))
-		status = sink.StreamStatus{Exists: true, Messages: c.lastSeq, LastSequence: c.lastSeq, Replicas: 1}
+		status = sink.StreamStatus{Exists: true, Messages: c.lastSeq, LastSequence: c.lastSeq, Replicas: 1, DuplicateWindow: s.window}
 		if s.replicated {
 			status.Replicas = 3
 		}
@@ -207,6 +234,19 @@ func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSeq
 			arrived = s.w.rng.IntN(len(messages) + 1)
 		}
 		alone, shared := len(messages) == 1, lastSeq == sink.AnySequence
+		if !alone && c.Mode(lastSeq) == sink.ModeAtomicBatch {
+			if slices.ContainsFunc(messages, s.knows) {
+				return sink.ErrResync
+			}
+			if arrived < len(messages) {
+				arrived = 0
+			}
+		}
+		defer func() {
+			if ack.Sequence > 0 {
+				ack.MessageID = s.messages[ack.Sequence-1].MessageID
+			}
+		}()
 		for i, m := range messages[:arrived] {
 			if s.ghosts[m.EventID] {
 				if alone {
@@ -236,6 +276,9 @@ func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSeq
 			case refused:
 				return sink.ErrResync
 			}
+		}
+		if ack.Sequence == 0 {
+			ack.Stored = 0
 		}
 		if !lost && ack.Stored < len(messages) {
 			return sink.ErrResync

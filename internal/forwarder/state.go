@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // State is what a forwarder is doing, in the word that logs, health and metrics use.
@@ -46,6 +47,7 @@ type Status struct {
 	Earlier      []Change  // newest first
 	Events       [10]Event // newest first; the rest is zero
 	InFlight     int
+	Mode         sink.Mode // of publishing; empty before the first session
 	Oldest       time.Time // commit of the oldest event that is not settled; zero if there is none
 	ConfirmedLSN pglogrepl.LSN
 	WalsenderPID uint32 // when it held the slot last; 0 if another process has led since

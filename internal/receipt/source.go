@@ -32,6 +32,9 @@ type LeaderReport struct {
 	State  string    `json:"state"`
 	Since  time.Time `json:"since"`
 
+	// Mode is the publishing mode.
+	Mode string `json:"mode,omitempty"`
+
 	// Code, Reason and Hint describe the error that keeps the leader from delivering, if any.
 	Code   string `json:"code,omitempty"`
 	Reason string `json:"reason,omitempty"`

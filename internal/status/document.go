@@ -65,6 +65,9 @@ type Stream struct {
 	Bytes        *uint64 `json:"bytes"`
 	LastSequence *uint64 `json:"last_sequence"`
 
+	// Mode is how the leader publishes, or else how the stream allows it to.
+	Mode *sink.Mode `json:"publishing_mode"`
+
 	// discardsAll means that the stream has interest retention and no consumer.
 	discardsAll bool
 }

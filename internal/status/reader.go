@@ -186,6 +186,10 @@ func (r *Reader) readStream(ctx context.Context, d *Document, source string) (er
 	if d.Stream.Exists = &s.Exists; !s.Exists {
 		return nil
 	}
+	d.Stream.Mode = new(s.Mode(false))
+	if reported := sink.Mode(d.receipts.report.Mode); d.Leader != nil && reported != "" {
+		d.Stream.Mode = &reported
+	}
 	d.Stream.discardsAll = s.Retention == "interest" && s.Consumers == 0
 	d.Stream.Messages, d.Stream.Bytes, d.Stream.LastSequence = &s.Messages, &s.Bytes, &s.LastSequence
 	if d.LastEvent, err = r.client.LastEvent(ctx, r.Stream, source, r.Subject); err != nil {

@@ -1,0 +1,232 @@
+package sink
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nuid"
+)
+
+// This file implements the batch protocols of NATS ADR-50 on top of nats.Conn.PublishMsg. The
+// publishers in orbit.go wait for a response to the first message of each batch, which would double
+// the round trips, and cannot be cancelled while sending.
+
+const (
+	hdrBatchID       = "Nats-Batch-Id"
+	hdrBatchSequence = "Nats-Batch-Sequence"
+	hdrBatchCommit   = "Nats-Batch-Commit"
+
+	// atomicHeaderBytes is an upper bound on the size of the three headers above.
+	atomicHeaderBytes = 96
+
+	// maxFlow is the most messages of a fast batch between two of the server's progress reports.
+	maxFlow = 500
+
+	// leaderPollInterval is how often a replicated stream's leader is checked while a response is due.
+	leaderPollInterval = 500 * time.Millisecond
+
+	// codeNoResponders stands for the status 503, which means that no stream has the subject.
+	codeNoResponders = -1
+)
+
+// batch is what one exchange with the server sends.
+type batch struct {
+	mode     Mode
+	messages []*Message
+	bytes    int
+
+	// stream and lastSeq are what the server is told to expect.
+	stream  string
+	lastSeq uint64
+}
+
+// response is a PubAck, an error, or a report on an open fast batch.
+type response struct {
+	batchID string
+
+	// Type is "ack", "gap" or "err" in a report, and empty otherwise.
+	Type      string `json:"type"`
+	Stream    string `json:"stream"`
+	Sequence  uint64 `json:"seq"`
+	Count     uint64 `json:"count"`
+	Duplicate bool   `json:"duplicate"`
+	Error     struct {
+		Code int `json:"err_code"`
+	} `json:"error"`
+}
+
+// isFrom reports whether a response has the shape of the stream's. Any subscriber of an event's
+// subject may reply as well.
+func (r response) isFrom(stream string) bool {
+	switch r.Type {
+	case "ack", "gap":
+		return true
+	case "err":
+		return r.Error.Code != 0
+	case "":
+		return r.Stream == stream
+	default:
+		return false
+	}
+}
+
+// receive handles a reply to <inbox>.<batch ID>[.<rest>]. It runs in a goroutine of the connection.
+func (s *Stream) receive(m *nats.Msg) {
+	var r response
+
+	if m.Header.Get("Status") == "503" {
+		r.Error.Code = codeNoResponders
+	} else if json.Unmarshal(m.Data, &r) != nil || !r.isFrom(s.cfg.Name) {
+		return
+	}
+
+	r.batchID, _, _ = strings.Cut(strings.TrimPrefix(m.Subject, s.inbox+"."), ".")
+
+	// A dropped response ends in a timeout, like one lost on the network.
+	select {
+	case s.responses <- r:
+	default:
+	}
+}
+
+// exchange sends a batch and returns the final response.
+func (s *Stream) exchange(ctx context.Context, b batch) (response, error) {
+	// Batch IDs must be unique among all publishers of the stream.
+	batchID := nuid.Next()
+
+	if err := s.send(b, batchID); err != nil {
+		return response{}, sendError(b, err)
+	}
+
+	timeout := time.NewTimer(s.cfg.AckTimeout)
+	defer timeout.Stop()
+
+	leaderPoll := time.NewTicker(leaderPollInterval)
+	defer leaderPoll.Stop()
+
+	for {
+		select {
+		case r := <-s.responses:
+			switch {
+			case r.batchID != batchID:
+				// This is a late response to an earlier batch.
+			case r.Type == "ack":
+				timeout.Reset(s.cfg.AckTimeout)
+			case r.Error.Code == codeNoResponders:
+				return response{}, noAnswer("no stream answers on subject %q", b.messages[0].Subject)
+			default:
+				return r, nil
+			}
+
+		case <-leaderPoll.C:
+			if s.leaderChanged(ctx) {
+				return response{}, ErrResync
+			}
+
+		case <-timeout.C:
+			return response{}, s.client.explain("publish", fmt.Errorf("stream %q did not answer within %s", s.cfg.Name, s.cfg.AckTimeout))
+
+		case <-s.changed:
+			return response{}, noAnswer("the connection is lost")
+
+		case <-ctx.Done():
+			return response{}, noAnswer("%w", ctx.Err())
+		}
+	}
+}
+
+// leaderChanged reports whether the stream has a new leader. One that steps down discards its queue
+// without responding.
+func (s *Stream) leaderChanged(ctx context.Context) bool {
+	if s.status.Replicas <= 1 {
+		return false
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, leaderPollInterval)
+	defer cancel()
+
+	status, err := s.client.StreamStatus(ctx, s.cfg.Name)
+
+	return err == nil && status.Leader != s.status.Leader
+}
+
+func (s *Stream) send(b batch, batchID string) error {
+	reply := s.inbox + "." + batchID
+	fastPrefix := fmt.Sprintf("%s.%d.fail.", reply, min(maxFlow, max(minSample, len(b.messages)/8)))
+
+	header := headerBuffer{header: nats.Header{}}
+
+	for i, m := range b.messages {
+		header.reset()
+		for name, value := range m.Headers {
+			header.set(name, value)
+		}
+		header.set(hdrExpectedStream, b.stream)
+
+		// An atomic batch accepts an expected sequence only on its first message.
+		acceptsSequence := b.mode != ModeAtomicBatch || i == 0
+		if b.lastSeq != AnySequence && acceptsSequence {
+			header.set(hdrExpectedLastSeq, strconv.FormatUint(b.lastSeq+uint64(i), 10))
+		}
+
+		msg := nats.Msg{Subject: m.Subject, Header: header.header, Data: m.body}
+
+		switch b.mode {
+		case ModeSingle:
+			msg.Reply = reply
+
+		case ModeFastBatch:
+			// The subject is <inbox>.<batch ID>.<flow>.<gap mode>.<sequence>.<operation>.$FI.
+			msg.Reply = fastPrefix + strconv.Itoa(i+1) + fastOperation(i, len(b.messages))
+
+		case ModeAtomicBatch:
+			header.set(hdrBatchID, batchID)
+			header.set(hdrBatchSequence, strconv.Itoa(i+1))
+
+			// If an earlier message fails, so does the commit.
+			if i == len(b.messages)-1 {
+				header.set(hdrBatchCommit, "1")
+				msg.Reply = reply
+			}
+		}
+
+		if err := s.client.nc.PublishMsg(&msg); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+// fastOperation returns the end of the reply subject for message i of n: start, append or commit.
+func fastOperation(i, n int) string {
+	switch i {
+	case 0:
+		return ".0.$FI"
+	case n - 1:
+		return ".2.$FI"
+	default:
+		return ".1.$FI"
+	}
+}
+
+// headerBuffer builds one nats.Header after another without allocating a slice per value.
+type headerBuffer struct {
+	header nats.Header
+	values []string
+}
+
+func (h *headerBuffer) reset() {
+	clear(h.header)
+	h.values = h.values[:0]
+}
+
+func (h *headerBuffer) set(name, value string) {
+	h.values = append(h.values, value)
+	h.header[name] = h.values[len(h.values)-1:]
+}

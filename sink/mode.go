@@ -1,0 +1,171 @@
+package sink
+
+import "time"
+
+// Mode is a way of publishing several messages such that the server never stores one after another
+// that is missing. Both kinds of batch are specified in NATS ADR-50.
+type Mode string
+
+const (
+	// ModeFastBatch stores messages up to the first that fails. It requires nats-server 2.14.
+	ModeFastBatch Mode = "fast-batch"
+
+	// ModeAtomicBatch stores all messages or none. It requires nats-server 2.12.
+	ModeAtomicBatch Mode = "atomic-batch"
+
+	// ModeSingle waits for each acknowledgement before sending the next message.
+	ModeSingle Mode = "single"
+)
+
+// Mode returns the fastest mode that the stream allows and that is safe. Shared means that the
+// stream has other publishers, so that messages cannot carry an expected sequence.
+func (s StreamStatus) Mode(shared bool) Mode {
+	// A replicated stream may remember the IDs of messages that a former leader never stored. A fast
+	// batch skips those, which only the expected sequence reveals. An atomic batch is rejected.
+	fastIsSafe := !shared || s.Replicas <= 1
+
+	switch {
+	case s.AllowBatched && fastIsSafe:
+		return ModeFastBatch
+	case s.AllowAtomic:
+		return ModeAtomicBatch
+	default:
+		return ModeSingle
+	}
+}
+
+const (
+	// Fast batches start small, both to measure the disk and to waste little if they fail.
+	minFastBatch    = 128
+	maxFastBatch    = 4096
+	fastBatchGrowth = 8
+
+	// maxAtomicBatch is the server's default limit.
+	maxAtomicBatch = 1000
+
+	// minSample is the smallest batch whose duration says something about the cost per message. It is
+	// also about the size at which an atomic batch's fixed cost pays off on a slow disk.
+	minSample = 16
+
+	// slowCost is a time per message that suggests an fsync for each. Without one it is 10 to 25 µs.
+	slowCost = 50 * time.Microsecond
+
+	// costPerByte is the part of a batch's duration that is attributed to its size, at 100 MB/s.
+	costPerByte = 10 * time.Nanosecond
+
+	// atomicPeriodFactor limits the time spent on measuring a slow disk again to about 2%.
+	atomicPeriodFactor = 50
+	maxAtomicPeriod    = time.Minute
+)
+
+// tuner adapts mode and batch size to the server's responses. A wrong choice costs only speed.
+//
+// With "sync_interval: always", an unreplicated stream calls fsync for each message of a fast
+// batch, but from nats-server 2.15 on only a few times per atomic batch. Clients cannot read that
+// setting, so the tuner measures: after two slow fast batches it prefers atomic ones for a while,
+// unless those turn out to be no faster.
+type tuner struct {
+	fastLimit   int
+	atomicLimit int
+
+	// roundTrip is the shortest response time seen.
+	roundTrip time.Duration
+
+	// slowBatches counts consecutive slow fast batches, and fastCost is the last one's cost per message.
+	slowBatches int
+	fastCost    time.Duration
+
+	atomicUntil time.Time
+}
+
+// batchResult describes a batch, or a single message, after the server has responded or timed out.
+type batchResult struct {
+	mode     Mode
+	messages int
+	bytes    int
+	duration time.Duration
+	stored   bool
+}
+
+func newTuner() tuner {
+	return tuner{fastLimit: minFastBatch, atomicLimit: maxAtomicBatch}
+}
+
+// diskIsSlow reports whether large batches should be atomic although fast ones are allowed.
+func (t *tuner) diskIsSlow(stream StreamStatus) bool {
+	return t.slowBatches >= 2 && stream.AllowAtomic && stream.Replicas <= 1
+}
+
+// choose returns the mode and size of the next batch.
+func (t *tuner) choose(stream StreamStatus, shared bool, waiting int) (Mode, int) {
+	mode := stream.Mode(shared)
+
+	preferAtomic := t.diskIsSlow(stream) && time.Now().Before(t.atomicUntil)
+	if preferAtomic && waiting >= minSample {
+		mode = ModeAtomicBatch
+	}
+
+	switch mode {
+	case ModeFastBatch:
+		return mode, min(waiting, t.fastLimit)
+	case ModeAtomicBatch:
+		return mode, min(waiting, t.atomicLimit)
+	default:
+		return mode, 1
+	}
+}
+
+func (t *tuner) observeRoundTrip(d time.Duration) {
+	if t.roundTrip == 0 || d < t.roundTrip {
+		t.roundTrip = d
+	}
+}
+
+func (t *tuner) observe(stream StreamStatus, r batchResult) {
+	if !r.stored {
+		t.shrink(r)
+		return
+	}
+
+	t.observeRoundTrip(r.duration)
+	t.atomicLimit = min(2*t.atomicLimit, maxAtomicBatch)
+
+	if r.messages < minSample {
+		return
+	}
+
+	cost := (r.duration - t.roundTrip - time.Duration(r.bytes)*costPerByte) / time.Duration(r.messages)
+
+	if r.mode == ModeAtomicBatch {
+		if cost > t.fastCost {
+			t.slowBatches = 0
+		}
+
+		return
+	}
+
+	t.fastCost = cost
+	t.slowBatches++
+	if cost < slowCost {
+		t.slowBatches = 0
+	}
+
+	switch {
+	case t.diskIsSlow(stream):
+		t.fastLimit = minFastBatch
+		t.atomicUntil = time.Now().Add(min(atomicPeriodFactor*r.duration, maxAtomicPeriod))
+	case t.slowBatches != 1:
+		// After a first slow batch, the size stays until a second one has settled the matter.
+		t.fastLimit = min(fastBatchGrowth*t.fastLimit, maxFastBatch)
+	}
+}
+
+// shrink reduces the size after a failure. The rejection of an atomic batch does not name the
+// offending message, so batches are halved until that message is published on its own.
+func (t *tuner) shrink(r batchResult) {
+	t.fastLimit = minFastBatch
+
+	if r.mode == ModeAtomicBatch {
+		t.atomicLimit = r.messages / 2
+	}
+}
