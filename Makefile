@@ -30,6 +30,7 @@ SEEDS    ?= 10000
 POWER_FAILURES ?= 50
 SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
 POSTGRES ?= 14 15 16 17 18
+NATS     ?= v2.12.15 v2.14.10 current unsupported
 DOCKER   ?= docker
 BENCH ?= .
 BENCH_EVENTS ?= 20000
@@ -56,8 +57,9 @@ test: ## all tests, with -race, against real servers; TEST_FLAGS='-run TestName'
 	@.ci/test
 
 .PHONY: test-matrix
-test-matrix: ## the tests that touch PostgreSQL, on POSTGRES='14 15 16 17 18'; needs micromamba
-	@.ci/matrix $(POSTGRES)
+test-matrix: ## the tests on each version in POSTGRES (needs micromamba) and NATS; either may be empty
+	@$(if $(POSTGRES),.ci/matrix $(POSTGRES))
+	@.ci/matrix-nats $(NATS)
 
 .PHONY: test-power
 test-power: ## POWER_FAILURES=50 of one NATS server, and as many of a whole cluster, under load

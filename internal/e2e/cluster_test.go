@@ -68,6 +68,35 @@ func (c *natsCluster) leader() (leader *testenv.NATSServer) {
 	return leader
 }
 
+// changeLeadersDuringBursts makes the stream leader step down, die and freeze.
+func (c *natsCluster) changeLeadersDuringBursts() {
+	c.tb.Helper()
+
+	nc := testenv.ConnectNATS(c.tb, c.natsURL)
+	for round := range 3 * testenv.SoakFactor(c.tb) {
+		c.insertTx(fmt.Sprint("burst", round), 5000)
+		pause(c.tb.Context(), rand.N(60*time.Millisecond))
+		switch round % 3 {
+		case 0:
+			for range 3 {
+				_, _ = nc.Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.stream, nil, 2*time.Second) // there may be no leader to ask
+				pause(c.tb.Context(), rand.N(120*time.Millisecond))
+			}
+		case 1:
+			leader := c.leader()
+			leader.Kill()
+			pause(c.tb.Context(), time.Second)
+			leader.Start()
+		case 2:
+			leader := c.leader()
+			leader.Signal(syscall.SIGSTOP)
+			pause(c.tb.Context(), rand.N(6*time.Second))
+			leader.Signal(syscall.SIGCONT)
+		}
+		c.waitConfirmed()
+	}
+}
+
 // Leaders of the stream step down, are killed and freeze in the middle of bursts. A former leader may
 // remember message ids that it never stored: hence the long window too.
 func TestLeaderChangesLoseRepeatAndReorderNothing(t *testing.T) {
@@ -87,29 +116,7 @@ func TestLeaderChangesLoseRepeatAndReorderNothing(t *testing.T) {
 			if arrange.shared {
 				c.startForeignWriter()
 			}
-			nc := testenv.ConnectNATS(t, c.natsURL)
-			for round := range 3 * testenv.SoakFactor(t) {
-				c.insertTx(fmt.Sprint("burst", round), 5000)
-				pause(t.Context(), rand.N(60*time.Millisecond))
-				switch round % 3 {
-				case 0:
-					for range 3 {
-						_, _ = nc.Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.stream, nil, 2*time.Second) // there may be no leader to ask
-						pause(t.Context(), rand.N(120*time.Millisecond))
-					}
-				case 1:
-					leader := c.leader()
-					leader.Kill()
-					pause(t.Context(), time.Second)
-					leader.Start()
-				case 2:
-					leader := c.leader()
-					leader.Signal(syscall.SIGSTOP)
-					pause(t.Context(), rand.N(6*time.Second))
-					leader.Signal(syscall.SIGCONT)
-				}
-				c.waitConfirmed()
-			}
+			c.changeLeadersDuringBursts()
 			c.expectCommitOrder()
 			f.waitReady()
 		})

@@ -12,6 +12,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // system is an outbox under load whose servers and two forwarders fail.
@@ -139,13 +140,18 @@ func TestNoFaultLosesRepeatsOrReordersEvents(t *testing.T) {
 	s.expectCommitOrder()
 }
 
-// The other two ways to publish: one message at a time, and beside other writers, where only message ids
+// The other publishing modes, and a shared stream, where only message ids
 // catch late copies.
 func TestFaultsDoNoHarmInOtherStreams(t *testing.T) {
 	t.Parallel()
 	for name, arrange := range map[string]func(*system){
-		"without fast batches": func(s *system) {
-			s.remakeStream(func(cfg *jetstream.StreamConfig) { shortWindow(cfg); cfg.AllowBatchPublish = false })
+		"atomic batches": func(s *system) {
+			s.updateStream(shortWindow)
+			s.updateStream(onlyMode(sink.ModeAtomicBatch))
+		},
+		"single messages": func(s *system) {
+			s.updateStream(shortWindow)
+			s.updateStream(onlyMode(sink.ModeSingle))
 		},
 		"shared": func(s *system) { s.startForeignWriter() },
 	} {

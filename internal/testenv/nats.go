@@ -63,6 +63,9 @@ func newNATS(tb testing.TB, home string, config []string) *NATSServer {
 	}
 	n := &NATSServer{tb: tb, port: port, home: home}
 	n.command = Command{Path: strings.TrimSpace(string(binary)), Args: []string{"-c", n.configure(config)}}
+	if version := os.Getenv(NATSVersionEnv); version != "" {
+		n.command.Path = NATSBinary(tb, version)
+	}
 	return n
 }
 

@@ -3,11 +3,18 @@ package testenv
 import (
 	"os"
 	"path/filepath"
+	"sync"
 	"testing"
 )
 
 // OldestNATS is a release of the oldest nats-server series that is fully supported.
 const OldestNATS = "v2.12.15"
+
+// NATSVersionEnv names the release of nats-server that all tests use instead of the one in go.mod.
+const NATSVersionEnv = "OUTBOX_CDC_TEST_NATS"
+
+// installing keeps parallel tests from building the same release.
+var installing sync.Mutex
 
 // NATSVersion is like NATS, but runs the given release of nats-server, such as OldestNATS. An empty
 // version selects the release in go.mod.
@@ -26,6 +33,9 @@ func NATSVersion(tb testing.TB, version string, config ...string) *NATSServer {
 // release, which can take minutes, and caches the binary in .bin.
 func NATSBinary(tb testing.TB, version string) string {
 	tb.Helper()
+	installing.Lock()
+	defer installing.Unlock()
+
 	cache := filepath.Join(ModuleRoot(tb), ".bin")
 	binary := filepath.Join(cache, "nats-server-"+version)
 	if _, err := os.Stat(binary); err == nil {

@@ -1,0 +1,73 @@
+package sink
+
+import (
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestModeIsTheFastestThatIsSafe(t *testing.T) {
+	for _, tc := range []struct {
+		stream StreamStatus
+		shared bool
+		want   Mode
+	}{
+		{StreamStatus{AllowBatched: true, AllowAtomic: true, Replicas: 3}, false, ModeFastBatch},
+		{StreamStatus{AllowBatched: true, AllowAtomic: true, Replicas: 1}, true, ModeFastBatch},
+		{StreamStatus{AllowBatched: true, AllowAtomic: true, Replicas: 3}, true, ModeAtomicBatch},
+		{StreamStatus{AllowBatched: true, Replicas: 3}, true, ModeSingle},
+		{StreamStatus{AllowAtomic: true, Replicas: 1}, false, ModeAtomicBatch},
+		{StreamStatus{Replicas: 1}, false, ModeSingle},
+	} {
+		if got := tc.stream.Mode(tc.shared); got != tc.want {
+			t.Errorf("%+v, shared %t: got %s, want %s", tc.stream, tc.shared, got, tc.want)
+		}
+	}
+}
+
+func TestTunerFollowsTheSpeedOfTheDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const roundTrip = 20 * time.Millisecond
+
+		stream := StreamStatus{AllowBatched: true, AllowAtomic: true, Replicas: 1}
+		tuner := newTuner()
+		tuner.observeRoundTrip(roundTrip)
+
+		// atomicShare publishes for five simulated minutes, and returns the share of atomic messages.
+		atomicShare := func(fastCost time.Duration) float64 {
+			cost := map[Mode]time.Duration{ModeFastBatch: fastCost, ModeAtomicBatch: 25 * time.Microsecond}
+			messages := map[Mode]float64{}
+
+			for end := time.Now().Add(5 * time.Minute); time.Now().Before(end); {
+				mode, size := tuner.choose(stream, false, 4096)
+				duration := roundTrip + time.Duration(size)*cost[mode]
+
+				<-time.After(duration)
+				tuner.observe(stream, batchResult{mode: mode, messages: size, duration: duration, stored: true})
+				messages[mode] += float64(size)
+			}
+
+			return messages[ModeAtomicBatch] / (messages[ModeAtomicBatch] + messages[ModeFastBatch])
+		}
+
+		if share := atomicShare(15 * time.Microsecond); share != 0 {
+			t.Errorf("fast disk: %.3f of the messages were atomic", share)
+		}
+		if share := atomicShare(time.Millisecond); share < 0.99 {
+			t.Errorf("slow disk: %.3f of the messages were atomic", share)
+		}
+		if share := atomicShare(15 * time.Microsecond); share > 0.05 {
+			t.Errorf("fast disk again: %.3f of the messages were atomic", share)
+		}
+	})
+}
+
+func TestAcknowledgementWithoutSequenceSettlesNothing(t *testing.T) {
+	single := batch{mode: ModeSingle, messages: []*Message{{}}}
+
+	ack, err := new(Stream).interpret(t.Context(), single, response{Duplicate: true})
+	if ack.Stored != 0 || !errors.Is(err, ErrResync) {
+		t.Errorf("got %+v, %v", ack, err)
+	}
+}
