@@ -31,55 +31,120 @@ type DeadLetter struct {
 	WalsenderPID uint32
 }
 
-// durably makes a commit wait for the disk and for synchronous standbys. If any name is accepted as such a standby,
-// our own walsender may be the one. It would never confirm this commit.
-const durably = `set_config('synchronous_commit',
-	CASE WHEN current_setting('synchronous_standby_names') LIKE '%*%' THEN 'local' ELSE 'on' END, true)`
+// storeDeadLettersSQL is a single statement, so that a frozen process leaves no transaction open.
+//
+// The commit waits for the disk and for synchronous standbys, unless any name is accepted as such
+// a standby: our own walsender might then be chosen, and would never confirm this commit. A
+// conflict updates the row so that a repeated call waits in the same way.
+//
+// Values travel as bytea because those of an SQL_ASCII database need not be valid UTF-8.
+const storeDeadLettersSQL = `
+	WITH letter AS (
+		SELECT DISTINCT ON (position) *
+		FROM unnest(@positions::text[], @event_ids::text[], @subjects::text[], @codes::text[], @reasons::text[])
+			WITH ORDINALITY l (position, event_id, subject, reason_code, reason, n)
+		ORDER BY position, n
+	), copied AS (
+		SELECT n, jsonb_object_agg(name, convert_from(value, @encoding::name)) AS event
+		FROM unnest(@letters::bigint[], @columns::text[], @values::bytea[]) v (n, name, value)
+		GROUP BY n
+	)
+	INSERT INTO {dead_letters} AS d (source, position, event_id, subject, event, reason_code, reason, attempts)
+	SELECT @source::text, l.position, nullif(l.event_id, ''), nullif(l.subject, ''), copied.event, l.reason_code, l.reason,
+		CASE WHEN l.event_id = '' THEN 1 ELSE
+			row_number() OVER (PARTITION BY l.event_id ORDER BY n) + (
+				SELECT count(*) FILTER (WHERE earlier.position NOT IN (SELECT position FROM letter))
+				FROM {dead_letters} earlier
+				WHERE earlier.event_id = l.event_id)
+		END
+	FROM letter l
+	LEFT JOIN copied USING (n)
+	CROSS JOIN set_config('synchronous_commit',
+		CASE WHEN current_setting('synchronous_standby_names') LIKE '%*%' THEN 'local' ELSE 'on' END, true)
+	WHERE EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = @slot::text AND active_pid = @pid::bigint)
+	ORDER BY n
+	ON CONFLICT (source, position) DO UPDATE SET reason_code = d.reason_code`
 
-// StoreDeadLetter stores an event durably, once for each source and position. It returns a WAL position
-// behind the commit: a standby that has replayed up to there has the dead letter. The error is
-// transient if another process reads the slot by now.
-func (o Outbox) StoreDeadLetter(ctx context.Context, conn *pgx.Conn, d DeadLetter) (storedLSN pglogrepl.LSN, err error) {
-	const noEncoding = "SQL_ASCII" // such a database takes any bytes, if the client says the same
-	if conn.PgConn().ParameterStatus("server_encoding") == noEncoding {
-		if _, err := conn.Exec(ctx, "SET client_encoding = '"+noEncoding+"'"); err != nil {
-			return 0, fmt.Errorf("set client_encoding: %w", err)
-		}
+// StoreDeadLetters stores letters atomically, durably and in order, once per source and position.
+// All must have the same Source, Slot and WalsenderPID. It changes no session setting.
+//
+// It returns an LSN at or after the commit: a standby that has replayed that far has the letters.
+// The error is transient if another process now reads the slot.
+func (o Outbox) StoreDeadLetters(ctx context.Context, conn *pgx.Conn, letters []DeadLetter) (pglogrepl.LSN, error) {
+	if len(letters) == 0 {
+		return flushedLSN(ctx, conn)
 	}
-	columns, values := o.values(d.Event)
-	// A single statement, so that a process that freezes here leaves no transaction open.
-	stored, err := conn.Exec(ctx, `
-		INSERT INTO `+o.deadLetters()+` AS d (source, position, event_id, subject, event, reason_code, reason, attempts)
-		SELECT $1::text, $2::text, nullif($3::text, ''), nullif($4::text, ''), nullif(jsonb_object($5::text[], $6::text[]), '{}'),
-			$7::text, $8::text, 1 + (SELECT count(*) FROM `+o.deadLetters()+` WHERE event_id = $3::text AND position <> $2::text)
-		FROM pg_replication_slots, `+durably+`
-		WHERE slot_name = $9::text AND active_pid = $10::bigint
-		ON CONFLICT (source, position) DO UPDATE SET reason_code = d.reason_code`,
-		d.Source, d.Event.Position.String(), valid(string(d.Event.Value(decode.FieldEventID))), valid(d.Subject), columns, values,
-		d.ReasonCode, valid(d.Reason), d.Slot, int64(d.WalsenderPID))
+
+	args := o.deadLetterArgs(letters)
+
+	args["encoding"] = "UTF8"
+	if conn.PgConn().ParameterStatus("server_encoding") == "SQL_ASCII" {
+		args["encoding"] = "SQL_ASCII"
+	}
+
+	// This mode sends binary parameters, and plans each execution for the table's current size.
+	query := strings.ReplaceAll(storeDeadLettersSQL, "{dead_letters}", o.deadLetters())
+	stored, err := conn.Exec(ctx, query, pgx.QueryExecModeCacheDescribe, args)
 	if err != nil {
-		return 0, fmt.Errorf("store dead letter for position %s: %w", d.Event.Position, err)
+		return 0, fmt.Errorf("store dead letters from position %s: %w", letters[0].Event.Position, err)
 	}
+
 	if stored.RowsAffected() == 0 {
-		return 0, fault.NewTransient("another process reads slot "+d.Slot, "", nil)
+		return 0, fault.NewTransient("another process reads slot "+letters[0].Slot, "", nil)
 	}
+
 	return flushedLSN(ctx, conn)
 }
 
-// values returns the mapped columns of an event with their text. It leaves out NULL.
-func (o Outbox) values(e *decode.Event) (columns, values []string) {
-	add := func(column string, value []byte) {
-		if value != nil {
-			columns, values = append(columns, column), append(values, string(value))
+// deadLetterArgs transposes letters into the arrays that storeDeadLettersSQL takes.
+func (o Outbox) deadLetterArgs(letters []DeadLetter) pgx.NamedArgs {
+	var (
+		positions, eventIDs, subjects, codes, reasons []string
+
+		// These have one element per value that is not NULL.
+		numbers []int
+		columns []string
+		values  [][]byte
+	)
+
+	for i, letter := range letters {
+		event := letter.Event
+
+		positions = append(positions, event.Position.String())
+		eventIDs = append(eventIDs, valid(string(event.Value(decode.FieldEventID))))
+		subjects = append(subjects, valid(letter.Subject))
+		codes = append(codes, letter.ReasonCode)
+		reasons = append(reasons, valid(letter.Reason))
+
+		for column, value := range o.values(event) {
+			if value != nil {
+				numbers = append(numbers, i+1)
+				columns = append(columns, column)
+				values = append(values, value)
+			}
 		}
 	}
-	for i := range decode.NumFields {
-		add(o.Columns.Column(decode.Field(i)), e.Value(decode.Field(i)))
+
+	return pgx.NamedArgs{
+		"source": letters[0].Source, "slot": letters[0].Slot, "pid": int64(letters[0].WalsenderPID),
+		"positions": positions, "event_ids": eventIDs, "subjects": subjects, "codes": codes, "reasons": reasons,
+		"letters": numbers, "columns": columns, "values": values,
 	}
+}
+
+// values returns the values that a dead letter copies from its event, by column name.
+func (o Outbox) values(event *decode.Event) map[string][]byte {
+	values := make(map[string][]byte, decode.NumFields)
+
+	for field := range decode.Field(decode.NumFields) {
+		values[o.Columns.Column(field)] = event.Value(field)
+	}
+
 	for i, extra := range o.Columns.Extra() {
-		add(extra.Column, e.Extra(i))
+		values[extra.Column] = event.Extra(i)
 	}
-	return columns, values
+
+	return values
 }
 
 func valid(text string) string { return strings.ToValidUTF8(text, "?") }

@@ -14,11 +14,18 @@ import (
 
 const source = "7/shop"
 
-// store stores an event as a dead letter and returns the LSN.
-func (p *place) store(pid uint32, e *decode.Event) pglogrepl.LSN {
+// store stores events as dead letters and returns the LSN.
+func (p *place) store(pid uint32, events ...*decode.Event) pglogrepl.LSN {
 	p.tb.Helper()
-	lsn, err := p.StoreDeadLetter(testenv.Context(p.tb, testenv.Deadline), p.conn,
-		DeadLetter{Source: source, Event: e, Subject: "a.b", ReasonCode: "too-large", Reason: "is too large", Slot: p.Slot, WalsenderPID: pid})
+
+	var letters []DeadLetter
+	for _, e := range events {
+		letters = append(letters, DeadLetter{
+			Source: source, Event: e, Subject: "a.b", ReasonCode: "too-large", Reason: "is too large", Slot: p.Slot, WalsenderPID: pid,
+		})
+	}
+
+	lsn, err := p.StoreDeadLetters(testenv.Context(p.tb, testenv.Deadline), p.conn, letters)
 	if err != nil {
 		p.tb.Fatal(err)
 	}
@@ -59,8 +66,8 @@ func TestOnlyTheReaderOfTheSlotStoresDeadLetters(t *testing.T) {
 	t.Parallel()
 	p := newPlace(t, "")
 	pid := p.holdSlot()
-	_, err := p.StoreDeadLetter(testenv.Context(t, testenv.Deadline), p.conn,
-		DeadLetter{Source: source, Event: &decode.Event{}, ReasonCode: "x", Slot: p.Slot, WalsenderPID: pid + 1})
+	_, err := p.StoreDeadLetters(testenv.Context(t, testenv.Deadline), p.conn,
+		[]DeadLetter{{Source: source, Event: &decode.Event{}, ReasonCode: "x", Slot: p.Slot, WalsenderPID: pid + 1}})
 	var refused *fault.Error
 	if !errors.As(err, &refused) || refused.Class != fault.Transient {
 		t.Errorf("got %v", err)
@@ -106,4 +113,22 @@ func TestRetriedEventEqualsTheFirst(t *testing.T) {
 			t.Errorf("event %d: %q, %q, republished %q", i, e.Extra(0), e.Extra(1), e.Republished)
 		}
 	}
+}
+
+func TestDeadLetterBatchesKeepOrderAndCountAttempts(t *testing.T) {
+	t.Parallel()
+	p := newPlace(t, "", "CREATE TABLE outbox (event_id text, aggregate_type text, aggregate_id text, event_type text, payload text)")
+	testenv.Exec(t, p.url, "INSERT INTO outbox SELECT n % 1000, 'a', 'b', 'c', n FROM generate_series(0, 3999) n")
+	events := p.events()
+	pid := p.holdSlot()
+
+	p.store(pid)
+	p.store(pid, events[0], events[0])
+	p.store(pid, events[:1500]...)
+	p.store(pid, events[500:]...)
+
+	p.want(`
+		SELECT concat_ws('|', count(*), bool_and((event->>'payload')::int = n), bool_and(attempts = n / 1000 + 1))
+		FROM (SELECT *, row_number() OVER (ORDER BY id) - 1 AS n FROM outbox_dead_letter) numbered`,
+		"4000|t|t")
 }
