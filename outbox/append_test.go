@@ -157,6 +157,7 @@ func TestErrorsNameTheRefusedEvent(t *testing.T) {
 		"belongs to the NATS server":  func(ev *outbox.Event) { ev.Topic = "$JS.API.STREAM.DELETE.OUTBOX" },
 		"longer than 1024 bytes":      func(ev *outbox.Event) { ev.Topic = strings.Repeat("a", 1025) },
 		`header "a b" is not a valid`: func(ev *outbox.Event) { ev.Headers = map[string]string{"a b": ""} },
+		`header "a/b" is not a valid`: func(ev *outbox.Event) { ev.Headers = map[string]string{"a/b": ""} },
 		"the forwarder sets it":       func(ev *outbox.Event) { ev.Headers = map[string]string{"nats-msg-id": ""} },
 		"invalid character":           func(ev *outbox.Event) { ev.Payload = json.RawMessage("{]") },
 		"unsupported type":            func(ev *outbox.Event) { ev.Payload = make(chan int) },

@@ -57,10 +57,10 @@ func extraHeaders(column []byte) ([]header, error) {
 	for name, v := range raw {
 		value, ok := v.(string)
 		if !ok {
-			return nil, fmt.Errorf("header %q is not a string", name)
+			return nil, fmt.Errorf("header %q is not a string", clip(name))
 		}
 		if !natsrule.ValidHeaderName(name) {
-			return nil, fmt.Errorf("%q is not a header name that NATS allows", name)
+			return nil, fmt.Errorf("%q is not a header name that NATS allows", clip(name))
 		}
 		out = append(out, header{name, value})
 	}

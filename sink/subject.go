@@ -99,7 +99,8 @@ func (t Template) append(b []byte, ev *decode.Event) []byte {
 
 // appendToken writes a value such that it cannot break the subject around it. What
 // a token may not hold is percent-encoded; an empty value becomes %00, which no
-// text of PostgreSQL can be.
+// text of PostgreSQL can be. Dots are kept unless they would make an empty token, so that
+// consumers can filter on the parts of an event type such as "order.created".
 func appendToken(b, value []byte) []byte {
 	if len(value) == 0 {
 		return append(b, "%00"...)

@@ -23,13 +23,16 @@ func ReservedHeader(name string) bool {
 	return strings.HasPrefix(lower, "nats-") || strings.HasPrefix(lower, "kv-") || ownHeaders[lower]
 }
 
-// ValidHeaderName reports whether NATS takes the name of a header.
+// headerDelimiters are the printable ASCII characters that nats.go rejects in a header name.
+const headerDelimiters = `"(),/:;<=>?@[\]{}`
+
+// ValidHeaderName reports whether nats.go, which is stricter than the server, accepts a header name.
 func ValidHeaderName(name string) bool {
-	if name == "" {
+	if name == "" || strings.ContainsAny(name, headerDelimiters) {
 		return false
 	}
 	for i := range len(name) {
-		if c := name[i]; c <= ' ' || c >= 0x7f || c == ':' {
+		if c := name[i]; c <= ' ' || c >= 0x7f {
 			return false
 		}
 	}
