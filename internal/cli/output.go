@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"strconv"
 	"strings"
 
 	"github.com/dustin/go-humanize"
@@ -20,7 +21,7 @@ func printf(w io.Writer, format string, args ...any) error {
 // print writes the document as JSON if --json was given, else the text.
 func (o *options) print(document any, format string, args ...any) error {
 	if !o.json {
-		return printf(o.stdout, format, args...)
+		return printf(o.stdout, "%s", printableLines(fmt.Sprintf(format, args...)))
 	}
 	encoder := json.NewEncoder(o.stdout)
 	encoder.SetEscapeHTML(false)
@@ -45,7 +46,7 @@ func (o *options) sayProblem(label, problem, hint string) {
 		slog.New(slog.NewJSONHandler(o.stderr, nil)).Error("outbox-cdc", "error", problem, "hint", hint)
 		return
 	}
-	_ = printf(o.stderr, "%s: %s\nhint: %s\n", label, problem, hint) // the exit code says the same
+	_ = printf(o.stderr, "%s: %s\nhint: %s\n", label, printableLines(problem), printableLines(hint)) // the exit code says the same
 }
 
 func textOr[T any](v *T, without string) string {
@@ -67,4 +68,29 @@ func listOrNone(list []string) string {
 		return "none"
 	}
 	return strings.Join(list, ", ")
+}
+
+// printable escapes the characters with which a row's value could control a terminal or forge a
+// line of output. Invalid UTF-8 becomes the replacement character.
+func printable(value string) string {
+	return escapeControls(value, "")
+}
+
+// printableLines is printable for text that is already laid out.
+func printableLines(text string) string {
+	return escapeControls(text, "\n\t")
+}
+
+func escapeControls(text, except string) string {
+	var escaped strings.Builder
+
+	for _, r := range text {
+		if strconv.IsGraphic(r) || strings.ContainsRune(except, r) {
+			escaped.WriteRune(r)
+		} else {
+			escaped.WriteString(strings.Trim(strconv.QuoteRune(r), "'"))
+		}
+	}
+
+	return escaped.String()
 }

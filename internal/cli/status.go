@@ -73,7 +73,7 @@ func screen(text string, width, height int) string {
 func statusText(d status.Document) string {
 	var b strings.Builder
 	row := func(name, format string, args ...any) {
-		fmt.Fprintf(&b, "  %-14s%s\n", name, fmt.Sprintf(format, args...))
+		fmt.Fprintf(&b, "  %-14s%s\n", name, printable(fmt.Sprintf(format, args...)))
 	}
 	figure := func(name string, n *float64, words func(float64) string) {
 		if n != nil && *n > 0 {
@@ -111,7 +111,7 @@ func statusText(d status.Document) string {
 		row("last event", "%s on %s, at %s", e.EventID, e.Subject, e.StoredAt.UTC().Format(time.RFC3339))
 	}
 	row("dead letters", "%s", textOr(d.DeadLetters, "unknown"))
-	return b.String()
+	return printableLines(b.String())
 }
 
 func slotLine(s provision.SlotInfo) string {
