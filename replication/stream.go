@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"runtime/debug"
 	"time"
 
 	"github.com/jackc/pglogrepl"
@@ -56,6 +57,7 @@ type Stream struct {
 	buffer       *bufio.Reader
 	readDeadline time.Time
 	partial      int // bytes of the next message that were here at the last deadline
+	frameBytes   int // size of the previous frame
 }
 
 // Server returns the server at the other end.
@@ -66,6 +68,8 @@ func (s *Stream) buffered() int { return s.frontend.ReadBufferLen() + s.buffer.B
 // Receive returns the next frame, or one of kind FrameNone or FramePartial once the deadline has passed. Any
 // error means that the stream is over.
 func (s *Stream) Receive(deadline time.Time) (Frame, error) {
+	s.releaseHugeFrame()
+
 	if !deadline.Equal(s.readDeadline) {
 		if err := s.conn.SetReadDeadline(deadline); err != nil {
 			return Frame{}, fmt.Errorf("receive from replication stream: %w", err)
@@ -86,6 +90,7 @@ func (s *Stream) Receive(deadline time.Time) (Frame, error) {
 	s.partial = 0
 	switch m := msg.(type) {
 	case *pgproto3.CopyData:
+		s.frameBytes = len(m.Data)
 		return parseFrame(m.Data)
 	case *pgproto3.NoticeResponse:
 		notice := &NoticeError{Severity: m.SeverityUnlocalized, SQLState: m.Code, Message: m.Message, SourceFile: m.File}
@@ -97,6 +102,21 @@ func (s *Stream) Receive(deadline time.Time) (Frame, error) {
 	default:
 		return Frame{}, errStreamEnded
 	}
+}
+
+// releaseHugeFrame frees the previous frame if it was huge. The frontend would refer to it until
+// the next one is complete, and the garbage collector might let a third one arrive.
+func (s *Stream) releaseHugeFrame() {
+	// Above this size pgproto3 allocates exactly one message, so it has not read ahead.
+	const hugeFrameBytes = 32 << 20
+
+	if s.frameBytes > hugeFrameBytes && s.frontend.ReadBufferLen() == 0 {
+		// Overwrite it in place, because the connection also refers to it.
+		*s.frontend = *pgproto3.NewFrontend(s.buffer, s.conn)
+		debug.FreeOSMemory()
+	}
+
+	s.frameBytes = 0
 }
 
 func parseFrame(b []byte) (Frame, error) {

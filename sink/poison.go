@@ -31,5 +31,6 @@ const (
 	PoisonNotNumber       = "not-a-number"
 	PoisonBytea           = "bytea-invalid"
 	PoisonTooLarge        = "message-too-large"
+	PoisonRowTooLarge     = "row-too-large"
 	PoisonRefused         = "refused" // by the server, for this message alone
 )

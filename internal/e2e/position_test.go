@@ -2,10 +2,7 @@ package e2e
 
 import (
 	"fmt"
-	"os"
-	"regexp"
 	"slices"
-	"strconv"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
@@ -141,11 +138,7 @@ func TestHugeTransactionIsNeverHeldInMemory(t *testing.T) {
 	at := o.confirmed()
 	f = o.startStreaming("--max-in-flight-bytes", "4MiB")
 	o.waitConfirmed()
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", f.PID()))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if peak, _ := strconv.Atoi(string(regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)[1])); peak > memoryMaxKB {
+	if peak := f.peakMemoryKB(); peak > memoryMaxKB {
 		t.Errorf("%d KiB of memory, want at most %d", peak, memoryMaxKB)
 	}
 	messages := testenv.DumpHeaders(t, o.natsURL, o.stream)

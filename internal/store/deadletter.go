@@ -3,6 +3,7 @@ package store
 import (
 	"context"
 	"fmt"
+	"maps"
 	"strings"
 
 	"github.com/jackc/pglogrepl"
@@ -101,7 +102,7 @@ func (o Outbox) deadLetterArgs(letters []DeadLetter) pgx.NamedArgs {
 	var (
 		positions, eventIDs, subjects, codes, reasons []string
 
-		// These have one element per value that is not NULL.
+		// These have one element per value.
 		numbers []int
 		columns []string
 		values  [][]byte
@@ -117,11 +118,9 @@ func (o Outbox) deadLetterArgs(letters []DeadLetter) pgx.NamedArgs {
 		reasons = append(reasons, valid(letter.Reason))
 
 		for column, value := range o.values(event) {
-			if value != nil {
-				numbers = append(numbers, i+1)
-				columns = append(columns, column)
-				values = append(values, value)
-			}
+			numbers = append(numbers, i+1)
+			columns = append(columns, column)
+			values = append(values, value)
 		}
 	}
 
@@ -132,7 +131,9 @@ func (o Outbox) deadLetterArgs(letters []DeadLetter) pgx.NamedArgs {
 	}
 }
 
-// values returns the values that a dead letter copies from its event, by column name.
+// values returns the values that a dead letter copies from its event, by column name. It leaves
+// out NULL. The payload of an oversized event is nil, and becomes the JSON null that marks a copy
+// as incomplete.
 func (o Outbox) values(event *decode.Event) map[string][]byte {
 	values := make(map[string][]byte, decode.NumFields)
 
@@ -142,6 +143,12 @@ func (o Outbox) values(event *decode.Event) map[string][]byte {
 
 	for i, extra := range o.Columns.Extra() {
 		values[extra.Column] = event.Extra(i)
+	}
+
+	maps.DeleteFunc(values, func(_ string, value []byte) bool { return value == nil })
+
+	if event.OversizedBytes > 0 {
+		values[o.Columns.Column(decode.FieldPayload)] = nil
 	}
 
 	return values

@@ -87,6 +87,7 @@ func TestRetriedEventEqualsTheFirst(t *testing.T) {
 	for _, e := range events {
 		p.store(pid, e)
 	}
+	testenv.Exec(t, p.url, "DELETE FROM outbox") // The retry must use the copies.
 	testenv.Exec(t, p.url, "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '"+p.Slot+"'")
 	ctx := testenv.Context(t, testenv.Deadline)
 	if sent, err := p.RetryDeadLetters(ctx, p.conn, "shop", nil); err != nil || sent != 2 {

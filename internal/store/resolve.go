@@ -14,18 +14,21 @@ import (
 
 // StoredDeadLetter is a row of the table. A list leaves out what is optional in JSON.
 type StoredDeadLetter struct {
-	ID         int64             `json:"id"`
-	EventID    *string           `json:"event_id"`
-	Subject    *string           `json:"subject"`
-	Position   string            `json:"position"`
-	ReasonCode string            `json:"reason_code"`
-	Reason     string            `json:"reason"`
-	DeadAt     time.Time         `json:"dead_at"`
-	Attempts   int               `json:"attempts,omitempty"`
-	ResolvedAt *time.Time        `json:"resolved_at,omitempty"`
-	Resolution *string           `json:"resolution,omitempty"`
-	Payload    *string           `json:"payload,omitempty"`
-	Event      map[string]string `json:"event,omitempty"` // by column
+	ID         int64              `json:"id"`
+	EventID    *string            `json:"event_id"`
+	Subject    *string            `json:"subject"`
+	Position   string             `json:"position"`
+	ReasonCode string             `json:"reason_code"`
+	Reason     string             `json:"reason"`
+	DeadAt     time.Time          `json:"dead_at"`
+	Attempts   int                `json:"attempts,omitempty"`
+	ResolvedAt *time.Time         `json:"resolved_at,omitempty"`
+	Resolution *string            `json:"resolution,omitempty"`
+	Payload    *string            `json:"payload,omitempty"`
+	Event      map[string]*string `json:"event,omitempty"` // by column
+
+	// PayloadTable names the outbox table if the event was too large to copy.
+	PayloadTable string `json:"payload_table,omitempty"`
 }
 
 const listed = "SELECT id, event_id, subject, position, reason_code, reason, dead_at"
@@ -58,31 +61,14 @@ func (o Outbox) DeadLetter(ctx context.Context, conn *pgx.Conn, sourceName, id s
 	if err != nil {
 		return d, fmt.Errorf("read dead letter %s: %w", id, err)
 	}
-	return d, nil
-}
 
-// retried is the resolution of a dead letter that was sent again.
-const retried = "retried"
-
-// RetryDeadLetters sends open dead letters again and returns how many there are. An event that still cannot be
-// published becomes a new dead letter. IDs are as in DeadLetter; none stands for all.
-func (o Outbox) RetryDeadLetters(ctx context.Context, conn *pgx.Conn, sourceName string, ids []string) (sent int64, err error) {
-	t, err := o.open(ctx, conn)
-	if err != nil {
-		return 0, err
+	for _, value := range d.Event {
+		if value == nil {
+			d.PayloadTable = o.Table.String()
+		}
 	}
-	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		numbers, err := o.resolve(ctx, tx, retried, sourceName, ids)
-		if err != nil {
-			return err
-		}
-		value := func(c column) string { return fmt.Sprintf("(event->>%s)::%s", c.Key, c.Type) }
-		if sent, err = t.insert(ctx, tx, "retry", value, o.deadLetters()+" WHERE id = ANY ($1::bigint[]) ORDER BY id", numbers); err != nil {
-			return err
-		}
-		return t.clear(ctx, tx)
-	})
-	return sent, err
+
+	return d, nil
 }
 
 // DiscardDeadLetters resolves open dead letters: their events are never published. IDs are as in RetryDeadLetters.
