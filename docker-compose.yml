@@ -30,10 +30,11 @@ services:
 
   nats:
     image: nats:2.15-alpine
-    command: ["--jetstream", "--store_dir=/data", "--http_port=8222"]
+    command: ["--config", "/etc/nats/outbox.conf"]
     ports:
       - "127.0.0.1:4222:4222"
     volumes:
+      - ./deploy/nats.conf:/etc/nats/outbox.conf:ro
       - nats:/data
     healthcheck:
       test: ["CMD", "wget", "--quiet", "--output-document=/dev/null", "http://127.0.0.1:8222/healthz"]
