@@ -2,6 +2,7 @@ package sink
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -56,6 +57,15 @@ type StreamStatus struct {
 	Storage         string // file or memory
 	Leader          string // name of the server; empty without a cluster
 	ServerTime      time.Time
+
+	// ServerVersion is the version of the stream's leader, which may not be the connected server.
+	ServerVersion ServerVersion
+
+	// Clustered reports whether the stream's leader is a member of a cluster.
+	Clustered bool
+
+	// AsyncPersist reports whether the server acknowledges messages before it writes them.
+	AsyncPersist bool
 }
 
 // discardOld is the policy that makes room at a limit by dropping the oldest messages.
@@ -109,28 +119,48 @@ func statusOf(info *jetstream.StreamInfo) StreamStatus {
 		Retention: strings.ToLower(cfg.Retention.String()), Discard: strings.ToLower(strings.TrimPrefix(cfg.Discard.String(), "Discard")),
 		Storage: strings.ToLower(cfg.Storage.String()), ServerTime: info.TimeStamp, CreatedAt: info.Created, FirstTime: state.FirstTime,
 		Consumers: state.Consumers, AllowAtomic: cfg.AllowAtomicPublish,
+		AsyncPersist:  cfg.PersistMode == jetstream.AsyncPersistMode,
+		ServerVersion: cmp.Or(ServerVersion(cfg.Metadata["_nats.ver"]), legacyVersion),
 	}
 	if info.Cluster != nil {
 		status.Leader = info.Cluster.Leader
+
+		// A standalone leaf node reports its own name as that of its cluster.
+		status.Clustered = info.Cluster.Name != "" && info.Cluster.Name != info.Cluster.Leader
 	}
 	return status
 }
 
-// ConsumersBehind returns the consumers that had not acknowledged all messages before firstSeq, and how many they missed.
-// It leaves out consumers of some subjects, since they may have wanted none of those.
-func (c *Client) ConsumersBehind(ctx context.Context, stream string, firstSeq uint64) (map[string]uint64, error) {
+// LaggingConsumer is a consumer that had not acknowledged messages which the stream has dropped.
+type LaggingConsumer struct {
+	Name string
+
+	// Dropped is the number of dropped messages above the consumer's acknowledgement floor.
+	Dropped uint64
+
+	// Filtered reports whether the consumer has a subject filter. The server cannot tell how many
+	// of the dropped messages matched it.
+	Filtered bool
+}
+
+// ConsumersBehind returns the consumers that had not acknowledged all messages before firstSeq.
+func (c *Client) ConsumersBehind(ctx context.Context, stream string, firstSeq uint64) ([]LaggingConsumer, error) {
 	ctx, cancel := context.WithTimeout(ctx, apiTimeout)
 	defer cancel()
 	s, err := c.js.Stream(ctx, stream)
 	if err != nil {
 		return nil, c.explain(fmt.Sprintf("read stream %q", stream), err)
 	}
-	behind := map[string]uint64{}
+	var behind []LaggingConsumer
 	list := s.ListConsumers(ctx)
 	for consumer := range list.Info() {
 		cfg, next := consumer.Config, consumer.AckFloor.Stream+1
-		if next < firstSeq && cfg.AckPolicy != jetstream.AckNonePolicy && cfg.FilterSubject == "" && len(cfg.FilterSubjects) == 0 {
-			behind[consumer.Name] = firstSeq - next
+		if next < firstSeq && cfg.AckPolicy != jetstream.AckNonePolicy {
+			behind = append(behind, LaggingConsumer{
+				Name:     consumer.Name,
+				Dropped:  firstSeq - next,
+				Filtered: cfg.FilterSubject != "" || len(cfg.FilterSubjects) > 0,
+			})
 		}
 	}
 	if err := list.Err(); err != nil {
@@ -154,6 +184,16 @@ func (c *Client) CreateStream(ctx context.Context, spec StreamSpec) error {
 	}
 	return nil
 }
+
+// IsRejection reports whether the server considered a request and rejected it, as opposed to being
+// unreachable or temporarily unavailable.
+func IsRejection(err error) bool {
+	api, answered := errors.AsType[*jetstream.APIError](err)
+	return answered && api.Code != statusUnavailable
+}
+
+// statusUnavailable is the status of the JetStream API while, for example, it has no leader.
+const statusUnavailable = 503
 
 // StreamsCovering returns the names of the streams that listen on the subject, wildcards
 // included.
@@ -227,16 +267,11 @@ func subjectsMeet(a, b string) bool {
 	return len(as) == len(bs)
 }
 
-// ServerVersion is the version of the nats-server that answers.
-func (c *Client) ServerVersion() string { return c.nc.ConnectedServerVersion() }
-
-// SupportsBatched reports whether the server knows fast batches. An unknown version counts as new.
-func (c *Client) SupportsBatched() bool {
-	var major, minor int
-	if _, err := fmt.Sscanf(c.ServerVersion(), "%d.%d", &major, &minor); err != nil {
-		return true
-	}
-	return major > 2 || major == 2 && minor >= 14
+// MayBeClustered reports whether JetStream may run on a cluster. Only an attempt to create a
+// replicated stream can tell for certain.
+func (c *Client) MayBeClustered() bool {
+	hasDomain := c.js.Options().APIPrefix != jetstream.DefaultAPIPrefix
+	return hasDomain || c.nc.ConnectedClusterName() != ""
 }
 
 // JSON returns the configuration as the server takes it, for a person or another tool.

@@ -24,7 +24,7 @@ func (s *setupOptions) flags() []urfave.Flag {
 		boolean(&s.noSlot, "no-slot", "create no slot"),
 		boolean(&s.noStream, "no-stream", "create no stream"),
 		noFailoverFlag(&s.noFailover),
-		option(&s.replicas, "replicas", "", "copies of the stream: 1, 3 or 5 (default: 1 for a new stream)", between(1, 5)),
+		option(&s.replicas, "replicas", "", "copies of the stream: 1, 3 or 5 (default: 3 where the cluster and account allow it, else 1)", between(1, 5)),
 		option(&s.maxAge, "max-age", "none", "the stream drops messages older than this", orNone(duration)),
 		option(&s.maxBytes, "max-bytes", "none", "the stream drops its oldest messages above this size", orNone(size)),
 	}
@@ -43,7 +43,7 @@ func (o *options) provision(s setupOptions) provision.Options {
 	return provision.Options{
 		Names: o.Names, NoStream: s.noStream, NoSlot: s.noSlot, Failover: !s.noFailover, SlotTimeout: slotTimeout,
 		Stream: sink.StreamSpec{
-			Name: o.stream, Subjects: sink.SubjectsFor(o.Subject), Replicas: s.replicas, MaxAge: s.maxAge, MaxBytes: s.maxBytes, AllowBatched: true,
+			Name: o.stream, Subjects: sink.SubjectsFor(o.Subject), Replicas: s.replicas, MaxAge: s.maxAge, MaxBytes: s.maxBytes,
 		},
 	}
 }

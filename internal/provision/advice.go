@@ -166,12 +166,26 @@ func (fs *Findings) adviseStream(ctx context.Context, nats *sink.Client, name st
 	if err != nil || !stream.Exists {
 		return err
 	}
+
+	raiseMaxBytes := "--max-bytes=-1"
+	if stream.MaxBytes > 0 {
+		limits := nats.StorageLimits(ctx, stream.Replicas)
+		if limits.MaxBytesRequired {
+			raiseMaxBytes = "--max-bytes BYTES"
+		}
+
+		if stream.MaxBytes >= limits.Quota {
+			fs.warn("stream-quota", fmt.Sprintf("nats stream edit %s --max-bytes %d", name, limits.Quota/10*9),
+				"stream %s has a max_bytes of %d, the account's entire storage: when it is full, delivery stops", name, stream.MaxBytes)
+		}
+	}
+
 	if stream.MaxMsgs > 0 || stream.MaxBytes > 0 {
 		effect := "it drops its oldest events, read or not"
 		if stream.Discard == "new" {
 			effect = "delivery stops"
 		}
-		fs.warn("stream-limit", fmt.Sprintf("nats stream edit %s --max-msgs=-1 --max-bytes=-1", name),
+		fs.warn("stream-limit", fmt.Sprintf("nats stream edit %s --max-msgs=-1 %s", name, raiseMaxBytes),
 			"stream %s has %d messages (max_msgs %d) and %d bytes (max_bytes %d): when it is full, %s",
 			name, stream.Messages, stream.MaxMsgs, stream.Bytes, stream.MaxBytes, effect)
 	}
@@ -194,9 +208,16 @@ func (fs *Findings) adviseStream(ctx context.Context, nats *sink.Client, name st
 	if err != nil {
 		fs.warn("stream-consumers", "nats consumer report "+name, "%s", err)
 	}
-	for consumer, missed := range late {
-		fs.warn("stream-dropped", fmt.Sprintf("nats stream edit %s --max-age 0 --max-bytes=-1", name),
-			"stream %s has dropped %d messages that consumer %s had not acknowledged", name, missed, consumer)
+	for _, consumer := range late {
+		fix := fmt.Sprintf("nats stream edit %s --max-age 0 %s", name, raiseMaxBytes)
+		if consumer.Filtered {
+			fs.warn("stream-maybe-dropped", fix, "consumer %s may have missed up to %d messages that stream %s has dropped",
+				consumer.Name, consumer.Dropped, name)
+			continue
+		}
+
+		fs.warn("stream-dropped", fix, "stream %s has dropped %d messages that consumer %s had not acknowledged",
+			name, consumer.Dropped, consumer.Name)
 	}
 	fs.adviseClock("stream", "NATS", stream.ServerTime)
 	return nil

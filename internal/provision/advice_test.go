@@ -19,7 +19,7 @@ import (
 func (o outbox) check(t *testing.T, natsURL string) provision.Findings {
 	t.Helper()
 	ctx := testenv.Context(t, testenv.Deadline)
-	o.opts.Stream = sink.StreamSpec{Name: o.opts.Slot, Subjects: []string{"outbox.>"}, AllowBatched: true}
+	o.opts.Stream = sink.StreamSpec{Name: o.opts.Slot, Subjects: []string{"outbox.>"}}
 	findings, err := provision.Check(ctx, o.connect(t), sink.ClientConfig{URL: natsURL}, o.opts)
 	if err != nil {
 		t.Fatal(err)
@@ -48,7 +48,11 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 		{code: "table-identity", level: provision.LevelFail,
 			spoil: []string{"ALTER TABLE outbox DROP CONSTRAINT outbox_pkey", "CREATE PUBLICATION other FOR TABLE outbox"},
 			fix:   "ALTER TABLE public.outbox REPLICA IDENTITY FULL"},
-		{code: "stream-differs", level: provision.LevelWarn, stream: func(c *jetstream.StreamConfig) { c.AllowBatchPublish = false },
+		{code: "stream-async", level: provision.LevelWarn, fix: "--stream", stream: func(c *jetstream.StreamConfig) {
+			c.AllowAtomicPublish = false
+			c.PersistMode = jetstream.AsyncPersistMode
+		}},
+		{code: "stream-batches", level: provision.LevelWarn, stream: func(c *jetstream.StreamConfig) { c.AllowBatchPublish = false },
 			fix: "--allow-fast"},
 		{code: "stream-unusable", level: provision.LevelFail, stream: func(c *jetstream.StreamConfig) { c.Subjects = []string{"other"} },
 			fix: "--subjects 'other,outbox.>'"},
@@ -73,7 +77,7 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			continue
 		}
 		o := newOutbox(t)
-		cfg := jetstream.StreamConfig{Name: o.opts.Slot, Subjects: []string{"outbox.>"}, AllowBatchPublish: true}
+		cfg := jetstream.StreamConfig{Name: o.opts.Slot, Subjects: []string{"outbox.>"}, AllowBatchPublish: true, AllowAtomicPublish: true}
 		if tc.stream != nil {
 			tc.stream(&cfg)
 		}
