@@ -21,8 +21,6 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
-const ours = "7/outbox"
-
 // fixture is a stream on a real nats-server.
 type fixture struct {
 	t  *testing.T

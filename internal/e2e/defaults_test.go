@@ -73,35 +73,35 @@ func expectWarning(t *testing.T, findings map[string]provision.Finding, code, fi
 
 func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
 	t.Parallel()
-	for _, version := range []string{"", testenv.OldestNATS} {
-		o := newOutbox(t, testenv.NATSVersion(t, version).URL())
-		js := testenv.JetStream(t, o.natsURL)
-		hasFastBatches := !strings.HasPrefix(js.Conn().ConnectedServerVersion(), "2.12.")
 
-		if cfg := o.streamConfig(js); !cfg.AllowAtomicPublish || cfg.AllowBatchPublish != hasFastBatches {
-			t.Errorf("version %q: setup created %+v", version, cfg)
-		}
-		if findings := o.findings("check"); findings["stream-ok"].Level != provision.LevelOK {
-			t.Errorf("version %q: check found %v", version, findings)
-		}
+	o := newOutbox(t, testenv.SharedNATS(t))
+	js := testenv.JetStream(t, o.natsURL)
+	version := js.Conn().ConnectedServerVersion()
+	hasFastBatches := !strings.HasPrefix(version, "2.12.")
 
-		f := o.startStreaming()
-		f.stop()
-		if strings.Contains(f.Stderr(), "allows no batches") {
-			t.Errorf("version %q: start warned:\n%s", version, f.Stderr())
-		}
-
-		o.updateStream(func(cfg *jetstream.StreamConfig) {
-			cfg.AllowAtomicPublish = false
-			cfg.AllowBatchPublish = false
-		})
-
-		flags := " --allow-batch"
-		if hasFastBatches {
-			flags = " --allow-fast" + flags
-		}
-		expectWarning(t, o.findings("setup"), "stream-batches", o.stream+flags)
+	if cfg := o.streamConfig(js); !cfg.AllowAtomicPublish || cfg.AllowBatchPublish != hasFastBatches {
+		t.Errorf("version %q: setup created %+v", version, cfg)
 	}
+	if findings := o.findings("check"); findings["stream-ok"].Level != provision.LevelOK {
+		t.Errorf("version %q: check found %v", version, findings)
+	}
+
+	f := o.startStreaming()
+	f.stop()
+	if strings.Contains(f.Stderr(), "allows no batches") {
+		t.Errorf("version %q: start warned:\n%s", version, f.Stderr())
+	}
+
+	o.updateStream(func(cfg *jetstream.StreamConfig) {
+		cfg.AllowAtomicPublish = false
+		cfg.AllowBatchPublish = false
+	})
+
+	flags := " --allow-batch"
+	if hasFastBatches {
+		flags = " --allow-fast" + flags
+	}
+	expectWarning(t, o.findings("setup"), "stream-batches", o.stream+flags)
 }
 
 func TestSetupReplicatesWhereTheAccountAllows(t *testing.T) {

@@ -1,4 +1,4 @@
-//go:build oldnats
+//go:build matrix
 
 package e2e
 

@@ -25,7 +25,10 @@ func TestFullStreamStaysInOrder(t *testing.T) {
 		t.Run(fmt.Sprintf("fast batches %t", batches), func(t *testing.T) {
 			t.Parallel()
 			o := newOutbox(t, testenv.SharedNATS(t))
-			o.remakeStream(func(cfg *jetstream.StreamConfig) { full(10)(cfg); cfg.AllowBatchPublish = batches })
+			o.remakeStream(func(cfg *jetstream.StreamConfig) {
+				full(10)(cfg)
+				cfg.AllowBatchPublish = cfg.AllowBatchPublish && batches
+			})
 			o.insert("a", 30)
 			o.insertTx("b", 30)
 			f := o.start()

@@ -15,7 +15,8 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_dead_letter (
   UNIQUE (source, position)
 );
 CREATE INDEX IF NOT EXISTS outbox_dead_letter_open ON {schema}.outbox_dead_letter (source) WHERE resolved_at IS NULL;
-CREATE INDEX IF NOT EXISTS outbox_dead_letter_event ON {schema}.outbox_dead_letter (event_id);
+-- Unlike a B-tree, a hash index accepts an event ID of any length.
+CREATE INDEX IF NOT EXISTS outbox_dead_letter_event ON {schema}.outbox_dead_letter USING hash (event_id);
 CREATE INDEX IF NOT EXISTS outbox_dead_letter_lsn ON {schema}.outbox_dead_letter (source, (split_part(position, ':', 2)::pg_lsn));
 -- Rows to be published again: the mapped columns without constraints, and why. They are inserted and deleted
 -- in one transaction. The slot delivers the inserts, and the table stays empty.
