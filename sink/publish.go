@@ -14,7 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// AnySequence, as the expected last sequence, means that the stream has other publishers.
+// AnySequence replaces the expected last sequence in a stream that has other publishers.
 const AnySequence = math.MaxUint64
 
 // ErrResync means that the outcome of a publish is unknown, or that the stream does not end where
