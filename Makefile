@@ -63,12 +63,12 @@ test-matrix: ## the tests on each version in POSTGRES (needs micromamba) and NAT
 
 .PHONY: test-power
 test-power: ## POWER_FAILURES=50 of one NATS server, and as many of a whole cluster, under load
-	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=./internal/e2e .ci/test
+	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=./internal/test/e2e .ci/test
 
 .PHONY: screenshots
 screenshots: ## read the live page in Chromium, and write docs/page again
 	@.ci/need chromium
-	@go test ./internal/e2e -count=1 -run TestPage -screenshots $(CURDIR)/docs/page
+	@go test ./internal/test/e2e -count=1 -run TestPage -screenshots $(CURDIR)/docs/page
 
 .PHONY: lint
 lint: $(GOLANGCI) ## gofmt, go mod tidy, golangci-lint
@@ -96,13 +96,13 @@ bench: bench-forwarder ## forwarder, outbox and inbox beside bare loops: see doc
 	@BENCH_EVENTS=$(BENCH_EVENTS) go test -run '^$$' -bench Inbox -benchtime 1x -timeout 20m ./inbox
 
 .PHONY: bench-forwarder
-bench-forwarder: ## the forwarder's benchmarks only; BENCH=Receipts for some: see internal/bench/doc.go
+bench-forwarder: ## the forwarder's benchmarks only; BENCH=Receipts for some: see internal/test/bench/doc.go
 	@.ci/need
-	@go test -run '^$$' -bench '$(BENCH)' -benchtime 1x -timeout 2h ./internal/bench
+	@go test -run '^$$' -bench '$(BENCH)' -benchtime 1x -timeout 2h ./internal/test/bench
 
 .PHONY: soak
 soak: ## the tests that kill, with SOAK=10 times as many rounds
-	@OUTBOX_CDC_SOAK=$(SOAK) TEST_TIMEOUT=90m TEST_FLAGS='-run $(SOAK_TESTS)' TEST_PACKAGES='./internal/e2e ./inbox' .ci/test
+	@OUTBOX_CDC_SOAK=$(SOAK) TEST_TIMEOUT=90m TEST_FLAGS='-run $(SOAK_TESTS)' TEST_PACKAGES='./internal/test/e2e ./inbox' .ci/test
 
 .PHONY: sim
 sim: ## the forwarder in SEEDS=10000 simulated worlds; OUTBOX_CDC_SIM_SEED=n for one alone

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/decode/decodetest"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/decodetest"
 )
 
 var standardRelation = decode.Relation{

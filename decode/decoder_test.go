@@ -10,7 +10,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/decode/decodetest"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/decodetest"
 )
 
 func hintOf(err error) string {

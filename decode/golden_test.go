@@ -13,7 +13,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/decode/decodetest"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/decodetest"
 )
 
 var update = flag.Bool("update", false, "write what is decoded to testdata/*.txt")

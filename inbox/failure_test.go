@@ -11,7 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 const requestRetry = "UPDATE inbox_dead_letter SET retry_requested_at = now()"

@@ -17,7 +17,7 @@ import (
 	"github.com/lib/pq"
 	"go.opentelemetry.io/otel/trace"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 	"github.com/outbox-cdc/outbox-cdc/outbox"
 )

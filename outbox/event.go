@@ -9,7 +9,7 @@ import (
 
 	"github.com/google/uuid"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/natsrule"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 // Event is one row of the outbox table. The JSON names are the columns.
@@ -54,15 +54,15 @@ func (ev Event) marshal() ([]byte, error) {
 		}
 	}
 	if ev.Topic != "" {
-		if reason := natsrule.InvalidSubject(ev.Topic); reason != "" {
+		if reason := wire.InvalidSubject(ev.Topic); reason != "" {
 			return nil, fmt.Errorf("the topic is not a subject: %s", reason)
 		}
-		if len(ev.Topic) > natsrule.SubjectBytesMax || natsrule.ReservedSubject(ev.Topic) {
-			return nil, fmt.Errorf("the topic is longer than %d bytes or belongs to the NATS server", natsrule.SubjectBytesMax)
+		if len(ev.Topic) > wire.SubjectBytesMax || wire.ReservedSubject(ev.Topic) {
+			return nil, fmt.Errorf("the topic is longer than %d bytes or belongs to the NATS server", wire.SubjectBytesMax)
 		}
 	}
 	for name := range ev.Headers {
-		if !natsrule.ValidHeaderName(name) || natsrule.ReservedHeader(name) {
+		if !wire.ValidHeaderName(name) || wire.ReservedHeader(name) {
 			return nil, fmt.Errorf("header %.80q is not a valid name, or the forwarder sets it", name)
 		}
 	}

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/decode/decodetest"
-	"github.com/outbox-cdc/outbox-cdc/internal/natsrule"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/decodetest"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 var testPosition = decode.Position{Timeline: 1, CommitLSN: 0x16B3748}
@@ -270,7 +270,7 @@ func TestValuesCannotBreakTheSubject(t *testing.T) {
 	} {
 		got := string(appendToken(nil, []byte(in)))
 		expect(t, in, got, want)
-		if reason := natsrule.InvalidSubject("x." + got + ".y"); reason != "" {
+		if reason := wire.InvalidSubject("x." + got + ".y"); reason != "" {
 			t.Errorf("%q makes an invalid subject: %s", in, reason)
 		}
 	}

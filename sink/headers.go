@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/natsrule"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 // Header names. NATS compares them with regard to case.
@@ -59,7 +59,7 @@ func extraHeaders(column []byte) ([]header, error) {
 		if !ok {
 			return nil, fmt.Errorf("header %q is not a string", clip(name))
 		}
-		if !natsrule.ValidHeaderName(name) {
+		if !wire.ValidHeaderName(name) {
 			return nil, fmt.Errorf("%q is not a header name that NATS allows", clip(name))
 		}
 		out = append(out, header{name, value})

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/natsrule"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 func TestNoRowCanSetAHeaderThatTheForwarderSets(t *testing.T) {
@@ -16,12 +16,12 @@ func TestNoRowCanSetAHeaderThatTheForwarderSets(t *testing.T) {
 		own = append(own, a.name)
 	}
 	for _, name := range own {
-		if !natsrule.ReservedHeader(name) || !natsrule.ReservedHeader(strings.ToUpper(name)) {
+		if !wire.ReservedHeader(name) || !wire.ReservedHeader(strings.ToUpper(name)) {
 			t.Errorf("header %s is not reserved", name)
 		}
 	}
 	for _, name := range []string{"tenant", "tracestate", hdrTraceparent, "Natsy", "Outbox-Drill", "ce-id"} {
-		if natsrule.ReservedHeader(name) {
+		if wire.ReservedHeader(name) {
 			t.Errorf("header %s is reserved", name)
 		}
 	}

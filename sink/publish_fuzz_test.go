@@ -12,8 +12,8 @@ import (
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/natsrule"
-	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 func TestHeaderNameRuleMatchesTheClient(t *testing.T) {
@@ -23,7 +23,7 @@ func TestHeaderNameRuleMatchesTheClient(t *testing.T) {
 		name := string([]byte{'a', byte(c), 'b'})
 
 		err := conn.PublishMsg(&nats.Msg{Subject: "unused", Header: nats.Header{name: {"value"}}})
-		if valid := natsrule.ValidHeaderName(name); valid != (err == nil) {
+		if valid := wire.ValidHeaderName(name); valid != (err == nil) {
 			t.Errorf("%q: valid is %t, but the client returns %v", name, valid, err)
 		}
 	}

@@ -8,7 +8,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/natsrule"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 // Template makes a subject from an event's columns.
@@ -52,7 +52,7 @@ func ParseTemplate(text string, mapping decode.Mapping) (Template, error) {
 		rest = rest[end+1:]
 	}
 	probe := regexp.MustCompile(`\{[^}]*\}`).ReplaceAllString(text, "x")
-	if reason := natsrule.InvalidSubject(probe); reason != "" {
+	if reason := wire.InvalidSubject(probe); reason != "" {
 		return Template{}, fmt.Errorf("subject template %q does not make valid subjects: %s", text, reason)
 	}
 	return t, nil
@@ -110,17 +110,17 @@ func appendToken(b, value []byte) []byte {
 		switch {
 		case c == '.':
 			if i == 0 || i == len(value)-1 || value[i-1] == '.' {
-				b = natsrule.AppendPercent(b, c)
+				b = wire.AppendPercent(b, c)
 			} else {
 				b = append(b, c)
 			}
 		case c <= ' ' || c == '*' || c == '>' || c == 0x7f:
-			b = natsrule.AppendPercent(b, c)
+			b = wire.AppendPercent(b, c)
 		case c >= utf8.RuneSelf:
 			r, size := utf8.DecodeRune(value[i:])
 			if (r == utf8.RuneError && size <= 1) || unicode.IsControl(r) {
 				for _, c := range value[i : i+size] {
-					b = natsrule.AppendPercent(b, c)
+					b = wire.AppendPercent(b, c)
 				}
 			} else {
 				b = append(b, value[i:i+size]...)

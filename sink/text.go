@@ -7,7 +7,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/natsrule"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 // appendJSONString writes s as a JSON string; s must be valid UTF-8.
@@ -42,7 +42,7 @@ func appendJSONString(b, s []byte) []byte {
 func appendCloudEventsValue(b, value []byte) []byte {
 	for _, c := range value {
 		if c <= ' ' || c == '"' || c == '%' || c >= 0x7f {
-			b = natsrule.AppendPercent(b, c)
+			b = wire.AppendPercent(b, c)
 		} else {
 			b = append(b, c)
 		}
@@ -57,7 +57,7 @@ func appendIDPart(b, value []byte) []byte {
 		case c >= 'A' && c <= 'Z', c >= 'a' && c <= 'z', c >= '0' && c <= '9', c == '.', c == '_', c == ':', c == '-':
 			b = append(b, c)
 		default:
-			b = natsrule.AppendPercent(b, c)
+			b = wire.AppendPercent(b, c)
 		}
 	}
 	return b

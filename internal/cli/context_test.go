@@ -11,7 +11,7 @@ import (
 	"github.com/nats-io/nkeys"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
-	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 // useContext lets commands reach NATS by a context of the nats CLI alone.

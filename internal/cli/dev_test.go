@@ -6,7 +6,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 func TestDevDeliversAndLeavesNothingBehind(t *testing.T) {

@@ -5,7 +5,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 func TestDrillFindsNothingAndLeavesNothingBehind(t *testing.T) {

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 const insertGap = "INSERT INTO outbox_dead_letter (source, position, reason_code, reason, attempts) VALUES ('s', '1:0/1:0', 'gap', '', 1)"

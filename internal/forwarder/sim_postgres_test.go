@@ -12,7 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/decode/decodetest"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/decodetest"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 

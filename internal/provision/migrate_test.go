@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
-	"github.com/outbox-cdc/outbox-cdc/internal/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 

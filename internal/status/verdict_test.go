@@ -11,7 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// The common states are tested from outside, in internal/e2e. These would need gigabytes of WAL there.
+// The common states are tested from outside, in internal/test/e2e. These would need gigabytes of WAL there.
 func TestExitCodeAfterALongOutage(t *testing.T) {
 	atRisk := provision.Findings{{Level: provision.LevelWarn, Code: codeAtRisk}}
 	for _, c := range []struct {

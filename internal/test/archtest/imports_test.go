@@ -1,0 +1,67 @@
+package archtest
+
+import (
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+)
+
+const module = "github.com/outbox-cdc/outbox-cdc/"
+
+// allowed says which packages of this module each package may import. The stages of the pipeline do not know
+// each other, except that sink takes the events of decode. internal/forwarder joins them.
+var allowed = map[string]string{
+	"replication": "internal/dial",
+	"decode":      "",
+	"checkpoint":  "",
+	"sink":        "decode internal/dial internal/fault internal/wire",
+
+	"internal/forwarder": "checkpoint decode replication sink internal/fault internal/provision internal/receipt internal/store",
+	"internal/status":    "decode replication sink internal/fault internal/forwarder internal/provision internal/receipt internal/store",
+	"internal/web":       "internal/forwarder internal/status",
+	"internal/provision": "decode replication sink migrations internal/fault internal/receipt internal/store",
+	"internal/store":     "decode sink internal/fault internal/receipt",
+	"internal/receipt":   "decode sink internal/fault",
+	"internal/drill":     "decode replication sink internal/devstack internal/dial internal/fault internal/provision",
+	"internal/cli": "decode replication sink migrations internal/devstack internal/drill internal/fault internal/forwarder " +
+		"internal/provision internal/status internal/redact internal/store internal/web",
+	"": "internal/cli",
+
+	// For programs of others.
+	"outbox":           "internal/wire",
+	"inbox":            "migrations",
+	"inbox/inboxtest":  "inbox",
+	"examples/orders":  "outbox",
+	"examples/billing": "inbox",
+
+	// For tests.
+	"internal/test/testenv":    "internal/devstack internal/dial",
+	"internal/test/decodetest": "decode",
+}
+
+// libraries are imported by these packages alone, so that none of their types goes through the pipeline.
+var libraries = map[string]string{
+	"github.com/nats-io/nats.go":       "sink inbox internal/drill internal/test/testenv internal/test/bench/bareloop examples/billing",
+	"github.com/jackc/pgx/v5/pgproto3": "replication internal/test/bench/bareloop",
+	"github.com/urfave/cli/v2":         "internal/cli",
+}
+
+func TestPackagesImportOnlyWhatTheyMay(t *testing.T) {
+	out, err := exec.CommandContext(t.Context(), "go", "list", "-f", `{{.ImportPath}}/ {{join .Imports " "}}`, module+"...").Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for line := range strings.Lines(string(out)) {
+		fields := strings.Fields(line)
+		pkg := strings.Trim(strings.TrimPrefix(fields[0], module), "/")
+		for _, imported := range fields[1:] {
+			if name, ours := strings.CutPrefix(imported, module); ours && !slices.Contains(strings.Fields(allowed[pkg]), name) {
+				t.Errorf("package %q must not import %s", pkg, name)
+			}
+			if users, limited := libraries[imported]; limited && !slices.Contains(strings.Fields(users), pkg) {
+				t.Errorf("package %q must not import %s", pkg, imported)
+			}
+		}
+	}
+}

@@ -1,0 +1,126 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/provision"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// clusterURL starts a cluster and returns its URLs once every server can host a replica.
+func clusterURL(t *testing.T, version string, size int, config string) string {
+	t.Helper()
+	var addresses []string
+	for range size {
+		port, err := devstack.FreePort(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		addresses = append(addresses, devstack.Address(port))
+	}
+
+	var urls []string
+	routes := "nats-route://" + strings.Join(addresses, ", nats-route://")
+	for i, address := range addresses {
+		member := fmt.Sprintf("server_name: n%d\ncluster { name: test, listen: %q, routes: [%s] }", i, address, routes)
+		urls = append(urls, testenv.NATSVersion(t, version, member, config).URL())
+	}
+
+	url := strings.Join(urls, ",")
+	js := testenv.JetStream(t, url)
+	testenv.Eventually(t, 4*testenv.Deadline, func() error {
+		probe := jetstream.StreamConfig{Name: "READY", Replicas: size, MaxBytes: 1024}
+		_, err := js.CreateStream(testenv.Context(t, 3*time.Second), probe)
+		return err
+	})
+
+	return url
+}
+
+// findings runs setup or check, which must succeed, and returns the findings by code.
+func (o *outbox) findings(args ...string) map[string]provision.Finding {
+	o.tb.Helper()
+	p := o.run(append(args, "--json")...)
+	p.WaitExit(0, testenv.Deadline)
+
+	var report struct {
+		Findings provision.Findings `json:"findings"`
+	}
+	if err := json.Unmarshal([]byte(p.Stdout()), &report); err != nil {
+		o.tb.Fatal(err)
+	}
+
+	byCode := map[string]provision.Finding{}
+	for _, finding := range report.Findings {
+		byCode[finding.Code] = finding
+	}
+	return byCode
+}
+
+func expectWarning(t *testing.T, findings map[string]provision.Finding, code, fixSuffix string) {
+	t.Helper()
+	if got := findings[code]; got.Level != provision.LevelWarn || !strings.HasSuffix(got.Fix, fixSuffix) {
+		t.Errorf("no warning %s with a fix ending in %q in %v", code, fixSuffix, findings)
+	}
+}
+
+func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	js := testenv.JetStream(t, o.natsURL)
+	version := js.Conn().ConnectedServerVersion()
+	hasFastBatches := !strings.HasPrefix(version, "2.12.")
+
+	if cfg := o.streamConfig(js); !cfg.AllowAtomicPublish || cfg.AllowBatchPublish != hasFastBatches {
+		t.Errorf("version %q: setup created %+v", version, cfg)
+	}
+	if findings := o.findings("check"); findings["stream-ok"].Level != provision.LevelOK {
+		t.Errorf("version %q: check found %v", version, findings)
+	}
+
+	f := o.startStreaming()
+	f.stop()
+	if strings.Contains(f.Stderr(), "allows no batches") {
+		t.Errorf("version %q: start warned:\n%s", version, f.Stderr())
+	}
+
+	o.updateStream(func(cfg *jetstream.StreamConfig) {
+		cfg.AllowAtomicPublish = false
+		cfg.AllowBatchPublish = false
+	})
+
+	flags := " --allow-batch"
+	if hasFastBatches {
+		flags = " --allow-fast" + flags
+	}
+	expectWarning(t, o.findings("setup"), "stream-batches", o.stream+flags)
+}
+
+func TestSetupReplicatesWhereTheAccountAllows(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, clusterURL(t, "", 3, hostedAccount), withMaxBytes("10MB"))
+	if replicas := o.streamConfig(testenv.JetStream(t, o.natsURL)).Replicas; replicas != 3 {
+		t.Errorf("setup created %d replicas, want 3", replicas)
+	}
+
+	// The rest of the quota has room for one replica of this size, but not for three.
+	o.stream += "LARGE"
+	if o.run("setup", "--max-bytes", "50MB", "--replicas", "3").Wait(testenv.Deadline) == 0 {
+		t.Error("setup ignored --replicas")
+	}
+	expectWarning(t, o.findings("setup", "--max-bytes", "50MB"), "stream-replicas", "--replicas 3")
+}
+
+func TestSmallClusterGetsOneReplicaAndWarning(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, clusterURL(t, "", 2, ""))
+	expectWarning(t, o.findings("check"), "stream-replicas", "--replicas 3")
+}

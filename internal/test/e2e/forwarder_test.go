@@ -1,0 +1,184 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"regexp"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// forwarder is a running `outbox-cdc start`.
+type forwarder struct {
+	*testenv.Program
+	tb  testing.TB
+	url string // of its HTTP server
+}
+
+// start runs a forwarder; it does not wait for anything.
+func (o *outbox) start(args ...string) *forwarder {
+	o.tb.Helper()
+	port, err := devstack.FreePort(o.tb.Context())
+	if err != nil {
+		o.tb.Fatal(err)
+	}
+	address := devstack.Address(port)
+	return &forwarder{tb: o.tb, url: "http://" + address, Program: o.run(append([]string{"start", "--http", address}, args...)...)}
+}
+
+// startStreaming runs a forwarder and waits until it streams.
+func (o *outbox) startStreaming(args ...string) *forwarder {
+	o.tb.Helper()
+	f := o.start(args...)
+	f.waitState("streaming")
+	return f
+}
+
+// waitState waits for the next log line that names one of these states, such as "standby|streaming".
+func (f *forwarder) waitState(states string) map[string]any {
+	f.tb.Helper()
+	return f.waitLog(states)
+}
+
+// waitLog waits for the next log line with this message and reads it.
+func (f *forwarder) waitLog(message string) map[string]any {
+	f.tb.Helper()
+	line := f.WaitLine(`"msg":"(`+message+`)"`, 2*testenv.Deadline)
+	var fields map[string]any
+	if err := json.Unmarshal([]byte(line), &fields); err != nil {
+		f.tb.Fatalf("log line %q: %v", line, err)
+	}
+	return fields
+}
+
+var stateLine = regexp.MustCompile(`"msg":"(connecting|standby|streaming|retrying|draining|stopped|failed)"`)
+
+// lastState is the state that the log named last.
+func (f *forwarder) lastState() string {
+	state := ""
+	for _, line := range f.Lines() {
+		if found := stateLine.FindStringSubmatch(line); found != nil {
+			state = found[1]
+		}
+	}
+	return state
+}
+
+// stop ends a forwarder as a supervisor does.
+func (f *forwarder) stop() {
+	f.tb.Helper()
+	f.Signal(syscall.SIGTERM)
+	f.WaitExit(0, 2*testenv.Deadline)
+}
+
+// get returns an answer of the HTTP server; code 0 when there is none.
+func (f *forwarder) get(path string) (code int, body string) {
+	f.tb.Helper()
+	req, err := http.NewRequestWithContext(testenv.Context(f.tb, testenv.Deadline), http.MethodGet, f.url+path, http.NoBody)
+	if err != nil {
+		f.tb.Fatal(err)
+	}
+	defer http.DefaultClient.CloseIdleConnections()
+	res, err := http.DefaultClient.Do(req)
+	if err != nil {
+		return 0, err.Error()
+	}
+	defer func() { _ = res.Body.Close() }()
+	text, err := io.ReadAll(res.Body)
+	if err != nil {
+		f.tb.Fatal(err)
+	}
+	return res.StatusCode, string(text)
+}
+
+// waitReady waits until /readyz says 200, waitRed until it says 503.
+func (f *forwarder) waitReady() { f.tb.Helper(); f.waitCode(http.StatusOK) }
+func (f *forwarder) waitRed()   { f.tb.Helper(); f.waitCode(http.StatusServiceUnavailable) }
+
+func (f *forwarder) waitCode(want int) {
+	f.tb.Helper()
+	testenv.Eventually(f.tb, 2*testenv.Deadline, func() error {
+		if code, body := f.get("/readyz"); code != want {
+			return fmt.Errorf("GET /readyz: %d %s, want %d", code, body, want)
+		}
+		return nil
+	})
+}
+
+// metric returns one series, as `name` or `name{label="value"}`; -1 when it is absent.
+func (f *forwarder) metric(series string) float64 {
+	f.tb.Helper()
+	_, body := f.get("/metrics")
+	for line := range strings.SplitSeq(body, "\n") {
+		if text, ok := strings.CutPrefix(line, series+" "); ok {
+			v, err := strconv.ParseFloat(text, 64)
+			if err != nil {
+				f.tb.Fatalf("metric %s: %v", series, err)
+			}
+			return v
+		}
+	}
+	return -1
+}
+
+// waitMetric waits until a series is in a range, ends included.
+func (f *forwarder) waitMetric(series string, least, most float64) {
+	f.tb.Helper()
+	testenv.Eventually(f.tb, testenv.Deadline, func() error {
+		if v := f.metric(series); v < least || v > most {
+			return fmt.Errorf("metric %s is %v, want %v to %v", series, v, least, most)
+		}
+		return nil
+	})
+}
+
+// waitFailed waits until a running forwarder says that a person must act.
+func (f *forwarder) waitFailed() {
+	f.tb.Helper()
+	f.waitState("failed")
+	f.waitRed()
+}
+
+// expectFailed waits until a forwarder says what a person must do. It ends it, unless it has ended by itself
+// because it had not streamed yet.
+func (f *forwarder) expectFailed(reason, hint string) {
+	f.tb.Helper()
+	line := f.waitState("failed")
+	if !strings.Contains(fmt.Sprint(line["reason"]), reason) || !strings.Contains(fmt.Sprint(line["hint"]), hint) {
+		f.tb.Errorf("failed with %v, want %q and the hint %q", line, reason, hint)
+	}
+	f.Kill()
+}
+
+// expectFewLines checks that waiting is said now and then, not at each attempt.
+func (f *forwarder) expectFewLines() {
+	f.tb.Helper()
+	if lines := f.Lines(); len(lines) > 20 {
+		f.tb.Errorf("%d lines:\n%s", len(lines), strings.Join(lines, "\n"))
+	}
+}
+
+// expectRefusal waits for the end of a command. It ends with an error that names the thing, and a hint: in two lines,
+// or in one of JSON after JSON logs.
+func expectRefusal(tb testing.TB, p *testenv.Program, code int, what, hint string) {
+	tb.Helper()
+	p.WaitExit(code, 2*testenv.Deadline)
+	lines := strings.Split(strings.TrimSpace(p.Stderr()), "\n")
+	var last struct{ Error, Hint string }
+	if json.Unmarshal([]byte(lines[len(lines)-1]), &last) != nil {
+		last.Error, last.Hint = lines[max(0, len(lines)-2)], lines[len(lines)-1]
+	}
+	if !regexp.MustCompile(what).MatchString(last.Error) {
+		tb.Errorf("the error is %q, want one that matches %q", last.Error, what)
+	}
+	if last.Hint == "" || !regexp.MustCompile(hint).MatchString(last.Hint) {
+		tb.Errorf("the hint is %q, want one that matches %q", last.Hint, hint)
+	}
+}

@@ -1,0 +1,203 @@
+package e2e
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// gapSize is the number of events that each test makes the slot skip.
+const gapSize = 3
+
+func skipByAdvancingSlot(o *outbox) {
+	o.insert("skipped", gapSize)
+
+	// The walsender of a stopped forwarder may hold the slot a little longer.
+	const advance = "SELECT pg_replication_slot_advance($1, pg_current_wal_lsn())::text"
+	testenv.Eventually(o.tb, testenv.Deadline, func() error {
+		_, err := testenv.TryQuery(o.tb.Context(), o.databaseURL, advance, o.slot)
+		return err
+	})
+}
+
+func skipByRecreatingSlot(o *outbox) {
+	o.insert("skipped", gapSize)
+	o.dropSlot()
+	o.query("SELECT pg_create_logical_replication_slot($1, 'pgoutput')::text", o.slot)
+}
+
+// skipByChangingPublication uses one transaction, so that no other session ever sees the change.
+func skipByChangingPublication(o *outbox) {
+	o.exec(fmt.Sprintf(`
+		ALTER PUBLICATION %[1]s DROP TABLE outbox;
+		SELECT outbox_append('order', 'skipped', 'placed', '{}') FROM generate_series(1, %[2]d);
+		ALTER PUBLICATION %[1]s ADD TABLE outbox`, o.slot, gapSize))
+}
+
+// expectGap checks that the metric, status, wait and prune all know of the gap.
+func (o *outbox) expectGap(f *forwarder) {
+	o.tb.Helper()
+
+	f.waitMetric("outbox_cdc_gap_events", gapSize, gapSize)
+	if got := o.waitVerdict("gap", 3); got.GapEvents != gapSize {
+		o.tb.Errorf("status reports a gap of %d events, want %d", got.GapEvents, gapSize)
+	}
+	expectRefusal(o.tb, o.run("wait"), 3, ".", "outbox-cdc recover")
+
+	o.waitConfirmed()
+	o.expectPrune(pruned{Deleted: len(o.rows()) - gapSize, Kept: gapSize}, "--dry-run")
+}
+
+// expectGapClosed checks that the alert has cleared and that the stream holds each row once.
+// Recovered events arrive late, so their order is not checked.
+func (o *outbox) expectGapClosed(f *forwarder) {
+	o.tb.Helper()
+
+	o.deliverAll()
+	o.waitVerdict("delivering", 0)
+	f.waitMetric("outbox_cdc_gap_events", 0, 0)
+
+	got := slices.Sorted(slices.Values(testenv.MessageIDs(o.stored())))
+	want := slices.Sorted(slices.Values(o.rows()))
+	if !slices.Equal(got, want) {
+		o.tb.Errorf("stream holds %s, want %s", summary(got), summary(want))
+	}
+}
+
+func TestGapIsShownUntilRecoverClosesIt(t *testing.T) {
+	t.Parallel()
+	for name, skip := range map[string]func(*outbox){
+		"slot advanced":       skipByAdvancingSlot,
+		"slot recreated":      skipByRecreatingSlot,
+		"publication changed": skipByChangingPublication,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			o := newOutbox(t, testenv.SharedNATS(t))
+			o.updateStream(shortWindow)
+			o.deliverAndStop("before", 2)
+			skip(o)
+			o.insert("after", 2)
+
+			f := o.startStreaming()
+			f.WaitLine(`"msg":"gap found"`, 30*time.Second)
+			o.expectGap(f)
+
+			o.expectRecover(recovered{Queued: gapSize})
+			o.expectGapClosed(f)
+
+			// With --recover, the forwarder closes the same gap by itself.
+			f.stop()
+			o.exec("UPDATE outbox SET aggregate_id = 'recovered' WHERE aggregate_id = 'skipped'")
+			skip(o)
+			f = o.start("--recover")
+			f.waitLog("recovered")
+			o.expectGapClosed(f)
+		})
+	}
+}
+
+// This is the only test that waits for the periodic audit.
+func TestRunningForwarderFindsAndClosesAGap(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t))
+
+	// Closing a first gap shows that the audit at the start of the session is over.
+	skipByChangingPublication(o)
+	f := o.start("--recover")
+	f.waitLog("recovered")
+	o.expectGapClosed(f)
+
+	skipByChangingPublication(o)
+	f.WaitLine(`"msg":"gap found"`, 2*time.Minute)
+	f.waitLog("recovered")
+	o.expectGapClosed(f)
+}
+
+func TestOnlyRecoverCanAcceptAGap(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t))
+	skipByRecreatingSlot(o)
+	o.insertEvent("dead", "1", "elsewhere")
+	f := o.startStreaming()
+	f.waitLog("gap found")
+	o.waitConfirmed()
+
+	o.run("dead-letter", "discard", "--all", "--yes").WaitExit(0, testenv.Deadline)
+	o.expectGap(f)
+	o.expectPrune(pruned{Deleted: 1, Kept: gapSize})
+
+	o.run("recover", "--accept").WaitExit(2, testenv.Deadline)
+	o.expectRecover(recovered{Accepted: gapSize}, "--accept", "--yes")
+	o.expectPrune(pruned{Deleted: gapSize})
+	o.expectGapClosed(f)
+}
+
+func TestRecreatedTableLeavesAGap(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startStreaming()
+
+	o.exec(`
+		CREATE TABLE replacement (LIKE outbox INCLUDING ALL);
+		DROP TABLE outbox;
+		ALTER TABLE replacement RENAME TO outbox`)
+	o.insert("unpublished", gapSize)
+	o.exec(fmt.Sprint(f.waitState("failed")["hint"]))
+	o.expectGap(f)
+
+	o.expectRecover(recovered{Queued: gapSize})
+	o.expectGapClosed(f)
+}
+
+func TestPublicationWithoutInsertsLeavesAGap(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.exec("ALTER PUBLICATION " + o.slot + " SET (publish = 'update')")
+	o.insert("unpublished", gapSize)
+
+	o.exec(fmt.Sprint(o.start().waitState("failed")["hint"]))
+	f := o.startStreaming()
+	o.expectGap(f)
+
+	o.expectRecover(recovered{Queued: gapSize})
+	o.expectGapClosed(f)
+}
+
+// Without NATS a forwarder takes a free slot to release WAL. One that watches the wrong table
+// would see no events there, and confirm them all.
+func TestMisconfiguredForwarderNeverConsumesTheSlot(t *testing.T) {
+	t.Parallel()
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+	o.exec("CREATE TABLE other (LIKE outbox INCLUDING ALL)")
+	o.insert("waiting", 5)
+
+	misconfigured := *o
+	misconfigured.table = "public.other"
+	_, nats := misconfigured.behindProxies()
+	nats.Cut()
+
+	// Only the server's log shows the attempt to release WAL.
+	o.exec("ALTER SYSTEM SET log_connections = on")
+	server.Reload(t)
+	f := misconfigured.start()
+	testenv.Eventually(t, 2*testenv.Deadline, func() error {
+		if !strings.Contains(server.LogEnd(), "replication connection authorized") {
+			return errors.New("the forwarder has not opened a replication connection")
+		}
+		return nil
+	})
+
+	nats.Heal()
+	f.WaitExit(3, 2*testenv.Deadline)
+
+	o.startStreaming()
+	o.expectAll()
+}

@@ -1,0 +1,99 @@
+package e2e
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// onlyMode disallows the batches of every other mode.
+func onlyMode(mode sink.Mode) func(*jetstream.StreamConfig) {
+	return func(cfg *jetstream.StreamConfig) {
+		cfg.AllowBatchPublish = mode == sink.ModeFastBatch
+		cfg.AllowAtomicPublish = mode == sink.ModeAtomicBatch
+	}
+}
+
+// expectMode waits until status names a publishing mode.
+func (o *outbox) expectMode(want sink.Mode) {
+	o.tb.Helper()
+
+	testenv.Eventually(o.tb, testenv.Deadline, func() error {
+		status := o.run("status")
+		status.Wait(testenv.Deadline)
+
+		if !strings.Contains(status.Stdout(), string(want)+" mode") {
+			return fmt.Errorf("status does not name mode %s:\n%s", want, status.Stdout())
+		}
+
+		return nil
+	})
+}
+
+// Poison events and repeated IDs must not interrupt batches: nothing is sent twice, and the dead
+// letters share a few transactions. Another subscriber's replies must not disturb them either.
+func TestBatchesSpanPoisonAndRepeatedIDs(t *testing.T) {
+	t.Parallel()
+
+	const insert = `
+		INSERT INTO outbox (event_id, aggregate_type, aggregate_id, event_type, topic)
+		SELECT md5((CASE WHEN i % 10 = 0 THEN i - 9 ELSE i END)::text)::uuid, 'order', i::text, 'placed',
+		       CASE WHEN i % 10 = 5 THEN 'elsewhere' END
+		FROM generate_series(1, 2000) i`
+
+	for _, mode := range []sink.Mode{sink.ModeFastBatch, sink.ModeAtomicBatch, sink.ModeSingle} {
+		t.Run(string(mode), func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			o.updateStream(onlyMode(mode))
+			o.exec("ALTER TABLE outbox DROP CONSTRAINT outbox_event_id_key", insert)
+			o.answer(o.stream+".>", func(int64) []byte { return []byte("{}") })
+
+			f := o.startStreaming("--ack-timeout", "30s")
+			o.waitConfirmed()
+
+			o.expectStored(o.query("SELECT event_id::text FROM outbox WHERE id % 5 <> 0 ORDER BY id")...)
+			o.expectValue("200", "SELECT count(*) FROM outbox_dead_letter")
+			o.expectValue("t", "SELECT count(DISTINCT xmin::text) < 50 FROM outbox_dead_letter")
+			f.waitMetric(`outbox_cdc_events_skipped_total{reason="duplicate"}`, 200, 200)
+			f.waitMetric("outbox_cdc_publish_retries_total", 0, 0)
+			o.expectMode(mode)
+		})
+	}
+}
+
+// Another publisher has used some of the message IDs, so only the stream knows the duplicates.
+func TestDuplicatesOfAnotherPublisherGetReceipts(t *testing.T) {
+	t.Parallel()
+
+	for _, mode := range []sink.Mode{sink.ModeFastBatch, sink.ModeAtomicBatch} {
+		t.Run(string(mode), func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			o.updateStream(onlyMode(mode))
+			o.insertTx("a", 300)
+
+			js := testenv.JetStream(t, o.natsURL)
+			for _, id := range o.query("SELECT event_id::text FROM outbox WHERE id <= 150 OR id % 50 = 0") {
+				if _, err := js.Publish(t.Context(), o.stream+".foreign", nil, jetstream.WithMsgID(id)); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			f := o.startStreaming()
+			o.run("wait").WaitExit(0, 2*testenv.Deadline)
+			o.expectStored(o.query("SELECT event_id::text FROM outbox WHERE id > 150 AND id % 50 <> 0 ORDER BY id")...)
+
+			if strings.Contains(f.Stderr(), "rolled back") {
+				t.Error("a skipped duplicate was mistaken for a rollback")
+			}
+		})
+	}
+}

@@ -1,0 +1,71 @@
+//go:build matrix
+
+package e2e
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+const legacyNATS = "v2.10.29"
+
+func TestOldNATSDeliversUnreplicatedWithAWarning(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, clusterURL(t, legacyNATS, 3, ""))
+	expectWarning(t, o.findings("check"), "stream-batches", "2.12 or newer")
+
+	f := o.start()
+	f.WaitLine("allows no batches.*upgrade nats-server", testenv.Deadline)
+	o.insertTx("a", 100)
+	o.expectAll()
+
+	o.run("verify").WaitExit(0, testenv.Deadline)
+	o.run("status").WaitExit(0, testenv.Deadline)
+}
+
+func TestOldNATSRejectsReplicatedStreams(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, clusterURL(t, legacyNATS, 3, ""))
+	o.remakeStream(func(cfg *jetstream.StreamConfig) { cfg.Replicas = 3 })
+
+	for _, args := range [][]string{{"start", "--http", "off"}, {"setup"}, {"check"}, {"status"}} {
+		p := o.run(args...)
+		p.WaitLine("3 replicas can lose events", testenv.Deadline)
+		p.WaitExit(3, testenv.Deadline)
+	}
+
+	o.stream += "NEW"
+	expectRefusal(t, o.run("setup", "--replicas", "3", "--dry-run"), 3, "3 replicas", "upgrade nats-server")
+}
+
+func TestOldNATSLeafDoesNotLimitItsHub(t *testing.T) {
+	t.Parallel()
+	port, err := devstack.FreePort(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	address := devstack.Address(port)
+	hub := testenv.NATS(t, fmt.Sprintf(`leafnodes { listen: %q }`, address), `default_js_domain { "$G": "" }`)
+	leaf := testenv.NATSVersion(t, legacyNATS, "jetstream: disabled", `default_js_domain { "$G": "" }`,
+		fmt.Sprintf(`leafnodes { remotes: [{ url: "nats://%s" }] }`, address))
+
+	js := testenv.JetStream(t, leaf.URL())
+	testenv.Eventually(t, testenv.Deadline, func() error {
+		_, err := js.AccountInfo(t.Context())
+		return err
+	})
+
+	o := newOutbox(t, leaf.URL())
+	if cfg := o.streamConfig(testenv.JetStream(t, hub.URL())); !cfg.AllowAtomicPublish {
+		t.Errorf("setup created %+v", cfg)
+	}
+	if finding, found := o.findings("setup")["stream-batches"]; found {
+		t.Errorf("setup found %v", finding)
+	}
+}

@@ -1,0 +1,142 @@
+package e2e
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strconv"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/outbox-cdc/outbox-cdc/inbox"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestPowerFailuresLoseRepeatAndReorderNothing(t *testing.T) {
+	t.Parallel()
+	failures, err := strconv.Atoi(cmp.Or(os.Getenv("OUTBOX_CDC_POWER_FAILURES"), "3"))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	t.Run("one server", func(t *testing.T) {
+		t.Parallel()
+		server := testenv.NATS(t)
+		o := newOutbox(t, server.URL())
+		o.updateStream(shortWindow)
+
+		o.survivePowerFailures(failures, server)
+	})
+
+	t.Run("three replicas", func(t *testing.T) {
+		t.Parallel()
+		c := newNATSCluster(t, shortWindow)
+
+		c.survivePowerFailures(failures, slices.Collect(maps.Values(c.servers))...)
+	})
+}
+
+// survivePowerFailures cuts the power to all servers repeatedly, while events are written and consumed.
+func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServer) {
+	o.tb.Helper()
+	o.startConsumer()
+	f := o.startStreaming("--ack-timeout", "2s")
+	writers := o.startLoad(2)
+	o.waitStored(1)
+
+	for round := range failures {
+		snapshot := testenv.SnapshotStores(o.tb, servers...)
+
+		// Every failure destroys events that the slot has passed and cannot deliver again.
+		o.insertTx(fmt.Sprint("lost", round), 1+rand.IntN(500))
+		o.waitConfirmed()
+		writers.waitWritten(rand.Int64N(50))
+
+		switch round % 3 {
+		case 0: // The forwarder survives.
+			snapshot.PowerFailure()
+		case 1: // It loses power too.
+			f.Kill()
+			snapshot.PowerFailure()
+			f = o.start("--ack-timeout", "2s")
+		case 2: // It is killed around the time it restores the stream.
+			snapshot.PowerFailure()
+			f.waitLog("stream rolled back")
+			pause(o.tb.Context(), rand.N(50*time.Millisecond))
+			f.Kill()
+			f = o.start("--ack-timeout", "2s")
+		}
+
+		// The next snapshot may catch the stream before, during or after its restoration.
+		if round%3 != 2 {
+			f.waitLog("stream rolled back")
+		}
+		pause(o.tb.Context(), rand.N(300*time.Millisecond))
+	}
+
+	writers.end()
+	o.expectCommitOrder()
+	o.expectHandledOnce()
+	o.waitVerdict("delivering", 0)
+	o.tb.Logf("%d power failures, %d events", failures, len(o.rows()))
+}
+
+// startConsumer runs a durable inbox consumer, which records each event in the table handled.
+func (o *outbox) startConsumer() {
+	o.tb.Helper()
+	ctx := o.tb.Context()
+	o.run("migrate", "up", "--inbox").WaitExit(0, testenv.Deadline)
+	o.exec("CREATE TABLE handled (event_id text NOT NULL)")
+
+	pool, err := pgxpool.New(ctx, o.databaseURL)
+	if err != nil {
+		o.tb.Fatal(err)
+	}
+	o.tb.Cleanup(pool.Close)
+
+	config := inbox.ConsumerConfig("billing")
+	config.AckWait = 3 * time.Second // Deliveries that a failure cut off are repeated after this long.
+	durable, err := testenv.JetStream(o.tb, o.natsURL).CreateConsumer(testenv.Context(o.tb, testenv.Deadline), o.stream, config)
+	if err != nil {
+		o.tb.Fatal(err)
+	}
+
+	handle := func(ctx context.Context, tx pgx.Tx, event inbox.Event) error {
+		_, err := tx.Exec(ctx, "INSERT INTO handled (event_id) VALUES ($1)", event.ID)
+		return err
+	}
+	consumer, err := inbox.New(pool, durable, handle, inbox.Config{Name: "billing", Batch: 200, Logger: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		o.tb.Fatal(err)
+	}
+
+	var running sync.WaitGroup
+	running.Go(func() {
+		if err := consumer.Run(ctx); err != nil {
+			o.tb.Errorf("run consumer: %v", err)
+		}
+	})
+	o.tb.Cleanup(running.Wait)
+}
+
+func (o *outbox) expectHandledOnce() {
+	o.tb.Helper()
+	want := slices.Sorted(slices.Values(o.rows()))
+
+	testenv.Eventually(o.tb, 4*testenv.Deadline, func() error {
+		got := o.query(`SELECT event_id FROM handled ORDER BY event_id COLLATE "C"`)
+		if !slices.Equal(got, want) {
+			return fmt.Errorf("the consumer handled %s, want %s", summary(got), summary(want))
+		}
+		return nil
+	})
+}

@@ -1,0 +1,104 @@
+package e2e
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
+	t.Parallel()
+	for name, block := range map[string]func(*outbox) (unblock func()){
+		"table locked": func(o *outbox) func() {
+			tx := o.begin("LOCK TABLE outbox_receipt")
+			return func() {
+				if err := tx.Rollback(o.tb.Context()); err != nil {
+					o.tb.Fatal(err)
+				}
+			}
+		},
+		"inserts rejected": func(o *outbox) func() {
+			o.exec("ALTER TABLE outbox_receipt ADD CONSTRAINT unwritable CHECK (false) NOT VALID")
+			return func() { o.exec("ALTER TABLE outbox_receipt DROP CONSTRAINT unwritable") }
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			// On the shared server, the open transaction would block other tests from creating slots.
+			o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
+			f := o.startStreaming()
+			o.insert("before", 3)
+			o.deliverAll()
+
+			unblock := block(o)
+			o.insert("during", 3)
+			f.waitLog("cannot write receipts")
+			o.insert("later", 3)
+			o.expectAll()
+			o.waitVerdict("receipts-failing", 3)
+
+			firstWithoutReceipt := position(t, o.stored()[3])
+			if confirmed := o.confirmed(); confirmed > firstWithoutReceipt.CommitLSN {
+				t.Errorf("the slot is at %s, past event %s, which has no receipt", confirmed, firstWithoutReceipt)
+			}
+
+			unblock()
+			o.deliverAll()
+			o.expectAll()
+			o.waitVerdict("delivering", 0)
+			o.expectPrune(pruned{Deleted: 9})
+		})
+	}
+}
+
+func TestUnreachableSynchronousStandbyBlocksNothing(t *testing.T) {
+	t.Parallel()
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+
+	// Only the test's own writes opt out of waiting for the standby.
+	o.exec("CREATE ROLE writer LOGIN SUPERUSER PASSWORD 'writer'", "ALTER ROLE writer SET synchronous_commit = local")
+	o.databaseURL = testenv.WithUser(t, o.databaseURL, "writer", "writer")
+	o.exec("ALTER SYSTEM SET synchronous_standby_names = 'unreachable'", "ALTER SYSTEM SET synchronous_commit = on")
+	server.Reload(t)
+
+	for _, end := range []func(*forwarder){(*forwarder).Kill, (*forwarder).stop} {
+		f := o.startStreaming()
+		o.insert(testenv.UniqueName("order"), 3)
+		o.deliverAll()
+		o.expectAll()
+		end(f)
+	}
+
+	o.expectValue("0", "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+}
+
+func TestStatusShowsWhyTheLeaderStopped(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t))
+
+	// Without HTTP, status can learn the reason only from the database, as on another machine.
+	leader := o.run("start", "--http", "off", "--on-poison", "halt")
+	leader.WaitLine(`"msg":"streaming"`, testenv.Deadline)
+	poison := o.insertEvent("a", "1", "elsewhere."+o.stream)
+	leader.WaitLine(`"msg":"failed"`, testenv.Deadline)
+
+	testenv.Eventually(t, testenv.Deadline, func() error {
+		p := o.run("status")
+		if code := p.Wait(testenv.Deadline); code != 3 || !strings.Contains(p.Stdout(), poison) {
+			return fmt.Errorf("status exited with %d, want 3 and event %s: %s", code, poison, p.Stdout())
+		}
+		return nil
+	})
+
+	// The reason does not outlive its cause.
+	leader.Kill()
+	o.startStreaming()
+	o.waitConfirmed()
+	o.run("dead-letter", "discard", "--all", "--yes").WaitExit(0, testenv.Deadline)
+	o.waitVerdict("delivering", 0)
+}

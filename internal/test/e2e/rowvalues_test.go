@@ -1,0 +1,187 @@
+package e2e
+
+import (
+	"debug/buildinfo"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// looseTable creates an outbox with text IDs and no constraints.
+func looseTable(payloadType string) func(*outbox) {
+	return withTable(`CREATE TABLE outbox (
+		id bigserial, event_id text, aggregate_type text DEFAULT 'order', event_type text DEFAULT 'placed',
+		topic text, headers jsonb, payload ` + payloadType + `)`)
+}
+
+// expectOutput runs a command that must succeed and print want.
+func (o *outbox) expectOutput(want string, args ...string) {
+	o.tb.Helper()
+
+	command := o.run(args...)
+	command.WaitExit(0, testenv.Deadline)
+
+	if got := command.Stdout(); !strings.Contains(got, want) || strings.ContainsAny(got, "\x1b\u009b\u202e") {
+		o.tb.Errorf("%s printed %q, want %q and no control characters", args, got, want)
+	}
+}
+
+func (f *forwarder) peakMemoryKB() int {
+	f.tb.Helper()
+
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", f.PID()))
+	if err != nil {
+		f.tb.Fatal(err)
+	}
+
+	peak, err := strconv.Atoi(string(regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)[1]))
+	if err != nil {
+		f.tb.Fatal(err)
+	}
+
+	return peak
+}
+
+func binaryHasRaceDetector(tb testing.TB) bool {
+	tb.Helper()
+
+	info, err := buildinfo.ReadFile(testenv.Binary(tb))
+	if err != nil {
+		tb.Fatal(err)
+	}
+
+	return slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
+}
+
+func TestHugeRowsFitTheShippedMemoryLimit(t *testing.T) {
+	t.Parallel()
+
+	for name, c := range map[string]struct{ payloadType, payload, copied string }{
+		"jsonb":        {"jsonb", "to_jsonb(repeat(repeat('x', 1000), 100000))", "0"},
+		"bytea":        {"bytea", "convert_to(repeat(repeat('x', 1000), 100000), 'UTF8')", "0"},
+		"largest copy": {"text", "repeat(repeat('x', 1000), 33000)", "3"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			o := newOutbox(t, testenv.SharedNATS(t), looseTable(c.payloadType))
+			o.env = []string{"GOMEMLIMIT=400MiB"}
+
+			// Copying a stored value avoids compressing it three times.
+			o.exec("CREATE TABLE huge AS SELECT "+c.payload+" AS payload",
+				"INSERT INTO outbox (event_id, payload) SELECT n, payload FROM huge, generate_series(1, 3) n",
+				"INSERT INTO outbox (event_id) VALUES ('small')")
+
+			f := o.start()
+			o.expectLetters("1", "2", "3")
+			o.waitStored(1)
+
+			if got := o.value("SELECT count(event->>'payload') FROM " + letterTable); got != c.copied {
+				t.Errorf("%s payloads were copied, want %s", got, c.copied)
+			}
+
+			// The race detector multiplies memory use.
+			peak := f.peakMemoryKB() >> 10
+			t.Logf("peak memory: %d MiB", peak)
+			if peak >= 512 && !binaryHasRaceDetector(t) {
+				t.Error("want less than 512 MiB")
+			}
+		})
+	}
+}
+
+func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
+	o.startStreaming("--format", "payload")
+
+	o.exec("INSERT INTO outbox (event_id, payload) VALUES ('big', repeat(repeat('x', 1000), 34000))")
+	o.expectLetters("big")
+	o.expectOutput("row of public.outbox", "dead-letter", "show", "big")
+
+	for _, removal := range []string{"UPDATE outbox SET payload = NULL", "UPDATE outbox SET event_id = 'other'"} {
+		o.exec(removal)
+		expectRefusal(t, o.run("dead-letter", "retry", "--all"), 3, "nothing was retried", "discard 1")
+		o.expectLetters("big")
+	}
+
+	o.exec("UPDATE outbox SET event_id = 'big', payload = 'smaller'")
+	o.expectOutput("queued 1", "dead-letter", "retry", "big")
+	o.waitStored(1)
+
+	if got := string(o.stored()[0].Data); got != "smaller" {
+		t.Errorf("the body is %q", got)
+	}
+}
+
+func TestRetryUsesTheCorrectedRowUnlessAmbiguous(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
+	o.startStreaming()
+
+	o.exec(`INSERT INTO outbox (event_id, headers) SELECT unnest('{twin,single,twin}'::text[]), '"a string"'`)
+	o.expectLetters("twin", "single", "twin")
+
+	o.exec("UPDATE outbox SET headers = NULL")
+	o.expectOutput("queued 3", "dead-letter", "retry", "--all")
+	o.waitStored(1)
+	o.expectLetters("twin", "twin")
+}
+
+func TestRowValuesCannotControlTheTerminal(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
+	o.startStreaming()
+
+	const hostile, escaped = "a\x1b[2J\n\u009b", `a\x1b[2J\n\u009b`
+
+	o.query("INSERT INTO outbox (event_id, topic, payload) VALUES ($1, $1, $1) RETURNING id", hostile)
+	o.query("INSERT INTO outbox (event_id, topic) VALUES ($1, $2) RETURNING id", "b\u202e", o.stream+".\u009b2J")
+	o.expectLetters(hostile)
+	o.waitConfirmed()
+
+	o.expectOutput(escaped, "dead-letter", "list")
+	o.expectOutput(escaped, "dead-letter", "show", "1")
+	o.expectOutput("discarded 1", "dead-letter", "discard", "1", "--yes")
+	o.expectOutput(`\u009b2J`, "status")
+}
+
+func TestVerifyHandlesEncodedAndNullIDs(t *testing.T) {
+	t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
+	o.startStreaming()
+
+	o.exec(`INSERT INTO outbox (event_id) VALUES ('a%20'), (NULL), ('a '), (E'b\n')`)
+	o.expectLetters("")
+	o.waitConfirmed()
+
+	o.expectOutput(`"in_stream": 3`, "verify", "--json")
+}
+
+func TestInvalidHeaderNameIsPoisonOverTLS(t *testing.T) {
+	t.Parallel()
+
+	certFile := filepath.Join(t.TempDir(), "cert.pem")
+	keyFile := filepath.Join(t.TempDir(), "key.pem")
+	cert, key := testenv.Certificate(t)
+	write(t, certFile, cert)
+	write(t, keyFile, key)
+
+	// Only the test's own connections are unencrypted.
+	server := testenv.NATS(t, fmt.Sprintf("allow_non_tls: true\ntls { cert_file: %q, key_file: %q }", certFile, keyFile))
+	o := newOutbox(t, server.URL())
+
+	first := o.insertEvent("a", "1")
+	bad := o.value(`SELECT outbox_append('order', 'a', 'placed', '{}', headers => '{"app/tenant": "a"}')::text`)
+	last := o.insertEvent("a", "3")
+
+	o.startStreaming("--nats-ca", certFile)
+	o.expectLetters(bad)
+	o.expectStored(first, last)
+}

@@ -1,0 +1,21 @@
+package e2e
+
+import (
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestWaitReportsAMissingOrRecreatedStream(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.insert("a", 3)
+	o.startStreaming()
+	o.waitConfirmed()
+
+	o.run("wait", "--timeout", "3s", "--stream", "ABSENT").WaitExit(3, testenv.Deadline)
+
+	o.remakeStream(shortWindow)
+	o.run("wait", "--timeout", "3s").WaitExit(3, testenv.Deadline)
+}
