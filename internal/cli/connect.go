@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -37,7 +39,7 @@ func (o *options) withSQL(ctx context.Context, work func(*pgx.Conn) error) error
 // withSchema is like withSQL, but refuses a schema that is too old or incomplete.
 func (o *options) withSchema(ctx context.Context, work func(*pgx.Conn) error) error {
 	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		schema, err := provision.ReadSchema(ctx, conn, o.Migrations())
+		schema, err := provision.ReadSchema(ctx, conn, provision.Migrations(o.Outbox))
 		if err != nil {
 			return err
 		}
@@ -63,19 +65,18 @@ func (o *options) withBoth(ctx context.Context, work func(*pgx.Conn, *sink.Clien
 }
 
 func (o *options) delivery() store.Delivery {
-	d := o.Delivery()
-	d.Stream = o.stream
+	d := store.For(o.Outbox)
 	d.Progress = o.log
 	return d
 }
 
 // checkSendable returns an error if the slot would not deliver what is inserted into the replay table.
-func (o *options) checkSendable(ctx context.Context, conn *pgx.Conn, checkSlot func(provision.Postgres, provision.Names) error) error {
-	pg, err := provision.Inspect(ctx, conn, o.Names)
+func (o *options) checkSendable(ctx context.Context, conn *pgx.Conn, checkSlot func(provision.Postgres, config.Outbox) error) error {
+	pg, err := provision.Inspect(ctx, conn, o.Outbox)
 	if err != nil {
 		return err
 	}
-	if err := cmp.Or(checkSlot(pg, o.Names), pg.Sendable(o.Names)); err != nil {
+	if err := cmp.Or(checkSlot(pg, o.Outbox), pg.Sendable(o.Outbox)); err != nil {
 		return err
 	}
 
@@ -86,14 +87,14 @@ func (o *options) checkSendable(ctx context.Context, conn *pgx.Conn, checkSlot f
 // row would appear to be undelivered.
 func (o *options) resolveSource(ctx context.Context, conn *pgx.Conn) (err error) {
 	if o.detectSource {
-		o.Source, err = o.Delivery().Ledger(conn).SourceOfSlot(ctx, o.Slot)
+		o.Source, err = store.For(o.Outbox).Ledger(conn).SourceOfSlot(ctx, o.Slot)
 	}
 
 	return err
 }
 
 // allowLostSlot is a slot check for commands that work without a usable slot.
-func allowLostSlot(pg provision.Postgres, _ provision.Names) error {
+func allowLostSlot(pg provision.Postgres, _ config.Outbox) error {
 	if pg.Slot == nil {
 		return nil
 	}

@@ -32,7 +32,7 @@ func (o *options) migrationSet(inbox bool) migrations.Set {
 		return migrations.Inbox(o.Table.Schema)
 	}
 
-	return o.Migrations()
+	return provision.Migrations(o.Outbox)
 }
 
 func (o *options) printMigrations(inbox bool) error {

@@ -13,24 +13,24 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 	"golang.org/x/term"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/redact"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // options are what commands have in common.
 type options struct {
-	provision.Names
+	config.Outbox
 	databaseURL string
 	database    string // hosts and name, for the log
 	nats        sink.ClientConfig
-	stream      string
 
 	// detectSource means that --source was not given, so the name that the leader uses applies.
 	detectSource bool
@@ -64,7 +64,7 @@ func (o *options) commonFlags(command string) []urfave.Flag {
 		option(&o.Table, "table", "public.outbox", "outbox table, partitioned or not", decode.ParseTableName),
 		option(&o.Columns, "columns", "", "columns of another table: event_id=id,aggregate_type=aggregatetype,... or debezium",
 			decode.ParseMapping),
-		option(&o.stream, "stream", "OUTBOX", "JetStream stream, best one that nobody else publishes into", matching(`[^\s.*>/\\]+`)),
+		option(&o.Stream, "stream", "OUTBOX", "JetStream stream, best one that nobody else publishes into", matching(`[^\s.*>/\\]+`)),
 		option(&o.Subject, "subject", "outbox.{aggregate_type}.{event_type}", "subject template; any mapped column in braces", anyText),
 		option(&o.Source, "source", "", "name of this outbox in the stream (default: the slot's name)", matching("[A-Za-z0-9._:-]{1,128}")),
 		option(&o.logFormat, "log-format", "", "text or json (default: text on a terminal, else json)", oneOf("text", "json")),

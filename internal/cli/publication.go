@@ -25,14 +25,14 @@ func (o *options) publicationCommand() *urfave.Command {
 
 func (o *options) createPublication(ctx context.Context) error {
 	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		pg, err := provision.Inspect(ctx, conn, o.Names)
+		pg, err := provision.Inspect(ctx, conn, o.Outbox)
 		if err != nil {
 			return err
 		}
 		if pg.Publication != nil {
-			return cmp.Or(pg.Check(o.Names).About("publication").Fault(), o.report("publication", o.Publication, provision.ResultExists))
+			return cmp.Or(pg.Check(o.Outbox).About("publication").Fault(), o.report("publication", o.Publication, provision.ResultExists))
 		}
-		if _, err := conn.Exec(ctx, provision.PublicationSQL(o.Names)); err != nil {
+		if _, err := conn.Exec(ctx, provision.PublicationSQL(o.Outbox)); err != nil {
 			return err
 		}
 		return o.report("publication", o.Publication, provision.ResultCreated)

@@ -41,9 +41,9 @@ func (o *options) setupCommand() *urfave.Command {
 
 func (o *options) provision(s setupOptions) provision.Options {
 	return provision.Options{
-		Names: o.Names, NoStream: s.noStream, NoSlot: s.noSlot, Failover: !s.noFailover, SlotTimeout: slotTimeout,
-		Stream: sink.StreamSpec{
-			Name: o.stream, Subjects: sink.SubjectsFor(o.Subject), Replicas: s.replicas, MaxAge: s.maxAge, MaxBytes: s.maxBytes,
+		Outbox: o.Outbox, NoStream: s.noStream, NoSlot: s.noSlot, Failover: !s.noFailover, SlotTimeout: slotTimeout,
+		StreamSpec: sink.StreamSpec{
+			Name: o.Stream, Subjects: sink.SubjectsFor(o.Subject), Replicas: s.replicas, MaxAge: s.maxAge, MaxBytes: s.maxBytes,
 		},
 	}
 }
@@ -72,7 +72,7 @@ func (o *options) setup(ctx context.Context, s setupOptions) error {
 			err = plan.Apply(ctx, func(a provision.Action) { text += string(a.Part) + " " + a.Name + ": " + a.Result + "\n" })
 		}
 		printErr := o.print(map[string]any{
-			"actions": plan.Actions, "roles": provision.RoleSQL(o.Names, plan.Server.Database), "findings": plan.Findings, "ok": err == nil,
+			"actions": plan.Actions, "roles": provision.RoleSQL(o.Outbox, plan.Server.Database), "findings": plan.Findings, "ok": err == nil,
 		}, "%s", text)
 		if printErr != nil {
 			return printErr

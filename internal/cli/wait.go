@@ -8,6 +8,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
+	"github.com/outbox-cdc/outbox-cdc/internal/store"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -28,10 +29,10 @@ func (o *options) waitCommand() *urfave.Command {
 				var stream *sink.Reader
 				if client, err := sink.Dial(dialCtx, o.nats); err == nil {
 					defer client.Close()
-					stream = new(client.Reader(o.stream))
+					stream = new(client.Reader(o.Stream))
 				}
 
-				return o.Delivery().Wait(ctx, conn, stream, timeout)
+				return store.For(o.Outbox).Wait(ctx, conn, stream, timeout)
 			})
 		},
 		option(&timeout, "timeout", "30s", "how long to wait", duration))

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -56,14 +58,14 @@ func Check(ctx context.Context, conn *pgx.Conn, cfg sink.ClientConfig, opts Opti
 		}
 	}
 	if fs.Fault() == nil {
-		fs.AddError(fs.checkReceipts(ctx, conn, nats.Reader(opts.Stream.Name), opts.Names))
+		fs.AddError(fs.checkReceipts(ctx, conn, nats.Reader(opts.StreamSpec.Name), opts.Outbox))
 		fs.AddError(probe(ctx, cfg, opts))
 	}
 	fs.adviseRights(plan.pg.Server.Role, opts.Table, plan.pg.Table, "SELECT", "DELETE")
 	fs.adviseRights(plan.pg.Server.Role, opts.Table.Replay(), plan.pg.Replay, "SELECT", "INSERT", "DELETE")
-	err = cmp.Or(fs.adviseServer(ctx, conn), fs.advisePublication(ctx, conn, opts.Names, plan.pg.Publication))
+	err = cmp.Or(fs.adviseServer(ctx, conn), fs.advisePublication(ctx, conn, opts.Outbox, plan.pg.Publication))
 	if err == nil && nats != nil {
-		err = fs.adviseStream(ctx, nats, opts.Stream.Name)
+		err = fs.adviseStream(ctx, nats, opts.StreamSpec.Name)
 	}
 	return fs, err
 }
@@ -71,7 +73,7 @@ func Check(ctx context.Context, conn *pgx.Conn, cfg sink.ClientConfig, opts Opti
 // probe proves that the NATS user may publish, as start does. Nothing is stored.
 func probe(ctx context.Context, cfg sink.ClientConfig, opts Options) error {
 	stream, err := sink.OpenStream(ctx, sink.StreamConfig{
-		Client: cfg, Name: opts.Stream.Name, Subject: opts.Subject, InFlightMax: 1, AckTimeout: 5 * time.Second,
+		Client: cfg, Name: opts.StreamSpec.Name, Subject: opts.Subject, InFlightMax: 1, AckTimeout: 5 * time.Second,
 		Log: slog.New(slog.DiscardHandler), Reconnected: func() {},
 	})
 	if err == nil {
@@ -134,7 +136,7 @@ func (fs *Findings) adviseClock(thing, server string, now time.Time) {
 }
 
 // advisePublication finds row filters, and publications that make UPDATE and DELETE of the outbox fail.
-func (fs *Findings) advisePublication(ctx context.Context, conn *pgx.Conn, names Names, p *PublicationInfo) error {
+func (fs *Findings) advisePublication(ctx context.Context, conn *pgx.Conn, names config.Outbox, p *PublicationInfo) error {
 	if p != nil {
 		for _, t := range p.Tables {
 			if t.RowFilter != nil {

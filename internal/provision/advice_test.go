@@ -19,7 +19,7 @@ import (
 func (o outbox) check(t *testing.T, natsURL string) provision.Findings {
 	t.Helper()
 	ctx := testenv.Context(t, testenv.Deadline)
-	o.opts.Stream = sink.StreamSpec{Name: o.opts.Slot, Subjects: []string{"outbox.>"}}
+	o.opts.StreamSpec = sink.StreamSpec{Name: o.opts.Slot, Subjects: []string{"outbox.>"}}
 	findings, err := provision.Check(ctx, o.connect(t), sink.ClientConfig{URL: natsURL}, o.opts)
 	if err != nil {
 		t.Fatal(err)

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
@@ -28,7 +30,7 @@ type Backlog struct {
 
 // ReadBacklog counts the events behind the last one of the stream (its zero value is none), as of server.Now. It reads a
 // temporary copy of the slot: that works beside a running forwarder and changes nothing. It blocks for 5 s at most.
-func ReadBacklog(ctx context.Context, conn *pgx.Conn, server ServerInfo, names Names, last decode.Position) (b Backlog, err error) {
+func ReadBacklog(ctx context.Context, conn *pgx.Conn, server ServerInfo, names config.Outbox, last decode.Position) (b Backlog, err error) {
 	ctx, cancel := context.WithTimeout(ctx, backlogTimeout)
 	defer cancel()
 	skipped := false // PostgreSQL 18 leaves out a publication that it does not find

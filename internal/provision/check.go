@@ -7,12 +7,14 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 // Check returns what is wrong, in the order in which it should be fixed.
-func (pg Postgres) Check(names Names) Findings {
+func (pg Postgres) Check(names config.Outbox) Findings {
 	var fs Findings
 	if pg.Server.WALLevel != "logical" {
 		fs.fail("server-wal-level", "ALTER SYSTEM SET wal_level = 'logical'",
@@ -47,7 +49,7 @@ func (pg Postgres) Check(names Names) Findings {
 	return fs
 }
 
-func (fs *Findings) checkTable(pg Postgres, names Names) {
+func (fs *Findings) checkTable(pg Postgres, names config.Outbox) {
 	t := pg.Table
 	if t.Kind != "r" && t.Kind != "p" {
 		fs.fail("table-kind", "outbox-cdc setup --table NAME", "%s is not a table", names.Table)
@@ -73,7 +75,7 @@ func (fs *Findings) checkTable(pg Postgres, names Names) {
 			fs.fail("table-column-type", fix, "column %s has type %s, which cannot hold the %s", quoted(c.Name), c.Type, field)
 		}
 	}
-	for _, need := range names.needs() {
+	for _, need := range needs(names) {
 		column := t.Column(need.column)
 		switch {
 		case column == nil:
@@ -95,7 +97,7 @@ type need struct{ field, column string }
 
 // needs lists the columns without which the forwarder refuses the table: event id and payload, those of the
 // subject template, and those that the user has mapped by name.
-func (n Names) needs() []need {
+func needs(n config.Outbox) []need {
 	var needs []need
 	for i := range decode.NumFields {
 		field := decode.Field(i)
@@ -110,7 +112,7 @@ func (n Names) needs() []need {
 	return needs
 }
 
-func (fs *Findings) checkPublication(pg Postgres, names Names) {
+func (fs *Findings) checkPublication(pg Postgres, names config.Outbox) {
 	p, alter := pg.Publication, "ALTER PUBLICATION "+quoted(names.Publication)
 	if !slices.Equal(p.Publish, []string{"insert"}) {
 		level := LevelWarn
@@ -135,7 +137,7 @@ func (fs *Findings) checkPublication(pg Postgres, names Names) {
 			"publication %s does not hold table %s; after the fix, outbox-cdc recover sends what was missed", quoted(p.Name), names.Table)
 		return
 	}
-	for _, need := range names.needs() {
+	for _, need := range needs(names) {
 		column := pg.Table.Column(need.column)
 		listed := entry.Columns == nil || slices.Contains(entry.Columns, need.column) // before 18 generated ones too
 		if column == nil || listed && (column.Generated == "" || pg.Server.VersionNumber >= 180000) {
@@ -159,7 +161,7 @@ func (fs *Findings) checkPublication(pg Postgres, names Names) {
 	}
 }
 
-func (fs *Findings) checkSlot(pg Postgres, names Names) {
+func (fs *Findings) checkSlot(pg Postgres, names config.Outbox) {
 	s := pg.Slot
 	if s == nil {
 		fs.fail("slot-missing", "outbox-cdc recover", "slot %s does not exist%s", names.Slot, pg.OtherSlots)
@@ -182,22 +184,22 @@ func (fs *Findings) checkSlot(pg Postgres, names Names) {
 	}
 }
 
-func (fs *Findings) checkDeadLetters(pg Postgres, names Names) {
+func (fs *Findings) checkDeadLetters(pg Postgres, names config.Outbox) {
 	t, rights := pg.DeadLetters, []string{"SELECT", "INSERT", "UPDATE"}
 	if t == nil {
 		fs.fail("dead-letter-table", "outbox-cdc migrate up",
-			"table %s does not exist: there is no place for events that can never be published", names.deadLetters())
+			"table %s does not exist: there is no place for events that can never be published", names.DeadLetterTable())
 	} else if !t.allows(rights) {
-		fs.fail("dead-letter-rights", fmt.Sprintf("GRANT %s ON %s TO %s", strings.Join(rights, ", "), names.deadLetters(),
+		fs.fail("dead-letter-rights", fmt.Sprintf("GRANT %s ON %s TO %s", strings.Join(rights, ", "), names.DeadLetterTable(),
 			quoted(pg.Server.Role)),
-			"role %s may not write to table %s", pg.Server.Role, names.deadLetters())
+			"role %s may not write to table %s", pg.Server.Role, names.DeadLetterTable())
 	}
 }
 
 func quoted(name string) string { return decode.QuoteIdentifier(name) }
 
 // Sendable returns why rows in the replay table would not reach the stream, apart from the slot, or nil.
-func (pg Postgres) Sendable(names Names) error {
+func (pg Postgres) Sendable(names config.Outbox) error {
 	fs := pg.Check(names)
 	if err := cmp.Or(fs.About("server").Fault(), fs.Unpublished(), fs.About("schema").Fault()); err != nil {
 		return err
@@ -211,7 +213,7 @@ func (pg Postgres) Sendable(names Names) error {
 }
 
 // SlotFault returns why the slot does not deliver, or nil.
-func SlotFault(pg Postgres, names Names) error { return pg.Check(names).About("slot").Fault() }
+func SlotFault(pg Postgres, names config.Outbox) error { return pg.Check(names).About("slot").Fault() }
 
 // ForeignSlot returns why the slot cannot be the outbox's, or nil.
 func ForeignSlot(s *SlotInfo, database string) error {

@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -35,7 +37,7 @@ func newOutboxOn(t *testing.T, server *testenv.Cluster) outbox {
 	t.Helper()
 	name := testenv.UniqueName("outbox")
 	o := outbox{url: server.NewDatabase(t), opts: provision.Options{
-		Names: provision.Names{
+		Outbox: config.Outbox{
 			Slot: name, Publication: name, Table: decode.TableName{Schema: "public", Name: "outbox"},
 			Columns: decode.Mapping{}, Subject: "outbox.{aggregate_type}.{event_type}", Source: name,
 		},
@@ -85,7 +87,7 @@ func codeOf(err error) string {
 
 func TestWhatSetupCreatesHasNoFindings(t *testing.T) {
 	o := newOutbox(t)
-	findings, err := provision.Preflight(testenv.Context(t, testenv.Deadline), o.connect(t), o.opts.Names)
+	findings, err := provision.Preflight(testenv.Context(t, testenv.Deadline), o.connect(t), o.opts.Outbox)
 	if err != nil || len(findings) > 0 {
 		t.Errorf("%+v, %v", findings, err)
 	}
@@ -111,7 +113,7 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 	for _, tc := range []struct {
 		code  string
 		spoil []string
-		names func(*provision.Names)
+		names func(*config.Outbox)
 		fix   string
 		since int // the first PostgreSQL that has it
 	}{
@@ -121,11 +123,11 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 			fix: "ALTER TABLE public.outbox SET LOGGED"},
 		{code: "table-inherited", spoil: []string{"CREATE TABLE child () INHERITS (outbox)"}, fix: "NO INHERIT public.outbox"},
 		{code: "table-column", spoil: []string{"ALTER TABLE outbox RENAME event_id TO key"}, fix: "--columns event_id=COLUMN"},
-		{code: "table-column", names: func(n *provision.Names) { n.Columns = mapping(t, `topic="user"`) }, fix: "--columns topic=COLUMN"},
+		{code: "table-column", names: func(n *config.Outbox) { n.Columns = mapping(t, `topic="user"`) }, fix: "--columns topic=COLUMN"},
 		{code: "table-column-type", spoil: []string{"ALTER TABLE outbox ALTER payload TYPE oid USING 1"},
 			fix: "ALTER TABLE public.outbox ALTER COLUMN payload TYPE text"},
 		{code: "table-replay-column", spoil: []string{"ALTER TABLE outbox ADD tenant varchar(9)"},
-			names: func(n *provision.Names) { n.Columns = mapping(t, "tenant=tenant") },
+			names: func(n *config.Outbox) { n.Columns = mapping(t, "tenant=tenant") },
 			fix:   "ALTER TABLE public.outbox_replay ADD COLUMN tenant character varying(9)"},
 		{code: "table-column-type", spoil: []string{"ALTER TABLE outbox ALTER headers TYPE int USING 1"}, fix: "headers TYPE text"},
 		{code: "table-shadowed", spoil: []string{"CREATE SCHEMA postgres CREATE TABLE outbox ()"}, fix: "--table postgres.outbox"},
@@ -157,9 +159,9 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 		o := newOutbox(t)
 		o.exec(t, tc.spoil...)
 		if tc.names != nil {
-			tc.names(&o.opts.Names)
+			tc.names(&o.opts.Outbox)
 		}
-		findings, err := provision.Preflight(testenv.Context(t, testenv.Deadline), o.connect(t), o.opts.Names)
+		findings, err := provision.Preflight(testenv.Context(t, testenv.Deadline), o.connect(t), o.opts.Outbox)
 		i := slices.IndexFunc(findings, func(f provision.Finding) bool { return f.Code == tc.code })
 		if err != nil || i < 0 {
 			t.Errorf("%s: %+v, %v", tc.code, findings, err)
@@ -176,7 +178,7 @@ func TestPartitionsArePublishedThroughTheirRootOrByName(t *testing.T) {
 			"CREATE TABLE outbox (event_id uuid, aggregate_type text, event_type text, payload jsonb, at date) PARTITION BY RANGE (at)",
 			"CREATE TABLE outbox_1 PARTITION OF outbox DEFAULT", "ALTER PUBLICATION {slot} ADD TABLE outbox",
 			"ALTER PUBLICATION {slot} SET (publish_via_partition_root = "+root+")")
-		findings, err := provision.Preflight(testenv.Context(t, testenv.Deadline), o.connect(t), o.opts.Names)
+		findings, err := provision.Preflight(testenv.Context(t, testenv.Deadline), o.connect(t), o.opts.Outbox)
 		if err != nil || findings.Fault() != nil || findings.Has("publication-root") != (root == "false") {
 			t.Errorf("via root %s: %+v, %v", root, findings, err)
 		}

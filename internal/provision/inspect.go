@@ -4,31 +4,15 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// Names say which outbox is meant.
-type Names struct {
-	Slot        string
-	Publication string
-	Table       decode.TableName
-	Columns     decode.Mapping
-	Subject     string // template
-	Source      string // name of the outbox in the stream
-}
-
-// Delivery returns the names as package store takes them, without the stream.
-func (n Names) Delivery() store.Delivery {
-	return store.Delivery{Outbox: store.Outbox{Table: n.Table, Columns: n.Columns}, Slot: n.Slot, Publication: n.Publication,
-		SourceName: n.Source}
-}
-
-// Postgres is what the database holds under the Names. Pointers are nil for what is missing.
+// Postgres is what the database holds under the config.Outbox. Pointers are nil for what is missing.
 type Postgres struct {
 	Server      ServerInfo
 	Schema      Schema
@@ -45,7 +29,7 @@ type Postgres struct {
 }
 
 // Inspect looks everything up. A standby server is a transient error: nothing can be said there.
-func Inspect(ctx context.Context, conn *pgx.Conn, names Names) (pg Postgres, err error) {
+func Inspect(ctx context.Context, conn *pgx.Conn, names config.Outbox) (pg Postgres, err error) {
 	if pg.Server, err = ReadServer(ctx, conn); err != nil {
 		return pg, err
 	}
@@ -59,13 +43,13 @@ func Inspect(ctx context.Context, conn *pgx.Conn, names Names) (pg Postgres, err
 	if pg.Publication, err = ReadPublication(ctx, conn, names.Publication); err != nil {
 		return pg, err
 	}
-	if pg.Schema, err = ReadSchema(ctx, conn, names.Migrations()); err != nil {
+	if pg.Schema, err = ReadSchema(ctx, conn, Migrations(names)); err != nil {
 		return pg, err
 	}
-	if pg.missingReceiptGrants, err = missingGrants(ctx, conn, names.receiptGrant(), names.sourceGrant()); err != nil {
+	if pg.missingReceiptGrants, err = missingGrants(ctx, conn, receiptGrant(names), sourceGrant(names)); err != nil {
 		return pg, err
 	}
-	if pg.DeadLetters, err = ReadTable(ctx, conn, names.deadLetters()); err != nil {
+	if pg.DeadLetters, err = ReadTable(ctx, conn, names.DeadLetterTable()); err != nil {
 		return pg, err
 	}
 	if pg.Replay, err = ReadTable(ctx, conn, names.Table.Replay()); err != nil {
@@ -91,12 +75,8 @@ func Inspect(ctx context.Context, conn *pgx.Conn, names Names) (pg Postgres, err
 
 const codeReplay = "publication-replay"
 
-func (n Names) deadLetters() decode.TableName {
-	return decode.TableName{Schema: n.Table.Schema, Name: store.DeadLetterTable}
-}
-
 // Preflight finds what would stop or lose events on the side of PostgreSQL.
-func Preflight(ctx context.Context, conn *pgx.Conn, names Names) (Findings, error) {
+func Preflight(ctx context.Context, conn *pgx.Conn, names config.Outbox) (Findings, error) {
 	pg, err := Inspect(ctx, conn, names)
 	if err != nil {
 		return nil, err

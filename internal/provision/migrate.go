@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/migrations"
@@ -15,8 +17,8 @@ const migrationLock int64 = 0x6f7574626f78
 
 // Migrations returns the migrations of the outbox. A column mapping describes a user's table, so
 // the standard table is left out.
-func (n Names) Migrations() migrations.Set {
-	set := migrations.Outbox(n.Table.Schema, n.Table.Name, n.Delivery().MappedColumns()...)
+func Migrations(n config.Outbox) migrations.Set {
+	set := migrations.Outbox(n.Table.Schema, n.Table.Name, n.MappedColumns()...)
 	if !n.Columns.IsZero() {
 		set.Migrations = slices.DeleteFunc(set.Migrations, func(m migrations.Migration) bool { return m.Optional })
 	}

@@ -13,7 +13,7 @@ import (
 func (o outbox) preflight(t *testing.T) provision.Findings {
 	t.Helper()
 
-	findings, err := provision.Preflight(testenv.Context(t, testenv.Deadline), o.connect(t), o.opts.Names)
+	findings, err := provision.Preflight(testenv.Context(t, testenv.Deadline), o.connect(t), o.opts.Outbox)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -66,7 +66,7 @@ func TestLockedReceiptsDoNotBlockInspection(t *testing.T) {
 func TestPrintedGrantsCoverVersionAndReceipts(t *testing.T) {
 	admin := newOutbox(t)
 	role := testenv.UniqueName("role")
-	for _, sql := range provision.RoleSQL(admin.opts.Names, testenv.DatabaseName(t, admin.url)) {
+	for _, sql := range provision.RoleSQL(admin.opts.Outbox, testenv.DatabaseName(t, admin.url)) {
 		admin.exec(t, strings.ReplaceAll(sql, "outbox_cdc", role))
 	}
 	defer admin.exec(t, "DROP OWNED BY "+role, "DROP ROLE "+role)

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -26,11 +28,11 @@ func (g grant) sql(role string) string {
 	return fmt.Sprintf("GRANT %s ON %s TO %s", strings.Join(g.privileges, ", "), g.table, quoted(role))
 }
 
-func (n Names) receiptGrant() grant {
+func receiptGrant(n config.Outbox) grant {
 	return grant{decode.TableName{Schema: n.Table.Schema, Name: "outbox_receipt"}, []string{"SELECT", "INSERT", "UPDATE", "DELETE"}}
 }
 
-func (n Names) sourceGrant() grant {
+func sourceGrant(n config.Outbox) grant {
 	return grant{decode.TableName{Schema: n.Table.Schema, Name: "outbox_source"}, []string{"SELECT", "INSERT", "UPDATE"}}
 }
 

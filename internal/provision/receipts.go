@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -18,13 +20,13 @@ import (
 const CodeReceiptPrivileges = "receipt-privileges"
 
 // checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
-func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream sink.Reader, names Names) error {
+func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream sink.Reader, names config.Outbox) error {
 	// A locked table is a finding, not a reason to hang.
 	if _, err := conn.Exec(ctx, "SET lock_timeout = '3s'"); err != nil {
 		return fmt.Errorf("set lock_timeout: %w", err)
 	}
 
-	delivery := names.Delivery()
+	delivery := store.For(names)
 	ledger := delivery.Ledger(conn)
 
 	state, err := ledger.SourceState(ctx)

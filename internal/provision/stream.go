@@ -14,7 +14,7 @@ const defaultReplicas = 3
 
 // planStream compares the stream with what it should be.
 func (p *Plan) planStream(ctx context.Context) error {
-	have, err := p.nats.StreamStatus(ctx, p.opts.Stream.Name)
+	have, err := p.nats.StreamStatus(ctx, p.opts.StreamSpec.Name)
 	if err != nil {
 		return err
 	}
@@ -24,7 +24,7 @@ func (p *Plan) planStream(ctx context.Context) error {
 
 	p.Actions = append(p.Actions, Action{Part: PartStream, Name: have.Name, Result: ResultExists})
 	p.Findings.AddError(have.Unusable(p.opts.Subject))
-	p.Findings.compareStream(p.opts.Stream, have)
+	p.Findings.compareStream(p.opts.StreamSpec, have)
 	p.Findings.adviseBatches(have)
 	p.Findings.adviseDurability(have)
 	return nil
@@ -34,7 +34,7 @@ func (p *Plan) planStream(ctx context.Context) error {
 func (p *Plan) planNewStream(ctx context.Context) error {
 	version := p.nats.JetStreamVersion(ctx)
 
-	spec := p.opts.Stream
+	spec := p.opts.StreamSpec
 	spec.AllowBatched = version.SupportsFastBatches()
 	spec.AllowAtomic = version.SupportsAtomicBatches()
 
@@ -74,7 +74,7 @@ func (p *Plan) planNewStream(ctx context.Context) error {
 func (p *Plan) createStream(ctx context.Context, spec sink.StreamSpec, action *Action) error {
 	err := p.nats.CreateStream(ctx, spec)
 
-	usesDefaultReplicas := spec.Replicas != p.opts.Stream.Replicas
+	usesDefaultReplicas := spec.Replicas != p.opts.StreamSpec.Replicas
 	if usesDefaultReplicas && sink.IsRejection(err) {
 		spec.Replicas = 1
 		err = p.nats.CreateStream(ctx, spec)

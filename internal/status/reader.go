@@ -11,6 +11,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -29,10 +31,9 @@ const (
 
 // Reader asks both servers. It keeps its connections until Close, and belongs to one goroutine.
 type Reader struct {
-	provision.Names
+	config.Outbox
 	DatabaseURL string
 	NATS        sink.ClientConfig
-	Stream      string
 
 	// DetectSource replaces Source with the name that the slot's last leader used.
 	DetectSource bool
@@ -112,11 +113,11 @@ func (r *Reader) readPostgres(ctx context.Context, d *Document) (server provisio
 	if r.Table, err = provision.ResolveTable(ctx, r.conn, r.Table); err != nil {
 		return server, err
 	}
-	pg, err := provision.Inspect(ctx, r.conn, r.Names)
+	pg, err := provision.Inspect(ctx, r.conn, r.Outbox)
 	if err != nil {
 		return server, err
 	}
-	d.findings, d.Slot = pg.Check(r.Names), *cmp.Or(pg.Slot, &d.Slot)
+	d.findings, d.Slot = pg.Check(r.Outbox), *cmp.Or(pg.Slot, &d.Slot)
 	if d.Publication.Exists = pg.Publication != nil; d.Publication.Exists {
 		for _, t := range pg.Publication.Tables {
 			d.Publication.Tables = append(d.Publication.Tables, t.Name)
@@ -157,14 +158,14 @@ func (r *Reader) readDeadLetters(ctx context.Context, d *Document) error {
 	if len(d.findings.About("dead-letter")) > 0 {
 		return nil
 	}
-	open, err := r.Delivery().CountDeadLetters(ctx, r.conn, r.Source)
+	open, err := store.For(r.Outbox).CountDeadLetters(ctx, r.conn, r.Source)
 	if err != nil {
 		return err
 	}
 	if d.DeadLetters = &open; open == 0 {
 		return nil
 	}
-	d.letters, err = r.Delivery().ListDeadLetters(ctx, r.conn, r.Source, lettersMax)
+	d.letters, err = store.For(r.Outbox).ListDeadLetters(ctx, r.conn, r.Source, lettersMax)
 	return err
 }
 
@@ -208,7 +209,7 @@ func (r *Reader) readStream(ctx context.Context, d *Document, source string) (er
 func (r *Reader) readBacklog(ctx context.Context, d *Document, server provision.ServerInfo) {
 	if began := time.Now(); began.After(r.countAt) || value(d.Slot.LagBytes) < r.countedLag/2 {
 		last, _ := decode.ParsePosition(value(d.LastEvent).Position) // without it, all that is not confirmed waits
-		r.backlog, r.backlogErr = provision.ReadBacklog(ctx, r.conn, server, r.Names, last)
+		r.backlog, r.backlogErr = provision.ReadBacklog(ctx, r.conn, server, r.Outbox, last)
 		r.countAt, r.countedLag = time.Now().Add(4*time.Since(began)), value(d.Slot.LagBytes)
 	}
 	if errors.Is(r.backlogErr, store.ErrSlotTooOld) {

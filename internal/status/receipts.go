@@ -50,14 +50,14 @@ func (r *Reader) readSourceState(ctx context.Context, d *Document) error {
 	}
 
 	if r.DetectSource {
-		source, err := r.Delivery().Ledger(r.conn).SourceOfSlot(ctx, r.Slot)
+		source, err := store.For(r.Outbox).Ledger(r.conn).SourceOfSlot(ctx, r.Slot)
 		if err != nil {
 			return err
 		}
 		r.Source = source
 	}
 
-	state, err := r.Delivery().Ledger(r.conn).SourceState(ctx)
+	state, err := store.For(r.Outbox).Ledger(r.conn).SourceState(ctx)
 	if err != nil {
 		return err
 	}
@@ -91,7 +91,7 @@ func (r *Reader) compareReceipts(ctx context.Context, d *Document) {
 			return err
 		}
 
-		ledger := r.Delivery().Ledger(tx)
+		ledger := store.For(r.Outbox).Ledger(tx)
 
 		lastVoid, err := ledger.LastVoid(ctx)
 		if err != nil {

@@ -17,14 +17,15 @@ var allowed = map[string]string{
 	"checkpoint":  "",
 	"sink":        "decode internal/dial internal/fault internal/wire",
 
-	"internal/forwarder": "checkpoint decode replication sink internal/fault internal/provision internal/receipt internal/store",
-	"internal/status":    "decode replication sink internal/fault internal/forwarder internal/provision internal/receipt internal/store",
+	"internal/forwarder": "internal/config checkpoint decode replication sink internal/fault internal/provision internal/receipt internal/store",
+	"internal/status":    "internal/config decode replication sink internal/fault internal/forwarder internal/provision internal/receipt internal/store",
+	"internal/config":    "decode",
 	"internal/web":       "internal/forwarder internal/status",
-	"internal/provision": "decode replication sink migrations internal/fault internal/receipt internal/store",
-	"internal/store":     "decode sink internal/fault internal/receipt",
+	"internal/provision": "internal/config decode replication sink migrations internal/fault internal/receipt internal/store",
+	"internal/store":     "internal/config decode sink internal/fault internal/receipt",
 	"internal/receipt":   "decode sink internal/fault",
-	"internal/drill":     "decode replication sink internal/devstack internal/dial internal/fault internal/provision",
-	"internal/cli": "decode replication sink migrations internal/devstack internal/drill internal/fault internal/forwarder " +
+	"internal/drill":     "internal/config decode replication sink internal/devstack internal/dial internal/fault internal/provision",
+	"internal/cli": "internal/config decode replication sink migrations internal/devstack internal/drill internal/fault internal/forwarder " +
 		"internal/provision internal/status internal/redact internal/store internal/web",
 	"": "internal/cli",
 
