@@ -28,7 +28,7 @@ func (p *publisher) storeDeadLetters(ctx context.Context, entries []*entry) erro
 	if len(poisoned) == 0 {
 		return nil
 	}
-	if p.f.cfg.Halt {
+	if p.f.cfg.HaltOnPoison {
 		return haltError(poisoned[0])
 	}
 

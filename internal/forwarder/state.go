@@ -26,6 +26,11 @@ const (
 	Failed     State = "failed"
 )
 
+// States returns all states.
+func States() []State {
+	return []State{Connecting, Standby, Streaming, Retrying, Draining, Stopped, Failed}
+}
+
 const (
 	reminderEvery = time.Minute // how often a state that needs attention is logged again
 	changesKept   = 50
