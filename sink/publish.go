@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"strconv"
 	"strings"
 	"time"
 
@@ -195,7 +194,7 @@ func (s *Stream) rejection(b batch, code int) error {
 		}
 	}
 
-	policy := fault.JetStreamRow(strconv.Itoa(code))
+	policy := fault.JetStreamPolicy(code)
 	if b.mode != ModeSingle || policy.Resync {
 		return ErrResync
 	}
@@ -207,7 +206,7 @@ func (s *Stream) rejection(b batch, code int) error {
 
 	return &fault.Error{
 		Class: policy.Class,
-		Code:  "stream-refuses",
+		Code:  "stream-rejected",
 		What:  reason,
 		Hint:  strings.ReplaceAll(policy.Hint, "STREAM", s.cfg.Name),
 	}

@@ -149,7 +149,7 @@ func untilSignal(work func(context.Context) error) error {
 				first = time.Now()
 				cancel()
 			} else if time.Since(first) > 100*time.Millisecond { // timeout(1) sends the first signal twice
-				return fault.NewTransient("", "outbox-cdc start # continues from the slot", fault.ErrCut)
+				return fault.NewTransient("", "outbox-cdc start # continues from the slot", fault.ErrForcedShutdown)
 			}
 		}
 	}

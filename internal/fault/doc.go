@@ -1,7 +1,6 @@
-// Package fault holds the one error policy of the program: what kind of failure
-// an error is, what a person is told of it, and which exit code it ends in.
+// Package fault defines the program's error policy: whether a failure is worth retrying, how it is
+// reported to the operator, and which exit code it causes.
 //
-// It owns the table of SQLSTATEs and JetStream error codes (table.go). It never
-// decides by the text of an error, never logs and never retries: callers ask for
-// the class and act on it.
+// [Classify] turns any error into an [Error]. Callers branch on its [Class] and [Code], never on
+// its message or hint. The package itself neither logs nor retries.
 package fault

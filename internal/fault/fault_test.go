@@ -3,47 +3,121 @@ package fault
 import (
 	"errors"
 	"fmt"
+	"os"
 	"regexp"
+	"strings"
 	"testing"
+
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5/pgconn"
 )
 
 func TestHintsNameOnlyCommandsThatExist(t *testing.T) {
 	command := regexp.MustCompile(`^(nats |outbox-cdc (setup|check|recover)( --[a-z-]+( [A-Z0-9]+)?)?$)`)
-	for _, table := range []map[string]Row{postgresRows, jetStreamRows} {
-		for code, row := range table {
-			if row.Hint != "" && !command.MatchString(row.Hint) {
-				t.Errorf("%s: hint %q", code, row.Hint)
+
+	for code, policy := range jetStreamPolicies {
+		if policy.Hint != "" && !command.MatchString(policy.Hint) {
+			t.Errorf("JetStream error %d has hint %q", code, policy.Hint)
+		}
+	}
+}
+
+func TestSQLStateDeterminesExitCodeAndHint(t *testing.T) {
+	tests := []struct {
+		state    string
+		exitCode int
+		hint     string
+	}{
+		{pgerrcode.AdminShutdown, ExitFailed, ""},
+		{pgerrcode.IdleSessionTimeout, ExitFailed, ""},
+		{pgerrcode.TooManyConnections, ExitFailed, ""},
+		{pgerrcode.ProtocolViolation, ExitOperator, "outbox-cdc check --database-url URL"},
+		{pgerrcode.FeatureNotSupported, ExitOperator, "outbox-cdc check"},
+		{pgerrcode.UndefinedFile, ExitOperator, "outbox-cdc recover"},
+		{pgerrcode.UndefinedTable, ExitOperator, "outbox-cdc setup"},
+		{pgerrcode.InvalidPassword, ExitOperator, "outbox-cdc setup --dry-run"},
+		{pgerrcode.InternalError, ExitOperator, ""},
+	}
+
+	for _, test := range tests {
+		err := fmt.Errorf("wrapped: %w", &pgconn.PgError{Code: test.state})
+
+		if got := ExitCode(err); got != test.exitCode {
+			t.Errorf("%s: exit code %d, want %d", test.state, got, test.exitCode)
+		}
+		if got := Classify(err).Hint; got != test.hint {
+			t.Errorf("%s: hint %q, want %q", test.state, got, test.hint)
+		}
+	}
+}
+
+func TestMissingStreamSuggestsSetup(t *testing.T) {
+	const streamNotFound = 10059
+
+	if policy := JetStreamPolicy(streamNotFound); policy.Class != Operator || policy.Hint != "outbox-cdc setup" {
+		t.Errorf("got %+v", policy)
+	}
+}
+
+func TestUnknownServerErrorsRequireAnOperator(t *testing.T) {
+	if policy := JetStreamPolicy(99999); policy.Class != Operator {
+		t.Errorf("JetStream: got %+v", policy)
+	}
+	if err := classifySQLState("", nil); err.Class != Operator {
+		t.Errorf("PostgreSQL: got class %d", err.Class)
+	}
+}
+
+func TestRecoveryDependsOnTheCodeAlone(t *testing.T) {
+	if !NeedsRecover(NewOperator(CodeSlotLost, "lost", "another hint", nil)) {
+		t.Error("a lost slot does not need recovery")
+	}
+	if !NeedsRecover(&pgconn.PgError{Code: pgerrcode.UndefinedFile}) {
+		t.Error("removed WAL does not need recovery")
+	}
+	if NeedsRecover(NewOperator(CodePoison, "poison", HintRecover, nil)) {
+		t.Error("the hint triggered recovery")
+	}
+}
+
+// Constants cannot be enumerated at run time, so this test reads their declarations.
+func TestCodesBelongToTheComponentTheyName(t *testing.T) {
+	source, err := os.ReadFile("code.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	declarations := regexp.MustCompile(`Code = "(.+)"`).FindAllStringSubmatch(string(source), -1)
+	if len(declarations) == 0 {
+		t.Fatal("code.go declares no codes")
+	}
+
+	for _, declaration := range declarations {
+		code := declaration[1]
+
+		for component := range componentCodes {
+			if strings.HasPrefix(code, string(component)+"-") && Code(code).Component() != component {
+				t.Errorf("componentCodes does not list %s under %s", code, component)
 			}
 		}
 	}
 }
 
-func TestCodesDecideTheExitCode(t *testing.T) {
-	for state, want := range map[string]int{"57P01": ExitFailed, "53300": ExitFailed, "58P01": ExitOperator, "28P01": ExitOperator,
-		"XX000": ExitOperator, "": ExitOperator} {
-		if got := ExitCode(fmt.Errorf("wrapped: %w", &Error{Class: PostgresRow(state).Class})); got != want {
-			t.Errorf("%s: exit %d, want %d", state, got, want)
-		}
-	}
-	if row := JetStreamRow("10059"); row.Class != Operator || row.Hint != "outbox-cdc setup" {
-		t.Errorf("a missing stream: %+v", row)
-	}
-	if row := JetStreamRow("99999"); row.Class != Operator || row.Code != "99999" {
-		t.Errorf("an unknown code: %+v", row)
-	}
-}
-
 func TestAnErrorIsOneLineWithItsHint(t *testing.T) {
-	for _, tc := range []struct {
-		err           error
-		failure, hint string
+	tests := []struct {
+		err     error
+		message string
+		hint    string
 	}{
-		{NewOperator("", "slot x is lost", "outbox-cdc recover", nil), "slot x is lost", "outbox-cdc recover"},
-		{NewTransient("no answer", "", errors.New("a\nb")), "no answer: a b", "outbox-cdc check"},
+		{NewOperator(CodeSlotLost, "slot x is lost", HintRecover, nil), "slot x is lost", "outbox-cdc recover"},
+		{NewTransient("no response", "", errors.New("a\nb")), "no response: a b", "outbox-cdc check"},
 		{NewUsage("--slot is empty", ""), "--slot is empty", "outbox-cdc --help"},
-	} {
-		if failure, hint := Describe(tc.err); failure != tc.failure || hint != tc.hint {
-			t.Errorf("%q, hint %q; want %q, hint %q", failure, hint, tc.failure, tc.hint)
+	}
+
+	for _, test := range tests {
+		message, hint := Describe(test.err)
+		if message != test.message || hint != test.hint {
+			t.Errorf("got %q with hint %q, want %q with hint %q", message, hint, test.message, test.hint)
 		}
 	}
 }

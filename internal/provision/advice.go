@@ -36,7 +36,7 @@ func Check(ctx context.Context, conn *pgx.Conn, cfg sink.ClientConfig, opts Opti
 	}
 
 	// The plan omits what setup would repair, and only warns about objects that producers use.
-	fs := plan.Findings.filter(func(f Finding) bool { return !strings.HasPrefix(f.Code, "schema-") })
+	fs := plan.Findings.filter(func(f Finding) bool { return f.Code.Component() != fault.ComponentSchema })
 	if plan.pg.Table != nil {
 		fs = append(fs, plan.pg.Schema.Check(LevelFail)...)
 	}
@@ -50,11 +50,11 @@ func Check(ctx context.Context, conn *pgx.Conn, cfg sink.ClientConfig, opts Opti
 		case a.Part == PartTables && fs.About("schema").Fault() != nil:
 			continue
 		case a.Result == ResultMissing && a.Part == PartSlot && plan.pg.Publication != nil: // the rest exists, maybe with events
-			fs.fail(thing+"-missing", "outbox-cdc recover", "%s %s does not exist", thing, a.Name)
+			fs.fail(fault.Code(thing+"-missing"), "outbox-cdc recover", "%s %s does not exist", thing, a.Name)
 		case a.Result == ResultMissing:
-			fs.fail(thing+"-missing", "outbox-cdc setup", "%s %s does not exist", thing, a.Name)
-		case len(fs.About(thing)) == 0:
-			fs.add(LevelOK, thing+"-ok", "", "%s %s is as it should be", thing, a.Name)
+			fs.fail(fault.Code(thing+"-missing"), "outbox-cdc setup", "%s %s does not exist", thing, a.Name)
+		case len(fs.About(fault.Component(thing))) == 0:
+			fs.add(LevelOK, fault.Code(thing+"-ok"), "", "%s %s is as it should be", thing, a.Name)
 		}
 	}
 	if fs.Fault() == nil {
@@ -85,7 +85,7 @@ func probe(ctx context.Context, cfg sink.ClientConfig, opts Options) error {
 // adviseRights finds rights that streaming does not need, but the worst night does.
 func (fs *Findings) adviseRights(role string, name decode.TableName, t *TableInfo, rights ...string) {
 	if t != nil && !t.allows(rights) {
-		fs.warn("table-rights", fmt.Sprintf("GRANT %s ON %s TO %s", strings.Join(rights, ", "), name, quoted(role)),
+		fs.warn("table-privileges", fmt.Sprintf("GRANT %s ON %s TO %s", strings.Join(rights, ", "), name, quoted(role)),
 			"role %s lacks rights on %s that recover, replay, verify and prune need", role, name)
 	}
 }
@@ -131,7 +131,7 @@ func (fs *Findings) adviseServer(ctx context.Context, conn *pgx.Conn) error {
 
 func (fs *Findings) adviseClock(thing, server string, now time.Time) {
 	if diff := time.Until(now); math.Abs(diff.Seconds()) > clockErrorMax.Seconds() {
-		fs.warn(thing+"-clock", "timedatectl set-ntp true", "the clock of %s differs from this one by %s", server, diff.Round(time.Second))
+		fs.warn(fault.Code(thing+"-clock"), "timedatectl set-ntp true", "the clock of %s differs from this one by %s", server, diff.Round(time.Second))
 	}
 }
 

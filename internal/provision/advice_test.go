@@ -94,7 +94,7 @@ func (o outbox) expect(t *testing.T, findings provision.Findings, level provisio
 	t.Helper()
 	fix = strings.ReplaceAll(fix, "{slot}", o.opts.Slot)
 	if !slices.ContainsFunc(findings, func(f provision.Finding) bool {
-		return f.Code == code && f.Level == level && strings.Contains(f.Fix, fix)
+		return string(f.Code) == code && f.Level == level && strings.Contains(f.Fix, fix)
 	}) {
 		t.Errorf("no %s %s with fix %q in %+v", level, code, fix, findings)
 	}
@@ -152,12 +152,12 @@ func TestFixesOfMissingRightsWork(t *testing.T) {
 	o, role := newOutbox(t), testenv.UniqueName("role")
 	o.exec(t, "CREATE ROLE "+role+" LOGIN", "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY")
 	limited := outbox{testenv.WithUser(t, o.url, role, ""), o.opts}
-	for _, want := range []string{"table-row-security dead-letter-rights receipt-privileges receipt-privileges schema-privileges " +
-		"table-rights table-rights server-role", ""} {
+	for _, want := range []string{"table-row-security dead-letter-privileges receipt-privileges receipt-privileges schema-privileges " +
+		"table-privileges table-privileges server-role", ""} {
 		var codes []string
 		for _, f := range limited.check(t, "nats://127.0.0.1:1") {
 			if strings.Contains(f.Fix, role) {
-				codes = append(codes, f.Code)
+				codes = append(codes, string(f.Code))
 				o.exec(t, f.Fix)
 			}
 		}

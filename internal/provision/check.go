@@ -190,7 +190,7 @@ func (fs *Findings) checkDeadLetters(pg Postgres, names config.Outbox) {
 		fs.fail("dead-letter-table", "outbox-cdc migrate up",
 			"table %s does not exist: there is no place for events that can never be published", names.DeadLetterTable())
 	} else if !t.allows(rights) {
-		fs.fail("dead-letter-rights", fmt.Sprintf("GRANT %s ON %s TO %s", strings.Join(rights, ", "), names.DeadLetterTable(),
+		fs.fail("dead-letter-privileges", fmt.Sprintf("GRANT %s ON %s TO %s", strings.Join(rights, ", "), names.DeadLetterTable(),
 			quoted(pg.Server.Role)),
 			"role %s may not write to table %s", pg.Server.Role, names.DeadLetterTable())
 	}

@@ -80,7 +80,7 @@ func (o outbox) setup(t *testing.T) error {
 func codeOf(err error) string {
 	var known *fault.Error
 	if errors.As(err, &known) {
-		return known.Code
+		return string(known.Code)
 	}
 	return ""
 }
@@ -162,7 +162,7 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 			tc.names(&o.opts.Outbox)
 		}
 		findings, err := provision.Preflight(testenv.Context(t, testenv.Deadline), o.connect(t), o.opts.Outbox)
-		i := slices.IndexFunc(findings, func(f provision.Finding) bool { return f.Code == tc.code })
+		i := slices.IndexFunc(findings, func(f provision.Finding) bool { return string(f.Code) == tc.code })
 		if err != nil || i < 0 {
 			t.Errorf("%s: %+v, %v", tc.code, findings, err)
 		} else if fix := strings.ReplaceAll(tc.fix, "{slot}", o.opts.Slot); !strings.Contains(findings[i].Fix, fix) {

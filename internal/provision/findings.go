@@ -3,7 +3,6 @@ package provision
 import (
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
@@ -20,10 +19,10 @@ const (
 
 // Finding is one thing that was checked.
 type Finding struct {
-	Level   Level  `json:"level"`
-	Code    string `json:"code"` // short and stable, such as "slot-missing": its first word is what the finding is about
-	Message string `json:"message"`
-	Fix     string `json:"fix"` // one command or statement; empty where there is none
+	Level   Level      `json:"level"`
+	Code    fault.Code `json:"code"` // short and stable, such as "slot-missing": its first word is what the finding is about
+	Message string     `json:"message"`
+	Fix     string     `json:"fix"` // one command or statement; empty where there is none
 }
 
 // String returns a line for the finding and, if there is a fix, one for that.
@@ -38,15 +37,15 @@ func (f Finding) String() string {
 // Findings are in the order in which they should be fixed.
 type Findings []Finding
 
-func (fs *Findings) add(level Level, code, fix, format string, args ...any) {
+func (fs *Findings) add(level Level, code fault.Code, fix, format string, args ...any) {
 	*fs = append(*fs, Finding{Level: level, Code: code, Message: fmt.Sprintf(format, args...), Fix: fix})
 }
 
-func (fs *Findings) fail(code, fix, format string, args ...any) {
+func (fs *Findings) fail(code fault.Code, fix, format string, args ...any) {
 	fs.add(LevelFail, code, fix, format, args...)
 }
 
-func (fs *Findings) warn(code, fix, format string, args ...any) {
+func (fs *Findings) warn(code fault.Code, fix, format string, args ...any) {
 	fs.add(LevelWarn, code, fix, format, args...)
 }
 
@@ -61,7 +60,7 @@ func (fs Findings) Fault() error {
 }
 
 // Has reports whether there is a finding with that code.
-func (fs Findings) Has(code string) bool {
+func (fs Findings) Has(code fault.Code) bool {
 	return slices.ContainsFunc(fs, func(f Finding) bool { return f.Code == code })
 }
 
@@ -76,7 +75,7 @@ func (fs *Findings) AddError(err error) {
 // Unpublished returns why new rows of the table may never reach the slot, or nil.
 func (fs Findings) Unpublished() error {
 	return fs.filter(func(f Finding) bool {
-		return strings.HasPrefix(f.Code, "publication-") || f.Code == "table-unlogged" || f.Code == "table-inherited"
+		return f.Code.Component() == fault.ComponentPublication || f.Code == "table-unlogged" || f.Code == "table-inherited"
 	}).Fault()
 }
 
@@ -86,8 +85,8 @@ func (fs Findings) Warnings() Findings {
 }
 
 // About returns the findings about one thing: server, schema, table, publication, slot, stream or dead-letter.
-func (fs Findings) About(thing string) Findings {
-	return fs.filter(func(f Finding) bool { return strings.HasPrefix(f.Code, thing+"-") })
+func (fs Findings) About(thing fault.Component) Findings {
+	return fs.filter(func(f Finding) bool { return f.Code.Component() == thing })
 }
 
 func (fs Findings) filter(wanted func(Finding) bool) Findings {

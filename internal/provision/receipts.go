@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 
 	"github.com/jackc/pgx/v5"
 
@@ -42,7 +43,7 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream si
 		return err
 	}
 	if comparison.Outcome == receipt.RolledBack {
-		fs.warn(receipt.CodeRolledBack, "outbox-cdc start", "%s; a running forwarder republishes them", comparison.Err())
+		fs.warn(fault.CodeStreamRolledBack, "outbox-cdc start", "%s; a running forwarder republishes them", comparison.Err())
 	} else {
 		fs.AddError(comparison.Err())
 	}

@@ -37,17 +37,11 @@ const (
 	Recreated
 )
 
-// Codes of the errors that [Comparison.Err] returns.
-const (
-	CodeRolledBack = "stream-rolled-back"
-	CodeRecreated  = "stream-recreated"
-)
-
 // ErrRolledBack reports that the stream has lost acknowledged messages. The next session of a
 // forwarder republishes them.
 var ErrRolledBack error = &fault.Error{
 	Class: fault.Transient,
-	Code:  CodeRolledBack,
+	Code:  fault.CodeStreamRolledBack,
 	What:  "the stream has lost acknowledged messages",
 	Hint:  "outbox-cdc status",
 }
@@ -74,7 +68,7 @@ func (c Comparison) Err() error {
 		message := fmt.Sprintf("stream %q was recreated and has none of the delivered events; "+
 			"recover refills it, and recover --accept --yes continues without them", c.Stream.Name)
 
-		return fault.NewOperator(CodeRecreated, message, fault.HintRecover, nil)
+		return fault.NewOperator(fault.CodeStreamRecreated, message, fault.HintRecover, nil)
 	default:
 		return nil
 	}

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 // SourceState is a source's row in outbox_source.
@@ -36,9 +38,9 @@ type LeaderReport struct {
 	Mode string `json:"mode,omitempty"`
 
 	// Code, Reason and Hint describe the error that keeps the leader from delivering, if any.
-	Code   string `json:"code,omitempty"`
-	Reason string `json:"reason,omitempty"`
-	Hint   string `json:"hint,omitempty"`
+	Code   fault.Code `json:"code,omitempty"`
+	Reason string     `json:"reason,omitempty"`
+	Hint   string     `json:"hint,omitempty"`
 
 	// ReceiptError says why receipts cannot be written. It is empty if they can.
 	ReceiptError string `json:"receipt_error,omitempty"`

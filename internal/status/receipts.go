@@ -43,7 +43,7 @@ type receiptState struct {
 
 // readSourceState reads the result of the last audit and the leader's report.
 func (r *Reader) readSourceState(ctx context.Context, d *Document) error {
-	for _, component := range []string{"table", "schema", "receipt"} {
+	for _, component := range []fault.Component{"table", "schema", "receipt"} {
 		if d.findings.About(component).Fault() != nil {
 			return nil //nolint:nilerr // The finding explains why the tables cannot be read.
 		}
@@ -150,7 +150,7 @@ func (d *Document) leaderFailure() error {
 	err := fault.NewOperator(report.Code, "the leader on "+report.Host+" has stopped: "+report.Reason, report.Hint, nil)
 
 	checked := []string{"server-", "table-", "schema-", "receipt-", "dead-letter-", "publication-", "slot-", "stream-missing", "stream-unusable"}
-	isChecked := slices.ContainsFunc(checked, func(prefix string) bool { return strings.HasPrefix(report.Code, prefix) })
+	isChecked := slices.ContainsFunc(checked, func(prefix string) bool { return strings.HasPrefix(string(report.Code), prefix) })
 	if isChecked || fault.NeedsRecover(err) {
 		return nil
 	}

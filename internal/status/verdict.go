@@ -149,7 +149,7 @@ func (d *Document) say(code, level, headline, detail string) {
 func (d *Document) sayProblem(why *fault.Error) {
 	d.Reason = why.Error()
 	at, next := atPostgres, Next{"The next step:", cmp.Or(why.Hint, "outbox-cdc check")}
-	if strings.HasPrefix(why.Code, "nats-") || strings.HasPrefix(why.Code, "stream-") {
+	if strings.HasPrefix(string(why.Code), "nats-") || strings.HasPrefix(string(why.Code), "stream-") {
 		at = atNATS
 	} else if why.Code == "poison" {
 		at = atForwarder
@@ -157,13 +157,13 @@ func (d *Document) sayProblem(why *fault.Error) {
 	const askYourself = "Is it the server or the network? See whether it answers you:"
 	switch {
 	case why.Code == codeOtherTable:
-		d.say(why.Code, late, "This slot belongs to another table.", sentences(d.Reason))
-	case why.Code == receipt.CodeRolledBack:
-		d.say(why.Code, broken, "The stream has lost acknowledged messages.",
+		d.say(string(why.Code), late, "This slot belongs to another table.", sentences(d.Reason))
+	case why.Code == fault.CodeStreamRolledBack:
+		d.say(string(why.Code), broken, "The stream has lost acknowledged messages.",
 			"A running forwarder republishes them automatically, as far as their rows still exist.")
 		next = Next{"If no forwarder is running, start one:", "outbox-cdc start"}
-	case why.Code == receipt.CodeRecreated:
-		d.say(why.Code, broken, "Delivery has stopped: the stream was recreated.", sentences(d.Reason))
+	case why.Code == fault.CodeStreamRecreated:
+		d.say(string(why.Code), broken, "Delivery has stopped: the stream was recreated.", sentences(d.Reason))
 		next.Text = "To refill the stream from the table:"
 	case why.Code == sink.CodeNoAnswer:
 		d.say("nats-away", broken, sentences("NATS does not answer", d.waiting()), d.kept()+" They go out in order as soon as NATS is back.")
@@ -175,16 +175,16 @@ func (d *Document) sayProblem(why *fault.Error) {
 		next = Next{askYourself, cmp.Or(why.Hint, "pg_isready -h "+host+" -p "+port)}
 	case fault.NeedsRecover(why):
 		if d.State = "slot-lost"; why.Code == "slot-missing" {
-			d.State = why.Code
+			d.State = string(why.Code)
 		}
 		d.say(d.State, broken, "Delivery has stopped: the slot is "+strings.TrimPrefix(d.State, "slot-")+".",
 			"Undelivered events can be recovered only if their rows are still in the table.")
 		next.Text = "Replace the slot and publish every row that has no receipt:"
 	default:
-		if strings.HasSuffix(why.Code, "-missing") {
+		if strings.HasSuffix(string(why.Code), "-missing") {
 			d.State = "not-set-up"
 		}
-		d.say(why.Code, broken, sentences("Delivery has stopped", d.waiting()), sentences(d.Reason))
+		d.say(string(why.Code), broken, sentences("Delivery has stopped", d.waiting()), sentences(d.Reason))
 	}
 	d.Verdict.Next = &next
 	d.Way[at].Level, d.Way[at].Note = broken, sentences(d.Reason)
@@ -204,11 +204,11 @@ func (d *Document) sayWarning(why *fault.Error) {
 	d.Reason = why.Error()
 	switch why.Code {
 	case codeAtRisk:
-		d.say(why.Code, broken, "The slot is about to be lost.", sentences(d.Reason))
+		d.say(string(why.Code), broken, "The slot is about to be lost.", sentences(d.Reason))
 	case codeAuditFailing:
-		d.say(why.Code, broken, "A gap would not be detected.", sentences(d.Reason))
+		d.say(string(why.Code), broken, "A gap would not be detected.", sentences(d.Reason))
 	case store.CodeGap:
-		d.say(why.Code, broken, "Some rows have not been delivered.", sentences(d.Reason))
+		d.say(string(why.Code), broken, "Some rows have not been delivered.", sentences(d.Reason))
 	default:
 		d.say(codeReceiptsFailing, broken, "Receipts cannot be written, so the slot retains WAL.", sentences(d.Reason))
 	}

@@ -59,7 +59,7 @@ func (o *outbox) findings(args ...string) map[string]provision.Finding {
 
 	byCode := map[string]provision.Finding{}
 	for _, finding := range report.Findings {
-		byCode[finding.Code] = finding
+		byCode[string(finding.Code)] = finding
 	}
 	return byCode
 }

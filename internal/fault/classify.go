@@ -1,0 +1,22 @@
+package fault
+
+import "errors"
+
+// Classify returns the first [Error] in err's chain, or else derives one from err's type. Errors of
+// unknown type, such as network errors, are transient.
+func Classify(err error) *Error {
+	if classified, ok := errors.AsType[*Error](err); ok {
+		return classified
+	}
+
+	if classified := classifyPostgres(err); classified != nil {
+		return classified
+	}
+
+	return NewTransient("", "", err)
+}
+
+// NeedsRecover reports whether the recover command resolves err.
+func NeedsRecover(err error) bool {
+	return err != nil && Classify(err).Code.NeedsRecover()
+}

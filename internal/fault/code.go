@@ -1,0 +1,169 @@
+package fault
+
+// Code identifies a kind of error or finding. Codes appear in JSON output and in logs, so their
+// values must stay stable. A new code that concerns a [Component] must also be listed in
+// componentCodes.
+type Code string
+
+// Codes that concern the configuration of the PostgreSQL server.
+const (
+	CodeServerClock              Code = "server-clock"
+	CodeServerIdleTimeout        Code = "server-idle-timeout"
+	CodeServerRole               Code = "server-role"
+	CodeServerSenders            Code = "server-senders"
+	CodeServerSlots              Code = "server-slots"
+	CodeServerSynchronousStandby Code = "server-synchronous-standby"
+	CodeServerWALLevel           Code = "server-wal-level"
+	CodeServerWALLimit           Code = "server-wal-limit"
+)
+
+// Codes that concern the objects that the migrations create.
+const (
+	CodeSchemaColumn     Code = "schema-column"
+	CodeSchemaConflict   Code = "schema-conflict"
+	CodeSchemaIncomplete Code = "schema-incomplete"
+	CodeSchemaNewer      Code = "schema-newer"
+	CodeSchemaOutdated   Code = "schema-outdated"
+	CodeSchemaPrivileges Code = "schema-privileges"
+	CodeSchemaUserTable  Code = "schema-user-table"
+)
+
+// Codes that concern the outbox table.
+const (
+	CodeTableOK           Code = "table-ok"
+	CodeTableAuditIndex   Code = "table-audit-index"
+	CodeTableColumn       Code = "table-column"
+	CodeTableColumnType   Code = "table-column-type"
+	CodeTableIdentity     Code = "table-identity"
+	CodeTableInherited    Code = "table-inherited"
+	CodeTableKind         Code = "table-kind"
+	CodeTableMissing      Code = "table-missing"
+	CodeTablePrivileges   Code = "table-privileges"
+	CodeTableReplayColumn Code = "table-replay-column"
+	CodeTableRowSecurity  Code = "table-row-security"
+	CodeTableRowsDeleted  Code = "table-rows-deleted"
+	CodeTableShadowed     Code = "table-shadowed"
+	CodeTableUnlogged     Code = "table-unlogged"
+)
+
+// Codes that concern the publication.
+const (
+	CodePublicationOK        Code = "publication-ok"
+	CodePublicationColumns   Code = "publication-columns"
+	CodePublicationMissing   Code = "publication-missing"
+	CodePublicationPublish   Code = "publication-publish"
+	CodePublicationReplay    Code = "publication-replay"
+	CodePublicationRoot      Code = "publication-root"
+	CodePublicationRowFilter Code = "publication-row-filter"
+	CodePublicationTable     Code = "publication-table"
+)
+
+// Codes that concern the replication slot.
+const (
+	CodeSlotOK         Code = "slot-ok"
+	CodeSlotAfterRows  Code = "slot-after-rows"
+	CodeSlotFailover   Code = "slot-failover"
+	CodeSlotForeign    Code = "slot-foreign"
+	CodeSlotLost       Code = "slot-lost"
+	CodeSlotMissing    Code = "slot-missing"
+	CodeSlotTooOld     Code = "slot-too-old"
+	CodeSlotTwoPhase   Code = "slot-two-phase"
+	CodeSlotUnreadable Code = "slot-unreadable"
+	CodeSlotUnreserved Code = "slot-unreserved"
+)
+
+// Codes that concern the receipt tables.
+const (
+	CodeReceiptConflict   Code = "receipt-conflict"
+	CodeReceiptPrivileges Code = "receipt-privileges"
+)
+
+// Codes that concern dead letters and their table.
+const (
+	CodeDeadLetterMissing        Code = "dead-letter-missing"
+	CodeDeadLetterPayloadMissing Code = "dead-letter-payload-missing"
+	CodeDeadLetterPrivileges     Code = "dead-letter-privileges"
+	CodeDeadLetterTable          Code = "dead-letter-table"
+)
+
+// Codes that concern the connection to NATS.
+const (
+	CodeNATSAuthorization     Code = "nats-authorization"
+	CodeNATSCertificate       Code = "nats-certificate"
+	CodeNATSClientCertificate Code = "nats-client-certificate"
+	CodeNATSConnectionLimit   Code = "nats-connection-limit"
+	CodeNATSPermission        Code = "nats-permission"
+	CodeNATSUnreachable       Code = "nats-unreachable"
+)
+
+// Codes that concern the JetStream stream.
+const (
+	CodeStreamOK           Code = "stream-ok"
+	CodeStreamAsync        Code = "stream-async"
+	CodeStreamBatches      Code = "stream-batches"
+	CodeStreamClock        Code = "stream-clock"
+	CodeStreamConsumers    Code = "stream-consumers"
+	CodeStreamDiffers      Code = "stream-differs"
+	CodeStreamDropped      Code = "stream-dropped"
+	CodeStreamError        Code = "stream-error"
+	CodeStreamLimit        Code = "stream-limit"
+	CodeStreamMaybeDropped Code = "stream-maybe-dropped"
+	CodeStreamMessageSize  Code = "stream-message-size"
+	CodeStreamMissing      Code = "stream-missing"
+	CodeStreamNoInterest   Code = "stream-no-interest"
+	CodeStreamOverlap      Code = "stream-overlap"
+	CodeStreamPerSubject   Code = "stream-per-subject"
+	CodeStreamQuota        Code = "stream-quota"
+	CodeStreamRecreated    Code = "stream-recreated"
+	CodeStreamRejected     Code = "stream-rejected"
+	CodeStreamReplicas     Code = "stream-replicas"
+	CodeStreamResync       Code = "stream-resync"
+	CodeStreamRolledBack   Code = "stream-rolled-back"
+	CodeStreamUnknown      Code = "stream-unknown"
+	CodeStreamUnusable     Code = "stream-unusable"
+	CodeStreamVersion      Code = "stream-version"
+	CodeStreamWindow       Code = "stream-window"
+)
+
+// Codes that concern delivery as a whole.
+const (
+	CodeAuditFailing     Code = "audit-failing"
+	CodeGap              Code = "gap"
+	CodeOtherSource      Code = "other-source"
+	CodeOtherStream      Code = "other-stream"
+	CodeOtherSystem      Code = "other-system"
+	CodeOtherTable       Code = "other-table"
+	CodePoison           Code = "poison"
+	CodePositionAhead    Code = "position-ahead"
+	CodePositionConflict Code = "position-conflict"
+	CodePositionInvalid  Code = "position-invalid"
+	CodePostgres         Code = "postgres"
+	CodeReceiptsFailing  Code = "receipts-failing"
+)
+
+// Codes that concern a single command.
+const (
+	CodeColumnMissing     Code = "column-missing"
+	CodeDrillFailed       Code = "drill-failed"
+	CodeEventUnknown      Code = "event-unknown"
+	CodeHTTPListen        Code = "http-listen"
+	CodeNoPostgres        Code = "no-postgres"
+	CodeRecoverIncomplete Code = "recover-incomplete"
+	CodeReplayColumn      Code = "replay-column"
+	CodeSlotsUsed         Code = "slots-used"
+	CodeVerify            Code = "verify"
+)
+
+// NeedsRecover reports whether the recover command resolves errors with this code.
+func (c Code) NeedsRecover() bool {
+	switch c {
+	case CodeSlotMissing, CodeSlotLost, CodeSlotUnreadable, CodeSlotTooOld, CodeSlotTwoPhase, CodeSlotFailover:
+		// Recover replaces the slot.
+		return true
+	case CodeGap, CodeSlotAfterRows, CodeStreamRecreated, CodeRecoverIncomplete:
+		// Recover publishes the rows that the stream is missing.
+		return true
+	default:
+		return false
+	}
+}
