@@ -7,29 +7,34 @@ import (
 	"time"
 )
 
-// cursor reads one message from front to back. After the first error each read returns zero, so that a caller
-// checks once, at the end, and before it trusts a length.
+// cursor reads the fields of one message in order. A read past the end returns zero and records an
+// error, so callers need to check only before they trust a length, and when they finish.
 type cursor struct {
 	msg []byte
 	off int
 	err error
 }
 
-func (c *cursor) fail(reason string, args ...any) {
+// fail records an error, unless there is an earlier one.
+func (c *cursor) fail(format string, args ...any) {
 	if c.err == nil {
-		c.err = hinted("outbox-cdc check", "pgoutput message %.1q at byte %d: %s", c.msg, c.off, fmt.Sprintf(reason, args...))
+		c.err = fmt.Errorf("%w %.1q at byte %d: %s", ErrInvalidMessage, c.msg, c.off, fmt.Sprintf(format, args...))
 	}
 }
 
-// take returns the next n bytes, which belong to the message; nil if there are fewer.
+func (c *cursor) remaining() int { return len(c.msg) - c.off }
+
+// take returns the next n bytes without copying them, or nil if fewer remain.
 func (c *cursor) take(n int) []byte {
-	if n > len(c.msg)-c.off || n < 0 {
-		c.fail("%d bytes wanted, %d left", n, len(c.msg)-c.off)
+	if n > c.remaining() || n < 0 {
+		c.fail("expected %d bytes, found %d", n, c.remaining())
 		c.off = len(c.msg)
 		return nil
 	}
+
 	b := c.msg[c.off : c.off+n]
 	c.off += n
+
 	return b
 }
 
@@ -37,6 +42,7 @@ func (c *cursor) uint8() byte {
 	if b := c.take(1); b != nil {
 		return b[0]
 	}
+
 	return 0
 }
 
@@ -44,6 +50,7 @@ func (c *cursor) uint16() uint16 {
 	if b := c.take(2); b != nil {
 		return binary.BigEndian.Uint16(b)
 	}
+
 	return 0
 }
 
@@ -51,6 +58,7 @@ func (c *cursor) uint32() uint32 {
 	if b := c.take(4); b != nil {
 		return binary.BigEndian.Uint32(b)
 	}
+
 	return 0
 }
 
@@ -58,17 +66,21 @@ func (c *cursor) uint64() uint64 {
 	if b := c.take(8); b != nil {
 		return binary.BigEndian.Uint64(b)
 	}
+
 	return 0
 }
 
-// string reads text up to a NUL byte. The result is a copy.
+// string returns a copy of a NUL-terminated string.
 func (c *cursor) string() string {
 	n := bytes.IndexByte(c.msg[c.off:], 0)
 	if n < 0 {
-		c.fail("a string does not end")
+		c.fail("unterminated string")
 		return ""
 	}
-	return string(bytes.TrimRight(c.take(n+1), "\x00"))
+
+	terminated := c.take(n + 1)
+
+	return string(terminated[:n])
 }
 
 // time reads microseconds since 2000-01-01 UTC.
@@ -77,10 +89,11 @@ func (c *cursor) time() time.Time {
 	return time.UnixMicro(epochMicros + int64(c.uint64())).UTC()
 }
 
-// end returns the first error. Bytes that are left are one too.
-func (c *cursor) end() error {
-	if c.off != len(c.msg) {
-		c.fail("%d bytes too many", len(c.msg)-c.off)
+// finish returns the first error. Unread bytes are an error too.
+func (c *cursor) finish() error {
+	if c.remaining() > 0 {
+		c.fail("%d trailing bytes", c.remaining())
 	}
+
 	return c.err
 }

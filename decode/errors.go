@@ -1,13 +1,34 @@
 package decode
 
-import "fmt"
+import (
+	"errors"
+	"fmt"
+	"strings"
+)
 
-// hintedError is an error that a person must fix. Its Hint says how.
-type hintedError struct{ text, hint string }
+var (
+	// ErrInvalidMessage means that a message is malformed, out of sequence, or of a kind that this
+	// package does not support.
+	ErrInvalidMessage = errors.New("invalid pgoutput message")
 
-func (e *hintedError) Error() string { return e.text }
-func (e *hintedError) Hint() string  { return e.hint }
+	// ErrInvalidMapping means that [Mapping.Set] rejected a column.
+	ErrInvalidMapping = errors.New("cannot map column")
+)
 
-func hinted(hint, format string, args ...any) error {
-	return &hintedError{fmt.Sprintf(format, args...), hint}
+// MissingColumnError reports a row without a column that is required or explicitly mapped.
+type MissingColumnError struct {
+	Table TableName
+
+	// Field is the name of the [Field] or [ExtraColumn], and Column the column that it is mapped to.
+	Field  string
+	Column string
+
+	// Available lists the columns that the row does have.
+	Available []string
+}
+
+// Error names the missing column and the available ones.
+func (e *MissingColumnError) Error() string {
+	return fmt.Sprintf("column %q for %s not found in a row of table %s; available columns: %s",
+		e.Column, e.Field, e.Table, strings.Join(e.Available, ", "))
 }

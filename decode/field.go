@@ -2,7 +2,7 @@ package decode
 
 import "slices"
 
-// Field is a part of an event that has a meaning.
+// Field is a standard attribute of an event. A [Mapping] assigns a column to it.
 type Field uint8
 
 // The fields, in the order of the outbox table's columns.
@@ -24,47 +24,28 @@ const (
 )
 
 var fieldNames = [NumFields]string{
-	"event_id", "aggregate_type", "aggregate_id", "aggregate_version", "event_type", "event_version",
-	"topic", "payload", "headers", "traceparent", "occurred_at",
+	FieldEventID:          "event_id",
+	FieldAggregateType:    "aggregate_type",
+	FieldAggregateID:      "aggregate_id",
+	FieldAggregateVersion: "aggregate_version",
+	FieldEventType:        "event_type",
+	FieldEventVersion:     "event_version",
+	FieldTopic:            "topic",
+	FieldPayload:          "payload",
+	FieldHeaders:          "headers",
+	FieldTraceparent:      "traceparent",
+	FieldOccurredAt:       "occurred_at",
 }
 
-// String returns the field's name, which is also its column in the outbox table.
+// String returns the field's name, such as "event_id", which is also its default column.
 func (f Field) String() string { return fieldNames[f] }
 
-// ParseField returns the field of that name.
+// ParseField returns the field with the given name, and whether there is one.
 func ParseField(name string) (Field, bool) {
 	i := slices.Index(fieldNames[:], name)
-	return Field(max(i, 0)), i >= 0
+	if i < 0 {
+		return 0, false
+	}
+
+	return Field(i), true
 }
-
-// TypeKind is what matters about the type of a column.
-type TypeKind uint8
-
-// The types whose text is treated differently.
-const (
-	KindOther TypeKind = iota // also of an absent column
-	KindJSON
-	KindPadded // char(n)
-	KindBytea
-	KindUUID
-	KindInteger
-	KindFloat
-	KindTimestampTZ
-	KindTimestamp
-	KindDate
-)
-
-// The built-in types by name and by OID, which is fixed. Source: src/include/catalog/pg_type.dat.
-var (
-	kindsByName = map[string]TypeKind{
-		"json": KindJSON, "jsonb": KindJSON, "bytea": KindBytea, "uuid": KindUUID,
-		"int2": KindInteger, "int4": KindInteger, "int8": KindInteger, "oid": KindInteger,
-		"float4": KindFloat, "float8": KindFloat, "bpchar": KindPadded,
-		"timestamptz": KindTimestampTZ, "timestamp": KindTimestamp, "date": KindDate,
-	}
-	kindsByOID = map[uint32]TypeKind{
-		114: KindJSON, 3802: KindJSON, 1042: KindPadded, 700: KindFloat, 701: KindFloat,
-		17: KindBytea, 2950: KindUUID, 21: KindInteger, 23: KindInteger, 20: KindInteger, 26: KindInteger,
-		1184: KindTimestampTZ, 1114: KindTimestamp, 1082: KindDate,
-	}
-)

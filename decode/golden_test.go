@@ -1,12 +1,13 @@
 package decode_test
 
 import (
-	"bufio"
 	"bytes"
 	"encoding/hex"
 	"flag"
 	"fmt"
 	"os"
+	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
@@ -16,187 +17,199 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/decodetest"
 )
 
-var update = flag.Bool("update", false, "write what is decoded to testdata/*.txt")
+var update = flag.Bool("update", false, "rewrite the golden files testdata/*.txt")
 
 var (
-	outbox = decode.TableName{Schema: "public", Name: "outbox"}
-	needed = []decode.Field{decode.FieldEventID, decode.FieldPayload, decode.FieldAggregateType, decode.FieldEventType}
+	idAndPayload    = []decode.Field{decode.FieldEventID, decode.FieldPayload}
+	defaultRequired = []decode.Field{decode.FieldEventID, decode.FieldPayload, decode.FieldAggregateType, decode.FieldEventType}
 )
 
-func mapping(s string) decode.Mapping {
-	m, err := decode.ParseMapping(s)
-	if err != nil {
-		panic(err)
-	}
-	return m
-}
-
-// recordings are testdata/*.wal and how they are decoded. Each line of such a file is a message of PostgreSQL 15 in
-// hex (pg_logical_slot_get_binary_changes), under a comment with the statement that wrote it.
+// recordings has the configuration for each file testdata/*.wal. The files were recorded on
+// PostgreSQL 15 with pg_logical_slot_get_binary_changes. Each line is a message in hex, or a comment
+// with the statement that caused the following messages.
 var recordings = map[string]decode.Config{
-	"outbox":         {Table: outbox, Required: needed},
-	"kinds":          {Table: outbox, Mapping: mapping("shade=color")},
+	"outbox":         {Table: outbox, Required: defaultRequired},
+	"kinds":          {Table: outbox, Mapping: mustMap("shade=color")},
 	"copy":           {Table: outbox},
 	"interleaved":    {Table: outbox, Timelines: decode.Timelines{Current: 1}},
-	"layout":         {Table: outbox, Required: []decode.Field{decode.FieldEventID, decode.FieldPayload}},
-	"renamed-column": {Table: outbox, Required: needed},
+	"layout":         {Table: outbox, Required: idAndPayload},
+	"renamed-column": {Table: outbox, Required: defaultRequired},
 	"renamed-table":  {Table: outbox},
 	"partition-root": {Table: outbox, AcceptRelation: isPartition},
 	"partition-leaf": {Table: outbox, AcceptRelation: isPartition},
-	"values":         {Table: outbox, Mapping: mapping("amount=amount")},
+	"values":         {Table: outbox, Mapping: mustMap("amount=amount")},
 	"json":           {Table: outbox},
 	"names": {
 		Table:   decode.TableName{Schema: "Billing-EU", Name: "Order.Outbox"},
-		Mapping: mapping(`event_id=Id,payload="Payload",aggregate_id=user,aggregate_type=order,who=user`),
+		Mapping: mustMap(`event_id=Id,payload="Payload",aggregate_id=user,aggregate_type=order,who=user`),
 	},
 }
 
-func isPartition(r decode.Relation) (bool, error) {
-	return r.Name == "outbox_1" || r.Name == "outbox_2a" || r.Name == "outbox_3", nil
+func isPartition(relation decode.Relation) (bool, error) {
+	return slices.Contains([]string{"outbox_1", "outbox_2a", "outbox_3"}, relation.Name), nil
 }
 
-// read returns the messages of a recording.
-func read(tb testing.TB, name string) (messages [][]byte) {
+func readRecording(tb testing.TB, name string) (messages [][]byte) {
 	tb.Helper()
+
 	content, err := os.ReadFile("testdata/" + name + ".wal")
 	if err != nil {
 		tb.Fatal(err)
 	}
-	lines := bufio.NewScanner(bytes.NewReader(content))
-	for lines.Buffer(nil, 1<<20); lines.Scan(); {
-		if strings.HasPrefix(lines.Text(), "#") {
+
+	for line := range strings.Lines(string(content)) {
+		if strings.HasPrefix(line, "#") {
 			continue
 		}
-		m, err := hex.DecodeString(lines.Text())
+
+		msg, err := hex.DecodeString(strings.TrimSpace(line))
 		if err != nil {
 			tb.Fatal(err)
 		}
-		messages = append(messages, m)
+
+		messages = append(messages, msg)
 	}
+
 	return messages
 }
 
-func mustDecode(tb testing.TB, d *decode.Decoder, m []byte) decode.Change {
-	tb.Helper()
-	c, err := d.Decode(m)
-	if err != nil {
-		tb.Fatal(err)
-	}
-	return c
-}
+func TestRecordingsMatchTheGoldenFiles(t *testing.T) {
+	for name, cfg := range recordings {
+		got := transcribe(cfg, readRecording(t, name))
+		goldenFile := "testdata/" + name + ".txt"
 
-// TestRecordingsOfARealServer compares what is decoded with the text beside each recording.
-func TestRecordingsOfARealServer(t *testing.T) {
-	for name, config := range recordings {
-		var b strings.Builder
-		d := decode.New(config)
-		for _, m := range read(t, name) {
-			change, err := d.Decode(m)
-			switch {
-			case err != nil:
-				fmt.Fprintf(&b, "error %v\n", err)
-			case change.Kind == decode.ChangeCommit:
-				fmt.Fprintf(&b, "commit end %s\n", change.CommitEndLSN)
-			case change.Kind == decode.ChangeEvent:
-				fmt.Fprintf(&b, "event %s at %s\n%s", change.Event.Position, change.Event.CommitTime.Format("15:04:05.000000"),
-					contents(change.Event, config.Mapping))
-			}
-		}
-		file := "testdata/" + name + ".txt"
 		if *update {
-			if err := os.WriteFile(file, []byte(b.String()), 0o644); err != nil {
+			if err := os.WriteFile(goldenFile, []byte(got), 0o644); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if want, err := os.ReadFile(file); err != nil || b.String() != string(want) {
-			t.Errorf("%s: %v, decoded:\n%s\nwant:\n%s", name, err, b.String(), want)
+
+		want, err := os.ReadFile(goldenFile)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got != string(want) {
+			t.Errorf("%s: got:\n%s\nwant:\n%s", name, got, want)
 		}
 	}
 }
 
-// contents lists all values of an event but NULL.
-func contents(e *decode.Event, m decode.Mapping) string {
-	var b strings.Builder
-	for i := range decode.NumFields {
-		if v := e.Value(decode.Field(i)); v != nil {
-			fmt.Fprintf(&b, "  %s %q\n", decode.Field(i), v)
+// transcribe decodes the messages and describes each event, commit and error.
+func transcribe(cfg decode.Config, messages [][]byte) string {
+	var text strings.Builder
+	decoder := decode.New(cfg)
+
+	for _, msg := range messages {
+		change, err := decoder.Decode(msg)
+
+		switch {
+		case err != nil:
+			fmt.Fprintf(&text, "error %v\n", err)
+		case change.Kind == decode.ChangeCommit:
+			fmt.Fprintf(&text, "commit end %s\n", change.CommitEndLSN)
+		case change.Kind == decode.ChangeEvent:
+			fmt.Fprintf(&text, "event %s at %s\n", change.Event.Position, change.Event.CommitTime.Format("15:04:05.000000"))
+			text.WriteString(formatValues(change.Event, cfg.Mapping))
 		}
 	}
-	for i, x := range m.Extra() {
-		if v := e.Extra(i); v != nil {
-			fmt.Fprintf(&b, "  {%s} %q\n", x.Name, v)
-		}
-	}
-	return b.String()
+
+	return text.String()
 }
 
-// TestValuesAgreeWithPglogrepl reads the recordings with another implementation.
 func TestValuesAgreeWithPglogrepl(t *testing.T) {
-	for name, config := range recordings {
-		d, relations := decode.New(config), map[uint32]*pglogrepl.RelationMessage{}
-		for _, m := range read(t, name) {
-			c, err := d.Decode(m)
-			if err != nil {
-				break // of a renamed column
-			}
-			switch other, err := pglogrepl.Parse(m); x := other.(type) {
-			case *pglogrepl.RelationMessage:
-				relations[x.RelationID] = x
-			case *pglogrepl.CommitMessage:
-				if x.TransactionEndLSN != c.CommitEndLSN {
-					t.Errorf("%s: commit ends at %s, want %s", name, c.CommitEndLSN, x.TransactionEndLSN)
+	for name, cfg := range recordings {
+		t.Run(name, func(t *testing.T) {
+			decoder := decode.New(cfg)
+			relations := map[uint32]*pglogrepl.RelationMessage{}
+
+			for _, msg := range readRecording(t, name) {
+				change, err := decoder.Decode(msg)
+				if err != nil {
+					// The golden files specify which recordings fail.
+					return
 				}
-			case *pglogrepl.InsertMessage:
-				for i := range decode.NumFields {
-					if f := decode.Field(i); c.Event != nil {
-						compare(t, name, relations[x.RelationID], x.Tuple, config.Mapping.Column(f), c.Event.Value(f))
+
+				switch want := parseWithPglogrepl(t, msg).(type) {
+				case *pglogrepl.RelationMessage:
+					relations[want.RelationID] = want
+				case *pglogrepl.CommitMessage:
+					if change.CommitEndLSN != want.TransactionEndLSN {
+						t.Errorf("commit ends at %s, want %s", change.CommitEndLSN, want.TransactionEndLSN)
+					}
+				case *pglogrepl.InsertMessage:
+					if change.Event != nil {
+						expectValues(t, change.Event, cfg.Mapping, valuesByColumn(relations[want.RelationID], want))
 					}
 				}
-			case nil:
-				t.Errorf("%s: %v", name, err)
 			}
-			if got := encode(t, m); got != nil && !bytes.Equal(got, m) {
-				t.Errorf("%s: decodetest writes %x, want %x", name, got, m)
+		})
+	}
+}
+
+func TestDecodetestReproducesTheRecordings(t *testing.T) {
+	for name := range recordings {
+		for _, want := range readRecording(t, name) {
+			var got []byte
+
+			switch msg := parseWithPglogrepl(t, want).(type) {
+			case *pglogrepl.BeginMessage:
+				got = decodetest.Begin(msg.FinalLSN, msg.CommitTime, msg.Xid)
+			case *pglogrepl.CommitMessage:
+				got = decodetest.Commit(msg.CommitLSN, msg.TransactionEndLSN, msg.CommitTime)
+			case *pglogrepl.InsertMessage:
+				got = decodetest.Insert(msg.RelationID, insertedValues(msg)...)
+			default:
+				continue
+			}
+
+			if !bytes.Equal(got, want) {
+				t.Errorf("%s: got %x, want %x", name, got, want)
 			}
 		}
 	}
 }
 
-func compare(t *testing.T, name string, r *pglogrepl.RelationMessage, row *pglogrepl.TupleData, column string, got []byte) {
+func expectValues(t *testing.T, event *decode.Event, mapping decode.Mapping, row map[string][]byte) {
 	t.Helper()
-	var want []byte
-	for i, c := range r.Columns {
-		if c.Name == column && row.Columns[i].DataType != 'n' {
-			want = append([]byte{}, row.Columns[i].Data...)
+
+	for field := range decode.Field(decode.NumFields) {
+		want := row[mapping.Column(field)]
+
+		// Unlike bytes.Equal, this distinguishes NULL from an empty value.
+		if got := event.Value(field); !reflect.DeepEqual(got, want) {
+			t.Errorf("%s is %q, want %q", field, got, want)
 		}
-	}
-	if !bytes.Equal(got, want) || (got == nil) != (want == nil) {
-		t.Errorf("%s: column %s is %q, want %q", name, column, got, want)
 	}
 }
 
-// encode writes a message again with decodetest; nil if that cannot write it.
-func encode(t *testing.T, m []byte) []byte {
+func parseWithPglogrepl(t *testing.T, msg []byte) pglogrepl.Message {
 	t.Helper()
-	parsed, err := pglogrepl.Parse(m)
+
+	parsed, err := pglogrepl.Parse(msg)
 	if err != nil {
 		t.Fatal(err)
 	}
-	switch x := parsed.(type) {
-	case *pglogrepl.BeginMessage:
-		return decodetest.Begin(x.FinalLSN, x.CommitTime, x.Xid)
-	case *pglogrepl.CommitMessage:
-		return decodetest.Commit(x.CommitLSN, x.TransactionEndLSN, x.CommitTime)
-	case *pglogrepl.InsertMessage:
-		var row [][]byte
-		for _, c := range x.Tuple.Columns {
-			if c.DataType == 't' && c.Data == nil {
-				c.Data = []byte{}
-			}
-			row = append(row, c.Data)
+
+	return parsed
+}
+
+// insertedValues returns the values of a row. Only NULL is nil.
+func insertedValues(insert *pglogrepl.InsertMessage) [][]byte {
+	values := make([][]byte, len(insert.Tuple.Columns))
+	for i, column := range insert.Tuple.Columns {
+		if column.DataType != pglogrepl.TupleDataTypeNull {
+			values[i] = append([]byte{}, column.Data...)
 		}
-		return decodetest.Insert(x.RelationID, row...)
-	default:
-		return nil
 	}
+
+	return values
+}
+
+func valuesByColumn(relation *pglogrepl.RelationMessage, insert *pglogrepl.InsertMessage) map[string][]byte {
+	row := map[string][]byte{}
+	for i, value := range insertedValues(insert) {
+		row[relation.Columns[i].Name] = value
+	}
+
+	return row
 }

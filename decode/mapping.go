@@ -1,90 +1,85 @@
 package decode
 
 import (
-	"regexp"
+	"fmt"
 	"slices"
-	"strings"
 )
 
-// ExtraColumn is a column that is no field but may stand in the subject template.
+// MaxExtraColumns is the maximum number of extra columns in a [Mapping].
+const MaxExtraColumns = 8
+
+// reasonColumn is the column of the replay table that records why an event is republished.
+const reasonColumn = "reason"
+
+// ExtraColumn is a column that is read in addition to the fields, for example to build a subject.
 type ExtraColumn struct {
-	Name   string // as in the template's braces
-	Column string // as in the table, exact
+	// Name is the name by which [Mapping.ExtraIndex] finds the column.
+	Name string
+
+	// Column is the exact name of the column in the table.
+	Column string
 }
 
-// Mapping says from which column each field is read. The zero value reads each field from the column of its own name.
+// Mapping specifies the column from which each field is read. The zero value reads each field from
+// the column of the same name.
 type Mapping struct {
-	columns [NumFields]*string // of the fields that the user has mapped; empty for no column
-	extra   []ExtraColumn
+	// overrides is nil for a field that has its default column.
+	overrides [NumFields]*string
+	extra     []ExtraColumn
 }
 
-// debezium are the columns of Debezium's outbox event router.
+// Set maps the named [Field] to a column, or to none if column is empty. Any other name adds an
+// [ExtraColumn].
 //
-// Source: https://debezium.io/documentation/reference/stable/transformations/outbox-event-router.html
-const debezium = "event_id=id,aggregate_type=aggregatetype,aggregate_id=aggregateid,event_type=type,payload=payload"
+// The error wraps [ErrInvalidMapping] if the column is "reason", which the replay table reserves,
+// or if an extra column is empty or would exceed [MaxExtraColumns].
+func (m *Mapping) Set(name, column string) error {
+	if column == reasonColumn {
+		return fmt.Errorf("%w: the name %q is reserved for the replay table", ErrInvalidMapping, column)
+	}
 
-var mappingKey = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_]*$`)
+	if field, ok := ParseField(name); ok {
+		m.overrides[field] = &column
+		return nil
+	}
 
-// ParseMapping reads the value of --columns: pairs key=column, separated by commas, after the word debezium or
-// without it. A key is a field, or any other name for the subject template. A column is written exactly as in the table,
-// with double quotes or without; an empty one says that the field has none. A later pair wins.
-func ParseMapping(s string) (Mapping, error) {
-	var m Mapping
-	if strings.TrimSpace(s) == "" {
-		return m, nil
+	if column == "" {
+		return fmt.Errorf("%w: its name is empty", ErrInvalidMapping)
 	}
-	wrong := func(pair, reason string) (Mapping, error) {
-		return Mapping{}, hinted("write pairs field=column separated by commas; the fields are "+strings.Join(fieldNames[:], ", "),
-			"column mapping %q: %q %s", s, pair, reason)
+	if len(m.extra) == MaxExtraColumns {
+		return fmt.Errorf("%w: at most %d extra columns are allowed", ErrInvalidMapping, MaxExtraColumns)
 	}
-	pairs := strings.Split(s, ",")
-	if strings.TrimSpace(pairs[0]) == "debezium" {
-		pairs = append(strings.Split(debezium, ","), pairs[1:]...)
-	}
-	for _, pair := range pairs {
-		key, column, ok := strings.Cut(pair, "=")
-		key, column = strings.TrimSpace(key), strings.TrimSpace(column)
-		if len(column) > 1 && column[0] == '"' && strings.HasSuffix(column, `"`) {
-			column = unquote(column)
-		}
-		field, isField := ParseField(key)
-		switch {
-		case !ok || !mappingKey.MatchString(key) || len(column) > identifierMax || strings.Contains(column, "\x00"):
-			return wrong(pair, "is not field=column")
-		case column == "reason":
-			return wrong(pair, "names a column that the replay table has for itself")
-		case isField:
-			m.columns[field] = &column
-		case column == "":
-			return wrong(pair, "has no column")
-		case len(m.extra) == extrasMax:
-			return wrong(pair, "is one column too many")
-		default:
-			m.extra = append(m.extra, ExtraColumn{Name: key, Column: column})
-		}
-	}
-	return m, nil
+
+	// Copies of the mapping share the slice, so it must not be extended in place.
+	m.extra = append(slices.Clip(m.extra), ExtraColumn{Name: name, Column: column})
+
+	return nil
 }
 
-// Column returns the column of a field; empty means that the field has none.
+// Column returns the column of a field, or "" if the field has none.
 func (m Mapping) Column(f Field) string {
-	if m.columns[f] == nil {
+	if m.overrides[f] == nil {
 		return f.String()
 	}
-	return *m.columns[f]
+
+	return *m.overrides[f]
 }
 
-// IsZero reports whether no column is mapped.
-func (m Mapping) IsZero() bool { return m.columns == [NumFields]*string{} && len(m.extra) == 0 }
+// IsZero reports whether nothing has been set.
+func (m Mapping) IsZero() bool {
+	return m.overrides == [NumFields]*string{} && len(m.extra) == 0
+}
 
-// Explicit reports whether the user named the field's column. Such a column must exist.
-func (m Mapping) Explicit(f Field) bool { return m.columns[f] != nil && *m.columns[f] != "" }
+// Explicit reports whether [Mapping.Set] named a column for the field. Such a column must exist.
+func (m Mapping) Explicit(f Field) bool {
+	return m.overrides[f] != nil && *m.overrides[f] != ""
+}
 
-// Extra returns the extra columns in the order of Event.Extra. The caller must not change it.
+// Extra returns the extra columns in the order of [Event.Extra]. The caller must not modify them.
 func (m Mapping) Extra() []ExtraColumn { return m.extra }
 
-// ExtraIndex returns the index of the extra column of that name for Event.Extra.
+// ExtraIndex returns the index for [Event.Extra] of the named extra column, and whether it exists.
 func (m Mapping) ExtraIndex(name string) (int, bool) {
-	i := slices.IndexFunc(m.extra, func(x ExtraColumn) bool { return x.Name == name })
+	i := slices.IndexFunc(m.extra, func(extra ExtraColumn) bool { return extra.Name == name })
 	return i, i >= 0
 }

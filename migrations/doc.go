@@ -1,5 +1,6 @@
-// Package migrations holds the numbered SQL migrations in two sets: Outbox for producers and the
-// forwarder, and Inbox for consumers. It opens no connection; internal/provision applies them.
+// Package migrations provides the numbered SQL migrations in two sets: [Outbox] for producers and
+// the forwarder, and [Inbox] for consumers. It opens no connection: execute [Set.Script] with your
+// own driver or migration tool.
 //
 // Applied migrations are recorded in outbox_migration, per outbox table, and in inbox_migration.
 // The highest recorded number is the schema version.

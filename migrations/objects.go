@@ -19,16 +19,23 @@ const (
 // Object is a table, column or function that a migration creates.
 type Object struct {
 	Kind Kind `json:"kind"`
+
 	// Name is the name of the function or table, without the schema.
-	Name   string `json:"name"`
+	Name string `json:"name"`
+
+	// Column is empty unless the object is a column of that table.
 	Column string `json:"column"`
+
 	// Definition is the type and constraints of a column.
 	Definition string `json:"definition"`
 }
 
 var (
+	// createTable captures the name, which is empty for the outbox table, and the body.
 	createTable = regexp.MustCompile(`(?s)CREATE TABLE IF NOT EXISTS (?:\{table\}|\{schema\}\.(\w+)) \((.*?)\n\);`)
-	columnLine  = regexp.MustCompile(`(?m)^  ([a-z]\w*) +(.*?),? *(?:--.*)?$`)
+
+	// columnLine captures the name and the definition. Table constraints start in upper case.
+	columnLine = regexp.MustCompile(`(?m)^  ([a-z]\w*) +(.*?),? *(?:--.*)?$`)
 )
 
 // declaredObjects extracts tables and columns from a migration, so that no second list can go stale.

@@ -1,11 +1,11 @@
-// Package replication owns the connections to PostgreSQL: it streams a logical slot, reports the
-// position, and opens ordinary SQL connections with the same settings.
+// Package replication streams a logical replication slot from PostgreSQL.
 //
-// It promises that the server is told exactly the position it is asked to tell. It decodes no row,
-// never decides which position may be confirmed, and never retries.
+// [Connect] opens a connection, and [Conn.Start] turns it into a [Stream] of pgoutput messages.
+// The stream confirms exactly the LSN that is passed to [Stream.SendStatus]. The package decodes no
+// rows, never decides which LSN is safe to confirm, and never retries.
 //
-// Errors with a method Hint() string need a person. All others may pass by themselves, unless the
-// SQLSTATE says otherwise.
+// An error from the server wraps a [*github.com/jackc/pgx/v5/pgconn.PgError], which has the
+// SQLSTATE. Errors never repeat the connection string.
 //
 // Protocol: https://www.postgresql.org/docs/current/protocol-replication.html
 package replication

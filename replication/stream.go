@@ -15,93 +15,91 @@ import (
 	"github.com/jackc/pgx/v5/pgproto3"
 )
 
-// FrameKind says what Receive brought.
-type FrameKind uint8
+const statusWriteTimeout = 10 * time.Second
 
-// What Receive can bring.
-const (
-	FrameNone      FrameKind = iota // the deadline passed first
-	FramePartial                    // the same, while a part of the next message arrived
-	FrameData                       // one pgoutput message
-	FrameKeepalive                  // the server's position
-	FrameNotice                     // a warning
-)
-
-// Frame is one message of the stream.
-type Frame struct {
-	Kind FrameKind
-	Data []byte // valid until the next Receive
-	// SentLSN of a keepalive is the end of the WAL that the server has decoded and sent. Of data it is the
-	// LSN of the change, which must never be confirmed.
-	SentLSN        pglogrepl.LSN
-	ReplyRequested bool
-	Notice         *NoticeError
-}
-
-const (
-	statusWriteTimeout = 10 * time.Second
-	pgEpochOffset      = 946684800000000 // microseconds between the Unix epoch and 2000-01-01
-)
-
-var (
-	errStreamEnded = errors.New("the server ended the replication stream")
-	copyDone       = []byte{'c', 0, 0, 0, 4}
-	terminate      = []byte{'X', 0, 0, 0, 4}
-)
-
-// Stream is a running replication stream. One goroutine may receive while another one sends statuses.
+// Stream is a running replication stream. One goroutine may call [Stream.Receive] while another
+// calls [Stream.SendStatus] or [Stream.Close].
 type Stream struct {
-	server       Server
-	conn         net.Conn
+	server Server
+	conn   net.Conn
+
+	// The remaining fields belong to the receiving goroutine. The frontend reads from the buffer.
 	frontend     *pgproto3.Frontend
 	buffer       *bufio.Reader
 	readDeadline time.Time
-	partial      int // bytes of the next message that were here at the last deadline
-	frameBytes   int // size of the previous frame
+
+	// partialBytes is how much of the next message had arrived at the last timeout.
+	partialBytes int
+
+	// frameBytes is the size of the previous frame.
+	frameBytes int
 }
 
-// Server returns the server at the other end.
+// Server describes the server as it was when the stream started.
 func (s *Stream) Server() Server { return s.server }
 
-func (s *Stream) buffered() int { return s.frontend.ReadBufferLen() + s.buffer.Buffered() }
-
-// Receive returns the next frame, or one of kind FrameNone or FramePartial once the deadline has passed. Any
-// error means that the stream is over.
+// Receive blocks until the next frame arrives. Reaching the deadline is not an error, and yields
+// [FrameNone] or [FramePartial]. The zero time means no deadline.
+//
+// After any error, including [ErrStreamEnded], the stream must be closed.
 func (s *Stream) Receive(deadline time.Time) (Frame, error) {
 	s.releaseHugeFrame()
 
+	// Callers reuse a deadline for many frames, which saves resetting the timer for each.
 	if !deadline.Equal(s.readDeadline) {
 		if err := s.conn.SetReadDeadline(deadline); err != nil {
 			return Frame{}, fmt.Errorf("receive from replication stream: %w", err)
 		}
+
 		s.readDeadline = deadline
 	}
+
 	msg, err := s.frontend.Receive()
 	if errors.Is(err, os.ErrDeadlineExceeded) {
-		before := s.partial
-		if s.partial = s.buffered(); s.partial > before {
-			return Frame{Kind: FramePartial}, nil
-		}
-		return Frame{}, nil
+		return s.timeoutFrame(), nil
 	}
 	if err != nil {
 		return Frame{}, fmt.Errorf("receive from replication stream: %w", err)
 	}
-	s.partial = 0
-	switch m := msg.(type) {
+
+	s.partialBytes = 0
+
+	switch msg := msg.(type) {
 	case *pgproto3.CopyData:
-		s.frameBytes = len(m.Data)
-		return parseFrame(m.Data)
+		s.frameBytes = len(msg.Data)
+		return parseFrame(msg.Data)
+
 	case *pgproto3.NoticeResponse:
-		notice := &NoticeError{Severity: m.SeverityUnlocalized, SQLState: m.Code, Message: m.Message, SourceFile: m.File}
+		notice := &NoticeError{
+			Severity:   msg.SeverityUnlocalized,
+			SQLState:   msg.Code,
+			Message:    msg.Message,
+			SourceFile: msg.File,
+		}
+
 		return Frame{Kind: FrameNotice, Notice: notice}, nil
+
 	case *pgproto3.ParameterStatus:
-		return Frame{}, nil
+		return Frame{Kind: FrameNone}, nil
+
 	case *pgproto3.ErrorResponse:
-		return Frame{}, fmt.Errorf("replication stream: %w", pgconn.ErrorResponseToPgError(m))
+		return Frame{}, fmt.Errorf("replication stream: %w", pgconn.ErrorResponseToPgError(msg))
+
 	default:
-		return Frame{}, errStreamEnded
+		return Frame{}, ErrStreamEnded
 	}
+}
+
+// timeoutFrame distinguishes a silent server from a large message on a slow network.
+func (s *Stream) timeoutFrame() Frame {
+	previousBytes := s.partialBytes
+	s.partialBytes = s.frontend.ReadBufferLen() + s.buffer.Buffered()
+
+	if s.partialBytes > previousBytes {
+		return Frame{Kind: FramePartial}
+	}
+
+	return Frame{Kind: FrameNone}
 }
 
 // releaseHugeFrame frees the previous frame if it was huge. The frontend would refer to it until
@@ -119,66 +117,94 @@ func (s *Stream) releaseHugeFrame() {
 	s.frameBytes = 0
 }
 
-func parseFrame(b []byte) (Frame, error) {
-	if len(b) > 0 && b[0] == pglogrepl.XLogDataByteID {
-		data, err := pglogrepl.ParseXLogData(b[1:])
-		return Frame{Kind: FrameData, Data: data.WALData, SentLSN: data.WALStart}, err
-	}
-	if len(b) > 0 && b[0] == pglogrepl.PrimaryKeepaliveMessageByteID {
-		k, err := pglogrepl.ParsePrimaryKeepaliveMessage(b[1:])
-		return Frame{Kind: FrameKeepalive, SentLSN: k.ServerWALEnd, ReplyRequested: k.ReplyRequested}, err
-	}
-	return Frame{}, fmt.Errorf("replication stream: unknown message %.1q", b)
-}
-
-// SendStatus reports the position: the server may forget all WAL before it. It blocks until the bytes are with
-// the kernel, for at most 10 s. On an error the stream is over. Any goroutine may call it, but not after Finish.
+// SendStatus confirms an LSN, which allows the server to discard every transaction that committed
+// before it. If replyRequested is true, the server responds with a keepalive.
+//
+// It blocks until the message is written to the socket, for at most 10 seconds. After an error the
+// stream must be closed. It must not be called after [Stream.Finish].
 func (s *Stream) SendStatus(confirmedLSN pglogrepl.LSN, replyRequested bool) error {
-	now := time.Now()
-	b := binary.BigEndian.AppendUint32([]byte{'d'}, 4+1+4*8+1)
-	b = append(b, pglogrepl.StandbyStatusUpdateByteID)
-	for range 3 { // written, flushed, applied
-		b = binary.BigEndian.AppendUint64(b, uint64(confirmedLSN))
-	}
-	b = binary.BigEndian.AppendUint64(b, uint64(now.UnixMicro()-pgEpochOffset))
-	if replyRequested {
-		b = append(b, 1)
-	} else {
-		b = append(b, 0)
-	}
-	err := s.conn.SetWriteDeadline(now.Add(statusWriteTimeout))
-	if err == nil {
-		_, err = s.conn.Write(b)
-	}
-	if err != nil {
+	status := &pgproto3.CopyData{Data: encodeStatus(confirmedLSN, replyRequested)}
+	if err := s.send(status, statusWriteTimeout); err != nil {
 		return fmt.Errorf("send status: %w", err)
 	}
+
 	return nil
 }
 
-// Finish ends the stream and waits until the server has read the last status, at most for the given time.
-// Nobody may receive meanwhile. Close is to follow.
-func (s *Stream) Finish(limit time.Duration) error {
-	err := s.conn.SetDeadline(time.Now().Add(limit))
-	if err == nil {
-		_, err = s.conn.Write(copyDone)
+// encodeStatus returns a standby status update. pglogrepl.SendStandbyStatusUpdate is not an option,
+// because it needs the PgConn, which cannot be shared with a goroutine that is receiving.
+func encodeStatus(confirmedLSN pglogrepl.LSN, replyRequested bool) []byte {
+	postgresEpoch := time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC)
+
+	body := []byte{pglogrepl.StandbyStatusUpdateByteID}
+	body = binary.BigEndian.AppendUint64(body, uint64(confirmedLSN)) // written
+	body = binary.BigEndian.AppendUint64(body, uint64(confirmedLSN)) // flushed
+	body = binary.BigEndian.AppendUint64(body, uint64(confirmedLSN)) // applied
+	body = binary.BigEndian.AppendUint64(body, uint64(time.Since(postgresEpoch).Microseconds()))
+
+	if replyRequested {
+		return append(body, 1)
 	}
-	for err == nil {
-		var msg pgproto3.BackendMessage
-		msg, err = s.frontend.Receive()
-		switch m := msg.(type) {
+
+	return append(body, 0)
+}
+
+// Finish stops the stream gracefully. It blocks, for at most the timeout, until the server has
+// processed the last status, and discards frames that arrive in the meantime. It must not run
+// concurrently with [Stream.Receive], and the stream must still be closed.
+func (s *Stream) Finish(timeout time.Duration) error {
+	if err := s.endCopy(timeout); err != nil {
+		return fmt.Errorf("finish replication stream: %w", err)
+	}
+
+	return nil
+}
+
+// endCopy is the equivalent of pglogrepl.SendStandbyCopyDone for a hijacked connection.
+func (s *Stream) endCopy(timeout time.Duration) error {
+	if err := s.conn.SetReadDeadline(time.Now().Add(timeout)); err != nil {
+		return err
+	}
+
+	if err := s.send(&pgproto3.CopyDone{}, timeout); err != nil {
+		return err
+	}
+
+	for {
+		msg, err := s.frontend.Receive()
+		if err != nil {
+			return err
+		}
+
+		switch msg := msg.(type) {
 		case *pgproto3.CommandComplete, *pgproto3.ReadyForQuery:
 			return nil
 		case *pgproto3.ErrorResponse:
-			err = pgconn.ErrorResponseToPgError(m)
+			return pgconn.ErrorResponseToPgError(msg)
 		}
 	}
-	return fmt.Errorf("finish replication stream: %w", err)
 }
 
-// Close ends the stream at once. It may be called while another goroutine receives.
+// Close closes the connection, blocking for at most 2 seconds. A pending [Stream.Receive] fails.
 func (s *Stream) Close() {
-	_ = s.conn.SetWriteDeadline(time.Now().Add(closeTimeout))
-	_, _ = s.conn.Write(terminate) // the server may be gone
+	// The server may already be unreachable, and the connection is discarded either way.
+	_ = s.send(&pgproto3.Terminate{}, closeTimeout)
 	_ = s.conn.Close()
+}
+
+// send bypasses the frontend, which belongs to the receiving goroutine. It issues a single write,
+// so that concurrent messages cannot interleave.
+func (s *Stream) send(msg pgproto3.FrontendMessage, timeout time.Duration) error {
+	encoded, err := msg.Encode(nil)
+	if err != nil {
+		return err
+	}
+
+	if err := s.conn.SetWriteDeadline(time.Now().Add(timeout)); err != nil {
+		return err
+	}
+
+	_, err = s.conn.Write(encoded)
+
+	return err
 }

@@ -2,130 +2,201 @@ package replication_test
 
 import (
 	"errors"
+	"fmt"
+	"os"
 	"testing"
 	"time"
 
-	"github.com/jackc/pglogrepl"
+	"github.com/jackc/pgerrcode"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// start streams a new slot, with a table and publication of the same name.
-func start(tb testing.TB, url, slot string) (*replication.Stream, error) {
-	tb.Helper()
-	ctx := testenv.Context(tb, testenv.Deadline)
-	conn, err := replication.Connect(ctx, url, replication.ApplicationName(slot, "host-1"))
-	if err != nil {
-		tb.Fatal(err)
-	}
-	stream, err := conn.Start(ctx, replication.StartOptions{Slot: slot, Publication: slot, SenderTimeout: time.Minute})
-	if err != nil {
-		// The connection must still answer.
-		if _, err := conn.SlotState(ctx, slot); err != nil {
-			tb.Error(err)
-		}
-		conn.Close()
-		return nil, err
-	}
-	tb.Cleanup(stream.Close)
-	return stream, nil
-}
+func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
-func newSlot(tb testing.TB) (url, slot string) {
-	tb.Helper()
-	url, slot = testenv.Postgres(tb).NewDatabase(tb), testenv.UniqueName("slot")
-	testenv.Exec(tb, url, "CREATE TABLE "+slot+" (body text)", "ALTER TABLE "+slot+" ALTER COLUMN body SET STORAGE EXTERNAL",
-		"CREATE PUBLICATION "+slot+" FOR TABLE "+slot, "SELECT pg_create_logical_replication_slot('"+slot+"', 'pgoutput')")
+// newSlot creates a database with a slot, and a table and a publication named "events".
+func newSlot(t *testing.T) (url, slot string) {
+	t.Helper()
+
+	url = testenv.Postgres(t).NewDatabase(t)
+	slot = testenv.UniqueName("slot")
+
+	testenv.Exec(t, url,
+		"CREATE TABLE events (body text)",
+		"ALTER TABLE events ALTER COLUMN body SET STORAGE EXTERNAL",
+		"CREATE PUBLICATION events FOR TABLE events",
+		fmt.Sprintf("SELECT pg_create_logical_replication_slot('%s', 'pgoutput')", slot),
+	)
+
 	return url, slot
 }
 
-func TestTheServerHearsThePositionWhileWeReceive(t *testing.T) {
-	url, slot := newSlot(t)
-	stream, err := start(t, url, slot)
+func connect(t *testing.T, url, applicationName string) *replication.Conn {
+	t.Helper()
+
+	conn, err := replication.Connect(t.Context(), replication.Config{URL: url}, applicationName)
 	if err != nil {
 		t.Fatal(err)
 	}
-	testenv.Exec(t, url, "INSERT INTO "+slot+" VALUES ('x')")
-	done := make(chan error)
-	var sentLSN pglogrepl.LSN
+	t.Cleanup(conn.Close)
+
+	return conn
+}
+
+func startOptions(slot string) replication.StartOptions {
+	return replication.StartOptions{Slot: slot, Publication: "events", SenderTimeout: time.Minute}
+}
+
+// start streams the slot as the host "host-1".
+func start(t *testing.T, url, slot string) *replication.Stream {
+	t.Helper()
+
+	conn := connect(t, url, replication.ApplicationName(slot, "host-1"))
+
+	stream, err := conn.Start(testenv.Context(t, testenv.Deadline), startOptions(slot))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(stream.Close)
+
+	return stream
+}
+
+// receiveProgress returns the first keepalive that reports WAL written after the stream started.
+func receiveProgress(stream *replication.Stream) (replication.Frame, error) {
+	for {
+		frame, err := stream.Receive(time.Now().Add(testenv.Deadline))
+		if err != nil {
+			return frame, err
+		}
+
+		if frame.Kind == replication.FrameKeepalive && frame.SentLSN > stream.Server().WALEndLSN {
+			return frame, nil
+		}
+	}
+}
+
+func TestStatusCanBeSentWhileReceiving(t *testing.T) {
+	url, slot := newSlot(t)
+	stream := start(t, url, slot)
+	testenv.Exec(t, url, "INSERT INTO events VALUES ('x')")
+
+	received := make(chan replication.Frame, 1)
 	go func() {
-		for {
-			frame, err := stream.Receive(time.Now().Add(testenv.Deadline))
-			if err != nil || frame.Kind == replication.FrameKeepalive && frame.SentLSN > stream.Server().WALEndLSN {
-				sentLSN = frame.SentLSN
-				done <- err
-				return
-			}
+		frame, err := receiveProgress(stream)
+		if err != nil {
+			t.Error(err)
 		}
+
+		received <- frame
 	}()
-	for waiting := true; waiting; {
-		select {
-		case err := <-done:
-			if err != nil {
-				t.Fatal(err)
-			}
-			waiting = false
-		default:
-			if err := stream.SendStatus(stream.Server().ConfirmedLSN, true); err != nil {
-				t.Fatal(err)
-			}
+
+	for len(received) == 0 {
+		if err := stream.SendStatus(stream.Server().ConfirmedLSN, true); err != nil {
+			t.Error(err)
+			break
 		}
 	}
-	if err := errors.Join(stream.SendStatus(sentLSN, false), stream.Finish(testenv.Deadline)); err != nil {
+
+	keepalive := <-received
+	if err := stream.SendStatus(keepalive.SentLSN, false); err != nil {
 		t.Fatal(err)
 	}
-	got := testenv.Query(t, url, "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1", slot)[0]
-	if got != sentLSN.String() {
-		t.Errorf("confirmed %s, want %s", got, sentLSN)
+	if err := stream.Finish(testenv.Deadline); err != nil {
+		t.Fatal(err)
+	}
+
+	const confirmedSQL = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = $1"
+	if got := testenv.Query(t, url, confirmedSQL, slot)[0]; got != keepalive.SentLSN.String() {
+		t.Errorf("confirmed %s, want %s", got, keepalive.SentLSN)
 	}
 }
 
-func TestASlotInUseNamesTheHostOfItsHolder(t *testing.T) {
+func TestSlotInUseNamesItsHolder(t *testing.T) {
 	url, slot := newSlot(t)
-	holder, err := start(t, url, slot)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := start(t, url, slot); replication.SQLState(err) != "55006" {
-		t.Errorf("a second reader: %v", err)
-	}
+	holder := start(t, url, slot)
+
 	ctx := testenv.Context(t, testenv.Deadline)
-	conn, err := replication.Connect(ctx, url, "test")
-	if err != nil {
-		t.Fatal(err)
+	conn := connect(t, url, "test")
+
+	if _, err := conn.Start(ctx, startOptions(slot)); pg.SQLState(err) != pgerrcode.ObjectInUse {
+		t.Fatalf("second reader: got %v, want object_in_use", err)
 	}
-	defer conn.Close()
-	state, err := conn.SlotState(ctx, slot)
-	if err != nil || !state.Active || state.HolderHost != "host-1" || state.ActivePID != holder.Server().WalsenderPID {
-		t.Errorf("%+v, %v", state, err)
+
+	// The connection must remain usable after the rejection.
+	got, err := conn.SlotState(ctx, slot)
+	want := replication.SlotState{
+		Exists:       true,
+		Active:       true,
+		ActivePID:    holder.Server().WalsenderPID,
+		HolderHost:   "host-1",
+		WALStatus:    "reserved",
+		ConfirmedLSN: holder.Server().ConfirmedLSN,
 	}
-	if state, err := conn.SlotState(ctx, "nosuch"); err != nil || state != (replication.SlotState{}) {
-		t.Errorf("a missing slot: %+v, %v", state, err)
+	if err != nil || got != want {
+		t.Errorf("got %+v, %v; want %+v", got, err, want)
 	}
 }
 
-// Over a slow link a large row takes longer than the silence after which a server is left.
-func TestALargeRowThatIsArrivingIsNoSilence(t *testing.T) {
-	url, slot := newSlot(t)
-	testenv.Exec(t, url, "INSERT INTO "+slot+" VALUES (repeat('x', 32 << 20))")
-	link := testenv.NewProxy(t, testenv.AddressOf(t, url))
-	stream, err := start(t, link.URL(url), slot)
+func TestMissingSlotIsNotAnError(t *testing.T) {
+	conn := connect(t, testenv.Postgres(t).NewDatabase(t), "test")
+
+	state, err := conn.SlotState(t.Context(), "doesn't exist")
+	if err != nil || state != (replication.SlotState{}) {
+		t.Errorf("got %+v, %v; want the zero state", state, err)
+	}
+}
+
+func TestTemporarySlotIsDroppedOnClose(t *testing.T) {
+	url := testenv.Postgres(t).NewDatabase(t)
+	conn := connect(t, url, "test")
+
+	slot, err := conn.CreateTemporarySlot(testenv.Context(t, testenv.Deadline))
 	if err != nil {
 		t.Fatal(err)
 	}
-	await := func(wanted func(replication.Frame) bool) {
+
+	const slotSQL = "SELECT slot_name FROM pg_replication_slots WHERE slot_name = $1 AND plugin = 'pgoutput'"
+	if len(testenv.Query(t, url, slotSQL, slot)) == 0 {
+		t.Fatalf("slot %s was not created", slot)
+	}
+
+	conn.Close()
+	testenv.Eventually(t, testenv.Deadline, func() error {
+		if len(testenv.Query(t, url, slotSQL, slot)) > 0 {
+			return errors.New("the slot still exists")
+		}
+
+		return nil
+	})
+}
+
+// On a slow network, a large row can take longer than the timeout for an unresponsive server.
+func TestPartlyReceivedRowCountsAsActivity(t *testing.T) {
+	url, slot := newSlot(t)
+	testenv.Exec(t, url, "INSERT INTO events VALUES (repeat('x', 32 << 20))")
+
+	proxy := testenv.NewProxy(t, testenv.AddressOf(t, url))
+	stream := start(t, proxy.URL(url), slot)
+
+	waitForFrame := func(matches func(replication.Frame) bool) {
 		testenv.Eventually(t, testenv.Deadline, func() error {
 			frame, err := stream.Receive(time.Now().Add(time.Millisecond))
-			if err == nil && !wanted(frame) {
-				return errors.New("another frame")
+			if err == nil && !matches(frame) {
+				return fmt.Errorf("got a frame of kind %d", frame.Kind)
 			}
+
 			return err
 		})
 	}
-	await(func(f replication.Frame) bool { return f.Kind == replication.FramePartial })
-	link.Hold(testenv.ToClient)
-	await(func(f replication.Frame) bool { return f.Kind == replication.FrameNone })
-	link.Resume()
-	await(func(f replication.Frame) bool { return len(f.Data) > 32<<20 })
+
+	waitForFrame(func(f replication.Frame) bool { return f.Kind == replication.FramePartial })
+
+	proxy.Hold(testenv.ToClient)
+	waitForFrame(func(f replication.Frame) bool { return f.Kind == replication.FrameNone })
+
+	proxy.Resume()
+	waitForFrame(func(f replication.Frame) bool { return len(f.Data) > 32<<20 })
 }

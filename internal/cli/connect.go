@@ -5,13 +5,13 @@ import (
 	"context"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -20,7 +20,7 @@ func (o *options) applicationName() string { return "outbox-cdc " + o.Slot }
 
 // withSQL connects to PostgreSQL and runs work.
 func (o *options) withSQL(ctx context.Context, work func(*pgx.Conn) error) error {
-	conn, err := replication.OpenSQL(ctx, o.databaseURL, o.applicationName())
+	conn, err := pg.Connect(ctx, o.postgres, o.applicationName())
 	if err != nil {
 		if fault.ExitCode(err) == fault.ExitFailed {
 			err = fault.NewTransient("", "check that PostgreSQL runs there and that --database-url is right", err)

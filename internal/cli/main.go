@@ -14,7 +14,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/replication"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Main runs the program and returns its exit code.
@@ -140,7 +140,7 @@ func untilSignal(work func(context.Context) error) error {
 	for {
 		select {
 		case err := <-done:
-			if ctx.Err() != nil && (errors.Is(err, context.Canceled) || replication.SQLState(err) == "57014") { // the statement was cancelled
+			if ctx.Err() != nil && (errors.Is(err, context.Canceled) || pg.SQLState(err) == "57014") { // the statement was cancelled
 				return fault.NewTransient("interrupted by a signal", "run it again", nil)
 			}
 			return err

@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
@@ -41,7 +41,7 @@ func (o *options) printMigrations(inbox bool) error {
 
 	// CREATE SCHEMA requires a privilege on the database even if the schema exists.
 	if o.Table.Schema != "public" {
-		sql = "CREATE SCHEMA IF NOT EXISTS " + decode.QuoteIdentifier(o.Table.Schema) + ";\n" + sql
+		sql = "CREATE SCHEMA IF NOT EXISTS " + pg.QuoteIdentifier(o.Table.Schema) + ";\n" + sql
 	}
 
 	if inbox {

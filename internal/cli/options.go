@@ -2,11 +2,11 @@ package cli
 
 import (
 	"cmp"
+	"context"
 	"errors"
-	"fmt"
 	"io"
-	"io/fs"
 	"log/slog"
+	"net"
 	"net/url"
 	"os"
 	"slices"
@@ -14,12 +14,12 @@ import (
 	"sync/atomic"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/dial"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 
-	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 	"golang.org/x/term"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/redact"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -28,9 +28,9 @@ import (
 // options are what commands have in common.
 type options struct {
 	config.Outbox
-	databaseURL string
-	database    string // hosts and name, for the log
-	nats        sink.ClientConfig
+	postgres pg.Config
+	database string // hosts and name, for the log
+	nats     sink.ClientConfig
 
 	// detectSource means that --source was not given, so the name that the leader uses applies.
 	detectSource bool
@@ -50,7 +50,7 @@ type options struct {
 func (o *options) commonFlags(command string) []urfave.Flag {
 	flags := []urfave.Flag{
 		option(&o.config, "config", "", "YAML `FILE` with keys named as the flags", anyText),
-		option(&o.databaseURL, "database-url", "",
+		option(&o.postgres.URL, "database-url", "",
 			"PostgreSQL, `URL` or keywords, several hosts allowed (default: DATABASE_URL, else PG* variables)", anyText),
 		option(&o.nats.URL, "nats-url", "", "NATS servers, comma separated (default: NATS_URL, else "+natsURL+")", anyText),
 		option(&o.nats.Context, "nats-context", "",
@@ -61,16 +61,16 @@ func (o *options) commonFlags(command string) []urfave.Flag {
 		option(&o.nats.KeyFile, "nats-key", "", "key of the client certificate, PEM `FILE`", anyText),
 		option(&o.Slot, "slot", "outbox", "replication slot", matching("[a-z0-9_]{1,63}")),
 		option(&o.Publication, "publication", "", "publication (default: the slot's name)", matching(".{1,63}")),
-		option(&o.Table, "table", "public.outbox", "outbox table, partitioned or not", decode.ParseTableName),
+		option(&o.Table, "table", "public.outbox", "outbox table, partitioned or not", config.ParseTableName),
 		option(&o.Columns, "columns", "", "columns of another table: event_id=id,aggregate_type=aggregatetype,... or debezium",
-			decode.ParseMapping),
+			config.ParseMapping),
 		option(&o.Stream, "stream", "OUTBOX", "JetStream stream, best one that nobody else publishes into", matching(`[^\s.*>/\\]+`)),
 		option(&o.Subject, "subject", "outbox.{aggregate_type}.{event_type}", "subject template; any mapped column in braces", anyText),
 		option(&o.Source, "source", "", "name of this outbox in the stream (default: the slot's name)", matching("[A-Za-z0-9._:-]{1,128}")),
 		option(&o.logFormat, "log-format", "", "text or json (default: text on a terminal, else json)", oneOf("text", "json")),
 		option(&o.logLevel, "log-level", "info", "debug, info, warn or error", oneOf("debug", "info", "warn", "error")),
 	}
-	o.Columns, _ = decode.ParseMapping("") // the default names
+	o.Columns, _ = config.ParseMapping("") // the default names
 	for _, f := range flags {
 		if f, ok := f.(*urfave.GenericFlag); ok {
 			switch f.Name {
@@ -127,21 +127,13 @@ func (o *options) prepare(c *urfave.Context) error {
 // The texts of parsers can contain parts of a password, so they are not repeated here.
 
 func (o *options) checkDatabaseURL() error {
-	cfg, err := pgx.ParseConfig(o.databaseURL)
-	var file *fs.PathError
-	if errors.As(err, &file) {
-		return fault.NewUsage("--database-url: "+file.Error(), "")
+	if err := o.postgres.Validate(); err != nil {
+		return err
 	}
-	if err != nil || strings.Contains(cfg.Host, "@") {
-		return fault.NewUsage("--database-url is not a valid connection string",
-			"write postgres://user:password@host:5432/database, with special characters of the password percent-encoded")
+	o.database = o.postgres.String()
+	o.postgres.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
+		return dial.Context(ctx, &net.Dialer{}, dial.ViaPostgres, network, address)
 	}
-	o.secrets.Add(cfg.Password)
-	hosts := []string{fmt.Sprint(cfg.Host, ":", cfg.Port)}
-	for _, other := range cfg.Fallbacks {
-		hosts = append(hosts, fmt.Sprint(other.Host, ":", other.Port))
-	}
-	o.database = strings.Join(slices.Compact(hosts), ",") + "/" + cfg.Database
 	return nil
 }
 

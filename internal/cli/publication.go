@@ -9,8 +9,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 )
 
@@ -44,7 +44,7 @@ func (o *options) dropPublication(ctx context.Context) error {
 		return err
 	}
 	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		if _, err := conn.Exec(ctx, "DROP PUBLICATION "+decode.QuoteIdentifier(o.Publication)); err != nil {
+		if _, err := conn.Exec(ctx, "DROP PUBLICATION "+pg.QuoteIdentifier(o.Publication)); err != nil {
 			return err
 		}
 		return o.report("publication", o.Publication, "dropped")

@@ -21,7 +21,7 @@ func (o *options) tailCommand() *urfave.Command {
 			if err := o.findTable(ctx); err != nil {
 				return err
 			}
-			cfg.Outbox, cfg.DatabaseURL = o.Outbox, o.databaseURL
+			cfg.Outbox, cfg.Postgres = o.Outbox, o.postgres
 			var printErr error
 			shown := 0
 			err := forwarder.Tail(ctx, cfg, o.log, func(m *sink.Message) bool {

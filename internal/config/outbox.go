@@ -1,4 +1,3 @@
-// Package config defines the one type that identifies an outbox.
 package config
 
 import "github.com/outbox-cdc/outbox-cdc/decode"

@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
-	"github.com/outbox-cdc/outbox-cdc/replication"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 const (
@@ -76,7 +76,7 @@ func (d *drill) advanceSlot(ctx context.Context) (lastSkipped int64, err error) 
 	ctx, cancel := context.WithTimeout(ctx, deliveryMax)
 	defer cancel()
 
-	conn, err := replication.OpenSQL(ctx, d.DatabaseURL, d.name)
+	conn, err := pg.Connect(ctx, d.Postgres, d.name)
 	if err != nil {
 		return 0, err
 	}

@@ -1,24 +1,76 @@
 package fault
 
-import "errors"
+import (
+	"crypto/tls"
+	"errors"
 
-// classifyPostgres classifies the errors of PostgreSQL and of the packages that talk to it. It
-// returns nil for any other error.
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+const (
+	hintDatabaseURL = "write postgres://user:password@host:5432/database, with special characters percent-encoded"
+	hintPooler      = "point --database-url at PostgreSQL itself, not at a connection pooler"
+	hintRootCert    = "in --database-url, set sslrootcert to the server's CA and use a host name that its certificate lists"
+)
+
+// classifyPostgres classifies the errors of PostgreSQL and of the packages pg, replication and
+// decode. It returns nil for any other error.
 func classifyPostgres(err error) *Error {
-	var notice interface{ SkipsPublication() bool }
-	if errors.As(err, &notice) {
+	switch {
+	case errors.Is(err, pg.ErrInvalidURL):
+		return &Error{Class: Usage, What: "--database-url", Hint: hintDatabaseURL, Err: err}
+	case errors.Is(err, pg.ErrUnsupportedOption):
+		return &Error{Class: Usage, What: "--database-url", Hint: "remove the option", Err: err}
+	case errors.Is(err, replication.ErrNotReplicationConnection):
+		return NewOperator(CodePostgres, "", hintPooler, err)
+	case errors.Is(err, decode.ErrInvalidMessage):
+		return NewOperator(CodePostgres, "", HintCheck, err)
+	}
+
+	if missing, ok := errors.AsType[*decode.MissingColumnError](err); ok {
+		return NewOperator(CodePostgres, "", "--columns "+missing.Field+"=COLUMN", err)
+	}
+
+	if _, ok := errors.AsType[*replication.NoticeError](err); ok {
 		return NewOperator(CodeSlotUnreadable, "", HintRecover, err)
 	}
 
-	var hinted interface{ Hint() string }
-	if errors.As(err, &hinted) {
-		return NewOperator(CodePostgres, "", hinted.Hint(), err)
+	if classified := classifyConnectError(err); classified != nil {
+		return classified
 	}
 
-	var response interface{ SQLState() string }
-	if errors.As(err, &response) {
-		return classifySQLState(response.SQLState(), err)
+	if state := pg.SQLState(err); state != "" {
+		return classifySQLState(state, err)
 	}
 
 	return nil
+}
+
+// classifyConnectError classifies the failures that have a special meaning while connecting. On an
+// established connection, some of the same SQLSTATEs mean that the slot is lost.
+func classifyConnectError(err error) *Error {
+	_, failedDirectly := errors.AsType[*pg.ConnectError](err)
+	_, failedInPool := errors.AsType[*pgconn.ConnectError](err)
+
+	if !failedDirectly && !failedInPool {
+		return nil
+	}
+
+	if _, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
+		return NewOperator(CodePostgres, "", hintRootCert, err)
+	}
+
+	switch pg.SQLState(err) {
+	case pgerrcode.ObjectNotInPrerequisiteState:
+		return NewOperator(CodePostgres, "", "ALTER DATABASE name ALLOW_CONNECTIONS true", err)
+	case pgerrcode.UndefinedObject, pgerrcode.CantChangeRuntimeParam:
+		return NewOperator(CodePostgres, "", "remove the rejected setting from --database-url", err)
+	default:
+		return nil
+	}
 }

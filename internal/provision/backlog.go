@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -66,7 +67,7 @@ func ReadBacklog(ctx context.Context, conn *pgx.Conn, server ServerInfo, names c
 			int64(last.CommitLSN), int64(last.Ordinal), server.Now).Scan(&b.Events, &b.OldestSeconds, &b.PerSecond, &b.More)
 	}
 	switch {
-	case skipped || replication.SQLState(err) == "42704":
+	case skipped || pg.SQLState(err) == "42704":
 		return b, store.ErrSlotTooOld
 	case err != nil:
 		return b, fmt.Errorf("read slot %s: %w", names.Slot, err)

@@ -10,7 +10,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/replication"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // plugin is the output plugin of every slot that the forwarder reads.
@@ -142,7 +142,7 @@ func ResolveTable(ctx context.Context, conn *pgx.Conn, table decode.TableName) (
 		return table, nil
 	}
 	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		if _, err := tx.Exec(ctx, "SELECT set_config('search_path', current_setting($1), true)", replication.UserSearchPath); err != nil {
+		if _, err := tx.Exec(ctx, "SELECT set_config('search_path', current_setting($1), true)", pg.UserSearchPath); err != nil {
 			return err
 		}
 		return tx.QueryRow(ctx, `SELECT coalesce((SELECT nspname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace

@@ -196,7 +196,7 @@ func (fs *Findings) checkDeadLetters(pg Postgres, names config.Outbox) {
 	}
 }
 
-func quoted(name string) string { return decode.QuoteIdentifier(name) }
+func quoted(name string) string { return decode.TableName{Name: name}.String() }
 
 // Sendable returns why rows in the replay table would not reach the stream, apart from the slot, or nil.
 func (pg Postgres) Sendable(names config.Outbox) error {

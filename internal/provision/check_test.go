@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 
 	"github.com/jackc/pgx/v5"
 
@@ -17,7 +18,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
@@ -59,7 +59,7 @@ func (o outbox) exec(t *testing.T, statements ...string) {
 
 func (o outbox) connect(t *testing.T) *pgx.Conn {
 	t.Helper()
-	conn, err := replication.OpenSQL(testenv.Context(t, testenv.Deadline), o.url, "test")
+	conn, err := pg.Connect(testenv.Context(t, testenv.Deadline), pg.Config{URL: o.url}, "test")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -207,7 +207,7 @@ func TestSetupNamesTheTransactionThatItsSlotWaitsFor(t *testing.T) {
 
 func mapping(t *testing.T, text string) decode.Mapping {
 	t.Helper()
-	m, err := decode.ParseMapping(text)
+	m, err := config.ParseMapping(text)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -5,11 +5,11 @@ import (
 	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 // Postgres is what the database holds under the config.Outbox. Pointers are nil for what is missing.
@@ -29,34 +29,34 @@ type Postgres struct {
 }
 
 // Inspect looks everything up. A standby server is a transient error: nothing can be said there.
-func Inspect(ctx context.Context, conn *pgx.Conn, names config.Outbox) (pg Postgres, err error) {
-	if pg.Server, err = ReadServer(ctx, conn); err != nil {
-		return pg, err
+func Inspect(ctx context.Context, conn *pgx.Conn, names config.Outbox) (state Postgres, err error) {
+	if state.Server, err = ReadServer(ctx, conn); err != nil {
+		return state, err
 	}
-	if pg.Server.InRecovery {
-		return pg, fault.NewTransient("the PostgreSQL server is a standby", "name the primary in --database-url, or all hosts", nil)
+	if state.Server.InRecovery {
+		return state, fault.NewTransient("the PostgreSQL server is a standby", "name the primary in --database-url, or all hosts", nil)
 	}
 	// In the reverse order of setup: what another setup is creating now has what it needs.
-	if pg.Slot, err = ReadSlot(ctx, conn, names.Slot); err != nil {
-		return pg, err
+	if state.Slot, err = ReadSlot(ctx, conn, names.Slot); err != nil {
+		return state, err
 	}
-	if pg.Publication, err = ReadPublication(ctx, conn, names.Publication); err != nil {
-		return pg, err
+	if state.Publication, err = ReadPublication(ctx, conn, names.Publication); err != nil {
+		return state, err
 	}
-	if pg.Schema, err = ReadSchema(ctx, conn, Migrations(names)); err != nil {
-		return pg, err
+	if state.Schema, err = ReadSchema(ctx, conn, Migrations(names)); err != nil {
+		return state, err
 	}
-	if pg.missingReceiptGrants, err = missingGrants(ctx, conn, receiptGrant(names), sourceGrant(names)); err != nil {
-		return pg, err
+	if state.missingReceiptGrants, err = missingGrants(ctx, conn, receiptGrant(names), sourceGrant(names)); err != nil {
+		return state, err
 	}
-	if pg.DeadLetters, err = ReadTable(ctx, conn, names.DeadLetterTable()); err != nil {
-		return pg, err
+	if state.DeadLetters, err = ReadTable(ctx, conn, names.DeadLetterTable()); err != nil {
+		return state, err
 	}
-	if pg.Replay, err = ReadTable(ctx, conn, names.Table.Replay()); err != nil {
-		return pg, err
+	if state.Replay, err = ReadTable(ctx, conn, names.Table.Replay()); err != nil {
+		return state, err
 	}
-	if pg.Table, err = ReadTable(ctx, conn, names.Table); err != nil {
-		return pg, err
+	if state.Table, err = ReadTable(ctx, conn, names.Table); err != nil {
+		return state, err
 	}
 	err = conn.QueryRow(ctx, `SELECT
 		coalesce((SELECT min(format('%I.%I', schemaname, tablename))
@@ -66,20 +66,20 @@ func Inspect(ctx context.Context, conn *pgx.Conn, names config.Outbox) (pg Postg
 			FROM pg_class WHERE lower(relname) = lower($1) AND relkind IN ('r', 'p')), ''),
 		coalesce((SELECT '; this database has the slots: ' || string_agg(slot_name, ', ')
 			FROM pg_replication_slots WHERE database = current_database() AND plugin = $2 AND NOT temporary), '')`,
-		names.Table.Name, plugin, names.Table.Schema, replication.UserSearchPath).Scan(&pg.Namesake, &pg.SimilarTables, &pg.OtherSlots)
+		names.Table.Name, plugin, names.Table.Schema, pg.UserSearchPath).Scan(&state.Namesake, &state.SimilarTables, &state.OtherSlots)
 	if err != nil {
-		return pg, fmt.Errorf("list tables and slots: %w", err)
+		return state, fmt.Errorf("list tables and slots: %w", err)
 	}
-	return pg, nil
+	return state, nil
 }
 
 const codeReplay = "publication-replay"
 
 // Preflight finds what would stop or lose events on the side of PostgreSQL.
 func Preflight(ctx context.Context, conn *pgx.Conn, names config.Outbox) (Findings, error) {
-	pg, err := Inspect(ctx, conn, names)
+	state, err := Inspect(ctx, conn, names)
 	if err != nil {
 		return nil, err
 	}
-	return pg.Check(names), nil
+	return state.Check(names), nil
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 
 	"github.com/jackc/pgx/v5"
 
@@ -32,8 +33,8 @@ const (
 // Reader asks both servers. It keeps its connections until Close, and belongs to one goroutine.
 type Reader struct {
 	config.Outbox
-	DatabaseURL string
-	NATS        sink.ClientConfig
+	Postgres pg.Config
+	NATS     sink.ClientConfig
 
 	// DetectSource replaces Source with the name that the slot's last leader used.
 	DetectSource bool
@@ -70,7 +71,7 @@ func (r *Reader) blank() Document {
 	d := Document{At: time.Now(), Way: [3]Stop{{Name: "PostgreSQL"}, {Name: "outbox-cdc"}, {Name: "JetStream"}}}
 	d.Standbys, d.Slot.Name, d.Stream.Name = []string{}, r.Slot, r.Stream
 	d.Publication = Publication{Name: r.Publication, Tables: []string{}}
-	if cfg, err := pgx.ParseConfig(r.DatabaseURL); err == nil {
+	if cfg, err := pgx.ParseConfig(r.Postgres.URL); err == nil {
 		d.Way[atPostgres].Place = net.JoinHostPort(cfg.Host, strconv.Itoa(int(cfg.Port)))
 	}
 	first, _, _ := strings.Cut(r.NATS.URL, ",")
@@ -98,14 +99,14 @@ func (r *Reader) read(ctx context.Context, count bool) Document {
 
 func (r *Reader) readPostgres(ctx context.Context, d *Document) (server provision.ServerInfo, err error) {
 	if r.conn == nil {
-		if r.conn, err = replication.OpenSQL(ctx, r.DatabaseURL, "outbox-cdc status"); err != nil {
-			if r.DatabaseURL == "" && os.Getenv("PGHOST") == "" {
+		if r.conn, err = pg.Connect(ctx, r.Postgres, "outbox-cdc status"); err != nil {
+			if r.Postgres.URL == "" && os.Getenv("PGHOST") == "" {
 				err = fault.NewTransient("no database was named", "export DATABASE_URL=postgres://USER@HOST/DATABASE", err)
 			}
 			return server, err
 		}
 	}
-	if strings.Contains(r.DatabaseURL, ",") { // several hosts
+	if strings.Contains(r.Postgres.URL, ",") { // several hosts
 		d.Way[atPostgres].Place = r.conn.PgConn().Conn().RemoteAddr().String()
 	}
 	ctx, cancel := context.WithTimeout(ctx, answerTimeout)

@@ -10,11 +10,12 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 const (
@@ -105,7 +106,7 @@ func (r *Reader) compareReceipts(ctx context.Context, d *Document) {
 	})
 
 	switch {
-	case replication.SQLState(err) != "":
+	case pg.SQLState(err) != "":
 		d.receipts.failure = err.Error()
 	case err != nil:
 		d.natsErr = err
@@ -176,7 +177,7 @@ func (d *Document) otherTable() error {
 	}
 
 	for _, table := range d.Publication.Tables {
-		name, err := decode.ParseTableName(table)
+		name, err := config.ParseTableName(table)
 		if err == nil && slices.Contains(d.Publication.Tables, name.Replay().String()) {
 			message := fmt.Sprintf("the forwarder on %s holds slot %s for table %s, not for the one in --table", *d.Leader, d.Slot.Name, table)
 

@@ -16,10 +16,10 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -196,7 +196,7 @@ func (d *Document) sayProblem(why *fault.Error) {
 
 // postgresAway reports whether PostgreSQL gave no answer, or one about the connection (class 08) or a restart (class 57).
 func postgresAway(err error) bool {
-	state := replication.SQLState(err)
+	state := pg.SQLState(err)
 	return state == "" || strings.HasPrefix(state, "08") || strings.HasPrefix(state, "57")
 }
 

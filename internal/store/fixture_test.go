@@ -10,9 +10,10 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 func TestMain(m *testing.M) {
@@ -32,7 +33,7 @@ type place struct {
 // newPlace makes one. SQL makes the outbox table; without it the table is ours.
 func newPlace(tb testing.TB, columns string, sql ...string) *place {
 	tb.Helper()
-	mapping, err := decode.ParseMapping(columns)
+	mapping, err := config.ParseMapping(columns)
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -54,7 +55,7 @@ func newPlace(tb testing.TB, columns string, sql ...string) *place {
 
 func (p *place) connect() *pgx.Conn {
 	p.tb.Helper()
-	conn, err := replication.OpenSQL(testenv.Context(p.tb, testenv.Deadline), p.url, "test")
+	conn, err := pg.Connect(testenv.Context(p.tb, testenv.Deadline), pg.Config{URL: p.url}, "test")
 	if err != nil {
 		p.tb.Fatal(err)
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -186,7 +187,7 @@ func (c *comparison) peekSlot(ctx context.Context, conn *pgx.Conn, slot string) 
 		},
 	})
 
-	rows, err := conn.Query(ctx, peekSlotSQL, slot, decode.QuoteIdentifier(c.Publication))
+	rows, err := conn.Query(ctx, peekSlotSQL, slot, pg.QuoteIdentifier(c.Publication))
 	if err != nil {
 		return err
 	}

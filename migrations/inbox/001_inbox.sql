@@ -1,4 +1,4 @@
--- For consumers in this database: the events that each has handled.
+-- The events that each consumer has processed, for deduplication.
 CREATE TABLE IF NOT EXISTS {schema}.inbox (
   consumer     text        NOT NULL,
   event_id     text        NOT NULL,
@@ -6,7 +6,8 @@ CREATE TABLE IF NOT EXISTS {schema}.inbox (
   PRIMARY KEY (consumer, event_id)
 );
 CREATE INDEX IF NOT EXISTS inbox_processed_at ON {schema}.inbox (consumer, processed_at);
--- How often a handler failed for an event, or the process ended in it.
+
+-- How often the handler returned an error for an event, and how often the process crashed in it.
 CREATE TABLE IF NOT EXISTS {schema}.inbox_attempt (
   consumer       text        NOT NULL,
   event_id       text        NOT NULL,
@@ -16,7 +17,8 @@ CREATE TABLE IF NOT EXISTS {schema}.inbox_attempt (
   last_error     text,
   PRIMARY KEY (consumer, event_id)
 );
--- Events that a consumer has given up. Set retry_requested_at to have one handled again.
+
+-- Events that a consumer has stopped retrying. Set retry_requested_at to retry one.
 CREATE TABLE IF NOT EXISTS {schema}.inbox_dead_letter (
   id                 bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   consumer           text        NOT NULL,
@@ -27,8 +29,8 @@ CREATE TABLE IF NOT EXISTS {schema}.inbox_dead_letter (
   stream             text        NOT NULL,
   stream_sequence    bigint      NOT NULL,
   subject            text        NOT NULL,
-  headers            json        NOT NULL, -- of the message: name to array of strings
-  payload            bytea,                -- body of the message
+  headers            json        NOT NULL, -- header name to array of values
+  payload            bytea,                -- message body
   reason_code        text        NOT NULL,
   reason             text        NOT NULL,
   attempts           integer     NOT NULL,
@@ -38,6 +40,7 @@ CREATE TABLE IF NOT EXISTS {schema}.inbox_dead_letter (
   resolution         text
 );
 CREATE INDEX IF NOT EXISTS inbox_dead_letter_open ON {schema}.inbox_dead_letter (consumer, event_id) WHERE resolved_at IS NULL;
+
 -- The last version of each aggregate that a consumer with VersionGuard has handled.
 CREATE TABLE IF NOT EXISTS {schema}.inbox_version (
   consumer       text   NOT NULL,

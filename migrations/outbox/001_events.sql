@@ -1,5 +1,5 @@
--- The events. Producers insert here in the transaction of their change. Nothing updates a row,
--- and prune deletes rows. The last index also finds the events of one aggregate.
+-- Producers insert events in the same transaction as the change that they describe. Rows are never
+-- updated, and prune deletes them. The composite unique index also serves lookups by aggregate.
 CREATE TABLE IF NOT EXISTS {table} (
   id                bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   event_id          uuid        NOT NULL DEFAULT gen_random_uuid() UNIQUE,
@@ -15,8 +15,9 @@ CREATE TABLE IF NOT EXISTS {table} (
   occurred_at       timestamptz NOT NULL DEFAULT now(),
   UNIQUE (aggregate_type, aggregate_id, aggregate_version, event_type)
 );
--- Appends one event and returns its id, for producers in any language. It has the rights of its
--- caller. All arguments but the first three may be left out or NULL.
+
+-- Appends one event and returns its ID, for producers in any language. It runs with the caller's
+-- privileges. Only the first three arguments are required; the others may be omitted or NULL.
 CREATE OR REPLACE FUNCTION {append}(
   aggregate_type    text,
   aggregate_id      text,
@@ -32,9 +33,15 @@ CREATE OR REPLACE FUNCTION {append}(
 ) RETURNS uuid LANGUAGE plpgsql AS $function$
 BEGIN
   event_id := coalesce(event_id, gen_random_uuid());
-  INSERT INTO {table} (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, event_version, topic, payload, headers, traceparent, occurred_at)
-    VALUES (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, coalesce(event_version, 1), topic, payload, headers, traceparent,
-      coalesce(occurred_at, now()));
+
+  INSERT INTO {table} (
+    event_id, aggregate_type, aggregate_id, aggregate_version, event_type, event_version,
+    topic, payload, headers, traceparent, occurred_at
+  ) VALUES (
+    event_id, aggregate_type, aggregate_id, aggregate_version, event_type, coalesce(event_version, 1),
+    topic, payload, headers, traceparent, coalesce(occurred_at, now())
+  );
+
   RETURN event_id;
 END
 $function$;

@@ -12,20 +12,22 @@ const module = "github.com/outbox-cdc/outbox-cdc/"
 // allowed says which packages of this module each package may import. The stages of the pipeline do not know
 // each other, except that sink takes the events of decode. internal/forwarder joins them.
 var allowed = map[string]string{
-	"replication": "internal/dial",
+	"replication": "internal/pg",
+	"migrations":  "internal/pg",
 	"decode":      "",
 	"checkpoint":  "",
 	"sink":        "decode internal/dial internal/fault internal/wire",
 
-	"internal/forwarder": "internal/config checkpoint decode replication sink internal/fault internal/provision internal/receipt internal/store",
-	"internal/status":    "internal/config decode replication sink internal/fault internal/forwarder internal/provision internal/receipt internal/store",
+	"internal/forwarder": "internal/pg internal/config checkpoint decode replication sink internal/fault internal/provision internal/receipt internal/store",
+	"internal/status":    "internal/pg internal/config decode replication sink internal/fault internal/forwarder internal/provision internal/receipt internal/store",
+	"internal/fault":     "decode replication internal/pg",
 	"internal/config":    "decode",
 	"internal/web":       "internal/forwarder internal/status",
-	"internal/provision": "internal/config decode replication sink migrations internal/fault internal/receipt internal/store",
-	"internal/store":     "internal/config decode sink internal/fault internal/receipt",
+	"internal/provision": "internal/pg internal/config decode replication sink migrations internal/fault internal/receipt internal/store",
+	"internal/store":     "internal/pg internal/config decode sink internal/fault internal/receipt",
 	"internal/receipt":   "decode sink internal/fault",
-	"internal/drill":     "internal/config decode replication sink internal/devstack internal/dial internal/fault internal/provision",
-	"internal/cli": "internal/config decode replication sink migrations internal/devstack internal/drill internal/fault internal/forwarder " +
+	"internal/drill":     "internal/pg internal/config decode replication sink internal/devstack internal/dial internal/fault internal/provision",
+	"internal/cli": "internal/pg internal/dial internal/config decode replication sink migrations internal/devstack internal/drill internal/fault internal/forwarder " +
 		"internal/provision internal/status internal/redact internal/store internal/web",
 	"": "internal/cli",
 

@@ -1,4 +1,3 @@
-// Package decodetest writes pgoutput messages as PostgreSQL does, for tests and
-// simulations that need a write-ahead log without a server. It owns nothing and
-// promises that its bytes equal those of a real server (decode's tests compare them).
+// Package decodetest encodes pgoutput messages, for tests and simulations that run without a server.
+// The tests of package decode compare its output with recordings from PostgreSQL.
 package decodetest

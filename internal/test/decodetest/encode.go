@@ -2,6 +2,7 @@ package decodetest
 
 import (
 	"encoding/binary"
+	"math"
 	"time"
 
 	"github.com/jackc/pglogrepl"
@@ -11,55 +12,78 @@ import (
 
 // Begin returns a Begin message.
 func Begin(commitLSN pglogrepl.LSN, commitTime time.Time, xid uint32) []byte {
-	b := binary.BigEndian.AppendUint64([]byte{'B'}, uint64(commitLSN))
-	b = appendTime(b, commitTime)
-	return binary.BigEndian.AppendUint32(b, xid)
+	msg := []byte{byte(pglogrepl.MessageTypeBegin)}
+	msg = binary.BigEndian.AppendUint64(msg, uint64(commitLSN))
+	msg = appendTime(msg, commitTime)
+
+	return binary.BigEndian.AppendUint32(msg, xid)
 }
+
+const noFlags = 0
 
 // Commit returns a Commit message.
 func Commit(commitLSN, commitEndLSN pglogrepl.LSN, commitTime time.Time) []byte {
-	b := binary.BigEndian.AppendUint64([]byte{'C', 0}, uint64(commitLSN))
-	b = binary.BigEndian.AppendUint64(b, uint64(commitEndLSN))
-	return appendTime(b, commitTime)
+	msg := []byte{byte(pglogrepl.MessageTypeCommit), noFlags}
+	msg = binary.BigEndian.AppendUint64(msg, uint64(commitLSN))
+	msg = binary.BigEndian.AppendUint64(msg, uint64(commitEndLSN))
+
+	return appendTime(msg, commitTime)
 }
 
-// Relation returns the Relation message of a table without a key.
-func Relation(r decode.Relation) []byte {
-	b := binary.BigEndian.AppendUint32([]byte{'R'}, r.OID)
-	b = appendString(b, r.Schema)
-	b = appendString(b, r.Name)
-	b = append(b, 'd') // replica identity: default
-	b = binary.BigEndian.AppendUint16(b, uint16(len(r.Columns)))
-	for _, c := range r.Columns {
-		b = appendString(append(b, 0), c.Name)
-		b = binary.BigEndian.AppendUint32(b, c.TypeOID)
-		b = binary.BigEndian.AppendUint32(b, 0xFFFFFFFF) // type modifier -1: none
+// Relation returns the Relation message of a table without a primary key.
+func Relation(relation decode.Relation) []byte {
+	const (
+		defaultReplicaIdentity = 'd'
+		noTypeModifier         = math.MaxUint32
+	)
+
+	msg := []byte{byte(pglogrepl.MessageTypeRelation)}
+	msg = binary.BigEndian.AppendUint32(msg, relation.OID)
+	msg = appendString(msg, relation.Schema)
+	msg = appendString(msg, relation.Name)
+	msg = append(msg, defaultReplicaIdentity)
+	msg = binary.BigEndian.AppendUint16(msg, uint16(len(relation.Columns)))
+
+	for _, column := range relation.Columns {
+		msg = append(msg, noFlags)
+		msg = appendString(msg, column.Name)
+		msg = binary.BigEndian.AppendUint32(msg, column.TypeOID)
+		msg = binary.BigEndian.AppendUint32(msg, noTypeModifier)
 	}
-	return b
+
+	return msg
 }
 
-// Insert returns an Insert message; a nil value is NULL.
-func Insert(oid uint32, values ...[]byte) []byte {
-	b := binary.BigEndian.AppendUint32([]byte{'I'}, oid)
-	b = append(b, 'N')
-	b = binary.BigEndian.AppendUint16(b, uint16(len(values)))
-	for _, v := range values {
-		if v == nil {
-			b = append(b, 'n')
+// Insert returns an Insert message with values in text format. A nil value is NULL.
+func Insert(relationOID uint32, values ...[]byte) []byte {
+	const newTuple = 'N'
+
+	msg := []byte{byte(pglogrepl.MessageTypeInsert)}
+	msg = binary.BigEndian.AppendUint32(msg, relationOID)
+	msg = append(msg, newTuple)
+	msg = binary.BigEndian.AppendUint16(msg, uint16(len(values)))
+
+	for _, value := range values {
+		if value == nil {
+			msg = append(msg, pglogrepl.TupleDataTypeNull)
 			continue
 		}
-		b = binary.BigEndian.AppendUint32(append(b, 't'), uint32(len(v)))
-		b = append(b, v...)
+
+		msg = append(msg, pglogrepl.TupleDataTypeText)
+		msg = binary.BigEndian.AppendUint32(msg, uint32(len(value)))
+		msg = append(msg, value...)
 	}
-	return b
+
+	return msg
 }
 
-func appendString(b []byte, s string) []byte {
-	return append(append(b, s...), 0)
+func appendString(msg []byte, s string) []byte {
+	msg = append(msg, s...)
+	return append(msg, 0)
 }
 
 // appendTime appends microseconds since 2000-01-01 UTC.
-func appendTime(b []byte, t time.Time) []byte {
+func appendTime(msg []byte, t time.Time) []byte {
 	const epochMicros = 946684800 * 1_000_000
-	return binary.BigEndian.AppendUint64(b, uint64(t.UnixMicro()-epochMicros))
+	return binary.BigEndian.AppendUint64(msg, uint64(t.UnixMicro()-epochMicros))
 }
