@@ -57,8 +57,8 @@ func (ev Event) marshal() ([]byte, error) {
 		if reason := wire.InvalidSubject(ev.Topic); reason != "" {
 			return nil, fmt.Errorf("the topic is not a subject: %s", reason)
 		}
-		if len(ev.Topic) > wire.SubjectBytesMax || wire.ReservedSubject(ev.Topic) {
-			return nil, fmt.Errorf("the topic is longer than %d bytes or belongs to the NATS server", wire.SubjectBytesMax)
+		if len(ev.Topic) > wire.MaxSubjectBytes || wire.ReservedSubject(ev.Topic) {
+			return nil, fmt.Errorf("the topic is longer than %d bytes or belongs to the NATS server", wire.MaxSubjectBytes)
 		}
 	}
 	for name := range ev.Headers {

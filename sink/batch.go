@@ -9,7 +9,10 @@ import (
 	"time"
 
 	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
 	"github.com/nats-io/nuid"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 // This file implements the batch protocols of NATS ADR-50 on top of nats.Conn.PublishMsg. The
@@ -29,9 +32,6 @@ const (
 
 	// leaderPollInterval is how often a replicated stream's leader is checked while a response is due.
 	leaderPollInterval = 500 * time.Millisecond
-
-	// codeNoResponders stands for the status 503, which means that no stream has the subject.
-	codeNoResponders = -1
 )
 
 // batch is what one exchange with the server sends.
@@ -49,15 +49,16 @@ type batch struct {
 type response struct {
 	batchID string
 
+	// noResponders represents the status 503, which means that no stream has the subject.
+	noResponders bool
+
 	// Type is "ack", "gap" or "err" in a report, and empty otherwise.
-	Type      string `json:"type"`
-	Stream    string `json:"stream"`
-	Sequence  uint64 `json:"seq"`
-	Count     uint64 `json:"count"`
-	Duplicate bool   `json:"duplicate"`
-	Error     struct {
-		Code int `json:"err_code"`
-	} `json:"error"`
+	Type      string             `json:"type"`
+	Stream    string             `json:"stream"`
+	Sequence  uint64             `json:"seq"`
+	Count     uint64             `json:"count"`
+	Duplicate bool               `json:"duplicate"`
+	Error     jetstream.APIError `json:"error"`
 }
 
 // isFrom reports whether a response has the shape of the stream's. Any subscriber of an event's
@@ -67,7 +68,7 @@ func (r response) isFrom(stream string) bool {
 	case "ack", "gap":
 		return true
 	case "err":
-		return r.Error.Code != 0
+		return r.Error.ErrorCode != 0
 	case "":
 		return r.Stream == stream
 	default:
@@ -76,34 +77,34 @@ func (r response) isFrom(stream string) bool {
 }
 
 // receive handles a reply to <inbox>.<batch ID>[.<rest>]. It runs in a goroutine of the connection.
-func (s *Stream) receive(m *nats.Msg) {
+func (p *Publisher) receive(m *nats.Msg) {
 	var r response
 
-	if m.Header.Get("Status") == "503" {
-		r.Error.Code = codeNoResponders
-	} else if json.Unmarshal(m.Data, &r) != nil || !r.isFrom(s.cfg.Name) {
+	if m.Header.Get(wire.HeaderStatus) == "503" {
+		r.noResponders = true
+	} else if json.Unmarshal(m.Data, &r) != nil || !r.isFrom(p.cfg.Stream) {
 		return
 	}
 
-	r.batchID, _, _ = strings.Cut(strings.TrimPrefix(m.Subject, s.inbox+"."), ".")
+	r.batchID, _, _ = strings.Cut(strings.TrimPrefix(m.Subject, p.inbox+"."), ".")
 
 	// A dropped response ends in a timeout, like one lost on the network.
 	select {
-	case s.responses <- r:
+	case p.responses <- r:
 	default:
 	}
 }
 
 // exchange sends a batch and returns the final response.
-func (s *Stream) exchange(ctx context.Context, b batch) (response, error) {
+func (p *Publisher) exchange(ctx context.Context, b batch) (response, error) {
 	// Batch IDs must be unique among all publishers of the stream.
 	batchID := nuid.Next()
 
-	if err := s.send(b, batchID); err != nil {
+	if err := p.send(b, batchID); err != nil {
 		return response{}, sendError(b, err)
 	}
 
-	timeout := time.NewTimer(s.cfg.AckTimeout)
+	timeout := time.NewTimer(p.cfg.AckTimeout)
 	defer timeout.Stop()
 
 	leaderPoll := time.NewTicker(leaderPollInterval)
@@ -111,52 +112,54 @@ func (s *Stream) exchange(ctx context.Context, b batch) (response, error) {
 
 	for {
 		select {
-		case r := <-s.responses:
+		case r := <-p.responses:
 			switch {
 			case r.batchID != batchID:
 				// This is a late response to an earlier batch.
 			case r.Type == "ack":
-				timeout.Reset(s.cfg.AckTimeout)
-			case r.Error.Code == codeNoResponders:
-				return response{}, noAnswer("no stream answers on subject %q", b.messages[0].Subject)
+				timeout.Reset(p.cfg.AckTimeout)
+			case r.noResponders:
+				return response{}, unreachable("publish", fmt.Errorf("no stream responds on subject %q", b.messages[0].Subject))
 			default:
 				return r, nil
 			}
 
 		case <-leaderPoll.C:
-			if s.leaderChanged(ctx) {
+			if p.leaderChanged(ctx) {
 				return response{}, ErrResync
 			}
 
 		case <-timeout.C:
-			return response{}, s.client.explain("publish", fmt.Errorf("stream %q did not answer within %s", s.cfg.Name, s.cfg.AckTimeout))
+			err := fmt.Errorf("stream %q did not respond within %s", p.cfg.Stream, p.cfg.AckTimeout)
 
-		case <-s.changed:
-			return response{}, noAnswer("the connection is lost")
+			return response{}, p.client.WrapError("publish", err)
+
+		case <-p.changed:
+			return response{}, unreachable("publish", errConnectionLost)
 
 		case <-ctx.Done():
-			return response{}, noAnswer("%w", ctx.Err())
+			return response{}, unreachable("publish", ctx.Err())
 		}
 	}
 }
 
 // leaderChanged reports whether the stream has a new leader. One that steps down discards its queue
 // without responding.
-func (s *Stream) leaderChanged(ctx context.Context) bool {
-	if s.status.Replicas <= 1 {
+func (p *Publisher) leaderChanged(ctx context.Context) bool {
+	if p.status.Replicas <= 1 {
 		return false
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, leaderPollInterval)
 	defer cancel()
 
-	status, err := s.client.StreamStatus(ctx, s.cfg.Name)
+	status, err := p.client.StreamStatus(ctx, p.cfg.Stream)
 
-	return err == nil && status.Leader != s.status.Leader
+	return err == nil && status.Leader != p.status.Leader
 }
 
-func (s *Stream) send(b batch, batchID string) error {
-	reply := s.inbox + "." + batchID
+func (p *Publisher) send(b batch, batchID string) error {
+	reply := p.inbox + "." + batchID
 	fastPrefix := fmt.Sprintf("%s.%d.fail.", reply, min(maxFlow, max(minSample, len(b.messages)/8)))
 
 	header := headerBuffer{header: nats.Header{}}
@@ -166,12 +169,12 @@ func (s *Stream) send(b batch, batchID string) error {
 		for name, value := range m.Headers {
 			header.set(name, value)
 		}
-		header.set(hdrExpectedStream, b.stream)
+		header.set(jetstream.ExpectedStreamHeader, b.stream)
 
 		// An atomic batch accepts an expected sequence only on its first message.
 		acceptsSequence := b.mode != ModeAtomicBatch || i == 0
 		if b.lastSeq != AnySequence && acceptsSequence {
-			header.set(hdrExpectedLastSeq, strconv.FormatUint(b.lastSeq+uint64(i), 10))
+			header.set(jetstream.ExpectedLastSeqHeader, strconv.FormatUint(b.lastSeq+uint64(i), 10))
 		}
 
 		msg := nats.Msg{Subject: m.Subject, Header: header.header, Data: m.body}
@@ -195,7 +198,7 @@ func (s *Stream) send(b batch, batchID string) error {
 			}
 		}
 
-		if err := s.client.nc.PublishMsg(&msg); err != nil {
+		if err := p.client.nc.PublishMsg(&msg); err != nil {
 			return err
 		}
 	}

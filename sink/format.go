@@ -2,19 +2,21 @@ package sink
 
 import "fmt"
 
-// Format is the shape of a message body.
+// Format determines how a message represents an event.
 type Format uint8
 
 const (
 	// FormatEnvelope is a JSON object with the event's attributes and its payload.
 	FormatEnvelope Format = iota + 1
-	// FormatPayload is the payload column's own bytes.
+
+	// FormatPayload is the unmodified payload, with the event's attributes in Outbox- headers.
 	FormatPayload
-	// FormatCloudEvents is CloudEvents in binary mode: ce- headers, body as with FormatPayload.
+
+	// FormatCloudEvents is FormatPayload with the ce- headers of CloudEvents in binary mode.
 	FormatCloudEvents
 )
 
-// ParseFormat reads the value of --format.
+// ParseFormat parses "envelope", "payload" or "cloudevents".
 func ParseFormat(s string) (Format, error) {
 	switch s {
 	case "envelope":

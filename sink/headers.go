@@ -11,59 +11,170 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-// Header names. NATS compares them with regard to case.
-const (
-	hdrMsgID            = "Nats-Msg-Id"
-	hdrExpectedStream   = "Nats-Expected-Stream"
-	hdrExpectedLastSeq  = "Nats-Expected-Last-Sequence"
-	HeaderPosition      = "Outbox-Position"
-	HeaderSource        = "Outbox-Source"
-	HeaderEventID       = "Outbox-Event-Id"
-	HeaderRepublished   = "Outbox-Republished"
-	hdrEventType        = "Outbox-Event-Type"
-	hdrEventVersion     = "Outbox-Event-Version"
-	hdrAggregateType    = "Outbox-Aggregate-Type"
-	hdrAggregateID      = "Outbox-Aggregate-Id"
-	hdrAggregateVersion = "Outbox-Aggregate-Version"
-	hdrOccurredAt       = "Outbox-Occurred-At"
-	hdrTraceparent      = "traceparent"
-	hdrContentType      = "Content-Type"
-	hdrPayloadNull      = "Outbox-Payload-Null"
-)
-
-// attributeHeaders are written with the formats payload and cloudevents.
+// attributeHeaders carry the fields that an envelope would have in its body.
 var attributeHeaders = []struct {
 	name  string
 	field decode.Field
 }{
-	{hdrEventType, decode.FieldEventType},
-	{hdrEventVersion, decode.FieldEventVersion},
-	{hdrAggregateType, decode.FieldAggregateType},
-	{hdrAggregateID, decode.FieldAggregateID},
-	{hdrAggregateVersion, decode.FieldAggregateVersion},
-	{hdrOccurredAt, decode.FieldOccurredAt},
+	{wire.HeaderEventType, decode.FieldEventType},
+	{wire.HeaderEventVersion, decode.FieldEventVersion},
+	{wire.HeaderAggregateType, decode.FieldAggregateType},
+	{wire.HeaderAggregateID, decode.FieldAggregateID},
+	{wire.HeaderAggregateVersion, decode.FieldAggregateVersion},
+	{wire.HeaderOccurredAt, decode.FieldOccurredAt},
 }
 
-// extraHeaders reads the headers column: a JSON object of strings. Its keys are
-// returned in the order of their names, so that a message does not depend on
-// how the column is stored.
-func extraHeaders(column []byte) ([]header, error) {
-	dec := json.NewDecoder(bytes.NewReader(column))
-	var raw map[string]any
-	if err := dec.Decode(&raw); err != nil {
+func (e *Encoder) writeHeaders(event *decode.Event, contentType string) *Poison {
+	e.headers = e.headers[:0]
+
+	e.headers.addFunc(wire.HeaderMsgID, func(b []byte) []byte { return e.appendMessageID(b, event) })
+	e.headers.addFunc(wire.HeaderPosition, event.Position.Append)
+	e.headers.addString(wire.HeaderSource, e.source)
+	e.headers.add(wire.HeaderEventID, event.Value(decode.FieldEventID))
+
+	if event.Republished != "" {
+		e.headers.addString(wire.HeaderRepublished, event.Republished)
+	}
+	if e.cfg.Format != FormatEnvelope {
+		e.writeAttributes(event)
+	}
+	if e.cfg.Format == FormatCloudEvents {
+		e.writeCloudEventsAttributes(event)
+	}
+	if traceparent := event.Value(decode.FieldTraceparent); traceparent != nil {
+		e.headers.add(wire.HeaderTraceparent, traceparent)
+	}
+
+	return e.writeRowHeaders(event, contentType)
+}
+
+// appendMessageID appends the ID by which the stream deduplicates the event.
+func (e *Encoder) appendMessageID(b []byte, event *decode.Event) []byte {
+	id := event.Value(decode.FieldEventID)
+
+	// Only a UUID is unique among all outboxes that share a stream.
+	if event.Kind(decode.FieldEventID) == decode.KindUUID {
+		b = append(b, id...)
+	} else {
+		b = append(b, e.idPrefix...)
+		b = appendIDPart(b, id)
+	}
+
+	// A copy that an operator requested must not be discarded as a duplicate.
+	if wire.IsRequestedCopy(event.Republished) {
+		b = append(b, '~')
+		b = event.Position.Append(b)
+	}
+
+	return b
+}
+
+// appendIDPart appends a part of a message ID. The encoding is reversible, and never yields the
+// separators "/" and "~".
+func appendIDPart(b, value []byte) []byte {
+	for _, c := range value {
+		switch {
+		case 'A' <= c && c <= 'Z', 'a' <= c && c <= 'z', '0' <= c && c <= '9':
+			b = append(b, c)
+		case c == '.', c == '_', c == ':', c == '-':
+			b = append(b, c)
+		default:
+			b = wire.AppendPercent(b, c)
+		}
+	}
+
+	return b
+}
+
+func (e *Encoder) writeAttributes(event *decode.Event) {
+	for _, attribute := range attributeHeaders {
+		value := event.Value(attribute.field)
+		if value == nil {
+			continue
+		}
+
+		if attribute.field == decode.FieldOccurredAt && hasTimeColumn(event) {
+			e.headers.addFunc(attribute.name, func(b []byte) []byte { return appendTime(b, value) })
+		} else {
+			e.headers.add(attribute.name, value)
+		}
+	}
+
+	if event.Value(decode.FieldPayload) == nil {
+		e.headers.addString(wire.HeaderPayloadNull, "true")
+	}
+}
+
+// writeRowHeaders writes the headers column and Content-Type, which the column may override.
+func (e *Encoder) writeRowHeaders(event *decode.Event, contentType string) *Poison {
+	headers, err := parseRowHeaders(event.Value(decode.FieldHeaders))
+	if err != nil {
+		return poisonf(PoisonHeadersInvalid, "%v", err)
+	}
+
+	for _, h := range headers {
+		lowerName := strings.ToLower(h.name)
+
+		switch {
+		case strings.EqualFold(h.name, wire.HeaderContentType):
+			contentType = h.value
+		case e.isReserved(event, lowerName):
+			e.cfg.HeaderIgnored(h.name)
+		case e.cfg.Format == FormatCloudEvents && strings.HasPrefix(lowerName, cloudEventsPrefix):
+			e.writeCloudEventsHeader(lowerName, []byte(h.value))
+		default:
+			e.headers.addString(h.name, h.value)
+		}
+	}
+
+	e.headers.addString(wire.HeaderContentType, contentType)
+
+	return nil
+}
+
+// isReserved reports whether the headers column of this event may not set a header.
+func (e *Encoder) isReserved(event *decode.Event, lowerName string) bool {
+	switch {
+	case lowerName == wire.HeaderTraceparent:
+		return event.Value(decode.FieldTraceparent) != nil
+	case slices.Contains(cloudEventsAttributes, lowerName):
+		return e.cfg.Format == FormatCloudEvents
+	default:
+		return wire.ReservedHeader(lowerName)
+	}
+}
+
+type rowHeader struct {
+	name  string
+	value string
+}
+
+// parseRowHeaders parses the headers column, a JSON object of strings. The result is sorted by
+// name, so that a message does not depend on how the column is stored.
+func parseRowHeaders(column []byte) ([]rowHeader, error) {
+	if column == nil || string(column) == "null" {
+		return nil, nil
+	}
+
+	var object map[string]any
+	if err := json.NewDecoder(bytes.NewReader(column)).Decode(&object); err != nil {
 		return nil, fmt.Errorf("the headers column is not a JSON object: %w", err)
 	}
-	out := make([]header, 0, len(raw))
-	for name, v := range raw {
-		value, ok := v.(string)
+
+	headers := make([]rowHeader, 0, len(object))
+	for name, member := range object {
+		value, ok := member.(string)
 		if !ok {
-			return nil, fmt.Errorf("header %q is not a string", clip(name))
+			return nil, fmt.Errorf("header %q is not a string", truncate(name))
 		}
 		if !wire.ValidHeaderName(name) {
-			return nil, fmt.Errorf("%q is not a header name that NATS allows", clip(name))
+			return nil, fmt.Errorf("%q is not a header name that NATS allows", truncate(name))
 		}
-		out = append(out, header{name, value})
+
+		headers = append(headers, rowHeader{name: name, value: value})
 	}
-	slices.SortFunc(out, func(a, b header) int { return strings.Compare(a.name, b.name) })
-	return out, nil
+
+	slices.SortFunc(headers, func(a, b rowHeader) int { return strings.Compare(a.name, b.name) })
+
+	return headers, nil
 }

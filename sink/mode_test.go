@@ -66,7 +66,7 @@ func TestTunerFollowsTheSpeedOfTheDisk(t *testing.T) {
 func TestAcknowledgementWithoutSequenceSettlesNothing(t *testing.T) {
 	single := batch{mode: ModeSingle, messages: []*Message{{}}}
 
-	ack, err := new(Stream).interpret(t.Context(), single, response{Duplicate: true})
+	ack, err := new(Publisher).interpret(t.Context(), single, response{Duplicate: true})
 	if ack.Stored != 0 || !errors.Is(err, ErrResync) {
 		t.Errorf("got %+v, %v", ack, err)
 	}

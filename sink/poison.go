@@ -1,36 +1,61 @@
 package sink
 
-import "fmt"
+import (
+	"fmt"
+	"strings"
+)
 
-// Poison says why an event can never be published.
+// Poison is the reason why an event can never be published.
 type Poison struct {
-	Code    string // one of the codes below
-	Reason  string // names the column, subject or limit, never a payload
-	Subject string // empty if the event has none
+	// Code is a stable identifier such as [PoisonTooLarge].
+	Code string
+
+	// Reason names the offending column, subject or limit. It never includes the payload.
+	Reason string
+
+	// Subject is the event's subject, which may be invalid or empty.
+	Subject string
 }
+
+// Error returns the reason.
+func (p *Poison) Error() string {
+	return p.Reason
+}
+
+// Poison codes that [Encoder.Encode] reports.
+const (
+	PoisonRowTooLarge     = "row-too-large"      // The row exceeds [decode.MaxEventBytes].
+	PoisonEventIDNull     = "event-id-null"      // The event ID is NULL.
+	PoisonEventIDEmpty    = "event-id-empty"     // The event ID is the empty string.
+	PoisonNoType          = "event-type-missing" // A CloudEvent has no type.
+	PoisonSubjectInvalid  = "subject-invalid"    // The subject is malformed or has a wildcard.
+	PoisonSubjectReserved = "subject-reserved"   // The subject begins with "$" or "_INBOX".
+	PoisonSubjectTooLong  = "subject-too-long"   // The subject exceeds 1,024 bytes.
+	PoisonHeadersInvalid  = "headers-invalid"    // The headers column has an invalid name or value.
+	PoisonHeadersTooLarge = "headers-too-large"  // The headers exceed about 64 KiB.
+	PoisonNotUTF8         = "not-utf8"           // A text value is not valid UTF-8.
+	PoisonNotNumber       = "not-a-number"       // A version is NaN or infinite.
+	PoisonBytea           = "bytea-invalid"      // A bytea payload cannot be decoded.
+)
+
+// Poison codes that a [Publisher] reports.
+const (
+	PoisonSubjectNotInStream = "subject-not-in-stream" // The stream does not cover the subject.
+	PoisonTooLarge           = "message-too-large"     // The message exceeds a size limit.
+	PoisonRejected           = "rejected"              // The server or nats.go rejected this message.
+)
 
 func poisonf(code, format string, args ...any) *Poison {
 	return &Poison{Code: code, Reason: fmt.Sprintf(format, args...)}
 }
 
-// Error returns the reason.
-func (p *Poison) Error() string { return p.Reason }
+// truncate shortens a value from a row for use in a reason.
+func truncate(value string) string {
+	const maxBytes = 120
 
-// Reason codes of poison.
-const (
-	PoisonEventIDNull     = "event-id-null"
-	PoisonEventIDEmpty    = "event-id-empty"
-	PoisonNoType          = "event-type-missing" // which CloudEvents want
-	PoisonSubjectInvalid  = "subject-invalid"
-	PoisonSubjectReserved = "subject-reserved"
-	PoisonSubjectTooLong  = "subject-too-long"
-	PoisonSubjectUncover  = "subject-not-in-stream"
-	PoisonHeadersInvalid  = "headers-invalid"
-	PoisonHeadersTooLarge = "headers-too-large"
-	PoisonNotUTF8         = "not-utf8"
-	PoisonNotNumber       = "not-a-number"
-	PoisonBytea           = "bytea-invalid"
-	PoisonTooLarge        = "message-too-large"
-	PoisonRowTooLarge     = "row-too-large"
-	PoisonRefused         = "refused" // by the server, for this message alone
-)
+	if len(value) <= maxBytes {
+		return value
+	}
+
+	return strings.ToValidUTF8(value[:maxBytes], "") + "..."
+}

@@ -5,26 +5,18 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"strings"
 	"time"
 
 	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 // AnySequence replaces the expected last sequence in a stream that has other publishers.
 const AnySequence = math.MaxUint64
 
-// ErrResync means that the outcome of a publish is unknown, or that the stream does not end where
-// expected. The caller has to read the stream's newest messages before it continues.
-var ErrResync error = &fault.Error{
-	Class: fault.Transient,
-	Code:  "stream-resync",
-	What:  "NATS: the stream has other messages than expected",
-}
-
-// Ack is the outcome of [Stream.Publish].
+// Ack is the outcome of [Publisher.Publish].
 type Ack struct {
 	// Sent and Stored count messages from the first one on. Stored includes duplicates.
 	Sent   int
@@ -42,49 +34,56 @@ type Ack struct {
 const maxAtomicBytes = 8 << 20
 
 // Mode returns the mode in which a backlog is published at present.
-func (s *Stream) Mode(lastSeq uint64) Mode {
-	if s.tuner.diskIsSlow(s.status) {
+func (p *Publisher) Mode(lastSeq uint64) Mode {
+	if p.tuner.diskIsSlow(p.status) {
 		return ModeAtomicBatch
 	}
 
-	return s.status.Mode(lastSeq == AnySequence)
+	return p.status.Mode(lastSeq == AnySequence)
 }
 
 // MaxBatch returns the most messages that the next Publish would send.
-func (s *Stream) MaxBatch(lastSeq uint64) int {
-	_, size := s.tuner.choose(s.status, lastSeq == AnySequence, math.MaxInt)
+func (p *Publisher) MaxBatch(lastSeq uint64) int {
+	_, size := p.tuner.choose(p.status, lastSeq == AnySequence, math.MaxInt)
 
 	return size
 }
 
-// Publish sends a prefix of the messages, which must not be empty, and waits for the final
-// acknowledgement. The caller passes those that were not stored again. The error is a *[Poison] if
-// the first message can never be stored.
+// Publish sends a prefix of the messages and blocks until the final acknowledgement, or until the
+// stream has been silent for AckTimeout. The caller passes those that were not stored again. Unless
+// lastSeq is [AnySequence], the messages are stored only directly after that sequence.
 //
-// Unless lastSeq is [AnySequence], the messages are stored only directly after that sequence.
-func (s *Stream) Publish(ctx context.Context, messages []*Message, lastSeq uint64) (Ack, error) {
+// The Ack is valid even with an error, which is one of:
+//   - *[Poison]: the first message can never be stored.
+//   - *[PublishError] or *[StreamError]: the stream does not accept messages at present.
+//   - [ErrResync] or *[Error]: more messages may have been stored than the Ack reports.
+func (p *Publisher) Publish(ctx context.Context, messages []*Message, lastSeq uint64) (Ack, error) {
+	if len(messages) == 0 {
+		return Ack{}, nil
+	}
+
 	// The stream may have been reconfigured for this very message.
-	if s.NeverStores(messages[0]) != nil {
-		if _, err := s.Check(ctx); err != nil {
+	if p.Validate(messages[0]) != nil {
+		if _, err := p.Check(ctx); err != nil {
 			return Ack{}, err
 		}
-		if poison := s.NeverStores(messages[0]); poison != nil {
+		if poison := p.Validate(messages[0]); poison != nil {
 			return Ack{}, poison
 		}
 	}
 
-	b := s.newBatch(messages, lastSeq)
+	b := p.newBatch(messages, lastSeq)
 	ack := Ack{Sent: len(b.messages)}
 
 	startedAt := time.Now()
-	response, err := s.exchange(ctx, b)
+	response, err := p.exchange(ctx, b)
 	duration := time.Since(startedAt)
 
 	if err == nil {
-		ack, err = s.interpret(ctx, b, response)
+		ack, err = p.interpret(ctx, b, response)
 	}
 
-	s.tuner.observe(s.status, batchResult{
+	p.tuner.observe(p.status, batchResult{
 		mode:     b.mode,
 		messages: ack.Sent,
 		bytes:    b.bytes,
@@ -96,21 +95,21 @@ func (s *Stream) Publish(ctx context.Context, messages []*Message, lastSeq uint6
 }
 
 // newBatch returns the longest prefix of the messages that can be sent together.
-func (s *Stream) newBatch(messages []*Message, lastSeq uint64) batch {
-	mode, limit := s.tuner.choose(s.status, lastSeq == AnySequence, len(messages))
-	maxSize := s.maxMessageSize()
+func (p *Publisher) newBatch(messages []*Message, lastSeq uint64) batch {
+	mode, limit := p.tuner.choose(p.status, lastSeq == AnySequence, len(messages))
+	maxSize := p.maxMessageSize()
 
-	b := batch{mode: mode, messages: messages[:1], stream: s.cfg.Name, lastSeq: lastSeq}
+	b := batch{mode: mode, messages: messages[:1], stream: p.cfg.Stream, lastSeq: lastSeq}
 
 	for i, m := range messages[:limit] {
-		size := m.wireSize(s.cfg.Name)
+		size := m.wireSize(p.cfg.Stream)
 
 		// A message that leaves no space for the batch headers is published on its own.
 		exceedsAtomic := size+atomicHeaderBytes > maxSize || b.bytes+size > maxAtomicBytes
 		if mode == ModeAtomicBatch && exceedsAtomic {
 			break
 		}
-		if size > maxSize || !s.status.covers(m.Subject) {
+		if size > maxSize || !p.status.covers(m.Subject) {
 			break
 		}
 
@@ -126,11 +125,11 @@ func (s *Stream) newBatch(messages []*Message, lastSeq uint64) batch {
 }
 
 // interpret determines from the final response which messages are known to be stored.
-func (s *Stream) interpret(ctx context.Context, b batch, r response) (Ack, error) {
+func (p *Publisher) interpret(ctx context.Context, b batch, r response) (Ack, error) {
 	ack := Ack{Sent: len(b.messages)}
 
-	if r.Error.Code != 0 {
-		return ack, s.rejection(b, r.Error.Code)
+	if r.Error.ErrorCode != 0 {
+		return ack, p.rejection(b, r.Error)
 	}
 
 	// An acknowledgement without a sequence settles nothing. A replicated stream on nats-server 2.10
@@ -161,12 +160,12 @@ func (s *Stream) interpret(ctx context.Context, b batch, r response) (Ack, error
 
 	// Without expected sequences, the last messages of a fast batch may have been skipped as duplicates.
 	if b.mode == ModeFastBatch && b.lastSeq == AnySequence {
-		last, err := s.Message(ctx, r.Sequence)
+		last, err := p.client.LeaderMessage(ctx, p.cfg.Stream, MessageQuery{Sequence: r.Sequence})
 		if err != nil {
 			return Ack{Sent: ack.Sent}, err
 		}
 		if last != nil {
-			ack.MessageID = last.MessageID
+			ack.MessageID = last.Header.Get(wire.HeaderMsgID)
 		}
 	}
 
@@ -177,84 +176,91 @@ func (s *Stream) interpret(ctx context.Context, b batch, r response) (Ack, error
 	return ack, nil
 }
 
-// JetStream's error codes for atomic batches of which nothing was stored.
+// JetStream error codes that nats.go has no constants for.
 const (
-	codeAtomicIncomplete = 10176
-	codeAtomicTooLarge   = 10199
-	codeAtomicDuplicate  = 10201
+	codeHeadersTooLarge     jetstream.ErrorCode = 10097
+	codeDuplicateInProgress jetstream.ErrorCode = 10158
+	codeAtomicIncomplete    jetstream.ErrorCode = 10176
+	codeAtomicTooLarge      jetstream.ErrorCode = 10199
+	codeAtomicDuplicate     jetstream.ErrorCode = 10201
+	codeFastBatchDisabled   jetstream.ErrorCode = 10205
+	codeFastBatchUnknown    jetstream.ErrorCode = 10208
 )
 
-// rejection returns the error for a JetStream error code, or nil if a smaller batch can follow at
-// once. Only the rejection of a single message can be attributed to that message.
-func (s *Stream) rejection(b batch, code int) error {
-	switch code {
-	case codeAtomicIncomplete, codeAtomicTooLarge, codeAtomicDuplicate:
-		if b.mode == ModeAtomicBatch {
-			return nil
-		}
+// rejection returns the error for a rejected batch, or nil if a smaller one can follow at once.
+func (p *Publisher) rejection(b batch, cause jetstream.APIError) error {
+	code := cause.ErrorCode
+
+	storedNothing := code == codeAtomicIncomplete || code == codeAtomicTooLarge || code == codeAtomicDuplicate
+	if b.mode == ModeAtomicBatch && storedNothing {
+		return nil
 	}
 
-	policy := fault.JetStreamPolicy(code)
-	if b.mode != ModeSingle || policy.Resync {
+	// Only the rejection of a single message can be attributed to that message.
+	if b.mode != ModeSingle {
 		return ErrResync
 	}
 
-	reason := fmt.Sprintf("NATS: stream %q refused a message with error %d: %s", s.cfg.Name, code, policy.Title)
-	if policy.Class == fault.Poison {
-		return &Poison{Code: PoisonRefused, Subject: b.messages[0].Subject, Reason: reason}
-	}
+	err := &PublishError{Stream: p.cfg.Stream, Code: code, Description: cause.Description}
 
-	return &fault.Error{
-		Class: policy.Class,
-		Code:  "stream-rejected",
-		What:  reason,
-		Hint:  strings.ReplaceAll(policy.Hint, "STREAM", s.cfg.Name),
+	switch code {
+	case jetstream.JSErrCodeStreamWrongLastSequence, codeDuplicateInProgress, codeFastBatchDisabled, codeFastBatchUnknown:
+		return ErrResync
+	case jetstream.JSErrCodeStreamMessageExceedsMaximum, codeHeadersTooLarge:
+		return &Poison{Code: PoisonRejected, Subject: b.messages[0].Subject, Reason: err.Error()}
+	default:
+		return err
 	}
 }
 
 // sendError classifies an error of nats.go. Whatever the client rejects about a message is poison.
 func sendError(b batch, err error) error {
-	isInvalid := errors.Is(err, nats.ErrBadHeaderMsg) || errors.Is(err, nats.ErrBadSubject) || errors.Is(err, nats.ErrMaxPayload)
+	isInvalid := errors.Is(err, nats.ErrBadHeaderMsg) ||
+		errors.Is(err, nats.ErrBadSubject) ||
+		errors.Is(err, nats.ErrMaxPayload)
 
 	switch {
 	case !isInvalid:
-		return noAnswer("%w", err)
+		return unreachable("publish", err)
 	case b.mode != ModeSingle:
 		return ErrResync
 	default:
-		return &Poison{Code: PoisonRefused, Subject: b.messages[0].Subject, Reason: "the NATS client rejected the message: " + err.Error()}
+		reason := "the NATS client rejected the message: " + err.Error()
+
+		return &Poison{Code: PoisonRejected, Subject: b.messages[0].Subject, Reason: reason}
 	}
 }
 
-// NeverStores returns why the server or the stream, as of the last Check, cannot store a message.
+// Validate returns why the server or the stream, as of the last Check, cannot store a message.
 // It returns nil if they can.
-func (s *Stream) NeverStores(m *Message) *Poison {
-	if size, maxSize := m.wireSize(s.cfg.Name), s.maxMessageSize(); size > maxSize {
-		reason := fmt.Sprintf("%d bytes with headers, server and stream %q take %d", size, s.cfg.Name, maxSize)
+func (p *Publisher) Validate(m *Message) *Poison {
+	size := m.wireSize(p.cfg.Stream)
+	if maxSize := p.maxMessageSize(); size > maxSize {
+		reason := fmt.Sprintf("%d bytes with headers, but the limit of server and stream %q is %d", size, p.cfg.Stream, maxSize)
 
 		return &Poison{Code: PoisonTooLarge, Subject: m.Subject, Reason: reason}
 	}
 
-	if !s.status.covers(m.Subject) {
-		reason := fmt.Sprintf("stream %q has no subject that covers %q", s.cfg.Name, m.Subject)
+	if !p.status.covers(m.Subject) {
+		reason := fmt.Sprintf("stream %q has no subject that covers %q", p.cfg.Stream, m.Subject)
 
-		return &Poison{Code: PoisonSubjectUncover, Subject: m.Subject, Reason: reason}
+		return &Poison{Code: PoisonSubjectNotInStream, Subject: m.Subject, Reason: reason}
 	}
 
 	return nil
 }
 
 // maxMessageSize returns the limit in bytes, including headers.
-func (s *Stream) maxMessageSize() int {
-	limit := int(s.client.nc.MaxPayload())
+func (p *Publisher) maxMessageSize() int {
+	limit := int(p.client.nc.MaxPayload())
 
-	if s.status.MaxMsgSize > 0 {
-		limit = min(limit, int(s.status.MaxMsgSize))
+	if p.status.MaxMsgSize > 0 {
+		limit = min(limit, int(p.status.MaxMsgSize))
 	}
 
 	// A message that exceeds the stream's capacity is acknowledged and then discarded.
-	if s.status.Discard == discardOld && s.status.MaxBytes > 0 {
-		limit = min(limit, int(s.status.MaxBytes))
+	if p.status.Discard == discardOld && p.status.MaxBytes > 0 {
+		limit = min(limit, int(p.status.MaxBytes))
 	}
 
 	return limit

@@ -4,11 +4,11 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
-	"log/slog"
 	"strconv"
 	"strings"
 	"testing"
 
+	"github.com/jackc/pgx/v5/pgtype"
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 
@@ -31,9 +31,12 @@ func TestHeaderNameRuleMatchesTheClient(t *testing.T) {
 
 func FuzzEveryRowIsStoredOrPoison(f *testing.F) {
 	addRowSeeds(f)
-	publisher, stream := openFuzzStream(f)
+
+	url := testenv.NATS(f, "max_payload: 131072").URL()
+	publisher, stream := openStream(f, url, jetstream.StreamConfig{MaxMsgs: 100})
+
 	formats := []Format{FormatEnvelope, FormatPayload, FormatCloudEvents}
-	payloadTypes := []uint32{oidText, oidJSON, oidBytea}
+	payloadTypes := []uint32{pgtype.TextOID, pgtype.JSONOID, pgtype.ByteaOID}
 
 	var lastSeq uint64
 
@@ -45,19 +48,21 @@ func FuzzEveryRowIsStoredOrPoison(f *testing.F) {
 			t.Fatal(err)
 		}
 
-		values := []string{"event_id=" + id, "headers=" + string(headers), "payload=" + payload}
+		values := row{"event_id": id, "headers": string(headers), "payload": payload}
 		for _, column := range []string{"aggregate_type", "aggregate_id", "event_type", "traceparent"} {
-			values = append(values, column+"="+attribute)
+			values[column] = attribute
 		}
 		if topic != "" {
-			values = append(values, "topic="+topic)
+			values["topic"] = topic
 		}
 
-		event := row(t, map[string]uint32{"event_id": oidText, "payload": payloadTypes[variant/3%3]}, values...)
-		message, poison := encoder(t, func(cfg *EncoderConfig) {
-			cfg.Format = formats[variant%3]
-			cfg.Source = strconv.FormatUint(lastSeq, 10) // This prevents deduplication.
-		}).Encode(event)
+		event := values.typedEvent(t, types{"event_id": pgtype.TextOID, "payload": payloadTypes[variant/3%3]})
+		encoder := NewEncoder(EncoderConfig{
+			Format: formats[variant%3],
+			Source: strconv.FormatUint(lastSeq, 10), // This prevents deduplication.
+		})
+
+		message, poison := encoder.Encode(event)
 		if poison != nil {
 			return
 		}
@@ -78,7 +83,7 @@ func FuzzEveryRowIsStoredOrPoison(f *testing.F) {
 		if stored.Subject != message.Subject || !bytes.Equal(stored.Data, message.Body()) {
 			t.Errorf("stored %.100q on %q, want %.100q on %q", stored.Data, stored.Subject, message.Body(), message.Subject)
 		}
-		if got := stored.Header.Get(hdrMsgID); got != message.ID() {
+		if got := stored.Header.Get(wire.HeaderMsgID); got != message.ID() {
 			t.Errorf("stored message ID %q, want %q", got, message.ID())
 		}
 	})
@@ -103,29 +108,4 @@ func addRowSeeds(f *testing.F) {
 			}
 		}
 	}
-}
-
-func openFuzzStream(f *testing.F) (*Stream, jetstream.Stream) {
-	f.Helper()
-
-	ctx := testenv.Context(f, testenv.Deadline)
-	url := testenv.NATS(f, "max_payload: 131072").URL()
-
-	stream, err := testenv.JetStream(f, url).CreateStream(ctx, jetstream.StreamConfig{
-		Name: "FUZZ", Subjects: []string{"outbox.>"}, MaxMsgs: 100,
-	})
-	if err != nil {
-		f.Fatal(err)
-	}
-
-	publisher, err := OpenStream(ctx, StreamConfig{
-		Client: ClientConfig{URL: url}, Name: "FUZZ", Subject: "outbox.{event_type}", InFlightMax: 100,
-		AckTimeout: testenv.Deadline, Log: slog.New(slog.DiscardHandler), Reconnected: func() {},
-	})
-	if err != nil {
-		f.Fatal(err)
-	}
-	f.Cleanup(publisher.Close)
-
-	return publisher, stream
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 
 	"github.com/jackc/pgx/v5"
@@ -12,7 +13,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // applicationName is what the servers show of our connections.
@@ -55,8 +55,8 @@ func (o *options) withSchema(ctx context.Context, work func(*pgx.Conn) error) er
 	})
 }
 
-func (o *options) withBoth(ctx context.Context, work func(*pgx.Conn, *sink.Client) error) error {
-	client, err := sink.Dial(ctx, o.nats)
+func (o *options) withBoth(ctx context.Context, work func(*pgx.Conn, *jsadmin.Client) error) error {
+	client, err := jsadmin.Dial(ctx, o.nats)
 	if err != nil {
 		return err
 	}

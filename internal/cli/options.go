@@ -15,6 +15,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/dial"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 
 	urfave "github.com/urfave/cli/v2"
@@ -28,9 +29,10 @@ import (
 // options are what commands have in common.
 type options struct {
 	config.Outbox
-	postgres pg.Config
-	database string // hosts and name, for the log
-	nats     sink.ClientConfig
+	postgres    pg.Config
+	database    string // hosts and name, for the log
+	nats        sink.ClientConfig
+	natsContext string
 
 	// detectSource means that --source was not given, so the name that the leader uses applies.
 	detectSource bool
@@ -53,7 +55,7 @@ func (o *options) commonFlags(command string) []urfave.Flag {
 		option(&o.postgres.URL, "database-url", "",
 			"PostgreSQL, `URL` or keywords, several hosts allowed (default: DATABASE_URL, else PG* variables)", anyText),
 		option(&o.nats.URL, "nats-url", "", "NATS servers, comma separated (default: NATS_URL, else "+natsURL+")", anyText),
-		option(&o.nats.Context, "nats-context", "",
+		option(&o.natsContext, "nats-context", "",
 			"a context of the nats CLI, `NAME` or file: servers, credentials, TLS, inbox prefix and JetStream domain", anyText),
 		option(&o.nats.CredsFile, "nats-creds", "", "credentials `FILE`", anyText),
 		option(&o.nats.CAFile, "nats-ca", "", "CA certificates, PEM `FILE`", anyText),
@@ -138,7 +140,7 @@ func (o *options) checkDatabaseURL() error {
 }
 
 func (o *options) checkNATS() error {
-	if err := o.nats.ReadContext(); err != nil {
+	if err := jsadmin.ApplyContext(&o.nats, o.natsContext); err != nil {
 		return err
 	}
 	o.nats.URL, o.nats.Name = cmp.Or(o.nats.URL, natsURL), o.applicationName()
@@ -159,10 +161,10 @@ func (o *options) checkNATS() error {
 			o.secrets.Add(u.User.Username()) // a token
 		}
 	}
-	if err := o.nats.Check(); err != nil {
-		return fault.NewUsage(err.Error(), "")
+	o.nats.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
+		return dial.Context(ctx, new(net.Dialer), dial.ViaNATS, network, address)
 	}
-	return nil
+	return o.nats.Validate()
 }
 
 func (o *options) newLogger() {

@@ -7,6 +7,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -42,7 +43,7 @@ func (o *options) setupCommand() *urfave.Command {
 func (o *options) provision(s setupOptions) provision.Options {
 	return provision.Options{
 		Outbox: o.Outbox, NoStream: s.noStream, NoSlot: s.noSlot, Failover: !s.noFailover, SlotTimeout: slotTimeout,
-		StreamSpec: sink.StreamSpec{
+		StreamSpec: jsadmin.StreamSpec{
 			Name: o.Stream, Subjects: sink.SubjectsFor(o.Subject), Replicas: s.replicas, MaxAge: s.maxAge, MaxBytes: s.maxBytes,
 		},
 	}
@@ -50,7 +51,7 @@ func (o *options) provision(s setupOptions) provision.Options {
 
 // withPlan connects and runs work with what is missing.
 func (o *options) withPlan(ctx context.Context, s setupOptions, work func(*provision.Plan) error) error {
-	plan := func(conn *pgx.Conn, nats *sink.Client) error {
+	plan := func(conn *pgx.Conn, nats *jsadmin.Client) error {
 		p, err := provision.MakePlan(ctx, conn, nats, o.provision(s))
 		if err != nil {
 			return err

@@ -7,9 +7,9 @@ import (
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 func (o *options) waitCommand() *urfave.Command {
@@ -26,8 +26,8 @@ func (o *options) waitCommand() *urfave.Command {
 				dialCtx, cancel := context.WithTimeout(ctx, min(timeout, 2*time.Second))
 				defer cancel()
 
-				var stream *sink.Reader
-				if client, err := sink.Dial(dialCtx, o.nats); err == nil {
+				var stream *jsadmin.Reader
+				if client, err := jsadmin.Dial(dialCtx, o.nats); err == nil {
 					defer client.Close()
 					stream = new(client.Reader(o.Stream))
 				}

@@ -9,6 +9,10 @@ func Classify(err error) *Error {
 		return classified
 	}
 
+	if classified := classifyNATS(err); classified != nil {
+		return classified
+	}
+
 	if classified := classifyPostgres(err); classified != nil {
 		return classified
 	}

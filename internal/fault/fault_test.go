@@ -16,8 +16,8 @@ func TestHintsNameOnlyCommandsThatExist(t *testing.T) {
 	command := regexp.MustCompile(`^(nats |outbox-cdc (setup|check|recover)( --[a-z-]+( [A-Z0-9]+)?)?$)`)
 
 	for code, policy := range jetStreamPolicies {
-		if policy.Hint != "" && !command.MatchString(policy.Hint) {
-			t.Errorf("JetStream error %d has hint %q", code, policy.Hint)
+		if policy.hint != "" && !command.MatchString(policy.hint) {
+			t.Errorf("JetStream error %d has hint %q", code, policy.hint)
 		}
 	}
 }
@@ -51,17 +51,9 @@ func TestSQLStateDeterminesExitCodeAndHint(t *testing.T) {
 	}
 }
 
-func TestMissingStreamSuggestsSetup(t *testing.T) {
-	const streamNotFound = 10059
-
-	if policy := JetStreamPolicy(streamNotFound); policy.Class != Operator || policy.Hint != "outbox-cdc setup" {
-		t.Errorf("got %+v", policy)
-	}
-}
-
 func TestUnknownServerErrorsRequireAnOperator(t *testing.T) {
-	if policy := JetStreamPolicy(99999); policy.Class != Operator {
-		t.Errorf("JetStream: got %+v", policy)
+	if err := classifyJetStream(CodeStreamError, 65535, nil); err.Class != Operator {
+		t.Errorf("JetStream: got class %d", err.Class)
 	}
 	if err := classifySQLState("", nil); err.Class != Operator {
 		t.Errorf("PostgreSQL: got class %d", err.Class)

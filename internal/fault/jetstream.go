@@ -1,165 +1,142 @@
 package fault
 
+import (
+	"fmt"
+
+	"github.com/nats-io/nats.go/jetstream"
+)
+
 const (
 	hintAnotherStream = "outbox-cdc setup --stream NAME"
 	hintAccountLimits = "nats account info"
 )
 
-// Policy describes how a JetStream error is handled and reported.
-type Policy struct {
-	Class Class
-
-	// Resync means that the stream is not in the expected state, so the publisher should reread its
-	// last message without delay.
-	Resync bool
-
-	// Title describes the error. It is empty if the server's message is sufficient.
-	Title string
-
-	// Hint is a command to run. It may be empty.
-	Hint string
-}
-
-// JetStreamPolicy returns the policy for a JetStream error code (err_code). An unknown code
-// requires an operator.
-func JetStreamPolicy(errorCode int) Policy {
-	if policy, ok := jetStreamPolicies[errorCode]; ok {
-		return policy
+// classifyJetStream classifies an error that JetStream reported. An unknown error code requires an
+// operator.
+func classifyJetStream(code Code, errorCode jetstream.ErrorCode, err error) *Error {
+	policy, ok := jetStreamPolicies[errorCode]
+	if !ok {
+		return NewOperator(code, "", "", err)
 	}
 
-	return Policy{Class: Operator}
+	return &Error{
+		Class: policy.class,
+		Code:  code,
+		What:  fmt.Sprintf("%v (%s)", err, policy.meaning),
+		Hint:  policy.hint,
+		Err:   err,
+	}
 }
 
-// jetStreamPolicies is keyed by the error codes in nats-server's server/errors.json.
-var jetStreamPolicies = map[int]Policy{
+// jetStreamPolicy describes how a JetStream error is handled and reported.
+type jetStreamPolicy struct {
+	class   Class
+	meaning string
+	hint    string
+}
+
+// jetStreamPolicies is keyed by the codes in nats-server's server/errors.json, few of which have a
+// constant in nats.go. It omits those that package sink turns into poison or a resynchronization.
+var jetStreamPolicies = map[jetstream.ErrorCode]jetStreamPolicy{
 	10002: {
-		Class: Transient,
-		Title: "the account's storage is exhausted",
-		Hint:  hintAccountLimits,
+		class:   Transient,
+		meaning: "the account's storage is exhausted",
+		hint:    hintAccountLimits,
 	},
 	10005: {
-		Class: Operator,
-		Title: "the cluster has too few servers for the replicas",
-		Hint:  "outbox-cdc setup --replicas 1",
+		class:   Operator,
+		meaning: "the cluster has too few servers for the replicas",
+		hint:    "outbox-cdc setup --replicas 1",
 	},
 	10008: {
-		Class: Transient,
-		Title: "JetStream is temporarily unavailable",
+		class:   Transient,
+		meaning: "JetStream is temporarily unavailable",
 	},
 	10023: {
-		Class: Transient,
-		Title: "the server's storage is exhausted",
-		Hint:  "nats server report jetstream",
+		class:   Transient,
+		meaning: "the server's storage is exhausted",
+		hint:    "nats server report jetstream",
 	},
 	10027: {
-		Class: Operator,
-		Title: "the account has reached its stream limit",
-		Hint:  hintAccountLimits,
+		class:   Operator,
+		meaning: "the account has reached its stream limit",
+		hint:    hintAccountLimits,
 	},
-	10039: {
-		Class: Operator,
-		Title: "JetStream is not enabled for the account",
-		Hint:  hintAccountLimits,
+	jetstream.JSErrCodeJetStreamNotEnabledForAccount: {
+		class:   Operator,
+		meaning: "JetStream is not enabled for the account",
+		hint:    hintAccountLimits,
 	},
 	10047: {
-		Class: Transient,
-		Title: "the server has too little storage for the stream",
-		Hint:  "outbox-cdc setup --max-bytes BYTES",
+		class:   Transient,
+		meaning: "the server has too little storage for the stream",
+		hint:    "outbox-cdc setup --max-bytes BYTES",
 	},
 	10052: {
-		Class: Operator,
-		Title: "the server rejected the stream's configuration",
-		Hint:  "outbox-cdc setup --dry-run",
+		class:   Operator,
+		meaning: "the server rejected the stream's configuration",
+		hint:    "outbox-cdc setup --dry-run",
 	},
-	10054: {
-		Class: Poison,
-		Title: "the message is larger than the stream allows",
-		Hint:  "nats stream edit STREAM --max-msg-size BYTES",
+	jetstream.JSErrCodeStreamNameInUse: {
+		class:   Operator,
+		meaning: "a stream of that name has another configuration",
+		hint:    hintAnotherStream,
 	},
-	10058: {
-		Class: Operator,
-		Title: "a stream of that name has another configuration",
-		Hint:  hintAnotherStream,
-	},
-	10059: {
-		Class: Operator,
-		Title: "the stream does not exist in this JetStream domain",
-		Hint:  "outbox-cdc setup",
+	jetstream.JSErrCodeStreamNotFound: {
+		class:   Operator,
+		meaning: "the stream does not exist in this JetStream domain",
+		hint:    "outbox-cdc setup",
 	},
 	10060: {
-		Class: Operator,
-		Title: "the subject belongs to another stream",
-		Hint:  "outbox-cdc check",
+		class:   Operator,
+		meaning: "the subject belongs to another stream",
+		hint:    "outbox-cdc check",
 	},
 	10065: {
-		Class: Operator,
-		Title: "another stream has these subjects",
-		Hint:  "nats stream ls --subject SUBJECT",
-	},
-	10071: {
-		Class:  Transient,
-		Resync: true,
-		Title:  "another publisher wrote to the stream",
+		class:   Operator,
+		meaning: "another stream has these subjects",
+		hint:    "nats stream ls --subject SUBJECT",
 	},
 	10074: {
-		Class: Operator,
-		Title: "replicas need a cluster",
-		Hint:  "outbox-cdc setup --replicas 1",
+		class:   Operator,
+		meaning: "replicas need a cluster",
+		hint:    "outbox-cdc setup --replicas 1",
 	},
 	10077: {
-		Class: Transient,
-		Title: "the stream is full",
-		Hint:  "nats stream edit STREAM --max-bytes BYTES",
-	},
-	10097: {
-		Class: Poison,
-		Title: "the headers are larger than 64 KiB",
+		class:   Transient,
+		meaning: "the stream is full",
+		hint:    "nats stream edit STREAM --max-bytes BYTES",
 	},
 	10109: {
-		Class: Operator,
-		Title: "the stream is sealed",
-		Hint:  hintAnotherStream,
+		class:   Operator,
+		meaning: "the stream is sealed",
+		hint:    hintAnotherStream,
 	},
 	10113: {
-		Class: Operator,
-		Title: "the account requires a size limit on streams",
-		Hint:  "outbox-cdc setup --max-bytes BYTES",
+		class:   Operator,
+		meaning: "the account requires a size limit on streams",
+		hint:    "outbox-cdc setup --max-bytes BYTES",
 	},
 	10118: {
-		Class: Transient,
-		Title: "the stream is offline",
+		class:   Transient,
+		meaning: "the stream is offline",
 	},
 	10122: {
-		Class: Operator,
-		Title: "the stream is larger than the account allows",
-		Hint:  "outbox-cdc setup --max-bytes BYTES",
-	},
-	10158: {
-		Class:  Transient,
-		Resync: true,
-		Title:  "the same message id is being stored",
+		class:   Operator,
+		meaning: "the stream is larger than the account allows",
+		hint:    "outbox-cdc setup --max-bytes BYTES",
 	},
 	10167: {
-		Class: Transient,
-		Title: "the stream's queue is full",
+		class:   Transient,
+		meaning: "the stream's queue is full",
 	},
 	10169: {
-		Class: Operator,
-		Title: "the stream is a counter",
-		Hint:  hintAnotherStream,
-	},
-	10205: {
-		Class:  Transient,
-		Resync: true,
-		Title:  "the stream does not allow batches",
-	},
-	10208: {
-		Class:  Transient,
-		Resync: true,
-		Title:  "the batch is not known",
+		class:   Operator,
+		meaning: "the stream is a counter",
+		hint:    hintAnotherStream,
 	},
 	10211: {
-		Class: Transient,
-		Title: "too many batches are open",
+		class:   Transient,
+		meaning: "too many batches are open",
 	},
 }

@@ -57,7 +57,7 @@ func (p *publisher) validate(e *entry) *sink.Poison {
 		return e.poison
 	}
 
-	return p.stream.NeverStores(e.message)
+	return p.stream.Validate(e.message)
 }
 
 func (p *publisher) needsDeadLetter(e *entry) bool {

@@ -11,6 +11,8 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -22,7 +24,7 @@ type simStream struct {
 	replicated               bool // a new leader may remember ids that were never stored
 	allowsFast, allowsAtomic bool
 	window                   time.Duration
-	messages                 []sink.Scanned
+	messages                 []jsadmin.MessageInfo
 	ids                      map[string]time.Time
 	ghosts                   map[string]bool // ids that are remembered and not stored
 	has                      map[string]bool // event ids
@@ -39,7 +41,7 @@ const (
 
 // store takes one message. expected is sink.AnySequence in a shared stream.
 func (s *simStream) store(header map[string]string, expected uint64) verdict {
-	id, eventID := header["Nats-Msg-Id"], header[sink.HeaderEventID]
+	id, eventID := header["Nats-Msg-Id"], header[wire.HeaderEventID]
 	at, seen := s.ids[id]
 	switch last := uint64(len(s.messages)); {
 	case seen && time.Since(at) < s.window:
@@ -48,12 +50,12 @@ func (s *simStream) store(header map[string]string, expected uint64) verdict {
 		return refused
 	}
 	s.ids[id] = time.Now()
-	s.add(sink.Scanned{Source: header[sink.HeaderSource], Position: header[sink.HeaderPosition], EventID: eventID, MessageID: id})
-	s.check(eventID, header[sink.HeaderPosition])
+	s.add(jsadmin.MessageInfo{Source: header[wire.HeaderSource], Position: header[wire.HeaderPosition], EventID: eventID, MessageID: id})
+	s.check(eventID, header[wire.HeaderPosition])
 	return stored
 }
 
-func (s *simStream) add(m sink.Scanned) {
+func (s *simStream) add(m jsadmin.MessageInfo) {
 	m.Sequence, m.StoredAt = uint64(len(s.messages)+1), time.Now()
 	s.messages = append(s.messages, m)
 }
@@ -100,7 +102,7 @@ func (s *simStream) changeLeader() {
 	for _, p := range s.w.processes {
 		for _, m := range p.late {
 			if s.replicated && s.w.rng.IntN(2) == 0 {
-				s.ghosts[m[sink.HeaderEventID]] = true
+				s.ghosts[m[wire.HeaderEventID]] = true
 			}
 		}
 		p.late = nil
@@ -118,7 +120,7 @@ type simClient struct {
 }
 
 func noAnswer() error {
-	return &fault.Error{Class: fault.Transient, Code: sink.CodeNoAnswer, What: "NATS does not answer"}
+	return &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable, What: "NATS does not answer"}
 }
 
 func (c *simClient) do(work func(*simStream) error) error {
@@ -131,7 +133,7 @@ func (c *simClient) do(work func(*simStream) error) error {
 	})
 }
 
-func (c *simClient) NeverStores(m *sink.Message) *sink.Poison {
+func (c *simClient) Validate(m *sink.Message) *sink.Poison {
 	if strings.HasSuffix(m.EventID, "large") {
 		return &sink.Poison{Code: sink.PoisonTooLarge}
 	}
@@ -186,11 +188,11 @@ func (c *simClient) Check(context.Context) (status sink.StreamStatus, err error)
 
 func (c *simClient) Status(ctx context.Context) (sink.StreamStatus, error) { return c.Check(ctx) }
 
-func (c *simClient) FirstSince(context.Context, time.Time) (*sink.Scanned, error) {
+func (c *simClient) FirstSince(context.Context, time.Time) (*jsadmin.MessageInfo, error) {
 	return nil, errors.ErrUnsupported
 }
 
-func (c *simClient) Message(_ context.Context, sequence uint64) (m *sink.Scanned, err error) {
+func (c *simClient) Message(_ context.Context, sequence uint64) (m *jsadmin.MessageInfo, err error) {
 	err = c.do(func(s *simStream) error {
 		if sequence <= uint64(len(s.messages)) {
 			m = new(s.messages[sequence-1])
@@ -200,7 +202,7 @@ func (c *simClient) Message(_ context.Context, sequence uint64) (m *sink.Scanned
 	return m, err
 }
 
-func (c *simClient) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*sink.Scanned) error) error {
+func (c *simClient) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*jsadmin.MessageInfo) error) error {
 	for sequence := firstSeq; sequence <= lastSeq; sequence++ {
 		m, err := c.Message(ctx, sequence)
 		if err != nil || m == nil {
@@ -216,7 +218,7 @@ func (c *simClient) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit fu
 // Publish stores messages, some of them, or none. What was not stored yet may be stored later, when nobody waits for it.
 func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSeq uint64) (sink.Ack, error) {
 	for i, m := range messages {
-		if why := c.NeverStores(m); why != nil && i == 0 {
+		if why := c.Validate(m); why != nil && i == 0 {
 			return sink.Ack{}, why
 		} else if why != nil {
 			messages = messages[:i]
@@ -271,7 +273,7 @@ func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSeq
 					ack.Stored++
 				}
 				if alone {
-					ack.Sequence = uint64(slices.IndexFunc(s.messages, func(stored sink.Scanned) bool { return stored.MessageID == m.ID() }) + 1)
+					ack.Sequence = uint64(slices.IndexFunc(s.messages, func(stored jsadmin.MessageInfo) bool { return stored.MessageID == m.ID() }) + 1)
 				}
 			case refused:
 				return sink.ErrResync

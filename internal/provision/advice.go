@@ -4,12 +4,12 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"log/slog"
 	"math"
 	"strings"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 
 	"github.com/jackc/pgx/v5"
 
@@ -26,7 +26,7 @@ const (
 // Check returns what `outbox-cdc check` prints: what is missing, what is wrong, what can go wrong later, and what is
 // fine. It checks the rights of the role and of the NATS user that it connects with.
 func Check(ctx context.Context, conn *pgx.Conn, cfg sink.ClientConfig, opts Options) (Findings, error) {
-	nats, natsErr := sink.Dial(ctx, cfg)
+	nats, natsErr := jsadmin.Dial(ctx, cfg)
 	if opts.NoStream = natsErr != nil; natsErr == nil {
 		defer nats.Close()
 	}
@@ -72,9 +72,8 @@ func Check(ctx context.Context, conn *pgx.Conn, cfg sink.ClientConfig, opts Opti
 
 // probe proves that the NATS user may publish, as start does. Nothing is stored.
 func probe(ctx context.Context, cfg sink.ClientConfig, opts Options) error {
-	stream, err := sink.OpenStream(ctx, sink.StreamConfig{
-		Client: cfg, Name: opts.StreamSpec.Name, Subject: opts.Subject, InFlightMax: 1, AckTimeout: 5 * time.Second,
-		Log: slog.New(slog.DiscardHandler), Reconnected: func() {},
+	stream, err := sink.NewPublisher(ctx, sink.PublisherConfig{
+		Client: cfg, Stream: opts.StreamSpec.Name, Subject: opts.Subject, AckTimeout: 5 * time.Second,
 	})
 	if err == nil {
 		stream.Close()
@@ -163,7 +162,7 @@ func (fs *Findings) advisePublication(ctx context.Context, conn *pgx.Conn, names
 }
 
 // adviseStream finds settings with which events are dropped before they are read.
-func (fs *Findings) adviseStream(ctx context.Context, nats *sink.Client, name string) error {
+func (fs *Findings) adviseStream(ctx context.Context, nats *jsadmin.Client, name string) error {
 	stream, err := nats.StreamStatus(ctx, name)
 	if err != nil || !stream.Exists {
 		return err

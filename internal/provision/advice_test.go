@@ -10,6 +10,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -19,7 +20,7 @@ import (
 func (o outbox) check(t *testing.T, natsURL string) provision.Findings {
 	t.Helper()
 	ctx := testenv.Context(t, testenv.Deadline)
-	o.opts.StreamSpec = sink.StreamSpec{Name: o.opts.Slot, Subjects: []string{"outbox.>"}}
+	o.opts.StreamSpec = jsadmin.StreamSpec{Name: o.opts.Slot, Subjects: []string{"outbox.>"}}
 	findings, err := provision.Check(ctx, o.connect(t), sink.ClientConfig{URL: natsURL}, o.opts)
 	if err != nil {
 		t.Fatal(err)

@@ -7,13 +7,13 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // CodeReceiptPrivileges marks a role that cannot write receipts. That keeps a session from
@@ -21,7 +21,7 @@ import (
 const CodeReceiptPrivileges = "receipt-privileges"
 
 // checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
-func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream sink.Reader, names config.Outbox) error {
+func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream jsadmin.Reader, names config.Outbox) error {
 	// A locked table is a finding, not a reason to hang.
 	if _, err := conn.Exec(ctx, "SET lock_timeout = '3s'"); err != nil {
 		return fmt.Errorf("set lock_timeout: %w", err)

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -23,7 +25,7 @@ func (p *Plan) planStream(ctx context.Context) error {
 	}
 
 	p.Actions = append(p.Actions, Action{Part: PartStream, Name: have.Name, Result: ResultExists})
-	p.Findings.AddError(have.Unusable(p.opts.Subject))
+	p.Findings.AddError(have.Validate(p.opts.Subject))
 	p.Findings.compareStream(p.opts.StreamSpec, have)
 	p.Findings.adviseBatches(have)
 	p.Findings.adviseDurability(have)
@@ -71,11 +73,11 @@ func (p *Plan) planNewStream(ctx context.Context) error {
 
 // createStream creates the stream and records its final configuration in action. Whether cluster
 // and account allow the default number of replicas is left to the server to decide.
-func (p *Plan) createStream(ctx context.Context, spec sink.StreamSpec, action *Action) error {
+func (p *Plan) createStream(ctx context.Context, spec jsadmin.StreamSpec, action *Action) error {
 	err := p.nats.CreateStream(ctx, spec)
 
 	usesDefaultReplicas := spec.Replicas != p.opts.StreamSpec.Replicas
-	if usesDefaultReplicas && sink.IsRejection(err) {
+	if usesDefaultReplicas && jsadmin.IsRejection(err) {
 		spec.Replicas = 1
 		err = p.nats.CreateStream(ctx, spec)
 	}
@@ -98,7 +100,7 @@ func (p *Plan) createStream(ctx context.Context, spec sink.StreamSpec, action *A
 
 // adviseBatches warns if publishing is slower than it could be.
 func (fs *Findings) adviseBatches(stream sink.StreamStatus) {
-	hint := stream.BatchHint()
+	hint := fault.BatchHint(stream)
 
 	switch {
 	case !stream.AllowBatched && !stream.AllowAtomic:
@@ -131,7 +133,7 @@ const anotherStreamHint = "outbox-cdc setup --stream NAME --subject SUBJECT"
 const codeDiffers = "stream-differs"
 
 // compareStream finds the settings that differ. What the spec leaves at 0 may be anything.
-func (fs *Findings) compareStream(spec sink.StreamSpec, have sink.StreamStatus) {
+func (fs *Findings) compareStream(spec jsadmin.StreamSpec, have sink.StreamStatus) {
 	edit, another := "nats stream edit "+spec.Name, anotherStreamHint
 	differs := func(is bool, fix, format string, args ...any) {
 		if is {
@@ -139,7 +141,7 @@ func (fs *Findings) compareStream(spec sink.StreamSpec, have sink.StreamStatus) 
 		}
 	}
 	subjects := strings.Join(spec.Subjects, ",")
-	differs(sink.Coverage(spec.Subjects, have.Subjects) == sink.CoveredPart, edit+" --subjects '"+subjects+"'",
+	differs(have.Coverage(spec.Subjects) == sink.CoveragePartial, edit+" --subjects '"+subjects+"'",
 		"subjects is %s, not %s: other events become dead letters", strings.Join(have.Subjects, ","), subjects)
 	differs(have.Retention != "limits", another, "retention is %s, not limits: events may be dropped unread or stored twice", have.Retention)
 	differs(have.Storage != "file", another, "storage is %s, not file: a restart of NATS loses events", have.Storage)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -15,11 +16,11 @@ type history interface {
 	Latest(ctx context.Context, maxNumber int64, maxSequence uint64) (Receipt, error)
 }
 
-// stream is the part of [sink.Reader] that this package uses.
+// stream is the part of [jsadmin.Reader] that this package uses.
 type stream interface {
 	Status(ctx context.Context) (sink.StreamStatus, error)
-	Message(ctx context.Context, sequence uint64) (*sink.Scanned, error)
-	FirstSince(ctx context.Context, at time.Time) (*sink.Scanned, error)
+	Message(ctx context.Context, sequence uint64) (*jsadmin.MessageInfo, error)
+	FirstSince(ctx context.Context, at time.Time) (*jsadmin.MessageInfo, error)
 }
 
 // Outcome says how a stream relates to the receipts.

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -136,8 +137,8 @@ func TestUnwrittenReceiptsHoldBackLSNAndPublisher(t *testing.T) {
 // secondlyStream has stored message n at n seconds after the Unix epoch.
 type secondlyStream struct{ stream }
 
-func (secondlyStream) FirstSince(_ context.Context, at time.Time) (*sink.Scanned, error) {
-	return &sink.Scanned{Sequence: uint64(at.Unix())}, nil
+func (secondlyStream) FirstSince(_ context.Context, at time.Time) (*jsadmin.MessageInfo, error) {
+	return &jsadmin.MessageInfo{Sequence: uint64(at.Unix())}, nil
 }
 
 func TestScanSkipsOnlyMessagesFromIdlePeriods(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -34,14 +35,14 @@ type Flow struct {
 
 // Servers is what PostgreSQL and NATS have answered.
 type Servers struct {
-	Leader      *string            `json:"leader"` // host
-	Standbys    []string           `json:"standbys"`
-	Slot        provision.SlotInfo `json:"slot"`
-	Publication Publication        `json:"publication"`
-	Stream      Stream             `json:"stream"`
-	LastEvent   *sink.Scanned      `json:"last_event"`
-	DeadLetters *int64             `json:"dead_letters"` // open ones
-	GapEvents   *int64             `json:"gap_events"`   // as of the last audit
+	Leader      *string              `json:"leader"` // host
+	Standbys    []string             `json:"standbys"`
+	Slot        provision.SlotInfo   `json:"slot"`
+	Publication Publication          `json:"publication"`
+	Stream      Stream               `json:"stream"`
+	LastEvent   *jsadmin.MessageInfo `json:"last_event"`
+	DeadLetters *int64               `json:"dead_letters"` // open ones
+	GapEvents   *int64               `json:"gap_events"`   // as of the last audit
 
 	leaderSince          *time.Time
 	letters              []store.StoredDeadLetter // the oldest open ones

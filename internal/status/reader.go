@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 
 	"github.com/jackc/pgx/v5"
@@ -40,7 +41,7 @@ type Reader struct {
 	DetectSource bool
 
 	conn   *pgx.Conn
-	client *sink.Client
+	client *jsadmin.Client
 
 	backlog    provision.Backlog
 	backlogErr error
@@ -174,7 +175,7 @@ func (r *Reader) readStream(ctx context.Context, d *Document, source string) (er
 	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
 	defer cancel()
 	if r.client == nil {
-		if r.client, err = sink.Dial(ctx, r.NATS); err != nil {
+		if r.client, err = jsadmin.Dial(ctx, r.NATS); err != nil {
 			return err
 		}
 	}
@@ -183,7 +184,7 @@ func (r *Reader) readStream(ctx context.Context, d *Document, source string) (er
 		return err
 	}
 	if d.Leader == nil || !s.Exists { // a leader has checked the stream, and knows its own --subject better
-		d.findings.AddError(s.Unusable(r.Subject))
+		d.findings.AddError(s.Validate(r.Subject))
 	}
 	if d.Stream.Exists = &s.Exists; !s.Exists {
 		return nil

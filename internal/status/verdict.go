@@ -20,7 +20,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 const (
@@ -165,7 +164,7 @@ func (d *Document) sayProblem(why *fault.Error) {
 	case why.Code == fault.CodeStreamRecreated:
 		d.say(string(why.Code), broken, "Delivery has stopped: the stream was recreated.", sentences(d.Reason))
 		next.Text = "To refill the stream from the table:"
-	case why.Code == sink.CodeNoAnswer:
+	case why.Code == fault.CodeNATSUnreachable:
 		d.say("nats-away", broken, sentences("NATS does not answer", d.waiting()), d.kept()+" They go out in order as soon as NATS is back.")
 		next = Next{askYourself, "nats server check connection --server " + d.Way[at].Place}
 	case why.Class == fault.Transient && at == atPostgres && !fault.NeedsRecover(why) && postgresAway(why):

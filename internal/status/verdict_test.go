@@ -8,7 +8,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/provision"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // The common states are tested from outside, in internal/test/e2e. These would need gigabytes of WAL there.
@@ -22,7 +21,7 @@ func TestExitCodeAfterALongOutage(t *testing.T) {
 	}{
 		{"stalled", 1, 0, Servers{Leader: new("a")}},
 		{"delivering", 0, 5000, Servers{Leader: new("a")}},
-		{"nats-away", 3, 0, Servers{findings: atRisk, natsErr: &fault.Error{Class: fault.Transient, Code: sink.CodeNoAnswer}}},
+		{"nats-away", 3, 0, Servers{findings: atRisk, natsErr: &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable}}},
 	} {
 		d := Document{At: time.Now(), Servers: c.servers, Flow: Flow{EventsPerSecond: &c.rate}}
 		d.Slot.LagBytes = new(int64(1 << 30))

@@ -8,18 +8,18 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // readMessages copies this source's messages from firstSeq through lastSeq into
 // pg_temp.outbox_message. It also passes each to observe, unless that is nil.
-func (c *comparison) readMessages(ctx context.Context, s stream, firstSeq, lastSeq uint64, observe func(*sink.Scanned)) error {
+func (c *comparison) readMessages(ctx context.Context, s stream, firstSeq, lastSeq uint64, observe func(*jsadmin.MessageInfo)) error {
 	c.progress.begin("reading the stream", int64(lastSeq)-int64(firstSeq)+1)
 
 	messages := &tempTableWriter{conn: c.conn, table: "outbox_message", columns: []string{"event_id", "sequence", "is_original"}}
 
-	err := s.Scan(ctx, firstSeq, lastSeq, func(m *sink.Scanned) error {
+	err := s.Scan(ctx, firstSeq, lastSeq, func(m *jsadmin.MessageInfo) error {
 		c.progress.set(int64(m.Sequence - firstSeq + 1))
 
 		if _, source, _ := strings.Cut(m.Source, "/"); source != c.SourceName || m.EventID == "" {

@@ -11,15 +11,15 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Wait returns once every row committed before the call has a receipt or a dead letter. If the
 // stream is given and reachable, it must also agree with the receipts. Wait returns a [GapError]
 // if the slot has skipped rows. After the timeout it returns a transient error, unless the stream
 // is missing or was recreated.
-func (d Delivery) Wait(ctx context.Context, conn *pgx.Conn, stream *sink.Reader, timeout time.Duration) error {
+func (d Delivery) Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, timeout time.Duration) error {
 	c, err := d.newComparison(ctx, conn)
 	if err != nil {
 		return err
@@ -55,7 +55,7 @@ func (d Delivery) Wait(ctx context.Context, conn *pgx.Conn, stream *sink.Reader,
 }
 
 // awaitDelivery waits for the slot and for a restore. It returns the slot as last seen, or nil.
-func (c *comparison) awaitDelivery(ctx context.Context, stream *sink.Reader) (last *slotProgress, err error) {
+func (c *comparison) awaitDelivery(ctx context.Context, stream *jsadmin.Reader) (last *slotProgress, err error) {
 	barrierLSN, err := c.writeBarrier(ctx)
 	if err != nil {
 		return nil, err
@@ -79,7 +79,7 @@ func (c *comparison) awaitDelivery(ctx context.Context, stream *sink.Reader) (la
 }
 
 // isStreamComplete reports whether no delivered event is known to be missing from the stream.
-func (c *comparison) isStreamComplete(ctx context.Context, stream *sink.Reader) (bool, error) {
+func (c *comparison) isStreamComplete(ctx context.Context, stream *jsadmin.Reader) (bool, error) {
 	if c.streamDamage(ctx, stream) != nil {
 		return false, nil //nolint:nilerr // A forwarder may still repair the stream.
 	}
@@ -91,7 +91,7 @@ func (c *comparison) isStreamComplete(ctx context.Context, stream *sink.Reader) 
 
 // streamDamage returns an error if the stream is known to be missing, rolled back or recreated.
 // An unreachable stream is not an error, because the receipts suffice.
-func (c *comparison) streamDamage(ctx context.Context, stream *sink.Reader) error {
+func (c *comparison) streamDamage(ctx context.Context, stream *jsadmin.Reader) error {
 	if stream == nil {
 		return nil
 	}

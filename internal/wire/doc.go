@@ -1,7 +1,5 @@
-// Package wire holds the rules of NATS that an event has to keep, and what the
-// forwarder reserves for itself: which subjects and header names a row may ask for.
+// Package wire defines the header names of published events and the rules for subjects and headers.
 //
-// It owns these rules for both ends, so that what package outbox accepts is what package
-// sink publishes. It is pure, imports the standard library alone, and knows neither
-// events nor connections.
+// Producers, the forwarder and consumers share it, so that what package outbox accepts is what
+// package sink publishes and package inbox reads. It imports only the standard library.
 package wire

@@ -1,26 +1,88 @@
 package wire
 
-import "strings"
+import (
+	"slices"
+	"strings"
+)
 
-// HeaderBytesMax is the most that JetStream stores of a message's headers.
-const HeaderBytesMax = 65535
+// Headers that identify an event. NATS header names are case-sensitive.
+const (
+	HeaderMsgID       = "Nats-Msg-Id"
+	HeaderPosition    = "Outbox-Position"
+	HeaderSource      = "Outbox-Source"
+	HeaderEventID     = "Outbox-Event-Id"
+	HeaderRepublished = "Outbox-Republished"
+)
 
-// ownHeaders are the names that the forwarder or the server sets, in lower case, but for
-// traceparent, which a row may give in either place.
-var ownHeaders = map[string]bool{
-	"outbox-position": true, "outbox-source": true, "outbox-event-id": true, "outbox-republished": true,
-	"outbox-event-type": true, "outbox-event-version": true, "outbox-aggregate-type": true, "outbox-aggregate-id": true,
-	"outbox-aggregate-version": true, "outbox-occurred-at": true, "outbox-payload-null": true,
+// Headers that carry an event's attributes in the formats without an envelope.
+const (
+	HeaderEventType        = "Outbox-Event-Type"
+	HeaderEventVersion     = "Outbox-Event-Version"
+	HeaderAggregateType    = "Outbox-Aggregate-Type"
+	HeaderAggregateID      = "Outbox-Aggregate-Id"
+	HeaderAggregateVersion = "Outbox-Aggregate-Version"
+	HeaderOccurredAt       = "Outbox-Occurred-At"
+	HeaderPayloadNull      = "Outbox-Payload-Null"
+)
 
-	// Clients read the status line of a message of the server under these names, and take
-	// a message with an empty body that has one for such a message.
-	"status": true, "description": true,
+// Standard headers, which a row's headers column may also set.
+const (
+	HeaderTraceparent = "traceparent"
+	HeaderContentType = "Content-Type"
+)
+
+// Attributes of CloudEvents in binary mode.
+const (
+	HeaderCESpecVersion = "ce-specversion"
+	HeaderCEID          = "ce-id"
+	HeaderCESource      = "ce-source"
+	HeaderCEType        = "ce-type"
+	HeaderCESubject     = "ce-subject"
+	HeaderCETime        = "ce-time"
+)
+
+// Headers under which clients expose the status line of a server's control message. They mistake
+// any empty message with such a header for a control message.
+const (
+	HeaderStatus      = "Status"
+	HeaderDescription = "Description"
+)
+
+// IsRequestedCopy reports whether a value of [HeaderRepublished] denotes an additional copy of an
+// event. A recovery does not: it publishes only events that the stream is missing.
+func IsRequestedCopy(republished string) bool {
+	return republished != "" && republished != "recover"
 }
 
-// ReservedHeader reports whether the name of a header is not a row's to set.
+// MaxHeaderBytes is JetStream's limit on the total size of a message's headers.
+const MaxHeaderBytes = 65535
+
+var reservedHeaders = []string{
+	HeaderPosition,
+	HeaderSource,
+	HeaderEventID,
+	HeaderRepublished,
+	HeaderEventType,
+	HeaderEventVersion,
+	HeaderAggregateType,
+	HeaderAggregateID,
+	HeaderAggregateVersion,
+	HeaderOccurredAt,
+	HeaderPayloadNull,
+	HeaderStatus,
+	HeaderDescription,
+}
+
+// ReservedHeader reports whether only the forwarder or the server may set a header. It ignores case.
 func ReservedHeader(name string) bool {
-	lower := strings.ToLower(name)
-	return strings.HasPrefix(lower, "nats-") || strings.HasPrefix(lower, "kv-") || ownHeaders[lower]
+	name = strings.ToLower(name)
+	if strings.HasPrefix(name, "nats-") || strings.HasPrefix(name, "kv-") {
+		return true
+	}
+
+	return slices.ContainsFunc(reservedHeaders, func(reserved string) bool {
+		return len(name) == len(reserved) && strings.EqualFold(name, reserved)
+	})
 }
 
 // headerDelimiters are the printable ASCII characters that nats.go rejects in a header name.
@@ -28,51 +90,63 @@ const headerDelimiters = `"(),/:;<=>?@[\]{}`
 
 // ValidHeaderName reports whether nats.go, which is stricter than the server, accepts a header name.
 func ValidHeaderName(name string) bool {
-	if name == "" || strings.ContainsAny(name, headerDelimiters) {
-		return false
-	}
-	for i := range len(name) {
-		if c := name[i]; c <= ' ' || c >= 0x7f {
-			return false
-		}
-	}
-	return true
+	return name != "" && isPrintableASCII(name) && !strings.ContainsAny(name, headerDelimiters+" ")
 }
 
-// AppendHeaderValue writes a value such that nothing in it can end the header
-// line, and nothing of it is lost to the trimming of clients: control characters
-// and blanks at the ends are percent-encoded.
+// AppendHeaderValue appends a header value to b. It percent-encodes control characters, which could
+// terminate the line, and a space at either end, which clients would trim.
 func AppendHeaderValue[T string | []byte](b []byte, value T) []byte {
-	if isPlain(value) { // as nearly all are
+	if len(value) == 0 {
+		return b
+	}
+
+	last := len(value) - 1
+	isPadded := value[0] == ' ' || value[last] == ' '
+	if !isPadded && isPrintableASCII(value) {
 		return append(b, value...)
 	}
+
 	for i := range len(value) {
 		c := value[i]
-		atEnd := i == 0 || i == len(value)-1
-		second := i > 0 && value[i-1] == 0xc2 && c < 0xa0 // of a C1 control character in UTF-8
-		first := c == 0xc2 && i+1 < len(value) && value[i+1] < 0xa0
-		if c < ' ' || c == 0x7f || (c == ' ' && atEnd) || first || second {
+		isPadding := c == ' ' && (i == 0 || i == last)
+		isControl := isASCIIControl(c) || startsC1Control(value, i) || startsC1Control(value, i-1)
+
+		if isPadding || isControl {
 			b = AppendPercent(b, c)
 		} else {
 			b = append(b, c)
 		}
 	}
+
 	return b
 }
 
-// isPlain reports whether a value is printable ASCII without a blank at an end.
-func isPlain[T string | []byte](value T) bool {
+// AppendPercent appends the percent-encoding of c to b.
+func AppendPercent(b []byte, c byte) []byte {
+	const hexDigits = "0123456789ABCDEF"
+
+	return append(b, '%', hexDigits[c>>4], hexDigits[c&0xf])
+}
+
+func isPrintableASCII[T string | []byte](value T) bool {
 	for i := range len(value) {
-		if c := value[i]; c < ' ' || c >= 0x7f {
+		if c := value[i]; c < ' ' || c > '~' {
 			return false
 		}
 	}
-	return len(value) == 0 || value[0] != ' ' && value[len(value)-1] != ' '
+
+	return true
 }
 
-const upperHex = "0123456789ABCDEF"
+func isASCIIControl(c byte) bool {
+	return c < ' ' || c == 0x7f
+}
 
-// AppendPercent writes a byte percent-encoded.
-func AppendPercent(b []byte, c byte) []byte {
-	return append(b, '%', upperHex[c>>4], upperHex[c&15])
+// startsC1Control reports whether the two bytes at index i encode one of U+0080 to U+009F.
+func startsC1Control[T string | []byte](value T, i int) bool {
+	if i < 0 || i+1 >= len(value) {
+		return false
+	}
+
+	return value[i] == 0xc2 && value[i+1] < 0xa0
 }

@@ -16,18 +16,19 @@ var allowed = map[string]string{
 	"migrations":  "internal/pg",
 	"decode":      "",
 	"checkpoint":  "",
-	"sink":        "decode internal/dial internal/fault internal/wire",
+	"sink":        "decode internal/wire",
 
-	"internal/forwarder": "internal/pg internal/config checkpoint decode replication sink internal/fault internal/provision internal/receipt internal/store",
-	"internal/status":    "internal/pg internal/config decode replication sink internal/fault internal/forwarder internal/provision internal/receipt internal/store",
-	"internal/fault":     "decode replication internal/pg",
+	"internal/forwarder": "internal/pg internal/config checkpoint decode replication sink internal/jsadmin internal/fault internal/provision internal/receipt internal/store",
+	"internal/status":    "internal/pg internal/config decode replication sink internal/jsadmin internal/fault internal/forwarder internal/provision internal/receipt internal/store",
+	"internal/fault":     "sink decode replication internal/pg",
+	"internal/jsadmin":   "sink internal/fault internal/wire",
 	"internal/config":    "decode",
 	"internal/web":       "internal/forwarder internal/status",
-	"internal/provision": "internal/pg internal/config decode replication sink migrations internal/fault internal/receipt internal/store",
-	"internal/store":     "internal/pg internal/config decode sink internal/fault internal/receipt",
-	"internal/receipt":   "decode sink internal/fault",
-	"internal/drill":     "internal/pg internal/config decode replication sink internal/devstack internal/dial internal/fault internal/provision",
-	"internal/cli": "internal/pg internal/dial internal/config decode replication sink migrations internal/devstack internal/drill internal/fault internal/forwarder " +
+	"internal/provision": "internal/pg internal/config decode replication sink internal/jsadmin migrations internal/fault internal/receipt internal/store",
+	"internal/store":     "internal/pg internal/config decode sink internal/jsadmin internal/fault internal/receipt",
+	"internal/receipt":   "decode sink internal/jsadmin internal/fault",
+	"internal/drill":     "internal/pg internal/config decode replication sink internal/jsadmin internal/devstack internal/dial internal/fault internal/provision",
+	"internal/cli": "internal/pg internal/dial internal/config decode replication sink internal/jsadmin migrations internal/devstack internal/dial internal/drill internal/fault internal/forwarder " +
 		"internal/provision internal/status internal/redact internal/store internal/web",
 	"": "internal/cli",
 
@@ -45,7 +46,7 @@ var allowed = map[string]string{
 
 // libraries are imported by these packages alone, so that none of their types goes through the pipeline.
 var libraries = map[string]string{
-	"github.com/nats-io/nats.go":       "sink inbox internal/drill internal/test/testenv internal/test/bench/bareloop examples/billing",
+	"github.com/nats-io/nats.go":       "sink inbox internal/jsadmin internal/drill internal/test/testenv internal/test/bench/bareloop examples/billing",
 	"github.com/jackc/pgx/v5/pgproto3": "replication internal/test/bench/bareloop",
 	"github.com/urfave/cli/v2":         "internal/cli",
 }

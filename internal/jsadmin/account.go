@@ -1,11 +1,11 @@
-package sink
+package jsadmin
 
 import (
 	"context"
 	"fmt"
 	"math"
 
-	"github.com/nats-io/nats.go/jetstream"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // StorageLimits are an account's limits on a file stream. Sizes are in bytes per replica, and
@@ -26,8 +26,8 @@ type StorageLimits struct {
 func (c *Client) StorageLimits(ctx context.Context, replicas int) StorageLimits {
 	limits := StorageLimits{Quota: math.MaxInt64, Available: math.MaxInt64}
 
-	account := c.accountInfo(ctx)
-	if account == nil {
+	account, err := c.AccountInfo(ctx)
+	if err != nil {
 		return limits
 	}
 
@@ -54,16 +54,16 @@ func (c *Client) StorageLimits(ctx context.Context, replicas int) StorageLimits 
 
 // JetStreamVersion returns the oldest release series with the features of the server that creates
 // streams. Behind a leaf node that is not the connected server, whose version is only the fallback.
-func (c *Client) JetStreamVersion(ctx context.Context) ServerVersion {
-	account := c.accountInfo(ctx)
-	if account == nil {
-		return ServerVersion(c.nc.ConnectedServerVersion())
+func (c *Client) JetStreamVersion(ctx context.Context) sink.ServerVersion {
+	account, err := c.AccountInfo(ctx)
+	if err != nil {
+		return sink.ServerVersion(c.JetStream().Conn().ConnectedServerVersion())
 	}
 
 	// The levels are the values of JSApiLevel in nats-server.
 	switch account.API.Level {
 	case 0:
-		return legacyVersion
+		return sink.LegacyVersion
 	case 1:
 		return "2.11"
 	case 2, 3:
@@ -71,21 +71,4 @@ func (c *Client) JetStreamVersion(ctx context.Context) ServerVersion {
 	default:
 		return "2.14"
 	}
-}
-
-// accountInfo returns nil on failure: the permission to publish to $JS.API.INFO is optional, and
-// any other problem also affects the caller's next request.
-func (c *Client) accountInfo(ctx context.Context) *jetstream.AccountInfo {
-	ctx, cancel := context.WithTimeout(ctx, apiTimeout)
-	defer cancel()
-
-	earlier := c.asyncErr.Load()
-	account, err := c.js.AccountInfo(ctx)
-	if err != nil {
-		// A permission violation of this request must not be blamed for later failures.
-		c.asyncErr.Store(earlier)
-		return nil
-	}
-
-	return account
 }

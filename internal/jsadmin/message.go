@@ -1,0 +1,63 @@
+package jsadmin
+
+import (
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/nats-io/nats.go"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
+)
+
+// MessageInfo describes a stored message. A field is empty if the message does not have its header.
+type MessageInfo struct {
+	Sequence    uint64    `json:"sequence"`
+	Subject     string    `json:"subject"`
+	StoredAt    time.Time `json:"stored_at"`
+	Position    string    `json:"position"`
+	EventID     string    `json:"event_id"`
+	MessageID   string    `json:"-"`
+	Source      string    `json:"-"`
+	AggregateID string    `json:"-"`
+	Republished string    `json:"-"`
+}
+
+func newMessageInfo(sequence uint64, subject string, storedAt time.Time, header nats.Header) *MessageInfo {
+	return &MessageInfo{
+		Sequence:    sequence,
+		Subject:     subject,
+		StoredAt:    storedAt,
+		Position:    header.Get(wire.HeaderPosition),
+		EventID:     eventIDOf(header),
+		MessageID:   header.Get(wire.HeaderMsgID),
+		Source:      header.Get(wire.HeaderSource),
+		AggregateID: header.Get(wire.HeaderAggregateID),
+		Republished: header.Get(wire.HeaderRepublished),
+	}
+}
+
+// eventIDOf returns the event ID as it is in the row. A percent sign in Outbox-Event-Id may or may
+// not begin an escape, whereas the encoding in Nats-Msg-Id is reversible.
+func eventIDOf(header nats.Header) string {
+	id := header.Get(wire.HeaderEventID)
+	if !strings.Contains(id, "%") {
+		return id
+	}
+
+	_, encoded, found := strings.Cut(header.Get(wire.HeaderMsgID), "/")
+	encoded, _, _ = strings.Cut(encoded, "~")
+
+	decoded, err := url.PathUnescape(encoded)
+	if !found || err != nil {
+		return id
+	}
+
+	return decoded
+}
+
+// IsRequestedCopy reports whether the message stems from a replay, retry or repair, so that the
+// stream may legitimately contain its event more than once.
+func (m *MessageInfo) IsRequestedCopy() bool {
+	return wire.IsRequestedCopy(m.Republished)
+}

@@ -1,0 +1,227 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
+)
+
+// ClientConfig specifies how to connect to NATS. Every field is optional.
+type ClientConfig struct {
+	// URL is a comma-separated list of servers. Special characters in credentials must be
+	// percent-encoded. Defaults to nats://127.0.0.1:4222.
+	URL string
+
+	// Name identifies the connection in the server's monitoring.
+	Name string
+
+	// User and Password, or Token, authenticate the connection unless the URL has credentials.
+	User     string
+	Password string
+	Token    string
+
+	// CredsFile is the path of a credentials file with a user JWT and its seed.
+	CredsFile string
+
+	// NKeyFile is the path of a file with an NKey seed.
+	NKeyFile string
+
+	// CAFile is the path of a PEM file with the trusted root certificates. Defaults to the system's.
+	CAFile string
+
+	// CertFile and KeyFile are the paths of the PEM files of a client certificate.
+	CertFile string
+	KeyFile  string
+
+	// TLSFirst starts the TLS handshake before the server's INFO, as handshake_first requires.
+	TLSFirst bool
+
+	// InboxPrefix is the prefix of reply subjects. Defaults to "_INBOX".
+	InboxPrefix string
+
+	// Domain is the JetStream domain. Defaults to that of the connected server.
+	Domain string
+
+	// DialFunc opens network connections. Defaults to [net.Dialer.DialContext].
+	DialFunc func(ctx context.Context, network, address string) (net.Conn, error)
+}
+
+// Validate checks the configuration and reads the files that it names, without connecting. The
+// error is a *[ConfigError].
+func (cfg ClientConfig) Validate() error {
+	_, err := cfg.options()
+
+	return err
+}
+
+// String returns the URLs of the servers without credentials.
+func (cfg ClientConfig) String() string {
+	servers, ok := cfg.servers()
+	if !ok {
+		return "(invalid URL)"
+	}
+
+	return strings.Join(servers, ",")
+}
+
+// LogValue implements [slog.LogValuer], so that logging a configuration reveals no credentials.
+func (cfg ClientConfig) LogValue() slog.Value {
+	return slog.StringValue(cfg.String())
+}
+
+// servers returns the scheme and address of each server. It rejects URLs in which an unescaped
+// delimiter may have turned a part of a password into an address, because errors quote addresses.
+func (cfg ClientConfig) servers() (servers []string, ok bool) {
+	entries := strings.Split(cmp.Or(cfg.URL, nats.DefaultURL), ",")
+
+	for _, entry := range entries {
+		// This is what remains of "nats://to,ken@host" after the comma.
+		if startsWithCredentials(entry) && !startsWithCredentials(entries[0]) {
+			return nil, false
+		}
+
+		entry = strings.TrimSpace(entry)
+		if !strings.Contains(entry, "://") {
+			entry = "nats://" + entry
+		}
+
+		u, err := url.Parse(entry)
+		if err != nil || u.Host == "" {
+			return nil, false
+		}
+
+		isKnownScheme := slices.Contains([]string{"nats", "tls", "ws", "wss"}, u.Scheme)
+		hasSplitPassword := strings.Contains(u.EscapedPath()+u.RawQuery+u.Fragment, "@")
+		if !isKnownScheme || hasSplitPassword {
+			return nil, false
+		}
+
+		servers = append(servers, u.Scheme+"://"+u.Host)
+	}
+
+	return servers, true
+}
+
+func startsWithCredentials(server string) bool {
+	return strings.Contains(server, "@") && !strings.Contains(server, "://")
+}
+
+func (cfg ClientConfig) apiPrefix() string {
+	if cfg.Domain == "" {
+		return jetstream.DefaultAPIPrefix
+	}
+
+	return "$JS." + cfg.Domain + ".API."
+}
+
+// options validates the configuration and translates it for nats.go.
+func (cfg ClientConfig) options() (nats.Options, error) {
+	options := nats.GetDefaultOptions()
+
+	if _, ok := cfg.servers(); !ok {
+		return options, invalidField(FieldURL, "not a valid URL")
+	}
+	if cfg.Domain != "" && !isSubjectToken(cfg.Domain) {
+		return options, invalidField(FieldDomain, "%q is not a valid name", cfg.Domain)
+	}
+
+	for server := range strings.SplitSeq(cmp.Or(cfg.URL, nats.DefaultURL), ",") {
+		options.Servers = append(options.Servers, strings.TrimSpace(server))
+	}
+
+	options.Name = cfg.Name
+	options.User = cfg.User
+	options.Password = cfg.Password
+	options.Token = cfg.Token
+	options.TLSHandshakeFirst = cfg.TLSFirst
+	options.Secure = cfg.TLSFirst
+
+	if cfg.InboxPrefix != "" {
+		if err := nats.CustomInboxPrefix(cfg.InboxPrefix)(&options); err != nil {
+			return options, invalidField(FieldInboxPrefix, "%q: %w", cfg.InboxPrefix, err)
+		}
+	}
+
+	err := cfg.loadFiles(&options)
+
+	return options, err
+}
+
+func isSubjectToken(name string) bool {
+	return wire.InvalidSubject(name) == "" && !strings.Contains(name, ".")
+}
+
+// loadFiles applies the options that name files. nats.go reads each file to check it, and again
+// whenever it connects.
+func (cfg ClientConfig) loadFiles(options *nats.Options) error {
+	if cfg.CredsFile != "" {
+		if err := nats.UserCredentials(cfg.CredsFile)(options); err != nil {
+			return fileError(FieldCredsFile, err, cfg.CredsFile)
+		}
+	}
+
+	if cfg.NKeyFile != "" {
+		option, err := nats.NkeyOptionFromSeed(cfg.NKeyFile)
+		if err == nil {
+			err = option(options)
+		}
+		if err != nil {
+			return fileError(FieldNKeyFile, err, cfg.NKeyFile)
+		}
+	}
+
+	if cfg.CAFile != "" {
+		if err := nats.RootCAs(cfg.CAFile)(options); err != nil {
+			return fileError(FieldCAFile, err, cfg.CAFile)
+		}
+	}
+
+	if (cfg.CertFile == "") != (cfg.KeyFile == "") {
+		return invalidField(FieldCertFile, "a client certificate and its key must be given together")
+	}
+	if cfg.CertFile != "" {
+		if err := nats.ClientCert(cfg.CertFile, cfg.KeyFile)(options); err != nil {
+			return fileError(FieldCertFile, err, cfg.CertFile, cfg.KeyFile)
+		}
+	}
+
+	return nil
+}
+
+// fileError describes a failure to load files. Passing a secret in place of its path is a common
+// mistake, and the cause quotes the path, so the cause is kept only for what is clearly a path.
+func fileError(field Field, cause error, paths ...string) error {
+	if !slices.ContainsFunc(paths, mayBeSecret) {
+		return &ConfigError{Field: field, Err: cause}
+	}
+
+	err := errors.New("cannot load the file (expected a path, not the file's contents)")
+	if pathErr, ok := errors.AsType[*fs.PathError](cause); ok {
+		err = fmt.Errorf("%w: %w", err, pathErr.Err)
+	}
+
+	return &ConfigError{Field: field, Err: err}
+}
+
+// mayBeSecret reports whether a supposed path could be a JWT, a seed or a PEM block, possibly in
+// base64. None of those starts with a slash or ends in a short extension.
+func mayBeSecret(path string) bool {
+	extension := filepath.Ext(path)
+	hasExtension := extension != "" && len(extension) <= len(".creds")
+	looksLikePath := filepath.IsAbs(path) || hasExtension
+
+	return !looksLikePath || strings.Contains(path, "\n")
+}

@@ -1,0 +1,67 @@
+package sink_test
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// nextEvent takes the place of a [decode.Decoder] that reads from a replication slot.
+func nextEvent() *decode.Event {
+	return sink.DecodeRow(map[string]string{
+		"event_id":       "0f0e0d0c-0b0a-4908-8706-050403020100",
+		"aggregate_type": "order",
+		"event_type":     "placed",
+		"payload":        `{"total": 42}`,
+	})
+}
+
+func ExampleEncoder() {
+	encoder := sink.NewEncoder(sink.EncoderConfig{Format: sink.FormatPayload})
+
+	message, poison := encoder.Encode(nextEvent())
+	if poison != nil {
+		fmt.Println("dead letter:", poison.Code)
+		return
+	}
+
+	fmt.Println(message.Subject)
+	fmt.Println(message.ID())
+	fmt.Println(string(message.Body()))
+
+	// Output:
+	// outbox.order.placed
+	// 0f0e0d0c-0b0a-4908-8706-050403020100
+	// {"total": 42}
+}
+
+// This example requires a local server with a stream OUTBOX on the subjects "outbox.>".
+func ExamplePublisher() {
+	ctx := context.Background()
+
+	publisher, err := sink.NewPublisher(ctx, sink.PublisherConfig{Stream: "OUTBOX"})
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+	defer publisher.Close()
+
+	message, poison := sink.NewEncoder(sink.EncoderConfig{}).Encode(nextEvent())
+	if poison != nil {
+		fmt.Println("dead letter:", poison.Code)
+		return
+	}
+
+	// Each call publishes as many of the messages as fit in one batch.
+	for pending := []*sink.Message{message}; len(pending) > 0; {
+		ack, err := publisher.Publish(ctx, pending, sink.AnySequence)
+		if err != nil {
+			fmt.Println(err)
+			return
+		}
+
+		pending = pending[ack.Stored:]
+	}
+}

@@ -1,0 +1,219 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"regexp"
+	"time"
+
+	"github.com/nats-io/nats.go"
+)
+
+const defaultAckTimeout = 5 * time.Second
+
+// PublisherConfig configures a [Publisher].
+type PublisherConfig struct {
+	// Client configures the publisher's connection.
+	Client ClientConfig
+
+	// Stream is the name of an existing stream. It is required.
+	Stream string
+
+	// Subject is the subject template of the messages. The stream has to cover at least some of its
+	// subjects. Defaults to [DefaultTemplate].
+	Subject string
+
+	// AckTimeout is how long the stream may stay silent while an acknowledgement is due. Defaults to
+	// 5 seconds.
+	AckTimeout time.Duration
+
+	// OnReconnect, if set, is called in another goroutine after each reconnect. It must not block.
+	OnReconnect func()
+
+	// OnNoBatches, if set, is called the first time that the stream is found to allow no batches, in
+	// which case every message costs a round trip.
+	OnNoBatches func(StreamStatus)
+}
+
+func (cfg PublisherConfig) validate() error {
+	if !isSubjectToken(cfg.Stream) {
+		return invalidField(FieldStream, "%q is not a valid name", cfg.Stream)
+	}
+	if err := checkTemplateSyntax(cfg.Subject); err != nil {
+		return &ConfigError{Field: FieldSubject, Err: err}
+	}
+	if cfg.AckTimeout < 0 {
+		return invalidField(FieldAckTimeout, "%s is negative", cfg.AckTimeout)
+	}
+
+	return nil
+}
+
+// Publisher publishes messages to one stream, in order, over its own connection. It is not safe for
+// concurrent use.
+type Publisher struct {
+	cfg    PublisherConfig
+	client *Client
+	tuner  tuner
+
+	// status is the result of the last successful Check.
+	status            StreamStatus
+	reportedNoBatches bool
+
+	// inbox is the prefix of all reply subjects.
+	inbox     string
+	responses chan response
+	changed   chan struct{}
+}
+
+// NewPublisher connects to NATS and verifies that messages can be published. It blocks and fails
+// like [Dial], [Publisher.Check] and [Publisher.Probe]. The caller must close the publisher.
+func NewPublisher(ctx context.Context, cfg PublisherConfig) (*Publisher, error) {
+	cfg.Subject = cmp.Or(cfg.Subject, DefaultTemplate)
+	cfg.AckTimeout = cmp.Or(cfg.AckTimeout, defaultAckTimeout)
+
+	if err := cfg.validate(); err != nil {
+		return nil, err
+	}
+
+	client, err := Dial(ctx, cfg.Client)
+	if err != nil {
+		return nil, err
+	}
+
+	p := &Publisher{
+		cfg:       cfg,
+		client:    client,
+		tuner:     newTuner(),
+		inbox:     client.nc.NewInbox(),
+		responses: make(chan response, 2*maxFastBatch),
+		changed:   make(chan struct{}, 1),
+	}
+
+	if err := p.start(ctx); err != nil {
+		p.Close()
+		return nil, err
+	}
+
+	return p, nil
+}
+
+func (p *Publisher) start(ctx context.Context) error {
+	p.watchConnection()
+
+	sub, err := p.client.nc.Subscribe(p.inbox+".>", p.receive)
+	if err != nil {
+		return unreachable("subscribe", err)
+	}
+
+	// The handler never blocks, and a response dropped by nats.go would cause a timeout.
+	if err := sub.SetPendingLimits(-1, -1); err != nil {
+		return unreachable("subscribe", err)
+	}
+
+	if _, err := p.Check(ctx); err != nil {
+		return err
+	}
+
+	return p.Probe(ctx)
+}
+
+func (p *Publisher) watchConnection() {
+	p.client.nc.SetDisconnectErrHandler(func(*nats.Conn, error) {
+		p.signalChange()
+	})
+
+	p.client.nc.SetReconnectHandler(func(*nats.Conn) {
+		if p.cfg.OnReconnect != nil {
+			p.cfg.OnReconnect()
+		}
+		p.signalChange()
+	})
+}
+
+func (p *Publisher) signalChange() {
+	select {
+	case p.changed <- struct{}{}:
+	default:
+	}
+}
+
+// Changed returns a channel that receives a value after a disconnect or reconnect. A value that is
+// left there fails the next Publish or Probe with [ErrUnreachable].
+func (p *Publisher) Changed() <-chan struct{} {
+	return p.changed
+}
+
+// Client returns the publisher's connection, for reading the stream after [ErrResync].
+func (p *Publisher) Client() *Client {
+	return p.client
+}
+
+// Close closes the connection. Messages in flight may or may not be stored.
+func (p *Publisher) Close() {
+	p.client.Close()
+}
+
+// Check reads the stream's status from its leader, and applies its limits and modes to later
+// publishes. The error is a *[StreamError] or an *[Error].
+func (p *Publisher) Check(ctx context.Context) (StreamStatus, error) {
+	if !p.client.nc.IsConnected() {
+		return StreamStatus{}, unreachable("check stream", errConnectionLost)
+	}
+
+	status, err := p.client.LeaderStatus(ctx, p.cfg.Stream)
+	if err != nil {
+		return status, err
+	}
+	if err := status.Validate(p.cfg.Subject); err != nil {
+		return status, err
+	}
+
+	p.status = status
+	if !status.AllowBatched && !status.AllowAtomic {
+		p.reportNoBatches()
+	}
+
+	return status, nil
+}
+
+func (p *Publisher) reportNoBatches() {
+	if p.cfg.OnNoBatches != nil && !p.reportedNoBatches {
+		p.reportedNoBatches = true
+		p.cfg.OnNoBatches(p.status)
+	}
+}
+
+// Probe publishes a message that the stream must reject, because it expects another stream. The
+// rejection proves that the user may publish, that a stream listens, and that its responses arrive.
+// Probe blocks for up to AckTimeout. The error is an *[Error].
+func (p *Publisher) Probe(ctx context.Context) error {
+	const impossibleStream = "."
+
+	probe := batch{
+		mode:     ModeSingle,
+		messages: []*Message{{Subject: p.probeSubject()}},
+		stream:   impossibleStream,
+		lastSeq:  AnySequence,
+	}
+
+	startedAt := time.Now()
+	if _, err := p.exchange(ctx, probe); err != nil {
+		return err
+	}
+	p.tuner.observeRoundTrip(time.Since(startedAt))
+
+	return nil
+}
+
+var wildcardPattern = regexp.MustCompile(`[*>]`)
+
+// probeSubject returns a subject of the stream, preferably one that the template can produce.
+func (p *Publisher) probeSubject() string {
+	subject := placeholderPattern.ReplaceAllString(p.cfg.Subject, "probe")
+	if p.status.covers(subject) {
+		return subject
+	}
+
+	return wildcardPattern.ReplaceAllString(p.status.Subjects[0], "probe")
+}

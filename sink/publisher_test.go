@@ -1,0 +1,142 @@
+package sink
+
+import (
+	"context"
+	"errors"
+	"net"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgtype"
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
+)
+
+func messages(t *testing.T, eventIDs ...string) []*Message {
+	t.Helper()
+
+	var list []*Message
+	for _, id := range eventIDs {
+		event := row{"event_id": id}.typedEvent(t, types{"event_id": pgtype.TextOID})
+		list = append(list, encodeAs(t, FormatPayload, event))
+	}
+
+	return list
+}
+
+func expectAck(t *testing.T, publisher *Publisher, list []*Message, lastSeq uint64, want Ack) {
+	t.Helper()
+
+	ack, err := publisher.Publish(t.Context(), list, lastSeq)
+	if err != nil || ack != want {
+		t.Fatalf("got %+v, %v; want %+v", ack, err, want)
+	}
+}
+
+// firstOnly is the result of publishing just the event e1 to an empty stream.
+var firstOnly = Ack{Sent: 1, Stored: 1, Sequence: 1, MessageID: "outbox/e1"}
+
+func TestPublishStoresOnlyAfterTheExpectedSequence(t *testing.T) {
+	url := testenv.NATS(t).URL()
+	publisher, _ := openStream(t, url, jetstream.StreamConfig{AllowBatchPublish: true})
+
+	expectAck(t, publisher, messages(t, "e1", "e2", "e3"), 0, Ack{Sent: 3, Stored: 3, Sequence: 3, MessageID: "outbox/e3"})
+
+	if _, err := testenv.JetStream(t, url).Publish(t.Context(), "outbox.foreign", nil); err != nil {
+		t.Fatal(err)
+	}
+
+	next := messages(t, "e4", "e5")
+	for _, list := range [][]*Message{next[:1], next} {
+		ack, err := publisher.Publish(t.Context(), list, 3)
+		if !errors.Is(err, ErrResync) || ack.Stored != 0 {
+			t.Errorf("%d messages after a foreign one: got %+v, %v", len(list), ack, err)
+		}
+	}
+
+	expectAck(t, publisher, next, AnySequence, Ack{Sent: 2, Stored: 2, Sequence: 6, MessageID: "outbox/e5"})
+
+	var stored []string
+	for _, m := range testenv.DumpStream(t, url, testStream) {
+		stored = append(stored, m.Header.Get(wire.HeaderEventID))
+	}
+	if want := []string{"e1", "e2", "e3", "", "e4", "e5"}; !slices.Equal(stored, want) {
+		t.Errorf("the stream contains %q, want %q", stored, want)
+	}
+}
+
+func TestWithoutBatchesMessagesArePublishedSingly(t *testing.T) {
+	publisher, _ := openStream(t, testenv.NATS(t).URL(), jetstream.StreamConfig{})
+
+	expectAck(t, publisher, messages(t, "e1", "e2", "e3"), 0, firstOnly)
+}
+
+func TestOversizedMessageIsPoison(t *testing.T) {
+	publisher, _ := openStream(t, testenv.NATS(t).URL(), jetstream.StreamConfig{AllowBatchPublish: true, MaxMsgSize: 1000})
+	oversized := encodeAs(t, FormatPayload, rowWith("payload", strings.Repeat("1", 1000)).event(t))
+
+	expectAck(t, publisher, append(messages(t, "e1"), oversized), 0, firstOnly)
+
+	_, err := publisher.Publish(t.Context(), []*Message{oversized}, 1)
+	if poison, ok := errors.AsType[*Poison](err); !ok || poison.Code != PoisonTooLarge {
+		t.Errorf("got %v, want poison %s", err, PoisonTooLarge)
+	}
+}
+
+func TestFullStreamIsAPublishError(t *testing.T) {
+	publisher, _ := openStream(t, testenv.NATS(t).URL(), jetstream.StreamConfig{MaxMsgs: 1, Discard: jetstream.DiscardNew})
+	expectAck(t, publisher, messages(t, "e1"), 0, firstOnly)
+
+	_, err := publisher.Publish(t.Context(), messages(t, "e2"), 1)
+	if _, ok := errors.AsType[*PublishError](err); !ok {
+		t.Errorf("got %v, want a PublishError", err)
+	}
+}
+
+func TestUnsuitableStreamIsAStreamError(t *testing.T) {
+	url := testenv.NATS(t).URL()
+	createStream(t, url, jetstream.StreamConfig{Subjects: []string{"other.>"}})
+
+	for name, want := range map[string]StreamProblem{"MISSING": StreamMissing, testStream: StreamWrongSubjects} {
+		_, err := NewPublisher(t.Context(), PublisherConfig{Client: ClientConfig{URL: url}, Stream: name})
+		if streamErr, ok := errors.AsType[*StreamError](err); !ok || streamErr.Problem != want {
+			t.Errorf("stream %s: got %v, want problem %d", name, err, want)
+		}
+	}
+}
+
+// A stream without batches and a reconnect reach both of the optional callbacks.
+func TestPublisherWorksWithoutOptionalFields(t *testing.T) {
+	url := testenv.NATS(t).URL()
+	createStream(t, url, jetstream.StreamConfig{})
+
+	publisher, err := NewPublisher(t.Context(), PublisherConfig{Client: ClientConfig{URL: url}, Stream: testStream})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer publisher.Close()
+
+	expectAck(t, publisher, nil, 0, Ack{})
+	expectAck(t, publisher, messages(t, "e1"), 0, firstOnly)
+
+	conn := publisher.Client().JetStream().Conn()
+	conn.ReconnectHandler()(conn)
+
+	if len(publisher.Changed()) == 0 {
+		t.Error("the reconnect was not signalled")
+	}
+}
+
+func TestDialUsesTheConfiguredFunction(t *testing.T) {
+	errBlocked := errors.New("blocked")
+
+	_, err := Dial(t.Context(), ClientConfig{
+		DialFunc: func(context.Context, string, string) (net.Conn, error) { return nil, errBlocked },
+	})
+	if !errors.Is(err, errBlocked) || !errors.Is(err, ErrUnreachable) {
+		t.Errorf("got %v, want ErrUnreachable caused by the dial function", err)
+	}
+}
