@@ -4,119 +4,124 @@ import (
 	"context"
 	"errors"
 	"runtime"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
-
-	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-const requestRetry = "UPDATE inbox_dead_letter SET retry_requested_at = now()"
-
-func TestDeadLetterIsHandledAgainOnRequest(t *testing.T) {
+func TestDeadLetterIsRetriedOnRequest(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t)
-	f.publishMany(1, 2)
+
 	var fixed atomic.Bool
-	var calls atomic.Int32
-	f.run(func(ctx context.Context, tx pgx.Tx, e Event) error {
+	var failures atomic.Int32
+	handler := func(ctx context.Context, tx pgx.Tx, event Event) error {
 		if !fixed.Load() {
-			calls.Add(1)
+			failures.Add(1)
 			return Permanent(errors.New("no such customer"))
 		}
-		return insert(ctx, tx, e)
-	})
-	f.expectAcked()
-	f.eventually("2",
-		"SELECT count(*) FROM inbox_dead_letter WHERE reason_code = 'permanent' AND reason = 'no such customer' AND attempts = 1")
-	if n := calls.Load(); n != 2 {
-		t.Errorf("the handler was called %d times, want once for each", n)
+		return writeEffect(ctx, tx, event)
 	}
-	testenv.Exec(t, f.databaseURL, requestRetry+" WHERE stream_sequence = 1")
-	f.eventually("2",
-		"SELECT attempts FROM inbox_dead_letter WHERE stream_sequence = 1 AND retry_requested_at IS NULL AND resolved_at IS NULL")
+
+	f := newFixture(t)
+	f.publishRange(1, 2)
+	f.run(handler, Config{})
+
+	f.expectAcked()
+	f.eventually("2", `
+		SELECT count(*) FROM inbox_dead_letter
+		WHERE reason_code = 'permanent' AND reason = 'no such customer' AND attempts = 1`)
+	if n := failures.Load(); n != 2 {
+		t.Errorf("the handler was called %d times, want 2", n)
+	}
+
+	// A failed retry consumes the request and leaves the dead letter unresolved.
+	const retryFirstSQL = "UPDATE inbox_dead_letter SET retry_requested_at = now() WHERE stream_sequence = 1"
+	f.exec(retryFirstSQL)
+	f.eventually("2", `
+		SELECT attempts FROM inbox_dead_letter
+		WHERE stream_sequence = 1 AND retry_requested_at IS NULL AND resolved_at IS NULL`)
+
 	fixed.Store(true)
-	testenv.Exec(t, f.databaseURL, requestRetry+" WHERE stream_sequence = 1")
+	f.exec(retryFirstSQL)
 	f.eventually("retried", "SELECT resolution FROM inbox_dead_letter WHERE resolved_at IS NOT NULL")
-	// The other one is published again. It is a duplicate, since its dead letter waits for a retry.
-	f.publish(2, "2", 1, "Nats-Msg-Id", uuid(2)+"~7", "Outbox-Republished", "replay")
+
+	// Replaying the other dead letter does not retry it: the message is a duplicate.
+	f.replay(2)
 	f.expectAcked()
-	if got := f.query("SELECT event_id || version FROM effect"); got != uuid(1)+"1" {
-		t.Errorf("effects of %s", got)
-	}
+	f.expect(eventID(1)+" 1", "SELECT event_id || ' ' || version FROM effect")
 }
 
-func TestStopKeepsTheRequestForARetry(t *testing.T) {
+func TestShutdownPreservesARetryRequest(t *testing.T) {
 	t.Parallel()
+
 	f := newFixture(t)
-	f.publishMany(1, 1)
-	first := f.run(func(context.Context, pgx.Tx, Event) error { return Permanent(errNotYet) })
+	f.publishRange(1, 1)
+	failing := f.run(failOn(1), Config{MaxAttempts: 1})
 	f.expectAcked()
-	first.stop()
-	entered := make(chan struct{})
-	r := f.run(func(ctx context.Context, _ pgx.Tx, _ Event) error {
-		close(entered)
-		<-ctx.Done()
-		return ctx.Err()
-	}, func(c *Config) { c.ShutdownTimeout = 1 })
-	testenv.Exec(t, f.databaseURL, requestRetry)
-	<-entered
-	r.stop()
-	f.run(insert)
+	failing.stop()
+
+	gate := newGate()
+	interrupted := f.run(gate.blockUntilCanceled, Config{ShutdownTimeout: time.Nanosecond})
+	f.exec(requestRetrySQL)
+	<-gate.entered
+	interrupted.stop()
+
+	f.run(writeEffect, Config{})
 	f.eventually("retried", "SELECT resolution FROM inbox_dead_letter")
 }
 
-// crash runs a consumer whose process seems to end with event 2, until that is a dead letter.
-func (f *fixture) crash(change func(*Config)) {
-	f.tb.Helper()
-	for f.query("SELECT count(*) FROM inbox_dead_letter") == "0" {
-		r := f.runOn(f.poolOfOne(), f.consumer(), func(ctx context.Context, tx pgx.Tx, e Event) error {
-			if e.ID == uuid(2) {
-				runtime.Goexit()
-			}
-			return insert(ctx, tx, e)
-		}, change)
-		testenv.Eventually(f.tb, testenv.Deadline, func() error {
-			ended := len(r.done) > 0
-			return expect("a crash or a dead letter", ended || strings.Contains(r.logs.String(), "dead letter"))
-		})
-		r.cancel()
-		_ = r.wait()
-	}
-}
-
-func TestEventThatKeepsCrashingIsADeadLetter(t *testing.T) {
+func TestRepeatedlyCrashingEventBecomesADeadLetter(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t)
-	f.config.AckWait = 100 * time.Millisecond
-	f.publishMany(1, 4)
-	f.crash(func(c *Config) { c.MaxAttempts, c.Workers = 2, 1 })
-	f.expectAcked()
-	if got := f.query("SELECT event_id || ' ' || reason_code FROM inbox_dead_letter"); got != uuid(2)+" crash" {
-		t.Errorf("the dead letters are %q", got)
+
+	// Like a crash, Goexit stops the consumer without recording a failure.
+	handler := func(ctx context.Context, tx pgx.Tx, event Event) error {
+		if event.ID == eventID(2) {
+			runtime.Goexit()
+		}
+		return writeEffect(ctx, tx, event)
 	}
+
+	f := newFixture(t)
+	f.sourceConfig.AckWait = 100 * time.Millisecond
+	f.publishRange(1, 4)
+
+	for f.query("SELECT count(*) FROM inbox_dead_letter") == "0" {
+		r := f.runOn(f.poolOfOne(), f.source(), handler, Config{Workers: 1, MaxAttempts: 2})
+		waitUntil(t, "the consumer crashes or stores a dead letter", func() bool {
+			return len(r.done) > 0 || r.countLogged("dead letter") > 0
+		})
+
+		r.cancel()
+		_ = r.wait() // Run fails in every round but the last.
+	}
+
+	f.expectAcked()
+	f.expect(eventID(2)+" crash", "SELECT event_id || ' ' || reason_code FROM inbox_dead_letter")
 	f.eventually("3", "SELECT count(*) FROM effect")
 }
 
-// Another process has handled the event between the failure and its dead letter.
-func TestEventHandledElsewhereIsNoDeadLetter(t *testing.T) {
+func TestEventHandledElsewhereIsNotADeadLetter(t *testing.T) {
 	t.Parallel()
+
 	f := newFixture(t)
-	f.publishMany(1, 1)
+	f.publishRange(1, 1)
 	msg := f.fetchElsewhere(1)[0]
-	other := f.hold(1)
-	if err := other.Commit(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	r := f.run(insert)
-	r.queue.pause(true)
+
+	// Another process commits the event before this one records its own failed attempt.
+	other := f.claimElsewhere(1)
+	must(t, other.Commit(t.Context()))
+
+	r := f.run(writeEffect, Config{})
+	r.queue.setPaused(true)
 	j := &job{event: Decode(msg), msg: msg}
 	r.queue.add(j)
-	if !r.fail(t.Context(), j, Permanent(errNotYet)) || j.result != duplicate || strings.Contains(r.logs.String(), "dead letter") {
-		t.Errorf("the result is %q", j.result)
+
+	settled := r.fail(t.Context(), j, Permanent(errInjected))
+	if !settled || j.result != resultDuplicate {
+		t.Errorf("got settled=%t and result %q, want a settled duplicate", settled, j.result)
 	}
+	r.expectNotLogged("dead letter")
 	f.expectAcked()
 }

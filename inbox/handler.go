@@ -11,85 +11,121 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// ErrTxEnded is the error of Commit and Rollback of a handler's transaction.
-var ErrTxEnded = errors.New("the transaction belongs to the consumer: a handler must not end it")
+// Handler handles one event in tx, the transaction that records the event as handled. If it returns
+// nil, its writes are committed. If it returns an error or panics, they are rolled back and the
+// event is retried, unless the error is [Permanent].
+//
+// A Handler may use savepoints, but must not commit or roll back tx, or use it after returning. It
+// must be safe for concurrent use, even with one worker, because dead letters are retried alongside
+// the workers.
+type Handler func(ctx context.Context, tx pgx.Tx, event Event) error
 
-// call calls the handler, unless the version guard skips the event.
-func (c *Consumer) call(ctx context.Context, tx pgx.Tx, e Event) (result, error) {
-	if c.cfg.VersionGuard {
-		if isStale, err := c.isStale(ctx, tx, &e); err != nil || isStale {
-			return stale, err
+// handleEvent calls the handler unless the version guard skips the event.
+func (c *Consumer) handleEvent(ctx context.Context, tx pgx.Tx, event Event) (result, error) {
+	versioned := event.AggregateID != "" && event.AggregateVersion != 0
+	if c.cfg.VersionGuard && versioned {
+		advanced, err := c.advanceVersion(ctx, tx, &event)
+		if err != nil {
+			return resultFailed, err
+		}
+		if !advanced {
+			c.logEvent(ctx, slog.LevelInfo, "skipped: this version or a later one was already handled", &event)
+			return resultStale, nil
 		}
 	}
-	ctx, span := startSpan(ctx, e)
+
+	if err := c.callHandler(ctx, tx, event); err != nil {
+		return resultFailed, err
+	}
+
+	return resultHandled, nil
+}
+
+const advanceVersionSQL = `
+INSERT INTO inbox_version AS v (consumer, aggregate_type, aggregate_id, version)
+VALUES ($1, $2, $3, $4)
+ON CONFLICT (consumer, aggregate_type, aggregate_id) DO UPDATE
+SET version = excluded.version
+WHERE v.version < excluded.version`
+
+// advanceVersion records the event's aggregate version if it is the highest so far, and reports
+// whether it was.
+func (c *Consumer) advanceVersion(ctx context.Context, tx pgx.Tx, event *Event) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+
+	tag, err := tx.Exec(ctx, advanceVersionSQL,
+		c.cfg.Name, sanitize(event.AggregateType), sanitize(event.AggregateID), event.AggregateVersion)
+	if err != nil {
+		return false, timeoutAsLocked(err)
+	}
+
+	return tag.RowsAffected() == 1, nil
+}
+
+// callHandler calls the handler with a span and a timeout, and checks that it left tx usable.
+func (c *Consumer) callHandler(ctx context.Context, tx pgx.Tx, event Event) error {
+	ctx, span := startSpan(ctx, event)
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.HandlerTimeout)
 	defer cancel()
-	start, guarded := time.Now(), &handlerTx{Tx: tx}
-	err := callRecovered(ctx, c.handler, guarded, e)
-	c.metrics.handler.Observe(time.Since(start).Seconds())
+
+	guarded := &guardedTx{Tx: tx}
+	start := time.Now()
+	err := callWithRecover(ctx, c.handler, guarded, event)
+	c.metrics.handlerDuration.Observe(time.Since(start).Seconds())
+
 	if err == nil {
-		err = guarded.check()
+		err = guarded.checkCommittable()
 	}
 	if err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		err = fmt.Errorf("the handler took longer than %s: %w", c.cfg.HandlerTimeout, errors.Join(err, ctx.Err()))
 	}
+
 	endSpan(span, err)
-	return handled, err
+
+	return err
 }
 
-func callRecovered(ctx context.Context, h Handler, tx pgx.Tx, e Event) (err error) {
+func callWithRecover(ctx context.Context, handler Handler, tx pgx.Tx, event Event) (err error) {
 	defer func() {
 		if value := recover(); value != nil {
 			err = fmt.Errorf("the handler panicked: %v\n%s", value, debug.Stack())
 		}
 	}()
-	return h(ctx, tx, e)
+
+	return handler(ctx, tx, event)
 }
 
-// handlerTx is the transaction of a handler, which must not end it. Savepoints are its own.
-type handlerTx struct {
+// guardedTx keeps a handler from ending the consumer's transaction. Savepoints are unaffected.
+type guardedTx struct {
 	pgx.Tx
-	ended bool
+	triedToEnd bool
 }
 
-func (tx *handlerTx) Commit(context.Context) error {
-	tx.ended = true
+func (tx *guardedTx) Commit(context.Context) error {
+	tx.triedToEnd = true
 	return ErrTxEnded
 }
 
-func (tx *handlerTx) Rollback(context.Context) error {
-	tx.ended = true
+func (tx *guardedTx) Rollback(context.Context) error {
+	tx.triedToEnd = true
 	return ErrTxEnded
 }
 
-// check returns an error if the handler has left a transaction that cannot be committed.
-func (tx *handlerTx) check() error {
-	switch conn := tx.Conn().PgConn(); {
+// checkCommittable detects a handler that reported success but broke the transaction.
+func (tx *guardedTx) checkCommittable() error {
+	conn := tx.Conn().PgConn()
+
+	switch {
 	case conn.IsClosed():
 		return errConnectionLost
 	case conn.IsBusy():
 		return errors.New("the handler has not closed its rows")
-	case conn.TxStatus() == 'E':
-		return errors.New("the handler ignored the error of a statement, which has aborted the transaction")
-	case tx.ended || conn.TxStatus() != 'T':
+	case conn.TxStatus() == txStatusFailed:
+		return errors.New("the handler ignored the error of a statement that aborted the transaction")
+	case tx.triedToEnd || conn.TxStatus() != txStatusActive:
 		return ErrTxEnded
+	default:
+		return nil
 	}
-	return nil
-}
-
-// isStale reports whether a later version of the aggregate was handled, and notes this one if not.
-func (c *Consumer) isStale(ctx context.Context, tx pgx.Tx, e *Event) (bool, error) {
-	if e.AggregateVersion == 0 || e.AggregateID == "" {
-		return false, nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
-	defer cancel()
-	tag, err := tx.Exec(ctx, `INSERT INTO inbox_version AS v (consumer, aggregate_type, aggregate_id, version) VALUES ($1, $2, $3, $4)
-		ON CONFLICT (consumer, aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version WHERE v.version < excluded.version`,
-		c.cfg.Name, clean(e.AggregateType), clean(e.AggregateID), e.AggregateVersion)
-	if err != nil || tag.RowsAffected() == 1 {
-		return false, locked(err)
-	}
-	c.cfg.Logger.LogAttrs(ctx, slog.LevelInfo, "skipped: this version or a later one was handled before", e.attrs()...)
-	return true, nil
 }

@@ -2,77 +2,140 @@ package inbox
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
-	"os"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// running is a consumer that runs.
-type running struct {
+var errInjected = errors.New("injected failure")
+
+// writeEffect is the handler of most tests.
+func writeEffect(ctx context.Context, tx pgx.Tx, event Event) error {
+	_, err := tx.Exec(ctx, insertEffectSQL, event.ID, event.AggregateID, event.AggregateVersion)
+	return err
+}
+
+// failOn returns a handler that always fails for event n.
+func failOn(n int) Handler {
+	return func(ctx context.Context, tx pgx.Tx, event Event) error {
+		if event.ID == eventID(n) {
+			return errInjected
+		}
+		return writeEffect(ctx, tx, event)
+	}
+}
+
+// gate lets a test act while a handler is running. It can be passed only once.
+type gate struct {
+	entered chan struct{}
+	opened  chan struct{}
+}
+
+func newGate() *gate {
+	return &gate{entered: make(chan struct{}), opened: make(chan struct{})}
+}
+
+func (g *gate) open() { close(g.opened) }
+
+// pass blocks until the gate is opened.
+func (g *gate) pass() {
+	close(g.entered)
+	<-g.opened
+}
+
+// passThenWrite is a handler that ignores its context until the gate is opened.
+func (g *gate) passThenWrite(ctx context.Context, tx pgx.Tx, event Event) error {
+	g.pass()
+	return writeEffect(ctx, tx, event)
+}
+
+// blockUntilCanceled is a handler that never succeeds.
+func (g *gate) blockUntilCanceled(ctx context.Context, _ pgx.Tx, _ Event) error {
+	close(g.entered)
+	<-ctx.Done()
+
+	return ctx.Err()
+}
+
+// runningConsumer is a Consumer whose Run method executes in the background.
+type runningConsumer struct {
 	*Consumer
 	tb     testing.TB
 	cancel context.CancelFunc
 	done   chan error
-	logs   *logs
-	ended  bool
+	logs   *logBuffer
+	waited bool
 }
 
-// run starts a consumer; it is stopped with the test.
-func (f *fixture) run(h Handler, change ...func(*Config)) *running {
+// run starts a consumer that stops when the test finishes. Unless cfg specifies otherwise, it has
+// two workers and a short backoff. Whether it is ordered depends on the fixture.
+func (f *fixture) run(handler Handler, cfg Config) *runningConsumer {
 	f.tb.Helper()
-	return f.runOn(f.pool(), f.consumer(), h, change...)
+	return f.runOn(f.pool(), f.source(), handler, cfg)
 }
 
-func (f *fixture) runOn(pool *pgxpool.Pool, consumer jetstream.Consumer, h Handler, change ...func(*Config)) *running {
+func (f *fixture) runOn(pool *pgxpool.Pool, source jetstream.Consumer, handler Handler, cfg Config) *runningConsumer {
 	f.tb.Helper()
-	r := &running{tb: f.tb, done: make(chan error, 1), logs: &logs{}}
-	cfg := Config{Name: "billing", Workers: 2, BackoffMin: 20 * time.Millisecond, BackoffMax: 500 * time.Millisecond,
-		Logger: slog.New(slog.NewTextHandler(r.logs, &slog.HandlerOptions{Level: slog.LevelDebug}))}
-	for _, f := range change {
-		f(&cfg)
-	}
-	c, err := New(pool, consumer, h, cfg)
-	if err != nil {
-		f.tb.Fatal(err)
-	}
-	r.Consumer, c.pullWait = c, 100*time.Millisecond // so that it stops soon
+
+	logs := &logBuffer{}
+	cfg.Name = cmp.Or(cfg.Name, "billing")
+	cfg.Workers = cmp.Or(cfg.Workers, 2)
+	cfg.BackoffMin = cmp.Or(cfg.BackoffMin, 20*time.Millisecond)
+	cfg.BackoffMax = cmp.Or(cfg.BackoffMax, 500*time.Millisecond)
+	cfg.Ordered = f.ordered()
+	cfg.Logger = slog.New(slog.NewTextHandler(logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
+
+	consumer, err := New(pool, source, handler, cfg)
+	must(f.tb, err)
+	consumer.fetchTimeout = 100 * time.Millisecond // This speeds up shutdown.
+
 	ctx, cancel := context.WithCancel(context.Background())
-	r.cancel = cancel
+	r := &runningConsumer{
+		Consumer: consumer,
+		tb:       f.tb,
+		cancel:   cancel,
+		done:     make(chan error, 1),
+		logs:     logs,
+	}
 	go func() { r.done <- r.Run(ctx) }()
+
 	f.tb.Cleanup(func() {
-		if !r.ended {
+		if !r.waited {
 			r.stop()
 		}
-		if f.tb.Failed() || os.Getenv("SHOW") != "" {
-			f.tb.Logf("log of the consumer:\n%s", r.logs.String())
+		if f.tb.Failed() {
+			f.tb.Logf("consumer log:\n%s", logs)
 		}
 	})
+
 	return r
 }
 
-// stop ends the consumer, which must not fail.
-func (r *running) stop() {
+// stop shuts the consumer down and checks that Run succeeds.
+func (r *runningConsumer) stop() {
 	r.tb.Helper()
+
 	r.cancel()
 	if err := r.wait(); err != nil {
 		r.tb.Errorf("Run: %v", err)
 	}
 }
 
-// wait returns what Run returns.
-func (r *running) wait() error {
-	r.tb.Helper()
-	r.ended = true
+// wait returns the result of Run.
+func (r *runningConsumer) wait() error {
+	r.waited = true
+
 	select {
 	case err := <-r.done:
 		return err
@@ -81,28 +144,39 @@ func (r *running) wait() error {
 	}
 }
 
-// logged waits until the consumer has logged a text n times.
-func (r *running) logged(text string, n int) {
+func (r *runningConsumer) countLogged(text string) int {
+	return strings.Count(r.logs.String(), text)
+}
+
+func (r *runningConsumer) waitLogged(text string) {
 	r.tb.Helper()
-	testenv.Eventually(r.tb, testenv.Deadline, func() error {
-		return expect("times that it logged "+text, strings.Count(r.logs.String(), text) >= n)
-	})
+	waitUntil(r.tb, "the log contains "+text, func() bool { return r.countLogged(text) > 0 })
 }
 
-// logs is a log that several goroutines write.
-type logs struct {
-	mu   sync.Mutex
-	text bytes.Buffer
+func (r *runningConsumer) expectNotLogged(text string) {
+	r.tb.Helper()
+
+	if r.countLogged(text) > 0 {
+		r.tb.Errorf("the log unexpectedly contains %q", text)
+	}
 }
 
-func (l *logs) Write(b []byte) (int, error) {
+// logBuffer is a buffer that is safe for concurrent use.
+type logBuffer struct {
+	mu  sync.Mutex
+	buf bytes.Buffer
+}
+
+func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.text.Write(b)
+
+	return l.buf.Write(b)
 }
 
-func (l *logs) String() string {
+func (l *logBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.text.String()
+
+	return l.buf.String()
 }

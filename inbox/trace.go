@@ -12,26 +12,23 @@ import (
 
 const tracerName = "github.com/outbox-cdc/outbox-cdc/inbox"
 
-// withRemoteSpan returns ctx with the span of the producer, as W3C traceparent and tracestate name it.
-func withRemoteSpan(ctx context.Context, e Event) context.Context {
-	if e.Traceparent == "" {
-		return ctx
+// startSpan starts a consumer span, as a child of the producer's span if the event names one.
+func startSpan(ctx context.Context, event Event) (context.Context, trace.Span) {
+	if event.Traceparent != "" {
+		ctx = propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{
+			"traceparent": event.Traceparent,
+			"tracestate":  event.Header.Get("tracestate"),
+		})
 	}
-	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{
-		"traceparent": e.Traceparent, "tracestate": e.Header.Get("tracestate"),
-	})
-}
 
-// startSpan returns a ctx with a consumer span below the producer's.
-func startSpan(ctx context.Context, e Event) (context.Context, trace.Span) {
-	return otel.Tracer(tracerName).Start(withRemoteSpan(ctx, e), "handle "+e.Type,
+	return otel.Tracer(tracerName).Start(ctx, "handle "+event.Type,
 		trace.WithSpanKind(trace.SpanKindConsumer),
 		trace.WithAttributes(
 			attribute.String("messaging.system", "nats"),
-			attribute.String("messaging.destination.name", e.Subject),
-			attribute.String("messaging.message.id", e.ID),
-			attribute.String("outbox.event_type", e.Type),
-			attribute.String("outbox.aggregate_id", e.AggregateID),
+			attribute.String("messaging.destination.name", event.Subject),
+			attribute.String("messaging.message.id", event.ID),
+			attribute.String("outbox.event_type", event.Type),
+			attribute.String("outbox.aggregate_id", event.AggregateID),
 		))
 }
 
@@ -40,5 +37,6 @@ func endSpan(span trace.Span, err error) {
 		span.RecordError(err)
 		span.SetStatus(codes.Error, "handler failed")
 	}
+
 	span.End()
 }

@@ -5,182 +5,185 @@ import (
 	"errors"
 	"log/slog"
 	"slices"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 )
 
-const lockDelay = 4 * statementTimeout // most of the time no worker waits for a locked row
+// lockedRetryDelay is long compared with the lock wait, so that an event locked by a frozen process
+// occupies a worker only for a fraction of the time.
+const lockedRetryDelay = 4 * statementTimeout
 
-// work handles queued events until the queue is closed. No handler starts after ctx is done.
-// Running handlers are cancelled when handling is done.
-func (c *Consumer) work(ctx, handling context.Context, stop context.CancelCauseFunc) {
-	defer stop(errGoexit) // without effect after the queue was closed
+// work handles queued events until the queue is closed, which happens when ctx is done. Handlers
+// run under handlerCtx so that they can finish during shutdown.
+func (c *Consumer) work(ctx, handlerCtx context.Context) {
 	for {
 		jobs := c.queue.take(c.cfg.Batch)
 		if jobs == nil {
 			return
 		}
-		if c.waitForRate(ctx, len(jobs)) {
-			c.handle(handling, jobs)
+
+		if c.waitForRateLimit(ctx, len(jobs)) {
+			c.process(handlerCtx, jobs)
 		}
 		c.queue.release(jobs)
 	}
 }
 
-// waitForRate waits until the rate allows n more events, and returns false when ctx is done.
-func (c *Consumer) waitForRate(ctx context.Context, n int) bool {
-	for ; c.limiter != nil && n > 0; n-- {
-		if c.limiter.Wait(ctx) != nil {
+// waitForRateLimit blocks until Config.MaxRate allows n more events. It returns false if ctx does
+// not last that long.
+func (c *Consumer) waitForRateLimit(ctx context.Context, n int) bool {
+	if c.limiter == nil {
+		return true
+	}
+
+	// WaitN would reject any n above the limiter's burst of 1.
+	for range n {
+		if err := c.limiter.Wait(ctx); err != nil {
 			return false
 		}
 	}
+
 	return true
 }
 
-// handle handles events in one transaction. If that fails, each has one of its own.
-func (c *Consumer) handle(ctx context.Context, jobs []*job) {
-	if len(jobs) > 1 && !slices.ContainsFunc(jobs, c.mayCrash) && c.tryAll(ctx, jobs) == nil {
-		for _, j := range jobs {
-			c.ack(ctx, j)
+// process handles jobs in one transaction if it can. Otherwise it handles them individually, so
+// that a failure counts only against the event that caused it.
+func (c *Consumer) process(ctx context.Context, jobs []*job) {
+	batchable := len(jobs) > 1 && !slices.ContainsFunc(jobs, c.isCrashSuspect)
+	if batchable {
+		if err := c.attempt(ctx, jobs...); err == nil {
+			for _, j := range jobs {
+				c.ack(ctx, j)
+			}
+			return
 		}
-		return
 	}
-	var blocked *aggregateQueue
-	for i, j := range jobs {
-		if j.aggregate != blocked && !c.finish(ctx, j, c.try(ctx, jobs[i:i+1])) {
-			blocked = j.aggregate // the events behind it wait
+
+	// An unsettled event blocks the later ones in its partition, which directly follow it in jobs.
+	var blocked *partition
+	for _, j := range jobs {
+		if j.partition == blocked {
+			continue
+		}
+		if settled := c.processOne(ctx, j); !settled {
+			blocked = j.partition
 		}
 	}
 }
 
-// finish decides what becomes of an event after its transaction. It reports whether the event is done.
-func (c *Consumer) finish(ctx context.Context, j *job, err error) (done bool) {
+// processOne handles a job in its own transaction. It reports whether the event is settled, meaning
+// that it needs no further attempt.
+func (c *Consumer) processOne(ctx context.Context, j *job) (settled bool) {
+	var err error
+	if c.isCrashSuspect(j) {
+		err = c.attemptInQuarantine(ctx, j)
+	} else {
+		err = c.attempt(ctx, j)
+	}
+
 	switch {
 	case err == nil:
 		c.ack(ctx, j)
 		return true
-	case ctx.Err() != nil: // given back when the workers have ended
+
+	case ctx.Err() != nil:
+		// A shutdown is not a failure. Run naks the message once the workers have exited.
 		return false
+
 	case errors.Is(err, errLocked):
-		c.log(ctx, slog.LevelWarn, errLocked.Error(), j)
-		c.retryLater(j, lockDelay)
+		c.logEvent(ctx, slog.LevelWarn, errLocked.Error(), &j.event)
+		c.retryLater(j, lockedRetryDelay)
 		return false
-	}
-	return c.fail(ctx, j, err)
-}
 
-// retryLater retries an event after a delay. Without Config.Ordered any process may get it.
-func (c *Consumer) retryLater(j *job, delay time.Duration) {
-	if c.cfg.Ordered {
-		c.queue.postpone(j, delay)
-	} else {
-		_ = c.queue.remove(j).NakWithDelay(delay) // if that is lost, it comes after its ack wait
+	default:
+		return c.fail(ctx, j, err)
 	}
 }
 
-// try runs the transaction of one event. One that may end the process runs alone, so that no
-// other event is blamed.
-func (c *Consumer) try(ctx context.Context, one []*job) error {
-	if !c.mayCrash(one[0]) {
-		return c.tryAll(ctx, one)
-	}
-	c.alone.Lock()
-	defer c.alone.Unlock()
-	if err := c.repeat(ctx, func() error { return c.countCrash(ctx, one[0]) }); err != nil {
+// attempt handles jobs in one transaction, concurrently with other workers.
+func (c *Consumer) attempt(ctx context.Context, jobs ...*job) error {
+	c.quarantine.RLock()
+	defer c.quarantine.RUnlock()
+
+	return c.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, jobs) })
+}
+
+// handleInTx handles the jobs that are not duplicates, and sets the result of every job.
+func (c *Consumer) handleInTx(ctx context.Context, tx pgx.Tx, jobs []*job) error {
+	claimed, err := c.claim(ctx, tx, jobs)
+	if err != nil {
 		return err
 	}
-	err := c.repeat(ctx, func() error { return c.transact(ctx, one) })
-	c.clearCrashes(ctx, one[0]) // not reached if the process ends
-	return err
-}
 
-func (c *Consumer) tryAll(ctx context.Context, jobs []*job) error {
-	c.alone.RLock()
-	defer c.alone.RUnlock()
-	return c.repeat(ctx, func() error { return c.transact(ctx, jobs) })
-}
-
-// transact handles events in one transaction.
-func (c *Consumer) transact(ctx context.Context, jobs []*job) error {
-	return c.inTx(ctx, func(tx pgx.Tx) error {
-		if err := c.insertRows(ctx, tx, jobs); err != nil {
+	for i, j := range claimed {
+		j.result, err = c.handleEvent(ctx, tx, j.event)
+		if err != nil {
+			c.unclaimIfCommitted(ctx, tx.Conn(), claimed[i+1:])
 			return err
 		}
-		for i, j := range jobs {
-			if j.result == duplicate {
-				continue
-			}
-			var err error
-			if j.result, err = c.call(ctx, tx, j.event); err != nil {
-				c.deleteRows(ctx, tx, jobs[i+1:])
-				return err
-			}
-		}
-		return nil
-	})
-}
+	}
 
-// insertRows inserts the inbox rows. Events that have one already are duplicates.
-func (c *Consumer) insertRows(ctx context.Context, tx pgx.Tx, jobs []*job) error {
-	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
-	defer cancel()
-	if len(jobs) == 1 { // takes PostgreSQL less time
-		tag, err := tx.Exec(ctx, insertRow, c.cfg.Name, jobs[0].event.ID)
-		if jobs[0].result = handled; tag.RowsAffected() == 0 {
-			jobs[0].result = duplicate
-		}
-		return locked(err)
-	}
-	ids := make([]string, len(jobs))
-	for i, j := range jobs {
-		ids[i] = j.event.ID
-	}
-	rows, _ := tx.Query(ctx, `INSERT INTO inbox (consumer, event_id) SELECT $1, unnest($2::text[])
-		ON CONFLICT DO NOTHING RETURNING event_id`, c.cfg.Name, ids)
-	inserted, err := pgx.CollectRows(rows, pgx.RowTo[string]) // has the error of Query too
-	if err != nil {
-		return locked(err)
-	}
-	for _, j := range jobs { // an event may be there twice
-		j.result = duplicate
-		if i := slices.Index(inserted, j.event.ID); i >= 0 {
-			j.result, inserted[i] = handled, ""
-		}
-	}
 	return nil
 }
 
-// deleteRows deletes the rows of events that were not handled, if the handler of an earlier one
-// has committed them by a statement.
-func (c *Consumer) deleteRows(ctx context.Context, tx pgx.Tx, jobs []*job) {
-	if len(jobs) == 0 || tx.Conn().PgConn().TxStatus() != 'I' {
-		return
-	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
+// claim inserts the inbox rows of jobs. It returns the jobs whose row is new and marks the others
+// as duplicates.
+func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) ([]*job, error) {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
+
+	inserted, err := insertInboxRows(ctx, tx, c.cfg.Name, eventIDs(jobs))
+	if err != nil {
+		return nil, timeoutAsLocked(err)
+	}
+
+	claimed := make([]*job, 0, len(inserted))
 	for _, j := range jobs {
-		if j.result == duplicate {
+		i := slices.Index(inserted, j.event.ID)
+		if i < 0 {
+			j.result = resultDuplicate
 			continue
 		}
-		if _, err := tx.Conn().Exec(ctx, "DELETE FROM inbox WHERE consumer = $1 AND event_id = $2", c.cfg.Name, j.event.ID); err != nil {
-			c.log(ctx, slog.LevelError, "the event is lost: an earlier handler committed its inbox row", j, slog.Any("error", err))
+
+		// A batch can contain an event twice. Only the first occurrence gets the row.
+		inserted = slices.Delete(inserted, i, i+1)
+		claimed = append(claimed, j)
+	}
+
+	return claimed, nil
+}
+
+const deleteInboxRowSQL = "DELETE FROM inbox WHERE consumer = $1 AND event_id = $2"
+
+// unclaimIfCommitted cleans up after a handler that bypassed guardedTx with a COMMIT statement.
+// That also commits the inbox rows of the rest of the batch, whose events would then be mistaken for
+// duplicates.
+func (c *Consumer) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, unhandled []*job) {
+	if conn.PgConn().TxStatus() != txStatusIdle {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
+	defer cancel()
+
+	for _, j := range unhandled {
+		if _, err := conn.Exec(ctx, deleteInboxRowSQL, c.cfg.Name, j.event.ID); err != nil {
+			c.logEvent(ctx, slog.LevelError, "the event is lost: an earlier handler committed its inbox row", &j.event,
+				slog.Any("error", err))
 		}
 	}
 }
 
-// ack acknowledges the message of an event that is done.
+// ack removes a settled job from the queue and acknowledges its message.
 func (c *Consumer) ack(ctx context.Context, j *job) {
 	c.metrics.count(j.result)
-	if err := c.queue.remove(j).Ack(); err != nil {
-		c.log(ctx, slog.LevelWarn, "not acknowledged: the event will come again, as a duplicate", j, slog.Any("error", err))
+
+	msg := c.queue.remove(j)
+	if err := msg.Ack(); err != nil {
+		c.logEvent(ctx, slog.LevelWarn, "ack failed: the event will be redelivered as a duplicate", &j.event,
+			slog.Any("error", err))
 		return
 	}
-	c.log(ctx, slog.LevelDebug, "done", j, slog.String("result", string(j.result)))
-}
 
-func (c *Consumer) log(ctx context.Context, level slog.Level, message string, j *job, attrs ...slog.Attr) {
-	if c.cfg.Logger.Enabled(ctx, level) {
-		c.cfg.Logger.LogAttrs(ctx, level, message, append(j.event.attrs(), attrs...)...) //nolint:sloglint // constants
-	}
+	c.logEvent(ctx, slog.LevelDebug, "done", &j.event, slog.String("result", string(j.result)))
 }

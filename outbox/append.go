@@ -1,40 +1,42 @@
 package outbox
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
-	"errors"
 	"fmt"
 	"strings"
 
 	"github.com/google/uuid"
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 	"go.opentelemetry.io/otel/propagation"
 )
 
-// Table names another outbox table than public.outbox. The names are exact, without quotes.
-type Table struct {
-	Schema, Name string
-}
-
-var defaultTable = Table{Schema: "public", Name: "outbox"}
-
-// Append inserts the events into public.outbox, in this order and with one statement. It
-// returns their ids. They are published when the caller commits tx.
+// Append inserts events into public.outbox, in order and with a single statement, and returns their
+// IDs. They are published after the caller commits tx. Without events, Append does nothing.
 //
-// The error names the event. An event that could never be published is refused before anything
-// is sent. After an error of PostgreSQL, such as 23505 for a duplicate, the caller must roll back.
+// If an event is invalid, the error wraps [ErrInvalidEvent], nothing is inserted, and tx remains
+// usable. Any other error wraps that of the driver, such as SQLSTATE 23505 for a duplicate event, and
+// the caller must roll back. The message names the offending event whenever it can be determined.
 func Append(ctx context.Context, tx pgx.Tx, events ...Event) ([]uuid.UUID, error) {
-	return defaultTable.Append(ctx, tx, events...)
+	return Table{}.Append(ctx, tx, events...)
 }
 
-// AppendSQL is Append for database/sql, with the drivers pgx and lib/pq.
+// AppendSQL is like [Append], but for database/sql. It supports the pgx and lib/pq drivers.
 func AppendSQL(ctx context.Context, tx *sql.Tx, events ...Event) ([]uuid.UUID, error) {
-	return defaultTable.AppendSQL(ctx, tx, events...)
+	return Table{}.AppendSQL(ctx, tx, events...)
 }
 
-// Append is the function Append for this table.
+// Table identifies an outbox table. Its names are case-sensitive and must not be quoted.
+type Table struct {
+	// Schema defaults to "public". The search_path is not consulted.
+	Schema string
+
+	// Name defaults to "outbox".
+	Name string
+}
+
+// Append is like the function [Append], but inserts into t.
 func (t Table) Append(ctx context.Context, tx pgx.Tx, events ...Event) ([]uuid.UUID, error) {
 	return t.insert(ctx, events, func(statement, rows string) error {
 		_, err := tx.Exec(ctx, statement, rows)
@@ -42,7 +44,7 @@ func (t Table) Append(ctx context.Context, tx pgx.Tx, events ...Event) ([]uuid.U
 	})
 }
 
-// AppendSQL is the function AppendSQL for this table.
+// AppendSQL is like the function [AppendSQL], but inserts into t.
 func (t Table) AppendSQL(ctx context.Context, tx *sql.Tx, events ...Event) ([]uuid.UUID, error) {
 	return t.insert(ctx, events, func(statement, rows string) error {
 		_, err := tx.ExecContext(ctx, statement, rows)
@@ -50,81 +52,71 @@ func (t Table) AppendSQL(ctx context.Context, tx *sql.Tx, events ...Event) ([]uu
 	})
 }
 
-// A driver prepares this once for any number of events.
-const insertAll = `INSERT INTO %[1]s (event_id, aggregate_type, aggregate_id, aggregate_version,
-  event_type, event_version, topic, payload, headers, traceparent, occurred_at)
-SELECT event_id, aggregate_type, aggregate_id, aggregate_version,
-  event_type, coalesce(event_version, 1), topic, payload, headers, traceparent, coalesce(occurred_at, now())
-FROM jsonb_populate_recordset(NULL::%[1]s, $1::text::jsonb) WITH ORDINALITY ORDER BY ordinality`
+// insertEventsSQL takes all rows as one JSON array, so that a single prepared statement serves any
+// number of events with any driver. The table's name is substituted.
+const insertEventsSQL = `
+INSERT INTO %[1]s (
+    event_id, aggregate_type, aggregate_id, aggregate_version,
+    event_type, event_version, topic, payload,
+    headers, traceparent, occurred_at)
+SELECT
+    event_id, aggregate_type, aggregate_id, aggregate_version,
+    event_type, coalesce(event_version, 1), topic, payload,
+    headers, traceparent, coalesce(occurred_at, now())
+FROM jsonb_populate_recordset(NULL::%[1]s, $1::text::jsonb) WITH ORDINALITY
+ORDER BY ordinality`
 
 func (t Table) insert(ctx context.Context, events []Event, exec func(statement, rows string) error) ([]uuid.UUID, error) {
 	if len(events) == 0 {
 		return nil, nil
 	}
-	span := propagation.MapCarrier{}
-	propagation.TraceContext{}.Inject(ctx, span)
 
-	ids := make([]uuid.UUID, len(events))
-	var rows strings.Builder // one line for each event: see findRefused
-	for i, ev := range events {
-		if ev.ID == uuid.Nil {
-			ev.ID = uuid.Must(uuid.NewV7()) // fails only without random numbers
-		}
-		if ev.Traceparent == "" {
-			ev.Traceparent = span["traceparent"]
-		}
-		row, err := ev.marshal()
-		if err != nil {
-			return nil, appendError(events, i, err)
-		}
-		ids[i] = ev.ID
-		rows.WriteString(separator(i))
-		rows.Write(row)
+	rows, ids, err := encodeRows(ctx, events)
+	if err != nil {
+		return nil, err
 	}
-	rows.WriteByte(']')
-	if err := exec(fmt.Sprintf(insertAll, pgx.Identifier{t.Schema, t.Name}.Sanitize()), rows.String()); err != nil {
-		return nil, appendError(events, findRefused(err, events, ids), err)
+
+	table := pgx.Identifier{cmp.Or(t.Schema, "public"), cmp.Or(t.Name, "outbox")}
+	statement := fmt.Sprintf(insertEventsSQL, table.Sanitize())
+	if err := exec(statement, rows); err != nil {
+		return nil, insertError(err, events, ids)
 	}
+
 	return ids, nil
 }
 
-func separator(i int) string {
-	if i == 0 {
-		return "["
-	}
-	return ",\n"
-}
+// encodeRows fills in the defaults of events and encodes them as a JSON array. Each event gets its
+// own line, which lets findRejected map the line number in an error back to the event.
+func encodeRows(ctx context.Context, events []Event) (string, []uuid.UUID, error) {
+	traceContext := propagation.MapCarrier{}
+	propagation.TraceContext{}.Inject(ctx, traceContext)
 
-// findRefused returns the index of the event that PostgreSQL refused, or -1 if it does not say.
-func findRefused(err error, events []Event, ids []uuid.UUID) int {
-	if len(events) == 1 {
-		return 0
-	}
-	var detail string
-	var pgxError *pgconn.PgError
-	var pqError interface{ ErrorWithDetail() string }
-	if errors.As(err, &pgxError) {
-		line := 0
-		if _, err := fmt.Sscanf(pgxError.Where, "JSON data, line %d:", &line); err == nil {
-			return line - 1
-		}
-		detail = pgxError.Detail
-	} else if errors.As(err, &pqError) {
-		detail = pqError.ErrorWithDetail()
-	}
-	for i, ev := range events {
-		version := fmt.Sprintf("(%s, %s, %d, %s)", ev.AggregateType, ev.AggregateID, ev.AggregateVersion, ev.Type)
-		if strings.Contains(detail, ids[i].String()) || strings.Contains(detail, version) {
-			return i
-		}
-	}
-	return -1
-}
+	ids := make([]uuid.UUID, len(events))
 
-func appendError(events []Event, i int, err error) error {
-	if i < 0 {
-		return fmt.Errorf("append %d events: %w", len(events), err)
+	var rows strings.Builder
+	rows.WriteByte('[')
+
+	for i, event := range events {
+		if event.ID == uuid.Nil {
+			event.ID = uuid.Must(uuid.NewV7()) // This fails only if the random source does.
+		}
+		if event.Traceparent == "" {
+			event.Traceparent = traceContext.Get("traceparent")
+		}
+		ids[i] = event.ID
+
+		row, err := event.marshal()
+		if err != nil {
+			return "", nil, eventError(i, event, fmt.Errorf("%w: %w", ErrInvalidEvent, err))
+		}
+
+		if i > 0 {
+			rows.WriteString(",\n")
+		}
+		rows.Write(row)
 	}
-	ev := events[i]
-	return fmt.Errorf("append event %d (%.80q of %.80q/%.80q): %w", i, ev.Type, ev.AggregateType, ev.AggregateID, err)
+
+	rows.WriteByte(']')
+
+	return rows.String(), ids, nil
 }

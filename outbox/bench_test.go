@@ -12,7 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/outbox"
 )
 
-// benchPayload is an order of some 300 bytes.
+// benchPayload is an order of about 300 bytes.
 type benchPayload struct {
 	OrderID  int64       `json:"orderId"`
 	Customer string      `json:"customer"`
@@ -28,59 +28,76 @@ type benchLine struct {
 }
 
 func benchEvents(n int) []outbox.Event {
+	aggregateID := uuid.NewString()
+
 	events := make([]outbox.Event, n)
-	aggregate := uuid.NewString()
 	for i := range events {
 		events[i] = outbox.Event{
-			AggregateType: "order", AggregateID: aggregate, AggregateVersion: int64(i + 1), Type: "OrderPlaced",
+			AggregateType:    "order",
+			AggregateID:      aggregateID,
+			AggregateVersion: int64(i + 1),
+			Type:             "OrderPlaced",
+			Headers:          map[string]string{"tenant": "acme"},
+			Traceparent:      traceparent,
 			Payload: benchPayload{
-				OrderID: int64(i), Customer: "Ada Lovelace", Note: "leave it at the door, please; the bell is \"broken\"", Total: "230.68",
-				Lines: []benchLine{{"A-1", 2, "9.90"}, {"B-22", 1, "199.00"}, {"C-333", 12, "0.99"}},
+				OrderID:  int64(i),
+				Customer: "Ada Lovelace",
+				Lines:    []benchLine{{"A-1", 2, "9.90"}, {"B-22", 1, "199.00"}, {"C-333", 12, "0.99"}},
+				Note:     `leave it at the door, please; the bell is "broken"`,
+				Total:    "230.68",
 			},
-			Headers: map[string]string{"tenant": "acme"}, Traceparent: traceparent,
 		}
 	}
+
 	return events
 }
 
-// writers are Append and what a program does without it: one INSERT an event.
-var writers = []struct {
-	name  string
-	write func(ctx context.Context, tx pgx.Tx, events []outbox.Event) error
-}{
-	{"Append", func(ctx context.Context, tx pgx.Tx, events []outbox.Event) error {
-		_, err := outbox.Append(ctx, tx, events...)
-		return err
-	}},
-	{"INSERT", func(ctx context.Context, tx pgx.Tx, events []outbox.Event) error {
-		for _, ev := range events {
-			if _, err := tx.Exec(ctx, `INSERT INTO outbox
-				(aggregate_type, aggregate_id, aggregate_version, event_type, payload, headers, traceparent)
-				VALUES ($1, $2, $3, $4, $5, $6, $7)`,
-				ev.AggregateType, ev.AggregateID, ev.AggregateVersion, ev.Type, ev.Payload, ev.Headers, ev.Traceparent); err != nil {
-				return err
-			}
-		}
-		return nil
-	}},
+func appendAll(ctx context.Context, tx pgx.Tx, events []outbox.Event) error {
+	_, err := outbox.Append(ctx, tx, events...)
+	return err
 }
 
-// BenchmarkAppend writes and commits transactions of 1, 10 and 1,000 events.
+const insertOneSQL = `
+INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload, headers, traceparent)
+VALUES ($1, $2, $3, $4, $5, $6, $7)`
+
+// insertEach is the baseline: what a program would do without this package.
+func insertEach(ctx context.Context, tx pgx.Tx, events []outbox.Event) error {
+	for _, e := range events {
+		_, err := tx.Exec(ctx, insertOneSQL,
+			e.AggregateType, e.AggregateID, e.AggregateVersion, e.Type, e.Payload, e.Headers, e.Traceparent)
+		if err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+// BenchmarkAppend commits transactions of 1, 10 and 1,000 events.
 func BenchmarkAppend(b *testing.B) {
-	ctx := context.Background()
-	url := newOutbox(b, table)
-	conn := testenv.Connect(b, url)
+	ctx := b.Context()
+	conn := testenv.Connect(b, newDatabase(b, defaultTable))
+
+	writers := []struct {
+		name  string
+		write func(context.Context, pgx.Tx, []outbox.Event) error
+	}{
+		{"Append", appendAll},
+		{"INSERT", insertEach},
+	}
+
 	for _, n := range []int{1, 10, 1000} {
-		for _, w := range writers {
-			b.Run(fmt.Sprintf("events=%d/%s", n, w.name), func(b *testing.B) {
-				if _, err := conn.Exec(ctx, "TRUNCATE outbox"); err != nil {
-					b.Fatal(err)
-				}
+		for _, writer := range writers {
+			b.Run(fmt.Sprintf("events=%d/%s", n, writer.name), func(b *testing.B) {
+				_, err := conn.Exec(ctx, "TRUNCATE outbox")
+				must(b, err)
+
 				for b.Loop() {
-					if err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error { return w.write(ctx, tx, benchEvents(n)) }); err != nil {
-						b.Fatal(err)
-					}
+					err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error { return writer.write(ctx, tx, benchEvents(n)) })
+					must(b, err)
 				}
+
 				b.ReportMetric(float64(b.N*n)/b.Elapsed().Seconds(), "events/s")
 			})
 		}

@@ -1,17 +1,25 @@
-// Package outbox writes events into the outbox table, in the transaction of the change that
-// they describe. Both are committed, or neither is. outbox-cdc then publishes the events to
-// NATS JetStream. This package does not connect to NATS.
+// Package outbox implements the producer side of the transactional outbox pattern.
+//
+// [Append] inserts events into the outbox table in the same transaction as the change that they
+// describe, so that either both are committed or neither is. The outbox-cdc forwarder then publishes
+// the committed events to NATS JetStream; this package never connects to NATS.
 //
 //	err := pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
 //		if _, err := tx.Exec(ctx, "INSERT INTO orders ..."); err != nil {
 //			return err
 //		}
+//
 //		_, err := outbox.Append(ctx, tx, outbox.Event{
-//			AggregateType: "order", AggregateID: "42", Type: "OrderPlaced", Payload: order,
+//			AggregateType: "order",
+//			AggregateID:   "42",
+//			Type:          "OrderPlaced",
+//			Payload:       order,
 //		})
 //		return err
 //	})
 //
-// The table is the one that "outbox-cdc setup" creates. A role needs INSERT on the table and
-// USAGE on its schema. With SELECT too, the error of a duplicate names the event.
+// Use [AppendSQL] with database/sql, and [Table] for a table other than public.outbox.
+//
+// The table must have the columns that "outbox-cdc setup" creates. The role needs INSERT on the table
+// and USAGE on its schema. If it also has SELECT, a unique violation identifies the offending event.
 package outbox

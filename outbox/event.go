@@ -12,62 +12,109 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-// Event is one row of the outbox table. The JSON names are the columns.
+// Event is a row of the outbox table. Its JSON keys are the column names. AggregateType, AggregateID
+// and Type are required.
 type Event struct {
-	// ID identifies the event for consumers. Zero: a new UUID of version 7.
+	// ID is the key by which consumers deduplicate the event. Defaults to a new UUIDv7.
 	ID uuid.UUID `json:"event_id"`
 
-	// AggregateType and AggregateID name what the event is about. Both are required.
+	// AggregateType and AggregateID identify the entity that the event is about, such as "order"
+	// and "42".
 	AggregateType string `json:"aggregate_type"`
 	AggregateID   string `json:"aggregate_id"`
-	// AggregateVersion is the version of the aggregate after the event. Zero: none. The table
-	// takes each version of an aggregate once for each Type.
+
+	// AggregateVersion is the version of the aggregate after the event. The table rejects a second
+	// event with the same aggregate, version and Type. Zero means unversioned.
 	AggregateVersion int64 `json:"aggregate_version,omitzero"`
 
-	// Type says what happened. It is required.
+	// Type names what happened, such as "OrderPlaced".
 	Type string `json:"event_type"`
-	// Version is the version of the payload's format. Zero: 1.
+
+	// Version is the version of the payload's schema. Defaults to 1.
 	Version int `json:"event_version,omitzero"`
 
-	// Topic is the NATS subject. Empty: the forwarder makes it from its template.
+	// Topic is the NATS subject, of at most 1,024 bytes. By default, the forwarder derives the
+	// subject from its template.
 	Topic string `json:"topic,omitzero"`
 
-	// Payload is stored as encoding/json writes it. A []byte is JSON already. JSON null becomes
-	// SQL NULL.
+	// Payload is marshaled with encoding/json, except that a []byte must already contain JSON.
+	// JSON null is stored as SQL NULL.
 	Payload any `json:"payload"`
 
-	// Headers are more headers of the message.
+	// Headers are added to the NATS message. Names that NATS or the forwarder reserves, such as
+	// Nats-Msg-Id, are rejected.
 	Headers map[string]string `json:"headers,omitempty"`
 
-	// Traceparent is the W3C trace context. Empty: the one of the OpenTelemetry span in ctx.
+	// Traceparent is the W3C trace context. Defaults to that of the OpenTelemetry span in the
+	// context passed to Append, if there is one.
 	Traceparent string `json:"traceparent,omitzero"`
 
-	// OccurredAt is stored in microseconds. Zero: the start of the transaction.
+	// OccurredAt is stored with microsecond precision. Defaults to the start of the transaction.
 	OccurredAt time.Time `json:"occurred_at,omitzero"`
 }
 
-// marshal returns the event as JSON. It refuses what could never be published.
-func (ev Event) marshal() ([]byte, error) {
-	for _, required := range []string{ev.AggregateType, ev.AggregateID, ev.Type} {
-		if required == "" || !utf8.ValidString(required) {
-			return nil, errors.New("the type, the aggregate type or the aggregate ID is empty or not UTF-8")
+// marshal validates the event and encodes it as a single line of JSON.
+func (e Event) marshal() ([]byte, error) {
+	if err := e.validate(); err != nil {
+		return nil, err
+	}
+
+	if raw, ok := e.Payload.([]byte); ok {
+		e.Payload = json.RawMessage(raw)
+	}
+
+	return json.Marshal(e)
+}
+
+// validate rejects an event that could never be published, while the producer can still react.
+func (e Event) validate() error {
+	return errors.Join(
+		validateRequired("AggregateType", e.AggregateType),
+		validateRequired("AggregateID", e.AggregateID),
+		validateRequired("Type", e.Type),
+		validateTopic(e.Topic),
+		validateHeaders(e.Headers),
+	)
+}
+
+func validateRequired(field, value string) error {
+	if value == "" {
+		return fmt.Errorf("%s is empty", field)
+	}
+	if !utf8.ValidString(value) {
+		return fmt.Errorf("%s is not UTF-8", field)
+	}
+
+	return nil
+}
+
+func validateTopic(topic string) error {
+	if topic == "" {
+		return nil
+	}
+
+	if reason := wire.InvalidSubject(topic); reason != "" {
+		return fmt.Errorf("the topic is not a valid subject: %s", reason)
+	}
+	if len(topic) > wire.MaxSubjectBytes {
+		return fmt.Errorf("the topic is longer than %d bytes", wire.MaxSubjectBytes)
+	}
+	if wire.ReservedSubject(topic) {
+		return errors.New("the topic is reserved by NATS")
+	}
+
+	return nil
+}
+
+func validateHeaders(headers map[string]string) error {
+	for name := range headers {
+		if !wire.ValidHeaderName(name) {
+			return fmt.Errorf("header %.80q is not a valid name", name)
+		}
+		if wire.ReservedHeader(name) {
+			return fmt.Errorf("header %.80q is reserved by NATS or the forwarder", name)
 		}
 	}
-	if ev.Topic != "" {
-		if reason := wire.InvalidSubject(ev.Topic); reason != "" {
-			return nil, fmt.Errorf("the topic is not a subject: %s", reason)
-		}
-		if len(ev.Topic) > wire.MaxSubjectBytes || wire.ReservedSubject(ev.Topic) {
-			return nil, fmt.Errorf("the topic is longer than %d bytes or belongs to the NATS server", wire.MaxSubjectBytes)
-		}
-	}
-	for name := range ev.Headers {
-		if !wire.ValidHeaderName(name) || wire.ReservedHeader(name) {
-			return nil, fmt.Errorf("header %.80q is not a valid name, or the forwarder sets it", name)
-		}
-	}
-	if raw, ok := ev.Payload.([]byte); ok {
-		ev.Payload = json.RawMessage(raw)
-	}
-	return json.Marshal(ev)
+
+	return nil
 }

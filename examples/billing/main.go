@@ -1,6 +1,6 @@
 // Command billing books one invoice for each order. JetStream may deliver a message more
-// than once. Package inbox stores the event id in the transaction of the invoice, so the
-// invoice is booked once.
+// than once. Package inbox records the event ID in the same transaction as the invoice, so a
+// redelivery has no effect.
 package main
 
 import (
@@ -20,8 +20,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/inbox"
 )
 
-// order_id is not unique on purpose: a second invoice must show in the demo.
-const schema = `
+// order_id is deliberately not unique, so that the demo would reveal a duplicate invoice.
+const createTableSQL = `
 CREATE TABLE IF NOT EXISTS invoices (
 	id       bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
 	order_id bigint NOT NULL,
@@ -31,6 +31,7 @@ CREATE TABLE IF NOT EXISTS invoices (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+
 	if err := run(ctx); err != nil && !errors.Is(err, context.Canceled) {
 		log.Fatal(err)
 	}
@@ -42,29 +43,37 @@ func run(ctx context.Context) error {
 		return err
 	}
 	defer pool.Close()
-	if _, err := pool.Exec(ctx, schema); err != nil {
+
+	if _, err := pool.Exec(ctx, createTableSQL); err != nil {
 		return fmt.Errorf("create table: %w", err)
 	}
+
 	nc, err := nats.Connect(os.Getenv("NATS_URL"), nats.MaxReconnects(-1))
 	if err != nil {
 		return err
 	}
 	defer nc.Close()
+
 	js, err := jetstream.New(nc)
 	if err != nil {
 		return err
 	}
-	consumer, err := js.CreateOrUpdateConsumer(ctx, "OUTBOX", inbox.ConsumerConfig("billing", "outbox.order.OrderPlaced"))
+
+	source, err := js.CreateOrUpdateConsumer(ctx, "OUTBOX", inbox.ConsumerConfig("billing", "outbox.order.OrderPlaced"))
 	if err != nil {
 		return fmt.Errorf("create consumer: %w", err)
 	}
+
 	mux := inbox.NewMux()
-	inbox.On(mux, "OrderPlaced", book)
-	billing, err := inbox.New(pool, consumer, mux.Handle, inbox.Config{Name: "billing", Workers: 3}) // of the pool's 4 connections
+	inbox.On(mux, "OrderPlaced", bookInvoice)
+
+	// A default pool has at least four connections, one of which is needed for dead letters.
+	consumer, err := inbox.New(pool, source, mux.Handle, inbox.Config{Name: "billing", Workers: 3})
 	if err != nil {
 		return err
 	}
-	return billing.Run(ctx)
+
+	return consumer.Run(ctx)
 }
 
 // OrderPlaced is the payload of the event.
@@ -74,8 +83,10 @@ type OrderPlaced struct {
 	Cents    int64
 }
 
-// book writes the invoice of an order. tx also stores the event id.
-func book(ctx context.Context, tx pgx.Tx, _ inbox.Event, o OrderPlaced) error {
-	_, err := tx.Exec(ctx, "INSERT INTO invoices (order_id, customer, cents) VALUES ($1, $2, $3)", o.Order, o.Customer, o.Cents)
+const insertInvoiceSQL = "INSERT INTO invoices (order_id, customer, cents) VALUES ($1, $2, $3)"
+
+// bookInvoice runs in the transaction that records the event as handled.
+func bookInvoice(ctx context.Context, tx pgx.Tx, _ inbox.Event, placed OrderPlaced) error {
+	_, err := tx.Exec(ctx, insertInvoiceSQL, placed.Order, placed.Customer, placed.Cents)
 	return err
 }

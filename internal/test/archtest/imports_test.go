@@ -34,7 +34,7 @@ var allowed = map[string]string{
 
 	// For programs of others.
 	"outbox":           "internal/wire",
-	"inbox":            "migrations",
+	"inbox":            "migrations internal/pg internal/wire",
 	"inbox/inboxtest":  "inbox",
 	"examples/orders":  "outbox",
 	"examples/billing": "inbox",

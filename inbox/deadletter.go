@@ -1,0 +1,236 @@
+package inbox
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/nats-io/nats.go"
+)
+
+const deadLetterPollInterval = time.Second
+
+// deadLetter is the part of an inbox_dead_letter row from which its event can be rebuilt.
+type deadLetter struct {
+	ID             int64
+	EventID        string
+	Stream         string
+	StreamSequence int64
+	Subject        string
+	Headers        []byte
+	Payload        []byte
+}
+
+func (d *deadLetter) event() (Event, error) {
+	var header nats.Header
+	if err := json.Unmarshal(d.Headers, &header); err != nil {
+		return Event{}, fmt.Errorf("read headers: %w", err)
+	}
+
+	event := decode(d.Subject, header, d.Payload)
+	event.ID = d.EventID
+	event.Stream = d.Stream
+	event.StreamSequence = uint64(d.StreamSequence)
+
+	return event, nil
+}
+
+const insertDeadLetterSQL = `
+INSERT INTO inbox_dead_letter (
+    consumer, event_id, event_type, aggregate_type, aggregate_id,
+    stream, stream_sequence, subject, headers, payload,
+    reason_code, reason, attempts)
+VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)`
+
+// storeDeadLetter stores a dead letter together with its inbox row, and sets j.result. If the inbox
+// row exists, another process has handled the event in the meantime and nothing is stored.
+func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, cause error, attempts int) error {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+
+	event := &j.event
+	headers, err := json.Marshal(event.Header)
+	if err != nil {
+		return err
+	}
+
+	var first bool
+	err = c.inTx(ctx, func(tx pgx.Tx) (err error) {
+		first, err = insertInboxRow(ctx, tx, c.cfg.Name, event.ID)
+		if err != nil || !first {
+			return err
+		}
+
+		_, err = tx.Exec(ctx, insertDeadLetterSQL,
+			c.cfg.Name, event.ID, sanitize(event.Type), sanitize(event.AggregateType), sanitize(event.AggregateID),
+			event.Stream, int64(event.StreamSequence), sanitize(event.Subject), headers, event.body,
+			reason, sanitize(cause.Error()), attempts)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	if !first {
+		j.result = resultDuplicate
+		return nil
+	}
+
+	j.result = resultDead
+	c.logEvent(ctx, slog.LevelError, "dead letter", event,
+		slog.String("reason", reason),
+		slog.Any("error", cause),
+		slog.Int("attempts", attempts))
+
+	return nil
+}
+
+const countDeadLettersSQL = "SELECT count(*) FROM inbox_dead_letter WHERE consumer = $1 AND resolved_at IS NULL"
+
+// pollDeadLetters serves retry requests and updates the dead letter gauge until ctx is done.
+func (c *Consumer) pollDeadLetters(ctx, handlerCtx context.Context) {
+	for sleep(ctx, deadLetterPollInterval) && c.waitForDatabase(ctx) {
+		c.serveRetryRequests(ctx, handlerCtx)
+
+		var unresolved float64
+		if err := c.pool.QueryRow(ctx, countDeadLettersSQL, c.cfg.Name).Scan(&unresolved); err == nil {
+			c.metrics.deadLetters.Set(unresolved)
+		}
+	}
+}
+
+// serveRetryRequests retries each dead letter whose retry_requested_at is set.
+func (c *Consumer) serveRetryRequests(ctx, handlerCtx context.Context) {
+	for ctx.Err() == nil {
+		dead, err := c.claimDeadLetter(ctx)
+		if errors.Is(err, pgx.ErrNoRows) {
+			return
+		}
+		if err != nil {
+			c.cfg.Logger.Warn("cannot read retry requests", "error", err)
+			return
+		}
+
+		if err := c.retryDeadLetter(ctx, handlerCtx, dead); err != nil {
+			recordErr := c.recordFailedRetry(ctx, dead.ID, err)
+			c.cfg.Logger.Warn("the retry of a dead letter failed", "id", dead.ID, "error", errors.Join(err, recordErr))
+		}
+	}
+}
+
+const claimDeadLetterSQL = `
+UPDATE inbox_dead_letter
+SET retry_requested_at = NULL,
+    attempts = attempts + 1
+WHERE id = (
+    SELECT id
+    FROM inbox_dead_letter
+    WHERE consumer = $1 AND resolved_at IS NULL AND retry_requested_at IS NOT NULL
+    ORDER BY id
+    LIMIT 1
+    FOR UPDATE SKIP LOCKED)
+RETURNING id, event_id, stream, stream_sequence, subject, headers, payload`
+
+// claimDeadLetter returns the oldest dead letter with a retry request, or pgx.ErrNoRows. It clears
+// the request before the handler runs, so that a retry cannot cause a crash loop.
+func (c *Consumer) claimDeadLetter(ctx context.Context) (*deadLetter, error) {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+
+	rows, err := c.pool.Query(ctx, claimDeadLetterSQL, c.cfg.Name)
+	if err != nil {
+		return nil, err
+	}
+
+	return pgx.CollectExactlyOneRow(rows, pgx.RowToAddrOfStructByName[deadLetter])
+}
+
+// retryDeadLetter makes one attempt at a claimed dead letter.
+func (c *Consumer) retryDeadLetter(ctx, handlerCtx context.Context, dead *deadLetter) error {
+	if !c.waitForRateLimit(ctx, 1) {
+		return ctx.Err()
+	}
+
+	event, err := dead.event()
+	if err != nil {
+		return err
+	}
+
+	c.quarantine.RLock()
+	defer c.quarantine.RUnlock()
+
+	var outcome result
+	err = c.inRetriedTx(handlerCtx, func(tx pgx.Tx) (err error) {
+		outcome, err = c.resolveAndHandle(handlerCtx, tx, dead.ID, event)
+		return err
+	})
+	if err != nil {
+		c.metrics.count(resultFailed)
+		return err
+	}
+
+	c.metrics.count(outcome)
+	c.logEvent(handlerCtx, slog.LevelInfo, "dead letter handled", &event)
+
+	return nil
+}
+
+const resolveDeadLetterSQL = `
+UPDATE inbox_dead_letter
+SET resolved_at = now(),
+    resolution = 'retried'
+WHERE id = $1 AND resolved_at IS NULL`
+
+const markDeadLetterStaleSQL = "UPDATE inbox_dead_letter SET resolution = 'stale' WHERE id = $1"
+
+// resolveAndHandle resolves a dead letter and handles its event in tx. The inbox row already exists,
+// so it is the update of the dead letter that deduplicates concurrent retries.
+func (c *Consumer) resolveAndHandle(ctx context.Context, tx pgx.Tx, id int64, event Event) (result, error) {
+	resolveCtx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+
+	tag, err := tx.Exec(resolveCtx, resolveDeadLetterSQL, id)
+	if err != nil {
+		return resultFailed, timeoutAsLocked(err)
+	}
+	if tag.RowsAffected() == 0 {
+		return resultDuplicate, nil
+	}
+
+	outcome, err := c.handleEvent(ctx, tx, event)
+	if err != nil {
+		return resultFailed, err
+	}
+
+	if outcome == resultStale {
+		if _, err := tx.Exec(ctx, markDeadLetterStaleSQL, id); err != nil {
+			return resultFailed, err
+		}
+	}
+
+	return outcome, nil
+}
+
+const recordFailedRetrySQL = `
+UPDATE inbox_dead_letter
+SET reason = $2,
+    dead_at = now(),
+    retry_requested_at = CASE WHEN $3 THEN now() END
+WHERE id = $1 AND resolved_at IS NULL`
+
+// recordFailedRetry stores why a retry failed. If a shutdown interrupted the retry, it also restores
+// the request for the next process.
+func (c *Consumer) recordFailedRetry(ctx context.Context, id int64, cause error) error {
+	interrupted := ctx.Err() != nil
+
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
+	defer cancel()
+
+	_, err := c.pool.Exec(ctx, recordFailedRetrySQL, id, sanitize(cause.Error()), interrupted)
+
+	return err
+}

@@ -1,0 +1,80 @@
+package inbox
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+)
+
+const (
+	pruneInterval  = time.Hour
+	pruneBatchSize = 5000
+)
+
+const pruneSQL = `
+WITH expired AS MATERIALIZED (
+    SELECT event_id
+    FROM inbox i
+    WHERE consumer = $1
+      AND processed_at < now() - $2::interval
+      AND NOT EXISTS (
+          SELECT FROM inbox_dead_letter d
+          WHERE d.consumer = i.consumer AND d.event_id = i.event_id AND d.resolved_at IS NULL)
+    ORDER BY processed_at
+    LIMIT $3
+    FOR UPDATE OF i SKIP LOCKED
+), deleted_attempts AS (
+    DELETE FROM inbox_attempt
+    WHERE consumer = $1 AND last_failed_at < now() - $2::interval
+), deleted_rows AS (
+    DELETE FROM inbox i
+    USING expired
+    WHERE i.consumer = $1 AND i.event_id = expired.event_id
+)
+SELECT count(*) FROM expired`
+
+type rowQuerier interface {
+	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
+}
+
+// Prune deletes a consumer's inbox rows that are older than retention, except those of unresolved
+// dead letters, and returns how many it deleted. A pruned event is handled again if it is
+// redelivered, so retention must exceed the stream's max_age plus the period in which operators may
+// replay events.
+//
+// Prune deletes 5,000 rows per statement to keep transactions short, so db should be a
+// *pgxpool.Pool or a *pgx.Conn rather than a transaction. It returns [ErrInvalidConfig] if consumer
+// is empty or retention is not positive.
+func Prune(ctx context.Context, db rowQuerier, consumer string, retention time.Duration) (deleted int64, err error) {
+	if consumer == "" || retention <= 0 {
+		return 0, fmt.Errorf("prune inbox: %w: a consumer and a positive retention are required", ErrInvalidConfig)
+	}
+
+	for {
+		var n int64
+		if err := db.QueryRow(ctx, pruneSQL, consumer, retention, pruneBatchSize).Scan(&n); err != nil {
+			return deleted, fmt.Errorf("prune inbox of consumer %s: %w", consumer, err)
+		}
+
+		deleted += n
+		if n < pruneBatchSize {
+			return deleted, nil
+		}
+	}
+}
+
+// prunePeriodically enforces Config.Retention until ctx is done.
+func (c *Consumer) prunePeriodically(ctx context.Context) {
+	for {
+		_, err := Prune(ctx, c.pool, c.cfg.Name, c.cfg.Retention)
+		if err != nil && ctx.Err() == nil {
+			c.cfg.Logger.Warn("cannot prune the inbox", "error", err)
+		}
+
+		if !sleep(ctx, pruneInterval) {
+			return
+		}
+	}
+}

@@ -1,0 +1,68 @@
+package inbox
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgerrcode"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
+)
+
+const (
+	probeTablesSQL   = "SELECT FROM inbox, inbox_attempt, inbox_dead_letter, inbox_version LIMIT 0"
+	schemaVersionSQL = "SELECT coalesce(max(version), 0) FROM inbox_migration"
+
+	// These errors surface in the user's program, where nothing else could add the remedy.
+	migrateHint = "run `outbox-cdc migrate up --inbox`"
+	grantsHint  = "`outbox-cdc migrate sql --inbox` prints the grants that a consumer needs"
+)
+
+// checkSchema returns an error if the schema is too old, incomplete or inaccessible. It retries
+// after any other failure, and returns nil if ctx is done first.
+func (c *Consumer) checkSchema(ctx context.Context) error {
+	for c.waitForDatabase(ctx) {
+		version, err := c.readSchemaVersion(ctx)
+		if err == nil {
+			return c.checkSchemaVersion(version)
+		}
+
+		switch pg.SQLState(err) {
+		case pgerrcode.UndefinedTable:
+			return fmt.Errorf("%w: %w: %s", ErrSchemaOutdated, err, migrateHint)
+		case pgerrcode.InsufficientPrivilege:
+			return fmt.Errorf("%w: %s", err, grantsHint)
+		}
+
+		c.cfg.Logger.Warn("cannot read the schema version, retrying", "error", err)
+		sleep(ctx, time.Second)
+	}
+
+	return nil
+}
+
+// readSchemaVersion returns the recorded version, provided that all tables are readable.
+func (c *Consumer) readSchemaVersion(ctx context.Context) (version int, err error) {
+	if _, err := c.pool.Exec(ctx, probeTablesSQL); err != nil {
+		return 0, err
+	}
+
+	err = c.pool.QueryRow(ctx, schemaVersionSQL).Scan(&version)
+
+	return version, err
+}
+
+func (c *Consumer) checkSchemaVersion(version int) error {
+	latest := migrations.Inbox("").Latest()
+	if version < latest {
+		return fmt.Errorf("%w: version %d, need %d: %s", ErrSchemaOutdated, version, latest, migrateHint)
+	}
+
+	if version > latest {
+		c.cfg.Logger.Warn("the inbox schema is newer than this release", "version", version, "supported", latest)
+	}
+
+	return nil
+}
