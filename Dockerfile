@@ -16,9 +16,9 @@ LABEL org.opencontainers.image.title="outbox-cdc" \
       org.opencontainers.image.licenses="Apache-2.0"
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /outbox-cdc /outbox-cdc
-# A number, since there is no /etc/passwd; Kubernetes' runAsNonRoot wants one too.
+# The user is numeric because there is no /etc/passwd, and Kubernetes' runAsNonRoot requires it.
 USER 65532:65532
-# The default is the loopback address, which nobody outside of the container can reach.
+# The default is the loopback address, which is unreachable from outside the container.
 ENV OUTBOX_CDC_HTTP=0.0.0.0:9477
 EXPOSE 9477
 ENTRYPOINT ["/outbox-cdc"]

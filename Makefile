@@ -1,24 +1,23 @@
-# `make help` lists the targets. `make test` and `make demo` need a PostgreSQL server. As
-# root on Debian they install it.
+# `make help` lists the targets. `make test` and `make demo` need the PostgreSQL server binaries,
+# and install them when run as root on Debian.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 
 # Only the race detector needs cgo. All other builds share one cache.
 export CGO_ENABLED := 0
-# Nothing here keeps debug information, and compiling is faster without it.
+# No target needs debug information, and compiling is faster without it.
 export GOFLAGS += -gcflags=all=-dwarf=false
 
 BIN     := bin/outbox-cdc
 MODULE  := github.com/outbox-cdc/outbox-cdc
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
-# The commit is stamped where git can read this folder (not in a tarball, nor as root in
-# a folder of somebody else).
+# Stamp the commit only if git can read the repository. It cannot in a source archive, or when the
+# directory belongs to another user.
 VCS     := $(shell git rev-parse --verify --quiet HEAD >/dev/null 2>&1 && echo auto || echo false)
 LDFLAGS := -s -w -X $(MODULE)/internal/cli.version=$(VERSION)
 
-# Tools, each of one version; the version is part of the file name, so that a new one
-# is installed by itself.
+# Each tool's version is part of its file name, so changing the version triggers an installation.
 GOLANGCI_VERSION    := v2.15.0
 GOVULNCHECK_VERSION := v1.9.0
 GOLANGCI    := .bin/golangci-lint-$(GOLANGCI_VERSION)
@@ -27,6 +26,7 @@ GOVULNCHECK := .bin/govulncheck-$(GOVULNCHECK_VERSION)
 FUZZTIME ?= 10m
 SOAK     ?= 10
 SEEDS    ?= 10000
+QUICK_SEEDS ?= 50
 POWER_FAILURES ?= 50
 SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
 POSTGRES ?= 14 15 16 17 18
@@ -45,33 +45,40 @@ build: ## build the static binary bin/outbox-cdc
 	@echo "$(BIN): $$($(BIN) version)"
 
 .PHONY: examples
-examples: build ## build the programs of the folder examples into bin
+examples: build ## build the example programs into bin
 	@go build -buildvcs=$(VCS) -o bin/ ./examples/...
 
 .PHONY: demo
-demo: ## orders, outbox-cdc and billing on this machine; ORDERS=1000, CHAOS=1
+demo: ## run orders, outbox-cdc and billing locally; ORDERS=1000, CHAOS=1
 	@examples/demo.sh
 
+# A package needs servers if its tests import testenv.
+.PHONY: test-quick
+test-quick: ## test the packages that need no servers, in seconds
+	@packages=$$(go list -f '{{.ImportPath}} {{.TestImports}} {{.XTestImports}}' ./... | \
+		awk '/testing/ && !/\/testenv/ { print $$1 }'); \
+	OUTBOX_CDC_SIM_SEEDS=$(QUICK_SEEDS) go test $$packages
+
 .PHONY: test
-test: ## all tests, with -race, against real servers; TEST_FLAGS='-run TestName' for some
+test: ## run all tests against real servers, with -race; filter with TEST_FLAGS='-run TestName'
 	@.ci/test
 
 .PHONY: test-matrix
-test-matrix: ## the tests on each version in POSTGRES (needs micromamba) and NATS; either may be empty
+test-matrix: ## test against each version in POSTGRES (needs micromamba) and NATS; either may be empty
 	@$(if $(POSTGRES),.ci/matrix $(POSTGRES))
 	@.ci/matrix-nats $(NATS)
 
 .PHONY: test-power
-test-power: ## POWER_FAILURES=50 of one NATS server, and as many of a whole cluster, under load
+test-power: ## simulate POWER_FAILURES=50 each for one NATS server and for a cluster, under load
 	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=./internal/test/e2e .ci/test
 
 .PHONY: screenshots
-screenshots: ## read the live page in Chromium, and write docs/page again
+screenshots: ## test the status page in Chromium and regenerate docs/page
 	@.ci/need chromium
 	@go test ./internal/test/e2e -count=1 -run TestPage -screenshots $(CURDIR)/docs/page
 
 .PHONY: lint
-lint: $(GOLANGCI) ## gofmt, go mod tidy, golangci-lint
+lint: $(GOLANGCI) ## check gofmt, go mod tidy and golangci-lint
 	@failed=0; \
 	unformatted=$$(gofmt -l .); \
 	[ -z "$$unformatted" ] || { printf 'gofmt would change:\n%s\nhint: make fix\n' "$$unformatted"; failed=1; }; \
@@ -82,34 +89,34 @@ lint: $(GOLANGCI) ## gofmt, go mod tidy, golangci-lint
 	exit $$failed
 
 .PHONY: fix
-fix: $(GOLANGCI) ## let gofmt and the linters fix what they can
+fix: $(GOLANGCI) ## apply automatic formatting and lint fixes
 	@gofmt -w .
 	@$(GOLANGCI) run --fix ./...
 
 .PHONY: vuln
-vuln: ## known vulnerabilities in the code that is reached
+vuln: ## scan reachable code for known vulnerabilities; VULN_REQUIRED=1 fails if it cannot
 	@.ci/vuln $(GOVULNCHECK)
 
 .PHONY: bench
-bench: bench-forwarder ## forwarder, outbox and inbox beside bare loops: see docs/PERFORMANCE.md
+bench: bench-forwarder ## compare the forwarder, outbox and inbox with bare loops; see docs/PERFORMANCE.md
 	@go test -run '^$$' -bench Append -benchtime 2s -timeout 10m ./outbox
 	@BENCH_EVENTS=$(BENCH_EVENTS) go test -run '^$$' -bench Inbox -benchtime 1x -timeout 20m ./inbox
 
 .PHONY: bench-forwarder
-bench-forwarder: ## the forwarder's benchmarks only; BENCH=Receipts for some: see internal/test/bench/doc.go
+bench-forwarder: ## benchmark only the forwarder; filter with BENCH=Receipts; see internal/test/bench/doc.go
 	@.ci/need
 	@go test -run '^$$' -bench '$(BENCH)' -benchtime 1x -timeout 2h ./internal/test/bench
 
 .PHONY: soak
-soak: ## the tests that kill, with SOAK=10 times as many rounds
+soak: ## run the fault-injection tests with SOAK=10 times as many rounds
 	@OUTBOX_CDC_SOAK=$(SOAK) TEST_TIMEOUT=90m TEST_FLAGS='-run $(SOAK_TESTS)' TEST_PACKAGES='./internal/test/e2e ./inbox' .ci/test
 
 .PHONY: sim
-sim: ## the forwarder in SEEDS=10000 simulated worlds; OUTBOX_CDC_SIM_SEED=n for one alone
+sim: ## run the forwarder simulation with SEEDS=10000; reproduce one with OUTBOX_CDC_SIM_SEED=n
 	@OUTBOX_CDC_SIM_SEEDS=$(SEEDS) go test ./internal/forwarder -count=1 -timeout 60m -v -run Simulated
 
 .PHONY: fuzz
-fuzz: ## each fuzz test for FUZZTIME=10m
+fuzz: ## run each fuzz test for FUZZTIME=10m
 	@for package in $$(go list ./...); do \
 		for name in $$(go test -list '^Fuzz' $$package | grep '^Fuzz' || true); do \
 			echo "== $$package $$name"; \
@@ -118,30 +125,30 @@ fuzz: ## each fuzz test for FUZZTIME=10m
 	done
 
 .PHONY: golden
-golden: ## write the decoder's golden files and docs/FLAGS.md again
+golden: ## regenerate the golden files and docs/FLAGS.md
 	@.ci/need
 	go test ./decode -count=1 -run TestRecordings -update
 	go test ./internal/cli -count=1 -run TestGolden -update
 
 .PHONY: release
-release: ## static binaries and their checksums in dist; the image too, by DOCKER=docker or podman
+release: ## build static binaries and checksums into dist, and the image with DOCKER=docker or podman
 	@rm -rf dist
 	@for os in linux darwin; do for arch in amd64 arm64; do \
 		GOOS=$$os GOARCH=$$arch go build -trimpath -buildvcs=$(VCS) -ldflags '$(LDFLAGS)' -o dist/outbox-cdc-$(VERSION)-$$os-$$arch .; \
 	done; done
 	@cd dist && shasum -a 256 outbox-cdc-* | tee SHA256SUMS
-	@if $(DOCKER) info >/dev/null 2>&1; then $(MAKE) image; else printf 'no image was built: $(DOCKER) does not run\nhint: make image\n'; fi
+	@if $(DOCKER) info >/dev/null 2>&1; then $(MAKE) image; else printf 'no image was built: $(DOCKER) is not available\nhint: make image\n'; fi
 
 .PHONY: image
 image: ## build the container image outbox-cdc:VERSION
 	$(DOCKER) build --build-arg VERSION=$(VERSION) -t outbox-cdc:$(VERSION) .
 
 .PHONY: clean
-clean: ## remove what was built, tools included
+clean: ## remove build output and installed tools
 	rm -rf bin .bin dist
 
 $(GOLANGCI):
-	@echo "building golangci-lint $(GOLANGCI_VERSION): takes some minutes, once"
+	@echo "building golangci-lint $(GOLANGCI_VERSION); this takes a few minutes the first time"
 	@GOBIN=$(CURDIR)/.bin go install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(GOLANGCI_VERSION)
 	@mv .bin/golangci-lint $@
 

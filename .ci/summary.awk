@@ -1,6 +1,5 @@
-# Shortens `go test -v ./...`: one line for a package that passes, everything for one
-# that fails, and a count at the end. A skipped test counts as a failure: a missing
-# server must not look like a green run.
+# Summarizes `go test -v`: one line per passing package, the full output of failing packages, and
+# totals. A skipped test fails the run, so that a missing server cannot pass for success.
 { held[n++] = $0 }
 /^--- PASS/ { passed++ }
 /^--- FAIL/ { failed++; failedHere = 1 }
@@ -9,7 +8,7 @@
 /^FAIL\t/ {
   for (i = 0; i < n; i++) print held[i]
   fflush()
-  if (!failedHere) failed++ # did not build, timed out or ended before its end
+  if (!failedHere) failed++ # The package failed to build, timed out or exited early.
   n = 0
   failedHere = 0
 }

@@ -1,18 +1,18 @@
-# One forwarder in Kubernetes, an example to start from:
+# An example Deployment of the forwarder. To install it:
 #
 #   kubectl create secret generic outbox-cdc \
 #     --from-literal=database-url='postgres://outbox_cdc:...@db/app' \
 #     --from-literal=nats-url='nats://nats:4222'
 #   kubectl apply -f outbox-cdc.yaml
 #
-# Run `outbox-cdc setup` once before, with a role that may create tables and slots; the
-# forwarder itself needs less (`outbox-cdc setup --dry-run` prints its grants).
+# Run `outbox-cdc setup` once beforehand, with a role that may create tables and slots; the
+# forwarder itself needs fewer privileges (`outbox-cdc setup --dry-run` prints its grants).
 #
-# With `replicas: 2` the second pod is a standby that takes over. In a rolling update the
+# With `replicas: 2` the second pod is a standby forwarder. In a rolling update the
 # new pod stands by until the old one has drained.
 #
-# Exit codes 2 and 3 need a person. A Deployment restarts such a pod all the same
-# (CrashLoopBackOff), which does no harm.
+# Exit codes 2 and 3 require operator action. Kubernetes restarts the pod regardless
+# (CrashLoopBackOff), which is harmless.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -39,7 +39,7 @@ spec:
         prometheus.io/path: /metrics
     spec:
       automountServiceAccountToken: false
-      # Longer than --shutdown-timeout (10s).
+      # This must exceed --shutdown-timeout (default 10s).
       terminationGracePeriodSeconds: 20
       securityContext:
         runAsNonRoot: true
@@ -49,7 +49,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: outbox-cdc
-          image: outbox-cdc:local # your registry and a fixed version
+          image: outbox-cdc:local # Use your registry and a pinned version.
           args: ["start"]
           env:
             - name: OUTBOX_CDC_DATABASE_URL
@@ -68,14 +68,14 @@ spec:
           ports:
             - name: http
               containerPort: 9477
-          # Stays 200 while PostgreSQL or NATS is away.
+          # /livez returns 200 even while PostgreSQL or NATS is unreachable.
           livenessProbe:
             httpGet: {path: /livez, port: http}
             initialDelaySeconds: 5
             periodSeconds: 10
             timeoutSeconds: 3
             failureThreshold: 6
-          # 200 while it streams or stands by.
+          # /readyz returns 200 while the forwarder is streaming or on standby.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
@@ -85,7 +85,7 @@ spec:
               cpu: 100m
               memory: 64Mi
             limits:
-              # --max-in-flight-bytes (32MiB) bounds the events in memory. One row of 60 MB takes 340 MB.
+              # --max-in-flight-bytes (32MiB) bounds the events in memory. A 60 MB row needs 340 MB.
               memory: 512Mi
           securityContext:
             allowPrivilegeEscalation: false

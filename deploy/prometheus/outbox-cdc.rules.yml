@@ -1,7 +1,8 @@
 # Alert rules for outbox-cdc. Check them with: promtool check rules outbox-cdc.rules.yml
 #
-# Leader and standbys of one outbox share a Prometheus job. The sizes fit a server with 100 GiB of disk.
-# Slot metrics need a running forwarder: also watch pg_replication_slots in your monitoring of PostgreSQL.
+# The rules assume that all forwarders of one outbox share a Prometheus job, and that PostgreSQL has
+# about 100 GiB of disk. Only a running forwarder exports slot metrics, so also monitor
+# pg_replication_slots directly.
 groups:
   - name: outbox-cdc
     rules:
@@ -20,8 +21,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "No forwarder of {{ $labels.job }} could take over"
-          description: "Start a second one. If it runs, its /readyz says why it is not ready."
+          summary: "{{ $labels.job }} has no standby forwarder"
+          description: "Start a second forwarder. If one is running, its /readyz reports why it is not ready."
 
       - alert: OutboxCDCAbsent
         expr: absent(outbox_cdc_build_info)
@@ -29,8 +30,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No outbox-cdc is scraped"
-          description: "Exit codes 2 and 3 are not restarted. See the last lines of the log."
+          summary: "No outbox-cdc instance is being scraped"
+          description: "The systemd unit does not restart after exit code 2 or 3. Check the last lines of the log."
 
       - alert: OutboxCDCOldestUnacked
         expr: max by (job) (outbox_cdc_oldest_unacked_seconds) > 60
@@ -39,7 +40,7 @@ groups:
           severity: critical
         annotations:
           summary: "An event of {{ $labels.job }} has been waiting for {{ $value | humanizeDuration }}"
-          description: "JetStream does not acknowledge it. Run: nats stream info OUTBOX"
+          description: "JetStream has not acknowledged it. Run: nats stream info OUTBOX"
 
       - alert: OutboxCDCSlow
         expr: histogram_quantile(0.99, sum by (job, le) (rate(outbox_cdc_commit_to_ack_seconds_bucket[5m]))) > 5
@@ -47,7 +48,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "One event in a hundred of {{ $labels.job }} takes {{ $value | humanizeDuration }} from commit to acknowledgement"
+          summary: "The p99 commit-to-ack latency of {{ $labels.job }} is {{ $value | humanizeDuration }}"
 
       - alert: OutboxCDCSlotLostSoon
         expr: >-
@@ -58,7 +59,7 @@ groups:
           severity: critical
         annotations:
           summary: "The slot of {{ $labels.job }} is about to be lost"
-          description: "Restore delivery or raise max_slot_wal_keep_size. After a loss run: outbox-cdc recover"
+          description: "Restore delivery or raise max_slot_wal_keep_size. If the slot is already lost, run: outbox-cdc recover"
 
       - alert: OutboxCDCSlotRetained
         expr: max by (job) (outbox_cdc_slot_retained_bytes) > 10737418240
@@ -66,8 +67,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The slot of {{ $labels.job }} holds {{ $value | humanize1024 }}B of WAL"
-          description: "Delivery is behind, or a transaction is open for a long time. Run: outbox-cdc slot show"
+          summary: "The slot of {{ $labels.job }} retains {{ $value | humanize1024 }}B of WAL"
+          description: "Delivery is lagging, or a long-running transaction is open. Run: outbox-cdc slot show"
 
       - alert: OutboxCDCGap
         expr: max by (job) (outbox_cdc_gap_events) > 0
@@ -87,7 +88,7 @@ groups:
           severity: critical
         annotations:
           summary: "The stream of {{ $labels.job }} has lost events whose rows no longer exist"
-          description: "The log lines 'events lost' name them."
+          description: "Search the log for 'events lost' to identify them."
 
       - alert: OutboxCDCStreamRolledBack
         expr: sum by (job) (increase(outbox_cdc_events_restored_total[1h])) > 0
@@ -112,4 +113,4 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} often loses its connection to {{ $labels.side }}"
+          summary: "{{ $labels.job }} is reconnecting frequently to {{ $labels.side }}"

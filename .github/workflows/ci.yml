@@ -1,0 +1,47 @@
+# Every check is a make target, so a failure can be reproduced locally with the same command.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  make:
+    name: make ${{ matrix.target }}
+    # This image includes a C compiler and the PostgreSQL server binaries.
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          - lint
+          - vuln VULN_REQUIRED=1
+          - build test-quick
+          - test
+          - test-matrix POSTGRES=14 NATS=
+          - test-matrix POSTGRES=18 NATS=
+          - test-matrix POSTGRES= NATS=v2.12.15
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - uses: actions/setup-go@v6
+        with:
+          # go.mod names the first release of this series, which has none of the security fixes.
+          go-version: "1.26"
+          check-latest: true
+
+      - uses: mamba-org/setup-micromamba@v2
+        if: startsWith(matrix.target, 'test-matrix')
+
+      - run: make ${{ matrix.target }}
