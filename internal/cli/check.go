@@ -7,7 +7,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 )
 
 func (o *options) checkCommand() *urfave.Command {
@@ -19,7 +19,7 @@ func (o *options) checkCommand() *urfave.Command {
 
 func (o *options) check(ctx context.Context) error {
 	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		findings, err := provision.Check(ctx, conn, o.nats, o.provision(setupOptions{}))
+		findings, err := check.All(ctx, conn, o.nats, o.Outbox)
 		if err != nil {
 			return err
 		}

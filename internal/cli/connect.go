@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -10,8 +9,9 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
 )
 
@@ -29,7 +29,7 @@ func (o *options) withSQL(ctx context.Context, work func(*pgx.Conn) error) error
 	}
 	defer func() { _ = conn.Close(context.WithoutCancel(ctx)) }() // it was only read from, or committed
 	if o.Table.Schema == "" {
-		if o.Table, err = provision.ResolveTable(ctx, conn, o.Table); err != nil {
+		if o.Table, err = catalog.ResolveTable(ctx, conn, o.Table); err != nil {
 			return err
 		}
 	}
@@ -39,12 +39,12 @@ func (o *options) withSQL(ctx context.Context, work func(*pgx.Conn) error) error
 // withSchema is like withSQL, but refuses a schema that is too old or incomplete.
 func (o *options) withSchema(ctx context.Context, work func(*pgx.Conn) error) error {
 	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		schema, err := provision.ReadSchema(ctx, conn, provision.Migrations(o.Outbox))
+		schema, err := catalog.ReadSchema(ctx, conn, catalog.Migrations(o.Outbox))
 		if err != nil {
 			return err
 		}
 
-		if err := schema.Check(provision.LevelWarn).Fault(); err != nil {
+		if err := check.Schema(schema, check.LevelWarn).Fault(); err != nil {
 			return err
 		}
 		if err := o.resolveSource(ctx, conn); err != nil {
@@ -71,12 +71,8 @@ func (o *options) delivery() store.Delivery {
 }
 
 // checkSendable returns an error if the slot would not deliver what is inserted into the replay table.
-func (o *options) checkSendable(ctx context.Context, conn *pgx.Conn, checkSlot func(provision.Postgres, config.Outbox) error) error {
-	pg, err := provision.Inspect(ctx, conn, o.Outbox)
-	if err != nil {
-		return err
-	}
-	if err := cmp.Or(checkSlot(pg, o.Outbox), pg.Sendable(o.Outbox)); err != nil {
+func (o *options) checkSendable(ctx context.Context, conn *pgx.Conn, precondition func(context.Context, *pgx.Conn, config.Outbox) error) error {
+	if err := precondition(ctx, conn, o.Outbox); err != nil {
 		return err
 	}
 
@@ -91,13 +87,4 @@ func (o *options) resolveSource(ctx context.Context, conn *pgx.Conn) (err error)
 	}
 
 	return err
-}
-
-// allowLostSlot is a slot check for commands that work without a usable slot.
-func allowLostSlot(pg provision.Postgres, _ config.Outbox) error {
-	if pg.Slot == nil {
-		return nil
-	}
-
-	return provision.ForeignSlot(pg.Slot, pg.Server.Database)
 }

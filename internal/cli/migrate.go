@@ -9,8 +9,10 @@ import (
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
@@ -32,7 +34,7 @@ func (o *options) migrationSet(inbox bool) migrations.Set {
 		return migrations.Inbox(o.Table.Schema)
 	}
 
-	return provision.Migrations(o.Outbox)
+	return catalog.Migrations(o.Outbox)
 }
 
 func (o *options) printMigrations(inbox bool) error {
@@ -45,7 +47,7 @@ func (o *options) printMigrations(inbox bool) error {
 	}
 
 	if inbox {
-		sql += provision.ConsumerNotes(o.Table.Schema)
+		sql += setup.ConsumerNotes(o.Table.Schema)
 	}
 
 	return printf(o.stdout, "%s", sql)
@@ -56,12 +58,12 @@ func (o *options) migrate(ctx context.Context, inbox, up bool) error {
 	return o.withSQL(ctx, func(conn *pgx.Conn) error {
 		set := o.migrationSet(inbox)
 		if up {
-			if err := provision.Migrate(ctx, conn, set); err != nil {
+			if err := setup.Migrate(ctx, conn, set); err != nil {
 				return err
 			}
 		}
 
-		schema, err := provision.ReadSchema(ctx, conn, set)
+		schema, err := catalog.ReadSchema(ctx, conn, set)
 		if err != nil {
 			return err
 		}
@@ -70,7 +72,7 @@ func (o *options) migrate(ctx context.Context, inbox, up bool) error {
 	})
 }
 
-func (o *options) reportSchema(schema provision.Schema) error {
+func (o *options) reportSchema(schema catalog.Schema) error {
 	var text strings.Builder
 	list := make([]map[string]any, 0, len(schema.Migrations))
 
@@ -86,7 +88,7 @@ func (o *options) reportSchema(schema provision.Schema) error {
 		fmt.Fprintf(&text, "%-16s %s\n", m.Name, state)
 	}
 
-	findings := append(provision.Findings{}, schema.Check(provision.LevelFail)...)
+	findings := append(check.Findings{}, check.Schema(schema, check.LevelFail)...)
 	for _, f := range findings {
 		text.WriteString(f.String())
 	}

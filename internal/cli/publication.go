@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -9,9 +8,9 @@ import (
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 )
 
 func (o *options) publicationCommand() *urfave.Command {
@@ -25,17 +24,11 @@ func (o *options) publicationCommand() *urfave.Command {
 
 func (o *options) createPublication(ctx context.Context) error {
 	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		pg, err := provision.Inspect(ctx, conn, o.Outbox)
+		result, err := setup.CreatePublication(ctx, conn, o.Outbox)
 		if err != nil {
 			return err
 		}
-		if pg.Publication != nil {
-			return cmp.Or(pg.Check(o.Outbox).About("publication").Fault(), o.report("publication", o.Publication, provision.ResultExists))
-		}
-		if _, err := conn.Exec(ctx, provision.PublicationSQL(o.Outbox)); err != nil {
-			return err
-		}
-		return o.report("publication", o.Publication, provision.ResultCreated)
+		return o.report("publication", o.Publication, result)
 	})
 }
 
@@ -44,7 +37,7 @@ func (o *options) dropPublication(ctx context.Context) error {
 		return err
 	}
 	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		if _, err := conn.Exec(ctx, "DROP PUBLICATION "+pg.QuoteIdentifier(o.Publication)); err != nil {
+		if err := setup.DropPublication(ctx, conn, o.Publication); err != nil {
 			return err
 		}
 		return o.report("publication", o.Publication, "dropped")
@@ -53,7 +46,7 @@ func (o *options) dropPublication(ctx context.Context) error {
 
 func (o *options) showPublication(ctx context.Context) error {
 	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		p, err := provision.ReadPublication(ctx, conn, o.Publication)
+		p, err := catalog.ReadPublication(ctx, conn, o.Publication)
 		if err != nil {
 			return err
 		}

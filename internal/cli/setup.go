@@ -8,7 +8,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -40,8 +40,8 @@ func (o *options) setupCommand() *urfave.Command {
 		append(s.flags(), o.dryRunFlag(), o.jsonFlag())...)
 }
 
-func (o *options) provision(s setupOptions) provision.Options {
-	return provision.Options{
+func (o *options) provision(s setupOptions) setup.Options {
+	return setup.Options{
 		Outbox: o.Outbox, NoStream: s.noStream, NoSlot: s.noSlot, Failover: !s.noFailover, SlotTimeout: slotTimeout,
 		StreamSpec: jsadmin.StreamSpec{
 			Name: o.Stream, Subjects: sink.SubjectsFor(o.Subject), Replicas: s.replicas, MaxAge: s.maxAge, MaxBytes: s.maxBytes,
@@ -50,9 +50,9 @@ func (o *options) provision(s setupOptions) provision.Options {
 }
 
 // withPlan connects and runs work with what is missing.
-func (o *options) withPlan(ctx context.Context, s setupOptions, work func(*provision.Plan) error) error {
+func (o *options) withPlan(ctx context.Context, s setupOptions, work func(*setup.Plan) error) error {
 	plan := func(conn *pgx.Conn, nats *jsadmin.Client) error {
-		p, err := provision.MakePlan(ctx, conn, nats, o.provision(s))
+		p, err := setup.NewPlan(ctx, conn, nats, o.provision(s))
 		if err != nil {
 			return err
 		}
@@ -65,15 +65,15 @@ func (o *options) withPlan(ctx context.Context, s setupOptions, work func(*provi
 }
 
 func (o *options) setup(ctx context.Context, s setupOptions) error {
-	return o.withPlan(ctx, s, func(plan *provision.Plan) error {
+	return o.withPlan(ctx, s, func(plan *setup.Plan) error {
 		text, err := "", plan.Fault()
 		if o.dryRun {
 			text = plan.Script()
 		} else {
-			err = plan.Apply(ctx, func(a provision.Action) { text += string(a.Part) + " " + a.Name + ": " + a.Result + "\n" })
+			err = plan.Apply(ctx, func(a setup.Action) { text += string(a.Part) + " " + a.Name + ": " + a.Result + "\n" })
 		}
 		printErr := o.print(map[string]any{
-			"actions": plan.Actions, "roles": provision.RoleSQL(o.Outbox, plan.Server.Database), "findings": plan.Findings, "ok": err == nil,
+			"actions": plan.Actions, "roles": setup.RoleSQL(o.Outbox, plan.Server.Database), "findings": plan.Findings, "ok": err == nil,
 		}, "%s", text)
 		if printErr != nil {
 			return printErr

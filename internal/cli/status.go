@@ -14,7 +14,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 	"golang.org/x/term"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
@@ -114,7 +114,7 @@ func statusText(d status.Document) string {
 	return printableLines(b.String())
 }
 
-func slotLine(s provision.SlotInfo) string {
+func slotLine(s catalog.Slot) string {
 	line := "not in use"
 	if s.ActivePID != nil {
 		line = fmt.Sprintf("in use by process %d", *s.ActivePID)

@@ -7,8 +7,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
 )
 
@@ -18,7 +18,7 @@ func (o *options) waitCommand() *urfave.Command {
 		"Delivered means that the row has a receipt or a dead letter. Exit code 1 after --timeout, and 3 if there is a gap.",
 		func(ctx context.Context) error {
 			return o.withSQL(ctx, func(conn *pgx.Conn) error {
-				if err := o.checkSendable(ctx, conn, provision.SlotFault); err != nil {
+				if err := o.checkSendable(ctx, conn, check.Deliverable); err != nil {
 					return err
 				}
 

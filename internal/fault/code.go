@@ -34,6 +34,7 @@ const (
 	CodeTableAuditIndex   Code = "table-audit-index"
 	CodeTableColumn       Code = "table-column"
 	CodeTableColumnType   Code = "table-column-type"
+	CodeTableExposed      Code = "table-exposed"
 	CodeTableIdentity     Code = "table-identity"
 	CodeTableInherited    Code = "table-inherited"
 	CodeTableKind         Code = "table-kind"
@@ -44,6 +45,7 @@ const (
 	CodeTableRowsDeleted  Code = "table-rows-deleted"
 	CodeTableShadowed     Code = "table-shadowed"
 	CodeTableUnlogged     Code = "table-unlogged"
+	CodeTableWriters      Code = "table-writers"
 )
 
 // Codes that concern the publication.

@@ -55,6 +55,7 @@ var componentCodes = map[Component][]Code{
 		CodeTableAuditIndex,
 		CodeTableColumn,
 		CodeTableColumnType,
+		CodeTableExposed,
 		CodeTableIdentity,
 		CodeTableInherited,
 		CodeTableKind,
@@ -65,6 +66,7 @@ var componentCodes = map[Component][]Code{
 		CodeTableRowsDeleted,
 		CodeTableShadowed,
 		CodeTableUnlogged,
+		CodeTableWriters,
 	},
 	ComponentPublication: {
 		CodePublicationOK,

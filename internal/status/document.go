@@ -3,9 +3,10 @@ package status
 import (
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -37,7 +38,7 @@ type Flow struct {
 type Servers struct {
 	Leader      *string              `json:"leader"` // host
 	Standbys    []string             `json:"standbys"`
-	Slot        provision.SlotInfo   `json:"slot"`
+	Slot        catalog.Slot         `json:"slot"`
 	Publication Publication          `json:"publication"`
 	Stream      Stream               `json:"stream"`
 	LastEvent   *jsadmin.MessageInfo `json:"last_event"`
@@ -47,7 +48,7 @@ type Servers struct {
 	leaderSince          *time.Time
 	letters              []store.StoredDeadLetter // the oldest open ones
 	receipts             receiptState
-	findings             provision.Findings
+	findings             check.Findings
 	postgresErr, natsErr error
 }
 

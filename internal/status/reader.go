@@ -18,8 +18,9 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -43,7 +44,7 @@ type Reader struct {
 	conn   *pgx.Conn
 	client *jsadmin.Client
 
-	backlog    provision.Backlog
+	backlog    catalog.Backlog
 	backlogErr error
 	countAt    time.Time // when the backlog may be counted again
 	countedLag int64     // of the slot, in bytes, at the last count
@@ -83,7 +84,7 @@ func (r *Reader) blank() Document {
 // read asks the servers. PostgreSQL must decode WAL to count the events that wait, so that is optional.
 func (r *Reader) read(ctx context.Context, count bool) Document {
 	d := r.blank()
-	var server provision.ServerInfo
+	var server catalog.Server
 	if server, d.postgresErr = r.readPostgres(ctx, &d); d.postgresErr != nil && r.conn != nil {
 		_ = r.conn.Close(ctx) // it has failed
 		r.conn = nil
@@ -98,7 +99,7 @@ func (r *Reader) read(ctx context.Context, count bool) Document {
 	return d
 }
 
-func (r *Reader) readPostgres(ctx context.Context, d *Document) (server provision.ServerInfo, err error) {
+func (r *Reader) readPostgres(ctx context.Context, d *Document) (server catalog.Server, err error) {
 	if r.conn == nil {
 		if r.conn, err = pg.Connect(ctx, r.Postgres, "outbox-cdc status"); err != nil {
 			if r.Postgres.URL == "" && os.Getenv("PGHOST") == "" {
@@ -112,14 +113,14 @@ func (r *Reader) readPostgres(ctx context.Context, d *Document) (server provisio
 	}
 	ctx, cancel := context.WithTimeout(ctx, answerTimeout)
 	defer cancel()
-	if r.Table, err = provision.ResolveTable(ctx, r.conn, r.Table); err != nil {
+	if r.Table, err = catalog.ResolveTable(ctx, r.conn, r.Table); err != nil {
 		return server, err
 	}
-	pg, err := provision.Inspect(ctx, r.conn, r.Outbox)
+	pg, err := catalog.Inspect(ctx, r.conn, r.Outbox)
 	if err != nil {
 		return server, err
 	}
-	d.findings, d.Slot = pg.Check(r.Outbox), *cmp.Or(pg.Slot, &d.Slot)
+	d.findings, d.Slot = check.Installation(pg), *cmp.Or(pg.Slot, &d.Slot)
 	if d.Publication.Exists = pg.Publication != nil; d.Publication.Exists {
 		for _, t := range pg.Publication.Tables {
 			d.Publication.Tables = append(d.Publication.Tables, t.Name)
@@ -208,13 +209,13 @@ func (r *Reader) readStream(ctx context.Context, d *Document, source string) (er
 }
 
 // readBacklog counts what waits. That keeps PostgreSQL busy, so a count is used for a while, or until half of the lag is gone.
-func (r *Reader) readBacklog(ctx context.Context, d *Document, server provision.ServerInfo) {
+func (r *Reader) readBacklog(ctx context.Context, d *Document, server catalog.Server) {
 	if began := time.Now(); began.After(r.countAt) || value(d.Slot.LagBytes) < r.countedLag/2 {
 		last, _ := decode.ParsePosition(value(d.LastEvent).Position) // without it, all that is not confirmed waits
-		r.backlog, r.backlogErr = provision.ReadBacklog(ctx, r.conn, server, r.Outbox, last)
+		r.backlog, r.backlogErr = catalog.ReadBacklog(ctx, r.conn, server, r.Outbox, last)
 		r.countAt, r.countedLag = time.Now().Add(4*time.Since(began)), value(d.Slot.LagBytes)
 	}
-	if errors.Is(r.backlogErr, store.ErrSlotTooOld) {
+	if errors.Is(r.backlogErr, catalog.ErrSlotTooOld) {
 		d.findings.AddError(r.backlogErr)
 	}
 	b := r.backlog

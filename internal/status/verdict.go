@@ -14,10 +14,10 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/store"
 )
@@ -50,11 +50,11 @@ func (d *Document) isNothingWaiting() bool {
 }
 
 // isWarning reports whether a finding requires an operator although delivery continues.
-func (d *Document) isWarning(f provision.Finding) bool {
+func (d *Document) isWarning(f check.Finding) bool {
 	switch f.Code {
 	case store.CodeGap, codeAtRisk:
 		return true
-	case provision.CodeReceiptPrivileges:
+	case fault.CodeReceiptPrivileges:
 		return d.Leader != nil
 	default:
 		return false

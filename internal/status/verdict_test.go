@@ -6,13 +6,13 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 )
 
 // The common states are tested from outside, in internal/test/e2e. These would need gigabytes of WAL there.
 func TestExitCodeAfterALongOutage(t *testing.T) {
-	atRisk := provision.Findings{{Level: provision.LevelWarn, Code: codeAtRisk}}
+	atRisk := check.Findings{{Level: check.LevelWarn, Code: codeAtRisk}}
 	for _, c := range []struct {
 		verdict  string
 		exitCode int

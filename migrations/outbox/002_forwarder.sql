@@ -1,4 +1,4 @@
--- Events that can never be published in their current form. All outboxes of a schema share the table.
+-- Events that can never be published as they are. All outboxes of one schema share the table.
 CREATE TABLE IF NOT EXISTS {schema}.outbox_dead_letter (
   id          bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   source      text        NOT NULL, -- <system identifier>/<name of the outbox in the stream>
@@ -14,31 +14,36 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_dead_letter (
   resolution  text,
   UNIQUE (source, position)
 );
+
 CREATE INDEX IF NOT EXISTS outbox_dead_letter_open ON {schema}.outbox_dead_letter (source) WHERE resolved_at IS NULL;
 
 -- Unlike a B-tree, a hash index accepts an event ID of any length.
 CREATE INDEX IF NOT EXISTS outbox_dead_letter_event ON {schema}.outbox_dead_letter USING hash (event_id);
+
 CREATE INDEX IF NOT EXISTS outbox_dead_letter_lsn
   ON {schema}.outbox_dead_letter (source, (split_part(position, ':', 2)::pg_lsn));
 
--- The replay table has the mapped columns, without constraints, and the reason for republishing.
+-- Rows to republish. The table has the outbox's mapped columns, without constraints, and a reason.
 -- Rows are inserted and deleted in one transaction: the slot delivers them, and the table stays empty.
 DO $replay$
 DECLARE
+  caller_path text := pg_catalog.current_setting('search_path');
   column_list text;
 BEGIN
-  SELECT string_agg(pg_catalog.quote_ident(attname), ', ' ORDER BY attnum) INTO column_list
+  -- Other roles may have defined functions or operators in the caller's search_path.
+  SET LOCAL search_path = pg_catalog, pg_temp;
+
+  SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) INTO column_list
   FROM pg_attribute
-  WHERE attrelid = {table_text}::regclass::oid
-    AND attnum > 0
-    AND NOT attisdropped
+  WHERE attrelid = {table_text}::regclass AND attnum > 0 AND NOT attisdropped
     AND {mapped};
 
-  EXECUTE pg_catalog.format(
-    'CREATE TABLE IF NOT EXISTS %s AS SELECT %s, NULL::text AS reason FROM %s WITH NO DATA',
+  EXECUTE format('CREATE TABLE IF NOT EXISTS %s AS SELECT %s, NULL::text AS reason FROM %s WITH NO DATA',
     {replay_text}, column_list, {table_text});
+
+  PERFORM set_config('search_path', caller_path, true);
 END
 $replay$;
 
--- If another program's publication publishes deletes, PostgreSQL rejects them without a replica identity.
+-- If another program's publication includes this table, deleting from it requires a replica identity.
 ALTER TABLE {replay} REPLICA IDENTITY FULL;

@@ -18,18 +18,22 @@ var allowed = map[string]string{
 	"checkpoint":  "",
 	"sink":        "decode internal/wire",
 
-	"internal/forwarder": "internal/pg internal/config checkpoint decode replication sink internal/jsadmin internal/fault internal/provision internal/receipt internal/store",
-	"internal/status":    "internal/pg internal/config decode replication sink internal/jsadmin internal/fault internal/forwarder internal/provision internal/receipt internal/store",
+	"internal/forwarder": "internal/pg internal/config checkpoint decode replication sink internal/jsadmin internal/fault internal/check internal/receipt internal/store",
+	"internal/status":    "internal/pg internal/config decode replication sink internal/jsadmin internal/fault internal/forwarder internal/catalog internal/check internal/receipt internal/store",
 	"internal/fault":     "sink decode replication internal/pg",
 	"internal/jsadmin":   "sink internal/fault internal/wire",
 	"internal/config":    "decode",
 	"internal/web":       "internal/forwarder internal/status",
-	"internal/provision": "internal/pg internal/config decode replication sink internal/jsadmin migrations internal/fault internal/receipt internal/store",
-	"internal/store":     "internal/pg internal/config decode sink internal/jsadmin internal/fault internal/receipt",
-	"internal/receipt":   "decode sink internal/jsadmin internal/fault",
-	"internal/drill":     "internal/pg internal/config decode replication sink internal/jsadmin internal/devstack internal/dial internal/fault internal/provision",
+	"internal/catalog":   "decode migrations replication internal/config internal/fault internal/pg",
+	"internal/check": "decode migrations sink internal/catalog internal/config internal/fault internal/jsadmin internal/pg " +
+		"internal/receipt internal/store",
+	"internal/setup": "migrations internal/catalog internal/check internal/config internal/fault internal/jsadmin internal/pg " +
+		"internal/receipt internal/store",
+	"internal/store":   "internal/pg internal/config decode sink internal/jsadmin internal/fault internal/receipt",
+	"internal/receipt": "decode sink internal/jsadmin internal/fault",
+	"internal/drill":   "internal/pg internal/config decode replication sink internal/jsadmin internal/devstack internal/dial internal/fault internal/setup",
 	"internal/cli": "internal/pg internal/dial internal/config decode replication sink internal/jsadmin migrations internal/devstack internal/dial internal/drill internal/fault internal/forwarder " +
-		"internal/provision internal/status internal/redact internal/store internal/web",
+		"internal/catalog internal/check internal/setup internal/status internal/redact internal/store internal/web",
 	"": "internal/cli",
 
 	// For programs of others.
@@ -41,6 +45,7 @@ var allowed = map[string]string{
 
 	// For tests.
 	"internal/test/testenv":    "internal/devstack internal/dial",
+	"internal/test/setuptest":  "decode internal/check internal/config internal/pg internal/setup internal/test/testenv",
 	"internal/test/decodetest": "decode",
 }
 

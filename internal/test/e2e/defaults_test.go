@@ -9,8 +9,8 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
-	"github.com/outbox-cdc/outbox-cdc/internal/provision"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -45,28 +45,28 @@ func clusterURL(t *testing.T, version string, size int, config string) string {
 }
 
 // findings runs setup or check, which must succeed, and returns the findings by code.
-func (o *outbox) findings(args ...string) map[string]provision.Finding {
+func (o *outbox) findings(args ...string) map[string]check.Finding {
 	o.tb.Helper()
 	p := o.run(append(args, "--json")...)
 	p.WaitExit(0, testenv.Deadline)
 
 	var report struct {
-		Findings provision.Findings `json:"findings"`
+		Findings check.Findings `json:"findings"`
 	}
 	if err := json.Unmarshal([]byte(p.Stdout()), &report); err != nil {
 		o.tb.Fatal(err)
 	}
 
-	byCode := map[string]provision.Finding{}
+	byCode := map[string]check.Finding{}
 	for _, finding := range report.Findings {
 		byCode[string(finding.Code)] = finding
 	}
 	return byCode
 }
 
-func expectWarning(t *testing.T, findings map[string]provision.Finding, code, fixSuffix string) {
+func expectWarning(t *testing.T, findings map[string]check.Finding, code, fixSuffix string) {
 	t.Helper()
-	if got := findings[code]; got.Level != provision.LevelWarn || !strings.HasSuffix(got.Fix, fixSuffix) {
+	if got := findings[code]; got.Level != check.LevelWarn || !strings.HasSuffix(got.Fix, fixSuffix) {
 		t.Errorf("no warning %s with a fix ending in %q in %v", code, fixSuffix, findings)
 	}
 }
@@ -82,7 +82,7 @@ func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
 	if cfg := o.streamConfig(js); !cfg.AllowAtomicPublish || cfg.AllowBatchPublish != hasFastBatches {
 		t.Errorf("version %q: setup created %+v", version, cfg)
 	}
-	if findings := o.findings("check"); findings["stream-ok"].Level != provision.LevelOK {
+	if findings := o.findings("check"); findings["stream-ok"].Level != check.LevelOK {
 		t.Errorf("version %q: check found %v", version, findings)
 	}
 

@@ -1,0 +1,138 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+const (
+	// maxBacklogMessages is the number of pgoutput messages after which counting stops.
+	maxBacklogMessages = 300_000
+
+	backlogTimeout = 5 * time.Second
+)
+
+// ErrSlotTooOld reports that the slot predates its publication, so the server can never decode it.
+var ErrSlotTooOld error = fault.NewOperator(fault.CodeSlotTooOld,
+	"the slot is older than its publication: the server cannot read it", fault.HintRecover, nil)
+
+// Backlog summarizes the events that the slot has yet to deliver.
+type Backlog struct {
+	// Events is the number of events. It is a lower bound if More is set.
+	Events int64
+	More   bool
+
+	// PerSecond is the rate at which these events were committed in the last five seconds.
+	PerSecond float64
+
+	// OldestSeconds is the age of the oldest event, or nil if there is none.
+	OldestSeconds *float64
+}
+
+const copySlotSQL = `SELECT pg_copy_logical_replication_slot($1::text::name, 'outbox_cdc_' || pg_backend_pid(), true)`
+
+// backlogSQL reads three fixed-width pgoutput fields on the server instead of using package decode.
+// The decoder needs complete messages, so every status request would transfer the payloads of the
+// whole backlog. This query returns a single row.
+//
+// After the type byte, a Begin message has the commit LSN (8 bytes) and the commit time (8 bytes,
+// in microseconds since 2000). An Insert message has the OID of its table (4 bytes).
+const backlogSQL = `
+	WITH message AS MATERIALIZED (
+		SELECT n, xid, get_byte(data, 0) AS kind, substr(data, 2, 16) AS fields
+		FROM pg_logical_slot_peek_binary_changes('outbox_cdc_' || pg_backend_pid(), NULL, @max_messages::int,
+			'proto_version', '1', 'publication_names', @publication::text)
+			WITH ORDINALITY AS change (lsn, xid, data, n)
+	), transaction AS (
+		SELECT xid,
+		       ('x' || encode(substr(fields, 1, 8), 'hex'))::bit(64)::bigint AS commit_lsn,
+		       ('x' || encode(substr(fields, 9, 8), 'hex'))::bit(64)::bigint::float8 / 1e6 AS committed_at
+		FROM message
+		WHERE kind = ascii('B')
+	), event_table AS (
+		SELECT oid::bigint
+		FROM pg_class
+		WHERE oid IN (to_regclass(@outbox), to_regclass(@replay))
+		   OR oid IN (SELECT relid FROM pg_partition_tree(to_regclass(@outbox)))
+	), event AS (
+		SELECT commit_lsn,
+		       row_number() OVER (PARTITION BY commit_lsn ORDER BY n) - 1 AS ordinal,
+		       extract(epoch FROM @now::timestamptz - '2000-01-01 00:00Z')::float8 - committed_at AS age
+		FROM message
+		JOIN transaction USING (xid)
+		WHERE kind = ascii('I')
+		  AND ('x' || encode(substr(fields, 1, 4), 'hex'))::bit(32)::bigint IN (SELECT oid FROM event_table)
+	)
+	SELECT count(*) AS events,
+	       (SELECT count(*) >= @max_messages::int FROM message) AS more,
+	       count(*) FILTER (WHERE age < 5) / 5::float8 AS per_second,
+	       max(age) AS oldest_seconds
+	FROM event
+	WHERE (commit_lsn, ordinal) > (@after_lsn::bigint, @after_ordinal::bigint) AND age >= 0`
+
+// ReadBacklog counts the events after a position that were committed by server.Now. The zero
+// position counts all events in the slot. It blocks for up to five seconds, and may return
+// [ErrSlotTooOld].
+//
+// It reads a temporary copy of the slot, so it does not disturb a running forwarder.
+func ReadBacklog(
+	ctx context.Context, conn *pgx.Conn, server Server, outbox config.Outbox, after decode.Position,
+) (Backlog, error) {
+	ctx, cancel := context.WithTimeout(ctx, backlogTimeout)
+	defer cancel()
+
+	// LSNs of different timelines are not comparable.
+	if after.Timeline != server.Timeline {
+		after = decode.Position{}
+	}
+
+	// PostgreSQL 18 skips a missing publication with a warning, where earlier versions fail.
+	skippedPublication := false
+	connConfig := conn.Config()
+	connConfig.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
+		warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
+		if warning.SkipsPublication() {
+			skippedPublication = true
+		}
+	}
+
+	// The copy gets a session of its own, whose end drops it even after an error.
+	session, err := pgx.ConnectConfig(ctx, connConfig)
+	if err != nil {
+		return Backlog{}, fmt.Errorf("open SQL connection: %w", err)
+	}
+	defer func() { _ = session.Close(context.WithoutCancel(ctx)) }()
+
+	if _, err := session.Exec(ctx, copySlotSQL, outbox.Slot); err != nil {
+		return Backlog{}, fmt.Errorf("read slot %s: %w", outbox.Slot, err)
+	}
+
+	backlog, err := queryOptional[Backlog](ctx, session, backlogSQL, pgx.StrictNamedArgs{
+		"max_messages":  maxBacklogMessages,
+		"publication":   pg.QuoteIdentifier(outbox.Publication),
+		"outbox":        outbox.Table.Sanitize(),
+		"replay":        outbox.Table.Replay().Sanitize(),
+		"now":           server.Now,
+		"after_lsn":     int64(after.CommitLSN),
+		"after_ordinal": int64(after.Ordinal),
+	})
+	if skippedPublication || pg.SQLState(err) == pgerrcode.UndefinedObject {
+		return Backlog{}, ErrSlotTooOld
+	}
+	if err != nil {
+		return Backlog{}, fmt.Errorf("read slot %s: %w", outbox.Slot, err)
+	}
+
+	return *backlog, nil
+}

@@ -1,0 +1,118 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// Installation is the state of an outbox in PostgreSQL. A pointer is nil if the object is missing.
+type Installation struct {
+	// Outbox is the configuration that was inspected.
+	Outbox config.Outbox
+
+	Server      Server
+	Schema      Schema
+	Table       *Table
+	Replay      *Table
+	DeadLetters *Table
+	Publication *Publication
+	Slot        *Slot
+
+	// MissingReceiptGrants lists what the current role still needs in order to write receipts.
+	MissingReceiptGrants []Grant
+
+	Alternatives Alternatives
+}
+
+// Alternatives names, for display, the objects that the user may have meant instead.
+type Alternatives struct {
+	// ShadowingTable is a table of the same name elsewhere in the user's search_path, if any.
+	ShadowingTable string
+
+	// Tables differ from the outbox at most in schema and letter case.
+	Tables []string
+
+	// Slots lists the slots of this database that a forwarder could read.
+	Slots []string
+}
+
+// Inspect reads the state of an outbox. It returns a transient error on a standby server, whose
+// slots are not those of the primary.
+func Inspect(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (*Installation, error) {
+	server, err := ReadServer(ctx, conn)
+	if err != nil {
+		return nil, err
+	}
+	if server.InRecovery {
+		return nil, fault.NewTransient("the PostgreSQL server is a standby",
+			"specify the primary, or all hosts, in --database-url", nil)
+	}
+
+	inst := &Installation{Outbox: outbox, Server: server}
+
+	// Objects are read in the reverse order of their creation. During a concurrent setup, we
+	// therefore never see an object without those that it depends on.
+	if inst.Slot, err = ReadSlot(ctx, conn, outbox.Slot); err != nil {
+		return nil, err
+	}
+	if inst.Publication, err = ReadPublication(ctx, conn, outbox.Publication); err != nil {
+		return nil, err
+	}
+	if inst.Schema, err = ReadSchema(ctx, conn, Migrations(outbox)); err != nil {
+		return nil, err
+	}
+
+	grants := RequiredGrants(outbox)
+	if inst.MissingReceiptGrants, err = missingGrants(ctx, conn, grants.Receipts, grants.Sources); err != nil {
+		return nil, err
+	}
+
+	if inst.DeadLetters, err = ReadTable(ctx, conn, outbox.DeadLetterTable()); err != nil {
+		return nil, err
+	}
+	if inst.Replay, err = ReadTable(ctx, conn, outbox.Table.Replay()); err != nil {
+		return nil, err
+	}
+	if inst.Table, err = ReadTable(ctx, conn, outbox.Table); err != nil {
+		return nil, err
+	}
+
+	if inst.Alternatives, err = readAlternatives(ctx, conn, outbox.Table); err != nil {
+		return nil, err
+	}
+
+	return inst, nil
+}
+
+const alternativesSQL = `
+	WITH user_path AS (
+		SELECT regexp_split_to_array(replace(current_setting($3), '$user', current_user), '[", ]+') AS schemas
+	)
+	SELECT (SELECT coalesce(min(format('%I.%I', schemaname, tablename)), '')
+	        FROM pg_tables, user_path
+	        WHERE schemaname <> $1::text AND tablename = $2::text
+	          AND ARRAY[schemaname::text, $1::text] <@ schemas) AS shadowing_table,
+	       ARRAY(SELECT oid::regclass::text
+	             FROM pg_class
+	             WHERE lower(relname) = lower($2) AND relkind IN ('r', 'p')) AS tables,
+	       ARRAY(SELECT slot_name::text
+	             FROM pg_replication_slots
+	             WHERE database = current_database() AND plugin = $4 AND NOT temporary) AS slots`
+
+func readAlternatives(ctx context.Context, conn *pgx.Conn, table decode.TableName) (Alternatives, error) {
+	var found Alternatives
+
+	row := conn.QueryRow(ctx, alternativesSQL, table.Schema, table.Name, pg.UserSearchPath, OutputPlugin)
+	if err := row.Scan(&found.ShadowingTable, &found.Tables, &found.Slots); err != nil {
+		return found, fmt.Errorf("list tables and slots: %w", err)
+	}
+
+	return found, nil
+}

@@ -1,0 +1,139 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
+)
+
+// Grant is a set of privileges on a table.
+type Grant struct {
+	Table      decode.TableName
+	Privileges []string
+}
+
+// SQL returns the statement that gives the privileges to a role.
+func (g Grant) SQL(role string) string {
+	return fmt.Sprintf("GRANT %s ON %s TO %s", strings.Join(g.Privileges, ", "), SQLName(g.Table), pg.ReadableIdentifier(role))
+}
+
+// Grants lists the privileges that the forwarder's role needs on each table.
+type Grants struct {
+	Outbox      Grant
+	Replay      Grant
+	DeadLetters Grant
+	Receipts    Grant
+	Sources     Grant
+	Migrations  Grant
+}
+
+// RequiredGrants returns the privileges that are needed to forward and repair an outbox.
+func RequiredGrants(outbox config.Outbox) Grants {
+	grant := func(table string, privileges ...string) Grant {
+		return Grant{
+			Table:      decode.TableName{Schema: outbox.Table.Schema, Name: table},
+			Privileges: privileges,
+		}
+	}
+
+	return Grants{
+		Outbox:      grant(outbox.Table.Name, "SELECT", "DELETE"),
+		Replay:      grant(outbox.Table.Replay().Name, "SELECT", "INSERT", "DELETE"),
+		DeadLetters: grant(outbox.DeadLetterTable().Name, "SELECT", "INSERT", "UPDATE"),
+		Receipts:    grant("outbox_receipt", "SELECT", "INSERT", "UPDATE", "DELETE"),
+		Sources:     grant("outbox_source", "SELECT", "INSERT", "UPDATE"),
+		Migrations:  grant(migrations.OutboxHistory, "SELECT"),
+	}
+}
+
+// Internal returns the grants on the forwarder's own tables, which excludes the outbox.
+func (g Grants) Internal() []Grant {
+	return []Grant{g.DeadLetters, g.Migrations, g.Receipts, g.Sources, g.Replay}
+}
+
+// isGrantMissingSQL takes no lock on the table. It is false if the table does not exist.
+const isGrantMissingSQL = `
+	SELECT coalesce(bool_or(NOT has_table_privilege(c.oid, privilege)), false)
+	FROM pg_class c, unnest($3::text[]) AS privilege
+	WHERE c.relnamespace = to_regnamespace(quote_ident($1)) AND c.relname = $2`
+
+// missingGrants returns the grants that the current role does not have in full.
+func missingGrants(ctx context.Context, conn *pgx.Conn, grants ...Grant) ([]Grant, error) {
+	var missing []Grant
+
+	for _, grant := range grants {
+		var isMissing bool
+
+		row := conn.QueryRow(ctx, isGrantMissingSQL, grant.Table.Schema, grant.Table.Name, grant.Privileges)
+		if err := row.Scan(&isMissing); err != nil {
+			return nil, fmt.Errorf("read privileges on %s: %w", grant.Table, err)
+		}
+
+		if isMissing {
+			missing = append(missing, grant)
+		}
+	}
+
+	return missing, nil
+}
+
+// Writer is a role that has been granted INSERT on a table or on some of its columns.
+type Writer struct {
+	// Grantee is written as in SQL: a quoted role name, or PUBLIC.
+	Grantee string
+
+	IsOwner bool
+
+	// IsForwarder reports whether the role, or a member of it, may use replication.
+	IsForwarder bool
+
+	// IsProducer reports whether the role may insert into the outbox, unrestricted by policies.
+	IsProducer bool
+}
+
+// writersSQL ignores the memberships of owners and superusers, who do not depend on any grant.
+const writersSQL = `
+	WITH target AS (
+		SELECT oid, relnamespace, relowner, coalesce(relacl, acldefault('r', relowner)) AS acl
+		FROM pg_class
+		WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = $2
+	), writer AS (
+		SELECT grantee FROM target, aclexplode(acl) WHERE privilege_type = 'INSERT'
+		UNION
+		SELECT grantee
+		FROM target, pg_attribute, aclexplode(attacl)
+		WHERE attrelid = target.oid AND NOT attisdropped AND privilege_type = 'INSERT'
+	), forwarder AS (
+		SELECT r.oid
+		FROM target, pg_roles r
+		WHERE (rolreplication OR pg_has_role(r.oid, to_regrole('rds_replication'), 'USAGE'))
+		  AND NOT pg_has_role(r.oid, relowner, 'USAGE')
+	)
+	SELECT coalesce(quote_ident(r.rolname), 'PUBLIC') AS grantee,
+	       writer.grantee = target.relowner AS is_owner,
+	       EXISTS (SELECT FROM forwarder WHERE pg_has_role(forwarder.oid, r.oid, 'USAGE')) AS is_forwarder,
+	       has_any_column_privilege(coalesce(r.rolname, 'public'), outbox.oid, 'INSERT')
+	           AND (NOT outbox.relrowsecurity OR r.rolbypassrls OR r.oid = outbox.relowner) IS TRUE AS is_producer
+	FROM target
+	JOIN pg_class outbox ON outbox.relnamespace = target.relnamespace AND outbox.relname = $3
+	CROSS JOIN writer
+	LEFT JOIN pg_roles r ON r.oid = writer.grantee
+	ORDER BY 1`
+
+// ReadWriters returns the writers of a table in the outbox's schema. The result is empty if that
+// table or the outbox does not exist.
+func ReadWriters(ctx context.Context, conn *pgx.Conn, table, outbox decode.TableName) ([]Writer, error) {
+	writers, err := queryAll[Writer](ctx, conn, writersSQL, table.Schema, table.Name, outbox.Name)
+	if err != nil {
+		return nil, fmt.Errorf("read privileges on %s: %w", table, err)
+	}
+
+	return writers, nil
+}

@@ -1,0 +1,102 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+)
+
+// Publication describes a publication and the tables that it includes.
+type Publication struct {
+	Name      string `json:"name"`
+	Owner     string `json:"owner"`
+	AllTables bool   `json:"all_tables"`
+
+	// Publish lists the published operations, such as "insert".
+	Publish []string `json:"publish"`
+
+	// ViaPartitionRoot determines whether Tables lists a partitioned table or its partitions.
+	ViaPartitionRoot bool             `json:"publish_via_partition_root"`
+	Tables           []PublishedTable `json:"tables"`
+}
+
+// PublishedTable is a row of pg_publication_tables.
+type PublishedTable struct {
+	// Name is the qualified name for display. Schema and Table identify the table.
+	Name   string `json:"name"`
+	Schema string `json:"schema"`
+	Table  string `json:"table"`
+
+	// Columns is nil before PostgreSQL 15, which introduced column lists.
+	Columns []string `json:"columns"`
+
+	// RowFilter is nil if all rows are published.
+	RowFilter *string `json:"row_filter"`
+}
+
+// Find returns the entry for a table, or nil if the publication does not include it.
+func (p *Publication) Find(table decode.TableName) *PublishedTable {
+	for i, entry := range p.Tables {
+		if entry.Schema == table.Schema && entry.Table == table.Name {
+			return &p.Tables[i]
+		}
+	}
+
+	return nil
+}
+
+// publicationSQL uses to_jsonb to read the columns that PostgreSQL 14 does not have.
+const publicationSQL = `
+	SELECT pubname AS name,
+	       pg_get_userbyid(pubowner) AS owner,
+	       puballtables AS all_tables,
+	       array_remove(ARRAY[CASE WHEN pubinsert THEN 'insert' END,
+	                          CASE WHEN pubupdate THEN 'update' END,
+	                          CASE WHEN pubdelete THEN 'delete' END,
+	                          CASE WHEN pubtruncate THEN 'truncate' END], NULL) AS publish,
+	       pubviaroot AS via_partition_root,
+	       (SELECT jsonb_agg(jsonb_build_object(
+	                   'name', format('%I.%I', schemaname, tablename),
+	                   'schema', schemaname,
+	                   'table', tablename,
+	                   'columns', to_jsonb(t)->'attnames',
+	                   'row_filter', to_jsonb(t)->'rowfilter') ORDER BY schemaname, tablename)
+	        FROM pg_publication_tables t
+	        WHERE t.pubname = p.pubname) AS tables
+	FROM pg_publication p
+	WHERE pubname = $1`
+
+// ReadPublication returns a publication, or nil if it does not exist.
+func ReadPublication(ctx context.Context, conn *pgx.Conn, name string) (*Publication, error) {
+	publication, err := queryOptional[Publication](ctx, conn, publicationSQL, name)
+	if err != nil {
+		return nil, fmt.Errorf("read publication %q: %w", name, err)
+	}
+
+	return publication, nil
+}
+
+const blockingPublicationSQL = `
+	SELECT coalesce(min(pubname), '')
+	FROM pg_publication
+	JOIN pg_publication_tables USING (pubname)
+	JOIN pg_namespace n ON nspname = schemaname
+	JOIN pg_class c ON relnamespace = n.oid AND relname = tablename
+	LEFT JOIN pg_index primary_key ON indrelid = c.oid AND indisprimary
+	WHERE schemaname = $1 AND tablename = $2
+	  AND (pubupdate OR pubdelete)
+	  AND (relreplident = 'n' OR (relreplident = 'd' AND primary_key.indexrelid IS NULL))`
+
+// FindBlockingPublication returns the name of a publication that makes UPDATE or DELETE fail
+// because the table has no replica identity. It returns an empty string if there is none.
+func FindBlockingPublication(ctx context.Context, conn *pgx.Conn, table decode.TableName) (string, error) {
+	var name string
+	if err := conn.QueryRow(ctx, blockingPublicationSQL, table.Schema, table.Name).Scan(&name); err != nil {
+		return "", fmt.Errorf("read replica identity: %w", err)
+	}
+
+	return name, nil
+}

@@ -1,0 +1,27 @@
+package catalog
+
+import (
+	"context"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// queryOptional returns the first row of a query, or nil if there is none.
+func queryOptional[T any](ctx context.Context, conn *pgx.Conn, sql string, args ...any) (*T, error) {
+	rows, err := queryAll[T](ctx, conn, sql, args...)
+	if err != nil || len(rows) == 0 {
+		return nil, err
+	}
+
+	return &rows[0], nil
+}
+
+// queryAll returns the rows of a query, whose columns are named after the fields of T.
+func queryAll[T any](ctx context.Context, conn *pgx.Conn, sql string, args ...any) ([]T, error) {
+	rows, err := conn.Query(ctx, sql, args...)
+	if err != nil {
+		return nil, err
+	}
+
+	return pgx.CollectRows(rows, pgx.RowToStructByName[T])
+}

@@ -1,0 +1,91 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// Server describes the PostgreSQL server and the current session.
+type Server struct {
+	// Version is the full version, such as "15.18 (Debian)", and MajorVersion its first number.
+	Version      string
+	MajorVersion int
+
+	SystemIdentifier string
+
+	// InRecovery is set on a standby server, where Timeline is 0.
+	InRecovery bool
+	Timeline   uint32
+
+	Database         string
+	Role             string
+	WALLevel         string
+	SyncStandbyNames string
+
+	// Now is the time on the server's clock.
+	Now time.Time
+}
+
+// serverSQL takes the timeline from the name of the current WAL file, because the control file
+// reports a promotion only after the next checkpoint.
+const serverSQL = `
+	SELECT current_setting('server_version') AS version,
+	       current_setting('server_version_num')::int / 10000 AS major_version,
+	       system_identifier::text,
+	       pg_is_in_recovery() AS in_recovery,
+	       CASE WHEN pg_is_in_recovery() THEN 0
+	            ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint
+	       END AS timeline,
+	       current_database() AS database,
+	       current_user AS role,
+	       current_setting('wal_level') AS wal_level,
+	       current_setting('synchronous_standby_names') AS sync_standby_names,
+	       clock_timestamp() AS now
+	FROM pg_control_system()`
+
+// ReadServer describes the server that conn is connected to.
+func ReadServer(ctx context.Context, conn *pgx.Conn) (Server, error) {
+	server, err := queryOptional[Server](ctx, conn, serverSQL)
+	if err != nil {
+		return Server{}, fmt.Errorf("read server settings: %w", err)
+	}
+
+	return *server, nil
+}
+
+// ReplicationLimits are the settings that restrict replication for the current role.
+type ReplicationLimits struct {
+	FreeSlots   int
+	FreeSenders int
+
+	// LimitsSlotWAL reports whether max_slot_wal_keep_size is set.
+	LimitsSlotWAL bool
+
+	// IdleSlotTimeout is idle_replication_slot_timeout, or empty if idle slots never expire.
+	IdleSlotTimeout string
+
+	CanReplicate bool
+}
+
+// replicationLimitsSQL allows for Amazon RDS, where a role replaces the REPLICATION attribute.
+const replicationLimitsSQL = `
+	SELECT current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots) AS free_slots,
+	       current_setting('max_wal_senders')::int - (SELECT count(*) FROM pg_stat_get_wal_senders()) AS free_senders,
+	       current_setting('max_slot_wal_keep_size') <> '-1' AS limits_slot_wal,
+	       coalesce(nullif(current_setting('idle_replication_slot_timeout', true), '0'), '') AS idle_slot_timeout,
+	       EXISTS (SELECT FROM pg_roles
+	               WHERE (rolname = current_user AND (rolreplication OR rolsuper))
+	                  OR (rolname = 'rds_replication' AND pg_has_role(oid, 'USAGE'))) AS can_replicate`
+
+// ReadReplicationLimits returns the limits that apply to the role of conn.
+func ReadReplicationLimits(ctx context.Context, conn *pgx.Conn) (ReplicationLimits, error) {
+	limits, err := queryOptional[ReplicationLimits](ctx, conn, replicationLimitsSQL)
+	if err != nil {
+		return ReplicationLimits{}, fmt.Errorf("read replication settings: %w", err)
+	}
+
+	return *limits, nil
+}

@@ -1,0 +1,128 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// Table describes a relation and the current role's access to it.
+type Table struct {
+	// IsTable is false for other kinds of relation, such as a view.
+	IsTable bool
+
+	IsPartitioned bool
+
+	// Partitions lists the leaf partitions.
+	Partitions []decode.TableName
+
+	// Unlogged lists the table or those of its partitions whose rows are not written to the WAL.
+	Unlogged []decode.TableName
+
+	// HasChildren reports whether other tables inherit from this one. Partitions do not count.
+	HasChildren bool
+
+	// RowSecurity reports whether policies apply to the current role.
+	RowSecurity bool
+
+	// Privileges lists what the current role may do, such as SELECT.
+	Privileges []string
+
+	Columns []Column
+}
+
+// Column is a column of a [Table].
+type Column struct {
+	Name string
+
+	// Type is written as in SQL, and Category is its pg_type.typcategory.
+	Type     string
+	Category string
+
+	// Generated is pg_attribute.attgenerated, which is empty for an ordinary column.
+	Generated string
+}
+
+// Values of Column.Category. PostgreSQL files json, jsonb and bytea under "user-defined".
+const (
+	CategoryString      = "S"
+	CategoryUserDefined = "U"
+)
+
+// Values of Column.Generated.
+const (
+	GeneratedStored  = "s"
+	GeneratedVirtual = "v"
+)
+
+// Allows reports whether the current role has all of the privileges.
+func (t *Table) Allows(privileges []string) bool {
+	for _, privilege := range privileges {
+		if !slices.Contains(t.Privileges, privilege) {
+			return false
+		}
+	}
+
+	return true
+}
+
+// Column returns the named column, or nil if it does not exist.
+func (t *Table) Column(name string) *Column {
+	for i := range t.Columns {
+		if t.Columns[i].Name == name {
+			return &t.Columns[i]
+		}
+	}
+
+	return nil
+}
+
+const tableSQL = `
+	SELECT t.relkind IN ('r', 'p') AS is_table,
+	       t.relkind = 'p' AS is_partitioned,
+	       (SELECT jsonb_agg(jsonb_build_object('schema', nspname, 'name', c.relname))
+	        FROM pg_partition_tree(t.oid)
+	        JOIN pg_class c ON c.oid = relid
+	        JOIN pg_namespace n ON n.oid = c.relnamespace
+	        WHERE isleaf) AS partitions,
+	       (SELECT jsonb_agg(jsonb_build_object('schema', nspname, 'name', c.relname) ORDER BY nspname, c.relname)
+	        FROM pg_class c
+	        JOIN pg_namespace n ON n.oid = c.relnamespace
+	        WHERE c.relpersistence = 'u' AND c.relkind = 'r'
+	          AND (c.oid = t.oid OR c.oid IN (SELECT relid FROM pg_partition_tree(t.oid)))) AS unlogged,
+	       t.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = t.oid) AS has_children,
+	       row_security_active(t.oid) AS row_security,
+	       ARRAY(SELECT privilege
+	             FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) privilege
+	             WHERE has_schema_privilege(t.relnamespace, 'USAGE')
+	               AND has_table_privilege(t.oid, privilege)) AS privileges,
+	       (SELECT jsonb_agg(jsonb_build_object(
+	                   'name', attname,
+	                   'type', format_type(atttypid, atttypmod),
+	                   'category', typcategory,
+	                   'generated', attgenerated) ORDER BY attnum)
+	        FROM pg_attribute
+	        JOIN pg_type ON pg_type.oid = atttypid
+	        WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped) AS columns
+	FROM pg_class t
+	WHERE t.relnamespace = to_regnamespace(quote_ident($1)) AND t.relname = $2`
+
+// ReadTable returns the relation with a schema-qualified name, or nil if it does not exist.
+func ReadTable(ctx context.Context, conn *pgx.Conn, name decode.TableName) (*Table, error) {
+	table, err := queryOptional[Table](ctx, conn, tableSQL, name.Schema, name.Name)
+	if err != nil {
+		return nil, fmt.Errorf("read table %s: %w", name, err)
+	}
+
+	return table, nil
+}
+
+// SQLName returns a qualified table name for a statement that is suggested to an operator.
+func SQLName(table decode.TableName) string {
+	return pg.ReadableIdentifier(table.Schema, table.Name)
+}

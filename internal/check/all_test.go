@@ -1,0 +1,303 @@
+package check_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// unreachableNATS is for tests that concern only PostgreSQL.
+const unreachableNATS = "nats://127.0.0.1:1"
+
+func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) check.Findings {
+	t.Helper()
+
+	findings, err := check.All(o.Context(), o.Connect(), sink.ClientConfig{URL: natsURL}, o.Outbox)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	return findings
+}
+
+// expectFinding requires a finding with the level and code, whose fix contains the given text.
+func expectFinding(t *testing.T, findings check.Findings, level check.Level, code fault.Code, fix string) {
+	t.Helper()
+
+	matches := func(f check.Finding) bool {
+		return f.Level == level && f.Code == code && strings.Contains(f.Fix, fix)
+	}
+
+	if !slices.ContainsFunc(findings, matches) {
+		t.Errorf("no %s %s with fix %q in %v", level, code, fix, findings)
+	}
+}
+
+// createStream creates the outbox's stream. If change is nil, the stream causes no warnings.
+func createStream(t *testing.T, js jetstream.JetStream, name string, change func(*jetstream.StreamConfig)) jetstream.Stream {
+	t.Helper()
+
+	cfg := jetstream.StreamConfig{
+		Name:               name,
+		Subjects:           []string{"outbox.>"},
+		AllowBatchPublish:  true,
+		AllowAtomicPublish: true,
+	}
+	if change != nil {
+		change(&cfg)
+	}
+
+	stream, err := js.CreateStream(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	return stream
+}
+
+func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
+	tests := []struct {
+		name       string
+		minVersion int
+		sql        []string
+		stream     func(*jetstream.StreamConfig)
+		level      check.Level
+		code       fault.Code
+		fix        string
+	}{
+		{
+			name:  "healthy table",
+			level: check.LevelOK,
+			code:  fault.CodeTableOK,
+		},
+		{
+			name:  "healthy stream",
+			level: check.LevelOK,
+			code:  fault.CodeStreamOK,
+		},
+		{
+			name:  "unlimited WAL retention",
+			level: check.LevelWarn,
+			code:  fault.CodeServerWALLimit,
+			fix:   "ALTER SYSTEM SET max_slot_wal_keep_size",
+		},
+		{
+			name:  "dropped slot",
+			sql:   []string{dropSlotSQL},
+			level: check.LevelFail,
+			code:  fault.CodeSlotMissing,
+			fix:   "outbox-cdc recover",
+		},
+		{
+			name:       "row filter",
+			minVersion: 15,
+			sql:        []string{"ALTER PUBLICATION {name} SET TABLE outbox WHERE (id > 5), outbox_replay"},
+			level:      check.LevelWarn,
+			code:       fault.CodePublicationRowFilter,
+			fix:        "ALTER PUBLICATION {name} SET TABLE public.outbox, public.outbox_replay",
+		},
+		{
+			name: "no replica identity",
+			sql: []string{
+				"ALTER TABLE outbox DROP CONSTRAINT outbox_pkey",
+				"CREATE PUBLICATION other FOR TABLE outbox",
+			},
+			level: check.LevelFail,
+			code:  fault.CodeTableIdentity,
+			fix:   "ALTER TABLE public.outbox REPLICA IDENTITY FULL",
+		},
+		{
+			name:  "dropped dead letter table",
+			sql:   []string{"DROP TABLE outbox_dead_letter"},
+			level: check.LevelFail,
+			code:  fault.CodeSchemaIncomplete,
+			fix:   "migrate up",
+		},
+		{
+			name: "asynchronous persistence",
+			stream: func(c *jetstream.StreamConfig) {
+				c.AllowAtomicPublish = false
+				c.PersistMode = jetstream.AsyncPersistMode
+			},
+			level: check.LevelWarn,
+			code:  fault.CodeStreamAsync,
+			fix:   "--stream",
+		},
+		{
+			name:   "no fast batches",
+			stream: func(c *jetstream.StreamConfig) { c.AllowBatchPublish = false },
+			level:  check.LevelWarn,
+			code:   fault.CodeStreamBatches,
+			fix:    "--allow-fast",
+		},
+		{
+			name:   "unrelated subjects",
+			stream: func(c *jetstream.StreamConfig) { c.Subjects = []string{"other"} },
+			level:  check.LevelFail,
+			code:   fault.CodeStreamUnusable,
+			fix:    "--subjects 'other,outbox.>'",
+		},
+		{
+			name:   "narrower subjects",
+			stream: func(c *jetstream.StreamConfig) { c.Subjects = []string{"outbox.a.>"} },
+			level:  check.LevelWarn,
+			code:   fault.CodeStreamDiffers,
+			fix:    "--subjects 'outbox.>'",
+		},
+		{
+			name:   "interest retention",
+			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.InterestPolicy },
+			level:  check.LevelWarn,
+			code:   fault.CodeStreamDiffers,
+			fix:    "--stream",
+		},
+		{
+			name:   "memory storage",
+			stream: func(c *jetstream.StreamConfig) { c.Storage = jetstream.MemoryStorage },
+			level:  check.LevelWarn,
+			code:   fault.CodeStreamDiffers,
+			fix:    "--stream",
+		},
+		{
+			name:   "message limit",
+			stream: func(c *jetstream.StreamConfig) { c.MaxMsgs = 9 },
+			level:  check.LevelWarn,
+			code:   fault.CodeStreamLimit,
+			fix:    "--max-msgs=-1",
+		},
+		{
+			name:   "message size limit",
+			stream: func(c *jetstream.StreamConfig) { c.MaxMsgSize = 999 },
+			level:  check.LevelWarn,
+			code:   fault.CodeStreamMessageSize,
+			fix:    "--max-msg-size=-1",
+		},
+		{
+			name:   "subjects in another stream",
+			stream: func(c *jetstream.StreamConfig) { c.Name = "OTHER" },
+			level:  check.LevelFail,
+			code:   fault.CodeStreamOverlap,
+			fix:    "--stream OTHER",
+		},
+		{
+			name:   "limit per subject",
+			stream: func(c *jetstream.StreamConfig) { c.MaxMsgsPerSubject = 1 },
+			level:  check.LevelWarn,
+			code:   fault.CodeStreamPerSubject,
+			fix:    "--max-msgs-per-subject=-1",
+		},
+		{
+			name:   "short duplicate window",
+			stream: func(c *jetstream.StreamConfig) { c.Duplicates = time.Second },
+			level:  check.LevelWarn,
+			code:   fault.CodeStreamWindow,
+			fix:    "--dupe-window 2m",
+		},
+	}
+
+	server := testenv.NATS(t)
+	js := testenv.JetStream(t, server.URL())
+
+	for _, test := range tests {
+		if testenv.Postgres(t).Major() < test.minVersion {
+			continue
+		}
+
+		t.Run(test.name, func(t *testing.T) {
+			o := setuptest.New(t)
+			o.Exec(test.sql...)
+
+			stream := createStream(t, js, o.Stream, test.stream)
+			defer testenv.DeleteStream(t, js, stream.CachedInfo().Config.Name)
+
+			expectFinding(t, checkAll(t, o, server.URL()), test.level, test.code, o.Expand(test.fix))
+		})
+	}
+}
+
+func TestCheckFindsDroppedMessages(t *testing.T) {
+	o := setuptest.New(t)
+	server := testenv.NATS(t)
+	js := testenv.JetStream(t, server.URL())
+	stream := createStream(t, js, o.Stream, func(c *jetstream.StreamConfig) { c.MaxMsgs = 2 })
+
+	consumer := jetstream.ConsumerConfig{Durable: "billing", AckPolicy: jetstream.AckExplicitPolicy}
+	if _, err := stream.CreateConsumer(t.Context(), consumer); err != nil {
+		t.Fatal(err)
+	}
+
+	for range 5 {
+		if _, err := js.Publish(t.Context(), "outbox.a", nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	expectFinding(t, checkAll(t, o, server.URL()), check.LevelWarn, fault.CodeStreamDropped, "nats stream edit "+o.Stream)
+}
+
+func TestUnreachableNATSIsAFinding(t *testing.T) {
+	findings := checkAll(t, setuptest.New(t), unreachableNATS)
+
+	expectFinding(t, findings, check.LevelFail, fault.CodeStreamUnknown, "")
+	expectFinding(t, findings, check.LevelOK, fault.CodeSlotOK, "")
+
+	failure := fault.Classify(findings.Fault())
+	if failure.Code != fault.CodeStreamUnknown || failure.Class != fault.Operator {
+		t.Errorf("got %v, want an operator error with code %s", failure, fault.CodeStreamUnknown)
+	}
+}
+
+func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{
+		"max_replication_slots":     "2",
+		"max_wal_senders":           "1",
+		"synchronous_standby_names": "*",
+		"synchronous_commit":        "off",
+	}})
+	o := setuptest.Empty(t, server)
+	o.MustSetup()
+
+	findings := checkAll(t, o, unreachableNATS)
+
+	expectFinding(t, findings, check.LevelWarn, fault.CodeServerSlots, "max_replication_slots")
+	expectFinding(t, findings, check.LevelWarn, fault.CodeServerSenders, "max_wal_senders")
+	expectFinding(t, findings, check.LevelWarn, fault.CodeServerSynchronousStandby, "synchronous_standby_names")
+}
+
+func TestCheckFindsTheWrongWALLevel(t *testing.T) {
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"wal_level": "replica"}})
+
+	findings := checkAll(t, setuptest.Empty(t, server), unreachableNATS)
+
+	expectFinding(t, findings, check.LevelFail, fault.CodeServerWALLevel, "SET wal_level = 'logical'")
+}
+
+func TestCheckFindsMissingNATSPermissions(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NATS(t, `authorization {
+		users: [{user: mute, password: pw, permissions: {publish: {deny: ["outbox.>", "$JS.API.CONSUMER.>"]}}}]
+	}`)
+	natsURL := testenv.WithUser(t, server.URL(), "mute", "pw")
+
+	o := setuptest.New(t)
+	createStream(t, testenv.JetStream(t, natsURL), o.Stream, func(c *jetstream.StreamConfig) {
+		c.AllowBatchPublish = false
+		c.AllowAtomicPublish = false
+	})
+
+	findings := checkAll(t, o, natsURL)
+
+	expectFinding(t, findings, check.LevelWarn, fault.CodeStreamConsumers, "nats consumer report")
+	expectFinding(t, findings, check.LevelFail, fault.CodeNATSPermission, "allow this user")
+}

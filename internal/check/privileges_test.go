@@ -1,0 +1,101 @@
+package check_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// applyFixes runs the fixes that contain a text, and returns the codes of their findings.
+func applyFixes(o setuptest.Outbox, findings check.Findings, text string) []fault.Code {
+	var codes []fault.Code
+
+	for _, finding := range findings {
+		if strings.Contains(finding.Fix, text) {
+			o.Exec(finding.Fix)
+			codes = append(codes, finding.Code)
+		}
+	}
+
+	return codes
+}
+
+func TestFixesOfMissingPrivilegesWork(t *testing.T) {
+	o := setuptest.New(t)
+	role := testenv.UniqueName("role")
+	o.Exec("CREATE ROLE "+role+" LOGIN", "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY")
+
+	want := []fault.Code{
+		fault.CodeTableRowSecurity,
+		fault.CodeDeadLetterPrivileges,
+		fault.CodeReceiptPrivileges,
+		fault.CodeReceiptPrivileges,
+		fault.CodeSchemaPrivileges,
+		fault.CodeTablePrivileges,
+		fault.CodeTablePrivileges,
+		fault.CodeServerRole,
+	}
+
+	findings := checkAll(t, o.As(role), unreachableNATS)
+	if got := applyFixes(o, findings, role); !slices.Equal(got, want) {
+		t.Errorf("found %v, want %v", got, want)
+	}
+
+	findings = checkAll(t, o.As(role), unreachableNATS)
+	if got := applyFixes(o, findings, role); len(got) > 0 {
+		t.Errorf("found %v after the fixes", got)
+	}
+}
+
+func TestCheckFindsTablesMoreOpenThanTheOutbox(t *testing.T) {
+	const grantBoth = "GRANT INSERT ON outbox, outbox_replay TO {name};"
+
+	for name, sql := range map[string]string{
+		"table privilege":    "GRANT INSERT ON outbox_replay TO {name}",
+		"column privilege":   "GRANT INSERT (event_id, payload) ON outbox_replay TO {name}",
+		"public":             "GRANT INSERT ON outbox_replay TO PUBLIC",
+		"receipts":           "GRANT INSERT ON outbox_receipt TO {name}",
+		"row-level security": grantBoth + "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY",
+	} {
+		t.Run(name, func(t *testing.T) {
+			o := setuptest.New(t)
+			o.Exec("CREATE ROLE {name}", sql)
+
+			findings := checkAll(t, o, unreachableNATS)
+			expectFinding(t, findings, check.LevelWarn, fault.CodeTableExposed, "REVOKE")
+
+			applyFixes(o, findings, "REVOKE")
+			if findings := checkAll(t, o, unreachableNATS); findings.Has(fault.CodeTableExposed) {
+				t.Errorf("still exposed after the fix: %v", findings)
+			}
+		})
+	}
+}
+
+func TestCheckNamesTrustedWritersWithoutWarning(t *testing.T) {
+	o := setuptest.New(t)
+	o.Exec(
+		"CREATE ROLE {name}_producer",
+		"CREATE ROLE {name}_forwarders",
+		"CREATE ROLE {name} REPLICATION IN ROLE {name}_forwarders",
+		"GRANT INSERT ON outbox, outbox_replay TO {name}_producer",
+		"GRANT INSERT ON outbox_replay TO {name}_forwarders",
+	)
+
+	findings := checkAll(t, o, unreachableNATS)
+	if findings.Has(fault.CodeTableExposed) {
+		t.Errorf("unexpected warning: %v", findings)
+	}
+
+	namesWriters := func(f check.Finding) bool {
+		return f.Code == fault.CodeTableWriters && strings.Contains(f.Message, o.Expand("{name}_forwarders, {name}_producer"))
+	}
+	if !slices.ContainsFunc(findings, namesWriters) {
+		t.Errorf("the writers are not named: %v", findings)
+	}
+}

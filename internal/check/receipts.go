@@ -1,0 +1,73 @@
+package check
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store"
+)
+
+// checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
+func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream jsadmin.Reader, outbox config.Outbox) error {
+	// A locked table is a finding, not a reason to hang.
+	if _, err := conn.Exec(ctx, "SET lock_timeout = '3s'"); err != nil {
+		return fmt.Errorf("set lock_timeout: %w", err)
+	}
+
+	ledger := store.For(outbox).Ledger(conn)
+
+	state, err := ledger.SourceState(ctx)
+	if err != nil {
+		return err
+	}
+	if state.GapEvents > 0 {
+		fs.AddError(store.GapError(state.GapEvents))
+	}
+
+	comparison, err := receipt.Compare(ctx, ledger, stream)
+	if err != nil {
+		return err
+	}
+	if comparison.Outcome == receipt.RolledBack {
+		fs.warn(fault.CodeStreamRolledBack, "outbox-cdc start", "%s; a running forwarder republishes them", comparison.Err())
+	} else {
+		fs.AddError(comparison.Err())
+	}
+
+	createIndex, err := store.For(outbox).SuggestAuditIndex(ctx, conn)
+	if err != nil {
+		return err
+	}
+	if createIndex != "" {
+		fs.warn(fault.CodeTableAuditIndex, createIndex,
+			"table %s has no index on a column that grows with time: the larger it gets, the later a gap is detected",
+			outbox.Table)
+	}
+
+	return fs.checkEarlyDeletion(ctx, conn, outbox, comparison.Newest)
+}
+
+// checkEarlyDeletion warns if the row of an event that was just delivered is already gone.
+func (fs *Findings) checkEarlyDeletion(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, newest receipt.Receipt) error {
+	if newest.Mark.EventID == "" || time.Since(newest.StoredAt) > store.SyncPeriod {
+		return nil
+	}
+
+	return store.For(outbox).ReadRows(ctx, conn, []string{newest.Mark.EventID}, func(_ int, row *decode.Event) error {
+		if row == nil {
+			fs.warn(fault.CodeTableRowsDeleted, "outbox-cdc start --retention 1h # instead of deleting rows in the application",
+				"rows of %s are deleted immediately: their events cannot be recovered if the slot or the stream loses them",
+				outbox.Table)
+		}
+
+		return nil
+	})
+}

@@ -1,0 +1,80 @@
+package check
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+const (
+	maxClockSkew = time.Minute
+
+	// minFreeSlots is the number of additional slots that recover uses.
+	minFreeSlots = 2
+
+	// minFreeSenders lets a forwarder connect before its previous WAL sender has exited.
+	minFreeSenders = 2
+)
+
+func (fs *Findings) checkServer(server catalog.Server) {
+	if server.WALLevel != "logical" {
+		fs.fail(fault.CodeServerWALLevel, "ALTER SYSTEM SET wal_level = 'logical'",
+			"wal_level is %s, not logical; changing it requires a restart of PostgreSQL", server.WALLevel)
+	}
+
+	// A wildcard matches the forwarder's replication connection too.
+	if strings.Contains(server.SyncStandbyNames, "*") {
+		fs.warn(fault.CodeServerSynchronousStandby, "ALTER SYSTEM SET synchronous_standby_names = 'STANDBY'",
+			"synchronous_standby_names is '%s': commits may wait for the forwarder", server.SyncStandbyNames)
+	}
+}
+
+// checkReplicationLimits reports settings that can stop delivery later.
+func (fs *Findings) checkReplicationLimits(ctx context.Context, conn *pgx.Conn, role string) error {
+	limits, err := catalog.ReadReplicationLimits(ctx, conn)
+	if err != nil {
+		return err
+	}
+
+	if limits.FreeSlots < minFreeSlots {
+		fs.warn(fault.CodeServerSlots, "ALTER SYSTEM SET max_replication_slots = 20",
+			"%d replication slots are free: recover needs %d, and status needs 1", limits.FreeSlots, minFreeSlots)
+	}
+
+	if limits.FreeSenders < minFreeSenders {
+		fs.warn(fault.CodeServerSenders, "ALTER SYSTEM SET max_wal_senders = 20",
+			"%d WAL senders are free: a restarted forwarder may have to wait", limits.FreeSenders)
+	}
+
+	if !limits.LimitsSlotWAL {
+		fs.warn(fault.CodeServerWALLimit, "ALTER SYSTEM SET max_slot_wal_keep_size = '50GB'",
+			"max_slot_wal_keep_size is not set: a long outage of NATS or the forwarder fills PostgreSQL's disk")
+	}
+
+	if limits.IdleSlotTimeout != "" {
+		fs.warn(fault.CodeServerIdleTimeout, "ALTER SYSTEM SET idle_replication_slot_timeout = 0",
+			"idle_replication_slot_timeout is %s: the slot is lost if no forwarder runs for that long", limits.IdleSlotTimeout)
+	}
+
+	if !limits.CanReplicate {
+		fs.fail(fault.CodeServerRole, fmt.Sprintf("ALTER ROLE %s REPLICATION", pg.ReadableIdentifier(role)),
+			"role %s is not permitted to read a replication slot", role)
+	}
+
+	return nil
+}
+
+// checkClock compares a server's clock with ours, given how far ahead it is.
+func (fs *Findings) checkClock(code fault.Code, server string, skew time.Duration) {
+	if skew.Abs() > maxClockSkew {
+		fs.warn(code, "timedatectl set-ntp true",
+			"the clock of %s differs from the local clock by %s", server, skew.Round(time.Second))
+	}
+}

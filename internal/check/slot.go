@@ -1,0 +1,124 @@
+package check
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+)
+
+// hasRowsTimeout keeps a locked table from delaying setup for the sake of a warning.
+const hasRowsTimeout = time.Second
+
+// SlotFault returns an error if the slot cannot deliver events.
+func SlotFault(inst *catalog.Installation) error {
+	var fs Findings
+	fs.checkSlot(inst)
+
+	return fs.Fault()
+}
+
+// ForeignSlot returns an error if the slot cannot belong to an outbox in the database. Such a slot
+// must never be read, replaced or dropped. A nil slot is not an error.
+func ForeignSlot(slot *catalog.Slot, database string) error {
+	if slot == nil || slot.CanServe(database) {
+		return nil
+	}
+
+	message := fmt.Sprintf("slot %s is used for something else: slot names are shared by all databases of a server", slot.Name)
+
+	return fault.NewOperator(fault.CodeSlotForeign, message, "outbox-cdc setup --slot NAME", nil)
+}
+
+func (fs *Findings) checkSlot(inst *catalog.Installation) {
+	slot := inst.Slot
+
+	if err := ForeignSlot(slot, inst.Server.Database); err != nil {
+		fs.AddError(err)
+		return
+	}
+
+	switch {
+	case slot == nil:
+		fs.fail(fault.CodeSlotMissing, fault.HintRecover,
+			"slot %s does not exist%s", inst.Outbox.Slot, suggestSlots(inst))
+
+	case slot.TwoPhase:
+		fs.fail(fault.CodeSlotTwoPhase, fault.HintRecover,
+			"slot %s has two_phase enabled, which the forwarder does not support", slot.Name)
+
+	case slot.Lost():
+		reason := "wal_removed"
+		if slot.InvalidationReason != nil {
+			reason = *slot.InvalidationReason
+		}
+
+		fs.fail(fault.CodeSlotLost, fault.HintRecover,
+			"slot %s is lost (%s): the server no longer retains its WAL", slot.Name, reason)
+
+	case slot.Unreserved():
+		fs.warn(fault.CodeSlotUnreserved, "ALTER SYSTEM SET max_slot_wal_keep_size = -1",
+			"slot %s is about to be lost: it needs more WAL than max_slot_wal_keep_size allows", slot.Name)
+
+	case slot.FailoverDisabled():
+		fs.warn(fault.CodeSlotFailover, fault.HintRecover,
+			"slot %s has failover disabled: it is not synchronized to standby servers", slot.Name)
+	}
+}
+
+func suggestSlots(inst *catalog.Installation) string {
+	return suggest("slots in this database", inst.Alternatives.Slots)
+}
+
+// SlotCoverage reports rows that the slot, or a slot created now, will not deliver. It is
+// best-effort: a table or slot that cannot be read at the moment yields no finding.
+func SlotCoverage(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation) Findings {
+	var fs Findings
+
+	if inst.Slot == nil {
+		fs.checkExistingRows(ctx, conn, inst)
+	} else {
+		fs.checkSlotDecodes(ctx, conn, inst)
+	}
+
+	return fs
+}
+
+const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`
+
+func (fs *Findings) checkExistingRows(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation) {
+	if inst.Table == nil {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, hasRowsTimeout)
+	defer cancel()
+
+	var hasRows bool
+	err := conn.QueryRow(ctx, fmt.Sprintf(hasRowsSQL, inst.Outbox.Table.Sanitize())).Scan(&hasRows)
+	if err == nil && hasRows {
+		fs.warn(fault.CodeSlotAfterRows, fault.HintRecover,
+			"table %s has rows that the new slot will not deliver: "+
+				"recover publishes those without a receipt, and recover --accept skips them", inst.Outbox.Table)
+	}
+}
+
+// checkSlotDecodes reads the slot, because the catalog does not show that it predates its
+// publication.
+func (fs *Findings) checkSlotDecodes(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation) {
+	isReadable := inst.Publication != nil && inst.Slot.CanServe(inst.Server.Database) && !inst.Slot.Lost()
+	if !isReadable {
+		return
+	}
+
+	_, err := catalog.ReadBacklog(ctx, conn, inst.Server, inst.Outbox, decode.Position{})
+	if errors.Is(err, catalog.ErrSlotTooOld) {
+		fs.AddError(err)
+	}
+}

@@ -1,0 +1,75 @@
+package setup
+
+import (
+	"context"
+	"encoding/json"
+
+	"github.com/jackc/pgerrcode"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// Part is something that setup creates.
+type Part string
+
+// The parts, in the order in which they are created.
+const (
+	PartTables      Part = "tables"
+	PartPublication Part = "publication"
+	PartStream      Part = "stream"
+	PartSlot        Part = "slot"
+)
+
+// The values of Action.Result. Applying an action turns ResultMissing into one of the others.
+const (
+	ResultExists  = "exists"
+	ResultMissing = "missing"
+	ResultCreated = "created"
+)
+
+// Action describes what setup would do, or has done, about a part.
+type Action struct {
+	Part   Part   `json:"part"`
+	Name   string `json:"name"`
+	Result string `json:"result"`
+
+	// SQL is the script that creates a missing part in PostgreSQL.
+	SQL string `json:"sql,omitempty"`
+
+	// Stream is the configuration of a missing stream.
+	Stream json.RawMessage `json:"stream,omitempty"`
+
+	create func(context.Context) error
+}
+
+func existing(part Part, name string) *Action {
+	return &Action{Part: part, Name: name, Result: ResultExists}
+}
+
+// apply creates the part if it is missing, and updates Result.
+func (a *Action) apply(ctx context.Context) error {
+	if a.Result != ResultMissing {
+		return nil
+	}
+
+	err := a.create(ctx)
+
+	switch {
+	case err == nil:
+		a.Result = ResultCreated
+	case isDuplicate(err):
+		a.Result = ResultExists
+	default:
+		return err
+	}
+
+	return nil
+}
+
+// isDuplicate reports whether a concurrent setup created the object first. If its transaction was
+// still open, the conflict surfaces in a unique index of the catalog.
+func isDuplicate(err error) bool {
+	state := pg.SQLState(err)
+
+	return state == pgerrcode.DuplicateObject || state == pgerrcode.UniqueViolation
+}

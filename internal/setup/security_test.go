@@ -1,0 +1,110 @@
+package setup_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// newServerWithRoles returns a dedicated server, because roles are shared by all databases.
+func newServerWithRoles(t *testing.T) *testenv.Cluster {
+	t.Helper()
+
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	testenv.Exec(t, server.URL("postgres"),
+		"CREATE ROLE app LOGIN",
+		"CREATE ROLE forwarder LOGIN REPLICATION IN ROLE app",
+	)
+
+	return server
+}
+
+const accessibleTablesSQL = `
+	SELECT relname::text
+	FROM pg_class
+	WHERE relnamespace = 'public'::regnamespace AND relkind = 'r'
+	  AND has_table_privilege('app', oid, 'SELECT, INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER')
+	ORDER BY 1`
+
+// expectAccess requires that role app has privileges on exactly these tables.
+func expectAccess(t *testing.T, o setuptest.Outbox, tables ...string) {
+	t.Helper()
+
+	if got := testenv.Query(t, o.URL, accessibleTablesSQL); !slices.Equal(got, tables) {
+		t.Errorf("role app can access %v, want %v", got, tables)
+	}
+}
+
+// runPrintedSQL runs what setup --dry-run prints for each missing part.
+func runPrintedSQL(o setuptest.Outbox) {
+	for _, action := range o.Plan().Actions {
+		o.Exec(action.SQL)
+	}
+}
+
+func TestOnlyForwardersKeepDefaultPrivileges(t *testing.T) {
+	server := newServerWithRoles(t)
+
+	installers := map[string]func(setuptest.Outbox){
+		"setup":       setuptest.Outbox.MustSetup,
+		"printed SQL": runPrintedSQL,
+	}
+	defaults := map[string]string{
+		"group":     "ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO app",
+		"each role": "ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO app, forwarder",
+		"public":    "ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO PUBLIC",
+	}
+
+	for method, install := range installers {
+		for grantee, sql := range defaults {
+			t.Run(method+"/"+grantee, func(t *testing.T) {
+				o := setuptest.Empty(t, server)
+				o.Exec(sql)
+
+				install(o)
+
+				expectAccess(t, o, "outbox")
+				o.As("app").Exec("SELECT outbox_append('order', '1', 'Placed')")
+
+				o.As("forwarder").Exec("INSERT INTO outbox_replay DEFAULT VALUES", "DELETE FROM outbox_replay")
+				if findings := o.As("forwarder").Preflight(); len(findings) > 0 {
+					t.Errorf("unexpected findings: %v", findings)
+				}
+			})
+		}
+	}
+}
+
+func TestMigrationsPreserveExplicitGrants(t *testing.T) {
+	o := setuptest.Empty(t, newServerWithRoles(t))
+	o.Exec("ALTER DEFAULT PRIVILEGES GRANT INSERT ON TABLES TO app")
+
+	// An upgrade revokes what the defaults have granted, and nothing else.
+	const versionWithoutRevoke = 3
+	previous := catalog.Migrations(o.Outbox)
+	previous.Migrations = previous.Migrations[:versionWithoutRevoke]
+	o.Exec(previous.Script(), "GRANT SELECT ON outbox_source TO app")
+
+	o.MustSetup()
+	expectAccess(t, o, "outbox", "outbox_source")
+
+	// Recreating one table reapplies the migration, which must then leave the others alone.
+	o.Exec("GRANT INSERT ON outbox_replay TO app", "DROP TABLE outbox_receipt")
+
+	o.MustSetup()
+	expectAccess(t, o, "outbox", "outbox_replay", "outbox_source")
+}
+
+func TestPrintedSQLIgnoresLookalikesOfBuiltins(t *testing.T) {
+	o := setuptest.Empty(t, testenv.Postgres(t))
+	o.Exec(setuptest.HijackSQL)
+
+	runPrintedSQL(o)
+
+	// The caller's search_path is in effect again for the rest of its transaction.
+	o.Exec(catalog.Migrations(o.Outbox).Script() + "SELECT FROM outbox")
+}

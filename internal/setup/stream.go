@@ -1,0 +1,85 @@
+package setup
+
+import (
+	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+)
+
+// planStream returns the action for the stream, and adds the findings about it to the plan.
+func (p *Plan) planStream(ctx context.Context) (*Action, error) {
+	stream, err := p.nats.StreamStatus(ctx, p.opts.StreamSpec.Name)
+	if err != nil {
+		return nil, err
+	}
+
+	findings, err := check.Stream(ctx, p.nats, stream, p.opts.StreamSpec, p.opts.Subject)
+	if err != nil {
+		return nil, err
+	}
+	p.Findings = append(p.Findings, findings...)
+
+	if stream.Exists {
+		return existing(PartStream, stream.Name), nil
+	}
+
+	return p.planNewStream(ctx)
+}
+
+// planNewStream plans a stream with every feature that the server offers.
+func (p *Plan) planNewStream(ctx context.Context) (*Action, error) {
+	version := p.nats.JetStreamVersion(ctx)
+
+	spec := p.opts.StreamSpec
+	spec.AllowBatched = version.SupportsFastBatches()
+	spec.AllowAtomic = version.SupportsAtomicBatches()
+
+	mayReplicate := version.SupportsReplicas() && p.nats.MayBeClustered()
+	if spec.Replicas == 0 && mayReplicate {
+		spec.Replicas = check.RecommendedReplicas
+	}
+	p.Findings.AddError(version.CheckReplicas(spec.Name, spec.Replicas))
+
+	encoded, err := spec.JSON()
+	if err != nil {
+		return nil, err
+	}
+
+	action := &Action{
+		Part:   PartStream,
+		Name:   spec.Name,
+		Result: ResultMissing,
+		Stream: encoded,
+	}
+	action.create = func(ctx context.Context) error { return p.createStream(ctx, spec, action) }
+
+	return action, nil
+}
+
+// createStream creates the stream and records its final configuration in action.
+func (p *Plan) createStream(ctx context.Context, spec jsadmin.StreamSpec, action *Action) error {
+	err := p.nats.CreateStream(ctx, spec)
+
+	// Only the server knows whether the cluster and the account allow that many replicas.
+	usesDefaultReplicas := spec.Replicas != p.opts.StreamSpec.Replicas
+	if usesDefaultReplicas && jsadmin.IsRejection(err) {
+		spec.Replicas = 1
+		err = p.nats.CreateStream(ctx, spec)
+	}
+	if err != nil {
+		return err
+	}
+
+	created, err := p.nats.StreamStatus(ctx, spec.Name)
+	if err != nil {
+		return err
+	}
+	if created.Exists {
+		p.Findings = append(p.Findings, check.StreamFeatures(created)...)
+	}
+
+	action.Stream, err = spec.JSON()
+
+	return err
+}

@@ -1,0 +1,152 @@
+// Package setuptest provides an outbox in a database of its own to the tests of packages catalog,
+// check and setup.
+package setuptest
+
+import (
+	"context"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// Outbox is an outbox whose slot, publication, stream and source share one unique name.
+type Outbox struct {
+	setup.Options
+	URL string
+
+	t *testing.T
+}
+
+// New returns an outbox on the shared server for which everything but the stream has been created.
+func New(t *testing.T) Outbox {
+	t.Helper()
+
+	outbox := Empty(t, testenv.Postgres(t))
+	outbox.MustSetup()
+
+	return outbox
+}
+
+// Empty returns an outbox for which only the database has been created.
+func Empty(t *testing.T, server *testenv.Cluster) Outbox {
+	t.Helper()
+
+	name := testenv.UniqueName("outbox")
+	options := setup.Options{
+		Outbox: config.Outbox{
+			Table:       decode.TableName{Schema: "public", Name: "outbox"},
+			Publication: name,
+			Slot:        name,
+			Stream:      name,
+			Subject:     "outbox.{aggregate_type}.{event_type}",
+			Source:      name,
+		},
+		NoStream:    true,
+		Failover:    true,
+		SlotTimeout: testenv.Deadline,
+	}
+
+	return Outbox{Options: options, URL: server.NewDatabase(t), t: t}
+}
+
+// As returns the same outbox, accessed by another role.
+func (o Outbox) As(role string) Outbox {
+	o.URL = testenv.WithUser(o.t, o.URL, role, "")
+
+	return o
+}
+
+// Expand replaces {name} with the unique name.
+func (o Outbox) Expand(text string) string {
+	return strings.ReplaceAll(text, "{name}", o.Slot)
+}
+
+// Exec expands and runs each statement under the default search_path, as psql would.
+func (o Outbox) Exec(statements ...string) {
+	o.t.Helper()
+
+	for _, statement := range statements {
+		testenv.Exec(o.t, o.URL, o.Expand(statement))
+	}
+}
+
+// Context returns a context that expires after [testenv.Deadline].
+func (o Outbox) Context() context.Context {
+	return testenv.Context(o.t, testenv.Deadline)
+}
+
+// Connect opens a connection as the commands do. It is closed when the test ends.
+func (o Outbox) Connect() *pgx.Conn {
+	o.t.Helper()
+
+	conn, err := pg.Connect(o.Context(), pg.Config{URL: o.URL}, "test")
+	if err != nil {
+		o.t.Fatal(err)
+	}
+	o.t.Cleanup(func() { _ = conn.Close(context.Background()) })
+
+	return conn
+}
+
+// Plan returns what setup would do.
+func (o Outbox) Plan() *setup.Plan {
+	o.t.Helper()
+
+	plan, err := setup.NewPlan(o.Context(), o.Connect(), nil, o.Options)
+	if err != nil {
+		o.t.Fatal(err)
+	}
+
+	return plan
+}
+
+// Setup applies a new plan.
+func (o Outbox) Setup() error {
+	o.t.Helper()
+
+	return o.Plan().Apply(o.Context(), func(setup.Action) {})
+}
+
+// MustSetup is like Setup, but fails the test on an error.
+func (o Outbox) MustSetup() {
+	o.t.Helper()
+
+	if err := o.Setup(); err != nil {
+		o.t.Fatal(err)
+	}
+}
+
+// Preflight returns the findings that a forwarder would see.
+func (o Outbox) Preflight() check.Findings {
+	o.t.Helper()
+
+	findings, err := check.Preflight(o.Context(), o.Connect(), o.Outbox)
+	if err != nil {
+		o.t.Fatal(err)
+	}
+
+	return findings
+}
+
+// HijackSQL defines lookalikes of built-in functions and operators, as any role with CREATE on
+// schema public could. PostgreSQL prefers an exact match of the argument types even if pg_catalog
+// comes first in the search_path. Each lookalike raises an error where an attacker's would escalate.
+const HijackSQL = `
+	CREATE FUNCTION public.equals(oid, regclass) RETURNS boolean
+		LANGUAGE plpgsql AS $$ BEGIN RAISE 'hijacked'; END $$;
+	CREATE OPERATOR public.= (LEFTARG = oid, RIGHTARG = regclass, FUNCTION = public.equals);
+
+	CREATE FUNCTION public.quote_ident(name) RETURNS text
+		LANGUAGE plpgsql AS $$ BEGIN RAISE 'hijacked'; END $$;
+	CREATE FUNCTION public.current_schemas(boolean) RETURNS name[]
+		LANGUAGE plpgsql AS $$ BEGIN RAISE 'hijacked'; END $$;
+	CREATE FUNCTION public.pg_create_logical_replication_slot(text, text) RETURNS text
+		LANGUAGE plpgsql AS $$ BEGIN RAISE 'hijacked'; END $$`
