@@ -11,8 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
 )
 
 // checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
@@ -22,14 +22,14 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream js
 		return fmt.Errorf("set lock_timeout: %w", err)
 	}
 
-	ledger := store.For(outbox).Ledger(conn)
+	ledger := receipt.NewLedger(conn, outbox)
 
 	state, err := ledger.SourceState(ctx)
 	if err != nil {
 		return err
 	}
 	if state.GapEvents > 0 {
-		fs.AddError(store.GapError(state.GapEvents))
+		fs.AddError(receipt.GapError(state.GapEvents))
 	}
 
 	comparison, err := receipt.Compare(ctx, ledger, stream)
@@ -42,7 +42,7 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream js
 		fs.AddError(comparison.Err())
 	}
 
-	createIndex, err := store.For(outbox).SuggestAuditIndex(ctx, conn)
+	createIndex, err := outboxtable.SuggestAuditIndex(ctx, conn, outbox)
 	if err != nil {
 		return err
 	}
@@ -57,11 +57,11 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream js
 
 // checkEarlyDeletion warns if the row of an event that was just delivered is already gone.
 func (fs *Findings) checkEarlyDeletion(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, newest receipt.Receipt) error {
-	if newest.Mark.EventID == "" || time.Since(newest.StoredAt) > store.SyncPeriod {
+	if newest.Mark.EventID == "" || time.Since(newest.StoredAt) > receipt.SyncPeriod {
 		return nil
 	}
 
-	return store.For(outbox).ReadRows(ctx, conn, []string{newest.Mark.EventID}, func(_ int, row *decode.Event) error {
+	return outboxtable.ReadRows(ctx, conn, outbox, []string{newest.Mark.EventID}, func(_ int, row *decode.Event) error {
 		if row == nil {
 			fs.warn(fault.CodeTableRowsDeleted, "outbox-cdc start --retention 1h # instead of deleting rows in the application",
 				"rows of %s are deleted immediately: their events cannot be recovered if the slot or the stream loses them",

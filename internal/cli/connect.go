@@ -3,16 +3,15 @@ package cli
 import (
 	"context"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
 )
 
 // applicationName is what the servers show of our connections.
@@ -64,26 +63,11 @@ func (o *options) withBoth(ctx context.Context, work func(*pgx.Conn, *jsadmin.Cl
 	return o.withSQL(ctx, func(conn *pgx.Conn) error { return work(conn, client) })
 }
 
-func (o *options) delivery() store.Delivery {
-	d := store.For(o.Outbox)
-	d.Progress = o.log
-	return d
-}
-
-// checkSendable returns an error if the slot would not deliver what is inserted into the replay table.
-func (o *options) checkSendable(ctx context.Context, conn *pgx.Conn, precondition func(context.Context, *pgx.Conn, config.Outbox) error) error {
-	if err := precondition(ctx, conn, o.Outbox); err != nil {
-		return err
-	}
-
-	return o.resolveSource(ctx, conn)
-}
-
 // resolveSource adopts the leader's source name unless one was given. Under any other name, every
 // row would appear to be undelivered.
 func (o *options) resolveSource(ctx context.Context, conn *pgx.Conn) (err error) {
-	if o.detectSource {
-		o.Source, err = store.For(o.Outbox).Ledger(conn).SourceOfSlot(ctx, o.Slot)
+	if o.DetectSource {
+		o.Source, err = receipt.NewLedger(conn, o.Outbox).SourceOfSlot(ctx, o.Slot)
 	}
 
 	return err

@@ -34,9 +34,6 @@ type options struct {
 	nats        sink.ClientConfig
 	natsContext string
 
-	// detectSource means that --source was not given, so the name that the leader uses applies.
-	detectSource bool
-
 	json, dryRun, yes bool
 	ids               []string // arguments that are no flags
 
@@ -113,7 +110,7 @@ func (o *options) prepare(c *urfave.Context) error {
 			return err
 		}
 	}
-	o.detectSource = o.Source == ""
+	o.DetectSource = o.Source == ""
 	o.Publication, o.Source = cmp.Or(o.Publication, o.Slot), cmp.Or(o.Source, o.Slot)
 	if err := errors.Join(o.checkDatabaseURL(), o.checkNATS()); err != nil {
 		return err

@@ -35,7 +35,7 @@ func (o *options) statusCommand() *urfave.Command {
 }
 
 func (o *options) statusReader() *status.Reader {
-	return &status.Reader{Outbox: o.Outbox, Postgres: o.postgres, NATS: o.nats, DetectSource: o.detectSource}
+	return &status.Reader{Outbox: o.Outbox, Postgres: o.postgres, NATS: o.nats, DetectSource: o.DetectSource}
 }
 
 func (o *options) watchStatus(ctx context.Context, reader *status.Reader) (err error) {

@@ -7,9 +7,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
 func (o *options) waitCommand() *urfave.Command {
@@ -18,10 +17,6 @@ func (o *options) waitCommand() *urfave.Command {
 		"Delivered means that the row has a receipt or a dead letter. Exit code 1 after --timeout, and 3 if there is a gap.",
 		func(ctx context.Context) error {
 			return o.withSQL(ctx, func(conn *pgx.Conn) error {
-				if err := o.checkSendable(ctx, conn, check.Deliverable); err != nil {
-					return err
-				}
-
 				// The receipts suffice. If NATS is reachable, they are also checked against the stream.
 				dialCtx, cancel := context.WithTimeout(ctx, min(timeout, 2*time.Second))
 				defer cancel()
@@ -32,7 +27,7 @@ func (o *options) waitCommand() *urfave.Command {
 					stream = new(client.Reader(o.Stream))
 				}
 
-				return store.For(o.Outbox).Wait(ctx, conn, stream, timeout)
+				return reconcile.Wait(ctx, conn, stream, o.Outbox, timeout)
 			})
 		},
 		option(&timeout, "timeout", "30s", "how long to wait", duration))

@@ -20,6 +20,10 @@ type Outbox struct {
 
 	// Source is the name of the outbox in the stream, without the system identifier.
 	Source string
+
+	// DetectSource means that Source is only a default. Commands then use the name under which the
+	// slot's last leader has published.
+	DetectSource bool
 }
 
 // DeadLetterTable returns the name of the table that stores dead letters.

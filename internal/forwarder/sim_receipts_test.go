@@ -9,7 +9,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
 // simReceipts is the receipt table as of a commit. A failover returns to an earlier one.
@@ -211,8 +211,8 @@ func (p *process) close()                     {}
 func (p *process) ledger() ledger             { return simLedger{p} }
 
 // audit does nothing, because world.undelivered checks what an audit would find.
-func (p *process) audit(context.Context) (store.AuditResult, error) {
-	return store.AuditResult{NextDelay: time.Hour}, nil
+func (p *process) audit(context.Context) (reconcile.AuditResult, error) {
+	return reconcile.AuditResult{NextDelay: time.Hour}, nil
 }
 
 func (p *process) readRows(_ context.Context, eventIDs []string, visit func(int, *decode.Event) error) error {

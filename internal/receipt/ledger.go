@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgtype/zeronull"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
@@ -39,6 +40,11 @@ type Ledger struct {
 
 	// Source is the name of the outbox in the stream, without the system identifier.
 	Source string
+}
+
+// NewLedger returns the ledger of an outbox.
+func NewLedger(db DB, outbox config.Outbox) Ledger {
+	return Ledger{DB: db, Schema: outbox.Table.Schema, Source: outbox.Source}
 }
 
 func (l Ledger) sql(statement string) string {

@@ -11,6 +11,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 )
 
+// SyncPeriod is how long after its acknowledgement a message is assumed to be on disk. By default,
+// nats-server calls fsync every two minutes.
+const SyncPeriod = 5 * time.Minute
+
 // Event identifies a published event. Together with its outbox row it determines the message.
 type Event struct {
 	ID       string

@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
@@ -96,6 +98,22 @@ func (l Ledger) SourceOfSlot(ctx context.Context, slot string) (string, error) {
 	return source, nil
 }
 
+// ResolveSource returns the outbox with the leader's source name if DetectSource is set, and
+// otherwise unchanged. Under any other name, every row would appear to be undelivered.
+func ResolveSource(ctx context.Context, db DB, outbox config.Outbox) (config.Outbox, error) {
+	if !outbox.DetectSource {
+		return outbox, nil
+	}
+
+	source, err := NewLedger(db, outbox).SourceOfSlot(ctx, outbox.Slot)
+	if err != nil {
+		return outbox, err
+	}
+	outbox.Source = source
+
+	return outbox, nil
+}
+
 const reportLeaderSQL = `
 	INSERT INTO {schema}.outbox_source (source, leader)
 	SELECT $1, $2
@@ -130,6 +148,14 @@ func (l Ledger) SaveAudit(ctx context.Context, s SourceState) error {
 	}
 
 	return nil
+}
+
+// GapError describes rows that have no receipt and that the slot will not deliver.
+func GapError(rows int64) error {
+	skipped := english.Plural(int(rows), "row", "")
+	message := fmt.Sprintf("there is a gap: the slot has skipped %s for which there is no receipt", skipped)
+
+	return fault.NewOperator(fault.CodeGap, message, fault.HintRecover, nil)
 }
 
 const closeGapSQL = `

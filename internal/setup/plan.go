@@ -11,7 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 // Options specify what to create.
@@ -120,5 +120,5 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 	// An existing slot may have delivered events before receipts were introduced.
 	isNew := !p.slotExisted
 
-	return store.For(p.opts.Outbox).Ledger(p.conn).Init(ctx, isNew)
+	return receipt.NewLedger(p.conn, p.opts.Outbox).Init(ctx, isNew)
 }

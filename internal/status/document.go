@@ -5,9 +5,9 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -46,7 +46,7 @@ type Servers struct {
 	GapEvents   *int64               `json:"gap_events"`   // as of the last audit
 
 	leaderSince          *time.Time
-	letters              []store.StoredDeadLetter // the oldest open ones
+	letters              []deadletter.Record // the oldest open ones
 	receipts             receiptState
 	findings             check.Findings
 	postgresErr, natsErr error
@@ -119,10 +119,10 @@ type Process struct {
 
 // Live is what only the page wants.
 type Live struct {
-	History []Point                  `json:"history"`
-	Changes []Change                 `json:"changes"` // newest first
-	Events  []forwarder.Event        `json:"events"`  // newest first
-	Letters []store.StoredDeadLetter `json:"letters"`
+	History []Point             `json:"history"`
+	Changes []Change            `json:"changes"` // newest first
+	Events  []forwarder.Event   `json:"events"`  // newest first
+	Letters []deadletter.Record `json:"letters"`
 }
 
 // Point is a moment in the plots.

@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
 )
 
 const (
@@ -110,7 +110,7 @@ func (m *Monitor) Live(after int64) Document {
 	d := m.Document()
 	s := d.Process.Forwarder
 	d.Live = &Live{
-		Letters: append([]store.StoredDeadLetter{}, d.letters...),
+		Letters: append([]deadletter.Record{}, d.letters...),
 		Events:  slices.DeleteFunc(s.Events[:], func(e forwarder.Event) bool { return e.StoredAt.IsZero() }),
 	}
 	levels := map[forwarder.State]string{forwarder.Streaming: ok, forwarder.Retrying: broken, forwarder.Failed: broken}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 
@@ -21,7 +22,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -161,14 +161,14 @@ func (r *Reader) readDeadLetters(ctx context.Context, d *Document) error {
 	if len(d.findings.About("dead-letter")) > 0 {
 		return nil
 	}
-	open, err := store.For(r.Outbox).CountDeadLetters(ctx, r.conn, r.Source)
+	open, err := deadletter.Count(ctx, r.conn, r.Outbox)
 	if err != nil {
 		return err
 	}
 	if d.DeadLetters = &open; open == 0 {
 		return nil
 	}
-	d.letters, err = store.For(r.Outbox).ListDeadLetters(ctx, r.conn, r.Source, lettersMax)
+	d.letters, err = deadletter.List(ctx, r.conn, r.Outbox, lettersMax)
 	return err
 }
 

@@ -15,7 +15,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
 )
 
 const (
@@ -51,21 +50,21 @@ func (r *Reader) readSourceState(ctx context.Context, d *Document) error {
 	}
 
 	if r.DetectSource {
-		source, err := store.For(r.Outbox).Ledger(r.conn).SourceOfSlot(ctx, r.Slot)
+		source, err := receipt.NewLedger(r.conn, r.Outbox).SourceOfSlot(ctx, r.Slot)
 		if err != nil {
 			return err
 		}
 		r.Source = source
 	}
 
-	state, err := store.For(r.Outbox).Ledger(r.conn).SourceState(ctx)
+	state, err := receipt.NewLedger(r.conn, r.Outbox).SourceState(ctx)
 	if err != nil {
 		return err
 	}
 
 	d.GapEvents = &state.GapEvents
 	if state.GapEvents > 0 {
-		d.findings.AddError(store.GapError(state.GapEvents))
+		d.findings.AddError(receipt.GapError(state.GapEvents))
 	}
 
 	d.receipts.report = value(state.Leader)
@@ -92,7 +91,7 @@ func (r *Reader) compareReceipts(ctx context.Context, d *Document) {
 			return err
 		}
 
-		ledger := store.For(r.Outbox).Ledger(tx)
+		ledger := receipt.NewLedger(tx, r.Outbox)
 
 		lastVoid, err := ledger.LastVoid(ctx)
 		if err != nil {

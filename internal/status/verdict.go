@@ -19,7 +19,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/internal/store"
 )
 
 const (
@@ -52,7 +51,7 @@ func (d *Document) isNothingWaiting() bool {
 // isWarning reports whether a finding requires an operator although delivery continues.
 func (d *Document) isWarning(f check.Finding) bool {
 	switch f.Code {
-	case store.CodeGap, codeAtRisk:
+	case fault.CodeGap, codeAtRisk:
 		return true
 	case fault.CodeReceiptPrivileges:
 		return d.Leader != nil
@@ -206,7 +205,7 @@ func (d *Document) sayWarning(why *fault.Error) {
 		d.say(string(why.Code), broken, "The slot is about to be lost.", sentences(d.Reason))
 	case codeAuditFailing:
 		d.say(string(why.Code), broken, "A gap would not be detected.", sentences(d.Reason))
-	case store.CodeGap:
+	case fault.CodeGap:
 		d.say(string(why.Code), broken, "Some rows have not been delivered.", sentences(d.Reason))
 	default:
 		d.say(codeReceiptsFailing, broken, "Receipts cannot be written, so the slot retains WAL.", sentences(d.Reason))

@@ -18,22 +18,26 @@ var allowed = map[string]string{
 	"checkpoint":  "",
 	"sink":        "decode internal/wire",
 
-	"internal/forwarder": "internal/pg internal/config checkpoint decode replication sink internal/jsadmin internal/fault internal/check internal/receipt internal/store",
-	"internal/status":    "internal/pg internal/config decode replication sink internal/jsadmin internal/fault internal/forwarder internal/catalog internal/check internal/receipt internal/store",
+	"internal/forwarder": "internal/pg internal/config checkpoint decode replication sink internal/jsadmin internal/fault internal/check internal/receipt internal/deadletter internal/outboxtable internal/reconcile",
+	"internal/status":    "internal/pg internal/config decode replication sink internal/jsadmin internal/fault internal/forwarder internal/catalog internal/check internal/receipt internal/deadletter",
 	"internal/fault":     "sink decode replication internal/pg",
 	"internal/jsadmin":   "sink internal/fault internal/wire",
 	"internal/config":    "decode",
 	"internal/web":       "internal/forwarder internal/status",
 	"internal/catalog":   "decode migrations replication internal/config internal/fault internal/pg",
 	"internal/check": "decode migrations sink internal/catalog internal/config internal/fault internal/jsadmin internal/pg " +
-		"internal/receipt internal/store",
+		"internal/receipt internal/outboxtable",
 	"internal/setup": "migrations internal/catalog internal/check internal/config internal/fault internal/jsadmin internal/pg " +
-		"internal/receipt internal/store",
-	"internal/store":   "internal/pg internal/config decode sink internal/jsadmin internal/fault internal/receipt",
-	"internal/receipt": "decode sink internal/jsadmin internal/fault",
+		"internal/receipt",
+	"internal/outboxtable": "decode internal/catalog internal/config internal/fault internal/pg",
+	"internal/deadletter":  "decode internal/check internal/config internal/fault internal/outboxtable",
+	"internal/reconcile": "decode replication sink internal/catalog internal/check internal/config internal/deadletter " +
+		"internal/fault internal/jsadmin internal/outboxtable internal/pg internal/progress internal/receipt",
+	"internal/prune":   "decode internal/check internal/config internal/outboxtable internal/progress internal/receipt internal/reconcile",
+	"internal/receipt": "decode sink internal/config internal/jsadmin internal/fault",
 	"internal/drill":   "internal/pg internal/config decode replication sink internal/jsadmin internal/devstack internal/dial internal/fault internal/setup",
 	"internal/cli": "internal/pg internal/dial internal/config decode replication sink internal/jsadmin migrations internal/devstack internal/dial internal/drill internal/fault internal/forwarder " +
-		"internal/catalog internal/check internal/setup internal/status internal/redact internal/store internal/web",
+		"internal/catalog internal/check internal/setup internal/status internal/redact internal/deadletter internal/prune internal/receipt internal/reconcile internal/web",
 	"": "internal/cli",
 
 	// For programs of others.
@@ -44,6 +48,7 @@ var allowed = map[string]string{
 	"examples/billing": "inbox",
 
 	// For tests.
+	"internal/test/outboxtest": "decode migrations sink internal/config internal/jsadmin internal/pg internal/receipt internal/test/testenv",
 	"internal/test/testenv":    "internal/devstack internal/dial",
 	"internal/test/setuptest":  "decode internal/check internal/config internal/pg internal/setup internal/test/testenv",
 	"internal/test/decodetest": "decode",

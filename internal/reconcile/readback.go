@@ -1,4 +1,4 @@
-package store
+package reconcile
 
 import (
 	"context"
@@ -14,15 +14,19 @@ import (
 
 // readMessages copies this source's messages from firstSeq through lastSeq into
 // pg_temp.outbox_message. It also passes each to observe, unless that is nil.
-func (c *comparison) readMessages(ctx context.Context, s stream, firstSeq, lastSeq uint64, observe func(*jsadmin.MessageInfo)) error {
-	c.progress.begin("reading the stream", int64(lastSeq)-int64(firstSeq)+1)
+func (c *comparison) readMessages(ctx context.Context, stream Stream, firstSeq, lastSeq uint64, observe func(*jsadmin.MessageInfo)) error {
+	c.progress.Begin("reading the stream", int64(lastSeq)-int64(firstSeq)+1)
 
-	messages := &tempTableWriter{conn: c.conn, table: "outbox_message", columns: []string{"event_id", "sequence", "is_original"}}
+	messages := &tempTableWriter{
+		conn:    c.conn,
+		table:   "outbox_message",
+		columns: []string{"event_id", "sequence", "is_original"},
+	}
 
-	err := s.Scan(ctx, firstSeq, lastSeq, func(m *jsadmin.MessageInfo) error {
-		c.progress.set(int64(m.Sequence - firstSeq + 1))
+	err := stream.Scan(ctx, firstSeq, lastSeq, func(m *jsadmin.MessageInfo) error {
+		c.progress.SetDone(int64(m.Sequence - firstSeq + 1))
 
-		if _, source, _ := strings.Cut(m.Source, "/"); source != c.SourceName || m.EventID == "" {
+		if _, source, _ := strings.Cut(m.Source, "/"); source != c.outbox.Source || m.EventID == "" {
 			return nil
 		}
 		if observe != nil {
@@ -40,15 +44,15 @@ func (c *comparison) readMessages(ctx context.Context, s stream, firstSeq, lastS
 
 // readUnreceipted reads the messages after the newest valid receipt. A leader published them, but
 // their receipt was not written or was lost in a failover. It returns the last sequence read.
-func (c *comparison) readUnreceipted(ctx context.Context, s stream) (uint64, error) {
-	state, err := receipt.Compare(ctx, c.ledger, s)
+func (c *comparison) readUnreceipted(ctx context.Context, stream Stream) (uint64, error) {
+	state, err := receipt.Compare(ctx, c.ledger, stream)
 	if err != nil {
 		return 0, err
 	}
 
-	firstSeq := receipt.ScanStart(ctx, s, state.Stream, state.Valid.Mark.Sequence, state.Valid.IdleAt)
+	firstSeq := receipt.ScanStart(ctx, stream, state.Stream, state.Valid.Mark.Sequence, state.Valid.IdleAt)
 
-	return state.Stream.LastSequence, c.readMessages(ctx, s, firstSeq, state.Stream.LastSequence, nil)
+	return state.Stream.LastSequence, c.readMessages(ctx, stream, firstSeq, state.Stream.LastSequence, nil)
 }
 
 // agedOutSQL selects the events whose messages the stream is not expected to contain: those that
@@ -70,7 +74,7 @@ func (c *comparison) ruleOutAgedOut(ctx context.Context, state receipt.Compariso
 		firstRetained = math.MaxInt64
 	}
 
-	return c.ruleOut(ctx, agedOutSQL, c.SourceName, state.Valid.Number, firstRetained)
+	return c.ruleOut(ctx, agedOutSQL, c.outbox.Source, state.Valid.Number, firstRetained)
 }
 
 // tempTableWriter copies rows into a temporary table in batches.

@@ -1,24 +1,21 @@
-package store
+package reconcile
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"time"
 
+	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
-
-// ErrSlotTooOld reports that the slot predates its publication, so the server can never decode it.
-var ErrSlotTooOld error = fault.NewOperator("slot-too-old",
-	"the slot is older than its publication: the server cannot read it", fault.HintRecover, nil)
 
 const (
 	slotPollInterval = 50 * time.Millisecond
@@ -33,7 +30,7 @@ var slotPatience = 5 * time.Second
 // writeBarrier returns an LSN after every transaction committed so far. The message is
 // transactional because the server leaves other messages unflushed for seconds.
 func (c *comparison) writeBarrier(ctx context.Context) (string, error) {
-	c.progress.begin("waiting for the slot", 0)
+	c.progress.Begin("waiting for the slot", 0)
 
 	var lsn string
 	if err := c.conn.QueryRow(ctx, "SELECT pg_logical_emit_message(true, 'outbox-cdc', '')::text").Scan(&lsn); err != nil {
@@ -68,18 +65,31 @@ const slotProgressSQL = `
 func (c *comparison) readSlotProgress(ctx context.Context, barrierLSN string) (slotProgress, error) {
 	var p slotProgress
 
-	err := c.conn.QueryRow(ctx, c.sql(slotProgressSQL), c.Slot, barrierLSN, c.SourceName).Scan(&p.active, &p.lagBytes, &p.receiptNumber)
+	err := c.conn.QueryRow(ctx, c.sql(slotProgressSQL), c.outbox.Slot, barrierLSN, c.outbox.Source).Scan(&p.active, &p.lagBytes, &p.receiptNumber)
 	if errors.Is(err, pgx.ErrNoRows) {
-		return p, fault.NewOperator("slot-missing", "slot "+c.Slot+" does not exist", fault.HintRecover, nil)
+		return p, fault.NewOperator(fault.CodeSlotMissing, "slot "+c.outbox.Slot+" does not exist", fault.HintRecover, nil)
 	}
 	if err != nil {
-		return p, fmt.Errorf("read slot %s: %w", c.Slot, err)
+		return p, fmt.Errorf("read slot %s: %w", c.outbox.Slot, err)
 	}
 
 	return p, nil
 }
 
-// slotAccess says what awaitSlot may do instead of waiting for a leader.
+const isSlotUnusableSQL = `
+	SELECT NOT EXISTS (
+		SELECT FROM pg_replication_slots
+		WHERE slot_name = $1::text AND wal_status <> 'lost' AND NOT two_phase)`
+
+func (c *comparison) isSlotUnusable(ctx context.Context) (unusable bool, err error) {
+	if err := c.conn.QueryRow(ctx, isSlotUnusableSQL, c.outbox.Slot).Scan(&unusable); err != nil {
+		return false, fmt.Errorf("read slot %s: %w", c.outbox.Slot, err)
+	}
+
+	return unusable, nil
+}
+
+// slotAccess specifies what awaitSlot may do instead of waiting for a leader.
 type slotAccess struct {
 	// peekIfFree allows reading an inactive slot. No forwarder can start in the meantime.
 	peekIfFree bool
@@ -100,7 +110,7 @@ func (c *comparison) awaitSlot(ctx context.Context, access slotAccess) error {
 	startedAt := time.Now()
 	advancedAt := startedAt
 
-	_, err = poll(ctx, math.MaxInt64, slotPollInterval, func() (bool, error) {
+	_, err = poll(ctx, noTimeout, slotPollInterval, func() (bool, error) {
 		slot, err := c.readSlotProgress(ctx, barrierLSN)
 		if err != nil || slot.passed() {
 			return true, err
@@ -111,19 +121,19 @@ func (c *comparison) awaitSlot(ctx context.Context, access slotAccess) error {
 		switch {
 		case access.peekIfFree && !slot.active:
 			// A forwarder may have acquired the slot just now.
-			return retryOn(c.readPending(ctx, false), objectInUse)
+			return retryOn(c.readPending(ctx, false), pgerrcode.ObjectInUse)
 
 		case access.copyIfSlow && isSlow:
 			// Without a free slot for the copy, keep waiting.
 			access.copyIfSlow = false
-			return retryOn(c.readPending(ctx, true), configurationLimitExceeded)
+			return retryOn(c.readPending(ctx, true), pgerrcode.ConfigurationLimitExceeded)
 
 		case slot.lagBytes != previous.lagBytes || slot.receiptNumber != previous.receiptNumber:
 			previous = slot
 			advancedAt = time.Now()
 
 		case time.Since(advancedAt) > stallTimeout:
-			message := fmt.Sprintf("slot %s has made no progress for %s", c.Slot, stallTimeout)
+			message := fmt.Sprintf("slot %s has made no progress for %s", c.outbox.Slot, stallTimeout)
 			return false, fault.NewTransient(message, "outbox-cdc status", nil)
 		}
 
@@ -146,7 +156,7 @@ const (
 
 // readPending lists the events of the slot in pg_temp.outbox_pending, without consuming them.
 func (c *comparison) readPending(ctx context.Context, useCopy bool) error {
-	c.progress.begin("reading the slot", 0)
+	c.progress.Begin("reading the slot", 0)
 
 	// PostgreSQL 18 only warns about a publication that it cannot find, and omits its rows.
 	skippedPublication := false
@@ -155,20 +165,20 @@ func (c *comparison) readPending(ctx context.Context, useCopy bool) error {
 	}
 
 	err := c.onSecondConn(ctx, onNotice, func(conn *pgx.Conn) error {
-		slot := c.Slot
+		slot := c.outbox.Slot
 		if useCopy {
-			if err := conn.QueryRow(ctx, copySlotSQL, c.Slot).Scan(&slot); err != nil {
+			if err := conn.QueryRow(ctx, copySlotSQL, c.outbox.Slot).Scan(&slot); err != nil {
 				return err
 			}
 		}
 
 		return c.peekSlot(ctx, conn, slot)
 	})
-	if skippedPublication || sqlState(err) == undefinedObject {
-		return ErrSlotTooOld
+	if skippedPublication || pg.SQLState(err) == pgerrcode.UndefinedObject {
+		return catalog.ErrSlotTooOld
 	}
 	if err != nil {
-		return fmt.Errorf("read slot %s: %w", c.Slot, err)
+		return fmt.Errorf("read slot %s: %w", c.outbox.Slot, err)
 	}
 
 	return nil
@@ -177,17 +187,17 @@ func (c *comparison) readPending(ctx context.Context, useCopy bool) error {
 func (c *comparison) peekSlot(ctx context.Context, conn *pgx.Conn, slot string) error {
 	pending := &tempTableWriter{conn: c.conn, table: "outbox_pending", columns: []string{"event_id"}}
 	decoder := decode.New(decode.Config{
-		Table:    c.Table,
-		Replay:   c.Table.Replay(),
-		Mapping:  c.Columns,
+		Table:    c.outbox.Table,
+		Replay:   c.outbox.Table.Replay(),
+		Mapping:  c.outbox.Columns,
 		Required: []decode.Field{decode.FieldEventID},
 		AcceptRelation: func(r decode.Relation) (accept bool, err error) {
-			err = c.conn.QueryRow(ctx, isOutboxRelationSQL, r.OID, c.Table.String()).Scan(&accept)
+			err = c.conn.QueryRow(ctx, isOutboxRelationSQL, r.OID, c.outbox.Table.Sanitize()).Scan(&accept)
 			return accept, err
 		},
 	})
 
-	rows, err := conn.Query(ctx, peekSlotSQL, slot, pg.QuoteIdentifier(c.Publication))
+	rows, err := conn.Query(ctx, peekSlotSQL, slot, pg.QuoteIdentifier(c.outbox.Publication))
 	if err != nil {
 		return err
 	}
@@ -208,23 +218,4 @@ func (c *comparison) peekSlot(ctx context.Context, conn *pgx.Conn, slot string) 
 	}
 
 	return pending.flush(ctx)
-}
-
-// poll calls done until it returns true. After timeout it returns false.
-func poll(ctx context.Context, timeout, pause time.Duration, done func() (bool, error)) (bool, error) {
-	ticker := time.NewTicker(pause)
-	defer ticker.Stop()
-	for began := time.Now(); ; {
-		if ok, err := done(); ok || err != nil {
-			return ok, err
-		}
-		if time.Since(began) >= timeout {
-			return false, nil
-		}
-		select {
-		case <-ticker.C:
-		case <-ctx.Done():
-			return false, ctx.Err()
-		}
-	}
 }

@@ -1,13 +1,13 @@
-package store
+package outboxtable
 
 import (
 	"context"
 	"fmt"
-	"strings"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 )
 
 // readRowsSQL returns exactly one row per ID, even if the table has none or several.
@@ -18,44 +18,40 @@ const readRowsSQL = `
 	ORDER BY wanted.n, {order}`
 
 // ReadRows calls visit with the index of each event ID, in order, and the event in its row. The
-// event is nil if the row no longer exists, and has no position. An error of visit ends the call.
-func (o Outbox) ReadRows(ctx context.Context, conn *pgx.Conn, eventIDs []string, visit func(int, *decode.Event) error) error {
-	t, err := o.open(ctx, conn)
+// event is nil if the row no longer exists, and has no position. An error from visit aborts the call.
+func ReadRows(
+	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, eventIDs []string, visit func(int, *decode.Event) error,
+) error {
+	table, err := Describe(ctx, conn, outbox)
 	if err != nil {
 		return err
 	}
 
-	id, err := t.field(decode.FieldEventID)
+	id, err := table.Column(decode.FieldEventID)
 	if err != nil {
 		return err
 	}
 
-	names := make([]string, len(t.columns))
-	for i, c := range t.columns {
-		names[i] = "o." + c.Name
-	}
-
-	query := strings.NewReplacer(
-		"{outbox}", o.Table.String(),
-		"{columns}", strings.Join(names, ", "),
-		"{id_column}", id.Name,
+	query := table.SQL(readRowsSQL,
+		"{columns}", table.columnList(qualifiedName),
+		"{id_column}", id.Identifier,
 		"{id_type}", id.Type,
-		"{order}", t.order(),
-	).Replace(readRowsSQL)
+	)
 
 	// This mode returns every value in text format, as pgoutput does.
 	rows, err := conn.Query(ctx, query, pgx.QueryExecModeExec, eventIDs)
-	if err == nil {
-		err = o.decodeRows(rows, visit)
-	}
 	if err != nil {
-		return fmt.Errorf("read rows of %s: %w", o.Table, err)
+		return fmt.Errorf("read rows of %s: %w", outbox.Table, err)
+	}
+
+	if err := decodeRows(outbox, rows, visit); err != nil {
+		return fmt.Errorf("read rows of %s: %w", outbox.Table, err)
 	}
 
 	return nil
 }
 
-func (o Outbox) decodeRows(rows pgx.Rows, visit func(int, *decode.Event) error) (err error) {
+func decodeRows(outbox config.Outbox, rows pgx.Rows, visit func(int, *decode.Event) error) (err error) {
 	defer rows.Close()
 
 	var decoder *decode.RowDecoder
@@ -63,7 +59,7 @@ func (o Outbox) decodeRows(rows pgx.Rows, visit func(int, *decode.Event) error) 
 	for i := 0; rows.Next(); i++ {
 		// The description of the columns is reliable only once a row has arrived.
 		if decoder == nil {
-			if decoder, err = o.newRowDecoder(rows); err != nil {
+			if decoder, err = newRowDecoder(outbox, rows); err != nil {
 				return err
 			}
 		}
@@ -81,11 +77,11 @@ func (o Outbox) decodeRows(rows pgx.Rows, visit func(int, *decode.Event) error) 
 	return rows.Err()
 }
 
-func (o Outbox) newRowDecoder(rows pgx.Rows) (*decode.RowDecoder, error) {
+func newRowDecoder(outbox config.Outbox, rows pgx.Rows) (*decode.RowDecoder, error) {
 	var columns []decode.Column
 	for _, field := range rows.FieldDescriptions() {
 		columns = append(columns, decode.Column{Name: field.Name, TypeOID: field.DataTypeOID})
 	}
 
-	return decode.NewRowDecoder(o.Table, o.Columns, columns)
+	return decode.NewRowDecoder(outbox.Table, outbox.Columns, columns)
 }

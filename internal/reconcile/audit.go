@@ -1,4 +1,4 @@
-package store
+package reconcile
 
 import (
 	"context"
@@ -6,10 +6,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/dustin/go-humanize/english"
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -28,16 +28,6 @@ const (
 	// minCursorAdvance is the number of rows below which checking them again is cheap enough.
 	minCursorAdvance = 10_000
 )
-
-// CodeGap is the code of the error that [GapError] returns.
-const CodeGap = "gap"
-
-// GapError describes rows that have no receipt and that the slot will not deliver.
-func GapError(rows int64) error {
-	message := "there is a gap: the slot has skipped " + english.Plural(int(rows), "row", "") + " for which there is no receipt"
-
-	return fault.NewOperator(CodeGap, message, fault.HintRecover, nil)
-}
 
 // AuditResult is the result of one pass of an [Auditor].
 type AuditResult struct {
@@ -76,12 +66,11 @@ type proposedCursor struct {
 
 // Run performs one pass and stores its result. A pass over an unchanged table writes nothing. It
 // needs a connection of its own and a running leader.
-func (a *Auditor) Run(ctx context.Context, conn *pgx.Conn, d Delivery) (AuditResult, error) {
-	c, err := d.newComparison(ctx, conn)
+func (a *Auditor) Run(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (AuditResult, error) {
+	c, err := newComparison(ctx, conn, outbox, new(progress.Reporter))
 	if err != nil {
 		return AuditResult{}, err
 	}
-	defer c.close()
 
 	before, err := c.ledger.SourceState(ctx)
 	if err != nil {
@@ -149,22 +138,11 @@ func (a *Auditor) check(ctx context.Context, c *comparison, cursor *receipt.Audi
 
 	// The next pass is as expensive as this one if the cursor cannot advance.
 	result.NextDelay = auditInterval
-	if isStuck := c.table.auditKey() == nil || result.GapEvents > 0; isStuck {
+	if isStuck := c.table.AuditKey() == nil || result.GapEvents > 0; isStuck {
 		result.NextDelay = max(auditInterval, auditRestFactor*result.Duration)
 	}
 
 	return result, nil
-}
-
-// auditKey returns the column that the cursor refers to, or nil if there is no suitable one.
-func (t table) auditKey() *key {
-	for _, k := range t.keys {
-		if k.IsIndexed {
-			return &k
-		}
-	}
-
-	return nil
 }
 
 const (
@@ -185,7 +163,7 @@ const (
 
 // nextCursor returns a cursor below which every row is visible by now, or nil if there is none yet.
 func (a *Auditor) nextCursor(ctx context.Context, c *comparison) (*receipt.AuditCursor, error) {
-	key := c.table.auditKey()
+	key := c.table.AuditKey()
 	if key == nil {
 		return nil, nil
 	}
@@ -194,13 +172,14 @@ func (a *Auditor) nextCursor(ctx context.Context, c *comparison) (*receipt.Audit
 	if key.IsTime {
 		query = timeCursorSQL
 	}
+	query = c.sql(query, "{key}", key.Identifier)
 
-	current := &proposedCursor{AuditCursor: receipt.AuditCursor{Column: key.Name}}
-	if err := c.conn.QueryRow(ctx, c.sql(query, "{key}", key.Name)).Scan(&current.Key, &current.ReceiptsSince); err != nil {
-		return nil, fmt.Errorf("read the end of %s: %w", c.Table, err)
+	current := &proposedCursor{AuditCursor: receipt.AuditCursor{Column: key.Identifier}}
+	if err := c.conn.QueryRow(ctx, query).Scan(&current.Key, &current.ReceiptsSince); err != nil {
+		return nil, fmt.Errorf("read the end of %s: %w", c.outbox.Table, err)
 	}
-	if err := c.conn.QueryRow(ctx, writersSQL, c.Table.String()).Scan(&current.writers); err != nil {
-		return nil, fmt.Errorf("list writers of %s: %w", c.Table, err)
+	if err := c.conn.QueryRow(ctx, writersSQL, c.outbox.Table.Sanitize()).Scan(&current.writers); err != nil {
+		return nil, fmt.Errorf("list writers of %s: %w", c.outbox.Table, err)
 	}
 
 	if a.proposed == nil || len(current.writers) == 0 {
@@ -225,17 +204,17 @@ const cursorConditionSQL = `
 
 // afterCursor returns the condition for the rows after a cursor, or nil if the cursor does not apply.
 func (c *comparison) afterCursor(ctx context.Context, cursor *receipt.AuditCursor) (condition *string, err error) {
-	key := c.table.auditKey()
+	key := c.table.AuditKey()
 	if cursor == nil || key == nil {
 		return nil, nil
 	}
-	if cursor.Column != key.Name {
+	if cursor.Column != key.Identifier {
 		return nil, nil
 	}
 
-	query := c.sql(cursorConditionSQL, "{key}", key.Name)
-	if err := c.conn.QueryRow(ctx, query, cursor.Key, key.Name, cursor.Key).Scan(&condition); err != nil {
-		return nil, fmt.Errorf("read the end of %s: %w", c.Table, err)
+	query := c.sql(cursorConditionSQL, "{key}", key.Identifier)
+	if err := c.conn.QueryRow(ctx, query, cursor.Key, key.Identifier, cursor.Key).Scan(&condition); err != nil {
+		return nil, fmt.Errorf("read the end of %s: %w", c.outbox.Table, err)
 	}
 
 	return condition, nil
@@ -269,10 +248,12 @@ func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, a
 	}
 
 	// Count first, because temporary tables and the barrier would write WAL on an idle server.
+	unaccountedRows := c.sql(unaccountedRowsSQL, "{condition}", condition)
+	query := c.sql(countAuditedSQL, "{condition}", condition, "{unaccounted}", unaccountedRows)
+
 	var unaccounted int64
-	query := c.sql(countAuditedSQL, "{condition}", condition, "{unaccounted}", c.sql(unaccountedRowsSQL, "{condition}", condition))
-	if err := c.conn.QueryRow(ctx, query, c.SourceName, receiptsSince).Scan(&result.Rows, &unaccounted); err != nil {
-		return result, fmt.Errorf("compare %s with its receipts: %w", c.Table, err)
+	if err := c.conn.QueryRow(ctx, query, c.outbox.Source, receiptsSince).Scan(&result.Rows, &unaccounted); err != nil {
+		return result, fmt.Errorf("compare %s with its receipts: %w", c.outbox.Table, err)
 	}
 
 	if unaccounted == 0 {
@@ -283,7 +264,7 @@ func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, a
 	if err := c.createWorkTables(ctx); err != nil {
 		return result, err
 	}
-	if err := c.selectCandidates(ctx, unaccountedRowsSQL, condition, c.SourceName, receiptsSince); err != nil {
+	if err := c.selectCandidates(ctx, unaccountedRowsSQL, condition, c.outbox.Source, receiptsSince); err != nil {
 		return result, err
 	}
 
@@ -320,23 +301,7 @@ const deleteObsoleteReceiptsSQL = `
 	WHERE id IN (SELECT id FROM old EXCEPT SELECT id FROM in_use)`
 
 func (c *comparison) deleteObsoleteReceipts(ctx context.Context) error {
-	c.progress.begin("deleting obsolete receipts", 0)
+	c.progress.Begin("deleting obsolete receipts", 0)
 
-	return exec(ctx, c.conn, "delete obsolete receipts", c.sql(deleteObsoleteReceiptsSQL), c.SourceName)
-}
-
-// SuggestAuditIndex returns a statement that lets the audit skip the rows that it has already
-// checked, or an empty string if the table has a suitable index.
-func (o Outbox) SuggestAuditIndex(ctx context.Context, conn *pgx.Conn) (string, error) {
-	t, err := o.open(ctx, conn)
-	if err != nil || t.auditKey() != nil {
-		return "", err
-	}
-
-	if len(t.keys) > 0 {
-		return fmt.Sprintf("CREATE INDEX ON %s (%s)", o.Table, t.keys[0].Name), nil
-	}
-
-	return fmt.Sprintf("ALTER TABLE %[1]s ADD COLUMN inserted_at timestamptz NOT NULL DEFAULT now(); "+
-		"CREATE INDEX ON %[1]s (inserted_at)", o.Table), nil
+	return exec(ctx, c.conn, "delete obsolete receipts", c.sql(deleteObsoleteReceiptsSQL), c.outbox.Source)
 }

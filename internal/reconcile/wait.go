@@ -1,30 +1,41 @@
-package store
+package reconcile
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 // Wait returns once every row committed before the call has a receipt or a dead letter. If the
-// stream is given and reachable, it must also agree with the receipts. Wait returns a [GapError]
-// if the slot has skipped rows. After the timeout it returns a transient error, unless the stream
-// is missing or was recreated.
-func (d Delivery) Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, timeout time.Duration) error {
-	c, err := d.newComparison(ctx, conn)
+// stream is given and reachable, it must also agree with the receipts.
+//
+// Wait returns a [receipt.GapError] if the slot has skipped rows. After the timeout it returns a
+// transient error, unless the stream is missing or was recreated.
+func Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, outbox config.Outbox, timeout time.Duration) error {
+	if err := check.Deliverable(ctx, conn, outbox); err != nil {
+		return err
+	}
+
+	outbox, err := receipt.ResolveSource(ctx, conn, outbox)
 	if err != nil {
 		return err
 	}
-	defer c.close()
+
+	c, err := newComparison(ctx, conn, outbox, new(progress.Reporter))
+	if err != nil {
+		return err
+	}
 
 	waitCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -48,10 +59,10 @@ func (d Delivery) Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Read
 
 	message := fmt.Sprintf("not everything was delivered within %s", timeout)
 	if slot != nil && !slot.active {
-		return fault.NewTransient(message+": no forwarder reads slot "+d.Slot, "outbox-cdc start", nil)
+		return fault.NewTransient(message+": no forwarder reads slot "+outbox.Slot, "outbox-cdc start", nil)
 	}
 
-	return fault.NewTransient(message+" through slot "+d.Slot, "outbox-cdc status", nil)
+	return fault.NewTransient(message+" through slot "+outbox.Slot, "outbox-cdc status", nil)
 }
 
 // awaitDelivery waits for the slot and for a restore. It returns the slot as last seen, or nil.
@@ -61,7 +72,7 @@ func (c *comparison) awaitDelivery(ctx context.Context, stream *jsadmin.Reader) 
 		return nil, err
 	}
 
-	_, err = poll(ctx, math.MaxInt64, slotPollInterval, func() (bool, error) {
+	_, err = poll(ctx, noTimeout, slotPollInterval, func() (bool, error) {
 		slot, err := c.readSlotProgress(ctx, barrierLSN)
 		if err != nil {
 			return false, err
@@ -101,7 +112,7 @@ func (c *comparison) streamDamage(ctx context.Context, stream *jsadmin.Reader) e
 	switch {
 	case err == nil:
 		return state.Err()
-	case fault.Classify(err).Code == "stream-missing":
+	case fault.Classify(err).Code == fault.CodeStreamMissing:
 		return err
 	default:
 		return nil
@@ -128,5 +139,5 @@ func (c *comparison) checkNoGap(ctx context.Context) error {
 		return err
 	}
 
-	return GapError(result.GapEvents)
+	return receipt.GapError(result.GapEvents)
 }

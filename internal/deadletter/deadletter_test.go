@@ -1,0 +1,212 @@
+package deadletter
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+	"testing"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
+
+func newBatch(walsenderPID uint32, events ...*decode.Event) Batch {
+	batch := Batch{Source: outboxtest.Source, WalsenderPID: walsenderPID}
+
+	for _, event := range events {
+		batch.Entries = append(batch.Entries, Entry{
+			Event:      event,
+			Subject:    "a.b",
+			ReasonCode: "too-large",
+			Reason:     "is too large",
+		})
+	}
+
+	return batch
+}
+
+func mustStore(t *testing.T, f *outboxtest.Fixture, walsenderPID uint32, events ...*decode.Event) pglogrepl.LSN {
+	t.Helper()
+
+	storedLSN, err := Store(f.Context(), f.Conn, f.Outbox, newBatch(walsenderPID, events...))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	return storedLSN
+}
+
+func TestDeadLetterIsStoredOncePerPosition(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Exec(`
+		INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+		VALUES ('order', '1', 'placed', '{"a": 1}'), ('order', '2', 'placed', NULL)`)
+	events := f.PendingEvents()
+	pid := f.HoldSlot()
+
+	mustStore(t, f, pid, events[0])
+	mustStore(t, f, pid, events[0])
+	mustStore(t, f, pid, events[1])
+
+	f.ExpectRows(`
+		SELECT concat_ws('|', source, position, subject, event->>'payload', event->>'aggregate_id', event ? 'topic', attempts)
+		FROM outbox_dead_letter
+		ORDER BY id`,
+		fmt.Sprintf(`%s|%s|a.b|{"a": 1}|1|f|1`, outboxtest.Source, events[0].Position),
+		fmt.Sprintf(`%s|%s|a.b|2|f|1`, outboxtest.Source, events[1].Position))
+}
+
+func TestPositionsAreSelectedByCommitLSN(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Insert(2)
+	events := f.PendingEvents()
+	commitLSN := events[0].Position.CommitLSN
+
+	storedLSN := mustStore(t, f, f.HoldSlot(), events...)
+	if storedLSN <= commitLSN {
+		t.Errorf("stored at %s, want after the commit at %s", storedLSN, commitLSN)
+	}
+
+	for fromLSN, want := range map[pglogrepl.LSN]map[decode.Position]bool{
+		commitLSN:     {events[0].Position: true, events[1].Position: true},
+		commitLSN + 1: {},
+	} {
+		got, gotLSN, err := PositionsFrom(f.Context(), f.Conn, f.Outbox, outboxtest.Source, fromLSN)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !maps.Equal(got, want) || gotLSN < storedLSN {
+			t.Errorf("from %s: got %v at %s, want %v at or after %s", fromLSN, got, gotLSN, want, storedLSN)
+		}
+	}
+}
+
+func TestCountIgnoresOtherSources(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Insert(2)
+	events := f.PendingEvents()
+	mustStore(t, f, f.HoldSlot(), events...)
+
+	for source, want := range map[string]int64{"shop": 2, "op": 0} {
+		outbox := f.Outbox
+		outbox.Source = source
+
+		if got, err := Count(f.Context(), f.Conn, outbox); err != nil || got != want {
+			t.Errorf("source %q: got %d, %v, want %d", source, got, err, want)
+		}
+	}
+}
+
+func TestOnlyTheLeaderStoresDeadLetters(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	otherPID := f.HoldSlot() + 1
+
+	_, err := Store(f.Context(), f.Conn, f.Outbox, newBatch(otherPID, &decode.Event{}))
+	if failure, ok := errors.AsType[*fault.Error](err); !ok || failure.Class != fault.Transient {
+		t.Errorf("got %v, want a transient error", err)
+	}
+
+	f.ExpectRows("SELECT id FROM outbox_dead_letter")
+}
+
+func TestRetriedEventEqualsTheOriginal(t *testing.T) {
+	t.Parallel()
+
+	// These are types and values that a round trip through JSON could easily alter.
+	f := outboxtest.New(t, outboxtest.Options{
+		Columns: "event_id=key,event_version=,occurred_at=at,kind=kind,f=f",
+		CreateTable: `
+			CREATE TYPE kind AS ENUM ('a b');
+			CREATE TABLE outbox (
+				reason text, key char(9), aggregate_type text, aggregate_id bigint, event_type kind,
+				payload bytea, headers json, at timestamptz, kind kind[], f float8)`,
+	})
+	f.Exec(`
+		INSERT INTO outbox VALUES (
+			'r', 'k', '', 7, 'a b',
+			'\x00ff5c', '{"a":  "\u0000", "a": "ä"}', '0044-03-15 BC', '{a b}', 0.1::float8 + 0.2)`)
+	f.Exec("INSERT INTO outbox (key) VALUES ('l')")
+
+	originals := f.PendingEvents()
+	mustStore(t, f, f.HoldSlot(), originals...)
+	f.ReleaseSlot()
+
+	// Without the rows, the retry has to use the copies.
+	f.Exec("DELETE FROM outbox")
+
+	if queued, err := Retry(f.Context(), f.Conn, f.Outbox, nil); err != nil || queued != 2 {
+		t.Fatalf("queued %d, %v, want 2", queued, err)
+	}
+
+	f.ExpectRows("SELECT resolution FROM outbox_dead_letter", "retried", "retried")
+	f.ExpectRows("SELECT reason FROM outbox_replay")
+
+	retries := f.PendingEvents()[len(originals):]
+	for i, original := range originals {
+		expectRetryOf(t, original, retries[i])
+	}
+}
+
+func expectRetryOf(t *testing.T, original, retry *decode.Event) {
+	t.Helper()
+
+	if retry.Republished != "retry" {
+		t.Errorf("republished by %q, want retry", retry.Republished)
+	}
+
+	for field := range decode.Field(decode.NumFields) {
+		got := retry.Value(field)
+		want := original.Value(field)
+
+		agreeOnNull := (got == nil) == (want == nil)
+		if !slices.Equal(got, want) || !agreeOnNull {
+			t.Errorf("%s is %q, want %q", field, got, want)
+		}
+	}
+
+	for i := range 2 {
+		if !slices.Equal(retry.Extra(i), original.Extra(i)) {
+			t.Errorf("extra column %d is %q, want %q", i, retry.Extra(i), original.Extra(i))
+		}
+	}
+}
+
+func TestDeadLetterBatchesKeepOrderAndCountAttempts(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{
+		CreateTable: "CREATE TABLE outbox (event_id text, aggregate_type text, aggregate_id text, event_type text, payload text)",
+	})
+
+	// Each event ID occurs four times.
+	f.Exec("INSERT INTO outbox SELECT n % 1000, 'a', 'b', 'c', n FROM generate_series(0, 3999) n")
+	events := f.PendingEvents()
+	pid := f.HoldSlot()
+
+	// A batch may be empty, repeat an event, or overlap an earlier one.
+	mustStore(t, f, pid)
+	mustStore(t, f, pid, events[0], events[0])
+	mustStore(t, f, pid, events[:1500]...)
+	mustStore(t, f, pid, events[500:]...)
+
+	f.ExpectRows(`
+		SELECT concat_ws('|', count(*), bool_and((event->>'payload')::int = n), bool_and(attempts = n / 1000 + 1))
+		FROM (SELECT *, row_number() OVER (ORDER BY id) - 1 AS n FROM outbox_dead_letter) numbered`,
+		"4000|t|t")
+}

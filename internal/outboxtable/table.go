@@ -1,0 +1,154 @@
+package outboxtable
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// Table is an outbox table as the catalog describes it.
+type Table struct {
+	outbox config.Outbox
+
+	// columns are the mapped columns that exist.
+	columns []Column
+
+	// keys are the columns that grow with time, the most reliable first.
+	keys []Key
+}
+
+// Column is a mapped column of the outbox table.
+type Column struct {
+	Name string
+
+	// Identifier and Literal are the name quoted as an SQL identifier and as an SQL string.
+	Identifier string
+	Literal    string
+
+	// Type has no length modifier, so a cast to it never truncates a value.
+	Type string
+
+	// InReplay reports whether the replay table also has the column.
+	InReplay bool
+}
+
+// Describe reads the columns of an outbox table from the catalog.
+func Describe(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (Table, error) {
+	columns, err := readColumns(ctx, conn, outbox)
+	if err != nil {
+		return Table{}, fmt.Errorf("read columns of %s: %w", outbox.Table, err)
+	}
+
+	keys, err := readKeys(ctx, conn, outbox)
+	if err != nil {
+		return Table{}, fmt.Errorf("read keys of %s: %w", outbox.Table, err)
+	}
+
+	return Table{outbox: outbox, columns: columns, keys: keys}, nil
+}
+
+const columnsSQL = `
+	SELECT a.attname::text AS name,
+	       quote_ident(a.attname) AS identifier,
+	       quote_literal(a.attname) AS literal,
+	       format_type(a.atttypid, -1) AS type,
+	       replay.attname IS NOT NULL AS in_replay
+	FROM pg_attribute a
+	LEFT JOIN pg_attribute replay ON replay.attrelid = to_regclass($2::text) AND replay.attname = a.attname
+	WHERE a.attrelid = $1::text::regclass AND a.attnum > 0 AND a.attname = ANY ($3::text[])
+	ORDER BY a.attnum`
+
+func readColumns(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) ([]Column, error) {
+	rows, err := conn.Query(ctx, columnsSQL, outbox.Table.Sanitize(), outbox.Table.Replay().Sanitize(), outbox.MappedColumns())
+	if err != nil {
+		return nil, err
+	}
+
+	return pgx.CollectRows(rows, pgx.RowToStructByName[Column])
+}
+
+// Column returns the column that a field is mapped to. It fails if the table has no such column.
+func (t Table) Column(field decode.Field) (Column, error) {
+	for _, column := range t.columns {
+		if column.Name == t.outbox.Columns.Column(field) {
+			return column, nil
+		}
+	}
+
+	message := fmt.Sprintf("table %s has no column for %s", t.outbox.Table, field)
+	hint := fmt.Sprintf("--columns %s=COLUMN", field)
+
+	return Column{}, fault.NewOperator(fault.CodeColumnMissing, message, hint, nil)
+}
+
+// SQL substitutes these placeholders in a statement, and others given as pairs of name and value:
+//
+//	{schema}    the schema of the outbox table
+//	{outbox}    the outbox table
+//	{replay}    the replay table
+//	{event_id}  the event ID of row o, as text
+//	{order}     an ORDER BY list that puts the oldest rows first
+//
+// Values are inserted as they are. Placeholders within them are not substituted.
+func (t Table) SQL(statement string, pairs ...string) string {
+	idColumn := pg.QuoteIdentifier(t.outbox.Columns.Column(decode.FieldEventID))
+
+	pairs = append(pairs,
+		"{schema}", pg.QuoteIdentifier(t.outbox.Table.Schema),
+		"{outbox}", t.outbox.Table.Sanitize(),
+		"{replay}", t.outbox.Table.Replay().Sanitize(),
+		"{event_id}", "o."+idColumn+"::text",
+		"{order}", t.order(),
+	)
+
+	return strings.NewReplacer(pairs...).Replace(statement)
+}
+
+// Between returns the condition for rows that occurred at or after since, and before until. A zero
+// time leaves that end unbounded.
+func (t Table) Between(since, until time.Time) (string, error) {
+	if since.IsZero() && until.IsZero() {
+		return "true", nil
+	}
+
+	occurredAt, err := t.Column(decode.FieldOccurredAt)
+	if err != nil {
+		return "", err
+	}
+
+	var bounds []string
+	if !since.IsZero() {
+		bounds = append(bounds, fmt.Sprintf("o.%s >= '%s'", occurredAt.Identifier, since.UTC().Format(time.RFC3339Nano)))
+	}
+	if !until.IsZero() {
+		bounds = append(bounds, fmt.Sprintf("o.%s < '%s'", occurredAt.Identifier, until.UTC().Format(time.RFC3339Nano)))
+	}
+
+	return strings.Join(bounds, " AND "), nil
+}
+
+// rowFilterSQL goes through to_jsonb because PostgreSQL 14 has no column rowfilter.
+const rowFilterSQL = `
+	SELECT coalesce(min(to_jsonb(t)->>'rowfilter'), 'true')
+	FROM pg_publication_tables t
+	WHERE pubname = $1 AND schemaname = $2 AND tablename = $3`
+
+// ReadRowFilter returns the condition for the rows that the publication includes, in parentheses.
+func ReadRowFilter(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (string, error) {
+	var filter string
+
+	err := conn.QueryRow(ctx, rowFilterSQL, outbox.Publication, outbox.Table.Schema, outbox.Table.Name).Scan(&filter)
+	if err != nil {
+		return "", fmt.Errorf("read publication %q: %w", outbox.Publication, err)
+	}
+
+	return "(" + filter + ")", nil
+}

@@ -1,0 +1,130 @@
+package reconcile
+
+import (
+	"testing"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
+)
+
+// expectAudit runs a pass, and checks how many rows it has examined and how many form a gap.
+func expectAudit(t *testing.T, f *outboxtest.Fixture, auditor *Auditor, rows, gap int64) {
+	t.Helper()
+
+	result, err := auditor.Run(f.Context(), f.Connect(), f.Outbox)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if result.Rows != rows || result.GapEvents != gap {
+		t.Errorf("audit: %+v, want %d rows and a gap of %d", result, rows, gap)
+	}
+
+	state, err := receipt.NewLedger(f.Conn, f.Outbox).SourceState(f.Context())
+	if err != nil || state.GapEvents != gap {
+		t.Errorf("stored state: %+v, %v, want a gap of %d", state, err, gap)
+	}
+}
+
+func TestAuditChecksOnlyRowsAfterItsCursor(t *testing.T) {
+	t.Parallel()
+
+	const byTime = `
+		CREATE TABLE outbox (
+			event_id uuid DEFAULT gen_random_uuid(), aggregate_type text, aggregate_id text, event_type text,
+			payload jsonb, occurred_at timestamptz DEFAULT now() - interval '1 hour');
+		CREATE INDEX ON outbox (occurred_at)`
+
+	for name, createTable := range map[string]string{"identity": "", "timestamp": byTime} {
+		t.Run(name, func(t *testing.T) {
+			f := outboxtest.New(t, outboxtest.Options{CreateTable: createTable})
+			f.Insert(minCursorAdvance)
+			f.Deliver()
+			expectAudit(t, f, new(Auditor), minCursorAdvance, 0)
+
+			f.Insert(3)
+			f.AdvanceSlot()
+
+			// These are still in the slot, and so not part of the gap.
+			f.Insert(2)
+			expectAudit(t, f, new(Auditor), 5, 3)
+		})
+	}
+}
+
+func TestAuditCursorWaitsForOpenTransactions(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	auditor := new(Auditor)
+
+	writer := f.Connect()
+	if _, err := writer.Exec(t.Context(), "BEGIN; "+outboxtest.InsertSQL(1)); err != nil {
+		t.Fatal(err)
+	}
+
+	f.Insert(minCursorAdvance)
+	f.Deliver()
+	expectAudit(t, f, auditor, minCursorAdvance, 0)
+
+	if _, err := writer.Exec(t.Context(), "COMMIT"); err != nil {
+		t.Fatal(err)
+	}
+
+	f.AdvanceSlot()
+	expectAudit(t, f, auditor, minCursorAdvance+1, 1)
+}
+
+func TestAuditCursorNeverPassesABacklog(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Insert(minCursorAdvance)
+	expectAudit(t, f, new(Auditor), minCursorAdvance, 0)
+
+	f.AdvanceSlot()
+	expectAudit(t, f, new(Auditor), minCursorAdvance, minCursorAdvance)
+}
+
+func TestFullAuditFindsRowsBelowTheCursor(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	auditor := new(Auditor)
+
+	f.Exec("ALTER TABLE outbox ALTER id RESTART 100")
+	f.Insert(minCursorAdvance)
+	f.Deliver()
+	expectAudit(t, f, auditor, minCursorAdvance, 0)
+
+	f.Exec("ALTER TABLE outbox ALTER id RESTART 1")
+	f.Insert(1)
+	f.AdvanceSlot()
+	expectAudit(t, f, auditor, 0, 0)
+
+	// Once found, the gap stays visible.
+	auditor.nextFullAt = time.Unix(0, 0)
+	expectAudit(t, f, auditor, minCursorAdvance+1, 1)
+	expectAudit(t, f, auditor, minCursorAdvance+1, 1)
+}
+
+func TestReceiptsOfDeletedRowsAreDeleted(t *testing.T) {
+	t.Parallel()
+
+	const numbers = "SELECT number FROM outbox_receipt ORDER BY number"
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	for range 4 {
+		f.Insert(2)
+	}
+	f.Deliver()
+
+	f.Exec("DELETE FROM outbox WHERE id <> 3")
+	expectAudit(t, f, new(Auditor), 1, 0)
+	f.ExpectRows(numbers, "1", "2", "3", "4")
+
+	// The second still names a row, and the fourth is the newest.
+	f.Exec("UPDATE outbox_receipt SET stored_at = now() - interval '2 hours'")
+	expectAudit(t, f, new(Auditor), 1, 0)
+	f.ExpectRows(numbers, "2", "4")
+}

@@ -1,0 +1,85 @@
+package reconcile
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// executor is a connection or a transaction.
+type executor interface {
+	Exec(ctx context.Context, sql string, args ...any) (pgconn.CommandTag, error)
+}
+
+// exec runs a statement, and prefixes an error with the action.
+func exec(ctx context.Context, db executor, action, sql string, args ...any) error {
+	if _, err := db.Exec(ctx, sql, args...); err != nil {
+		return fmt.Errorf("%s: %w", action, err)
+	}
+
+	return nil
+}
+
+// onSecondConn runs work on an additional connection to the same server.
+func (c *comparison) onSecondConn(ctx context.Context, onNotice pgconn.NoticeHandler, work func(*pgx.Conn) error) error {
+	connConfig := c.conn.Config()
+	connConfig.OnNotice = onNotice
+
+	conn, err := pgx.ConnectConfig(ctx, connConfig)
+	if err != nil {
+		return fmt.Errorf("connect to PostgreSQL: %w", err)
+	}
+	defer conn.Close(ctx) //nolint:errcheck // The result of work does not depend on it.
+
+	return work(conn)
+}
+
+func collect[T any](ctx context.Context, conn *pgx.Conn, sql string, args ...any) ([]T, error) {
+	rows, err := conn.Query(ctx, sql, args...)
+	if err != nil {
+		return nil, err
+	}
+
+	return pgx.CollectRows(rows, pgx.RowToStructByPos[T])
+}
+
+// noTimeout leaves it to the context or the attempt to stop a poll.
+const noTimeout time.Duration = math.MaxInt64
+
+// poll repeats an attempt until it is done or fails. After the timeout it returns false and no error.
+func poll(ctx context.Context, timeout, interval time.Duration, attempt func() (done bool, err error)) (bool, error) {
+	startedAt := time.Now()
+
+	ticker := time.NewTicker(interval)
+	defer ticker.Stop()
+
+	for {
+		if done, err := attempt(); done || err != nil {
+			return done, err
+		}
+		if time.Since(startedAt) >= timeout {
+			return false, nil
+		}
+
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return false, ctx.Err()
+		}
+	}
+}
+
+// retryOn turns an error into the result of an attempt, so that poll retries only this SQLSTATE.
+func retryOn(err error, sqlState string) (bool, error) {
+	if pg.SQLState(err) == sqlState {
+		return false, nil
+	}
+
+	return true, err
+}

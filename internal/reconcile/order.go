@@ -1,0 +1,55 @@
+package reconcile
+
+import (
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+)
+
+// Inversion is a message that was stored after that of a later event.
+type Inversion struct {
+	AggregateID string `json:"aggregate_id"`
+
+	// Sequences are those of the later event and of this one.
+	Sequences []uint64 `json:"sequences"`
+}
+
+// orderChecker finds inversions while the stream is read.
+type orderChecker struct {
+	// highest is the message with the highest position so far, by source.
+	highest map[string]receipt.Mark
+
+	// inversions are the first maxListed of count.
+	inversions []Inversion
+	count      int64
+}
+
+func newOrderChecker() *orderChecker {
+	return &orderChecker{
+		highest:    map[string]receipt.Mark{},
+		inversions: []Inversion{}, // An empty list must not become null in JSON.
+	}
+}
+
+func (o *orderChecker) observe(message *jsadmin.MessageInfo) {
+	position, err := decode.ParsePosition(message.Position)
+	if err != nil {
+		// The message comes from another publisher.
+		return
+	}
+
+	highest := o.highest[message.Source]
+	if position.Compare(highest.Position) > 0 {
+		o.highest[message.Source] = receipt.Mark{Position: position, Sequence: message.Sequence}
+		return
+	}
+
+	o.count++
+
+	if len(o.inversions) < maxListed {
+		o.inversions = append(o.inversions, Inversion{
+			AggregateID: message.AggregateID,
+			Sequences:   []uint64{highest.Sequence, message.Sequence},
+		})
+	}
+}

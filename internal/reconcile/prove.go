@@ -1,0 +1,155 @@
+package reconcile
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/progress"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+)
+
+// Prover determines which rows are proven delivered, and therefore safe to delete.
+type Prover struct {
+	comparison *comparison
+}
+
+// NewProver returns a prover that works on conn. For the rest of the session, it forces hash joins
+// and lets commits skip synchronous standbys.
+func NewProver(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, reporter *progress.Reporter) (*Prover, error) {
+	c, err := newComparison(ctx, conn, outbox, reporter)
+	if err != nil {
+		return nil, err
+	}
+
+	return &Prover{comparison: c}, nil
+}
+
+const (
+	workTableEventsSQL = `SELECT event_id FROM {work_table}`
+
+	// candidateSequencesSQL returns the range of the stream that the candidates' receipts cover.
+	candidateSequencesSQL = `
+		SELECT coalesce(min(first_seq), 1), coalesce(max(last_seq), 0)
+		FROM (SELECT first_seq, last_seq, unnest(event_ids) AS event_id
+		      FROM {schema}.outbox_receipt
+		      WHERE source = $1 AND state = 'stored') named
+		JOIN pg_temp.outbox_candidate USING (event_id)`
+
+	discardedSQL = `
+		SELECT event_id
+		FROM {schema}.outbox_dead_letter
+		WHERE split_part(source, '/', 2) = $1 AND resolution = 'discarded'`
+
+	// excludeSQL excludes the remaining candidates, and every row that may still have to be published.
+	excludeSQL = `
+		WITH needed AS (
+			SELECT event_id FROM pg_temp.outbox_candidate
+			UNION ALL
+			SELECT unnest(event_ids)
+			FROM {schema}.outbox_receipt
+			WHERE source = $1
+			  AND (state = 'void' OR state = 'stored' AND (number > $2 OR stored_at > now() - make_interval(secs => $3)))
+			UNION ALL
+			SELECT event_id
+			FROM {schema}.outbox_dead_letter
+			WHERE split_part(source, '/', 2) = $1 AND resolved_at IS NULL
+		)
+		DELETE FROM {work_table} listed
+		USING needed
+		WHERE coalesce(needed.event_id, '') = coalesce(listed.event_id, '')`
+)
+
+// ExcludeUnproven removes the events that are not proven delivered from a work table, and returns
+// their number. The table has a text column event_id, and its name must be valid SQL. The method
+// can be called only once.
+//
+// The proof is a receipt older than minAge whose message can be read back or has aged out. Accepted
+// rows and discarded dead letters need no proof.
+func (p *Prover) ExcludeUnproven(ctx context.Context, stream Stream, workTable string, minAge time.Duration) (int64, error) {
+	c := p.comparison
+
+	if err := c.createWorkTables(ctx); err != nil {
+		return 0, err
+	}
+	if err := c.awaitRecentReceipts(ctx); err != nil {
+		return 0, err
+	}
+	if err := c.selectCandidates(ctx, c.sql(workTableEventsSQL, "{work_table}", workTable), "true"); err != nil {
+		return 0, err
+	}
+	if err := c.ruleOutReadBack(ctx, stream); err != nil {
+		return 0, err
+	}
+
+	state, err := receipt.Compare(ctx, c.ledger, stream)
+	if err != nil {
+		return 0, err
+	}
+
+	if _, err := c.ruleOutAgedOut(ctx, state); err != nil {
+		return 0, err
+	}
+	if _, err := c.ruleOut(ctx, discardedSQL, c.outbox.Source); err != nil {
+		return 0, err
+	}
+
+	statement := c.sql(excludeSQL, "{work_table}", workTable)
+
+	excluded, err := c.conn.Exec(ctx, statement, c.outbox.Source, state.Valid.Number, minAge.Seconds())
+	if err != nil {
+		return 0, fmt.Errorf("exclude undelivered rows: %w", err)
+	}
+
+	return excluded.RowsAffected(), nil
+}
+
+// DeleteObsoleteReceipts deletes old receipts whose rows no longer exist.
+func (p *Prover) DeleteObsoleteReceipts(ctx context.Context) error {
+	return p.comparison.deleteObsoleteReceipts(ctx)
+}
+
+// awaitRecentReceipts gives a running leader a moment to record what it has just published. That
+// matters only for a retention of seconds, and only decides whether a row goes now or next time.
+func (c *comparison) awaitRecentReceipts(ctx context.Context) error {
+	if unusable, err := c.isSlotUnusable(ctx); unusable || err != nil {
+		return err
+	}
+
+	barrierLSN, err := c.writeBarrier(ctx)
+	if err != nil {
+		return err
+	}
+
+	_, err = poll(ctx, slotPatience, slotPollInterval, func() (bool, error) {
+		slot, err := c.readSlotProgress(ctx, barrierLSN)
+		return slot.passed() || !slot.active, err
+	})
+
+	return err
+}
+
+// ruleOutReadBack reads the candidates' messages. Only that reveals a corrupted message, which the
+// stream's state does not show.
+func (c *comparison) ruleOutReadBack(ctx context.Context, stream Stream) error {
+	status, err := stream.Status(ctx)
+	if err != nil || !status.RemovesOnlyOldest() {
+		return err
+	}
+
+	var firstSeq, lastSeq uint64
+	if err := c.conn.QueryRow(ctx, c.sql(candidateSequencesSQL), c.outbox.Source).Scan(&firstSeq, &lastSeq); err != nil {
+		return fmt.Errorf("read receipts: %w", err)
+	}
+
+	if err := c.readMessages(ctx, stream, firstSeq, lastSeq, nil); err != nil {
+		return err
+	}
+
+	_, err = c.ruleOut(ctx, inStreamSQL)
+
+	return err
+}

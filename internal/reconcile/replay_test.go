@@ -1,0 +1,46 @@
+package reconcile
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
+)
+
+func TestSelectedEventsAreFoundByIndex(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Exec("ALTER TABLE outbox ALTER aggregate_id TYPE bigint USING 0")
+
+	table, err := outboxtable.Describe(f.Context(), f.Conn, f.Outbox)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if _, err := f.Conn.Exec(f.Context(), "SET enable_seqscan = off"); err != nil {
+		t.Fatal(err)
+	}
+
+	for _, selection := range []Selection{
+		{EventIDs: []string{"00000000-0000-4000-8000-000000000001"}},
+		{AggregateType: "order", AggregateID: "1"},
+	} {
+		condition, args, err := selection.condition(table)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		var plan string
+
+		explain := "EXPLAIN (FORMAT YAML) " + table.SQL(countSelectedSQL, "{condition}", condition)
+		if err := f.Conn.QueryRow(f.Context(), explain, args...).Scan(&plan); err != nil {
+			t.Fatal(err)
+		}
+
+		if !strings.Contains(plan, "Index Cond") || strings.Contains(plan, "Filter") {
+			t.Errorf("%+v is not resolved by an index alone:\n%s", selection, plan)
+		}
+	}
+}

@@ -1,0 +1,132 @@
+package outboxtest
+
+import (
+	"errors"
+	"math"
+
+	"github.com/jackc/pglogrepl"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// HoldSlot acquires the slot and never confirms anything. It returns the PID of the walsender.
+func (f *Fixture) HoldSlot() uint32 {
+	f.tb.Helper()
+
+	conn, err := pgconn.Connect(f.Context(), f.URL+"&replication=database")
+	f.must(err)
+	f.tb.Cleanup(func() { _ = conn.Close(f.tb.Context()) })
+
+	err = pglogrepl.StartReplication(f.Context(), conn, f.Outbox.Slot, 0, pglogrepl.StartReplicationOptions{
+		Mode:       pglogrepl.LogicalReplication,
+		PluginArgs: []string{"proto_version '1'", "publication_names '" + f.Outbox.Publication + "'"},
+	})
+	f.must(err)
+
+	return conn.PID()
+}
+
+// ReleaseSlot terminates the walsender and waits until the slot is inactive.
+func (f *Fixture) ReleaseSlot() {
+	f.tb.Helper()
+
+	const terminateSQL = `SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1 AND active`
+
+	testenv.Eventually(f.tb, testenv.Deadline, func() error {
+		if active := testenv.Query(f.tb, f.URL, terminateSQL, f.Outbox.Slot); len(active) > 0 {
+			return errors.New("the slot is still in use")
+		}
+
+		return nil
+	})
+}
+
+// AdvanceSlot makes the slot skip every pending event.
+func (f *Fixture) AdvanceSlot() {
+	f.tb.Helper()
+	f.Exec("SELECT pg_replication_slot_advance('" + f.Outbox.Slot + "', pg_current_wal_lsn())")
+}
+
+const peekSlotSQL = `
+	SELECT data
+	FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, 'proto_version', '1', 'publication_names', $2)`
+
+// PendingEvents returns the events in the slot without consuming them.
+func (f *Fixture) PendingEvents() []*decode.Event {
+	f.tb.Helper()
+
+	rows, err := f.Conn.Query(f.Context(), peekSlotSQL, f.Outbox.Slot, f.Outbox.Publication)
+	f.must(err)
+
+	messages, err := pgx.CollectRows(rows, pgx.RowTo[[]byte])
+	f.must(err)
+
+	decoder := decode.New(decode.Config{
+		Table:   f.Outbox.Table,
+		Replay:  f.Outbox.Table.Replay(),
+		Mapping: f.Outbox.Columns,
+
+		// Any other relation in the publication is a partition.
+		AcceptRelation: func(decode.Relation) (bool, error) { return true, nil },
+	})
+
+	var events []*decode.Event
+
+	for _, message := range messages {
+		change, err := decoder.Decode(message)
+		f.must(err)
+
+		if change.Kind == decode.ChangeEvent {
+			events = append(events, change.Event)
+		}
+	}
+
+	return events
+}
+
+// Deliver consumes the slot as a forwarder would, and returns the messages. It writes one receipt
+// per transaction.
+func (f *Fixture) Deliver() Stream {
+	f.tb.Helper()
+
+	ledger := receipt.NewLedger(f.Conn, f.Outbox)
+
+	newest, err := ledger.Latest(f.Context(), math.MaxInt64, math.MaxInt64)
+	f.must(err)
+
+	recorder := receipt.NewRecorder(newest, nil)
+	events := f.PendingEvents()
+
+	var stream Stream
+
+	for i, event := range events {
+		id := string(event.Value(decode.FieldEventID))
+		sequence := newest.Mark.Sequence + uint64(i+1)
+
+		stream = append(stream, jsadmin.MessageInfo{
+			Sequence:  sequence,
+			Source:    Source,
+			Position:  event.Position.String(),
+			EventID:   id,
+			MessageID: id,
+		})
+
+		mark := receipt.Mark{Position: event.Position, Sequence: sequence, MessageID: id}
+		recorder.Add(mark, receipt.Event{ID: id, Position: event.Position})
+
+		endsTransaction := i == len(events)-1 || events[i+1].Position.Ordinal == 0
+		if endsTransaction {
+			_, err := recorder.Flush(f.Context(), ledger)
+			f.must(err)
+		}
+	}
+
+	f.AdvanceSlot()
+
+	return stream
+}
