@@ -24,4 +24,5 @@ func Example() {
 	// 001_events
 	// 002_forwarder
 	// 003_receipts
+	// 004_privileges
 }

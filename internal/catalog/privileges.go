@@ -21,7 +21,8 @@ type Grant struct {
 
 // SQL returns the statement that gives the privileges to a role.
 func (g Grant) SQL(role string) string {
-	return fmt.Sprintf("GRANT %s ON %s TO %s", strings.Join(g.Privileges, ", "), SQLName(g.Table), pg.ReadableIdentifier(role))
+	return fmt.Sprintf("GRANT %s ON %s TO %s",
+		strings.Join(g.Privileges, ", "), SQLName(g.Table), pg.ReadableIdentifier(role))
 }
 
 // Grants lists the privileges that the forwarder's role needs on each table.

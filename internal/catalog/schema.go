@@ -168,7 +168,9 @@ const missingObjectsSQL = `
 			(SELECT count(*) FROM pg_proc WHERE pronamespace = n.oid AND proname = (object->>'name')::name) = 0
 	END`
 
-func missingObjects(ctx context.Context, conn *pgx.Conn, schema string, want []migrations.Object) ([]migrations.Object, error) {
+func missingObjects(
+	ctx context.Context, conn *pgx.Conn, schema string, want []migrations.Object,
+) ([]migrations.Object, error) {
 	if len(want) == 0 {
 		return nil, nil
 	}

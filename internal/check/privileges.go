@@ -78,7 +78,8 @@ func (fs *Findings) checkExposure(ctx context.Context, conn *pgx.Conn, outbox co
 				continue
 			}
 
-			fs.warn(fault.CodeTableExposed, fmt.Sprintf("REVOKE ALL ON %s FROM %s", catalog.SQLName(grant.Table), writer.Grantee),
+			fix := fmt.Sprintf("REVOKE ALL ON %s FROM %s", catalog.SQLName(grant.Table), writer.Grantee)
+			fs.warn(fault.CodeTableExposed, fix,
 				"%s may insert into %s, which bypasses the restrictions on %s", writer.Grantee, grant.Table, outbox.Table)
 		}
 	}

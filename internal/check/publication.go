@@ -96,7 +96,8 @@ func (fs *Findings) checkColumnPublished(inst *catalog.Installation, entry *cata
 	case column.Generated == catalog.GeneratedStored && supportsGenerated:
 		fix = alterPublication(outbox, "SET (publish_generated_columns = stored)")
 	case column.Generated == catalog.GeneratedStored:
-		fix = fmt.Sprintf("ALTER TABLE %s ALTER COLUMN %s DROP EXPRESSION", catalog.SQLName(outbox.Table), pg.ReadableIdentifier(column.Name))
+		fix = fmt.Sprintf("ALTER TABLE %s ALTER COLUMN %s DROP EXPRESSION",
+			catalog.SQLName(outbox.Table), pg.ReadableIdentifier(column.Name))
 	case column.Generated == catalog.GeneratedVirtual:
 		fix = required.remapHint()
 	default:

@@ -47,7 +47,8 @@ func (fs *Findings) checkSchemaVersion(schema catalog.Schema) {
 
 	case schema.Version > latest:
 		fs.warn(fault.CodeSchemaNewer, "",
-			"the schema of %s has version %d, newer than this release's %d: upgrade outbox-cdc", table, schema.Version, latest)
+			"the schema of %s has version %d, newer than this release's %d: upgrade outbox-cdc",
+			table, schema.Version, latest)
 
 	case schema.Version < latest:
 		fs.fail(fault.CodeSchemaOutdated, migrateCommand(schema.Set),
@@ -61,11 +62,13 @@ func (fs *Findings) checkMigration(schema catalog.Schema, migration catalog.Migr
 
 		switch {
 		case object.Kind == migrations.Column && migration.Applied:
-			fs.add(level, fault.CodeSchemaColumn, addColumnSQL(name, object), "table %s has no column %s", name, object.Column)
+			fs.add(level, fault.CodeSchemaColumn, addColumnSQL(name, object),
+				"table %s has no column %s", name, object.Column)
 
 		case object.Kind == migrations.Column:
 			// The table may belong to another program, so we do not suggest altering it.
-			fix := fmt.Sprintf("%s --table OTHER_SCHEMA.%s", migrateCommand(schema.Set), decode.TableName{Name: schema.Set.Table})
+			fix := fmt.Sprintf("%s --table OTHER_SCHEMA.%s",
+				migrateCommand(schema.Set), decode.TableName{Name: schema.Set.Table})
 			fs.add(level, fault.CodeSchemaConflict, fix,
 				"table %s already exists without column %s (%s): add it, or use another schema",
 				name, object.Column, object.Definition)
@@ -91,7 +94,8 @@ func migrateCommand(set migrations.Set) string {
 
 // addColumnSQL returns the statement that restores a dropped column.
 func addColumnSQL(table decode.TableName, column migrations.Object) string {
-	sql := fmt.Sprintf("ALTER TABLE %s ADD COLUMN %s %s", catalog.SQLName(table), pg.ReadableIdentifier(column.Column), column.Definition)
+	sql := fmt.Sprintf("ALTER TABLE %s ADD COLUMN %s %s",
+		catalog.SQLName(table), pg.ReadableIdentifier(column.Column), column.Definition)
 
 	// Existing rows need a value if the column is required and has no default.
 	columnType, needsDefault := strings.CutSuffix(column.Definition, " NOT NULL")

@@ -60,7 +60,8 @@ func (fs *Findings) checkReplicationLimits(ctx context.Context, conn *pgx.Conn, 
 
 	if limits.IdleSlotTimeout != "" {
 		fs.warn(fault.CodeServerIdleTimeout, "ALTER SYSTEM SET idle_replication_slot_timeout = 0",
-			"idle_replication_slot_timeout is %s: the slot is lost if no forwarder runs for that long", limits.IdleSlotTimeout)
+			"idle_replication_slot_timeout is %s: the slot is lost if no forwarder runs for that long",
+			limits.IdleSlotTimeout)
 	}
 
 	if !limits.CanReplicate {

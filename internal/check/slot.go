@@ -31,7 +31,7 @@ func ForeignSlot(slot *catalog.Slot, database string) error {
 		return nil
 	}
 
-	message := fmt.Sprintf("slot %s is used for something else: slot names are shared by all databases of a server", slot.Name)
+	message := fmt.Sprintf("slot %s is used for something else: all databases of a server share slot names", slot.Name)
 
 	return fault.NewOperator(fault.CodeSlotForeign, message, "outbox-cdc setup --slot NAME", nil)
 }

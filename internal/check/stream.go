@@ -84,15 +84,18 @@ func (fs *Findings) compareStream(stream sink.StreamStatus, want jsadmin.StreamS
 	}
 
 	if want.Replicas != 0 && stream.Replicas != want.Replicas {
-		differs(editStream(stream, "--replicas %d", want.Replicas), "num_replicas is %d, not %d", stream.Replicas, want.Replicas)
+		differs(editStream(stream, "--replicas %d", want.Replicas),
+			"num_replicas is %d, not %d", stream.Replicas, want.Replicas)
 	}
 
 	if want.MaxAge != 0 && stream.MaxAge != want.MaxAge {
-		differs(editStream(stream, "--max-age %s", want.MaxAge), "max_age is %s, not %s", stream.MaxAge, want.MaxAge)
+		differs(editStream(stream, "--max-age %s", want.MaxAge),
+			"max_age is %s, not %s", stream.MaxAge, want.MaxAge)
 	}
 
 	if want.MaxBytes != 0 && stream.MaxBytes != want.MaxBytes {
-		differs(editStream(stream, "--max-bytes %d", want.MaxBytes), "max_bytes is %d, not %d", stream.MaxBytes, want.MaxBytes)
+		differs(editStream(stream, "--max-bytes %d", want.MaxBytes),
+			"max_bytes is %d, not %d", stream.MaxBytes, want.MaxBytes)
 	}
 }
 

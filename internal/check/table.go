@@ -25,7 +25,8 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 
 	if table == nil {
 		fs.fail(fault.CodeTableMissing, hintSetup,
-			"table %s does not exist in database %s%s", name, inst.Server.Database, suggest("similar", inst.Alternatives.Tables))
+			"table %s does not exist in database %s%s",
+			name, inst.Server.Database, suggest("similar", inst.Alternatives.Tables))
 		return
 	}
 
@@ -94,7 +95,8 @@ func (fs *Findings) checkColumnExists(inst *catalog.Installation, required requi
 	// The replay table has only the columns that were mapped when it was created.
 	if inst.Replay != nil && inst.Replay.Column(column.Name) == nil {
 		replay := inst.Outbox.Table.Replay()
-		fix := fmt.Sprintf("ALTER TABLE %s ADD COLUMN %s %s", catalog.SQLName(replay), pg.ReadableIdentifier(column.Name), column.Type)
+		fix := fmt.Sprintf("ALTER TABLE %s ADD COLUMN %s %s",
+			catalog.SQLName(replay), pg.ReadableIdentifier(column.Name), column.Type)
 
 		fs.warn(fault.CodeTableReplayColumn, fix,
 			"table %s is missing the mapped column %s: events cannot be republished", replay, column.Name)
