@@ -2,76 +2,95 @@ package forwarder
 
 import (
 	"context"
+	"log/slog"
 	"time"
-
-	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 const (
-	// firstAuditDelay is the longest that the first audit of a session waits for a backlog to drain.
-	firstAuditDelay = 10 * time.Second
+	// maxBacklogWait is the longest that the first audit of a session waits for a backlog to drain.
+	maxBacklogWait      = 10 * time.Second
+	backlogPollInterval = 300 * time.Millisecond
 
 	// auditRetryDelay is the pause after a first failure. It doubles up to maxAuditRetryDelay.
 	auditRetryDelay    = 5 * time.Second
 	maxAuditRetryDelay = time.Minute
 )
 
-// runAudits compares the table with the receipts until ctx is cancelled. A failed audit does not
-// affect delivery.
-func (f *Forwarder) runAudits(ctx context.Context, queue *queue, backlogEndLSN pglogrepl.LSN) {
-	defer f.status.setAuditError(nil)
+// auditor periodically searches for gaps: rows that the slot has passed but no receipt names.
+type auditor struct {
+	table  outboxTable
+	status *statusTracker
+	log    *slog.Logger
 
-	// Every row of a backlog would be a candidate, which makes the audit needlessly expensive.
-	deadline := time.Now().Add(firstAuditDelay)
-	for pause(ctx, standbyPoll, nil) {
-		if queue.confirmable() >= backlogEndLSN || time.Now().After(deadline) {
-			break
-		}
-	}
+	// caughtUp reports whether the session's initial backlog has been delivered.
+	caughtUp func() bool
+
+	// recoverGap is nil if gaps are left to an operator.
+	recoverGap func(context.Context) error
+}
+
+// run audits until ctx is cancelled. A failed audit does not affect delivery.
+func (a *auditor) run(ctx context.Context) {
+	defer a.status.setAuditError(nil)
+
+	a.waitForBacklog(ctx)
 
 	retryDelay := auditRetryDelay
 	for ctx.Err() == nil {
-		delay, err := f.audit(ctx)
+		delay, err := a.audit(ctx)
 
 		if err != nil && ctx.Err() == nil {
 			reason, hint := fault.Describe(err)
-			f.log.Warn("audit failed", "reason", reason, "effect", "a gap may remain undetected or open", "hint", hint)
+			a.log.Warn("audit failed", "reason", reason, "effect", "a gap may remain undetected or open", "hint", hint)
 
 			delay = retryDelay
 			retryDelay = min(2*retryDelay, maxAuditRetryDelay)
 		}
 
-		pause(ctx, delay, nil)
+		sleep(ctx, delay)
+	}
+}
+
+// waitForBacklog keeps the first audit cheap: every row of a backlog would be a candidate.
+func (a *auditor) waitForBacklog(ctx context.Context) {
+	deadline := time.Now().Add(maxBacklogWait)
+
+	for sleep(ctx, backlogPollInterval) {
+		if a.caughtUp() || time.Now().After(deadline) {
+			return
+		}
 	}
 }
 
 // audit runs one pass, and returns the delay until the next.
-func (f *Forwarder) audit(ctx context.Context) (time.Duration, error) {
+func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 	// While receipts cannot be written, their absence proves nothing.
-	if f.Status().ReceiptError != "" {
+	if a.status.snapshot().ReceiptError != "" {
 		return auditRetryDelay, nil
 	}
 
-	result, err := f.servers.audit(ctx)
-	f.status.setAuditError(err)
+	result, err := a.table.audit(ctx)
+	a.status.setAuditError(err)
 	if err != nil {
 		return 0, err
 	}
 
-	f.log.Debug("audit", "rows", result.Rows, "full", result.Full, "duration_seconds", result.Duration.Seconds())
+	a.log.Debug("audit", "rows", result.Rows, "full", result.Full, "duration_seconds", result.Duration.Seconds())
 
-	const reason = "these rows have no receipt, and the slot will not deliver them"
-
-	switch {
-	case result.GapEvents == 0:
-	case f.cfg.Recover == nil:
-		f.log.Error("gap found", "events", result.GapEvents, "reason", reason, "hint", fault.HintRecover)
-	default:
-		f.log.Warn("gap found", "events", result.GapEvents, "reason", reason, "effect", "they are recovered automatically")
-		err = f.cfg.Recover(ctx)
+	if result.GapEvents == 0 {
+		return result.NextDelay, nil
 	}
 
-	return result.NextDelay, err
+	log := a.log.With("events", result.GapEvents, "reason", "these rows have no receipt, and the slot will not deliver them")
+
+	if a.recoverGap == nil {
+		log.Error("gap found", "hint", fault.HintRecover)
+		return result.NextDelay, nil
+	}
+
+	log.Warn("gap found", "effect", "they are recovered automatically")
+
+	return result.NextDelay, a.recoverGap(ctx)
 }

@@ -3,9 +3,11 @@ package forwarder
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"os"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
@@ -14,88 +16,121 @@ const (
 	receiptInterval = time.Second
 	receiptTimeout  = 10 * time.Second
 
-	// reportRetryInterval is how often a state is reported again if that failed.
+	// reportRetryInterval is how often a failed state report is retried.
 	reportRetryInterval = 2 * time.Second
 )
 
-// writeReceipts flushes the recorder periodically, and a last time once done is closed. A failed
-// write is retried: in the meantime events are still published, but the slot does not advance.
-func (f *Forwarder) writeReceipts(ctx context.Context, recorder *receipt.Recorder, queue *queue, done <-chan struct{}) error {
-	defer f.status.setReceiptError(nil)
+// receiptWriter stores the receipts that the publisher records, so that publishing does not wait
+// for PostgreSQL.
+type receiptWriter struct {
+	recorder *receipt.Recorder
+	ledger   receiptLog
+	feedback *feedback
+	status   *statusTracker
+}
+
+// run flushes the recorder periodically, and a last time once done is closed. A failed write is
+// retried: in the meantime events are still published, but the slot does not advance.
+func (w *receiptWriter) run(ctx context.Context, done <-chan struct{}) error {
+	defer w.status.setReceiptError(nil)
 
 	ticker := time.NewTicker(receiptInterval)
 	defer ticker.Stop()
 
-	for isLast := false; !isLast; {
+	for {
 		select {
 		case <-ticker.C:
-		case <-recorder.Due():
+		case <-w.recorder.Due():
 		case <-done:
-			isLast = true
-		}
-
-		flushCtx, cancel := context.WithTimeout(ctx, receiptTimeout)
-		written, err := recorder.Flush(flushCtx, f.servers.ledger())
-
-		// A former leader's last receipt may arrive after this session has compared the others.
-		if isIdle := written == 0 && err == nil; isIdle && !isLast {
-			err = recorder.Verify(flushCtx, f.servers.ledger())
-		}
-		cancel()
-
-		if isLast || errors.Is(err, receipt.ErrConflict) {
+			_, err := w.flush(ctx)
 			return err
 		}
 
-		f.status.setReceiptError(err)
+		written, err := w.flush(ctx)
+		if written == 0 && err == nil {
+			err = w.verify(ctx)
+		}
+		if errors.Is(err, receipt.ErrConflict) {
+			return err
+		}
+
+		w.status.setReceiptError(err)
+
 		if written > 0 {
-			queue.requestStatus()
+			w.feedback.requestSend()
 		}
 	}
-
-	return nil
 }
 
-// reportState stores each change of state in PostgreSQL, a last time once done is closed. Only a
-// process that has held the slot reports, and never while it is a standby.
-func (f *Forwarder) reportState(ctx context.Context, done <-chan struct{}) {
-	var reported receipt.LeaderReport
+func (w *receiptWriter) flush(ctx context.Context) (written int, err error) {
+	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
+	defer cancel()
 
-	for isLast := false; !isLast; {
+	return w.recorder.Flush(ctx, w.ledger)
+}
+
+// verify detects a former leader's last receipt, which may be committed after this session has
+// compared the others with the stream.
+func (w *receiptWriter) verify(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
+	defer cancel()
+
+	return w.recorder.Verify(ctx, w.ledger)
+}
+
+// stateReporter stores the leader's state in PostgreSQL, where the status command can read it from
+// any machine.
+type stateReporter struct {
+	ledger leaderLog
+	outbox config.Outbox
+	status *statusTracker
+	log    *slog.Logger
+
+	// reported is the last report that was stored.
+	reported receipt.LeaderReport
+}
+
+// run reports each change of state, and a last time once done is closed.
+func (r *stateReporter) run(ctx context.Context, done <-chan struct{}) {
+	for {
 		select {
-		case <-f.status.changed:
+		case <-r.status.changed:
 		case <-time.After(reportRetryInterval):
 		case <-done:
-			isLast = true
+			r.report(ctx)
+			return
 		}
 
-		status := f.Status()
-		report := f.leaderReport(status)
-		if status.WalsenderPID == 0 || report == reported {
-			continue
-		}
-
-		reportCtx, cancel := context.WithTimeout(ctx, sqlTimeout)
-		err := f.servers.ledger().ReportLeader(reportCtx, report, status.WalsenderPID)
-		cancel()
-
-		if err != nil {
-			// The session reports problems with PostgreSQL itself.
-			f.log.Debug("cannot report state", "error", err.Error())
-			continue
-		}
-
-		reported = report
+		r.report(ctx)
 	}
 }
 
-func (f *Forwarder) leaderReport(status Status) receipt.LeaderReport {
-	host, _ := os.Hostname() // The name is only displayed.
+func (r *stateReporter) report(ctx context.Context) {
+	status := r.status.snapshot()
+	report := r.newReport(status)
 
+	wasLastLeader := status.WalsenderPID != 0
+	if !wasLastLeader || report == r.reported {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
+	defer cancel()
+
+	if err := r.ledger.ReportLeader(ctx, report, status.WalsenderPID); err != nil {
+		// The session already reports problems with PostgreSQL.
+		r.log.Debug("cannot report state", "error", err.Error())
+		return
+	}
+
+	r.reported = report
+}
+
+func (r *stateReporter) newReport(status Status) receipt.LeaderReport {
 	report := receipt.LeaderReport{
-		Host:         host,
-		Slot:         f.cfg.Slot,
-		Stream:       f.cfg.Stream,
+		Host:         hostname(),
+		Slot:         r.outbox.Slot,
+		Stream:       r.outbox.Stream,
 		State:        string(status.State),
 		Mode:         string(status.Mode),
 		Since:        status.Since,
@@ -109,4 +144,11 @@ func (f *Forwarder) leaderReport(status Status) receipt.LeaderReport {
 	}
 
 	return report
+}
+
+// hostname returns an empty string on failure, because the name is only displayed.
+func hostname() string {
+	name, _ := os.Hostname()
+
+	return name
 }

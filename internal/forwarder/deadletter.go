@@ -4,23 +4,25 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // storeDeadLetters stores a dead letter for each poison event among the entries, in one statement.
-// Publishing can then pass over all of them without interrupting a batch. In halt mode it returns
-// an error for the first one instead.
+// Publishing can then pass over all of them without interrupting a batch.
 func (p *publisher) storeDeadLetters(ctx context.Context, entries []*entry) error {
-	// Do not condemn events on the basis of an outdated stream configuration.
+	// Do not reject events on the basis of a stale stream configuration.
 	if _, err := p.stream.Check(ctx); err != nil {
 		return err
 	}
 
 	var poisoned []*entry
 	for _, e := range entries {
-		if p.needsDeadLetter(e) {
-			e.poison = p.validate(e)
+		if poison := p.unhandledPoison(e); poison != nil {
+			e.poison = poison
 			poisoned = append(poisoned, e)
 		}
 	}
@@ -28,48 +30,32 @@ func (p *publisher) storeDeadLetters(ctx context.Context, entries []*entry) erro
 	if len(poisoned) == 0 {
 		return nil
 	}
-	if p.f.cfg.HaltOnPoison {
-		return haltError(poisoned[0])
-	}
 
-	storedLSN, err := p.f.servers.storeDeadLetters(ctx, p.source(), p.server.WalsenderPID, poisoned)
+	storedLSN, err := p.deadLetters.write(ctx, poisoned)
 	if err != nil {
 		return err
 	}
-	p.tracker.Hold(storedLSN)
+
+	// A promoted standby server must have either the event in its slot or the dead letter.
+	p.window.holdSlot(storedLSN)
 
 	for _, e := range poisoned {
 		e.hasDeadLetter = true
-
-		p.f.status.update(func(s *Status) { s.DeadLetters[e.poison.Code]++ })
-		p.f.log.Warn("dead letter: the event was not published", "event_id", e.id, "position", e.event.Position.String(),
-			"reason_code", e.poison.Code, "reason", e.poison.Reason, "hint", "outbox-cdc dead-letter show "+e.id)
+		p.observer.deadLetterStored(e)
 	}
 
-	p.markStreaming()
+	p.reportHealthy()
 
 	return nil
 }
 
-// validate returns why an event can never be published, or nil.
-func (p *publisher) validate(e *entry) *sink.Poison {
-	if e.poison != nil {
-		return e.poison
-	}
-
-	return p.stream.Validate(e.message)
-}
-
-func (p *publisher) needsDeadLetter(e *entry) bool {
-	return !e.isOmitted() && p.validate(e) != nil
-}
-
-// restoreDeadLetters stores again the dead letters that a failover has lost. The entries precede
-// the high-water mark, so the poison events of an earlier timeline among them once had one.
+// restoreDeadLetters recreates the dead letters that a failover has lost. The entries precede the
+// high-water mark, so the poison events of an earlier timeline among them once had one.
 func (p *publisher) restoreDeadLetters(ctx context.Context, entries []*entry) error {
 	var lost []*entry
 	for _, e := range entries {
-		if e.event.Position.Timeline != p.timelines.Current && p.needsDeadLetter(e) {
+		predatesFailover := e.event.Position.Timeline != p.origin.timelines.Current
+		if predatesFailover && p.unhandledPoison(e) != nil {
 			lost = append(lost, e)
 		}
 	}
@@ -81,8 +67,49 @@ func (p *publisher) restoreDeadLetters(ctx context.Context, entries []*entry) er
 	return p.storeDeadLetters(ctx, lost)
 }
 
+// unhandledPoison returns why an event needs a new dead letter, or nil if it does not.
+func (p *publisher) unhandledPoison(e *entry) *sink.Poison {
+	switch {
+	case e.isOmitted():
+		return nil
+	case e.poison != nil:
+		return e.poison
+	default:
+		return p.stream.Validate(e.message)
+	}
+}
+
+// deadLetterWriter applies the configured policy to the poison events of one session.
+type deadLetterWriter struct {
+	store        deadLetterStore
+	halt         bool
+	source       string
+	walsenderPID uint32
+}
+
+// write stores the dead letters and returns an LSN at or after their commit. In halt mode it
+// returns an error for the first event instead.
+func (w *deadLetterWriter) write(ctx context.Context, poisoned []*entry) (pglogrepl.LSN, error) {
+	if w.halt {
+		return 0, haltError(poisoned[0])
+	}
+
+	batch := deadletter.Batch{Source: w.source, WalsenderPID: w.walsenderPID}
+	for _, e := range poisoned {
+		batch.Entries = append(batch.Entries, deadletter.Entry{
+			Event:      e.event,
+			Subject:    e.poison.Subject,
+			ReasonCode: e.poison.Code,
+			Reason:     e.poison.Reason,
+		})
+	}
+
+	return w.store.storeDeadLetters(ctx, batch)
+}
+
 func haltError(e *entry) error {
 	message := fmt.Sprintf("event %q at position %s can never be published: %s", e.id, e.event.Position, e.poison.Reason)
+	hint := "outbox-cdc start --on-poison dead-letter # once, to skip this event"
 
-	return fault.NewOperator("poison", message, "outbox-cdc start --on-poison dead-letter # once, to leave it behind", nil)
+	return fault.NewOperator(fault.CodePoison, message, hint, nil)
 }

@@ -16,290 +16,433 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// simStream is a JetStream stream by its rules: message ids, expected last sequences, and batches that
-// end at the first gap.
+// poisonSuffix ends the ID of an event that the stream rejects as too large.
+const poisonSuffix = "large"
+
+var errNoResponse = &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable, What: "NATS is unreachable"}
+
+// simStream models a JetStream stream: deduplication, expected sequences, and data loss.
 type simStream struct {
-	w                        *world
-	shared                   bool // others write into it too
-	replicated               bool // a new leader may remember ids that were never stored
-	allowsFast, allowsAtomic bool
-	window                   time.Duration
-	messages                 []jsadmin.MessageInfo
-	ids                      map[string]time.Time
-	ghosts                   map[string]bool // ids that are remembered and not stored
-	has                      map[string]bool // event ids
-	newest                   decode.Position
+	world *world
+
+	shared          bool
+	replicas        int
+	allowsFast      bool
+	allowsAtomic    bool
+	duplicateWindow time.Duration
+
+	messages []jsadmin.MessageInfo
+
+	// storedAt is the deduplication table, by message ID.
+	storedAt map[string]time.Time
+
+	// phantoms contains the IDs of events that the stream leader remembers but has never stored.
+	phantoms map[string]bool
+
+	// hasEvent and newestPosition index the messages for the invariants.
+	hasEvent       map[string]bool
+	newestPosition decode.Position
 }
 
-type verdict uint8
+func newSimStream(w *world) *simStream {
+	return &simStream{
+		world:      w,
+		replicas:   1,
+		allowsFast: true,
+		storedAt:   map[string]time.Time{},
+		phantoms:   map[string]bool{},
+		hasEvent:   map[string]bool{},
+
+		// The window is so short that deduplication cannot hide a faulty forwarder.
+		duplicateWindow: 100 * time.Millisecond,
+	}
+}
+
+func (s *simStream) randomizeConfig() {
+	if s.world.oneIn(2) {
+		s.replicas = 3
+	}
+
+	// In a shared stream, deduplication is the only protection against late messages.
+	if s.world.oneIn(3) {
+		s.shared = true
+		s.duplicateWindow = 2 * time.Minute
+	}
+
+	s.allowsFast = !s.world.oneIn(3)
+	s.allowsAtomic = !s.world.oneIn(4)
+}
+
+// simMessage is a message on the wire. Unlike a sink.Message, it outlives the call to Publish.
+type simMessage struct {
+	jsadmin.MessageInfo
+	expectedSequence uint64
+}
+
+func newSimBatch(messages []*sink.Message, lastSequence uint64) []simMessage {
+	batch := make([]simMessage, len(messages))
+
+	for i, m := range messages {
+		headers := maps.Collect(m.Headers)
+
+		batch[i].MessageID = headers[wire.HeaderMsgID]
+		batch[i].EventID = headers[wire.HeaderEventID]
+		batch[i].Source = headers[wire.HeaderSource]
+		batch[i].Position = headers[wire.HeaderPosition]
+
+		batch[i].expectedSequence = lastSequence
+		if lastSequence != sink.AnySequence {
+			batch[i].expectedSequence += uint64(i)
+		}
+	}
+
+	return batch
+}
+
+type storeResult uint8
 
 const (
-	stored verdict = iota
-	duplicate
-	refused // something else than expected is in the stream
+	resultStored storeResult = iota
+	resultDuplicate
+	resultWrongSequence
 )
 
-// store takes one message. expected is sink.AnySequence in a shared stream.
-func (s *simStream) store(header map[string]string, expected uint64) verdict {
-	id, eventID := header["Nats-Msg-Id"], header[wire.HeaderEventID]
-	at, seen := s.ids[id]
-	switch last := uint64(len(s.messages)); {
-	case seen && time.Since(at) < s.window:
-		return duplicate
-	case expected != sink.AnySequence && expected != last:
-		return refused
+// store applies JetStream's rules to one message.
+func (s *simStream) store(m simMessage) storeResult {
+	if s.isDuplicate(m) {
+		return resultDuplicate
 	}
-	s.ids[id] = time.Now()
-	s.add(jsadmin.MessageInfo{Source: header[wire.HeaderSource], Position: header[wire.HeaderPosition], EventID: eventID, MessageID: id})
-	s.check(eventID, header[wire.HeaderPosition])
-	return stored
+	if m.expectedSequence != sink.AnySequence && m.expectedSequence != s.lastSequence() {
+		return resultWrongSequence
+	}
+
+	s.storedAt[m.MessageID] = time.Now()
+	s.add(m.MessageInfo)
+	s.checkOnceInOrder(m.MessageInfo)
+
+	return resultStored
 }
 
+// add appends a message unconditionally.
 func (s *simStream) add(m jsadmin.MessageInfo) {
-	m.Sequence, m.StoredAt = uint64(len(s.messages)+1), time.Now()
+	m.Sequence = s.lastSequence() + 1
+	m.StoredAt = time.Now()
 	s.messages = append(s.messages, m)
 }
 
-// check holds the promises: in order, and once.
-func (s *simStream) check(id, position string) {
-	// In a shared stream, nothing stops a former leader's late message that no other leader has sent.
-	if s.shared && (s.w.lost[id] || s.w.inGap[id]) {
-		s.has[id] = true
-		return
-	}
-	at, err := decode.ParsePosition(position)
-	if err != nil || s.has[id] || at.Compare(s.newest) <= 0 {
-		s.w.violate("event %s at %s is stored after the one at %s, stored before: %t", id, at, s.newest, s.has[id])
-	}
-	s.has[id], s.newest = true, at
+func (s *simStream) lastSequence() uint64 {
+	return uint64(len(s.messages))
 }
 
-// rollBack restarts the server without its newest messages, as after a power failure.
-func (s *simStream) rollBack(keep int) {
-	for _, m := range s.messages[keep:] {
-		delete(s.ids, m.MessageID)
-	}
-	s.messages = s.messages[:keep]
+func (s *simStream) isDuplicate(m simMessage) bool {
+	storedAt, found := s.storedAt[m.MessageID]
 
-	clear(s.has)
-	clear(s.ghosts)
-	s.newest = decode.Position{}
-	for _, m := range s.messages {
-		if m.EventID != "" {
-			s.check(m.EventID, m.Position)
+	return found && time.Since(storedAt) < s.duplicateWindow
+}
+
+func (s *simStream) remembers(m simMessage) bool {
+	return s.phantoms[m.EventID] || s.isDuplicate(m)
+}
+
+// receiveSingle handles a message that is published on its own.
+func (s *simStream) receiveSingle(m simMessage) (sink.Ack, error) {
+	// The leader responds that the ID is still being processed, and later forgets it.
+	if s.phantoms[m.EventID] {
+		delete(s.phantoms, m.EventID)
+		return sink.Ack{}, sink.ErrResync
+	}
+
+	switch s.store(m) {
+	case resultStored:
+		return sink.Ack{Stored: 1, Sequence: s.lastSequence(), MessageID: m.MessageID}, nil
+	case resultDuplicate:
+		original := slices.IndexFunc(s.messages, func(stored jsadmin.MessageInfo) bool { return stored.MessageID == m.MessageID })
+
+		return sink.Ack{Stored: 1, Sequence: uint64(original + 1), MessageID: m.MessageID, Duplicate: true}, nil
+	default:
+		return sink.Ack{}, sink.ErrResync
+	}
+}
+
+// receiveBatch stores messages up to the first one that expects a wrong sequence.
+func (s *simStream) receiveBatch(batch []simMessage) (sink.Ack, error) {
+	var ack sink.Ack
+
+	for i, m := range batch {
+		// A known ID is skipped silently. Only an expected sequence on the next message reveals that.
+		if s.remembers(m) {
+			if m.expectedSequence == sink.AnySequence {
+				ack.Stored++
+			}
+
+			continue
 		}
+
+		if s.store(m) == resultWrongSequence {
+			return ack, sink.ErrResync
+		}
+
+		// The real client counts by sequence, which includes earlier messages that arrived late.
+		ack.Stored = i + 1
+		ack.Sequence = s.lastSequence()
+		ack.MessageID = m.MessageID
 	}
 
-	for _, p := range s.w.processes {
-		p.late = nil
-		p.nats.disconnected = true
-		p.nats.signal()
+	// An acknowledgement without a sequence settles nothing.
+	if ack.Sequence == 0 {
+		ack.Stored = 0
 	}
+
+	return ack, nil
 }
 
-// changeLeader drops what is on its way. The new leader may remember ids of messages that it does not have.
-func (s *simStream) changeLeader() {
-	for _, p := range s.w.processes {
-		for _, m := range p.late {
-			if s.replicated && s.w.rng.IntN(2) == 0 {
-				s.ghosts[m[wire.HeaderEventID]] = true
+// receiveDelayed delivers some of the messages whose senders have stopped waiting for a response.
+func (s *simStream) receiveDelayed() {
+	for _, p := range s.world.processes {
+		if !s.world.oneIn(3) {
+			continue
+		}
+
+		for _, m := range p.nats.takeDelayed() {
+			if s.store(m) == resultWrongSequence {
+				break
 			}
 		}
-		p.late = nil
 	}
 }
 
-// simClient is the connection of one process.
+// changeLeader drops the delayed messages. A replica may remember their IDs nevertheless.
+func (s *simStream) changeLeader() {
+	for _, p := range s.world.processes {
+		for _, m := range p.nats.takeDelayed() {
+			if s.replicas > 1 && s.world.oneIn(2) {
+				s.phantoms[m.EventID] = true
+			}
+		}
+	}
+}
+
+// rollBack restarts the server with only its first messages, as after a power failure.
+func (s *simStream) rollBack(keep int) {
+	for _, m := range s.messages[keep:] {
+		delete(s.storedAt, m.MessageID)
+	}
+	s.messages = s.messages[:keep]
+	clear(s.phantoms)
+
+	s.rebuildIndex()
+
+	for _, p := range s.world.processes {
+		p.nats.delayed = nil
+		p.nats.disconnected = true
+		notify(p.nats.changed)
+	}
+}
+
+func (s *simStream) rebuildIndex() {
+	clear(s.hasEvent)
+	s.newestPosition = decode.Position{}
+
+	for _, m := range s.messages {
+		if m.EventID != "" {
+			s.checkOnceInOrder(m)
+		}
+	}
+}
+
+// simClient is the NATS connection of one process. It implements stream.
 type simClient struct {
-	p       *process
+	process *process
+	stream  *simStream
 	changed chan struct{}
-	lastSeq uint64 // at the last Check
+
+	// delayed contains the messages of a timed-out publish that may still reach the stream.
+	delayed []simMessage
 
 	// disconnected makes the next request fail, because the server has restarted.
 	disconnected bool
 }
 
-func noAnswer() error {
-	return &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable, What: "NATS does not answer"}
+func (c *simClient) takeDelayed() []simMessage {
+	delayed := c.delayed
+	c.delayed = nil
+
+	return delayed
 }
 
-func (c *simClient) do(work func(*simStream) error) error {
-	return c.p.do(func() error {
-		if c.p.natsAway || c.disconnected {
+func (c *simClient) request(work func() error) error {
+	return c.process.request(func() error {
+		if c.process.natsUnreachable || c.disconnected {
 			c.disconnected = false
-			return noAnswer()
+			return errNoResponse
 		}
-		return work(c.p.w.nats)
+
+		return work()
 	})
 }
 
+// Publish sends the messages before the first poison one, with random latency.
+func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSequence uint64) (ack sink.Ack, err error) {
+	if poison := c.Validate(messages[0]); poison != nil {
+		return sink.Ack{}, poison
+	}
+	if i := slices.IndexFunc(messages, isPoison); i >= 0 {
+		messages = messages[:i]
+	}
+
+	elapse(time.Duration(rand.IntN(2000)) * time.Microsecond)
+
+	failsSlowly := false
+	err = c.request(func() error {
+		ack, err = c.transmit(newSimBatch(messages, lastSequence), c.Mode(lastSequence))
+
+		failedEntirely := err != nil && ack.Stored == 0
+		failsSlowly = failedEntirely && c.stream.world.flaky
+
+		return err
+	})
+
+	if failsSlowly {
+		elapse(time.Duration(rand.IntN(5)) * time.Second)
+	}
+
+	ack.Sent = len(messages)
+
+	return ack, err
+}
+
+// transmit passes a batch to the stream. If the request times out, only a prefix has arrived, and
+// the rest is delayed.
+func (c *simClient) transmit(batch []simMessage, mode sink.Mode) (ack sink.Ack, err error) {
+	w := c.stream.world
+	isSingle := len(batch) == 1
+	timesOut := w.failsOneIn(30)
+
+	arrived := len(batch)
+	if timesOut {
+		arrived = w.rng.IntN(len(batch) + 1)
+	}
+
+	// An atomic batch rejects known IDs, and is stored only once it is complete.
+	if !isSingle && mode == sink.ModeAtomicBatch {
+		if slices.ContainsFunc(batch, c.stream.remembers) {
+			return sink.Ack{}, sink.ErrResync
+		}
+		if arrived < len(batch) {
+			arrived = 0
+		}
+	}
+
+	if isSingle && arrived == 1 {
+		ack, err = c.stream.receiveSingle(batch[0])
+	} else {
+		ack, err = c.stream.receiveBatch(batch[:arrived])
+	}
+
+	switch {
+	case err != nil:
+		return ack, err
+	case timesOut:
+		c.delayed = batch[arrived:]
+		ack.Stored = 0
+
+		return ack, errNoResponse
+	case ack.Stored < len(batch):
+		return ack, sink.ErrResync
+	default:
+		return ack, nil
+	}
+}
+
+func isPoison(m *sink.Message) bool {
+	return strings.HasSuffix(m.EventID, poisonSuffix)
+}
+
 func (c *simClient) Validate(m *sink.Message) *sink.Poison {
-	if strings.HasSuffix(m.EventID, "large") {
+	if isPoison(m) {
 		return &sink.Poison{Code: sink.PoisonTooLarge}
 	}
+
 	return nil
 }
 
-func (c *simClient) Mode(lastSeq uint64) sink.Mode {
-	s := c.p.w.nats
-
-	status := sink.StreamStatus{AllowBatched: s.allowsFast, AllowAtomic: s.allowsAtomic}
-	if s.replicated {
-		status.Replicas = 3
+func (c *simClient) Mode(lastSequence uint64) sink.Mode {
+	status := sink.StreamStatus{
+		Replicas:     c.stream.replicas,
+		AllowBatched: c.stream.allowsFast,
+		AllowAtomic:  c.stream.allowsAtomic,
 	}
 
-	return status.Mode(lastSeq == sink.AnySequence)
+	return status.Mode(lastSequence == sink.AnySequence)
 }
 
-func (c *simClient) MaxBatch(lastSeq uint64) int {
-	if c.Mode(lastSeq) == sink.ModeSingle {
+func (c *simClient) MaxBatch(lastSequence uint64) int {
+	if c.Mode(lastSequence) == sink.ModeSingle {
 		return 1
 	}
 
 	return 10
 }
 
-// knows reports whether the stream would treat a message as a duplicate.
-func (s *simStream) knows(m *sink.Message) bool {
-	storedAt, seen := s.ids[m.ID()]
-
-	return s.ghosts[m.EventID] || seen && time.Since(storedAt) < s.window
-}
-
-func (c *simClient) Changed() <-chan struct{} { return c.changed }
-func (c *simClient) Close()                   {}
-
-func (c *simClient) Probe(ctx context.Context) error {
-	_, err := c.Check(ctx)
-	return err
-}
-
-func (c *simClient) Check(context.Context) (status sink.StreamStatus, err error) {
-	err = c.do(func(s *simStream) error {
-		c.lastSeq = uint64(len(s.messages))
-		status = sink.StreamStatus{Exists: true, Messages: c.lastSeq, LastSequence: c.lastSeq, Replicas: 1, DuplicateWindow: s.window}
-		if s.replicated {
-			status.Replicas = 3
+func (c *simClient) Status(context.Context) (status sink.StreamStatus, err error) {
+	err = c.request(func() error {
+		status = sink.StreamStatus{
+			Exists:          true,
+			Messages:        c.stream.lastSequence(),
+			LastSequence:    c.stream.lastSequence(),
+			Replicas:        c.stream.replicas,
+			DuplicateWindow: c.stream.duplicateWindow,
 		}
+
 		return nil
 	})
+
 	return status, err
 }
 
-func (c *simClient) Status(ctx context.Context) (sink.StreamStatus, error) { return c.Check(ctx) }
+func (c *simClient) Check(ctx context.Context) (sink.StreamStatus, error) {
+	return c.Status(ctx)
+}
+
+func (c *simClient) Probe(ctx context.Context) error {
+	_, err := c.Status(ctx)
+
+	return err
+}
+
+func (c *simClient) Message(_ context.Context, sequence uint64) (m *jsadmin.MessageInfo, err error) {
+	err = c.request(func() error {
+		if sequence <= c.stream.lastSequence() {
+			m = new(c.stream.messages[sequence-1])
+		}
+
+		return nil
+	})
+
+	return m, err
+}
+
+func (c *simClient) Scan(ctx context.Context, first, last uint64, visit func(*jsadmin.MessageInfo) error) error {
+	for sequence := first; sequence <= last; sequence++ {
+		m, err := c.Message(ctx, sequence)
+		if err != nil || m == nil {
+			return err
+		}
+
+		if err := visit(m); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
 
 func (c *simClient) FirstSince(context.Context, time.Time) (*jsadmin.MessageInfo, error) {
 	return nil, errors.ErrUnsupported
 }
 
-func (c *simClient) Message(_ context.Context, sequence uint64) (m *jsadmin.MessageInfo, err error) {
-	err = c.do(func(s *simStream) error {
-		if sequence <= uint64(len(s.messages)) {
-			m = new(s.messages[sequence-1])
-		}
-		return nil
-	})
-	return m, err
+func (c *simClient) Changed() <-chan struct{} {
+	return c.changed
 }
 
-func (c *simClient) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*jsadmin.MessageInfo) error) error {
-	for sequence := firstSeq; sequence <= lastSeq; sequence++ {
-		m, err := c.Message(ctx, sequence)
-		if err != nil || m == nil {
-			return err
-		}
-		if err := visit(m); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// Publish stores messages, some of them, or none. What was not stored yet may be stored later, when nobody waits for it.
-func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSeq uint64) (sink.Ack, error) {
-	for i, m := range messages {
-		if why := c.Validate(m); why != nil && i == 0 {
-			return sink.Ack{}, why
-		} else if why != nil {
-			messages = messages[:i]
-			break
-		}
-	}
-	ack := sink.Ack{Sent: len(messages)}
-	simulate(time.Duration(rand.IntN(2000)) * time.Microsecond)
-	faulty := false
-	err := c.do(func(s *simStream) error {
-		arrived := len(messages)
-		faulty = s.w.faulty
-		lost := faulty && s.w.rng.IntN(30) == 0
-		if lost {
-			arrived = s.w.rng.IntN(len(messages) + 1)
-		}
-		alone, shared := len(messages) == 1, lastSeq == sink.AnySequence
-		if !alone && c.Mode(lastSeq) == sink.ModeAtomicBatch {
-			if slices.ContainsFunc(messages, s.knows) {
-				return sink.ErrResync
-			}
-			if arrived < len(messages) {
-				arrived = 0
-			}
-		}
-		defer func() {
-			if ack.Sequence > 0 {
-				ack.MessageID = s.messages[ack.Sequence-1].MessageID
-			}
-		}()
-		for i, m := range messages[:arrived] {
-			if s.ghosts[m.EventID] {
-				if alone {
-					delete(s.ghosts, m.EventID) // "the same id is being stored", until the leader knows better
-					return sink.ErrResync
-				}
-				if shared {
-					ack.Stored++ // skipped without a word
-				}
-				continue
-			}
-			expected := lastSeq
-			if !shared {
-				expected += uint64(i)
-			}
-			switch s.store(maps.Collect(m.Headers), expected) {
-			case stored:
-				ack.Stored = i + 1 // sink counts by the sequence, which includes late copies of those before
-				ack.Sequence = uint64(len(s.messages))
-			case duplicate: // in a stream of our own the next one fails, since this one takes no sequence
-				if ack.Duplicate = alone; alone || shared {
-					ack.Stored++
-				}
-				if alone {
-					ack.Sequence = uint64(slices.IndexFunc(s.messages, func(stored jsadmin.MessageInfo) bool { return stored.MessageID == m.ID() }) + 1)
-				}
-			case refused:
-				return sink.ErrResync
-			}
-		}
-		if ack.Sequence == 0 {
-			ack.Stored = 0
-		}
-		if !lost && ack.Stored < len(messages) {
-			return sink.ErrResync
-		}
-		if lost {
-			c.p.late, c.p.lateSeq = nil, lastSeq
-			for _, m := range messages[arrived:] {
-				c.p.late = append(c.p.late, maps.Collect(m.Headers))
-			}
-			if lastSeq != sink.AnySequence {
-				c.p.lateSeq += uint64(arrived)
-			}
-			ack.Stored = 0
-			return noAnswer()
-		}
-		return nil
-	})
-	if err != nil && ack.Stored == 0 && faulty {
-		simulate(time.Duration(rand.IntN(5)) * time.Second) // it took time to find out
-	}
-	return ack, err
-}
+func (c *simClient) Close() {}

@@ -2,11 +2,12 @@ package forwarder
 
 import (
 	"context"
-	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
+	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgtype"
@@ -16,202 +17,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-var errCut = errors.New("connection cut")
-
-// simPostgres is a primary with one slot, and dead letters.
-type simPostgres struct {
-	w         *world
-	timeline  uint32
-	history   string
-	wal       []simTx
-	endLSN    pglogrepl.LSN
-	forkLSN   pglogrepl.LSN // where the present timeline began
-	confirmed pglogrepl.LSN
-	durable   pglogrepl.LSN // what a restarted server knows of confirmed
-	holder    *simSlot
-	letters   map[decode.Position]pglogrepl.LSN // and the end of their commits
-	sessions  uint32
-
-	receiptHistory []simReceipts
-}
-
-type simTx struct {
-	commitLSN, endLSN pglogrepl.LSN
-	at                time.Time
-	events            []simEvent
-}
-
-type simEvent struct {
-	id string
-	at decode.Position
-}
-
-func (pg *simPostgres) commit(ids ...string) {
-	commitLSN := pg.endLSN + pglogrepl.LSN(8*(1+pg.w.rng.IntN(20)))
-	pg.endLSN = commitLSN + 48
-	tx := simTx{commitLSN: commitLSN, endLSN: pg.endLSN, at: time.Now()}
-	for i, id := range ids {
-		tx.events = append(tx.events, simEvent{id, decode.Position{Timeline: pg.timeline, CommitLSN: commitLSN, Ordinal: uint64(i)}})
-	}
-	pg.wal = append(pg.wal, tx)
-}
-
-// unsettled returns the first event between two positions that has neither a receipt nor a dead letter.
-func (pg *simPostgres) unsettled(from, to pglogrepl.LSN) (simEvent, bool) {
-	if from >= to || pg.w.withoutReceipts {
-		return simEvent{}, false
-	}
-	receipted := pg.receipted()
-	for _, tx := range pg.wal {
-		for _, e := range tx.events {
-			storedLSN, dead := pg.letters[e.at]
-			if tx.commitLSN >= from && tx.commitLSN < to && !receipted[e.id] && !pg.w.inGap[e.id] && (!dead || storedLSN > to) {
-				return e, true
-			}
-		}
-	}
-	return simEvent{}, false
-}
-
-// promote makes a standby the primary. It lacks the last transactions.
-func (pg *simPostgres) promote() {
-	if pg.holder != nil {
-		pg.holder.cut = true
-		pg.holder = nil
-	}
-	keep := len(pg.wal)
-	for keep > 0 && pg.wal[keep-1].endLSN > max(pg.confirmed, pg.forkLSN) && pg.w.rng.IntN(3) > 0 {
-		keep--
-		for _, e := range pg.wal[keep].events {
-			pg.w.lost[e.id] = true
-		}
-	}
-	pg.wal = pg.wal[:keep]
-	pg.endLSN = max(pg.confirmed, pg.forkLSN)
-	if keep > 0 {
-		pg.endLSN = max(pg.endLSN, pg.wal[keep-1].endLSN)
-	}
-	for at, storedLSN := range pg.letters {
-		if storedLSN > pg.endLSN {
-			delete(pg.letters, at)
-		}
-	}
-	pg.receiptHistory = slices.DeleteFunc(pg.receiptHistory, func(r simReceipts) bool { return r.endLSN > pg.endLSN })
-	pg.recordGap()
-	pg.history += fmt.Sprintf("%d\t%s\tno recovery target specified\n", pg.timeline, pg.endLSN)
-	pg.timeline++
-	pg.forkLSN = pg.endLSN
-}
-
-// restart forgets what was confirmed lately, as PostgreSQL 14 to 16 do.
-func (pg *simPostgres) restart() {
-	if pg.holder != nil {
-		pg.holder.cut = true
-		pg.holder = nil
-	}
-	pg.confirmed = pg.durable
-}
-
-// simSlot is a replication connection, and the slot while it streams.
-type simSlot struct {
-	p        *process
-	cut      bool
-	server   replication.Server
-	sent     int // transactions
-	frames   [][]byte
-	kept     pglogrepl.LSN // the last keepalive
-	heardAt  time.Time
-	busyTill time.Time // it sends nothing, as when it decodes something large
-	relation bool
-}
-
-func (s *simSlot) pg() *simPostgres { return s.p.w.pg }
-
-func (s *simSlot) SlotState(context.Context, string) (state replication.SlotState, err error) {
-	err = s.p.do(func() error {
-		state = replication.SlotState{Exists: true, Active: s.pg().holder != nil, ConfirmedLSN: s.pg().confirmed}
-		return s.broken()
-	})
-	return state, err
-}
-
-func (s *simSlot) broken() error {
-	if s.cut || s.p.postgresAway {
-		return errCut
-	}
-	return nil
-}
-
-func (s *simSlot) Start(context.Context, replication.StartOptions) (slotStream, error) {
-	return s, s.p.do(func() error {
-		pg := s.pg()
-		if err := s.broken(); err != nil {
-			return err
-		}
-		if pg.holder != nil {
-			return &pgconn.PgError{Code: stateObjectInUse}
-		}
-		pg.sessions++
-		pg.holder, s.heardAt = s, time.Now()
-		s.server = replication.Server{SystemID: "7", Timeline: pg.timeline, History: []byte(pg.history), WALEndLSN: pg.endLSN,
-			ConfirmedLSN: pg.confirmed, WalsenderPID: pg.sessions}
-		for s.sent < len(pg.wal) && pg.wal[s.sent].commitLSN < pg.confirmed {
-			s.sent++
-		}
-		return nil
-	})
-}
-
-func (s *simSlot) Server() replication.Server { return s.server }
-func (s *simSlot) Finish(time.Duration) error { return nil }
-
-func (s *simSlot) Close() {
-	_ = s.p.do(func() error {
-		s.cut = true
-		if s.pg().holder == s {
-			s.pg().holder = nil
-		}
-		return nil
-	})
-}
-
-func (s *simSlot) Receive(deadline time.Time) (frame replication.Frame, err error) {
-	for frame.Kind == replication.FrameNone && err == nil && time.Now().Before(deadline) {
-		err = s.p.do(func() error {
-			frame = s.next()
-			return s.broken()
-		})
-		if frame.Kind == replication.FrameNone {
-			simulate(20 * time.Millisecond)
-		}
-	}
-	return frame, err
-}
-
-func (s *simSlot) next() replication.Frame {
-	pg := s.pg()
-	if pg.w.faulty && pg.w.rng.IntN(100) == 0 {
-		s.busyTill = time.Now().Add(time.Duration(pg.w.rng.IntN(4000)) * time.Millisecond)
-	}
-	if time.Now().Before(s.busyTill) {
-		return replication.Frame{}
-	}
-	if len(s.frames) == 0 && s.sent < len(pg.wal) {
-		s.write(pg.wal[s.sent])
-		s.sent++
-	}
-	switch {
-	case len(s.frames) > 0:
-		data := s.frames[0]
-		s.frames = s.frames[1:]
-		return replication.Frame{Kind: replication.FrameData, Data: data}
-	case s.kept < pg.endLSN:
-		s.kept = pg.endLSN
-		return replication.Frame{Kind: replication.FrameKeepalive, SentLSN: pg.endLSN, ReplyRequested: pg.w.rng.IntN(5) == 0}
-	default:
-		return replication.Frame{}
-	}
-}
+const (
+	simSystemID = "7"
+	simTableOID = 1
+)
 
 var simColumns = []decode.Column{
 	{Name: "event_id", TypeOID: pgtype.TextOID},
@@ -224,33 +33,332 @@ func simRow(id string) [][]byte {
 	return [][]byte{[]byte(id), []byte("order"), []byte("placed"), []byte("{}")}
 }
 
-func (s *simSlot) write(tx simTx) {
-	s.frames = append(s.frames, decodetest.Begin(tx.commitLSN, tx.at, 1))
-	if !s.relation {
-		s.relation = true
-		s.frames = append(s.frames, decodetest.Relation(decode.Relation{OID: 1, Schema: "public", Name: "outbox", Columns: simColumns}))
-	}
-	for _, e := range tx.events {
-		s.frames = append(s.frames, decodetest.Insert(1, simRow(e.id)...))
-	}
-	s.frames = append(s.frames, decodetest.Commit(tx.commitLSN, tx.endLSN, tx.at))
+// simPostgres is a primary server with one replication slot.
+type simPostgres struct {
+	world *world
+
+	wal    []simTransaction
+	endLSN pglogrepl.LSN
+
+	timeline         uint32
+	timelineStartLSN pglogrepl.LSN
+	timelineHistory  string
+
+	// confirmedLSN is the slot's position, and persistedLSN the one that survives a restart.
+	confirmedLSN pglogrepl.LSN
+	persistedLSN pglogrepl.LSN
+
+	slotHolder       *simWalsender
+	slotAcquisitions uint32
+
+	// deadLetters maps the position of an event to the end of the commit that stored its dead letter.
+	deadLetters map[decode.Position]pglogrepl.LSN
+
+	// receiptVersions contains the receipt table as of each commit to it.
+	receiptVersions []simReceipts
+
+	// discardedReceipts is the number of the last receipt written in a world without receipts.
+	discardedReceipts int64
 }
 
-// SendStatus confirms a position. Everything before it must have a receipt or a dead letter.
-func (s *simSlot) SendStatus(lsn pglogrepl.LSN, replyRequested bool) error {
-	return s.p.do(func() error {
-		pg := s.pg()
-		if pg.holder != s || s.broken() != nil {
-			return errCut
+type simTransaction struct {
+	commitLSN  pglogrepl.LSN
+	endLSN     pglogrepl.LSN
+	commitTime time.Time
+	events     []simEvent
+}
+
+type simEvent struct {
+	id       string
+	position decode.Position
+}
+
+func newSimPostgres(w *world) *simPostgres {
+	const initialLSN = 1 << 20
+
+	return &simPostgres{
+		world:        w,
+		endLSN:       initialLSN,
+		timeline:     1,
+		confirmedLSN: initialLSN,
+		persistedLSN: initialLSN,
+		deadLetters:  map[decode.Position]pglogrepl.LSN{},
+	}
+}
+
+// commit appends a transaction to the WAL. Without IDs it represents a write to another table.
+func (db *simPostgres) commit(ids ...string) {
+	const commitRecordBytes = 48
+
+	rowBytes := 8 * (1 + db.world.rng.IntN(20))
+	commitLSN := db.endLSN + pglogrepl.LSN(rowBytes)
+	db.endLSN = commitLSN + commitRecordBytes
+
+	tx := simTransaction{commitLSN: commitLSN, endLSN: db.endLSN, commitTime: time.Now()}
+	for i, id := range ids {
+		position := decode.Position{Timeline: db.timeline, CommitLSN: commitLSN, Ordinal: uint64(i)}
+		tx.events = append(tx.events, simEvent{id: id, position: position})
+	}
+
+	db.wal = append(db.wal, tx)
+}
+
+// events iterates over all committed events in order.
+func (db *simPostgres) events(yield func(simEvent) bool) {
+	for _, tx := range db.wal {
+		for _, e := range tx.events {
+			if !yield(e) {
+				return
+			}
 		}
-		s.heardAt = time.Now()
+	}
+}
+
+// runBackgroundTasks enforces wal_sender_timeout, and occasionally persists the slot.
+func (db *simPostgres) runBackgroundTasks() {
+	if db.slotHolder != nil && time.Since(db.slotHolder.lastStatusAt) > baseSenderTimeout {
+		db.terminateWalsender()
+	}
+
+	if db.world.oneIn(5) {
+		db.persistedLSN = db.confirmedLSN
+	}
+}
+
+func (db *simPostgres) terminateWalsender() {
+	if db.slotHolder != nil {
+		db.slotHolder.closed = true
+		db.slotHolder = nil
+	}
+}
+
+// restart forgets what was confirmed recently, as PostgreSQL 14 to 16 do.
+func (db *simPostgres) restart() {
+	db.terminateWalsender()
+	db.confirmedLSN = db.persistedLSN
+}
+
+// recreateSlot moves the slot to the end of the WAL.
+func (db *simPostgres) recreateSlot() {
+	db.terminateWalsender()
+	db.confirmedLSN = db.endLSN
+	db.world.recordGap()
+}
+
+// promote fails over to a standby server that may be missing the last transactions.
+func (db *simPostgres) promote() {
+	db.terminateWalsender()
+	db.loseUnreplicatedWAL()
+
+	maps.DeleteFunc(db.deadLetters, func(_ decode.Position, storedLSN pglogrepl.LSN) bool { return storedLSN > db.endLSN })
+	db.receiptVersions = slices.DeleteFunc(db.receiptVersions, func(r simReceipts) bool { return r.endLSN > db.endLSN })
+	db.world.recordGap()
+
+	db.timelineHistory += fmt.Sprintf("%d\t%s\tno recovery target specified\n", db.timeline, db.endLSN)
+	db.timeline++
+	db.timelineStartLSN = db.endLSN
+}
+
+// loseUnreplicatedWAL drops a random number of transactions from the end. A standby server has at
+// least the WAL before its copy of the slot.
+func (db *simPostgres) loseUnreplicatedWAL() {
+	replicatedLSN := max(db.confirmedLSN, db.timelineStartLSN)
+
+	for len(db.wal) > 0 {
+		last := db.wal[len(db.wal)-1]
+		if last.endLSN <= replicatedLSN || db.world.oneIn(3) {
+			replicatedLSN = max(replicatedLSN, last.endLSN)
+			break
+		}
+
+		for _, e := range last.events {
+			db.world.lostInFailover[e.id] = true
+		}
+		db.wal = db.wal[:len(db.wal)-1]
+	}
+
+	db.endLSN = replicatedLSN
+}
+
+// simWalsender is a replication connection. It implements replicationConn and slotStream.
+type simWalsender struct {
+	process  *process
+	world    *world
+	postgres *simPostgres
+	server   replication.Server
+
+	closed       bool
+	lastStatusAt time.Time
+
+	// nextTransaction is an index into the WAL. pending contains the unsent pgoutput messages of
+	// the transaction before it.
+	nextTransaction int
+	pending         [][]byte
+	sentRelation    bool
+	keepaliveLSN    pglogrepl.LSN
+
+	// Until busyUntil nothing is sent, as while a large transaction is being decoded.
+	busyUntil time.Time
+}
+
+func (s *simWalsender) connectionError() error {
+	if s.closed || s.process.postgresUnreachable {
+		return errConnectionLost
+	}
+
+	return nil
+}
+
+func (s *simWalsender) SlotState(context.Context, string) (state replication.SlotState, err error) {
+	err = s.process.request(func() error {
+		state = replication.SlotState{
+			Exists:       true,
+			Active:       s.postgres.slotHolder != nil,
+			ConfirmedLSN: s.postgres.confirmedLSN,
+		}
+
+		return s.connectionError()
+	})
+
+	return state, err
+}
+
+func (s *simWalsender) Start(context.Context, replication.StartOptions) (slotStream, error) {
+	return s, s.process.request(s.acquireSlot)
+}
+
+func (s *simWalsender) acquireSlot() error {
+	db := s.postgres
+
+	if err := s.connectionError(); err != nil {
+		return err
+	}
+	if db.slotHolder != nil {
+		return &pgconn.PgError{Code: pgerrcode.ObjectInUse}
+	}
+
+	db.slotHolder = s
+	db.slotAcquisitions++
+
+	s.lastStatusAt = time.Now()
+	s.server = replication.Server{
+		SystemID:     simSystemID,
+		Timeline:     db.timeline,
+		History:      []byte(db.timelineHistory),
+		WALEndLSN:    db.endLSN,
+		ConfirmedLSN: db.confirmedLSN,
+		WalsenderPID: db.slotAcquisitions,
+	}
+
+	for s.nextTransaction < len(db.wal) && db.wal[s.nextTransaction].commitLSN < db.confirmedLSN {
+		s.nextTransaction++
+	}
+
+	return nil
+}
+
+func (s *simWalsender) Server() replication.Server {
+	return s.server
+}
+
+func (s *simWalsender) Receive(deadline time.Time) (frame replication.Frame, err error) {
+	for err == nil && time.Now().Before(deadline) {
+		err = s.process.request(func() error {
+			frame = s.nextFrame()
+			return s.connectionError()
+		})
+		if frame.Kind != replication.FrameNone {
+			break
+		}
+
+		elapse(20 * time.Millisecond)
+	}
+
+	return frame, err
+}
+
+func (s *simWalsender) nextFrame() replication.Frame {
+	if s.world.failsOneIn(100) {
+		s.busyUntil = time.Now().Add(time.Duration(s.world.rng.IntN(4000)) * time.Millisecond)
+	}
+	if time.Now().Before(s.busyUntil) {
+		return replication.Frame{}
+	}
+
+	if len(s.pending) == 0 && s.nextTransaction < len(s.postgres.wal) {
+		s.pending = s.encode(s.postgres.wal[s.nextTransaction])
+		s.nextTransaction++
+	}
+
+	switch {
+	case len(s.pending) > 0:
+		data := s.pending[0]
+		s.pending = s.pending[1:]
+
+		return replication.Frame{Kind: replication.FrameData, Data: data}
+
+	case s.keepaliveLSN < s.postgres.endLSN:
+		s.keepaliveLSN = s.postgres.endLSN
+
+		return replication.Frame{
+			Kind:           replication.FrameKeepalive,
+			SentLSN:        s.keepaliveLSN,
+			ReplyRequested: s.world.oneIn(5),
+		}
+
+	default:
+		return replication.Frame{}
+	}
+}
+
+// encode returns the pgoutput messages of a transaction.
+func (s *simWalsender) encode(tx simTransaction) [][]byte {
+	messages := [][]byte{decodetest.Begin(tx.commitLSN, tx.commitTime, 1)}
+
+	if !s.sentRelation {
+		relation := decode.Relation{OID: simTableOID, Schema: "public", Name: "outbox", Columns: simColumns}
+		messages = append(messages, decodetest.Relation(relation))
+		s.sentRelation = true
+	}
+
+	for _, e := range tx.events {
+		messages = append(messages, decodetest.Insert(simTableOID, simRow(e.id)...))
+	}
+
+	return append(messages, decodetest.Commit(tx.commitLSN, tx.endLSN, tx.commitTime))
+}
+
+func (s *simWalsender) SendStatus(lsn pglogrepl.LSN, replyRequested bool) error {
+	return s.process.request(func() error {
+		if s.postgres.slotHolder != s || s.connectionError() != nil {
+			return errConnectionLost
+		}
+
+		s.lastStatusAt = time.Now()
 		if replyRequested {
-			s.kept = 0 // so that a keepalive follows
+			// This makes nextFrame repeat the keepalive.
+			s.keepaliveLSN = 0
 		}
-		if e, found := pg.unsettled(pg.confirmed, lsn); found {
-			pg.w.violate("confirmed %s, but event %s at %s is not settled", lsn, e.id, e.at)
+
+		s.world.checkConfirmOnlySettled(lsn)
+		s.postgres.confirmedLSN = max(s.postgres.confirmedLSN, lsn)
+
+		return nil
+	})
+}
+
+func (s *simWalsender) Finish(time.Duration) error {
+	return nil
+}
+
+func (s *simWalsender) Close() {
+	// The request fails only for a killed process, which has already lost the slot.
+	_ = s.process.request(func() error {
+		s.closed = true
+		if s.postgres.slotHolder == s {
+			s.postgres.slotHolder = nil
 		}
-		pg.confirmed = max(pg.confirmed, lsn)
+
 		return nil
 	})
 }

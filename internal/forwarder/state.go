@@ -1,29 +1,40 @@
 package forwarder
 
 import (
-	"log/slog"
-	"maps"
-	"sync"
+	"fmt"
 	"time"
-
-	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// State is what a forwarder is doing, in the word that logs, health and metrics use.
+// State is what a forwarder is doing. Its values appear in logs, health checks and metrics.
+//
+// A forwarder starts in Connecting, and then moves freely between Standby, Streaming, Retrying and
+// Failed. Shutdown leads from any of these through Draining to Stopped, and cannot be reversed.
 type State string
 
-// The states.
 const (
+	// Connecting means that the first session has neither succeeded nor failed yet.
 	Connecting State = "connecting"
-	Standby    State = "standby"
-	Streaming  State = "streaming"
-	Retrying   State = "retrying"
-	Draining   State = "draining"
-	Stopped    State = "stopped"
-	Failed     State = "failed"
+
+	// Standby means that another process holds the slot, and that this one is ready to take over.
+	Standby State = "standby"
+
+	// Streaming means that this process holds the slot and delivers events.
+	Streaming State = "streaming"
+
+	// Retrying means that a transient failure has interrupted delivery.
+	Retrying State = "retrying"
+
+	// Failed means that operator action is required. Delivery resumes once the cause is fixed.
+	Failed State = "failed"
+
+	// Draining means that the process is shutting down and waiting for the events in flight.
+	Draining State = "draining"
+
+	// Stopped means that shutdown is complete.
+	Stopped State = "stopped"
 )
 
 // States returns all states.
@@ -31,140 +42,172 @@ func States() []State {
 	return []State{Connecting, Standby, Streaming, Retrying, Draining, Stopped, Failed}
 }
 
+// String returns the name of the state.
+func (s State) String() string {
+	return string(s)
+}
+
+func (s State) canBecome(next State) bool {
+	switch s {
+	case Stopped:
+		return false
+	case Draining:
+		return next == Stopped
+	default:
+		return true
+	}
+}
+
+// Change describes the transition into a state.
+type Change struct {
+	State State
+	Since time.Time
+
+	// Reason explains why the state was entered. It may be empty.
+	Reason string
+
+	// Effect explains what the state means for events.
+	Effect string
+
+	// Fault is the cause of Retrying or Failed, and nil in other states.
+	Fault *fault.Error
+}
+
 const (
-	reminderEvery = time.Minute // how often a state that needs attention is logged again
-	changesKept   = 50
+	// reminderInterval is how often a lasting failure is logged.
+	reminderInterval = time.Minute
+
+	// maxOlderChanges is how many changes are kept in addition to the current and the previous one.
+	maxOlderChanges = 50
 )
 
-// Change is a state that was entered.
-type Change struct {
-	State  State
-	Since  time.Time
-	Reason string
-	Effect string       // on events
-	Fault  *fault.Error // with Retrying and Failed
+func (t *statusTracker) enterConnecting() {
+	t.enter(Change{State: Connecting, Effect: "events wait in PostgreSQL until both servers are reachable"})
 }
 
-// Status is all that a forwarder knows of itself. The status document and the metrics are made of it.
-type Status struct {
-	Change
-	Counters
-	Earlier      []Change  // newest first
-	Events       [10]Event // newest first; the rest is zero
-	InFlight     int
-	Mode         sink.Mode // of publishing; empty before the first session
-	Oldest       time.Time // commit of the oldest event that is not settled; zero if there is none
-	ConfirmedLSN pglogrepl.LSN
-	WalsenderPID uint32 // when it held the slot last; 0 if another process has led since
+func (t *statusTracker) enterStandby(leaderHost string) {
+	t.wasReady.Store(true)
 
-	// ReceiptError says why receipts cannot be written. It is empty if they can.
-	ReceiptError string
+	// The leader reports its own state and backlog.
+	t.setWalsenderPID(0)
+	t.setOldest(time.Time{})
 
-	// AuditError says why the last audit failed, if that requires operator action.
-	AuditError string
+	t.enter(Change{
+		State:  Standby,
+		Reason: "the leader is " + leaderHost,
+		Effect: "this process takes over when the leader exits or loses NATS",
+	})
 }
 
-// Status returns a copy of the status. Any goroutine may call it.
-func (f *Forwarder) Status() (copied Status) {
-	f.status.update(func(s *Status) { copied = *s; copied.DeadLetters = maps.Clone(s.DeadLetters) })
-	return copied
+func (t *statusTracker) enterStreaming(mode sink.Mode, alreadyStored int) {
+	t.wasReady.Store(true)
+	t.update(func(s *Status) { s.Mode = mode })
+
+	effect := "events are published in commit order"
+	if alreadyStored > 0 {
+		effect = fmt.Sprintf("%d events were already stored; newer ones are published in commit order", alreadyStored)
+	}
+
+	t.enter(Change{State: Streaming, Effect: effect})
 }
 
-// statusLog keeps the status and logs each change of state. Several goroutines use it.
-type statusLog struct {
-	log *slog.Logger
+// enterFailure enters Retrying if the cause is transient, and Failed otherwise.
+func (t *statusTracker) enterFailure(cause *fault.Error) {
+	reason, hint := fault.Describe(cause)
+	next := Change{Reason: reason, Fault: cause}
 
-	// changed is signalled at each change of state.
-	changed chan struct{}
+	if cause.Class == fault.Transient {
+		next.State = Retrying
+		next.Effect = "new events wait in PostgreSQL"
+	} else {
+		next.State = Failed
+		next.Effect = "this process delivers nothing until that is fixed"
+	}
 
-	mu sync.Mutex
-	Status
-	loggedAt             time.Time
-	receiptErrorLoggedAt time.Time
+	t.enter(next, "hint", hint)
 }
 
-func (s *statusLog) update(change func(*Status)) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	change(&s.Status)
+func (t *statusTracker) enterDraining() {
+	t.enter(Change{State: Draining, Effect: "waiting for the events in flight"})
 }
 
-func (s *statusLog) setOldest(committed time.Time) {
-	s.update(func(s *Status) { s.Oldest = committed })
+func (t *statusTracker) enterStopped() {
+	status := t.snapshot()
+
+	t.enter(Change{State: Stopped, Effect: "the next leader continues from the slot"},
+		"confirmed_lsn", status.ConfirmedLSN.String(),
+		"events_published", status.Published)
 }
 
-// setReceiptError records the result of writing receipts. It logs failures once per minute.
-func (s *statusLog) setReceiptError(err error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+// enter records and logs a change of state. Entering the current state again only updates its
+// cause, unless a reminder is due.
+func (t *statusTracker) enter(next Change, logAttrs ...any) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 
-	if err == nil {
-		s.ReceiptError = ""
+	current := t.status.Change
+	if !current.State.canBecome(next.State) {
 		return
 	}
 
-	reason, hint := fault.Describe(err)
-	s.ReceiptError = reason
+	switch isFirst := current.Since.IsZero(); {
+	case isFirst:
+		next.Since = time.Now()
 
-	if time.Since(s.receiptErrorLoggedAt) >= reminderEvery {
-		s.receiptErrorLoggedAt = time.Now()
-		s.log.Warn("cannot write receipts", "reason", reason, "effect", "the slot does not advance, so it retains WAL", "hint", hint)
-	}
-}
+	case next.State != current.State:
+		next.Since = time.Now()
+		logAttrs = append(logAttrs, "after", time.Since(current.Since).Round(time.Millisecond).String())
 
-// setAuditError records the result of an audit. A transient failure is only logged.
-func (s *statusLog) setAuditError(err error) {
-	reason := ""
-	if err != nil && classify(err).Class != fault.Transient {
-		reason, _ = fault.Describe(err)
-	}
+		// Snapshots share the old slice, so it must not be modified.
+		older := t.status.Earlier[:min(len(t.status.Earlier), maxOlderChanges)]
+		t.status.Earlier = append([]Change{current}, older...)
 
-	s.update(func(s *Status) { s.AuditError = reason })
-}
+	case t.needsReminder(current, next):
+		next.Since = current.Since
 
-func (s *statusLog) enter(state State, reason, effect string, attrs ...any) {
-	s.change(Change{State: state, Reason: reason, Effect: effect}, s.log.Info, attrs...)
-}
-
-// fail shows why nothing is delivered.
-func (s *statusLog) fail(why *fault.Error) {
-	reason, hint := fault.Describe(why)
-	to := Change{State: Retrying, Reason: reason, Effect: "new events wait in PostgreSQL", Fault: why}
-	write := s.log.Warn
-	if why.Class != fault.Transient {
-		to.State, to.Effect, write = Failed, "this process delivers nothing until that is fixed", s.log.Error
-	}
-	s.change(to, write, "hint", hint)
-}
-
-// change enters a state and logs it. A failure is logged again every minute, and when it needs another fix.
-func (s *statusLog) change(to Change, write func(string, ...any), attrs ...any) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	from := s.Change
-	switch {
-	case from.State == Stopped || from.State == Draining && to.State != Stopped:
-		return
-	case from.Since.IsZero():
-		to.Since = time.Now()
-	case to.State != from.State:
-		to.Since = time.Now()
-		s.Earlier = append([]Change{from}, s.Earlier[:min(len(s.Earlier), changesKept)]...)
-		attrs = append(attrs, "after", time.Since(from.Since).Round(time.Millisecond).String())
-	case to.Fault != nil && (time.Since(s.loggedAt) >= reminderEvery || to.State == Failed && to.Fault.Hint != from.Fault.Hint):
-		to.Since = from.Since
 	default:
-		s.Reason, s.Fault = to.Reason, to.Fault
+		t.status.Reason = next.Reason
+		t.status.Fault = next.Fault
+
 		return
 	}
-	s.Change, s.loggedAt = to, time.Now()
-	select {
-	case s.changed <- struct{}{}:
+
+	t.status.Change = next
+	notify(t.changed)
+	t.logChange(next, logAttrs)
+}
+
+// needsReminder reports whether a lasting failure should be logged again: periodically, and
+// whenever the operator would otherwise be left with an outdated hint. The caller must hold the lock.
+func (t *statusTracker) needsReminder(current, next Change) bool {
+	if next.Fault == nil {
+		return false
+	}
+
+	hasNewHint := next.State == Failed && next.Fault.Hint != current.Fault.Hint
+
+	return hasNewHint || time.Since(t.stateLoggedAt) >= reminderInterval
+}
+
+// logChange logs a line whose message is the name of the state. The caller must hold the lock.
+func (t *statusTracker) logChange(change Change, extraAttrs []any) {
+	var attrs []any
+	if change.Reason != "" {
+		attrs = append(attrs, "reason", change.Reason)
+	}
+	attrs = append(attrs, "effect", change.Effect)
+	attrs = append(attrs, extraAttrs...)
+
+	var write func(msg string, attrs ...any)
+	switch change.State {
+	case Failed:
+		write = t.log.Error
+	case Retrying:
+		write = t.log.Warn
 	default:
+		write = t.log.Info
 	}
-	attrs = append([]any{"effect", to.Effect}, attrs...)
-	if to.Reason != "" {
-		attrs = append([]any{"reason", to.Reason}, attrs...)
-	}
-	write(string(to.State), attrs...)
+
+	t.stateLoggedAt = time.Now()
+	write(change.State.String(), attrs...)
 }

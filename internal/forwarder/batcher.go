@@ -1,0 +1,160 @@
+package forwarder
+
+import (
+	"context"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// burstsPerSecond is the number of batches over which a rate limit spreads one second's events.
+const burstsPerSecond = 20
+
+// batcher decides which events are published together, and how fast.
+type batcher struct {
+	limiter *rate.Limiter
+	recent  recentIDs
+
+	// needsSingle means that the next message is published on its own, to get a response that
+	// concerns just that message.
+	needsSingle bool
+
+	// eventBuffer is reused by receiptEvents.
+	eventBuffer []receipt.Event
+}
+
+// newBatcher returns a batcher for at most maxRate events per second. Zero means no limit.
+func newBatcher(maxInFlight int, maxRate float64) *batcher {
+	limiter := rate.NewLimiter(rate.Inf, maxInFlight)
+	if maxRate > 0 {
+		burst := max(1, int(maxRate/burstsPerSecond))
+		limiter = rate.NewLimiter(rate.Limit(maxRate), burst)
+	}
+
+	return &batcher{limiter: limiter, recent: newRecentIDs()}
+}
+
+func (b *batcher) setDuplicateWindow(window time.Duration) {
+	b.recent.duplicateWindow = window
+}
+
+// next returns the events to publish from entries[:covered]. The other entries in that range need
+// no message: they are omitted, or repeat an earlier event ID.
+func (b *batcher) next(entries []*entry, maxSize int) (batch []*entry, covered int) {
+	limit := min(len(entries), b.limiter.Burst(), maxSize)
+	if b.needsSingle {
+		limit = 1
+	}
+
+	b.recent.rotate()
+
+	now := time.Now()
+	batch = make([]*entry, 0, limit)
+
+	for i, e := range entries {
+		if e.isOmitted() {
+			continue
+		}
+		if e.poison != nil || len(batch) == limit {
+			return batch, i
+		}
+
+		if isNew := b.recent.add(e, now); isNew {
+			batch = append(batch, e)
+		}
+	}
+
+	return batch, len(entries)
+}
+
+// throttle blocks until the rate limit allows a batch.
+func (b *batcher) throttle(ctx context.Context, batch []*entry) error {
+	return b.limiter.WaitN(ctx, len(batch))
+}
+
+// applyResult must be called with the result of publishing each batch.
+func (b *batcher) applyResult(batch []*entry, ack sink.Ack, err error) {
+	for _, e := range batch[ack.Stored:] {
+		b.recent.remove(e)
+	}
+
+	// Duplicates tend to come in runs, and each one would fail a batch.
+	b.needsSingle = err != nil || ack.Duplicate
+}
+
+// receiptEvents converts entries for a receipt. The result is valid until the next call.
+func (b *batcher) receiptEvents(entries []*entry) []receipt.Event {
+	b.eventBuffer = b.eventBuffer[:0]
+	for _, e := range entries {
+		b.eventBuffer = append(b.eventBuffer, e.receiptEvent())
+	}
+
+	return b.eventBuffer
+}
+
+const (
+	// recentGeneration is the number of event IDs after which recentIDs begins to forget the oldest.
+	recentGeneration = 1 << 14
+
+	// maxRecentAge ensures that the original's receipt still exists when a duplicate is dropped.
+	maxRecentAge = 10 * time.Minute
+)
+
+// recentIDs remembers which event IDs this session has published recently. The stream would
+// deduplicate a repetition anyway, but that fails the whole batch and costs several round trips.
+type recentIDs struct {
+	// current and previous map an ID to the time at which its batch was assembled.
+	current  map[string]time.Time
+	previous map[string]time.Time
+
+	duplicateWindow time.Duration
+}
+
+func newRecentIDs() recentIDs {
+	return recentIDs{
+		current:  map[string]time.Time{},
+		previous: map[string]time.Time{},
+	}
+}
+
+// rotate forgets the oldest IDs if there are many. It must be called between batches.
+func (r *recentIDs) rotate() {
+	if len(r.current) < recentGeneration {
+		return
+	}
+
+	recycled := r.previous
+	clear(recycled)
+
+	r.previous = r.current
+	r.current = recycled
+}
+
+// add records an event and returns true, unless the stream would discard it as a duplicate.
+func (r *recentIDs) add(e *entry, now time.Time) bool {
+	// A replay has a message ID of its own.
+	if e.event.Republished != "" {
+		return true
+	}
+
+	sentAt, found := r.current[e.id]
+	if !found {
+		sentAt, found = r.previous[e.id]
+	}
+
+	if found && now.Sub(sentAt) < min(r.duplicateWindow, maxRecentAge) {
+		return false
+	}
+
+	r.current[e.id] = now
+
+	return true
+}
+
+// remove undoes add for an event that is not known to be stored.
+func (r *recentIDs) remove(e *entry) {
+	delete(r.current, e.id)
+}

@@ -1,0 +1,139 @@
+package forwarder
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// sqlTimeout limits a statement that is expected to be quick.
+const sqlTimeout = 5 * time.Second
+
+// newDependencies returns the dependencies that use real servers. They connect on demand.
+func newDependencies(ctx context.Context, cfg *Config, status *statusTracker, log *slog.Logger) (dependencies, error) {
+	db, err := newDatabase(ctx, cfg)
+	if err != nil {
+		return dependencies{}, err
+	}
+
+	return dependencies{
+		connector:   &serverConnector{db: db, cfg: cfg, status: status, log: log},
+		setup:       &sqlSetupChecker{db: db, outbox: cfg.Outbox, log: log},
+		table:       &sqlOutboxTable{db: db, outbox: cfg.Outbox, log: log},
+		deadLetters: &sqlDeadLetterStore{db: db, outbox: cfg.Outbox},
+		ledger:      receipt.NewLedger(db.pool, cfg.Outbox),
+	}, nil
+}
+
+// database provides the forwarder's SQL connections.
+type database struct {
+	cfg             pg.Config
+	applicationName string
+	pool            *pgxpool.Pool
+}
+
+func newDatabase(ctx context.Context, cfg *Config) (*database, error) {
+	applicationName := replication.ApplicationName(cfg.Slot, hostname())
+
+	pool, err := pg.NewPool(ctx, cfg.Postgres, applicationName)
+	if err != nil {
+		return nil, err
+	}
+
+	return &database{cfg: cfg.Postgres, applicationName: applicationName, pool: pool}, nil
+}
+
+// withNewConn runs work on a connection of its own.
+func (db *database) withNewConn(ctx context.Context, work func(*pgx.Conn) error) error {
+	conn, err := pg.Connect(ctx, db.cfg, db.applicationName)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(context.WithoutCancel(ctx)) //nolint:errcheck // The connection is closed either way.
+
+	return work(conn)
+}
+
+// withPooledConn runs work on a shared connection, whose session state it must not change.
+func (db *database) withPooledConn(ctx context.Context, work func(*pgx.Conn) error) error {
+	return db.pool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error { return work(conn.Conn()) })
+}
+
+// serverConnector implements connector.
+type serverConnector struct {
+	db     *database
+	cfg    *Config
+	status *statusTracker
+	log    *slog.Logger
+}
+
+func (c *serverConnector) openStream(ctx context.Context) (stream, error) {
+	publisher, err := sink.NewPublisher(ctx, sink.PublisherConfig{
+		Client:      c.cfg.NATS,
+		Stream:      c.cfg.Stream,
+		Subject:     c.cfg.Subject,
+		AckTimeout:  c.cfg.AckTimeout,
+		OnReconnect: c.status.countNATSReconnect,
+		OnNoBatches: c.warnNoBatches,
+	})
+	if err != nil {
+		return nil, err
+	}
+
+	reader := jsadmin.NewReader(publisher.Client(), c.cfg.Stream)
+
+	return natsStream{Publisher: publisher, Reader: reader}, nil
+}
+
+func (c *serverConnector) warnNoBatches(stream sink.StreamStatus) {
+	c.log.Warn("the stream allows no batches, so events are published one at a time, which is slow",
+		"stream", stream.Name,
+		"server_version", stream.ServerVersion,
+		"hint", fault.BatchHint(stream))
+}
+
+func (c *serverConnector) openReplication(ctx context.Context) (replicationConn, error) {
+	// After a failover, pooled connections may still lead to the former primary.
+	c.db.pool.Reset()
+
+	conn, err := replication.Connect(ctx, replication.Config(c.db.cfg), c.db.applicationName)
+	if err != nil {
+		return nil, err
+	}
+
+	return replicationAdapter{conn}, nil
+}
+
+func (c *serverConnector) close() {
+	c.db.pool.Close()
+}
+
+// replicationAdapter implements replicationConn, whose Start returns an interface.
+type replicationAdapter struct {
+	*replication.Conn
+}
+
+func (a replicationAdapter) Start(ctx context.Context, opts replication.StartOptions) (slotStream, error) {
+	slot, err := a.Conn.Start(ctx, opts)
+	if err != nil {
+		return nil, err
+	}
+
+	return slot, nil
+}
+
+// natsStream implements stream. It publishes and reads back over the same connection.
+type natsStream struct {
+	*sink.Publisher
+	jsadmin.Reader
+}

@@ -1,0 +1,138 @@
+package forwarder
+
+import (
+	"context"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// dependencies are a forwarder's access to PostgreSQL and NATS. Each stage of a session receives
+// only the part that it uses.
+type dependencies struct {
+	connector   connector
+	setup       setupChecker
+	table       outboxTable
+	deadLetters deadLetterStore
+	ledger      ledger
+}
+
+// connector opens the two connections that a session owns.
+type connector interface {
+	// openStream connects to NATS and verifies that this process may publish to the stream.
+	openStream(ctx context.Context) (stream, error)
+
+	openReplication(ctx context.Context) (replicationConn, error)
+
+	// close releases the connections that outlive sessions. No dependency may be used afterwards.
+	close()
+}
+
+// setupChecker verifies the tables, the publication and the slot. Calls must not overlap.
+type setupChecker interface {
+	// checkSetup returns the first problem that prevents delivery.
+	checkSetup(ctx context.Context) error
+
+	// watchSetup blocks until such a problem appears or PostgreSQL starts to shut down. It returns
+	// nil when ctx is cancelled.
+	watchSetup(ctx context.Context) error
+}
+
+// outboxTable queries the outbox table itself, as opposed to its WAL.
+type outboxTable interface {
+	// acceptRelation reports whether a relation with another name contains rows of the outbox.
+	acceptRelation(relation decode.Relation) (bool, error)
+
+	// readRows calls visit for each ID in order, with a nil row if it does not exist.
+	readRows(ctx context.Context, eventIDs []string, visit func(index int, row *decode.Event) error) error
+
+	// audit compares the table with the receipts. Calls must not overlap.
+	audit(ctx context.Context) (reconcile.AuditResult, error)
+}
+
+// deadLetterStore stores the events that can never be published. Both methods return an LSN at or
+// after the commit of the dead letters concerned.
+type deadLetterStore interface {
+	// loadDeadLetters returns the positions of a source's dead letters from an LSN on.
+	loadDeadLetters(ctx context.Context, source string, from pglogrepl.LSN) (map[decode.Position]bool, pglogrepl.LSN, error)
+
+	// storeDeadLetters is idempotent. It fails unless the batch's walsender still holds the slot.
+	storeDeadLetters(ctx context.Context, batch deadletter.Batch) (pglogrepl.LSN, error)
+}
+
+// ledger is implemented by [receipt.Ledger], which documents the methods.
+type ledger interface {
+	receiptLog
+	voidReceipts
+	leaderLog
+}
+
+type receiptLog interface {
+	Latest(ctx context.Context, maxNumber int64, maxSequence uint64) (receipt.Receipt, error)
+	Append(ctx context.Context, r receipt.Receipt) error
+}
+
+type voidReceipts interface {
+	Rewind(ctx context.Context, c receipt.Comparison, state receipt.State) error
+	LastVoid(ctx context.Context) (decode.Position, error)
+	VoidAfter(ctx context.Context, after decode.Position) ([]receipt.Receipt, error)
+}
+
+type leaderLog interface {
+	ReportLeader(ctx context.Context, report receipt.LeaderReport, walsenderPID uint32) error
+}
+
+// stream is a connection to the JetStream stream.
+type stream interface {
+	streamHealth
+	streamWriter
+	streamReader
+	Close()
+}
+
+// streamHealth is the part of [sink.Publisher] that a standby forwarder uses too.
+type streamHealth interface {
+	Check(ctx context.Context) (sink.StreamStatus, error)
+	Probe(ctx context.Context) error
+	Changed() <-chan struct{}
+}
+
+// streamWriter is the part of [sink.Publisher] that only the leader uses.
+type streamWriter interface {
+	Publish(ctx context.Context, messages []*sink.Message, lastSequence uint64) (sink.Ack, error)
+	Mode(lastSequence uint64) sink.Mode
+	MaxBatch(lastSequence uint64) int
+	Validate(m *sink.Message) *sink.Poison
+}
+
+// streamReader is implemented by [jsadmin.Reader].
+type streamReader interface {
+	Status(ctx context.Context) (sink.StreamStatus, error)
+	Message(ctx context.Context, sequence uint64) (*jsadmin.MessageInfo, error)
+	FirstSince(ctx context.Context, at time.Time) (*jsadmin.MessageInfo, error)
+	Scan(ctx context.Context, firstSequence, lastSequence uint64, visit func(*jsadmin.MessageInfo) error) error
+}
+
+// replicationConn is a replication connection that is not streaming yet. See [replication.Conn].
+type replicationConn interface {
+	SlotState(ctx context.Context, slot string) (replication.SlotState, error)
+	Start(ctx context.Context, opts replication.StartOptions) (slotStream, error)
+	Close()
+}
+
+// slotStream is a replication connection that holds the slot. See [replication.Stream].
+type slotStream interface {
+	Server() replication.Server
+	Receive(deadline time.Time) (replication.Frame, error)
+	SendStatus(confirmedLSN pglogrepl.LSN, replyRequested bool) error
+	Finish(timeout time.Duration) error
+	Close()
+}

@@ -1,0 +1,236 @@
+package forwarder
+
+import (
+	"context"
+	"time"
+
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+const (
+	connectTimeout = 20 * time.Second
+
+	// A standby forwarder polls the slot and checks the setup at these intervals.
+	slotPollInterval     = 300 * time.Millisecond
+	standbySetupInterval = 10 * time.Second
+
+	// baseSenderTimeout is the wal_sender_timeout of the replication connection. After it,
+	// PostgreSQL drops a frozen or disconnected leader and thereby frees the slot.
+	baseSenderTimeout         = 10 * time.Second
+	maxSenderTimeoutDoublings = 5
+
+	// idleWALInterval is how often the slot is advanced while NATS is unreachable.
+	idleWALInterval = 10 * time.Second
+	idleWALTimeout  = 5 * time.Second
+)
+
+// runSession connects to NATS, waits for the slot, and forwards until something fails or ctx is
+// cancelled. PostgreSQL allows one reader per slot, so the slot elects the leader. NATS comes
+// first, because a process that cannot publish must not keep the slot from one that can.
+func (f *Forwarder) runSession(ctx context.Context) error {
+	stream, err := f.openStream(ctx)
+	if err != nil {
+		f.confirmIdleWAL(ctx)
+		return err
+	}
+	defer stream.Close()
+
+	if f.status.hasBeenReady() {
+		f.status.countNATSReconnect()
+	}
+
+	conn, err := f.connector.openReplication(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+
+	if f.status.hasBeenReady() {
+		f.status.countPostgresReconnect()
+	}
+
+	slot, err := f.waitForSlot(ctx, conn, stream)
+	if err != nil {
+		return err
+	}
+	defer slot.Close()
+
+	return f.lead(ctx, slot, stream)
+}
+
+func (f *Forwarder) openStream(ctx context.Context) (stream, error) {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+
+	return f.connector.openStream(ctx)
+}
+
+// waitForSlot stands by until this process has acquired the slot.
+func (f *Forwarder) waitForSlot(ctx context.Context, conn replicationConn, stream streamHealth) (slotStream, error) {
+	for {
+		if err := f.standBy(ctx, conn, stream); err != nil {
+			return nil, err
+		}
+
+		// The permission to publish may have been revoked during the wait.
+		if err := stream.Probe(ctx); err != nil {
+			return nil, err
+		}
+
+		slot, err := f.acquireSlot(ctx, conn)
+
+		lostRace := pg.SQLState(err) == pgerrcode.ObjectInUse
+		if !lostRace {
+			return slot, err
+		}
+	}
+}
+
+// standBy waits until the slot is free. It fails as soon as this process could not take over.
+func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream streamHealth) error {
+	var setupCheckedAt, streamCheckedAt time.Time
+
+	for {
+		slot, err := conn.SlotState(ctx, f.cfg.Slot)
+		switch {
+		case err != nil:
+			return err
+		case slot.InRecovery:
+			return fault.NewTransient("PostgreSQL: the server is a standby (in recovery)", "", nil)
+		case !slot.Active:
+			return nil
+		}
+
+		if time.Since(setupCheckedAt) > standbySetupInterval {
+			if err := f.setup.checkSetup(ctx); err != nil {
+				return err
+			}
+
+			setupCheckedAt = time.Now()
+		}
+
+		if time.Since(streamCheckedAt) > streamCheckInterval {
+			if _, err := stream.Check(ctx); err != nil {
+				return err
+			}
+
+			streamCheckedAt = time.Now()
+		}
+
+		f.status.enterStandby(slot.HolderHost)
+
+		if !sleepOrWake(ctx, slotPollInterval, stream.Changed()) {
+			return ctx.Err()
+		}
+	}
+}
+
+// acquireSlot starts replication from the slot's own position. It checks the setup first, because a
+// process with the wrong table would confirm another outbox's events without publishing them.
+func (f *Forwarder) acquireSlot(ctx context.Context, conn replicationConn) (slotStream, error) {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+
+	if err := f.setup.checkSetup(ctx); err != nil {
+		return nil, err
+	}
+
+	slot, err := conn.Start(ctx, replication.StartOptions{
+		Slot:          f.cfg.Slot,
+		Publication:   f.cfg.Publication,
+		SenderTimeout: f.senderTimeout(),
+	})
+	if err != nil {
+		return nil, err
+	}
+
+	f.status.setWalsenderPID(slot.Server().WalsenderPID)
+
+	return slot, nil
+}
+
+// lead forwards from an acquired slot until something fails or ctx is cancelled.
+func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream stream) error {
+	session, err := f.newSession(slot, stream)
+	if err != nil {
+		return err
+	}
+
+	err = session.run(ctx)
+
+	if session.reader.silence.exceeds(baseSenderTimeout / 2) {
+		f.silentSessions++
+	} else {
+		f.silentSessions = 0
+	}
+
+	return err
+}
+
+// senderTimeout returns how long either end of the replication connection may be silent. A
+// walsender neither sends nor receives while it decodes a huge transaction, so the timeout doubles
+// with each session that ends in silence.
+func (f *Forwarder) senderTimeout() time.Duration {
+	return baseSenderTimeout << min(f.silentSessions, maxSenderTimeoutDoublings)
+}
+
+func (f *Forwarder) recordConfirmed(lsn pglogrepl.LSN) {
+	f.confirmedAt = time.Now()
+	f.status.setConfirmedLSN(lsn)
+}
+
+// confirmIdleWAL briefly acquires the slot and confirms the WAL up to the first event. Otherwise a
+// long NATS outage would retain the WAL of all other tables, and PostgreSQL 18 might invalidate the
+// slot as idle. Errors are left for the next session to report.
+func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
+	if time.Since(f.confirmedAt) < idleWALInterval {
+		return
+	}
+	f.confirmedAt = time.Now()
+
+	ctx, cancel := context.WithTimeout(ctx, idleWALTimeout)
+	defer cancel()
+
+	conn, err := f.connector.openReplication(ctx)
+	if err != nil {
+		return
+	}
+	defer conn.Close()
+
+	state, err := conn.SlotState(ctx, f.cfg.Slot)
+	switch {
+	case err != nil:
+		return
+	case state.Active:
+		// Another process is the leader, and reports the backlog.
+		f.status.setOldest(time.Time{})
+		return
+	case state.InRecovery:
+		return
+	}
+
+	slot, err := f.acquireSlot(ctx, conn)
+	if err != nil {
+		return
+	}
+	defer slot.Close()
+
+	feedback := newFeedback(slot, f.recordConfirmed)
+	reader := f.newReader(slot, decode.Timelines{}, feedback)
+
+	first, err := reader.skipIdleWAL(ctx, slot.Server().WALEndLSN)
+	if err != nil {
+		return
+	}
+	if first != nil {
+		f.status.setOldest(first.event.CommitTime)
+	}
+
+	feedback.finish()
+}

@@ -1,0 +1,90 @@
+package forwarder
+
+import (
+	"context"
+	"log/slog"
+	"maps"
+	"time"
+
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/propagation"
+	"go.opentelemetry.io/otel/trace"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// publishObserver turns the publisher's progress into status, log lines and spans. The publisher
+// only writes to it.
+type publishObserver struct {
+	*statusTracker
+
+	// tracer is nil if tracing is disabled.
+	tracer     trace.Tracer
+	streamName string
+}
+
+// acknowledged counts, logs and traces events that the stream has acknowledged.
+func (o *publishObserver) acknowledged(ctx context.Context, stored []*entry, ack sink.Ack) {
+	if ack.Duplicate {
+		o.countDuplicates(1)
+		return
+	}
+
+	ackedAt := time.Now()
+	o.countPublished(stored, ackedAt)
+
+	if o.log.Enabled(ctx, slog.LevelDebug) {
+		firstSequence := ack.Sequence - uint64(len(stored)-1)
+		for i, e := range stored {
+			o.logPublished(e, firstSequence+uint64(i))
+		}
+	}
+
+	if o.tracer != nil {
+		for _, e := range stored {
+			o.addSpan(ctx, e, ackedAt)
+		}
+	}
+}
+
+func (o *publishObserver) logPublished(e *entry, sequence uint64) {
+	o.log.Debug("published",
+		"event_id", e.message.EventID,
+		"aggregate_id", string(e.event.Value(decode.FieldAggregateID)),
+		"trace_id", string(sink.TraceID(e.event.Value(decode.FieldTraceparent))),
+		"subject", e.message.Subject,
+		"position", e.event.Position.String(),
+		"sequence", sequence)
+}
+
+// addSpan records a span from the commit to the acknowledgement. Like the consumer's span, it is a
+// child of the producer's.
+func (o *publishObserver) addSpan(ctx context.Context, e *entry, ackedAt time.Time) {
+	headers := propagation.MapCarrier(maps.Collect(e.message.Headers))
+	ctx = propagation.TraceContext{}.Extract(ctx, headers)
+
+	committedAt := ackedAt.Add(-commitDelay(e, ackedAt))
+
+	_, span := o.tracer.Start(ctx, "publish "+o.streamName,
+		trace.WithSpanKind(trace.SpanKindProducer),
+		trace.WithTimestamp(committedAt),
+		trace.WithAttributes(
+			attribute.String("messaging.system", "nats"),
+			attribute.String("messaging.destination.name", e.message.Subject),
+			attribute.String("messaging.message.id", e.message.EventID),
+			attribute.String("outbox.position", e.event.Position.String()),
+		))
+	span.End(trace.WithTimestamp(ackedAt))
+}
+
+func (o *publishObserver) deadLetterStored(e *entry) {
+	o.countDeadLetter(e.poison.Code)
+
+	o.log.Warn("dead letter: the event was not published",
+		"event_id", e.id,
+		"position", e.event.Position.String(),
+		"reason_code", e.poison.Code,
+		"reason", e.poison.Reason,
+		"hint", "outbox-cdc dead-letter show "+e.id)
+}

@@ -1,0 +1,122 @@
+package forwarder
+
+import (
+	"fmt"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+// origin is the database that a session reads, as of the moment it acquired the slot. Positions are
+// meaningless in any other database, so the publisher trusts the high-water mark only after origin
+// has validated that the stream was filled from here.
+type origin struct {
+	replication.Server
+	timelines decode.Timelines
+
+	sourceName       string
+	streamName       string
+	acceptNewCluster bool
+}
+
+func newOrigin(cfg *Config, server replication.Server) (origin, error) {
+	timelines, err := decode.ParseTimelineHistory(server.History, server.Timeline)
+	if err != nil {
+		return origin{}, fmt.Errorf("read timelines: %w", err)
+	}
+
+	return origin{
+		Server:           server,
+		timelines:        timelines,
+		sourceName:       cfg.Source,
+		streamName:       cfg.Stream,
+		acceptNewCluster: cfg.AcceptNewCluster,
+	}, nil
+}
+
+// source returns the value of the Outbox-Source header.
+func (o *origin) source() string {
+	return o.SystemID + "/" + o.sourceName
+}
+
+// slotPosition returns the position from which the slot sends events.
+func (o *origin) slotPosition() decode.Position {
+	return decode.Position{
+		Timeline:  o.timelines.At(o.ConfirmedLSN),
+		CommitLSN: o.ConfirmedLSN,
+	}
+}
+
+// lostInFailover reports whether a position lies on an earlier timeline beyond its switch point.
+func (o *origin) lostInFailover(position decode.Position) bool {
+	return position.Timeline < o.timelines.Current && o.timelines.At(position.CommitLSN) != position.Timeline
+}
+
+// validateCluster rejects a stream that another cluster has filled under this source name.
+func (o *origin) validateCluster(systemID string) error {
+	if systemID == o.SystemID || o.acceptNewCluster {
+		return nil
+	}
+
+	message := fmt.Sprintf(
+		"stream %q contains source %q from the PostgreSQL cluster with system identifier %s, but this cluster has %s",
+		o.streamName, o.sourceName, systemID, o.SystemID)
+	hint := "outbox-cdc start --accept-new-cluster, after an upgrade; otherwise use a different --source"
+
+	return fault.NewOperator(fault.CodeOtherSystem, message, hint, nil)
+}
+
+// validateMessage returns the position of a message with this source's name, or an error if the
+// message cannot have come from this database. receivedLSN is the newest commit that the slot has
+// sent. The position is zero for a message of an accepted former cluster.
+func (o *origin) validateMessage(
+	m *jsadmin.MessageInfo, systemID string, receivedLSN pglogrepl.LSN,
+) (decode.Position, error) {
+	if systemID != o.SystemID {
+		return decode.Position{}, o.validateCluster(systemID)
+	}
+
+	position, err := decode.ParsePosition(m.Position)
+	if err != nil {
+		message := fmt.Sprintf("message %d of stream %q: %v", m.Sequence, o.streamName, err)
+
+		return position, fault.NewOperator(fault.CodePositionInvalid, message, "use another stream with --stream", nil)
+	}
+
+	// Only this session can have published an event that was committed after it acquired the slot.
+	beyondWAL := !o.lostInFailover(position) && position.CommitLSN > max(o.WALEndLSN, receivedLSN)
+	if beyondWAL || position.Timeline > o.timelines.Current {
+		message := fmt.Sprintf(
+			"stream %q contains an event of this outbox at position %s, but the server's WAL "+
+				"ended at %s on timeline %d: this is an older copy of the database",
+			o.streamName, position, o.WALEndLSN, o.timelines.Current)
+		hint := "after a restore: begin a new timeline (docs/OPERATING.md), then outbox-cdc recover"
+
+		return position, fault.NewOperator(fault.CodePositionAhead, message, hint, nil)
+	}
+
+	return position, nil
+}
+
+// validateEventAtMark verifies that the first event at or after the mark is the one that the mark
+// names. A clone of the database has the same system identifier, but different events.
+func (o *origin) validateEventAtMark(e *entry, mark receipt.Mark) error {
+	idIsUnknown := mark.EventID == "" || e.lost
+	idMatches := idIsUnknown || receipt.NormalizeID(e.id) == receipt.NormalizeID(mark.EventID)
+
+	if e.event.Position == mark.Position && idMatches {
+		return nil
+	}
+
+	message := fmt.Sprintf(
+		"stream %q contains event %q at position %s, but this server has event %q at %s: "+
+			"another database has filled this stream",
+		o.streamName, mark.EventID, mark.Position, e.id, e.event.Position)
+
+	return fault.NewOperator(fault.CodePositionConflict, message, "use a different --source or --stream", nil)
+}

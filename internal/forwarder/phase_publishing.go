@@ -1,0 +1,131 @@
+package forwarder
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// publishBatch publishes a batch from the head of the window. Even if it fails, it settles the
+// events that the stream has acknowledged.
+func (p *publisher) publishBatch(ctx context.Context) error {
+	maxSize := p.stream.MaxBatch(p.end.expectedSequence())
+
+	batch, covered := p.batcher.next(p.window.entries, maxSize)
+	if len(batch) == 0 {
+		p.settle(covered, 0)
+		return nil
+	}
+
+	ack, err := p.send(ctx, batch)
+
+	// Only the first message of a batch is ever rejected as poison. The next step handles it.
+	if poison, ok := errors.AsType[*sink.Poison](err); ok {
+		batch[0].poison = poison
+		err = nil
+	}
+
+	p.batcher.applyResult(batch, ack, err)
+	p.end.applyAck(ack)
+
+	if ack.Stored > 0 {
+		p.reportHealthy()
+		p.recordAck(ctx, batch[:ack.Stored], ack)
+	}
+
+	// Everything from the first unacknowledged event on stays in the window.
+	if ack.Stored < len(batch) {
+		covered = slices.Index(p.window.entries, batch[ack.Stored])
+	}
+
+	p.settle(covered, ack.Stored)
+
+	return err
+}
+
+// send publishes a batch and waits for its acknowledgement, which is valid even with an error.
+func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) {
+	if err := p.batcher.throttle(ctx, batch); err != nil {
+		return sink.Ack{}, err
+	}
+
+	messages := make([]*sink.Message, len(batch))
+	for i, e := range batch {
+		messages[i] = e.message
+	}
+
+	p.observer.beginPublish(len(batch))
+	ack, err := p.stream.Publish(ctx, messages, p.end.expectedSequence())
+	retries := markSent(batch[:ack.Sent])
+	p.observer.endPublish(retries)
+
+	// In a shared stream, no expected sequence guards against a rollback. A low sequence may also
+	// result from skipped duplicates, so only the stream itself can tell the two apart.
+	storedNewMessages := ack.Stored > 0 && !ack.Duplicate
+	if storedNewMessages && ack.Sequence < p.mark.Sequence+uint64(ack.Stored) {
+		if _, err := p.checkStream(ctx); err != nil {
+			return sink.Ack{Sent: ack.Sent}, err
+		}
+	}
+
+	return ack, err
+}
+
+// markSent marks the entries as sent, and returns how many of them had been sent before.
+func markSent(entries []*entry) (retries int) {
+	for _, e := range entries {
+		if e.sent {
+			retries++
+		}
+
+		e.sent = true
+	}
+
+	return retries
+}
+
+// recordAck raises the high-water mark and adds the acknowledged events to the next receipt.
+func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack) {
+	events := p.batcher.receiptEvents(stored)
+
+	p.mark.raiseToEvent(p.origin.SystemID, events[len(events)-1])
+	p.mark.raiseToMessage(ack.Sequence, ack.MessageID)
+	p.receipts.Add(p.mark.Mark, events...)
+
+	restored := 0
+	for _, e := range stored {
+		if p.mark.hadPassed(e.event.Position) {
+			restored++
+		}
+	}
+
+	p.observer.countRestored(restored)
+	p.observer.acknowledged(ctx, stored, ack)
+}
+
+// settle removes the first n events from the window and allows the slot to pass them. Those that
+// were not acknowledged are either omitted or duplicates.
+func (p *publisher) settle(n, acknowledged int) {
+	if n == 0 {
+		return
+	}
+
+	omitted := 0
+	for _, e := range p.window.entries[:n] {
+		if e.isOmitted() {
+			omitted++
+		}
+
+		if position := e.event.Position; p.mark.hadPassed(position) && p.mark.precedes(position) {
+			p.passWithoutMessage(position)
+		}
+	}
+
+	p.observer.countDuplicates(n - acknowledged - omitted)
+
+	p.window.settle(n)
+	p.window.remove(n)
+	p.reportProgress()
+}

@@ -1,0 +1,109 @@
+package forwarder
+
+import (
+	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+)
+
+// skipStored removes the events up to the high-water mark from the window. They are settled only
+// once the event at the mark has arrived with the same ID, which proves that the stream was filled
+// from this database.
+func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error) {
+	beforeMark := p.window.before(p.mark.Position)
+
+	if err := p.restoreDeadLetters(ctx, beforeMark); err != nil {
+		return false, err
+	}
+
+	for range len(beforeMark) {
+		p.skipHead()
+	}
+
+	reachedMark = !p.window.isEmpty()
+
+	switch {
+	case p.origin.lostInFailover(p.mark.Position):
+		// The event at the mark will never arrive, so there is no proof to wait for.
+	case !reachedMark:
+		return false, nil
+	default:
+		if err := p.origin.validateEventAtMark(p.window.head(), p.mark.Mark); err != nil {
+			return false, err
+		}
+
+		p.skipHead()
+	}
+
+	p.reportHealthy()
+	p.settleSkipped()
+
+	if reachedMark {
+		p.skipped.inference = nil
+	}
+
+	return reachedMark, nil
+}
+
+func (p *publisher) skipHead() {
+	p.skipped.add(p.window.head())
+	p.window.remove(1)
+}
+
+func (p *publisher) settleSkipped() {
+	count := p.skipped.count
+	if count == 0 {
+		return
+	}
+
+	if inferred := p.skipped.inference; inferred != nil {
+		p.receipts.Add(p.mark.Mark, inferred.events...)
+		inferred.events = nil
+	}
+
+	p.log.Info("skipped events that are already in the stream", "events", count)
+	p.observer.countAlreadyStored(count)
+
+	p.window.settle(count)
+	p.skipped.count = 0
+	p.reportProgress()
+}
+
+// skippedEvents are the events that have left the window in phase skipping and are not yet settled.
+// They are retained if the publisher has to synchronize in between.
+type skippedEvents struct {
+	count int
+
+	// inference is nil unless some of the events need a receipt.
+	inference *inference
+}
+
+// inference collects events that are known to have been stored although they cannot be read back.
+//
+// On a work queue, for example, a message may be consumed before its receipt is written. A later
+// message that is still there proves that it was stored, and the slot supplies the event again.
+// This is the only case in which skipping an event yields a receipt: in general, an event before
+// the high-water mark may be part of a gap.
+type inference struct {
+	after  decode.Position
+	events []receipt.Event
+}
+
+// inferReceiptsAfter starts an inference, unless one is in progress.
+func (s *skippedEvents) inferReceiptsAfter(position decode.Position) {
+	if s.inference == nil {
+		s.inference = &inference{after: position}
+	}
+}
+
+func (s *skippedEvents) add(e *entry) {
+	s.count++
+
+	isInferred := s.inference != nil && e.event.Position.Compare(s.inference.after) > 0
+	hadMessage := e.poison == nil && !e.isOmitted()
+
+	if isInferred && hadMessage {
+		s.inference.events = append(s.inference.events, e.receiptEvent())
+	}
+}

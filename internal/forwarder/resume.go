@@ -1,0 +1,96 @@
+package forwarder
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+)
+
+// resumeTimeout is generous because voiding the receipts of a large stream takes a while.
+const resumeTimeout = 2 * time.Minute
+
+// resumePublisher returns a publisher that continues from the dead letters and receipts that
+// earlier sessions have stored in PostgreSQL.
+func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
+	ctx, cancel := context.WithTimeout(ctx, resumeTimeout)
+	defer cancel()
+
+	deadLetters, storedLSN, err := s.deadLetters.loadDeadLetters(ctx, s.origin.source(), s.origin.ConfirmedLSN)
+	if err != nil {
+		return nil, fmt.Errorf("read dead letters: %w", err)
+	}
+
+	newest, err := s.reconcileReceipts(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	lastVoid, err := s.ledger.LastVoid(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	window := newWindow(s.queue, s.cfg.MaxInFlight, s.origin.slotPosition())
+	window.omitDeadLetters(deadLetters, storedLSN)
+
+	return &publisher{
+		phase:  synchronizing,
+		window: window,
+		mark: highWaterMark{
+			Mark:          newest.Mark,
+			localSystemID: s.origin.SystemID,
+			lastVoid:      lastVoid,
+		},
+		end:      streamEnd{idleAt: newest.IdleAt},
+		batcher:  newBatcher(s.cfg.MaxInFlight, s.cfg.MaxRate),
+		retry:    newRetryPolicy(),
+		origin:   s.origin,
+		stream:   s.stream,
+		receipts: receipt.NewRecorder(newest, s.feedback.advance),
+		deadLetters: &deadLetterWriter{
+			store:        s.deadLetters,
+			halt:         s.cfg.HaltOnPoison,
+			source:       s.origin.source(),
+			walsenderPID: s.origin.WalsenderPID,
+		},
+		observer: &publishObserver{
+			statusTracker: s.status,
+			tracer:        s.cfg.Tracer,
+			streamName:    s.cfg.Stream,
+		},
+		log: s.log,
+	}, nil
+}
+
+// reconcileReceipts returns the newest receipt that agrees with the stream. If the stream has been
+// rolled back, it voids the receipts of the lost messages before their sequences can be reused.
+func (s *session) reconcileReceipts(ctx context.Context) (receipt.Receipt, error) {
+	comparison, err := receipt.Compare(ctx, s.ledger, s.stream)
+	if err != nil {
+		return receipt.Receipt{}, err
+	}
+
+	if mark := comparison.Valid.Mark; mark.Sequence > 0 {
+		if err := s.origin.validateCluster(mark.SystemID); err != nil {
+			return receipt.Receipt{}, err
+		}
+	}
+
+	if comparison.Outcome != receipt.RolledBack {
+		return comparison.Newest, comparison.Err()
+	}
+
+	if err := s.ledger.Rewind(ctx, comparison, receipt.Void); err != nil {
+		return receipt.Receipt{}, err
+	}
+
+	s.log.Warn("stream rolled back",
+		"stream", s.cfg.Stream,
+		"acknowledged_sequence", comparison.Newest.Mark.Sequence,
+		"last_sequence", comparison.Stream.LastSequence,
+		"effect", "the missing events are republished from the table before newer ones")
+
+	return comparison.Rewound(receipt.Void), nil
+}

@@ -1,0 +1,94 @@
+package forwarder
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+const (
+	initialBackoff = 100 * time.Millisecond
+	maxBackoff     = 5 * time.Second
+
+	// natsOutageTimeout is how long a leader that cannot reach NATS keeps the slot.
+	natsOutageTimeout = 10 * time.Second
+)
+
+// retryPolicy decides whether and when the publisher retries within its session.
+type retryPolicy struct {
+	backoff *backoff.ExponentialBackOff
+
+	// failures counts the steps that have failed since the last reset.
+	failures int
+
+	// unreachableSince is the start of the current NATS outage, or zero.
+	unreachableSince time.Time
+}
+
+func newRetryPolicy() *retryPolicy {
+	return &retryPolicy{backoff: newBackoff()}
+}
+
+// nextDelay returns the delay after the failure of a step that began at startedAt, or an error if
+// the session has to end.
+func (r *retryPolicy) nextDelay(failure error, startedAt time.Time) (time.Duration, error) {
+	// A rollback is transient, but only a new session restores the lost messages.
+	cause := classify(failure)
+	if cause.Class != fault.Transient || errors.Is(failure, receipt.ErrRolledBack) {
+		return 0, cause
+	}
+
+	// A first resynchronization is routine. Back off only if it did not help.
+	r.failures++
+	if r.failures == 1 && errors.Is(failure, sink.ErrResync) {
+		return 0, nil
+	}
+
+	delay := r.backoff.NextBackOff()
+
+	if cause.Code != fault.CodeNATSUnreachable {
+		r.unreachableSince = time.Time{}
+		return delay, nil
+	}
+
+	if r.unreachableSince.IsZero() {
+		r.unreachableSince = startedAt
+	}
+
+	// A standby forwarder may still be able to reach NATS.
+	remaining := natsOutageTimeout - time.Since(r.unreachableSince)
+	if remaining <= 0 {
+		return 0, &fault.Error{
+			Class: cause.Class,
+			Code:  cause.Code,
+			What:  fmt.Sprintf("released the slot after %s without NATS", natsOutageTimeout),
+			Err:   cause,
+		}
+	}
+
+	return min(delay, remaining), nil
+}
+
+func (r *retryPolicy) reset() {
+	r.backoff.Reset()
+	r.failures = 0
+	r.unreachableSince = time.Time{}
+}
+
+func newBackoff() *backoff.ExponentialBackOff {
+	b := &backoff.ExponentialBackOff{
+		InitialInterval:     initialBackoff,
+		MaxInterval:         maxBackoff,
+		Multiplier:          2,
+		RandomizationFactor: 0.3,
+	}
+	b.Reset()
+
+	return b
+}

@@ -1,0 +1,249 @@
+package forwarder
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"math/rand/v2"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+var simConfig = Config{
+	Outbox: config.Outbox{
+		Table:   decode.TableName{Schema: "public", Name: "outbox"},
+		Slot:    "s",
+		Stream:  "S",
+		Subject: "s.{event_type}",
+		Source:  "s",
+	},
+	Format:           sink.FormatEnvelope,
+	MaxInFlight:      16,
+	MaxInFlightBytes: 1 << 20,
+	AckTimeout:       5 * time.Second,
+	ShutdownTimeout:  10 * time.Second,
+}
+
+var (
+	errKilled         = errors.New("killed")
+	errConnectionLost = errors.New("connection lost")
+)
+
+// world is one PostgreSQL server, one stream, and the processes that forward between them.
+type world struct {
+	t   *testing.T
+	log *slog.Logger
+
+	// mu guards the whole world. The test's script holds it except while it waits, and a process
+	// holds it for each request.
+	mu        sync.Mutex
+	rng       *rand.Rand
+	postgres  *simPostgres
+	stream    *simStream
+	processes []*process
+
+	// flaky makes single requests fail or stall at random.
+	flaky bool
+
+	// withoutReceipts discards every receipt, to show that the invariants depend on them.
+	withoutReceipts bool
+
+	// lostInFailover contains the IDs of events that a promoted standby server did not have.
+	lostInFailover map[string]bool
+
+	// inGap contains the IDs of events that the slot passed without a receipt because of a fault.
+	inGap map[string]bool
+
+	violations []violation
+}
+
+// simulate runs a script in a new world, and returns the violations and the log.
+func simulate(t *testing.T, seed uint64, script func(*world)) ([]violation, string) {
+	t.Helper()
+
+	var log bytes.Buffer
+
+	w := &world{
+		log:            slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})),
+		rng:            rand.New(rand.NewPCG(seed, 0)),
+		lostInFailover: map[string]bool{},
+		inGap:          map[string]bool{},
+	}
+	w.postgres = newSimPostgres(w)
+	w.stream = newSimStream(w)
+
+	synctest.Test(t, func(t *testing.T) {
+		w.t = t
+
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		defer w.stopProcesses()
+
+		script(w)
+	})
+
+	return w.violations, log.String()
+}
+
+// wait releases the lock while simulated time passes.
+func (w *world) wait(duration time.Duration) {
+	w.mu.Unlock()
+	defer w.mu.Lock()
+
+	elapse(duration)
+}
+
+// elapse lets simulated time pass. The caller must not hold the lock.
+func elapse(duration time.Duration) {
+	<-time.After(duration)
+}
+
+// oneIn returns true with a probability of 1/n.
+func (w *world) oneIn(n int) bool {
+	return w.rng.IntN(n) == 0
+}
+
+// failsOneIn decides whether a single request fails.
+func (w *world) failsOneIn(n int) bool {
+	return w.flaky && w.oneIn(n)
+}
+
+// heal ends all faults.
+func (w *world) heal() {
+	w.flaky = false
+
+	for _, p := range w.processes {
+		p.natsUnreachable = false
+		p.postgresUnreachable = false
+		p.frozenUntil = time.Time{}
+		notify(p.nats.changed)
+	}
+}
+
+// process is a running forwarder and its network. It implements connector and setupChecker.
+type process struct {
+	world     *world
+	forwarder *Forwarder
+	nats      *simClient
+	stop      context.CancelFunc
+	done      chan struct{}
+
+	killed              bool
+	frozenUntil         time.Time
+	natsUnreachable     bool
+	postgresUnreachable bool
+}
+
+func (w *world) startProcess() *process {
+	f, err := New(simConfig, w.log.With("process", len(w.processes)))
+	if err != nil {
+		w.t.Fatal(err)
+	}
+
+	// No supervisor would restart a process that exits at its first failure.
+	f.status.wasReady.Store(true)
+
+	ctx, stop := context.WithCancel(context.Background())
+
+	p := &process{world: w, forwarder: f, stop: stop, done: make(chan struct{})}
+	p.nats = &simClient{process: p, stream: w.stream, changed: make(chan struct{}, 1)}
+	w.processes = append(w.processes, p)
+
+	tables := simTables{process: p, world: w, postgres: w.postgres}
+	deps := dependencies{
+		connector:   p,
+		setup:       p,
+		table:       tables,
+		deadLetters: tables,
+		ledger:      tables,
+	}
+
+	go func() {
+		defer close(p.done)
+
+		if err := f.run(ctx, deps, func(context.Context) error { return nil }); err != nil {
+			w.t.Error(err)
+		}
+	}()
+
+	return p
+}
+
+// stopProcesses shuts all forwarders down gracefully, and releases the lock until they have exited.
+func (w *world) stopProcesses() {
+	w.mu.Unlock()
+	defer w.mu.Lock()
+
+	for _, p := range w.processes {
+		p.stop()
+	}
+	for _, p := range w.processes {
+		<-p.done
+	}
+}
+
+// kill acts like SIGKILL. The forwarder still shuts down, but none of its requests has any effect.
+func (p *process) kill() {
+	p.killed = true
+	p.stop()
+
+	if holder := p.world.postgres.slotHolder; holder != nil && holder.process == p {
+		p.world.postgres.terminateWalsender()
+	}
+}
+
+// request runs work under the lock. It blocks while the process is frozen.
+func (p *process) request(work func() error) error {
+	p.world.mu.Lock()
+	defer p.world.mu.Unlock()
+
+	for !p.killed && time.Now().Before(p.frozenUntil) {
+		p.world.wait(100 * time.Millisecond)
+	}
+
+	if p.killed {
+		return errKilled
+	}
+
+	return work()
+}
+
+// postgresRequest is a request that fails while PostgreSQL is unreachable.
+func (p *process) postgresRequest(work func() error) error {
+	return p.request(func() error {
+		if p.postgresUnreachable {
+			return errConnectionLost
+		}
+
+		return work()
+	})
+}
+
+func (p *process) openStream(ctx context.Context) (stream, error) {
+	return p.nats, p.nats.Probe(ctx)
+}
+
+func (p *process) openReplication(context.Context) (replicationConn, error) {
+	walsender := &simWalsender{process: p, world: p.world, postgres: p.world.postgres}
+
+	return walsender, p.request(walsender.connectionError)
+}
+
+func (p *process) close() {}
+
+func (p *process) checkSetup(context.Context) error {
+	return p.request(func() error { return nil })
+}
+
+func (p *process) watchSetup(ctx context.Context) error {
+	<-ctx.Done()
+
+	return nil
+}

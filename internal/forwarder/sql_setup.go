@@ -1,0 +1,90 @@
+package forwarder
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// watchInterval is how often the leader checks the setup.
+const watchInterval = 2 * time.Second
+
+// sqlSetupChecker implements setupChecker.
+type sqlSetupChecker struct {
+	db     *database
+	outbox config.Outbox
+	log    *slog.Logger
+
+	// previous contains the findings of the last check, which have already been logged.
+	previous check.Findings
+}
+
+func (c *sqlSetupChecker) checkSetup(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+
+	return c.db.withNewConn(ctx, func(conn *pgx.Conn) error { return c.preflight(ctx, conn) })
+}
+
+// watchSetup keeps a connection open, because that is how it learns of a shutdown: PostgreSQL
+// terminates ordinary connections first, and then waits for the session's walsender.
+func (c *sqlSetupChecker) watchSetup(ctx context.Context) error {
+	for ctx.Err() == nil {
+		err := c.db.withNewConn(ctx, func(conn *pgx.Conn) error { return c.poll(ctx, conn) })
+
+		if state := pg.SQLState(err); state == pgerrcode.AdminShutdown || state == pgerrcode.CannotConnectNow {
+			return fault.NewTransient("PostgreSQL is shutting down", "", nil)
+		}
+		if finding, ok := errors.AsType[*fault.Error](err); ok {
+			return finding
+		}
+
+		// Being unable to check is no reason to interrupt delivery.
+		sleep(ctx, watchInterval)
+	}
+
+	return nil
+}
+
+func (c *sqlSetupChecker) poll(ctx context.Context, conn *pgx.Conn) error {
+	for sleep(ctx, watchInterval) {
+		err := c.preflight(ctx, conn)
+
+		// Delivery continues without receipts, and their writer reports the problem.
+		if err != nil && fault.Classify(err).Code != fault.CodeReceiptPrivileges {
+			return err
+		}
+	}
+
+	return nil
+}
+
+// preflight logs new warnings, and returns the first failure as a *fault.Error.
+func (c *sqlSetupChecker) preflight(ctx context.Context, conn *pgx.Conn) error {
+	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
+	defer cancel()
+
+	findings, err := check.Preflight(ctx, conn, c.outbox)
+	if err != nil {
+		return err
+	}
+
+	for _, warning := range findings.Warnings() {
+		if !slices.Contains(c.previous, warning) {
+			c.log.Warn("check the setup", "finding", warning.Message, "code", warning.Code, "hint", warning.Fix)
+		}
+	}
+	c.previous = findings
+
+	return findings.Fault()
+}

@@ -1,0 +1,33 @@
+package forwarder
+
+import (
+	"context"
+	"time"
+)
+
+// sleep waits for the duration. It returns false if ctx is cancelled.
+func sleep(ctx context.Context, duration time.Duration) bool {
+	return sleepOrWake(ctx, duration, nil)
+}
+
+// sleepOrWake is like sleep, but returns early when wake is signalled.
+func sleepOrWake(ctx context.Context, duration time.Duration, wake <-chan struct{}) bool {
+	timer := time.NewTimer(duration)
+	defer timer.Stop()
+
+	select {
+	case <-timer.C:
+	case <-wake:
+	case <-ctx.Done():
+	}
+
+	return ctx.Err() == nil
+}
+
+// notify signals a channel of capacity one, unless a signal is already pending.
+func notify(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}

@@ -1,0 +1,134 @@
+package forwarder
+
+import (
+	"slices"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/checkpoint"
+	"github.com/outbox-cdc/outbox-cdc/decode"
+)
+
+// window contains the next events of the log, and tracks how far the slot may advance.
+//
+// An event leaves in two steps: remove frees its memory, and settle allows the slot to pass it.
+// They are separate because any number of events may be skipped before the first can be settled.
+type window struct {
+	// entries are ordered by position. None precedes nextPosition.
+	entries      []*entry
+	nextPosition decode.Position
+
+	// receivedLSN is the commit LSN of the newest event added.
+	receivedLSN pglogrepl.LSN
+
+	// deadLetters contains the events that became dead letters in an earlier session.
+	deadLetters map[decode.Position]bool
+
+	capacity int
+	queue    *queue
+	tracker  *checkpoint.Tracker
+}
+
+// newWindow returns a window that starts at the slot's confirmed position.
+func newWindow(queue *queue, capacity int, start decode.Position) *window {
+	return &window{
+		nextPosition: start,
+		capacity:     capacity,
+		queue:        queue,
+		tracker:      checkpoint.New(start.CommitLSN),
+	}
+}
+
+// omitDeadLetters declares the events whose dead letters were committed before storedLSN.
+func (w *window) omitDeadLetters(positions map[decode.Position]bool, storedLSN pglogrepl.LSN) {
+	if len(positions) > 0 {
+		w.deadLetters = positions
+		w.holdSlot(storedLSN)
+	}
+}
+
+func (w *window) isEmpty() bool {
+	return len(w.entries) == 0
+}
+
+func (w *window) head() *entry {
+	return w.entries[0]
+}
+
+// before returns the entries that precede a position.
+func (w *window) before(position decode.Position) []*entry {
+	n, _ := slices.BinarySearchFunc(w.entries, position, func(e *entry, target decode.Position) int {
+		return e.event.Position.Compare(target)
+	})
+
+	return w.entries[:n]
+}
+
+// oldestCommitTime returns the zero time if the window is empty.
+func (w *window) oldestCommitTime() time.Time {
+	if w.isEmpty() {
+		return time.Time{}
+	}
+
+	return w.head().event.CommitTime
+}
+
+// incoming returns the queued changes. Each one received must be passed to add.
+func (w *window) incoming() <-chan change {
+	return w.queue.changes
+}
+
+// fill adds queued changes until the window is full. It does not block.
+func (w *window) fill() {
+	for len(w.incoming()) > 0 && len(w.entries) < w.capacity {
+		w.add(<-w.incoming())
+	}
+}
+
+func (w *window) add(c change) {
+	e := c.entry
+	if e == nil {
+		w.tracker.End(c.endLSN)
+		return
+	}
+
+	e.hasDeadLetter = w.deadLetters[e.event.Position]
+
+	w.tracker.Event()
+	w.entries = append(w.entries, e)
+	w.receivedLSN = e.event.Position.CommitLSN
+}
+
+// remove drops the first n entries, which must not be used afterwards. n must be positive.
+func (w *window) remove(n int) {
+	w.continueAfter(w.entries[n-1].event.Position)
+
+	for _, e := range w.entries[:n] {
+		w.queue.release(e)
+	}
+
+	clear(w.entries[:n])
+	w.entries = w.entries[n:]
+}
+
+// continueAfter makes the window expect the first event after a position.
+func (w *window) continueAfter(position decode.Position) {
+	w.nextPosition = position
+	w.nextPosition.Ordinal++
+}
+
+// settle allows the slot to pass the n oldest unsettled events.
+func (w *window) settle(n int) {
+	w.tracker.Settle(n)
+}
+
+// holdSlot keeps the slot in place until it can advance to lsn or beyond.
+func (w *window) holdSlot(lsn pglogrepl.LSN) {
+	w.tracker.Hold(lsn)
+}
+
+// confirmableLSN returns an LSN before which all events are settled.
+func (w *window) confirmableLSN() pglogrepl.LSN {
+	return w.tracker.ConfirmableLSN()
+}
