@@ -1,0 +1,21 @@
+package e2e
+
+import (
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// Ignoring hostaddr would connect to another server than psql does with the same string.
+func TestHostaddrIsAUsageError(t *testing.T) {
+	t.Parallel()
+
+	for _, command := range []string{"start", "status", "setup"} {
+		program := testenv.RunCommand(t, testenv.Command{
+			Path: testenv.Binary(t),
+			Args: []string{command, "--database-url", "host=127.0.0.1 port=1 hostaddr=127.0.0.2"},
+		})
+
+		expectRefusal(t, program, 2, "--database-url.*hostaddr", "remove")
+	}
+}
