@@ -39,7 +39,8 @@ CREATE TABLE IF NOT EXISTS {schema}.inbox_dead_letter (
   resolved_at        timestamptz,
   resolution         text
 );
-CREATE INDEX IF NOT EXISTS inbox_dead_letter_open ON {schema}.inbox_dead_letter (consumer, event_id) WHERE resolved_at IS NULL;
+CREATE INDEX IF NOT EXISTS inbox_dead_letter_open
+  ON {schema}.inbox_dead_letter (consumer, event_id) WHERE resolved_at IS NULL;
 
 -- The last version of each aggregate that a consumer with VersionGuard has handled.
 CREATE TABLE IF NOT EXISTS {schema}.inbox_version (
