@@ -13,6 +13,7 @@ import (
 )
 
 const (
+	//nolint:gosec // The password is a placeholder.
 	hintDatabaseURL = "write postgres://user:password@host:5432/database, with special characters percent-encoded"
 	hintPooler      = "point --database-url at PostgreSQL itself, not at a connection pooler"
 	hintRootCert    = "in --database-url, set sslrootcert to the server's CA and use a host name that its certificate lists"
