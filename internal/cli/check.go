@@ -4,33 +4,49 @@ import (
 	"context"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
-	urfave "github.com/urfave/cli/v2"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 )
 
-func (o *options) checkCommand() *urfave.Command {
-	return o.command("check", "find what would stop, delay or lose events",
-		"Prints a line for each finding: ok, warn or fail, and below it the command or statement that fixes it.\n"+
-			"It changes nothing, and exits with 3 if something fails. Run it with the role of the forwarder.",
-		o.check, o.jsonFlag())
+const checkDescription = `Prints each finding as ok, warn or fail, followed by the command or statement that fixes it.
+Changes nothing, and exits with 3 if a check fails. Run it as the forwarder's role.`
+
+func newCheckCommand() command {
+	return command{
+		name:        "check",
+		summary:     "find problems that would stop, delay or lose events",
+		description: checkDescription,
+		acceptsJSON: true,
+		run:         runCheck,
+	}
 }
 
-func (o *options) check(ctx context.Context) error {
-	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		findings, err := check.All(ctx, conn, o.nats, o.Outbox)
-		if err != nil {
-			return err
-		}
-		var text strings.Builder
-		for _, f := range findings {
-			text.WriteString(f.String())
-		}
-		failure := findings.Fault()
-		if err := o.print(map[string]any{"findings": findings, "ok": failure == nil}, "%s", text.String()); err != nil {
-			return err
-		}
-		return failure
-	})
+func runCheck(ctx context.Context, inv *invocation) error {
+	conns, err := inv.target.connectPostgres(ctx)
+	if err != nil {
+		return err
+	}
+	defer conns.close()
+
+	findings, err := check.All(ctx, conns.postgres, inv.target.nats, inv.target.outbox)
+	if err != nil {
+		return err
+	}
+
+	failure := findings.Fault()
+	document := map[string]any{"findings": findings, "ok": failure == nil}
+
+	if err := inv.out.printResult(document, formatFindings(findings)); err != nil {
+		return err
+	}
+
+	return failure
+}
+
+func formatFindings(findings check.Findings) string {
+	var text strings.Builder
+	for _, finding := range findings {
+		text.WriteString(finding.String())
+	}
+
+	return text.String()
 }

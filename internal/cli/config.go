@@ -10,113 +10,138 @@ import (
 	urfave "github.com/urfave/cli/v2"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/drill"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// readArguments reads IDs, and flags behind them: urfave stops at the first argument that is no flag.
-func (o *options) readArguments(c *urfave.Context) error {
-	for rest := c.Args().Slice(); len(rest) > 0; {
-		argument := rest[0]
-		rest = rest[1:]
-		if !strings.HasPrefix(argument, "-") {
-			o.ids = append(o.ids, argument)
+const envPrefix = "OUTBOX_CDC_"
+
+// commandLineOnly lists the flags that express a decision about one invocation. In the environment
+// or a configuration file they would silently apply to every later one.
+var commandLineOnly = []string{"yes", "all", "accept", "dry-run", drill.PostgresProxyFlag, drill.NATSProxyFlag}
+
+// conventionalVariables maps a flag to the variable that applies if its own is not set.
+var conventionalVariables = map[string]string{
+	"database-url": "DATABASE_URL",
+	"nats-url":     "NATS_URL",
+}
+
+// kubernetesVariable matches the variables that Kubernetes sets for a service named outbox-cdc.
+var kubernetesVariable = regexp.MustCompile(`^OUTBOX_CDC_(SERVICE|PORT)(_|$)`)
+
+func envName(flag string) string {
+	return envPrefix + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+}
+
+// readEnvironment sets the flags that were not given on the command line. urfave/cli could do that,
+// but its errors quote the value.
+func readEnvironment(c *urfave.Context) error {
+	for _, name := range commandLineOnly {
+		if variable := envName(name); os.Getenv(variable) != "" {
+			message := fmt.Sprintf("%s is set, but --%s is only allowed on the command line", variable, name)
+			return fault.NewUsage(message, "unset "+variable)
+		}
+	}
+
+	for _, flag := range c.Command.Flags {
+		name := flagName(flag)
+
+		variable, text := lookupVariable(name)
+		if text == "" || c.IsSet(name) {
 			continue
 		}
-		name, text, given := strings.Cut(strings.TrimLeft(argument, "-"), "=")
-		flag := find(c.Command.Flags, name)
-		if flag == nil {
-			return usageError(c, fmt.Errorf("flag provided but not defined: -%s", name), false)
-		}
-		if !given {
-			text = "true"
-			if flag.TakesValue() {
-				if len(rest) == 0 {
-					return fault.NewUsage("flag needs an argument: --"+name, c.Command.HelpName+" --help")
-				}
-				text, rest = rest[0], rest[1:]
-			}
-		}
+
 		if err := c.Set(name, text); err != nil {
-			return fault.NewUsage(fmt.Sprintf("invalid value for flag --%s: %v", name, err), c.Command.HelpName+" --help")
+			return invalidValue(c, variable, err)
 		}
 	}
-	if len(o.ids) > 0 && c.Command.ArgsUsage == "" {
-		return fault.NewUsage(c.Command.Name+" takes no arguments but flags", c.Command.HelpName+" --help")
-	}
+
 	return nil
 }
 
-func find(flags []urfave.Flag, name string) urfave.DocGenerationFlag {
-	for _, f := range flags {
-		if f, ok := f.(urfave.DocGenerationFlag); ok && f.Names()[0] == name {
-			return f
-		}
+func lookupVariable(flag string) (variable, value string) {
+	variable = envName(flag)
+	if _, isSet := os.LookupEnv(variable); !isSet {
+		variable = conventionalVariables[flag]
 	}
-	return nil
+
+	return variable, os.Getenv(variable)
 }
 
-// readConfig sets the flags that were given neither as such nor in the environment.
-func (o *options) readConfig(c *urfave.Context) error {
-	content, err := os.ReadFile(o.config)
+// unknownVariables returns the variables that have our prefix but match no flag.
+func unknownVariables(app *urfave.App) []string {
+	var unknown []string
+
+	for _, entry := range os.Environ() {
+		variable, _, _ := strings.Cut(entry, "=")
+
+		suffix, hasPrefix := strings.CutPrefix(variable, envPrefix)
+		if !hasPrefix || kubernetesVariable.MatchString(variable) {
+			continue
+		}
+
+		flag := strings.ToLower(strings.ReplaceAll(suffix, "_", "-"))
+		if !anyCommandHasFlag(app.Commands, flag) {
+			unknown = append(unknown, variable)
+		}
+	}
+
+	return unknown
+}
+
+// readConfigFile sets the flags that are still unset. It does nothing if path is empty.
+func readConfigFile(c *urfave.Context, path string) error {
+	if path == "" {
+		return nil
+	}
+
+	content, err := os.ReadFile(path)
 	if err != nil {
 		return fault.NewUsage("--config: "+err.Error(), "")
 	}
-	var file map[string]yaml.Node
-	if err := yaml.Unmarshal(content, &file); err != nil {
-		return fault.NewUsage(o.config+" is not a YAML file with a key and a value on each line", "") // the parser's text can contain a password
-	}
-	for name, node := range file {
-		switch {
-		case slices.Contains(commandLineOnly, name):
-			return fault.NewUsage(fmt.Sprintf("%s:%d: --%s is only allowed on the command line", o.config, node.Line, name), "remove the key "+name)
-		case !o.known(name):
-			return fault.NewUsage(fmt.Sprintf("%s:%d: unknown key %s", o.config, node.Line, name), "keys are named as the flags")
-		case find(c.Command.Flags, name) == nil || c.IsSet(name):
-			continue
-		case node.Kind != yaml.ScalarNode:
-			return fault.NewUsage(fmt.Sprintf("%s:%d: %s is not a single value", o.config, node.Line, name), "")
-		}
-		if err := c.Set(name, node.Value); err != nil {
-			return fault.NewUsage(fmt.Sprintf("%s:%d: invalid value for %s: %v", o.config, node.Line, name, err), "")
-		}
-	}
-	return nil
-}
 
-// checkEnvironment rejects variables for flags that are only allowed on the command line.
-func checkEnvironment() error {
-	for _, flag := range commandLineOnly {
-		if variable := envName(flag); os.Getenv(variable) != "" {
-			return fault.NewUsage(fmt.Sprintf("%s is set, but --%s is only allowed on the command line", variable, flag), "unset "+variable)
+	var keys map[string]yaml.Node
+	if err := yaml.Unmarshal(content, &keys); err != nil {
+		// The parser's error may quote a password.
+		return fault.NewUsage(path+" is not a valid YAML mapping", "write one key: value pair per line")
+	}
+
+	for name, node := range keys {
+		location := fmt.Sprintf("%s:%d", path, node.Line)
+		if err := applyConfigKey(c, location, name, node); err != nil {
+			return err
 		}
 	}
 
 	return nil
 }
 
-// known reports whether a command has the flag.
-func (o *options) known(flag string) bool {
-	var in func([]*urfave.Command) bool
-	in = func(commands []*urfave.Command) bool {
-		for _, c := range commands {
-			if find(c.Flags, flag) != nil || in(c.Subcommands) {
-				return true
-			}
-		}
-		return false
+func applyConfigKey(c *urfave.Context, location, name string, node yaml.Node) error {
+	if slices.Contains(commandLineOnly, name) {
+		message := fmt.Sprintf("%s: --%s is only allowed on the command line", location, name)
+		return fault.NewUsage(message, "remove the key "+name)
 	}
-	return in(o.all)
+	if !anyCommandHasFlag(c.App.Commands, name) {
+		return fault.NewUsage(fmt.Sprintf("%s: unknown key %s", location, displayName(name)), "use flag names as keys")
+	}
+
+	// All commands share one file, so it may contain flags that this one does not have.
+	if findFlag(c.Command.Flags, name) == nil || c.IsSet(name) {
+		return nil
+	}
+
+	if node.Kind != yaml.ScalarNode {
+		return fault.NewUsage(fmt.Sprintf("%s: %s is not a single value", location, name), "")
+	}
+	if err := c.Set(name, node.Value); err != nil {
+		return fault.NewUsage(fmt.Sprintf("%s: invalid value for %s: %v", location, name, err), "")
+	}
+
+	return nil
 }
 
-// ofKubernetes matches the variables that a container gets for a service with the name outbox-cdc.
-var ofKubernetes = regexp.MustCompile(`^OUTBOX_CDC_(SERVICE|PORT)(_|$)`)
-
-func (o *options) warnOfVariables() {
-	for _, variable := range os.Environ() {
-		name, _, _ := strings.Cut(variable, "=")
-		flag, ours := strings.CutPrefix(name, envPrefix)
-		if ours && !ofKubernetes.MatchString(name) && !o.known(strings.ToLower(strings.ReplaceAll(flag, "_", "-"))) {
-			o.log.Warn("an environment variable belongs to no flag", "name", name)
-		}
-	}
+func anyCommandHasFlag(commands []*urfave.Command, name string) bool {
+	return slices.ContainsFunc(commands, func(cmd *urfave.Command) bool {
+		return findFlag(cmd.Flags, name) != nil || anyCommandHasFlag(cmd.Subcommands, name)
+	})
 }

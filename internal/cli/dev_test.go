@@ -1,6 +1,7 @@
 package cli_test
 
 import (
+	"net/url"
 	"os"
 	"strings"
 	"syscall"
@@ -11,28 +12,46 @@ import (
 
 func TestDevDeliversAndLeavesNothingBehind(t *testing.T) {
 	t.Parallel()
+
 	temp := testenv.ReachableDir(t)
-	r := testenv.RunCommand(t, testenv.Command{
-		Path: testenv.Binary(t), Args: []string{"dev", "--http", "off"}, Env: []string{"TMPDIR=" + temp, "DATABASE_URL=postgres://nowhere"},
-	})
-	address := func(variable string) string {
-		_, rest, _ := strings.Cut(r.WaitLine("^export "+variable+"='.*'$", testenv.Deadline), "'")
-		return strings.TrimSuffix(rest, "'")
+	dev := environment{"TMPDIR": temp, "DATABASE_URL": "postgres://nowhere"}.start(t, "dev", "--http", "off")
+	env := readExports(dev)
+
+	env.exec(t, `SELECT outbox_append('order', '1', 'OrderPlaced', '{}')`)
+	env.run(t, 0, "wait")
+
+	status, _ := env.run(t, 0, "status", "--json")
+	expectContains(t, status, `"messages": 1,`)
+
+	dev.Signal(syscall.SIGINT)
+	dev.WaitExit(0, testenv.Deadline)
+
+	if _, err := testenv.TryQuery(t.Context(), env["DATABASE_URL"], "SELECT 1"); err == nil {
+		t.Error("PostgreSQL is still running")
 	}
-	database, nats := address("DATABASE_URL"), address("NATS_URL")
-	testenv.Exec(t, database, `SELECT outbox_append('order', '1', 'OrderPlaced', '{}')`)
-	servers := box{"DATABASE_URL": database, "NATS_URL": nats}
-	servers.run(t, 0, "wait")
-	if out, _ := servers.run(t, 0, "status", "--json"); !strings.Contains(out, `"messages": 1,`) {
-		t.Errorf("status: %s", out)
+	if remaining, err := os.ReadDir(temp); err != nil || len(remaining) > 0 {
+		t.Errorf("remaining directories: %v, %v", remaining, err)
 	}
 
-	r.Signal(syscall.SIGINT)
-	r.WaitExit(0, testenv.Deadline)
-	if _, err := testenv.TryQuery(t.Context(), database, "SELECT 1"); err == nil {
-		t.Error("PostgreSQL still runs")
+	databaseURL, err := url.Parse(env["DATABASE_URL"])
+	must(t, err)
+
+	password, hasPassword := databaseURL.User.Password()
+	if !hasPassword {
+		t.Fatal("PostgreSQL has no password")
 	}
-	if left, err := os.ReadDir(temp); err != nil || len(left) > 0 {
-		t.Errorf("folders left: %v, %v", left, err)
+
+	expectHidden(t, dev.Stderr(), password)
+}
+
+// readExports waits for the variables that dev prints.
+func readExports(dev *testenv.Program) environment {
+	env := environment{}
+
+	for _, variable := range []string{"DATABASE_URL", "NATS_URL"} {
+		line := dev.WaitLine("^export "+variable+"='.*'$", testenv.Deadline)
+		env[variable] = strings.Split(line, "'")[1]
 	}
+
+	return env
 }

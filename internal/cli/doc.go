@@ -1,5 +1,11 @@
-// Package cli is the command line: one file a command. Every flag and argument is checked
-// before the first connection. Data goes to standard output, all else to standard error,
-// where no password is shown. Main turns the error of a command into a line, a hint and an
-// exit code.
+// Package cli implements the command line. It parses flags, calls the package that does the work,
+// and prints the result.
+//
+// Each command has a file with a constructor that describes it (see command.go) and, if it has
+// flags of its own, a type that stores them. Flags, environment variables and the configuration
+// file are validated before the first connection.
+//
+// Results go to standard output; logs, progress and errors go to standard error. Output is never
+// filtered for secrets. Instead, credentials are separated from what may be printed when they are
+// parsed (see credentials.go).
 package cli

@@ -1,7 +1,9 @@
 package cli_test
 
 import (
+	"bytes"
 	"flag"
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -12,112 +14,190 @@ import (
 
 var update = flag.Bool("update", false, "write docs/FLAGS.md")
 
-const flagsPage = "../../docs/FLAGS.md"
+const (
+	flagsPage       = "../../docs/FLAGS.md"
+	flagsPageHeader = "# Commands and flags\n\nThis is the output of `--help` for every command. `make golden` generates it.\n"
+)
 
-var listedCommand = regexp.MustCompile(`(?m)^  ([a-z-]+) +`)
-
-// readHelp calls visit with the help of a command and of those below it.
-func readHelp(t *testing.T, command string, visit func(command, help string)) {
-	t.Helper()
-	help, _ := box{}.run(t, 0, append(strings.Fields(command), "--help")...)
-	visit(command, help)
-	_, list, _ := strings.Cut(help, "\nCommands:\n")
-	list, _, _ = strings.Cut(list, "\n\n")
-	for _, found := range listedCommand.FindAllStringSubmatch(list, -1) {
-		readHelp(t, strings.TrimSpace(command+" "+found[1]), visit)
-	}
-}
+var (
+	listedCommand  = regexp.MustCompile(`(?m)^  ([a-z-]+) +`)
+	codeSample     = regexp.MustCompile("(?s)```.*?```|`[^`\n]+`")
+	commandLine    = regexp.MustCompile(`outbox-cdc ([a-z-][^#|&;)"\n` + "`" + `]*)`)
+	flagName       = regexp.MustCompile("--[a-z][a-z-]+")
+	standaloneFlag = regexp.MustCompile("(?m)^`(--[a-z][a-z-]+)")
+	relativeLink   = regexp.MustCompile(`\]\(([^)#:]+)[)#]`)
+	hintLiteral    = regexp.MustCompile(`"outbox-cdc [^"]+"`)
+)
 
 func TestGoldenFlagsPageIsTheHelp(t *testing.T) {
 	t.Parallel()
-	var page strings.Builder
-	page.WriteString("# Commands and flags\n\nWhich commands and flags are there? This is what `--help` prints; `make golden` writes it.\n")
-	readHelp(t, "", func(command, help string) {
-		page.WriteString("\n## " + strings.TrimSpace("outbox-cdc "+command) + "\n\n```\n" + strings.TrimSpace(help) + "\n```\n")
+
+	page := bytes.NewBufferString(flagsPageHeader)
+	walkHelp(t, "", func(command, help string) {
+		heading := strings.TrimSpace("outbox-cdc " + command)
+		fmt.Fprintf(page, "\n## %s\n\n```\n%s\n```\n", heading, strings.TrimSpace(help))
 	})
+
 	if *update {
-		if err := os.WriteFile(flagsPage, []byte(page.String()), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		must(t, os.WriteFile(flagsPage, page.Bytes(), 0o600))
 	}
-	if read(t, flagsPage) != page.String() {
-		t.Error("docs/FLAGS.md is not what --help prints: run make golden")
+
+	if readFile(t, flagsPage) != page.String() {
+		t.Error("docs/FLAGS.md differs from --help: run make golden")
 	}
 }
 
-var (
-	code        = regexp.MustCompile("(?s)```.*?```|`[^`\n]+`")
-	commandLine = regexp.MustCompile(`outbox-cdc ([a-z-][^#|&;)"\n` + "`" + `]*)`)
-	flagName    = regexp.MustCompile("--[a-z][a-z-]+")
-	lineOfFlag  = regexp.MustCompile("(?m)^`(--[a-z][a-z-]+)")
-	link        = regexp.MustCompile(`\]\(([^)#:]+)[)#]`)
-	hint        = regexp.MustCompile(`"outbox-cdc [^"]+"`)
-)
+func TestDocumentationLinksResolve(t *testing.T) {
+	t.Parallel()
 
-// Pages and hints must not name a command, flag or file that does not exist.
+	for _, page := range documentationPages(t) {
+		for _, target := range submatches(relativeLink, readFile(t, page)) {
+			if _, err := os.Stat(filepath.Join(filepath.Dir(page), target)); err != nil {
+				t.Errorf("%s links to %s, which does not exist", page, target)
+			}
+		}
+	}
+}
+
 func TestDocumentationNamesOnlyWhatExists(t *testing.T) {
 	t.Parallel()
-	golden := read(t, flagsPage)
-	flags := map[string][]string{} // by command
-	for section := range strings.SplitSeq(golden, "\n## ") {
-		command, help, _ := strings.Cut(section, "\n")
-		flags[command] = flagName.FindAllString(help, -1)
-	}
-	check := func(name, text string) {
-		for _, found := range commandLine.FindAllStringSubmatch(text, -1) {
-			command := "outbox-cdc"
-			for word := range strings.FieldsSeq(found[1]) {
-				if flags[command+" "+word] != nil {
-					command += " " + word
-				} else if flag := flagName.FindString(word); flag == "" && strings.Contains(golden, "\n## "+command+" ") ||
-					flag != "" && !slices.Contains(flags[command], flag) && !slices.Contains(flags["outbox-cdc"], flag) {
-					t.Errorf("%s: %s has no %s", name, command, word)
-				}
-			}
-		}
-	}
-	for _, page := range glob(t, "../../*.md", "../../docs/*.md", "../../examples/*.md") {
-		text := read(t, page)
-		for _, found := range link.FindAllStringSubmatch(text, -1) {
-			if _, err := os.Stat(filepath.Join(filepath.Dir(page), found[1])); err != nil {
-				t.Errorf("%s links to %s, which does not exist", page, found[1])
-			}
-		}
+
+	reference := readFile(t, flagsPage)
+	index := newHelpIndex(reference)
+
+	for _, page := range documentationPages(t) {
 		if page == flagsPage {
 			continue
 		}
-		samples := strings.Join(code.FindAllString(text, -1), "\n")
-		check(page, samples)
-		for _, found := range lineOfFlag.FindAllStringSubmatch(samples, -1) {
-			if !strings.Contains(golden, found[1]) {
-				t.Errorf("%s names the flag %s", page, found[1])
+
+		samples := strings.Join(codeSample.FindAllString(readFile(t, page), -1), "\n")
+		index.checkCommandLines(t, page, samples)
+
+		for _, name := range submatches(standaloneFlag, samples) {
+			if !strings.Contains(reference, name) {
+				t.Errorf("%s mentions the unknown flag %s", page, name)
 			}
 		}
 	}
+}
+
+func TestHintsNameOnlyWhatExists(t *testing.T) {
+	t.Parallel()
+
+	index := newHelpIndex(readFile(t, flagsPage))
+
 	for _, source := range glob(t, "../../*/*.go", "../../internal/*/*.go") {
-		if !strings.HasSuffix(source, "_test.go") {
-			check(source, strings.Join(hint.FindAllString(read(t, source), -1), "\n"))
+		if strings.HasSuffix(source, "_test.go") {
+			continue
+		}
+
+		for _, hint := range hintLiteral.FindAllString(readFile(t, source), -1) {
+			index.checkCommandLines(t, source, hint)
 		}
 	}
 }
 
-func glob(t *testing.T, patterns ...string) (files []string) {
-	t.Helper()
-	for _, pattern := range patterns {
-		found, err := filepath.Glob(pattern)
-		if err != nil || len(found) == 0 {
-			t.Fatalf("%s: %v, %d files", pattern, err, len(found))
-		}
-		files = append(files, found...)
+// helpIndex maps a command, such as "outbox-cdc slot drop", to its help.
+type helpIndex map[string]string
+
+func newHelpIndex(page string) helpIndex {
+	index := helpIndex{}
+
+	for section := range strings.SplitSeq(page, "\n## ") {
+		command, help, _ := strings.Cut(section, "\n")
+		index[command] = help
 	}
+
+	return index
+}
+
+// checkCommandLines reports the unknown commands and flags in text.
+func (index helpIndex) checkCommandLines(t *testing.T, file, text string) {
+	t.Helper()
+
+	for _, arguments := range submatches(commandLine, text) {
+		command := "outbox-cdc"
+
+		for word := range strings.FieldsSeq(arguments) {
+			if subcommand := command + " " + word; index[subcommand] != "" {
+				command = subcommand
+			} else if !index.accepts(command, word) {
+				t.Errorf("%s: %s has no %s", file, command, word)
+			}
+		}
+	}
+}
+
+func (index helpIndex) accepts(command, word string) bool {
+	name := flagName.FindString(word)
+	if name == "" {
+		// The word is a value or an ID, which a group does not take.
+		return len(listedCommands(index[command])) == 0
+	}
+
+	known := flagName.FindAllString(index[command]+index["outbox-cdc"], -1)
+
+	return slices.Contains(known, name)
+}
+
+// walkHelp calls visit with the help of a command, and then of each of its subcommands.
+func walkHelp(t *testing.T, command string, visit func(command, help string)) {
+	t.Helper()
+
+	help, _ := environment{}.run(t, 0, strings.Fields(command+" --help")...)
+	visit(command, help)
+
+	for _, subcommand := range listedCommands(help) {
+		walkHelp(t, strings.TrimSpace(command+" "+subcommand), visit)
+	}
+}
+
+func listedCommands(help string) []string {
+	_, list, _ := strings.Cut(help, "\nCommands:\n")
+	list, _, _ = strings.Cut(list, "\n\n")
+
+	return submatches(listedCommand, list)
+}
+
+// submatches returns the first group of every match.
+func submatches(pattern *regexp.Regexp, text string) []string {
+	var groups []string
+	for _, match := range pattern.FindAllStringSubmatch(text, -1) {
+		groups = append(groups, match[1])
+	}
+
+	return groups
+}
+
+func documentationPages(t *testing.T) []string {
+	t.Helper()
+
+	return glob(t, "../../*.md", "../../docs/*.md", "../../examples/*.md")
+}
+
+func glob(t *testing.T, patterns ...string) []string {
+	t.Helper()
+
+	var files []string
+	for _, pattern := range patterns {
+		matches, err := filepath.Glob(pattern)
+		must(t, err)
+
+		if len(matches) == 0 {
+			t.Fatalf("no file matches %s", pattern)
+		}
+
+		files = append(files, matches...)
+	}
+
 	return files
 }
 
-func read(t *testing.T, path string) string {
+func readFile(t *testing.T, path string) string {
 	t.Helper()
-	text, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return string(text)
+
+	content, err := os.ReadFile(path)
+	must(t, err)
+
+	return string(content)
 }

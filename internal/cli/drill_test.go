@@ -8,38 +8,73 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+const objectNamesSQL = `
+	SELECT slot_name::text FROM pg_replication_slots WHERE database = current_database()
+	UNION
+	SELECT nspname::text FROM pg_namespace WHERE nspname LIKE 'outbox%'
+	UNION
+	SELECT pubname::text FROM pg_publication`
+
 func TestDrillFindsNothingAndLeavesNothingBehind(t *testing.T) {
 	t.Parallel()
-	b := newBox(t)
-	b.run(t, 0, "setup")
-	drill := testenv.Run(t, testenv.Binary(t), "drill", "--json", "--database-url", b["DATABASE_URL"], "--nats-url", b["NATS_URL"])
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup")
+
+	// Unlike variables, flags reach the drill's forwarders only if it passes them on.
+	drill := environment{}.start(t, "drill", "--json", "--database-url", env["DATABASE_URL"], "--nats-url", env["NATS_URL"])
 	drill.WaitExit(0, 6*testenv.Deadline)
-	stdout, stderr := drill.Stdout(), drill.Stderr()
-	report := document(t, stdout)
-	if events, _ := report["events"].(float64); events < 500 || report["ok"] != true || !strings.Contains(stderr, "crashes") {
-		t.Errorf("%s\n%s", stderr, stdout)
+	expectContains(t, drill.Stderr(), "crashes")
+
+	report := parseJSON(t, drill.Stdout())
+	if report["ok"] != true {
+		t.Error("the drill found violations")
 	}
-	if repaired, _ := report["repaired"].(float64); repaired == 0 {
-		t.Errorf("no skipped event was repaired:\n%s", stderr)
+	if events := report["events"].(float64); events < 500 {
+		t.Errorf("only %g events were written", events)
 	}
-	const left = `SELECT slot_name::text FROM pg_replication_slots WHERE database = current_database()
-		UNION SELECT nspname::text FROM pg_namespace WHERE nspname LIKE 'outbox%' UNION SELECT pubname::text FROM pg_publication`
-	if left := testenv.Query(t, b["DATABASE_URL"], left); len(left) != 1 {
-		t.Errorf("left: %q, want the slot and publication of setup", left)
+	if report["repaired"].(float64) == 0 {
+		t.Error("no skipped event was repaired")
+	}
+
+	if remaining := env.query(t, objectNamesSQL); len(remaining) != 1 {
+		t.Errorf("%q remain, want only the slot and publication of setup", remaining)
 	}
 }
 
 func TestObservingDrillReportsAnOutage(t *testing.T) {
 	t.Parallel()
+
 	server := testenv.NATS(t)
-	drill := testenv.Run(t, testenv.Binary(t), "drill", "--observe", "--duration", "1h",
-		"--database-url", testenv.Postgres(t).NewDatabase(t), "--nats-url", server.URL())
+	env := environment{"DATABASE_URL": testenv.Postgres(t).NewDatabase(t), "NATS_URL": server.URL()}
+
+	drill := env.start(t, "drill", "--observe", "--duration", "1h")
 	drill.WaitLine("stands by", 2*testenv.Deadline)
+
 	server.Stop()
-	drill.WaitLine("no event arrives since", testenv.Deadline)
+	drill.WaitLine("no events since", testenv.Deadline)
+
 	server.Start()
 	drill.WaitLine(`\+[\d.]+ s [AB] delivers`, 2*testenv.Deadline)
+
 	drill.Signal(syscall.SIGINT)
 	drill.WaitLine("once and in order", 2*testenv.Deadline)
 	drill.WaitExit(0, testenv.Deadline)
+}
+
+// If the forwarders bypassed their proxies, the drill would pass without injecting network faults.
+func TestOnlyFlagsSelectTheDrillsProxies(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup")
+
+	for _, server := range []string{"postgres", "nats"} {
+		forwarder := env.start(t, "start", "--http", "off", "--drill-"+server+"-proxy", "/no/such/socket")
+		forwarder.WaitLine("no such file", testenv.Deadline)
+		forwarder.Kill()
+
+		variable := "OUTBOX_CDC_DRILL_" + strings.ToUpper(server) + "_PROXY"
+		environment{variable: "/no/such/socket"}.run(t, 2, "start")
+	}
 }

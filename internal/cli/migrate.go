@@ -11,91 +11,140 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
-func (o *options) migrateCommand() *urfave.Command {
-	var inbox bool
-	inboxFlag := boolean(&inbox, "inbox", "the tables of consumers, in a database that may have no outbox")
-	return group("migrate", "up, status, sql: the tables", "The tables are in the schema of --table. setup does \"migrate up\" too.",
-		o.command("up", "apply the pending migrations", "",
-			func(ctx context.Context) error { return o.migrate(ctx, inbox, true) }, inboxFlag, o.jsonFlag()),
-		o.command("status", "list the migrations", "Exits with 3 if the schema is too old or incomplete.",
-			func(ctx context.Context) error { return o.migrate(ctx, inbox, false) }, inboxFlag, o.jsonFlag()),
-		o.command("sql", "print the SQL of all migrations, without a connection",
-			"The SQL is idempotent, records the schema version and has no transaction control.\nWith --columns it does not create the outbox table.",
-			func(context.Context) error { return o.printMigrations(inbox) }, inboxFlag))
+const migrateSQLDescription = `The SQL is idempotent, records the schema version and has no transaction control.
+With --columns it does not create the outbox table.`
+
+type migrateCommand struct {
+	inbox bool
 }
 
-func (o *options) migrationSet(inbox bool) migrations.Set {
-	if inbox {
-		return migrations.Inbox(o.Table.Schema)
+func newMigrateCommand() command {
+	c := &migrateCommand{}
+	flags := []urfave.Flag{boolFlag(&c.inbox, "inbox", "use the migrations for a consumer's inbox tables")}
+
+	return command{
+		name:        "migrate",
+		summary:     "apply, list or print the schema migrations",
+		description: "The tables are created in the schema of --table. The setup command also applies the migrations.",
+		subcommands: []command{
+			{
+				name:        "up",
+				summary:     "apply the pending migrations",
+				flags:       flags,
+				acceptsJSON: true,
+				run:         c.up,
+			},
+			{
+				name:        "status",
+				summary:     "list the migrations",
+				description: "Exits with 3 if the schema is outdated or incomplete.",
+				flags:       flags,
+				acceptsJSON: true,
+				run:         c.status,
+			},
+			{
+				name:        "sql",
+				summary:     "print the SQL of all migrations without connecting",
+				description: migrateSQLDescription,
+				flags:       flags,
+				run:         c.sql,
+			},
+		},
+	}
+}
+
+func (c *migrateCommand) migrationSet(outbox config.Outbox) migrations.Set {
+	if c.inbox {
+		return migrations.Inbox(outbox.Table.Schema)
 	}
 
-	return catalog.Migrations(o.Outbox)
+	return catalog.Migrations(outbox)
 }
 
-func (o *options) printMigrations(inbox bool) error {
-	o.Table.Schema = cmp.Or(o.Table.Schema, "public")
-	sql := o.migrationSet(inbox).Script()
+func (c *migrateCommand) up(ctx context.Context, inv *invocation) error {
+	conns, err := inv.target.connectPostgres(ctx)
+	if err != nil {
+		return err
+	}
+	defer conns.close()
+
+	set := c.migrationSet(inv.target.outbox)
+	if err := setup.Migrate(ctx, conns.postgres, set); err != nil {
+		return err
+	}
+
+	return printSchema(ctx, inv.out, conns.postgres, set)
+}
+
+func (c *migrateCommand) status(ctx context.Context, inv *invocation) error {
+	conns, err := inv.target.connectPostgres(ctx)
+	if err != nil {
+		return err
+	}
+	defer conns.close()
+
+	return printSchema(ctx, inv.out, conns.postgres, c.migrationSet(inv.target.outbox))
+}
+
+func (c *migrateCommand) sql(_ context.Context, inv *invocation) error {
+	outbox := inv.target.outbox
+	outbox.Table.Schema = cmp.Or(outbox.Table.Schema, "public")
+
+	var script strings.Builder
 
 	// CREATE SCHEMA requires a privilege on the database even if the schema exists.
-	if o.Table.Schema != "public" {
-		sql = "CREATE SCHEMA IF NOT EXISTS " + pg.QuoteIdentifier(o.Table.Schema) + ";\n" + sql
+	if outbox.Table.Schema != "public" {
+		fmt.Fprintf(&script, "CREATE SCHEMA IF NOT EXISTS %s;\n", pg.QuoteIdentifier(outbox.Table.Schema))
 	}
 
-	if inbox {
-		sql += setup.ConsumerNotes(o.Table.Schema)
+	script.WriteString(c.migrationSet(outbox).Script())
+
+	if c.inbox {
+		script.WriteString(setup.ConsumerNotes(outbox.Table.Schema))
 	}
 
-	return printf(o.stdout, "%s", sql)
+	return inv.out.printRaw(script.String())
 }
 
-// migrate reports the state of the schema. If up is set, it first applies the pending migrations.
-func (o *options) migrate(ctx context.Context, inbox, up bool) error {
-	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		set := o.migrationSet(inbox)
-		if up {
-			if err := setup.Migrate(ctx, conn, set); err != nil {
-				return err
-			}
-		}
+// printSchema prints the state of each migration, and returns an error unless all are complete.
+func printSchema(ctx context.Context, out *console, conn *pgx.Conn, set migrations.Set) error {
+	schema, err := catalog.ReadSchema(ctx, conn, set)
+	if err != nil {
+		return err
+	}
 
-		schema, err := catalog.ReadSchema(ctx, conn, set)
-		if err != nil {
-			return err
-		}
-
-		return o.reportSchema(schema)
-	})
-}
-
-func (o *options) reportSchema(schema catalog.Schema) error {
-	var text strings.Builder
-	list := make([]map[string]any, 0, len(schema.Migrations))
+	states := &fieldList{labelWidth: 16}
+	list := []map[string]any{}
 
 	for _, m := range schema.Migrations {
-		state := "applied"
-		if !m.Applied {
-			state = "pending"
-		} else if len(m.Missing) > 0 {
-			state = "incomplete"
-		}
-
+		states.add(m.Name, formatMigrationState(m))
 		list = append(list, map[string]any{"version": m.Version, "name": m.Name, "applied": m.Applied})
-		fmt.Fprintf(&text, "%-16s %s\n", m.Name, state)
 	}
 
+	// An empty list must be encoded as [], not as null.
 	findings := append(check.Findings{}, check.Schema(schema, check.LevelFail)...)
-	for _, f := range findings {
-		text.WriteString(f.String())
-	}
+	document := map[string]any{"version": schema.Version, "migrations": list, "findings": findings}
 
-	if err := o.print(map[string]any{"version": schema.Version, "migrations": list, "findings": findings}, "%s", &text); err != nil {
+	if err := out.printResult(document, states.String()+formatFindings(findings)); err != nil {
 		return err
 	}
 
 	return findings.Fault()
+}
+
+func formatMigrationState(m catalog.MigrationState) string {
+	switch {
+	case !m.Applied:
+		return "pending"
+	case len(m.Missing) > 0:
+		return "incomplete"
+	default:
+		return "applied"
+	}
 }

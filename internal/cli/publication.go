@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
@@ -13,51 +12,100 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 )
 
-func (o *options) publicationCommand() *urfave.Command {
-	return group("publication", "create, drop, show: the publication",
-		"The publication says which tables the slot delivers. Create it before the slot.",
-		o.command("create", "create the publication for --table", "", o.createPublication, o.jsonFlag()),
-		o.command("drop", "drop the publication", "Slots that use it break, also if it is created again. Drop the slot first.",
-			o.dropPublication, o.yesFlag(), o.jsonFlag()),
-		o.command("show", "show the publication", "", o.showPublication, o.jsonFlag()))
+type publicationCommand struct {
+	yes bool
 }
 
-func (o *options) createPublication(ctx context.Context) error {
-	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		result, err := setup.CreatePublication(ctx, conn, o.Outbox)
-		if err != nil {
-			return err
-		}
-		return o.report("publication", o.Publication, result)
-	})
+func newPublicationCommand() command {
+	c := &publicationCommand{}
+
+	return command{
+		name:        "publication",
+		summary:     "create, drop or show the publication",
+		description: "The publication specifies which tables the slot delivers. Create it before the slot.",
+		subcommands: []command{
+			{
+				name:        "create",
+				summary:     "create the publication for --table",
+				acceptsJSON: true,
+				run:         c.create,
+			},
+			{
+				name:        "drop",
+				summary:     "drop the publication",
+				description: "Slots that use the publication break, even if it is recreated. Drop the slot first.",
+				synopsis:    "--yes",
+				flags:       []urfave.Flag{yesFlag(&c.yes)},
+				acceptsJSON: true,
+				run:         c.drop,
+			},
+			{
+				name:        "show",
+				summary:     "show the publication",
+				acceptsJSON: true,
+				run:         c.show,
+			},
+		},
+	}
 }
 
-func (o *options) dropPublication(ctx context.Context) error {
-	if err := o.confirm("slots that use the publication would break"); err != nil {
+func (c *publicationCommand) create(ctx context.Context, inv *invocation) error {
+	conns, err := inv.target.connectPostgres(ctx)
+	if err != nil {
 		return err
 	}
-	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		if err := setup.DropPublication(ctx, conn, o.Publication); err != nil {
-			return err
-		}
-		return o.report("publication", o.Publication, "dropped")
-	})
+	defer conns.close()
+
+	result, err := setup.CreatePublication(ctx, conns.postgres, inv.target.outbox)
+	if err != nil {
+		return err
+	}
+
+	return inv.out.printOutcome("publication", inv.target.outbox.Publication, result)
 }
 
-func (o *options) showPublication(ctx context.Context) error {
-	return o.withSQL(ctx, func(conn *pgx.Conn) error {
-		p, err := catalog.ReadPublication(ctx, conn, o.Publication)
-		if err != nil {
-			return err
-		}
-		if p == nil {
-			return fault.NewOperator("publication-missing", fmt.Sprintf("publication %s does not exist", o.Publication), "outbox-cdc setup", nil)
-		}
-		var text strings.Builder
-		fmt.Fprintf(&text, "publication %s: publishes %s\n", p.Name, listOrNone(p.Publish))
-		for _, t := range p.Tables {
-			fmt.Fprintf(&text, "  %s %s\n", t.Name, textOr(t.RowFilter, ""))
-		}
-		return o.print(p, "%s", text.String())
-	})
+func (c *publicationCommand) drop(ctx context.Context, inv *invocation) error {
+	if !c.yes {
+		return confirmationRequired("slots that use the publication would break")
+	}
+
+	conns, err := inv.target.connectPostgres(ctx)
+	if err != nil {
+		return err
+	}
+	defer conns.close()
+
+	name := inv.target.outbox.Publication
+	if err := setup.DropPublication(ctx, conns.postgres, name); err != nil {
+		return err
+	}
+
+	return inv.out.printOutcome("publication", name, "dropped")
+}
+
+func (c *publicationCommand) show(ctx context.Context, inv *invocation) error {
+	conns, err := inv.target.connectPostgres(ctx)
+	if err != nil {
+		return err
+	}
+	defer conns.close()
+
+	name := inv.target.outbox.Publication
+
+	publication, err := catalog.ReadPublication(ctx, conns.postgres, name)
+	if err != nil {
+		return err
+	}
+	if publication == nil {
+		return fault.NewOperator(fault.CodePublicationMissing, "publication "+name+" does not exist", "outbox-cdc setup", nil)
+	}
+
+	var text strings.Builder
+
+	fmt.Fprintf(&text, "publication %s: publishes %s\n", name, listOrNone(publication.Publish))
+	for _, table := range publication.Tables {
+		fmt.Fprintf(&text, "  %s %s\n", table.Name, textOr(table.RowFilter, ""))
+	}
+
+	return inv.out.printResult(publication, text.String())
 }

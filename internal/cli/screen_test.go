@@ -3,8 +3,10 @@ package cli
 import "testing"
 
 func TestSmallScreenKeepsTheHeadline(t *testing.T) {
-	got := screen("Nothing is waiting.\n0123456789abcdef\nstate\n", 12, 3)
-	if want := "\x1b[HNothing is\x1b[K\nwaiting.\x1b[K\n0123456789a\x1b[J"; got != want {
+	got := renderScreen("Nothing is waiting.\n0123456789abcdef\nstate\n", 12, 3)
+	want := "\x1b[HNothing is\x1b[K\nwaiting.\x1b[K\n0123456789a\x1b[J"
+
+	if got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
 }

@@ -2,87 +2,159 @@ package cli
 
 import (
 	"context"
-	"time"
+	"fmt"
+	"log/slog"
+	"strings"
 
-	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// setupOptions are the flags of setup, which start --setup uses too.
-type setupOptions struct {
-	noSlot, noStream, noFailover bool
-	replicas                     int
-	maxAge                       time.Duration
-	maxBytes                     int64
+const setupDescription = `Creates whatever is missing, and is safe to repeat. If an existing object differs, it changes nothing,
+prints the difference and exits with 3.
+--dry-run prints the SQL, the stream configuration and the grants for a least-privilege role.`
+
+type setupCommand struct {
+	setup  setupFlags
+	dryRun bool
 }
 
-func (s *setupOptions) flags() []urfave.Flag {
-	return []urfave.Flag{
-		boolean(&s.noSlot, "no-slot", "create no slot"),
-		boolean(&s.noStream, "no-stream", "create no stream"),
-		noFailoverFlag(&s.noFailover),
-		option(&s.replicas, "replicas", "", "copies of the stream: 1, 3 or 5 (default: 3 where the cluster and account allow it, else 1)", between(1, 5)),
-		option(&s.maxAge, "max-age", "none", "the stream drops messages older than this", orNone(duration)),
-		option(&s.maxBytes, "max-bytes", "none", "the stream drops its oldest messages above this size", orNone(size)),
+func newSetupCommand() command {
+	c := &setupCommand{}
+
+	return command{
+		name:             "setup",
+		summary:          "create the tables, publication, stream and slot",
+		description:      setupDescription,
+		flags:            append(c.setup.flags(), dryRunFlag(&c.dryRun)),
+		shownCommonFlags: []string{"table", "columns"},
+		acceptsJSON:      true,
+		run:              c.run,
 	}
 }
 
-func (o *options) setupCommand() *urfave.Command {
-	var s setupOptions
-	return o.command("setup", "create tables, publication, stream and slot",
-		"Creates what is missing. It never drops and never changes what differs: then it prints the difference and exits\n"+
-			"with 3. It is safe to repeat. --dry-run prints the SQL, the stream and the grants for a role with the least rights.",
-		func(ctx context.Context) error { return o.setup(ctx, s) },
-		append(s.flags(), o.dryRunFlag(), o.jsonFlag())...)
-}
-
-func (o *options) provision(s setupOptions) setup.Options {
-	return setup.Options{
-		Outbox: o.Outbox, NoStream: s.noStream, NoSlot: s.noSlot, Failover: !s.noFailover, SlotTimeout: slotTimeout,
-		StreamSpec: jsadmin.StreamSpec{
-			Name: o.Stream, Subjects: sink.SubjectsFor(o.Subject), Replicas: s.replicas, MaxAge: s.maxAge, MaxBytes: s.maxBytes,
-		},
-	}
-}
-
-// withPlan connects and runs work with what is missing.
-func (o *options) withPlan(ctx context.Context, s setupOptions, work func(*setup.Plan) error) error {
-	plan := func(conn *pgx.Conn, nats *jsadmin.Client) error {
-		p, err := setup.NewPlan(ctx, conn, nats, o.provision(s))
-		if err != nil {
-			return err
-		}
-		return work(p)
-	}
-	if s.noStream {
-		return o.withSQL(ctx, func(conn *pgx.Conn) error { return plan(conn, nil) })
-	}
-	return o.withBoth(ctx, plan)
-}
-
-func (o *options) setup(ctx context.Context, s setupOptions) error {
-	return o.withPlan(ctx, s, func(plan *setup.Plan) error {
-		text, err := "", plan.Fault()
-		if o.dryRun {
-			text = plan.Script()
-		} else {
-			err = plan.Apply(ctx, func(a setup.Action) { text += string(a.Part) + " " + a.Name + ": " + a.Result + "\n" })
-		}
-		printErr := o.print(map[string]any{
-			"actions": plan.Actions, "roles": setup.RoleSQL(o.Outbox, plan.Server.Database), "findings": plan.Findings, "ok": err == nil,
-		}, "%s", text)
-		if printErr != nil {
-			return printErr
-		}
-		for _, f := range plan.Findings {
-			if !o.json && (err == nil || err.Error() != f.Message) {
-				o.sayProblem(string(f.Level), f.Message, f.Fix)
-			}
-		}
+func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
+	conns, err := c.setup.connect(ctx, inv.target)
+	if err != nil {
 		return err
+	}
+	defer conns.close()
+
+	plan, err := c.setup.plan(ctx, conns, inv.target.outbox)
+	if err != nil {
+		return err
+	}
+
+	// The actions are printed even after a failure, to show which of them were completed.
+	text, failure := c.execute(ctx, plan)
+	document := map[string]any{
+		"actions":  plan.Actions,
+		"roles":    setup.RoleSQL(inv.target.outbox, plan.Server.Database),
+		"findings": plan.Findings,
+		"ok":       failure == nil,
+	}
+	if err := inv.out.printResult(document, text); err != nil {
+		return err
+	}
+
+	if !inv.out.json {
+		printOtherFindings(inv.out, plan.Findings, failure)
+	}
+
+	return failure
+}
+
+func (c *setupCommand) execute(ctx context.Context, plan *setup.Plan) (string, error) {
+	if c.dryRun {
+		return plan.Script(), plan.Fault()
+	}
+
+	var text strings.Builder
+	err := plan.Apply(ctx, func(action setup.Action) {
+		fmt.Fprintf(&text, "%s %s: %s\n", action.Part, action.Name, action.Result)
+	})
+
+	return text.String(), err
+}
+
+// printOtherFindings prints all findings except the one that Main will print as the failure.
+func printOtherFindings(out *console, findings check.Findings, failure error) {
+	for _, finding := range findings {
+		isFailure := failure != nil && *fault.Classify(finding.Fault()) == *fault.Classify(failure)
+		if !isFailure {
+			out.printProblem(string(finding.Level), finding.Message, finding.Fix)
+		}
+	}
+}
+
+// setupFlags stores the flags that setup shares with start --setup and dev.
+type setupFlags struct {
+	noSlot     bool
+	noStream   bool
+	noFailover bool
+	stream     jsadmin.StreamSpec
+}
+
+func (s *setupFlags) flags() []urfave.Flag {
+	return []urfave.Flag{
+		boolFlag(&s.noSlot, "no-slot", "do not create the slot"),
+		boolFlag(&s.noStream, "no-stream", "do not create the stream"),
+		noFailoverFlag(&s.noFailover),
+		valueFlag(&s.stream.Replicas, "replicas", "", between(1, 5),
+			"`NUMBER` of stream replicas: 1, 3 or 5 (default: 3 if the cluster and account allow it, else 1)"),
+		valueFlag(&s.stream.MaxAge, "max-age", "none", orNone(parseDuration),
+			"let the stream discard messages older than `DURATION`"),
+		valueFlag(&s.stream.MaxBytes, "max-bytes", "none", orNone(parseSize),
+			"let the stream discard its oldest messages when it exceeds `SIZE`"),
+	}
+}
+
+func (s *setupFlags) connect(ctx context.Context, t *target) (*connections, error) {
+	if s.noStream {
+		return t.connectPostgres(ctx)
+	}
+
+	return t.connectBoth(ctx)
+}
+
+func (s *setupFlags) plan(ctx context.Context, conns *connections, outbox config.Outbox) (*setup.Plan, error) {
+	stream := s.stream
+	stream.Name = outbox.Stream
+	stream.Subjects = sink.SubjectsFor(outbox.Subject)
+
+	return setup.NewPlan(ctx, conns.postgres, conns.nats, setup.Options{
+		Outbox:     outbox,
+		StreamSpec: stream,
+		NoStream:   s.noStream,
+		NoSlot:     s.noSlot,
+		Failover:   !s.noFailover,
+	})
+}
+
+// apply runs setup as part of another command, and logs its progress instead of printing it.
+func (s *setupFlags) apply(ctx context.Context, t *target, log *slog.Logger) error {
+	conns, err := s.connect(ctx, t)
+	if err != nil {
+		return err
+	}
+	defer conns.close()
+
+	plan, err := s.plan(ctx, conns, t.outbox)
+	if err != nil {
+		return err
+	}
+
+	for _, finding := range plan.Findings.About(fault.ComponentSlot).Warnings() {
+		log.Warn("setup", "code", finding.Code, "warning", finding.Message, "hint", finding.Fix)
+	}
+
+	return plan.Apply(ctx, func(action setup.Action) {
+		log.Info("setup", "part", action.Part, "name", action.Name, "result", action.Result)
 	})
 }

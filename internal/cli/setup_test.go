@@ -2,6 +2,7 @@ package cli_test
 
 import (
 	"os/exec"
+	"slices"
 	"strings"
 	"testing"
 
@@ -10,10 +11,13 @@ import (
 
 func TestSetupIsSafeToRepeat(t *testing.T) {
 	t.Parallel()
-	b := newBox(t)
+
+	env := newEnvironment(t)
+
 	for _, want := range []string{"created", "exists"} {
-		stdout, _ := b.run(t, 0, "setup", "--json")
-		actions, _ := document(t, stdout)["actions"].([]any)
+		stdout, _ := env.run(t, 0, "setup", "--json")
+
+		actions, _ := parseJSON(t, stdout)["actions"].([]any)
 		if len(actions) != 4 || strings.Count(stdout, `"result": "`+want+`"`) != 4 {
 			t.Errorf("want 4 parts, all %s: %s", want, stdout)
 		}
@@ -22,19 +26,28 @@ func TestSetupIsSafeToRepeat(t *testing.T) {
 
 func TestDryRunPrintsSQLThatPsqlRuns(t *testing.T) {
 	t.Parallel()
-	b := newBox(t)
-	script, _ := b.run(t, 0, "setup", "--dry-run")
-	if got := testenv.Query(t, b["DATABASE_URL"], "SELECT relname::text FROM pg_class WHERE relname = 'outbox'"); len(got) > 0 {
+
+	env := newEnvironment(t)
+
+	script, _ := env.run(t, 0, "setup", "--dry-run")
+	if got := env.query(t, "SELECT relname::text FROM pg_class WHERE relname = 'outbox'"); len(got) > 0 {
 		t.Fatal("the dry run created the table")
 	}
+
+	// Roles belong to the server, which other tests share.
 	role := testenv.UniqueName("role")
-	psql := exec.CommandContext(t.Context(), "psql", "-X", "-v", "ON_ERROR_STOP=1", b["DATABASE_URL"])
-	psql.Stdin = strings.NewReader(strings.NewReplacer("outbox_cdc LOGIN", role+" LOGIN", " TO outbox_cdc;", " TO "+role+";").Replace(script))
+	script = strings.ReplaceAll(script, "outbox_cdc LOGIN", role+" LOGIN")
+	script = strings.ReplaceAll(script, " TO outbox_cdc;", " TO "+role+";")
+
+	psql := exec.CommandContext(t.Context(), "psql", "-X", "-v", "ON_ERROR_STOP=1", env["DATABASE_URL"])
+	psql.Stdin = strings.NewReader(script)
+
 	if out, err := psql.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	defer testenv.Exec(t, b["DATABASE_URL"], "DROP OWNED BY "+role, "DROP ROLE "+role)
-	stdout, _ := b.run(t, 0, "setup", "--no-stream")
+	defer env.exec(t, "DROP OWNED BY "+role, "DROP ROLE "+role)
+
+	stdout, _ := env.run(t, 0, "setup", "--no-stream")
 	if strings.Count(stdout, ": exists\n") != 3 {
 		t.Errorf("setup after the script: %s", stdout)
 	}
@@ -42,30 +55,40 @@ func TestDryRunPrintsSQLThatPsqlRuns(t *testing.T) {
 
 func TestSetupChangesNothingThatDiffers(t *testing.T) {
 	t.Parallel()
-	b := newBox(t)
-	testenv.Exec(t, b["DATABASE_URL"], "CREATE TABLE other (id int)", "CREATE PUBLICATION "+b["OUTBOX_CDC_SLOT"]+" FOR TABLE other")
-	_, stderr := b.run(t, 3, "setup")
-	if !strings.Contains(stderr, "\nhint: ") {
-		t.Errorf("no hint: %s", stderr)
-	}
-	if got := testenv.Query(t, b["DATABASE_URL"], "SELECT tablename::text FROM pg_publication_tables"); len(got) != 1 || got[0] != "other" {
+
+	env := newEnvironment(t)
+	env.exec(t, "CREATE TABLE other (id int)", "CREATE PUBLICATION "+env["OUTBOX_CDC_SLOT"]+" FOR TABLE other")
+
+	_, stderr := env.run(t, 3, "setup")
+	expectContains(t, stderr, "\nhint: ")
+
+	if got := env.query(t, "SELECT tablename::text FROM pg_publication_tables"); !slices.Equal(got, []string{"other"}) {
 		t.Errorf("the publication has %q", got)
 	}
 }
 
 func TestSlotAndPublicationCanBeReplaced(t *testing.T) {
 	t.Parallel()
-	b := newBox(t)
-	b.run(t, 3, "slot", "show")
-	b.run(t, 0, "setup")
-	for _, args := range []string{
-		"slot drop --yes", "publication drop --yes", "publication create", "publication create", "publication show", "slot create",
-		"slot create", "slot show --json",
-	} {
-		b.run(t, 0, strings.Fields(args)...)
+
+	env := newEnvironment(t)
+	env.run(t, 3, "slot", "show")
+	env.run(t, 0, "setup")
+
+	env.run(t, 0, "slot", "drop", "--yes")
+	env.run(t, 0, "publication", "drop", "--yes")
+
+	for _, object := range []string{"publication", "slot"} {
+		for _, want := range []string{"created", "exists"} {
+			stdout, _ := env.run(t, 0, object, "create")
+			expectContains(t, stdout, want)
+		}
+
+		env.run(t, 0, object, "show")
+		env.run(t, 0, object, "show", "--json")
 	}
-	stdout, _ := b.run(t, 0, "status", "--json")
-	if state := document(t, stdout)["state"]; state != "stopped" {
+
+	stdout, _ := env.run(t, 0, "status", "--json")
+	if state := parseJSON(t, stdout)["state"]; state != "stopped" {
 		t.Errorf("state is %v", state)
 	}
 }

@@ -2,7 +2,9 @@ package cli
 
 import (
 	"context"
+	"encoding/base64"
 	"encoding/json"
+	"maps"
 	"unicode/utf8"
 
 	urfave "github.com/urfave/cli/v2"
@@ -11,49 +13,70 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-func (o *options) tailCommand() *urfave.Command {
-	cfg := forwarder.Config{}
-	limit := 0
-	return o.command("tail", "print events as they commit",
-		"Prints each event that is committed from now on as it would be published: a JSON document on one line, with\n"+
-			"subject, headers and body. It reads a slot of its own, and the forwarder does not notice.",
-		func(ctx context.Context) error {
-			if err := o.findTable(ctx); err != nil {
-				return err
-			}
-			cfg.Outbox, cfg.Postgres = o.Outbox, o.postgres
-			var printErr error
-			shown := 0
-			err := forwarder.Tail(ctx, cfg, o.log, func(m *sink.Message) bool {
-				printErr = o.printMessage(m)
-				shown++
-				return printErr == nil && shown != limit
-			})
-			if printErr != nil {
-				return printErr
-			}
-			return err
-		},
-		option(&limit, "limit", "none", "stop after so many events", orNone(between(1, 1<<30))),
-		option(&cfg.Format, "format", "envelope", "envelope, payload or cloudevents", sink.ParseFormat), o.jsonFlag())
+const tailDescription = `Prints each newly committed event as it would be published: one line of JSON with subject, headers
+and body. It uses a temporary slot and does not affect the forwarder.`
+
+type tailCommand struct {
+	limit  int
+	format sink.Format
 }
 
-// printMessage prints one line. A body that is no JSON is a string, and binary data is one in base64.
-func (o *options) printMessage(m *sink.Message) error {
-	document := struct {
-		Subject string            `json:"subject"`
-		Headers map[string]string `json:"headers"`
-		Body    any               `json:"body"`
-	}{m.Subject, map[string]string{}, m.Body()}
-	m.Headers(func(name, value string) bool { document.Headers[name] = value; return true })
-	if json.Valid(m.Body()) {
-		document.Body = json.RawMessage(m.Body())
-	} else if utf8.Valid(m.Body()) {
-		document.Body = string(m.Body())
+func newTailCommand() command {
+	c := &tailCommand{}
+
+	return command{
+		name:        "tail",
+		summary:     "print events as they commit",
+		description: tailDescription,
+		acceptsJSON: true,
+		run:         c.run,
+		flags: []urfave.Flag{
+			valueFlag(&c.limit, "limit", "none", orNone(between(1, 1<<30)), "exit after `N` events"),
+			formatFlag(&c.format),
+		},
 	}
-	line, err := json.Marshal(document)
-	if err != nil {
+}
+
+func (c *tailCommand) run(ctx context.Context, inv *invocation) error {
+	if err := inv.target.qualifyTable(ctx, inv.log); err != nil {
 		return err
 	}
-	return printf(o.stdout, "%s\n", line)
+
+	cfg := forwarder.Config{Outbox: inv.target.outbox, Postgres: inv.target.postgres, Format: c.format}
+
+	var printed int
+	var printErr error
+
+	err := forwarder.Tail(ctx, cfg, inv.log, func(message *sink.Message) (more bool) {
+		printErr = inv.out.printJSONLine(newTailLine(message))
+		printed++
+
+		return printErr == nil && printed != c.limit
+	})
+	if printErr != nil {
+		return printErr
+	}
+
+	return err
+}
+
+type tailLine struct {
+	Subject string            `json:"subject"`
+	Headers map[string]string `json:"headers"`
+	Body    any               `json:"body"`
+}
+
+func newTailLine(message *sink.Message) tailLine {
+	line := tailLine{Subject: message.Subject, Headers: maps.Collect(message.Headers)}
+
+	switch body := message.Body(); {
+	case json.Valid(body):
+		line.Body = json.RawMessage(body)
+	case utf8.Valid(body):
+		line.Body = string(body)
+	default:
+		line.Body = base64.StdEncoding.EncodeToString(body)
+	}
+
+	return line
 }

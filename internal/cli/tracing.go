@@ -3,6 +3,7 @@ package cli
 import (
 	"cmp"
 	"context"
+	"log/slog"
 	"os"
 	"time"
 
@@ -17,31 +18,67 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// startTracing returns a tracer if the variables of OpenTelemetry name a collector, else nil. stop sends the last spans.
-// A collector that is slow or away costs spans, never events.
-func (o *options) startTracing(ctx context.Context) (tracer trace.Tracer, stop func(), err error) {
-	otlp := func(name string) string {
-		return cmp.Or(os.Getenv("OTEL_EXPORTER_OTLP_TRACES_"+name), os.Getenv("OTEL_EXPORTER_OTLP_"+name))
-	}
-	if otlp("ENDPOINT") == "" || os.Getenv("OTEL_SDK_DISABLED") == "true" || os.Getenv("OTEL_TRACES_EXPORTER") == "none" {
+const traceFlushTimeout = 2 * time.Second
+
+// startTracing returns a tracer if the OpenTelemetry environment variables specify a collector, and
+// nil otherwise. stop flushes the remaining spans. A slow or unreachable collector loses spans, but
+// never delays events.
+func startTracing(ctx context.Context, log *slog.Logger) (tracer trace.Tracer, stop func(), err error) {
+	disabled := os.Getenv("OTEL_SDK_DISABLED") == "true" || os.Getenv("OTEL_TRACES_EXPORTER") == "none"
+	if disabled || otlpSetting("ENDPOINT") == "" {
 		return nil, func() {}, nil
 	}
-	if otlp("PROTOCOL") == "grpc" {
-		o.log.Warn("spans are sent by HTTP, not by gRPC", "hint", "export OTEL_EXPORTER_OTLP_ENDPOINT=http://COLLECTOR:4318")
+
+	if otlpSetting("PROTOCOL") == "grpc" {
+		log.Warn("spans are exported over HTTP, not gRPC", "hint", "export OTEL_EXPORTER_OTLP_ENDPOINT=http://COLLECTOR:4318")
 	}
-	otel.SetLogger(logr.FromSlogHandler(o.log.Handler()))
-	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { o.log.Warn("tracing", "error", err.Error()) }))
-	exporter, exporterErr := otlptracehttp.New(ctx)
-	service, serviceErr := resource.New(ctx, resource.WithAttributes(attribute.String("service.name", "outbox-cdc")), resource.WithFromEnv())
-	if err := cmp.Or(exporterErr, serviceErr); err != nil {
+
+	otel.SetLogger(logr.New(messageOnlySink{logr.FromSlogHandler(log.Handler()).GetSink()}))
+	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("tracing", "error", err.Error()) }))
+
+	provider, err := newTracerProvider(ctx)
+	if err != nil {
 		return nil, nil, fault.NewUsage("set up tracing: "+err.Error(), "env | grep ^OTEL_")
 	}
-	provider := sdktrace.NewTracerProvider(sdktrace.WithBatcher(exporter), sdktrace.WithResource(service))
-	return provider.Tracer("outbox-cdc"), func() {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
+
+	stop = func() {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), traceFlushTimeout)
 		defer cancel()
+
 		if err := provider.Shutdown(ctx); err != nil {
 			otel.Handle(err)
 		}
-	}, nil
+	}
+
+	return provider.Tracer("outbox-cdc"), stop, nil
+}
+
+func newTracerProvider(ctx context.Context) (*sdktrace.TracerProvider, error) {
+	exporter, err := otlptracehttp.New(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	defaultName := attribute.String("service.name", "outbox-cdc")
+	service, err := resource.New(ctx, resource.WithAttributes(defaultName), resource.WithFromEnv())
+	if err != nil {
+		return nil, err
+	}
+
+	return sdktrace.NewTracerProvider(sdktrace.WithBatcher(exporter), sdktrace.WithResource(service)), nil
+}
+
+// otlpSetting returns an exporter setting. The variable for traces overrides the general one.
+func otlpSetting(name string) string {
+	return cmp.Or(os.Getenv("OTEL_EXPORTER_OTLP_TRACES_"+name), os.Getenv("OTEL_EXPORTER_OTLP_"+name))
+}
+
+// messageOnlySink drops the details of the SDK's configuration errors. They quote the endpoint or
+// header that could not be parsed, including its credentials.
+type messageOnlySink struct {
+	logr.LogSink
+}
+
+func (s messageOnlySink) Error(_ error, message string, _ ...any) {
+	s.LogSink.Error(nil, "tracing", "error", message, "hint", "env | grep ^OTEL_")
 }

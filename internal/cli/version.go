@@ -6,39 +6,60 @@ import (
 	"fmt"
 	"runtime"
 	"runtime/debug"
-
-	urfave "github.com/urfave/cli/v2"
 )
 
-// version is set at build time: -ldflags "-X github.com/outbox-cdc/outbox-cdc/internal/cli.version=v1.2.3".
+// version is set at build time with
+//
+//	-ldflags "-X github.com/outbox-cdc/outbox-cdc/internal/cli.version=v1.2.3"
 var version = ""
 
-type build struct {
+type buildInfo struct {
 	Version  string `json:"version"`
 	Revision string `json:"revision"`
 	Go       string `json:"go"`
 	Platform string `json:"platform"`
 }
 
-func (b build) String() string {
+func (b buildInfo) String() string {
 	return fmt.Sprintf("%s %s %s %s", b.Version, b.Revision, b.Go, b.Platform)
 }
 
-func buildVersion() build {
-	b := build{Version: version, Revision: "unknown", Go: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH}
-	if info, ok := debug.ReadBuildInfo(); ok {
-		b.Version = cmp.Or(b.Version, info.Main.Version) // of go install
-		for _, s := range info.Settings {
-			if s.Key == "vcs.revision" {
-				b.Revision = s.Value
-			}
-		}
+func newVersionCommand() command {
+	return command{
+		name:        "version",
+		summary:     "print the version",
+		acceptsJSON: true,
+		run:         runVersion,
 	}
-	return b
 }
 
-func (o *options) versionCommand() *urfave.Command {
-	return o.command("version", "print the version", "", func(context.Context) error {
-		return o.print(buildVersion(), "outbox-cdc %s\n", buildVersion())
-	}, o.jsonFlag())
+func runVersion(_ context.Context, inv *invocation) error {
+	build := buildVersion()
+
+	return inv.out.printResult(build, fmt.Sprintf("outbox-cdc %s\n", build))
+}
+
+func buildVersion() buildInfo {
+	build := buildInfo{
+		Version:  version,
+		Revision: "unknown",
+		Go:       runtime.Version(),
+		Platform: runtime.GOOS + "/" + runtime.GOARCH,
+	}
+
+	embedded, ok := debug.ReadBuildInfo()
+	if !ok {
+		return build
+	}
+
+	// A binary built by go install has only its module version.
+	build.Version = cmp.Or(build.Version, embedded.Main.Version)
+
+	for _, setting := range embedded.Settings {
+		if setting.Key == "vcs.revision" {
+			build.Revision = setting.Value
+		}
+	}
+
+	return build
 }

@@ -4,31 +4,53 @@ import (
 	"context"
 	"time"
 
-	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
-func (o *options) waitCommand() *urfave.Command {
-	var timeout time.Duration
-	return o.command("wait", "return when everything committed so far is delivered",
-		"Delivered means that the row has a receipt or a dead letter. Exit code 1 after --timeout, and 3 if there is a gap.",
-		func(ctx context.Context) error {
-			return o.withSQL(ctx, func(conn *pgx.Conn) error {
-				// The receipts suffice. If NATS is reachable, they are also checked against the stream.
-				dialCtx, cancel := context.WithTimeout(ctx, min(timeout, 2*time.Second))
-				defer cancel()
+// optionalDialTimeout bounds the attempt to reach NATS, which wait can do without.
+const optionalDialTimeout = 2 * time.Second
 
-				var stream *jsadmin.Reader
-				if client, err := jsadmin.Dial(dialCtx, o.nats); err == nil {
-					defer client.Close()
-					stream = new(client.Reader(o.Stream))
-				}
+const waitDescription = `A row counts as delivered when it has a receipt or a dead letter.
+Exits with 1 after --timeout, and with 3 if there is a gap.`
 
-				return reconcile.Wait(ctx, conn, stream, o.Outbox, timeout)
-			})
+type waitCommand struct {
+	timeout time.Duration
+}
+
+func newWaitCommand() command {
+	c := &waitCommand{}
+
+	return command{
+		name:        "wait",
+		summary:     "wait until all events committed so far are delivered",
+		description: waitDescription,
+		run:         c.run,
+		flags: []urfave.Flag{
+			valueFlag(&c.timeout, "timeout", "30s", parseDuration, "maximum `DURATION` to wait"),
 		},
-		option(&timeout, "timeout", "30s", "how long to wait", duration))
+	}
+}
+
+func (c *waitCommand) run(ctx context.Context, inv *invocation) error {
+	conns, err := inv.target.connectPostgres(ctx)
+	if err != nil {
+		return err
+	}
+	defer conns.close()
+
+	dialCtx, cancel := context.WithTimeout(ctx, min(c.timeout, optionalDialTimeout))
+	defer cancel()
+
+	// The receipts suffice. If NATS is reachable, they are also checked against the stream.
+	var stream *jsadmin.Reader
+	if nats, err := jsadmin.Dial(dialCtx, inv.target.nats); err == nil {
+		defer nats.Close()
+
+		stream = new(nats.Reader(inv.target.outbox.Stream))
+	}
+
+	return reconcile.Wait(ctx, conns.postgres, stream, inv.target.outbox, c.timeout)
 }

@@ -1,4 +1,8 @@
 // Package devstack runs PostgreSQL and nats-server on 127.0.0.1, for development and tests.
-// Close stops a server and removes a temporary folder. On Linux PostgreSQL also stops when
-// this process is killed. The servers trust every user of this machine.
+//
+// Closing a server stops it and removes its directory if that is temporary. On Linux, PostgreSQL
+// also exits when this process is killed.
+//
+// PostgreSQL requires a random password, because a superuser can run programs as the server's
+// operating system user. NATS accepts every local client.
 package devstack

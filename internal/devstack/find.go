@@ -11,43 +11,72 @@ import (
 	"strconv"
 )
 
-// ErrNoPostgres says that this machine has no PostgreSQL server.
-var ErrNoPostgres = errors.New("found no PostgreSQL server, neither in PATH nor where packages install it")
+// ErrNoPostgres reports that no PostgreSQL server is installed.
+var ErrNoPostgres = errors.New("no PostgreSQL server found in PATH or the standard installation directories")
 
-// findPostgres returns the folder of initdb and postgres, and the major version. It looks into binDir or, if that
-// is empty, into PATH and the folders of the distributions. There it takes the newest version.
-func findPostgres(ctx context.Context, binDir string) (dir string, major int, err error) {
+// packageDirs matches the directories in which Debian, Red Hat and Homebrew install the server.
+var packageDirs = []string{
+	"/usr/lib/postgresql/*/bin",
+	"/usr/pgsql-*/bin",
+	"/opt/homebrew/opt/postgresql@*/bin",
+	"/usr/local/opt/postgresql@*/bin",
+}
+
+var firstNumber = regexp.MustCompile(`\d+`)
+
+// installation is a directory that contains initdb and postgres.
+type installation struct {
+	binDir string
+	major  int
+}
+
+// findPostgres returns the installation in binDir. If binDir is empty, it returns the one in PATH,
+// or else the newest one in packageDirs.
+func findPostgres(ctx context.Context, binDir string) (installation, error) {
 	if binDir != "" {
-		major, err = postgresVersion(ctx, binDir)
-		return binDir, major, err
+		return inspectInstallation(ctx, binDir)
 	}
-	if path, err := exec.LookPath("initdb"); err == nil {
-		if path, err = filepath.EvalSymlinks(path); err == nil {
-			return findPostgres(ctx, filepath.Dir(path))
+
+	if link, err := exec.LookPath("initdb"); err == nil {
+		if initdb, err := filepath.EvalSymlinks(link); err == nil {
+			return inspectInstallation(ctx, filepath.Dir(initdb))
 		}
 	}
-	for _, pattern := range []string{"/usr/lib/postgresql/*/bin", "/usr/pgsql-*/bin", "/opt/homebrew/opt/postgresql@*/bin",
-		"/usr/local/opt/postgresql@*/bin"} {
-		dirs, _ := filepath.Glob(pattern) // the patterns are valid
-		for _, candidate := range dirs {
-			if version, err := postgresVersion(ctx, candidate); err == nil && version > major {
-				dir, major = candidate, version
+
+	var newest installation
+	for _, pattern := range packageDirs {
+		dirs, _ := filepath.Glob(pattern) // Only a malformed pattern fails.
+
+		for _, dir := range dirs {
+			candidate, err := inspectInstallation(ctx, dir)
+			if err == nil && candidate.major > newest.major {
+				newest = candidate
 			}
 		}
 	}
-	if dir == "" {
-		return "", 0, ErrNoPostgres
+
+	if newest.binDir == "" {
+		return installation{}, ErrNoPostgres
 	}
-	return dir, major, nil
+
+	return newest, nil
 }
 
-func postgresVersion(ctx context.Context, dir string) (int, error) {
-	if _, err := os.Stat(filepath.Join(dir, "initdb")); err != nil { // a package of clients may have postgres alone
-		return 0, fmt.Errorf("%w: %w", ErrNoPostgres, err)
+func inspectInstallation(ctx context.Context, binDir string) (installation, error) {
+	// Client packages use the same directories, but have no initdb.
+	if _, err := os.Stat(filepath.Join(binDir, "initdb")); err != nil {
+		return installation{}, fmt.Errorf("%w: %w", ErrNoPostgres, err)
 	}
-	out, err := exec.CommandContext(ctx, filepath.Join(dir, "postgres"), "--version").Output()
+
+	version, err := exec.CommandContext(ctx, filepath.Join(binDir, "postgres"), "--version").Output()
 	if err != nil {
-		return 0, fmt.Errorf("%w: %w", ErrNoPostgres, err)
+		return installation{}, fmt.Errorf("%w: %w", ErrNoPostgres, err)
 	}
-	return strconv.Atoi(string(regexp.MustCompile(`\d+`).Find(out)))
+
+	major, err := strconv.Atoi(string(firstNumber.Find(version)))
+	if err != nil {
+		return installation{}, fmt.Errorf("parse PostgreSQL version: %w", err)
+	}
+
+	return installation{binDir: binDir, major: major}, nil
 }

@@ -4,51 +4,62 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
+	"time"
 
 	"github.com/nats-io/nats-server/v2/server"
 )
 
-// NATS is a nats-server with JetStream inside this process.
+const natsStartTimeout = 10 * time.Second
+
+// NATS is an embedded nats-server with JetStream enabled.
 type NATS struct {
 	server *server.Server
-	home   string
-	remove bool // home at the end
+	dir    *directory
 }
 
-// StartNATS returns when the server takes connections. It keeps its streams in dir or, if that is empty, in a
-// temporary folder. The caller must Close it.
-func StartNATS(ctx context.Context, dir string) (*NATS, error) {
+// StartNATS starts a server and blocks until it accepts connections. Streams are stored in storeDir,
+// or in a temporary directory if storeDir is empty. The caller must close the server.
+func StartNATS(ctx context.Context, storeDir string) (*NATS, error) {
 	port, err := FreePort(ctx)
 	if err != nil {
 		return nil, err
 	}
-	n := &NATS{remove: dir == ""}
-	if n.home, err = makeHome(dir, "outbox-cdc-nats-"); err != nil {
+
+	dir, err := openDirectory(storeDir, "outbox-cdc-nats-")
+	if err != nil {
 		return nil, err
 	}
-	n.server, err = server.NewServer(&server.Options{Host: "127.0.0.1", Port: port, JetStream: true, StoreDir: n.home, NoSigs: true})
+
+	embedded, err := server.NewServer(&server.Options{
+		Host:      loopback,
+		Port:      port,
+		JetStream: true,
+		StoreDir:  dir.path,
+		NoSigs:    true,
+	})
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("create nats-server: %w", err), n.Close())
+		return nil, errors.Join(fmt.Errorf("create nats-server: %w", err), dir.close())
 	}
-	n.server.Start()
-	if !n.server.ReadyForConnections(stopMax) {
-		return nil, errors.Join(fmt.Errorf("nats-server was not ready after %s", stopMax), n.Close())
+
+	n := &NATS{server: embedded, dir: dir}
+
+	embedded.Start()
+	if !embedded.ReadyForConnections(natsStartTimeout) {
+		return nil, errors.Join(fmt.Errorf("nats-server was not ready after %s", natsStartTimeout), n.Close())
 	}
+
 	return n, nil
 }
 
 // URL returns the URL for clients.
-func (n *NATS) URL() string { return n.server.ClientURL() }
+func (n *NATS) URL() string {
+	return n.server.ClientURL()
+}
 
-// Close stops the server and removes a temporary folder.
+// Close stops the server and removes its directory if that is temporary.
 func (n *NATS) Close() error {
-	if n.server != nil {
-		n.server.Shutdown()
-		n.server.WaitForShutdown()
-	}
-	if !n.remove {
-		return nil
-	}
-	return os.RemoveAll(n.home)
+	n.server.Shutdown()
+	n.server.WaitForShutdown()
+
+	return n.dir.close()
 }

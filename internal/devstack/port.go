@@ -9,30 +9,59 @@ import (
 	"sync"
 )
 
-// The system gives ports from 32768 on to outgoing connections. A server that restarts could not have its port back.
-const portLowest, portHighest = 10000, 32767
+const loopback = "127.0.0.1"
 
-// reservations holds a UDP socket for each port that was given out. So no caller gets it again, in any process.
+// Ports are chosen below the ephemeral range. Otherwise an outgoing connection could take the port
+// of a server while that restarts.
+const (
+	minPort = 10000
+	maxPort = 32767
+)
+
+// reservations keeps a UDP socket open on each port that FreePort has returned. The socket acts as
+// a lock across processes, and leaves the TCP port available.
 var reservations sync.Map
 
-// FreePort returns a TCP port of 127.0.0.1 on which nobody listens. It stays reserved until this process ends.
+// FreePort returns an unused TCP port on 127.0.0.1. It stays reserved until this process exits.
 func FreePort(ctx context.Context) (int, error) {
 	for {
-		port := portLowest + rand.IntN(portHighest-portLowest)
-		if reservation, err := new(net.ListenConfig).ListenPacket(ctx, "udp4", Address(port)); err == nil {
-			reservations.Store(port, reservation)
-			// Dial, do not listen: a child process that is just starting could inherit the listener.
-			conn, err := new(net.Dialer).DialContext(ctx, "tcp4", Address(port))
-			if err != nil {
-				return port, ctx.Err()
-			}
-			_ = conn.Close() // nothing was written
-		}
+		port := minPort + rand.IntN(maxPort-minPort)
+		free := reserve(ctx, port) && !hasListener(ctx, port)
+
 		if err := ctx.Err(); err != nil {
 			return 0, fmt.Errorf("choose a port: %w", err)
+		}
+		if free {
+			return port, nil
 		}
 	}
 }
 
+func reserve(ctx context.Context, port int) bool {
+	socket, err := new(net.ListenConfig).ListenPacket(ctx, "udp4", Address(port))
+	if err != nil {
+		return false
+	}
+
+	reservations.Store(port, socket)
+
+	return true
+}
+
+// hasListener probes by dialing, because a child process that is just starting could inherit a
+// listening socket.
+func hasListener(ctx context.Context, port int) bool {
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp4", Address(port))
+	if err != nil {
+		return false
+	}
+
+	_ = conn.Close() // Nothing was written.
+
+	return true
+}
+
 // Address returns "127.0.0.1:port".
-func Address(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(port)) }
+func Address(port int) string {
+	return net.JoinHostPort(loopback, strconv.Itoa(port))
+}

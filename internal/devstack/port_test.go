@@ -2,13 +2,19 @@ package devstack
 
 import "testing"
 
-func TestNoPortIsGivenOutTwice(t *testing.T) {
+func TestNoPortIsReturnedTwice(t *testing.T) {
 	seen := map[int]bool{}
-	for range 600 { // so many random ports almost always have two that are equal
+
+	// Without reservations, 600 random ports would almost certainly collide.
+	for range 600 {
 		port, err := FreePort(t.Context())
-		if err != nil || seen[port] {
-			t.Fatalf("port %d: %v", port, err)
+		if err != nil {
+			t.Fatal(err)
 		}
+		if seen[port] {
+			t.Fatalf("port %d was returned twice", port)
+		}
+
 		seen[port] = true
 	}
 }

@@ -4,10 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/url"
 	"os"
 	"os/exec"
-	"os/user"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -15,208 +15,244 @@ import (
 	"time"
 )
 
-// PostgresOptions say how to run a PostgreSQL. The zero value is a temporary server.
+const (
+	startTimeout = time.Minute
+	stopTimeout  = 10 * time.Second
+	pollInterval = 5 * time.Millisecond
+
+	logTailBytes = 2000
+	superuser    = "postgres"
+)
+
+// Entries of the server's directory.
+const (
+	dataDirName      = "data"
+	logFileName      = "postgres.log"
+	passwordFileName = "password"
+)
+
+// PostgresOptions configures a server. The zero value is a temporary server with a random password.
 type PostgresOptions struct {
-	BinDir   string            // of initdb and postgres; empty: PATH and the usual folders
-	Dir      string            // keeps data and log; empty: a temporary folder, without fsync
-	Settings map[string]string // beside our own
+	// BinDir contains initdb and postgres. By default, PATH and the standard installation
+	// directories are searched.
+	BinDir string
+
+	// Dir stores the data directory, the log and the password, and must not be a symbolic link.
+	// Defaults to a temporary directory, in which case fsync is off.
+	Dir string
+
+	// Settings are server parameters. They override those that this package sets.
+	Settings map[string]string
+
+	// TrustAuth lets every local user connect as any role without a password. It is meant for tests.
+	TrustAuth bool
 }
 
-// StopMode is how PostgreSQL is asked to stop, as with pg_ctl stop -m.
+// StopMode is a shutdown mode, as in pg_ctl stop --mode.
 type StopMode syscall.Signal
 
-// The modes.
 const (
-	StopFast      = StopMode(syscall.SIGINT)
-	StopImmediate = StopMode(syscall.SIGQUIT) // without a checkpoint: the next start recovers
+	// StopFast disconnects clients and writes a checkpoint.
+	StopFast = StopMode(syscall.SIGINT)
+
+	// StopImmediate skips the checkpoint, so the next start runs crash recovery.
+	StopImmediate = StopMode(syscall.SIGQUIT)
 )
 
-const (
-	startMax = time.Minute
-	stopMax  = 10 * time.Second
-	pollTime = 5 * time.Millisecond
-)
-
-// Postgres is a PostgreSQL server. One goroutine at a time may start and stop it.
+// Postgres is a PostgreSQL server. Start, Stop and Close must not be called concurrently.
 type Postgres struct {
-	binDir   string
-	major    int
-	home     string // of the folder data and the log
+	installation
+
+	dir      *directory
 	port     int
-	settings []string // arguments for postgres
-	remove   bool     // home at the end
+	settings map[string]string
+	password string // empty with trust authentication
 	runAs    *syscall.Credential
-	proc     *Process // nil before the first start
+	process  *Process // nil before the first start
 }
 
-// StartPostgres creates the data folder if there is none, and returns when the server takes connections. Without an
-// installed PostgreSQL the error is ErrNoPostgres. The caller must Close the server.
+// StartPostgres creates a cluster if there is none, starts it, and blocks until it accepts
+// connections. It returns [ErrNoPostgres] if PostgreSQL is not installed. The caller must close the
+// server.
 func StartPostgres(ctx context.Context, opts PostgresOptions) (p *Postgres, err error) {
-	p = &Postgres{remove: opts.Dir == ""}
-	if p.binDir, p.major, err = findPostgres(ctx, opts.BinDir); err != nil {
+	p = &Postgres{}
+
+	if p.installation, err = findPostgres(ctx, opts.BinDir); err != nil {
+		return nil, err
+	}
+	if p.runAs, err = serverUser(); err != nil {
 		return nil, err
 	}
 	if p.port, err = FreePort(ctx); err != nil {
 		return nil, err
 	}
-	if p.home, err = makeHome(opts.Dir, "outbox-cdc-pg-"); err != nil {
+	if p.dir, err = openDirectory(opts.Dir, "outbox-cdc-pg-"); err != nil {
 		return nil, err
 	}
-	settings := map[string]string{
-		"listen_addresses": "127.0.0.1", "port": strconv.Itoa(p.port), "unix_socket_directories": "", "wal_level": "logical",
-		"max_wal_senders": "20", "max_replication_slots": "20", "shared_buffers": "32MB", "log_line_prefix": "%m [%p] %q%a ",
-	}
-	if p.remove {
-		settings["fsync"] = "off"
-	}
-	for _, some := range []map[string]string{settings, opts.Settings} { // the last one wins
-		for name, value := range some {
-			p.settings = append(p.settings, "-c", name+"="+value)
-		}
-	}
-	if err = p.dropRoot(); err == nil {
-		err = p.initialize(ctx)
-	}
-	if err == nil {
-		err = p.Start(ctx)
-	}
-	if err != nil {
+
+	p.settings = p.defaultSettings()
+	maps.Copy(p.settings, opts.Settings)
+
+	if err := p.initialize(ctx, opts.TrustAuth); err != nil {
 		return nil, errors.Join(err, p.Close())
 	}
+	if err := p.Start(ctx); err != nil {
+		return nil, errors.Join(err, p.Close())
+	}
+
 	return p, nil
 }
 
-// makeHome creates the folder of a server that everybody can reach: a temporary one if dir is empty.
-func makeHome(dir, temporary string) (home string, err error) {
-	if dir == "" {
-		if dir, err = os.MkdirTemp("", temporary); err != nil {
-			return "", fmt.Errorf("create folder: %w", err)
-		}
+func (p *Postgres) defaultSettings() map[string]string {
+	settings := map[string]string{
+		"listen_addresses":        loopback,
+		"port":                    strconv.Itoa(p.port),
+		"unix_socket_directories": "",
+		"wal_level":               "logical",
+		"max_wal_senders":         "20",
+		"max_replication_slots":   "20",
+		"shared_buffers":          "32MB",
+		"log_line_prefix":         "%m [%p] %q%a ",
 	}
-	if home, err = filepath.Abs(dir); err == nil {
-		err = os.MkdirAll(home, 0o755)
+	if p.dir.temporary {
+		settings["fsync"] = "off"
 	}
-	if err != nil {
-		return "", fmt.Errorf("create folder: %w", err)
-	}
-	return home, nil
+
+	return settings
 }
 
-// dropRoot lets the user postgres run the server if we are root: PostgreSQL refuses to run as root.
-func (p *Postgres) dropRoot() error {
-	if os.Geteuid() != 0 {
-		return nil
-	}
-	account, err := user.Lookup("postgres")
-	if err != nil {
-		return fmt.Errorf("PostgreSQL does not run as root: %w", err)
-	}
-	uid, uidErr := strconv.Atoi(account.Uid)
-	gid, gidErr := strconv.Atoi(account.Gid)
-	p.runAs = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
-	return errors.Join(uidErr, gidErr, os.Chown(p.home, uid, gid))
-}
-
-func (p *Postgres) initialize(ctx context.Context) error {
-	if _, err := os.Stat(p.DataDir()); !errors.Is(err, os.ErrNotExist) {
-		return err
-	}
-	initdb := p.Command(ctx, "initdb", "-D", p.DataDir(), "-A", "trust", "-U", "postgres", "--no-sync", "-E", "UTF8", "--locale=C")
-	if out, err := initdb.CombinedOutput(); err != nil {
-		return fmt.Errorf("run initdb: %w: %s", err, out)
-	}
-	return nil
-}
-
-// Command returns a program of this PostgreSQL that runs as the server's user.
+// Command returns a command that runs a program of this installation as the server's user. It does
+// not inherit the caller's PG* variables.
 func (p *Postgres) Command(ctx context.Context, name string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, filepath.Join(p.binDir, name), args...)
-	cmd.Dir, cmd.Env = p.home, []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C", "TZ=UTC"} // without the user's PG* variables
+	cmd.Dir = p.dir.path
+	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C", "TZ=UTC"}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: p.runAs}
+
 	return cmd
 }
 
-// URL returns the URL of a database for the superuser.
+// URL returns the superuser's connection URL for a database, including the password.
 func (p *Postgres) URL(database string) string {
-	return fmt.Sprintf("postgres://postgres@%s/%s?sslmode=disable", Address(p.port), url.PathEscape(database))
+	credentials := url.User(superuser)
+	if p.password != "" {
+		credentials = url.UserPassword(superuser, p.password)
+	}
+
+	return fmt.Sprintf("postgres://%s@%s/%s?sslmode=disable", credentials, Address(p.port), url.PathEscape(database))
 }
 
-// Major is the major version.
-func (p *Postgres) Major() int { return p.major }
+// Major returns the server's major version.
+func (p *Postgres) Major() int {
+	return p.major
+}
 
-// DataDir is the data folder.
-func (p *Postgres) DataDir() string { return filepath.Join(p.home, "data") }
+// DataDir returns the path of the data directory.
+func (p *Postgres) DataDir() string {
+	return filepath.Join(p.dir.path, dataDirName)
+}
 
-// Start starts a stopped server on the same port, and returns when it takes connections.
+// Start starts a stopped server on the same port, and blocks until it accepts connections.
 func (p *Postgres) Start(ctx context.Context) error {
-	log, err := os.OpenFile(filepath.Join(p.home, "postgres.log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
+	log, err := p.dir.root.OpenFile(logFileName, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
 		return fmt.Errorf("open log: %w", err)
 	}
-	defer func() { _ = log.Close() }() // the server has its own descriptor
-	cmd := p.Command(context.WithoutCancel(ctx), "postgres", append([]string{"-D", p.DataDir()}, p.settings...)...)
-	cmd.Stdout, cmd.Stderr = log, log
-	if p.proc, err = StartProcess(cmd); err != nil {
+	defer func() { _ = log.Close() }() // The server has its own descriptor.
+
+	args := []string{"-D", p.DataDir()}
+	for name, value := range p.settings {
+		args = append(args, "-c", name+"="+value)
+	}
+
+	cmd := p.Command(context.WithoutCancel(ctx), "postgres", args...)
+	cmd.Stdout = log
+	cmd.Stderr = log
+
+	if p.process, err = StartProcess(cmd); err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, startMax)
+
+	return p.waitUntilReady(ctx)
+}
+
+func (p *Postgres) waitUntilReady(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
+
 	for !p.ready() {
 		select {
-		case <-time.After(pollTime):
-		case <-p.proc.Done():
-			return fmt.Errorf("PostgreSQL ended with exit code %d: %s", p.proc.ExitCode(), p.LogEnd())
+		case <-time.After(pollInterval):
+		case <-p.process.Done():
+			return fmt.Errorf("PostgreSQL exited with code %d: %s", p.process.ExitCode(), p.LogTail())
 		case <-ctx.Done():
-			return fmt.Errorf("start PostgreSQL: %w: %s", ctx.Err(), p.LogEnd())
+			return fmt.Errorf("start PostgreSQL: %w: %s", ctx.Err(), p.LogTail())
 		}
 	}
+
 	return nil
 }
 
-// ready reads postmaster.pid, as pg_ctl does.
+// ready reads the server's status from postmaster.pid, as pg_ctl does.
 func (p *Postgres) ready() bool {
-	raw, err := os.ReadFile(filepath.Join(p.DataDir(), "postmaster.pid"))
-	lines := strings.Split(string(raw), "\n")
-	if err != nil || len(lines) < 8 || lines[0] != strconv.Itoa(p.proc.PID()) {
+	// The layout is defined in PostgreSQL's pidfile.h.
+	const (
+		pidLine    = 0
+		statusLine = 7
+	)
+
+	content, err := p.dir.root.ReadFile(filepath.Join(dataDirName, "postmaster.pid"))
+	if err != nil {
 		return false
 	}
-	status := strings.TrimSpace(lines[7])
+
+	// The file may be incomplete, or left over from a crash.
+	lines := strings.Split(string(content), "\n")
+	if len(lines) <= statusLine || lines[pidLine] != strconv.Itoa(p.process.PID()) {
+		return false
+	}
+
+	status := strings.TrimSpace(lines[statusLine])
+
 	return status == "ready" || status == "standby"
 }
 
-// LogEnd returns the newest lines of the log.
-func (p *Postgres) LogEnd() string {
-	raw, _ := os.ReadFile(filepath.Join(p.home, "postgres.log")) // it helps to explain another error
-	return string(raw[max(0, len(raw)-2000):])
+// LogTail returns the end of the server log, or an empty string if the log is unreadable.
+func (p *Postgres) LogTail() string {
+	log, _ := p.dir.root.ReadFile(logFileName)
+
+	return string(log[max(0, len(log)-logTailBytes):])
 }
 
-// Stop stops the server and waits for its end. A stopped server stays stopped.
+// Stop shuts the server down and waits for it to exit. Stopping a stopped server is not an error.
 func (p *Postgres) Stop(ctx context.Context, mode StopMode) error {
-	if p.proc == nil {
+	if p.process == nil {
 		return nil
 	}
-	if err := p.proc.Signal(syscall.Signal(mode)); err != nil {
+
+	if err := p.process.Signal(syscall.Signal(mode)); err != nil {
 		return err
 	}
+
 	select {
-	case <-p.proc.Done():
+	case <-p.process.Done():
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("stop PostgreSQL: %w", ctx.Err())
 	}
 }
 
-// Close stops the server, if need be by force, and removes a temporary folder.
+// Close stops the server, killing it after 10 seconds, and removes its directory if that is
+// temporary.
 func (p *Postgres) Close() error {
-	ctx, cancel := context.WithTimeout(context.Background(), stopMax)
+	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
-	if p.Stop(ctx, StopFast) != nil {
-		if err := p.proc.Kill(); err != nil {
+
+	if err := p.Stop(ctx, StopFast); err != nil {
+		if err := p.process.Kill(); err != nil {
 			return err
 		}
 	}
-	if !p.remove {
-		return nil
-	}
-	return os.RemoveAll(p.home)
+
+	return p.dir.close()
 }

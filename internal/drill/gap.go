@@ -9,7 +9,6 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 const (
@@ -33,50 +32,51 @@ const (
 func skipEvents(ctx context.Context, d *drill) (string, error) {
 	// An interrupted drill must finish the repair, or it would report its own fault as a loss.
 	ctx = context.WithoutCancel(ctx)
-	before := d.seen().judge
+	before := d.recorder.progress()
 
-	d.standby().kill()
-	d.leader.Load().kill()
-	pause(ctx, time.Second)
-	await(ctx, func() bool { return d.written.Load() > d.seen().judge.last })
+	d.nodes.standby().kill()
+	d.nodes.leader().kill()
 
-	lastSkipped, err := d.advanceSlot(ctx)
+	// Let undelivered events accumulate.
+	sleep(ctx, time.Second)
+	waitUntil(ctx, func() bool { return d.written.Load() > d.recorder.progress().highest })
+
+	lastSkipped, err := d.sandbox.advanceSlot(ctx)
 	if err != nil {
 		return "", fmt.Errorf("advance slot: %w", err)
 	}
+
 	moved := time.Now()
 
-	d.mu.Lock()
-	d.judge.excuse(lastSkipped)
-	d.mu.Unlock()
-
-	d.gapFound.Store(false)
-	if err := d.repairForwarders(); err != nil {
+	d.recorder.allowLate(lastSkipped)
+	d.nodes.gapFound.Store(false)
+	if err := d.nodes.repair(); err != nil {
 		return "", err
 	}
 
-	// The judge misses the skipped events only once a later event has arrived.
-	noticed := func() bool { return d.gapFound.Load() && d.seen().judge.last > lastSkipped }
-	if !await(ctx, noticed) {
+	// The checker misses the skipped events only once a later event has arrived.
+	noticed := func() bool { return d.nodes.gapFound.Load() && d.recorder.progress().highest > lastSkipped }
+	if !waitUntil(ctx, noticed) {
 		return "no forwarder reports the gap and resumes delivery", nil
 	}
-	alert := fmt.Sprintf("+%.1f s %s reports the gap", time.Since(moved).Seconds(), d.leader.Load().name)
+
+	alert := fmt.Sprintf("+%.1f s %s reports the gap", time.Since(moved).Seconds(), d.nodes.leader().name)
 
 	if err := d.runRecover(); err != nil {
 		return fmt.Sprintf("%s; %s", alert, err), nil
 	}
-	await(ctx, func() bool { return !d.seen().judge.excused.contains(lastSkipped) })
+	waitUntil(ctx, func() bool { return !d.recorder.progress().skipped.contains(lastSkipped) })
 
-	repaired := d.seen().judge.repaired - before.repaired
+	repaired := d.recorder.progress().repaired - before.repaired
 	return fmt.Sprintf("%s; +%.1f s recover has repaired %d events", alert, time.Since(moved).Seconds(), repaired), nil
 }
 
 // advanceSlot moves the slot past every committed event, and returns the number of the last one.
-func (d *drill) advanceSlot(ctx context.Context) (lastSkipped int64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, deliveryMax)
+func (s *sandbox) advanceSlot(ctx context.Context) (lastSkipped int64, err error) {
+	ctx, cancel := context.WithTimeout(ctx, waitTimeout)
 	defer cancel()
 
-	conn, err := pg.Connect(ctx, d.Postgres, d.name)
+	conn, err := s.connect(ctx)
 	if err != nil {
 		return 0, err
 	}
@@ -85,37 +85,35 @@ func (d *drill) advanceSlot(ctx context.Context) (lastSkipped int64, err error) 
 	// The lock pauses the writer, so that the number and the LSN describe the same moment.
 	var targetLSN string
 	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		if _, err := tx.Exec(ctx, fmt.Sprintf(lockOutboxSQL, d.name)); err != nil {
+		if _, err := tx.Exec(ctx, s.sql(lockOutboxSQL)); err != nil {
 			return err
 		}
-		return tx.QueryRow(ctx, fmt.Sprintf(lastEventSQL, d.name)).Scan(&lastSkipped, &targetLSN)
+		return tx.QueryRow(ctx, s.sql(lastEventSQL)).Scan(&lastSkipped, &targetLSN)
 	})
 	if err != nil {
 		return 0, err
 	}
 
-	if _, err := conn.Exec(ctx, terminateWalsenderSQL, d.name); err != nil {
+	if _, err := conn.Exec(ctx, terminateWalsenderSQL, s.name); err != nil {
 		return 0, err
 	}
 
-	_, err = conn.Exec(ctx, advanceSlotSQL, d.name, targetLSN)
+	_, err = conn.Exec(ctx, advanceSlotSQL, s.name, targetLSN)
 	return lastSkipped, err
 }
 
 func (d *drill) runRecover() error {
-	command, err := d.command("recover")
-	if err != nil {
-		return err
-	}
-
 	var stderr strings.Builder
+
+	command := d.command("recover")
 	command.Stderr = &stderr
+
 	process, err := devstack.StartProcess(command)
 	if err != nil {
 		return err
 	}
 
-	timeout := time.AfterFunc(deliveryMax, func() { _ = process.Kill() })
+	timeout := time.AfterFunc(waitTimeout, func() { _ = process.Kill() })
 	defer timeout.Stop()
 
 	if code := process.ExitCode(); code != 0 {

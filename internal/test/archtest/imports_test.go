@@ -35,9 +35,9 @@ var allowed = map[string]string{
 		"internal/fault internal/jsadmin internal/outboxtable internal/pg internal/progress internal/receipt",
 	"internal/prune":   "decode internal/check internal/config internal/outboxtable internal/progress internal/receipt internal/reconcile",
 	"internal/receipt": "decode sink internal/config internal/jsadmin internal/fault",
-	"internal/drill":   "internal/pg internal/config decode replication sink internal/jsadmin internal/devstack internal/dial internal/fault internal/setup",
-	"internal/cli": "internal/pg internal/dial internal/config decode replication sink internal/jsadmin migrations internal/devstack internal/dial internal/drill internal/fault internal/forwarder " +
-		"internal/catalog internal/check internal/setup internal/status internal/redact internal/deadletter internal/prune internal/receipt internal/reconcile internal/web",
+	"internal/drill":   "internal/pg internal/config decode sink internal/jsadmin internal/devstack internal/drill/proxy internal/fault internal/forwarder internal/setup",
+	"internal/cli": "internal/pg internal/config decode sink internal/jsadmin migrations internal/devstack internal/drill/proxy internal/drill internal/fault internal/forwarder " +
+		"internal/catalog internal/check internal/setup internal/status internal/deadletter internal/prune internal/receipt internal/reconcile internal/web",
 	"": "internal/cli",
 
 	// For programs of others.
@@ -49,7 +49,7 @@ var allowed = map[string]string{
 
 	// For tests.
 	"internal/test/outboxtest": "decode migrations sink internal/config internal/jsadmin internal/pg internal/receipt internal/test/testenv",
-	"internal/test/testenv":    "internal/devstack internal/dial",
+	"internal/test/testenv":    "internal/devstack internal/drill/proxy",
 	"internal/test/setuptest":  "decode internal/check internal/config internal/pg internal/setup internal/test/testenv",
 	"internal/test/decodetest": "decode",
 }

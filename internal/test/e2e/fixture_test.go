@@ -255,11 +255,11 @@ func (o *outbox) expectCommitOrder() {
 	o.expectEachRowInOrder(messages)
 }
 
-// expectEachRowInOrder checks that the messages are the rows of the table. The drill's judge follows the versions of
+// expectEachRowInOrder checks that the messages are the rows of the table. The drill's checker follows the versions of
 // each aggregate.
 func (o *outbox) expectEachRowInOrder(messages []testenv.Message) {
 	o.tb.Helper()
-	judges := map[string]*drill.Judge{}
+	checkers := map[string]*drill.Checker{}
 	for _, m := range messages {
 		var event struct {
 			AggregateID      string `json:"aggregateId"`
@@ -268,13 +268,13 @@ func (o *outbox) expectEachRowInOrder(messages []testenv.Message) {
 		if err := json.Unmarshal(m.Data, &event); err != nil {
 			o.tb.Fatalf("message %d: %v", m.Sequence, err)
 		}
-		if judges[event.AggregateID] == nil {
-			judges[event.AggregateID] = new(drill.NewJudge())
+		if checkers[event.AggregateID] == nil {
+			checkers[event.AggregateID] = drill.NewChecker()
 		}
-		judges[event.AggregateID].Arrive(event.AggregateVersion)
+		checkers[event.AggregateID].Add(event.AggregateVersion)
 	}
-	for aggregate, judge := range judges {
-		if found := judge.Findings(0); found != (drill.Findings{}) {
+	for aggregate, checker := range checkers {
+		if found := checker.Findings(0); found != (drill.Findings{}) {
 			o.tb.Errorf("aggregate %s: %s", aggregate, found)
 		}
 	}

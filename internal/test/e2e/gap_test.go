@@ -189,7 +189,7 @@ func TestMisconfiguredForwarderNeverConsumesTheSlot(t *testing.T) {
 	server.Reload(t)
 	f := misconfigured.start()
 	testenv.Eventually(t, 2*testenv.Deadline, func() error {
-		if !strings.Contains(server.LogEnd(), "replication connection authorized") {
+		if !strings.Contains(server.LogTail(), "replication connection authorized") {
 			return errors.New("the forwarder has not opened a replication connection")
 		}
 		return nil

@@ -44,7 +44,7 @@ func NewPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 	c := startPostgres(tb, opts)
 	tb.Cleanup(func() {
 		if tb.Failed() {
-			tb.Logf("end of the PostgreSQL log:\n%s", c.LogEnd())
+			tb.Logf("end of the PostgreSQL log:\n%s", c.LogTail())
 		}
 		if err := c.Close(); err != nil {
 			tb.Error(err)
@@ -56,6 +56,7 @@ func NewPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 func startPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 	tb.Helper()
 	opts.BinDir = os.Getenv(BinDirEnv)
+	opts.TrustAuth = true
 	server, err := devstack.StartPostgres(Context(tb, 2*Deadline), opts)
 	if err != nil {
 		tb.Fatal(err)

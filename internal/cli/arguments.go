@@ -1,0 +1,183 @@
+package cli
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+)
+
+// urfave/cli v2 accepts a flag only between its command and the first positional argument. This file
+// lifts both restrictions, and turns the parser's errors into a message and a hint.
+
+// moveCommonFlags moves common flags that precede a command name to after it.
+func moveCommonFlags(app *urfave.App, args []string) []string {
+	var names, flags []string
+
+	common := commonFlags()
+	commands := app.Commands
+	rest := args[1:]
+
+	for len(rest) > 0 && len(commands) > 0 {
+		if cmd := findCommand(commands, rest[0]); cmd != nil {
+			names = append(names, cmd.Name)
+			commands = cmd.Subcommands
+			rest = rest[1:]
+
+			continue
+		}
+
+		name, _, hasValue := splitFlag(rest[0])
+		if !isFlag(rest[0]) || findFlag(common, name) == nil {
+			break
+		}
+
+		// Every common flag takes a value.
+		length := min(2, len(rest))
+		if hasValue {
+			length = 1
+		}
+
+		flags = append(flags, rest[:length]...)
+		rest = rest[length:]
+	}
+
+	return slices.Concat(args[:1], names, flags, rest)
+}
+
+// readArguments returns the positional arguments, and sets the flags that follow them.
+func readArguments(c *urfave.Context) ([]string, error) {
+	var positional []string
+
+	for rest := c.Args().Slice(); len(rest) > 0; {
+		argument := rest[0]
+		rest = rest[1:]
+
+		if !isFlag(argument) {
+			if containsCredentials(argument) {
+				return nil, commandUsageError(c, "invalid argument: "+errCredentials.Error())
+			}
+
+			positional = append(positional, argument)
+
+			continue
+		}
+
+		name, text, hasValue := splitFlag(argument)
+
+		switch flag := findFlag(c.Command.Flags, name); {
+		case flag == nil:
+			return nil, unknownFlag(c, name)
+		case hasValue:
+		case !flag.TakesValue():
+			text = "true"
+		case len(rest) == 0:
+			return nil, commandUsageError(c, "flag needs an argument: --"+name)
+		default:
+			text = rest[0]
+			rest = rest[1:]
+		}
+
+		if err := c.Set(name, text); err != nil {
+			return nil, invalidValue(c, "--"+name, err)
+		}
+	}
+
+	return positional, nil
+}
+
+func isFlag(argument string) bool {
+	return strings.HasPrefix(argument, "-")
+}
+
+func splitFlag(argument string) (name, value string, hasValue bool) {
+	return strings.Cut(strings.TrimLeft(argument, "-"), "=")
+}
+
+func findCommand(commands []*urfave.Command, name string) *urfave.Command {
+	for _, cmd := range commands {
+		if cmd.Name == name {
+			return cmd
+		}
+	}
+
+	return nil
+}
+
+// unknownCommand is the action of the program and of each group. It runs if no subcommand matched.
+func unknownCommand(c *urfave.Context) error {
+	word := c.Args().First()
+	if word == "" {
+		return commandUsageError(c, "no command given")
+	}
+
+	message := fmt.Sprintf("unknown command %q", displayName(word))
+	if suggestion := suggestCommand(c.Command.Subcommands, word); suggestion != "" {
+		return fault.NewUsage(message, c.Command.HelpName+" "+suggestion)
+	}
+
+	return commandUsageError(c, message)
+}
+
+func suggestCommand(commands []*urfave.Command, word string) string {
+	// Prefixes come first, because by similarity "stat" would be taken for start.
+	for _, cmd := range commands {
+		if strings.HasPrefix(cmd.Name, word) {
+			return cmd.Name
+		}
+	}
+
+	// SuggestCommand returns `Did you mean "name"?`, however distant the name is.
+	_, nearest, _ := strings.Cut(urfave.SuggestCommand(commands, word), `"`)
+	if !strings.HasPrefix(nearest, word[:1]) {
+		return ""
+	}
+
+	return strings.TrimRight(nearest, `"?`)
+}
+
+// usageError rewords an error of package flag. Those errors have no types, and may quote a value.
+func usageError(c *urfave.Context, err error, _ bool) error {
+	for _, flag := range c.Command.Flags {
+		if err := parseError(flag); err != nil {
+			return invalidValue(c, "--"+flagName(flag), err)
+		}
+	}
+
+	if name, ok := strings.CutPrefix(err.Error(), "flag provided but not defined: -"); ok {
+		return unknownFlag(c, name)
+	}
+	if containsCredentials(err.Error()) {
+		return invalidValue(c, "a flag", errCredentials)
+	}
+
+	return commandUsageError(c, strings.ReplaceAll(err.Error(), " -", " --"))
+}
+
+func unknownFlag(c *urfave.Context, name string) error {
+	message := "unknown flag --" + displayName(name)
+
+	nearest := urfave.SuggestFlag(c.Command.Flags, name, true)
+	beginsAlike := strings.HasPrefix(nearest, "--"+name[:min(2, len(name))])
+
+	switch {
+	case beginsAlike:
+		return fault.NewUsage(message, "did you mean "+nearest+"?")
+	case len(c.Command.Subcommands) > 0:
+		return fault.NewUsage(message, "put flags after the command name")
+	default:
+		return commandUsageError(c, message)
+	}
+}
+
+func invalidValue(c *urfave.Context, setting string, err error) error {
+	return commandUsageError(c, fmt.Sprintf("invalid value for %s: %v", setting, err))
+}
+
+// commandUsageError returns a usage error that refers to the help of the current command.
+func commandUsageError(c *urfave.Context, message string) error {
+	return fault.NewUsage(message, c.Command.HelpName+" --help")
+}

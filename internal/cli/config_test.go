@@ -1,0 +1,53 @@
+package cli_test
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestFlagBeatsEnvironmentBeatsFile(t *testing.T) {
+	t.Parallel()
+
+	env := environment{
+		"OUTBOX_CDC_CONFIG": tempFile(t, "table: public.from_file\nmax-in-flight: 5\n"),
+		"OUTBOX_CDC_TABLE":  "",
+	}
+	sql, _ := env.run(t, 0, "migrate", "sql")
+	expectContains(t, sql, "from_file")
+
+	env["OUTBOX_CDC_TABLE"] = "from_env"
+	sql, _ = env.run(t, 0, "migrate", "sql")
+	expectContains(t, sql, "from_env")
+
+	sql, _ = env.run(t, 0, "migrate", "sql", "--table", "from_flag")
+	expectContains(t, sql, "from_flag")
+
+	sql, _ = env.run(t, 0, "--table", "before_command", "migrate", "sql")
+	expectContains(t, sql, "before_command")
+}
+
+func TestNoCommandIgnoresCommandLineOnlyFlags(t *testing.T) {
+	t.Parallel()
+
+	walkHelp(t, "", func(command, help string) {
+		if len(listedCommands(help)) > 0 {
+			return
+		}
+
+		args := strings.Fields(command)
+
+		for _, flag := range []string{"dry-run", "yes", "all", "accept"} {
+			variable := "OUTBOX_CDC_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+			_, stderr := environment{variable: "true"}.run(t, 2, args...)
+			expectContains(t, stderr, variable)
+
+			_, stderr = environment{"OUTBOX_CDC_CONFIG": tempFile(t, flag+": true")}.run(t, 2, args...)
+			expectContains(t, stderr, ":1: --"+flag)
+
+			if documented := strings.Contains(help, "\n  --"+flag+" "); !documented {
+				_, stderr = environment{}.run(t, 2, append(args, "--"+flag)...)
+				expectContains(t, stderr, "unknown flag --"+flag)
+			}
+		}
+	})
+}

@@ -1,0 +1,104 @@
+package cli
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"sync/atomic"
+
+	"golang.org/x/term"
+)
+
+// console writes results to standard output, and logs and errors to standard error.
+type console struct {
+	stdout io.Writer
+	stderr io.Writer
+
+	// These fields store --json, --log-format and --log-level.
+	json      bool
+	logFormat string
+	logLevel  string
+
+	// loggedJSON is set by the first JSON log line. Standard error then stays JSON to the end.
+	loggedJSON atomic.Bool
+}
+
+// printResult prints document if --json was given, and text otherwise.
+func (c *console) printResult(document any, text string) error {
+	if !c.json {
+		return c.printRaw(printableLines(text))
+	}
+
+	encoder := json.NewEncoder(c.stdout)
+	encoder.SetEscapeHTML(false)
+	encoder.SetIndent("", "  ")
+
+	if err := encoder.Encode(document); err != nil {
+		return fmt.Errorf("write JSON: %w", err)
+	}
+
+	return nil
+}
+
+// printOutcome prints what happened to one object, as in "slot outbox: created".
+func (c *console) printOutcome(kind, name, result string) error {
+	document := map[string]string{"kind": kind, "name": name, "result": result}
+
+	return c.printResult(document, fmt.Sprintf("%s %s: %s\n", kind, name, result))
+}
+
+// printJSONLine prints one document of a stream.
+func (c *console) printJSONLine(document any) error {
+	if err := json.NewEncoder(c.stdout).Encode(document); err != nil {
+		return fmt.Errorf("write JSON: %w", err)
+	}
+
+	return nil
+}
+
+// printRaw prints text without escaping control characters.
+func (c *console) printRaw(text string) error {
+	if _, err := io.WriteString(c.stdout, text); err != nil {
+		return fmt.Errorf("write output: %w", err)
+	}
+
+	return nil
+}
+
+// printProblem writes a problem and its hint to standard error, in the format of the preceding logs.
+func (c *console) printProblem(label, message, hint string) {
+	if c.logFormat == "json" || c.loggedJSON.Load() {
+		slog.New(slog.NewJSONHandler(c.stderr, nil)).Error("outbox-cdc", "error", message, "hint", hint)
+		return
+	}
+
+	// There is nowhere left to report a failure to write.
+	_, _ = fmt.Fprintf(c.stderr, "%s: %s\nhint: %s\n", label, printableLines(message), printableLines(hint))
+}
+
+func (c *console) newLogger() *slog.Logger {
+	var level slog.Level
+	_ = level.UnmarshalText([]byte(c.logLevel)) // The flag accepts only valid names.
+
+	options := &slog.HandlerOptions{Level: level}
+
+	defaultsToText := c.logFormat == "" && term.IsTerminal(int(os.Stderr.Fd()))
+	if c.logFormat == "text" || defaultsToText {
+		return slog.New(slog.NewTextHandler(c.stderr, options))
+	}
+
+	return slog.New(slog.NewJSONHandler(jsonLogWriter{c}, options))
+}
+
+// jsonLogWriter writes to standard error and records that it did.
+type jsonLogWriter struct {
+	console *console
+}
+
+func (w jsonLogWriter) Write(line []byte) (int, error) {
+	w.console.loggedJSON.Store(true)
+
+	return w.console.stderr.Write(line)
+}

@@ -1,0 +1,82 @@
+package cli
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+)
+
+func formatTime(t time.Time) string {
+	return t.UTC().Format(time.RFC3339)
+}
+
+func textOr[T any](v *T, fallback string) string {
+	if v == nil {
+		return fallback
+	}
+
+	return fmt.Sprint(*v)
+}
+
+func bytesOr[N int64 | uint64](n *N, fallback string) string {
+	if n == nil {
+		return fallback
+	}
+
+	return humanize.IBytes(uint64(max(*n, 0)))
+}
+
+func listOrNone(list []string) string {
+	if len(list) == 0 {
+		return "none"
+	}
+
+	return strings.Join(list, ", ")
+}
+
+// printable escapes the characters with which a row's value could control a terminal or forge a
+// line of output. Invalid UTF-8 becomes the replacement character.
+func printable(value string) string {
+	return escapeControls(value, "")
+}
+
+// printableLines is printable for text that is already laid out.
+func printableLines(text string) string {
+	return escapeControls(text, "\n\t")
+}
+
+func escapeControls(text, except string) string {
+	var escaped strings.Builder
+
+	for _, r := range text {
+		if strconv.IsGraphic(r) || strings.ContainsRune(except, r) {
+			escaped.WriteRune(r)
+		} else {
+			escaped.WriteString(strings.Trim(strconv.QuoteRune(r), "'"))
+		}
+	}
+
+	return escaped.String()
+}
+
+// fieldList lays out labeled values, one per line, and escapes control characters in them.
+type fieldList struct {
+	indent     string
+	labelWidth int
+	text       strings.Builder
+}
+
+func (l *fieldList) add(label, value string) {
+	fmt.Fprintf(&l.text, "%s%-*s %s\n", l.indent, l.labelWidth, label, printable(value))
+}
+
+func (l *fieldList) addf(label, format string, args ...any) {
+	l.add(label, fmt.Sprintf(format, args...))
+}
+
+func (l *fieldList) String() string {
+	return l.text.String()
+}

@@ -1,0 +1,146 @@
+package drill
+
+import (
+	"encoding/json"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/drill/proxy"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+)
+
+// The hidden flags of the start command through which a forwarder gets the sockets of its proxies.
+const (
+	PostgresProxyFlag = "drill-postgres-proxy"
+	NATSProxyFlag     = "drill-nats-proxy"
+)
+
+// killed is the state of a node whose process the drill has killed.
+const killed forwarder.State = "killed"
+
+// node is a forwarder process and the proxies through which it reaches the servers.
+type node struct {
+	name     string
+	pair     *pair
+	postgres *proxy.Proxy
+	nats     *proxy.Proxy
+	process  *devstack.Process
+	status   atomic.Pointer[nodeStatus]
+}
+
+// nodeStatus is the last state that a forwarder logged.
+type nodeStatus struct {
+	state  forwarder.State
+	reason string
+}
+
+// open starts the proxies and the process. The node must be closed even if open fails.
+func (n *node) open(socketDir string) (err error) {
+	if n.postgres, err = proxy.ListenUnix(filepath.Join(socketDir, n.name+"-pg")); err != nil {
+		return err
+	}
+	if n.nats, err = proxy.ListenUnix(filepath.Join(socketDir, n.name+"-nats")); err != nil {
+		return err
+	}
+
+	return n.start()
+}
+
+func (n *node) start() (err error) {
+	command := n.pair.newCommand()
+	command.Args = append(command.Args,
+		"--"+PostgresProxyFlag, n.postgres.Address(),
+		"--"+NATSProxyFlag, n.nats.Address(),
+	)
+	command.Stderr = &devstack.LineWriter{Each: n.readLogLine}
+
+	n.status.Store(&nodeStatus{state: forwarder.Connecting})
+	n.process, err = devstack.StartProcess(command)
+
+	return err
+}
+
+func (n *node) readLogLine(line string) {
+	var record struct {
+		Message string `json:"msg"`
+		Reason  string `json:"reason"`
+	}
+	if err := json.Unmarshal([]byte(line), &record); err != nil {
+		return
+	}
+
+	if record.Message == "gap found" {
+		n.pair.gapFound.Store(true)
+	}
+
+	// A state change is logged with the new state as its message.
+	state := forwarder.State(record.Message)
+	if state == forwarder.Streaming {
+		n.pair.lastLeader.Store(n)
+	}
+	if slices.Contains(forwarder.States(), state) {
+		n.status.Store(&nodeStatus{state: state, reason: record.Reason})
+	}
+}
+
+func (n *node) state() forwarder.State {
+	return n.status.Load().state
+}
+
+// kill terminates the process and discards the data that its proxies hold.
+func (n *node) kill() {
+	_ = n.process.Kill() // A process may always signal its own child.
+	n.disconnect()
+	n.status.Store(&nodeStatus{state: killed})
+}
+
+func (n *node) freeze() {
+	_ = n.process.Signal(syscall.SIGSTOP) // See kill.
+}
+
+func (n *node) disconnect() {
+	n.postgres.Cut()
+	n.nats.Cut()
+}
+
+func (n *node) reconnect() {
+	n.postgres.Resume()
+	n.nats.Resume()
+}
+
+// repair undoes all faults.
+func (n *node) repair() error {
+	n.reconnect()
+
+	select {
+	case <-n.process.Done():
+		return n.start()
+	default:
+		return n.process.Signal(syscall.SIGCONT)
+	}
+}
+
+func (n *node) close() {
+	if n.process != nil {
+		n.kill()
+	}
+	if n.postgres != nil {
+		n.postgres.Close()
+	}
+	if n.nats != nil {
+		n.nats.Close()
+	}
+}
+
+func (n *node) String() string {
+	status := n.status.Load()
+	if status.reason == "" {
+		return fmt.Sprintf("%s is %s", n.name, status.state)
+	}
+
+	return fmt.Sprintf("%s is %s: %s", n.name, status.state, status.reason)
+}

@@ -1,0 +1,86 @@
+package drill
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"sync/atomic"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+)
+
+// pair is the two forwarders that compete for the drill's slot.
+type pair struct {
+	nodes      []*node
+	socketDir  string
+	newCommand func() *exec.Cmd
+
+	// The nodes set these fields from their logs.
+	lastLeader atomic.Pointer[node]
+	gapFound   atomic.Bool
+}
+
+func startPair(newCommand func() *exec.Cmd) (*pair, error) {
+	socketDir, err := os.MkdirTemp("", "outbox-cdc-drill-")
+	if err != nil {
+		return nil, err
+	}
+
+	p := &pair{socketDir: socketDir, newCommand: newCommand}
+
+	for _, name := range []string{"A", "B"} {
+		n := &node{name: name, pair: p}
+		p.nodes = append(p.nodes, n)
+
+		if err := n.open(socketDir); err != nil {
+			p.close()
+			return nil, err
+		}
+	}
+
+	return p, nil
+}
+
+// leader returns the node that most recently began streaming, or nil if none has.
+func (p *pair) leader() *node {
+	return p.lastLeader.Load()
+}
+
+func (p *pair) standby() *node {
+	if p.leader() == p.nodes[0] {
+		return p.nodes[1]
+	}
+
+	return p.nodes[0]
+}
+
+// ready reports whether one node is streaming and the other is on standby.
+func (p *pair) ready() bool {
+	if p.leader() == nil {
+		return false
+	}
+
+	return p.leader().state() == forwarder.Streaming && p.standby().state() == forwarder.Standby
+}
+
+func (p *pair) repair() error {
+	for _, n := range p.nodes {
+		if err := n.repair(); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+func (p *pair) close() {
+	for _, n := range p.nodes {
+		n.close()
+	}
+
+	_ = os.RemoveAll(p.socketDir) // At worst, an empty temporary directory remains.
+}
+
+func (p *pair) String() string {
+	return fmt.Sprintf("%s, %s", p.nodes[0], p.nodes[1])
+}
