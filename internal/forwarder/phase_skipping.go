@@ -17,7 +17,7 @@ func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error
 		return false, err
 	}
 
-	for range len(beforeMark) {
+	for range beforeMark {
 		p.skipHead()
 	}
 

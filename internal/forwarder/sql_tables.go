@@ -113,7 +113,9 @@ func (s *sqlDeadLetterStore) loadDeadLetters(
 	return positions, storedLSN, err
 }
 
-func (s *sqlDeadLetterStore) storeDeadLetters(ctx context.Context, batch deadletter.Batch) (storedLSN pglogrepl.LSN, err error) {
+func (s *sqlDeadLetterStore) storeDeadLetters(
+	ctx context.Context, batch deadletter.Batch,
+) (storedLSN pglogrepl.LSN, err error) {
 	totalBytes := 0
 	for _, e := range batch.Entries {
 		totalBytes += e.Event.Size()
