@@ -191,7 +191,8 @@ func TestDeadLetterBatchesKeepOrderAndCountAttempts(t *testing.T) {
 	t.Parallel()
 
 	f := outboxtest.New(t, outboxtest.Options{
-		CreateTable: "CREATE TABLE outbox (event_id text, aggregate_type text, aggregate_id text, event_type text, payload text)",
+		CreateTable: `
+			CREATE TABLE outbox (event_id text, aggregate_type text, aggregate_id text, event_type text, payload text)`,
 	})
 
 	// Each event ID occurs four times.

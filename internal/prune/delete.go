@@ -7,7 +7,7 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// batchSize is the most rows that one transaction deletes.
+// batchSize is the maximum number of rows that one transaction deletes.
 const batchSize = 10_000
 
 const indexPrunableSQL = `
@@ -64,7 +64,9 @@ func (p *pruner) prepareArchive(ctx context.Context) error {
 	if _, err := p.conn.Exec(ctx, p.table.SQL(createArchiveSQL, "{archive}", p.Archive.Sanitize())); err != nil {
 		return fmt.Errorf("create archive: %w", err)
 	}
-	if err := p.conn.QueryRow(ctx, archiveColumnsSQL, p.outbox.Table.Sanitize(), p.Archive.Sanitize()).Scan(&p.archiveColumns); err != nil {
+
+	err := p.conn.QueryRow(ctx, archiveColumnsSQL, p.outbox.Table.Sanitize(), p.Archive.Sanitize()).Scan(&p.archiveColumns)
+	if err != nil {
 		return fmt.Errorf("read columns of %s: %w", p.outbox.Table, err)
 	}
 

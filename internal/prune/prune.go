@@ -160,7 +160,10 @@ func (p *pruner) selectOldRows(ctx context.Context) error {
 
 	var openPartitions []string
 	timeColumn := p.outbox.Columns.Column(decode.FieldOccurredAt)
-	if err := p.conn.QueryRow(ctx, timePartitionsSQL, p.outbox.Table.Sanitize(), timeColumn, cutoff).Scan(&p.endedPartitions, &openPartitions); err != nil {
+
+	err = p.conn.QueryRow(ctx, timePartitionsSQL, p.outbox.Table.Sanitize(), timeColumn, cutoff).
+		Scan(&p.endedPartitions, &openPartitions)
+	if err != nil {
 		return fmt.Errorf("list partitions: %w", err)
 	}
 

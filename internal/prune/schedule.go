@@ -39,7 +39,8 @@ func Hourly(ctx context.Context, log *slog.Logger, isStreaming func() bool, run 
 		case err != nil && ctx.Err() == nil:
 			log.Warn("prune", "error", err.Error())
 		case result.Kept > 0:
-			log.Warn("prune", "deleted", result.Deleted, "kept", result.Kept, "reason", KeptReason, "hint", "outbox-cdc verify")
+			log.Warn("prune", "deleted", result.Deleted, "kept", result.Kept,
+				"reason", KeptReason, "hint", "outbox-cdc verify")
 		case result.Deleted > 0:
 			log.Info("prune", "deleted", result.Deleted)
 		}

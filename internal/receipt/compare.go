@@ -23,7 +23,7 @@ type stream interface {
 	FirstSince(ctx context.Context, at time.Time) (*jsadmin.MessageInfo, error)
 }
 
-// Outcome says how a stream relates to the receipts.
+// Outcome describes how a stream relates to the receipts.
 type Outcome int
 
 const (

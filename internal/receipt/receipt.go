@@ -59,7 +59,7 @@ type Receipt struct {
 	StoredAt time.Time
 }
 
-// State says what a stored receipt means.
+// State specifies what a stored receipt means.
 type State string
 
 const (

@@ -32,7 +32,11 @@ func newLedger(t *testing.T) (Ledger, string) {
 }
 
 func event(n uint64) Event {
-	return Event{ID: fmt.Sprint("e", n), Position: decode.Position{Timeline: 1, CommitLSN: 1 << 40, Ordinal: n}, Republished: "replay"[:n%7]}
+	return Event{
+		ID:          fmt.Sprint("e", n),
+		Position:    decode.Position{Timeline: 1, CommitLSN: 1 << 40, Ordinal: n},
+		Republished: "replay"[:n%7], // Cover every length, including zero.
+	}
 }
 
 func must(t *testing.T, err error) {
@@ -152,7 +156,8 @@ func TestScanSkipsOnlyMessagesFromIdlePeriods(t *testing.T) {
 		{lastSeq: 1_000_000, idleAt: time.Unix(500_000, 0), want: 499_880},
 		{lastSeq: 1_000_000, idleAt: time.Unix(999_999, 0), want: 900_000},
 	} {
-		if got := ScanStart(t.Context(), secondlyStream{}, sink.StreamStatus{LastSequence: tc.lastSeq}, 10, tc.idleAt); got != tc.want {
+		got := ScanStart(t.Context(), secondlyStream{}, sink.StreamStatus{LastSequence: tc.lastSeq}, 10, tc.idleAt)
+		if got != tc.want {
 			t.Errorf("%+v: got %d", tc, got)
 		}
 	}

@@ -44,10 +44,10 @@ type LeaderReport struct {
 	Reason string     `json:"reason,omitempty"`
 	Hint   string     `json:"hint,omitempty"`
 
-	// ReceiptError says why receipts cannot be written. It is empty if they can.
+	// ReceiptError reports why receipts cannot be written. It is empty if they can.
 	ReceiptError string `json:"receipt_error,omitempty"`
 
-	// AuditError says why the last audit failed, if that requires operator action.
+	// AuditError reports why the last audit failed, if that requires operator action.
 	AuditError string `json:"audit_error,omitempty"`
 }
 
@@ -122,7 +122,8 @@ const reportLeaderSQL = `
 
 // ReportLeader stores a report, unless a process other than walsenderPID now holds the slot.
 func (l Ledger) ReportLeader(ctx context.Context, report LeaderReport, walsenderPID uint32) error {
-	_, err := l.DB.Exec(ctx, l.sql(reportLeaderSQL), pgx.QueryExecModeDescribeExec, l.Source, report, report.Slot, walsenderPID)
+	_, err := l.DB.Exec(ctx, l.sql(reportLeaderSQL), pgx.QueryExecModeDescribeExec,
+		l.Source, report, report.Slot, walsenderPID)
 	if err != nil {
 		return fmt.Errorf("report leader state: %w", err)
 	}
@@ -142,7 +143,8 @@ const saveAuditSQL = `
 // SaveAudit stores s.GapEvents and s.AuditCursor. It does nothing if either has been written since
 // s was read, so that a slow audit cannot reopen a gap that recover has closed.
 func (l Ledger) SaveAudit(ctx context.Context, s SourceState) error {
-	_, err := l.DB.Exec(ctx, l.sql(saveAuditSQL), pgx.QueryExecModeDescribeExec, l.Source, s.GapEvents, s.AuditCursor, s.AuditRevision)
+	_, err := l.DB.Exec(ctx, l.sql(saveAuditSQL), pgx.QueryExecModeDescribeExec,
+		l.Source, s.GapEvents, s.AuditCursor, s.AuditRevision)
 	if err != nil {
 		return fmt.Errorf("save audit result: %w", err)
 	}

@@ -58,7 +58,9 @@ const comparisonSettingsSQL = `
 	SET synchronous_commit = local`
 
 // newComparison prepares a comparison without writing anything.
-func newComparison(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, reporter *progress.Reporter) (*comparison, error) {
+func newComparison(
+	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, reporter *progress.Reporter,
+) (*comparison, error) {
 	table, err := outboxtable.Describe(ctx, conn, outbox)
 	if err != nil {
 		return nil, err

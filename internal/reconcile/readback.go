@@ -14,7 +14,9 @@ import (
 
 // readMessages copies this source's messages from firstSeq through lastSeq into
 // pg_temp.outbox_message. It also passes each to observe, unless that is nil.
-func (c *comparison) readMessages(ctx context.Context, stream Stream, firstSeq, lastSeq uint64, observe func(*jsadmin.MessageInfo)) error {
+func (c *comparison) readMessages(
+	ctx context.Context, stream Stream, firstSeq, lastSeq uint64, observe func(*jsadmin.MessageInfo),
+) error {
 	c.progress.Begin("reading the stream", int64(lastSeq)-int64(firstSeq)+1)
 
 	messages := &tempTableWriter{

@@ -9,7 +9,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -55,7 +54,9 @@ type RecoverResult struct {
 
 // Recover queues every row that has no receipt and that the slot will not deliver. It replaces an
 // unusable slot, and lets the leader refill a recreated stream. It is safe to interrupt and repeat.
-func Recover(ctx context.Context, conn *pgx.Conn, stream Stream, outbox config.Outbox, opts RecoverOptions) (RecoverResult, error) {
+func Recover(
+	ctx context.Context, conn *pgx.Conn, stream Stream, outbox config.Outbox, opts RecoverOptions,
+) (RecoverResult, error) {
 	if err := check.Recoverable(ctx, conn, outbox); err != nil {
 		return RecoverResult{}, err
 	}
@@ -113,6 +114,7 @@ func resolveMissing(
 	return c.queueMissing(ctx, stream, opts.DryRun)
 }
 
+// queueMissing queues the rows that are not accounted for, in the existing slot if it is usable.
 func (c *comparison) queueMissing(ctx context.Context, stream Stream, dryRun bool) (result RecoverResult, err error) {
 	result.Slot = c.outbox.Slot
 
@@ -162,7 +164,8 @@ func (c *comparison) recoverStream(ctx context.Context, stream Stream, dryRun bo
 	}
 
 	var events int64
-	err = c.conn.QueryRow(ctx, c.sql(countAwaitingRestoreSQL), c.outbox.Source, state.Valid.Number, state.Newest.Number).Scan(&events)
+	err = c.conn.QueryRow(ctx, c.sql(countAwaitingRestoreSQL), c.outbox.Source, state.Valid.Number, state.Newest.Number).
+		Scan(&events)
 	if err != nil {
 		return 0, fmt.Errorf("count void receipts: %w", err)
 	}
@@ -197,57 +200,6 @@ func (c *comparison) closeGap(ctx context.Context, stream Stream, dryRun bool) (
 	})
 
 	return queued, err
-}
-
-func (c *comparison) acceptMissing(ctx context.Context, stream Stream, dryRun bool) (result RecoverResult, err error) {
-	result.Slot = c.outbox.Slot
-
-	if err := c.selectCandidates(ctx, rowsSQL, "true"); err != nil {
-		return result, err
-	}
-	if result.Replaced, err = c.awaitUsableSlot(ctx); err != nil {
-		return result, err
-	}
-
-	verified, state, err := c.findMissing(ctx, stream)
-	result.Accepted = verified.MissingCount
-	if err != nil || dryRun {
-		return result, err
-	}
-
-	if err := c.acceptCandidates(ctx, state); err != nil || !result.Replaced {
-		return result, err
-	}
-
-	// Rows committed in the meantime are published.
-	result.Queued, err = c.replaceSlot(ctx, stream)
-
-	return result, err
-}
-
-const acceptCandidatesSQL = `
-	INSERT INTO {schema}.outbox_receipt (source, state, event_ids)
-	SELECT $1::text, 'accepted', array_agg(event_id)
-	FROM (SELECT event_id, row_number() OVER () / 10000 AS part FROM pg_temp.outbox_candidate) candidate
-	GROUP BY part`
-
-func (c *comparison) acceptCandidates(ctx context.Context, state receipt.Comparison) error {
-	lastVoid, err := c.ledger.LastVoid(ctx)
-	if err != nil {
-		return err
-	}
-
-	if state.Outcome != receipt.Intact || lastVoid != (decode.Position{}) {
-		if err := c.ledger.Rewind(ctx, state, receipt.Accepted); err != nil {
-			return err
-		}
-	}
-
-	if err := exec(ctx, c.conn, "accept rows", c.sql(acceptCandidatesSQL), c.outbox.Source); err != nil {
-		return err
-	}
-
-	return c.ledger.CloseGap(ctx)
 }
 
 // awaitUsableSlot is awaitSlot, except that it reports a slot that has to be replaced. A slot that

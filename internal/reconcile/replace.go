@@ -100,7 +100,9 @@ const writtenSince = `age(o.xmin) BETWEEN -1000000000 AND age($1::text::xid)`
 
 // queueForNewSlot queues all rows that are not accounted for. A slot that starts at startLSN
 // delivers them first, followed by every row committed later.
-func (c *comparison) queueForNewSlot(ctx context.Context, tx pgx.Tx, stream Stream) (startLSN string, queued int64, err error) {
+func (c *comparison) queueForNewSlot(
+	ctx context.Context, tx pgx.Tx, stream Stream,
+) (startLSN string, queued int64, err error) {
 	lastSeq, err := c.readUnreceipted(ctx, stream)
 	if err != nil {
 		return "", 0, err

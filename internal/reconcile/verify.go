@@ -100,7 +100,9 @@ const (
 
 // Verify compares the rows of the outbox with the messages of the stream, by event ID. It first
 // waits for a running leader to deliver its backlog. A difference is a result, not an error.
-func Verify(ctx context.Context, conn *pgx.Conn, stream Stream, outbox config.Outbox, opts VerifyOptions) (VerifyResult, error) {
+func Verify(
+	ctx context.Context, conn *pgx.Conn, stream Stream, outbox config.Outbox, opts VerifyOptions,
+) (VerifyResult, error) {
 	if err := check.Deliverable(ctx, conn, outbox); err != nil {
 		return VerifyResult{}, err
 	}
@@ -165,7 +167,9 @@ func (c *comparison) verify(ctx context.Context, stream Stream, opts VerifyOptio
 
 // findMissing reads the whole stream, and leaves as candidates the rows that it should contain but
 // does not.
-func (c *comparison) findMissing(ctx context.Context, stream Stream) (result VerifyResult, state receipt.Comparison, err error) {
+func (c *comparison) findMissing(
+	ctx context.Context, stream Stream,
+) (result VerifyResult, state receipt.Comparison, err error) {
 	result.Checked = c.candidates
 
 	status, err := stream.Status(ctx)
