@@ -87,11 +87,7 @@ func printStatusUpdate(out *console, doc status.Document) error {
 func formatStatus(doc status.Document) string {
 	var summary strings.Builder
 
-	if !doc.Delivering {
-		summary.WriteString("Not delivering. ")
-	}
-
-	fmt.Fprintf(&summary, "%s\n%s\n", doc.Verdict.Headline, doc.Verdict.Detail)
+	fmt.Fprintf(&summary, "%s\n%s\n", doc.Summary(), doc.Verdict.Detail)
 	if next := doc.Verdict.Next; next != nil {
 		fmt.Fprintf(&summary, "%s\n  %s\n", next.Text, next.Command)
 	}
@@ -108,19 +104,19 @@ func addProgressFields(fields *fieldList, doc status.Document) {
 
 	if since := doc.Verdict.Since; since != nil {
 		elapsed := max(0, doc.At.Sub(*since))
-		fields.addf("since", "%s, %s", formatTime(*since), status.Span(elapsed.Seconds()))
+		fields.addf("since", "%s, %s", formatTime(*since), status.FormatSeconds(elapsed.Seconds()))
 	}
 
 	fields.add("waiting", textOr(doc.WaitingEvents, "unknown"))
 
 	if isPositive(doc.OldestSeconds) {
-		fields.add("oldest", status.Span(*doc.OldestSeconds))
+		fields.add("oldest", status.FormatSeconds(*doc.OldestSeconds))
 	}
 	if isPositive(doc.EventsPerSecond) {
-		fields.add("rate", status.Rate(*doc.EventsPerSecond))
+		fields.add("rate", status.FormatRate(*doc.EventsPerSecond))
 	}
 	if isPositive(doc.CatchUpSeconds) {
-		fields.add("caught up in", status.Span(*doc.CatchUpSeconds))
+		fields.add("caught up in", status.FormatSeconds(*doc.CatchUpSeconds))
 	}
 }
 

@@ -1,6 +1,8 @@
-// Package status makes the one document that says how an outbox is doing. The command status, the live page, /status,
-// /readyz and the metrics all show this document, so they cannot contradict each other.
+// Package status builds the [Document] that describes the health of an outbox. The status command,
+// the status page, /status, /readyz and the metrics all render this document, so they agree with
+// each other.
 //
-// A Reader asks the servers. A Monitor does that all the time inside a forwarder, and adds what the forwarder knows.
-// Every sentence is in verdict.go. A figure that is not known is nil, never 0.
+// A [Reader] queries PostgreSQL and NATS and needs no running forwarder. A [Monitor] polls a Reader
+// from inside a forwarder and adds that forwarder's own state. In both cases, diagnose.go then
+// determines what is wrong, and verdict.go puts it into words.
 package status

@@ -11,55 +11,89 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// Document is the JSON of `outbox-cdc status` and of GET /status.
+// Document is the JSON output of the status command and of GET /status. A value that could not be
+// determined is nil, never zero.
 type Document struct {
 	At         time.Time `json:"at"`
-	State      string    `json:"state"` // streaming, stopped, slot-missing, slot-lost or not-set-up
+	State      string    `json:"state"`
 	Delivering bool      `json:"delivering"`
-	Reason     string    `json:"reason"` // what is wrong
-	Verdict    Verdict   `json:"verdict"`
-	Way        [3]Stop   `json:"way"`
+
+	// Reason describes what is wrong, if anything.
+	Reason string `json:"reason"`
+
+	Verdict Verdict `json:"verdict"`
+
+	// Pipeline lists the stages that an event passes through: PostgreSQL, forwarder and stream.
+	Pipeline [3]Stage `json:"pipeline"`
+
 	Flow
 	Servers
+
+	// Process is nil unless a forwarder produced the document.
 	Process *Process `json:"process,omitempty"`
-	*Live
+
+	// Activity is set only by [Monitor.DocumentWithActivity].
+	*Activity
 }
 
-// Flow says how many events wait and how fast they go.
+// The values of Document.State.
+const (
+	stateStreaming   = "streaming"
+	stateStopped     = "stopped"
+	stateSlotMissing = "slot-missing"
+	stateSlotLost    = "slot-lost"
+	stateNotSetUp    = "not-set-up"
+)
+
+// Flow describes backlog and throughput.
 type Flow struct {
-	OldestSeconds   *float64 `json:"oldest_undelivered_seconds"`
-	WaitingEvents   *int64   `json:"waiting_events"`
-	WaitingMore     bool     `json:"waiting_more"`      // they were not counted to the end
-	EventsPerSecond *float64 `json:"events_per_second"` // into the stream, in the last 5 seconds
-	CatchUpSeconds  *float64 `json:"catch_up_seconds"`
+	OldestSeconds *float64 `json:"oldest_undelivered_seconds"`
+	WaitingEvents *int64   `json:"waiting_events"`
+
+	// WaitingMore means that counting stopped early, so WaitingEvents is a lower bound.
+	WaitingMore bool `json:"waiting_more"`
+
+	// EventsPerSecond is the rate at which the stream has grown over the last five seconds.
+	EventsPerSecond *float64 `json:"events_per_second"`
+
+	// CatchUpSeconds estimates how long it will take to clear the backlog.
+	CatchUpSeconds *float64 `json:"catch_up_seconds"`
 }
 
-// Servers is what PostgreSQL and NATS have answered.
+// Servers contains what PostgreSQL and NATS reported.
 type Servers struct {
-	Leader      *string              `json:"leader"` // host
-	Standbys    []string             `json:"standbys"`
+	// Leader and Standbys are the host names of the forwarders.
+	Leader   *string  `json:"leader"`
+	Standbys []string `json:"standbys"`
+
 	Slot        catalog.Slot         `json:"slot"`
 	Publication Publication          `json:"publication"`
 	Stream      Stream               `json:"stream"`
 	LastEvent   *jsadmin.MessageInfo `json:"last_event"`
-	DeadLetters *int64               `json:"dead_letters"` // open ones
-	GapEvents   *int64               `json:"gap_events"`   // as of the last audit
 
-	leaderSince          *time.Time
-	letters              []deadletter.Record // the oldest open ones
-	receipts             receiptState
-	findings             check.Findings
-	postgresErr, natsErr error
+	// DeadLetters is the number of unresolved dead letters.
+	DeadLetters *int64 `json:"dead_letters"`
+
+	// GapEvents is the number of rows that the slot has skipped, as of the last audit.
+	GapEvents *int64 `json:"gap_events"`
+
+	server            catalog.Server
+	leaderSince       *time.Time
+	oldestDeadLetters []deadletter.Record
+	receipts          receiptState
+	findings          check.Findings
+	postgresErr       error
+	natsErr           error
 }
 
-// Publication is the publication's part of a Document.
+// Publication describes the outbox's publication.
 type Publication struct {
 	Name   string   `json:"name"`
 	Exists bool     `json:"exists"`
 	Tables []string `json:"tables"`
 }
 
-// Stream is the stream's part of a Document.
+// Stream describes the outbox's stream.
 type Stream struct {
 	Name         string  `json:"name"`
 	Exists       *bool   `json:"exists"`
@@ -67,77 +101,70 @@ type Stream struct {
 	Bytes        *uint64 `json:"bytes"`
 	LastSequence *uint64 `json:"last_sequence"`
 
-	// Mode is how the leader publishes, or else how the stream allows it to.
+	// Mode is the leader's publishing mode or, without a leader, the mode that the stream allows.
 	Mode *sink.Mode `json:"publishing_mode"`
 
 	// discardsAll means that the stream has interest retention and no consumer.
 	discardsAll bool
 }
 
-// Levels of verdicts, stops and changes.
+// Level is a severity. The status page uses the values to select colors and icons.
+type Level string
+
 const (
-	ok     = "ok"
-	late   = "late"   // it passes by itself, or can wait until morning
-	broken = "broken" // get up
-	quiet  = "quiet"  // not the one at work
+	levelOK Level = "ok"
+
+	// levelWarning is for conditions that resolve automatically or are not urgent.
+	levelWarning Level = "warning"
+
+	// levelCritical is for conditions that need immediate attention.
+	levelCritical Level = "critical"
+
+	// levelNeutral is for anything that is idle or whose state is unknown.
+	levelNeutral Level = "neutral"
 )
 
-// Verdict is what an operator wants to know first, in words.
+// Verdict is the health summary that an operator reads first.
 type Verdict struct {
+	// Code identifies the situation. For most failures it is the error's [fault.Code].
 	Code     string     `json:"code"`
-	Level    string     `json:"level"`
+	Level    Level      `json:"level"`
 	Headline string     `json:"headline"`
 	Since    *time.Time `json:"since"`
-	Detail   string     `json:"detail"` // are events safe?
-	Next     *Next      `json:"next"`   // nil when there is nothing to do
+
+	// Detail gives the cause, or the consequences for undelivered events.
+	Detail string `json:"detail"`
+
+	// Next is nil if no action is needed.
+	Next *NextStep `json:"next"`
 }
 
-// Next is the one next step.
-type Next struct {
+// NextStep is a command that the operator should run, with a sentence that introduces it.
+type NextStep struct {
 	Text    string `json:"text"`
 	Command string `json:"command"`
 }
 
-// Stop is a part of the way of an event: PostgreSQL, outbox-cdc or JetStream.
-type Stop struct {
-	Name  string `json:"name"`
-	Place string `json:"place"`
-	Note  string `json:"note"`
-	Level string `json:"level"`
-}
-
-// Process is the forwarder that has made the document.
+// Process describes the forwarder that produced the document.
 type Process struct {
-	Host      string           `json:"host"`
-	Version   string           `json:"version"`
-	Revision  string           `json:"revision"`
-	StartedAt time.Time        `json:"started_at"`
-	Leads     bool             `json:"leads"`
-	Ready     bool             `json:"ready"` // it delivers, or could take over now
+	Host      string    `json:"host"`
+	Version   string    `json:"version"`
+	Revision  string    `json:"revision"`
+	StartedAt time.Time `json:"started_at"`
+	Leads     bool      `json:"leads"`
+
+	// Ready means that the forwarder is delivering or could take over immediately.
+	Ready bool `json:"ready"`
+
 	Forwarder forwarder.Status `json:"-"`
 }
 
-// Live is what only the page wants.
-type Live struct {
-	History []Point             `json:"history"`
-	Changes []Change            `json:"changes"` // newest first
-	Events  []forwarder.Event   `json:"events"`  // newest first
-	Letters []deadletter.Record `json:"letters"`
-}
+// orZero dereferences p, treating nil as the zero value.
+func orZero[T any](p *T) T {
+	if p == nil {
+		var zero T
+		return zero
+	}
 
-// Point is a moment in the plots.
-type Point struct {
-	Time            int64    `json:"time"` // Unix seconds
-	EventsPerSecond *float64 `json:"events_per_second"`
-	DelayP50        *float64 `json:"delay_p50_seconds"`
-	DelayP99        *float64 `json:"delay_p99_seconds"` // while nothing is stored: how long the oldest event waits
-	RetainedBytes   *int64   `json:"retained_bytes"`
-}
-
-// Change is a change of the forwarder's state.
-type Change struct {
-	At    time.Time       `json:"at"`
-	State forwarder.State `json:"state"`
-	Level string          `json:"level"`
-	Text  string          `json:"text"`
+	return *p
 }

@@ -1,158 +1,192 @@
 package status
 
 import (
-	"cmp"
 	"context"
 	"os"
-	"slices"
 	"sync"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 )
 
 const (
-	readEvery  = 2 * time.Second
-	refreshMax = 2 * time.Second // how long a request waits for the servers
-	pointsKept = int(15 * time.Minute / readEvery)
-	viewedFor  = 10 * time.Second // after a request, what waits is counted for so long
+	// pollInterval is the time between reads of the servers if no client requests one.
+	pollInterval = 2 * time.Second
+
+	// minRefreshInterval limits the load that unauthenticated HTTP clients can put on the servers.
+	minRefreshInterval = time.Second
+
+	// refreshTimeout is how long Refresh waits for the servers.
+	refreshTimeout = 2 * time.Second
+
+	// viewerTimeout is how long after a Refresh the backlog is still counted. Counting is too
+	// expensive to do when no client is watching.
+	viewerTimeout = 10 * time.Second
 )
 
-// Monitor keeps the document of a running forwarder up to date. Any goroutine may call its methods.
+// serverReader is implemented by [Reader].
+type serverReader interface {
+	readServers(ctx context.Context, countBacklog bool) Document
+	Close()
+}
+
+// Monitor keeps the document of a running forwarder up to date. It is safe for concurrent use.
 type Monitor struct {
-	reader    *Reader
-	forwarder *forwarder.Forwarder
-	process   Process
-	requests  chan chan struct{} // each is closed when the servers were asked
+	reader          serverReader
+	forwarderStatus func() forwarder.Status
+	process         Process
 
-	mu      sync.Mutex
-	last    Document // without the forwarder's part
-	history []Point
+	// refreshRequests carries channels that Run closes after its next read.
+	refreshRequests chan chan struct{}
+
+	mu          sync.Mutex
+	lastRead    Document
+	refreshedAt time.Time
+	history     []Sample
 }
 
-// NewMonitor returns a monitor that takes the reader over.
-func NewMonitor(r *Reader, f *forwarder.Forwarder, version, revision string) *Monitor {
-	host, _ := os.Hostname() // it is only shown
+// NewMonitor returns a monitor for f. It takes ownership of the reader.
+func NewMonitor(reader *Reader, f *forwarder.Forwarder, version, revision string) *Monitor {
+	host, _ := os.Hostname() // The name is only displayed.
+
 	return &Monitor{
-		reader: r, forwarder: f, requests: make(chan chan struct{}), last: r.blank(),
-		process: Process{Host: host, Version: version, Revision: revision, StartedAt: time.Now()},
+		reader:          reader,
+		forwarderStatus: f.Status,
+		process: Process{
+			Host:      host,
+			Version:   version,
+			Revision:  revision,
+			StartedAt: time.Now(),
+		},
+		refreshRequests: make(chan chan struct{}),
+		lastRead:        reader.newDocument(),
 	}
 }
 
-// Run asks the servers and keeps the history until ctx ends.
+// Run polls the servers and records the history until ctx is canceled.
 func (m *Monitor) Run(ctx context.Context) {
-	var recording sync.WaitGroup
-	defer recording.Wait()
 	defer m.reader.Close()
-	// Owns the history, which goes on while a server is silent.
-	recording.Go(func() { m.record(ctx) })
-	var viewedAt time.Time
-	for done := make(chan struct{}); ctx.Err() == nil; {
-		d := m.reader.read(ctx, time.Since(viewedAt) < viewedFor && !keepsUp(m.forwarder.Status()))
-		m.mu.Lock()
-		m.last = d
-		m.mu.Unlock()
-		close(done)
+
+	// The history has its own goroutine so that it continues while a server is unresponsive.
+	var recorder sync.WaitGroup
+	recorder.Go(func() { m.recordHistory(ctx) })
+	defer recorder.Wait()
+
+	m.poll(ctx)
+
+	for {
 		select {
-		case done = <-m.requests:
-			viewedAt = time.Now()
-		case <-time.After(readEvery):
-			done = make(chan struct{})
+		case done := <-m.refreshRequests:
+			m.poll(ctx)
+			close(done)
+		case <-time.After(pollInterval):
+			m.poll(ctx)
 		case <-ctx.Done():
+			return
 		}
 	}
 }
 
-// keepsUp reports whether the forwarder has just delivered a new event. Then nobody needs to count what waits.
-func keepsUp(s forwarder.Status) bool {
-	return s.State == forwarder.Streaming && time.Since(s.Events[0].StoredAt).Seconds()+s.Events[0].DelaySeconds < behindAfter.Seconds()
+func (m *Monitor) poll(ctx context.Context) {
+	m.mu.Lock()
+	hasViewer := time.Since(m.refreshedAt) < viewerTimeout
+	m.mu.Unlock()
+
+	countBacklog := hasViewer && !isKeepingUp(m.forwarderStatus())
+	d := m.reader.readServers(ctx, countBacklog)
+
+	m.mu.Lock()
+	m.lastRead = d
+	m.mu.Unlock()
 }
 
-// Refresh asks the servers now. It blocks for 2 s at most.
+// Refresh rereads the servers and waits up to two seconds for the result. It does nothing if the
+// previous refresh began less than a second ago.
 func (m *Monitor) Refresh() {
-	done, timeout := make(chan struct{}), time.After(refreshMax)
+	if !m.allowRefresh() {
+		return
+	}
+
+	done := make(chan struct{})
+	timeout := time.After(refreshTimeout)
+
 	select {
-	case m.requests <- done:
-		select {
-		case <-done:
-		case <-timeout:
-		}
+	case m.refreshRequests <- done:
+	case <-timeout:
+		return
+	}
+
+	select {
+	case <-done:
 	case <-timeout:
 	}
 }
 
-// Document joins the last answers of the servers with what the forwarder does now. It never blocks.
-func (m *Monitor) Document() Document {
-	m.mu.Lock()
-	d, p, s := m.last, m.process, m.forwarder.Status()
-	m.mu.Unlock()
-	p.Forwarder = s
-	p.Leads = s.State == forwarder.Streaming || d.Slot.Active && uint32(value(d.Slot.ActivePID)) == s.WalsenderPID
-	p.Ready = (s.State == forwarder.Streaming || s.State == forwarder.Standby) && !d.findings.Has(codeAtRisk)
-	d.At, d.Process = time.Now(), &p
-	if p.Leads {
-		d.Leader = &p.Host
-		d.receipts.failure = s.ReceiptError
-	}
-	if keepsUp(s) || s.State == forwarder.Streaming && s.Oldest.IsZero() && d.WaitingEvents == nil {
-		d.Flow = Flow{EventsPerSecond: d.EventsPerSecond, WaitingEvents: new(int64(s.InFlight))}
-	}
-	if !s.Oldest.IsZero() {
-		d.OldestSeconds = new(max(0, d.At.Sub(s.Oldest).Seconds()))
-	}
-	d.decide()
-	return d
-}
-
-// Live returns the Document with what the page wants. Its history begins after a time in Unix seconds.
-func (m *Monitor) Live(after int64) Document {
-	d := m.Document()
-	s := d.Process.Forwarder
-	d.Live = &Live{
-		Letters: append([]deadletter.Record{}, d.letters...),
-		Events:  slices.DeleteFunc(s.Events[:], func(e forwarder.Event) bool { return e.StoredAt.IsZero() }),
-	}
-	levels := map[forwarder.State]string{forwarder.Streaming: ok, forwarder.Retrying: broken, forwarder.Failed: broken}
-	for _, c := range append([]forwarder.Change{s.Change}, s.Earlier...) {
-		d.Changes = append(d.Changes, Change{c.Since, c.State, cmp.Or(levels[c.State], quiet), sentences(c.Reason, c.Effect)})
-	}
+func (m *Monitor) allowRefresh() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	d.History = slices.DeleteFunc(append([]Point{}, m.history...), func(p Point) bool { return p.Time <= after })
+
+	if time.Since(m.refreshedAt) < minRefreshInterval {
+		return false
+	}
+	m.refreshedAt = time.Now()
+
+	return true
+}
+
+// Document combines the last read of the servers with the forwarder's current state. It performs
+// no I/O.
+func (m *Monitor) Document() Document {
+	m.mu.Lock()
+	d := m.lastRead
+	m.mu.Unlock()
+
+	process := m.process
+	process.Forwarder = m.forwarderStatus()
+
+	d.At = time.Now()
+	d.addProcess(process)
+	d.diagnose()
+
 	return d
 }
 
-func (m *Monitor) record(ctx context.Context) {
-	var before forwarder.Counters
-	for every := time.Tick(readEvery); ; {
-		select {
-		case <-every:
-		case <-ctx.Done():
-			return
+// addProcess adds the local forwarder, whose state is more recent than the last read of the servers.
+func (d *Document) addProcess(process Process) {
+	local := process.Forwarder
+	isStreaming := local.State == forwarder.Streaming
+	isHealthy := isStreaming || local.State == forwarder.Standby
+	holdsSlot := d.Slot.Active && uint32(orZero(d.Slot.ActivePID)) == local.WalsenderPID
+
+	process.Leads = isStreaming || holdsSlot
+	process.Ready = isHealthy && !d.findings.Has(fault.CodeSlotUnreserved)
+	d.Process = &process
+
+	if process.Leads {
+		d.Leader = &process.Host
+		d.receipts.failure = local.ReceiptError
+	}
+
+	// Without a backlog, the only undelivered events are those in flight.
+	appearsIdle := isStreaming && local.Oldest.IsZero() && d.WaitingEvents == nil
+	if appearsIdle || isKeepingUp(local) {
+		d.Flow = Flow{
+			EventsPerSecond: d.EventsPerSecond,
+			WaitingEvents:   new(int64(local.InFlight)),
 		}
-		d := m.Document()
-		now := d.Process.Forwarder.Counters
-		m.mu.Lock()
-		m.history = append(m.history[max(0, len(m.history)-pointsKept):], Point{
-			Time: d.At.Unix(), EventsPerSecond: d.EventsPerSecond, RetainedBytes: d.Slot.RetainedBytes,
-			DelayP50: quantile(0.5, before, now), DelayP99: cmp.Or(quantile(0.99, before, now), d.OldestSeconds),
-		})
-		m.mu.Unlock()
-		before = now
+	}
+
+	if !local.Oldest.IsZero() {
+		d.OldestSeconds = new(max(0, d.At.Sub(local.Oldest).Seconds()))
 	}
 }
 
-// quantile estimates the delay of the events between two moments, as histogram_quantile of Prometheus does.
-// It is nil if there were none, or if they were later than the highest bound.
-func quantile(q float64, before, now forwarder.Counters) *float64 {
-	rank, lower := q*float64(now.Published-before.Published), 0.0
-	for i, upper := range forwarder.DelayBounds {
-		n := float64(now.Delays[i] - before.Delays[i])
-		if n > 0 && rank <= n {
-			return new(lower + (upper-lower)*rank/n)
-		}
-		rank, lower = rank-n, upper
-	}
-	return nil
+// isKeepingUp reports whether the forwarder has delivered an event that was committed only moments
+// ago, which rules out a backlog.
+func isKeepingUp(local forwarder.Status) bool {
+	newest := local.Events[0]
+	secondsSinceCommit := time.Since(newest.StoredAt).Seconds() + newest.DelaySeconds
+
+	return local.State == forwarder.Streaming && secondsSinceCommit < backlogAge.Seconds()
 }

@@ -2,329 +2,276 @@ package status
 
 import (
 	"cmp"
-	"fmt"
 	"math"
 	"net"
-	"slices"
 	"strings"
-	"time"
-	"unicode"
-	"unicode/utf8"
 
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 const (
-	behindAfter = 2 * time.Second // an event that waits for longer is a backlog
-	codeAtRisk  = "slot-unreserved"
-
-	atPostgres, atForwarder, atNATS = 0, 1, 2 // in Document.Way
+	nextStepText  = "Next step:"
+	notDelivering = "Not delivering."
 )
 
-// Fault returns what a person must fix (exit code 3), a transient error while events wait and are not delivered, or nil.
-func (d *Document) Fault() error {
-	hint := value(d.Verdict.Next).Command
-	switch why := d.problem(); {
-	case why != nil && why.Class != fault.Transient:
-		return why
-	case d.warning() != nil:
-		return d.warning()
-	case d.Delivering || d.isNothingWaiting():
-		return nil
+// Summary returns the verdict's headline for plain text. No color signals an outage there, so
+// during one the summary always begins with "Not delivering."
+func (d *Document) Summary() string {
+	if d.Delivering {
+		return d.Verdict.Headline
 	}
-	return fault.NewTransient("not delivering: "+d.Reason, hint, nil)
+
+	rest := strings.TrimSpace(strings.TrimPrefix(d.Verdict.Headline, notDelivering))
+
+	return strings.TrimSpace(notDelivering + " " + rest)
 }
 
-func (d *Document) isNothingWaiting() bool {
-	awaitsRestore := d.receipts.restoring || d.receipts.comparison.Outcome != receipt.Intact
+func (d *Document) failureVerdict(failure *fault.Error) Verdict {
+	v := Verdict{
+		Code:     string(failure.Code),
+		Level:    levelCritical,
+		Headline: sentences("Not delivering", d.describeBacklog()),
+		Detail:   sentences(failure.Error()),
+		Next:     &NextStep{nextStepText, cmp.Or(failure.Hint, fault.HintCheck)},
+	}
 
-	return !awaitsRestore && d.WaitingEvents != nil && *d.WaitingEvents == 0
-}
-
-// isWarning reports whether a finding requires an operator although delivery continues.
-func (d *Document) isWarning(f check.Finding) bool {
-	switch f.Code {
-	case fault.CodeGap, codeAtRisk:
-		return true
-	case fault.CodeReceiptPrivileges:
-		return d.Leader != nil
-	default:
-		return false
-	}
-}
-
-// problem returns why nothing is delivered, or nil. A forwarder knows that better than a look from outside.
-func (d *Document) problem() *fault.Error {
-	if d.Process != nil {
-		return d.Process.Forwarder.Fault
-	}
-	stopping := slices.DeleteFunc(slices.Clone(d.findings), d.isWarning)
-	if err := cmp.Or(d.postgresErr, d.otherTable(), stopping.Fault(), d.leaderFailure(), d.natsErr, d.receipts.comparison.Err()); err != nil {
-		return fault.Classify(err)
-	}
-	return nil
-}
-
-// warning returns what needs a person although it stops no delivery, or nil.
-func (d *Document) warning() *fault.Error {
-	for _, f := range d.findings {
-		if d.isWarning(f) {
-			return fault.NewOperator(f.Code, f.Message, f.Fix, nil)
-		}
-	}
-	if d.receipts.failure != "" {
-		return fault.NewOperator(codeReceiptsFailing, "receipts cannot be written: "+d.receipts.failure, "outbox-cdc check", nil)
-	}
-	if d.receipts.auditFailure != "" {
-		return fault.NewOperator(codeAuditFailing, "the audit cannot run: "+d.receipts.auditFailure, "outbox-cdc check", nil)
-	}
-	return nil
-}
-
-// stalled reports whether events wait and none arrives.
-func (d *Document) stalled() bool {
-	const uncountedLag = 16 << 20 // bytes: a slot that is so far behind may hold too many events to count
-	waits := value(d.OldestSeconds) > rateWindow.Seconds() ||
-		d.Process == nil && d.WaitingEvents == nil && value(d.Slot.LagBytes) > uncountedLag
-	silence := min(d.At.Sub(value(d.Process).Forwarder.Events[0].StoredAt), d.At.Sub(value(d.LastEvent).StoredAt))
-	return waits && value(d.EventsPerSecond) == 0 && silence > rateWindow
-}
-
-// decide sets state, verdict and the notes of the way.
-func (d *Document) decide() {
-	p, why := value(d.Process), d.problem()
-	stalled := d.stalled()
-	otherLeads := d.Process != nil && d.Leader != nil && !p.Leads
-	d.State, d.Verdict.Since = "stopped", d.leaderSince
-	if d.Delivering = d.Leader != nil && !stalled && (why == nil || otherLeads); d.Delivering {
-		d.State = "streaming"
-	} else if d.Verdict.Since = nil; d.OldestSeconds != nil {
-		d.Verdict.Since = new(d.At.Add(-time.Duration(*d.OldestSeconds * float64(time.Second))))
-	}
-	if d.Process != nil {
-		d.Verdict.Since = &p.Forwarder.Since
-	}
-	d.describeWay()
-	switch state := p.Forwarder.State; {
-	case why != nil && d.Delivering:
-		d.Reason = why.Error()
-		d.say("standby-unfit", late, "This standby could not take over.", sentences(d.Reason)+" "+*d.Leader+" holds the slot.")
-		d.Verdict.Next = &Next{"Run this on " + p.Host + ":", cmp.Or(why.Hint, "outbox-cdc check")}
-	case why != nil:
-		d.sayProblem(why)
-	case state == forwarder.Connecting || state == forwarder.Draining || state == forwarder.Stopped:
-		d.say(string(state), quiet, sentences(string(state)), sentences(p.Forwarder.Effect))
-	case d.warning() != nil:
-		d.sayWarning(d.warning())
-	case d.Leader == nil && d.Process == nil:
-		d.Reason = d.withLeaderReason("no forwarder holds the slot")
-		d.say("no-forwarder", broken, sentences(d.Reason, d.waiting()), d.kept())
-		d.Verdict.Next = &Next{"Start one. If one runs, its log says why it does not lead:", "outbox-cdc start"}
-		d.Way[atForwarder].Level = broken
-	case stalled:
-		d.Reason = d.withLeaderReason("the leader holds the slot, but nothing arrives")
-		d.say("stalled", broken, sentences(d.Reason, d.waiting()), d.kept())
-		d.Verdict.Next = &Next{"The leader's log says why. To look at both servers:", "outbox-cdc check"}
-		d.Way[atForwarder].Level = broken
-	case state == forwarder.Standby:
-		d.say("standby", quiet, "Standing by. "+cmp.Or(value(d.Leader), "The leader")+" is delivering.", sentences(p.Forwarder.Effect))
-	default:
-		d.sayDelivering(p.Forwarder)
-	}
-}
-
-func (d *Document) say(code, level, headline, detail string) {
-	d.Verdict = Verdict{Code: code, Level: level, Headline: headline, Detail: detail, Since: d.Verdict.Since}
-}
-
-func (d *Document) sayProblem(why *fault.Error) {
-	d.Reason = why.Error()
-	at, next := atPostgres, Next{"The next step:", cmp.Or(why.Hint, "outbox-cdc check")}
-	if strings.HasPrefix(string(why.Code), "nats-") || strings.HasPrefix(string(why.Code), "stream-") {
-		at = atNATS
-	} else if why.Code == "poison" {
-		at = atForwarder
-	}
-	const askYourself = "Is it the server or the network? See whether it answers you:"
 	switch {
-	case why.Code == codeOtherTable:
-		d.say(string(why.Code), late, "This slot belongs to another table.", sentences(d.Reason))
-	case why.Code == fault.CodeStreamRolledBack:
-		d.say(string(why.Code), broken, "The stream has lost acknowledged messages.",
-			"A running forwarder republishes them automatically, as far as their rows still exist.")
-		next = Next{"If no forwarder is running, start one:", "outbox-cdc start"}
-	case why.Code == fault.CodeStreamRecreated:
-		d.say(string(why.Code), broken, "Delivery has stopped: the stream was recreated.", sentences(d.Reason))
-		next.Text = "To refill the stream from the table:"
-	case why.Code == fault.CodeNATSUnreachable:
-		d.say("nats-away", broken, sentences("NATS does not answer", d.waiting()), d.kept()+" They go out in order as soon as NATS is back.")
-		next = Next{askYourself, "nats server check connection --server " + d.Way[at].Place}
-	case why.Class == fault.Transient && at == atPostgres && !fault.NeedsRecover(why) && postgresAway(why):
-		d.say("postgres-away", broken, "PostgreSQL does not answer. No events arrive.",
-			"Delivery resumes when PostgreSQL is reachable again.")
-		host, port, _ := net.SplitHostPort(d.Way[at].Place) // we have joined them
-		next = Next{askYourself, cmp.Or(why.Hint, "pg_isready -h "+host+" -p "+port)}
-	case fault.NeedsRecover(why):
-		if d.State = "slot-lost"; why.Code == "slot-missing" {
-			d.State = string(why.Code)
+	case failure.Code == fault.CodeOtherTable:
+		v.Level = levelWarning
+		v.Headline = "This slot belongs to another table."
+
+	case failure.Code == fault.CodeStreamRolledBack:
+		v.Headline = "The stream has lost acknowledged messages."
+		v.Detail = "A running forwarder republishes them automatically, provided that their rows still exist."
+		v.Next = &NextStep{"If no forwarder is running, start one:", "outbox-cdc start"}
+
+	case failure.Code == fault.CodeStreamRecreated:
+		v.Headline = notDelivering + " The stream was recreated."
+		v.Next.Text = "To refill the stream from the table:"
+
+	case failure.Code == fault.CodeNATSUnreachable:
+		v.Headline = sentences("NATS is unreachable", d.describeBacklog())
+		v.Detail = d.describeRetention() + " Delivery resumes, in order, when NATS is reachable again."
+		v.Next = connectivityStep(failure, "nats server check connection --server "+d.Pipeline[stageStream].Address)
+
+	case isPostgresUnreachable(failure):
+		host, port, _ := net.SplitHostPort(d.Pipeline[stagePostgres].Address) // The Reader joined them.
+
+		v.Code = "postgres-unreachable"
+		v.Headline = "PostgreSQL is unreachable."
+		v.Detail = "Delivery resumes when PostgreSQL is reachable again."
+		v.Next = connectivityStep(failure, "pg_isready -h "+host+" -p "+port)
+
+	case failure.Code.NeedsRecover():
+		v.Code = d.State
+		v.Headline = notDelivering + " The slot is lost."
+		if d.State == stateSlotMissing {
+			v.Headline = notDelivering + " The slot is missing."
 		}
-		d.say(d.State, broken, "Delivery has stopped: the slot is "+strings.TrimPrefix(d.State, "slot-")+".",
-			"Undelivered events can be recovered only if their rows are still in the table.")
-		next.Text = "Replace the slot and publish every row that has no receipt:"
-	default:
-		if strings.HasSuffix(string(why.Code), "-missing") {
-			d.State = "not-set-up"
-		}
-		d.say(string(why.Code), broken, sentences("Delivery has stopped", d.waiting()), sentences(d.Reason))
+		v.Detail = "Undelivered events can be recovered only if their rows are still in the table."
+		v.Next.Text = "Replace the slot and publish every row that has no receipt:"
 	}
-	d.Verdict.Next = &next
-	d.Way[at].Level, d.Way[at].Note = broken, sentences(d.Reason)
-	if strings.HasSuffix(d.Verdict.Code, "-away") { // the cause is at the end
-		parts := strings.Split(d.Reason, ": ")
-		d.Way[at].Note = sentences(parts[len(parts)-1])
-	}
+
+	return v
 }
 
-// postgresAway reports whether PostgreSQL gave no answer, or one about the connection (class 08) or a restart (class 57).
-func postgresAway(err error) bool {
-	state := pg.SQLState(err)
-	return state == "" || strings.HasPrefix(state, "08") || strings.HasPrefix(state, "57")
+// connectivityStep suggests probing an unreachable server, unless the error has a more specific hint.
+func connectivityStep(failure *fault.Error, probeCommand string) *NextStep {
+	if failure.Hint != "" {
+		return &NextStep{nextStepText, failure.Hint}
+	}
+
+	return &NextStep{"Check whether the server is reachable from your machine:", probeCommand}
 }
 
-func (d *Document) sayWarning(why *fault.Error) {
-	d.Reason = why.Error()
-	switch why.Code {
-	case codeAtRisk:
-		d.say(string(why.Code), broken, "The slot is about to be lost.", sentences(d.Reason))
-	case codeAuditFailing:
-		d.say(string(why.Code), broken, "A gap would not be detected.", sentences(d.Reason))
+func riskVerdict(risk *fault.Error) Verdict {
+	v := Verdict{
+		Code:   string(risk.Code),
+		Level:  levelCritical,
+		Detail: sentences(risk.Error()),
+		Next:   &NextStep{nextStepText, risk.Hint},
+	}
+
+	switch risk.Code {
+	case fault.CodeSlotUnreserved:
+		v.Headline = "The slot is about to be lost."
+	case fault.CodeAuditFailing:
+		v.Headline = "A gap would not be detected."
 	case fault.CodeGap:
-		d.say(string(why.Code), broken, "Some rows have not been delivered.", sentences(d.Reason))
+		v.Headline = "Some rows have not been delivered."
 	default:
-		d.say(codeReceiptsFailing, broken, "Receipts cannot be written, so the slot retains WAL.", sentences(d.Reason))
+		v.Code = string(fault.CodeReceiptsFailing)
+		v.Headline = "Receipts cannot be written, so the slot retains WAL."
 	}
-	d.Verdict.Since, d.Verdict.Next, d.Way[atPostgres].Level = nil, &Next{"The next step:", why.Hint}, late
+
+	return v
 }
 
-func (d *Document) sayDelivering(s forwarder.Status) {
-	speed, detail := "Delivering", "PostgreSQL and NATS answer, and the next event goes out at once."
-	if rate := value(d.EventsPerSecond); rate > 0 {
-		speed += " " + Rate(rate)
-		if s.Published > 0 {
-			speed += ", " + Span(s.Events[0].DelaySeconds) + " behind"
-		}
+func (d *Document) standbyNotReadyVerdict(failure *fault.Error) Verdict {
+	return Verdict{
+		Code:     "standby-not-ready",
+		Level:    levelWarning,
+		Headline: "This standby is not ready to take over.",
+		Detail:   sentences(failure.Error()) + " " + *d.Leader + " holds the slot.",
+		Next:     &NextStep{"Run this on " + d.Process.Host + ":", cmp.Or(failure.Hint, fault.HintCheck)},
 	}
-	if len(s.Earlier) > 0 && s.Earlier[0].Fault != nil { // whoever opens the page after an alarm asks this first
-		detail = "Before that, delivery had stopped for " + Span(s.Since.Sub(s.Earlier[0].Since).Seconds()) + ". " + sentences(s.Effect)
+}
+
+func (d *Document) noForwarderVerdict() Verdict {
+	return Verdict{
+		Code:     "no-forwarder",
+		Level:    levelCritical,
+		Headline: sentences(d.Reason, d.describeBacklog()),
+		Detail:   d.describeRetention(),
+		Next:     &NextStep{"If a forwarder is running, check its log. Otherwise, start one:", "outbox-cdc start"},
 	}
+}
+
+func (d *Document) stalledVerdict() Verdict {
+	return Verdict{
+		Code:     "stalled",
+		Level:    levelCritical,
+		Headline: sentences(d.Reason, d.describeBacklog()),
+		Detail:   d.describeRetention(),
+		Next:     &NextStep{"See the leader's log for the cause, or check both servers:", fault.HintCheck},
+	}
+}
+
+// neutralVerdict describes a forwarder that is healthy but not streaming.
+func neutralVerdict(local forwarder.Status, headline string) Verdict {
+	return Verdict{
+		Code:     string(local.State),
+		Level:    levelNeutral,
+		Headline: headline,
+		Detail:   sentences(local.Effect),
+	}
+}
+
+// deliveringVerdict describes an outbox whose leader is streaming. Outside a forwarder, local is
+// the zero value.
+func (d *Document) deliveringVerdict(local forwarder.Status) Verdict {
+	throughput := d.describeThroughput(local)
+
 	switch {
 	case d.receipts.restoring:
-		d.say("restoring", late, "Republishing events that the stream has lost.", sentences(speed, "Newer events follow afterwards"))
-	case value(d.OldestSeconds) > behindAfter.Seconds():
-		headline := strings.TrimSuffix("Catching up: "+d.waiting(), ": ")
-		if d.CatchUpSeconds != nil {
-			headline += ", done in about " + Span(math.Ceil(*d.CatchUpSeconds/10)*10)
+		return Verdict{
+			Code:     "restoring",
+			Level:    levelWarning,
+			Headline: "Republishing events that the stream has lost.",
+			Detail:   sentences(throughput, "Newer events follow afterwards"),
 		}
-		d.say("catching-up", late, headline+".", sentences(speed))
+	case d.hasBacklog():
+		return Verdict{
+			Code:     "catching-up",
+			Level:    levelWarning,
+			Headline: d.describeCatchUp(),
+			Detail:   sentences(throughput),
+		}
 	case d.Stream.discardsAll:
-		d.say("no-consumer", late, sentences(speed+", but the stream discards every event"), "It has interest retention and no consumer.")
-		d.Verdict.Next = &Next{"Create a consumer:", "nats consumer add " + d.Stream.Name}
-	case len(d.letters) > 0:
-		d.say("dead-letters", late, sentences(speed, events(*d.DeadLetters)+" could not be sent"),
-			"Such events are kept: outbox-cdc dead-letter list has the reasons. All others pass.")
-		d.Verdict.Next = &Next{"When the reasons are fixed, send them again:", "outbox-cdc dead-letter retry --all"}
+		return Verdict{
+			Code:     "no-consumer",
+			Level:    levelWarning,
+			Headline: throughput + ", but the stream discards every event.",
+			Detail:   "It has interest retention and no consumer.",
+			Next:     &NextStep{"Create a consumer:", "nats consumer add " + d.Stream.Name},
+		}
+	case len(d.oldestDeadLetters) > 0:
+		return Verdict{
+			Code:     "dead-letters",
+			Level:    levelWarning,
+			Headline: sentences(throughput, formatEvents(*d.DeadLetters)+" could not be published"),
+			Detail:   "Such events are kept as dead letters and block nothing; outbox-cdc dead-letter list shows the reasons.",
+			Next:     &NextStep{"After fixing the causes, retry them:", "outbox-cdc dead-letter retry --all"},
+		}
 	case d.WaitingEvents == nil:
-		d.say("delivering", ok, speed+".", "How many events wait is not known.")
+		return Verdict{
+			Code:     "delivering",
+			Level:    levelOK,
+			Headline: sentences(throughput),
+			Detail:   "The size of the backlog is unknown.",
+		}
 	default:
-		d.say("delivering", ok, speed+". Nothing is waiting.", detail)
-	}
-}
-
-// describeWay says what is known of each stop. The verdict marks the one that is broken.
-func (d *Document) describeWay() {
-	postgres, process, stream := &d.Way[atPostgres], &d.Way[atForwarder], &d.Way[atNATS]
-	for i := range d.Way {
-		d.Way[i].Level, d.Way[i].Note = quiet, "Not known."
-	}
-	if d.Slot.Exists {
-		postgres.Level, postgres.Note = ok, sentences(cmp.Or(d.waiting(), "It answers"))
-	}
-	if d.Stream.Messages != nil {
-		stream.Level, stream.Note = ok, events(int64(*d.Stream.Messages))+" in "+d.Stream.Name+"."
-	}
-	process.Place, process.Note = cmp.Or(value(d.Leader), value(d.Process).Host), "Delivers nothing."
-	if d.Delivering {
-		process.Level, process.Note = ok, "Leads, without a standby."
-		if n := len(d.Standbys); n > 0 {
-			process.Note = "Leads, " + english.Plural(n, "standby is", "standbys are") + " ready."
+		return Verdict{
+			Code:     "delivering",
+			Level:    levelOK,
+			Headline: sentences(throughput, "Nothing is waiting"),
+			Detail:   describeHealthy(local),
 		}
 	}
 }
 
-// waiting says how many events wait. It is empty if that is not known. Events that are on their way do not wait.
-func (d *Document) waiting() string {
-	switch n := value(d.WaitingEvents); {
+// describeHealthy mentions a preceding outage, for the operator who opens the page after an alert.
+func describeHealthy(local forwarder.Status) string {
+	if len(local.Earlier) == 0 || local.Earlier[0].Fault == nil {
+		return "PostgreSQL and NATS are reachable, and new events are published immediately."
+	}
+
+	outage := local.Since.Sub(local.Earlier[0].Since)
+
+	return sentences("Delivery resumed after an outage of "+FormatSeconds(outage.Seconds()), local.Effect)
+}
+
+func (d *Document) describeThroughput(local forwarder.Status) string {
+	rate := orZero(d.EventsPerSecond)
+	if rate == 0 {
+		return "Delivering"
+	}
+
+	text := "Delivering " + FormatRate(rate)
+	if local.Published > 0 {
+		text += " with " + FormatSeconds(local.Events[0].DelaySeconds) + " lag"
+	}
+
+	return text
+}
+
+func (d *Document) describeCatchUp() string {
+	// The estimate is rough, so it is rounded up.
+	const stepSeconds = 10
+
+	text := "Catching up"
+	if backlog := d.describeBacklog(); backlog != "" {
+		text += ": " + backlog
+	}
+	if d.CatchUpSeconds != nil {
+		text += ", done in about " + FormatSeconds(math.Ceil(*d.CatchUpSeconds/stepSeconds)*stepSeconds)
+	}
+
+	return text + "."
+}
+
+// describeBacklog returns a clause such as "3 events are waiting", or "" if the number is unknown.
+func (d *Document) describeBacklog() string {
+	count := orZero(d.WaitingEvents)
+	allInTransit := d.Delivering && !d.hasBacklog()
+	clause := formatEvents(count) + english.PluralWord(int(count), " is", " are") + " waiting"
+
+	switch {
 	case d.receipts.restoring:
 		return "events that the stream has lost are waiting to be republished"
 	case d.WaitingEvents == nil:
 		return ""
-	case n == 0 || d.Delivering && value(d.OldestSeconds) <= behindAfter.Seconds():
+	case count == 0 || allInTransit:
 		return "nothing is waiting"
 	case d.WaitingMore:
-		return "at least " + events(n) + " wait"
+		return "at least " + clause
 	default:
-		return events(n) + english.PluralWord(int(n), " waits", " wait")
+		return clause
 	}
 }
 
-func (d *Document) kept() string {
-	if why := d.warning(); why != nil {
-		return sentences(why.Error())
+// describeRetention tells the operator whether undelivered events are safe.
+func (d *Document) describeRetention() string {
+	if risk := d.risk(); risk != nil {
+		return sentences(risk.Error())
 	}
-	if room := value(d.Slot.SafeWALSize); room > 0 {
-		return "The slot retains new events, with room for another " + humanize.IBytes(uint64(room)) + " of WAL."
+	if capacity := orZero(d.Slot.SafeWALSize); capacity > 0 {
+		return "The slot retains new events, with capacity for another " + humanize.IBytes(uint64(capacity)) + " of WAL."
 	}
+
 	return "The slot retains new events."
-}
-
-func events(n int64) string {
-	return humanize.Comma(n) + english.PluralWord(int(n), " event", " events")
-}
-
-// sentences makes a sentence of each text that is not empty.
-func sentences(texts ...string) (all string) {
-	for _, text := range texts {
-		if first, size := utf8.DecodeRuneInString(text); size > 0 {
-			all += " " + string(unicode.ToUpper(first)) + text[size:] + "."
-		}
-	}
-	return strings.TrimSpace(all)
-}
-
-// Rate returns events a second in words.
-func Rate(perSecond float64) string {
-	if perSecond < 10 {
-		return fmt.Sprintf("%.2g events/s", perSecond)
-	}
-	return humanize.Comma(int64(math.Round(perSecond))) + " events/s"
-}
-
-// Span returns a duration in words, without digits that only flicker.
-func Span(seconds float64) string {
-	switch {
-	case seconds < 1:
-		return fmt.Sprintf("%.0f ms", math.Ceil(seconds*1000))
-	case seconds < 120:
-		return fmt.Sprintf("%.0f s", seconds)
-	case seconds < 7200:
-		return fmt.Sprintf("%.0f min", seconds/60)
-	}
-	return fmt.Sprintf("%.0f h", seconds/3600)
 }

@@ -4,38 +4,108 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// The common states are tested from outside, in internal/test/e2e. These would need gigabytes of WAL there.
+func natsUnreachable(hint string) error {
+	return &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable, Hint: hint}
+}
+
+// The end-to-end tests cover the common states. These would need gigabytes of WAL there.
 func TestExitCodeAfterALongOutage(t *testing.T) {
-	atRisk := check.Findings{{Level: check.LevelWarn, Code: codeAtRisk}}
-	for _, c := range []struct {
+	tests := []struct {
 		verdict  string
 		exitCode int
 		rate     float64
 		servers  Servers
 	}{
-		{"stalled", 1, 0, Servers{Leader: new("a")}},
-		{"delivering", 0, 5000, Servers{Leader: new("a")}},
-		{"nats-away", 3, 0, Servers{findings: atRisk, natsErr: &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable}}},
-	} {
-		d := Document{At: time.Now(), Servers: c.servers, Flow: Flow{EventsPerSecond: &c.rate}}
+		{
+			verdict:  "stalled",
+			exitCode: 1,
+			servers:  Servers{Leader: new("a")},
+		},
+		{
+			verdict:  "delivering",
+			exitCode: 0,
+			rate:     5000,
+			servers:  Servers{Leader: new("a")},
+		},
+		{
+			verdict:  "nats-unreachable",
+			exitCode: 3,
+			servers: Servers{
+				findings: check.Findings{{Level: check.LevelWarn, Code: fault.CodeSlotUnreserved}},
+				natsErr:  natsUnreachable(""),
+			},
+		},
+	}
+
+	for _, test := range tests {
+		d := Document{At: time.Now(), Servers: test.servers}
+		d.EventsPerSecond = &test.rate
 		d.Slot.LagBytes = new(int64(1 << 30))
-		if d.decide(); d.Verdict.Code != c.verdict || fault.ExitCode(d.Fault()) != c.exitCode {
-			t.Errorf("%s with exit code %d, want %s with %d", d.Verdict.Code, fault.ExitCode(d.Fault()), c.verdict, c.exitCode)
+		d.diagnose()
+
+		exitCode := fault.ExitCode(d.Fault())
+		if d.Verdict.Code != test.verdict || exitCode != test.exitCode {
+			t.Errorf("got %s with exit code %d, want %s with %d", d.Verdict.Code, exitCode, test.verdict, test.exitCode)
 		}
 	}
 }
 
-func TestFullServerIsNotCalledAway(t *testing.T) {
-	for state, away := range map[string]bool{"53300": false, "57P03": true} { // too many connections; starting up
+func TestFullServerIsNotReportedAsUnreachable(t *testing.T) {
+	verdicts := map[string]string{
+		pgerrcode.TooManyConnections: "postgres",
+		pgerrcode.CannotConnectNow:   "postgres-unreachable",
+	}
+
+	for state, want := range verdicts {
 		d := Document{Servers: Servers{postgresErr: &pgconn.PgError{Code: state}}}
-		if d.decide(); (d.Verdict.Code == "postgres-away") != away {
-			t.Errorf("%s: %s", state, d.Verdict.Headline)
+		d.diagnose()
+
+		if d.Verdict.Code != want {
+			t.Errorf("SQLSTATE %s: got %s, want %s", state, d.Verdict.Code, want)
+		}
+	}
+}
+
+func TestUnreachableNATSKeepsASpecificHint(t *testing.T) {
+	commands := map[string]string{
+		"":                 "nats server check connection --server nats:4222",
+		"enable tls_first": "enable tls_first",
+	}
+
+	for hint, want := range commands {
+		d := Document{Servers: Servers{natsErr: natsUnreachable(hint)}}
+		d.Pipeline[stageStream].Address = "nats:4222"
+		d.diagnose()
+
+		if got := d.Verdict.Next.Command; got != want {
+			t.Errorf("the next step is %q, want %q", got, want)
+		}
+		if _, got := fault.Describe(d.Fault()); got != want {
+			t.Errorf("the hint is %q, want %q", got, want)
+		}
+	}
+}
+
+func TestSummarySaysNotDeliveringOnce(t *testing.T) {
+	summaries := map[fault.Code]string{
+		fault.CodeNATSUnreachable: "Not delivering. NATS is unreachable.",
+		fault.CodeSlotLost:        "Not delivering. The slot is lost.",
+		fault.CodeTableMissing:    "Not delivering.",
+	}
+
+	for code, want := range summaries {
+		d := Document{Servers: Servers{findings: check.Findings{{Level: check.LevelFail, Code: code}}}}
+		d.diagnose()
+
+		if got := d.Summary(); got != want {
+			t.Errorf("%s: got %q, want %q", code, got, want)
 		}
 	}
 }

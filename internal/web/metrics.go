@@ -1,10 +1,8 @@
 package web
 
 import (
-	"cmp"
 	"net/http"
 	"runtime"
-	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
@@ -14,70 +12,123 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
+const maxConcurrentScrapes = 4
+
 func metricsHandler(document func() status.Document) http.Handler {
+	collect := func(metrics chan<- prometheus.Metric) {
+		d := document()
+
+		out := scrape(metrics)
+		out.collectCounters(d.Process.Forwarder.Counters)
+		out.collectLatency(d.Process.Forwarder.Counters)
+		out.collectProcess(d)
+		out.collectServers(d.Servers)
+	}
+
 	registry := prometheus.NewRegistry()
-	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
-		prometheus.CollectorFunc(func(out chan<- prometheus.Metric) { scrape(out).collect(document()) }))
-	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: 4})
+	registry.MustRegister(
+		collectors.NewGoCollector(),
+		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
+		prometheus.CollectorFunc(collect),
+	)
+
+	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxConcurrentScrapes})
 }
 
-// scrape takes the metrics of one request. Their names and labels are part of the contract with users.
+// scrape receives the metrics of one request. Dashboards and alerts depend on their names and
+// labels, so those must stay stable.
 type scrape chan<- prometheus.Metric
 
-func (out scrape) collect(d status.Document) {
-	s := d.Process.Forwarder
-	out.put("events_published_total", "Events that the stream stored and acknowledged.", float64(s.Published), nil)
-	out.put("events_restored_total", "Events republished after the stream lost their messages.", float64(s.Restored), nil)
-	out.put("events_lost_total", "Events that the stream lost and whose rows no longer exist.", float64(s.Lost), nil)
-	out.putKnown("gap_events", "Rows that the slot has skipped and that have no receipt, as of the last audit.", d.GapEvents)
-	out.put("publish_retries_total", "Messages sent again after a failure or a timeout.", float64(s.Retries), nil)
-	out.putEach("events_skipped_total", "Events not stored again because the stream holds them.", "reason",
-		map[string]int{"already-stored": s.AlreadyStored, "duplicate": s.Duplicates})
-	out.putEach("dead_letters_total", "Events stored as a dead letter.", "reason", s.DeadLetters)
-	out.putEach("reconnects_total", "Connections made again after one was lost.", "side",
-		map[string]int{"postgres": s.PostgresReconnects, "nats": s.NATSReconnects})
-	states := map[string]int{"connecting": 0, "standby": 0, "streaming": 0, "retrying": 0, "draining": 0, "stopped": 0, "failed": 0}
-	states[string(s.State)] = 1
-	out.putEach("state", "1 for the state of the forwarder, 0 for the others.", "state", states)
-	out.put("in_flight_events", "Events published and not yet acknowledged.", float64(s.InFlight), nil)
-	out.put("oldest_unacked_seconds", "Age of the oldest event that is not acknowledged. 0 when nothing waits.",
-		max(0, d.At.Sub(cmp.Or(s.Oldest, d.At)).Seconds()), nil)
-	out.putKnown("dead_letters", "Dead letters that are not resolved.", d.DeadLetters)
-	out.putKnown("slot_lag_bytes", "Bytes of WAL that the slot has not confirmed.", d.Slot.LagBytes)
-	out.putKnown("slot_retained_bytes", "Bytes of WAL that the server keeps for the slot.", d.Slot.RetainedBytes)
-	out.putKnown("slot_safe_bytes", "Bytes of WAL that may be written before the slot can be lost.", d.Slot.SafeWALSize)
-	if s.ConfirmedLSN != 0 {
-		out.put("confirmed_lsn", "Position that the forwarder last confirmed to PostgreSQL, as a number.", float64(s.ConfirmedLSN), nil)
-	}
-	out.put("build_info", "Always 1. The labels name the build.", 1,
-		prometheus.Labels{"version": d.Process.Version, "revision": d.Process.Revision, "goversion": runtime.Version()})
+func (out scrape) collectCounters(c forwarder.Counters) {
+	out.counter(describe("events_published_total", "Events that the stream stored and acknowledged."), c.Published)
+	out.counter(describe("events_restored_total", "Events republished after the stream lost their messages."), c.Restored)
+	out.counter(describe("events_lost_total", "Events that the stream lost and whose rows no longer exist."), c.Lost)
+	out.counter(describe("publish_retries_total", "Messages republished after a failure or a timeout."), c.Retries)
 
-	buckets, below := map[float64]uint64{}, 0
-	for i, bound := range forwarder.DelayBounds {
-		below += s.Delays[i]
-		buckets[bound] = uint64(below)
-	}
-	delay := prometheus.NewDesc("outbox_cdc_commit_to_ack_seconds", "Seconds from commit to acknowledgement, by two clocks.", nil, nil)
-	out <- prometheus.MustNewConstHistogram(delay, uint64(s.Published), s.DelaySumSeconds, buckets)
-}
+	skipped := describe("events_skipped_total", "Events skipped because the stream already contains them.", "reason")
+	out.counter(skipped, c.AlreadyStored, "already-stored")
+	out.counter(skipped, c.Duplicates, "duplicate")
 
-func (out scrape) put(name, help string, value float64, labels prometheus.Labels) {
-	kind := prometheus.GaugeValue
-	if strings.HasSuffix(name, "_total") {
-		kind = prometheus.CounterValue
-	}
-	out <- prometheus.MustNewConstMetric(prometheus.NewDesc("outbox_cdc_"+name, help, nil, labels), kind, value)
-}
+	reconnects := describe("reconnects_total", "Reconnections after a connection was lost.", "side")
+	out.counter(reconnects, c.PostgresReconnects, "postgres")
+	out.counter(reconnects, c.NATSReconnects, "nats")
 
-func (out scrape) putEach(name, help, label string, values map[string]int) {
-	for key, value := range values {
-		out.put(name, help, float64(value), prometheus.Labels{label: key})
+	deadLetters := describe("dead_letters_total", "Events stored as dead letters.", "reason")
+	for reason, count := range c.DeadLetters {
+		out.counter(deadLetters, count, reason)
 	}
 }
 
-// putKnown leaves out a value that is not known.
-func (out scrape) putKnown(name, help string, value *int64) {
-	if value != nil {
-		out.put(name, help, float64(*value), nil)
+func (out scrape) collectLatency(c forwarder.Counters) {
+	buckets := make(map[float64]uint64)
+
+	var cumulative uint64
+	for i, upperBound := range forwarder.DelayBounds {
+		cumulative += uint64(c.Delays[i])
+		buckets[upperBound] = cumulative
 	}
+
+	latency := describe("commit_to_ack_seconds", "Time from commit to acknowledgement. Subject to clock skew.")
+	out <- prometheus.MustNewConstHistogram(latency, uint64(c.Published), c.DelaySumSeconds, buckets)
+}
+
+func (out scrape) collectProcess(d status.Document) {
+	current := d.Process.Forwarder
+
+	build := describe("build_info", "Always 1. The labels identify the build.", "version", "revision", "goversion")
+	out.gauge(build, 1, d.Process.Version, d.Process.Revision, runtime.Version())
+
+	states := describe("state", "1 for the forwarder's current state, 0 for the others.", "state")
+	for _, state := range forwarder.States() {
+		var isCurrent float64
+		if state == current.State {
+			isCurrent = 1
+		}
+		out.gauge(states, isCurrent, string(state))
+	}
+
+	out.gauge(describe("in_flight_events", "Events published but not yet acknowledged."), float64(current.InFlight))
+
+	var oldestAge float64
+	if !current.Oldest.IsZero() {
+		oldestAge = max(0, d.At.Sub(current.Oldest).Seconds())
+	}
+	out.gauge(describe("oldest_unacked_seconds", "Age of the oldest unacknowledged event, or 0 if none."), oldestAge)
+
+	if current.ConfirmedLSN != 0 {
+		out.gauge(describe("confirmed_lsn", "LSN last confirmed to PostgreSQL."), float64(current.ConfirmedLSN))
+	}
+}
+
+func (out scrape) collectServers(s status.Servers) {
+	gauges := []struct {
+		name  string
+		help  string
+		value *int64
+	}{
+		{"gap_events", "Rows that the slot has skipped and that have no receipt, as of the last audit.", s.GapEvents},
+		{"dead_letters", "Unresolved dead letters.", s.DeadLetters},
+		{"slot_lag_bytes", "Replication lag: bytes of WAL that the slot has not confirmed.", s.Slot.LagBytes},
+		{"slot_retained_bytes", "Bytes of WAL that the server retains for the slot.", s.Slot.RetainedBytes},
+		{"slot_safe_bytes", "Bytes of WAL that can be written before the slot risks invalidation.", s.Slot.SafeWALSize},
+	}
+
+	// An unknown value is omitted, because zero would look like a measurement.
+	for _, g := range gauges {
+		if g.value != nil {
+			out.gauge(describe(g.name, g.help), float64(*g.value))
+		}
+	}
+}
+
+func (out scrape) counter(desc *prometheus.Desc, value int, labelValues ...string) {
+	out <- prometheus.MustNewConstMetric(desc, prometheus.CounterValue, float64(value), labelValues...)
+}
+
+func (out scrape) gauge(desc *prometheus.Desc, value float64, labelValues ...string) {
+	out <- prometheus.MustNewConstMetric(desc, prometheus.GaugeValue, value, labelValues...)
+}
+
+func describe(name, help string, labels ...string) *prometheus.Desc {
+	return prometheus.NewDesc("outbox_cdc_"+name, help, labels, nil)
 }

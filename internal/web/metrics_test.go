@@ -15,31 +15,58 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
-// scrapeOf returns our series of a document. The handler begins with an empty one, as in a forwarder.
-func scrapeOf(d status.Document) []string {
+// scrapeOf returns the outbox_cdc series for a document, one per line.
+func scrapeOf(d status.Document) string {
+	// As in a forwarder, most values are still unknown when the collector is registered.
 	current := status.Document{Process: &status.Process{}}
-	handler, answer := metricsHandler(func() status.Document { return current }), httptest.NewRecorder()
+	handler := metricsHandler(func() status.Document { return current })
 	current = d
-	handler.ServeHTTP(answer, httptest.NewRequest(http.MethodGet, "/metrics", nil))
-	return regexp.MustCompile(`(?m)^outbox_cdc_.*`).FindAllString(answer.Body.String(), -1)
+
+	response := httptest.NewRecorder()
+	handler.ServeHTTP(response, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+
+	series := regexp.MustCompile(`(?m)^outbox_cdc_.*`).FindAllString(response.Body.String(), -1)
+
+	return strings.Join(series, "\n")
 }
 
+// fullDocument returns a document with a distinct value for every metric.
 func fullDocument() status.Document {
-	d := status.Document{At: time.Unix(100, 0), Process: &status.Process{Version: "v1", Revision: "abc"}}
+	d := status.Document{
+		At:      time.Unix(100, 0),
+		Process: &status.Process{Version: "v1", Revision: "abc"},
+	}
+
 	d.Process.Forwarder = forwarder.Status{
-		Change: forwarder.Change{State: forwarder.Retrying}, InFlight: 5, Oldest: time.Unix(40, 0), ConfirmedLSN: 7,
+		Change:       forwarder.Change{State: forwarder.Retrying},
+		InFlight:     5,
+		Oldest:       time.Unix(40, 0),
+		ConfirmedLSN: 7,
 		Counters: forwarder.Counters{
-			Published: 3, Restored: 16, Lost: 17, Retries: 6, AlreadyStored: 8, Duplicates: 4, PostgresReconnects: 9, NATSReconnects: 10,
-			DeadLetters: map[string]int{"refused": 11}, Delays: [19]int{16: 1, 17: 1, 18: 1}, DelaySumSeconds: 12,
+			Published:          3,
+			Restored:           16,
+			Lost:               17,
+			Retries:            6,
+			AlreadyStored:      8,
+			Duplicates:         4,
+			PostgresReconnects: 9,
+			NATSReconnects:     10,
+			DeadLetters:        map[string]int{"refused": 11},
+			Delays:             [19]int{16: 1, 17: 1, 18: 1},
+			DelaySumSeconds:    12,
 		},
 	}
-	d.DeadLetters, d.Slot.LagBytes, d.Slot.RetainedBytes, d.Slot.SafeWALSize = new(int64(2)), new(int64(13)), new(int64(14)), new(int64(15))
+
+	d.DeadLetters = new(int64(2))
 	d.GapEvents = new(int64(18))
+	d.Slot.LagBytes = new(int64(13))
+	d.Slot.RetainedBytes = new(int64(14))
+	d.Slot.SafeWALSize = new(int64(15))
+
 	return d
 }
 
 func TestMetricsAreExactlyThoseOfTheContract(t *testing.T) {
-	series := slices.DeleteFunc(scrapeOf(fullDocument()), func(line string) bool { return strings.HasSuffix(line, "} 0") })
 	want := `build_info{goversion="` + runtime.Version() + `",revision="abc",version="v1"} 1
 commit_to_ack_seconds_bucket{le="300"} 1
 commit_to_ack_seconds_bucket{le="1800"} 2
@@ -64,29 +91,47 @@ slot_lag_bytes 13
 slot_retained_bytes 14
 slot_safe_bytes 15
 state{state="retrying"} 1`
-	if got := strings.ReplaceAll(strings.Join(series, "\n"), "outbox_cdc_", ""); got != want {
+
+	// Leave out empty buckets and inactive states.
+	got := regexp.MustCompile(`(?m)\n.*\} 0$`).ReplaceAllString(scrapeOf(fullDocument()), "")
+	got = strings.ReplaceAll(got, "outbox_cdc_", "")
+
+	if got != want {
 		t.Errorf("got\n%s\nwant\n%s", got, want)
 	}
 }
 
 func TestUnknownValuesAreAbsent(t *testing.T) {
-	text := strings.Join(scrapeOf(status.Document{Process: &status.Process{}}), "\n")
-	if text == "" || regexp.MustCompile(`outbox_cdc_(slot|confirmed|dead_letters )`).MatchString(text) {
-		t.Errorf("unknown values are shown:\n%s", text)
+	series := scrapeOf(status.Document{Process: &status.Process{}})
+	if series == "" {
+		t.Fatal("no metrics are exported")
+	}
+
+	if regexp.MustCompile(`outbox_cdc_(slot|confirmed|dead_letters )`).MatchString(series) {
+		t.Errorf("unknown values are exported:\n%s", series)
 	}
 }
 
 func TestDashboardAndAlertsNameOnlyRealMetrics(t *testing.T) {
-	name := regexp.MustCompile(`\boutbox_cdc_\w+(\{state="[a-z ]+"\})?`)
-	known := append(name.FindAllString(strings.Join(scrapeOf(fullDocument()), "\n"), -1), "outbox_cdc_state")
+	metricName := regexp.MustCompile(`\boutbox_cdc_\w+(\{state="[a-z ]+"\})?`)
+
+	exported := metricName.FindAllString(scrapeOf(fullDocument()), -1)
+	exported = append(exported, "outbox_cdc_state")
+
 	for _, path := range []string{"../../deploy/grafana/outbox-cdc.json", "../../deploy/prometheus/outbox-cdc.rules.yml"} {
-		text, err := os.ReadFile(path)
-		if err != nil || !name.Match(text) {
-			t.Fatalf("%s names no metric: %v", path, err)
+		content, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
 		}
-		for _, used := range name.FindAllString(string(text), -1) {
-			if !slices.Contains(known, used) {
-				t.Errorf("%s names %s, which does not exist", path, used)
+
+		used := metricName.FindAllString(string(content), -1)
+		if len(used) == 0 {
+			t.Fatalf("%s uses no metrics", path)
+		}
+
+		for _, name := range used {
+			if !slices.Contains(exported, name) {
+				t.Errorf("%s uses %s, which is not exported", path, name)
 			}
 		}
 	}

@@ -1,84 +1,82 @@
 package web
 
 import (
-	"cmp"
 	"context"
-	"embed"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"html/template"
 	"net"
 	"net/http"
-	"strconv"
+	"net/url"
 	"strings"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
-//go:embed page
-var files embed.FS
+const requestTimeout = 20 * time.Second
 
-// policy lets the page load its own files and nothing else. It runs no inline script or style.
-const policy = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; " +
-	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+// contentSecurityPolicy restricts the page to its own files and forbids inline scripts and styles.
+const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; " +
+	"img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-const answerMax = 20 * time.Second // for one request
+// monitor is implemented by [status.Monitor].
+type monitor interface {
+	Refresh()
+	Document() status.Document
+	DocumentWithActivity(after int64) status.Document
+}
 
-// Serve answers requests until ctx is done.
-func Serve(ctx context.Context, listener net.Listener, monitor *status.Monitor) error {
-	mux := routes(monitor)
-	server := &http.Server{ReadTimeout: answerMax, WriteTimeout: answerMax}
-	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		w.Header().Set("Content-Security-Policy", policy)
-		w.Header().Set("Cache-Control", "no-store")
-		mux.ServeHTTP(w, r)
-	})
-	stop := context.AfterFunc(ctx, func() { _ = server.Close() }) // Serve returns the error
+// Serve handles requests until ctx is canceled, and then returns nil. It closes the listener.
+func Serve(ctx context.Context, listener net.Listener, monitor monitor) error {
+	server := &http.Server{
+		Handler:      newHandler(listener.Addr(), monitor),
+		ReadTimeout:  requestTimeout,
+		WriteTimeout: requestTimeout,
+	}
+
+	stop := context.AfterFunc(ctx, func() { _ = server.Close() })
 	defer stop()
+
 	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 		return fmt.Errorf("serve HTTP: %w", err)
 	}
+
 	return nil
 }
 
-func routes(monitor *status.Monitor) *http.ServeMux {
-	page := template.Must(template.ParseFS(files, "page/index.html"))
-	mux := http.NewServeMux()
-	mux.Handle("GET /metrics", metricsHandler(monitor.Document))
-	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) { answer(w, true, map[string]any{"live": true}) })
-	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
-		d := monitor.Document()
-		s := d.Process.Forwarder
-		reason := strings.TrimSuffix(string(s.State)+": "+cmp.Or(d.Reason, s.Reason), ": ")
-		answer(w, d.Process.Ready, map[string]any{"ready": d.Process.Ready, "reason": reason, "verdict": d.Verdict})
-	})
-	mux.HandleFunc("GET /status", func(w http.ResponseWriter, r *http.Request) {
-		monitor.Refresh()
-		after, _ := strconv.ParseInt(r.URL.Query().Get("after"), 10, 64) // anything else gets the whole history
-		d := monitor.Live(after)
-		if !r.URL.Query().Has("after") {
-			d.Live = nil
-		}
-		answer(w, true, d)
-	})
-	mux.HandleFunc("GET /{$}", func(w http.ResponseWriter, _ *http.Request) {
-		monitor.Refresh()
-		_ = page.Execute(w, monitor.Live(0)) // the client may have gone
-	})
-	for _, name := range []string{"style.css", "page.js", "uplot.js"} {
-		mux.HandleFunc("GET /"+name, func(w http.ResponseWriter, r *http.Request) { http.ServeFileFS(w, r, files, "page/"+name) })
+func newHandler(listenAddr net.Addr, monitor monitor) http.Handler {
+	handler := routes(monitor)
+
+	// On other interfaces, clients legitimately use host names that this process cannot know.
+	if addr, ok := listenAddr.(*net.TCPAddr); ok && addr.IP.IsLoopback() {
+		handler = rejectForeignHosts(handler)
 	}
-	return mux
+
+	return withSecurityHeaders(handler)
 }
 
-func answer(w http.ResponseWriter, ok bool, document any) {
-	w.Header().Set("Content-Type", "application/json")
-	if !ok {
-		w.WriteHeader(http.StatusServiceUnavailable)
-	}
-	encoder := json.NewEncoder(w)
-	encoder.SetIndent("", "  ")
-	_ = encoder.Encode(document) // the client may have gone
+// rejectForeignHosts prevents DNS rebinding, in which a website resolves its own name to 127.0.0.1
+// so that a browser lets it read local services. Such a request has the website's name as its Host.
+func rejectForeignHosts(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		host := (&url.URL{Host: r.Host}).Hostname()
+
+		// HTTP/1.0 health checks send no Host. Browsers always do.
+		isAllowed := r.Host == "" || strings.EqualFold(host, "localhost") || net.ParseIP(host) != nil
+		if !isAllowed {
+			http.Error(w, "the Host header must be localhost or an IP address", http.StatusForbidden)
+			return
+		}
+
+		next.ServeHTTP(w, r)
+	})
+}
+
+func withSecurityHeaders(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Security-Policy", contentSecurityPolicy)
+		w.Header().Set("Cache-Control", "no-store")
+
+		next.ServeHTTP(w, r)
+	})
 }

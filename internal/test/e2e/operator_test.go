@@ -136,7 +136,7 @@ func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {
 	f.expectPage("slot-unreserved", http.StatusServiceUnavailable, "The slot is about to be lost")
 	f.WaitLine(`"slot-unreserved".*"hint":"ALTER SYSTEM`, testenv.Deadline)
 	o.exec("CHECKPOINT")
-	f.expectPage("slot-lost", http.StatusServiceUnavailable, "Delivery has stopped: the slot is lost", "outbox-cdc recover")
+	f.expectPage("slot-lost", http.StatusServiceUnavailable, "Not delivering. The slot is lost", "outbox-cdc recover")
 	if _, err := open.Exec(t.Context(), "COMMIT"); err != nil {
 		t.Fatal(err)
 	}

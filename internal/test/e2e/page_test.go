@@ -33,7 +33,7 @@ func (f *forwarder) expectPage(verdict string, readyz int, headline string, rend
 			if strings.Contains(body, "private") {
 				f.tb.Fatalf("%s shows a payload: %s", path, body)
 			}
-			if json.Unmarshal([]byte(body), &d) != nil || code != want || d.Verdict.Code != verdict || d.Live != nil && len(d.History) < 2 {
+			if json.Unmarshal([]byte(body), &d) != nil || code != want || d.Verdict.Code != verdict || d.Activity != nil && len(d.History) < 2 {
 				return fmt.Errorf("%s: %d, want %d and %s: %s", path, code, want, verdict, body)
 			}
 		}
@@ -78,24 +78,24 @@ func TestPageExplainsEachState(t *testing.T) {
 	standby := o.startStandby()
 	o.direct()
 	o.startLoad(1)
-	f.expectPage("delivering", ready, `Delivering [\d.,]+ events/s, \d+ m?s behind\. Nothing is waiting\.`, "1 standby is ready", "changed")
+	f.expectPage("delivering", ready, `Delivering [\d.,]+ events/s with \d+ m?s lag\. Nothing is waiting\.`, "1 standby is ready", "changed")
 	standby.expectPage("standby", ready, `Standing by\. \S+ is delivering\.`, "standby, serves this page")
 	standbyNATS.Cut()
-	standby.expectPage("standby-unfit", red, "This standby could not take over")
+	standby.expectPage("standby-not-ready", red, "This standby is not ready to take over")
 	standby.Kill()
 
 	o.insertEvent("a", `"private"`, "returns.eu")
-	f.expectPage("dead-letters", ready, `Delivering.* 1 event could not be sent\.`, "returns.eu", "outbox-cdc dead-letter retry 1")
+	f.expectPage("dead-letters", ready, `Delivering.* 1 event could not be published\.`, "returns.eu", "outbox-cdc dead-letter retry 1")
 	o.run("dead-letter", "discard", "1", "--yes").WaitExit(0, testenv.Deadline)
 
 	postgres.Cut()
-	f.expectPage("postgres-away", red, "PostgreSQL does not answer", "Delivery resumes", "pg_isready")
+	f.expectPage("postgres-unreachable", red, "PostgreSQL is unreachable", "Delivery resumes", "pg_isready")
 	postgres.Resume()
 	f.waitReady()
 
 	nats.Cut()
 	o.insertTx("backlog", 40_000)
-	f.expectPage("nats-away", red, `NATS does not answer\. 4\d,\d+ events wait\.`, "The slot retains new events", "nats server check")
+	f.expectPage("nats-unreachable", red, `NATS is unreachable\. 4\d,\d+ events are waiting\.`, "The slot retains new events", "nats server check")
 	nats.Resume()
-	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events wait, done in about \d+`, "retrying")
+	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events are waiting, done in about \d+`, "retrying")
 }

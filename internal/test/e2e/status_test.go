@@ -57,9 +57,9 @@ func TestStatusIsAProbe(t *testing.T) {
 	}
 	postgres, nats := o.behindProxies()
 	nats.Cut()
-	o.waitStatus("nats-away", 0, "stopped") // nothing waits
+	o.waitStatus("nats-unreachable", 0, "stopped") // nothing waits
 	postgres.Cut()
-	if d := o.waitStatus("postgres-away", 1, "stopped"); d.WaitingEvents != nil {
+	if d := o.waitStatus("postgres-unreachable", 1, "stopped"); d.WaitingEvents != nil {
 		t.Error("without PostgreSQL nobody knows what waits")
 	}
 	o.direct()
@@ -76,9 +76,9 @@ func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.insertTx("a", 2000)
 	watch := o.run("status", "--watch")
-	watch.WaitLine(`^Not delivering\. .* 2,000 events wait\.$`, testenv.Deadline)
+	watch.WaitLine(`^Not delivering\. .* 2,000 events are waiting\.$`, testenv.Deadline)
 	slow := o.startStreaming("--rate", "20")
-	watch.WaitLine(`^Catching up: [\d,]+ events wait, done in about \d+`, testenv.Deadline)
+	watch.WaitLine(`^Catching up: [\d,]+ events are waiting, done in about \d+`, testenv.Deadline)
 	slow.Kill()
 	if effect := fmt.Sprint(o.start().waitState("streaming")["effect"]); !strings.Contains(effect, "events were already stored") {
 		t.Errorf("the log says %q", effect)
