@@ -47,8 +47,11 @@ const (
 	// also about the size at which an atomic batch's fixed cost pays off on a slow disk.
 	minSample = 16
 
-	// slowCost is a time per message that suggests an fsync for each. Without one it is 10 to 25 µs.
-	slowCost = 50 * time.Microsecond
+	// slowCost is a time per message that suggests an fsync for each. Without one it is 10 to 40 µs.
+	slowCost = 70 * time.Microsecond
+
+	// slowBatch is how long a batch must take to count as slow. Shorter ones are dominated by noise.
+	slowBatch = 50 * time.Millisecond
 
 	// costPerByte is the part of a batch's duration that is attributed to its size, at 100 MB/s.
 	costPerByte = 10 * time.Nanosecond
@@ -63,7 +66,7 @@ const (
 // With "sync_interval: always", an unreplicated stream calls fsync for each message of a fast
 // batch, but from nats-server 2.15 on only a few times per atomic batch. Clients cannot read that
 // setting, so the tuner measures: after two slow fast batches it prefers atomic ones for a while,
-// unless those turn out to be no faster.
+// unless those turn out to be hardly faster.
 type tuner struct {
 	fastLimit   int
 	atomicLimit int
@@ -93,7 +96,12 @@ func newTuner() tuner {
 
 // diskIsSlow reports whether large batches should be atomic although fast ones are allowed.
 func (t *tuner) diskIsSlow(stream StreamStatus) bool {
-	return t.slowBatches >= 2 && stream.AllowAtomic && stream.Replicas <= 1
+	return t.slowBatches >= 2 && canShareFsync(stream)
+}
+
+// canShareFsync reports whether atomic batches can save fsync calls. Replication batches them anyway.
+func canShareFsync(stream StreamStatus) bool {
+	return stream.AllowAtomic && stream.Replicas <= 1
 }
 
 // choose returns the mode and size of the next batch.
@@ -134,10 +142,12 @@ func (t *tuner) observe(stream StreamStatus, r batchResult) {
 		return
 	}
 
-	cost := (r.duration - t.roundTrip - time.Duration(r.bytes)*costPerByte) / time.Duration(r.messages)
+	busy := r.duration - t.roundTrip - time.Duration(r.bytes)*costPerByte
+	cost := busy / time.Duration(r.messages)
 
 	if r.mode == ModeAtomicBatch {
-		if cost > t.fastCost {
+		// Only a full batch shows what atomic batches can achieve.
+		if r.messages == maxAtomicBatch && cost > t.fastCost*2/3 {
 			t.slowBatches = 0
 		}
 
@@ -145,18 +155,23 @@ func (t *tuner) observe(stream StreamStatus, r batchResult) {
 	}
 
 	t.fastCost = cost
-	t.slowBatches++
-	if cost < slowCost {
-		t.slowBatches = 0
-	}
 
 	switch {
-	case t.diskIsSlow(stream):
-		t.fastLimit = minFastBatch
+	case cost < slowCost:
+		t.slowBatches = 0
+	case busy >= slowBatch:
+		t.slowBatches++
+	}
+
+	t.fastLimit = min(fastBatchGrowth*t.fastLimit, maxFastBatch)
+
+	// While the disk seems slow, fast batches are kept just long enough to confirm it.
+	if cost >= slowCost && canShareFsync(stream) {
+		t.fastLimit = max(minFastBatch, int(slowBatch*3/2/cost))
+	}
+
+	if t.diskIsSlow(stream) {
 		t.atomicUntil = time.Now().Add(min(atomicPeriodFactor*r.duration, maxAtomicPeriod))
-	case t.slowBatches != 1:
-		// After a first slow batch, the size stays until a second one has settled the matter.
-		t.fastLimit = min(fastBatchGrowth*t.fastLimit, maxFastBatch)
 	}
 }
 

@@ -103,7 +103,7 @@ func (f *fixture) newRun(p program) *run {
 	r.db.rewind(f.tb)
 
 	// Each build gets the stream configuration that its users would get.
-	r.command("setup", "--replicas", strconv.Itoa(f.replicas)).WaitExit(0, testenv.Deadline)
+	r.command("setup", "--no-slot", "--replicas", strconv.Itoa(f.replicas)).WaitExit(0, testenv.Deadline)
 	stream, err := f.js.Stream(f.tb.Context(), r.streamName)
 	must(f.tb, err)
 	r.stream = stream
