@@ -107,6 +107,10 @@ func ReadBacklog(
 		}
 	}
 
+	// The planner expects a handful of messages. A nested loop over a real backlog takes minutes.
+	connConfig.RuntimeParams["enable_nestloop"] = "off"
+	connConfig.RuntimeParams["jit"] = "off"
+
 	// The copy gets a session of its own, whose end drops it even after an error.
 	session, err := pgx.ConnectConfig(ctx, connConfig)
 	if err != nil {

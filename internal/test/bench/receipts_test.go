@@ -9,9 +9,11 @@ import (
 
 // BenchmarkReceipts measures what receipts cost, and what they save in recover.
 func BenchmarkReceipts(b *testing.B) {
+	// With TLS, the baseline also publishes through nats.go, so the difference is due to receipts.
 	runConditions(b, (*fixture).drain, []condition{{
 		name:       "drain",
 		workload:   standardWorkload(b),
+		tls:        true,
 		references: []program{baseline},
 		targets: []target{
 			{drainRate, percentOf, atLeast, 90},
