@@ -51,7 +51,7 @@ func (c *statusCommand) run(ctx context.Context, inv *invocation) error {
 }
 
 func newStatusReader(t *target) *status.Reader {
-	return &status.Reader{Outbox: t.outbox, Postgres: t.postgres, NATS: t.nats, DetectSource: t.outbox.DetectSource}
+	return &status.Reader{Outbox: t.outbox, Postgres: t.postgres, NATS: t.nats}
 }
 
 func watchStatus(ctx context.Context, reader *status.Reader, out *console) error {
@@ -61,7 +61,7 @@ func watchStatus(ctx context.Context, reader *status.Reader, out *console) error
 	for {
 		doc := reader.Read(ctx)
 		if ctx.Err() != nil {
-			return nil //nolint:nilerr // A signal is the normal way to stop watching.
+			return nil // A signal is the normal way to stop watching.
 		}
 
 		if err := printStatusUpdate(out, doc); err != nil {

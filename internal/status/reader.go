@@ -24,9 +24,6 @@ type Reader struct {
 	Postgres pg.Config
 	NATS     sink.ClientConfig
 
-	// DetectSource replaces Source with the name that the slot's last leader used.
-	DetectSource bool
-
 	conn      *pgx.Conn
 	client    *jsadmin.Client
 	lastCount backlogCount

@@ -39,7 +39,7 @@ func (r *Reader) readSourceState(ctx context.Context, d *Document) error {
 		}
 	}
 
-	if r.DetectSource {
+	if r.Outbox.DetectSource {
 		source, err := receipt.NewLedger(r.conn, r.Outbox).SourceOfSlot(ctx, r.Slot)
 		if err != nil {
 			return err
