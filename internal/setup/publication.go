@@ -54,8 +54,7 @@ func planPublication(conn *pgx.Conn, inst *catalog.Installation) *Action {
 	}
 
 	table := inst.Outbox.Table
-	sql := fmt.Sprintf(createPublicationSQL,
-		pg.ReadableIdentifier(name), catalog.SQLName(table), catalog.SQLName(table.Replay()))
+	sql := fmt.Sprintf(createPublicationSQL, pg.QuoteIdentifier(name), table.Sanitize(), table.Replay().Sanitize())
 
 	return &Action{
 		Part:   PartPublication,

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
@@ -60,7 +61,7 @@ func (d *Document) otherTableError() error {
 	for _, table := range d.Publication.Tables {
 		// An outbox table is published together with its replay table.
 		name, err := config.ParseTableName(table)
-		if err != nil || !slices.Contains(d.Publication.Tables, name.Replay().String()) {
+		if err != nil || !d.Publication.includes(name.Replay()) {
 			continue
 		}
 
@@ -71,4 +72,12 @@ func (d *Document) otherTableError() error {
 	}
 
 	return nil
+}
+
+// includes compares parsed names, because the server quotes keywords and TableName.String does not.
+func (p Publication) includes(table decode.TableName) bool {
+	return slices.ContainsFunc(p.Tables, func(text string) bool {
+		published, err := config.ParseTableName(text)
+		return err == nil && published == table
+	})
 }

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -90,6 +91,21 @@ func TestEveryCommandQuotesKeywords(t *testing.T) {
 	// This drops one partition and deletes rows from the other.
 	o.expectPrune(pruned{Deleted: 3, Archived: 3}, "--archive-to", `"user"."check"`)
 	o.expectValue("t", `SELECT to_regclass('"user"."end"') IS NULL`)
+}
+
+func TestStatusRecognizesTheLeadersKeywordTable(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t), withKeywordNames)
+	o.startStreaming()
+
+	o.table = "public.outbox"
+	status := o.run("status")
+	status.WaitExit(3, testenv.Deadline)
+
+	if want := `--table '"user"."order"'`; !strings.Contains(status.Stdout()+status.Stderr(), want) {
+		t.Errorf("status does not suggest %s:\n%s", want, status.Stdout())
+	}
 }
 
 func TestSuggestedFixesQuoteKeywords(t *testing.T) {
