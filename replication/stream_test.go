@@ -200,3 +200,14 @@ func TestPartlyReceivedRowCountsAsActivity(t *testing.T) {
 	proxy.Resume()
 	waitForFrame(func(f replication.Frame) bool { return len(f.Data) > 32<<20 })
 }
+
+func TestSetFailoverRequiresPostgreSQL17(t *testing.T) {
+	url, slot := newSlot(t)
+
+	err := connect(t, url, "test").SetFailover(testenv.Context(t, testenv.Deadline), slot)
+
+	major := testenv.Postgres(t).Major()
+	if wantErr := major < 17; (err != nil) != wantErr {
+		t.Errorf("PostgreSQL %d: got %v, want an error only before version 17", major, err)
+	}
+}
