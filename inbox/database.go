@@ -60,7 +60,7 @@ func (c *Consumer) waitForDatabase(ctx context.Context) bool {
 		if ctx.Err() == nil && c.databaseDown.CompareAndSwap(false, true) {
 			c.cfg.Logger.Warn("the database cannot be used: handling is paused", "error", err)
 		}
-		if !sleep(ctx, interval) {
+		if !sleepWithJitter(ctx, interval) {
 			return false
 		}
 	}
@@ -79,7 +79,7 @@ func (c *Consumer) retryTransient(ctx context.Context, fn func() error) error {
 			return err
 		}
 
-		if !sleep(ctx, transientBackoff<<try) {
+		if !sleepWithJitter(ctx, transientBackoff<<try) {
 			return err
 		}
 		if isOutage(err) && !c.waitForDatabase(ctx) {

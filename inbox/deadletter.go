@@ -93,7 +93,7 @@ const countDeadLettersSQL = "SELECT count(*) FROM inbox_dead_letter WHERE consum
 
 // pollDeadLetters serves retry requests and updates the dead letter gauge until ctx is done.
 func (c *Consumer) pollDeadLetters(ctx, handlerCtx context.Context) {
-	for sleep(ctx, deadLetterPollInterval) && c.waitForDatabase(ctx) {
+	for sleepWithJitter(ctx, deadLetterPollInterval) && c.waitForDatabase(ctx) {
 		c.serveRetryRequests(ctx, handlerCtx)
 
 		var unresolved float64

@@ -73,7 +73,7 @@ func (c *Consumer) prunePeriodically(ctx context.Context) {
 			c.cfg.Logger.Warn("cannot prune the inbox", "error", err)
 		}
 
-		if !sleep(ctx, pruneInterval) {
+		if !sleepWithJitter(ctx, pruneInterval) {
 			return
 		}
 	}

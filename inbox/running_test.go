@@ -91,8 +91,8 @@ func (f *fixture) runOn(pool *pgxpool.Pool, source jetstream.Consumer, handler H
 	logs := &logBuffer{}
 	cfg.Name = cmp.Or(cfg.Name, "billing")
 	cfg.Workers = cmp.Or(cfg.Workers, 2)
-	cfg.BackoffMin = cmp.Or(cfg.BackoffMin, 20*time.Millisecond)
-	cfg.BackoffMax = cmp.Or(cfg.BackoffMax, 500*time.Millisecond)
+	cfg.MinBackoff = cmp.Or(cfg.MinBackoff, 20*time.Millisecond)
+	cfg.MaxBackoff = cmp.Or(cfg.MaxBackoff, 500*time.Millisecond)
 	cfg.Ordered = f.ordered()
 	cfg.Logger = slog.New(slog.NewTextHandler(logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 

@@ -37,7 +37,7 @@ func (c *Consumer) checkSchema(ctx context.Context) error {
 		}
 
 		c.cfg.Logger.Warn("cannot read the schema version, retrying", "error", err)
-		sleep(ctx, time.Second)
+		sleepWithJitter(ctx, time.Second)
 	}
 
 	return nil

@@ -17,12 +17,12 @@ import (
 
 // This file implements the batch protocols of NATS ADR-50 on top of nats.Conn.PublishMsg. The
 // publishers in orbit.go wait for a response to the first message of each batch, which would double
-// the round trips, and cannot be cancelled while sending.
+// the round trips, and cannot be canceled while sending.
 
 const (
-	hdrBatchID       = "Nats-Batch-Id"
-	hdrBatchSequence = "Nats-Batch-Sequence"
-	hdrBatchCommit   = "Nats-Batch-Commit"
+	headerBatchID       = "Nats-Batch-Id"
+	headerBatchSequence = "Nats-Batch-Sequence"
+	headerBatchCommit   = "Nats-Batch-Commit"
 
 	// atomicHeaderBytes is an upper bound on the size of the three headers above.
 	atomicHeaderBytes = 96
@@ -188,12 +188,12 @@ func (p *Publisher) send(b batch, batchID string) error {
 			msg.Reply = fastPrefix + strconv.Itoa(i+1) + fastOperation(i, len(b.messages))
 
 		case ModeAtomicBatch:
-			header.set(hdrBatchID, batchID)
-			header.set(hdrBatchSequence, strconv.Itoa(i+1))
+			header.set(headerBatchID, batchID)
+			header.set(headerBatchSequence, strconv.Itoa(i+1))
 
 			// If an earlier message fails, so does the commit.
 			if i == len(b.messages)-1 {
-				header.set(hdrBatchCommit, "1")
+				header.set(headerBatchCommit, "1")
 				msg.Reply = reply
 			}
 		}

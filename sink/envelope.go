@@ -142,7 +142,8 @@ func appendStringMember(b []byte, key string, value []byte) []byte {
 }
 
 func appendKey(b []byte, key string) []byte {
-	if isFirst := b[len(b)-1] == '{'; !isFirst {
+	isFirst := b[len(b)-1] == '{'
+	if !isFirst {
 		b = append(b, ',')
 	}
 
@@ -158,7 +159,8 @@ func appendJSONString(b, s []byte) []byte {
 
 	copied := 0
 	for i, c := range s {
-		if isPlain := c >= ' ' && c != '"' && c != '\\'; isPlain {
+		isPlain := c >= ' ' && c != '"' && c != '\\'
+		if isPlain {
 			continue
 		}
 

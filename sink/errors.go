@@ -53,6 +53,7 @@ type Error struct {
 	Err error
 }
 
+// Error returns the operation and the cause.
 func (e *Error) Error() string {
 	return fmt.Sprintf("NATS: %s: %v", e.Op, e.Err)
 }
@@ -78,6 +79,7 @@ type PublishError struct {
 	Description string
 }
 
+// Error returns the stream's name and the server's response.
 func (e *PublishError) Error() string {
 	return fmt.Sprintf("NATS: stream %q rejected a message with error %d: %s", e.Stream, e.Code, e.Description)
 }
@@ -106,6 +108,7 @@ type StreamError struct {
 	Template string
 }
 
+// Error returns the stream's name and its problem.
 func (e *StreamError) Error() string {
 	return fmt.Sprintf("stream %q %s", e.Stream.Name, e.describeProblem())
 }
@@ -152,6 +155,7 @@ type ConfigError struct {
 	Err   error
 }
 
+// Error returns the field and the cause.
 func (e *ConfigError) Error() string {
 	return fmt.Sprintf("NATS configuration: %s: %v", e.Field, e.Err)
 }

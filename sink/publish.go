@@ -13,7 +13,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-// AnySequence replaces the expected last sequence in a stream that has other publishers.
+// AnySequence is passed to [Publisher.Publish] as lastSeq to disable the sequence check, which is
+// necessary if the stream has other publishers.
 const AnySequence = math.MaxUint64
 
 // Ack is the outcome of [Publisher.Publish].
@@ -33,7 +34,8 @@ type Ack struct {
 // maxAtomicBytes limits what the server has to stage before it gives any sign of progress.
 const maxAtomicBytes = 8 << 20
 
-// Mode returns the mode in which a backlog is published at present.
+// Mode returns the mode in which [Publisher.Publish] would send a backlog if it were called with
+// lastSeq.
 func (p *Publisher) Mode(lastSeq uint64) Mode {
 	if p.tuner.diskIsSlow(p.status) {
 		return ModeAtomicBatch
@@ -42,7 +44,8 @@ func (p *Publisher) Mode(lastSeq uint64) Mode {
 	return p.status.Mode(lastSeq == AnySequence)
 }
 
-// MaxBatch returns the most messages that the next Publish would send.
+// MaxBatch returns the maximum number of messages that [Publisher.Publish] would send if it were
+// called with lastSeq.
 func (p *Publisher) MaxBatch(lastSeq uint64) int {
 	_, size := p.tuner.choose(p.status, lastSeq == AnySequence, math.MaxInt)
 
@@ -50,8 +53,9 @@ func (p *Publisher) MaxBatch(lastSeq uint64) int {
 }
 
 // Publish sends a prefix of the messages and blocks until the final acknowledgement, or until the
-// stream has been silent for AckTimeout. The caller passes those that were not stored again. Unless
-// lastSeq is [AnySequence], the messages are stored only directly after that sequence.
+// stream has been silent for AckTimeout. The caller passes the messages that were not stored to a
+// later call. Unless lastSeq is [AnySequence], the messages are stored only directly after that
+// sequence.
 //
 // The Ack is valid even with an error, which is one of:
 //   - *[Poison]: the first message can never be stored.

@@ -138,8 +138,8 @@ func (p *Publisher) signalChange() {
 	}
 }
 
-// Changed returns a channel that receives a value after a disconnect or reconnect. A value that is
-// left there fails the next Publish or Probe with [ErrUnreachable].
+// Changed returns a channel that receives a value after a disconnect or reconnect. Unless the
+// caller receives that value, the next Publish or Probe fails with [ErrUnreachable].
 func (p *Publisher) Changed() <-chan struct{} {
 	return p.changed
 }

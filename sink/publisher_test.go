@@ -126,7 +126,7 @@ func TestPublisherWorksWithoutOptionalFields(t *testing.T) {
 	conn.ReconnectHandler()(conn)
 
 	if len(publisher.Changed()) == 0 {
-		t.Error("the reconnect was not signalled")
+		t.Error("the reconnect was not signaled")
 	}
 }
 

@@ -91,6 +91,8 @@ func Inspect(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (*Instal
 	return inst, nil
 }
 
+// alternativesSQL takes the schema ($1) and name ($2) of the outbox table, the name of the setting
+// that preserves the user's search_path ($3), and the output plugin ($4).
 const alternativesSQL = `
 	WITH user_path AS (
 		SELECT regexp_split_to_array(replace(current_setting($3), '$user', current_user), '[", ]+') AS schemas

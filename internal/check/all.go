@@ -127,7 +127,7 @@ func (c *fullCheck) reportPresence() {
 		}
 	}
 
-	// A failure of the schema already says more precisely what is wrong with the tables.
+	// A failure of the schema already reports more precisely what is wrong with the tables.
 	if c.findings.About(fault.ComponentSchema).Fault() == nil {
 		hasTables := len(c.inst.Schema.Pending()) == 0
 		report(c.outbox.Table.String(), hasTables, fault.CodeTableOK, fault.CodeTableMissing, hintSetup)

@@ -71,7 +71,8 @@ func (fs *Findings) checkContentType(inst *catalog.Installation, field decode.Fi
 
 	name := pg.ReadableIdentifier(column.Name)
 	fix := fmt.Sprintf("ALTER TABLE %s ALTER COLUMN %s TYPE text", catalog.SQLName(inst.Outbox.Table), name)
-	if isLargeObject := column.Type == "oid"; isLargeObject {
+	isLargeObject := column.Type == "oid"
+	if isLargeObject {
 		fix += fmt.Sprintf(" USING convert_from(lo_get(%s), 'UTF8')", name)
 	}
 

@@ -147,6 +147,7 @@ func usageError(c *urfave.Context, err error, _ bool) error {
 		}
 	}
 
+	// Package flag has no error type for an unknown flag, so only the text identifies it.
 	if name, ok := strings.CutPrefix(err.Error(), "flag provided but not defined: -"); ok {
 		return unknownFlag(c, name)
 	}

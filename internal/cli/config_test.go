@@ -44,7 +44,8 @@ func TestNoCommandIgnoresCommandLineOnlyFlags(t *testing.T) {
 			_, stderr = environment{"OUTBOX_CDC_CONFIG": tempFile(t, flag+": true")}.run(t, 2, args...)
 			expectContains(t, stderr, ":1: --"+flag)
 
-			if documented := strings.Contains(help, "\n  --"+flag+" "); !documented {
+			documented := strings.Contains(help, "\n  --"+flag+" ")
+			if !documented {
 				_, stderr = environment{}.run(t, 2, append(args, "--"+flag)...)
 				expectContains(t, stderr, "unknown flag --"+flag)
 			}

@@ -17,6 +17,11 @@ const (
 	clearBelow      = "\x1b[J"
 )
 
+const (
+	defaultScreenWidth  = 80
+	defaultScreenHeight = 24
+)
+
 // printFrame replaces the contents of the terminal with text. Without a terminal, it appends text.
 func (c *console) printFrame(text string) error {
 	stdout := int(os.Stdout.Fd())
@@ -26,7 +31,7 @@ func (c *console) printFrame(text string) error {
 
 	width, height, _ := term.GetSize(stdout) // Some terminals report no size.
 
-	return c.printRaw(renderScreen(text, cmp.Or(width, 80), cmp.Or(height, 24)))
+	return c.printRaw(renderScreen(text, cmp.Or(width, defaultScreenWidth), cmp.Or(height, defaultScreenHeight)))
 }
 
 // renderScreen returns the sequence that draws as much of text as fits on the terminal. It

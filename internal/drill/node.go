@@ -73,7 +73,7 @@ func (n *node) readLogLine(line string) {
 		return
 	}
 
-	if record.Message == "gap found" {
+	if record.Message == forwarder.LogGapFound {
 		n.pair.gapFound.Store(true)
 	}
 

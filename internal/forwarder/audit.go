@@ -8,6 +8,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
+// LogGapFound is the log message that reports a gap. The drill watches its forwarders for it.
+const LogGapFound = "gap found"
+
 const (
 	// maxBacklogWait is the longest that the first audit of a session waits for a backlog to drain.
 	maxBacklogWait      = 10 * time.Second
@@ -31,7 +34,7 @@ type auditor struct {
 	recoverGap func(context.Context) error
 }
 
-// run audits until ctx is cancelled. A failed audit does not affect delivery.
+// run audits until ctx is canceled. A failed audit does not affect delivery.
 func (a *auditor) run(ctx context.Context) {
 	defer a.status.setAuditError(nil)
 
@@ -86,11 +89,11 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 	log := a.log.With("events", result.GapEvents, "reason", "these rows have no receipt, and the slot will not deliver them")
 
 	if a.recoverGap == nil {
-		log.Error("gap found", "hint", fault.HintRecover)
+		log.Error(LogGapFound, "hint", fault.HintRecover)
 		return result.NextDelay, nil
 	}
 
-	log.Warn("gap found", "effect", "they are recovered automatically")
+	log.Warn(LogGapFound, "effect", "they are recovered automatically")
 
 	return result.NextDelay, a.recoverGap(ctx)
 }

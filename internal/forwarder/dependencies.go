@@ -42,7 +42,7 @@ type setupChecker interface {
 	checkSetup(ctx context.Context) error
 
 	// watchSetup blocks until such a problem appears or PostgreSQL starts to shut down. It returns
-	// nil when ctx is cancelled.
+	// nil when ctx is canceled.
 	watchSetup(ctx context.Context) error
 }
 

@@ -31,7 +31,7 @@ const (
 )
 
 // runSession connects to NATS, waits for the slot, and forwards until something fails or ctx is
-// cancelled. PostgreSQL allows one reader per slot, so the slot elects the leader. NATS comes
+// canceled. PostgreSQL allows one reader per slot, so the slot elects the leader. NATS comes
 // first, because a process that cannot publish must not keep the slot from one that can.
 func (f *Forwarder) runSession(ctx context.Context) error {
 	stream, err := f.openStream(ctx)
@@ -155,7 +155,7 @@ func (f *Forwarder) acquireSlot(ctx context.Context, conn replicationConn) (slot
 	return slot, nil
 }
 
-// lead forwards from an acquired slot until something fails or ctx is cancelled.
+// lead forwards from an acquired slot until something fails or ctx is canceled.
 func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream stream) error {
 	session, err := f.newSession(slot, stream)
 	if err != nil {

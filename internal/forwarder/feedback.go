@@ -59,7 +59,7 @@ func (f *feedback) requestSend() {
 	notify(f.requested)
 }
 
-// run sends updates until done is closed, but for at most drainTimeout after ctx is cancelled.
+// run sends updates until done is closed, but for at most drainTimeout after ctx is canceled.
 func (f *feedback) run(ctx context.Context, done <-chan struct{}, drainTimeout time.Duration) error {
 	drainCtx, cancel := withGracePeriod(ctx, drainTimeout)
 	defer cancel()

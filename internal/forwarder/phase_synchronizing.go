@@ -9,7 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// refreshMark brings the high-water mark up to date by reading back the messages whose
+// refreshMark updates the high-water mark by reading back the messages whose
 // acknowledgement or receipt was lost.
 func (p *publisher) refreshMark(ctx context.Context) error {
 	status, err := p.checkStream(ctx)

@@ -47,6 +47,7 @@ type entry struct {
 	// lost means that the event should be restored but has no row. Only its position is known.
 	lost bool
 
+	// hasDeadLetter means that the event is already stored as a dead letter.
 	hasDeadLetter bool
 }
 
@@ -84,7 +85,7 @@ func newQueue(maxBytes int64, recycled *sync.Pool) *queue {
 }
 
 // put blocks until there is capacity for a change. An event that exceeds the memory limit waits
-// until it is the only one. If ctx is cancelled, the change may be dropped, so the caller must not
+// until it is the only one. If ctx is canceled, the change may be dropped, so the caller must not
 // put another.
 func (q *queue) put(ctx context.Context, c change) {
 	if e := c.entry; e != nil {
@@ -105,6 +106,7 @@ func (q *queue) put(ctx context.Context, c change) {
 func (q *queue) release(e *entry) {
 	q.memory.Release(e.reservedBytes)
 
+	// A reservation of q.maxBytes may have been capped by put, so the entry could be of any size.
 	if e.reservedBytes < min(maxRecycledBytes, q.maxBytes) {
 		q.recycled.Put(e)
 	}

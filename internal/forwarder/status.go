@@ -98,7 +98,7 @@ type Event struct {
 type statusTracker struct {
 	log *slog.Logger
 
-	// changed is signalled whenever a state is logged.
+	// changed is signaled whenever a state is logged.
 	changed chan struct{}
 
 	wasReady atomic.Bool

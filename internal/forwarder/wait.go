@@ -5,12 +5,12 @@ import (
 	"time"
 )
 
-// sleep waits for the duration. It returns false if ctx is cancelled.
+// sleep waits for the duration. It returns false if ctx is canceled.
 func sleep(ctx context.Context, duration time.Duration) bool {
 	return sleepOrWake(ctx, duration, nil)
 }
 
-// sleepOrWake is like sleep, but returns early when wake is signalled.
+// sleepOrWake is like sleep, but returns early when wake is signaled.
 func sleepOrWake(ctx context.Context, duration time.Duration, wake <-chan struct{}) bool {
 	timer := time.NewTimer(duration)
 	defer timer.Stop()

@@ -74,7 +74,7 @@ func TestErrorsAndLogsNeverContainThePassword(t *testing.T) {
 
 	for name, url := range map[string]string{
 		"unreachable":         "postgres://user:s3cret@127.0.0.1:1/x",
-		"unknown role":        "postgres://nobody:s3cret@" + address + "/postgres",
+		"unknown role":        "postgres://unknown:s3cret@" + address + "/postgres",
 		"invalid port":        "postgres://user:s3cret@127.0.0.1:port/x",
 		"missing host":        "postgres://user:s3cret/x",
 		"invalid escape":      "postgres://user:s3cret%zz@" + address,

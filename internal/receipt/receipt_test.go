@@ -122,20 +122,20 @@ func TestUnwrittenReceiptsHoldBackLSNAndPublisher(t *testing.T) {
 	recorder.Add(Mark{}, Event{ID: string(make([]byte, maxPendingBytes))})
 	recorder.Release(2)
 
-	cancelled, cancel := context.WithCancel(t.Context())
+	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
 
 	if _, err := recorder.Flush(t.Context(), appendResult{os.ErrClosed}); err == nil || confirmed != 1 {
 		t.Errorf("failed write: confirmed %d, error %v", confirmed, err)
 	}
-	if recorder.WaitForCapacity(cancelled) == nil {
+	if recorder.WaitForCapacity(canceled) == nil {
 		t.Error("a full recorder has capacity")
 	}
 
 	if _, err := recorder.Flush(t.Context(), appendResult{}); err != nil || confirmed != 2 {
 		t.Errorf("successful write: confirmed %d, error %v", confirmed, err)
 	}
-	must(t, recorder.WaitForCapacity(cancelled))
+	must(t, recorder.WaitForCapacity(canceled))
 }
 
 // secondlyStream has stored message n at n seconds after the Unix epoch.

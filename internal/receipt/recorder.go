@@ -151,7 +151,7 @@ func (r *Recorder) isFull() bool {
 	return r.pendingBytes >= maxPendingBytes
 }
 
-// Due is signalled when a receipt has reached its size limit and should be flushed early.
+// Due is signaled when a receipt has reached its size limit and should be flushed early.
 func (r *Recorder) Due() <-chan struct{} {
 	return r.due
 }

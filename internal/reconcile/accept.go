@@ -11,10 +11,10 @@ import (
 func (c *comparison) acceptMissing(ctx context.Context, stream Stream, dryRun bool) (result RecoverResult, err error) {
 	result.Slot = c.outbox.Slot
 
-	if err := c.selectCandidates(ctx, rowsSQL, "true"); err != nil {
+	if err := c.selectCandidates(ctx, rowsSQL, allRows); err != nil {
 		return result, err
 	}
-	if result.Replaced, err = c.awaitUsableSlot(ctx); err != nil {
+	if result.Replaced, err = c.waitForUsableSlot(ctx); err != nil {
 		return result, err
 	}
 

@@ -19,13 +19,15 @@ const (
 	// fullAuditInterval is how often the cursor is ignored, to catch rows with an out-of-order key.
 	fullAuditInterval = time.Hour
 
-	// firstFullAuditDelay is shorter, so that a process that is restarted often still gets to one.
+	// firstFullAuditDelay is shorter than fullAuditInterval, so that a process that is restarted
+	// often still runs a full pass.
 	firstFullAuditDelay = 10 * time.Minute
 
 	// auditRestFactor limits scans of the whole table to 1% of the time.
 	auditRestFactor = 100
 
-	// minCursorAdvance is the number of rows below which checking them again is cheap enough.
+	// minCursorAdvance is how many rows a pass must check before the cursor moves. Checking fewer
+	// rows again is cheap, and avoids a write.
 	minCursorAdvance = 10_000
 )
 
@@ -138,7 +140,8 @@ func (a *Auditor) check(ctx context.Context, c *comparison, cursor *receipt.Audi
 
 	// The next pass is as expensive as this one if the cursor cannot advance.
 	result.NextDelay = auditInterval
-	if isStuck := c.table.AuditKey() == nil || result.GapEvents > 0; isStuck {
+	isStuck := c.table.AuditKey() == nil || result.GapEvents > 0
+	if isStuck {
 		result.NextDelay = max(auditInterval, auditRestFactor*result.Duration)
 	}
 
@@ -205,10 +208,9 @@ const cursorConditionSQL = `
 // afterCursor returns the condition for the rows after a cursor, or nil if the cursor does not apply.
 func (c *comparison) afterCursor(ctx context.Context, cursor *receipt.AuditCursor) (condition *string, err error) {
 	key := c.table.AuditKey()
-	if cursor == nil || key == nil {
-		return nil, nil
-	}
-	if cursor.Column != key.Identifier {
+
+	cursorApplies := cursor != nil && key != nil && cursor.Column == key.Identifier
+	if !cursorApplies {
 		return nil, nil
 	}
 
@@ -222,7 +224,7 @@ func (c *comparison) afterCursor(ctx context.Context, cursor *receipt.AuditCurso
 
 const countAuditedSQL = `
 	SELECT (SELECT count(*) FROM {outbox} o WHERE {condition}),
-	       (SELECT count(*) FROM ({unaccounted}) unaccounted)`
+	       (SELECT count(*) FROM ({unsettled}) unsettled)`
 
 // findGap counts the rows after a cursor, or in the whole table, that the slot has skipped.
 func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, access slotAccess) (AuditResult, error) {
@@ -234,7 +236,7 @@ func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, a
 	}
 
 	result := AuditResult{Full: afterCursor == nil}
-	condition := "true"
+	condition := allRows
 	var receiptsSince time.Time
 
 	if !result.Full {
@@ -248,15 +250,15 @@ func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, a
 	}
 
 	// Count first, because temporary tables and the barrier would write WAL on an idle server.
-	unaccountedRows := c.sql(unaccountedRowsSQL, "{condition}", condition)
-	query := c.sql(countAuditedSQL, "{condition}", condition, "{unaccounted}", unaccountedRows)
+	unsettledRows := c.sql(unsettledRowsSQL, "{condition}", condition)
+	query := c.sql(countAuditedSQL, "{condition}", condition, "{unsettled}", unsettledRows)
 
-	var unaccounted int64
-	if err := c.conn.QueryRow(ctx, query, c.outbox.Source, receiptsSince).Scan(&result.Rows, &unaccounted); err != nil {
+	var unsettled int64
+	if err := c.conn.QueryRow(ctx, query, c.outbox.Source, receiptsSince).Scan(&result.Rows, &unsettled); err != nil {
 		return result, fmt.Errorf("compare %s with its receipts: %w", c.outbox.Table, err)
 	}
 
-	if unaccounted == 0 {
+	if unsettled == 0 {
 		result.Duration = time.Since(startedAt)
 		return result, nil
 	}
@@ -264,17 +266,17 @@ func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, a
 	if err := c.createWorkTables(ctx); err != nil {
 		return result, err
 	}
-	if err := c.selectCandidates(ctx, unaccountedRowsSQL, condition, c.outbox.Source, receiptsSince); err != nil {
+	if err := c.selectCandidates(ctx, unsettledRowsSQL, condition, c.outbox.Source, receiptsSince); err != nil {
 		return result, err
 	}
 
 	waitingSince := time.Now()
-	if err := c.awaitSlot(ctx, access); err != nil {
+	if err := c.waitForSlot(ctx, access); err != nil {
 		return result, err
 	}
 	waited := time.Since(waitingSince)
 
-	err = c.ruleOutAccounted(ctx)
+	err = c.narrowToGap(ctx)
 	result.GapEvents = c.candidates
 	result.Duration = time.Since(startedAt) - waited
 

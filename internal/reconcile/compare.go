@@ -128,6 +128,9 @@ func (c *comparison) beginExclusive(ctx context.Context) error {
 	return c.createWorkTables(ctx)
 }
 
+// allRows is the {condition} that excludes nothing.
+const allRows = "true"
+
 // Queries that select candidates. A row without an event ID cannot be identified; the forwarder
 // turns it into a dead letter.
 const (
@@ -136,8 +139,9 @@ const (
 		FROM {outbox} o
 		WHERE {row_filter} AND {condition} AND {event_id} <> ''`
 
-	unaccountedRowsSQL = `
-		WITH accounted AS (
+	// unsettledRowsSQL selects the rows that have neither a receipt nor a dead letter.
+	unsettledRowsSQL = `
+		WITH settled AS (
 			SELECT unnest(event_ids) AS event_id
 			FROM {schema}.outbox_receipt
 			WHERE source = $1::text AND stored_at >= $2::timestamptz
@@ -149,7 +153,7 @@ const (
 		SELECT {event_id}
 		FROM {outbox} o
 		WHERE {row_filter} AND {condition} AND {event_id} <> ''
-		  AND NOT EXISTS (SELECT FROM accounted WHERE accounted.event_id = {event_id})`
+		  AND NOT EXISTS (SELECT FROM settled WHERE settled.event_id = {event_id})`
 )
 
 // selectCandidates replaces the candidates with the rows of a query that satisfy a condition.
@@ -210,8 +214,8 @@ func (c *comparison) ruleOut(ctx context.Context, query string, args ...any) (in
 	return result.RowsAffected(), nil
 }
 
-// ruleOutAccounted removes the candidates that need not be queued. What remains is a gap.
-func (c *comparison) ruleOutAccounted(ctx context.Context) error {
+// narrowToGap removes the candidates that need not be queued. What remains is a gap.
+func (c *comparison) narrowToGap(ctx context.Context) error {
 	if _, err := c.ruleOut(ctx, inStreamSQL); err != nil {
 		return err
 	}

@@ -7,6 +7,10 @@
 //
 // Nothing here publishes. Rows are queued through the replay table, and the leader publishes them.
 //
+// A comparison first selects candidates, the rows that might be missing, and then rules out those
+// that are in the stream, in the slot, in a receipt or among the dead letters. Placeholders in its
+// statements, such as {outbox}, are described at [outboxtable.Table.SQL].
+//
 // A comparison leaves temporary tables, settings and an advisory lock in its session, so each call
 // needs a connection of its own.
 package reconcile

@@ -75,7 +75,7 @@ func (p *Prover) ExcludeUnproven(ctx context.Context, stream Stream, workTable s
 	if err := c.createWorkTables(ctx); err != nil {
 		return 0, err
 	}
-	if err := c.awaitRecentReceipts(ctx); err != nil {
+	if err := c.waitForRecentReceipts(ctx); err != nil {
 		return 0, err
 	}
 	if err := c.selectCandidates(ctx, c.sql(workTableEventsSQL, "{work_table}", workTable), "true"); err != nil {
@@ -112,9 +112,9 @@ func (p *Prover) DeleteObsoleteReceipts(ctx context.Context) error {
 	return p.comparison.deleteObsoleteReceipts(ctx)
 }
 
-// awaitRecentReceipts gives a running leader a moment to record what it has just published. That
+// waitForRecentReceipts gives a running leader a moment to record what it has just published. That
 // matters only for a retention of seconds, and only decides whether a row goes now or next time.
-func (c *comparison) awaitRecentReceipts(ctx context.Context) error {
+func (c *comparison) waitForRecentReceipts(ctx context.Context) error {
 	if unusable, err := c.isSlotUnusable(ctx); unusable || err != nil {
 		return err
 	}

@@ -114,7 +114,7 @@ func resolveMissing(
 	return c.queueMissing(ctx, stream, opts.DryRun)
 }
 
-// queueMissing queues the rows that are not accounted for, in the existing slot if it is usable.
+// queueMissing queues the rows of the gap, in the existing slot if it is usable.
 func (c *comparison) queueMissing(ctx context.Context, stream Stream, dryRun bool) (result RecoverResult, err error) {
 	result.Slot = c.outbox.Slot
 
@@ -128,10 +128,10 @@ func (c *comparison) queueMissing(ctx context.Context, stream Stream, dryRun boo
 
 	// Replacing the slot involves a comparison of its own.
 	if !result.Replaced || dryRun {
-		if err := c.selectCandidates(ctx, unaccountedRowsSQL, "true", c.outbox.Source, time.Time{}); err != nil {
+		if err := c.selectCandidates(ctx, unsettledRowsSQL, allRows, c.outbox.Source, time.Time{}); err != nil {
 			return result, err
 		}
-		if result.Replaced, err = c.awaitUsableSlot(ctx); err != nil {
+		if result.Replaced, err = c.waitForUsableSlot(ctx); err != nil {
 			return result, err
 		}
 	}
@@ -182,12 +182,12 @@ func (c *comparison) allowRefill(ctx context.Context, state receipt.Comparison) 
 	return c.ledger.Rewind(ctx, state, receipt.Void)
 }
 
-// closeGap queues the candidates that are not accounted for, and returns their number.
+// closeGap queues the candidates that belong to the gap, and returns their number.
 func (c *comparison) closeGap(ctx context.Context, stream Stream, dryRun bool) (queued int64, err error) {
 	if _, err := c.readUnreceipted(ctx, stream); err != nil {
 		return 0, err
 	}
-	if err := c.ruleOutAccounted(ctx); err != nil || dryRun {
+	if err := c.narrowToGap(ctx); err != nil || dryRun {
 		return c.candidates, err
 	}
 
@@ -202,14 +202,14 @@ func (c *comparison) closeGap(ctx context.Context, stream Stream, dryRun bool) (
 	return queued, err
 }
 
-// awaitUsableSlot is awaitSlot, except that it reports a slot that has to be replaced. A slot that
+// waitForUsableSlot is waitForSlot, except that it reports a slot that has to be replaced. A slot that
 // can be read is always kept, because events whose rows were deleted exist only there.
-func (c *comparison) awaitUsableSlot(ctx context.Context) (unusable bool, err error) {
+func (c *comparison) waitForUsableSlot(ctx context.Context) (unusable bool, err error) {
 	if unusable, err := c.isSlotUnusable(ctx); unusable || err != nil {
 		return unusable, err
 	}
 
-	err = c.awaitSlot(ctx, slotAccess{peekIfFree: true, copyIfSlow: true})
+	err = c.waitForSlot(ctx, slotAccess{peekIfFree: true, copyIfSlow: true})
 	if errors.Is(err, catalog.ErrSlotTooOld) {
 		return true, exec(ctx, c.conn, "clear pending events", "TRUNCATE pg_temp.outbox_pending")
 	}

@@ -30,7 +30,7 @@ const (
 	persistSlotSQL = `SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, false)`
 )
 
-// replaceSlot creates a slot that begins with the rows that are not accounted for, and returns
+// replaceSlot creates a slot that begins with the rows of the gap, and returns
 // their number.
 //
 // The slot is temporary until the last step, so no forwarder can start too early and an
@@ -98,7 +98,7 @@ func (c *comparison) dropSlot(ctx context.Context, conn *pgx.Conn) error {
 // the search: receipts decide. The age of a row wraps around after two billion transactions.
 const writtenSince = `age(o.xmin) BETWEEN -1000000000 AND age($1::text::xid)`
 
-// queueForNewSlot queues all rows that are not accounted for. A slot that starts at startLSN
+// queueForNewSlot queues all rows of the gap. A slot that starts at startLSN
 // delivers them first, followed by every row committed later.
 func (c *comparison) queueForNewSlot(
 	ctx context.Context, tx pgx.Tx, stream Stream,
@@ -114,7 +114,7 @@ func (c *comparison) queueForNewSlot(
 	}
 
 	// Queue most rows while writers continue.
-	queued, err = c.queueUnaccounted(ctx, tx, unaccountedRowsSQL, "true", c.outbox.Source, time.Time{})
+	queued, err = c.queueGap(ctx, tx, unsettledRowsSQL, allRows, c.outbox.Source, time.Time{})
 	if err != nil {
 		return "", 0, err
 	}
@@ -132,7 +132,7 @@ func (c *comparison) queueForNewSlot(
 		return "", 0, fmt.Errorf("read the end of the WAL: %w", err)
 	}
 
-	late, err := c.queueUnaccounted(ctx, tx, rowsSQL, writtenSince, oldestOpenXID)
+	late, err := c.queueGap(ctx, tx, rowsSQL, writtenSince, oldestOpenXID)
 	if err != nil {
 		return "", 0, err
 	}
@@ -140,11 +140,11 @@ func (c *comparison) queueForNewSlot(
 	return startLSN, queued + late, c.ledger.CloseGap(ctx)
 }
 
-func (c *comparison) queueUnaccounted(ctx context.Context, tx pgx.Tx, query, condition string, args ...any) (int64, error) {
+func (c *comparison) queueGap(ctx context.Context, tx pgx.Tx, query, condition string, args ...any) (int64, error) {
 	if err := c.selectCandidates(ctx, query, condition, args...); err != nil {
 		return 0, err
 	}
-	if err := c.ruleOutAccounted(ctx); err != nil {
+	if err := c.narrowToGap(ctx); err != nil {
 		return 0, err
 	}
 

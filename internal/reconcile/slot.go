@@ -85,7 +85,7 @@ func (c *comparison) isSlotUnusable(ctx context.Context) (unusable bool, err err
 	return unusable, nil
 }
 
-// slotAccess specifies what awaitSlot may do instead of waiting for a leader.
+// slotAccess specifies what waitForSlot may do instead of waiting for a leader.
 type slotAccess struct {
 	// peekIfFree allows reading an inactive slot. No forwarder can start in the meantime.
 	peekIfFree bool
@@ -94,9 +94,9 @@ type slotAccess struct {
 	copyIfSlow bool
 }
 
-// awaitSlot returns once every committed event that the slot delivers has a receipt or a dead
+// waitForSlot returns once every committed event that the slot delivers has a receipt or a dead
 // letter, or is listed in pg_temp.outbox_pending. It fails if the leader makes no progress.
-func (c *comparison) awaitSlot(ctx context.Context, access slotAccess) error {
+func (c *comparison) waitForSlot(ctx context.Context, access slotAccess) error {
 	barrierLSN, err := c.writeBarrier(ctx)
 	if err != nil {
 		return err

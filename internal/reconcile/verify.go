@@ -141,7 +141,7 @@ func (c *comparison) verify(ctx context.Context, stream Stream, opts VerifyOptio
 	if err := c.selectCandidates(ctx, rowsSQL, inPeriod); err != nil {
 		return VerifyResult{}, err
 	}
-	if err := c.awaitSlot(ctx, slotAccess{peekIfFree: true}); err != nil {
+	if err := c.waitForSlot(ctx, slotAccess{peekIfFree: true}); err != nil {
 		return VerifyResult{}, err
 	}
 

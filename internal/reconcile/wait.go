@@ -40,7 +40,7 @@ func Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, outbox co
 	waitCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	slot, err := c.awaitDelivery(waitCtx, stream)
+	slot, err := c.waitForDelivery(waitCtx, stream)
 	if err == nil {
 		err = c.checkNoGap(waitCtx)
 	}
@@ -65,8 +65,8 @@ func Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, outbox co
 	return fault.NewTransient(message+" through slot "+outbox.Slot, "outbox-cdc status", nil)
 }
 
-// awaitDelivery waits for the slot and for a restore. It returns the slot as last seen, or nil.
-func (c *comparison) awaitDelivery(ctx context.Context, stream *jsadmin.Reader) (last *slotProgress, err error) {
+// waitForDelivery waits for the slot and for a restore. It returns the slot as last seen, or nil.
+func (c *comparison) waitForDelivery(ctx context.Context, stream *jsadmin.Reader) (last *slotProgress, err error) {
 	barrierLSN, err := c.writeBarrier(ctx)
 	if err != nil {
 		return nil, err

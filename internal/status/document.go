@@ -38,8 +38,8 @@ type Document struct {
 
 // The values of Document.State.
 const (
-	stateStreaming   = "streaming"
-	stateStopped     = "stopped"
+	stateStreaming   = string(forwarder.Streaming)
+	stateStopped     = string(forwarder.Stopped)
 	stateSlotMissing = "slot-missing"
 	stateSlotLost    = "slot-lost"
 	stateNotSetUp    = "not-set-up"

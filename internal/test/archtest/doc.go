@@ -1,2 +1,3 @@
-// Package archtest checks which package may import which. It has no code of its own.
+// Package archtest checks rules that apply to the whole repository: allowed imports, the public API,
+// terminology, and the tests that the documentation cites. It contains only tests.
 package archtest

@@ -9,73 +9,126 @@ import (
 
 const module = "github.com/outbox-cdc/outbox-cdc/"
 
-// allowed says which packages of this module each package may import. The stages of the pipeline do not know
-// each other, except that sink takes the events of decode. internal/forwarder joins them.
-var allowed = map[string]string{
-	"replication": "internal/pg",
-	"migrations":  "internal/pg",
-	"decode":      "",
-	"checkpoint":  "",
-	"sink":        "decode internal/wire",
+// allowed lists the packages of this module that each package may import. The stages of the pipeline
+// are independent, except that sink takes the events of decode. internal/forwarder joins them.
+var allowed = map[string][]string{
+	"replication": {"internal/pg"},
+	"migrations":  {"internal/pg"},
+	"decode":      {},
+	"checkpoint":  {},
+	"sink":        {"decode", "internal/wire"},
 
-	"internal/forwarder": "internal/pg internal/config checkpoint decode replication sink internal/jsadmin internal/fault internal/check internal/receipt internal/deadletter internal/outboxtable internal/reconcile",
-	"internal/status":    "internal/pg internal/config decode replication sink internal/jsadmin internal/fault internal/forwarder internal/catalog internal/check internal/receipt internal/deadletter",
-	"internal/fault":     "sink decode replication internal/pg",
-	"internal/jsadmin":   "sink internal/fault internal/wire",
-	"internal/config":    "decode",
-	"internal/web":       "internal/forwarder internal/status",
-	"internal/catalog":   "decode migrations replication internal/config internal/fault internal/pg",
-	"internal/check": "decode migrations sink internal/catalog internal/config internal/fault internal/jsadmin internal/pg " +
-		"internal/receipt internal/outboxtable",
-	"internal/setup": "migrations internal/catalog internal/check internal/config internal/fault internal/jsadmin internal/pg " +
-		"internal/receipt",
-	"internal/outboxtable": "decode internal/catalog internal/config internal/fault internal/pg",
-	"internal/deadletter":  "decode internal/check internal/config internal/fault internal/outboxtable",
-	"internal/reconcile": "decode replication sink internal/catalog internal/check internal/config internal/deadletter " +
-		"internal/fault internal/jsadmin internal/outboxtable internal/pg internal/progress internal/receipt",
-	"internal/prune":   "decode internal/check internal/config internal/outboxtable internal/progress internal/receipt internal/reconcile",
-	"internal/receipt": "decode sink internal/config internal/jsadmin internal/fault",
-	"internal/drill":   "internal/pg internal/config decode sink internal/jsadmin internal/devstack internal/drill/proxy internal/fault internal/forwarder internal/setup",
-	"internal/cli": "internal/pg internal/config decode sink internal/jsadmin migrations internal/devstack internal/drill/proxy internal/drill internal/fault internal/forwarder " +
-		"internal/catalog internal/check internal/setup internal/status internal/deadletter internal/prune internal/receipt internal/reconcile internal/web",
-	"": "internal/cli",
+	"internal/forwarder": {
+		"checkpoint", "decode", "replication", "sink", "internal/check", "internal/config",
+		"internal/deadletter", "internal/fault", "internal/jsadmin", "internal/outboxtable",
+		"internal/pg", "internal/receipt", "internal/reconcile",
+	},
+	"internal/status": {
+		"decode", "replication", "sink", "internal/catalog", "internal/check", "internal/config",
+		"internal/deadletter", "internal/fault", "internal/forwarder", "internal/jsadmin",
+		"internal/pg", "internal/receipt",
+	},
+	"internal/fault":   {"decode", "replication", "sink", "internal/pg"},
+	"internal/jsadmin": {"sink", "internal/fault", "internal/wire"},
+	"internal/config":  {"decode"},
+	"internal/web":     {"internal/forwarder", "internal/status"},
+	"internal/catalog": {
+		"decode", "migrations", "replication", "internal/config", "internal/fault", "internal/pg",
+	},
+	"internal/check": {
+		"decode", "migrations", "sink", "internal/catalog", "internal/config", "internal/fault",
+		"internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/receipt",
+	},
+	"internal/setup": {
+		"migrations", "internal/catalog", "internal/check", "internal/config", "internal/fault",
+		"internal/jsadmin", "internal/pg", "internal/receipt",
+	},
+	"internal/outboxtable": {
+		"decode", "internal/catalog", "internal/config", "internal/fault", "internal/pg",
+	},
+	"internal/deadletter": {
+		"decode", "internal/check", "internal/config", "internal/fault", "internal/outboxtable",
+	},
+	"internal/reconcile": {
+		"decode", "replication", "sink", "internal/catalog", "internal/check", "internal/config",
+		"internal/deadletter", "internal/fault", "internal/jsadmin", "internal/outboxtable",
+		"internal/pg", "internal/progress", "internal/receipt",
+	},
+	"internal/prune": {
+		"decode", "internal/check", "internal/config", "internal/outboxtable", "internal/progress",
+		"internal/receipt", "internal/reconcile",
+	},
+	"internal/receipt": {
+		"decode", "sink", "internal/config", "internal/fault", "internal/jsadmin",
+	},
+	"internal/drill": {
+		"decode", "sink", "internal/config", "internal/devstack", "internal/drill/proxy",
+		"internal/fault", "internal/forwarder", "internal/jsadmin", "internal/pg", "internal/setup",
+	},
+	"internal/cli": {
+		"decode", "migrations", "sink", "internal/catalog", "internal/check", "internal/config",
+		"internal/deadletter", "internal/devstack", "internal/drill", "internal/drill/proxy",
+		"internal/fault", "internal/forwarder", "internal/jsadmin", "internal/pg", "internal/prune",
+		"internal/receipt", "internal/reconcile", "internal/setup", "internal/status", "internal/web",
+	},
+	"": {"internal/cli"},
 
-	// For programs of others.
-	"outbox":           "internal/wire",
-	"inbox":            "migrations internal/pg internal/wire",
-	"inbox/inboxtest":  "inbox",
-	"examples/orders":  "outbox",
-	"examples/billing": "inbox",
+	// Libraries for applications, and their examples.
+	"outbox":           {"internal/wire"},
+	"inbox":            {"migrations", "internal/pg", "internal/wire"},
+	"inbox/inboxtest":  {"inbox"},
+	"examples/orders":  {"outbox"},
+	"examples/billing": {"inbox"},
 
 	// For tests.
-	"internal/test/outboxtest": "decode migrations sink internal/config internal/jsadmin internal/pg internal/receipt internal/test/testenv",
-	"internal/test/testenv":    "internal/devstack internal/drill/proxy",
-	"internal/test/setuptest":  "decode internal/check internal/config internal/pg internal/setup internal/test/testenv",
-	"internal/test/decodetest": "decode",
+	"internal/test/outboxtest": {
+		"decode", "migrations", "sink", "internal/config", "internal/jsadmin", "internal/pg",
+		"internal/receipt", "internal/test/testenv",
+	},
+	"internal/test/testenv": {"internal/devstack", "internal/drill/proxy"},
+	"internal/test/setuptest": {
+		"decode", "internal/check", "internal/config", "internal/pg", "internal/setup",
+		"internal/test/testenv",
+	},
+	"internal/test/decodetest": {"decode"},
 }
 
 // libraries are imported by these packages alone, so that none of their types goes through the pipeline.
-var libraries = map[string]string{
-	"github.com/nats-io/nats.go":       "sink inbox internal/jsadmin internal/drill internal/test/testenv internal/test/bench/bareloop examples/billing",
-	"github.com/jackc/pgx/v5/pgproto3": "replication internal/test/bench/bareloop",
-	"github.com/urfave/cli/v2":         "internal/cli",
+var libraries = map[string][]string{
+	"github.com/nats-io/nats.go": {
+		"inbox", "sink", "examples/billing", "internal/drill", "internal/jsadmin",
+		"internal/test/bench/bareloop", "internal/test/testenv",
+	},
+	"github.com/jackc/pgx/v5/pgproto3": {"replication", "internal/test/bench/bareloop"},
+	"github.com/urfave/cli/v2":         {"internal/cli"},
 }
 
 func TestPackagesImportOnlyWhatTheyMay(t *testing.T) {
-	out, err := exec.CommandContext(t.Context(), "go", "list", "-f", `{{.ImportPath}}/ {{join .Imports " "}}`, module+"...").Output()
+	const format = `{{.ImportPath}}/ {{join .Imports " "}}`
+
+	listing, err := exec.CommandContext(t.Context(), "go", "list", "-f", format, module+"...").Output()
 	if err != nil {
 		t.Fatal(err)
 	}
-	for line := range strings.Lines(string(out)) {
+
+	for line := range strings.Lines(string(listing)) {
 		fields := strings.Fields(line)
 		pkg := strings.Trim(strings.TrimPrefix(fields[0], module), "/")
+
 		for _, imported := range fields[1:] {
-			if name, ours := strings.CutPrefix(imported, module); ours && !slices.Contains(strings.Fields(allowed[pkg]), name) {
-				t.Errorf("package %q must not import %s", pkg, name)
-			}
-			if users, limited := libraries[imported]; limited && !slices.Contains(strings.Fields(users), pkg) {
+			if !mayImport(pkg, imported) {
 				t.Errorf("package %q must not import %s", pkg, imported)
 			}
 		}
 	}
+}
+
+func mayImport(pkg, imported string) bool {
+	if name, ok := strings.CutPrefix(imported, module); ok {
+		return slices.Contains(allowed[pkg], name)
+	}
+
+	importers, isRestricted := libraries[imported]
+
+	return !isRestricted || slices.Contains(importers, pkg)
 }
