@@ -78,7 +78,7 @@ func (p *Prover) ExcludeUnproven(ctx context.Context, stream Stream, workTable s
 	if err := c.waitForRecentReceipts(ctx); err != nil {
 		return 0, err
 	}
-	if err := c.selectCandidates(ctx, c.sql(workTableEventsSQL, "{work_table}", workTable), "true"); err != nil {
+	if err := c.selectCandidates(ctx, c.sql(workTableEventsSQL, "{work_table}", workTable), allRows); err != nil {
 		return 0, err
 	}
 	if err := c.ruleOutReadBack(ctx, stream); err != nil {

@@ -39,13 +39,11 @@ func (r *Reader) readSourceState(ctx context.Context, d *Document) error {
 		}
 	}
 
-	if r.Outbox.DetectSource {
-		source, err := receipt.NewLedger(r.conn, r.Outbox).SourceOfSlot(ctx, r.Slot)
-		if err != nil {
-			return err
-		}
-		r.Source = source
+	outbox, err := receipt.ResolveSource(ctx, r.conn, r.Outbox)
+	if err != nil {
+		return err
 	}
+	r.Source = outbox.Source
 
 	state, err := receipt.NewLedger(r.conn, r.Outbox).SourceState(ctx)
 	if err != nil {
