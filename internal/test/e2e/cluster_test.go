@@ -15,7 +15,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// natsCluster is three nats-server processes with a replicated stream.
+// natsCluster is an outbox whose stream is replicated across three servers.
 type natsCluster struct {
 	*outbox
 	servers map[string]*testenv.NATSServer
@@ -24,36 +24,62 @@ type natsCluster struct {
 
 func newNATSCluster(t *testing.T, change func(*jetstream.StreamConfig)) *natsCluster {
 	t.Helper()
-	var addresses, routes, urls []string
-	for range 3 {
+
+	servers, url := startNATSCluster(t, "", 3, "")
+	c := &natsCluster{
+		outbox:  newOutbox(t, url),
+		servers: servers,
+		js:      testenv.JetStream(t, url),
+	}
+
+	c.remakeStream(func(cfg *jetstream.StreamConfig) {
+		cfg.Replicas = 3
+		change(cfg)
+	})
+
+	return c
+}
+
+// startNATSCluster starts servers named n1, n2 and so on, and waits until each can host a replica.
+// It returns them by name, along with their comma-separated URLs.
+func startNATSCluster(t *testing.T, version string, size int, config string) (map[string]*testenv.NATSServer, string) {
+	t.Helper()
+
+	var addresses []string
+	for range size {
 		port, err := devstack.FreePort(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
-		addresses, routes = append(addresses, devstack.Address(port)), append(routes, "nats-route://"+devstack.Address(port))
+
+		addresses = append(addresses, devstack.Address(port))
 	}
-	c := &natsCluster{servers: map[string]*testenv.NATSServer{}}
+
+	var urls []string
+	servers := map[string]*testenv.NATSServer{}
+	routes := "nats-route://" + strings.Join(addresses, ", nats-route://")
 	for i, address := range addresses {
 		name := fmt.Sprintf("n%d", i+1)
-		c.servers[name] = testenv.NATS(t, fmt.Sprintf("server_name: %s\ncluster { name: test, listen: %q, routes: [%s] }", name, address,
-			strings.Join(routes, ", ")))
-		urls = append(urls, c.servers[name].URL())
+		member := fmt.Sprintf("server_name: %s\ncluster { name: test, listen: %q, routes: [%s] }", name, address, routes)
+		servers[name] = testenv.NATSVersion(t, version, member, config)
+		urls = append(urls, servers[name].URL())
 	}
-	all := strings.Join(urls, ",")
-	c.js = testenv.JetStream(t, all)
+
+	url := strings.Join(urls, ",")
+	js := testenv.JetStream(t, url)
 	testenv.Eventually(t, 4*testenv.Deadline, func() error {
-		_, err := c.js.CreateOrUpdateStream(testenv.Context(t, 3*time.Second),
-			jetstream.StreamConfig{Name: "READY", Subjects: []string{"ready"}, Replicas: 3})
+		probe := jetstream.StreamConfig{Name: "READY", Replicas: size, MaxBytes: 1024}
+		_, err := js.CreateStream(testenv.Context(t, 3*time.Second), probe)
 		return err
 	})
-	c.outbox = newOutbox(t, all)
-	c.remakeStream(func(cfg *jetstream.StreamConfig) { cfg.Replicas = 3; change(cfg) })
-	return c
+
+	return servers, url
 }
 
 // leader returns the server that leads the stream.
 func (c *natsCluster) leader() (leader *testenv.NATSServer) {
 	c.tb.Helper()
+
 	testenv.Eventually(c.tb, 2*testenv.Deadline, func() error {
 		s, err := c.js.Stream(testenv.Context(c.tb, 2*time.Second), c.stream)
 		if err != nil {
@@ -65,6 +91,7 @@ func (c *natsCluster) leader() (leader *testenv.NATSServer) {
 		}
 		return errors.New("the stream has no leader")
 	})
+
 	return leader
 }
 
@@ -76,10 +103,12 @@ func (c *natsCluster) changeLeadersDuringBursts() {
 	for round := range 3 * testenv.SoakFactor(c.tb) {
 		c.insertTx(fmt.Sprint("burst", round), 5000)
 		pause(c.tb.Context(), rand.N(60*time.Millisecond))
+
 		switch round % 3 {
 		case 0:
 			for range 3 {
-				_, _ = nc.Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.stream, nil, 2*time.Second) // there may be no leader to ask
+				// The request fails if there is currently no leader.
+				_, _ = nc.Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.stream, nil, 2*time.Second)
 				pause(c.tb.Context(), rand.N(120*time.Millisecond))
 			}
 		case 1:
@@ -93,29 +122,33 @@ func (c *natsCluster) changeLeadersDuringBursts() {
 			pause(c.tb.Context(), rand.N(6*time.Second))
 			leader.Signal(syscall.SIGCONT)
 		}
+
 		c.waitConfirmed()
 	}
 }
 
-// Leaders of the stream step down, are killed and freeze in the middle of bursts. A former leader may
-// remember message ids that it never stored: hence the long window too.
+// A former leader may remember message IDs that it never stored, so a long duplicate window is
+// tested as well as a short one.
 func TestLeaderChangesLoseRepeatAndReorderNothing(t *testing.T) {
 	t.Parallel()
-	for name, arrange := range map[string]struct {
+
+	for name, tt := range map[string]struct {
 		stream func(*jetstream.StreamConfig)
 		shared bool
 	}{
-		"own stream, short window": {stream: shortWindow},
-		"own stream, long window":  {stream: func(*jetstream.StreamConfig) {}},
-		"shared stream":            {stream: func(*jetstream.StreamConfig) {}, shared: true},
+		"dedicated stream, short window": {stream: shortWindow},
+		"dedicated stream, long window":  {stream: func(*jetstream.StreamConfig) {}},
+		"shared stream":                  {stream: func(*jetstream.StreamConfig) {}, shared: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := newNATSCluster(t, arrange.stream)
+
+			c := newNATSCluster(t, tt.stream)
 			f := c.startStreaming()
-			if arrange.shared {
+			if tt.shared {
 				c.startForeignWriter()
 			}
+
 			c.changeLeadersDuringBursts()
 			c.expectCommitOrder()
 			f.waitReady()
@@ -125,14 +158,17 @@ func TestLeaderChangesLoseRepeatAndReorderNothing(t *testing.T) {
 
 func TestClusterWithoutMajorityIsWaitedFor(t *testing.T) {
 	t.Parallel()
+
 	c := newNATSCluster(t, shortWindow)
 	f := c.startStreaming()
 	c.insert("before", 5)
 	c.expectAll()
+
 	c.servers["n1"].Kill()
 	c.servers["n2"].Kill()
 	c.insert("during", 5)
 	f.waitRed()
+
 	c.servers["n1"].Start()
 	c.servers["n2"].Start()
 	c.expectAll()

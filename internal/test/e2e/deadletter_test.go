@@ -13,40 +13,53 @@ import (
 
 const letterTable = "public.outbox_dead_letter"
 
-// expectLetters waits until there are dead letters of just these events.
+const unresolvedDeadLettersSQL = `
+	SELECT coalesce(event_id::text, '')
+	FROM public.outbox_dead_letter
+	WHERE resolved_at IS NULL
+	ORDER BY id`
+
+// expectLetters waits until exactly these events are unresolved dead letters.
 func (o *outbox) expectLetters(ids ...string) {
 	o.tb.Helper()
+
 	testenv.Eventually(o.tb, 2*testenv.Deadline, func() error {
-		if got := o.query("SELECT coalesce(event_id::text, '') FROM " + letterTable +
-			" WHERE resolved_at IS NULL ORDER BY id"); !slices.Equal(got, ids) {
+		if got := o.query(unresolvedDeadLettersSQL); !slices.Equal(got, ids) {
 			return fmt.Errorf("dead letters of %q, want %q", got, ids)
 		}
 		return nil
 	})
 }
 
-// text is a JSON string of n letters.
+// text returns a JSON string of n characters.
 func text(n int) string { return `"` + strings.Repeat("x", n) + `"` }
 
 func TestPoisonBecomesADeadLetter(t *testing.T) {
 	t.Parallel()
+
 	for name, topic := range map[string]func(o *outbox) string{
-		"subject that the stream has not": func(o *outbox) string { return "elsewhere." + o.stream },
-		"subject that is not valid":       func(o *outbox) string { return o.stream + ".a b" },
-		"subject of the server":           func(*outbox) string { return "$SYS.REQ" },
-		"subject that is too long":        func(o *outbox) string { return o.stream + "." + strings.Repeat("x", 1024) },
-		"message that is too large":       func(*outbox) string { return "" },
+		"subject outside the stream": func(o *outbox) string { return "elsewhere." + o.stream },
+		"invalid subject":            func(o *outbox) string { return o.stream + ".a b" },
+		"system subject":             func(*outbox) string { return "$SYS.REQ" },
+		"subject too long":           func(o *outbox) string { return o.stream + "." + strings.Repeat("x", 1024) },
+		"message too large":          func(*outbox) string { return "" },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			o := newOutbox(t, testenv.SharedNATS(t))
 			o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxMsgSize = 4096 })
 			f := o.startStreaming()
+
 			payload := "2"
 			if topic(o) == "" {
 				payload = text(5000)
 			}
-			first, bad, last := o.insertEvent("a", "1"), o.insertEvent("a", payload, topic(o)), o.insertEvent("a", "3")
+
+			first := o.insertEvent("a", "1")
+			bad := o.insertEvent("a", payload, topic(o))
+			last := o.insertEvent("a", "3")
+
 			o.expectLetters(bad)
 			o.expectStored(first, last)
 			o.waitConfirmed()
@@ -55,11 +68,17 @@ func TestPoisonBecomesADeadLetter(t *testing.T) {
 	}
 }
 
-// The limit is raised after the dead letter was stored: only a retry may publish the event.
+// The size limit is lifted after the dead letters are recorded. Even so, only an explicit retry may
+// publish those events.
 func TestCrashesNeverDoubleADeadLetter(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.updateStream(func(cfg *jetstream.StreamConfig) { shortWindow(cfg); cfg.MaxMsgSize = 2048 })
+	o.updateStream(func(cfg *jetstream.StreamConfig) {
+		shortWindow(cfg)
+		cfg.MaxMsgSize = 2048
+	})
+
 	var good, bad []string
 	for i := range 60 {
 		if i%5 == 0 {
@@ -68,6 +87,7 @@ func TestCrashesNeverDoubleADeadLetter(t *testing.T) {
 			good = append(good, o.insertEvent("a", "1"))
 		}
 	}
+
 	for n := range 3 {
 		f := o.startStreaming()
 		testenv.Eventually(t, testenv.Deadline, func() error {
@@ -76,18 +96,23 @@ func TestCrashesNeverDoubleADeadLetter(t *testing.T) {
 			}
 			return nil
 		})
+
 		f.Kill()
 	}
+
 	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxMsgSize = -1 })
-	stored := len(o.query("SELECT 1 FROM " + letterTable))
+	recorded := len(o.query("SELECT 1 FROM " + letterTable))
 	o.startStreaming()
 	o.waitConfirmed()
-	o.expectLetters(bad[:stored]...)
-	want := slices.DeleteFunc(o.rows(), func(id string) bool { return slices.Contains(bad[:stored], id) })
+
+	o.expectLetters(bad[:recorded]...)
+	want := slices.DeleteFunc(o.rows(), func(id string) bool { return slices.Contains(bad[:recorded], id) })
 	o.expectStored(want...)
+
 	o.run("dead-letter", "retry", "--all").WaitExit(0, testenv.Deadline)
 	o.waitStored(len(good) + len(bad))
 	o.expectLetters()
+
 	retried := o.ours()[len(want):]
 	for i, m := range retried {
 		if m.Header.Get("Outbox-Event-Id") != bad[i] || m.Header.Get("Outbox-Republished") != "retry" {
@@ -98,14 +123,20 @@ func TestCrashesNeverDoubleADeadLetter(t *testing.T) {
 
 func TestWithHaltDeliveryStopsBeforeTheEvent(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
-	first, bad, last := o.insertEvent("a", "1"), o.insertEvent("a", "2", "elsewhere."+o.stream), o.insertEvent("a", "3")
+	first := o.insertEvent("a", "1")
+	bad := o.insertEvent("a", "2", "elsewhere."+o.stream)
+	last := o.insertEvent("a", "3")
+
 	f := o.start("--on-poison", "halt")
 	f.waitFailed()
 	o.expectStored(first)
 	o.expectLetters()
 	f.stop()
-	o.startStreaming() // to leave it behind after all
+
+	// The default policy dead-letters the event and continues.
+	o.startStreaming()
 	o.expectStored(first, last)
 	o.expectLetters(bad)
 }

@@ -2,45 +2,20 @@ package e2e
 
 import (
 	"encoding/json"
-	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// clusterURL starts a cluster and returns its URLs once every server can host a replica.
+// clusterURL starts a NATS cluster and returns its comma-separated URLs.
 func clusterURL(t *testing.T, version string, size int, config string) string {
 	t.Helper()
-	var addresses []string
-	for range size {
-		port, err := devstack.FreePort(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-		addresses = append(addresses, devstack.Address(port))
-	}
 
-	var urls []string
-	routes := "nats-route://" + strings.Join(addresses, ", nats-route://")
-	for i, address := range addresses {
-		member := fmt.Sprintf("server_name: n%d\ncluster { name: test, listen: %q, routes: [%s] }", i, address, routes)
-		urls = append(urls, testenv.NATSVersion(t, version, member, config).URL())
-	}
-
-	url := strings.Join(urls, ",")
-	js := testenv.JetStream(t, url)
-	testenv.Eventually(t, 4*testenv.Deadline, func() error {
-		probe := jetstream.StreamConfig{Name: "READY", Replicas: size, MaxBytes: 1024}
-		_, err := js.CreateStream(testenv.Context(t, 3*time.Second), probe)
-		return err
-	})
-
+	_, url := startNATSCluster(t, version, size, config)
 	return url
 }
 

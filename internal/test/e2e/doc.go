@@ -1,6 +1,6 @@
-// Package e2e tests the built binary against real servers. Each test is named after what it claims. The
-// package has no code of its own.
+// Package e2e tests the outbox-cdc binary against real servers. It contains only tests; start
+// reading at fixture_test.go.
 //
-// Tests run in parallel and share a PostgreSQL and a nats-server. A test that stops or configures a server, or
-// leaves a transaction open for long, starts its own.
+// Tests run in parallel and share one PostgreSQL server and one nats-server. A test starts a
+// dedicated server if it stops or reconfigures it, or holds a long-running transaction.
 package e2e

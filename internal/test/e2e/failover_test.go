@@ -16,20 +16,31 @@ import (
 // pair is an outbox on a primary with a standby. Its URLs name both servers.
 type pair struct {
 	*outbox
-	primary, standby *testenv.Cluster
-	link             *testenv.Proxy // from the standby to the primary
+	primary *testenv.Cluster
+	standby *testenv.Cluster
+	link    *testenv.Proxy // Carries the standby's replication connection.
 }
 
 func newPair(t *testing.T, natsURL string, options ...func(*outbox)) *pair {
 	t.Helper()
+
 	opts := devstack.PostgresOptions{Settings: map[string]string{
-		"hot_standby_feedback": "on", "wal_receiver_status_interval": "1s", "wal_retrieve_retry_interval": "100ms", "wal_keep_size": "64MB",
+		"hot_standby_feedback":         "on",
+		"wal_receiver_status_interval": "1s",
+		"wal_retrieve_retry_interval":  "100ms",
+		"wal_keep_size":                "64MB",
 	}}
-	p := &pair{primary: testenv.NewPostgres(t, opts), standby: testenv.NewPostgres(t, opts)}
+	p := &pair{
+		primary: testenv.NewPostgres(t, opts),
+		standby: testenv.NewPostgres(t, opts),
+	}
+
 	p.outbox = newOutboxOn(t, p.primary, natsURL, options...)
 	p.updateStream(shortWindow)
-	first := testenv.AddressOf(t, p.databaseURL)
-	p.forwarderDatabaseURL = strings.Replace(p.databaseURL, first, first+","+testenv.AddressOf(t, p.standby.URL("postgres")), 1)
+
+	primaryAddress := testenv.AddressOf(t, p.databaseURL)
+	standbyAddress := testenv.AddressOf(t, p.standby.URL("postgres"))
+	p.forwarderDatabaseURL = strings.Replace(p.databaseURL, primaryAddress, primaryAddress+","+standbyAddress, 1)
 	p.databaseURL = p.forwarderDatabaseURL + "&target_session_attrs=read-write"
 	baseBackup(t, p.primary, p.standby)
 	p.follow()
@@ -38,6 +49,7 @@ func newPair(t *testing.T, natsURL string, options ...func(*outbox)) *pair {
 
 func stopServer(tb testing.TB, server *testenv.Cluster, mode devstack.StopMode) {
 	tb.Helper()
+
 	if err := server.Stop(testenv.Context(tb, testenv.Deadline), mode); err != nil {
 		tb.Fatal(err)
 	}
@@ -45,17 +57,21 @@ func stopServer(tb testing.TB, server *testenv.Cluster, mode devstack.StopMode) 
 
 func startServer(tb testing.TB, server *testenv.Cluster) {
 	tb.Helper()
+
 	if err := server.Start(testenv.Context(tb, 2*testenv.Deadline)); err != nil {
 		tb.Fatal(err)
 	}
 }
 
-// baseBackup stops a server and replaces its data by a backup of another one.
+// baseBackup stops the server to and replaces its data directory with a base backup of from.
 func baseBackup(tb testing.TB, from, to *testenv.Cluster) {
 	tb.Helper()
+
 	stopServer(tb, to, devstack.StopImmediate)
 	command(tb, "rm", "-rf", to.DataDir())
-	backup := to.Command(testenv.Context(tb, 2*testenv.Deadline), "pg_basebackup", "-d", from.URL("postgres"), "-D", to.DataDir(), "-Ncfast")
+
+	backup := to.Command(testenv.Context(tb, 2*testenv.Deadline), "pg_basebackup",
+		"-d", from.URL("postgres"), "-D", to.DataDir(), "--no-sync", "--checkpoint=fast")
 	if out, err := backup.CombinedOutput(); err != nil {
 		tb.Fatalf("pg_basebackup: %v: %s", err, out)
 	}
@@ -64,73 +80,102 @@ func baseBackup(tb testing.TB, from, to *testenv.Cluster) {
 // startInRecovery starts a stopped server as a standby, with these settings.
 func startInRecovery(tb testing.TB, server *testenv.Cluster, settings string) {
 	tb.Helper()
+
 	config := filepath.Join(server.DataDir(), "postgresql.auto.conf")
 	if err := os.WriteFile(config, []byte(settings), 0o600); err != nil {
 		tb.Fatal(err)
 	}
-	command(tb, "cp", "-a", config, filepath.Join(server.DataDir(), "standby.signal")) // its owner matters, not its content
+
+	// Copying gives the signal file the right owner. Its content is ignored.
+	command(tb, "cp", "-a", config, filepath.Join(server.DataDir(), "standby.signal"))
 	startServer(tb, server)
 }
 
-// follow lets the stopped standby follow the primary.
+// follow starts the stopped standby as a replica of the primary.
 func (p *pair) follow() {
 	p.tb.Helper()
+
 	p.exec("SELECT pg_create_physical_replication_slot('standby', true)")
 	p.link = testenv.NewProxy(p.tb, testenv.AddressOf(p.tb, p.primary.URL("postgres")))
-	command(p.tb, "find", filepath.Join(p.standby.DataDir(), "pg_replslot"), "-mindepth", "1", "-delete") // of its time as primary
+
+	// Remove any slots left over from when this server was the primary.
+	command(p.tb, "find", filepath.Join(p.standby.DataDir(), "pg_replslot"), "-mindepth", "1", "-delete")
+
 	settings := "primary_slot_name = standby\nprimary_conninfo = '" + p.link.URL(p.primary.URL("postgres")) + "'\n"
 	if p.primary.Major() >= 17 {
 		settings += "sync_replication_slots = on\n"
 	}
+
 	startInRecovery(p.tb, p.standby, settings)
 }
 
-// waitStandby waits until the standby has all that was written so far, and from PostgreSQL 17 on a copy of the slot.
-// That takes a running forwarder.
+// waitStandby waits until the standby has replayed all WAL written so far. On PostgreSQL 17 and
+// later it also waits for the slot to be synchronized, which requires a running forwarder.
 func (p *pair) waitStandby() {
 	p.tb.Helper()
-	ready := "SELECT pg_last_wal_replay_lsn() >= '" + p.value("SELECT pg_logical_emit_message(true, 'test', '')::text") + "'"
+
+	const (
+		replayedSQL   = "SELECT pg_last_wal_replay_lsn() >= $1::text::pg_lsn"
+		slotSyncedSQL = "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE synced AND NOT temporary)"
+	)
+
+	standbyURL := p.standby.URL("postgres")
+	markerLSN := p.value(emitMarkerSQL)
+
 	testenv.Eventually(p.tb, 4*testenv.Deadline, func() error {
-		sql := ready
 		if p.primary.Major() >= 17 {
-			p.exec("SELECT pg_log_standby_snapshot(), pg_current_xact_id()") // the server would take 15 seconds to move the slot on
-			sql += " AND EXISTS (SELECT FROM pg_replication_slots WHERE synced AND NOT temporary)"
+			// The slot advances at standby snapshots, which the server only logs every 15 seconds.
+			p.exec("SELECT pg_log_standby_snapshot(), pg_current_xact_id()")
+			if testenv.Query(p.tb, standbyURL, slotSyncedSQL)[0] != "t" {
+				return errors.New("the slot is not synchronized")
+			}
 		}
-		if testenv.Query(p.tb, p.standby.URL("postgres"), sql)[0] != "t" {
-			return errors.New("the standby is not ready")
+
+		if testenv.Query(p.tb, standbyURL, replayedSQL, markerLSN)[0] != "t" {
+			return fmt.Errorf("the standby has not replayed %s", markerLSN)
 		}
 		return nil
 	})
 }
 
-// waitDelivered waits for the slot first: one that is made later begins behind the mark of waitConfirmed.
+// waitDelivered is like waitConfirmed, but first waits for the slot to exist. A slot created later
+// would start after waitConfirmed's marker and satisfy it trivially.
 func (p *pair) waitDelivered() {
 	p.tb.Helper()
+
 	p.expectValue("1", "SELECT count(*)::text FROM pg_replication_slots WHERE slot_name = '"+p.slot+"'")
 	p.waitConfirmed()
 }
 
 func (p *pair) promote() {
 	p.tb.Helper()
+
 	testenv.Exec(p.tb, p.standby.URL("postgres"), "SELECT pg_promote()")
 	p.primary, p.standby = p.standby, p.primary
 }
 
-// The servers take turns under load, and the forwarders stay up. Every other primary crashes while its standby lags.
-// From PostgreSQL 17 on the slot moves with the primary. Before, the forwarders make a new one.
+// The servers swap roles under load while the forwarders keep running. Rounds alternate between a
+// clean switchover and a crash with replication lag. On PostgreSQL 17 and later the slot fails
+// over; on older versions the forwarders recreate it.
 func TestPromotionsUnderLoadBreakNoPromise(t *testing.T) {
 	t.Parallel()
+
 	p := newPair(t, testenv.SharedNATS(t))
-	synced, rounds := p.primary.Major() >= 17, 2*testenv.SoakFactor(t)
+	synced := p.primary.Major() >= 17
+	rounds := 2 * testenv.SoakFactor(t)
+
 	recoverFlag := fmt.Sprint("--recover=", !synced)
 	forwarders := []*forwarder{p.startStreaming(recoverFlag), p.startStandby(recoverFlag)}
+
 	l := p.startLoad(2)
 	for round := range rounds {
 		if synced {
 			p.exec("ALTER SYSTEM SET synchronized_standby_slots = standby", "SELECT pg_reload_conf()")
 		}
+
 		p.waitDelivered()
 		p.waitStandby()
+
 		if round%2 == 0 {
 			stopServer(t, p.primary, devstack.StopFast)
 			p.promote()
@@ -141,22 +186,32 @@ func TestPromotionsUnderLoadBreakNoPromise(t *testing.T) {
 			p.promote()
 			baseBackup(t, p.primary, p.standby)
 		}
+
 		p.follow()
 		l.waitWritten(200)
 	}
+
 	l.end()
 	p.waitDelivered()
-	messages, rows := p.ours(), slices.Sorted(slices.Values(p.rows()))
+
+	messages := p.ours()
+	rows := slices.Sorted(slices.Values(p.rows()))
 	p.expectPositionsGrow(messages)
-	if !synced { // nothing kept events back whose rows the standby never got
+
+	// Without synchronized_standby_slots, the stream may hold events whose rows were never replicated.
+	if !synced {
 		messages = slices.DeleteFunc(messages, func(m testenv.Message) bool {
 			_, hasRow := slices.BinarySearch(rows, m.Header.Get("Outbox-Event-Id"))
 			return !hasRow
 		})
 	}
+
 	p.expectEachRowInOrder(messages)
+
 	for _, f := range forwarders {
 		f.waitReady()
 	}
-	t.Logf("%d promotions on PostgreSQL %d, verify: %+v", rounds, p.primary.Major(), documentOf[verification](p.outbox, 0, "verify"))
+
+	report := documentOf[verification](p.outbox, 0, "verify")
+	t.Logf("%d promotions on PostgreSQL %d, verify: %+v", rounds, p.primary.Major(), report)
 }

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -15,7 +17,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// system is an outbox under load whose servers and two forwarders fail.
+// system is an outbox with dedicated servers and two forwarders, any of which can be made to fail.
 type system struct {
 	*outbox
 	cluster *testenv.Cluster
@@ -23,65 +25,137 @@ type system struct {
 	nodes   [2]*node
 }
 
-// node is a forwarder with connections of its own to both servers.
+// node is a forwarder with its own proxy to each server.
 type node struct {
 	*forwarder
-	postgres, nats *testenv.Proxy
+	postgres *testenv.Proxy
+	nats     *testenv.Proxy
 }
 
-// fault is one thing that goes wrong, and how it ends. Where the other forwarder can go on, it has to.
+// fault is a failure that can be injected into the system or its leading node.
 type fault struct {
-	name     string
+	name string
+
+	// takeover requires the other forwarder to resume delivery while the fault lasts.
 	takeover bool
-	begin    func(s *system, n *node)
-	end      func(s *system, n *node)
+
+	begin func(s *system, leader *node)
+	end   func(s *system, leader *node) // Optional.
 }
 
-func nothing(*system, *node) {}
-
-var faults = []fault{
-	{"kill -9", true, func(_ *system, n *node) { n.Kill() }, nothing},
-	{"SIGTERM", true, func(_ *system, n *node) { n.stop() }, nothing},
-	{"frozen process", true, func(_ *system, n *node) { n.Signal(syscall.SIGSTOP) }, func(_ *system, n *node) { n.Signal(syscall.SIGCONT) }},
-	{"half-open connection to PostgreSQL", true, func(_ *system, n *node) { n.postgres.Hold() },
-		func(_ *system, n *node) { n.postgres.Heal() }},
-	{"half-open connection to NATS", true, func(_ *system, n *node) { n.nats.Hold() }, func(_ *system, n *node) { n.nats.Heal() }},
-	{"lost acknowledgements", true, func(_ *system, n *node) { n.nats.Hold(testenv.ToClient) }, func(_ *system, n *node) { n.nats.Heal() }},
-	{"dropped connections", false, func(_ *system, n *node) { n.postgres.Drop(); n.nats.Drop() }, nothing},
-	{"ended walsender", false, func(s *system, _ *node) {
-		s.exec("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE active")
-	}, nothing},
-	{"killed nats-server", false, func(s *system, _ *node) { s.server.Kill() }, func(s *system, _ *node) { s.server.Start() }},
-	{"frozen nats-server", false, func(s *system, _ *node) { s.server.Signal(syscall.SIGSTOP) },
-		func(s *system, _ *node) { s.server.Signal(syscall.SIGCONT) }},
-	{"crash of PostgreSQL", false, func(s *system, _ *node) { stopServer(s.tb, s.cluster, devstack.StopImmediate) },
-		func(s *system, _ *node) { startServer(s.tb, s.cluster) }},
-	{"shutdown of PostgreSQL while NATS is away", false, func(s *system, _ *node) {
-		s.server.Kill()
-		stopServer(s.tb, s.cluster, devstack.StopFast) // it waits for the walsender's client
-	}, func(s *system, _ *node) { startServer(s.tb, s.cluster); s.server.Start() }},
+// forwarderFaults affect the leader or its connections.
+var forwarderFaults = []fault{
+	{
+		name:     "kill -9",
+		takeover: true,
+		begin:    func(_ *system, n *node) { n.Kill() },
+	},
+	{
+		name:     "SIGTERM",
+		takeover: true,
+		begin:    func(_ *system, n *node) { n.stop() },
+	},
+	{
+		name:     "frozen process",
+		takeover: true,
+		begin:    func(_ *system, n *node) { n.Signal(syscall.SIGSTOP) },
+		end:      func(_ *system, n *node) { n.Signal(syscall.SIGCONT) },
+	},
+	{
+		name:     "half-open connection to PostgreSQL",
+		takeover: true,
+		begin:    func(_ *system, n *node) { n.postgres.Hold() },
+		end:      func(_ *system, n *node) { n.postgres.Heal() },
+	},
+	{
+		name:     "half-open connection to NATS",
+		takeover: true,
+		begin:    func(_ *system, n *node) { n.nats.Hold() },
+		end:      func(_ *system, n *node) { n.nats.Heal() },
+	},
+	{
+		name:     "lost acknowledgements",
+		takeover: true,
+		begin:    func(_ *system, n *node) { n.nats.Hold(testenv.ToClient) },
+		end:      func(_ *system, n *node) { n.nats.Heal() },
+	},
+	{
+		name: "dropped connections",
+		begin: func(_ *system, n *node) {
+			n.postgres.Drop()
+			n.nats.Drop()
+		},
+	},
+	{
+		name: "terminated walsender",
+		begin: func(s *system, _ *node) {
+			s.exec("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE active")
+		},
+	},
 }
+
+// serverFaults make a server unavailable to both forwarders.
+var serverFaults = []fault{
+	{
+		name:  "killed nats-server",
+		begin: func(s *system, _ *node) { s.server.Kill() },
+		end:   func(s *system, _ *node) { s.server.Start() },
+	},
+	{
+		name:  "frozen nats-server",
+		begin: func(s *system, _ *node) { s.server.Signal(syscall.SIGSTOP) },
+		end:   func(s *system, _ *node) { s.server.Signal(syscall.SIGCONT) },
+	},
+	{
+		name:  "PostgreSQL crash",
+		begin: func(s *system, _ *node) { stopServer(s.tb, s.cluster, devstack.StopImmediate) },
+		end:   func(s *system, _ *node) { startServer(s.tb, s.cluster) },
+	},
+	{
+		name: "PostgreSQL shutdown during a NATS outage",
+		begin: func(s *system, _ *node) {
+			s.server.Kill()
+
+			// A fast shutdown waits for the walsender's client.
+			stopServer(s.tb, s.cluster, devstack.StopFast)
+		},
+		end: func(s *system, _ *node) {
+			startServer(s.tb, s.cluster)
+			s.server.Start()
+		},
+	},
+}
+
+var faults = slices.Concat(forwarderFaults, serverFaults)
 
 func newSystem(t *testing.T) *system {
 	t.Helper()
+
 	s := &system{cluster: testenv.NewPostgres(t, devstack.PostgresOptions{}), server: testenv.NATS(t)}
 	s.outbox = newOutboxOn(t, s.cluster, s.server.URL())
+
 	for i := range s.nodes {
-		s.nodes[i] = &node{postgres: testenv.NewProxy(t, testenv.AddressOf(t, s.databaseURL)),
-			nats: testenv.NewProxy(t, testenv.AddressOf(t, s.natsURL))}
+		s.nodes[i] = &node{
+			postgres: testenv.NewProxy(t, testenv.AddressOf(t, s.databaseURL)),
+			nats:     testenv.NewProxy(t, testenv.AddressOf(t, s.natsURL)),
+		}
+
 		s.startNode(s.nodes[i])
 	}
+
 	return s
 }
 
 func (s *system) startNode(n *node) {
-	s.forwarderDatabaseURL, s.forwarderNATSURL = n.postgres.URL(s.databaseURL), n.nats.URL(s.natsURL)
+	s.forwarderDatabaseURL = n.postgres.URL(s.databaseURL)
+	s.forwarderNATSURL = n.nats.URL(s.natsURL)
 	n.forwarder = s.start("--ack-timeout", "2s")
 }
 
 // leader waits until one forwarder streams, and returns it.
 func (s *system) leader() (leader *node) {
 	s.tb.Helper()
+
 	testenv.Eventually(s.tb, 2*testenv.Deadline, func() error {
 		for _, n := range s.nodes {
 			if n.lastState() == "streaming" {
@@ -89,61 +163,73 @@ func (s *system) leader() (leader *node) {
 				return nil
 			}
 		}
-		return errors.New("no forwarder streams")
+		return errors.New("no forwarder is streaming")
 	})
+
 	return leader
 }
 
-// inject lets the leader or a server fail while events are on their way, and waits until all is delivered.
+// inject applies the faults together while events are in flight, ends them, restarts any forwarder
+// that exited, and waits for delivery to catch up.
 func (s *system) inject(l *load, faults ...fault) {
 	s.tb.Helper()
+
 	l.waitWritten(1 + rand.Int64N(300))
-	began, n := time.Now(), s.leader()
+	began := time.Now()
+	leader := s.leader()
+
+	var names []string
 	for _, f := range faults {
-		f.begin(s, n)
+		names = append(names, f.name)
+		f.begin(s, leader)
 		pause(s.tb.Context(), rand.N(300*time.Millisecond))
 	}
 	if len(faults) == 1 && faults[0].takeover {
 		s.waitConfirmed()
 	}
+
 	for _, f := range faults {
-		f.end(s, n)
-	}
-	for _, n := range s.nodes {
-		select {
-		case <-n.Done():
-			s.startNode(n)
-		default:
+		if f.end != nil {
+			f.end(s, leader)
 		}
 	}
-	s.waitConfirmed()
-	names := ""
-	for _, f := range faults {
-		names += f.name + ", "
+
+	for _, n := range s.nodes {
+		if n.Exited() {
+			s.startNode(n)
+		}
 	}
-	s.tb.Logf("%s%.1f s", names, time.Since(began).Seconds())
+
+	s.waitConfirmed()
+	s.tb.Logf("%s: %.1f s", strings.Join(names, ", "), time.Since(began).Seconds())
 }
 
 func TestNoFaultLosesRepeatsOrReordersEvents(t *testing.T) {
 	t.Parallel()
+
 	s := newSystem(t)
 	s.updateStream(shortWindow)
+
 	l := s.startLoad(3)
 	for _, f := range faults {
 		s.inject(l, f)
 	}
+
 	for range 2 * testenv.SoakFactor(t) {
-		first := rand.IntN(len(faults) - 4) // the last four stop servers
-		s.inject(l, faults[first], faults[len(faults)-1-rand.IntN(4)])
+		forwarderFault := forwarderFaults[rand.IntN(len(forwarderFaults))]
+		serverFault := serverFaults[rand.IntN(len(serverFaults))]
+		s.inject(l, forwarderFault, serverFault)
 	}
+
 	l.end()
 	s.expectCommitOrder()
 }
 
-// The other publishing modes, and a shared stream, where only message ids
-// catch late copies.
+// This covers the other publishing modes, and a shared stream, where only deduplication by message
+// ID rejects late duplicates.
 func TestFaultsDoNoHarmInOtherStreams(t *testing.T) {
 	t.Parallel()
+
 	for name, arrange := range map[string]func(*system){
 		"atomic batches": func(s *system) {
 			s.updateStream(shortWindow)
@@ -157,8 +243,10 @@ func TestFaultsDoNoHarmInOtherStreams(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			s := newSystem(t)
 			arrange(s)
+
 			l := s.startLoad(1)
 			for _, f := range faults {
 				switch f.name {
@@ -166,6 +254,7 @@ func TestFaultsDoNoHarmInOtherStreams(t *testing.T) {
 					s.inject(l, f)
 				}
 			}
+
 			l.end()
 			s.expectCommitOrder()
 		})
@@ -175,16 +264,19 @@ func TestFaultsDoNoHarmInOtherStreams(t *testing.T) {
 // startForeignWriter publishes into the outbox's stream until the test ends.
 func (o *outbox) startForeignWriter() {
 	o.tb.Helper()
+
 	js, err := jetstream.New(testenv.ConnectNATS(o.tb, o.natsURL), jetstream.WithPublishAsyncMaxPending(16))
 	if err != nil {
 		o.tb.Fatal(err)
 	}
+
 	done := make(chan struct{})
 	ctx := o.tb.Context()
 	go func() {
 		defer close(done)
 		for n := 0; ctx.Err() == nil; n++ {
-			_, _ = js.PublishAsync(fmt.Sprintf("%s.foreign.%d", o.stream, n%10), []byte("not ours")) // what is lost here is nobody's
+			// No assertion depends on these messages being stored.
+			_, _ = js.PublishAsync(fmt.Sprintf("%s.foreign.%d", o.stream, n%10), []byte("not ours"))
 			pause(ctx, rand.N(5*time.Millisecond))
 		}
 	}()

@@ -19,23 +19,31 @@ import (
 type forwarder struct {
 	*testenv.Program
 	tb  testing.TB
-	url string // of its HTTP server
+	url string // The base URL of its HTTP server.
 }
 
-// start runs a forwarder; it does not wait for anything.
+// start launches a forwarder without waiting for it.
 func (o *outbox) start(args ...string) *forwarder {
 	o.tb.Helper()
+
 	port, err := devstack.FreePort(o.tb.Context())
 	if err != nil {
 		o.tb.Fatal(err)
 	}
+
 	address := devstack.Address(port)
-	return &forwarder{tb: o.tb, url: "http://" + address, Program: o.run(append([]string{"start", "--http", address}, args...)...)}
+
+	return &forwarder{
+		Program: o.run(append([]string{"start", "--http", address}, args...)...),
+		tb:      o.tb,
+		url:     "http://" + address,
+	}
 }
 
 // startStreaming runs a forwarder and waits until it streams.
 func (o *outbox) startStreaming(args ...string) *forwarder {
 	o.tb.Helper()
+
 	f := o.start(args...)
 	f.waitState("streaming")
 	return f
@@ -47,20 +55,23 @@ func (f *forwarder) waitState(states string) map[string]any {
 	return f.waitLog(states)
 }
 
-// waitLog waits for the next log line with this message and reads it.
+// waitLog waits for the next log record with this message and returns its fields.
 func (f *forwarder) waitLog(message string) map[string]any {
 	f.tb.Helper()
+
 	line := f.WaitLine(`"msg":"(`+message+`)"`, 2*testenv.Deadline)
+
 	var fields map[string]any
 	if err := json.Unmarshal([]byte(line), &fields); err != nil {
 		f.tb.Fatalf("log line %q: %v", line, err)
 	}
+
 	return fields
 }
 
 var stateLine = regexp.MustCompile(`"msg":"(connecting|standby|streaming|retrying|draining|stopped|failed)"`)
 
-// lastState is the state that the log named last.
+// lastState returns the most recently logged state.
 func (f *forwarder) lastState() string {
 	state := ""
 	for _, line := range f.Lines() {
@@ -68,19 +79,22 @@ func (f *forwarder) lastState() string {
 			state = found[1]
 		}
 	}
+
 	return state
 }
 
-// stop ends a forwarder as a supervisor does.
+// stop sends SIGTERM and expects a clean exit.
 func (f *forwarder) stop() {
 	f.tb.Helper()
+
 	f.Signal(syscall.SIGTERM)
 	f.WaitExit(0, 2*testenv.Deadline)
 }
 
-// get returns an answer of the HTTP server; code 0 when there is none.
+// get requests a path from the forwarder. If the request fails, it returns 0 and the error text.
 func (f *forwarder) get(path string) (code int, body string) {
 	f.tb.Helper()
+
 	req, err := http.NewRequestWithContext(testenv.Context(f.tb, testenv.Deadline), http.MethodGet, f.url+path, http.NoBody)
 	if err != nil {
 		f.tb.Fatal(err)
@@ -91,19 +105,32 @@ func (f *forwarder) get(path string) (code int, body string) {
 		return 0, err.Error()
 	}
 	defer func() { _ = res.Body.Close() }()
+
 	text, err := io.ReadAll(res.Body)
 	if err != nil {
 		f.tb.Fatal(err)
 	}
+
 	return res.StatusCode, string(text)
 }
 
-// waitReady waits until /readyz says 200, waitRed until it says 503.
-func (f *forwarder) waitReady() { f.tb.Helper(); f.waitCode(http.StatusOK) }
-func (f *forwarder) waitRed()   { f.tb.Helper(); f.waitCode(http.StatusServiceUnavailable) }
+// waitReady waits until /readyz returns 200.
+func (f *forwarder) waitReady() {
+	f.tb.Helper()
+
+	f.waitCode(http.StatusOK)
+}
+
+// waitRed waits until /readyz returns 503.
+func (f *forwarder) waitRed() {
+	f.tb.Helper()
+
+	f.waitCode(http.StatusServiceUnavailable)
+}
 
 func (f *forwarder) waitCode(want int) {
 	f.tb.Helper()
+
 	testenv.Eventually(f.tb, 2*testenv.Deadline, func() error {
 		if code, body := f.get("/readyz"); code != want {
 			return fmt.Errorf("GET /readyz: %d %s, want %d", code, body, want)
@@ -112,9 +139,10 @@ func (f *forwarder) waitCode(want int) {
 	})
 }
 
-// metric returns one series, as `name` or `name{label="value"}`; -1 when it is absent.
+// metric returns the value of a series, written `name` or `name{label="value"}`, or -1 if absent.
 func (f *forwarder) metric(series string) float64 {
 	f.tb.Helper()
+
 	_, body := f.get("/metrics")
 	for line := range strings.SplitSeq(body, "\n") {
 		if text, ok := strings.CutPrefix(line, series+" "); ok {
@@ -122,61 +150,71 @@ func (f *forwarder) metric(series string) float64 {
 			if err != nil {
 				f.tb.Fatalf("metric %s: %v", series, err)
 			}
+
 			return v
 		}
 	}
+
 	return -1
 }
 
-// waitMetric waits until a series is in a range, ends included.
-func (f *forwarder) waitMetric(series string, least, most float64) {
+// waitMetric waits until a series is between low and high, inclusive.
+func (f *forwarder) waitMetric(series string, low, high float64) {
 	f.tb.Helper()
+
 	testenv.Eventually(f.tb, testenv.Deadline, func() error {
-		if v := f.metric(series); v < least || v > most {
-			return fmt.Errorf("metric %s is %v, want %v to %v", series, v, least, most)
+		if v := f.metric(series); v < low || v > high {
+			return fmt.Errorf("metric %s is %v, want %v to %v", series, v, low, high)
 		}
 		return nil
 	})
 }
 
-// waitFailed waits until a running forwarder says that a person must act.
+// waitFailed waits until a running forwarder reports that operator action is required.
 func (f *forwarder) waitFailed() {
 	f.tb.Helper()
+
 	f.waitState("failed")
 	f.waitRed()
 }
 
-// expectFailed waits until a forwarder says what a person must do. It ends it, unless it has ended by itself
-// because it had not streamed yet.
+// expectFailed waits for the failed state, checks its reason and hint, and kills the forwarder if
+// it is still running.
 func (f *forwarder) expectFailed(reason, hint string) {
 	f.tb.Helper()
+
 	line := f.waitState("failed")
 	if !strings.Contains(fmt.Sprint(line["reason"]), reason) || !strings.Contains(fmt.Sprint(line["hint"]), hint) {
 		f.tb.Errorf("failed with %v, want %q and the hint %q", line, reason, hint)
 	}
+
 	f.Kill()
 }
 
-// expectFewLines checks that waiting is said now and then, not at each attempt.
+// expectFewLines checks that the forwarder has not logged every retry.
 func (f *forwarder) expectFewLines() {
 	f.tb.Helper()
+
 	if lines := f.Lines(); len(lines) > 20 {
 		f.tb.Errorf("%d lines:\n%s", len(lines), strings.Join(lines, "\n"))
 	}
 }
 
-// expectRefusal waits for the end of a command. It ends with an error that names the thing, and a hint: in two lines,
-// or in one of JSON after JSON logs.
-func expectRefusal(tb testing.TB, p *testenv.Program, code int, what, hint string) {
+// expectRefusal waits for a command to exit with the code, and matches its error and hint against
+// regular expressions. They are the last two lines of stderr, or its last JSON record.
+func expectRefusal(tb testing.TB, p *testenv.Program, code int, message, hint string) {
 	tb.Helper()
+
 	p.WaitExit(code, 2*testenv.Deadline)
+
 	lines := strings.Split(strings.TrimSpace(p.Stderr()), "\n")
 	var last struct{ Error, Hint string }
 	if json.Unmarshal([]byte(lines[len(lines)-1]), &last) != nil {
-		last.Error, last.Hint = lines[max(0, len(lines)-2)], lines[len(lines)-1]
+		last.Error = lines[max(0, len(lines)-2)]
+		last.Hint = lines[len(lines)-1]
 	}
-	if !regexp.MustCompile(what).MatchString(last.Error) {
-		tb.Errorf("the error is %q, want one that matches %q", last.Error, what)
+	if !regexp.MustCompile(message).MatchString(last.Error) {
+		tb.Errorf("the error is %q, want one that matches %q", last.Error, message)
 	}
 	if last.Hint == "" || !regexp.MustCompile(hint).MatchString(last.Hint) {
 		tb.Errorf("the hint is %q, want one that matches %q", last.Hint, hint)

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"fmt"
+	"net/http"
 	"os"
 	"strings"
 	"syscall"
@@ -14,20 +15,28 @@ import (
 // takeoverMax is how long a standby may take to deliver after its leader has lost NATS.
 const takeoverMax = 20 * time.Second
 
-// behindProxies lets the next forwarder reach both servers by ways that can fail.
+// behindProxies routes subsequent commands through a proxy to each server.
 func (o *outbox) behindProxies() (postgres, nats *testenv.Proxy) {
 	o.tb.Helper()
-	postgres, nats = testenv.NewProxy(o.tb, testenv.AddressOf(o.tb, o.databaseURL)),
-		testenv.NewProxy(o.tb, testenv.AddressOf(o.tb, o.natsURL))
-	o.forwarderDatabaseURL, o.forwarderNATSURL = postgres.URL(o.databaseURL), nats.URL(o.natsURL)
+
+	postgres = testenv.NewProxy(o.tb, testenv.AddressOf(o.tb, o.databaseURL))
+	o.forwarderDatabaseURL = postgres.URL(o.databaseURL)
+
+	nats = testenv.NewProxy(o.tb, testenv.AddressOf(o.tb, o.natsURL))
+	o.forwarderNATSURL = nats.URL(o.natsURL)
+
 	return postgres, nats
 }
 
-// direct ends behindProxies for forwarders to come.
-func (o *outbox) direct() { o.forwarderDatabaseURL, o.forwarderNATSURL = o.databaseURL, o.natsURL }
+// direct makes subsequent commands connect without proxies.
+func (o *outbox) direct() {
+	o.forwarderDatabaseURL = o.databaseURL
+	o.forwarderNATSURL = o.natsURL
+}
 
 func (o *outbox) startStandby(args ...string) *forwarder {
 	o.tb.Helper()
+
 	f := o.start(args...)
 	f.waitState("standby")
 	f.waitReady()
@@ -36,19 +45,23 @@ func (o *outbox) startStandby(args ...string) *forwarder {
 
 func TestStandbyDeliversSoonAfterLeaderLostNATS(t *testing.T) {
 	t.Parallel()
+
 	for name, lose := range map[string]func(*testenv.Proxy){
 		"refused":   (*testenv.Proxy).Cut,
 		"half-open": func(p *testenv.Proxy) { p.Hold() },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			o := newOutbox(t, testenv.SharedNATS(t))
 			_, nats := o.behindProxies()
 			leader := o.startStreaming()
 			o.direct()
 			standby := o.startStandby()
+
 			o.insert("before", 5)
 			o.expectAll()
+
 			lose(nats)
 			lost := time.Now()
 			o.insert("during", 5)
@@ -56,10 +69,13 @@ func TestStandbyDeliversSoonAfterLeaderLostNATS(t *testing.T) {
 			if took := time.Since(lost); took > takeoverMax {
 				t.Errorf("the events of the outage were delivered after %s", took)
 			}
+
 			standby.waitReady()
 			leader.waitRed()
-			// The age of an event that somebody else has delivered is no alarm.
+
+			// Events that the standby delivered must not trigger an alert on the former leader.
 			leader.waitMetric("outbox_cdc_oldest_unacked_seconds", 0, 0)
+
 			nats.Heal()
 			leader.waitState("standby")
 			leader.waitReady()
@@ -73,48 +89,62 @@ func TestStandbyDeliversSoonAfterLeaderLostNATS(t *testing.T) {
 
 func TestForwarderThatCannotPublishNeverTakesOver(t *testing.T) {
 	t.Parallel()
+
 	server := testenv.NATS(t, natsUsers())
 	o := newOutbox(t, testenv.WithUser(t, server.URL(), "admin", "admin"))
 	server.Reload(natsUsers(`{user: mute, password: pw, permissions: {publish: {deny: ["`+o.stream+`.>"]}}}`,
 		`{user: deaf, password: pw, permissions: {subscribe: {deny: ["_INBOX.>"]}}}`))
 	leader := o.startStreaming()
 	healthy := o.startStandby()
-	away := testenv.NewProxy(t, testenv.AddressOf(t, server.URL()))
-	away.Cut()
-	var unable []*forwarder
-	for _, url := range []string{away.URL(server.URL()), testenv.WithUser(t, server.URL(), "mute", "pw"),
-		testenv.WithUser(t, server.URL(), "deaf", "pw")} {
+
+	unreachable := testenv.NewProxy(t, testenv.AddressOf(t, server.URL()))
+	unreachable.Cut()
+
+	var impaired []*forwarder
+	for _, url := range []string{
+		unreachable.URL(server.URL()),
+		testenv.WithUser(t, server.URL(), "mute", "pw"),
+		testenv.WithUser(t, server.URL(), "deaf", "pw"),
+	} {
 		o.forwarderNATSURL = url
 		f := o.start("--ack-timeout", "1s")
-		unable = append(unable, f)
-		testenv.Eventually(t, testenv.Deadline, func() error { // one that a person must help may end
+		impaired = append(impaired, f)
+
+		testenv.Eventually(t, testenv.Deadline, func() error {
 			if state := f.lastState(); state != "retrying" && state != "failed" {
 				return fmt.Errorf("state %q", state)
 			}
 			return nil
 		})
 	}
+
 	leader.Kill()
 	o.insert("after", 10)
 	healthy.waitState("streaming")
 	o.expectAll()
 	o.waitConfirmed()
-	for _, f := range unable {
-		if code, body := f.get("/readyz"); code == 200 {
+
+	for _, f := range impaired {
+		if code, body := f.get("/readyz"); code == http.StatusOK {
 			t.Errorf("ready: %s", body)
 		}
-		if log := strings.Join(f.Lines(), "\n"); strings.Contains(log, `"msg":"streaming"`) || strings.Contains(log, `"msg":"standby"`) {
-			t.Errorf("it took the slot, or stood by:\n%s", log)
+
+		log := strings.Join(f.Lines(), "\n")
+		if strings.Contains(log, `"msg":"streaming"`) || strings.Contains(log, `"msg":"standby"`) {
+			t.Errorf("an impaired forwarder became leader or standby:\n%s", log)
 		}
 	}
 }
 
 func TestStandbyReplacesOnlyADeadLeader(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	leader := o.startStreaming()
 	holder := o.holder()
-	first, second := o.start(), o.startStandby()
+	first := o.start()
+	second := o.startStandby()
+
 	host, err := os.Hostname()
 	if err != nil {
 		t.Fatal(err)
@@ -122,12 +152,15 @@ func TestStandbyReplacesOnlyADeadLeader(t *testing.T) {
 	if reason := fmt.Sprint(first.waitState("standby")["reason"]); !strings.Contains(reason, host) {
 		t.Errorf("%q does not name the leader's host %s", reason, host)
 	}
+
 	o.insert("leader", 10)
 	o.expectAll()
+
 	first.stop()
 	if now := o.holder(); now != holder {
 		t.Errorf("walsender %s held the slot, now %s does", holder, now)
 	}
+
 	leader.Kill()
 	killed := time.Now()
 	o.insert("standby", 10)
@@ -135,23 +168,28 @@ func TestStandbyReplacesOnlyADeadLeader(t *testing.T) {
 	if took := time.Since(killed); took > 5*time.Second {
 		t.Errorf("the standby delivered after %s", took)
 	}
+
 	o.waitConfirmed()
 	second.stop()
 }
 
-// The machine of the leader has vanished from the network: the server still believes in the connection. The
-// forwarder comes back over another way, and ends no session but its own.
+// After a network partition, PostgreSQL still considers the old connection alive. The forwarder
+// must regain the slot over a new connection.
 func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	network, _ := o.behindProxies()
 	f := o.startStreaming()
+
 	o.insert("before", 10)
 	o.expectAll()
+
 	network.Hold()
 	f.waitRed()
-	f.waitMetric("outbox_cdc_slot_lag_bytes", -1, -1) // no lag is shown while the server cannot be asked
-	network.Heal()                                    // for new connections
+	f.waitMetric("outbox_cdc_slot_lag_bytes", -1, -1) // The metric is absent while PostgreSQL is unreachable.
+
+	network.Heal() // This only affects new connections.
 	o.insert("during", 10)
 	f.waitReady()
 	o.expectAll()
@@ -161,18 +199,23 @@ func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 
 func TestFrozenLeaderThatWakesUpDoesNoHarm(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.updateStream(shortWindow)
 	leader := o.startStreaming()
 	standby := o.startStandby()
+
 	o.insertTx("backlog", 20_000)
 	o.waitStored(1)
-	leader.Signal(syscall.SIGSTOP) // mostly in the middle of a batch
+
+	leader.Signal(syscall.SIGSTOP) // This usually interrupts a batch.
 	standby.waitState("streaming")
 	o.waitStored(20_000)
 	o.insert("standby", 10)
+
 	leader.Signal(syscall.SIGCONT)
 	leader.waitState("standby")
+
 	standby.Kill()
 	o.insert("leader", 10)
 	o.expectAll()

@@ -14,24 +14,32 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// load writes transactions of one to many events in several sessions, rolls some back, and goes on after
-// the server went away. The table is the truth about what was committed.
+// load writes transactions of random size from several sessions, rolls some back, and reconnects
+// after failures. A commit may succeed unacknowledged, so only the table shows what was committed.
 type load struct {
 	tb      testing.TB
 	outbox  *outbox
 	stop    context.CancelFunc
 	group   sync.WaitGroup
-	written atomic.Int64 // events in commits that were acknowledged
-	burst   int          // most events of a transaction
+	written atomic.Int64 // The number of events in acknowledged commits.
+	burst   int          // The maximum number of events per transaction.
 }
 
 func (o *outbox) startLoad(writers int) *load {
 	o.tb.Helper()
+
 	ctx, stop := context.WithCancel(context.Background())
-	l := &load{tb: o.tb, outbox: o, stop: stop, burst: 100 * writers}
+	l := &load{
+		tb:     o.tb,
+		outbox: o,
+		stop:   stop,
+		burst:  100 * writers,
+	}
+
 	for w := range writers {
 		l.group.Go(func() { l.write(ctx, fmt.Sprintf("w%d", w)) })
 	}
+
 	o.tb.Cleanup(l.end)
 	return l
 }
@@ -45,6 +53,7 @@ func (l *load) end() {
 // waitWritten waits until n more events have been committed.
 func (l *load) waitWritten(n int64) {
 	l.tb.Helper()
+
 	target := l.written.Load() + n
 	testenv.Eventually(l.tb, 4*testenv.Deadline, func() error {
 		if got := l.written.Load(); got < target {
@@ -67,33 +76,43 @@ func (l *load) write(ctx context.Context, aggregate string) {
 	}
 }
 
+const lastVersionSQL = "SELECT coalesce(max(aggregate_version), 0) FROM %s WHERE aggregate_id = $1"
+
+const loadTransactionSQL = `
+	BEGIN;
+	INSERT INTO %s (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
+	SELECT 'order', '%s', %d + i, 'changed', jsonb_build_object('n', i, 'text', repeat('x', %d))
+	FROM generate_series(1, %d) i;
+	%s`
+
+// session writes transactions on one connection until it fails or ctx is canceled.
 func (l *load) session(ctx context.Context, conn *pgx.Conn, aggregate string) error {
 	var version int64
-	if err := conn.QueryRow(ctx, "SELECT coalesce(max(aggregate_version), 0) FROM "+l.outbox.table+
-		" WHERE aggregate_id = $1", aggregate).Scan(&version); err != nil {
+	if err := conn.QueryRow(ctx, fmt.Sprintf(lastVersionSQL, l.outbox.table), aggregate).Scan(&version); err != nil {
 		return err
 	}
+
 	for ctx.Err() == nil {
 		events := int64(1 + rand.IntN(5))
 		if rand.IntN(10) == 0 {
 			events = int64(1 + rand.IntN(l.burst))
 		}
+
 		end := "COMMIT"
 		if rand.IntN(8) == 0 {
 			end = "ROLLBACK"
 		}
-		// Never cut short: the server could commit after the table has been compared.
-		_, err := conn.Exec(context.WithoutCancel(ctx), fmt.Sprintf(`BEGIN;
-			INSERT INTO %s (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
-			SELECT 'order', '%s', %d + i, 'changed', jsonb_build_object('n', i, 'text', repeat('x', %d)) FROM generate_series(1, %d) i;
-			%s`, l.outbox.table, aggregate, version, rand.IntN(400), events, end))
-		if err != nil {
+
+		// A canceled statement could still commit after the test has read the table.
+		sql := fmt.Sprintf(loadTransactionSQL, l.outbox.table, aggregate, version, rand.IntN(400), events, end)
+		if _, err := conn.Exec(context.WithoutCancel(ctx), sql); err != nil {
 			return err
 		}
 		if end == "COMMIT" {
 			version += events
 			l.written.Add(events)
 		}
+
 		pause(ctx, rand.N(100*time.Millisecond))
 	}
 	return nil
@@ -103,6 +122,7 @@ func (l *load) session(ctx context.Context, conn *pgx.Conn, aggregate string) er
 func pause(ctx context.Context, d time.Duration) {
 	t := time.NewTimer(d)
 	defer t.Stop()
+
 	select {
 	case <-t.C:
 	case <-ctx.Done():

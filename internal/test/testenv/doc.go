@@ -1,5 +1,7 @@
-// Package testenv gives tests real servers, the real binary, and a network between them that can fail.
+// Package testenv provides tests with real servers, the outbox-cdc binary, and proxies that inject
+// network faults.
 //
-// What it starts ends with the test or, if it is shared, with the package's tests. A missing server fails a test.
-// Functions that take a testing.TB fail that test on an error. Call them from the test's own goroutine.
+// Everything it starts is stopped when the test ends or, if shared, after the package's last test.
+// A missing server fails the test instead of skipping it. Functions that take a testing.TB report
+// errors with Fatal, so call them from the test's goroutine unless they say otherwise.
 package testenv

@@ -1,6 +1,7 @@
 package testenv
 
 import (
+	"context"
 	"fmt"
 	"testing"
 	"time"
@@ -9,7 +10,7 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 )
 
-// Message is one message as a stream holds it.
+// Message is a message stored in a stream.
 type Message struct {
 	Subject  string
 	Header   nats.Header
@@ -24,16 +25,17 @@ func MessageIDs(messages []Message) []string {
 	for i, m := range messages {
 		ids[i] = m.Header.Get(nats.MsgIdHdr)
 	}
+
 	return ids
 }
 
-// DumpStream returns all messages that a stream holds now.
+// DumpStream returns all messages currently in a stream.
 func DumpStream(tb testing.TB, natsURL, stream string) []Message {
 	tb.Helper()
 	return dump(tb, natsURL, stream, false)
 }
 
-// DumpHeaders is DumpStream without the data, for large streams.
+// DumpHeaders is like DumpStream but omits the payloads, for large streams.
 func DumpHeaders(tb testing.TB, natsURL, stream string) []Message {
 	tb.Helper()
 	return dump(tb, natsURL, stream, true)
@@ -41,36 +43,59 @@ func DumpHeaders(tb testing.TB, natsURL, stream string) []Message {
 
 func dump(tb testing.TB, natsURL, name string, headersOnly bool) (messages []Message) {
 	tb.Helper()
+
 	js := JetStream(tb, natsURL)
-	Eventually(tb, 4*Deadline, func() error { // a cluster that elects a leader does not answer
-		ctx := Context(tb, Deadline)
-		stream, err := js.Stream(ctx, name)
-		if err != nil {
-			return err
-		}
-		consumer, err := stream.OrderedConsumer(ctx, jetstream.OrderedConsumerConfig{HeadersOnly: headersOnly})
-		if err != nil {
-			return err
-		}
-		messages = nil
-		for stored := int(stream.CachedInfo().State.Msgs); len(messages) < stored; {
-			batch, err := consumer.Fetch(min(stored-len(messages), 10_000), jetstream.FetchMaxWait(Deadline/6))
-			if err != nil {
-				return err
-			}
-			before := len(messages)
-			for msg := range batch.Messages() {
-				meta, err := msg.Metadata()
-				if err != nil {
-					return err
-				}
-				messages = append(messages, Message{msg.Subject(), msg.Headers(), msg.Data(), meta.Sequence.Stream, meta.Timestamp})
-			}
-			if len(messages) == before {
-				return fmt.Errorf("stream %s gave %d of %d messages: %w", name, before, stored, batch.Error())
-			}
-		}
-		return nil
+
+	// A cluster does not respond during a leader election.
+	Eventually(tb, 4*Deadline, func() (err error) {
+		messages, err = readStream(Context(tb, Deadline), js, name, headersOnly)
+		return err
 	})
+
 	return messages
+}
+
+func readStream(ctx context.Context, js jetstream.JetStream, name string, headersOnly bool) ([]Message, error) {
+	const maxBatch = 10_000
+
+	stream, err := js.Stream(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+
+	consumer, err := stream.OrderedConsumer(ctx, jetstream.OrderedConsumerConfig{HeadersOnly: headersOnly})
+	if err != nil {
+		return nil, err
+	}
+
+	var messages []Message
+	total := int(stream.CachedInfo().State.Msgs)
+	for len(messages) < total {
+		batch, err := consumer.Fetch(min(total-len(messages), maxBatch), jetstream.FetchMaxWait(Deadline/6))
+		if err != nil {
+			return nil, err
+		}
+
+		before := len(messages)
+		for msg := range batch.Messages() {
+			meta, err := msg.Metadata()
+			if err != nil {
+				return nil, err
+			}
+
+			messages = append(messages, Message{
+				Subject:  msg.Subject(),
+				Header:   msg.Headers(),
+				Data:     msg.Data(),
+				Sequence: meta.Sequence.Stream,
+				StoredAt: meta.Timestamp,
+			})
+		}
+
+		if len(messages) == before {
+			return nil, fmt.Errorf("stream %s returned %d of %d messages: %w", name, before, total, batch.Error())
+		}
+	}
+
+	return messages, nil
 }

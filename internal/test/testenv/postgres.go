@@ -15,33 +15,41 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 )
 
-// BinDirEnv names the folder with the binaries of the PostgreSQL to test against. Without it the tests use the
-// machine's own.
+// BinDirEnv names the environment variable that selects a directory of PostgreSQL binaries. By
+// default, the tests use the installed version.
 const BinDirEnv = "OUTBOX_CDC_TEST_PG_BINDIR"
 
 // Cluster is a running PostgreSQL server with any number of test databases.
 type Cluster struct{ *devstack.Postgres }
 
-// Postgres returns the server that all tests of the package share. Take the names of slots and roles from UniqueName. A test
-// that stops or configures the server needs NewPostgres.
+// Postgres returns the server shared by the package's tests. Use UniqueName for slot and role
+// names. A test that stops or reconfigures the server must use NewPostgres instead.
 func Postgres(tb testing.TB) *Cluster {
 	tb.Helper()
+
 	shared.Lock()
 	defer shared.Unlock()
+
 	if shared.cluster == nil {
 		shared.cluster = startPostgres(tb, devstack.PostgresOptions{Settings: map[string]string{
-			// for tests in parallel
-			"max_connections": "300", "max_wal_senders": "60", "max_replication_slots": "60", "max_prepared_transactions": "10",
+			// Parallel tests exceed the default limits.
+			"max_connections":           "300",
+			"max_wal_senders":           "60",
+			"max_replication_slots":     "60",
+			"max_prepared_transactions": "10",
 		}})
 		shared.closings = append(shared.closings, shared.cluster.Close)
 	}
+
 	return shared.cluster
 }
 
-// NewPostgres starts a server for this test alone.
+// NewPostgres starts a dedicated server for the test.
 func NewPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 	tb.Helper()
+
 	c := startPostgres(tb, opts)
+
 	tb.Cleanup(func() {
 		if tb.Failed() {
 			tb.Logf("end of the PostgreSQL log:\n%s", c.LogTail())
@@ -50,74 +58,88 @@ func NewPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 			tb.Error(err)
 		}
 	})
+
 	return c
 }
 
 func startPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 	tb.Helper()
+
 	opts.BinDir = os.Getenv(BinDirEnv)
 	opts.TrustAuth = true
 	server, err := devstack.StartPostgres(Context(tb, 2*Deadline), opts)
 	if err != nil {
 		tb.Fatal(err)
 	}
+
 	return &Cluster{server}
 }
 
-// NewDatabase makes an empty database and returns its URL for the superuser. After the test it is dropped with its
-// slots. options are those of CREATE DATABASE.
+// NewDatabase creates an empty database with the given CREATE DATABASE options and returns its
+// superuser URL. The database and its slots are dropped after the test.
 func (c *Cluster) NewDatabase(tb testing.TB, options ...string) string {
 	tb.Helper()
+
 	name := UniqueName("db")
 	Exec(tb, c.URL("postgres"), "CREATE DATABASE "+name+" "+strings.Join(options, " "))
+
 	tb.Cleanup(func() {
 		if c != shared.cluster {
-			return // the whole server ends
+			return // A dedicated server is discarded as a whole.
 		}
+
 		ctx, cancel := cleanupContext()
 		defer cancel()
+
 		if err := poll(Deadline, func() error { return c.dropDatabase(ctx, name) }); err != nil {
 			tb.Errorf("drop database %s: %v", name, err)
 		}
 	})
+
 	return c.URL(name)
 }
 
-// dropDatabase fails while a walsender still ends.
+// dropDatabase fails while a walsender is still exiting, so the caller must retry.
 func (c *Cluster) dropDatabase(ctx context.Context, name string) error {
-	for _, sql := range []string{
-		"SELECT pg_terminate_backend(active_pid)::text FROM pg_replication_slots WHERE database = '" + name + "' AND active",
-		"SELECT pg_drop_replication_slot(slot_name)::text FROM pg_replication_slots WHERE database = '" + name + "'",
-		"DROP DATABASE " + name + " WITH (FORCE)",
-	} {
-		if _, err := TryQuery(ctx, c.URL("postgres"), sql); err != nil {
+	const (
+		terminateWalsendersSQL = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE database = $1"
+		dropSlotsSQL           = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE database = $1"
+	)
+
+	for _, sql := range []string{terminateWalsendersSQL, dropSlotsSQL} {
+		if _, err := TryQuery(ctx, c.URL("postgres"), sql, name); err != nil {
 			return err
 		}
 	}
-	return nil
+
+	_, err := TryQuery(ctx, c.URL("postgres"), "DROP DATABASE "+name+" WITH (FORCE)")
+	return err
 }
 
-// Reload makes the server read its configuration again, also pg_hba.conf and certificates, and returns when new
-// sessions use it.
+// Reload reloads the server's configuration, including pg_hba.conf and certificates, and waits
+// until new sessions use it.
 func (c *Cluster) Reload(tb testing.TB) {
 	tb.Helper()
+
 	before := Query(tb, c.URL("postgres"), "SELECT pg_conf_load_time()::text FROM pg_reload_conf()")[0]
 	Eventually(tb, Deadline, func() error {
 		if now := Query(tb, c.URL("postgres"), "SELECT pg_conf_load_time()::text")[0]; now == before {
-			return errors.New("PostgreSQL has not read its configuration again")
+			return errors.New("PostgreSQL has not reloaded its configuration")
 		}
 		return nil
 	})
 }
 
-var names atomic.Int64
+var nameCounter atomic.Int64
 
-// UniqueName returns prefix and a number that this test process has not used. Any goroutine may call it.
-func UniqueName(prefix string) string { return fmt.Sprintf("%s_%d", prefix, names.Add(1)) }
+// UniqueName appends a number to prefix that is unique within the process. It is safe for
+// concurrent use.
+func UniqueName(prefix string) string { return fmt.Sprintf("%s_%d", prefix, nameCounter.Add(1)) }
 
 // Connect opens a connection that is closed after the test.
 func Connect(tb testing.TB, databaseURL string) *pgx.Conn {
 	tb.Helper()
+
 	conn, err := pgx.Connect(Context(tb, Deadline), databaseURL)
 	if err != nil {
 		tb.Fatal(err)
@@ -125,20 +147,23 @@ func Connect(tb testing.TB, databaseURL string) *pgx.Conn {
 	tb.Cleanup(func() {
 		ctx, cancel := cleanupContext()
 		defer cancel()
-		_ = conn.Close(ctx) // the server may be gone by now
+		_ = conn.Close(ctx) // The server may already have stopped.
 	})
+
 	return conn
 }
 
-// Exec runs texts of one or more statements on a connection of its own.
+// Exec runs SQL on a new connection. Each string may contain several statements.
 func Exec(tb testing.TB, databaseURL string, statements ...string) {
 	tb.Helper()
+
 	ctx := Context(tb, Deadline)
 	conn, err := pgx.Connect(ctx, databaseURL)
 	if err != nil {
 		tb.Fatal(err)
 	}
-	defer conn.Close(ctx) //nolint:errcheck // all statements were answered
+	defer conn.Close(ctx) //nolint:errcheck // Every statement has completed.
+
 	for _, sql := range statements {
 		if _, err := conn.Exec(ctx, sql); err != nil {
 			tb.Fatalf("%s: %v", sql, err)
@@ -146,34 +171,42 @@ func Exec(tb testing.TB, databaseURL string, statements ...string) {
 	}
 }
 
-// Query runs a query on a connection of its own and returns the first column as text. NULL is an empty string.
+// Query runs a query on a new connection and returns the first column as text. NULL becomes an
+// empty string.
 func Query(tb testing.TB, databaseURL, sql string, args ...any) []string {
 	tb.Helper()
+
 	values, err := TryQuery(Context(tb, Deadline), databaseURL, sql, args...)
 	if err != nil {
 		tb.Fatalf("%s: %v", sql, err)
 	}
+
 	return values
 }
 
-// TryQuery is Query for places that handle the error. Any goroutine may call it.
+// TryQuery is like Query but returns the error. Any goroutine may call it.
 func TryQuery(ctx context.Context, databaseURL, sql string, args ...any) ([]string, error) {
 	conn, err := pgx.Connect(ctx, databaseURL)
 	if err != nil {
 		return nil, err
 	}
-	defer conn.Close(ctx) //nolint:errcheck // the result was read
+	defer conn.Close(ctx) //nolint:errcheck // The result has been read.
+
 	args = append([]any{pgx.QueryExecModeExec, pgx.QueryResultFormats{pgx.TextFormatCode}}, args...)
 	rows, err := conn.Query(ctx, sql, args...)
 	if err != nil {
 		return nil, err
 	}
-	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (string, error) { return string(row.RawValues()[0]), nil })
+
+	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (string, error) {
+		return string(row.RawValues()[0]), nil
+	})
 }
 
 // WithUser returns the URL with another user and password.
 func WithUser(tb testing.TB, databaseURL, name, password string) string {
 	tb.Helper()
+
 	u := parseURL(tb, databaseURL)
 	u.User = url.UserPassword(name, password)
 	return u.String()
@@ -182,6 +215,7 @@ func WithUser(tb testing.TB, databaseURL, name, password string) string {
 // WithAddress returns the URL with another host:port.
 func WithAddress(tb testing.TB, serverURL, address string) string {
 	tb.Helper()
+
 	u := parseURL(tb, serverURL)
 	u.Host = address
 	return u.String()
@@ -201,9 +235,11 @@ func DatabaseName(tb testing.TB, databaseURL string) string {
 
 func parseURL(tb testing.TB, text string) *url.URL {
 	tb.Helper()
+
 	u, err := url.Parse(text)
 	if err != nil {
 		tb.Fatal(err)
 	}
+
 	return u
 }

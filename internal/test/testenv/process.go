@@ -5,6 +5,7 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -14,11 +15,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 )
 
-// Command says how to run a program.
+// Command describes a program to run.
 type Command struct {
 	Path string
 	Args []string
-	Env  []string // added to the environment of the test process
+	Env  []string // Added to CleanEnv.
 }
 
 // Program is a process whose output is collected. Any goroutine may read the output.
@@ -29,12 +30,20 @@ type Program struct {
 
 	mu    sync.Mutex
 	lines []line
-	seen  int // lines up to the one that WaitLine returned last
+	seen  int // The number of lines that WaitLine has consumed.
 }
 
+// source is a set of output streams.
+type source int
+
+const (
+	stdout source = 1 << iota
+	stderr
+)
+
 type line struct {
-	text       string
-	fromStdout bool
+	text   string
+	source source
 }
 
 // Run starts a program with arguments and kills it after the test.
@@ -46,6 +55,7 @@ func Run(tb testing.TB, path string, args ...string) *Program {
 // RunCommand is Run with an environment.
 func RunCommand(tb testing.TB, command Command) *Program {
 	tb.Helper()
+
 	p := startProgram(tb, command)
 	tb.Cleanup(func() {
 		p.Kill()
@@ -53,33 +63,36 @@ func RunCommand(tb testing.TB, command Command) *Program {
 			tb.Logf("end of the output of %s:\n%s", p.name, strings.Join(lines[max(0, len(lines)-200):], "\n"))
 		}
 	})
+
 	return p
 }
 
 func startProgram(tb testing.TB, command Command) (p *Program) {
 	tb.Helper()
+
 	p = &Program{tb: tb, name: strings.Join(append([]string{command.Path}, command.Args...), " ")}
+
 	cmd := exec.Command(command.Path, command.Args...)
 	cmd.Env = append(CleanEnv(), command.Env...)
-	cmd.Stdout = &devstack.LineWriter{Each: func(text string) { p.add(line{text, true}) }}
-	cmd.Stderr = &devstack.LineWriter{Each: func(text string) { p.add(line{text, false}) }}
+	cmd.Stdout = &devstack.LineWriter{Each: func(text string) { p.add(line{text, stdout}) }}
+	cmd.Stderr = &devstack.LineWriter{Each: func(text string) { p.add(line{text, stderr}) }}
+
 	var err error
 	if p.proc, err = devstack.StartProcess(cmd); err != nil {
 		tb.Fatal(err)
 	}
+
 	return p
 }
 
-// CleanEnv is the environment without the variables that outbox-cdc, libpq and nats read.
+var configVariable = regexp.MustCompile(`^(DATABASE_URL=|NATS_URL=|PG|OUTBOX_CDC_)`)
+
+// CleanEnv returns the environment without the variables that configure outbox-cdc or its clients.
 func CleanEnv() []string {
-	env := []string{"GORACE=atexit_sleep_ms=10"} // with the race detector a program would take a second to end
-	for _, entry := range os.Environ() {
-		if !strings.HasPrefix(entry, "DATABASE_URL=") && !strings.HasPrefix(entry, "NATS_URL=") && !strings.HasPrefix(entry, "PG") &&
-			!strings.HasPrefix(entry, "OUTBOX_CDC_") {
-			env = append(env, entry)
-		}
-	}
-	return env
+	// By default, the race detector delays every exit by one second.
+	env := []string{"GORACE=atexit_sleep_ms=10"}
+
+	return append(env, slices.DeleteFunc(os.Environ(), configVariable.MatchString)...)
 }
 
 func (p *Program) add(l line) {
@@ -89,93 +102,120 @@ func (p *Program) add(l line) {
 }
 
 // Stdout returns the complete lines of standard output so far.
-func (p *Program) Stdout() string { return p.output(true, false) }
+func (p *Program) Stdout() string { return p.output(stdout) }
 
 // Stderr returns the complete lines of standard error so far.
-func (p *Program) Stderr() string { return p.output(false, true) }
+func (p *Program) Stderr() string { return p.output(stderr) }
 
-// Lines returns the complete lines of both so far.
+// Lines returns the complete lines of standard output and standard error so far.
 func (p *Program) Lines() []string {
-	return strings.Split(strings.TrimSuffix(p.output(true, true), "\n"), "\n")
+	return strings.Split(strings.TrimSuffix(p.output(stdout|stderr), "\n"), "\n")
 }
 
-func (p *Program) output(stdout, stderr bool) string {
+func (p *Program) output(sources source) string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	var text strings.Builder
 	for _, l := range p.lines {
-		if l.fromStdout && stdout || !l.fromStdout && stderr {
+		if l.source&sources != 0 {
 			text.WriteString(l.text + "\n")
 		}
 	}
+
 	return text.String()
 }
 
-// WaitLine waits for a line that matches the regular expression, and returns it. It looks only at lines after the
-// one that it returned last.
-func (p *Program) WaitLine(pattern string, deadline time.Duration) (found string) {
+// WaitLine waits for a line that matches the regular expression and returns it. Each call resumes
+// after the previous match.
+func (p *Program) WaitLine(pattern string, timeout time.Duration) (found string) {
 	p.tb.Helper()
+
 	expr := regexp.MustCompile(pattern)
-	Eventually(p.tb, deadline, func() error {
-		ended := false
-		select {
-		case <-p.Done():
-			ended = true
-		default:
+	Eventually(p.tb, timeout, func() error {
+		// Check this first, because the output is only complete after the exit.
+		exited := p.Exited()
+
+		if text, ok := p.nextMatch(expr); ok {
+			found = text
+			return nil
 		}
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		for i, l := range p.lines[p.seen:] {
-			if expr.MatchString(l.text) {
-				p.seen += i + 1
-				found = l.text
-				return nil
-			}
+		if exited {
+			p.tb.Fatalf("%s exited with code %d without a line matching %q", p.name, p.proc.ExitCode(), pattern)
 		}
-		if ended {
-			p.tb.Fatalf("%s ended with exit code %d without a line matching %q", p.name, p.proc.ExitCode(), pattern)
-		}
+
 		return fmt.Errorf("%s printed no line matching %q", p.name, pattern)
 	})
+
 	return found
 }
 
-// PID is the process id.
+// nextMatch consumes the output up to and including the next matching line, if there is one.
+func (p *Program) nextMatch(expr *regexp.Regexp) (string, bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	for i, l := range p.lines[p.seen:] {
+		if expr.MatchString(l.text) {
+			p.seen += i + 1
+			return l.text, true
+		}
+	}
+
+	return "", false
+}
+
+// Exited reports whether the program has exited.
+func (p *Program) Exited() bool {
+	select {
+	case <-p.Done():
+		return true
+	default:
+		return false
+	}
+}
+
+// PID returns the process ID.
 func (p *Program) PID() int { return p.proc.PID() }
 
-// Done is closed when the program has ended and its output is complete.
+// Done is closed once the program has exited and its output is complete.
 func (p *Program) Done() <-chan struct{} { return p.proc.Done() }
 
-// WaitExit waits for the end and checks the exit code.
-func (p *Program) WaitExit(code int, deadline time.Duration) {
+// WaitExit waits for the program to exit and checks its exit code.
+func (p *Program) WaitExit(code int, timeout time.Duration) {
 	p.tb.Helper()
-	if got := p.Wait(deadline); got != code {
+
+	if got := p.Wait(timeout); got != code {
 		p.tb.Fatalf("%s: exit code %d, want %d", p.name, got, code)
 	}
 }
 
-// Wait waits for the end and returns the exit code, -1 if a signal ended the program.
-func (p *Program) Wait(deadline time.Duration) int {
+// Wait waits for the program to exit and returns its exit code, or -1 if a signal killed it.
+func (p *Program) Wait(timeout time.Duration) int {
 	p.tb.Helper()
+
 	select {
 	case <-p.Done():
-	case <-time.After(deadline):
-		p.tb.Fatalf("%s still runs after %s", p.name, deadline)
+	case <-time.After(timeout):
+		p.tb.Fatalf("%s is still running after %s", p.name, timeout)
 	}
+
 	return p.proc.ExitCode()
 }
 
-// Signal sends a signal. It is no error if the program has ended. Any goroutine may call it.
+// Signal sends a signal, unless the program has exited. Any goroutine may call it.
 func (p *Program) Signal(sig syscall.Signal) {
 	p.tb.Helper()
+
 	if err := p.proc.Signal(sig); err != nil {
 		p.tb.Error(err)
 	}
 }
 
-// Kill ends the program with SIGKILL and waits for its end. Any goroutine may call it.
+// Kill sends SIGKILL and waits for the program to exit. Any goroutine may call it.
 func (p *Program) Kill() {
 	p.tb.Helper()
+
 	if err := p.proc.Kill(); err != nil {
 		p.tb.Error(err)
 	}

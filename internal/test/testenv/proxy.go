@@ -12,15 +12,16 @@ const (
 	ToClient = proxy.ToClient
 )
 
-// Proxy is a network to one server that can fail.
+// Proxy is a TCP proxy to one server that can inject network faults.
 type Proxy struct {
 	*proxy.Proxy
 	tb testing.TB
 }
 
-// NewProxy starts a proxy to a server's host:port, for this test alone.
+// NewProxy starts a proxy to a server's host:port and closes it after the test.
 func NewProxy(tb testing.TB, server string) *Proxy {
 	tb.Helper()
+
 	p, err := proxy.ListenTCP(server)
 	if err != nil {
 		tb.Fatal(err)

@@ -10,42 +10,45 @@ import (
 const Deadline = 30 * time.Second
 
 const (
-	pollFirst = 2 * time.Millisecond
-	pollMax   = 200 * time.Millisecond
+	minPollInterval = 2 * time.Millisecond
+	maxPollInterval = 200 * time.Millisecond
 )
 
-// Eventually calls check until it returns nil. After the deadline the test fails with the last error.
-func Eventually(tb testing.TB, deadline time.Duration, check func() error) {
+// Eventually calls check until it returns nil. After the timeout the test fails with the last error.
+func Eventually(tb testing.TB, timeout time.Duration, check func() error) {
 	tb.Helper()
-	if err := poll(deadline, check); err != nil {
-		tb.Fatalf("not within %s: %v", deadline, err)
+
+	if err := poll(timeout, check); err != nil {
+		tb.Fatalf("timed out after %s: %v", timeout, err)
 	}
 }
 
-func poll(deadline time.Duration, check func() error) error {
-	timeout := time.After(deadline)
-	for wait := pollFirst; ; wait = min(2*wait, pollMax) {
+func poll(timeout time.Duration, check func() error) error {
+	expired := time.After(timeout)
+	for wait := minPollInterval; ; wait = min(2*wait, maxPollInterval) {
 		err := check()
 		if err == nil {
 			return nil
 		}
+
 		select {
 		case <-time.After(wait):
-		case <-timeout:
+		case <-expired:
 			return err
 		}
 	}
 }
 
-// Context returns a context that ends with the test, or before by the deadline.
-func Context(tb testing.TB, deadline time.Duration) context.Context {
+// Context returns a context that is canceled after the timeout or when the test ends.
+func Context(tb testing.TB, timeout time.Duration) context.Context {
 	tb.Helper()
-	ctx, cancel := context.WithTimeout(tb.Context(), deadline)
+
+	ctx, cancel := context.WithTimeout(tb.Context(), timeout)
 	tb.Cleanup(cancel)
 	return ctx
 }
 
-// cleanupContext is for work in tb.Cleanup, where tb.Context has ended.
+// cleanupContext returns a context for tb.Cleanup, where tb.Context is already canceled.
 func cleanupContext() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), Deadline)
 }
