@@ -129,7 +129,7 @@ func (c *natsCluster) changeLeadersDuringBursts() {
 
 // A former leader may remember message IDs that it never stored, so a long duplicate window is
 // tested as well as a short one.
-func TestLeaderChangesLoseRepeatAndReorderNothing(t *testing.T) {
+func TestLeaderChangesPreserveExactlyOnceOrder(t *testing.T) {
 	t.Parallel()
 
 	for name, tt := range map[string]struct {
@@ -156,7 +156,7 @@ func TestLeaderChangesLoseRepeatAndReorderNothing(t *testing.T) {
 	}
 }
 
-func TestClusterWithoutMajorityIsWaitedFor(t *testing.T) {
+func TestDeliveryResumesWhenClusterRegainsMajority(t *testing.T) {
 	t.Parallel()
 
 	c := newNATSCluster(t, shortWindow)

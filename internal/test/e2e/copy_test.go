@@ -20,7 +20,7 @@ func command(tb testing.TB, name string, args ...string) {
 }
 
 // The data directory is restored from a copy that predates the stream's last event.
-func TestOlderCopyOfTheDatabaseIsRefused(t *testing.T) {
+func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 	t.Parallel()
 
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
@@ -51,7 +51,7 @@ func TestOlderCopyOfTheDatabaseIsRefused(t *testing.T) {
 
 // The promoted standby has the slot, but lacks the last transactions, which were already published.
 // It reuses their LSNs for new transactions.
-func TestPromotionLosesAndRepeatsNothing(t *testing.T) {
+func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
 	t.Parallel()
 
 	o := newPair(t, testenv.SharedNATS(t))

@@ -70,7 +70,7 @@ func TestPoisonBecomesADeadLetter(t *testing.T) {
 
 // The size limit is lifted after the dead letters are recorded. Even so, only an explicit retry may
 // publish those events.
-func TestCrashesNeverDoubleADeadLetter(t *testing.T) {
+func TestCrashesNeverDuplicateADeadLetter(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -121,7 +121,7 @@ func TestCrashesNeverDoubleADeadLetter(t *testing.T) {
 	}
 }
 
-func TestWithHaltDeliveryStopsBeforeTheEvent(t *testing.T) {
+func TestHaltPolicyStopsBeforeThePoisonEvent(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

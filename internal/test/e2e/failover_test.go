@@ -157,7 +157,7 @@ func (p *pair) promote() {
 // The servers swap roles under load while the forwarders keep running. Rounds alternate between a
 // clean switchover and a crash with replication lag. On PostgreSQL 17 and later the slot fails
 // over; on older versions the forwarders recreate it.
-func TestPromotionsUnderLoadBreakNoPromise(t *testing.T) {
+func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 	t.Parallel()
 
 	p := newPair(t, testenv.SharedNATS(t))

@@ -204,7 +204,7 @@ func (s *system) inject(l *load, faults ...fault) {
 	s.tb.Logf("%s: %.1f s", strings.Join(names, ", "), time.Since(began).Seconds())
 }
 
-func TestNoFaultLosesRepeatsOrReordersEvents(t *testing.T) {
+func TestNoFaultLosesDuplicatesOrReordersEvents(t *testing.T) {
 	t.Parallel()
 
 	s := newSystem(t)
@@ -227,7 +227,7 @@ func TestNoFaultLosesRepeatsOrReordersEvents(t *testing.T) {
 
 // This covers the other publishing modes, and a shared stream, where only deduplication by message
 // ID rejects late duplicates.
-func TestFaultsDoNoHarmInOtherStreams(t *testing.T) {
+func TestOtherStreamConfigurationsSurviveFaults(t *testing.T) {
 	t.Parallel()
 
 	for name, arrange := range map[string]func(*system){

@@ -43,7 +43,7 @@ func (o *outbox) startStandby(args ...string) *forwarder {
 	return f
 }
 
-func TestStandbyDeliversSoonAfterLeaderLostNATS(t *testing.T) {
+func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
 	t.Parallel()
 
 	for name, lose := range map[string]func(*testenv.Proxy){
@@ -197,7 +197,7 @@ func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 	f.expectFewLines()
 }
 
-func TestFrozenLeaderThatWakesUpDoesNoHarm(t *testing.T) {
+func TestFrozenLeaderResumesWithoutDuplicates(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

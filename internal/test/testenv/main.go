@@ -18,10 +18,11 @@ import (
 // shared holds the resources that a package's tests have in common. Main releases them.
 var shared struct {
 	sync.Mutex
-	cluster  *Cluster
-	nats     *NATSServer
-	binary   string
-	cleanups []func() error
+	cluster *Cluster
+	nats    *NATSServer
+
+	cleanupsMu sync.Mutex
+	cleanups   []func() error
 }
 
 // Main runs the tests of a package, releases the shared resources, and fails if goroutines leaked:
@@ -45,8 +46,15 @@ func Main(m *testing.M) int {
 	return code
 }
 
-// sharedDir returns a directory that is removed after the package's tests. The caller must hold the
-// lock on shared.
+// afterAll registers a function for Main to call after the package's tests.
+func afterAll(cleanup func() error) {
+	shared.cleanupsMu.Lock()
+	defer shared.cleanupsMu.Unlock()
+
+	shared.cleanups = append(shared.cleanups, cleanup)
+}
+
+// sharedDir returns a directory that is removed after the package's tests.
 func sharedDir(tb testing.TB) string {
 	tb.Helper()
 
@@ -55,8 +63,15 @@ func sharedDir(tb testing.TB) string {
 		tb.Fatal(err)
 	}
 
-	shared.cleanups = append(shared.cleanups, func() error { return os.RemoveAll(dir) })
+	afterAll(func() error { return os.RemoveAll(dir) })
 	return dir
+}
+
+// built has its own lock, so that a build does not use up the timeouts of tests that only need a
+// shared server.
+var built struct {
+	sync.Mutex
+	path string
 }
 
 // Binary returns the path of outbox-cdc, built with the race detector if the tests use it. The
@@ -64,11 +79,11 @@ func sharedDir(tb testing.TB) string {
 func Binary(tb testing.TB) string {
 	tb.Helper()
 
-	shared.Lock()
-	defer shared.Unlock()
+	built.Lock()
+	defer built.Unlock()
 
-	if shared.binary != "" {
-		return shared.binary
+	if built.path != "" {
+		return built.path
 	}
 
 	path := filepath.Join(sharedDir(tb), "outbox-cdc")
@@ -78,7 +93,7 @@ func Binary(tb testing.TB) string {
 		tb.Fatalf("build outbox-cdc: %v\n%s", err, out)
 	}
 
-	shared.binary = path
+	built.path = path
 	return path
 }
 

@@ -44,7 +44,7 @@ func SharedNATS(tb testing.TB) string {
 	if shared.nats == nil {
 		n := newNATS(tb, sharedDir(tb), nil)
 		n.Program = startProgram(tb, n.command)
-		shared.closings = append(shared.closings, n.proc.Kill)
+		afterAll(n.proc.Kill)
 		n.waitReady()
 		shared.nats = n
 	}

@@ -38,7 +38,7 @@ func Postgres(tb testing.TB) *Cluster {
 			"max_replication_slots":     "60",
 			"max_prepared_transactions": "10",
 		}})
-		shared.closings = append(shared.closings, shared.cluster.Close)
+		afterAll(shared.cluster.Close)
 	}
 
 	return shared.cluster
