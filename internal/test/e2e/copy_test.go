@@ -49,7 +49,7 @@ func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 	}
 }
 
-// The promoted standby has the slot, but lacks the last transactions, which were already published.
+// The promoted standby has the slot, but is missing the last transactions, which were already published.
 // It reuses their LSNs for new transactions.
 func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
 	t.Parallel()

@@ -92,7 +92,7 @@ func TestGapIsShownUntilRecoverClosesIt(t *testing.T) {
 			o.expectRecover(recovered{Queued: gapSize})
 			o.expectGapClosed(f)
 
-			// With --recover, the forwarder closes the same gap by itself.
+			// With --recover, the forwarder closes the same gap automatically.
 			f.stop()
 			o.exec("UPDATE outbox SET aggregate_id = 'recovered' WHERE aggregate_id = 'skipped'")
 			skip(o)

@@ -32,7 +32,7 @@ func newHostedOutbox(t *testing.T, maxBytes string) *outbox {
 	return newOutbox(t, testenv.NATS(t, hostedAccount).URL(), withMaxBytes(maxBytes))
 }
 
-// addFilteredConsumers creates durable consumers that nobody reads from.
+// addFilteredConsumers creates durable consumers that are never read.
 func (o *outbox) addFilteredConsumers(names ...string) {
 	o.tb.Helper()
 	js := testenv.JetStream(o.tb, o.natsURL)
