@@ -10,7 +10,7 @@ import (
 
 // publishBatch publishes a batch from the head of the window. Even if it fails, it settles the
 // events that the stream has acknowledged.
-func (p *publisher) publishBatch(ctx context.Context) error {
+func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 	maxSize := p.stream.MaxBatch(p.end.expectedSequence())
 
 	batch, covered := p.batcher.next(p.window.entries, maxSize)
@@ -19,7 +19,13 @@ func (p *publisher) publishBatch(ctx context.Context) error {
 		return nil
 	}
 
-	ack, err := p.send(ctx, batch)
+	// A batch that waits for the rate limit is not in flight, so it must not delay a shutdown.
+	if err := p.batcher.throttle(ctx, batch); err != nil {
+		p.batcher.applyResult(batch, sink.Ack{}, err)
+		return err
+	}
+
+	ack, err := p.send(drainCtx, batch)
 
 	// Only the first message of a batch is ever rejected as poison. The next step handles it.
 	if poison, ok := errors.AsType[*sink.Poison](err); ok {
@@ -32,7 +38,7 @@ func (p *publisher) publishBatch(ctx context.Context) error {
 
 	if ack.Stored > 0 {
 		p.reportHealthy()
-		p.recordAck(ctx, batch[:ack.Stored], ack)
+		p.recordAck(drainCtx, batch[:ack.Stored], ack)
 	}
 
 	// Everything from the first unacknowledged event on stays in the window.
@@ -47,10 +53,6 @@ func (p *publisher) publishBatch(ctx context.Context) error {
 
 // send publishes a batch and waits for its acknowledgement, which is valid even with an error.
 func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) {
-	if err := p.batcher.throttle(ctx, batch); err != nil {
-		return sink.Ack{}, err
-	}
-
 	messages := make([]*sink.Message, len(batch))
 	for i, e := range batch {
 		messages[i] = e.message
