@@ -136,7 +136,12 @@ func (t *tuner) observe(stream StreamStatus, r batchResult) {
 	}
 
 	t.observeRoundTrip(r.duration)
-	t.atomicLimit = min(2*t.atomicLimit, maxAtomicBatch)
+
+	// Only a full batch raises the limit. The single message that follows a rejection would otherwise
+	// undo the halving, and the same oversized batch would be rejected once per message.
+	if r.messages >= t.atomicLimit {
+		t.atomicLimit = min(2*t.atomicLimit, maxAtomicBatch)
+	}
 
 	if r.messages < minSample {
 		return

@@ -63,6 +63,22 @@ func TestTunerFollowsTheSpeedOfTheDisk(t *testing.T) {
 	})
 }
 
+func TestSingleMessageDoesNotUndoHalving(t *testing.T) {
+	stream := StreamStatus{AllowAtomic: true, Replicas: 1}
+	tuner := newTuner()
+
+	tuner.observe(stream, batchResult{mode: ModeAtomicBatch, messages: 400})
+	tuner.observe(stream, batchResult{mode: ModeSingle, messages: 1, stored: true})
+	if _, size := tuner.choose(stream, false, 4096); size != 200 {
+		t.Errorf("after a single message: got size %d, want 200", size)
+	}
+
+	tuner.observe(stream, batchResult{mode: ModeAtomicBatch, messages: 200, stored: true})
+	if _, size := tuner.choose(stream, false, 4096); size != 400 {
+		t.Errorf("after a full batch: got size %d, want 400", size)
+	}
+}
+
 func TestAcknowledgementWithoutSequenceSettlesNothing(t *testing.T) {
 	single := batch{mode: ModeSingle, messages: []*Message{{}}}
 
