@@ -76,7 +76,7 @@ func (p *Publisher) Publish(ctx context.Context, messages []*Message, lastSeq ui
 		}
 	}
 
-	b := p.newBatch(messages, lastSeq)
+	b := p.newBatch(ctx, messages, lastSeq)
 	ack := Ack{Sent: len(b.messages)}
 
 	startedAt := time.Now()
@@ -99,9 +99,14 @@ func (p *Publisher) Publish(ctx context.Context, messages []*Message, lastSeq ui
 }
 
 // newBatch returns the longest prefix of the messages that can be sent together.
-func (p *Publisher) newBatch(messages []*Message, lastSeq uint64) batch {
+func (p *Publisher) newBatch(ctx context.Context, messages []*Message, lastSeq uint64) batch {
 	mode, limit := p.tuner.choose(p.status, lastSeq == AnySequence, len(messages))
 	maxSize := p.maxMessageSize()
+
+	maxBytes := maxAtomicBytes
+	if mode == ModeAtomicBatch && limit > 1 {
+		maxBytes = p.atomicByteLimit(ctx)
+	}
 
 	b := batch{mode: mode, messages: messages[:1], stream: p.cfg.Stream, lastSeq: lastSeq}
 
@@ -109,7 +114,7 @@ func (p *Publisher) newBatch(messages []*Message, lastSeq uint64) batch {
 		size := m.wireSize(p.cfg.Stream)
 
 		// A message that leaves no space for the batch headers is published on its own.
-		exceedsAtomic := size+atomicHeaderBytes > maxSize || b.bytes+size > maxAtomicBytes
+		exceedsAtomic := size+atomicHeaderBytes > maxSize || b.bytes+size > maxBytes
 		if mode == ModeAtomicBatch && exceedsAtomic {
 			break
 		}
@@ -157,6 +162,11 @@ func (p *Publisher) interpret(ctx context.Context, b batch, r response) (Ack, er
 
 	if ack.Stored == 0 {
 		return ack, ErrResync
+	}
+
+	// What remains of an atomic batch that exceeded a storage quota need not be a prefix.
+	if b.mode == ModeAtomicBatch && ack.Stored < ack.Sent {
+		return Ack{Sent: ack.Sent}, ErrResync
 	}
 
 	ack.Sequence = r.Sequence

@@ -60,6 +60,9 @@ type Publisher struct {
 	status            StreamStatus
 	reportedNoBatches bool
 
+	// noQuotaUntil is when to look again for a storage quota, after none was found.
+	noQuotaUntil time.Time
+
 	// inbox is the prefix of all reply subjects.
 	inbox     string
 	responses chan response

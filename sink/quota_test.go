@@ -1,0 +1,64 @@
+package sink
+
+import (
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestAccountQuotaLeavesNoHoleInBatches(t *testing.T) {
+	const account = `
+		no_auth_user: app
+		accounts {
+			APP {
+				users: [{user: app, password: secret}]
+				jetstream { max_file: 200000 }
+			}
+		}`
+
+	publisher, stream := openStream(t, testenv.NATS(t, account).URL(), jetstream.StreamConfig{AllowAtomicPublish: true})
+
+	// Small and large messages alternate. The eighth is the first that exceeds the quota.
+	var messages []*Message
+	for i := range 11 {
+		values := row{
+			"event_id": fmt.Sprintf("00000000-0000-4000-8000-%012d", i),
+			"topic":    "outbox.order.placed",
+			"payload":  strconv.Quote(strings.Repeat("x", i%2*60_000)),
+		}
+		messages = append(messages, encodeAs(t, FormatEnvelope, values.event(t)))
+	}
+
+	stored := 0
+	for range messages {
+		ack, err := publisher.Publish(t.Context(), messages[stored:], uint64(stored))
+		stored += ack.Stored
+
+		if err != nil {
+			break
+		}
+	}
+
+	info, err := stream.Info(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	if stored != 7 || info.State.Msgs != 7 {
+		t.Errorf("%d messages acknowledged and %d stored, want 7", stored, info.State.Msgs)
+	}
+}
+
+func TestIncompleteAtomicBatchSettlesNothing(t *testing.T) {
+	b := batch{mode: ModeAtomicBatch, messages: []*Message{{}, {}, {}}}
+
+	ack, err := new(Publisher).interpret(t.Context(), b, response{Sequence: 2, Count: 3})
+	if ack.Stored != 0 || !errors.Is(err, ErrResync) {
+		t.Errorf("got %+v, %v", ack, err)
+	}
+}
