@@ -44,7 +44,9 @@ func (d *Document) diagnose() {
 	failure := d.failure()
 	risk := d.risk()
 	local := orZero(d.Process).Forwarder
-	isInTransition := local.State == forwarder.Connecting || local.State == forwarder.Draining || local.State == forwarder.Stopped
+	isInTransition := local.State == forwarder.Connecting ||
+		local.State == forwarder.Draining ||
+		local.State == forwarder.Stopped
 
 	d.Delivering = d.isDelivering(failure)
 	d.State = stateOf(d.Delivering, failure)
@@ -113,14 +115,16 @@ func stateOf(delivering bool, failure *fault.Error) string {
 		return stateNotSetUp
 	case fault.CodeSlotMissing:
 		return stateSlotMissing
-	}
+	case fault.CodeStreamRecreated:
+		// This also needs recovery, but the slot is intact.
+		return stateStopped
+	default:
+		if code.NeedsRecover() {
+			return stateSlotLost
+		}
 
-	// A recreated stream also needs recovery, but its slot is intact.
-	if code.NeedsRecover() && code != fault.CodeStreamRecreated {
-		return stateSlotLost
+		return stateStopped
 	}
-
-	return stateStopped
 }
 
 // stateSince returns the best estimate of when the current state began, or nil.

@@ -52,7 +52,8 @@ func TestLoopbackListenerRejectsForeignHostNames(t *testing.T) {
 			handler.ServeHTTP(response, request)
 
 			if response.Code != test.want {
-				t.Errorf("GET %s on %s with Host %q: got %d, want %d", path, test.listenIP, test.host, response.Code, test.want)
+				t.Errorf("GET %s on %s with Host %q: got %d, want %d",
+					path, test.listenIP, test.host, response.Code, test.want)
 			}
 		}
 	}
