@@ -15,6 +15,7 @@ import (
 
 const (
 	nextStepText  = "Next step:"
+	probeText     = "Check whether the server is reachable from your machine:"
 	notDelivering = "Not delivering."
 )
 
@@ -56,7 +57,12 @@ func (d *Document) failureVerdict(failure *fault.Error) Verdict {
 	case failure.Code == fault.CodeNATSUnreachable:
 		v.Headline = sentences("NATS is unreachable", d.describeBacklog())
 		v.Detail = d.describeRetention() + " Delivery resumes, in order, when NATS is reachable again."
-		v.Next = connectivityStep(failure, "nats server check connection --server "+d.Pipeline[stageStream].Address)
+		v.Next = &NextStep{probeText, "nats server check connection --server " + d.Pipeline[stageStream].Address}
+
+		// The hint is only a possible cause: behind a proxy, an outage also looks like a failed handshake.
+		if failure.Hint != "" {
+			v.Next.Command += " # " + failure.Hint
+		}
 
 	case isPostgresUnreachable(failure):
 		host, port, _ := net.SplitHostPort(d.Pipeline[stagePostgres].Address) // The Reader joined them.
@@ -64,7 +70,9 @@ func (d *Document) failureVerdict(failure *fault.Error) Verdict {
 		v.Code = "postgres-unreachable"
 		v.Headline = "PostgreSQL is unreachable."
 		v.Detail = "Delivery resumes when PostgreSQL is reachable again."
-		v.Next = connectivityStep(failure, "pg_isready -h "+host+" -p "+port)
+		if failure.Hint == "" {
+			v.Next = &NextStep{probeText, "pg_isready -h " + host + " -p " + port}
+		}
 
 	case failure.Code.NeedsRecover():
 		v.Code = d.State
@@ -77,15 +85,6 @@ func (d *Document) failureVerdict(failure *fault.Error) Verdict {
 	}
 
 	return v
-}
-
-// connectivityStep suggests probing an unreachable server, unless the error has a more specific hint.
-func connectivityStep(failure *fault.Error, probeCommand string) *NextStep {
-	if failure.Hint != "" {
-		return &NextStep{nextStepText, failure.Hint}
-	}
-
-	return &NextStep{"Check whether the server is reachable from your machine:", probeCommand}
 }
 
 func riskVerdict(risk *fault.Error) Verdict {

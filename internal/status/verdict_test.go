@@ -76,7 +76,7 @@ func TestFullServerIsNotReportedAsUnreachable(t *testing.T) {
 func TestUnreachableNATSKeepsASpecificHint(t *testing.T) {
 	commands := map[string]string{
 		"":                 "nats server check connection --server nats:4222",
-		"enable tls_first": "enable tls_first",
+		"enable tls_first": "nats server check connection --server nats:4222 # enable tls_first",
 	}
 
 	for hint, want := range commands {
