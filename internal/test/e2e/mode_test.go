@@ -19,7 +19,7 @@ func onlyMode(mode sink.Mode) func(*jetstream.StreamConfig) {
 	}
 }
 
-// expectMode waits until status names a publishing mode.
+// expectMode waits until status reports a publishing mode.
 func (o *outbox) expectMode(want sink.Mode) {
 	o.tb.Helper()
 
@@ -28,7 +28,7 @@ func (o *outbox) expectMode(want sink.Mode) {
 		status.Wait(testenv.Deadline)
 
 		if !strings.Contains(status.Stdout(), string(want)+" mode") {
-			return fmt.Errorf("status does not name mode %s:\n%s", want, status.Stdout())
+			return fmt.Errorf("status does not report mode %s:\n%s", want, status.Stdout())
 		}
 
 		return nil

@@ -16,6 +16,7 @@ const legacyNATS = "v2.10.29"
 
 func TestOldNATSDeliversUnreplicatedWithAWarning(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, clusterURL(t, legacyNATS, 3, ""))
 	expectWarning(t, o.findings("check"), "stream-batches", "2.12 or newer")
 
@@ -30,6 +31,7 @@ func TestOldNATSDeliversUnreplicatedWithAWarning(t *testing.T) {
 
 func TestOldNATSRejectsReplicatedStreams(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, clusterURL(t, legacyNATS, 3, ""))
 	o.remakeStream(func(cfg *jetstream.StreamConfig) { cfg.Replicas = 3 })
 
@@ -45,6 +47,7 @@ func TestOldNATSRejectsReplicatedStreams(t *testing.T) {
 
 func TestOldNATSLeafDoesNotLimitItsHub(t *testing.T) {
 	t.Parallel()
+
 	port, err := devstack.FreePort(t.Context())
 	if err != nil {
 		t.Fatal(err)

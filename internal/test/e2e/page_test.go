@@ -12,90 +12,171 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-var screenshots = flag.String("screenshots", "", "read the page in Chromium too, and write screenshots into this folder")
+var screenshots = flag.String("screenshots", "",
+	"also render the status page in Chromium, and save screenshots in this directory")
 
-// expectPage waits until the page shows a verdict. Page, /status and /readyz must agree.
-// rendered are patterns for what the script adds.
+// expectPage waits until the status page, /status and /readyz agree on a verdict. The patterns in
+// rendered match what the page's script adds, and are checked only with -screenshots.
 func (f *forwarder) expectPage(verdict string, readyz int, headline string, rendered ...string) {
 	f.tb.Helper()
+
 	headline = `<h1[^>]*>` + headline
 	testenv.Eventually(f.tb, 2*testenv.Deadline, func() error {
 		if _, page := f.get("/"); !regexp.MustCompile(headline).MatchString(page) {
-			return fmt.Errorf("the page says %s, want %s", regexp.MustCompile(`<h1.*`).FindString(page), headline)
+			return fmt.Errorf("the page shows %s, want %s", regexp.MustCompile(`<h1.*`).FindString(page), headline)
 		}
-		for path, want := range map[string]int{"/status?after=0": http.StatusOK, "/readyz": readyz} {
-			var d status.Document
-			code, body := f.get(path)
-			if strings.Contains(body, "private") {
-				f.tb.Fatalf("%s shows a payload: %s", path, body)
-			}
-			if json.Unmarshal([]byte(body), &d) != nil || code != want || d.Verdict.Code != verdict || d.Activity != nil && len(d.History) < 2 {
-				return fmt.Errorf("%s: %d, want %d and %s: %s", path, code, want, verdict, body)
-			}
+		if err := f.checkDocument("/status?after=0", http.StatusOK, verdict); err != nil {
+			return err
 		}
-		return nil
+		return f.checkDocument("/readyz", readyz, verdict)
 	})
+
 	if *screenshots == "" {
 		return
 	}
+
 	rendered = append(rendered, headline, `<body class="filled"`, `(?s)(<canvas.*){3}`)
 	f.expectInChromium(verdict, rendered, "--window-size=1280,1200")
 	f.expectInChromium(verdict+"-narrow-dark", rendered, "--window-size=500,2000", "--blink-settings=preferredColorScheme=0")
 }
 
+// checkDocument returns an error unless path serves a status document with this code and verdict.
+func (f *forwarder) checkDocument(path string, wantCode int, verdict string) error {
+	f.tb.Helper()
+
+	code, body := f.get(path)
+	if strings.Contains(body, "private") {
+		f.tb.Fatalf("%s exposes a payload: %s", path, body)
+	}
+
+	var document status.Document
+	if err := json.Unmarshal([]byte(body), &document); err != nil {
+		return fmt.Errorf("parse %s: %w: %s", path, err, body)
+	}
+
+	if code != wantCode || document.Verdict.Code != verdict {
+		return fmt.Errorf("%s: %d, want %d and %s: %s", path, code, wantCode, verdict, body)
+	}
+	if document.Activity != nil && len(document.History) < 2 {
+		return fmt.Errorf("%s has too few samples for a chart: %s", path, body)
+	}
+	return nil
+}
+
+// expectInChromium renders the page, saves a screenshot and matches the patterns against the DOM.
 func (f *forwarder) expectInChromium(name string, patterns []string, args ...string) {
 	f.tb.Helper()
+
 	if os.Geteuid() == 0 {
 		args = append(args, "--no-sandbox")
 	}
-	browser := testenv.Run(f.tb, cmp.Or(os.Getenv("CHROMIUM"), "chromium"), append(args,
-		"--headless", "--disable-gpu", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--hide-scrollbars",
-		"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--user-data-dir="+f.tb.TempDir(), "--enable-logging=stderr",
-		"--virtual-time-budget=3000", "--dump-dom", "--screenshot="+filepath.Join(*screenshots, name+".png"), f.url)...)
+	args = append(args,
+		"--headless",
+		"--disable-gpu",
+		"--no-first-run",
+		"--disable-background-networking",
+		"--disable-component-update",
+		"--hide-scrollbars",
+		"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+		"--user-data-dir="+f.tb.TempDir(),
+		"--enable-logging=stderr",
+		"--virtual-time-budget=3000",
+		"--dump-dom",
+		"--screenshot="+filepath.Join(*screenshots, name+".png"),
+		f.url,
+	)
+
+	browser := testenv.Run(f.tb, cmp.Or(os.Getenv("CHROMIUM"), "chromium"), args...)
 	browser.WaitExit(0, 2*testenv.Deadline)
-	if line := regexp.MustCompile(`.*:CONSOLE.*`).FindString(browser.Stderr()); line != "" { // a script failed, or broke the policy
+
+	// Console output means that a script failed or violated the content security policy.
+	if line := regexp.MustCompile(`.*:CONSOLE.*`).FindString(browser.Stderr()); line != "" {
 		f.tb.Errorf("%s: %s", name, line)
 	}
-	shown, _, _ := strings.Cut(browser.Stdout(), `<script type="application/json"`)
+
+	visible, _, _ := strings.Cut(browser.Stdout(), `<script type="application/json"`)
 	for _, pattern := range patterns {
-		if !regexp.MustCompile(pattern).MatchString(shown) {
-			f.tb.Errorf("%s: the page lacks %s", name, pattern)
+		if !regexp.MustCompile(pattern).MatchString(visible) {
+			f.tb.Errorf("%s: the page does not match %s", name, pattern)
 		}
 	}
 }
 
 func TestPageExplainsEachState(t *testing.T) {
 	t.Parallel()
-	const ready, red = http.StatusOK, http.StatusServiceUnavailable
+
+	const (
+		ready    = http.StatusOK
+		notReady = http.StatusServiceUnavailable
+	)
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	postgres, nats := o.behindProxies()
 	f := o.startStreaming("--rate", "1000")
+
+	// The standby forwarder has its own proxies, so that it can be disconnected separately.
 	_, standbyNATS := o.behindProxies()
 	standby := o.startStandby()
 	o.direct()
+
 	o.startLoad(1)
-	f.expectPage("delivering", ready, `Delivering [\d.,]+ events/s with \d+ m?s lag\. Nothing is waiting\.`, "1 standby is ready", "changed")
+	f.expectPage("delivering", ready, `Delivering [\d.,]+ events/s with \d+ m?s lag\. Nothing is waiting\.`,
+		"1 standby is ready", "changed")
 	standby.expectPage("standby", ready, `Standing by\. \S+ is delivering\.`, "standby, serves this page")
+
 	standbyNATS.Cut()
-	standby.expectPage("standby-not-ready", red, "This standby is not ready to take over")
+	standby.expectPage("standby-not-ready", notReady, "This standby is not ready to take over")
 	standby.Kill()
 
 	o.insertEvent("a", `"private"`, "returns.eu")
-	f.expectPage("dead-letters", ready, `Delivering.* 1 event could not be published\.`, "returns.eu", "outbox-cdc dead-letter retry 1")
+	f.expectPage("dead-letters", ready, `Delivering.* 1 event could not be published\.`,
+		"returns.eu", "outbox-cdc dead-letter retry 1")
 	o.run("dead-letter", "discard", "1", "--yes").WaitExit(0, testenv.Deadline)
 
 	postgres.Cut()
-	f.expectPage("postgres-unreachable", red, "PostgreSQL is unreachable", "Delivery resumes", "pg_isready")
+	f.expectPage("postgres-unreachable", notReady, "PostgreSQL is unreachable", "Delivery resumes", "pg_isready")
 	postgres.Resume()
 	f.waitReady()
 
 	nats.Cut()
 	o.insertTx("backlog", 40_000)
-	f.expectPage("nats-unreachable", red, `NATS is unreachable\. 4\d,\d+ events are waiting\.`, "The slot retains new events", "nats server check")
+	f.expectPage("nats-unreachable", notReady, `NATS is unreachable\. 4\d,\d+ events are waiting\.`,
+		"The slot retains new events", "nats server check")
+
 	nats.Resume()
 	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events are waiting, done in about \d+`, "retrying")
+}
+
+func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{
+		Settings: map[string]string{"max_slot_wal_keep_size": "1MB"},
+	})
+	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+	f := o.startStreaming()
+
+	// The open transaction keeps the slot from releasing WAL.
+	writer := o.connect()
+	execInSession(t, writer, "BEGIN; SELECT outbox_append('order', '1', 'placed')")
+	o.advanceWALSegments(3)
+	f.expectPage("slot-unreserved", http.StatusServiceUnavailable, "The slot is about to be lost")
+	f.WaitLine(`"slot-unreserved".*"hint":"ALTER SYSTEM`, testenv.Deadline)
+
+	// The checkpoint removes WAL that the slot still needs.
+	o.exec("CHECKPOINT")
+	f.expectPage("slot-lost", http.StatusServiceUnavailable, "Not delivering. The slot is lost", "outbox-cdc recover")
+
+	execInSession(t, writer, "COMMIT")
+	o.insert("a", 3)
+	expectRefusal(t, o.run("check"), 3, "is lost", "outbox-cdc recover")
+
+	o.run("recover").WaitExit(0, 2*testenv.Deadline)
+	o.expectAll()
+	f.waitReady()
 }

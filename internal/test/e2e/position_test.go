@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/nats-io/nats.go/jetstream"
@@ -11,115 +12,169 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// storeUnconfirmed runs a forwarder that stores one event, and n more that PostgreSQL never hears of before it dies.
+// storeUnconfirmed runs a forwarder that delivers one event normally, then stores the n events of
+// insert and is killed before their confirmation reaches PostgreSQL.
 func (o *outbox) storeUnconfirmed(n int, insert func()) {
 	o.tb.Helper()
-	network, _ := o.behindProxies()
+
+	postgres, _ := o.behindProxies()
 	f := o.startStreaming()
 	o.insert(testenv.UniqueName("confirmed"), 1)
 	o.waitConfirmed()
+
 	js := testenv.JetStream(o.tb, o.natsURL)
 	before, err := o.state(js)
 	if err != nil {
 		o.tb.Fatal(err)
 	}
-	network.Hold(testenv.ToServer)
+
+	postgres.Hold(testenv.ToServer)
 	insert()
 	testenv.Eventually(o.tb, testenv.Deadline, func() error {
-		if now, err := o.state(js); err != nil || now.LastSeq < before.LastSeq+uint64(n) {
-			return fmt.Errorf("sequence %d, it was %d (%w)", now.LastSeq, before.LastSeq, err)
+		state, err := o.state(js)
+		if err != nil {
+			return err
+		}
+		if want := before.LastSeq + uint64(n); state.LastSeq < want {
+			return fmt.Errorf("the last sequence is %d, want %d", state.LastSeq, want)
 		}
 		return nil
 	})
+
 	f.Kill()
-	network.Drop()
+	postgres.Drop()
 	o.direct()
 }
 
-// moveNeighbours writes WAL that is none of the outbox's, and returns where it ended in the middle of it.
-func moveNeighbours(tb testing.TB, databaseURL string) string {
+// writeUnrelatedWAL commits two transactions without events, and returns an LSN between them.
+func writeUnrelatedWAL(tb testing.TB, databaseURL string) string {
 	tb.Helper()
-	write := "SELECT pg_logical_emit_message(true, 'neighbour', repeat('x', 10000))"
-	testenv.Exec(tb, databaseURL, write)
-	end := testenv.Query(tb, databaseURL, "SELECT pg_current_wal_lsn()::text")[0]
-	testenv.Exec(tb, databaseURL, write)
-	return end
+
+	const emitMessage = "SELECT pg_logical_emit_message(true, 'neighbour', repeat('x', 10000))"
+
+	testenv.Exec(tb, databaseURL, emitMessage)
+	lsn := testenv.Query(tb, databaseURL, "SELECT pg_current_wal_lsn()::text")[0]
+	testenv.Exec(tb, databaseURL, emitMessage)
+
+	return lsn
 }
 
-func TestSlotNeverPassesAWaitingEvent(t *testing.T) {
+// waitSlotReaches waits until the slot's confirmed LSN is at or after lsn.
+func (o *outbox) waitSlotReaches(lsn string, timeout time.Duration) {
+	o.tb.Helper()
+
+	want := parseLSN(o.tb, lsn)
+	testenv.Eventually(o.tb, timeout, func() error {
+		if confirmedLSN := o.confirmed(); confirmedLSN < want {
+			return fmt.Errorf("the slot is at %s, want at least %s", confirmedLSN, want)
+		}
+		return nil
+	})
+}
+
+func TestSlotNeverPassesAPendingEvent(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.setDatabase("wal_sender_timeout", "0") // the server never asks for a position
+	o.setDatabase("wal_sender_timeout", "0") // The server never requests a status update.
 	o.updateStream(full(2))
 	f := o.startStreaming()
 	o.insert("a", 2)
 	o.expectAll()
-	elsewhere := testenv.Postgres(t).NewDatabase(t)
-	for _, url := range []string{o.databaseURL, elsewhere} {
-		end := parseLSN(t, moveNeighbours(t, url))
-		testenv.Eventually(t, testenv.Deadline, func() error {
-			if at := o.confirmed(); at < end {
-				return fmt.Errorf("the slot stands at %s, the neighbours at %s", at, end)
-			}
-			return nil
-		})
+
+	// With no event pending, the slot follows the WAL of any database.
+	otherDatabase := testenv.Postgres(t).NewDatabase(t)
+	for _, url := range []string{o.databaseURL, otherDatabase} {
+		lsn := writeUnrelatedWAL(t, url)
+		o.waitSlotReaches(lsn, testenv.Deadline)
 	}
-	o.insert("waiting", 1)
+
+	// The full stream rejects this event, so the slot must stop.
+	o.insert("pending", 1)
 	f.waitRed()
-	moveNeighbours(t, o.databaseURL)
-	moveNeighbours(t, elsewhere)
+	writeUnrelatedWAL(t, o.databaseURL)
+	writeUnrelatedWAL(t, otherDatabase)
 	o.waitStatuses(3)
-	at := o.confirmed()
+	confirmedLSN := o.confirmed()
+
 	o.updateStream(full(-1))
 	o.expectAll()
-	if commit := position(t, o.ours()[2]).CommitLSN; at > commit {
-		t.Errorf("the slot stood at %s while the event of %s waited", at, commit)
+	if commitLSN := position(t, o.ours()[2]).CommitLSN; confirmedLSN > commitLSN {
+		t.Errorf("the slot was at %s, past the pending event at %s", confirmedLSN, commitLSN)
 	}
+
 	o.waitConfirmed()
 	f.waitReady()
 }
 
-func TestTransactionsArriveInCommitOrderWhateverTheirShape(t *testing.T) {
+func TestAllKindsOfTransactionsArriveInCommitOrder(t *testing.T) {
 	t.Parallel()
+
+	const insertVersions = `
+		INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
+		SELECT 'order', $1::text, i, 'placed', to_jsonb(repeat('x', 300))
+		FROM generate_series($2::int, $3::int) i`
+	const insertLast = `
+		INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type)
+		VALUES ('order', 'last', 1, 'placed')`
+	const selectIDs = "SELECT event_id::text FROM outbox WHERE aggregate_id = $1 ORDER BY aggregate_version"
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.updateStream(shortWindow)
-	o.setDatabase("logical_decoding_work_mem", "64kB") // large transactions are spilled
+	o.setDatabase("logical_decoding_work_mem", "64kB") // Large transactions spill to disk.
 	f := o.startStreaming()
-	restart := func() { f.Kill(); f = o.startStreaming() }
-	ctx := testenv.Context(t, 4*testenv.Deadline)
-	const row = `INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
-		SELECT 'order', '%s', i, 'placed', to_jsonb(repeat('x', 300)) FROM generate_series(%d, %d) i;`
 
-	// The slot stands behind the first row of a transaction that is still open or prepared.
+	// The slot advances past the first rows of one open and two prepared transactions.
 	slow := o.connect()
-	if _, err := slow.Exec(ctx, "BEGIN;"+fmt.Sprintf(row, "slow", 1, 1)); err != nil {
-		t.Fatal(err)
-	}
+	execInSession(t, slow, "BEGIN")
+	execInSession(t, slow, insertVersions, "slow", 1, 1)
+
+	writer := o.connect()
 	prepared := testenv.UniqueName("prepared")
-	o.exec("BEGIN;"+fmt.Sprintf(row, "prepared", 1, 1)+"PREPARE TRANSACTION '"+prepared+"'",
-		"BEGIN;"+fmt.Sprintf(row, "never", 1, 1)+"PREPARE TRANSACTION '"+prepared+"x'")
+	aborted := testenv.UniqueName("aborted")
+	for _, name := range []string{prepared, aborted} {
+		execInSession(t, writer, "BEGIN")
+		execInSession(t, writer, insertVersions, name, 1, 1)
+		execInSession(t, writer, "PREPARE TRANSACTION '"+name+"'")
+	}
+
 	o.insert("quick", 1)
 	o.waitConfirmed()
-	restart()
-	if _, err := slow.Exec(ctx, fmt.Sprintf(row, "slow", 2, 2)+"COMMIT"); err != nil {
-		t.Fatal(err)
-	}
-	o.exec("ROLLBACK PREPARED '"+prepared+"x'", "COMMIT PREPARED '"+prepared+"'")
+	f.Kill()
+	f = o.startStreaming()
 
-	// All rows of a COPY have one LSN.
-	copied, err := o.connect().CopyFrom(ctx, pgx.Identifier{"public", "outbox"},
-		[]string{"aggregate_type", "aggregate_id", "aggregate_version", "event_type"},
-		pgx.CopyFromRows([][]any{{"order", "copied", 1, "placed"}, {"order", "copied", 2, "placed"}, {"order", "copied", 3, "placed"}}))
+	execInSession(t, slow, insertVersions, "slow", 2, 2)
+	execInSession(t, slow, "COMMIT")
+	o.exec("ROLLBACK PREPARED '"+aborted+"'", "COMMIT PREPARED '"+prepared+"'")
+
+	// The rows of a COPY share one LSN.
+	columns := []string{"aggregate_type", "aggregate_id", "aggregate_version", "event_type"}
+	rows := pgx.CopyFromRows([][]any{
+		{"order", "copied", 1, "placed"},
+		{"order", "copied", 2, "placed"},
+		{"order", "copied", 3, "placed"},
+	})
+	copied, err := writer.CopyFrom(testenv.Context(t, testenv.Deadline), pgx.Identifier{"public", "outbox"}, columns, rows)
 	if err != nil || copied != 3 {
-		t.Fatalf("copied %d rows: %v", copied, err)
+		t.Fatalf("copied %d rows, want 3: %v", copied, err)
 	}
-	restart()
-	o.exec("BEGIN;"+fmt.Sprintf(row, "kept", 1, 500)+"SAVEPOINT s;"+fmt.Sprintf(row, "undone", 1,
-		500)+"ROLLBACK TO SAVEPOINT s;"+fmt.Sprintf(row, "kept", 501, 505)+"COMMIT",
-		"BEGIN; INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type) VALUES ('order', 'deleted', 1, 'placed'); COMMIT")
+
+	f.Kill()
+	o.startStreaming()
+
+	// A spilled transaction is partly rolled back.
+	execInSession(t, writer, "BEGIN")
+	execInSession(t, writer, insertVersions, "kept", 1, 500)
+	execInSession(t, writer, "SAVEPOINT s")
+	execInSession(t, writer, insertVersions, "undone", 1, 500)
+	execInSession(t, writer, "ROLLBACK TO SAVEPOINT s")
+	execInSession(t, writer, insertVersions, "kept", 501, 505)
+	execInSession(t, writer, "COMMIT")
+	o.exec(insertLast)
+
 	var want []string
-	for _, aggregate := range []string{"quick", "slow", "prepared", "copied", "kept", "deleted"} {
-		want = append(want, o.query("SELECT event_id::text FROM outbox WHERE aggregate_id = $1 ORDER BY aggregate_version", aggregate)...)
+	for _, aggregate := range []string{"quick", "slow", prepared, "copied", "kept", "last"} {
+		want = append(want, o.query(selectIDs, aggregate)...)
 	}
 	o.expectStored(want...)
 	o.waitConfirmed()
@@ -127,82 +182,100 @@ func TestTransactionsArriveInCommitOrderWhateverTheirShape(t *testing.T) {
 
 func TestHugeTransactionIsNeverHeldInMemory(t *testing.T) {
 	t.Parallel()
-	const rows, rowBytes, memoryMaxKB = 20_000, 10_000, 200 << 10 // of a binary that may carry the race detector
+
+	const (
+		rows        = 20_000
+		rowBytes    = 10_000
+		maxMemoryKB = 200 << 10 // This allows for the race detector.
+	)
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.updateStream(shortWindow)
-	o.exec(fmt.Sprintf(`INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
-		SELECT 'order', 'huge', i, 'placed', to_jsonb(repeat('x', %d)) FROM generate_series(1, %d) i`, rowBytes, rows))
+	o.insertPaddedTx("huge", rows, rowBytes)
+
+	// The first forwarder stops in the middle of the transaction.
 	f := o.startStreaming("--max-in-flight-bytes", "4MiB")
 	o.waitStored(rows / 10)
 	f.stop()
-	at := o.confirmed()
+	confirmedLSN := o.confirmed()
+
 	f = o.startStreaming("--max-in-flight-bytes", "4MiB")
 	o.waitConfirmed()
-	if peak := f.peakMemoryKB(); peak > memoryMaxKB {
-		t.Errorf("%d KiB of memory, want at most %d", peak, memoryMaxKB)
+	if peak := f.peakMemoryKB(); peak > maxMemoryKB {
+		t.Errorf("peak memory is %d KiB, want at most %d", peak, maxMemoryKB)
 	}
+
 	messages := testenv.DumpHeaders(t, o.natsURL, o.stream)
 	if got := testenv.MessageIDs(messages); !slices.Equal(got, o.rows()) {
-		t.Errorf("stream holds %s", summary(got))
+		t.Errorf("the stream contains %s", summary(got))
 	}
-	if commit := position(t, messages[0]).CommitLSN; at > commit {
-		t.Errorf("the slot stood at %s in the middle of the transaction of %s", at, commit)
+	if commitLSN := position(t, messages[0]).CommitLSN; confirmedLSN > commitLSN {
+		t.Errorf("the slot was at %s, past the partly published transaction at %s", confirmedLSN, commitLSN)
 	}
 }
 
-// After a crash the slot brings events again that the stream has dropped: stored once more, they would push
-// out newer ones.
-func TestRestartPushesNoNewMessageOut(t *testing.T) {
+// After a crash the slot redelivers events that the stream has already evicted. Republishing them
+// would evict newer ones.
+func TestRestartDoesNotEvictNewerMessages(t *testing.T) {
 	t.Parallel()
-	for name, limit := range map[string]func(*jetstream.StreamConfig){
-		"of all":          func(cfg *jetstream.StreamConfig) { cfg.MaxMsgs = 10 },
-		"of each subject": func(cfg *jetstream.StreamConfig) { cfg.MaxMsgsPerSubject = 1 },
-	} {
+
+	limits := map[string]func(*jetstream.StreamConfig){
+		"per stream":  func(cfg *jetstream.StreamConfig) { cfg.MaxMsgs = 10 },
+		"per subject": func(cfg *jetstream.StreamConfig) { cfg.MaxMsgsPerSubject = 1 },
+	}
+
+	for name, limit := range limits {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			o := newOutbox(t, testenv.SharedNATS(t))
-			o.updateStream(func(cfg *jetstream.StreamConfig) { shortWindow(cfg); limit(cfg) })
+			o.updateStream(shortWindow)
+			o.updateStream(limit)
 			o.storeUnconfirmed(1000, func() { o.insert("a", 1000) })
+
 			f := o.startStreaming()
 			o.insert("b", 1)
 			o.waitConfirmed()
-			if last := o.stored(); last[len(last)-1].Sequence != 1002 {
-				t.Errorf("%d messages were stored, want 1002", last[len(last)-1].Sequence)
+
+			messages := o.stored()
+			if last := messages[len(messages)-1]; last.Sequence != 1002 {
+				t.Errorf("%d messages were stored, want 1002", last.Sequence)
 			}
 			f.expectFewLines()
 		})
 	}
 }
 
-// As it is now the event could not be published: no event of the format may be without a type.
-func TestStoredEventIsFoundAgainUnderAnotherFormat(t *testing.T) {
+// CloudEvents requires a type, so this event would be poison if it were not already stored.
+func TestStoredEventIsRecognizedAfterAFormatChange(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.flags = []string{"--subject", o.stream + ".{aggregate_type}"}
 	o.exec("ALTER TABLE outbox ALTER event_type DROP NOT NULL")
 	o.storeUnconfirmed(1, func() { o.exec("INSERT INTO outbox (aggregate_type, aggregate_id) VALUES ('order', 'a')") })
+
 	o.startStreaming("--format", "cloudevents")
 	o.waitConfirmed()
 	o.expectAll()
 	o.expectLetters()
 }
 
-// Nobody holds the slot then, and the WAL of all other tables would pile up.
-func TestIdleSlotReleasesWALWhileNATSIsAway(t *testing.T) {
+// No process streams from the slot during the outage, so the WAL of other tables would accumulate.
+func TestIdleSlotReleasesWALWhileNATSIsUnreachable(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	_, nats := o.behindProxies()
 	f := o.startStreaming()
 	nats.Cut()
 	f.waitRed()
-	end := parseLSN(t, moveNeighbours(t, o.databaseURL))
-	testenv.Eventually(t, 4*testenv.Deadline, func() error { // it looks once a minute
-		if at := o.confirmed(); at < end {
-			return fmt.Errorf("the slot stands at %s, the neighbours at %s", at, end)
-		}
-		return nil
-	})
-	o.insert("waiting", 3)
+
+	// The forwarder advances an idle slot once per minute.
+	lsn := writeUnrelatedWAL(t, o.databaseURL)
+	o.waitSlotReaches(lsn, 4*testenv.Deadline)
+
+	o.insert("pending", 3)
 	nats.Heal()
 	o.expectAll()
 }

@@ -21,8 +21,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-func TestPowerFailuresLoseRepeatAndReorderNothing(t *testing.T) {
+func TestPowerFailuresLoseDuplicateAndReorderNothing(t *testing.T) {
 	t.Parallel()
+
 	failures, err := strconv.Atoi(cmp.Or(os.Getenv("OUTBOX_CDC_POWER_FAILURES"), "3"))
 	if err != nil {
 		t.Fatal(err)
@@ -30,6 +31,7 @@ func TestPowerFailuresLoseRepeatAndReorderNothing(t *testing.T) {
 
 	t.Run("one server", func(t *testing.T) {
 		t.Parallel()
+
 		server := testenv.NATS(t)
 		o := newOutbox(t, server.URL())
 		o.updateStream(shortWindow)
@@ -39,6 +41,7 @@ func TestPowerFailuresLoseRepeatAndReorderNothing(t *testing.T) {
 
 	t.Run("three replicas", func(t *testing.T) {
 		t.Parallel()
+
 		c := newNATSCluster(t, shortWindow)
 
 		c.survivePowerFailures(failures, slices.Collect(maps.Values(c.servers))...)
@@ -48,6 +51,7 @@ func TestPowerFailuresLoseRepeatAndReorderNothing(t *testing.T) {
 // survivePowerFailures cuts the power to all servers repeatedly, while events are written and consumed.
 func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServer) {
 	o.tb.Helper()
+
 	o.startConsumer()
 	f := o.startStreaming("--ack-timeout", "2s")
 	writers := o.startLoad(2)
@@ -93,6 +97,7 @@ func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServ
 // startConsumer runs a durable inbox consumer, which records each event in the table handled.
 func (o *outbox) startConsumer() {
 	o.tb.Helper()
+
 	ctx := o.tb.Context()
 	o.run("migrate", "up", "--inbox").WaitExit(0, testenv.Deadline)
 	o.exec("CREATE TABLE handled (event_id text NOT NULL)")
@@ -104,8 +109,9 @@ func (o *outbox) startConsumer() {
 	o.tb.Cleanup(pool.Close)
 
 	config := inbox.ConsumerConfig("billing")
-	config.AckWait = 3 * time.Second // Deliveries that a failure cut off are repeated after this long.
-	durable, err := testenv.JetStream(o.tb, o.natsURL).CreateConsumer(testenv.Context(o.tb, testenv.Deadline), o.stream, config)
+	config.AckWait = 3 * time.Second // Messages in flight during a failure are redelivered after this long.
+	js := testenv.JetStream(o.tb, o.natsURL)
+	durable, err := js.CreateConsumer(testenv.Context(o.tb, testenv.Deadline), o.stream, config)
 	if err != nil {
 		o.tb.Fatal(err)
 	}
@@ -114,7 +120,11 @@ func (o *outbox) startConsumer() {
 		_, err := tx.Exec(ctx, "INSERT INTO handled (event_id) VALUES ($1)", event.ID)
 		return err
 	}
-	consumer, err := inbox.New(pool, durable, handle, inbox.Config{Name: "billing", Batch: 200, Logger: slog.New(slog.DiscardHandler)})
+	consumer, err := inbox.New(pool, durable, handle, inbox.Config{
+		Name:   "billing",
+		Batch:  200,
+		Logger: slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		o.tb.Fatal(err)
 	}
@@ -130,6 +140,7 @@ func (o *outbox) startConsumer() {
 
 func (o *outbox) expectHandledOnce() {
 	o.tb.Helper()
+
 	want := slices.Sorted(slices.Values(o.rows()))
 
 	testenv.Eventually(o.tb, 4*testenv.Deadline, func() error {

@@ -1,12 +1,12 @@
 package e2e
 
 import (
-	"fmt"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+// pruned is the JSON output of prune.
 type pruned struct{ Deleted, Archived, Kept int }
 
 // prune runs prune with a retention that every row exceeds.
@@ -17,60 +17,74 @@ func (o *outbox) prune(code int, flags ...string) pruned {
 
 func (o *outbox) expectPrune(want pruned, flags ...string) {
 	o.tb.Helper()
+
 	if got := o.prune(0, flags...); got != want {
 		o.tb.Fatalf("prune %v: %+v, want %+v", flags, got, want)
 	}
 }
 
-// expectValue waits until a query returns a value.
-func (o *outbox) expectValue(want, sql string) {
-	o.tb.Helper()
-	testenv.Eventually(o.tb, testenv.Deadline, func() error {
-		if got := o.value(sql); got != want {
-			return fmt.Errorf("%s: %s, want %s", sql, got, want)
-		}
-		return nil
-	})
-}
-
 func TestPruneDeletesOnlyWhatIsDelivered(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	f := o.startStreaming()
 	o.insertTx("a", 5)
 	o.deliverAll()
+
 	o.expectPrune(pruned{Deleted: 5}, "--dry-run")
 	o.expectPrune(pruned{Deleted: 5, Archived: 5}, "--archive-to", "archive")
 	o.expectValue("5", "SELECT count(*)::text FROM archive")
 	o.waitStored(5)
+
+	// The rows of dead letters and of pending events must be kept.
 	o.insertTx("delivered", 25_000)
 	o.insertEvent("dead", "1", "elsewhere")
 	o.waitConfirmed()
 	f.stop()
 	o.insertTx("waiting", 3)
+
 	o.expectPrune(pruned{Deleted: 25_000, Kept: 4})
 	o.expectValue("dead waiting waiting waiting", "SELECT string_agg(aggregate_id, ' ' ORDER BY id) FROM outbox")
 }
 
 func TestPruneDropsWholePartitions(t *testing.T) {
 	t.Parallel()
-	o := newOutbox(t, testenv.SharedNATS(t), withTable(
-		`CREATE TABLE outbox (event_id uuid DEFAULT gen_random_uuid(), aggregate_type text, event_type text, payload jsonb, occurred_at timestamptz) PARTITION BY RANGE (occurred_at)`,
-		"CREATE TABLE old PARTITION OF outbox FOR VALUES FROM (MINVALUE) TO ('2026-01-01')",
-		"CREATE TABLE current PARTITION OF outbox FOR VALUES FROM ('2026-01-03') TO ('9000-01-01')", // inserts still need it
-		"CREATE TABLE rest PARTITION OF outbox DEFAULT"))
+
+	const createTable = `
+		CREATE TABLE outbox (
+			event_id       uuid DEFAULT gen_random_uuid(),
+			aggregate_type text,
+			event_type     text,
+			payload        jsonb,
+			occurred_at    timestamptz
+		) PARTITION BY RANGE (occurred_at);
+
+		CREATE TABLE old PARTITION OF outbox FOR VALUES FROM (MINVALUE) TO ('2026-01-01');
+		CREATE TABLE current PARTITION OF outbox FOR VALUES FROM ('2026-01-03') TO ('9000-01-01');
+		CREATE TABLE rest PARTITION OF outbox DEFAULT`
+	const insertEvents = `
+		INSERT INTO outbox (aggregate_type, event_type, payload, occurred_at)
+		SELECT 'a', 'x', '1', unnest('{2025-01-01,2025-06-01,2026-01-02,2026-01-04}'::timestamptz[])`
+	const selectPartitions = "SELECT string_agg(relid::regclass::text, ',') FROM pg_partition_tree('outbox') WHERE isleaf"
+
+	o := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
 	o.startStreaming()
-	o.exec("INSERT INTO outbox (aggregate_type, event_type, payload, occurred_at) SELECT 'a', 'x', '1', at::timestamptz FROM unnest('{2025-01-01,2025-06-01,2026-01-02,2026-01-04}'::text[]) at")
+	o.exec(insertEvents)
 	o.deliverAll()
+
 	o.expectPrune(pruned{Deleted: 3, Archived: 3}, "--archive-to", "archive")
 	o.waitStored(4)
-	o.expectValue("current,rest", "SELECT string_agg(relid::regclass::text, ',') FROM pg_partition_tree('outbox') WHERE isleaf")
+
+	// Future inserts still need these partitions.
+	o.expectValue("current,rest", selectPartitions)
 }
 
-func TestStartDeletesWhatItsRetentionAllows(t *testing.T) {
+func TestStartPrunesRowsPastTheirRetention(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.insertTx("a", 5)
+
 	o.startStreaming("--retention", "1ms")
 	o.expectValue("0", "SELECT count(*)::text FROM outbox")
 	o.waitStored(5)
@@ -78,8 +92,17 @@ func TestStartDeletesWhatItsRetentionAllows(t *testing.T) {
 
 func TestRowsFromBeforeSetupStayUntilRecovered(t *testing.T) {
 	t.Parallel()
-	o := newOutbox(t, testenv.SharedNATS(t), withTable(`CREATE TABLE outbox AS SELECT unnest(ARRAY[E'a\nb', 'c ', 'd%20e']) AS event_id,
-		'a' AS aggregate_type, '1' AS aggregate_id, 'x' AS event_type, '' AS payload, now() - interval '2 hours' AS occurred_at`))
+
+	const createTable = `
+		CREATE TABLE outbox AS
+		SELECT unnest(ARRAY[E'a\nb', 'c ', 'd%20e']) AS event_id,
+		       'a' AS aggregate_type,
+		       '1' AS aggregate_id,
+		       'x' AS event_type,
+		       '' AS payload,
+		       now() - interval '2 hours' AS occurred_at`
+
+	o := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
 	o.startStreaming()
 	o.waitVerdict("gap", 3)
 	o.expectPrune(pruned{Kept: 3})
@@ -91,30 +114,33 @@ func TestRowsFromBeforeSetupStayUntilRecovered(t *testing.T) {
 	if got := documentOf[replayed](o, 0, "replay", "--aggregate", "a/"); got.Selected != 0 {
 		t.Errorf("an empty aggregate id selects %d rows", got.Selected)
 	}
+
 	o.prune(0)
 	o.expectValue("0", "SELECT count(*)::text FROM outbox")
 }
 
 func TestRowCommittedDuringSetupIsNotPruned(t *testing.T) {
 	t.Parallel()
-	o, _ := newDocumentedOutbox(t) // a cluster of its own: the open transaction holds up every new slot
+
+	// On the shared server, the open transaction would block other tests from creating slots.
+	o, _ := newDocumentedOutbox(t)
 	o.dropSlot()
 	writer := o.connect()
-	if _, err := writer.Exec(t.Context(), "BEGIN; SELECT outbox_append('order', '1', 'placed', '{}')"); err != nil {
-		t.Fatal(err)
-	}
+	execInSession(t, writer, "BEGIN; SELECT outbox_append('order', '1', 'placed', '{}')")
+
+	// Commit while slot creation is waiting for the transaction.
 	setup := o.run("setup")
 	o.expectValue("1", "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'")
-	if _, err := writer.Exec(t.Context(), "COMMIT"); err != nil {
-		t.Fatal(err)
-	}
+	execInSession(t, writer, "COMMIT")
 	setup.WaitExit(0, testenv.Deadline)
+
 	o.startStreaming()
 	o.expectPrune(pruned{Kept: 1})
 }
 
 func TestArchiveColumnsAreMatchedByName(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.exec(`
 		CREATE TABLE archive AS

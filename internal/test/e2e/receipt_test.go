@@ -11,6 +11,7 @@ import (
 
 func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
 	t.Parallel()
+
 	for name, block := range map[string]func(*outbox) (unblock func()){
 		"table locked": func(o *outbox) func() {
 			tx := o.begin("LOCK TABLE outbox_receipt")
@@ -57,6 +58,7 @@ func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
 
 func TestUnreachableSynchronousStandbyBlocksNothing(t *testing.T) {
 	t.Parallel()
+
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
 	o := newOutboxOn(t, server, testenv.SharedNATS(t))
 
@@ -79,6 +81,7 @@ func TestUnreachableSynchronousStandbyBlocksNothing(t *testing.T) {
 
 func TestStatusShowsWhyTheLeaderStopped(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 
 	// Without HTTP, status can learn the reason only from the database, as on another machine.

@@ -15,21 +15,25 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// dropSlot takes the slot away from whoever reads it.
+// dropSlot drops the slot, terminating its walsender if it is active.
 func (o *outbox) dropSlot() {
 	o.tb.Helper()
+
 	const terminate = "SELECT pg_terminate_backend(active_pid)::text FROM pg_replication_slots WHERE slot_name = $1 AND active"
 	const drop = "SELECT pg_drop_replication_slot(slot_name)::text FROM pg_replication_slots WHERE slot_name = $1"
+
 	ctx := testenv.Context(o.tb, testenv.Deadline)
 	testenv.Eventually(o.tb, testenv.Deadline, func() error {
 		if _, err := testenv.TryQuery(ctx, o.databaseURL, terminate, o.slot); err != nil {
 			return err
 		}
+
 		_, err := testenv.TryQuery(ctx, o.databaseURL, drop, o.slot)
 		return err
 	})
 }
 
+// recovered is the JSON output of recover.
 type recovered struct {
 	Queued, Accepted, Refill int
 	Slot                     string
@@ -45,19 +49,31 @@ func (o *outbox) expectRecover(want recovered, flags ...string) {
 	}
 }
 
-func TestRecoverSendsWhatTheStreamLacks(t *testing.T) {
+func TestRecoverPublishesMissingEvents(t *testing.T) {
 	t.Parallel()
+
+	const insertPoison = `
+		INSERT INTO outbox (aggregate_type, aggregate_id, event_type, topic)
+		VALUES ('order', 'retried', 'placed', 'elsewhere'), ('order', 'dead', 'placed', 'elsewhere')`
+
 	o := newOutbox(t, testenv.SharedNATS(t))
-	p := o.startStreaming()
+	f := o.startStreaming()
 	o.insert("a", 3)
-	o.exec("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, topic) VALUES ('order', 'retried', 'placed', 'elsewhere'), ('order', 'dead', 'placed', 'elsewhere')")
+	o.exec(insertPoison)
 	o.deliverAll()
-	p.Kill()
+	f.Kill()
+
 	rows := o.rows()
+	retried := rows[3]
+	dead := rows[4]
+
+	// Two events and a retry are lost with the slot, and two more events are written without one.
 	o.insert("b", 2)
-	testenv.Eventually(t, testenv.Deadline, func() error { // the server has to notice that the forwarder is gone
-		if p := o.run("dead-letter", "retry", rows[3]); p.Wait(testenv.Deadline) != 0 {
-			return fmt.Errorf("retry: %s", p.Stderr())
+	testenv.Eventually(t, testenv.Deadline, func() error {
+		// This can fail until the server notices that the forwarder is gone.
+		retry := o.run("dead-letter", "retry", retried)
+		if retry.Wait(testenv.Deadline) != 0 {
+			return fmt.Errorf("retry: %s", retry.Stderr())
 		}
 		return nil
 	})
@@ -70,93 +86,123 @@ func TestRecoverSendsWhatTheStreamLacks(t *testing.T) {
 
 	o.startStreaming()
 	o.deliverAll()
-	list := documentOf[deadLetters](o, 0, "dead-letter", "list") // the retried one is dead again
-	if list.Open != 2 || list.DeadLetters[0].EventID != rows[4] || list.DeadLetters[1].EventID != rows[3] {
-		t.Errorf("dead letters: %+v", list)
-	}
-	if got, want := testenv.MessageIDs(o.stored()), slices.Delete(o.rows(), 3, 5); !slices.Equal(got, want) {
-		t.Errorf("stream holds %s, want %s", summary(got), summary(want))
+
+	// The retried event is still poison.
+	o.expectListedDeadLetters(dead, retried)
+
+	want := slices.Delete(o.rows(), 3, 5)
+	if got := testenv.MessageIDs(o.stored()); !slices.Equal(got, want) {
+		t.Errorf("the stream contains %s, want %s", summary(got), summary(want))
 	}
 }
 
-func TestKilledRecoverLosesAndRepeatsNothing(t *testing.T) {
+func TestKilledRecoverLosesAndDuplicatesNothing(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.updateStream(shortWindow)
 	o.startStreaming()
 	o.start()
-	l := o.startLoad(3)
-	lasts := time.Second // how long the last whole run took
+	writers := o.startLoad(3)
+
+	// Kills are spread over the duration of a run, which is estimated from the previous one.
+	runTime := time.Second
+
 	for kills := 0; kills < 5*testenv.SoakFactor(t); {
-		l.waitWritten(rand.Int64N(1000))
+		writers.waitWritten(rand.Int64N(1000))
 		o.dropSlot()
-		p := o.run("recover")
+
+		victim := o.run("recover")
 		select {
-		case <-p.Done():
-		case <-time.After(rand.N(lasts)):
-			p.Kill()
+		case <-victim.Done():
+		case <-time.After(rand.N(runTime)):
+			victim.Kill()
 			kills++
 		}
+
+		// Exit code 1 is a transient failure, so the command is retried.
 		for code := 1; code != 0; {
-			began, p := time.Now(), o.run("recover")
-			if code = p.Wait(2 * testenv.Deadline); code > 1 {
-				t.Fatalf("recover ended with %d: %s", code, p.Stderr())
+			start := time.Now()
+			retry := o.run("recover")
+			code = retry.Wait(2 * testenv.Deadline)
+			if code > 1 {
+				t.Fatalf("recover exited with %d: %s", code, retry.Stderr())
 			}
-			lasts = min(2*lasts, time.Since(began))
+			runTime = min(2*runTime, time.Since(start))
 		}
 	}
-	l.end()
+
+	writers.end()
 	o.expectCommitOrder()
-	t.Logf("verify: %+v", documentOf[verification](o, 0, "verify"))
-	o.expectValue("true", "SELECT coalesce(to_jsonb(s)->>'failover', 'true') FROM pg_replication_slots s WHERE slot_name = '"+o.slot+"'")
+	report := documentOf[verification](o, 0, "verify")
+	t.Logf("verify: %+v", report)
+
+	// The failover column exists only in PostgreSQL 17 and later.
+	const selectFailover = `
+		SELECT coalesce(to_jsonb(s)->>'failover', 'true')
+		FROM pg_replication_slots s
+		WHERE slot_name = '%s'`
+	o.expectValue("true", fmt.Sprintf(selectFailover, o.slot))
 }
 
 func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.exec("DROP PUBLICATION " + o.slot)
 	o.insert("a", 3)
+
 	for _, command := range []string{"setup", "check", "status"} {
 		expectRefusal(t, o.run(command), 3, "older than its publication", "outbox-cdc recover")
 	}
 	o.start().expectFailed("publication", "outbox-cdc recover")
+
 	o.startStreaming("--recover")
 	o.expectAll()
 }
 
-// No forwarder runs. PostgreSQL 18 gives up the slot since it is idle, older ones since it keeps too much WAL.
+// With no forwarder running, PostgreSQL 18 invalidates the slot for being idle, and older versions
+// for retaining too much WAL.
 func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	t.Parallel()
+
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
 	o := newOutboxOn(t, server, testenv.SharedNATS(t))
 	o.insert("a", 3)
-	setting, reason := "max_slot_wal_keep_size", "wal_removed"
-	if server.Major() >= 18 {
-		setting, reason = "idle_replication_slot_timeout", "idle_timeout"
+
+	hasIdleTimeout := server.Major() >= 18
+	setLimit := "ALTER SYSTEM SET max_slot_wal_keep_size = 1"
+	reason := "wal_removed"
+	if hasIdleTimeout {
+		setLimit = "ALTER SYSTEM SET idle_replication_slot_timeout = 1"
+		reason = "idle_timeout"
 	}
-	o.exec("ALTER SYSTEM SET " + setting + " = 1")
+
+	o.exec(setLimit)
 	server.Reload(t)
-	for range 3 {
-		o.exec("SELECT pg_logical_emit_message(true, 'wal', '')", "SELECT pg_switch_wal()")
-	}
+	o.advanceWALSegments(3)
 	testenv.Eventually(t, testenv.Deadline, func() error {
-		if o.exec("CHECKPOINT"); o.value("SELECT wal_status FROM pg_replication_slots") != "lost" {
+		o.exec("CHECKPOINT")
+		if o.value("SELECT wal_status FROM pg_replication_slots") != "lost" {
 			return errors.New("the slot is not lost")
 		}
 		return nil
 	})
+
 	check := o.run("check", "--json")
 	expectRefusal(t, check, 3, reason, "outbox-cdc recover")
-	if strings.Contains(check.Stdout(), "server-idle-timeout") != (server.Major() >= 18) {
+	if strings.Contains(check.Stdout(), "server-idle-timeout") != hasIdleTimeout {
 		t.Errorf("check: %s", check.Stdout())
 	}
 	expectRefusal(t, o.start().Program, 3, reason, "outbox-cdc recover")
+
 	o.startStreaming("--setup", "--recover")
 	o.expectAll()
 }
 
 func TestStartRecoverLeavesAHealthyOutboxAlone(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.deliverAndStop("expired", 3)
 
@@ -182,6 +228,7 @@ func TestStartRecoverLeavesAHealthyOutboxAlone(t *testing.T) {
 
 func TestUpdatedRowsDoNotMisleadRecover(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.deliverAndStop("delivered", 3)
 	o.purge(jetstream.WithPurgeKeep(2))
@@ -197,6 +244,7 @@ func TestUpdatedRowsDoNotMisleadRecover(t *testing.T) {
 
 func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.exec("SELECT outbox_append('order', '1', 'placed', '{}'); DELETE FROM outbox")
 	o.dropSlot()

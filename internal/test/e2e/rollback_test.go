@@ -13,7 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// contents returns the stream's messages without what describes the act of publishing them.
+// contents returns the stream's messages without the metadata that changes on republishing.
 func (o *outbox) contents() []testenv.Message {
 	o.tb.Helper()
 
@@ -43,6 +43,7 @@ func (o *outbox) insertOutOfIDOrder() {
 
 func TestRolledBackStreamIsRestoredExactly(t *testing.T) {
 	t.Parallel()
+
 	for name, c := range map[string]struct {
 		stopped, slotLost bool
 		newEvents         int
@@ -54,6 +55,7 @@ func TestRolledBackStreamIsRestoredExactly(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			server := testenv.NATS(t)
 			o := newOutbox(t, server.URL())
 			f := o.startStreaming()
@@ -89,7 +91,8 @@ func TestRolledBackStreamIsRestoredExactly(t *testing.T) {
 			got := o.contents()
 			for i := range want {
 				if !reflect.DeepEqual(got[i], want[i]) {
-					t.Fatalf("message %d is %v %s, want %v %s", want[i].Sequence, got[i].Header, got[i].Data, want[i].Header, want[i].Data)
+					t.Fatalf("message %d is %v %s, want %v %s",
+						want[i].Sequence, got[i].Header, got[i].Data, want[i].Header, want[i].Data)
 				}
 			}
 			o.expectPositionsGrow(got)
@@ -103,6 +106,7 @@ func TestRolledBackStreamIsRestoredExactly(t *testing.T) {
 // ten delivered events.
 func newRolledBackOutbox(t *testing.T) *outbox {
 	t.Helper()
+
 	server := testenv.NATS(t)
 	o := newOutbox(t, server.URL())
 
@@ -116,6 +120,7 @@ func newRolledBackOutbox(t *testing.T) *outbox {
 
 func TestPruneKeepsWhatARollbackDestroyed(t *testing.T) {
 	t.Parallel()
+
 	o := newRolledBackOutbox(t)
 	rows := o.rows()
 
@@ -128,6 +133,7 @@ func TestPruneKeepsWhatARollbackDestroyed(t *testing.T) {
 
 func TestDeletedRowsAreCountedAsLost(t *testing.T) {
 	t.Parallel()
+
 	o := newRolledBackOutbox(t)
 	o.exec("DELETE FROM outbox WHERE id IN (7, 10)")
 
@@ -147,6 +153,7 @@ func TestDeletedRowsAreCountedAsLost(t *testing.T) {
 
 func TestRecreatedStreamWaitsForADecision(t *testing.T) {
 	t.Parallel()
+
 	for name, c := range map[string]struct {
 		decide    func(*outbox, *forwarder)
 		abandoned int
@@ -164,6 +171,7 @@ func TestRecreatedStreamWaitsForADecision(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			o := newOutbox(t, testenv.SharedNATS(t))
 			f := o.startStreaming()
 			o.insert("old", 5)
@@ -185,8 +193,9 @@ func TestRecreatedStreamWaitsForADecision(t *testing.T) {
 	}
 }
 
-func TestDeletedMessagesAreNeverRepublishedUnasked(t *testing.T) {
+func TestDeletedMessagesAreNeverRepublishedAutomatically(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.updateStream(shortWindow)
 	o.deliverAndStop("old", 5)
@@ -217,6 +226,7 @@ func TestDeletedMessagesAreNeverRepublishedUnasked(t *testing.T) {
 
 func TestPurgedMessagesAreNeverRepublished(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.updateStream(shortWindow)
 	o.deliverAndStop("purged", 5)
@@ -233,9 +243,11 @@ func TestPurgedMessagesAreNeverRepublished(t *testing.T) {
 
 func TestWorkqueueAndInterestStreamsAreRecovered(t *testing.T) {
 	t.Parallel()
+
 	for _, retention := range []jetstream.RetentionPolicy{jetstream.WorkQueuePolicy, jetstream.InterestPolicy} {
 		t.Run(retention.String(), func(t *testing.T) {
 			t.Parallel()
+
 			server := testenv.NATS(t)
 			o := newOutbox(t, server.URL())
 			o.remakeStream(func(cfg *jetstream.StreamConfig) {

@@ -98,6 +98,7 @@ func TestHugeRowsFitTheShippedMemoryLimit(t *testing.T) {
 
 func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
 	o.startStreaming("--format", "payload")
 
@@ -122,6 +123,7 @@ func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 
 func TestRetryUsesTheCorrectedRowUnlessAmbiguous(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
 	o.startStreaming()
 
@@ -136,10 +138,12 @@ func TestRetryUsesTheCorrectedRowUnlessAmbiguous(t *testing.T) {
 
 func TestRowValuesCannotControlTheTerminal(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
 	o.startStreaming()
 
-	const hostile, escaped = "a\x1b[2J\n\u009b", `a\x1b[2J\n\u009b`
+	const hostile = "a\x1b[2J\n\u009b"
+	const escaped = `a\x1b[2J\n\u009b`
 
 	o.query("INSERT INTO outbox (event_id, topic, payload) VALUES ($1, $1, $1) RETURNING id", hostile)
 	o.query("INSERT INTO outbox (event_id, topic) VALUES ($1, $2) RETURNING id", "b\u202e", o.stream+".\u009b2J")
@@ -154,6 +158,7 @@ func TestRowValuesCannotControlTheTerminal(t *testing.T) {
 
 func TestVerifyHandlesEncodedAndNullIDs(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
 	o.startStreaming()
 

@@ -17,58 +17,101 @@ import (
 // runbook is a section of the documentation. A test must run all of its code blocks, in order.
 type runbook struct {
 	*outbox
-	blocks [][]string // each is the match, the language and the code
+
+	// blocks are the code blocks that have not been run yet.
+	blocks []codeBlock
 }
 
-// asDocumented gives an outbox the default names. It needs servers of its own.
-func asDocumented(o *outbox) { o.slot, o.stream = "outbox", "OUTBOX" }
+var (
+	fencedCode      = regexp.MustCompile("(?s)```(sh|sql)\n(.*?)```")
+	exitCodeComment = regexp.MustCompile(`# exit code (\d).*`)
+)
+
+type codeBlock struct{ language, code string }
+
+// script converts the block for bash -e. Each command must exit with 0, or with the code given in
+// its "# exit code N" comment.
+func (b codeBlock) script() string {
+	script := b.code
+	if b.language == "sql" {
+		script = "psql -X -v ON_ERROR_STOP=1 \"$DATABASE_URL\" <<'END'\n" + script + "END"
+	}
+	script = exitCodeComment.ReplaceAllString(script, `&& exit 9 || [ $$? = $1 ]`)
+
+	// The forwarder replaces the shell, so that the test's cleanup terminates it.
+	return strings.Replace(script, "outbox-cdc start", "exec outbox-cdc start", 1)
+}
+
+// asDocumented gives an outbox the default names. It requires dedicated servers.
+func asDocumented(o *outbox) {
+	o.slot = "outbox"
+	o.stream = "OUTBOX"
+}
 
 func newDocumentedOutbox(t *testing.T, options ...func(*outbox)) (*outbox, *testenv.Cluster) {
 	t.Helper()
+
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
 	return newOutboxOn(t, server, testenv.NATS(t).URL(), append(options, asDocumented)...), server
 }
 
+// runbook reads a section of a page in docs. The test fails if it leaves a code block unexecuted.
 func (o *outbox) runbook(page, title string) *runbook {
 	o.tb.Helper()
+
 	text, err := os.ReadFile("../../../docs/" + page + ".md")
+	if err != nil {
+		o.tb.Fatal(err)
+	}
+
 	_, section, found := strings.Cut(string(text), "\n## "+title+"\n")
 	if !found {
-		o.tb.Fatalf("%s has no section %q: %v", page, title, err)
+		o.tb.Fatalf("%s has no section %q", page, title)
 	}
 	section, _, _ = strings.Cut(section, "\n## ")
-	r := &runbook{o, regexp.MustCompile("(?s)```(sh|sql)\n(.*?)```").FindAllStringSubmatch(section, -1)}
+
+	r := &runbook{outbox: o}
+	for _, match := range fencedCode.FindAllStringSubmatch(section, -1) {
+		r.blocks = append(r.blocks, codeBlock{language: match[1], code: match[2]})
+	}
+
 	o.tb.Cleanup(func() {
 		if len(r.blocks) > 0 {
-			o.tb.Errorf("not run: %s", r.blocks[0][0])
+			o.tb.Errorf("a code block of %q was not run:\n%s", title, r.blocks[0].code)
 		}
 	})
 	return r
 }
 
-// begin starts the next block. Each command must end with 0, or with the exit code that its comment names.
+// begin starts the next block without waiting for it.
 func (r *runbook) begin(env ...string) *testenv.Program {
 	r.tb.Helper()
-	language, script := r.blocks[0][1], r.blocks[0][2]
+
+	block := r.blocks[0]
 	r.blocks = r.blocks[1:]
-	if language == "sql" {
-		script = "psql -X -v ON_ERROR_STOP=1 \"$DATABASE_URL\" <<'END'\n" + script + "END"
-	}
-	script = regexp.MustCompile(`# exit code (\d).*`).ReplaceAllString(script, `&& exit 9 || [ $$? = $1 ]`)
-	script = strings.Replace(script, "outbox-cdc start", "exec outbox-cdc start", 1) // so that it ends with the test
-	return testenv.RunCommand(r.tb, testenv.Command{Path: "bash", Args: []string{"-euxc", script}, Env: append(env,
-		"PATH="+filepath.Dir(testenv.Binary(r.tb))+":"+os.Getenv("PATH"), "DATABASE_URL="+r.databaseURL, "NATS_URL="+r.natsURL,
-		"OUTBOX_CDC_HTTP=off", "OUTBOX_CDC_SUBJECT=OUTBOX.{aggregate_type}.{event_type}")})
+
+	return testenv.RunCommand(r.tb, testenv.Command{
+		Path: "bash",
+		Args: []string{"-euxc", block.script()},
+		Env: append(env,
+			"PATH="+filepath.Dir(testenv.Binary(r.tb))+":"+os.Getenv("PATH"),
+			"DATABASE_URL="+r.databaseURL,
+			"NATS_URL="+r.natsURL,
+			"OUTBOX_CDC_HTTP=off",
+			"OUTBOX_CDC_SUBJECT=OUTBOX.{aggregate_type}.{event_type}",
+		),
+	})
 }
 
-// next runs the next block to its end.
+// next runs the next block to completion.
 func (r *runbook) next(env ...string) {
 	r.tb.Helper()
 	r.begin(env...).WaitExit(0, 4*testenv.Deadline)
 }
 
-func TestRunbooksOfOneServerWork(t *testing.T) {
+func TestRunbooksForASingleServerWork(t *testing.T) {
 	t.Parallel()
+
 	o, _ := newDocumentedOutbox(t)
 	f := o.startStreaming()
 
@@ -106,16 +149,20 @@ func TestRunbooksOfOneServerWork(t *testing.T) {
 	}
 }
 
-func TestRunbooksOfPromotionsWork(t *testing.T) {
+func TestRunbooksForPromotionsWork(t *testing.T) {
 	t.Parallel()
+
 	p := newPair(t, testenv.NATS(t).URL(), asDocumented)
 	p.startStreaming()
 	p.insert("first", 3)
 	p.waitStandby()
-	planned, standbyURL := p.runbook("OPERATING", "Planned failover"), "STANDBY_URL="+p.standby.URL("postgres")
+
+	planned := p.runbook("OPERATING", "Planned failover")
+	standbyURL := "STANDBY_URL=" + p.standby.URL("postgres")
 	planned.next(standbyURL)
 	stopServer(t, p.primary, devstack.StopFast)
 	planned.next(standbyURL)
+
 	p.primary, p.standby = p.standby, p.primary
 	p.follow()
 	p.insert("second", 3)
@@ -130,19 +177,24 @@ func TestRunbooksOfPromotionsWork(t *testing.T) {
 
 func TestRunbookRecoversAfterARestore(t *testing.T) {
 	t.Parallel()
+
 	o, server := newDocumentedOutbox(t)
 	o.insert("in the backup", 3)
 	backup := testenv.NewPostgres(t, devstack.PostgresOptions{})
 	baseBackup(t, server, backup)
+
+	// The stream receives events at LSNs that the restored server has not reached.
 	f := o.startStreaming()
-	o.exec("SELECT pg_logical_emit_message(true, 'wal', '')", "SELECT pg_switch_wal()")
+	o.advanceWALSegments(1)
 	o.insert("after the backup", 3)
 	o.expectAll()
 	before := o.rows()
+
 	stopServer(t, server, devstack.StopImmediate)
 	command(t, "rm", "-rf", server.DataDir())
 	command(t, "mv", backup.DataDir(), server.DataDir())
 	startInRecovery(t, server, "")
+
 	restore := o.runbook("OPERATING", "Restore from a backup")
 	restore.next()
 	o.insert("restored", 3)
@@ -151,8 +203,9 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 	o.expectStored(append(before, o.rows()[3:]...)...)
 }
 
-func TestRunbooksOfCloneAndUpgradeWork(t *testing.T) {
+func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
 	t.Parallel()
+
 	o, server := newDocumentedOutbox(t)
 	f := o.startStreaming()
 	o.insert("production", 3)
@@ -160,8 +213,11 @@ func TestRunbooksOfCloneAndUpgradeWork(t *testing.T) {
 	clone := testenv.NewPostgres(t, devstack.PostgresOptions{})
 	baseBackup(t, server, clone)
 	startServer(t, clone)
+
 	staging := *o
-	staging.databaseURL, staging.natsURL = clone.URL(testenv.DatabaseName(t, o.databaseURL)), testenv.NATS(t).URL()
+	staging.databaseURL = clone.URL(testenv.DatabaseName(t, o.databaseURL))
+	staging.natsURL = testenv.NATS(t).URL()
+
 	cloning := staging.runbook("OPERATING", "Clone to staging")
 	cloning.next()
 	cloning.begin().WaitLine("streaming", testenv.Deadline)
@@ -171,9 +227,12 @@ func TestRunbooksOfCloneAndUpgradeWork(t *testing.T) {
 	upgrade.next()
 	upgrade.next()
 	f.stop()
+
+	// A dump and restore produces a cluster with a new system identifier and no slot.
 	newURL := testenv.NewPostgres(t, devstack.PostgresOptions{}).URL("postgres")
 	command(t, "bash", "-c", `"$0" "$1" | psql -X "$2"`, server.Command(t.Context(), "pg_dump").Path, o.databaseURL, newURL)
 	o.databaseURL = newURL
+
 	o.insert("upgraded", 3)
 	upgrade.begin()
 	o.expectAll()
@@ -181,53 +240,74 @@ func TestRunbooksOfCloneAndUpgradeWork(t *testing.T) {
 
 func TestRecipeForPartitionsWorks(t *testing.T) {
 	t.Parallel()
+
 	var recipe *runbook
 	o, _ := newDocumentedOutbox(t, func(o *outbox) {
 		recipe = o.runbook("SCALING", "Partitions")
 		recipe.next()
 		recipe.next()
 	})
+
 	o.startStreaming()
 	o.exec("CREATE TABLE ended PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO ('2020-01-02')",
 		"INSERT INTO outbox (aggregate_type, aggregate_id, event_type, occurred_at) VALUES ('a', '1', 'x', '2020-01-01')")
 	o.insert("today", 3)
 	o.expectAll()
 	o.waitConfirmed()
-	o.exec("UPDATE outbox_receipt SET stored_at = now() - interval '10 minutes'") // Recently delivered rows are kept.
+
+	// Recently delivered rows are kept, so the receipts are backdated.
+	o.exec("UPDATE outbox_receipt SET stored_at = now() - interval '10 minutes'")
 	recipe.next()
 	o.expectValue("3 rows, t", "SELECT format('%s rows, %s', count(*), to_regclass('ended') IS NULL) FROM outbox")
 }
 
 func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 	t.Parallel()
+
+	const appendVersions = `
+		DO $$ BEGIN
+			FOR v IN %d..%d LOOP
+				PERFORM outbox_append('order', a::text, 'changed', '{}', v) FROM generate_series(1, 40) a;
+				COMMIT;
+			END LOOP;
+		END $$`
+
 	o := &outbox{tb: t, natsURL: newNATSCluster(t, shortWindow).natsURL, table: "outbox"}
 	o.databaseURL = testenv.NewPostgres(t, devstack.PostgresOptions{}).URL("postgres")
 	o.direct()
 	recipe := o.runbook("SCALING", "Shards")
 	recipe.next()
-	start, shards := recipe.blocks, []outbox{*o, *o, *o, *o}
+
+	// The remaining block is run once per shard.
+	remaining := recipe.blocks
+	shards := []outbox{*o, *o, *o, *o}
 	for n := range shards {
-		shards[n].slot, shards[n].stream, recipe.blocks = fmt.Sprint("outbox_", n), fmt.Sprint("OUTBOX_", n), start
+		shards[n].slot = fmt.Sprint("outbox_", n)
+		shards[n].stream = fmt.Sprint("OUTBOX_", n)
+
+		recipe.blocks = remaining
 		recipe.begin(fmt.Sprint("n=", n)).WaitLine("streaming", testenv.Deadline)
 	}
-	write := func(from, to int) {
-		o.exec(fmt.Sprintf(`DO $$ BEGIN FOR v IN %d..%d LOOP
-			PERFORM outbox_append('order', a::text, 'changed', '{}', v) FROM generate_series(1, 40) a; COMMIT; END LOOP; END $$`, from, to))
-	}
-	write(1, 20)
+
+	// One shard loses its slot halfway through.
+	o.exec(fmt.Sprintf(appendVersions, 1, 20))
 	shards[3].waitConfirmed()
 	shards[3].dropSlot()
-	write(21, 40)
+	o.exec(fmt.Sprintf(appendVersions, 21, 40))
 	shards[3].run("recover").WaitExit(0, 2*testenv.Deadline)
+
 	var all []testenv.Message
 	for _, shard := range shards {
 		shard.waitConfirmed()
-		if v := documentOf[verification](&shard, 0, "verify"); v.InStream == 0 {
-			t.Errorf("shard %s has no event", shard.slot)
+		if report := documentOf[verification](&shard, 0, "verify"); report.InStream == 0 {
+			t.Errorf("shard %s has no events", shard.slot)
 		}
 		all = append(all, shard.ours()...)
 	}
 	o.expectEachRowInOrder(all)
+
+	// A shard prunes only its own rows.
 	shards[0].prune(0)
-	o.expectValue(fmt.Sprint(len(all)-len(shards[0].ours())), "SELECT count(*)::text FROM outbox")
+	otherRows := len(all) - len(shards[0].ours())
+	o.expectValue(fmt.Sprint(otherRows), "SELECT count(*)::text FROM outbox")
 }

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"context"
 	"fmt"
 	"net"
 	"os"
@@ -17,97 +18,132 @@ import (
 
 func write(tb testing.TB, file string, content []byte) {
 	tb.Helper()
+
 	if err := os.WriteFile(file, content, 0o600); err != nil {
 		tb.Fatal(err)
 	}
 }
 
-func TestCertificatesAreVerifiedAtEachConnect(t *testing.T) {
-	t.Parallel()
-	cluster, folder := testenv.NewPostgres(t, devstack.PostgresOptions{}), t.TempDir()
-	file := func(name string) string { return filepath.Join(folder, name) }
-	certify := func() (ca []byte) { // both servers read it when they are told to
-		t.Helper()
-		info, err := os.Stat(cluster.DataDir())
-		if err != nil {
-			t.Fatal(err)
-		}
-		cert, key := testenv.Certificate(t)
-		for name, content := range map[string][]byte{"crt": cert, "key": key} {
-			ofPostgres := filepath.Join(cluster.DataDir(), "server."+name)
-			write(t, file("nats."+name), content)
-			write(t, ofPostgres, content)
-			if owner, ok := info.Sys().(*syscall.Stat_t); ok {
-				if err := os.Chown(ofPostgres, int(owner.Uid), int(owner.Gid)); err != nil {
-					t.Fatal(err)
-				}
+// installCertificate writes a new self-signed certificate and its key to the cluster's data
+// directory, and returns the certificate.
+func installCertificate(t *testing.T, cluster *testenv.Cluster) []byte {
+	t.Helper()
+
+	dataDir, err := os.Stat(cluster.DataDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	cert, key := testenv.Certificate(t)
+	for name, content := range map[string][]byte{"server.crt": cert, "server.key": key} {
+		path := filepath.Join(cluster.DataDir(), name)
+		write(t, path, content)
+
+		// PostgreSQL runs as another user when the tests run as root.
+		if owner, ok := dataDir.Sys().(*syscall.Stat_t); ok {
+			if err := os.Chown(path, int(owner.Uid), int(owner.Gid)); err != nil {
+				t.Fatal(err)
 			}
 		}
-		return cert
 	}
-	write(t, file("ca.pem"), certify())
-	server := testenv.NATS(t, fmt.Sprintf("allow_non_tls: true\ntls { cert_file: %q, key_file: %q }", file("nats.crt"), file("nats.key")))
+
+	return cert
+}
+
+func TestCertificatesAreVerifiedOnEveryConnection(t *testing.T) {
+	t.Parallel()
+
+	// Both servers use the same certificate files.
+	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	caFile := filepath.Join(t.TempDir(), "ca.pem")
+	write(t, caFile, installCertificate(t, cluster))
+
+	server := testenv.NATS(t, fmt.Sprintf("allow_non_tls: true\ntls { cert_file: %q, key_file: %q }",
+		filepath.Join(cluster.DataDir(), "server.crt"), filepath.Join(cluster.DataDir(), "server.key")))
 	o := newOutboxOn(t, cluster, server.URL())
 	testenv.Exec(t, cluster.URL("postgres"), "ALTER SYSTEM SET ssl = on")
 	cluster.Reload(t)
-	other, _ := testenv.Certificate(t)
-	write(t, file("other.pem"), other)
-	connect := func(database, databaseCA, nats, natsCA string) {
-		o.forwarderDatabaseURL = strings.Replace(strings.Replace(o.databaseURL, "127.0.0.1", database, 1), "sslmode=disable",
-			"sslmode=verify-full&sslrootcert="+file(databaseCA), 1)
-		o.forwarderNATSURL = strings.Replace(o.natsURL, "127.0.0.1", nats, 1)
-		o.flags = []string{"--nats-ca", file(natsCA)}
+
+	otherCA, _ := testenv.Certificate(t)
+	otherCAFile := filepath.Join(t.TempDir(), "other.pem")
+	write(t, otherCAFile, otherCA)
+
+	type endpoint struct{ host, caFile string }
+	valid := endpoint{host: "127.0.0.1", caFile: caFile}
+	wrongHost := endpoint{host: "localhost", caFile: caFile}
+	wrongCA := endpoint{host: "127.0.0.1", caFile: otherCAFile}
+
+	configure := func(postgres, nats endpoint) {
+		o.forwarderDatabaseURL = strings.NewReplacer(
+			"127.0.0.1", postgres.host,
+			"sslmode=disable", "sslmode=verify-full&sslrootcert="+postgres.caFile,
+		).Replace(o.databaseURL)
+		o.forwarderNATSURL = strings.Replace(o.natsURL, "127.0.0.1", nats.host, 1)
+		o.flags = []string{"--nats-ca", nats.caFile}
 	}
-	const right, wrong = "127.0.0.1", "localhost" // for which the certificate is not
-	for _, c := range []struct{ database, databaseCA, nats, natsCA, hint string }{
-		{wrong, "ca.pem", right, "ca.pem", "sslrootcert"}, {right, "other.pem", right, "ca.pem", "sslrootcert"},
-		{right, "ca.pem", wrong, "ca.pem", "--nats-ca"}, {right, "ca.pem", right, "other.pem", "--nats-ca"},
-	} {
-		connect(c.database, c.databaseCA, c.nats, c.natsCA)
-		expectRefusal(t, o.start().Program, 3, "certificate", c.hint)
-		expectRefusal(t, o.run("verify"), 3, "certificate", c.hint) // over an ordinary connection
+
+	// start opens a replication connection, and verify an ordinary one.
+	for _, invalid := range []endpoint{wrongHost, wrongCA} {
+		configure(invalid, valid)
+		expectRefusal(t, o.start().Program, 3, "certificate", "sslrootcert")
+		expectRefusal(t, o.run("verify"), 3, "certificate", "sslrootcert")
+
+		configure(valid, invalid)
+		expectRefusal(t, o.start().Program, 3, "certificate", "--nats-ca")
+		expectRefusal(t, o.run("verify"), 3, "certificate", "--nats-ca")
 	}
-	connect(right, "ca.pem", right, "ca.pem")
+
+	configure(valid, valid)
 	f := o.startStreaming()
 	o.insert("before", 5)
 	o.expectAll()
 
-	ca := certify()
+	// After a rotation, the forwarder cannot reconnect until its CA file is updated.
+	newCA := installCertificate(t, cluster)
 	cluster.Reload(t)
 	server.Kill()
 	server.Start()
 	o.exec("SELECT pg_terminate_backend(" + o.holder() + ")")
 	f.waitRed()
-	write(t, file("ca.pem"), ca)
+
+	write(t, caFile, newCA)
 	o.insert("after", 5)
 	o.expectAll()
 	f.waitReady()
 }
 
-// Passwords with all the characters at which a parser may cut them.
+// These passwords contain the delimiters at which a URL parser might split them.
 const (
 	pgSecret    = "Quokka@Marzipan#Zeppelin%Xylophone"
 	natsSecret  = "Wombat@Nougat#Airship%Glockenspiel"
 	wrongSecret = "Numbat@Praline#Gyroplane%Vibraphone"
 )
 
-// expectNoSecret checks that a text holds no part of any password.
+// expectNoSecret checks that text contains no part of any password.
 func expectNoSecret(tb testing.TB, where, text string) {
 	tb.Helper()
-	for _, part := range strings.FieldsFunc(pgSecret+"@"+natsSecret+"@"+wrongSecret,
-		func(r rune) bool { return strings.ContainsRune("@#%", r) }) {
-		if i := strings.Index(strings.ToLower(text), strings.ToLower(part)); i >= 0 {
-			tb.Errorf("%s holds %q: ...%s", where, part, text[max(0, i-80):min(len(text), i+80)])
+
+	isDelimiter := func(r rune) bool { return strings.ContainsRune("@#%", r) }
+
+	for _, secret := range []string{pgSecret, natsSecret, wrongSecret} {
+		for _, part := range strings.FieldsFunc(secret, isDelimiter) {
+			if i := strings.Index(strings.ToLower(text), strings.ToLower(part)); i >= 0 {
+				excerpt := text[max(0, i-80):min(len(text), i+80)]
+				tb.Errorf("%s contains %q: ...%s", where, part, excerpt)
+			}
 		}
 	}
 }
 
 func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	t.Parallel()
+
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
 	server := testenv.NATS(t, natsUsers(fmt.Sprintf("{user: fwd, password: %q}", natsSecret)))
 	o := newOutboxOn(t, cluster, testenv.WithUser(t, server.URL(), "admin", "admin"))
 	o.exec("CREATE ROLE fwd LOGIN SUPERUSER PASSWORD '" + pgSecret + "'")
+
+	// Require password authentication for this role.
 	hba := filepath.Join(cluster.DataDir(), "pg_hba.conf")
 	rules, err := os.ReadFile(hba)
 	if err != nil {
@@ -115,24 +151,31 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	}
 	write(t, hba, append([]byte("host all fwd all scram-sha-256\n"), rules...))
 	cluster.Reload(t)
-	database, nats := testenv.WithUser(t, o.databaseURL, "fwd", pgSecret), testenv.WithUser(t, server.URL(), "fwd", natsSecret)
-	address := strings.Split(testenv.AddressOf(t, database), ":")
-	keywords := fmt.Sprintf("host=%s port=%s user=fwd dbname=%s password='%s' ", address[0], address[1], testenv.DatabaseName(t, database),
-		pgSecret)
 
-	o.forwarderDatabaseURL, o.forwarderNATSURL = database, nats
+	database := testenv.WithUser(t, o.databaseURL, "fwd", pgSecret)
+	nats := testenv.WithUser(t, server.URL(), "fwd", natsSecret)
+	o.forwarderDatabaseURL = database
+	o.forwarderNATSURL = nats
+
 	f := o.startStreaming("--log-level", "debug")
 	o.insert("a", 3)
 	o.expectAll()
+
 	for _, path := range []string{"/", "/status", "/metrics", "/readyz"} {
 		_, body := f.get(path)
 		expectNoSecret(t, path, body)
 	}
-	f.Signal(syscall.SIGQUIT) // as a panic does, it prints all goroutines
+
+	// SIGQUIT dumps the goroutine stacks, as a crash would.
+	f.Signal(syscall.SIGQUIT)
 	f.WaitExit(2, testenv.Deadline)
 	expectNoSecret(t, "log", f.Stdout()+f.Stderr())
 
-	for _, c := range []struct {
+	host, port, _ := strings.Cut(testenv.AddressOf(t, database), ":")
+	dbname := testenv.DatabaseName(t, database)
+	keywords := fmt.Sprintf("host=%s port=%s user=fwd dbname=%s password='%s' ", host, port, dbname, pgSecret)
+
+	failures := []struct {
 		name, database, nats string
 		code                 int
 	}{
@@ -140,13 +183,17 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 		{"wrong NATS password", database, testenv.WithUser(t, nats, "fwd", wrongSecret), 3},
 		{"PostgreSQL password not encoded", "postgres://fwd:" + pgSecret + "@127.0.0.1/x", nats, 2},
 		{"NATS password not encoded", database, "nats://fwd:" + natsSecret + "@127.0.0.1", 2},
-		{"bad PostgreSQL port", strings.Replace(database, ":"+address[1], ":54x2", 1), nats, 2},
+		{"bad PostgreSQL port", strings.Replace(database, ":"+port, ":54x2", 1), nats, 2},
 		{"bad NATS port", database, strings.Replace(nats, testenv.AddressOf(t, nats), "127.0.0.1:42x2", 1), 2},
 		{"bad sslmode in keywords", keywords + "sslmode=perhaps", nats, 2},
 		{"bad keywords", keywords + "connect_timeout='", nats, 2},
-		{"wrong database", strings.Replace(database, "/"+testenv.DatabaseName(t, database), "/nowhere", 1), nats, 3},
-	} {
-		o.forwarderDatabaseURL, o.forwarderNATSURL = c.database, c.nats
+		{"wrong database", strings.Replace(database, "/"+dbname, "/nowhere", 1), nats, 3},
+	}
+
+	for _, c := range failures {
+		o.forwarderDatabaseURL = c.database
+		o.forwarderNATSURL = c.nats
+
 		p := o.start("--log-level", "debug")
 		if code := p.Wait(testenv.Deadline); code != c.code || !strings.Contains(p.Stderr(), "hint") {
 			t.Errorf("%s: exit code %d, want %d and a hint: %s", c.name, code, c.code, p.Stderr())
@@ -155,39 +202,52 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	}
 }
 
-// PgBouncer before 1.23 refuses the startup parameter by which a replication connection begins.
-func TestPoolerWithoutReplicationIsRefused(t *testing.T) {
+// PgBouncer before 1.23 rejects the startup parameter that requests a replication connection.
+func TestPoolerWithoutReplicationIsRejected(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
+
 	listener, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = listener.Close() })
-	go func() {
-		for {
-			client, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			backend := pgproto3.NewBackend(client, client)
-			if _, err = backend.ReceiveStartupMessage(); err == nil {
-				backend.Send(&pgproto3.ErrorResponse{Severity: "FATAL", Code: "08P01", Message: "unsupported startup parameter: replication"})
-				_ = backend.Flush() // the client reads it or does not
-			}
-			_ = client.Close()
-		}
-	}()
+	go rejectReplicationClients(listener)
+
 	o.forwarderDatabaseURL = testenv.WithAddress(t, o.databaseURL, listener.Addr().String())
 	expectRefusal(t, o.start().Program, 3, "08P01", ".")
 }
 
-// The role that setup --dry-run prints may do all that the forwarder needs.
-func TestPrintedRoleIsEnough(t *testing.T) {
+// rejectReplicationClients imitates an old PgBouncer until the listener is closed.
+func rejectReplicationClients(listener net.Listener) {
+	for {
+		client, err := listener.Accept()
+		if err != nil {
+			return
+		}
+
+		backend := pgproto3.NewBackend(client, client)
+		if _, err := backend.ReceiveStartupMessage(); err == nil {
+			backend.Send(&pgproto3.ErrorResponse{
+				Severity: "FATAL",
+				Code:     "08P01",
+				Message:  "unsupported startup parameter: replication",
+			})
+			_ = backend.Flush() // The client may have disconnected.
+		}
+		_ = client.Close()
+	}
+}
+
+// The role that setup --dry-run prints has every privilege that the forwarder needs.
+func TestPrintedRoleHasSufficientPrivileges(t *testing.T) {
 	t.Parallel()
+
 	o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
 	p := o.run("setup", "--dry-run")
 	p.WaitExit(0, testenv.Deadline)
+
 	for line := range strings.Lines(p.Stdout()) {
 		if strings.HasPrefix(line, "CREATE ROLE") || strings.HasPrefix(line, "GRANT") {
 			o.exec(line)
@@ -195,12 +255,46 @@ func TestPrintedRoleIsEnough(t *testing.T) {
 	}
 	o.exec("ALTER ROLE outbox_cdc PASSWORD 'pw'")
 	o.forwarderDatabaseURL = testenv.WithUser(t, o.databaseURL, "outbox_cdc", "pw")
+
 	f := o.startStreaming()
-	first, bad := o.insertEvent("a", "1"), o.insertEvent("a", "2", "elsewhere")
-	o.expectLetters(bad)
+	first := o.insertEvent("a", "1")
+	poison := o.insertEvent("a", "2", "elsewhere")
+	o.expectLetters(poison)
 	o.expectStored(first)
+
 	o.run("replay", "--event-id", first).WaitExit(0, testenv.Deadline)
 	o.waitStored(2)
 	o.run("verify").WaitExit(0, testenv.Deadline)
 	f.waitReady()
+}
+
+func TestRowLevelSecurityNeverHidesRowsSilently(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	role := testenv.UniqueName("forwarder")
+	o.exec(
+		"CREATE ROLE "+role+" LOGIN REPLICATION PASSWORD 'x'",
+		"GRANT ALL ON ALL TABLES IN SCHEMA public TO "+role,
+		"ALTER TABLE outbox ENABLE ROW LEVEL SECURITY",
+	)
+	t.Cleanup(func() {
+		// The test's context is already canceled during cleanup.
+		for _, sql := range []string{"DROP OWNED BY " + role, "DROP ROLE " + role} {
+			if _, err := testenv.TryQuery(context.Background(), o.databaseURL, sql); err != nil {
+				t.Error(err)
+			}
+		}
+	})
+
+	o.insert("a", 1)
+	o.forwarderDatabaseURL = testenv.WithUser(t, o.databaseURL, role, "x")
+
+	for _, args := range [][]string{{"replay", "--since", "1h"}, {"verify"}, {"recover"}} {
+		p := o.run(args...)
+		p.WaitExit(3, testenv.Deadline)
+		if !strings.Contains(p.Stderr(), "row-level security") {
+			t.Errorf("%v does not report the cause: %s", args, p.Stderr())
+		}
+	}
 }

@@ -9,108 +9,138 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-func TestSignalConfirmsWhatIsAcknowledgedAndEndsWith0(t *testing.T) {
+func TestGracefulShutdownConfirmsAcknowledgedEvents(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
+
 	for _, signal := range []syscall.Signal{syscall.SIGTERM, syscall.SIGINT} {
 		f := o.startStreaming()
 		o.insertTx(signal.String(), 500)
 		o.waitStored(len(o.rows()))
+
 		f.Signal(signal)
 		f.waitState("draining")
 		f.waitState("stopped")
 		f.WaitExit(0, testenv.Deadline)
+
 		messages := o.ours()
-		if last, at := position(t, messages[len(messages)-1]).CommitLSN, o.confirmed(); at <= last {
-			t.Errorf("the slot stands at %s, the last stored event was committed at %s", at, last)
+		commitLSN := position(t, messages[len(messages)-1]).CommitLSN
+		if confirmedLSN := o.confirmed(); confirmedLSN <= commitLSN {
+			t.Errorf("the slot is at %s, want it past the last stored event at %s", confirmedLSN, commitLSN)
 		}
 	}
+
 	o.expectAll()
 }
 
-func TestDrainingEndsInTimeOrBySecondSignal(t *testing.T) {
+func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
 	t.Parallel()
-	for timeout, code := range map[string]int{"1s": 0, "10m": 130} {
-		t.Run(timeout, func(t *testing.T) {
+
+	cases := map[string]struct {
+		timeout      string
+		secondSignal bool
+		exitCode     int
+	}{
+		"timeout":       {timeout: "1s", exitCode: 0},
+		"second signal": {timeout: "10m", secondSignal: true, exitCode: 130},
+	}
+
+	for name, c := range cases {
+		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			o := newOutbox(t, testenv.SharedNATS(t))
 			_, nats := o.behindProxies()
-			f := o.startStreaming("--shutdown-timeout", timeout, "--ack-timeout", "9s")
+			f := o.startStreaming("--shutdown-timeout", c.timeout, "--ack-timeout", "9s")
 			o.insert("before", 5)
 			o.expectAll()
 			o.waitConfirmed()
+
 			nats.Hold()
-			o.insert("unanswered", 5)
+			o.insert("unacknowledged", 5)
 			f.waitMetric("outbox_cdc_in_flight_events", 1, 5)
+
 			f.Signal(syscall.SIGTERM)
 			f.waitState("draining")
-			if code == 130 {
+			if c.secondSignal {
 				o.waitStatuses(1)
 				f.Signal(syscall.SIGTERM)
 			}
-			f.WaitExit(code, testenv.Deadline)
-			at := o.confirmed()
+			f.WaitExit(c.exitCode, testenv.Deadline)
+			confirmedLSN := o.confirmed()
+
 			o.direct()
 			o.startStreaming()
 			o.expectAll()
-			if commit := position(t, o.ours()[5]).CommitLSN; at > commit {
-				t.Errorf("the slot stood at %s, behind the event of %s that was not acknowledged", at, commit)
+			if commitLSN := position(t, o.ours()[5]).CommitLSN; confirmedLSN > commitLSN {
+				t.Errorf("the slot was at %s, past the unacknowledged event at %s", confirmedLSN, commitLSN)
 			}
 		})
 	}
 }
 
-func TestSignalEndsAForwarderThatStillConnects(t *testing.T) {
+func TestSignalStopsAConnectingForwarder(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	postgres, nats := o.behindProxies()
-	for name, fail := range map[string]func(){
-		"PostgreSQL refuses": postgres.Cut, "NATS refuses": nats.Cut,
-		"PostgreSQL is silent": func() { postgres.Hold() }, "NATS is silent": func() { nats.Hold() },
-	} {
-		fail()
+	outages := map[string]func(){
+		"PostgreSQL is down":         postgres.Cut,
+		"NATS is down":               nats.Cut,
+		"PostgreSQL is unresponsive": func() { postgres.Hold() },
+		"NATS is unresponsive":       func() { nats.Hold() },
+	}
+
+	for name, beginOutage := range outages {
+		beginOutage()
 		f := o.start()
 		f.waitState("connecting")
 		f.waitRed()
-		began := time.Now()
+
+		start := time.Now()
 		f.stop()
-		if took := time.Since(began); took > 10*time.Second {
-			t.Errorf("%s: it took %s to end", name, took)
+		if elapsed := time.Since(start); elapsed > 10*time.Second {
+			t.Errorf("%s: the forwarder took %s to exit", name, elapsed)
 		}
+
 		postgres.Heal()
 		nats.Heal()
 	}
 }
 
-// While NATS is away too: see the faults.
-func TestPostgresShutsDownAtOnce(t *testing.T) {
+// The fault tests cover a shutdown while NATS is unreachable.
+func TestForwarderDoesNotDelayPostgresShutdown(t *testing.T) {
 	t.Parallel()
+
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
 	o := newOutboxOn(t, cluster, testenv.SharedNATS(t))
 	f := o.startStreaming("--max-in-flight", "64", "--max-in-flight-bytes", "256KiB")
-	restart := func(when string) {
+
+	restart := func(situation string) {
 		t.Helper()
-		began := time.Now()
-		if err := cluster.Stop(testenv.Context(t, testenv.Deadline), devstack.StopFast); err != nil {
-			t.Fatal(err)
+
+		start := time.Now()
+		stopServer(t, cluster, devstack.StopFast)
+		if elapsed := time.Since(start); elapsed > 8*time.Second {
+			t.Errorf("%s: the server took %s to stop", situation, elapsed)
 		}
-		if took := time.Since(began); took > 8*time.Second {
-			t.Errorf("%s: the server needed %s to stop", when, took)
-		}
-		if err := cluster.Start(testenv.Context(t, testenv.Deadline)); err != nil {
-			t.Fatal(err)
-		}
+
+		startServer(t, cluster)
 	}
+
 	o.insert("before", 5)
 	o.expectAll()
 	restart("idle")
 	f.waitState("retrying")
 	f.waitState("streaming")
+
+	// The backlog exceeds the socket buffers, so the walsender blocks.
 	o.updateStream(full(10))
-	o.exec(`INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
-		SELECT 'order', 'backlog', i, 'placed', to_jsonb(repeat('x', 2000)) FROM generate_series(1, 5000) i`) // more than the network holds
+	o.insertPaddedTx("backlog", 5000, 2000)
 	f.waitRed()
 	restart("full stream")
+
 	o.updateStream(full(-1))
 	o.expectAll()
 	o.waitConfirmed()

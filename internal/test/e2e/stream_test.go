@@ -14,48 +14,46 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// natsUsers is the server's configuration of an administrator and more users.
+// natsUsers returns a server configuration with an admin user and the given users.
 func natsUsers(more ...string) string {
 	return "authorization { users: [ {user: admin, password: admin}, " + strings.Join(more, ", ") + " ] }"
 }
 
 func TestFullStreamStaysInOrder(t *testing.T) {
 	t.Parallel()
+
+	const capacity = 10
+
 	for _, batches := range []bool{true, false} {
 		t.Run(fmt.Sprintf("fast batches %t", batches), func(t *testing.T) {
 			t.Parallel()
+
 			o := newOutbox(t, testenv.SharedNATS(t))
 			o.remakeStream(func(cfg *jetstream.StreamConfig) {
-				full(10)(cfg)
+				full(capacity)(cfg)
 				cfg.AllowBatchPublish = cfg.AllowBatchPublish && batches
 			})
 			o.insert("a", 30)
 			o.insertTx("b", 30)
+			want := o.rows()
+
 			f := o.start()
-			o.waitStored(10)
+			o.waitStored(capacity)
 			f.waitRed()
-			js := testenv.JetStream(t, o.natsURL)
-			stream, err := js.Stream(testenv.Context(t, testenv.Deadline), o.stream)
-			if err != nil {
-				t.Fatal(err)
-			}
+
+			// Each round waits for the stream to fill up, then removes a varying number of messages.
+			stream := o.openStream()
 			var got []string
-			for want := o.rows(); len(got) < len(want); { // one to seven places get free at once
-				o.waitStored(min(10, len(want)-len(got)))
-				for range min(len(got)%7+1, len(want)-len(got)) {
-					ctx := testenv.Context(t, testenv.Deadline)
-					next := uint64(len(got)) + 1
-					m, err := stream.GetMsg(ctx, next)
-					if err == nil {
-						err = stream.DeleteMsg(ctx, next)
-					}
-					if err != nil {
-						t.Fatalf("message %d: %v", next, err)
-					}
-					got = append(got, m.Header.Get(nats.MsgIdHdr))
+			for len(got) < len(want) {
+				remaining := len(want) - len(got)
+				o.waitStored(min(capacity, remaining))
+
+				for range min(len(got)%7+1, remaining) {
+					got = append(got, takeMessage(t, stream, uint64(len(got))+1))
 				}
 			}
-			if want := o.rows(); !slices.Equal(got, want) {
+
+			if !slices.Equal(got, want) {
 				t.Fatalf("stored %s, want %s", summary(got), summary(want))
 			}
 			o.waitConfirmed()
@@ -64,48 +62,77 @@ func TestFullStreamStaysInOrder(t *testing.T) {
 	}
 }
 
-// answer lets somebody else answer on a subject; nil stays silent. It returns how many messages came.
-func (o *outbox) answer(subject string, reply func(n int64) []byte) (sub *nats.Subscription, heard *atomic.Int64) {
+// takeMessage deletes a message from the stream and returns its message ID.
+func takeMessage(t *testing.T, stream jetstream.Stream, sequence uint64) string {
+	t.Helper()
+
+	ctx := testenv.Context(t, testenv.Deadline)
+	m, err := stream.GetMsg(ctx, sequence)
+	if err != nil {
+		t.Fatalf("get message %d: %v", sequence, err)
+	}
+	if err := stream.DeleteMsg(ctx, sequence); err != nil {
+		t.Fatalf("delete message %d: %v", sequence, err)
+	}
+
+	return m.Header.Get(nats.MsgIdHdr)
+}
+
+// answer subscribes to subject and responds to the nth message with reply(n), unless that is nil.
+// It returns the subscription and a counter of received messages.
+func (o *outbox) answer(subject string, reply func(n int64) []byte) (*nats.Subscription, *atomic.Int64) {
 	o.tb.Helper()
-	nc, heard := testenv.ConnectNATS(o.tb, o.natsURL), new(atomic.Int64)
+
+	nc := testenv.ConnectNATS(o.tb, o.natsURL)
+	received := new(atomic.Int64)
+
 	sub, err := nc.Subscribe(subject, func(m *nats.Msg) {
-		if data := reply(heard.Add(1)); data != nil && m.Reply != "" {
-			_ = m.Respond(data) // a connection that is gone shows in the test itself
+		data := reply(received.Add(1))
+		if data != nil && m.Reply != "" {
+			_ = m.Respond(data) // The connection may already be closed when the test finishes.
 		}
 	})
-	if err == nil {
-		err = nc.Flush()
-	}
 	if err != nil {
 		o.tb.Fatal(err)
 	}
-	return sub, heard
+	if err := nc.Flush(); err != nil {
+		o.tb.Fatal(err)
+	}
+
+	return sub, received
 }
 
-func TestOnlyTheAnswerOfTheStreamCounts(t *testing.T) {
+func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
 	t.Parallel()
-	for _, answer := range []string{"", "ok", `{"stream":"X","seq":7}`} {
-		t.Run("answer "+answer, func(t *testing.T) {
+
+	replies := map[string][]byte{
+		"no reply":                nil,
+		"plain text":              []byte("ok"),
+		"ack from another stream": []byte(`{"stream":"X","seq":7}`),
+	}
+
+	for name, reply := range replies {
+		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+
 			o := newOutbox(t, testenv.SharedNATS(t))
 			f := o.startStreaming("--ack-timeout", "1s", "--recover")
 			o.insert("before", 5)
 			o.expectAll()
 			o.waitConfirmed()
-			o.answer(o.stream+".>", func(int64) []byte {
-				if answer == "" {
-					return nil
-				}
-				return []byte(answer)
-			})
+
+			// Once the stream is deleted, only this subscriber receives the events.
+			o.answer(o.stream+".>", func(int64) []byte { return reply })
 			js := testenv.JetStream(t, o.natsURL)
 			cfg := o.streamConfig(js)
 			testenv.DeleteStream(t, js, o.stream)
+
 			o.insertTx("during", 20)
 			f.waitRed()
 			if n := f.metric("outbox_cdc_events_published_total"); n != 5 {
 				t.Errorf("%v events count as published, want 5", n)
 			}
+
 			if _, err := js.CreateStream(testenv.Context(t, testenv.Deadline), cfg); err != nil {
 				t.Fatal(err)
 			}
@@ -116,67 +143,89 @@ func TestOnlyTheAnswerOfTheStreamCounts(t *testing.T) {
 	}
 }
 
-// Around a change of leader the stream refuses messages for a while. The server leads the events past
-// the stream to the test, which answers so.
-func TestRefusalsThatPassAreWaitedOut(t *testing.T) {
+// A stream briefly rejects messages during a leader election. To simulate that, a subject mapping
+// diverts the events to a subscriber that replies with the same errors.
+func TestTransientRejectionsAreRetried(t *testing.T) {
 	t.Parallel()
+
+	const rejection = `{"error":{"code":503,"err_code":%d,"description":"simulated"},"stream":%q,"seq":0}`
+	codes := []int{
+		10158, // duplicate message ID is in process
+		10167, // too many requests
+		10008, // no leader
+	}
+
 	server := testenv.NATS(t)
 	o := newOutbox(t, server.URL())
 	f := o.startStreaming("--ack-timeout", "1s")
 	o.insert("before", 5)
 	o.expectAll()
-	lead := func(to string) { server.Reload(fmt.Sprintf("mappings = { %q: %q }", o.stream+".>", to)) }
-	lead("gate.>")
-	codes := []int{10158, 10167, 10008} // id in process, too many requests, no leader
-	sub, heard := o.answer("gate.>", func(n int64) []byte {
-		return fmt.Appendf(nil, `{"error":{"code":503,"err_code":%d,"description":"played"},"stream":%q,"seq":0}`, codes[n%3], o.stream)
+
+	routeTo := func(subject string) {
+		server.Reload(fmt.Sprintf("mappings = { %q: %q }", o.stream+".>", subject))
+	}
+	routeTo("gate.>")
+	sub, received := o.answer("gate.>", func(n int64) []byte {
+		return fmt.Appendf(nil, rejection, codes[n%3], o.stream)
 	})
-	o.insert("refused", 5)
+
+	o.insert("rejected", 5)
 	testenv.Eventually(t, testenv.Deadline, func() error {
-		if heard.Load() < 6 {
-			return errors.New("the test has not refused each code yet")
+		if received.Load() < 6 {
+			return errors.New("not every error code has been sent twice")
 		}
 		return nil
 	})
-	if err := sub.Unsubscribe(); err != nil { // now nobody answers at all
+
+	// From here on there are no responders at all.
+	if err := sub.Unsubscribe(); err != nil {
 		t.Fatal(err)
 	}
 	f.waitRed()
-	if n := heard.Load(); n > 500 {
+	if n := received.Load(); n > 500 {
 		t.Errorf("%d messages were sent for 5 events", n)
 	}
-	lead(o.stream + ".>")
+
+	routeTo(o.stream + ".>")
 	o.insert("after", 5)
 	o.expectAll()
 	f.waitReady()
 	f.expectFewLines()
 }
 
-func TestLostNATSPasswordOrPermissionIsWaitedOut(t *testing.T) {
+func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 	t.Parallel()
-	const right = "{user: fwd, password: right}"
-	for name, wrong := range map[string]string{
-		"password":   "{user: fwd, password: other}",
-		"publish":    `{user: fwd, password: right, permissions: {publish: {deny: ["STREAM.>"]}}}`,
-		"the inbox":  `{user: fwd, password: right, permissions: {subscribe: {deny: ["_INBOX.>"]}}}`,
-		"the stream": `{user: fwd, password: right, permissions: {publish: {deny: ["$JS.API.>"]}}}`,
-	} {
+
+	const validUser = "{user: fwd, password: right}"
+	revokedUsers := map[string]string{
+		"password":      "{user: fwd, password: other}",
+		"publish":       `{user: fwd, password: right, permissions: {publish: {deny: ["STREAM.>"]}}}`,
+		"reply inbox":   `{user: fwd, password: right, permissions: {subscribe: {deny: ["_INBOX.>"]}}}`,
+		"JetStream API": `{user: fwd, password: right, permissions: {publish: {deny: ["$JS.API.>"]}}}`,
+	}
+
+	for name, revokedUser := range revokedUsers {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			server := testenv.NATS(t, natsUsers(right))
+
+			server := testenv.NATS(t, natsUsers(validUser))
 			o := newOutbox(t, testenv.WithUser(t, server.URL(), "admin", "admin"))
 			o.updateStream(shortWindow)
 			o.forwarderNATSURL = testenv.WithUser(t, server.URL(), "fwd", "right")
 			f := o.startStreaming("--ack-timeout", "1s")
 			o.insert("before", 5)
 			o.expectAll()
-			server.Reload(natsUsers(strings.ReplaceAll(wrong, "STREAM", o.stream)))
+
+			server.Reload(natsUsers(strings.ReplaceAll(revokedUser, "STREAM", o.stream)))
 			server.Kill()
 			server.Start()
+
+			// The running forwarder waits, whereas a new one exits.
 			o.insert("during", 20)
 			f.waitRed()
 			expectRefusal(t, o.start("--ack-timeout", "1s").Program, 3, ".", ".")
-			server.Reload(natsUsers(right))
+
+			server.Reload(natsUsers(validUser))
 			o.insert("after", 5)
 			o.expectAll()
 			f.waitReady()
@@ -187,21 +236,34 @@ func TestLostNATSPasswordOrPermissionIsWaitedOut(t *testing.T) {
 
 func TestTwoOutboxesInOneStreamDoNotCollide(t *testing.T) {
 	t.Parallel()
-	numbered := withTable(`CREATE TABLE outbox(event_id bigserial, aggregate_type text, aggregate_id text, aggregate_version bigint, event_type text, payload jsonb)`)
-	first := newOutbox(t, testenv.SharedNATS(t), numbered)
-	second := newOutbox(t, testenv.SharedNATS(t), numbered)
-	second.stream, second.flags = first.stream, []string{"--subject", first.stream + ".second.{event_type}"}
+
+	const createTable = `
+		CREATE TABLE outbox (
+			event_id          bigserial,
+			aggregate_type    text,
+			aggregate_id      text,
+			aggregate_version bigint,
+			event_type        text,
+			payload           jsonb
+		)`
+
+	first := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
+	second := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
+	second.stream = first.stream
+	second.flags = []string{"--subject", first.stream + ".second.{event_type}"}
+
+	// Both outboxes use the event IDs 1 to 100.
 	for _, o := range []*outbox{first, second} {
 		o.startStreaming()
-		o.insertTx("a", 100) // the ids 1 to 100 in both
+		o.insertTx("a", 100)
 	}
 	first.waitStored(200)
-	for _, o := range []*outbox{first, second} {
-		o.waitConfirmed()
-	}
+	first.waitConfirmed()
+	second.waitConfirmed()
+
 	ids := testenv.MessageIDs(first.stored())
-	for i := 1; i <= 100; i++ {
-		for _, o := range []*outbox{first, second} {
+	for _, o := range []*outbox{first, second} {
+		for i := 1; i <= 100; i++ {
 			if id := fmt.Sprintf("%s/%d", o.slot, i); !slices.Contains(ids, id) {
 				t.Errorf("event %s is missing", id)
 			}
@@ -209,58 +271,74 @@ func TestTwoOutboxesInOneStreamDoNotCollide(t *testing.T) {
 	}
 }
 
-// The newest message of ours is looked for behind those of others.
-func TestStoredEventsAreFoundBehindForeignOnes(t *testing.T) {
+// After a restart, the forwarder must find its last message however many others were stored later.
+func TestForeignMessagesDoNotHideStoredEvents(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.updateStream(shortWindow)
-	foreign := func(n int) {
-		t.Helper()
-		js := testenv.JetStream(t, o.natsURL)
-		for range n {
+	js := testenv.JetStream(t, o.natsURL)
+
+	for _, foreignMessages := range []int{1, 300, 3000} {
+		o.storeUnconfirmed(3, func() { o.insert(testenv.UniqueName("x"), 3) })
+
+		for range foreignMessages {
 			if _, err := js.PublishAsync(o.stream+".foreign.x", nil); err != nil {
 				t.Fatal(err)
 			}
 		}
 		<-js.PublishAsyncComplete()
-	}
-	for _, n := range []int{1, 300, 3000} {
-		o.storeUnconfirmed(3, func() { o.insert(testenv.UniqueName("x"), 3) })
-		foreign(n)
+
 		f := o.startStreaming()
 		o.insert(testenv.UniqueName("after"), 1)
 		o.waitConfirmed()
 		f.Kill()
 	}
+
 	o.expectAll()
 }
 
-func TestSourceOfAnotherSystemMustBeAdopted(t *testing.T) {
+func TestNewClusterMustBeAcceptedExplicitly(t *testing.T) {
 	t.Parallel()
+
 	for _, shared := range []bool{false, true} {
 		t.Run(fmt.Sprintf("shared %t", shared), func(t *testing.T) {
 			t.Parallel()
+
 			o := newOutbox(t, testenv.SharedNATS(t))
-			js, ctx := testenv.JetStream(t, o.natsURL), testenv.Context(t, testenv.Deadline)
-			msg := &nats.Msg{Subject: o.stream + ".order.placed", Header: nats.Header{
-				"Outbox-Source": {"42/" + o.slot}, "Outbox-Event-Id": {"old"}, "Outbox-Position": {"1:0/AA:0"},
-			}}
-			if _, err := js.PublishMsg(ctx, msg); err != nil {
+			js := testenv.JetStream(t, o.natsURL)
+			ctx := testenv.Context(t, testenv.Deadline)
+
+			fromOldCluster := &nats.Msg{
+				Subject: o.stream + ".order.placed",
+				Header: nats.Header{
+					"Outbox-Source":   {"42/" + o.slot},
+					"Outbox-Event-Id": {"old"},
+					"Outbox-Position": {"1:0/AA:0"},
+				},
+			}
+			if _, err := js.PublishMsg(ctx, fromOldCluster); err != nil {
 				t.Fatal(err)
 			}
-			if shared { // another service has written last
+
+			// In a shared stream, the last message may be another publisher's.
+			if shared {
 				if _, err := js.Publish(ctx, o.stream+".foreign.x", nil); err != nil {
 					t.Fatal(err)
 				}
 			}
+
 			o.insert("a", 3)
 			o.start().expectFailed("42", "--accept-new-cluster")
+
 			f := o.startStreaming("--accept-new-cluster")
 			o.waitConfirmed()
 			f.Kill()
-			o.startStreaming() // its own messages are the newest now
+
+			// The newest messages now come from this cluster, so the flag is no longer needed.
+			o.startStreaming()
 			if ids := testenv.MessageIDs(o.ours()); !slices.Equal(ids[1:], o.rows()) {
-				t.Errorf("the stream holds %q", ids)
+				t.Errorf("the stream contains %q", ids)
 			}
 		})
 	}

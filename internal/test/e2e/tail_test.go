@@ -10,13 +10,16 @@ import (
 
 func TestTailPrintsEventsAsTheyCommit(t *testing.T) {
 	t.Parallel()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
-	before := o.value("SELECT confirmed_flush_lsn::text FROM pg_replication_slots WHERE slot_name = $1", o.slot)
+	lsnBefore := o.confirmed()
+
 	tail := o.run("tail", "--limit", "2")
 	tail.WaitLine("waiting for events", testenv.Deadline)
 	id := o.insertEvent("a", `{"n": 1}`)
 	o.insertEvent("a", `{"n": 2}`)
 	tail.WaitExit(0, testenv.Deadline)
+
 	var first struct {
 		Subject string            `json:"subject"`
 		Headers map[string]string `json:"headers"`
@@ -24,11 +27,19 @@ func TestTailPrintsEventsAsTheyCommit(t *testing.T) {
 			Payload struct{ N int } `json:"payload"`
 		} `json:"body"`
 	}
-	if err := json.Unmarshal([]byte(strings.Split(tail.Stdout(), "\n")[0]), &first); err != nil {
+	firstLine, _, _ := strings.Cut(tail.Stdout(), "\n")
+	if err := json.Unmarshal([]byte(firstLine), &first); err != nil {
 		t.Fatal(err)
 	}
-	if first.Subject != o.stream+".order.placed" || first.Headers["Nats-Msg-Id"] != id || first.Body.Payload.N != 1 {
-		t.Errorf("%+v", first)
+
+	if want := o.stream + ".order.placed"; first.Subject != want {
+		t.Errorf("subject %s, want %s", first.Subject, want)
 	}
-	o.expectValue(before, "SELECT confirmed_flush_lsn::text FROM pg_replication_slots WHERE slot_name = '"+o.slot+"'")
+	if first.Headers["Nats-Msg-Id"] != id || first.Body.Payload.N != 1 {
+		t.Errorf("tail printed %s, want event %s with n = 1", firstLine, id)
+	}
+
+	if lsnAfter := o.confirmed(); lsnAfter != lsnBefore {
+		t.Errorf("tail moved the forwarder's slot from %s to %s", lsnBefore, lsnAfter)
+	}
 }

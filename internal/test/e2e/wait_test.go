@@ -19,3 +19,12 @@ func TestWaitReportsAMissingOrRecreatedStream(t *testing.T) {
 	o.remakeStream(shortWindow)
 	o.run("wait", "--timeout", "3s").WaitExit(3, testenv.Deadline)
 }
+
+func TestWaitWithoutAForwarderExitsWith1(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.insert("a", 1)
+
+	o.run("wait", "--timeout", "100ms").WaitExit(1, testenv.Deadline)
+}

@@ -1,0 +1,98 @@
+package e2e
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestIdentifiersAreNeitherFoldedNorSplit(t *testing.T) {
+	t.Parallel()
+
+	const createTables = `
+		CREATE SCHEMA billing;
+		CREATE TABLE billing.outbox (id bigserial, event_id uuid, aggregate_type text, event_type text, payload text);
+
+		CREATE SCHEMA "Billing-EU";
+		CREATE TABLE "Billing-EU"."Order.Outbox" (
+			id         bigserial,
+			"user"     uuid DEFAULT gen_random_uuid(),
+			"order"    text,
+			event_type text,
+			"Payload"  text
+		)`
+
+	o := newOutbox(t, testenv.SharedNATS(t), withTable(createTables), func(o *outbox) {
+		o.table = `"Billing-EU"."Order.Outbox"`
+		o.flags = []string{"--publication", "Billing-Pub", "--columns", "event_id=user,aggregate_type=order,payload=Payload"}
+	})
+	o.startStreaming()
+
+	o.exec(`INSERT INTO billing.outbox VALUES (1, gen_random_uuid(), 'x', 'x', 'decoy')`)
+	o.exec(`INSERT INTO "Billing-EU"."Order.Outbox" ("order", event_type, "Payload") VALUES ('a', 'placed', 'right')`)
+
+	o.expectStored(o.query(`SELECT "user"::text FROM "Billing-EU"."Order.Outbox"`)...)
+	if body := string(o.ours()[0].Data); !strings.Contains(body, `"payload":"right"`) {
+		t.Errorf("wrong payload in %s", body)
+	}
+}
+
+func TestUnqualifiedTableIsResolvedThroughSearchPath(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t), func(o *outbox) {
+		o.table = "outbox"
+		o.exec("CREATE SCHEMA tenant")
+		o.setDatabase("search_path", "tenant")
+	})
+	o.startStreaming()
+
+	o.insertEvent("a", "1")
+	o.expectStored(o.query("SELECT event_id::text FROM tenant.outbox")...)
+}
+
+func TestPartitionsAreForwardedAsOneOutbox(t *testing.T) {
+	t.Parallel()
+
+	const createTable = `
+		CREATE TABLE outbox (
+			id             bigserial,
+			day            date,
+			event_id       uuid DEFAULT gen_random_uuid(),
+			aggregate_type text,
+			aggregate_id   text,
+			event_type     text,
+			payload        jsonb
+		) PARTITION BY RANGE (day);
+
+		CREATE TABLE outbox_1 PARTITION OF outbox FOR VALUES FROM ('2026-01-01') TO ('2026-01-02')`
+	const insertOnDay = `
+		INSERT INTO outbox (day, aggregate_type, aggregate_id, event_type)
+		VALUES ($1::text::date, 'order', 'a', 'placed')
+		RETURNING event_id::text`
+
+	for _, viaRoot := range []bool{true, false} {
+		t.Run(fmt.Sprintf("via root %t", viaRoot), func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
+			o.exec(fmt.Sprintf("ALTER PUBLICATION %s SET (publish_via_partition_root = %t)", o.slot, viaRoot))
+			f := o.startStreaming()
+			first := o.value(insertOnDay, "2026-01-01")
+
+			o.exec("CREATE TABLE outbox_2 PARTITION OF outbox FOR VALUES FROM ('2026-01-02') TO ('2026-01-03')")
+			second := o.value(insertOnDay, "2026-01-02")
+			third := o.value(insertOnDay, "2026-01-01")
+			o.waitStored(3)
+
+			o.exec("ALTER TABLE outbox DETACH PARTITION outbox_1", "DROP TABLE outbox_1")
+			fourth := o.value(insertOnDay, "2026-01-02")
+
+			o.expectStored(first, second, third, fourth)
+			o.waitConfirmed()
+			f.waitReady()
+		})
+	}
+}

@@ -1,0 +1,146 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	tracepb "go.opentelemetry.io/proto/otlp/trace/v1"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestPublishedEventJoinsTheProducersTrace(t *testing.T) {
+	t.Parallel()
+
+	requests := make(chan []byte, 10)
+	collector := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		requests <- body
+	}))
+	defer collector.Close()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.env = []string{"OTEL_EXPORTER_OTLP_ENDPOINT=" + collector.URL}
+	o.query("SELECT outbox_append('order', '1', 'placed', traceparent => $1)::text", goldenTrace)
+
+	f := o.startStreaming()
+	o.expectAll()
+	f.stop()
+
+	if len(requests) != 1 {
+		t.Fatalf("the collector received %d requests, want 1", len(requests))
+	}
+	var traces tracepb.TracesData
+	if err := proto.Unmarshal(<-requests, &traces); err != nil {
+		t.Fatal(err)
+	}
+
+	span := traces.ResourceSpans[0].ScopeSpans[0].Spans[0]
+	if parent := fmt.Sprintf("00-%x-%x-01", span.TraceId, span.ParentSpanId); parent != goldenTrace {
+		t.Errorf("the span's parent is %s, want %s", parent, goldenTrace)
+	}
+	if header := o.stored()[0].Header.Get("traceparent"); header != goldenTrace {
+		t.Errorf("the traceparent header is %s, want %s", header, goldenTrace)
+	}
+}
+
+func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startStreaming()
+	o.insertTx("a", 100)
+	o.expectAll()
+	o.waitConfirmed()
+
+	f.waitMetric("outbox_cdc_slot_lag_bytes", 0, 1<<40)
+	f.waitMetric(`outbox_cdc_events_skipped_total{reason="already-stored"}`, 0, 0)
+	f.waitMetric(`outbox_cdc_events_skipped_total{reason="duplicate"}`, 0, 0)
+	f.waitMetric("outbox_cdc_publish_retries_total", 0, 0)
+	f.waitMetric("outbox_cdc_in_flight_events", 0, 0)
+	f.waitMetric("outbox_cdc_oldest_unacked_seconds", 0, 0)
+	f.waitMetric("outbox_cdc_dead_letters", 0, 0)
+	f.waitMetric(`outbox_cdc_reconnects_total{side="postgres"}`, 0, 0)
+	f.waitMetric(`outbox_cdc_reconnects_total{side="nats"}`, 0, 0)
+	f.waitMetric("outbox_cdc_events_published_total", 100, 100)
+	f.waitMetric("outbox_cdc_commit_to_ack_seconds_count", 100, 100)
+	f.waitMetric(`outbox_cdc_state{state="streaming"}`, 1, 1)
+	f.waitMetric("outbox_cdc_slot_retained_bytes", 0, 1<<40)
+	f.waitMetric("outbox_cdc_confirmed_lsn", 1, 1<<60)
+
+	endpoints := map[string]string{
+		"/livez":   "",
+		"/readyz":  "",
+		"/":        "<html",
+		"/metrics": "outbox_cdc_build_info{",
+	}
+	for path, want := range endpoints {
+		if code, body := f.get(path); code != http.StatusOK || !strings.Contains(body, want) {
+			t.Errorf("GET %s: %d %.300s", path, code, body)
+		}
+	}
+
+	// The keys are spelled out here because clients depend on them.
+	var document struct {
+		State      string `json:"state"`
+		Delivering bool   `json:"delivering"`
+		Slot       struct {
+			Name   string `json:"name"`
+			Exists bool   `json:"exists"`
+			Active bool   `json:"active"`
+		} `json:"slot"`
+		Stream struct {
+			Messages int `json:"messages"`
+		} `json:"stream"`
+		LastEvent struct {
+			EventID  string `json:"event_id"`
+			Sequence int    `json:"sequence"`
+		} `json:"last_event"`
+	}
+	_, body := f.get("/status")
+	if err := json.Unmarshal([]byte(body), &document); err != nil {
+		t.Fatal(err)
+	}
+
+	want := fmt.Sprintf("{streaming true {%s true true} {100} {%s 100}}", o.slot, o.rows()[99])
+	if got := fmt.Sprint(document); got != want {
+		t.Errorf("GET /status: %s, want %s", got, want)
+	}
+
+	addressInUse := strings.TrimPrefix(f.url, "http://")
+	expectRefusal(t, o.run("start", "--http", addressInUse), 3, "address|listen", "--http")
+}
+
+func TestDebugLogIdentifiesEventsWithoutPayload(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startStreaming("--log-level", "debug")
+	o.exec(golden)
+	line := f.waitLog("published")
+
+	m := o.ours()[0]
+	fields := map[string]any{
+		"event_id":     goldenID,
+		"aggregate_id": `A "1"`,
+		"trace_id":     "4bf92f3577b34da6a3ce929d0e0e4736",
+		"subject":      m.Subject,
+		"position":     m.Header.Get("Outbox-Position"),
+		"sequence":     float64(m.Sequence),
+	}
+	for name, want := range fields {
+		if line[name] != want {
+			t.Errorf("%s is %v, want %v", name, line[name], want)
+		}
+	}
+
+	if strings.Contains(f.Stderr(), "ngström") {
+		t.Error("the log contains the payload")
+	}
+}
