@@ -11,6 +11,6 @@ func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
 func TestDemoBooksEachOrderOnce(t *testing.T) {
 	demo := testenv.RunCommand(t, testenv.Command{Path: "./demo.sh", Env: []string{"ORDERS=50", "CHAOS=1"}})
-	demo.WaitLine("^committed 45 orders, 45 events arrived, 45 invoices booked$", 10*testenv.Deadline)
-	demo.WaitExit(0, testenv.Deadline)
+	demo.WaitLine("^committed 45 orders, 45 events arrived, 45 invoices booked$", 10*testenv.Timeout)
+	demo.WaitExit(0, testenv.Timeout)
 }

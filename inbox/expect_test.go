@@ -23,7 +23,7 @@ func (f *fixture) expect(want, sql string) {
 func (f *fixture) eventually(want, sql string) {
 	f.tb.Helper()
 
-	testenv.Eventually(f.tb, testenv.Deadline, func() error {
+	testenv.Eventually(f.tb, testenv.Timeout, func() error {
 		values, err := testenv.TryQuery(f.tb.Context(), f.databaseURL, sql)
 		if err != nil {
 			return err
@@ -40,7 +40,7 @@ func (f *fixture) eventually(want, sql string) {
 func (f *fixture) expectAcked() {
 	f.tb.Helper()
 
-	testenv.Eventually(f.tb, 2*testenv.Deadline, func() error {
+	testenv.Eventually(f.tb, 2*testenv.Timeout, func() error {
 		ctx, cancel := context.WithTimeout(f.tb.Context(), 5*time.Second)
 		defer cancel()
 

@@ -69,7 +69,7 @@ func TestNATSOutageLosesNothing(t *testing.T) {
 	r.waitLogged("messages cannot be fetched")
 
 	server.Start()
-	testenv.Eventually(t, testenv.Deadline, func() error {
+	testenv.Eventually(t, testenv.Timeout, func() error {
 		_, err := f.js.Stream(t.Context(), f.stream)
 		return err
 	})

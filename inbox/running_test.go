@@ -139,7 +139,7 @@ func (r *runningConsumer) wait() error {
 	select {
 	case err := <-r.done:
 		return err
-	case <-time.After(testenv.Deadline):
+	case <-time.After(testenv.Timeout):
 		return errors.New("Run has not returned")
 	}
 }

@@ -60,7 +60,7 @@ func TestMetricsCountResultsPerConsumer(t *testing.T) {
 		"other":   {"handled": 5, "duplicate": 1, "failed": 0, "dead": 0, "stale": 0, "held": 0, "unresolved": 0},
 	}
 	for consumer, want := range wantByConsumer {
-		testenv.Eventually(t, testenv.Deadline, func() error {
+		testenv.Eventually(t, testenv.Timeout, func() error {
 			if got := gather(t, registry, consumer); !maps.Equal(got, want) {
 				return fmt.Errorf("%s: got %v, want %v", consumer, got, want)
 			}

@@ -55,7 +55,7 @@ func start(t *testing.T, url, slot string) *replication.Stream {
 
 	conn := connect(t, url, replication.ApplicationName(slot, "host-1"))
 
-	stream, err := conn.Start(testenv.Context(t, testenv.Deadline), startOptions(slot))
+	stream, err := conn.Start(testenv.Context(t, testenv.Timeout), startOptions(slot))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -67,7 +67,7 @@ func start(t *testing.T, url, slot string) *replication.Stream {
 // receiveProgress returns the first keepalive that reports WAL written after the stream started.
 func receiveProgress(stream *replication.Stream) (replication.Frame, error) {
 	for {
-		frame, err := stream.Receive(time.Now().Add(testenv.Deadline))
+		frame, err := stream.Receive(time.Now().Add(testenv.Timeout))
 		if err != nil {
 			return frame, err
 		}
@@ -104,7 +104,7 @@ func TestStatusCanBeSentWhileReceiving(t *testing.T) {
 	if err := stream.SendStatus(keepalive.SentLSN, false); err != nil {
 		t.Fatal(err)
 	}
-	if err := stream.Finish(testenv.Deadline); err != nil {
+	if err := stream.Finish(testenv.Timeout); err != nil {
 		t.Fatal(err)
 	}
 
@@ -118,7 +118,7 @@ func TestSlotInUseNamesItsHolder(t *testing.T) {
 	url, slot := newSlot(t)
 	holder := start(t, url, slot)
 
-	ctx := testenv.Context(t, testenv.Deadline)
+	ctx := testenv.Context(t, testenv.Timeout)
 	conn := connect(t, url, "test")
 
 	if _, err := conn.Start(ctx, startOptions(slot)); pg.SQLState(err) != pgerrcode.ObjectInUse {
@@ -153,7 +153,7 @@ func TestTemporarySlotIsDroppedOnClose(t *testing.T) {
 	url := testenv.Postgres(t).NewDatabase(t)
 	conn := connect(t, url, "test")
 
-	slot, err := conn.CreateTemporarySlot(testenv.Context(t, testenv.Deadline))
+	slot, err := conn.CreateTemporarySlot(testenv.Context(t, testenv.Timeout))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -164,7 +164,7 @@ func TestTemporarySlotIsDroppedOnClose(t *testing.T) {
 	}
 
 	conn.Close()
-	testenv.Eventually(t, testenv.Deadline, func() error {
+	testenv.Eventually(t, testenv.Timeout, func() error {
 		if len(testenv.Query(t, url, slotSQL, slot)) > 0 {
 			return errors.New("the slot still exists")
 		}
@@ -182,7 +182,7 @@ func TestPartlyReceivedRowCountsAsActivity(t *testing.T) {
 	stream := start(t, proxy.URL(url), slot)
 
 	waitForFrame := func(matches func(replication.Frame) bool) {
-		testenv.Eventually(t, testenv.Deadline, func() error {
+		testenv.Eventually(t, testenv.Timeout, func() error {
 			frame, err := stream.Receive(time.Now().Add(time.Millisecond))
 			if err == nil && !matches(frame) {
 				return fmt.Errorf("got a frame of kind %d", frame.Kind)
@@ -204,7 +204,7 @@ func TestPartlyReceivedRowCountsAsActivity(t *testing.T) {
 func TestSetFailoverRequiresPostgreSQL17(t *testing.T) {
 	url, slot := newSlot(t)
 
-	err := connect(t, url, "test").SetFailover(testenv.Context(t, testenv.Deadline), slot)
+	err := connect(t, url, "test").SetFailover(testenv.Context(t, testenv.Timeout), slot)
 
 	major := testenv.Postgres(t).Major()
 	if wantErr := major < 17; (err != nil) != wantErr {

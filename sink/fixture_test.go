@@ -186,7 +186,7 @@ func openStream(tb testing.TB, url string, cfg jetstream.StreamConfig) (*Publish
 	publisher, err := NewPublisher(tb.Context(), PublisherConfig{
 		Client:     ClientConfig{URL: url},
 		Stream:     testStream,
-		AckTimeout: testenv.Deadline,
+		AckTimeout: testenv.Timeout,
 	})
 	if err != nil {
 		tb.Fatal(err)

@@ -41,7 +41,7 @@ func FuzzEveryRowIsStoredOrPoison(f *testing.F) {
 	var lastSeq uint64
 
 	f.Fuzz(func(t *testing.T, variant uint8, id, attribute, topic, headerName, headerValue, payload string) {
-		ctx := testenv.Context(t, testenv.Deadline)
+		ctx := testenv.Context(t, testenv.Timeout)
 
 		headers, err := json.Marshal(map[string]string{headerName: headerValue})
 		if err != nil {

@@ -95,7 +95,7 @@ func TestContextSelectsAnotherDomain(t *testing.T) {
 	env.run(t, 0, "verify")
 
 	forwarder.Signal(syscall.SIGTERM)
-	forwarder.WaitExit(0, testenv.Deadline)
+	forwarder.WaitExit(0, testenv.Timeout)
 
 	stream, err := testenv.JetStream(t, hub.URL()).Stream(t.Context(), "OUTBOX")
 	must(t, err)

@@ -72,7 +72,7 @@ func TestLogsDoNotDependOnThePassword(t *testing.T) {
 		"NATS_URL":     "nats://bob:OUTBOX@127.0.0.1:1",
 	}
 
-	line := env.start(t, "start", "--http", "off").WaitLine(`"version"`, testenv.Deadline)
+	line := env.start(t, "start", "--http", "off").WaitLine(`"version"`, testenv.Timeout)
 	got := parseJSON(t, line)
 
 	want := map[string]string{
@@ -99,7 +99,7 @@ func TestInvalidCollectorURLIsNotEchoed(t *testing.T) {
 	}
 
 	forwarder := env.start(t, "start", "--http", "off")
-	forwarder.WaitLine(`"version"`, testenv.Deadline)
+	forwarder.WaitLine(`"version"`, testenv.Timeout)
 
 	expectContains(t, forwarder.Stderr(), "OTEL_")
 	expectHidden(t, forwarder.Stderr(), "Secr3t")

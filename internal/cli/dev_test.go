@@ -24,7 +24,7 @@ func TestDevDeliversAndLeavesNothingBehind(t *testing.T) {
 	expectContains(t, status, `"messages": 1,`)
 
 	dev.Signal(syscall.SIGINT)
-	dev.WaitExit(0, testenv.Deadline)
+	dev.WaitExit(0, testenv.Timeout)
 
 	if _, err := testenv.TryQuery(t.Context(), env["DATABASE_URL"], "SELECT 1"); err == nil {
 		t.Error("PostgreSQL is still running")
@@ -49,7 +49,7 @@ func readExports(dev *testenv.Program) environment {
 	env := environment{}
 
 	for _, variable := range []string{"DATABASE_URL", "NATS_URL"} {
-		line := dev.WaitLine("^export "+variable+"='.*'$", testenv.Deadline)
+		line := dev.WaitLine("^export "+variable+"='.*'$", testenv.Timeout)
 		env[variable] = strings.Split(line, "'")[1]
 	}
 

@@ -23,7 +23,7 @@ func TestDrillFindsNothingAndLeavesNothingBehind(t *testing.T) {
 
 	// Unlike variables, flags reach the drill's forwarders only if it passes them on.
 	drill := environment{}.start(t, "drill", "--json", "--database-url", env["DATABASE_URL"], "--nats-url", env["NATS_URL"])
-	drill.WaitExit(0, 6*testenv.Deadline)
+	drill.WaitExit(0, 6*testenv.Timeout)
 	expectContains(t, drill.Stderr(), "crashes")
 
 	report := parseJSON(t, drill.Stdout())
@@ -49,17 +49,17 @@ func TestObservingDrillReportsAnOutage(t *testing.T) {
 	env := environment{"DATABASE_URL": testenv.Postgres(t).NewDatabase(t), "NATS_URL": server.URL()}
 
 	drill := env.start(t, "drill", "--observe", "--duration", "1h")
-	drill.WaitLine("stands by", 2*testenv.Deadline)
+	drill.WaitLine("stands by", 2*testenv.Timeout)
 
 	server.Stop()
-	drill.WaitLine("no events since", testenv.Deadline)
+	drill.WaitLine("no events since", testenv.Timeout)
 
 	server.Start()
-	drill.WaitLine(`\+[\d.]+ s [AB] delivers`, 2*testenv.Deadline)
+	drill.WaitLine(`\+[\d.]+ s [AB] delivers`, 2*testenv.Timeout)
 
 	drill.Signal(syscall.SIGINT)
-	drill.WaitLine("once and in order", 2*testenv.Deadline)
-	drill.WaitExit(0, testenv.Deadline)
+	drill.WaitLine("once and in order", 2*testenv.Timeout)
+	drill.WaitExit(0, testenv.Timeout)
 }
 
 // If the forwarders bypassed their proxies, the drill would pass without injecting network faults.
@@ -71,7 +71,7 @@ func TestOnlyFlagsSelectTheDrillsProxies(t *testing.T) {
 
 	for _, server := range []string{"postgres", "nats"} {
 		forwarder := env.start(t, "start", "--http", "off", "--drill-"+server+"-proxy", "/no/such/socket")
-		forwarder.WaitLine("no such file", testenv.Deadline)
+		forwarder.WaitLine("no such file", testenv.Timeout)
 		forwarder.Kill()
 
 		variable := "OUTBOX_CDC_DRILL_" + strings.ToUpper(server) + "_PROXY"

@@ -53,7 +53,7 @@ func (env environment) try(t *testing.T, args ...string) (code int, stdout, stde
 	var outBuffer, errBuffer strings.Builder
 	binary := testenv.Binary(t)
 
-	cmd := exec.CommandContext(testenv.Context(t, testenv.Deadline), binary, args...)
+	cmd := exec.CommandContext(testenv.Context(t, testenv.Timeout), binary, args...)
 	cmd.Env = append(testenv.CleanEnv(), env.entries()...)
 	cmd.Stdout = &outBuffer
 	cmd.Stderr = &errBuffer

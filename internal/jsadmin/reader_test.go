@@ -19,7 +19,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestScanSkipsDeletedMessages(t *testing.T) {
-	ctx := testenv.Context(t, testenv.Deadline)
+	ctx := testenv.Context(t, testenv.Timeout)
 
 	client, err := jsadmin.Dial(ctx, sink.ClientConfig{URL: testenv.NATS(t).URL()})
 	if err != nil {

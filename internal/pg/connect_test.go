@@ -34,7 +34,7 @@ func connect(t *testing.T, url string) *pgx.Conn {
 
 // connectEveryWay returns the result of opening each kind of connection.
 func connectEveryWay(t *testing.T, cfg pg.Config) map[string]error {
-	ctx := testenv.Context(t, testenv.Deadline)
+	ctx := testenv.Context(t, testenv.Timeout)
 
 	sqlConn, sqlErr := pg.Connect(ctx, cfg, "test")
 	if sqlErr == nil {
@@ -95,7 +95,7 @@ func TestSessionOverridesDatabaseSettings(t *testing.T) {
 		testenv.Exec(t, testenv.Postgres(t).URL("postgres"), fmt.Sprintf("ALTER DATABASE %s SET %s", database, setting))
 	}
 
-	ctx := testenv.Context(t, testenv.Deadline)
+	ctx := testenv.Context(t, testenv.Timeout)
 	conn := connect(t, url)
 
 	if _, err := conn.Exec(ctx, "BEGIN; CREATE TABLE public.t (id int); SELECT pg_sleep(0.2)"); err != nil {
@@ -134,7 +134,7 @@ func TestRowLevelSecurityIsAnError(t *testing.T) {
 
 	conn := connect(t, testenv.WithUser(t, url, role, "secret"))
 
-	_, err := conn.Exec(testenv.Context(t, testenv.Deadline), "SELECT * FROM public.t")
+	_, err := conn.Exec(testenv.Context(t, testenv.Timeout), "SELECT * FROM public.t")
 	if pg.SQLState(err) != pgerrcode.InsufficientPrivilege {
 		t.Errorf("got %v, want insufficient_privilege", err)
 	}

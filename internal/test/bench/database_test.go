@@ -113,7 +113,7 @@ func newDatabase(tb testing.TB, binary string) *database {
 	db := &database{server: server, conn: testenv.Connect(tb, url), binary: binary}
 	db.offerTLS(tb)
 
-	testenv.Run(tb, binary, "setup", "--database-url", url, "--no-stream").WaitExit(0, testenv.Deadline)
+	testenv.Run(tb, binary, "setup", "--database-url", url, "--no-stream").WaitExit(0, testenv.Timeout)
 	db.exec(tb, createFillSQL)
 
 	db.exec(tb, copySlotSQL, "outbox", "backlog")

@@ -103,7 +103,7 @@ func (f *fixture) newRun(p program) *run {
 	r.db.rewind(f.tb)
 
 	// Each build gets the stream configuration that its users would get.
-	r.command("setup", "--no-slot", "--replicas", strconv.Itoa(f.replicas)).WaitExit(0, testenv.Deadline)
+	r.command("setup", "--no-slot", "--replicas", strconv.Itoa(f.replicas)).WaitExit(0, testenv.Timeout)
 	stream, err := f.js.Stream(f.tb.Context(), r.streamName)
 	must(f.tb, err)
 	r.stream = stream
@@ -143,7 +143,7 @@ func (r *run) start(flags ...string) {
 // stop shuts the forwarder down gracefully.
 func (r *run) stop() {
 	r.process.Signal(syscall.SIGTERM)
-	r.process.WaitExit(0, testenv.Deadline)
+	r.process.WaitExit(0, testenv.Timeout)
 	r.db.waitUntil(r.tb, slotIsFreeSQL)
 }
 
@@ -183,7 +183,7 @@ func (r *run) finish() {
 
 // saveSample saves a message from the middle of the stream.
 func (r *run) saveSample() {
-	msg, err := r.stream.GetMsg(testenv.Context(r.tb, testenv.Deadline), r.stream.CachedInfo().State.LastSeq/2+1)
+	msg, err := r.stream.GetMsg(testenv.Context(r.tb, testenv.Timeout), r.stream.CachedInfo().State.LastSeq/2+1)
 	must(r.tb, err)
 
 	sample, err := json.Marshal(map[string]any{"subject": msg.Subject, "header": msg.Header, "body_size": len(msg.Data)})

@@ -59,7 +59,7 @@ func startNATS(tb testing.TB, c condition) *natsCluster {
 
 	// Streams cannot be placed until every server has joined and a leader is elected.
 	js := testenv.JetStream(tb, cluster.directURL)
-	testenv.Eventually(tb, 4*testenv.Deadline, func() error {
+	testenv.Eventually(tb, 4*testenv.Timeout, func() error {
 		probe := jetstream.StreamConfig{Name: "READY", Replicas: c.replicas}
 		_, err := js.CreateStream(testenv.Context(tb, time.Second), probe)
 		return err

@@ -32,7 +32,7 @@ func newNATSCluster(t *testing.T, change func(*jetstream.StreamConfig)) *natsClu
 		js:      testenv.JetStream(t, url),
 	}
 
-	c.remakeStream(func(cfg *jetstream.StreamConfig) {
+	c.recreateStream(func(cfg *jetstream.StreamConfig) {
 		cfg.Replicas = 3
 		change(cfg)
 	})
@@ -67,7 +67,7 @@ func startNATSCluster(t *testing.T, version string, size int, config string) (ma
 
 	url := strings.Join(urls, ",")
 	js := testenv.JetStream(t, url)
-	testenv.Eventually(t, 4*testenv.Deadline, func() error {
+	testenv.Eventually(t, 4*testenv.Timeout, func() error {
 		probe := jetstream.StreamConfig{Name: "READY", Replicas: size, MaxBytes: 1024}
 		_, err := js.CreateStream(testenv.Context(t, 3*time.Second), probe)
 		return err
@@ -80,7 +80,7 @@ func startNATSCluster(t *testing.T, version string, size int, config string) (ma
 func (c *natsCluster) leader() (leader *testenv.NATSServer) {
 	c.tb.Helper()
 
-	testenv.Eventually(c.tb, 2*testenv.Deadline, func() error {
+	testenv.Eventually(c.tb, 2*testenv.Timeout, func() error {
 		s, err := c.js.Stream(testenv.Context(c.tb, 2*time.Second), c.stream)
 		if err != nil {
 			return err
@@ -167,11 +167,11 @@ func TestDeliveryResumesWhenClusterRegainsMajority(t *testing.T) {
 	c.servers["n1"].Kill()
 	c.servers["n2"].Kill()
 	c.insert("during", 5)
-	f.waitRed()
+	f.waitNotReady()
 
 	c.servers["n1"].Start()
 	c.servers["n2"].Start()
 	c.expectAll()
 	f.waitReady()
-	f.expectFewLines()
+	f.expectQuietLog()
 }

@@ -14,7 +14,7 @@ import (
 func command(tb testing.TB, name string, args ...string) {
 	tb.Helper()
 
-	if out, err := exec.CommandContext(testenv.Context(tb, testenv.Deadline), name, args...).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(testenv.Context(tb, testenv.Timeout), name, args...).CombinedOutput(); err != nil {
 		tb.Fatalf("%s: %v: %s", name, err, out)
 	}
 }
@@ -44,7 +44,7 @@ func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 
 	f.Kill()
 	o.start().expectFailed("older copy", "")
-	if n := len(o.ours()); n != 505 {
+	if n := len(o.published()); n != 505 {
 		t.Errorf("the stream holds %d events, want the original 505", n)
 	}
 }

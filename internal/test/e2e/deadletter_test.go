@@ -11,7 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-const letterTable = "public.outbox_dead_letter"
+const deadLetterTable = "public.outbox_dead_letter"
 
 const unresolvedDeadLettersSQL = `
 	SELECT coalesce(event_id::text, '')
@@ -19,11 +19,11 @@ const unresolvedDeadLettersSQL = `
 	WHERE resolved_at IS NULL
 	ORDER BY id`
 
-// expectLetters waits until exactly these events are unresolved dead letters.
-func (o *outbox) expectLetters(ids ...string) {
+// expectDeadLetters waits until exactly these events are unresolved dead letters.
+func (o *outbox) expectDeadLetters(ids ...string) {
 	o.tb.Helper()
 
-	testenv.Eventually(o.tb, 2*testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, 2*testenv.Timeout, func() error {
 		if got := o.query(unresolvedDeadLettersSQL); !slices.Equal(got, ids) {
 			return fmt.Errorf("dead letters of %q, want %q", got, ids)
 		}
@@ -31,8 +31,8 @@ func (o *outbox) expectLetters(ids ...string) {
 	})
 }
 
-// text returns a JSON string of n characters.
-func text(n int) string { return `"` + strings.Repeat("x", n) + `"` }
+// jsonString returns a JSON string of n characters.
+func jsonString(n int) string { return `"` + strings.Repeat("x", n) + `"` }
 
 func TestPoisonBecomesADeadLetter(t *testing.T) {
 	t.Parallel()
@@ -53,14 +53,14 @@ func TestPoisonBecomesADeadLetter(t *testing.T) {
 
 			payload := "2"
 			if topic(o) == "" {
-				payload = text(5000)
+				payload = jsonString(5000)
 			}
 
 			first := o.insertEvent("a", "1")
 			bad := o.insertEvent("a", payload, topic(o))
 			last := o.insertEvent("a", "3")
 
-			o.expectLetters(bad)
+			o.expectDeadLetters(bad)
 			o.expectStored(first, last)
 			o.waitConfirmed()
 			f.waitReady()
@@ -82,7 +82,7 @@ func TestCrashesNeverDuplicateADeadLetter(t *testing.T) {
 	var good, bad []string
 	for i := range 60 {
 		if i%5 == 0 {
-			bad = append(bad, o.insertEvent("a", text(3000)))
+			bad = append(bad, o.insertEvent("a", jsonString(3000)))
 		} else {
 			good = append(good, o.insertEvent("a", "1"))
 		}
@@ -90,8 +90,8 @@ func TestCrashesNeverDuplicateADeadLetter(t *testing.T) {
 
 	for n := range 3 {
 		f := o.startStreaming()
-		testenv.Eventually(t, testenv.Deadline, func() error {
-			if letters := len(o.query("SELECT 1 FROM " + letterTable)); letters < 3*(n+1) {
+		testenv.Eventually(t, testenv.Timeout, func() error {
+			if letters := len(o.query("SELECT 1 FROM " + deadLetterTable)); letters < 3*(n+1) {
 				return fmt.Errorf("%d dead letters", letters)
 			}
 			return nil
@@ -101,19 +101,19 @@ func TestCrashesNeverDuplicateADeadLetter(t *testing.T) {
 	}
 
 	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxMsgSize = -1 })
-	recorded := len(o.query("SELECT 1 FROM " + letterTable))
+	recorded := len(o.query("SELECT 1 FROM " + deadLetterTable))
 	o.startStreaming()
 	o.waitConfirmed()
 
-	o.expectLetters(bad[:recorded]...)
+	o.expectDeadLetters(bad[:recorded]...)
 	want := slices.DeleteFunc(o.rows(), func(id string) bool { return slices.Contains(bad[:recorded], id) })
 	o.expectStored(want...)
 
-	o.run("dead-letter", "retry", "--all").WaitExit(0, testenv.Deadline)
+	o.run("dead-letter", "retry", "--all").WaitExit(0, testenv.Timeout)
 	o.waitStored(len(good) + len(bad))
-	o.expectLetters()
+	o.expectDeadLetters()
 
-	retried := o.ours()[len(want):]
+	retried := o.published()[len(want):]
 	for i, m := range retried {
 		if m.Header.Get("Outbox-Event-Id") != bad[i] || m.Header.Get("Outbox-Republished") != "retry" {
 			t.Errorf("message %d: %v, want a retry of %s", m.Sequence, m.Header, bad[i])
@@ -132,11 +132,11 @@ func TestHaltPolicyStopsBeforeThePoisonEvent(t *testing.T) {
 	f := o.start("--on-poison", "halt")
 	f.waitFailed()
 	o.expectStored(first)
-	o.expectLetters()
+	o.expectDeadLetters()
 	f.stop()
 
 	// The default policy dead-letters the event and continues.
 	o.startStreaming()
 	o.expectStored(first, last)
-	o.expectLetters(bad)
+	o.expectDeadLetters(bad)
 }

@@ -23,7 +23,7 @@ func clusterURL(t *testing.T, version string, size int, config string) string {
 func (o *outbox) findings(args ...string) map[string]check.Finding {
 	o.tb.Helper()
 	p := o.run(append(args, "--json")...)
-	p.WaitExit(0, testenv.Deadline)
+	p.WaitExit(0, testenv.Timeout)
 
 	var report struct {
 		Findings check.Findings `json:"findings"`
@@ -88,7 +88,7 @@ func TestSetupReplicatesWhereTheAccountAllows(t *testing.T) {
 
 	// The rest of the quota has room for one replica of this size, but not for three.
 	o.stream += "LARGE"
-	if o.run("setup", "--max-bytes", "50MB", "--replicas", "3").Wait(testenv.Deadline) == 0 {
+	if o.run("setup", "--max-bytes", "50MB", "--replicas", "3").Wait(testenv.Timeout) == 0 {
 		t.Error("setup ignored --replicas")
 	}
 	expectWarning(t, o.findings("setup", "--max-bytes", "50MB"), "stream-replicas", "--replicas 3")

@@ -50,7 +50,7 @@ func newPair(t *testing.T, natsURL string, options ...func(*outbox)) *pair {
 func stopServer(tb testing.TB, server *testenv.Cluster, mode devstack.StopMode) {
 	tb.Helper()
 
-	if err := server.Stop(testenv.Context(tb, testenv.Deadline), mode); err != nil {
+	if err := server.Stop(testenv.Context(tb, testenv.Timeout), mode); err != nil {
 		tb.Fatal(err)
 	}
 }
@@ -58,7 +58,7 @@ func stopServer(tb testing.TB, server *testenv.Cluster, mode devstack.StopMode) 
 func startServer(tb testing.TB, server *testenv.Cluster) {
 	tb.Helper()
 
-	if err := server.Start(testenv.Context(tb, 2*testenv.Deadline)); err != nil {
+	if err := server.Start(testenv.Context(tb, 2*testenv.Timeout)); err != nil {
 		tb.Fatal(err)
 	}
 }
@@ -70,7 +70,7 @@ func baseBackup(tb testing.TB, from, to *testenv.Cluster) {
 	stopServer(tb, to, devstack.StopImmediate)
 	command(tb, "rm", "-rf", to.DataDir())
 
-	backup := to.Command(testenv.Context(tb, 2*testenv.Deadline), "pg_basebackup",
+	backup := to.Command(testenv.Context(tb, 2*testenv.Timeout), "pg_basebackup",
 		"-d", from.URL("postgres"), "-D", to.DataDir(), "--no-sync", "--checkpoint=fast")
 	if out, err := backup.CombinedOutput(); err != nil {
 		tb.Fatalf("pg_basebackup: %v: %s", err, out)
@@ -122,7 +122,7 @@ func (p *pair) waitStandby() {
 	standbyURL := p.standby.URL("postgres")
 	markerLSN := p.value(emitMarkerSQL)
 
-	testenv.Eventually(p.tb, 4*testenv.Deadline, func() error {
+	testenv.Eventually(p.tb, 4*testenv.Timeout, func() error {
 		if p.primary.Major() >= 17 {
 			// The slot advances at standby snapshots, which the server only logs every 15 seconds.
 			p.exec("SELECT pg_log_standby_snapshot(), pg_current_xact_id()")
@@ -194,9 +194,9 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 	l.end()
 	p.waitDelivered()
 
-	messages := p.ours()
+	messages := p.published()
 	rows := slices.Sorted(slices.Values(p.rows()))
-	p.expectPositionsGrow(messages)
+	p.expectIncreasingPositions(messages)
 
 	// Without synchronized_standby_slots, the stream may hold events whose rows were never replicated.
 	if !synced {

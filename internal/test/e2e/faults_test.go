@@ -156,7 +156,7 @@ func (s *system) startNode(n *node) {
 func (s *system) leader() (leader *node) {
 	s.tb.Helper()
 
-	testenv.Eventually(s.tb, 2*testenv.Deadline, func() error {
+	testenv.Eventually(s.tb, 2*testenv.Timeout, func() error {
 		for _, n := range s.nodes {
 			if n.lastState() == "streaming" {
 				leader = n

@@ -14,7 +14,7 @@ func TestSetupNeverAssumesAnExistingSlotWasIdle(t *testing.T) {
 
 	// An installation that predates receipts has a slot, but no receipt.
 	o.exec("DELETE FROM outbox_receipt")
-	o.run("setup").WaitExit(0, testenv.Deadline)
+	o.run("setup").WaitExit(0, testenv.Timeout)
 
 	o.expectValue("1", "SELECT count(*) FROM outbox_receipt WHERE idle_at IS NULL")
 }

@@ -58,8 +58,8 @@ func newOutboxOn(tb testing.TB, cluster *testenv.Cluster, natsURL string, option
 		option(o)
 	}
 
-	o.direct()
-	o.run("setup").WaitExit(0, testenv.Deadline)
+	o.bypassProxies()
+	o.run("setup").WaitExit(0, testenv.Timeout)
 	return o
 }
 
@@ -185,8 +185,8 @@ func (o *outbox) waitConfirmed() {
 	const confirmedSQL = "SELECT confirmed_flush_lsn >= $1::text::pg_lsn FROM pg_replication_slots WHERE slot_name = $2"
 
 	markerLSN := o.value(emitMarkerSQL)
-	testenv.Eventually(o.tb, 4*testenv.Deadline, func() error {
-		ctx := testenv.Context(o.tb, testenv.Deadline)
+	testenv.Eventually(o.tb, 4*testenv.Timeout, func() error {
+		ctx := testenv.Context(o.tb, testenv.Timeout)
 		confirmed, err := testenv.TryQuery(ctx, o.databaseURL, confirmedSQL, markerLSN, o.slot)
 		if err != nil {
 			return err
@@ -217,8 +217,8 @@ func parseLSN(tb testing.TB, text string) pglogrepl.LSN {
 	return lsn
 }
 
-// waitStatuses waits until the server has received n more standby status updates.
-func (o *outbox) waitStatuses(n int) {
+// waitStatusUpdates waits until the server has received n more standby status updates.
+func (o *outbox) waitStatusUpdates(n int) {
 	o.tb.Helper()
 
 	const replyTimeSQL = `
@@ -231,7 +231,7 @@ func (o *outbox) waitStatuses(n int) {
 
 	last := replyTime()
 	for range n {
-		testenv.Eventually(o.tb, testenv.Deadline, func() error {
+		testenv.Eventually(o.tb, testenv.Timeout, func() error {
 			now := replyTime()
 			if now == "" || now == last {
 				return fmt.Errorf("no new status update on slot %s: reply time is %q", o.slot, now)
@@ -243,8 +243,8 @@ func (o *outbox) waitStatuses(n int) {
 	}
 }
 
-// holder returns the PID of the walsender that holds the slot, or "" if the slot is inactive.
-func (o *outbox) holder() string {
+// walsenderPID returns the PID of the walsender that holds the slot, or "" if the slot is inactive.
+func (o *outbox) walsenderPID() string {
 	o.tb.Helper()
 
 	const sql = "SELECT active_pid::text FROM pg_replication_slots WHERE slot_name = $1 AND active"

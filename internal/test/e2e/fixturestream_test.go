@@ -21,8 +21,8 @@ func (o *outbox) stored() []testenv.Message {
 	return testenv.DumpStream(o.tb, o.natsURL, o.stream)
 }
 
-// ours returns the messages of the stream that this outbox published.
-func (o *outbox) ours() []testenv.Message {
+// published returns the messages of the stream that this outbox published.
+func (o *outbox) published() []testenv.Message {
 	o.tb.Helper()
 	return slices.DeleteFunc(o.stored(), func(m testenv.Message) bool { return m.Header.Get("Outbox-Source") == "" })
 }
@@ -45,7 +45,7 @@ func (o *outbox) waitStored(n int) {
 	o.tb.Helper()
 
 	js := testenv.JetStream(o.tb, o.natsURL)
-	testenv.Eventually(o.tb, 4*testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, 4*testenv.Timeout, func() error {
 		state, err := o.state(js)
 		if err == nil && state.Msgs < uint64(n) {
 			err = fmt.Errorf("stream %s holds %d messages, want %d", o.stream, state.Msgs, n)
@@ -67,12 +67,12 @@ func (o *outbox) expectStored(ids ...string) {
 	o.tb.Helper()
 
 	o.waitStored(len(ids))
-	messages := o.ours()
+	messages := o.published()
 	if got := testenv.MessageIDs(messages); !slices.Equal(got, ids) {
 		o.tb.Fatalf("stream holds %s, want %s", summary(got), summary(ids))
 	}
 
-	o.expectPositionsGrow(messages)
+	o.expectIncreasingPositions(messages)
 }
 
 // expectCommitOrder is like expectAll for concurrent writers, whose commits are not in ID order.
@@ -80,8 +80,8 @@ func (o *outbox) expectCommitOrder() {
 	o.tb.Helper()
 
 	o.waitConfirmed()
-	messages := o.ours()
-	o.expectPositionsGrow(messages)
+	messages := o.published()
+	o.expectIncreasingPositions(messages)
 	o.expectEachRowInOrder(messages)
 }
 
@@ -119,7 +119,7 @@ func (o *outbox) expectEachRowInOrder(messages []testenv.Message) {
 	}
 }
 
-func (o *outbox) expectPositionsGrow(messages []testenv.Message) {
+func (o *outbox) expectIncreasingPositions(messages []testenv.Message) {
 	o.tb.Helper()
 
 	last := map[string]decode.Position{}
@@ -159,7 +159,7 @@ func (o *outbox) updateStream(change func(*jetstream.StreamConfig)) {
 	cfg := o.streamConfig(js)
 	change(&cfg)
 
-	if _, err := js.UpdateStream(testenv.Context(o.tb, testenv.Deadline), cfg); err != nil {
+	if _, err := js.UpdateStream(testenv.Context(o.tb, testenv.Timeout), cfg); err != nil {
 		o.tb.Fatal(err)
 	}
 }
@@ -167,7 +167,7 @@ func (o *outbox) updateStream(change func(*jetstream.StreamConfig)) {
 func (o *outbox) streamConfig(js jetstream.JetStream) jetstream.StreamConfig {
 	o.tb.Helper()
 
-	s, err := js.Stream(testenv.Context(o.tb, testenv.Deadline), o.stream)
+	s, err := js.Stream(testenv.Context(o.tb, testenv.Timeout), o.stream)
 	if err != nil {
 		o.tb.Fatal(err)
 	}
@@ -175,15 +175,15 @@ func (o *outbox) streamConfig(js jetstream.JetStream) jetstream.StreamConfig {
 	return s.CachedInfo().Config
 }
 
-// remakeStream deletes the stream and recreates it with a modified configuration.
-func (o *outbox) remakeStream(change func(*jetstream.StreamConfig)) {
+// recreateStream deletes the stream and recreates it with a modified configuration.
+func (o *outbox) recreateStream(change func(*jetstream.StreamConfig)) {
 	o.tb.Helper()
 
 	js := testenv.JetStream(o.tb, o.natsURL)
 	cfg := o.streamConfig(js)
 	testenv.DeleteStream(o.tb, js, o.stream)
 	change(&cfg)
-	testenv.Eventually(o.tb, 2*testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, 2*testenv.Timeout, func() error {
 		ctx, cancel := context.WithTimeout(o.tb.Context(), 5*time.Second) // A leaderless cluster never responds.
 		defer cancel()
 		_, err := js.CreateStream(ctx, cfg)
@@ -195,8 +195,8 @@ func (o *outbox) remakeStream(change func(*jetstream.StreamConfig)) {
 // cannot hide a repeated publish.
 func shortWindow(cfg *jetstream.StreamConfig) { cfg.Duplicates = 100 * time.Millisecond }
 
-// full makes the stream accept n messages and reject the rest.
-func full(n int64) func(*jetstream.StreamConfig) {
+// rejectAfter makes the stream accept n messages and reject the rest.
+func rejectAfter(n int64) func(*jetstream.StreamConfig) {
 	return func(cfg *jetstream.StreamConfig) {
 		cfg.Discard = jetstream.DiscardNew
 		cfg.MaxMsgs = n

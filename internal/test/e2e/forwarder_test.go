@@ -59,7 +59,7 @@ func (f *forwarder) waitState(states string) map[string]any {
 func (f *forwarder) waitLog(message string) map[string]any {
 	f.tb.Helper()
 
-	line := f.WaitLine(`"msg":"(`+message+`)"`, 2*testenv.Deadline)
+	line := f.WaitLine(`"msg":"(`+message+`)"`, 2*testenv.Timeout)
 
 	var fields map[string]any
 	if err := json.Unmarshal([]byte(line), &fields); err != nil {
@@ -88,14 +88,14 @@ func (f *forwarder) stop() {
 	f.tb.Helper()
 
 	f.Signal(syscall.SIGTERM)
-	f.WaitExit(0, 2*testenv.Deadline)
+	f.WaitExit(0, 2*testenv.Timeout)
 }
 
 // get requests a path from the forwarder. If the request fails, it returns 0 and the error text.
 func (f *forwarder) get(path string) (code int, body string) {
 	f.tb.Helper()
 
-	req, err := http.NewRequestWithContext(testenv.Context(f.tb, testenv.Deadline), http.MethodGet, f.url+path, http.NoBody)
+	req, err := http.NewRequestWithContext(testenv.Context(f.tb, testenv.Timeout), http.MethodGet, f.url+path, nil)
 	if err != nil {
 		f.tb.Fatal(err)
 	}
@@ -118,20 +118,20 @@ func (f *forwarder) get(path string) (code int, body string) {
 func (f *forwarder) waitReady() {
 	f.tb.Helper()
 
-	f.waitCode(http.StatusOK)
+	f.waitReadyz(http.StatusOK)
 }
 
-// waitRed waits until /readyz returns 503.
-func (f *forwarder) waitRed() {
+// waitNotReady waits until /readyz returns 503.
+func (f *forwarder) waitNotReady() {
 	f.tb.Helper()
 
-	f.waitCode(http.StatusServiceUnavailable)
+	f.waitReadyz(http.StatusServiceUnavailable)
 }
 
-func (f *forwarder) waitCode(want int) {
+func (f *forwarder) waitReadyz(want int) {
 	f.tb.Helper()
 
-	testenv.Eventually(f.tb, 2*testenv.Deadline, func() error {
+	testenv.Eventually(f.tb, 2*testenv.Timeout, func() error {
 		if code, body := f.get("/readyz"); code != want {
 			return fmt.Errorf("GET /readyz: %d %s, want %d", code, body, want)
 		}
@@ -162,7 +162,7 @@ func (f *forwarder) metric(series string) float64 {
 func (f *forwarder) waitMetric(series string, low, high float64) {
 	f.tb.Helper()
 
-	testenv.Eventually(f.tb, testenv.Deadline, func() error {
+	testenv.Eventually(f.tb, testenv.Timeout, func() error {
 		if v := f.metric(series); v < low || v > high {
 			return fmt.Errorf("metric %s is %v, want %v to %v", series, v, low, high)
 		}
@@ -175,7 +175,7 @@ func (f *forwarder) waitFailed() {
 	f.tb.Helper()
 
 	f.waitState("failed")
-	f.waitRed()
+	f.waitNotReady()
 }
 
 // expectFailed waits for the failed state, checks its reason and hint, and kills the forwarder if
@@ -191,8 +191,8 @@ func (f *forwarder) expectFailed(reason, hint string) {
 	f.Kill()
 }
 
-// expectFewLines checks that the forwarder has not logged every retry.
-func (f *forwarder) expectFewLines() {
+// expectQuietLog checks that the forwarder has not logged every retry.
+func (f *forwarder) expectQuietLog() {
 	f.tb.Helper()
 
 	if lines := f.Lines(); len(lines) > 20 {
@@ -200,12 +200,12 @@ func (f *forwarder) expectFewLines() {
 	}
 }
 
-// expectRefusal waits for a command to exit with the code, and matches its error and hint against
+// expectError waits for a command to exit with the code, and matches its error and hint against
 // regular expressions. They are the last two lines of stderr, or its last JSON record.
-func expectRefusal(tb testing.TB, p *testenv.Program, code int, message, hint string) {
+func expectError(tb testing.TB, p *testenv.Program, code int, message, hint string) {
 	tb.Helper()
 
-	p.WaitExit(code, 2*testenv.Deadline)
+	p.WaitExit(code, 2*testenv.Timeout)
 
 	lines := strings.Split(strings.TrimSpace(p.Stderr()), "\n")
 	var last struct{ Error, Hint string }

@@ -20,7 +20,7 @@ func skipByAdvancingSlot(o *outbox) {
 
 	// The walsender of a stopped forwarder may hold the slot a little longer.
 	const advance = "SELECT pg_replication_slot_advance($1, pg_current_wal_lsn())::text"
-	testenv.Eventually(o.tb, testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
 		_, err := testenv.TryQuery(o.tb.Context(), o.databaseURL, advance, o.slot)
 		return err
 	})
@@ -48,7 +48,7 @@ func (o *outbox) expectGap(f *forwarder) {
 	if got := o.waitVerdict("gap", 3); got.GapEvents != gapSize {
 		o.tb.Errorf("status reports a gap of %d events, want %d", got.GapEvents, gapSize)
 	}
-	expectRefusal(o.tb, o.run("wait"), 3, ".", "outbox-cdc recover")
+	expectError(o.tb, o.run("wait"), 3, ".", "outbox-cdc recover")
 
 	o.waitConfirmed()
 	o.expectPrune(pruned{Deleted: len(o.rows()) - gapSize, Kept: gapSize}, "--dry-run")
@@ -129,11 +129,11 @@ func TestOnlyRecoverCanAcceptAGap(t *testing.T) {
 	f.waitLog("gap found")
 	o.waitConfirmed()
 
-	o.run("dead-letter", "discard", "--all", "--yes").WaitExit(0, testenv.Deadline)
+	o.run("dead-letter", "discard", "--all", "--yes").WaitExit(0, testenv.Timeout)
 	o.expectGap(f)
 	o.expectPrune(pruned{Deleted: 1, Kept: gapSize})
 
-	o.run("recover", "--accept").WaitExit(2, testenv.Deadline)
+	o.run("recover", "--accept").WaitExit(2, testenv.Timeout)
 	o.expectRecover(recovered{Accepted: gapSize}, "--accept", "--yes")
 	o.expectPrune(pruned{Deleted: gapSize})
 	o.expectGapClosed(f)
@@ -188,7 +188,7 @@ func TestMisconfiguredForwarderNeverConsumesTheSlot(t *testing.T) {
 	o.exec("ALTER SYSTEM SET log_connections = on")
 	server.Reload(t)
 	f := misconfigured.start()
-	testenv.Eventually(t, 2*testenv.Deadline, func() error {
+	testenv.Eventually(t, 2*testenv.Timeout, func() error {
 		if !strings.Contains(server.LogTail(), "replication connection authorized") {
 			return errors.New("the forwarder has not opened a replication connection")
 		}
@@ -196,7 +196,7 @@ func TestMisconfiguredForwarderNeverConsumesTheSlot(t *testing.T) {
 	})
 
 	nats.Heal()
-	f.WaitExit(3, 2*testenv.Deadline)
+	f.WaitExit(3, 2*testenv.Timeout)
 
 	o.startStreaming()
 	o.expectAll()

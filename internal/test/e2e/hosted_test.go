@@ -49,7 +49,7 @@ func (o *outbox) addFilteredConsumers(names ...string) {
 func TestHostedAccountCanRunADrill(t *testing.T) {
 	t.Parallel()
 	o := newHostedOutbox(t, "10MB")
-	o.run("drill", "--duration", "1s").WaitExit(0, 6*testenv.Deadline)
+	o.run("drill", "--duration", "1s").WaitExit(0, 6*testenv.Timeout)
 }
 
 func TestHostedAccountReportsAFullyReservedQuota(t *testing.T) {
@@ -57,7 +57,7 @@ func TestHostedAccountReportsAFullyReservedQuota(t *testing.T) {
 	o := newHostedOutbox(t, "100MiB")
 
 	expectWarning(t, o.findings("check"), "stream-quota", "--max-bytes 94371840")
-	expectRefusal(t, o.run("drill"), 3, "allows 0 bytes", "nats account info")
+	expectError(t, o.run("drill"), 3, "allows 0 bytes", "nats account info")
 }
 
 func TestHostedAccountWarnsAboutFilteredConsumers(t *testing.T) {
@@ -85,16 +85,16 @@ func TestHostedAccountRecoversWithoutASpareConsumer(t *testing.T) {
 	o.waitConfirmed()
 	f.stop()
 
-	testenv.Eventually(t, testenv.Deadline, func() error {
+	testenv.Eventually(t, testenv.Timeout, func() error {
 		_, err := testenv.TryQuery(t.Context(), o.databaseURL, "SELECT pg_drop_replication_slot($1)::text", o.slot)
 		return err
 	})
 	o.insertTx("skipped", 100)
-	o.run("recover", "--yes").WaitExit(0, testenv.Deadline)
+	o.run("recover", "--yes").WaitExit(0, testenv.Timeout)
 
 	o.startStreaming()
 	o.waitStored(200)
-	o.run("verify").WaitExit(0, testenv.Deadline)
+	o.run("verify").WaitExit(0, testenv.Timeout)
 }
 
 func TestHostedAccountNamesItsConnectionLimit(t *testing.T) {
@@ -105,9 +105,9 @@ func TestHostedAccountNamesItsConnectionLimit(t *testing.T) {
 		testenv.ConnectNATS(t, o.forwarderNATSURL)
 	}
 
-	expectRefusal(t, o.run("setup"), 1, "connections exceeded", "max_connections")
-	o.run("status").WaitLine("connections exceeded", testenv.Deadline)
-	o.start().WaitLine("connections exceeded", testenv.Deadline)
+	expectError(t, o.run("setup"), 1, "connections exceeded", "max_connections")
+	o.run("status").WaitLine("connections exceeded", testenv.Timeout)
+	o.start().WaitLine("connections exceeded", testenv.Timeout)
 }
 
 func TestHintForTLSFirstServerWorks(t *testing.T) {
@@ -127,6 +127,6 @@ func TestHintForTLSFirstServerWorks(t *testing.T) {
 	o.forwarderNATSURL = server.URL()
 	o.flags = []string{"--nats-ca", pem}
 
-	expectRefusal(t, o.run("setup"), 1, "handshake", "tls_first")
-	o.run("setup", "--nats-context", write([]byte(`{"tls_first": true}`))).WaitExit(0, testenv.Deadline)
+	expectError(t, o.run("setup"), 1, "handshake", "tls_first")
+	o.run("setup", "--nats-context", write([]byte(`{"tls_first": true}`))).WaitExit(0, testenv.Timeout)
 }

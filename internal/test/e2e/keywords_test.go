@@ -45,7 +45,7 @@ func TestEveryCommandQuotesKeywords(t *testing.T) {
 
 	succeed := func(args ...string) {
 		t.Helper()
-		o.run(args...).WaitExit(0, testenv.Deadline)
+		o.run(args...).WaitExit(0, testenv.Timeout)
 	}
 	insert := func(occurredAt string, topic any) string {
 		return o.value(`INSERT INTO "user"."order" ("when", "to") VALUES ($1, $2) RETURNING "select"::text`, occurredAt, topic)
@@ -101,7 +101,7 @@ func TestStatusRecognizesTheLeadersKeywordTable(t *testing.T) {
 
 	o.table = "public.outbox"
 	status := o.run("status")
-	status.WaitExit(3, testenv.Deadline)
+	status.WaitExit(3, testenv.Timeout)
 
 	if want := `--table '"user"."order"'`; !strings.Contains(status.Stdout()+status.Stderr(), want) {
 		t.Errorf("status does not suggest %s:\n%s", want, status.Stdout())
@@ -135,5 +135,5 @@ func TestSuggestedFixesQuoteKeywords(t *testing.T) {
 		o.exec(findingWithCode(code).Fix)
 	}
 
-	o.run("check").WaitExit(0, testenv.Deadline)
+	o.run("check").WaitExit(0, testenv.Timeout)
 }

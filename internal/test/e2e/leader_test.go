@@ -12,8 +12,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// takeoverMax is how long a standby may take to deliver after its leader has lost NATS.
-const takeoverMax = 20 * time.Second
+// maxTakeoverTime is how long a standby may take to deliver after its leader has lost NATS.
+const maxTakeoverTime = 20 * time.Second
 
 // behindProxies routes subsequent commands through a proxy to each server.
 func (o *outbox) behindProxies() (postgres, nats *testenv.Proxy) {
@@ -28,8 +28,8 @@ func (o *outbox) behindProxies() (postgres, nats *testenv.Proxy) {
 	return postgres, nats
 }
 
-// direct makes subsequent commands connect without proxies.
-func (o *outbox) direct() {
+// bypassProxies makes subsequent commands connect without proxies.
+func (o *outbox) bypassProxies() {
 	o.forwarderDatabaseURL = o.databaseURL
 	o.forwarderNATSURL = o.natsURL
 }
@@ -56,7 +56,7 @@ func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
 			o := newOutbox(t, testenv.SharedNATS(t))
 			_, nats := o.behindProxies()
 			leader := o.startStreaming()
-			o.direct()
+			o.bypassProxies()
 			standby := o.startStandby()
 
 			o.insert("before", 5)
@@ -66,12 +66,12 @@ func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
 			lost := time.Now()
 			o.insert("during", 5)
 			o.waitStored(10)
-			if took := time.Since(lost); took > takeoverMax {
+			if took := time.Since(lost); took > maxTakeoverTime {
 				t.Errorf("the events of the outage were delivered after %s", took)
 			}
 
 			standby.waitReady()
-			leader.waitRed()
+			leader.waitNotReady()
 
 			// Events that the standby delivered must not trigger an alert on the former leader.
 			leader.waitMetric("outbox_cdc_oldest_unacked_seconds", 0, 0)
@@ -82,7 +82,7 @@ func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
 			leader.waitMetric("outbox_cdc_oldest_unacked_seconds", 0, 0)
 			o.insert("after", 5)
 			o.expectAll()
-			leader.expectFewLines()
+			leader.expectQuietLog()
 		})
 	}
 }
@@ -110,7 +110,7 @@ func TestForwarderThatCannotPublishNeverTakesOver(t *testing.T) {
 		f := o.start("--ack-timeout", "1s")
 		impaired = append(impaired, f)
 
-		testenv.Eventually(t, testenv.Deadline, func() error {
+		testenv.Eventually(t, testenv.Timeout, func() error {
 			if state := f.lastState(); state != "retrying" && state != "failed" {
 				return fmt.Errorf("state %q", state)
 			}
@@ -141,7 +141,7 @@ func TestStandbyReplacesOnlyADeadLeader(t *testing.T) {
 
 	o := newOutbox(t, testenv.SharedNATS(t))
 	leader := o.startStreaming()
-	holder := o.holder()
+	holder := o.walsenderPID()
 	first := o.start()
 	second := o.startStandby()
 
@@ -157,7 +157,7 @@ func TestStandbyReplacesOnlyADeadLeader(t *testing.T) {
 	o.expectAll()
 
 	first.stop()
-	if now := o.holder(); now != holder {
+	if now := o.walsenderPID(); now != holder {
 		t.Errorf("walsender %s held the slot, now %s does", holder, now)
 	}
 
@@ -186,7 +186,7 @@ func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 	o.expectAll()
 
 	network.Hold()
-	f.waitRed()
+	f.waitNotReady()
 	f.waitMetric("outbox_cdc_slot_lag_bytes", -1, -1) // The metric is absent while PostgreSQL is unreachable.
 
 	network.Heal() // This only affects new connections.
@@ -194,7 +194,7 @@ func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 	f.waitReady()
 	o.expectAll()
 	o.waitConfirmed()
-	f.expectFewLines()
+	f.expectQuietLog()
 }
 
 func TestFrozenLeaderResumesWithoutDuplicates(t *testing.T) {

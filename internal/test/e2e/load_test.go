@@ -55,7 +55,7 @@ func (l *load) waitWritten(n int64) {
 	l.tb.Helper()
 
 	target := l.written.Load() + n
-	testenv.Eventually(l.tb, 4*testenv.Deadline, func() error {
+	testenv.Eventually(l.tb, 4*testenv.Timeout, func() error {
 		if got := l.written.Load(); got < target {
 			return fmt.Errorf("%d events written, want %d", got, target)
 		}

@@ -82,7 +82,7 @@ func TestMessageIsByteExactInEachFormat(t *testing.T) {
 			o.startStreaming("--format", format, "--source", "shop")
 			o.waitStored(1)
 
-			m := o.ours()[0]
+			m := o.published()[0]
 			if string(m.Data) != want.body || m.Subject != o.stream+".order.placed" {
 				t.Errorf("%s with body\n%s\nwant\n%s", m.Subject, m.Data, want.body)
 			}
@@ -115,13 +115,13 @@ func TestMessageIsByteExactInEachFormat(t *testing.T) {
 func (o *outbox) expectInboxDecodesGolden() {
 	o.tb.Helper()
 
-	ctx := testenv.Context(o.tb, testenv.Deadline)
+	ctx := testenv.Context(o.tb, testenv.Timeout)
 	consumer, err := o.openStream().CreateConsumer(ctx, inbox.ConsumerConfig("reader"))
 	if err != nil {
 		o.tb.Fatal(err)
 	}
 
-	msg, err := consumer.Next(jetstream.FetchMaxWait(testenv.Deadline))
+	msg, err := consumer.Next(jetstream.FetchMaxWait(testenv.Timeout))
 	if err != nil {
 		o.tb.Fatal(err)
 	}
@@ -182,7 +182,7 @@ func TestPayloadBytesArePreserved(t *testing.T) {
 				f.stop()
 			}
 
-			messages := o.ours()
+			messages := o.published()
 			isNull := c.literal == "NULL"
 
 			envelope := string(messages[0].Data)
@@ -275,7 +275,7 @@ func TestDatabaseSettingsDoNotAffectDelivery(t *testing.T) {
 	}
 
 	// The envelopes may differ only in their first field, the event ID.
-	messages := o.ours()
+	messages := o.published()
 	_, want, _ := strings.Cut(string(messages[0].Data), ",")
 	if !strings.Contains(want, "0.30000000000000004") {
 		t.Errorf("the aggregate version lost precision: %s", want)
@@ -286,7 +286,7 @@ func TestDatabaseSettingsDoNotAffectDelivery(t *testing.T) {
 		}
 	}
 
-	f.expectFewLines()
+	f.expectQuietLog()
 }
 
 func TestOtherEncodingsAreConvertedToUTF8(t *testing.T) {
@@ -312,7 +312,7 @@ func TestOtherEncodingsAreConvertedToUTF8(t *testing.T) {
 		t.Parallel()
 
 		o := forward(t, "LATIN1", "UTF8", "'Ångström'")
-		if body := string(o.ours()[0].Data); !strings.Contains(body, `"payload":"Ångström"`) {
+		if body := string(o.published()[0].Data); !strings.Contains(body, `"payload":"Ångström"`) {
 			t.Errorf("wrong payload in %s", body)
 		}
 	})
@@ -322,7 +322,7 @@ func TestOtherEncodingsAreConvertedToUTF8(t *testing.T) {
 		t.Parallel()
 
 		o := forward(t, "SQL_ASCII", "SQL_ASCII", `E'\xff'`)
-		o.expectLetters(o.rows()[0])
+		o.expectDeadLetters(o.rows()[0])
 	})
 }
 
@@ -351,7 +351,7 @@ func TestEventsAcceptedByAppendArePublished(t *testing.T) {
 		Payload:          json.RawMessage(`{"n": 9007199254740993.10}`),
 	}
 
-	ctx := testenv.Context(t, testenv.Deadline)
+	ctx := testenv.Context(t, testenv.Timeout)
 	err := pgx.BeginFunc(ctx, o.connect(), func(tx pgx.Tx) error {
 		if _, err := producer.Append(ctx, tx, specialCharacters, largestValues); err != nil {
 			return err
@@ -367,7 +367,7 @@ func TestEventsAcceptedByAppendArePublished(t *testing.T) {
 	o.startStreaming("--on-poison", "halt", "--format", "payload")
 	o.expectAll()
 
-	for _, m := range o.ours()[1:] {
+	for _, m := range o.published()[1:] {
 		if m.Subject != longestTopic {
 			t.Errorf("subject %s, want %s", m.Subject, longestTopic)
 		}

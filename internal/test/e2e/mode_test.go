@@ -23,9 +23,9 @@ func onlyMode(mode sink.Mode) func(*jetstream.StreamConfig) {
 func (o *outbox) expectMode(want sink.Mode) {
 	o.tb.Helper()
 
-	testenv.Eventually(o.tb, testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
 		status := o.run("status")
-		status.Wait(testenv.Deadline)
+		status.Wait(testenv.Timeout)
 
 		if !strings.Contains(status.Stdout(), string(want)+" mode") {
 			return fmt.Errorf("status does not report mode %s:\n%s", want, status.Stdout())
@@ -88,7 +88,7 @@ func TestDuplicatesOfAnotherPublisherGetReceipts(t *testing.T) {
 			}
 
 			f := o.startStreaming()
-			o.run("wait").WaitExit(0, 2*testenv.Deadline)
+			o.run("wait").WaitExit(0, 2*testenv.Timeout)
 			o.expectStored(o.query("SELECT event_id::text FROM outbox WHERE id > 150 AND id % 50 <> 0 ORDER BY id")...)
 
 			if strings.Contains(f.Stderr(), "rolled back") {

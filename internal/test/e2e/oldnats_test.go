@@ -21,28 +21,28 @@ func TestOldNATSDeliversUnreplicatedWithAWarning(t *testing.T) {
 	expectWarning(t, o.findings("check"), "stream-batches", "2.12 or newer")
 
 	f := o.start()
-	f.WaitLine("allows no batches.*upgrade nats-server", testenv.Deadline)
+	f.WaitLine("allows no batches.*upgrade nats-server", testenv.Timeout)
 	o.insertTx("a", 100)
 	o.expectAll()
 
-	o.run("verify").WaitExit(0, testenv.Deadline)
-	o.run("status").WaitExit(0, testenv.Deadline)
+	o.run("verify").WaitExit(0, testenv.Timeout)
+	o.run("status").WaitExit(0, testenv.Timeout)
 }
 
 func TestOldNATSRejectsReplicatedStreams(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, clusterURL(t, legacyNATS, 3, ""))
-	o.remakeStream(func(cfg *jetstream.StreamConfig) { cfg.Replicas = 3 })
+	o.recreateStream(func(cfg *jetstream.StreamConfig) { cfg.Replicas = 3 })
 
 	for _, args := range [][]string{{"start", "--http", "off"}, {"setup"}, {"check"}, {"status"}} {
 		p := o.run(args...)
-		p.WaitLine("3 replicas can lose events", testenv.Deadline)
-		p.WaitExit(3, testenv.Deadline)
+		p.WaitLine("3 replicas can lose events", testenv.Timeout)
+		p.WaitExit(3, testenv.Timeout)
 	}
 
 	o.stream += "NEW"
-	expectRefusal(t, o.run("setup", "--replicas", "3", "--dry-run"), 3, "3 replicas", "upgrade nats-server")
+	expectError(t, o.run("setup", "--replicas", "3", "--dry-run"), 3, "3 replicas", "upgrade nats-server")
 }
 
 func TestOldNATSLeafDoesNotLimitItsHub(t *testing.T) {
@@ -59,7 +59,7 @@ func TestOldNATSLeafDoesNotLimitItsHub(t *testing.T) {
 		fmt.Sprintf(`leafnodes { remotes: [{ url: "nats://%s" }] }`, address))
 
 	js := testenv.JetStream(t, leaf.URL())
-	testenv.Eventually(t, testenv.Deadline, func() error {
+	testenv.Eventually(t, testenv.Timeout, func() error {
 		_, err := js.AccountInfo(t.Context())
 		return err
 	})

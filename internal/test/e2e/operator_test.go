@@ -115,7 +115,7 @@ func TestMisconfiguredStartExitsWith3AndAHint(t *testing.T) {
 				o.exec(strings.ReplaceAll(c.sql, "SLOT", o.slot))
 			}
 
-			expectRefusal(t, o.start(c.args...).Program, 3, c.wantError, c.wantHint)
+			expectError(t, o.start(c.args...).Program, 3, c.wantError, c.wantHint)
 		})
 	}
 }
@@ -135,7 +135,7 @@ func TestRunningForwarderWaitsForOperatorAction(t *testing.T) {
 			},
 			fix: func(o *outbox) {
 				o.exec("ALTER TABLE aside RENAME TO outbox")
-				o.run("recover").WaitExit(0, 2*testenv.Deadline)
+				o.run("recover").WaitExit(0, 2*testenv.Timeout)
 			},
 		},
 		"dropped publication": {
@@ -143,8 +143,8 @@ func TestRunningForwarderWaitsForOperatorAction(t *testing.T) {
 				o.exec("DROP PUBLICATION "+o.slot, fmt.Sprintf(insertInto, "outbox"))
 			},
 			fix: func(o *outbox) {
-				o.run("publication", "create").WaitExit(0, testenv.Deadline)
-				o.run("recover").WaitExit(0, 2*testenv.Deadline)
+				o.run("publication", "create").WaitExit(0, testenv.Timeout)
+				o.run("recover").WaitExit(0, 2*testenv.Timeout)
 			},
 		},
 		"lost slot": {
@@ -153,7 +153,7 @@ func TestRunningForwarderWaitsForOperatorAction(t *testing.T) {
 				o.exec(fmt.Sprintf(insertInto, "outbox"))
 			},
 			fix: func(o *outbox) {
-				o.run("recover").WaitExit(0, 2*testenv.Deadline)
+				o.run("recover").WaitExit(0, 2*testenv.Timeout)
 			},
 		},
 		"stream without acknowledgements": {
@@ -191,7 +191,7 @@ func TestRunningForwarderWaitsForOperatorAction(t *testing.T) {
 			f.waitReady()
 			o.insert("after", 3)
 			o.expectAll()
-			f.expectFewLines()
+			f.expectQuietLog()
 		})
 	}
 }

@@ -26,7 +26,7 @@ func (f *forwarder) expectPage(verdict string, readyz int, headline string, rend
 	f.tb.Helper()
 
 	headline = `<h1[^>]*>` + headline
-	testenv.Eventually(f.tb, 2*testenv.Deadline, func() error {
+	testenv.Eventually(f.tb, 2*testenv.Timeout, func() error {
 		if _, page := f.get("/"); !regexp.MustCompile(headline).MatchString(page) {
 			return fmt.Errorf("the page shows %s, want %s", regexp.MustCompile(`<h1.*`).FindString(page), headline)
 		}
@@ -92,7 +92,7 @@ func (f *forwarder) expectInChromium(name string, patterns []string, args ...str
 	)
 
 	browser := testenv.Run(f.tb, cmp.Or(os.Getenv("CHROMIUM"), "chromium"), args...)
-	browser.WaitExit(0, 2*testenv.Deadline)
+	browser.WaitExit(0, 2*testenv.Timeout)
 
 	// Console output means that a script failed or violated the content security policy.
 	if line := regexp.MustCompile(`.*:CONSOLE.*`).FindString(browser.Stderr()); line != "" {
@@ -122,7 +122,7 @@ func TestPageExplainsEachState(t *testing.T) {
 	// The standby forwarder has its own proxies, so that it can be disconnected separately.
 	_, standbyNATS := o.behindProxies()
 	standby := o.startStandby()
-	o.direct()
+	o.bypassProxies()
 
 	o.startLoad(1)
 	f.expectPage("delivering", ready, `Delivering [\d.,]+ events/s with \d+ m?s lag\. Nothing is waiting\.`,
@@ -136,7 +136,7 @@ func TestPageExplainsEachState(t *testing.T) {
 	o.insertEvent("a", `"private"`, "returns.eu")
 	f.expectPage("dead-letters", ready, `Delivering.* 1 event could not be published\.`,
 		"returns.eu", "outbox-cdc dead-letter retry 1")
-	o.run("dead-letter", "discard", "1", "--yes").WaitExit(0, testenv.Deadline)
+	o.run("dead-letter", "discard", "1", "--yes").WaitExit(0, testenv.Timeout)
 
 	postgres.Cut()
 	f.expectPage("postgres-unreachable", notReady, "PostgreSQL is unreachable", "Delivery resumes", "pg_isready")
@@ -166,7 +166,7 @@ func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {
 	execInSession(t, writer, "BEGIN; SELECT outbox_append('order', '1', 'placed')")
 	o.advanceWALSegments(3)
 	f.expectPage("slot-unreserved", http.StatusServiceUnavailable, "The slot is about to be lost")
-	f.WaitLine(`"slot-unreserved".*"hint":"ALTER SYSTEM`, testenv.Deadline)
+	f.WaitLine(`"slot-unreserved".*"hint":"ALTER SYSTEM`, testenv.Timeout)
 
 	// The checkpoint removes WAL that the slot still needs.
 	o.exec("CHECKPOINT")
@@ -174,9 +174,9 @@ func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {
 
 	execInSession(t, writer, "COMMIT")
 	o.insert("a", 3)
-	expectRefusal(t, o.run("check"), 3, "is lost", "outbox-cdc recover")
+	expectError(t, o.run("check"), 3, "is lost", "outbox-cdc recover")
 
-	o.run("recover").WaitExit(0, 2*testenv.Deadline)
+	o.run("recover").WaitExit(0, 2*testenv.Timeout)
 	o.expectAll()
 	f.waitReady()
 }

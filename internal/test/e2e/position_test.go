@@ -30,7 +30,7 @@ func (o *outbox) storeUnconfirmed(n int, insert func()) {
 
 	postgres.Hold(testenv.ToServer)
 	insert()
-	testenv.Eventually(o.tb, testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
 		state, err := o.state(js)
 		if err != nil {
 			return err
@@ -43,7 +43,7 @@ func (o *outbox) storeUnconfirmed(n int, insert func()) {
 
 	f.Kill()
 	postgres.Drop()
-	o.direct()
+	o.bypassProxies()
 }
 
 // writeUnrelatedWAL commits two transactions without events, and returns an LSN between them.
@@ -77,7 +77,7 @@ func TestSlotNeverPassesAPendingEvent(t *testing.T) {
 
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.setDatabase("wal_sender_timeout", "0") // The server never requests a status update.
-	o.updateStream(full(2))
+	o.updateStream(rejectAfter(2))
 	f := o.startStreaming()
 	o.insert("a", 2)
 	o.expectAll()
@@ -86,20 +86,20 @@ func TestSlotNeverPassesAPendingEvent(t *testing.T) {
 	otherDatabase := testenv.Postgres(t).NewDatabase(t)
 	for _, url := range []string{o.databaseURL, otherDatabase} {
 		lsn := writeUnrelatedWAL(t, url)
-		o.waitSlotReaches(lsn, testenv.Deadline)
+		o.waitSlotReaches(lsn, testenv.Timeout)
 	}
 
 	// The full stream rejects this event, so the slot must stop.
 	o.insert("pending", 1)
-	f.waitRed()
+	f.waitNotReady()
 	writeUnrelatedWAL(t, o.databaseURL)
 	writeUnrelatedWAL(t, otherDatabase)
-	o.waitStatuses(3)
+	o.waitStatusUpdates(3)
 	confirmedLSN := o.confirmed()
 
-	o.updateStream(full(-1))
+	o.updateStream(rejectAfter(-1))
 	o.expectAll()
-	if commitLSN := position(t, o.ours()[2]).CommitLSN; confirmedLSN > commitLSN {
+	if commitLSN := position(t, o.published()[2]).CommitLSN; confirmedLSN > commitLSN {
 		t.Errorf("the slot was at %s, past the pending event at %s", confirmedLSN, commitLSN)
 	}
 
@@ -154,7 +154,7 @@ func TestAllKindsOfTransactionsArriveInCommitOrder(t *testing.T) {
 		{"order", "copied", 2, "placed"},
 		{"order", "copied", 3, "placed"},
 	})
-	copied, err := writer.CopyFrom(testenv.Context(t, testenv.Deadline), pgx.Identifier{"public", "outbox"}, columns, rows)
+	copied, err := writer.CopyFrom(testenv.Context(t, testenv.Timeout), pgx.Identifier{"public", "outbox"}, columns, rows)
 	if err != nil || copied != 3 {
 		t.Fatalf("copied %d rows, want 3: %v", copied, err)
 	}
@@ -241,7 +241,7 @@ func TestRestartDoesNotEvictNewerMessages(t *testing.T) {
 			if last := messages[len(messages)-1]; last.Sequence != 1002 {
 				t.Errorf("%d messages were stored, want 1002", last.Sequence)
 			}
-			f.expectFewLines()
+			f.expectQuietLog()
 		})
 	}
 }
@@ -258,7 +258,7 @@ func TestStoredEventIsRecognizedAfterAFormatChange(t *testing.T) {
 	o.startStreaming("--format", "cloudevents")
 	o.waitConfirmed()
 	o.expectAll()
-	o.expectLetters()
+	o.expectDeadLetters()
 }
 
 // No process streams from the slot during the outage, so the WAL of other tables would accumulate.
@@ -269,11 +269,11 @@ func TestIdleSlotReleasesWALWhileNATSIsUnreachable(t *testing.T) {
 	_, nats := o.behindProxies()
 	f := o.startStreaming()
 	nats.Cut()
-	f.waitRed()
+	f.waitNotReady()
 
 	// The forwarder advances an idle slot once per minute.
 	lsn := writeUnrelatedWAL(t, o.databaseURL)
-	o.waitSlotReaches(lsn, 4*testenv.Deadline)
+	o.waitSlotReaches(lsn, 4*testenv.Timeout)
 
 	o.insert("pending", 3)
 	nats.Heal()

@@ -99,7 +99,7 @@ func (o *outbox) startConsumer() {
 	o.tb.Helper()
 
 	ctx := o.tb.Context()
-	o.run("migrate", "up", "--inbox").WaitExit(0, testenv.Deadline)
+	o.run("migrate", "up", "--inbox").WaitExit(0, testenv.Timeout)
 	o.exec("CREATE TABLE handled (event_id text NOT NULL)")
 
 	pool, err := pgxpool.New(ctx, o.databaseURL)
@@ -111,7 +111,7 @@ func (o *outbox) startConsumer() {
 	config := inbox.ConsumerConfig("billing")
 	config.AckWait = 3 * time.Second // Messages in flight during a failure are redelivered after this long.
 	js := testenv.JetStream(o.tb, o.natsURL)
-	durable, err := js.CreateConsumer(testenv.Context(o.tb, testenv.Deadline), o.stream, config)
+	durable, err := js.CreateConsumer(testenv.Context(o.tb, testenv.Timeout), o.stream, config)
 	if err != nil {
 		o.tb.Fatal(err)
 	}
@@ -143,7 +143,7 @@ func (o *outbox) expectHandledOnce() {
 
 	want := slices.Sorted(slices.Values(o.rows()))
 
-	testenv.Eventually(o.tb, 4*testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, 4*testenv.Timeout, func() error {
 		got := o.query(`SELECT event_id FROM handled ORDER BY event_id COLLATE "C"`)
 		if !slices.Equal(got, want) {
 			return fmt.Errorf("the consumer handled %s, want %s", summary(got), summary(want))

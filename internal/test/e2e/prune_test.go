@@ -132,7 +132,7 @@ func TestRowCommittedDuringSetupIsNotPruned(t *testing.T) {
 	setup := o.run("setup")
 	o.expectValue("1", "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'")
 	execInSession(t, writer, "COMMIT")
-	setup.WaitExit(0, testenv.Deadline)
+	setup.WaitExit(0, testenv.Timeout)
 
 	o.startStreaming()
 	o.expectPrune(pruned{Kept: 1})

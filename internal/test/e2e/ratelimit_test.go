@@ -17,7 +17,7 @@ func TestRateLimitDoesNotDelayShutdown(t *testing.T) {
 	o.waitStored(1)
 
 	f.Signal(syscall.SIGTERM)
-	f.WaitExit(0, testenv.Deadline)
+	f.WaitExit(0, testenv.Timeout)
 
 	o.startStreaming()
 	o.expectAll()

@@ -86,13 +86,13 @@ func TestStatusShowsWhyTheLeaderStopped(t *testing.T) {
 
 	// Without HTTP, status can learn the reason only from the database, as on another machine.
 	leader := o.run("start", "--http", "off", "--on-poison", "halt")
-	leader.WaitLine(`"msg":"streaming"`, testenv.Deadline)
+	leader.WaitLine(`"msg":"streaming"`, testenv.Timeout)
 	poison := o.insertEvent("a", "1", "elsewhere."+o.stream)
-	leader.WaitLine(`"msg":"failed"`, testenv.Deadline)
+	leader.WaitLine(`"msg":"failed"`, testenv.Timeout)
 
-	testenv.Eventually(t, testenv.Deadline, func() error {
+	testenv.Eventually(t, testenv.Timeout, func() error {
 		p := o.run("status")
-		if code := p.Wait(testenv.Deadline); code != 3 || !strings.Contains(p.Stdout(), poison) {
+		if code := p.Wait(testenv.Timeout); code != 3 || !strings.Contains(p.Stdout(), poison) {
 			return fmt.Errorf("status exited with %d, want 3 and event %s: %s", code, poison, p.Stdout())
 		}
 		return nil
@@ -102,6 +102,6 @@ func TestStatusShowsWhyTheLeaderStopped(t *testing.T) {
 	leader.Kill()
 	o.startStreaming()
 	o.waitConfirmed()
-	o.run("dead-letter", "discard", "--all", "--yes").WaitExit(0, testenv.Deadline)
+	o.run("dead-letter", "discard", "--all", "--yes").WaitExit(0, testenv.Timeout)
 	o.waitVerdict("delivering", 0)
 }

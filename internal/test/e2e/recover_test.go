@@ -22,8 +22,8 @@ func (o *outbox) dropSlot() {
 	const terminate = "SELECT pg_terminate_backend(active_pid)::text FROM pg_replication_slots WHERE slot_name = $1 AND active"
 	const drop = "SELECT pg_drop_replication_slot(slot_name)::text FROM pg_replication_slots WHERE slot_name = $1"
 
-	ctx := testenv.Context(o.tb, testenv.Deadline)
-	testenv.Eventually(o.tb, testenv.Deadline, func() error {
+	ctx := testenv.Context(o.tb, testenv.Timeout)
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
 		if _, err := testenv.TryQuery(ctx, o.databaseURL, terminate, o.slot); err != nil {
 			return err
 		}
@@ -69,10 +69,10 @@ func TestRecoverPublishesMissingEvents(t *testing.T) {
 
 	// Two events and a retry are lost with the slot, and two more events are written without one.
 	o.insert("b", 2)
-	testenv.Eventually(t, testenv.Deadline, func() error {
+	testenv.Eventually(t, testenv.Timeout, func() error {
 		// This can fail until the server notices that the forwarder is gone.
 		retry := o.run("dead-letter", "retry", retried)
-		if retry.Wait(testenv.Deadline) != 0 {
+		if retry.Wait(testenv.Timeout) != 0 {
 			return fmt.Errorf("retry: %s", retry.Stderr())
 		}
 		return nil
@@ -124,7 +124,7 @@ func TestKilledRecoverLosesAndDuplicatesNothing(t *testing.T) {
 		for code := 1; code != 0; {
 			start := time.Now()
 			retry := o.run("recover")
-			code = retry.Wait(2 * testenv.Deadline)
+			code = retry.Wait(2 * testenv.Timeout)
 			if code > 1 {
 				t.Fatalf("recover exited with %d: %s", code, retry.Stderr())
 			}
@@ -153,7 +153,7 @@ func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
 	o.insert("a", 3)
 
 	for _, command := range []string{"setup", "check", "status"} {
-		expectRefusal(t, o.run(command), 3, "older than its publication", "outbox-cdc recover")
+		expectError(t, o.run(command), 3, "older than its publication", "outbox-cdc recover")
 	}
 	o.start().expectFailed("publication", "outbox-cdc recover")
 
@@ -181,7 +181,7 @@ func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	o.exec(setLimit)
 	server.Reload(t)
 	o.advanceWALSegments(3)
-	testenv.Eventually(t, testenv.Deadline, func() error {
+	testenv.Eventually(t, testenv.Timeout, func() error {
 		o.exec("CHECKPOINT")
 		if o.value("SELECT wal_status FROM pg_replication_slots") != "lost" {
 			return errors.New("the slot is not lost")
@@ -190,11 +190,11 @@ func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	})
 
 	check := o.run("check", "--json")
-	expectRefusal(t, check, 3, reason, "outbox-cdc recover")
+	expectError(t, check, 3, reason, "outbox-cdc recover")
 	if strings.Contains(check.Stdout(), "server-idle-timeout") != hasIdleTimeout {
 		t.Errorf("check: %s", check.Stdout())
 	}
-	expectRefusal(t, o.start().Program, 3, reason, "outbox-cdc recover")
+	expectError(t, o.start().Program, 3, reason, "outbox-cdc recover")
 
 	o.startStreaming("--setup", "--recover")
 	o.expectAll()
@@ -250,13 +250,13 @@ func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
 	o.dropSlot()
 
 	recovery := o.run("recover")
-	recovery.WaitLine("slot replaced", testenv.Deadline)
-	recovery.WaitExit(0, testenv.Deadline)
+	recovery.WaitLine("slot replaced", testenv.Timeout)
+	recovery.WaitExit(0, testenv.Timeout)
 
 	f := o.startStreaming()
 	o.deliverAll()
 	status := o.run("status")
-	status.WaitExit(0, testenv.Deadline)
+	status.WaitExit(0, testenv.Timeout)
 	f.stop()
 
 	for _, p := range []*testenv.Program{recovery, f.Program, status} {

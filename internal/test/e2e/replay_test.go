@@ -64,8 +64,8 @@ func TestReplayRepublishesSelectedEventsInOrder(t *testing.T) {
 	}
 
 	// An unknown ID and conflicting selectors are rejected.
-	o.run("replay", "--event-id", "00000000-0000-4000-8000-000000000000").WaitExit(3, testenv.Deadline)
-	o.run("replay", "--since", "1h", "--aggregate", "order/a").WaitExit(2, testenv.Deadline)
+	o.run("replay", "--event-id", "00000000-0000-4000-8000-000000000000").WaitExit(3, testenv.Timeout)
+	o.run("replay", "--since", "1h", "--aggregate", "order/a").WaitExit(2, testenv.Timeout)
 }
 
 // deadLetters is the JSON output of dead-letter list.
@@ -135,18 +135,18 @@ func TestDeadLettersAreListedRetriedAndDiscarded(t *testing.T) {
 	o.startStreaming()
 
 	// One unknown ID fails the whole command, so the event is retried only once.
-	o.run("dead-letter", "retry", fixable, "4711").WaitExit(3, testenv.Deadline)
-	o.run("dead-letter", "retry", fixable).WaitExit(0, testenv.Deadline)
+	o.run("dead-letter", "retry", fixable, "4711").WaitExit(3, testenv.Timeout)
+	o.run("dead-letter", "retry", fixable).WaitExit(0, testenv.Timeout)
 	o.deliverAll()
 	if got := o.republished("retry"); !slices.Equal(got, []string{fixable}) {
 		t.Errorf("republished %v, want %s", got, fixable)
 	}
 
 	// Discarding requires confirmation and cannot be repeated.
-	o.run("dead-letter", "discard", "--all").WaitExit(2, testenv.Deadline)
+	o.run("dead-letter", "discard", "--all").WaitExit(2, testenv.Timeout)
 	if got := documentOf[map[string]int](o, 0, "dead-letter", "discard", "--all", "--yes"); got["discarded"] != 1 {
 		t.Errorf("discard: %v, want 1 discarded", got)
 	}
 	o.expectListedDeadLetters()
-	o.run("dead-letter", "discard", unfixable, "--yes").WaitExit(3, testenv.Deadline)
+	o.run("dead-letter", "discard", unfixable, "--yes").WaitExit(3, testenv.Timeout)
 }

@@ -65,7 +65,7 @@ func TestRolledBackStreamIsRestoredExactly(t *testing.T) {
 
 			o.insertTx("lost", 7)
 			o.insertOutOfIDOrder()
-			o.run("replay", "--event-id", o.rows()[0]).WaitExit(0, testenv.Deadline)
+			o.run("replay", "--event-id", o.rows()[0]).WaitExit(0, testenv.Timeout)
 			o.deliverAll()
 			want := o.contents()
 
@@ -95,8 +95,8 @@ func TestRolledBackStreamIsRestoredExactly(t *testing.T) {
 						want[i].Sequence, got[i].Header, got[i].Data, want[i].Header, want[i].Data)
 				}
 			}
-			o.expectPositionsGrow(got)
-			o.run("verify").WaitExit(0, testenv.Deadline)
+			o.expectIncreasingPositions(got)
+			o.run("verify").WaitExit(0, testenv.Timeout)
 			o.waitVerdict("delivering", 0)
 		})
 	}
@@ -177,7 +177,7 @@ func TestRecreatedStreamWaitsForADecision(t *testing.T) {
 			o.insert("old", 5)
 			o.deliverAll()
 
-			o.remakeStream(shortWindow)
+			o.recreateStream(shortWindow)
 			o.insert("new", 3)
 			f.waitFailed()
 			o.waitVerdict("stream-recreated", 3)
@@ -250,7 +250,7 @@ func TestWorkqueueAndInterestStreamsAreRecovered(t *testing.T) {
 
 			server := testenv.NATS(t)
 			o := newOutbox(t, server.URL())
-			o.remakeStream(func(cfg *jetstream.StreamConfig) {
+			o.recreateStream(func(cfg *jetstream.StreamConfig) {
 				shortWindow(cfg)
 				cfg.Retention = retention
 			})

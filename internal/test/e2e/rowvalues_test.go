@@ -27,7 +27,7 @@ func (o *outbox) expectOutput(want string, args ...string) {
 	o.tb.Helper()
 
 	command := o.run(args...)
-	command.WaitExit(0, testenv.Deadline)
+	command.WaitExit(0, testenv.Timeout)
 
 	if got := command.Stdout(); !strings.Contains(got, want) || strings.ContainsAny(got, "\x1b\u009b\u202e") {
 		o.tb.Errorf("%s printed %q, want %q and no control characters", args, got, want)
@@ -79,10 +79,10 @@ func TestHugeRowsFitTheShippedMemoryLimit(t *testing.T) {
 				"INSERT INTO outbox (event_id) VALUES ('small')")
 
 			f := o.start()
-			o.expectLetters("1", "2", "3")
+			o.expectDeadLetters("1", "2", "3")
 			o.waitStored(1)
 
-			if got := o.value("SELECT count(event->>'payload') FROM " + letterTable); got != c.copied {
+			if got := o.value("SELECT count(event->>'payload') FROM " + deadLetterTable); got != c.copied {
 				t.Errorf("%s payloads were copied, want %s", got, c.copied)
 			}
 
@@ -103,13 +103,13 @@ func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 	o.startStreaming("--format", "payload")
 
 	o.exec("INSERT INTO outbox (event_id, payload) VALUES ('big', repeat(repeat('x', 1000), 34000))")
-	o.expectLetters("big")
+	o.expectDeadLetters("big")
 	o.expectOutput("row of public.outbox", "dead-letter", "show", "big")
 
 	for _, removal := range []string{"UPDATE outbox SET payload = NULL", "UPDATE outbox SET event_id = 'other'"} {
 		o.exec(removal)
-		expectRefusal(t, o.run("dead-letter", "retry", "--all"), 3, "nothing was retried", "discard 1")
-		o.expectLetters("big")
+		expectError(t, o.run("dead-letter", "retry", "--all"), 3, "nothing was retried", "discard 1")
+		o.expectDeadLetters("big")
 	}
 
 	o.exec("UPDATE outbox SET event_id = 'big', payload = 'smaller'")
@@ -128,12 +128,12 @@ func TestRetryUsesTheCorrectedRowUnlessAmbiguous(t *testing.T) {
 	o.startStreaming()
 
 	o.exec(`INSERT INTO outbox (event_id, headers) SELECT unnest('{twin,single,twin}'::text[]), '"a string"'`)
-	o.expectLetters("twin", "single", "twin")
+	o.expectDeadLetters("twin", "single", "twin")
 
 	o.exec("UPDATE outbox SET headers = NULL")
 	o.expectOutput("queued 3", "dead-letter", "retry", "--all")
 	o.waitStored(1)
-	o.expectLetters("twin", "twin")
+	o.expectDeadLetters("twin", "twin")
 }
 
 func TestRowValuesCannotControlTheTerminal(t *testing.T) {
@@ -147,7 +147,7 @@ func TestRowValuesCannotControlTheTerminal(t *testing.T) {
 
 	o.query("INSERT INTO outbox (event_id, topic, payload) VALUES ($1, $1, $1) RETURNING id", hostile)
 	o.query("INSERT INTO outbox (event_id, topic) VALUES ($1, $2) RETURNING id", "b\u202e", o.stream+".\u009b2J")
-	o.expectLetters(hostile)
+	o.expectDeadLetters(hostile)
 	o.waitConfirmed()
 
 	o.expectOutput(escaped, "dead-letter", "list")
@@ -163,7 +163,7 @@ func TestVerifyHandlesEncodedAndNullIDs(t *testing.T) {
 	o.startStreaming()
 
 	o.exec(`INSERT INTO outbox (event_id) VALUES ('a%20'), (NULL), ('a '), (E'b\n')`)
-	o.expectLetters("")
+	o.expectDeadLetters("")
 	o.waitConfirmed()
 
 	o.expectOutput(`"in_stream": 3`, "verify", "--json")
@@ -187,6 +187,6 @@ func TestInvalidHeaderNameIsPoisonOverTLS(t *testing.T) {
 	last := o.insertEvent("a", "3")
 
 	o.startStreaming("--nats-ca", certFile)
-	o.expectLetters(bad)
+	o.expectDeadLetters(bad)
 	o.expectStored(first, last)
 }

@@ -106,7 +106,7 @@ func (r *runbook) begin(env ...string) *testenv.Program {
 // next runs the next block to completion.
 func (r *runbook) next(env ...string) {
 	r.tb.Helper()
-	r.begin(env...).WaitExit(0, 4*testenv.Deadline)
+	r.begin(env...).WaitExit(0, 4*testenv.Timeout)
 }
 
 func TestRunbooksForASingleServerWork(t *testing.T) {
@@ -121,11 +121,11 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 	o.expectAll()
 
 	broker := o.runbook("OPERATING", "The broker is full")
-	o.updateStream(full(3))
+	o.updateStream(rejectAfter(3))
 	o.insert("full", 3)
-	f.WaitLine("the stream is full.*nats stream edit OUTBOX", testenv.Deadline)
+	f.WaitLine("the stream is full.*nats stream edit OUTBOX", testenv.Timeout)
 	broker.next()
-	o.updateStream(full(-1))
+	o.updateStream(rejectAfter(-1))
 	broker.next()
 	o.expectAll()
 
@@ -139,7 +139,7 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 	o.expectAll()
 
 	poison := o.runbook("OPERATING", "An event is poison")
-	o.expectLetters(o.insertEvent("a", "1", "returns.eu"), o.insertEvent("a", "2", "not valid"))
+	o.expectDeadLetters(o.insertEvent("a", "1", "returns.eu"), o.insertEvent("a", "2", "not valid"))
 	poison.next()
 	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Subjects = append(cfg.Subjects, "returns.>") })
 	poison.next()
@@ -198,7 +198,7 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 	restore := o.runbook("OPERATING", "Restore from a backup")
 	restore.next()
 	o.insert("restored", 3)
-	f.WaitLine(`"failed".*"hint":"outbox-cdc recover"`, testenv.Deadline)
+	f.WaitLine(`"failed".*"hint":"outbox-cdc recover"`, testenv.Timeout)
 	restore.next()
 	o.expectStored(append(before, o.rows()[3:]...)...)
 }
@@ -220,7 +220,7 @@ func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
 
 	cloning := staging.runbook("OPERATING", "Clone to staging")
 	cloning.next()
-	cloning.begin().WaitLine("streaming", testenv.Deadline)
+	cloning.begin().WaitLine("streaming", testenv.Timeout)
 	staging.expectStored(staging.insertEvent("staging", "1"))
 
 	upgrade := o.runbook("OPERATING", "Upgrade")
@@ -274,7 +274,7 @@ func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 
 	o := &outbox{tb: t, natsURL: newNATSCluster(t, shortWindow).natsURL, table: "outbox"}
 	o.databaseURL = testenv.NewPostgres(t, devstack.PostgresOptions{}).URL("postgres")
-	o.direct()
+	o.bypassProxies()
 	recipe := o.runbook("SCALING", "Shards")
 	recipe.next()
 
@@ -286,7 +286,7 @@ func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 		shards[n].stream = fmt.Sprint("OUTBOX_", n)
 
 		recipe.blocks = remaining
-		recipe.begin(fmt.Sprint("n=", n)).WaitLine("streaming", testenv.Deadline)
+		recipe.begin(fmt.Sprint("n=", n)).WaitLine("streaming", testenv.Timeout)
 	}
 
 	// One shard loses its slot halfway through.
@@ -294,7 +294,7 @@ func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 	shards[3].waitConfirmed()
 	shards[3].dropSlot()
 	o.exec(fmt.Sprintf(appendVersions, 21, 40))
-	shards[3].run("recover").WaitExit(0, 2*testenv.Deadline)
+	shards[3].run("recover").WaitExit(0, 2*testenv.Timeout)
 
 	var all []testenv.Message
 	for _, shard := range shards {
@@ -302,12 +302,12 @@ func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 		if report := documentOf[verification](&shard, 0, "verify"); report.InStream == 0 {
 			t.Errorf("shard %s has no events", shard.slot)
 		}
-		all = append(all, shard.ours()...)
+		all = append(all, shard.published()...)
 	}
 	o.expectEachRowInOrder(all)
 
 	// A shard prunes only its own rows.
 	shards[0].prune(0)
-	otherRows := len(all) - len(shards[0].ours())
+	otherRows := len(all) - len(shards[0].published())
 	o.expectValue(fmt.Sprint(otherRows), "SELECT count(*)::text FROM outbox")
 }

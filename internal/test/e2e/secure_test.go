@@ -85,12 +85,12 @@ func TestCertificatesAreVerifiedOnEveryConnection(t *testing.T) {
 	// start opens a replication connection, and verify an ordinary one.
 	for _, invalid := range []endpoint{wrongHost, wrongCA} {
 		configure(invalid, valid)
-		expectRefusal(t, o.start().Program, 3, "certificate", "sslrootcert")
-		expectRefusal(t, o.run("verify"), 3, "certificate", "sslrootcert")
+		expectError(t, o.start().Program, 3, "certificate", "sslrootcert")
+		expectError(t, o.run("verify"), 3, "certificate", "sslrootcert")
 
 		configure(valid, invalid)
-		expectRefusal(t, o.start().Program, 3, "certificate", "--nats-ca")
-		expectRefusal(t, o.run("verify"), 3, "certificate", "--nats-ca")
+		expectError(t, o.start().Program, 3, "certificate", "--nats-ca")
+		expectError(t, o.run("verify"), 3, "certificate", "--nats-ca")
 	}
 
 	configure(valid, valid)
@@ -103,8 +103,8 @@ func TestCertificatesAreVerifiedOnEveryConnection(t *testing.T) {
 	cluster.Reload(t)
 	server.Kill()
 	server.Start()
-	o.exec("SELECT pg_terminate_backend(" + o.holder() + ")")
-	f.waitRed()
+	o.exec("SELECT pg_terminate_backend(" + o.walsenderPID() + ")")
+	f.waitNotReady()
 
 	write(t, caFile, newCA)
 	o.insert("after", 5)
@@ -168,7 +168,7 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 
 	// SIGQUIT dumps the goroutine stacks, as a crash would.
 	f.Signal(syscall.SIGQUIT)
-	f.WaitExit(2, testenv.Deadline)
+	f.WaitExit(2, testenv.Timeout)
 	expectNoSecret(t, "log", f.Stdout()+f.Stderr())
 
 	host, port, _ := strings.Cut(testenv.AddressOf(t, database), ":")
@@ -195,7 +195,7 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 		o.forwarderNATSURL = c.nats
 
 		p := o.start("--log-level", "debug")
-		if code := p.Wait(testenv.Deadline); code != c.code || !strings.Contains(p.Stderr(), "hint") {
+		if code := p.Wait(testenv.Timeout); code != c.code || !strings.Contains(p.Stderr(), "hint") {
 			t.Errorf("%s: exit code %d, want %d and a hint: %s", c.name, code, c.code, p.Stderr())
 		}
 		expectNoSecret(t, c.name, p.Stdout()+p.Stderr())
@@ -216,7 +216,7 @@ func TestPoolerWithoutReplicationIsRejected(t *testing.T) {
 	go rejectReplicationClients(listener)
 
 	o.forwarderDatabaseURL = testenv.WithAddress(t, o.databaseURL, listener.Addr().String())
-	expectRefusal(t, o.start().Program, 3, "08P01", ".")
+	expectError(t, o.start().Program, 3, "08P01", ".")
 }
 
 // rejectReplicationClients imitates an old PgBouncer until the listener is closed.
@@ -246,7 +246,7 @@ func TestPrintedRoleHasSufficientPrivileges(t *testing.T) {
 
 	o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
 	p := o.run("setup", "--dry-run")
-	p.WaitExit(0, testenv.Deadline)
+	p.WaitExit(0, testenv.Timeout)
 
 	for line := range strings.Lines(p.Stdout()) {
 		if strings.HasPrefix(line, "CREATE ROLE") || strings.HasPrefix(line, "GRANT") {
@@ -259,12 +259,12 @@ func TestPrintedRoleHasSufficientPrivileges(t *testing.T) {
 	f := o.startStreaming()
 	first := o.insertEvent("a", "1")
 	poison := o.insertEvent("a", "2", "elsewhere")
-	o.expectLetters(poison)
+	o.expectDeadLetters(poison)
 	o.expectStored(first)
 
-	o.run("replay", "--event-id", first).WaitExit(0, testenv.Deadline)
+	o.run("replay", "--event-id", first).WaitExit(0, testenv.Timeout)
 	o.waitStored(2)
-	o.run("verify").WaitExit(0, testenv.Deadline)
+	o.run("verify").WaitExit(0, testenv.Timeout)
 	f.waitReady()
 }
 
@@ -292,7 +292,7 @@ func TestRowLevelSecurityNeverHidesRowsSilently(t *testing.T) {
 
 	for _, args := range [][]string{{"replay", "--since", "1h"}, {"verify"}, {"recover"}} {
 		p := o.run(args...)
-		p.WaitExit(3, testenv.Deadline)
+		p.WaitExit(3, testenv.Timeout)
 		if !strings.Contains(p.Stderr(), "row-level security") {
 			t.Errorf("%v does not report the cause: %s", args, p.Stderr())
 		}

@@ -18,9 +18,9 @@ import (
 func (o *outbox) waitStatus(verdict string, exitCode int, state string) (document status.Document) {
 	o.tb.Helper()
 
-	testenv.Eventually(o.tb, testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
 		p := o.run("status", "--json")
-		code := p.Wait(testenv.Deadline)
+		code := p.Wait(testenv.Timeout)
 
 		document = status.Document{}
 		if err := json.Unmarshal([]byte(p.Stdout()), &document); err != nil {
@@ -67,7 +67,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		t.Errorf("the oldest event has waited %.0f s, want the time since its commit", *report.OldestSeconds)
 	}
 
-	o.updateStream(full(3))
+	o.updateStream(rejectAfter(3))
 	o.startStreaming()
 	o.startStandby()
 	o.waitConfirmed()
@@ -91,7 +91,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		t.Error("status reports a backlog although PostgreSQL is unreachable")
 	}
 
-	o.direct()
+	o.bypassProxies()
 	o.exec("ALTER TABLE outbox ALTER id RESTART 1", insertBackdated)
 	o.waitStatus("stalled", 1, "stopped")
 
@@ -108,20 +108,20 @@ func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.insertTx("a", 2000)
 	watch := o.run("status", "--watch")
-	watch.WaitLine(`^Not delivering\. .* 2,000 events are waiting\.$`, testenv.Deadline)
+	watch.WaitLine(`^Not delivering\. .* 2,000 events are waiting\.$`, testenv.Timeout)
 
 	slow := o.startStreaming("--rate", "20")
-	watch.WaitLine(`^Catching up: [\d,]+ events are waiting, done in about \d+`, testenv.Deadline)
+	watch.WaitLine(`^Catching up: [\d,]+ events are waiting, done in about \d+`, testenv.Timeout)
 
 	slow.Kill()
 	line := o.start().waitState("streaming")
 	if effect := fmt.Sprint(line["effect"]); !strings.Contains(effect, "events were already stored") {
 		t.Errorf("the log reports %q, want a count of already stored events", effect)
 	}
-	watch.WaitLine(`^Delivering.* Nothing is waiting\.$`, testenv.Deadline)
+	watch.WaitLine(`^Delivering.* Nothing is waiting\.$`, testenv.Timeout)
 
 	watch.Signal(syscall.SIGINT)
-	watch.WaitExit(0, testenv.Deadline)
+	watch.WaitExit(0, testenv.Timeout)
 }
 
 func TestStatusNamesTheTableOfTheLeader(t *testing.T) {
@@ -131,14 +131,14 @@ func TestStatusNamesTheTableOfTheLeader(t *testing.T) {
 	o.startStreaming()
 
 	o.table = "public.outbox"
-	expectRefusal(t, o.run("status"), 3, "public.events", "status --table 'public.events'")
+	expectError(t, o.run("status"), 3, "public.events", "status --table 'public.events'")
 }
 
 func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.remakeStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.InterestPolicy })
+	o.recreateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.InterestPolicy })
 	o.startStreaming()
 
 	o.waitStatus("no-consumer", 0, "streaming")
@@ -153,11 +153,11 @@ func TestLongCommandsLogTheirProgress(t *testing.T) {
 
 			// The slot cannot advance while the stream is full, so each command has to wait for it.
 			o := newOutbox(t, testenv.SharedNATS(t))
-			o.updateStream(full(1))
+			o.updateStream(rejectAfter(1))
 			o.startStreaming()
 			o.insert("a", 2)
 
-			o.run(command...).WaitLine(`"msg":"progress","step":"waiting for the slot"`, testenv.Deadline)
+			o.run(command...).WaitLine(`"msg":"progress","step":"waiting for the slot"`, testenv.Timeout)
 		})
 	}
 }

@@ -66,9 +66,9 @@ type statusReport struct {
 func (o *outbox) waitVerdict(verdict string, exitCode int) (report statusReport) {
 	o.tb.Helper()
 
-	testenv.Eventually(o.tb, testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
 		p := o.run("status", "--json")
-		code := p.Wait(testenv.Deadline)
+		code := p.Wait(testenv.Timeout)
 		expectNoOutput(o.tb, p, noLossClaims)
 
 		report = statusReport{}
@@ -108,7 +108,7 @@ func (o *outbox) waitMessageCount(n int) {
 
 	js := testenv.JetStream(o.tb, o.natsURL)
 
-	testenv.Eventually(o.tb, testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
 		state, err := o.state(js)
 		if err == nil && state.Msgs != uint64(n) {
 			return fmt.Errorf("the stream contains %d messages, want %d", state.Msgs, n)
@@ -121,7 +121,7 @@ func (o *outbox) waitMessageCount(n int) {
 func (o *outbox) expectValue(want, sql string) {
 	o.tb.Helper()
 
-	testenv.Eventually(o.tb, testenv.Deadline, func() error {
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
 		if got := o.value(sql); got != want {
 			return fmt.Errorf("%s: %s, want %s", sql, got, want)
 		}
@@ -133,7 +133,7 @@ func (o *outbox) expectValue(want, sql string) {
 func execInSession(tb testing.TB, conn *pgx.Conn, sql string, args ...any) {
 	tb.Helper()
 
-	if _, err := conn.Exec(testenv.Context(tb, testenv.Deadline), sql, args...); err != nil {
+	if _, err := conn.Exec(testenv.Context(tb, testenv.Timeout), sql, args...); err != nil {
 		tb.Fatalf("%s: %v", sql, err)
 	}
 }
@@ -168,7 +168,7 @@ func documentOf[T any](o *outbox, code int, args ...string) (document T) {
 		args = append(args, "--json")
 	}
 	p := o.run(args...)
-	p.WaitExit(code, 4*testenv.Deadline)
+	p.WaitExit(code, 4*testenv.Timeout)
 
 	if err := json.Unmarshal([]byte(p.Stdout()), &document); err != nil {
 		o.tb.Fatalf("%v: %v in %q", args, err, p.Stdout())
@@ -179,5 +179,5 @@ func documentOf[T any](o *outbox, code int, args ...string) (document T) {
 // deliverAll waits until everything committed so far is delivered.
 func (o *outbox) deliverAll() {
 	o.tb.Helper()
-	o.run("wait").WaitExit(0, 4*testenv.Deadline)
+	o.run("wait").WaitExit(0, 4*testenv.Timeout)
 }

@@ -22,9 +22,9 @@ func TestGracefulShutdownConfirmsAcknowledgedEvents(t *testing.T) {
 		f.Signal(signal)
 		f.waitState("draining")
 		f.waitState("stopped")
-		f.WaitExit(0, testenv.Deadline)
+		f.WaitExit(0, testenv.Timeout)
 
-		messages := o.ours()
+		messages := o.published()
 		commitLSN := position(t, messages[len(messages)-1]).CommitLSN
 		if confirmedLSN := o.confirmed(); confirmedLSN <= commitLSN {
 			t.Errorf("the slot is at %s, want it past the last stored event at %s", confirmedLSN, commitLSN)
@@ -64,16 +64,16 @@ func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
 			f.Signal(syscall.SIGTERM)
 			f.waitState("draining")
 			if c.secondSignal {
-				o.waitStatuses(1)
+				o.waitStatusUpdates(1)
 				f.Signal(syscall.SIGTERM)
 			}
-			f.WaitExit(c.exitCode, testenv.Deadline)
+			f.WaitExit(c.exitCode, testenv.Timeout)
 			confirmedLSN := o.confirmed()
 
-			o.direct()
+			o.bypassProxies()
 			o.startStreaming()
 			o.expectAll()
-			if commitLSN := position(t, o.ours()[5]).CommitLSN; confirmedLSN > commitLSN {
+			if commitLSN := position(t, o.published()[5]).CommitLSN; confirmedLSN > commitLSN {
 				t.Errorf("the slot was at %s, past the unacknowledged event at %s", confirmedLSN, commitLSN)
 			}
 		})
@@ -96,7 +96,7 @@ func TestSignalStopsAConnectingForwarder(t *testing.T) {
 		beginOutage()
 		f := o.start()
 		f.waitState("connecting")
-		f.waitRed()
+		f.waitNotReady()
 
 		start := time.Now()
 		f.stop()
@@ -136,12 +136,12 @@ func TestForwarderDoesNotDelayPostgresShutdown(t *testing.T) {
 	f.waitState("streaming")
 
 	// The backlog exceeds the socket buffers, so the walsender blocks.
-	o.updateStream(full(10))
+	o.updateStream(rejectAfter(10))
 	o.insertPaddedTx("backlog", 5000, 2000)
-	f.waitRed()
+	f.waitNotReady()
 	restart("full stream")
 
-	o.updateStream(full(-1))
+	o.updateStream(rejectAfter(-1))
 	o.expectAll()
 	o.waitConfirmed()
 	f.waitReady()

@@ -29,8 +29,8 @@ func TestFullStreamStaysInOrder(t *testing.T) {
 			t.Parallel()
 
 			o := newOutbox(t, testenv.SharedNATS(t))
-			o.remakeStream(func(cfg *jetstream.StreamConfig) {
-				full(capacity)(cfg)
+			o.recreateStream(func(cfg *jetstream.StreamConfig) {
+				rejectAfter(capacity)(cfg)
 				cfg.AllowBatchPublish = cfg.AllowBatchPublish && batches
 			})
 			o.insert("a", 30)
@@ -39,7 +39,7 @@ func TestFullStreamStaysInOrder(t *testing.T) {
 
 			f := o.start()
 			o.waitStored(capacity)
-			f.waitRed()
+			f.waitNotReady()
 
 			// Each round waits for the stream to fill up, then removes a varying number of messages.
 			stream := o.openStream()
@@ -66,7 +66,7 @@ func TestFullStreamStaysInOrder(t *testing.T) {
 func takeMessage(t *testing.T, stream jetstream.Stream, sequence uint64) string {
 	t.Helper()
 
-	ctx := testenv.Context(t, testenv.Deadline)
+	ctx := testenv.Context(t, testenv.Timeout)
 	m, err := stream.GetMsg(ctx, sequence)
 	if err != nil {
 		t.Fatalf("get message %d: %v", sequence, err)
@@ -128,12 +128,12 @@ func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
 			testenv.DeleteStream(t, js, o.stream)
 
 			o.insertTx("during", 20)
-			f.waitRed()
+			f.waitNotReady()
 			if n := f.metric("outbox_cdc_events_published_total"); n != 5 {
 				t.Errorf("%v events count as published, want 5", n)
 			}
 
-			if _, err := js.CreateStream(testenv.Context(t, testenv.Deadline), cfg); err != nil {
+			if _, err := js.CreateStream(testenv.Context(t, testenv.Timeout), cfg); err != nil {
 				t.Fatal(err)
 			}
 			o.expectAll()
@@ -170,7 +170,7 @@ func TestTransientRejectionsAreRetried(t *testing.T) {
 	})
 
 	o.insert("rejected", 5)
-	testenv.Eventually(t, testenv.Deadline, func() error {
+	testenv.Eventually(t, testenv.Timeout, func() error {
 		if received.Load() < 6 {
 			return errors.New("not every error code has been sent twice")
 		}
@@ -181,7 +181,7 @@ func TestTransientRejectionsAreRetried(t *testing.T) {
 	if err := sub.Unsubscribe(); err != nil {
 		t.Fatal(err)
 	}
-	f.waitRed()
+	f.waitNotReady()
 	if n := received.Load(); n > 500 {
 		t.Errorf("%d messages were sent for 5 events", n)
 	}
@@ -190,7 +190,7 @@ func TestTransientRejectionsAreRetried(t *testing.T) {
 	o.insert("after", 5)
 	o.expectAll()
 	f.waitReady()
-	f.expectFewLines()
+	f.expectQuietLog()
 }
 
 func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
@@ -222,14 +222,14 @@ func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 
 			// The running forwarder waits, whereas a new one exits.
 			o.insert("during", 20)
-			f.waitRed()
-			expectRefusal(t, o.start("--ack-timeout", "1s").Program, 3, ".", ".")
+			f.waitNotReady()
+			expectError(t, o.start("--ack-timeout", "1s").Program, 3, ".", ".")
 
 			server.Reload(natsUsers(validUser))
 			o.insert("after", 5)
 			o.expectAll()
 			f.waitReady()
-			f.expectFewLines()
+			f.expectQuietLog()
 		})
 	}
 }
@@ -307,7 +307,7 @@ func TestNewClusterMustBeAcceptedExplicitly(t *testing.T) {
 
 			o := newOutbox(t, testenv.SharedNATS(t))
 			js := testenv.JetStream(t, o.natsURL)
-			ctx := testenv.Context(t, testenv.Deadline)
+			ctx := testenv.Context(t, testenv.Timeout)
 
 			fromOldCluster := &nats.Msg{
 				Subject: o.stream + ".order.placed",
@@ -337,7 +337,7 @@ func TestNewClusterMustBeAcceptedExplicitly(t *testing.T) {
 
 			// The newest messages now come from this cluster, so the flag is no longer needed.
 			o.startStreaming()
-			if ids := testenv.MessageIDs(o.ours()); !slices.Equal(ids[1:], o.rows()) {
+			if ids := testenv.MessageIDs(o.published()); !slices.Equal(ids[1:], o.rows()) {
 				t.Errorf("the stream contains %q", ids)
 			}
 		})

@@ -34,7 +34,7 @@ func TestIdentifiersAreNeitherFoldedNorSplit(t *testing.T) {
 	o.exec(`INSERT INTO "Billing-EU"."Order.Outbox" ("order", event_type, "Payload") VALUES ('a', 'placed', 'right')`)
 
 	o.expectStored(o.query(`SELECT "user"::text FROM "Billing-EU"."Order.Outbox"`)...)
-	if body := string(o.ours()[0].Data); !strings.Contains(body, `"payload":"right"`) {
+	if body := string(o.published()[0].Data); !strings.Contains(body, `"payload":"right"`) {
 		t.Errorf("wrong payload in %s", body)
 	}
 }

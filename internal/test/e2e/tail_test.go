@@ -15,10 +15,10 @@ func TestTailPrintsEventsAsTheyCommit(t *testing.T) {
 	lsnBefore := o.confirmed()
 
 	tail := o.run("tail", "--limit", "2")
-	tail.WaitLine("waiting for events", testenv.Deadline)
+	tail.WaitLine("waiting for events", testenv.Timeout)
 	id := o.insertEvent("a", `{"n": 1}`)
 	o.insertEvent("a", `{"n": 2}`)
-	tail.WaitExit(0, testenv.Deadline)
+	tail.WaitExit(0, testenv.Timeout)
 
 	var first struct {
 		Subject string            `json:"subject"`

@@ -114,7 +114,7 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 	}
 
 	addressInUse := strings.TrimPrefix(f.url, "http://")
-	expectRefusal(t, o.run("start", "--http", addressInUse), 3, "address|listen", "--http")
+	expectError(t, o.run("start", "--http", addressInUse), 3, "address|listen", "--http")
 }
 
 func TestDebugLogIdentifiesEventsWithoutPayload(t *testing.T) {
@@ -125,7 +125,7 @@ func TestDebugLogIdentifiesEventsWithoutPayload(t *testing.T) {
 	o.exec(golden)
 	line := f.waitLog("published")
 
-	m := o.ours()[0]
+	m := o.published()[0]
 	fields := map[string]any{
 		"event_id":     goldenID,
 		"aggregate_id": `A "1"`,

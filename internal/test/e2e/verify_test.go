@@ -116,5 +116,5 @@ func TestVerifyIgnoresThePaddingOfIDs(t *testing.T) {
 	if m := o.stored()[0]; m.Subject != o.stream+".order.placed" || m.Header.Get("Outbox-Event-Id") != id {
 		t.Errorf("values are padded: %s %v", m.Subject, m.Header)
 	}
-	o.run("replay", "--event-id", id).WaitExit(0, testenv.Deadline)
+	o.run("replay", "--event-id", id).WaitExit(0, testenv.Timeout)
 }

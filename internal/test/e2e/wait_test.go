@@ -14,10 +14,10 @@ func TestWaitReportsAMissingOrRecreatedStream(t *testing.T) {
 	o.startStreaming()
 	o.waitConfirmed()
 
-	o.run("wait", "--timeout", "3s", "--stream", "ABSENT").WaitExit(3, testenv.Deadline)
+	o.run("wait", "--timeout", "3s", "--stream", "ABSENT").WaitExit(3, testenv.Timeout)
 
-	o.remakeStream(shortWindow)
-	o.run("wait", "--timeout", "3s").WaitExit(3, testenv.Deadline)
+	o.recreateStream(shortWindow)
+	o.run("wait", "--timeout", "3s").WaitExit(3, testenv.Timeout)
 }
 
 func TestWaitWithoutAForwarderExitsWith1(t *testing.T) {
@@ -26,5 +26,5 @@ func TestWaitWithoutAForwarderExitsWith1(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.insert("a", 1)
 
-	o.run("wait", "--timeout", "100ms").WaitExit(1, testenv.Deadline)
+	o.run("wait", "--timeout", "100ms").WaitExit(1, testenv.Timeout)
 }

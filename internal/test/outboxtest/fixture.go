@@ -80,7 +80,7 @@ func (f *Fixture) must(err error) {
 
 // Context returns a context with the default deadline of tests.
 func (f *Fixture) Context() context.Context {
-	return testenv.Context(f.tb, testenv.Deadline)
+	return testenv.Context(f.tb, testenv.Timeout)
 }
 
 // Connect opens another connection, with the same session settings as in production.

@@ -37,7 +37,7 @@ func (f *Fixture) ReleaseSlot() {
 
 	const terminateSQL = `SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1 AND active`
 
-	testenv.Eventually(f.tb, testenv.Deadline, func() error {
+	testenv.Eventually(f.tb, testenv.Timeout, func() error {
 		if active := testenv.Query(f.tb, f.URL, terminateSQL, f.Outbox.Slot); len(active) > 0 {
 			return errors.New("the slot is still in use")
 		}

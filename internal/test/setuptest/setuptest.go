@@ -51,7 +51,7 @@ func Empty(t *testing.T, server *testenv.Cluster) Outbox {
 		},
 		NoStream:    true,
 		Failover:    true,
-		SlotTimeout: testenv.Deadline,
+		SlotTimeout: testenv.Timeout,
 	}
 
 	return Outbox{Options: options, URL: server.NewDatabase(t), t: t}
@@ -78,9 +78,9 @@ func (o Outbox) Exec(statements ...string) {
 	}
 }
 
-// Context returns a context that expires after [testenv.Deadline].
+// Context returns a context that expires after [testenv.Timeout].
 func (o Outbox) Context() context.Context {
-	return testenv.Context(o.t, testenv.Deadline)
+	return testenv.Context(o.t, testenv.Timeout)
 }
 
 // Connect opens a connection as the commands do. It is closed when the test ends.

@@ -47,8 +47,8 @@ func dump(tb testing.TB, natsURL, name string, headersOnly bool) (messages []Mes
 	js := JetStream(tb, natsURL)
 
 	// A cluster does not respond during a leader election.
-	Eventually(tb, 4*Deadline, func() (err error) {
-		messages, err = readStream(Context(tb, Deadline), js, name, headersOnly)
+	Eventually(tb, 4*Timeout, func() (err error) {
+		messages, err = readStream(Context(tb, Timeout), js, name, headersOnly)
 		return err
 	})
 
@@ -71,7 +71,7 @@ func readStream(ctx context.Context, js jetstream.JetStream, name string, header
 	var messages []Message
 	total := int(stream.CachedInfo().State.Msgs)
 	for len(messages) < total {
-		batch, err := consumer.Fetch(min(total-len(messages), maxBatch), jetstream.FetchMaxWait(Deadline/6))
+		batch, err := consumer.Fetch(min(total-len(messages), maxBatch), jetstream.FetchMaxWait(Timeout/6))
 		if err != nil {
 			return nil, err
 		}

@@ -106,7 +106,7 @@ func (n *NATSServer) Start() {
 func (n *NATSServer) waitReady() {
 	n.tb.Helper()
 
-	n.WaitLine("Server is ready", Deadline)
+	n.WaitLine("Server is ready", Timeout)
 }
 
 // Stop sends SIGTERM and waits for the server to exit.
@@ -114,7 +114,7 @@ func (n *NATSServer) Stop() {
 	n.tb.Helper()
 
 	n.Signal(syscall.SIGTERM)
-	n.Wait(Deadline)
+	n.Wait(Timeout)
 }
 
 // Reload replaces the configuration passed to NATS and waits until the server has read it.
@@ -123,7 +123,7 @@ func (n *NATSServer) Reload(config ...string) {
 
 	n.configure(config)
 	n.Signal(syscall.SIGHUP)
-	n.WaitLine("(Reloaded|Failed to reload) server configuration", Deadline)
+	n.WaitLine("(Reloaded|Failed to reload) server configuration", Timeout)
 }
 
 // ConnectNATS opens a connection that reconnects indefinitely and is closed after the test.
@@ -157,11 +157,11 @@ func DeleteStream(tb testing.TB, js jetstream.JetStream, name string) {
 	tb.Helper()
 
 	placeholder := jetstream.StreamConfig{Name: "KEEPER", Subjects: []string{"keeper"}}
-	if _, err := js.CreateOrUpdateStream(Context(tb, Deadline), placeholder); err != nil {
+	if _, err := js.CreateOrUpdateStream(Context(tb, Timeout), placeholder); err != nil {
 		tb.Fatal(err)
 	}
 
-	if err := js.DeleteStream(Context(tb, Deadline), name); err != nil {
+	if err := js.DeleteStream(Context(tb, Timeout), name); err != nil {
 		tb.Fatal(err)
 	}
 }

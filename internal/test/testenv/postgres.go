@@ -67,7 +67,7 @@ func startPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 
 	opts.BinDir = os.Getenv(BinDirEnv)
 	opts.TrustAuth = true
-	server, err := devstack.StartPostgres(Context(tb, 2*Deadline), opts)
+	server, err := devstack.StartPostgres(Context(tb, 2*Timeout), opts)
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -91,7 +91,7 @@ func (c *Cluster) NewDatabase(tb testing.TB, options ...string) string {
 		ctx, cancel := cleanupContext()
 		defer cancel()
 
-		if err := poll(Deadline, func() error { return c.dropDatabase(ctx, name) }); err != nil {
+		if err := poll(Timeout, func() error { return c.dropDatabase(ctx, name) }); err != nil {
 			tb.Errorf("drop database %s: %v", name, err)
 		}
 	})
@@ -122,7 +122,7 @@ func (c *Cluster) Reload(tb testing.TB) {
 	tb.Helper()
 
 	before := Query(tb, c.URL("postgres"), "SELECT pg_conf_load_time()::text FROM pg_reload_conf()")[0]
-	Eventually(tb, Deadline, func() error {
+	Eventually(tb, Timeout, func() error {
 		if now := Query(tb, c.URL("postgres"), "SELECT pg_conf_load_time()::text")[0]; now == before {
 			return errors.New("PostgreSQL has not reloaded its configuration")
 		}
@@ -140,7 +140,7 @@ func UniqueName(prefix string) string { return fmt.Sprintf("%s_%d", prefix, name
 func Connect(tb testing.TB, databaseURL string) *pgx.Conn {
 	tb.Helper()
 
-	conn, err := pgx.Connect(Context(tb, Deadline), databaseURL)
+	conn, err := pgx.Connect(Context(tb, Timeout), databaseURL)
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -157,7 +157,7 @@ func Connect(tb testing.TB, databaseURL string) *pgx.Conn {
 func Exec(tb testing.TB, databaseURL string, statements ...string) {
 	tb.Helper()
 
-	ctx := Context(tb, Deadline)
+	ctx := Context(tb, Timeout)
 	conn, err := pgx.Connect(ctx, databaseURL)
 	if err != nil {
 		tb.Fatal(err)
@@ -176,7 +176,7 @@ func Exec(tb testing.TB, databaseURL string, statements ...string) {
 func Query(tb testing.TB, databaseURL, sql string, args ...any) []string {
 	tb.Helper()
 
-	values, err := TryQuery(Context(tb, Deadline), databaseURL, sql, args...)
+	values, err := TryQuery(Context(tb, Timeout), databaseURL, sql, args...)
 	if err != nil {
 		tb.Fatalf("%s: %v", sql, err)
 	}

@@ -27,9 +27,9 @@ func TestCleanupDropsSlotsAndDatabases(t *testing.T) {
 
 func TestWaitLineResumesAfterThePreviousMatch(t *testing.T) {
 	p := testenv.Run(t, "/bin/sh", "-c", "echo state a; echo state b >&2; sleep 0.01; echo state a; exit 3")
-	p.WaitLine("^state a$", testenv.Deadline)
-	p.WaitLine("^state a$", testenv.Deadline)
-	p.WaitExit(3, testenv.Deadline)
+	p.WaitLine("^state a$", testenv.Timeout)
+	p.WaitLine("^state a$", testenv.Timeout)
+	p.WaitExit(3, testenv.Timeout)
 
 	if p.Stdout() != "state a\nstate a\n" || p.Stderr() != "state b\n" || len(p.Lines()) != 3 {
 		t.Errorf("output %q and %q", p.Stdout(), p.Stderr())

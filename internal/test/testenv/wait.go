@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// Deadline is long enough for any single step of a test on a busy machine.
-const Deadline = 30 * time.Second
+// Timeout is long enough for any single step of a test on a busy machine.
+const Timeout = 30 * time.Second
 
 const (
 	minPollInterval = 2 * time.Millisecond
@@ -50,5 +50,5 @@ func Context(tb testing.TB, timeout time.Duration) context.Context {
 
 // cleanupContext returns a context for tb.Cleanup, where tb.Context is already canceled.
 func cleanupContext() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(context.Background(), Deadline)
+	return context.WithTimeout(context.Background(), Timeout)
 }
