@@ -1,11 +1,11 @@
-# PostgreSQL, NATS and the forwarder on one machine, to try it out:
+# Runs PostgreSQL, NATS and the forwarder for local development:
 #
 #   docker compose up --build --detach
 #   docker compose logs -f forwarder
 #   psql postgres://outbox:outbox@127.0.0.1:5432/app
 #   curl http://127.0.0.1:9477/readyz
 #
-# The passwords are for this machine only. All ports are on its loopback address.
+# Do not use these credentials in production. Ports are published on the loopback interface only.
 
 services:
   postgres:
@@ -19,7 +19,8 @@ services:
       - "127.0.0.1:5432:5432"
     volumes:
       - postgres:/var/lib/postgresql/data
-    # Ask over TCP: while the image creates the database, the server listens on its socket only.
+    # Probe over TCP, because the temporary server that initializes the database listens only on
+    # the Unix-domain socket.
     healthcheck:
       test: ["CMD", "pg_isready", "--quiet", "--host=127.0.0.1", "--username=outbox", "--dbname=app"]
       interval: 2s
@@ -44,7 +45,7 @@ services:
     stop_grace_period: 30s
     restart: unless-stopped
 
-  # Creates tables, publication, stream and slot, and ends.
+  # Creates the tables, publication, stream and replication slot, then exits.
   setup:
     image: outbox-cdc:local
     build: .
@@ -74,7 +75,7 @@ services:
         condition: service_healthy
       nats:
         condition: service_healthy
-    # Longer than --shutdown-timeout (10s).
+    # Must exceed --shutdown-timeout, which defaults to 10s.
     stop_grace_period: 15s
     restart: on-failure
 

@@ -7,7 +7,7 @@ CREATE TABLE IF NOT EXISTS {schema}.inbox (
 );
 CREATE INDEX IF NOT EXISTS inbox_processed_at ON {schema}.inbox (consumer, processed_at);
 
--- How often the handler returned an error for an event, and how often the process crashed in it.
+-- The number of handler errors and process crashes for each event.
 CREATE TABLE IF NOT EXISTS {schema}.inbox_attempt (
   consumer       text        NOT NULL,
   event_id       text        NOT NULL,

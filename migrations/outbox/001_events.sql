@@ -1,5 +1,5 @@
--- Producers insert events in the same transaction as the change that they describe. Rows are never
--- updated, and prune deletes them. The composite unique index also serves lookups by aggregate.
+-- Producers insert events in the same transaction as the change that they describe. Only inserts
+-- are published. The composite unique index also serves lookups by aggregate.
 CREATE TABLE IF NOT EXISTS {table} (
   id                bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   event_id          uuid        NOT NULL DEFAULT gen_random_uuid() UNIQUE,

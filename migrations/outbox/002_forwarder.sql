@@ -1,14 +1,14 @@
--- Events that can never be published as they are. All outboxes of one schema share the table.
+-- Events that can never be published as they are. All outboxes in a schema share the table.
 CREATE TABLE IF NOT EXISTS {schema}.outbox_dead_letter (
   id          bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-  source      text        NOT NULL, -- <system identifier>/<name of the outbox in the stream>
+  source      text        NOT NULL, -- <system identifier>/<source name>
   position    text        NOT NULL,
   event_id    text,
   subject     text,
   event       jsonb,                -- the columns of the row, each as text
   reason_code text        NOT NULL,
   reason      text        NOT NULL,
-  attempts    integer     NOT NULL, -- how often this event became a dead letter
+  attempts    integer     NOT NULL, -- number of times this event became a dead letter
   dead_at     timestamptz NOT NULL DEFAULT now(),
   resolved_at timestamptz,
   resolution  text,

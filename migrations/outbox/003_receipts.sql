@@ -1,5 +1,5 @@
 -- A receipt names events that JetStream has acknowledged. An outbox row counts as delivered only if
--- a receipt names it. All outboxes of a schema share the table, and its layout is internal.
+-- a receipt names it. All outboxes in a schema share the table, and its layout is internal.
 CREATE TABLE IF NOT EXISTS {schema}.outbox_receipt (
   id                bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   source            text        NOT NULL,
@@ -32,7 +32,7 @@ ALTER TABLE {schema}.outbox_receipt
 CREATE INDEX IF NOT EXISTS outbox_receipt_stored_at ON {schema}.outbox_receipt (source, stored_at);
 CREATE INDEX IF NOT EXISTS outbox_receipt_void ON {schema}.outbox_receipt (source, last_position) WHERE state = 'void';
 
--- One row per source, from which "status" on any machine learns what the leader has observed.
+-- The state of each source as observed by its leader, so that "status" works from any machine.
 CREATE TABLE IF NOT EXISTS {schema}.outbox_source (
   source         text   PRIMARY KEY,
   -- The last state that a leader reported.
@@ -41,7 +41,7 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_source (
   gap_events     bigint NOT NULL DEFAULT 0,
   -- Where the next audit resumes. NULL means that it checks the whole table.
   audit_cursor   jsonb,
-  -- Incremented by every change of the two columns above, so that a stale result is discarded.
+  -- Incremented whenever gap_events or audit_cursor changes, so that stale results are discarded.
   audit_revision bigint NOT NULL DEFAULT 0
 );
 

@@ -2,7 +2,7 @@
 -- that is denied access to the outbox could still publish events through the replay table, or read
 -- payloads from dead letters. The outbox itself keeps its privileges.
 --
--- Roles that may use replication keep their access, because the forwarder runs as one of them.
+-- Roles with replication privileges keep their access, because the forwarder runs as one of them.
 -- A comment marks each table as done, so that privileges granted later survive a repeated run.
 DO $privileges$
 DECLARE

@@ -51,7 +51,7 @@ var textExtensions = []string{".go", ".md", ".sql", ".js", ".html", ".yml", ".ya
 var exemptPaths = regexp.MustCompile(`^\.|^dist/|/uplot\.js$|/terms_test\.go$`)
 
 // unconvertedPaths matches the files that do not use the standard terms yet.
-var unconvertedPaths = regexp.MustCompile(`\.md$|^internal/test/bench/`)
+var unconvertedPaths = regexp.MustCompile(`^docs/PERFORMANCE\.md$|^internal/test/bench/`)
 
 func TestRepositoryUsesStandardTerms(t *testing.T) {
 	for name, text := range readTextFiles(t) {

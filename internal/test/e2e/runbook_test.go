@@ -117,10 +117,10 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 
 	o.dropSlot()
 	o.insert("lost", 3)
-	o.runbook("OPERATING", "The slot is lost").next()
+	o.runbook("OPERATING", "Lost replication slot").next()
 	o.expectAll()
 
-	broker := o.runbook("OPERATING", "The broker is full")
+	broker := o.runbook("OPERATING", "Full stream")
 	o.updateStream(rejectAfter(3))
 	o.insert("full", 3)
 	f.WaitLine("the stream is full.*nats stream edit OUTBOX", testenv.Timeout)
@@ -129,7 +129,7 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 	broker.next()
 	o.expectAll()
 
-	disk := o.runbook("OPERATING", "The disk is filling")
+	disk := o.runbook("OPERATING", "WAL disk usage")
 	f.stop()
 	o.insert("disk", 3)
 	for range 4 {
@@ -138,7 +138,7 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 	o.startStreaming()
 	o.expectAll()
 
-	poison := o.runbook("OPERATING", "An event is poison")
+	poison := o.runbook("OPERATING", "Dead letters")
 	o.expectDeadLetters(o.insertEvent("a", "1", "returns.eu"), o.insertEvent("a", "2", "not valid"))
 	poison.next()
 	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Subjects = append(cfg.Subjects, "returns.>") })
