@@ -36,7 +36,11 @@ func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error
 		p.skipHead()
 	}
 
-	p.reportHealthy()
+	// Skipping does not show that the cause of a failure is gone. It may well be the next event.
+	if p.observer.snapshot().State != Failed {
+		p.reportHealthy()
+	}
+
 	p.settleSkipped()
 
 	if reachedMark {
