@@ -16,8 +16,8 @@ const (
 	schemaVersionSQL = "SELECT coalesce(max(version), 0) FROM inbox_migration"
 
 	// These errors surface in the user's program, where nothing else could add the remedy.
-	migrateHint = "run `outbox-cdc migrate up --inbox`"
-	grantsHint  = "`outbox-cdc migrate sql --inbox` prints the grants that a consumer needs"
+	migrateHint = "migrate the schema with migrations.Inbox, as the documentation of package inbox describes"
+	grantsHint  = "the consumer's role needs full access to the inbox tables, and SELECT on inbox_migration"
 )
 
 // checkSchema returns an error if the schema is too old, incomplete or inaccessible. It retries
