@@ -50,9 +50,6 @@ var textExtensions = []string{".go", ".md", ".sql", ".js", ".html", ".yml", ".ya
 // exemptPaths matches hidden, generated and third-party files, and this one.
 var exemptPaths = regexp.MustCompile(`^\.|^dist/|/uplot\.js$|/terms_test\.go$`)
 
-// unconvertedPaths matches the files that do not use the standard terms yet.
-var unconvertedPaths = regexp.MustCompile(`^docs/PERFORMANCE\.md$|^internal/test/bench/`)
-
 func TestRepositoryUsesStandardTerms(t *testing.T) {
 	for name, text := range readTextFiles(t) {
 		text = strings.ToLower(text)
@@ -86,7 +83,7 @@ func readTextFiles(t *testing.T) map[string]string {
 		if err != nil || !slices.Contains(textExtensions, path.Ext(name)) {
 			return err
 		}
-		if exemptPaths.MatchString(name) || unconvertedPaths.MatchString(name) {
+		if exemptPaths.MatchString(name) {
 			return nil
 		}
 

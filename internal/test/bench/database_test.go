@@ -79,6 +79,7 @@ const (
 		FROM pg_replication_slots
 		WHERE slot_name = 'outbox'`
 
+	segmentNameSQL   = `SELECT pg_walfile_name($1::text::pg_lsn)`
 	flushLSNSQL      = `SELECT pg_current_wal_flush_lsn()::text`
 	checkpointLSNSQL = `SELECT checkpoint_lsn::text FROM pg_control_checkpoint()`
 	otherBackendsSQL = `SELECT array_agg(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid()`
@@ -214,8 +215,13 @@ type walUsage struct {
 // walSince returns the WAL written since a checkpoint.
 func (db *database) walSince(tb testing.TB, startLSN string) walUsage {
 	endLSN := db.checkpoint(tb)
+
+	// Unless it is given segment names, pg_waldump may inspect a preallocated segment and fail.
+	firstSegment := queryValue[string](tb, db, segmentNameSQL, startLSN)
+	lastSegment := queryValue[string](tb, db, segmentNameSQL, endLSN)
+
 	stats := output(tb, db.server.Command(tb.Context(), "pg_waldump", "--stats=record",
-		"--path", db.server.DataDir(), "--start", startLSN, "--end", endLSN))
+		"--path", db.server.DataDir(), "--start", startLSN, "--end", endLSN, firstSegment, lastSegment))
 
 	usage := walUsage{byType: map[string]float64{}}
 	for _, row := range walStatsRow.FindAllStringSubmatch(stats, -1) {
