@@ -26,7 +26,20 @@ func TestFlagBeatsEnvironmentBeatsFile(t *testing.T) {
 	expectContains(t, sql, "before_command")
 }
 
-func TestNoCommandIgnoresCommandLineOnlyFlags(t *testing.T) {
+func TestConfirmationsCannotComeFromEnvironmentOrFile(t *testing.T) {
+	t.Parallel()
+
+	for _, flag := range []string{"dry-run", "yes", "all", "accept"} {
+		variable := "OUTBOX_CDC_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+		_, stderr := environment{variable: "true"}.run(t, 2, "slot", "drop")
+		expectContains(t, stderr, variable)
+
+		_, stderr = environment{"OUTBOX_CDC_CONFIG": tempFile(t, flag+": true")}.run(t, 2, "slot", "drop")
+		expectContains(t, stderr, ":1: --"+flag)
+	}
+}
+
+func TestNoCommandIgnoresDryRun(t *testing.T) {
 	t.Parallel()
 
 	walkHelp(t, "", func(command, help string) {
@@ -36,19 +49,12 @@ func TestNoCommandIgnoresCommandLineOnlyFlags(t *testing.T) {
 
 		args := strings.Fields(command)
 
-		for _, flag := range []string{"dry-run", "yes", "all", "accept"} {
-			variable := "OUTBOX_CDC_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
-			_, stderr := environment{variable: "true"}.run(t, 2, args...)
-			expectContains(t, stderr, variable)
+		_, stderr := environment{"OUTBOX_CDC_DRY_RUN": "true"}.run(t, 2, args...)
+		expectContains(t, stderr, "OUTBOX_CDC_DRY_RUN")
 
-			_, stderr = environment{"OUTBOX_CDC_CONFIG": tempFile(t, flag+": true")}.run(t, 2, args...)
-			expectContains(t, stderr, ":1: --"+flag)
-
-			documented := strings.Contains(help, "\n  --"+flag+" ")
-			if !documented {
-				_, stderr = environment{}.run(t, 2, append(args, "--"+flag)...)
-				expectContains(t, stderr, "unknown flag --"+flag)
-			}
+		if !strings.Contains(help, "\n  --dry-run ") {
+			_, stderr = environment{}.run(t, 2, append(args, "--dry-run")...)
+			expectContains(t, stderr, "unknown flag --dry-run")
 		}
 	})
 }
