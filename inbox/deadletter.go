@@ -61,8 +61,11 @@ func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, c
 	var first bool
 	err = c.inTx(ctx, func(tx pgx.Tx) (err error) {
 		first, err = insertInboxRow(ctx, tx, c.cfg.Name, event.ID)
-		if err != nil || !first {
+		if err != nil {
 			return err
+		}
+		if !first {
+			return nil // The event is already recorded.
 		}
 
 		_, err = tx.Exec(ctx, insertDeadLetterSQL,

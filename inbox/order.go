@@ -42,8 +42,11 @@ func (p *orderedPuller) next(ctx context.Context) error {
 		p.becomeStandby()
 		return nil
 	}
-	if err != nil || p.state != pinTakingOver {
+	if err != nil {
 		return err
+	}
+	if p.state != pinTakingOver {
+		return nil
 	}
 
 	complete, err := p.holdsAllPending(ctx)

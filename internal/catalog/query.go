@@ -9,8 +9,11 @@ import (
 // queryOptional returns the first row of a query, or nil if there is none.
 func queryOptional[T any](ctx context.Context, conn *pgx.Conn, sql string, args ...any) (*T, error) {
 	rows, err := queryAll[T](ctx, conn, sql, args...)
-	if err != nil || len(rows) == 0 {
+	if err != nil {
 		return nil, err
+	}
+	if len(rows) == 0 {
+		return nil, nil
 	}
 
 	return &rows[0], nil

@@ -72,8 +72,11 @@ type restorer struct {
 func (r *restorer) run(ctx context.Context, missing restoreRange) error {
 	for !missing.isEmpty() {
 		page, err := r.receipts.VoidAfter(ctx, missing.after)
-		if err != nil || len(page) == 0 {
+		if err != nil {
 			return err
+		}
+		if len(page) == 0 {
+			return nil
 		}
 
 		if err := r.queueRows(ctx, eventsInRange(page, missing), page[0].StoredAt); err != nil {

@@ -72,8 +72,11 @@ func (r Reader) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*
 	useConsumer := true
 	for nextSeq <= lastSeq {
 		m, err := r.get(ctx, sink.MessageQuery{Sequence: nextSeq, NextBySubject: ">"})
-		if err != nil || m == nil {
+		if err != nil {
 			return err
+		}
+		if m == nil {
+			return nil
 		}
 		if err := advance(m); err != nil {
 			return err
@@ -161,8 +164,11 @@ func (c *Client) LastEvent(ctx context.Context, stream, source, template string)
 
 func (r Reader) get(ctx context.Context, query sink.MessageQuery) (*MessageInfo, error) {
 	m, err := r.client.LeaderMessage(ctx, r.stream, query)
-	if err != nil || m == nil {
+	if err != nil {
 		return nil, err
+	}
+	if m == nil {
+		return nil, nil
 	}
 
 	return newMessageInfo(m.Sequence, m.Subject, m.Time, m.Header), nil

@@ -121,8 +121,11 @@ func (p *pruner) dropPartition(ctx context.Context, partition string) error {
 
 		var rows, prunable int64
 		err := tx.QueryRow(ctx, p.table.SQL(countPartitionSQL, "{partition}", partition)).Scan(&rows, &prunable)
-		if err != nil || prunable < rows {
+		if err != nil {
 			return err
+		}
+		if prunable < rows {
+			return nil // The partition still has rows to keep.
 		}
 
 		if p.Archive != nil {

@@ -20,12 +20,18 @@ func (c *comparison) acceptMissing(ctx context.Context, stream Stream, dryRun bo
 
 	verified, state, err := c.findMissing(ctx, stream)
 	result.Accepted = verified.MissingCount
-	if err != nil || dryRun {
+	if err != nil {
 		return result, err
 	}
+	if dryRun {
+		return result, nil
+	}
 
-	if err := c.acceptCandidates(ctx, state); err != nil || !result.Replaced {
+	if err := c.acceptCandidates(ctx, state); err != nil {
 		return result, err
+	}
+	if !result.Replaced {
+		return result, nil
 	}
 
 	// Rows committed in the meantime are published.

@@ -60,8 +60,12 @@ func poll(ctx context.Context, timeout, interval time.Duration, attempt func() (
 	defer ticker.Stop()
 
 	for {
-		if done, err := attempt(); done || err != nil {
+		done, err := attempt()
+		if err != nil {
 			return done, err
+		}
+		if done {
+			return true, nil
 		}
 		if time.Since(startedAt) >= timeout {
 			return false, nil

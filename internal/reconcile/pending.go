@@ -78,8 +78,11 @@ func (c *comparison) peekSlot(ctx context.Context, conn *pgx.Conn, slot string) 
 	var data []byte
 	_, err = pgx.ForEachRow(rows, []any{&data}, func() error {
 		change, err := decoder.Decode(data)
-		if err != nil || change.Kind != decode.ChangeEvent {
+		if err != nil {
 			return err
+		}
+		if change.Kind != decode.ChangeEvent {
+			return nil
 		}
 
 		c.sawPending = true

@@ -115,8 +115,12 @@ func (p *Prover) DeleteObsoleteReceipts(ctx context.Context) error {
 // waitForRecentReceipts gives a running leader a moment to record what it has just published. That
 // matters only for a retention of seconds, and only decides whether a row goes now or next time.
 func (c *comparison) waitForRecentReceipts(ctx context.Context) error {
-	if unusable, err := c.isSlotUnusable(ctx); unusable || err != nil {
+	unusable, err := c.isSlotUnusable(ctx)
+	if err != nil {
 		return err
+	}
+	if unusable {
+		return nil
 	}
 
 	barrierLSN, err := c.writeBarrier(ctx)
@@ -136,8 +140,11 @@ func (c *comparison) waitForRecentReceipts(ctx context.Context) error {
 // stream's state does not show.
 func (c *comparison) ruleOutReadBack(ctx context.Context, stream Stream) error {
 	status, err := stream.Status(ctx)
-	if err != nil || !status.RemovesOnlyOldest() {
+	if err != nil {
 		return err
+	}
+	if !status.RemovesOnlyOldest() {
+		return nil
 	}
 
 	var firstSeq, lastSeq uint64

@@ -73,8 +73,11 @@ func Recover(
 	}
 
 	result, err := resolveMissing(ctx, conn, stream, outbox, opts)
-	if err != nil || opts.DryRun {
+	if err != nil {
 		return result, err
+	}
+	if opts.DryRun {
+		return result, nil
 	}
 
 	if result.Replaced {
@@ -187,8 +190,11 @@ func (c *comparison) closeGap(ctx context.Context, stream Stream, dryRun bool) (
 	if _, err := c.readUnreceipted(ctx, stream); err != nil {
 		return 0, err
 	}
-	if err := c.narrowToGap(ctx); err != nil || dryRun {
+	if err := c.narrowToGap(ctx); err != nil {
 		return c.candidates, err
+	}
+	if dryRun {
+		return c.candidates, nil
 	}
 
 	err = pgx.BeginFunc(ctx, c.conn, func(tx pgx.Tx) error {
@@ -205,8 +211,12 @@ func (c *comparison) closeGap(ctx context.Context, stream Stream, dryRun bool) (
 // waitForUsableSlot is waitForSlot, except that it reports a slot that has to be replaced. A slot that
 // can be read is always kept, because events whose rows were deleted exist only there.
 func (c *comparison) waitForUsableSlot(ctx context.Context) (unusable bool, err error) {
-	if unusable, err := c.isSlotUnusable(ctx); unusable || err != nil {
+	unusable, err = c.isSlotUnusable(ctx)
+	if err != nil {
 		return unusable, err
+	}
+	if unusable {
+		return true, nil
 	}
 
 	err = c.waitForSlot(ctx, slotAccess{peekIfFree: true, copyIfSlow: true})

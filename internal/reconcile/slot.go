@@ -108,8 +108,11 @@ func (c *comparison) waitForSlot(ctx context.Context, access slotAccess) error {
 
 	_, err = poll(ctx, noTimeout, slotPollInterval, func() (bool, error) {
 		slot, err := c.readSlotProgress(ctx, barrierLSN)
-		if err != nil || slot.passed() {
+		if err != nil {
 			return true, err
+		}
+		if slot.passed() {
+			return true, nil
 		}
 
 		isSlow := time.Since(startedAt) > slotPatience && slot.lagBytes <= maxCopyLagBytes

@@ -232,8 +232,11 @@ func (c *comparison) repair(ctx context.Context, state receipt.Comparison, isWho
 	}
 
 	return pgx.BeginFunc(ctx, c.conn, func(tx pgx.Tx) error {
-		if _, err := c.queueCandidates(ctx, tx, outboxtable.ReasonRepair); err != nil || !isWholeTable {
+		if _, err := c.queueCandidates(ctx, tx, outboxtable.ReasonRepair); err != nil {
 			return err
+		}
+		if !isWholeTable {
+			return nil
 		}
 
 		return c.ledger.CloseGap(ctx)

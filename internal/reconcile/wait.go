@@ -127,8 +127,11 @@ func (c *comparison) checkNoGap(ctx context.Context) error {
 	}
 
 	result, err := c.findGap(ctx, state.AuditCursor, slotAccess{peekIfFree: true, copyIfSlow: true})
-	if err != nil || result.GapEvents == 0 {
+	if err != nil {
 		return err
+	}
+	if result.GapEvents == 0 {
+		return nil
 	}
 
 	state.GapEvents = result.GapEvents
