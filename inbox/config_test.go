@@ -34,7 +34,7 @@ func TestIncompatibleJetStreamConsumersAreRejected(t *testing.T) {
 	for _, tt := range tests {
 		f.sourceConfig = tt.source
 
-		_, err := New(f.pool(), f.source(), writeEffect, Config{Name: "billing", Ordered: tt.ordered})
+		_, err := New(f.pool(), f.ensureSource(), writeEffect, Config{Name: "billing", Ordered: tt.ordered})
 		expectInvalidConfig(t, err, tt.mention)
 	}
 }
@@ -51,11 +51,11 @@ func TestInvalidArgumentsAreRejected(t *testing.T) {
 		"pool_max_conns": {Name: "billing", Workers: 4},
 	}
 	for mention, cfg := range configs {
-		_, err := New(pool, f.source(), writeEffect, cfg)
+		_, err := New(pool, f.ensureSource(), writeEffect, cfg)
 		expectInvalidConfig(t, err, mention)
 	}
 
-	_, err := New(pool, f.source(), nil, Config{Name: "billing"})
+	_, err := New(pool, f.ensureSource(), nil, Config{Name: "billing"})
 	expectInvalidConfig(t, err, "handler")
 
 	_, err = Once(t.Context(), f.begin(), "billing", "")

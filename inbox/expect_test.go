@@ -10,8 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// expect checks the result of a query.
-func (f *fixture) expect(want, sql string) {
+// expectQuery checks the result of a query.
+func (f *fixture) expectQuery(want, sql string) {
 	f.tb.Helper()
 
 	if got := f.query(sql); got != want {
@@ -67,9 +67,9 @@ func (f *fixture) expectOnce(n int) {
 	f.expectAcked()
 
 	want := strconv.Itoa(n)
-	f.expect(want, "SELECT count(*) FROM effect")
-	f.expect(want, "SELECT count(DISTINCT event_id) FROM effect")
-	f.expect(want, "SELECT count(*) FROM inbox")
+	f.expectQuery(want, "SELECT count(*) FROM effect")
+	f.expectQuery(want, "SELECT count(DISTINCT event_id) FROM effect")
+	f.expectQuery(want, "SELECT count(*) FROM inbox")
 }
 
 const outOfOrderSQL = `
@@ -82,5 +82,5 @@ LIMIT 5`
 // expectOrder checks that the versions of each aggregate took effect consecutively.
 func (f *fixture) expectOrder() {
 	f.tb.Helper()
-	f.expect("", outOfOrderSQL)
+	f.expectQuery("", outOfOrderSQL)
 }

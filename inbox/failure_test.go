@@ -50,7 +50,7 @@ func TestDeadLetterIsRetriedOnRequest(t *testing.T) {
 	// Replaying the other dead letter does not retry it: the message is a duplicate.
 	f.replay(2)
 	f.expectAcked()
-	f.expect(eventID(1)+" 1", "SELECT event_id || ' ' || version FROM effect")
+	f.expectQuery(eventID(1)+" 1", "SELECT event_id || ' ' || version FROM effect")
 }
 
 func TestShutdownPreservesARetryRequest(t *testing.T) {
@@ -88,7 +88,7 @@ func TestRepeatedlyCrashingEventBecomesADeadLetter(t *testing.T) {
 	f.publishRange(1, 4)
 
 	for f.query("SELECT count(*) FROM inbox_dead_letter") == "0" {
-		r := f.runOn(f.poolOfOne(), f.source(), handler, Config{Workers: 1, MaxAttempts: 2})
+		r := f.runOn(f.poolOfOne(), f.ensureSource(), handler, Config{Workers: 1, MaxAttempts: 2})
 		waitUntil(t, "the consumer crashes or stores a dead letter", func() bool {
 			return len(r.done) > 0 || r.countLogged("dead letter") > 0
 		})
@@ -98,7 +98,7 @@ func TestRepeatedlyCrashingEventBecomesADeadLetter(t *testing.T) {
 	}
 
 	f.expectAcked()
-	f.expect(eventID(2)+" crash", "SELECT event_id || ' ' || reason_code FROM inbox_dead_letter")
+	f.expectQuery(eventID(2)+" crash", "SELECT event_id || ' ' || reason_code FROM inbox_dead_letter")
 	f.eventually("3", "SELECT count(*) FROM effect")
 }
 

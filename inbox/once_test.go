@@ -96,7 +96,7 @@ func testConcurrentDeliveries(f *fixture, isolation string, firstCall Handler) {
 	durables := []string{"one", "two"}
 	for _, durable := range durables {
 		f.sourceConfig.Durable = durable
-		f.runOn(f.pool("default_transaction_isolation="+isolation), f.source(), handler, Config{})
+		f.runOn(f.pool("default_transaction_isolation="+isolation), f.ensureSource(), handler, Config{})
 	}
 
 	f.publishRange(1, 1)
@@ -110,7 +110,7 @@ func testConcurrentDeliveries(f *fixture, isolation string, firstCall Handler) {
 		f.sourceConfig.Durable = durable
 		f.expectOnce(1)
 	}
-	f.expect("0", "SELECT count(*) FROM inbox_dead_letter")
+	f.expectQuery("0", "SELECT count(*) FROM inbox_dead_letter")
 }
 
 func TestSerializationFailuresDoNotCountAsAttempts(t *testing.T) {
@@ -134,10 +134,10 @@ func TestSerializationFailuresDoNotCountAsAttempts(t *testing.T) {
 	f.publishRange(1, 60)
 
 	pool := f.pool("default_transaction_isolation=serializable")
-	r := f.runOn(pool, f.source(), increment, Config{Workers: 4, MaxAttempts: 1})
+	r := f.runOn(pool, f.ensureSource(), increment, Config{Workers: 4, MaxAttempts: 1})
 
 	f.expectOnce(60)
-	f.expect("60", "SELECT n FROM total")
+	f.expectQuery("60", "SELECT n FROM total")
 	r.expectNotLogged("handling failed")
 	if conflicts.Load() == 0 {
 		t.Error("the test provoked no conflict")
@@ -175,11 +175,11 @@ func TestLockedEventDoesNotOccupyAWorker(t *testing.T) {
 	frozen := f.claimElsewhere(1)
 	f.publishRange(1, 20)
 
-	r := f.runOn(f.pool("lock_timeout=100ms"), f.source(), writeEffect, Config{Workers: 1, MaxAttempts: 1})
+	r := f.runOn(f.pool("lock_timeout=100ms"), f.ensureSource(), writeEffect, Config{Workers: 1, MaxAttempts: 1})
 	f.eventually("19", "SELECT count(*) FROM effect")
 	r.waitLogged(errLocked.Error())
 
 	must(t, frozen.Commit(t.Context()))
 	r.stop()
-	f.expect("0", "SELECT count(*) FROM inbox_attempt")
+	f.expectQuery("0", "SELECT count(*) FROM inbox_attempt")
 }

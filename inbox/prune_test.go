@@ -36,9 +36,9 @@ func TestPruneDeletesOldRowsOfOneConsumer(t *testing.T) {
 	}
 
 	// The unresolved dead letter, the locked row and the other consumer's row remain.
-	f.expect("billing/old2 billing/old7 mail/old1",
+	f.expectQuery("billing/old2 billing/old7 mail/old1",
 		"SELECT consumer || '/' || event_id FROM inbox WHERE event_id LIKE 'old%' ORDER BY 1")
-	f.expect("new3", "SELECT event_id FROM inbox_attempt")
+	f.expectQuery("new3", "SELECT event_id FROM inbox_attempt")
 
 	f.run(writeEffect, Config{Name: "mail", Retention: time.Hour})
 	f.eventually("0", "SELECT count(*) FROM inbox WHERE consumer = 'mail'")

@@ -82,7 +82,7 @@ type runningConsumer struct {
 // two workers and a short backoff. Whether it is ordered depends on the fixture.
 func (f *fixture) run(handler Handler, cfg Config) *runningConsumer {
 	f.tb.Helper()
-	return f.runOn(f.pool(), f.source(), handler, cfg)
+	return f.runOn(f.pool(), f.ensureSource(), handler, cfg)
 }
 
 func (f *fixture) runOn(pool *pgxpool.Pool, source jetstream.Consumer, handler Handler, cfg Config) *runningConsumer {

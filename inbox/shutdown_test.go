@@ -20,7 +20,7 @@ func TestShutdownFinishesRunningHandlersOnly(t *testing.T) {
 	waitUntil(t, "only the running event is held", func() bool { return r.queue.size() == 1 })
 	gate.open()
 	r.stop()
-	f.expect("1", "SELECT count(*) FROM effect")
+	f.expectQuery("1", "SELECT count(*) FROM effect")
 
 	f.run(writeEffect, Config{MaxAttempts: 1})
 	f.expectOnce(10)

@@ -3,10 +3,17 @@ package cli
 import "testing"
 
 func TestSmallScreenKeepsTheHeadline(t *testing.T) {
-	got := renderScreen("Nothing is waiting.\n0123456789abcdef\nstate\n", 12, 3)
-	want := "\x1b[HNothing is\x1b[K\nwaiting.\x1b[K\n0123456789a\x1b[J"
+	const width, height = 12, 3
+
+	got := renderScreen("Nothing is waiting.\n0123456789abcdef\nstate\n", width, height)
+
+	// The headline is wrapped, the long word is truncated, and the last line does not fit.
+	want := cursorHome +
+		"Nothing is" + clearRestOfLine + "\n" +
+		"waiting." + clearRestOfLine + "\n" +
+		"0123456789a" + clearBelow
 
 	if got != want {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("got %q, want %q", got, want)
 	}
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // storeDeadLetters stores a dead letter for each poison event among the entries, in one statement.
-// Publishing can then pass over all of them without interrupting a batch.
+// Publishing can then skip all of them without interrupting a batch.
 func (p *publisher) storeDeadLetters(ctx context.Context, entries []*entry) error {
 	// Do not reject events on the basis of a stale stream configuration.
 	if _, err := p.stream.Check(ctx); err != nil {

@@ -98,7 +98,7 @@ func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack
 
 	restored := 0
 	for _, e := range stored {
-		if p.mark.hadPassed(e.event.Position) {
+		if p.mark.hadReached(e.event.Position) {
 			restored++
 		}
 	}
@@ -120,8 +120,10 @@ func (p *publisher) settle(n, acknowledged int) {
 			omitted++
 		}
 
-		if position := e.event.Position; p.mark.hadPassed(position) && p.mark.precedes(position) {
-			p.passWithoutMessage(position)
+		position := e.event.Position
+		awaitsRestore := p.mark.hadReached(position) && p.mark.precedes(position)
+		if awaitsRestore {
+			p.advancePast(position)
 		}
 	}
 

@@ -11,8 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// restoreRange is the part of the log that neither the stream nor the slot has. Both bounds are
-// exclusive, and the zero value is empty.
+// restoreRange spans the events that the stream has lost in a rollback and that the slot will not
+// send again. Both bounds are exclusive, and the zero value is empty.
 type restoreRange struct {
 	after  decode.Position
 	before decode.Position
@@ -26,8 +26,8 @@ func (r restoreRange) contains(position decode.Position) bool {
 	return position.Compare(r.after) > 0 && position.Compare(r.before) < 0
 }
 
-// planRestore returns what has to be read from the table before the slot, and makes the publisher
-// expect it. The high-water mark must be up to date.
+// planRestore returns the events to read from the outbox table before streaming from the slot, and
+// rewinds the window so that they come next. The high-water mark must be up to date.
 func (p *publisher) planRestore() restoreRange {
 	missing := restoreRange{after: p.mark.localPosition(), before: p.window.nextPosition}
 	if missing.isEmpty() || !p.mark.isRestoring() {
@@ -39,19 +39,19 @@ func (p *publisher) planRestore() restoreRange {
 	return missing
 }
 
-// finishRestore passes void receipts that remain once the slot has caught up. They can only name
-// transactions that PostgreSQL itself has lost in a failover.
+// finishRestore gives up on the void receipts that remain once the slot has caught up. They can
+// only name transactions that PostgreSQL itself has lost in a failover.
 func (p *publisher) finishRestore() {
 	caughtUp := p.window.confirmableLSN() > p.origin.WALEndLSN
 
 	if caughtUp && p.mark.isRestoring() {
-		p.passWithoutMessage(p.mark.lastVoid)
+		p.advancePast(p.mark.lastVoid)
 	}
 }
 
-// passWithoutMessage moves the mark and the receipts past an event that will not be republished.
-// Otherwise the next session would try to restore it again.
-func (p *publisher) passWithoutMessage(position decode.Position) {
+// advancePast moves the high-water mark past an event that will not be republished, and records
+// the new mark in a receipt. Otherwise the next session would try to restore the event again.
+func (p *publisher) advancePast(position decode.Position) {
 	p.mark.raiseToEvent(p.origin.SystemID, receipt.Event{Position: position})
 	p.receipts.Add(p.mark.Mark)
 }
@@ -93,7 +93,8 @@ func (r *restorer) run(ctx context.Context, missing restoreRange) error {
 func eventsInRange(receipts []receipt.Receipt, missing restoreRange) []receipt.Event {
 	var events []receipt.Event
 	for _, r := range receipts {
-		// A receipt may end at an event that it does not name. The restore has to pass that too.
+		// A receipt's mark may be an event that it does not list. An entry without an ID stands in
+		// for it, so that the high-water mark advances that far.
 		end := receipt.Event{Position: r.Mark.Position}
 
 		events = append(events, r.Events...)

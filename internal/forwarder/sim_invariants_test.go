@@ -26,7 +26,7 @@ type violation struct {
 func (w *world) violate(broken invariant, format string, args ...any) {
 	detail := fmt.Sprintf(format, args...)
 
-	w.violations = append(w.violations, violation{broken, detail})
+	w.violations = append(w.violations, violation{invariant: broken, detail: detail})
 	w.log.Error("violation", "invariant", broken, "detail", detail)
 }
 

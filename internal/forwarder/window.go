@@ -10,7 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 )
 
-// window contains the next events of the log, and tracks how far the slot may advance.
+// window contains the next events in commit order, and tracks how far the slot may advance.
 //
 // An event leaves in two steps: remove frees its memory, and settle allows the slot to pass it.
 // They are separate because any number of events may be skipped before the first can be settled.

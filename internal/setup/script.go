@@ -9,7 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Script returns the plan as SQL that psql can run. Everything else is in comments.
+// Script returns the plan as SQL that psql can run. What SQL cannot do, such as creating the
+// stream, is described in comments.
 func (p *Plan) Script() string {
 	var script strings.Builder
 	fmt.Fprintf(&script, "-- outbox-cdc setup: database %s, PostgreSQL %s\n", p.Server.Database, p.Server.Version)
@@ -27,12 +28,11 @@ func (p *Plan) Script() string {
 		fmt.Fprintln(&script, statement)
 	}
 
-	table := p.opts.Table
-	fmt.Fprintf(&script, producerNotes, catalog.SQLName(table), pg.ReadableIdentifier(table.Schema))
-	script.WriteString(ConsumerNotes(table.Schema))
+	script.WriteString(producerNotes(p.opts.Outbox))
+	script.WriteString(ConsumerNotes(p.opts.Table.Schema))
 
 	if !p.opts.NoStream {
-		fmt.Fprintf(&script, natsNotes, strings.Join(p.opts.StreamSpec.Subjects, ", "), p.opts.StreamSpec.Name)
+		script.WriteString(natsNotes(p.opts.StreamSpec.Name, p.opts.StreamSpec.Subjects))
 	}
 
 	return script.String()
@@ -57,26 +57,34 @@ func RoleSQL(outbox config.Outbox, database string) []string {
 	return append(statements, grants.Outbox.SQL(role)+"; -- for replay, verify, recover and prune")
 }
 
-// ConsumerNotes returns, as SQL comments, the grants for a consumer whose inbox is in the schema.
-func ConsumerNotes(schema string) string {
-	return fmt.Sprintf(consumerNotes, pg.ReadableIdentifier(schema))
-}
-
 const roleNotes = `
 -- A least-privilege role, which setup does not create. It also needs a password and an entry in pg_hba.conf.
 `
 
-const producerNotes = `-- Producers need INSERT ON %s and USAGE ON SCHEMA %s.
+// producerNotes returns, as an SQL comment, the privileges for inserting into the outbox table.
+func producerNotes(outbox config.Outbox) string {
+	return fmt.Sprintf("-- Producers need INSERT ON %s and USAGE ON SCHEMA %s.\n",
+		catalog.SQLName(outbox.Table), pg.ReadableIdentifier(outbox.Table.Schema))
+}
+
+// ConsumerNotes returns, as SQL comments, the grants for a consumer whose inbox is in the schema.
+func ConsumerNotes(schema string) string {
+	const notes = `-- Grants for an inbox consumer (example role: billing):
+--   GRANT USAGE ON SCHEMA {schema} TO billing;
+--   GRANT SELECT ON {schema}.inbox_migration TO billing;
+--   GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.inbox, {schema}.inbox_attempt TO billing;
+--   GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.inbox_dead_letter, {schema}.inbox_version TO billing;
 `
 
-const consumerNotes = `-- Grants for an inbox consumer (example role: billing):
---   GRANT USAGE ON SCHEMA %[1]s TO billing;
---   GRANT SELECT ON %[1]s.inbox_migration TO billing;
---   GRANT SELECT, INSERT, UPDATE, DELETE ON %[1]s.inbox, %[1]s.inbox_attempt TO billing;
---   GRANT SELECT, INSERT, UPDATE, DELETE ON %[1]s.inbox_dead_letter, %[1]s.inbox_version TO billing;
+	return strings.ReplaceAll(notes, "{schema}", pg.ReadableIdentifier(schema))
+}
+
+// natsNotes returns, as SQL comments, the permissions that the forwarder's NATS user needs.
+func natsNotes(stream string, subjects []string) string {
+	const notes = `-- The forwarder's NATS user needs to subscribe to _INBOX.> and to publish to {subjects},
+-- $JS.API.INFO, $JS.API.STREAM.INFO.{stream}, $JS.API.STREAM.MSG.GET.{stream} and, to read the stream,
+-- $JS.API.CONSUMER.CREATE.{stream}.>, $JS.API.CONSUMER.DELETE.{stream}.*, $JS.API.CONSUMER.LIST.{stream} and $JS.FC.>
 `
 
-const natsNotes = `-- The forwarder's NATS user needs to subscribe to _INBOX.> and to publish to %[1]s,
--- $JS.API.INFO, $JS.API.STREAM.INFO.%[2]s, $JS.API.STREAM.MSG.GET.%[2]s and, to read the stream,
--- $JS.API.CONSUMER.CREATE.%[2]s.>, $JS.API.CONSUMER.DELETE.%[2]s.*, $JS.API.CONSUMER.LIST.%[2]s and $JS.FC.>
-`
+	return strings.NewReplacer("{stream}", stream, "{subjects}", strings.Join(subjects, ", ")).Replace(notes)
+}

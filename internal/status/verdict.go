@@ -37,7 +37,7 @@ func (d *Document) failureVerdict(failure *fault.Error) Verdict {
 		Level:    levelCritical,
 		Headline: sentences("Not delivering", d.describeBacklog()),
 		Detail:   sentences(failure.Error()),
-		Next:     &NextStep{nextStepText, cmp.Or(failure.Hint, fault.HintCheck)},
+		Next:     &NextStep{Text: nextStepText, Command: cmp.Or(failure.Hint, fault.HintCheck)},
 	}
 
 	switch {
@@ -48,7 +48,7 @@ func (d *Document) failureVerdict(failure *fault.Error) Verdict {
 	case failure.Code == fault.CodeStreamRolledBack:
 		v.Headline = "The stream has lost acknowledged messages."
 		v.Detail = "A running forwarder republishes them automatically, provided that their rows still exist."
-		v.Next = &NextStep{"If no forwarder is running, start one:", "outbox-cdc start"}
+		v.Next = &NextStep{Text: "If no forwarder is running, start one:", Command: "outbox-cdc start"}
 
 	case failure.Code == fault.CodeStreamRecreated:
 		v.Headline = notDelivering + " The stream was recreated."
@@ -57,7 +57,10 @@ func (d *Document) failureVerdict(failure *fault.Error) Verdict {
 	case failure.Code == fault.CodeNATSUnreachable:
 		v.Headline = sentences("NATS is unreachable", d.describeBacklog())
 		v.Detail = d.describeRetention() + " Delivery resumes, in order, when NATS is reachable again."
-		v.Next = &NextStep{probeText, "nats server check connection --server " + d.Pipeline[stageStream].Address}
+		v.Next = &NextStep{
+			Text:    probeText,
+			Command: "nats server check connection --server " + d.Pipeline[stageStream].Address,
+		}
 
 		// The hint is only a possible cause: behind a proxy, an outage also looks like a failed handshake.
 		if failure.Hint != "" {
@@ -71,7 +74,7 @@ func (d *Document) failureVerdict(failure *fault.Error) Verdict {
 		v.Headline = "PostgreSQL is unreachable."
 		v.Detail = "Delivery resumes when PostgreSQL is reachable again."
 		if failure.Hint == "" {
-			v.Next = &NextStep{probeText, "pg_isready -h " + host + " -p " + port}
+			v.Next = &NextStep{Text: probeText, Command: "pg_isready -h " + host + " -p " + port}
 		}
 
 	case failure.Code.NeedsRecover():
@@ -92,7 +95,7 @@ func riskVerdict(risk *fault.Error) Verdict {
 		Code:   string(risk.Code),
 		Level:  levelCritical,
 		Detail: sentences(risk.Error()),
-		Next:   &NextStep{nextStepText, risk.Hint},
+		Next:   &NextStep{Text: nextStepText, Command: risk.Hint},
 	}
 
 	switch risk.Code {
@@ -116,7 +119,10 @@ func (d *Document) standbyNotReadyVerdict(failure *fault.Error) Verdict {
 		Level:    levelWarning,
 		Headline: "This standby is not ready to take over.",
 		Detail:   sentences(failure.Error()) + " " + *d.Leader + " holds the slot.",
-		Next:     &NextStep{"Run this on " + d.Process.Host + ":", cmp.Or(failure.Hint, fault.HintCheck)},
+		Next: &NextStep{
+			Text:    "Run this on " + d.Process.Host + ":",
+			Command: cmp.Or(failure.Hint, fault.HintCheck),
+		},
 	}
 }
 
@@ -126,7 +132,10 @@ func (d *Document) noForwarderVerdict() Verdict {
 		Level:    levelCritical,
 		Headline: sentences(d.Reason, d.describeBacklog()),
 		Detail:   d.describeRetention(),
-		Next:     &NextStep{"If a forwarder is running, check its log. Otherwise, start one:", "outbox-cdc start"},
+		Next: &NextStep{
+			Text:    "If a forwarder is running, check its log. Otherwise, start one:",
+			Command: "outbox-cdc start",
+		},
 	}
 }
 
@@ -136,7 +145,10 @@ func (d *Document) stalledVerdict() Verdict {
 		Level:    levelCritical,
 		Headline: sentences(d.Reason, d.describeBacklog()),
 		Detail:   d.describeRetention(),
-		Next:     &NextStep{"See the leader's log for the cause, or check both servers:", fault.HintCheck},
+		Next: &NextStep{
+			Text:    "See the leader's log for the cause, or check both servers:",
+			Command: fault.HintCheck,
+		},
 	}
 }
 
@@ -176,7 +188,7 @@ func (d *Document) deliveringVerdict(local forwarder.Status) Verdict {
 			Level:    levelWarning,
 			Headline: throughput + ", but the stream discards every event.",
 			Detail:   "It has interest retention and no consumer.",
-			Next:     &NextStep{"Create a consumer:", "nats consumer add " + d.Stream.Name},
+			Next:     &NextStep{Text: "Create a consumer:", Command: "nats consumer add " + d.Stream.Name},
 		}
 	case len(d.oldestDeadLetters) > 0:
 		return Verdict{
@@ -184,7 +196,10 @@ func (d *Document) deliveringVerdict(local forwarder.Status) Verdict {
 			Level:    levelWarning,
 			Headline: sentences(throughput, formatEvents(*d.DeadLetters)+" could not be published"),
 			Detail:   "Such events are kept as dead letters and block nothing; outbox-cdc dead-letter list shows the reasons.",
-			Next:     &NextStep{"After fixing the causes, retry them:", "outbox-cdc dead-letter retry --all"},
+			Next: &NextStep{
+				Text:    "After fixing the causes, retry them:",
+				Command: "outbox-cdc dead-letter retry --all",
+			},
 		}
 	case d.WaitingEvents == nil:
 		return Verdict{

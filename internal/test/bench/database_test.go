@@ -282,7 +282,7 @@ func newBacklogs(owner testing.TB) *backlogs {
 }
 
 func (b *backlogs) get(p program, w workload) *database {
-	key := backlogKey{p.outboxBinary(b.owner), w}
+	key := backlogKey{binary: p.outboxBinary(b.owner), workload: w}
 	if db, ok := b.databases[key]; ok {
 		return db
 	}

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// BenchmarkReceipts measures what receipts cost, and what they save in recover.
+// BenchmarkReceipts measures what receipts cost, and how much time they save the recover command.
 func BenchmarkReceipts(b *testing.B) {
 	// With TLS, the baseline also publishes through nats.go, so the difference is due to receipts.
 	runConditions(b, (*fixture).drain, []condition{{
@@ -27,11 +27,12 @@ func BenchmarkReceipts(b *testing.B) {
 	b.Run("idle", benchmarkIdle)
 }
 
-// newRows is what the audit and recover have to find among the old rows.
+// newRows is what the audit and the recover command have to find among the old rows.
 var newRows = workload{rows: 1000, rowsPerCommit: 10, payloadBytes: 300}
 
-// deliver returns a forwarder that has delivered a workload on servers of its own and still runs.
-func deliver(b *testing.B, p program, w workload) *run {
+// startAndDeliver starts a forwarder on servers of its own, and waits until it has delivered a
+// workload. The forwarder keeps running.
+func startAndDeliver(b *testing.B, p program, w workload) *run {
 	r := newFixture(b, newBacklogs(b), condition{workload: w}).newRun(p)
 	r.start()
 	r.waitStored(w.rows)
@@ -79,7 +80,7 @@ func benchmarkAudit(b *testing.B) {
 	runs := map[string]*run{}
 	for _, rows := range []int{largeTable, smallTable} {
 		// Small rows in large transactions shorten the preparation.
-		r := deliver(b, forwarder, workload{rows: rows, rowsPerCommit: 100, payloadBytes: 100})
+		r := startAndDeliver(b, forwarder, workload{rows: rows, rowsPerCommit: 100, payloadBytes: 100})
 
 		// An audit may have begun in the middle of the backlog. Start over, so that both tables
 		// have their cursor after all old rows and receipts.
@@ -109,7 +110,7 @@ func benchmarkAudit(b *testing.B) {
 	report(b, results, target{auditTime, percentOf, atMost, 200})
 }
 
-// benchmarkRecover times recover after the loss of the slot, with a million rows delivered.
+// benchmarkRecover times the recover command after the loss of the slot, with a million rows delivered.
 func benchmarkRecover(b *testing.B) {
 	const (
 		recoverTime metric = "seconds"
@@ -126,7 +127,7 @@ func benchmarkRecover(b *testing.B) {
 	runs := map[program]*run{}
 	memory := map[program]float64{}
 	for _, p := range programs {
-		runs[p] = deliver(b, p, delivered)
+		runs[p] = startAndDeliver(b, p, delivered)
 		memory[p] = peakMiB(b, runs[p].process.PID())
 		runs[p].stop()
 		runs[p].db.exec(b, "ANALYZE")
@@ -188,7 +189,7 @@ func benchmarkIdle(b *testing.B) {
 		margin = 3 * time.Second
 	)
 
-	r := deliver(b, forwarder, newRows)
+	r := startAndDeliver(b, forwarder, newRows)
 	r.restartAndAudit()
 	<-time.After(margin)
 

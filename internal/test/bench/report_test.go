@@ -57,7 +57,9 @@ func quantile(values []float64, q float64) float64 {
 	return sorted[low] + (rank-float64(low))*(sorted[high]-sorted[low])
 }
 
-// A target is a limit on a metric of the first series, possibly relative to the second.
+// A target is a limit on a metric of the first series, possibly relative to the second. Targets
+// are written without field names, to be read as a sentence: {drainRate, percentOf, atLeast, 90}
+// means that the drain rate, as a percentage of the second series, is at least 90.
 type target struct {
 	metric   metric
 	relation relation

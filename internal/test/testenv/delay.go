@@ -68,7 +68,7 @@ func copyDelayed(ctx context.Context, dst, src net.Conn, delay time.Duration) {
 			if err != nil {
 				return
 			}
-			inTransit <- packet{bytes.Clone(buffer[:n]), time.Now().Add(delay)}
+			inTransit <- packet{data: bytes.Clone(buffer[:n]), due: time.Now().Add(delay)}
 		}
 	}()
 

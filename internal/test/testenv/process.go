@@ -74,8 +74,8 @@ func startProgram(tb testing.TB, command Command) (p *Program) {
 
 	cmd := exec.Command(command.Path, command.Args...)
 	cmd.Env = append(CleanEnv(), command.Env...)
-	cmd.Stdout = &devstack.LineWriter{Each: func(text string) { p.add(line{text, stdout}) }}
-	cmd.Stderr = &devstack.LineWriter{Each: func(text string) { p.add(line{text, stderr}) }}
+	cmd.Stdout = &devstack.LineWriter{Each: func(text string) { p.add(line{text: text, source: stdout}) }}
+	cmd.Stderr = &devstack.LineWriter{Each: func(text string) { p.add(line{text: text, source: stderr}) }}
 
 	var err error
 	if p.proc, err = devstack.StartProcess(cmd); err != nil {

@@ -27,7 +27,7 @@ func NewProxy(tb testing.TB, server string) *Proxy {
 		tb.Fatal(err)
 	}
 	tb.Cleanup(p.Close)
-	return &Proxy{p, tb}
+	return &Proxy{Proxy: p, tb: tb}
 }
 
 // URL returns a server's URL with the proxy's address in it.
