@@ -23,7 +23,8 @@ type Position struct {
 	Ordinal uint64
 }
 
-// ParsePosition parses the format of [Position.String], in upper or lower case.
+// ParsePosition parses the format of [Position.String], in upper or lower case. Any other text is
+// an error.
 func ParsePosition(text string) (Position, error) {
 	timelineText, rest, _ := strings.Cut(text, ":")
 	lsnText, ordinalText, _ := strings.Cut(rest, ":")

@@ -21,7 +21,7 @@ type Timelines struct {
 }
 
 // ParseTimelineHistory parses the history file of the current timeline, as the replication command
-// TIMELINE_HISTORY returns it. For timeline 1, content is empty.
+// TIMELINE_HISTORY returns it. For timeline 1, content is empty. An error quotes the invalid line.
 //
 // Source: readTimeLineHistory in src/backend/access/transam/timeline.c.
 func ParseTimelineHistory(content []byte, current uint32) (Timelines, error) {

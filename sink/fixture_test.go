@@ -109,16 +109,6 @@ func (r row) decode(overrides types) (*decode.Event, error) {
 	return change.Event, err
 }
 
-// DecodeRow supplies the examples with events.
-func DecodeRow(values map[string]string) *decode.Event {
-	event, err := row(values).decode(nil)
-	if err != nil {
-		panic(err)
-	}
-
-	return event
-}
-
 func encode(tb testing.TB, encoder *Encoder, event *decode.Event) *Message {
 	tb.Helper()
 

@@ -16,7 +16,7 @@ const (
 	FormatCloudEvents
 )
 
-// ParseFormat parses "envelope", "payload" or "cloudevents".
+// ParseFormat parses "envelope", "payload" or "cloudevents". Any other text is an error.
 func ParseFormat(s string) (Format, error) {
 	switch s {
 	case "envelope":

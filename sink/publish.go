@@ -19,7 +19,8 @@ const AnySequence = math.MaxUint64
 
 // Ack is the outcome of [Publisher.Publish].
 type Ack struct {
-	// Sent and Stored count messages from the first one on. Stored includes duplicates.
+	// The first Sent messages were sent, and the first Stored of them are in the stream. Stored
+	// includes duplicates.
 	Sent   int
 	Stored int
 

@@ -20,6 +20,8 @@ var placeholderPattern = regexp.MustCompile(`\{[^}]*\}`)
 // Template builds a subject from an event's columns. Characters that a subject cannot contain are
 // percent-encoded, and an empty or NULL value becomes "%00". Dots within a value are kept, so that
 // consumers can filter on the parts of an event type such as "order.created".
+//
+// Create one with [ParseTemplate]. In an [EncoderConfig], the zero value means [DefaultTemplate].
 type Template struct {
 	placeholders []placeholder
 
@@ -27,7 +29,8 @@ type Template struct {
 	suffix string
 }
 
-// placeholder refers to either a field or an extra column of the mapping.
+// placeholder refers to either a field or an extra column of the mapping. It returns an error for any other name, for unbalanced
+// braces, and if the text around the placeholders is not valid in a subject.
 type placeholder struct {
 	// prefix is the text between the previous placeholder and this one.
 	prefix string
