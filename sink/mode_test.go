@@ -7,6 +7,13 @@ import (
 	"time"
 )
 
+// The tuner is tested with a stream that has no other publishers, and with more waiting messages
+// than fit in a batch.
+const (
+	unshared = false
+	backlog  = 4096
+)
+
 func TestModeIsTheFastestThatIsSafe(t *testing.T) {
 	for _, tc := range []struct {
 		stream StreamStatus
@@ -40,7 +47,7 @@ func TestTunerFollowsTheSpeedOfTheDisk(t *testing.T) {
 			messages := map[Mode]float64{}
 
 			for end := time.Now().Add(5 * time.Minute); time.Now().Before(end); {
-				mode, size := tuner.choose(stream, false, 4096)
+				mode, size := tuner.choose(stream, unshared, backlog)
 				duration := roundTrip + time.Duration(size)*cost[mode]
 
 				<-time.After(duration)
@@ -69,12 +76,12 @@ func TestSingleMessageDoesNotUndoHalving(t *testing.T) {
 
 	tuner.observe(stream, batchResult{mode: ModeAtomicBatch, messages: 400})
 	tuner.observe(stream, batchResult{mode: ModeSingle, messages: 1, stored: true})
-	if _, size := tuner.choose(stream, false, 4096); size != 200 {
+	if _, size := tuner.choose(stream, unshared, backlog); size != 200 {
 		t.Errorf("after a single message: got size %d, want 200", size)
 	}
 
 	tuner.observe(stream, batchResult{mode: ModeAtomicBatch, messages: 200, stored: true})
-	if _, size := tuner.choose(stream, false, 4096); size != 400 {
+	if _, size := tuner.choose(stream, unshared, backlog); size != 400 {
 		t.Errorf("after a full batch: got size %d, want 400", size)
 	}
 }

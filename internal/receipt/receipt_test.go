@@ -48,8 +48,10 @@ func must(t *testing.T, err error) {
 }
 
 func TestStaleWriterCannotAppendOrRewind(t *testing.T) {
+	const isNew = true
+
 	ledger, _ := newLedger(t)
-	must(t, ledger.Init(t.Context(), true))
+	must(t, ledger.Init(t.Context(), isNew))
 	must(t, ledger.Append(t.Context(), Receipt{Number: 2}))
 
 	for _, number := range []int64{2, 4} {

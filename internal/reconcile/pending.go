@@ -27,8 +27,16 @@ const (
 		SELECT $1::oid = $2::text::regclass OR $1::oid IN (SELECT relid FROM pg_partition_tree($2::text::regclass))`
 )
 
+// pendingSource is the slot that readPending decodes.
+type pendingSource uint8
+
+const (
+	fromSlot pendingSource = iota // The slot itself, which must not be in use.
+	fromCopy                      // A temporary copy of it.
+)
+
 // readPending lists the events of the slot in pg_temp.outbox_pending, without consuming them.
-func (c *comparison) readPending(ctx context.Context, useCopy bool) error {
+func (c *comparison) readPending(ctx context.Context, source pendingSource) error {
 	c.progress.Begin("reading the slot", 0)
 
 	// PostgreSQL 18 only warns about a publication that it cannot find, and omits its rows.
@@ -39,7 +47,7 @@ func (c *comparison) readPending(ctx context.Context, useCopy bool) error {
 
 	err := c.onSecondConn(ctx, onNotice, func(conn *pgx.Conn) error {
 		slot := c.outbox.Slot
-		if useCopy {
+		if source == fromCopy {
 			if err := conn.QueryRow(ctx, copySlotSQL, c.outbox.Slot).Scan(&slot); err != nil {
 				return err
 			}

@@ -120,12 +120,12 @@ func (c *comparison) waitForSlot(ctx context.Context, access slotAccess) error {
 		switch {
 		case access.peekIfFree && !slot.active:
 			// A forwarder may have acquired the slot just now.
-			return retryOn(c.readPending(ctx, false), pgerrcode.ObjectInUse)
+			return retryOn(c.readPending(ctx, fromSlot), pgerrcode.ObjectInUse)
 
 		case access.copyIfSlow && isSlow:
 			// Without a free slot for the copy, keep waiting.
 			access.copyIfSlow = false
-			return retryOn(c.readPending(ctx, true), pgerrcode.ConfigurationLimitExceeded)
+			return retryOn(c.readPending(ctx, fromCopy), pgerrcode.ConfigurationLimitExceeded)
 
 		case slot.lagBytes != previous.lagBytes || slot.receiptNumber != previous.receiptNumber:
 			previous = slot

@@ -32,7 +32,9 @@ type Reader struct {
 // Read returns the status as seen from outside the forwarders. Errors, such as an unreachable
 // server, are reported in the document.
 func (r *Reader) Read(ctx context.Context) Document {
-	d := r.readServers(ctx, true)
+	const countBacklog = true
+
+	d := r.readServers(ctx, countBacklog)
 	r.compareReceipts(ctx, &d)
 	d.diagnose()
 

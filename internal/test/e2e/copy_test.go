@@ -54,9 +54,18 @@ func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
 	t.Parallel()
 
+	const (
+		kept       = 50
+		replicated = 10
+		surviving  = kept + replicated
+		lost       = 20
+		after      = 30
+		restarted  = 5
+	)
+
 	o := newPair(t, testenv.SharedNATS(t))
 	f := o.startStreaming()
-	o.insert("kept", 50)
+	o.insert("kept", kept)
 	o.waitConfirmed()
 	o.waitStandby()
 
@@ -69,28 +78,37 @@ func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
 		startServer(t, o.standby)
 	}
 
-	o.insert("replicated", 10)
+	o.insert("replicated", replicated)
 	o.waitStandby()
 
 	// These events reach the stream, but not the standby.
 	o.link.Cut()
-	o.insert("unreplicated", 20)
-	o.waitStored(80)
-	unreplicated := o.rows()[60:]
+	o.insert("unreplicated", lost)
+	o.waitStored(surviving + lost)
+	unreplicated := o.rows()[surviving:]
+
+	// The stream keeps the unreplicated events between the surviving rows and the new ones.
+	expectRowsAndUnreplicated := func() {
+		t.Helper()
+
+		rows := o.rows()
+		o.expectStored(slices.Concat(rows[:surviving], unreplicated, rows[surviving:])...)
+	}
 
 	stopServer(t, o.primary, devstack.StopImmediate)
 	o.promote()
-	o.insert("after", 30)
-	o.expectStored(slices.Concat(o.rows()[:60], unreplicated, o.rows()[60:])...)
+	o.insert("after", after)
+	expectRowsAndUnreplicated()
 	o.waitConfirmed()
 
 	// A restarted forwarder must find the same position.
 	f.Kill()
 	o.startStreaming()
-	o.insert("restarted", 5)
-	o.expectStored(slices.Concat(o.rows()[:60], unreplicated, o.rows()[60:])...)
+	o.insert("restarted", restarted)
+	expectRowsAndUnreplicated()
 
-	if v := documentOf[verification](o.outbox, 0, "verify"); v.InStream != 95 || v.Unknown != 20 {
+	v := documentOf[verification](o.outbox, exitOK, "verify")
+	if v.InStream != surviving+after+restarted || v.Unknown != lost {
 		t.Errorf("verify found %+v", v)
 	}
 }

@@ -16,6 +16,6 @@ func TestHostaddrIsAUsageError(t *testing.T) {
 			Args: []string{command, "--database-url", "host=127.0.0.1 port=1 hostaddr=127.0.0.2"},
 		})
 
-		expectError(t, program, 2, "--database-url.*hostaddr", "remove")
+		expectError(t, program, exitUsage, "--database-url.*hostaddr", "remove")
 	}
 }

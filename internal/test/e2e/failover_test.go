@@ -212,6 +212,6 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 		f.waitReady()
 	}
 
-	report := documentOf[verification](p.outbox, 0, "verify")
+	report := documentOf[verification](p.outbox, exitOK, "verify")
 	t.Logf("%d promotions on PostgreSQL %d, verify: %+v", rounds, p.primary.Major(), report)
 }

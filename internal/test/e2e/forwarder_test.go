@@ -139,7 +139,18 @@ func (f *forwarder) waitReadyz(want int) {
 	})
 }
 
-// metric returns the value of a series, written `name` or `name{label="value"}`, or -1 if absent.
+// The exit codes are repeated here, not imported, so that changing one fails the tests.
+const (
+	exitOK       = 0
+	exitFailed   = 1
+	exitUsage    = 2
+	exitOperator = 3
+)
+
+// metricAbsent is the value of a series that the forwarder does not expose.
+const metricAbsent = -1
+
+// metric returns the value of a series, written `name` or `name{label="value"}`, or metricAbsent.
 func (f *forwarder) metric(series string) float64 {
 	f.tb.Helper()
 
@@ -155,11 +166,17 @@ func (f *forwarder) metric(series string) float64 {
 		}
 	}
 
-	return -1
+	return metricAbsent
 }
 
-// waitMetric waits until a series is between low and high, inclusive.
-func (f *forwarder) waitMetric(series string, low, high float64) {
+// waitMetric waits until a series has a value.
+func (f *forwarder) waitMetric(series string, want float64) {
+	f.tb.Helper()
+	f.waitMetricBetween(series, want, want)
+}
+
+// waitMetricBetween waits until a series is between low and high, inclusive.
+func (f *forwarder) waitMetricBetween(series string, low, high float64) {
 	f.tb.Helper()
 
 	testenv.Eventually(f.tb, testenv.Timeout, func() error {

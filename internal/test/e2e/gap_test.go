@@ -44,11 +44,11 @@ func skipByChangingPublication(o *outbox) {
 func (o *outbox) expectGap(f *forwarder) {
 	o.tb.Helper()
 
-	f.waitMetric("outbox_cdc_gap_events", gapSize, gapSize)
+	f.waitMetric("outbox_cdc_gap_events", gapSize)
 	if got := o.waitVerdict("gap", 3); got.GapEvents != gapSize {
 		o.tb.Errorf("status reports a gap of %d events, want %d", got.GapEvents, gapSize)
 	}
-	expectError(o.tb, o.run("wait"), 3, ".", "outbox-cdc recover")
+	expectError(o.tb, o.run("wait"), exitOperator, ".", "outbox-cdc recover")
 
 	o.waitConfirmed()
 	o.expectPrune(pruned{Deleted: len(o.rows()) - gapSize, Kept: gapSize}, "--dry-run")
@@ -61,7 +61,7 @@ func (o *outbox) expectGapClosed(f *forwarder) {
 
 	o.deliverAll()
 	o.waitVerdict("delivering", 0)
-	f.waitMetric("outbox_cdc_gap_events", 0, 0)
+	f.waitMetric("outbox_cdc_gap_events", 0)
 
 	got := slices.Sorted(slices.Values(testenv.MessageIDs(o.stored())))
 	want := slices.Sorted(slices.Values(o.rows()))
@@ -181,7 +181,7 @@ func TestMisconfiguredForwarderNeverConsumesTheSlot(t *testing.T) {
 
 	misconfigured := *o
 	misconfigured.table = "public.other"
-	_, nats := misconfigured.behindProxies()
+	_, nats := misconfigured.useProxies()
 	nats.Cut()
 
 	// Only the server's log shows the attempt to release WAL.

@@ -57,7 +57,7 @@ func TestHostedAccountReportsAFullyReservedQuota(t *testing.T) {
 	o := newHostedOutbox(t, "100MiB")
 
 	expectWarning(t, o.findings("check"), "stream-quota", "--max-bytes 94371840")
-	expectError(t, o.run("drill"), 3, "allows 0 bytes", "nats account info")
+	expectError(t, o.run("drill"), exitOperator, "allows 0 bytes", "nats account info")
 }
 
 func TestHostedAccountWarnsAboutFilteredConsumers(t *testing.T) {
@@ -105,7 +105,7 @@ func TestHostedAccountNamesItsConnectionLimit(t *testing.T) {
 		testenv.ConnectNATS(t, o.forwarderNATSURL)
 	}
 
-	expectError(t, o.run("setup"), 1, "connections exceeded", "max_connections")
+	expectError(t, o.run("setup"), exitFailed, "connections exceeded", "max_connections")
 	o.run("status").WaitLine("connections exceeded", testenv.Timeout)
 	o.start().WaitLine("connections exceeded", testenv.Timeout)
 }
@@ -127,6 +127,6 @@ func TestHintForTLSFirstServerWorks(t *testing.T) {
 	o.forwarderNATSURL = server.URL()
 	o.flags = []string{"--nats-ca", pem}
 
-	expectError(t, o.run("setup"), 1, "handshake", "tls_first")
+	expectError(t, o.run("setup"), exitFailed, "handshake", "tls_first")
 	o.run("setup", "--nats-context", write([]byte(`{"tls_first": true}`))).WaitExit(0, testenv.Timeout)
 }

@@ -116,7 +116,7 @@ func TestSuggestedFixesQuoteKeywords(t *testing.T) {
 	type finding struct{ Code, Fix string }
 
 	findingWithCode := func(code string) finding {
-		report := documentOf[struct{ Findings []finding }](o, 3, "check")
+		report := documentOf[struct{ Findings []finding }](o, exitOperator, "check")
 
 		i := slices.IndexFunc(report.Findings, func(f finding) bool { return f.Code == code })
 		if i < 0 {

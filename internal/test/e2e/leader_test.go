@@ -15,8 +15,8 @@ import (
 // maxTakeoverTime is how long a standby may take to deliver after its leader has lost NATS.
 const maxTakeoverTime = 20 * time.Second
 
-// behindProxies routes subsequent commands through a proxy to each server.
-func (o *outbox) behindProxies() (postgres, nats *testenv.Proxy) {
+// useProxies routes subsequent commands through a proxy to each server.
+func (o *outbox) useProxies() (postgres, nats *testenv.Proxy) {
 	o.tb.Helper()
 
 	postgres = testenv.NewProxy(o.tb, testenv.AddressOf(o.tb, o.databaseURL))
@@ -54,7 +54,7 @@ func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
 			t.Parallel()
 
 			o := newOutbox(t, testenv.SharedNATS(t))
-			_, nats := o.behindProxies()
+			_, nats := o.useProxies()
 			leader := o.startStreaming()
 			o.bypassProxies()
 			standby := o.startStandby()
@@ -74,12 +74,12 @@ func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
 			leader.waitNotReady()
 
 			// Events that the standby delivered must not trigger an alert on the former leader.
-			leader.waitMetric("outbox_cdc_oldest_unacked_seconds", 0, 0)
+			leader.waitMetric("outbox_cdc_oldest_unacked_seconds", 0)
 
 			nats.Heal()
 			leader.waitState("standby")
 			leader.waitReady()
-			leader.waitMetric("outbox_cdc_oldest_unacked_seconds", 0, 0)
+			leader.waitMetric("outbox_cdc_oldest_unacked_seconds", 0)
 			o.insert("after", 5)
 			o.expectAll()
 			leader.expectQuietLog()
@@ -179,7 +179,7 @@ func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	network, _ := o.behindProxies()
+	network, _ := o.useProxies()
 	f := o.startStreaming()
 
 	o.insert("before", 10)
@@ -187,7 +187,7 @@ func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 
 	network.Hold()
 	f.waitNotReady()
-	f.waitMetric("outbox_cdc_slot_lag_bytes", -1, -1) // The metric is absent while PostgreSQL is unreachable.
+	f.waitMetric("outbox_cdc_slot_lag_bytes", metricAbsent) // PostgreSQL is unreachable.
 
 	network.Heal() // This only affects new connections.
 	o.insert("during", 10)

@@ -61,8 +61,8 @@ func TestBatchesSpanPoisonAndRepeatedIDs(t *testing.T) {
 			o.expectStored(o.query("SELECT event_id::text FROM outbox WHERE id % 5 <> 0 ORDER BY id")...)
 			o.expectValue("200", "SELECT count(*) FROM outbox_dead_letter")
 			o.expectValue("t", "SELECT count(DISTINCT xmin::text) < 50 FROM outbox_dead_letter")
-			f.waitMetric(`outbox_cdc_events_skipped_total{reason="duplicate"}`, 200, 200)
-			f.waitMetric("outbox_cdc_publish_retries_total", 0, 0)
+			f.waitMetric(`outbox_cdc_events_skipped_total{reason="duplicate"}`, 200)
+			f.waitMetric("outbox_cdc_publish_retries_total", 0)
 			o.expectMode(mode)
 		})
 	}

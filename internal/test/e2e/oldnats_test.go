@@ -42,7 +42,7 @@ func TestOldNATSRejectsReplicatedStreams(t *testing.T) {
 	}
 
 	o.stream += "NEW"
-	expectError(t, o.run("setup", "--replicas", "3", "--dry-run"), 3, "3 replicas", "upgrade nats-server")
+	expectError(t, o.run("setup", "--replicas", "3", "--dry-run"), exitOperator, "3 replicas", "upgrade nats-server")
 }
 
 func TestOldNATSLeafDoesNotLimitItsHub(t *testing.T) {

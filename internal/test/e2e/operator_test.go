@@ -115,7 +115,7 @@ func TestMisconfiguredStartExitsWith3AndAHint(t *testing.T) {
 				o.exec(strings.ReplaceAll(c.sql, "SLOT", o.slot))
 			}
 
-			expectError(t, o.start(c.args...).Program, 3, c.wantError, c.wantHint)
+			expectError(t, o.start(c.args...).Program, exitOperator, c.wantError, c.wantHint)
 		})
 	}
 }
@@ -185,7 +185,7 @@ func TestRunningForwarderWaitsForOperatorAction(t *testing.T) {
 
 			c.damage(o)
 			f.waitFailed()
-			f.waitMetric(`outbox_cdc_state{state="failed"}`, 1, 1)
+			f.waitMetric(`outbox_cdc_state{state="failed"}`, 1)
 
 			c.fix(o)
 			f.waitReady()

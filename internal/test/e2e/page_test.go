@@ -116,11 +116,11 @@ func TestPageExplainsEachState(t *testing.T) {
 	)
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	postgres, nats := o.behindProxies()
+	postgres, nats := o.useProxies()
 	f := o.startStreaming("--rate", "1000")
 
 	// The standby forwarder has its own proxies, so that it can be disconnected separately.
-	_, standbyNATS := o.behindProxies()
+	_, standbyNATS := o.useProxies()
 	standby := o.startStandby()
 	o.bypassProxies()
 
@@ -174,7 +174,7 @@ func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {
 
 	execInSession(t, writer, "COMMIT")
 	o.insert("a", 3)
-	expectError(t, o.run("check"), 3, "is lost", "outbox-cdc recover")
+	expectError(t, o.run("check"), exitOperator, "is lost", "outbox-cdc recover")
 
 	o.run("recover").WaitExit(0, 2*testenv.Timeout)
 	o.expectAll()

@@ -17,7 +17,7 @@ import (
 func (o *outbox) storeUnconfirmed(n int, insert func()) {
 	o.tb.Helper()
 
-	postgres, _ := o.behindProxies()
+	postgres, _ := o.useProxies()
 	f := o.startStreaming()
 	o.insert(testenv.UniqueName("confirmed"), 1)
 	o.waitConfirmed()
@@ -266,7 +266,7 @@ func TestIdleSlotReleasesWALWhileNATSIsUnreachable(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	_, nats := o.behindProxies()
+	_, nats := o.useProxies()
 	f := o.startStreaming()
 	nats.Cut()
 	f.waitNotReady()

@@ -111,7 +111,7 @@ func TestRowsFromBeforeSetupStayUntilRecovered(t *testing.T) {
 	o.expectRecover(recovered{})
 	o.deliverAll()
 
-	if got := documentOf[replayed](o, 0, "replay", "--aggregate", "a/"); got.Selected != 0 {
+	if got := documentOf[replayed](o, exitOK, "replay", "--aggregate", "a/"); got.Selected != 0 {
 		t.Errorf("an empty aggregate id selects %d rows", got.Selected)
 	}
 

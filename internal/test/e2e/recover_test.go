@@ -44,7 +44,7 @@ func (o *outbox) expectRecover(want recovered, flags ...string) {
 	o.tb.Helper()
 
 	want.Slot = o.slot
-	if got := documentOf[recovered](o, 0, append([]string{"recover"}, flags...)...); got != want {
+	if got := documentOf[recovered](o, exitOK, append([]string{"recover"}, flags...)...); got != want {
 		o.tb.Fatalf("recover %v: %+v, want %+v", flags, got, want)
 	}
 }
@@ -134,7 +134,7 @@ func TestKilledRecoverLosesAndDuplicatesNothing(t *testing.T) {
 
 	writers.end()
 	o.expectCommitOrder()
-	report := documentOf[verification](o, 0, "verify")
+	report := documentOf[verification](o, exitOK, "verify")
 	t.Logf("verify: %+v", report)
 
 	// The failover column exists only in PostgreSQL 17 and later.
@@ -153,7 +153,7 @@ func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
 	o.insert("a", 3)
 
 	for _, command := range []string{"setup", "check", "status"} {
-		expectError(t, o.run(command), 3, "older than its publication", "outbox-cdc recover")
+		expectError(t, o.run(command), exitOperator, "older than its publication", "outbox-cdc recover")
 	}
 	o.start().expectFailed("publication", "outbox-cdc recover")
 
@@ -190,11 +190,11 @@ func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	})
 
 	check := o.run("check", "--json")
-	expectError(t, check, 3, reason, "outbox-cdc recover")
+	expectError(t, check, exitOperator, reason, "outbox-cdc recover")
 	if strings.Contains(check.Stdout(), "server-idle-timeout") != hasIdleTimeout {
 		t.Errorf("check: %s", check.Stdout())
 	}
-	expectError(t, o.start().Program, 3, reason, "outbox-cdc recover")
+	expectError(t, o.start().Program, exitOperator, reason, "outbox-cdc recover")
 
 	o.startStreaming("--setup", "--recover")
 	o.expectAll()

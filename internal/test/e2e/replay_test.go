@@ -45,12 +45,12 @@ func TestReplayRepublishesSelectedEventsInOrder(t *testing.T) {
 	for _, s := range selections {
 		args := append([]string{"replay"}, s.args...)
 
-		got := documentOf[replayed](o, 0, append(args, "--dry-run")...)
+		got := documentOf[replayed](o, exitOK, append(args, "--dry-run")...)
 		if got != (replayed{Selected: len(s.ids)}) {
 			t.Errorf("%v, dry run: %+v", args, got)
 		}
 
-		got = documentOf[replayed](o, 0, args...)
+		got = documentOf[replayed](o, exitOK, args...)
 		if got != (replayed{Selected: len(s.ids), Queued: len(s.ids)}) {
 			t.Errorf("%v: %+v", args, got)
 		}
@@ -82,7 +82,7 @@ type deadLetters struct {
 func (o *outbox) expectListedDeadLetters(want ...string) {
 	o.tb.Helper()
 
-	list := documentOf[deadLetters](o, 0, "dead-letter", "list")
+	list := documentOf[deadLetters](o, exitOK, "dead-letter", "list")
 
 	var got []string
 	for _, deadLetter := range list.DeadLetters {
@@ -111,7 +111,7 @@ func TestDeadLettersAreListedRetriedAndDiscarded(t *testing.T) {
 	o.deliverAll()
 	o.expectListedDeadLetters(fixable, unfixable)
 
-	shown := documentOf[map[string]any](o, 0, "dead-letter", "show", "--json", fixable)
+	shown := documentOf[map[string]any](o, exitOK, "dead-letter", "show", "--json", fixable)
 	for key, want := range map[string]any{"payload": payload, "subject": elsewhere, "attempts": 1.0} {
 		if shown[key] != want {
 			t.Errorf("show: %s is %v, want %v", key, shown[key], want)
@@ -119,12 +119,12 @@ func TestDeadLettersAreListedRetriedAndDiscarded(t *testing.T) {
 	}
 
 	// A retry fails as long as the stream does not include the subject.
-	if got := documentOf[map[string]int](o, 0, "dead-letter", "retry", "--json", fixable); got["queued"] != 1 {
+	if got := documentOf[map[string]int](o, exitOK, "dead-letter", "retry", "--json", fixable); got["queued"] != 1 {
 		t.Errorf("retry: %v, want 1 queued", got)
 	}
 	o.deliverAll()
 
-	shown = documentOf[map[string]any](o, 0, "dead-letter", "show", "--json", fixable)
+	shown = documentOf[map[string]any](o, exitOK, "dead-letter", "show", "--json", fixable)
 	if shown["attempts"] != 2.0 || shown["resolved_at"] != nil {
 		t.Errorf("show: %v, want an unresolved dead letter with 2 attempts", shown)
 	}
@@ -144,7 +144,7 @@ func TestDeadLettersAreListedRetriedAndDiscarded(t *testing.T) {
 
 	// Discarding requires confirmation and cannot be repeated.
 	o.run("dead-letter", "discard", "--all").WaitExit(2, testenv.Timeout)
-	if got := documentOf[map[string]int](o, 0, "dead-letter", "discard", "--all", "--yes"); got["discarded"] != 1 {
+	if got := documentOf[map[string]int](o, exitOK, "dead-letter", "discard", "--all", "--yes"); got["discarded"] != 1 {
 		t.Errorf("discard: %v, want 1 discarded", got)
 	}
 	o.expectListedDeadLetters()

@@ -84,7 +84,7 @@ func TestRolledBackStreamIsRestoredExactly(t *testing.T) {
 			}
 
 			f.waitLog("stream rolled back")
-			f.waitMetric("outbox_cdc_events_restored_total", 10, 10)
+			f.waitMetric("outbox_cdc_events_restored_total", 10)
 			o.deliverAll()
 			o.waitMessageCount(len(want) + c.newEvents)
 
@@ -139,8 +139,8 @@ func TestDeletedRowsAreCountedAsLost(t *testing.T) {
 
 	f := o.start()
 	f.waitLog("events lost")
-	f.waitMetric("outbox_cdc_events_lost_total", 2, 2)
-	f.waitMetric("outbox_cdc_events_restored_total", 3, 3)
+	f.waitMetric("outbox_cdc_events_lost_total", 2)
+	f.waitMetric("outbox_cdc_events_restored_total", 3)
 	o.deliverAll()
 	f.stop()
 	expectNoOutput(t, f.Program, noLossClaims)
@@ -213,7 +213,7 @@ func TestDeletedMessagesAreNeverRepublishedAutomatically(t *testing.T) {
 	o.deliverAll()
 	rows := o.rows()
 
-	if got := documentOf[verification](o, 3, "verify"); len(got.Missing) != 2 {
+	if got := documentOf[verification](o, exitOperator, "verify"); len(got.Missing) != 2 {
 		t.Errorf("verify: %+v, want 2 missing events", got)
 	}
 	o.expectPrune(pruned{Deleted: 5, Kept: 2})

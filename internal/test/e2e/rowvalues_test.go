@@ -108,7 +108,7 @@ func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 
 	for _, removal := range []string{"UPDATE outbox SET payload = NULL", "UPDATE outbox SET event_id = 'other'"} {
 		o.exec(removal)
-		expectError(t, o.run("dead-letter", "retry", "--all"), 3, "nothing was retried", "discard 1")
+		expectError(t, o.run("dead-letter", "retry", "--all"), exitOperator, "nothing was retried", "discard 1")
 		o.expectDeadLetters("big")
 	}
 

@@ -299,7 +299,7 @@ func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 	var all []testenv.Message
 	for _, shard := range shards {
 		shard.waitConfirmed()
-		if report := documentOf[verification](&shard, 0, "verify"); report.InStream == 0 {
+		if report := documentOf[verification](&shard, exitOK, "verify"); report.InStream == 0 {
 			t.Errorf("shard %s has no events", shard.slot)
 		}
 		all = append(all, shard.published()...)

@@ -85,12 +85,12 @@ func TestCertificatesAreVerifiedOnEveryConnection(t *testing.T) {
 	// start opens a replication connection, and verify an ordinary one.
 	for _, invalid := range []endpoint{wrongHost, wrongCA} {
 		configure(invalid, valid)
-		expectError(t, o.start().Program, 3, "certificate", "sslrootcert")
-		expectError(t, o.run("verify"), 3, "certificate", "sslrootcert")
+		expectError(t, o.start().Program, exitOperator, "certificate", "sslrootcert")
+		expectError(t, o.run("verify"), exitOperator, "certificate", "sslrootcert")
 
 		configure(valid, invalid)
-		expectError(t, o.start().Program, 3, "certificate", "--nats-ca")
-		expectError(t, o.run("verify"), 3, "certificate", "--nats-ca")
+		expectError(t, o.start().Program, exitOperator, "certificate", "--nats-ca")
+		expectError(t, o.run("verify"), exitOperator, "certificate", "--nats-ca")
 	}
 
 	configure(valid, valid)
@@ -216,7 +216,7 @@ func TestPoolerWithoutReplicationIsRejected(t *testing.T) {
 	go rejectReplicationClients(listener)
 
 	o.forwarderDatabaseURL = testenv.WithAddress(t, o.databaseURL, listener.Addr().String())
-	expectError(t, o.start().Program, 3, "08P01", ".")
+	expectError(t, o.start().Program, exitOperator, "08P01", ".")
 }
 
 // rejectReplicationClients imitates an old PgBouncer until the listener is closed.

@@ -81,7 +81,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 	}
 
 	// The exit code is 0 because no event is waiting.
-	postgres, nats := o.behindProxies()
+	postgres, nats := o.useProxies()
 	nats.Cut()
 	o.waitStatus("nats-unreachable", 0, "stopped")
 
@@ -131,7 +131,7 @@ func TestStatusNamesTheTableOfTheLeader(t *testing.T) {
 	o.startStreaming()
 
 	o.table = "public.outbox"
-	expectError(t, o.run("status"), 3, "public.events", "status --table 'public.events'")
+	expectError(t, o.run("status"), exitOperator, "public.events", "status --table 'public.events'")
 }
 
 func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {

@@ -51,7 +51,7 @@ func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
 			t.Parallel()
 
 			o := newOutbox(t, testenv.SharedNATS(t))
-			_, nats := o.behindProxies()
+			_, nats := o.useProxies()
 			f := o.startStreaming("--shutdown-timeout", c.timeout, "--ack-timeout", "9s")
 			o.insert("before", 5)
 			o.expectAll()
@@ -59,7 +59,7 @@ func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
 
 			nats.Hold()
 			o.insert("unacknowledged", 5)
-			f.waitMetric("outbox_cdc_in_flight_events", 1, 5)
+			f.waitMetricBetween("outbox_cdc_in_flight_events", 1, 5)
 
 			f.Signal(syscall.SIGTERM)
 			f.waitState("draining")
@@ -84,7 +84,7 @@ func TestSignalStopsAConnectingForwarder(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	postgres, nats := o.behindProxies()
+	postgres, nats := o.useProxies()
 	outages := map[string]func(){
 		"PostgreSQL is down":         postgres.Cut,
 		"NATS is down":               nats.Cut,

@@ -223,7 +223,7 @@ func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 			// The running forwarder waits, whereas a new one exits.
 			o.insert("during", 20)
 			f.waitNotReady()
-			expectError(t, o.start("--ack-timeout", "1s").Program, 3, ".", ".")
+			expectError(t, o.start("--ack-timeout", "1s").Program, exitOperator, ".", ".")
 
 			server.Reload(natsUsers(validUser))
 			o.insert("after", 5)

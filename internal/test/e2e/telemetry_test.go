@@ -59,20 +59,20 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 	o.expectAll()
 	o.waitConfirmed()
 
-	f.waitMetric("outbox_cdc_slot_lag_bytes", 0, 1<<40)
-	f.waitMetric(`outbox_cdc_events_skipped_total{reason="already-stored"}`, 0, 0)
-	f.waitMetric(`outbox_cdc_events_skipped_total{reason="duplicate"}`, 0, 0)
-	f.waitMetric("outbox_cdc_publish_retries_total", 0, 0)
-	f.waitMetric("outbox_cdc_in_flight_events", 0, 0)
-	f.waitMetric("outbox_cdc_oldest_unacked_seconds", 0, 0)
-	f.waitMetric("outbox_cdc_dead_letters", 0, 0)
-	f.waitMetric(`outbox_cdc_reconnects_total{side="postgres"}`, 0, 0)
-	f.waitMetric(`outbox_cdc_reconnects_total{side="nats"}`, 0, 0)
-	f.waitMetric("outbox_cdc_events_published_total", 100, 100)
-	f.waitMetric("outbox_cdc_commit_to_ack_seconds_count", 100, 100)
-	f.waitMetric(`outbox_cdc_state{state="streaming"}`, 1, 1)
-	f.waitMetric("outbox_cdc_slot_retained_bytes", 0, 1<<40)
-	f.waitMetric("outbox_cdc_confirmed_lsn", 1, 1<<60)
+	f.waitMetricBetween("outbox_cdc_slot_lag_bytes", 0, 1<<40)
+	f.waitMetric(`outbox_cdc_events_skipped_total{reason="already-stored"}`, 0)
+	f.waitMetric(`outbox_cdc_events_skipped_total{reason="duplicate"}`, 0)
+	f.waitMetric("outbox_cdc_publish_retries_total", 0)
+	f.waitMetric("outbox_cdc_in_flight_events", 0)
+	f.waitMetric("outbox_cdc_oldest_unacked_seconds", 0)
+	f.waitMetric("outbox_cdc_dead_letters", 0)
+	f.waitMetric(`outbox_cdc_reconnects_total{side="postgres"}`, 0)
+	f.waitMetric(`outbox_cdc_reconnects_total{side="nats"}`, 0)
+	f.waitMetric("outbox_cdc_events_published_total", 100)
+	f.waitMetric("outbox_cdc_commit_to_ack_seconds_count", 100)
+	f.waitMetric(`outbox_cdc_state{state="streaming"}`, 1)
+	f.waitMetricBetween("outbox_cdc_slot_retained_bytes", 0, 1<<40)
+	f.waitMetricBetween("outbox_cdc_confirmed_lsn", 1, 1<<60)
 
 	endpoints := map[string]string{
 		"/livez":   "",
@@ -114,7 +114,7 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 	}
 
 	addressInUse := strings.TrimPrefix(f.url, "http://")
-	expectError(t, o.run("start", "--http", addressInUse), 3, "address|listen", "--http")
+	expectError(t, o.run("start", "--http", addressInUse), exitOperator, "address|listen", "--http")
 }
 
 func TestDebugLogIdentifiesEventsWithoutPayload(t *testing.T) {

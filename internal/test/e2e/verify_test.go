@@ -34,7 +34,7 @@ func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
 	rows := o.rows()
 	messages := o.stored()
 
-	report := documentOf[verification](o, 0, "verify")
+	report := documentOf[verification](o, exitOK, "verify")
 	allFound := report.Checked == 5 && report.InStream == 5
 	if !report.OK || !allFound {
 		t.Fatalf("verify: %+v, want all 5 events in the stream", report)
@@ -45,7 +45,7 @@ func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	report = documentOf[verification](o, 3, "verify")
+	report = documentOf[verification](o, exitOperator, "verify")
 	secondMissing := report.InStream == 4 && len(report.Missing) == 1 && report.Missing[0].EventID == rows[1]
 	if report.OK || !secondMissing {
 		t.Errorf("verify: %+v, want event %s missing", report, rows[1])
@@ -54,7 +54,7 @@ func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
 		t.Errorf("verify: %+v, want no duplicates or inversions", report)
 	}
 
-	report = documentOf[verification](o, 0, "verify", "--repair")
+	report = documentOf[verification](o, exitOK, "verify", "--repair")
 	if !report.OK || len(report.Missing) != 1 {
 		t.Errorf("verify --repair: %+v, want 1 event repaired", report)
 	}
@@ -63,7 +63,7 @@ func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
 	if got := o.republished("repair"); !slices.Equal(got, rows[1:2]) {
 		t.Errorf("republished %v, want %s", got, rows[1])
 	}
-	documentOf[verification](o, 0, "verify")
+	documentOf[verification](o, exitOK, "verify")
 
 	// Without its JetStream headers, a copy of the fourth message bypasses deduplication.
 	duplicate := &nats.Msg{Subject: messages[3].Subject, Data: messages[3].Data, Header: messages[3].Header}
@@ -72,7 +72,7 @@ func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	report = documentOf[verification](o, 3, "verify")
+	report = documentOf[verification](o, exitOperator, "verify")
 	if len(report.Missing) != 0 {
 		t.Errorf("missing: %+v, want none", report.Missing)
 	}
@@ -108,7 +108,7 @@ func TestVerifyIgnoresThePaddingOfIDs(t *testing.T) {
 	o.exec(insertEvents)
 	o.deliverAll()
 
-	if report := documentOf[verification](o, 0, "verify"); report.InStream != 3 || report.Unknown != 0 {
+	if report := documentOf[verification](o, exitOK, "verify"); report.InStream != 3 || report.Unknown != 0 {
 		t.Errorf("verify: %+v, want 3 events in the stream and none unknown", report)
 	}
 

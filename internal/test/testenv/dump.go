@@ -32,13 +32,17 @@ func MessageIDs(messages []Message) []string {
 // DumpStream returns all messages currently in a stream.
 func DumpStream(tb testing.TB, natsURL, stream string) []Message {
 	tb.Helper()
-	return dump(tb, natsURL, stream, false)
+
+	const headersOnly = false
+	return dump(tb, natsURL, stream, headersOnly)
 }
 
 // DumpHeaders is like DumpStream but omits the payloads, for large streams.
 func DumpHeaders(tb testing.TB, natsURL, stream string) []Message {
 	tb.Helper()
-	return dump(tb, natsURL, stream, true)
+
+	const headersOnly = true
+	return dump(tb, natsURL, stream, headersOnly)
 }
 
 func dump(tb testing.TB, natsURL, name string, headersOnly bool) (messages []Message) {
