@@ -13,6 +13,9 @@ const (
 	pruneBatchSize = 5000
 )
 
+// pruneSQL deletes up to $3 inbox rows of consumer $1 that are older than $2, and returns their
+// number. It also deletes the failure counts of that age. PostgreSQL runs both DELETE statements
+// although the final SELECT does not refer to them.
 const pruneSQL = `
 WITH expired AS MATERIALIZED (
     SELECT event_id

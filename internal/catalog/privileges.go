@@ -99,7 +99,8 @@ type Writer struct {
 	IsProducer bool
 }
 
-// writersSQL ignores the memberships of owners and superusers, who do not depend on any grant.
+// writersSQL describes the roles that are granted INSERT on the table $1.$2. It ignores the
+// memberships of owners and superusers, who do not depend on any grant.
 const writersSQL = `
 	WITH target AS (
 		SELECT oid, relnamespace, relowner, coalesce(relacl, acldefault('r', relowner)) AS acl

@@ -27,6 +27,7 @@ const (
 const duplicateWindow = 100 * time.Millisecond
 
 const (
+	// lockNameSQL derives the name of the sandbox from the database, and tries to lock that name.
 	lockNameSQL = `
 		WITH sandbox AS (
 			SELECT 'outbox_cdc_drill_' || left(md5(system_identifier || current_database()), 8) AS name

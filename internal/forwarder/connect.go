@@ -69,7 +69,8 @@ func (db *database) withPooledConn(ctx context.Context, work func(*pgx.Conn) err
 	return db.pool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error { return work(conn.Conn()) })
 }
 
-// serverConnector implements connector.
+// serverConnector is the connector for real PostgreSQL and NATS servers. The simulation substitutes
+// its own.
 type serverConnector struct {
 	db     *database
 	cfg    *Config

@@ -19,7 +19,7 @@ import (
 // watchInterval is how often the leader checks the setup.
 const watchInterval = 2 * time.Second
 
-// sqlSetupChecker implements setupChecker.
+// sqlSetupChecker is the setupChecker that runs [check.Preflight] against the database.
 type sqlSetupChecker struct {
 	db     *database
 	outbox config.Outbox
@@ -42,7 +42,9 @@ func (c *sqlSetupChecker) watchSetup(ctx context.Context) error {
 	for ctx.Err() == nil {
 		err := c.db.withNewConn(ctx, func(conn *pgx.Conn) error { return c.poll(ctx, conn) })
 
-		if state := pg.SQLState(err); state == pgerrcode.AdminShutdown || state == pgerrcode.CannotConnectNow {
+		state := pg.SQLState(err)
+		isShuttingDown := state == pgerrcode.AdminShutdown || state == pgerrcode.CannotConnectNow
+		if isShuttingDown {
 			return fault.NewTransient("PostgreSQL is shutting down", "", nil)
 		}
 		if finding, ok := errors.AsType[*fault.Error](err); ok {
@@ -56,6 +58,7 @@ func (c *sqlSetupChecker) watchSetup(ctx context.Context) error {
 	return nil
 }
 
+// poll repeats the check on one connection until it fails or ctx is done.
 func (c *sqlSetupChecker) poll(ctx context.Context, conn *pgx.Conn) error {
 	for sleep(ctx, watchInterval) {
 		err := c.preflight(ctx, conn)

@@ -35,7 +35,7 @@ const matchRelationSQL = `
 		)
 	FROM (SELECT to_regclass($2)::oid) AS outbox (oid)`
 
-// sqlOutboxTable implements outboxTable.
+// sqlOutboxTable is the outboxTable that queries PostgreSQL.
 type sqlOutboxTable struct {
 	db      *database
 	outbox  config.Outbox
@@ -93,7 +93,7 @@ func (t *sqlOutboxTable) audit(ctx context.Context) (result reconcile.AuditResul
 	return result, err
 }
 
-// sqlDeadLetterStore implements deadLetterStore.
+// sqlDeadLetterStore is the deadLetterStore that uses the table outbox_dead_letter.
 type sqlDeadLetterStore struct {
 	db     *database
 	outbox config.Outbox

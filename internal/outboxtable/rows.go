@@ -10,7 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 )
 
-// readRowsSQL returns exactly one row per ID, even if the table has none or several.
+// readRowsSQL returns exactly one row per ID, even if the table has none or several. The first
+// column, ctid, is NULL only if it has none.
 const readRowsSQL = `
 	SELECT DISTINCT ON (wanted.n) o.ctid, {columns}
 	FROM unnest($1::text[]) WITH ORDINALITY wanted (id, n)
@@ -65,7 +66,8 @@ func decodeRows(outbox config.Outbox, rows pgx.Rows, visit func(int, *decode.Eve
 		}
 
 		var event *decode.Event
-		if values := rows.RawValues(); values[0] != nil {
+		values := rows.RawValues()
+		if ctid := values[0]; ctid != nil {
 			event = decoder.Decode(values)
 		}
 

@@ -154,7 +154,9 @@ func isUnsafeToIgnore(name, value string) bool {
 		return value != ""
 	}
 
-	isSecurityOption := strings.HasPrefix(name, "ssl") || strings.HasPrefix(name, "gss") || strings.HasPrefix(name, "require")
+	isSecurityOption := strings.HasPrefix(name, "ssl") ||
+		strings.HasPrefix(name, "gss") ||
+		strings.HasPrefix(name, "require")
 	isOptional := value == "0" || value == "disable" || value == "prefer"
 
 	return isSecurityOption && !isOptional

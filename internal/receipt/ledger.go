@@ -219,6 +219,9 @@ func (l Ledger) LastVoid(ctx context.Context) (decode.Position, error) {
 	return parsePosition(position), nil
 }
 
+// voidAfterSQL returns one page of the void receipts of source $1 after position $2. A page is
+// limited in both rows and bytes. It never separates receipts that end at the same position,
+// because the next page starts after that position.
 const voidAfterSQL = `
 	WITH next AS (
 		SELECT event_ids, positions, last_position, stored_at,

@@ -94,7 +94,9 @@ func (a *Auditor) Run(ctx context.Context, conn *pgx.Conn, outbox config.Outbox)
 
 	// Rows that are still in the slot have to be checked again, because it may yet skip them.
 	allDelivered := result.GapEvents == 0 && !c.sawPending
-	worthAdvancing := nextCursor != nil && result.Rows >= minCursorAdvance && !sameCursor(nextCursor, before.AuditCursor)
+	worthAdvancing := nextCursor != nil &&
+		result.Rows >= minCursorAdvance &&
+		!sameCursor(nextCursor, before.AuditCursor)
 
 	if allDelivered && worthAdvancing {
 		after.AuditCursor = nextCursor

@@ -201,7 +201,9 @@ func (d *Document) isRisk(finding check.Finding) bool {
 // isStalled reports whether events are waiting although none has reached the stream recently.
 func (d *Document) isStalled() bool {
 	hasOverdueEvent := orZero(d.OldestSeconds) > rateWindow.Seconds()
-	hasUncountedBacklog := d.Process == nil && d.WaitingEvents == nil && orZero(d.Slot.LagBytes) > uncountableLagBytes
+	hasUncountedBacklog := d.Process == nil &&
+		d.WaitingEvents == nil &&
+		orZero(d.Slot.LagBytes) > uncountableLagBytes
 	if !hasOverdueEvent && !hasUncountedBacklog {
 		return false
 	}
@@ -227,7 +229,9 @@ func (d *Document) isNothingWaiting() bool {
 // isPostgresUnreachable reports whether PostgreSQL did not respond, lost the connection or is
 // restarting.
 func isPostgresUnreachable(failure *fault.Error) bool {
-	mayBeOutage := failure.Class == fault.Transient && stageOf(failure) == stagePostgres && !failure.Code.NeedsRecover()
+	mayBeOutage := failure.Class == fault.Transient &&
+		stageOf(failure) == stagePostgres &&
+		!failure.Code.NeedsRecover()
 	if !mayBeOutage {
 		return false
 	}

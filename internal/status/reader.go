@@ -80,7 +80,9 @@ func (r *Reader) readServers(ctx context.Context, countBacklog bool) Document {
 		r.closeNATS()
 	}
 
-	isSlotReadable := d.postgresErr == nil && d.Publication.Exists && d.findings.About(fault.ComponentSlot).Fault() == nil
+	isSlotReadable := d.postgresErr == nil &&
+		d.Publication.Exists &&
+		d.findings.About(fault.ComponentSlot).Fault() == nil
 	if countBacklog && isSlotReadable {
 		r.readBacklog(ctx, &d)
 	}

@@ -1,7 +1,8 @@
 // Package bench holds the benchmarks behind make bench. They measure the built forwarder against
-// real servers, and compare it with the bare loop of package bareloop or with an earlier build, the
-// baseline. Each figure is printed next to its target. A missed target does not fail a benchmark,
-// because the figures depend on the machine. CPU and memory come from /proc, which requires Linux.
+// real servers, and compare it with a minimal forwarder (package bareloop) or with an earlier build,
+// the baseline. Each figure is printed next to its target. A missed target does not fail a
+// benchmark, because the figures depend on the machine. CPU and memory come from /proc, which
+// requires Linux.
 //
 // To run one benchmark, or one of its conditions:
 //
