@@ -99,8 +99,14 @@ func Compare(ctx context.Context, receipts history, stream stream) (Comparison, 
 			break
 		}
 
+		// A stream that began after this receipt has no message of an older one either.
+		maxSequence := status.LastSequence
+		if beganAfter(status, c.Valid.Mark) {
+			maxSequence = 0
+		}
+
 		c.Outcome = RolledBack
-		c.Valid, err = receipts.Latest(ctx, c.Valid.Number-1, status.LastSequence)
+		c.Valid, err = receipts.Latest(ctx, c.Valid.Number-1, maxSequence)
 		if err != nil {
 			return Comparison{}, err
 		}
@@ -114,12 +120,21 @@ func Compare(ctx context.Context, receipts history, stream stream) (Comparison, 
 	return c, nil
 }
 
+// isDifferentStream reports whether the creation time suggests another stream than the mark's.
+// That alone proves nothing: nats-server 2.12 resets the time if a stream is updated between two
+// restarts.
 func isDifferentStream(status sink.StreamStatus, mark Mark) bool {
 	// PostgreSQL stores only microseconds.
 	sameCreationTime := status.CreatedAt.Sub(mark.StreamCreatedAt).Abs() < time.Millisecond
 	restoredFromBackup := status.Messages > 0 && status.FirstTime.Before(status.CreatedAt)
 
 	return !sameCreationTime && !restoredFromBackup
+}
+
+// beganAfter reports whether the stream was recreated with a first_seq that skips the mark's
+// sequence. Raising first_seq on the same stream is merely a purge.
+func beganAfter(status sink.StreamStatus, mark Mark) bool {
+	return status.InitialSequence > mark.Sequence && isDifferentStream(status, mark)
 }
 
 // Agrees reports whether the stream has reached the mark's sequence and has no other message
@@ -135,7 +150,7 @@ func Agrees(ctx context.Context, stream stream, status sink.StreamStatus, mark M
 		return false, err
 	}
 	if message == nil {
-		return mark.Sequence <= status.LastSequence, nil
+		return mark.Sequence <= status.LastSequence && !beganAfter(status, mark), nil
 	}
 
 	return message.MessageID == mark.MessageID, nil

@@ -157,8 +157,12 @@ func TestRecreatedStreamWaitsForADecision(t *testing.T) {
 	for name, c := range map[string]struct {
 		decide    func(*outbox, *forwarder)
 		abandoned int
+		firstSeq  uint64
 	}{
 		"recover": {decide: func(o *outbox, _ *forwarder) {
+			o.expectRecover(recovered{Refill: 5})
+		}},
+		"recover with a higher first_seq": {firstSeq: 1000, decide: func(o *outbox, _ *forwarder) {
 			o.expectRecover(recovered{Refill: 5})
 		}},
 		"recover --accept": {abandoned: 5, decide: func(o *outbox, _ *forwarder) {
@@ -177,7 +181,10 @@ func TestRecreatedStreamWaitsForADecision(t *testing.T) {
 			o.insert("old", 5)
 			o.deliverAll()
 
-			o.recreateStream(shortWindow)
+			o.recreateStream(func(cfg *jetstream.StreamConfig) {
+				shortWindow(cfg)
+				cfg.FirstSeq = c.firstSeq
+			})
 			o.insert("new", 3)
 			f.waitFailed()
 			o.waitVerdict("stream-recreated", 3)
