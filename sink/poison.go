@@ -38,7 +38,7 @@ const (
 	PoisonBytea           = "bytea-invalid"      // A bytea payload cannot be decoded.
 )
 
-// Poison codes that a [Publisher] reports.
+// Poison codes that a [Publisher] reports. [Encoder.Encode] also reports [PoisonTooLarge].
 const (
 	PoisonSubjectNotInStream = "subject-not-in-stream" // The stream does not cover the subject.
 	PoisonTooLarge           = "message-too-large"     // The message exceeds a size limit.

@@ -85,7 +85,7 @@ spec:
               cpu: 100m
               memory: 64Mi
             limits:
-              # --max-in-flight-bytes (32MiB) bounds the events in memory. A 60 MB row needs 340 MB.
+              # --max-in-flight-bytes (32MiB) bounds the events in memory. This limit allows for 100 MB rows.
               memory: 512Mi
           securityContext:
             allowPrivilegeEscalation: false
