@@ -110,7 +110,7 @@ func (c *Consumer) attempt(ctx context.Context, jobs ...*job) error {
 
 // handleInTx handles the jobs that are not duplicates, and sets the result of every job.
 func (c *Consumer) handleInTx(ctx context.Context, tx pgx.Tx, jobs []*job) error {
-	claimed, err := c.claim(ctx, tx, jobs)
+	claimed, xid, err := c.claim(ctx, tx, jobs)
 	if err != nil {
 		return err
 	}
@@ -118,7 +118,7 @@ func (c *Consumer) handleInTx(ctx context.Context, tx pgx.Tx, jobs []*job) error
 	for i, j := range claimed {
 		j.result, err = c.handleEvent(ctx, tx, j.event)
 		if err != nil {
-			c.unclaimIfCommitted(ctx, tx.Conn(), claimed[i+1:])
+			c.unclaimIfCommitted(ctx, tx.Conn(), xid, claimed[i+1:])
 			return err
 		}
 	}
@@ -127,17 +127,17 @@ func (c *Consumer) handleInTx(ctx context.Context, tx pgx.Tx, jobs []*job) error
 }
 
 // claim inserts the inbox rows of jobs. It returns the jobs whose row is new and marks the others
-// as duplicates.
-func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) ([]*job, error) {
+// as duplicates. See insertInboxRows for xid.
+func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed []*job, xid string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	inserted, err := insertInboxRows(ctx, tx, c.cfg.Name, eventIDs(jobs))
+	inserted, xid, err := insertInboxRows(ctx, tx, c.cfg.Name, eventIDs(jobs))
 	if err != nil {
-		return nil, timeoutAsLocked(err)
+		return nil, "", timeoutAsLocked(err)
 	}
 
-	claimed := make([]*job, 0, len(inserted))
+	claimed = make([]*job, 0, len(inserted))
 	for _, j := range jobs {
 		i := slices.Index(inserted, j.event.ID)
 		if i < 0 {
@@ -150,15 +150,18 @@ func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) ([]*job, e
 		claimed = append(claimed, j)
 	}
 
-	return claimed, nil
+	return claimed, xid, nil
 }
 
-const deleteInboxRowSQL = "DELETE FROM inbox WHERE consumer = $1 AND event_id = $2"
+const deleteInboxRowSQL = "DELETE FROM inbox WHERE consumer = $1 AND event_id = $2 AND xmin = $3::text::xid"
 
 // unclaimIfCommitted cleans up after a handler that bypassed guardedTx with a COMMIT statement.
 // That also commits the inbox rows of the rest of the batch, whose events would then be mistaken for
 // duplicates.
-func (c *Consumer) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, unhandled []*job) {
+//
+// The connection looks the same after a ROLLBACK statement, when another process may have handled
+// those events since. So only rows that transaction xid inserted are deleted.
+func (c *Consumer) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, xid string, unhandled []*job) {
 	if conn.PgConn().TxStatus() != txStatusIdle {
 		return
 	}
@@ -167,7 +170,7 @@ func (c *Consumer) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, unhan
 	defer cancel()
 
 	for _, j := range unhandled {
-		if _, err := conn.Exec(ctx, deleteInboxRowSQL, c.cfg.Name, j.event.ID); err != nil {
+		if _, err := conn.Exec(ctx, deleteInboxRowSQL, c.cfg.Name, j.event.ID, xid); err != nil {
 			c.logEvent(ctx, slog.LevelError, "the event is lost: an earlier handler committed its inbox row", &j.event,
 				slog.Any("error", err))
 		}
