@@ -18,6 +18,9 @@ const (
 	// copy. A row does not count if its event ID is ambiguous or its payload has been cleared. A
 	// copy that has no payload but has columns other than the mapped ones, $2, was made under
 	// another mapping.
+	//
+	// It is substituted into both statements below, because the check and the insert must agree on
+	// which dead letters are retryable.
 	retryableSQL = `
 		SELECT {columns}
 		FROM {dead_letters} d
@@ -39,6 +42,10 @@ const (
 	unretryableSQL = `
 		SELECT string_agg(id::text, ' ' ORDER BY id)
 		FROM (SELECT unnest($1::bigint[]) EXCEPT ({retryable})) unretryable (id)`
+
+	queueRetryableSQL = `
+		INSERT INTO {replay} ({mapped_columns}, reason)
+		{retryable}`
 )
 
 // Retry queues open dead letters for publishing and returns their number. IDs are as in [Discard].
@@ -111,9 +118,10 @@ func queue(ctx context.Context, tx pgx.Tx, outbox config.Outbox, table outboxtab
 		return 0, fault.NewOperator(fault.CodeDeadLetterPayloadMissing, message, hint, nil)
 	}
 
-	events := selectRetryable(table.ReplayValues(outboxtable.ReasonRetry, currentOrCopiedValue))
+	events := selectRetryable(table.ColumnList(currentOrCopiedValue) + ", $3::text")
+	statement := table.SQL(queueRetryableSQL, "{retryable}", events)
 
-	return table.Queue(ctx, tx, events, numbers, outbox.MappedColumns())
+	return table.Queue(ctx, tx, statement, numbers, outbox.MappedColumns(), outboxtable.ReasonRetry)
 }
 
 func currentOrCopiedValue(column outboxtable.Column) string {

@@ -22,36 +22,14 @@ const (
 	ReasonRetry   Reason = "retry"
 )
 
-const (
-	selectRowsSQL = `
-		SELECT {columns}
-		FROM {outbox} o
-		WHERE {condition}
-		ORDER BY {order}`
+const clearReplaySQL = `DELETE FROM {replay}`
 
-	queueSQL = `
-		INSERT INTO {replay} ({columns}, reason)
-		{query}`
-
-	clearReplaySQL = `DELETE FROM {replay}`
-)
-
-// QueueRows queues the outbox rows that satisfy a condition, oldest first, and returns their number.
-func (t Table) QueueRows(ctx context.Context, tx pgx.Tx, reason Reason, condition string, args ...any) (int64, error) {
-	query := t.SQL(selectRowsSQL, "{columns}", t.ReplayValues(reason, qualifiedName), "{condition}", condition)
-
-	return t.Queue(ctx, tx, query, args...)
-}
-
-// Queue queues the rows of a query, in order, and returns their number. The query must take its
-// select list from [Table.ReplayValues].
-func (t Table) Queue(ctx context.Context, tx pgx.Tx, query string, args ...any) (int64, error) {
+// Queue runs a statement that inserts events into the replay table, and returns their number. They
+// are published in the order of insertion. The caller has already applied [Table.SQL].
+func (t Table) Queue(ctx context.Context, tx pgx.Tx, statement string, args ...any) (int64, error) {
 	if err := t.checkReplayColumns(); err != nil {
 		return 0, err
 	}
-
-	columns := t.columnList(func(column Column) string { return column.Identifier })
-	statement := t.SQL(queueSQL, "{columns}", columns, "{query}", query)
 
 	inserted, err := tx.Exec(ctx, statement, args...)
 	if err != nil {
@@ -81,20 +59,18 @@ func (t Table) checkReplayColumns() error {
 	return nil
 }
 
-// ReplayValues returns the select list for a row of the replay table. The function value returns
-// the SQL expression for a column.
-func (t Table) ReplayValues(reason Reason, value func(Column) string) string {
-	return fmt.Sprintf("%s, '%s'", t.columnList(value), reason)
-}
-
-// columnList returns one SQL expression per mapped column, separated by commas.
-func (t Table) columnList(expression func(Column) string) string {
+// ColumnList returns one SQL expression per mapped column, separated by commas.
+func (t Table) ColumnList(expression func(Column) string) string {
 	expressions := make([]string, len(t.columns))
 	for i, column := range t.columns {
 		expressions[i] = expression(column)
 	}
 
 	return strings.Join(expressions, ", ")
+}
+
+func identifier(column Column) string {
+	return column.Identifier
 }
 
 func qualifiedName(column Column) string {

@@ -34,7 +34,7 @@ func ReadRows(
 	}
 
 	query := table.SQL(readRowsSQL,
-		"{columns}", table.columnList(qualifiedName),
+		"{columns}", table.ColumnList(qualifiedName),
 		"{id_column}", id.Identifier,
 		"{id_type}", id.Type,
 	)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -91,11 +92,12 @@ func (t Table) Column(field decode.Field) (Column, error) {
 
 // SQL substitutes these placeholders in a statement, and others given as pairs of name and value:
 //
-//	{schema}    the schema of the outbox table
-//	{outbox}    the outbox table
-//	{replay}    the replay table
-//	{event_id}  the event ID of row o, as text
-//	{order}     an ORDER BY list that puts the oldest rows first
+//	{schema}          the schema of the outbox table
+//	{outbox}          the outbox table
+//	{replay}          the replay table
+//	{mapped_columns}  the list of the mapped columns, which both tables have
+//	{event_id}        the event ID of row o, as text
+//	{order}           an ORDER BY list that puts the oldest rows first
 //
 // Values are inserted as they are. Placeholders within them are not substituted.
 func (t Table) SQL(statement string, pairs ...string) string {
@@ -105,6 +107,7 @@ func (t Table) SQL(statement string, pairs ...string) string {
 		"{schema}", pg.QuoteIdentifier(t.outbox.Table.Schema),
 		"{outbox}", t.outbox.Table.Sanitize(),
 		"{replay}", t.outbox.Table.Replay().Sanitize(),
+		"{mapped_columns}", t.ColumnList(identifier),
 		"{event_id}", "o."+idColumn+"::text",
 		"{order}", t.order(),
 	)
@@ -112,27 +115,10 @@ func (t Table) SQL(statement string, pairs ...string) string {
 	return strings.NewReplacer(pairs...).Replace(statement)
 }
 
-// Between returns the condition for rows that occurred at or after since, and before until. A zero
-// time leaves that end unbounded.
-func (t Table) Between(since, until time.Time) (string, error) {
-	if since.IsZero() && until.IsZero() {
-		return "true", nil
-	}
-
-	occurredAt, err := t.Column(decode.FieldOccurredAt)
-	if err != nil {
-		return "", err
-	}
-
-	var bounds []string
-	if !since.IsZero() {
-		bounds = append(bounds, fmt.Sprintf("o.%s >= '%s'", occurredAt.Identifier, since.UTC().Format(time.RFC3339Nano)))
-	}
-	if !until.IsZero() {
-		bounds = append(bounds, fmt.Sprintf("o.%s < '%s'", occurredAt.Identifier, until.UTC().Format(time.RFC3339Nano)))
-	}
-
-	return strings.Join(bounds, " AND "), nil
+// TimeBound returns the argument for comparing the occurred_at column with a time, or NULL for the
+// zero time. It is text in UTC, which PostgreSQL converts to whichever type the column has.
+func TimeBound(at time.Time) pgtype.Text {
+	return pgtype.Text{String: at.UTC().Format(time.RFC3339Nano), Valid: !at.IsZero()}
 }
 
 // rowFilterSQL goes through to_jsonb because PostgreSQL 14 has no column rowfilter.
@@ -142,6 +128,9 @@ const rowFilterSQL = `
 	WHERE pubname = $1 AND schemaname = $2 AND tablename = $3`
 
 // ReadRowFilter returns the condition for the rows that the publication includes, in parentheses.
+//
+// The condition is an arbitrary SQL expression, so it cannot be a parameter and has to be substituted
+// into statements. The text is PostgreSQL's own rendering of the parsed filter.
 func ReadRowFilter(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (string, error) {
 	var filter string
 

@@ -48,12 +48,6 @@ const (
 		FROM pg_attribute
 		WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped
 		  AND attname NOT IN (SELECT attname FROM pg_attribute WHERE attrelid = $2::text::regclass AND attgenerated <> '')`
-
-	// archiveSQL names every column, because an existing archive may order them differently.
-	archiveSQL = `
-		WITH archived AS ({rows})
-		INSERT INTO {archive} ({columns}) OVERRIDING SYSTEM VALUE
-		SELECT {columns} FROM archived`
 )
 
 func (p *pruner) prepareArchive(ctx context.Context) error {
@@ -61,7 +55,7 @@ func (p *pruner) prepareArchive(ctx context.Context) error {
 		return nil
 	}
 
-	if _, err := p.conn.Exec(ctx, p.table.SQL(createArchiveSQL, "{archive}", p.Archive.Sanitize())); err != nil {
+	if _, err := p.conn.Exec(ctx, p.archiveSQL(createArchiveSQL)); err != nil {
 		return fmt.Errorf("create archive: %w", err)
 	}
 
@@ -73,23 +67,37 @@ func (p *pruner) prepareArchive(ctx context.Context) error {
 	return nil
 }
 
-// archiving returns a statement that copies the rows returned by another one into the archive.
-func (p *pruner) archiving(rows string) string {
-	return p.table.SQL(archiveSQL, "{rows}", rows, "{archive}", p.Archive.Sanitize(), "{columns}", p.archiveColumns)
+// archiveSQL is [outboxtable.Table.SQL] with the additional placeholders {archive} and {columns}.
+// Statements name every column, because an existing archive may order them differently.
+func (p *pruner) archiveSQL(statement string, pairs ...string) string {
+	return p.table.SQL(statement, append(pairs, "{archive}", p.Archive.Sanitize(), "{columns}", p.archiveColumns)...)
 }
 
-// deleteBatchSQL finds rows by ctid, and skips those that were updated after they were selected.
+// These statements find rows by ctid, and skip those that were updated after they were selected.
 // IS TRUE keeps the planner from turning the hashed subquery into a join.
-const deleteBatchSQL = `
-	DELETE FROM {outbox}
-	WHERE ctid = ANY (ARRAY(SELECT location FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2))
-	  AND concat(tableoid, ctid, xmin) IN (
-		SELECT concat(relation, location, version) FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2) IS TRUE`
+const (
+	deleteBatchSQL = `
+		DELETE FROM {outbox}
+		WHERE ctid = ANY (ARRAY(SELECT location FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2))
+		  AND concat(tableoid, ctid, xmin) IN (
+			SELECT concat(relation, location, version) FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2) IS TRUE`
+
+	archiveBatchSQL = `
+		WITH deleted AS (
+			DELETE FROM {outbox}
+			WHERE ctid = ANY (ARRAY(SELECT location FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2))
+			  AND concat(tableoid, ctid, xmin) IN (
+				SELECT concat(relation, location, version) FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2) IS TRUE
+			RETURNING *
+		)
+		INSERT INTO {archive} ({columns}) OVERRIDING SYSTEM VALUE
+		SELECT {columns} FROM deleted`
+)
 
 func (p *pruner) deleteBatch(ctx context.Context, first int64) error {
 	statement := p.table.SQL(deleteBatchSQL)
 	if p.Archive != nil {
-		statement = p.archiving(statement + " RETURNING *")
+		statement = p.archiveSQL(archiveBatchSQL)
 	}
 
 	result, err := p.conn.Exec(ctx, statement, first, first+batchSize)
@@ -110,6 +118,12 @@ const (
 		SELECT count(*), count(p.n)
 		FROM {partition} o
 		LEFT JOIN pg_temp.outbox_prunable p ON p.relation = o.tableoid AND p.location = o.ctid AND p.version = o.xmin`
+
+	archivePartitionSQL = `
+		INSERT INTO {archive} ({columns}) OVERRIDING SYSTEM VALUE
+		SELECT {columns} FROM {partition}`
+
+	dropPartitionSQL = `DROP TABLE {partition}`
 )
 
 // dropPartition drops a partition if all of its rows may be deleted.
@@ -129,12 +143,12 @@ func (p *pruner) dropPartition(ctx context.Context, partition string) error {
 		}
 
 		if p.Archive != nil {
-			if _, err := tx.Exec(ctx, p.archiving("TABLE "+partition)); err != nil {
+			if _, err := tx.Exec(ctx, p.archiveSQL(archivePartitionSQL, "{partition}", partition)); err != nil {
 				return err
 			}
 		}
 
-		if _, err := tx.Exec(ctx, "DROP TABLE "+partition); err != nil {
+		if _, err := tx.Exec(ctx, p.table.SQL(dropPartitionSQL, "{partition}", partition)); err != nil {
 			return err
 		}
 		p.countDeleted(rows)

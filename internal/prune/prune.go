@@ -142,7 +142,7 @@ const selectOldRowsSQL = `
 	CREATE TABLE pg_temp.outbox_prunable AS
 	SELECT row_number() OVER () AS n, tableoid AS relation, ctid AS location, xmin AS version, {event_id} AS event_id
 	FROM {outbox} o
-	WHERE {condition} AND {row_filter} AND tableoid <> ALL ($1::text[]::regclass[])`
+	WHERE o.{occurred_at} < $2 AND {row_filter} AND tableoid <> ALL ($1::text[]::regclass[])`
 
 func (p *pruner) selectOldRows(ctx context.Context) error {
 	p.progress.Begin("reading the table", 0)
@@ -152,24 +152,23 @@ func (p *pruner) selectOldRows(ctx context.Context) error {
 		return err
 	}
 
-	cutoff := time.Now().Add(-p.Retention)
-	isOld, err := p.table.Between(time.Time{}, cutoff)
+	occurredAt, err := p.table.Column(decode.FieldOccurredAt)
 	if err != nil {
 		return err
 	}
 
 	var openPartitions []string
-	timeColumn := p.outbox.Columns.Column(decode.FieldOccurredAt)
+	cutoff := time.Now().Add(-p.Retention)
 
-	err = p.conn.QueryRow(ctx, timePartitionsSQL, p.outbox.Table.Sanitize(), timeColumn, cutoff).
+	err = p.conn.QueryRow(ctx, timePartitionsSQL, p.outbox.Table.Sanitize(), occurredAt.Name, cutoff).
 		Scan(&p.endedPartitions, &openPartitions)
 	if err != nil {
 		return fmt.Errorf("list partitions: %w", err)
 	}
 
-	statement := p.table.SQL(selectOldRowsSQL, "{condition}", isOld, "{row_filter}", rowFilter)
+	statement := p.table.SQL(selectOldRowsSQL, "{occurred_at}", occurredAt.Identifier, "{row_filter}", rowFilter)
 
-	result, err := p.conn.Exec(ctx, statement, openPartitions)
+	result, err := p.conn.Exec(ctx, statement, openPartitions, outboxtable.TimeBound(cutoff))
 	if err != nil {
 		return fmt.Errorf("read %s: %w", p.outbox.Table, err)
 	}

@@ -11,7 +11,7 @@ import (
 func (c *comparison) acceptMissing(ctx context.Context, stream Stream, dryRun bool) (result RecoverResult, err error) {
 	result.Slot = c.outbox.Slot
 
-	if err := c.selectCandidates(ctx, rowsSQL, allRows); err != nil {
+	if err := c.selectCandidates(ctx, c.sql(selectAllSQL)); err != nil {
 		return result, err
 	}
 	if result.Replaced, err = c.waitForUsableSlot(ctx); err != nil {

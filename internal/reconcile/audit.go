@@ -202,49 +202,113 @@ func (a *Auditor) nextCursor(ctx context.Context, c *comparison) (*receipt.Audit
 	return &ready.AuditCursor, nil
 }
 
-// cursorConditionSQL yields NULL if the table ends before the cursor, as after RESTART IDENTITY.
-const cursorConditionSQL = `
-	SELECT CASE WHEN max(o.{key}) >= $1 THEN format('o.%s > %L', $2::text, $3::text) END
-	FROM {outbox} o`
+// The count statements return the number of rows to check, and how many of them have neither a
+// receipt nor a dead letter. They write nothing, unlike the statements that select those rows.
+const (
+	countUnsettledSQL = `
+		WITH settled AS (
+			SELECT unnest(event_ids) AS event_id
+			FROM {schema}.outbox_receipt
+			WHERE source = $1::text
+			UNION ALL
+			SELECT event_id
+			FROM {schema}.outbox_dead_letter
+			WHERE split_part(source, '/', 2) = $1::text AND resolution IS DISTINCT FROM 'retried'
+		)
+		SELECT (SELECT count(*) FROM {outbox}),
+		       (SELECT count(*)
+		        FROM {outbox} o
+		        WHERE {row_filter} AND {event_id} <> ''
+		          AND NOT EXISTS (SELECT FROM settled WHERE settled.event_id = {event_id}))`
 
-// afterCursor returns the condition for the rows after a cursor, or nil if the cursor does not apply.
-func (c *comparison) afterCursor(ctx context.Context, cursor *receipt.AuditCursor) (condition *string, err error) {
-	key := c.table.AuditKey()
+	countUnsettledAfterCursorSQL = `
+		WITH settled AS (
+			SELECT unnest(event_ids) AS event_id
+			FROM {schema}.outbox_receipt
+			WHERE source = $1::text AND stored_at >= $2::timestamptz
+			UNION ALL
+			SELECT event_id
+			FROM {schema}.outbox_dead_letter
+			WHERE split_part(source, '/', 2) = $1::text AND resolution IS DISTINCT FROM 'retried'
+		)
+		SELECT (SELECT count(*) FROM {outbox} o WHERE o.{key} > $3),
+		       (SELECT count(*)
+		        FROM {outbox} o
+		        WHERE o.{key} > $3 AND {row_filter} AND {event_id} <> ''
+		          AND NOT EXISTS (SELECT FROM settled WHERE settled.event_id = {event_id}))`
 
-	cursorApplies := cursor != nil && key != nil && cursor.Column == key.Identifier
-	if !cursorApplies {
-		return nil, nil
-	}
+	selectUnsettledAfterCursorSQL = `
+		WITH settled AS (
+			SELECT unnest(event_ids) AS event_id
+			FROM {schema}.outbox_receipt
+			WHERE source = $1::text AND stored_at >= $2::timestamptz
+			UNION ALL
+			SELECT event_id
+			FROM {schema}.outbox_dead_letter
+			WHERE split_part(source, '/', 2) = $1::text AND resolution IS DISTINCT FROM 'retried'
+		)
+		INSERT INTO pg_temp.outbox_candidate
+		SELECT {event_id}
+		FROM {outbox} o
+		WHERE o.{key} > $3 AND {row_filter} AND {event_id} <> ''
+		  AND NOT EXISTS (SELECT FROM settled WHERE settled.event_id = {event_id})`
 
-	query := c.sql(cursorConditionSQL, "{key}", key.Identifier)
-	if err := c.conn.QueryRow(ctx, query, cursor.Key, key.Identifier, cursor.Key).Scan(&condition); err != nil {
-		return nil, fmt.Errorf("read the end of %s: %w", c.outbox.Table, err)
-	}
+	// reachesCursorSQL is false if the table ends before the cursor, as after RESTART IDENTITY.
+	reachesCursorSQL = `SELECT coalesce(max(o.{key}) >= $1, false) FROM {outbox} o`
+)
 
-	return condition, nil
+// auditScope holds the statements for the rows that a pass checks. Both take the same arguments.
+type auditScope struct {
+	isFull    bool
+	countSQL  string
+	selectSQL string
+	args      []any
 }
 
-const countAuditedSQL = `
-	SELECT (SELECT count(*) FROM {outbox} o WHERE {condition}),
-	       (SELECT count(*) FROM ({unsettled}) unsettled)`
+// scopeAfter returns the rows after a cursor, or the whole table if the cursor does not apply.
+func (c *comparison) scopeAfter(ctx context.Context, cursor *receipt.AuditCursor) (auditScope, error) {
+	wholeTable := auditScope{
+		isFull:    true,
+		countSQL:  c.sql(countUnsettledSQL),
+		selectSQL: c.sql(selectUnsettledSQL),
+		args:      []any{c.outbox.Source},
+	}
+
+	key := c.table.AuditKey()
+
+	cursorMatchesKey := cursor != nil && key != nil && cursor.Column == key.Identifier
+	if !cursorMatchesKey {
+		return wholeTable, nil
+	}
+
+	var reachesCursor bool
+
+	query := c.sql(reachesCursorSQL, "{key}", key.Identifier)
+	if err := c.conn.QueryRow(ctx, query, cursor.Key).Scan(&reachesCursor); err != nil {
+		return auditScope{}, fmt.Errorf("read the end of %s: %w", c.outbox.Table, err)
+	}
+	if !reachesCursor {
+		return wholeTable, nil
+	}
+
+	return auditScope{
+		countSQL:  c.sql(countUnsettledAfterCursorSQL, "{key}", key.Identifier),
+		selectSQL: c.sql(selectUnsettledAfterCursorSQL, "{key}", key.Identifier),
+		args:      []any{c.outbox.Source, cursor.ReceiptsSince, cursor.Key},
+	}, nil
+}
 
 // findGap counts the rows after a cursor, or in the whole table, that the slot has skipped.
 func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, access slotAccess) (AuditResult, error) {
 	startedAt := time.Now()
 
-	afterCursor, err := c.afterCursor(ctx, cursor)
+	scope, err := c.scopeAfter(ctx, cursor)
 	if err != nil {
 		return AuditResult{}, err
 	}
 
-	result := AuditResult{Full: afterCursor == nil}
-	condition := allRows
-	var receiptsSince time.Time
-
+	result := AuditResult{Full: scope.isFull}
 	if !result.Full {
-		condition = *afterCursor
-		receiptsSince = cursor.ReceiptsSince
-
 		// Outdated statistics must not turn this into a scan of the whole table.
 		if err := exec(ctx, c.conn, "configure session", "SET enable_seqscan = off"); err != nil {
 			return result, err
@@ -252,11 +316,8 @@ func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, a
 	}
 
 	// Count first, because temporary tables and the barrier would write WAL on an idle server.
-	unsettledRows := c.sql(unsettledRowsSQL, "{condition}", condition)
-	query := c.sql(countAuditedSQL, "{condition}", condition, "{unsettled}", unsettledRows)
-
 	var unsettled int64
-	if err := c.conn.QueryRow(ctx, query, c.outbox.Source, receiptsSince).Scan(&result.Rows, &unsettled); err != nil {
+	if err := c.conn.QueryRow(ctx, scope.countSQL, scope.args...).Scan(&result.Rows, &unsettled); err != nil {
 		return result, fmt.Errorf("compare %s with its receipts: %w", c.outbox.Table, err)
 	}
 
@@ -268,7 +329,7 @@ func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, a
 	if err := c.createWorkTables(ctx); err != nil {
 		return result, err
 	}
-	if err := c.selectCandidates(ctx, unsettledRowsSQL, condition, c.outbox.Source, receiptsSince); err != nil {
+	if err := c.selectCandidates(ctx, scope.selectSQL, scope.args...); err != nil {
 		return result, err
 	}
 

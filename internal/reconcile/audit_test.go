@@ -1,9 +1,11 @@
 package reconcile
 
 import (
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 )
@@ -49,6 +51,44 @@ func TestAuditChecksOnlyRowsAfterItsCursor(t *testing.T) {
 			f.Insert(2)
 			expectAudit(t, f, new(Auditor), 5, 3)
 		})
+	}
+}
+
+func TestRowsAfterTheCursorAreFoundByIndex(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Insert(2)
+	f.Deliver()
+
+	c, err := newComparison(f.Context(), f.Connect(), f.Outbox, new(progress.Reporter))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	// The pass configures the session in which the statements are explained.
+	cursor := &receipt.AuditCursor{Column: "id", Key: "1"}
+	if _, err := c.findGap(f.Context(), cursor, slotAccess{}); err != nil {
+		t.Fatal(err)
+	}
+	if err := c.createWorkTables(f.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	scope, err := c.scopeAfter(f.Context(), cursor)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for statement, scans := range map[string]int{scope.countSQL: 2, scope.selectSQL: 1} {
+		var plan string
+		if err := c.conn.QueryRow(f.Context(), "EXPLAIN (FORMAT YAML) "+statement, scope.args...).Scan(&plan); err != nil {
+			t.Fatal(err)
+		}
+
+		if strings.Count(plan, `Index Cond: "(id > `) != scans {
+			t.Errorf("want %d index scans that start at the cursor:\n%s", scans, plan)
+		}
 	}
 }
 

@@ -86,7 +86,8 @@ func newComparison(
 	}, nil
 }
 
-// sql is [outboxtable.Table.SQL] with the additional placeholder {row_filter}.
+// sql is [outboxtable.Table.SQL] with the additional placeholder {row_filter}. That is the only
+// condition that is substituted: it is an expression that the publication's owner has written.
 func (c *comparison) sql(statement string, pairs ...string) string {
 	return c.table.SQL(statement, append(pairs, "{row_filter}", c.rowFilter)...)
 }
@@ -128,43 +129,43 @@ func (c *comparison) beginExclusive(ctx context.Context) error {
 	return c.createWorkTables(ctx)
 }
 
-// allRows is the {condition} that excludes nothing.
-const allRows = "true"
-
-// Queries that select candidates. A row without an event ID cannot be identified; the forwarder
+// Statements that select candidates. A row without an event ID cannot be identified; the forwarder
 // turns it into a dead letter.
 const (
-	rowsSQL = `
+	selectAllSQL = `
+		INSERT INTO pg_temp.outbox_candidate
 		SELECT {event_id}
 		FROM {outbox} o
-		WHERE {row_filter} AND {condition} AND {event_id} <> ''`
+		WHERE {row_filter} AND {event_id} <> ''`
 
-	// unsettledRowsSQL selects the rows that have neither a receipt nor a dead letter.
-	unsettledRowsSQL = `
+	// selectUnsettledSQL selects the rows that have neither a receipt nor a dead letter.
+	selectUnsettledSQL = `
 		WITH settled AS (
 			SELECT unnest(event_ids) AS event_id
 			FROM {schema}.outbox_receipt
-			WHERE source = $1::text AND stored_at >= $2::timestamptz
+			WHERE source = $1::text
 			UNION ALL
 			SELECT event_id
 			FROM {schema}.outbox_dead_letter
 			WHERE split_part(source, '/', 2) = $1::text AND resolution IS DISTINCT FROM 'retried'
 		)
+		INSERT INTO pg_temp.outbox_candidate
 		SELECT {event_id}
 		FROM {outbox} o
-		WHERE {row_filter} AND {condition} AND {event_id} <> ''
+		WHERE {row_filter} AND {event_id} <> ''
 		  AND NOT EXISTS (SELECT FROM settled WHERE settled.event_id = {event_id})`
 )
 
-// selectCandidates replaces the candidates with the rows of a query that satisfy a condition.
-func (c *comparison) selectCandidates(ctx context.Context, query, condition string, args ...any) error {
+// selectCandidates replaces the candidates with those that a statement inserts. The caller has
+// already substituted its placeholders.
+func (c *comparison) selectCandidates(ctx context.Context, statement string, args ...any) error {
 	c.progress.Begin("reading the table", 0)
 
 	if err := exec(ctx, c.conn, "clear candidates", "TRUNCATE pg_temp.outbox_candidate"); err != nil {
 		return err
 	}
 
-	result, err := c.conn.Exec(ctx, "INSERT INTO pg_temp.outbox_candidate "+c.sql(query, "{condition}", condition), args...)
+	result, err := c.conn.Exec(ctx, statement, args...)
 	if err != nil {
 		return fmt.Errorf("read %s: %w", c.outbox.Table, err)
 	}
@@ -173,39 +174,47 @@ func (c *comparison) selectCandidates(ctx context.Context, query, condition stri
 	return exec(ctx, c.conn, "analyze candidates", "ANALYZE pg_temp.outbox_candidate")
 }
 
-// Queries that select evidence.
+// Statements that rule out candidates.
 const (
-	inStreamSQL = `SELECT event_id FROM pg_temp.outbox_message`
+	ruleOutInStreamSQL = `
+		DELETE FROM pg_temp.outbox_candidate candidate
+		USING pg_temp.outbox_message message
+		WHERE message.event_id = candidate.event_id`
 
 	// A void receipt counts, because the leader republishes its events.
-	receiptedSQL = `
-		SELECT unnest(event_ids) AS event_id
-		FROM {schema}.outbox_receipt
-		WHERE source = $1 AND stored_at >= $2`
+	ruleOutReceiptedSQL = `
+		WITH receipted AS (
+			SELECT unnest(event_ids) AS event_id
+			FROM {schema}.outbox_receipt
+			WHERE source = $1 AND stored_at >= $2
+		)
+		DELETE FROM pg_temp.outbox_candidate candidate
+		USING receipted
+		WHERE receipted.event_id = candidate.event_id`
 
 	// A retried dead letter does not count, because its event is to be published after all.
-	pendingOrDeadSQL = `
-		SELECT event_id FROM pg_temp.outbox_pending
-		UNION ALL
-		SELECT event_id
-		FROM {schema}.outbox_dead_letter
-		WHERE split_part(source, '/', 2) = $1 AND resolution IS DISTINCT FROM 'retried'`
+	ruleOutPendingOrDeadSQL = `
+		WITH pending_or_dead AS (
+			SELECT event_id FROM pg_temp.outbox_pending
+			UNION ALL
+			SELECT event_id
+			FROM {schema}.outbox_dead_letter
+			WHERE split_part(source, '/', 2) = $1 AND resolution IS DISTINCT FROM 'retried'
+		)
+		DELETE FROM pg_temp.outbox_candidate candidate
+		USING pending_or_dead
+		WHERE pending_or_dead.event_id = candidate.event_id`
 )
 
-const ruleOutSQL = `
-	DELETE FROM pg_temp.outbox_candidate candidate
-	USING ({evidence}) evidence
-	WHERE evidence.event_id = candidate.event_id`
-
-// ruleOut removes the candidates whose event IDs a query returns, and returns their number.
-func (c *comparison) ruleOut(ctx context.Context, query string, args ...any) (int64, error) {
+// ruleOut runs a statement that deletes candidates, and returns their number.
+func (c *comparison) ruleOut(ctx context.Context, statement string, args ...any) (int64, error) {
 	if c.candidates == 0 {
 		return 0, nil
 	}
 
 	c.progress.Begin("comparing event IDs", 0)
 
-	result, err := c.conn.Exec(ctx, c.sql(ruleOutSQL, "{evidence}", c.sql(query)), args...)
+	result, err := c.conn.Exec(ctx, c.sql(statement), args...)
 	if err != nil {
 		return 0, fmt.Errorf("compare rows of %s: %w", c.outbox.Table, err)
 	}
@@ -216,27 +225,33 @@ func (c *comparison) ruleOut(ctx context.Context, query string, args ...any) (in
 
 // narrowToGap removes the candidates that need not be queued. What remains is a gap.
 func (c *comparison) narrowToGap(ctx context.Context) error {
-	if _, err := c.ruleOut(ctx, inStreamSQL); err != nil {
+	if _, err := c.ruleOut(ctx, ruleOutInStreamSQL); err != nil {
 		return err
 	}
-	if _, err := c.ruleOut(ctx, pendingOrDeadSQL, c.outbox.Source); err != nil {
+	if _, err := c.ruleOut(ctx, ruleOutPendingOrDeadSQL, c.outbox.Source); err != nil {
 		return err
 	}
 
 	// Most candidates were merely in flight, so the recent receipts usually rule out all of them.
-	if _, err := c.ruleOut(ctx, receiptedSQL, c.outbox.Source, c.startedAt.Add(-time.Minute)); err != nil {
+	if _, err := c.ruleOut(ctx, ruleOutReceiptedSQL, c.outbox.Source, c.startedAt.Add(-time.Minute)); err != nil {
 		return err
 	}
 
-	_, err := c.ruleOut(ctx, receiptedSQL, c.outbox.Source, time.Time{})
+	_, err := c.ruleOut(ctx, ruleOutReceiptedSQL, c.outbox.Source, time.Time{})
 
 	return err
 }
 
-// isCandidate is the condition for the outbox rows that are still candidates.
-const isCandidate = `{event_id} IN (SELECT event_id FROM pg_temp.outbox_candidate)`
+const (
+	queueCandidatesSQL = `
+		INSERT INTO {replay} ({mapped_columns}, reason)
+		SELECT {mapped_columns}, $1::text
+		FROM {outbox} o
+		WHERE {event_id} IN (SELECT event_id FROM pg_temp.outbox_candidate)
+		ORDER BY {order}`
 
-const markPendingSQL = `INSERT INTO pg_temp.outbox_pending SELECT event_id FROM pg_temp.outbox_candidate`
+	markPendingSQL = `INSERT INTO pg_temp.outbox_pending SELECT event_id FROM pg_temp.outbox_candidate`
+)
 
 // queueCandidates passes the candidates through the replay table, and returns the number of rows.
 func (c *comparison) queueCandidates(ctx context.Context, tx pgx.Tx, reason outboxtable.Reason) (int64, error) {
@@ -246,7 +261,7 @@ func (c *comparison) queueCandidates(ctx context.Context, tx pgx.Tx, reason outb
 
 	c.progress.Begin("queuing rows", 0)
 
-	queued, err := c.table.QueueRows(ctx, tx, reason, c.sql(isCandidate))
+	queued, err := c.table.Queue(ctx, tx, c.sql(queueCandidatesSQL), reason)
 	if err != nil {
 		return 0, err
 	}

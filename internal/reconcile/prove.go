@@ -29,7 +29,7 @@ func NewProver(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, report
 }
 
 const (
-	workTableEventsSQL = `SELECT event_id FROM {work_table}`
+	selectWorkTableSQL = `INSERT INTO pg_temp.outbox_candidate SELECT event_id FROM {work_table}`
 
 	// candidateSequencesSQL returns the range of the stream that the candidates' receipts cover.
 	candidateSequencesSQL = `
@@ -39,10 +39,10 @@ const (
 		      WHERE source = $1 AND state = 'stored') named
 		JOIN pg_temp.outbox_candidate USING (event_id)`
 
-	discardedSQL = `
-		SELECT event_id
-		FROM {schema}.outbox_dead_letter
-		WHERE split_part(source, '/', 2) = $1 AND resolution = 'discarded'`
+	ruleOutDiscardedSQL = `
+		DELETE FROM pg_temp.outbox_candidate candidate
+		USING {schema}.outbox_dead_letter dead
+		WHERE dead.event_id = candidate.event_id AND split_part(dead.source, '/', 2) = $1 AND dead.resolution = 'discarded'`
 
 	// excludeSQL excludes the remaining candidates, and every row that may still have to be published.
 	excludeSQL = `
@@ -78,7 +78,7 @@ func (p *Prover) ExcludeUnproven(ctx context.Context, stream Stream, workTable s
 	if err := c.waitForRecentReceipts(ctx); err != nil {
 		return 0, err
 	}
-	if err := c.selectCandidates(ctx, c.sql(workTableEventsSQL, "{work_table}", workTable), allRows); err != nil {
+	if err := c.selectCandidates(ctx, c.sql(selectWorkTableSQL, "{work_table}", workTable)); err != nil {
 		return 0, err
 	}
 	if err := c.ruleOutReadBack(ctx, stream); err != nil {
@@ -93,7 +93,7 @@ func (p *Prover) ExcludeUnproven(ctx context.Context, stream Stream, workTable s
 	if _, err := c.ruleOutAgedOut(ctx, state); err != nil {
 		return 0, err
 	}
-	if _, err := c.ruleOut(ctx, discardedSQL, c.outbox.Source); err != nil {
+	if _, err := c.ruleOut(ctx, ruleOutDiscardedSQL, c.outbox.Source); err != nil {
 		return 0, err
 	}
 
@@ -156,7 +156,7 @@ func (c *comparison) ruleOutReadBack(ctx context.Context, stream Stream) error {
 		return err
 	}
 
-	_, err = c.ruleOut(ctx, inStreamSQL)
+	_, err = c.ruleOut(ctx, ruleOutInStreamSQL)
 
 	return err
 }

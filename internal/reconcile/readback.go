@@ -57,16 +57,21 @@ func (c *comparison) readUnreceipted(ctx context.Context, stream Stream) (uint64
 	return state.Stream.LastSequence, c.readMessages(ctx, stream, firstSeq, state.Stream.LastSequence, nil)
 }
 
-// agedOutSQL selects the events whose messages the stream is not expected to contain: those that
-// were accepted, and those below sequence $3 in a valid receipt.
+// ruleOutAgedOutSQL deletes the events whose messages the stream is not expected to contain: those
+// that were accepted, and those below sequence $3 in a valid receipt.
 //
 // The nth event of a receipt has sequence first_seq + n - 1, or a higher one in a shared stream.
-const agedOutSQL = `
-	SELECT unnest(CASE WHEN state = 'accepted' OR last_seq < $3::bigint THEN event_ids
-	                   ELSE event_ids[1:least($3::bigint - first_seq, cardinality(event_ids))] END) AS event_id
-	FROM {schema}.outbox_receipt
-	WHERE source = $1
-	  AND (state = 'accepted' OR state = 'stored' AND number <= $2 AND least(first_seq, last_seq) < $3::bigint)`
+const ruleOutAgedOutSQL = `
+	WITH aged_out AS (
+		SELECT unnest(CASE WHEN state = 'accepted' OR last_seq < $3::bigint THEN event_ids
+		                   ELSE event_ids[1:least($3::bigint - first_seq, cardinality(event_ids))] END) AS event_id
+		FROM {schema}.outbox_receipt
+		WHERE source = $1
+		  AND (state = 'accepted' OR state = 'stored' AND number <= $2 AND least(first_seq, last_seq) < $3::bigint)
+	)
+	DELETE FROM pg_temp.outbox_candidate candidate
+	USING aged_out
+	WHERE aged_out.event_id = candidate.event_id`
 
 // ruleOutAgedOut removes the candidates that retention may have removed from the stream. The state
 // must be more recent than the messages read, because retention continues in the meantime.
@@ -76,7 +81,7 @@ func (c *comparison) ruleOutAgedOut(ctx context.Context, state receipt.Compariso
 		firstRetained = math.MaxInt64
 	}
 
-	return c.ruleOut(ctx, agedOutSQL, c.outbox.Source, state.Valid.Number, firstRetained)
+	return c.ruleOut(ctx, ruleOutAgedOutSQL, c.outbox.Source, state.Valid.Number, firstRetained)
 }
 
 // tempTableWriter copies rows into a temporary table in batches.

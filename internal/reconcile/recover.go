@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -131,7 +130,7 @@ func (c *comparison) queueMissing(ctx context.Context, stream Stream, dryRun boo
 
 	// Replacing the slot involves a comparison of its own.
 	if !result.Replaced || dryRun {
-		if err := c.selectCandidates(ctx, unsettledRowsSQL, allRows, c.outbox.Source, time.Time{}); err != nil {
+		if err := c.selectCandidates(ctx, c.sql(selectUnsettledSQL), c.outbox.Source); err != nil {
 			return result, err
 		}
 		if result.Replaced, err = c.waitForUsableSlot(ctx); err != nil {

@@ -94,9 +94,14 @@ func (c *comparison) dropSlot(ctx context.Context, conn *pgx.Conn) error {
 	return nil
 }
 
-// writtenSince is the condition for rows written by transaction $1 or a later one. It only narrows
+// selectWrittenSinceSQL selects the rows written by transaction $1 or a later one. It only narrows
 // the search: receipts decide. The age of a row wraps around after two billion transactions.
-const writtenSince = `age(o.xmin) BETWEEN -1000000000 AND age($1::text::xid)`
+const selectWrittenSinceSQL = `
+	INSERT INTO pg_temp.outbox_candidate
+	SELECT {event_id}
+	FROM {outbox} o
+	WHERE {row_filter} AND {event_id} <> ''
+	  AND age(o.xmin) BETWEEN -1000000000 AND age($1::text::xid)`
 
 // queueForNewSlot queues all rows of the gap. A slot that starts at startLSN
 // delivers them first, followed by every row committed later.
@@ -114,7 +119,7 @@ func (c *comparison) queueForNewSlot(
 	}
 
 	// Queue most rows while writers continue.
-	queued, err = c.queueGap(ctx, tx, unsettledRowsSQL, allRows, c.outbox.Source, time.Time{})
+	queued, err = c.queueGap(ctx, tx, selectUnsettledSQL, c.outbox.Source)
 	if err != nil {
 		return "", 0, err
 	}
@@ -132,7 +137,7 @@ func (c *comparison) queueForNewSlot(
 		return "", 0, fmt.Errorf("read the end of the WAL: %w", err)
 	}
 
-	late, err := c.queueGap(ctx, tx, rowsSQL, writtenSince, oldestOpenXID)
+	late, err := c.queueGap(ctx, tx, selectWrittenSinceSQL, oldestOpenXID)
 	if err != nil {
 		return "", 0, err
 	}
@@ -140,8 +145,8 @@ func (c *comparison) queueForNewSlot(
 	return startLSN, queued + late, c.ledger.CloseGap(ctx)
 }
 
-func (c *comparison) queueGap(ctx context.Context, tx pgx.Tx, query, condition string, args ...any) (int64, error) {
-	if err := c.selectCandidates(ctx, query, condition, args...); err != nil {
+func (c *comparison) queueGap(ctx context.Context, tx pgx.Tx, statement string, args ...any) (int64, error) {
+	if err := c.selectCandidates(ctx, c.sql(statement), args...); err != nil {
 		return 0, err
 	}
 	if err := c.narrowToGap(ctx); err != nil {

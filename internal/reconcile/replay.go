@@ -43,8 +43,6 @@ type ReplayResult struct {
 	Selected int64 `json:"selected"`
 }
 
-const countSelectedSQL = `SELECT count(*) FROM {outbox} o WHERE {condition}`
-
 // Replay queues the selected rows, oldest first, whether or not they have been delivered. It fails
 // and queues nothing if there are fewer rows than event IDs.
 func Replay(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, opts ReplayOptions) (result ReplayResult, err error) {
@@ -57,13 +55,12 @@ func Replay(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, opts Repl
 		return result, err
 	}
 
-	condition, args, err := opts.Selection.condition(table)
+	selected, err := opts.Selection.statements(table)
 	if err != nil {
 		return result, err
 	}
 
-	query := table.SQL(countSelectedSQL, "{condition}", condition)
-	if err := conn.QueryRow(ctx, query, args...).Scan(&result.Selected); err != nil {
+	if err := conn.QueryRow(ctx, selected.countSQL, selected.args...).Scan(&result.Selected); err != nil {
 		return result, fmt.Errorf("count rows of %s: %w", outbox.Table, err)
 	}
 
@@ -84,51 +81,122 @@ func Replay(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, opts Repl
 	}
 
 	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) (err error) {
-		result.Queued, err = table.QueueRows(ctx, tx, outboxtable.ReasonReplay, condition, args...)
+		result.Queued, err = table.Queue(ctx, tx, selected.queueSQL, append(selected.args, outboxtable.ReasonReplay)...)
 		return err
 	})
 
 	return result, err
 }
 
-// condition returns the SQL condition for the selected rows, and its arguments. It casts the
-// arguments rather than the columns, so that PostgreSQL can use an index.
-func (s Selection) condition(table outboxtable.Table) (string, []any, error) {
+// These statements cast the arguments rather than the columns, so that PostgreSQL can use an index.
+// The planner sees the arguments, and drops a time bound that is NULL.
+const (
+	countByEventIDSQL = `
+		SELECT count(*)
+		FROM {outbox} o
+		WHERE o.{id_column} = ANY ($1::text[]::{id_type}[])`
+
+	queueByEventIDSQL = `
+		INSERT INTO {replay} ({mapped_columns}, reason)
+		SELECT {mapped_columns}, $2::text
+		FROM {outbox} o
+		WHERE o.{id_column} = ANY ($1::text[]::{id_type}[])
+		ORDER BY {order}`
+
+	countByAggregateSQL = `
+		SELECT count(*)
+		FROM {outbox} o
+		WHERE o.{type_column} = $1::text::{type_type} AND o.{id_column} = $2::text::{id_type}`
+
+	queueByAggregateSQL = `
+		INSERT INTO {replay} ({mapped_columns}, reason)
+		SELECT {mapped_columns}, $3::text
+		FROM {outbox} o
+		WHERE o.{type_column} = $1::text::{type_type} AND o.{id_column} = $2::text::{id_type}
+		ORDER BY {order}`
+
+	countByTimeSQL = `
+		SELECT count(*)
+		FROM {outbox} o
+		WHERE (o.{occurred_at} >= $1 OR $1 IS NULL) AND (o.{occurred_at} < $2 OR $2 IS NULL)`
+
+	queueByTimeSQL = `
+		INSERT INTO {replay} ({mapped_columns}, reason)
+		SELECT {mapped_columns}, $3::text
+		FROM {outbox} o
+		WHERE (o.{occurred_at} >= $1 OR $1 IS NULL) AND (o.{occurred_at} < $2 OR $2 IS NULL)
+		ORDER BY {order}`
+)
+
+// replayStatements count and queue the rows of a Selection.
+type replayStatements struct {
+	countSQL string
+	queueSQL string
+
+	// args are the arguments of both statements. queueSQL takes the reason after them.
+	args []any
+}
+
+func (s Selection) statements(table outboxtable.Table) (replayStatements, error) {
 	switch {
 	case len(s.EventIDs) > 0:
-		condition, err := eventIDCondition(table)
-		return condition, []any{s.EventIDs}, err
-
+		return s.byEventID(table)
 	case s.AggregateType != "":
-		condition, err := aggregateCondition(table)
-		return condition, []any{s.AggregateType, s.AggregateID}, err
-
+		return s.byAggregate(table)
 	default:
-		condition, err := table.Between(s.Since, s.Until)
-		return condition, nil, err
+		return s.byTime(table)
 	}
 }
 
-func eventIDCondition(table outboxtable.Table) (string, error) {
+func (s Selection) byEventID(table outboxtable.Table) (replayStatements, error) {
 	eventID, err := table.Column(decode.FieldEventID)
 	if err != nil {
-		return "", err
+		return replayStatements{}, err
 	}
 
-	return fmt.Sprintf("o.%s = ANY ($1::text[]::%s[])", eventID.Identifier, eventID.Type), nil
+	names := []string{"{id_column}", eventID.Identifier, "{id_type}", eventID.Type}
+
+	return replayStatements{
+		countSQL: table.SQL(countByEventIDSQL, names...),
+		queueSQL: table.SQL(queueByEventIDSQL, names...),
+		args:     []any{s.EventIDs},
+	}, nil
 }
 
-func aggregateCondition(table outboxtable.Table) (string, error) {
+func (s Selection) byAggregate(table outboxtable.Table) (replayStatements, error) {
 	aggregateType, err := table.Column(decode.FieldAggregateType)
 	if err != nil {
-		return "", err
+		return replayStatements{}, err
 	}
 
 	aggregateID, err := table.Column(decode.FieldAggregateID)
 	if err != nil {
-		return "", err
+		return replayStatements{}, err
 	}
 
-	return fmt.Sprintf("o.%s = $1::text::%s AND o.%s = $2::text::%s",
-		aggregateType.Identifier, aggregateType.Type, aggregateID.Identifier, aggregateID.Type), nil
+	names := []string{
+		"{type_column}", aggregateType.Identifier,
+		"{type_type}", aggregateType.Type,
+		"{id_column}", aggregateID.Identifier,
+		"{id_type}", aggregateID.Type,
+	}
+
+	return replayStatements{
+		countSQL: table.SQL(countByAggregateSQL, names...),
+		queueSQL: table.SQL(queueByAggregateSQL, names...),
+		args:     []any{s.AggregateType, s.AggregateID},
+	}, nil
+}
+
+func (s Selection) byTime(table outboxtable.Table) (replayStatements, error) {
+	occurredAt, err := table.Column(decode.FieldOccurredAt)
+	if err != nil {
+		return replayStatements{}, err
+	}
+
+	return replayStatements{
+		countSQL: table.SQL(countByTimeSQL, "{occurred_at}", occurredAt.Identifier),
+		queueSQL: table.SQL(queueByTimeSQL, "{occurred_at}", occurredAt.Identifier),
+		args:     []any{outboxtable.TimeBound(s.Since), outboxtable.TimeBound(s.Until)},
+	}, nil
 }

@@ -3,6 +3,7 @@ package reconcile
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
@@ -13,6 +14,7 @@ func TestSelectedEventsAreFoundByIndex(t *testing.T) {
 
 	f := outboxtest.New(t, outboxtest.Options{})
 	f.Exec("ALTER TABLE outbox ALTER aggregate_id TYPE bigint USING 0")
+	f.Exec("CREATE INDEX ON outbox (occurred_at)")
 
 	table, err := outboxtable.Describe(f.Context(), f.Conn, f.Outbox)
 	if err != nil {
@@ -26,16 +28,18 @@ func TestSelectedEventsAreFoundByIndex(t *testing.T) {
 	for _, selection := range []Selection{
 		{EventIDs: []string{"00000000-0000-4000-8000-000000000001"}},
 		{AggregateType: "order", AggregateID: "1"},
+		{Since: time.Now()},
+		{Until: time.Now()},
 	} {
-		condition, args, err := selection.condition(table)
+		selected, err := selection.statements(table)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		var plan string
 
-		explain := "EXPLAIN (FORMAT YAML) " + table.SQL(countSelectedSQL, "{condition}", condition)
-		if err := f.Conn.QueryRow(f.Context(), explain, args...).Scan(&plan); err != nil {
+		explain := "EXPLAIN (FORMAT YAML) " + selected.countSQL
+		if err := f.Conn.QueryRow(f.Context(), explain, selected.args...).Scan(&plan); err != nil {
 			t.Fatal(err)
 		}
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
@@ -30,6 +31,10 @@ type VerifyOptions struct {
 
 	// Log, if not nil, receives progress reports.
 	Log *slog.Logger
+}
+
+func (o VerifyOptions) isWholeTable() bool {
+	return o.Since.IsZero() && o.Until.IsZero()
 }
 
 // VerifyResult is the result of [Verify]. Its lists have at most 100 elements; its counts are exact.
@@ -91,11 +96,16 @@ const (
 		FROM pg_temp.outbox_message message
 		WHERE NOT EXISTS (SELECT FROM {outbox} o WHERE {event_id} = message.event_id)`
 
-	// awaitingRestoreSQL selects the events that the stream has lost and the leader will republish.
-	awaitingRestoreSQL = `
-		SELECT unnest(event_ids) AS event_id
-		FROM {schema}.outbox_receipt
-		WHERE source = $1 AND (state = 'void' OR state = 'stored' AND number > $2)`
+	// ruleOutAwaitingRestoreSQL deletes the events that the stream has lost and the leader will republish.
+	ruleOutAwaitingRestoreSQL = `
+		WITH awaiting_restore AS (
+			SELECT unnest(event_ids) AS event_id
+			FROM {schema}.outbox_receipt
+			WHERE source = $1 AND (state = 'void' OR state = 'stored' AND number > $2)
+		)
+		DELETE FROM pg_temp.outbox_candidate candidate
+		USING awaiting_restore
+		WHERE awaiting_restore.event_id = candidate.event_id`
 )
 
 // Verify compares the rows of the outbox with the messages of the stream, by event ID. It first
@@ -130,15 +140,10 @@ func Verify(
 }
 
 func (c *comparison) verify(ctx context.Context, stream Stream, opts VerifyOptions) (VerifyResult, error) {
-	inPeriod, err := c.table.Between(opts.Since, opts.Until)
-	if err != nil {
-		return VerifyResult{}, err
-	}
-
 	if err := c.beginExclusive(ctx); err != nil {
 		return VerifyResult{}, err
 	}
-	if err := c.selectCandidates(ctx, rowsSQL, inPeriod); err != nil {
+	if err := c.selectRowsToVerify(ctx, opts); err != nil {
 		return VerifyResult{}, err
 	}
 	if err := c.waitForSlot(ctx, slotAccess{peekIfFree: true}); err != nil {
@@ -160,9 +165,33 @@ func (c *comparison) verify(ctx context.Context, stream Stream, opts VerifyOptio
 		return result, nil
 	}
 
-	isWholeTable := opts.Since.IsZero() && opts.Until.IsZero()
+	return result, c.repair(ctx, state, opts.isWholeTable())
+}
 
-	return result, c.repair(ctx, state, isWholeTable)
+// selectPeriodSQL treats a NULL bound as absent. The planner sees the arguments, so it can still use
+// an index.
+const selectPeriodSQL = `
+	INSERT INTO pg_temp.outbox_candidate
+	SELECT {event_id}
+	FROM {outbox} o
+	WHERE {row_filter} AND {event_id} <> ''
+	  AND (o.{occurred_at} >= $1 OR $1 IS NULL)
+	  AND (o.{occurred_at} < $2 OR $2 IS NULL)`
+
+func (c *comparison) selectRowsToVerify(ctx context.Context, opts VerifyOptions) error {
+	// Without a period, the table does not need an occurred_at column.
+	if opts.isWholeTable() {
+		return c.selectCandidates(ctx, c.sql(selectAllSQL))
+	}
+
+	occurredAt, err := c.table.Column(decode.FieldOccurredAt)
+	if err != nil {
+		return err
+	}
+
+	statement := c.sql(selectPeriodSQL, "{occurred_at}", occurredAt.Identifier)
+
+	return c.selectCandidates(ctx, statement, outboxtable.TimeBound(opts.Since), outboxtable.TimeBound(opts.Until))
 }
 
 // findMissing reads the whole stream, and leaves as candidates the rows that it should contain but
@@ -187,14 +216,14 @@ func (c *comparison) findMissing(
 	if state, err = receipt.Compare(ctx, c.ledger, stream); err != nil {
 		return result, state, err
 	}
-	if result.InStream, err = c.ruleOut(ctx, inStreamSQL); err != nil {
+	if result.InStream, err = c.ruleOut(ctx, ruleOutInStreamSQL); err != nil {
 		return result, state, err
 	}
 	if result.AgedOutCount, err = c.ruleOutAgedOut(ctx, state); err != nil {
 		return result, state, err
 	}
 
-	_, err = c.ruleOut(ctx, pendingOrDeadSQL, c.outbox.Source)
+	_, err = c.ruleOut(ctx, ruleOutPendingOrDeadSQL, c.outbox.Source)
 	result.MissingCount = c.candidates
 
 	return result, state, err
@@ -227,7 +256,7 @@ func (c *comparison) repair(ctx context.Context, state receipt.Comparison, isWho
 	if err := c.allowRefill(ctx, state); err != nil {
 		return err
 	}
-	if _, err := c.ruleOut(ctx, awaitingRestoreSQL, c.outbox.Source, state.Valid.Number); err != nil {
+	if _, err := c.ruleOut(ctx, ruleOutAwaitingRestoreSQL, c.outbox.Source, state.Valid.Number); err != nil {
 		return err
 	}
 
