@@ -13,9 +13,9 @@ import (
 
 // cliContext is a context file of the nats CLI.
 //
-// The natscontext package of orbit.go reads the same files, but only as part of connecting. It
-// cannot validate a context beforehand, and it loads the context's credentials and certificates
-// before it applies the caller's options, so a flag could not replace a file that is missing.
+// The natscontext package of orbit.go (v0.1.4) reads the same files, but exports only Connect. It
+// loads the context's NKey and certificates before it applies the caller's options, so a flag could
+// not replace a file that is missing. Nor can it validate a context without connecting.
 type cliContext struct {
 	URL         string `json:"url"`
 	User        string `json:"user"`

@@ -24,6 +24,9 @@ func ReadableIdentifier(parts ...string) string {
 var lowercaseName = regexp.MustCompile(`^[a-z_][a-z0-9_]*$`)
 
 // reservedWords are the keywords that cannot name a table, column or role without quotes.
+//
+// pgx.Identifier quotes every name, and the server's quote_ident is out of reach for scripts that
+// are printed without a connection. A test compares this list with pg_get_keywords().
 var reservedWords = strings.Fields(`
 	all analyse analyze and any array as asc asymmetric authorization binary both case cast check
 	collate collation column concurrently constraint create cross current_catalog current_date
