@@ -10,6 +10,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/drill/proxy"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 )
 
@@ -64,26 +65,25 @@ func (n *node) start() (err error) {
 	return err
 }
 
+// readLogLine follows the forwarder by the attributes of its log records. Messages are for people.
 func (n *node) readLogLine(line string) {
 	var record struct {
-		Message string `json:"msg"`
-		Reason  string `json:"reason"`
+		State  forwarder.State `json:"state"`
+		Code   fault.Code      `json:"code"`
+		Reason string          `json:"reason"`
 	}
 	if err := json.Unmarshal([]byte(line), &record); err != nil {
 		return
 	}
 
-	if record.Message == forwarder.LogGapFound {
+	if record.Code == fault.CodeGap {
 		n.pair.gapFound.Store(true)
 	}
-
-	// A state change is logged with the new state as its message.
-	state := forwarder.State(record.Message)
-	if state == forwarder.Streaming {
+	if record.State == forwarder.Streaming {
 		n.pair.lastLeader.Store(n)
 	}
-	if slices.Contains(forwarder.States(), state) {
-		n.status.Store(&nodeStatus{state: state, reason: record.Reason})
+	if slices.Contains(forwarder.States(), record.State) {
+		n.status.Store(&nodeStatus{state: record.State, reason: record.Reason})
 	}
 }
 

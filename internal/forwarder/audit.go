@@ -8,9 +8,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// LogGapFound is the log message that reports a gap. The drill watches its forwarders for it.
-const LogGapFound = "gap found"
-
 const (
 	// maxBacklogWait is the longest that the first audit of a session waits for a backlog to drain.
 	maxBacklogWait      = 10 * time.Second
@@ -86,14 +83,18 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 		return result.NextDelay, nil
 	}
 
-	log := a.log.With("events", result.GapEvents, "reason", "these rows have no receipt, and the slot will not deliver them")
+	// The drill recognizes a gap by the code.
+	log := a.log.With(
+		"code", fault.CodeGap,
+		"events", result.GapEvents,
+		"reason", "these rows have no receipt, and the slot will not deliver them")
 
 	if a.recoverGap == nil {
-		log.Error(LogGapFound, "hint", fault.HintRecover)
+		log.Error("gap found", "hint", fault.HintRecover)
 		return result.NextDelay, nil
 	}
 
-	log.Warn(LogGapFound, "effect", "they are recovered automatically")
+	log.Warn("gap found", "effect", "they are recovered automatically")
 
 	return result.NextDelay, a.recoverGap(ctx)
 }

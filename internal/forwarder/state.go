@@ -178,18 +178,19 @@ func (t *statusTracker) enter(next Change, logAttrs ...any) {
 }
 
 // needsReminder reports whether a lasting failure should be logged again: periodically, and
-// whenever the operator would otherwise be left with an outdated hint. The caller must hold the lock.
+// whenever the operator has a different kind of problem to fix. The caller must hold the lock.
 func (t *statusTracker) needsReminder(current, next Change) bool {
 	if next.Fault == nil {
 		return false
 	}
 
-	hasNewHint := next.State == Failed && next.Fault.Hint != current.Fault.Hint
+	hasNewCause := next.State == Failed && next.Fault.Code != current.Fault.Code
 
-	return hasNewHint || time.Since(t.stateLoggedAt) >= reminderInterval
+	return hasNewCause || time.Since(t.stateLoggedAt) >= reminderInterval
 }
 
-// logChange logs a line whose message is the name of the state. The caller must hold the lock.
+// logChange logs a state. Programs such as the drill read the attribute "state", not the message.
+// The caller must hold the lock.
 func (t *statusTracker) logChange(change Change, extraAttrs []any) {
 	var attrs []any
 	if change.Reason != "" {
@@ -197,6 +198,7 @@ func (t *statusTracker) logChange(change Change, extraAttrs []any) {
 	}
 	attrs = append(attrs, "effect", change.Effect)
 	attrs = append(attrs, extraAttrs...)
+	attrs = append(attrs, "state", change.State.String())
 
 	var write func(msg string, attrs ...any)
 	switch change.State {
