@@ -55,7 +55,7 @@ type Server struct {
 // rejects the request, for example with SQLSTATE 55006 for a slot in use, c remains usable. Through
 // a connection pooler, the error may wrap [ErrNotReplicationConnection].
 func (c *Conn) Start(ctx context.Context, opts StartOptions) (*Stream, error) {
-	server, err := c.identifyServer(ctx, opts.Slot)
+	server, err := c.Identify(ctx, opts.Slot)
 	if err != nil {
 		return nil, err
 	}
@@ -83,7 +83,9 @@ func (c *Conn) Start(ctx context.Context, opts StartOptions) (*Stream, error) {
 	}, nil
 }
 
-func (c *Conn) identifyServer(ctx context.Context, slot string) (Server, error) {
+// Identify describes the server as [Conn.Start] would find it, without acquiring the slot. If the
+// slot does not exist, ConfirmedLSN is zero.
+func (c *Conn) Identify(ctx context.Context, slot string) (Server, error) {
 	state, err := c.SlotState(ctx, slot)
 	if err != nil {
 		return Server{}, err
@@ -97,12 +99,17 @@ func (c *Conn) identifyServer(ctx context.Context, slot string) (Server, error) 
 		return Server{}, fmt.Errorf("identify system: %w", err)
 	}
 
+	walsenderPID, err := pg.BackendPID(ctx, c.pgConn)
+	if err != nil {
+		return Server{}, err
+	}
+
 	server := Server{
 		SystemID:     system.SystemID,
 		Timeline:     uint32(system.Timeline),
 		WALEndLSN:    system.XLogPos,
 		ConfirmedLSN: state.ConfirmedLSN,
-		WalsenderPID: c.pgConn.PID(),
+		WalsenderPID: walsenderPID,
 		Version:      c.pgConn.ParameterStatus("server_version"),
 	}
 

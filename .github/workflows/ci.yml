@@ -44,4 +44,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         if: startsWith(matrix.target, 'test-matrix')
 
+      - run: sudo apt-get update && sudo apt-get install -y pgbouncer
+        if: startsWith(matrix.target, 'test')
+
       - run: make ${{ matrix.target }}

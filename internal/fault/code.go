@@ -136,6 +136,7 @@ const (
 	CodeOtherSystem      Code = "other-system"
 	CodeOtherTable       Code = "other-table"
 	CodePoison           Code = "poison"
+	CodePooler           Code = "pooler"
 	CodePositionAhead    Code = "position-ahead"
 	CodePositionConflict Code = "position-conflict"
 	CodePositionInvalid  Code = "position-invalid"

@@ -31,7 +31,7 @@ func TestSQLStateDeterminesExitCodeAndHint(t *testing.T) {
 		{pgerrcode.AdminShutdown, ExitFailed, ""},
 		{pgerrcode.IdleSessionTimeout, ExitFailed, ""},
 		{pgerrcode.TooManyConnections, ExitFailed, ""},
-		{pgerrcode.ProtocolViolation, ExitOperator, "outbox-cdc check --database-url URL"},
+		{pgerrcode.ProtocolViolation, ExitOperator, hintPooler},
 		{pgerrcode.FeatureNotSupported, ExitOperator, "outbox-cdc check"},
 		{pgerrcode.UndefinedFile, ExitOperator, "outbox-cdc recover"},
 		{pgerrcode.UndefinedTable, ExitOperator, "outbox-cdc setup"},

@@ -15,7 +15,7 @@ import (
 const (
 	//nolint:gosec // The password is a placeholder.
 	hintDatabaseURL = "write postgres://user:password@host:5432/database, with special characters percent-encoded"
-	hintPooler      = "point --database-url at PostgreSQL itself, not at a connection pooler"
+	hintPooler      = "connect to PostgreSQL directly: set --database-url to the server's own host and port"
 	hintRootCert    = "in --database-url, set sslrootcert to the server's CA and use a host name that its certificate lists"
 )
 
@@ -27,8 +27,8 @@ func classifyPostgres(err error) *Error {
 		return &Error{Class: Usage, What: "--database-url", Hint: hintDatabaseURL, Err: err}
 	case errors.Is(err, pg.ErrUnsupportedOption):
 		return &Error{Class: Usage, What: "--database-url", Hint: "remove the option", Err: err}
-	case errors.Is(err, replication.ErrNotReplicationConnection):
-		return NewOperator(CodePostgres, "", hintPooler, err)
+	case errors.Is(err, pg.ErrPooler), errors.Is(err, replication.ErrNotReplicationConnection):
+		return poolerError(err)
 	case errors.Is(err, decode.ErrInvalidMessage):
 		return NewOperator(CodePostgres, "", HintCheck, err)
 	}
@@ -74,4 +74,8 @@ func classifyConnectError(err error) *Error {
 	default:
 		return nil
 	}
+}
+
+func poolerError(err error) *Error {
+	return NewOperator(CodePooler, "this looks like a connection pooler", hintPooler, err)
 }

@@ -14,7 +14,8 @@ func classifySQLState(state string, err error) *Error {
 		pgerrcode.UndefinedFile:                // The WAL was removed.
 		return NewOperator(CodeSlotUnreadable, "", HintRecover, err)
 	case pgerrcode.ProtocolViolation:
-		return NewOperator(CodePostgres, "this looks like a connection pooler", "outbox-cdc check --database-url URL", err)
+		// PgBouncer reports all of its own errors this way, such as an unsupported startup parameter.
+		return poolerError(err)
 	case pgerrcode.FeatureNotSupported:
 		return NewOperator(CodePostgres, "", HintCheck, err)
 	case pgerrcode.InvalidAuthorizationSpecification, pgerrcode.InvalidPassword, pgerrcode.InsufficientPrivilege:

@@ -128,7 +128,14 @@ func (c Config) baseConfig(applicationName string) (*pgx.ConnConfig, error) {
 
 	maps.Copy(connConfig.RuntimeParams, startupSettings)
 	connConfig.RuntimeParams["application_name"] = applicationName
-	connConfig.AfterConnect = configureSession
+	connConfig.AfterConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
+		// A pooler would pass our settings on to the application's next transaction.
+		if err := rejectPooler(ctx, conn, applicationName); err != nil {
+			return err
+		}
+
+		return configureSession(ctx, conn)
+	}
 
 	hasSeveralHosts := len(addresses(connConfig)) > 1
 	if hasSeveralHosts && connConfig.ValidateConnect == nil {

@@ -14,6 +14,9 @@ var (
 
 	// ErrUnsupportedOption means that pgx does not implement an option that is unsafe to ignore.
 	ErrUnsupportedOption = errors.New("unsupported connection option")
+
+	// ErrPooler means that a connection pooler, such as PgBouncer, has accepted the connection.
+	ErrPooler = errors.New("the session's process ID differs from the one in the handshake")
 )
 
 // SQLState returns the SQLSTATE of the server error in err's chain, for comparison with the

@@ -3,14 +3,11 @@ package e2e
 import (
 	"context"
 	"fmt"
-	"net"
 	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
-
-	"github.com/jackc/pgx/v5/pgproto3"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -202,41 +199,14 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	}
 }
 
-// PgBouncer before 1.23 rejects the startup parameter that requests a replication connection.
-func TestPoolerWithoutReplicationIsRejected(t *testing.T) {
+func TestCommandsRejectAConnectionPooler(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
+	o.forwarderDatabaseURL = testenv.PgBouncer(t, o.databaseURL)
 
-	listener, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = listener.Close() })
-	go rejectReplicationClients(listener)
-
-	o.forwarderDatabaseURL = testenv.WithAddress(t, o.databaseURL, listener.Addr().String())
-	expectError(t, o.start().Program, exitOperator, "08P01", ".")
-}
-
-// rejectReplicationClients imitates an old PgBouncer until the listener is closed.
-func rejectReplicationClients(listener net.Listener) {
-	for {
-		client, err := listener.Accept()
-		if err != nil {
-			return
-		}
-
-		backend := pgproto3.NewBackend(client, client)
-		if _, err := backend.ReceiveStartupMessage(); err == nil {
-			backend.Send(&pgproto3.ErrorResponse{
-				Severity: "FATAL",
-				Code:     "08P01",
-				Message:  "unsupported startup parameter: replication",
-			})
-			_ = backend.Flush() // The client may have disconnected.
-		}
-		_ = client.Close()
+	for _, p := range []*testenv.Program{o.start().Program, o.run("check"), o.run("recover")} {
+		expectError(t, p, exitOperator, "connection pooler", "connect to PostgreSQL directly")
 	}
 }
 
