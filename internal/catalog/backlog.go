@@ -97,9 +97,13 @@ func ReadBacklog(
 		after = decode.Position{}
 	}
 
+	connConfig, err := pg.CopyConfig(ctx, conn)
+	if err != nil {
+		return Backlog{}, err
+	}
+
 	// PostgreSQL 18 skips a missing publication with a warning, where earlier versions fail.
 	skippedPublication := false
-	connConfig := conn.Config()
 	connConfig.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
 		warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
 		if warning.SkipsPublication() {

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"regexp"
@@ -95,15 +96,9 @@ func readConfigFile(c *urfave.Context, path string) error {
 		return nil
 	}
 
-	content, err := os.ReadFile(path)
+	keys, err := parseConfigFile(path)
 	if err != nil {
-		return fault.NewUsage("--config: "+err.Error(), "")
-	}
-
-	var keys map[string]yaml.Node
-	if err := yaml.Unmarshal(content, &keys); err != nil {
-		// The parser's error may quote a password.
-		return fault.NewUsage(path+" is not a valid YAML mapping", "write one key: value pair per line")
+		return err
 	}
 
 	for name, node := range keys {
@@ -114,6 +109,26 @@ func readConfigFile(c *urfave.Context, path string) error {
 	}
 
 	return nil
+}
+
+func parseConfigFile(path string) (map[string]yaml.Node, error) {
+	content, err := os.ReadFile(path)
+	if err != nil {
+		// The error quotes the path, which may be a misplaced user:password@host.
+		if strings.Contains(path, "@") {
+			err = errors.Unwrap(err)
+		}
+
+		return nil, fault.NewUsage("--config: "+err.Error(), "give --config the path of a readable YAML file")
+	}
+
+	var keys map[string]yaml.Node
+	if err := yaml.Unmarshal(content, &keys); err != nil {
+		// The parser's error may quote a password.
+		return nil, fault.NewUsage(path+" is not a valid YAML mapping", "write one key: value pair per line")
+	}
+
+	return keys, nil
 }
 
 func applyConfigKey(c *urfave.Context, location, name string, node yaml.Node) error {

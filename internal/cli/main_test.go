@@ -49,6 +49,7 @@ func TestWrongInputIsNamedBeforeAnyConnection(t *testing.T) {
 		{args: "status --config /no/such", want: "/no/such"},
 		{args: "status --config " + tempFile(t, "slot: a\nslto: b\n"), want: ":2: unknown key slto"},
 		{args: "start --config " + tempFile(t, "rate: fast\n"), want: ":1: invalid value for rate"},
+		{args: "status --config user:secret@host", want: "--config: no such file"},
 		{args: "--dry-run slot drop --yes", want: "--dry-run"},
 		{args: "dead-letter discard 7 --yes --dry-run", want: "--dry-run"},
 		{args: "slot drop --yes --stream --dry-run", want: "--dry-run"},

@@ -141,6 +141,7 @@ const (
 	CodePositionConflict Code = "position-conflict"
 	CodePositionInvalid  Code = "position-invalid"
 	CodePostgres         Code = "postgres"
+	CodePostgresLogin    Code = "postgres-login"
 	CodeReceiptsFailing  Code = "receipts-failing"
 )
 

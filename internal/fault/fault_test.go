@@ -35,7 +35,7 @@ func TestSQLStateDeterminesExitCodeAndHint(t *testing.T) {
 		{pgerrcode.FeatureNotSupported, ExitOperator, "outbox-cdc check"},
 		{pgerrcode.UndefinedFile, ExitOperator, "outbox-cdc recover"},
 		{pgerrcode.UndefinedTable, ExitOperator, "outbox-cdc setup"},
-		{pgerrcode.InvalidPassword, ExitOperator, "outbox-cdc setup --dry-run"},
+		{pgerrcode.InvalidPassword, ExitOperator, "check the user and password in --database-url or the password file"},
 		{pgerrcode.InternalError, ExitOperator, ""},
 	}
 

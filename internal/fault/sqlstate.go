@@ -18,7 +18,11 @@ func classifySQLState(state string, err error) *Error {
 		return poolerError(err)
 	case pgerrcode.FeatureNotSupported:
 		return NewOperator(CodePostgres, "", HintCheck, err)
-	case pgerrcode.InvalidAuthorizationSpecification, pgerrcode.InvalidPassword, pgerrcode.InsufficientPrivilege:
+	case pgerrcode.InvalidPassword:
+		return NewOperator(CodePostgresLogin, "", "check the user and password in --database-url or the password file", err)
+	case pgerrcode.InvalidAuthorizationSpecification:
+		return NewOperator(CodePostgresLogin, "", "check the user in --database-url, and that pg_hba.conf admits it", err)
+	case pgerrcode.InsufficientPrivilege:
 		return NewOperator(CodePostgres, "", hintGrants, err)
 	case pgerrcode.UndefinedTable:
 		return NewOperator(CodePostgres, "", "outbox-cdc setup", err)

@@ -27,6 +27,9 @@ type receiptWriter struct {
 	ledger   receiptLog
 	feedback *feedback
 	status   *statusTracker
+
+	// login is needed here because the replication connection outlives a change of password.
+	login loginWatch
 }
 
 // run flushes the recorder periodically, and a last time once done is closed. A failed write is
@@ -55,6 +58,10 @@ func (w *receiptWriter) run(ctx context.Context, done <-chan struct{}) error {
 		}
 
 		w.status.setReceiptError(err)
+
+		if err := w.login.observe(err); err != nil {
+			return err
+		}
 
 		if written > 0 {
 			w.feedback.requestSend()

@@ -139,6 +139,13 @@ type process struct {
 	frozenUntil         time.Time
 	natsUnreachable     bool
 	postgresUnreachable bool
+
+	// The login errors fail new connections. Established ones are unaffected.
+	postgresLoginErr error
+	natsLoginErr     error
+
+	// exitErr is set if the forwarder has given up on its credentials.
+	exitErr error
 }
 
 func (w *world) startProcess() *process {
@@ -168,9 +175,15 @@ func (w *world) startProcess() *process {
 	go func() {
 		defer close(p.done)
 
-		if err := f.run(ctx, deps, func(context.Context) error { return nil }); err != nil {
+		err := f.run(ctx, deps, func(context.Context) error { return nil })
+		if err != nil && !errors.Is(err, errStaleCredentials) {
 			w.t.Error(err)
 		}
+
+		w.mu.Lock()
+		defer w.mu.Unlock()
+
+		p.exitErr = err
 	}()
 
 	return p
@@ -221,16 +234,27 @@ func (p *process) postgresRequest(work func() error) error {
 		if p.postgresUnreachable {
 			return errConnectionLost
 		}
+		if p.postgresLoginErr != nil {
+			return p.postgresLoginErr
+		}
 
 		return work()
 	})
 }
 
 func (p *process) openStream(ctx context.Context) (stream, error) {
+	if err := p.request(func() error { return p.natsLoginErr }); err != nil {
+		return nil, err
+	}
+
 	return p.nats, p.nats.Probe(ctx)
 }
 
 func (p *process) openReplication(context.Context) (replicationConn, error) {
+	if err := p.request(func() error { return p.postgresLoginErr }); err != nil {
+		return nil, err
+	}
+
 	walsender := &simWalsender{process: p, world: p.world, postgres: p.world.postgres}
 
 	return walsender, p.request(walsender.connectionError)

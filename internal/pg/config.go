@@ -23,6 +23,13 @@ type Config struct {
 
 	// DialFunc opens network connections. Defaults to a [net.Dialer].
 	DialFunc func(ctx context.Context, network, address string) (net.Conn, error)
+
+	// Reload, if not nil, is called before each connection, possibly concurrently. It returns a
+	// connection string to use instead of URL, and a password that overrides any other. An empty
+	// result changes nothing, and an error fails the connection.
+	//
+	// Password files and certificates are read for each connection even without it.
+	Reload func(ctx context.Context) (url, password string, err error)
 }
 
 // Validate checks the connection string without connecting. The error wraps [ErrInvalidURL] or

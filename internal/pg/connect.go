@@ -32,18 +32,20 @@ const (
 //
 // Canceling the context of a statement also cancels the statement on the server.
 func Connect(ctx context.Context, cfg Config, applicationName string) (*pgx.Conn, error) {
-	connConfig, err := cfg.sqlConfig(applicationName)
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+
+	connConfig, err := cfg.sqlConfig(ctx, applicationName)
 	if err != nil {
 		return nil, err
 	}
-
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
-	defer cancel()
 
 	conn, err := pgx.ConnectConfig(ctx, connConfig)
 	if err != nil {
 		return nil, newConnectError(err)
 	}
+
+	rememberConfig(conn, cfg)
 
 	return conn, nil
 }
@@ -53,16 +55,16 @@ func Connect(ctx context.Context, cfg Config, applicationName string) (*pgx.Conn
 func ConnectReplication(
 	ctx context.Context, cfg Config, applicationName string, buildFrontend pgconn.BuildFrontendFunc,
 ) (*pgconn.PgConn, error) {
-	connConfig, err := cfg.baseConfig(applicationName)
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+
+	connConfig, err := cfg.baseConfig(ctx, applicationName)
 	if err != nil {
 		return nil, err
 	}
 
 	connConfig.RuntimeParams["replication"] = "database"
 	connConfig.BuildFrontend = buildFrontend
-
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
-	defer cancel()
 
 	conn, err := pgconn.ConnectConfig(ctx, &connConfig.Config)
 	if err != nil {
@@ -86,8 +88,12 @@ func NewPool(ctx context.Context, cfg Config, applicationName string) (*pgxpool.
 	poolConfig.HealthCheckPeriod = poolIdleTimeout
 
 	// Parse the URL for each connection, so that password and certificate files are reloaded.
-	poolConfig.BeforeConnect = func(_ context.Context, connConfig *pgx.ConnConfig) error {
-		parsed, err := cfg.sqlConfig(applicationName)
+	poolConfig.BeforeConnect = func(ctx context.Context, connConfig *pgx.ConnConfig) error {
+		// The pool detaches this context from that of its caller.
+		ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+		defer cancel()
+
+		parsed, err := cfg.sqlConfig(ctx, applicationName)
 		if err != nil {
 			return err
 		}
@@ -101,12 +107,17 @@ func NewPool(ctx context.Context, cfg Config, applicationName string) (*pgxpool.
 		return nil
 	}
 
+	poolConfig.AfterConnect = func(_ context.Context, conn *pgx.Conn) error {
+		rememberConfig(conn, cfg)
+		return nil
+	}
+
 	return pgxpool.NewWithConfig(ctx, poolConfig)
 }
 
 // sqlConfig returns the configuration of an SQL connection.
-func (c Config) sqlConfig(applicationName string) (*pgx.ConnConfig, error) {
-	connConfig, err := c.baseConfig(applicationName)
+func (c Config) sqlConfig(ctx context.Context, applicationName string) (*pgx.ConnConfig, error) {
+	connConfig, err := c.baseConfig(ctx, applicationName)
 	if err != nil {
 		return nil, err
 	}
@@ -120,8 +131,8 @@ func (c Config) sqlConfig(applicationName string) (*pgx.ConnConfig, error) {
 }
 
 // baseConfig returns the configuration that SQL and replication connections share.
-func (c Config) baseConfig(applicationName string) (*pgx.ConnConfig, error) {
-	connConfig, err := c.parse()
+func (c Config) baseConfig(ctx context.Context, applicationName string) (*pgx.ConnConfig, error) {
+	connConfig, err := c.load(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -28,7 +28,10 @@ func exec(ctx context.Context, db executor, action, sql string, args ...any) err
 
 // onSecondConn runs work on an additional connection to the same server.
 func (c *comparison) onSecondConn(ctx context.Context, onNotice pgconn.NoticeHandler, work func(*pgx.Conn) error) error {
-	connConfig := c.conn.Config()
+	connConfig, err := pg.CopyConfig(ctx, c.conn)
+	if err != nil {
+		return err
+	}
 	connConfig.OnNotice = onNotice
 
 	conn, err := pgx.ConnectConfig(ctx, connConfig)
