@@ -24,9 +24,9 @@ type SlotState struct {
 	Active    bool
 	ActivePID uint32
 
-	// HolderHost is the host in the holder's [ApplicationName], or the whole application_name of
-	// another program. It is empty if unknown.
-	HolderHost string
+	// Holder is the name that the slot's user passed to [ApplicationName], or the whole
+	// application_name of another program. It is empty if unknown.
+	Holder string
 
 	// TwoPhase reports whether the slot decodes prepared transactions before they commit.
 	TwoPhase bool
@@ -84,7 +84,7 @@ func (c *Conn) SlotState(ctx context.Context, slot string) (SlotState, error) {
 		return SlotState{}, fmt.Errorf("read slot %q: %w", slot, err)
 	}
 
-	state.HolderHost = strings.TrimPrefix(holderName, ApplicationName(slot, ""))
+	state.Holder = strings.TrimPrefix(holderName, ApplicationName(slot, ""))
 
 	return state, nil
 }

@@ -28,6 +28,10 @@ type StartOptions struct {
 
 // Server describes the server at the start of a stream.
 type Server struct {
+	// Address is the host:port on which the server accepted the connection, which differs from the
+	// one that was dialed if there is a proxy in between. For a Unix socket, it is the dialed one.
+	Address string
+
 	// SystemID identifies the cluster. A primary and its physical standbys share it.
 	SystemID string
 
@@ -104,7 +108,13 @@ func (c *Conn) Identify(ctx context.Context, slot string) (Server, error) {
 		return Server{}, err
 	}
 
+	address, err := pg.ServerAddress(ctx, c.pgConn)
+	if err != nil {
+		return Server{}, err
+	}
+
 	server := Server{
+		Address:      address,
 		SystemID:     system.SystemID,
 		Timeline:     uint32(system.Timeline),
 		WALEndLSN:    system.XLogPos,

@@ -133,7 +133,7 @@ func TestSlotInUseNamesItsHolder(t *testing.T) {
 		Exists:       true,
 		Active:       true,
 		ActivePID:    holder.Server().WalsenderPID,
-		HolderHost:   "host-1",
+		Holder:       "host-1",
 		WALStatus:    "reserved",
 		ConfirmedLSN: holder.Server().ConfirmedLSN,
 	}

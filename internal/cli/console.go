@@ -9,6 +9,9 @@ import (
 	"sync/atomic"
 
 	"golang.org/x/term"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 )
 
 // console writes results to standard output, and logs and errors to standard error.
@@ -67,9 +70,34 @@ func (c *console) printRaw(text string) error {
 	return nil
 }
 
+// printFatal reports the error that ends the program. In a JSON log, it is the last change of state.
+func (c *console) printFatal(err error) {
+	message, hint := fault.Describe(err)
+
+	if !c.logsJSON() {
+		c.printProblem("outbox-cdc", message, hint)
+		return
+	}
+
+	state := forwarder.Failed.String()
+
+	// Every state has a "reason", and every failed command an "error".
+	attrs := []any{"reason", message, "error", message, "hint", hint}
+
+	if code := fault.Classify(err).Code; code != "" {
+		attrs = append(attrs, "code", code)
+	}
+
+	slog.New(slog.NewJSONHandler(c.stderr, nil)).Error(state, append(attrs, "state", state)...)
+}
+
+func (c *console) logsJSON() bool {
+	return c.logFormat == "json" || c.loggedJSON.Load()
+}
+
 // printProblem writes a problem and its hint to standard error, in the format of the preceding logs.
 func (c *console) printProblem(label, message, hint string) {
-	if c.logFormat == "json" || c.loggedJSON.Load() {
+	if c.logsJSON() {
 		slog.New(slog.NewJSONHandler(c.stderr, nil)).Error("outbox-cdc", "error", message, "hint", hint)
 		return
 	}

@@ -33,8 +33,7 @@ func Main() int {
 		return app.RunContext(ctx, moveCommonFlags(app, os.Args))
 	})
 	if err != nil {
-		message, hint := fault.Describe(err)
-		out.printProblem("outbox-cdc", message, hint)
+		out.printFatal(err)
 	}
 
 	return fault.ExitCode(err)

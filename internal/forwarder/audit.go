@@ -42,8 +42,7 @@ func (a *auditor) run(ctx context.Context) {
 		delay, err := a.audit(ctx)
 
 		if err != nil && ctx.Err() == nil {
-			reason, hint := fault.Describe(err)
-			a.log.Warn("audit failed", "reason", reason, "effect", "a gap may remain undetected or open", "hint", hint)
+			a.log.Warn("audit failed", failureAttrs(err, "a gap may remain undetected or open")...)
 
 			delay = retryDelay
 			retryDelay = min(2*retryDelay, maxAuditRetryDelay)

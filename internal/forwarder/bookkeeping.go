@@ -3,13 +3,16 @@ package forwarder
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 const (
@@ -135,7 +138,7 @@ func (r *stateReporter) report(ctx context.Context) {
 
 func (r *stateReporter) newReport(status Status) receipt.LeaderReport {
 	report := receipt.LeaderReport{
-		Host:         hostname(),
+		Host:         processName(r.outbox.Slot),
 		Slot:         r.outbox.Slot,
 		Stream:       r.outbox.Stream,
 		State:        string(status.State),
@@ -153,9 +156,12 @@ func (r *stateReporter) newReport(status Status) receipt.LeaderReport {
 	return report
 }
 
-// hostname returns an empty string on failure, because the name is only displayed.
-func hostname() string {
-	name, _ := os.Hostname()
+// processName returns the name of this process as "host[pid]", shortened as it is in the
+// application_name, so that logs and status agree.
+func processName(slot string) string {
+	host, _ := os.Hostname() // The name is only displayed.
 
-	return name
+	applicationName := replication.ApplicationName(slot, fmt.Sprintf("%s[%d]", host, os.Getpid()))
+
+	return strings.TrimPrefix(applicationName, replication.ApplicationName(slot, ""))
 }

@@ -43,7 +43,7 @@ type database struct {
 }
 
 func newDatabase(ctx context.Context, cfg *Config) (*database, error) {
-	applicationName := replication.ApplicationName(cfg.Slot, hostname())
+	applicationName := replication.ApplicationName(cfg.Slot, processName(cfg.Slot))
 
 	pool, err := pg.NewPool(ctx, cfg.Postgres, applicationName)
 	if err != nil {

@@ -44,7 +44,7 @@ func (p *publisher) storeDeadLetters(ctx context.Context, entries []*entry) erro
 		p.observer.deadLetterStored(e)
 	}
 
-	p.reportHealthy()
+	p.reportHealthy(0)
 
 	return nil
 }

@@ -123,6 +123,7 @@ type streamReader interface {
 
 // replicationConn is a replication connection that is not streaming yet. See [replication.Conn].
 type replicationConn interface {
+	Identify(ctx context.Context, slot string) (replication.Server, error)
 	SlotState(ctx context.Context, slot string) (replication.SlotState, error)
 	Start(ctx context.Context, opts replication.StartOptions) (slotStream, error)
 	Close()

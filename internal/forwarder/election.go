@@ -30,6 +30,8 @@ const (
 	idleWALTimeout  = 5 * time.Second
 )
 
+var errInRecovery = fault.NewTransient("PostgreSQL: the server is a standby (in recovery)", "", nil)
+
 // runSession connects to NATS, waits for the slot, and forwards until something fails or ctx is
 // canceled. PostgreSQL allows one reader per slot, so the slot elects the leader. NATS comes
 // first, because a process that cannot publish must not keep the slot from one that can.
@@ -53,6 +55,10 @@ func (f *Forwarder) runSession(ctx context.Context) error {
 
 	if f.status.hasBeenReady() {
 		f.status.countPostgresReconnect()
+	}
+
+	if err := f.detectFailover(ctx, conn); err != nil {
+		return err
 	}
 
 	slot, err := f.waitForSlot(ctx, conn, stream)
@@ -102,7 +108,7 @@ func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream st
 		case err != nil:
 			return err
 		case slot.InRecovery:
-			return fault.NewTransient("PostgreSQL: the server is a standby (in recovery)", "", nil)
+			return errInRecovery
 		case !slot.Active:
 			return nil
 		}
@@ -123,7 +129,7 @@ func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream st
 			streamCheckedAt = time.Now()
 		}
 
-		f.status.enterStandby(slot.HolderHost)
+		f.status.enterStandby(slot.Holder)
 
 		if !sleepOrWake(ctx, slotPollInterval, stream.Changed()) {
 			return ctx.Err()
@@ -166,6 +172,7 @@ func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream stream) er
 
 	if session.reader.silence.exceeds(baseSenderTimeout / 2) {
 		f.silentSessions++
+		f.status.beginInterruption(session.reader.silence.lastActiveAt)
 	} else {
 		f.silentSessions = 0
 	}
@@ -212,6 +219,11 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		f.status.setOldest(time.Time{})
 		return
 	case state.InRecovery:
+		return
+	}
+
+	// Advancing the slot would destroy the evidence that it has survived a failover.
+	if err := f.detectFailover(ctx, conn); err != nil {
 		return
 	}
 

@@ -33,6 +33,7 @@ func (o *publishObserver) acknowledged(ctx context.Context, stored []*entry, ack
 
 	ackedAt := time.Now()
 	o.countPublished(stored, ackedAt)
+	o.countRecovered(stored)
 
 	if o.log.Enabled(ctx, slog.LevelDebug) {
 		firstSequence := ack.Sequence - uint64(len(stored)-1)

@@ -37,7 +37,7 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 	p.end.applyAck(ack)
 
 	if ack.Stored > 0 {
-		p.reportHealthy()
+		p.reportHealthy(0)
 		p.recordAck(drainCtx, batch[:ack.Stored], ack)
 	}
 

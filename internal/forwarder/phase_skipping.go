@@ -36,15 +36,18 @@ func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error
 		p.skipHead()
 	}
 
-	// Skipping does not show that the cause of a failure is gone. It may well be the next event.
-	if p.observer.snapshot().State != Failed {
-		p.reportHealthy()
-	}
-
 	p.settleSkipped()
 
+	alreadyStored := 0
 	if reachedMark {
+		alreadyStored = p.skipped.unlogged
 		p.skipped.inference = nil
+		p.logSkipped()
+	}
+
+	// Skipping does not show that the cause of a failure is gone. It may well be the next event.
+	if p.observer.snapshot().State != Failed {
+		p.reportHealthy(alreadyStored)
 	}
 
 	return reachedMark, nil
@@ -66,7 +69,7 @@ func (p *publisher) settleSkipped() {
 		inferred.events = nil
 	}
 
-	p.log.Info("skipped events that are already in the stream", "events", count)
+	p.skipped.unlogged += count
 	p.observer.countAlreadyStored(count)
 
 	p.window.settle(count)
@@ -74,10 +77,21 @@ func (p *publisher) settleSkipped() {
 	p.reportProgress()
 }
 
+// logSkipped logs one total for events that may have been settled in many steps.
+func (p *publisher) logSkipped() {
+	if p.skipped.unlogged > 0 {
+		p.log.Info("skipped events that are already in the stream", "events", p.skipped.unlogged)
+		p.skipped.unlogged = 0
+	}
+}
+
 // skippedEvents are the events that have left the window in phase skipping and are not yet settled.
 // They are retained if the publisher has to synchronize in between.
 type skippedEvents struct {
 	count int
+
+	// unlogged is the number of settled events that logSkipped has yet to report.
+	unlogged int
 
 	// inference is nil unless some of the events need a receipt.
 	inference *inference

@@ -24,8 +24,42 @@ func (p *publisher) refreshMark(ctx context.Context) error {
 	}
 
 	p.end.applyStatus(status, p.mark.Sequence)
+	p.logOrphans()
 
 	return nil
+}
+
+// orphanedEvents are events in the stream whose transactions were lost in a failover. Their receipts
+// were committed later and are lost too, so readBack encounters them all.
+type orphanedEvents struct {
+	count       int
+	first, last receipt.Event
+}
+
+func (o *orphanedEvents) add(event receipt.Event) {
+	if o.count == 0 {
+		o.first = event
+	}
+
+	o.last = event
+	o.count++
+}
+
+func (p *publisher) logOrphans() {
+	if p.orphans.count == 0 {
+		return
+	}
+
+	p.log.Warn("the stream contains events that this server lost in a failover",
+		"events", p.orphans.count,
+		"first_event_id", p.orphans.first.ID,
+		"first_position", p.orphans.first.Position.String(),
+		"last_event_id", p.orphans.last.ID,
+		"last_position", p.orphans.last.Position.String(),
+		"effect", "consumers receive events whose transactions no longer exist")
+
+	p.observer.countOrphaned(p.orphans.count)
+	p.orphans = orphanedEvents{}
 }
 
 // checkStream verifies that the stream accepts events and still contains the high-water mark.
@@ -74,6 +108,10 @@ func (p *publisher) readBack(ctx context.Context, status sink.StreamStatus) erro
 		}
 
 		event := receipt.Event{ID: m.EventID, Position: position, Republished: m.Republished}
+		if systemID == p.origin.SystemID && p.origin.lostInFailover(position) {
+			p.orphans.add(event)
+		}
+
 		p.mark.raiseToEvent(systemID, event)
 		p.mark.raiseToMessage(m.Sequence, m.MessageID)
 

@@ -86,6 +86,16 @@ func newSimPostgres(w *world) *simPostgres {
 	}
 }
 
+func (db *simPostgres) identify() replication.Server {
+	return replication.Server{
+		Address:   fmt.Sprintf("db%d:5432", db.timeline),
+		SystemID:  simSystemID,
+		Timeline:  db.timeline,
+		History:   []byte(db.timelineHistory),
+		WALEndLSN: db.endLSN,
+	}
+}
+
 // commit appends a transaction to the WAL. Without IDs it represents a write to another table.
 func (db *simPostgres) commit(ids ...string) {
 	const commitRecordBytes = 48
@@ -147,8 +157,21 @@ func (db *simPostgres) recreateSlot() {
 
 // promote fails over to a standby server that may be missing the last transactions.
 func (db *simPostgres) promote() {
+	db.promoteAt(db.randomReplicatedLSN())
+}
+
+// promoteAt fails over to a standby server that has the WAL up to an LSN.
+func (db *simPostgres) promoteAt(replicatedLSN pglogrepl.LSN) {
 	db.terminateWalsender()
-	db.loseUnreplicatedWAL()
+
+	for len(db.wal) > 0 && db.wal[len(db.wal)-1].endLSN > replicatedLSN {
+		for _, e := range db.wal[len(db.wal)-1].events {
+			db.world.lostInFailover[e.id] = true
+		}
+		db.wal = db.wal[:len(db.wal)-1]
+	}
+
+	db.endLSN = replicatedLSN
 
 	maps.DeleteFunc(db.deadLetters, func(_ decode.Position, storedLSN pglogrepl.LSN) bool { return storedLSN > db.endLSN })
 	db.receiptVersions = slices.DeleteFunc(db.receiptVersions, func(r simReceipts) bool { return r.endLSN > db.endLSN })
@@ -159,25 +182,18 @@ func (db *simPostgres) promote() {
 	db.timelineStartLSN = db.endLSN
 }
 
-// loseUnreplicatedWAL drops a random number of transactions from the end. A standby server has at
+// randomReplicatedLSN omits a random number of transactions from the end. A standby server has at
 // least the WAL before its copy of the slot.
-func (db *simPostgres) loseUnreplicatedWAL() {
-	replicatedLSN := max(db.confirmedLSN, db.timelineStartLSN)
+func (db *simPostgres) randomReplicatedLSN() pglogrepl.LSN {
+	minLSN := max(db.confirmedLSN, db.timelineStartLSN)
 
-	for len(db.wal) > 0 {
-		last := db.wal[len(db.wal)-1]
-		if last.endLSN <= replicatedLSN || db.world.oneIn(3) {
-			replicatedLSN = max(replicatedLSN, last.endLSN)
-			break
+	for _, tx := range slices.Backward(db.wal) {
+		if tx.endLSN <= minLSN || db.world.oneIn(3) {
+			return max(minLSN, tx.endLSN)
 		}
-
-		for _, e := range last.events {
-			db.world.lostInFailover[e.id] = true
-		}
-		db.wal = db.wal[:len(db.wal)-1]
 	}
 
-	db.endLSN = replicatedLSN
+	return minLSN
 }
 
 // simWalsender is a replication connection. It implements replicationConn and slotStream.
@@ -223,6 +239,15 @@ func (s *simWalsender) SlotState(context.Context, string) (state replication.Slo
 	return state, err
 }
 
+func (s *simWalsender) Identify(context.Context, string) (server replication.Server, err error) {
+	err = s.process.request(func() error {
+		server = s.postgres.identify()
+		return s.connectionError()
+	})
+
+	return server, err
+}
+
 func (s *simWalsender) Start(context.Context, replication.StartOptions) (slotStream, error) {
 	return s, s.process.request(s.acquireSlot)
 }
@@ -241,14 +266,9 @@ func (s *simWalsender) acquireSlot() error {
 	db.slotAcquisitions++
 
 	s.lastStatusAt = time.Now()
-	s.server = replication.Server{
-		SystemID:     simSystemID,
-		Timeline:     db.timeline,
-		History:      []byte(db.timelineHistory),
-		WALEndLSN:    db.endLSN,
-		ConfirmedLSN: db.confirmedLSN,
-		WalsenderPID: db.slotAcquisitions,
-	}
+	s.server = db.identify()
+	s.server.ConfirmedLSN = db.confirmedLSN
+	s.server.WalsenderPID = db.slotAcquisitions
 
 	for s.nextTransaction < len(db.wal) && db.wal[s.nextTransaction].commitLSN < db.confirmedLSN {
 		s.nextTransaction++

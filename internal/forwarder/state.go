@@ -1,8 +1,12 @@
 package forwarder
 
 import (
+	"context"
 	"fmt"
+	"log/slog"
+	"strings"
 	"time"
+	"unicode"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -47,6 +51,10 @@ func (s State) String() string {
 	return string(s)
 }
 
+func (s State) isReady() bool {
+	return s == Streaming || s == Standby
+}
+
 func (s State) canBecome(next State) bool {
 	switch s {
 	case Stopped:
@@ -74,8 +82,13 @@ type Change struct {
 }
 
 const (
-	// reminderInterval is how often a lasting failure is logged.
+	// briefFailure is how long a transient failure is no cause for concern. A failure that lasts
+	// longer is logged again, at intervals that double up to reminderInterval.
+	briefFailure     = 10 * time.Second
 	reminderInterval = time.Minute
+
+	// minLogInterval limits how often a cause that keeps changing is logged.
+	minLogInterval = time.Second
 
 	// maxOlderChanges is how many changes are kept in addition to the current and the previous one.
 	maxOlderChanges = 50
@@ -85,7 +98,7 @@ func (t *statusTracker) enterConnecting() {
 	t.enter(Change{State: Connecting, Effect: "events wait in PostgreSQL until both servers are reachable"})
 }
 
-func (t *statusTracker) enterStandby(leaderHost string) {
+func (t *statusTracker) enterStandby(leader string) {
 	t.wasReady.Store(true)
 
 	// The leader reports its own state and backlog.
@@ -94,11 +107,12 @@ func (t *statusTracker) enterStandby(leaderHost string) {
 
 	t.enter(Change{
 		State:  Standby,
-		Reason: "the leader is " + leaderHost,
+		Reason: "the leader is " + leader,
 		Effect: "this process takes over when the leader exits or loses NATS",
 	})
 }
 
+// enterStreaming takes the final number of events that were skipped, or zero if it is not known.
 func (t *statusTracker) enterStreaming(mode sink.Mode, alreadyStored int) {
 	t.wasReady.Store(true)
 	t.update(func(s *Status) { s.Mode = mode })
@@ -113,18 +127,36 @@ func (t *statusTracker) enterStreaming(mode sink.Mode, alreadyStored int) {
 
 // enterFailure enters Retrying if the cause is transient, and Failed otherwise.
 func (t *statusTracker) enterFailure(cause *fault.Error) {
-	reason, hint := fault.Describe(cause)
-	next := Change{Reason: reason, Fault: cause}
+	t.beginInterruption(time.Now())
 
-	if cause.Class == fault.Transient {
-		next.State = Retrying
-		next.Effect = "new events wait in PostgreSQL"
-	} else {
+	next := Change{State: Retrying, Reason: cause.Error(), Fault: cause}
+
+	switch {
+	case cause.Class != fault.Transient:
 		next.State = Failed
 		next.Effect = "this process delivers nothing until that is fixed"
+	case cause.Code.NeedsRecover():
+		next.Effect = "one of the forwarders runs recover automatically"
+	default:
+		next.Effect = "new events wait in PostgreSQL"
 	}
 
-	t.enter(next, "hint", hint)
+	t.enter(next)
+}
+
+// isFatal reports whether a failure ends the forwarder instead of being retried.
+func (t *statusTracker) isFatal(cause *fault.Error) bool {
+	return cause.Class != fault.Transient && !t.hasBeenReady()
+}
+
+// beginInterruption records the start of an interruption, unless one is in progress.
+func (t *statusTracker) beginInterruption(at time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if t.interruptedAt.IsZero() {
+		t.interruptedAt = at
+	}
 }
 
 func (t *statusTracker) enterDraining() {
@@ -156,13 +188,12 @@ func (t *statusTracker) enter(next Change, logAttrs ...any) {
 
 	case next.State != current.State:
 		next.Since = time.Now()
-		logAttrs = append(logAttrs, "after", time.Since(current.Since).Round(time.Millisecond).String())
 
 		// Snapshots share the old slice, so it must not be modified.
 		older := t.status.Earlier[:min(len(t.status.Earlier), maxOlderChanges)]
 		t.status.Earlier = append([]Change{current}, older...)
 
-	case t.needsReminder(current, next):
+	case t.needsReminder(next):
 		next.Since = current.Since
 
 	default:
@@ -175,41 +206,119 @@ func (t *statusTracker) enter(next Change, logAttrs ...any) {
 	t.status.Change = next
 	notify(t.changed)
 	t.logChange(next, logAttrs)
+
+	if next.State.isReady() {
+		t.endInterruption()
+	}
+}
+
+// endInterruption is called on entering Streaming or Standby. The caller must hold the lock.
+func (t *statusTracker) endInterruption() {
+	if t.status.State == Standby {
+		// The leader logs the summary.
+		t.failover = nil
+	}
+
+	if t.failover != nil {
+		t.failover.interruption += t.interruption()
+	}
+
+	t.interruptedAt = time.Time{}
+}
+
+// interruption returns the length of the current interruption, or zero if there is none. The caller
+// must hold the lock.
+func (t *statusTracker) interruption() time.Duration {
+	if t.interruptedAt.IsZero() {
+		return 0
+	}
+
+	return time.Since(t.interruptedAt)
 }
 
 // needsReminder reports whether a lasting failure should be logged again: periodically, and
-// whenever the operator has a different kind of problem to fix. The caller must hold the lock.
-func (t *statusTracker) needsReminder(current, next Change) bool {
-	if next.Fault == nil {
+// whenever its cause has changed. The caller must hold the lock.
+func (t *statusTracker) needsReminder(next Change) bool {
+	if next.Fault == nil || t.logged.Fault == nil {
 		return false
 	}
 
-	hasNewCause := next.State == Failed && next.Fault.Code != current.Fault.Code
+	elapsed := time.Since(t.loggedAt)
 
-	return hasNewCause || time.Since(t.stateLoggedAt) >= reminderInterval
+	switch {
+	case next.State == Failed && next.Fault.Code != t.logged.Fault.Code:
+		return true
+	case withoutDigits(next.Reason) != withoutDigits(t.logged.Reason):
+		return elapsed >= minLogInterval
+	default:
+		interval := max(briefFailure, t.loggedAt.Sub(t.interruptedAt))
+
+		return elapsed >= min(interval, reminderInterval)
+	}
 }
 
-// logChange logs a state. Programs such as the drill read the attribute "state", not the message.
-// The caller must hold the lock.
+// withoutDigits removes what differs between occurrences of the same cause, such as the client's port.
+func withoutDigits(reason string) string {
+	return strings.Join(strings.FieldsFunc(reason, unicode.IsDigit), "")
+}
+
+// logChange logs a state. Programs such as the drill read the attributes "state" and "code", not the
+// message. The caller must hold the lock.
 func (t *statusTracker) logChange(change Change, extraAttrs []any) {
+	// Run returns a fatal error, and its caller reports it.
+	if change.Fault != nil && t.isFatal(change.Fault) {
+		return
+	}
+
 	var attrs []any
 	if change.Reason != "" {
 		attrs = append(attrs, "reason", change.Reason)
 	}
 	attrs = append(attrs, "effect", change.Effect)
 	attrs = append(attrs, extraAttrs...)
-	attrs = append(attrs, "state", change.State.String())
 
-	var write func(msg string, attrs ...any)
-	switch change.State {
-	case Failed:
-		write = t.log.Error
-	case Retrying:
-		write = t.log.Warn
-	default:
-		write = t.log.Info
+	if change.State.isReady() {
+		attrs = append(attrs, "primary", t.primary)
+	}
+	if interruption := t.interruption(); interruption >= time.Millisecond {
+		attrs = append(attrs, "interruption", formatDuration(interruption))
 	}
 
-	t.stateLoggedAt = time.Now()
-	write(change.State.String(), attrs...)
+	level := t.levelOf(change)
+
+	if cause := change.Fault; cause != nil {
+		isRecovering := change.State == Retrying && cause.Code.NeedsRecover()
+		if level > slog.LevelInfo && !isRecovering {
+			_, hint := fault.Describe(cause)
+			attrs = append(attrs, "hint", hint)
+		}
+		if cause.Code != "" {
+			attrs = append(attrs, "code", cause.Code)
+		}
+	}
+
+	attrs = append(attrs, "state", change.State.String())
+
+	t.logged = change
+	t.loggedAt = time.Now()
+	t.log.Log(context.Background(), level, change.State.String(), attrs...)
+}
+
+// levelOf returns the log level of a state. A transient failure deserves attention if it lasts, or
+// if the configuration has never worked. The caller must hold the lock.
+func (t *statusTracker) levelOf(change Change) slog.Level {
+	isSuspicious := t.interruption() >= briefFailure || !t.hasBeenReady()
+
+	switch {
+	case change.State == Failed:
+		return slog.LevelError
+	case change.State == Retrying && isSuspicious:
+		return slog.LevelWarn
+	default:
+		return slog.LevelInfo
+	}
+}
+
+func formatDuration(d time.Duration) string {
+	return d.Round(time.Millisecond).String()
 }

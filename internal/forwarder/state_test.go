@@ -1,9 +1,13 @@
 package forwarder
 
 import (
+	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
@@ -11,6 +15,7 @@ import (
 func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 	var log strings.Builder
 	tracker := newStatusTracker(slog.New(slog.NewJSONHandler(&log, nil)))
+	tracker.enterStandby("leader")
 
 	for _, step := range []struct {
 		code      fault.Code
@@ -29,5 +34,45 @@ func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 		if hint := tracker.snapshot().Fault.Hint; hint != step.hint {
 			t.Fatalf("after %+v, the status has the hint %q", step, hint)
 		}
+	}
+}
+
+func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log strings.Builder
+		tracker := newStatusTracker(slog.New(slog.NewTextHandler(&log, nil)))
+		tracker.enterStandby("leader")
+
+		var loggedAt []int
+		for second := range 230 {
+			reason := fmt.Sprintf("read from port %d: connection reset", 40000+second)
+			if second >= 160 {
+				reason = "connection refused"
+			}
+
+			log.Reset()
+			tracker.enterFailure(fault.NewTransient(reason, "", nil))
+
+			if strings.Contains(log.String(), reason) {
+				loggedAt = append(loggedAt, second)
+			}
+
+			time.Sleep(time.Second)
+		}
+
+		if want := []int{0, 10, 20, 40, 80, 140, 160, 220}; !slices.Equal(loggedAt, want) {
+			t.Errorf("logged after %v seconds, want %v", loggedAt, want)
+		}
+	})
+}
+
+func TestFatalErrorIsLeftToTheCaller(t *testing.T) {
+	var log strings.Builder
+	tracker := newStatusTracker(slog.New(slog.NewTextHandler(&log, nil)))
+
+	tracker.enterFailure(fault.NewOperator(fault.CodeSlotMissing, "failure", "", nil))
+
+	if state := tracker.snapshot().State; state != Failed || log.Len() > 0 {
+		t.Errorf("state %s, want failed and an empty log:\n%s", state, &log)
 	}
 }

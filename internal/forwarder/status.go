@@ -105,8 +105,21 @@ type statusTracker struct {
 
 	mu                   sync.Mutex
 	status               Status
-	stateLoggedAt        time.Time
 	receiptErrorLoggedAt time.Time
+
+	// logged is the last state that was logged, at loggedAt.
+	logged   Change
+	loggedAt time.Time
+
+	// interruptedAt is when the forwarder ceased to be in Streaming or Standby. It is zero while it
+	// is in one of them, and until the first failure.
+	interruptedAt time.Time
+
+	// primary is the address of the PostgreSQL primary.
+	primary string
+
+	// failover is nil unless this process has yet to log the summary of one.
+	failover *failover
 }
 
 func newStatusTracker(log *slog.Logger) *statusTracker {
@@ -151,6 +164,13 @@ func (t *statusTracker) setConfirmedLSN(lsn pglogrepl.LSN) {
 	t.update(func(s *Status) { s.ConfirmedLSN = lsn })
 }
 
+func (t *statusTracker) setPrimary(address string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	t.primary = address
+}
+
 func (t *statusTracker) setWalsenderPID(pid uint32) {
 	t.update(func(s *Status) { s.WalsenderPID = pid })
 }
@@ -165,16 +185,25 @@ func (t *statusTracker) setReceiptError(err error) {
 		return
 	}
 
-	reason, hint := fault.Describe(err)
-	t.status.ReceiptError = reason
+	t.status.ReceiptError, _ = fault.Describe(err)
 
 	if time.Since(t.receiptErrorLoggedAt) >= reminderInterval {
 		t.receiptErrorLoggedAt = time.Now()
-		t.log.Warn("cannot write receipts",
-			"reason", reason,
-			"effect", "the slot does not advance, so it retains WAL",
-			"hint", hint)
+		t.log.Warn("cannot write receipts", failureAttrs(err, "the slot does not advance, so it retains WAL")...)
 	}
+}
+
+// failureAttrs describes the failure of a background task, which is retried. It includes the hint
+// only if operator action is required.
+func failureAttrs(err error, effect string) []any {
+	reason, hint := fault.Describe(err)
+
+	attrs := []any{"reason", reason, "effect", effect}
+	if fault.Classify(err).Class != fault.Transient {
+		attrs = append(attrs, "hint", hint)
+	}
+
+	return attrs
 }
 
 // setAuditError records the result of an audit. A transient failure counts as no error.
@@ -237,6 +266,7 @@ func commitDelay(e *entry, ackedAt time.Time) time.Duration {
 
 func (t *statusTracker) countAlreadyStored(events int) {
 	t.update(func(s *Status) { s.AlreadyStored += events })
+	t.updateFailover(func(f *failover) { f.skipped += events })
 }
 
 func (t *statusTracker) countDuplicates(events int) {

@@ -111,11 +111,11 @@ const tryLockSQL = `
 	FROM set_config('client_connection_check_interval', '200ms', false)`
 
 // beginExclusive creates the work tables once no other verify or recover is running for the slot.
-// Two of them would queue the same rows.
-func (c *comparison) beginExclusive(ctx context.Context) error {
+// Two of them would queue the same rows. With a timeout of zero, it tries only once.
+func (c *comparison) beginExclusive(ctx context.Context, timeout time.Duration) error {
 	c.progress.Begin("waiting for another verify or recover", 0)
 
-	locked, err := poll(ctx, stallTimeout, 100*time.Millisecond, func() (locked bool, err error) {
+	locked, err := poll(ctx, timeout, 100*time.Millisecond, func() (locked bool, err error) {
 		err = c.conn.QueryRow(ctx, tryLockSQL, c.outbox.Slot).Scan(&locked)
 		return locked, err
 	})

@@ -26,7 +26,8 @@ type RecoverOptions struct {
 	// DryRun only counts the rows.
 	DryRun bool
 
-	// Automatic means that a forwarder is recovering its own outbox.
+	// Automatic means that a forwarder is recovering its own outbox. Recover then returns a
+	// transient error instead of waiting for another process, whose work it would only repeat.
 	Automatic bool
 
 	// NoFailover leaves the slot's failover option disabled. Otherwise it is enabled through a
@@ -105,7 +106,12 @@ func resolveMissing(
 		return RecoverResult{}, err
 	}
 
-	if err := c.beginExclusive(ctx); err != nil {
+	timeout := stallTimeout
+	if opts.Automatic {
+		timeout = 0
+	}
+
+	if err := c.beginExclusive(ctx, timeout); err != nil {
 		return RecoverResult{}, err
 	}
 

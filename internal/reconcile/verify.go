@@ -140,7 +140,7 @@ func Verify(
 }
 
 func (c *comparison) verify(ctx context.Context, stream Stream, opts VerifyOptions) (VerifyResult, error) {
-	if err := c.beginExclusive(ctx); err != nil {
+	if err := c.beginExclusive(ctx, stallTimeout); err != nil {
 		return VerifyResult{}, err
 	}
 	if err := c.selectRowsToVerify(ctx, opts); err != nil {

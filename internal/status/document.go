@@ -62,7 +62,7 @@ type Flow struct {
 
 // Servers contains what PostgreSQL and NATS reported.
 type Servers struct {
-	// Leader and Standbys are the host names of the forwarders.
+	// Leader and Standbys are the names of the forwarders, as "host[pid]".
 	Leader   *string  `json:"leader"`
 	Standbys []string `json:"standbys"`
 
@@ -147,6 +147,7 @@ type NextStep struct {
 
 // Process describes the forwarder that produced the document.
 type Process struct {
+	// Host is the name of the forwarder, as in Leader and Standbys.
 	Host      string    `json:"host"`
 	Version   string    `json:"version"`
 	Revision  string    `json:"revision"`

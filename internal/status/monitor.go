@@ -2,7 +2,6 @@ package status
 
 import (
 	"context"
-	"os"
 	"sync"
 	"time"
 
@@ -48,13 +47,11 @@ type Monitor struct {
 
 // NewMonitor returns a monitor for f. It takes ownership of the reader.
 func NewMonitor(reader *Reader, f *forwarder.Forwarder, version, revision string) *Monitor {
-	host, _ := os.Hostname() // The name is only displayed.
-
 	return &Monitor{
 		reader:          reader,
 		forwarderStatus: f.Status,
 		process: Process{
-			Host:      host,
+			Host:      f.Name(),
 			Version:   version,
 			Revision:  revision,
 			StartedAt: time.Now(),

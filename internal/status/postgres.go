@@ -107,15 +107,15 @@ func (r *Reader) readCatalog(ctx context.Context, d *Document) error {
 	return nil
 }
 
-// selectForwardersSQL lists the replication connections whose application_name is $1 followed by a
-// host name. PostgreSQL truncates application_name to 63 bytes. $2 is the slot's active_pid.
+// selectForwardersSQL lists the replication connections whose application_name is $1 followed by the
+// name of a forwarder. $2 is the slot's active_pid.
 const selectForwardersSQL = `
 SELECT substr(activity.application_name, length($1::text) + 1) AS host,
        pid IS NOT DISTINCT FROM $2::int AS is_leader,
        activity.query_start AS since
 FROM pg_stat_replication
 JOIN pg_stat_activity AS activity USING (pid)
-WHERE starts_with(activity.application_name, left($1::text, 63))
+WHERE starts_with(activity.application_name, $1::text)
 ORDER BY host`
 
 // readForwarders finds the forwarders by their replication connections. A standby forwarder keeps

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -154,6 +156,58 @@ func (p *pair) promote() {
 	p.primary, p.standby = p.standby, p.primary
 }
 
+// expectFailoverLogged checks the logs of a promotion that has started the given timeline.
+func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotSurvives bool) {
+	p.tb.Helper()
+
+	change := fmt.Sprintf(`"old_primary":"%s","new_primary":"%s","old_timeline":%d,"timeline":%d,`,
+		testenv.AddressOf(p.tb, p.standby.URL("postgres")),
+		testenv.AddressOf(p.tb, p.primary.URL("postgres")),
+		timeline-1, timeline)
+
+	// Only the first forwarder to connect is certain to see what became of the slot.
+	outcome := `"slot_outcome":"lost"`
+	if slotSurvives {
+		outcome = `"slot_outcome":"survived"`
+	}
+
+	for _, f := range forwarders {
+		f.WaitLine(`"failover detected".*`+change, 2*testenv.Timeout)
+	}
+
+	var logs string
+	testenv.Eventually(p.tb, 2*testenv.Timeout, func() error {
+		logs = forwarders[0].Stderr() + forwarders[1].Stderr()
+		if !regexp.MustCompile(`"failover complete".*` + change).MatchString(logs) {
+			return errors.New("no forwarder has logged the summary")
+		}
+
+		queued := sumOfAttribute(logs, "queued")
+		if recovered := sumOfAttribute(logs, "events_recovered"); recovered != queued {
+			return fmt.Errorf("recover has queued %d events, but the summaries report %d", queued, recovered)
+		}
+
+		return nil
+	})
+
+	if !regexp.MustCompile(change + ".*" + outcome).MatchString(logs) {
+		p.tb.Errorf("no forwarder has logged %s", outcome)
+	}
+	if strings.Contains(logs, `"level":"ERROR"`) || strings.Contains(logs, `"hint":"outbox-cdc recover"`) {
+		p.tb.Error("a forwarder has called for an operator")
+	}
+}
+
+// sumOfAttribute adds up the values of a numeric attribute in JSON logs.
+func sumOfAttribute(logs, name string) (sum int) {
+	for _, match := range regexp.MustCompile(`"`+name+`":(\d+)`).FindAllStringSubmatch(logs, -1) {
+		value, _ := strconv.Atoi(match[1]) // The pattern matches only digits.
+		sum += value
+	}
+
+	return sum
+}
+
 // The servers swap roles under load while the forwarders keep running. Rounds alternate between a
 // clean switchover and a crash with replication lag. On PostgreSQL 17 and later the slot fails
 // over; on older versions the forwarders recreate it.
@@ -188,6 +242,7 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 		}
 
 		p.follow()
+		p.expectFailoverLogged(forwarders, round+2, synced)
 		l.waitWritten(200)
 	}
 
@@ -213,5 +268,11 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 	}
 
 	report := documentOf[verification](p.outbox, exitOK, "verify")
+
+	logs := forwarders[0].Stderr() + forwarders[1].Stderr()
+	if orphaned := sumOfAttribute(logs, "events_orphaned"); orphaned != report.Unknown {
+		t.Errorf("the logs report %d orphaned events, but %d messages have no row", orphaned, report.Unknown)
+	}
+
 	t.Logf("%d promotions on PostgreSQL %d, verify: %+v", rounds, p.primary.Major(), report)
 }

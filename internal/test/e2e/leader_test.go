@@ -3,7 +3,6 @@ package e2e
 import (
 	"fmt"
 	"net/http"
-	"os"
 	"strings"
 	"syscall"
 	"testing"
@@ -145,12 +144,10 @@ func TestStandbyReplacesOnlyADeadLeader(t *testing.T) {
 	first := o.start()
 	second := o.startStandby()
 
-	host, err := os.Hostname()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if reason := fmt.Sprint(first.waitState("standby")["reason"]); !strings.Contains(reason, host) {
-		t.Errorf("%q does not name the leader's host %s", reason, host)
+	// The end of the name tells the processes of one host apart.
+	name := fmt.Sprintf("[%d]", leader.PID())
+	if reason := fmt.Sprint(first.waitState("standby")["reason"]); !strings.HasSuffix(reason, name) {
+		t.Errorf("%q does not name the leader %s", reason, name)
 	}
 
 	o.insert("leader", 10)

@@ -73,8 +73,8 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 	o.waitConfirmed()
 
 	report = o.waitStatus("delivering", 0, "streaming")
-	if len(report.Standbys) != 1 || report.Standbys[0] != *report.Leader {
-		t.Errorf("want the leader and one standby forwarder on this host: %+v", report)
+	if len(report.Standbys) != 1 || report.Standbys[0] == *report.Leader {
+		t.Errorf("want the leader and one standby forwarder, under different names: %+v", report)
 	}
 	if report.LastEvent.Sequence != 3 {
 		t.Errorf("the last event has sequence %d, want 3", report.LastEvent.Sequence)

@@ -1,0 +1,28 @@
+package pg
+
+import (
+	"context"
+	"fmt"
+	"net"
+
+	"github.com/jackc/pgx/v5/pgconn"
+)
+
+const serverAddressSQL = `SELECT host(inet_server_addr()), inet_server_port()`
+
+// ServerAddress returns the host:port on which the server accepted a connection. Unlike the address
+// that was dialed, it identifies the server behind a proxy. Only if the server was reached through
+// a Unix socket, it returns the dialed address.
+func ServerAddress(ctx context.Context, conn *pgconn.PgConn) (string, error) {
+	results, err := conn.Exec(ctx, serverAddressSQL).ReadAll()
+	if err != nil {
+		return "", fmt.Errorf("read server address: %w", err)
+	}
+
+	row := results[0].Rows[0]
+	if row[0] == nil {
+		return conn.Conn().RemoteAddr().String(), nil
+	}
+
+	return net.JoinHostPort(string(row[0]), string(row[1])), nil
+}
