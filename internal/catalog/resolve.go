@@ -41,6 +41,44 @@ func ResolveTable(ctx context.Context, conn *pgx.Conn, table decode.TableName) (
 	return table, nil
 }
 
+// trustedPathSQL keeps those schemas of $1 in which no other role can create an object, or owns
+// one. Superusers and members of the current role do not count: they have its privileges already.
+const trustedPathSQL = `
+	WITH other AS (
+		SELECT oid FROM pg_roles WHERE NOT pg_has_role(oid, current_user, 'MEMBER')
+	), owned AS (
+		SELECT pronamespace AS namespace, proowner AS owner FROM pg_proc
+		UNION SELECT oprnamespace, oprowner FROM pg_operator
+		UNION SELECT typnamespace, typowner FROM pg_type
+	)
+	SELECT concat_ws(', ', 'pg_catalog', string_agg(quote_ident(nspname), ', ' ORDER BY position), 'pg_temp')
+	FROM unnest($1::text[]) WITH ORDINALITY AS path (schema_name, position)
+	JOIN pg_namespace n ON nspname = schema_name
+	WHERE NOT has_schema_privilege('public', n.oid, 'CREATE')
+	  AND NOT EXISTS (SELECT FROM owned JOIN other ON other.oid = owner WHERE namespace = n.oid)
+	  AND NOT EXISTS (
+		SELECT
+		FROM other
+		JOIN pg_roles creator ON pg_has_role(other.oid, creator.oid, 'MEMBER')
+		WHERE (creator.oid = nspowner OR has_schema_privilege(creator.oid, n.oid, 'CREATE'))
+		  AND other.oid <> 'pg_database_owner'::regrole)`
+
+// TrustedSearchPath returns the user's search_path without the schemas that another role controls.
+// A function or operator in one of those could shadow a built-in one and run with our privileges.
+func TrustedSearchPath(ctx context.Context, conn *pgx.Conn) (string, error) {
+	schemas, err := readUserSchemas(ctx, conn)
+	if err != nil {
+		return "", fmt.Errorf("read search_path: %w", err)
+	}
+
+	var path string
+	if err := conn.QueryRow(ctx, trustedPathSQL, schemas).Scan(&path); err != nil {
+		return "", fmt.Errorf("read privileges on schemas: %w", err)
+	}
+
+	return path, nil
+}
+
 const (
 	restoreUserPathSQL = `SELECT set_config('search_path', current_setting($1), true)`
 

@@ -1,7 +1,9 @@
 package cli
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -9,7 +11,6 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
@@ -18,6 +19,8 @@ import (
 
 const setupDescription = `Creates whatever is missing, and is safe to repeat. If an existing object differs, it changes nothing,
 prints the difference and exits with 3.
+The first setup of a table that has rows requires --backfill or --backfill-where. The chosen rows are
+published before newer ones, and the others count as delivered. Later runs keep that choice.
 --dry-run prints the SQL, the stream configuration and the grants for a least-privilege role.`
 
 type setupCommand struct {
@@ -40,13 +43,17 @@ func newSetupCommand() command {
 }
 
 func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
+	if err := c.setup.validate(); err != nil {
+		return err
+	}
+
 	conns, err := c.setup.connect(ctx, inv.target)
 	if err != nil {
 		return err
 	}
 	defer conns.close()
 
-	plan, err := c.setup.plan(ctx, conns, inv.target.outbox)
+	plan, err := c.setup.plan(ctx, conns, inv.target, inv.log)
 	if err != nil {
 		return err
 	}
@@ -78,6 +85,10 @@ func (c *setupCommand) execute(ctx context.Context, plan *setup.Plan) (string, e
 	var text strings.Builder
 	err := plan.Apply(ctx, func(action setup.Action) {
 		fmt.Fprintf(&text, "%s %s: %s\n", action.Part, action.Name, action.Result)
+
+		if rows := action.Rows; rows != nil {
+			fmt.Fprintf(&text, "  rows to publish: %d\n  rows that count as delivered: %d\n", rows.Chosen, rows.Skipped)
+		}
 	})
 
 	return text.String(), err
@@ -95,14 +106,19 @@ func printOtherFindings(out *console, findings check.Findings, failure error) {
 
 // setupFlags stores the flags that setup shares with start --setup and dev.
 type setupFlags struct {
-	noSlot     bool
-	noStream   bool
-	noFailover bool
-	stream     jsadmin.StreamSpec
+	noSlot        bool
+	noStream      bool
+	noFailover    bool
+	backfill      setup.Backfill
+	backfillWhere setup.Backfill
+	stream        jsadmin.StreamSpec
 }
 
 func (s *setupFlags) flags() []urfave.Flag {
 	return []urfave.Flag{
+		valueFlag(&s.backfill, "backfill", "", parseBackfill, "existing `ROWS` that the first setup publishes: all or none"),
+		valueFlag(&s.backfillWhere, "backfill-where", "", parseCondition,
+			"publish only the existing rows that match `SQL`, such as 'sent_at IS NULL'"),
 		boolFlag(&s.noSlot, "no-slot", "do not create the slot"),
 		boolFlag(&s.noStream, "no-stream", "do not create the stream"),
 		noFailoverFlag(&s.noFailover),
@@ -115,6 +131,33 @@ func (s *setupFlags) flags() []urfave.Flag {
 	}
 }
 
+func parseBackfill(text string) (setup.Backfill, error) {
+	switch text {
+	case "all":
+		return setup.BackfillAll, nil
+	case "none":
+		return setup.BackfillNone, nil
+	default:
+		return "", errors.New("expected all or none")
+	}
+}
+
+func parseCondition(text string) (setup.Backfill, error) {
+	if strings.TrimSpace(text) == "" {
+		return "", errors.New("expected an SQL condition")
+	}
+
+	return setup.Backfill(text), nil
+}
+
+func (s *setupFlags) validate() error {
+	if s.backfill != "" && s.backfillWhere != "" {
+		return fault.NewUsage("--backfill and --backfill-where are mutually exclusive", "remove one of them")
+	}
+
+	return nil
+}
+
 func (s *setupFlags) connect(ctx context.Context, t *target) (*connections, error) {
 	if s.noStream {
 		return t.connectPostgres(ctx)
@@ -123,7 +166,9 @@ func (s *setupFlags) connect(ctx context.Context, t *target) (*connections, erro
 	return t.connectBoth(ctx)
 }
 
-func (s *setupFlags) plan(ctx context.Context, conns *connections, outbox config.Outbox) (*setup.Plan, error) {
+func (s *setupFlags) plan(ctx context.Context, conns *connections, t *target, log *slog.Logger) (*setup.Plan, error) {
+	outbox := t.outbox
+
 	stream := s.stream
 	stream.Name = outbox.Stream
 	stream.Subjects = sink.SubjectsFor(outbox.Subject)
@@ -133,7 +178,10 @@ func (s *setupFlags) plan(ctx context.Context, conns *connections, outbox config
 		StreamSpec: stream,
 		NoStream:   s.noStream,
 		NoSlot:     s.noSlot,
+		Backfill:   cmp.Or(s.backfill, s.backfillWhere),
 		Failover:   !s.noFailover,
+		Postgres:   t.postgres,
+		Log:        log,
 	})
 }
 
@@ -145,7 +193,7 @@ func (s *setupFlags) apply(ctx context.Context, t *target, log *slog.Logger) err
 	}
 	defer conns.close()
 
-	plan, err := s.plan(ctx, conns, t.outbox)
+	plan, err := s.plan(ctx, conns, t, log)
 	if err != nil {
 		return err
 	}
@@ -156,5 +204,9 @@ func (s *setupFlags) apply(ctx context.Context, t *target, log *slog.Logger) err
 
 	return plan.Apply(ctx, func(action setup.Action) {
 		log.Info("setup", "part", action.Part, "name", action.Name, "result", action.Result)
+
+		if rows := action.Rows; rows != nil {
+			log.Info("backfill", "chosen", rows.Chosen, "skipped", rows.Skipped)
+		}
 	})
 }

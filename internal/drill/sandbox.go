@@ -108,6 +108,7 @@ func (s *sandbox) create(ctx context.Context, conn *pgx.Conn, userStream string)
 	plan, err := setup.NewPlan(ctx, conn, s.nats, setup.Options{
 		Outbox:   s.outbox(),
 		Failover: true,
+		Postgres: s.postgres,
 		StreamSpec: jsadmin.StreamSpec{
 			Name:            s.name,
 			Subjects:        []string{s.name + ".>"},

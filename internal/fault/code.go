@@ -147,6 +147,8 @@ const (
 
 // Codes that concern a single command.
 const (
+	CodeBackfillMissing   Code = "backfill-missing"
+	CodeBackfillOrder     Code = "backfill-order"
 	CodeColumnMissing     Code = "column-missing"
 	CodeDrillFailed       Code = "drill-failed"
 	CodeEventUnknown      Code = "event-unknown"

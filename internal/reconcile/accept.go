@@ -35,7 +35,7 @@ func (c *comparison) acceptMissing(ctx context.Context, stream Stream, dryRun bo
 	}
 
 	// Rows committed in the meantime are published.
-	result.Queued, err = c.replaceSlot(ctx, stream)
+	result.Queued, err = c.replaceSlot(ctx, stream, lockTimeout)
 
 	return result, err
 }
@@ -59,6 +59,9 @@ func (c *comparison) acceptCandidates(ctx context.Context, state receipt.Compari
 	}
 
 	if err := exec(ctx, c.conn, "accept rows", c.sql(acceptCandidatesSQL), c.outbox.Source); err != nil {
+		return err
+	}
+	if err := c.ledger.RecordBackfill(ctx); err != nil {
 		return err
 	}
 

@@ -89,6 +89,13 @@ func (a *Auditor) Run(ctx context.Context, conn *pgx.Conn, outbox config.Outbox)
 		return AuditResult{}, err
 	}
 
+	// An outbox that was installed without setup needs no backfill if it has no older rows.
+	if result.Full && result.GapEvents == 0 {
+		if err := c.ledger.RecordBackfill(ctx); err != nil {
+			return AuditResult{}, err
+		}
+	}
+
 	after := before
 	after.GapEvents = result.GapEvents
 
@@ -348,11 +355,12 @@ func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, a
 
 // deleteObsoleteReceiptsSQL deletes receipts that no longer name any row. It keeps the last hour, so
 // that events lost in a rollback can still be counted, and one older receipt to fall back to.
+// Number 0 records the backfill.
 const deleteObsoleteReceiptsSQL = `
 	WITH old AS (
 		SELECT id, event_ids
 		FROM {schema}.outbox_receipt
-		WHERE source = $1 AND state <> 'void' AND stored_at < now() - interval '1 hour'
+		WHERE source = $1 AND state <> 'void' AND number IS DISTINCT FROM 0 AND stored_at < now() - interval '1 hour'
 		  AND coalesce(number, 0) < (
 			SELECT max(number)
 			FROM {schema}.outbox_receipt

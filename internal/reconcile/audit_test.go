@@ -151,7 +151,7 @@ func TestFullAuditFindsRowsBelowTheCursor(t *testing.T) {
 func TestReceiptsOfDeletedRowsAreDeleted(t *testing.T) {
 	t.Parallel()
 
-	const numbers = "SELECT number FROM outbox_receipt ORDER BY number"
+	const numbers = "SELECT number FROM outbox_receipt WHERE number > 0 ORDER BY number"
 
 	f := outboxtest.New(t, outboxtest.Options{})
 	for range 4 {

@@ -259,6 +259,10 @@ func (c *comparison) queueCandidates(ctx context.Context, tx pgx.Tx, reason outb
 		return 0, nil
 	}
 
+	if err := c.requireBackfill(ctx); err != nil {
+		return 0, err
+	}
+
 	c.progress.Begin("queuing rows", 0)
 
 	queued, err := c.table.Queue(ctx, tx, c.sql(queueCandidatesSQL), reason)

@@ -26,9 +26,9 @@ func exec(ctx context.Context, db executor, action, sql string, args ...any) err
 	return nil
 }
 
-// onSecondConn runs work on an additional connection to the same server.
-func (c *comparison) onSecondConn(ctx context.Context, onNotice pgconn.NoticeHandler, work func(*pgx.Conn) error) error {
-	connConfig, err := pg.CopyConfig(ctx, c.conn)
+// onSecondConn runs work on an additional connection to the same server as first.
+func onSecondConn(ctx context.Context, first *pgx.Conn, onNotice pgconn.NoticeHandler, work func(*pgx.Conn) error) error {
+	connConfig, err := pg.CopyConfig(ctx, first)
 	if err != nil {
 		return err
 	}

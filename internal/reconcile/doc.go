@@ -4,6 +4,7 @@
 // [Auditor] and [Wait] detect a gap: rows that have no receipt and that the slot will not deliver.
 // [Recover] closes it. [Verify] also reads the stream, so it finds messages that were deleted after
 // delivery. [Prover] decides which rows are safe to delete, and [Replay] repeats selected rows.
+// [Backfill] decides which of the rows that predate the outbox are published at all.
 //
 // Nothing here publishes. Rows are queued through the replay table, and the leader publishes them.
 //

@@ -45,7 +45,7 @@ func (c *comparison) readPending(ctx context.Context, source pendingSource) erro
 		skippedPublication = skippedPublication || notice.File == "pgoutput.c"
 	}
 
-	err := c.onSecondConn(ctx, onNotice, func(conn *pgx.Conn) error {
+	err := onSecondConn(ctx, c.conn, onNotice, func(conn *pgx.Conn) error {
 		slot := c.outbox.Slot
 		if source == fromCopy {
 			if err := conn.QueryRow(ctx, copySlotSQL, c.outbox.Slot).Scan(&slot); err != nil {

@@ -47,6 +47,10 @@ func (c *comparison) readMessages(
 // readUnreceipted reads the messages after the newest valid receipt. A leader published them, but
 // their receipt was not written or was lost in a failover. It returns the last sequence read.
 func (c *comparison) readUnreceipted(ctx context.Context, stream Stream) (uint64, error) {
+	if stream == nil {
+		return 0, nil
+	}
+
 	state, err := receipt.Compare(ctx, c.ledger, stream)
 	if err != nil {
 		return 0, err

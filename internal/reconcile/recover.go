@@ -145,7 +145,7 @@ func (c *comparison) queueMissing(ctx context.Context, stream Stream, dryRun boo
 	}
 
 	if result.Replaced && !dryRun {
-		result.Queued, err = c.replaceSlot(ctx, stream)
+		result.Queued, err = c.replaceSlot(ctx, stream, lockTimeout)
 	} else {
 		result.Queued, err = c.closeGap(ctx, stream, dryRun)
 	}

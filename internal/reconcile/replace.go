@@ -30,22 +30,22 @@ const (
 	persistSlotSQL = `SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, false)`
 )
 
-// replaceSlot creates a slot that begins with the rows of the gap, and returns
-// their number.
+// replaceSlot creates a slot that begins with the rows of the gap, and returns their number. It
+// waits up to slotTimeout for open transactions. The stream is nil if nothing has been published.
 //
 // The slot is temporary until the last step, so no forwarder can start too early and an
 // interruption leaves nothing behind. It has its own connection because PostgreSQL drops a
 // temporary slot at any error in its session.
-func (c *comparison) replaceSlot(ctx context.Context, stream Stream) (queued int64, err error) {
+func (c *comparison) replaceSlot(ctx context.Context, stream Stream, slotTimeout time.Duration) (queued int64, err error) {
 	c.progress.Begin("creating the slot, which waits for open transactions", 0)
 
-	err = c.onSecondConn(ctx, nil, func(conn *pgx.Conn) error {
+	err = onSecondConn(ctx, c.conn, nil, func(conn *pgx.Conn) error {
 		if err := c.dropSlot(ctx, conn); err != nil {
 			return err
 		}
 
 		temporary := fmt.Sprintf("outbox_recover_%d", conn.PgConn().PID())
-		timeout := strconv.FormatInt(lockTimeout.Milliseconds(), 10)
+		timeout := strconv.FormatInt(slotTimeout.Milliseconds(), 10)
 		if err := exec(ctx, conn, "create slot "+temporary, createTemporarySlotSQL, temporary, timeout); err != nil {
 			return err
 		}
@@ -158,6 +158,10 @@ func (c *comparison) queueGap(ctx context.Context, tx pgx.Tx, statement string, 
 
 // checkNothingPublishedAfter fails if a forwarder is still publishing what it read from the old slot.
 func (c *comparison) checkNothingPublishedAfter(ctx context.Context, stream Stream, sequence uint64) error {
+	if stream == nil {
+		return nil
+	}
+
 	status, err := stream.Status(ctx)
 	if err != nil {
 		return err

@@ -3,10 +3,12 @@ package setup
 import (
 	"context"
 	"encoding/json"
+	"errors"
 
 	"github.com/jackc/pgerrcode"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
 // Part is something that setup creates.
@@ -17,6 +19,7 @@ const (
 	PartTables      Part = "tables"
 	PartPublication Part = "publication"
 	PartStream      Part = "stream"
+	PartBackfill    Part = "backfill"
 	PartSlot        Part = "slot"
 )
 
@@ -39,8 +42,14 @@ type Action struct {
 	// Stream is the configuration of a missing stream.
 	Stream json.RawMessage `json:"stream,omitempty"`
 
+	// Rows is the outcome of a backfill that has been created.
+	Rows *reconcile.BackfillResult `json:"rows,omitempty"`
+
 	create func(context.Context) error
 }
+
+// errExists is returned by an action that finds its part created by a concurrent setup.
+var errExists = errors.New("created concurrently")
 
 func existing(part Part, name string) *Action {
 	return &Action{Part: part, Name: name, Result: ResultExists}
@@ -57,7 +66,7 @@ func (a *Action) apply(ctx context.Context) error {
 	switch {
 	case err == nil:
 		a.Result = ResultCreated
-	case isDuplicate(err):
+	case errors.Is(err, errExists), isDuplicate(err):
 		a.Result = ResultExists
 	default:
 		return err

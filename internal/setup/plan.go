@@ -2,6 +2,8 @@ package setup
 
 import (
 	"context"
+	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -11,6 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -26,11 +29,19 @@ type Options struct {
 	NoStream bool
 	NoSlot   bool
 
-	// Failover creates a failover slot. It is ignored before PostgreSQL 17.
+	// Backfill applies only to the first setup of a source.
+	Backfill Backfill
+
+	// Failover creates a failover slot, which takes a replication connection to Postgres. Both are
+	// ignored before PostgreSQL 17.
 	Failover bool
+	Postgres pg.Config
 
 	// SlotTimeout is how long creating the slot may wait for open transactions. Defaults to 30s.
 	SlotTimeout time.Duration
+
+	// Log, if not nil, receives progress reports.
+	Log *slog.Logger
 }
 
 // Plan lists the parts to create and what is wrong with those that exist. It keeps using the
@@ -44,7 +55,16 @@ type Plan struct {
 	nats *jsadmin.Client
 	opts Options
 
+	// steps are the Actions, and those that are not reported.
+	steps []*Action
+
+	// usageError is the reason why the options are insufficient, if they are.
+	usageError error
+
 	slotExisted bool
+
+	// hasOldRows means that this is the first setup of a table that has rows.
+	hasOldRows bool
 }
 
 // NewPlan inspects both servers without changing them. nats may be nil if opts.NoStream is set.
@@ -56,7 +76,6 @@ func NewPlan(ctx context.Context, conn *pgx.Conn, nats *jsadmin.Client, opts Opt
 
 	plan := &Plan{
 		Server:      inst.Server,
-		Actions:     []*Action{planTables(conn, inst), planPublication(conn, inst)},
 		Findings:    check.Installation(inst).NotFixedBySetup(),
 		conn:        conn,
 		nats:        nats,
@@ -64,22 +83,44 @@ func NewPlan(ctx context.Context, conn *pgx.Conn, nats *jsadmin.Client, opts Opt
 		slotExisted: inst.Slot != nil,
 	}
 
+	plan.add(planTables(conn, inst))
+	plan.add(planPublication(conn, inst))
+
 	if !opts.NoStream {
 		action, err := plan.planStream(ctx)
 		if err != nil {
 			return nil, err
 		}
-		plan.Actions = append(plan.Actions, action)
+		plan.add(action)
 	}
 
 	if opts.NoSlot {
 		plan.Findings = plan.Findings.Except(fault.ComponentSlot)
-	} else {
-		plan.Actions = append(plan.Actions, planSlot(conn, inst, opts))
+	}
+
+	// After a failure, the table or the receipts may not be readable.
+	fillsSlot := false
+	if plan.Findings.Fault() == nil {
+		if fillsSlot, err = plan.planBackfill(ctx, inst); err != nil {
+			return nil, err
+		}
+	}
+
+	switch {
+	case opts.NoSlot:
+	case fillsSlot && inst.Slot == nil:
+		plan.add(plan.planFilledSlot(inst))
+	default:
+		plan.add(planSlot(conn, inst, opts))
 		plan.Findings = append(plan.Findings, check.SlotCoverage(ctx, conn, inst)...)
 	}
 
 	return plan, nil
+}
+
+func (p *Plan) add(action *Action) {
+	p.Actions = append(p.Actions, action)
+	p.steps = append(p.steps, action)
 }
 
 // Fault returns the reason why the plan cannot be applied, or nil. Besides a failure, that may be
@@ -91,7 +132,7 @@ func (p *Plan) Fault() error {
 		}
 	}
 
-	return nil
+	return p.usageError
 }
 
 // Apply creates the missing parts in order, and calls report after each part. It changes nothing if
@@ -101,11 +142,13 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 		return err
 	}
 
-	for _, action := range p.Actions {
+	for _, action := range p.steps {
 		if err := action.apply(ctx); err != nil {
 			return err
 		}
-		report(*action)
+		if slices.Contains(p.Actions, action) {
+			report(*action)
+		}
 	}
 
 	// Some checks need all parts to exist, and a concurrent setup may have used other options.

@@ -14,6 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
 const (
@@ -106,6 +107,49 @@ func planSlot(conn *pgx.Conn, inst *catalog.Installation, opts Options) *Action 
 	}
 }
 
+// planFilledSlot is like planSlot, but the slot begins with the rows that have no receipt. Those
+// include the rows that are committed while setup is running.
+func (p *Plan) planFilledSlot(inst *catalog.Installation) *Action {
+	action := planSlot(p.conn, inst, p.opts)
+	action.create = p.createFilledSlot
+
+	// A slot that is created by SQL could not deliver the chosen rows first.
+	if p.hasOldRows {
+		action.SQL = ""
+	}
+
+	return action
+}
+
+func (p *Plan) createFilledSlot(ctx context.Context) error {
+	// Queued rows would vanish if an existing publication omitted the replay table.
+	if p.opts.Backfill != "" {
+		if err := check.Recoverable(ctx, p.conn, p.opts.Outbox); err != nil {
+			return err
+		}
+	}
+
+	timeout := cmp.Or(p.opts.SlotTimeout, defaultSlotTimeout)
+
+	created, err := reconcile.CreateSlot(ctx, p.conn, p.opts.Outbox, reconcile.SlotOptions{
+		Timeout:  timeout,
+		Failover: p.opts.Failover,
+		Postgres: p.opts.Postgres,
+		Log:      p.opts.Log,
+	})
+
+	switch {
+	case pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded:
+		return slotsUsedError(err)
+	case pg.SQLState(err) == pgerrcode.LockNotAvailable:
+		return slotTimeoutError(ctx, p.conn, p.opts.Slot, timeout)
+	case err == nil && !created:
+		return errExists
+	default:
+		return err
+	}
+}
+
 // execCreateSlot runs the statement that creates the slot, and explains its failure. A timeout
 // cancels the statement on the server, so no slot is left behind.
 func execCreateSlot(ctx context.Context, conn *pgx.Conn, sql string, opts Options) error {
@@ -121,8 +165,7 @@ func execCreateSlot(ctx context.Context, conn *pgx.Conn, sql string, opts Option
 		return nil
 
 	case pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded:
-		return fault.NewOperator(fault.CodeSlotsUsed, "all replication slots of the server are in use",
-			"ALTER SYSTEM SET max_replication_slots = 20", err)
+		return slotsUsedError(err)
 
 	case timedOut && !conn.IsClosed():
 		return slotTimeoutError(ctx, conn, opts.Slot, timeout)
@@ -130,6 +173,11 @@ func execCreateSlot(ctx context.Context, conn *pgx.Conn, sql string, opts Option
 	default:
 		return fmt.Errorf("create slot %s: %w", opts.Slot, err)
 	}
+}
+
+func slotsUsedError(err error) error {
+	return fault.NewOperator(fault.CodeSlotsUsed, "all replication slots of the server are in use",
+		"ALTER SYSTEM SET max_replication_slots = 20", err)
 }
 
 // oldestWriterSQL describes the oldest transaction that has written, and how to end it. It orders

@@ -3,7 +3,8 @@
 CREATE TABLE IF NOT EXISTS {schema}.outbox_receipt (
   id                bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   source            text        NOT NULL,
-  -- Receipts of a source are numbered consecutively. Those written by "recover --accept" have no number.
+  -- Receipts of a source are numbered consecutively from 1, and number 0 records the backfill. Those
+  -- of rows that a backfill or "recover --accept" has skipped have no number.
   number            bigint,
   -- stored: acknowledged by the stream. void: since lost by the stream. accepted: waived by an operator.
   state             text        NOT NULL DEFAULT 'stored' CHECK (state IN ('stored', 'void', 'accepted')),

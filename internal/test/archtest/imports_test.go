@@ -41,7 +41,7 @@ var allowed = map[string][]string{
 	},
 	"internal/setup": {
 		"migrations", "internal/catalog", "internal/check", "internal/config", "internal/fault",
-		"internal/jsadmin", "internal/pg", "internal/receipt",
+		"internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/receipt", "internal/reconcile",
 	},
 	"internal/outboxtable": {
 		"decode", "internal/catalog", "internal/config", "internal/fault", "internal/pg",

@@ -16,5 +16,5 @@ func TestSetupNeverAssumesAnExistingSlotWasIdle(t *testing.T) {
 	o.exec("DELETE FROM outbox_receipt")
 	o.run("setup").WaitExit(0, testenv.Timeout)
 
-	o.expectValue("1", "SELECT count(*) FROM outbox_receipt WHERE idle_at IS NULL")
+	o.expectValue("1", "SELECT count(*) FROM outbox_receipt WHERE number = 1 AND idle_at IS NULL")
 }

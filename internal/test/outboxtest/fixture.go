@@ -11,6 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
@@ -66,6 +67,7 @@ func New(tb testing.TB, opts Options) *Fixture {
 	f.Exec("CREATE PUBLICATION " + name + " FOR TABLE outbox, outbox_replay WITH (publish = 'insert')")
 	f.Exec("SELECT pg_create_logical_replication_slot('" + name + "', 'pgoutput')")
 	f.Conn = f.Connect()
+	f.must(receipt.NewLedger(f.Conn, f.Outbox).RecordBackfill(f.Context()))
 
 	return f
 }

@@ -54,7 +54,10 @@ func Empty(t *testing.T, server *testenv.Cluster) Outbox {
 		SlotTimeout: testenv.Timeout,
 	}
 
-	return Outbox{Options: options, URL: server.NewDatabase(t), t: t}
+	url := server.NewDatabase(t)
+	options.Postgres = pg.Config{URL: url}
+
+	return Outbox{Options: options, URL: url, t: t}
 }
 
 // As returns the same outbox, accessed by another role.
