@@ -184,13 +184,18 @@ func (l Ledger) Rewind(ctx context.Context, c Comparison, state State) error {
 			return err
 		}
 
+		// The new receipt must directly follow the newest one, which may be about to be deleted.
+		if err := (Ledger{DB: tx, Schema: l.Schema, Source: l.Source}).Append(ctx, c.Rewound(state)); err != nil {
+			return err
+		}
+
 		for _, statement := range []string{deleteUnrestorableSQL, resetCursorSQL} {
 			if _, err := tx.Exec(ctx, l.sql(statement), l.Source); err != nil {
 				return err
 			}
 		}
 
-		return Ledger{DB: tx, Schema: l.Schema, Source: l.Source}.Append(ctx, c.Rewound(state))
+		return nil
 	})
 	if err != nil {
 		return fmt.Errorf("mark receipts as %s: %w", state, err)

@@ -65,6 +65,22 @@ func TestStaleWriterCannotAppendOrRewind(t *testing.T) {
 	}
 }
 
+// The newest receipt is empty after an idle period or an earlier rewind.
+func TestRewindAcceptsAnEmptyNewestReceipt(t *testing.T) {
+	ledger, systemID := newLedger(t)
+	mark := Mark{SystemID: systemID, Position: event(1).Position, Sequence: 1}
+	empty := Receipt{Number: 2, Mark: mark}
+
+	must(t, ledger.Append(t.Context(), Receipt{Number: 1, Mark: mark, Events: []Event{event(1)}}))
+	must(t, ledger.Append(t.Context(), empty))
+	must(t, ledger.Rewind(t.Context(), Comparison{Newest: empty}, Void))
+
+	lastVoid, err := ledger.LastVoid(t.Context())
+	if err != nil || lastVoid != mark.Position {
+		t.Errorf("the last void position is %s, %v; want %s", lastVoid, err, mark.Position)
+	}
+}
+
 func TestVoidReceiptsReturnEveryEventInPages(t *testing.T) {
 	ledger, systemID := newLedger(t)
 	recorder := NewRecorder(Receipt{}, nil)
