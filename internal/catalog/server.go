@@ -25,6 +25,9 @@ type Server struct {
 	WALLevel         string
 	SyncStandbyNames string
 
+	// CanCreateTemporary reports whether Role may create temporary tables in Database.
+	CanCreateTemporary bool
+
 	// Now is the time on the server's clock.
 	Now time.Time
 }
@@ -43,6 +46,7 @@ const serverSQL = `
 	       current_user AS role,
 	       current_setting('wal_level') AS wal_level,
 	       current_setting('synchronous_standby_names') AS sync_standby_names,
+	       has_database_privilege(current_database(), 'TEMPORARY') AS can_create_temporary,
 	       clock_timestamp() AS now
 	FROM pg_control_system()`
 

@@ -3,6 +3,8 @@ package check
 import (
 	"cmp"
 	"context"
+	"fmt"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -11,52 +13,86 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// All runs every check, with the privileges of conn's role and of the NATS user. Components that
-// are in order get a finding of level ok. A failure to connect to NATS is a finding, not an error.
-func All(ctx context.Context, conn *pgx.Conn, natsConfig sink.ClientConfig, outbox config.Outbox) (Findings, error) {
-	run := &fullCheck{conn: conn, natsConfig: natsConfig, outbox: outbox}
+// applicationName differs from a forwarder's, so that status does not list a check as a standby.
+const applicationName = "outbox-cdc-check"
 
-	run.nats, run.dialErr = jsadmin.Dial(ctx, natsConfig)
-	if run.dialErr == nil {
-		defer run.nats.Close()
+// These fixes apply to an error that has no hint of its own.
+const (
+	fixPostgresConnection = "make sure that PostgreSQL is running and that --database-url is correct"
+	fixPostgres           = "look up the error in the PostgreSQL server's log"
+	fixNATSConnection     = "nats server check connection"
+	fixJetStream          = "nats account info"
+)
+
+// Config specifies what [All] checks.
+type Config struct {
+	// Outbox may have an unqualified table, and a source that is yet to be detected.
+	Outbox   config.Outbox
+	Postgres pg.Config
+	NATS     sink.ClientConfig
+
+	// Rehearsals are run unless PostgreSQL has a failure that they would only repeat.
+	Rehearsals []Rehearsal
+
+	// ValidateOrigin, if not nil, returns an error if another database has filled the stream.
+	ValidateOrigin func(context.Context, Origin) error
+}
+
+// All runs every check, with the privileges of the PostgreSQL role and of the NATS user. Components
+// that are in order get a finding of level ok. Whatever goes wrong with one server is a finding, and
+// the other is still checked. The only error is that of ctx.
+func All(ctx context.Context, cfg Config) (Findings, error) {
+	c := &fullCheck{Config: cfg}
+	defer c.close(ctx)
+
+	c.addError(c.inspectPostgres(ctx), fixPostgresConnection)
+	c.inspectNATS(ctx)
+
+	c.checkExisting(ctx)
+	c.reportPresence()
+
+	if c.inst != nil {
+		c.addError(c.checkPostgresRisks(ctx), fixPostgres)
+		c.checkReplicationConnection(ctx)
+		c.addError(c.checkFailover(ctx), fixPostgres)
+		c.rehearse(ctx)
 	}
 
-	if err := run.inspect(ctx); err != nil {
-		return nil, err
-	}
-	if err := run.checkExisting(ctx); err != nil {
-		return nil, err
-	}
-	run.reportPresence()
-
-	// These checks use the installation, so they would only repeat an earlier failure.
-	if run.findings.Fault() == nil {
-		run.checkDelivery(ctx)
+	if c.stream.Exists {
+		c.checkPublisher(ctx)
+		c.findings.checkRetention(ctx, c.nats, c.stream)
+		c.findings.checkClock(fault.CodeStreamClock, "NATS", c.natsSkew)
 	}
 
-	if err := run.checkPostgresRisks(ctx); err != nil {
-		return nil, err
+	// This check uses both servers, so it would only repeat an earlier failure.
+	if c.findings.Fault() == nil {
+		c.addError(c.checkDelivery(ctx), fixPostgres)
 	}
-	run.checkStreamRisks(ctx)
 
-	return run.findings, nil
+	return c.findings, ctx.Err()
 }
 
 // fullCheck holds the state of one call of All.
 type fullCheck struct {
-	conn       *pgx.Conn
-	natsConfig sink.ClientConfig
-	outbox     config.Outbox
+	Config
 
-	// nats is nil if dialErr is set.
-	nats    *jsadmin.Client
-	dialErr error
+	// Each connection is nil if it could not be opened.
+	conn        *pgx.Conn
+	replication *replication.Conn
+	nats        *jsadmin.Client
 
-	inst   *catalog.Installation
-	stream sink.StreamStatus
+	// inst is nil if PostgreSQL could not be inspected.
+	inst *catalog.Installation
+
+	// natsFailure is empty unless the stream could not be inspected.
+	stream      sink.StreamStatus
+	natsFailure Findings
 
 	// The skews are how far each server's clock was ahead of ours when it was inspected.
 	postgresSkew time.Duration
@@ -65,138 +101,244 @@ type fullCheck struct {
 	findings Findings
 }
 
-func (c *fullCheck) inspect(ctx context.Context) error {
-	startedAt := time.Now()
+func (c *fullCheck) close(ctx context.Context) {
+	if c.conn != nil {
+		_ = c.conn.Close(context.WithoutCancel(ctx)) // There is nothing to commit.
+	}
+	if c.replication != nil {
+		c.replication.Close()
+	}
+	if c.nats != nil {
+		c.nats.Close()
+	}
+}
 
+// addError adds err as a failure, unless it is nil.
+func (c *fullCheck) addError(err error, defaultFix string) {
+	if err != nil {
+		c.findings = append(c.findings, failure(err, defaultFix))
+	}
+}
+
+// failure turns an error into a finding whose fix does not lead back to the check command.
+func failure(err error, defaultFix string) Finding {
+	cause := fault.Classify(err)
+
+	fix := cause.Hint
+	if fix == "" || fix == fault.HintCheck {
+		fix = defaultFix
+	}
+
+	// Only the network errors of a PostgreSQL connection have no code.
+	code := cmp.Or(cause.Code, fault.CodePostgres)
+
+	return Finding{Level: LevelFail, Code: code, Message: cause.Error(), Fix: fix}
+}
+
+func (c *fullCheck) inspectPostgres(ctx context.Context) error {
 	var err error
-	if c.inst, err = catalog.Inspect(ctx, c.conn, c.outbox); err != nil {
+	if c.conn, err = pg.Connect(ctx, c.Postgres, applicationName); err != nil {
+		return err
+	}
+
+	// A locked table is a finding, not a reason to hang.
+	if _, err := c.conn.Exec(ctx, "SET lock_timeout = '3s'"); err != nil {
+		return fmt.Errorf("set lock_timeout: %w", err)
+	}
+
+	if c.Outbox.Table, err = catalog.ResolveTable(ctx, c.conn, c.Outbox.Table); err != nil {
+		return err
+	}
+
+	startedAt := time.Now()
+	if c.inst, err = catalog.Inspect(ctx, c.conn, c.Outbox); err != nil {
 		return err
 	}
 	c.postgresSkew = c.inst.Server.Now.Sub(startedAt)
 
-	if c.nats == nil {
-		return nil
-	}
-
-	if c.stream, err = c.nats.StreamStatus(ctx, c.outbox.Stream); err != nil {
-		return err
-	}
-	c.natsSkew = time.Until(c.stream.ServerTime)
-
 	return nil
 }
 
-// checkExisting reports what is wrong with the objects that exist.
-func (c *fullCheck) checkExisting(ctx context.Context) error {
-	c.findings = Installation(c.inst).NotFixedBySetup().Except(fault.ComponentSchema)
+func (c *fullCheck) inspectNATS(ctx context.Context) {
+	var err error
+	if c.nats, err = jsadmin.Dial(ctx, c.NATS); err != nil {
+		finding := failure(err, fixNATSConnection)
+		finding.Code = fault.CodeStreamUnknown
+		c.natsFailure = Findings{finding}
 
-	if c.nats != nil {
-		want := jsadmin.StreamSpec{Name: c.outbox.Stream, Subjects: sink.SubjectsFor(c.outbox.Subject)}
-
-		findings, err := Stream(ctx, c.nats, c.stream, want, c.outbox.Subject)
-		if err != nil {
-			return err
-		}
-		c.findings = append(c.findings, findings...)
+		return
 	}
 
-	c.findings = append(c.findings, SlotCoverage(ctx, c.conn, c.inst)...)
+	stream, err := c.nats.StreamStatus(ctx, c.Outbox.Stream)
+	if err != nil {
+		c.natsFailure = Findings{failure(err, fixJetStream)}
+		return
+	}
+
+	c.stream = stream
+	c.natsSkew = time.Until(stream.ServerTime)
+}
+
+// checkExisting reports what is wrong with the objects that exist.
+func (c *fullCheck) checkExisting(ctx context.Context) {
+	if c.inst != nil {
+		findings := Installation(c.inst).NotFixedBySetup().Except(fault.ComponentSchema)
+		c.findings = append(c.findings, failIfRecoverWould(findings)...)
+	}
+
+	if len(c.natsFailure) == 0 {
+		want := jsadmin.StreamSpec{Name: c.Outbox.Stream, Subjects: sink.SubjectsFor(c.Outbox.Subject)}
+
+		findings, err := Stream(ctx, c.nats, c.stream, want, c.Outbox.Subject)
+		c.findings = append(c.findings, findings...)
+		c.addError(err, fixJetStream)
+	}
+
+	if c.inst != nil {
+		c.findings = append(c.findings, SlotCoverage(ctx, c.conn, c.inst)...)
+		c.findings.checkSlotHeadroom(c.inst.Slot)
+	}
 
 	// Unlike a forwarder's preflight, this check also fails on objects that only producers use.
-	if c.inst.Table != nil {
+	if c.inst != nil && c.inst.Table != nil {
 		c.findings = append(c.findings, Schema(c.inst.Schema, LevelFail)...)
 	}
 
-	if c.dialErr != nil {
-		cause := fault.Classify(c.dialErr)
-		c.findings.fail(fault.CodeStreamUnknown, cmp.Or(cause.Hint, "nats server check connection"), "%s", cause)
+	c.findings = append(c.findings, c.natsFailure...)
+}
+
+// failIfRecoverWould raises the warnings that a forwarder can live with, but recover cannot.
+func failIfRecoverWould(findings Findings) Findings {
+	stopsRecover := []fault.Code{fault.CodePublicationReplay, fault.CodeTableReplayColumn, fault.CodeTableRowSecurity}
+
+	for i, finding := range findings {
+		if slices.Contains(stopsRecover, finding.Code) {
+			findings[i].Level = LevelFail
+		}
 	}
 
-	return nil
+	return findings
 }
 
 // reportPresence reports each component that is missing, or that exists and has no findings.
 func (c *fullCheck) reportPresence() {
-	report := func(name string, exists bool, ok, missing fault.Code, fix string) {
-		component := ok.Component()
-
-		if !exists {
-			c.findings.fail(missing, fix, "%s %s does not exist", component, name)
-		} else if len(c.findings.About(component)) == 0 {
-			c.findings.add(LevelOK, ok, "", "%s %s is configured correctly", component, name)
+	if c.inst != nil {
+		// A failure of the schema already reports more precisely what is wrong with the tables.
+		if c.findings.About(fault.ComponentSchema).Fault() == nil {
+			hasTables := len(c.inst.Schema.Pending()) == 0
+			c.report(c.Outbox.Table.String(), hasTables, fault.CodeTableOK, fault.CodeTableMissing, hintSetup)
 		}
+
+		c.report(c.Outbox.Publication, c.inst.Publication != nil, fault.CodePublicationOK, fault.CodePublicationMissing, hintSetup)
 	}
 
-	// A failure of the schema already reports more precisely what is wrong with the tables.
-	if c.findings.About(fault.ComponentSchema).Fault() == nil {
-		hasTables := len(c.inst.Schema.Pending()) == 0
-		report(c.outbox.Table.String(), hasTables, fault.CodeTableOK, fault.CodeTableMissing, hintSetup)
+	if len(c.natsFailure) == 0 {
+		c.report(c.Outbox.Stream, c.stream.Exists, fault.CodeStreamOK, fault.CodeStreamMissing, hintSetup)
 	}
 
-	hasPublication := c.inst.Publication != nil
-	report(c.outbox.Publication, hasPublication, fault.CodePublicationOK, fault.CodePublicationMissing, hintSetup)
+	if c.inst != nil {
+		// If the publication exists, the outbox may already have rows that a new slot would skip.
+		slotFix := hintSetup
+		if c.inst.Publication != nil {
+			slotFix = fault.HintRecover
+		}
 
-	if c.nats != nil {
-		report(c.outbox.Stream, c.stream.Exists, fault.CodeStreamOK, fault.CodeStreamMissing, hintSetup)
+		c.report(c.Outbox.Slot, c.inst.Slot != nil, fault.CodeSlotOK, fault.CodeSlotMissing, slotFix)
 	}
-
-	// If the publication exists, the outbox may already have rows that a new slot would skip.
-	slotFix := hintSetup
-	if hasPublication {
-		slotFix = fault.HintRecover
-	}
-	report(c.outbox.Slot, c.inst.Slot != nil, fault.CodeSlotOK, fault.CodeSlotMissing, slotFix)
 }
 
-// checkDelivery verifies that earlier events were delivered and that new ones can be published.
-func (c *fullCheck) checkDelivery(ctx context.Context) {
-	err := c.findings.checkReceipts(ctx, c.conn, c.nats.Reader(c.outbox.Stream), c.outbox)
-	c.findings.AddError(err)
+func (c *fullCheck) report(name string, exists bool, ok, missing fault.Code, fix string) {
+	component := ok.Component()
 
-	// A new publisher verifies its permissions without storing a message.
-	publisher, err := sink.NewPublisher(ctx, sink.PublisherConfig{
-		Client:  c.natsConfig,
-		Stream:  c.outbox.Stream,
-		Subject: c.outbox.Subject,
-	})
-	if err != nil {
-		c.findings.AddError(err)
-		return
+	if !exists {
+		c.findings.fail(missing, fix, "%s %s does not exist", component, name)
+	} else if len(c.findings.About(component)) == 0 {
+		c.findings.add(LevelOK, ok, "", "%s %s is configured correctly", component, name)
 	}
-
-	publisher.Close()
 }
 
 // checkPostgresRisks reports the privileges and settings that a forwarder's preflight ignores.
 func (c *fullCheck) checkPostgresRisks(ctx context.Context) error {
-	role := c.inst.Server.Role
-	grants := catalog.RequiredGrants(c.outbox)
-
-	if err := c.findings.listWriters(ctx, c.conn, c.outbox.Table); err != nil {
+	if err := c.findings.listWriters(ctx, c.conn, c.Outbox.Table); err != nil {
 		return err
 	}
-	if err := c.findings.checkExposure(ctx, c.conn, c.outbox); err != nil {
+	if err := c.findings.checkExposure(ctx, c.conn, c.Outbox); err != nil {
 		return err
 	}
 
-	c.findings.checkRecoveryPrivileges(role, c.inst.Table, grants.Outbox)
-	c.findings.checkRecoveryPrivileges(role, c.inst.Replay, grants.Replay)
+	c.findings.checkRecoveryPrivileges(c.inst)
 
-	if err := c.findings.checkReplicationLimits(ctx, c.conn, role); err != nil {
+	if err := c.findings.checkReplicationLimits(ctx, c.conn, c.inst); err != nil {
 		return err
 	}
 
 	c.findings.checkClock(fault.CodeServerClock, "PostgreSQL", c.postgresSkew)
 	c.findings.checkRowFilters(c.inst)
 
-	return c.findings.checkReplicaIdentity(ctx, c.conn, c.outbox.Table)
+	return c.findings.checkReplicaIdentity(ctx, c.conn, c.Outbox.Table)
 }
 
-func (c *fullCheck) checkStreamRisks(ctx context.Context) {
-	if !c.stream.Exists {
+// checkReplicationConnection opens the connection from which a forwarder streams.
+func (c *fullCheck) checkReplicationConnection(ctx context.Context) {
+	if c.findings.Has(fault.CodeServerRole) || c.findings.Has(fault.CodeServerWALLevel) {
+		return // The attempt would fail with a less precise fix.
+	}
+
+	var err error
+	if c.replication, err = replication.Connect(ctx, replication.Config(c.Postgres), applicationName); err != nil {
+		c.addError(fmt.Errorf("open replication connection: %w", err), fixPostgres)
+	}
+}
+
+// checkPublisher opens a forwarder's publisher, which verifies its permissions without storing a
+// message.
+func (c *fullCheck) checkPublisher(ctx context.Context) {
+	if c.findings.About(fault.ComponentStream).Fault() != nil {
 		return
 	}
 
-	c.findings.checkRetention(ctx, c.nats, c.stream)
-	c.findings.checkClock(fault.CodeStreamClock, "NATS", c.natsSkew)
+	publisher, err := sink.NewPublisher(ctx, sink.PublisherConfig{
+		Client:  c.NATS,
+		Stream:  c.Outbox.Stream,
+		Subject: c.Outbox.Subject,
+	})
+	if err != nil {
+		c.addError(err, fixJetStream)
+		return
+	}
+
+	publisher.Close()
+}
+
+// Origin is what a forwarder knows when it decides where delivery continues.
+type Origin struct {
+	Outbox config.Outbox
+	Stream jsadmin.Reader
+
+	// Server is more recent than Comparison, so its WAL contains every event that was compared.
+	Comparison receipt.Comparison
+	Server     replication.Server
+}
+
+// checkDelivery verifies that earlier events were delivered, and that they came from this database.
+func (c *fullCheck) checkDelivery(ctx context.Context) error {
+	outbox, err := receipt.ResolveSource(ctx, c.conn, c.Outbox)
+	if err != nil {
+		return err
+	}
+
+	origin := Origin{Outbox: outbox, Stream: c.nats.Reader(outbox.Stream)}
+
+	if origin.Comparison, err = receipt.Compare(ctx, receipt.NewLedger(c.conn, outbox), origin.Stream); err != nil {
+		return err
+	}
+	if origin.Server, err = c.replication.Identify(ctx, outbox.Slot); err != nil {
+		return err
+	}
+
+	if c.ValidateOrigin != nil {
+		c.addError(c.ValidateOrigin(ctx, origin), fixJetStream)
+	}
+
+	return c.findings.checkReceipts(ctx, c.conn, outbox, origin.Comparison)
 }

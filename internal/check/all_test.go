@@ -11,8 +11,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -22,9 +25,20 @@ const unreachableNATS = "nats://127.0.0.1:1"
 func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) check.Findings {
 	t.Helper()
 
-	findings, err := check.All(o.Context(), o.Connect(), sink.ClientConfig{URL: natsURL}, o.Outbox)
+	findings, err := forwarder.Check(o.Context(), forwarder.Config{
+		Outbox:   o.Outbox,
+		Postgres: pg.Config{URL: o.URL},
+		NATS:     sink.ClientConfig{URL: natsURL},
+	})
 	if err != nil {
 		t.Fatal(err)
+	}
+
+	for _, finding := range findings {
+		isDeadEnd := finding.Level == check.LevelFail && finding.Fix == ""
+		if isDeadEnd || strings.HasPrefix(finding.Fix, "outbox-cdc check") {
+			t.Errorf("the fix does not help: %v", finding)
+		}
 	}
 
 	return findings
@@ -122,6 +136,13 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			level: check.LevelFail,
 			code:  fault.CodeSchemaIncomplete,
 			fix:   "migrate up",
+		},
+		{
+			name:  "unpublished replay table",
+			sql:   []string{"ALTER PUBLICATION {name} DROP TABLE outbox_replay"},
+			level: check.LevelFail,
+			code:  fault.CodePublicationReplay,
+			fix:   "ADD TABLE public.outbox_replay",
 		},
 		{
 			name: "asynchronous persistence",
@@ -263,6 +284,7 @@ func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
 		"max_wal_senders":           "1",
 		"synchronous_standby_names": "*",
 		"synchronous_commit":        "off",
+		"max_slot_wal_keep_size":    "64MB",
 	}})
 	o := setuptest.Empty(t, server)
 	o.MustSetup()
@@ -272,6 +294,30 @@ func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
 	expectFinding(t, findings, check.LevelWarn, fault.CodeServerSlots, "max_replication_slots")
 	expectFinding(t, findings, check.LevelWarn, fault.CodeServerSenders, "max_wal_senders")
 	expectFinding(t, findings, check.LevelWarn, fault.CodeServerSynchronousStandby, "synchronous_standby_names")
+	if findings.Has(fault.CodeSlotHeadroom) {
+		t.Errorf("a new slot is already at risk: %v", findings)
+	}
+
+	// Use up three of the four WAL segments, the other slot and the only WAL sender.
+	for range 3 {
+		o.Exec("SELECT pg_logical_emit_message(true, '', '')", "SELECT pg_switch_wal()")
+	}
+	o.Exec("SELECT pg_create_physical_replication_slot('other')")
+
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		sender, err := replication.Connect(o.Context(), replication.Config{URL: o.URL}, "other")
+		if err == nil {
+			t.Cleanup(sender.Close)
+		}
+
+		return err
+	})
+
+	findings = checkAll(t, o, unreachableNATS)
+
+	expectFinding(t, findings, check.LevelWarn, fault.CodeSlotHeadroom, "max_slot_wal_keep_size")
+	expectFinding(t, findings, check.LevelFail, fault.CodeServerSlots, "max_replication_slots")
+	expectFinding(t, findings, check.LevelFail, fault.CodePostgres, "")
 }
 
 func TestCheckFindsTheWrongWALLevel(t *testing.T) {

@@ -31,6 +31,7 @@ func Installation(inst *catalog.Installation) Findings {
 
 	fs.checkServer(inst.Server)
 	fs.checkTable(inst)
+	fs.checkReplayColumns(inst)
 	fs.checkPublication(inst)
 	fs = append(fs, Schema(inst.Schema, LevelWarn)...)
 	fs.checkSlot(inst)

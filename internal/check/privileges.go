@@ -3,6 +3,8 @@ package check
 import (
 	"context"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 
 	"github.com/jackc/pgx/v5"
@@ -11,6 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
@@ -34,18 +37,34 @@ func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
 	}
 }
 
-// checkRecoveryPrivileges warns about missing privileges that would go unnoticed until an incident.
-func (fs *Findings) checkRecoveryPrivileges(role string, table *catalog.Table, grant catalog.Grant) {
-	if table != nil && !table.Allows(grant.Privileges) {
-		fs.warn(fault.CodeTablePrivileges, grant.SQL(role),
-			"role %s is missing privileges on %s that recover, replay, verify and prune need", role, grant.Table)
+// checkRecoveryPrivileges reports missing privileges that would go unnoticed until an incident.
+func (fs *Findings) checkRecoveryPrivileges(inst *catalog.Installation) {
+	role := inst.Server.Role
+	grants := catalog.RequiredGrants(inst.Outbox)
+
+	require := func(table *catalog.Table, grant catalog.Grant) {
+		if table != nil && !table.Allows(grant.Privileges) {
+			fs.fail(fault.CodeTablePrivileges, grant.SQL(role),
+				"role %s is missing privileges on %s that recover, replay, verify and prune need", role, grant.Table)
+		}
+	}
+
+	require(inst.Table, grants.Outbox)
+	require(inst.Replay, grants.Replay)
+
+	if !inst.Server.CanCreateTemporary {
+		fix := fmt.Sprintf("GRANT TEMPORARY ON DATABASE %s TO %s",
+			pg.ReadableIdentifier(inst.Server.Database), pg.ReadableIdentifier(role))
+
+		fs.fail(fault.CodeServerTemporary, fix,
+			"role %s may not create the temporary tables that recover, verify and the audit need", role)
 	}
 }
 
 // listWriters names the roles that can publish events by inserting into a table.
 func (fs *Findings) listWriters(ctx context.Context, conn *pgx.Conn, outbox decode.TableName) error {
 	for _, table := range []decode.TableName{outbox, outbox.Replay()} {
-		writers, err := catalog.ReadWriters(ctx, conn, table, outbox)
+		writers, err := catalog.ReadWriters(ctx, conn, table, outbox, "INSERT")
 		if err != nil {
 			return err
 		}
@@ -64,25 +83,43 @@ func (fs *Findings) listWriters(ctx context.Context, conn *pgx.Conn, outbox deco
 }
 
 // checkExposure warns if one of the forwarder's tables is more open than the outbox. A row in the
-// replay table is published like any other, and a forged receipt lets prune delete an undelivered row.
+// replay table is published like any other, a forged receipt lets prune delete an undelivered row,
+// and a deleted receipt makes recover publish its rows again.
 func (fs *Findings) checkExposure(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
 	for _, grant := range catalog.RequiredGrants(outbox).Internal() {
-		writers, err := catalog.ReadWriters(ctx, conn, grant.Table, outbox.Table)
+		exposed, err := readExposure(ctx, conn, grant.Table, outbox.Table)
 		if err != nil {
 			return err
 		}
 
-		for _, writer := range writers {
-			isTrusted := writer.IsOwner || writer.IsForwarder || writer.IsProducer
-			if isTrusted {
-				continue
-			}
+		for _, grantee := range slices.Sorted(maps.Keys(exposed)) {
+			fix := fmt.Sprintf("REVOKE ALL ON %s FROM %s", catalog.SQLName(grant.Table), grantee)
 
-			fix := fmt.Sprintf("REVOKE ALL ON %s FROM %s", catalog.SQLName(grant.Table), writer.Grantee)
-			fs.warn(fault.CodeTableExposed, fix,
-				"%s may insert into %s, which bypasses the restrictions on %s", writer.Grantee, grant.Table, outbox.Table)
+			fs.warn(fault.CodeTableExposed, fix, "%s has %s on %s, which bypasses the restrictions on %s",
+				grantee, strings.Join(exposed[grantee], ", "), grant.Table, outbox.Table)
 		}
 	}
 
 	return nil
+}
+
+// readExposure returns, by grantee, the privileges to change a table that exceed those on the outbox.
+func readExposure(ctx context.Context, conn *pgx.Conn, table, outbox decode.TableName) (map[string][]string, error) {
+	exposed := map[string][]string{}
+
+	for _, privilege := range []string{"INSERT", "UPDATE", "DELETE", "TRUNCATE"} {
+		writers, err := catalog.ReadWriters(ctx, conn, table, outbox, privilege)
+		if err != nil {
+			return nil, err
+		}
+
+		for _, writer := range writers {
+			isTrusted := writer.IsOwner || writer.IsForwarder || writer.CanWriteOutbox
+			if !isTrusted {
+				exposed[writer.Grantee] = append(exposed[writer.Grantee], privilege)
+			}
+		}
+	}
+
+	return exposed, nil
 }

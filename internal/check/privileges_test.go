@@ -60,6 +60,8 @@ func TestCheckFindsTablesMoreOpenThanTheOutbox(t *testing.T) {
 		"column privilege":   "GRANT INSERT (event_id, payload) ON outbox_replay TO {name}",
 		"public":             "GRANT INSERT ON outbox_replay TO PUBLIC",
 		"receipts":           "GRANT INSERT ON outbox_receipt TO {name}",
+		"update of receipts": "GRANT UPDATE (state) ON outbox_receipt TO {name}",
+		"delete by producer": "GRANT INSERT ON outbox TO {name}; GRANT DELETE ON outbox_receipt TO {name}",
 		"row-level security": grantBoth + "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY",
 	} {
 		t.Run(name, func(t *testing.T) {

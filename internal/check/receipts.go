@@ -2,7 +2,6 @@ package check
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -10,21 +9,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 // checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
-func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream jsadmin.Reader, outbox config.Outbox) error {
-	// A locked table is a finding, not a reason to hang.
-	if _, err := conn.Exec(ctx, "SET lock_timeout = '3s'"); err != nil {
-		return fmt.Errorf("set lock_timeout: %w", err)
-	}
-
-	ledger := receipt.NewLedger(conn, outbox)
-
-	state, err := ledger.SourceState(ctx)
+func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, comparison receipt.Comparison) error {
+	state, err := receipt.NewLedger(conn, outbox).SourceState(ctx)
 	if err != nil {
 		return err
 	}
@@ -32,10 +23,6 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, stream js
 		fs.AddError(receipt.GapError(state.GapEvents))
 	}
 
-	comparison, err := receipt.Compare(ctx, ledger, stream)
-	if err != nil {
-		return err
-	}
 	if comparison.Outcome == receipt.RolledBack {
 		fs.warn(fault.CodeStreamRolledBack, "outbox-cdc start", "%s; a running forwarder republishes them", comparison.Err())
 	} else {

@@ -37,14 +37,27 @@ func (fs *Findings) checkServer(server catalog.Server) {
 }
 
 // checkReplicationLimits reports settings that can stop delivery later.
-func (fs *Findings) checkReplicationLimits(ctx context.Context, conn *pgx.Conn, role string) error {
+func (fs *Findings) checkReplicationLimits(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation) error {
+	role := inst.Server.Role
+
 	limits, err := catalog.ReadReplicationLimits(ctx, conn)
 	if err != nil {
 		return err
 	}
 
 	if limits.FreeSlots < minFreeSlots {
-		fs.warn(fault.CodeServerSlots, "ALTER SYSTEM SET max_replication_slots = 20",
+		// Recover drops the outbox's own slot before it creates the others.
+		available := limits.FreeSlots
+		if inst.Slot != nil {
+			available++
+		}
+
+		level := LevelWarn
+		if available < minFreeSlots {
+			level = LevelFail
+		}
+
+		fs.add(level, fault.CodeServerSlots, "ALTER SYSTEM SET max_replication_slots = 20",
 			"%d replication slots are free: recover needs %d, and status needs 1", limits.FreeSlots, minFreeSlots)
 	}
 

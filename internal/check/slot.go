@@ -72,6 +72,28 @@ func (fs *Findings) checkSlot(inst *catalog.Installation) {
 	}
 }
 
+// checkSlotHeadroom warns once the slot has used half of max_slot_wal_keep_size. By the time it is
+// unreserved, the next checkpoint may already invalidate it.
+func (fs *Findings) checkSlotHeadroom(slot *catalog.Slot) {
+	isLimited := slot != nil && slot.SafeWALSize != nil && slot.RetainedBytes != nil
+	if !isLimited || slot.Unreserved() {
+		return
+	}
+
+	const megabyte = 1 << 20
+
+	retainedMB := *slot.RetainedBytes / megabyte
+	remainingMB := *slot.SafeWALSize / megabyte
+
+	if remainingMB < retainedMB {
+		fix := fmt.Sprintf("ALTER SYSTEM SET max_slot_wal_keep_size = '%dMB'", 4*retainedMB)
+
+		fs.warn(fault.CodeSlotHeadroom, fix,
+			"slot %s retains %d MB of WAL, and may be lost after another %d MB unless it advances",
+			slot.Name, retainedMB, remainingMB)
+	}
+}
+
 func suggestSlots(inst *catalog.Installation) string {
 	return suggest("slots in this database", inst.Alternatives.Slots)
 }

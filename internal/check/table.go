@@ -19,7 +19,7 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 	table := inst.Table
 
 	if other := inst.Alternatives.ShadowingTable; other != "" {
-		fs.warn(fault.CodeTableShadowed, "outbox-cdc check --table "+other,
+		fs.warn(fault.CodeTableShadowed, "--table "+other,
 			"the search_path contains both %s and %s: one shadows the other, and only the former is forwarded", name, other)
 	}
 
@@ -90,17 +90,6 @@ func (fs *Findings) checkColumnExists(inst *catalog.Installation, required requi
 		fs.fail(fault.CodeTableColumn, required.remapHint(),
 			"column %q not found in table %s (required for %s)%s",
 			required.name, inst.Outbox.Table, required.field, suggest("available columns", available))
-		return
-	}
-
-	// The replay table has only the columns that were mapped when it was created.
-	if inst.Replay != nil && inst.Replay.Column(column.Name) == nil {
-		replay := inst.Outbox.Table.Replay()
-		fix := fmt.Sprintf("ALTER TABLE %s ADD COLUMN %s %s",
-			catalog.SQLName(replay), pg.ReadableIdentifier(column.Name), column.Type)
-
-		fs.warn(fault.CodeTableReplayColumn, fix,
-			"table %s is missing the mapped column %s: events cannot be republished", replay, column.Name)
 	}
 }
 

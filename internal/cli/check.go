@@ -4,30 +4,42 @@ import (
 	"context"
 	"strings"
 
+	urfave "github.com/urfave/cli/v2"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 )
 
 const checkDescription = `Prints each finding as ok, warn or fail, followed by the command or statement that fixes it.
-Changes nothing, and exits with 3 if a check fails. Run it as the forwarder's role.`
+Opens the connections of start, and rehearses the statements of start and recover in a transaction
+that it rolls back. Changes nothing, and exits with 3 if a check fails. Run it as the forwarder's role.`
+
+type checkCommand struct {
+	acceptNewCluster bool
+}
 
 func newCheckCommand() command {
+	c := &checkCommand{}
+
 	return command{
 		name:        "check",
 		summary:     "find problems that would stop, delay or lose events",
 		description: checkDescription,
+		flags: []urfave.Flag{
+			boolFlag(&c.acceptNewCluster, "accept-new-cluster", "check as for a start with this flag"),
+		},
 		acceptsJSON: true,
-		run:         runCheck,
+		run:         c.run,
 	}
 }
 
-func runCheck(ctx context.Context, inv *invocation) error {
-	conns, err := inv.target.connectPostgres(ctx)
-	if err != nil {
-		return err
-	}
-	defer conns.close()
-
-	findings, err := check.All(ctx, conns.postgres, inv.target.nats, inv.target.outbox)
+func (c *checkCommand) run(ctx context.Context, inv *invocation) error {
+	findings, err := forwarder.Check(ctx, forwarder.Config{
+		Outbox:           inv.target.outbox,
+		Postgres:         inv.target.postgres,
+		NATS:             inv.target.nats,
+		AcceptNewCluster: c.acceptNewCluster,
+	})
 	if err != nil {
 		return err
 	}

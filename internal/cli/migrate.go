@@ -36,6 +36,7 @@ func newMigrateCommand() command {
 			{
 				name:        "up",
 				summary:     "apply the pending migrations",
+				description: "Also aligns the replay table with the mapped columns of the outbox table, and their types.",
 				flags:       flags,
 				acceptsJSON: true,
 				run:         c.up,
@@ -75,7 +76,13 @@ func (c *migrateCommand) up(ctx context.Context, inv *invocation) error {
 	defer conns.close()
 
 	set := c.migrationSet(inv.target.outbox)
-	if err := setup.Migrate(ctx, conns.postgres, set); err != nil {
+
+	if c.inbox {
+		err = setup.Migrate(ctx, conns.postgres, set)
+	} else {
+		err = setup.MigrateOutbox(ctx, conns.postgres, inv.target.outbox)
+	}
+	if err != nil {
 		return err
 	}
 

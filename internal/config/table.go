@@ -37,6 +37,24 @@ func ParseTableName(text string) (decode.TableName, error) {
 	return table, nil
 }
 
+// ParseOutboxName is like [ParseTableName], but also rejects a name that leaves no room for the
+// suffix of its replay table.
+func ParseOutboxName(text string) (decode.TableName, error) {
+	table, err := ParseTableName(text)
+	if err != nil {
+		return decode.TableName{}, err
+	}
+
+	if replay := table.Replay().Name; len(replay) > maxIdentifierBytes {
+		maxBytes := maxIdentifierBytes - (len(replay) - len(table.Name))
+
+		return decode.TableName{}, fmt.Errorf(
+			"table name %q has more than %d bytes: PostgreSQL would truncate %s", table.Name, maxBytes, replay)
+	}
+
+	return table, nil
+}
+
 // parseIdentifier returns the name that an SQL identifier denotes.
 func parseIdentifier(identifier string) string {
 	if isQuoted(identifier) {

@@ -13,6 +13,7 @@ const (
 	CodeServerSenders            Code = "server-senders"
 	CodeServerSlots              Code = "server-slots"
 	CodeServerSynchronousStandby Code = "server-synchronous-standby"
+	CodeServerTemporary          Code = "server-temporary"
 	CodeServerWALLevel           Code = "server-wal-level"
 	CodeServerWALLimit           Code = "server-wal-limit"
 )
@@ -66,12 +67,25 @@ const (
 	CodeSlotAfterRows  Code = "slot-after-rows"
 	CodeSlotFailover   Code = "slot-failover"
 	CodeSlotForeign    Code = "slot-foreign"
+	CodeSlotHeadroom   Code = "slot-headroom"
 	CodeSlotLost       Code = "slot-lost"
 	CodeSlotMissing    Code = "slot-missing"
 	CodeSlotTooOld     Code = "slot-too-old"
 	CodeSlotTwoPhase   Code = "slot-two-phase"
 	CodeSlotUnreadable Code = "slot-unreadable"
 	CodeSlotUnreserved Code = "slot-unreserved"
+)
+
+// Codes that concern a failover to a standby server.
+const (
+	CodeFailoverOK        Code = "failover-ok"
+	CodeFailoverAhead     Code = "failover-ahead"
+	CodeFailoverBlocked   Code = "failover-blocked"
+	CodeFailoverLosesSlot Code = "failover-loses-slot"
+	CodeFailoverNoStandby Code = "failover-no-standby"
+	CodeFailoverPatroni   Code = "failover-patroni"
+	CodeFailoverStaleSlot Code = "failover-stale-slot"
+	CodeFailoverUnknown   Code = "failover-unknown"
 )
 
 // Codes that concern the receipt tables.
@@ -155,6 +169,7 @@ const (
 	CodeHTTPListen        Code = "http-listen"
 	CodeNoPostgres        Code = "no-postgres"
 	CodeRecoverIncomplete Code = "recover-incomplete"
+	CodeRehearsalOK       Code = "rehearsal-ok"
 	CodeReplayColumn      Code = "replay-column"
 	CodeSlotsUsed         Code = "slots-used"
 	CodeVerify            Code = "verify"

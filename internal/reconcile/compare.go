@@ -247,7 +247,7 @@ const (
 		INSERT INTO {replay} ({mapped_columns}, reason)
 		SELECT {mapped_columns}, $1::text
 		FROM {outbox} o
-		WHERE {event_id} IN (SELECT event_id FROM pg_temp.outbox_candidate)
+		WHERE {row_filter} AND {event_id} IN (SELECT event_id FROM pg_temp.outbox_candidate)
 		ORDER BY {order}`
 
 	markPendingSQL = `INSERT INTO pg_temp.outbox_pending SELECT event_id FROM pg_temp.outbox_candidate`

@@ -36,8 +36,8 @@ var allowed = map[string][]string{
 		"decode", "migrations", "replication", "internal/config", "internal/fault", "internal/pg",
 	},
 	"internal/check": {
-		"decode", "migrations", "sink", "internal/catalog", "internal/config", "internal/fault",
-		"internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/receipt",
+		"decode", "migrations", "replication", "sink", "internal/catalog", "internal/config",
+		"internal/fault", "internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/receipt",
 	},
 	"internal/setup": {
 		"migrations", "internal/catalog", "internal/check", "internal/config", "internal/fault",

@@ -44,6 +44,7 @@ func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 
 	f.Kill()
 	o.start().expectFailed("older copy", "")
+	expectError(t, o.run("check"), exitOperator, "older copy", "")
 	if n := len(o.published()); n != 505 {
 		t.Errorf("the stream holds %d events, want the original 505", n)
 	}

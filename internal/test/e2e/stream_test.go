@@ -330,6 +330,8 @@ func TestNewClusterMustBeAcceptedExplicitly(t *testing.T) {
 
 			o.insert("a", 3)
 			o.start().expectFailed("42", "--accept-new-cluster")
+			expectError(t, o.run("check"), exitOperator, "42", "--accept-new-cluster")
+			o.run("check", "--accept-new-cluster").WaitExit(exitOK, testenv.Timeout)
 
 			f := o.startStreaming("--accept-new-cluster")
 			o.waitConfirmed()

@@ -1,0 +1,104 @@
+package forwarder
+
+import (
+	"context"
+	"errors"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+)
+
+// Check runs [check.All], and rehearses what a forwarder with this configuration and a recovery
+// would do. It uses only the fields Outbox, Postgres, NATS and AcceptNewCluster. It does not acquire
+// the slot, so it is safe while a leader is running.
+func Check(ctx context.Context, cfg Config) (check.Findings, error) {
+	return check.All(ctx, check.Config{
+		Outbox:   cfg.Outbox,
+		Postgres: cfg.Postgres,
+		NATS:     cfg.NATS,
+		Rehearsals: []check.Rehearsal{
+			{Command: "start", Run: rehearseBookkeeping},
+			{Command: "recover", Run: reconcile.Rehearse},
+		},
+		ValidateOrigin: func(ctx context.Context, found check.Origin) error {
+			cfg.Outbox = found.Outbox
+			return validateOrigin(ctx, &cfg, found)
+		},
+	})
+}
+
+// validateOrigin examines the newest receipt and the messages after it, as a new session does.
+func validateOrigin(ctx context.Context, cfg *Config, found check.Origin) error {
+	origin, err := newOrigin(cfg, found.Server)
+	if err != nil {
+		return err
+	}
+
+	newest := found.Comparison.Valid
+	if newest.Mark.Sequence > 0 {
+		if err := origin.validateCluster(newest.Mark.SystemID); err != nil {
+			return err
+		}
+	}
+
+	status := found.Comparison.Stream
+	firstSequence := receipt.ScanStart(ctx, found.Stream, status, newest.Mark.Sequence, newest.IdleAt)
+
+	return found.Stream.Scan(ctx, firstSequence, status.LastSequence, func(m *jsadmin.MessageInfo) error {
+		systemID, sourceName, _ := strings.Cut(m.Source, "/")
+		if sourceName != origin.sourceName {
+			return nil
+		}
+
+		_, err := origin.validateMessage(m, systemID, origin.WALEndLSN)
+
+		return err
+	})
+}
+
+// rehearseBookkeeping writes to each table that a leader writes to.
+func rehearseBookkeeping(ctx context.Context, tx pgx.Tx, outbox config.Outbox) error {
+	outbox = check.StandIn(outbox)
+
+	if err := rehearseReceipts(ctx, receipt.NewLedger(tx, outbox)); err != nil {
+		return err
+	}
+
+	if _, _, err := deadletter.PositionsFrom(ctx, tx.Conn(), outbox, outbox.Source, 0); err != nil {
+		return err
+	}
+
+	// The statement is executed, but stores nothing without the slot. No dead letter ID is used up.
+	batch := deadletter.Batch{Source: outbox.Source, Entries: []deadletter.Entry{{Event: &decode.Event{}}}}
+
+	_, err := deadletter.Store(ctx, tx.Conn(), outbox, batch)
+	if errors.Is(err, deadletter.ErrNotLeader) {
+		return nil
+	}
+
+	return err
+}
+
+func rehearseReceipts(ctx context.Context, ledger receipt.Ledger) error {
+	first := receipt.Receipt{Number: 1, Events: []receipt.Event{{ID: ledger.Source}}}
+
+	if err := ledger.Append(ctx, first); err != nil {
+		return err
+	}
+	if err := ledger.Rewind(ctx, receipt.Comparison{Newest: first}, receipt.Void); err != nil {
+		return err
+	}
+	if err := ledger.ReportLeader(ctx, receipt.LeaderReport{}, 0); err != nil {
+		return err
+	}
+
+	return ledger.SaveAudit(ctx, receipt.SourceState{})
+}

@@ -1,0 +1,101 @@
+package e2e
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// waitFinding waits until check, which must succeed, reports a finding.
+func (o *outbox) waitFinding(code string) (finding check.Finding) {
+	o.tb.Helper()
+
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
+		findings := o.findings("check")
+
+		var found bool
+		if finding, found = findings[code]; !found {
+			return fmt.Errorf("no %s in %v", code, findings)
+		}
+
+		return nil
+	})
+
+	return finding
+}
+
+func TestCheckFollowsTheSlotThroughASwitchover(t *testing.T) {
+	t.Parallel()
+
+	p := newPair(t, testenv.SharedNATS(t))
+	allHosts := p.forwarderDatabaseURL
+
+	// A role without pg_monitor must see the standby server, even if the URL does not list it.
+	p.exec("CREATE ROLE forwarder LOGIN REPLICATION", "GRANT ALL ON ALL TABLES IN SCHEMA public TO forwarder")
+	primaryOnly := testenv.WithAddress(t, allHosts, testenv.AddressOf(t, p.primary.URL("postgres")))
+	p.forwarderDatabaseURL = testenv.WithUser(t, primaryOnly, "forwarder", "")
+	p.waitFinding("failover-unknown")
+
+	patroni := testenv.Connect(t, p.primary.URL("postgres")+"&application_name=Patroni")
+	p.waitFinding("failover-patroni")
+	if err := patroni.Close(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	p.forwarderDatabaseURL = allHosts
+	p.startStreaming("--recover")
+	p.waitStandby()
+
+	if p.primary.Major() >= 17 {
+		p.waitFinding("failover-ok")
+		p.waitFinding("failover-ahead")
+	} else {
+		p.waitFinding("failover-loses-slot")
+	}
+
+	// The former primary becomes a standby server, and keeps its slot.
+	stopServer(t, p.primary, devstack.StopFast)
+	p.promote()
+	p.exec("SELECT pg_create_physical_replication_slot('former', true)")
+
+	settings := "primary_slot_name = former\nprimary_conninfo = '" + p.primary.URL("postgres") + "'\n"
+	if p.primary.Major() >= 17 {
+		settings += "sync_replication_slots = on\n"
+	}
+	startInRecovery(t, p.standby, settings)
+	p.waitDelivered()
+
+	stale := p.waitFinding("failover-stale-slot")
+	testenv.Exec(t, p.standby.URL(testenv.DatabaseName(t, allHosts)), stale.Fix)
+
+	if finding, found := p.findings("check")["failover-stale-slot"]; found {
+		t.Errorf("after its fix: %v", finding)
+	}
+}
+
+func TestMigrateUpAlignsAWidenedColumn(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t), withTable(`
+		CREATE TABLE outbox (
+			id             bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+			event_id       uuid DEFAULT gen_random_uuid(),
+			aggregate_type text,
+			event_type     varchar(12),
+			payload        jsonb)`))
+
+	for _, change := range []string{"ALTER event_type TYPE text", "ADD headers jsonb"} {
+		o.exec("ALTER TABLE outbox " + change)
+		expectError(t, o.run("check"), exitOperator, "migrate up", "ALTER TABLE public.outbox_replay")
+
+		o.run("migrate", "up").WaitExit(exitOK, testenv.Timeout)
+		o.run("check").WaitExit(exitOK, testenv.Timeout)
+	}
+
+	o.dropSlot()
+	o.exec("INSERT INTO outbox (aggregate_type, event_type, payload) VALUES ('order', 'OrderPaymentAuthorized', '{}')")
+	o.expectRecover(recovered{Queued: 1})
+}
