@@ -218,7 +218,7 @@ func compareExclusively(
 		if err != nil {
 			return err
 		}
-		if err := c.beginExclusive(ctx); err != nil {
+		if err := c.beginExclusive(ctx, stallTimeout); err != nil {
 			return err
 		}
 
