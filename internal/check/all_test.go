@@ -138,6 +138,13 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			fix:   "migrate up",
 		},
 		{
+			name:  "installed without setup",
+			sql:   []string{"DELETE FROM outbox_receipt"},
+			level: check.LevelWarn,
+			code:  fault.CodeBackfillMissing,
+			fix:   "outbox-cdc setup",
+		},
+		{
 			name:  "unpublished replay table",
 			sql:   []string{"ALTER PUBLICATION {name} DROP TABLE outbox_replay"},
 			level: check.LevelFail,

@@ -15,7 +15,19 @@ import (
 
 // checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
 func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, comparison receipt.Comparison) error {
-	state, err := receipt.NewLedger(conn, outbox).SourceState(ctx)
+	ledger := receipt.NewLedger(conn, outbox)
+
+	// The first audit records a backfill too, unless it finds a gap.
+	hasBackfill, err := ledger.HasBackfill(ctx)
+	if err != nil {
+		return err
+	}
+	if !hasBackfill {
+		fs.warn(fault.CodeBackfillMissing, hintSetup,
+			"source %q has not been through setup: recover publishes nothing until a backfill is chosen", outbox.Source)
+	}
+
+	state, err := ledger.SourceState(ctx)
 	if err != nil {
 		return err
 	}

@@ -38,7 +38,7 @@ func expectBothRehearsalsPass(t *testing.T, findings check.Findings) {
 
 func TestRehearsalFindsWhatTheCatalogHides(t *testing.T) {
 	for sql, want := range map[string][]string{
-		"ALTER TABLE outbox_receipt ADD CHECK (state = 'stored')":                               {"start"},
+		"ALTER TABLE outbox_receipt ADD CHECK (state <> 'void')":                                {"start"},
 		"ALTER TABLE outbox_source DROP CONSTRAINT outbox_source_pkey":                          {"start", "recover"},
 		"ALTER TABLE outbox_dead_letter DROP CONSTRAINT outbox_dead_letter_source_position_key": {"start"},
 		"ALTER TABLE outbox_replay ADD tenant text NOT NULL":                                    {"recover"},
@@ -74,7 +74,7 @@ func TestRehearsalNeitherWaitsNorLeavesATrace(t *testing.T) {
 		SELECT outbox_append('order', '2', 'OrderPlaced');
 		LOCK outbox IN SHARE UPDATE EXCLUSIVE MODE;
 		INSERT INTO outbox_receipt (source, number) VALUES ('{name}', 2);
-		INSERT INTO outbox_source (source) VALUES ('{name}');
+		UPDATE outbox_source SET leader = NULL;
 		SELECT pg_advisory_lock(hashtext('outbox-cdc recover'), hashtext('{name}'))`))
 	if err != nil {
 		t.Fatal(err)

@@ -43,6 +43,9 @@ func Rehearse(ctx context.Context, tx pgx.Tx, outbox config.Outbox) error {
 	if err := c.beginExclusive(ctx, stallTimeout); err != nil {
 		return err
 	}
+	if err := c.ledger.RecordBackfill(ctx); err != nil {
+		return err
+	}
 	if _, err := c.writeBarrier(ctx); err != nil {
 		return err
 	}
