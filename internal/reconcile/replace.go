@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 const (
@@ -53,7 +54,11 @@ func (c *comparison) replaceSlot(ctx context.Context, stream Stream, slotTimeout
 		var startLSN string
 		err := pgx.BeginFunc(ctx, c.conn, func(tx pgx.Tx) (err error) {
 			startLSN, queued, err = c.queueForNewSlot(ctx, tx, stream)
-			return err
+			if err != nil {
+				return err
+			}
+
+			return c.checkSlotAbsent(ctx, tx)
 		})
 		if err != nil {
 			return err
@@ -66,7 +71,38 @@ func (c *comparison) replaceSlot(ctx context.Context, stream Stream, slotTimeout
 		return exec(ctx, conn, "create slot "+c.outbox.Slot, persistSlotSQL, temporary, c.outbox.Slot)
 	})
 
+	if pg.SQLState(err) == pgerrcode.DuplicateObject {
+		return 0, c.slotRecreatedError()
+	}
+
 	return queued, err
+}
+
+const slotExistsSQL = `SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1::text)`
+
+// checkSlotAbsent fails if the slot has been recreated, as Patroni does with a permanent slot. That
+// slot would deliver the newest rows twice if the queue were committed.
+func (c *comparison) checkSlotAbsent(ctx context.Context, tx pgx.Tx) error {
+	var exists bool
+	if err := tx.QueryRow(ctx, slotExistsSQL, c.outbox.Slot).Scan(&exists); err != nil {
+		return fmt.Errorf("read slot %s: %w", c.outbox.Slot, err)
+	}
+
+	if exists {
+		return c.slotRecreatedError()
+	}
+
+	return nil
+}
+
+// slotRecreatedError is transient: the next attempt keeps that slot and queues the rows it skipped.
+func (c *comparison) slotRecreatedError() error {
+	return &fault.Error{
+		Class: fault.Transient,
+		Code:  fault.CodeRecoverIncomplete,
+		What:  fmt.Sprintf("another program created slot %s while it was being replaced: run recover again", c.outbox.Slot),
+		Hint:  fault.HintRecover,
+	}
 }
 
 const dropSlotSQL = `

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -200,4 +201,34 @@ func TestMisconfiguredForwarderNeverConsumesTheSlot(t *testing.T) {
 
 	o.startStreaming()
 	o.expectAll()
+}
+
+// Patroni recreates a permanent slot as soon as it is missing, even while recover is replacing it.
+func TestRecoverYieldsToAConcurrentlyCreatedSlot(t *testing.T) {
+	t.Parallel()
+
+	const createSlotSQL = "SELECT pg_create_logical_replication_slot($1, 'pgoutput')::text"
+
+	o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
+	o.dropSlot()
+	o.insert("skipped", gapSize)
+
+	// The open transaction delays the creation of recover's temporary slot, and recover is frozen
+	// there while the other slot appears.
+	open := o.begin("SELECT pg_current_xact_id()")
+	p := o.run("recover")
+	o.expectValue("1", "SELECT count(*)::text FROM pg_replication_slots WHERE temporary")
+	p.Signal(syscall.SIGSTOP)
+
+	if err := open.Rollback(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	o.query(createSlotSQL, o.slot)
+	o.insert("in the new slot", 2)
+	p.Signal(syscall.SIGCONT)
+	p.WaitExit(exitFailed, testenv.Timeout)
+
+	o.expectRecover(recovered{Queued: gapSize})
+	o.expectGapClosed(o.startStreaming())
 }
