@@ -1,15 +1,15 @@
-# An example Deployment of the forwarder. To install it:
+# An example Deployment of a leader and a standby forwarder on different nodes. To install it:
 #
-#   kubectl create secret generic outbox-cdc \
-#     --from-literal=database-url='postgres://outbox_cdc:...@db/app' \
-#     --from-literal=nats-url='nats://nats:4222'
+#   echo '*:*:app:outbox_cdc:PASSWORD' >pgpass
+#   kubectl create secret generic outbox-cdc --from-file=pgpass --from-file=nats.creds
 #   kubectl apply -f outbox-cdc.yaml
 #
 # Run `outbox-cdc setup` once beforehand, with a role that may create tables and slots; the
 # forwarder itself needs fewer privileges (`outbox-cdc setup --dry-run` prints its grants).
 #
-# With `replicas: 2` the second pod is a standby forwarder. In a rolling update the
-# new pod stands by until the old one has drained.
+# The label `outbox` identifies this outbox in selectors and in the alerting rules. Prometheus must
+# copy it to the target, with a labelmap of the pod's labels or a PodMonitor's podTargetLabels.
+# For another outbox, change that label and the names of the objects.
 #
 # Exit codes 2 and 3 require operator action. Kubernetes restarts the pod regardless
 # (CrashLoopBackOff), which is harmless.
@@ -19,25 +19,37 @@ metadata:
   name: outbox-cdc
   labels:
     app.kubernetes.io/name: outbox-cdc
+    outbox: orders
 spec:
-  replicas: 1
+  replicas: 2
   selector:
     matchLabels:
       app.kubernetes.io/name: outbox-cdc
+      outbox: orders
   strategy:
     type: RollingUpdate
     rollingUpdate:
-      maxSurge: 1
-      maxUnavailable: 0
+      # One forwarder delivers while the other is replaced. A surge pod would need a third node.
+      maxSurge: 0
+      maxUnavailable: 1
   template:
     metadata:
       labels:
         app.kubernetes.io/name: outbox-cdc
+        outbox: orders
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9477"
         prometheus.io/path: /metrics
     spec:
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: outbox-cdc
+                  outbox: orders
       automountServiceAccountToken: false
       # This must exceed --shutdown-timeout (default 10s).
       terminationGracePeriodSeconds: 20
@@ -45,19 +57,24 @@ spec:
         runAsNonRoot: true
         runAsUser: 65532
         runAsGroup: 65532
+        fsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
       containers:
         - name: outbox-cdc
           image: outbox-cdc:local # Use your registry and a pinned version.
-          args: ["start"]
+          # --recover replaces a slot that was lost in a failover, and closes gaps.
+          args: ["start", "--recover"]
           env:
+            # Connect to PostgreSQL directly, not through a connection pooler.
             - name: OUTBOX_CDC_DATABASE_URL
-              valueFrom:
-                secretKeyRef: {name: outbox-cdc, key: database-url}
+              value: postgres://outbox_cdc@db1,db2/app
+            - name: PGPASSFILE
+              value: /etc/outbox-cdc/pgpass
             - name: OUTBOX_CDC_NATS_URL
-              valueFrom:
-                secretKeyRef: {name: outbox-cdc, key: nats-url}
+              value: nats://nats:4222
+            - name: OUTBOX_CDC_NATS_CREDS
+              value: /etc/outbox-cdc/nats.creds
             # The default is the loopback address, which probes cannot reach.
             - name: OUTBOX_CDC_HTTP
               value: 0.0.0.0:9477
@@ -65,6 +82,12 @@ spec:
               value: 400MiB
             - name: OUTBOX_CDC_LOG_FORMAT
               value: json
+          # The files are read at each connection, so rotating the Secret needs no restart. Do not
+          # use subPath, because Kubernetes does not update such mounts.
+          volumeMounts:
+            - name: credentials
+              mountPath: /etc/outbox-cdc
+              readOnly: true
           ports:
             - name: http
               containerPort: 9477
@@ -92,3 +115,24 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: ["ALL"]
+      volumes:
+        - name: credentials
+          secret:
+            secretName: outbox-cdc
+            defaultMode: 0440
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: outbox-cdc
+  labels:
+    app.kubernetes.io/name: outbox-cdc
+    outbox: orders
+spec:
+  maxUnavailable: 1
+  # Neither pod is ready while PostgreSQL or NATS is unreachable, which must not block a node drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: outbox-cdc
+      outbox: orders

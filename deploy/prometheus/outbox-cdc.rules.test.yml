@@ -1,0 +1,45 @@
+# Run with: promtool test rules outbox-cdc.rules.test.yml
+#
+# Several outboxes share one job, as they do when pods are scraped by annotation.
+rule_files:
+  - outbox-cdc.rules.yml
+
+tests:
+  - name: a healthy outbox hides no other
+    interval: 1m
+    input_series:
+      # orders has a leader and a standby.
+      - {series: 'outbox_cdc_build_info{job="pods", outbox="orders", instance="a"}', values: 1x30}
+      - {series: 'outbox_cdc_state{job="pods", outbox="orders", instance="a", state="streaming"}', values: 1x30}
+      - {series: 'outbox_cdc_state{job="pods", outbox="orders", instance="a", state="standby"}', values: 0x30}
+      - {series: 'outbox_cdc_state{job="pods", outbox="orders", instance="b", state="streaming"}', values: 0x30}
+      - {series: 'outbox_cdc_state{job="pods", outbox="orders", instance="b", state="standby"}', values: 1x30}
+      # billing is running, but not delivering.
+      - {series: 'outbox_cdc_build_info{job="pods", outbox="billing", instance="c"}', values: 1x30}
+      - {series: 'outbox_cdc_state{job="pods", outbox="billing", instance="c", state="streaming"}', values: 0x30}
+      - {series: 'outbox_cdc_state{job="pods", outbox="billing", instance="c", state="standby"}', values: 0x30}
+      # The pods of shipping were deleted.
+      - {series: 'outbox_cdc_build_info{job="pods", outbox="shipping", instance="d"}', values: 1x5 stale}
+      # The pods of returns have never started.
+      - {series: 'up{job="pods", outbox="returns", instance="e"}', values: 0x30}
+    promql_expr_test:
+      - expr: group by (alertname, outbox) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="OutboxCDCNotStreaming", outbox="billing"}', value: 1}
+          - {labels: '{alertname="OutboxCDCNoStandby", outbox="billing"}', value: 1}
+          - {labels: '{alertname="OutboxCDCDown", outbox="shipping"}', value: 1}
+          - {labels: '{alertname="OutboxCDCDown", outbox="returns"}', value: 1}
+
+  - name: a job is enough to identify an outbox
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 0x30}
+    alert_rule_test:
+      - alertname: OutboxCDCNotStreaming
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: orders, severity: critical}
+            exp_annotations:
+              summary: No forwarder of orders is streaming
+              description: "Run: outbox-cdc status"
