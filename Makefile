@@ -68,6 +68,11 @@ test-matrix: ## test against each version in POSTGRES (needs micromamba) and NAT
 	@$(if $(POSTGRES),.ci/matrix $(POSTGRES))
 	@.ci/matrix-nats $(NATS)
 
+.PHONY: test-ha
+test-ha: ## test failovers with Patroni, etcd and PgBouncer, and upgrades with pg_upgrade
+	@.ci/need patroni
+	@TEST_FLAGS='-tags ha -run TestPatroni|PgUpgrade $(TEST_FLAGS)' TEST_PACKAGES=./internal/test/e2e .ci/test
+
 .PHONY: test-power
 test-power: ## simulate POWER_FAILURES=50 each for one NATS server and for a cluster, under load
 	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=./internal/test/e2e .ci/test

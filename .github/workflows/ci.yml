@@ -48,3 +48,20 @@ jobs:
         if: startsWith(matrix.target, 'test')
 
       - run: make ${{ matrix.target }}
+
+  ha:
+    name: make test-ha
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    # As root on Debian, the target installs its servers. The init process reaps killed postmasters.
+    container:
+      image: golang:1.26-bookworm
+      options: --init --shm-size 1g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - run: make test-ha
+        env:
+          GOFLAGS: -buildvcs=false # The checkout belongs to another user.

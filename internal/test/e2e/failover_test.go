@@ -208,6 +208,18 @@ func sumOfAttribute(logs, name string) (sum int) {
 	return sum
 }
 
+// withRows returns the messages whose rows exist, which excludes transactions lost in a failover.
+func (o *outbox) withRows(messages []testenv.Message) []testenv.Message {
+	o.tb.Helper()
+
+	rows := slices.Sorted(slices.Values(o.rows()))
+
+	return slices.DeleteFunc(slices.Clone(messages), func(m testenv.Message) bool {
+		_, hasRow := slices.BinarySearch(rows, m.Header.Get("Outbox-Event-Id"))
+		return !hasRow
+	})
+}
+
 // The servers swap roles under load while the forwarders keep running. Rounds alternate between a
 // clean switchover and a crash with replication lag. On PostgreSQL 17 and later the slot fails
 // over; on older versions the forwarders recreate it.
@@ -250,15 +262,11 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 	p.waitDelivered()
 
 	messages := p.published()
-	rows := slices.Sorted(slices.Values(p.rows()))
 	p.expectIncreasingPositions(messages)
 
 	// Without synchronized_standby_slots, the stream may hold events whose rows were never replicated.
 	if !synced {
-		messages = slices.DeleteFunc(messages, func(m testenv.Message) bool {
-			_, hasRow := slices.BinarySearch(rows, m.Header.Get("Outbox-Event-Id"))
-			return !hasRow
-		})
+		messages = p.withRows(messages)
 	}
 
 	p.expectEachRowInOrder(messages)

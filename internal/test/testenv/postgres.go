@@ -1,6 +1,7 @@
 package testenv
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -65,7 +66,7 @@ func NewPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 func startPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 	tb.Helper()
 
-	opts.BinDir = os.Getenv(BinDirEnv)
+	opts.BinDir = cmp.Or(opts.BinDir, os.Getenv(BinDirEnv))
 	opts.TrustAuth = true
 	server, err := devstack.StartPostgres(Context(tb, 2*Timeout), opts)
 	if err != nil {

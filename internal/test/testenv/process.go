@@ -20,6 +20,9 @@ type Command struct {
 	Path string
 	Args []string
 	Env  []string // Added to CleanEnv.
+
+	// RunAs is the user that runs the program. Defaults to the current user.
+	RunAs *syscall.Credential
 }
 
 // Program is a process whose output is collected. Any goroutine may read the output.
@@ -74,6 +77,7 @@ func startProgram(tb testing.TB, command Command) (p *Program) {
 
 	cmd := exec.Command(command.Path, command.Args...)
 	cmd.Env = append(CleanEnv(), command.Env...)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: command.RunAs}
 	cmd.Stdout = &devstack.LineWriter{Each: func(text string) { p.add(line{text: text, source: stdout}) }}
 	cmd.Stderr = &devstack.LineWriter{Each: func(text string) { p.add(line{text: text, source: stderr}) }}
 

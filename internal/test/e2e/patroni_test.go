@@ -1,0 +1,193 @@
+//go:build ha
+
+package e2e
+
+import (
+	"net/http"
+	"testing"
+)
+
+// eventsPerStep is the number of events that the load writes before and after each failover.
+const eventsPerStep = 200
+
+// crashWithLag kills the primary after it has delivered events that the replica has not received.
+func (c *patroniCluster) crashWithLag(l *load) {
+	c.tb.Helper()
+
+	c.primary.link.Cut()
+	l.waitWritten(eventsPerStep)
+	c.waitConfirmed()
+	c.crash()
+}
+
+// waitDelivering waits until the load and the forwarders both use the current primary.
+func (c *patroniCluster) waitDelivering(l *load) {
+	c.tb.Helper()
+
+	l.waitWritten(eventsPerStep)
+	c.primary.waitUntil("SELECT active FROM pg_replication_slots WHERE slot_name = $1", c.slot)
+	c.waitConfirmed()
+}
+
+// expectOnceInOrder checks that the stream holds each row of the primary once and in order. It
+// returns the number of messages whose transactions were lost in a failover.
+func (c *patroniCluster) expectOnceInOrder() (withoutRow int) {
+	c.tb.Helper()
+
+	c.deliverAll()
+	messages := c.published()
+	surviving := c.withRows(messages)
+	withoutRow = len(messages) - len(surviving)
+
+	c.expectIncreasingPositions(messages)
+	c.expectEachRowInOrder(surviving)
+	documentOf[verification](c.outbox, exitOK, "verify")
+
+	c.tb.Logf("%d rows, %d of them recovered; %d events without a row", len(surviving), len(c.republished("recover")), withoutRow)
+
+	return withoutRow
+}
+
+// Each cluster goes through every kind of failover under load, while its forwarders keep running.
+func TestPatroniFailoversBreakNoGuarantee(t *testing.T) {
+	t.Parallel()
+
+	for name, test := range map[string]struct {
+		permanent bool
+		flags     []string
+	}{
+		"permanent slot":             {permanent: true},
+		"permanent slot and recover": {permanent: true, flags: []string{"--recover"}},
+		"ignored slot and recover":   {flags: []string{"--recover"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			c := newPatroniCluster(t)
+			if test.permanent {
+				c.configure("Permanent slot")
+			}
+
+			forwarders := []*forwarder{c.startStreaming(test.flags...), c.startStandby(test.flags...)}
+			l := c.startPooledLoad()
+
+			crashWithLag := func() { c.crashWithLag(l) }
+
+			// With an ignored slot, the second switchover returns to a node that has a stale slot.
+			for _, failover := range []func(){c.switchover, c.switchover, c.crash, crashWithLag} {
+				c.waitDelivering(l)
+				if test.permanent {
+					c.waitSlotCopied()
+				}
+
+				c.waitReplica()
+				failover()
+			}
+
+			c.waitDelivering(l)
+			l.end()
+
+			if c.expectOnceInOrder() == 0 {
+				t.Error("the lagging replica lost no transaction")
+			}
+
+			for _, f := range forwarders {
+				f.waitReady()
+				if test.permanent {
+					expectNoOutput(t, f.Program, repairMessages)
+				}
+			}
+		})
+	}
+}
+
+func TestPatroniDefaultsDropTheSlotButNoEvent(t *testing.T) {
+	t.Parallel()
+
+	c := newPatroniCluster(t)
+	c.deliverAndStop("before", 3)
+
+	// Patroni drops an unknown slot when it finds it inactive after a restart.
+	c.primary.mustRequest(http.MethodPatch, "/config", map[string]any{"ignore_slots": nil})
+	c.primary.mustRequest(http.MethodPost, "/restart", map[string]any{})
+	c.primary.patroni.WaitLine("Dropped unknown replication slot 'outbox'", failoverTimeout)
+
+	c.insert("without a slot", 3)
+	expectError(t, c.start().Program, exitOperator, "slot outbox", "outbox-cdc recover")
+
+	f := c.startStreaming("--recover")
+	c.expectAll()
+
+	l := c.startPooledLoad()
+	c.waitDelivering(l)
+	c.waitReplica()
+	c.switchover()
+	c.waitDelivering(l)
+	l.end()
+
+	if withoutRow := c.expectOnceInOrder(); withoutRow > 0 {
+		t.Errorf("a switchover lost the rows of %d events", withoutRow)
+	}
+	f.waitReady()
+}
+
+func TestPatroniRecreatingTheSlotLeavesAGap(t *testing.T) {
+	t.Parallel()
+
+	c := newPatroniCluster(t)
+	c.configure("Permanent slot")
+	c.deliverAndStop("before", 2)
+	c.waitSlotCopied()
+
+	c.insert("skipped", gapSize)
+	c.dropSlot()
+	c.primary.waitUntil("SELECT confirmed_flush_lsn IS NOT NULL AND NOT active FROM pg_replication_slots WHERE slot_name = $1", c.slot)
+	c.insert("after", 2)
+
+	f := c.startStreaming()
+	f.waitLog("gap found")
+	c.expectGap(f)
+	f.stop()
+
+	f = c.startStreaming("--recover")
+	f.waitLog("recovered")
+	c.expectGapClosed(f)
+
+	// The replica still has its copy of the dropped slot, which contains the skipped events.
+	c.waitReplica()
+	c.switchover()
+	c.insert("after the switchover", 2)
+	f.waitReady()
+	c.expectGapClosed(f)
+}
+
+// recover drops an invalidated slot before it creates the new one, and Patroni can get in between.
+func TestPatroniRacingWithRecoverLosesNothing(t *testing.T) {
+	t.Parallel()
+
+	const slotStatusSQL = "SELECT wal_status = $1 FROM pg_replication_slots WHERE slot_name = $2"
+
+	c := newPatroniCluster(t)
+	c.configure("Permanent slot")
+	c.deliverAndStop("before", 2)
+	c.waitSlotCopied()
+	c.insert("undelivered", 3)
+
+	c.exec("ALTER SYSTEM SET max_slot_wal_keep_size = '64MB'", "SELECT pg_reload_conf()")
+	c.advanceWALSegments(10) // This exceeds Patroni's wal_keep_size of 128 MB.
+	c.waitReplica()
+	c.exec("CHECKPOINT")
+	c.primary.waitUntil(slotStatusSQL, "lost", c.slot)
+
+	// The lock delays recover until Patroni has taken the slot's name.
+	lock := c.begin("LOCK TABLE outbox IN ROW EXCLUSIVE MODE")
+	f := c.start("--recover")
+	c.primary.waitUntil(slotStatusSQL, "reserved", c.slot)
+	if err := lock.Rollback(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	c.insert("after", 2)
+	c.waitStored(len(c.rows()))
+	c.expectGapClosed(f)
+}
