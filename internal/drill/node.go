@@ -71,11 +71,17 @@ func (n *node) readLogLine(line string) {
 		State  forwarder.State `json:"state"`
 		Code   fault.Code      `json:"code"`
 		Reason string          `json:"reason"`
+
+		Failover
+		SlotOutcome forwarder.SlotOutcome `json:"slot_outcome"`
 	}
 	if err := json.Unmarshal([]byte(line), &record); err != nil {
 		return
 	}
 
+	if record.SlotOutcome != "" {
+		n.pair.failovers.add(record.Failover, record.SlotOutcome)
+	}
 	if record.Code == fault.CodeGap {
 		n.pair.gapFound.Store(true)
 	}

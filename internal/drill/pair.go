@@ -18,15 +18,16 @@ type pair struct {
 	// The nodes set these fields from their logs.
 	lastLeader atomic.Pointer[node]
 	gapFound   atomic.Bool
+	failovers  *failoverLog
 }
 
-func startPair(newCommand func() *exec.Cmd) (*pair, error) {
+func startPair(newCommand func() *exec.Cmd, failovers *failoverLog) (*pair, error) {
 	socketDir, err := os.MkdirTemp("", "outbox-cdc-drill-")
 	if err != nil {
 		return nil, err
 	}
 
-	p := &pair{socketDir: socketDir, newCommand: newCommand}
+	p := &pair{socketDir: socketDir, newCommand: newCommand, failovers: failovers}
 
 	for _, name := range []string{"A", "B"} {
 		n := &node{name: name, pair: p}

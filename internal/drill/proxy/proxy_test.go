@@ -3,7 +3,9 @@ package proxy_test
 import (
 	"io"
 	"net"
+	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -20,6 +22,24 @@ func TestTunnelReportsTheServersAddress(t *testing.T) {
 
 	if got := connect(t, p, server).RemoteAddr().String(); got != server {
 		t.Errorf("remote address is %s, want %s", got, server)
+	}
+}
+
+func TestTunnelErrorsNameTheServer(t *testing.T) {
+	p, server := startProxy(t)
+	conn := connect(t, p, server)
+
+	if err := conn.SetDeadline(time.Now()); err != nil {
+		t.Fatal(err)
+	}
+
+	_, readErr := conn.Read(make([]byte, 1))
+	_, writeErr := conn.Write([]byte("x"))
+
+	for _, err := range []error{readErr, writeErr} {
+		if !os.IsTimeout(err) || !strings.Contains(err.Error(), server) {
+			t.Errorf("got %v, want a timeout that names %s", err, server)
+		}
 	}
 }
 

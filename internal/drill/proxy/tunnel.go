@@ -3,6 +3,7 @@ package proxy
 import (
 	"bufio"
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"strings"
@@ -17,12 +18,14 @@ func Dialer(socket string) func(ctx context.Context, network, address string) (n
 			return nil, err
 		}
 
-		if _, err := fmt.Fprintf(conn, "%s %s\n", network, address); err != nil {
+		t := tunnel{Conn: conn, server: destination{network: network, address: address}}
+
+		if _, err := fmt.Fprintf(t, "%s %s\n", network, address); err != nil {
 			_ = conn.Close()
 			return nil, err
 		}
 
-		return tunnel{Conn: conn, server: destination{network: network, address: address}}, nil
+		return t, nil
 	}
 }
 
@@ -46,6 +49,26 @@ type tunnel struct {
 }
 
 func (t tunnel) RemoteAddr() net.Addr { return t.server }
+
+func (t tunnel) Read(b []byte) (int, error) {
+	n, err := t.Conn.Read(b)
+	return n, t.nameServer(err)
+}
+
+func (t tunnel) Write(b []byte) (int, error) {
+	n, err := t.Conn.Write(b)
+	return n, t.nameServer(err)
+}
+
+// nameServer replaces the proxy's socket in a network error, where it would mean nothing to a user.
+func (t tunnel) nameServer(err error) error {
+	opErr, ok := errors.AsType[*net.OpError](err)
+	if !ok {
+		return err
+	}
+
+	return &net.OpError{Op: opErr.Op, Net: t.server.network, Addr: t.server, Err: opErr.Err}
+}
 
 // destination implements net.Addr.
 type destination struct {

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -9,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
@@ -283,4 +285,75 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 	}
 
 	t.Logf("%d promotions on PostgreSQL %d, verify: %+v", rounds, p.primary.Major(), report)
+}
+
+func TestObservingDrillRemovesOrNamesItsSlots(t *testing.T) {
+	t.Parallel()
+
+	const drillSlotsSQL = "SELECT count(*)::text FROM pg_replication_slots WHERE slot_name LIKE 'outbox_cdc_drill%'"
+
+	p := newPair(t, testenv.SharedNATS(t))
+
+	// The former primary is back before the drill ends.
+	report := p.drillSwitchover(func() { startInRecovery(t, p.standby, "") })
+	if slots := testenv.Query(t, p.standby.URL("postgres"), drillSlotsSQL)[0]; slots != "0" || len(report.Leftovers) > 0 {
+		t.Errorf("%s slots remain on the former primary: %+v", slots, report)
+	}
+
+	stopServer(t, p.standby, devstack.StopFast)
+	p.follow()
+
+	// The former primary stays down.
+	report = p.drillSwitchover(func() {})
+	formerURL := p.standby.URL("postgres")
+	if len(report.Leftovers) != 1 || report.Leftovers[0].Server != testenv.AddressOf(t, formerURL) {
+		t.Fatalf("the former primary is not named: %+v", report)
+	}
+
+	startInRecovery(t, p.standby, "")
+	testenv.Exec(t, formerURL, report.Leftovers[0].Statement)
+	if slots := testenv.Query(t, formerURL, drillSlotsSQL)[0]; slots != "0" {
+		t.Errorf("%s slots remain after %s", slots, report.Leftovers[0].Statement)
+	}
+}
+
+type drillReport struct {
+	Failovers []struct {
+		SlotSurvived bool `json:"slot_survived"`
+	}
+	Caveat    string
+	Leftovers []struct{ Server, Statement string }
+}
+
+// drillSwitchover swaps the servers' roles under an observing drill.
+func (p *pair) drillSwitchover(afterPromotion func()) (report drillReport) {
+	p.tb.Helper()
+
+	drill := p.run("drill", "--observe", "--duration", "1h", "--json")
+	drill.WaitLine("stands by", 2*testenv.Timeout)
+
+	// A fast shutdown sends all WAL to a connected standby server.
+	p.expectValue("1", "SELECT count(*)::text FROM pg_replication_slots WHERE slot_name = 'standby' AND active")
+	stopServer(p.tb, p.primary, devstack.StopFast)
+	drill.WaitLine("no events since", testenv.Timeout)
+
+	p.promote()
+	afterPromotion()
+	drill.WaitLine("[AB] delivers", 2*testenv.Timeout)
+
+	drill.Signal(syscall.SIGINT)
+	drill.WaitLine("Failover from", 2*testenv.Timeout)
+	drill.WaitExit(exitOK, testenv.Timeout)
+
+	if err := json.Unmarshal([]byte(drill.Stdout()), &report); err != nil {
+		p.tb.Fatal(err)
+	}
+	if len(report.Failovers) != 1 || report.Caveat == "" {
+		p.tb.Fatalf("want one failover and a caveat: %+v", report)
+	}
+	if canSurvive := p.primary.Major() >= 17; report.Failovers[0].SlotSurvived && !canSurvive {
+		p.tb.Error("the slot is reported to have survived")
+	}
+
+	return report
 }

@@ -1,0 +1,67 @@
+package drill
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+)
+
+// slotCaveat is part of every report with a failover. Failover managers treat slots by name.
+const slotCaveat = "This says nothing about the slot of your outbox, which may be configured differently: " +
+	"run outbox-cdc check for that."
+
+// Failover is a promotion that the drill's forwarders have noticed.
+type Failover struct {
+	OldPrimary string `json:"old_primary"`
+	NewPrimary string `json:"new_primary"`
+	Timeline   uint32 `json:"timeline"`
+
+	// SlotSurvived is false if the drill's slot was recreated, by its forwarders or anything else.
+	SlotSurvived bool `json:"slot_survived"`
+}
+
+// String describes the failover in one sentence.
+func (f Failover) String() string {
+	outcome := "did not survive and was recreated"
+	if f.SlotSurvived {
+		outcome = "survived"
+	}
+
+	return fmt.Sprintf("Failover from %s to %s (timeline %d): the drill's slot %s.",
+		f.OldPrimary, f.NewPrimary, f.Timeline, outcome)
+}
+
+// failoverLog merges what the two forwarders log about failovers. It is safe for concurrent use.
+type failoverLog struct {
+	mu         sync.Mutex
+	byTimeline map[uint32]Failover
+}
+
+// add records one forwarder's view. The first to reconnect sees a surviving slot before either has
+// advanced it, so the slot has survived exactly if one of them says so.
+func (l *failoverLog) add(f Failover, outcome forwarder.SlotOutcome) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if l.byTimeline == nil {
+		l.byTimeline = map[uint32]Failover{}
+	}
+
+	f.SlotSurvived = outcome == forwarder.SlotSurvived || l.byTimeline[f.Timeline].SlotSurvived
+	l.byTimeline[f.Timeline] = f
+}
+
+// list returns the failovers in order. It never returns nil.
+func (l *failoverLog) list() []Failover {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	failovers := slices.AppendSeq([]Failover{}, maps.Values(l.byTimeline))
+	slices.SortFunc(failovers, func(a, b Failover) int { return cmp.Compare(a.Timeline, b.Timeline) })
+
+	return failovers
+}
