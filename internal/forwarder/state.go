@@ -149,12 +149,12 @@ func (t *statusTracker) isFatal(cause *fault.Error) bool {
 	return cause.Class != fault.Transient && !t.hasBeenReady()
 }
 
-// beginInterruption records the start of an interruption, unless one is in progress.
+// beginInterruption records the start of an interruption, unless an earlier one is known.
 func (t *statusTracker) beginInterruption(at time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if t.interruptedAt.IsZero() {
+	if t.interruptedAt.IsZero() || at.Before(t.interruptedAt) {
 		t.interruptedAt = at
 	}
 }
@@ -280,7 +280,9 @@ func (t *statusTracker) logChange(change Change, extraAttrs []any) {
 	if change.State.isReady() {
 		attrs = append(attrs, "primary", t.primary)
 	}
-	if interruption := t.interruption(); interruption >= time.Millisecond {
+
+	isStopping := change.State == Draining || change.State == Stopped
+	if interruption := t.interruption(); interruption >= time.Millisecond && !isStopping {
 		attrs = append(attrs, "interruption", formatDuration(interruption))
 	}
 
