@@ -1,6 +1,7 @@
 package reconcile
 
 import (
+	"context"
 	"errors"
 	"log/slog"
 	"os"
@@ -152,4 +153,48 @@ func TestOverlappingTransactionsAreNeverReportedMissing(t *testing.T) {
 			t.Errorf("event %s was not queued by recover", lost.EventID)
 		}
 	}
+}
+
+// beforeRetry is a pgx tracer that calls a function when the lock is tried for the second time.
+type beforeRetry struct {
+	attempts int
+	call     func()
+}
+
+func (r *beforeRetry) TraceQueryStart(ctx context.Context, _ *pgx.Conn, query pgx.TraceQueryStartData) context.Context {
+	if query.SQL == tryLockSQL {
+		r.attempts++
+		if r.attempts == 2 {
+			r.call()
+		}
+	}
+
+	return ctx
+}
+
+func (*beforeRetry) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
+
+func TestAutomaticRecoverDoesNotRepeatAnother(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+
+	other := f.Connect()
+	if _, err := other.Exec(f.Context(), tryLockSQL, f.Outbox.Slot); err != nil {
+		t.Fatal(err)
+	}
+
+	// If Recover waited, the other one would finish, and Recover would scan the table again.
+	connConfig := other.Config()
+	connConfig.Tracer = &beforeRetry{call: func() { _ = other.Close(f.Context()) }}
+
+	conn, err := pgx.ConnectConfig(f.Context(), connConfig)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = conn.Close(f.Context()) }()
+
+	opts := RecoverOptions{Automatic: true, Log: slog.New(slog.DiscardHandler)}
+	_, err = Recover(f.Context(), conn, outboxtest.Stream{}, f.Outbox, opts)
+	expectTransientSlotError(t, err, f.Outbox.Slot)
 }
