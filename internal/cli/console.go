@@ -79,8 +79,6 @@ func (c *console) printFatal(err error) {
 		return
 	}
 
-	state := forwarder.Failed.String()
-
 	// Every state has a "reason", and every failed command an "error".
 	attrs := []any{"reason", message, "error", message, "hint", hint}
 
@@ -88,7 +86,7 @@ func (c *console) printFatal(err error) {
 		attrs = append(attrs, "code", code)
 	}
 
-	slog.New(slog.NewJSONHandler(c.stderr, nil)).Error(state, append(attrs, "state", state)...)
+	slog.New(slog.NewJSONHandler(c.stderr, nil)).Error("failed", append(attrs, "state", forwarder.Failed)...)
 }
 
 func (c *console) logsJSON() bool {

@@ -1,7 +1,6 @@
 package forwarder
 
 import (
-	"context"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -303,7 +302,18 @@ func (t *statusTracker) logChange(change Change, extraAttrs []any) {
 
 	t.logged = change
 	t.loggedAt = time.Now()
-	t.log.Log(context.Background(), level, change.State.String(), attrs...)
+
+	var write func(msg string, attrs ...any)
+	switch level {
+	case slog.LevelError:
+		write = t.log.Error
+	case slog.LevelWarn:
+		write = t.log.Warn
+	default:
+		write = t.log.Info
+	}
+
+	write(change.State.String(), attrs...)
 }
 
 // levelOf returns the log level of a state. A transient failure deserves attention if it lasts, or

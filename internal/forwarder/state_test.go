@@ -57,7 +57,7 @@ func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 				loggedAt = append(loggedAt, second)
 			}
 
-			time.Sleep(time.Second)
+			sleep(t.Context(), time.Second)
 		}
 
 		if want := []int{0, 10, 20, 40, 80, 140, 160, 220}; !slices.Equal(loggedAt, want) {
