@@ -59,8 +59,8 @@ type ClientConfig struct {
 	DialFunc func(ctx context.Context, network, address string) (net.Conn, error)
 
 	// Reload, if not nil, is called by each [Dial], possibly concurrently, and may change the copy of
-	// the configuration that it is given. A client that reconnects by itself reads its files again,
-	// but does not call Reload.
+	// the configuration that it is given. A client that reconnects automatically reads its files
+	// again, but does not call Reload.
 	Reload func(ctx context.Context, cfg *ClientConfig) error
 }
 

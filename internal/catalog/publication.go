@@ -48,6 +48,20 @@ func (p *Publication) Find(table decode.TableName) *PublishedTable {
 	return nil
 }
 
+// Outboxes returns the tables that are published together with their replay tables.
+func (p *Publication) Outboxes() []decode.TableName {
+	var outboxes []decode.TableName
+
+	for _, entry := range p.Tables {
+		name := decode.TableName{Schema: entry.Schema, Name: entry.Table}
+		if p.Find(name.Replay()) != nil {
+			outboxes = append(outboxes, name)
+		}
+	}
+
+	return outboxes
+}
+
 // publicationSQL uses to_jsonb to read the columns that PostgreSQL 14 does not have.
 const publicationSQL = `
 	SELECT pubname AS name,

@@ -28,6 +28,12 @@ type Server struct {
 	// CanCreateTemporary reports whether Role may create temporary tables in Database.
 	CanCreateTemporary bool
 
+	// MaxSlots and MaxSenders are max_replication_slots and max_wal_senders.
+	MaxSlots   int
+	MaxSenders int
+
+	Provider Provider
+
 	// Now is the time on the server's clock.
 	Now time.Time
 }
@@ -47,6 +53,15 @@ const serverSQL = `
 	       current_setting('wal_level') AS wal_level,
 	       current_setting('synchronous_standby_names') AS sync_standby_names,
 	       has_database_privilege(current_database(), 'TEMPORARY') AS can_create_temporary,
+	       current_setting('max_replication_slots')::int AS max_slots,
+	       current_setting('max_wal_senders')::int AS max_senders,
+	       CASE WHEN to_regrole('rds_replication') IS NOT NULL THEN 'rds'
+	            WHEN to_regrole('cloudsqlsuperuser') IS NOT NULL THEN 'cloudsql'
+	            WHEN to_regrole('azure_pg_admin') IS NOT NULL THEN 'azure'
+	            WHEN to_regrole('supabase_admin') IS NOT NULL THEN 'supabase'
+	            WHEN to_regrole('neon_superuser') IS NOT NULL THEN 'neon'
+	            ELSE ''
+	       END AS provider,
 	       clock_timestamp() AS now
 	FROM pg_control_system()`
 

@@ -27,7 +27,7 @@ const (
 	fixPostgresConnection = "make sure that PostgreSQL is running and that --database-url is correct"
 	fixPostgres           = "look up the error in the PostgreSQL server's log"
 	fixNATSConnection     = "nats server check connection"
-	fixJetStream          = "nats account info"
+	fixJetStream          = "make sure that nats-server runs with JetStream enabled (-js), and that its cluster has a leader"
 )
 
 // Config specifies what [All] checks.
@@ -196,7 +196,7 @@ func (c *fullCheck) checkExisting(ctx context.Context) {
 
 	if c.inst != nil {
 		c.findings = append(c.findings, SlotCoverage(ctx, c.conn, c.inst)...)
-		c.findings.checkSlotHeadroom(c.inst.Slot)
+		c.findings.checkSlotHeadroom(c.inst)
 	}
 
 	// Unlike a forwarder's preflight, this check also fails on objects that only producers use.

@@ -187,7 +187,7 @@ func (host standby) synchronizationFix(t topology) string {
 		return "make sure that primary_conninfo on " + host.address + " has a dbname, and read that server's log"
 	}
 
-	return statement + " -- on " + host.address
+	return statement + "; -- as a superuser on " + host.address
 }
 
 // predatesPromotion reports whether a slot has confirmed nothing of the current timeline.

@@ -3,6 +3,7 @@ package check
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
@@ -108,8 +109,8 @@ func (fs *Findings) AddError(err error) {
 		return
 	}
 
-	classified := fault.Classify(err)
-	fs.fail(classified.Code, classified.Hint, "%s", classified)
+	message, hint := fault.Describe(err)
+	fs.fail(fault.Classify(err).Code, hint, "%s", message)
 }
 
 func (fs *Findings) fail(code fault.Code, fix, format string, args ...any) {
@@ -125,6 +126,29 @@ func (fs *Findings) add(level Level, code fault.Code, fix, format string, args .
 		Level:   level,
 		Code:    code,
 		Message: fmt.Sprintf(format, args...),
-		Fix:     fix,
+		Fix:     withRequiredRole(fix),
 	})
+}
+
+// requiredRoles maps the beginning of a statement to who may run it. The forwarder's role usually
+// may not.
+var requiredRoles = map[string]string{
+	"ALTER PUBLICATION ": "the publication's owner",
+	"ALTER ROLE ":        "a superuser",
+	"ALTER SYSTEM ":      "a superuser",
+	"ALTER TABLE ":       "the table's owner",
+	"CREATE INDEX ":      "the table's owner",
+	"GRANT ":             "the object's owner",
+	"REVOKE ":            "the object's owner",
+}
+
+// withRequiredRole appends a comment that names who has to run a statement, unless it has one.
+func withRequiredRole(fix string) string {
+	for prefix, role := range requiredRoles {
+		if strings.HasPrefix(fix, prefix) && !strings.Contains(fix, "; -- ") {
+			return fix + "; -- as " + role
+		}
+	}
+
+	return fix
 }

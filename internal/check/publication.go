@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -24,15 +25,22 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 			"publication %s does not exist in database %s%s", outbox.Publication, inst.Server.Database, suggestSlots(inst))
 		return
 	}
+
+	fs.checkPublishedOperations(inst)
+
 	if inst.Table == nil {
+		// Setup would otherwise create the table, and a slot that never receives its rows.
+		if !publication.AllTables && mayBeShared(inst) {
+			fs.fail(fault.CodePublicationTable, ownPublicationHint(inst),
+				"publication %s exists, and does not include table %s", publication.Name, outbox.Table)
+		}
+
 		return
 	}
 
-	fs.checkPublishedOperations(outbox, publication.Publish)
-
 	publishedAs := outbox.Table
 	if inst.Table.IsPartitioned && !publication.ViaPartitionRoot {
-		fs.warn(fault.CodePublicationRoot, alterPublication(outbox, "SET (publish_via_partition_root = true)"),
+		fs.warn(fault.CodePublicationRoot, alterPublication(inst, "SET (publish_via_partition_root = true)"),
 			"publication %s publishes the partitions of %s, not the table itself", publication.Name, outbox.Table)
 
 		// The catalog then lists only partitions, so without one there is nothing to compare.
@@ -44,7 +52,7 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 
 	entry := publication.Find(publishedAs)
 	if entry == nil {
-		fs.fail(fault.CodePublicationTable, alterPublication(outbox, "ADD TABLE "+catalog.SQLName(outbox.Table)),
+		fs.fail(fault.CodePublicationTable, alterPublication(inst, "ADD TABLE "+catalog.SQLName(outbox.Table)),
 			"publication %s does not include table %s; after the fix, outbox-cdc recover publishes the missed rows",
 			publication.Name, outbox.Table)
 		return
@@ -54,13 +62,15 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 		fs.checkColumnPublished(inst, entry, required)
 	}
 
-	if replay := outbox.Table.Replay(); publication.Find(replay) == nil {
-		fs.warn(fault.CodePublicationReplay, alterPublication(outbox, "ADD TABLE "+catalog.SQLName(replay)),
+	// A publication of all tables includes the replay table as soon as setup has created it.
+	if replay := outbox.Table.Replay(); publication.Find(replay) == nil && !publication.AllTables {
+		fs.warn(fault.CodePublicationReplay, alterPublication(inst, "ADD TABLE "+catalog.SQLName(replay)),
 			"publication %s does not include table %s: events cannot be republished", publication.Name, replay)
 	}
 }
 
-func (fs *Findings) checkPublishedOperations(outbox config.Outbox, operations []string) {
+func (fs *Findings) checkPublishedOperations(inst *catalog.Installation) {
+	operations := inst.Publication.Publish
 	if slices.Equal(operations, []string{"insert"}) {
 		return
 	}
@@ -71,8 +81,8 @@ func (fs *Findings) checkPublishedOperations(outbox config.Outbox, operations []
 	}
 
 	published := cmp.Or(strings.Join(operations, ", "), "nothing")
-	fs.add(level, fault.CodePublicationPublish, alterPublication(outbox, "SET (publish = 'insert')"),
-		"publication %s publishes %s; expected insert only", outbox.Publication, published)
+	fs.add(level, fault.CodePublicationPublish, alterPublication(inst, "SET (publish = 'insert')"),
+		"publication %s publishes %s; expected insert only", inst.Outbox.Publication, published)
 }
 
 func (fs *Findings) checkColumnPublished(inst *catalog.Installation, entry *catalog.PublishedTable, required requiredColumn) {
@@ -94,14 +104,14 @@ func (fs *Findings) checkColumnPublished(inst *catalog.Installation, entry *cata
 	var fix string
 	switch {
 	case column.Generated == catalog.GeneratedStored && supportsGenerated:
-		fix = alterPublication(outbox, "SET (publish_generated_columns = stored)")
+		fix = alterPublication(inst, "SET (publish_generated_columns = stored)")
 	case column.Generated == catalog.GeneratedStored:
 		fix = fmt.Sprintf("ALTER TABLE %s ALTER COLUMN %s DROP EXPRESSION",
 			catalog.SQLName(outbox.Table), pg.ReadableIdentifier(column.Name))
 	case column.Generated == catalog.GeneratedVirtual:
 		fix = required.remapHint()
 	default:
-		fix = resetPublishedTables(outbox)
+		fix = resetPublishedTables(inst)
 	}
 
 	fs.fail(fault.CodePublicationColumns, fix,
@@ -116,20 +126,63 @@ func (fs *Findings) checkRowFilters(inst *catalog.Installation) {
 
 	for _, table := range inst.Publication.Tables {
 		if table.RowFilter != nil {
-			fs.warn(fault.CodePublicationRowFilter, resetPublishedTables(inst.Outbox),
+			fs.warn(fault.CodePublicationRowFilter, resetPublishedTables(inst),
 				"publication %s includes only the rows of %s that match %s: it does not deliver the others",
 				inst.Publication.Name, table.Name, *table.RowFilter)
 		}
 	}
 }
 
-// resetPublishedTables returns the statement that removes column lists and row filters.
-func resetPublishedTables(outbox config.Outbox) string {
-	replay := outbox.Table.Replay()
+// resetPublishedTables returns the fix that removes column lists and row filters.
+func resetPublishedTables(inst *catalog.Installation) string {
+	table := inst.Outbox.Table
 
-	return alterPublication(outbox, fmt.Sprintf("SET TABLE %s, %s", catalog.SQLName(outbox.Table), catalog.SQLName(replay)))
+	return alterPublication(inst, fmt.Sprintf("SET TABLE %s, %s", catalog.SQLName(table), catalog.SQLName(table.Replay())))
 }
 
-func alterPublication(outbox config.Outbox, action string) string {
-	return fmt.Sprintf("ALTER PUBLICATION %s %s", pg.ReadableIdentifier(outbox.Publication), action)
+// alterPublication returns the statement that changes the publication, unless that could affect
+// another subscriber. The outbox then needs a publication of its own.
+func alterPublication(inst *catalog.Installation, action string) string {
+	if mayBeShared(inst) {
+		return ownPublicationHint(inst)
+	}
+
+	return fmt.Sprintf("ALTER PUBLICATION %s %s", pg.ReadableIdentifier(inst.Outbox.Publication), action)
+}
+
+func ownPublicationHint(inst *catalog.Installation) string {
+	outbox := inst.Outbox
+
+	// Two outboxes cannot share a slot either.
+	others := inst.Publication.Outboxes()
+	if inst.Slot != nil && len(others) > 0 && !slices.Contains(others, outbox.Table) {
+		return fmt.Sprintf("repeat the command with --table %s, or give a second outbox its own --slot and --publication",
+			config.QuoteShell(others[0].String()))
+	}
+
+	name := outbox.Slot
+	if name == outbox.Publication {
+		name = fmt.Sprintf("%.56s_events", name)
+	}
+
+	return "outbox-cdc setup --publication " + name + " # others may use the present one; pass this flag to every command"
+}
+
+// mayBeShared reports whether the publication seems to serve more than this outbox. PostgreSQL does
+// not record which slots read a publication.
+func mayBeShared(inst *catalog.Installation) bool {
+	outbox := inst.Outbox
+
+	ownTables := []decode.TableName{outbox.Table, outbox.Table.Replay()}
+	if inst.Table != nil {
+		ownTables = append(ownTables, inst.Table.Partitions...)
+	}
+
+	hasOtherTables := slices.ContainsFunc(inst.Publication.Tables, func(entry catalog.PublishedTable) bool {
+		return !slices.Contains(ownTables, decode.TableName{Schema: entry.Schema, Name: entry.Table})
+	})
+	hasOtherSlots := slices.ContainsFunc(inst.Alternatives.Slots, func(slot string) bool { return slot != outbox.Slot })
+	isNamedAfterSlot := outbox.Publication == outbox.Slot
+
+	return inst.Publication.AllTables || hasOtherTables || (hasOtherSlots && !isNamedAfterSlot)
 }

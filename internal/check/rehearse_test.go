@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
@@ -93,7 +94,7 @@ func TestPrintedGrantsSufficeWithoutPublicPrivileges(t *testing.T) {
 	role := testenv.UniqueName("role")
 
 	o.Exec(appendEventSQL, "REVOKE ALL ON DATABASE "+database+" FROM PUBLIC")
-	for _, statement := range setup.RoleSQL(o.Outbox, database) {
+	for _, statement := range setup.RoleSQL(o.Outbox, catalog.Server{Database: database}) {
 		o.Exec(strings.ReplaceAll(statement, "outbox_cdc", role))
 	}
 	expectBothRehearsalsPass(t, checkAll(t, o.As(role), unreachableNATS))

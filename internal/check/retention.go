@@ -25,7 +25,7 @@ func (fs *Findings) checkRetention(ctx context.Context, nats *jsadmin.Client, st
 		}
 
 		if stream.MaxBytes >= account.Quota {
-			fs.warn(fault.CodeStreamQuota, editStream(stream, "--max-bytes %d", account.Quota/10*9),
+			fs.warn(fault.CodeStreamQuota, editStream(stream, "--max-bytes %s", natsSize(account.Quota/10*9)),
 				"stream %s has a max_bytes of %d, the account's entire storage: when it is full, delivery stops",
 				stream.Name, stream.MaxBytes)
 		}

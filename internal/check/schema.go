@@ -46,8 +46,8 @@ func (fs *Findings) checkSchemaVersion(schema catalog.Schema) {
 			"--columns describes an existing table, but %s does not exist", table)
 
 	case schema.Version > latest:
-		fs.warn(fault.CodeSchemaNewer, "",
-			"the schema of %s has version %d, newer than this release's %d: upgrade outbox-cdc",
+		fs.warn(fault.CodeSchemaNewer, "upgrade outbox-cdc",
+			"the schema of %s has version %d, newer than this release's %d",
 			table, schema.Version, latest)
 
 	case schema.Version < latest:

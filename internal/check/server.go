@@ -2,7 +2,6 @@ package check
 
 import (
 	"context"
-	"fmt"
 	"strings"
 	"time"
 
@@ -10,7 +9,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 const (
@@ -25,20 +23,20 @@ const (
 
 func (fs *Findings) checkServer(server catalog.Server) {
 	if server.WALLevel != "logical" {
-		fs.fail(fault.CodeServerWALLevel, "ALTER SYSTEM SET wal_level = 'logical'",
+		fs.fail(fault.CodeServerWALLevel, server.SettingHint("wal_level", "'logical'"),
 			"wal_level is %s, not logical; changing it requires a restart of PostgreSQL", server.WALLevel)
 	}
 
 	// A wildcard matches the forwarder's replication connection too.
 	if strings.Contains(server.SyncStandbyNames, "*") {
-		fs.warn(fault.CodeServerSynchronousStandby, "ALTER SYSTEM SET synchronous_standby_names = 'STANDBY'",
+		fs.warn(fault.CodeServerSynchronousStandby, "replace * in synchronous_standby_names with the names of the standby servers",
 			"synchronous_standby_names is '%s': commits may wait for the forwarder", server.SyncStandbyNames)
 	}
 }
 
 // checkReplicationLimits reports settings that can stop delivery later.
 func (fs *Findings) checkReplicationLimits(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation) error {
-	role := inst.Server.Role
+	server := inst.Server
 
 	limits, err := catalog.ReadReplicationLimits(ctx, conn)
 	if err != nil {
@@ -57,29 +55,29 @@ func (fs *Findings) checkReplicationLimits(ctx context.Context, conn *pgx.Conn, 
 			level = LevelFail
 		}
 
-		fs.add(level, fault.CodeServerSlots, "ALTER SYSTEM SET max_replication_slots = 20",
+		fs.add(level, fault.CodeServerSlots, server.RaiseSlotsHint(),
 			"%d replication slots are free: recover needs %d, and status needs 1", limits.FreeSlots, minFreeSlots)
 	}
 
 	if limits.FreeSenders < minFreeSenders {
-		fs.warn(fault.CodeServerSenders, "ALTER SYSTEM SET max_wal_senders = 20",
+		fs.warn(fault.CodeServerSenders, server.RaiseSendersHint(),
 			"%d WAL senders are free: a restarted forwarder may have to wait", limits.FreeSenders)
 	}
 
 	if !limits.LimitsSlotWAL {
-		fs.warn(fault.CodeServerWALLimit, "ALTER SYSTEM SET max_slot_wal_keep_size = '50GB'",
+		fs.warn(fault.CodeServerWALLimit, server.SettingHint("max_slot_wal_keep_size", "'50GB'"),
 			"max_slot_wal_keep_size is not set: a long outage of NATS or the forwarder fills PostgreSQL's disk")
 	}
 
 	if limits.IdleSlotTimeout != "" {
-		fs.warn(fault.CodeServerIdleTimeout, "ALTER SYSTEM SET idle_replication_slot_timeout = 0",
+		fs.warn(fault.CodeServerIdleTimeout, server.SettingHint("idle_replication_slot_timeout", "0"),
 			"idle_replication_slot_timeout is %s: the slot is lost if no forwarder runs for that long",
 			limits.IdleSlotTimeout)
 	}
 
 	if !limits.CanReplicate {
-		fs.fail(fault.CodeServerRole, fmt.Sprintf("ALTER ROLE %s REPLICATION", pg.ReadableIdentifier(role)),
-			"role %s is not permitted to read a replication slot", role)
+		fs.fail(fault.CodeServerRole, server.ReplicationHint(),
+			"role %s is not permitted to read a replication slot", server.Role)
 	}
 
 	return nil

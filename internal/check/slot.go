@@ -63,7 +63,7 @@ func (fs *Findings) checkSlot(inst *catalog.Installation) {
 			"slot %s is lost (%s): the server no longer retains its WAL", slot.Name, reason)
 
 	case slot.Unreserved():
-		fs.warn(fault.CodeSlotUnreserved, "ALTER SYSTEM SET max_slot_wal_keep_size = -1",
+		fs.warn(fault.CodeSlotUnreserved, inst.Server.SettingHint("max_slot_wal_keep_size", "-1"),
 			"slot %s is about to be lost: it needs more WAL than max_slot_wal_keep_size allows", slot.Name)
 
 	case slot.FailoverDisabled():
@@ -74,7 +74,9 @@ func (fs *Findings) checkSlot(inst *catalog.Installation) {
 
 // checkSlotHeadroom warns once the slot has used half of max_slot_wal_keep_size. By the time it is
 // unreserved, the next checkpoint may already invalidate it.
-func (fs *Findings) checkSlotHeadroom(slot *catalog.Slot) {
+func (fs *Findings) checkSlotHeadroom(inst *catalog.Installation) {
+	slot := inst.Slot
+
 	isLimited := slot != nil && slot.SafeWALSize != nil && slot.RetainedBytes != nil
 	if !isLimited || slot.Unreserved() {
 		return
@@ -86,7 +88,7 @@ func (fs *Findings) checkSlotHeadroom(slot *catalog.Slot) {
 	remainingMB := *slot.SafeWALSize / megabyte
 
 	if remainingMB < retainedMB {
-		fix := fmt.Sprintf("ALTER SYSTEM SET max_slot_wal_keep_size = '%dMB'", 4*retainedMB)
+		fix := inst.Server.SettingHint("max_slot_wal_keep_size", fmt.Sprintf("'%dMB'", 4*retainedMB))
 
 		fs.warn(fault.CodeSlotHeadroom, fix,
 			"slot %s retains %d MB of WAL, and may be lost after another %d MB unless it advances",

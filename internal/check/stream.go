@@ -3,6 +3,7 @@ package check
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -62,16 +63,19 @@ func overlappingStreams(ctx context.Context, nats *jsadmin.Client, want jsadmin.
 	return fs, nil
 }
 
-// compareStream warns about settings that setup would not have chosen. A zero value in want
-// matches any setting.
+// compareStream warns about settings that setup would not have chosen, and fails for those that
+// contradict a limit or the replicas in want. A zero value in want matches any setting.
 func (fs *Findings) compareStream(stream sink.StreamStatus, want jsadmin.StreamSpec) {
 	differs := func(fix, format string, args ...any) {
 		fs.warn(fault.CodeStreamDiffers, fix, "stream %s: %s", stream.Name, fmt.Sprintf(format, args...))
 	}
+	contradicts := func(fix, format string, args ...any) {
+		fs.fail(fault.CodeStreamDiffers, fix, "stream %s: %s", stream.Name, fmt.Sprintf(format, args...))
+	}
 
 	if stream.Coverage(want.Subjects) == sink.CoveragePartial {
 		subjects := strings.Join(want.Subjects, ",")
-		differs(editStream(stream, "--subjects '%s'", subjects),
+		differs(fault.SubjectsHint(stream, want.Subjects),
 			"subjects is %s, not %s: other events become dead letters", strings.Join(stream.Subjects, ","), subjects)
 	}
 
@@ -84,17 +88,17 @@ func (fs *Findings) compareStream(stream sink.StreamStatus, want jsadmin.StreamS
 	}
 
 	if want.Replicas != 0 && stream.Replicas != want.Replicas {
-		differs(editStream(stream, "--replicas %d", want.Replicas),
+		contradicts(editStream(stream, "--replicas %d", want.Replicas),
 			"num_replicas is %d, not %d", stream.Replicas, want.Replicas)
 	}
 
 	if want.MaxAge != 0 && stream.MaxAge != want.MaxAge {
-		differs(editStream(stream, "--max-age %s", want.MaxAge),
+		contradicts(editStream(stream, "--max-age %s", want.MaxAge),
 			"max_age is %s, not %s", stream.MaxAge, want.MaxAge)
 	}
 
 	if want.MaxBytes != 0 && stream.MaxBytes != want.MaxBytes {
-		differs(editStream(stream, "--max-bytes %d", want.MaxBytes),
+		contradicts(editStream(stream, "--max-bytes %s", natsSize(want.MaxBytes)),
 			"max_bytes is %d, not %d", stream.MaxBytes, want.MaxBytes)
 	}
 }
@@ -134,4 +138,18 @@ func (fs *Findings) checkDurability(stream sink.StreamStatus) {
 // editStream returns the command of the nats CLI that applies the formatted flags to a stream.
 func editStream(stream sink.StreamStatus, format string, args ...any) string {
 	return "nats stream edit " + stream.Name + " " + fmt.Sprintf(format, args...)
+}
+
+// natsSize formats a size for the nats CLI, which rejects a number that exceeds 32 bits. A size that
+// needs a unit is rounded down to it.
+func natsSize(bytes int64) string {
+	for _, unit := range []string{"", "KiB", "MiB"} {
+		if bytes <= math.MaxInt32 {
+			return fmt.Sprint(bytes) + unit
+		}
+
+		bytes >>= 10
+	}
+
+	return fmt.Sprint(bytes) + "GiB"
 }

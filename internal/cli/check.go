@@ -44,6 +44,8 @@ func (c *checkCommand) run(ctx context.Context, inv *invocation) error {
 		return err
 	}
 
+	findings = inv.out.completeFindings(findings)
+
 	failure := findings.Fault()
 	document := map[string]any{"findings": findings, "ok": failure == nil}
 

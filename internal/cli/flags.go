@@ -116,6 +116,9 @@ func findFlag(flags []urfave.Flag, name string) urfave.DocGenerationFlag {
 type flagValue struct {
 	store func(text string) error
 
+	// text is the value as it was given. It may contain credentials.
+	text string
+
 	// err is kept because package flag only reports it together with the rejected value.
 	err error
 }
@@ -125,6 +128,7 @@ func (v *flagValue) Set(text string) error {
 	if name, _, _ := splitFlag(text); isFlag(text) && slices.Contains(commandLineOnly, name) {
 		v.err = fmt.Errorf("expected a value before --%s", name)
 	} else {
+		v.text = text
 		v.err = v.store(text)
 	}
 

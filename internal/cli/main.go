@@ -90,7 +90,7 @@ func runUntilSignal(work func(context.Context) error) error {
 				firstSignalAt = time.Now()
 				cancel()
 			} else if time.Since(firstSignalAt) > signalDebounce {
-				return fault.NewTransient("", "outbox-cdc start # resumes from the slot", fault.ErrForcedShutdown)
+				return fault.NewTransient("", "nothing is lost: the next forwarder resumes from the slot", fault.ErrForcedShutdown)
 			}
 		}
 	}

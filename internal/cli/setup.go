@@ -62,8 +62,8 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 	text, failure := c.execute(ctx, plan)
 	document := map[string]any{
 		"actions":  plan.Actions,
-		"roles":    setup.RoleSQL(inv.target.outbox, plan.Server.Database),
-		"findings": plan.Findings,
+		"roles":    setup.RoleSQL(inv.target.outbox, plan.Server),
+		"findings": inv.out.completeFindings(plan.Findings),
 		"ok":       failure == nil,
 	}
 	if err := inv.out.printResult(document, text); err != nil {

@@ -35,7 +35,7 @@ func newStatusCommand() command {
 }
 
 func (c *statusCommand) run(ctx context.Context, inv *invocation) error {
-	reader := newStatusReader(inv.target)
+	reader := newStatusReader(inv)
 	defer reader.Close()
 
 	if c.watch {
@@ -50,8 +50,13 @@ func (c *statusCommand) run(ctx context.Context, inv *invocation) error {
 	return doc.Fault()
 }
 
-func newStatusReader(t *target) *status.Reader {
-	return &status.Reader{Outbox: t.outbox, Postgres: t.postgres, NATS: t.nats}
+func newStatusReader(inv *invocation) *status.Reader {
+	return &status.Reader{
+		Outbox:          inv.target.outbox,
+		Postgres:        inv.target.postgres,
+		NATS:            inv.target.nats,
+		CompleteCommand: inv.out.completeHint,
+	}
 }
 
 func watchStatus(ctx context.Context, reader *status.Reader, out *console) error {

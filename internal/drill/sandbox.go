@@ -62,7 +62,7 @@ func lockSandboxName(ctx context.Context, conn *pgx.Conn) (string, error) {
 		return "", fmt.Errorf("acquire drill lock: %w", err)
 	}
 	if !locked {
-		return "", errors.New("another drill is running in this database")
+		return "", fault.NewTransient("another drill is running in this database", "wait until it has finished", nil)
 	}
 
 	return name, nil

@@ -87,12 +87,18 @@ func (e *Error) Unwrap() error { return e.Err }
 func Describe(err error) (message, hint string) {
 	classified := Classify(err)
 
-	defaultHint := HintCheck
-	if classified.Class == Usage {
-		defaultHint = "outbox-cdc --help"
-	}
+	return classified.Error(), oneLine(cmp.Or(classified.Hint, defaultHint(classified)))
+}
 
-	return classified.Error(), oneLine(cmp.Or(classified.Hint, defaultHint))
+func defaultHint(err *Error) string {
+	switch {
+	case err.Class == Usage:
+		return "outbox-cdc --help"
+	case err.Code == CodeNATSUnreachable:
+		return "check that nats-server is running with JetStream enabled (-js), and that --nats-url is correct"
+	default:
+		return HintCheck
+	}
 }
 
 func oneLine(s string) string {

@@ -13,7 +13,7 @@ import (
 )
 
 func TestHintsNameOnlyCommandsThatExist(t *testing.T) {
-	command := regexp.MustCompile(`^(nats |outbox-cdc (setup|check|recover)( --[a-z-]+( [A-Z0-9]+)?)?$)`)
+	command := regexp.MustCompile(`^(nats[ -]|outbox-cdc (setup|check|recover)( --[a-z-]+( [A-Z0-9]+)?)?$)`)
 
 	for code, policy := range jetStreamPolicies {
 		if policy.hint != "" && !command.MatchString(policy.hint) {

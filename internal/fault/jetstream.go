@@ -65,7 +65,7 @@ var jetStreamPolicies = map[jetstream.ErrorCode]jetStreamPolicy{
 	jetstream.JSErrCodeJetStreamNotEnabledForAccount: {
 		class:   Operator,
 		meaning: "JetStream is not enabled for the account",
-		hint:    hintAccountLimits,
+		hint:    hintAccountLimits + " # then enable JetStream for that account in the server configuration",
 	},
 	10047: {
 		class:   Transient,
@@ -101,6 +101,11 @@ var jetStreamPolicies = map[jetstream.ErrorCode]jetStreamPolicy{
 		class:   Operator,
 		meaning: "replicas need a cluster",
 		hint:    "outbox-cdc setup --replicas 1",
+	},
+	jetstream.JSErrCodeJetStreamNotEnabled: {
+		class:   Operator,
+		meaning: "JetStream is disabled",
+		hint:    "nats-server --jetstream # restart the server with JetStream enabled",
 	},
 	10077: {
 		class:   Transient,

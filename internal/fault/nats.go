@@ -111,8 +111,7 @@ func classifyStream(err *sink.StreamError) *Error {
 		hint = "use the stream that it mirrors with --stream"
 
 	case sink.StreamWrongSubjects:
-		subjects := slices.Concat(err.Stream.Subjects, sink.SubjectsFor(err.Template))
-		hint = fmt.Sprintf("nats stream edit %s --subjects '%s'", err.Stream.Name, strings.Join(subjects, ","))
+		hint = SubjectsHint(err.Stream, sink.SubjectsFor(err.Template))
 	}
 
 	return NewOperator(code, "", hint, err)
@@ -140,6 +139,19 @@ func classifyNATSConfig(err *sink.ConfigError) *Error {
 	setting := cmp.Or(natsSettings[err.Field], string(err.Field))
 
 	return &Error{Class: Usage, What: setting, Err: err.Err}
+}
+
+// SubjectsHint returns the command that adds subjects to a stream. It retains those of other
+// publishers, except where the new ones cover them, because a stream's subjects must not overlap.
+func SubjectsHint(stream sink.StreamStatus, wanted []string) string {
+	isCovered := func(subject string) bool {
+		return sink.StreamStatus{Subjects: wanted}.Coverage([]string{subject}) == sink.CoverageFull
+	}
+
+	retained := slices.DeleteFunc(slices.Clone(stream.Subjects), isCovered)
+	subjects := strings.Join(append(retained, wanted...), ",")
+
+	return fmt.Sprintf("nats stream edit %s --subjects '%s'", stream.Name, subjects)
 }
 
 // BatchHint returns how to enable the kinds of batches that a stream could allow but does not, or

@@ -68,7 +68,9 @@ func classifyConnectError(err error) *Error {
 
 	switch pg.SQLState(err) {
 	case pgerrcode.ObjectNotInPrerequisiteState:
-		return NewOperator(CodePostgres, "", "ALTER DATABASE name ALLOW_CONNECTIONS true", err)
+		return NewOperator(CodePostgres, "", "ALTER DATABASE name ALLOW_CONNECTIONS true; -- as its owner", err)
+	case pgerrcode.InsufficientPrivilege:
+		return NewOperator(CodePostgres, "", connectPrivilegeHint(err), err)
 	case pgerrcode.UndefinedObject, pgerrcode.CantChangeRuntimeParam:
 		return NewOperator(CodePostgres, "", "remove the rejected setting from --database-url", err)
 	default:
@@ -78,4 +80,14 @@ func classifyConnectError(err error) *Error {
 
 func poolerError(err error) *Error {
 	return NewOperator(CodePooler, "this looks like a connection pooler", hintPooler, err)
+}
+
+// connectPrivilegeHint distinguishes the two privileges that a connection needs. Their errors share
+// an SQLSTATE.
+func connectPrivilegeHint(err error) string {
+	if serverErr, ok := errors.AsType[*pgconn.PgError](err); ok && serverErr.Routine == "CheckMyDatabase" {
+		return "have the owner of the database grant CONNECT on it to the user in --database-url"
+	}
+
+	return hintGrants
 }

@@ -2,8 +2,8 @@ package fault
 
 import "github.com/jackc/pgerrcode"
 
-// hintGrants prints the statements that grant the required privileges.
-const hintGrants = "outbox-cdc setup --dry-run"
+// hintGrants prints the statements that grant the missing privileges.
+const hintGrants = HintCheck + " # prints the missing grants"
 
 // classifySQLState classifies an error that PostgreSQL reported. An unknown SQLSTATE requires an
 // operator.
@@ -24,6 +24,8 @@ func classifySQLState(state string, err error) *Error {
 		return NewOperator(CodePostgresLogin, "", "check the user in --database-url, and that pg_hba.conf admits it", err)
 	case pgerrcode.InsufficientPrivilege:
 		return NewOperator(CodePostgres, "", hintGrants, err)
+	case pgerrcode.InvalidCatalogName:
+		return NewOperator(CodePostgres, "", "correct the name of the database in --database-url, or create it", err)
 	case pgerrcode.UndefinedTable:
 		return NewOperator(CodePostgres, "", "outbox-cdc setup", err)
 	}

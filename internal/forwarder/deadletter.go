@@ -108,7 +108,7 @@ func (w *deadLetterWriter) write(ctx context.Context, poisoned []*entry) (pglogr
 }
 
 func haltError(e *entry) error {
-	message := fmt.Sprintf("event %q at position %s can never be published: %s", e.id, e.event.Position, e.poison.Reason)
+	message := fmt.Sprintf("event %q at position %s can never be published: %s", e.displayID(), e.event.Position, e.poison.Reason)
 	hint := "outbox-cdc start --on-poison dead-letter # once, to skip this event"
 
 	return fault.NewOperator(fault.CodePoison, message, hint, nil)

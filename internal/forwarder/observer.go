@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"maps"
+	"strings"
 	"time"
 
 	"go.opentelemetry.io/otel/attribute"
@@ -11,6 +12,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -82,10 +84,26 @@ func (o *publishObserver) addSpan(ctx context.Context, e *entry, ackedAt time.Ti
 func (o *publishObserver) deadLetterStored(e *entry) {
 	o.countDeadLetter(e.poison.Code)
 
+	hint := "outbox-cdc dead-letter show " + config.QuoteShell(e.id)
+	if e.displayID() != e.id {
+		hint = "outbox-cdc dead-letter list"
+	}
+
 	o.log.Warn("dead letter: the event was not published",
-		"event_id", e.id,
+		"event_id", e.displayID(),
 		"position", e.event.Position.String(),
 		"reason_code", e.poison.Code,
 		"reason", e.poison.Reason,
-		"hint", "outbox-cdc dead-letter show "+e.id)
+		"hint", hint)
+}
+
+// displayID returns the event ID for messages. That of a poison event can have any length.
+func (e *entry) displayID() string {
+	const maxBytes = 256
+
+	if len(e.id) <= maxBytes {
+		return e.id
+	}
+
+	return strings.ToValidUTF8(e.id[:maxBytes], "") + "..."
 }

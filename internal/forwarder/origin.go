@@ -66,7 +66,7 @@ func (o *origin) validateCluster(systemID string) error {
 	message := fmt.Sprintf(
 		"stream %q contains source %q from the PostgreSQL cluster with system identifier %s, but this cluster has %s",
 		o.streamName, o.sourceName, systemID, o.SystemID)
-	hint := "outbox-cdc start --accept-new-cluster, after an upgrade; otherwise use a different --source"
+	hint := "outbox-cdc start --accept-new-cluster # after an upgrade; otherwise use a different --source"
 
 	return fault.NewOperator(fault.CodeOtherSystem, message, hint, nil)
 }

@@ -123,7 +123,7 @@ func (c *comparison) beginExclusive(ctx context.Context, timeout time.Duration) 
 		return fmt.Errorf("lock slot %s: %w", c.outbox.Slot, err)
 	}
 	if !locked {
-		return fault.NewTransient("another verify or recover is running for slot "+c.outbox.Slot, "", nil)
+		return fault.NewTransient("another verify or recover is running for slot "+c.outbox.Slot, "wait until it has finished", nil)
 	}
 
 	return c.createWorkTables(ctx)

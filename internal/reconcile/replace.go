@@ -213,8 +213,8 @@ func (c *comparison) checkNothingPublishedAfter(ctx context.Context, stream Stre
 		return &fault.Error{
 			Class: fault.Transient,
 			Code:  fault.CodeRecoverIncomplete,
-			What:  fmt.Sprintf("a forwarder was still publishing from the old slot %s: run recover again", c.outbox.Slot),
-			Hint:  fault.HintRecover,
+			What:  fmt.Sprintf("a forwarder was still publishing from the old slot %s", c.outbox.Slot),
+			Hint:  "stop that forwarder, then run recover again",
 		}
 	}
 

@@ -67,7 +67,7 @@ func Replay(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, opts Repl
 	if requested := int64(len(opts.Selection.EventIDs)); result.Selected < requested {
 		message := fmt.Sprintf("table %s has rows for %d of %d event IDs", outbox.Table, result.Selected, requested)
 
-		return result, fault.NewOperator(fault.CodeEventUnknown, message, "outbox-cdc replay --dry-run --event-id ID", nil)
+		return result, fault.NewOperator(fault.CodeEventUnknown, message, "correct or omit that --event-id; an event cannot be replayed once its row is deleted", nil)
 	}
 
 	if opts.DryRun {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/jackc/pgerrcode"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
@@ -81,4 +82,16 @@ func isDuplicate(err error) bool {
 	state := pg.SQLState(err)
 
 	return state == pgerrcode.DuplicateObject || state == pgerrcode.UniqueViolation
+}
+
+// explainDenial gives a hint to the error of a DDL statement that the role may not run. The
+// forwarder's least-privilege role is not meant to.
+func explainDenial(err error) error {
+	if pg.SQLState(err) != pgerrcode.InsufficientPrivilege {
+		return err
+	}
+
+	const hint = "repeat the command as the owner of the database and the outbox table: change the user in --database-url"
+
+	return fault.NewOperator(fault.CodePostgres, "", hint, err)
 }

@@ -49,7 +49,7 @@ func withMigrationLock(ctx context.Context, conn *pgx.Conn, work func() error) e
 		return work()
 	})
 	if err != nil {
-		return fmt.Errorf("apply migrations: %w", err)
+		return explainDenial(fmt.Errorf("apply migrations: %w", err))
 	}
 
 	return nil

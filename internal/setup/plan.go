@@ -123,13 +123,10 @@ func (p *Plan) add(action *Action) {
 	p.steps = append(p.steps, action)
 }
 
-// Fault returns the reason why the plan cannot be applied, or nil. Besides a failure, that may be
-// a stream which works but differs from the requested configuration.
+// Fault returns the reason why the plan cannot be applied, or nil.
 func (p *Plan) Fault() error {
-	for _, finding := range p.Findings {
-		if finding.Level == check.LevelFail || finding.Code == fault.CodeStreamDiffers {
-			return finding.Fault()
-		}
+	if err := p.Findings.Fault(); err != nil {
+		return err
 	}
 
 	return p.usageError

@@ -41,7 +41,7 @@ func CreatePublication(ctx context.Context, conn *pgx.Conn, outbox config.Outbox
 // DropPublication drops a publication. Slots that use it stay broken even if it is recreated.
 func DropPublication(ctx context.Context, conn *pgx.Conn, name string) error {
 	if _, err := conn.Exec(ctx, fmt.Sprintf(dropPublicationSQL, pg.QuoteIdentifier(name))); err != nil {
-		return fmt.Errorf("drop publication %s: %w", name, err)
+		return explainDenial(fmt.Errorf("drop publication %s: %w", name, err))
 	}
 
 	return nil
@@ -64,7 +64,7 @@ func planPublication(conn *pgx.Conn, inst *catalog.Installation) *Action {
 		create: func(ctx context.Context) error {
 			// The error quotes the statement so that a role with more privileges can run it.
 			if _, err := conn.Exec(ctx, sql); err != nil {
-				return fmt.Errorf("%s: %w", sql, err)
+				return explainDenial(fmt.Errorf("%s: %w", sql, err))
 			}
 
 			return nil

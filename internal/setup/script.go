@@ -24,7 +24,7 @@ func (p *Plan) Script() string {
 	}
 
 	script.WriteString(roleNotes)
-	for _, statement := range RoleSQL(p.opts.Outbox, p.Server.Database) {
+	for _, statement := range RoleSQL(p.opts.Outbox, p.Server) {
 		fmt.Fprintln(&script, statement)
 	}
 
@@ -40,12 +40,17 @@ func (p *Plan) Script() string {
 
 // RoleSQL returns the statements that create a least-privilege role for the forwarder. They are
 // only printed, never run.
-func RoleSQL(outbox config.Outbox, database string) []string {
+func RoleSQL(outbox config.Outbox, server catalog.Server) []string {
 	const role = "outbox_cdc"
 
+	createRole := fmt.Sprintf("CREATE ROLE %s LOGIN REPLICATION;", role)
+	if server.Provider == catalog.ProviderRDS {
+		createRole = fmt.Sprintf("CREATE ROLE %s LOGIN IN ROLE rds_replication;", role)
+	}
+
 	statements := []string{
-		fmt.Sprintf("CREATE ROLE %s LOGIN REPLICATION;", role),
-		fmt.Sprintf("GRANT CONNECT, TEMPORARY ON DATABASE %s TO %s;", pg.ReadableIdentifier(database), role),
+		createRole,
+		fmt.Sprintf("GRANT CONNECT, TEMPORARY ON DATABASE %s TO %s;", pg.ReadableIdentifier(server.Database), role),
 		fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s;", pg.ReadableIdentifier(outbox.Table.Schema), role),
 	}
 
@@ -58,7 +63,7 @@ func RoleSQL(outbox config.Outbox, database string) []string {
 }
 
 const roleNotes = `
--- A least-privilege role, which setup does not create. It also needs a password and an entry in pg_hba.conf.
+-- A least-privilege role, for an administrator to create. It also needs a password and an entry in pg_hba.conf.
 `
 
 // producerNotes returns, as an SQL comment, the privileges for inserting into the outbox table.

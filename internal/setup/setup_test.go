@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
@@ -111,7 +112,7 @@ func TestPrintedGrantsCoverVersionAndReceipts(t *testing.T) {
 	o := setuptest.New(t)
 
 	role := testenv.UniqueName("role")
-	for _, statement := range setup.RoleSQL(o.Outbox, testenv.DatabaseName(t, o.URL)) {
+	for _, statement := range setup.RoleSQL(o.Outbox, catalog.Server{Database: testenv.DatabaseName(t, o.URL)}) {
 		o.Exec(strings.ReplaceAll(statement, "outbox_cdc", role))
 	}
 	defer o.Exec("DROP OWNED BY "+role, "DROP ROLE "+role)

@@ -103,7 +103,7 @@ func planSlot(conn *pgx.Conn, inst *catalog.Installation, opts Options) *Action 
 		Name:   opts.Slot,
 		Result: ResultMissing,
 		SQL:    sql + ";\n",
-		create: func(ctx context.Context) error { return execCreateSlot(ctx, conn, sql, opts) },
+		create: func(ctx context.Context) error { return execCreateSlot(ctx, conn, inst.Server, sql, opts) },
 	}
 }
 
@@ -140,7 +140,9 @@ func (p *Plan) createFilledSlot(ctx context.Context) error {
 
 	switch {
 	case pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded:
-		return slotsUsedError(err)
+		return slotsUsedError(p.Server, err)
+	case pg.SQLState(err) == pgerrcode.InsufficientPrivilege && !p.canReplicate(ctx):
+		return slotDeniedError(p.Server, err)
 	case pg.SQLState(err) == pgerrcode.LockNotAvailable:
 		return slotTimeoutError(ctx, p.conn, p.opts.Slot, timeout)
 	case err == nil && !created:
@@ -152,7 +154,7 @@ func (p *Plan) createFilledSlot(ctx context.Context) error {
 
 // execCreateSlot runs the statement that creates the slot, and explains its failure. A timeout
 // cancels the statement on the server, so no slot is left behind.
-func execCreateSlot(ctx context.Context, conn *pgx.Conn, sql string, opts Options) error {
+func execCreateSlot(ctx context.Context, conn *pgx.Conn, server catalog.Server, sql string, opts Options) error {
 	timeout := cmp.Or(opts.SlotTimeout, defaultSlotTimeout)
 	createCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -165,7 +167,10 @@ func execCreateSlot(ctx context.Context, conn *pgx.Conn, sql string, opts Option
 		return nil
 
 	case pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded:
-		return slotsUsedError(err)
+		return slotsUsedError(server, err)
+
+	case pg.SQLState(err) == pgerrcode.InsufficientPrivilege:
+		return slotDeniedError(server, err)
 
 	case timedOut && !conn.IsClosed():
 		return slotTimeoutError(ctx, conn, opts.Slot, timeout)
@@ -175,9 +180,20 @@ func execCreateSlot(ctx context.Context, conn *pgx.Conn, sql string, opts Option
 	}
 }
 
-func slotsUsedError(err error) error {
+// canReplicate reports whether the role may use slots. It is true if that cannot be determined.
+func (p *Plan) canReplicate(ctx context.Context) bool {
+	limits, err := catalog.ReadReplicationLimits(ctx, p.conn)
+
+	return err != nil || limits.CanReplicate
+}
+
+func slotDeniedError(server catalog.Server, err error) error {
+	return fault.NewOperator(fault.CodeServerRole, "create the slot", server.ReplicationHint(), err)
+}
+
+func slotsUsedError(server catalog.Server, err error) error {
 	return fault.NewOperator(fault.CodeSlotsUsed, "all replication slots of the server are in use",
-		"ALTER SYSTEM SET max_replication_slots = 20", err)
+		server.RaiseSlotsHint(), err)
 }
 
 // oldestWriterSQL describes the oldest transaction that has written, and how to end it. It orders
@@ -187,7 +203,7 @@ const oldestWriterSQL = `
 		SELECT transactionid AS xid,
 		       format('pid %s, role %s, application %s, open for %s',
 		              pid, usename, application_name, date_trunc('second', clock_timestamp() - xact_start)) AS description,
-		       format('SELECT pg_terminate_backend(%s)', pid) AS fix
+		       format('SELECT pg_terminate_backend(%s); -- as %s, if you cannot wait for it', pid, usename) AS fix
 		FROM pg_locks
 		LEFT JOIN pg_stat_activity USING (pid)
 		WHERE locktype = 'transactionid' AND granted AND pid <> pg_backend_pid()
@@ -195,7 +211,7 @@ const oldestWriterSQL = `
 		SELECT transaction,
 		       format('prepared transaction %L of %s, open for %s',
 		              gid, owner, date_trunc('second', clock_timestamp() - prepared)),
-		       format('ROLLBACK PREPARED %L', gid)
+		       format('ROLLBACK PREPARED %L; -- as %I, only if it was abandoned', gid, owner)
 		FROM pg_prepared_xacts
 	)
 	SELECT description, fix

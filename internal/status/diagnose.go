@@ -91,6 +91,10 @@ func (d *Document) diagnose() {
 	}
 
 	d.Verdict.Since = since
+
+	if next := d.Verdict.Next; next != nil && d.completeCommand != nil {
+		next.Command = d.completeCommand(next.Command)
+	}
 }
 
 func (d *Document) isDelivering(failure *fault.Error) bool {

@@ -3,6 +3,7 @@ package status
 import (
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
@@ -34,6 +35,9 @@ type Document struct {
 
 	// Activity is set only by [Monitor.DocumentWithActivity].
 	*Activity
+
+	// completeCommand is Reader.CompleteCommand.
+	completeCommand func(string) string
 }
 
 // The values of Document.State.
@@ -91,6 +95,9 @@ type Publication struct {
 	Name   string   `json:"name"`
 	Exists bool     `json:"exists"`
 	Tables []string `json:"tables"`
+
+	// outboxes lists the outbox tables among Tables.
+	outboxes []decode.TableName
 }
 
 // Stream describes the outbox's stream.

@@ -2,9 +2,7 @@ package status
 
 import (
 	"fmt"
-	"slices"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
@@ -50,34 +48,23 @@ func (d *Document) withLeaderReason(reason string) string {
 	return reason + "; " + report.Host + " last reported: " + report.Reason
 }
 
-// otherTableError returns an error if the leader evidently forwards a table other than the
-// configured one.
+// otherTableError returns an error if the slot evidently serves a table other than the configured
+// one.
 func (d *Document) otherTableError() error {
 	isUnpublished := d.findings.Has(fault.CodeTableMissing) || d.findings.Has(fault.CodePublicationTable)
-	if d.Leader == nil || !isUnpublished {
+	if !d.Slot.Exists || !isUnpublished || len(d.Publication.outboxes) == 0 {
 		return nil
 	}
 
-	for _, table := range d.Publication.Tables {
-		// An outbox table is published together with its replay table.
-		name, err := config.ParseTableName(table)
-		if err != nil || !d.Publication.includes(name.Replay()) {
-			continue
-		}
+	table := d.Publication.outboxes[0].String()
 
-		message := fmt.Sprintf("the forwarder on %s holds slot %s for table %s, not for the one in --table",
+	message := fmt.Sprintf("slot %s serves table %s, not the one in --table", d.Slot.Name, table)
+	if d.Leader != nil {
+		message = fmt.Sprintf("the forwarder on %s holds slot %s for table %s, not for the one in --table",
 			*d.Leader, d.Slot.Name, table)
-
-		return fault.NewOperator(fault.CodeOtherTable, message, "outbox-cdc status --table '"+table+"'", nil)
 	}
 
-	return nil
-}
+	hint := "outbox-cdc status --table " + config.QuoteShell(table) + " # and the forwarder's --columns, if it has any"
 
-// includes compares parsed names, because the server quotes keywords and TableName.String does not.
-func (p Publication) includes(table decode.TableName) bool {
-	return slices.ContainsFunc(p.Tables, func(text string) bool {
-		published, err := config.ParseTableName(text)
-		return err == nil && published == table
-	})
+	return fault.NewOperator(fault.CodeOtherTable, message, hint, nil)
 }

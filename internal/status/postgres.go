@@ -99,6 +99,8 @@ func (r *Reader) readCatalog(ctx context.Context, d *Document) error {
 
 	if installation.Publication != nil {
 		d.Publication.Exists = true
+		d.Publication.outboxes = installation.Publication.Outboxes()
+
 		for _, published := range installation.Publication.Tables {
 			d.Publication.Tables = append(d.Publication.Tables, published.Name)
 		}

@@ -24,6 +24,9 @@ type Reader struct {
 	Postgres pg.Config
 	NATS     sink.ClientConfig
 
+	// CompleteCommand, if not nil, adds the user's flags to the command that a verdict suggests.
+	CompleteCommand func(string) string
+
 	conn      *pgx.Conn
 	client    *jsadmin.Client
 	lastCount backlogCount
@@ -50,7 +53,8 @@ func (r *Reader) Close() {
 // newDocument returns a document that contains only what the configuration specifies.
 func (r *Reader) newDocument() Document {
 	return Document{
-		At: time.Now(),
+		At:              time.Now(),
+		completeCommand: r.CompleteCommand,
 		Pipeline: [...]Stage{
 			stagePostgres:  {Name: "PostgreSQL", Address: r.postgresAddress()},
 			stageForwarder: {Name: "outbox-cdc"},

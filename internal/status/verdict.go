@@ -22,7 +22,8 @@ const (
 // Summary returns the verdict's headline for plain text. No color signals an outage there, so
 // during one the summary always begins with "Not delivering."
 func (d *Document) Summary() string {
-	if d.Delivering {
+	// Nothing is known about the delivery of a table other than the configured one.
+	if d.Delivering || d.Verdict.Code == string(fault.CodeOtherTable) {
 		return d.Verdict.Headline
 	}
 

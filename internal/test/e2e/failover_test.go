@@ -195,7 +195,7 @@ func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotS
 	if !regexp.MustCompile(change + ".*" + outcome).MatchString(logs) {
 		p.tb.Errorf("no forwarder has logged %s", outcome)
 	}
-	if strings.Contains(logs, `"level":"ERROR"`) || strings.Contains(logs, `"hint":"outbox-cdc recover"`) {
+	if strings.Contains(logs, `"level":"ERROR"`) || strings.Contains(logs, `"hint":"outbox-cdc recover`) {
 		p.tb.Error("a forwarder has called for an operator")
 	}
 }

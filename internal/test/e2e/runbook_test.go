@@ -198,7 +198,7 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 	restore := o.runbook("OPERATING", "Restore from a backup")
 	restore.next()
 	o.insert("restored", 3)
-	f.WaitLine(`"failed".*"hint":"outbox-cdc recover"`, testenv.Timeout)
+	f.WaitLine(`"failed".*"hint":"outbox-cdc recover`, testenv.Timeout)
 	restore.next()
 	o.expectStored(append(before, o.rows()[3:]...)...)
 }

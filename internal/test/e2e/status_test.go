@@ -131,7 +131,7 @@ func TestStatusNamesTheTableOfTheLeader(t *testing.T) {
 	o.startStreaming()
 
 	o.table = "public.outbox"
-	expectError(t, o.run("status"), exitOperator, "public.events", "status --table 'public.events'")
+	expectError(t, o.run("status"), exitOperator, "public.events", "status --table public.events")
 }
 
 func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {

@@ -1,0 +1,256 @@
+package cli_test
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// hintOf returns the hint of the error that a command ended with.
+func hintOf(t *testing.T, stderr string) string {
+	t.Helper()
+
+	lines := strings.Split(strings.TrimSpace(stderr), "\n")
+
+	hint, ok := strings.CutPrefix(lines[len(lines)-1], "hint: ")
+	if !ok {
+		t.Fatalf("no hint in %q", stderr)
+	}
+
+	return hint
+}
+
+// follow pastes a hint into a shell, or into an SQL session of the same role. A statement that
+// names another role runs as admin.
+func (env environment) follow(t *testing.T, hint string, admin environment) {
+	t.Helper()
+
+	if !strings.HasPrefix(hint, "outbox-cdc ") {
+		if strings.Contains(hint, "; -- as ") {
+			env = admin
+		}
+
+		env.exec(t, hint)
+
+		return
+	}
+
+	script := fmt.Sprintf("%q%s", testenv.Binary(t), strings.TrimPrefix(hint, "outbox-cdc"))
+
+	shell := exec.CommandContext(testenv.Context(t, testenv.Timeout), "sh", "-c", script)
+	shell.Env = append(testenv.CleanEnv(), env.entries()...)
+
+	if out, err := shell.CombinedOutput(); err != nil {
+		t.Fatalf("%s: %v\n%s", hint, err, out)
+	}
+}
+
+// The outbox is named only on the command line, so a hinted command has to repeat those flags.
+func TestFollowingAHintResolvesTheFailure(t *testing.T) {
+	t.Parallel()
+
+	const table = `"My Events"`
+
+	tests := []struct {
+		name string
+
+		// The statements run as a superuser, after a setup unless the database is to stay empty.
+		// {name} is the name of the slot, the publication and the role.
+		empty bool
+		sql   []string
+
+		// The command runs as a role that owns nothing if unprivileged is set.
+		unprivileged bool
+		command      string
+		omitTable    bool
+
+		want string
+
+		// retryFlags are those that the hint says to pass from now on.
+		retryFlags string
+	}{
+		{name: "nothing set up", empty: true, command: "check", want: "outbox-cdc setup"},
+		{name: "slot dropped", sql: []string{"SELECT pg_drop_replication_slot('{name}')"}, command: "status", want: "outbox-cdc recover"},
+		{name: "table of the forwarder dropped", sql: []string{"DROP TABLE outbox_dead_letter"}, command: "check", want: "outbox-cdc migrate up"},
+		{name: "table omitted", command: "status", omitTable: true, want: "outbox-cdc status --table", retryFlags: "--table=" + table},
+		{name: "unlogged table", sql: []string{"ALTER PUBLICATION {name} DROP TABLE " + table, "ALTER TABLE " + table + " SET UNLOGGED"}, command: "check", want: "SET LOGGED"},
+		{name: "own publication", sql: []string{"ALTER PUBLICATION {name} SET (publish = 'delete')"}, command: "check", want: "SET (publish = 'insert')"},
+		{
+			name:       "publication of all tables",
+			empty:      true,
+			sql:        []string{"CREATE TABLE other (id int)", "CREATE PUBLICATION {name} FOR ALL TABLES WITH (publish = 'update')"},
+			command:    "setup",
+			want:       "outbox-cdc setup --publication",
+			retryFlags: "--publication={name}_events",
+		},
+		{
+			name:       "publication of other tables",
+			empty:      true,
+			sql:        []string{"CREATE TABLE other (id int)", "CREATE PUBLICATION {name} FOR TABLE other"},
+			command:    "setup",
+			want:       "outbox-cdc setup --publication",
+			retryFlags: "--publication={name}_events",
+		},
+		{
+			name:         "privilege revoked",
+			sql:          []string{"GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}", "REVOKE INSERT ON outbox_receipt FROM {name}", "ALTER ROLE {name} REPLICATION"},
+			unprivileged: true,
+			command:      "check",
+			want:         "GRANT SELECT, INSERT",
+		},
+		{
+			name:         "setup without replication",
+			sql:          []string{"GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}", "SELECT pg_drop_replication_slot('{name}')"},
+			unprivileged: true,
+			command:      "setup",
+			want:         "REPLICATION; -- as a superuser",
+		},
+		{
+			name:         "no replication",
+			sql:          []string{"GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}"},
+			unprivileged: true,
+			command:      "check",
+			want:         "REPLICATION; -- as a superuser",
+		},
+	}
+
+	for _, test := range tests {
+		t.Run(test.name, func(t *testing.T) {
+			name := testenv.UniqueName("hint")
+			expand := strings.NewReplacer("{name}", name).Replace
+
+			admin := environment{"DATABASE_URL": testenv.Postgres(t).NewDatabase(t), "NATS_URL": testenv.SharedNATS(t)}
+			admin.exec(t, "CREATE ROLE "+name+" LOGIN")
+
+			flags := []string{"--slot", name, "--stream", name, "--subject", name + ".{event_type}", "--table", table}
+			if !test.empty {
+				admin.run(t, 0, append([]string{"setup"}, flags...)...)
+			}
+			for _, sql := range test.sql {
+				admin.exec(t, expand(sql))
+			}
+
+			user := admin
+			if test.unprivileged {
+				user = admin.as(t, name)
+			}
+			if test.omitTable {
+				flags = flags[:len(flags)-2]
+			}
+
+			args := append([]string{test.command}, flags...)
+			_, before := user.run(t, 3, args...)
+
+			hint := hintOf(t, before)
+			expectContains(t, hint, test.want)
+			user.follow(t, hint, admin)
+
+			if test.retryFlags != "" {
+				args = append(args, expand(test.retryFlags))
+			}
+
+			// One fault may hide another, whose hint then has to finish the job.
+			if code, _, after := user.try(t, args...); code != 0 {
+				if hintOf(t, after) == hint {
+					t.Fatalf("the hint has changed nothing: %s", after)
+				}
+
+				user.follow(t, hintOf(t, after), admin)
+				user.run(t, 0, args...)
+			}
+		})
+	}
+}
+
+func (env environment) as(t *testing.T, role string) environment {
+	t.Helper()
+
+	other := maps.Clone(env)
+	other["DATABASE_URL"] = testenv.WithUser(t, env["DATABASE_URL"], role, "unused")
+
+	return other
+}
+
+func TestCheckNeverSuggestsItself(t *testing.T) {
+	t.Parallel()
+
+	database := testenv.Postgres(t).NewDatabase(t)
+
+	tests := map[string]struct{ database, nats, want string }{
+		"unknown database": {database: testenv.Postgres(t).URL("nowhere"), want: "name of the database"},
+		"unknown role":     {database: testenv.WithUser(t, database, "stranger", "x"), want: "user in --database-url"},
+		"no JetStream":     {nats: testenv.NATS(t, "jetstream: false").URL(), want: "JetStream enabled"},
+	}
+
+	for name, test := range tests {
+		t.Run(name, func(t *testing.T) {
+			env := environment{"DATABASE_URL": cmp.Or(test.database, database), "NATS_URL": cmp.Or(test.nats, testenv.SharedNATS(t))}
+
+			code, stdout, stderr := env.try(t, "check")
+			if code == 0 || strings.Contains(stdout+stderr, "outbox-cdc check") {
+				t.Errorf("exit code %d:\n%s%s", code, stdout, stderr)
+			}
+			expectContains(t, stdout+stderr, test.want)
+		})
+	}
+}
+
+// Roles belong to the whole server, so this test has its own.
+func TestHintsOnAmazonRDSNeedNoSuperuser(t *testing.T) {
+	t.Parallel()
+
+	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"wal_level": "replica"}})
+	testenv.Exec(t, cluster.URL("postgres"),
+		"CREATE ROLE rds_replication",
+		"CREATE ROLE master LOGIN CREATEROLE",
+		"CREATE ROLE rds_superuser ROLE master",
+		"GRANT rds_replication TO rds_superuser WITH ADMIN OPTION",
+		"CREATE ROLE app LOGIN")
+
+	admin := environment{"DATABASE_URL": cluster.NewDatabase(t, "OWNER master"), "NATS_URL": testenv.SharedNATS(t)}
+	master := admin.as(t, "master")
+	app := admin.as(t, "app")
+
+	findings, _ := app.run(t, 3, "check")
+	expectContains(t, findings, "set rds.logical_replication to 1")
+	if strings.Contains(findings, "ALTER ") {
+		t.Errorf("a fix needs a superuser:\n%s", findings)
+	}
+
+	const grant = "GRANT rds_replication TO app; -- as the master user"
+	expectContains(t, findings, grant)
+	master.exec(t, grant)
+
+	if findings, _ = app.run(t, 3, "check"); strings.Contains(findings, grant) {
+		t.Errorf("the grant has changed nothing:\n%s", findings)
+	}
+
+	script, _ := master.run(t, 3, "setup", "--dry-run", "--no-stream")
+	_, createRole, _ := strings.Cut(script, "\nCREATE ROLE")
+	createRole, _, _ = strings.Cut(createRole, "\n")
+	master.exec(t, "CREATE ROLE"+createRole)
+}
+
+func TestSetupFailsOnlyForRequestedStreamSettings(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+
+	existing := jetstream.StreamConfig{Name: "OUTBOX", Subjects: []string{"other", "outbox.order.>"}, Storage: jetstream.MemoryStorage}
+	_, err := testenv.JetStream(t, env["NATS_URL"]).CreateStream(t.Context(), existing)
+	must(t, err)
+
+	_, stderr := env.run(t, 0, "setup")
+	expectContains(t, stderr, "nats stream edit OUTBOX --subjects 'other,outbox.>'")
+
+	_, stderr = env.run(t, 3, "setup", "--max-bytes", "4GiB")
+	expectContains(t, stderr, "nats stream edit OUTBOX --max-bytes 4194304KiB")
+}
