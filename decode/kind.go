@@ -18,6 +18,7 @@ const (
 	KindTimestampTZ                 // timestamp with time zone
 	KindTimestamp                   // timestamp without time zone
 	KindDate                        // date
+	KindJSONText                    // a text payload under [PayloadJSON], which PostgreSQL has not validated
 )
 
 // kindByOID returns the kind of a built-in type.

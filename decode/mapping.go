@@ -20,9 +20,22 @@ type ExtraColumn struct {
 	Column string
 }
 
+// PayloadType says what a payload column of a text type holds. The zero value is read like
+// [PayloadText].
+type PayloadType string
+
+// A text column holds either plain text or JSON.
+const (
+	PayloadText PayloadType = "text"
+	PayloadJSON PayloadType = "json"
+)
+
 // Mapping specifies the column from which each field is read. The zero value reads each field from
 // the column of the same name.
 type Mapping struct {
+	// PayloadType has no effect on a payload column of type json, jsonb or bytea.
+	PayloadType PayloadType
+
 	// overrides is nil for a field that has its default column.
 	overrides [NumFields]*string
 	extra     []ExtraColumn
@@ -65,7 +78,7 @@ func (m Mapping) Column(f Field) string {
 	return *m.overrides[f]
 }
 
-// IsZero reports whether nothing has been set.
+// IsZero reports whether no column has been set.
 func (m Mapping) IsZero() bool {
 	return m.overrides == [NumFields]*string{} && len(m.extra) == 0
 }

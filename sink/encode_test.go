@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5/pgtype"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
 )
 
 func TestMessagesAreByteExact(t *testing.T) {
@@ -122,7 +124,6 @@ func TestEncoderReportsEachKindOfPoison(t *testing.T) {
 		"inbox topic":    {row: rowWith("topic", "_INBOX.a"), want: PoisonSubjectReserved},
 		"long topic":     {row: rowWith("topic", strings.Repeat("a", 1025)), want: PoisonSubjectTooLong},
 		"headers array":  {row: rowWith("headers", "[1]"), want: PoisonHeadersInvalid},
-		"numeric header": {row: rowWith("headers", `{"a":1}`), want: PoisonHeadersInvalid},
 		"header name":    {row: rowWith("headers", `{"a b":"1"}`), want: PoisonHeadersInvalid},
 		"huge headers":   {row: rowWith("headers", hugeHeaders), want: PoisonHeadersTooLarge},
 		"not a number":   {row: rowWith("aggregate_version", "NaN"), types: columnTypes, want: PoisonNotNumber},
@@ -180,6 +181,32 @@ func BenchmarkEncode(b *testing.B) {
 	for b.Loop() {
 		if _, poison := encoder.Encode(event); poison != nil {
 			b.Fatal(poison)
+		}
+	}
+}
+
+func TestJSONInTextIsEmbeddedOrPoison(t *testing.T) {
+	columns := []decode.Column{{Name: "event_id", TypeOID: pgtype.TextOID}, {Name: "payload", TypeOID: pgtype.TextOID}}
+
+	decoder, err := decode.NewRowDecoder(decode.TableName{}, decode.Mapping{PayloadType: decode.PayloadJSON}, columns)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	event := func(payload string) *decode.Event { return decoder.Decode([][]byte{[]byte("1"), []byte(payload)}) }
+
+	for format, want := range map[Format]string{FormatEnvelope: `{"eventId":"1","payload":[1]}`, FormatPayload: "[1]"} {
+		encoder := NewEncoder(EncoderConfig{Format: format})
+
+		m := encode(t, encoder, event("[1]"))
+		if string(m.Body()) != want || maps.Collect(m.Headers)["Content-Type"] != contentTypeJSON {
+			t.Errorf("got %s with %v, want %s as JSON", m.Body(), maps.Collect(m.Headers), want)
+		}
+
+		for _, invalid := range []string{"", `1,"eventId":"forged"`} {
+			if _, poison := encoder.Encode(event(invalid)); poison == nil || poison.Code != PoisonNotJSON {
+				t.Errorf("%q: got poison %v, want %s", invalid, poison, PoisonNotJSON)
+			}
 		}
 	}
 }

@@ -103,7 +103,7 @@ func appendPayloadMember(b []byte, event *decode.Event) ([]byte, *Poison) {
 	}
 
 	switch event.Kind(decode.FieldPayload) {
-	case decode.KindJSON:
+	case decode.KindJSON, decode.KindJSONText:
 		return appendRawMember(b, "payload", value), nil
 
 	case decode.KindBytea:

@@ -149,32 +149,41 @@ type rowHeader struct {
 	value string
 }
 
-// parseRowHeaders parses the headers column, a JSON object of strings. The result is sorted by
-// name, so that a message does not depend on how the column is stored.
+// parseRowHeaders parses the headers column, a JSON object, and omits its null members. The result
+// is sorted by name, so that a message does not depend on how the column is stored.
 func parseRowHeaders(column []byte) ([]rowHeader, error) {
 	if column == nil || string(column) == "null" {
 		return nil, nil
 	}
 
-	var object map[string]any
+	var object map[string]json.RawMessage
 	if err := json.NewDecoder(bytes.NewReader(column)).Decode(&object); err != nil {
 		return nil, fmt.Errorf("the headers column is not a JSON object: %w", err)
 	}
 
 	headers := make([]rowHeader, 0, len(object))
 	for name, member := range object {
-		value, ok := member.(string)
-		if !ok {
-			return nil, fmt.Errorf("header %q is not a string", truncate(name))
+		if string(member) == "null" {
+			continue
 		}
 		if !wire.ValidHeaderName(name) {
 			return nil, fmt.Errorf("%q is not a header name that NATS allows", truncate(name))
 		}
 
-		headers = append(headers, rowHeader{name: name, value: value})
+		headers = append(headers, rowHeader{name: name, value: headerValue(member)})
 	}
 
 	slices.SortFunc(headers, func(a, b rowHeader) int { return strings.Compare(a.name, b.name) })
 
 	return headers, nil
+}
+
+// headerValue returns the contents of a JSON string, and the JSON text of any other value.
+func headerValue(member json.RawMessage) string {
+	var text string
+	if err := json.Unmarshal(member, &text); err != nil {
+		return string(member)
+	}
+
+	return text
 }

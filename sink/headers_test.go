@@ -143,3 +143,14 @@ func TestTextIDsAreQualifiedAndStayDistinct(t *testing.T) {
 		idsByHeader[header] = id
 	}
 }
+
+func TestHeaderValuesOfOtherTypesBecomeJSONText(t *testing.T) {
+	m, _ := encodeWithIgnored(t, FormatEnvelope, rowWith("headers", `{"n":12345678901234567890,"list":[true],"none":null}`))
+
+	headers := maps.Collect(m.Headers)
+	_, hasNull := headers["none"]
+
+	if headers["n"] != "12345678901234567890" || headers["list"] != "[true]" || hasNull {
+		t.Errorf("got %v", headers)
+	}
+}

@@ -34,6 +34,7 @@ const (
 	PoisonHeadersInvalid  = "headers-invalid"    // The headers column has an invalid name or value.
 	PoisonHeadersTooLarge = "headers-too-large"  // The headers exceed about 64 KiB.
 	PoisonNotUTF8         = "not-utf8"           // A text value is not valid UTF-8.
+	PoisonNotJSON         = "not-json"           // A text payload that should hold JSON does not.
 	PoisonNotNumber       = "not-a-number"       // A version is NaN or infinite.
 	PoisonBytea           = "bytea-invalid"      // A bytea payload cannot be decoded.
 )

@@ -15,7 +15,7 @@ func (e *Encoder) checkSize(event *decode.Event) *Poison {
 	}
 
 	payload := event.Value(decode.FieldPayload)
-	isEscaped := e.cfg.Format == FormatEnvelope && event.Kind(decode.FieldPayload) != decode.KindJSON
+	isEscaped := e.cfg.Format == FormatEnvelope && !isJSON(event.Kind(decode.FieldPayload))
 
 	// Most payloads are too small to be worth a pass.
 	if !isEscaped || len(payload)*len(`\u0000`) <= decode.MaxEventBytes {

@@ -109,6 +109,32 @@ func SubjectsFor(template string) []string {
 	return []string{completeTokens + ">"}
 }
 
+// ParseSubjects parses a comma-separated list of subjects for a stream. They may contain wildcards,
+// but must not overlap or begin with a wildcard, which would capture the JetStream API.
+func ParseSubjects(text string) ([]string, error) {
+	var subjects []string
+
+	for subject := range strings.SplitSeq(text, ",") {
+		subject = strings.TrimSpace(subject)
+
+		if !streamSubjectPattern.MatchString(subject) || wire.ReservedSubject(subject) {
+			return nil, fmt.Errorf("%q is not a subject that begins with a literal token, such as order.>", subject)
+		}
+
+		for _, earlier := range subjects {
+			if wire.SubjectsOverlap(earlier, subject) {
+				return nil, fmt.Errorf("subjects %q and %q overlap", earlier, subject)
+			}
+		}
+
+		subjects = append(subjects, subject)
+	}
+
+	return subjects, nil
+}
+
+var streamSubjectPattern = regexp.MustCompile(`^[^\s.*>]+(\.([^\s.*>]+|\*))*(\.>)?$`)
+
 // Fields returns the fields that the template uses.
 func (t Template) Fields() []decode.Field {
 	var fields []decode.Field

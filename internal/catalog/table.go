@@ -44,14 +44,27 @@ type Column struct {
 	Type     string
 	Category string
 
+	// BaseType is Type without modifiers, or the type that a domain is based on.
+	BaseType string
+
+	NotNull bool
+
 	// Generated is pg_attribute.attgenerated, which is empty for an ordinary column.
 	Generated string
 }
 
 // Values of Column.Category. PostgreSQL files json, jsonb and bytea under "user-defined".
 const (
+	CategoryBoolean     = "B"
+	CategoryDateTime    = "D"
 	CategoryString      = "S"
 	CategoryUserDefined = "U"
+)
+
+// Values of Column.BaseType.
+const (
+	TypeTimestamp   = "timestamp without time zone"
+	TypeTimestampTZ = "timestamp with time zone"
 )
 
 // Values of Column.Generated.
@@ -105,6 +118,8 @@ const tableSQL = `
 	                   'name', attname,
 	                   'type', format_type(atttypid, atttypmod),
 	                   'category', typcategory,
+	                   'basetype', format_type(coalesce(nullif(typbasetype, 0), atttypid), NULL),
+	                   'notnull', attnotnull,
 	                   'generated', attgenerated) ORDER BY attnum)
 	        FROM pg_attribute
 	        JOIN pg_type ON pg_type.oid = atttypid

@@ -73,6 +73,9 @@ func All(ctx context.Context, cfg Config) (Findings, error) {
 	// This check uses both servers, so it would only repeat an earlier failure.
 	if c.findings.Fault() == nil {
 		c.addError(c.checkDelivery(ctx), fixPostgres)
+
+		_, warnings := NewestRow(ctx, c.conn, c.inst, sink.FormatEnvelope, c.stream.Subjects)
+		c.findings = append(c.findings, warnings...)
 	}
 
 	return c.findings, ctx.Err()
@@ -187,7 +190,7 @@ func (c *fullCheck) checkExisting(ctx context.Context) {
 	}
 
 	if len(c.natsFailure) == 0 {
-		want := jsadmin.StreamSpec{Name: c.Outbox.Stream, Subjects: sink.SubjectsFor(c.Outbox.Subject)}
+		want := jsadmin.StreamSpec{Name: c.Outbox.Stream}
 
 		findings, err := Stream(ctx, c.nats, c.stream, want, c.Outbox.Subject)
 		c.findings = append(c.findings, findings...)

@@ -19,19 +19,58 @@ const RecommendedReplicas = 3
 const hintNewStream = "outbox-cdc setup --stream NAME --subject SUBJECT"
 
 // Stream compares a stream with the wanted configuration and the subject template. If the stream
-// does not exist, it reports the streams that would prevent its creation.
+// does not exist, it reports the streams that would prevent its creation. The wanted subjects
+// default to [DefaultSubjects].
 func Stream(
 	ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus, want jsadmin.StreamSpec, template string,
 ) (Findings, error) {
+	// Subjects that the user has asked for are a requirement.
+	subjectsLevel := LevelFail
+	if len(want.Subjects) == 0 {
+		want.Subjects = DefaultSubjects(template)
+		subjectsLevel = LevelWarn
+	}
+
 	if !stream.Exists {
 		return overlappingStreams(ctx, nats, want)
 	}
 
 	var fs Findings
 	fs.AddError(stream.Validate(template))
+
+	// A failure already reports a stream that has none of the template's subjects.
+	if fs.Fault() == nil && stream.Coverage(want.Subjects) != sink.CoverageFull {
+		fs.add(subjectsLevel, fault.CodeStreamDiffers, fault.SubjectsHint(stream, want.Subjects),
+			"stream %s: subjects is %s, not %s: other events become dead letters",
+			stream.Name, strings.Join(stream.Subjects, ","), strings.Join(want.Subjects, ","))
+	}
+
 	fs.compareStream(stream, want)
 
 	return append(fs, StreamFeatures(stream)...), nil
+}
+
+// DefaultSubjects returns the subjects of a stream for a template. It returns none if the template
+// begins with a placeholder, because no stream can have every subject.
+func DefaultSubjects(template string) []string {
+	return slices.DeleteFunc(sink.SubjectsFor(template), func(subject string) bool { return subject == ">" })
+}
+
+// NewStreamSubjects reports if a stream with these subjects would store no event of the template.
+func NewStreamSubjects(subjects []string, template string) Findings {
+	var fs Findings
+
+	switch stream := (sink.StreamStatus{Subjects: subjects}); {
+	case len(subjects) == 0:
+		fs.fail(fault.CodeStreamSubjects, "add --stream-subjects with the subjects of the events, such as 'order.>'",
+			"subject template %s begins with a placeholder, so it does not determine the stream's subjects", template)
+
+	case stream.Coverage(sink.SubjectsFor(template)) == sink.CoverageNone:
+		fs.fail(fault.CodeStreamSubjects, "add "+sink.SubjectsFor(template)[0]+" to --stream-subjects, or change --subject",
+			"subject template %s matches none of the stream's subjects %s", template, strings.Join(subjects, ","))
+	}
+
+	return fs
 }
 
 // StreamFeatures warns if an existing stream is slower or less durable than it could be.
@@ -71,12 +110,6 @@ func (fs *Findings) compareStream(stream sink.StreamStatus, want jsadmin.StreamS
 	}
 	contradicts := func(fix, format string, args ...any) {
 		fs.fail(fault.CodeStreamDiffers, fix, "stream %s: %s", stream.Name, fmt.Sprintf(format, args...))
-	}
-
-	if stream.Coverage(want.Subjects) == sink.CoveragePartial {
-		subjects := strings.Join(want.Subjects, ",")
-		differs(fault.SubjectsHint(stream, want.Subjects),
-			"subjects is %s, not %s: other events become dead letters", strings.Join(stream.Subjects, ","), subjects)
 	}
 
 	if stream.Retention != "limits" {

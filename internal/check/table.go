@@ -3,7 +3,6 @@ package check
 import (
 	"context"
 	"fmt"
-	"strings"
 
 	"github.com/jackc/pgx/v5"
 
@@ -11,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -51,12 +51,25 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 			"table %s has row-level security: commands that read it fail", name)
 	}
 
+	*fs = append(*fs, Columns(inst)...)
+}
+
+// Columns reports where the mapping and the subject template do not fit the table, which must exist.
+func Columns(inst *catalog.Installation) Findings {
+	var fs Findings
+
 	fs.checkContentType(inst, decode.FieldPayload)
 	fs.checkContentType(inst, decode.FieldHeaders)
+
+	if column := inst.Table.Column(inst.Outbox.Columns.Column(decode.FieldOccurredAt)); column != nil {
+		fs.AddError(outboxtable.CheckTimeColumn(inst.Outbox.Table, column.Name, column.BaseType))
+	}
 
 	for _, required := range requiredColumns(inst.Outbox) {
 		fs.checkColumnExists(inst, required)
 	}
+
+	return fs
 }
 
 // checkContentType requires the column of a field, if there is one, to be text, JSON or bytea.
@@ -110,7 +123,7 @@ func requiredColumns(outbox config.Outbox) []requiredColumn {
 		field := decode.Field(i)
 
 		isEssential := field == decode.FieldEventID || field == decode.FieldPayload
-		isNamedByUser := outbox.Columns.Explicit(field) || strings.Contains(outbox.Subject, "{"+field.String()+"}")
+		isNamedByUser := outbox.Columns.Explicit(field) || outbox.SubjectUses(field.String())
 		if isEssential || isNamedByUser {
 			columns = append(columns, requiredColumn{name: outbox.Columns.Column(field), field: field.String()})
 		}

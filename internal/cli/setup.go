@@ -21,7 +21,9 @@ const setupDescription = `Creates whatever is missing, and is safe to repeat. If
 prints the difference and exits with 3.
 The first setup of a table that has rows requires --backfill or --backfill-where. The chosen rows are
 published before newer ones, and the others count as delivered. Later runs keep that choice.
---dry-run prints the SQL, the stream configuration and the grants for a least-privilege role.`
+For an existing table that needs more flags, it prints a complete command to review and run.
+--dry-run prints the SQL, the stream configuration, the grants for a least-privilege role, and the
+message that the newest row would become in --format.`
 
 type setupCommand struct {
 	setup  setupFlags
@@ -35,8 +37,8 @@ func newSetupCommand() command {
 		name:             "setup",
 		summary:          "create the tables, publication, stream and slot",
 		description:      setupDescription,
-		flags:            append(c.setup.flags(), dryRunFlag(&c.dryRun)),
-		shownCommonFlags: []string{"table", "columns"},
+		flags:            append(c.setup.flags(), dryRunFlag(&c.dryRun), formatFlag(&c.setup.format)),
+		shownCommonFlags: []string{"table", "columns", "payload-type", "subject"},
 		acceptsJSON:      true,
 		run:              c.run,
 	}
@@ -64,6 +66,7 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 		"actions":  plan.Actions,
 		"roles":    setup.RoleSQL(inv.target.outbox, plan.Server),
 		"findings": inv.out.completeFindings(plan.Findings),
+		"preview":  plan.Preview,
 		"ok":       failure == nil,
 	}
 	if err := inv.out.printResult(document, text); err != nil {
@@ -112,6 +115,9 @@ type setupFlags struct {
 	backfill      setup.Backfill
 	backfillWhere setup.Backfill
 	stream        jsadmin.StreamSpec
+
+	// format only affects the preview of a dry run.
+	format sink.Format
 }
 
 func (s *setupFlags) flags() []urfave.Flag {
@@ -122,6 +128,8 @@ func (s *setupFlags) flags() []urfave.Flag {
 		boolFlag(&s.noSlot, "no-slot", "do not create the slot"),
 		boolFlag(&s.noStream, "no-stream", "do not create the stream"),
 		noFailoverFlag(&s.noFailover),
+		valueFlag(&s.stream.Subjects, "stream-subjects", "", sink.ParseSubjects,
+			"comma-separated `SUBJECTS` of the stream, such as 'order.>' (default: those that --subject can produce)"),
 		valueFlag(&s.stream.Replicas, "replicas", "", between(1, 5),
 			"`NUMBER` of stream replicas: 1, 3 or 5 (default: 3 if the cluster and account allow it, else 1)"),
 		valueFlag(&s.stream.MaxAge, "max-age", "none", orNone(parseDuration),
@@ -167,14 +175,13 @@ func (s *setupFlags) connect(ctx context.Context, t *target) (*connections, erro
 }
 
 func (s *setupFlags) plan(ctx context.Context, conns *connections, t *target, log *slog.Logger) (*setup.Plan, error) {
-	outbox := t.outbox
-
 	stream := s.stream
-	stream.Name = outbox.Stream
-	stream.Subjects = sink.SubjectsFor(outbox.Subject)
+	stream.Name = t.outbox.Stream
 
 	return setup.NewPlan(ctx, conns.postgres, conns.nats, setup.Options{
-		Outbox:     outbox,
+		Outbox:     t.outbox,
+		Command:    t.command,
+		Format:     s.format,
 		StreamSpec: stream,
 		NoStream:   s.noStream,
 		NoSlot:     s.noSlot,

@@ -3,12 +3,14 @@ package cli
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"log/slog"
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -23,6 +25,10 @@ type target struct {
 	postgres    pg.Config
 	nats        sink.ClientConfig
 	natsContext string
+	payloadType string
+
+	// command has the flags of the command line, but not those from other sources.
+	command config.Command
 }
 
 // applyDefaults fills in the settings whose defaults depend on other settings.
@@ -30,6 +36,7 @@ func (t *target) applyDefaults() error {
 	t.outbox.DetectSource = t.outbox.Source == ""
 	t.outbox.Source = cmp.Or(t.outbox.Source, t.outbox.Slot)
 	t.outbox.Publication = cmp.Or(t.outbox.Publication, t.outbox.Slot)
+	t.outbox.Columns.PayloadType = cmp.Or(decode.PayloadType(t.payloadType), t.outbox.Columns.PayloadType)
 
 	if err := jsadmin.ApplyContext(&t.nats, t.natsContext); err != nil {
 		return err
@@ -51,6 +58,9 @@ func (t *target) validate() error {
 	}
 	if _, err := sink.ParseTemplate(t.outbox.Subject, t.outbox.Columns); err != nil {
 		return fault.NewUsage("--subject: "+err.Error(), "use mapped columns in braces, such as "+defaultSubject)
+	}
+	if extra, field, found := t.outbox.MisspelledField(); found {
+		return fault.NewUsage("--columns: unknown field "+extra.Name, fmt.Sprintf("did you mean %s=%s?", field, extra.Column))
 	}
 
 	return nil

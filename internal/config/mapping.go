@@ -24,7 +24,7 @@ var debeziumPreset = []string{
 var mappingKey = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_]*$`)
 
 // ParseMapping parses the value of --columns: comma-separated key=column pairs, optionally preceded
-// by the preset "debezium".
+// by the preset "debezium", which also sets the payload type to JSON.
 //
 // A key is a field, or any other name for use in the subject template. A column is case-sensitive
 // and may be in double quotes. An empty column means that the table has none for the field. If a
@@ -34,12 +34,14 @@ func ParseMapping(text string) (decode.Mapping, error) {
 		return decode.Mapping{}, nil
 	}
 
+	var mapping decode.Mapping
+
 	pairs := strings.Split(text, ",")
 	if strings.TrimSpace(pairs[0]) == "debezium" {
 		pairs = slices.Concat(debeziumPreset, pairs[1:])
+		mapping.PayloadType = decode.PayloadJSON
 	}
 
-	var mapping decode.Mapping
 	for _, pair := range pairs {
 		if err := addPair(&mapping, pair); err != nil {
 			return decode.Mapping{}, fmt.Errorf("column mapping %q: %w", pair, err)
@@ -47,6 +49,34 @@ func ParseMapping(text string) (decode.Mapping, error) {
 	}
 
 	return mapping, nil
+}
+
+// FormatMapping returns the text from which [ParseMapping] reads the same columns. It always names
+// that of the event ID, so it is never empty.
+func FormatMapping(mapping decode.Mapping) string {
+	var pairs []string
+
+	for field := range decode.Field(decode.NumFields) {
+		column := mapping.Column(field)
+		if column != field.String() || field == decode.FieldEventID {
+			pairs = append(pairs, field.String()+"="+column)
+		}
+	}
+
+	for _, extra := range mapping.Extra() {
+		pairs = append(pairs, extra.Name+"="+extra.Column)
+	}
+
+	// The preset's last pair names a default column, so it is not among the pairs.
+	renamed := debeziumPreset[:len(debeziumPreset)-1]
+	rest := slices.DeleteFunc(slices.Clone(pairs), func(pair string) bool { return slices.Contains(renamed, pair) })
+
+	matchesPreset := len(pairs)-len(rest) == len(renamed)
+	if matchesPreset {
+		pairs = slices.Insert(rest, 0, "debezium")
+	}
+
+	return strings.Join(pairs, ",")
 }
 
 func addPair(mapping *decode.Mapping, pair string) error {

@@ -1,6 +1,10 @@
 package config
 
-import "github.com/outbox-cdc/outbox-cdc/decode"
+import (
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+)
 
 // Outbox identifies an outbox table and the route that its events take.
 type Outbox struct {
@@ -46,4 +50,9 @@ func (o Outbox) MappedColumns() []string {
 	}
 
 	return names
+}
+
+// SubjectUses reports whether the subject template refers to a field or an extra column.
+func (o Outbox) SubjectUses(name string) bool {
+	return strings.Contains(o.Subject, "{"+name+"}")
 }

@@ -106,9 +106,10 @@ func (s *sandbox) create(ctx context.Context, conn *pgx.Conn, userStream string)
 	}
 
 	plan, err := setup.NewPlan(ctx, conn, s.nats, setup.Options{
-		Outbox:   s.outbox(),
-		Failover: true,
-		Postgres: s.postgres,
+		Outbox:            s.outbox(),
+		Failover:          true,
+		Postgres:          s.postgres,
+		AllowSimilarTable: true,
 		StreamSpec: jsadmin.StreamSpec{
 			Name:            s.name,
 			Subjects:        []string{s.name + ".>"},

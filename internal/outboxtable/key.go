@@ -3,6 +3,7 @@ package outboxtable
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/jackc/pgx/v5"
 
@@ -18,6 +19,10 @@ type Key struct {
 
 	IsTime    bool
 	IsIndexed bool
+
+	// IsLocalTime marks a timestamp without time zone. It orders rows, but cannot be compared with
+	// the current time.
+	IsLocalTime bool
 }
 
 // keysSQL selects integer columns that are named id or filled by a sequence, and timestamp columns
@@ -27,7 +32,8 @@ const keysSQL = `
 	       a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype) AS is_time,
 	       EXISTS (SELECT FROM pg_index
 	               WHERE indrelid = a.attrelid AND indkey[0] = a.attnum AND indisvalid AND indpred IS NULL
-	                 AND pg_index_column_has_property(indexrelid, 1, 'orderable'))
+	                 AND pg_index_column_has_property(indexrelid, 1, 'orderable')),
+	       a.atttypid = 'timestamp'::regtype
 	FROM pg_attribute a
 	LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
 	WHERE a.attrelid = $1::text::regclass
@@ -61,13 +67,18 @@ func (t Table) order() string {
 
 // AuditKey returns the column that the audit's cursor refers to, or nil if none is suitable.
 func (t Table) AuditKey() *Key {
-	for _, key := range t.keys {
+	for _, key := range t.cursorKeys() {
 		if key.IsIndexed {
 			return &key
 		}
 	}
 
 	return nil
+}
+
+// cursorKeys returns the keys that the audit could use if they had an index.
+func (t Table) cursorKeys() []Key {
+	return slices.DeleteFunc(slices.Clone(t.keys), func(key Key) bool { return key.IsLocalTime })
 }
 
 // SuggestAuditIndex returns a statement that lets the audit skip the rows that it has already
@@ -79,13 +90,14 @@ func SuggestAuditIndex(ctx context.Context, conn *pgx.Conn, outbox config.Outbox
 	}
 
 	name := catalog.SQLName(outbox.Table)
+	keys := table.cursorKeys()
 
 	switch {
 	case table.AuditKey() != nil:
 		return "", nil
 
-	case len(table.keys) > 0:
-		return fmt.Sprintf("CREATE INDEX ON %s (%s)", name, table.keys[0].Identifier), nil
+	case len(keys) > 0:
+		return fmt.Sprintf("CREATE INDEX ON %s (%s)", name, keys[0].Identifier), nil
 
 	default:
 		addColumn := fmt.Sprintf("ALTER TABLE %s ADD COLUMN inserted_at timestamptz NOT NULL DEFAULT now()", name)

@@ -52,6 +52,40 @@ func ReadRows(
 	return nil
 }
 
+const newestRowSQL = `SELECT o.ctid, {columns} FROM {outbox} o ORDER BY {newest_first} LIMIT 1`
+
+// ReadNewestRow returns the event in the newest row, without a position, or nil if there are no rows.
+// It scans the table unless a column that grows with time has an index.
+func ReadNewestRow(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (*decode.Event, error) {
+	table, err := Describe(ctx, conn, outbox)
+	if err != nil {
+		return nil, err
+	}
+
+	newestFirst := "age(o.xmin), o.ctid DESC"
+	if len(table.keys) > 0 {
+		newestFirst = "o." + table.keys[0].Identifier + " DESC"
+	}
+	query := table.SQL(newestRowSQL, "{columns}", table.ColumnList(qualifiedName), "{newest_first}", newestFirst)
+
+	rows, err := conn.Query(ctx, query, pgx.QueryExecModeExec)
+	if err != nil {
+		return nil, fmt.Errorf("read the newest row of %s: %w", outbox.Table, err)
+	}
+
+	var newest *decode.Event
+
+	err = decodeRows(outbox, rows, func(_ int, event *decode.Event) error {
+		newest = event
+		return nil
+	})
+	if err != nil {
+		return nil, fmt.Errorf("read the newest row of %s: %w", outbox.Table, err)
+	}
+
+	return newest, nil
+}
+
 func decodeRows(outbox config.Outbox, rows pgx.Rows, visit func(int, *decode.Event) error) (err error) {
 	defer rows.Close()
 

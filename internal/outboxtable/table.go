@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -37,6 +38,9 @@ type Column struct {
 	// Type has no length modifier, so a cast to it never truncates a value.
 	Type string
 
+	// BaseType differs from Type for a domain.
+	BaseType string
+
 	// InReplay reports whether the replay table also has the column.
 	InReplay bool
 }
@@ -61,8 +65,10 @@ const columnsSQL = `
 	       quote_ident(a.attname) AS identifier,
 	       quote_literal(a.attname) AS literal,
 	       format_type(a.atttypid, -1) AS type,
+	       format_type(coalesce(nullif(t.typbasetype, 0), a.atttypid), NULL) AS base_type,
 	       replay.attname IS NOT NULL AS in_replay
 	FROM pg_attribute a
+	JOIN pg_type t ON t.oid = a.atttypid
 	LEFT JOIN pg_attribute replay ON replay.attrelid = to_regclass($2::text) AND replay.attname = a.attname
 	WHERE a.attrelid = $1::text::regclass AND a.attnum > 0 AND a.attname = ANY ($3::text[])
 	ORDER BY a.attnum`
@@ -76,18 +82,47 @@ func readColumns(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) ([]C
 	return pgx.CollectRows(rows, pgx.RowToStructByName[Column])
 }
 
-// Column returns the column that a field is mapped to. It fails if the table has no such column.
+// Column returns the column that a field is mapped to. It fails if the table has no such column,
+// or if [CheckTimeColumn] rejects that of occurred_at.
 func (t Table) Column(field decode.Field) (Column, error) {
 	for _, column := range t.columns {
-		if column.Name == t.outbox.Columns.Column(field) {
-			return column, nil
+		if column.Name != t.outbox.Columns.Column(field) {
+			continue
 		}
+
+		if field == decode.FieldOccurredAt {
+			return column, CheckTimeColumn(t.outbox.Table, column.Name, column.BaseType)
+		}
+
+		return column, nil
 	}
 
 	message := fmt.Sprintf("table %s has no column for %s", t.outbox.Table, field)
 	hint := fmt.Sprintf("--columns %s=COLUMN", field)
 
 	return Column{}, fault.NewOperator(fault.CodeColumnMissing, message, hint, nil)
+}
+
+// CheckTimeColumn returns an error unless a column of the given base type can serve as occurred_at.
+// Only timestamptz identifies an instant. The time zone of a timestamp and the unit of a number are
+// known to the writer alone, and a wrong guess would let prune delete recent rows.
+func CheckTimeColumn(table decode.TableName, column, baseType string) error {
+	if baseType == catalog.TypeTimestampTZ {
+		return nil
+	}
+
+	name := pg.ReadableIdentifier(column)
+	message := fmt.Sprintf("column %s of %s has type %s, but occurred_at must be timestamptz or unmapped (occurred_at=)",
+		name, table, baseType)
+
+	hint := fmt.Sprintf("ALTER TABLE %s ALTER COLUMN %s TYPE timestamptz -- in the time zone of its values",
+		catalog.SQLName(table), name)
+	if baseType != catalog.TypeTimestamp {
+		hint = fmt.Sprintf("ALTER TABLE %s ADD COLUMN inserted_at timestamptz NOT NULL DEFAULT now() "+
+			"-- then map occurred_at=inserted_at", catalog.SQLName(table))
+	}
+
+	return fault.NewOperator(fault.CodeTableColumnType, message, hint, nil)
 }
 
 // SQL substitutes these placeholders in a statement, and others given as pairs of name and value:
@@ -116,7 +151,7 @@ func (t Table) SQL(statement string, pairs ...string) string {
 }
 
 // TimeBound returns the argument for comparing the occurred_at column with a time, or NULL for the
-// zero time. It is text in UTC, which PostgreSQL converts to whichever type the column has.
+// zero time. It is text in UTC, which PostgreSQL converts to the type of the column.
 func TimeBound(at time.Time) pgtype.Text {
 	return pgtype.Text{String: at.UTC().Format(time.RFC3339Nano), Valid: !at.IsZero()}
 }

@@ -54,6 +54,26 @@ func TestAuditChecksOnlyRowsAfterItsCursor(t *testing.T) {
 	}
 }
 
+func TestLocalTimestampIsNotAnAuditCursor(t *testing.T) {
+	t.Parallel()
+
+	const createTable = `
+		CREATE TABLE outbox (
+			event_id uuid, aggregate_type text, event_type text, payload jsonb, created_at timestamp DEFAULT now());
+		CREATE INDEX ON outbox (created_at)`
+
+	f := outboxtest.New(t, outboxtest.Options{CreateTable: createTable})
+
+	c, err := newComparison(f.Context(), f.Connect(), f.Outbox, new(progress.Reporter))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if key := c.table.AuditKey(); key != nil {
+		t.Errorf("the audit uses %s", key.Identifier)
+	}
+}
+
 func TestRowsAfterTheCursorAreFoundByIndex(t *testing.T) {
 	t.Parallel()
 

@@ -17,6 +17,7 @@ type Part string
 
 // The parts, in the order in which they are created.
 const (
+	PartOutboxTable Part = "table"
 	PartTables      Part = "tables"
 	PartPublication Part = "publication"
 	PartStream      Part = "stream"

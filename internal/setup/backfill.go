@@ -106,10 +106,7 @@ func (p *Plan) planFirstBackfill(ctx context.Context, inst *catalog.Installation
 	}
 
 	if p.opts.Backfill == "" && p.hasOldRows {
-		message := fmt.Sprintf("table %s already has rows: choose which of them to publish", p.opts.Table)
-		p.usageError = fault.NewUsage(message, "repeat the command with --backfill all, --backfill none or --backfill-where SQL")
-
-		return nil
+		return p.requireBackfill(ctx, inst)
 	}
 
 	// Evaluating the condition now reveals a mistake in it before anything is changed.

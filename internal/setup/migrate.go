@@ -3,6 +3,7 @@ package setup
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"github.com/jackc/pgx/v5"
 
@@ -117,19 +118,47 @@ func pendingSQL(schema catalog.Schema) string {
 	}
 }
 
-func planTables(conn *pgx.Conn, inst *catalog.Installation) *Action {
+// planTables returns one action for the outbox table and the forwarder's tables, or one for each if
+// only the former exists.
+func planTables(conn *pgx.Conn, inst *catalog.Installation) []*Action {
 	name := inst.Outbox.Table.String()
 
 	sql := pendingSQL(inst.Schema)
 	if sql == "" {
-		return existing(PartTables, name)
+		return []*Action{existing(PartTables, name)}
 	}
 
-	return &Action{
+	migrate := &Action{
 		Part:   PartTables,
 		Name:   name,
 		Result: ResultMissing,
 		SQL:    sql,
 		create: func(ctx context.Context) error { return Migrate(ctx, conn, inst.Schema.Set) },
 	}
+	if inst.Table == nil {
+		return []*Action{migrate}
+	}
+
+	migrate.Name = describePending(inst.Schema)
+
+	return []*Action{existing(PartOutboxTable, name), migrate}
+}
+
+// describePending lists the tables that the pending migrations create, or else the version they reach.
+func describePending(schema catalog.Schema) string {
+	var names []string
+
+	for _, migration := range schema.Pending() {
+		for _, object := range migration.Missing {
+			if object.Kind == migrations.Table {
+				names = append(names, schema.Qualify(object.Name).String())
+			}
+		}
+	}
+
+	if len(names) == 0 {
+		return fmt.Sprintf("of schema version %d", schema.Set.Latest())
+	}
+
+	return strings.Join(names, ", ")
 }

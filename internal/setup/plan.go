@@ -15,6 +15,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Options specify what to create.
@@ -22,7 +23,7 @@ type Options struct {
 	config.Outbox
 
 	// StreamSpec configures a new stream. Its batch settings, and Replicas if it is 0, are chosen to
-	// suit the server.
+	// suit the server. Its subjects default to those of the subject template.
 	StreamSpec jsadmin.StreamSpec
 
 	// NoStream and NoSlot omit a part from the plan, which then neither creates nor checks it.
@@ -36,6 +37,15 @@ type Options struct {
 	// ignored before PostgreSQL 17.
 	Failover bool
 	Postgres pg.Config
+
+	// Format is the format of [Plan.Preview].
+	Format sink.Format
+
+	// Command is the user's command line, which a suggested fix repeats. Defaults to a plain setup.
+	Command config.Command
+
+	// AllowSimilarTable creates the table even if its name is a near miss of an existing one.
+	AllowSimilarTable bool
 
 	// SlotTimeout is how long creating the slot may wait for open transactions. Defaults to 30s.
 	SlotTimeout time.Duration
@@ -51,6 +61,9 @@ type Plan struct {
 	Actions  []*Action
 	Findings check.Findings
 
+	// Preview is the message that the newest row would become. It may be nil.
+	Preview *check.Preview
+
 	conn *pgx.Conn
 	nats *jsadmin.Client
 	opts Options
@@ -65,6 +78,10 @@ type Plan struct {
 
 	// hasOldRows means that this is the first setup of a table that has rows.
 	hasOldRows bool
+
+	// subjects are those that the stream has or will have.
+	subjects      []string
+	createsStream bool
 }
 
 // NewPlan inspects both servers without changing them. nats may be nil if opts.NoStream is set.
@@ -83,7 +100,7 @@ func NewPlan(ctx context.Context, conn *pgx.Conn, nats *jsadmin.Client, opts Opt
 		slotExisted: inst.Slot != nil,
 	}
 
-	plan.add(planTables(conn, inst))
+	plan.add(planTables(conn, inst)...)
 	plan.add(planPublication(conn, inst))
 
 	if !opts.NoStream {
@@ -96,6 +113,13 @@ func NewPlan(ctx context.Context, conn *pgx.Conn, nats *jsadmin.Client, opts Opt
 
 	if opts.NoSlot {
 		plan.Findings = plan.Findings.Except(fault.ComponentSlot)
+	}
+
+	if err := plan.fitExistingTable(ctx, inst); err != nil {
+		return nil, err
+	}
+	if plan.isRejected() {
+		return plan, nil
 	}
 
 	// After a failure, the table or the receipts may not be readable.
@@ -118,9 +142,9 @@ func NewPlan(ctx context.Context, conn *pgx.Conn, nats *jsadmin.Client, opts Opt
 	return plan, nil
 }
 
-func (p *Plan) add(action *Action) {
-	p.Actions = append(p.Actions, action)
-	p.steps = append(p.steps, action)
+func (p *Plan) add(actions ...*Action) {
+	p.Actions = append(p.Actions, actions...)
+	p.steps = append(p.steps, actions...)
 }
 
 // Fault returns the reason why the plan cannot be applied, or nil.

@@ -2,18 +2,29 @@ package setup
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Script returns the plan as SQL that psql can run. What SQL cannot do, such as creating the
-// stream, is described in comments.
+// stream, is described in comments. The script is empty if the options do not fit the table.
 func (p *Plan) Script() string {
+	if p.isRejected() {
+		return ""
+	}
+
 	var script strings.Builder
 	fmt.Fprintf(&script, "-- outbox-cdc setup: database %s, PostgreSQL %s\n", p.Server.Database, p.Server.Version)
+
+	if p.Preview != nil {
+		script.WriteString(previewNotes(p.Preview))
+	}
 
 	for _, action := range p.Actions {
 		fmt.Fprintf(&script, "\n-- %s %s: %s\n%s", action.Part, action.Name, action.Result, action.SQL)
@@ -32,10 +43,24 @@ func (p *Plan) Script() string {
 	script.WriteString(ConsumerNotes(p.opts.Table.Schema))
 
 	if !p.opts.NoStream {
-		script.WriteString(natsNotes(p.opts.StreamSpec.Name, p.opts.StreamSpec.Subjects))
+		script.WriteString(natsNotes(p.opts.StreamSpec.Name, p.subjects))
 	}
 
 	return script.String()
+}
+
+// previewNotes returns a message as SQL comments. No part of a message contains a line break.
+func previewNotes(preview *check.Preview) string {
+	var notes strings.Builder
+	fmt.Fprintf(&notes, "\n-- The newest row would be published as:\n--   Subject: %s\n", preview.Subject)
+
+	for _, name := range slices.Sorted(maps.Keys(preview.Headers)) {
+		fmt.Fprintf(&notes, "--   %s: %s\n", name, preview.Headers[name])
+	}
+
+	fmt.Fprintf(&notes, "--   %s\n", preview.Body)
+
+	return notes.String()
 }
 
 // RoleSQL returns the statements that create a least-privilege role for the forwarder. They are

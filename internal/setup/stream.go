@@ -21,10 +21,24 @@ func (p *Plan) planStream(ctx context.Context) (*Action, error) {
 	p.Findings = append(p.Findings, findings...)
 
 	if stream.Exists {
+		p.subjects = stream.Subjects
 		return existing(PartStream, stream.Name), nil
 	}
 
+	p.createsStream = true
+	p.subjects = p.opts.streamSubjects()
+	p.Findings = append(p.Findings, check.NewStreamSubjects(p.subjects, p.opts.Subject)...)
+
 	return p.planNewStream(ctx)
+}
+
+// streamSubjects returns the subjects of a new stream, or none if the options do not determine them.
+func (o Options) streamSubjects() []string {
+	if len(o.StreamSpec.Subjects) > 0 {
+		return o.StreamSpec.Subjects
+	}
+
+	return check.DefaultSubjects(o.Subject)
 }
 
 // planNewStream plans a stream with every feature that the server offers.
@@ -32,6 +46,7 @@ func (p *Plan) planNewStream(ctx context.Context) (*Action, error) {
 	version := p.nats.JetStreamVersion(ctx)
 
 	spec := p.opts.StreamSpec
+	spec.Subjects = p.subjects
 	spec.AllowBatched = version.SupportsFastBatches()
 	spec.AllowAtomic = version.SupportsAtomicBatches()
 

@@ -38,10 +38,16 @@ var allowed = map[string][]string{
 	"internal/check": {
 		"decode", "migrations", "replication", "sink", "internal/catalog", "internal/config",
 		"internal/fault", "internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/receipt",
+		"internal/wire",
+	},
+	"internal/suggest": {
+		"decode", "sink", "internal/catalog", "internal/check", "internal/config", "internal/pg",
+		"internal/wire",
 	},
 	"internal/setup": {
 		"migrations", "internal/catalog", "internal/check", "internal/config", "internal/fault",
 		"internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/receipt", "internal/reconcile",
+		"internal/suggest", "sink",
 	},
 	"internal/outboxtable": {
 		"decode", "internal/catalog", "internal/config", "internal/fault", "internal/pg",

@@ -1,0 +1,170 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/suggest"
+)
+
+// mismatchCodes are the findings that other flags for the same table can resolve.
+var mismatchCodes = []fault.Code{fault.CodeTableColumn, fault.CodeTableColumnType, fault.CodeStreamSubjects}
+
+// fitExistingTable previews the newest row. If the options do not fit the table that the user means,
+// it empties the plan and reports one failure, whose fix is a complete command.
+func (p *Plan) fitExistingTable(ctx context.Context, inst *catalog.Installation) error {
+	if inst.Table == nil {
+		return p.rejectNearMiss(ctx)
+	}
+	if !inst.Table.IsTable {
+		return nil
+	}
+
+	preview, warnings := check.NewestRow(ctx, p.conn, inst, p.opts.Format, p.subjects)
+	p.Preview = preview
+	p.Findings = append(p.Findings, warnings...)
+
+	for _, finding := range p.Findings {
+		// Subjects that the user has not chosen should not doom the first events.
+		missesTopic := finding.Code == fault.CodeTableTopic && inst.Replay == nil && p.mayChooseSubjects()
+
+		if missesTopic || slices.Contains(mismatchCodes, finding.Code) {
+			return p.suggestCommand(ctx, inst, finding, p.command())
+		}
+	}
+
+	p.Findings = append(p.Findings, check.OccurredAt(inst)...)
+
+	return nil
+}
+
+// rejectNearMiss keeps a mistyped name from creating an empty twin of the user's table.
+func (p *Plan) rejectNearMiss(ctx context.Context) error {
+	if p.opts.AllowSimilarTable {
+		return nil
+	}
+
+	similar, err := catalog.FindSimilarTable(ctx, p.conn, p.opts.Table)
+	if err != nil || similar == nil {
+		return err
+	}
+
+	outbox := p.opts.Outbox
+	outbox.Table = *similar
+
+	inst, err := catalog.Inspect(ctx, p.conn, outbox)
+	if err != nil {
+		return err
+	}
+
+	command := p.command().With("table", similar.String())
+	problem := check.Finding{
+		Level: check.LevelFail,
+		Code:  fault.CodeTableNearMiss,
+		Fix:   command.String(),
+		Message: fmt.Sprintf("table %s does not exist, but %s does (to create a second outbox, first run migrate up)",
+			p.opts.Table, similar),
+	}
+	p.reject(problem)
+
+	isSetUp := inst.Replay != nil && check.Columns(inst).Fault() == nil
+	if isSetUp {
+		return nil
+	}
+
+	return p.suggestCommand(ctx, inst, problem, command)
+}
+
+// suggestCommand rejects the plan because of a problem, and completes the command as its fix.
+func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, problem check.Finding, command config.Command) error {
+	suggestion, err := suggest.Setup(ctx, p.conn, p.newRequest(inst, command))
+	if err != nil {
+		return err
+	}
+
+	// A column that has to be altered comes with a fix of its own.
+	suggested := *inst
+	suggested.Outbox = suggestion.Outbox
+
+	for _, finding := range check.Columns(&suggested) {
+		if finding.Code == fault.CodeTableColumnType {
+			p.reject(finding)
+			return nil
+		}
+	}
+
+	problem.Level = check.LevelFail
+	problem.Fix = suggestion.Command.String()
+	problem.Message = suggestion.Explain(problem.Message)
+	p.reject(problem)
+
+	return nil
+}
+
+// requireBackfill makes the plan fail with a command that includes a backfill.
+func (p *Plan) requireBackfill(ctx context.Context, inst *catalog.Installation) error {
+	request := p.newRequest(inst, p.command())
+	request.ChooseBackfill = true
+
+	// The replay table was created for the current mapping.
+	request.KeepMapping = inst.Replay != nil
+
+	suggestion, err := suggest.Setup(ctx, p.conn, request)
+	if err != nil {
+		return err
+	}
+
+	message := fmt.Sprintf("table %s already has rows: choose which of them to publish "+
+		"with --backfill all, --backfill none or --backfill-where SQL", p.opts.Table)
+	p.usageError = fault.NewUsage(suggestion.Explain(message), suggestion.Command.String())
+
+	// The suggestion may resolve the warnings about the table.
+	p.Findings = p.Findings.Except(fault.ComponentTable)
+
+	return nil
+}
+
+func (p *Plan) newRequest(inst *catalog.Installation, command config.Command) suggest.Request {
+	request := suggest.Request{
+		Command:        command,
+		Outbox:         inst.Outbox,
+		Table:          inst.Table,
+		ChooseSubjects: p.mayChooseSubjects(),
+		ChooseBackfill: p.opts.Backfill == "" && inst.Replay == nil,
+	}
+	if !request.ChooseSubjects {
+		request.StreamSubjects = p.subjects
+	}
+
+	return request
+}
+
+// reject empties the plan. Findings other than those about the server may stem from the same mistake.
+func (p *Plan) reject(problem check.Finding) {
+	p.Actions = []*Action{}
+	p.steps = nil
+	p.Preview = nil
+	p.Findings = append(check.Findings{problem}, p.Findings.About(fault.ComponentServer)...)
+}
+
+func (p *Plan) isRejected() bool {
+	return len(p.Actions) == 0
+}
+
+// mayChooseSubjects reports whether the plan creates a stream whose subjects the user has left open.
+func (p *Plan) mayChooseSubjects() bool {
+	return p.createsStream && len(p.opts.StreamSpec.Subjects) == 0
+}
+
+func (p *Plan) command() config.Command {
+	command := p.opts.Command
+	command.Name = cmp.Or(command.Name, "outbox-cdc setup")
+
+	return command
+}

@@ -1,0 +1,165 @@
+package suggest
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+const topicTemplate = "{topic}"
+
+// chooseSubject sets --columns, --subject and --stream-subjects, which depend on each other.
+func (s *suggester) chooseSubject(ctx context.Context) error {
+	topics, err := s.readTopics(ctx)
+	if err != nil {
+		return err
+	}
+
+	if !s.templateFits(topics) {
+		if err := s.replaceTemplate(topics); err != nil {
+			return err
+		}
+	}
+
+	if !s.Outbox.Columns.IsZero() || !s.request.Outbox.Columns.IsZero() {
+		s.Command = s.Command.With("columns", config.FormatMapping(s.Outbox.Columns))
+	}
+	if s.Outbox.Subject != sink.DefaultTemplate || s.Outbox.Subject != s.request.Outbox.Subject {
+		s.Command = s.Command.With("subject", s.Outbox.Subject)
+	}
+
+	if s.request.ChooseSubjects {
+		s.chooseStreamSubjects(topics)
+	}
+
+	return nil
+}
+
+// topics summarizes the topic column. The zero value means that there is no such column or no row.
+type topics struct {
+	// filters cover the topics of the existing rows.
+	filters []string
+
+	// hasNull reports whether some rows need the template.
+	hasNull bool
+}
+
+// topicFiltersSQL reduces order.created to order.>, and NULL to the empty string.
+const topicFiltersSQL = `
+	SELECT DISTINCT coalesce(regexp_replace({column}::text, '\..*', '.>'), '')
+	FROM {table}
+	ORDER BY 1
+	LIMIT 100`
+
+func (s *suggester) readTopics(ctx context.Context) (topics, error) {
+	column := s.column(decode.FieldTopic)
+	if column == nil {
+		return topics{}, nil
+	}
+
+	filters, err := s.sample(ctx, topicFiltersSQL, column)
+	if err != nil {
+		return topics{}, err
+	}
+
+	found := topics{hasNull: slices.Contains(filters, "")}
+	for _, filter := range filters {
+		if parsed, err := sink.ParseSubjects(filter); err == nil && len(parsed) == 1 {
+			found.filters = append(found.filters, filter)
+		}
+	}
+
+	return found, nil
+}
+
+// templateFits reports whether the table has the template's columns and a stream can store its subjects.
+func (s *suggester) templateFits(topics topics) bool {
+	for field := range decode.Field(decode.NumFields) {
+		if s.Outbox.SubjectUses(field.String()) && s.column(field) == nil {
+			return false
+		}
+	}
+
+	if s.request.ChooseSubjects {
+		return len(check.DefaultSubjects(s.Outbox.Subject)) > 0 || len(topics.filters) > 0
+	}
+
+	stream := sink.StreamStatus{Subjects: s.request.StreamSubjects}
+
+	return len(stream.Subjects) == 0 || stream.Coverage(sink.SubjectsFor(s.Outbox.Subject)) != sink.CoverageNone
+}
+
+// replaceTemplate chooses a template that uses only the columns that the table has.
+func (s *suggester) replaceTemplate(topics topics) error {
+	topic := s.column(decode.FieldTopic)
+	if topic == nil || topics.hasNull {
+		s.Outbox.Subject = s.buildTemplate()
+		return nil
+	}
+
+	if s.column(decode.FieldEventType) == nil {
+		if err := s.Outbox.Columns.Set(decode.FieldEventType.String(), topic.Name); err != nil {
+			return err
+		}
+	}
+
+	if len(topics.filters) > 0 || !s.request.ChooseSubjects {
+		s.Outbox.Subject = topicTemplate
+		return nil
+	}
+
+	// Without a row, only a subject under a fixed prefix is certain to reach the stream.
+	s.Outbox.Subject = s.buildTemplate()
+	s.note("no row shows which topics exist, so subjects become %s: to publish to the topics themselves, "+
+		"repeat your command with --stream-subjects", s.Outbox.Subject)
+
+	return s.Outbox.Columns.Set(decode.FieldTopic.String(), "")
+}
+
+// buildTemplate returns the default template without the fields that have no column. It keeps the
+// prefix of the stream's subjects or of the user's template.
+func (s *suggester) buildTemplate() string {
+	template := "outbox"
+
+	for _, subject := range slices.Concat(s.request.StreamSubjects, check.DefaultSubjects(s.Outbox.Subject)) {
+		if prefix, ok := strings.CutSuffix(subject, ".>"); ok && !strings.Contains(prefix, "*") {
+			template = prefix
+			break
+		}
+	}
+
+	var tokens []string
+
+	for _, field := range []decode.Field{decode.FieldAggregateType, decode.FieldEventType} {
+		if s.column(field) != nil {
+			tokens = append(tokens, "{"+field.String()+"}")
+		}
+	}
+	if len(tokens) == 0 {
+		tokens = []string{"event"}
+	}
+
+	return template + "." + strings.Join(tokens, ".")
+}
+
+// chooseStreamSubjects adds the topics to the subjects of the template.
+func (s *suggester) chooseStreamSubjects(topics topics) {
+	defaults := check.DefaultSubjects(s.Outbox.Subject)
+
+	// The filter of a topic is at least as wide as any subject that it overlaps.
+	subjects := slices.DeleteFunc(slices.Clone(defaults), func(subject string) bool {
+		return slices.ContainsFunc(topics.filters, func(filter string) bool { return wire.SubjectsOverlap(filter, subject) })
+	})
+	subjects = append(subjects, topics.filters...)
+
+	if !slices.Equal(subjects, defaults) {
+		s.Command = s.Command.With("stream-subjects", strings.Join(subjects, ","))
+		s.note("--stream-subjects covers the topics of the existing rows, and other topics become dead letters")
+	}
+}
