@@ -3,6 +3,7 @@ package status
 import (
 	"fmt"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
@@ -56,7 +57,7 @@ func (d *Document) otherTableError() error {
 		return nil
 	}
 
-	table := d.Publication.outboxes[0].String()
+	table := catalog.SQLName(d.Publication.outboxes[0])
 
 	message := fmt.Sprintf("slot %s serves table %s, not the one in --table", d.Slot.Name, table)
 	if d.Leader != nil {
