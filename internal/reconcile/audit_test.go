@@ -168,10 +168,28 @@ func TestFullAuditFindsRowsBelowTheCursor(t *testing.T) {
 	expectAudit(t, f, auditor, minCursorAdvance+1, 1)
 }
 
+func TestOnlyACleanAuditReplacesTheBackfill(t *testing.T) {
+	t.Parallel()
+
+	const countBackfills = "SELECT count(*) FROM outbox_receipt WHERE number = 0"
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Insert(2)
+	f.Deliver()
+	f.Exec("DELETE FROM outbox_receipt")
+
+	expectAudit(t, f, new(Auditor), 2, 2)
+	f.ExpectRows(countBackfills, "0")
+
+	f.Exec("DELETE FROM outbox")
+	expectAudit(t, f, new(Auditor), 0, 0)
+	f.ExpectRows(countBackfills, "1")
+}
+
 func TestReceiptsOfDeletedRowsAreDeleted(t *testing.T) {
 	t.Parallel()
 
-	const numbers = "SELECT number FROM outbox_receipt WHERE number > 0 ORDER BY number"
+	const numbers = "SELECT number FROM outbox_receipt ORDER BY number"
 
 	f := outboxtest.New(t, outboxtest.Options{})
 	for range 4 {
@@ -181,10 +199,10 @@ func TestReceiptsOfDeletedRowsAreDeleted(t *testing.T) {
 
 	f.Exec("DELETE FROM outbox WHERE id <> 3")
 	expectAudit(t, f, new(Auditor), 1, 0)
-	f.ExpectRows(numbers, "1", "2", "3", "4")
+	f.ExpectRows(numbers, "0", "1", "2", "3", "4")
 
-	// The second still names a row, and the fourth is the newest.
+	// Number 0 records the backfill, the second still names a row, and the fourth is the newest.
 	f.Exec("UPDATE outbox_receipt SET stored_at = now() - interval '2 hours'")
 	expectAudit(t, f, new(Auditor), 1, 0)
-	f.ExpectRows(numbers, "2", "4")
+	f.ExpectRows(numbers, "0", "2", "4")
 }

@@ -164,7 +164,7 @@ func (c *comparison) requireBackfill(ctx context.Context) error {
 
 	message := fmt.Sprintf("table %s has rows without a receipt, and no backfill has been chosen for source %q",
 		c.outbox.Table, c.outbox.Source)
-	hint := "outbox-cdc setup --no-slot --backfill none # or --backfill all, or --backfill-where SQL"
+	hint := "outbox-cdc setup --no-slot # with --backfill all, --backfill none or --backfill-where SQL"
 
 	return fault.NewOperator(fault.CodeBackfillMissing, message, hint, nil)
 }

@@ -170,8 +170,9 @@ func explainConditionError(err error) error {
 		return err
 	}
 
-	// A placeholder such as $1 violates the protocol, because it has no argument.
-	if rejection.Code != pgerrcode.ProtocolViolation && fault.Classify(err).Class == fault.Transient {
+	// These are transient elsewhere. Here they mean a placeholder such as $1, or a side effect.
+	isMistake := rejection.Code == pgerrcode.ProtocolViolation || rejection.Code == pgerrcode.ReadOnlySQLTransaction
+	if !isMistake && fault.Classify(err).Class == fault.Transient {
 		return err
 	}
 

@@ -34,7 +34,7 @@ type codeBlock struct{ language, code string }
 func (b codeBlock) script() string {
 	script := b.code
 	if b.language == "sql" {
-		script = "psql -X -v ON_ERROR_STOP=1 \"$DATABASE_URL\" <<'END'\n" + script + "END"
+		script = "psql -X -v ON_ERROR_STOP=1 \"$DATABASE_URL\" <<'END'\n" + script + "\nEND"
 	}
 	script = exitCodeComment.ReplaceAllString(script, `&& exit 9 || [ $$? = $1 ]`)
 

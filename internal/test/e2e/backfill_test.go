@@ -1,0 +1,210 @@
+package e2e
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+const (
+	isPending = "aggregate_id <> 'sent'"
+
+	appendOpenSQL = "SELECT outbox_append('order', 'open', 'placed', '{}')"
+
+	countSlotWaitsSQL = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'"
+)
+
+func expectIDs(tb testing.TB, got, want []string) {
+	tb.Helper()
+
+	if !slices.Equal(got, want) {
+		tb.Fatalf("the stream contains %s, want %s", summary(got), summary(want))
+	}
+}
+
+// keepOnly returns the elements of ids that are also in wanted.
+func keepOnly(ids, wanted []string) []string {
+	return slices.DeleteFunc(slices.Clone(ids), func(id string) bool { return !slices.Contains(wanted, id) })
+}
+
+// newOutboxWithHistory returns an outbox that has not been set up, with three rows that were sent
+// and two that are pending.
+func newOutboxWithHistory(t *testing.T, server *testenv.Cluster) *outbox {
+	t.Helper()
+
+	o := &outbox{
+		tb:          t,
+		databaseURL: server.NewDatabase(t),
+		natsURL:     testenv.SharedNATS(t),
+		slot:        testenv.UniqueName("ob"),
+		stream:      testenv.UniqueName("OB"),
+		table:       "public.outbox",
+	}
+	o.bypassProxies()
+
+	o.succeed("migrate", "up")
+	o.insertTx("sent", 3)
+	o.insertTx("pending", 2)
+
+	return o
+}
+
+func (o *outbox) succeed(args ...string) {
+	o.tb.Helper()
+	o.run(args...).WaitExit(0, testenv.Timeout)
+}
+
+func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
+	t.Parallel()
+
+	o := newOutboxWithHistory(t, testenv.Postgres(t))
+
+	// Before a backfill has been chosen, commands refuse to guess.
+	expectError(t, o.run("setup"), exitUsage, "already has rows", "--backfill")
+	expectError(t, o.start("--setup", "--recover").Program, exitUsage, "already has rows", "--backfill")
+	expectError(t, o.run("setup", "--backfill", "all", "--backfill-where", "true"), exitUsage, "mutually exclusive", "remove")
+	o.expectValue("0", "SELECT count(*) FROM pg_publication")
+
+	f := o.startStreaming("--setup", "--recover", "--backfill-where", isPending)
+	o.insert("new", 1)
+	o.expectStored(o.rows()[3:]...)
+	o.waitConfirmed()
+	f.stop()
+
+	o.dropSlot()
+	o.succeed("setup", "--backfill", "all")
+	o.expectRecover(recovered{})
+	o.succeed("verify", "--repair")
+
+	o.recreateStream(func(*jetstream.StreamConfig) {})
+	o.startStreaming("--recover")
+	o.deliverAll()
+	o.expectStored(o.rows()[3:]...)
+
+	o.expectPrune(pruned{Deleted: 6})
+}
+
+func TestBackfillFollowsPartialInstallations(t *testing.T) {
+	t.Parallel()
+
+	tests := map[string]func(*testing.T, *outbox){
+		"setup without slot": func(_ *testing.T, o *outbox) {
+			o.succeed("setup", "--no-slot", "--backfill-where", isPending)
+			o.insert("between", 1)
+		},
+		"empty slot": func(t *testing.T, o *outbox) {
+			o.succeed("publication", "create")
+			o.succeed("slot", "create")
+			o.createStream()
+			expectError(t, o.run("recover"), exitOperator, "no backfill", "--backfill")
+			expectError(t, o.run("verify", "--repair"), exitOperator, "no backfill", "--backfill")
+		},
+		"slot with newer events": func(t *testing.T, o *outbox) {
+			o.succeed("publication", "create")
+			o.succeed("slot", "create")
+			o.insert("between", 1)
+			expectError(t, o.run("setup", "--backfill-where", isPending), exitOperator, "newer events", "slot drop --yes")
+			o.succeed("slot", "drop", "--yes")
+		},
+	}
+
+	for name, prepare := range tests {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutboxWithHistory(t, testenv.Postgres(t))
+			prepare(t, o)
+
+			o.succeed("setup", "--backfill-where", isPending)
+			o.insert("new", 1)
+			o.expectRecover(recovered{}, "--no-failover")
+
+			o.startStreaming()
+			o.expectStored(o.rows()[3:]...)
+		})
+	}
+}
+
+// createStream creates the outbox's stream without running setup.
+func (o *outbox) createStream() {
+	o.tb.Helper()
+
+	config := jetstream.StreamConfig{Name: o.stream, Subjects: []string{o.stream + ".>"}}
+	if _, err := testenv.JetStream(o.tb, o.natsURL).CreateStream(o.tb.Context(), config); err != nil {
+		o.tb.Fatal(err)
+	}
+}
+
+// The subtests share a dedicated server and run in sequence, because an open transaction keeps
+// every database from creating a slot.
+func TestBackfillSurvivesWritersAndKills(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+
+	t.Run("killed at each step", func(t *testing.T) {
+		o := newOutboxWithHistory(t, server)
+		o.succeed("publication", "create")
+
+		// Each statement blocks a later step: recording the choice, creating the slot, and queuing.
+		for _, obstacle := range []string{
+			"LOCK outbox_receipt IN SHARE MODE",
+			appendOpenSQL,
+			"LOCK outbox IN ROW EXCLUSIVE MODE",
+		} {
+			blocker := o.connect()
+			execInSession(t, blocker, "BEGIN; "+obstacle)
+
+			victim := o.run("setup", "--backfill-where", isPending)
+			o.expectValue("1", "SELECT count(*) FROM pg_locks WHERE NOT granted")
+			victim.Kill()
+
+			execInSession(t, blocker, "COMMIT")
+			o.expectValue("0", "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'outbox-cdc%'")
+		}
+
+		o.succeed("setup", "--backfill-where", isPending)
+		o.insert("new", 1)
+		o.startStreaming()
+		o.expectStored(o.rows()[3:]...)
+	})
+
+	t.Run("poller updates rows", func(t *testing.T) {
+		o := newOutboxWithHistory(t, server)
+
+		// The poller's commit follows the choice, so its row is still published.
+		poller := o.connect()
+		execInSession(t, poller, "BEGIN; UPDATE outbox SET headers = '{}' WHERE id <= 3")
+		execInSession(t, poller, "UPDATE outbox SET aggregate_id = 'sent', aggregate_version = NULL WHERE id = 4")
+
+		setup := o.run("setup", "--backfill-where", isPending)
+		o.expectValue("1", countSlotWaitsSQL)
+		execInSession(t, poller, "COMMIT")
+		setup.WaitExit(0, testenv.Timeout)
+
+		o.startStreaming()
+		o.expectStored(o.rows()[3:]...)
+	})
+
+	t.Run("empty table gets rows", func(t *testing.T) {
+		o := newOutboxWithHistory(t, server)
+		o.exec("TRUNCATE outbox")
+
+		writer := o.connect()
+		execInSession(t, writer, "BEGIN; "+appendOpenSQL)
+
+		setup := o.run("setup")
+		o.expectValue("1", countSlotWaitsSQL)
+		o.insert("during", 1)
+		execInSession(t, writer, "COMMIT")
+		setup.WaitExit(0, testenv.Timeout)
+
+		o.insert("new", 1)
+		o.startStreaming()
+		o.expectAll()
+	})
+}

@@ -1,0 +1,187 @@
+package e2e
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// The poller's table also has the columns that startLoad writes.
+const (
+	createPollerTableSQL = `
+		CREATE TABLE outbox (
+			id                bigserial PRIMARY KEY,
+			aggregate_type    text NOT NULL,
+			aggregate_id      text NOT NULL,
+			aggregate_version bigint,
+			event_type        text NOT NULL,
+			payload           jsonb,
+			created_at        timestamptz NOT NULL DEFAULT now(),
+			sent_at           timestamptz);
+		CREATE INDEX ON outbox (aggregate_id, aggregate_version)`
+
+	insertSentSQL = `
+		INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, created_at, sent_at)
+		SELECT 'order', 'sent', 'placed', '{}', now() - interval '30 days', now()
+		FROM generate_series(1, %d)`
+)
+
+// newUninstalledOutbox returns an empty database with the default names. It requires a dedicated server.
+func newUninstalledOutbox(t *testing.T, server *testenv.Cluster) *outbox {
+	t.Helper()
+
+	o := &outbox{tb: t, databaseURL: server.NewDatabase(t), natsURL: testenv.NATS(t).URL(), table: "public.outbox"}
+	asDocumented(o)
+	o.bypassProxies()
+
+	return o
+}
+
+// keepExports prepends the next block, which exports variables, to each of the remaining ones.
+func (r *runbook) keepExports() {
+	exports := r.blocks[0].code
+	r.blocks = r.blocks[1:]
+
+	for i := range r.blocks {
+		r.blocks[i].code = exports + r.blocks[i].code
+	}
+}
+
+func TestRunbooksForPollerAndUninstallingWork(t *testing.T) {
+	t.Parallel()
+
+	const sent, pending = 200, 20
+
+	o := newUninstalledOutbox(t, testenv.NewPostgres(t, devstack.PostgresOptions{}))
+	o.flags = []string{"--columns", "event_id=id,occurred_at=created_at"}
+	o.exec(createPollerTableSQL, fmt.Sprintf(insertSentSQL, sent))
+	o.insertTx("pending", pending)
+
+	writers := o.startLoad(2)
+	writers.waitWritten(1)
+
+	cutOver := o.runbook("MIGRATING", "From a poller")
+	cutOver.keepExports()
+	cutOver.next()
+	cutOver.next()
+	o.updateStream(shortWindow)
+	f := cutOver.begin()
+	f.WaitLine("streaming", testenv.Timeout)
+	cutOver.next()
+
+	// The history must also stay out of the stream after the loss of the slot.
+	o.dropSlot()
+	writers.waitWritten(1)
+	o.run("recover").WaitExit(0, testenv.Timeout)
+	writers.waitWritten(1)
+	writers.end()
+	o.deliverAll()
+
+	// Only the rows of one aggregate are committed in the order of their IDs.
+	const selectUnsent = "SELECT 'outbox/' || id FROM outbox WHERE aggregate_id = $1 ORDER BY id"
+	got := testenv.MessageIDs(o.published())
+	expectIDs(t, got[:pending], o.query(selectUnsent, "pending"))
+	for _, writer := range []string{"w0", "w1"} {
+		want := o.query(selectUnsent, writer)
+		expectIDs(t, keepOnly(got, want), want)
+	}
+	o.expectValue(fmt.Sprint(len(got)), "SELECT count(*) FROM outbox WHERE sent_at IS NULL")
+
+	cutOver.next()
+	o.expectValue(fmt.Sprint(len(got)), "SELECT count(*) FROM outbox")
+
+	uninstall := o.runbook("MIGRATING", "Uninstalling")
+	uninstall.next("OUTBOX_CDC_COLUMNS=" + o.flags[1])
+	f.Kill()
+	o.expectValue("0", "SELECT count(*) FROM pg_replication_slots WHERE active")
+	for range 3 {
+		uninstall.next()
+	}
+	o.expectValue("0", countLeftoversSQL)
+}
+
+const countLeftoversSQL = `
+	SELECT (SELECT count(*) FROM pg_replication_slots WHERE database = current_database())
+	     + (SELECT count(*) FROM pg_publication)
+	     + (SELECT count(*) FROM pg_class WHERE relnamespace = 'public'::regnamespace)
+	     + (SELECT count(*) FROM pg_proc WHERE pronamespace = 'public'::regnamespace)`
+
+const (
+	createDebeziumTableSQL = `
+		CREATE TABLE outboxevent (
+			id            uuid PRIMARY KEY DEFAULT gen_random_uuid(),
+			aggregatetype varchar(255) NOT NULL DEFAULT 'order',
+			aggregateid   varchar(255) NOT NULL DEFAULT '1',
+			type          varchar(255) NOT NULL DEFAULT 'placed',
+			payload       jsonb DEFAULT '{}')`
+
+	insertDebeziumRowSQL = `INSERT INTO outboxevent DEFAULT VALUES RETURNING id::text`
+)
+
+func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+
+	for _, tables := range []string{"TABLE outboxevent", "ALL TABLES"} {
+		t.Run(tables, func(t *testing.T) {
+			o := newUninstalledOutbox(t, server)
+			o.slot = "debezium"
+			o.table = "public.outboxevent"
+			o.flags = []string{"--columns", "debezium", "--publication", "dbz_publication"}
+
+			// The connector has passed the first row. The others wait in its slot.
+			o.exec(createDebeziumTableSQL, "CREATE PUBLICATION dbz_publication FOR "+tables, insertDebeziumRowSQL)
+			o.exec("SELECT pg_create_logical_replication_slot('debezium', 'pgoutput')")
+			kept := o.value(insertDebeziumRowSQL)
+			deleted := o.value(insertDebeziumRowSQL)
+			o.exec("DELETE FROM outboxevent WHERE id = '" + deleted + "'")
+
+			takeover := o.runbook("MIGRATING", "From Debezium")
+			takeover.keepExports()
+			if tables == "ALL TABLES" {
+				takeover.blocks = takeover.blocks[1:]
+			} else {
+				takeover.next()
+			}
+			f := takeover.begin()
+			f.WaitLine("streaming", testenv.Timeout)
+
+			o.expectStored(kept, deleted, o.value(insertDebeziumRowSQL))
+			o.expectRecover(recovered{}, "--no-failover")
+
+			f.Kill()
+			o.dropSlot()
+		})
+	}
+
+	t.Run("migration tools", func(t *testing.T) {
+		o := newUninstalledOutbox(t, server)
+		dir := t.TempDir()
+
+		tools := o.runbook("MIGRATING", "goose and Flyway")
+		for i := range tools.blocks {
+			tools.blocks[i].code = "cd " + dir + "\n" + tools.blocks[i].code
+		}
+
+		// Both tools run a file in one transaction.
+		for _, file := range []string{"00042_outbox_cdc.sql", "V42__outbox_cdc.sql"} {
+			tools.next()
+
+			script, err := os.ReadFile(filepath.Join(dir, file))
+			if err != nil {
+				t.Fatal(err)
+			}
+			o.exec(strings.Join([]string{"BEGIN;", string(script), "COMMIT"}, "\n"))
+			o.run("migrate", "status").WaitExit(0, testenv.Timeout)
+		}
+
+		tools.next()
+		o.run("slot", "show").WaitExit(0, testenv.Timeout)
+	})
+}
