@@ -85,6 +85,12 @@ func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServ
 			f.waitLog("stream rolled back")
 		}
 		pause(o.tb.Context(), rand.N(300*time.Millisecond))
+
+		// Unless a snapshot sometimes follows a complete restoration, each round has to restore
+		// more events than the last, until one exceeds its timeout.
+		if round%4 == 3 {
+			o.waitConfirmed()
+		}
 	}
 
 	writers.end()
