@@ -11,6 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 // hasRowsTimeout keeps a locked table from delaying setup for the sake of a warning.
@@ -126,11 +127,20 @@ func (fs *Findings) checkExistingRows(ctx context.Context, conn *pgx.Conn, inst 
 
 	var hasRows bool
 	err := conn.QueryRow(ctx, fmt.Sprintf(hasRowsSQL, inst.Outbox.Table.Sanitize())).Scan(&hasRows)
-	if err == nil && hasRows {
-		fs.warn(fault.CodeSlotAfterRows, fault.HintRecover,
-			"table %s has rows that the new slot will not deliver: "+
-				"recover publishes those without a receipt, and recover --accept skips them", inst.Outbox.Table)
+	if err != nil || !hasRows {
+		return
 	}
+
+	// Before the first setup, the table of receipts does not exist.
+	if hasBackfill, _ := receipt.NewLedger(conn, inst.Outbox).HasBackfill(ctx); !hasBackfill {
+		fs.warn(fault.CodeBackfillMissing, hintSetup,
+			"table %s has rows: setup requires --backfill or --backfill-where to choose those to publish", inst.Outbox.Table)
+		return
+	}
+
+	fs.warn(fault.CodeSlotAfterRows, fault.HintRecover,
+		"table %s has rows that the new slot will not deliver: "+
+			"recover publishes those without a receipt, and recover --accept skips them", inst.Outbox.Table)
 }
 
 // checkSlotDecodes reads the slot, because the catalog does not show that it predates its

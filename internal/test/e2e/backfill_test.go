@@ -64,6 +64,7 @@ func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
 	o := newOutboxWithHistory(t, testenv.Postgres(t))
 
 	// Before a backfill has been chosen, commands refuse to guess.
+	o.run("check", "--json").WaitLine("backfill-missing", testenv.Timeout)
 	expectError(t, o.run("setup"), exitUsage, "already has rows", "--backfill")
 	expectError(t, o.start("--setup", "--recover").Program, exitUsage, "already has rows", "--backfill")
 	expectError(t, o.run("setup", "--backfill", "all", "--backfill-where", "true"), exitUsage, "mutually exclusive", "remove")
