@@ -54,11 +54,11 @@ func (l Ledger) sql(statement string) string {
 const initSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, number, idle_at)
 	SELECT $1::text, 1, CASE WHEN $2::boolean THEN now() END
-	WHERE NOT EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1::text)
+	WHERE NOT EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1::text AND number > 0)
 	ON CONFLICT DO NOTHING`
 
 // Init writes an empty first receipt unless the source has one. The newest receipt is never
-// deleted, so a source without receipts has never been set up.
+// deleted, so a source without one has never completed setup. Those of a backfill do not count.
 //
 // isNew asserts that the source has published nothing yet. Otherwise the first leader searches the
 // whole stream for its messages.
