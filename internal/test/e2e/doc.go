@@ -3,4 +3,6 @@
 //
 // Tests run in parallel and share one PostgreSQL server and one nats-server. A test starts a
 // dedicated server if it stops or reconfigures it, or holds a long-running transaction.
+//
+// The tests of Patroni and pg_upgrade have the build tag ha, and run with make test-ha.
 package e2e
