@@ -357,7 +357,7 @@ func TestNearMissesAreRejectedButSecondOutboxesWork(t *testing.T) {
 	env := newEnvironment(t)
 	env.run(t, 0, "setup")
 
-	_, stderr := env.run(t, 2, "setup", "--columns", "ocurred_at=occurred_at")
+	_, stderr := env.run(t, 2, "setup", "--columns", "occurredAt=occurred_at")
 	expectContains(t, stderr, "occurred_at=occurred_at")
 	expectContains(t, env.suggestedFlags(t, "--table", "outbx"), "--table public.outbox")
 
