@@ -150,6 +150,7 @@ const (
 const (
 	CodeAuditFailing     Code = "audit-failing"
 	CodeGap              Code = "gap"
+	CodeOtherColumns     Code = "other-columns"
 	CodeOtherSource      Code = "other-source"
 	CodeOtherStream      Code = "other-stream"
 	CodeOtherSystem      Code = "other-system"

@@ -158,6 +158,7 @@ func (d *Document) failure() *fault.Error {
 	byPriority := []error{
 		d.postgresErr,
 		d.otherTableError(),
+		d.otherColumnsError(),
 		blockingFindings.Fault(),
 		d.leaderFailure(),
 		d.natsErr,

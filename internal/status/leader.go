@@ -69,3 +69,21 @@ func (d *Document) otherTableError() error {
 
 	return fault.NewOperator(fault.CodeOtherTable, message, hint, nil)
 }
+
+// otherColumnsError returns an error if the leader is streaming although a configured column does
+// not exist. With the same mapping, it would have stopped.
+func (d *Document) otherColumnsError() error {
+	isStreaming := d.Leader != nil && d.receipts.report.State == string(forwarder.Streaming)
+	if !isStreaming {
+		return nil
+	}
+
+	for _, finding := range d.findings {
+		if finding.Code == fault.CodeTableColumn {
+			message := fmt.Sprintf("the forwarder on %s is streaming, but with these settings: %s", *d.Leader, finding.Message)
+			return fault.NewOperator(fault.CodeOtherColumns, message, "repeat the command with the forwarder's --columns and --subject", nil)
+		}
+	}
+
+	return nil
+}

@@ -3,11 +3,13 @@ package status
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
@@ -33,8 +35,11 @@ type receiptState struct {
 
 // readSourceState reads the result of the last audit and the leader's report.
 func (r *Reader) readSourceState(ctx context.Context, d *Document) error {
+	// The forwarder's own tables do not depend on the mapped columns.
+	findings := slices.DeleteFunc(slices.Clone(d.findings), func(f check.Finding) bool { return f.Code == fault.CodeTableColumn })
+
 	for _, component := range []fault.Component{fault.ComponentTable, fault.ComponentSchema, fault.ComponentReceipt} {
-		if d.findings.About(component).Fault() != nil {
+		if findings.About(component).Fault() != nil {
 			return nil //nolint:nilerr // The finding explains why the tables cannot be read.
 		}
 	}

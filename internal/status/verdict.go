@@ -22,8 +22,11 @@ const (
 // Summary returns the verdict's headline for plain text. No color signals an outage there, so
 // during one the summary always begins with "Not delivering."
 func (d *Document) Summary() string {
-	// Nothing is known about the delivery of a table other than the configured one.
-	if d.Delivering || d.Verdict.Code == string(fault.CodeOtherTable) {
+	// Settings that differ from the forwarder's say nothing about delivery.
+	code := fault.Code(d.Verdict.Code)
+	hasOtherSettings := code == fault.CodeOtherTable || code == fault.CodeOtherColumns
+
+	if d.Delivering || hasOtherSettings {
 		return d.Verdict.Headline
 	}
 
@@ -45,6 +48,10 @@ func (d *Document) failureVerdict(failure *fault.Error) Verdict {
 	case failure.Code == fault.CodeOtherTable:
 		v.Level = levelWarning
 		v.Headline = "This slot belongs to another table."
+
+	case failure.Code == fault.CodeOtherColumns:
+		v.Level = levelWarning
+		v.Headline = "The forwarder maps other columns."
 
 	case failure.Code == fault.CodeStreamRolledBack:
 		v.Headline = "The stream has lost acknowledged messages."

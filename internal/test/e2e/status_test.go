@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"strings"
 	"syscall"
@@ -132,6 +133,18 @@ func TestStatusNamesTheTableOfTheLeader(t *testing.T) {
 
 	o.table = "public.outbox"
 	expectError(t, o.run("status"), exitOperator, "public.events", "status --table public.events")
+
+	// The leader reports its state asynchronously.
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		p := o.run("status", "--table", "public.events", "--columns", "payload=body")
+		p.WaitExit(exitOperator, testenv.Timeout)
+
+		if !strings.HasPrefix(p.Stdout(), "The forwarder maps other columns.") {
+			return errors.New(p.Stdout())
+		}
+
+		return nil
+	})
 }
 
 func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
