@@ -205,4 +205,5 @@ func TestReceiptsOfDeletedRowsAreDeleted(t *testing.T) {
 	f.Exec("UPDATE outbox_receipt SET stored_at = now() - interval '2 hours'")
 	expectAudit(t, f, new(Auditor), 1, 0)
 	f.ExpectRows(numbers, "0", "2", "4")
+	f.ExpectRows("SELECT number FROM outbox_receipt WHERE stored_at > now() - interval '1 hour'")
 }
