@@ -60,8 +60,14 @@ test-quick: ## test the packages that need no servers, in seconds
 	OUTBOX_CDC_SIM_SEEDS=$(QUICK_SEEDS) go test $$packages
 
 .PHONY: test
-test: ## run all tests against real servers, with -race; filter with TEST_FLAGS='-run TestName'
+test: ## run all tests against real servers; filter with TEST_FLAGS='-run TestName'
 	@.ci/test
+
+# The race detector inflates the memory use that TestHugeRows measures.
+.PHONY: test-race
+test-race: ## like test, but with the race detector, which takes about twice as long
+	@.ci/need cc
+	@TEST_RACE=true TEST_FLAGS='-skip TestHugeRows $(TEST_FLAGS)' .ci/test
 
 .PHONY: test-matrix
 test-matrix: ## test against each version in POSTGRES (needs micromamba) and NATS; either may be empty

@@ -27,6 +27,7 @@ jobs:
           - vuln VULN_REQUIRED=1
           - build test-quick
           - test
+          - test-race
           - test-matrix POSTGRES=14 NATS=
           - test-matrix POSTGRES=18 NATS=
           - test-matrix POSTGRES= NATS=v2.12.15
