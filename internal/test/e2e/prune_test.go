@@ -90,19 +90,22 @@ func TestStartPrunesRowsPastTheirRetention(t *testing.T) {
 	o.waitStored(5)
 }
 
-func TestRowsFromBeforeSetupStayUntilRecovered(t *testing.T) {
+func TestRowsFromBeforeTheSlotStayUntilRecovered(t *testing.T) {
 	t.Parallel()
 
 	const createTable = `
-		CREATE TABLE outbox AS
-		SELECT unnest(ARRAY[E'a\nb', 'c ', 'd%20e']) AS event_id,
-		       'a' AS aggregate_type,
-		       '1' AS aggregate_id,
-		       'x' AS event_type,
-		       '' AS payload,
-		       now() - interval '2 hours' AS occurred_at`
+		CREATE TABLE outbox (
+			event_id text, aggregate_type text, aggregate_id text, event_type text, payload text, occurred_at timestamptz
+		)`
+	const insertRows = `
+		INSERT INTO outbox
+		SELECT unnest(ARRAY[E'a\nb', 'c ', 'd%20e']), 'a', '1', 'x', '', now() - interval '2 hours'`
 
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
+	o.dropSlot()
+	o.exec(insertRows)
+	o.run("setup").WaitExit(0, testenv.Timeout)
+
 	o.startStreaming()
 	o.waitVerdict("gap", 3)
 	o.expectPrune(pruned{Kept: 3})
