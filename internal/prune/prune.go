@@ -43,6 +43,10 @@ type Result struct {
 
 	// Kept counts rows that are old enough, but are not proven delivered or were delivered recently.
 	Kept int64 `json:"kept"`
+
+	// recent is the part of Kept that only has to wait. With a retention of minutes, every run on
+	// a busy outbox finds such rows, so they are no reason for a warning.
+	recent int64
 }
 
 // Run deletes old rows that are proven delivered, in short transactions. A time partition is
@@ -108,10 +112,11 @@ func (p *pruner) run(ctx context.Context, stream reconcile.Stream) error {
 		return err
 	}
 
-	p.result.Kept, err = prover.ExcludeUnproven(ctx, stream, "pg_temp.outbox_prunable", min(receipt.SyncPeriod, p.Retention))
+	unproven, recent, err := prover.ExcludeUnproven(ctx, stream, "pg_temp.outbox_prunable", min(receipt.SyncPeriod, p.Retention))
 	if err != nil {
 		return err
 	}
+	p.result = Result{Kept: unproven + recent, recent: recent}
 
 	if p.DryRun {
 		p.result.Deleted = p.oldRows - p.result.Kept
@@ -122,7 +127,7 @@ func (p *pruner) run(ctx context.Context, stream reconcile.Stream) error {
 		return err
 	}
 
-	return prover.DeleteObsoleteReceipts(ctx)
+	return prover.DeleteObsoleteReceipts(ctx, p.Retention)
 }
 
 // timePartitionsSQL returns the partitions by column $2 whose range ends before $3, and the others.

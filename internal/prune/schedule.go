@@ -7,15 +7,24 @@ import (
 )
 
 const (
-	runInterval = time.Hour
+	// The interval between runs is the retention period, within these bounds. The table then holds
+	// about twice the rows that it has to, at most.
+	minRunInterval = time.Minute
+	maxRunInterval = time.Hour
 
 	// leaderPollInterval is how soon a new leader prunes for the first time.
 	leaderPollInterval = time.Second
 )
 
-// Hourly calls run as soon as isStreaming reports true, and then at most once per hour while it
-// does. It logs the results, and blocks until ctx is canceled.
-func Hourly(ctx context.Context, log *slog.Logger, isStreaming func() bool, run func(context.Context) (Result, error)) {
+// Periodically calls run as soon as isStreaming reports true, and then repeatedly while it does:
+// once per retention period, but at least hourly and at most once per minute. It logs the results,
+// and blocks until ctx is canceled.
+func Periodically(
+	ctx context.Context, log *slog.Logger, retention time.Duration,
+	isStreaming func() bool, run func(context.Context) (Result, error),
+) {
+	runInterval := min(max(retention, minRunInterval), maxRunInterval)
+
 	ticker := time.NewTicker(leaderPollInterval)
 	defer ticker.Stop()
 
@@ -38,7 +47,7 @@ func Hourly(ctx context.Context, log *slog.Logger, isStreaming func() bool, run 
 		switch {
 		case err != nil && ctx.Err() == nil:
 			log.Warn("prune", "error", err.Error())
-		case result.Kept > 0:
+		case result.Kept > result.recent:
 			log.Warn("prune", "deleted", result.Deleted, "kept", result.Kept,
 				"reason", KeptReason, "hint", "outbox-cdc verify")
 		case result.Deleted > 0:

@@ -29,6 +29,9 @@ const (
 	// minCursorAdvance is how many rows a pass must check before the cursor moves. Checking fewer
 	// rows again is cheap, and avoids a write.
 	minCursorAdvance = 10_000
+
+	// obsoleteReceiptAge is the age at which a receipt is deleted if none of its rows remain.
+	obsoleteReceiptAge = time.Hour
 )
 
 // AuditResult is the result of one pass of an [Auditor].
@@ -139,7 +142,7 @@ func (a *Auditor) check(ctx context.Context, c *comparison, cursor *receipt.Audi
 
 	if result.Full {
 		startedAt := time.Now()
-		if err := c.deleteObsoleteReceipts(ctx); err != nil {
+		if err := c.deleteObsoleteReceipts(ctx, obsoleteReceiptAge); err != nil {
 			return result, err
 		}
 
@@ -353,18 +356,19 @@ func (c *comparison) findGap(ctx context.Context, cursor *receipt.AuditCursor, a
 	return result, err
 }
 
-// deleteObsoleteReceiptsSQL deletes receipts that no longer name any row. It keeps the last hour, so
-// that events lost in a rollback can still be counted, and one older receipt to fall back to.
-// Number 0 records the backfill.
+// deleteObsoleteReceiptsSQL deletes receipts that no longer name any row. It keeps the last $2
+// seconds, so that events lost in a rollback can still be counted, and one older receipt to fall
+// back to. Number 0 records the backfill.
 const deleteObsoleteReceiptsSQL = `
 	WITH old AS (
 		SELECT id, event_ids
 		FROM {schema}.outbox_receipt
-		WHERE source = $1 AND state <> 'void' AND number IS DISTINCT FROM 0 AND stored_at < now() - interval '1 hour'
+		WHERE source = $1 AND state <> 'void' AND number IS DISTINCT FROM 0
+		  AND stored_at < now() - make_interval(secs => $2)
 		  AND coalesce(number, 0) < (
 			SELECT max(number)
 			FROM {schema}.outbox_receipt
-			WHERE source = $1 AND state = 'stored' AND stored_at < now() - interval '1 hour')
+			WHERE source = $1 AND state = 'stored' AND stored_at < now() - make_interval(secs => $2))
 	), in_use AS (
 		SELECT named.id
 		FROM (SELECT id, unnest(event_ids) AS event_id FROM old) named
@@ -373,8 +377,8 @@ const deleteObsoleteReceiptsSQL = `
 	DELETE FROM {schema}.outbox_receipt
 	WHERE id IN (SELECT id FROM old EXCEPT SELECT id FROM in_use)`
 
-func (c *comparison) deleteObsoleteReceipts(ctx context.Context) error {
+func (c *comparison) deleteObsoleteReceipts(ctx context.Context, minAge time.Duration) error {
 	c.progress.Begin("deleting obsolete receipts", 0)
 
-	return exec(ctx, c.conn, "delete obsolete receipts", c.sql(deleteObsoleteReceiptsSQL), c.outbox.Source)
+	return exec(ctx, c.conn, "delete obsolete receipts", c.sql(deleteObsoleteReceiptsSQL), c.outbox.Source, minAge.Seconds())
 }

@@ -45,71 +45,86 @@ const (
 		WHERE dead.event_id = candidate.event_id AND split_part(dead.source, '/', 2) = $1 AND dead.resolution = 'discarded'`
 
 	// excludeSQL excludes the remaining candidates, and every row that may still have to be published.
+	// It counts the unproven rows, and those whose only flaw is a receipt younger than $3 seconds.
 	excludeSQL = `
-		WITH needed AS (
-			SELECT event_id FROM pg_temp.outbox_candidate
+		WITH reason AS (
+			SELECT event_id, false AS is_recent FROM pg_temp.outbox_candidate
 			UNION ALL
-			SELECT unnest(event_ids)
+			SELECT unnest(event_ids), state = 'stored' AND number <= $2
 			FROM {schema}.outbox_receipt
 			WHERE source = $1
 			  AND (state = 'void' OR state = 'stored' AND (number > $2 OR stored_at > now() - make_interval(secs => $3)))
 			UNION ALL
-			SELECT event_id
+			SELECT event_id, false
 			FROM {schema}.outbox_dead_letter
 			WHERE split_part(source, '/', 2) = $1 AND resolved_at IS NULL
+		), needed AS (
+			SELECT coalesce(event_id, '') AS event_id, every(is_recent IS TRUE) AS is_recent
+			FROM reason
+			GROUP BY 1
+		), excluded AS (
+			DELETE FROM {work_table} listed
+			USING needed
+			WHERE needed.event_id = coalesce(listed.event_id, '')
+			RETURNING needed.is_recent
 		)
-		DELETE FROM {work_table} listed
-		USING needed
-		WHERE coalesce(needed.event_id, '') = coalesce(listed.event_id, '')`
+		SELECT count(*) FILTER (WHERE NOT is_recent), count(*) FILTER (WHERE is_recent)
+		FROM excluded`
 )
 
 // ExcludeUnproven removes the events that are not proven delivered from a work table, and returns
-// their number. The table has a text column event_id, and its name must be valid SQL. The method
-// can be called only once.
+// their number, separately for those whose receipt is merely too recent. The table has a text column
+// event_id, and its name must be valid SQL. The method can be called only once.
 //
 // The proof is a receipt older than minAge whose message can be read back or has aged out. Accepted
 // rows and discarded dead letters need no proof.
-func (p *Prover) ExcludeUnproven(ctx context.Context, stream Stream, workTable string, minAge time.Duration) (int64, error) {
+func (p *Prover) ExcludeUnproven(
+	ctx context.Context, stream Stream, workTable string, minAge time.Duration,
+) (unproven, recent int64, err error) {
 	c := p.comparison
 
 	if err := c.createWorkTables(ctx); err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 	if err := c.waitForRecentReceipts(ctx); err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 	if err := c.selectCandidates(ctx, c.sql(selectWorkTableSQL, "{work_table}", workTable)); err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 	if err := c.ruleOutReadBack(ctx, stream); err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 
 	state, err := receipt.Compare(ctx, c.ledger, stream)
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 
 	if _, err := c.ruleOutAgedOut(ctx, state); err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 	if _, err := c.ruleOut(ctx, ruleOutDiscardedSQL, c.outbox.Source); err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 
 	statement := c.sql(excludeSQL, "{work_table}", workTable)
 
-	excluded, err := c.conn.Exec(ctx, statement, c.outbox.Source, state.Valid.Number, minAge.Seconds())
+	err = c.conn.QueryRow(ctx, statement, c.outbox.Source, state.Valid.Number, minAge.Seconds()).Scan(&unproven, &recent)
 	if err != nil {
-		return 0, fmt.Errorf("exclude undelivered rows: %w", err)
+		return 0, 0, fmt.Errorf("exclude undelivered rows: %w", err)
 	}
 
-	return excluded.RowsAffected(), nil
+	return unproven, recent, nil
 }
 
-// DeleteObsoleteReceipts deletes old receipts whose rows no longer exist.
-func (p *Prover) DeleteObsoleteReceipts(ctx context.Context) error {
-	return p.comparison.deleteObsoleteReceipts(ctx)
+// DeleteObsoleteReceipts deletes the receipts that are older than the retention period or an hour,
+// and whose rows no longer exist. However short the retention, a receipt stays until its messages
+// are on disk, so that the events lost in a power failure can be counted.
+func (p *Prover) DeleteObsoleteReceipts(ctx context.Context, retention time.Duration) error {
+	minAge := min(max(retention, receipt.SyncPeriod), obsoleteReceiptAge)
+
+	return p.comparison.deleteObsoleteReceipts(ctx, minAge)
 }
 
 // waitForRecentReceipts gives a running leader a moment to record what it has just published. That

@@ -1,0 +1,59 @@
+package prune
+
+import (
+	"context"
+	"log/slog"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// runFor lets a leader prune for a period on a fake clock. It returns the number of runs and the log.
+func runFor(t *testing.T, period, retention time.Duration, result Result) (runs int, log string) {
+	t.Helper()
+
+	var output strings.Builder
+
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), period)
+		defer cancel()
+
+		isStreaming := func() bool { return true }
+		run := func(context.Context) (Result, error) {
+			runs++
+			return result, nil
+		}
+
+		Periodically(ctx, slog.New(slog.NewTextHandler(&output, nil)), retention, isStreaming, run)
+	})
+
+	return runs, output.String()
+}
+
+func TestIntervalFollowsTheRetentionWithinBounds(t *testing.T) {
+	t.Parallel()
+
+	for retention, want := range map[time.Duration]int{
+		time.Millisecond: 120,
+		10 * time.Minute: 12,
+		24 * time.Hour:   2,
+	} {
+		if got, _ := runFor(t, 2*time.Hour, retention, Result{}); got != want {
+			t.Errorf("retention %s: %d runs in two hours, want %d", retention, got, want)
+		}
+	}
+}
+
+func TestOnlyUnprovenRowsCauseAWarning(t *testing.T) {
+	t.Parallel()
+
+	for result, want := range map[Result]string{
+		{Deleted: 9, Kept: 3, recent: 3}: "level=INFO",
+		{Deleted: 9, Kept: 3, recent: 2}: "level=WARN",
+	} {
+		if _, log := runFor(t, time.Minute, time.Minute, result); !strings.Contains(log, want) {
+			t.Errorf("%+v: logged %q, want %s", result, log, want)
+		}
+	}
+}
