@@ -20,8 +20,11 @@ LDFLAGS := -s -w -X $(MODULE)/internal/cli.version=$(VERSION)
 # Each tool's version is part of its file name, so changing the version triggers an installation.
 GOLANGCI_VERSION    := v2.15.0
 GOVULNCHECK_VERSION := v1.9.0
+GORELEASER_VERSION  := v2.11.2
 GOLANGCI    := .bin/golangci-lint-$(GOLANGCI_VERSION)
 GOVULNCHECK := .bin/govulncheck-$(GOVULNCHECK_VERSION)
+# GoReleaser takes minutes to compile, so prefer one that is already installed.
+GORELEASER  := $(or $(shell command -v goreleaser),.bin/goreleaser-$(GORELEASER_VERSION))
 
 FUZZTIME ?= 10m
 SOAK     ?= 10
@@ -141,17 +144,24 @@ golden: ## regenerate the golden files and docs/FLAGS.md
 	go test ./decode -count=1 -run TestRecordings -update
 	go test ./internal/cli -count=1 -run TestGolden -update
 
+.PHONY: completions
+completions: build ## write the shell completion scripts to bin/completions
+	@mkdir -p bin/completions
+	@for shell in bash fish zsh; do $(BIN) completion $$shell >bin/completions/outbox-cdc.$$shell; done
+
 .PHONY: release
-release: ## build static binaries and checksums into dist, and the image with DOCKER=docker or podman
-	@rm -rf dist
-	@for os in linux darwin; do for arch in amd64 arm64; do \
-		GOOS=$$os GOARCH=$$arch go build -trimpath -buildvcs=$(VCS) -ldflags '$(LDFLAGS)' -o dist/outbox-cdc-$(VERSION)-$$os-$$arch .; \
-	done; done
-	@cd dist && shasum -a 256 outbox-cdc-* | tee SHA256SUMS
-	@if $(DOCKER) info >/dev/null 2>&1; then $(MAKE) image; else printf 'no image was built: $(DOCKER) is not available\nhint: make image\n'; fi
+release: GOFLAGS += -buildvcs=$(VCS)
+release: $(GORELEASER) ## build a snapshot of the archives, packages and images; publishes nothing
+	@if docker info >/dev/null 2>&1; then \
+		$(GORELEASER) release --snapshot --clean; \
+	else \
+		$(GORELEASER) release --snapshot --clean --skip=docker; \
+		echo 'release: IMAGE SKIPPED: no Docker engine is reachable; the archives and packages are in dist'; \
+		echo 'hint: start Docker, or run: make image DOCKER=podman'; \
+	fi
 
 .PHONY: image
-image: ## build the container image outbox-cdc:VERSION
+image: ## build the container image outbox-cdc:VERSION from source, with DOCKER=docker or podman
 	$(DOCKER) build --build-arg VERSION=$(VERSION) -t outbox-cdc:$(VERSION) .
 
 .PHONY: clean
@@ -166,3 +176,8 @@ $(GOLANGCI):
 $(GOVULNCHECK):
 	@GOBIN=$(CURDIR)/.bin go install golang.org/x/vuln/cmd/govulncheck@$(GOVULNCHECK_VERSION)
 	@mv .bin/govulncheck $@
+
+.bin/goreleaser-$(GORELEASER_VERSION):
+	@echo "building goreleaser $(GORELEASER_VERSION); this takes a few minutes the first time"
+	@GOBIN=$(CURDIR)/.bin go install github.com/goreleaser/goreleaser/v2@$(GORELEASER_VERSION)
+	@mv .bin/goreleaser $@

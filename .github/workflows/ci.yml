@@ -5,6 +5,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call: # Before a release.
 
 permissions:
   contents: read
@@ -26,6 +27,7 @@ jobs:
           - lint
           - vuln VULN_REQUIRED=1
           - build test-quick
+          - release
           - test
           - test-race
           - test-matrix POSTGRES=14 NATS=

@@ -1,0 +1,25 @@
+# The configuration of outbox-cdc.service. Each key is a flag of `outbox-cdc start --help` or
+# `outbox-cdc --help`. Other commands read this file if you pass it with --config.
+#
+# It contains credentials, so keep its owner root:outbox-cdc and its mode 0640, and do the same for
+# the files that it names. New credentials apply to the next connection; other changes need a restart.
+
+database-url: postgres://outbox_cdc:change-me@127.0.0.1:5432/app
+nats-url: nats://127.0.0.1:4222
+
+# NATS credentials and TLS.
+#nats-creds: /etc/outbox-cdc/nats.creds
+#nats-ca: /etc/outbox-cdc/nats-ca.pem
+
+# These are the defaults.
+#table: public.outbox
+#slot: outbox
+#stream: OUTBOX
+#subject: outbox.{aggregate_type}.{event_type}
+#http: 127.0.0.1:9477
+
+# Replace a replication slot that was lost in a failover, and publish the rows that it skipped.
+#recover: true
+
+# Delete delivered rows after this time. By default, they are kept.
+#retention: 7d
