@@ -68,6 +68,24 @@ func (f *forwarder) checkDocument(path string, wantCode int, verdict string) err
 	return nil
 }
 
+// waitHistory waits until the plots have n samples. They are taken every two seconds.
+func (f *forwarder) waitHistory(n int) {
+	f.tb.Helper()
+
+	testenv.Eventually(f.tb, 4*testenv.Timeout, func() error {
+		_, body := f.get("/status?after=0")
+
+		var activity status.Activity
+		if err := json.Unmarshal([]byte(body), &activity); err != nil {
+			return err
+		}
+		if len(activity.History) < n {
+			return fmt.Errorf("%d samples, want %d", len(activity.History), n)
+		}
+		return nil
+	})
+}
+
 // expectInChromium renders the page, saves a screenshot and matches the patterns against the DOM.
 func (f *forwarder) expectInChromium(name string, patterns []string, args ...string) {
 	f.tb.Helper()
@@ -125,8 +143,11 @@ func TestPageExplainsEachState(t *testing.T) {
 	o.bypassProxies()
 
 	o.startLoad(1)
+	if *screenshots != "" {
+		f.waitHistory(30)
+	}
 	f.expectPage("delivering", ready, `Delivering [\d.,]+ events/s with \d+ m?s lag\. Nothing is waiting\.`,
-		"1 standby is ready", "changed")
+		"1 standby is ready", "changed", `Last (\d+ seconds|\d minutes)`)
 	standby.expectPage("standby", ready, `Standing by\. \S+ is delivering\.`, "standby, serves this page")
 
 	standbyNATS.Cut()

@@ -1,11 +1,10 @@
-// Plots the last 15 minutes with uPlot. All times in this file are Unix seconds.
+// Plots up to 15 minutes of history with uPlot. All times in this file are Unix seconds.
 
 import { byId, fillList, setText } from "./dom.js";
 import { formatBytes, formatCount, formatSeconds, formatTimeOfDay, serverNow } from "./format.js";
 
-const windowSeconds = 15 * 60;
-const windowEnd = () => serverNow() / 1000;
-const windowStart = () => windowEnd() - windowSeconds;
+const minWindowSeconds = 10;
+const maxWindowSeconds = 15 * 60;
 
 // The history is stored by column, as uPlot expects it.
 const samples = { time: [], events_per_second: [], delay_p50_seconds: [], delay_p99_seconds: [], retained_bytes: [] };
@@ -83,6 +82,20 @@ export function lastSampleTime() {
   return samples.time.at(-1) ?? 0;
 }
 
+function windowEnd() {
+  return serverNow() / 1000;
+}
+
+// windowStart fits the time axis to the history, which is short after the process has started.
+function windowStart() {
+  return Math.min(samples.time[0] ?? Infinity, windowEnd() - minWindowSeconds);
+}
+
+function describeWindow() {
+  const seconds = Math.round(windowEnd() - windowStart());
+  return seconds < 120 ? `Last ${seconds} seconds` : `Last ${Math.round(seconds / 60)} minutes`;
+}
+
 function redraw() {
   for (const redrawPlot of redrawFunctions) redrawPlot();
 }
@@ -92,7 +105,7 @@ function appendSamples(history) {
     column.push(...history.map((sample) => sample[name]));
   }
 
-  const expired = samples.time.findLastIndex((time) => time < windowStart()) + 1;
+  const expired = samples.time.findLastIndex((time) => time < windowEnd() - maxWindowSeconds) + 1;
   for (const column of Object.values(samples)) {
     column.splice(0, expired);
   }
@@ -103,6 +116,8 @@ function describeWALLimit({ retained_bytes, safe_wal_size }) {
 }
 
 function renderCaptions() {
+  setText(byId("plots-window"), describeWindow());
+
   if (hoveredIndex == null) {
     setText(byId("plots-at"), outages().length ? "hatched: nothing delivered" : "");
   } else {
@@ -172,9 +187,13 @@ function trackCursor(plot) {
   renderCaptions();
 }
 
-function formatTimeTick(plot, time) {
-  const wouldBeClipped = time > plot.scales.x.max - 40;
-  return wouldBeClipped ? "" : formatTimeOfDay(time * 1000).slice(0, "HH:MM".length);
+function formatTimeTick(plot, time, stepSeconds) {
+  const pixelsToEdge = plot.valToPos(plot.scales.x.max, "x") - plot.valToPos(time, "x");
+  const wouldBeClipped = pixelsToEdge < 20;
+  if (wouldBeClipped) return "";
+
+  const text = formatTimeOfDay(time * 1000);
+  return stepSeconds < 60 ? text : text.slice(0, "HH:MM".length);
 }
 
 function axes({ formatTick, splits }) {
@@ -185,8 +204,8 @@ function axes({ formatTick, splits }) {
     size: 22,
     gap: 7,
     space: 60,
-    incrs: [300],
-    values: (plot, times) => times.map((time) => formatTimeTick(plot, time)),
+    incrs: [5, 10, 15, 30, 60, 120, 300, 600],
+    values: (plot, times, axis, space, step) => times.map((time) => formatTimeTick(plot, time, step)),
     grid: { show: false },
   };
 
