@@ -35,6 +35,7 @@ SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
 POSTGRES ?= 14 15 16 17 18
 NATS     ?= v2.12.15 v2.14.10 current unsupported
 DOCKER   ?= docker
+LANGUAGES ?= node python
 BENCH ?= .
 BENCH_EVENTS ?= 20000
 
@@ -85,6 +86,22 @@ test-ha: ## test failovers with Patroni, etcd and PgBouncer, and upgrades with p
 .PHONY: test-power
 test-power: ## simulate POWER_FAILURES=50 each for one NATS server and for a cluster, under load
 	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=./internal/test/e2e .ci/test
+
+.PHONY: test-examples
+test-examples: $(LANGUAGES:%=libraries-%) ## run the examples in LANGUAGES='node python' against outbox-cdc dev
+	@.ci/need
+	@for language in $(LANGUAGES); do \
+		PATH=$(CURDIR)/.bin/venv/bin:$$PATH go test ./examples -tags languages -count=1 -v -run TestLanguages/$$language; \
+	done
+
+.PHONY: libraries-node
+libraries-node:
+	cd examples/node && npm install --no-package-lock --no-audit --no-fund
+
+.PHONY: libraries-python
+libraries-python:
+	python3 -m venv .bin/venv
+	.bin/venv/bin/pip install --quiet --requirement examples/python/requirements.txt
 
 .PHONY: screenshots
 screenshots: ## test the status page in Chromium and regenerate docs/page

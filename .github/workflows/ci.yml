@@ -29,6 +29,7 @@ jobs:
           - build test-quick
           - release
           - test
+          - test-examples
           - test-race
           - test-matrix POSTGRES=14 NATS=
           - test-matrix POSTGRES=18 NATS=

@@ -1,0 +1,72 @@
+//go:build languages
+
+package examples_test
+
+import (
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// `make test-examples` installs the libraries that these programs import.
+func TestLanguagesBookEachOrderOnce(t *testing.T) {
+	languages := []struct{ name, interpreter, orders, billing string }{
+		{"node", "node", "node/orders.js", "node/billing.js"},
+		{"python", "python3", "python/orders.py", "python/billing.py"},
+	}
+
+	for _, language := range languages {
+		t.Run(language.name, func(t *testing.T) {
+			binary := testenv.Binary(t)
+			databaseURL, natsURL := startDev(t, binary)
+
+			run := func(path string, args ...string) *testenv.Program {
+				env := []string{"DATABASE_URL=" + databaseURL, "NATS_URL=" + natsURL}
+				return testenv.RunCommand(t, testenv.Command{Path: path, Args: args, Env: env})
+			}
+
+			run(binary, "migrate", "up", "--inbox").WaitExit(0, testenv.Timeout)
+			run(language.interpreter, language.orders).WaitExit(0, testenv.Timeout)
+
+			billing := run(language.interpreter, language.billing)
+			billing.WaitLine("^booked order 1$", testenv.Timeout)
+
+			// A replayed event has the same ID, and a restarted consumer must still recognize it.
+			billing.Kill()
+			run(binary, "replay", "--aggregate", "order/1").WaitExit(0, testenv.Timeout)
+			run(language.interpreter, language.orders).WaitExit(0, testenv.Timeout)
+
+			billing = run(language.interpreter, language.billing)
+			billing.WaitLine("^skipped duplicate of order 1$", 2*testenv.Timeout)
+			billing.WaitLine("^booked order 2$", 2*testenv.Timeout)
+
+			got := testenv.Query(t, databaseURL, "SELECT concat_ws(' ', order_id, customer, cents) FROM invoices ORDER BY id")
+			if want := []string{"1 Ada 450", "2 Ada 450"}; !slices.Equal(got, want) {
+				t.Errorf("invoices: %q, want %q", got, want)
+			}
+		})
+	}
+}
+
+// startDev runs `outbox-cdc dev` until the test ends, and returns the URLs of its servers.
+func startDev(t *testing.T, binary string) (databaseURL, natsURL string) {
+	t.Helper()
+
+	dev := testenv.Run(t, binary, "dev", "--http", "off")
+
+	// Only a graceful shutdown removes the temporary data.
+	t.Cleanup(func() {
+		dev.Signal(syscall.SIGTERM)
+		dev.WaitExit(0, testenv.Timeout)
+	})
+
+	exported := func(name string) string {
+		_, quoted, _ := strings.Cut(dev.WaitLine("^export "+name+"=", 2*testenv.Timeout), "=")
+		return strings.Trim(quoted, "'")
+	}
+
+	return exported("DATABASE_URL"), exported("NATS_URL")
+}
