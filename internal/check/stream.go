@@ -24,11 +24,8 @@ const hintNewStream = "outbox-cdc setup --stream NAME --subject SUBJECT"
 func Stream(
 	ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus, want jsadmin.StreamSpec, template string,
 ) (Findings, error) {
-	// Subjects that the user has asked for are a requirement.
-	subjectsLevel := LevelFail
 	if len(want.Subjects) == 0 {
 		want.Subjects = DefaultSubjects(template)
-		subjectsLevel = LevelWarn
 	}
 
 	if !stream.Exists {
@@ -40,7 +37,7 @@ func Stream(
 
 	// A failure already reports a stream that has none of the template's subjects.
 	if fs.Fault() == nil && stream.Coverage(want.Subjects) != sink.CoverageFull {
-		fs.add(subjectsLevel, fault.CodeStreamDiffers, fault.SubjectsHint(stream, want.Subjects),
+		fs.warn(fault.CodeStreamDiffers, fault.SubjectsHint(stream, want.Subjects),
 			"stream %s: subjects is %s, not %s: other events become dead letters",
 			stream.Name, strings.Join(stream.Subjects, ","), strings.Join(want.Subjects, ","))
 	}
@@ -102,14 +99,11 @@ func overlappingStreams(ctx context.Context, nats *jsadmin.Client, want jsadmin.
 	return fs, nil
 }
 
-// compareStream warns about settings that setup would not have chosen, and fails for those that
-// contradict a limit or the replicas in want. A zero value in want matches any setting.
+// compareStream warns about settings that setup would not have chosen. A zero value in want
+// matches any setting.
 func (fs *Findings) compareStream(stream sink.StreamStatus, want jsadmin.StreamSpec) {
 	differs := func(fix, format string, args ...any) {
 		fs.warn(fault.CodeStreamDiffers, fix, "stream %s: %s", stream.Name, fmt.Sprintf(format, args...))
-	}
-	contradicts := func(fix, format string, args ...any) {
-		fs.fail(fault.CodeStreamDiffers, fix, "stream %s: %s", stream.Name, fmt.Sprintf(format, args...))
 	}
 
 	if stream.Retention != "limits" {
@@ -121,17 +115,17 @@ func (fs *Findings) compareStream(stream sink.StreamStatus, want jsadmin.StreamS
 	}
 
 	if want.Replicas != 0 && stream.Replicas != want.Replicas {
-		contradicts(editStream(stream, "--replicas %d", want.Replicas),
+		differs(editStream(stream, "--replicas %d", want.Replicas),
 			"num_replicas is %d, not %d", stream.Replicas, want.Replicas)
 	}
 
 	if want.MaxAge != 0 && stream.MaxAge != want.MaxAge {
-		contradicts(editStream(stream, "--max-age %s", want.MaxAge),
+		differs(editStream(stream, "--max-age %s", want.MaxAge),
 			"max_age is %s, not %s", stream.MaxAge, want.MaxAge)
 	}
 
 	if want.MaxBytes != 0 && stream.MaxBytes != want.MaxBytes {
-		contradicts(editStream(stream, "--max-bytes %s", natsSize(want.MaxBytes)),
+		differs(editStream(stream, "--max-bytes %s", natsSize(want.MaxBytes)),
 			"max_bytes is %d, not %d", stream.MaxBytes, want.MaxBytes)
 	}
 }

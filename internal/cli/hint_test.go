@@ -239,18 +239,31 @@ func TestHintsOnAmazonRDSNeedNoSuperuser(t *testing.T) {
 	master.exec(t, "CREATE ROLE"+createRole)
 }
 
-func TestSetupFailsOnlyForRequestedStreamSettings(t *testing.T) {
+func TestSetupFailsIfTheStreamDiffers(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
+	js := testenv.JetStream(t, env["NATS_URL"])
 
-	existing := jetstream.StreamConfig{Name: "OUTBOX", Subjects: []string{"other", "outbox.order.>"}, Storage: jetstream.MemoryStorage}
-	_, err := testenv.JetStream(t, env["NATS_URL"]).CreateStream(t.Context(), existing)
+	// The stream allows no batches, which alone is no reason to fail.
+	existing := jetstream.StreamConfig{Name: "OUTBOX", Subjects: []string{"other", "outbox.order.>"}}
+	_, err := js.CreateStream(t.Context(), existing)
 	must(t, err)
 
-	_, stderr := env.run(t, 0, "setup")
+	_, stderr := env.run(t, 3, "setup")
 	expectContains(t, stderr, "nats stream edit OUTBOX --subjects 'other,outbox.>'")
+	env.run(t, 0, "setup", "--stream-subjects", "outbox.order.>")
 
-	_, stderr = env.run(t, 3, "setup", "--max-bytes", "4GiB")
+	_, stderr = env.run(t, 3, "setup", "--stream-subjects", "outbox.order.>", "--max-bytes", "4GiB")
 	expectContains(t, stderr, "nats stream edit OUTBOX --max-bytes 4194304KiB")
+
+	testenv.DeleteStream(t, js, existing.Name)
+	existing.Subjects = []string{"outbox.>"}
+	existing.Storage = jetstream.MemoryStorage
+	_, err = js.CreateStream(t.Context(), existing)
+	must(t, err)
+
+	_, stderr = env.run(t, 3, "setup")
+	expectContains(t, stderr, "--no-stream")
+	env.run(t, 0, "setup", "--no-stream")
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 )
 
@@ -18,7 +19,16 @@ func (p *Plan) planStream(ctx context.Context) (*Action, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.Findings = append(p.Findings, findings...)
+
+	// A forwarder can run with such a stream, but it is not the one that setup was asked for.
+	for _, finding := range findings {
+		if finding.Code == fault.CodeStreamDiffers {
+			finding.Level = check.LevelFail
+			finding.Fix += " # or keep the stream as it is with --no-stream"
+		}
+
+		p.Findings = append(p.Findings, finding)
+	}
 
 	if stream.Exists {
 		p.subjects = stream.Subjects
