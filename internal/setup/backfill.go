@@ -77,6 +77,8 @@ func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) (fi
 		return !history.hasPublished, p.planFirstBackfill(ctx, inst)
 	}
 
+	p.hasBackfill = true
+
 	hasChoice := p.opts.Backfill != ""
 	if hasChoice {
 		p.add(existing(PartBackfill, p.opts.Table.String()))

@@ -79,6 +79,9 @@ type Plan struct {
 	// hasOldRows means that this is the first setup of a table that has rows.
 	hasOldRows bool
 
+	// hasBackfill means that an earlier setup has chosen the rows to publish.
+	hasBackfill bool
+
 	// subjects are those that the stream has or will have.
 	subjects      []string
 	createsStream bool
@@ -179,6 +182,12 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 	}
 	if err := outcome.Findings.Fault(); err != nil {
 		return err
+	}
+
+	// Without a first receipt, the setup that creates the slot still queues the chosen rows.
+	awaitsSlot := p.opts.Backfill != "" && !outcome.slotExisted
+	if awaitsSlot {
+		return nil
 	}
 
 	// An existing slot may have delivered events before receipts were introduced.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
@@ -43,6 +44,17 @@ func TestSetupAcceptsKeywordsAsNames(t *testing.T) {
 
 	if findings := o.Preflight(); len(findings) > 0 {
 		t.Errorf("unexpected findings: %v", findings)
+	}
+}
+
+func TestFirstSetupSaysHowManySlotsItNeeds(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"max_replication_slots": "1"}})
+
+	failure := fault.Classify(setuptest.Empty(t, server).Setup())
+	if failure.Code != fault.CodeSlotsUsed || !strings.Contains(failure.What, "two free") {
+		t.Errorf("got %v, want an error that asks for two free slots", failure)
 	}
 }
 

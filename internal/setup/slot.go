@@ -123,7 +123,7 @@ func (p *Plan) planFilledSlot(inst *catalog.Installation) *Action {
 
 func (p *Plan) createFilledSlot(ctx context.Context) error {
 	// Queued rows would vanish if an existing publication omitted the replay table.
-	if p.opts.Backfill != "" {
+	if p.opts.Backfill != "" || p.hasBackfill {
 		if err := check.Recoverable(ctx, p.conn, p.opts.Outbox); err != nil {
 			return err
 		}
@@ -140,7 +140,7 @@ func (p *Plan) createFilledSlot(ctx context.Context) error {
 
 	switch {
 	case pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded:
-		return slotsUsedError(p.Server, err)
+		return slotsUsedError(p.Server, "the first setup needs two free replication slots", err)
 	case pg.SQLState(err) == pgerrcode.InsufficientPrivilege && !p.canReplicate(ctx):
 		return slotDeniedError(p.Server, err)
 	case pg.SQLState(err) == pgerrcode.LockNotAvailable:
@@ -167,7 +167,7 @@ func execCreateSlot(ctx context.Context, conn *pgx.Conn, server catalog.Server, 
 		return nil
 
 	case pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded:
-		return slotsUsedError(server, err)
+		return slotsUsedError(server, "all replication slots of the server are in use", err)
 
 	case pg.SQLState(err) == pgerrcode.InsufficientPrivilege:
 		return slotDeniedError(server, err)
@@ -191,9 +191,8 @@ func slotDeniedError(server catalog.Server, err error) error {
 	return fault.NewOperator(fault.CodeServerRole, "create the slot", server.ReplicationHint(), err)
 }
 
-func slotsUsedError(server catalog.Server, err error) error {
-	return fault.NewOperator(fault.CodeSlotsUsed, "all replication slots of the server are in use",
-		server.RaiseSlotsHint(), err)
+func slotsUsedError(server catalog.Server, message string, err error) error {
+	return fault.NewOperator(fault.CodeSlotsUsed, message, server.RaiseSlotsHint(), err)
 }
 
 // oldestWriterSQL describes the oldest transaction that has written, and how to end it. It orders

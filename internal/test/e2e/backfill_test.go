@@ -130,6 +130,25 @@ func TestBackfillFollowsPartialInstallations(t *testing.T) {
 	}
 }
 
+func TestBackfillIsRememberedUntilTheSlotIsCreated(t *testing.T) {
+	t.Parallel()
+
+	o := newOutboxWithHistory(t, testenv.Postgres(t))
+	o.succeed("setup", "--no-slot", "--backfill-where", isPending)
+	o.insert("between", 1)
+
+	// The chosen rows could not reach the slot.
+	o.exec("ALTER PUBLICATION " + o.slot + " DROP TABLE outbox_replay")
+	expectError(t, o.run("setup"), exitOperator, "cannot be republished", "ADD TABLE")
+	o.exec("ALTER PUBLICATION " + o.slot + " ADD TABLE outbox_replay")
+
+	o.succeed("setup")
+	o.insert("new", 1)
+
+	o.startStreaming()
+	o.expectStored(o.rows()[3:]...)
+}
+
 // createStream creates the outbox's stream without running setup.
 func (o *outbox) createStream() {
 	o.tb.Helper()
