@@ -82,15 +82,19 @@ func NewestRow(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation, 
 			outbox.Table, outbox.Stream, message.Subject)
 	}
 
-	if hasUndeclaredJSON(event, outbox.Columns) {
-		fs.warn(fault.CodeTableNewestRow, "add --payload-type json, or --payload-type text to keep it a string",
+	if HasUndeclaredJSON(event, outbox.Columns) {
+		fs.warn(fault.CodeTableNewestRow, HintPayloadType,
 			"the newest row of %s has JSON in a text column: consumers receive it as a string", outbox.Table)
 	}
 
 	return newPreview(event, message, format), fs
 }
 
-func hasUndeclaredJSON(event *decode.Event, mapping decode.Mapping) bool {
+// HintPayloadType is the fix for an event for which [HasUndeclaredJSON] is true.
+const HintPayloadType = "add --payload-type json, or --payload-type text to keep it a string"
+
+// HasUndeclaredJSON reports whether a text payload of unspecified type is a JSON object or array.
+func HasUndeclaredJSON(event *decode.Event, mapping decode.Mapping) bool {
 	if mapping.PayloadType != "" || event.Kind(decode.FieldPayload) != decode.KindOther {
 		return false
 	}

@@ -296,6 +296,8 @@ func TestTopicsNeedOnlyStreamSubjects(t *testing.T) {
 	if strings.Contains(findings, "stream-differs") {
 		t.Errorf("check objects to the stream: %s", findings)
 	}
+
+	env.start(t, "start", "--http", "off").WaitLine("--payload-type json", testenv.Timeout)
 }
 
 func TestOccurredAtMustBeTimestamptz(t *testing.T) {
