@@ -145,6 +145,20 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			fix:   "outbox-cdc setup",
 		},
 		{
+			name:  "rows without a backfill",
+			sql:   []string{"DELETE FROM outbox_receipt", appendEventSQL},
+			level: check.LevelFail,
+			code:  fault.CodeBackfillMissing,
+			fix:   "outbox-cdc setup",
+		},
+		{
+			name:  "shared publication of all operations",
+			sql:   []string{"DROP PUBLICATION {name}", "CREATE PUBLICATION {name} FOR ALL TABLES"},
+			level: check.LevelWarn,
+			code:  fault.CodePublicationPublish,
+			fix:   "keep it",
+		},
+		{
 			name:  "unpublished replay table",
 			sql:   []string{"ALTER PUBLICATION {name} DROP TABLE outbox_replay"},
 			level: check.LevelFail,

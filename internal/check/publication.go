@@ -76,12 +76,19 @@ func (fs *Findings) checkPublishedOperations(inst *catalog.Installation) {
 	}
 
 	level := LevelFail
+	fix := alterPublication(inst, "SET (publish = 'insert')")
+
 	if slices.Contains(operations, "insert") {
 		level = LevelWarn
+
+		// Decoding the other operations costs less than the events that a new slot could lose.
+		if mayBeShared(inst) {
+			fix = "keep it once the slot exists: others may use it, and a slot cannot use a newer publication"
+		}
 	}
 
 	published := cmp.Or(strings.Join(operations, ", "), "nothing")
-	fs.add(level, fault.CodePublicationPublish, alterPublication(inst, "SET (publish = 'insert')"),
+	fs.add(level, fault.CodePublicationPublish, fix,
 		"publication %s publishes %s; expected insert only", inst.Outbox.Publication, published)
 }
 
@@ -165,7 +172,12 @@ func ownPublicationHint(inst *catalog.Installation) string {
 		name = fmt.Sprintf("%.56s_events", name)
 	}
 
-	return "outbox-cdc setup --publication " + name + " # others may use the present one; pass this flag to every command"
+	hint := "outbox-cdc setup --publication " + name + " # others may use the present one; pass this flag to every command"
+	if inst.Slot != nil {
+		hint += "; recover must then replace the slot, which loses undelivered events whose rows were deleted"
+	}
+
+	return hint
 }
 
 // mayBeShared reports whether the publication seems to serve more than this outbox. PostgreSQL does

@@ -23,7 +23,13 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, outbox co
 		return err
 	}
 	if !hasBackfill {
-		fs.warn(fault.CodeBackfillMissing, hintSetup,
+		// Recover refuses only if there is a row to publish.
+		level := LevelWarn
+		if hasRows(ctx, conn, outbox.Table) {
+			level = LevelFail
+		}
+
+		fs.add(level, fault.CodeBackfillMissing, hintSetup,
 			"source %q has not been through setup: recover publishes nothing until a backfill is chosen", outbox.Source)
 	}
 

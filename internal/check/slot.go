@@ -117,19 +117,24 @@ func SlotCoverage(ctx context.Context, conn *pgx.Conn, inst *catalog.Installatio
 
 const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`
 
+// hasRows is false if the table cannot be read at the moment.
+func hasRows(ctx context.Context, conn *pgx.Conn, table decode.TableName) bool {
+	ctx, cancel := context.WithTimeout(ctx, hasRowsTimeout)
+	defer cancel()
+
+	var exists bool
+	err := conn.QueryRow(ctx, fmt.Sprintf(hasRowsSQL, table.Sanitize())).Scan(&exists)
+
+	return err == nil && exists
+}
+
 func (fs *Findings) checkExistingRows(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation) {
-	if inst.Table == nil {
+	if inst.Table == nil || !hasRows(ctx, conn, inst.Outbox.Table) {
 		return
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, hasRowsTimeout)
 	defer cancel()
-
-	var hasRows bool
-	err := conn.QueryRow(ctx, fmt.Sprintf(hasRowsSQL, inst.Outbox.Table.Sanitize())).Scan(&hasRows)
-	if err != nil || !hasRows {
-		return
-	}
 
 	// Before the first setup, the table of receipts does not exist.
 	if hasBackfill, _ := receipt.NewLedger(conn, inst.Outbox).HasBackfill(ctx); !hasBackfill {
