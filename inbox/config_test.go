@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 func expectInvalidConfig(t *testing.T, err error, mention string) {
@@ -19,24 +21,34 @@ func expectInvalidConfig(t *testing.T, err error, mention string) {
 func TestIncompatibleJetStreamConsumersAreRejected(t *testing.T) {
 	t.Parallel()
 
-	tests := []struct {
-		mention string
-		source  jetstream.ConsumerConfig
-		ordered bool
-	}{
-		{mention: "max_deliver", source: jetstream.ConsumerConfig{MaxDeliver: 3}},
-		{mention: "ack policy", source: jetstream.ConsumerConfig{AckPolicy: jetstream.AckAllPolicy}},
-		{mention: "use OrderedConsumerConfig", source: ConsumerConfig("a"), ordered: true},
-		{mention: "use ConsumerConfig", source: OrderedConsumerConfig("b")},
+	tests := map[string]jetstream.ConsumerConfig{
+		"max_deliver":     {MaxDeliver: 3},
+		"ack policy":      {AckPolicy: jetstream.AckAllPolicy},
+		"headers_only":    {HeadersOnly: true},
+		"priority policy": sourceConfig("", true),
+		"filter subjects": {FilterSubject: "other"},
 	}
 
 	f := newFixture(t)
-	for _, tt := range tests {
-		f.sourceConfig = tt.source
+	pool := f.pool()
 
-		_, err := New(f.pool(), f.ensureSource(), writeEffect, Config{Name: "billing", Ordered: tt.ordered})
-		expectInvalidConfig(t, err, tt.mention)
+	run := func(source jetstream.ConsumerConfig, cfg Config) error {
+		f.sourceConfig = source
+		f.sourceConfig.Durable = testenv.UniqueName("billing")
+		f.ensureSource()
+
+		cfg.Name = f.sourceConfig.Durable
+		cfg.Stream = f.stream
+		consumer, err := New(pool, f.js, writeEffect, cfg)
+		must(t, err)
+
+		return consumer.Run(f.ctx())
 	}
+
+	for mention, source := range tests {
+		expectInvalidConfig(t, run(source, Config{Subjects: []string{f.stream + ".>"}}), mention)
+	}
+	expectInvalidConfig(t, run(jetstream.ConsumerConfig{}, Config{Ordered: true}), "Config.Ordered requires")
 }
 
 func TestInvalidArgumentsAreRejected(t *testing.T) {
@@ -46,16 +58,17 @@ func TestInvalidArgumentsAreRejected(t *testing.T) {
 	pool := f.pool("pool_max_conns=4")
 
 	configs := map[string]Config{
-		"Config.Name":    {},
-		"Config.MaxRate": {Name: "billing", MaxRate: -1},
-		"pool_max_conns": {Name: "billing", Workers: 4},
+		"Config.Name":      {},
+		"Config.MaxRate":   {Name: "billing", MaxRate: -1},
+		"not a valid name": {Name: "billing.v2"},
+		"pool_max_conns":   {Name: "billing", Workers: 4},
 	}
 	for mention, cfg := range configs {
-		_, err := New(pool, f.ensureSource(), writeEffect, cfg)
+		_, err := New(pool, f.js, writeEffect, cfg)
 		expectInvalidConfig(t, err, mention)
 	}
 
-	_, err := New(pool, f.ensureSource(), nil, Config{Name: "billing"})
+	_, err := New(pool, f.js, nil, Config{Name: "billing"})
 	expectInvalidConfig(t, err, "handler")
 
 	_, err = Once(t.Context(), f.begin(), "billing", "")

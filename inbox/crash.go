@@ -40,7 +40,7 @@ func (c *Consumer) attemptInQuarantine(ctx context.Context, j *job) error {
 }
 
 const countCrashSQL = `
-INSERT INTO inbox_attempt AS a (consumer, event_id, crashes)
+INSERT INTO {schema}.inbox_attempt AS a (consumer, event_id, crashes)
 VALUES ($1, $2, 1)
 ON CONFLICT (consumer, event_id) DO UPDATE
 SET crashes = a.crashes + 1,
@@ -52,7 +52,7 @@ func (c *Consumer) countCrash(ctx context.Context, j *job) error {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	tag, err := c.pool.Exec(ctx, countCrashSQL, c.cfg.Name, j.event.ID, maxCrashes)
+	tag, err := c.pool.Exec(ctx, c.sql(countCrashSQL), unprepared, c.cfg.Name, j.event.ID, maxCrashes)
 	if err != nil {
 		return fmt.Errorf("%w: count crash: %w", errDatabaseDown, err)
 	}
@@ -63,13 +63,13 @@ func (c *Consumer) countCrash(ctx context.Context, j *job) error {
 	return nil
 }
 
-const resetCrashesSQL = "UPDATE inbox_attempt SET crashes = 0 WHERE consumer = $1 AND event_id = $2"
+const resetCrashesSQL = "UPDATE {schema}.inbox_attempt SET crashes = 0 WHERE consumer = $1 AND event_id = $2"
 
 func (c *Consumer) resetCrashes(ctx context.Context, j *job) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
 
-	if _, err := c.pool.Exec(ctx, resetCrashesSQL, c.cfg.Name, j.event.ID); err != nil {
+	if _, err := c.pool.Exec(ctx, c.sql(resetCrashesSQL), unprepared, c.cfg.Name, j.event.ID); err != nil {
 		c.logEvent(ctx, slog.LevelWarn, "cannot reset the crash count", &j.event, slog.Any("error", err))
 	}
 }

@@ -30,6 +30,10 @@ const (
 	maxPingInterval = 5 * time.Second
 )
 
+// unprepared runs a statement in one round trip. Outside a transaction, a connection pooler may send
+// each round trip to another session.
+const unprepared = pgx.QueryExecModeExec
+
 // Transaction status indicators of PostgreSQL's ReadyForQuery message.
 const (
 	txStatusIdle   = 'I'
@@ -42,6 +46,11 @@ var (
 	errDatabaseDown   = errors.New("the database is unavailable")
 	errConnectionLost = errors.New("the connection was lost")
 )
+
+// sql substitutes the consumer's schema in a statement.
+func (c *Consumer) sql(statement string) string {
+	return c.cfg.Table.qualify(statement)
+}
 
 // waitForDatabase blocks until the database responds. It returns false if ctx is done first.
 func (c *Consumer) waitForDatabase(ctx context.Context) bool {

@@ -40,7 +40,7 @@ func (d *deadLetter) event() (Event, error) {
 }
 
 const insertDeadLetterSQL = `
-INSERT INTO inbox_dead_letter (
+INSERT INTO {schema}.inbox_dead_letter (
     consumer, event_id, event_type, aggregate_type, aggregate_id,
     stream, stream_sequence, subject, headers, payload,
     reason_code, reason, attempts)
@@ -60,7 +60,7 @@ func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, c
 
 	var first bool
 	err = c.inTx(ctx, func(tx pgx.Tx) (err error) {
-		first, err = insertInboxRow(ctx, tx, c.cfg.Name, event.ID)
+		first, err = c.cfg.Table.insertRow(ctx, tx, c.cfg.Name, event.ID)
 		if err != nil {
 			return err
 		}
@@ -68,9 +68,9 @@ func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, c
 			return nil // The event is already recorded.
 		}
 
-		_, err = tx.Exec(ctx, insertDeadLetterSQL,
+		_, err = tx.Exec(ctx, c.sql(insertDeadLetterSQL),
 			c.cfg.Name, event.ID, sanitize(event.Type), sanitize(event.AggregateType), sanitize(event.AggregateID),
-			event.Stream, int64(event.StreamSequence), sanitize(event.Subject), headers, event.body,
+			event.Stream, int64(event.StreamSequence), sanitize(event.Subject), string(headers), event.body,
 			reason, sanitize(cause.Error()), attempts)
 		return err
 	})
@@ -92,7 +92,7 @@ func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, c
 	return nil
 }
 
-const countDeadLettersSQL = "SELECT count(*) FROM inbox_dead_letter WHERE consumer = $1 AND resolved_at IS NULL"
+const countDeadLettersSQL = "SELECT count(*) FROM {schema}.inbox_dead_letter WHERE consumer = $1 AND resolved_at IS NULL"
 
 // pollDeadLetters serves retry requests and updates the dead letter gauge until ctx is done.
 func (c *Consumer) pollDeadLetters(ctx, handlerCtx context.Context) {
@@ -100,7 +100,7 @@ func (c *Consumer) pollDeadLetters(ctx, handlerCtx context.Context) {
 		c.serveRetryRequests(ctx, handlerCtx)
 
 		var unresolved float64
-		if err := c.pool.QueryRow(ctx, countDeadLettersSQL, c.cfg.Name).Scan(&unresolved); err == nil {
+		if err := c.pool.QueryRow(ctx, c.sql(countDeadLettersSQL), unprepared, c.cfg.Name).Scan(&unresolved); err == nil {
 			c.metrics.deadLetters.Set(unresolved)
 		}
 	}
@@ -126,12 +126,12 @@ func (c *Consumer) serveRetryRequests(ctx, handlerCtx context.Context) {
 }
 
 const claimDeadLetterSQL = `
-UPDATE inbox_dead_letter
+UPDATE {schema}.inbox_dead_letter
 SET retry_requested_at = NULL,
     attempts = attempts + 1
 WHERE id = (
     SELECT id
-    FROM inbox_dead_letter
+    FROM {schema}.inbox_dead_letter
     WHERE consumer = $1 AND resolved_at IS NULL AND retry_requested_at IS NOT NULL
     ORDER BY id
     LIMIT 1
@@ -144,7 +144,7 @@ func (c *Consumer) claimDeadLetter(ctx context.Context) (*deadLetter, error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	rows, err := c.pool.Query(ctx, claimDeadLetterSQL, c.cfg.Name)
+	rows, err := c.pool.Query(ctx, c.sql(claimDeadLetterSQL), unprepared, c.cfg.Name)
 	if err != nil {
 		return nil, err
 	}
@@ -183,12 +183,12 @@ func (c *Consumer) retryDeadLetter(ctx, handlerCtx context.Context, dead *deadLe
 }
 
 const resolveDeadLetterSQL = `
-UPDATE inbox_dead_letter
+UPDATE {schema}.inbox_dead_letter
 SET resolved_at = now(),
     resolution = 'retried'
 WHERE id = $1 AND resolved_at IS NULL`
 
-const markDeadLetterStaleSQL = "UPDATE inbox_dead_letter SET resolution = 'stale' WHERE id = $1"
+const markDeadLetterStaleSQL = "UPDATE {schema}.inbox_dead_letter SET resolution = 'stale' WHERE id = $1"
 
 // resolveAndHandle resolves a dead letter and handles its event in tx. The inbox row already exists,
 // so it is the update of the dead letter that deduplicates concurrent retries.
@@ -196,7 +196,7 @@ func (c *Consumer) resolveAndHandle(ctx context.Context, tx pgx.Tx, id int64, ev
 	resolveCtx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	tag, err := tx.Exec(resolveCtx, resolveDeadLetterSQL, id)
+	tag, err := tx.Exec(resolveCtx, c.sql(resolveDeadLetterSQL), id)
 	if err != nil {
 		return resultFailed, timeoutAsLocked(err)
 	}
@@ -210,7 +210,7 @@ func (c *Consumer) resolveAndHandle(ctx context.Context, tx pgx.Tx, id int64, ev
 	}
 
 	if outcome == resultStale {
-		if _, err := tx.Exec(ctx, markDeadLetterStaleSQL, id); err != nil {
+		if _, err := tx.Exec(ctx, c.sql(markDeadLetterStaleSQL), id); err != nil {
 			return resultFailed, err
 		}
 	}
@@ -219,7 +219,7 @@ func (c *Consumer) resolveAndHandle(ctx context.Context, tx pgx.Tx, id int64, ev
 }
 
 const recordFailedRetrySQL = `
-UPDATE inbox_dead_letter
+UPDATE {schema}.inbox_dead_letter
 SET reason = $2,
     dead_at = now(),
     retry_requested_at = CASE WHEN $3 THEN now() END
@@ -233,7 +233,7 @@ func (c *Consumer) recordFailedRetry(ctx context.Context, id int64, cause error)
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
 
-	_, err := c.pool.Exec(ctx, recordFailedRetrySQL, id, sanitize(cause.Error()), interrupted)
+	_, err := c.pool.Exec(ctx, c.sql(recordFailedRetrySQL), unprepared, id, sanitize(cause.Error()), interrupted)
 
 	return err
 }

@@ -88,7 +88,7 @@ func TestRepeatedlyCrashingEventBecomesADeadLetter(t *testing.T) {
 	f.publishRange(1, 4)
 
 	for f.query("SELECT count(*) FROM inbox_dead_letter") == "0" {
-		r := f.runOn(f.poolOfOne(), f.ensureSource(), handler, Config{Workers: 1, MaxAttempts: 2})
+		r := f.runOn(f.poolOfOne(), handler, Config{Workers: 1, MaxAttempts: 2})
 		waitUntil(t, "the consumer crashes or stores a dead letter", func() bool {
 			return len(r.done) > 0 || r.countLogged("dead letter") > 0
 		})

@@ -42,7 +42,7 @@ func (c *Consumer) handleEvent(ctx context.Context, tx pgx.Tx, event Event) (res
 }
 
 const advanceVersionSQL = `
-INSERT INTO inbox_version AS v (consumer, aggregate_type, aggregate_id, version)
+INSERT INTO {schema}.inbox_version AS v (consumer, aggregate_type, aggregate_id, version)
 VALUES ($1, $2, $3, $4)
 ON CONFLICT (consumer, aggregate_type, aggregate_id) DO UPDATE
 SET version = excluded.version
@@ -54,7 +54,7 @@ func (c *Consumer) advanceVersion(ctx context.Context, tx pgx.Tx, event *Event) 
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	tag, err := tx.Exec(ctx, advanceVersionSQL,
+	tag, err := tx.Exec(ctx, c.sql(advanceVersionSQL),
 		c.cfg.Name, sanitize(event.AggregateType), sanitize(event.AggregateID), event.AggregateVersion)
 	if err != nil {
 		return false, timeoutAsLocked(err)

@@ -61,3 +61,15 @@ func TestMuxRejectsUnknownTypesAndMalformedPayloads(t *testing.T) {
 		}
 	}
 }
+
+func TestDefaultHandlerReceivesOnlyUnknownTypes(t *testing.T) {
+	mux := newBillingMux()
+	mux.Default = inbox.Ignore
+
+	if err := mux.Handle(t.Context(), nil, inbox.Event{Type: "OrderEaten"}); err != nil {
+		t.Errorf("unknown type: %v", err)
+	}
+	if err := mux.Handle(t.Context(), nil, inbox.Event{Type: "OrderPlaced", Payload: []byte("{")}); err == nil {
+		t.Error("a malformed payload of a known type was ignored")
+	}
+}

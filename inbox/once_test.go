@@ -96,7 +96,7 @@ func testConcurrentDeliveries(f *fixture, isolation string, firstCall Handler) {
 	durables := []string{"one", "two"}
 	for _, durable := range durables {
 		f.sourceConfig.Durable = durable
-		f.runOn(f.pool("default_transaction_isolation="+isolation), f.ensureSource(), handler, Config{})
+		f.runOn(f.pool("default_transaction_isolation="+isolation), handler, Config{})
 	}
 
 	f.publishRange(1, 1)
@@ -134,7 +134,7 @@ func TestSerializationFailuresDoNotCountAsAttempts(t *testing.T) {
 	f.publishRange(1, 60)
 
 	pool := f.pool("default_transaction_isolation=serializable")
-	r := f.runOn(pool, f.ensureSource(), increment, Config{Workers: 4, MaxAttempts: 1})
+	r := f.runOn(pool, increment, Config{Workers: 4, MaxAttempts: 1})
 
 	f.expectOnce(60)
 	f.expectQuery("60", "SELECT n FROM total")
@@ -175,7 +175,7 @@ func TestLockedEventDoesNotOccupyAWorker(t *testing.T) {
 	frozen := f.claimElsewhere(1)
 	f.publishRange(1, 20)
 
-	r := f.runOn(f.pool("lock_timeout=100ms"), f.ensureSource(), writeEffect, Config{Workers: 1, MaxAttempts: 1})
+	r := f.runOn(f.pool("lock_timeout=100ms"), writeEffect, Config{Workers: 1, MaxAttempts: 1})
 	f.eventually("19", "SELECT count(*) FROM effect")
 	r.waitLogged(errLocked.Error())
 

@@ -125,14 +125,14 @@ func (p *orderedPuller) holdsAllPending(ctx context.Context) (bool, error) {
 	return pending >= info.NumAckPending, nil
 }
 
-const findHandledSQL = "SELECT event_id FROM inbox WHERE consumer = $1 AND event_id = ANY ($2)"
+const findHandledSQL = "SELECT event_id FROM {schema}.inbox WHERE consumer = $1 AND event_id = ANY ($2)"
 
 // findHandled returns the subset of ids that have an inbox row.
 func (c *Consumer) findHandled(ctx context.Context, ids []string) (map[string]bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	rows, err := c.pool.Query(ctx, findHandledSQL, c.cfg.Name, ids)
+	rows, err := c.pool.Query(ctx, c.sql(findHandledSQL), unprepared, c.cfg.Name, ids)
 	if err != nil {
 		return nil, err
 	}

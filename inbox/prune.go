@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 	"time"
-
-	"github.com/jackc/pgx/v5"
 )
 
 const (
@@ -19,28 +17,24 @@ const (
 const pruneSQL = `
 WITH expired AS MATERIALIZED (
     SELECT event_id
-    FROM inbox i
+    FROM {schema}.inbox i
     WHERE consumer = $1
       AND processed_at < now() - $2::interval
       AND NOT EXISTS (
-          SELECT FROM inbox_dead_letter d
+          SELECT FROM {schema}.inbox_dead_letter d
           WHERE d.consumer = i.consumer AND d.event_id = i.event_id AND d.resolved_at IS NULL)
     ORDER BY processed_at
     LIMIT $3
     FOR UPDATE OF i SKIP LOCKED
 ), deleted_attempts AS (
-    DELETE FROM inbox_attempt
+    DELETE FROM {schema}.inbox_attempt
     WHERE consumer = $1 AND last_failed_at < now() - $2::interval
 ), deleted_rows AS (
-    DELETE FROM inbox i
+    DELETE FROM {schema}.inbox i
     USING expired
     WHERE i.consumer = $1 AND i.event_id = expired.event_id
 )
 SELECT count(*) FROM expired`
-
-type rowQuerier interface {
-	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
-}
 
 // Prune deletes a consumer's inbox rows that are older than retention, except those of unresolved
 // dead letters, and returns how many it deleted. A pruned event is handled again if it is
@@ -50,14 +44,20 @@ type rowQuerier interface {
 // Prune deletes 5,000 rows per statement to keep transactions short, so db should be a
 // *pgxpool.Pool or a *pgx.Conn rather than a transaction. It returns [ErrInvalidConfig] if consumer
 // is empty or retention is not positive.
-func Prune(ctx context.Context, db rowQuerier, consumer string, retention time.Duration) (deleted int64, err error) {
+func Prune(ctx context.Context, db DB, consumer string, retention time.Duration) (deleted int64, err error) {
+	return Table{}.Prune(ctx, db, consumer, retention)
+}
+
+// Prune is like the function [Prune], but deletes from t.
+func (t Table) Prune(ctx context.Context, db DB, consumer string, retention time.Duration) (deleted int64, err error) {
 	if consumer == "" || retention <= 0 {
 		return 0, fmt.Errorf("prune inbox: %w: a consumer and a positive retention are required", ErrInvalidConfig)
 	}
 
 	for {
 		var n int64
-		if err := db.QueryRow(ctx, pruneSQL, consumer, retention, pruneBatchSize).Scan(&n); err != nil {
+		row := db.QueryRow(ctx, t.qualify(pruneSQL), unprepared, consumer, retention, pruneBatchSize)
+		if err := row.Scan(&n); err != nil {
 			return deleted, fmt.Errorf("prune inbox of consumer %s: %w", consumer, err)
 		}
 
@@ -71,7 +71,7 @@ func Prune(ctx context.Context, db rowQuerier, consumer string, retention time.D
 // prunePeriodically enforces Config.Retention until ctx is done.
 func (c *Consumer) prunePeriodically(ctx context.Context) {
 	for {
-		_, err := Prune(ctx, c.pool, c.cfg.Name, c.cfg.Retention)
+		_, err := c.cfg.Table.Prune(ctx, c.pool, c.cfg.Name, c.cfg.Retention)
 		if err != nil && ctx.Err() == nil {
 			c.cfg.Logger.Warn("cannot prune the inbox", "error", err)
 		}

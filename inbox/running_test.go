@@ -13,7 +13,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
-	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -82,10 +81,18 @@ type runningConsumer struct {
 // two workers and a short backoff. Whether it is ordered depends on the fixture.
 func (f *fixture) run(handler Handler, cfg Config) *runningConsumer {
 	f.tb.Helper()
-	return f.runOn(f.pool(), f.ensureSource(), handler, cfg)
+	return f.runOn(f.pool(), handler, cfg)
 }
 
-func (f *fixture) runOn(pool *pgxpool.Pool, source jetstream.Consumer, handler Handler, cfg Config) *runningConsumer {
+func (f *fixture) runOn(pool *pgxpool.Pool, handler Handler, cfg Config) *runningConsumer {
+	f.tb.Helper()
+	f.ensureSource()
+
+	return f.start(pool, handler, cfg)
+}
+
+// start is like runOn, but leaves the JetStream consumer to Run.
+func (f *fixture) start(pool *pgxpool.Pool, handler Handler, cfg Config) *runningConsumer {
 	f.tb.Helper()
 
 	logs := &logBuffer{}
@@ -93,11 +100,13 @@ func (f *fixture) runOn(pool *pgxpool.Pool, source jetstream.Consumer, handler H
 	cfg.Workers = cmp.Or(cfg.Workers, 2)
 	cfg.MinBackoff = cmp.Or(cfg.MinBackoff, 20*time.Millisecond)
 	cfg.MaxBackoff = cmp.Or(cfg.MaxBackoff, 500*time.Millisecond)
+	cfg.Stream = f.stream
 	cfg.Ordered = f.ordered()
 	cfg.Logger = slog.New(slog.NewTextHandler(logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 
-	consumer, err := New(pool, source, handler, cfg)
+	consumer, err := New(pool, f.js, handler, cfg)
 	must(f.tb, err)
+	consumer.durable = f.sourceConfig.Durable
 	consumer.fetchTimeout = 100 * time.Millisecond // This speeds up shutdown.
 
 	ctx, cancel := context.WithCancel(context.Background())

@@ -12,11 +12,11 @@ import (
 )
 
 const (
-	probeTablesSQL   = "SELECT FROM inbox, inbox_attempt, inbox_dead_letter, inbox_version LIMIT 0"
-	schemaVersionSQL = "SELECT coalesce(max(version), 0) FROM inbox_migration"
+	probeTablesSQL   = "SELECT FROM {schema}.inbox, {schema}.inbox_attempt, {schema}.inbox_dead_letter, {schema}.inbox_version LIMIT 0"
+	schemaVersionSQL = "SELECT coalesce(max(version), 0) FROM {schema}.inbox_migration"
 
 	// These errors surface in the user's program, where nothing else could add the remedy.
-	migrateHint = "migrate the schema with migrations.Inbox, as the documentation of package inbox describes"
+	migrateHint = "call inbox.Migrate first"
 	grantsHint  = "the consumer's role needs full access to the inbox tables, and SELECT on inbox_migration"
 )
 
@@ -45,11 +45,11 @@ func (c *Consumer) checkSchema(ctx context.Context) error {
 
 // readSchemaVersion returns the recorded version, provided that all tables are readable.
 func (c *Consumer) readSchemaVersion(ctx context.Context) (version int, err error) {
-	if _, err := c.pool.Exec(ctx, probeTablesSQL); err != nil {
+	if _, err := c.pool.Exec(ctx, c.sql(probeTablesSQL), unprepared); err != nil {
 		return 0, err
 	}
 
-	err = c.pool.QueryRow(ctx, schemaVersionSQL).Scan(&version)
+	err = c.pool.QueryRow(ctx, c.sql(schemaVersionSQL), unprepared).Scan(&version)
 
 	return version, err
 }

@@ -127,12 +127,12 @@ func (c *Consumer) handleInTx(ctx context.Context, tx pgx.Tx, jobs []*job) error
 }
 
 // claim inserts the inbox rows of jobs. It returns the jobs whose row is new and marks the others
-// as duplicates. See insertInboxRows for xid.
+// as duplicates. See insertRows for xid.
 func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed []*job, xid string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	inserted, xid, err := insertInboxRows(ctx, tx, c.cfg.Name, eventIDs(jobs))
+	inserted, xid, err := c.cfg.Table.insertRows(ctx, tx, c.cfg.Name, eventIDs(jobs))
 	if err != nil {
 		return nil, "", timeoutAsLocked(err)
 	}
@@ -153,7 +153,7 @@ func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed [
 	return claimed, xid, nil
 }
 
-const deleteInboxRowSQL = "DELETE FROM inbox WHERE consumer = $1 AND event_id = $2 AND xmin = $3::text::xid"
+const deleteInboxRowSQL = "DELETE FROM {schema}.inbox WHERE consumer = $1 AND event_id = $2 AND xmin = $3::text::xid"
 
 // unclaimIfCommitted cleans up after a handler that bypassed guardedTx with a COMMIT statement.
 // That also commits the inbox rows of the rest of the batch, whose events would then be mistaken for
@@ -170,7 +170,7 @@ func (c *Consumer) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, xid s
 	defer cancel()
 
 	for _, j := range unhandled {
-		if _, err := conn.Exec(ctx, deleteInboxRowSQL, c.cfg.Name, j.event.ID, xid); err != nil {
+		if _, err := conn.Exec(ctx, c.sql(deleteInboxRowSQL), c.cfg.Name, j.event.ID, xid); err != nil {
 			c.logEvent(ctx, slog.LevelError, "the event is lost: an earlier handler committed its inbox row", &j.event,
 				slog.Any("error", err))
 		}

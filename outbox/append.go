@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/google/uuid"
 	"github.com/jackc/pgx/v5"
 	"go.opentelemetry.io/otel/propagation"
 )
@@ -18,12 +17,12 @@ import (
 // If an event is invalid, the error wraps [ErrInvalidEvent], nothing is inserted, and tx remains
 // usable. Any other error wraps that of the driver, such as SQLSTATE 23505 for a duplicate event, and
 // the caller must roll back. The message names the offending event whenever it can be determined.
-func Append(ctx context.Context, tx pgx.Tx, events ...Event) ([]uuid.UUID, error) {
+func Append(ctx context.Context, tx pgx.Tx, events ...Event) ([]string, error) {
 	return Table{}.Append(ctx, tx, events...)
 }
 
 // AppendSQL is like [Append], but for database/sql. It supports the pgx and lib/pq drivers.
-func AppendSQL(ctx context.Context, tx *sql.Tx, events ...Event) ([]uuid.UUID, error) {
+func AppendSQL(ctx context.Context, tx *sql.Tx, events ...Event) ([]string, error) {
 	return Table{}.AppendSQL(ctx, tx, events...)
 }
 
@@ -37,7 +36,7 @@ type Table struct {
 }
 
 // Append is like the function [Append], but inserts into t.
-func (t Table) Append(ctx context.Context, tx pgx.Tx, events ...Event) ([]uuid.UUID, error) {
+func (t Table) Append(ctx context.Context, tx pgx.Tx, events ...Event) ([]string, error) {
 	return t.insert(ctx, events, func(statement, rows string) error {
 		_, err := tx.Exec(ctx, statement, rows)
 		return err
@@ -45,7 +44,7 @@ func (t Table) Append(ctx context.Context, tx pgx.Tx, events ...Event) ([]uuid.U
 }
 
 // AppendSQL is like the function [AppendSQL], but inserts into t.
-func (t Table) AppendSQL(ctx context.Context, tx *sql.Tx, events ...Event) ([]uuid.UUID, error) {
+func (t Table) AppendSQL(ctx context.Context, tx *sql.Tx, events ...Event) ([]string, error) {
 	return t.insert(ctx, events, func(statement, rows string) error {
 		_, err := tx.ExecContext(ctx, statement, rows)
 		return err
@@ -66,7 +65,7 @@ SELECT
 FROM jsonb_populate_recordset(NULL::%[1]s, $1::text::jsonb) WITH ORDINALITY
 ORDER BY ordinality`
 
-func (t Table) insert(ctx context.Context, events []Event, exec func(statement, rows string) error) ([]uuid.UUID, error) {
+func (t Table) insert(ctx context.Context, events []Event, exec func(statement, rows string) error) ([]string, error) {
 	if len(events) == 0 {
 		return nil, nil
 	}
@@ -87,19 +86,22 @@ func (t Table) insert(ctx context.Context, events []Event, exec func(statement, 
 
 // encodeRows fills in the defaults of events and encodes them as a JSON array. Each event gets its
 // own line, which lets findRejected map the line number in an error back to the event.
-func encodeRows(ctx context.Context, events []Event) (string, []uuid.UUID, error) {
+func encodeRows(ctx context.Context, events []Event) (string, []string, error) {
 	traceContext := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(ctx, traceContext)
 
-	ids := make([]uuid.UUID, len(events))
+	ids := make([]string, len(events))
 
 	var rows strings.Builder
 	rows.WriteByte('[')
 
 	for i, event := range events {
-		if event.ID == uuid.Nil {
-			event.ID = uuid.Must(uuid.NewV7()) // This fails only if the random source does.
+		id, err := canonicalID(event.ID)
+		if err != nil {
+			return "", nil, eventError(i, event, fmt.Errorf("%w: %w", ErrInvalidEvent, err))
 		}
+		event.ID = id
+
 		if event.Traceparent == "" {
 			event.Traceparent = traceContext.Get("traceparent")
 		}

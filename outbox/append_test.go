@@ -38,7 +38,7 @@ func TestEachDriverStoresEventsInOrder(t *testing.T) {
 	events := []outbox.Event{
 		{AggregateType: "order", AggregateID: "1", Type: "placed"},
 		{
-			ID:               uuid.New(),
+			ID:               uuid.NewString(),
 			AggregateType:    `or"der\`,
 			AggregateID:      "4'2\n\x7f\u2028<&>",
 			AggregateVersion: math.MaxInt64,
@@ -70,7 +70,7 @@ func TestEachDriverStoresEventsInOrder(t *testing.T) {
 
 			ids, err := appendTo(table, events...)
 			must(t, err)
-			if ids[0].Version() != 7 || ids[1] != events[1].ID {
+			if uuid.MustParse(ids[0]).Version() != 7 || ids[1] != events[1].ID {
 				t.Errorf("got IDs %s, want a UUIDv7 followed by %s", ids, events[1].ID)
 			}
 
@@ -79,7 +79,7 @@ func TestEachDriverStoresEventsInOrder(t *testing.T) {
 				t.Fatalf("got %d rows, want %d", len(got), len(wantRows))
 			}
 			for i, row := range wantRows {
-				if want := ids[i].String() + "|" + row; got[i] != want {
+				if want := ids[i] + "|" + row; got[i] != want {
 					t.Errorf("row %d:\ngot  %s\nwant %s", i, got[i], want)
 				}
 			}
@@ -158,7 +158,7 @@ func TestPostgresErrorsNameTheEvent(t *testing.T) {
 	t.Parallel()
 
 	existing := placed(7)
-	existing.ID = uuid.New()
+	existing.ID = uuid.NewString()
 
 	sameID := placed(8)
 	sameID.ID = existing.ID

@@ -18,7 +18,8 @@
 //		return err
 //	})
 //
-// Use [AppendSQL] with database/sql, and [Table] for a table other than public.outbox.
+// Use [AppendSQL] with database/sql, and [Table] for a table other than public.outbox. Package
+// outboxtest asserts in a test that an event was appended.
 //
 // The table must have the columns that "outbox-cdc setup" creates. The role needs INSERT on the table
 // and USAGE on its schema. If it also has SELECT, a unique violation identifies the offending event.

@@ -5,13 +5,12 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/google/uuid"
 	"github.com/jackc/pgx/v5/pgconn"
 )
 
 // ErrInvalidEvent indicates that an event was rejected before anything was sent to PostgreSQL: a
-// required field is missing, the topic or a header could never be published, or the payload cannot
-// be encoded as JSON. Test for it with [errors.Is].
+// required field is missing, the ID is not a UUID, the topic or a header could never be published,
+// or the payload cannot be encoded as JSON. Test for it with [errors.Is].
 var ErrInvalidEvent = errors.New("invalid event")
 
 // eventError attributes err to the event at the given index.
@@ -21,7 +20,7 @@ func eventError(index int, event Event, err error) error {
 }
 
 // insertError wraps a driver error, naming the event that caused it if possible.
-func insertError(err error, events []Event, ids []uuid.UUID) error {
+func insertError(err error, events []Event, ids []string) error {
 	if i, found := findRejected(err, events, ids); found {
 		return eventError(i, events[i], err)
 	}
@@ -31,7 +30,7 @@ func insertError(err error, events []Event, ids []uuid.UUID) error {
 
 // findRejected returns the index of the event that PostgreSQL rejected. PostgreSQL reports this only
 // in prose, so the result is used for nothing but the error message.
-func findRejected(err error, events []Event, ids []uuid.UUID) (index int, found bool) {
+func findRejected(err error, events []Event, ids []string) (index int, found bool) {
 	if len(events) == 1 {
 		return 0, true
 	}
@@ -49,7 +48,7 @@ func findRejected(err error, events []Event, ids []uuid.UUID) (index int, found 
 		versionKey := fmt.Sprintf("(%s, %s, %d, %s)",
 			event.AggregateType, event.AggregateID, event.AggregateVersion, event.Type)
 
-		if strings.Contains(detail, ids[i].String()) || strings.Contains(detail, versionKey) {
+		if strings.Contains(detail, ids[i]) || strings.Contains(detail, versionKey) {
 			return i, true
 		}
 	}

@@ -15,8 +15,9 @@ import (
 // Event is a row of the outbox table. Its JSON keys are the column names. AggregateType, AggregateID
 // and Type are required.
 type Event struct {
-	// ID is the key by which consumers deduplicate the event. Defaults to a new UUIDv7.
-	ID uuid.UUID `json:"event_id"`
+	// ID is the key by which consumers deduplicate the event. It must be a UUID, like the column.
+	// Defaults to a new UUIDv7.
+	ID string `json:"event_id"`
 
 	// AggregateType and AggregateID identify the entity that the event is about, such as "order"
 	// and "42".
@@ -51,6 +52,20 @@ type Event struct {
 
 	// OccurredAt is stored with microsecond precision. Defaults to the start of the transaction.
 	OccurredAt time.Time `json:"occurred_at,omitzero"`
+}
+
+// canonicalID returns a UUID in the form in which consumers receive it, or a new one if id is empty.
+func canonicalID(id string) (string, error) {
+	if id == "" {
+		return uuid.Must(uuid.NewV7()).String(), nil // This fails only if the random source does.
+	}
+
+	parsed, err := uuid.Parse(id)
+	if err != nil {
+		return "", fmt.Errorf("ID %.80q is not a UUID", id)
+	}
+
+	return parsed.String(), nil
 }
 
 // marshal validates the event and encodes it as a single line of JSON.

@@ -5,7 +5,6 @@ import (
 	"os"
 	"testing"
 
-	"github.com/google/uuid"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/lib/pq"
@@ -51,7 +50,7 @@ func placed(version int64) outbox.Event {
 }
 
 // appendFunc appends events in a new transaction and commits it.
-type appendFunc func(table outbox.Table, events ...outbox.Event) ([]uuid.UUID, error)
+type appendFunc func(table outbox.Table, events ...outbox.Event) ([]string, error)
 
 const libPQ = "database/sql with lib/pq"
 
@@ -79,7 +78,7 @@ func drivers(t *testing.T, url string) map[string]appendFunc {
 func withPgx(t *testing.T, url string) appendFunc {
 	conn := testenv.Connect(t, url)
 
-	return func(table outbox.Table, events ...outbox.Event) (ids []uuid.UUID, err error) {
+	return func(table outbox.Table, events ...outbox.Event) (ids []string, err error) {
 		err = pgx.BeginFunc(t.Context(), conn, func(tx pgx.Tx) error {
 			ids, err = table.Append(t.Context(), tx, events...)
 			return err
@@ -92,7 +91,7 @@ func withPgx(t *testing.T, url string) appendFunc {
 func withSQL(t *testing.T, db *sql.DB) appendFunc {
 	t.Cleanup(func() { db.Close() })
 
-	return func(table outbox.Table, events ...outbox.Event) ([]uuid.UUID, error) {
+	return func(table outbox.Table, events ...outbox.Event) ([]string, error) {
 		tx, err := db.BeginTx(t.Context(), nil)
 		if err != nil {
 			return nil, err

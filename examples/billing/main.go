@@ -44,6 +44,9 @@ func run(ctx context.Context) error {
 	}
 	defer pool.Close()
 
+	if err := inbox.Migrate(ctx, pool); err != nil {
+		return err
+	}
 	if _, err := pool.Exec(ctx, createTableSQL); err != nil {
 		return fmt.Errorf("create table: %w", err)
 	}
@@ -59,16 +62,15 @@ func run(ctx context.Context) error {
 		return err
 	}
 
-	source, err := js.CreateOrUpdateConsumer(ctx, "OUTBOX", inbox.ConsumerConfig("billing", "outbox.order.OrderPlaced"))
-	if err != nil {
-		return fmt.Errorf("create consumer: %w", err)
-	}
-
 	mux := inbox.NewMux()
 	inbox.On(mux, "OrderPlaced", bookInvoice)
 
 	// A default pool has at least four connections, one of which is needed for dead letters.
-	consumer, err := inbox.New(pool, source, mux.Handle, inbox.Config{Name: "billing", Workers: 3})
+	consumer, err := inbox.New(pool, js, mux.Handle, inbox.Config{
+		Name:     "billing",
+		Subjects: []string{"outbox.order.OrderPlaced"},
+		Workers:  3,
+	})
 	if err != nil {
 		return err
 	}

@@ -14,9 +14,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
-// migrationLock is the advisory lock that serializes migrations. It is "outbox" in ASCII.
-const migrationLock int64 = 0x6f7574626f78
-
 // Migrate applies the pending migrations in one transaction. Concurrent calls wait for each other.
 func Migrate(ctx context.Context, conn *pgx.Conn, set migrations.Set) error {
 	return withMigrationLock(ctx, conn, func() error { return applyPending(ctx, conn, set) })
@@ -38,7 +35,7 @@ func MigrateOutbox(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) er
 func withMigrationLock(ctx context.Context, conn *pgx.Conn, work func() error) error {
 	// A stricter isolation level would hide what the previous holder of the lock has committed.
 	err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}, func(tx pgx.Tx) error {
-		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock($1::bigint)", migrationLock); err != nil {
+		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock($1::bigint)", pg.MigrationLock); err != nil {
 			return err
 		}
 

@@ -80,11 +80,12 @@ var allowed = map[string][]string{
 	"": {"internal/cli"},
 
 	// Libraries for applications, and their examples.
-	"outbox":           {"internal/wire"},
-	"inbox":            {"migrations", "internal/pg", "internal/wire"},
-	"inbox/inboxtest":  {"inbox"},
-	"examples/orders":  {"outbox"},
-	"examples/billing": {"inbox"},
+	"outbox":            {"internal/wire"},
+	"inbox":             {"migrations", "internal/pg", "internal/wire"},
+	"outbox/outboxtest": {"outbox"},
+	"inbox/inboxtest":   {"inbox"},
+	"examples/orders":   {"outbox"},
+	"examples/billing":  {"inbox"},
 
 	// For tests.
 	"internal/test/outboxtest": {

@@ -116,7 +116,7 @@ func (o *outbox) expectInboxDecodesGolden() {
 	o.tb.Helper()
 
 	ctx := testenv.Context(o.tb, testenv.Timeout)
-	consumer, err := o.openStream().CreateConsumer(ctx, inbox.ConsumerConfig("reader"))
+	consumer, err := o.openStream().CreateConsumer(ctx, jetstream.ConsumerConfig{Durable: "reader"})
 	if err != nil {
 		o.tb.Fatal(err)
 	}

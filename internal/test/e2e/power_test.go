@@ -114,22 +114,16 @@ func (o *outbox) startConsumer() {
 	}
 	o.tb.Cleanup(pool.Close)
 
-	config := inbox.ConsumerConfig("billing")
-	config.AckWait = 3 * time.Second // Messages in flight during a failure are redelivered after this long.
-	js := testenv.JetStream(o.tb, o.natsURL)
-	durable, err := js.CreateConsumer(testenv.Context(o.tb, testenv.Timeout), o.stream, config)
-	if err != nil {
-		o.tb.Fatal(err)
-	}
-
 	handle := func(ctx context.Context, tx pgx.Tx, event inbox.Event) error {
 		_, err := tx.Exec(ctx, "INSERT INTO handled (event_id) VALUES ($1)", event.ID)
 		return err
 	}
-	consumer, err := inbox.New(pool, durable, handle, inbox.Config{
-		Name:   "billing",
-		Batch:  200,
-		Logger: slog.New(slog.DiscardHandler),
+	consumer, err := inbox.New(pool, testenv.JetStream(o.tb, o.natsURL), handle, inbox.Config{
+		Name:    "billing",
+		Stream:  o.stream,
+		AckWait: 3 * time.Second, // Messages in flight during a failure are redelivered after this long.
+		Batch:   200,
+		Logger:  slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		o.tb.Fatal(err)

@@ -1,0 +1,163 @@
+package inbox
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+const (
+	ackWait       = 30 * time.Second
+	maxAckPending = 10_000
+
+	// orderedAckWait is shorter because all events wait this long after the active process is killed.
+	orderedAckWait = 10 * time.Second
+
+	// pinnedTTL is how long standby processes wait after the active one has stopped pulling.
+	pinnedTTL   = 2 * time.Second
+	pinnedGroup = "inbox"
+
+	// errCodeMaxAckPending is JSConsumerMaxPendingAckExcessErrF of nats-server.
+	errCodeMaxAckPending jetstream.ErrorCode = 10121
+)
+
+// openSource sets c.source, waiting out an outage of NATS. It returns nil if ctx is done first.
+func (c *Consumer) openSource(ctx context.Context) error {
+	for warned := false; ; warned = true {
+		err := c.tryOpenSource(ctx)
+		if err == nil || ctx.Err() != nil {
+			return nil
+		}
+		if isRefusal(err) {
+			return err
+		}
+
+		if !warned {
+			c.cfg.Logger.Warn("the JetStream consumer cannot be opened: waiting for NATS", "error", err)
+		}
+		sleepWithJitter(ctx, fetchRetryInterval)
+	}
+}
+
+func (c *Consumer) tryOpenSource(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
+	defer cancel()
+
+	source, err := c.js.Consumer(ctx, c.cfg.Stream, c.durable)
+	if errors.Is(err, jetstream.ErrConsumerNotFound) {
+		source, err = c.createSource(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("open JetStream consumer on stream %s: %w", c.cfg.Stream, err)
+	}
+
+	c.source = source
+
+	return c.checkSource(source.CachedInfo())
+}
+
+// createSource creates the JetStream consumer. It never updates one that exists.
+func (c *Consumer) createSource(ctx context.Context) (jetstream.Consumer, error) {
+	config := c.cfg.sourceConfig()
+
+	source, err := c.js.CreateConsumer(ctx, c.cfg.Stream, config)
+	if apiErr, ok := errors.AsType[*jetstream.APIError](err); ok && apiErr.ErrorCode == errCodeMaxAckPending {
+		// The server's default respects the limits of the server, the account and the stream.
+		config.MaxAckPending = 0
+		source, err = c.js.CreateConsumer(ctx, c.cfg.Stream, config)
+	}
+
+	// Another replica, with other settings, may have been faster.
+	if errors.Is(err, jetstream.ErrConsumerExists) {
+		return c.js.Consumer(ctx, c.cfg.Stream, c.durable)
+	}
+
+	return source, err
+}
+
+func (c *Config) sourceConfig() jetstream.ConsumerConfig {
+	config := jetstream.ConsumerConfig{
+		Durable:        c.Name,
+		FilterSubjects: c.Subjects,
+		AckPolicy:      jetstream.AckExplicitPolicy,
+		AckWait:        c.AckWait,
+		MaxDeliver:     -1,
+		MaxAckPending:  maxAckPending,
+	}
+
+	if c.Ordered {
+		config.PriorityPolicy = jetstream.PriorityPolicyPinned
+		config.PriorityGroups = []string{pinnedGroup}
+		config.PinnedTTL = pinnedTTL
+	}
+
+	return config
+}
+
+// checkSource returns an error if the package's guarantees would not hold with a JetStream consumer.
+func (c *Consumer) checkSource(info *jetstream.ConsumerInfo) error {
+	if err := c.cfg.validateSource(&info.Config); err != nil {
+		return fmt.Errorf("%w: JetStream consumer on stream %s: %w: edit or delete the consumer",
+			ErrInvalidConfig, info.Stream, err)
+	}
+
+	return nil
+}
+
+func (c *Config) validateSource(source *jetstream.ConsumerConfig) error {
+	filter := filterSubjects(source)
+
+	switch {
+	case source.DeliverSubject != "":
+		return errors.New("expected a pull consumer, got a push consumer")
+	case source.AckPolicy != jetstream.AckExplicitPolicy:
+		return fmt.Errorf("ack policy is %s, expected explicit", source.AckPolicy)
+	case source.MaxDeliver > 0:
+		return fmt.Errorf("max_deliver is %d, expected -1, or JetStream would drop events", source.MaxDeliver)
+	case source.HeadersOnly:
+		return errors.New("headers_only is set, so events would have no payload")
+	case c.Ordered && source.PriorityPolicy != jetstream.PriorityPolicyPinned:
+		return errors.New("Config.Ordered requires the pinned priority policy of nats-server 2.11")
+	case !c.Ordered && source.PriorityPolicy != jetstream.PriorityPolicyNone:
+		return errors.New("a priority policy is set but Config.Ordered is not")
+	case len(c.Subjects) > 0 && !slices.Equal(filter, slices.Sorted(slices.Values(c.Subjects))):
+		return fmt.Errorf("the filter subjects are %q, but Config.Subjects is %q", filter, c.Subjects)
+	default:
+		return nil
+	}
+}
+
+// filterSubjects returns a consumer's subjects in sorted order, from whichever field holds them.
+func filterSubjects(source *jetstream.ConsumerConfig) []string {
+	if source.FilterSubject != "" {
+		return []string{source.FilterSubject}
+	}
+
+	return slices.Sorted(slices.Values(source.FilterSubjects))
+}
+
+// isRefusal reports whether a JetStream request failed for a reason that waiting cannot fix.
+func isRefusal(err error) bool {
+	if errors.Is(err, ErrInvalidConfig) || errors.Is(err, nats.ErrConnectionClosed) {
+		return true
+	}
+
+	// The client's own errors, such as an invalid subject, have no API error.
+	jsErr, ok := errors.AsType[jetstream.JetStreamError](err)
+	if !ok {
+		return false
+	}
+
+	apiErr := jsErr.APIError()
+	if apiErr == nil || apiErr.ErrorCode == jetstream.JSErrCodeJetStreamNotEnabledForAccount {
+		return true
+	}
+
+	return apiErr.Code != http.StatusServiceUnavailable && apiErr.Code != http.StatusTooManyRequests
+}
