@@ -45,6 +45,10 @@ var (
 	errLocked         = errors.New("another transaction holds the inbox row of the event")
 	errDatabaseDown   = errors.New("the database is unavailable")
 	errConnectionLost = errors.New("the connection was lost")
+	errReadOnly       = errors.New("the session is read-only")
+
+	errPreparedStatements = fmt.Errorf("%w: the session does not keep prepared statements, as behind PgBouncer: "+
+		"add default_query_exec_mode=cache_describe to the database URL", ErrInvalidConfig)
 )
 
 // sql substitutes the consumer's schema in a statement.
@@ -52,13 +56,10 @@ func (c *Consumer) sql(statement string) string {
 	return c.cfg.Table.qualify(statement)
 }
 
-// waitForDatabase blocks until the database responds. It returns false if ctx is done first.
+// waitForDatabase blocks until the database accepts writes. It returns false if ctx is done first.
 func (c *Consumer) waitForDatabase(ctx context.Context) bool {
 	for interval := minPingInterval; ; interval = min(2*interval, maxPingInterval) {
-		pingCtx, cancel := context.WithTimeout(ctx, statementTimeout)
-		err := c.pool.Ping(pingCtx)
-		cancel()
-
+		err := c.probeDatabase(ctx)
 		if err == nil {
 			if c.databaseDown.CompareAndSwap(true, false) {
 				c.cfg.Logger.Info("the database can be used again")
@@ -73,6 +74,25 @@ func (c *Consumer) waitForDatabase(ctx context.Context) bool {
 			return false
 		}
 	}
+}
+
+// probeDatabase returns an error unless the pool leads to a writable database. A session stays
+// read-only, or connected to a demoted primary, after a failover. Only a new one can recover.
+func (c *Consumer) probeDatabase(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+
+	var readOnly string
+	if err := c.pool.QueryRow(ctx, "SHOW transaction_read_only", unprepared).Scan(&readOnly); err != nil {
+		return err
+	}
+
+	if readOnly == "on" {
+		c.pool.Reset()
+		return errReadOnly
+	}
+
+	return nil
 }
 
 // retryTransient calls fn, and calls it again after a transaction conflict or a database outage.
@@ -121,7 +141,7 @@ func (c *Consumer) inTx(ctx context.Context, fn func(pgx.Tx) error) error {
 	defer rollback(ctx, tx)
 
 	if err := fn(tx); err != nil {
-		return markConnectionLost(conn.Conn(), err)
+		return c.diagnose(ctx, conn.Conn(), err)
 	}
 
 	// The commit runs deferred triggers and constraints, which are part of the handler's work.
@@ -129,7 +149,7 @@ func (c *Consumer) inTx(ctx context.Context, fn func(pgx.Tx) error) error {
 	defer cancel()
 
 	if err := tx.Commit(commitCtx); err != nil {
-		return markConnectionLost(conn.Conn(), fmt.Errorf("commit transaction: %w", err))
+		return c.diagnose(ctx, conn.Conn(), fmt.Errorf("commit transaction: %w", err))
 	}
 
 	return nil
@@ -142,6 +162,24 @@ func rollback(ctx context.Context, tx pgx.Tx) {
 
 	// If the rollback fails, pgx closes the connection, which has the same effect.
 	_ = tx.Rollback(ctx)
+}
+
+// diagnose acts on a failure that is due to the session rather than to the event.
+func (c *Consumer) diagnose(ctx context.Context, conn *pgx.Conn, err error) error {
+	switch pg.SQLState(err) {
+	case pgerrcode.ReadOnlySQLTransaction:
+		// The pool discards a closed connection, whatever Close returns.
+		_ = conn.Close(ctx)
+
+	case pgerrcode.DuplicatePreparedStatement, pgerrcode.InvalidSQLStatementName:
+		// The handler's statements use the pool's mode, so its events would become dead letters.
+		if conn.Config().DefaultQueryExecMode == pgx.QueryExecModeCacheStatement {
+			err = fmt.Errorf("%w: %w", errPreparedStatements, err)
+			c.stop(err)
+		}
+	}
+
+	return markConnectionLost(conn, err)
 }
 
 // markConnectionLost wraps err in errConnectionLost if conn is closed and err does not explain why.

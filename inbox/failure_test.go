@@ -115,7 +115,7 @@ func TestEventHandledElsewhereIsNotADeadLetter(t *testing.T) {
 
 	r := f.run(writeEffect, Config{})
 	r.queue.setPaused(true)
-	j := &job{event: Decode(msg), msg: msg}
+	j := r.newJob(msg, time.Now())
 	r.queue.add(j)
 
 	settled := r.fail(t.Context(), j, Permanent(errInjected))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/nats-io/nats.go/jetstream"
@@ -28,16 +29,21 @@ const (
 	pinActive pinState = "active"
 )
 
-// orderedPuller receives all messages while this process is pinned, and none otherwise. It has no
-// prefetch limit, because one blocked aggregate could exhaust it and starve the others.
+// orderedPuller receives all messages while this process is pinned, and none otherwise. A full buffer
+// only slows it down, because one blocked aggregate could fill it and starve the others.
 type orderedPuller struct {
-	*Consumer
+	fetcher
 	state pinState
 	pinID string
+
+	// lastDelivery is the consumer sequence of the most recent message.
+	lastDelivery uint64
 }
 
 func (p *orderedPuller) next(ctx context.Context) error {
-	err := p.fetch(maxFetchMessages, p.enqueue, jetstream.FetchPriorityGroup(pinnedGroup))
+	p.waitForRoom(ctx)
+
+	err := p.fetch(maxFetchMessages, p.enqueue)
 	if errors.Is(err, jetstream.ErrPinIDMismatch) {
 		p.becomeStandby()
 		return nil
@@ -60,17 +66,43 @@ func (p *orderedPuller) next(ctx context.Context) error {
 	return nil
 }
 
-func (p *orderedPuller) enqueue(j *job) {
-	if pinID := j.msg.Headers().Get(pinIDHeader); pinID != p.pinID {
+// waitForRoom lets busy workers drain the buffer, but not for so long that the pin would expire.
+func (p *orderedPuller) waitForRoom(ctx context.Context) {
+	timeout := time.After(p.requestTimeout() / 2)
+
+	for p.queue.isHalfFull() && p.queue.hasReady() {
+		select {
+		case <-p.queue.shrunk:
+		case <-timeout:
+			return
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+func (p *orderedPuller) enqueue(msg jetstream.Msg, j *job) {
+	var sequence uint64
+	if meta, err := msg.Metadata(); err == nil {
+		sequence = meta.Sequence.Consumer
+	}
+
+	switch pinID := msg.Headers().Get(pinIDHeader); {
+	case pinID != p.pinID:
+		p.cfg.Logger.Info("pinned: taking over all aggregates")
+		p.beginTakeover(pinID)
+
+	case sequence != p.lastDelivery+1:
+		// A message that was lost in transit is like one that a previous process held.
+		p.cfg.Logger.Info("a delivery is missing: waiting for its redelivery")
 		p.beginTakeover(pinID)
 	}
 
+	p.lastDelivery = sequence
 	p.queue.add(j)
 }
 
 func (p *orderedPuller) beginTakeover(pinID string) {
-	p.cfg.Logger.Info("pinned: taking over all aggregates")
-
 	p.state = pinTakingOver
 	p.pinID = pinID
 	p.queue.setPaused(true)
@@ -112,7 +144,7 @@ func (p *orderedPuller) holdsAllPending(ctx context.Context) (bool, error) {
 	for _, j := range held {
 		if handled[j.event.ID] {
 			msg := p.queue.remove(j)
-			_ = msg.Ack() // At worst, the message is redelivered and deduplicated.
+			_ = msg.ack() // At worst, the message is redelivered and deduplicated.
 			continue
 		}
 

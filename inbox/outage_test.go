@@ -130,3 +130,29 @@ func TestHalfOpenConnectionsAreReplaced(t *testing.T) {
 	f.expectOnce(10)
 	proxy.Drop()
 }
+
+func TestReadOnlyConnectionsAreReplaced(t *testing.T) {
+	t.Parallel()
+
+	f := newFixture(t)
+	r := f.run(writeEffect, Config{MaxAttempts: 1})
+	r.waitLogged("handling events")
+
+	// This session predates the setting, so it can still revert it.
+	admin := testenv.Connect(t, f.databaseURL)
+	exec := func(sql string) {
+		_, err := admin.Exec(t.Context(), sql)
+		must(t, err)
+	}
+
+	alterDatabase := "ALTER DATABASE " + testenv.DatabaseName(t, f.databaseURL)
+	exec(alterDatabase + " SET default_transaction_read_only = on")
+	r.pool.Reset()
+
+	f.publishRange(1, 10)
+	r.waitLogged("read-only")
+
+	exec(alterDatabase + " RESET default_transaction_read_only")
+	f.publishRange(11, 20)
+	f.expectOnce(20)
+}

@@ -12,13 +12,21 @@ import (
 )
 
 const (
-	probeTablesSQL   = "SELECT FROM {schema}.inbox, {schema}.inbox_attempt, {schema}.inbox_dead_letter, {schema}.inbox_version LIMIT 0"
 	schemaVersionSQL = "SELECT coalesce(max(version), 0) FROM {schema}.inbox_migration"
 
 	// These errors surface in the user's program, where nothing else could add the remedy.
 	migrateHint = "call inbox.Migrate first"
 	grantsHint  = "the consumer's role needs full access to the inbox tables, and SELECT on inbox_migration"
 )
+
+// probeTablesSQL changes nothing, but needs the privileges for handling an event and its failure.
+const probeTablesSQL = `
+SELECT FROM {schema}.inbox, {schema}.inbox_attempt, {schema}.inbox_dead_letter, {schema}.inbox_version LIMIT 0;
+INSERT INTO {schema}.inbox (consumer) SELECT '' WHERE false;
+INSERT INTO {schema}.inbox_attempt (consumer) SELECT '' WHERE false;
+INSERT INTO {schema}.inbox_dead_letter (consumer) SELECT '' WHERE false;
+UPDATE {schema}.inbox_attempt SET attempts = 0 WHERE false;
+UPDATE {schema}.inbox_dead_letter SET attempts = 0 WHERE false`
 
 // checkSchema returns an error if the schema is too old, incomplete or inaccessible. It retries
 // after any other failure, and returns nil if ctx is done first.
@@ -43,9 +51,9 @@ func (c *Consumer) checkSchema(ctx context.Context) error {
 	return nil
 }
 
-// readSchemaVersion returns the recorded version, provided that all tables are readable.
+// readSchemaVersion returns the recorded version, provided that all tables are usable.
 func (c *Consumer) readSchemaVersion(ctx context.Context) (version int, err error) {
-	if _, err := c.pool.Exec(ctx, c.sql(probeTablesSQL), unprepared); err != nil {
+	if _, err := c.pool.Exec(ctx, c.sql(probeTablesSQL)); err != nil {
 		return 0, err
 	}
 

@@ -28,13 +28,16 @@ const (
 )
 
 // openSource sets c.source, waiting out an outage of NATS. It returns nil if ctx is done first.
-func (c *Consumer) openSource(ctx context.Context) error {
+func (c *Consumer) openSource(ctx context.Context, monitor *monitor) error {
 	for warned := false; ; warned = true {
-		err := c.tryOpenSource(ctx)
+		err := c.tryOpenSource(ctx, monitor)
 		if err == nil || ctx.Err() != nil {
 			return nil
 		}
 		if isRefusal(err) {
+			return err
+		}
+		if err := c.permissions.check(); err != nil {
 			return err
 		}
 
@@ -45,21 +48,43 @@ func (c *Consumer) openSource(ctx context.Context) error {
 	}
 }
 
-func (c *Consumer) tryOpenSource(ctx context.Context) error {
+func (c *Consumer) tryOpenSource(ctx context.Context, monitor *monitor) error {
+	source, err := c.findOrCreateSource(ctx)
+	if err != nil {
+		return fmt.Errorf("open JetStream consumer on stream %s: %w", c.cfg.Stream, err)
+	}
+	c.source = source
+
+	// The first pull would move the consumer past any messages that the stream has removed.
+	if err := monitor.inspect(ctx); err != nil {
+		return err
+	}
+
+	// A missing permission should surface now, rather than when the buffer overflows.
+	if c.cfg.Ordered {
+		if _, err := c.getMessage(ctx, 1); err != nil && !errors.Is(err, nats.ErrMsgNotFound) {
+			return fmt.Errorf("read a message of stream %s: %w", c.cfg.Stream, err)
+		}
+	}
+
+	if threshold := source.CachedInfo().Config.InactiveThreshold; threshold > 0 {
+		c.cfg.Logger.Warn("inactive_threshold is set: NATS deletes the consumer if no process pulls for that long",
+			"threshold", threshold)
+	}
+
+	return nil
+}
+
+func (c *Consumer) findOrCreateSource(ctx context.Context) (jetstream.Consumer, error) {
 	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
 	defer cancel()
 
 	source, err := c.js.Consumer(ctx, c.cfg.Stream, c.durable)
 	if errors.Is(err, jetstream.ErrConsumerNotFound) {
-		source, err = c.createSource(ctx)
-	}
-	if err != nil {
-		return fmt.Errorf("open JetStream consumer on stream %s: %w", c.cfg.Stream, err)
+		return c.createSource(ctx)
 	}
 
-	c.source = source
-
-	return c.checkSource(source.CachedInfo())
+	return source, err
 }
 
 // createSource creates the JetStream consumer. It never updates one that exists.
@@ -100,28 +125,40 @@ func (c *Config) sourceConfig() jetstream.ConsumerConfig {
 	return config
 }
 
-// checkSource returns an error if the package's guarantees would not hold with a JetStream consumer.
-func (c *Consumer) checkSource(info *jetstream.ConsumerInfo) error {
+// sourceInfo refreshes the cached limits of the JetStream consumer. It returns ErrInvalidConfig if the
+// package's guarantees would not hold with its settings, which an operator can change at any time.
+func (c *Consumer) sourceInfo(ctx context.Context) (*jetstream.ConsumerInfo, error) {
+	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
+	defer cancel()
+
+	threshold := c.source.CachedInfo().Config.InactiveThreshold
+
+	info, err := c.source.Info(ctx)
+	if errors.Is(err, jetstream.ErrConsumerNotFound) && threshold > 0 {
+		return nil, fmt.Errorf("%w: it had an inactive_threshold of %s", err, threshold)
+	}
+	if err != nil {
+		return nil, err
+	}
+
 	if err := c.cfg.validateSource(&info.Config); err != nil {
-		return fmt.Errorf("%w: JetStream consumer on stream %s: %w: edit or delete the consumer",
+		return nil, fmt.Errorf("%w: JetStream consumer on stream %s: %w: edit or delete the consumer",
 			ErrInvalidConfig, info.Stream, err)
 	}
 
-	return nil
+	return info, nil
 }
 
 func (c *Config) validateSource(source *jetstream.ConsumerConfig) error {
 	filter := filterSubjects(source)
 
 	switch {
-	case source.DeliverSubject != "":
-		return errors.New("expected a pull consumer, got a push consumer")
 	case source.AckPolicy != jetstream.AckExplicitPolicy:
 		return fmt.Errorf("ack policy is %s, expected explicit", source.AckPolicy)
 	case source.MaxDeliver > 0:
 		return fmt.Errorf("max_deliver is %d, expected -1, or JetStream would drop events", source.MaxDeliver)
 	case source.HeadersOnly:
-		return errors.New("headers_only is set, so events would have no payload")
+		return errHeadersOnly
 	case c.Ordered && source.PriorityPolicy != jetstream.PriorityPolicyPinned:
 		return errors.New("Config.Ordered requires the pinned priority policy of nats-server 2.11")
 	case !c.Ordered && source.PriorityPolicy != jetstream.PriorityPolicyNone:
@@ -144,7 +181,7 @@ func filterSubjects(source *jetstream.ConsumerConfig) []string {
 
 // isRefusal reports whether a JetStream request failed for a reason that waiting cannot fix.
 func isRefusal(err error) bool {
-	if errors.Is(err, ErrInvalidConfig) || errors.Is(err, nats.ErrConnectionClosed) {
+	if isFatal(err) {
 		return true
 	}
 

@@ -72,7 +72,7 @@ func TestMetricsCountResultsPerConsumer(t *testing.T) {
 func TestHeldMessagesAreCountedAtEachScrape(t *testing.T) {
 	t.Parallel()
 
-	q := newQueue(true)
+	q := newQueue(true, 1)
 	registry := prometheus.NewRegistry()
 	_, err := newMetrics(q).register("billing", registry)
 	must(t, err)

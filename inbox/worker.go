@@ -22,7 +22,7 @@ func (c *Consumer) work(ctx, handlerCtx context.Context) {
 			return
 		}
 
-		if c.waitForRateLimit(ctx, len(jobs)) {
+		if c.waitForRateLimit(ctx, len(jobs)) && c.reload(ctx, jobs) {
 			c.process(handlerCtx, jobs)
 		}
 		c.queue.release(jobs)
@@ -86,7 +86,7 @@ func (c *Consumer) processOne(ctx context.Context, j *job) (settled bool) {
 		c.ack(ctx, j)
 		return true
 
-	case ctx.Err() != nil:
+	case ctx.Err() != nil, errors.Is(err, errPreparedStatements):
 		// A shutdown is not a failure. Run naks the message once the workers have exited.
 		return false
 
@@ -182,7 +182,7 @@ func (c *Consumer) ack(ctx context.Context, j *job) {
 	c.metrics.count(j.result)
 
 	msg := c.queue.remove(j)
-	if err := msg.Ack(); err != nil {
+	if err := msg.ack(); err != nil {
 		c.logEvent(ctx, slog.LevelWarn, "ack failed: the event will be redelivered as a duplicate", &j.event,
 			slog.Any("error", err))
 		return

@@ -1,0 +1,97 @@
+package inbox
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+const monitorInterval = 30 * time.Second
+
+// monitor reports the conditions under which JetStream delivers nothing, or not everything, and
+// returns no error either.
+type monitor struct {
+	*Consumer
+	previous *jetstream.ConsumerInfo
+}
+
+// run inspects the JetStream consumer until ctx is done, and stops Run if it has become unusable.
+func (m *monitor) run(ctx context.Context) {
+	for sleepWithJitter(ctx, m.monitorInterval) {
+		// The puller reports outages.
+		if err := m.inspect(ctx); isFatal(err) {
+			m.stop(err)
+		}
+	}
+}
+
+func (m *monitor) inspect(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
+	defer cancel()
+
+	// In the opposite order, messages that are read and removed in between would appear unread.
+	stream, err := m.js.Stream(ctx, m.cfg.Stream)
+	if err != nil {
+		return fmt.Errorf("read stream %s: %w", m.cfg.Stream, err)
+	}
+
+	info, err := m.sourceInfo(ctx)
+	if err != nil {
+		return err
+	}
+
+	m.warnIfRemoved(stream.CachedInfo(), info)
+	m.warnIfStalled(info)
+	m.previous = info
+
+	return nil
+}
+
+// warnIfRemoved reports messages that left the stream before they were delivered. With a filter, it
+// is no longer known whether they matched.
+func (m *monitor) warnIfRemoved(stream *jetstream.StreamInfo, info *jetstream.ConsumerInfo) {
+	first := stream.State.FirstSeq
+
+	// The other policies routinely remove what does not match this consumer's filter.
+	keepsAll := stream.Config.Retention == jetstream.LimitsPolicy
+	behind := keepsAll && first > info.Delivered.Stream+1
+
+	// A pull or a purge moves the consumer past the gap. What remains is a backlog that has shrunk
+	// by more than was delivered.
+	skipped := false
+	if previous := m.previous; previous != nil && first > previous.Delivered.Stream+1 {
+		skipped = info.Delivered.Consumer+info.NumPending < previous.Delivered.Consumer+previous.NumPending
+	}
+
+	if behind || skipped {
+		m.cfg.Logger.Warn("the stream's retention may have removed unread events: replay them, and raise its limits",
+			"stream", m.cfg.Stream, "first_sequence", first)
+	}
+}
+
+func (m *monitor) warnIfStalled(info *jetstream.ConsumerInfo) {
+	if info.Paused {
+		m.cfg.Logger.Warn("the JetStream consumer is paused", "remaining", info.PauseRemaining)
+	}
+
+	limit := info.Config.MaxAckPending
+	full := limit > 0 && info.NumAckPending >= limit && info.NumPending > 0
+	stuck := m.previous != nil && m.previous.Delivered.Stream == info.Delivered.Stream
+
+	if full && stuck {
+		m.cfg.Logger.Warn("max_ack_pending is reached: new events wait until earlier ones are settled", "limit", limit)
+	}
+}
+
+// isFatal reports whether a running consumer must stop. It is narrower than isRefusal, because a
+// server that is restarting can return all kinds of errors.
+func isFatal(err error) bool {
+	return errors.Is(err, ErrInvalidConfig) ||
+		errors.Is(err, jetstream.ErrConsumerNotFound) ||
+		errors.Is(err, jetstream.ErrStreamNotFound) ||
+		errors.Is(err, nats.ErrConnectionClosed)
+}

@@ -1,0 +1,71 @@
+package inbox
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+
+	"github.com/nats-io/nats.go"
+)
+
+// reload reads the bodies that the queue has evicted back from the stream. It returns false if the
+// jobs cannot be handled now.
+func (c *Consumer) reload(ctx context.Context, jobs []*job) bool {
+	for _, j := range jobs {
+		if !j.evicted {
+			continue
+		}
+
+		err := c.reloadOne(ctx, j)
+		switch {
+		case err == nil:
+			continue
+
+		case errors.Is(err, nats.ErrMsgNotFound):
+			c.logEvent(ctx, slog.LevelWarn, "the stream has removed an event before it was handled", &j.event)
+			c.queue.remove(j)
+
+		case ctx.Err() == nil:
+			c.logEvent(ctx, slog.LevelWarn, "cannot read the event from the stream", &j.event, slog.Any("error", err))
+			c.queue.postpone(j, fetchRetryInterval)
+		}
+
+		return false
+	}
+
+	return true
+}
+
+func (c *Consumer) reloadOne(ctx context.Context, j *job) error {
+	msg, err := c.getMessage(ctx, j.event.StreamSequence)
+	if err != nil {
+		return err
+	}
+
+	// A stream that was rolled back reuses its sequence numbers.
+	stored := decode(msg.Subject, msg.Header, msg.Data)
+	if stored.ID != "" && stored.ID != j.event.ID {
+		return nats.ErrMsgNotFound
+	}
+
+	j.event.Header = stored.Header
+	j.event.Payload = stored.Payload
+	j.event.body = stored.body
+
+	return nil
+}
+
+// getMessage reads a message from the stream's leader. Package jetstream would prefer a direct get,
+// which a replica that is lagging may answer with "not found".
+func (c *Consumer) getMessage(ctx context.Context, sequence uint64) (*nats.RawStreamMsg, error) {
+	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
+	defer cancel()
+
+	options := c.js.Options()
+	js, err := c.js.Conn().JetStream(nats.APIPrefix(options.APIPrefix), nats.Domain(options.Domain))
+	if err != nil {
+		return nil, err
+	}
+
+	return js.GetMsg(c.cfg.Stream, sequence, nats.Context(ctx))
+}
