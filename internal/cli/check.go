@@ -35,9 +35,9 @@ func newCheckCommand() command {
 
 func (c *checkCommand) run(ctx context.Context, inv *invocation) error {
 	findings, err := forwarder.Check(ctx, forwarder.Config{
-		Outbox:           inv.target.outbox,
-		Postgres:         inv.target.postgres,
-		NATS:             inv.target.nats,
+		Outbox:           inv.target.Outbox,
+		Postgres:         inv.target.Postgres,
+		NATS:             inv.target.NATS,
 		AcceptNewCluster: c.acceptNewCluster,
 	})
 	if err != nil {

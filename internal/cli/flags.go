@@ -7,8 +7,8 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // valueFlag returns a flag that is parsed into dst. If defaultText is empty, dst keeps its value. A
@@ -54,8 +54,8 @@ func boolFlag(dst *bool, name, usage string) urfave.Flag {
 	return &urfave.BoolFlag{Name: name, Destination: dst, DisableDefaultText: true, Usage: usage}
 }
 
-func formatFlag(dst *sink.Format) urfave.Flag {
-	return valueFlag(dst, "format", "envelope", sink.ParseFormat,
+func formatFlag[T any](dst *T, parse parser[T]) urfave.Flag {
+	return valueFlag(dst, "format", config.DefaultFormat, parse,
 		"message `FORMAT`: envelope, payload (the column's bytes) or cloudevents (binary mode)")
 }
 

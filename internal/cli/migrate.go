@@ -69,38 +69,38 @@ func (c *migrateCommand) migrationSet(outbox config.Outbox) migrations.Set {
 }
 
 func (c *migrateCommand) up(ctx context.Context, inv *invocation) error {
-	conns, err := inv.target.connectPostgres(ctx)
+	conns, err := inv.target.ConnectPostgres(ctx)
 	if err != nil {
 		return err
 	}
-	defer conns.close()
+	defer conns.Close()
 
-	set := c.migrationSet(inv.target.outbox)
+	set := c.migrationSet(inv.target.Outbox)
 
 	if c.inbox {
-		err = setup.Migrate(ctx, conns.postgres, set)
+		err = setup.Migrate(ctx, conns.Postgres, set)
 	} else {
-		err = setup.MigrateOutbox(ctx, conns.postgres, inv.target.outbox)
+		err = setup.MigrateOutbox(ctx, conns.Postgres, inv.target.Outbox)
 	}
 	if err != nil {
 		return err
 	}
 
-	return printSchema(ctx, inv.out, conns.postgres, set)
+	return printSchema(ctx, inv.out, conns.Postgres, set)
 }
 
 func (c *migrateCommand) status(ctx context.Context, inv *invocation) error {
-	conns, err := inv.target.connectPostgres(ctx)
+	conns, err := inv.target.ConnectPostgres(ctx)
 	if err != nil {
 		return err
 	}
-	defer conns.close()
+	defer conns.Close()
 
-	return printSchema(ctx, inv.out, conns.postgres, c.migrationSet(inv.target.outbox))
+	return printSchema(ctx, inv.out, conns.Postgres, c.migrationSet(inv.target.Outbox))
 }
 
 func (c *migrateCommand) sql(_ context.Context, inv *invocation) error {
-	outbox := inv.target.outbox
+	outbox := inv.target.Outbox
 	outbox.Table.Schema = cmp.Or(outbox.Table.Schema, "public")
 
 	var script strings.Builder

@@ -31,13 +31,21 @@ func oneOf(words ...string) parser[string] {
 	}
 }
 
-func matching(pattern string) parser[string] {
-	return func(text string) (string, error) {
-		if !regexp.MustCompile("^" + pattern + "$").MatchString(text) {
-			return "", fmt.Errorf("must match %s", pattern)
-		}
+// keepText also stores the text that it has parsed.
+func keepText[T any](dst *string, parse parser[T]) parser[T] {
+	return func(text string) (T, error) {
+		*dst = text
 
-		return text, nil
+		return parse(text)
+	}
+}
+
+// checked returns the text itself if parse accepts it.
+func checked[T any](parse parser[T]) parser[string] {
+	return func(text string) (string, error) {
+		_, err := parse(text)
+
+		return text, err
 	}
 }
 

@@ -50,18 +50,18 @@ func newPublicationCommand() command {
 }
 
 func (c *publicationCommand) create(ctx context.Context, inv *invocation) error {
-	conns, err := inv.target.connectPostgres(ctx)
+	conns, err := inv.target.ConnectPostgres(ctx)
 	if err != nil {
 		return err
 	}
-	defer conns.close()
+	defer conns.Close()
 
-	result, err := setup.CreatePublication(ctx, conns.postgres, inv.target.outbox)
+	result, err := setup.CreatePublication(ctx, conns.Postgres, inv.target.Outbox)
 	if err != nil {
 		return err
 	}
 
-	return inv.out.printOutcome("publication", inv.target.outbox.Publication, result)
+	return inv.out.printOutcome("publication", inv.target.Outbox.Publication, result)
 }
 
 func (c *publicationCommand) drop(ctx context.Context, inv *invocation) error {
@@ -69,14 +69,14 @@ func (c *publicationCommand) drop(ctx context.Context, inv *invocation) error {
 		return confirmationRequired("slots that use the publication would break")
 	}
 
-	conns, err := inv.target.connectPostgres(ctx)
+	conns, err := inv.target.ConnectPostgres(ctx)
 	if err != nil {
 		return err
 	}
-	defer conns.close()
+	defer conns.Close()
 
-	name := inv.target.outbox.Publication
-	if err := setup.DropPublication(ctx, conns.postgres, name); err != nil {
+	name := inv.target.Outbox.Publication
+	if err := setup.DropPublication(ctx, conns.Postgres, name); err != nil {
 		return err
 	}
 
@@ -84,15 +84,15 @@ func (c *publicationCommand) drop(ctx context.Context, inv *invocation) error {
 }
 
 func (c *publicationCommand) show(ctx context.Context, inv *invocation) error {
-	conns, err := inv.target.connectPostgres(ctx)
+	conns, err := inv.target.ConnectPostgres(ctx)
 	if err != nil {
 		return err
 	}
-	defer conns.close()
+	defer conns.Close()
 
-	name := inv.target.outbox.Publication
+	name := inv.target.Outbox.Publication
 
-	publication, err := catalog.ReadPublication(ctx, conns.postgres, name)
+	publication, err := catalog.ReadPublication(ctx, conns.Postgres, name)
 	if err != nil {
 		return err
 	}

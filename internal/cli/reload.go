@@ -38,9 +38,9 @@ func (t *target) enableReload(sources connectionSources, log *slog.Logger) {
 	}
 
 	if sources.databaseURLInFile {
-		postgres := &reloadable[pg.Config]{name: "database-url", log: log, current: t.postgres, read: sources.readPostgres}
+		postgres := &reloadable[pg.Config]{name: "database-url", log: log, current: t.Postgres, read: sources.readPostgres}
 
-		t.postgres.Reload = func(context.Context) (url, password string, err error) {
+		t.Postgres.Reload = func(context.Context) (url, password string, err error) {
 			return postgres.get().URL, "", nil
 		}
 	}
@@ -53,9 +53,9 @@ func (t *target) enableReload(sources connectionSources, log *slog.Logger) {
 		read := func(current sink.ClientConfig) (sink.ClientConfig, error) {
 			return sources.readNATS(current, contextName)
 		}
-		nats := &reloadable[sink.ClientConfig]{name: "nats-url or nats-context", log: log, current: t.nats, read: read}
+		nats := &reloadable[sink.ClientConfig]{name: "nats-url or nats-context", log: log, current: t.NATS, read: read}
 
-		t.nats.Reload = func(_ context.Context, cfg *sink.ClientConfig) error {
+		t.NATS.Reload = func(_ context.Context, cfg *sink.ClientConfig) error {
 			reloaded := nats.get()
 			reloaded.Name = cfg.Name
 			reloaded.DialFunc = cfg.DialFunc

@@ -11,9 +11,12 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/connect"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
+	"github.com/outbox-cdc/outbox-cdc/relay"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -37,7 +40,7 @@ func newSetupCommand() command {
 		name:             "setup",
 		summary:          "create the tables, publication, stream and slot",
 		description:      setupDescription,
-		flags:            append(c.setup.flags(), dryRunFlag(&c.dryRun), formatFlag(&c.setup.format)),
+		flags:            append(c.setup.flags(), dryRunFlag(&c.dryRun), formatFlag(&c.setup.format, sink.ParseFormat)),
 		shownCommonFlags: []string{"table", "columns", "payload-type", "subject"},
 		acceptsJSON:      true,
 		run:              c.run,
@@ -53,7 +56,7 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 	if err != nil {
 		return err
 	}
-	defer conns.close()
+	defer conns.Close()
 
 	plan, err := c.setup.plan(ctx, conns, inv.target, inv.log)
 	if err != nil {
@@ -64,7 +67,7 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 	text, failure := c.execute(ctx, plan)
 	document := map[string]any{
 		"actions":  plan.Actions,
-		"roles":    setup.RoleSQL(inv.target.outbox, plan.Server),
+		"roles":    setup.RoleSQL(inv.target.Outbox, plan.Server),
 		"findings": inv.out.completeFindings(plan.Findings),
 		"preview":  plan.Preview,
 		"ok":       failure == nil,
@@ -130,7 +133,7 @@ func (s *setupFlags) flags() []urfave.Flag {
 		noFailoverFlag(&s.noFailover),
 		valueFlag(&s.stream.Subjects, "stream-subjects", "", sink.ParseSubjects,
 			"comma-separated `SUBJECTS` of the stream, such as 'order.>' (default: those that --subject can produce)"),
-		valueFlag(&s.stream.Replicas, "replicas", "", between(1, 5),
+		valueFlag(&s.stream.Replicas, "replicas", "", between(1, config.ReplicasLimit),
 			"`NUMBER` of stream replicas: 1, 3 or 5 (default: 3 if the cluster and account allow it, else 1)"),
 		valueFlag(&s.stream.MaxAge, "max-age", "none", orNone(parseDuration),
 			"let the stream discard messages older than `DURATION`"),
@@ -166,20 +169,20 @@ func (s *setupFlags) validate() error {
 	return nil
 }
 
-func (s *setupFlags) connect(ctx context.Context, t *target) (*connections, error) {
+func (s *setupFlags) connect(ctx context.Context, t *target) (*connect.Conns, error) {
 	if s.noStream {
-		return t.connectPostgres(ctx)
+		return t.ConnectPostgres(ctx)
 	}
 
-	return t.connectBoth(ctx)
+	return t.ConnectBoth(ctx)
 }
 
-func (s *setupFlags) plan(ctx context.Context, conns *connections, t *target, log *slog.Logger) (*setup.Plan, error) {
+func (s *setupFlags) plan(ctx context.Context, conns *connect.Conns, t *target, log *slog.Logger) (*setup.Plan, error) {
 	stream := s.stream
-	stream.Name = t.outbox.Stream
+	stream.Name = t.Outbox.Stream
 
-	return setup.NewPlan(ctx, conns.postgres, conns.nats, setup.Options{
-		Outbox:     t.outbox,
+	return setup.NewPlan(ctx, conns.Postgres, conns.NATS, setup.Options{
+		Outbox:     t.Outbox,
 		Command:    t.command,
 		Format:     s.format,
 		StreamSpec: stream,
@@ -187,33 +190,22 @@ func (s *setupFlags) plan(ctx context.Context, conns *connections, t *target, lo
 		NoSlot:     s.noSlot,
 		Backfill:   cmp.Or(s.backfill, s.backfillWhere),
 		Failover:   !s.noFailover,
-		Postgres:   t.postgres,
+		Postgres:   t.Postgres,
 		Log:        log,
 	})
 }
 
-// apply runs setup as part of another command, and logs its progress instead of printing it.
-func (s *setupFlags) apply(ctx context.Context, t *target, log *slog.Logger) error {
-	conns, err := s.connect(ctx, t)
-	if err != nil {
-		return err
+// relayConfig returns the flags as package relay takes them.
+func (s *setupFlags) relayConfig() relay.SetupConfig {
+	return relay.SetupConfig{
+		// The values of --backfill are parsed into conditions too.
+		BackfillWhere:  string(cmp.Or(s.backfill, s.backfillWhere)),
+		StreamSubjects: s.stream.Subjects,
+		Replicas:       s.stream.Replicas,
+		MaxAge:         s.stream.MaxAge,
+		MaxBytes:       s.stream.MaxBytes,
+		NoStream:       s.noStream,
+		NoSlot:         s.noSlot,
+		NoFailover:     s.noFailover,
 	}
-	defer conns.close()
-
-	plan, err := s.plan(ctx, conns, t, log)
-	if err != nil {
-		return err
-	}
-
-	for _, finding := range plan.Findings.About(fault.ComponentSlot).Warnings() {
-		log.Warn("setup", "code", finding.Code, "warning", finding.Message, "hint", finding.Fix)
-	}
-
-	return plan.Apply(ctx, func(action setup.Action) {
-		log.Info("setup", "part", action.Part, "name", action.Name, "result", action.Result)
-
-		if rows := action.Rows; rows != nil {
-			log.Info("backfill", "chosen", rows.Chosen, "skipped", rows.Skipped)
-		}
-	})
 }

@@ -52,9 +52,9 @@ func (c *statusCommand) run(ctx context.Context, inv *invocation) error {
 
 func newStatusReader(inv *invocation) *status.Reader {
 	return &status.Reader{
-		Outbox:          inv.target.outbox,
-		Postgres:        inv.target.postgres,
-		NATS:            inv.target.nats,
+		Outbox:          inv.target.Outbox,
+		Postgres:        inv.target.Postgres,
+		NATS:            inv.target.NATS,
 		CompleteCommand: inv.out.completeHint,
 	}
 }

@@ -32,17 +32,17 @@ func newTailCommand() command {
 		run:         c.run,
 		flags: []urfave.Flag{
 			valueFlag(&c.limit, "limit", "none", orNone(between(1, 1<<30)), "exit after `N` events"),
-			formatFlag(&c.format),
+			formatFlag(&c.format, sink.ParseFormat),
 		},
 	}
 }
 
 func (c *tailCommand) run(ctx context.Context, inv *invocation) error {
-	if err := inv.target.qualifyTable(ctx, inv.log); err != nil {
+	if err := inv.target.QualifyTable(ctx, inv.log); err != nil {
 		return err
 	}
 
-	cfg := forwarder.Config{Outbox: inv.target.outbox, Postgres: inv.target.postgres, Format: c.format}
+	cfg := forwarder.Config{Outbox: inv.target.Outbox, Postgres: inv.target.Postgres, Format: c.format}
 
 	var printed int
 	var printErr error

@@ -20,10 +20,10 @@ import (
 
 const traceFlushTimeout = 2 * time.Second
 
-// startTracing returns a tracer if the OpenTelemetry environment variables specify a collector, and
+// startTracing returns a provider if the OpenTelemetry environment variables specify a collector, and
 // nil otherwise. stop flushes the remaining spans. A slow or unreachable collector loses spans, but
 // never delays events.
-func startTracing(ctx context.Context, log *slog.Logger) (tracer trace.Tracer, stop func(), err error) {
+func startTracing(ctx context.Context, log *slog.Logger) (_ trace.TracerProvider, stop func(), err error) {
 	disabled := os.Getenv("OTEL_SDK_DISABLED") == "true" || os.Getenv("OTEL_TRACES_EXPORTER") == "none"
 	if disabled || otlpSetting("ENDPOINT") == "" {
 		return nil, func() {}, nil
@@ -50,7 +50,7 @@ func startTracing(ctx context.Context, log *slog.Logger) (tracer trace.Tracer, s
 		}
 	}
 
-	return provider.Tracer("outbox-cdc"), stop, nil
+	return provider, stop, nil
 }
 
 func newTracerProvider(ctx context.Context) (*sdktrace.TracerProvider, error) {

@@ -35,22 +35,22 @@ func newWaitCommand() command {
 }
 
 func (c *waitCommand) run(ctx context.Context, inv *invocation) error {
-	conns, err := inv.target.connectPostgres(ctx)
+	conns, err := inv.target.ConnectPostgres(ctx)
 	if err != nil {
 		return err
 	}
-	defer conns.close()
+	defer conns.Close()
 
 	dialCtx, cancel := context.WithTimeout(ctx, min(c.timeout, optionalDialTimeout))
 	defer cancel()
 
 	// The receipts suffice. If NATS is reachable, they are also checked against the stream.
 	var stream *jsadmin.Reader
-	if nats, err := jsadmin.Dial(dialCtx, inv.target.nats); err == nil {
+	if nats, err := jsadmin.Dial(dialCtx, inv.target.NATS); err == nil {
 		defer nats.Close()
 
-		stream = new(nats.Reader(inv.target.outbox.Stream))
+		stream = new(nats.Reader(inv.target.Outbox.Stream))
 	}
 
-	return reconcile.Wait(ctx, conns.postgres, stream, inv.target.outbox, c.timeout)
+	return reconcile.Wait(ctx, conns.Postgres, stream, inv.target.Outbox, c.timeout)
 }

@@ -24,3 +24,8 @@ func Classify(err error) *Error {
 func NeedsRecover(err error) bool {
 	return err != nil && Classify(err).Code.NeedsRecover()
 }
+
+// IsTransient reports whether err is a failure that a retry may resolve.
+func IsTransient(err error) bool {
+	return err != nil && Classify(err).Class == Transient
+}

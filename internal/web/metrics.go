@@ -15,24 +15,45 @@ import (
 const maxConcurrentScrapes = 4
 
 func metricsHandler(document func() status.Document) http.Handler {
-	collect := func(metrics chan<- prometheus.Metric) {
-		d := document()
-
-		out := scrape(metrics)
-		out.collectCounters(d.Process.Forwarder.Counters)
-		out.collectLatency(d.Process.Forwarder.Counters)
-		out.collectProcess(d)
-		out.collectServers(d.Servers)
-	}
-
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(
 		collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
-		prometheus.CollectorFunc(collect),
+		Collector(document),
 	)
 
 	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxConcurrentScrapes})
+}
+
+// Collector is a [prometheus.Collector] for the metrics in the document that it returns.
+type Collector func() status.Document
+
+// Describe sends the same descriptors whichever values are known, because a registry identifies a
+// collector by them.
+func (Collector) Describe(descs chan<- *prometheus.Desc) {
+	known := new(int64)
+
+	complete := status.Document{Process: &status.Process{}}
+	complete.Process.Forwarder.ConfirmedLSN = 1
+	complete.Process.Forwarder.Counters.DeadLetters = map[string]int{"": 0}
+	complete.GapEvents = known
+	complete.DeadLetters = known
+	complete.Slot.LagBytes = known
+	complete.Slot.RetainedBytes = known
+	complete.Slot.SafeWALSize = known
+
+	prometheus.DescribeByCollect(Collector(func() status.Document { return complete }), descs)
+}
+
+// Collect sends the current values. It performs no I/O.
+func (c Collector) Collect(metrics chan<- prometheus.Metric) {
+	d := c()
+
+	out := scrape(metrics)
+	out.collectCounters(d.Process.Forwarder.Counters)
+	out.collectLatency(d.Process.Forwarder.Counters)
+	out.collectProcess(d)
+	out.collectServers(d.Servers)
 }
 
 // scrape receives the metrics of one request. Dashboards and alerts depend on their names and

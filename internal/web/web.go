@@ -26,10 +26,25 @@ type monitor interface {
 	DocumentWithActivity(after int64) status.Document
 }
 
+// NewHandler returns the endpoints of a running forwarder.
+func NewHandler(monitor monitor) http.Handler {
+	return withSecurityHeaders(routes(monitor))
+}
+
+// ServeNotRunning responds in place of [NewHandler] while there is no forwarder.
+func ServeNotRunning(w http.ResponseWriter, r *http.Request) {
+	if r.URL.Path == "/livez" {
+		handlers{}.liveness(w, r)
+		return
+	}
+
+	writeJSON(w, http.StatusServiceUnavailable, map[string]any{"ready": false, "reason": "not running"})
+}
+
 // Serve handles requests until ctx is canceled, and then returns nil. It closes the listener.
-func Serve(ctx context.Context, listener net.Listener, monitor monitor) error {
+func Serve(ctx context.Context, listener net.Listener, handler http.Handler) error {
 	server := &http.Server{
-		Handler:      newHandler(listener.Addr(), monitor),
+		Handler:      restrictHosts(listener.Addr(), handler),
 		ReadTimeout:  requestTimeout,
 		WriteTimeout: requestTimeout,
 	}
@@ -44,15 +59,13 @@ func Serve(ctx context.Context, listener net.Listener, monitor monitor) error {
 	return nil
 }
 
-func newHandler(listenAddr net.Addr, monitor monitor) http.Handler {
-	handler := routes(monitor)
-
+func restrictHosts(listenAddr net.Addr, handler http.Handler) http.Handler {
 	// On other interfaces, clients legitimately use host names that this process cannot know.
 	if addr, ok := listenAddr.(*net.TCPAddr); ok && addr.IP.IsLoopback() {
-		handler = rejectForeignHosts(handler)
+		return rejectForeignHosts(handler)
 	}
 
-	return withSecurityHeaders(handler)
+	return handler
 }
 
 // rejectForeignHosts prevents DNS rebinding, in which a website resolves its own name to 127.0.0.1

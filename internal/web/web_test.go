@@ -42,7 +42,7 @@ func TestLoopbackListenerRejectsForeignHostNames(t *testing.T) {
 	}
 
 	for _, test := range tests {
-		handler := newHandler(&net.TCPAddr{IP: net.ParseIP(test.listenIP)}, readyMonitor{})
+		handler := restrictHosts(&net.TCPAddr{IP: net.ParseIP(test.listenIP)}, NewHandler(readyMonitor{}))
 
 		for _, path := range []string{"/", "/status", "/status?after=0", "/metrics", "/readyz", "/livez", "/page.js"} {
 			request := httptest.NewRequest(http.MethodGet, path, nil)

@@ -71,7 +71,17 @@ var allowed = map[string][]string{
 		"decode", "sink", "internal/config", "internal/devstack", "internal/drill/proxy",
 		"internal/fault", "internal/forwarder", "internal/jsadmin", "internal/pg", "internal/setup",
 	},
+	"internal/connect": {
+		"sink", "internal/catalog", "internal/config", "internal/fault", "internal/jsadmin", "internal/pg",
+	},
+	"internal/program": {"sink", "internal/config", "internal/pg"},
+	"relay": {
+		"decode", "sink", "internal/config", "internal/connect", "internal/fault", "internal/forwarder",
+		"internal/jsadmin", "internal/pg", "internal/program", "internal/prune", "internal/reconcile",
+		"internal/setup", "internal/status", "internal/web",
+	},
 	"internal/cli": {
+		"relay", "internal/connect", "internal/program",
 		"decode", "migrations", "sink", "internal/catalog", "internal/check", "internal/config",
 		"internal/deadletter", "internal/devstack", "internal/drill", "internal/drill/proxy",
 		"internal/fault", "internal/forwarder", "internal/jsadmin", "internal/pg", "internal/prune",
@@ -125,6 +135,31 @@ func TestPackagesImportOnlyWhatTheyMay(t *testing.T) {
 		for _, imported := range fields[1:] {
 			if !mayImport(pkg, imported) {
 				t.Errorf("package %q must not import %s", pkg, imported)
+			}
+		}
+	}
+}
+
+// A service that embeds the relay should not link what only the outbox-cdc program needs.
+func TestRelayLinksNoServerCLIOrExporter(t *testing.T) {
+	unwanted := []string{
+		"github.com/nats-io/nats-server/",
+		"github.com/urfave/cli/",
+		"go.opentelemetry.io/otel/exporters/",
+		"go.opentelemetry.io/otel/sdk",
+		"google.golang.org/grpc",
+		"os/signal",
+	}
+
+	listing, err := exec.CommandContext(t.Context(), "go", "list", "-deps", module+"relay").Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for dependency := range strings.FieldsSeq(string(listing)) {
+		for _, prefix := range unwanted {
+			if strings.HasPrefix(dependency, prefix) {
+				t.Errorf("package relay links %s", dependency)
 			}
 		}
 	}

@@ -1,0 +1,183 @@
+package relay
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.opentelemetry.io/otel/trace"
+)
+
+// Config specifies an outbox, its servers, and how its events are forwarded. Only DatabaseURL and
+// NATSURL are required. A field that has a flag in the outbox-cdc program has the same default.
+//
+// Pass the same Config to [Setup] and [Run], in every replica.
+type Config struct {
+	// DatabaseURL is a PostgreSQL connection string in URL or keyword/value format. It must lead to
+	// the server directly, not through a pooler, and its role must be allowed to replicate. Of
+	// several hosts, the one that accepts writes is chosen. The PG* environment variables supply
+	// whatever it omits. Required.
+	DatabaseURL string
+
+	// DatabasePassword returns the password for a new connection, such as a short-lived IAM token. It
+	// is called before every connection, possibly concurrently, and must return when ctx is done.
+	// An error counts as a transient failure and is logged, so it must not contain a secret. By
+	// default, and if the result is empty, the password is that of DatabaseURL.
+	DatabasePassword func(ctx context.Context) (string, error)
+
+	// NATSURL is a comma-separated list of NATS servers. It may contain a token, or a user and a
+	// password. Required.
+	NATSURL string
+
+	// NATS has further settings for the connection to NATS.
+	NATS NATSConfig
+
+	// Table is the outbox table in SQL syntax. An unqualified name is resolved through the
+	// search_path. Defaults to "public.outbox".
+	Table string
+
+	// Columns maps the fields of an event to the columns of an existing table, as in
+	// "event_id=id,aggregate_type=kind". The preset "debezium" may precede the pairs. By default,
+	// each field has the column of the same name.
+	Columns string
+
+	// PayloadType says whether a payload column of a text type holds "text" or "json". Defaults to
+	// "json" with the preset "debezium", and to "text" otherwise.
+	PayloadType string
+
+	// Slot is the name of the replication slot. Of the relays that share it, one leads. Defaults to
+	// "outbox".
+	Slot string
+
+	// Publication is the name of the publication. Defaults to Slot.
+	Publication string
+
+	// Stream is the name of the JetStream stream, which preferably has no other publishers. Defaults
+	// to "OUTBOX".
+	Stream string
+
+	// Subject is the template for the subject of a message, with mapped columns in braces. Defaults
+	// to "outbox.{aggregate_type}.{event_type}".
+	Subject string
+
+	// Source is the name of this outbox in the stream. Defaults to Slot.
+	Source string
+
+	// Format is the format of a message: "envelope" (a JSON object with the event's attributes and
+	// its payload), "payload" (the column's bytes) or "cloudevents" (binary mode). Defaults to
+	// "envelope".
+	Format string
+
+	// OnPoison is what happens at an event that can never be published: "dead-letter" stores it in
+	// outbox_dead_letter and continues, and "halt" stops delivery. Defaults to "dead-letter".
+	OnPoison string
+
+	// MaxRate limits the events per second. Defaults to no limit.
+	MaxRate float64
+
+	// MaxInFlight limits the number of unacknowledged events, to at most 65536. Defaults to 4096.
+	MaxInFlight int
+
+	// MaxInFlightBytes limits the size of the decoded events in memory. Defaults to 32 MiB.
+	MaxInFlightBytes int64
+
+	// AckTimeout is how long a publish waits for its acknowledgement. Defaults to 5 seconds.
+	AckTimeout time.Duration
+
+	// ShutdownTimeout is how long [Run] waits for the events in flight after its context is canceled.
+	// Defaults to 10 seconds.
+	ShutdownTimeout time.Duration
+
+	// Retention makes the leader periodically delete delivered rows that are older than this. By
+	// default, no row is deleted.
+	Retention time.Duration
+
+	// AutoSetup makes [Run] begin with [Setup], and retry it while a server is unreachable.
+	AutoSetup bool
+
+	// AutoRecover makes [Run] replace a lost slot, publish rows that the slot has skipped, and refill
+	// a recreated stream. By default, these require an operator to run outbox-cdc recover.
+	AutoRecover bool
+
+	// AcceptNewCluster allows a stream that was filled under another system identifier. Set it after
+	// a major upgrade of PostgreSQL.
+	AcceptNewCluster bool
+
+	// Setup specifies what [Setup] creates.
+	Setup SetupConfig
+
+	// Logger receives changes of state and problems, but never payloads or credentials. Defaults to
+	// [slog.Default].
+	Logger *slog.Logger
+
+	// Registerer has the outbox_cdc_* metrics, with the label slot, until [Run] returns. Relays that
+	// share both a registry and the name of their slot need another label, which
+	// [prometheus.WrapRegistererWith] adds. By default, no metrics are registered.
+	Registerer prometheus.Registerer
+
+	// TracerProvider records a span for each published event. By default, none is recorded.
+	TracerProvider trace.TracerProvider
+
+	// Handler serves the status page and health checks of this relay until [Run] returns. By
+	// default, they are not served.
+	Handler *Handler
+}
+
+// NATSConfig has the optional settings for the connection to NATS. Files are read again for each
+// connection, so they can be rotated.
+type NATSConfig struct {
+	// CredsFile is the path of a credentials file with a user JWT and its seed.
+	CredsFile string
+
+	// NKeyFile is the path of a file with an NKey seed.
+	NKeyFile string
+
+	// CAFile is the path of a PEM file with the trusted root certificates. Defaults to the system's.
+	CAFile string
+
+	// CertFile and KeyFile are the paths of the PEM files of a client certificate.
+	CertFile string
+	KeyFile  string
+
+	// TLSFirst starts the TLS handshake before the server's INFO, as handshake_first requires.
+	TLSFirst bool
+
+	// InboxPrefix is the prefix of reply subjects. Defaults to "_INBOX".
+	InboxPrefix string
+
+	// Domain is the JetStream domain. Defaults to that of the connected server.
+	Domain string
+}
+
+// SetupConfig has the optional settings for what [Setup] creates. It never changes an existing
+// stream or slot.
+type SetupConfig struct {
+	// Backfill says whether the first setup of a table that has rows publishes "all" or "none" of
+	// them. The others count as delivered. There is no default: such a table requires Backfill or
+	// BackfillWhere. Later setups keep the first choice.
+	Backfill string
+
+	// BackfillWhere is an SQL condition, such as "sent_at IS NULL", that chooses the rows to publish
+	// instead of Backfill.
+	BackfillWhere string
+
+	// StreamSubjects are the subjects of the stream. Defaults to those that Config.Subject can produce.
+	StreamSubjects []string
+
+	// Replicas is the number of stream replicas, at most 5. Defaults to 3 if the cluster and the
+	// account allow it, and to 1 otherwise.
+	Replicas int
+
+	// MaxAge and MaxBytes let the stream discard its oldest messages. Both default to no limit.
+	MaxAge   time.Duration
+	MaxBytes int64
+
+	// NoStream and NoSlot leave the stream or the slot to be created by other means.
+	NoStream bool
+	NoSlot   bool
+
+	// NoFailover keeps the slot from being synchronized to standby servers, which is the default on
+	// PostgreSQL 17 and later. It also applies to a slot that Config.AutoRecover creates.
+	NoFailover bool
+}
