@@ -95,6 +95,7 @@ var allowed = map[string][]string{
 	"outbox/outboxtest": {"outbox"},
 	"inbox/inboxtest":   {"inbox"},
 	"examples/orders":   {"outbox"},
+	"examples/embedded": {"inbox", "outbox", "relay"},
 	"examples/billing":  {"inbox"},
 
 	// For tests.
@@ -113,7 +114,7 @@ var allowed = map[string][]string{
 // libraries are imported by these packages alone, so that none of their types goes through the pipeline.
 var libraries = map[string][]string{
 	"github.com/nats-io/nats.go": {
-		"inbox", "sink", "examples/billing", "internal/drill", "internal/jsadmin",
+		"inbox", "sink", "examples/billing", "examples/embedded", "internal/drill", "internal/jsadmin",
 		"internal/test/bench/bareloop", "internal/test/testenv",
 	},
 	"github.com/jackc/pgx/v5/pgproto3": {"replication", "internal/test/bench/bareloop"},
