@@ -116,6 +116,20 @@ func newLimitedFixture(t *testing.T, limits string) *fixture {
 func TestNewConsumerAdaptsToLimits(t *testing.T) {
 	t.Parallel()
 
+	t.Run("server", func(t *testing.T) {
+		t.Parallel()
+
+		const config = "jetstream { store_dir: %q, limits { max_ack_pending: 5, max_request_batch: 2 } }"
+
+		server := testenv.NATS(t, fmt.Sprintf(config, t.TempDir()))
+		f := newFixtureOn(t, testenv.Postgres(t), server.URL())
+		r := f.runCoreScenario(f, Config{})
+
+		if got := r.source.CachedInfo().Config; got.MaxAckPending != 5 || got.MaxRequestBatch != 2 {
+			t.Errorf("got max_ack_pending %d and max_batch %d, want 5 and 2", got.MaxAckPending, got.MaxRequestBatch)
+		}
+	})
+
 	t.Run("account", func(t *testing.T) {
 		t.Parallel()
 

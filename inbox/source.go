@@ -32,7 +32,7 @@ func (c *Consumer) openSource(ctx context.Context, monitor *monitor) error {
 	for warned := false; ; warned = true {
 		err := c.tryOpenSource(ctx, monitor)
 		if err == nil || ctx.Err() != nil {
-			return nil
+			return nil //nolint:nilerr // A shutdown is not a failure.
 		}
 		if isRefusal(err) {
 			return err
