@@ -130,6 +130,7 @@ func TestInvalidEventLeavesTheTransactionUsable(t *testing.T) {
 		"Type is empty":               func(e *outbox.Event) { e.Type = "" },
 		"AggregateID is not UTF-8":    func(e *outbox.Event) { e.AggregateID = "\xff" },
 		"empty token":                 func(e *outbox.Event) { e.Topic = "a..b" },
+		"is not a UUID":               func(e *outbox.Event) { e.ID = "17" },
 		"topic is reserved":           func(e *outbox.Event) { e.Topic = "$JS.API.STREAM.DELETE.OUTBOX" },
 		"longer than 1024 bytes":      func(e *outbox.Event) { e.Topic = strings.Repeat("a", 1025) },
 		`header "a b" is not a valid`: func(e *outbox.Event) { e.Headers = map[string]string{"a b": ""} },
