@@ -28,6 +28,8 @@ GORELEASER  := $(or $(shell command -v goreleaser),.bin/goreleaser-$(GORELEASER_
 
 FUZZTIME ?= 10m
 SOAK     ?= 10
+SOAK_DURATION ?= 30m
+SOAK_SEED ?= 0
 SEEDS    ?= 10000
 QUICK_SEEDS ?= 50
 POWER_FAILURES ?= 50
@@ -141,6 +143,11 @@ bench-forwarder: ## benchmark only the forwarder; filter with BENCH=Receipts; se
 .PHONY: soak
 soak: ## run the fault-injection tests with SOAK=10 times as many rounds
 	@OUTBOX_CDC_SOAK=$(SOAK) TEST_TIMEOUT=90m TEST_FLAGS='-run $(SOAK_TESTS)' TEST_PACKAGES='./internal/test/e2e ./inbox' .ci/test
+
+.PHONY: soak-chain
+soak-chain: ## look for losses and leaks from producer to consumer, for SOAK_DURATION=30m; repeat with SOAK_SEED=n
+	@.ci/need
+	@go test -tags soak -count=1 -v -parallel 2 -timeout 0 -run TestSoak ./internal/test/e2e -soak-duration $(SOAK_DURATION) -soak-seed $(SOAK_SEED)
 
 .PHONY: sim
 sim: ## run the forwarder simulation with SEEDS=10000; reproduce one with OUTBOX_CDC_SIM_SEED=n

@@ -108,14 +108,15 @@ var allowed = map[string][]string{
 		"decode", "internal/check", "internal/config", "internal/pg", "internal/setup",
 		"internal/test/testenv",
 	},
-	"internal/test/decodetest": {"decode"},
+	"internal/test/soakconsumer": {"inbox"},
+	"internal/test/decodetest":   {"decode"},
 }
 
 // libraries are imported by these packages alone, so that none of their types goes through the pipeline.
 var libraries = map[string][]string{
 	"github.com/nats-io/nats.go": {
 		"inbox", "sink", "examples/billing", "examples/embedded", "internal/drill", "internal/jsadmin",
-		"internal/test/bench/bareloop", "internal/test/testenv",
+		"internal/test/bench/bareloop", "internal/test/soakconsumer", "internal/test/testenv",
 	},
 	"github.com/jackc/pgx/v5/pgproto3": {"replication", "internal/test/bench/bareloop"},
 	"github.com/urfave/cli/v2":         {"internal/cli"},

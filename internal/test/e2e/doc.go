@@ -4,5 +4,6 @@
 // Tests run in parallel and share one PostgreSQL server and one nats-server. A test starts a
 // dedicated server if it stops or reconfigures it, or holds a long-running transaction.
 //
-// The tests of Patroni and pg_upgrade have the build tag ha, and run with make test-ha.
+// The tests of Patroni and pg_upgrade have the build tag ha, and run with make test-ha. The
+// soak test has the build tag soak, and runs with make soak-chain.
 package e2e

@@ -20,7 +20,6 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -62,17 +61,6 @@ func newPatroniCluster(t *testing.T) *patroniCluster {
 	c.updateStream(shortWindow)
 
 	return c
-}
-
-func freeAddress(tb testing.TB) string {
-	tb.Helper()
-
-	port, err := devstack.FreePort(tb.Context())
-	if err != nil {
-		tb.Fatal(err)
-	}
-
-	return devstack.Address(port)
 }
 
 // startEtcd starts a single etcd member and returns its host:port.

@@ -26,18 +26,24 @@ type forwarder struct {
 func (o *outbox) start(args ...string) *forwarder {
 	o.tb.Helper()
 
-	port, err := devstack.FreePort(o.tb.Context())
-	if err != nil {
-		o.tb.Fatal(err)
-	}
-
-	address := devstack.Address(port)
+	address := freeAddress(o.tb)
 
 	return &forwarder{
 		Program: o.run(append([]string{"start", "--http", address}, args...)...),
 		tb:      o.tb,
 		url:     "http://" + address,
 	}
+}
+
+func freeAddress(tb testing.TB) string {
+	tb.Helper()
+
+	port, err := devstack.FreePort(tb.Context())
+	if err != nil {
+		tb.Fatal(err)
+	}
+
+	return devstack.Address(port)
 }
 
 // startStreaming runs a forwarder and waits until it streams.

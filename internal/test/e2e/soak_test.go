@@ -1,0 +1,263 @@
+//go:build soak
+
+package e2e
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"regexp"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+var (
+	soakDuration = flag.Duration("soak-duration", 30*time.Minute, "how long the soak test injects faults")
+	soakSeed     = flag.Uint64("soak-seed", 0, "seed for the sequence of faults; random by default")
+)
+
+const (
+	// soakRetention is far longer than maxRollback, so a power failure never hits a pruned row.
+	soakRetention = time.Minute
+	maxRollback   = 3 * time.Second
+
+	// maxFaultDuration lets some faults end before a takeover, and some after it.
+	maxFaultDuration = 15 * time.Second
+
+	// stallDuration is how long a half-open connection outlasts its fault.
+	stallDuration = 2 * time.Second
+
+	// recoveryTimeout is how long the chain may need to handle new events after a fault.
+	recoveryTimeout = 4 * time.Minute
+)
+
+func TestSoakLosesRepeatsAndLeaksNothing(t *testing.T) {
+	seed := *soakSeed
+	if seed == 0 {
+		seed = rand.Uint64()
+	}
+	t.Logf("seed %d, duration %s", seed, *soakDuration)
+
+	t.Run("all faults", func(t *testing.T) {
+		t.Parallel()
+
+		c := newChain(t)
+		c.soak(seed, slices.Concat(c.forwarders.faults(), c.consumers.faults()), c.systemFaults())
+	})
+
+	// Most other faults end the leader's session, and would free whatever has accumulated in it.
+	t.Run("consumer faults", func(t *testing.T) {
+		t.Parallel()
+
+		c := newChain(t)
+		c.soak(seed, c.consumers.faults(), nil)
+	})
+}
+
+// soak injects faults under load, and then checks the events and the resource usage. Each round has
+// a process fault, and about every second one a system fault as well.
+func (c *chain) soak(seed uint64, processFaults, systemFaults []chainFault) {
+	stopProducers := c.startProducers()
+	c.waitFlowing()
+
+	random := rand.New(rand.NewPCG(seed, 0))
+	processDeck := &deck{random: random, faults: processFaults}
+	systemDeck := &deck{random: random, faults: systemFaults}
+
+	usage := newUsage(c, *soakDuration)
+	for usage.elapsed() < *soakDuration {
+		round := []chainFault{processDeck.draw()}
+		if len(systemFaults) > 0 && random.IntN(2) == 0 {
+			round = append(round, systemDeck.draw())
+		}
+		duration := time.Duration(random.Int64N(int64(maxFaultDuration)))
+
+		c.tb.Logf("%s: %v for %s", usage.elapsed().Round(time.Second), round, duration.Round(time.Millisecond))
+		c.survive(round, duration)
+
+		// A leak shows only in a process that both lives long and does the work.
+		c.handOver(c.forwarders.mortal, c.forwarders.steady)
+		usage.observe()
+	}
+
+	stopProducers()
+	c.tb.Logf("log of the steady forwarder: %v", countMessages(c.forwarders.steady))
+	usage.expectFlat()
+	c.expectEachEventOnce()
+	c.waitVerdict("delivering", exitOK)
+}
+
+var logMessage = regexp.MustCompile(`"level":"(\w+)","msg":"([^"]*)"`)
+
+// countMessages summarizes a log, to show what the faults have caused.
+func countMessages(n *node) map[string]int {
+	counts := map[string]int{}
+	for _, match := range logMessage.FindAllStringSubmatch(n.Stderr(), -1) {
+		counts[match[1]+" "+match[2]]++
+	}
+
+	return counts
+}
+
+// chainFault is a fault and the service whose process it affects, if any.
+type chainFault struct {
+	fault
+	service *service
+}
+
+func (f chainFault) String() string {
+	if f.service == nil {
+		return f.name
+	}
+
+	return fmt.Sprintf("%s (%s)", f.name, f.service.name)
+}
+
+// endsProcess reports whether the victim exits, and has to be restarted.
+func (f chainFault) endsProcess() bool {
+	return f.takeover && f.end == nil
+}
+
+// deck deals faults in random order, each of them once before any is repeated.
+type deck struct {
+	random    *rand.Rand
+	faults    []chainFault
+	remaining []int
+}
+
+func (d *deck) draw() chainFault {
+	if len(d.remaining) == 0 {
+		d.remaining = d.random.Perm(len(d.faults))
+	}
+
+	next := d.faults[d.remaining[0]]
+	d.remaining = d.remaining[1:]
+
+	return next
+}
+
+// faults returns those that affect one process of the service.
+func (s *service) faults() (all []chainFault) {
+	cut := fault{
+		name: "refused connections",
+		begin: func(_ *system, n *node) {
+			n.postgres.Cut()
+			n.nats.Cut()
+		},
+		end: func(_ *system, n *node) {
+			n.postgres.Heal()
+			n.nats.Heal()
+		},
+	}
+
+	for _, f := range append(slices.Clone(forwarderFaults), cut) {
+		if s.name == "forwarder" || f.name != "terminated walsender" {
+			all = append(all, chainFault{fault: f, service: s})
+		}
+	}
+
+	return all
+}
+
+// systemFaults affect a server or the slot.
+func (c *chain) systemFaults() (all []chainFault) {
+	dataFaults := []fault{
+		{name: "dropped slot", begin: func(*system, *node) { c.dropSlot() }},
+		{name: "advanced slot", begin: func(*system, *node) { c.skipEvents() }},
+		{name: "NATS power failure", begin: func(*system, *node) { c.rollBackStream() }},
+	}
+
+	for _, f := range slices.Concat(serverFaults, dataFaults) {
+		all = append(all, chainFault{fault: f})
+	}
+
+	return all
+}
+
+// skipEvents advances the slot past events that no forwarder has read.
+func (c *chain) skipEvents() {
+	const (
+		terminateSQL = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1"
+		advanceSQL   = "SELECT pg_replication_slot_advance($1, pg_current_wal_lsn())"
+	)
+
+	for _, n := range c.forwarders.nodes() {
+		n.postgres.Cut()
+	}
+	pause(c.tb.Context(), time.Second)
+
+	testenv.Eventually(c.tb, testenv.Timeout, func() error {
+		c.query(terminateSQL, c.slot)
+
+		_, err := testenv.TryQuery(c.tb.Context(), c.databaseURL, advanceSQL, c.slot)
+		return err
+	})
+
+	for _, n := range c.forwarders.nodes() {
+		n.postgres.Heal()
+	}
+}
+
+// rollBackStream makes JetStream forget its most recent messages and acknowledgements.
+func (c *chain) rollBackStream() {
+	snapshot := testenv.SnapshotStores(c.tb, c.server)
+	pause(c.tb.Context(), maxRollback)
+	snapshot.PowerFailure()
+}
+
+// survive applies the faults together, and waits until the chain has recovered from them. The first
+// fault affects a process.
+func (c *chain) survive(round []chainFault, duration time.Duration) {
+	victim := c.victimOf(round[0])
+
+	for _, f := range round {
+		f.begin(c.system, victim)
+	}
+	pause(c.tb.Context(), duration)
+
+	for _, f := range round {
+		if f.end != nil {
+			f.end(c.system, victim)
+		}
+	}
+	if round[0].endsProcess() {
+		round[0].service.start(victim)
+	}
+
+	// Unlike a dead peer, a proxy answers TCP keepalives, so it must not stall a connection forever.
+	pause(c.tb.Context(), stallDuration)
+	victim.postgres.Resume()
+	victim.nats.Resume()
+
+	c.waitFlowing()
+}
+
+// victimOf returns the process that a fault affects. That is the steady one, unless the fault would
+// end it. A forwarder is the leader when the fault begins.
+func (c *chain) victimOf(f chainFault) *node {
+	if !f.endsProcess() {
+		return f.service.steady
+	}
+
+	if f.service == c.forwarders {
+		c.handOver(c.forwarders.steady, c.forwarders.mortal)
+	}
+
+	return f.service.mortal
+}
+
+// handOver disconnects one forwarder until the other is the leader.
+func (c *chain) handOver(from, to *node) {
+	from.postgres.Cut()
+	defer from.postgres.Heal()
+
+	testenv.Eventually(c.tb, recoveryTimeout, func() error {
+		if state := to.lastState(); state != "streaming" {
+			return fmt.Errorf("the other forwarder is %s, want streaming", state)
+		}
+		return nil
+	})
+}

@@ -1,0 +1,295 @@
+//go:build soak
+
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	producer "github.com/outbox-cdc/outbox-cdc/outbox"
+)
+
+// chain is a system with producers and consumers. Both keep a record of their events, because the
+// outbox table is pruned.
+type chain struct {
+	*system
+	forwarders *service
+	consumers  *service
+
+	// monitorURL is the base URL of the monitoring endpoints of nats-server.
+	monitorURL string
+}
+
+// service is a program that runs as two processes. A consumer is a node too: it has proxies, and
+// serves metrics like a forwarder.
+type service struct {
+	name   string
+	steady *node // Lives through the whole test, so that a leak accumulates.
+	mortal *node // Is killed and restarted.
+	start  func(*node)
+}
+
+func (s *service) nodes() []*node { return []*node{s.steady, s.mortal} }
+
+// The table handled has no unique constraint, so that it reveals an event that is handled twice.
+const createRecordsSQL = `
+	CREATE TABLE produced (
+		event_id     uuid PRIMARY KEY,
+		aggregate_id text NOT NULL,
+		version      bigint NOT NULL,
+		produced_at  timestamptz NOT NULL DEFAULT clock_timestamp());
+	CREATE INDEX ON produced (produced_at);
+
+	CREATE TABLE handled (
+		id             bigint GENERATED ALWAYS AS IDENTITY,
+		consumer       text NOT NULL,
+		event_id       uuid NOT NULL,
+		is_republished boolean NOT NULL,
+		handled_at     timestamptz NOT NULL DEFAULT clock_timestamp());
+	CREATE INDEX ON handled (event_id)`
+
+// consumerNames are those of the inbox consumers in soakconsumer.
+var consumerNames = []string{"ordered", "unordered"}
+
+func newChain(t *testing.T) *chain {
+	t.Helper()
+
+	consumerPath := filepath.Join(t.TempDir(), "soakconsumer")
+	if out, err := testenv.Go("build", "-o", consumerPath, "../soakconsumer").CombinedOutput(); err != nil {
+		t.Fatalf("build soakconsumer: %v\n%s", err, out)
+	}
+
+	// A crash resets the statistics that trigger autovacuum, so it must run well between two crashes.
+	settings := map[string]string{"autovacuum_naptime": "10s"}
+	monitorAddress := freeAddress(t)
+
+	c := &chain{
+		system: &system{
+			cluster: testenv.NewPostgres(t, devstack.PostgresOptions{Settings: settings}),
+			server:  testenv.NATS(t, fmt.Sprintf("http: %q", monitorAddress)),
+		},
+		monitorURL: "http://" + monitorAddress,
+	}
+
+	c.outbox = newOutboxOn(t, c.cluster, c.server.URL())
+	c.updateStream(shortWindow)
+	c.run("migrate", "up", "--inbox").WaitExit(exitOK, testenv.Timeout)
+	c.exec(createRecordsSQL)
+
+	c.forwarders = c.newService("forwarder", c.startForwarder)
+	c.consumers = c.newService("consumer", func(n *node) { c.startConsumerProcess(n, consumerPath) })
+	c.handOver(c.forwarders.mortal, c.forwarders.steady)
+
+	return c
+}
+
+func (c *chain) newService(name string, start func(*node)) *service {
+	s := &service{name: name, steady: new(node), mortal: new(node), start: start}
+
+	for _, n := range s.nodes() {
+		n.postgres = testenv.NewProxy(c.tb, testenv.AddressOf(c.tb, c.databaseURL))
+		n.nats = testenv.NewProxy(c.tb, testenv.AddressOf(c.tb, c.natsURL))
+		start(n)
+	}
+
+	return s
+}
+
+func (c *chain) startForwarder(n *node) {
+	c.forwarderDatabaseURL = n.postgres.URL(c.databaseURL)
+	c.forwarderNATSURL = n.nats.URL(c.natsURL)
+	defer c.bypassProxies()
+
+	n.forwarder = c.start("--recover", "--retention", soakRetention.String())
+}
+
+func (c *chain) startConsumerProcess(n *node, path string) {
+	address := freeAddress(c.tb)
+	program := testenv.Run(c.tb, path,
+		"-database-url", n.postgres.URL(c.databaseURL),
+		"-nats-url", n.nats.URL(c.natsURL),
+		"-stream", c.stream,
+		"-http", address)
+
+	n.forwarder = &forwarder{Program: program, tb: c.tb, url: "http://" + address}
+}
+
+// startProducers commits about 150 events per second until stop is called.
+func (c *chain) startProducers() (stop func()) {
+	const producers = 3
+
+	pool, err := pgxpool.New(c.tb.Context(), c.databaseURL)
+	if err != nil {
+		c.tb.Fatal(err)
+	}
+
+	ctx, cancel := context.WithCancel(c.tb.Context())
+
+	var running sync.WaitGroup
+	for id := range producers {
+		running.Go(func() { produce(ctx, pool, id) })
+	}
+
+	stop = func() {
+		cancel()
+		running.Wait()
+		pool.Close()
+	}
+	c.tb.Cleanup(stop)
+
+	return stop
+}
+
+// produce writes to ten aggregates of its own until ctx is canceled. Their versions only increase.
+func produce(ctx context.Context, pool *pgxpool.Pool, id int) {
+	var version int64
+
+	for ctx.Err() == nil {
+		events := make([]producer.Event, 1+rand.IntN(5))
+		for i := range events {
+			version++
+			events[i] = producer.Event{
+				AggregateType:    "order",
+				AggregateID:      fmt.Sprintf("%d-%d", id, rand.IntN(10)),
+				AggregateVersion: version,
+				Type:             "changed",
+				Payload:          strings.Repeat("x", rand.IntN(400)),
+			}
+		}
+
+		// Faults make transactions fail, and the table produced shows which have committed. A
+		// canceled one could still commit after the test has read that table.
+		_ = appendEvents(context.WithoutCancel(ctx), pool, events)
+
+		pause(ctx, rand.N(100*time.Millisecond))
+	}
+}
+
+// appendEvents appends and records events in one transaction, which it sometimes rolls back.
+func appendEvents(ctx context.Context, pool *pgxpool.Pool, events []producer.Event) error {
+	const recordSQL = "INSERT INTO produced (event_id, aggregate_id, version) VALUES ($1, $2, $3)"
+
+	return pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
+		ids, err := producer.Append(ctx, tx, events...)
+		if err != nil {
+			return err
+		}
+
+		for i, event := range events {
+			if _, err := tx.Exec(ctx, recordSQL, ids[i], event.AggregateID, event.AggregateVersion); err != nil {
+				return err
+			}
+		}
+
+		if rand.IntN(8) == 0 {
+			return tx.Rollback(ctx)
+		}
+
+		return nil
+	})
+}
+
+// waitFlowing waits until each consumer has handled an event that is produced from now on.
+func (c *chain) waitFlowing() {
+	c.tb.Helper()
+
+	const activeConsumersSQL = `
+		SELECT DISTINCT consumer
+		FROM produced
+		JOIN handled USING (event_id)
+		WHERE produced_at > $1::text::timestamptz
+		ORDER BY consumer`
+
+	since := c.value("SELECT now()::text")
+
+	testenv.Eventually(c.tb, recoveryTimeout, func() error {
+		for _, n := range slices.Concat(c.forwarders.nodes(), c.consumers.nodes()) {
+			if n.Exited() {
+				c.tb.Fatalf("a process has exited:\n%s", n.Stderr())
+			}
+		}
+
+		if active := c.query(activeConsumersSQL, since); !slices.Equal(active, consumerNames) {
+			return fmt.Errorf("new events were handled by %v, want %v", active, consumerNames)
+		}
+		return nil
+	})
+}
+
+// These statements take the name of a consumer, and return event IDs.
+const (
+	unhandledSQL = `
+		SELECT event_id FROM produced
+		EXCEPT
+		SELECT event_id FROM handled WHERE consumer = $1`
+
+	// surplusSQL finds events that were handled twice, or although they were rolled back.
+	surplusSQL = `
+		SELECT event_id FROM handled WHERE consumer = $1
+		EXCEPT ALL
+		SELECT event_id FROM produced`
+
+	// outOfOrderSQL ignores the events of a gap, which are documented to arrive late.
+	outOfOrderSQL = `
+		SELECT event_id
+		FROM (SELECT event_id, version, lag(version) OVER (PARTITION BY aggregate_id ORDER BY id) AS previous
+		      FROM handled
+		      JOIN produced USING (event_id)
+		      WHERE consumer = $1 AND NOT is_republished) history
+		WHERE version < previous`
+)
+
+const handlingSummarySQL = `
+	SELECT format('%s handled, %s of them recovered from the table; median delay %s, longest %s',
+	              count(*), count(*) FILTER (WHERE is_republished),
+	              percentile_disc(0.5) WITHIN GROUP (ORDER BY handled_at - produced_at), max(handled_at - produced_at))
+	FROM handled
+	JOIN produced USING (event_id)
+	WHERE consumer = $1`
+
+// expectEachEventOnce checks that every committed event, and no other, is in the stream once and has
+// been handled once by each consumer. The producers must have stopped.
+func (c *chain) expectEachEventOnce() {
+	c.tb.Helper()
+
+	produced := c.query("SELECT event_id FROM produced ORDER BY event_id")
+	c.tb.Logf("%d events committed", len(produced))
+
+	for _, name := range consumerNames {
+		testenv.Eventually(c.tb, recoveryTimeout, func() error {
+			if lost := c.query(unhandledSQL, name); len(lost) > 0 {
+				return fmt.Errorf("consumer %s has not handled %s", name, summary(lost))
+			}
+			return nil
+		})
+
+		c.tb.Logf("consumer %s: %s", name, c.value(handlingSummarySQL, name))
+
+		if surplus := c.query(surplusSQL, name); len(surplus) > 0 {
+			c.tb.Errorf("consumer %s has handled %s too often", name, summary(surplus))
+		}
+	}
+
+	if late := c.query(outOfOrderSQL, "ordered"); len(late) > 0 {
+		c.tb.Errorf("the ordered consumer has handled %s out of order", summary(late))
+	}
+
+	c.waitConfirmed()
+
+	stored := slices.Sorted(slices.Values(testenv.MessageIDs(testenv.DumpHeaders(c.tb, c.natsURL, c.stream))))
+	if !slices.Equal(stored, produced) {
+		c.tb.Errorf("stream holds %s, want %s", summary(stored), summary(produced))
+	}
+}
