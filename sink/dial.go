@@ -58,7 +58,7 @@ func Dial(ctx context.Context, cfg ClientConfig) (*Client, error) {
 	options.ReconnectBufSize = -1
 
 	// nats.go takes no context, so cancellation closes the socket of a pending handshake.
-	stop := context.AfterFunc(ctx, dialer.abort)
+	stop := context.AfterFunc(ctx, dialer.closeLast)
 	defer stop()
 
 	client.nc, err = options.Connect()
@@ -118,6 +118,9 @@ type dialer struct {
 
 // Dial implements nats.CustomDialer.
 func (d *dialer) Dial(network, address string) (net.Conn, error) {
+	// If the handshake of a reconnect fails, nats.go leaves its socket to the garbage collector.
+	d.closeLast()
+
 	ctx, cancel := context.WithTimeout(context.Background(), dialTimeout)
 	defer cancel()
 
@@ -132,8 +135,8 @@ func (d *dialer) Dial(network, address string) (net.Conn, error) {
 	return conn, nil
 }
 
-// abort interrupts a handshake from another goroutine.
-func (d *dialer) abort() {
+// closeLast closes the most recent connection. From another goroutine, that interrupts a handshake.
+func (d *dialer) closeLast() {
 	if conn := d.lastConn.Load(); conn != nil {
 		_ = (*conn).Close()
 	}
