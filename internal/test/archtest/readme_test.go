@@ -1,0 +1,78 @@
+package archtest
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+const maxReadmeBytes = 10_000
+
+var (
+	goCodeBlock = regexp.MustCompile("(?s)```go\n(.*?)```")
+
+	// relativeLink captures the path of a Markdown link that has no scheme.
+	relativeLink = regexp.MustCompile(`\]\(([^:#)]+)[#)]`)
+)
+
+func readReadme(t *testing.T) string {
+	t.Helper()
+
+	text, err := os.ReadFile("../../../README.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	return string(text)
+}
+
+func TestReadmeIsShort(t *testing.T) {
+	if size := len(readReadme(t)); size >= maxReadmeBytes {
+		t.Errorf("README.md has %d bytes, want fewer than %d; move details to docs", size, maxReadmeBytes)
+	}
+}
+
+func TestReadmeHasOnlyCompleteGoPrograms(t *testing.T) {
+	blocks := goCodeBlock.FindAllStringSubmatch(readReadme(t), -1)
+	if len(blocks) == 0 {
+		t.Fatal("README.md has no Go code")
+	}
+
+	for i, block := range blocks {
+		filename := filepath.Join(t.TempDir(), "main.go")
+		if err := os.WriteFile(filename, []byte(block[1]), 0o600); err != nil {
+			t.Fatal(err)
+		}
+
+		// Unlike go build, this compiles the program without taking the time to link it.
+		output, err := exec.CommandContext(t.Context(), "go", "list", "-export", filename).CombinedOutput()
+		if err != nil {
+			t.Errorf("Go code block %d does not compile: %v\n%s", i+1, err, output)
+		}
+	}
+}
+
+func TestReadmeLinksToFilesThatExist(t *testing.T) {
+	for _, link := range relativeLink.FindAllStringSubmatch(readReadme(t), -1) {
+		if _, err := os.Stat(filepath.Join("../../..", link[1])); err != nil {
+			t.Errorf("README.md has a broken link: %v", err)
+		}
+	}
+}
+
+func TestReadmeLinksToEveryPage(t *testing.T) {
+	pages, err := filepath.Glob("../../../docs/*.md")
+	if err != nil || len(pages) == 0 {
+		t.Fatalf("found no pages in docs: %v", err)
+	}
+
+	readme := readReadme(t)
+	for _, page := range pages {
+		if link := "docs/" + filepath.Base(page); !strings.Contains(readme, "("+link+")") {
+			t.Errorf("README.md does not link to %s", link)
+		}
+	}
+}
