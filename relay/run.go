@@ -37,7 +37,7 @@ func (r *relay) run(ctx context.Context) error {
 	// This is the last change to the target, before several goroutines share it.
 	err := r.target.QualifyTable(ctx, r.log)
 	if ctx.Err() != nil {
-		return nil //nolint:nilerr // An error after cancellation is part of the shutdown.
+		return nil // An error after cancellation is part of the shutdown.
 	}
 	if err != nil {
 		return err
