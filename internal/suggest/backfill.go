@@ -57,7 +57,7 @@ func (s *suggester) chooseBackfill(ctx context.Context) error {
 	if condition == unknownCondition {
 		s.note("replace %s with the condition on column %s that selects the unsent rows", condition, column.Name)
 	} else {
-		s.note("existing rows are published if %s, and skipped otherwise", condition)
+		s.note("the suggested command publishes the existing rows where %s, and skips the others", condition)
 	}
 
 	return nil
