@@ -130,3 +130,19 @@ func TestMessageLostInTransitKeepsItsPlace(t *testing.T) {
 	f.expectOnce(version + 3)
 	f.expectOrder()
 }
+
+func TestEventWithAReusedSequenceIsNotARedelivery(t *testing.T) {
+	t.Parallel()
+
+	q := newQueue(false, bufferBytes)
+	q.add(&job{event: Event{ID: "before the rollback", StreamSequence: 1}})
+	started := q.take(1)
+
+	q.add(&job{event: Event{ID: "after the rollback", StreamSequence: 1}})
+	q.remove(started[0])
+	q.release(started)
+
+	if held := eventIDs(q.all()); len(held) != 1 || held[0] != "after the rollback" {
+		t.Errorf("the queue holds %q, want the new event", held)
+	}
+}
