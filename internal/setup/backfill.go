@@ -73,6 +73,19 @@ func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) (fi
 		return false, err
 	}
 
+	if !history.hasBackfill && inst.Table != nil {
+		hasRows, err := p.hasRows(ctx)
+		if err != nil {
+			return false, err
+		}
+
+		// The rows are not old if a concurrent setup has finished before they were written.
+		if history, err = p.readHistory(ctx); err != nil {
+			return false, err
+		}
+		p.hasOldRows = hasRows && !history.hasBackfill
+	}
+
 	if !history.hasBackfill {
 		return !history.hasPublished, p.planFirstBackfill(ctx, inst)
 	}
@@ -90,7 +103,15 @@ func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) (fi
 	return continuesFirstSetup && !history.hasPublished, nil
 }
 
-const hasRowsSQL = `SELECT EXISTS (SELECT FROM {outbox})`
+const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`
+
+func (p *Plan) hasRows(ctx context.Context) (exists bool, err error) {
+	if err := p.conn.QueryRow(ctx, fmt.Sprintf(hasRowsSQL, p.opts.Table.Sanitize())).Scan(&exists); err != nil {
+		return false, fmt.Errorf("read %s: %w", p.opts.Table, err)
+	}
+
+	return exists, nil
+}
 
 func (p *Plan) planFirstBackfill(ctx context.Context, inst *catalog.Installation) error {
 	if inst.Table == nil {
@@ -101,10 +122,6 @@ func (p *Plan) planFirstBackfill(ctx context.Context, inst *catalog.Installation
 	table, err := outboxtable.Describe(ctx, p.conn, p.opts.Outbox)
 	if err != nil {
 		return err
-	}
-
-	if err := p.conn.QueryRow(ctx, table.SQL(hasRowsSQL)).Scan(&p.hasOldRows); err != nil {
-		return fmt.Errorf("read %s: %w", p.opts.Table, err)
 	}
 
 	if p.opts.Backfill == "" && p.hasOldRows {
