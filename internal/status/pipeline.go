@@ -2,6 +2,7 @@ package status
 
 import (
 	"cmp"
+	"io"
 	"strings"
 
 	"github.com/dustin/go-humanize/english"
@@ -80,6 +81,9 @@ func (d *Document) markFailedStage(failure *fault.Error) {
 	if failure.Code == fault.CodeNATSUnreachable || isPostgresUnreachable(failure) {
 		causes := strings.Split(note, ": ")
 		note = causes[len(causes)-1]
+	}
+	if note == io.EOF.Error() || note == io.ErrUnexpectedEOF.Error() {
+		note = "the server closed the connection"
 	}
 
 	d.Pipeline[stageOf(failure)].set(levelCritical, note)

@@ -1,6 +1,7 @@
 package status
 
 import (
+	"io"
 	"testing"
 	"time"
 
@@ -107,5 +108,15 @@ func TestSummarySaysNotDeliveringOnce(t *testing.T) {
 		if got := d.Summary(); got != want {
 			t.Errorf("%s: got %q, want %q", code, got, want)
 		}
+	}
+}
+
+func TestClosedConnectionIsDescribedInWords(t *testing.T) {
+	d := Document{At: time.Now()}
+	d.natsErr = &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable, What: "connect", Err: io.EOF}
+	d.diagnose()
+
+	if got, want := d.Pipeline[stageStream].Note, "The server closed the connection."; got != want {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }
