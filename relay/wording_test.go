@@ -2,9 +2,17 @@ package relay
 
 import (
 	"bytes"
+	"go/scanner"
+	"go/token"
 	"log/slog"
+	"os"
+	"reflect"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 func TestHintsNameFieldsInsteadOfFlags(t *testing.T) {
@@ -47,4 +55,73 @@ func TestLogRecordsNameFieldsInsteadOfFlags(t *testing.T) {
 	if !strings.Contains(logs.String(), want) {
 		t.Errorf("got %s, want %s", &logs, want)
 	}
+}
+
+// flagsWithoutField belong to the nats programs, or to commands that this package does not replace.
+var flagsWithoutField = strings.Fields(`
+	--allow-batch --allow-fast --dupe-window --jetstream --max-age --max-msg-size --max-msgs
+	--max-msgs-per-subject --server --subjects
+	--accept --all --config --dry-run --event-id --help --inbox --since --yes`)
+
+func TestEveryFlagInAMessageHasAField(t *testing.T) {
+	t.Parallel()
+
+	const listFiles = `{{if and .Module .Module.Main}}{{range .GoFiles}}{{$.Dir}}/{{.}}{{"\n"}}{{end}}{{end}}`
+
+	paths, err := testenv.Go("list", "-deps", "-f", listFiles, ".").Output()
+	if err != nil || len(paths) == 0 {
+		t.Fatalf("list the source files: %v", err)
+	}
+
+	for path := range strings.Lines(string(paths)) {
+		path = strings.TrimSpace(path)
+
+		for _, flag := range flagsInStrings(t, path) {
+			if !slices.Contains(flagsWithoutField, flag) && !isConfigField(fieldNames.Replace(flag)) {
+				t.Errorf("%s mentions %s: add it to fieldNames or flagsWithoutField", path, flag)
+			}
+		}
+	}
+}
+
+var flagInText = regexp.MustCompile(`[^\w-](--[a-z][a-z-]+)`)
+
+// flagsInStrings returns the flags in the string literals of a Go file.
+func flagsInStrings(t *testing.T, path string) (flags []string) {
+	t.Helper()
+
+	source, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var tokens scanner.Scanner
+	tokens.Init(token.NewFileSet().AddFile(path, -1, len(source)), source, nil, 0)
+
+	for {
+		_, kind, literal := tokens.Scan()
+		if kind == token.EOF {
+			return flags
+		}
+
+		for _, match := range flagInText.FindAllStringSubmatch(literal, -1) {
+			flags = append(flags, match[1])
+		}
+	}
+}
+
+// isConfigField reports whether a name such as Config.Setup.Replicas exists.
+func isConfigField(name string) bool {
+	parent := reflect.TypeFor[Config]()
+
+	for part := range strings.SplitSeq(strings.TrimPrefix(name, "Config."), ".") {
+		field, ok := parent.FieldByName(part)
+		if !ok {
+			return false
+		}
+
+		parent = field.Type
+	}
+
+	return true
 }
