@@ -205,18 +205,8 @@ func invalidField(field, problem string) error {
 
 // embeddedSettings returns what the outbox-cdc program would otherwise supply.
 func (c Config) embeddedSettings(words wording) program.Settings {
-	postgres := pg.Config{URL: c.DatabaseURL}
-
-	if c.DatabasePassword != nil {
-		postgres.Reload = func(ctx context.Context) (url, password string, err error) {
-			password, err = c.DatabasePassword(ctx)
-
-			return "", password, err
-		}
-	}
-
 	return program.Settings{
-		Postgres: postgres,
+		Postgres: pg.Config{URL: c.DatabaseURL, Password: c.DatabasePassword},
 		NATS: sink.ClientConfig{
 			URL:         c.NATSURL,
 			CredsFile:   c.NATS.CredsFile,

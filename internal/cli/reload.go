@@ -40,9 +40,7 @@ func (t *target) enableReload(sources connectionSources, log *slog.Logger) {
 	if sources.databaseURLInFile {
 		postgres := &reloadable[pg.Config]{name: "database-url", log: log, current: t.Postgres, read: sources.readPostgres}
 
-		t.Postgres.Reload = func(context.Context) (url, password string, err error) {
-			return postgres.get().URL, "", nil
-		}
+		t.Postgres.ReloadURL = func() string { return postgres.get().URL }
 	}
 
 	// Credentials in a URL take precedence over those of a context.

@@ -81,5 +81,5 @@ func TestRejectedLoginEndsOnlyWithoutReload(t *testing.T) {
 
 func reloadPostgres(cfg *Config) {
 	cfg.Postgres.URL = "postgres://user:first@host/db"
-	cfg.Postgres.Reload = func(context.Context) (string, string, error) { return "", "", nil }
+	cfg.Postgres.Password = func(context.Context) (string, error) { return "", nil }
 }

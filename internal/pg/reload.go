@@ -21,11 +21,13 @@ var inlinePassword = regexp.MustCompile(`(^|[\s?&])password\s*=|://[^/@]*:[^/@]+
 // a fixed URL or in the environment change only with a restart.
 func (c Config) ReloadsCredentials() bool {
 	switch {
+	case c.Password != nil:
+		return true
 	case inlinePassword.MatchString(c.URL):
-		return c.Reload != nil
+		return c.ReloadURL != nil
 	case os.Getenv("PGPASSWORD") != "":
 		return false
-	case c.Reload != nil:
+	case c.ReloadURL != nil:
 		return true
 	}
 
@@ -42,20 +44,18 @@ func (c Config) ReloadsCredentials() bool {
 
 // load returns the settings and credentials for one new connection.
 func (c Config) load(ctx context.Context) (*pgx.ConnConfig, error) {
-	if c.Reload == nil {
-		return c.parse()
+	if c.ReloadURL != nil {
+		c.URL = c.ReloadURL()
 	}
-
-	url, password, err := c.Reload(ctx)
-	if err != nil {
-		return nil, &ConnectError{Err: fmt.Errorf("reload credentials: %w", err)}
-	}
-
-	c.URL = cmp.Or(url, c.URL)
 
 	parsed, err := c.parse()
+	if err != nil || c.Password == nil {
+		return parsed, err
+	}
+
+	password, err := c.Password(ctx)
 	if err != nil {
-		return nil, err
+		return nil, &ConnectError{Err: fmt.Errorf("reload credentials: %w", err)}
 	}
 
 	parsed.Password = cmp.Or(password, parsed.Password)

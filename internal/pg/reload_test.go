@@ -17,7 +17,8 @@ func TestOnlyFilesAndHooksReloadCredentials(t *testing.T) {
 	}
 	t.Setenv("PGPASSFILE", passfile)
 
-	hook := func(context.Context) (string, string, error) { return "", "", nil }
+	file := func() string { return "" }
+	hook := func(context.Context) (string, error) { return "", nil }
 
 	tests := []struct {
 		cfg        pg.Config
@@ -30,8 +31,9 @@ func TestOnlyFilesAndHooksReloadCredentials(t *testing.T) {
 		{cfg: pg.Config{URL: "postgres://filed@h/db?password=x"}},
 		{cfg: pg.Config{URL: "user=filed password = x"}},
 		{cfg: pg.Config{URL: "postgres://other@h/db"}},
-		{cfg: pg.Config{URL: "postgres://other:x@h/db", Reload: hook}, want: true},
-		{cfg: pg.Config{URL: "postgres://other@h/db", Reload: hook}, pgPassword: "x"},
+		{cfg: pg.Config{URL: "postgres://other:x@h/db", ReloadURL: file}, want: true},
+		{cfg: pg.Config{URL: "postgres://other@h/db", ReloadURL: file}, pgPassword: "x"},
+		{cfg: pg.Config{URL: "postgres://other@h/db", Password: hook}, pgPassword: "x", want: true},
 	}
 
 	for _, test := range tests {
@@ -47,8 +49,8 @@ func TestEachKindOfConnectionReloadsItsPassword(t *testing.T) {
 	var password string
 
 	cfg := pg.Config{
-		URL:    testenv.Postgres(t).URL("postgres"),
-		Reload: func(context.Context) (string, string, error) { return "", password, nil },
+		URL:      testenv.Postgres(t).URL("postgres"),
+		Password: func(context.Context) (string, error) { return password, nil },
 	}
 	expect := func(got string) {
 		t.Helper()
