@@ -115,7 +115,7 @@ func TestEventHandledElsewhereIsNotADeadLetter(t *testing.T) {
 
 	r := f.run(writeEffect, Config{})
 	r.queue.setPaused(true)
-	j := r.newJob(msg, time.Now())
+	j := &job{event: Decode(msg), msg: delivery{conn: r.js.Conn(), reply: msg.Reply()}}
 	r.queue.add(j)
 
 	settled := r.fail(t.Context(), j, Permanent(errInjected))

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/nats-io/nats.go"
-	"github.com/nats-io/nats.go/jetstream"
 )
 
 const (
@@ -22,61 +21,59 @@ const (
 type fetcher struct {
 	*Consumer
 
-	// averageSize is that of the messages in the previous response, or 0 if there were none.
-	averageSize int
+	// pinID is the ID under which this process was last pinned, with Config.Ordered.
+	pinID string
+
+	// wasEmpty means that the previous response had no messages.
+	wasEmpty bool
 }
 
 // fetch requests up to n messages and passes each to enqueue. It cannot be canceled, because
 // messages abandoned in flight would be redelivered only after their ack wait.
-func (f *fetcher) fetch(n int, enqueue func(jetstream.Msg, *job)) error {
+func (f *fetcher) fetch(n int, enqueue func(*nats.Msg, *job)) error {
 	requestedAt := time.Now()
+	received := 0
 
-	n, options := f.request(n)
-	batch, err := f.source.Fetch(n, options...)
-	if err != nil {
-		return fmt.Errorf("fetch messages: %w", err)
-	}
-
-	var count, size int
-	for msg := range batch.Messages() {
+	err := f.send(f.request(n), func(msg *nats.Msg) error {
 		if isStripped(msg) {
 			return fmt.Errorf("%w: %w", ErrInvalidConfig, errHeadersOnly)
 		}
 
-		count++
-		size += len(msg.Subject()) + len(msg.Reply()) + headerSize(msg.Headers()) + len(msg.Data())
+		received++
 		enqueue(msg, f.newJob(msg, requestedAt))
-	}
-	f.averageSize = size / max(count, 1)
 
-	if err := batch.Error(); err != nil {
+		return nil
+	})
+	f.wasEmpty = received == 0
+
+	if err != nil {
 		return fmt.Errorf("fetch messages: %w", err)
 	}
 
 	return nil
 }
 
-// request returns the batch size and options of a request for up to n messages.
-func (f *fetcher) request(n int) (int, []jetstream.FetchOpt) {
+// request returns a request for up to n messages.
+func (f *fetcher) request(n int) pullRequest {
 	limits := &f.source.CachedInfo().Config
 
-	options := []jetstream.FetchOpt{jetstream.FetchMaxWait(f.requestTimeout())}
+	request := pullRequest{
+		Batch:    withinLimit(n, limits.MaxRequestBatch),
+		MaxBytes: withinLimit(max(f.cfg.MaxBufferedBytes/4, 1), limits.MaxRequestMaxBytes),
+		Expires:  f.requestTimeout(),
+		PinID:    f.pinID,
+	}
 	if len(limits.PriorityGroups) > 0 {
-		options = append(options, jetstream.FetchPriorityGroup(limits.PriorityGroups[0]))
+		request.Group = limits.PriorityGroups[0]
 	}
 
-	// The response is normally ended by its count, at half of maxBytes. nats.go and the server
-	// count the bytes of a pinned consumer differently, so reaching maxBytes can drop a message.
-	maxBytes := withinLimit(f.cfg.MaxBufferedBytes/4, limits.MaxRequestMaxBytes)
-	n = withinLimit(n, limits.MaxRequestBatch)
-	n = min(n, maxBytes/2/max(f.averageSize, 1))
-
-	// A message larger than maxBytes causes an empty response. One message needs no limit.
-	if f.averageSize == 0 || n <= 1 {
-		return 1, options
+	// A message larger than MaxBytes causes an empty response. One message needs no limit.
+	if f.wasEmpty {
+		request.Batch = 1
+		request.MaxBytes = 0
 	}
 
-	return n, append(options, jetstream.FetchMaxBytes(maxBytes))
+	return request
 }
 
 // requestTimeout is short enough that an idle process keeps its pin.
@@ -99,13 +96,16 @@ func withinLimit[T int | time.Duration](value, limit T) T {
 var errHeadersOnly = errors.New("headers_only is set, so events would have no payload")
 
 // isStripped detects headers_only if it has been set since the consumer was last inspected.
-func isStripped(msg jetstream.Msg) bool {
-	size := msg.Headers().Get(headersOnlyHeader)
-	return len(msg.Data()) == 0 && size != "" && size != "0"
+func isStripped(msg *nats.Msg) bool {
+	size := msg.Header.Get(headersOnlyHeader)
+	return len(msg.Data) == 0 && size != "" && size != "0"
 }
 
-func (c *Consumer) newJob(msg jetstream.Msg, deliveredAt time.Time) *job {
-	event := Decode(msg)
+func (c *Consumer) newJob(msg *nats.Msg, deliveredAt time.Time) *job {
+	event := decode(msg.Subject, msg.Header, msg.Data)
+	if meta, err := msg.Metadata(); err == nil {
+		event.setDelivery(meta.Stream, meta.Sequence.Stream, meta.NumDelivered, meta.Timestamp)
+	}
 
 	// The payload of an envelope is a copy of part of the body.
 	size := headerSize(event.Header) + len(event.body)
@@ -116,7 +116,7 @@ func (c *Consumer) newJob(msg jetstream.Msg, deliveredAt time.Time) *job {
 	return &job{
 		event:      event,
 		size:       size,
-		msg:        delivery{conn: c.js.Conn(), reply: msg.Reply()},
+		msg:        delivery{conn: c.js.Conn(), reply: msg.Reply},
 		extendedAt: deliveredAt,
 	}
 }
@@ -131,7 +131,7 @@ func headerSize(header nats.Header) (size int) {
 	return size
 }
 
-// delivery acknowledges a message. Unlike a jetstream.Msg, it does not keep the body in memory.
+// delivery acknowledges a message. Unlike a nats.Msg, it does not keep the body in memory.
 type delivery struct {
 	conn  *nats.Conn
 	reply string

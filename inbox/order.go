@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 )
 
@@ -34,7 +35,6 @@ const (
 type orderedPuller struct {
 	fetcher
 	state pinState
-	pinID string
 
 	// lastDelivery is the consumer sequence of the most recent message.
 	lastDelivery uint64
@@ -81,13 +81,13 @@ func (p *orderedPuller) waitForRoom(ctx context.Context) {
 	}
 }
 
-func (p *orderedPuller) enqueue(msg jetstream.Msg, j *job) {
+func (p *orderedPuller) enqueue(msg *nats.Msg, j *job) {
 	var sequence uint64
 	if meta, err := msg.Metadata(); err == nil {
 		sequence = meta.Sequence.Consumer
 	}
 
-	switch pinID := msg.Headers().Get(pinIDHeader); {
+	switch pinID := msg.Header.Get(pinIDHeader); {
 	case pinID != p.pinID:
 		p.cfg.Logger.Info("pinned: taking over all aggregates")
 		p.beginTakeover(pinID)

@@ -4,18 +4,15 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"os"
 	"slices"
 	"strconv"
-	"sync"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/outbox-cdc/outbox-cdc/inbox"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -104,38 +101,16 @@ func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServ
 func (o *outbox) startConsumer() {
 	o.tb.Helper()
 
-	ctx := o.tb.Context()
 	o.run("migrate", "up", "--inbox").WaitExit(0, testenv.Timeout)
 	o.exec("CREATE TABLE handled (event_id text NOT NULL)")
-
-	pool, err := pgxpool.New(ctx, o.databaseURL)
-	if err != nil {
-		o.tb.Fatal(err)
-	}
-	o.tb.Cleanup(pool.Close)
 
 	handle := func(ctx context.Context, tx pgx.Tx, event inbox.Event) error {
 		_, err := tx.Exec(ctx, "INSERT INTO handled (event_id) VALUES ($1)", event.ID)
 		return err
 	}
-	consumer, err := inbox.New(pool, testenv.JetStream(o.tb, o.natsURL), handle, inbox.Config{
-		Name:    "billing",
-		Stream:  o.stream,
-		AckWait: 3 * time.Second, // Messages in flight during a failure are redelivered after this long.
-		Batch:   200,
-		Logger:  slog.New(slog.DiscardHandler),
-	})
-	if err != nil {
-		o.tb.Fatal(err)
-	}
 
-	var running sync.WaitGroup
-	running.Go(func() {
-		if err := consumer.Run(ctx); err != nil {
-			o.tb.Errorf("run consumer: %v", err)
-		}
-	})
-	o.tb.Cleanup(running.Wait)
+	// Messages in flight during a failure are redelivered after the ack wait.
+	o.runInbox(inbox.Config{Name: "billing", AckWait: 3 * time.Second}, handle)
 }
 
 func (o *outbox) expectHandledOnce() {
