@@ -35,11 +35,13 @@ func TestEmbeddedSurvivesAKilledLeader(t *testing.T) {
 	standby := testenv.RunCommand(t, command)
 
 	const role = "state=(streaming|standby)"
-	if strings.Contains(leader.WaitLine(role, testenv.Timeout), "state=standby") {
+	firstRole := leader.WaitLine(role, testenv.Timeout)
+	standby.WaitLine(role, testenv.Timeout)
+
+	if strings.Contains(firstRole, "state=standby") {
 		leader, standby = standby, leader
 	}
 
-	standby.WaitLine("state=standby", testenv.Timeout)
 	leader.WaitLine(`invoice for order \d\d`, testenv.Timeout)
 	leader.Kill()
 	standby.WaitLine("state=streaming", testenv.Timeout)
