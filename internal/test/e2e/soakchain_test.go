@@ -156,6 +156,9 @@ func (c *chain) startProducers() (stop func()) {
 func produce(ctx context.Context, pool *pgxpool.Pool, id int) {
 	var version int64
 
+	// The size of the tables follows the rate, so a slow transaction must not delay the schedule.
+	nextAt := time.Now()
+
 	for ctx.Err() == nil {
 		events := make([]producer.Event, 1+rand.IntN(5))
 		for i := range events {
@@ -173,7 +176,8 @@ func produce(ctx context.Context, pool *pgxpool.Pool, id int) {
 		// canceled one could still commit after the test has read that table.
 		_ = appendEvents(context.WithoutCancel(ctx), pool, events)
 
-		pause(ctx, rand.N(100*time.Millisecond))
+		nextAt = nextAt.Add(rand.N(100 * time.Millisecond))
+		pause(ctx, time.Until(nextAt))
 	}
 }
 
