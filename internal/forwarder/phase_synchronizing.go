@@ -30,7 +30,8 @@ func (p *publisher) refreshMark(ctx context.Context) error {
 }
 
 // orphanedEvents are events in the stream whose transactions were lost in a failover. Their receipts
-// were committed later and are lost too, so readBack encounters them all.
+// were committed later and are lost too, so readBack encounters them. The exception is a promotion
+// so quick that the previous session wrote its last receipt to the new primary.
 type orphanedEvents struct {
 	count       int
 	first, last receipt.Event

@@ -251,6 +251,9 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 			p.link.Cut()
 			l.waitWritten(200)
 			stopServer(t, p.primary, devstack.StopImmediate)
+
+			// Otherwise the last receipt could reach the new primary, and hide orphaned events from the log.
+			waitUntilNoneStreams(t, forwarders)
 			p.promote()
 			baseBackup(t, p.primary, p.standby)
 		}
@@ -285,6 +288,17 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 	}
 
 	t.Logf("%d promotions on PostgreSQL %d, verify: %+v", rounds, p.primary.Major(), report)
+}
+
+func waitUntilNoneStreams(tb testing.TB, forwarders []*forwarder) {
+	tb.Helper()
+
+	testenv.Eventually(tb, testenv.Timeout, func() error {
+		if slices.ContainsFunc(forwarders, func(f *forwarder) bool { return f.lastState() == "streaming" }) {
+			return errors.New("a forwarder is still streaming")
+		}
+		return nil
+	})
 }
 
 func TestObservingDrillRemovesOrNamesItsSlots(t *testing.T) {
