@@ -34,6 +34,7 @@ SEEDS    ?= 10000
 QUICK_SEEDS ?= 50
 POWER_FAILURES ?= 50
 SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
+SLOW_TESTS := TestRunbook|TestHuge|TestObservingDrill|TestAllProgramsDrain
 POSTGRES ?= 14 15 16 17 18
 NATS     ?= v2.12.15 v2.14.10 current unsupported
 DOCKER   ?= docker
@@ -66,12 +67,16 @@ test-quick: ## test the packages that need no servers, in seconds
 	OUTBOX_CDC_SIM_SEEDS=$(QUICK_SEEDS) go test $$packages
 
 .PHONY: test
-test: ## run all tests against real servers; filter with TEST_FLAGS='-run TestName'
-	@.ci/test
+test: ## run all but the slow tests against real servers; select any with TEST_FLAGS='-run TestName'
+	@TEST_FLAGS='$(or $(TEST_FLAGS),-skip $(SLOW_TESTS))' .ci/test
+
+.PHONY: test-slow
+test-slow: ## test the runbooks, huge rows and transactions, drill --observe and the benchmark programs
+	@TEST_FLAGS='-run $(SLOW_TESTS)' TEST_PACKAGES='./internal/test/e2e ./internal/test/bench ./internal/cli' .ci/test
 
 # The race detector inflates the memory use that TestHugeRows measures.
 .PHONY: test-race
-test-race: ## like test, but with the race detector, which takes about twice as long
+test-race: ## like test and test-slow, but with the race detector, which takes about twice as long
 	@.ci/need cc
 	@TEST_RACE=true TEST_FLAGS='-skip TestHugeRows $(TEST_FLAGS)' .ci/test
 

@@ -28,7 +28,7 @@ jobs:
           - vuln VULN_REQUIRED=1
           - build test-quick
           - release
-          - test
+          - test test-slow
           - test-examples
           - test-race
           - test-matrix POSTGRES=14 NATS=
