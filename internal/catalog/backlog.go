@@ -5,13 +5,11 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
@@ -22,10 +20,6 @@ const (
 
 	backlogTimeout = 5 * time.Second
 )
-
-// ErrSlotTooOld reports that the slot predates its publication, so the server can never decode it.
-var ErrSlotTooOld error = fault.NewOperator(fault.CodeSlotTooOld,
-	"the slot is older than its publication: the server cannot read it", fault.HintRecover, nil)
 
 // Backlog summarizes the events that the slot has yet to deliver.
 type Backlog struct {
@@ -82,8 +76,8 @@ const backlogSQL = `
 	WHERE (commit_lsn, ordinal) > (@after_lsn::bigint, @after_ordinal::bigint) AND age >= 0`
 
 // ReadBacklog counts the events after a position that were committed by server.Now. The zero
-// position counts all events in the slot. It blocks for up to five seconds, and may return
-// [ErrSlotTooOld].
+// position counts all events in the slot. It blocks for up to five seconds, and may return an
+// error for which [IsSlotUnreadable] is true.
 //
 // It reads a temporary copy of the slot, so it does not disturb a running forwarder.
 func ReadBacklog(
@@ -135,11 +129,11 @@ func ReadBacklog(
 		"after_lsn":     int64(after.CommitLSN),
 		"after_ordinal": int64(after.Ordinal),
 	})
-	if skippedPublication || pg.SQLState(err) == pgerrcode.UndefinedObject {
+	if skippedPublication {
 		return Backlog{}, ErrSlotTooOld
 	}
 	if err != nil {
-		return Backlog{}, fmt.Errorf("read slot %s: %w", outbox.Slot, err)
+		return Backlog{}, fmt.Errorf("read slot %s: %w", outbox.Slot, ClassifyDecodingError(err))
 	}
 
 	return *backlog, nil

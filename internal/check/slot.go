@@ -2,7 +2,6 @@ package check
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
@@ -148,8 +147,8 @@ func (fs *Findings) checkExistingRows(ctx context.Context, conn *pgx.Conn, inst 
 			"recover publishes those without a receipt, and recover --accept skips them", inst.Outbox.Table)
 }
 
-// checkSlotDecodes reads the slot, because the catalog does not show that it predates its
-// publication.
+// checkSlotDecodes reads the slot, because the catalog does not show whether the server can
+// decode it.
 func (fs *Findings) checkSlotDecodes(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation) {
 	isReadable := inst.Publication != nil && inst.Slot.CanServe(inst.Server.Database) && !inst.Slot.Lost()
 	if !isReadable {
@@ -157,7 +156,7 @@ func (fs *Findings) checkSlotDecodes(ctx context.Context, conn *pgx.Conn, inst *
 	}
 
 	_, err := catalog.ReadBacklog(ctx, conn, inst.Server, inst.Outbox, decode.Position{})
-	if errors.Is(err, catalog.ErrSlotTooOld) {
+	if catalog.IsSlotUnreadable(err) {
 		fs.AddError(err)
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
@@ -55,11 +54,11 @@ func (c *comparison) readPending(ctx context.Context, source pendingSource) erro
 
 		return c.peekSlot(ctx, conn, slot)
 	})
-	if skippedPublication || pg.SQLState(err) == pgerrcode.UndefinedObject {
+	if skippedPublication {
 		return catalog.ErrSlotTooOld
 	}
 	if err != nil {
-		return fmt.Errorf("read slot %s: %w", c.outbox.Slot, err)
+		return fmt.Errorf("read slot %s: %w", c.outbox.Slot, catalog.ClassifyDecodingError(err))
 	}
 
 	return nil

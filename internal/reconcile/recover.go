@@ -2,7 +2,6 @@ package reconcile
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 
@@ -225,7 +224,7 @@ func (c *comparison) waitForUsableSlot(ctx context.Context) (unusable bool, err 
 	}
 
 	err = c.waitForSlot(ctx, slotAccess{peekIfFree: true, copyIfSlow: true})
-	if errors.Is(err, catalog.ErrSlotTooOld) {
+	if catalog.IsSlotUnreadable(err) {
 		return true, exec(ctx, c.conn, "clear pending events", "TRUNCATE pg_temp.outbox_pending")
 	}
 

@@ -2,7 +2,6 @@ package status
 
 import (
 	"context"
-	"errors"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -34,7 +33,7 @@ func (r *Reader) readBacklog(ctx context.Context, d *Document) {
 		r.lastCount = r.countBacklog(ctx, d)
 	}
 
-	if errors.Is(r.lastCount.err, catalog.ErrSlotTooOld) {
+	if catalog.IsSlotUnreadable(r.lastCount.err) {
 		d.findings.AddError(r.lastCount.err)
 	}
 

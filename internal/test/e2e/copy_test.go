@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"fmt"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -72,11 +73,8 @@ func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
 
 	// Without slot synchronization, copy the slot to the standby as Patroni does.
 	if o.primary.Major() < 17 {
-		o.exec("CHECKPOINT")
-		stopServer(t, o.standby, devstack.StopFast)
-		slotDir := filepath.Join(o.primary.DataDir(), "pg_replslot", o.slot)
-		command(t, "cp", "-a", slotDir, filepath.Join(o.standby.DataDir(), "pg_replslot"))
-		startServer(t, o.standby)
+		o.waitSlotNeedsNoOlderWAL()
+		o.copySlot()
 	}
 
 	o.insert("replicated", replicated)
@@ -112,4 +110,60 @@ func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
 	if v.InStream != surviving+after+restarted || v.Unknown != lost {
 		t.Errorf("verify found %+v", v)
 	}
+}
+
+// The standby was cloned after the slot's restart LSN, so its copy of the slot looks intact but
+// cannot be read.
+func TestSlotCopiedWithoutItsWALIsRecovered(t *testing.T) {
+	t.Parallel()
+
+	o := newPair(t, testenv.SharedNATS(t))
+	o.insert("before", 5)
+	o.copySlot()
+
+	o.expectValue("1", "SELECT count(*)::text FROM pg_replication_slots WHERE slot_name = 'standby' AND active")
+	stopServer(t, o.primary, devstack.StopFast)
+	o.promote()
+	o.insert("after", 5)
+
+	o.start().expectFailed("has already been removed", "outbox-cdc recover")
+	expectError(t, o.run("check"), exitOperator, "needs WAL", "outbox-cdc recover")
+
+	o.startStreaming("--recover")
+	o.expectAll()
+}
+
+// waitSlotNeedsNoOlderWAL waits until the slot's restart LSN is past the WAL written so far, and
+// thus past the standby's base backup. It requires a running forwarder.
+func (p *pair) waitSlotNeedsNoOlderWAL() {
+	p.tb.Helper()
+
+	const restartedSQL = "SELECT restart_lsn >= $1::text::pg_lsn FROM pg_replication_slots WHERE slot_name = $2"
+
+	markerLSN := p.value(emitMarkerSQL)
+
+	// The restart LSN moves to a standby snapshot, which each checkpoint logs. PostgreSQL ignores a
+	// snapshot while an earlier one is unconfirmed, so one checkpoint is not always enough.
+	testenv.Eventually(p.tb, testenv.Timeout, func() error {
+		p.exec("CHECKPOINT")
+		p.waitConfirmed()
+
+		if p.query(restartedSQL, markerLSN, p.slot)[0] != "t" {
+			return fmt.Errorf("the slot still needs WAL before %s", markerLSN)
+		}
+		return nil
+	})
+}
+
+// copySlot copies the slot's files to the standby, and restarts it.
+func (p *pair) copySlot() {
+	p.tb.Helper()
+
+	p.exec("CHECKPOINT")
+	stopServer(p.tb, p.standby, devstack.StopFast)
+
+	slotDir := filepath.Join(p.primary.DataDir(), "pg_replslot", p.slot)
+	command(p.tb, "cp", "-a", slotDir, filepath.Join(p.standby.DataDir(), "pg_replslot"))
+
+	startServer(p.tb, p.standby)
 }
