@@ -11,8 +11,15 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 )
 
-// pinIDHeader changes its value whenever JetStream pins a client.
-const pinIDHeader = "Nats-Pin-Id"
+const (
+	// pinIDHeader changes its value whenever JetStream pins a client.
+	pinIDHeader = "Nats-Pin-Id"
+
+	// orderedPrefetch is the size of a request, and the number of held messages that makes it wait.
+	orderedPrefetch = 500
+
+	takeoverPollInterval = 100 * time.Millisecond
+)
 
 // pinState is the role of a process under Config.Ordered.
 type pinState string
@@ -30,20 +37,28 @@ const (
 	pinActive pinState = "active"
 )
 
-// orderedPuller receives all messages while this process is pinned, and none otherwise. A full buffer
-// only slows it down, because one blocked aggregate could fill it and starve the others.
+// orderedPuller receives all messages while this process is pinned, and none otherwise.
+//
+// It cannot stop pulling when it has enough, because the pin would expire. Nor may it pull all that
+// JetStream allows: each held message needs its ack wait extended, and is redelivered in a
+// takeover. On an overloaded machine that traffic delays the pull requests until the pin is lost,
+// which causes the next takeover. So while it needs no messages, it requests one at a time.
 type orderedPuller struct {
 	fetcher
 	state pinState
 
 	// lastDelivery is the consumer sequence of the most recent message.
 	lastDelivery uint64
+
+	// redeliveries is the number of redelivered messages in the most recent response.
+	redeliveries int
 }
 
 func (p *orderedPuller) next(ctx context.Context) error {
-	p.waitForRoom(ctx)
+	n := p.waitForDemand(ctx)
+	p.redeliveries = 0
 
-	err := p.fetch(maxFetchMessages, p.enqueue)
+	err := p.fetch(n, p.enqueue)
 	if errors.Is(err, jetstream.ErrPinIDMismatch) {
 		p.becomeStandby()
 		return nil
@@ -66,19 +81,47 @@ func (p *orderedPuller) next(ctx context.Context) error {
 	return nil
 }
 
-// waitForRoom lets busy workers drain the buffer, but not for so long that the pin would expire.
-func (p *orderedPuller) waitForRoom(ctx context.Context) {
+// waitForDemand returns the number of messages to request next. It waits until some are needed, but
+// not for so long that the pin would expire.
+func (p *orderedPuller) waitForDemand(ctx context.Context) int {
+	if p.state == pinTakingOver {
+		return p.waitForRedeliveries(ctx)
+	}
+
 	timeout := time.After(p.requestTimeout() / 2)
 
-	for p.queue.isHalfFull() && p.queue.hasReady() {
+	for p.workersAreSupplied() {
 		select {
 		case <-p.queue.shrunk:
 		case <-timeout:
-			return
+			return 1
 		case <-ctx.Done():
-			return
+			return 1
 		}
 	}
+
+	return orderedPrefetch
+}
+
+// waitForRedeliveries is waitForDemand during a takeover. JetStream sends the redeliveries that are
+// due before any new message, so the requests grow for as long as they return redeliveries.
+func (p *orderedPuller) waitForRedeliveries(ctx context.Context) int {
+	if p.redeliveries > 0 {
+		return min(2*p.redeliveries, maxFetchMessages)
+	}
+
+	sleepWithJitter(ctx, min(takeoverPollInterval, p.requestTimeout()/2))
+
+	return 1
+}
+
+// workersAreSupplied reports whether more messages would only wait for a worker. The size of the
+// queue alone does not tell, because one blocked aggregate could fill it and starve the others.
+func (p *orderedPuller) workersAreSupplied() bool {
+	reserve := max(orderedPrefetch, minBatchesPerWorker*p.cfg.Workers*p.cfg.Batch)
+	hasReserve := p.queue.size() >= reserve || p.queue.isHalfFull()
+
+	return hasReserve && p.queue.hasReady()
 }
 
 func (p *orderedPuller) enqueue(msg *nats.Msg, j *job) {
@@ -96,6 +139,10 @@ func (p *orderedPuller) enqueue(msg *nats.Msg, j *job) {
 		// A message that was lost in transit is like one that a previous process held.
 		p.cfg.Logger.Info("a delivery is missing: waiting for its redelivery")
 		p.beginTakeover(pinID)
+	}
+
+	if j.event.Delivery > 1 {
+		p.redeliveries++
 	}
 
 	p.lastDelivery = sequence
@@ -134,7 +181,12 @@ func (p *orderedPuller) holdsAllPending(ctx context.Context) (bool, error) {
 		return false, err
 	}
 
+	// This is the usual outcome while waiting, and needs no query.
 	held := p.queue.all()
+	if len(held) < info.NumAckPending {
+		return false, nil
+	}
+
 	handled, err := p.findHandled(ctx, eventIDs(held))
 	if err != nil {
 		return false, fmt.Errorf("find handled events: %w", err)
