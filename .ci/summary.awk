@@ -1,6 +1,13 @@
-# Summarizes `go test -v`: one line per passing package, the full output of failing packages, and
-# totals. A skipped test fails the run, so that a missing server cannot pass for success.
+# Summarizes `go test -v`: one line per passing package, the output of failing packages, the last
+# message of each failed test, and totals. A skipped test fails the run, so that a missing server
+# cannot pass for success.
 { held[n++] = $0 }
+
+# The output of parallel tests is interleaved. Server logs come from testenv, not from a test file.
+/^=== (RUN|CONT|NAME) / { current = $3 }
+/^ +[a-z0-9_]+_test\.go:[0-9]+: / { lastMessage[current] = substr($0, 1, 300) }
+/^ *--- FAIL: / && $3 in lastMessage { recap = recap "failed: " $3 "\n" lastMessage[$3] "\n" }
+
 /^--- PASS/ { passed++ }
 /^--- FAIL/ { failed++; failedHere = 1 }
 /^[ ]*--- SKIP/ { skipped++; print "skipped, which fails the run: " $3 }
@@ -14,6 +21,7 @@
 }
 END {
   for (i = 0; i < n; i++) if (held[i] != "FAIL") print held[i]
+  printf "%s", recap
   printf "tests: %d passed, %d failed, %d skipped\n", passed, failed, skipped
   exit failed + skipped > 0 || passed == 0
 }
