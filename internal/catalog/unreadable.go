@@ -4,10 +4,14 @@ import (
 	"errors"
 
 	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
+
+// walReaderFile is the source file of PostgreSQL that reports a missing WAL segment. A missing output
+// plugin has the same SQLSTATE, but is no reason to give up the slot.
+const walReaderFile = "xlogutils.c"
 
 // A slot can look intact in pg_replication_slots although the server can never decode it. Only an
 // attempt to do so reveals these conditions.
@@ -25,10 +29,14 @@ var (
 // ClassifyDecodingError returns [ErrSlotTooOld] or [ErrSlotWithoutWAL] if that is what an error from
 // decoding a slot means. Otherwise it returns err.
 func ClassifyDecodingError(err error) error {
-	switch pg.SQLState(err) {
-	case pgerrcode.UndefinedObject:
+	pgErr, ok := errors.AsType[*pgconn.PgError](err)
+
+	switch {
+	case !ok:
+		return err
+	case pgErr.Code == pgerrcode.UndefinedObject:
 		return ErrSlotTooOld
-	case pgerrcode.UndefinedFile:
+	case pgErr.Code == pgerrcode.UndefinedFile && pgErr.File == walReaderFile:
 		return ErrSlotWithoutWAL
 	default:
 		return err

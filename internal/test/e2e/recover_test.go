@@ -263,3 +263,20 @@ func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
 		expectNoOutput(t, p, noLossClaims)
 	}
 }
+
+// PostgreSQL reports a missing plugin with the same SQLSTATE as missing WAL.
+func TestRecoverKeepsASlotWhosePluginIsMissing(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.insert("deleted", 5)
+	ids := o.rows()
+	o.exec("DELETE FROM outbox")
+
+	o.setDatabase("dynamic_library_path", "/nonexistent")
+	o.run("recover").WaitExit(exitOperator, testenv.Timeout)
+	o.setDatabase("dynamic_library_path", "$libdir")
+
+	o.startStreaming()
+	o.expectStored(ids...)
+}
