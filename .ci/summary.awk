@@ -3,9 +3,9 @@
 # cannot pass for success.
 { held[n++] = $0 }
 
-# The output of parallel tests is interleaved. Server logs come from testenv, not from a test file.
+# The output of parallel tests is interleaved. After a failure, testenv appends the ends of the logs.
 /^=== (RUN|CONT|NAME) / { current = $3 }
-/^ +[a-z0-9_]+_test\.go:[0-9]+: / { lastMessage[current] = substr($0, 1, 300) }
+/^    [a-z0-9_]+\.go:[0-9]+: / && !/: end of the / { lastMessage[current] = $0 }
 /^ *--- FAIL: / && $3 in lastMessage { recap = recap "failed: " $3 "\n" lastMessage[$3] "\n" }
 
 /^--- PASS/ { passed++ }
