@@ -2,6 +2,7 @@ package status
 
 import (
 	"cmp"
+	"errors"
 	"io"
 	"strings"
 
@@ -82,7 +83,7 @@ func (d *Document) markFailedStage(failure *fault.Error) {
 		causes := strings.Split(note, ": ")
 		note = causes[len(causes)-1]
 	}
-	if note == io.EOF.Error() || note == io.ErrUnexpectedEOF.Error() {
+	if errors.Is(failure, io.EOF) || errors.Is(failure, io.ErrUnexpectedEOF) {
 		note = "the server closed the connection"
 	}
 
