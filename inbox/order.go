@@ -15,9 +15,11 @@ const (
 	// pinIDHeader changes its value whenever JetStream pins a client.
 	pinIDHeader = "Nats-Pin-Id"
 
-	// orderedPrefetch is the size of a request, and the number of held messages that makes it wait.
+	// orderedPrefetch is the number of messages in a request. The next request is due when fewer than
+	// that are held, so a process with a backlog holds up to twice as many.
 	orderedPrefetch = 500
 
+	// takeoverPollInterval is how often a takeover looks for redeliveries.
 	takeoverPollInterval = 100 * time.Millisecond
 )
 
@@ -181,7 +183,7 @@ func (p *orderedPuller) holdsAllPending(ctx context.Context) (bool, error) {
 		return false, err
 	}
 
-	// This is the usual outcome while waiting, and needs no query.
+	// While redeliveries are outstanding, the counts usually show it without a query.
 	held := p.queue.all()
 	if len(held) < info.NumAckPending {
 		return false, nil

@@ -121,6 +121,7 @@ func TestSlotCopiedWithoutItsWALIsRecovered(t *testing.T) {
 	o.insert("before", 5)
 	o.copySlot()
 
+	// A fast shutdown sends all WAL to a connected standby server.
 	o.expectValue("1", "SELECT count(*)::text FROM pg_replication_slots WHERE slot_name = 'standby' AND active")
 	stopServer(t, o.primary, devstack.StopFast)
 	o.promote()
