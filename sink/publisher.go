@@ -11,6 +11,9 @@ import (
 
 const defaultAckTimeout = 5 * time.Second
 
+// impossibleStream is not a valid name, so every stream rejects a message that expects it.
+const impossibleStream = "."
+
 // PublisherConfig configures a [Publisher].
 type PublisherConfig struct {
 	// Client configures the publisher's connection.
@@ -173,6 +176,8 @@ func (p *Publisher) Check(ctx context.Context) (StreamStatus, error) {
 	}
 
 	p.status = status
+	p.client.trace.subject.Store(new(p.probeSubject()))
+
 	if !status.AllowBatched && !status.AllowAtomic {
 		p.reportNoBatches()
 	}
@@ -191,8 +196,6 @@ func (p *Publisher) reportNoBatches() {
 // rejection proves that the user may publish, that a stream listens, and that its responses arrive.
 // Probe blocks for up to AckTimeout. The error is an *[Error].
 func (p *Publisher) Probe(ctx context.Context) error {
-	const impossibleStream = "."
-
 	probe := batch{
 		mode:     ModeSingle,
 		messages: []*Message{{Subject: p.probeSubject()}},

@@ -31,6 +31,12 @@ func (r Reader) Status(ctx context.Context) (sink.StreamStatus, error) {
 	return r.client.LeaderStatus(ctx, r.stream)
 }
 
+// ServerID returns the current ID of the server that holds an unreplicated stream, or "" if it
+// cannot be determined. See [sink.Client.StreamServerID].
+func (r Reader) ServerID(ctx context.Context, stream sink.StreamStatus) (string, error) {
+	return r.client.StreamServerID(ctx, stream)
+}
+
 // Message returns the message with the given sequence, or nil if there is none.
 func (r Reader) Message(ctx context.Context, sequence uint64) (*MessageInfo, error) {
 	return r.get(ctx, sink.MessageQuery{Sequence: sequence})

@@ -4,14 +4,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"strings"
 	"syscall"
 	"testing"
 	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -25,7 +23,7 @@ type natsCluster struct {
 func newNATSCluster(t *testing.T, change func(*jetstream.StreamConfig)) *natsCluster {
 	t.Helper()
 
-	servers, url := startNATSCluster(t, "", 3, "")
+	servers, url := testenv.NATSCluster(t, "", 3, "")
 	c := &natsCluster{
 		outbox:  newOutbox(t, url),
 		servers: servers,
@@ -38,42 +36,6 @@ func newNATSCluster(t *testing.T, change func(*jetstream.StreamConfig)) *natsClu
 	})
 
 	return c
-}
-
-// startNATSCluster starts servers named n1, n2 and so on, and waits until each can host a replica.
-// It returns them by name, along with their comma-separated URLs.
-func startNATSCluster(t *testing.T, version string, size int, config string) (map[string]*testenv.NATSServer, string) {
-	t.Helper()
-
-	var addresses []string
-	for range size {
-		port, err := devstack.FreePort(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		addresses = append(addresses, devstack.Address(port))
-	}
-
-	var urls []string
-	servers := map[string]*testenv.NATSServer{}
-	routes := "nats-route://" + strings.Join(addresses, ", nats-route://")
-	for i, address := range addresses {
-		name := fmt.Sprintf("n%d", i+1)
-		member := fmt.Sprintf("server_name: %s\ncluster { name: test, listen: %q, routes: [%s] }", name, address, routes)
-		servers[name] = testenv.NATSVersion(t, version, member, config)
-		urls = append(urls, servers[name].URL())
-	}
-
-	url := strings.Join(urls, ",")
-	js := testenv.JetStream(t, url)
-	testenv.Eventually(t, 4*testenv.Timeout, func() error {
-		probe := jetstream.StreamConfig{Name: "READY", Replicas: size, MaxBytes: 1024}
-		_, err := js.CreateStream(testenv.Context(t, 3*time.Second), probe)
-		return err
-	})
-
-	return servers, url
 }
 
 // leader returns the server that leads the stream.

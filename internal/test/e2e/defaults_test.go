@@ -15,7 +15,7 @@ import (
 func clusterURL(t *testing.T, version string, size int, config string) string {
 	t.Helper()
 
-	_, url := startNATSCluster(t, version, size, config)
+	_, url := testenv.NATSCluster(t, version, size, config)
 	return url
 }
 
