@@ -62,15 +62,20 @@ func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServ
 		o.waitConfirmed()
 		writers.waitWritten(rand.Int64N(50))
 
+		powerFailure := snapshot.PowerFailure
+		if len(servers) == 1 {
+			powerFailure = o.randomPowerFailure(snapshot)
+		}
+
 		switch round % 3 {
 		case 0: // The forwarder survives.
-			snapshot.PowerFailure()
+			powerFailure()
 		case 1: // It loses power too.
 			f.Kill()
-			snapshot.PowerFailure()
+			powerFailure()
 			f = o.start("--ack-timeout", "2s")
 		case 2: // It is killed around the time it restores the stream.
-			snapshot.PowerFailure()
+			powerFailure()
 			f.waitLog("stream rolled back")
 			pause(o.tb.Context(), rand.N(50*time.Millisecond))
 			f.Kill()
@@ -95,6 +100,21 @@ func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServ
 	o.expectHandledOnce()
 	o.waitVerdict("delivering", 0)
 	o.tb.Logf("%d power failures, %d events", failures, len(o.rows()))
+}
+
+// randomPowerFailure chooses what a single server loses. A cluster does not elect a leader if all
+// replicas have lost messages that their Raft logs consider applied.
+func (o *outbox) randomPowerFailure(snapshot *testenv.StoreSnapshot) func() {
+	failures := map[string]func(){
+		"the whole store":        snapshot.PowerFailure,
+		"messages":               func() { snapshot.CutMessages(testenv.NewerIndex) },
+		"messages and the index": func() { snapshot.CutMessages(testenv.NoIndex) },
+	}
+
+	loss := slices.Collect(maps.Keys(failures))[rand.IntN(len(failures))]
+	o.tb.Logf("the next power failure affects %s", loss)
+
+	return failures[loss]
 }
 
 // startConsumer runs a durable inbox consumer, which records each event in the table handled.

@@ -1,6 +1,8 @@
 package testenv
 
 import (
+	"errors"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"syscall"
@@ -53,6 +55,69 @@ func (s *StoreSnapshot) PowerFailure() {
 		}
 		server.Start()
 	}
+}
+
+// StreamIndex is what a power failure leaves of index.db, which has a stream's last sequence.
+type StreamIndex uint8
+
+const (
+	// NewerIndex describes the messages that were lost, so the stream keeps its last sequence.
+	NewerIndex StreamIndex = iota
+
+	// NoIndex makes the server derive the last sequence from the remaining messages.
+	NoIndex
+)
+
+// CutMessages stops the servers, truncates their message blocks to the sizes in the snapshot, and
+// restarts them. All other files, such as the state of consumers, stay current. It can be repeated.
+func (s *StoreSnapshot) CutMessages(index StreamIndex) {
+	s.tb.Helper()
+
+	// A clean shutdown writes index.db, which otherwise happens only every two minutes.
+	for server := range s.copies {
+		server.Stop()
+	}
+
+	for server, saved := range s.copies {
+		if err := cutMessages(server.storeDir(), saved, index); err != nil {
+			s.tb.Fatal(err)
+		}
+		server.Start()
+	}
+}
+
+func cutMessages(store, saved string, index StreamIndex) error {
+	files, err := fs.Glob(os.DirFS(store), "*/streams/*/msgs/*")
+	if err != nil {
+		return err
+	}
+
+	for _, file := range files {
+		switch {
+		case filepath.Ext(file) == ".blk":
+			err = truncateLike(filepath.Join(store, file), filepath.Join(saved, file))
+		case filepath.Base(file) == "index.db" && index == NoIndex:
+			err = os.Remove(filepath.Join(store, file))
+		}
+		if err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+// truncateLike truncates a file to the size of an earlier copy, which may not exist.
+func truncateLike(path, earlier string) error {
+	info, err := os.Stat(earlier)
+	if errors.Is(err, fs.ErrNotExist) {
+		return os.Truncate(path, 0)
+	}
+	if err != nil {
+		return err
+	}
+
+	return os.Truncate(path, info.Size())
 }
 
 // freeze returns once every thread of the server has stopped. The signal alone is asynchronous.
