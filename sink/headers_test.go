@@ -134,7 +134,7 @@ func TestTextIDsAreQualifiedAndStayDistinct(t *testing.T) {
 		event := row{"event_id": id}.typedEvent(t, types{"event_id": pgtype.TextOID})
 
 		m := encodeAs(t, FormatEnvelope, event)
-		expectHeader(t, m, "Nats-Msg-Id", want)
+		expectHeader(t, m, "Nats-Msg-Id", want+"~"+event.Position.String())
 
 		header := maps.Collect(m.Headers)["Outbox-Event-Id"]
 		if other, ok := idsByHeader[header]; ok {

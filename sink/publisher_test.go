@@ -27,6 +27,11 @@ func messages(t *testing.T, eventIDs ...string) []*Message {
 	return list
 }
 
+// messageID returns the Nats-Msg-Id that messages gives to an event.
+func messageID(eventID string) string {
+	return "outbox/" + eventID + "~1:0/16B3748:0"
+}
+
 func expectAck(t *testing.T, publisher *Publisher, list []*Message, lastSeq uint64, want Ack) {
 	t.Helper()
 
@@ -37,13 +42,13 @@ func expectAck(t *testing.T, publisher *Publisher, list []*Message, lastSeq uint
 }
 
 // firstOnly is the result of publishing just the event e1 to an empty stream.
-var firstOnly = Ack{Sent: 1, Stored: 1, Sequence: 1, MessageID: "outbox/e1"}
+var firstOnly = Ack{Sent: 1, Stored: 1, Sequence: 1, MessageID: messageID("e1")}
 
 func TestPublishStoresOnlyAfterTheExpectedSequence(t *testing.T) {
 	url := testenv.NATS(t).URL()
 	publisher, _ := openStream(t, url, jetstream.StreamConfig{AllowBatchPublish: true})
 
-	expectAck(t, publisher, messages(t, "e1", "e2", "e3"), 0, Ack{Sent: 3, Stored: 3, Sequence: 3, MessageID: "outbox/e3"})
+	expectAck(t, publisher, messages(t, "e1", "e2", "e3"), 0, Ack{Sent: 3, Stored: 3, Sequence: 3, MessageID: messageID("e3")})
 
 	if _, err := testenv.JetStream(t, url).Publish(t.Context(), "outbox.foreign", nil); err != nil {
 		t.Fatal(err)
@@ -57,7 +62,7 @@ func TestPublishStoresOnlyAfterTheExpectedSequence(t *testing.T) {
 		}
 	}
 
-	expectAck(t, publisher, next, AnySequence, Ack{Sent: 2, Stored: 2, Sequence: 6, MessageID: "outbox/e5"})
+	expectAck(t, publisher, next, AnySequence, Ack{Sent: 2, Stored: 2, Sequence: 6, MessageID: messageID("e5")})
 
 	var stored []string
 	for _, m := range testenv.DumpStream(t, url, testStream) {

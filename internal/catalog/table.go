@@ -21,6 +21,10 @@ type Table struct {
 	// Partitions lists the leaf partitions.
 	Partitions []decode.TableName
 
+	// PartitionKeys lists the columns by which any level of the table is partitioned. An empty
+	// string stands for an expression.
+	PartitionKeys []string
+
 	// Unlogged lists the table or those of its partitions whose rows are not written to the WAL.
 	Unlogged []decode.TableName
 
@@ -49,6 +53,13 @@ type Column struct {
 
 	NotNull bool
 
+	// IsUnique reports whether the column is the first key of a valid unique index on all rows, whose
+	// other keys, if any, are partition keys.
+	IsUnique bool
+
+	// HasSequence reports whether this is an identity column, or its default uses a sequence.
+	HasSequence bool
+
 	// Generated is pg_attribute.attgenerated, which is empty for an ordinary column.
 	Generated string
 }
@@ -63,6 +74,10 @@ const (
 
 // Values of Column.BaseType.
 const (
+	TypeSmallint    = "smallint"
+	TypeInteger     = "integer"
+	TypeBigint      = "bigint"
+	TypeUUID        = "uuid"
 	TypeTimestamp   = "timestamp without time zone"
 	TypeTimestampTZ = "timestamp with time zone"
 )
@@ -95,9 +110,12 @@ func (t *Table) Column(name string) *Column {
 	return nil
 }
 
+// tableSQL identifies partition keys by name, because column numbers can differ between partitions.
+// In partattrs and indkey, which are indexed from 0, an expression has the column number 0.
 const tableSQL = `
 	SELECT t.relkind IN ('r', 'p') AS is_table,
 	       t.relkind = 'p' AS is_partitioned,
+	       partitioning.keys AS partition_keys,
 	       (SELECT jsonb_agg(jsonb_build_object('schema', nspname, 'name', c.relname))
 	        FROM pg_partition_tree(t.oid)
 	        JOIN pg_class c ON c.oid = relid
@@ -120,11 +138,34 @@ const tableSQL = `
 	                   'category', typcategory,
 	                   'basetype', format_type(coalesce(nullif(typbasetype, 0), atttypid), NULL),
 	                   'notnull', attnotnull,
+	                   'isunique', attnum = ANY (indexed.unique_columns),
+	                   'hassequence', attidentity <> '' OR attnum = ANY (defaults.sequence_columns),
 	                   'generated', attgenerated) ORDER BY attnum)
 	        FROM pg_attribute
 	        JOIN pg_type ON pg_type.oid = atttypid
 	        WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped) AS columns
-	FROM pg_class t
+	FROM pg_class t,
+	     LATERAL (SELECT ARRAY(
+	         SELECT DISTINCT coalesce(a.attname::text, '')
+	         FROM pg_partition_tree(t.oid)
+	         JOIN pg_partitioned_table ON partrelid = relid
+	         CROSS JOIN unnest(partattrs::int2[]) key
+	         LEFT JOIN pg_attribute a ON a.attrelid = relid AND a.attnum = key
+	         ORDER BY 1) AS keys) partitioning,
+	     LATERAL (SELECT ARRAY(
+	         SELECT indkey[0]
+	         FROM pg_index
+	         WHERE indrelid = t.oid AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+	           AND partitioning.keys @> ARRAY(
+	               SELECT a.attname::text
+	               FROM generate_series(1, indnkeyatts - 1) n
+	               JOIN pg_attribute a ON a.attrelid = indrelid AND a.attnum = indkey[n])) AS unique_columns) indexed,
+	     LATERAL (SELECT ARRAY(
+	         SELECT adnum
+	         FROM pg_attrdef d
+	         JOIN pg_depend ON classid = 'pg_attrdef'::regclass AND objid = d.oid
+	         JOIN pg_sequence ON refclassid = 'pg_class'::regclass AND refobjid = seqrelid
+	         WHERE adrelid = t.oid) AS sequence_columns) defaults
 	WHERE t.relnamespace = to_regnamespace(quote_ident($1)) AND t.relname = $2`
 
 // ReadTable returns the relation with a schema-qualified name, or nil if it does not exist.

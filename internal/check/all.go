@@ -277,6 +277,7 @@ func (c *fullCheck) checkPostgresRisks(ctx context.Context) error {
 
 	c.findings.checkClock(fault.CodeServerClock, "PostgreSQL", c.postgresSkew)
 	c.findings.checkRowFilters(c.inst)
+	c.findings.checkSequenceID(c.inst)
 
 	return c.findings.checkReplicaIdentity(ctx, c.conn, c.Outbox.Table)
 }

@@ -138,6 +138,7 @@ var requiredRoles = map[string]string{
 	"ALTER SYSTEM ":      "a superuser",
 	"ALTER TABLE ":       "the table's owner",
 	"CREATE INDEX ":      "the table's owner",
+	"CREATE UNIQUE ":     "the table's owner",
 	"GRANT ":             "the object's owner",
 	"REVOKE ":            "the object's owner",
 }

@@ -217,6 +217,7 @@ func TestPartitionsArePublishedViaRootOrIndividually(t *testing.T) {
 		DROP TABLE outbox;
 		CREATE TABLE outbox (event_id uuid, aggregate_type text, event_type text, payload jsonb, at date)
 			PARTITION BY RANGE (at);
+		CREATE UNIQUE INDEX ON outbox (event_id, at);
 		CREATE TABLE outbox_1 PARTITION OF outbox DEFAULT;
 		ALTER PUBLICATION {name} ADD TABLE outbox;
 		ALTER PUBLICATION {name} SET (publish_via_partition_root = %t)`

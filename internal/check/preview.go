@@ -113,6 +113,8 @@ func newPreview(event *decode.Event, message *sink.Message, format sink.Format) 
 		switch {
 		case name == wire.HeaderPosition:
 			value = "<position>"
+		case name == wire.HeaderMsgID:
+			value = strings.Replace(value, "~"+event.Position.String(), "~<position>", 1)
 		case !isOurs:
 			value = "<value>"
 		}

@@ -52,6 +52,7 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 	}
 
 	*fs = append(*fs, Columns(inst)...)
+	*fs = append(*fs, UniqueID(inst)...)
 }
 
 // Columns reports where the mapping and the subject template do not fit the table, which must exist.

@@ -34,11 +34,11 @@ type tableShape struct {
 
 const hasTime = `"occurredAt":"2026-02-01T03:04:05.000000Z"`
 
-// tableShapes abbreviates the columns' defaults as {uuid} and {time}.
+// tableShapes abbreviates a unique column with a random default as {uuid}, and a fixed time as {time}.
 var tableShapes = map[string]tableShape{
 	"poller with topic": {
 		table: "outbox",
-		columns: `id bigserial, aggregate_type text DEFAULT 'order', aggregate_id bigint DEFAULT 7,
+		columns: `id bigserial PRIMARY KEY, aggregate_type text DEFAULT 'order', aggregate_id bigint DEFAULT 7,
 			topic text DEFAULT 'order.created', payload jsonb, created_at timestamptz {time}, sent_at timestamptz`,
 		markSent:    "sent_at = now()",
 		wantSubject: "order.created",
@@ -54,7 +54,7 @@ var tableShapes = map[string]tableShape{
 	},
 	"poller with standard names": {
 		table: "outbox",
-		columns: `id bigserial, event_id varchar(64) {uuid}, aggregate_type varchar(64) DEFAULT 'order',
+		columns: `id bigserial PRIMARY KEY, event_id varchar(64) {uuid}, aggregate_type varchar(64) DEFAULT 'order',
 			aggregate_id varchar(128), event_type varchar(128) DEFAULT 'placed', payload json, status text DEFAULT 'NEW'`,
 		markSent:    "status = 'PUBLISHED'",
 		wantSubject: "outbox.order.placed",
@@ -93,7 +93,7 @@ var tableShapes = map[string]tableShape{
 	"DotNetCore.CAP": {
 		table: "cap.published",
 		typed: "published",
-		columns: `"Id" bigserial, "Version" varchar(20) DEFAULT 'v1', "Name" varchar(200) DEFAULT 'order.placed',
+		columns: `"Id" bigserial PRIMARY KEY, "Version" varchar(20) DEFAULT 'v1', "Name" varchar(200) DEFAULT 'order.placed',
 			"Content" text, "Added" timestamp {time}, "StatusName" varchar(50) DEFAULT 'Scheduled'`,
 		payload:     `"Content"`,
 		markSent:    `"StatusName" = 'Succeeded'`,
@@ -136,7 +136,7 @@ var tableShapes = map[string]tableShape{
 }
 
 func (s tableShape) createSQL() string {
-	defaults := strings.NewReplacer("{uuid}", "DEFAULT gen_random_uuid()", "{time}", "DEFAULT '2026-02-01 03:04:05+00'")
+	defaults := strings.NewReplacer("{uuid}", "UNIQUE DEFAULT gen_random_uuid()", "{time}", "DEFAULT '2026-02-01 03:04:05+00'")
 
 	return fmt.Sprintf("CREATE SCHEMA cap; CREATE TABLE %s (%s)", s.table, defaults.Replace(s.columns))
 }
@@ -239,7 +239,7 @@ func TestSuggestionKeepsFlagsButNotCredentials(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
-	env.exec(t, "CREATE TABLE outbox (id bigserial, body text, topic text, status int)",
+	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, body text, topic text, status int)",
 		"INSERT INTO outbox (body, topic, status) VALUES ('plain', 'a.b', 2)")
 
 	secretURL := env["DATABASE_URL"] + "&password=hunter2"
@@ -258,13 +258,40 @@ func TestSuggestionKeepsFlagsButNotCredentials(t *testing.T) {
 	env.shell(t, "setup "+strings.Replace(flags, "<CONDITION>", "status = 0", 1)).WaitExit(0, testenv.Timeout)
 }
 
+func TestSuggestionPrefersAUniqueEventID(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, "CREATE TABLE outbox (id uuid PRIMARY KEY, message_id uuid, body jsonb)")
+
+	expectContains(t, env.suggestedFlags(t), "event_id=id,")
+}
+
+func TestSuggestionIncludesTheMissingUniqueIndex(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, "CREATE TABLE outbox (n bigserial PRIMARY KEY, message_id uuid, body jsonb)")
+
+	_, stderr := env.run(t, 3, "setup")
+
+	hints := regexp.MustCompile(`(?s)hint: (CREATE UNIQUE INDEX [^\n]*).*hint: outbox-cdc ([^\n]*)`).FindStringSubmatch(stderr)
+	if hints == nil {
+		t.Fatalf("want a statement and then a command:\n%s", stderr)
+	}
+
+	env.shell(t, hints[2]).WaitExit(3, testenv.Timeout)
+	env.exec(t, hints[1])
+	env.shell(t, hints[2]).WaitExit(0, testenv.Timeout)
+}
+
 func TestUnclearPollerStateIsLeftToTheUser(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
 
 	for _, column := range []string{"status text DEFAULT 'failed'", "unsent boolean", "sent_to_broker_at timestamptz"} {
-		env.exec(t, "CREATE TABLE outbox (id bigserial, payload jsonb, "+column+")", "INSERT INTO outbox DEFAULT VALUES")
+		env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, payload jsonb, "+column+")", "INSERT INTO outbox DEFAULT VALUES")
 		expectContains(t, env.suggestedFlags(t), "--backfill-where '<CONDITION>'")
 		env.exec(t, "DROP TABLE outbox")
 	}
@@ -274,7 +301,7 @@ func TestTopicsNeedOnlyStreamSubjects(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
-	env.exec(t, "CREATE TABLE outbox (id bigserial, topic text, payload text)")
+	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, topic text, payload text)")
 
 	// An empty table reveals no topics.
 	expectContains(t, env.suggestedFlags(t), "topic= --subject 'outbox.{event_type}'")
@@ -304,7 +331,7 @@ func TestOccurredAtMustBeTimestamptz(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
-	env.exec(t, "CREATE TABLE outbox (id bigserial, payload jsonb, local timestamp, epoch bigint)")
+	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, payload jsonb, local timestamp, epoch bigint)")
 	env["OUTBOX_CDC_SUBJECT"] = "outbox.event"
 
 	_, stderr := env.run(t, 3, "setup", "--columns", "event_id=id,occurred_at=local")
@@ -329,7 +356,7 @@ func TestDryRunPreviewsTheNewestRowWithoutItsPayload(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
-	env.exec(t, "CREATE TABLE outbox (id bigserial, event_type text, headers jsonb, payload text)",
+	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, event_type text, headers jsonb, payload text)",
 		`INSERT INTO outbox (event_type, headers, payload)
 		 VALUES ('old', NULL, '{}'), ('new', '{"token": "secret"}', '{"secret": 1}')`)
 
@@ -339,6 +366,7 @@ func TestDryRunPreviewsTheNewestRowWithoutItsPayload(t *testing.T) {
 
 	script, _ := env.run(t, 0, append(args, "--dry-run")...)
 	expectContains(t, script, "Subject: outbox.new\n")
+	expectContains(t, script, "/2~<position>\n")
 	expectContains(t, script, "token: <value>\n")
 	expectContains(t, script, `{"eventId":"2","eventType":"new","payload":<JSON>}`)
 

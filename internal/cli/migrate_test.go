@@ -64,7 +64,7 @@ func TestPrintedMigrationsRunInTheCallersTransaction(t *testing.T) {
 	env := newEnvironment(t)
 	env["OUTBOX_CDC_COLUMNS"] = "debezium"
 	env.run(t, 3, "migrate", "up")
-	env.exec(t, "CREATE TABLE outbox (id uuid, aggregatetype text, aggregateid text, type text, payload jsonb)")
+	env.exec(t, "CREATE TABLE outbox (id uuid PRIMARY KEY, aggregatetype text, aggregateid text, type text, payload jsonb)")
 
 	sql, _ := env.run(t, 0, "migrate", "sql")
 	if strings.Contains(sql, "001_events") {
@@ -82,7 +82,7 @@ func TestMigrationsLeaveUserTablesAlone(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
-	env.exec(t, "CREATE TABLE outbox (event_id uuid, payload jsonb)", "CREATE TABLE inbox (id int)")
+	env.exec(t, "CREATE TABLE outbox (event_id uuid UNIQUE, payload jsonb)", "CREATE TABLE inbox (id int)")
 
 	env.run(t, 0, "migrate", "up")
 	if got := env.query(t, "SELECT proname::text FROM pg_proc WHERE proname = 'outbox_append'"); len(got) > 0 {

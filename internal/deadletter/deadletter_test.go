@@ -134,7 +134,7 @@ func TestRetriedEventEqualsTheOriginal(t *testing.T) {
 		CreateTable: `
 			CREATE TYPE kind AS ENUM ('a b');
 			CREATE TABLE outbox (
-				reason text, key char(9), aggregate_type text, aggregate_id bigint, event_type kind,
+				reason text, key char(9) UNIQUE, aggregate_type text, aggregate_id bigint, event_type kind,
 				payload bytea, headers json, at timestamptz, kind kind[], f float8)`,
 	})
 	f.Exec(`
@@ -192,11 +192,14 @@ func TestDeadLetterBatchesKeepOrderAndCountAttempts(t *testing.T) {
 
 	f := outboxtest.New(t, outboxtest.Options{
 		CreateTable: `
-			CREATE TABLE outbox (event_id text, aggregate_type text, aggregate_id text, event_type text, payload text)`,
+			CREATE TABLE outbox (event_id text UNIQUE, aggregate_type text, aggregate_id text, event_type text, payload text)`,
 	})
 
 	// Each event ID occurs four times.
-	f.Exec("INSERT INTO outbox SELECT n % 1000, 'a', 'b', 'c', n FROM generate_series(0, 3999) n")
+	for _, numbers := range []string{"0, 999", "1000, 1999", "2000, 2999", "3000, 3999"} {
+		f.Exec("DELETE FROM outbox", "INSERT INTO outbox SELECT n % 1000, 'a', 'b', 'c', n FROM generate_series("+numbers+") n")
+	}
+
 	events := f.PendingEvents()
 	pid := f.HoldSlot()
 

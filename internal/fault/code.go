@@ -47,8 +47,10 @@ const (
 	CodeTableReplayColumn Code = "table-replay-column"
 	CodeTableRowSecurity  Code = "table-row-security"
 	CodeTableRowsDeleted  Code = "table-rows-deleted"
+	CodeTableSequenceID   Code = "table-sequence-id"
 	CodeTableShadowed     Code = "table-shadowed"
 	CodeTableTopic        Code = "table-topic"
+	CodeTableUniqueID     Code = "table-unique-id"
 	CodeTableUnlogged     Code = "table-unlogged"
 	CodeTableWriters      Code = "table-writers"
 )
@@ -133,6 +135,7 @@ const (
 	CodeStreamNoInterest   Code = "stream-no-interest"
 	CodeStreamOverlap      Code = "stream-overlap"
 	CodeStreamPerSubject   Code = "stream-per-subject"
+	CodeStreamPowerFailure Code = "stream-power-failure"
 	CodeStreamQuota        Code = "stream-quota"
 	CodeStreamRecreated    Code = "stream-recreated"
 	CodeStreamRejected     Code = "stream-rejected"

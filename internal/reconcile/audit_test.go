@@ -33,7 +33,7 @@ func TestAuditChecksOnlyRowsAfterItsCursor(t *testing.T) {
 
 	const byTime = `
 		CREATE TABLE outbox (
-			event_id uuid DEFAULT gen_random_uuid(), aggregate_type text, aggregate_id text, event_type text,
+			event_id uuid DEFAULT gen_random_uuid() UNIQUE, aggregate_type text, aggregate_id text, event_type text,
 			payload jsonb, occurred_at timestamptz DEFAULT now() - interval '1 hour');
 		CREATE INDEX ON outbox (occurred_at)`
 
@@ -59,7 +59,7 @@ func TestLocalTimestampIsNotAnAuditCursor(t *testing.T) {
 
 	const createTable = `
 		CREATE TABLE outbox (
-			event_id uuid, aggregate_type text, event_type text, payload jsonb, created_at timestamp DEFAULT now());
+			event_id uuid UNIQUE, aggregate_type text, event_type text, payload jsonb, created_at timestamp DEFAULT now());
 		CREATE INDEX ON outbox (created_at)`
 
 	f := outboxtest.New(t, outboxtest.Options{CreateTable: createTable})

@@ -93,7 +93,7 @@ func TestRestartedIDsDoNotMakeOldRowsMissing(t *testing.T) {
 
 const hashPartitionedTableSQL = `
 	CREATE TABLE outbox (
-		id bigserial, event_id uuid DEFAULT gen_random_uuid(),
+		id bigserial, event_id uuid DEFAULT gen_random_uuid() UNIQUE,
 		aggregate_type text, aggregate_id text, event_type text, payload jsonb
 	) PARTITION BY HASH (event_id);
 	CREATE TABLE outbox_0 PARTITION OF outbox FOR VALUES WITH (MODULUS 2, REMAINDER 0);

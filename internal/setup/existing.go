@@ -104,6 +104,9 @@ func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, p
 	problem.Message = suggestion.Explain(problem.Message)
 	p.reject(problem)
 
+	// The suggested command would fail without this index.
+	p.Findings = append(p.Findings, check.UniqueID(&suggested)...)
+
 	return nil
 }
 

@@ -70,6 +70,12 @@ func (s *suggester) chooseColumn(field decode.Field) string {
 		return s.correctSpelling(name)
 	}
 
+	if field == decode.FieldEventID {
+		if column := s.findUniqueID(); column != nil {
+			return column.Name
+		}
+	}
+
 	isSuitable := func(column catalog.Column) bool { return canStore(column, field) }
 	sameName := s.request.Table.Column(field.String())
 
@@ -90,6 +96,12 @@ func (s *suggester) chooseColumn(field decode.Field) string {
 	default:
 		return field.String()
 	}
+}
+
+// findUniqueID returns a column that is named like an event ID and already has the unique index that
+// an event ID needs, or nil.
+func (s *suggester) findUniqueID() *catalog.Column {
+	return s.findColumn(commonNames[decode.FieldEventID], func(column catalog.Column) bool { return column.IsUnique })
 }
 
 func canStore(column catalog.Column, field decode.Field) bool {

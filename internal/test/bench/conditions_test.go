@@ -19,7 +19,6 @@ func BenchmarkConditions(b *testing.B) {
 	medium := workload{rows: scaled(b, 30_000), rowsPerCommit: 10, payloadBytes: 10_000}
 	large := workload{rows: scaled(b, 2000), rowsPerCommit: 10, payloadBytes: 200_000}
 	poison := workload{rows: scaled(b, 100_000), rowsPerCommit: 10, payloadBytes: 300, defect: poisonEvent}
-	repeated := workload{rows: scaled(b, 100_000), rowsPerCommit: 10, payloadBytes: 300, defect: repeatedID}
 
 	bare := []program{barePlain}
 	earlier := []program{baseline}
@@ -62,7 +61,6 @@ func BenchmarkConditions(b *testing.B) {
 			name: "poison,TLS,2ms", workload: poison, tls: true, roundTrip: crossZone,
 			references: earlier, targets: []target{rate(1000)},
 		},
-		{name: "repeated-ids", workload: repeated, references: earlier, targets: []target{rate(1000)}},
 	})
 }
 

@@ -25,10 +25,7 @@ type workload struct {
 // A defect keeps one row in a hundred out of the stream.
 type defect string
 
-const (
-	poisonEvent defect = "poison"
-	repeatedID  defect = "repeated id"
-)
+const poisonEvent defect = "poison"
 
 // messages returns how many of the rows reach the stream.
 func (w workload) messages() int {
@@ -51,7 +48,7 @@ const createFillSQL = `
 			SELECT 'order', 'order-' || low / per_commit % 1000, n, 'placed',
 				jsonb_build_object('n', n, 'customer', 'customer-' || n % 77, 'currency', 'EUR',
 					'total', 1234.56, 'note', note),
-				md5((CASE WHEN defect = 'repeated id' AND n % 100 = 50 THEN n - 1 ELSE n END)::text)::uuid,
+				md5(n::text)::uuid,
 				CASE WHEN defect = 'poison' AND n % 100 = 50 THEN 'outside.the.stream' END
 			FROM generate_series(low, low + per_commit - 1) n;
 			COMMIT;
@@ -59,8 +56,6 @@ const createFillSQL = `
 	END $$`
 
 const (
-	allowRepeatedIDsSQL = `ALTER TABLE outbox DROP CONSTRAINT outbox_event_id_key`
-
 	// The baseline has only some of these tables.
 	stateTablesSQL = `
 		SELECT array_agg(tablename::text)
@@ -152,10 +147,6 @@ func (db *database) url(c condition) string {
 }
 
 func (db *database) fill(tb testing.TB, w workload) {
-	if w.defect == repeatedID {
-		db.exec(tb, allowRepeatedIDsSQL)
-	}
-
 	db.exec(tb, "CALL fill($1, $2, $3, $4)", w.rows, w.rowsPerCommit, w.payloadBytes, w.defect)
 	db.endLSN = queryValue[string](tb, db, flushLSNSQL)
 }

@@ -82,7 +82,7 @@ func TestMigrateUpAlignsAWidenedColumn(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(`
 		CREATE TABLE outbox (
 			id             bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-			event_id       uuid DEFAULT gen_random_uuid(),
+			event_id       uuid DEFAULT gen_random_uuid() UNIQUE,
 			aggregate_type text,
 			event_type     varchar(12),
 			payload        jsonb)`))

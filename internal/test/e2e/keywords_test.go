@@ -23,6 +23,7 @@ const createKeywordTableSQL = `
 		"when"   timestamptz
 	) PARTITION BY RANGE ("when");
 
+	CREATE UNIQUE INDEX ON "user"."order" ("select", "when");
 	CREATE INDEX ON "user"."order" ("limit");
 	CREATE TABLE "user"."end" PARTITION OF "user"."order" FOR VALUES FROM (MINVALUE) TO ('2021-01-01');
 	CREATE TABLE "user"."default" PARTITION OF "user"."order" DEFAULT`

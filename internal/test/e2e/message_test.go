@@ -141,7 +141,7 @@ func withPayloadType(payloadType string) func(*outbox) {
 	const createTable = `
 		CREATE TABLE outbox (
 			id             bigserial,
-			event_id       uuid DEFAULT gen_random_uuid(),
+			event_id       uuid DEFAULT gen_random_uuid() UNIQUE,
 			aggregate_type text,
 			aggregate_id   text,
 			event_type     text,
@@ -228,7 +228,7 @@ func TestDatabaseSettingsDoNotAffectDelivery(t *testing.T) {
 
 	const createTable = `
 		CREATE TABLE outbox (
-			event_id          uuid DEFAULT gen_random_uuid(),
+			event_id          uuid DEFAULT gen_random_uuid() UNIQUE,
 			aggregate_type    text,
 			aggregate_id      interval,
 			aggregate_version float8,

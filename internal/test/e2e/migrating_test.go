@@ -84,7 +84,7 @@ func TestRunbooksForPollerAndUninstallingWork(t *testing.T) {
 
 	// Only the rows of one aggregate are committed in the order of their IDs.
 	const selectUnsent = "SELECT 'outbox/' || id FROM outbox WHERE aggregate_id = $1 ORDER BY id"
-	got := testenv.MessageIDs(o.published())
+	got := qualifiedIDs(o.published())
 	expectIDs(t, got[:pending], o.query(selectUnsent, "pending"))
 	for _, writer := range []string{"w0", "w1"} {
 		want := o.query(selectUnsent, writer)

@@ -40,11 +40,18 @@ func (o *outbox) expectMode(want sink.Mode) {
 func TestBatchesSpanPoisonAndRepeatedIDs(t *testing.T) {
 	t.Parallel()
 
+	// Every tenth event reuses the ID of a row that has just been deleted.
 	const insert = `
-		INSERT INTO outbox (event_id, aggregate_type, aggregate_id, event_type, topic)
-		SELECT md5((CASE WHEN i % 10 = 0 THEN i - 9 ELSE i END)::text)::uuid, 'order', i::text, 'placed',
-		       CASE WHEN i % 10 = 5 THEN 'elsewhere' END
-		FROM generate_series(1, 2000) i`
+		DO $$ BEGIN
+			FOR i IN 1..2000 LOOP
+				DELETE FROM outbox WHERE i % 10 = 0 AND event_id = md5((i - 9)::text)::uuid;
+
+				INSERT INTO outbox (event_id, aggregate_type, aggregate_id, event_type, topic)
+				VALUES (md5((CASE WHEN i % 10 = 0 THEN i - 9 ELSE i END)::text)::uuid, 'order', i::text, 'placed',
+				        CASE WHEN i % 10 = 5 THEN 'elsewhere' END);
+			END LOOP;
+		END $$`
+	const selectPublished = "SELECT md5(i::text)::uuid::text FROM generate_series(1, 2000) i WHERE i % 5 <> 0 ORDER BY i"
 
 	for _, mode := range []sink.Mode{sink.ModeFastBatch, sink.ModeAtomicBatch, sink.ModeSingle} {
 		t.Run(string(mode), func(t *testing.T) {
@@ -52,13 +59,13 @@ func TestBatchesSpanPoisonAndRepeatedIDs(t *testing.T) {
 
 			o := newOutbox(t, testenv.SharedNATS(t))
 			o.updateStream(onlyMode(mode))
-			o.exec("ALTER TABLE outbox DROP CONSTRAINT outbox_event_id_key", insert)
+			o.exec(insert)
 			o.answer(o.stream+".>", func(int64) []byte { return []byte("{}") })
 
 			f := o.startStreaming("--ack-timeout", "30s")
 			o.waitConfirmed()
 
-			o.expectStored(o.query("SELECT event_id::text FROM outbox WHERE id % 5 <> 0 ORDER BY id")...)
+			o.expectStored(o.query(selectPublished)...)
 			o.expectValue("200", "SELECT count(*) FROM outbox_dead_letter")
 			o.expectValue("t", "SELECT count(DISTINCT xmin::text) < 50 FROM outbox_dead_letter")
 			f.waitMetric(`outbox_cdc_events_skipped_total{reason="duplicate"}`, 200)

@@ -56,7 +56,8 @@ func TestPruneDropsWholePartitions(t *testing.T) {
 			aggregate_type text,
 			event_type     text,
 			payload        jsonb,
-			occurred_at    timestamptz
+			occurred_at    timestamptz,
+			UNIQUE (event_id, occurred_at)
 		) PARTITION BY RANGE (occurred_at);
 
 		CREATE TABLE old PARTITION OF outbox FOR VALUES FROM (MINVALUE) TO ('2026-01-01');
@@ -95,7 +96,7 @@ func TestRowsFromBeforeTheSlotStayUntilRecovered(t *testing.T) {
 
 	const createTable = `
 		CREATE TABLE outbox (
-			event_id text, aggregate_type text, aggregate_id text, event_type text, payload text, occurred_at timestamptz
+			event_id text UNIQUE, aggregate_type text, aggregate_id text, event_type text, payload text, occurred_at timestamptz
 		)`
 	const insertRows = `
 		INSERT INTO outbox

@@ -15,10 +15,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// looseTable creates an outbox with text IDs and no constraints.
+// looseTable creates an outbox with text IDs whose only constraint is that they are unique.
 func looseTable(payloadType string) func(*outbox) {
 	return withTable(`CREATE TABLE outbox (
-		id bigserial, event_id text, aggregate_type text DEFAULT 'order', event_type text DEFAULT 'placed',
+		id bigserial, event_id text UNIQUE, aggregate_type text DEFAULT 'order', event_type text DEFAULT 'placed',
 		topic text, headers jsonb, payload ` + payloadType + `)`)
 }
 
@@ -119,21 +119,6 @@ func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 	if got := string(o.stored()[0].Data); got != "smaller" {
 		t.Errorf("the body is %q", got)
 	}
-}
-
-func TestRetryUsesTheCorrectedRowUnlessAmbiguous(t *testing.T) {
-	t.Parallel()
-
-	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
-	o.startStreaming()
-
-	o.exec(`INSERT INTO outbox (event_id, headers) SELECT unnest('{twin,single,twin}'::text[]), '"a string"'`)
-	o.expectDeadLetters("twin", "single", "twin")
-
-	o.exec("UPDATE outbox SET headers = NULL")
-	o.expectOutput("queued 3", "dead-letter", "retry", "--all")
-	o.waitStored(1)
-	o.expectDeadLetters("twin", "twin")
 }
 
 func TestRowValuesCannotControlTheTerminal(t *testing.T) {

@@ -237,18 +237,8 @@ func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 func TestTwoOutboxesInOneStreamDoNotCollide(t *testing.T) {
 	t.Parallel()
 
-	const createTable = `
-		CREATE TABLE outbox (
-			event_id          bigserial,
-			aggregate_type    text,
-			aggregate_id      text,
-			aggregate_version bigint,
-			event_type        text,
-			payload           jsonb
-		)`
-
-	first := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
-	second := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
+	first := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
+	second := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
 	second.stream = first.stream
 	second.flags = []string{"--subject", first.stream + ".second.{event_type}"}
 
@@ -261,7 +251,7 @@ func TestTwoOutboxesInOneStreamDoNotCollide(t *testing.T) {
 	first.waitConfirmed()
 	second.waitConfirmed()
 
-	ids := testenv.MessageIDs(first.stored())
+	ids := qualifiedIDs(first.stored())
 	for _, o := range []*outbox{first, second} {
 		for i := 1; i <= 100; i++ {
 			if id := fmt.Sprintf("%s/%d", o.slot, i); !slices.Contains(ids, id) {

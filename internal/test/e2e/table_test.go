@@ -13,12 +13,12 @@ func TestIdentifiersAreNeitherFoldedNorSplit(t *testing.T) {
 
 	const createTables = `
 		CREATE SCHEMA billing;
-		CREATE TABLE billing.outbox (id bigserial, event_id uuid, aggregate_type text, event_type text, payload text);
+		CREATE TABLE billing.outbox (id bigserial, event_id uuid UNIQUE, aggregate_type text, event_type text, payload text);
 
 		CREATE SCHEMA "Billing-EU";
 		CREATE TABLE "Billing-EU"."Order.Outbox" (
 			id         bigserial,
-			"user"     uuid DEFAULT gen_random_uuid(),
+			"user"     uuid DEFAULT gen_random_uuid() UNIQUE,
 			"order"    text,
 			event_type text,
 			"Payload"  text
@@ -64,7 +64,8 @@ func TestPartitionsAreForwardedAsOneOutbox(t *testing.T) {
 			aggregate_type text,
 			aggregate_id   text,
 			event_type     text,
-			payload        jsonb
+			payload        jsonb,
+			UNIQUE (event_id, day)
 		) PARTITION BY RANGE (day);
 
 		CREATE TABLE outbox_1 PARTITION OF outbox FOR VALUES FROM ('2026-01-01') TO ('2026-01-02')`
