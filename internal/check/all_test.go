@@ -204,6 +204,20 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			fix:    "--stream",
 		},
 		{
+			name:   "unreplicated interest stream",
+			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.InterestPolicy },
+			level:  check.LevelWarn,
+			code:   fault.CodeStreamPowerFailure,
+			fix:    "sync_interval: always",
+		},
+		{
+			name:   "unreplicated work queue",
+			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.WorkQueuePolicy },
+			level:  check.LevelWarn,
+			code:   fault.CodeStreamPowerFailure,
+			fix:    "sync_interval: always",
+		},
+		{
 			name:   "memory storage",
 			stream: func(c *jetstream.StreamConfig) { c.Storage = jetstream.MemoryStorage },
 			level:  check.LevelWarn,

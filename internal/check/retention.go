@@ -32,7 +32,24 @@ func (fs *Findings) checkRetention(ctx context.Context, nats *jsadmin.Client, st
 	}
 
 	fs.checkStreamLimits(stream, maxBytesFlag)
+	fs.checkUndetectableLoss(stream)
 	fs.checkConsumers(ctx, nats, stream, maxBytesFlag)
+}
+
+// checkUndetectableLoss warns about a stream in which a lost message looks like a consumed one.
+func (fs *Findings) checkUndetectableLoss(stream sink.StreamStatus) {
+	if stream.Retention == "limits" || stream.Replicas > 1 {
+		return
+	}
+
+	fix := "set sync_interval: always in nats-server, or give the stream replicas in a cluster"
+	if stream.Clustered && stream.ServerVersion.SupportsReplicas() {
+		fix = editStream(stream, "--replicas %d # or set sync_interval: always in nats-server", RecommendedReplicas)
+	}
+
+	fs.warn(fault.CodeStreamPowerFailure, fix,
+		"stream %s has %s retention and a single replica: unless nats-server syncs every write, "+
+			"a power failure can lose messages without a trace", stream.Name, stream.Retention)
 }
 
 func (fs *Findings) checkStreamLimits(stream sink.StreamStatus, maxBytesFlag string) {

@@ -99,3 +99,18 @@ func TestSmallClusterGetsOneReplicaAndWarning(t *testing.T) {
 	o := newOutbox(t, clusterURL(t, "", 2, ""))
 	expectWarning(t, o.findings("check"), "stream-replicas", "--replicas 3")
 }
+
+func TestCheckWarnsOnlyAboutUnreplicatedWorkQueues(t *testing.T) {
+	t.Parallel()
+
+	const code = "stream-power-failure"
+
+	o := newOutbox(t, clusterURL(t, "", 3, ""))
+	o.recreateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.WorkQueuePolicy })
+	if finding, found := o.findings("check")[code]; found {
+		t.Errorf("check warns about a replicated stream: %v", finding)
+	}
+
+	o.recreateStream(func(cfg *jetstream.StreamConfig) { cfg.Replicas = 1 })
+	expectWarning(t, o.findings("check"), code, "--replicas 3 # or set sync_interval: always in nats-server")
+}
