@@ -69,16 +69,6 @@ func TestAcceptRelationErrorIsReturned(t *testing.T) {
 	}
 }
 
-func TestReplayedEventHasAReason(t *testing.T) {
-	decoder := decoderInTransaction(t, decode.Config{Table: outbox, Replay: outbox.Replay()})
-	mustDecode(t, decoder, relationMessage("outbox_replay", []decode.Column{{Name: "event_id"}, {Name: "reason"}}))
-
-	event := mustDecode(t, decoder, decodetest.Insert(outboxOID, []byte("e1"), []byte("repair"))).Event
-	if id := string(event.Value(decode.FieldEventID)); id != "e1" || event.Republished != "repair" {
-		t.Errorf("got event %q with reason %q, want e1 with reason repair", id, event.Republished)
-	}
-}
-
 func TestRequiredAndMappedColumnsMustExist(t *testing.T) {
 	columns := []decode.Column{{Name: "event_id"}, {Name: "payload"}}
 

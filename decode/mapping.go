@@ -8,9 +8,6 @@ import (
 // MaxExtraColumns is the maximum number of extra columns in a [Mapping].
 const MaxExtraColumns = 8
 
-// reasonColumn is the column of the replay table that records why an event is republished.
-const reasonColumn = "reason"
-
 // ExtraColumn is a column that is read in addition to the fields, for example to build a subject.
 type ExtraColumn struct {
 	// Name is the name by which [Mapping.ExtraIndex] finds the column.
@@ -44,13 +41,8 @@ type Mapping struct {
 // Set maps the named [Field] to a column, or to none if column is empty. Any other name adds an
 // [ExtraColumn].
 //
-// The error wraps [ErrInvalidMapping] if the column is "reason", which the replay table reserves,
-// or if an extra column is empty or would exceed [MaxExtraColumns].
+// The error wraps [ErrInvalidMapping] if an extra column is empty or would exceed [MaxExtraColumns].
 func (m *Mapping) Set(name, column string) error {
-	if column == reasonColumn {
-		return fmt.Errorf("%w: the name %q is reserved for the replay table", ErrInvalidMapping, column)
-	}
-
 	if field, ok := ParseField(name); ok {
 		m.overrides[field] = &column
 		return nil

@@ -61,6 +61,12 @@ func (p Position) Compare(q Position) int {
 	)
 }
 
+// IsBetweenCommits reports whether the position is one that no transaction has, and that a slot
+// therefore never sends. WAL records are aligned, so no commit starts at an odd LSN.
+func (p Position) IsBetweenCommits() bool {
+	return p.CommitLSN%2 == 1
+}
+
 // String returns the value of the Outbox-Position header, such as "1:0/16B3748:0".
 func (p Position) String() string {
 	return string(p.Append(make([]byte, 0, 48)))

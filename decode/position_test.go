@@ -125,3 +125,38 @@ func TestInvalidTimelineHistoryIsRejected(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyOddLSNsAreBetweenCommits(t *testing.T) {
+	for text, want := range map[string]bool{
+		"0:0/0:0":       false,
+		"1:0/16B3748:1": false,
+		"1:1/0:0":       false,
+		"2:0/16B3747:0": true,
+		"1:0/16B3749:4": true,
+	} {
+		if got := mustParsePosition(t, text).IsBetweenCommits(); got != want {
+			t.Errorf("%s: got %t, want %t", text, got, want)
+		}
+	}
+}
+
+func TestBeforeSeparatesEarlierCommitsFromAllOthers(t *testing.T) {
+	const switchLSN = 0x100
+
+	timelines := decode.Timelines{Current: 2, Switches: []decode.TimelineSwitch{{Timeline: 1, EndLSN: switchLSN}}}
+
+	for lsn := pglogrepl.LSN(switchLSN - 16); lsn <= switchLSN+16; lsn++ {
+		between := timelines.Before(lsn)
+		if !between.IsBetweenCommits() || between.Timeline != timelines.At(between.CommitLSN) {
+			t.Errorf("before %s: got %s, want an odd LSN and its timeline", lsn, between)
+		}
+
+		for commitLSN := pglogrepl.LSN(switchLSN - 24); commitLSN <= switchLSN+24; commitLSN += 8 {
+			event := decode.Position{Timeline: timelines.At(commitLSN), CommitLSN: commitLSN, Ordinal: 5}
+
+			if got, want := event.Compare(between) < 0, commitLSN < lsn; got != want {
+				t.Errorf("before %s: %s precedes %s is %t, want %t", lsn, event, between, got, want)
+			}
+		}
+	}
+}

@@ -69,3 +69,11 @@ func (t Timelines) At(lsn pglogrepl.LSN) uint32 {
 
 	return t.Current
 }
+
+// Before returns the first position between the commits that start before lsn and all others. See
+// [Position.IsBetweenCommits].
+func (t Timelines) Before(lsn pglogrepl.LSN) Position {
+	between := (lsn - 1) | 1
+
+	return Position{Timeline: t.At(between), CommitLSN: between}
+}

@@ -96,9 +96,10 @@ type Config struct {
 	// AutoSetup makes [Run] begin with [Setup], and retry it while a server is unreachable.
 	AutoSetup bool
 
-	// AutoRecover makes [Run] replace a lost slot, publish rows that the slot has skipped, and refill
-	// a recreated stream. By default, these require an operator to run outbox-cdc recover.
-	AutoRecover bool
+	// DisableRecovery leaves a lost slot and every gap to an operator, who runs outbox-cdc recover. By
+	// default, [Run] replaces a missing or unusable slot, and publishes the rows that a moved slot or a
+	// changed publication has skipped, before newer ones.
+	DisableRecovery bool
 
 	// AcceptNewCluster allows a stream that was filled under another system identifier. Set it after
 	// a major upgrade of PostgreSQL.
@@ -178,6 +179,6 @@ type SetupConfig struct {
 	NoSlot   bool
 
 	// NoFailover keeps the slot from being synchronized to standby servers, which is the default on
-	// PostgreSQL 17 and later. It also applies to a slot that Config.AutoRecover creates.
+	// PostgreSQL 17 and later. It also applies to a slot that [Run] replaces.
 	NoFailover bool
 }

@@ -62,6 +62,17 @@ func appendEvent(t *testing.T, cfg relay.Config, eventType string) {
 	testenv.Query(t, cfg.DatabaseURL, "SELECT outbox_append('order', '1', $1, '{}')", eventType)
 }
 
+// dropSlot retries, because the WAL sender of a stopped relay may not have exited yet.
+func dropSlot(t *testing.T, cfg relay.Config) {
+	t.Helper()
+
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		_, err := testenv.TryQuery(t.Context(), cfg.DatabaseURL, "SELECT pg_drop_replication_slot($1)::text", cfg.Slot)
+
+		return err
+	})
+}
+
 // expectEvents waits until the stream holds exactly the events of these types, in this order.
 func expectEvents(t *testing.T, cfg relay.Config, want ...string) {
 	t.Helper()

@@ -97,8 +97,8 @@ func (r *relay) forwarderConfig() forwarder.Config {
 	if r.cfg.TracerProvider != nil {
 		cfg.Tracer = r.cfg.TracerProvider.Tracer("outbox-cdc")
 	}
-	if r.cfg.AutoRecover {
-		cfg.Recover = r.recover
+	if !r.cfg.DisableRecovery {
+		cfg.ReplaceSlot = r.replaceSlot
 	}
 
 	return cfg
@@ -157,14 +157,13 @@ func (r *relay) autoSetup(ctx context.Context) error {
 		return nil
 	}
 
-	// A slot created by a recovery delivers the existing rows first.
-	cfg := r.cfg.Setup
-	cfg.NoSlot = cfg.NoSlot || r.cfg.AutoRecover
+	// Whether a lost slot is replaced is up to the forwarder.
+	const noReplacement = true
 
-	return r.setup(ctx, cfg)
+	return r.setup(ctx, noReplacement)
 }
 
-func (r *relay) recover(ctx context.Context) error {
+func (r *relay) replaceSlot(ctx context.Context) error {
 	conns, err := r.target.ConnectBoth(ctx)
 	if err != nil {
 		return err
@@ -172,18 +171,14 @@ func (r *relay) recover(ctx context.Context) error {
 	defer conns.Close()
 
 	outbox := r.target.Outbox
+	options := reconcile.SlotOptions{Failover: !r.cfg.Setup.NoFailover, Postgres: r.target.Postgres, Log: r.log}
 
-	result, err := reconcile.Recover(ctx, conns.Postgres, conns.NATS.Reader(outbox.Stream), outbox, reconcile.RecoverOptions{
-		Automatic:  true,
-		NoFailover: r.cfg.Setup.NoFailover,
-		Postgres:   r.target.Postgres,
-		Log:        r.log,
-	})
+	result, err := reconcile.CreateSlot(ctx, conns.Postgres, conns.NATS.Reader(outbox.Stream), outbox, options)
 	if err != nil {
 		return err
 	}
 
-	r.log.Info("recovered", "queued", result.Queued, "refill", result.Refill, "slot_replaced", result.Replaced)
+	r.log.Info("recovered", "queued", result.Queued, "slot_replaced", result.Replaced)
 
 	return nil
 }

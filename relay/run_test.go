@@ -57,6 +57,58 @@ func TestReplicasSetUpConcurrently(t *testing.T) {
 	expectEvents(t, cfg, slices.Repeat([]string{"Placed"}, replicas)...)
 }
 
+// A service calls Setup whenever it starts, which may be right after a failover has lost the slot.
+func TestSetupAfterALostSlotKeepsTheOrder(t *testing.T) {
+	t.Parallel()
+
+	for _, disableRecovery := range []bool{false, true} {
+		t.Run(fmt.Sprint("DisableRecovery=", disableRecovery), func(t *testing.T) {
+			t.Parallel()
+
+			cfg := newConfig(t)
+			cfg.DisableRecovery = disableRecovery
+			must(t, relay.Setup(t.Context(), cfg))
+
+			stop := start(t, cfg)
+			appendEvent(t, cfg, "Delivered")
+			expectEvents(t, cfg, "Delivered")
+			stop()
+
+			appendEvent(t, cfg, "InLostSlot")
+			dropSlot(t, cfg)
+			appendEvent(t, cfg, "WithoutSlot")
+
+			must(t, relay.Setup(t.Context(), cfg))
+			appendEvent(t, cfg, "InNewSlot")
+
+			start(t, cfg)
+			appendEvent(t, cfg, "WhileRunning")
+			expectEvents(t, cfg, "Delivered", "InLostSlot", "WithoutSlot", "InNewSlot", "WhileRunning")
+		})
+	}
+}
+
+func TestRunReplacesALostSlotByDefault(t *testing.T) {
+	t.Parallel()
+
+	for _, autoSetup := range []bool{false, true} {
+		t.Run(fmt.Sprint("AutoSetup=", autoSetup), func(t *testing.T) {
+			t.Parallel()
+
+			cfg := newConfig(t)
+			cfg.AutoSetup = autoSetup
+			must(t, relay.Setup(t.Context(), cfg))
+
+			dropSlot(t, cfg)
+			appendEvent(t, cfg, "WithoutSlot")
+
+			start(t, cfg)
+			appendEvent(t, cfg, "WhileRunning")
+			expectEvents(t, cfg, "WithoutSlot", "WhileRunning")
+		})
+	}
+}
+
 func TestStandbyTakesOverFromStoppedLeader(t *testing.T) {
 	t.Parallel()
 

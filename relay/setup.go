@@ -12,17 +12,19 @@ import (
 // applies pending migrations. It is safe to repeat, and to call from several processes at once. If an
 // existing object does not fit cfg, it changes nothing and returns an error.
 //
+// If an outbox has lost its slot, the rows without a receipt are published before newer ones.
+//
 // Creating the slot waits up to 30 seconds for open transactions that have written, including those
 // of the caller. Setup does not retry a transient failure; see Config.AutoSetup.
 //
 // The error is an [*Error].
 func Setup(ctx context.Context, cfg Config) error {
-	return invoke(ctx, cfg, func(r *relay, ctx context.Context) error { return r.setup(ctx, r.cfg.Setup) })
+	return invoke(ctx, cfg, func(r *relay, ctx context.Context) error { return r.setup(ctx, false) })
 }
 
-func (r *relay) setup(ctx context.Context, cfg SetupConfig) error {
+func (r *relay) setup(ctx context.Context, noReplacement bool) error {
 	connect := r.target.ConnectBoth
-	if cfg.NoStream {
+	if r.cfg.Setup.NoStream {
 		connect = r.target.ConnectPostgres
 	}
 
@@ -32,7 +34,11 @@ func (r *relay) setup(ctx context.Context, cfg SetupConfig) error {
 	}
 	defer conns.Close()
 
-	plan, err := setup.NewPlan(ctx, conns.Postgres, conns.NATS, r.setupOptions(cfg))
+	// Only connecting resolves the schema of an unqualified table.
+	options := r.setupOptions()
+	options.NoReplacement = noReplacement
+
+	plan, err := setup.NewPlan(ctx, conns.Postgres, conns.NATS, options)
 	if err != nil {
 		return err
 	}
@@ -50,7 +56,9 @@ func (r *relay) setup(ctx context.Context, cfg SetupConfig) error {
 	})
 }
 
-func (r *relay) setupOptions(cfg SetupConfig) setup.Options {
+func (r *relay) setupOptions() setup.Options {
+	cfg := r.cfg.Setup
+
 	return setup.Options{
 		Outbox:  r.target.Outbox,
 		Command: r.program.Command,

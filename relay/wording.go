@@ -9,7 +9,6 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 // fieldNames replaces flags with the fields of Config. An entry precedes those that are its prefix.
@@ -39,7 +38,7 @@ var fieldNames = strings.NewReplacer(
 	"--on-poison", "Config.OnPoison",
 	"--payload-type", "Config.PayloadType",
 	"--publication", "Config.Publication",
-	"--recover", "Config.AutoRecover",
+	"--recover=false", "Config.DisableRecovery",
 	"--replicas", "Config.Setup.Replicas",
 	"--retention", "Config.Retention",
 	"--slot", "Config.Slot",
@@ -105,10 +104,6 @@ func (w wording) hint(hint string) string {
 
 	if call, ok := asCall(line); ok {
 		return withComment(call, w.message(comment))
-	}
-
-	if hint == fault.HintRecover {
-		comment = "or set Config.AutoRecover"
 	}
 
 	return withComment(w.complete(line), comment)

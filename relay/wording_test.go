@@ -21,11 +21,12 @@ func TestHintsNameFieldsInsteadOfFlags(t *testing.T) {
 	words := newWording(Config{Table: "shop.events", Slot: "shop"}.withDefaults())
 
 	tests := map[string]string{
-		"outbox-cdc setup":                          "call relay.Setup",
-		"outbox-cdc setup --replicas 1":             "set Config.Setup.Replicas to 1 and call relay.Setup",
-		"outbox-cdc start --recover # or --source":  "set Config.AutoRecover to true and call relay.Run # or Config.Source",
-		"repeat the command with --stream-subjects": "try again with Config.Setup.StreamSubjects",
-		"nats stream edit S --max-bytes 1":          "nats stream edit S --max-bytes 1",
+		"outbox-cdc setup":                                    "call relay.Setup",
+		"outbox-cdc setup --replicas 1":                       "set Config.Setup.Replicas to 1 and call relay.Setup",
+		"outbox-cdc start --accept-new-cluster # or --source": "set Config.AcceptNewCluster to true and call relay.Run # or Config.Source",
+		"avoid --recover=false":                               "avoid Config.DisableRecovery",
+		"repeat the command with --stream-subjects":           "try again with Config.Setup.StreamSubjects",
+		"nats stream edit S --max-bytes 1":                    "nats stream edit S --max-bytes 1",
 
 		`outbox-cdc setup --backfill-where 'state = '\''new'\'' --slot' --stream S`: `set Config.Setup.BackfillWhere ` +
 			`to "state = 'new' --slot", Config.Stream to S and call relay.Setup`,
@@ -33,7 +34,7 @@ func TestHintsNameFieldsInsteadOfFlags(t *testing.T) {
 		// What only the program can do must act on the caller's outbox.
 		"outbox-cdc setup --dry-run":  "outbox-cdc setup --dry-run --table shop.events --slot shop",
 		"outbox-cdc status --table t": "outbox-cdc status --table t --slot shop",
-		"outbox-cdc recover":          "outbox-cdc recover --table shop.events --slot shop # or set Config.AutoRecover",
+		"outbox-cdc recover":          "outbox-cdc recover --table shop.events --slot shop",
 	}
 
 	for hint, want := range tests {
@@ -61,7 +62,7 @@ func TestLogRecordsNameFieldsInsteadOfFlags(t *testing.T) {
 var flagsWithoutField = strings.Fields(`
 	--allow-batch --allow-fast --dupe-window --jetstream --max-age --max-msg-size --max-msgs
 	--max-msgs-per-subject --server --subjects
-	--accept --all --config --dry-run --event-id --help --inbox --since --yes`)
+	--accept --all --config --dry-run --event-id --help --inbox --number --since --yes`)
 
 func TestEveryFlagInAMessageHasAField(t *testing.T) {
 	t.Parallel()
@@ -84,7 +85,7 @@ func TestEveryFlagInAMessageHasAField(t *testing.T) {
 	}
 }
 
-var flagInText = regexp.MustCompile(`[^\w-](--[a-z][a-z-]+)`)
+var flagInText = regexp.MustCompile(`[^\w-](--[a-z][a-z-]+(?:=false)?)`)
 
 // flagsInStrings returns the flags in the string literals of a Go file.
 func flagsInStrings(t *testing.T, path string) (flags []string) {

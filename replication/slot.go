@@ -28,12 +28,6 @@ type SlotState struct {
 	// application_name of another program. It is empty if unknown.
 	Holder string
 
-	// TwoPhase reports whether the slot decodes prepared transactions before they commit.
-	TwoPhase bool
-
-	// WALStatus is "reserved", "extended", "unreserved" or "lost".
-	WALStatus string
-
 	// ConfirmedLSN is the confirmed_flush_lsn, at which streaming resumes.
 	ConfirmedLSN pglogrepl.LSN
 
@@ -48,8 +42,6 @@ const slotStateSQL = `
 	       coalesce(slot.active, false),
 	       coalesce(slot.active_pid, 0),
 	       coalesce(sender.application_name, ''),
-	       coalesce(slot.two_phase, false),
-	       coalesce(slot.wal_status, ''),
 	       coalesce(slot.confirmed_flush_lsn, '0/0'),
 	       in_recovery
 	FROM pg_is_in_recovery() AS in_recovery
@@ -75,8 +67,6 @@ func (c *Conn) SlotState(ctx context.Context, slot string) (SlotState, error) {
 		&state.Active,
 		&state.ActivePID,
 		&holderName,
-		&state.TwoPhase,
-		&state.WALStatus,
 		&state.ConfirmedLSN,
 		&state.InRecovery,
 	)

@@ -134,7 +134,6 @@ func TestSlotInUseNamesItsHolder(t *testing.T) {
 		Active:       true,
 		ActivePID:    holder.Server().WalsenderPID,
 		Holder:       "host-1",
-		WALStatus:    "reserved",
 		ConfirmedLSN: holder.Server().ConfirmedLSN,
 	}
 	if err != nil || got != want {

@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 // Installation is the state of an outbox in PostgreSQL. A pointer is nil if the object is missing.
@@ -20,15 +21,19 @@ type Installation struct {
 	Server      Server
 	Schema      Schema
 	Table       *Table
-	Replay      *Table
 	DeadLetters *Table
 	Publication *Publication
-	Slot        *Slot
+	Slot        *slot.Info
 
 	// MissingReceiptGrants lists what the current role still needs in order to write receipts.
 	MissingReceiptGrants []Grant
 
 	Alternatives Alternatives
+}
+
+// IsMigrated reports whether the migrations have been applied for this table.
+func (inst *Installation) IsMigrated() bool {
+	return inst.Schema.Version > 0
 }
 
 // Alternatives names, for display, the objects that the user may have meant instead.
@@ -59,7 +64,7 @@ func Inspect(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (*Instal
 
 	// Objects are read in the reverse order of their creation. During a concurrent setup, we
 	// therefore never see an object without those that it depends on.
-	if inst.Slot, err = ReadSlot(ctx, conn, outbox.Slot); err != nil {
+	if inst.Slot, err = slot.Read(ctx, conn, outbox.Slot); err != nil {
 		return nil, err
 	}
 	if inst.Publication, err = ReadPublication(ctx, conn, outbox.Publication); err != nil {
@@ -70,14 +75,11 @@ func Inspect(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (*Instal
 	}
 
 	grants := RequiredGrants(outbox)
-	if inst.MissingReceiptGrants, err = missingGrants(ctx, conn, grants.Receipts, grants.Sources); err != nil {
+	if inst.MissingReceiptGrants, err = missingGrants(ctx, conn, grants.Receipts, grants.Gaps, grants.Sources); err != nil {
 		return nil, err
 	}
 
 	if inst.DeadLetters, err = ReadTable(ctx, conn, outbox.DeadLetterTable()); err != nil {
-		return nil, err
-	}
-	if inst.Replay, err = ReadTable(ctx, conn, outbox.Table.Replay()); err != nil {
 		return nil, err
 	}
 	if inst.Table, err = ReadTable(ctx, conn, outbox.Table); err != nil {
@@ -111,7 +113,7 @@ const alternativesSQL = `
 func readAlternatives(ctx context.Context, conn *pgx.Conn, table decode.TableName) (Alternatives, error) {
 	var found Alternatives
 
-	row := conn.QueryRow(ctx, alternativesSQL, table.Schema, table.Name, pg.UserSearchPath, OutputPlugin)
+	row := conn.QueryRow(ctx, alternativesSQL, table.Schema, table.Name, pg.UserSearchPath, slot.OutputPlugin)
 	if err := row.Scan(&found.ShadowingTable, &found.Tables, &found.Slots); err != nil {
 		return found, fmt.Errorf("list tables and slots: %w", err)
 	}

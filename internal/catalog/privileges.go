@@ -28,9 +28,9 @@ func (g Grant) SQL(role string) string {
 // Grants lists the privileges that the forwarder's role needs on each table.
 type Grants struct {
 	Outbox      Grant
-	Replay      Grant
 	DeadLetters Grant
 	Receipts    Grant
+	Gaps        Grant
 	Sources     Grant
 	Migrations  Grant
 }
@@ -46,9 +46,9 @@ func RequiredGrants(outbox config.Outbox) Grants {
 
 	return Grants{
 		Outbox:      grant(outbox.Table.Name, "SELECT", "DELETE"),
-		Replay:      grant(outbox.Table.Replay().Name, "SELECT", "INSERT", "DELETE"),
 		DeadLetters: grant(outbox.DeadLetterTable().Name, "SELECT", "INSERT", "UPDATE"),
 		Receipts:    grant("outbox_receipt", "SELECT", "INSERT", "UPDATE", "DELETE"),
+		Gaps:        grant("outbox_gap", "SELECT", "INSERT", "DELETE"),
 		Sources:     grant("outbox_source", "SELECT", "INSERT", "UPDATE"),
 		Migrations:  grant(migrations.OutboxHistory, "SELECT"),
 	}
@@ -56,7 +56,7 @@ func RequiredGrants(outbox config.Outbox) Grants {
 
 // Internal returns the grants on the forwarder's own tables, which excludes the outbox.
 func (g Grants) Internal() []Grant {
-	return []Grant{g.DeadLetters, g.Migrations, g.Receipts, g.Sources, g.Replay}
+	return []Grant{g.DeadLetters, g.Gaps, g.Migrations, g.Receipts, g.Sources}
 }
 
 // isGrantMissingSQL takes no lock on the table. It is false if the table does not exist.

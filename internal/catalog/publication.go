@@ -48,18 +48,13 @@ func (p *Publication) Find(table decode.TableName) *PublishedTable {
 	return nil
 }
 
-// Outboxes returns the tables that are published together with their replay tables.
-func (p *Publication) Outboxes() []decode.TableName {
-	var outboxes []decode.TableName
-
-	for _, entry := range p.Tables {
-		name := decode.TableName{Schema: entry.Schema, Name: entry.Table}
-		if p.Find(name.Replay()) != nil {
-			outboxes = append(outboxes, name)
-		}
+// OnlyTable returns the table of a publication that names exactly one, as that of an outbox does.
+func (p *Publication) OnlyTable() (decode.TableName, bool) {
+	if p.AllTables || len(p.Tables) != 1 {
+		return decode.TableName{}, false
 	}
 
-	return outboxes
+	return decode.TableName{Schema: p.Tables[0].Schema, Name: p.Tables[0].Table}, true
 }
 
 // publicationSQL uses to_jsonb to read the columns that PostgreSQL 14 does not have.

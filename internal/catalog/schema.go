@@ -17,7 +17,7 @@ import (
 // Migrations returns the migrations of an outbox. A column mapping describes a user's table, so
 // the standard table is then omitted.
 func Migrations(outbox config.Outbox) migrations.Set {
-	set := migrations.Outbox(outbox.Table.Schema, outbox.Table.Name, outbox.MappedColumns()...)
+	set := migrations.Outbox(outbox.Table.Schema, outbox.Table.Name)
 	if !outbox.Columns.IsZero() {
 		set.Migrations = slices.DeleteFunc(set.Migrations, func(m migrations.Migration) bool { return m.Optional })
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 )
 
@@ -34,8 +35,12 @@ type Server struct {
 
 	Provider Provider
 
-	// Now is the time on the server's clock.
-	Now time.Time
+	// RecoveredLSN is where the last crash recovery or promotion ended, or zero after a normal start.
+	RecoveredLSN pglogrepl.LSN
+
+	// StartedAt and Now are on the server's clock.
+	StartedAt time.Time
+	Now       time.Time
 }
 
 // serverSQL takes the timeline from the name of the current WAL file, because the control file
@@ -62,6 +67,8 @@ const serverSQL = `
 	            WHEN to_regrole('neon_superuser') IS NOT NULL THEN 'neon'
 	            ELSE ''
 	       END AS provider,
+	       coalesce(pg_last_wal_replay_lsn(), '0/0')::text AS recovered_lsn,
+	       pg_postmaster_start_time() AS started_at,
 	       clock_timestamp() AS now
 	FROM pg_control_system()`
 

@@ -20,7 +20,7 @@ const candidateTablesSQL = `
 	WHERE t.relkind IN ('r', 'p') AND NOT t.relispartition
 	  AND nspname !~ '^(pg_|information_schema$)'
 	  AND NOT (t.relname = $2::text
-	           AND EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = t.relname || '_replay'))
+	           AND EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'outbox_source'))
 	ORDER BY lower(t.relname) = lower($2::text) DESC, nspname = $1::text DESC, nspname, t.relname`
 
 // FindSimilarTable returns the table that was probably meant by the name of one that does not exist,

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -198,7 +197,8 @@ func (c *fullCheck) checkExisting(ctx context.Context) {
 	}
 
 	if c.inst != nil {
-		c.findings = append(c.findings, SlotCoverage(ctx, c.conn, c.inst)...)
+		c.findings = append(c.findings, SlotDecodes(ctx, c.conn, c.inst)...)
+		c.findings.checkExistingRows(ctx, c.conn, c.inst)
 		c.findings.checkSlotHeadroom(c.inst)
 	}
 
@@ -210,12 +210,10 @@ func (c *fullCheck) checkExisting(ctx context.Context) {
 	c.findings = append(c.findings, c.natsFailure...)
 }
 
-// failIfRecoverWould raises the warnings that a forwarder can live with, but recover cannot.
+// failIfRecoverWould raises the warning that a forwarder can live with, but recover cannot.
 func failIfRecoverWould(findings Findings) Findings {
-	stopsRecover := []fault.Code{fault.CodePublicationReplay, fault.CodeTableReplayColumn, fault.CodeTableRowSecurity}
-
 	for i, finding := range findings {
-		if slices.Contains(stopsRecover, finding.Code) {
+		if finding.Code == fault.CodeTableRowSecurity {
 			findings[i].Level = LevelFail
 		}
 	}

@@ -115,10 +115,10 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 		{
 			name:       "row filter",
 			minVersion: 15,
-			sql:        []string{"ALTER PUBLICATION {name} SET TABLE outbox WHERE (id > 5), outbox_replay"},
+			sql:        []string{"ALTER PUBLICATION {name} SET TABLE outbox WHERE (id > 5)"},
 			level:      check.LevelWarn,
 			code:       fault.CodePublicationRowFilter,
-			fix:        "ALTER PUBLICATION {name} SET TABLE public.outbox, public.outbox_replay",
+			fix:        "ALTER PUBLICATION {name} SET TABLE public.outbox",
 		},
 		{
 			name: "no replica identity",
@@ -139,17 +139,24 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 		},
 		{
 			name:  "installed without setup",
-			sql:   []string{"DELETE FROM outbox_receipt"},
+			sql:   []string{"DELETE FROM outbox_source"},
 			level: check.LevelWarn,
 			code:  fault.CodeBackfillMissing,
 			fix:   "outbox-cdc setup",
 		},
 		{
 			name:  "rows without a backfill",
-			sql:   []string{"DELETE FROM outbox_receipt", appendEventSQL},
+			sql:   []string{"DELETE FROM outbox_source", appendEventSQL},
 			level: check.LevelFail,
 			code:  fault.CodeBackfillMissing,
 			fix:   "outbox-cdc setup",
+		},
+		{
+			name:  "open incident",
+			sql:   []string{"INSERT INTO outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
+			level: check.LevelFail,
+			code:  fault.CodeIncident,
+			fix:   fault.HintAccept,
 		},
 		{
 			name:  "shared publication of all operations",
@@ -157,13 +164,6 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			level: check.LevelWarn,
 			code:  fault.CodePublicationPublish,
 			fix:   "keep it",
-		},
-		{
-			name:  "unpublished replay table",
-			sql:   []string{"ALTER PUBLICATION {name} DROP TABLE outbox_replay"},
-			level: check.LevelFail,
-			code:  fault.CodePublicationReplay,
-			fix:   "ADD TABLE public.outbox_replay",
 		},
 		{
 			name: "asynchronous persistence",

@@ -6,23 +6,22 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/jackc/pglogrepl"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 const (
-	fixStartRecover = "outbox-cdc start --recover"
+	fixKeepRecovery = "avoid --recover=false, so that the forwarder replaces the slot after a failover"
 	fixListHosts    = "list every host in --database-url, as in postgres://app@db1,db2/app"
 )
 
 // topology is the primary and the other hosts of the URL, as far as they concern one slot.
 type topology struct {
 	primary   catalog.FailoverState
-	slot      *catalog.Slot
+	slot      *slot.Info
 	timelines decode.Timelines
 
 	// standbys includes the hosts that could not be read.
@@ -34,7 +33,7 @@ type standby struct {
 	address string
 
 	// slot is nil if the server has none of that name.
-	slot *catalog.Slot
+	slot *slot.Info
 
 	// err is why the server could not be read. Only address is set then.
 	err error
@@ -42,19 +41,16 @@ type standby struct {
 
 // checkFailover reports whether the slot would survive the promotion of a standby server.
 func (c *fullCheck) checkFailover(ctx context.Context) error {
-	slot := c.inst.Slot
-
-	isUsable := slot != nil && slot.CanServe(c.inst.Server.Database) && !slot.Lost()
-	if !isUsable || c.replication == nil {
+	if c.inst.Slot.Health() != slot.Usable || c.replication == nil {
 		return nil
 	}
 
-	server, err := c.replication.Identify(ctx, slot.Name)
+	server, err := c.replication.Identify(ctx, c.Outbox.Slot)
 	if err != nil {
 		return err
 	}
 
-	found := topology{slot: slot}
+	found := topology{slot: c.inst.Slot}
 
 	if found.timelines, err = decode.ParseTimelineHistory(server.History, server.Timeline); err != nil {
 		return fmt.Errorf("read timelines: %w", err)
@@ -94,7 +90,7 @@ func (c *fullCheck) readHost(ctx context.Context, address string) (standby, erro
 		return host, err
 	}
 
-	host.slot, err = catalog.ReadSlot(ctx, conn, c.Outbox.Slot)
+	host.slot, err = slot.Read(ctx, conn, c.Outbox.Slot)
 
 	return host, err
 }
@@ -113,7 +109,7 @@ func (fs *Findings) checkTopology(t topology) {
 
 	if t.primary.HasPatroni && !hasCopy {
 		fix := fmt.Sprintf("patronictl edit-config # slots: {%s: {type: logical, database: %s, plugin: %s}}",
-			t.slot.Name, *t.slot.Database, catalog.OutputPlugin)
+			t.slot.Name, *t.slot.Database, slot.OutputPlugin)
 
 		fs.warn(fault.CodeFailoverPatroni, fix,
 			"Patroni is connected to this server, and by default it drops unknown slots: "+
@@ -151,8 +147,8 @@ func (fs *Findings) checkStandby(t topology, host standby) {
 		fs.warn(fault.CodeFailoverStaleSlot, dropCopy,
 			"standby server %s has a slot %s of its own, which retains WAL and prevents synchronization", host.address, name)
 
-	case host.slot.Lost():
-		fs.warn(fault.CodeFailoverLosesSlot, fixStartRecover,
+	case host.slot.Health() == slot.Lost:
+		fs.warn(fault.CodeFailoverLosesSlot, fixKeepRecovery,
 			"slot %s would not survive a failover to %s, where its copy has been invalidated", name, host.address)
 
 	case isSynchronizing:
@@ -165,7 +161,7 @@ func (fs *Findings) checkStandby(t topology, host standby) {
 	default:
 		fs.add(LevelOK, fault.CodeFailoverOK, "",
 			"standby server %s has a copy of slot %s at %s (primary: %s); a program such as Patroni must keep advancing it",
-			host.address, name, confirmedLSN(host.slot), confirmedLSN(t.slot))
+			host.address, name, host.slot.ConfirmedLSN(), t.slot.ConfirmedLSN())
 	}
 }
 
@@ -175,7 +171,7 @@ func (host standby) synchronizationFix(t topology) string {
 
 	switch {
 	case !t.isFailoverSlot():
-		return fixStartRecover
+		return fixKeepRecovery
 	case !host.SyncReplicationSlots:
 		statement = "ALTER SYSTEM SET sync_replication_slots = on"
 	case !host.HotStandbyFeedback:
@@ -191,21 +187,10 @@ func (host standby) synchronizationFix(t topology) string {
 }
 
 // predatesPromotion reports whether a slot has confirmed nothing of the current timeline.
-func (t topology) predatesPromotion(slot *catalog.Slot) bool {
-	lsn := confirmedLSN(slot)
+func (t topology) predatesPromotion(info *slot.Info) bool {
+	lsn := info.ConfirmedLSN()
 
 	return lsn == 0 || t.timelines.At(lsn-1) < t.timelines.Current
-}
-
-// confirmedLSN returns zero for a slot that has none, such as a physical one.
-func confirmedLSN(slot *catalog.Slot) pglogrepl.LSN {
-	if slot.ConfirmedFlushLSN == nil {
-		return 0
-	}
-
-	lsn, _ := pglogrepl.ParseLSN(*slot.ConfirmedFlushLSN) // The server has formatted it.
-
-	return lsn
 }
 
 // checkUnlistedStandbys reports the standby servers that only the primary knows about.
@@ -227,7 +212,7 @@ func (fs *Findings) checkUnlistedStandbys(t topology) {
 			observed+": slot %s survives a failover only to one with sync_replication_slots", t.slot.Name)
 
 	default:
-		fs.warn(fault.CodeFailoverUnknown, fixStartRecover,
+		fs.warn(fault.CodeFailoverUnknown, fixKeepRecovery,
 			observed+": PostgreSQL does not synchronize slot %s, so it survives a failover only if a program such as Patroni copies it", t.slot.Name)
 	}
 }

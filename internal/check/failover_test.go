@@ -9,12 +9,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 // synchronizedPair returns PostgreSQL 17 as its manual recommends it, after one failover at 0/100.
 func synchronizedPair() topology {
-	newSlot := func() *catalog.Slot {
-		return &catalog.Slot{Name: "outbox", Database: new("app"), ConfirmedFlushLSN: new("0/200"), Failover: new(true)}
+	newSlot := func() *slot.Info {
+		return &slot.Info{Name: "outbox", Database: new("app"), ConfirmedFlushLSN: new("0/200"), Failover: new(true)}
 	}
 
 	host := standby{address: "db2:5432", slot: newSlot()}
@@ -102,7 +103,7 @@ func TestCheckSaysWhetherTheSlotSurvivesFailover(t *testing.T) {
 		"default Patroni": {
 			changes: []change{before17, patroni, noCopy},
 			want:    []fault.Code{fault.CodeFailoverLosesSlot, fault.CodeFailoverPatroni},
-			fix:     "start --recover",
+			fix:     "avoid --recover=false",
 		},
 		"Patroni behind HAProxy": {
 			changes: []change{before17, patroni, unlisted},

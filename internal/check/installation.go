@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 const hintSetup = "outbox-cdc setup"
@@ -31,7 +32,6 @@ func Installation(inst *catalog.Installation) Findings {
 
 	fs.checkServer(inst.Server)
 	fs.checkTable(inst)
-	fs.checkReplayColumns(inst)
 	fs.checkPublication(inst)
 	fs = append(fs, Schema(inst.Schema, LevelWarn)...)
 	fs.checkSlot(inst)
@@ -41,8 +41,7 @@ func Installation(inst *catalog.Installation) Findings {
 	return fs
 }
 
-// Deliverable returns an error unless the slot will deliver what is inserted into the outbox and
-// its replay table.
+// Deliverable returns an error unless the slot will deliver what is inserted into the outbox.
 func Deliverable(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
 	inst, err := catalog.Inspect(ctx, conn, outbox)
 	if err != nil {
@@ -53,7 +52,7 @@ func Deliverable(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) erro
 		return err
 	}
 
-	return replayFault(inst)
+	return routeFault(inst)
 }
 
 // Recoverable is like [Deliverable], but accepts a slot that recover would create or replace.
@@ -63,30 +62,19 @@ func Recoverable(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) erro
 		return err
 	}
 
-	if err := ForeignSlot(inst.Slot, inst.Server.Database); err != nil {
-		return err
+	if inst.Slot.Health() == slot.Foreign {
+		return SlotFault(inst)
 	}
 
-	return replayFault(inst)
+	return routeFault(inst)
 }
 
-// replayFault returns an error if even a healthy slot would miss new or replayed rows.
-func replayFault(inst *catalog.Installation) error {
+// routeFault returns an error if even a healthy slot would miss new rows.
+func routeFault(inst *catalog.Installation) error {
 	fs := Installation(inst)
-
 	obstacles := slices.Concat(fs.About(fault.ComponentServer), fs.filter(hidesRows), fs.About(fault.ComponentSchema))
-	if err := obstacles.Fault(); err != nil {
-		return err
-	}
 
-	// This finding is only a warning, because ordinary events do not use the replay table.
-	for _, f := range fs {
-		if f.Code == fault.CodePublicationReplay {
-			return f.Fault()
-		}
-	}
-
-	return nil
+	return obstacles.Fault()
 }
 
 // hidesRows reports whether a finding is of a kind that keeps new rows out of the slot.

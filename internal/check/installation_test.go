@@ -76,13 +76,6 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 			fix:  "headers TYPE text",
 		},
 		{
-			name:    "column mapped after setup",
-			sql:     []string{"ALTER TABLE outbox ADD tenant varchar(9)"},
-			columns: "tenant=tenant",
-			code:    fault.CodeTableReplayColumn,
-			fix:     "ALTER TABLE public.outbox_replay ADD COLUMN tenant character varying(9)",
-		},
-		{
 			name: "shadowing table",
 			sql:  []string{"CREATE SCHEMA postgres CREATE TABLE outbox ()"},
 			code: fault.CodeTableShadowed,
@@ -101,12 +94,6 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 			fix:  "ALTER PUBLICATION {name} ADD TABLE public.outbox",
 		},
 		{
-			name: "unpublished replay table",
-			sql:  []string{"ALTER PUBLICATION {name} DROP TABLE outbox_replay"},
-			code: fault.CodePublicationReplay,
-			fix:  "ALTER PUBLICATION {name} ADD TABLE public.outbox_replay",
-		},
-		{
 			name: "unpublished inserts",
 			sql:  []string{"ALTER PUBLICATION {name} SET (publish = 'update')"},
 			code: fault.CodePublicationPublish,
@@ -115,7 +102,7 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 		{
 			name:       "column list",
 			minVersion: 15,
-			sql:        []string{"ALTER PUBLICATION {name} SET TABLE outbox (id, event_id), outbox_replay"},
+			sql:        []string{"ALTER PUBLICATION {name} SET TABLE outbox (id, event_id)"},
 			code:       fault.CodePublicationColumns,
 			fix:        "SET TABLE public.outbox",
 		},

@@ -165,9 +165,7 @@ func OccurredAt(inst *catalog.Installation) Findings {
 		return nil
 	}
 
-	fix := fmt.Sprintf("ALTER TABLE %s ADD COLUMN occurred_at timestamptz NOT NULL DEFAULT now(); "+
-		"ALTER TABLE IF EXISTS %s ADD COLUMN occurred_at timestamptz",
-		catalog.SQLName(inst.Outbox.Table), catalog.SQLName(inst.Outbox.Table.Replay()))
+	fix := fmt.Sprintf("ALTER TABLE %s ADD COLUMN occurred_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(inst.Outbox.Table))
 
 	var fs Findings
 	fs.warn(fault.CodeTableNoTime, fix,

@@ -40,17 +40,12 @@ func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
 // checkRecoveryPrivileges reports missing privileges that would go unnoticed until an incident.
 func (fs *Findings) checkRecoveryPrivileges(inst *catalog.Installation) {
 	role := inst.Server.Role
-	grants := catalog.RequiredGrants(inst.Outbox)
+	grant := catalog.RequiredGrants(inst.Outbox).Outbox
 
-	require := func(table *catalog.Table, grant catalog.Grant) {
-		if table != nil && !table.Allows(grant.Privileges) {
-			fs.fail(fault.CodeTablePrivileges, grant.SQL(role),
-				"role %s is missing privileges on %s that recover, replay, verify and prune need", role, grant.Table)
-		}
+	if inst.Table != nil && !inst.Table.Allows(grant.Privileges) {
+		fs.fail(fault.CodeTablePrivileges, grant.SQL(role),
+			"role %s is missing privileges on %s that recover, replay, verify and prune need", role, grant.Table)
 	}
-
-	require(inst.Table, grants.Outbox)
-	require(inst.Replay, grants.Replay)
 
 	if !inst.Server.CanCreateTemporary {
 		fix := fmt.Sprintf("GRANT TEMPORARY ON DATABASE %s TO %s",
@@ -61,30 +56,28 @@ func (fs *Findings) checkRecoveryPrivileges(inst *catalog.Installation) {
 	}
 }
 
-// listWriters names the roles that can publish events by inserting into a table.
+// listWriters names the roles that can publish events by inserting into the outbox.
 func (fs *Findings) listWriters(ctx context.Context, conn *pgx.Conn, outbox decode.TableName) error {
-	for _, table := range []decode.TableName{outbox, outbox.Replay()} {
-		writers, err := catalog.ReadWriters(ctx, conn, table, outbox, "INSERT")
-		if err != nil {
-			return err
-		}
+	writers, err := catalog.ReadWriters(ctx, conn, outbox, outbox, "INSERT")
+	if err != nil {
+		return err
+	}
 
-		var grantees []string
-		for _, writer := range writers {
-			grantees = append(grantees, writer.Grantee)
-		}
+	var grantees []string
+	for _, writer := range writers {
+		grantees = append(grantees, writer.Grantee)
+	}
 
-		if len(grantees) > 0 {
-			fs.add(LevelOK, fault.CodeTableWriters, "", "INSERT on %s is granted to: %s", table, strings.Join(grantees, ", "))
-		}
+	if len(grantees) > 0 {
+		fs.add(LevelOK, fault.CodeTableWriters, "", "INSERT on %s is granted to: %s", outbox, strings.Join(grantees, ", "))
 	}
 
 	return nil
 }
 
-// checkExposure warns if one of the forwarder's tables is more open than the outbox. A row in the
-// replay table is published like any other, a forged receipt lets prune delete an undelivered row,
-// and a deleted receipt makes recover publish its rows again.
+// checkExposure warns if one of the forwarder's tables is more open than the outbox. A forged
+// receipt lets prune delete an undelivered row, or has the leader publish a forged dead letter. A
+// deleted receipt makes recover publish its rows again.
 func (fs *Findings) checkExposure(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
 	for _, grant := range catalog.RequiredGrants(outbox).Internal() {
 		exposed, err := readExposure(ctx, conn, grant.Table, outbox.Table)

@@ -35,8 +35,8 @@ func TestFixesOfMissingPrivilegesWork(t *testing.T) {
 		fault.CodeDeadLetterPrivileges,
 		fault.CodeReceiptPrivileges,
 		fault.CodeReceiptPrivileges,
+		fault.CodeReceiptPrivileges,
 		fault.CodeSchemaPrivileges,
-		fault.CodeTablePrivileges,
 		fault.CodeTablePrivileges,
 		fault.CodeServerRole,
 	}
@@ -53,13 +53,13 @@ func TestFixesOfMissingPrivilegesWork(t *testing.T) {
 }
 
 func TestCheckFindsTablesMoreOpenThanTheOutbox(t *testing.T) {
-	const grantBoth = "GRANT INSERT ON outbox, outbox_replay TO {name};"
+	const grantBoth = "GRANT INSERT ON outbox, outbox_receipt TO {name};"
 
 	for name, sql := range map[string]string{
-		"table privilege":    "GRANT INSERT ON outbox_replay TO {name}",
-		"column privilege":   "GRANT INSERT (event_id, payload) ON outbox_replay TO {name}",
-		"public":             "GRANT INSERT ON outbox_replay TO PUBLIC",
-		"receipts":           "GRANT INSERT ON outbox_receipt TO {name}",
+		"table privilege":    "GRANT INSERT ON outbox_receipt TO {name}",
+		"column privilege":   "GRANT INSERT (event_ids) ON outbox_receipt TO {name}",
+		"public":             "GRANT INSERT ON outbox_receipt TO PUBLIC",
+		"gap":                "GRANT INSERT ON outbox_gap TO {name}",
 		"update of receipts": "GRANT UPDATE (state) ON outbox_receipt TO {name}",
 		"delete by producer": "GRANT INSERT ON outbox TO {name}; GRANT DELETE ON outbox_receipt TO {name}",
 		"row-level security": grantBoth + "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY",
@@ -85,8 +85,8 @@ func TestCheckNamesTrustedWritersWithoutWarning(t *testing.T) {
 		"CREATE ROLE {name}_producer",
 		"CREATE ROLE {name}_forwarders",
 		"CREATE ROLE {name} REPLICATION IN ROLE {name}_forwarders",
-		"GRANT INSERT ON outbox, outbox_replay TO {name}_producer",
-		"GRANT INSERT ON outbox_replay TO {name}_forwarders",
+		"GRANT INSERT ON outbox, outbox_receipt TO {name}_producer",
+		"GRANT INSERT ON outbox, outbox_receipt TO {name}_forwarders",
 	)
 
 	findings := checkAll(t, o, unreachableNATS)

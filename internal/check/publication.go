@@ -61,12 +61,6 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 	for _, required := range requiredColumns(outbox) {
 		fs.checkColumnPublished(inst, entry, required)
 	}
-
-	// A publication of all tables includes the replay table as soon as setup has created it.
-	if replay := outbox.Table.Replay(); publication.Find(replay) == nil && !publication.AllTables {
-		fs.warn(fault.CodePublicationReplay, alterPublication(inst, "ADD TABLE "+catalog.SQLName(replay)),
-			"publication %s does not include table %s: events cannot be republished", publication.Name, replay)
-	}
 }
 
 func (fs *Findings) checkPublishedOperations(inst *catalog.Installation) {
@@ -142,9 +136,7 @@ func (fs *Findings) checkRowFilters(inst *catalog.Installation) {
 
 // resetPublishedTables returns the fix that removes column lists and row filters.
 func resetPublishedTables(inst *catalog.Installation) string {
-	table := inst.Outbox.Table
-
-	return alterPublication(inst, fmt.Sprintf("SET TABLE %s, %s", catalog.SQLName(table), catalog.SQLName(table.Replay())))
+	return alterPublication(inst, "SET TABLE "+catalog.SQLName(inst.Outbox.Table))
 }
 
 // alterPublication returns the statement that changes the publication, unless that could affect
@@ -161,10 +153,10 @@ func ownPublicationHint(inst *catalog.Installation) string {
 	outbox := inst.Outbox
 
 	// Two outboxes cannot share a slot either.
-	others := inst.Publication.Outboxes()
-	if inst.Slot != nil && len(others) > 0 && !slices.Contains(others, outbox.Table) {
+	other, hasOneTable := inst.Publication.OnlyTable()
+	if inst.Slot != nil && hasOneTable && other != outbox.Table {
 		return fmt.Sprintf("repeat the command with --table %s, or give a second outbox its own --slot and --publication",
-			config.QuoteShell(others[0].String()))
+			config.QuoteShell(other.String()))
 	}
 
 	name := outbox.Slot
@@ -185,7 +177,7 @@ func ownPublicationHint(inst *catalog.Installation) string {
 func mayBeShared(inst *catalog.Installation) bool {
 	outbox := inst.Outbox
 
-	ownTables := []decode.TableName{outbox.Table, outbox.Table.Replay()}
+	ownTables := []decode.TableName{outbox.Table}
 	if inst.Table != nil {
 		ownTables = append(ownTables, inst.Table.Partitions...)
 	}

@@ -6,7 +6,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
@@ -17,12 +16,13 @@ import (
 func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, comparison receipt.Comparison) error {
 	ledger := receipt.NewLedger(conn, outbox)
 
-	// The first audit records a backfill too, unless it finds a gap.
-	hasBackfill, err := ledger.HasBackfill(ctx)
+	state, err := ledger.SourceState(ctx)
 	if err != nil {
 		return err
 	}
-	if !hasBackfill {
+
+	// The first audit completes the setup too, unless it finds a gap.
+	if state.Phase == receipt.PhaseNew {
 		// Recover refuses only if there is a row to publish.
 		level := LevelWarn
 		if hasRows(ctx, conn, outbox.Table) {
@@ -33,13 +33,16 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, outbox co
 			"source %q has not been through setup: recover publishes nothing until a backfill is chosen", outbox.Source)
 	}
 
-	state, err := ledger.SourceState(ctx)
-	if err != nil {
-		return err
-	}
 	if state.GapEvents > 0 {
 		fs.AddError(receipt.GapError(state.GapEvents))
 	}
+
+	incidents, err := ledger.Incidents(ctx, receipt.FewIDs)
+	if err != nil {
+		return err
+	}
+
+	fs.AddError(incidents.Err())
 
 	if comparison.Outcome == receipt.RolledBack {
 		fs.warn(fault.CodeStreamRolledBack, "outbox-cdc start", "%s; a running forwarder republishes them", comparison.Err())
@@ -66,13 +69,21 @@ func (fs *Findings) checkEarlyDeletion(ctx context.Context, conn *pgx.Conn, outb
 		return nil
 	}
 
-	return outboxtable.ReadRows(ctx, conn, outbox, []string{newest.Mark.EventID}, func(_ int, row *decode.Event) error {
-		if row == nil {
-			fs.warn(fault.CodeTableRowsDeleted, "outbox-cdc start --retention 1h # instead of deleting rows in the application",
-				"rows of %s are deleted immediately: their events cannot be recovered if the slot or the stream loses them",
-				outbox.Table)
-		}
+	table, err := outboxtable.Describe(ctx, conn, outbox)
+	if err != nil {
+		return err
+	}
 
-		return nil
-	})
+	existing, err := table.Existing(ctx, conn, []string{newest.Mark.EventID})
+	if err != nil {
+		return err
+	}
+
+	if len(existing) == 0 {
+		fs.warn(fault.CodeTableRowsDeleted, "outbox-cdc start --retention 1h # instead of deleting rows in the application",
+			"rows of %s are deleted immediately: their events cannot be recovered if the slot or the stream loses them",
+			outbox.Table)
+	}
+
+	return nil
 }

@@ -39,10 +39,10 @@ func expectBothRehearsalsPass(t *testing.T, findings check.Findings) {
 
 func TestRehearsalFindsWhatTheCatalogHides(t *testing.T) {
 	for sql, want := range map[string][]string{
-		"ALTER TABLE outbox_receipt ADD CHECK (state <> 'void')":                                {"start"},
-		"ALTER TABLE outbox_source DROP CONSTRAINT outbox_source_pkey":                          {"start", "recover"},
+		"ALTER TABLE outbox_receipt ADD CHECK (number IS NULL) NOT VALID":                       {"start"},
+		"ALTER TABLE outbox_source ADD CHECK (audit_revision = 0) NOT VALID":                    {"start", "recover"},
 		"ALTER TABLE outbox_dead_letter DROP CONSTRAINT outbox_dead_letter_source_position_key": {"start"},
-		"ALTER TABLE outbox_replay ADD tenant text NOT NULL":                                    {"recover"},
+		"ALTER TABLE outbox_gap ADD tenant text NOT NULL":                                       {"recover"},
 	} {
 		t.Run(sql, func(t *testing.T) {
 			o := setuptest.New(t)
@@ -60,6 +60,7 @@ func TestRehearsalNeitherWaitsNorLeavesATrace(t *testing.T) {
 	const traceSQL = `
 		SELECT concat_ws(' ',
 			(SELECT count(*) FROM outbox_receipt),
+			(SELECT count(*) FROM outbox_gap),
 			(SELECT count(*) FROM outbox_source),
 			(SELECT is_called FROM outbox_dead_letter_id_seq),
 			(SELECT count(*) FROM pg_logical_slot_peek_binary_changes(
@@ -74,7 +75,7 @@ func TestRehearsalNeitherWaitsNorLeavesATrace(t *testing.T) {
 		BEGIN;
 		SELECT outbox_append('order', '2', 'OrderPlaced');
 		LOCK outbox IN SHARE UPDATE EXCLUSIVE MODE;
-		INSERT INTO outbox_receipt (source, number) VALUES ('{name}', 2);
+		INSERT INTO outbox_receipt (source, state, number) VALUES ('{name}', 'stored', 2);
 		UPDATE outbox_source SET leader = NULL;
 		SELECT pg_advisory_lock(hashtext('outbox-cdc recover'), hashtext('{name}'))`))
 	if err != nil {

@@ -33,6 +33,8 @@ func readCommandLine(c *urfave.Context) config.Command {
 			command.Flags = append(command.Flags, config.Flag{Name: name, Word: shellWord(name, value.text)})
 		} else if c.Bool(name) {
 			command.Flags = append(command.Flags, config.Flag{Name: name})
+		} else {
+			command.Flags = append(command.Flags, config.Flag{Name: name + "=false"})
 		}
 	}
 

@@ -1,8 +1,11 @@
 package cli_test
 
 import (
+	"errors"
 	"strings"
 	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 func TestFlagBeatsEnvironmentBeatsFile(t *testing.T) {
@@ -26,10 +29,55 @@ func TestFlagBeatsEnvironmentBeatsFile(t *testing.T) {
 	expectContains(t, sql, "before_command")
 }
 
+func TestEverySourceOfSettingsCanDisableRecovery(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env["OUTBOX_CDC_HTTP"] = "off"
+	env.run(t, 0, "setup")
+	env.run(t, 0, "slot", "drop", "--yes")
+
+	expectSlotMissing := func(args ...string) {
+		t.Helper()
+
+		_, stderr := env.run(t, 3, args...)
+		expectContains(t, stderr, "slot-missing")
+	}
+
+	expectSlotMissing("start", "--recover=false")
+	expectSlotMissing("start", "--config", tempFile(t, "recover: false\n"))
+
+	env["OUTBOX_CDC_RECOVER"] = "false"
+	expectSlotMissing("start")
+
+	delete(env, "OUTBOX_CDC_RECOVER")
+	env.start(t, "start")
+
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		if code, _, stderr := env.try(t, "slot", "show"); code != 0 {
+			return errors.New(stderr)
+		}
+
+		return nil
+	})
+}
+
+func TestRepeatedCommandKeepsRecoveryDisabled(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.run(t, 0, "migrate", "up")
+	env.exec(t, "SELECT outbox_append('order', '1', 'Placed')")
+
+	_, stderr := env.run(t, 2, "start", "--setup", "--recover=false", "--http", "off", "--log-format", "text")
+	_, hint, _ := strings.Cut(stderr, "\nhint: ")
+	expectContains(t, hint, " --recover=false")
+}
+
 func TestConfirmationsCannotComeFromEnvironmentOrFile(t *testing.T) {
 	t.Parallel()
 
-	for _, flag := range []string{"dry-run", "yes", "all", "accept"} {
+	for _, flag := range []string{"dry-run", "yes", "all", "number", "accept"} {
 		variable := "OUTBOX_CDC_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 		_, stderr := environment{variable: "true"}.run(t, 2, "slot", "drop")
 		expectContains(t, stderr, variable)

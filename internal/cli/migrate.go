@@ -36,7 +36,6 @@ func newMigrateCommand() command {
 			{
 				name:        "up",
 				summary:     "apply the pending migrations",
-				description: "Also aligns the replay table with the mapped columns of the outbox table, and their types.",
 				flags:       flags,
 				acceptsJSON: true,
 				run:         c.up,
@@ -77,12 +76,7 @@ func (c *migrateCommand) up(ctx context.Context, inv *invocation) error {
 
 	set := c.migrationSet(inv.target.Outbox)
 
-	if c.inbox {
-		err = setup.Migrate(ctx, conns.Postgres, set)
-	} else {
-		err = setup.MigrateOutbox(ctx, conns.Postgres, inv.target.Outbox)
-	}
-	if err != nil {
+	if err := setup.Migrate(ctx, conns.Postgres, set); err != nil {
 		return err
 	}
 

@@ -5,9 +5,9 @@ import (
 	"testing"
 )
 
-const insertGapSQL = `
+const insertDeadLetterSQL = `
 	INSERT INTO outbox_dead_letter (source, position, reason_code, reason, attempts)
-	VALUES ('s', '1:0/1:0', 'gap', '', 1)`
+	VALUES ('s', '1:0/1:0', 'refused', '', 1)`
 
 func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
 	t.Parallel()
@@ -16,7 +16,7 @@ func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
 	env.run(t, 0, "setup")
 
 	for _, upgrade := range []string{"migrate up", "setup"} {
-		env.exec(t, "DROP TABLE outbox_migration, outbox_receipt, outbox_source", insertGapSQL)
+		env.exec(t, "DROP TABLE outbox_migration, outbox_receipt, outbox_gap, outbox_source")
 
 		for _, command := range []string{"start --http off", "check", "status", "wait", "verify", "recover", "dead-letter list"} {
 			if _, stderr := env.run(t, 3, strings.Fields(command)...); !strings.Contains(stderr, "outbox-cdc migrate up") {
@@ -26,10 +26,6 @@ func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
 
 		env.run(t, 0, strings.Fields(upgrade)...)
 		env.run(t, 0, "check")
-
-		if gaps := env.query(t, "SELECT source FROM outbox_dead_letter"); len(gaps) > 0 {
-			t.Errorf("%s kept the gap row", upgrade)
-		}
 	}
 }
 
@@ -39,15 +35,15 @@ func TestHintsRestoreDroppedSchemaObjects(t *testing.T) {
 	env := newEnvironment(t)
 	env.run(t, 0, "setup")
 
-	for _, drop := range []string{"DROP FUNCTION outbox_append", "DROP TABLE outbox_source"} {
+	for _, drop := range []string{"DROP FUNCTION outbox_append", "DROP TABLE outbox_gap", "DROP TABLE outbox_source"} {
 		env.exec(t, drop)
 		env.run(t, 3, "check")
 		env.run(t, 0, "migrate", "up")
 		env.run(t, 0, "check")
 	}
 
-	env.exec(t, insertGapSQL)
-	for _, drop := range []string{"outbox_dead_letter DROP attempts", "outbox DROP traceparent", "outbox_receipt DROP state"} {
+	env.exec(t, insertDeadLetterSQL)
+	for _, drop := range []string{"outbox_dead_letter DROP attempts", "outbox DROP traceparent", "outbox_receipt DROP pruned"} {
 		env.exec(t, "ALTER TABLE "+drop)
 		env.run(t, 3, "migrate", "up")
 

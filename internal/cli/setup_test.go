@@ -67,6 +67,26 @@ func TestSetupChangesNothingThatDiffers(t *testing.T) {
 	}
 }
 
+func TestPlainPublicationOfTheTableIsEnough(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env["OUTBOX_CDC_PUBLICATION"] = "outbox"
+	env.run(t, 0, "migrate", "up")
+	env.exec(t, "CREATE PUBLICATION outbox FOR TABLE outbox")
+
+	env.run(t, 0, "setup")
+	env.exec(t, "SELECT outbox_append('order', '1', 'Placed')")
+	env.run(t, 0, "check")
+
+	env.start(t, "start", "--http", "off")
+	env.run(t, 0, "wait")
+
+	if got := testenv.DumpHeaders(t, env["NATS_URL"], "OUTBOX"); len(got) != 1 {
+		t.Errorf("the stream has %d messages, want 1", len(got))
+	}
+}
+
 func TestSlotAndPublicationCanBeReplaced(t *testing.T) {
 	t.Parallel()
 

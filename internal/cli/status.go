@@ -9,6 +9,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
@@ -56,6 +57,7 @@ func newStatusReader(inv *invocation) *status.Reader {
 		Postgres:        inv.target.Postgres,
 		NATS:            inv.target.NATS,
 		CompleteCommand: inv.out.completeHint,
+		MaxIncidentIDs:  receipt.ManyIDs,
 	}
 }
 
@@ -101,7 +103,7 @@ func formatStatus(doc status.Document) string {
 	addProgressFields(fields, doc)
 	addServerFields(fields, doc)
 
-	return printableLines(summary.String()) + "\n" + fields.String()
+	return printableLines(summary.String()) + "\n" + fields.String() + formatIncidents(doc.Incidents)
 }
 
 func addProgressFields(fields *fieldList, doc status.Document) {
@@ -114,6 +116,9 @@ func addProgressFields(fields *fieldList, doc status.Document) {
 
 	fields.add("waiting", textOr(doc.WaitingEvents, "unknown"))
 
+	if owed := doc.OwedEvents; owed != nil && *owed > 0 {
+		fields.addf("owed", "%d", *owed)
+	}
 	if isPositive(doc.OldestSeconds) {
 		fields.add("oldest", status.FormatSeconds(*doc.OldestSeconds))
 	}

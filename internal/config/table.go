@@ -38,18 +38,18 @@ func ParseTableName(text string) (decode.TableName, error) {
 }
 
 // ParseOutboxName is like [ParseTableName], but also rejects a name that leaves no room for the
-// suffix of its replay table.
+// suffix of its append function.
 func ParseOutboxName(text string) (decode.TableName, error) {
+	const suffix = "_append"
+
 	table, err := ParseTableName(text)
 	if err != nil {
 		return decode.TableName{}, err
 	}
 
-	if replay := table.Replay().Name; len(replay) > maxIdentifierBytes {
-		maxBytes := maxIdentifierBytes - (len(replay) - len(table.Name))
-
+	if maxBytes := maxIdentifierBytes - len(suffix); len(table.Name) > maxBytes {
 		return decode.TableName{}, fmt.Errorf(
-			"table name %q has more than %d bytes: PostgreSQL would truncate %s", table.Name, maxBytes, replay)
+			"table name %q has more than %d bytes: PostgreSQL would truncate %s", table.Name, maxBytes, table.Name+suffix)
 	}
 
 	return table, nil

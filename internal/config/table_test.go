@@ -47,7 +47,7 @@ func TestInvalidTableNamesAreRejected(t *testing.T) {
 	}
 }
 
-func TestOutboxNameLeavesRoomForItsReplayTable(t *testing.T) {
+func TestOutboxNameLeavesRoomForItsFunction(t *testing.T) {
 	for bytes, isValid := range map[int]bool{56: true, 57: false} {
 		if _, err := config.ParseOutboxName("public." + strings.Repeat("a", bytes)); (err == nil) != isValid {
 			t.Errorf("%d bytes: got %v", bytes, err)

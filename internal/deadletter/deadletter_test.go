@@ -1,4 +1,4 @@
-package deadletter
+package deadletter_test
 
 import (
 	"errors"
@@ -11,18 +11,20 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
-func newBatch(walsenderPID uint32, events ...*decode.Event) Batch {
-	batch := Batch{Source: outboxtest.Source, WalsenderPID: walsenderPID}
+func newBatch(walsenderPID uint32, events ...*decode.Event) deadletter.Batch {
+	batch := deadletter.Batch{Source: outboxtest.Source, WalsenderPID: walsenderPID}
 
 	for _, event := range events {
-		batch.Entries = append(batch.Entries, Entry{
+		batch.Entries = append(batch.Entries, deadletter.Entry{
 			Event:      event,
 			Subject:    "a.b",
 			ReasonCode: "too-large",
@@ -36,7 +38,7 @@ func newBatch(walsenderPID uint32, events ...*decode.Event) Batch {
 func mustStore(t *testing.T, f *outboxtest.Fixture, walsenderPID uint32, events ...*decode.Event) pglogrepl.LSN {
 	t.Helper()
 
-	storedLSN, err := Store(f.Context(), f.Conn, f.Outbox, newBatch(walsenderPID, events...))
+	storedLSN, err := deadletter.Store(f.Context(), f.Conn, f.Outbox, newBatch(walsenderPID, events...))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -83,7 +85,7 @@ func TestPositionsAreSelectedByCommitLSN(t *testing.T) {
 		commitLSN:     {events[0].Position: true, events[1].Position: true},
 		commitLSN + 1: {},
 	} {
-		got, gotLSN, err := PositionsFrom(f.Context(), f.Conn, f.Outbox, outboxtest.Source, fromLSN)
+		got, gotLSN, err := deadletter.PositionsFrom(f.Context(), f.Conn, f.Outbox, outboxtest.Source, fromLSN)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -105,7 +107,7 @@ func TestCountIgnoresOtherSources(t *testing.T) {
 		outbox := f.Outbox
 		outbox.Source = source
 
-		if got, err := Count(f.Context(), f.Conn, outbox); err != nil || got != want {
+		if got, err := deadletter.Count(f.Context(), f.Conn, outbox); err != nil || got != want {
 			t.Errorf("source %q: got %d, %v, want %d", source, got, err, want)
 		}
 	}
@@ -117,7 +119,7 @@ func TestOnlyTheLeaderStoresDeadLetters(t *testing.T) {
 	f := outboxtest.New(t, outboxtest.Options{})
 	otherPID := f.HoldSlot() + 1
 
-	_, err := Store(f.Context(), f.Conn, f.Outbox, newBatch(otherPID, &decode.Event{}))
+	_, err := deadletter.Store(f.Context(), f.Conn, f.Outbox, newBatch(otherPID, &decode.Event{}))
 	if failure, ok := errors.AsType[*fault.Error](err); !ok || failure.Class != fault.Transient {
 		t.Errorf("got %v, want a transient error", err)
 	}
@@ -125,7 +127,7 @@ func TestOnlyTheLeaderStoresDeadLetters(t *testing.T) {
 	f.ExpectRows("SELECT id FROM outbox_dead_letter")
 }
 
-func TestRetriedEventEqualsTheOriginal(t *testing.T) {
+func TestRowAndCopyEqualTheOriginal(t *testing.T) {
 	t.Parallel()
 
 	// These are types and values that a round trip through JSON could easily alter.
@@ -145,29 +147,33 @@ func TestRetriedEventEqualsTheOriginal(t *testing.T) {
 
 	originals := f.PendingEvents()
 	mustStore(t, f, f.HoldSlot(), originals...)
-	f.ReleaseSlot()
 
-	// Without the rows, the retry has to use the copies.
-	f.Exec("DELETE FROM outbox")
-
-	if queued, err := Retry(f.Context(), f.Conn, f.Outbox, nil); err != nil || queued != 2 {
-		t.Fatalf("queued %d, %v, want 2", queued, err)
+	table, err := outboxtable.Describe(f.Context(), f.Conn, f.Outbox)
+	if err != nil {
+		t.Fatal(err)
 	}
 
-	f.ExpectRows("SELECT resolution FROM outbox_dead_letter", "retried", "retried")
-	f.ExpectRows("SELECT reason FROM outbox_replay")
-
-	retries := f.PendingEvents()[len(originals):]
 	for i, original := range originals {
-		expectRetryOf(t, original, retries[i])
+		rows, err := table.ReadRows(f.Context(), f.Conn, []string{string(original.Value(decode.FieldEventID))})
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		copied, err := deadletter.ReadCopy(f.Context(), f.Conn, f.Outbox, table, int64(i+1))
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		expectSameValues(t, original, rows[0])
+		expectSameValues(t, original, copied)
 	}
 }
 
-func expectRetryOf(t *testing.T, original, retry *decode.Event) {
+func expectSameValues(t *testing.T, original, retry *decode.Event) {
 	t.Helper()
 
-	if retry.Republished != "retry" {
-		t.Errorf("republished by %q, want retry", retry.Republished)
+	if retry == nil {
+		t.Fatalf("event %q was not found", original.Value(decode.FieldEventID))
 	}
 
 	for field := range decode.Field(decode.NumFields) {

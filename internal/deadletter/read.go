@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -53,6 +54,40 @@ func Count(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (int64, er
 	return count, nil
 }
 
+const openEventIDsSQL = `
+	WITH page AS (
+		SELECT id, event_id
+		FROM {dead_letters}
+		WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text AND event_id IS NOT NULL AND id > $2
+		ORDER BY id
+		LIMIT 5000
+	)
+	SELECT coalesce(max(id), 0), array_agg(event_id) FROM page`
+
+// querier is a connection, pool or transaction.
+type querier interface {
+	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
+}
+
+// OpenEventIDs yields the event IDs of a source's open dead letters, in pages.
+func OpenEventIDs(ctx context.Context, db querier, schema, source string) iter.Seq2[[]string, error] {
+	query := withTable(openEventIDsSQL, config.Outbox{Table: decode.TableName{Schema: schema}})
+
+	return func(yield func([]string, error) bool) {
+		for lastID := int64(0); ; {
+			var ids []string
+			if err := db.QueryRow(ctx, query, source, lastID).Scan(&lastID, &ids); err != nil {
+				yield(nil, fmt.Errorf("list dead letters: %w", err))
+				return
+			}
+
+			if len(ids) == 0 || !yield(ids, nil) {
+				return
+			}
+		}
+	}
+}
+
 const listSQL = `
 	SELECT id, event_id, subject, position, reason_code, reason, dead_at
 	FROM {dead_letters}
@@ -79,24 +114,24 @@ const getSQL = `
 	SELECT id, event_id, subject, position, reason_code, reason, dead_at,
 	       attempts, resolved_at, resolution, event, event->>$3::text AS payload
 	FROM {dead_letters}
-	WHERE split_part(source, '/', 2) = $1::text AND $2::text IN (id::text, event_id)
-	ORDER BY id::text = $2::text DESC, id DESC
+	WHERE split_part(source, '/', 2) = $1::text AND (id = ANY ($2::bigint[]) OR event_id = ANY ($4::text[]))
+	ORDER BY id DESC
 	LIMIT 1`
 
-// Get returns a dead letter, whether open or resolved. The ID is its number or, failing that, an
-// event ID, which selects the newest dead letter of that event.
-func Get(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, id string) (Record, error) {
-	rows, err := conn.Query(ctx, withTable(getSQL, outbox), outbox.Source, id, outbox.Columns.Column(decode.FieldPayload))
+// Get returns the newest dead letter that the selection names, whether open or resolved.
+func Get(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, selection Selection) (Record, error) {
+	rows, err := conn.Query(ctx, withTable(getSQL, outbox),
+		outbox.Source, selection.Numbers, outbox.Columns.Column(decode.FieldPayload), selection.EventIDs)
 	if err != nil {
-		return Record{}, fmt.Errorf("read dead letter %s: %w", id, err)
+		return Record{}, fmt.Errorf("read dead letter: %w", err)
 	}
 
 	record, err := pgx.CollectExactlyOneRow(rows, pgx.RowToStructByNameLax[Record])
 	if errors.Is(err, pgx.ErrNoRows) {
-		return Record{}, fault.NewOperator(fault.CodeDeadLetterMissing, "there is no dead letter "+id, hintList, nil)
+		return Record{}, fault.NewOperator(fault.CodeDeadLetterMissing, "there is no such dead letter", hintList, nil)
 	}
 	if err != nil {
-		return Record{}, fmt.Errorf("read dead letter %s: %w", id, err)
+		return Record{}, fmt.Errorf("read dead letter: %w", err)
 	}
 
 	for _, value := range record.Event {

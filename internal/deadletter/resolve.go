@@ -10,73 +10,75 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// Values of the column resolution.
+// Resolution is how an operator has closed a dead letter.
+type Resolution string
+
+// The values of the column resolution.
 const (
-	resolutionDiscarded = "discarded"
-	resolutionRetried   = "retried"
+	Discarded Resolution = "discarded"
+	Retried   Resolution = "retried"
 )
 
-// Discard resolves open dead letters without publishing their events, and returns their number.
-// IDs are as in [Get]; none means all. If an ID matches no open dead letter, nothing is changed.
-func Discard(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, ids []string) (int64, error) {
-	var numbers []int64
-
-	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) (err error) {
-		numbers, err = resolve(ctx, tx, outbox, resolutionDiscarded, ids)
-		return err
-	})
-
-	return int64(len(numbers)), err
+// Selection names dead letters. An event ID stands for the newest dead letter of that event. The zero
+// value selects all.
+type Selection struct {
+	Numbers  []int64
+	EventIDs []string
 }
 
-const (
-	resolveAllSQL = `
+// Len returns how many dead letters are named.
+func (s Selection) Len() int {
+	return len(s.Numbers) + len(s.EventIDs)
+}
+
+// Resolved is a dead letter that has just been resolved.
+type Resolved struct {
+	Number int64
+
+	// EventID is empty if the event has none.
+	EventID string
+}
+
+const resolveSQL = `
+	WITH open AS (
+		SELECT id, event_id
+		FROM {dead_letters}
+		WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text
+	), resolved AS (
 		UPDATE {dead_letters}
-		SET resolved_at = now(), resolution = $2::text
-		WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text
-		RETURNING id`
+		SET resolved_at = now(), resolution = @resolution::text
+		WHERE resolved_at IS NULL AND id IN (
+			SELECT id FROM open WHERE @all::boolean OR id = ANY (@numbers::bigint[])
+			UNION
+			SELECT max(id) FROM open WHERE event_id = ANY (@event_ids::text[]) GROUP BY event_id)
+		RETURNING id, event_id
+	)
+	SELECT id, coalesce(event_id, '') FROM resolved ORDER BY id`
 
-	// resolveByIDSQL prefers the number of a dead letter, because event IDs may be numbers too.
-	resolveByIDSQL = `
-		UPDATE {dead_letters}
-		SET resolved_at = now(), resolution = $2::text
-		WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text
-		  AND id IN (
-			SELECT (SELECT id
-			        FROM {dead_letters}
-			        WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text
-			          AND requested IN (id::text, event_id)
-			        ORDER BY id::text = requested DESC, id DESC
-			        LIMIT 1)
-			FROM unnest($3::text[]) requested)
-		RETURNING id`
-)
-
-// resolve resolves open dead letters and returns their numbers. It fails unless each ID matches one.
-func resolve(ctx context.Context, tx pgx.Tx, outbox config.Outbox, resolution string, ids []string) ([]int64, error) {
-	statement := resolveAllSQL
-	args := []any{outbox.Source, resolution}
-
-	if len(ids) > 0 {
-		statement = resolveByIDSQL
-		args = append(args, ids)
-	}
-
-	rows, err := tx.Query(ctx, withTable(statement, outbox), args...)
+// Resolve resolves open dead letters and returns them, oldest first. It fails unless each that the
+// selection names is open; the caller must then roll tx back.
+func Resolve(ctx context.Context, tx pgx.Tx, outbox config.Outbox, selection Selection, resolution Resolution) ([]Resolved, error) {
+	rows, err := tx.Query(ctx, withTable(resolveSQL, outbox), pgx.StrictNamedArgs{
+		"source":     outbox.Source,
+		"resolution": string(resolution),
+		"all":        selection.Len() == 0,
+		"numbers":    selection.Numbers,
+		"event_ids":  selection.EventIDs,
+	})
 	if err != nil {
 		return nil, fmt.Errorf("resolve dead letters: %w", err)
 	}
 
-	numbers, err := pgx.CollectRows(rows, pgx.RowTo[int64])
+	resolved, err := pgx.CollectRows(rows, pgx.RowToStructByPos[Resolved])
 	if err != nil {
 		return nil, fmt.Errorf("resolve dead letters: %w", err)
 	}
 
-	if unmatched := len(ids) - len(numbers); unmatched > 0 {
-		message := fmt.Sprintf("%d of the %d dead letters are not open; nothing was changed", unmatched, len(ids))
+	if unmatched := selection.Len() - len(resolved); unmatched > 0 {
+		message := fmt.Sprintf("%d of the %d dead letters are not open; nothing was changed", unmatched, selection.Len())
 
 		return nil, fault.NewOperator(fault.CodeDeadLetterMissing, message, hintList, nil)
 	}
 
-	return numbers, nil
+	return resolved, nil
 }

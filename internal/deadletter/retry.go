@@ -3,128 +3,116 @@ package deadletter
 import (
 	"context"
 	"fmt"
+	"strconv"
+	"strings"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 )
 
+// A retry uses the current row of an event. The copy in its dead letter serves if the row is gone, or if
+// its payload has been cleared.
+
+// hasCompleteCopySQL is false if the payload of dead letter d was too large to copy. It is also false if
+// d has no payload, but has columns other than the mapped ones, $2: it was made under another mapping.
+const hasCompleteCopySQL = `
+	(d.event->>{payload_key} IS NOT NULL OR coalesce(NOT d.event ? {payload_key} AND d.event - $2::text[] = '{}', true))`
+
 const (
-	// retryableSQL selects those of the dead letters $1 that have a current row o or a complete
-	// copy. A row does not count if its event ID is ambiguous or its payload has been cleared. A
-	// copy that has no payload but has columns other than the mapped ones, $2, was made under
-	// another mapping.
-	//
-	// It is substituted into both statements below, because the check and the insert must agree on
-	// which dead letters are retryable.
-	retryableSQL = `
-		SELECT {columns}
-		FROM {dead_letters} d
-		LEFT JOIN {outbox} o
-		  ON o.{id_column} = (d.event->>{id_key})::{id_type}
-		 AND (o.{payload_column} IS NOT NULL OR NOT d.event ? {payload_key})
-		 AND o.{id_column} IN (
-			SELECT {id_column}
-			FROM {outbox}
-			WHERE {id_column} IN (SELECT (event->>{id_key})::{id_type} FROM {dead_letters} WHERE id = ANY ($1::bigint[]))
-			GROUP BY 1
-			HAVING count(*) = 1)
-		WHERE d.id = ANY ($1::bigint[])
-		  AND (o.ctid IS NOT NULL
-		       OR d.event->>{payload_key} IS NOT NULL
-		       OR coalesce(NOT d.event ? {payload_key} AND d.event - $2::text[] = '{}', true))
-		ORDER BY d.id`
-
 	unretryableSQL = `
-		SELECT string_agg(id::text, ' ' ORDER BY id)
-		FROM (SELECT unnest($1::bigint[]) EXCEPT ({retryable})) unretryable (id)`
+		SELECT array_agg(d.id ORDER BY d.id)
+		FROM {dead_letters} d
+		WHERE d.id = ANY ($1::bigint[])
+		  AND NOT ` + hasCompleteCopySQL + `
+		  AND NOT EXISTS (
+			SELECT
+			FROM {outbox} o
+			WHERE o.{id_column} = (d.event->>{id_key})::{id_type}
+			  AND (o.{payload_column} IS NOT NULL OR NOT d.event ? {payload_key}))`
 
-	queueRetryableSQL = `
-		INSERT INTO {replay} ({mapped_columns}, reason)
-		{retryable}`
+	readCopySQL = `
+		SELECT d.ctid, {columns}
+		FROM {dead_letters} d
+		WHERE d.id = $1 AND ` + hasCompleteCopySQL
 )
 
-// Retry queues open dead letters for publishing and returns their number. IDs are as in [Discard].
-//
-// It uses an event's current row if there is one, and otherwise the copy in the dead letter. It
-// fails and changes nothing if neither has the payload, or if the slot would not deliver the events.
-// An event that still cannot be published becomes a new dead letter.
-func Retry(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, ids []string) (queued int64, err error) {
-	if err := check.Deliverable(ctx, conn, outbox); err != nil {
-		return 0, err
-	}
-
-	table, err := outboxtable.Describe(ctx, conn, outbox)
+// CheckRetryable returns an error if neither the row nor the copy of a dead letter has its payload.
+func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox config.Outbox, table outboxtable.Table, deadLetters []Resolved) error {
+	query, err := retrySQL(unretryableSQL, outbox, table)
 	if err != nil {
-		return 0, err
+		return err
 	}
 
-	// One snapshot ensures that a row cannot vanish between the check and the insert.
-	err = pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.RepeatableRead}, func(tx pgx.Tx) error {
-		numbers, err := resolve(ctx, tx, outbox, resolutionRetried, ids)
-		if err != nil {
-			return err
-		}
+	numbers := make([]int64, len(deadLetters))
+	for i, d := range deadLetters {
+		numbers[i] = d.Number
+	}
 
-		queued, err = queue(ctx, tx, outbox, table, numbers)
+	var unretryable []int64
+	if err := tx.QueryRow(ctx, query, numbers, outbox.MappedColumns()).Scan(&unretryable); err != nil {
+		return fmt.Errorf("find the rows of dead letters: %w", err)
+	}
 
-		return err
-	})
+	if len(unretryable) == 0 {
+		return nil
+	}
 
-	return queued, err
+	list := make([]string, len(unretryable))
+	for i, number := range unretryable {
+		list[i] = strconv.FormatInt(number, 10)
+	}
+
+	message := fmt.Sprintf("nothing was retried: dead letter %s has no copy of column %s, and no row of %s has the value",
+		strings.Join(list, ", "), outbox.Columns.Column(decode.FieldPayload), outbox.Table)
+	hint := "outbox-cdc dead-letter discard --number " + strings.Join(list, " --number ")
+
+	return fault.NewOperator(fault.CodeDeadLetterPayloadMissing, message, hint, nil)
 }
 
-// queue queues the events of all the given dead letters, or fails.
-func queue(ctx context.Context, tx pgx.Tx, outbox config.Outbox, table outboxtable.Table, numbers []int64) (int64, error) {
+// ReadCopy returns the event that a dead letter has copied, without a position. It returns nil if there is
+// no such dead letter, or if its copy is incomplete or no longer fits the table.
+func ReadCopy(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, table outboxtable.Table, number int64) (*decode.Event, error) {
+	query, err := retrySQL(readCopySQL, outbox, table)
+	if err != nil {
+		return nil, err
+	}
+
+	events, err := table.QueryEvents(ctx, conn, query, number, outbox.MappedColumns())
+	if outboxtable.IsInvalidValue(err) {
+		return nil, nil
+	}
+	if err != nil || len(events) == 0 {
+		return nil, err
+	}
+
+	return events[0], nil
+}
+
+// retrySQL substitutes the placeholders of the statements above.
+func retrySQL(statement string, outbox config.Outbox, table outboxtable.Table) (string, error) {
 	id, err := table.Column(decode.FieldEventID)
 	if err != nil {
-		return 0, err
+		return "", err
 	}
 
 	payload, err := table.Column(decode.FieldPayload)
 	if err != nil {
-		return 0, err
+		return "", err
 	}
 
-	selectRetryable := func(columns string) string {
-		return table.SQL(retryableSQL,
-			"{columns}", columns,
-			"{dead_letters}", outbox.DeadLetterTable().Sanitize(),
-			"{id_column}", id.Identifier,
-			"{id_key}", id.Literal,
-			"{id_type}", id.Type,
-			"{payload_column}", payload.Identifier,
-			"{payload_key}", payload.Literal,
-		)
-	}
-
-	var unretryable *string
-
-	query := table.SQL(unretryableSQL, "{retryable}", selectRetryable("d.id"))
-	if err := tx.QueryRow(ctx, query, numbers, outbox.MappedColumns()).Scan(&unretryable); err != nil {
-		return 0, fmt.Errorf("find the rows of dead letters: %w", err)
-	}
-
-	if unretryable != nil {
-		message := fmt.Sprintf(
-			"nothing was retried: dead letter %s has no copy of column %s, and no unique row of %s has the value",
-			*unretryable, payload.Identifier, outbox.Table)
-		hint := "outbox-cdc dead-letter discard " + *unretryable
-
-		return 0, fault.NewOperator(fault.CodeDeadLetterPayloadMissing, message, hint, nil)
-	}
-
-	events := selectRetryable(table.ColumnList(currentOrCopiedValue) + ", $3::text")
-	statement := table.SQL(queueRetryableSQL, "{retryable}", events)
-
-	return table.Queue(ctx, tx, statement, numbers, outbox.MappedColumns(), outboxtable.ReasonRetry)
+	return table.SQL(statement,
+		"{dead_letters}", outbox.DeadLetterTable().Sanitize(),
+		"{columns}", table.ColumnList(copiedValue),
+		"{id_key}", id.Literal,
+		"{payload_column}", payload.Identifier,
+		"{payload_key}", payload.Literal,
+	), nil
 }
 
-func currentOrCopiedValue(column outboxtable.Column) string {
-	return fmt.Sprintf("CASE WHEN o.ctid IS NOT NULL THEN o.%s ELSE (d.event->>%s)::%s END",
-		column.Identifier, column.Literal, column.Type)
+func copiedValue(column outboxtable.Column) string {
+	return fmt.Sprintf("(d.event->>%s)::%s AS %s", column.Literal, column.Type, column.Identifier)
 }

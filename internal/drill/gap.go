@@ -28,7 +28,7 @@ const (
 
 // skipEvents moves the slot past undelivered events, as a failover manager might. Then it does
 // what an operator would do: it waits for the alert and runs recover once. The forwarders run
-// without --recover, which would also repair the losses that other faults are meant to expose.
+// with --recover=false, because recovery would also repair the losses that other faults are meant to expose.
 func skipEvents(ctx context.Context, d *drill) (string, error) {
 	// An interrupted drill must finish the repair, or it would report its own fault as a loss.
 	ctx = context.WithoutCancel(ctx)

@@ -20,9 +20,9 @@ func Classify(err error) *Error {
 	return NewTransient("", "", err)
 }
 
-// NeedsRecover reports whether the recover command resolves err.
-func NeedsRecover(err error) bool {
-	return err != nil && Classify(err).Code.NeedsRecover()
+// NeedsNewSlot reports whether replacing the slot resolves err.
+func NeedsNewSlot(err error) bool {
+	return err != nil && Classify(err).Code.NeedsNewSlot()
 }
 
 // IsTransient reports whether err is a failure that a retry may resolve.

@@ -31,28 +31,27 @@ const (
 
 // Codes that concern the outbox table.
 const (
-	CodeTableOK           Code = "table-ok"
-	CodeTableAuditIndex   Code = "table-audit-index"
-	CodeTableColumn       Code = "table-column"
-	CodeTableColumnType   Code = "table-column-type"
-	CodeTableExposed      Code = "table-exposed"
-	CodeTableIdentity     Code = "table-identity"
-	CodeTableInherited    Code = "table-inherited"
-	CodeTableKind         Code = "table-kind"
-	CodeTableMissing      Code = "table-missing"
-	CodeTableNearMiss     Code = "table-near-miss"
-	CodeTableNewestRow    Code = "table-newest-row"
-	CodeTableNoTime       Code = "table-no-time"
-	CodeTablePrivileges   Code = "table-privileges"
-	CodeTableReplayColumn Code = "table-replay-column"
-	CodeTableRowSecurity  Code = "table-row-security"
-	CodeTableRowsDeleted  Code = "table-rows-deleted"
-	CodeTableSequenceID   Code = "table-sequence-id"
-	CodeTableShadowed     Code = "table-shadowed"
-	CodeTableTopic        Code = "table-topic"
-	CodeTableUniqueID     Code = "table-unique-id"
-	CodeTableUnlogged     Code = "table-unlogged"
-	CodeTableWriters      Code = "table-writers"
+	CodeTableOK          Code = "table-ok"
+	CodeTableAuditIndex  Code = "table-audit-index"
+	CodeTableColumn      Code = "table-column"
+	CodeTableColumnType  Code = "table-column-type"
+	CodeTableExposed     Code = "table-exposed"
+	CodeTableIdentity    Code = "table-identity"
+	CodeTableInherited   Code = "table-inherited"
+	CodeTableKind        Code = "table-kind"
+	CodeTableMissing     Code = "table-missing"
+	CodeTableNearMiss    Code = "table-near-miss"
+	CodeTableNewestRow   Code = "table-newest-row"
+	CodeTableNoTime      Code = "table-no-time"
+	CodeTablePrivileges  Code = "table-privileges"
+	CodeTableRowSecurity Code = "table-row-security"
+	CodeTableRowsDeleted Code = "table-rows-deleted"
+	CodeTableSequenceID  Code = "table-sequence-id"
+	CodeTableShadowed    Code = "table-shadowed"
+	CodeTableTopic       Code = "table-topic"
+	CodeTableUniqueID    Code = "table-unique-id"
+	CodeTableUnlogged    Code = "table-unlogged"
+	CodeTableWriters     Code = "table-writers"
 )
 
 // Codes that concern the publication.
@@ -61,7 +60,6 @@ const (
 	CodePublicationColumns   Code = "publication-columns"
 	CodePublicationMissing   Code = "publication-missing"
 	CodePublicationPublish   Code = "publication-publish"
-	CodePublicationReplay    Code = "publication-replay"
 	CodePublicationRoot      Code = "publication-root"
 	CodePublicationRowFilter Code = "publication-row-filter"
 	CodePublicationTable     Code = "publication-table"
@@ -70,7 +68,6 @@ const (
 // Codes that concern the replication slot.
 const (
 	CodeSlotOK         Code = "slot-ok"
-	CodeSlotAfterRows  Code = "slot-after-rows"
 	CodeSlotFailover   Code = "slot-failover"
 	CodeSlotForeign    Code = "slot-foreign"
 	CodeSlotHeadroom   Code = "slot-headroom"
@@ -153,6 +150,7 @@ const (
 const (
 	CodeAuditFailing     Code = "audit-failing"
 	CodeGap              Code = "gap"
+	CodeIncident         Code = "incident"
 	CodeOtherColumns     Code = "other-columns"
 	CodeOtherSource      Code = "other-source"
 	CodeOtherStream      Code = "other-stream"
@@ -170,30 +168,33 @@ const (
 
 // Codes that concern a single command.
 const (
-	CodeBackfillMissing   Code = "backfill-missing"
-	CodeBackfillOrder     Code = "backfill-order"
-	CodeColumnMissing     Code = "column-missing"
-	CodeDrillFailed       Code = "drill-failed"
-	CodeEventUnknown      Code = "event-unknown"
-	CodeHTTPListen        Code = "http-listen"
-	CodeNoPostgres        Code = "no-postgres"
-	CodeRecoverIncomplete Code = "recover-incomplete"
-	CodeRehearsalOK       Code = "rehearsal-ok"
-	CodeReplayColumn      Code = "replay-column"
-	CodeSlotsUsed         Code = "slots-used"
-	CodeVerify            Code = "verify"
+	CodeBackfillMissing Code = "backfill-missing"
+	CodeColumnMissing   Code = "column-missing"
+	CodeDrillFailed     Code = "drill-failed"
+	CodeEventUnknown    Code = "event-unknown"
+	CodeHTTPListen      Code = "http-listen"
+	CodeNoPostgres      Code = "no-postgres"
+	CodeRehearsalOK     Code = "rehearsal-ok"
+	CodeSlotsUsed       Code = "slots-used"
+	CodeVerify          Code = "verify"
 )
+
+// NeedsNewSlot reports whether errors with this code are resolved by replacing the slot.
+func (c Code) NeedsNewSlot() bool {
+	switch c {
+	case CodeSlotMissing, CodeSlotLost, CodeSlotUnreadable, CodeSlotTooOld, CodeSlotTwoPhase:
+		return true
+	default:
+		return false
+	}
+}
 
 // NeedsRecover reports whether the recover command resolves errors with this code.
 func (c Code) NeedsRecover() bool {
 	switch c {
-	case CodeSlotMissing, CodeSlotLost, CodeSlotUnreadable, CodeSlotTooOld, CodeSlotTwoPhase, CodeSlotFailover:
-		// Recover replaces the slot.
-		return true
-	case CodeGap, CodeSlotAfterRows, CodeStreamRecreated, CodeRecoverIncomplete:
-		// Recover publishes the rows that the stream is missing.
+	case CodeSlotFailover, CodeGap, CodeStreamRecreated:
 		return true
 	default:
-		return false
+		return c.NeedsNewSlot()
 	}
 }

@@ -26,6 +26,7 @@ const (
 const (
 	HintCheck   = "outbox-cdc check"
 	HintRecover = "outbox-cdc recover"
+	HintAccept  = "outbox-cdc recover --accept --yes"
 )
 
 // Error is a classified failure.

@@ -61,13 +61,13 @@ func TestUnknownServerErrorsRequireAnOperator(t *testing.T) {
 }
 
 func TestRecoveryDependsOnTheCodeAlone(t *testing.T) {
-	if !NeedsRecover(NewOperator(CodeSlotLost, "lost", "another hint", nil)) {
+	if !NeedsNewSlot(NewOperator(CodeSlotLost, "lost", "another hint", nil)) {
 		t.Error("a lost slot does not need recovery")
 	}
-	if !NeedsRecover(&pgconn.PgError{Code: pgerrcode.UndefinedFile}) {
+	if !NeedsNewSlot(&pgconn.PgError{Code: pgerrcode.UndefinedFile}) {
 		t.Error("removed WAL does not need recovery")
 	}
-	if NeedsRecover(NewOperator(CodePoison, "poison", HintRecover, nil)) {
+	if NeedsNewSlot(NewOperator(CodePoison, "poison", HintRecover, nil)) {
 		t.Error("the hint triggered recovery")
 	}
 }

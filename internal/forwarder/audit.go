@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 const (
@@ -26,9 +27,31 @@ type auditor struct {
 
 	// caughtUp reports whether the session's initial backlog has been delivered.
 	caughtUp func() bool
+}
 
-	// recoverGap is nil if gaps are left to an operator.
-	recoverGap func(context.Context) error
+// recoverRecent closes the gap among the recent rows. If that fails, the first audit finds the gap.
+func (a *auditor) recoverRecent(ctx context.Context, receipts *receipt.Recorder) {
+	// The rows of messages that have just been read back must not look like a gap.
+	syncCtx, cancel := context.WithTimeout(ctx, sqlTimeout)
+	defer cancel()
+
+	if err := receipts.Sync(syncCtx); err != nil {
+		return
+	}
+
+	recovered, err := a.table.recoverRecent(ctx)
+	if err != nil && ctx.Err() == nil {
+		a.log.Warn("audit failed", failureAttrs(err, "the rows of a gap may follow newer events")...)
+	}
+
+	a.logRecovered(recovered, "they are published before newer events")
+}
+
+func (a *auditor) logRecovered(events int64, effect string) {
+	if events > 0 {
+		a.log.Warn("gap found", "code", fault.CodeGap, "events", events,
+			"reason", "the slot has skipped these rows while it was moved or the publication was changed", "effect", effect)
+	}
 }
 
 // run audits until ctx is canceled. A failed audit does not affect delivery.
@@ -78,22 +101,19 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 
 	a.log.Debug("audit", "rows", result.Rows, "full", result.Full, "duration_seconds", result.Duration.Seconds())
 
-	if result.GapEvents == 0 {
-		return result.NextDelay, nil
+	a.logRecovered(result.Recovered, "they are published now, possibly after newer events")
+
+	if result.Lost > 0 {
+		a.status.countLost(int(result.Lost))
+		a.log.Error("events lost", "code", fault.CodeIncident, "events", result.Lost,
+			"reason", "the rows of a gap have been deleted", "hint", "outbox-cdc status")
 	}
 
 	// The drill recognizes a gap by the code.
-	log := a.log.With(
-		"code", fault.CodeGap,
-		"events", result.GapEvents,
-		"reason", "these rows have no receipt, and the slot will not deliver them")
-
-	if a.recoverGap == nil {
-		log.Error("gap found", "hint", fault.HintRecover)
-		return result.NextDelay, nil
+	if result.GapEvents > 0 {
+		a.log.Error("gap found", "code", fault.CodeGap, "events", result.GapEvents,
+			"reason", "these rows have no receipt, and the slot will not deliver them", "hint", fault.HintRecover)
 	}
 
-	log.Warn("gap found", "effect", "they are recovered automatically")
-
-	return result.NextDelay, a.recoverGap(ctx)
+	return result.NextDelay, nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 // Check runs [check.All], and rehearses what a forwarder with this configuration and a recovery
@@ -30,29 +31,30 @@ func Check(ctx context.Context, cfg Config) (check.Findings, error) {
 		},
 		ValidateOrigin: func(ctx context.Context, found check.Origin) error {
 			cfg.Outbox = found.Outbox
-			return validateOrigin(ctx, &cfg, found)
+			return validateOrigin(ctx, &cfg, found.Server, found.Stream, found.Comparison)
 		},
 	})
 }
 
-// validateOrigin examines the newest receipt and the messages after it, as a new session does.
-func validateOrigin(ctx context.Context, cfg *Config, found check.Origin) error {
-	origin, err := newOrigin(cfg, found.Server)
+// validateOrigin examines the newest receipt and the messages after it, as a new session does. The
+// server must have been identified after the comparison.
+func validateOrigin(ctx context.Context, cfg *Config, server replication.Server, stream streamReader, c receipt.Comparison) error {
+	origin, err := newOrigin(cfg, server)
 	if err != nil {
 		return err
 	}
 
-	newest := found.Comparison.Valid
+	newest := c.Valid
 	if newest.Mark.Sequence > 0 {
 		if err := origin.validateCluster(newest.Mark.SystemID); err != nil {
 			return err
 		}
 	}
 
-	status := found.Comparison.Stream
-	firstSequence := receipt.ScanStart(ctx, found.Stream, status, newest.Mark.Sequence, newest.IdleAt)
+	status := c.Stream
+	firstSequence := receipt.ScanStart(ctx, stream, status, newest.Mark.Sequence, newest.IdleAt)
 
-	return found.Stream.Scan(ctx, firstSequence, status.LastSequence, func(m *jsadmin.MessageInfo) error {
+	return stream.Scan(ctx, firstSequence, status.LastSequence, func(m *jsadmin.MessageInfo) error {
 		systemID, sourceName, _ := strings.Cut(m.Source, "/")
 		if sourceName != origin.sourceName {
 			return nil
@@ -93,12 +95,12 @@ func rehearseReceipts(ctx context.Context, ledger receipt.Ledger) error {
 	if err := ledger.Append(ctx, first); err != nil {
 		return err
 	}
-	if err := ledger.Rewind(ctx, receipt.Comparison{Newest: first}, receipt.Void); err != nil {
+	if err := ledger.Rewind(ctx, receipt.Comparison{Newest: first}, receipt.Owed); err != nil {
 		return err
 	}
-	if err := ledger.ReportLeader(ctx, receipt.LeaderReport{}, 0); err != nil {
+	if err := ledger.SaveAudit(ctx, receipt.SourceState{Phase: receipt.PhaseNew}); err != nil {
 		return err
 	}
 
-	return ledger.SaveAudit(ctx, receipt.SourceState{})
+	return ledger.ReportLeader(ctx, receipt.LeaderReport{}, 0)
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -26,10 +27,12 @@ func newDependencies(ctx context.Context, cfg *Config, status *statusTracker, lo
 		return dependencies{}, err
 	}
 
+	auditor := reconcile.Auditor{Recovers: cfg.ReplaceSlot != nil}
+
 	return dependencies{
 		connector:   &serverConnector{db: db, cfg: cfg, status: status, log: log},
 		setup:       &sqlSetupChecker{db: db, outbox: cfg.Outbox, log: log},
-		table:       &sqlOutboxTable{db: db, outbox: cfg.Outbox, log: log},
+		table:       &sqlOutboxTable{db: db, outbox: cfg.Outbox, auditor: auditor, log: log},
 		deadLetters: &sqlDeadLetterStore{db: db, outbox: cfg.Outbox},
 		ledger:      receipt.NewLedger(db.pool, cfg.Outbox),
 	}, nil

@@ -9,8 +9,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -41,9 +43,11 @@ type setupChecker interface {
 	// checkSetup returns the first problem that prevents delivery.
 	checkSetup(ctx context.Context) error
 
-	// watchSetup blocks until such a problem appears or PostgreSQL starts to shut down. It returns
-	// nil when ctx is canceled.
-	watchSetup(ctx context.Context) error
+	// watchSetup blocks until such a problem appears, the fingerprint changes, or PostgreSQL starts to shut
+	// down. It returns nil when ctx is canceled.
+	watchSetup(ctx context.Context, fingerprint outboxtable.Fingerprint) error
+
+	readSlotHealth(ctx context.Context) (slot.Health, error)
 }
 
 // outboxTable queries the outbox table itself, as opposed to its WAL.
@@ -51,14 +55,18 @@ type outboxTable interface {
 	// acceptRelation reports whether a relation with another name contains rows of the outbox.
 	acceptRelation(relation decode.Relation) (bool, error)
 
-	// readRows calls visit for each ID in order, with a nil row if it does not exist.
-	readRows(ctx context.Context, eventIDs []string, visit func(index int, row *decode.Event) error) error
+	readFingerprint(ctx context.Context) (outboxtable.Fingerprint, error)
 
-	// audit compares the table with the receipts. Calls must not overlap.
+	// readRows is [outboxtable.Table.ReadRows], and findRows is [outboxtable.Table.Existing].
+	readRows(ctx context.Context, eventIDs []string) ([]*decode.Event, error)
+	findRows(ctx context.Context, eventIDs []string) (map[string]bool, error)
+
+	// recoverRecent and audit are the two methods of [reconcile.Auditor]. Calls must not overlap.
+	recoverRecent(ctx context.Context) (recovered int64, err error)
 	audit(ctx context.Context) (reconcile.AuditResult, error)
 }
 
-// deadLetterStore stores the events that can never be published. Both methods return an LSN at or
+// deadLetterStore stores the events that can never be published. The LSN that a method returns is at or
 // after the commit of the dead letters concerned.
 type deadLetterStore interface {
 	// loadDeadLetters returns the positions of a source's dead letters from an LSN on.
@@ -66,28 +74,44 @@ type deadLetterStore interface {
 
 	// storeDeadLetters is idempotent. It fails unless the batch's walsender still holds the slot.
 	storeDeadLetters(ctx context.Context, batch deadletter.Batch) (pglogrepl.LSN, error)
+
+	// readCopy is [deadletter.ReadCopy].
+	readCopy(ctx context.Context, number int64) (*decode.Event, error)
 }
 
 // ledger is implemented by [receipt.Ledger], which documents the methods.
 type ledger interface {
 	receiptLog
-	voidReceipts
+	owedLog
 	leaderLog
+
+	Resume(ctx context.Context, session receipt.Session, slotLSN pglogrepl.LSN, current outboxtable.Fingerprint) (bool, error)
+	Latest(ctx context.Context, maxNumber int64) (receipt.Receipt, error)
+	LatestOnDisk(ctx context.Context, maxNumber int64, syncedAt time.Time) (receipt.Receipt, error)
+	Rewind(ctx context.Context, c receipt.Comparison, state receipt.State) error
+	LastOwed(ctx context.Context) (decode.Position, error)
 }
 
 type receiptLog interface {
-	Latest(ctx context.Context, maxNumber int64, maxSequence uint64) (receipt.Receipt, error)
+	Head(ctx context.Context) (receipt.Head, error)
 	Append(ctx context.Context, r receipt.Receipt) error
 }
 
-type voidReceipts interface {
-	Rewind(ctx context.Context, c receipt.Comparison, state receipt.State) error
-	LastVoid(ctx context.Context) (decode.Position, error)
-	VoidAfter(ctx context.Context, after decode.Position) ([]receipt.Receipt, error)
+type owedLog interface {
+	incidentLog
+
+	Head(ctx context.Context) (receipt.Head, error)
+	Place(ctx context.Context, session receipt.Session, first decode.Position) (decode.Position, error)
+	OwedAfter(ctx context.Context, after decode.Position) ([]receipt.Receipt, error)
+}
+
+type incidentLog interface {
+	RecordIncident(ctx context.Context, kind receipt.State, events []receipt.Event) error
 }
 
 type leaderLog interface {
 	ReportLeader(ctx context.Context, report receipt.LeaderReport, walsenderPID uint32) error
+	RecordConfirmed(ctx context.Context, session receipt.Session, from, to pglogrepl.LSN) error
 }
 
 // stream is a connection to the JetStream stream.
@@ -117,6 +141,8 @@ type streamWriter interface {
 type streamReader interface {
 	Status(ctx context.Context) (sink.StreamStatus, error)
 	Message(ctx context.Context, sequence uint64) (*jsadmin.MessageInfo, error)
+	ServerID(ctx context.Context, status sink.StreamStatus) (string, error)
+	FirstFrom(ctx context.Context, sequence uint64) (*jsadmin.MessageInfo, error)
 	FirstSince(ctx context.Context, at time.Time) (*jsadmin.MessageInfo, error)
 	Scan(ctx context.Context, firstSequence, lastSequence uint64, visit func(*jsadmin.MessageInfo) error) error
 }

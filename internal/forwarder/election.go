@@ -163,7 +163,7 @@ func (f *Forwarder) acquireSlot(ctx context.Context, conn replicationConn) (slot
 
 // lead forwards from an acquired slot until something fails or ctx is canceled.
 func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream stream) error {
-	session, err := f.newSession(slot, stream)
+	session, err := f.newSession(ctx, slot, stream)
 	if err != nil {
 		return err
 	}
@@ -233,6 +233,11 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 	}
 	defer slot.Close()
 
+	origin, err := newOrigin(&f.cfg, slot.Server())
+	if err != nil {
+		return
+	}
+
 	feedback := newFeedback(slot, f.recordConfirmed)
 	reader := f.newReader(slot, decode.Timelines{}, feedback)
 
@@ -244,5 +249,6 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		f.status.setOldest(first.event.CommitTime)
 	}
 
+	f.confirmations.report(origin, feedback.confirmableLSN())
 	feedback.finish()
 }

@@ -9,7 +9,8 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
@@ -29,11 +30,11 @@ const (
 	SlotUnknown SlotOutcome = "unknown"
 )
 
-func slotOutcome(slot replication.SlotState, switchLSN pglogrepl.LSN) SlotOutcome {
+func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) SlotOutcome {
 	switch {
-	case !slot.Exists || slot.WALStatus == "lost":
+	case health != slot.Usable:
 		return SlotLost
-	case slot.ConfirmedLSN == 0 || slot.ConfirmedLSN > switchLSN:
+	case confirmedLSN == 0 || confirmedLSN > switchLSN:
 		// A slot has no confirmed LSN while it is being created.
 		return SlotUnknown
 	default:
@@ -46,7 +47,7 @@ func (o SlotOutcome) effect() string {
 	case SlotSurvived:
 		return "the slot survived, and delivery resumes from it"
 	case SlotLost:
-		return "the slot did not survive; recover replaces it and queues the undelivered rows"
+		return "the slot did not survive; its replacement begins with the undelivered rows"
 	default:
 		return "the slot has been advanced or recreated since the promotion; the leader's audit finds any gap"
 	}
@@ -87,11 +88,11 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
-	slot, err := conn.SlotState(ctx, f.cfg.Slot)
+	state, err := conn.SlotState(ctx, f.cfg.Slot)
 	if err != nil {
 		return err
 	}
-	if slot.InRecovery {
+	if state.InRecovery {
 		return errInRecovery
 	}
 
@@ -116,13 +117,20 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 		return nil
 	}
 
+	health, err := f.setup.readSlotHealth(ctx)
+	if err != nil {
+		f.primary = previous
+
+		return err
+	}
+
 	switchLSN := timelines.Switches[index].EndLSN
 
 	f.status.beginFailover(&failover{
 		from:      previous,
 		to:        server,
 		switchLSN: switchLSN,
-		slot:      slotOutcome(slot, switchLSN),
+		slot:      slotOutcome(health, state.ConfirmedLSN, switchLSN),
 	})
 
 	return nil
@@ -151,7 +159,7 @@ func (t *statusTracker) updateFailover(modify func(*failover)) {
 func (t *statusTracker) countRecovered(stored []*entry) {
 	t.updateFailover(func(f *failover) {
 		for _, e := range stored {
-			if e.event.Republished == string(outboxtable.ReasonRecover) {
+			if e.event.Republished == string(receipt.ReasonRecover) {
 				f.recovered++
 			}
 		}

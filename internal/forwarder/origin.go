@@ -19,6 +19,7 @@ type origin struct {
 	replication.Server
 	timelines decode.Timelines
 
+	slotName         string
 	sourceName       string
 	streamName       string
 	acceptNewCluster bool
@@ -33,6 +34,7 @@ func newOrigin(cfg *Config, server replication.Server) (origin, error) {
 	return origin{
 		Server:           server,
 		timelines:        timelines,
+		slotName:         cfg.Slot,
 		sourceName:       cfg.Source,
 		streamName:       cfg.Stream,
 		acceptNewCluster: cfg.AcceptNewCluster,
@@ -42,6 +44,11 @@ func newOrigin(cfg *Config, server replication.Server) (origin, error) {
 // source returns the value of the Outbox-Source header.
 func (o *origin) source() string {
 	return o.SystemID + "/" + o.sourceName
+}
+
+// session identifies this hold on the slot to the ledger.
+func (o *origin) session() receipt.Session {
+	return receipt.Session{Slot: o.slotName, WalsenderPID: o.WalsenderPID, Timeline: o.Timeline}
 }
 
 // slotPosition returns the position from which the slot sends events.

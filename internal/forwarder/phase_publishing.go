@@ -25,6 +25,10 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 		return err
 	}
 
+	// Should the server restart meanwhile, the messages must not be ascribed to the new process.
+	serverID := p.server.id
+	sentAt := p.server.now()
+
 	ack, err := p.send(drainCtx, batch)
 
 	// Only the first message of a batch is ever rejected as poison. The next step handles it.
@@ -38,6 +42,7 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 
 	if ack.Stored > 0 {
 		p.reportHealthy(0)
+		p.mark.raiseToMessage(ack.Sequence, ack.MessageID, serverID, sentAt)
 		p.recordAck(drainCtx, batch[:ack.Stored], ack)
 	}
 
@@ -88,17 +93,20 @@ func markSent(entries []*entry) (retries int) {
 	return retries
 }
 
-// recordAck raises the high-water mark and adds the acknowledged events to the next receipt.
+// recordAck raises the high-water mark to the acknowledged events, and adds them to the next receipt.
 func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack) {
 	events := p.batcher.receiptEvents(stored)
 
 	p.mark.raiseToEvent(p.origin.SystemID, events[len(events)-1])
-	p.mark.raiseToMessage(ack.Sequence, ack.MessageID)
-	p.receipts.Add(p.mark.Mark, events...)
+	if ack.Duplicate {
+		p.receipts.AddDuplicate(p.mark.Mark, events[0], ack.Sequence)
+	} else {
+		p.receipts.Add(p.mark.Mark, events...)
+	}
 
 	restored := 0
 	for _, e := range stored {
-		if p.mark.hadReached(e.event.Position) {
+		if e.restored {
 			restored++
 		}
 	}
@@ -120,9 +128,7 @@ func (p *publisher) settle(n, acknowledged int) {
 			omitted++
 		}
 
-		position := e.event.Position
-		awaitsRestore := p.mark.hadReached(position) && p.mark.precedes(position)
-		if awaitsRestore {
+		if position := e.event.Position; e.owed && p.mark.precedes(position) {
 			p.advancePast(position)
 		}
 	}

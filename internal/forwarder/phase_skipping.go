@@ -2,6 +2,7 @@ package forwarder
 
 import (
 	"context"
+	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
@@ -26,6 +27,15 @@ func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error
 	switch {
 	case p.origin.lostInFailover(p.mark.Position):
 		// The event at the mark will never arrive, so there is no proof to wait for.
+	case p.isMarkOwed():
+		// Its event arrives only if it is still owed, and proves nothing then.
+		if reachedMark = reachedMark || p.hasPassedOwedMark(); !reachedMark {
+			return false, nil
+		}
+
+		if !p.window.isEmpty() && p.window.head().event.Position == p.mark.Position {
+			p.skipHead()
+		}
 	case !reachedMark:
 		return false, nil
 	default:
@@ -53,20 +63,34 @@ func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error
 	return reachedMark, nil
 }
 
+// isMarkOwed reports whether the event at the mark is one that the slot does not send.
+func (p *publisher) isMarkOwed() bool {
+	return p.mark.Position.IsBetweenCommits() || p.mark.precedes(p.origin.slotPosition())
+}
+
+// hasPassedOwedMark reports whether the window has received everything up to such an event.
+func (p *publisher) hasPassedOwedMark() bool {
+	isReachable := p.isMarkOwed() && !p.origin.lostInFailover(p.mark.Position)
+
+	return isReachable && p.window.endLSN > p.mark.Position.CommitLSN
+}
+
 func (p *publisher) skipHead() {
 	p.skipped.add(p.window.head())
 	p.window.remove(1)
 }
 
 func (p *publisher) settleSkipped() {
+	if inferred := p.skipped.inference; inferred != nil {
+		p.receipts.Add(p.mark.Mark, inferred.take()...)
+	} else if p.skipped.hasOwed {
+		// Any new receipt replaces the owed ones that the mark has passed.
+		p.receipts.Add(p.mark.Mark)
+	}
+
 	count := p.skipped.count
 	if count == 0 {
 		return
-	}
-
-	if inferred := p.skipped.inference; inferred != nil {
-		p.receipts.Add(p.mark.Mark, inferred.events...)
-		inferred.events = nil
 	}
 
 	p.skipped.unlogged += count
@@ -74,6 +98,7 @@ func (p *publisher) settleSkipped() {
 
 	p.window.settle(count)
 	p.skipped.count = 0
+	p.skipped.hasOwed = false
 	p.reportProgress()
 }
 
@@ -88,7 +113,8 @@ func (p *publisher) logSkipped() {
 // skippedEvents are the events that have left the window in phase skipping and are not yet settled.
 // They are retained if the publisher has to synchronize in between.
 type skippedEvents struct {
-	count int
+	count   int
+	hasOwed bool
 
 	// unlogged is the number of settled events that logSkipped has yet to report.
 	unlogged int
@@ -100,12 +126,27 @@ type skippedEvents struct {
 // inference collects events that are known to have been stored although they cannot be read back.
 //
 // On a work queue, for example, a message may be consumed before its receipt is written. A later
-// message that is still there proves that it was stored, and the slot supplies the event again.
+// message that is still there proves that it was stored, and the reader supplies the event again.
 // This is the only case in which skipping an event yields a receipt: in general, an event before
 // the high-water mark may be part of a gap.
 type inference struct {
 	after  decode.Position
 	events []receipt.Event
+
+	// readBack contains the events whose messages follow the missing ones. Their receipt has to wait,
+	// and the reader need not supply them again: the slot may be past them, or their rows deleted.
+	readBack []receipt.Event
+}
+
+// take removes the events that have been collected so far, and returns each once, in order.
+func (i *inference) take() []receipt.Event {
+	events := slices.Concat(i.events, i.readBack)
+	i.events = nil
+	i.readBack = nil
+
+	slices.SortStableFunc(events, func(a, b receipt.Event) int { return a.Position.Compare(b.Position) })
+
+	return slices.CompactFunc(events, func(a, b receipt.Event) bool { return a.Position == b.Position })
 }
 
 // inferReceiptsAfter starts an inference, unless one is in progress.
@@ -117,6 +158,7 @@ func (s *skippedEvents) inferReceiptsAfter(position decode.Position) {
 
 func (s *skippedEvents) add(e *entry) {
 	s.count++
+	s.hasOwed = s.hasOwed || e.owed
 
 	isInferred := s.inference != nil && e.event.Position.Compare(s.inference.after) > 0
 	hadMessage := e.poison == nil && !e.isOmitted()

@@ -44,8 +44,16 @@ type entry struct {
 	// sent means that the message has been sent at least once.
 	sent bool
 
-	// lost means that the event should be restored but has no row. Only its position is known.
+	// owed means that an owed receipt names the event. restored means that it does so because the stream has
+	// lost the message.
+	owed     bool
+	restored bool
+
+	// lost means that the event is owed but has no row, or that there is no event. Only its position is known.
 	lost bool
+
+	// deadLetter is the number of the dead letter that the event retries, or zero.
+	deadLetter int64
 
 	// hasDeadLetter means that the event is already stored as a dead letter.
 	hasDeadLetter bool
@@ -61,6 +69,7 @@ func (e *entry) receiptEvent() receipt.Event {
 		ID:          e.id,
 		Position:    e.event.Position,
 		Republished: e.event.Republished,
+		DeadLetter:  e.deadLetter,
 	}
 }
 
@@ -100,6 +109,17 @@ func (q *queue) put(ctx context.Context, c change) {
 	case q.changes <- c:
 	case <-ctx.Done():
 	}
+}
+
+// waitUntilEmpty blocks until every event that has been put is released. The only error is that of ctx.
+func (q *queue) waitUntilEmpty(ctx context.Context) error {
+	if err := q.memory.Acquire(ctx, q.maxBytes); err != nil {
+		return err
+	}
+
+	q.memory.Release(q.maxBytes)
+
+	return nil
 }
 
 // release frees the memory of an entry, which must not be used afterwards.

@@ -8,7 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
-// resumeTimeout is generous because voiding the receipts of a large stream takes a while.
+// resumeTimeout is generous because rewinding the receipts of a large stream takes a while.
 const resumeTimeout = 2 * time.Minute
 
 // resumePublisher returns a publisher that continues from the dead letters and receipts that
@@ -16,6 +16,11 @@ const resumeTimeout = 2 * time.Minute
 func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 	ctx, cancel := context.WithTimeout(ctx, resumeTimeout)
 	defer cancel()
+
+	var err error
+	if s.isInterrupted, err = s.ledger.Resume(ctx, s.origin.session(), s.origin.ConfirmedLSN, s.fingerprint); err != nil {
+		return nil, err
+	}
 
 	deadLetters, storedLSN, err := s.deadLetters.loadDeadLetters(ctx, s.origin.source(), s.origin.ConfirmedLSN)
 	if err != nil {
@@ -27,7 +32,7 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		return nil, err
 	}
 
-	lastVoid, err := s.ledger.LastVoid(ctx)
+	lastOwed, err := s.ledger.LastOwed(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -41,14 +46,16 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		mark: highWaterMark{
 			Mark:          newest.Mark,
 			localSystemID: s.origin.SystemID,
-			lastVoid:      lastVoid,
 		},
-		end:      streamEnd{idleAt: newest.IdleAt},
-		batcher:  newBatcher(s.cfg.MaxInFlight, s.cfg.MaxRate),
-		retry:    newRetryPolicy(),
-		origin:   s.origin,
-		stream:   s.stream,
-		receipts: receipt.NewRecorder(newest, s.feedback.advance),
+		end:       streamEnd{idleAt: newest.IdleAt},
+		batcher:   newBatcher(s.cfg.MaxInFlight, s.cfg.MaxRate),
+		retry:     newRetryPolicy(),
+		lastOwed:  lastOwed,
+		table:     s.table,
+		incidents: s.ledger,
+		origin:    s.origin,
+		stream:    s.stream,
+		receipts:  receipt.NewRecorder(newest, s.origin.Timeline, s.feedback.advance),
 		deadLetters: &deadLetterWriter{
 			store:        s.deadLetters,
 			halt:         s.cfg.HaltOnPoison,
@@ -65,7 +72,7 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 }
 
 // reconcileReceipts returns the newest receipt that agrees with the stream. If the stream has been
-// rolled back, it voids the receipts of the lost messages before their sequences can be reused.
+// rolled back, it makes the receipts of the lost messages owed before their sequences can be reused.
 func (s *session) reconcileReceipts(ctx context.Context) (receipt.Receipt, error) {
 	comparison, err := receipt.Compare(ctx, s.ledger, s.stream)
 	if err != nil {
@@ -82,7 +89,7 @@ func (s *session) reconcileReceipts(ctx context.Context) (receipt.Receipt, error
 		return comparison.Newest, comparison.Err()
 	}
 
-	if err := s.ledger.Rewind(ctx, comparison, receipt.Void); err != nil {
+	if err := s.ledger.Rewind(ctx, comparison, receipt.Owed); err != nil {
 		return receipt.Receipt{}, err
 	}
 
@@ -92,5 +99,5 @@ func (s *session) reconcileReceipts(ctx context.Context) (receipt.Receipt, error
 		"last_sequence", comparison.Stream.LastSequence,
 		"effect", "the missing events are republished from the table before newer ones")
 
-	return comparison.Rewound(receipt.Void), nil
+	return comparison.Rewound(receipt.Owed), nil
 }

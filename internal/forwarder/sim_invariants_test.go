@@ -2,11 +2,14 @@ package forwarder
 
 import (
 	"fmt"
+	"strings"
 
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 type invariant string
@@ -15,6 +18,7 @@ const (
 	onceInOrder        invariant = "events are stored once and in order"
 	confirmOnlySettled invariant = "the slot passes only settled events"
 	noLoss             invariant = "no event is lost silently"
+	exactIncidents     invariant = "incidents name exactly the lost and orphaned events"
 	convergence        invariant = "delivery catches up after the last fault"
 )
 
@@ -30,28 +34,56 @@ func (w *world) violate(broken invariant, format string, args ...any) {
 	w.log.Error("violation", "invariant", broken, "detail", detail)
 }
 
+// delivery is what may be stored only once: the event of a row, or the copy that a replay has requested.
+type delivery struct {
+	row    string
+	isCopy bool
+}
+
+func deliveryOf(m jsadmin.MessageInfo) delivery {
+	return delivery{row: strings.TrimPrefix(m.Subject, simSubjectPrefix), isCopy: wire.IsRequestedCopy(m.Republished)}
+}
+
 // checkOnceInOrder is called for each event that the stream stores, and adds it to its index.
 func (s *simStream) checkOnceInOrder(m jsadmin.MessageInfo) {
-	isDuplicate := s.hasEvent[m.EventID]
-	s.hasEvent[m.EventID] = true
+	w := s.world
+	d := deliveryOf(m)
 
-	// In a shared stream, nothing stops a former leader's late message that no other leader has sent.
-	unknownToLaterLeaders := s.world.lostInFailover[m.EventID] || s.world.inGap[m.EventID]
-	if s.shared && unknownToLaterLeaders {
+	position, err := decode.ParsePosition(m.Position)
+	if err != nil {
+		w.violate(onceInOrder, "%+v: %v", d, err)
 		return
 	}
 
-	position, err := decode.ParsePosition(m.Position)
+	earlier, isDuplicate := s.delivered[d]
+	s.delivered[d] = position
+
+	// Nothing stops a former leader's late message that no other leader would send, except for the
+	// expected sequence. Even that cannot withdraw a request that has been placed in the meantime.
+	if w.abandoned[position] {
+		s.isLate[position] = true
+	}
+	if s.shared && s.isLate[position] {
+		return
+	}
+
+	// A message from lost WAL proves nothing about a row unless its ID is a UUID, so the row is sent again.
+	isAmbiguous := w.postgres.ids != uuids && w.postgres.isLost(earlier)
+
 	switch {
-	case err != nil:
-		s.world.violate(onceInOrder, "event %s: %v", m.EventID, err)
-	case isDuplicate:
-		s.world.violate(onceInOrder, "event %s at %s is stored twice", m.EventID, position)
+	case isDuplicate && !isAmbiguous && !s.isLate[earlier]:
+		w.violate(onceInOrder, "%+v is stored at %s and at %s", d, earlier, position)
 	case position.Compare(s.newestPosition) <= 0:
-		s.world.violate(onceInOrder, "event %s at %s is stored after %s", m.EventID, position, s.newestPosition)
+		w.violate(onceInOrder, "%+v at %s is stored after %s", d, position, s.newestPosition)
 	}
 
 	s.newestPosition = position
+}
+
+func (s *simStream) has(d delivery) bool {
+	_, found := s.delivered[d]
+
+	return found
 }
 
 // checkConfirmOnlySettled is called before the slot advances to lsn. Each event that it passes
@@ -62,34 +94,34 @@ func (w *world) checkConfirmOnlySettled(lsn pglogrepl.LSN) {
 		return
 	}
 
-	hasReceipt := w.postgres.receiptedIDs()
+	hasReceipt := w.postgres.ledger().eventIDs(receipt.Stored, receipt.Owed, receipt.Lost)
 
 	for e := range w.postgres.events {
 		isPassed := from <= e.position.CommitLSN && e.position.CommitLSN < lsn
-		if !isPassed || w.inGap[e.id] {
+		if !isPassed || w.abandoned[e.position] {
 			continue
 		}
 
-		storedLSN, found := w.postgres.deadLetters[e.position]
-		hasDeadLetter := found && storedLSN <= lsn
+		deadLetter, found := w.postgres.deadLetters[e.position]
+		hasDeadLetter := found && deadLetter.storedLSN <= lsn
 
 		if !hasReceipt[e.id] && !hasDeadLetter {
-			w.violate(confirmOnlySettled, "confirmed %s, but event %s at %s is not settled", lsn, e.id, e.position)
+			w.violate(confirmOnlySettled, "confirmed %s, but row %s at %s is not settled", lsn, e.name, e.position)
 			return
 		}
 	}
 }
 
 func (w *world) checkNoLoss() {
-	if e, found := w.firstUndelivered(); found {
-		w.violate(noLoss, "event %q at %s is not delivered", e.id, e.position)
+	if d, found := w.firstUndelivered(); found {
+		w.violate(noLoss, "%+v is not delivered", d)
 	}
 }
 
 func (w *world) checkConvergence() {
 	if !w.hasConverged() {
-		w.violate(convergence, "confirmed %s of %s, with %d void receipts",
-			w.postgres.confirmedLSN, w.postgres.endLSN, len(w.postgres.receipts().void))
+		w.violate(convergence, "confirmed %s of %s, with %d owed receipts",
+			w.postgres.confirmedLSN, w.postgres.endLSN, len(w.postgres.ledger().inState(receipt.Owed)))
 	}
 }
 
@@ -98,38 +130,88 @@ func (w *world) hasConverged() bool {
 		return false
 	}
 
-	return w.postgres.confirmedLSN == w.postgres.endLSN && len(w.postgres.receipts().void) == 0
+	return w.postgres.confirmedLSN == w.postgres.endLSN && !w.postgres.ledger().head().IsOwing
 }
 
-// firstUndelivered returns an event that is missing from the stream without a trace. An event of a
-// gap may be missing as long as no receipt hides it from the audit.
-func (w *world) firstUndelivered() (simEvent, bool) {
-	hasReceipt := w.postgres.receiptedIDs()
+// firstUndelivered returns an event or a requested copy that is missing from the stream without a trace.
+func (w *world) firstUndelivered() (delivery, bool) {
+	db := w.postgres
+	hasReceipt := db.ledger().eventIDs(receipt.Stored)
+	isLost := db.ledger().eventIDs(receipt.Lost)
 
-	for e := range w.postgres.events {
-		_, isDeadLetter := w.postgres.deadLetters[e.position]
-		isDelivered := w.stream.hasEvent[e.id] && (hasReceipt[e.id] || w.withoutReceipts)
-		isFoundByAudit := w.inGap[e.id] && !hasReceipt[e.id]
+	for e := range db.events {
+		original := delivery{row: e.name}
+		replayed := delivery{row: e.name, isCopy: true}
 
-		if !isDelivered && !isDeadLetter && !isFoundByAudit {
-			return e, true
+		// A recovery is dropped if a replay has delivered the row.
+		hasMessage := w.stream.has(original) || w.abandoned[e.position] && w.stream.has(replayed)
+		isDelivered := hasMessage && (hasReceipt[e.id] || w.withoutReceipts)
+
+		// Nothing is left of a row that is deleted while it is in a gap.
+		isGone := db.isDeleted(e) && (isLost[e.id] || w.inGap[e.name] && !hasReceipt[e.id])
+
+		if !isDelivered && !isGone && !db.hasDeadLetter(e) {
+			return original, true
+		}
+
+		_, isRequested := db.replays[e.name]
+		if isRequested && !db.isDeleted(e) && !w.stream.has(replayed) {
+			return replayed, true
 		}
 	}
 
-	return simEvent{}, false
+	return delivery{}, false
 }
 
-// recordGap records the events that a fault has left before the slot without a receipt.
-func (w *world) recordGap() {
+// checkIncidents verifies that each message of a row that a failover has destroyed is reported once, and
+// that nothing is reported without cause.
+func (w *world) checkIncidents() {
+	db := w.postgres
+	orphans := db.ledger().events(receipt.Orphaned)
+
+	for d, position := range w.stream.delivered {
+		// The leader of a shared stream has no reason to read a late message back.
+		isUnseen := w.stream.shared && w.stream.isLate[position]
+
+		if count := countAt(orphans, position); w.lostInFailover[d.row] && count != 1 && !isUnseen {
+			w.violate(exactIncidents, "%+v at %s is in %d orphaned receipts", d, position, count)
+		}
+	}
+
+	rows := db.rows()
+
+	for _, event := range orphans {
+		_, hasRow := rows[event.ID]
+		if !db.isLost(event.Position) || hasRow && db.ids == uuids {
+			w.violate(exactIncidents, "event %s at %s is not orphaned", event.ID, event.Position)
+		}
+	}
+
+	for _, event := range db.ledger().events(receipt.Lost) {
+		if _, hasRow := rows[event.ID]; hasRow {
+			w.violate(exactIncidents, "event %s at %s is not lost", event.ID, event.Position)
+		}
+	}
+}
+
+// recordGap records the rows that a fault has left before the slot without a receipt in one of the states.
+func (w *world) recordGap(states ...receipt.State) {
 	if w.withoutReceipts {
 		return
 	}
 
-	hasReceipt := w.postgres.receiptedIDs()
+	// A replay settles a row too, but does not report that it has been deleted.
+	hasReceipt := map[string]bool{}
+	for _, event := range w.postgres.ledger().events(states...) {
+		if !wire.IsRequestedCopy(event.Republished) {
+			hasReceipt[event.ID] = true
+		}
+	}
 
 	for e := range w.postgres.events {
 		if e.position.CommitLSN < w.postgres.confirmedLSN && !hasReceipt[e.id] {
-			w.inGap[e.id] = true
+			w.inGap[e.name] = true
+			w.abandoned[e.position] = true
 		}
 	}
 }

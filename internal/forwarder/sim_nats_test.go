@@ -3,6 +3,7 @@ package forwarder
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -16,7 +17,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// poisonSuffix ends the ID of an event that the stream rejects as too large.
+// poisonSuffix ends the name of a row that the stream rejects as too large.
 const poisonSuffix = "large"
 
 var errNoResponse = &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable, What: "NATS is unreachable"}
@@ -31,17 +32,27 @@ type simStream struct {
 	allowsAtomic    bool
 	duplicateWindow time.Duration
 
+	// messages has one element per sequence. That of a message that has vanished is the zero value.
 	messages []jsadmin.MessageInfo
+
+	// onDisk is the number of messages that are safe from a power failure.
+	onDisk int
+
+	// restarts determines the server's ID.
+	restarts int
 
 	// storedAt is the deduplication table, by message ID.
 	storedAt map[string]time.Time
 
-	// phantoms contains the IDs of events that the stream leader remembers but has never stored.
+	// phantoms contains the IDs of messages that the stream leader remembers but has never stored.
 	phantoms map[string]bool
 
-	// hasEvent and newestPosition index the messages for the invariants.
-	hasEvent       map[string]bool
+	// delivered and newestPosition index the messages for the invariants.
+	delivered      map[delivery]decode.Position
 	newestPosition decode.Position
+
+	// isLate contains the positions of the messages that arrived after they had been abandoned.
+	isLate map[decode.Position]bool
 }
 
 func newSimStream(w *world) *simStream {
@@ -51,7 +62,8 @@ func newSimStream(w *world) *simStream {
 		allowsFast: true,
 		storedAt:   map[string]time.Time{},
 		phantoms:   map[string]bool{},
-		hasEvent:   map[string]bool{},
+		delivered:  map[delivery]decode.Position{},
+		isLate:     map[decode.Position]bool{},
 
 		// The window is so short that deduplication cannot hide a faulty forwarder.
 		duplicateWindow: 100 * time.Millisecond,
@@ -85,6 +97,8 @@ func newSimBatch(messages []*sink.Message, lastSequence uint64) []simMessage {
 	for i, m := range messages {
 		headers := maps.Collect(m.Headers)
 
+		batch[i].Subject = m.Subject
+		batch[i].Republished = headers[wire.HeaderRepublished]
 		batch[i].MessageID = headers[wire.HeaderMsgID]
 		batch[i].EventID = headers[wire.HeaderEventID]
 		batch[i].Source = headers[wire.HeaderSource]
@@ -118,6 +132,7 @@ func (s *simStream) store(m simMessage) storeResult {
 
 	s.storedAt[m.MessageID] = time.Now()
 	s.add(m.MessageInfo)
+	s.world.log.Debug("stored", "sequence", s.lastSequence(), "subject", m.Subject, "id", m.EventID, "position", m.Position, "republished", m.Republished)
 	s.checkOnceInOrder(m.MessageInfo)
 
 	return resultStored
@@ -141,14 +156,14 @@ func (s *simStream) isDuplicate(m simMessage) bool {
 }
 
 func (s *simStream) remembers(m simMessage) bool {
-	return s.phantoms[m.EventID] || s.isDuplicate(m)
+	return s.phantoms[m.MessageID] || s.isDuplicate(m)
 }
 
 // receiveSingle handles a message that is published on its own.
 func (s *simStream) receiveSingle(m simMessage) (sink.Ack, error) {
 	// The leader responds that the ID is still being processed, and later forgets it.
-	if s.phantoms[m.EventID] {
-		delete(s.phantoms, m.EventID)
+	if s.phantoms[m.MessageID] {
+		delete(s.phantoms, m.MessageID)
 		return sink.Ack{}, sink.ErrResync
 	}
 
@@ -216,37 +231,66 @@ func (s *simStream) changeLeader() {
 	for _, p := range s.world.processes {
 		for _, m := range p.nats.takeDelayed() {
 			if s.replicas > 1 && s.world.oneIn(2) {
-				s.phantoms[m.EventID] = true
+				s.phantoms[m.MessageID] = true
 			}
 		}
 	}
 }
 
-// rollBack restarts the server with only its first messages, as after a power failure.
+// rollBack restarts the server with only its first messages, as after a restore or most power failures.
 func (s *simStream) rollBack(keep int) {
-	for _, m := range s.messages[keep:] {
+	s.forget(s.messages[keep:])
+	s.messages = s.messages[:keep]
+	s.onDisk = keep
+
+	s.restart()
+}
+
+// loseTail is a power failure that takes up to count messages, but does not release their sequences.
+func (s *simStream) loseTail(count int) {
+	s.forget(s.messages[max(s.onDisk, len(s.messages)-count):])
+	s.onDisk = len(s.messages)
+
+	s.restart()
+}
+
+// forget erases the last messages, and rebuilds the index from the others.
+func (s *simStream) forget(tail []jsadmin.MessageInfo) {
+	s.world.log.Debug("stream cut", "kept", len(s.messages)-len(tail))
+
+	for _, m := range tail {
 		delete(s.storedAt, m.MessageID)
 	}
-	s.messages = s.messages[:keep]
-	clear(s.phantoms)
 
-	s.rebuildIndex()
+	clear(tail)
+	clear(s.delivered)
+	s.newestPosition = decode.Position{}
+
+	for _, m := range s.messages {
+		position, err := decode.ParsePosition(m.Position)
+		if err != nil {
+			continue
+		}
+
+		s.delivered[deliveryOf(m)] = position
+		if !s.shared || !s.isLate[position] {
+			s.newestPosition = position
+		}
+	}
+}
+
+// restart gives the server a new ID, and loses no message.
+func (s *simStream) restart() {
+	if !s.world.withoutNewServerIDs {
+		s.restarts++
+	}
+
+	clear(s.phantoms)
 
 	for _, p := range s.world.processes {
 		p.nats.delayed = nil
 		p.nats.disconnected = true
 		notify(p.nats.changed)
-	}
-}
-
-func (s *simStream) rebuildIndex() {
-	clear(s.hasEvent)
-	s.newestPosition = decode.Position{}
-
-	for _, m := range s.messages {
-		if m.EventID != "" {
-			s.checkOnceInOrder(m)
-		}
 	}
 }
 
@@ -355,7 +399,11 @@ func (c *simClient) transmit(batch []simMessage, mode sink.Mode) (ack sink.Ack, 
 }
 
 func isPoison(m *sink.Message) bool {
-	return strings.HasSuffix(m.EventID, poisonSuffix)
+	return isPoisonRow(m.Subject)
+}
+
+func isPoisonRow(name string) bool {
+	return strings.HasSuffix(name, poisonSuffix)
 }
 
 func (c *simClient) Validate(m *sink.Message) *sink.Poison {
@@ -388,6 +436,8 @@ func (c *simClient) Status(context.Context) (status sink.StreamStatus, err error
 	err = c.request(func() error {
 		status = sink.StreamStatus{
 			Exists:          true,
+			Retention:       "limits",
+			ServerTime:      time.Now(),
 			Messages:        c.stream.lastSequence(),
 			LastSequence:    c.stream.lastSequence(),
 			Replicas:        c.stream.replicas,
@@ -410,24 +460,47 @@ func (c *simClient) Probe(ctx context.Context) error {
 	return err
 }
 
-func (c *simClient) Message(_ context.Context, sequence uint64) (m *jsadmin.MessageInfo, err error) {
+func (c *simClient) ServerID(context.Context, sink.StreamStatus) (id string, err error) {
 	err = c.request(func() error {
-		if sequence <= c.stream.lastSequence() {
-			m = new(c.stream.messages[sequence-1])
+		id = fmt.Sprint("server", c.stream.restarts)
+		return nil
+	})
+
+	return id, err
+}
+
+func (c *simClient) Message(ctx context.Context, sequence uint64) (*jsadmin.MessageInfo, error) {
+	m, err := c.FirstFrom(ctx, sequence)
+	if m == nil || m.Sequence != sequence {
+		return nil, err
+	}
+
+	return m, nil
+}
+
+func (c *simClient) FirstFrom(_ context.Context, sequence uint64) (first *jsadmin.MessageInfo, err error) {
+	err = c.request(func() error {
+		for _, m := range c.stream.messages {
+			if m.Sequence >= max(sequence, 1) {
+				first = new(m)
+				break
+			}
 		}
 
 		return nil
 	})
 
-	return m, err
+	return first, err
 }
 
 func (c *simClient) Scan(ctx context.Context, first, last uint64, visit func(*jsadmin.MessageInfo) error) error {
-	for sequence := first; sequence <= last; sequence++ {
-		m, err := c.Message(ctx, sequence)
-		if err != nil || m == nil {
+	for sequence := first; sequence <= last; {
+		m, err := c.FirstFrom(ctx, sequence)
+		if m == nil || m.Sequence > last {
 			return err
 		}
+
+		sequence = m.Sequence + 1
 
 		if err := visit(m); err != nil {
 			return err

@@ -1,10 +1,12 @@
 package forwarder
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/jackc/pgerrcode"
@@ -13,6 +15,7 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/decodetest"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
@@ -22,43 +25,52 @@ const (
 	simTableOID = 1
 )
 
-var simColumns = []decode.Column{
-	{Name: "event_id", TypeOID: pgtype.TextOID},
-	{Name: "aggregate_type", TypeOID: pgtype.TextOID},
-	{Name: "event_type", TypeOID: pgtype.TextOID},
-	{Name: "payload", TypeOID: pgtype.JSONBOID},
-}
+// idKind is how the rows get their event IDs. The zero value uses their names, which suits scripted scenarios.
+type idKind uint8
 
-func simRow(id string) [][]byte {
-	return [][]byte{[]byte(id), []byte("order"), []byte("placed"), []byte("{}")}
-}
+const (
+	// sequenceIDs numbers the rows. After a failover, the numbers of the lost rows are issued again.
+	sequenceIDs idKind = iota + 1
+
+	uuids
+)
 
 // simPostgres is a primary server with one replication slot.
 type simPostgres struct {
 	world *world
 
+	ids idKind
+
+	// issuedIDs counts the event IDs that will not be issued again.
+	issuedIDs int
+
 	wal    []simTransaction
 	endLSN pglogrepl.LSN
 
-	timeline         uint32
-	timelineStartLSN pglogrepl.LSN
-	timelineHistory  string
+	timeline        uint32
+	timelineHistory string
+
+	// switchLSNs contains the end of each earlier timeline.
+	switchLSNs map[uint32]pglogrepl.LSN
 
 	// confirmedLSN is the slot's position, and persistedLSN the one that survives a restart.
 	confirmedLSN pglogrepl.LSN
 	persistedLSN pglogrepl.LSN
 
+	// stallLSN, unless zero, is how far the walsender decodes.
+	stallLSN pglogrepl.LSN
+
 	slotHolder       *simWalsender
 	slotAcquisitions uint32
 
-	// deadLetters maps the position of an event to the end of the commit that stored its dead letter.
-	deadLetters map[decode.Position]pglogrepl.LSN
+	deadLetters map[decode.Position]simDeadLetter
 
-	// receiptVersions contains the receipt table as of each commit to it.
-	receiptVersions []simReceipts
+	// deletions and replays map the name of a row to the end of the commit that deleted or requested it.
+	deletions map[string]pglogrepl.LSN
+	replays   map[string]pglogrepl.LSN
 
-	// discardedReceipts is the number of the last receipt written in a world without receipts.
-	discardedReceipts int64
+	// ledgerVersions contains the ledger as of each commit to it.
+	ledgerVersions []simLedger
 }
 
 type simTransaction struct {
@@ -68,22 +80,100 @@ type simTransaction struct {
 	events     []simEvent
 }
 
+// simEvent is an outbox row. Unlike its ID, its name is never used again. It is also the event type, and
+// therefore part of the subject.
 type simEvent struct {
+	name     string
 	id       string
 	position decode.Position
+}
+
+func (e simEvent) values() [][]byte {
+	return [][]byte{[]byte(e.id), []byte("order"), []byte(e.name), []byte("{}")}
 }
 
 func newSimPostgres(w *world) *simPostgres {
 	const initialLSN = 1 << 20
 
 	return &simPostgres{
-		world:        w,
-		endLSN:       initialLSN,
-		timeline:     1,
-		confirmedLSN: initialLSN,
-		persistedLSN: initialLSN,
-		deadLetters:  map[decode.Position]pglogrepl.LSN{},
+		world:          w,
+		endLSN:         initialLSN,
+		timeline:       1,
+		switchLSNs:     map[uint32]pglogrepl.LSN{},
+		confirmedLSN:   initialLSN,
+		persistedLSN:   initialLSN,
+		deadLetters:    map[decode.Position]simDeadLetter{},
+		deletions:      map[string]pglogrepl.LSN{},
+		replays:        map[string]pglogrepl.LSN{},
+		ledgerVersions: []simLedger{{recordedLSN: initialLSN}},
 	}
+}
+
+func (db *simPostgres) columns() []decode.Column {
+	idType := uint32(pgtype.TextOID)
+	if db.ids == uuids {
+		idType = pgtype.UUIDOID
+	}
+
+	return []decode.Column{
+		{Name: "event_id", TypeOID: idType},
+		{Name: "aggregate_type", TypeOID: pgtype.TextOID},
+		{Name: "event_type", TypeOID: pgtype.TextOID},
+		{Name: "payload", TypeOID: pgtype.JSONBOID},
+	}
+}
+
+func (db *simPostgres) issueID(name string) string {
+	db.issuedIDs++
+
+	switch db.ids {
+	case sequenceIDs:
+		return strconv.Itoa(db.issuedIDs)
+	case uuids:
+		return fmt.Sprintf("00000000-0000-4000-8000-%012d", db.issuedIDs)
+	default:
+		return name
+	}
+}
+
+// rows returns the outbox table by event ID.
+func (db *simPostgres) rows() map[string]simEvent {
+	rows := map[string]simEvent{}
+
+	for e := range db.events {
+		if !db.isDeleted(e) {
+			rows[e.id] = e
+		}
+	}
+
+	return rows
+}
+
+func (db *simPostgres) isDeleted(e simEvent) bool {
+	_, found := db.deletions[e.name]
+
+	return found
+}
+
+func (db *simPostgres) hasDeadLetter(e simEvent) bool {
+	for _, deadLetter := range db.deadLetters {
+		if deadLetter.row == e.name {
+			return true
+		}
+	}
+
+	return false
+}
+
+func (db *simPostgres) isHeldBy(walsenderPID uint32) bool {
+	return db.slotHolder != nil && db.slotHolder.server.WalsenderPID == walsenderPID
+}
+
+// isLost reports whether a position lies in WAL that a failover has discarded.
+func (db *simPostgres) isLost(position decode.Position) bool {
+	switchLSN, hasEnded := db.switchLSNs[position.Timeline]
+
+	return hasEnded && position.CommitLSN >= switchLSN
 }
 
 func (db *simPostgres) identify() replication.Server {
@@ -96,8 +186,8 @@ func (db *simPostgres) identify() replication.Server {
 	}
 }
 
-// commit appends a transaction to the WAL. Without IDs it represents a write to another table.
-func (db *simPostgres) commit(ids ...string) {
+// commit appends a transaction to the WAL. Without rows it represents a write to another table.
+func (db *simPostgres) commit(names ...string) {
 	const commitRecordBytes = 48
 
 	rowBytes := 8 * (1 + db.world.rng.IntN(20))
@@ -105,12 +195,16 @@ func (db *simPostgres) commit(ids ...string) {
 	db.endLSN = commitLSN + commitRecordBytes
 
 	tx := simTransaction{commitLSN: commitLSN, endLSN: db.endLSN, commitTime: time.Now()}
-	for i, id := range ids {
+	for i, name := range names {
 		position := decode.Position{Timeline: db.timeline, CommitLSN: commitLSN, Ordinal: uint64(i)}
-		tx.events = append(tx.events, simEvent{id: id, position: position})
+		tx.events = append(tx.events, simEvent{name: name, id: db.issueID(name), position: position})
 	}
 
 	db.wal = append(db.wal, tx)
+}
+
+func (db *simPostgres) lastTransaction() *simTransaction {
+	return &db.wal[len(db.wal)-1]
 }
 
 // events iterates over all committed events in order.
@@ -152,7 +246,8 @@ func (db *simPostgres) restart() {
 func (db *simPostgres) recreateSlot() {
 	db.terminateWalsender()
 	db.confirmedLSN = db.endLSN
-	db.world.recordGap()
+	db.persistedLSN = db.endLSN
+	db.world.recordGap(receipt.Stored, receipt.Owed)
 }
 
 // promote fails over to a standby server that may be missing the last transactions.
@@ -166,26 +261,66 @@ func (db *simPostgres) promoteAt(replicatedLSN pglogrepl.LSN) {
 
 	for len(db.wal) > 0 && db.wal[len(db.wal)-1].endLSN > replicatedLSN {
 		for _, e := range db.wal[len(db.wal)-1].events {
-			db.world.lostInFailover[e.id] = true
+			db.world.lostInFailover[e.name] = true
+			db.world.abandoned[e.position] = true
+
+			if db.ids == sequenceIDs {
+				db.issuedIDs--
+			}
 		}
 		db.wal = db.wal[:len(db.wal)-1]
 	}
 
 	db.endLSN = replicatedLSN
+	db.persistedLSN = db.confirmedLSN
+	db.discardLostCommits()
 
-	maps.DeleteFunc(db.deadLetters, func(_ decode.Position, storedLSN pglogrepl.LSN) bool { return storedLSN > db.endLSN })
-	db.receiptVersions = slices.DeleteFunc(db.receiptVersions, func(r simReceipts) bool { return r.endLSN > db.endLSN })
-	db.world.recordGap()
+	// An owed event is passed over if the stream has later ones, and its dead letter or incident is lost.
+	db.world.recordGap(receipt.Stored)
+	db.world.log.Debug("promoted", "switch_lsn", db.endLSN, "confirmed_lsn", db.confirmedLSN)
 
 	db.timelineHistory += fmt.Sprintf("%d\t%s\tno recovery target specified\n", db.timeline, db.endLSN)
+	db.switchLSNs[db.timeline] = db.endLSN
 	db.timeline++
-	db.timelineStartLSN = db.endLSN
+}
+
+// discardLostCommits undoes the changes to the tables that were committed after the end of the WAL.
+func (db *simPostgres) discardLostCommits() {
+	isLost := func(_ string, lsn pglogrepl.LSN) bool { return lsn > db.endLSN }
+
+	maps.DeleteFunc(db.deletions, isLost)
+	maps.DeleteFunc(db.replays, isLost)
+	maps.DeleteFunc(db.deadLetters, func(_ decode.Position, d simDeadLetter) bool { return d.storedLSN > db.endLSN })
+
+	versions := db.ledgerVersions
+	kept := slices.DeleteFunc(slices.Clone(versions), func(l simLedger) bool { return l.endLSN > db.endLSN })
+	db.ledgerVersions = kept
+
+	// The next leader knows nothing of the placements that are lost.
+	stillKnown := db.ledger().events(receipt.Stored, receipt.Owed)
+
+	for _, lost := range versions[len(kept):] {
+		for _, event := range lost.events(receipt.Owed) {
+			if event.Position.IsBetweenCommits() && !slices.Contains(stillKnown, event) {
+				db.world.abandoned[event.Position] = true
+			}
+		}
+
+		// Nor does it look at an event again once the stream has later ones. Only the log has reported the loss.
+		isReported := lost.eventIDs(receipt.Lost)
+
+		for e := range db.events {
+			if isReported[e.id] {
+				db.world.inGap[e.name] = true
+			}
+		}
+	}
 }
 
 // randomReplicatedLSN omits a random number of transactions from the end. A standby server has at
 // least the WAL before its copy of the slot.
 func (db *simPostgres) randomReplicatedLSN() pglogrepl.LSN {
-	minLSN := max(db.confirmedLSN, db.timelineStartLSN)
+	minLSN := max(db.confirmedLSN, db.switchLSNs[db.timeline-1])
 
 	for _, tx := range slices.Backward(db.wal) {
 		if tx.endLSN <= minLSN || db.world.oneIn(3) {
@@ -305,7 +440,10 @@ func (s *simWalsender) nextFrame() replication.Frame {
 		return replication.Frame{}
 	}
 
-	if len(s.pending) == 0 && s.nextTransaction < len(s.postgres.wal) {
+	decodedLSN := cmp.Or(s.postgres.stallLSN, s.postgres.endLSN)
+	hasTransaction := s.nextTransaction < len(s.postgres.wal) && s.postgres.wal[s.nextTransaction].endLSN <= decodedLSN
+
+	if len(s.pending) == 0 && hasTransaction {
 		s.pending = s.encode(s.postgres.wal[s.nextTransaction])
 		s.nextTransaction++
 	}
@@ -317,8 +455,8 @@ func (s *simWalsender) nextFrame() replication.Frame {
 
 		return replication.Frame{Kind: replication.FrameData, Data: data}
 
-	case s.keepaliveLSN < s.postgres.endLSN:
-		s.keepaliveLSN = s.postgres.endLSN
+	case s.keepaliveLSN < decodedLSN:
+		s.keepaliveLSN = decodedLSN
 
 		return replication.Frame{
 			Kind:           replication.FrameKeepalive,
@@ -336,13 +474,13 @@ func (s *simWalsender) encode(tx simTransaction) [][]byte {
 	messages := [][]byte{decodetest.Begin(tx.commitLSN, tx.commitTime, 1)}
 
 	if !s.sentRelation {
-		relation := decode.Relation{OID: simTableOID, Schema: "public", Name: "outbox", Columns: simColumns}
+		relation := decode.Relation{OID: simTableOID, Schema: "public", Name: "outbox", Columns: s.postgres.columns()}
 		messages = append(messages, decodetest.Relation(relation))
 		s.sentRelation = true
 	}
 
 	for _, e := range tx.events {
-		messages = append(messages, decodetest.Insert(simTableOID, simRow(e.id)...))
+		messages = append(messages, decodetest.Insert(simTableOID, e.values()...))
 	}
 
 	return append(messages, decodetest.Commit(tx.commitLSN, tx.endLSN, tx.commitTime))

@@ -13,15 +13,19 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
+
+const simSubjectPrefix = "s."
 
 var simConfig = Config{
 	Outbox: config.Outbox{
 		Table:   decode.TableName{Schema: "public", Name: "outbox"},
 		Slot:    "s",
 		Stream:  "S",
-		Subject: "s.{event_type}",
+		Subject: simSubjectPrefix + "{event_type}",
 		Source:  "s",
 	},
 	Format:           sink.FormatEnvelope,
@@ -52,14 +56,19 @@ type world struct {
 	// flaky makes single requests fail or stall at random.
 	flaky bool
 
-	// withoutReceipts discards every receipt, to show that the invariants depend on them.
-	withoutReceipts bool
+	// Each of these disables a safeguard, to show that the invariants depend on it.
+	withoutReceipts      bool
+	withoutTimelineGuard bool
+	withoutNewServerIDs  bool
 
-	// lostInFailover contains the IDs of events that a promoted standby server did not have.
+	// lostInFailover contains the names of the rows that a promoted standby server did not have.
 	lostInFailover map[string]bool
 
-	// inGap contains the IDs of events that the slot passed without a receipt because of a fault.
+	// inGap contains the names of the rows that a fault may have left without a receipt.
 	inGap map[string]bool
+
+	// abandoned contains the positions that a fault has made unknown to later leaders.
+	abandoned map[decode.Position]bool
 
 	violations []violation
 }
@@ -74,6 +83,7 @@ func simulate(t *testing.T, seed uint64, script func(*world)) ([]violation, stri
 		log:            slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})),
 		rng:            rand.New(rand.NewPCG(seed, 0)),
 		lostInFailover: map[string]bool{},
+		abandoned:      map[decode.Position]bool{},
 		inGap:          map[string]bool{},
 	}
 	w.postgres = newSimPostgres(w)
@@ -266,8 +276,12 @@ func (p *process) checkSetup(context.Context) error {
 	return p.request(func() error { return nil })
 }
 
-func (p *process) watchSetup(ctx context.Context) error {
+func (p *process) watchSetup(ctx context.Context, _ outboxtable.Fingerprint) error {
 	<-ctx.Done()
 
 	return nil
+}
+
+func (p *process) readSlotHealth(context.Context) (slot.Health, error) {
+	return slot.Usable, p.postgresRequest(func() error { return nil })
 }

@@ -13,7 +13,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 // watchInterval is how often the leader checks the setup.
@@ -38,9 +40,9 @@ func (c *sqlSetupChecker) checkSetup(ctx context.Context) error {
 
 // watchSetup keeps a connection open, because that is how it learns of a shutdown: PostgreSQL
 // terminates ordinary connections first, and then waits for the session's walsender.
-func (c *sqlSetupChecker) watchSetup(ctx context.Context) error {
+func (c *sqlSetupChecker) watchSetup(ctx context.Context, fingerprint outboxtable.Fingerprint) error {
 	for ctx.Err() == nil {
-		err := c.db.withNewConn(ctx, func(conn *pgx.Conn) error { return c.poll(ctx, conn) })
+		err := c.db.withNewConn(ctx, func(conn *pgx.Conn) error { return c.poll(ctx, conn, fingerprint) })
 
 		state := pg.SQLState(err)
 		isShuttingDown := state == pgerrcode.AdminShutdown || state == pgerrcode.CannotConnectNow
@@ -59,13 +61,21 @@ func (c *sqlSetupChecker) watchSetup(ctx context.Context) error {
 }
 
 // poll repeats the check on one connection until it fails or ctx is done.
-func (c *sqlSetupChecker) poll(ctx context.Context, conn *pgx.Conn) error {
+func (c *sqlSetupChecker) poll(ctx context.Context, conn *pgx.Conn, fingerprint outboxtable.Fingerprint) error {
 	for sleep(ctx, watchInterval) {
 		err := c.preflight(ctx, conn)
 
 		// Delivery continues without receipts, and their writer reports the problem.
 		if err != nil && fault.Classify(err).Code != fault.CodeReceiptPrivileges {
 			return err
+		}
+
+		current, err := readFingerprint(ctx, conn, c.outbox)
+		if err != nil {
+			return err
+		}
+		if current != fingerprint {
+			return errPublicationChanged
 		}
 	}
 
@@ -90,4 +100,22 @@ func (c *sqlSetupChecker) preflight(ctx context.Context, conn *pgx.Conn) error {
 	c.previous = findings
 
 	return findings.Fault()
+}
+
+func readFingerprint(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (outboxtable.Fingerprint, error) {
+	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
+	defer cancel()
+
+	return outboxtable.ReadFingerprint(ctx, conn, outbox)
+}
+
+func (c *sqlSetupChecker) readSlotHealth(ctx context.Context) (health slot.Health, err error) {
+	err = c.db.withNewConn(ctx, func(conn *pgx.Conn) error {
+		info, err := slot.Read(ctx, conn, c.outbox.Slot)
+		health = info.Health()
+
+		return err
+	})
+
+	return health, err
 }

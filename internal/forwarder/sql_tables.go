@@ -2,7 +2,6 @@ package forwarder
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
 	"time"
 
@@ -12,9 +11,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 const (
@@ -23,17 +22,6 @@ const (
 	// minWriteBytesPerSecond extends the timeout for storing large dead letters.
 	minWriteBytesPerSecond = 1 << 20
 )
-
-// matchRelationSQL reports whether the table named $2 exists, and whether the relation with OID $1
-// is that table or one of its partitions.
-const matchRelationSQL = `
-	SELECT
-		outbox.oid IS NOT NULL,
-		coalesce(
-			outbox.oid = $1::oid OR outbox.oid IN (SELECT pg_partition_ancestors($1::oid::regclass)),
-			false
-		)
-	FROM (SELECT to_regclass($2)::oid) AS outbox (oid)`
 
 // sqlOutboxTable is the outboxTable that queries PostgreSQL.
 type sqlOutboxTable struct {
@@ -50,19 +38,15 @@ func (t *sqlOutboxTable) acceptRelation(relation decode.Relation) (bool, error) 
 
 	table := t.outbox.Table
 
-	var tableExists, matches bool
-	err := t.db.withNewConn(ctx, func(conn *pgx.Conn) error {
-		return conn.QueryRow(ctx, matchRelationSQL, relation.OID, table.Sanitize()).Scan(&tableExists, &matches)
+	var matches bool
+
+	err := t.db.withNewConn(ctx, func(conn *pgx.Conn) (err error) {
+		matches, err = slot.IsOutboxRelation(ctx, conn, table, relation)
+
+		return err
 	})
 	if err != nil {
 		return false, err
-	}
-
-	// The relation may be the renamed outbox, so its rows must not be skipped.
-	if !tableExists {
-		message := fmt.Sprintf("table %s does not exist, and the publication includes %s", table, relation.Table())
-
-		return false, fault.NewOperator(fault.CodeTableMissing, message, "outbox-cdc setup", nil)
 	}
 
 	if !matches {
@@ -74,10 +58,59 @@ func (t *sqlOutboxTable) acceptRelation(relation decode.Relation) (bool, error) 
 	return matches, nil
 }
 
-func (t *sqlOutboxTable) readRows(ctx context.Context, eventIDs []string, visit func(int, *decode.Event) error) error {
-	return t.db.withPooledConn(ctx, func(conn *pgx.Conn) error {
-		return outboxtable.ReadRows(ctx, conn, t.outbox, eventIDs, visit)
+func (t *sqlOutboxTable) readFingerprint(ctx context.Context) (fingerprint outboxtable.Fingerprint, err error) {
+	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
+	defer cancel()
+
+	err = t.db.withPooledConn(ctx, func(conn *pgx.Conn) error {
+		fingerprint, err = readFingerprint(ctx, conn, t.outbox)
+
+		return err
 	})
+
+	return fingerprint, err
+}
+
+// withTable runs work on a shared connection, with the columns that the outbox table has now.
+func (db *database) withTable(ctx context.Context, outbox config.Outbox, work func(*pgx.Conn, outboxtable.Table) error) error {
+	return db.withPooledConn(ctx, func(conn *pgx.Conn) error {
+		table, err := outboxtable.Describe(ctx, conn, outbox)
+		if err != nil {
+			return err
+		}
+
+		return work(conn, table)
+	})
+}
+
+func (t *sqlOutboxTable) readRows(ctx context.Context, eventIDs []string) (rows []*decode.Event, err error) {
+	err = t.db.withTable(ctx, t.outbox, func(conn *pgx.Conn, table outboxtable.Table) error {
+		rows, err = table.ReadRows(ctx, conn, eventIDs)
+
+		return err
+	})
+
+	return rows, err
+}
+
+func (t *sqlOutboxTable) findRows(ctx context.Context, eventIDs []string) (hasRow map[string]bool, err error) {
+	err = t.db.withTable(ctx, t.outbox, func(conn *pgx.Conn, table outboxtable.Table) error {
+		hasRow, err = table.Existing(ctx, conn, eventIDs)
+
+		return err
+	})
+
+	return hasRow, err
+}
+
+func (t *sqlOutboxTable) recoverRecent(ctx context.Context) (recovered int64, err error) {
+	err = t.db.withNewConn(ctx, func(conn *pgx.Conn) error {
+		recovered, err = t.auditor.RecoverRecent(ctx, conn, t.outbox)
+
+		return err
+	})
+
+	return recovered, err
 }
 
 func (t *sqlOutboxTable) audit(ctx context.Context) (result reconcile.AuditResult, err error) {
@@ -111,6 +144,16 @@ func (s *sqlDeadLetterStore) loadDeadLetters(
 	})
 
 	return positions, storedLSN, err
+}
+
+func (s *sqlDeadLetterStore) readCopy(ctx context.Context, number int64) (event *decode.Event, err error) {
+	err = s.db.withTable(ctx, s.outbox, func(conn *pgx.Conn, table outboxtable.Table) error {
+		event, err = deadletter.ReadCopy(ctx, conn, s.outbox, table, number)
+
+		return err
+	})
+
+	return event, err
 }
 
 func (s *sqlDeadLetterStore) storeDeadLetters(

@@ -134,8 +134,8 @@ func (t *statusTracker) enterFailure(cause *fault.Error) {
 	case cause.Class != fault.Transient:
 		next.State = Failed
 		next.Effect = "this process delivers nothing until that is fixed"
-	case cause.Code.NeedsRecover():
-		next.Effect = "one of the forwarders runs recover automatically"
+	case cause.Code.NeedsNewSlot():
+		next.Effect = "one of the forwarders replaces the slot"
 	default:
 		next.Effect = "new events wait in PostgreSQL"
 	}
@@ -288,7 +288,7 @@ func (t *statusTracker) logChange(change Change, extraAttrs []any) {
 	level := t.levelOf(change)
 
 	if cause := change.Fault; cause != nil {
-		isRecovering := change.State == Retrying && cause.Code.NeedsRecover()
+		isRecovering := change.State == Retrying && cause.Code.NeedsNewSlot()
 		if level > slog.LevelInfo && !isRecovering {
 			_, hint := fault.Describe(cause)
 			attrs = append(attrs, "hint", hint)

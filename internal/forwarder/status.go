@@ -68,7 +68,7 @@ type Counters struct {
 	Duplicates int
 
 	// Restored counts the events that were republished after the stream lost their messages, and
-	// Lost those that could not be because their rows had been deleted.
+	// Lost those that had to be published from rows that were deleted.
 	Restored int
 	Lost     int
 

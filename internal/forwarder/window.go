@@ -22,6 +22,9 @@ type window struct {
 	// receivedLSN is the commit LSN of the newest event added.
 	receivedLSN pglogrepl.LSN
 
+	// endLSN is an LSN before which every event has been added.
+	endLSN pglogrepl.LSN
+
 	// deadLetters contains the events that became dead letters in an earlier session.
 	deadLetters map[decode.Position]bool
 
@@ -89,8 +92,15 @@ func (w *window) fill() {
 func (w *window) add(c change) {
 	e := c.entry
 	if e == nil {
+		w.endLSN = max(w.endLSN, c.endLSN)
 		w.tracker.End(c.endLSN)
+
 		return
+	}
+
+	// A request can be placed just before the slot's position.
+	if e.owed && e.event.Position.Compare(w.nextPosition) < 0 {
+		w.nextPosition = e.event.Position
 	}
 
 	e.hasDeadLetter = w.deadLetters[e.event.Position]

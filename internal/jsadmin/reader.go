@@ -42,6 +42,11 @@ func (r Reader) Message(ctx context.Context, sequence uint64) (*MessageInfo, err
 	return r.get(ctx, sink.MessageQuery{Sequence: sequence})
 }
 
+// FirstFrom returns the first message at or after a sequence, or nil if there is none.
+func (r Reader) FirstFrom(ctx context.Context, sequence uint64) (*MessageInfo, error) {
+	return r.get(ctx, sink.MessageQuery{Sequence: max(sequence, 1), NextBySubject: ">"})
+}
+
 // FirstSince returns the first message stored at or after a time of the server's clock, or nil if
 // there is none. It requires nats-server 2.11.
 func (r Reader) FirstSince(ctx context.Context, at time.Time) (*MessageInfo, error) {
@@ -77,7 +82,7 @@ func (r Reader) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*
 
 	useConsumer := true
 	for nextSeq <= lastSeq {
-		m, err := r.get(ctx, sink.MessageQuery{Sequence: nextSeq, NextBySubject: ">"})
+		m, err := r.FirstFrom(ctx, nextSeq)
 		if err != nil {
 			return err
 		}

@@ -23,6 +23,8 @@ type Key struct {
 	// IsLocalTime marks a timestamp without time zone. It orders rows, but cannot be compared with
 	// the current time.
 	IsLocalTime bool
+
+	IsNotNull bool
 }
 
 // keysSQL selects integer columns that are named id or filled by a sequence, and timestamp columns
@@ -33,7 +35,8 @@ const keysSQL = `
 	       EXISTS (SELECT FROM pg_index
 	               WHERE indrelid = a.attrelid AND indkey[0] = a.attnum AND indisvalid AND indpred IS NULL
 	                 AND pg_index_column_has_property(indexrelid, 1, 'orderable')),
-	       a.atttypid = 'timestamp'::regtype
+	       a.atttypid = 'timestamp'::regtype,
+	       a.attnotnull
 	FROM pg_attribute a
 	LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
 	WHERE a.attrelid = $1::text::regclass
@@ -74,6 +77,11 @@ func (t Table) AuditKey() *Key {
 	}
 
 	return nil
+}
+
+// HasIndexedKey reports whether a column grows with time and has an index.
+func (t Table) HasIndexedKey(column Column) bool {
+	return slices.ContainsFunc(t.keys, func(key Key) bool { return key.IsIndexed && key.Identifier == column.Identifier })
 }
 
 // cursorKeys returns the keys that the audit could use if they had an index.

@@ -3,53 +3,93 @@ package outboxtable
 import (
 	"context"
 	"fmt"
+	"strings"
 
+	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// readRowsSQL returns exactly one row per ID, even if the table has none or several. The first
-// column, ctid, is NULL only if it has none.
+// maxPageBytes is the size after which ReadRows returns no further rows.
+const maxPageBytes = 8 << 20
+
+// readRowsSQL returns exactly one row per ID. The first column is NULL only if the table has none.
 const readRowsSQL = `
-	SELECT DISTINCT ON (wanted.n) o.ctid, {columns}
+	SELECT o.*
 	FROM unnest($1::text[]) WITH ORDINALITY wanted (id, n)
-	LEFT JOIN {outbox} o ON o.{id_column} = nullif(wanted.id, '')::{id_type}
-	ORDER BY wanted.n, {order}`
+	LEFT JOIN LATERAL (
+		SELECT o.ctid, {columns} FROM {outbox} o WHERE o.{id_column} = nullif(wanted.id, '')::{id_type} LIMIT 1
+	) o ON true
+	ORDER BY wanted.n`
 
-// ReadRows calls visit with the index of each event ID, in order, and the event in its row. The
-// event is nil if the row no longer exists, and has no position. An error from visit aborts the call.
-func ReadRows(
-	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, eventIDs []string, visit func(int, *decode.Event) error,
-) error {
-	table, err := Describe(ctx, conn, outbox)
-	if err != nil {
+// ReadRows returns the events in the rows of the first event IDs: at least one, and about 8 MiB at most.
+// An event is nil if its row does not exist, and has no position. The remaining rows are transferred in
+// vain, so the caller should adapt the number of IDs to the length of the result.
+func (t Table) ReadRows(ctx context.Context, conn *pgx.Conn, eventIDs []string) ([]*decode.Event, error) {
+	events, err := t.QueryEvents(ctx, conn, t.SQL(readRowsSQL, "{columns}", t.ColumnList(qualifiedName)), eventIDs)
+
+	switch {
+	case !IsInvalidValue(err):
+		return events, err
+	case len(eventIDs) == 1:
+		return []*decode.Event{nil}, nil
+	default:
+		return t.ReadRows(ctx, conn, eventIDs[:len(eventIDs)/2])
+	}
+}
+
+// existingSQL uses a lateral join, which the planner cannot turn into a scan of the table.
+const existingSQL = `
+	SELECT wanted.id
+	FROM unnest($1::text[]) wanted (id),
+	     LATERAL (SELECT FROM {outbox} o WHERE o.{id_column} = nullif(wanted.id, '')::{id_type} LIMIT 1) o`
+
+// Existing returns those of the event IDs that have a row.
+func (t Table) Existing(ctx context.Context, conn *pgx.Conn, eventIDs []string) (map[string]bool, error) {
+	existing := map[string]bool{}
+
+	return existing, t.addExisting(ctx, conn, eventIDs, existing)
+}
+
+func (t Table) addExisting(ctx context.Context, conn *pgx.Conn, eventIDs []string, existing map[string]bool) error {
+	if len(eventIDs) == 0 {
+		return nil
+	}
+
+	var id string
+
+	rows, _ := conn.Query(ctx, t.SQL(existingSQL), eventIDs) // ForEachRow returns the error.
+	_, err := pgx.ForEachRow(rows, []any{&id}, func() error {
+		existing[id] = true
+		return nil
+	})
+
+	switch {
+	case err == nil:
+		return nil
+	case !IsInvalidValue(err):
+		return fmt.Errorf("look up rows of %s: %w", t.outbox.Table, err)
+	case len(eventIDs) == 1:
+		return nil
+	}
+
+	half := len(eventIDs) / 2
+	if err := t.addExisting(ctx, conn, eventIDs[:half], existing); err != nil {
 		return err
 	}
 
-	id, err := table.Column(decode.FieldEventID)
-	if err != nil {
-		return err
-	}
+	return t.addExisting(ctx, conn, eventIDs[half:], existing)
+}
 
-	query := table.SQL(readRowsSQL,
-		"{columns}", table.ColumnList(qualifiedName),
-		"{id_column}", id.Identifier,
-		"{id_type}", id.Type,
-	)
+// IsInvalidValue reports whether a statement has failed because text could not be cast to the type of a
+// column. That happens to recorded values after the type has changed. No row has such a value.
+func IsInvalidValue(err error) bool {
+	state := pg.SQLState(err)
 
-	// This mode returns every value in text format, as pgoutput does.
-	rows, err := conn.Query(ctx, query, pgx.QueryExecModeExec, eventIDs)
-	if err != nil {
-		return fmt.Errorf("read rows of %s: %w", outbox.Table, err)
-	}
-
-	if err := decodeRows(outbox, rows, visit); err != nil {
-		return fmt.Errorf("read rows of %s: %w", outbox.Table, err)
-	}
-
-	return nil
+	return pgerrcode.IsDataException(state) || state == pgerrcode.CheckViolation || state == pgerrcode.NotNullViolation
 }
 
 const newestRowSQL = `SELECT o.ctid, {columns} FROM {outbox} o ORDER BY {newest_first} LIMIT 1`
@@ -66,51 +106,61 @@ func ReadNewestRow(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (*
 	if len(table.keys) > 0 {
 		newestFirst = "o." + table.keys[0].Identifier + " DESC"
 	}
+
 	query := table.SQL(newestRowSQL, "{columns}", table.ColumnList(qualifiedName), "{newest_first}", newestFirst)
 
-	rows, err := conn.Query(ctx, query, pgx.QueryExecModeExec)
-	if err != nil {
-		return nil, fmt.Errorf("read the newest row of %s: %w", outbox.Table, err)
+	events, err := table.QueryEvents(ctx, conn, query)
+	if err != nil || len(events) == 0 {
+		return nil, err
 	}
 
-	var newest *decode.Event
-
-	err = decodeRows(outbox, rows, func(_ int, event *decode.Event) error {
-		newest = event
-		return nil
-	})
-	if err != nil {
-		return nil, fmt.Errorf("read the newest row of %s: %w", outbox.Table, err)
-	}
-
-	return newest, nil
+	return events[0], nil
 }
 
-func decodeRows(outbox config.Outbox, rows pgx.Rows, visit func(int, *decode.Event) error) (err error) {
+// QueryEvents runs a query for a column named ctid followed by the mapped columns, and decodes its first
+// rows, up to about 8 MiB. The event is nil where ctid is NULL.
+func (t Table) QueryEvents(ctx context.Context, conn *pgx.Conn, query string, args ...any) ([]*decode.Event, error) {
+	// This mode returns every value in text format, as pgoutput does.
+	rows, err := conn.Query(ctx, query, append([]any{pgx.QueryExecModeExec}, args...)...)
+	if err != nil {
+		return nil, fmt.Errorf("read rows of %s: %w", t.outbox.Table, err)
+	}
+
+	events, err := decodeRows(t.outbox, rows)
+	if err != nil {
+		return nil, fmt.Errorf("read rows of %s: %w", t.outbox.Table, err)
+	}
+
+	return events, nil
+}
+
+func decodeRows(outbox config.Outbox, rows pgx.Rows) (events []*decode.Event, err error) {
 	defer rows.Close()
 
 	var decoder *decode.RowDecoder
 
-	for i := 0; rows.Next(); i++ {
+	for bytes := 0; bytes < maxPageBytes && rows.Next(); {
 		// The description of the columns is reliable only once a row has arrived.
 		if decoder == nil {
 			if decoder, err = newRowDecoder(outbox, rows); err != nil {
-				return err
+				return nil, err
 			}
 		}
 
 		var event *decode.Event
+
 		values := rows.RawValues()
 		if ctid := values[0]; ctid != nil {
 			event = decoder.Decode(values)
+			bytes += event.Size()
 		}
 
-		if err := visit(i, event); err != nil {
-			return err
-		}
+		events = append(events, event)
 	}
 
-	return rows.Err()
+	rows.Close()
+
+	return events, rows.Err()
 }
 
 func newRowDecoder(outbox config.Outbox, rows pgx.Rows) (*decode.RowDecoder, error) {
@@ -120,4 +170,18 @@ func newRowDecoder(outbox config.Outbox, rows pgx.Rows) (*decode.RowDecoder, err
 	}
 
 	return decode.NewRowDecoder(outbox.Table, outbox.Columns, columns)
+}
+
+// ColumnList returns one SQL expression per mapped column, separated by commas.
+func (t Table) ColumnList(expression func(Column) string) string {
+	expressions := make([]string, len(t.columns))
+	for i, column := range t.columns {
+		expressions[i] = expression(column)
+	}
+
+	return strings.Join(expressions, ", ")
+}
+
+func qualifiedName(column Column) string {
+	return "o." + column.Identifier
 }

@@ -25,6 +25,9 @@ type Table struct {
 
 	// keys are the columns that grow with time, the most reliable first.
 	keys []Key
+
+	// rowFilter is the condition for the rows that the publication includes, in parentheses.
+	rowFilter string
 }
 
 // Column is a mapped column of the outbox table.
@@ -41,8 +44,8 @@ type Column struct {
 	// BaseType differs from Type for a domain.
 	BaseType string
 
-	// InReplay reports whether the replay table also has the column.
-	InReplay bool
+	// IsPadded marks char(n) and its domains, whose trailing spaces the decoder removes.
+	IsPadded bool
 }
 
 // Describe reads the columns of an outbox table from the catalog.
@@ -57,7 +60,17 @@ func Describe(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (Table,
 		return Table{}, fmt.Errorf("read keys of %s: %w", outbox.Table, err)
 	}
 
-	return Table{outbox: outbox, columns: columns, keys: keys}, nil
+	table := Table{outbox: outbox, columns: columns, keys: keys}
+
+	err = conn.QueryRow(ctx, rowFilterSQL, outbox.Publication, outbox.Table.Schema, outbox.Table.Name).Scan(&table.rowFilter)
+	if err != nil {
+		return Table{}, fmt.Errorf("read publication %q: %w", outbox.Publication, err)
+	}
+
+	// Every statement needs this column.
+	_, err = table.Column(decode.FieldEventID)
+
+	return table, err
 }
 
 const columnsSQL = `
@@ -66,20 +79,26 @@ const columnsSQL = `
 	       quote_literal(a.attname) AS literal,
 	       format_type(a.atttypid, -1) AS type,
 	       format_type(coalesce(nullif(t.typbasetype, 0), a.atttypid), NULL) AS base_type,
-	       replay.attname IS NOT NULL AS in_replay
+	       t.typoutput = 'bpcharout'::regproc AS is_padded
 	FROM pg_attribute a
 	JOIN pg_type t ON t.oid = a.atttypid
-	LEFT JOIN pg_attribute replay ON replay.attrelid = to_regclass($2::text) AND replay.attname = a.attname
-	WHERE a.attrelid = $1::text::regclass AND a.attnum > 0 AND a.attname = ANY ($3::text[])
+	WHERE a.attrelid = $1::text::regclass AND a.attnum > 0 AND a.attname = ANY ($2::text[])
 	ORDER BY a.attnum`
 
 func readColumns(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) ([]Column, error) {
-	rows, err := conn.Query(ctx, columnsSQL, outbox.Table.Sanitize(), outbox.Table.Replay().Sanitize(), outbox.MappedColumns())
+	rows, err := conn.Query(ctx, columnsSQL, outbox.Table.Sanitize(), outbox.MappedColumns())
 	if err != nil {
 		return nil, err
 	}
 
 	return pgx.CollectRows(rows, pgx.RowToStructByName[Column])
+}
+
+// HasUUIDs reports whether the event ID column has type uuid.
+func (t Table) HasUUIDs() bool {
+	column, err := t.Column(decode.FieldEventID)
+
+	return err == nil && column.BaseType == "uuid"
 }
 
 // Column returns the column that a field is mapped to. It fails if the table has no such column,
@@ -127,23 +146,29 @@ func CheckTimeColumn(table decode.TableName, column, baseType string) error {
 
 // SQL substitutes these placeholders in a statement, and others given as pairs of name and value:
 //
-//	{schema}          the schema of the outbox table
-//	{outbox}          the outbox table
-//	{replay}          the replay table
-//	{mapped_columns}  the list of the mapped columns, which both tables have
-//	{event_id}        the event ID of row o, as text
-//	{order}           an ORDER BY list that puts the oldest rows first
+//	{outbox}      the outbox table
+//	{id_column}   the column of the event ID
+//	{id_type}     its type
+//	{event_id}    the event ID of row o as the decoder returns it, which a cast to text does not always yield
+//	{row_filter}  the condition for the rows that the publication includes
+//	{order}       an ORDER BY list that puts the oldest rows first
 //
-// Values are inserted as they are. Placeholders within them are not substituted.
+// Values are inserted as they are. Placeholders within them are not substituted. The row filter is an
+// expression that the publication's owner has written, so it cannot be a parameter.
 func (t Table) SQL(statement string, pairs ...string) string {
-	idColumn := pg.QuoteIdentifier(t.outbox.Columns.Column(decode.FieldEventID))
+	id, _ := t.Column(decode.FieldEventID) // Describe has found it.
+
+	idValue := "o." + id.Identifier
+	if id.IsPadded {
+		idValue += "::pg_catalog.text"
+	}
 
 	pairs = append(pairs,
-		"{schema}", pg.QuoteIdentifier(t.outbox.Table.Schema),
 		"{outbox}", t.outbox.Table.Sanitize(),
-		"{replay}", t.outbox.Table.Replay().Sanitize(),
-		"{mapped_columns}", t.ColumnList(identifier),
-		"{event_id}", "o."+idColumn+"::text",
+		"{id_column}", id.Identifier,
+		"{id_type}", id.Type,
+		"{event_id}", "pg_catalog.concat("+idValue+")",
+		"{row_filter}", t.rowFilter,
 		"{order}", t.order(),
 	)
 
@@ -154,25 +179,4 @@ func (t Table) SQL(statement string, pairs ...string) string {
 // zero time. It is text in UTC, which PostgreSQL converts to the type of the column.
 func TimeBound(at time.Time) pgtype.Text {
 	return pgtype.Text{String: at.UTC().Format(time.RFC3339Nano), Valid: !at.IsZero()}
-}
-
-// rowFilterSQL goes through to_jsonb because PostgreSQL 14 has no column rowfilter.
-const rowFilterSQL = `
-	SELECT coalesce(min(to_jsonb(t)->>'rowfilter'), 'true')
-	FROM pg_publication_tables t
-	WHERE pubname = $1 AND schemaname = $2 AND tablename = $3`
-
-// ReadRowFilter returns the condition for the rows that the publication includes, in parentheses.
-//
-// The condition is an arbitrary SQL expression, so it cannot be a parameter and has to be substituted
-// into statements. The text is PostgreSQL's own rendering of the parsed filter.
-func ReadRowFilter(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (string, error) {
-	var filter string
-
-	err := conn.QueryRow(ctx, rowFilterSQL, outbox.Publication, outbox.Table.Schema, outbox.Table.Name).Scan(&filter)
-	if err != nil {
-		return "", fmt.Errorf("read publication %q: %w", outbox.Publication, err)
-	}
-
-	return "(" + filter + ")", nil
 }

@@ -162,7 +162,7 @@ func TestRejectedConnectionIsNotALostSlot(t *testing.T) {
 		server.URL("postgres") + "&options=-c%20nosuch%3D1": "--database-url",
 	} {
 		for kind, err := range connectEveryWay(t, pg.Config{URL: url}) {
-			if fault.ExitCode(err) != fault.ExitOperator || fault.NeedsRecover(err) {
+			if fault.ExitCode(err) != fault.ExitOperator || fault.NeedsNewSlot(err) {
 				t.Errorf("%s: got %v, want an operator error that does not trigger recovery", kind, err)
 			}
 

@@ -25,6 +25,9 @@ var startupSettings = map[string]string{
 	"client_min_messages":           "warning",
 	"default_transaction_read_only": "off",
 
+	// Each statement of a transaction must see what has been committed before it.
+	"default_transaction_isolation": "read committed",
+
 	// A row-level security policy must raise an error instead of hiding rows.
 	"row_security": "off",
 

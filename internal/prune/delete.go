@@ -3,22 +3,27 @@ package prune
 import (
 	"context"
 	"fmt"
+	"time"
 
+	"github.com/cenkalti/backoff/v5"
+	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // batchSize is the maximum number of rows that one transaction deletes.
 const batchSize = 10_000
 
-const indexPrunableSQL = `
-	CREATE INDEX ON pg_temp.outbox_prunable (n);
-	ANALYZE pg_temp.outbox_prunable`
-
 func (p *pruner) deleteRows(ctx context.Context) error {
-	p.progress.Begin("deleting rows", p.oldRows-p.result.Kept)
+	p.progress.Begin("deleting rows", p.safeRows)
 
-	if _, err := p.conn.Exec(ctx, indexPrunableSQL); err != nil {
-		return fmt.Errorf("index rows: %w", err)
+	if p.safeRows == 0 && len(p.endedPartitions) == 0 {
+		return nil
+	}
+
+	if err := p.createPrunable(ctx); err != nil {
+		return err
 	}
 	if err := p.prepareArchive(ctx); err != nil {
 		return err
@@ -30,7 +35,7 @@ func (p *pruner) deleteRows(ctx context.Context) error {
 		}
 	}
 
-	for first := int64(1); first <= p.oldRows; first += batchSize {
+	for first := int64(1); first <= p.safeRows; first += batchSize {
 		if err := p.deleteBatch(ctx, first); err != nil {
 			return fmt.Errorf("delete rows of %s: %w", p.outbox.Table, err)
 		}
@@ -73,21 +78,16 @@ func (p *pruner) archiveSQL(statement string, pairs ...string) string {
 	return p.table.SQL(statement, append(pairs, "{archive}", p.Archive.Sanitize(), "{columns}", p.archiveColumns)...)
 }
 
-// These statements find rows by ctid, and skip those that were updated after they were selected.
-// IS TRUE keeps the planner from turning the hashed subquery into a join.
+// These statements find rows by the ID that was proven, which unlike a row's location survives a rewrite of
+// the table.
 const (
 	deleteBatchSQL = `
-		DELETE FROM {outbox}
-		WHERE ctid = ANY (ARRAY(SELECT location FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2))
-		  AND concat(tableoid, ctid, xmin) IN (
-			SELECT concat(relation, location, version) FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2) IS TRUE`
+		DELETE FROM {outbox} o
+		WHERE o.{id_column} = ANY (ARRAY(SELECT event_id::{id_type} FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2))
+		  AND o.{occurred_at} < $3`
 
 	archiveBatchSQL = `
-		WITH deleted AS (
-			DELETE FROM {outbox}
-			WHERE ctid = ANY (ARRAY(SELECT location FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2))
-			  AND concat(tableoid, ctid, xmin) IN (
-				SELECT concat(relation, location, version) FROM pg_temp.outbox_prunable WHERE n >= $1 AND n < $2) IS TRUE
+		WITH deleted AS (` + deleteBatchSQL + `
 			RETURNING *
 		)
 		INSERT INTO {archive} ({columns}) OVERRIDING SYSTEM VALUE
@@ -95,12 +95,12 @@ const (
 )
 
 func (p *pruner) deleteBatch(ctx context.Context, first int64) error {
-	statement := p.table.SQL(deleteBatchSQL)
+	statement := p.table.SQL(deleteBatchSQL, "{occurred_at}", p.occurredAt.Identifier)
 	if p.Archive != nil {
-		statement = p.archiveSQL(archiveBatchSQL)
+		statement = p.archiveSQL(archiveBatchSQL, "{occurred_at}", p.occurredAt.Identifier)
 	}
 
-	result, err := p.conn.Exec(ctx, statement, first, first+batchSize)
+	result, err := p.conn.Exec(ctx, statement, first, first+batchSize, p.cutoff)
 	if err != nil {
 		return err
 	}
@@ -110,14 +110,15 @@ func (p *pruner) deleteBatch(ctx context.Context, first int64) error {
 }
 
 const (
+	// Dropping a partition locks its parent, and producers wait behind a lock request.
 	lockPartitionSQL = `
-		SET LOCAL lock_timeout = '1s';
+		SET LOCAL lock_timeout = '50ms';
 		LOCK TABLE {partition} IN SHARE MODE`
 
 	countPartitionSQL = `
 		SELECT count(*), count(p.n)
 		FROM {partition} o
-		LEFT JOIN pg_temp.outbox_prunable p ON p.relation = o.tableoid AND p.location = o.ctid AND p.version = o.xmin`
+		LEFT JOIN pg_temp.outbox_prunable p ON p.event_id = {event_id}`
 
 	archivePartitionSQL = `
 		INSERT INTO {archive} ({columns}) OVERRIDING SYSTEM VALUE
@@ -129,11 +130,12 @@ const (
 // dropPartition drops a partition if all of its rows may be deleted.
 func (p *pruner) dropPartition(ctx context.Context, partition string) error {
 	return pgx.BeginFunc(ctx, p.conn, func(tx pgx.Tx) error {
-		if _, err := tx.Exec(ctx, p.table.SQL(lockPartitionSQL, "{partition}", partition)); err != nil {
+		if err := execPatiently(ctx, tx, p.table.SQL(lockPartitionSQL, "{partition}", partition)); err != nil {
 			return err
 		}
 
 		var rows, prunable int64
+
 		err := tx.QueryRow(ctx, p.table.SQL(countPartitionSQL, "{partition}", partition)).Scan(&rows, &prunable)
 		if err != nil {
 			return err
@@ -148,13 +150,38 @@ func (p *pruner) dropPartition(ctx context.Context, partition string) error {
 			}
 		}
 
-		if _, err := tx.Exec(ctx, p.table.SQL(dropPartitionSQL, "{partition}", partition)); err != nil {
+		if err := execPatiently(ctx, tx, p.table.SQL(dropPartitionSQL, "{partition}", partition)); err != nil {
 			return err
 		}
 		p.countDeleted(rows)
 
 		return nil
 	})
+}
+
+// execPatiently repeats a statement for some seconds while it runs into lock_timeout.
+func execPatiently(ctx context.Context, tx pgx.Tx, statement string) error {
+	const (
+		pause   = 200 * time.Millisecond
+		timeout = 5 * time.Second
+	)
+
+	attempt := func() (struct{}, error) {
+		err := pgx.BeginFunc(ctx, tx, func(savepoint pgx.Tx) error {
+			_, err := savepoint.Exec(ctx, statement)
+
+			return err
+		})
+		if err != nil && pg.SQLState(err) != pgerrcode.LockNotAvailable {
+			err = backoff.Permanent(err)
+		}
+
+		return struct{}{}, err
+	}
+
+	_, err := backoff.Retry(ctx, attempt, backoff.WithBackOff(backoff.NewConstantBackOff(pause)), backoff.WithMaxElapsedTime(timeout))
+
+	return err
 }
 
 func (p *pruner) countDeleted(rows int64) {

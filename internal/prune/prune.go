@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
@@ -52,6 +53,9 @@ type Result struct {
 // Run deletes old rows that are proven delivered, in short transactions. A time partition is
 // dropped as a whole once its range has ended. Each call needs a connection of its own.
 //
+// If an indexed column grows with time, Run reads the table from its oldest end, and stops after 10,000
+// rows of which none is old enough. Otherwise it reads the whole table, in bounded steps.
+//
 // A receipt counts as proof once it is older than [receipt.SyncPeriod], or Retention if shorter.
 func Run(ctx context.Context, conn *pgx.Conn, stream reconcile.Stream, outbox config.Outbox, opts Options) (Result, error) {
 	if err := check.Recoverable(ctx, conn, outbox); err != nil {
@@ -77,49 +81,65 @@ func Run(ctx context.Context, conn *pgx.Conn, stream reconcile.Stream, outbox co
 		conn:     conn,
 		outbox:   outbox,
 		table:    table,
+		ledger:   receipt.NewLedger(conn, outbox),
+		stream:   stream,
 		progress: progress.Start(opts.Log),
 	}
 	defer p.progress.Stop()
 
-	err = p.run(ctx, stream)
+	err = p.run(ctx)
 
 	return p.result, err
 }
 
-// pruner is the state of one Run. The rows to delete are in pg_temp.outbox_prunable.
+// proofSize is the number of rows that are proven together.
+const proofSize = 100_000
+
+// pruner is the state of one Run. The event IDs to delete are in pg_temp.outbox_prunable.
 type pruner struct {
 	Options
 	conn     *pgx.Conn
 	outbox   config.Outbox
 	table    outboxtable.Table
+	ledger   receipt.Ledger
+	stream   reconcile.Stream
 	progress *progress.Reporter
+
+	// Rows are old if their column occurredAt is before cutoff.
+	occurredAt outboxtable.Column
+	cutoff     pgtype.Text
 
 	result          Result
 	oldRows         int64
+	safeRows        int64
 	endedPartitions []string
 
 	// archiveColumns is the column list that is copied to the archive.
 	archiveColumns string
 }
 
-func (p *pruner) run(ctx context.Context, stream reconcile.Stream) error {
-	prover, err := reconcile.NewProver(ctx, p.conn, p.outbox, p.progress)
-	if err != nil {
+// If a failover loses a deletion, the next run repeats it.
+const settingsSQL = `SET synchronous_commit = local`
+
+func (p *pruner) run(ctx context.Context) (err error) {
+	if _, err := p.conn.Exec(ctx, settingsSQL); err != nil {
+		return fmt.Errorf("configure session: %w", err)
+	}
+
+	if p.occurredAt, err = p.table.Column(decode.FieldOccurredAt); err != nil {
 		return err
 	}
 
-	if err := p.selectOldRows(ctx); err != nil {
+	p.cutoff = outboxtable.TimeBound(time.Now().Add(-p.Retention))
+
+	if err := p.proveOldRows(ctx); err != nil {
 		return err
 	}
 
-	unproven, recent, err := prover.ExcludeUnproven(ctx, stream, "pg_temp.outbox_prunable", min(receipt.SyncPeriod, p.Retention))
-	if err != nil {
-		return err
-	}
-	p.result = Result{Kept: unproven + recent, recent: recent}
-
+	p.result.Kept = p.oldRows - p.safeRows
 	if p.DryRun {
-		p.result.Deleted = p.oldRows - p.result.Kept
+		p.result.Deleted = p.safeRows
+
 		return nil
 	}
 
@@ -127,7 +147,24 @@ func (p *pruner) run(ctx context.Context, stream reconcile.Stream) error {
 		return err
 	}
 
-	return prover.DeleteObsoleteReceipts(ctx, p.Retention)
+	return p.deleteObsoleteReceipts(ctx)
+}
+
+// deleteObsoleteReceipts leaves them alone while the stream has lost messages, which they have yet to name.
+func (p *pruner) deleteObsoleteReceipts(ctx context.Context) error {
+	p.progress.Begin("deleting obsolete receipts", 0)
+
+	comparison, err := receipt.Compare(ctx, p.ledger, p.stream)
+	if err != nil || comparison.Outcome != receipt.Intact {
+		return err
+	}
+
+	findRows := func(ctx context.Context, ids []string) (map[string]bool, error) {
+		return p.table.Existing(ctx, p.conn, ids)
+	}
+	_, err = p.ledger.DeleteObsolete(ctx, findRows, 0, p.Retention)
+
+	return err
 }
 
 // timePartitionsSQL returns the partitions by column $2 whose range ends before $3, and the others.
@@ -142,42 +179,120 @@ const timePartitionsSQL = `
 	SELECT ARRAY(SELECT name FROM partition WHERE ends_at <= $3::timestamptz),
 	       ARRAY(SELECT name FROM partition WHERE ends_at > $3::timestamptz)`
 
-// selectOldRowsSQL identifies each row by its physical location and version.
-const selectOldRowsSQL = `
-	CREATE TABLE pg_temp.outbox_prunable AS
-	SELECT row_number() OVER () AS n, tableoid AS relation, ctid AS location, xmin AS version, {event_id} AS event_id
-	FROM {outbox} o
-	WHERE o.{occurred_at} < $2 AND {row_filter} AND tableoid <> ALL ($1::text[]::regclass[])`
+// isOldSQL spares the partitions whose range has not ended, $4, so that they can be dropped as a whole.
+const isOldSQL = `(o.{occurred_at} < $3 AND o.tableoid <> ALL ($4::text[]::regclass[]))`
 
-func (p *pruner) selectOldRows(ctx context.Context) error {
+func (p *pruner) proveOldRows(ctx context.Context) error {
 	p.progress.Begin("reading the table", 0)
 
-	rowFilter, err := outboxtable.ReadRowFilter(ctx, p.conn, p.outbox)
-	if err != nil {
-		return err
-	}
-
-	occurredAt, err := p.table.Column(decode.FieldOccurredAt)
-	if err != nil {
-		return err
-	}
-
 	var openPartitions []string
-	cutoff := time.Now().Add(-p.Retention)
 
-	err = p.conn.QueryRow(ctx, timePartitionsSQL, p.outbox.Table.Sanitize(), occurredAt.Name, cutoff).
+	err := p.conn.QueryRow(ctx, timePartitionsSQL, p.outbox.Table.Sanitize(), p.occurredAt.Name, p.cutoff).
 		Scan(&p.endedPartitions, &openPartitions)
 	if err != nil {
 		return fmt.Errorf("list partitions: %w", err)
 	}
 
-	statement := p.table.SQL(selectOldRowsSQL, "{occurred_at}", occurredAt.Identifier, "{row_filter}", rowFilter)
+	rows, isOldestFirst := p.chooseRange()
+	isOld := p.table.SQL(isOldSQL, "{occurred_at}", p.occurredAt.Identifier)
 
-	result, err := p.conn.Exec(ctx, statement, openPartitions, outboxtable.TimeBound(cutoff))
-	if err != nil {
-		return fmt.Errorf("read %s: %w", p.outbox.Table, err)
+	var eventIDs []string
+
+	for page, err := range p.table.Walk(ctx, p.conn, rows, isOld, p.cutoff, openPartitions) {
+		if err != nil {
+			return err
+		}
+		if isOldestFirst && page.Matches == 0 {
+			break
+		}
+
+		if eventIDs = append(eventIDs, page.EventIDs...); len(eventIDs) < proofSize {
+			continue
+		}
+
+		if err := p.prove(ctx, eventIDs); err != nil {
+			return err
+		}
+
+		eventIDs = nil
 	}
-	p.oldRows = result.RowsAffected()
+
+	return p.prove(ctx, eventIDs)
+}
+
+// chooseRange returns the cheapest way to reach the old rows.
+func (p *pruner) chooseRange() (rows outboxtable.Range, isOldestFirst bool) {
+	if p.table.HasIndexedKey(p.occurredAt) {
+		return outboxtable.Range{Column: p.occurredAt.Identifier, Before: p.cutoff}, true
+	}
+
+	if key := p.table.AuditKey(); key != nil {
+		return outboxtable.Range{Column: key.Identifier}, true
+	}
+
+	return p.table.WholeTable(), false
+}
+
+const (
+	createPrunableSQL = `CREATE TEMPORARY TABLE IF NOT EXISTS outbox_prunable (n bigint PRIMARY KEY, event_id text)`
+
+	addPrunableSQL = `
+		INSERT INTO pg_temp.outbox_prunable
+		SELECT $1::bigint + n, event_id FROM unnest($2::text[]) WITH ORDINALITY safe (event_id, n)`
+)
+
+// prove lists those of some old rows that are safe to delete.
+func (p *pruner) prove(ctx context.Context, eventIDs []string) error {
+	if len(eventIDs) == 0 {
+		return nil
+	}
+
+	// This matters only for a retention of seconds, and only decides whether a row goes now or next time.
+	if p.oldRows == 0 {
+		if err := reconcile.WaitForReceipts(ctx, p.conn, p.outbox); err != nil {
+			return err
+		}
+	}
+
+	proof, err := p.ledger.Prove(ctx, p.stream, eventIDs, min(receipt.SyncPeriod, p.Retention))
+	if err != nil {
+		return err
+	}
+
+	if !p.DryRun {
+		if err := p.listPrunable(ctx, proof); err != nil {
+			return err
+		}
+	}
+
+	p.oldRows += int64(len(eventIDs))
+	p.safeRows += int64(len(proof.Safe))
+	p.result.recent += int64(proof.Recent)
+	p.progress.SetDone(p.oldRows)
+
+	return nil
+}
+
+func (p *pruner) listPrunable(ctx context.Context, proof receipt.Proof) error {
+	if err := p.ledger.MarkPruned(ctx, proof); err != nil {
+		return err
+	}
+
+	if err := p.createPrunable(ctx); err != nil {
+		return err
+	}
+
+	if _, err := p.conn.Exec(ctx, addPrunableSQL, p.safeRows, proof.Safe); err != nil {
+		return fmt.Errorf("list rows to delete: %w", err)
+	}
+
+	return nil
+}
+
+func (p *pruner) createPrunable(ctx context.Context) error {
+	if _, err := p.conn.Exec(ctx, createPrunableSQL); err != nil {
+		return fmt.Errorf("create temporary table: %w", err)
+	}
 
 	return nil
 }

@@ -1,12 +1,20 @@
 package prune
 
 import (
+	"context"
+	"fmt"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -18,56 +26,47 @@ func TestPruneTellsAHoleFromRetention(t *testing.T) {
 
 	f := outboxtest.New(t, outboxtest.Options{})
 	f.Insert(10)
-	f.Exec("UPDATE outbox SET occurred_at = now() - interval '1 day'")
+	f.Exec(ageRowsSQL)
 
 	// Retention has removed the first three messages of the receipt, and the sixth is a hole.
 	stored := slices.Delete(f.Deliver(), 5, 6)[3:]
 
-	expectPrune := func(want Result) {
-		t.Helper()
+	expectPruned(t, f, f.Connect(), stored, Result{Kept: 10, recent: 9})
 
-		got, err := Run(f.Context(), f.Connect(), stored, f.Outbox, Options{Retention: time.Hour})
-		if err != nil || got != want {
-			t.Errorf("got %+v, %v, want %+v", got, err, want)
-		}
-	}
-
-	expectPrune(Result{Kept: 10, recent: 9})
-
-	f.Exec("UPDATE outbox_receipt SET stored_at = now() - interval '6 minutes'")
-	expectPrune(Result{Deleted: 9, Kept: 1})
+	f.Exec(ageReceiptsSQL)
+	expectPruned(t, f, f.Connect(), stored, Result{Deleted: 9, Kept: 1})
 	f.ExpectRows("SELECT id FROM outbox", "6")
 }
 
 func TestReceiptsFollowTheRetentionWithinBounds(t *testing.T) {
 	t.Parallel()
 
-	const ageReceiptsSQL = `
+	const staggerReceiptsSQL = `
 		UPDATE outbox_receipt
-		SET stored_at = now() - make_interval(mins => ('{90,80,40,30,7,6,4,3}'::int[])[number])
-		WHERE number > 0`
+		SET stored_at = now() - make_interval(mins => ('{90,80,40,30,7,6,4,3}'::int[])[number - 1]), stored_by = '1'
+		WHERE number > 1`
 
 	f := outboxtest.New(t, outboxtest.Options{})
 	for range 8 {
 		f.Insert(1)
 	}
 	stored := f.Deliver()
-	f.Exec(ageReceiptsSQL, "DELETE FROM outbox")
+	f.Exec(staggerReceiptsSQL, "DELETE FROM outbox")
 
 	// One receipt beyond the limit remains, for a rollback to fall back to.
 	for _, step := range []struct {
 		retention  time.Duration
 		wantOldest string
 	}{
-		{retention: 24 * time.Hour, wantOldest: "2"},
-		{retention: 20 * time.Minute, wantOldest: "4"},
-		{retention: time.Second, wantOldest: "6"},
+		{retention: 24 * time.Hour, wantOldest: "3"},
+		{retention: 20 * time.Minute, wantOldest: "5"},
+		{retention: time.Second, wantOldest: "7"},
 	} {
 		if _, err := Run(f.Context(), f.Connect(), stored, f.Outbox, Options{Retention: step.retention}); err != nil {
 			t.Fatal(err)
 		}
 
-		f.ExpectRows("SELECT min(number) FROM outbox_receipt WHERE number > 0", step.wantOldest)
+		f.ExpectRows("SELECT min(number) FROM outbox_receipt WHERE number > 1", step.wantOldest)
 	}
 }
 
@@ -80,5 +79,163 @@ func TestPruneRequiresThePublication(t *testing.T) {
 	_, err := Run(f.Context(), f.Conn, outboxtest.Stream{}, f.Outbox, Options{Retention: time.Hour})
 	if err == nil || fault.Classify(err).Code != fault.CodePublicationMissing {
 		t.Errorf("got %v, want code %s", err, fault.CodePublicationMissing)
+	}
+}
+
+const (
+	ageRowsSQL     = `UPDATE outbox SET occurred_at = now() - interval '1 day'`
+	ageReceiptsSQL = `UPDATE outbox_receipt SET stored_at = now() - interval '6 minutes'`
+)
+
+func expectPruned(t *testing.T, f *outboxtest.Fixture, conn *pgx.Conn, stream reconcile.Stream, want Result) {
+	t.Helper()
+
+	got, err := Run(f.Context(), conn, stream, f.Outbox, Options{Retention: time.Hour})
+	if err != nil || got != want {
+		t.Fatalf("got %+v, %v, want %+v", got, err, want)
+	}
+}
+
+func TestRewrittenTableLosesOnlyProvenRows(t *testing.T) {
+	t.Parallel()
+
+	const createTable = `
+		CREATE TABLE outbox (
+			id serial, event_id uuid DEFAULT gen_random_uuid() UNIQUE, aggregate_type text, aggregate_id text,
+			event_type text, payload jsonb, occurred_at timestamptz DEFAULT now() - interval '1 day');
+		CREATE INDEX newest_first ON outbox (id DESC)`
+
+	for _, rewrite := range []string{"VACUUM FULL outbox", "CLUSTER outbox USING newest_first"} {
+		t.Run(rewrite, func(t *testing.T) {
+			f := outboxtest.New(t, outboxtest.Options{CreateTable: createTable})
+			f.Insert(7)
+			f.Exec("DELETE FROM outbox WHERE id <= 2")
+
+			// The rewrite moves rows 5 and 6, which have no message, to where proven rows were.
+			stored := slices.Delete(f.Deliver(), 4, 6)
+			f.Exec(ageReceiptsSQL)
+
+			rewrites := 0
+			conn := f.ConnectWith(outboxtest.Hooks{Before: func(sql string) {
+				if strings.Contains(sql, "DELETE FROM "+f.Outbox.Table.Sanitize()) {
+					f.Exec(rewrite)
+					rewrites++
+				}
+			}})
+
+			expectPruned(t, f, conn, stored, Result{Deleted: 3, Kept: 2})
+			f.ExpectRows("SELECT id FROM outbox ORDER BY id", "5", "6")
+
+			if rewrites == 0 {
+				t.Error("the table was not rewritten")
+			}
+		})
+	}
+}
+
+// countingStream counts the messages that are scanned.
+type countingStream struct {
+	outboxtest.Stream
+
+	messages int
+}
+
+func (s *countingStream) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*jsadmin.MessageInfo) error) error {
+	return s.Stream.Scan(ctx, firstSeq, lastSeq, func(m *jsadmin.MessageInfo) error {
+		s.messages++
+
+		return visit(m)
+	})
+}
+
+func TestOneHoleDoesNotMakePruneReadEverything(t *testing.T) {
+	t.Parallel()
+
+	const (
+		laterReceipts = 10_000
+
+		// One page for the proof, and one in which obsolete receipts are sought.
+		maxReceiptsRead = 2000
+
+		extendLedgerSQL = `
+			INSERT INTO outbox_receipt (source, state, number, event_ids, first_seq, last_seq)
+			SELECT 'shop', 'stored', 2 + n, ARRAY[n::text], 10 + n, 10 + n
+			FROM generate_series(1, %d) n`
+	)
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Insert(10)
+
+	stream := &countingStream{Stream: slices.Delete(f.Deliver(), 5, 6)}
+	for n := range uint64(laterReceipts) {
+		stream.Stream = append(stream.Stream, jsadmin.MessageInfo{Sequence: 11 + n, Source: outboxtest.Source})
+	}
+
+	f.Exec(ageRowsSQL, ageReceiptsSQL, fmt.Sprintf(extendLedgerSQL, laterReceipts))
+
+	for _, want := range []Result{{Deleted: 9, Kept: 1}, {Kept: 1}} {
+		var receiptsRead int64
+
+		stream.messages = 0
+		conn := f.ConnectWith(outboxtest.Hooks{After: func(sql string, rows int64) {
+			if strings.Contains(sql, ".outbox_receipt") {
+				receiptsRead += rows
+			}
+		}})
+
+		expectPruned(t, f, conn, stream, want)
+
+		if stream.messages != 9 || receiptsRead == 0 || receiptsRead > maxReceiptsRead {
+			t.Errorf("read %d messages and %d receipts, want 9 and at most %d", stream.messages, receiptsRead, maxReceiptsRead)
+		}
+	}
+}
+
+func TestPrunedRowsAreNoLossWithTheSlot(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+
+	expectIncidents := func(want int) {
+		t.Helper()
+		f.DropSlot()
+
+		if _, err := reconcile.CreateSlot(f.Context(), f.Conn, nil, f.Outbox, reconcile.SlotOptions{}); err != nil {
+			t.Fatal(err)
+		}
+
+		incidents, err := f.Ledger.Incidents(f.Context(), receipt.FewIDs)
+		if err != nil || len(incidents) != want || (want > 0 && !incidents[0].Unnamed) {
+			t.Fatalf("got %+v, %v, want %d unnamed incidents", incidents, err, want)
+		}
+	}
+
+	f.Insert(3)
+	stored := f.Deliver()
+	f.Exec(ageRowsSQL, ageReceiptsSQL)
+	expectPruned(t, f, f.Connect(), stored, Result{Deleted: 3})
+	expectIncidents(0)
+
+	f.Insert(3)
+	f.Deliver()
+	expectIncidents(0)
+
+	f.Exec("DELETE FROM outbox WHERE id = 5")
+	expectIncidents(1)
+}
+
+func TestPruneFindsRowsOfAnyIDType(t *testing.T) {
+	t.Parallel()
+
+	for _, idType := range []string{"inet", "char(20)"} {
+		t.Run(idType, func(t *testing.T) {
+			f := outboxtest.New(t, outboxtest.Options{})
+			f.Exec("ALTER TABLE outbox ALTER event_id DROP DEFAULT", "ALTER TABLE outbox ALTER event_id TYPE "+idType+" USING NULL")
+			f.Exec("INSERT INTO outbox (event_id, aggregate_type, aggregate_id, event_type) VALUES ('10.0.0.1', 'a', 'b', 'c')")
+
+			stored := f.Deliver()
+			f.Exec(ageRowsSQL, ageReceiptsSQL)
+			expectPruned(t, f, f.Connect(), stored, Result{Deleted: 1})
+		})
 	}
 }

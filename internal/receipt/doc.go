@@ -1,15 +1,32 @@
-// Package receipt records in PostgreSQL what JetStream has acknowledged. An outbox row counts as
-// delivered only if a receipt names it.
+// Package receipt owns the ledger: the record in PostgreSQL of what has become of each event. An
+// outbox row counts as delivered only if a receipt names it.
 //
 // Nothing else proves delivery. The slot's position does not, because other programs advance and
 // recreate slots. An acknowledgement does not, because JetStream sends it before calling fsync. Nor
 // does a missing message prove a loss, because retention removes messages on purpose.
 //
-// The receipts of a source form a numbered log. Each one names some events and ends in a [Mark],
-// the source's newest message at that time. The leader extends the log through a [Recorder].
-// [Compare] finds the newest receipt that the stream still agrees with. [Ledger.Rewind] declares
-// the later ones void, and the leader then republishes their events from the outbox table.
+// A receipt names some events and has one [State]:
 //
-// A receipt can only be appended directly after the one that its writer has seen. That fences off
-// a former leader without any lock.
+//	state     written by                                 until
+//	stored    the leader, after the acknowledgement      a rollback makes it owed, or its rows are gone
+//	owed      a command, or the leader after a rollback  the leader has published the events
+//	skipped   the backfill, or an operator               its rows are gone
+//	lost      whoever finds that a needed row is gone    forever; an incident until it is accepted
+//	orphaned  the leader, after a failover               forever; an incident until it is accepted
+//
+// The leader's receipts form a numbered log, which it extends through a [Recorder]. Each ends in a
+// [Mark], the source's newest message at that time. A receipt can only be appended directly after the
+// one that its writer has seen, and on its writer's timeline. That fences off a former leader.
+//
+// # Reading order
+//
+//	evidence.go   the definitions of settled, present and safe to delete
+//	compare.go    whether the stream still has what it acknowledged
+//	owed.go       how an event is published again
+//	incident.go   lost and orphaned events
+//	source.go     the phase of setup, interruptions, and the state of the audit
+//	gap.go        rows that wait for an operator
+//
+// No other package interprets the tables outbox_receipt, outbox_gap and outbox_source. Statements
+// that run periodically read a bounded page, however long the history is.
 package receipt

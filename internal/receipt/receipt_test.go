@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"slices"
 	"testing"
@@ -48,10 +49,8 @@ func must(t *testing.T, err error) {
 }
 
 func TestStaleWriterCannotAppendOrRewind(t *testing.T) {
-	const isNew = true
-
 	ledger, _ := newLedger(t)
-	must(t, ledger.Init(t.Context(), isNew))
+	must(t, ledger.Append(t.Context(), Receipt{Number: 1}))
 	must(t, ledger.Append(t.Context(), Receipt{Number: 2}))
 
 	for _, number := range []int64{2, 4} {
@@ -60,7 +59,7 @@ func TestStaleWriterCannotAppendOrRewind(t *testing.T) {
 		}
 	}
 
-	if err := ledger.Rewind(t.Context(), Comparison{Newest: Receipt{Number: 1}}, Void); !errors.Is(err, ErrConflict) {
+	if err := ledger.Rewind(t.Context(), Comparison{Newest: Receipt{Number: 1}}, Owed); !errors.Is(err, ErrConflict) {
 		t.Errorf("rewind: %v", err)
 	}
 }
@@ -73,17 +72,17 @@ func TestRewindAcceptsAnEmptyNewestReceipt(t *testing.T) {
 
 	must(t, ledger.Append(t.Context(), Receipt{Number: 1, Mark: mark, Events: []Event{event(1)}}))
 	must(t, ledger.Append(t.Context(), empty))
-	must(t, ledger.Rewind(t.Context(), Comparison{Newest: empty}, Void))
+	must(t, ledger.Rewind(t.Context(), Comparison{Newest: empty}, Owed))
 
-	lastVoid, err := ledger.LastVoid(t.Context())
-	if err != nil || lastVoid != mark.Position {
-		t.Errorf("the last void position is %s, %v; want %s", lastVoid, err, mark.Position)
+	lastOwed, err := ledger.LastOwed(t.Context())
+	if err != nil || lastOwed != mark.Position {
+		t.Errorf("the last owed position is %s, %v; want %s", lastOwed, err, mark.Position)
 	}
 }
 
-func TestVoidReceiptsReturnEveryEventInPages(t *testing.T) {
+func TestOwedReceiptsReturnEveryEventInPages(t *testing.T) {
 	ledger, systemID := newLedger(t)
-	recorder := NewRecorder(Receipt{}, nil)
+	recorder := NewRecorder(Receipt{}, 0, nil)
 
 	var want []Event
 	for n := range uint64(40_000) {
@@ -93,14 +92,14 @@ func TestVoidReceiptsReturnEveryEventInPages(t *testing.T) {
 
 	written, err := recorder.Flush(t.Context(), ledger)
 	must(t, err)
-	must(t, ledger.Rewind(t.Context(), Comparison{Newest: Receipt{Number: int64(written)}}, Void))
+	must(t, ledger.Rewind(t.Context(), Comparison{Newest: Receipt{Number: int64(written)}}, Owed))
 
 	var got []Event
 	var after decode.Position
 
 	pages := 0
 	for ; ; pages++ {
-		page, err := ledger.VoidAfter(t.Context(), after)
+		page, err := ledger.OwedAfter(t.Context(), after)
 		must(t, err)
 		if len(page) == 0 {
 			break
@@ -117,14 +116,34 @@ func TestVoidReceiptsReturnEveryEventInPages(t *testing.T) {
 	}
 }
 
-func TestStaleAuditCannotReopenAGap(t *testing.T) {
+func TestStaleAuditIsNotSaved(t *testing.T) {
 	ledger, _ := newLedger(t)
 
-	must(t, ledger.CloseGap(t.Context()))
-	must(t, ledger.SaveAudit(t.Context(), SourceState{GapEvents: 5}))
+	stale, err := ledger.SourceState(t.Context())
+	must(t, err)
+	must(t, ledger.SaveDecision(t.Context(), PhaseReady, "identity"))
 
-	if state, err := ledger.SourceState(t.Context()); err != nil || state.GapEvents != 0 {
+	if err := ledger.SaveAudit(t.Context(), stale); !errors.Is(err, ErrConflict) {
+		t.Errorf("got %v, want a conflict", err)
+	}
+	if state, err := ledger.SourceState(t.Context()); err != nil || state.Phase != PhaseReady {
 		t.Errorf("got %+v, %v", state, err)
+	}
+}
+
+func TestAppendRefusesAnotherTimeline(t *testing.T) {
+	ledger, _ := newLedger(t)
+
+	for timeline, want := range []error{1: nil, 2: ErrConflict} {
+		newest, err := ledger.Latest(t.Context(), math.MaxInt64)
+		must(t, err)
+
+		recorder := NewRecorder(newest, uint32(timeline), nil)
+		recorder.Add(Mark{}, event(1))
+
+		if _, err := recorder.Flush(t.Context(), ledger); !errors.Is(err, want) {
+			t.Errorf("timeline %d: got %v, want %v", timeline, err, want)
+		}
 	}
 }
 
@@ -134,7 +153,7 @@ func (a appendResult) Append(context.Context, Receipt) error { return a.err }
 
 func TestUnwrittenReceiptsHoldBackLSNAndPublisher(t *testing.T) {
 	var confirmed pglogrepl.LSN
-	recorder := NewRecorder(Receipt{}, func(lsn pglogrepl.LSN) { confirmed = lsn })
+	recorder := NewRecorder(Receipt{}, 0, func(lsn pglogrepl.LSN) { confirmed = lsn })
 
 	recorder.Release(1)
 	recorder.Add(Mark{}, Event{ID: string(make([]byte, maxPendingBytes))})
@@ -178,5 +197,37 @@ func TestScanSkipsOnlyMessagesFromIdlePeriods(t *testing.T) {
 		if got != tc.want {
 			t.Errorf("%+v: got %d", tc, got)
 		}
+	}
+}
+
+// The table has no statistics, so the planner expects a handful of rows.
+func TestSearchForObsoleteReceiptsIsNotQuadratic(t *testing.T) {
+	const (
+		receipts  = 2000
+		insertSQL = `
+			INSERT INTO outbox_receipt (source, state, number)
+			SELECT 'shop', 'stored', generate_series(1, $1::int)`
+
+		fetchedSQL = `
+			SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'outbox_receipt'`
+	)
+
+	ledger, _ := newLedger(t)
+	noRows := func(context.Context, []string) (map[string]bool, error) { return nil, nil }
+
+	var fetched int
+
+	must(t, ledger.inTx(t.Context(), func(tx Ledger) error {
+		_, err := tx.DB.Exec(t.Context(), insertSQL, receipts)
+		must(t, err)
+
+		_, err = tx.DeleteObsolete(t.Context(), noRows, 0, 0)
+		must(t, err)
+
+		return tx.DB.QueryRow(t.Context(), fetchedSQL).Scan(&fetched)
+	}))
+
+	if fetched > 2*receipts {
+		t.Errorf("fetched %d rows of %d receipts", fetched, receipts)
 	}
 }

@@ -2,7 +2,6 @@ package receipt
 
 import (
 	"context"
-	"math"
 	"slices"
 	"sync"
 	"time"
@@ -28,9 +27,10 @@ type appender interface {
 // before it have a stored receipt. One goroutine may call Flush while another calls the other
 // methods, so that publishing does not wait for PostgreSQL.
 type Recorder struct {
-	confirm func(pglogrepl.LSN)
-	due     chan struct{}
-	flushed chan struct{}
+	timeline uint32
+	confirm  func(pglogrepl.LSN)
+	due      chan struct{}
+	flushed  chan struct{}
 
 	mu           sync.Mutex
 	lastNumber   int64
@@ -44,17 +44,21 @@ type pendingReceipt struct {
 	Receipt
 	bytes int
 
-	// sealed means that the receipt no longer changes, so Flush may read it without the lock.
+	// sealed means that no more events are added, so Flush may read them without the lock.
 	sealed bool
 
 	// releasedLSN may be confirmed once the receipt is stored. Zero means none.
 	releasedLSN pglogrepl.LSN
+
+	// stored is closed once the receipt is stored.
+	stored chan struct{}
 }
 
-// NewRecorder returns a recorder that continues after the source's newest receipt. It calls
-// confirm, which must not block, with each LSN that the slot may advance to.
-func NewRecorder(newest Receipt, confirm func(pglogrepl.LSN)) *Recorder {
+// NewRecorder returns a recorder that continues after the source's newest receipt, on one
+// timeline. It calls confirm, which must not block, with each LSN that the slot may advance to.
+func NewRecorder(newest Receipt, timeline uint32, confirm func(pglogrepl.LSN)) *Recorder {
 	return &Recorder{
+		timeline:     timeline,
 		confirm:      confirm,
 		due:          make(chan struct{}, 1),
 		flushed:      make(chan struct{}, 1),
@@ -68,6 +72,11 @@ func (r *Recorder) Add(mark Mark, events ...Event) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
+	r.add(mark, events)
+}
+
+// add returns the receipt that it has extended.
+func (r *Recorder) add(mark Mark, events []Event) *pendingReceipt {
 	bytes := 0
 	for _, event := range events {
 		bytes += int(unsafe.Sizeof(event)) + len(event.ID)
@@ -81,6 +90,34 @@ func (r *Recorder) Add(mark Mark, events ...Event) {
 	if open.bytes >= maxReceiptBytes {
 		open.sealed = true
 		signal(r.due)
+	}
+
+	return open
+}
+
+// AddDuplicate is like Add for an event that the stream has deduplicated against an earlier message.
+func (r *Recorder) AddDuplicate(mark Mark, event Event, sequence uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	open := r.add(mark, []Event{event})
+	open.FirstSequence = min(open.FirstSequence, sequence)
+}
+
+// SkipSequences records that the events added from now on have messages after a sequence. The events of
+// a receipt would otherwise seem older than they are, and aged out too early.
+func (r *Recorder) SkipSequences(last uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if last <= r.lastSequence {
+		return
+	}
+
+	r.lastSequence = last
+
+	if newest := r.newestPending(); newest != nil {
+		newest.sealed = true
 	}
 }
 
@@ -99,12 +136,15 @@ func (r *Recorder) extendTo(mark Mark) *pendingReceipt {
 	canExtend := open != nil && !open.sealed && open.Mark.SystemID == mark.SystemID
 	if !canExtend {
 		r.lastNumber++
-		open = &pendingReceipt{Receipt: Receipt{Number: r.lastNumber, FirstSequence: r.lastSequence + 1}}
+		open = &pendingReceipt{
+			Receipt: Receipt{Number: r.lastNumber, FirstSequence: r.lastSequence + 1, Timeline: r.timeline},
+			stored:  make(chan struct{}),
+		}
 		r.pending = append(r.pending, open)
 	}
 
 	open.Mark = mark
-	r.lastSequence = mark.Sequence
+	r.lastSequence = max(r.lastSequence, mark.Sequence)
 
 	return open
 }
@@ -144,6 +184,27 @@ func (r *Recorder) WaitForCapacity(ctx context.Context) error {
 	return nil
 }
 
+// Sync makes the receipts due, and blocks until everything added so far is stored. Any goroutine but the
+// one that calls Flush may call it. The only error is that of ctx.
+func (r *Recorder) Sync(ctx context.Context) error {
+	r.mu.Lock()
+	newest := r.newestPending()
+	r.mu.Unlock()
+
+	if newest == nil {
+		return nil
+	}
+
+	signal(r.due)
+
+	select {
+	case <-newest.stored:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
 func (r *Recorder) isFull() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -151,7 +212,7 @@ func (r *Recorder) isFull() bool {
 	return r.pendingBytes >= maxPendingBytes
 }
 
-// Due is signaled when a receipt has reached its size limit and should be flushed early.
+// Due is signaled when a receipt should be flushed early.
 func (r *Recorder) Due() <-chan struct{} {
 	return r.due
 }
@@ -161,8 +222,8 @@ func (r *Recorder) Due() <-chan struct{} {
 func (r *Recorder) Flush(ctx context.Context, ledger appender) (int, error) {
 	sealed := r.seal()
 
-	for i, pending := range sealed {
-		if err := ledger.Append(ctx, pending.Receipt); err != nil {
+	for i, receipt := range sealed {
+		if err := ledger.Append(ctx, receipt); err != nil {
 			return i, err
 		}
 
@@ -173,25 +234,20 @@ func (r *Recorder) Flush(ctx context.Context, ledger appender) (int, error) {
 }
 
 // Verify returns [ErrConflict] if the newest stored receipt is not the one that the recorder
-// expects. Flush notices that too, but only when there is something to write. Call both from the
-// same goroutine.
-func (r *Recorder) Verify(ctx context.Context, receipts history) error {
-	newest, err := receipts.Latest(ctx, math.MaxInt64, math.MaxInt64)
-	if err != nil {
-		return err
-	}
-
+// expects. Flush notices that too, but only when there is something to write. Read the head and call
+// both methods from the same goroutine.
+func (r *Recorder) Verify(head Head) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	if newest.Number != r.lastNumber-int64(len(r.pending)) {
+	if head.Number != r.lastNumber-int64(len(r.pending)) {
 		return ErrConflict
 	}
 
 	return nil
 }
 
-func (r *Recorder) seal() []*pendingReceipt {
+func (r *Recorder) seal() []Receipt {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -199,7 +255,13 @@ func (r *Recorder) seal() []*pendingReceipt {
 		newest.sealed = true
 	}
 
-	return slices.Clone(r.pending)
+	receipts := make([]Receipt, len(r.pending))
+	for i, pending := range r.pending {
+		receipts[i] = pending.Receipt
+		receipts[i].ReleasedLSN = pending.releasedLSN
+	}
+
+	return receipts
 }
 
 func (r *Recorder) removeOldest() {
@@ -209,6 +271,7 @@ func (r *Recorder) removeOldest() {
 	oldest := r.pending[0]
 	r.pending = slices.Delete(r.pending, 0, 1)
 	r.pendingBytes -= oldest.bytes
+	close(oldest.stored)
 	signal(r.flushed)
 
 	if oldest.releasedLSN != 0 {

@@ -6,26 +6,56 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/dustin/go-humanize/english"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 )
 
-// SourceState is a source's row in outbox_source.
+// Phase is how far the setup of a source has got.
+type Phase string
+
+const (
+	// PhaseNew means that no command has decided about the rows that predate the outbox. A row without a
+	// receipt may be one that another program has published long ago.
+	PhaseNew Phase = "new"
+
+	// PhaseBackfillChosen means that every row without a receipt is to be published.
+	PhaseBackfillChosen Phase = "backfill-chosen"
+
+	// PhaseReady means that the source has also had a slot.
+	PhaseReady Phase = "ready"
+)
+
+// SourceState is what the ledger knows about a source as a whole.
 type SourceState struct {
+	Phase Phase
+
 	// Leader is nil if no leader has reported yet.
 	Leader *LeaderReport
 
-	// GapEvents is the number of rows that the last audit found neither in a receipt nor in the slot.
+	// GapEvents is the size of the reported gap.
 	GapEvents int64
+
+	// Fingerprint has the publication as of the last session, and the row identity as of the last
+	// comparison of the whole table. Either is empty before the first.
+	Fingerprint outboxtable.Fingerprint
+
+	// Interrupted means that the slot may have skipped rows since that comparison.
+	Interrupted bool
 
 	// AuditCursor is nil if the next audit has to check the whole table.
 	AuditCursor *AuditCursor
 
-	// AuditRevision changes whenever GapEvents or AuditCursor is written.
+	// AuditRevision changes whenever the result of an audit in progress becomes stale.
 	AuditRevision int64
+}
+
+// Identifies reports whether the receipts refer to the rows of the table as it is now. After a change of
+// the event ID or the row filter, a row without a receipt may well have been delivered.
+func (s SourceState) Identifies(current outboxtable.Fingerprint) bool {
+	return s.Fingerprint.RowIdentity == "" || s.Fingerprint.RowIdentity == current.RowIdentity
 }
 
 // LeaderReport is what the process that held the slot last has reported about itself.
@@ -57,25 +87,34 @@ type AuditCursor struct {
 	Column string `json:"column"`
 	Key    string `json:"key"`
 
-	// ReceiptsSince is the earliest time at which a newer row is expected to get its receipt.
-	ReceiptsSince time.Time `json:"receipts_since"`
+	// AfterID is a receipt after which the newer rows are expected to get theirs.
+	AfterID int64 `json:"after_id"`
 }
 
 const sourceStateSQL = `
-	SELECT leader, gap_events, audit_cursor, audit_revision
+	SELECT phase, leader, publication, row_identity, interrupted, audit_cursor, audit_revision,
+	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1)
 	FROM {schema}.outbox_source
 	WHERE source = $1`
 
-// SourceState returns the source's row, or the zero value if it has none.
+// SourceState reads the state of the source. Its phase is [PhaseNew] if it is unknown, and after an error.
 func (l Ledger) SourceState(ctx context.Context) (SourceState, error) {
-	var s SourceState
+	s := SourceState{Phase: PhaseNew}
 
-	err := l.DB.QueryRow(ctx, l.sql(sourceStateSQL), l.Source).Scan(&s.Leader, &s.GapEvents, &s.AuditCursor, &s.AuditRevision)
+	err := l.DB.QueryRow(ctx, l.sql(sourceStateSQL), l.Source).Scan(
+		&s.Phase, &s.Leader, &s.Fingerprint.Publication, &s.Fingerprint.RowIdentity,
+		&s.Interrupted, &s.AuditCursor, &s.AuditRevision, &s.GapEvents)
 	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
-		return SourceState{}, fmt.Errorf("read state of source %q: %w", l.Source, err)
+		return SourceState{Phase: PhaseNew}, fmt.Errorf("read state of source %q: %w", l.Source, err)
 	}
 
 	return s, nil
+}
+
+const createSourceSQL = `INSERT INTO {schema}.outbox_source (source) VALUES ($1) ON CONFLICT DO NOTHING`
+
+func (l Ledger) createSource(ctx context.Context) error {
+	return l.exec(ctx, "register source "+l.Source, createSourceSQL, l.Source)
 }
 
 const sourceOfSlotSQL = `
@@ -131,45 +170,55 @@ func (l Ledger) ReportLeader(ctx context.Context, report LeaderReport, walsender
 	return nil
 }
 
-const saveAuditSQL = `
-	INSERT INTO {schema}.outbox_source AS s (source, gap_events, audit_cursor, audit_revision)
-	VALUES ($1, $2, $3, $4::bigint + 1)
-	ON CONFLICT (source) DO UPDATE
-	SET gap_events = excluded.gap_events,
-	    audit_cursor = excluded.audit_cursor,
-	    audit_revision = excluded.audit_revision
-	WHERE s.audit_revision = $4`
+const idBeforeSQL = `
+	SELECT coalesce((SELECT id
+	                 FROM {schema}.outbox_receipt
+	                 WHERE source = $1 AND stored_at <= now() - make_interval(secs => $2)
+	                 ORDER BY id DESC
+	                 LIMIT 1), 0)`
 
-// SaveAudit stores s.GapEvents and s.AuditCursor. It does nothing if either has been written since
-// s was read, so that a slow audit cannot reopen a gap that recover has closed.
+// IDBefore returns the ID of the newest receipt that has at least the given age, or zero.
+func (l Ledger) IDBefore(ctx context.Context, age time.Duration) (id int64, err error) {
+	err = l.scanFirst(ctx, idBeforeSQL, []any{l.Source, age.Seconds()}, &id)
+
+	return id, err
+}
+
+const saveAuditSQL = `
+	UPDATE {schema}.outbox_source
+	SET phase = $3, row_identity = $4, interrupted = $5, audit_cursor = $6, audit_revision = audit_revision + 1
+	WHERE source = $1 AND audit_revision = $2`
+
+// SaveAudit stores the phase, the row identity, the interruption and the cursor. It returns [ErrConflict]
+// if the state has changed since it was read, so that a slow audit cannot reopen a gap that has been closed.
 func (l Ledger) SaveAudit(ctx context.Context, s SourceState) error {
-	_, err := l.DB.Exec(ctx, l.sql(saveAuditSQL), pgx.QueryExecModeDescribeExec,
-		l.Source, s.GapEvents, s.AuditCursor, s.AuditRevision)
+	if err := l.createSource(ctx); err != nil {
+		return err
+	}
+
+	result, err := l.DB.Exec(ctx, l.sql(saveAuditSQL), binaryMode,
+		l.Source, s.AuditRevision, s.Phase, s.Fingerprint.RowIdentity, s.Interrupted, s.AuditCursor)
 	if err != nil {
 		return fmt.Errorf("save audit result: %w", err)
 	}
-
-	return nil
-}
-
-// GapError describes rows that have no receipt and that the slot will not deliver.
-func GapError(rows int64) error {
-	skipped := english.Plural(int(rows), "row", "")
-	message := fmt.Sprintf("there is a gap: the slot has skipped %s for which there is no receipt", skipped)
-
-	return fault.NewOperator(fault.CodeGap, message, fault.HintRecover, nil)
-}
-
-const closeGapSQL = `
-	INSERT INTO {schema}.outbox_source AS s (source, audit_revision)
-	VALUES ($1, 1)
-	ON CONFLICT (source) DO UPDATE SET gap_events = 0, audit_revision = s.audit_revision + 1`
-
-// CloseGap records that every row without a receipt has been queued or accepted.
-func (l Ledger) CloseGap(ctx context.Context) error {
-	if _, err := l.DB.Exec(ctx, l.sql(closeGapSQL), l.Source); err != nil {
-		return fmt.Errorf("close gap: %w", err)
+	if result.RowsAffected() == 0 {
+		return ErrConflict
 	}
 
 	return nil
+}
+
+const saveDecisionSQL = `
+	UPDATE {schema}.outbox_source
+	SET phase = $2, row_identity = $3, audit_revision = audit_revision + 1
+	WHERE source = $1`
+
+// SaveDecision records that a command has settled rows under a row identity, and the phase that this
+// leaves the source in. An audit in progress becomes stale.
+func (l Ledger) SaveDecision(ctx context.Context, phase Phase, rowIdentity string) error {
+	if err := l.createSource(ctx); err != nil {
+		return err
+	}
+
+	return l.exec(ctx, "save the state of source "+l.Source, saveDecisionSQL, l.Source, phase, rowIdentity)
 }

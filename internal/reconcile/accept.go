@@ -3,67 +3,74 @@ package reconcile
 import (
 	"context"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
-// acceptMissing implements [RecoverOptions.Accept].
-func (c *comparison) acceptMissing(ctx context.Context, stream Stream, dryRun bool) (result RecoverResult, err error) {
-	result.Slot = c.outbox.Slot
-
-	if err := c.selectCandidates(ctx, c.sql(selectAllSQL)); err != nil {
-		return result, err
-	}
-	if result.Replaced, err = c.waitForUsableSlot(ctx); err != nil {
-		return result, err
+// accept implements [RecoverOptions.Accept]. An operator who acknowledges an incident must not give up
+// rows that can still be published, so the two never happen in the same call.
+func (c *comparison) accept(ctx context.Context, stream Stream, opts RecoverOptions) (RecoverResult, error) {
+	incidents, err := c.ledger.Incidents(ctx, receipt.ManyIDs)
+	if err != nil {
+		return RecoverResult{}, err
 	}
 
-	verified, state, err := c.findMissing(ctx, stream)
-	result.Accepted = verified.MissingCount
+	if len(incidents) == 0 {
+		return c.skipMissing(ctx, stream, opts)
+	}
+
+	result := RecoverResult{AcceptedIncidents: incidents}
+	if opts.DryRun {
+		return result, nil
+	}
+
+	return result, c.ledger.AcceptIncidents(ctx, c.head.ID)
+}
+
+func (c *comparison) skipMissing(ctx context.Context, stream Stream, opts RecoverOptions) (result RecoverResult, err error) {
+	if err := c.selectRows(ctx, c.wholeTable(), receipt.Listed(nil), everyRow); err != nil {
+		return result, err
+	}
+	if result.Replaced, err = c.examineSlot(ctx); err != nil {
+		return result, err
+	}
+
+	_, state, err := c.findMissing(ctx, stream)
 	if err != nil {
 		return result, err
 	}
-	if dryRun {
+	if err := c.leaveOwedToLeader(ctx, state); err != nil {
+		return result, err
+	}
+
+	d := decision{skip: []kind{found, reported}}
+
+	result.Accepted = c.outcomeOf(d).skipped
+	if opts.DryRun {
 		return result, nil
 	}
 
-	if err := c.acceptCandidates(ctx, state); err != nil {
-		return result, err
+	// This is as good a decision about older rows as a backfill.
+	phase := c.state.Phase
+	if phase == receipt.PhaseNew {
+		phase = receipt.PhaseBackfillChosen
 	}
-	if !result.Replaced {
-		return result, nil
+
+	_, err = c.commit(ctx, d, func() error {
+		if state.Outcome == receipt.Recreated {
+			if err := c.ledger.Rewind(ctx, state, receipt.Skipped); err != nil {
+				return err
+			}
+		}
+
+		return c.ledger.SaveDecision(ctx, phase, c.fingerprint.RowIdentity)
+	})
+	if err != nil || !result.Replaced {
+		return result, err
 	}
 
 	// Rows committed in the meantime are published.
-	result.Queued, err = c.replaceSlot(ctx, stream, lockTimeout)
+	o, err := c.replaceSlot(ctx, stream, oweAll(receipt.ReasonRecover), opts.SlotOptions)
+	result.Queued = o.owed
 
 	return result, err
-}
-
-const acceptCandidatesSQL = `
-	INSERT INTO {schema}.outbox_receipt (source, state, event_ids)
-	SELECT $1::text, 'accepted', array_agg(event_id)
-	FROM (SELECT event_id, row_number() OVER () / 10000 AS part FROM pg_temp.outbox_candidate) candidate
-	GROUP BY part`
-
-func (c *comparison) acceptCandidates(ctx context.Context, state receipt.Comparison) error {
-	lastVoid, err := c.ledger.LastVoid(ctx)
-	if err != nil {
-		return err
-	}
-
-	if state.Outcome != receipt.Intact || lastVoid != (decode.Position{}) {
-		if err := c.ledger.Rewind(ctx, state, receipt.Accepted); err != nil {
-			return err
-		}
-	}
-
-	if err := exec(ctx, c.conn, "accept rows", c.sql(acceptCandidatesSQL), c.outbox.Source); err != nil {
-		return err
-	}
-	if err := c.ledger.RecordBackfill(ctx); err != nil {
-		return err
-	}
-
-	return c.ledger.CloseGap(ctx)
 }

@@ -1,9 +1,7 @@
 package reconcile
 
 import (
-	"strings"
 	"testing"
-	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
@@ -11,7 +9,7 @@ import (
 )
 
 // expectAudit runs a pass, and checks how many rows it has examined and how many form a gap.
-func expectAudit(t *testing.T, f *outboxtest.Fixture, auditor *Auditor, rows, gap int64) {
+func expectAudit(t *testing.T, f *outboxtest.Fixture, auditor *Auditor, rows, gap int64) AuditResult {
 	t.Helper()
 
 	result, err := auditor.Run(f.Context(), f.Connect(), f.Outbox)
@@ -22,10 +20,12 @@ func expectAudit(t *testing.T, f *outboxtest.Fixture, auditor *Auditor, rows, ga
 		t.Errorf("audit: %+v, want %d rows and a gap of %d", result, rows, gap)
 	}
 
-	state, err := receipt.NewLedger(f.Conn, f.Outbox).SourceState(f.Context())
+	state, err := f.Ledger.SourceState(f.Context())
 	if err != nil || state.GapEvents != gap {
 		t.Errorf("stored state: %+v, %v, want a gap of %d", state, err, gap)
 	}
+
+	return result
 }
 
 func TestAuditChecksOnlyRowsAfterItsCursor(t *testing.T) {
@@ -74,63 +74,19 @@ func TestLocalTimestampIsNotAnAuditCursor(t *testing.T) {
 	}
 }
 
-func TestRowsAfterTheCursorAreFoundByIndex(t *testing.T) {
-	t.Parallel()
-
-	f := outboxtest.New(t, outboxtest.Options{})
-	f.Insert(2)
-	f.Deliver()
-
-	c, err := newComparison(f.Context(), f.Connect(), f.Outbox, new(progress.Reporter))
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	// The pass configures the session in which the statements are explained.
-	cursor := &receipt.AuditCursor{Column: "id", Key: "1"}
-	if _, err := c.findGap(f.Context(), cursor, slotAccess{}); err != nil {
-		t.Fatal(err)
-	}
-	if err := c.createWorkTables(f.Context()); err != nil {
-		t.Fatal(err)
-	}
-
-	scope, err := c.scopeAfter(f.Context(), cursor)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	for statement, scans := range map[string]int{scope.countSQL: 2, scope.selectSQL: 1} {
-		var plan string
-		if err := c.conn.QueryRow(f.Context(), "EXPLAIN (FORMAT YAML) "+statement, scope.args...).Scan(&plan); err != nil {
-			t.Fatal(err)
-		}
-
-		if strings.Count(plan, `Index Cond: "(id > `) != scans {
-			t.Errorf("want %d index scans that start at the cursor:\n%s", scans, plan)
-		}
-	}
-}
-
 func TestAuditCursorWaitsForOpenTransactions(t *testing.T) {
 	t.Parallel()
 
 	f := outboxtest.New(t, outboxtest.Options{})
 	auditor := new(Auditor)
 
-	writer := f.Connect()
-	if _, err := writer.Exec(t.Context(), "BEGIN; "+outboxtest.InsertSQL(1)); err != nil {
-		t.Fatal(err)
-	}
+	commit := f.Begin(outboxtest.InsertSQL(1))
 
 	f.Insert(minCursorAdvance)
 	f.Deliver()
 	expectAudit(t, f, auditor, minCursorAdvance, 0)
 
-	if _, err := writer.Exec(t.Context(), "COMMIT"); err != nil {
-		t.Fatal(err)
-	}
-
+	commit()
 	f.AdvanceSlot()
 	expectAudit(t, f, auditor, minCursorAdvance+1, 1)
 }
@@ -146,7 +102,37 @@ func TestAuditCursorNeverPassesABacklog(t *testing.T) {
 	expectAudit(t, f, new(Auditor), minCursorAdvance, minCursorAdvance)
 }
 
-func TestFullAuditFindsRowsBelowTheCursor(t *testing.T) {
+func TestOpenWritersDoNotRepeatFullPasses(t *testing.T) {
+	t.Parallel()
+
+	// Unlike an insert, this does not delay the slots of other tests.
+	const writeSQL = "LOCK public.outbox IN ROW EXCLUSIVE MODE"
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	auditor := new(Auditor)
+
+	f.Insert(minCursorAdvance)
+	f.Deliver()
+
+	commitFirst := f.Begin(writeSQL)
+
+	result := expectAudit(t, f, auditor, minCursorAdvance, 0)
+	if result.NextDelay < auditRestFactor*result.Duration {
+		t.Errorf("got %+v, want a rest in proportion to the pass", result)
+	}
+
+	// From now on some writer is always open, but not the same one.
+	f.Begin(writeSQL)
+	commitFirst()
+	expectAudit(t, f, auditor, minCursorAdvance, 0)
+
+	result = expectAudit(t, f, auditor, 0, 0)
+	if result.Full || result.NextDelay != auditInterval {
+		t.Errorf("got %+v, want a partial pass at the usual interval", result)
+	}
+}
+
+func TestInterruptionRevealsRowsBelowTheCursor(t *testing.T) {
 	t.Parallel()
 
 	f := outboxtest.New(t, outboxtest.Options{})
@@ -162,29 +148,33 @@ func TestFullAuditFindsRowsBelowTheCursor(t *testing.T) {
 	f.AdvanceSlot()
 	expectAudit(t, f, auditor, 0, 0)
 
-	// Once found, the gap stays visible.
-	auditor.nextFullAt = time.Unix(0, 0)
+	// Once found, the gap stays visible without another full pass.
+	f.Resume()
 	expectAudit(t, f, auditor, minCursorAdvance+1, 1)
-	expectAudit(t, f, auditor, minCursorAdvance+1, 1)
+	expectAudit(t, f, auditor, 0, 1)
 }
 
 func TestOnlyACleanAuditReplacesTheBackfill(t *testing.T) {
 	t.Parallel()
 
-	const countBackfills = "SELECT count(*) FROM outbox_receipt WHERE number = 0"
+	const phaseSQL = "SELECT phase FROM outbox_source"
 
 	f := outboxtest.New(t, outboxtest.Options{})
 	f.Insert(2)
 	f.Deliver()
-	f.Exec("DELETE FROM outbox_receipt")
+	f.Exec("DELETE FROM outbox_receipt", "DELETE FROM outbox_source")
 
-	expectAudit(t, f, new(Auditor), 2, 2)
-	f.ExpectRows(countBackfills, "0")
+	f.Resume()
+	expectAudit(t, f, &Auditor{Recovers: true}, 2, 2)
+	f.ExpectRows(phaseSQL, "new")
 
 	f.Exec("DELETE FROM outbox")
 	expectAudit(t, f, new(Auditor), 0, 0)
-	f.ExpectRows(countBackfills, "1")
+	f.ExpectRows(phaseSQL, "ready")
 }
+
+// ageReceiptsSQL also makes the receipts older than the open transactions of other tests.
+const ageReceiptsSQL = `UPDATE outbox_receipt SET stored_at = now() - interval '2 hours', stored_by = '1'`
 
 func TestReceiptsOfDeletedRowsAreDeleted(t *testing.T) {
 	t.Parallel()
@@ -199,11 +189,75 @@ func TestReceiptsOfDeletedRowsAreDeleted(t *testing.T) {
 
 	f.Exec("DELETE FROM outbox WHERE id <> 3")
 	expectAudit(t, f, new(Auditor), 1, 0)
-	f.ExpectRows(numbers, "0", "1", "2", "3", "4")
+	f.ExpectRows(numbers, "1", "2", "3", "4", "5")
 
-	// Number 0 records the backfill, the second still names a row, and the fourth is the newest.
-	f.Exec("UPDATE outbox_receipt SET stored_at = now() - interval '2 hours'")
+	// The third still names a row, and the fifth is the newest.
+	f.Exec(ageReceiptsSQL)
 	expectAudit(t, f, new(Auditor), 1, 0)
-	f.ExpectRows(numbers, "0", "2", "4")
-	f.ExpectRows("SELECT number FROM outbox_receipt WHERE stored_at > now() - interval '1 hour'")
+	f.ExpectRows(numbers, "3", "5")
+}
+
+func TestPinnedReceiptsDoNotShieldNewerOnes(t *testing.T) {
+	t.Parallel()
+
+	const (
+		receiptPerRowSQL = `
+			INSERT INTO outbox_receipt (source, state, number, event_ids)
+			SELECT 'shop', 'stored', id + 1, ARRAY[event_id::text] FROM outbox ORDER BY id`
+
+		countSQL = "SELECT count(*) FROM outbox_receipt WHERE events > 0"
+	)
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	auditor := new(Auditor)
+
+	f.Insert(1700)
+	f.Exec(receiptPerRowSQL, ageReceiptsSQL, "DELETE FROM outbox WHERE id > 1600")
+
+	// Each pass gets at least one page of 500 further.
+	for range 3 {
+		expectAudit(t, f, auditor, 1600, 0)
+	}
+
+	// The newest receipt always stays.
+	f.ExpectRows(countSQL, "1601")
+}
+
+func TestAuditHandlesMoreIDsThanOneSet(t *testing.T) {
+	t.Parallel()
+
+	const fillSQL = `
+		INSERT INTO outbox_receipt (source, state, event_ids)
+		VALUES ('shop', 'skipped', array_fill(''::text, ARRAY[1100000]))`
+
+	f := outboxtest.New(t, outboxtest.Options{})
+
+	// Each set names some rows, and is followed by one row of the gap.
+	for range 2 {
+		f.Insert(2)
+		f.Deliver()
+		f.Exec(fillSQL)
+		f.Insert(1)
+		f.AdvanceSlot()
+	}
+
+	f.Insert(2)
+	f.Deliver()
+
+	sets := 0
+
+	for _, err := range receipt.Sets(f.Ledger.Settled(f.Context(), 0)) {
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		sets++
+	}
+
+	if sets < 2 {
+		t.Fatal("the IDs fit into one set")
+	}
+
+	expectAudit(t, f, new(Auditor), 8, 2)
+	f.ExpectIDs(f.Ledger.Gap(f.Context()), f.EventIDs("id IN (3, 6)")...)
 }

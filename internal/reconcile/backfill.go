@@ -4,17 +4,13 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/progress"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 // BackfillResult counts the rows that [Backfill] found neither in a receipt nor in the slot.
@@ -28,9 +24,9 @@ type BackfillResult struct {
 // recorded as delivered. A source has only one backfill, so a later call changes nothing and
 // returns nil. The logger may be nil.
 //
-// The chosen rows, and any that are committed later, merely remain without a receipt until
-// [CreateSlot] or [Recover] queues them. If a usable slot exists already, they are queued at once.
-// That slot delivers the events that it holds, whether or not they match.
+// The chosen rows, and any that are committed later, merely remain without a receipt until [CreateSlot]
+// finds them. If a usable slot exists already, they are owed at once. That slot delivers the events that
+// it holds, whether or not they match.
 func Backfill(
 	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, chosen outboxtable.Condition, log *slog.Logger,
 ) (result *BackfillResult, err error) {
@@ -43,185 +39,92 @@ func Backfill(
 }
 
 func (c *comparison) backfill(ctx context.Context, chosen outboxtable.Condition) (*BackfillResult, error) {
-	isDone, err := c.ledger.HasBackfill(ctx)
-	if err != nil || isDone {
+	if c.state.Phase != receipt.PhaseNew {
+		return nil, nil
+	}
+
+	// Rows that a forwarder has reported as a gap are decided like the others.
+	rows := c.wholeTable()
+	rows.ignoresGap = true
+
+	if err := c.selectUnsettled(ctx, rows); err != nil {
 		return nil, err
 	}
 
-	if err := c.selectCandidates(ctx, c.sql(selectUnsettledSQL), c.outbox.Source); err != nil {
-		return nil, err
-	}
-	if c.candidates == 0 {
-		return &BackfillResult{}, c.ledger.RecordBackfill(ctx)
+	d := decision{skip: []kind{unchosen}, request: receipt.Request{Reason: receipt.ReasonRecover}}
+
+	if !c.candidates.isEmpty() {
+		needsSlot, err := c.examineSlot(ctx)
+		if err != nil {
+			return nil, err
+		}
+
+		if !needsSlot {
+			d.owe = []kind{found}
+		}
+
+		if err := c.narrowToGap(ctx); err != nil {
+			return nil, err
+		}
+		if err := c.markUnchosen(ctx, chosen); err != nil {
+			return nil, err
+		}
 	}
 
-	needsSlot, err := c.waitForUsableSlot(ctx)
+	if len(d.owe) > 0 {
+		if err := c.doubtMessagesBeforeSlot(ctx); err != nil {
+			return nil, err
+		}
+	}
+
+	o, err := c.commitExclusive(ctx, d, receipt.PhaseBackfillChosen)
 	if err != nil {
 		return nil, err
 	}
-	if err := c.narrowToGap(ctx); err != nil {
-		return nil, err
+
+	return &BackfillResult{Chosen: c.candidates.count(found), Skipped: o.skipped}, nil
+}
+
+// doubtMessagesBeforeSlot applies to a slot that has outlived an earlier installation.
+func (c *comparison) doubtMessagesBeforeSlot(ctx context.Context) error {
+	if c.head.Number > 0 {
+		return nil
 	}
 
-	var result BackfillResult
+	info, err := slot.Read(ctx, c.conn, c.outbox.Slot)
+	if err != nil {
+		return err
+	}
 
-	// After an interruption, either the whole decision is on record or none of it.
-	err = pgx.BeginFunc(ctx, c.conn, func(tx pgx.Tx) (err error) {
-		if err := c.ledger.RecordBackfill(ctx); err != nil {
-			return err
-		}
-
-		if result.Skipped, err = c.skipUnchosen(ctx, tx, chosen); err != nil {
-			return err
-		}
-		result.Chosen = c.candidates
-
-		if needsSlot {
-			return nil
-		}
-
-		return c.queueInExistingSlot(ctx, tx)
-	})
-
-	return &result, err
+	return c.doubtEarlierMessages(ctx, info.ConfirmedLSN())
 }
 
 const (
-	// selectChosenSQL has no alias, so that the condition can qualify columns with the table's name.
+	// selectChosenSQL gives the table no alias, so that the condition can qualify columns with its name.
 	selectChosenSQL = `
 		CREATE TABLE pg_temp.outbox_chosen AS
-		SELECT {id_column}::pg_catalog.text AS event_id
-		FROM {outbox}
-		WHERE {condition}`
+		SELECT {event_id} AS event_id
+		FROM (SELECT {id_column} FROM {outbox} WHERE {condition}) o`
 
-	skipUnchosenSQL = `
-		WITH skipped AS (
-			DELETE FROM pg_temp.outbox_candidate candidate
-			WHERE NOT EXISTS (SELECT FROM pg_temp.outbox_chosen chosen WHERE chosen.event_id = candidate.event_id)
-			RETURNING event_id
-		), accepted AS (
-			INSERT INTO {schema}.outbox_receipt (source, state, event_ids)
-			SELECT $1::text, 'accepted', array_agg(event_id)
-			FROM (SELECT event_id, row_number() OVER () / 10000 AS part FROM skipped) numbered
-			GROUP BY part
-		)
-		SELECT count(*) FROM skipped`
+	markUnchosenSQL = `
+		UPDATE pg_temp.outbox_candidate candidate
+		SET kind = 'unchosen'
+		WHERE NOT EXISTS (SELECT FROM pg_temp.outbox_chosen chosen WHERE chosen.event_id = candidate.event_id)`
 )
 
-// skipUnchosen records the candidates that do not match as delivered, and returns their number.
-func (c *comparison) skipUnchosen(ctx context.Context, tx pgx.Tx, chosen outboxtable.Condition) (int64, error) {
+func (c *comparison) markUnchosen(ctx context.Context, chosen outboxtable.Condition) error {
 	c.progress.Begin("choosing rows", 0)
 
-	id, err := c.table.Column(decode.FieldEventID)
+	err := pgx.BeginFunc(ctx, c.conn, func(tx pgx.Tx) error {
+		_, err := chosen.Exec(ctx, tx, c.table, selectChosenSQL)
+
+		return err
+	})
 	if err != nil {
-		return 0, err
+		return fmt.Errorf("choose rows of %s: %w", c.outbox.Table, err)
 	}
 
-	if _, err := chosen.Exec(ctx, tx, c.table, selectChosenSQL, "{id_column}", id.Identifier); err != nil {
-		return 0, fmt.Errorf("choose rows of %s: %w", c.outbox.Table, err)
-	}
+	_, err = c.candidates.modify(ctx, markUnchosenSQL)
 
-	var skipped int64
-	if err := tx.QueryRow(ctx, c.sql(skipUnchosenSQL), c.outbox.Source).Scan(&skipped); err != nil {
-		return 0, fmt.Errorf("record skipped rows: %w", err)
-	}
-	c.candidates -= skipped
-
-	return skipped, nil
-}
-
-// queueInExistingSlot queues the chosen rows, unless they would follow newer events that have not
-// been published yet.
-func (c *comparison) queueInExistingSlot(ctx context.Context, tx pgx.Tx) error {
-	if c.candidates == 0 {
-		return c.ledger.CloseGap(ctx)
-	}
-
-	if c.sawPending {
-		message := fmt.Sprintf("slot %s already holds newer events, which would be published before the chosen rows; "+
-			"a new slot keeps the order, but loses events whose rows have been deleted", c.outbox.Slot)
-
-		return fault.NewOperator(fault.CodeBackfillOrder, message, "outbox-cdc slot drop --yes", nil)
-	}
-
-	if err := check.Recoverable(ctx, c.conn, c.outbox); err != nil {
-		return err
-	}
-	if _, err := c.queueCandidates(ctx, tx, outboxtable.ReasonRecover); err != nil {
-		return err
-	}
-
-	return c.ledger.CloseGap(ctx)
-}
-
-// requireBackfill fails if no backfill has decided about the rows that predate setup. Until then,
-// a row without a receipt may be one that another program has published long ago.
-func (c *comparison) requireBackfill(ctx context.Context) error {
-	isDone, err := c.ledger.HasBackfill(ctx)
-	if err != nil || isDone {
-		return err
-	}
-
-	message := fmt.Sprintf("table %s has rows without a receipt, and no backfill has been chosen for source %q",
-		c.outbox.Table, c.outbox.Source)
-	hint := "outbox-cdc setup --no-slot # with --backfill all, --backfill none or --backfill-where SQL"
-
-	return fault.NewOperator(fault.CodeBackfillMissing, message, hint, nil)
-}
-
-// SlotOptions configure [CreateSlot].
-type SlotOptions struct {
-	// Timeout limits the wait for open transactions. The error then has SQLSTATE lock_not_available.
-	Timeout time.Duration
-
-	// Failover enables the slot's failover option, through a replication connection to Postgres.
-	Failover bool
-	Postgres pg.Config
-
-	// Log, if not nil, receives progress reports.
-	Log *slog.Logger
-}
-
-// CreateSlot creates the slot of a source that has published nothing yet. The slot begins with the
-// rows that have no receipt, like one that [Recover] has replaced. The result is false if a usable
-// slot exists already.
-func CreateSlot(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, opts SlotOptions) (created bool, err error) {
-	err = compareExclusively(ctx, conn, outbox, opts.Log, func(c *comparison) error {
-		created, err = c.isSlotUnusable(ctx)
-		if err != nil || !created {
-			return err
-		}
-
-		// There are no messages to compare with, so the stream does not have to exist.
-		if _, err := c.replaceSlot(ctx, nil, opts.Timeout); err != nil {
-			return err
-		}
-		if !opts.Failover {
-			return nil
-		}
-
-		return enableFailover(ctx, c.conn, opts.Postgres, outbox.Slot)
-	})
-
-	return created, err
-}
-
-// compareExclusively runs work on an additional connection, which leaves the session of conn as it is.
-func compareExclusively(
-	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, log *slog.Logger, work func(*comparison) error,
-) error {
-	reporter := progress.Start(log)
-	defer reporter.Stop()
-
-	return onSecondConn(ctx, conn, nil, func(conn *pgx.Conn) error {
-		c, err := newComparison(ctx, conn, outbox, reporter)
-		if err != nil {
-			return err
-		}
-		if err := c.beginExclusive(ctx, stallTimeout); err != nil {
-			return err
-		}
-
-		return work(c)
-	})
+	return err
 }

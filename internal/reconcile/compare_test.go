@@ -1,9 +1,7 @@
 package reconcile
 
 import (
-	"context"
 	"errors"
-	"log/slog"
 	"os"
 	"strings"
 	"testing"
@@ -11,7 +9,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -20,6 +17,7 @@ import (
 func TestMain(m *testing.M) {
 	stallTimeout = time.Second
 	slotPatience = 0
+	auditInterval = time.Nanosecond
 
 	os.Exit(testenv.Main(m))
 }
@@ -122,20 +120,13 @@ func TestOverlappingTransactionsAreNeverReportedMissing(t *testing.T) {
 	// These stay in the slot.
 	f.Insert(20)
 
-	verifyConn := f.Connect()
-	expectVerified(t, f, verifyConn, stream[20:], rowCounts{checked: 100, agedOut: 20, inStream: 60})
+	expectVerified(t, f, f.Connect(), stream[20:], rowCounts{checked: 100, agedOut: 20, inStream: 60})
 
 	// The last two transactions are lost with the slot.
-	f.Exec("SELECT pg_drop_replication_slot('" + f.Outbox.Slot + "')")
+	f.DropSlot()
 	f.Exec("DELETE FROM outbox_receipt WHERE last_seq > 60")
 
-	// Recover is locked out for as long as the session of Verify exists.
-	opts := RecoverOptions{NoFailover: true, Log: slog.New(slog.DiscardHandler)}
-	_, err = Recover(f.Context(), f.Connect(), stream[20:60], f.Outbox, opts)
-	expectTransientSlotError(t, err, f.Outbox.Slot)
-	verifyConn.Close(t.Context())
-
-	result, err := Recover(f.Context(), f.Connect(), stream[20:60], f.Outbox, opts)
+	result, err := Recover(f.Context(), f.Connect(), stream[20:60], f.Outbox, RecoverOptions{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -143,58 +134,32 @@ func TestOverlappingTransactionsAreNeverReportedMissing(t *testing.T) {
 		t.Errorf("got %+v, want 40 rows queued in a new slot", result)
 	}
 
-	reasons := map[string]string{}
-	for _, event := range f.PendingEvents() {
-		reasons[string(event.Value(decode.FieldEventID))] = event.Republished
-	}
-
-	for _, lost := range stream[60:] {
-		if reasons[lost.EventID] != "recover" {
-			t.Errorf("event %s was not queued by recover", lost.EventID)
-		}
-	}
+	f.ExpectIDs(f.Ledger.Requested(f.Context()), f.EventIDs("id > 60")...)
 }
 
-// beforeRetry is a pgx tracer that calls a function when the lock is tried for the second time.
-type beforeRetry struct {
-	attempts int
-	call     func()
-}
-
-func (r *beforeRetry) TraceQueryStart(ctx context.Context, _ *pgx.Conn, query pgx.TraceQueryStartData) context.Context {
-	if query.SQL == tryLockSQL {
-		r.attempts++
-		if r.attempts == 2 {
-			r.call()
-		}
-	}
-
-	return ctx
-}
-
-func (*beforeRetry) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
-
-func TestAutomaticRecoverDoesNotRepeatAnother(t *testing.T) {
+func TestRecoveriesExcludeEachOther(t *testing.T) {
 	t.Parallel()
 
 	f := outboxtest.New(t, outboxtest.Options{})
+	f.Insert(1)
+	f.DropSlot()
 
-	other := f.Connect()
-	if _, err := other.Exec(f.Context(), tryLockSQL, f.Outbox.Slot); err != nil {
-		t.Fatal(err)
-	}
+	_, err := f.Connect().Exec(f.Context(), tryLockSQL, f.Outbox.Slot)
+	must(t, err)
 
-	// If Recover waited, the other one would finish, and Recover would scan the table again.
-	connConfig := other.Config()
-	connConfig.Tracer = &beforeRetry{call: func() { _ = other.Close(f.Context()) }}
+	_, err = Recover(f.Context(), f.Connect(), outboxtest.Stream{}, f.Outbox, RecoverOptions{})
+	expectTransientSlotError(t, err, f.Outbox.Slot)
 
-	conn, err := pgx.ConnectConfig(f.Context(), connConfig)
+	_, err = CreateSlot(f.Context(), f.Conn, nil, f.Outbox, SlotOptions{})
+	expectTransientSlotError(t, err, f.Outbox.Slot)
+
+	f.ExpectIDs(f.Ledger.Requested(f.Context()))
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = conn.Close(f.Context()) }()
-
-	opts := RecoverOptions{Automatic: true, Log: slog.New(slog.DiscardHandler)}
-	_, err = Recover(f.Context(), conn, outboxtest.Stream{}, f.Outbox, opts)
-	expectTransientSlotError(t, err, f.Outbox.Slot)
 }

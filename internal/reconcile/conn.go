@@ -27,12 +27,11 @@ func exec(ctx context.Context, db executor, action, sql string, args ...any) err
 }
 
 // onSecondConn runs work on an additional connection to the same server as first.
-func onSecondConn(ctx context.Context, first *pgx.Conn, onNotice pgconn.NoticeHandler, work func(*pgx.Conn) error) error {
+func onSecondConn(ctx context.Context, first *pgx.Conn, work func(*pgx.Conn) error) error {
 	connConfig, err := pg.CopyConfig(ctx, first)
 	if err != nil {
 		return err
 	}
-	connConfig.OnNotice = onNotice
 
 	conn, err := pgx.ConnectConfig(ctx, connConfig)
 	if err != nil {

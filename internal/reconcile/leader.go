@@ -3,7 +3,6 @@ package reconcile
 import (
 	"context"
 	"fmt"
-	"math"
 
 	"github.com/jackc/pgx/v5"
 
@@ -15,26 +14,11 @@ import (
 // checkMatchesLeader rejects a source or stream name that is evidently not the leader's. Under a
 // wrong name every row appears to be undelivered, and Recover would republish the whole table.
 func checkMatchesLeader(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
-	ledger := receipt.NewLedger(conn, outbox)
-
-	source, err := ledger.SourceOfSlot(ctx, outbox.Slot)
-	if err != nil {
+	if err := checkSourceExists(ctx, conn, outbox); err != nil {
 		return err
 	}
 
-	newest, err := ledger.Latest(ctx, math.MaxInt64, math.MaxInt64)
-	if err != nil {
-		return err
-	}
-
-	if source != outbox.Source && newest.Number == 0 {
-		message := fmt.Sprintf("source %q has never been set up; slot %s delivers source %q",
-			outbox.Source, outbox.Slot, source)
-
-		return fault.NewOperator(fault.CodeOtherSource, message, "repeat the command with --source "+source, nil)
-	}
-
-	state, err := ledger.SourceState(ctx)
+	state, err := receipt.NewLedger(conn, outbox).SourceState(ctx)
 	if err != nil {
 		return err
 	}
@@ -48,4 +32,23 @@ func checkMatchesLeader(ctx context.Context, conn *pgx.Conn, outbox config.Outbo
 	}
 
 	return nil
+}
+
+// checkSourceExists rejects a source name that has never been set up, if the slot's leader has another.
+func checkSourceExists(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
+	ledger := receipt.NewLedger(conn, outbox)
+
+	source, err := ledger.SourceOfSlot(ctx, outbox.Slot)
+	if err != nil || source == outbox.Source {
+		return err
+	}
+
+	state, err := ledger.SourceState(ctx)
+	if err != nil || state.Phase != receipt.PhaseNew {
+		return err
+	}
+
+	message := fmt.Sprintf("source %q has never been set up; slot %s delivers source %q", outbox.Source, outbox.Slot, source)
+
+	return fault.NewOperator(fault.CodeOtherSource, message, "repeat the command with --source "+source, nil)
 }

@@ -3,39 +3,28 @@ package reconcile
 import (
 	"context"
 	"fmt"
-	"log/slog"
 
+	"github.com/dustin/go-humanize/english"
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 // RecoverOptions configure [Recover].
 type RecoverOptions struct {
-	// Accept records the rows that [Verify] would report as missing as delivered, instead of
-	// publishing them. Delivery then continues on a recreated stream.
+	SlotOptions
+
+	// Accept accepts the open incidents. If there are none, it skips the rows that [Verify] would report as
+	// missing instead of publishing them, except for those that the leader owes. Delivery then continues on
+	// a recreated stream.
 	Accept bool
 
 	// DryRun only counts the rows.
 	DryRun bool
-
-	// Automatic means that a forwarder is recovering its own outbox. Recover then returns a
-	// transient error instead of waiting for another process, whose work it would only repeat.
-	Automatic bool
-
-	// NoFailover leaves the slot's failover option disabled. Otherwise it is enabled through a
-	// replication connection to Postgres.
-	NoFailover bool
-	Postgres   pg.Config
-
-	// Log receives progress reports and warnings. It is required.
-	Log *slog.Logger
 }
 
 // RecoverResult is the result of [Recover]. In a dry run it reports what would be done.
@@ -49,10 +38,17 @@ type RecoverResult struct {
 
 	// Replaced reports whether the slot was replaced.
 	Replaced bool `json:"-"`
+
+	// AcceptedIncidents is empty unless Accept was set and there were open incidents.
+	AcceptedIncidents receipt.Incidents `json:"accepted_incidents,omitempty"`
+
+	// Remaining describes what is still wrong afterwards.
+	Remaining []string `json:"remaining,omitempty"`
 }
 
-// Recover queues every row that has no receipt and that the slot will not deliver. It replaces an
-// unusable slot, and lets the leader refill a recreated stream. It is safe to interrupt and repeat.
+// Recover has the leader publish every row that is not settled and that the slot will not deliver. It
+// replaces an unusable slot, and lets the leader refill a recreated stream. It is safe to interrupt and
+// repeat.
 func Recover(
 	ctx context.Context, conn *pgx.Conn, stream Stream, outbox config.Outbox, opts RecoverOptions,
 ) (RecoverResult, error) {
@@ -64,39 +60,10 @@ func Recover(
 	if err != nil {
 		return RecoverResult{}, err
 	}
-
-	if !opts.Automatic {
-		if err := checkMatchesLeader(ctx, conn, outbox); err != nil {
-			return RecoverResult{}, err
-		}
+	if err := checkMatchesLeader(ctx, conn, outbox); err != nil {
+		return RecoverResult{}, err
 	}
 
-	result, err := resolveMissing(ctx, conn, stream, outbox, opts)
-	if err != nil {
-		return result, err
-	}
-	if opts.DryRun {
-		return result, nil
-	}
-
-	if result.Replaced {
-		opts.Log.Warn("slot replaced", "slot", outbox.Slot,
-			"effect", "undelivered events whose rows were deleted can be neither recovered nor counted")
-	}
-
-	// Enabling failover disconnects the leader, which a forwarder must not do to itself.
-	keepsOwnSlot := opts.Automatic && !result.Replaced
-	if opts.NoFailover || keepsOwnSlot {
-		return result, nil
-	}
-
-	return result, enableFailover(ctx, conn, opts.Postgres, outbox.Slot)
-}
-
-// resolveMissing queues or accepts the missing rows. Either way it replaces an unusable slot.
-func resolveMissing(
-	ctx context.Context, conn *pgx.Conn, stream Stream, outbox config.Outbox, opts RecoverOptions,
-) (RecoverResult, error) {
 	reporter := progress.Start(opts.Log)
 	defer reporter.Stop()
 
@@ -104,58 +71,94 @@ func resolveMissing(
 	if err != nil {
 		return RecoverResult{}, err
 	}
-
-	timeout := stallTimeout
-	if opts.Automatic {
-		timeout = 0
-	}
-
-	if err := c.beginExclusive(ctx, timeout); err != nil {
+	if err := c.beginExclusive(ctx); err != nil {
 		return RecoverResult{}, err
 	}
 
+	resolve := c.publishMissing
 	if opts.Accept {
-		return c.acceptMissing(ctx, stream, opts.DryRun)
+		resolve = c.accept
 	}
 
-	return c.queueMissing(ctx, stream, opts.DryRun)
-}
-
-// queueMissing queues the rows of the gap, in the existing slot if it is usable.
-func (c *comparison) queueMissing(ctx context.Context, stream Stream, dryRun bool) (result RecoverResult, err error) {
-	result.Slot = c.outbox.Slot
-
-	if result.Refill, err = c.recoverStream(ctx, stream, dryRun); err != nil {
+	result, err := resolve(ctx, stream, opts)
+	if err != nil {
 		return result, err
 	}
 
-	if result.Replaced, err = c.isSlotUnusable(ctx); err != nil {
+	result.Slot = outbox.Slot
+
+	if opts.DryRun {
+		return result, nil
+	}
+
+	if result.Remaining, err = c.describeRemaining(ctx, stream, opts.Accept); err != nil {
+		return result, err
+	}
+
+	if !opts.Failover || len(result.AcceptedIncidents) > 0 {
+		return result, nil
+	}
+
+	return result, slot.EnableFailover(ctx, conn, opts.Postgres, outbox.Slot)
+}
+
+func (c *comparison) publishMissing(ctx context.Context, stream Stream, opts RecoverOptions) (result RecoverResult, err error) {
+	if result.Refill, err = c.recoverStream(ctx, stream, opts.DryRun); err != nil {
+		return result, err
+	}
+
+	info, err := slot.Read(ctx, c.conn, c.outbox.Slot)
+	if err != nil {
 		return result, err
 	}
 
 	// Replacing the slot involves a comparison of its own.
-	if !result.Replaced || dryRun {
-		if err := c.selectCandidates(ctx, c.sql(selectUnsettledSQL), c.outbox.Source); err != nil {
-			return result, err
-		}
-		if result.Replaced, err = c.waitForUsableSlot(ctx); err != nil {
+	result.Replaced = info.Health().NeedsReplacement()
+	if !result.Replaced || opts.DryRun {
+		if result.Replaced, err = c.findWholeGap(ctx, stream); err != nil {
 			return result, err
 		}
 	}
 
-	if result.Replaced && !dryRun {
-		result.Queued, err = c.replaceSlot(ctx, stream, lockTimeout)
-	} else {
-		result.Queued, err = c.closeGap(ctx, stream, dryRun)
+	d := oweAll(receipt.ReasonRecover)
+	o := c.outcomeOf(d)
+
+	switch {
+	case opts.DryRun:
+	case result.Replaced:
+		o, err = c.replaceSlot(ctx, stream, d, opts.SlotOptions)
+	default:
+		o, err = c.closeGap(ctx, d)
 	}
+
+	result.Queued = o.owed
 
 	return result, err
 }
 
-const countAwaitingRestoreSQL = `
-	SELECT coalesce(sum(cardinality(event_ids)), 0)
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND (state = 'void' OR state = 'stored' AND number > $2 AND number <= $3)`
+// findWholeGap leaves as candidates all rows that the slot will not deliver.
+func (c *comparison) findWholeGap(ctx context.Context, stream Stream) (needsSlot bool, err error) {
+	if err := c.selectUnsettled(ctx, c.wholeTable()); err != nil {
+		return false, err
+	}
+	if needsSlot, err = c.examineSlot(ctx); err != nil {
+		return false, err
+	}
+	if err := c.ruleOutUnreceipted(ctx, stream); err != nil {
+		return false, err
+	}
+
+	return needsSlot, c.narrowToGap(ctx)
+}
+
+// closeGap records an operator's decision to publish rows through the existing slot.
+func (c *comparison) closeGap(ctx context.Context, d decision) (outcome, error) {
+	if err := c.requireBackfill(); err != nil {
+		return outcome{}, err
+	}
+
+	return c.commitExclusive(ctx, d, c.state.Phase)
+}
 
 // recoverStream returns the number of events that the leader is to republish.
 func (c *comparison) recoverStream(ctx context.Context, stream Stream, dryRun bool) (int64, error) {
@@ -164,69 +167,75 @@ func (c *comparison) recoverStream(ctx context.Context, stream Stream, dryRun bo
 		return 0, err
 	}
 
-	if !dryRun {
-		if err := c.allowRefill(ctx, state); err != nil {
-			return 0, err
-		}
+	debt, err := c.ledger.Debt(ctx, state)
+	if err != nil || dryRun {
+		return debt.Restored, err
 	}
 
-	var events int64
-	err = c.conn.QueryRow(ctx, c.sql(countAwaitingRestoreSQL), c.outbox.Source, state.Valid.Number, state.Newest.Number).
-		Scan(&events)
-	if err != nil {
-		return 0, fmt.Errorf("count void receipts: %w", err)
-	}
-
-	return events, nil
+	return debt.Restored, c.allowRefill(ctx, state)
 }
 
-// allowRefill voids the receipts of a recreated stream. After a rollback the leader does that itself.
+// allowRefill makes the receipts of a recreated stream owed. After a rollback the leader does that itself.
 func (c *comparison) allowRefill(ctx context.Context, state receipt.Comparison) error {
 	if state.Outcome != receipt.Recreated {
 		return nil
 	}
 
-	return c.ledger.Rewind(ctx, state, receipt.Void)
+	return c.ledger.Rewind(ctx, state, receipt.Owed)
 }
 
-// closeGap queues the candidates that belong to the gap, and returns their number.
-func (c *comparison) closeGap(ctx context.Context, stream Stream, dryRun bool) (queued int64, err error) {
-	if _, err := c.readUnreceipted(ctx, stream); err != nil {
-		return 0, err
-	}
-	if err := c.narrowToGap(ctx); err != nil {
-		return c.candidates, err
-	}
-	if dryRun {
-		return c.candidates, nil
-	}
-
-	err = pgx.BeginFunc(ctx, c.conn, func(tx pgx.Tx) error {
-		if queued, err = c.queueCandidates(ctx, tx, outboxtable.ReasonRecover); err != nil {
-			return err
-		}
-
-		return c.ledger.CloseGap(ctx)
-	})
-
-	return queued, err
-}
-
-// waitForUsableSlot is waitForSlot, except that it reports a slot that has to be replaced. A slot that
-// can be read is always kept, because events whose rows were deleted exist only there.
-func (c *comparison) waitForUsableSlot(ctx context.Context) (unusable bool, err error) {
-	unusable, err = c.isSlotUnusable(ctx)
+// describeRemaining lists what still keeps the outbox from being in order. Unless includesOwed is set, it
+// omits what the leader resolves automatically.
+func (c *comparison) describeRemaining(ctx context.Context, stream Stream, includesOwed bool) ([]string, error) {
+	incidents, err := c.ledger.Incidents(ctx, receipt.FewIDs)
 	if err != nil {
-		return unusable, err
-	}
-	if unusable {
-		return true, nil
+		return nil, err
 	}
 
-	err = c.waitForSlot(ctx, slotAccess{peekIfFree: true, copyIfSlow: true})
-	if catalog.IsSlotUnreadable(err) {
-		return true, exec(ctx, c.conn, "clear pending events", "TRUNCATE pg_temp.outbox_pending")
+	info, err := slot.Read(ctx, c.conn, c.outbox.Slot)
+	if err != nil {
+		return nil, err
 	}
 
-	return false, err
+	source, err := c.ledger.SourceState(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	problems := []error{incidents.Err(), info.Fault(c.outbox.Slot)}
+	if source.GapEvents > 0 {
+		problems = append(problems, receipt.GapError(source.GapEvents))
+	}
+
+	if includesOwed {
+		problems = append(problems, c.describeDebt(ctx, stream))
+	}
+
+	var remaining []string
+
+	for _, problem := range problems {
+		if problem != nil {
+			remaining = append(remaining, problem.Error())
+		}
+	}
+
+	return remaining, nil
+}
+
+// describeDebt returns an error unless the stream has every event that the ledger says it should.
+func (c *comparison) describeDebt(ctx context.Context, stream Stream) error {
+	state, err := receipt.Compare(ctx, c.ledger, stream)
+	if err != nil {
+		return err
+	}
+	if state.Outcome == receipt.Recreated {
+		return state.Err()
+	}
+
+	debt, err := c.ledger.Debt(ctx, state)
+	if owed := debt.Requested + debt.Restored; owed > 0 {
+		return fmt.Errorf("the leader has yet to publish %s from the table", english.Plural(int(owed), "owed event", ""))
+	}
+
+	return err
 }

@@ -2,25 +2,20 @@ package reconcile
 
 import (
 	"context"
-	"fmt"
-	"log/slog"
 
-	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
-// sampleFilterSQL narrows the row filter to a few rows, which the server finds without a scan.
-const sampleFilterSQL = `({row_filter} AND o.ctid = ANY (ARRAY(SELECT ctid FROM {outbox} LIMIT 10)))`
-
-// Rehearse runs the statements with which [Recover] queues a gap, on a few rows of the table. The
-// caller must roll tx back, so that the slot does not deliver them. Rehearse touches no slot, and
-// blocks neither writers nor another recovery.
+// Rehearse runs the statements with which [Recover] closes a gap, on a few rows of the table. The caller
+// must roll tx back. Rehearse touches no slot, and blocks neither writers nor another recovery.
 func Rehearse(ctx context.Context, tx pgx.Tx, outbox config.Outbox) error {
+	const sampleSize = 10
+
 	conn := tx.Conn()
 
 	if err := check.Recoverable(ctx, conn, outbox); err != nil {
@@ -30,48 +25,44 @@ func Rehearse(ctx context.Context, tx pgx.Tx, outbox config.Outbox) error {
 		return err
 	}
 
-	reporter := progress.Start(slog.New(slog.DiscardHandler))
-	defer reporter.Stop()
-
 	// The stand-in has no receipts, so every row of the sample belongs to its gap.
-	c, err := newComparison(ctx, conn, check.StandIn(outbox), reporter)
+	c, err := newComparison(ctx, conn, check.StandIn(outbox), new(progress.Reporter))
 	if err != nil {
 		return err
 	}
-	c.rowFilter = c.sql(sampleFilterSQL)
-
-	if err := c.beginExclusive(ctx, stallTimeout); err != nil {
-		return err
-	}
-	if err := c.ledger.RecordBackfill(ctx); err != nil {
+	if err := c.beginExclusive(ctx); err != nil {
 		return err
 	}
 	if _, err := c.writeBarrier(ctx); err != nil {
 		return err
 	}
-	if _, err := c.queueGap(ctx, tx, selectUnsettledSQL, c.outbox.Source); err != nil {
-		return err
-	}
-	if err := c.ledger.CloseGap(ctx); err != nil {
-		return err
-	}
 
-	return c.rehearseLock(ctx, tx)
-}
+	for page, err := range c.table.Walk(ctx, conn, c.table.WholeTable(), everyRow) {
+		if err != nil {
+			return err
+		}
+		if err := c.candidates.add(ctx, found, page.EventIDs[:min(len(page.EventIDs), sampleSize)]); err != nil {
+			return err
+		}
 
-// rehearseLockSQL requires the same privileges as lockOutboxSQL, but does not conflict with writers.
-const rehearseLockSQL = `LOCK TABLE {outbox} IN SHARE UPDATE EXCLUSIVE MODE NOWAIT`
-
-func (c *comparison) rehearseLock(ctx context.Context, tx pgx.Tx) error {
-	err := pgx.BeginFunc(ctx, tx, func(savepoint pgx.Tx) error {
-		_, err := savepoint.Exec(ctx, c.sql(rehearseLockSQL))
-		return err
-	})
-
-	// A vacuum may hold the lock. The server has checked the privileges by then.
-	if err != nil && pg.SQLState(err) != pgerrcode.LockNotAvailable {
-		return fmt.Errorf("lock %s: %w", c.outbox.Table, err)
+		break
 	}
 
-	return nil
+	if err := c.narrowToGap(ctx); err != nil {
+		return err
+	}
+
+	// Each kind of record is written, even if the table is empty.
+	if err := c.candidates.add(ctx, found, []string{c.outbox.Source}); err != nil {
+		return err
+	}
+
+	d := oweAll(receipt.ReasonRecover)
+	d.report = d.owe
+
+	if err := c.record(ctx, d); err != nil {
+		return err
+	}
+
+	return c.ledger.SaveDecision(ctx, receipt.PhaseReady, c.fingerprint.RowIdentity)
 }

@@ -3,6 +3,7 @@ package reconcile
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -12,6 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 // Selection chooses outbox rows in exactly one way: by event ID, by aggregate or by time.
@@ -35,6 +37,9 @@ type ReplayOptions struct {
 
 	// Confirm, if not nil, is called before any row is queued. An error aborts the replay.
 	Confirm func(selected int64) error
+
+	// Log, if not nil, receives warnings.
+	Log *slog.Logger
 }
 
 // ReplayResult is the result of [Replay], in rows.
@@ -43,10 +48,30 @@ type ReplayResult struct {
 	Selected int64 `json:"selected"`
 }
 
-// Replay queues the selected rows, oldest first, whether or not they have been delivered. It fails
-// and queues nothing if there are fewer rows than event IDs.
+const (
+	countSelectedSQL = `
+		SELECT count(*)
+		FROM {outbox} o
+		WHERE {row_filter} AND {event_id} <> '' AND {selection}`
+
+	listSelectedSQL = `
+		INSERT INTO pg_temp.outbox_candidate
+		SELECT row_number() OVER (ORDER BY {order}), 'found', {event_id}
+		FROM {outbox} o
+		WHERE {row_filter} AND {event_id} <> '' AND {selection}`
+)
+
+// Replay has the leader publish the selected rows, oldest first, whether or not they have been delivered.
+// It fails and changes nothing if there are fewer rows than event IDs.
 func Replay(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, opts ReplayOptions) (result ReplayResult, err error) {
 	if err := check.Deliverable(ctx, conn, outbox); err != nil {
+		return result, err
+	}
+
+	if outbox, err = receipt.ResolveSource(ctx, conn, outbox); err != nil {
+		return result, err
+	}
+	if err := checkSourceExists(ctx, conn, outbox); err != nil {
 		return result, err
 	}
 
@@ -55,19 +80,20 @@ func Replay(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, opts Repl
 		return result, err
 	}
 
-	selected, err := opts.Selection.statements(table)
+	selection, args, err := opts.Selection.condition(table)
 	if err != nil {
 		return result, err
 	}
 
-	if err := conn.QueryRow(ctx, selected.countSQL, selected.args...).Scan(&result.Selected); err != nil {
+	if err := conn.QueryRow(ctx, table.SQL(countSelectedSQL, "{selection}", selection), args...).Scan(&result.Selected); err != nil {
 		return result, fmt.Errorf("count rows of %s: %w", outbox.Table, err)
 	}
 
 	if requested := int64(len(opts.Selection.EventIDs)); result.Selected < requested {
 		message := fmt.Sprintf("table %s has rows for %d of %d event IDs", outbox.Table, result.Selected, requested)
+		hint := "correct or omit that --event-id; an event cannot be replayed once its row is deleted"
 
-		return result, fault.NewOperator(fault.CodeEventUnknown, message, "correct or omit that --event-id; an event cannot be replayed once its row is deleted", nil)
+		return result, fault.NewOperator(fault.CodeEventUnknown, message, hint, nil)
 	}
 
 	if opts.DryRun {
@@ -80,67 +106,33 @@ func Replay(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, opts Repl
 		}
 	}
 
-	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) (err error) {
-		result.Queued, err = table.Queue(ctx, tx, selected.queueSQL, append(selected.args, outboxtable.ReasonReplay)...)
+	selected := newCandidates(conn)
+	if _, err := selected.modify(ctx, table.SQL(listSelectedSQL, "{selection}", selection), args...); err != nil {
+		return result, err
+	}
+
+	err = request(ctx, conn, outbox, receipt.ReasonReplay, opts.Log, func(tx pgx.Tx, r receipt.Request) (err error) {
+		result.Queued, err = receipt.NewLedger(tx, outbox).Owe(ctx, r, selected.ids(ctx, found))
+
 		return err
 	})
 
 	return result, err
 }
 
-// These statements cast the arguments rather than the columns, so that PostgreSQL can use an index.
+// These conditions cast the arguments rather than the columns, so that PostgreSQL can use an index.
 // The planner sees the arguments, and drops a time bound that is NULL.
 const (
-	countByEventIDSQL = `
-		SELECT count(*)
-		FROM {outbox} o
-		WHERE o.{id_column} = ANY ($1::text[]::{id_type}[])`
-
-	queueByEventIDSQL = `
-		INSERT INTO {replay} ({mapped_columns}, reason)
-		SELECT {mapped_columns}, $2::text
-		FROM {outbox} o
-		WHERE o.{id_column} = ANY ($1::text[]::{id_type}[])
-		ORDER BY {order}`
-
-	countByAggregateSQL = `
-		SELECT count(*)
-		FROM {outbox} o
-		WHERE o.{type_column} = $1::text::{type_type} AND o.{id_column} = $2::text::{id_type}`
-
-	queueByAggregateSQL = `
-		INSERT INTO {replay} ({mapped_columns}, reason)
-		SELECT {mapped_columns}, $3::text
-		FROM {outbox} o
-		WHERE o.{type_column} = $1::text::{type_type} AND o.{id_column} = $2::text::{id_type}
-		ORDER BY {order}`
-
-	countByTimeSQL = `
-		SELECT count(*)
-		FROM {outbox} o
-		WHERE (o.{occurred_at} >= $1 OR $1 IS NULL) AND (o.{occurred_at} < $2 OR $2 IS NULL)`
-
-	queueByTimeSQL = `
-		INSERT INTO {replay} ({mapped_columns}, reason)
-		SELECT {mapped_columns}, $3::text
-		FROM {outbox} o
-		WHERE (o.{occurred_at} >= $1 OR $1 IS NULL) AND (o.{occurred_at} < $2 OR $2 IS NULL)
-		ORDER BY {order}`
+	byEventIDSQL   = `o.{id_column} = ANY ($1::text[]::{id_type}[])`
+	byAggregateSQL = `o.{aggregate_type} = $1::text::{type_type} AND o.{aggregate_id} = $2::text::{aggregate_id_type}`
+	byTimeSQL      = `(o.{occurred_at} >= $1 OR $1 IS NULL) AND (o.{occurred_at} < $2 OR $2 IS NULL)`
 )
 
-// replayStatements count and queue the rows of a Selection.
-type replayStatements struct {
-	countSQL string
-	queueSQL string
-
-	// args are the arguments of both statements. queueSQL takes the reason after them.
-	args []any
-}
-
-func (s Selection) statements(table outboxtable.Table) (replayStatements, error) {
+// condition returns the condition for the selected rows, and its arguments.
+func (s Selection) condition(table outboxtable.Table) (string, []any, error) {
 	switch {
 	case len(s.EventIDs) > 0:
-		return s.byEventID(table)
+		return table.SQL(byEventIDSQL), []any{s.EventIDs}, nil
 	case s.AggregateType != "":
 		return s.byAggregate(table)
 	default:
@@ -148,55 +140,34 @@ func (s Selection) statements(table outboxtable.Table) (replayStatements, error)
 	}
 }
 
-func (s Selection) byEventID(table outboxtable.Table) (replayStatements, error) {
-	eventID, err := table.Column(decode.FieldEventID)
-	if err != nil {
-		return replayStatements{}, err
-	}
-
-	names := []string{"{id_column}", eventID.Identifier, "{id_type}", eventID.Type}
-
-	return replayStatements{
-		countSQL: table.SQL(countByEventIDSQL, names...),
-		queueSQL: table.SQL(queueByEventIDSQL, names...),
-		args:     []any{s.EventIDs},
-	}, nil
-}
-
-func (s Selection) byAggregate(table outboxtable.Table) (replayStatements, error) {
+func (s Selection) byAggregate(table outboxtable.Table) (string, []any, error) {
 	aggregateType, err := table.Column(decode.FieldAggregateType)
 	if err != nil {
-		return replayStatements{}, err
+		return "", nil, err
 	}
 
 	aggregateID, err := table.Column(decode.FieldAggregateID)
 	if err != nil {
-		return replayStatements{}, err
+		return "", nil, err
 	}
 
-	names := []string{
-		"{type_column}", aggregateType.Identifier,
+	condition := table.SQL(byAggregateSQL,
+		"{aggregate_type}", aggregateType.Identifier,
 		"{type_type}", aggregateType.Type,
-		"{id_column}", aggregateID.Identifier,
-		"{id_type}", aggregateID.Type,
-	}
+		"{aggregate_id}", aggregateID.Identifier,
+		"{aggregate_id_type}", aggregateID.Type,
+	)
 
-	return replayStatements{
-		countSQL: table.SQL(countByAggregateSQL, names...),
-		queueSQL: table.SQL(queueByAggregateSQL, names...),
-		args:     []any{s.AggregateType, s.AggregateID},
-	}, nil
+	return condition, []any{s.AggregateType, s.AggregateID}, nil
 }
 
-func (s Selection) byTime(table outboxtable.Table) (replayStatements, error) {
+func (s Selection) byTime(table outboxtable.Table) (string, []any, error) {
 	occurredAt, err := table.Column(decode.FieldOccurredAt)
 	if err != nil {
-		return replayStatements{}, err
+		return "", nil, err
 	}
 
-	return replayStatements{
-		countSQL: table.SQL(countByTimeSQL, "{occurred_at}", occurredAt.Identifier),
-		queueSQL: table.SQL(queueByTimeSQL, "{occurred_at}", occurredAt.Identifier),
-		args:     []any{outboxtable.TimeBound(s.Since), outboxtable.TimeBound(s.Until)},
-	}, nil
+	condition := table.SQL(byTimeSQL, "{occurred_at}", occurredAt.Identifier)
+
+	return condition, []any{outboxtable.TimeBound(s.Since), outboxtable.TimeBound(s.Until)}, nil
 }

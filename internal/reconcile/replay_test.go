@@ -31,19 +31,21 @@ func TestSelectedEventsAreFoundByIndex(t *testing.T) {
 		{Since: time.Now()},
 		{Until: time.Now()},
 	} {
-		selected, err := selection.statements(table)
+		condition, args, err := selection.condition(table)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		var plan string
 
-		explain := "EXPLAIN (FORMAT YAML) " + selected.countSQL
-		if err := f.Conn.QueryRow(f.Context(), explain, selected.args...).Scan(&plan); err != nil {
+		explain := "EXPLAIN (FORMAT YAML) " + table.SQL(countSelectedSQL, "{selection}", condition)
+		if err := f.Conn.QueryRow(f.Context(), explain, args...).Scan(&plan); err != nil {
 			t.Fatal(err)
 		}
 
-		if !strings.Contains(plan, "Index Cond") || strings.Contains(plan, "Filter") {
+		// The only filter is the one for rows without an event ID.
+		rest := strings.ReplaceAll(plan, `Filter: "(concat(event_id) <> ''::text)"`, "")
+		if !strings.Contains(plan, "Index Cond") || strings.Contains(rest, "Filter") {
 			t.Errorf("%+v is not resolved by an index alone:\n%s", selection, plan)
 		}
 	}

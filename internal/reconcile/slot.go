@@ -2,14 +2,15 @@ package reconcile
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/jackc/pgerrcode"
-	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 const (
@@ -22,80 +23,64 @@ const (
 // slotPatience is how long a leader is given to pass a barrier before its backlog is examined.
 var slotPatience = 5 * time.Second
 
-// writeBarrier returns an LSN after every transaction committed so far. The message is
-// transactional because the server leaves other messages unflushed for seconds.
-func (c *comparison) writeBarrier(ctx context.Context) (string, error) {
+// barrierSQL emits a transactional message, because the server leaves others unflushed for seconds.
+const barrierSQL = `SELECT pg_logical_emit_message(true, 'outbox-cdc', '')::text`
+
+// writeBarrier returns an LSN after every transaction committed so far.
+func (c *comparison) writeBarrier(ctx context.Context) (lsn pglogrepl.LSN, err error) {
 	c.progress.Begin("waiting for the slot", 0)
 
-	var lsn string
-	if err := c.conn.QueryRow(ctx, "SELECT pg_logical_emit_message(true, 'outbox-cdc', '')::text").Scan(&lsn); err != nil {
-		return "", fmt.Errorf("write barrier to WAL: %w", err)
+	if err := c.conn.QueryRow(ctx, barrierSQL).Scan(&lsn); err != nil {
+		return 0, fmt.Errorf("write barrier to WAL: %w", err)
 	}
 
 	return lsn, nil
 }
 
-// slotProgress describes a slot relative to a barrier.
+// slotProgress describes a slot and its leader relative to a barrier.
 type slotProgress struct {
 	active bool
 
 	// lagBytes is the WAL between the slot and the barrier. It is zero once the slot has passed it.
-	lagBytes int64
+	lagBytes uint64
 
-	// receiptNumber shows progress during a restore or a large transaction, when the slot stands still.
-	receiptNumber int64
+	// head shows progress while events are owed or a transaction is large, when the slot stands still.
+	head receipt.Head
 }
 
 func (p slotProgress) passed() bool {
 	return p.lagBytes == 0
 }
 
-const slotProgressSQL = `
-	SELECT active,
-	       greatest($2::pg_lsn - coalesce(confirmed_flush_lsn, '0/0'), 0)::bigint,
-	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $3)
-	FROM pg_replication_slots
-	WHERE slot_name = $1::text`
-
-func (c *comparison) readSlotProgress(ctx context.Context, barrierLSN string) (slotProgress, error) {
-	var p slotProgress
-
-	err := c.conn.QueryRow(ctx, c.sql(slotProgressSQL), c.outbox.Slot, barrierLSN, c.outbox.Source).
-		Scan(&p.active, &p.lagBytes, &p.receiptNumber)
-	if errors.Is(err, pgx.ErrNoRows) {
-		return p, fault.NewOperator(fault.CodeSlotMissing, "slot "+c.outbox.Slot+" does not exist", fault.HintRecover, nil)
-	}
+func (c *comparison) readSlotProgress(ctx context.Context, barrierLSN pglogrepl.LSN) (slotProgress, error) {
+	info, err := slot.Read(ctx, c.conn, c.outbox.Slot)
 	if err != nil {
-		return p, fmt.Errorf("read slot %s: %w", c.outbox.Slot, err)
+		return slotProgress{}, err
+	}
+	if err := info.Fault(c.outbox.Slot); err != nil {
+		return slotProgress{}, err
 	}
 
-	return p, nil
+	p := slotProgress{active: info.Active, lagBytes: uint64(barrierLSN - min(barrierLSN, info.ConfirmedLSN()))}
+	p.head, err = c.ledger.Head(ctx)
+
+	return p, err
 }
 
-const isSlotUnusableSQL = `
-	SELECT NOT EXISTS (
-		SELECT FROM pg_replication_slots
-		WHERE slot_name = $1::text AND wal_status <> 'lost' AND NOT two_phase)`
-
-func (c *comparison) isSlotUnusable(ctx context.Context) (unusable bool, err error) {
-	if err := c.conn.QueryRow(ctx, isSlotUnusableSQL, c.outbox.Slot).Scan(&unusable); err != nil {
-		return false, fmt.Errorf("read slot %s: %w", c.outbox.Slot, err)
-	}
-
-	return unusable, nil
-}
-
-// slotAccess specifies what waitForSlot may do instead of waiting for a leader.
+// slotAccess specifies what waitForSlot waits for, and what it may do instead.
 type slotAccess struct {
 	// peekIfFree allows reading an inactive slot. No forwarder can start in the meantime.
 	peekIfFree bool
 
 	// copyIfSlow allows reading a temporary copy of the slot while the leader has a backlog.
 	copyIfSlow bool
+
+	// awaitsOwed also waits for a running leader to publish the events that it owes.
+	awaitsOwed bool
 }
 
-// waitForSlot returns once every committed event that the slot delivers has a receipt or a dead
-// letter, or is listed in pg_temp.outbox_pending. It fails if the leader makes no progress.
+// waitForSlot returns once every committed event that the slot delivers is settled or pending. It fails
+// if the leader makes no progress.
 func (c *comparison) waitForSlot(ctx context.Context, access slotAccess) error {
 	barrierLSN, err := c.writeBarrier(ctx)
 	if err != nil {
@@ -103,36 +88,40 @@ func (c *comparison) waitForSlot(ctx context.Context, access slotAccess) error {
 	}
 
 	var previous slotProgress
+
 	startedAt := time.Now()
 	advancedAt := startedAt
 
 	_, err = poll(ctx, noTimeout, slotPollInterval, func() (bool, error) {
-		slot, err := c.readSlotProgress(ctx, barrierLSN)
+		current, err := c.readSlotProgress(ctx, barrierLSN)
 		if err != nil {
 			return true, err
 		}
-		if slot.passed() {
-			return true, nil
-		}
 
-		isSlow := time.Since(startedAt) > slotPatience && slot.lagBytes <= maxCopyLagBytes
+		isRepublishing := access.awaitsOwed && current.active && current.head.IsOwing
+		isSlow := time.Since(startedAt) > slotPatience && current.lagBytes <= maxCopyLagBytes
 
 		switch {
-		case access.peekIfFree && !slot.active:
+		case current.passed() && !isRepublishing:
+			return true, nil
+
+		case access.peekIfFree && !current.active:
 			// A forwarder may have acquired the slot just now.
-			return retryOn(c.readPending(ctx, fromSlot), pgerrcode.ObjectInUse)
+			return retryOn(slot.Peek(ctx, c.conn, c.outbox, c.addPending), pgerrcode.ObjectInUse)
 
 		case access.copyIfSlow && isSlow:
 			// Without a free slot for the copy, keep waiting.
 			access.copyIfSlow = false
-			return retryOn(c.readPending(ctx, fromCopy), pgerrcode.ConfigurationLimitExceeded)
 
-		case slot.lagBytes != previous.lagBytes || slot.receiptNumber != previous.receiptNumber:
-			previous = slot
+			return retryOn(slot.PeekCopy(ctx, c.conn, c.outbox, c.addPending), pgerrcode.ConfigurationLimitExceeded)
+
+		case current.lagBytes != previous.lagBytes || current.head.Number != previous.head.Number:
+			previous = current
 			advancedAt = time.Now()
 
 		case time.Since(advancedAt) > stallTimeout:
 			message := fmt.Sprintf("slot %s has made no progress for %s", c.outbox.Slot, stallTimeout)
+
 			return false, fault.NewTransient(message, "outbox-cdc status", nil)
 		}
 
@@ -140,4 +129,30 @@ func (c *comparison) waitForSlot(ctx context.Context, access slotAccess) error {
 	})
 
 	return err
+}
+
+func (c *comparison) addPending(eventID string, _ pglogrepl.LSN) {
+	c.pending.Add(eventID)
+}
+
+// examineSlot is waitForSlot, except that it reports a slot that has to be replaced. A slot that can be
+// read is always kept, because events whose rows were deleted exist only there.
+func (c *comparison) examineSlot(ctx context.Context) (needsReplacement bool, err error) {
+	err = c.waitForSlot(ctx, slotAccess{peekIfFree: true, copyIfSlow: true})
+	if err == nil {
+		return false, nil
+	}
+
+	info, readErr := slot.Read(ctx, c.conn, c.outbox.Slot)
+	if readErr != nil {
+		return false, err
+	}
+
+	if slot.IsUnreadable(err) || info.Health().NeedsReplacement() {
+		c.pending = new(receipt.IDSet)
+
+		return true, nil
+	}
+
+	return false, err
 }

@@ -61,7 +61,10 @@ type VerifyResult struct {
 	// DeadLetters is the number of open dead letters.
 	DeadLetters int64 `json:"dead_letters"`
 
-	// OK means that there are no duplicates or inversions, and that any missing events were repaired.
+	// Incidents are those that are open. They list up to 100,000 event IDs each.
+	Incidents receipt.Incidents `json:"incidents"`
+
+	// OK means that there are no incidents, duplicates or inversions, and that any missing events were repaired.
 	OK bool `json:"ok"`
 }
 
@@ -77,35 +80,30 @@ type Duplicate struct {
 }
 
 const (
-	listCandidatesSQL = `SELECT event_id FROM pg_temp.outbox_candidate LIMIT $1`
+	listCandidatesSQL = `SELECT event_id FROM pg_temp.outbox_candidate ORDER BY n LIMIT $1`
 
 	listDuplicatesSQL = `
 		SELECT event_id, array_agg(sequence ORDER BY sequence)
 		FROM pg_temp.outbox_message
-		WHERE is_original
+		WHERE is_original AND NOT is_orphaned
 		GROUP BY event_id
 		HAVING count(*) > 1
 		LIMIT $1`
 
 	countDuplicatesSQL = `
 		SELECT count(*)
-		FROM (SELECT FROM pg_temp.outbox_message WHERE is_original GROUP BY event_id HAVING count(*) > 1) duplicate`
+		FROM (SELECT FROM pg_temp.outbox_message WHERE is_original AND NOT is_orphaned GROUP BY event_id HAVING count(*) > 1) duplicate`
 
 	countUnknownSQL = `
 		SELECT count(DISTINCT event_id)
 		FROM pg_temp.outbox_message message
 		WHERE NOT EXISTS (SELECT FROM {outbox} o WHERE {event_id} = message.event_id)`
 
-	// ruleOutAwaitingRestoreSQL deletes the events that the stream has lost and the leader will republish.
-	ruleOutAwaitingRestoreSQL = `
-		WITH awaiting_restore AS (
-			SELECT unnest(event_ids) AS event_id
-			FROM {schema}.outbox_receipt
-			WHERE source = $1 AND (state = 'void' OR state = 'stored' AND number > $2)
-		)
+	// A row of the reported gap is missing even if a message has its ID, because no receipt connects them.
+	ruleOutInStreamSQL = `
 		DELETE FROM pg_temp.outbox_candidate candidate
-		USING awaiting_restore
-		WHERE awaiting_restore.event_id = candidate.event_id`
+		USING pg_temp.outbox_message message
+		WHERE candidate.kind = 'found' AND message.event_id = candidate.event_id AND NOT message.is_orphaned`
 )
 
 // Verify compares the rows of the outbox with the messages of the stream, by event ID. It first
@@ -140,13 +138,16 @@ func Verify(
 }
 
 func (c *comparison) verify(ctx context.Context, stream Stream, opts VerifyOptions) (VerifyResult, error) {
-	if err := c.beginExclusive(ctx, stallTimeout); err != nil {
-		return VerifyResult{}, err
+	if opts.Repair {
+		if err := c.beginExclusive(ctx); err != nil {
+			return VerifyResult{}, err
+		}
 	}
+
 	if err := c.selectRowsToVerify(ctx, opts); err != nil {
 		return VerifyResult{}, err
 	}
-	if err := c.waitForSlot(ctx, slotAccess{peekIfFree: true}); err != nil {
+	if err := c.waitForSlot(ctx, slotAccess{peekIfFree: true, awaitsOwed: true}); err != nil {
 		return VerifyResult{}, err
 	}
 
@@ -154,34 +155,36 @@ func (c *comparison) verify(ctx context.Context, stream Stream, opts VerifyOptio
 	if err != nil {
 		return VerifyResult{}, err
 	}
+
 	if err := c.describe(ctx, &result); err != nil {
 		return VerifyResult{}, fmt.Errorf("compare stream %s with %s: %w", c.outbox.Stream, c.outbox.Table, err)
 	}
 
-	isComplete := result.MissingCount == 0 || opts.Repair
-	result.OK = isComplete && result.DuplicateCount == 0 && result.InversionCount == 0
-
-	if !opts.Repair {
-		return result, nil
+	if opts.Repair {
+		if err := c.repair(ctx, state, opts.isWholeTable()); err != nil {
+			return result, err
+		}
 	}
 
-	return result, c.repair(ctx, state, opts.isWholeTable())
+	if result.Incidents, err = c.ledger.Incidents(ctx, receipt.ManyIDs); err != nil {
+		return result, err
+	}
+
+	isComplete := len(result.Incidents) == 0 && (result.MissingCount == 0 || opts.Repair)
+	result.OK = isComplete && result.DuplicateCount == 0 && result.InversionCount == 0
+
+	return result, nil
 }
 
-// selectPeriodSQL treats a NULL bound as absent. The planner sees the arguments, so it can still use
-// an index.
-const selectPeriodSQL = `
-	INSERT INTO pg_temp.outbox_candidate
-	SELECT {event_id}
-	FROM {outbox} o
-	WHERE {row_filter} AND {event_id} <> ''
-	  AND (o.{occurred_at} >= $1 OR $1 IS NULL)
-	  AND (o.{occurred_at} < $2 OR $2 IS NULL)`
+// inPeriodSQL treats a NULL bound as absent.
+const inPeriodSQL = `((o.{occurred_at} >= $3 OR $3 IS NULL) AND (o.{occurred_at} < $4 OR $4 IS NULL))`
 
 func (c *comparison) selectRowsToVerify(ctx context.Context, opts VerifyOptions) error {
+	rows := c.wholeTable()
+
 	// Without a period, the table does not need an occurred_at column.
 	if opts.isWholeTable() {
-		return c.selectCandidates(ctx, c.sql(selectAllSQL))
+		return c.selectRows(ctx, rows, receipt.Listed(nil), everyRow)
 	}
 
 	occurredAt, err := c.table.Column(decode.FieldOccurredAt)
@@ -189,44 +192,62 @@ func (c *comparison) selectRowsToVerify(ctx context.Context, opts VerifyOptions)
 		return err
 	}
 
-	statement := c.sql(selectPeriodSQL, "{occurred_at}", occurredAt.Identifier)
+	rows.ignoresGap = true
+	condition := c.table.SQL(inPeriodSQL, "{occurred_at}", occurredAt.Identifier)
 
-	return c.selectCandidates(ctx, statement, outboxtable.TimeBound(opts.Since), outboxtable.TimeBound(opts.Until))
+	return c.selectRows(ctx, rows, receipt.Listed(nil), condition, outboxtable.TimeBound(opts.Since), outboxtable.TimeBound(opts.Until))
 }
 
-// findMissing reads the whole stream, and leaves as candidates the rows that it should contain but
-// does not.
-func (c *comparison) findMissing(
-	ctx context.Context, stream Stream,
-) (result VerifyResult, state receipt.Comparison, err error) {
-	result.Checked = c.candidates
-
-	status, err := stream.Status(ctx)
-	if err != nil {
-		return result, state, err
-	}
+// findMissing reads the whole stream, and leaves as candidates the rows that are neither present nor on
+// their way.
+func (c *comparison) findMissing(ctx context.Context, stream Stream) (result VerifyResult, state receipt.Comparison, err error) {
+	result.Checked = c.candidates.count(found, reported)
 
 	order := newOrderChecker()
-	if err := c.readMessages(ctx, stream, status.FirstSequence, status.LastSequence, order.observe); err != nil {
+	if err := c.copyMessages(ctx, stream, order.observe); err != nil {
 		return result, state, err
 	}
+
 	result.Inversions = order.inversions
 	result.InversionCount = order.count
 
 	if state, err = receipt.Compare(ctx, c.ledger, stream); err != nil {
 		return result, state, err
 	}
-	if result.InStream, err = c.ruleOut(ctx, ruleOutInStreamSQL); err != nil {
+
+	c.progress.Begin("comparing event IDs", 0)
+
+	if result.InStream, err = c.candidates.modify(ctx, ruleOutInStreamSQL); err != nil {
 		return result, state, err
 	}
-	if result.AgedOutCount, err = c.ruleOutAgedOut(ctx, state); err != nil {
+	if result.AgedOutCount, err = c.candidates.ruleOut(ctx, c.ledger.Excused(ctx, state), found); err != nil {
+		return result, state, err
+	}
+	if err := c.ruleOutUnderway(ctx); err != nil {
 		return result, state, err
 	}
 
-	_, err = c.ruleOut(ctx, ruleOutPendingOrDeadSQL, c.outbox.Source)
-	result.MissingCount = c.candidates
+	result.MissingCount = c.candidates.count(found, reported)
 
-	return result, state, err
+	return result, state, nil
+}
+
+// ruleOutUnderway removes the candidates that are in the slot, requested, or dead letters.
+func (c *comparison) ruleOutUnderway(ctx context.Context) error {
+	if err := c.candidates.ruleOutSet(ctx, c.pending, found, reported); err != nil {
+		return err
+	}
+
+	for _, ids := range []receipt.IDs{c.ledger.Requested(ctx), c.ledger.DeadLetters(ctx)} {
+		if _, err := c.candidates.ruleOut(ctx, ids, found); err != nil {
+			return err
+		}
+	}
+
+	// The gap is as of the last audit.
+	_, err := c.candidates.ruleOut(ctx, c.ledger.Settled(ctx, 0), reported)
+
+	return err
 }
 
 // describe completes the result of findMissing.
@@ -248,26 +269,36 @@ func (c *comparison) describe(ctx context.Context, result *VerifyResult) (err er
 		return err
 	}
 
-	return c.conn.QueryRow(ctx, c.sql(countUnknownSQL)).Scan(&result.UnknownCount)
+	return c.conn.QueryRow(ctx, c.table.SQL(countUnknownSQL)).Scan(&result.UnknownCount)
 }
 
-// repair queues the candidates, except those that the leader restores in their original order.
+// repair has the candidates published, except those that the leader restores in their original order.
 func (c *comparison) repair(ctx context.Context, state receipt.Comparison, isWholeTable bool) error {
 	if err := c.allowRefill(ctx, state); err != nil {
 		return err
 	}
-	if _, err := c.ruleOut(ctx, ruleOutAwaitingRestoreSQL, c.outbox.Source, state.Valid.Number); err != nil {
+	if err := c.leaveOwedToLeader(ctx, state); err != nil {
 		return err
 	}
 
-	return pgx.BeginFunc(ctx, c.conn, func(tx pgx.Tx) error {
-		if _, err := c.queueCandidates(ctx, tx, outboxtable.ReasonRepair); err != nil {
-			return err
-		}
-		if !isWholeTable {
-			return nil
-		}
+	d := oweAll(receipt.ReasonRepair)
+	d.keepsGap = !isWholeTable
 
-		return c.ledger.CloseGap(ctx)
-	})
+	_, err := c.closeGap(ctx, d)
+
+	return err
+}
+
+// leaveOwedToLeader prepares the result of findMissing for a decision.
+func (c *comparison) leaveOwedToLeader(ctx context.Context, state receipt.Comparison) error {
+	if _, err := c.candidates.ruleOut(ctx, c.ledger.Owed(ctx, state), found, reported); err != nil {
+		return err
+	}
+
+	// Any other receipt that has been written meanwhile stems from the leader, or from a retry.
+	if err := c.ruleOutSettledSince(ctx); err != nil {
+		return err
+	}
+
+	return c.candidates.markDeleted(ctx, c.findRows)
 }

@@ -8,16 +8,16 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
-// Wait returns once every row committed before the call has a receipt or a dead letter. If the
+// Wait returns once every row committed before the call is settled and none is owed. If the
 // stream is given and reachable, it must also agree with the receipts.
 //
 // Wait returns a [receipt.GapError] if the slot has skipped rows. After the timeout it returns a
@@ -40,16 +40,12 @@ func Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, outbox co
 	waitCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	slot, err := c.waitForDelivery(waitCtx, stream)
-	if err == nil {
-		err = c.checkNoGap(waitCtx)
-	}
-
+	last, err := c.waitForDelivery(waitCtx, stream)
 	if err == nil || !errors.Is(waitCtx.Err(), context.DeadlineExceeded) {
 		return err
 	}
 
-	// This is reported only now, because a forwarder with --recover might have repaired it in time.
+	// This is reported only now, because an operator might have repaired it in time.
 	ctx, cancelCheck := context.WithTimeout(ctx, time.Second)
 	defer cancelCheck()
 
@@ -58,14 +54,14 @@ func Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, outbox co
 	}
 
 	message := fmt.Sprintf("not everything was delivered within %s", timeout)
-	if slot != nil && !slot.active {
+	if last != nil && !last.active {
 		return fault.NewTransient(message+": no forwarder reads slot "+outbox.Slot, "outbox-cdc start", nil)
 	}
 
 	return fault.NewTransient(message+" through slot "+outbox.Slot, "outbox-cdc status", nil)
 }
 
-// waitForDelivery waits for the slot and for a restore. It returns the slot as last seen, or nil.
+// waitForDelivery returns the slot as last seen, or nil.
 func (c *comparison) waitForDelivery(ctx context.Context, stream *jsadmin.Reader) (last *slotProgress, err error) {
 	barrierLSN, err := c.writeBarrier(ctx)
 	if err != nil {
@@ -73,31 +69,20 @@ func (c *comparison) waitForDelivery(ctx context.Context, stream *jsadmin.Reader
 	}
 
 	_, err = poll(ctx, noTimeout, slotPollInterval, func() (bool, error) {
-		slot, err := c.readSlotProgress(ctx, barrierLSN)
+		current, err := c.readSlotProgress(ctx, barrierLSN)
 		if err != nil {
 			return false, err
 		}
-		last = &slot
 
-		if !slot.passed() {
-			return false, nil
+		last = &current
+		if !current.passed() || current.head.IsOwing || c.streamDamage(ctx, stream) != nil {
+			return false, nil //nolint:nilerr // A forwarder may still repair the stream.
 		}
 
-		return c.isStreamComplete(ctx, stream)
+		return c.checkNoGap(ctx)
 	})
 
 	return last, err
-}
-
-// isStreamComplete reports whether no delivered event is known to be missing from the stream.
-func (c *comparison) isStreamComplete(ctx context.Context, stream *jsadmin.Reader) (bool, error) {
-	if c.streamDamage(ctx, stream) != nil {
-		return false, nil //nolint:nilerr // A forwarder may still repair the stream.
-	}
-
-	lastVoid, err := c.ledger.LastVoid(ctx)
-
-	return lastVoid == decode.Position{}, err
 }
 
 // streamDamage returns an error if the stream is known to be missing, rolled back or recreated.
@@ -119,28 +104,59 @@ func (c *comparison) streamDamage(ctx context.Context, stream *jsadmin.Reader) e
 	}
 }
 
-// checkNoGap does not rely on the leader's last audit, which may be a minute old.
-func (c *comparison) checkNoGap(ctx context.Context) error {
-	state, err := c.ledger.SourceState(ctx)
+// checkNoGap does not rely on the leader's last audit, which may be a minute old. It returns false if the
+// leader has yet to finish something that may close a gap.
+func (c *comparison) checkNoGap(ctx context.Context) (isComplete bool, err error) {
+	if err := c.begin(ctx); err != nil {
+		return false, err
+	}
+
+	if c.head.IsOwing || c.state.Interrupted || hasChangedPublication(c.state, c.fingerprint) {
+		return false, nil
+	}
+
+	if _, err := c.findGap(ctx, slotAccess{peekIfFree: true, copyIfSlow: true}); err != nil {
+		return false, err
+	}
+
+	// Other settings than the leader's must not leave a trace.
+	if c.state.Identifies(c.fingerprint) {
+		err := c.commitAudit(ctx, reportAll(), c.state)
+		if errors.Is(err, receipt.ErrConflict) {
+			return false, nil
+		}
+		if err != nil {
+			return false, err
+		}
+	}
+
+	if gap := c.outcomeOf(reportAll()).gap; gap > 0 {
+		return false, receipt.GapError(gap)
+	}
+
+	// An operator may have closed a gap in the meantime, whose rows are settled but not published.
+	head, err := c.ledger.Head(ctx)
+
+	return !head.IsOwing, err
+}
+
+// WaitForReceipts gives a running leader a few seconds to record what it has just published.
+func WaitForReceipts(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
+	c, err := newComparison(ctx, conn, outbox, new(progress.Reporter))
 	if err != nil {
 		return err
 	}
 
-	result, err := c.findGap(ctx, state.AuditCursor, slotAccess{peekIfFree: true, copyIfSlow: true})
+	barrierLSN, err := c.writeBarrier(ctx)
 	if err != nil {
 		return err
 	}
-	if result.GapEvents == 0 {
-		return nil
-	}
 
-	state.GapEvents = result.GapEvents
-	if result.Full {
-		state.AuditCursor = nil
-	}
-	if err := c.ledger.SaveAudit(ctx, state); err != nil {
-		return err
-	}
+	_, err = poll(ctx, slotPatience, slotPollInterval, func() (bool, error) {
+		info, err := slot.Read(ctx, conn, outbox.Slot)
 
-	return receipt.GapError(result.GapEvents)
+		return info == nil || !info.Active || info.ConfirmedLSN() >= barrierLSN, err
+	})
+
+	return err
 }

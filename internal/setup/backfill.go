@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -29,83 +28,50 @@ const (
 	BackfillNone Backfill = "false"
 )
 
-// sourceHistory is what the receipts show of earlier setups and forwarders.
-type sourceHistory struct {
-	hasBackfill  bool
-	isSetUp      bool
-	hasPublished bool
-}
+// readPhase also adopts the source name of an earlier leader.
+func (p *Plan) readPhase(ctx context.Context) (receipt.Phase, error) {
+	outbox, err := receipt.ResolveSource(ctx, p.conn, p.opts.Outbox)
 
-// readHistory also adopts the source name of an earlier leader.
-func (p *Plan) readHistory(ctx context.Context) (history sourceHistory, err error) {
-	p.opts.Outbox, err = receipt.ResolveSource(ctx, p.conn, p.opts.Outbox)
-	if err != nil {
-		return history, ignoreMissingTable(err)
+	var state receipt.SourceState
+	if err == nil {
+		p.opts.Outbox = outbox
+		state, err = receipt.NewLedger(p.conn, outbox).SourceState(ctx)
 	}
 
-	ledger := receipt.NewLedger(p.conn, p.opts.Outbox)
-
-	newest, err := ledger.Latest(ctx, math.MaxInt64, math.MaxInt64)
-	if err != nil {
-		return history, ignoreMissingTable(err)
-	}
-	history.isSetUp = newest.Number > 0
-	history.hasPublished = newest.Mark.Sequence > 0
-
-	history.hasBackfill, err = ledger.HasBackfill(ctx)
-
-	return history, err
-}
-
-func ignoreMissingTable(err error) error {
 	if pg.SQLState(err) == pgerrcode.UndefinedTable {
-		return nil
+		return receipt.PhaseNew, nil
 	}
 
-	return err
+	return state.Phase, err
 }
 
-// planBackfill plans the decision about existing rows, and reports whether a new slot is to begin
-// with the rows that have no receipt. Once events have been published, that is left to recover.
-func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) (fillsSlot bool, err error) {
-	history, err := p.readHistory(ctx)
-	if err != nil {
-		return false, err
-	}
-
-	if !history.hasBackfill && inst.Table != nil {
-		hasRows, err := p.hasRows(ctx)
-		if err != nil {
-			return false, err
+// planBackfill plans the decision about existing rows, unless an earlier setup has made it.
+func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) (err error) {
+	// The phase is read afterwards: rows are not old if a concurrent setup finished before they were written.
+	if inst.Table != nil {
+		if p.hasRows, err = p.readHasRows(ctx); err != nil {
+			return err
 		}
-
-		// The rows are not old if a concurrent setup has finished before they were written.
-		if history, err = p.readHistory(ctx); err != nil {
-			return false, err
-		}
-		p.hasOldRows = hasRows && !history.hasBackfill
 	}
 
-	if !history.hasBackfill {
-		return !history.hasPublished, p.planFirstBackfill(ctx, inst)
+	if p.phase, err = p.readPhase(ctx); err != nil {
+		return err
 	}
 
-	p.hasBackfill = true
+	if p.phase == receipt.PhaseNew {
+		return p.planFirstBackfill(ctx, inst)
+	}
 
-	hasChoice := p.opts.Backfill != ""
-	if hasChoice {
+	if p.opts.Backfill != "" {
 		p.add(existing(PartBackfill, p.opts.Table.String()))
 	}
 
-	// The first setup may have been interrupted, or may have omitted the slot.
-	continuesFirstSetup := hasChoice || !history.isSetUp
-
-	return continuesFirstSetup && !history.hasPublished, nil
+	return nil
 }
 
 const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`
 
-func (p *Plan) hasRows(ctx context.Context) (exists bool, err error) {
+func (p *Plan) readHasRows(ctx context.Context) (exists bool, err error) {
 	if err := p.conn.QueryRow(ctx, fmt.Sprintf(hasRowsSQL, p.opts.Table.Sanitize())).Scan(&exists); err != nil {
 		return false, fmt.Errorf("read %s: %w", p.opts.Table, err)
 	}
@@ -124,7 +90,7 @@ func (p *Plan) planFirstBackfill(ctx context.Context, inst *catalog.Installation
 		return err
 	}
 
-	if p.opts.Backfill == "" && p.hasOldRows {
+	if p.opts.Backfill == "" && p.hasRows {
 		return p.requireBackfill(ctx, inst)
 	}
 
@@ -139,13 +105,13 @@ func (p *Plan) planFirstBackfill(ctx context.Context, inst *catalog.Installation
 		return explainConditionError(err)
 	}
 
-	if !p.hasOldRows {
+	if !p.hasRows {
 		p.planEmptyBackfill()
 		return nil
 	}
 
 	action := p.backfillAction(p.opts.Backfill)
-	action.SQL = fmt.Sprintf("-- Rows that match the backfill: %d. Only outbox-cdc setup can record it and create the slot.\n", matching)
+	action.SQL = fmt.Sprintf("-- Rows that match the backfill: %d. Only outbox-cdc setup can record it.\n", matching)
 	p.add(action)
 
 	return nil

@@ -4,5 +4,5 @@
 //
 // A [Plan] creates what is missing and applies pending migrations. It is safe to repeat and to run
 // concurrently. If an existing object is unsuitable, the plan reports it instead of changing it.
-// Only [DropSlot] and [DropPublication] remove an object.
+// Only [DropPublication] removes an object.
 package setup

@@ -32,7 +32,7 @@ func (p *Plan) fitExistingTable(ctx context.Context, inst *catalog.Installation)
 
 	for _, finding := range p.Findings {
 		// Subjects that the user has not chosen should not doom the first events.
-		missesTopic := finding.Code == fault.CodeTableTopic && inst.Replay == nil && p.mayChooseSubjects()
+		missesTopic := finding.Code == fault.CodeTableTopic && !inst.IsMigrated() && p.mayChooseSubjects()
 
 		if missesTopic || slices.Contains(mismatchCodes, finding.Code) {
 			return p.suggestCommand(ctx, inst, finding, p.command())
@@ -73,7 +73,7 @@ func (p *Plan) rejectNearMiss(ctx context.Context) error {
 	}
 	p.reject(problem)
 
-	isSetUp := inst.Replay != nil && check.Columns(inst).Fault() == nil
+	isSetUp := inst.IsMigrated() && check.Columns(inst).Fault() == nil
 	if isSetUp {
 		return nil
 	}
@@ -115,8 +115,8 @@ func (p *Plan) requireBackfill(ctx context.Context, inst *catalog.Installation) 
 	request := p.newRequest(inst, p.command())
 	request.ChooseBackfill = true
 
-	// The replay table was created for the current mapping.
-	request.KeepMapping = inst.Replay != nil
+	// The user has already chosen a mapping.
+	request.KeepMapping = inst.IsMigrated()
 
 	suggestion, err := suggest.Setup(ctx, p.conn, request)
 	if err != nil {
@@ -139,7 +139,7 @@ func (p *Plan) newRequest(inst *catalog.Installation, command config.Command) su
 		Outbox:         inst.Outbox,
 		Table:          inst.Table,
 		ChooseSubjects: p.mayChooseSubjects(),
-		ChooseBackfill: p.opts.Backfill == "" && inst.Replay == nil,
+		ChooseBackfill: p.opts.Backfill == "" && !inst.IsMigrated(),
 	}
 	if !request.ChooseSubjects {
 		request.StreamSubjects = p.subjects

@@ -9,32 +9,13 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // Migrate applies the pending migrations in one transaction. Concurrent calls wait for each other.
 func Migrate(ctx context.Context, conn *pgx.Conn, set migrations.Set) error {
-	return withMigrationLock(ctx, conn, func() error { return applyPending(ctx, conn, set) })
-}
-
-// MigrateOutbox is like [Migrate] for the migrations of an outbox. It also gives the replay table
-// the mapped columns and types that the outbox table has now.
-func MigrateOutbox(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
-	return withMigrationLock(ctx, conn, func() error {
-		if err := applyPending(ctx, conn, catalog.Migrations(outbox)); err != nil {
-			return err
-		}
-
-		return alignReplay(ctx, conn, outbox)
-	})
-}
-
-// withMigrationLock runs work in a transaction on conn.
-func withMigrationLock(ctx context.Context, conn *pgx.Conn, work func() error) error {
-	// A stricter isolation level would hide what the previous holder of the lock has committed.
-	err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}, func(tx pgx.Tx) error {
+	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock($1::bigint)", pg.MigrationLock); err != nil {
 			return err
 		}
@@ -44,7 +25,7 @@ func withMigrationLock(ctx context.Context, conn *pgx.Conn, work func() error) e
 			return err
 		}
 
-		return work()
+		return applyPending(ctx, conn, set)
 	})
 	if err != nil {
 		return explainDenial(fmt.Errorf("apply migrations: %w", err))
@@ -67,26 +48,6 @@ func applyPending(ctx context.Context, conn *pgx.Conn, set migrations.Set) error
 	_, err = conn.PgConn().Exec(ctx, pendingSQL(schema)).ReadAll()
 
 	return err
-}
-
-func alignReplay(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
-	table, err := catalog.ReadTable(ctx, conn, outbox.Table)
-	if err != nil {
-		return err
-	}
-
-	replay, err := catalog.ReadTable(ctx, conn, outbox.Table.Replay())
-	if err != nil {
-		return err
-	}
-
-	for _, mismatch := range catalog.CompareReplay(outbox, table, replay) {
-		if _, err := conn.Exec(ctx, mismatch.SQL); err != nil {
-			return fmt.Errorf("align column %s of %s: %w", mismatch.Column.Name, outbox.Table.Replay(), err)
-		}
-	}
-
-	return nil
 }
 
 // pendingSQL returns the script that applies the pending migrations. It is empty if there are none.

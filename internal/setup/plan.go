@@ -30,6 +30,10 @@ type Options struct {
 	NoStream bool
 	NoSlot   bool
 
+	// NoReplacement leaves the slot of an outbox that has had one to a forwarder, which first makes sure that
+	// this database is the one that has filled the stream.
+	NoReplacement bool
+
 	// Backfill applies only to the first setup of a source.
 	Backfill Backfill
 
@@ -74,13 +78,9 @@ type Plan struct {
 	// usageError is the reason why the options are insufficient, if they are.
 	usageError error
 
-	slotExisted bool
-
-	// hasOldRows means that this is the first setup of a table that has rows.
-	hasOldRows bool
-
-	// hasBackfill means that an earlier setup has chosen the rows to publish.
-	hasBackfill bool
+	// phase is how far earlier setups have got. It is empty if there is a failure.
+	phase   receipt.Phase
+	hasRows bool
 
 	// subjects are those that the stream has or will have.
 	subjects      []string
@@ -95,12 +95,11 @@ func NewPlan(ctx context.Context, conn *pgx.Conn, nats *jsadmin.Client, opts Opt
 	}
 
 	plan := &Plan{
-		Server:      inst.Server,
-		Findings:    check.Installation(inst).NotFixedBySetup(),
-		conn:        conn,
-		nats:        nats,
-		opts:        opts,
-		slotExisted: inst.Slot != nil,
+		Server:   inst.Server,
+		Findings: check.Installation(inst).NotFixedBySetup(),
+		conn:     conn,
+		nats:     nats,
+		opts:     opts,
 	}
 
 	plan.add(planTables(conn, inst)...)
@@ -114,7 +113,7 @@ func NewPlan(ctx context.Context, conn *pgx.Conn, nats *jsadmin.Client, opts Opt
 		plan.add(action)
 	}
 
-	if opts.NoSlot {
+	if opts.NoSlot || opts.NoReplacement {
 		plan.Findings = plan.Findings.Except(fault.ComponentSlot)
 	}
 
@@ -126,20 +125,16 @@ func NewPlan(ctx context.Context, conn *pgx.Conn, nats *jsadmin.Client, opts Opt
 	}
 
 	// After a failure, the table or the receipts may not be readable.
-	fillsSlot := false
 	if plan.Findings.Fault() == nil {
-		if fillsSlot, err = plan.planBackfill(ctx, inst); err != nil {
+		if err := plan.planBackfill(ctx, inst); err != nil {
 			return nil, err
 		}
 	}
 
-	switch {
-	case opts.NoSlot:
-	case fillsSlot && inst.Slot == nil:
-		plan.add(plan.planFilledSlot(inst))
-	default:
-		plan.add(planSlot(conn, inst, opts))
-		plan.Findings = append(plan.Findings, check.SlotCoverage(ctx, conn, inst)...)
+	isSlotOmitted := opts.NoSlot || (opts.NoReplacement && plan.phase == receipt.PhaseReady)
+	if !isSlotOmitted {
+		plan.add(plan.planSlot(inst))
+		plan.Findings = append(plan.Findings, check.SlotDecodes(ctx, conn, inst)...)
 	}
 
 	return plan, nil
@@ -180,18 +175,6 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 	if err != nil {
 		return err
 	}
-	if err := outcome.Findings.Fault(); err != nil {
-		return err
-	}
 
-	// Without a first receipt, the setup that creates the slot still queues the chosen rows.
-	awaitsSlot := p.opts.Backfill != "" && !outcome.slotExisted
-	if awaitsSlot {
-		return nil
-	}
-
-	// An existing slot may have delivered events before receipts were introduced.
-	isNew := !p.slotExisted
-
-	return receipt.NewLedger(p.conn, p.opts.Outbox).Init(ctx, isNew)
+	return outcome.Findings.Fault()
 }

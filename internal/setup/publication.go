@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	createPublicationSQL = `CREATE PUBLICATION %s FOR TABLE %s, %s WITH (publish = 'insert', publish_via_partition_root = true)`
+	createPublicationSQL = `CREATE PUBLICATION %s FOR TABLE %s WITH (publish = 'insert', publish_via_partition_root = true)`
 	dropPublicationSQL   = `DROP PUBLICATION %s`
 )
 
@@ -54,7 +54,7 @@ func planPublication(conn *pgx.Conn, inst *catalog.Installation) *Action {
 	}
 
 	table := inst.Outbox.Table
-	sql := fmt.Sprintf(createPublicationSQL, pg.QuoteIdentifier(name), table.Sanitize(), table.Replay().Sanitize())
+	sql := fmt.Sprintf(createPublicationSQL, pg.QuoteIdentifier(name), table.Sanitize())
 
 	return &Action{
 		Part:   PartPublication,

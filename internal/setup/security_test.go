@@ -70,7 +70,7 @@ func TestOnlyForwardersKeepDefaultPrivileges(t *testing.T) {
 				expectAccess(t, o, "outbox")
 				o.As("app").Exec("SELECT outbox_append('order', '1', 'Placed')")
 
-				o.As("forwarder").Exec("INSERT INTO outbox_replay DEFAULT VALUES", "DELETE FROM outbox_replay")
+				o.As("forwarder").Exec("INSERT INTO outbox_gap (source, event_ids) VALUES ('s', '{}')", "DELETE FROM outbox_gap")
 				if findings := o.As("forwarder").Preflight(); len(findings) > 0 {
 					t.Errorf("unexpected findings: %v", findings)
 				}
@@ -93,10 +93,10 @@ func TestMigrationsPreserveExplicitGrants(t *testing.T) {
 	expectAccess(t, o, "outbox", "outbox_source")
 
 	// Recreating one table reapplies the migration, which must then leave the others alone.
-	o.Exec("GRANT INSERT ON outbox_replay TO app", "DROP TABLE outbox_receipt")
+	o.Exec("GRANT INSERT ON outbox_gap TO app", "DROP TABLE outbox_receipt")
 
 	o.MustSetup()
-	expectAccess(t, o, "outbox", "outbox_replay", "outbox_source")
+	expectAccess(t, o, "outbox", "outbox_gap", "outbox_source")
 }
 
 func TestPrintedSQLIgnoresLookalikesOfBuiltins(t *testing.T) {

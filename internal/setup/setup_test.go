@@ -132,6 +132,7 @@ func TestPrintedGrantsCoverVersionAndReceipts(t *testing.T) {
 	for privilege, code := range map[string]fault.Code{
 		"SELECT ON outbox_migration": fault.CodeSchemaPrivileges,
 		"DELETE ON outbox_receipt":   fault.CodeReceiptPrivileges,
+		"INSERT ON outbox_gap":       fault.CodeReceiptPrivileges,
 		"UPDATE ON outbox_source":    fault.CodeReceiptPrivileges,
 	} {
 		o.Exec("REVOKE " + privilege + " FROM " + role)

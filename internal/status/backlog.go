@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 // countReuseFactor is how long a count is reused, as a multiple of the time it took. It limits
@@ -14,7 +14,7 @@ const countReuseFactor = 4
 
 // backlogCount is the cached result of counting the undelivered events.
 type backlogCount struct {
-	backlog   catalog.Backlog
+	backlog   slot.Backlog
 	err       error
 	expiresAt time.Time
 
@@ -33,7 +33,7 @@ func (r *Reader) readBacklog(ctx context.Context, d *Document) {
 		r.lastCount = r.countBacklog(ctx, d)
 	}
 
-	if catalog.IsSlotUnreadable(r.lastCount.err) {
+	if slot.IsUnreadable(r.lastCount.err) {
 		d.findings.AddError(r.lastCount.err)
 	}
 
@@ -57,8 +57,13 @@ func (r *Reader) countBacklog(ctx context.Context, d *Document) backlogCount {
 	// Without a valid position, every unconfirmed event counts as undelivered.
 	lastDelivered, _ := decode.ParsePosition(orZero(d.LastEvent).Position)
 
+	// LSNs of different timelines are not comparable.
+	if lastDelivered.Timeline != d.server.Timeline {
+		lastDelivered = decode.Position{}
+	}
+
 	startedAt := time.Now()
-	backlog, err := catalog.ReadBacklog(ctx, r.conn, d.server, r.Outbox, lastDelivered)
+	backlog, err := slot.ReadBacklog(ctx, r.conn, r.Outbox, lastDelivered, d.server.Now)
 
 	return backlogCount{
 		backlog:   backlog,

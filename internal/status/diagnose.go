@@ -193,7 +193,7 @@ func (d *Document) risk() *fault.Error {
 
 func (d *Document) isRisk(finding check.Finding) bool {
 	switch finding.Code {
-	case fault.CodeGap, fault.CodeSlotUnreserved:
+	case fault.CodeGap, fault.CodeIncident, fault.CodeSlotUnreserved:
 		return true
 	case fault.CodeReceiptPrivileges:
 		// A running leader keeps publishing without these privileges, but no forwarder can start.
@@ -224,7 +224,7 @@ func (d *Document) hasBacklog() bool {
 }
 
 func (d *Document) isNothingWaiting() bool {
-	if d.receipts.restoring || d.receipts.comparison.Outcome != receipt.Intact {
+	if orZero(d.OwedEvents) > 0 || d.receipts.comparison.Outcome != receipt.Intact {
 		return false
 	}
 

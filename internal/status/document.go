@@ -9,6 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -70,7 +72,7 @@ type Servers struct {
 	Leader   *string  `json:"leader"`
 	Standbys []string `json:"standbys"`
 
-	Slot        catalog.Slot         `json:"slot"`
+	Slot        slot.Info            `json:"slot"`
 	Publication Publication          `json:"publication"`
 	Stream      Stream               `json:"stream"`
 	LastEvent   *jsadmin.MessageInfo `json:"last_event"`
@@ -80,6 +82,12 @@ type Servers struct {
 
 	// GapEvents is the number of rows that the slot has skipped, as of the last audit.
 	GapEvents *int64 `json:"gap_events"`
+
+	// OwedEvents is the number of events that the leader has yet to publish from the table.
+	OwedEvents *int64 `json:"owed_events"`
+
+	// Incidents are those that no operator has accepted yet.
+	Incidents receipt.Incidents `json:"incidents"`
 
 	server            catalog.Server
 	leaderSince       *time.Time
@@ -96,8 +104,8 @@ type Publication struct {
 	Exists bool     `json:"exists"`
 	Tables []string `json:"tables"`
 
-	// outboxes lists the outbox tables among Tables.
-	outboxes []decode.TableName
+	// onlyTable is zero unless the publication names exactly one table.
+	onlyTable decode.TableName
 }
 
 // Stream describes the outbox's stream.

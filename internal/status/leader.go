@@ -53,11 +53,11 @@ func (d *Document) withLeaderReason(reason string) string {
 // one.
 func (d *Document) otherTableError() error {
 	isUnpublished := d.findings.Has(fault.CodeTableMissing) || d.findings.Has(fault.CodePublicationTable)
-	if !d.Slot.Exists || !isUnpublished || len(d.Publication.outboxes) == 0 {
+	if !d.Slot.Exists || !isUnpublished || d.Publication.onlyTable.Name == "" {
 		return nil
 	}
 
-	table := catalog.SQLName(d.Publication.outboxes[0])
+	table := catalog.SQLName(d.Publication.onlyTable)
 
 	message := fmt.Sprintf("slot %s serves table %s, not the one in --table", d.Slot.Name, table)
 	if d.Leader != nil {

@@ -99,7 +99,7 @@ func (r *Reader) readCatalog(ctx context.Context, d *Document) error {
 
 	if installation.Publication != nil {
 		d.Publication.Exists = true
-		d.Publication.outboxes = installation.Publication.Outboxes()
+		d.Publication.onlyTable, _ = installation.Publication.OnlyTable()
 
 		for _, published := range installation.Publication.Tables {
 			d.Publication.Tables = append(d.Publication.Tables, published.Name)

@@ -6,11 +6,11 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -26,6 +26,9 @@ type Reader struct {
 
 	// CompleteCommand, if not nil, adds the user's flags to the command that a verdict suggests.
 	CompleteCommand func(string) string
+
+	// MaxIncidentIDs limits the event IDs of each incident. Defaults to [receipt.FewIDs].
+	MaxIncidentIDs int
 
 	conn      *pgx.Conn
 	client    *jsadmin.Client
@@ -62,7 +65,7 @@ func (r *Reader) newDocument() Document {
 		},
 		Servers: Servers{
 			Standbys:    []string{},
-			Slot:        catalog.Slot{Name: r.Slot},
+			Slot:        slot.Info{Name: r.Slot},
 			Publication: Publication{Name: r.Publication, Tables: []string{}},
 			Stream:      Stream{Name: r.Stream},
 		},

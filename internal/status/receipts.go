@@ -1,6 +1,7 @@
 package status
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -8,7 +9,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -23,8 +23,8 @@ type receiptState struct {
 	report     receipt.LeaderReport
 	comparison receipt.Comparison
 
-	// restoring means that events that the stream has lost have yet to be republished.
-	restoring bool
+	// debt counts the events that the leader has yet to publish from the table.
+	debt receipt.Debt
 
 	// failure explains why receipts cannot be read or written. It is empty if they can.
 	failure string
@@ -66,12 +66,45 @@ func (r *Reader) readSourceState(ctx context.Context, d *Document) error {
 		d.receipts.auditFailure = d.receipts.report.AuditError
 	}
 
-	return nil
+	return r.readLedger(ctx, d)
+}
+
+// readLedger reads what is owed, and the incidents. A locked table is a finding, not a reason to hang.
+func (r *Reader) readLedger(ctx context.Context, d *Document) error {
+	err := r.withLedger(ctx, func(ledger receipt.Ledger) (err error) {
+		if d.receipts.debt, err = ledger.Debt(ctx, receipt.Comparison{}); err != nil {
+			return err
+		}
+
+		d.OwedEvents = new(d.receipts.debt.Requested + d.receipts.debt.Restored)
+		d.Incidents, err = ledger.Incidents(ctx, cmp.Or(r.MaxIncidentIDs, receipt.FewIDs))
+
+		return err
+	})
+	if pg.SQLState(err) != "" {
+		d.receipts.failure = err.Error()
+
+		return nil
+	}
+
+	d.findings.AddError(d.Incidents.Err())
+
+	return err
+}
+
+func (r *Reader) withLedger(ctx context.Context, read func(receipt.Ledger) error) error {
+	return pgx.BeginFunc(ctx, r.conn, func(tx pgx.Tx) error {
+		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '2s'"); err != nil {
+			return err
+		}
+
+		return read(receipt.NewLedger(tx, r.Outbox))
+	})
 }
 
 // compareReceipts checks the stream against the receipts, as a leader would.
 func (r *Reader) compareReceipts(ctx context.Context, d *Document) {
-	canReadReceipts := d.postgresErr == nil && d.GapEvents != nil
+	canReadReceipts := d.postgresErr == nil && d.Incidents != nil
 	canReadStream := d.natsErr == nil && orZero(d.Stream.Exists)
 	if !canReadReceipts || !canReadStream {
 		return
@@ -80,19 +113,7 @@ func (r *Reader) compareReceipts(ctx context.Context, d *Document) {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 
-	err := pgx.BeginFunc(ctx, r.conn, func(tx pgx.Tx) error {
-		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '2s'"); err != nil {
-			return err
-		}
-
-		ledger := receipt.NewLedger(tx, r.Outbox)
-
-		lastVoid, err := ledger.LastVoid(ctx)
-		if err != nil {
-			return err
-		}
-		d.receipts.restoring = lastVoid != decode.Position{}
-
+	err := r.withLedger(ctx, func(ledger receipt.Ledger) (err error) {
 		d.receipts.comparison, err = receipt.Compare(ctx, ledger, r.client.Reader(r.Stream))
 
 		return err

@@ -111,6 +111,10 @@ func riskVerdict(risk *fault.Error) Verdict {
 		v.Headline = "The slot is about to be lost."
 	case fault.CodeAuditFailing:
 		v.Headline = "A gap would not be detected."
+	case fault.CodeIncident:
+		v.Headline = "Events have been lost or orphaned."
+		v.Next.Text = "Once you have dealt with the consequences:"
+		v.Next.Command = fault.HintAccept
 	case fault.CodeGap:
 		v.Headline = "Some rows have not been delivered."
 	default:
@@ -176,11 +180,11 @@ func (d *Document) deliveringVerdict(local forwarder.Status) Verdict {
 	throughput := d.describeThroughput(local)
 
 	switch {
-	case d.receipts.restoring:
+	case orZero(d.OwedEvents) > 0:
 		return Verdict{
 			Code:     "restoring",
 			Level:    levelWarning,
-			Headline: "Republishing events that the stream has lost.",
+			Headline: "Republishing " + d.describeDebt() + ".",
 			Detail:   sentences(throughput, "Newer events follow afterwards"),
 		}
 	case d.hasBacklog():
@@ -273,8 +277,8 @@ func (d *Document) describeBacklog() string {
 	clause := formatEvents(count) + english.PluralWord(int(count), " is", " are") + " waiting"
 
 	switch {
-	case d.receipts.restoring:
-		return "events that the stream has lost are waiting to be republished"
+	case orZero(d.OwedEvents) > 0:
+		return "the leader has yet to republish " + d.describeDebt()
 	case d.WaitingEvents == nil:
 		return ""
 	case count == 0 || allInTransit:
@@ -284,6 +288,15 @@ func (d *Document) describeBacklog() string {
 	default:
 		return clause
 	}
+}
+
+// describeDebt names the owed events.
+func (d *Document) describeDebt() string {
+	if d.receipts.debt.Requested > 0 {
+		return formatEvents(*d.OwedEvents) + " from the table"
+	}
+
+	return formatEvents(*d.OwedEvents) + " that the stream has lost"
 }
 
 // describeRetention tells the operator whether undelivered events are safe.

@@ -2,6 +2,7 @@ package status
 
 import (
 	"io"
+	"strings"
 	"testing"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 func natsUnreachable(hint string) error {
@@ -55,6 +57,39 @@ func TestExitCodeAfterALongOutage(t *testing.T) {
 		if d.Verdict.Code != test.verdict || exitCode != test.exitCode {
 			t.Errorf("got %s with exit code %d, want %s with %d", d.Verdict.Code, exitCode, test.verdict, test.exitCode)
 		}
+	}
+}
+
+func TestIncidentRequiresAnOperatorWhileDeliveryContinues(t *testing.T) {
+	for _, kind := range []receipt.State{receipt.Lost, receipt.Orphaned} {
+		d := Document{At: time.Now(), Servers: Servers{Leader: new("a")}}
+		d.Incidents = receipt.Incidents{{Kind: kind, Events: 1, EventIDs: []string{"event-1"}}}
+		d.findings.AddError(d.Incidents.Err())
+		d.diagnose()
+
+		if d.Verdict.Code != "incident" || !d.Delivering || fault.ExitCode(d.Fault()) != fault.ExitOperator {
+			t.Fatalf("%s: got verdict %s, delivering %t and error %v", kind, d.Verdict.Code, d.Delivering, d.Fault())
+		}
+		if !strings.Contains(d.Verdict.Detail, "event-1") || d.Verdict.Next.Command != fault.HintAccept {
+			t.Errorf("%s: got detail %q and next step %q", kind, d.Verdict.Detail, d.Verdict.Next.Command)
+		}
+	}
+}
+
+func TestOwedEventsAreWaitingEvents(t *testing.T) {
+	d := Document{At: time.Now(), Servers: Servers{OwedEvents: new(int64(2))}}
+	d.WaitingEvents = new(int64(0))
+	d.diagnose()
+
+	if got := fault.ExitCode(d.Fault()); got != 1 {
+		t.Errorf("without a leader: got exit code %d, want 1", got)
+	}
+
+	d.Leader = new("a")
+	d.diagnose()
+
+	if d.Verdict.Code != "restoring" || d.Fault() != nil {
+		t.Errorf("with a leader: got verdict %s and error %v, want only restoring", d.Verdict.Code, d.Fault())
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
@@ -38,6 +39,7 @@ func (Collector) Describe(descs chan<- *prometheus.Desc) {
 	complete.Process.Forwarder.Counters.DeadLetters = map[string]int{"": 0}
 	complete.GapEvents = known
 	complete.DeadLetters = known
+	complete.Incidents = receipt.Incidents{}
 	complete.Slot.LagBytes = known
 	complete.Slot.RetainedBytes = known
 	complete.Slot.SafeWALSize = known
@@ -63,7 +65,7 @@ type scrape chan<- prometheus.Metric
 func (out scrape) collectCounters(c forwarder.Counters) {
 	out.counter(describe("events_published_total", "Events that the stream stored and acknowledged."), c.Published)
 	out.counter(describe("events_restored_total", "Events republished after the stream lost their messages."), c.Restored)
-	out.counter(describe("events_lost_total", "Events that the stream lost and whose rows no longer exist."), c.Lost)
+	out.counter(describe("events_lost_total", "Events that this process should have published from rows that no longer exist."), c.Lost)
 	out.counter(describe("publish_retries_total", "Messages republished after a failure or a timeout."), c.Retries)
 
 	skipped := describe("events_skipped_total", "Events skipped because the stream already contains them.", "reason")
@@ -139,6 +141,15 @@ func (out scrape) collectServers(s status.Servers) {
 		if g.value != nil {
 			out.gauge(describe(g.name, g.help), float64(*g.value))
 		}
+	}
+
+	if s.Incidents == nil {
+		return
+	}
+
+	incidents := describe("incident_events", "Lost or orphaned events that no operator has accepted.", "kind")
+	for _, kind := range []receipt.State{receipt.Lost, receipt.Orphaned} {
+		out.gauge(incidents, float64(s.Incidents.Events(kind)), string(kind))
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
@@ -59,6 +60,7 @@ func fullDocument() status.Document {
 
 	d.DeadLetters = new(int64(2))
 	d.GapEvents = new(int64(18))
+	d.Incidents = receipt.Incidents{{Kind: receipt.Lost, Events: 19}, {Kind: receipt.Orphaned, Events: 20}}
 	d.Slot.LagBytes = new(int64(13))
 	d.Slot.RetainedBytes = new(int64(14))
 	d.Slot.SafeWALSize = new(int64(15))
@@ -83,6 +85,8 @@ events_skipped_total{reason="already-stored"} 8
 events_skipped_total{reason="duplicate"} 4
 gap_events 18
 in_flight_events 5
+incident_events{kind="lost"} 19
+incident_events{kind="orphaned"} 20
 oldest_unacked_seconds 60
 publish_retries_total 6
 reconnects_total{side="nats"} 10
@@ -107,8 +111,21 @@ func TestUnknownValuesAreAbsent(t *testing.T) {
 		t.Fatal("no metrics are exported")
 	}
 
-	if regexp.MustCompile(`outbox_cdc_(slot|confirmed|dead_letters )`).MatchString(series) {
+	if regexp.MustCompile(`outbox_cdc_(slot|confirmed|incident|dead_letters )`).MatchString(series) {
 		t.Errorf("unknown values are exported:\n%s", series)
+	}
+}
+
+func TestNoIncidentIsExportedAsZero(t *testing.T) {
+	d := fullDocument()
+	d.Incidents = receipt.Incidents{}
+
+	series := strings.Split(scrapeOf(d), "\n")
+
+	for _, want := range []string{`outbox_cdc_incident_events{kind="lost"} 0`, `outbox_cdc_incident_events{kind="orphaned"} 0`} {
+		if !slices.Contains(series, want) {
+			t.Errorf("%s is not exported", want)
+		}
 	}
 }
 

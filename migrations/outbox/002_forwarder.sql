@@ -22,28 +22,3 @@ CREATE INDEX IF NOT EXISTS outbox_dead_letter_event ON {schema}.outbox_dead_lett
 
 CREATE INDEX IF NOT EXISTS outbox_dead_letter_lsn
   ON {schema}.outbox_dead_letter (source, (split_part(position, ':', 2)::pg_lsn));
-
--- Rows to republish. The table has the outbox's mapped columns, without constraints, and a reason.
--- Rows are inserted and deleted in one transaction: the slot delivers them, and the table stays empty.
-DO $replay$
-DECLARE
-  caller_path text := pg_catalog.current_setting('search_path');
-  column_list text;
-BEGIN
-  -- Other roles may have defined functions or operators in the caller's search_path.
-  SET LOCAL search_path = pg_catalog, pg_temp;
-
-  SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) INTO column_list
-  FROM pg_attribute
-  WHERE attrelid = {table_text}::regclass AND attnum > 0 AND NOT attisdropped
-    AND {mapped};
-
-  EXECUTE format('CREATE TABLE IF NOT EXISTS %s AS SELECT %s, NULL::text AS reason FROM %s WITH NO DATA',
-    {replay_text}, column_list, {table_text});
-
-  PERFORM set_config('search_path', caller_path, true);
-END
-$replay$;
-
--- If another program's publication includes this table, deleting from it requires a replica identity.
-ALTER TABLE {replay} REPLICA IDENTITY FULL;

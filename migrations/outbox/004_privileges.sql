@@ -1,5 +1,5 @@
 -- Revokes what ALTER DEFAULT PRIVILEGES has granted on the forwarder's own tables. Otherwise, a role
--- that is denied access to the outbox could still publish events through the replay table, or read
+-- that is denied access to the outbox could still forge receipts, or read
 -- payloads from dead letters. The outbox itself keeps its privileges.
 --
 -- Roles with replication privileges keep their access, because the forwarder runs as one of them.
@@ -17,11 +17,10 @@ BEGIN
 
   FOR target IN
     SELECT c.oid::regclass AS name, c.relnamespace, c.relowner, c.relacl, comment
-    FROM pg_class replay
-    JOIN pg_class c USING (relnamespace)
+    FROM pg_class c
     CROSS JOIN obj_description(c.oid, 'pg_class') AS comment
-    WHERE replay.oid = {replay_text}::regclass
-      AND c.relname IN (replay.relname, 'outbox_dead_letter', 'outbox_receipt', 'outbox_source', 'outbox_migration')
+    WHERE c.relnamespace = {schema_text}::regnamespace
+      AND c.relname IN ('outbox_dead_letter', 'outbox_gap', 'outbox_migration', 'outbox_receipt', 'outbox_source')
       AND strpos(coalesce(comment, ''), marker) = 0
   LOOP
     FOR inherited IN

@@ -21,24 +21,25 @@ var allowed = map[string][]string{
 	"internal/forwarder": {
 		"checkpoint", "decode", "replication", "sink", "internal/check", "internal/config",
 		"internal/deadletter", "internal/fault", "internal/jsadmin", "internal/outboxtable",
-		"internal/pg", "internal/receipt", "internal/reconcile",
+		"internal/pg", "internal/receipt", "internal/reconcile", "internal/slot",
 	},
 	"internal/status": {
 		"decode", "replication", "sink", "internal/catalog", "internal/check", "internal/config",
-		"internal/deadletter", "internal/fault", "internal/forwarder", "internal/jsadmin",
-		"internal/pg", "internal/receipt",
+		"internal/deadletter", "internal/fault", "internal/forwarder", "internal/jsadmin", "internal/pg",
+		"internal/receipt", "internal/slot",
 	},
 	"internal/fault":   {"decode", "replication", "sink", "internal/pg"},
 	"internal/jsadmin": {"sink", "internal/fault", "internal/wire"},
 	"internal/config":  {"decode"},
-	"internal/web":     {"internal/forwarder", "internal/status"},
+	"internal/web":     {"internal/forwarder", "internal/receipt", "internal/status"},
+	"internal/slot":    {"decode", "replication", "internal/config", "internal/fault", "internal/pg"},
 	"internal/catalog": {
-		"decode", "migrations", "replication", "internal/config", "internal/fault", "internal/pg",
+		"decode", "migrations", "internal/config", "internal/fault", "internal/pg", "internal/slot",
 	},
 	"internal/check": {
 		"decode", "migrations", "replication", "sink", "internal/catalog", "internal/config",
 		"internal/fault", "internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/receipt",
-		"internal/wire",
+		"internal/slot", "internal/wire",
 	},
 	"internal/suggest": {
 		"decode", "sink", "internal/catalog", "internal/check", "internal/config", "internal/pg",
@@ -52,20 +53,19 @@ var allowed = map[string][]string{
 	"internal/outboxtable": {
 		"decode", "internal/catalog", "internal/config", "internal/fault", "internal/pg",
 	},
-	"internal/deadletter": {
-		"decode", "internal/check", "internal/config", "internal/fault", "internal/outboxtable",
-	},
+	"internal/deadletter": {"decode", "internal/config", "internal/fault", "internal/outboxtable"},
 	"internal/reconcile": {
-		"decode", "replication", "sink", "internal/catalog", "internal/check", "internal/config",
-		"internal/deadletter", "internal/fault", "internal/jsadmin", "internal/outboxtable",
-		"internal/pg", "internal/progress", "internal/receipt",
+		"decode", "sink", "internal/catalog", "internal/check", "internal/config", "internal/deadletter",
+		"internal/fault", "internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/progress",
+		"internal/receipt", "internal/slot",
 	},
 	"internal/prune": {
-		"decode", "internal/check", "internal/config", "internal/outboxtable", "internal/progress",
-		"internal/receipt", "internal/reconcile",
+		"decode", "internal/check", "internal/config", "internal/outboxtable", "internal/pg",
+		"internal/progress", "internal/receipt", "internal/reconcile",
 	},
 	"internal/receipt": {
-		"decode", "sink", "internal/config", "internal/fault", "internal/jsadmin",
+		"decode", "sink", "internal/config", "internal/deadletter", "internal/fault", "internal/jsadmin",
+		"internal/outboxtable", "internal/pg", "internal/wire",
 	},
 	"internal/drill": {
 		"decode", "sink", "internal/config", "internal/devstack", "internal/drill/proxy",
@@ -81,11 +81,11 @@ var allowed = map[string][]string{
 		"internal/setup", "internal/status", "internal/web",
 	},
 	"internal/cli": {
-		"relay", "internal/connect", "internal/program",
-		"decode", "migrations", "sink", "internal/catalog", "internal/check", "internal/config",
-		"internal/deadletter", "internal/devstack", "internal/drill", "internal/drill/proxy",
-		"internal/fault", "internal/forwarder", "internal/jsadmin", "internal/pg", "internal/prune",
-		"internal/receipt", "internal/reconcile", "internal/setup", "internal/status", "internal/web",
+		"relay", "internal/connect", "internal/program", "decode", "migrations", "sink",
+		"internal/catalog", "internal/check", "internal/config", "internal/deadletter",
+		"internal/devstack", "internal/drill", "internal/drill/proxy", "internal/fault",
+		"internal/forwarder", "internal/jsadmin", "internal/pg", "internal/prune", "internal/receipt",
+		"internal/reconcile", "internal/setup", "internal/slot", "internal/status", "internal/web",
 	},
 	"": {"internal/cli"},
 
@@ -100,8 +100,8 @@ var allowed = map[string][]string{
 
 	// For tests.
 	"internal/test/outboxtest": {
-		"decode", "migrations", "sink", "internal/config", "internal/jsadmin", "internal/pg",
-		"internal/receipt", "internal/test/testenv",
+		"decode", "migrations", "sink", "internal/config", "internal/jsadmin", "internal/outboxtable",
+		"internal/pg", "internal/receipt", "internal/test/testenv",
 	},
 	"internal/test/testenv": {"internal/devstack", "internal/drill/proxy"},
 	"internal/test/setuptest": {

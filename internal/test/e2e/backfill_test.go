@@ -66,11 +66,11 @@ func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
 	// Before a backfill has been chosen, commands refuse to guess.
 	o.run("check", "--json").WaitLine("backfill-missing", testenv.Timeout)
 	expectError(t, o.run("setup"), exitUsage, "already has rows", "--backfill")
-	expectError(t, o.start("--setup", "--recover").Program, exitUsage, "already has rows", "--backfill")
+	expectError(t, o.start("--setup").Program, exitUsage, "already has rows", "--backfill")
 	expectError(t, o.run("setup", "--backfill", "all", "--backfill-where", "true"), exitUsage, "mutually exclusive", "remove")
 	o.expectValue("0", "SELECT count(*) FROM pg_publication")
 
-	f := o.startStreaming("--setup", "--recover", "--backfill-where", isPending)
+	f := o.startStreaming("--setup", "--backfill-where", isPending)
 	o.insert("new", 1)
 	o.expectStored(o.rows()[3:]...)
 	o.waitConfirmed()
@@ -82,7 +82,8 @@ func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
 	o.succeed("verify", "--repair")
 
 	o.recreateStream(func(*jetstream.StreamConfig) {})
-	o.startStreaming("--recover")
+	o.succeed("recover")
+	o.startStreaming()
 	o.deliverAll()
 	o.expectStored(o.rows()[3:]...)
 
@@ -99,17 +100,16 @@ func TestBackfillFollowsPartialInstallations(t *testing.T) {
 		},
 		"empty slot": func(t *testing.T, o *outbox) {
 			o.succeed("publication", "create")
-			o.succeed("slot", "create")
+			expectError(t, o.run("slot", "create"), exitOperator, "no backfill", "--backfill")
+			o.createSlot()
 			o.createStream()
 			expectError(t, o.run("recover"), exitOperator, "no backfill", "--backfill")
 			expectError(t, o.run("verify", "--repair"), exitOperator, "no backfill", "--backfill")
 		},
-		"slot with newer events": func(t *testing.T, o *outbox) {
+		"slot with newer events": func(_ *testing.T, o *outbox) {
 			o.succeed("publication", "create")
-			o.succeed("slot", "create")
+			o.createSlot()
 			o.insert("between", 1)
-			expectError(t, o.run("setup", "--backfill-where", isPending), exitOperator, "newer events", "slot drop --yes")
-			o.succeed("slot", "drop", "--yes")
 		},
 	}
 
@@ -137,16 +137,18 @@ func TestBackfillIsRememberedUntilTheSlotIsCreated(t *testing.T) {
 	o.succeed("setup", "--no-slot", "--backfill-where", isPending)
 	o.insert("between", 1)
 
-	// The chosen rows could not reach the slot.
-	o.exec("ALTER PUBLICATION " + o.slot + " DROP TABLE outbox_replay")
-	expectError(t, o.run("setup"), exitOperator, "cannot be republished", "ADD TABLE")
-	o.exec("ALTER PUBLICATION " + o.slot + " ADD TABLE outbox_replay")
-
 	o.succeed("setup")
 	o.insert("new", 1)
 
 	o.startStreaming()
 	o.expectStored(o.rows()[3:]...)
+}
+
+// createSlot creates the outbox's slot as another program would, without a recovery.
+func (o *outbox) createSlot() {
+	o.tb.Helper()
+
+	o.query("SELECT pg_create_logical_replication_slot($1, 'pgoutput')::text", o.slot)
 }
 
 // createStream creates the outbox's stream without running setup.
@@ -170,17 +172,22 @@ func TestBackfillSurvivesWritersAndKills(t *testing.T) {
 		o := newOutboxWithHistory(t, server)
 		o.succeed("publication", "create")
 
-		// Each statement blocks a later step: recording the choice, creating the slot, and queuing.
-		for _, obstacle := range []string{
-			"LOCK outbox_receipt IN SHARE MODE",
-			appendOpenSQL,
-			"LOCK outbox IN ROW EXCLUSIVE MODE",
+		const (
+			countLockWaitsSQL = "SELECT count(*) FROM pg_locks WHERE NOT granted"
+			countDraftsSQL    = "SELECT count(confirmed_flush_lsn) FROM pg_replication_slots WHERE temporary"
+		)
+
+		// Each obstacle blocks a later step: recording the choice, creating the slot, and finding its rows.
+		for _, step := range []struct{ obstacle, reachedSQL string }{
+			{"LOCK outbox_receipt IN SHARE MODE", countLockWaitsSQL},
+			{appendOpenSQL, countLockWaitsSQL},
+			{"LOCK outbox IN ROW EXCLUSIVE MODE", countDraftsSQL},
 		} {
 			blocker := o.connect()
-			execInSession(t, blocker, "BEGIN; "+obstacle)
+			execInSession(t, blocker, "BEGIN; "+step.obstacle)
 
 			victim := o.run("setup", "--backfill-where", isPending)
-			o.expectValue("1", "SELECT count(*) FROM pg_locks WHERE NOT granted")
+			o.expectValue("1", step.reachedSQL)
 			victim.Kill()
 
 			execInSession(t, blocker, "COMMIT")

@@ -46,7 +46,7 @@ func TestCheckFollowsTheSlotThroughASwitchover(t *testing.T) {
 	}
 
 	p.forwarderDatabaseURL = allHosts
-	p.startStreaming("--recover")
+	p.startStreaming()
 	p.waitStandby()
 
 	if p.primary.Major() >= 17 {
@@ -76,7 +76,7 @@ func TestCheckFollowsTheSlotThroughASwitchover(t *testing.T) {
 	}
 }
 
-func TestMigrateUpAlignsAWidenedColumn(t *testing.T) {
+func TestWidenedColumnNeedsNoMigration(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(`
@@ -89,13 +89,13 @@ func TestMigrateUpAlignsAWidenedColumn(t *testing.T) {
 
 	for _, change := range []string{"ALTER event_type TYPE text", "ADD headers jsonb"} {
 		o.exec("ALTER TABLE outbox " + change)
-		expectError(t, o.run("check"), exitOperator, "migrate up", "ALTER TABLE public.outbox_replay")
-
-		o.run("migrate", "up").WaitExit(exitOK, testenv.Timeout)
 		o.run("check").WaitExit(exitOK, testenv.Timeout)
 	}
 
 	o.dropSlot()
 	o.exec("INSERT INTO outbox (aggregate_type, event_type, payload) VALUES ('order', 'OrderPaymentAuthorized', '{}')")
 	o.expectRecover(recovered{Queued: 1})
+
+	o.startStreaming()
+	o.expectAll()
 }

@@ -106,6 +106,8 @@ func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
 	o.insert("restarted", restarted)
 	expectRowsAndUnreplicated()
 
+	o.acceptOrphans(unreplicated)
+
 	v := documentOf[verification](o.outbox, exitOK, "verify")
 	if v.InStream != surviving+after+restarted || v.Unknown != lost {
 		t.Errorf("verify found %+v", v)
@@ -127,10 +129,10 @@ func TestSlotCopiedWithoutItsWALIsRecovered(t *testing.T) {
 	o.promote()
 	o.insert("after", 5)
 
-	o.start().expectFailed("has already been removed", "outbox-cdc recover")
+	o.start("--recover=false").expectFailed("has already been removed", "outbox-cdc recover")
 	expectError(t, o.run("check"), exitOperator, "needs WAL", "outbox-cdc recover")
 
-	o.startStreaming("--recover")
+	o.startStreaming()
 	o.expectAll()
 }
 

@@ -142,8 +142,7 @@ func (p *pair) waitStandby() {
 	})
 }
 
-// waitDelivered is like waitConfirmed, but first waits for the slot to exist. A slot created later
-// would start after waitConfirmed's marker and satisfy it trivially.
+// waitDelivered is like waitConfirmed, but first waits for the slot to exist.
 func (p *pair) waitDelivered() {
 	p.tb.Helper()
 
@@ -184,8 +183,8 @@ func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotS
 			return errors.New("no forwarder has logged the summary")
 		}
 
-		queued := sumOfAttribute(logs, "queued")
-		if recovered := sumOfAttribute(logs, "events_recovered"); recovered != queued {
+		queued := sumOfAttribute(logs, "recovered", "queued")
+		if recovered := sumOfAttribute(logs, "failover complete", "events_recovered"); recovered != queued {
 			return fmt.Errorf("recover has queued %d events, but the summaries report %d", queued, recovered)
 		}
 
@@ -195,14 +194,21 @@ func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotS
 	if !regexp.MustCompile(change + ".*" + outcome).MatchString(logs) {
 		p.tb.Errorf("no forwarder has logged %s", outcome)
 	}
-	if strings.Contains(logs, `"level":"ERROR"`) || strings.Contains(logs, `"hint":"outbox-cdc recover`) {
-		p.tb.Error("a forwarder has called for an operator")
+
+	// Only orphaned events need an operator.
+	for line := range strings.Lines(logs) {
+		callsOperator := strings.Contains(line, `"level":"ERROR"`) || strings.Contains(line, `"hint":"outbox-cdc recover`)
+		if callsOperator && !strings.Contains(line, `"code":"incident"`) {
+			p.tb.Errorf("a forwarder has called for an operator: %s", line)
+		}
 	}
 }
 
-// sumOfAttribute adds up the values of a numeric attribute in JSON logs.
-func sumOfAttribute(logs, name string) (sum int) {
-	for _, match := range regexp.MustCompile(`"`+name+`":(\d+)`).FindAllStringSubmatch(logs, -1) {
+// sumOfAttribute adds up the values of a numeric attribute in the JSON log records with a message.
+func sumOfAttribute(logs, message, name string) (sum int) {
+	attribute := regexp.MustCompile(`"msg":"` + message + `".*"` + name + `":(\d+)`)
+
+	for _, match := range attribute.FindAllStringSubmatch(logs, -1) {
 		value, _ := strconv.Atoi(match[1]) // The pattern matches only digits.
 		sum += value
 	}
@@ -220,6 +226,41 @@ func (o *outbox) withRows(messages []testenv.Message) []testenv.Message {
 		_, hasRow := slices.BinarySearch(rows, m.Header.Get("Outbox-Event-Id"))
 		return !hasRow
 	})
+}
+
+// idsWithoutRows returns the event IDs of the messages that withRows omits.
+func (o *outbox) idsWithoutRows(messages []testenv.Message) (ids []string) {
+	o.tb.Helper()
+
+	rows := slices.Sorted(slices.Values(o.rows()))
+
+	for _, m := range messages {
+		id := m.Header.Get("Outbox-Event-Id")
+		if _, hasRow := slices.BinarySearch(rows, id); !hasRow {
+			ids = append(ids, id)
+		}
+	}
+
+	return ids
+}
+
+// acceptOrphans checks that exactly these events, if any, are an incident, and accepts it.
+func (o *outbox) acceptOrphans(ids []string) {
+	o.tb.Helper()
+
+	if len(ids) > 0 {
+		got := documentOf[incidentReport](o, exitOperator, "verify").Incidents
+		if len(got) != 1 || got[0].Kind != "orphaned" {
+			o.tb.Fatalf("verify reports the incidents %+v, want only orphaned events", got)
+		}
+		if !slices.Equal(got[0].EventIDs, ids) {
+			o.tb.Fatalf("the incident names %s, want %s", summary(got[0].EventIDs), summary(ids))
+		}
+
+		o.succeed("recover", "--accept", "--yes")
+	}
+
+	o.waitVerdict("delivering", exitOK)
 }
 
 // The servers swap roles under load while the forwarders keep running. Rounds alternate between a
@@ -270,6 +311,7 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 	p.expectIncreasingPositions(messages)
 
 	// Without synchronized_standby_slots, the stream may hold events whose rows were never replicated.
+	orphans := p.idsWithoutRows(messages)
 	if !synced {
 		messages = p.withRows(messages)
 	}
@@ -280,11 +322,12 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 		f.waitReady()
 	}
 
+	p.acceptOrphans(orphans)
 	report := documentOf[verification](p.outbox, exitOK, "verify")
 
 	logs := forwarders[0].Stderr() + forwarders[1].Stderr()
-	if orphaned := sumOfAttribute(logs, "events_orphaned"); orphaned != report.Unknown {
-		t.Errorf("the logs report %d orphaned events, but %d messages have no row", orphaned, report.Unknown)
+	if orphaned := sumOfAttribute(logs, "failover complete", "events_orphaned"); orphaned != len(orphans) {
+		t.Errorf("the logs report %d orphaned events, but %d messages have no row", orphaned, len(orphans))
 	}
 
 	t.Logf("%d promotions on PostgreSQL %d, verify: %+v", rounds, p.primary.Major(), report)

@@ -12,9 +12,9 @@ func TestSetupNeverAssumesAnExistingSlotWasIdle(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.expectValue("1", "SELECT count(idle_at) FROM outbox_receipt")
 
-	// An installation that predates receipts has a slot, but no receipt.
-	o.exec("DELETE FROM outbox_receipt")
+	// A slot that is taken over from another program has no receipt.
+	o.exec("DELETE FROM outbox_receipt", "DELETE FROM outbox_source")
 	o.run("setup").WaitExit(0, testenv.Timeout)
 
-	o.expectValue("1", "SELECT count(*) FROM outbox_receipt WHERE number = 1 AND idle_at IS NULL")
+	o.expectValue("0", "SELECT count(idle_at) FROM outbox_receipt")
 }

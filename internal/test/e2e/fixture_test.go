@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"slices"
@@ -178,7 +179,8 @@ func (o *outbox) rows() []string {
 // idle server can otherwise take seconds to flush it.
 const emitMarkerSQL = "SELECT pg_logical_emit_message(true, 'test', '')::text"
 
-// waitConfirmed waits until the slot has confirmed every transaction committed so far.
+// waitConfirmed waits until the slot has confirmed every transaction committed so far, and no event is
+// owed. Unlike deliverAll, it tolerates a gap and a slot that is being replaced.
 func (o *outbox) waitConfirmed() {
 	o.tb.Helper()
 
@@ -194,8 +196,31 @@ func (o *outbox) waitConfirmed() {
 		if !slices.Equal(confirmed, []string{"t"}) {
 			return fmt.Errorf("slot %s has not confirmed %s: %v", o.slot, markerLSN, confirmed)
 		}
-		return nil
+
+		return o.checkNothingOwed(ctx)
 	})
+}
+
+// checkNothingOwed returns an error while any leader has yet to publish events from a table.
+func (o *outbox) checkNothingOwed(ctx context.Context) error {
+	const ledgersSQL = "SELECT oid::regclass::text FROM pg_class WHERE relname = 'outbox_receipt'"
+
+	ledgers, err := testenv.TryQuery(ctx, o.databaseURL, ledgersSQL)
+	if err != nil {
+		return err
+	}
+
+	for _, ledger := range ledgers {
+		owed, err := testenv.TryQuery(ctx, o.databaseURL, "SELECT id::text FROM "+ledger+" WHERE state = 'owed'")
+		if err != nil {
+			return err
+		}
+		if len(owed) > 0 {
+			return fmt.Errorf("%s has %d owed receipts", ledger, len(owed))
+		}
+	}
+
+	return nil
 }
 
 // confirmed returns the slot's confirmed LSN.

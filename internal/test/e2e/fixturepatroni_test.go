@@ -33,8 +33,9 @@ type patroniCluster struct {
 	replica *patroniNode
 }
 
-// newPatroniCluster starts a cluster with the documented basic settings, and runs setup.
-func newPatroniCluster(t *testing.T) *patroniCluster {
+// newPatroniCluster starts a cluster with the documented basic settings, and runs setup. Options are
+// applied first, so they may create the table.
+func newPatroniCluster(t *testing.T, options ...func(*outbox)) *patroniCluster {
 	t.Helper()
 
 	testenv.Binary(t)
@@ -56,6 +57,10 @@ func newPatroniCluster(t *testing.T) *patroniCluster {
 	c.forwarderNATSURL = c.natsURL
 	c.forwarderDatabaseURL = fmt.Sprintf("postgres://postgres@%s,%s/app?sslmode=disable", c.primary.address, c.replica.address)
 	c.databaseURL = c.forwarderDatabaseURL + "&target_session_attrs=read-write"
+
+	for _, option := range options {
+		option(c.outbox)
+	}
 
 	c.run("setup").WaitExit(0, testenv.Timeout)
 	c.updateStream(shortWindow)

@@ -30,7 +30,7 @@ func skipByAdvancingSlot(o *outbox) {
 func skipByRecreatingSlot(o *outbox) {
 	o.insert("skipped", gapSize)
 	o.dropSlot()
-	o.query("SELECT pg_create_logical_replication_slot($1, 'pgoutput')::text", o.slot)
+	o.createSlot()
 }
 
 // skipByChangingPublication uses one transaction, so that no other session ever sees the change.
@@ -86,38 +86,36 @@ func TestGapIsShownUntilRecoverClosesIt(t *testing.T) {
 			skip(o)
 			o.insert("after", 2)
 
-			f := o.startStreaming()
+			f := o.startStreaming("--recover=false")
 			f.WaitLine(`"msg":"gap found"`, 30*time.Second)
 			o.expectGap(f)
 
 			o.expectRecover(recovered{Queued: gapSize})
 			o.expectGapClosed(f)
 
-			// With --recover, the forwarder closes the same gap automatically.
+			// By default, the forwarder closes the same gap automatically.
 			f.stop()
 			o.exec("UPDATE outbox SET aggregate_id = 'recovered' WHERE aggregate_id = 'skipped'")
 			skip(o)
-			f = o.start("--recover")
-			f.waitLog("recovered")
+			f = o.start()
+			f.waitLog("gap found")
 			o.expectGapClosed(f)
 		})
 	}
 }
 
-// This is the only test that waits for the periodic audit.
 func TestRunningForwarderFindsAndClosesAGap(t *testing.T) {
 	t.Parallel()
 	o := newOutbox(t, testenv.SharedNATS(t))
 
 	// Closing a first gap shows that the audit at the start of the session is over.
 	skipByChangingPublication(o)
-	f := o.start("--recover")
-	f.waitLog("recovered")
+	f := o.start()
+	f.waitLog("gap found")
 	o.expectGapClosed(f)
 
 	skipByChangingPublication(o)
 	f.WaitLine(`"msg":"gap found"`, 2*time.Minute)
-	f.waitLog("recovered")
 	o.expectGapClosed(f)
 }
 
@@ -126,7 +124,7 @@ func TestOnlyRecoverCanAcceptAGap(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t))
 	skipByRecreatingSlot(o)
 	o.insertEvent("dead", "1", "elsewhere")
-	f := o.startStreaming()
+	f := o.startStreaming("--recover=false")
 	f.waitLog("gap found")
 	o.waitConfirmed()
 
@@ -143,7 +141,7 @@ func TestOnlyRecoverCanAcceptAGap(t *testing.T) {
 func TestRecreatedTableLeavesAGap(t *testing.T) {
 	t.Parallel()
 	o := newOutbox(t, testenv.SharedNATS(t))
-	f := o.startStreaming()
+	f := o.startStreaming("--recover=false")
 
 	o.exec(`
 		CREATE TABLE replacement (LIKE outbox INCLUDING ALL);
@@ -164,7 +162,7 @@ func TestPublicationWithoutInsertsLeavesAGap(t *testing.T) {
 	o.insert("unpublished", gapSize)
 
 	o.exec(fmt.Sprint(o.start().waitState("failed")["hint"]))
-	f := o.startStreaming()
+	f := o.startStreaming("--recover=false")
 	o.expectGap(f)
 
 	o.expectRecover(recovered{Queued: gapSize})
@@ -207,9 +205,8 @@ func TestMisconfiguredForwarderNeverConsumesTheSlot(t *testing.T) {
 func TestRecoverYieldsToAConcurrentlyCreatedSlot(t *testing.T) {
 	t.Parallel()
 
-	const createSlotSQL = "SELECT pg_create_logical_replication_slot($1, 'pgoutput')::text"
-
 	o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
+	o.updateStream(shortWindow)
 	o.dropSlot()
 	o.insert("skipped", gapSize)
 
@@ -224,11 +221,12 @@ func TestRecoverYieldsToAConcurrentlyCreatedSlot(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	o.query(createSlotSQL, o.slot)
+	o.createSlot()
 	o.insert("in the new slot", 2)
 	p.Signal(syscall.SIGCONT)
-	p.WaitExit(exitFailed, testenv.Timeout)
+	p.WaitExit(exitOK, testenv.Timeout)
 
-	o.expectRecover(recovered{Queued: gapSize})
-	o.expectGapClosed(o.startStreaming())
+	o.expectRecover(recovered{})
+	o.expectGapClosed(o.startStreaming("--recover=false"))
+	o.expectAll()
 }

@@ -144,11 +144,6 @@ func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
 
 			takeover := o.runbook("MIGRATING", "From Debezium")
 			takeover.keepExports()
-			if tables == "ALL TABLES" {
-				takeover.blocks = takeover.blocks[1:]
-			} else {
-				takeover.next()
-			}
 			f := takeover.begin()
 			f.WaitLine("streaming", testenv.Timeout)
 

@@ -22,12 +22,14 @@ var misconfigurations = map[string]struct {
 }{
 	"missing slot": {
 		dropSlot:  true,
+		args:      []string{"--recover=false"},
 		wantError: "slot",
 		wantHint:  "outbox-cdc (setup|recover)",
 	},
 	"two-phase slot": {
 		dropSlot:  true,
 		sql:       "SELECT pg_create_logical_replication_slot('SLOT', 'pgoutput', false, true)",
+		args:      []string{"--recover=false"},
 		wantError: "slot",
 		wantHint:  "outbox-cdc",
 	},
@@ -178,7 +180,7 @@ func TestRunningForwarderWaitsForOperatorAction(t *testing.T) {
 			t.Parallel()
 
 			o := newOutbox(t, testenv.SharedNATS(t))
-			f := o.startStreaming()
+			f := o.startStreaming("--recover=false")
 			o.insert("before", 3)
 			o.expectAll()
 			o.waitConfirmed()

@@ -156,8 +156,8 @@ func TestPageExplainsEachState(t *testing.T) {
 
 	o.insertEvent("a", `"private"`, "returns.eu")
 	f.expectPage("dead-letters", ready, `Delivering.* 1 event could not be published\.`,
-		"returns.eu", "outbox-cdc dead-letter retry 1")
-	o.run("dead-letter", "discard", "1", "--yes").WaitExit(0, testenv.Timeout)
+		"returns.eu", "outbox-cdc dead-letter retry --number 1")
+	o.run("dead-letter", "discard", "--number", "1", "--yes").WaitExit(0, testenv.Timeout)
 
 	postgres.Cut()
 	f.expectPage("postgres-unreachable", notReady, "PostgreSQL is unreachable", "Delivery resumes", "pg_isready")
@@ -180,7 +180,7 @@ func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {
 		Settings: map[string]string{"max_slot_wal_keep_size": "1MB"},
 	})
 	o := newOutboxOn(t, server, testenv.SharedNATS(t))
-	f := o.startStreaming()
+	f := o.startStreaming("--recover=false")
 
 	// The open transaction keeps the slot from releasing WAL.
 	writer := o.connect()

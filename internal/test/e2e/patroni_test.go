@@ -4,6 +4,8 @@ package e2e
 
 import (
 	"net/http"
+	"slices"
+	"syscall"
 	"testing"
 )
 
@@ -41,6 +43,7 @@ func (c *patroniCluster) expectOnceInOrder() (withoutRow int) {
 
 	c.expectIncreasingPositions(messages)
 	c.expectEachRowInOrder(surviving)
+	c.acceptOrphans(c.idsWithoutRows(messages))
 	documentOf[verification](c.outbox, exitOK, "verify")
 
 	c.tb.Logf("%d rows, %d of them recovered; %d events without a row", len(surviving), len(c.republished("recover")), withoutRow)
@@ -56,9 +59,9 @@ func TestPatroniFailoversBreakNoGuarantee(t *testing.T) {
 		permanent bool
 		flags     []string
 	}{
-		"permanent slot":             {permanent: true},
-		"permanent slot and recover": {permanent: true, flags: []string{"--recover"}},
-		"ignored slot and recover":   {flags: []string{"--recover"}},
+		"permanent slot":             {permanent: true, flags: []string{"--recover=false"}},
+		"permanent slot and recover": {permanent: true},
+		"ignored slot and recover":   {},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -101,6 +104,58 @@ func TestPatroniFailoversBreakNoGuarantee(t *testing.T) {
 	}
 }
 
+// The new primary's sequence reissues the IDs of events that only the former primary had.
+func TestPatroniFailoverDeliversReissuedIDs(t *testing.T) {
+	t.Parallel()
+
+	for name, permanent := range map[string]bool{"permanent slot": true, "ignored slot": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			c := newPatroniCluster(t, withTable(createSerialTableSQL))
+			if permanent {
+				c.configure("Permanent slot")
+			}
+
+			f := c.startStreaming()
+			c.insertTx("kept", 3)
+			c.deliverAll()
+
+			if permanent {
+				c.waitSlotCopied()
+			}
+
+			c.waitReplica()
+
+			// A sequence logs 32 values ahead, so it takes more events than that to have an ID reissued.
+			c.primary.link.Cut()
+			c.insertTx("orphaned", 100)
+			c.deliverAll()
+			orphans := c.idsOf("orphaned")
+
+			// The first rows precede a replacement of the slot, and the others follow it.
+			f.Signal(syscall.SIGSTOP)
+			c.crash()
+			c.insertTx("early", 20)
+
+			f.Signal(syscall.SIGCONT)
+			c.waitConfirmed()
+			c.insertTx("late", 20)
+			c.deliverAll()
+
+			reissued := slices.Concat(c.idsOf("early"), c.idsOf("late"))
+			if n := len(keepOnly(reissued, orphans)); n != 40 {
+				t.Fatalf("%d IDs were reissued, want 40", n)
+			}
+
+			expectIDs(t, c.publishedIDs(), slices.Concat(c.idsOf("kept"), orphans, reissued))
+			c.expectIncreasingPositions(c.published())
+			c.expectIncident(f, "orphaned", orphans)
+			c.acceptIncident(f, "orphaned")
+		})
+	}
+}
+
 func TestPatroniDefaultsDropTheSlotButNoEvent(t *testing.T) {
 	t.Parallel()
 
@@ -113,9 +168,9 @@ func TestPatroniDefaultsDropTheSlotButNoEvent(t *testing.T) {
 	c.primary.patroni.WaitLine("Dropped unknown replication slot 'outbox'", failoverTimeout)
 
 	c.insert("without a slot", 3)
-	expectError(t, c.start().Program, exitOperator, "slot outbox", "outbox-cdc recover")
+	expectError(t, c.start("--recover=false").Program, exitOperator, "slot outbox", "outbox-cdc recover")
 
-	f := c.startStreaming("--recover")
+	f := c.startStreaming()
 	c.expectAll()
 
 	l := c.startPooledLoad()
@@ -144,13 +199,15 @@ func TestPatroniRecreatingTheSlotLeavesAGap(t *testing.T) {
 	c.primary.waitUntil("SELECT confirmed_flush_lsn IS NOT NULL AND NOT active FROM pg_replication_slots WHERE slot_name = $1", c.slot)
 	c.insert("after", 2)
 
-	f := c.startStreaming()
+	f := c.startStreaming("--recover=false")
 	f.waitLog("gap found")
 	c.expectGap(f)
 	f.stop()
 
-	f = c.startStreaming("--recover")
-	f.waitLog("recovered")
+	// A gap that has been reported waits for an operator, even with recovery enabled.
+	f = c.startStreaming()
+	c.expectGap(f)
+	c.expectRecover(recovered{Queued: gapSize})
 	c.expectGapClosed(f)
 
 	// The replica still has its copy of the dropped slot, which contains the skipped events.
@@ -181,7 +238,7 @@ func TestPatroniRacingWithRecoverLosesNothing(t *testing.T) {
 
 	// The lock delays recover until Patroni has taken the slot's name.
 	lock := c.begin("LOCK TABLE outbox IN ROW EXCLUSIVE MODE")
-	f := c.start("--recover")
+	f := c.start()
 	c.primary.waitUntil(slotStatusSQL, "reserved", c.slot)
 	if err := lock.Rollback(t.Context()); err != nil {
 		t.Fatal(err)

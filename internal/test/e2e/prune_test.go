@@ -105,9 +105,9 @@ func TestRowsFromBeforeTheSlotStayUntilRecovered(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
 	o.dropSlot()
 	o.exec(insertRows)
-	o.run("setup").WaitExit(0, testenv.Timeout)
+	o.createSlot()
 
-	o.startStreaming()
+	o.startStreaming("--recover=false")
 	o.waitVerdict("gap", 3)
 	o.expectPrune(pruned{Kept: 3})
 
@@ -138,8 +138,12 @@ func TestRowCommittedDuringSetupIsNotPruned(t *testing.T) {
 	execInSession(t, writer, "COMMIT")
 	setup.WaitExit(0, testenv.Timeout)
 
-	o.startStreaming()
 	o.expectPrune(pruned{Kept: 1})
+
+	o.startStreaming()
+	o.deliverAll()
+	o.expectAll()
+	o.expectPrune(pruned{Deleted: 1})
 }
 
 func TestArchiveColumnsAreMatchedByName(t *testing.T) {

@@ -67,21 +67,14 @@ func TestRecoverPublishesMissingEvents(t *testing.T) {
 	retried := rows[3]
 	dead := rows[4]
 
-	// Two events and a retry are lost with the slot, and two more events are written without one.
+	// Two events are lost with the slot, and two more are written without one. The retry outlives the slot.
 	o.insert("b", 2)
-	testenv.Eventually(t, testenv.Timeout, func() error {
-		// This can fail until the server notices that the forwarder is gone.
-		retry := o.run("dead-letter", "retry", retried)
-		if retry.Wait(testenv.Timeout) != 0 {
-			return fmt.Errorf("retry: %s", retry.Stderr())
-		}
-		return nil
-	})
+	o.succeed("dead-letter", "retry", retried)
 	o.dropSlot()
 	o.insert("c", 2)
 
-	o.expectRecover(recovered{Queued: 5}, "--dry-run")
-	o.expectRecover(recovered{Queued: 5})
+	o.expectRecover(recovered{Queued: 4}, "--dry-run")
+	o.expectRecover(recovered{Queued: 4})
 	o.expectRecover(recovered{})
 
 	o.startStreaming()
@@ -99,10 +92,22 @@ func TestRecoverPublishesMissingEvents(t *testing.T) {
 func TestKilledRecoverLosesAndDuplicatesNothing(t *testing.T) {
 	t.Parallel()
 
+	// With recovery enabled, the forwarders compete with the command.
+	for _, flag := range []string{"--recover=false", "--recover=true"} {
+		t.Run(flag, func(t *testing.T) {
+			t.Parallel()
+			killRecoverUnderLoad(t, flag)
+		})
+	}
+}
+
+func killRecoverUnderLoad(t *testing.T, recoverFlag string) {
+	t.Helper()
+
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.updateStream(shortWindow)
-	o.startStreaming()
-	o.start()
+	o.startStreaming(recoverFlag)
+	o.start(recoverFlag)
 	writers := o.startLoad(3)
 
 	// Kills are spread over the duration of a run, which is estimated from the previous one.
@@ -155,9 +160,9 @@ func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
 	for _, command := range []string{"setup", "check", "status"} {
 		expectError(t, o.run(command), exitOperator, "older than its publication", "outbox-cdc recover")
 	}
-	o.start().expectFailed("publication", "outbox-cdc recover")
+	o.start("--recover=false").expectFailed("publication", "outbox-cdc recover")
 
-	o.startStreaming("--recover")
+	o.startStreaming()
 	o.expectAll()
 }
 
@@ -194,9 +199,9 @@ func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	if strings.Contains(check.Stdout(), "server-idle-timeout") != hasIdleTimeout {
 		t.Errorf("check: %s", check.Stdout())
 	}
-	expectError(t, o.start().Program, exitOperator, reason, "outbox-cdc recover")
+	expectError(t, o.start("--recover=false").Program, exitOperator, reason, "outbox-cdc recover")
 
-	o.startStreaming("--setup", "--recover")
+	o.startStreaming("--setup")
 	o.expectAll()
 }
 
@@ -216,7 +221,7 @@ func TestStartRecoverLeavesAHealthyOutboxAlone(t *testing.T) {
 	// The first start finds an empty stream, the second one that has messages.
 	for _, aggregate := range []string{"first", "second"} {
 		o.insert(aggregate, 3)
-		f := o.startStreaming("--recover")
+		f := o.startStreaming()
 		o.deliverAll()
 		o.expectRecover(recovered{}, "--dry-run")
 		f.stop()
@@ -245,21 +250,26 @@ func TestUpdatedRowsDoNotMisleadRecover(t *testing.T) {
 func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
 	t.Parallel()
 
+	const appendAndDeleteSQL = "SELECT outbox_append('order', '1', 'placed', '{}'); DELETE FROM outbox"
+
+	// The receipt of the first event shows that rows are deleted. The second event is lost with the slot.
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.exec("SELECT outbox_append('order', '1', 'placed', '{}'); DELETE FROM outbox")
+	o.exec(appendAndDeleteSQL)
+	o.deliverAndStop("kept", 1)
+	o.exec(appendAndDeleteSQL)
 	o.dropSlot()
 
 	recovery := o.run("recover")
-	recovery.WaitLine("slot replaced", testenv.Timeout)
+	recovery.WaitLine("events may be lost", testenv.Timeout)
 	recovery.WaitExit(0, testenv.Timeout)
 
 	f := o.startStreaming()
 	o.deliverAll()
-	status := o.run("status")
-	status.WaitExit(0, testenv.Timeout)
+	o.waitVerdict("incident", exitOperator)
+	f.waitMetric(`outbox_cdc_incident_events{kind="lost"}`, 1)
 	f.stop()
 
-	for _, p := range []*testenv.Program{recovery, f.Program, status} {
+	for _, p := range []*testenv.Program{recovery, f.Program} {
 		expectNoOutput(t, p, noLossClaims)
 	}
 }

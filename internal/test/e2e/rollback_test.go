@@ -72,15 +72,13 @@ func TestRolledBackStreamIsRestoredExactly(t *testing.T) {
 			if c.stopped {
 				f.stop()
 			}
-			var flags []string
 			if c.slotLost {
 				o.dropSlot()
-				flags = []string{"--recover"}
 			}
 			snapshot.PowerFailure()
 			o.insert("new", c.newEvents)
 			if c.stopped {
-				f = o.start(flags...)
+				f = o.start()
 			}
 
 			f.waitLog("stream rolled back")
@@ -168,9 +166,13 @@ func TestRecreatedStreamWaitsForADecision(t *testing.T) {
 		"recover --accept": {abandoned: 5, decide: func(o *outbox, _ *forwarder) {
 			o.expectRecover(recovered{Accepted: 5}, "--accept", "--yes")
 		}},
-		"start --recover": {decide: func(o *outbox, f *forwarder) {
+		"recover after a restart": {decide: func(o *outbox, f *forwarder) {
 			f.Kill()
-			o.start("--recover")
+			o.start().expectFailed("recreated", "outbox-cdc recover")
+			o.expectStored()
+
+			o.expectRecover(recovered{Refill: 5})
+			o.start()
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -214,7 +216,7 @@ func TestDeletedMessagesAreNeverRepublishedAutomatically(t *testing.T) {
 		}
 	}
 
-	f := o.startStreaming("--recover")
+	f := o.startStreaming()
 	o.insert("new", 2)
 	o.expectRecover(recovered{})
 	o.deliverAll()
@@ -241,7 +243,7 @@ func TestPurgedMessagesAreNeverRepublished(t *testing.T) {
 
 	o.dropSlot()
 	o.insert("skipped", 3)
-	o.startStreaming("--recover")
+	o.startStreaming()
 	o.deliverAll()
 
 	o.expectStored(o.rows()[5:]...)

@@ -108,7 +108,7 @@ func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 
 	for _, removal := range []string{"UPDATE outbox SET payload = NULL", "UPDATE outbox SET event_id = 'other'"} {
 		o.exec(removal)
-		expectError(t, o.run("dead-letter", "retry", "--all"), exitOperator, "nothing was retried", "discard 1")
+		expectError(t, o.run("dead-letter", "retry", "--all"), exitOperator, "nothing was retried", "discard --number 1")
 		o.expectDeadLetters("big")
 	}
 
@@ -136,8 +136,8 @@ func TestRowValuesCannotControlTheTerminal(t *testing.T) {
 	o.waitConfirmed()
 
 	o.expectOutput(escaped, "dead-letter", "list")
-	o.expectOutput(escaped, "dead-letter", "show", "1")
-	o.expectOutput("discarded 1", "dead-letter", "discard", "1", "--yes")
+	o.expectOutput(escaped, "dead-letter", "show", "--number", "1")
+	o.expectOutput("discarded 1", "dead-letter", "discard", "--number", "1", "--yes")
 	o.expectOutput(`\u009b2J`, "status")
 }
 

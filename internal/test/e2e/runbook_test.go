@@ -113,7 +113,7 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 	t.Parallel()
 
 	o, _ := newDocumentedOutbox(t)
-	f := o.startStreaming()
+	f := o.startStreaming("--recover=false")
 
 	o.dropSlot()
 	o.insert("lost", 3)
@@ -184,7 +184,7 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 	baseBackup(t, server, backup)
 
 	// The stream receives events at LSNs that the restored server has not reached.
-	f := o.startStreaming()
+	f := o.startStreaming("--recover=false")
 	o.advanceWALSegments(1)
 	o.insert("after the backup", 3)
 	o.expectAll()
@@ -294,7 +294,6 @@ func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 	shards[3].waitConfirmed()
 	shards[3].dropSlot()
 	o.exec(fmt.Sprintf(appendVersions, 21, 40))
-	shards[3].run("recover").WaitExit(0, 2*testenv.Timeout)
 
 	var all []testenv.Message
 	for _, shard := range shards {

@@ -112,7 +112,7 @@ func (c *chain) startForwarder(n *node) {
 	c.forwarderNATSURL = n.nats.URL(c.natsURL)
 	defer c.bypassProxies()
 
-	n.forwarder = c.start("--recover", "--retention", soakRetention.String())
+	n.forwarder = c.start("--retention", soakRetention.String())
 }
 
 func (c *chain) startConsumerProcess(n *node, path string) {

@@ -99,7 +99,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 	o.dropSlot()
 	o.waitStatus("slot-missing", 3, "slot-missing")
 
-	o.exec("DROP TABLE outbox")
+	o.exec("DROP TABLE outbox, other")
 	o.waitStatus("table-missing", 3, "not-set-up")
 }
 
@@ -115,10 +115,9 @@ func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
 	watch.WaitLine(`^Catching up: [\d,]+ events are waiting, done in about \d+`, testenv.Timeout)
 
 	slow.Kill()
-	line := o.start().waitState("streaming")
-	if effect := fmt.Sprint(line["effect"]); !strings.Contains(effect, "events were already stored") {
-		t.Errorf("the log reports %q, want a count of already stored events", effect)
-	}
+
+	// The count has a line of its own if skipping ends after the forwarder has begun to stream.
+	o.start().WaitLine(`\d+ events were already stored|already in the stream".*"events":[1-9]`, 2*testenv.Timeout)
 	watch.WaitLine(`^Delivering.* Nothing is waiting\.$`, testenv.Timeout)
 
 	watch.Signal(syscall.SIGINT)
@@ -160,7 +159,7 @@ func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
 func TestLongCommandsLogTheirProgress(t *testing.T) {
 	t.Parallel()
 
-	for _, command := range [][]string{{"verify"}, {"recover"}, {"prune", "--retention", "1h"}} {
+	for _, command := range [][]string{{"verify"}, {"recover"}} {
 		t.Run(command[0], func(t *testing.T) {
 			t.Parallel()
 

@@ -116,7 +116,7 @@ func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
 			t.Parallel()
 
 			o := newOutbox(t, testenv.SharedNATS(t))
-			f := o.startStreaming("--ack-timeout", "1s", "--recover")
+			f := o.startStreaming("--ack-timeout", "1s")
 			o.insert("before", 5)
 			o.expectAll()
 			o.waitConfirmed()
@@ -136,6 +136,7 @@ func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
 			if _, err := js.CreateStream(testenv.Context(t, testenv.Timeout), cfg); err != nil {
 				t.Fatal(err)
 			}
+			o.expectRecover(recovered{Refill: 5})
 			o.expectAll()
 			o.waitConfirmed()
 			f.waitReady()

@@ -5,11 +5,14 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"time"
 
+	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -26,6 +29,12 @@ type Options struct {
 
 	// Columns is the column mapping, in the syntax of --columns.
 	Columns string
+
+	// Cluster is the server of the database. Defaults to the shared one.
+	Cluster *testenv.Cluster
+
+	// BeforeSetup omits the slot, and leaves the source in [receipt.PhaseNew].
+	BeforeSetup bool
 }
 
 // Fixture is a database with an outbox table, a publication and a slot. Any error fails the test.
@@ -34,6 +43,9 @@ type Fixture struct {
 	URL    string
 	Conn   *pgx.Conn
 
+	// Ledger uses Conn.
+	Ledger receipt.Ledger
+
 	tb testing.TB
 }
 
@@ -41,7 +53,11 @@ type Fixture struct {
 func New(tb testing.TB, opts Options) *Fixture {
 	tb.Helper()
 
-	f := &Fixture{tb: tb, URL: testenv.Postgres(tb).NewDatabase(tb)}
+	if opts.Cluster == nil {
+		opts.Cluster = testenv.Postgres(tb)
+	}
+
+	f := &Fixture{tb: tb, URL: opts.Cluster.NewDatabase(tb)}
 
 	mapping, err := config.ParseMapping(opts.Columns)
 	f.must(err)
@@ -56,20 +72,50 @@ func New(tb testing.TB, opts Options) *Fixture {
 		Source:      "shop",
 	}
 
-	set := migrations.Outbox("public", "outbox", f.Outbox.MappedColumns()...)
+	set := migrations.Outbox("public", "outbox")
 	if opts.CreateTable != "" {
 		// This takes the place of the first migration.
 		f.Exec(opts.CreateTable)
 		set.Migrations = set.Migrations[1:]
 	}
 
-	f.Exec(set.Script())
-	f.Exec("CREATE PUBLICATION " + name + " FOR TABLE outbox, outbox_replay WITH (publish = 'insert')")
-	f.Exec("SELECT pg_create_logical_replication_slot('" + name + "', 'pgoutput')")
+	f.Exec(set.Script(), "CREATE PUBLICATION "+name+" FOR TABLE outbox WITH (publish = 'insert')")
 	f.Conn = f.Connect()
-	f.must(receipt.NewLedger(f.Conn, f.Outbox).RecordBackfill(f.Context()))
+	f.Ledger = receipt.NewLedger(f.Conn, f.Outbox)
+
+	if !opts.BeforeSetup {
+		f.createSlot()
+	}
 
 	return f
+}
+
+// createSlot leaves the ledger as setup does: receipt 1 is empty, and the source is ready.
+func (f *Fixture) createSlot() {
+	f.tb.Helper()
+
+	const createSQL = `SELECT lsn::text FROM pg_create_logical_replication_slot($1::text::name, 'pgoutput')`
+
+	var startLSN pglogrepl.LSN
+	f.must(f.Conn.QueryRow(f.Context(), createSQL, f.Outbox.Slot).Scan(&startLSN))
+
+	mark := receipt.Mark{Position: decode.Position{Timeline: 1, CommitLSN: startLSN - 3}}
+	f.must(f.Conn.QueryRow(f.Context(), "SELECT system_identifier::text FROM pg_control_system()").Scan(&mark.SystemID))
+	f.must(f.Ledger.RaiseMark(f.Context(), receipt.Receipt{IdleAt: time.Now()}, mark))
+
+	fingerprint := f.Fingerprint()
+	f.must(f.Ledger.SaveDecision(f.Context(), receipt.PhaseReady, fingerprint.RowIdentity))
+	f.must(f.Ledger.RecordSlot(f.Context(), startLSN, fingerprint))
+}
+
+// Fingerprint returns the current fingerprint of the outbox.
+func (f *Fixture) Fingerprint() outboxtable.Fingerprint {
+	f.tb.Helper()
+
+	fingerprint, err := outboxtable.ReadFingerprint(f.Context(), f.Conn, f.Outbox)
+	f.must(err)
+
+	return fingerprint
 }
 
 func (f *Fixture) must(err error) {
@@ -122,5 +168,51 @@ func (f *Fixture) ExpectRows(query string, want ...string) {
 
 	if got := testenv.Query(f.tb, f.URL, query); !slices.Equal(got, want) {
 		f.tb.Fatalf("%s: got %q, want %q", query, got, want)
+	}
+}
+
+// Begin runs SQL in a transaction on another connection, and returns a function that commits it. Until
+// then, a transaction that has written delays the creation of slots throughout the cluster.
+func (f *Fixture) Begin(sql string) (commit func()) {
+	f.tb.Helper()
+
+	conn := f.Connect()
+
+	_, err := conn.Exec(f.Context(), "BEGIN; "+sql)
+	f.must(err)
+
+	return func() {
+		f.tb.Helper()
+
+		_, err := conn.Exec(f.Context(), "COMMIT")
+		f.must(err)
+	}
+}
+
+// EventIDs returns the event IDs of the rows that meet a condition, ordered by the column id.
+func (f *Fixture) EventIDs(condition string) []string {
+	f.tb.Helper()
+
+	return testenv.Query(f.tb, f.URL, "SELECT event_id FROM outbox WHERE "+condition+" ORDER BY id")
+}
+
+// Collect returns all IDs of a sequence.
+func (f *Fixture) Collect(ids receipt.IDs) (all []string) {
+	f.tb.Helper()
+
+	for page, err := range ids {
+		f.must(err)
+		all = append(all, page...)
+	}
+
+	return all
+}
+
+// ExpectIDs checks the IDs of a sequence and their order.
+func (f *Fixture) ExpectIDs(ids receipt.IDs, want ...string) {
+	f.tb.Helper()
+
+	if got := f.Collect(ids); !slices.Equal(got, want) {
+		f.tb.Fatalf("got event IDs %q, want %q", got, want)
 	}
 }

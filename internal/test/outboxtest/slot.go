@@ -68,7 +68,6 @@ func (f *Fixture) PendingEvents() []*decode.Event {
 
 	decoder := decode.New(decode.Config{
 		Table:   f.Outbox.Table,
-		Replay:  f.Outbox.Table.Replay(),
 		Mapping: f.Outbox.Columns,
 
 		// Any other relation in the publication is a partition.
@@ -94,12 +93,10 @@ func (f *Fixture) PendingEvents() []*decode.Event {
 func (f *Fixture) Deliver() Stream {
 	f.tb.Helper()
 
-	ledger := receipt.NewLedger(f.Conn, f.Outbox)
-
-	newest, err := ledger.Latest(f.Context(), math.MaxInt64, math.MaxInt64)
+	newest, err := f.Ledger.Latest(f.Context(), math.MaxInt64)
 	f.must(err)
 
-	recorder := receipt.NewRecorder(newest, nil)
+	recorder := receipt.NewRecorder(newest, 0, nil)
 	events := f.PendingEvents()
 
 	var stream Stream
@@ -116,12 +113,12 @@ func (f *Fixture) Deliver() Stream {
 			MessageID: id,
 		})
 
-		mark := receipt.Mark{Position: event.Position, Sequence: sequence, MessageID: id}
+		mark := receipt.Mark{SystemID: newest.Mark.SystemID, Position: event.Position, Sequence: sequence, MessageID: id}
 		recorder.Add(mark, receipt.Event{ID: id, Position: event.Position})
 
 		endsTransaction := i == len(events)-1 || events[i+1].Position.Ordinal == 0
 		if endsTransaction {
-			_, err := recorder.Flush(f.Context(), ledger)
+			_, err := recorder.Flush(f.Context(), f.Ledger)
 			f.must(err)
 		}
 	}
@@ -129,4 +126,32 @@ func (f *Fixture) Deliver() Stream {
 	f.AdvanceSlot()
 
 	return stream
+}
+
+// DropSlot drops the slot with every pending event.
+func (f *Fixture) DropSlot() {
+	f.tb.Helper()
+	f.Exec("SELECT pg_drop_replication_slot('" + f.Outbox.Slot + "')")
+}
+
+// Resume begins a session at the slot's position as a leader would, and reports whether an interruption
+// is stored.
+func (f *Fixture) Resume() bool {
+	f.tb.Helper()
+
+	interrupted, err := f.Ledger.Resume(f.Context(), receipt.Session{Timeline: 1}, f.SlotLSN(), f.Fingerprint())
+	f.must(err)
+
+	return interrupted
+}
+
+// SlotLSN returns how far the slot is confirmed.
+func (f *Fixture) SlotLSN() (lsn pglogrepl.LSN) {
+	f.tb.Helper()
+
+	const confirmedSQL = `SELECT confirmed_flush_lsn::text FROM pg_replication_slots WHERE slot_name = $1`
+
+	f.must(f.Conn.QueryRow(f.Context(), confirmedSQL, f.Outbox.Slot).Scan(&lsn))
+
+	return lsn
 }

@@ -35,6 +35,22 @@ func (s Stream) Message(_ context.Context, sequence uint64) (*jsadmin.MessageInf
 	return nil, nil
 }
 
+// ServerID returns an ID that never changes.
+func (Stream) ServerID(context.Context, sink.StreamStatus) (string, error) {
+	return "server", nil
+}
+
+// FirstFrom returns the first message at or after a sequence, or nil if there is none.
+func (s Stream) FirstFrom(_ context.Context, sequence uint64) (*jsadmin.MessageInfo, error) {
+	for _, message := range s {
+		if message.Sequence >= sequence {
+			return &message, nil
+		}
+	}
+
+	return nil, nil
+}
+
 // FirstSince is not supported.
 func (Stream) FirstSince(context.Context, time.Time) (*jsadmin.MessageInfo, error) {
 	return nil, errors.ErrUnsupported

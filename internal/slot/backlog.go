@@ -1,17 +1,14 @@
-package catalog
+package slot
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 const (
@@ -34,8 +31,6 @@ type Backlog struct {
 	OldestSeconds *float64
 }
 
-const copySlotSQL = `SELECT pg_copy_logical_replication_slot($1::text::name, 'outbox_cdc_' || pg_backend_pid(), true)`
-
 // backlogSQL reads three fixed-width pgoutput fields on the server instead of using package decode.
 // The decoder needs complete messages, so every status request would transfer the payloads of the
 // whole backlog. This query returns a single row.
@@ -45,7 +40,7 @@ const copySlotSQL = `SELECT pg_copy_logical_replication_slot($1::text::name, 'ou
 const backlogSQL = `
 	WITH message AS MATERIALIZED (
 		SELECT n, xid, get_byte(data, 0) AS kind, substr(data, 2, 16) AS fields
-		FROM pg_logical_slot_peek_binary_changes('outbox_cdc_' || pg_backend_pid(), NULL, @max_messages::int,
+		FROM pg_logical_slot_peek_binary_changes(@slot::text::name, NULL, @max_messages::int,
 			'proto_version', '1', 'publication_names', @publication::text)
 			WITH ORDINALITY AS change (lsn, xid, data, n)
 	), transaction AS (
@@ -54,11 +49,6 @@ const backlogSQL = `
 		       ('x' || encode(substr(fields, 9, 8), 'hex'))::bit(64)::bigint::float8 / 1e6 AS committed_at
 		FROM message
 		WHERE kind = ascii('B')
-	), event_table AS (
-		SELECT oid::bigint
-		FROM pg_class
-		WHERE oid IN (to_regclass(@outbox), to_regclass(@replay))
-		   OR oid IN (SELECT relid FROM pg_partition_tree(to_regclass(@outbox)))
 	), event AS (
 		SELECT commit_lsn,
 		       row_number() OVER (PARTITION BY commit_lsn ORDER BY n) - 1 AS ordinal,
@@ -66,7 +56,8 @@ const backlogSQL = `
 		FROM message
 		JOIN transaction USING (xid)
 		WHERE kind = ascii('I')
-		  AND ('x' || encode(substr(fields, 1, 4), 'hex'))::bit(32)::bigint IN (SELECT oid FROM event_table)
+		  AND ('x' || encode(substr(fields, 1, 4), 'hex'))::bit(32)::bigint IN (
+			SELECT oid::bigint FROM (` + outboxRelationsSQL + `) relation (oid))
 	)
 	SELECT count(*) AS events,
 	       (SELECT count(*) >= @max_messages::int FROM message) AS more,
@@ -75,66 +66,37 @@ const backlogSQL = `
 	FROM event
 	WHERE (commit_lsn, ordinal) > (@after_lsn::bigint, @after_ordinal::bigint) AND age >= 0`
 
-// ReadBacklog counts the events after a position that were committed by server.Now. The zero
-// position counts all events in the slot. It blocks for up to five seconds, and may return an
-// error for which [IsSlotUnreadable] is true.
+// ReadBacklog counts the events after a position of the current timeline that were committed by now,
+// on the server's clock. The zero position counts all events in the slot. It blocks for up to five
+// seconds, and may return an error for which [IsUnreadable] is true.
 //
 // It reads a temporary copy of the slot, so it does not disturb a running forwarder.
-func ReadBacklog(
-	ctx context.Context, conn *pgx.Conn, server Server, outbox config.Outbox, after decode.Position,
-) (Backlog, error) {
+func ReadBacklog(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, after decode.Position, now time.Time) (Backlog, error) {
 	ctx, cancel := context.WithTimeout(ctx, backlogTimeout)
 	defer cancel()
 
-	// LSNs of different timelines are not comparable.
-	if after.Timeline != server.Timeline {
-		after = decode.Position{}
+	s, err := openSession(ctx, conn)
+	if err != nil {
+		return Backlog{}, err
 	}
+	defer s.close(ctx)
 
-	connConfig, err := pg.CopyConfig(ctx, conn)
+	name, err := s.copyTemporarily(ctx, outbox.Slot)
 	if err != nil {
 		return Backlog{}, err
 	}
 
-	// PostgreSQL 18 skips a missing publication with a warning, where earlier versions fail.
-	skippedPublication := false
-	connConfig.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
-		warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
-		if warning.SkipsPublication() {
-			skippedPublication = true
-		}
-	}
+	var backlog Backlog
 
-	// The planner expects a handful of messages. A nested loop over a real backlog takes minutes.
-	connConfig.RuntimeParams["enable_nestloop"] = "off"
-	connConfig.RuntimeParams["jit"] = "off"
-
-	// The copy gets a session of its own, whose end drops it even after an error.
-	session, err := pgx.ConnectConfig(ctx, connConfig)
-	if err != nil {
-		return Backlog{}, fmt.Errorf("open SQL connection: %w", err)
-	}
-	defer func() { _ = session.Close(context.WithoutCancel(ctx)) }()
-
-	if _, err := session.Exec(ctx, copySlotSQL, outbox.Slot); err != nil {
-		return Backlog{}, fmt.Errorf("read slot %s: %w", outbox.Slot, err)
-	}
-
-	backlog, err := queryOptional[Backlog](ctx, session, backlogSQL, pgx.StrictNamedArgs{
+	err = s.QueryRow(ctx, backlogSQL, pgx.StrictNamedArgs{
+		"slot":          name,
 		"max_messages":  maxBacklogMessages,
 		"publication":   pg.QuoteIdentifier(outbox.Publication),
 		"outbox":        outbox.Table.Sanitize(),
-		"replay":        outbox.Table.Replay().Sanitize(),
-		"now":           server.Now,
+		"now":           now,
 		"after_lsn":     int64(after.CommitLSN),
 		"after_ordinal": int64(after.Ordinal),
-	})
-	if skippedPublication {
-		return Backlog{}, ErrSlotTooOld
-	}
-	if err != nil {
-		return Backlog{}, fmt.Errorf("read slot %s: %w", outbox.Slot, ClassifyDecodingError(err))
-	}
+	}).Scan(&backlog.Events, &backlog.More, &backlog.PerSecond, &backlog.OldestSeconds)
 
-	return *backlog, nil
+	return backlog, s.decodingResult(outbox.Slot, err)
 }

@@ -1,12 +1,12 @@
-package reconcile
+package slot
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
@@ -19,16 +19,16 @@ const terminateWalsenderSQL = `
 	FROM pg_replication_slots
 	WHERE slot_name = $1`
 
-// enableFailover has standby servers synchronize the slot, if the server supports that. A replaced
-// slot is a copy, and a copy never has the failover option.
-func enableFailover(ctx context.Context, conn *pgx.Conn, postgres pg.Config, slotName string) error {
-	slot, err := catalog.ReadSlot(ctx, conn, slotName)
+// EnableFailover has standby servers synchronize the slot, if the server supports that. A slot that
+// comes from a [Draft] is a copy, and a copy never has the failover option. A running leader is
+// disconnected, unless the option is enabled already.
+func EnableFailover(ctx context.Context, conn *pgx.Conn, postgres pg.Config, name string) error {
+	info, err := Read(ctx, conn, name)
 	if err != nil {
 		return err
 	}
 
-	isDisabled := slot != nil && slot.Failover != nil && !*slot.Failover
-	if !isDisabled {
+	if info == nil || !info.FailoverDisabled() {
 		return nil
 	}
 
@@ -44,9 +44,9 @@ func enableFailover(ctx context.Context, conn *pgx.Conn, postgres pg.Config, slo
 	defer replicationConn.Close()
 
 	// Only an inactive slot can be altered. The leader reconnects automatically.
-	if err := exec(ctx, conn, "enable failover of slot "+slotName, terminateWalsenderSQL, slotName); err != nil {
-		return err
+	if _, err := conn.Exec(ctx, terminateWalsenderSQL, name); err != nil {
+		return fmt.Errorf("enable failover of slot %s: %w", name, err)
 	}
 
-	return replicationConn.SetFailover(ctx, slotName)
+	return replicationConn.SetFailover(ctx, name)
 }

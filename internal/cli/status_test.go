@@ -1,0 +1,39 @@
+package cli_test
+
+import (
+	"encoding/json"
+	"slices"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/status"
+)
+
+func TestStatusReportsAnIncidentUntilAccepted(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env["OUTBOX_CDC_SOURCE"] = "shop"
+	env.run(t, 0, "setup")
+	env.exec(t, "INSERT INTO outbox_receipt (source, state, event_ids) VALUES ('shop', 'lost', '{first, second}')")
+
+	stdout, _ := env.run(t, 3, "status")
+	expectContains(t, stdout, "first, second")
+
+	stdout, _ = env.run(t, 3, "status", "--json")
+
+	var document status.Document
+	must(t, json.Unmarshal([]byte(stdout), &document))
+
+	if document.Verdict.Code != "incident" || document.Incidents.Events(receipt.Lost) != 2 {
+		t.Fatalf("want the verdict incident and 2 lost events: %s", stdout)
+	}
+	if got := document.Incidents[0].EventIDs; !slices.Equal(got, []string{"first", "second"}) {
+		t.Errorf("the incident names %v", got)
+	}
+
+	env.run(t, 0, "recover", "--accept", "--yes")
+
+	stdout, _ = env.run(t, 0, "status", "--json")
+	expectContains(t, stdout, `"incidents": []`)
+}

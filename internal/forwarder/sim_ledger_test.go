@@ -1,0 +1,379 @@
+package forwarder
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
+)
+
+// simLedger is the state of the ledger as of a commit. A failover returns to an earlier one.
+type simLedger struct {
+	endLSN   pglogrepl.LSN
+	receipts []simReceipt
+
+	// recordedLSN is how far a leader is known to have confirmed the slot.
+	recordedLSN pglogrepl.LSN
+	interrupted bool
+}
+
+// simReceipt is a row of outbox_receipt. Versions of the ledger share its Events.
+type simReceipt struct {
+	receipt.Receipt
+
+	id      int64
+	state   receipt.State
+	request receipt.Request
+}
+
+// isRequest reports whether a command has written the receipt, and it has yet to be placed.
+func (r simReceipt) isRequest() bool {
+	return r.request.Reason != "" && r.Mark.Position == decode.Position{}
+}
+
+// ledger returns a copy of the current ledger.
+func (db *simPostgres) ledger() *simLedger {
+	current := db.ledgerVersions[len(db.ledgerVersions)-1]
+	current.receipts = slices.Clone(current.receipts)
+
+	return &current
+}
+
+func (db *simPostgres) commitLedger(l *simLedger) {
+	db.commit()
+
+	l.endLSN = db.endLSN
+	db.ledgerVersions = append(db.ledgerVersions, *l)
+}
+
+// owe commits a request, as a command does.
+func (db *simPostgres) owe(request receipt.Request, rows []simEvent) {
+	if len(rows) == 0 {
+		return
+	}
+
+	l := db.ledger()
+	request.AfterID = l.head().ID
+
+	r := simReceipt{state: receipt.Owed, request: request}
+	for _, row := range rows {
+		r.Events = append(r.Events, receipt.Event{ID: row.id, Republished: string(request.Reason)})
+	}
+
+	l.insert(r)
+	db.commitLedger(l)
+
+	db.world.log.Debug("request", "reason", request.Reason, "first", rows[0].name, "events", len(rows), "end_lsn", db.endLSN)
+}
+
+func (l *simLedger) insert(r simReceipt) {
+	r.id = l.head().ID + 1
+	r.StoredAt = time.Now()
+
+	l.receipts = append(l.receipts, r)
+}
+
+func (l *simLedger) inState(states ...receipt.State) []simReceipt {
+	return slices.DeleteFunc(slices.Clone(l.receipts), func(r simReceipt) bool { return !slices.Contains(states, r.state) })
+}
+
+func (l *simLedger) events(states ...receipt.State) (events []receipt.Event) {
+	for _, r := range l.inState(states...) {
+		events = append(events, r.Events...)
+	}
+
+	return events
+}
+
+func (l *simLedger) eventIDs(states ...receipt.State) map[string]bool {
+	ids := map[string]bool{}
+	for _, event := range l.events(states...) {
+		ids[event.ID] = true
+	}
+
+	return ids
+}
+
+func (l *simLedger) head() (head receipt.Head) {
+	for _, r := range l.receipts {
+		head.ID = max(head.ID, r.id)
+		head.Number = max(head.Number, r.Number)
+		head.IsOwing = head.IsOwing || r.state == receipt.Owed
+
+		if lsn := max(r.request.NotBefore, 1); r.isRequest() {
+			head.RequestLSN = min(cmp.Or(head.RequestLSN, lsn), lsn)
+		}
+	}
+
+	return head
+}
+
+// placed returns the owed receipts that have a position, in its order.
+func (l *simLedger) placed() []simReceipt {
+	owed := slices.DeleteFunc(l.inState(receipt.Owed), simReceipt.isRequest)
+	slices.SortStableFunc(owed, func(a, b simReceipt) int { return a.Mark.Position.Compare(b.Mark.Position) })
+
+	return owed
+}
+
+func (t simTables) readLedger(read func(*simLedger)) error {
+	return t.process.postgresRequest(func() error {
+		read(t.postgres.ledger())
+		return nil
+	})
+}
+
+// writeLedger runs a transaction. The connection may fail before or after the commit.
+func (t simTables) writeLedger(modify func(*simLedger) error) error {
+	return t.process.postgresRequest(func() error {
+		if t.world.failsOneIn(15) {
+			return errConnectionLost
+		}
+
+		l := t.postgres.ledger()
+		if err := modify(l); err != nil {
+			return err
+		}
+
+		t.postgres.commitLedger(l)
+
+		if t.world.failsOneIn(15) {
+			return errConnectionLost
+		}
+
+		return nil
+	})
+}
+
+func (t simTables) Head(context.Context) (head receipt.Head, err error) {
+	err = t.readLedger(func(l *simLedger) { head = l.head() })
+
+	return head, err
+}
+
+func (t simTables) Resume(
+	_ context.Context, session receipt.Session, slotLSN pglogrepl.LSN, _ outboxtable.Fingerprint,
+) (interrupted bool, err error) {
+	err = t.writeLedger(func(l *simLedger) error {
+		if session.Timeline != t.postgres.timeline {
+			return receipt.ErrConflict
+		}
+
+		l.interrupted = l.interrupted || slotLSN > l.recordedLSN
+		l.recordedLSN = max(l.recordedLSN, slotLSN)
+		interrupted = l.interrupted
+
+		for i, r := range l.receipts {
+			if r.isRequest() && r.request.Reason != receipt.ReasonRecover {
+				l.receipts[i].request.NotBefore = max(r.request.NotBefore, t.postgres.endLSN)
+			}
+		}
+
+		return nil
+	})
+
+	return interrupted, err
+}
+
+func (t simTables) RecordConfirmed(_ context.Context, session receipt.Session, from, to pglogrepl.LSN) error {
+	return t.writeLedger(func(l *simLedger) error {
+		extendsRecord := from <= l.recordedLSN && l.recordedLSN < to
+		if !extendsRecord || session.Timeline != t.postgres.timeline {
+			return receipt.ErrConflict
+		}
+
+		l.recordedLSN = to
+
+		return nil
+	})
+}
+
+func (t simTables) Append(_ context.Context, r receipt.Receipt) error {
+	return t.writeLedger(func(l *simLedger) error { return t.append(l, r) })
+}
+
+func (t simTables) append(l *simLedger, r receipt.Receipt) error {
+	isOnTimeline := r.Timeline == 0 || r.Timeline == t.postgres.timeline || t.world.withoutTimelineGuard
+	if r.Number != l.head().Number+1 || !isOnTimeline {
+		return receipt.ErrConflict
+	}
+
+	if t.world.withoutReceipts {
+		r = receipt.Receipt{Number: r.Number}
+	}
+
+	l.insert(simReceipt{Receipt: r, state: receipt.Stored})
+	l.recordedLSN = max(l.recordedLSN, r.ReleasedLSN)
+
+	l.receipts = slices.DeleteFunc(l.receipts, func(old simReceipt) bool {
+		isPlaced := old.state == receipt.Owed && !old.isRequest()
+
+		return isPlaced && old.Mark.Position.Compare(r.Mark.Position) <= 0
+	})
+
+	t.world.log.Debug("receipt", "number", r.Number, "events", len(r.Events),
+		"mark", r.Mark.Position, "sequence", r.Mark.Sequence, "end_lsn", t.postgres.endLSN)
+
+	return nil
+}
+
+func (t simTables) Rewind(_ context.Context, c receipt.Comparison, state receipt.State) error {
+	return t.writeLedger(func(l *simLedger) error {
+		for i, r := range l.receipts {
+			isRolledBack := c.Valid.Number < r.Number && r.Number <= c.Newest.Number
+			if r.state == receipt.Stored && isRolledBack {
+				l.receipts[i].state = state
+			}
+		}
+
+		return t.append(l, c.Rewound(state))
+	})
+}
+
+func (t simTables) Latest(_ context.Context, maxNumber int64) (receipt.Receipt, error) {
+	return t.latest(maxNumber, func(receipt.Mark) bool { return true })
+}
+
+func (t simTables) LatestOnDisk(_ context.Context, maxNumber int64, syncedAt time.Time) (receipt.Receipt, error) {
+	return t.latest(maxNumber, func(mark receipt.Mark) bool { return mark.ServerID == "" || mark.MessageAt.Before(syncedAt) })
+}
+
+func (t simTables) latest(maxNumber int64, matches func(receipt.Mark) bool) (latest receipt.Receipt, err error) {
+	err = t.readLedger(func(l *simLedger) {
+		for _, r := range l.inState(receipt.Stored) {
+			if r.Number <= maxNumber && matches(r.Mark) {
+				latest = r.Receipt
+			}
+		}
+	})
+
+	return latest, err
+}
+
+func (t simTables) LastOwed(context.Context) (last decode.Position, err error) {
+	err = t.readLedger(func(l *simLedger) {
+		for _, r := range l.placed() {
+			last = r.Mark.Position
+		}
+	})
+
+	return last, err
+}
+
+// OwedAfter returns the smallest possible page: the receipts that end at the next position.
+func (t simTables) OwedAfter(_ context.Context, after decode.Position) (page []receipt.Receipt, err error) {
+	err = t.readLedger(func(l *simLedger) {
+		for _, r := range l.placed() {
+			fitsPage := len(page) == 0 || page[0].Mark.Position == r.Mark.Position
+			if fitsPage && r.Mark.Position.Compare(after) > 0 {
+				page = append(page, r.Receipt)
+			}
+		}
+	})
+
+	return page, err
+}
+
+// Place reads the ledger once, and then uses one transaction per request.
+func (t simTables) Place(_ context.Context, session receipt.Session, first decode.Position) (last decode.Position, err error) {
+	var before *simLedger
+	if err := t.readLedger(func(l *simLedger) { before = l }); err != nil {
+		return last, err
+	}
+
+	due := slices.DeleteFunc(before.inState(receipt.Owed), func(r simReceipt) bool {
+		return !r.isRequest() || r.request.NotBefore > first.CommitLSN+1
+	})
+
+	next := first
+
+	for _, request := range due {
+		events := before.unserved(request, due[0].request.AfterID, session.Timeline)
+		for i := range events {
+			events[i].Position = next
+			last = next
+			next.Ordinal++
+		}
+
+		if err := t.writeLedger(func(l *simLedger) error { return t.storePlacement(l, session, request.id, events) }); err != nil {
+			return decode.Position{}, err
+		}
+	}
+
+	return last, nil
+}
+
+// unserved returns the events of a request that the receipts after an ID have not made pointless.
+func (l *simLedger) unserved(request simReceipt, afterID int64, timeline uint32) []receipt.Event {
+	reason := string(request.request.Reason)
+	served := map[string]bool{}
+
+	for _, r := range l.inState(receipt.Stored) {
+		for _, event := range r.Events {
+			isEarlierCopy := event.Republished == reason && event.Position.Timeline < timeline
+			if r.id > afterID && (isEarlierCopy || !wire.IsRequestedCopy(reason)) {
+				served[event.ID] = true
+			}
+		}
+	}
+
+	return slices.DeleteFunc(slices.Clone(request.Events), func(e receipt.Event) bool { return served[e.ID] })
+}
+
+func (t simTables) storePlacement(l *simLedger, session receipt.Session, id int64, events []receipt.Event) error {
+	if !t.postgres.isHeldBy(session.WalsenderPID) || session.Timeline != t.postgres.timeline {
+		return receipt.ErrConflict
+	}
+
+	i := slices.IndexFunc(l.receipts, func(r simReceipt) bool { return r.id == id })
+
+	if len(events) == 0 {
+		l.receipts = slices.Delete(l.receipts, i, i+1)
+		return nil
+	}
+
+	l.receipts[i].Events = events
+	l.receipts[i].Mark.Position = events[len(events)-1].Position
+
+	t.world.log.Debug("placed", "first", events[0].Position, "events", len(events), "end_lsn", t.postgres.endLSN)
+
+	return nil
+}
+
+func (t simTables) RecordIncident(_ context.Context, kind receipt.State, events []receipt.Event) error {
+	var known []receipt.Event
+	if err := t.readLedger(func(l *simLedger) { known = l.events(kind) }); err != nil {
+		return err
+	}
+
+	events = slices.DeleteFunc(slices.Clone(events), func(e receipt.Event) bool { return countAt(known, e.Position) > 0 })
+	if len(events) == 0 {
+		return nil
+	}
+
+	return t.writeLedger(func(l *simLedger) error {
+		l.insert(simReceipt{Receipt: receipt.Receipt{Events: events}, state: kind})
+		return nil
+	})
+}
+
+func countAt(events []receipt.Event, position decode.Position) (count int) {
+	for _, event := range events {
+		if event.Position == position {
+			count++
+		}
+	}
+
+	return count
+}
+
+func (simTables) ReportLeader(context.Context, receipt.LeaderReport, uint32) error {
+	return nil
+}

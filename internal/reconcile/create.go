@@ -1,0 +1,291 @@
+package reconcile
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/progress"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+)
+
+// DefaultSlotTimeout is how long the replacement of a slot waits for open transactions.
+const DefaultSlotTimeout = 10 * time.Minute
+
+// SlotOptions configure how a slot is created.
+type SlotOptions struct {
+	// Timeout limits the wait for open transactions. Defaults to [DefaultSlotTimeout].
+	Timeout time.Duration
+
+	// Failover enables the slot's failover option on PostgreSQL 17 and later, through a replication
+	// connection to Postgres.
+	Failover bool
+	Postgres pg.Config
+
+	// Log, if not nil, receives progress reports and warnings.
+	Log *slog.Logger
+}
+
+// CreateSlot creates the outbox's slot if it is missing or unusable, which the result reports as Replaced.
+// The rows that are not settled are published before those that the new slot delivers, except for a gap
+// that waits for an operator. It is safe to interrupt and repeat, and leaves the session of conn as it is.
+//
+// The stream may be nil. The result then also counts the rows whose messages have no receipt yet, which
+// the leader does not publish again.
+func CreateSlot(
+	ctx context.Context, conn *pgx.Conn, stream Stream, outbox config.Outbox, opts SlotOptions,
+) (result RecoverResult, err error) {
+	if err := check.Recoverable(ctx, conn, outbox); err != nil {
+		return result, err
+	}
+
+	result.Slot = outbox.Slot
+
+	err = compareExclusively(ctx, conn, outbox, opts.Log, func(c *comparison) (err error) {
+		if result.Replaced, err = c.examineSlot(ctx); err != nil || !result.Replaced {
+			return err
+		}
+
+		if err := c.refuseOlderCopy(ctx, stream); err != nil {
+			return err
+		}
+
+		o, err := c.replaceSlot(ctx, stream, c.closeInterruption(), opts)
+		result.Queued = o.owed
+
+		return err
+	})
+
+	return result, err
+}
+
+// compareExclusively runs work on an additional connection, which leaves the session of conn as it is.
+func compareExclusively(
+	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, log *slog.Logger, work func(*comparison) error,
+) error {
+	reporter := progress.Start(log)
+	defer reporter.Stop()
+
+	return onSecondConn(ctx, conn, func(conn *pgx.Conn) error {
+		c, err := newComparison(ctx, conn, outbox, reporter)
+		if err != nil {
+			return err
+		}
+		if err := c.beginExclusive(ctx); err != nil {
+			return err
+		}
+
+		return work(c)
+	})
+}
+
+// replaceSlot is the only way in which a slot is created. It applies a decision to the rows that precede
+// the new slot and are not settled, and only then lets a forwarder start from it.
+func (c *comparison) replaceSlot(ctx context.Context, stream Stream, d decision, opts SlotOptions) (outcome, error) {
+	timeout := cmp.Or(opts.Timeout, DefaultSlotTimeout)
+
+	if err := c.dropSlot(ctx); err != nil {
+		return outcome{}, err
+	}
+
+	c.progress.Begin("creating the slot, which waits for open transactions", 0)
+
+	draft, err := slot.NewDraft(ctx, c.conn, c.outbox, timeout)
+	if err != nil {
+		return outcome{}, c.explainSlotError(ctx, err, timeout)
+	}
+	defer draft.Close(ctx)
+
+	if err := c.doubtEarlierMessages(ctx, draft.StartLSN); err != nil {
+		return outcome{}, err
+	}
+	if err := c.findRowsBefore(ctx, draft, stream, timeout); err != nil {
+		return outcome{}, err
+	}
+	if err := c.requireBackfill(); err != nil {
+		return outcome{}, err
+	}
+	if err := c.recordSlotLoss(ctx, opts.Log); err != nil {
+		return outcome{}, err
+	}
+
+	// If another program creates the slot first, as Patroni does, it may start earlier than the draft. The
+	// leader then drops the events that this slot has delivered. If it starts later, that is an interruption.
+	d.request.NotBefore = draft.StartLSN
+
+	o, err := c.commit(ctx, d, func() error {
+		if err := c.ledger.SaveDecision(ctx, receipt.PhaseReady, c.fingerprint.RowIdentity); err != nil {
+			return err
+		}
+
+		return c.ledger.RecordSlot(ctx, draft.StartLSN, c.fingerprint)
+	})
+	if err != nil {
+		return outcome{}, err
+	}
+
+	isOurs, err := draft.Persist(ctx)
+	if err != nil {
+		return o, c.explainSlotError(ctx, err, timeout)
+	}
+
+	if c.state.Phase == receipt.PhaseReady && opts.Log != nil {
+		opts.Log.Warn("slot replaced", "slot", c.outbox.Slot, "queued", o.owed,
+			"effect", "the rows without a receipt are published before newer ones")
+	}
+
+	if !isOurs || !opts.Failover {
+		return o, nil
+	}
+
+	return o, slot.EnableFailover(ctx, c.conn, opts.Postgres, c.outbox.Slot)
+}
+
+// dropSlot drops the unusable slot if it exists. It retries, because a forwarder holds even such
+// a slot for a moment whenever it attempts to start.
+func (c *comparison) dropSlot(ctx context.Context) error {
+	dropped, err := poll(ctx, stallTimeout, slotPollInterval, func() (bool, error) {
+		err := slot.Drop(ctx, c.conn, c.outbox.Slot)
+		if err != nil && fault.Classify(err).Code == fault.CodeSlotMissing {
+			return true, nil
+		}
+
+		return retryOn(err, pgerrcode.ObjectInUse)
+	})
+	if err != nil {
+		return err
+	}
+
+	if !dropped {
+		message := fmt.Sprintf("slot %s has to be replaced, but is still in use", c.outbox.Slot)
+
+		return fault.NewTransient(message, "stop its forwarder", nil)
+	}
+
+	return nil
+}
+
+// findRowsBefore leaves as candidates the rows that were committed before a draft and are not settled.
+//
+// It does not use the snapshot that a replication connection can export. That fails on a server with many
+// subtransactions, and contains commits that the leader cannot see yet.
+func (c *comparison) findRowsBefore(ctx context.Context, draft *slot.Draft, stream Stream, timeout time.Duration) error {
+	writers, err := c.table.Writers(ctx, c.conn)
+	if err != nil {
+		return err
+	}
+
+	hasEnded, err := c.waitForWriters(ctx, writers, timeout)
+	if err != nil {
+		return err
+	}
+	if !hasEnded {
+		return c.slotTimeoutError(ctx, timeout)
+	}
+
+	if err := c.begin(ctx); err != nil {
+		return err
+	}
+	if err := c.selectUnsettled(ctx, c.wholeTable()); err != nil {
+		return err
+	}
+
+	// The rows that were committed later are in the draft, once the WAL is flushed.
+	if !c.candidates.isEmpty() {
+		if _, err := c.writeBarrier(ctx); err != nil {
+			return err
+		}
+		if err := draft.Peek(ctx, c.addPending); err != nil {
+			return err
+		}
+	}
+
+	if err := c.ruleOutUnreceipted(ctx, stream); err != nil {
+		return err
+	}
+
+	return c.narrowToGap(ctx)
+}
+
+func (c *comparison) recordSlotLoss(ctx context.Context, log *slog.Logger) error {
+	if !c.state.Identifies(c.fingerprint) {
+		return nil
+	}
+
+	isLoss, err := c.ledger.RecordSlotLoss(ctx, c.findRows)
+	if isLoss && log != nil {
+		log.Error("events may be lost", "code", fault.CodeIncident,
+			"reason", "the slot has to be replaced, and rows are deleted by something other than prune",
+			"hint", "outbox-cdc status")
+	}
+
+	return err
+}
+
+// explainSlotError gives a hint to the errors that are particular to creating a slot.
+func (c *comparison) explainSlotError(ctx context.Context, err error, timeout time.Duration) error {
+	server, readErr := catalog.ReadServer(ctx, c.conn)
+	if readErr != nil {
+		return err
+	}
+
+	switch pg.SQLState(err) {
+	case pgerrcode.ConfigurationLimitExceeded:
+		return fault.NewOperator(fault.CodeSlotsUsed, "creating a slot needs two free replication slots", server.RaiseSlotsHint(), err)
+	case pgerrcode.InsufficientPrivilege:
+		return fault.NewOperator(fault.CodeServerRole, "", server.ReplicationHint(), err)
+	case pgerrcode.LockNotAvailable:
+		return c.slotTimeoutError(ctx, timeout)
+	default:
+		return err
+	}
+}
+
+// oldestWriterSQL describes the oldest transaction that has written, and how to end it. It orders
+// by transaction ID because the start times of other roles' transactions may be hidden.
+const oldestWriterSQL = `
+	WITH writer AS (
+		SELECT transactionid AS xid,
+		       format('pid %s, role %s, application %s, open for %s',
+		              pid, usename, application_name, date_trunc('second', clock_timestamp() - xact_start)) AS description,
+		       format('SELECT pg_terminate_backend(%s); -- as %s, if you cannot wait for it', pid, usename) AS fix
+		FROM pg_locks
+		LEFT JOIN pg_stat_activity USING (pid)
+		WHERE locktype = 'transactionid' AND granted AND pid <> pg_backend_pid()
+		UNION ALL
+		SELECT transaction,
+		       format('prepared transaction %L of %s, open for %s',
+		              gid, owner, date_trunc('second', clock_timestamp() - prepared)),
+		       format('ROLLBACK PREPARED %L; -- as %I, only if it was abandoned', gid, owner)
+		FROM pg_prepared_xacts
+	)
+	SELECT description, fix
+	FROM writer
+	ORDER BY age(xid) DESC
+	LIMIT 1`
+
+func (c *comparison) slotTimeoutError(ctx context.Context, timeout time.Duration) error {
+	var blocker, fix string
+
+	// The transaction may have ended in the meantime.
+	err := c.conn.QueryRow(ctx, oldestWriterSQL).Scan(&blocker, &fix)
+	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
+		return fmt.Errorf("list open transactions: %w", err)
+	}
+
+	message := fmt.Sprintf("slot %s was not created within %s: blocked by an open transaction: %s", c.outbox.Slot, timeout, blocker)
+
+	return fault.NewTransient(message, fix, nil)
+}

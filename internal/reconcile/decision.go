@@ -1,0 +1,157 @@
+package reconcile
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+)
+
+// decision says what becomes of each kind of candidate. Deleted ones are always lost, and the others
+// that it does not mention are forgotten.
+type decision struct {
+	// owe are published, as request specifies.
+	owe     []kind
+	request receipt.Request
+
+	// skip are never published.
+	skip []kind
+
+	// report replace the reported gap, unless keepsGap is set.
+	report   []kind
+	keepsGap bool
+}
+
+// oweAll is an operator's decision to publish the gap.
+func oweAll(reason receipt.Reason) decision {
+	return decision{owe: []kind{found, reported}, request: receipt.Request{Reason: reason}}
+}
+
+// reportAll leaves the gap to an operator.
+func reportAll() decision {
+	return decision{report: []kind{found, reported}}
+}
+
+// closeInterruption is the decision about a gap that was found after an interruption of the slot.
+//
+// Republishing is not harmless, because the rows may have been delivered in a way that the ledger does
+// not show. So it happens only to rows that the interruption explains.
+func (c *comparison) closeInterruption() decision {
+	if c.state.Phase == receipt.PhaseNew || !c.state.Identifies(c.fingerprint) {
+		return reportAll()
+	}
+
+	return decision{
+		owe:     []kind{found},
+		request: receipt.Request{Reason: receipt.ReasonRecover},
+		report:  []kind{reported},
+	}
+}
+
+// outcome counts the events of a decision.
+type outcome struct {
+	owed, skipped, gap, lost int64
+}
+
+// outcomeOf returns what recording a decision would do.
+func (c *comparison) outcomeOf(d decision) outcome {
+	return outcome{
+		owed:    c.candidates.count(d.owe...),
+		skipped: c.candidates.count(d.skip...),
+		gap:     c.candidates.count(d.report...),
+		lost:    c.candidates.count(deleted),
+	}
+}
+
+// changesLedger reports whether recording a decision would make a difference.
+func (c *comparison) changesLedger(d decision) bool {
+	return c.candidates.count(found) > 0 || c.outcomeOf(d) != outcome{gap: c.state.GapEvents}
+}
+
+// commit records a decision, and runs finish in the same transaction.
+func (c *comparison) commit(ctx context.Context, d decision, finish func() error) (outcome, error) {
+	if err := c.sort(ctx, d); err != nil {
+		return outcome{}, err
+	}
+
+	// The transaction covers every use of the connection.
+	err := pgx.BeginFunc(ctx, c.conn, func(pgx.Tx) error {
+		if err := c.record(ctx, d); err != nil {
+			return err
+		}
+
+		return finish()
+	})
+	if err != nil {
+		return outcome{}, err
+	}
+
+	return c.outcomeOf(d), nil
+}
+
+// commitExclusive is commit after beginExclusive, for a decision that leaves the source in a phase.
+func (c *comparison) commitExclusive(ctx context.Context, d decision, phase receipt.Phase) (outcome, error) {
+	rowIdentity := c.fingerprint.RowIdentity
+	if d.keepsGap {
+		rowIdentity = c.state.Fingerprint.RowIdentity
+	}
+
+	return c.commit(ctx, d, func() error { return c.ledger.SaveDecision(ctx, phase, rowIdentity) })
+}
+
+// sort puts the candidates in the order of the table, in which the leader publishes them and prune looks
+// for them.
+func (c *comparison) sort(ctx context.Context, d decision) error {
+	isSorted := c.table.IsOldestFirst(c.scope.rows) && c.candidates.count(reported) == 0
+	if isSorted || c.candidates.count(slices.Concat(d.owe, d.skip)...) == 0 {
+		return nil
+	}
+
+	c.progress.Begin("sorting rows", 0)
+
+	return c.candidates.sort(ctx, c.table)
+}
+
+func (c *comparison) record(ctx context.Context, d decision) error {
+	if !c.changesLedger(d) {
+		return nil
+	}
+
+	c.progress.Begin("recording event IDs", 0)
+
+	if !d.keepsGap {
+		if _, err := c.ledger.SetGap(ctx, c.candidates.ids(ctx, d.report...)); err != nil {
+			return err
+		}
+	}
+
+	if _, err := c.ledger.Lose(ctx, c.candidates.ids(ctx, deleted)); err != nil {
+		return err
+	}
+	if _, err := c.ledger.Skip(ctx, c.candidates.ids(ctx, d.skip...)); err != nil {
+		return err
+	}
+
+	d.request.AfterID = c.head.ID
+	_, err := c.ledger.Owe(ctx, d.request, c.candidates.ids(ctx, d.owe...))
+
+	return err
+}
+
+// requireBackfill fails if there are candidates, and no backfill has decided about the rows that predate
+// setup. Until then, a row without a receipt may be one that another program has published long ago.
+func (c *comparison) requireBackfill() error {
+	if c.state.Phase != receipt.PhaseNew || c.candidates.isEmpty() {
+		return nil
+	}
+
+	message := fmt.Sprintf("table %s has rows without a receipt, and no backfill has been chosen for source %q",
+		c.outbox.Table, c.outbox.Source)
+	hint := "outbox-cdc setup # with --backfill all, --backfill none or --backfill-where SQL"
+
+	return fault.NewOperator(fault.CodeBackfillMissing, message, hint, nil)
+}

@@ -1,0 +1,415 @@
+package reconcile
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
+)
+
+// outbox is a fixture on which operations run as in separate processes.
+type outbox struct {
+	*outboxtest.Fixture
+
+	t      *testing.T
+	stream outboxtest.Stream
+}
+
+func newOutbox(t *testing.T, opts outboxtest.Options) *outbox {
+	t.Helper()
+
+	return &outbox{Fixture: outboxtest.New(t, opts), t: t}
+}
+
+func (o *outbox) deliver() {
+	o.t.Helper()
+	o.stream = append(o.stream, o.Deliver()...)
+}
+
+// skip inserts rows that the slot then skips.
+func (o *outbox) skip(rows int) {
+	o.t.Helper()
+	o.Insert(rows)
+	o.AdvanceSlot()
+}
+
+func (o *outbox) audit() {
+	o.t.Helper()
+
+	_, err := (&Auditor{Recovers: true}).Run(o.Context(), o.Connect(), o.Outbox)
+	must(o.t, err)
+}
+
+// restart does what a leader does at the beginning of a session.
+func (o *outbox) restart() {
+	o.t.Helper()
+	o.Resume()
+
+	o.run(func(conn *pgx.Conn) error {
+		_, err := (&Auditor{Recovers: true}).RecoverRecent(o.Context(), conn, o.Outbox)
+		return err
+	})
+	o.audit()
+}
+
+// restartSlowly is like restart if the search among the recent rows is postponed.
+func (o *outbox) restartSlowly() {
+	o.t.Helper()
+	o.Resume()
+	o.audit()
+}
+
+func (o *outbox) replaceSlot() {
+	o.t.Helper()
+	o.DropSlot()
+
+	_, err := CreateSlot(o.Context(), o.Conn, o.stream, o.Outbox, SlotOptions{})
+	must(o.t, err)
+	o.awaitUnlock()
+}
+
+func (o *outbox) recoverWith(opts RecoverOptions) (result RecoverResult) {
+	o.t.Helper()
+
+	o.run(func(conn *pgx.Conn) (err error) {
+		result, err = Recover(o.Context(), conn, o.stream, o.Outbox, opts)
+		return err
+	})
+
+	return result
+}
+
+func (o *outbox) recover() {
+	o.t.Helper()
+	o.recoverWith(RecoverOptions{})
+}
+
+func (o *outbox) accept() {
+	o.t.Helper()
+	o.recoverWith(RecoverOptions{Accept: true})
+}
+
+func (o *outbox) verify(opts VerifyOptions) (result VerifyResult) {
+	o.t.Helper()
+
+	o.run(func(conn *pgx.Conn) (err error) {
+		result, err = Verify(o.Context(), conn, o.stream, o.Outbox, opts)
+		return err
+	})
+
+	return result
+}
+
+// run gives an operation a connection, and closes it afterwards.
+func (o *outbox) run(operation func(*pgx.Conn) error) {
+	o.t.Helper()
+
+	conn := o.Connect()
+	must(o.t, operation(conn))
+	must(o.t, conn.Close(o.Context()))
+	o.awaitUnlock()
+}
+
+// awaitUnlock returns once the server has ended the session of an exclusive comparison.
+func (o *outbox) awaitUnlock() {
+	o.t.Helper()
+	o.Exec("SELECT pg_advisory_xact_lock(hashtext('outbox-cdc recover'), hashtext('" + o.Outbox.Slot + "'))")
+}
+
+// expect checks which rows form the gap and which are requested. Each is given as a condition.
+func (o *outbox) expect(gap, requested string) {
+	o.t.Helper()
+
+	gotGap := slices.Sorted(slices.Values(o.Collect(o.Ledger.Gap(o.Context()))))
+	if want := slices.Sorted(slices.Values(o.EventIDs(gap))); !slices.Equal(gotGap, want) {
+		o.t.Fatalf("the gap is %q, want %q", gotGap, want)
+	}
+
+	o.ExpectIDs(o.Ledger.Requested(o.Context()), o.EventIDs(requested)...)
+}
+
+func (o *outbox) expectLost(want ...string) {
+	o.t.Helper()
+
+	incidents, err := o.Ledger.Incidents(o.Context(), receipt.FewIDs)
+	must(o.t, err)
+
+	var got []string
+	for _, incident := range incidents {
+		got = append(got, incident.EventIDs...)
+	}
+
+	if !slices.Equal(got, want) || incidents.Events(receipt.Lost) != int64(len(want)) {
+		o.t.Fatalf("got %+v, want the lost events %q", incidents, want)
+	}
+}
+
+const noRow = "false"
+
+func TestDeletedRowsOfAGapAreLost(t *testing.T) {
+	t.Parallel()
+
+	const remaining = "id = 3"
+
+	for _, tc := range []struct {
+		name           string
+		next           func(*outbox)
+		gap, requested string
+	}{
+		{name: "audit", next: (*outbox).audit, gap: remaining, requested: noRow},
+		{name: "restart", next: (*outbox).restart, gap: remaining, requested: noRow},
+		{name: "new slot", next: (*outbox).replaceSlot, gap: remaining, requested: noRow},
+		{name: "recover", next: (*outbox).recover, gap: noRow, requested: remaining},
+		{name: "accept", next: (*outbox).accept, gap: noRow, requested: noRow},
+		{name: "recover without a slot", gap: noRow, requested: remaining, next: func(o *outbox) {
+			o.DropSlot()
+			o.recover()
+		}},
+		{name: "repair", gap: noRow, requested: remaining, next: func(o *outbox) {
+			if result := o.verify(VerifyOptions{Repair: true}); result.OK {
+				o.t.Errorf("got %+v despite an incident", result)
+			}
+		}},
+		{name: "repair of a period", gap: noRow, requested: remaining, next: func(o *outbox) {
+			o.verify(VerifyOptions{Repair: true, Since: time.Unix(0, 0)})
+			o.audit()
+		}},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, outboxtest.Options{})
+			o.skip(3)
+			o.audit()
+
+			deleted := o.EventIDs("id < 3")
+			o.Exec("DELETE FROM outbox WHERE id < 3")
+
+			// A later audit changes nothing.
+			for _, step := range []func(*outbox){tc.next, (*outbox).audit} {
+				step(o)
+				o.expectLost(deleted...)
+				o.expect(tc.gap, tc.requested)
+			}
+		})
+	}
+}
+
+func TestOnlyAnInterruptionsGapClosesAutomatically(t *testing.T) {
+	t.Parallel()
+
+	for name, automatic := range map[string]func(*outbox){
+		"new slot":     (*outbox).replaceSlot,
+		"recent rows":  (*outbox).restart,
+		"entire table": (*outbox).restartSlowly,
+	} {
+		t.Run(name+" after a reported gap", func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, outboxtest.Options{})
+			o.skip(2)
+			o.audit()
+			o.skip(2)
+
+			for _, step := range []func(*outbox){automatic, (*outbox).restart} {
+				step(o)
+				o.expect("id <= 2", "id > 2")
+			}
+		})
+
+		t.Run(name+" after a change of IDs", func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, outboxtest.Options{})
+			o.Insert(2)
+			o.deliver()
+			o.Exec("ALTER TABLE outbox ALTER event_id TYPE text USING replace(event_id::text, '-', '')")
+
+			for _, step := range []func(*outbox){automatic, (*outbox).restart} {
+				step(o)
+				o.expect("true", noRow)
+				o.expectLost()
+			}
+
+			// By now the new identity is on record.
+			o.replaceSlot()
+			o.expect("true", noRow)
+
+			o.recover()
+			o.expect(noRow, "true")
+		})
+	}
+}
+
+func TestAcceptNeverSkipsOwedRows(t *testing.T) {
+	t.Parallel()
+
+	const skippedSQL = "SELECT unnest(event_ids) FROM outbox_receipt WHERE state = 'skipped'"
+
+	// Each function leaves rows 2 and 3 owed.
+	for name, owe := range map[string]func(*outbox){
+		"requested": func(o *outbox) {
+			o.skip(2)
+			o.recover()
+		},
+		"rolled back": func(o *outbox) {
+			o.Insert(2)
+			o.Deliver()
+		},
+		"rewound": func(o *outbox) {
+			o.Insert(2)
+			o.Deliver()
+
+			state, err := receipt.Compare(o.Context(), o.Ledger, o.stream)
+			must(o.t, err)
+			must(o.t, o.Ledger.Rewind(o.Context(), state, receipt.Owed))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, outboxtest.Options{})
+			o.Insert(1)
+			o.deliver()
+			owe(o)
+			o.skip(1)
+
+			result := o.recoverWith(RecoverOptions{Accept: true})
+			if result.Accepted != 1 || len(result.Remaining) != 1 {
+				t.Errorf("got %+v, want 1 row accepted and the debt remaining", result)
+			}
+
+			o.ExpectRows(skippedSQL, o.EventIDs("id = 4")...)
+
+			state, err := receipt.Compare(o.Context(), o.Ledger, o.stream)
+			must(t, err)
+			o.ExpectIDs(o.Ledger.Owed(o.Context(), state), o.EventIDs("id IN (2, 3)")...)
+		})
+	}
+}
+
+func TestOrphanDoesNotExcuseARowWithItsID(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, outboxtest.Options{Columns: "event_id=id"})
+	o.skip(1)
+
+	position := decode.Position{CommitLSN: 8}
+	o.stream = outboxtest.Stream{
+		{Sequence: 1, Source: outboxtest.Source, EventID: "1", MessageID: "shop/1", Position: position.String()},
+	}
+	must(t, o.Ledger.RecordIncident(o.Context(), receipt.Orphaned, []receipt.Event{{ID: "1", Position: position}}))
+
+	// Accepting the incident does not accept the gap.
+	for _, step := range []func(*outbox){(*outbox).audit, (*outbox).accept} {
+		if result := o.verify(VerifyOptions{}); result.MissingCount != 1 {
+			t.Errorf("got %+v, want 1 missing row", result)
+		}
+
+		step(o)
+		o.ExpectIDs(o.Ledger.Gap(o.Context()), "1")
+	}
+
+	o.expectLost()
+	o.recover()
+	o.ExpectIDs(o.Ledger.Requested(o.Context()), "1")
+}
+
+func TestDeletingResolvedDeadLettersRepublishesNothing(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, outboxtest.Options{})
+	o.Insert(3)
+
+	batch := deadletter.Batch{Source: outboxtest.Source}
+	for _, event := range o.PendingEvents() {
+		batch.Entries = append(batch.Entries, deadletter.Entry{Event: event})
+	}
+
+	batch.WalsenderPID = o.HoldSlot()
+	_, err := deadletter.Store(o.Context(), o.Conn, o.Outbox, batch)
+	must(t, err)
+
+	o.ReleaseSlot()
+	o.AdvanceSlot()
+
+	// The third stays open.
+	_, err = Discard(o.Context(), o.Conn, o.Outbox, deadletter.Selection{Numbers: []int64{1}})
+	must(t, err)
+	_, err = Retry(o.Context(), o.Conn, o.Outbox, deadletter.Selection{EventIDs: o.EventIDs("id = 2")}, nil)
+	must(t, err)
+
+	o.Exec("DELETE FROM outbox_dead_letter WHERE resolved_at IS NOT NULL")
+
+	repair := func(o *outbox) { o.verify(VerifyOptions{Repair: true}) }
+
+	for _, step := range []func(*outbox){(*outbox).restart, (*outbox).replaceSlot, (*outbox).recover, repair} {
+		step(o)
+		o.expect(noRow, "id = 2")
+	}
+}
+
+// The ID of an event is the output of an inet, but the cast of a char(n) to text.
+func TestUnusualIDTypesCauseNoFalseGap(t *testing.T) {
+	t.Parallel()
+
+	const insertSQL = "INSERT INTO outbox (event_id) VALUES "
+
+	for _, idType := range []string{"inet", "char(20)"} {
+		t.Run(idType, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, outboxtest.Options{CreateTable: `
+				CREATE TABLE outbox (
+					id serial, event_id ` + idType + ` UNIQUE, aggregate_type text, aggregate_id text, event_type text, payload text)`,
+			})
+
+			o.Exec(insertSQL + "('10.0.0.1')")
+			o.deliver()
+			o.Exec(insertSQL + "('10.0.0.2')")
+			o.AdvanceSlot()
+			o.Exec(insertSQL + "('10.0.0.3')")
+
+			for range 2 {
+				o.audit()
+				o.ExpectIDs(o.Ledger.Gap(o.Context()), "10.0.0.2")
+			}
+
+			if result := o.verify(VerifyOptions{}); result.InStream != 1 || result.MissingCount != 1 || result.UnknownCount != 0 {
+				t.Errorf("got %+v, want 1 row in the stream and 1 missing", result)
+			}
+
+			o.DropSlot()
+			o.recover()
+			o.ExpectIDs(o.Ledger.Requested(o.Context()), "10.0.0.2", "10.0.0.3")
+			o.expectLost()
+		})
+	}
+}
+
+func TestBackfillChoosesAmongPaddedIDs(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, outboxtest.Options{BeforeSetup: true, CreateTable: `
+		CREATE DOMAIN code AS char(9);
+		CREATE TABLE outbox (event_id code UNIQUE, aggregate_type text, aggregate_id text, event_type text, payload text);
+		INSERT INTO outbox VALUES ('a'), ('b')`,
+	})
+
+	chosen, err := outboxtable.NewCondition(o.Context(), o.Conn, "outbox.event_id = 'b'")
+	must(t, err)
+
+	_, err = Backfill(o.Context(), o.Conn, o.Outbox, chosen, nil)
+	must(t, err)
+
+	o.awaitUnlock()
+	must(t, createSlot(o.Fixture, o.Conn))
+	o.ExpectIDs(o.Ledger.Requested(o.Context()), "b")
+}

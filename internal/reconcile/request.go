@@ -1,0 +1,129 @@
+package reconcile
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+)
+
+// standbyTimeout is how long a command waits for a synchronous standby to receive its request.
+const standbyTimeout = 5 * time.Second
+
+// request commits the receipts that write adds, for events that are to follow every commit so far.
+//
+// A commit that waits for a synchronous standby is invisible to the leader. So the request is committed
+// locally first, and then given some time to reach the standby. The logger may be nil.
+func request(
+	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, reason receipt.Reason, log *slog.Logger,
+	write func(pgx.Tx, receipt.Request) error,
+) error {
+	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
+		head, err := receipt.NewLedger(tx, outbox).Head(ctx)
+		if err != nil {
+			return err
+		}
+
+		r := receipt.Request{Reason: reason, AfterID: head.ID}
+		if err := tx.QueryRow(ctx, beginRequestSQL).Scan(&r.NotBefore); err != nil {
+			return fmt.Errorf("read the end of the WAL: %w", err)
+		}
+
+		return write(tx, r)
+	})
+	if err != nil {
+		return err
+	}
+
+	standbyCtx, cancel := context.WithTimeout(ctx, standbyTimeout)
+	defer cancel()
+
+	// A canceled wait for the standby counts as a successful commit.
+	_, err = conn.Exec(standbyCtx, barrierSQL)
+	if err = cmp.Or(err, standbyCtx.Err()); err != nil && log != nil {
+		log.Warn("no synchronous standby has confirmed the request", "error", err.Error(),
+			"effect", "the events are published, unless a failover comes first")
+	}
+
+	return nil
+}
+
+const beginRequestSQL = `
+	SELECT pg_current_wal_insert_lsn()::text
+	FROM set_config('synchronous_commit', 'local', true) local_commit,
+	     set_config('idle_in_transaction_session_timeout', '10s', true) idle_timeout`
+
+// Retry has the leader publish the events of open dead letters, and returns their number. The logger may
+// be nil.
+//
+// The leader uses an event's current row if there is one, and otherwise the copy in the dead letter. Retry
+// fails and changes nothing if neither has the payload, or if the slot is not usable. An event that still
+// cannot be published becomes a new dead letter.
+func Retry(
+	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, selection deadletter.Selection, log *slog.Logger,
+) (queued int64, err error) {
+	if err := check.Deliverable(ctx, conn, outbox); err != nil {
+		return 0, err
+	}
+
+	table, err := outboxtable.Describe(ctx, conn, outbox)
+	if err != nil {
+		return 0, err
+	}
+
+	err = request(ctx, conn, outbox, receipt.ReasonRetry, log, func(tx pgx.Tx, r receipt.Request) error {
+		resolved, err := deadletter.Resolve(ctx, tx, outbox, selection, deadletter.Retried)
+		if err != nil || len(resolved) == 0 {
+			return err
+		}
+		if err := deadletter.CheckRetryable(ctx, tx, outbox, table, resolved); err != nil {
+			return err
+		}
+
+		queued = int64(len(resolved))
+
+		return receipt.NewLedger(tx, outbox).OweRetries(ctx, r, resolved)
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	return queued, nil
+}
+
+// Discard resolves open dead letters without publishing their events, and returns their number.
+func Discard(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, selection deadletter.Selection) (discarded int64, err error) {
+	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
+		resolved, err := deadletter.Resolve(ctx, tx, outbox, selection, deadletter.Discarded)
+		if err != nil {
+			return err
+		}
+
+		var ids []string
+
+		for _, d := range resolved {
+			if d.EventID != "" {
+				ids = append(ids, d.EventID)
+			}
+		}
+
+		discarded = int64(len(resolved))
+		_, err = receipt.NewLedger(tx, outbox).Skip(ctx, receipt.Listed(ids))
+
+		return err
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	return discarded, nil
+}

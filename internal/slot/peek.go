@@ -1,0 +1,185 @@
+package slot
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/jackc/pglogrepl"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+// outboxRelationsSQL selects the OIDs of the table @outbox and of its partitions.
+const outboxRelationsSQL = `
+	SELECT to_regclass(@outbox::text)::oid
+	UNION
+	SELECT relid::oid FROM pg_partition_tree(to_regclass(@outbox::text))`
+
+const isOutboxRelationSQL = `
+	SELECT to_regclass(@outbox::text) IS NOT NULL,
+	       coalesce(@relation::oid IN (` + outboxRelationsSQL + `), false)`
+
+// IsOutboxRelation reports whether a relation in the WAL contains rows of the outbox table: as one
+// of its partitions, or as the table itself under a former name.
+func IsOutboxRelation(ctx context.Context, conn *pgx.Conn, table decode.TableName, relation decode.Relation) (bool, error) {
+	var tableExists, matches bool
+
+	args := pgx.StrictNamedArgs{"outbox": table.Sanitize(), "relation": relation.OID}
+	if err := conn.QueryRow(ctx, isOutboxRelationSQL, args).Scan(&tableExists, &matches); err != nil {
+		return false, fmt.Errorf("look up relation %s: %w", relation.Table(), err)
+	}
+
+	// The relation may be the renamed outbox, so its rows must not be skipped.
+	if !tableExists {
+		message := fmt.Sprintf("table %s does not exist, and the publication includes %s", table, relation.Table())
+
+		return false, fault.NewOperator(fault.CodeTableMissing, message, "outbox-cdc setup", nil)
+	}
+
+	return matches, nil
+}
+
+// session is an additional connection that decodes a slot. PostgreSQL drops a temporary slot when
+// its session ends, and at any error in it.
+type session struct {
+	*pgx.Conn
+
+	// skippedPublication is set by the warning with which PostgreSQL 18 omits the rows of a publication
+	// that it cannot find. Earlier versions fail.
+	skippedPublication bool
+}
+
+// openSession connects to the same server as conn. The caller must close the session.
+func openSession(ctx context.Context, conn *pgx.Conn) (*session, error) {
+	connConfig, err := pg.CopyConfig(ctx, conn)
+	if err != nil {
+		return nil, err
+	}
+
+	s := &session{}
+	connConfig.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
+		warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
+		if warning.SkipsPublication() {
+			s.skippedPublication = true
+		}
+	}
+
+	// The planner expects a handful of messages. A nested loop over a real backlog takes minutes.
+	connConfig.RuntimeParams["enable_nestloop"] = "off"
+	connConfig.RuntimeParams["jit"] = "off"
+
+	if s.Conn, err = pgx.ConnectConfig(ctx, connConfig); err != nil {
+		return nil, fmt.Errorf("connect to PostgreSQL: %w", err)
+	}
+
+	return s, nil
+}
+
+func (s *session) close(ctx context.Context) {
+	_ = s.Close(context.WithoutCancel(ctx)) // There is nothing to commit.
+}
+
+// temporaryName returns a slot name that no other session uses.
+func (s *session) temporaryName() string {
+	return fmt.Sprintf("outbox_cdc_%d", s.PgConn().PID())
+}
+
+const copySQL = `SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, $3::boolean)`
+
+// copyTemporarily makes a copy of a slot that lasts as long as the session, and returns its name.
+func (s *session) copyTemporarily(ctx context.Context, name string) (string, error) {
+	if _, err := s.Exec(ctx, copySQL, name, s.temporaryName(), true); err != nil {
+		return "", fmt.Errorf("copy slot %s: %w", name, err)
+	}
+
+	return s.temporaryName(), nil
+}
+
+// decodingResult explains the result of a statement that has decoded a slot.
+func (s *session) decodingResult(name string, err error) error {
+	if s.skippedPublication {
+		return ErrTooOld
+	}
+	if err != nil {
+		return fmt.Errorf("read slot %s: %w", name, classifyDecodingError(err))
+	}
+
+	return nil
+}
+
+// Visitor receives the ID of an event, and the LSN of its commit.
+type Visitor func(eventID string, commitLSN pglogrepl.LSN)
+
+// Peek calls visit with each event that the outbox's slot has yet to deliver, as far as the
+// WAL is flushed. visit may use conn. [IsUnreadable] may be true of the error.
+//
+// The slot must not be in use, or the error has SQLSTATE object_in_use. No forwarder can start
+// until Peek returns.
+func Peek(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, visit Visitor) error {
+	s, err := openSession(ctx, conn)
+	if err != nil {
+		return err
+	}
+	defer s.close(ctx)
+
+	return s.peek(ctx, conn, outbox, outbox.Slot, visit)
+}
+
+// PeekCopy is like [Peek], but reads a temporary copy, so it does not disturb a running forwarder.
+// If the server has no free slot, the error has SQLSTATE configuration_limit_exceeded.
+func PeekCopy(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, visit Visitor) error {
+	s, err := openSession(ctx, conn)
+	if err != nil {
+		return err
+	}
+	defer s.close(ctx)
+
+	name, err := s.copyTemporarily(ctx, outbox.Slot)
+	if err != nil {
+		return err
+	}
+
+	return s.peek(ctx, conn, outbox, name, visit)
+}
+
+const peekSQL = `
+	SELECT data
+	FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, 'proto_version', '1', 'publication_names', $2)`
+
+// peek decodes the named slot. The session is busy meanwhile, so relations are looked up on conn.
+func (s *session) peek(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, name string, visit Visitor) error {
+	decoder := decode.New(decode.Config{
+		Table:    outbox.Table,
+		Mapping:  outbox.Columns,
+		Required: []decode.Field{decode.FieldEventID},
+		AcceptRelation: func(relation decode.Relation) (bool, error) {
+			return IsOutboxRelation(ctx, conn, outbox.Table, relation)
+		},
+	})
+
+	rows, err := s.Query(ctx, peekSQL, name, pg.QuoteIdentifier(outbox.Publication))
+	if err != nil {
+		return s.decodingResult(outbox.Slot, err)
+	}
+
+	var data []byte
+
+	_, err = pgx.ForEachRow(rows, []any{&data}, func() error {
+		change, err := decoder.Decode(data)
+		if err != nil || change.Kind != decode.ChangeEvent {
+			return err
+		}
+
+		visit(string(change.Event.Value(decode.FieldEventID)), change.Event.Position.CommitLSN)
+
+		return nil
+	})
+
+	return s.decodingResult(outbox.Slot, err)
+}

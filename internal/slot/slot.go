@@ -1,0 +1,188 @@
+package slot
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/jackc/pglogrepl"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+)
+
+// OutputPlugin is the output plugin of every slot that the forwarder reads.
+const OutputPlugin = "pgoutput"
+
+// Info is a row of pg_replication_slots. A pointer is nil if its column is NULL.
+type Info struct {
+	Name   string `json:"name"`
+	Exists bool   `json:"exists"`
+
+	// Plugin and Database are nil for a physical slot.
+	Plugin   *string `json:"plugin"`
+	Database *string `json:"database"`
+
+	Temporary         bool    `json:"temporary"`
+	TwoPhase          bool    `json:"two_phase"`
+	Active            bool    `json:"active"`
+	ActivePID         *int32  `json:"active_pid"`
+	RestartLSN        *string `json:"restart_lsn"`
+	ConfirmedFlushLSN *string `json:"confirmed_flush_lsn"`
+	WALStatus         *string `json:"wal_status"`
+
+	// SafeWALSize is the number of bytes of WAL that can be written before the slot may be lost.
+	SafeWALSize *int64 `json:"safe_wal_size"`
+
+	// These fields are nil before PostgreSQL 17.
+	Failover           *bool   `json:"failover"`
+	Synced             *bool   `json:"synced"`
+	InvalidationReason *string `json:"invalidation_reason"`
+
+	// LagBytes is the size of the WAL after ConfirmedFlushLSN.
+	LagBytes *int64 `json:"lag_bytes"`
+
+	// RetainedBytes is the size of the WAL that the slot keeps on the server's disk.
+	RetainedBytes *int64 `json:"retained_bytes"`
+
+	// isForeign means that the slot is not of the kind that an outbox in this database uses.
+	isForeign bool
+}
+
+// Health says whether a forwarder can stream from a slot. A slot that looks usable may still turn out
+// to be unreadable; see [IsUnreadable].
+type Health uint8
+
+const (
+	// Usable means that nothing in the catalog speaks against the slot.
+	Usable Health = iota
+
+	// Missing means that there is no slot of that name.
+	Missing
+
+	// Foreign means that the name is taken by something else, which must never be read or dropped.
+	Foreign
+
+	// TwoPhase means that the slot would deliver transactions that are prepared but not committed.
+	TwoPhase
+
+	// Lost means that the server has invalidated the slot.
+	Lost
+)
+
+// NeedsReplacement reports whether delivery requires a new slot.
+func (h Health) NeedsReplacement() bool {
+	return h != Usable && h != Foreign
+}
+
+// Health checks the slot, which is nil if it does not exist.
+func (s *Info) Health() Health {
+	switch {
+	case s == nil:
+		return Missing
+	case s.isForeign:
+		return Foreign
+	case s.TwoPhase:
+		return TwoPhase
+	case s.isInvalidated():
+		return Lost
+	default:
+		return Usable
+	}
+}
+
+func (s *Info) isInvalidated() bool {
+	retainsNoWAL := s.Plugin != nil && s.RestartLSN == nil
+
+	return retainsNoWAL || hasValue(s.WALStatus, "lost") || s.InvalidationReason != nil
+}
+
+// Fault returns the health of the named slot as an error, or nil if it is usable.
+func (s *Info) Fault(name string) error {
+	switch s.Health() {
+	case Missing:
+		return fault.NewOperator(fault.CodeSlotMissing, "slot "+name+" does not exist", fault.HintRecover, nil)
+
+	case Foreign:
+		message := "slot " + name + " is used for something else: all databases of a server share slot names"
+
+		return fault.NewOperator(fault.CodeSlotForeign, message, "outbox-cdc setup --slot NAME", nil)
+
+	case TwoPhase:
+		message := "slot " + name + " has two_phase enabled, which the forwarder does not support"
+
+		return fault.NewOperator(fault.CodeSlotTwoPhase, message, fault.HintRecover, nil)
+
+	case Lost:
+		reason := "wal_removed"
+		if s.InvalidationReason != nil {
+			reason = *s.InvalidationReason
+		}
+
+		message := fmt.Sprintf("slot %s is lost (%s): the server no longer retains its WAL", name, reason)
+
+		return fault.NewOperator(fault.CodeSlotLost, message, fault.HintRecover, nil)
+
+	default:
+		return nil
+	}
+}
+
+// ConfirmedLSN returns ConfirmedFlushLSN, or zero for a slot that has none, such as a physical one.
+func (s *Info) ConfirmedLSN() pglogrepl.LSN {
+	if s.ConfirmedFlushLSN == nil {
+		return 0
+	}
+
+	lsn, _ := pglogrepl.ParseLSN(*s.ConfirmedFlushLSN) // The server has formatted it.
+
+	return lsn
+}
+
+// Unreserved reports whether the next checkpoint may remove WAL that the slot needs.
+func (s *Info) Unreserved() bool {
+	return hasValue(s.WALStatus, "unreserved")
+}
+
+// FailoverDisabled reports whether the server supports failover slots and this is not one.
+func (s *Info) FailoverDisabled() bool {
+	return hasValue(s.Failover, false)
+}
+
+func hasValue[T comparable](nullable *T, value T) bool {
+	return nullable != nil && *nullable == value
+}
+
+// slotSQL returns JSON because the columns of the view depend on the server's version.
+const slotSQL = `
+	WITH wal AS (
+		SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END AS end_lsn
+	)
+	SELECT to_jsonb(slot) || jsonb_build_object(
+		'name', slot_name,
+		'exists', true,
+		'lag_bytes', pg_wal_lsn_diff(end_lsn, confirmed_flush_lsn)::bigint,
+		'retained_bytes', pg_wal_lsn_diff(end_lsn, restart_lsn)::bigint),
+		current_database()::text
+	FROM pg_replication_slots slot, wal
+	WHERE slot_name = $1`
+
+// Read returns a replication slot, or nil if it does not exist.
+func Read(ctx context.Context, conn *pgx.Conn, name string) (*Info, error) {
+	var (
+		info     Info
+		database string
+	)
+
+	err := conn.QueryRow(ctx, slotSQL, name).Scan(&info, &database)
+	if errors.Is(err, pgx.ErrNoRows) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read slot %q: %w", name, err)
+	}
+
+	info.isForeign = info.Temporary || !hasValue(info.Plugin, OutputPlugin) || !hasValue(info.Database, database)
+
+	return &info, nil
+}

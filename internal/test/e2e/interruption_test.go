@@ -1,0 +1,132 @@
+package e2e
+
+import (
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func skipByDroppingSlot(o *outbox) {
+	o.insert("skipped", gapSize)
+	o.dropSlot()
+}
+
+func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
+	t.Parallel()
+
+	// thenRun has a command create the slot.
+	thenRun := func(args ...string) func(*outbox) {
+		return func(o *outbox) {
+			skipByDroppingSlot(o)
+			o.succeed(args...)
+		}
+	}
+
+	for name, test := range map[string]struct {
+		skip  func(*outbox)
+		flags []string
+	}{
+		"slot dropped":        {skip: skipByDroppingSlot},
+		"slot advanced":       {skip: skipByAdvancingSlot},
+		"slot recreated":      {skip: skipByRecreatingSlot},
+		"publication changed": {skip: skipByChangingPublication},
+		"publication changed during a backlog": {skip: func(o *outbox) {
+			o.insert("older", 2)
+			skipByChangingPublication(o)
+		}},
+		"start --setup": {skip: skipByDroppingSlot, flags: []string{"--setup"}},
+		"setup":         {skip: thenRun("setup"), flags: []string{"--recover=false"}},
+		"slot create":   {skip: thenRun("slot", "create"), flags: []string{"--recover=false"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			o.updateStream(shortWindow)
+			o.deliverAndStop("before", 2)
+
+			test.skip(o)
+			o.insert("after", 2)
+
+			o.startStreaming(test.flags...)
+			o.deliverAll()
+			o.expectAll()
+			o.waitVerdict("delivering", exitOK)
+		})
+	}
+}
+
+func TestRunningLeaderKeepsOrderAcrossPublicationChange(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.startStreaming()
+	o.insert("before", 2)
+	o.deliverAll()
+
+	skipByChangingPublication(o)
+	o.insert("after", 2)
+
+	o.deliverAll()
+	o.expectAll()
+}
+
+func TestOtherGapsWaitEvenForANewSlot(t *testing.T) {
+	t.Parallel()
+
+	const createTableSQL = `
+		CREATE TABLE outbox (
+			id                bigserial PRIMARY KEY,
+			event_id          text NOT NULL UNIQUE DEFAULT replace(gen_random_uuid()::text, '-', ''),
+			aggregate_type    text,
+			aggregate_id      text,
+			aggregate_version bigint,
+			event_type        text,
+			topic             text,
+			payload           jsonb
+		)`
+
+	// Each case leaves gapSize rows without a receipt, and no forwarder running.
+	for name, makeGap := range map[string]func(*outbox){
+		"nothing explains it": func(o *outbox) {
+			f := o.startStreaming()
+			o.deliverAll()
+
+			o.exec("DELETE FROM outbox_receipt WHERE number < (SELECT max(number) FROM outbox_receipt)")
+			o.exec("UPDATE outbox_receipt SET event_ids = '{}', positions = ''")
+			expectError(o.tb, o.run("wait"), exitOperator, "gap", "outbox-cdc recover")
+			f.stop()
+		},
+		"the type of the ID has changed": func(o *outbox) {
+			o.exec(`
+				ALTER TABLE outbox
+				ALTER event_id DROP DEFAULT,
+				ALTER event_id TYPE uuid USING event_id::uuid,
+				ALTER event_id SET DEFAULT gen_random_uuid()`)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t), withTable(createTableSQL))
+			o.deliverAndStop("before", gapSize)
+
+			makeGap(o)
+			o.dropSlot()
+
+			f := o.startStreaming()
+			id := o.insertEvent("after", "{}")
+			o.waitStored(gapSize + 1)
+			f.waitMetric("outbox_cdc_gap_events", gapSize)
+			o.waitVerdict("gap", exitOperator)
+
+			o.expectRecover(recovered{Accepted: gapSize}, "--accept", "--yes")
+			o.deliverAll()
+			o.waitVerdict("delivering", exitOK)
+
+			if published := o.publishedIDs(); len(published) != gapSize+1 || published[gapSize] != id {
+				t.Errorf("stream holds %s, want the old events once, and then %s", summary(published), id)
+			}
+		})
+	}
+}
