@@ -63,8 +63,7 @@ spec:
       containers:
         - name: outbox-cdc
           image: outbox-cdc:local # Use your registry and a pinned version.
-          # --recover replaces a slot that was lost in a failover, and closes gaps.
-          args: ["start", "--recover"]
+          args: ["start"]
           env:
             # Connect to PostgreSQL directly, not through a connection pooler.
             - name: OUTBOX_CDC_DATABASE_URL

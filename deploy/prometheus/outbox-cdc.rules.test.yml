@@ -43,3 +43,26 @@ tests:
             exp_annotations:
               summary: No forwarder of orders is streaming
               description: "Run: outbox-cdc status"
+
+  - name: an incident alerts once until it is accepted
+    interval: 1m
+    input_series:
+      # Both forwarders report the incident from their first scrape on. It is accepted after two hours.
+      - {series: 'outbox_cdc_incident_events{job="pods", outbox="orders", instance="a", kind="lost"}', values: 3x120 0x10}
+      - {series: 'outbox_cdc_incident_events{job="pods", outbox="orders", instance="b", kind="lost"}', values: 3x120 0x10}
+      - {series: 'outbox_cdc_incident_events{job="pods", outbox="orders", instance="a", kind="orphaned"}', values: 0x130}
+      - {series: 'outbox_cdc_incident_events{job="pods", outbox="billing", instance="c", kind="lost"}', values: 0x130}
+    alert_rule_test:
+      - alertname: OutboxCDCIncident
+        eval_time: 0m
+        exp_alerts: &lost
+          - exp_labels: {job: pods, outbox: orders, kind: lost, severity: critical}
+            exp_annotations:
+              summary: orders has lost events
+              description: "To list them, run: outbox-cdc status"
+      - alertname: OutboxCDCIncident
+        eval_time: 2h
+        exp_alerts: *lost
+      - alertname: OutboxCDCIncident
+        eval_time: 2h1m
+        exp_alerts: []

@@ -95,16 +95,14 @@ groups:
           summary: "The slot of {{ or $labels.outbox $labels.job }} has skipped {{ $value }} rows"
           description: "They are still in the table. Run: outbox-cdc recover"
 
-      # The second term covers events counted before the first scrape of a new process.
-      - alert: OutboxCDCEventsLost
-        expr: >-
-          increase(outbox_cdc_events_lost_total[1h]) > 0
-          or (outbox_cdc_events_lost_total > 0 unless outbox_cdc_events_lost_total offset 1h)
+      # An incident is stored in PostgreSQL, so this alert outlasts restarts until an operator accepts it.
+      - alert: OutboxCDCIncident
+        expr: max by (job, namespace, outbox, kind) (outbox_cdc_incident_events) > 0
         labels:
           severity: critical
         annotations:
-          summary: "The stream of {{ or $labels.outbox $labels.job }} has lost events whose rows no longer exist"
-          description: "Search the log for 'events lost' to identify them."
+          summary: "{{ or $labels.outbox $labels.job }} has {{ $labels.kind }} events"
+          description: "To list them, run: outbox-cdc status"
 
       - alert: OutboxCDCStreamRolledBack
         expr: sum by (job, namespace, outbox) (increase(outbox_cdc_events_restored_total[1h])) > 0

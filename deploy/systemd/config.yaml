@@ -18,8 +18,5 @@ nats-url: nats://127.0.0.1:4222
 #subject: outbox.{aggregate_type}.{event_type}
 #http: 127.0.0.1:9477
 
-# Replace a replication slot that was lost in a failover, and publish the rows that it skipped.
-#recover: true
-
 # Delete delivered rows after this time. By default, they are kept.
 #retention: 7d
