@@ -60,16 +60,21 @@ const (
 	stateTablesSQL = `
 		SELECT array_agg(tablename::text)
 		FROM pg_tables
-		WHERE tablename IN ('outbox_receipt', 'outbox_source', 'outbox_dead_letter')`
+		WHERE tablename IN ('outbox_receipt', 'outbox_source', 'outbox_gap', 'outbox_dead_letter')`
+	storedColumnsSQL = `
+		SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum)
+		FROM pg_attribute
+		WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''`
 	saveTableSQL    = `CREATE TABLE saved_%[1]s AS TABLE %[1]s`
 	restoreTableSQL = `
 		TRUNCATE %[1]s;
-		INSERT INTO %[1]s OVERRIDING SYSTEM VALUE TABLE saved_%[1]s`
+		INSERT INTO %[1]s (%[2]s) OVERRIDING SYSTEM VALUE SELECT %[2]s FROM saved_%[1]s`
 
-	copySlotSQL   = `SELECT pg_copy_logical_replication_slot($1, $2)`
-	dropSlotSQL   = `SELECT pg_drop_replication_slot('outbox')`
-	slotIsFreeSQL = `SELECT NOT active FROM pg_replication_slots WHERE slot_name = 'outbox'`
-	slotPassedSQL = `
+	copySlotSQL    = `SELECT pg_copy_logical_replication_slot($1, $2)`
+	dropSlotSQL    = `SELECT pg_drop_replication_slot('outbox')`
+	advanceSlotSQL = `SELECT pg_replication_slot_advance('outbox', pg_current_wal_flush_lsn())`
+	slotIsFreeSQL  = `SELECT NOT active FROM pg_replication_slots WHERE slot_name = 'outbox'`
+	slotPassedSQL  = `
 		SELECT confirmed_flush_lsn >= $1::text::pg_lsn
 		FROM pg_replication_slots
 		WHERE slot_name = 'outbox'`
@@ -158,7 +163,8 @@ func (db *database) rewind(tb testing.TB) {
 	db.exec(tb, copySlotSQL, "backlog", "outbox")
 
 	for _, table := range queryValue[[]string](tb, db, stateTablesSQL) {
-		db.exec(tb, fmt.Sprintf(restoreTableSQL, table))
+		columns := queryValue[string](tb, db, storedColumnsSQL, table)
+		db.exec(tb, fmt.Sprintf(restoreTableSQL, table, columns))
 	}
 }
 

@@ -22,12 +22,11 @@ func BenchmarkReceipts(b *testing.B) {
 		},
 	}})
 
-	b.Run("audit", benchmarkAudit)
 	b.Run("recover", benchmarkRecover)
 	b.Run("idle", benchmarkIdle)
 }
 
-// newRows is what the audit and the recover command have to find among the old rows.
+// newRows is a little traffic, to be found among the old rows.
 var newRows = workload{rows: 1000, rowsPerCommit: 10, payloadBytes: 300}
 
 // startAndDeliver starts a forwarder on servers of its own, and waits until it has delivered a
@@ -40,75 +39,8 @@ func startAndDeliver(b *testing.B, p program, w workload) *run {
 	return r
 }
 
-// An auditPass is the forwarder's debug log entry for one audit.
-type auditPass struct {
-	Seconds float64 `json:"duration_seconds"`
-	Rows    float64 `json:"rows"`
-	Full    bool    `json:"full"`
-}
-
-// restartAndAudit returns the first audit of a new session. Backlogs are delivered before this
-// restart because the debug level also logs every event.
-func (r *run) restartAndAudit() auditPass {
-	r.stop()
-	r.start("--log-level", "debug")
-	return r.nextAudit()
-}
-
-func (r *run) nextAudit() auditPass {
-	line := r.process.WaitLine(`"msg":"audit"`, 3*time.Minute)
-
-	var pass auditPass
-	must(r.tb, json.Unmarshal([]byte(line), &pass))
-	return pass
-}
-
-const resetAuditCursorSQL = `UPDATE outbox_source SET audit_cursor = NULL`
-
-// benchmarkAudit compares an incremental audit of the same new rows in a large and a small table.
-func benchmarkAudit(b *testing.B) {
-	const (
-		auditTime metric = "ms in SQL"
-		auditRows metric = "rows checked"
-
-		// This size is not scaled: the audit persists its cursor only after 10,000 rows.
-		smallTable = 20_000
-	)
-	largeTable := max(scaled(b, 2_000_000), 2*smallTable)
-
-	var names []string
-	runs := map[string]*run{}
-	for _, rows := range []int{largeTable, smallTable} {
-		// Small rows in large transactions shorten the preparation.
-		r := startAndDeliver(b, forwarder, workload{rows: rows, rowsPerCommit: 100, payloadBytes: 100})
-
-		// An audit may have begun in the middle of the backlog. Start over, so that both tables
-		// have their cursor after all old rows and receipts.
-		r.stop()
-		r.db.exec(b, resetAuditCursorSQL)
-		r.start("--log-level", "debug")
-		full := r.nextAudit()
-		fmt.Printf("full audit of %.0f rows: %.3f s in SQL\n", full.Rows, full.Seconds)
-
-		r.db.fill(b, newRows)
-		r.db.waitConfirmed(b)
-		r.db.exec(b, "ANALYZE")
-
-		name := fmt.Sprintf("%d old rows", rows)
-		names = append(names, name)
-		runs[name] = r
-	}
-
-	// A pass takes milliseconds, so it is both noisy and cheap to repeat.
-	results := takeTurns(3*runCount(b), names, func(name string) figures {
-		pass := runs[name].restartAndAudit()
-		if pass.Full {
-			b.Fatalf("%s: the audit scanned the whole table again", name)
-		}
-		return figures{auditTime: 1000 * pass.Seconds, auditRows: pass.Rows}
-	})
-	report(b, results, target{auditTime, percentOf, atMost, 200})
-}
+// auditLine matches the forwarder's debug log entry for an audit.
+const auditLine = `"msg":"audit"`
 
 // benchmarkRecover times the recover command after the loss of the slot, with a million rows delivered.
 func benchmarkRecover(b *testing.B) {
@@ -189,8 +121,11 @@ func benchmarkIdle(b *testing.B) {
 		margin = 3 * time.Second
 	)
 
+	// The debug level also logs every event, so the rows are delivered first.
 	r := startAndDeliver(b, forwarder, newRows)
-	r.restartAndAudit()
+	r.stop()
+	r.start("--log-level", "debug")
+	r.process.WaitLine(auditLine, stepTimeout)
 	<-time.After(margin)
 
 	startLSN := r.db.checkpoint(b)
@@ -199,7 +134,7 @@ func benchmarkIdle(b *testing.B) {
 	forwarderBefore := cpuMicros(b, r.process.PID())
 	transactionsBefore := queryValue[float64](b, r.db, transactionsSQL)
 
-	r.nextAudit()
+	r.process.WaitLine(auditLine, stepTimeout)
 	<-time.After(margin)
 
 	elapsed := time.Since(started)

@@ -83,7 +83,7 @@ const (
 )
 
 // verdict returns a line with the figure, its range over the rounds, and the target.
-func (t target) verdict(results []series) string {
+func (t target) verdict(results []series) (line string, met bool) {
 	label := string(t.metric)
 	values := results[0].values(t.metric)
 
@@ -99,7 +99,7 @@ func (t target) verdict(results []series) string {
 	}
 
 	figure := t.metric.summarize(values)
-	met := figure <= t.limit
+	met = figure <= t.limit
 	if t.bound == atLeast {
 		met = figure >= t.limit
 	}
@@ -109,7 +109,7 @@ func (t target) verdict(results []series) string {
 	}
 
 	return fmt.Sprintf("%s: %.1f (%.1f to %.1f); target %s %.4g: %s",
-		label, figure, slices.Min(values), slices.Max(values), t.bound, t.limit, outcome)
+		label, figure, slices.Min(values), slices.Max(values), t.bound, t.limit, outcome), met
 }
 
 // report prints a column for each series, followed by a line for each target.
@@ -134,6 +134,18 @@ func report(b *testing.B, results []series, targets ...target) {
 	fmt.Println()
 
 	for _, t := range targets {
-		fmt.Printf("  => %s\n", t.verdict(results))
+		line, _ := t.verdict(results)
+		fmt.Printf("  => %s\n", line)
+	}
+}
+
+// enforce is like report, but a missed target fails the benchmark.
+func enforce(b *testing.B, results []series, targets ...target) {
+	report(b, results, targets...)
+
+	for _, t := range targets {
+		if line, met := t.verdict(results); !met {
+			b.Error(line)
+		}
 	}
 }
