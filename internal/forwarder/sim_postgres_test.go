@@ -69,6 +69,9 @@ type simPostgres struct {
 	deletions map[string]pglogrepl.LSN
 	replays   map[string]pglogrepl.LSN
 
+	// wasReplayed also has the rows whose request a failover has lost. Their copies may be in the stream.
+	wasReplayed map[string]bool
+
 	// ledgerVersions contains the ledger as of each commit to it.
 	ledgerVersions []simLedger
 }
@@ -105,6 +108,7 @@ func newSimPostgres(w *world) *simPostgres {
 		deadLetters:    map[decode.Position]simDeadLetter{},
 		deletions:      map[string]pglogrepl.LSN{},
 		replays:        map[string]pglogrepl.LSN{},
+		wasReplayed:    map[string]bool{},
 		ledgerVersions: []simLedger{{recordedLSN: initialLSN}},
 	}
 }

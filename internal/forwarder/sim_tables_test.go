@@ -186,8 +186,7 @@ func (w *world) replay() {
 	var rows []simEvent
 
 	for e := range db.events {
-		_, isReplayed := db.replays[e.name]
-		if !isReplayed && !isPoisonRow(e.name) && w.oneIn(5) {
+		if !db.wasReplayed[e.name] && !isPoisonRow(e.name) && w.oneIn(5) {
 			rows = append(rows, e)
 		}
 	}
@@ -196,6 +195,7 @@ func (w *world) replay() {
 
 	for _, e := range rows {
 		db.replays[e.name] = db.endLSN
+		db.wasReplayed[e.name] = true
 	}
 }
 
