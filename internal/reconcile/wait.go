@@ -1,6 +1,7 @@
 package reconcile
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,13 +18,18 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
+// replacementPatience is how long [Wait] gives a forwarder to replace a lost slot.
+const replacementPatience = 5 * time.Second
+
 // Wait returns once every row committed before the call is settled and none is owed. If the
 // stream is given and reachable, it must also agree with the receipts.
 //
 // Wait returns a [receipt.GapError] if the slot has skipped rows. After the timeout it returns a
 // transient error, unless the stream is missing or was recreated.
 func Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, outbox config.Outbox, timeout time.Duration) error {
-	if err := check.Deliverable(ctx, conn, outbox); err != nil {
+	deadline := time.Now().Add(timeout)
+
+	if err := waitUntilDeliverable(ctx, conn, outbox, min(timeout, replacementPatience)); err != nil {
 		return err
 	}
 
@@ -37,7 +43,7 @@ func Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, outbox co
 		return err
 	}
 
-	waitCtx, cancel := context.WithTimeout(ctx, timeout)
+	waitCtx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 
 	last, err := c.waitForDelivery(waitCtx, stream)
@@ -59,6 +65,18 @@ func Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, outbox co
 	}
 
 	return fault.NewTransient(message+" through slot "+outbox.Slot, "outbox-cdc status", nil)
+}
+
+func waitUntilDeliverable(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, patience time.Duration) error {
+	var problem error
+
+	_, err := poll(ctx, patience, 250*time.Millisecond, func() (bool, error) {
+		problem = check.Deliverable(ctx, conn, outbox)
+
+		return !fault.NeedsNewSlot(problem), nil
+	})
+
+	return cmp.Or(err, problem)
 }
 
 // waitForDelivery returns the slot as last seen, or nil.
