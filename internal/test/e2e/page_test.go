@@ -133,22 +133,26 @@ func TestPageExplainsEachState(t *testing.T) {
 		notReady = http.StatusServiceUnavailable
 	)
 
-	o := newOutbox(t, testenv.SharedNATS(t))
+	// Counting the backlog has a time limit, which the WAL of other tests on a shared server would use up.
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	o := newOutboxOn(t, server, testenv.SharedNATS(t))
 	postgres, nats := o.useProxies()
-	f := o.startStreaming("--rate", "1000")
+	f := o.startStreaming("--rate", "250")
 
 	// The standby forwarder has its own proxies, so that it can be disconnected separately.
 	_, standbyNATS := o.useProxies()
 	standby := o.startStandby()
 	o.bypassProxies()
 
-	o.startLoad(1)
+	load := o.startLoad(1)
 	if *screenshots != "" {
 		f.waitHistory(30)
 	}
 	f.expectPage("delivering", ready, `Delivering [\d.,]+ events/s with \d+ m?s lag\. Nothing is waiting\.`,
 		"1 standby is ready", "changed", `Last (\d+ seconds|\d minutes)`)
 	standby.expectPage("standby", ready, `Standing by\. \S+ is delivering\.`, "standby, serves this page")
+
+	load.end()
 
 	standbyNATS.Cut()
 	standby.expectPage("standby-not-ready", notReady, "This standby is not ready to take over")
@@ -164,9 +168,10 @@ func TestPageExplainsEachState(t *testing.T) {
 	postgres.Resume()
 	f.waitReady()
 
+	o.waitConfirmed()
 	nats.Cut()
-	o.insertTx("backlog", 40_000)
-	f.expectPage("nats-unreachable", notReady, `NATS is unreachable\. 4\d,\d+ events are waiting\.`,
+	o.insertTx("backlog", 9000)
+	f.expectPage("nats-unreachable", notReady, `NATS is unreachable\. 9,000 events are waiting\.`,
 		"The slot retains new events", "nats server check")
 
 	nats.Resume()

@@ -52,14 +52,15 @@ func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
 
 			o := newOutbox(t, testenv.SharedNATS(t))
 			_, nats := o.useProxies()
-			f := o.startStreaming("--shutdown-timeout", c.timeout, "--ack-timeout", "9s")
-			o.insert("before", 5)
-			o.expectAll()
-			o.waitConfirmed()
+
+			// The backlog keeps the forwarder from idling, so it is a publish that the proxy stalls, and
+			// not a periodic check of the stream.
+			o.insert("a", 2000)
+			f := o.startStreaming("--shutdown-timeout", c.timeout, "--ack-timeout", "9s", "--rate", "20")
+			o.waitStored(5)
 
 			nats.Hold()
-			o.insert("unacknowledged", 5)
-			f.waitMetricBetween("outbox_cdc_in_flight_events", 1, 5)
+			f.waitMetricBetween("outbox_cdc_in_flight_events", 1, 20)
 
 			f.Signal(syscall.SIGTERM)
 			f.waitState("draining")
@@ -69,11 +70,12 @@ func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
 			}
 			f.WaitExit(c.exitCode, testenv.Timeout)
 			confirmedLSN := o.confirmed()
+			stored := len(o.published())
 
 			o.bypassProxies()
 			o.startStreaming()
 			o.expectAll()
-			if commitLSN := position(t, o.published()[5]).CommitLSN; confirmedLSN > commitLSN {
+			if commitLSN := position(t, o.published()[stored]).CommitLSN; confirmedLSN > commitLSN {
 				t.Errorf("the slot was at %s, past the unacknowledged event at %s", confirmedLSN, commitLSN)
 			}
 		})
