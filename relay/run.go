@@ -23,8 +23,7 @@ import (
 //   - cfg is invalid: [ErrInvalidConfig].
 //   - A problem requires an operator, and Run has not yet led or stood by: [ErrOperatorAction]. Later,
 //     such a problem is logged and fails the readiness check, and Run retries until it is fixed.
-//   - A server has rejected the login for a minute, and the credentials come from neither a file nor
-//     Config.DatabasePassword. Call Run again with new ones.
+//   - A server has rejected the login for a minute. Call Run again with valid credentials.
 //
 // Run closes its connections and stops its goroutines before it returns. Only a connection to an
 // unresponsive PostgreSQL server is left to close in the background, within seconds. Run may be
@@ -171,7 +170,7 @@ func (r *relay) replaceSlot(ctx context.Context) error {
 	defer conns.Close()
 
 	outbox := r.target.Outbox
-	options := reconcile.SlotOptions{Failover: !r.cfg.Setup.NoFailover, Postgres: r.target.Postgres, Log: r.log}
+	options := reconcile.SlotOptions{Failover: !r.cfg.Setup.NoFailover, Log: r.log}
 
 	result, err := reconcile.CreateSlot(ctx, conns.Postgres, conns.NATS.Reader(outbox.Stream), outbox, options)
 	if err != nil {

@@ -74,7 +74,6 @@ func (r *relay) setupOptions() setup.Options {
 		NoSlot:   cfg.NoSlot,
 		Backfill: cfg.backfill(),
 		Failover: !cfg.NoFailover,
-		Postgres: r.target.Postgres,
 		Log:      r.log,
 	}
 }

@@ -57,19 +57,6 @@ type ClientConfig struct {
 
 	// DialFunc opens network connections. Defaults to [net.Dialer.DialContext].
 	DialFunc func(ctx context.Context, network, address string) (net.Conn, error)
-
-	// Reload, if not nil, is called by each [Dial], possibly concurrently, and may change the copy of
-	// the configuration that it is given. A client that reconnects automatically reads its files
-	// again, but does not call Reload.
-	Reload func(ctx context.Context, cfg *ClientConfig) error
-}
-
-// ReloadsCredentials reports whether a later [Dial] can log in with new credentials.
-func (cfg ClientConfig) ReloadsCredentials() bool {
-	hasFixedLogin := strings.Contains(cfg.URL, "@") || cfg.User != "" || cfg.Token != ""
-	hasFiles := cmp.Or(cfg.CredsFile, cfg.NKeyFile, cfg.CertFile) != ""
-
-	return cfg.Reload != nil || (hasFiles && !hasFixedLogin)
 }
 
 // Validate checks the configuration and reads the files that it names, without connecting. The

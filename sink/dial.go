@@ -27,12 +27,6 @@ const (
 // Dial tries each server once, allowing 5 seconds each for the connection and the handshake. Once
 // connected, the client reconnects until it is closed. The error is a *[ConfigError] or an *[Error].
 func Dial(ctx context.Context, cfg ClientConfig) (*Client, error) {
-	if cfg.Reload != nil {
-		if err := cfg.Reload(ctx, &cfg); err != nil {
-			return nil, unreachable("reload credentials", err)
-		}
-	}
-
 	options, err := cfg.options()
 	if err != nil {
 		return nil, err

@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/jackc/pgx/v5"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // FailoverState is what one server reveals about physical replication to a role without the
@@ -52,7 +52,7 @@ const failoverStateSQL = `
 	       current_setting('primary_slot_name') AS primary_slot_name`
 
 // ReadFailoverState describes the server that conn is connected to, whether primary or standby.
-func ReadFailoverState(ctx context.Context, conn *pgx.Conn) (FailoverState, error) {
+func ReadFailoverState(ctx context.Context, conn *pg.Conn) (FailoverState, error) {
 	state, err := queryOptional[FailoverState](ctx, conn, failoverStateSQL)
 	if err != nil {
 		return FailoverState{}, fmt.Errorf("read standby servers: %w", err)

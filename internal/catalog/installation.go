@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -50,7 +48,7 @@ type Alternatives struct {
 
 // Inspect reads the state of an outbox. It returns a transient error on a standby server, whose
 // slots are not those of the primary.
-func Inspect(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (*Installation, error) {
+func Inspect(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*Installation, error) {
 	server, err := ReadServer(ctx, conn)
 	if err != nil {
 		return nil, err
@@ -110,7 +108,7 @@ const alternativesSQL = `
 	             FROM pg_replication_slots
 	             WHERE database = current_database() AND plugin = $4 AND NOT temporary) AS slots`
 
-func readAlternatives(ctx context.Context, conn *pgx.Conn, table decode.TableName) (Alternatives, error) {
+func readAlternatives(ctx context.Context, conn *pg.Conn, table decode.TableName) (Alternatives, error) {
 	var found Alternatives
 
 	row := conn.QueryRow(ctx, alternativesSQL, table.Schema, table.Name, pg.UserSearchPath, slot.OutputPlugin)

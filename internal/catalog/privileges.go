@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -66,7 +64,7 @@ const isGrantMissingSQL = `
 	WHERE c.relnamespace = to_regnamespace(quote_ident($1)) AND c.relname = $2`
 
 // missingGrants returns the grants that the current role does not have in full.
-func missingGrants(ctx context.Context, conn *pgx.Conn, grants ...Grant) ([]Grant, error) {
+func missingGrants(ctx context.Context, conn *pg.Conn, grants ...Grant) ([]Grant, error) {
 	var missing []Grant
 
 	for _, grant := range grants {
@@ -134,7 +132,7 @@ const writersSQL = `
 
 // ReadWriters returns the roles with a privilege, such as INSERT, on a table in the outbox's schema.
 // The result is empty if that table or the outbox does not exist.
-func ReadWriters(ctx context.Context, conn *pgx.Conn, table, outbox decode.TableName, privilege string) ([]Writer, error) {
+func ReadWriters(ctx context.Context, conn *pg.Conn, table, outbox decode.TableName, privilege string) ([]Writer, error) {
 	writers, err := queryAll[Writer](ctx, conn, writersSQL, table.Schema, table.Name, outbox.Name, privilege)
 	if err != nil {
 		return nil, fmt.Errorf("read privileges on %s: %w", table, err)

@@ -4,9 +4,8 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Publication describes a publication and the tables that it includes.
@@ -79,7 +78,7 @@ const publicationSQL = `
 	WHERE pubname = $1`
 
 // ReadPublication returns a publication, or nil if it does not exist.
-func ReadPublication(ctx context.Context, conn *pgx.Conn, name string) (*Publication, error) {
+func ReadPublication(ctx context.Context, conn *pg.Conn, name string) (*Publication, error) {
 	publication, err := queryOptional[Publication](ctx, conn, publicationSQL, name)
 	if err != nil {
 		return nil, fmt.Errorf("read publication %q: %w", name, err)
@@ -101,7 +100,7 @@ const blockingPublicationSQL = `
 
 // FindBlockingPublication returns the name of a publication that makes UPDATE or DELETE fail
 // because the table has no replica identity. It returns an empty string if there is none.
-func FindBlockingPublication(ctx context.Context, conn *pgx.Conn, table decode.TableName) (string, error) {
+func FindBlockingPublication(ctx context.Context, conn *pg.Conn, table decode.TableName) (string, error) {
 	var name string
 	if err := conn.QueryRow(ctx, blockingPublicationSQL, table.Schema, table.Name).Scan(&name); err != nil {
 		return "", fmt.Errorf("read replica identity: %w", err)

@@ -4,10 +4,12 @@ import (
 	"context"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // queryOptional returns the first row of a query, or nil if there is none.
-func queryOptional[T any](ctx context.Context, conn *pgx.Conn, sql string, args ...any) (*T, error) {
+func queryOptional[T any](ctx context.Context, conn *pg.Conn, sql string, args ...any) (*T, error) {
 	rows, err := queryAll[T](ctx, conn, sql, args...)
 	if err != nil {
 		return nil, err
@@ -20,7 +22,7 @@ func queryOptional[T any](ctx context.Context, conn *pgx.Conn, sql string, args 
 }
 
 // queryAll returns the rows of a query, whose columns are named after the fields of T.
-func queryAll[T any](ctx context.Context, conn *pgx.Conn, sql string, args ...any) ([]T, error) {
+func queryAll[T any](ctx context.Context, conn *pg.Conn, sql string, args ...any) ([]T, error) {
 	rows, err := conn.Query(ctx, sql, args...)
 	if err != nil {
 		return nil, err

@@ -24,7 +24,7 @@ const resolveSchemaSQL = `
 // ResolveTable qualifies a table name as psql would. It chooses the first schema in the user's
 // search_path that contains the table, or else the schema in which the table would be created.
 // A qualified name is returned unchanged.
-func ResolveTable(ctx context.Context, conn *pgx.Conn, table decode.TableName) (decode.TableName, error) {
+func ResolveTable(ctx context.Context, conn *pg.Conn, table decode.TableName) (decode.TableName, error) {
 	if table.Schema != "" {
 		return table, nil
 	}
@@ -65,7 +65,7 @@ const trustedPathSQL = `
 
 // TrustedSearchPath returns the user's search_path without the schemas that another role controls.
 // A function or operator in one of those could shadow a built-in one and run with our privileges.
-func TrustedSearchPath(ctx context.Context, conn *pgx.Conn) (string, error) {
+func TrustedSearchPath(ctx context.Context, conn *pg.Conn) (string, error) {
 	schemas, err := readUserSchemas(ctx, conn)
 	if err != nil {
 		return "", fmt.Errorf("read search_path: %w", err)
@@ -90,7 +90,7 @@ const (
 
 // readUserSchemas lets the server expand the user's search_path. The end of the transaction
 // restores the safe one.
-func readUserSchemas(ctx context.Context, conn *pgx.Conn) ([]string, error) {
+func readUserSchemas(ctx context.Context, conn *pg.Conn) ([]string, error) {
 	var schemas []string
 
 	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {

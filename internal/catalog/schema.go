@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -76,7 +74,7 @@ func (m MigrationState) IsMissingTableOrFunction() bool {
 }
 
 // ReadSchema reads the recorded version and compares the catalog with what the migrations create.
-func ReadSchema(ctx context.Context, conn *pgx.Conn, set migrations.Set) (Schema, error) {
+func ReadSchema(ctx context.Context, conn *pg.Conn, set migrations.Set) (Schema, error) {
 	schema := Schema{Set: set}
 
 	recorded, err := schema.readHistory(ctx, conn)
@@ -130,7 +128,7 @@ const (
 )
 
 // readHistory fills in everything but Migrations, and returns the recorded versions.
-func (s *Schema) readHistory(ctx context.Context, conn *pgx.Conn) (recorded []int, err error) {
+func (s *Schema) readHistory(ctx context.Context, conn *pg.Conn) (recorded []int, err error) {
 	var hasHistory, canUse, canSelect bool
 
 	row := conn.QueryRow(ctx, schemaAccessSQL, s.Set.Schema, s.Set.Table, s.Set.History)
@@ -169,7 +167,7 @@ const missingObjectsSQL = `
 	END`
 
 func missingObjects(
-	ctx context.Context, conn *pgx.Conn, schema string, want []migrations.Object,
+	ctx context.Context, conn *pg.Conn, schema string, want []migrations.Object,
 ) ([]migrations.Object, error) {
 	if len(want) == 0 {
 		return nil, nil

@@ -6,7 +6,8 @@ import (
 	"time"
 
 	"github.com/jackc/pglogrepl"
-	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Server describes the PostgreSQL server and the current session.
@@ -73,7 +74,7 @@ const serverSQL = `
 	FROM pg_control_system()`
 
 // ReadServer describes the server that conn is connected to.
-func ReadServer(ctx context.Context, conn *pgx.Conn) (Server, error) {
+func ReadServer(ctx context.Context, conn *pg.Conn) (Server, error) {
 	server, err := queryOptional[Server](ctx, conn, serverSQL)
 	if err != nil {
 		return Server{}, fmt.Errorf("read server settings: %w", err)
@@ -107,7 +108,7 @@ const replicationLimitsSQL = `
 	                  OR (rolname = 'rds_replication' AND pg_has_role(oid, 'USAGE'))) AS can_replicate`
 
 // ReadReplicationLimits returns the limits that apply to the role of conn.
-func ReadReplicationLimits(ctx context.Context, conn *pgx.Conn) (ReplicationLimits, error) {
+func ReadReplicationLimits(ctx context.Context, conn *pg.Conn) (ReplicationLimits, error) {
 	limits, err := queryOptional[ReplicationLimits](ctx, conn, replicationLimitsSQL)
 	if err != nil {
 		return ReplicationLimits{}, fmt.Errorf("read replication settings: %w", err)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // candidateTablesSQL takes the schema ($1) and name ($2) of a missing table, and lists the likeliest
@@ -25,7 +26,7 @@ const candidateTablesSQL = `
 
 // FindSimilarTable returns the table that was probably meant by the name of one that does not exist,
 // or nil if there is none.
-func FindSimilarTable(ctx context.Context, conn *pgx.Conn, missing decode.TableName) (*decode.TableName, error) {
+func FindSimilarTable(ctx context.Context, conn *pg.Conn, missing decode.TableName) (*decode.TableName, error) {
 	rows, err := conn.Query(ctx, candidateTablesSQL, missing.Schema, missing.Name)
 	if err != nil {
 		return nil, fmt.Errorf("list tables: %w", err)

@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -169,7 +167,7 @@ const tableSQL = `
 	WHERE t.relnamespace = to_regnamespace(quote_ident($1)) AND t.relname = $2`
 
 // ReadTable returns the relation with a schema-qualified name, or nil if it does not exist.
-func ReadTable(ctx context.Context, conn *pgx.Conn, name decode.TableName) (*Table, error) {
+func ReadTable(ctx context.Context, conn *pg.Conn, name decode.TableName) (*Table, error) {
 	table, err := queryOptional[Table](ctx, conn, tableSQL, name.Schema, name.Name)
 	if err != nil {
 		return nil, fmt.Errorf("read table %s: %w", name, err)

@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -85,7 +83,7 @@ type fullCheck struct {
 	Config
 
 	// Each connection is nil if it could not be opened.
-	conn        *pgx.Conn
+	conn        *pg.Conn
 	replication *replication.Conn
 	nats        *jsadmin.Client
 

@@ -80,7 +80,7 @@ func (c *fullCheck) checkFailover(ctx context.Context) error {
 func (c *fullCheck) readHost(ctx context.Context, address string) (standby, error) {
 	host := standby{address: address}
 
-	conn, err := pg.ConnectHost(ctx, c.Postgres, address, applicationName)
+	conn, err := pg.Connect(ctx, c.Postgres, applicationName, pg.Host(address))
 	if err != nil {
 		return host, err
 	}

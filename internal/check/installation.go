@@ -5,18 +5,17 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 const hintSetup = "outbox-cdc setup"
 
 // Preflight inspects the outbox in PostgreSQL and returns the findings of [Installation].
-func Preflight(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (Findings, error) {
+func Preflight(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (Findings, error) {
 	inst, err := catalog.Inspect(ctx, conn, outbox)
 	if err != nil {
 		return nil, err
@@ -42,7 +41,7 @@ func Installation(inst *catalog.Installation) Findings {
 }
 
 // Deliverable returns an error unless the slot will deliver what is inserted into the outbox.
-func Deliverable(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
+func Deliverable(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
 	inst, err := catalog.Inspect(ctx, conn, outbox)
 	if err != nil {
 		return err
@@ -56,7 +55,7 @@ func Deliverable(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) erro
 }
 
 // Recoverable is like [Deliverable], but accepts a slot that recover would create or replace.
-func Recoverable(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
+func Recoverable(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
 	inst, err := catalog.Inspect(ctx, conn, outbox)
 	if err != nil {
 		return err

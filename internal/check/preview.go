@@ -8,13 +8,12 @@ import (
 	"strings"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -34,7 +33,7 @@ type Preview struct {
 // user wants. subjects are those of the stream, or empty if they are unknown.
 //
 // The preview is nil unless the mapping fits the table and a row could be read and encoded.
-func NewestRow(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation, format sink.Format, subjects []string) (*Preview, Findings) {
+func NewestRow(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, format sink.Format, subjects []string) (*Preview, Findings) {
 	if inst.Table == nil || Columns(inst).Fault() != nil {
 		return nil, nil
 	}

@@ -7,8 +7,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -57,7 +55,7 @@ func (fs *Findings) checkRecoveryPrivileges(inst *catalog.Installation) {
 }
 
 // listWriters names the roles that can publish events by inserting into the outbox.
-func (fs *Findings) listWriters(ctx context.Context, conn *pgx.Conn, outbox decode.TableName) error {
+func (fs *Findings) listWriters(ctx context.Context, conn *pg.Conn, outbox decode.TableName) error {
 	writers, err := catalog.ReadWriters(ctx, conn, outbox, outbox, "INSERT")
 	if err != nil {
 		return err
@@ -78,7 +76,7 @@ func (fs *Findings) listWriters(ctx context.Context, conn *pgx.Conn, outbox deco
 // checkExposure warns if one of the forwarder's tables is more open than the outbox. A forged
 // receipt lets prune delete an undelivered row, or has the leader publish a forged dead letter. A
 // deleted receipt makes recover publish its rows again.
-func (fs *Findings) checkExposure(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
+func (fs *Findings) checkExposure(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
 	for _, grant := range catalog.RequiredGrants(outbox).Internal() {
 		exposed, err := readExposure(ctx, conn, grant.Table, outbox.Table)
 		if err != nil {
@@ -97,7 +95,7 @@ func (fs *Findings) checkExposure(ctx context.Context, conn *pgx.Conn, outbox co
 }
 
 // readExposure returns, by grantee, the privileges to change a table that exceed those on the outbox.
-func readExposure(ctx context.Context, conn *pgx.Conn, table, outbox decode.TableName) (map[string][]string, error) {
+func readExposure(ctx context.Context, conn *pg.Conn, table, outbox decode.TableName) (map[string][]string, error) {
 	exposed := map[string][]string{}
 
 	for _, privilege := range []string{"INSERT", "UPDATE", "DELETE", "TRUNCATE"} {

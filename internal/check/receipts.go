@@ -4,16 +4,15 @@ import (
 	"context"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 // checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
-func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, comparison receipt.Comparison) error {
+func (fs *Findings) checkReceipts(ctx context.Context, conn *pg.Conn, outbox config.Outbox, comparison receipt.Comparison) error {
 	ledger := receipt.NewLedger(conn, outbox)
 
 	state, err := ledger.SourceState(ctx)
@@ -64,7 +63,7 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pgx.Conn, outbox co
 }
 
 // checkEarlyDeletion warns if the row of an event that was just delivered is already gone.
-func (fs *Findings) checkEarlyDeletion(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, newest receipt.Receipt) error {
+func (fs *Findings) checkEarlyDeletion(ctx context.Context, conn *pg.Conn, outbox config.Outbox, newest receipt.Receipt) error {
 	if newest.Mark.EventID == "" || time.Since(newest.StoredAt) > receipt.SyncPeriod {
 		return nil
 	}

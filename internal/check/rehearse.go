@@ -11,6 +11,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -18,9 +19,9 @@ import (
 type Rehearsal struct {
 	Command string
 
-	// Run executes the statements in tx, which is rolled back afterwards. It must not commit, take a
+	// Run executes the statements in tx, a transaction of conn, which is rolled back afterwards. It must not commit, take a
 	// lock that blocks writers, or read a whole table.
-	Run func(ctx context.Context, tx pgx.Tx, outbox config.Outbox) error
+	Run func(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox config.Outbox) error
 }
 
 // StandIn returns the outbox under a source and slot name that no other process uses. The rows and
@@ -80,5 +81,5 @@ func (c *fullCheck) runAndRollBack(ctx context.Context, rehearsal Rehearsal) (er
 		return fmt.Errorf("limit transaction: %w", err)
 	}
 
-	return rehearsal.Run(ctx, tx, outbox)
+	return rehearsal.Run(ctx, c.conn, tx, outbox)
 }

@@ -5,10 +5,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 const (
@@ -35,7 +34,7 @@ func (fs *Findings) checkServer(server catalog.Server) {
 }
 
 // checkReplicationLimits reports settings that can stop delivery later.
-func (fs *Findings) checkReplicationLimits(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation) error {
+func (fs *Findings) checkReplicationLimits(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) error {
 	server := inst.Server
 
 	limits, err := catalog.ReadReplicationLimits(ctx, conn)

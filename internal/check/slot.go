@@ -5,11 +5,10 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
@@ -76,7 +75,7 @@ func suggestSlots(inst *catalog.Installation) string {
 
 // SlotDecodes reports a slot that the server cannot decode, which the catalog does not show. It is
 // best-effort: a slot that cannot be read at the moment yields no finding.
-func SlotDecodes(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation) Findings {
+func SlotDecodes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) Findings {
 	if inst.Publication == nil || inst.Slot.Health() != slot.Usable {
 		return nil
 	}
@@ -94,7 +93,7 @@ func SlotDecodes(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation
 const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`
 
 // hasRows is false if the table cannot be read at the moment.
-func hasRows(ctx context.Context, conn *pgx.Conn, table decode.TableName) bool {
+func hasRows(ctx context.Context, conn *pg.Conn, table decode.TableName) bool {
 	ctx, cancel := context.WithTimeout(ctx, hasRowsTimeout)
 	defer cancel()
 
@@ -105,7 +104,7 @@ func hasRows(ctx context.Context, conn *pgx.Conn, table decode.TableName) bool {
 }
 
 // checkExistingRows announces that the first setup of a table with rows requires a backfill.
-func (fs *Findings) checkExistingRows(ctx context.Context, conn *pgx.Conn, inst *catalog.Installation) {
+func (fs *Findings) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) {
 	if inst.Slot != nil || inst.Table == nil || !hasRows(ctx, conn, inst.Outbox.Table) {
 		return
 	}

@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -138,7 +136,7 @@ func requiredColumns(outbox config.Outbox) []requiredColumn {
 }
 
 // checkReplicaIdentity reports a publication, usually another program's, that prevents pruning.
-func (fs *Findings) checkReplicaIdentity(ctx context.Context, conn *pgx.Conn, table decode.TableName) error {
+func (fs *Findings) checkReplicaIdentity(ctx context.Context, conn *pg.Conn, table decode.TableName) error {
 	publication, err := catalog.FindBlockingPublication(ctx, conn, table)
 	if err != nil {
 		return err

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
@@ -114,7 +113,7 @@ func (c *migrateCommand) sql(_ context.Context, inv *invocation) error {
 }
 
 // printSchema prints the state of each migration, and returns an error unless all are complete.
-func printSchema(ctx context.Context, out *console, conn *pgx.Conn, set migrations.Set) error {
+func printSchema(ctx context.Context, out *console, conn *pg.Conn, set migrations.Set) error {
 	schema, err := catalog.ReadSchema(ctx, conn, set)
 	if err != nil {
 		return err

@@ -190,7 +190,6 @@ func (s *setupFlags) plan(ctx context.Context, conns *connect.Conns, t *target, 
 		NoSlot:     s.noSlot,
 		Backfill:   cmp.Or(s.backfill, s.backfillWhere),
 		Failover:   !s.noFailover,
-		Postgres:   t.Postgres,
 		Log:        log,
 	})
 }

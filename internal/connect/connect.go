@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -49,7 +48,7 @@ func (t *Target) ApplicationName() string {
 
 // Conns are the open connections of one operation.
 type Conns struct {
-	Postgres *pgx.Conn
+	Postgres *pg.Conn
 
 	// NATS is nil unless the connections come from [Target.ConnectBoth].
 	NATS *jsadmin.Client

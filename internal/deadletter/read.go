@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 const hintList = "outbox-cdc dead-letter list"
@@ -45,7 +46,7 @@ const countSQL = `
 	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text`
 
 // Count returns the number of open dead letters.
-func Count(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (int64, error) {
+func Count(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (int64, error) {
 	var count int64
 	if err := conn.QueryRow(ctx, withTable(countSQL, outbox), outbox.Source).Scan(&count); err != nil {
 		return 0, fmt.Errorf("count dead letters: %w", err)
@@ -96,7 +97,7 @@ const listSQL = `
 	LIMIT nullif($2::int, 0)`
 
 // List returns the open dead letters, oldest first. A limit of zero returns all of them.
-func List(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, limit int) ([]Record, error) {
+func List(ctx context.Context, conn *pg.Conn, outbox config.Outbox, limit int) ([]Record, error) {
 	rows, err := conn.Query(ctx, withTable(listSQL, outbox), outbox.Source, limit)
 	if err != nil {
 		return nil, fmt.Errorf("list dead letters: %w", err)
@@ -119,7 +120,7 @@ const getSQL = `
 	LIMIT 1`
 
 // Get returns the newest dead letter that the selection names, whether open or resolved.
-func Get(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, selection Selection) (Record, error) {
+func Get(ctx context.Context, conn *pg.Conn, outbox config.Outbox, selection Selection) (Record, error) {
 	rows, err := conn.Query(ctx, withTable(getSQL, outbox),
 		outbox.Source, selection.Numbers, outbox.Columns.Column(decode.FieldPayload), selection.EventIDs)
 	if err != nil {

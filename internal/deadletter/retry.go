@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // A retry uses the current row of an event. The copy in its dead letter serves if the row is gone, or if
@@ -75,7 +76,7 @@ func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox config.Outbox, table 
 
 // ReadCopy returns the event that a dead letter has copied, without a position. It returns nil if there is
 // no such dead letter, or if its copy is incomplete or no longer fits the table.
-func ReadCopy(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, table outboxtable.Table, number int64) (*decode.Event, error) {
+func ReadCopy(ctx context.Context, conn *pg.Conn, outbox config.Outbox, table outboxtable.Table, number int64) (*decode.Event, error) {
 	query, err := retrySQL(readCopySQL, outbox, table)
 	if err != nil {
 		return nil, err

@@ -53,7 +53,7 @@ func (d *drill) cleanUp(ctx context.Context) []Leftover {
 
 // dropSlotOn drops the slot on one host of the URL, and returns the server's own address.
 func (s *sandbox) dropSlotOn(ctx context.Context, host string) (server string, err error) {
-	conn, err := pg.ConnectHost(ctx, s.postgres, host, s.name)
+	conn, err := pg.Connect(ctx, s.postgres, s.name, pg.Host(host))
 	if err != nil {
 		return "", err
 	}

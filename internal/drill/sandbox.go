@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/jackc/pgx/v5"
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -54,7 +53,7 @@ type sandbox struct {
 
 // lockSandboxName returns the name of the sandbox, and locks it until conn is closed. The name is
 // derived from the database, so that a drill finds what a killed one has left.
-func lockSandboxName(ctx context.Context, conn *pgx.Conn) (string, error) {
+func lockSandboxName(ctx context.Context, conn *pg.Conn) (string, error) {
 	var name string
 	var locked bool
 
@@ -79,7 +78,7 @@ func (s *sandbox) outbox() config.Outbox {
 	}
 }
 
-func (s *sandbox) connect(ctx context.Context) (*pgx.Conn, error) {
+func (s *sandbox) connect(ctx context.Context) (*pg.Conn, error) {
 	return pg.Connect(ctx, s.postgres, s.name)
 }
 
@@ -89,7 +88,7 @@ func (s *sandbox) sql(statement string) string {
 }
 
 // create replaces any leftover sandbox. The new stream has as many replicas as userStream.
-func (s *sandbox) create(ctx context.Context, conn *pgx.Conn, userStream string) error {
+func (s *sandbox) create(ctx context.Context, conn *pg.Conn, userStream string) error {
 	if err := s.remove(ctx); err != nil {
 		return err
 	}
@@ -108,7 +107,6 @@ func (s *sandbox) create(ctx context.Context, conn *pgx.Conn, userStream string)
 	plan, err := setup.NewPlan(ctx, conn, s.nats, setup.Options{
 		Outbox:            s.outbox(),
 		Failover:          true,
-		Postgres:          s.postgres,
 		AllowSimilarTable: true,
 		StreamSpec: jsadmin.StreamSpec{
 			Name:            s.name,

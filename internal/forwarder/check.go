@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/replication"
@@ -67,21 +68,21 @@ func validateOrigin(ctx context.Context, cfg *Config, server replication.Server,
 }
 
 // rehearseBookkeeping writes to each table that a leader writes to.
-func rehearseBookkeeping(ctx context.Context, tx pgx.Tx, outbox config.Outbox) error {
+func rehearseBookkeeping(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox config.Outbox) error {
 	outbox = check.StandIn(outbox)
 
 	if err := rehearseReceipts(ctx, receipt.NewLedger(tx, outbox)); err != nil {
 		return err
 	}
 
-	if _, _, err := deadletter.PositionsFrom(ctx, tx.Conn(), outbox, outbox.Source, 0); err != nil {
+	if _, _, err := deadletter.PositionsFrom(ctx, conn, outbox, outbox.Source, 0); err != nil {
 		return err
 	}
 
 	// The statement is executed, but stores nothing without the slot. No dead letter ID is used up.
 	batch := deadletter.Batch{Source: outbox.Source, Entries: []deadletter.Entry{{Event: &decode.Event{}}}}
 
-	_, err := deadletter.Store(ctx, tx.Conn(), outbox, batch)
+	_, err := deadletter.Store(ctx, conn, outbox, batch)
 	if errors.Is(err, deadletter.ErrNotLeader) {
 		return nil
 	}

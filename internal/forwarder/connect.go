@@ -5,9 +5,6 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgxpool"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -22,7 +19,7 @@ const sqlTimeout = 5 * time.Second
 
 // newDependencies returns the dependencies that use real servers. They connect on demand.
 func newDependencies(ctx context.Context, cfg *Config, status *statusTracker, log *slog.Logger) (dependencies, error) {
-	db, err := newDatabase(ctx, cfg)
+	db, err := pg.NewPool(ctx, cfg.Postgres, replication.ApplicationName(cfg.Slot, processName(cfg.Slot)))
 	if err != nil {
 		return dependencies{}, err
 	}
@@ -34,48 +31,14 @@ func newDependencies(ctx context.Context, cfg *Config, status *statusTracker, lo
 		setup:       &sqlSetupChecker{db: db, outbox: cfg.Outbox, log: log},
 		table:       &sqlOutboxTable{db: db, outbox: cfg.Outbox, auditor: auditor, log: log},
 		deadLetters: &sqlDeadLetterStore{db: db, outbox: cfg.Outbox},
-		ledger:      receipt.NewLedger(db.pool, cfg.Outbox),
+		ledger:      receipt.NewLedger(db, cfg.Outbox),
 	}, nil
-}
-
-// database provides the forwarder's SQL connections.
-type database struct {
-	cfg             pg.Config
-	applicationName string
-	pool            *pgxpool.Pool
-}
-
-func newDatabase(ctx context.Context, cfg *Config) (*database, error) {
-	applicationName := replication.ApplicationName(cfg.Slot, processName(cfg.Slot))
-
-	pool, err := pg.NewPool(ctx, cfg.Postgres, applicationName)
-	if err != nil {
-		return nil, err
-	}
-
-	return &database{cfg: cfg.Postgres, applicationName: applicationName, pool: pool}, nil
-}
-
-// withNewConn runs work on a connection of its own.
-func (db *database) withNewConn(ctx context.Context, work func(*pgx.Conn) error) error {
-	conn, err := pg.Connect(ctx, db.cfg, db.applicationName)
-	if err != nil {
-		return err
-	}
-	defer conn.Close(context.WithoutCancel(ctx)) //nolint:errcheck // The connection is closed either way.
-
-	return work(conn)
-}
-
-// withPooledConn runs work on a shared connection, whose session state it must not change.
-func (db *database) withPooledConn(ctx context.Context, work func(*pgx.Conn) error) error {
-	return db.pool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error { return work(conn.Conn()) })
 }
 
 // serverConnector is the connector for real PostgreSQL and NATS servers. The simulation substitutes
 // its own.
 type serverConnector struct {
-	db     *database
+	db     *pg.Pool
 	cfg    *Config
 	status *statusTracker
 	log    *slog.Logger
@@ -108,9 +71,9 @@ func (c *serverConnector) warnNoBatches(stream sink.StreamStatus) {
 
 func (c *serverConnector) openReplication(ctx context.Context) (replicationConn, error) {
 	// After a failover, pooled connections may still lead to the former primary.
-	c.db.pool.Reset()
+	c.db.Reset()
 
-	conn, err := replication.Connect(ctx, replication.Config(c.db.cfg), c.db.applicationName)
+	conn, err := replication.Connect(ctx, replication.Config(c.db.Target), c.db.ApplicationName)
 	if err != nil {
 		return nil, err
 	}
@@ -119,7 +82,7 @@ func (c *serverConnector) openReplication(ctx context.Context) (replicationConn,
 }
 
 func (c *serverConnector) close() {
-	c.db.pool.Close()
+	c.db.Close()
 }
 
 // replicationAdapter implements replicationConn, whose Start returns an interface.

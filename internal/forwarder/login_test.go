@@ -1,7 +1,6 @@
 package forwarder
 
 import (
-	"context"
 	"errors"
 	"testing"
 	"time"
@@ -13,41 +12,28 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-func TestRejectedLoginEndsOnlyWithoutReload(t *testing.T) {
+func TestLoginRejectedForAMinuteEndsTheForwarder(t *testing.T) {
 	rejectPostgres := func(p *process) { p.postgresLoginErr = &pgconn.PgError{Code: pgerrcode.InvalidPassword} }
 
-	tests := map[string]struct {
-		reject     func(*process)
-		makeReload func(*Config)
-	}{
-		"PostgreSQL, while streaming": {
-			reject: func(p *process) {
-				rejectPostgres(p)
-				p.world.postgres.commit("e")
-			},
-			makeReload: reloadPostgres,
+	tests := map[string]func(*process){
+		"PostgreSQL, while streaming": func(p *process) {
+			rejectPostgres(p)
+			p.world.postgres.commit("e")
 		},
-		"PostgreSQL, after a restart": {
-			reject: func(p *process) {
-				rejectPostgres(p)
-				p.world.postgres.restart()
-			},
-			makeReload: reloadPostgres,
+		"PostgreSQL, after a restart": func(p *process) {
+			rejectPostgres(p)
+			p.world.postgres.restart()
 		},
-		"NATS": {
-			reject: func(p *process) {
-				p.natsLoginErr = &sink.Error{Op: "connect", Kind: sink.ErrAuthorization, Err: errors.New("rejected")}
-				p.world.postgres.restart()
-			},
-			makeReload: func(cfg *Config) { cfg.NATS = sink.ClientConfig{CredsFile: "user.creds"} },
+		"NATS": func(p *process) {
+			p.natsLoginErr = &sink.Error{Op: "connect", Kind: sink.ErrAuthorization, Err: errors.New("rejected")}
+			p.world.postgres.restart()
 		},
 	}
 
-	for name, test := range tests {
-		t.Run(name+", fixed credentials", func(t *testing.T) {
+	for name, reject := range tests {
+		t.Run(name+", not fixed", func(t *testing.T) {
 			runScenario(t, func(w *world, p *process) {
-				p.forwarder.cfg.Postgres.URL = "postgres://user:fixed@host/db"
-				test.reject(p)
+				reject(p)
 
 				w.wait(rejectedLoginTimeout - time.Second)
 				if p.exitErr != nil {
@@ -61,15 +47,14 @@ func TestRejectedLoginEndsOnlyWithoutReload(t *testing.T) {
 			})
 		})
 
-		t.Run(name+", reloaded credentials", func(t *testing.T) {
+		t.Run(name+", fixed in time", func(t *testing.T) {
 			runScenario(t, func(w *world, p *process) {
-				test.makeReload(&p.forwarder.cfg)
-				test.reject(p)
-				w.wait(5 * rejectedLoginTimeout)
+				reject(p)
+				w.wait(rejectedLoginTimeout / 2)
 
 				p.postgresLoginErr = nil
 				p.natsLoginErr = nil
-				w.wait(time.Minute)
+				w.wait(2 * rejectedLoginTimeout)
 
 				if state := p.forwarder.Status().State; p.exitErr != nil || state != Streaming {
 					w.t.Errorf("state %s and error %v, want it to resume", state, p.exitErr)
@@ -77,9 +62,4 @@ func TestRejectedLoginEndsOnlyWithoutReload(t *testing.T) {
 			})
 		})
 	}
-}
-
-func reloadPostgres(cfg *Config) {
-	cfg.Postgres.URL = "postgres://user:first@host/db"
-	cfg.Postgres.Password = func(context.Context) (string, error) { return "", nil }
 }

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgerrcode"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -23,7 +22,7 @@ const watchInterval = 2 * time.Second
 
 // sqlSetupChecker is the setupChecker that runs [check.Preflight] against the database.
 type sqlSetupChecker struct {
-	db     *database
+	db     *pg.Pool
 	outbox config.Outbox
 	log    *slog.Logger
 
@@ -35,14 +34,14 @@ func (c *sqlSetupChecker) checkSetup(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
-	return c.db.withNewConn(ctx, func(conn *pgx.Conn) error { return c.preflight(ctx, conn) })
+	return c.db.Dedicated(ctx, func(conn *pg.Conn) error { return c.preflight(ctx, conn) })
 }
 
 // watchSetup keeps a connection open, because that is how it learns of a shutdown: PostgreSQL
 // terminates ordinary connections first, and then waits for the session's walsender.
 func (c *sqlSetupChecker) watchSetup(ctx context.Context, fingerprint outboxtable.Fingerprint) error {
 	for ctx.Err() == nil {
-		err := c.db.withNewConn(ctx, func(conn *pgx.Conn) error { return c.poll(ctx, conn, fingerprint) })
+		err := c.db.Dedicated(ctx, func(conn *pg.Conn) error { return c.poll(ctx, conn, fingerprint) })
 
 		state := pg.SQLState(err)
 		isShuttingDown := state == pgerrcode.AdminShutdown || state == pgerrcode.CannotConnectNow
@@ -61,7 +60,7 @@ func (c *sqlSetupChecker) watchSetup(ctx context.Context, fingerprint outboxtabl
 }
 
 // poll repeats the check on one connection until it fails or ctx is done.
-func (c *sqlSetupChecker) poll(ctx context.Context, conn *pgx.Conn, fingerprint outboxtable.Fingerprint) error {
+func (c *sqlSetupChecker) poll(ctx context.Context, conn *pg.Conn, fingerprint outboxtable.Fingerprint) error {
 	for sleep(ctx, watchInterval) {
 		err := c.preflight(ctx, conn)
 
@@ -83,7 +82,7 @@ func (c *sqlSetupChecker) poll(ctx context.Context, conn *pgx.Conn, fingerprint 
 }
 
 // preflight logs new warnings, and returns the first failure as a *fault.Error.
-func (c *sqlSetupChecker) preflight(ctx context.Context, conn *pgx.Conn) error {
+func (c *sqlSetupChecker) preflight(ctx context.Context, conn *pg.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
 	defer cancel()
 
@@ -102,7 +101,7 @@ func (c *sqlSetupChecker) preflight(ctx context.Context, conn *pgx.Conn) error {
 	return findings.Fault()
 }
 
-func readFingerprint(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (outboxtable.Fingerprint, error) {
+func readFingerprint(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (outboxtable.Fingerprint, error) {
 	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
 	defer cancel()
 
@@ -110,7 +109,7 @@ func readFingerprint(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) 
 }
 
 func (c *sqlSetupChecker) readSlotHealth(ctx context.Context) (health slot.Health, err error) {
-	err = c.db.withNewConn(ctx, func(conn *pgx.Conn) error {
+	err = c.db.Dedicated(ctx, func(conn *pg.Conn) error {
 		info, err := slot.Read(ctx, conn, c.outbox.Slot)
 		health = info.Health()
 

@@ -6,12 +6,12 @@ import (
 	"time"
 
 	"github.com/jackc/pglogrepl"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
@@ -25,7 +25,7 @@ const (
 
 // sqlOutboxTable is the outboxTable that queries PostgreSQL.
 type sqlOutboxTable struct {
-	db      *database
+	db      *pg.Pool
 	outbox  config.Outbox
 	auditor reconcile.Auditor
 	log     *slog.Logger
@@ -40,7 +40,7 @@ func (t *sqlOutboxTable) acceptRelation(relation decode.Relation) (bool, error) 
 
 	var matches bool
 
-	err := t.db.withNewConn(ctx, func(conn *pgx.Conn) (err error) {
+	err := t.db.Dedicated(ctx, func(conn *pg.Conn) (err error) {
 		matches, err = slot.IsOutboxRelation(ctx, conn, table, relation)
 
 		return err
@@ -62,7 +62,7 @@ func (t *sqlOutboxTable) readFingerprint(ctx context.Context) (fingerprint outbo
 	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
 	defer cancel()
 
-	err = t.db.withPooledConn(ctx, func(conn *pgx.Conn) error {
+	err = t.db.Shared(ctx, func(conn *pg.Conn) error {
 		fingerprint, err = readFingerprint(ctx, conn, t.outbox)
 
 		return err
@@ -72,8 +72,8 @@ func (t *sqlOutboxTable) readFingerprint(ctx context.Context) (fingerprint outbo
 }
 
 // withTable runs work on a shared connection, with the columns that the outbox table has now.
-func (db *database) withTable(ctx context.Context, outbox config.Outbox, work func(*pgx.Conn, outboxtable.Table) error) error {
-	return db.withPooledConn(ctx, func(conn *pgx.Conn) error {
+func withTable(ctx context.Context, db *pg.Pool, outbox config.Outbox, work func(*pg.Conn, outboxtable.Table) error) error {
+	return db.Shared(ctx, func(conn *pg.Conn) error {
 		table, err := outboxtable.Describe(ctx, conn, outbox)
 		if err != nil {
 			return err
@@ -84,7 +84,7 @@ func (db *database) withTable(ctx context.Context, outbox config.Outbox, work fu
 }
 
 func (t *sqlOutboxTable) readRows(ctx context.Context, eventIDs []string) (rows []*decode.Event, err error) {
-	err = t.db.withTable(ctx, t.outbox, func(conn *pgx.Conn, table outboxtable.Table) error {
+	err = withTable(ctx, t.db, t.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
 		rows, err = table.ReadRows(ctx, conn, eventIDs)
 
 		return err
@@ -94,7 +94,7 @@ func (t *sqlOutboxTable) readRows(ctx context.Context, eventIDs []string) (rows 
 }
 
 func (t *sqlOutboxTable) findRows(ctx context.Context, eventIDs []string) (hasRow map[string]bool, err error) {
-	err = t.db.withTable(ctx, t.outbox, func(conn *pgx.Conn, table outboxtable.Table) error {
+	err = withTable(ctx, t.db, t.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
 		hasRow, err = table.Existing(ctx, conn, eventIDs)
 
 		return err
@@ -104,7 +104,7 @@ func (t *sqlOutboxTable) findRows(ctx context.Context, eventIDs []string) (hasRo
 }
 
 func (t *sqlOutboxTable) recoverRecent(ctx context.Context) (recovered int64, err error) {
-	err = t.db.withNewConn(ctx, func(conn *pgx.Conn) error {
+	err = t.db.Dedicated(ctx, func(conn *pg.Conn) error {
 		recovered, err = t.auditor.RecoverRecent(ctx, conn, t.outbox)
 
 		return err
@@ -118,7 +118,7 @@ func (t *sqlOutboxTable) audit(ctx context.Context) (result reconcile.AuditResul
 	defer cancel()
 
 	// The audit creates temporary tables and changes settings, so it cannot use the pool.
-	err = t.db.withNewConn(ctx, func(conn *pgx.Conn) error {
+	err = t.db.Dedicated(ctx, func(conn *pg.Conn) error {
 		result, err = t.auditor.Run(ctx, conn, t.outbox)
 		return err
 	})
@@ -128,7 +128,7 @@ func (t *sqlOutboxTable) audit(ctx context.Context) (result reconcile.AuditResul
 
 // sqlDeadLetterStore is the deadLetterStore that uses the table outbox_dead_letter.
 type sqlDeadLetterStore struct {
-	db     *database
+	db     *pg.Pool
 	outbox config.Outbox
 }
 
@@ -138,7 +138,7 @@ func (s *sqlDeadLetterStore) loadDeadLetters(
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
-	err = s.db.withNewConn(ctx, func(conn *pgx.Conn) error {
+	err = s.db.Dedicated(ctx, func(conn *pg.Conn) error {
 		positions, storedLSN, err = deadletter.PositionsFrom(ctx, conn, s.outbox, source, from)
 		return err
 	})
@@ -147,7 +147,7 @@ func (s *sqlDeadLetterStore) loadDeadLetters(
 }
 
 func (s *sqlDeadLetterStore) readCopy(ctx context.Context, number int64) (event *decode.Event, err error) {
-	err = s.db.withTable(ctx, s.outbox, func(conn *pgx.Conn, table outboxtable.Table) error {
+	err = withTable(ctx, s.db, s.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
 		event, err = deadletter.ReadCopy(ctx, conn, s.outbox, table, number)
 
 		return err
@@ -169,7 +169,7 @@ func (s *sqlDeadLetterStore) storeDeadLetters(
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout+transferTime)
 	defer cancel()
 
-	err = s.db.withPooledConn(ctx, func(conn *pgx.Conn) error {
+	err = s.db.Shared(ctx, func(conn *pg.Conn) error {
 		storedLSN, err = deadletter.Store(ctx, conn, s.outbox, batch)
 		return err
 	})

@@ -7,6 +7,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Condition is a Boolean SQL expression over a row of the outbox table, written by the operator.
@@ -18,7 +19,7 @@ type Condition struct {
 
 // NewCondition returns a condition whose names are resolved in [catalog.TrustedSearchPath]. It does
 // not parse the expression. The connection must not be in a transaction.
-func NewCondition(ctx context.Context, conn *pgx.Conn, expression string) (Condition, error) {
+func NewCondition(ctx context.Context, conn *pg.Conn, expression string) (Condition, error) {
 	searchPath, err := catalog.TrustedSearchPath(ctx, conn)
 
 	return Condition{expression: expression, searchPath: searchPath}, err
@@ -51,7 +52,7 @@ func (c Condition) Exec(ctx context.Context, tx pgx.Tx, table Table, statement s
 const selectMatchingSQL = `SELECT FROM {outbox} WHERE {condition}`
 
 // Count returns the number of rows that match. It runs in a read-only transaction.
-func (c Condition) Count(ctx context.Context, conn *pgx.Conn, table Table) (rows int64, err error) {
+func (c Condition) Count(ctx context.Context, conn *pg.Conn, table Table) (rows int64, err error) {
 	err = pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{AccessMode: pgx.ReadOnly}, func(tx pgx.Tx) error {
 		rows, err = c.Exec(ctx, tx, table, selectMatchingSQL)
 		return err

@@ -5,10 +5,9 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Fingerprint summarizes what determines which rows the slot delivers, and under which IDs.
@@ -54,7 +53,7 @@ const fingerprintSQL = `
 	           (` + rowFilterSQL + `))`
 
 // ReadFingerprint reads the fingerprint of an outbox from the catalog.
-func ReadFingerprint(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (Fingerprint, error) {
+func ReadFingerprint(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (Fingerprint, error) {
 	var f Fingerprint
 
 	row := conn.QueryRow(ctx, fingerprintSQL,

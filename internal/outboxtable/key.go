@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Key is a column whose value grows with time.
@@ -47,7 +48,7 @@ const keysSQL = `
 	      END
 	ORDER BY is_time, a.attname IN ('id', $2::text) DESC, a.attnum`
 
-func readKeys(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) ([]Key, error) {
+func readKeys(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]Key, error) {
 	rows, err := conn.Query(ctx, keysSQL, outbox.Table.Sanitize(), outbox.Columns.Column(decode.FieldOccurredAt))
 	if err != nil {
 		return nil, err
@@ -91,7 +92,7 @@ func (t Table) cursorKeys() []Key {
 
 // SuggestAuditIndex returns a statement that lets the audit skip the rows that it has already
 // checked, or an empty string if the table has a suitable index.
-func SuggestAuditIndex(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (string, error) {
+func SuggestAuditIndex(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (string, error) {
 	table, err := Describe(ctx, conn, outbox)
 	if err != nil {
 		return "", err

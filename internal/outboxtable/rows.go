@@ -28,7 +28,7 @@ const readRowsSQL = `
 // ReadRows returns the events in the rows of the first event IDs: at least one, and about 8 MiB at most.
 // An event is nil if its row does not exist, and has no position. The remaining rows are transferred in
 // vain, so the caller should adapt the number of IDs to the length of the result.
-func (t Table) ReadRows(ctx context.Context, conn *pgx.Conn, eventIDs []string) ([]*decode.Event, error) {
+func (t Table) ReadRows(ctx context.Context, conn *pg.Conn, eventIDs []string) ([]*decode.Event, error) {
 	events, err := t.QueryEvents(ctx, conn, t.SQL(readRowsSQL, "{columns}", t.ColumnList(qualifiedName)), eventIDs)
 
 	switch {
@@ -48,13 +48,13 @@ const existingSQL = `
 	     LATERAL (SELECT FROM {outbox} o WHERE o.{id_column} = nullif(wanted.id, '')::{id_type} LIMIT 1) o`
 
 // Existing returns those of the event IDs that have a row.
-func (t Table) Existing(ctx context.Context, conn *pgx.Conn, eventIDs []string) (map[string]bool, error) {
+func (t Table) Existing(ctx context.Context, conn *pg.Conn, eventIDs []string) (map[string]bool, error) {
 	existing := map[string]bool{}
 
 	return existing, t.addExisting(ctx, conn, eventIDs, existing)
 }
 
-func (t Table) addExisting(ctx context.Context, conn *pgx.Conn, eventIDs []string, existing map[string]bool) error {
+func (t Table) addExisting(ctx context.Context, conn *pg.Conn, eventIDs []string, existing map[string]bool) error {
 	if len(eventIDs) == 0 {
 		return nil
 	}
@@ -96,7 +96,7 @@ const newestRowSQL = `SELECT o.ctid, {columns} FROM {outbox} o ORDER BY {newest_
 
 // ReadNewestRow returns the event in the newest row, without a position, or nil if there are no rows.
 // It scans the table unless a column that grows with time has an index.
-func ReadNewestRow(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (*decode.Event, error) {
+func ReadNewestRow(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*decode.Event, error) {
 	table, err := Describe(ctx, conn, outbox)
 	if err != nil {
 		return nil, err
@@ -119,7 +119,7 @@ func ReadNewestRow(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (*
 
 // QueryEvents runs a query for a column named ctid followed by the mapped columns, and decodes its first
 // rows, up to about 8 MiB. The event is nil where ctid is NULL.
-func (t Table) QueryEvents(ctx context.Context, conn *pgx.Conn, query string, args ...any) ([]*decode.Event, error) {
+func (t Table) QueryEvents(ctx context.Context, conn *pg.Conn, query string, args ...any) ([]*decode.Event, error) {
 	// This mode returns every value in text format, as pgoutput does.
 	rows, err := conn.Query(ctx, query, append([]any{pgx.QueryExecModeExec}, args...)...)
 	if err != nil {

@@ -49,7 +49,7 @@ type Column struct {
 }
 
 // Describe reads the columns of an outbox table from the catalog.
-func Describe(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (Table, error) {
+func Describe(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (Table, error) {
 	columns, err := readColumns(ctx, conn, outbox)
 	if err != nil {
 		return Table{}, fmt.Errorf("read columns of %s: %w", outbox.Table, err)
@@ -85,7 +85,7 @@ const columnsSQL = `
 	WHERE a.attrelid = $1::text::regclass AND a.attnum > 0 AND a.attname = ANY ($2::text[])
 	ORDER BY a.attnum`
 
-func readColumns(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) ([]Column, error) {
+func readColumns(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]Column, error) {
 	rows, err := conn.Query(ctx, columnsSQL, outbox.Table.Sanitize(), outbox.MappedColumns())
 	if err != nil {
 		return nil, err

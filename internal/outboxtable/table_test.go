@@ -134,7 +134,9 @@ func TestWalkFetchesEachRowOfItsRangeOnce(t *testing.T) {
 		f.Exec(prepare)
 
 		// The counters are reliable only within a transaction.
-		tx, err := f.Connect().Begin(f.Context())
+		conn := f.Connect()
+
+		tx, err := conn.Begin(f.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -144,7 +146,7 @@ func TestWalkFetchesEachRowOfItsRangeOnce(t *testing.T) {
 
 		var walked, fetched int
 
-		for page, err := range table.Walk(f.Context(), tx.Conn(), rows, "(true)") {
+		for page, err := range table.Walk(f.Context(), conn, rows, "(true)") {
 			if err != nil {
 				t.Fatal(err)
 			}

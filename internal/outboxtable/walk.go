@@ -63,7 +63,7 @@ const walkSQL = `
 // Walk reads the rows of a range in pages, each in a snapshot of its own. It returns every row that
 // exists throughout. No query is open while the caller handles a page. The condition is an SQL
 // expression in parentheses, whose arguments start at $3.
-func (t Table) Walk(ctx context.Context, conn *pgx.Conn, r Range, condition string, args ...any) iter.Seq2[Page, error] {
+func (t Table) Walk(ctx context.Context, conn *pg.Conn, r Range, condition string, args ...any) iter.Seq2[Page, error] {
 	statement := t.SQL(walkSQL, "{column}", r.Column, "{condition}", condition, "{page_rows}", strconv.Itoa(pageRows))
 
 	return func(yield func(Page, error) bool) {
@@ -121,7 +121,7 @@ const writersSQL = `
 type Writers []string
 
 // Writers returns those that are open now.
-func (t Table) Writers(ctx context.Context, conn *pgx.Conn) (Writers, error) {
+func (t Table) Writers(ctx context.Context, conn *pg.Conn) (Writers, error) {
 	var writers []string
 	if err := conn.QueryRow(ctx, writersSQL, t.outbox.Table.Sanitize()).Scan(&writers); err != nil {
 		return nil, fmt.Errorf("list writers of %s: %w", t.outbox.Table, err)

@@ -18,17 +18,12 @@ import (
 // Config specifies how to reach a database. It is convertible to replication.Config.
 type Config struct {
 	// URL is a connection string in URL or keyword/value format, and may list several hosts. The
-	// PG* environment variables supply whatever it omits.
+	// PG* environment variables supply whatever it omits. Password files and certificates are read
+	// for each connection.
 	URL string
 
 	// DialFunc opens network connections. Defaults to a [net.Dialer].
 	DialFunc func(ctx context.Context, network, address string) (net.Conn, error)
-
-	// ReloadURL, if not nil, is called before each connection, possibly concurrently. It returns a
-	// connection string to use instead of URL.
-	//
-	// Password files and certificates are read for each connection even without it.
-	ReloadURL func() string
 
 	// Password, if not nil, is called before each connection, possibly concurrently. Its result
 	// overrides any other password unless it is empty, and an error fails the connection.

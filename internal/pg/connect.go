@@ -1,15 +1,18 @@
 package pg
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"net"
+	"slices"
+	"strconv"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgconn/ctxwatch"
-	"github.com/jackc/pgx/v5/pgxpool"
 )
 
 const (
@@ -22,22 +25,38 @@ const (
 	cancelTimeout = 3 * time.Second
 
 	keepaliveInterval = 15 * time.Second
-
-	maxPoolConns    = 4
-	poolIdleTimeout = 10 * time.Second
 )
 
-// Connect opens an SQL connection, blocking for at most 15 seconds. Of several hosts, it chooses
-// the one that accepts writes. It returns the errors of [Config.Validate], or a [*ConnectError].
+// Conn is an SQL connection, together with what it takes to open another one like it.
+type Conn struct {
+	*pgx.Conn
+
+	Target          Config
+	ApplicationName string
+
+	options []Option
+}
+
+// Option adjusts the configuration of one connection.
+type Option func(*pgx.ConnConfig) error
+
+// Connect opens a connection, blocking for at most 15 seconds. Of several hosts, it chooses the one
+// that accepts writes. It returns the errors of [Config.Validate], or a [*ConnectError].
 //
 // Canceling the context of a statement also cancels the statement on the server.
-func Connect(ctx context.Context, cfg Config, applicationName string) (*pgx.Conn, error) {
+func Connect(ctx context.Context, cfg Config, applicationName string, options ...Option) (*Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
-	connConfig, err := cfg.sqlConfig(ctx, applicationName)
+	connConfig, err := cfg.configure(ctx, applicationName)
 	if err != nil {
 		return nil, err
+	}
+
+	for _, option := range options {
+		if err := option(connConfig); err != nil {
+			return nil, err
+		}
 	}
 
 	conn, err := pgx.ConnectConfig(ctx, connConfig)
@@ -45,100 +64,88 @@ func Connect(ctx context.Context, cfg Config, applicationName string) (*pgx.Conn
 		return nil, newConnectError(err)
 	}
 
-	rememberConfig(conn, cfg)
-
-	return conn, nil
+	return &Conn{Conn: conn, Target: cfg, ApplicationName: applicationName, options: options}, nil
 }
 
-// ConnectReplication is like [Connect], but opens a logical replication connection. It calls
-// buildFrontend for each attempt, of which the last is the one that succeeded.
-func ConnectReplication(
-	ctx context.Context, cfg Config, applicationName string, buildFrontend pgconn.BuildFrontendFunc,
-) (*pgconn.PgConn, error) {
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+// Another opens an additional connection with the options of c and the current credentials. It
+// shares no session state with c.
+func (c *Conn) Another(ctx context.Context, options ...Option) (*Conn, error) {
+	return Connect(ctx, c.Target, c.ApplicationName, slices.Concat(c.options, options)...)
+}
+
+// Release closes a connection that has nothing left to commit, even if its work was canceled.
+func (c *Conn) Release() {
+	ctx, cancel := context.WithTimeout(context.Background(), cancelTimeout)
 	defer cancel()
 
-	connConfig, err := cfg.baseConfig(ctx, applicationName)
-	if err != nil {
-		return nil, err
-	}
-
-	connConfig.RuntimeParams["replication"] = "database"
-	connConfig.BuildFrontend = buildFrontend
-
-	conn, err := pgconn.ConnectConfig(ctx, &connConfig.Config)
-	if err != nil {
-		return nil, newConnectError(err)
-	}
-
-	return conn, nil
+	_ = c.Close(ctx) // The socket is closed either way.
 }
 
-// NewPool returns a small pool for a forwarder's own bookkeeping, which connects on demand. Its
-// commits do not wait for synchronous standby servers, so that delivery continues without them.
-func NewPool(ctx context.Context, cfg Config, applicationName string) (*pgxpool.Pool, error) {
-	poolConfig, err := pgxpool.ParseConfig(cfg.URL)
-	if err != nil {
-		return nil, safeParseError(err)
-	}
+// Replication makes a logical replication connection. buildFrontend is called for each attempt, of
+// which the last is the one that has succeeded.
+func Replication(buildFrontend pgconn.BuildFrontendFunc) Option {
+	return func(connConfig *pgx.ConnConfig) error {
+		connConfig.RuntimeParams["replication"] = "database"
+		connConfig.BuildFrontend = buildFrontend
 
-	poolConfig.MinConns = 0
-	poolConfig.MaxConns = maxPoolConns
-	poolConfig.MaxConnIdleTime = poolIdleTimeout
-	poolConfig.HealthCheckPeriod = poolIdleTimeout
-
-	// Parse the URL for each connection, so that password and certificate files are reloaded.
-	poolConfig.BeforeConnect = func(ctx context.Context, connConfig *pgx.ConnConfig) error {
-		// The pool detaches this context from that of its caller.
-		ctx, cancel := context.WithTimeout(ctx, connectTimeout)
-		defer cancel()
-
-		parsed, err := cfg.sqlConfig(ctx, applicationName)
-		if err != nil {
-			return err
+		// A canceled context must end the wait at once, and a WAL sender runs no long statements.
+		connConfig.BuildContextWatcherHandler = func(conn *pgconn.PgConn) ctxwatch.Handler {
+			return &pgconn.DeadlineContextWatcherHandler{Conn: conn.Conn()}
 		}
 
-		*connConfig = *parsed
-		connConfig.RuntimeParams["synchronous_commit"] = "local"
-
-		// A frozen process must not keep the next leader waiting for its locks.
-		connConfig.RuntimeParams["idle_in_transaction_session_timeout"] = "10s"
-
 		return nil
 	}
-
-	poolConfig.AfterConnect = func(_ context.Context, conn *pgx.Conn) error {
-		rememberConfig(conn, cfg)
-		return nil
-	}
-
-	return pgxpool.NewWithConfig(ctx, poolConfig)
 }
 
-// sqlConfig returns the configuration of an SQL connection.
-func (c Config) sqlConfig(ctx context.Context, applicationName string) (*pgx.ConnConfig, error) {
-	connConfig, err := c.baseConfig(ctx, applicationName)
+// Host selects one of [Config.Addresses], even if that server does not accept writes.
+func Host(address string) Option {
+	return func(connConfig *pgx.ConnConfig) error {
+		// A host has several attempts if TLS is optional.
+		first := &pgconn.FallbackConfig{Host: connConfig.Host, Port: connConfig.Port, TLSConfig: connConfig.TLSConfig}
+		attempts := slices.Insert(connConfig.Fallbacks, 0, first)
+		attempts = slices.DeleteFunc(attempts, func(attempt *pgconn.FallbackConfig) bool {
+			return net.JoinHostPort(attempt.Host, strconv.Itoa(int(attempt.Port))) != address
+		})
+
+		if len(attempts) == 0 {
+			return &ConnectError{Err: fmt.Errorf("the connection string does not list %s", address)}
+		}
+
+		connConfig.Host = attempts[0].Host
+		connConfig.Port = attempts[0].Port
+		connConfig.TLSConfig = attempts[0].TLSConfig
+		connConfig.Fallbacks = attempts[1:]
+		connConfig.ValidateConnect = nil
+
+		return nil
+	}
+}
+
+// configure returns the configuration of one new connection. It parses the connection string anew,
+// which rereads password files and certificates. Parts of two results must never be combined: pgx
+// ties a client certificate to the configuration that it was parsed into.
+func (c Config) configure(ctx context.Context, applicationName string) (*pgx.ConnConfig, error) {
+	connConfig, err := c.parse()
 	if err != nil {
 		return nil, err
 	}
 
-	connConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
-	connConfig.BuildContextWatcherHandler = func(conn *pgconn.PgConn) ctxwatch.Handler {
-		return &pgconn.CancelRequestContextWatcherHandler{Conn: conn, DeadlineDelay: cancelTimeout}
-	}
-
-	return connConfig, nil
-}
-
-// baseConfig returns the configuration that SQL and replication connections share.
-func (c Config) baseConfig(ctx context.Context, applicationName string) (*pgx.ConnConfig, error) {
-	connConfig, err := c.load(ctx)
-	if err != nil {
-		return nil, err
+	if c.Password != nil {
+		password, err := c.Password(ctx)
+		if err != nil {
+			return nil, &ConnectError{Err: fmt.Errorf("get password: %w", err)}
+		}
+		connConfig.Password = cmp.Or(password, connConfig.Password)
 	}
 
 	maps.Copy(connConfig.RuntimeParams, startupSettings)
 	connConfig.RuntimeParams["application_name"] = applicationName
+	connConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
+
+	connConfig.BuildContextWatcherHandler = func(conn *pgconn.PgConn) ctxwatch.Handler {
+		return &pgconn.CancelRequestContextWatcherHandler{Conn: conn, DeadlineDelay: cancelTimeout}
+	}
+
 	connConfig.AfterConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
 		// A pooler would pass our settings on to the application's next transaction.
 		if err := rejectPooler(ctx, conn, applicationName); err != nil {

@@ -29,7 +29,7 @@ func connect(t *testing.T, url string) *pgx.Conn {
 	}
 	t.Cleanup(func() { conn.Close(context.Background()) })
 
-	return conn
+	return conn.Conn
 }
 
 // connectEveryWay returns the result of opening each kind of connection.

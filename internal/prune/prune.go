@@ -6,13 +6,13 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
@@ -57,7 +57,7 @@ type Result struct {
 // rows of which none is old enough. Otherwise it reads the whole table, in bounded steps.
 //
 // A receipt counts as proof once it is older than [receipt.SyncPeriod], or Retention if shorter.
-func Run(ctx context.Context, conn *pgx.Conn, stream reconcile.Stream, outbox config.Outbox, opts Options) (Result, error) {
+func Run(ctx context.Context, conn *pg.Conn, stream reconcile.Stream, outbox config.Outbox, opts Options) (Result, error) {
 	if err := check.Recoverable(ctx, conn, outbox); err != nil {
 		return Result{}, err
 	}
@@ -98,7 +98,7 @@ const proofSize = 100_000
 // pruner is the state of one Run. The event IDs to delete are in pg_temp.outbox_prunable.
 type pruner struct {
 	Options
-	conn     *pgx.Conn
+	conn     *pg.Conn
 	outbox   config.Outbox
 	table    outboxtable.Table
 	ledger   receipt.Ledger

@@ -9,10 +9,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
@@ -87,7 +86,7 @@ const (
 	ageReceiptsSQL = `UPDATE outbox_receipt SET stored_at = now() - interval '6 minutes'`
 )
 
-func expectPruned(t *testing.T, f *outboxtest.Fixture, conn *pgx.Conn, stream reconcile.Stream, want Result) {
+func expectPruned(t *testing.T, f *outboxtest.Fixture, conn *pg.Conn, stream reconcile.Stream, want Result) {
 	t.Helper()
 
 	got, err := Run(f.Context(), conn, stream, f.Outbox, Options{Retention: time.Hour})

@@ -8,7 +8,6 @@ import (
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pglogrepl"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
@@ -68,7 +67,7 @@ type Auditor struct {
 // RecoverRecent closes the gap that an interruption has left among the recent rows, so that they can be
 // published before newer ones. The leader calls it before it reads the slot. If the search takes more than
 // five seconds, or cannot be made now, it leaves the gap to [Auditor.Run].
-func (a *Auditor) RecoverRecent(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (recovered int64, err error) {
+func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (recovered int64, err error) {
 	if !a.Recovers {
 		return 0, nil
 	}
@@ -187,7 +186,7 @@ func (c *comparison) pendingBeforeGap(ctx context.Context) (*receipt.IDSet, erro
 
 // Run performs one pass and stores its result. A pass over an unchanged table writes nothing. It
 // needs a connection of its own and a running leader.
-func (a *Auditor) Run(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (AuditResult, error) {
+func (a *Auditor) Run(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (AuditResult, error) {
 	c, err := newComparison(ctx, conn, outbox, new(progress.Reporter))
 	if err != nil {
 		return AuditResult{}, err

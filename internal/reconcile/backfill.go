@@ -9,6 +9,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
@@ -28,7 +29,7 @@ type BackfillResult struct {
 // finds them. If a usable slot exists already, they are owed at once. That slot delivers the events that
 // it holds, whether or not they match.
 func Backfill(
-	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, chosen outboxtable.Condition, log *slog.Logger,
+	ctx context.Context, conn *pg.Conn, outbox config.Outbox, chosen outboxtable.Condition, log *slog.Logger,
 ) (result *BackfillResult, err error) {
 	err = compareExclusively(ctx, conn, outbox, log, func(c *comparison) error {
 		result, err = c.backfill(ctx, chosen)

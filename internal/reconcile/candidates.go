@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -35,7 +36,7 @@ const candidatePageSize = 10_000
 // candidates is an ordered list of event IDs of any length. It lives in a temporary table, which is
 // created only if there is an ID to store, so that the audit of an idle outbox writes no WAL.
 type candidates struct {
-	conn     *pgx.Conn
+	conn     *pg.Conn
 	hasTable bool
 
 	// last is the highest value that the column n has had.
@@ -43,7 +44,7 @@ type candidates struct {
 	counts map[kind]int64
 }
 
-func newCandidates(conn *pgx.Conn) *candidates {
+func newCandidates(conn *pg.Conn) *candidates {
 	return &candidates{conn: conn, counts: map[kind]int64{}}
 }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -41,7 +42,7 @@ type rowCounts struct {
 	inStream int64
 }
 
-func expectVerified(t *testing.T, f *outboxtest.Fixture, conn *pgx.Conn, stream Stream, want rowCounts) {
+func expectVerified(t *testing.T, f *outboxtest.Fixture, conn *pg.Conn, stream Stream, want rowCounts) {
 	t.Helper()
 
 	result, err := Verify(f.Context(), conn, stream, f.Outbox, VerifyOptions{})

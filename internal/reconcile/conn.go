@@ -26,23 +26,7 @@ func exec(ctx context.Context, db executor, action, sql string, args ...any) err
 	return nil
 }
 
-// onSecondConn runs work on an additional connection to the same server as first.
-func onSecondConn(ctx context.Context, first *pgx.Conn, work func(*pgx.Conn) error) error {
-	connConfig, err := pg.CopyConfig(ctx, first)
-	if err != nil {
-		return err
-	}
-
-	conn, err := pgx.ConnectConfig(ctx, connConfig)
-	if err != nil {
-		return fmt.Errorf("connect to PostgreSQL: %w", err)
-	}
-	defer conn.Close(ctx) //nolint:errcheck // The result of work does not depend on it.
-
-	return work(conn)
-}
-
-func collect[T any](ctx context.Context, conn *pgx.Conn, sql string, args ...any) ([]T, error) {
+func collect[T any](ctx context.Context, conn *pg.Conn, sql string, args ...any) ([]T, error) {
 	rows, err := conn.Query(ctx, sql, args...)
 	if err != nil {
 		return nil, err

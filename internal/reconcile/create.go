@@ -29,10 +29,8 @@ type SlotOptions struct {
 	// Timeout limits the wait for open transactions. Defaults to [DefaultSlotTimeout].
 	Timeout time.Duration
 
-	// Failover enables the slot's failover option on PostgreSQL 17 and later, through a replication
-	// connection to Postgres.
+	// Failover enables the slot's failover option on PostgreSQL 17 and later.
 	Failover bool
-	Postgres pg.Config
 
 	// Log, if not nil, receives progress reports and warnings.
 	Log *slog.Logger
@@ -45,7 +43,7 @@ type SlotOptions struct {
 // The stream may be nil. The result then also counts the rows whose messages have no receipt yet, which
 // the leader does not publish again.
 func CreateSlot(
-	ctx context.Context, conn *pgx.Conn, stream Stream, outbox config.Outbox, opts SlotOptions,
+	ctx context.Context, conn *pg.Conn, stream Stream, outbox config.Outbox, opts SlotOptions,
 ) (result RecoverResult, err error) {
 	if err := check.Recoverable(ctx, conn, outbox); err != nil {
 		return result, err
@@ -73,22 +71,27 @@ func CreateSlot(
 
 // compareExclusively runs work on an additional connection, which leaves the session of conn as it is.
 func compareExclusively(
-	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, log *slog.Logger, work func(*comparison) error,
+	ctx context.Context, conn *pg.Conn, outbox config.Outbox, log *slog.Logger, work func(*comparison) error,
 ) error {
 	reporter := progress.Start(log)
 	defer reporter.Stop()
 
-	return onSecondConn(ctx, conn, func(conn *pgx.Conn) error {
-		c, err := newComparison(ctx, conn, outbox, reporter)
-		if err != nil {
-			return err
-		}
-		if err := c.beginExclusive(ctx); err != nil {
-			return err
-		}
+	conn, err := conn.Another(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Release()
 
-		return work(c)
-	})
+	c, err := newComparison(ctx, conn, outbox, reporter)
+	if err != nil {
+		return err
+	}
+
+	if err := c.beginExclusive(ctx); err != nil {
+		return err
+	}
+
+	return work(c)
 }
 
 // replaceSlot is the only way in which a slot is created. It applies a decision to the rows that precede
@@ -106,7 +109,7 @@ func (c *comparison) replaceSlot(ctx context.Context, stream Stream, d decision,
 	if err != nil {
 		return outcome{}, c.explainSlotError(ctx, err, timeout)
 	}
-	defer draft.Close(ctx)
+	defer draft.Close()
 
 	if err := c.doubtEarlierMessages(ctx, draft.StartLSN); err != nil {
 		return outcome{}, err
@@ -150,7 +153,7 @@ func (c *comparison) replaceSlot(ctx context.Context, stream Stream, d decision,
 		return o, nil
 	}
 
-	return o, slot.EnableFailover(ctx, c.conn, opts.Postgres, c.outbox.Slot)
+	return o, slot.EnableFailover(ctx, c.conn, c.outbox.Slot)
 }
 
 // dropSlot drops the unusable slot if it exists. It retries, because a forwarder holds even such

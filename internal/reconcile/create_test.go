@@ -7,11 +7,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -30,7 +29,7 @@ func expectEachRowOnce(t *testing.T, f *outboxtest.Fixture) {
 	}
 }
 
-func backfillAll(f *outboxtest.Fixture, conn *pgx.Conn) error {
+func backfillAll(f *outboxtest.Fixture, conn *pg.Conn) error {
 	all, err := outboxtable.NewCondition(f.Context(), f.Conn, "true")
 	if err != nil {
 		return err
@@ -43,13 +42,13 @@ func backfillAll(f *outboxtest.Fixture, conn *pgx.Conn) error {
 	return createSlot(f, conn)
 }
 
-func createSlot(f *outboxtest.Fixture, conn *pgx.Conn) error {
+func createSlot(f *outboxtest.Fixture, conn *pg.Conn) error {
 	_, err := CreateSlot(f.Context(), conn, nil, f.Outbox, SlotOptions{})
 
 	return err
 }
 
-func recoverAll(f *outboxtest.Fixture, conn *pgx.Conn) error {
+func recoverAll(f *outboxtest.Fixture, conn *pg.Conn) error {
 	_, err := Recover(f.Context(), conn, outboxtest.Stream{}, f.Outbox, RecoverOptions{})
 
 	return err
@@ -62,7 +61,7 @@ func TestRecoveryNeitherSkipsNorBlocksConcurrentWrites(t *testing.T) {
 	for _, tc := range []struct {
 		name           string
 		isNew, hasSlot bool
-		run            func(*outboxtest.Fixture, *pgx.Conn) error
+		run            func(*outboxtest.Fixture, *pg.Conn) error
 	}{
 		{name: "backfill", isNew: true, run: backfillAll},
 		{name: "backfill with a slot", isNew: true, hasSlot: true, run: backfillAll},

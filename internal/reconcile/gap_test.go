@@ -5,11 +5,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 )
@@ -52,7 +51,7 @@ func (o *outbox) restart() {
 	o.t.Helper()
 	o.Resume()
 
-	o.run(func(conn *pgx.Conn) error {
+	o.run(func(conn *pg.Conn) error {
 		_, err := (&Auditor{Recovers: true}).RecoverRecent(o.Context(), conn, o.Outbox)
 		return err
 	})
@@ -78,7 +77,7 @@ func (o *outbox) replaceSlot() {
 func (o *outbox) recoverWith(opts RecoverOptions) (result RecoverResult) {
 	o.t.Helper()
 
-	o.run(func(conn *pgx.Conn) (err error) {
+	o.run(func(conn *pg.Conn) (err error) {
 		result, err = Recover(o.Context(), conn, o.stream, o.Outbox, opts)
 		return err
 	})
@@ -99,7 +98,7 @@ func (o *outbox) accept() {
 func (o *outbox) verify(opts VerifyOptions) (result VerifyResult) {
 	o.t.Helper()
 
-	o.run(func(conn *pgx.Conn) (err error) {
+	o.run(func(conn *pg.Conn) (err error) {
 		result, err = Verify(o.Context(), conn, o.stream, o.Outbox, opts)
 		return err
 	})
@@ -108,7 +107,7 @@ func (o *outbox) verify(opts VerifyOptions) (result VerifyResult) {
 }
 
 // run gives an operation a connection, and closes it afterwards.
-func (o *outbox) run(operation func(*pgx.Conn) error) {
+func (o *outbox) run(operation func(*pg.Conn) error) {
 	o.t.Helper()
 
 	conn := o.Connect()

@@ -4,16 +4,15 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 // checkMatchesLeader rejects a source or stream name that is evidently not the leader's. Under a
 // wrong name every row appears to be undelivered, and Recover would republish the whole table.
-func checkMatchesLeader(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
+func checkMatchesLeader(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
 	if err := checkSourceExists(ctx, conn, outbox); err != nil {
 		return err
 	}
@@ -35,7 +34,7 @@ func checkMatchesLeader(ctx context.Context, conn *pgx.Conn, outbox config.Outbo
 }
 
 // checkSourceExists rejects a source name that has never been set up, if the slot's leader has another.
-func checkSourceExists(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
+func checkSourceExists(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
 	ledger := receipt.NewLedger(conn, outbox)
 
 	source, err := ledger.SourceOfSlot(ctx, outbox.Slot)

@@ -5,10 +5,10 @@ import (
 	"fmt"
 
 	"github.com/dustin/go-humanize/english"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
@@ -50,7 +50,7 @@ type RecoverResult struct {
 // replaces an unusable slot, and lets the leader refill a recreated stream. It is safe to interrupt and
 // repeat.
 func Recover(
-	ctx context.Context, conn *pgx.Conn, stream Stream, outbox config.Outbox, opts RecoverOptions,
+	ctx context.Context, conn *pg.Conn, stream Stream, outbox config.Outbox, opts RecoverOptions,
 ) (RecoverResult, error) {
 	if err := check.Recoverable(ctx, conn, outbox); err != nil {
 		return RecoverResult{}, err
@@ -99,7 +99,7 @@ func Recover(
 		return result, nil
 	}
 
-	return result, slot.EnableFailover(ctx, conn, opts.Postgres, outbox.Slot)
+	return result, slot.EnableFailover(ctx, conn, outbox.Slot)
 }
 
 func (c *comparison) publishMissing(ctx context.Context, stream Stream, opts RecoverOptions) (result RecoverResult, err error) {

@@ -7,16 +7,15 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 // Rehearse runs the statements with which [Recover] closes a gap, on a few rows of the table. The caller
-// must roll tx back. Rehearse touches no slot, and blocks neither writers nor another recovery.
-func Rehearse(ctx context.Context, tx pgx.Tx, outbox config.Outbox) error {
+// must roll the transaction back. Rehearse touches no slot, and blocks neither writers nor another recovery.
+func Rehearse(ctx context.Context, conn *pg.Conn, _ pgx.Tx, outbox config.Outbox) error {
 	const sampleSize = 10
-
-	conn := tx.Conn()
 
 	if err := check.Recoverable(ctx, conn, outbox); err != nil {
 		return err

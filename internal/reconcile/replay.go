@@ -13,6 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -63,7 +64,7 @@ const (
 
 // Replay has the leader publish the selected rows, oldest first, whether or not they have been delivered.
 // It fails and changes nothing if there are fewer rows than event IDs.
-func Replay(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, opts ReplayOptions) (result ReplayResult, err error) {
+func Replay(ctx context.Context, conn *pg.Conn, outbox config.Outbox, opts ReplayOptions) (result ReplayResult, err error) {
 	if err := check.Deliverable(ctx, conn, outbox); err != nil {
 		return result, err
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -24,7 +25,7 @@ const standbyTimeout = 5 * time.Second
 // A commit that waits for a synchronous standby is invisible to the leader. So the request is committed
 // locally first, and then given some time to reach the standby. The logger may be nil.
 func request(
-	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, reason receipt.Reason, log *slog.Logger,
+	ctx context.Context, conn *pg.Conn, outbox config.Outbox, reason receipt.Reason, log *slog.Logger,
 	write func(pgx.Tx, receipt.Request) error,
 ) error {
 	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
@@ -69,7 +70,7 @@ const beginRequestSQL = `
 // fails and changes nothing if neither has the payload, or if the slot is not usable. An event that still
 // cannot be published becomes a new dead letter.
 func Retry(
-	ctx context.Context, conn *pgx.Conn, outbox config.Outbox, selection deadletter.Selection, log *slog.Logger,
+	ctx context.Context, conn *pg.Conn, outbox config.Outbox, selection deadletter.Selection, log *slog.Logger,
 ) (queued int64, err error) {
 	if err := check.Deliverable(ctx, conn, outbox); err != nil {
 		return 0, err
@@ -101,7 +102,7 @@ func Retry(
 }
 
 // Discard resolves open dead letters without publishing their events, and returns their number.
-func Discard(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, selection deadletter.Selection) (discarded int64, err error) {
+func Discard(ctx context.Context, conn *pg.Conn, outbox config.Outbox, selection deadletter.Selection) (discarded int64, err error) {
 	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		resolved, err := deadletter.Resolve(ctx, tx, outbox, selection, deadletter.Discarded)
 		if err != nil {

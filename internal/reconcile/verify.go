@@ -6,13 +6,12 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
@@ -109,7 +108,7 @@ const (
 // Verify compares the rows of the outbox with the messages of the stream, by event ID. It first
 // waits for a running leader to deliver its backlog. A difference is a result, not an error.
 func Verify(
-	ctx context.Context, conn *pgx.Conn, stream Stream, outbox config.Outbox, opts VerifyOptions,
+	ctx context.Context, conn *pg.Conn, stream Stream, outbox config.Outbox, opts VerifyOptions,
 ) (VerifyResult, error) {
 	if err := check.Deliverable(ctx, conn, outbox); err != nil {
 		return VerifyResult{}, err

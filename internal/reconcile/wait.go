@@ -7,12 +7,11 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
@@ -26,7 +25,7 @@ const replacementPatience = 5 * time.Second
 //
 // Wait returns a [receipt.GapError] if the slot has skipped rows. After the timeout it returns a
 // transient error, unless the stream is missing or was recreated.
-func Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, outbox config.Outbox, timeout time.Duration) error {
+func Wait(ctx context.Context, conn *pg.Conn, stream *jsadmin.Reader, outbox config.Outbox, timeout time.Duration) error {
 	deadline := time.Now().Add(timeout)
 
 	if err := waitUntilDeliverable(ctx, conn, outbox, min(timeout, replacementPatience)); err != nil {
@@ -67,7 +66,7 @@ func Wait(ctx context.Context, conn *pgx.Conn, stream *jsadmin.Reader, outbox co
 	return fault.NewTransient(message+" through slot "+outbox.Slot, "outbox-cdc status", nil)
 }
 
-func waitUntilDeliverable(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, patience time.Duration) error {
+func waitUntilDeliverable(ctx context.Context, conn *pg.Conn, outbox config.Outbox, patience time.Duration) error {
 	var problem error
 
 	_, err := poll(ctx, patience, 250*time.Millisecond, func() (bool, error) {
@@ -159,7 +158,7 @@ func (c *comparison) checkNoGap(ctx context.Context) (isComplete bool, err error
 }
 
 // WaitForReceipts gives a running leader a few seconds to record what it has just published.
-func WaitForReceipts(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) error {
+func WaitForReceipts(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
 	c, err := newComparison(ctx, conn, outbox, new(progress.Reporter))
 	if err != nil {
 		return err

@@ -33,14 +33,17 @@ func TestRowsWrittenAfterAConcurrentSetupNeedNoBackfill(t *testing.T) {
 		o.Exec("SELECT outbox_append('order', '1', 'placed')")
 	})
 
-	config := o.Connect().Config()
-	config.Tracer = beforeQuery(func(sql string) {
+	tracer := beforeQuery(func(sql string) {
 		if strings.Contains(sql, "EXISTS (SELECT FROM "+o.Table.Sanitize()+")") {
 			overtake()
 		}
 	})
 
-	conn, err := pgx.ConnectConfig(o.Context(), config)
+	conn, err := o.Connect().Another(o.Context(), func(config *pgx.ConnConfig) error {
+		config.Tracer = tracer
+
+		return nil
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -14,7 +14,7 @@ import (
 )
 
 // Migrate applies the pending migrations in one transaction. Concurrent calls wait for each other.
-func Migrate(ctx context.Context, conn *pgx.Conn, set migrations.Set) error {
+func Migrate(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
 	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock($1::bigint)", pg.MigrationLock); err != nil {
 			return err
@@ -34,7 +34,7 @@ func Migrate(ctx context.Context, conn *pgx.Conn, set migrations.Set) error {
 	return nil
 }
 
-func applyPending(ctx context.Context, conn *pgx.Conn, set migrations.Set) error {
+func applyPending(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
 	schema, err := catalog.ReadSchema(ctx, conn, set)
 	if err != nil {
 		return err
@@ -78,7 +78,7 @@ func pendingSQL(schema catalog.Schema) string {
 
 // planTables returns one action for the outbox table and the forwarder's tables, or one for each if
 // only the former exists.
-func planTables(conn *pgx.Conn, inst *catalog.Installation) []*Action {
+func planTables(conn *pg.Conn, inst *catalog.Installation) []*Action {
 	name := inst.Outbox.Table.String()
 
 	sql := pendingSQL(inst.Schema)

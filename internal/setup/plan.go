@@ -6,8 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -37,10 +35,8 @@ type Options struct {
 	// Backfill applies only to the first setup of a source.
 	Backfill Backfill
 
-	// Failover creates a failover slot, which takes a replication connection to Postgres. Both are
-	// ignored before PostgreSQL 17.
+	// Failover creates a failover slot. It is ignored before PostgreSQL 17.
 	Failover bool
-	Postgres pg.Config
 
 	// Format is the format of [Plan.Preview].
 	Format sink.Format
@@ -68,7 +64,7 @@ type Plan struct {
 	// Preview is the message that the newest row would become. It may be nil.
 	Preview *check.Preview
 
-	conn *pgx.Conn
+	conn *pg.Conn
 	nats *jsadmin.Client
 	opts Options
 
@@ -88,7 +84,7 @@ type Plan struct {
 }
 
 // NewPlan inspects both servers without changing them. nats may be nil if opts.NoStream is set.
-func NewPlan(ctx context.Context, conn *pgx.Conn, nats *jsadmin.Client, opts Options) (*Plan, error) {
+func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Options) (*Plan, error) {
 	inst, err := catalog.Inspect(ctx, conn, opts.Outbox)
 	if err != nil {
 		return nil, err

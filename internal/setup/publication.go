@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -20,7 +18,7 @@ const (
 
 // CreatePublication creates the outbox's publication, and returns [ResultCreated] or
 // [ResultExists]. An existing publication that would not deliver events is an error.
-func CreatePublication(ctx context.Context, conn *pgx.Conn, outbox config.Outbox) (string, error) {
+func CreatePublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (string, error) {
 	inst, err := catalog.Inspect(ctx, conn, outbox)
 	if err != nil {
 		return "", err
@@ -39,7 +37,7 @@ func CreatePublication(ctx context.Context, conn *pgx.Conn, outbox config.Outbox
 }
 
 // DropPublication drops a publication. Slots that use it stay broken even if it is recreated.
-func DropPublication(ctx context.Context, conn *pgx.Conn, name string) error {
+func DropPublication(ctx context.Context, conn *pg.Conn, name string) error {
 	if _, err := conn.Exec(ctx, fmt.Sprintf(dropPublicationSQL, pg.QuoteIdentifier(name))); err != nil {
 		return explainDenial(fmt.Errorf("drop publication %s: %w", name, err))
 	}
@@ -47,7 +45,7 @@ func DropPublication(ctx context.Context, conn *pgx.Conn, name string) error {
 	return nil
 }
 
-func planPublication(conn *pgx.Conn, inst *catalog.Installation) *Action {
+func planPublication(conn *pg.Conn, inst *catalog.Installation) *Action {
 	name := inst.Outbox.Publication
 	if inst.Publication != nil {
 		return existing(PartPublication, name)

@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -35,7 +33,7 @@ const (
 //
 // PostgreSQL first waits for all transactions that have written, in any database. After
 // opts.SlotTimeout, CreateSlot returns a transient error that names one of them.
-func CreateSlot(ctx context.Context, conn *pgx.Conn, opts Options) (string, error) {
+func CreateSlot(ctx context.Context, conn *pg.Conn, opts Options) (string, error) {
 	inst, err := catalog.Inspect(ctx, conn, opts.Outbox)
 	if err != nil {
 		return "", err
@@ -97,7 +95,6 @@ func (p *Plan) createSlot(ctx context.Context) error {
 	result, err := reconcile.CreateSlot(ctx, p.conn, nil, p.opts.Outbox, reconcile.SlotOptions{
 		Timeout:  cmp.Or(p.opts.SlotTimeout, defaultSlotTimeout),
 		Failover: p.opts.Failover,
-		Postgres: p.opts.Postgres,
 		Log:      p.opts.Log,
 	})
 	if err == nil && !result.Replaced {

@@ -71,7 +71,7 @@ const backlogSQL = `
 // seconds, and may return an error for which [IsUnreadable] is true.
 //
 // It reads a temporary copy of the slot, so it does not disturb a running forwarder.
-func ReadBacklog(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, after decode.Position, now time.Time) (Backlog, error) {
+func ReadBacklog(ctx context.Context, conn *pg.Conn, outbox config.Outbox, after decode.Position, now time.Time) (Backlog, error) {
 	ctx, cancel := context.WithTimeout(ctx, backlogTimeout)
 	defer cancel()
 
@@ -79,7 +79,7 @@ func ReadBacklog(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, afte
 	if err != nil {
 		return Backlog{}, err
 	}
-	defer s.close(ctx)
+	defer s.Release()
 
 	name, err := s.copyTemporarily(ctx, outbox.Slot)
 	if err != nil {

@@ -8,7 +8,6 @@ import (
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pglogrepl"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -20,7 +19,7 @@ type Draft struct {
 	// StartLSN separates the transactions that the slot will deliver from those that it will not.
 	StartLSN pglogrepl.LSN
 
-	conn    *pgx.Conn
+	conn    *pg.Conn
 	session *session
 	outbox  config.Outbox
 }
@@ -34,7 +33,7 @@ const createTemporarySQL = `
 //
 // PostgreSQL first waits for the transactions that have written, in any database. If one outlasts
 // the timeout, the error has SQLSTATE lock_not_available.
-func NewDraft(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, timeout time.Duration) (*Draft, error) {
+func NewDraft(ctx context.Context, conn *pg.Conn, outbox config.Outbox, timeout time.Duration) (*Draft, error) {
 	s, err := openSession(ctx, conn)
 	if err != nil {
 		return nil, err
@@ -44,7 +43,7 @@ func NewDraft(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, timeout
 	milliseconds := strconv.FormatInt(timeout.Milliseconds(), 10)
 
 	if err := s.QueryRow(ctx, createTemporarySQL, s.temporaryName(), milliseconds).Scan(&draft.StartLSN); err != nil {
-		s.close(ctx)
+		s.Release()
 
 		return nil, fmt.Errorf("create slot %s: %w", outbox.Slot, err)
 	}
@@ -72,13 +71,13 @@ func (d *Draft) Persist(ctx context.Context) (bool, error) {
 }
 
 // Close discards the draft. A slot that has been persisted remains.
-func (d *Draft) Close(ctx context.Context) {
-	d.session.close(ctx)
+func (d *Draft) Close() {
+	d.session.Release()
 }
 
 // Drop drops a slot, and with it the events that it has not delivered. It fails if the slot is
 // missing or foreign, and with SQLSTATE object_in_use if it is being read.
-func Drop(ctx context.Context, conn *pgx.Conn, name string) error {
+func Drop(ctx context.Context, conn *pg.Conn, name string) error {
 	info, err := Read(ctx, conn, name)
 	if err != nil {
 		return err

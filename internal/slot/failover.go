@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
@@ -22,7 +20,7 @@ const terminateWalsenderSQL = `
 // EnableFailover has standby servers synchronize the slot, if the server supports that. A slot that
 // comes from a [Draft] is a copy, and a copy never has the failover option. A running leader is
 // disconnected, unless the option is enabled already.
-func EnableFailover(ctx context.Context, conn *pgx.Conn, postgres pg.Config, name string) error {
+func EnableFailover(ctx context.Context, conn *pg.Conn, name string) error {
 	info, err := Read(ctx, conn, name)
 	if err != nil {
 		return err
@@ -35,9 +33,7 @@ func EnableFailover(ctx context.Context, conn *pgx.Conn, postgres pg.Config, nam
 	ctx, cancel := context.WithTimeout(ctx, failoverTimeout)
 	defer cancel()
 
-	applicationName := conn.PgConn().ParameterStatus("application_name")
-
-	replicationConn, err := replication.Connect(ctx, replication.Config(postgres), applicationName)
+	replicationConn, err := replication.Connect(ctx, replication.Config(conn.Target), conn.ApplicationName)
 	if err != nil {
 		return err
 	}

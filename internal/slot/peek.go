@@ -27,7 +27,7 @@ const isOutboxRelationSQL = `
 
 // IsOutboxRelation reports whether a relation in the WAL contains rows of the outbox table: as one
 // of its partitions, or as the table itself under a former name.
-func IsOutboxRelation(ctx context.Context, conn *pgx.Conn, table decode.TableName, relation decode.Relation) (bool, error) {
+func IsOutboxRelation(ctx context.Context, conn *pg.Conn, table decode.TableName, relation decode.Relation) (bool, error) {
 	var tableExists, matches bool
 
 	args := pgx.StrictNamedArgs{"outbox": table.Sanitize(), "relation": relation.OID}
@@ -48,21 +48,26 @@ func IsOutboxRelation(ctx context.Context, conn *pgx.Conn, table decode.TableNam
 // session is an additional connection that decodes a slot. PostgreSQL drops a temporary slot when
 // its session ends, and at any error in it.
 type session struct {
-	*pgx.Conn
+	*pg.Conn
 
 	// skippedPublication is set by the warning with which PostgreSQL 18 omits the rows of a publication
 	// that it cannot find. Earlier versions fail.
 	skippedPublication bool
 }
 
-// openSession connects to the same server as conn. The caller must close the session.
-func openSession(ctx context.Context, conn *pgx.Conn) (*session, error) {
-	connConfig, err := pg.CopyConfig(ctx, conn)
-	if err != nil {
+// openSession connects to the same server as conn. The caller must release the session.
+func openSession(ctx context.Context, conn *pg.Conn) (*session, error) {
+	s := &session{}
+
+	var err error
+	if s.Conn, err = conn.Another(ctx, s.configure); err != nil {
 		return nil, err
 	}
 
-	s := &session{}
+	return s, nil
+}
+
+func (s *session) configure(connConfig *pgx.ConnConfig) error {
 	connConfig.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
 		warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
 		if warning.SkipsPublication() {
@@ -74,15 +79,7 @@ func openSession(ctx context.Context, conn *pgx.Conn) (*session, error) {
 	connConfig.RuntimeParams["enable_nestloop"] = "off"
 	connConfig.RuntimeParams["jit"] = "off"
 
-	if s.Conn, err = pgx.ConnectConfig(ctx, connConfig); err != nil {
-		return nil, fmt.Errorf("connect to PostgreSQL: %w", err)
-	}
-
-	return s, nil
-}
-
-func (s *session) close(ctx context.Context) {
-	_ = s.Close(context.WithoutCancel(ctx)) // There is nothing to commit.
+	return nil
 }
 
 // temporaryName returns a slot name that no other session uses.
@@ -121,24 +118,24 @@ type Visitor func(eventID string, commitLSN pglogrepl.LSN)
 //
 // The slot must not be in use, or the error has SQLSTATE object_in_use. No forwarder can start
 // until Peek returns.
-func Peek(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, visit Visitor) error {
+func Peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Visitor) error {
 	s, err := openSession(ctx, conn)
 	if err != nil {
 		return err
 	}
-	defer s.close(ctx)
+	defer s.Release()
 
 	return s.peek(ctx, conn, outbox, outbox.Slot, visit)
 }
 
 // PeekCopy is like [Peek], but reads a temporary copy, so it does not disturb a running forwarder.
 // If the server has no free slot, the error has SQLSTATE configuration_limit_exceeded.
-func PeekCopy(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, visit Visitor) error {
+func PeekCopy(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Visitor) error {
 	s, err := openSession(ctx, conn)
 	if err != nil {
 		return err
 	}
-	defer s.close(ctx)
+	defer s.Release()
 
 	name, err := s.copyTemporarily(ctx, outbox.Slot)
 	if err != nil {
@@ -153,7 +150,7 @@ const peekSQL = `
 	FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, 'proto_version', '1', 'publication_names', $2)`
 
 // peek decodes the named slot. The session is busy meanwhile, so relations are looked up on conn.
-func (s *session) peek(ctx context.Context, conn *pgx.Conn, outbox config.Outbox, name string, visit Visitor) error {
+func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, name string, visit Visitor) error {
 	decoder := decode.New(decode.Config{
 		Table:    outbox.Table,
 		Mapping:  outbox.Columns,

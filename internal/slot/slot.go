@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // OutputPlugin is the output plugin of every slot that the forwarder reads.
@@ -168,7 +169,7 @@ const slotSQL = `
 	WHERE slot_name = $1`
 
 // Read returns a replication slot, or nil if it does not exist.
-func Read(ctx context.Context, conn *pgx.Conn, name string) (*Info, error) {
+func Read(ctx context.Context, conn *pg.Conn, name string) (*Info, error) {
 	var (
 		info     Info
 		database string

@@ -4,8 +4,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
@@ -30,7 +28,7 @@ type Reader struct {
 	// MaxIncidentIDs limits the event IDs of each incident. Defaults to [receipt.FewIDs].
 	MaxIncidentIDs int
 
-	conn      *pgx.Conn
+	conn      *pg.Conn
 	client    *jsadmin.Client
 	lastCount backlogCount
 }

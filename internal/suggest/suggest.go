@@ -54,7 +54,7 @@ func (s Suggestion) Explain(problem string) string {
 }
 
 // Setup completes the command of a request. It keeps those of the user's choices that fit the table.
-func Setup(ctx context.Context, conn *pgx.Conn, request Request) (Suggestion, error) {
+func Setup(ctx context.Context, conn *pg.Conn, request Request) (Suggestion, error) {
 	s := &suggester{
 		Suggestion: Suggestion{Command: request.Command, Outbox: request.Outbox},
 		conn:       conn,
@@ -82,7 +82,7 @@ func Setup(ctx context.Context, conn *pgx.Conn, request Request) (Suggestion, er
 type suggester struct {
 	Suggestion
 
-	conn    *pgx.Conn
+	conn    *pg.Conn
 	request Request
 }
 

@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"fmt"
 	"os"
 	"path/filepath"
 	"syscall"
@@ -11,59 +10,43 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-func TestRotatedPasswordsAreReadFromFiles(t *testing.T) {
-	t.Parallel()
-
-	natsUser := func(password string) string { return natsUsers(fmt.Sprintf("{user: fwd, password: %q}", password)) }
-
-	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
-	server := testenv.NATS(t, natsUser("first"))
-	o := newOutboxOn(t, cluster, testenv.WithUser(t, server.URL(), "admin", "admin"))
-	o.exec("CREATE ROLE fwd LOGIN SUPERUSER PASSWORD 'first'")
+// requireLogin puts a rule for the role fwd at the top of pg_hba.conf.
+func requireLogin(t *testing.T, cluster *testenv.Cluster, rule string) {
+	t.Helper()
 
 	hba := filepath.Join(cluster.DataDir(), "pg_hba.conf")
 	rules, err := os.ReadFile(hba)
 	if err != nil {
 		t.Fatal(err)
 	}
-	write(t, hba, append([]byte("host all fwd all scram-sha-256\n"), rules...))
+
+	write(t, hba, append([]byte(rule+"\n"), rules...))
 	cluster.Reload(t)
+}
 
-	configFile := filepath.Join(t.TempDir(), "config.yml")
-	contextFile := filepath.Join(t.TempDir(), "context.json")
-	writeFiles := func(databaseURL, password string) {
-		write(t, configFile, fmt.Appendf(nil, "database-url: %s\nslot: %s\nstream: %s\nsubject: '%[3]s.{aggregate_type}.{event_type}'\n",
-			testenv.WithUser(t, databaseURL, "fwd", password), o.slot, o.stream))
-		write(t, contextFile, fmt.Appendf(nil, `{"url": %q, "user": "fwd", "password": %q}`, server.URL(), password))
-	}
-	disconnect := func() { o.exec("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'fwd'") }
+func TestRotatedPasswordIsReadFromThePasswordFile(t *testing.T) {
+	t.Parallel()
 
-	writeFiles(o.databaseURL, "first")
-	f := testenv.RunCommand(t, testenv.Command{
-		Path: testenv.Binary(t),
-		Args: []string{"start", "--config", configFile, "--nats-context", contextFile, "--http", "off"},
-	})
-	f.WaitLine(`"state":"streaming"`, testenv.Timeout)
+	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	o := newOutboxOn(t, cluster, testenv.SharedNATS(t))
+	o.exec("CREATE ROLE fwd LOGIN SUPERUSER PASSWORD 'first'")
+	requireLogin(t, cluster, "host all fwd all scram-sha-256")
 
-	o.exec("ALTER ROLE fwd PASSWORD 'second'")
-	server.Reload(natsUser("second"))
-	disconnect()
-	f.WaitLine(`"state":"failed"`, testenv.Timeout)
+	passwordFile := filepath.Join(t.TempDir(), "pgpass")
+	write(t, passwordFile, []byte("*:*:*:fwd:first\n"))
 
-	writeFiles(o.databaseURL, "second")
+	o.env = []string{"PGPASSFILE=" + passwordFile}
+	o.forwarderDatabaseURL = testenv.WithUser(t, o.databaseURL, "fwd", "")
+	f := o.startStreaming()
+
+	o.exec("ALTER ROLE fwd PASSWORD 'second'", "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'fwd'")
+	f.waitFailed()
+
+	write(t, passwordFile, []byte("*:*:*:fwd:second\n"))
 	f.Signal(syscall.SIGHUP)
 
 	// The slot advances only after the pool has written the receipts.
 	o.insert("rotated", 3)
-	o.expectAll()
-	o.waitConfirmed()
-
-	// A running process does not follow the file to another database.
-	writeFiles(cluster.URL("postgres"), "second")
-	disconnect()
-	f.WaitLine("a setting was not reloaded", testenv.Timeout)
-
-	o.insert("edited", 3)
 	o.expectAll()
 	o.waitConfirmed()
 }

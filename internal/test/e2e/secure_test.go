@@ -140,14 +140,7 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	o := newOutboxOn(t, cluster, testenv.WithUser(t, server.URL(), "admin", "admin"))
 	o.exec("CREATE ROLE fwd LOGIN SUPERUSER PASSWORD '" + pgSecret + "'")
 
-	// Require password authentication for this role.
-	hba := filepath.Join(cluster.DataDir(), "pg_hba.conf")
-	rules, err := os.ReadFile(hba)
-	if err != nil {
-		t.Fatal(err)
-	}
-	write(t, hba, append([]byte("host all fwd all scram-sha-256\n"), rules...))
-	cluster.Reload(t)
+	requireLogin(t, cluster, "host all fwd all scram-sha-256")
 
 	database := testenv.WithUser(t, o.databaseURL, "fwd", pgSecret)
 	nats := testenv.WithUser(t, server.URL(), "fwd", natsSecret)
@@ -210,31 +203,72 @@ func TestCommandsRejectAConnectionPooler(t *testing.T) {
 	}
 }
 
+// requireCertificate lets the role outbox_cdc log in only with a client certificate, and returns the
+// connection string for that.
+func (o *outbox) requireCertificate(t *testing.T, cluster *testenv.Cluster) string {
+	t.Helper()
+
+	// The certificate is its own CA, and serves both ends.
+	cert := installCertificate(t, cluster)
+	key, err := os.ReadFile(filepath.Join(cluster.DataDir(), "server.key"))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	certFile := filepath.Join(t.TempDir(), "client.crt")
+	keyFile := filepath.Join(t.TempDir(), "client.key")
+	write(t, certFile, cert)
+	write(t, keyFile, key)
+	write(t, filepath.Join(cluster.DataDir(), "pg_ident.conf"), []byte("certificates server outbox_cdc\n"))
+
+	o.exec("ALTER SYSTEM SET ssl = on", "ALTER SYSTEM SET ssl_ca_file = 'server.crt'")
+	cluster.Reload(t)
+	requireLogin(t, cluster, "hostssl all outbox_cdc all cert map=certificates")
+
+	url := testenv.WithUser(t, o.databaseURL, "outbox_cdc", "")
+
+	return strings.Replace(url, "sslmode=disable", "sslmode=require&sslcert="+certFile+"&sslkey="+keyFile, 1)
+}
+
 // The role that setup --dry-run prints has every privilege that the forwarder needs.
-func TestPrintedRoleHasSufficientPrivileges(t *testing.T) {
+func TestPrintedRoleSufficesWithAClientCertificate(t *testing.T) {
 	t.Parallel()
 
-	o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
+	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	o := newOutboxOn(t, cluster, testenv.SharedNATS(t))
+
 	p := o.run("setup", "--dry-run")
 	p.WaitExit(0, testenv.Timeout)
-
 	for line := range strings.Lines(p.Stdout()) {
 		if strings.HasPrefix(line, "CREATE ROLE") || strings.HasPrefix(line, "GRANT") {
 			o.exec(line)
 		}
 	}
-	o.exec("ALTER ROLE outbox_cdc PASSWORD 'pw'")
-	o.forwarderDatabaseURL = testenv.WithUser(t, o.databaseURL, "outbox_cdc", "pw")
+	o.forwarderDatabaseURL = o.requireCertificate(t, cluster)
 
-	f := o.startStreaming()
+	// Each of these commands opens further connections to create the slot.
+	for _, command := range []string{"setup", "recover"} {
+		o.run("slot", "drop", "--yes").WaitExit(0, testenv.Timeout)
+		o.run(command).WaitExit(0, testenv.Timeout)
+	}
+
 	first := o.insertEvent("a", "1")
+	if waiting := documentOf[map[string]any](o, exitFailed, "status")["waiting_events"]; waiting != 1.0 {
+		t.Errorf("got %v waiting events, want 1", waiting)
+	}
+
+	o.run("slot", "drop", "--yes").WaitExit(0, testenv.Timeout)
+	f := o.startStreaming()
+
 	poison := o.insertEvent("a", "2", "elsewhere")
 	o.expectDeadLetters(poison)
 	o.expectStored(first)
 
 	o.run("replay", "--event-id", first).WaitExit(0, testenv.Timeout)
 	o.waitStored(2)
+
 	o.run("verify").WaitExit(0, testenv.Timeout)
+	o.run("check").WaitExit(0, testenv.Timeout)
 	f.waitReady()
 }
 

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/jackc/pglogrepl"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -41,7 +40,7 @@ type Options struct {
 type Fixture struct {
 	Outbox config.Outbox
 	URL    string
-	Conn   *pgx.Conn
+	Conn   *pg.Conn
 
 	// Ledger uses Conn.
 	Ledger receipt.Ledger
@@ -132,7 +131,7 @@ func (f *Fixture) Context() context.Context {
 }
 
 // Connect opens another connection, with the same session settings as in production.
-func (f *Fixture) Connect() *pgx.Conn {
+func (f *Fixture) Connect() *pg.Conn {
 	f.tb.Helper()
 
 	conn, err := pg.Connect(f.Context(), pg.Config{URL: f.URL}, "test")

@@ -4,9 +4,11 @@ import (
 	"context"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Hooks observe the statements of a connection, and of those that are copied from it. Either may be nil.
+// Hooks observe the statements of a connection, and of those that are opened from it. Either may be nil.
 type Hooks struct {
 	// Before is called before a statement is sent.
 	Before func(sql string)
@@ -16,13 +18,14 @@ type Hooks struct {
 }
 
 // ConnectWith is like [Fixture.Connect] for a connection that calls hooks.
-func (f *Fixture) ConnectWith(hooks Hooks) *pgx.Conn {
+func (f *Fixture) ConnectWith(hooks Hooks) *pg.Conn {
 	f.tb.Helper()
 
-	connConfig := f.Conn.Config()
-	connConfig.Tracer = tracer{hooks}
+	conn, err := f.Conn.Another(f.Context(), func(connConfig *pgx.ConnConfig) error {
+		connConfig.Tracer = tracer{hooks}
 
-	conn, err := pgx.ConnectConfig(f.Context(), connConfig)
+		return nil
+	})
 	f.must(err)
 	f.tb.Cleanup(func() { _ = conn.Close(f.tb.Context()) })
 

@@ -7,8 +7,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -54,10 +52,7 @@ func Empty(t *testing.T, server *testenv.Cluster) Outbox {
 		SlotTimeout: testenv.Timeout,
 	}
 
-	url := server.NewDatabase(t)
-	options.Postgres = pg.Config{URL: url}
-
-	return Outbox{Options: options, URL: url, t: t}
+	return Outbox{Options: options, URL: server.NewDatabase(t), t: t}
 }
 
 // As returns the same outbox, accessed by another role.
@@ -87,7 +82,7 @@ func (o Outbox) Context() context.Context {
 }
 
 // Connect opens a connection as the commands do. It is closed when the test ends.
-func (o Outbox) Connect() *pgx.Conn {
+func (o Outbox) Connect() *pg.Conn {
 	o.t.Helper()
 
 	conn, err := pg.Connect(o.Context(), pg.Config{URL: o.URL}, "test")
