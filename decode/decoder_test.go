@@ -9,7 +9,6 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/decodetest"
 )
 
@@ -104,8 +103,8 @@ func TestRequiredAndMappedColumnsMustExist(t *testing.T) {
 			t.Errorf("mapping %q: got %v, want column %q to be missing", test.mapping, err, test.wantColumn)
 		}
 
-		if _, hint := fault.Describe(err); hint != "--columns "+test.wantField+"=COLUMN" {
-			t.Errorf("mapping %q: hint %q does not name %s", test.mapping, hint, test.wantField)
+		if ok && missing.Field != test.wantField {
+			t.Errorf("mapping %q: got field %s, want %s", test.mapping, missing.Field, test.wantField)
 		}
 	}
 }
@@ -134,10 +133,6 @@ func TestInvalidMessagesAreErrors(t *testing.T) {
 		change, err := decoder.Decode(messages[last])
 		if !errors.Is(err, decode.ErrInvalidMessage) || change != (decode.Change{}) {
 			t.Errorf("%s: got %+v, %v; want ErrInvalidMessage", name, change, err)
-		}
-
-		if code := fault.ExitCode(err); code != fault.ExitOperator {
-			t.Errorf("%s: exit code %d, want %d", name, code, fault.ExitOperator)
 		}
 	}
 }

@@ -38,8 +38,8 @@ type Mapping struct {
 	extra     []ExtraColumn
 }
 
-// Set maps the named [Field] to a column, or to none if column is empty. Any other name adds an
-// [ExtraColumn].
+// Set maps the named [Field] to a column, or to none if column is empty. Any other name adds or
+// replaces an [ExtraColumn].
 //
 // The error wraps [ErrInvalidMapping] if an extra column is empty or would exceed [MaxExtraColumns].
 func (m *Mapping) Set(name, column string) error {
@@ -51,12 +51,14 @@ func (m *Mapping) Set(name, column string) error {
 	if column == "" {
 		return fmt.Errorf("%w: its name is empty", ErrInvalidMapping)
 	}
-	if len(m.extra) == MaxExtraColumns {
+	// Copies of the mapping share the slice, so it must not be changed in place.
+	others := slices.DeleteFunc(slices.Clone(m.extra), func(extra ExtraColumn) bool { return extra.Name == name })
+
+	if len(others) == MaxExtraColumns {
 		return fmt.Errorf("%w: at most %d extra columns are allowed", ErrInvalidMapping, MaxExtraColumns)
 	}
 
-	// Copies of the mapping share the slice, so it must not be extended in place.
-	m.extra = append(slices.Clip(m.extra), ExtraColumn{Name: name, Column: column})
+	m.extra = append(others, ExtraColumn{Name: name, Column: column})
 
 	return nil
 }

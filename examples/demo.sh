@@ -60,6 +60,6 @@ for _ in {1..300}; do
   sleep 0.1
 done
 
-arrived=$(outbox-cdc status --json | sed -n '/"stream"/,/}/s/.*"messages": *\([0-9]*\).*/\1/p')
+arrived=$(outbox-cdc status --json | sed -n '/"stream": {/,/}/s/.*"messages": *\([0-9]*\).*/\1/p')
 echo "committed $committed orders, $arrived events arrived, $booked invoices booked"
 [ "$committed" = "$arrived" ] && [ "$committed" = "$booked" ] || { cat "$tmp"/*.log >&2; exit 1; }

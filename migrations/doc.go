@@ -2,6 +2,9 @@
 // the forwarder, and [Inbox] for consumers. It opens no connection: execute [Set.Script] with your
 // own driver or migration tool.
 //
+// The outbox table, its append function and the inbox tables are in the application's schema. The
+// forwarder's own tables are in a state schema, which all outboxes of a database normally share.
+//
 // Applied migrations are recorded in outbox_migration, per outbox table, and in inbox_migration.
 // The highest recorded number is the schema version.
 //

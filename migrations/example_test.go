@@ -22,7 +22,5 @@ func Example() {
 
 	// Output:
 	// 001_events
-	// 002_forwarder
-	// 003_receipts
-	// 004_privileges
+	// 002_state
 }

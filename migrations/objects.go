@@ -1,7 +1,6 @@
 package migrations
 
 import (
-	"cmp"
 	"regexp"
 	"strings"
 )
@@ -20,8 +19,9 @@ const (
 type Object struct {
 	Kind Kind `json:"kind"`
 
-	// Name is the name of the function or table, without the schema.
-	Name string `json:"name"`
+	// Schema and Name identify the function or table.
+	Schema string `json:"schema"`
+	Name   string `json:"name"`
 
 	// Column is empty unless the object is a column of that table.
 	Column string `json:"column"`
@@ -39,18 +39,41 @@ var (
 )
 
 // declaredObjects extracts tables and columns from a migration, so that no second list can go stale.
-func declaredObjects(template, outboxTable string) []Object {
+func (s Set) declaredObjects(template string) []Object {
 	var objects []Object
 
-	for _, table := range createTable.FindAllStringSubmatch(template, -1) {
-		name := cmp.Or(table[1], outboxTable)
-		objects = append(objects, Object{Kind: Table, Name: name})
+	for _, match := range createTable.FindAllStringSubmatch(template, -1) {
+		table := Object{Kind: Table, Schema: s.StateSchema, Name: match[1]}
+		if table.Name == "" {
+			table = Object{Kind: Table, Schema: s.Schema, Name: s.Table}
+		}
+		objects = append(objects, table)
 
-		for _, column := range columnLine.FindAllStringSubmatch(table[2], -1) {
-			definition := strings.Join(strings.Fields(column[2]), " ")
-			objects = append(objects, Object{Kind: Column, Name: name, Column: column[1], Definition: definition})
+		for _, line := range columnLine.FindAllStringSubmatch(match[2], -1) {
+			column := table
+			column.Kind = Column
+			column.Column = line[1]
+			column.Definition = strings.Join(strings.Fields(line[2]), " ")
+
+			objects = append(objects, column)
 		}
 	}
 
 	return objects
+}
+
+// declaredStateTables returns the tables that the migrations in a directory create, except for the
+// outbox table.
+func declaredStateTables(dir string) []string {
+	var names []string
+
+	for _, entry := range readDir(dir) {
+		for _, match := range createTable.FindAllStringSubmatch(readFile(dir, entry.Name()), -1) {
+			if name := match[1]; name != "" {
+				names = append(names, name)
+			}
+		}
+	}
+
+	return names
 }

@@ -9,16 +9,62 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
+// Format is the format of a message.
+type Format string
+
+const (
+	// FormatEnvelope is a JSON object with the event's attributes and its payload.
+	FormatEnvelope Format = "envelope"
+
+	// FormatPayload is the bytes of the payload column, with the attributes in headers.
+	FormatPayload Format = "payload"
+
+	// FormatCloudEvents is CloudEvents in binary mode.
+	FormatCloudEvents Format = "cloudevents"
+)
+
+// PayloadType says what a payload column of a text type holds.
+type PayloadType string
+
+// A text column holds either plain text or JSON.
+const (
+	PayloadText PayloadType = "text"
+	PayloadJSON PayloadType = "json"
+)
+
+// PoisonPolicy is what happens at an event that can never be published.
+type PoisonPolicy string
+
+const (
+	// PoisonDeadLetter stores the event as a dead letter, and continues.
+	PoisonDeadLetter PoisonPolicy = "dead-letter"
+
+	// PoisonHalt stops delivery before the event.
+	PoisonHalt PoisonPolicy = "halt"
+)
+
+// Backfill says which of a table's existing rows the first setup publishes.
+type Backfill string
+
+// The backfills that need no condition.
+const (
+	BackfillAll  Backfill = "all"
+	BackfillNone Backfill = "none"
+)
+
 // Config specifies an outbox, its servers, and how its events are forwarded. Only DatabaseURL and
-// NATSURL are required. A field that has a flag in the outbox-cdc program has the same default.
+// NATSURL are required. Errors and logs name a field by its flag in the outbox-cdc program, which has
+// the same default.
 //
-// Pass the same Config to [Setup] and [Run], in every replica.
+// The fields from Table to Source are the definition, which the first [Setup] stores. From then on, a field
+// that is set is an assertion: if it differs, Setup and [Run] fail with [ErrInvalidConfig]. One that is not
+// set asserts nothing, so leave out those that outbox-cdc setup --update is to change.
 type Config struct {
 	// DatabaseURL is a PostgreSQL connection string in URL or keyword/value format. It must lead to
 	// the server directly, not through a pooler, and its role must be allowed to replicate. Of
 	// several hosts, the one that accepts writes is chosen. The PG* environment variables supply
 	// whatever it omits. Required.
-	DatabaseURL string
+	DatabaseURL string // --database-url
 
 	// DatabasePassword returns the password for a new connection, such as a short-lived IAM token. It
 	// is called before every connection, possibly concurrently, and must return when ctx is done.
@@ -28,82 +74,82 @@ type Config struct {
 
 	// NATSURL is a comma-separated list of NATS servers. It may contain a token, or a user and a
 	// password. Required.
-	NATSURL string
+	NATSURL string // --nats-url
 
 	// NATS has further settings for the connection to NATS.
 	NATS NATSConfig
 
+	// Slot is the name of the outbox and of its replication slot. Of the relays that share it, one
+	// leads. Defaults to the only outbox of the database, or else to "outbox".
+	Slot string // --slot
+
+	// StateSchema is the schema of the definition, the receipts and the dead letters. Defaults to
+	// "outbox_cdc".
+	StateSchema string // --state-schema
+
 	// Table is the outbox table in SQL syntax. An unqualified name is resolved through the
 	// search_path. Defaults to "public.outbox".
-	Table string
+	Table string // --table
 
 	// Columns maps the fields of an event to the columns of an existing table, as in
 	// "event_id=id,aggregate_type=kind". The preset "debezium" may precede the pairs. By default,
 	// each field has the column of the same name.
-	Columns string
+	Columns string // --columns
 
-	// PayloadType says whether a payload column of a text type holds "text" or "json". Defaults to
-	// "json" with the preset "debezium", and to "text" otherwise.
-	PayloadType string
-
-	// Slot is the name of the replication slot. Of the relays that share it, one leads. Defaults to
-	// "outbox".
-	Slot string
+	// PayloadType defaults to [PayloadJSON] with the preset "debezium", and to [PayloadText] otherwise.
+	PayloadType PayloadType // --payload-type
 
 	// Publication is the name of the publication. Defaults to Slot.
-	Publication string
+	Publication string // --publication
 
 	// Stream is the name of the JetStream stream, which preferably has no other publishers. Defaults
 	// to "OUTBOX".
-	Stream string
+	Stream string // --stream
 
 	// Subject is the template for the subject of a message, with mapped columns in braces. Defaults
 	// to "outbox.{aggregate_type}.{event_type}".
-	Subject string
+	Subject string // --subject
+
+	// Format defaults to [FormatEnvelope].
+	Format Format // --format
 
 	// Source is the name of this outbox in the stream. Defaults to Slot.
-	Source string
+	Source string // --source
 
-	// Format is the format of a message: "envelope" (a JSON object with the event's attributes and
-	// its payload), "payload" (the column's bytes) or "cloudevents" (binary mode). Defaults to
-	// "envelope".
-	Format string
-
-	// OnPoison is what happens at an event that can never be published: "dead-letter" stores it in
-	// outbox_dead_letter and continues, and "halt" stops delivery. Defaults to "dead-letter".
-	OnPoison string
+	// OnPoison defaults to [PoisonDeadLetter].
+	OnPoison PoisonPolicy // --on-poison
 
 	// MaxRate limits the events per second. Defaults to no limit.
-	MaxRate float64
+	MaxRate float64 // --rate
 
 	// MaxInFlight limits the number of unacknowledged events, to at most 65536. Defaults to 4096.
-	MaxInFlight int
+	MaxInFlight int // --max-in-flight
 
 	// MaxInFlightBytes limits the size of the decoded events in memory. Defaults to 32 MiB.
-	MaxInFlightBytes int64
+	MaxInFlightBytes int64 // --max-in-flight-bytes
 
 	// AckTimeout is how long a publish waits for its acknowledgement. Defaults to 5 seconds.
-	AckTimeout time.Duration
+	AckTimeout time.Duration // --ack-timeout
 
 	// ShutdownTimeout is how long [Run] waits for the events in flight after its context is canceled.
 	// Defaults to 10 seconds.
-	ShutdownTimeout time.Duration
+	ShutdownTimeout time.Duration // --shutdown-timeout
 
 	// Retention makes the leader periodically delete delivered rows that are older than this. By
 	// default, no row is deleted.
-	Retention time.Duration
+	Retention time.Duration // --retention
 
 	// AutoSetup makes [Run] begin with [Setup], and retry it while a server is unreachable.
-	AutoSetup bool
+	AutoSetup bool // --setup
 
 	// DisableRecovery leaves a lost slot and every gap to an operator, who runs outbox-cdc recover. By
 	// default, [Run] replaces a missing or unusable slot, and publishes the rows that a moved slot or a
 	// changed publication has skipped, before newer ones.
-	DisableRecovery bool
+	DisableRecovery bool // --recover=false
 
 	// AcceptNewCluster allows a stream that was filled under another system identifier. Set it after
 	// a major upgrade of PostgreSQL.
-	AcceptNewCluster bool
+	AcceptNewCluster bool // --accept-new-cluster
 
 	// Setup specifies what [Setup] creates.
 	Setup SetupConfig
@@ -112,7 +158,8 @@ type Config struct {
 	// [slog.Default].
 	Logger *slog.Logger
 
-	// Registerer has the outbox_cdc_* metrics, with the label slot, until [Run] returns. Relays that
+	// Registerer has the outbox_cdc_* metrics, with the label slot, until [Run] returns. If Slot is not
+	// set, they appear once the definition has been loaded. Relays that
 	// share both a registry and the name of their slot need another label, which
 	// [prometheus.WrapRegistererWith] adds. By default, no metrics are registered.
 	Registerer prometheus.Registerer
@@ -129,56 +176,56 @@ type Config struct {
 // connection, so they can be rotated.
 type NATSConfig struct {
 	// CredsFile is the path of a credentials file with a user JWT and its seed.
-	CredsFile string
+	CredsFile string // --nats-creds
 
 	// NKeyFile is the path of a file with an NKey seed.
-	NKeyFile string
+	NKeyFile string // nkey in a --nats-context
 
 	// CAFile is the path of a PEM file with the trusted root certificates. Defaults to the system's.
-	CAFile string
+	CAFile string // --nats-ca
 
 	// CertFile and KeyFile are the paths of the PEM files of a client certificate.
-	CertFile string
-	KeyFile  string
+	CertFile string // --nats-cert
+	KeyFile  string // --nats-key
 
 	// TLSFirst starts the TLS handshake before the server's INFO, as handshake_first requires.
-	TLSFirst bool
+	TLSFirst bool // tls_first in a --nats-context
 
 	// InboxPrefix is the prefix of reply subjects. Defaults to "_INBOX".
-	InboxPrefix string
+	InboxPrefix string // inbox_prefix in a --nats-context
 
 	// Domain is the JetStream domain. Defaults to that of the connected server.
-	Domain string
+	Domain string // jetstream_domain in a --nats-context
 }
 
 // SetupConfig has the optional settings for what [Setup] creates. It never changes an existing
 // stream or slot.
 type SetupConfig struct {
-	// Backfill says whether the first setup of a table that has rows publishes "all" or "none" of
+	// Backfill says whether the first setup of a table that has rows publishes all or none of
 	// them. The others count as delivered. There is no default: such a table requires Backfill or
 	// BackfillWhere. Later setups keep the first choice.
-	Backfill string
+	Backfill Backfill // --backfill
 
 	// BackfillWhere is an SQL condition, such as "sent_at IS NULL", that chooses the rows to publish
 	// instead of Backfill.
-	BackfillWhere string
+	BackfillWhere string // --backfill-where
 
 	// StreamSubjects are the subjects of the stream. Defaults to those that Config.Subject can produce.
-	StreamSubjects []string
+	StreamSubjects []string // --stream-subjects
 
 	// Replicas is the number of stream replicas, at most 5. Defaults to 3 if the cluster and the
 	// account allow it, and to 1 otherwise.
-	Replicas int
+	Replicas int // --replicas
 
 	// MaxAge and MaxBytes let the stream discard its oldest messages. Both default to no limit.
-	MaxAge   time.Duration
-	MaxBytes int64
+	MaxAge   time.Duration // --max-age
+	MaxBytes int64         // --max-bytes
 
 	// NoStream and NoSlot leave the stream or the slot to be created by other means.
-	NoStream bool
-	NoSlot   bool
+	NoStream bool // --no-stream
+	NoSlot   bool // --no-slot
 
 	// NoFailover keeps the slot from being synchronized to standby servers, which is the default on
 	// PostgreSQL 17 and later. It also applies to a slot that [Run] replaces.
-	NoFailover bool
+	NoFailover bool // --no-failover
 }

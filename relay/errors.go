@@ -26,25 +26,19 @@ type Error struct {
 	// Message says what was observed. It contains no credentials.
 	Message string
 
-	// Hint is the next step: a change to the [Config], an SQL statement or a command. Like Message,
-	// it is meant to be read, and its wording may change.
+	// Hint is the next step: a command of the outbox-cdc program, an SQL statement or a sentence. Like
+	// Message, it is meant to be read, and its wording may change. Both may name a flag of the program;
+	// each field of [Config] says which flag it corresponds to.
 	Hint string
 
 	class fault.Class
 	cause error
 }
 
-func newError(err error, words wording) *Error {
+func newError(err error, message, hint string) *Error {
 	classified := fault.Classify(err)
-	message, hint := fault.Describe(err)
 
-	return &Error{
-		Code:    string(classified.Code),
-		Message: words.message(message),
-		Hint:    words.hint(hint),
-		class:   classified.Class,
-		cause:   err,
-	}
+	return &Error{Code: string(classified.Code), Message: message, Hint: hint, class: classified.Class, cause: err}
 }
 
 // Error returns the message and the hint on one line.

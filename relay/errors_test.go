@@ -1,7 +1,6 @@
 package relay_test
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"log/slog"
@@ -19,31 +18,31 @@ var unreachable = relay.Config{
 	Logger:      slog.New(slog.DiscardHandler),
 }
 
-func TestInvalidConfigNamesTheField(t *testing.T) {
+func TestInvalidConfigNamesTheFieldOrItsFlag(t *testing.T) {
 	t.Parallel()
 
 	tests := map[string]func(*relay.Config){
 		"DatabaseURL is required": func(c *relay.Config) { c.DatabaseURL = "" },
 		"NATSURL is required":     func(c *relay.Config) { c.NATSURL = "" },
-		"DatabaseURL":             func(c *relay.Config) { c.DatabaseURL = "postgres://app:secret@x@host/app" },
-		"NATSURL":                 func(c *relay.Config) { c.NATSURL = "http://app:secret@host" },
-		"NATS.CredsFile":          func(c *relay.Config) { c.NATS.CredsFile = "/missing.creds" },
-		"NATS.NKeyFile":           func(c *relay.Config) { c.NATS.NKeyFile = "/missing.nk" },
-		"NATS.CAFile":             func(c *relay.Config) { c.NATS.CAFile = "/missing.pem" },
-		"NATS.CertFile":           func(c *relay.Config) { c.NATS.KeyFile = "/key.pem" },
-		"NATS.InboxPrefix":        func(c *relay.Config) { c.NATS.InboxPrefix = "a.>" },
-		"NATS.Domain":             func(c *relay.Config) { c.NATS.Domain = "a.b" },
+		"--database-url":          func(c *relay.Config) { c.DatabaseURL = "postgres://app:secret@x@host/app" },
+		"--nats-url":              func(c *relay.Config) { c.NATSURL = "http://app:secret@host" },
+		"--nats-creds":            func(c *relay.Config) { c.NATS.CredsFile = "/missing.creds" },
+		"nkey":                    func(c *relay.Config) { c.NATS.NKeyFile = "/missing.nk" },
+		"--nats-ca":               func(c *relay.Config) { c.NATS.CAFile = "/missing.pem" },
+		"--nats-cert":             func(c *relay.Config) { c.NATS.KeyFile = "/key.pem" },
+		"inbox_prefix":            func(c *relay.Config) { c.NATS.InboxPrefix = "a.>" },
+		"jetstream_domain":        func(c *relay.Config) { c.NATS.Domain = "a.b" },
 		"Table":                   func(c *relay.Config) { c.Table = "a.b.c" },
-		"Columns":                 func(c *relay.Config) { c.Columns = "event_idd=id" },
+		"Columns":                 func(c *relay.Config) { c.Columns = "event_id" },
 		"PayloadType":             func(c *relay.Config) { c.PayloadType = "xml" },
 		"Slot":                    func(c *relay.Config) { c.Slot = "Upper" },
 		"Stream":                  func(c *relay.Config) { c.Stream = "a.b" },
-		"Subject":                 func(c *relay.Config) { c.Subject = "outbox.{nothing}" },
+		"--subject":               func(c *relay.Config) { c.Subject = "outbox.{unbalanced" },
 		"Format":                  func(c *relay.Config) { c.Format = "avro" },
 		"OnPoison":                func(c *relay.Config) { c.OnPoison = "skip" },
-		"MaxInFlight":             func(c *relay.Config) { c.MaxInFlight = 1 << 20 },
-		"Retention":               func(c *relay.Config) { c.Retention = -1 },
-		"Setup.Backfill":          func(c *relay.Config) { c.Setup = relay.SetupConfig{Backfill: "all", BackfillWhere: "sent"} },
+		"--max-in-flight":         func(c *relay.Config) { c.MaxInFlight = 1 << 20 },
+		"--retention":             func(c *relay.Config) { c.Retention = -1 },
+		"--backfill":              func(c *relay.Config) { c.Setup = relay.SetupConfig{Backfill: "all", BackfillWhere: "sent"} },
 		"Setup.StreamSubjects":    func(c *relay.Config) { c.Setup.StreamSubjects = []string{">"} },
 	}
 
@@ -51,20 +50,54 @@ func TestInvalidConfigNamesTheField(t *testing.T) {
 		cfg := unreachable
 		spoil(&cfg)
 
-		for _, call := range []func(context.Context, relay.Config) error{relay.Setup, relay.Run} {
-			err := call(testenv.Context(t, testenv.Timeout), cfg)
-			if !errors.Is(err, relay.ErrInvalidConfig) {
-				t.Fatalf("%s: got %v, want ErrInvalidConfig", field, err)
-			}
+		err := relay.Run(testenv.Context(t, testenv.Timeout), cfg)
+		if !errors.Is(err, relay.ErrInvalidConfig) {
+			t.Fatalf("%s: got %v, want ErrInvalidConfig", field, err)
+		}
 
-			text := err.Error()
-			saysTooMuch := strings.Contains(text, "--") || strings.Contains(text, "secret")
-
-			if !strings.Contains(text, "Config."+field) || saysTooMuch {
-				t.Errorf("%s: got %q, want the field's name, and no flag or password", field, text)
-			}
+		if text := err.Error(); !strings.Contains(text, field) || strings.Contains(text, "secret") {
+			t.Errorf("%s: got %q, want that name and no password", field, text)
 		}
 	}
+}
+
+func TestHandshakeHintNamesTheRightField(t *testing.T) {
+	t.Parallel()
+
+	// A server that waits for TLS looks like one that accepts a connection and closes it.
+	closing := testenv.NewProxy(t, "127.0.0.1:1")
+
+	cfg := newConfig(t)
+	cfg.NATSURL = "nats://" + closing.Address()
+
+	failure, ok := errors.AsType[*relay.Error](relay.Setup(t.Context(), cfg))
+	if !ok || !strings.Contains(failure.Hint, "Config.NATS.TLSFirst") {
+		t.Errorf("got %v, want a hint that names TLSFirst", failure)
+	}
+}
+
+func TestUnsetFieldsAssertNothing(t *testing.T) {
+	t.Parallel()
+
+	defined := newConfig(t)
+	defined.Format = relay.FormatPayload
+	must(t, relay.Setup(t.Context(), defined))
+
+	cfg := relay.Config{DatabaseURL: defined.DatabaseURL, NATSURL: defined.NATSURL, Logger: defined.Logger}
+	must(t, relay.Setup(t.Context(), cfg))
+
+	differing := cfg
+	differing.Format = relay.FormatEnvelope
+
+	for _, call := range []func(context.Context, relay.Config) error{relay.Setup, relay.Run} {
+		if err := call(testenv.Context(t, testenv.Timeout), differing); !errors.Is(err, relay.ErrInvalidConfig) {
+			t.Errorf("got %v, want ErrInvalidConfig", err)
+		}
+	}
+
+	start(t, cfg)
+	testenv.Exec(t, cfg.DatabaseURL, "SELECT outbox_append('order', '1', 'Placed', '{}')")
+	expectEvents(t, defined, "Placed")
 }
 
 func TestUnreachableServerIsTransient(t *testing.T) {
@@ -81,10 +114,7 @@ func TestUnreachableServerIsTransient(t *testing.T) {
 func TestMissingSetupRequiresAnOperator(t *testing.T) {
 	t.Parallel()
 
-	var logs bytes.Buffer
-
 	cfg := newConfig(t)
-	cfg.Logger = slog.New(slog.NewTextHandler(&logs, nil))
 
 	err := relay.Run(testenv.Context(t, testenv.Timeout), cfg)
 
@@ -92,11 +122,8 @@ func TestMissingSetupRequiresAnOperator(t *testing.T) {
 	if !ok || !errors.Is(err, relay.ErrOperatorAction) {
 		t.Fatalf("got %v, want ErrOperatorAction", err)
 	}
-	if failure.Code != "stream-missing" || !strings.HasPrefix(failure.Hint, "call relay.Setup") {
+	if failure.Code != "not-set-up" || !strings.HasPrefix(failure.Hint, "outbox-cdc setup") {
 		t.Errorf("got code %q and hint %q", failure.Code, failure.Hint)
-	}
-	if strings.Contains(logs.String(), "outbox-cdc setup") {
-		t.Errorf("the log names a command:\n%s", &logs)
 	}
 }
 
@@ -115,7 +142,7 @@ func TestExistingRowsRequireABackfill(t *testing.T) {
 		VALUES ('order', '1', 'Sent', '{}', now()), ('order', '1', 'Unsent', '{}', NULL)`)
 
 	err := relay.Setup(t.Context(), cfg)
-	if !errors.Is(err, relay.ErrInvalidConfig) || !strings.Contains(err.Error(), `BackfillWhere to "sent_at IS NULL"`) {
+	if !errors.Is(err, relay.ErrInvalidConfig) || !strings.Contains(err.Error(), "--backfill-where 'sent_at IS NULL'") {
 		t.Fatalf("got %v, want ErrInvalidConfig with a suggested backfill", err)
 	}
 

@@ -97,7 +97,7 @@ func (c *Conn) Identify(ctx context.Context, slot string) (Server, error) {
 
 	system, err := pglogrepl.IdentifySystem(ctx, c.pgConn)
 	if pg.SQLState(err) == pgerrcode.SyntaxError {
-		return Server{}, fmt.Errorf("identify system: %w: %w", ErrNotReplicationConnection, err)
+		return Server{}, pg.PoolerError(fmt.Errorf("identify system: %w: %w", ErrNotReplicationConnection, err))
 	}
 	if err != nil {
 		return Server{}, fmt.Errorf("identify system: %w", err)

@@ -6,11 +6,17 @@ import (
 	"strings"
 
 	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 // ErrResync means that the outcome of a publish is unknown, or that the stream does not end where
 // expected. The caller has to read the stream's newest messages before it continues.
-var ErrResync = errors.New("NATS: the stream has other messages than expected")
+var ErrResync error = &fault.Error{
+	Class: fault.Transient,
+	Code:  fault.CodeStreamResync,
+	What:  "NATS: the stream has other messages than expected",
+}
 
 // The kinds of an [Error], for use with [errors.Is].
 var (

@@ -29,3 +29,17 @@ func ParseFormat(s string) (Format, error) {
 		return 0, fmt.Errorf("unknown format %q (envelope, payload or cloudevents)", s)
 	}
 }
+
+// String returns the name that [ParseFormat] accepts, or "" for an invalid format.
+func (f Format) String() string {
+	switch f {
+	case FormatEnvelope:
+		return "envelope"
+	case FormatPayload:
+		return "payload"
+	case FormatCloudEvents:
+		return "cloudevents"
+	default:
+		return ""
+	}
+}

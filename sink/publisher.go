@@ -9,7 +9,8 @@ import (
 	"github.com/nats-io/nats.go"
 )
 
-const defaultAckTimeout = 5 * time.Second
+// DefaultAckTimeout is the default of [PublisherConfig.AckTimeout].
+const DefaultAckTimeout = 5 * time.Second
 
 // impossibleStream is not a valid name, so every stream rejects a message that expects it.
 const impossibleStream = "."
@@ -42,7 +43,7 @@ func (cfg PublisherConfig) validate() error {
 	if !isSubjectToken(cfg.Stream) {
 		return invalidField(FieldStream, "%q is not a valid name", cfg.Stream)
 	}
-	if err := checkTemplateSyntax(cfg.Subject); err != nil {
+	if err := CheckTemplateSyntax(cfg.Subject); err != nil {
 		return &ConfigError{Field: FieldSubject, Err: err}
 	}
 	if cfg.AckTimeout < 0 {
@@ -76,7 +77,7 @@ type Publisher struct {
 // like [Dial], [Publisher.Check] and [Publisher.Probe]. The caller must close the publisher.
 func NewPublisher(ctx context.Context, cfg PublisherConfig) (*Publisher, error) {
 	cfg.Subject = cmp.Or(cfg.Subject, DefaultTemplate)
-	cfg.AckTimeout = cmp.Or(cfg.AckTimeout, defaultAckTimeout)
+	cfg.AckTimeout = cmp.Or(cfg.AckTimeout, DefaultAckTimeout)
 
 	if err := cfg.validate(); err != nil {
 		return nil, err

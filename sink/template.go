@@ -1,7 +1,6 @@
 package sink
 
 import (
-	"errors"
 	"fmt"
 	"regexp"
 	"strings"
@@ -29,8 +28,7 @@ type Template struct {
 	suffix string
 }
 
-// placeholder refers to either a field or an extra column of the mapping. It returns an error for any other name, for unbalanced
-// braces, and if the text around the placeholders is not valid in a subject.
+// placeholder refers to either a field or an extra column of the mapping.
 type placeholder struct {
 	// prefix is the text between the previous placeholder and this one.
 	prefix string
@@ -41,10 +39,11 @@ type placeholder struct {
 }
 
 // ParseTemplate parses a subject template such as [DefaultTemplate]. Each name in braces must be a
-// field or an extra column of the mapping.
+// field or an extra column of the mapping. It returns an error for any other name, for unbalanced
+// braces, and if the text around the placeholders is not valid in a subject.
 func ParseTemplate(text string, mapping decode.Mapping) (Template, error) {
-	if err := checkTemplateSyntax(text); err != nil {
-		return Template{}, fmt.Errorf("subject template %q: %w", text, err)
+	if err := CheckTemplateSyntax(text); err != nil {
+		return Template{}, err
 	}
 
 	var placeholders []placeholder
@@ -66,14 +65,15 @@ func ParseTemplate(text string, mapping decode.Mapping) (Template, error) {
 	}
 }
 
-func checkTemplateSyntax(text string) error {
+// CheckTemplateSyntax is the part of [ParseTemplate] that does not depend on a mapping.
+func CheckTemplateSyntax(text string) error {
 	sample := placeholderPattern.ReplaceAllString(text, "x")
 
 	if strings.ContainsAny(sample, "{}") {
-		return errors.New("unbalanced braces")
+		return fmt.Errorf("subject template %q: unbalanced braces", text)
 	}
 	if reason := wire.InvalidSubject(sample); reason != "" {
-		return fmt.Errorf("invalid subject: %s", reason)
+		return fmt.Errorf("subject template %q: invalid subject: %s", text, reason)
 	}
 
 	return nil

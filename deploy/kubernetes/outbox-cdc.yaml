@@ -4,12 +4,12 @@
 #   kubectl create secret generic outbox-cdc --from-file=pgpass --from-file=nats.creds
 #   kubectl apply -f outbox-cdc.yaml
 #
-# Run `outbox-cdc setup` once beforehand, with a role that may create tables and slots; the
+# Run `outbox-cdc setup` once beforehand, with a role that may create schemas and slots; the
 # forwarder itself needs fewer privileges (`outbox-cdc setup --dry-run` prints its grants).
 #
 # The label `outbox` identifies this outbox in selectors and in the alerting rules. Prometheus must
 # copy it to the target, with a labelmap of the pod's labels or a PodMonitor's podTargetLabels.
-# For another outbox, change that label and the names of the objects.
+# For another outbox, change that label, --slot and the names of the objects.
 #
 # Exit codes 2 and 3 require operator action. Kubernetes restarts the pod regardless
 # (CrashLoopBackOff), which is harmless.
@@ -63,7 +63,8 @@ spec:
       containers:
         - name: outbox-cdc
           image: outbox-cdc:local # Use your registry and a pinned version.
-          args: ["start"]
+          # The table, stream, subject and format come from the definition that setup has stored.
+          args: ["start", "--slot", "outbox"]
           env:
             # Connect to PostgreSQL directly, not through a connection pooler.
             - name: OUTBOX_CDC_DATABASE_URL

@@ -2,7 +2,7 @@
 # `outbox-cdc --help`. Other commands read this file if you pass it with --config.
 #
 # It contains credentials, so keep its owner root:outbox-cdc and its mode 0640, and do the same for
-# the files that it names. New credentials apply to the next connection; other changes need a restart.
+# the files that it names. Those are read at each connection, but a change to this file needs a restart.
 
 database-url: postgres://outbox_cdc:change-me@127.0.0.1:5432/app
 nats-url: nats://127.0.0.1:4222
@@ -11,11 +11,10 @@ nats-url: nats://127.0.0.1:4222
 #nats-creds: /etc/outbox-cdc/nats.creds
 #nats-ca: /etc/outbox-cdc/nats-ca.pem
 
-# These are the defaults.
-#table: public.outbox
+# Name the outbox if the database has several. Do not repeat its table, stream, subject or format
+# here: `outbox-cdc setup` stores them.
 #slot: outbox
-#stream: OUTBOX
-#subject: outbox.{aggregate_type}.{event_type}
+
 #http: 127.0.0.1:9477
 
 # Delete delivered rows after this time. By default, they are kept.

@@ -42,7 +42,7 @@ type Alternatives struct {
 	// Tables differ from the outbox at most in schema and letter case.
 	Tables []string
 
-	// Slots lists the slots of this database that a forwarder could read.
+	// Slots lists the slots of this database that could read the publication.
 	Slots []string
 }
 

@@ -26,6 +26,7 @@ func (g Grant) SQL(role string) string {
 // Grants lists the privileges that the forwarder's role needs on each table.
 type Grants struct {
 	Outbox      Grant
+	Definitions Grant
 	DeadLetters Grant
 	Receipts    Grant
 	Gaps        Grant
@@ -36,14 +37,12 @@ type Grants struct {
 // RequiredGrants returns the privileges that are needed to forward and repair an outbox.
 func RequiredGrants(outbox config.Outbox) Grants {
 	grant := func(table string, privileges ...string) Grant {
-		return Grant{
-			Table:      decode.TableName{Schema: outbox.Table.Schema, Name: table},
-			Privileges: privileges,
-		}
+		return Grant{Table: outbox.StateTable(table), Privileges: privileges}
 	}
 
 	return Grants{
-		Outbox:      grant(outbox.Table.Name, "SELECT", "DELETE"),
+		Outbox:      Grant{Table: outbox.Table, Privileges: []string{"SELECT", "DELETE"}},
+		Definitions: grant(outbox.DefinitionTable().Name, "SELECT"),
 		DeadLetters: grant(outbox.DeadLetterTable().Name, "SELECT", "INSERT", "UPDATE"),
 		Receipts:    grant("outbox_receipt", "SELECT", "INSERT", "UPDATE", "DELETE"),
 		Gaps:        grant("outbox_gap", "SELECT", "INSERT", "DELETE"),
@@ -54,7 +53,7 @@ func RequiredGrants(outbox config.Outbox) Grants {
 
 // Internal returns the grants on the forwarder's own tables, which excludes the outbox.
 func (g Grants) Internal() []Grant {
-	return []Grant{g.DeadLetters, g.Gaps, g.Migrations, g.Receipts, g.Sources}
+	return []Grant{g.DeadLetters, g.Definitions, g.Gaps, g.Migrations, g.Receipts, g.Sources}
 }
 
 // isGrantMissingSQL takes no lock on the table. It is false if the table does not exist.
@@ -98,8 +97,8 @@ type Writer struct {
 	CanWriteOutbox bool
 }
 
-// writersSQL describes the roles that are granted privilege $4 on the table $1.$2. It ignores
-// the memberships of owners and superusers, who do not depend on any grant.
+// writersSQL describes the roles that are granted privilege $4 on the table $1.$2, given the
+// outbox $5.$3. It ignores the memberships of owners and superusers, who do not depend on any grant.
 const writersSQL = `
 	WITH target AS (
 		SELECT oid, relnamespace, relowner, coalesce(relacl, acldefault('r', relowner)) AS acl
@@ -125,15 +124,15 @@ const writersSQL = `
 	            ELSE has_table_privilege(coalesce(r.rolname, 'public'), outbox.oid, $4::text)
 	       END AND (NOT outbox.relrowsecurity OR r.rolbypassrls OR r.oid = outbox.relowner) IS TRUE AS can_write_outbox
 	FROM target
-	JOIN pg_class outbox ON outbox.relnamespace = target.relnamespace AND outbox.relname = $3
+	JOIN pg_class outbox ON outbox.relnamespace = to_regnamespace(quote_ident($5)) AND outbox.relname = $3
 	CROSS JOIN writer
 	LEFT JOIN pg_roles r ON r.oid = writer.grantee
 	ORDER BY 1`
 
-// ReadWriters returns the roles with a privilege, such as INSERT, on a table in the outbox's schema.
+// ReadWriters returns the roles with a privilege, such as INSERT, on a table.
 // The result is empty if that table or the outbox does not exist.
 func ReadWriters(ctx context.Context, conn *pg.Conn, table, outbox decode.TableName, privilege string) ([]Writer, error) {
-	writers, err := queryAll[Writer](ctx, conn, writersSQL, table.Schema, table.Name, outbox.Name, privilege)
+	writers, err := queryAll[Writer](ctx, conn, writersSQL, table.Schema, table.Name, outbox.Name, privilege, outbox.Schema)
 	if err != nil {
 		return nil, fmt.Errorf("read privileges on %s: %w", table, err)
 	}

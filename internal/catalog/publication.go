@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -45,15 +47,6 @@ func (p *Publication) Find(table decode.TableName) *PublishedTable {
 	}
 
 	return nil
-}
-
-// OnlyTable returns the table of a publication that names exactly one, as that of an outbox does.
-func (p *Publication) OnlyTable() (decode.TableName, bool) {
-	if p.AllTables || len(p.Tables) != 1 {
-		return decode.TableName{}, false
-	}
-
-	return decode.TableName{Schema: p.Tables[0].Schema, Name: p.Tables[0].Table}, true
 }
 
 // publicationSQL uses to_jsonb to read the columns that PostgreSQL 14 does not have.
@@ -107,4 +100,28 @@ func FindBlockingPublication(ctx context.Context, conn *pg.Conn, table decode.Ta
 	}
 
 	return name, nil
+}
+
+const publicationsOfSQL = `
+	SELECT DISTINCT pubname::text
+	FROM pg_publication_tables
+	JOIN unnest($1::text[], $2::text[]) wanted (schema_name, table_name) ON schemaname = schema_name AND tablename = table_name
+	ORDER BY 1`
+
+// ListPublicationsOf returns the names of the publications that include any of the tables.
+func ListPublicationsOf(ctx context.Context, conn *pg.Conn, tables []decode.TableName) ([]string, error) {
+	var schemas, names []string
+	for _, table := range tables {
+		schemas = append(schemas, table.Schema)
+		names = append(names, table.Name)
+	}
+
+	rows, _ := conn.Query(ctx, publicationsOfSQL, schemas, names) // CollectRows returns the error.
+
+	publications, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	if err != nil {
+		return nil, fmt.Errorf("list publications: %w", err)
+	}
+
+	return publications, nil
 }

@@ -15,7 +15,7 @@ import (
 // Migrations returns the migrations of an outbox. A column mapping describes a user's table, so
 // the standard table is then omitted.
 func Migrations(outbox config.Outbox) migrations.Set {
-	set := migrations.Outbox(outbox.Table.Schema, outbox.Table.Name)
+	set := migrations.OutboxWithState(outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
 	if !outbox.Columns.IsZero() {
 		set.Migrations = slices.DeleteFunc(set.Migrations, func(m migrations.Migration) bool { return m.Optional })
 	}
@@ -43,9 +43,9 @@ type Schema struct {
 	Migrations []MigrationState
 }
 
-// Qualify returns the qualified name of an object in the schema.
-func (s Schema) Qualify(name string) decode.TableName {
-	return decode.TableName{Schema: s.Set.Schema, Name: name}
+// Table returns the name of the outbox or inbox table.
+func (s Schema) Table() decode.TableName {
+	return decode.TableName{Schema: s.Set.Schema, Name: s.Set.Table}
 }
 
 // Pending returns the migrations that upgrade the schema and recreate dropped tables and functions.
@@ -87,7 +87,7 @@ func ReadSchema(ctx context.Context, conn *pg.Conn, set migrations.Set) (Schema,
 	}
 
 	for _, migration := range set.Migrations {
-		missing, err := missingObjects(ctx, conn, set.Schema, migration.Objects)
+		missing, err := missingObjects(ctx, conn, migration.Objects)
 		if err != nil {
 			return schema, fmt.Errorf("check migration %s: %w", migration.Name, err)
 		}
@@ -110,16 +110,18 @@ func ReadSchema(ctx context.Context, conn *pg.Conn, set migrations.Set) (Schema,
 }
 
 const (
+	// schemaAccessSQL takes the schema and name of the outbox or inbox table, and those of the history.
 	schemaAccessSQL = `
 		SELECT current_user::text,
 		       n.oid IS NOT NULL AS schema_exists,
 		       EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = $2) AS table_exists,
 		       history.oid IS NOT NULL AS has_history,
-		       coalesce(has_schema_privilege(n.oid, 'USAGE'), true) AS can_use,
+		       coalesce(has_schema_privilege(state.oid, 'USAGE'), true) AS can_use,
 		       coalesce(has_table_privilege(history.oid, 'SELECT'), true) AS can_select
 		FROM (SELECT) AS one_row
 		LEFT JOIN pg_namespace n ON n.nspname = $1
-		LEFT JOIN pg_class history ON history.relnamespace = n.oid AND history.relname = $3`
+		LEFT JOIN pg_namespace state ON state.nspname = $3
+		LEFT JOIN pg_class history ON history.relnamespace = state.oid AND history.relname = $4`
 
 	appliedVersionsSQL = `
 		SELECT coalesce(max(version), 0), array_agg(version)
@@ -131,21 +133,21 @@ const (
 func (s *Schema) readHistory(ctx context.Context, conn *pg.Conn) (recorded []int, err error) {
 	var hasHistory, canUse, canSelect bool
 
-	row := conn.QueryRow(ctx, schemaAccessSQL, s.Set.Schema, s.Set.Table, s.Set.History)
+	row := conn.QueryRow(ctx, schemaAccessSQL, s.Set.Schema, s.Set.Table, s.Set.StateSchema, s.Set.History)
 	if err := row.Scan(&s.Role, &s.Exists, &s.TableExists, &hasHistory, &canUse, &canSelect); err != nil {
 		return nil, err
 	}
 
-	history := s.Qualify(s.Set.History)
+	history := decode.TableName{Schema: s.Set.StateSchema, Name: s.Set.History}
 
 	switch {
 	case !canUse:
-		s.MissingPrivilege = "USAGE ON SCHEMA " + pg.ReadableIdentifier(s.Set.Schema)
+		s.MissingPrivilege = "USAGE ON SCHEMA " + pg.ReadableIdentifier(s.Set.StateSchema)
 	case !canSelect:
 		s.MissingPrivilege = "SELECT ON " + SQLName(history)
 	case hasHistory:
 		query := fmt.Sprintf(appliedVersionsSQL, history.Sanitize())
-		err = conn.QueryRow(ctx, query, s.Set.Table).Scan(&s.Version, &recorded)
+		err = conn.QueryRow(ctx, query, s.Set.HistoryKey).Scan(&s.Version, &recorded)
 	}
 
 	return recorded, err
@@ -155,8 +157,8 @@ func (s *Schema) readHistory(ctx context.Context, conn *pg.Conn) (recorded []int
 // missing table are not reported.
 const missingObjectsSQL = `
 	SELECT jsonb_agg(object)
-	FROM jsonb_array_elements($2::jsonb) AS object
-	LEFT JOIN pg_namespace n ON n.nspname = $1
+	FROM jsonb_array_elements($1::jsonb) AS object
+	LEFT JOIN pg_namespace n ON n.nspname = (object->>'schema')::name
 	LEFT JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = (object->>'name')::name
 	WHERE CASE object->>'kind'
 		WHEN 'table' THEN c.oid IS NULL
@@ -166,9 +168,7 @@ const missingObjectsSQL = `
 			(SELECT count(*) FROM pg_proc WHERE pronamespace = n.oid AND proname = (object->>'name')::name) = 0
 	END`
 
-func missingObjects(
-	ctx context.Context, conn *pg.Conn, schema string, want []migrations.Object,
-) ([]migrations.Object, error) {
+func missingObjects(ctx context.Context, conn *pg.Conn, want []migrations.Object) ([]migrations.Object, error) {
 	if len(want) == 0 {
 		return nil, nil
 	}
@@ -179,7 +179,7 @@ func missingObjects(
 	}
 
 	var missing []migrations.Object
-	err = conn.QueryRow(ctx, missingObjectsSQL, schema, string(encoded)).Scan(&missing)
+	err = conn.QueryRow(ctx, missingObjectsSQL, string(encoded)).Scan(&missing)
 
 	return missing, err
 }

@@ -36,6 +36,9 @@ type Server struct {
 
 	Provider Provider
 
+	// HasForwarderRole reports whether the role that setup suggests, outbox_cdc, exists.
+	HasForwarderRole bool
+
 	// RecoveredLSN is where the last crash recovery or promotion ended, or zero after a normal start.
 	RecoveredLSN pglogrepl.LSN
 
@@ -68,6 +71,7 @@ const serverSQL = `
 	            WHEN to_regrole('neon_superuser') IS NOT NULL THEN 'neon'
 	            ELSE ''
 	       END AS provider,
+	       to_regrole('outbox_cdc') IS NOT NULL AS has_forwarder_role,
 	       coalesce(pg_last_wal_replay_lsn(), '0/0')::text AS recovered_lsn,
 	       pg_postmaster_start_time() AS started_at,
 	       clock_timestamp() AS now

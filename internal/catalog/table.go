@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -31,6 +33,9 @@ type Table struct {
 
 	// RowSecurity reports whether policies apply to the current role.
 	RowSecurity bool
+
+	// IsSchemaUsable reports whether the current role has USAGE on the schema.
+	IsSchemaUsable bool
 
 	// Privileges lists what the current role may do, such as SELECT.
 	Privileges []string
@@ -126,6 +131,7 @@ const tableSQL = `
 	          AND (c.oid = t.oid OR c.oid IN (SELECT relid FROM pg_partition_tree(t.oid)))) AS unlogged,
 	       t.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = t.oid) AS has_children,
 	       row_security_active(t.oid) AS row_security,
+	       has_schema_privilege(t.relnamespace, 'USAGE') AS is_schema_usable,
 	       ARRAY(SELECT privilege
 	             FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) privilege
 	             WHERE has_schema_privilege(t.relnamespace, 'USAGE')
@@ -179,4 +185,29 @@ func ReadTable(ctx context.Context, conn *pg.Conn, name decode.TableName) (*Tabl
 // SQLName returns a qualified table name for a statement that is suggested to an operator.
 func SQLName(table decode.TableName) string {
 	return pg.ReadableIdentifier(table.Schema, table.Name)
+}
+
+const relativesSQL = `
+	WITH target AS (
+		SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = $2
+	)
+	SELECT nspname::text, relname::text
+	FROM target,
+	     LATERAL (SELECT target.oid
+	              UNION SELECT relid FROM pg_partition_tree(target.oid)
+	              UNION SELECT pg_partition_ancestors(target.oid)) relative (oid)
+	JOIN pg_class c ON c.oid = relative.oid
+	JOIN pg_namespace n ON n.oid = relnamespace`
+
+// ReadRelatives returns the tables that have rows in common with a table: itself, its partitions, and
+// the tables of which it is a partition.
+func ReadRelatives(ctx context.Context, conn *pg.Conn, table decode.TableName) ([]decode.TableName, error) {
+	rows, _ := conn.Query(ctx, relativesSQL, table.Schema, table.Name) // CollectRows returns the error.
+
+	relatives, err := pgx.CollectRows(rows, pgx.RowToStructByPos[decode.TableName])
+	if err != nil {
+		return nil, fmt.Errorf("list partitions of %s: %w", table, err)
+	}
+
+	return relatives, nil
 }

@@ -8,9 +8,12 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -29,26 +32,29 @@ const (
 
 // Config specifies what [All] checks.
 type Config struct {
-	// Outbox may have an unqualified table, and a source that is yet to be detected.
-	Outbox   config.Outbox
 	Postgres pg.Config
 	NATS     sink.ClientConfig
 
-	// Rehearsals are run unless PostgreSQL has a failure that they would only repeat.
-	Rehearsals []Rehearsal
+	// Load returns the definition of the outbox, which may be a proposed one.
+	Load func(context.Context, *pg.Conn) (config.Outbox, error)
 
-	// ValidateOrigin, if not nil, returns an error if another database has filled the stream.
-	ValidateOrigin func(context.Context, Origin) error
+	// AcceptNewCluster is that of the forwarder whose start is checked.
+	AcceptNewCluster bool
 }
 
 // All runs every check, with the privileges of the PostgreSQL role and of the NATS user. Components
 // that are in order get a finding of level ok. Whatever goes wrong with one server is a finding, and
-// the other is still checked. The only error is that of ctx.
-func All(ctx context.Context, cfg Config) (Findings, error) {
+// the other is still checked. The only errors are that of ctx, and a usage error of cfg.Load.
+func All(ctx context.Context, cfg Config) (preflight.Findings, error) {
 	c := &fullCheck{Config: cfg}
 	defer c.close(ctx)
 
-	c.addError(c.inspectPostgres(ctx), fixPostgresConnection)
+	err := c.inspectPostgres(ctx)
+	if fault.ExitCode(err) == fault.ExitUsage {
+		return nil, err
+	}
+
+	c.addError(err, fixPostgresConnection)
 	c.inspectNATS(ctx)
 
 	c.checkExisting(ctx)
@@ -71,16 +77,19 @@ func All(ctx context.Context, cfg Config) (Findings, error) {
 	if c.findings.Fault() == nil {
 		c.addError(c.checkDelivery(ctx), fixPostgres)
 
-		_, warnings := NewestRow(ctx, c.conn, c.inst, sink.FormatEnvelope, c.stream.Subjects)
-		c.findings = append(c.findings, warnings...)
+		_, warnings := preflight.NewestRow(ctx, c.conn, c.inst, c.stream.Subjects)
+		c.findings.Append(warnings...)
 	}
 
-	return c.findings, ctx.Err()
+	return c.findings.Findings, ctx.Err()
 }
 
 // fullCheck holds the state of one call of All.
 type fullCheck struct {
 	Config
+
+	// Outbox is zero if it could not be loaded.
+	Outbox config.Outbox
 
 	// Each connection is nil if it could not be opened.
 	conn        *pg.Conn
@@ -92,13 +101,18 @@ type fullCheck struct {
 
 	// natsFailure is empty unless the stream could not be inspected.
 	stream      sink.StreamStatus
-	natsFailure Findings
+	natsFailure preflight.Findings
 
 	// The skews are how far each server's clock was ahead of ours when it was inspected.
 	postgresSkew time.Duration
 	natsSkew     time.Duration
 
-	findings Findings
+	findings report
+}
+
+// report collects the findings. Its methods are the rules that only this package applies.
+type report struct {
+	preflight.Findings
 }
 
 func (c *fullCheck) close(ctx context.Context) {
@@ -116,23 +130,20 @@ func (c *fullCheck) close(ctx context.Context) {
 // addError adds err as a failure, unless it is nil.
 func (c *fullCheck) addError(err error, defaultFix string) {
 	if err != nil {
-		c.findings = append(c.findings, failure(err, defaultFix))
+		c.findings.Append(failure(err, defaultFix))
 	}
 }
 
 // failure turns an error into a finding whose fix does not lead back to the check command.
-func failure(err error, defaultFix string) Finding {
+func failure(err error, defaultFix string) preflight.Finding {
 	cause := fault.Classify(err)
 
-	fix := cause.Hint
-	if fix == "" || fix == fault.HintCheck {
-		fix = defaultFix
-	}
+	fix := cmp.Or(cause.Hint, defaultFix)
 
 	// Only the network errors of a PostgreSQL connection have no code.
 	code := cmp.Or(cause.Code, fault.CodePostgres)
 
-	return Finding{Level: LevelFail, Code: code, Message: cause.Error(), Fix: fix}
+	return preflight.Finding{Level: preflight.LevelFail, Code: code, Message: cause.Error(), Fix: fix}
 }
 
 func (c *fullCheck) inspectPostgres(ctx context.Context) error {
@@ -146,9 +157,11 @@ func (c *fullCheck) inspectPostgres(ctx context.Context) error {
 		return fmt.Errorf("set lock_timeout: %w", err)
 	}
 
-	if c.Outbox.Table, err = catalog.ResolveTable(ctx, c.conn, c.Outbox.Table); err != nil {
+	outbox, err := c.Load(ctx, c.conn)
+	if err != nil {
 		return err
 	}
+	c.Outbox = outbox
 
 	startedAt := time.Now()
 	if c.inst, err = catalog.Inspect(ctx, c.conn, c.Outbox); err != nil {
@@ -164,14 +177,19 @@ func (c *fullCheck) inspectNATS(ctx context.Context) {
 	if c.nats, err = jsadmin.Dial(ctx, c.NATS); err != nil {
 		finding := failure(err, fixNATSConnection)
 		finding.Code = fault.CodeStreamUnknown
-		c.natsFailure = Findings{finding}
+		c.natsFailure = preflight.Findings{finding}
 
+		return
+	}
+
+	// Without a definition, the name of the stream would be a guess.
+	if c.Outbox.Stream == "" {
 		return
 	}
 
 	stream, err := c.nats.StreamStatus(ctx, c.Outbox.Stream)
 	if err != nil {
-		c.natsFailure = Findings{failure(err, fixJetStream)}
+		c.natsFailure = preflight.Findings{failure(err, fixJetStream)}
 		return
 	}
 
@@ -182,37 +200,37 @@ func (c *fullCheck) inspectNATS(ctx context.Context) {
 // checkExisting reports what is wrong with the objects that exist.
 func (c *fullCheck) checkExisting(ctx context.Context) {
 	if c.inst != nil {
-		findings := Installation(c.inst).NotFixedBySetup().Except(fault.ComponentSchema)
-		c.findings = append(c.findings, failIfRecoverWould(findings)...)
+		findings := preflight.Installation(c.inst).NotFixedBySetup().Except(fault.ComponentSchema)
+		c.findings.Append(failIfRecoverWould(findings)...)
 	}
 
-	if len(c.natsFailure) == 0 {
+	if c.stream.Name != "" {
 		want := jsadmin.StreamSpec{Name: c.Outbox.Stream}
 
-		findings, err := Stream(ctx, c.nats, c.stream, want, c.Outbox.Subject)
-		c.findings = append(c.findings, findings...)
+		findings, err := preflight.Stream(ctx, c.nats, c.stream, want, c.Outbox)
+		c.findings.Append(findings...)
 		c.addError(err, fixJetStream)
 	}
 
 	if c.inst != nil {
-		c.findings = append(c.findings, SlotDecodes(ctx, c.conn, c.inst)...)
+		c.findings.Append(preflight.SlotDecodes(ctx, c.conn, c.inst)...)
 		c.findings.checkExistingRows(ctx, c.conn, c.inst)
 		c.findings.checkSlotHeadroom(c.inst)
 	}
 
 	// Unlike a forwarder's preflight, this check also fails on objects that only producers use.
 	if c.inst != nil && c.inst.Table != nil {
-		c.findings = append(c.findings, Schema(c.inst.Schema, LevelFail)...)
+		c.findings.Append(preflight.Schema(c.inst.Schema, c.Outbox.Command("migrate up"), preflight.LevelFail)...)
 	}
 
-	c.findings = append(c.findings, c.natsFailure...)
+	c.findings.Append(c.natsFailure...)
 }
 
 // failIfRecoverWould raises the warning that a forwarder can live with, but recover cannot.
-func failIfRecoverWould(findings Findings) Findings {
+func failIfRecoverWould(findings preflight.Findings) preflight.Findings {
 	for i, finding := range findings {
 		if finding.Code == fault.CodeTableRowSecurity {
-			findings[i].Level = LevelFail
+			findings[i].Level = preflight.LevelFail
 		}
 	}
 
@@ -221,6 +239,8 @@ func failIfRecoverWould(findings Findings) Findings {
 
 // reportPresence reports each component that is missing, or that exists and has no findings.
 func (c *fullCheck) reportPresence() {
+	hintSetup := c.Outbox.Command("setup")
+
 	if c.inst != nil {
 		// A failure of the schema already reports more precisely what is wrong with the tables.
 		if c.findings.About(fault.ComponentSchema).Fault() == nil {
@@ -231,18 +251,23 @@ func (c *fullCheck) reportPresence() {
 		c.report(c.Outbox.Publication, c.inst.Publication != nil, fault.CodePublicationOK, fault.CodePublicationMissing, hintSetup)
 	}
 
-	if len(c.natsFailure) == 0 {
+	if c.stream.Name != "" {
 		c.report(c.Outbox.Stream, c.stream.Exists, fault.CodeStreamOK, fault.CodeStreamMissing, hintSetup)
 	}
 
 	if c.inst != nil {
 		// If the publication exists, the outbox may already have rows that a new slot would skip.
 		slotFix := hintSetup
-		if c.inst.Publication != nil {
-			slotFix = fault.HintRecover
+		if c.inst.Publication != nil && c.Outbox.Phase != config.Proposed {
+			slotFix = c.Outbox.Command("recover")
 		}
 
 		c.report(c.Outbox.Slot, c.inst.Slot != nil, fault.CodeSlotOK, fault.CodeSlotMissing, slotFix)
+	}
+
+	// Objects that an administrator has created by hand still have to be adopted.
+	if c.inst != nil && c.Outbox.Phase == config.Proposed && c.findings.Fault() == nil {
+		c.findings.Fail(fault.CodeNotSetUp, hintSetup, "outbox %s is not defined yet", c.Outbox.Slot)
 	}
 }
 
@@ -250,9 +275,9 @@ func (c *fullCheck) report(name string, exists bool, ok, missing fault.Code, fix
 	component := ok.Component()
 
 	if !exists {
-		c.findings.fail(missing, fix, "%s %s does not exist", component, name)
+		c.findings.Fail(missing, fix, "%s %s does not exist", component, name)
 	} else if len(c.findings.About(component)) == 0 {
-		c.findings.add(LevelOK, ok, "", "%s %s is configured correctly", component, name)
+		c.findings.Add(preflight.LevelOK, ok, "", "%s %s is configured correctly", component, name)
 	}
 }
 
@@ -272,7 +297,12 @@ func (c *fullCheck) checkPostgresRisks(ctx context.Context) error {
 	}
 
 	c.findings.checkClock(fault.CodeServerClock, "PostgreSQL", c.postgresSkew)
-	c.findings.checkRowFilters(c.inst)
+	others, err := definition.Others(ctx, c.conn, c.Outbox)
+	if err != nil {
+		return err
+	}
+
+	c.findings.checkRowFilters(c.inst, others)
 	c.findings.checkSequenceID(c.inst)
 
 	return c.findings.checkReplicaIdentity(ctx, c.conn, c.Outbox.Table)
@@ -310,35 +340,23 @@ func (c *fullCheck) checkPublisher(ctx context.Context) {
 	publisher.Close()
 }
 
-// Origin is what a forwarder knows when it decides where delivery continues.
-type Origin struct {
-	Outbox config.Outbox
-	Stream jsadmin.Reader
-
-	// Server is more recent than Comparison, so its WAL contains every event that was compared.
-	Comparison receipt.Comparison
-	Server     replication.Server
-}
-
 // checkDelivery verifies that earlier events were delivered, and that they came from this database.
 func (c *fullCheck) checkDelivery(ctx context.Context) error {
-	outbox, err := receipt.ResolveSource(ctx, c.conn, c.Outbox)
+	stream := c.nats.Reader(c.Outbox.Stream)
+
+	comparison, err := receipt.Compare(ctx, receipt.NewLedger(c.conn, c.Outbox), stream)
 	if err != nil {
 		return err
 	}
 
-	origin := Origin{Outbox: outbox, Stream: c.nats.Reader(outbox.Stream)}
-
-	if origin.Comparison, err = receipt.Compare(ctx, receipt.NewLedger(c.conn, outbox), origin.Stream); err != nil {
-		return err
-	}
-	if origin.Server, err = c.replication.Identify(ctx, outbox.Slot); err != nil {
+	// The server is identified afterwards, so that its WAL contains every event that was compared.
+	server, err := c.replication.Identify(ctx, c.Outbox.Slot)
+	if err != nil {
 		return err
 	}
 
-	if c.ValidateOrigin != nil {
-		c.addError(c.ValidateOrigin(ctx, origin), fixJetStream)
-	}
+	cfg := &forwarder.Config{Outbox: c.Outbox, Options: forwarder.Options{AcceptNewCluster: c.AcceptNewCluster}}
+	c.addError(forwarder.ValidateOrigin(ctx, cfg, server, stream, comparison), fixJetStream)
 
-	return c.findings.checkReceipts(ctx, c.conn, outbox, origin.Comparison)
+	return c.findings.checkReceipts(ctx, c.conn, c.Outbox, comparison)
 }

@@ -1,6 +1,8 @@
 package check_test
 
 import (
+	"context"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -9,24 +11,31 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
+func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
+
+const dropSlotSQL = "SELECT pg_drop_replication_slot('{name}')"
+
 // unreachableNATS is for tests that concern only PostgreSQL.
 const unreachableNATS = "nats://127.0.0.1:1"
 
-func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) check.Findings {
+func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) preflight.Findings {
 	t.Helper()
 
-	findings, err := forwarder.Check(o.Context(), forwarder.Config{
-		Outbox:   o.Outbox,
+	outbox := o.Definition()
+
+	findings, err := check.All(o.Context(), check.Config{
+		Load:     func(context.Context, *pg.Conn) (config.Outbox, error) { return outbox, nil },
 		Postgres: pg.Config{URL: o.URL},
 		NATS:     sink.ClientConfig{URL: natsURL},
 	})
@@ -35,7 +44,7 @@ func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) check.Findings {
 	}
 
 	for _, finding := range findings {
-		isDeadEnd := finding.Level == check.LevelFail && finding.Fix == ""
+		isDeadEnd := finding.Level == preflight.LevelFail && finding.Fix == ""
 		if isDeadEnd || strings.HasPrefix(finding.Fix, "outbox-cdc check") {
 			t.Errorf("the fix does not help: %v", finding)
 		}
@@ -45,10 +54,10 @@ func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) check.Findings {
 }
 
 // expectFinding requires a finding with the level and code, whose fix contains the given text.
-func expectFinding(t *testing.T, findings check.Findings, level check.Level, code fault.Code, fix string) {
+func expectFinding(t *testing.T, findings preflight.Findings, level preflight.Level, code fault.Code, fix string) {
 	t.Helper()
 
-	matches := func(f check.Finding) bool {
+	matches := func(f preflight.Finding) bool {
 		return f.Level == level && f.Code == code && strings.Contains(f.Fix, fix)
 	}
 
@@ -85,30 +94,30 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 		minVersion int
 		sql        []string
 		stream     func(*jetstream.StreamConfig)
-		level      check.Level
+		level      preflight.Level
 		code       fault.Code
 		fix        string
 	}{
 		{
 			name:  "healthy table",
-			level: check.LevelOK,
+			level: preflight.LevelOK,
 			code:  fault.CodeTableOK,
 		},
 		{
 			name:  "healthy stream",
-			level: check.LevelOK,
+			level: preflight.LevelOK,
 			code:  fault.CodeStreamOK,
 		},
 		{
 			name:  "unlimited WAL retention",
-			level: check.LevelWarn,
+			level: preflight.LevelWarn,
 			code:  fault.CodeServerWALLimit,
 			fix:   "ALTER SYSTEM SET max_slot_wal_keep_size",
 		},
 		{
 			name:  "dropped slot",
 			sql:   []string{dropSlotSQL},
-			level: check.LevelFail,
+			level: preflight.LevelFail,
 			code:  fault.CodeSlotMissing,
 			fix:   "outbox-cdc recover",
 		},
@@ -116,7 +125,7 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			name:       "row filter",
 			minVersion: 15,
 			sql:        []string{"ALTER PUBLICATION {name} SET TABLE outbox WHERE (id > 5)"},
-			level:      check.LevelWarn,
+			level:      preflight.LevelWarn,
 			code:       fault.CodePublicationRowFilter,
 			fix:        "ALTER PUBLICATION {name} SET TABLE public.outbox",
 		},
@@ -126,42 +135,42 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 				"ALTER TABLE outbox DROP CONSTRAINT outbox_pkey",
 				"CREATE PUBLICATION other FOR TABLE outbox",
 			},
-			level: check.LevelFail,
+			level: preflight.LevelFail,
 			code:  fault.CodeTableIdentity,
 			fix:   "ALTER TABLE public.outbox REPLICA IDENTITY FULL",
 		},
 		{
 			name:  "dropped dead letter table",
-			sql:   []string{"DROP TABLE outbox_dead_letter"},
-			level: check.LevelFail,
+			sql:   []string{"DROP TABLE outbox_cdc.outbox_dead_letter"},
+			level: preflight.LevelFail,
 			code:  fault.CodeSchemaIncomplete,
 			fix:   "migrate up",
 		},
 		{
 			name:  "installed without setup",
-			sql:   []string{"DELETE FROM outbox_source"},
-			level: check.LevelWarn,
+			sql:   []string{"DELETE FROM outbox_cdc.outbox_source"},
+			level: preflight.LevelWarn,
 			code:  fault.CodeBackfillMissing,
 			fix:   "outbox-cdc setup",
 		},
 		{
 			name:  "rows without a backfill",
-			sql:   []string{"DELETE FROM outbox_source", appendEventSQL},
-			level: check.LevelFail,
+			sql:   []string{"DELETE FROM outbox_cdc.outbox_source", appendEventSQL},
+			level: preflight.LevelFail,
 			code:  fault.CodeBackfillMissing,
 			fix:   "outbox-cdc setup",
 		},
 		{
 			name:  "open incident",
-			sql:   []string{"INSERT INTO outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
-			level: check.LevelFail,
+			sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
+			level: preflight.LevelFail,
 			code:  fault.CodeIncident,
-			fix:   fault.HintAccept,
+			fix:   "outbox-cdc recover --accept --yes",
 		},
 		{
 			name:  "shared publication of all operations",
 			sql:   []string{"DROP PUBLICATION {name}", "CREATE PUBLICATION {name} FOR ALL TABLES"},
-			level: check.LevelWarn,
+			level: preflight.LevelWarn,
 			code:  fault.CodePublicationPublish,
 			fix:   "keep it",
 		},
@@ -171,91 +180,91 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 				c.AllowAtomicPublish = false
 				c.PersistMode = jetstream.AsyncPersistMode
 			},
-			level: check.LevelWarn,
+			level: preflight.LevelWarn,
 			code:  fault.CodeStreamAsync,
 			fix:   "--stream",
 		},
 		{
 			name:   "no fast batches",
 			stream: func(c *jetstream.StreamConfig) { c.AllowBatchPublish = false },
-			level:  check.LevelWarn,
+			level:  preflight.LevelWarn,
 			code:   fault.CodeStreamBatches,
 			fix:    "--allow-fast",
 		},
 		{
 			name:   "unrelated subjects",
 			stream: func(c *jetstream.StreamConfig) { c.Subjects = []string{"other"} },
-			level:  check.LevelFail,
+			level:  preflight.LevelFail,
 			code:   fault.CodeStreamUnusable,
 			fix:    "--subjects 'other,outbox.>'",
 		},
 		{
 			name:   "narrower subjects",
 			stream: func(c *jetstream.StreamConfig) { c.Subjects = []string{"outbox.a.>"} },
-			level:  check.LevelWarn,
+			level:  preflight.LevelWarn,
 			code:   fault.CodeStreamDiffers,
 			fix:    "--subjects 'outbox.>'",
 		},
 		{
 			name:   "interest retention",
 			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.InterestPolicy },
-			level:  check.LevelWarn,
+			level:  preflight.LevelWarn,
 			code:   fault.CodeStreamDiffers,
 			fix:    "--stream",
 		},
 		{
 			name:   "unreplicated interest stream",
 			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.InterestPolicy },
-			level:  check.LevelWarn,
+			level:  preflight.LevelWarn,
 			code:   fault.CodeStreamPowerFailure,
 			fix:    "sync_interval: always",
 		},
 		{
 			name:   "unreplicated work queue",
 			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.WorkQueuePolicy },
-			level:  check.LevelWarn,
+			level:  preflight.LevelWarn,
 			code:   fault.CodeStreamPowerFailure,
 			fix:    "sync_interval: always",
 		},
 		{
 			name:   "memory storage",
 			stream: func(c *jetstream.StreamConfig) { c.Storage = jetstream.MemoryStorage },
-			level:  check.LevelWarn,
+			level:  preflight.LevelWarn,
 			code:   fault.CodeStreamDiffers,
 			fix:    "--stream",
 		},
 		{
 			name:   "message limit",
 			stream: func(c *jetstream.StreamConfig) { c.MaxMsgs = 9 },
-			level:  check.LevelWarn,
+			level:  preflight.LevelWarn,
 			code:   fault.CodeStreamLimit,
 			fix:    "--max-msgs=-1",
 		},
 		{
 			name:   "message size limit",
 			stream: func(c *jetstream.StreamConfig) { c.MaxMsgSize = 999 },
-			level:  check.LevelWarn,
+			level:  preflight.LevelWarn,
 			code:   fault.CodeStreamMessageSize,
 			fix:    "--max-msg-size=-1",
 		},
 		{
 			name:   "subjects in another stream",
 			stream: func(c *jetstream.StreamConfig) { c.Name = "OTHER" },
-			level:  check.LevelFail,
+			level:  preflight.LevelFail,
 			code:   fault.CodeStreamOverlap,
-			fix:    "--stream OTHER",
+			fix:    "--subject",
 		},
 		{
 			name:   "limit per subject",
 			stream: func(c *jetstream.StreamConfig) { c.MaxMsgsPerSubject = 1 },
-			level:  check.LevelWarn,
+			level:  preflight.LevelWarn,
 			code:   fault.CodeStreamPerSubject,
 			fix:    "--max-msgs-per-subject=-1",
 		},
 		{
 			name:   "short duplicate window",
 			stream: func(c *jetstream.StreamConfig) { c.Duplicates = time.Second },
-			level:  check.LevelWarn,
+			level:  preflight.LevelWarn,
 			code:   fault.CodeStreamWindow,
 			fix:    "--dupe-window 2m",
 		},
@@ -298,14 +307,14 @@ func TestCheckFindsDroppedMessages(t *testing.T) {
 		}
 	}
 
-	expectFinding(t, checkAll(t, o, server.URL()), check.LevelWarn, fault.CodeStreamDropped, "nats stream edit "+o.Stream)
+	expectFinding(t, checkAll(t, o, server.URL()), preflight.LevelWarn, fault.CodeStreamDropped, "nats stream edit "+o.Stream)
 }
 
 func TestUnreachableNATSIsAFinding(t *testing.T) {
 	findings := checkAll(t, setuptest.New(t), unreachableNATS)
 
-	expectFinding(t, findings, check.LevelFail, fault.CodeStreamUnknown, "")
-	expectFinding(t, findings, check.LevelOK, fault.CodeSlotOK, "")
+	expectFinding(t, findings, preflight.LevelFail, fault.CodeStreamUnknown, "")
+	expectFinding(t, findings, preflight.LevelOK, fault.CodeSlotOK, "")
 
 	failure := fault.Classify(findings.Fault())
 	if failure.Code != fault.CodeStreamUnknown || failure.Class != fault.Operator {
@@ -326,9 +335,9 @@ func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
 
 	findings := checkAll(t, o, unreachableNATS)
 
-	expectFinding(t, findings, check.LevelWarn, fault.CodeServerSlots, "max_replication_slots")
-	expectFinding(t, findings, check.LevelWarn, fault.CodeServerSenders, "max_wal_senders")
-	expectFinding(t, findings, check.LevelWarn, fault.CodeServerSynchronousStandby, "synchronous_standby_names")
+	expectFinding(t, findings, preflight.LevelWarn, fault.CodeServerSlots, "max_replication_slots")
+	expectFinding(t, findings, preflight.LevelWarn, fault.CodeServerSenders, "max_wal_senders")
+	expectFinding(t, findings, preflight.LevelWarn, fault.CodeServerSynchronousStandby, "synchronous_standby_names")
 	if findings.Has(fault.CodeSlotHeadroom) {
 		t.Errorf("a new slot is already at risk: %v", findings)
 	}
@@ -350,9 +359,9 @@ func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
 
 	findings = checkAll(t, o, unreachableNATS)
 
-	expectFinding(t, findings, check.LevelWarn, fault.CodeSlotHeadroom, "max_slot_wal_keep_size")
-	expectFinding(t, findings, check.LevelFail, fault.CodeServerSlots, "max_replication_slots")
-	expectFinding(t, findings, check.LevelFail, fault.CodePostgres, "")
+	expectFinding(t, findings, preflight.LevelWarn, fault.CodeSlotHeadroom, "max_slot_wal_keep_size")
+	expectFinding(t, findings, preflight.LevelFail, fault.CodeServerSlots, "max_replication_slots")
+	expectFinding(t, findings, preflight.LevelFail, fault.CodePostgres, "")
 }
 
 func TestCheckFindsTheWrongWALLevel(t *testing.T) {
@@ -360,7 +369,7 @@ func TestCheckFindsTheWrongWALLevel(t *testing.T) {
 
 	findings := checkAll(t, setuptest.Empty(t, server), unreachableNATS)
 
-	expectFinding(t, findings, check.LevelFail, fault.CodeServerWALLevel, "SET wal_level = 'logical'")
+	expectFinding(t, findings, preflight.LevelFail, fault.CodeServerWALLevel, "SET wal_level = 'logical'")
 }
 
 func TestCheckFindsMissingNATSPermissions(t *testing.T) {
@@ -379,6 +388,6 @@ func TestCheckFindsMissingNATSPermissions(t *testing.T) {
 
 	findings := checkAll(t, o, natsURL)
 
-	expectFinding(t, findings, check.LevelWarn, fault.CodeStreamConsumers, "nats consumer report")
-	expectFinding(t, findings, check.LevelFail, fault.CodeNATSPermission, "allow this user")
+	expectFinding(t, findings, preflight.LevelWarn, fault.CodeStreamConsumers, "nats consumer report")
+	expectFinding(t, findings, preflight.LevelFail, fault.CodeNATSPermission, "allow this user")
 }

@@ -1,7 +1,6 @@
-// Package check finds what would stop, delay or lose events, and suggests a fix for each finding.
+// Package check implements the check command, which finds what would stop, delay or lose events.
 //
-// All commands share its rules. [Installation] checks a snapshot of the PostgreSQL catalog, and is
-// cheap enough to be repeated while a forwarder runs. [All] adds NATS, the receipts, the
-// standby servers, and advice about future risks. It also runs each [Rehearsal] in a transaction
-// that it rolls back. Nothing in this package changes either server.
+// [All] applies the rules of package preflight, and adds the receipts, the standby servers, and advice
+// about future risks. It also rehearses the statements of start and recover in a transaction that it rolls
+// back. It changes neither server, and does not acquire the slot.
 package check

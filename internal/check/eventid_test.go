@@ -3,8 +3,8 @@ package check_test
 import (
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -23,7 +23,7 @@ func TestSetupRequiresAUniqueEventID(t *testing.T) {
 				PARTITION BY LIST (n);
 			ALTER TABLE outbox ATTACH PARTITION rest DEFAULT;`
 
-		asOwner   = "; -- as the table's owner"
+		asOwner   = "; -- as the owner"
 		plainFix  = "CREATE UNIQUE INDEX CONCURRENTLY ON public.outbox (event_id)" + asOwner
 		byDateFix = `CREATE UNIQUE INDEX ON public.outbox (event_id, "when")` + asOwner
 	)
@@ -100,7 +100,7 @@ func TestPartitioningByAnExpressionIsRejected(t *testing.T) {
 	o := setuptest.Empty(t, testenv.Postgres(t))
 	o.Exec(createOutboxSQL + " PARTITION BY LIST ((n % 4))")
 
-	expectFinding(t, o.Preflight(), check.LevelFail, fault.CodeTableUniqueID, "partition the table by columns")
+	expectFinding(t, o.Preflight(), preflight.LevelFail, fault.CodeTableUniqueID, "partition the table by columns")
 }
 
 func TestOnlyCheckWarnsAboutSequenceIDs(t *testing.T) {

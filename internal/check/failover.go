@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
@@ -96,7 +97,7 @@ func (c *fullCheck) readHost(ctx context.Context, address string) (standby, erro
 }
 
 // checkTopology performs no I/O.
-func (fs *Findings) checkTopology(t topology) {
+func (fs *report) checkTopology(t topology) {
 	for _, host := range t.standbys {
 		fs.checkStandby(t, host)
 	}
@@ -111,7 +112,7 @@ func (fs *Findings) checkTopology(t topology) {
 		fix := fmt.Sprintf("patronictl edit-config # slots: {%s: {type: logical, database: %s, plugin: %s}}",
 			t.slot.Name, *t.slot.Database, slot.OutputPlugin)
 
-		fs.warn(fault.CodeFailoverPatroni, fix,
+		fs.Warn(fault.CodeFailoverPatroni, fix,
 			"Patroni is connected to this server, and by default it drops unknown slots: "+
 				"slot %s is at risk unless Patroni's configuration names it", t.slot.Name)
 	}
@@ -123,7 +124,7 @@ func (t topology) isFailoverSlot() bool {
 }
 
 // checkStandby reports what the promotion of one host would do to the slot.
-func (fs *Findings) checkStandby(t topology, host standby) {
+func (fs *report) checkStandby(t topology, host standby) {
 	name := t.slot.Name
 	dropCopy := fmt.Sprintf("SELECT pg_drop_replication_slot(%s) -- on %s", pg.QuoteLiteral(name), host.address)
 
@@ -132,34 +133,34 @@ func (fs *Findings) checkStandby(t topology, host standby) {
 
 	switch {
 	case host.err != nil:
-		fs.warn(fault.CodeFailoverUnknown, "make sure that "+host.address+" is running, or remove it from --database-url",
+		fs.Warn(fault.CodeFailoverUnknown, "make sure that "+host.address+" is running, or remove it from --database-url",
 			"it is unknown whether slot %s would survive a failover to %s: %s", name, host.address, host.err)
 
 	case host.slot == nil:
-		fs.warn(fault.CodeFailoverLosesSlot, host.synchronizationFix(t),
+		fs.Warn(fault.CodeFailoverLosesSlot, host.synchronizationFix(t),
 			"slot %s would not survive a failover to %s, which has no copy of it", name, host.address)
 
 	case host.slot.Temporary:
-		fs.warn(fault.CodeFailoverLosesSlot, "outbox-cdc start # the copy is complete once the slot has advanced",
+		fs.Warn(fault.CodeFailoverLosesSlot, "run a forwarder: the copy is complete once the slot has advanced",
 			"slot %s would not survive a failover to %s yet: its copy there is still temporary", name, host.address)
 
 	case isSynchronizing && !isSynced:
-		fs.warn(fault.CodeFailoverStaleSlot, dropCopy,
+		fs.Warn(fault.CodeFailoverStaleSlot, dropCopy,
 			"standby server %s has a slot %s of its own, which retains WAL and prevents synchronization", host.address, name)
 
 	case host.slot.Health() == slot.Lost:
-		fs.warn(fault.CodeFailoverLosesSlot, fixKeepRecovery,
+		fs.Warn(fault.CodeFailoverLosesSlot, fixKeepRecovery,
 			"slot %s would not survive a failover to %s, where its copy has been invalidated", name, host.address)
 
 	case isSynchronizing:
-		fs.add(LevelOK, fault.CodeFailoverOK, "", "slot %s is synchronized to standby server %s", name, host.address)
+		fs.Add(preflight.LevelOK, fault.CodeFailoverOK, "", "slot %s is synchronized to standby server %s", name, host.address)
 
 	case t.predatesPromotion(host.slot) && !t.predatesPromotion(t.slot):
-		fs.warn(fault.CodeFailoverStaleSlot, dropCopy,
+		fs.Warn(fault.CodeFailoverStaleSlot, dropCopy,
 			"slot %s on standby server %s has not advanced since the last failover: it retains WAL there", name, host.address)
 
 	default:
-		fs.add(LevelOK, fault.CodeFailoverOK, "",
+		fs.Add(preflight.LevelOK, fault.CodeFailoverOK, "",
 			"standby server %s has a copy of slot %s at %s (primary: %s); a program such as Patroni must keep advancing it",
 			host.address, name, host.slot.ConfirmedLSN(), t.slot.ConfirmedLSN())
 	}
@@ -194,7 +195,7 @@ func (t topology) predatesPromotion(info *slot.Info) bool {
 }
 
 // checkUnlistedStandbys reports the standby servers that only the primary knows about.
-func (fs *Findings) checkUnlistedStandbys(t topology) {
+func (fs *report) checkUnlistedStandbys(t topology) {
 	const observed = "physical replication connections or slots suggest standby servers that are not in --database-url"
 
 	// A disconnected standby server may still have a slot.
@@ -202,39 +203,39 @@ func (fs *Findings) checkUnlistedStandbys(t topology) {
 
 	switch {
 	case known == 0 && len(t.standbys) == 0:
-		fs.add(LevelOK, fault.CodeFailoverNoStandby, "", "no standby server was found, so failover was not checked")
+		fs.Add(preflight.LevelOK, fault.CodeFailoverNoStandby, "", "no standby server was found, so failover was not checked")
 
 	case known <= len(t.standbys):
 		// Each has a finding of its own.
 
 	case t.isFailoverSlot():
-		fs.warn(fault.CodeFailoverUnknown, fixListHosts,
+		fs.Warn(fault.CodeFailoverUnknown, fixListHosts,
 			observed+": slot %s survives a failover only to one with sync_replication_slots", t.slot.Name)
 
 	default:
-		fs.warn(fault.CodeFailoverUnknown, fixKeepRecovery,
+		fs.Warn(fault.CodeFailoverUnknown, fixKeepRecovery,
 			observed+": PostgreSQL does not synchronize slot %s, so it survives a failover only if a program such as Patroni copies it", t.slot.Name)
 	}
 }
 
 // checkSynchronizedStandbySlots reports whether a failover slot waits for the standby servers.
-func (fs *Findings) checkSynchronizedStandbySlots(t topology) {
+func (fs *report) checkSynchronizedStandbySlots(t topology) {
 	if !t.isFailoverSlot() {
 		return
 	}
 
 	active := t.primary.ActivePhysicalSlots
-	fix := "ALTER SYSTEM SET synchronized_standby_slots = " + pg.QuoteLiteral(strings.Join(active, ", "))
+	fix := preflight.AsSuperuser("ALTER SYSTEM SET synchronized_standby_slots = %s", pg.QuoteLiteral(strings.Join(active, ", ")))
 
 	if len(t.primary.SynchronizedStandbySlots) == 0 && len(active) > 0 {
-		fs.warn(fault.CodeFailoverAhead, fix,
+		fs.Warn(fault.CodeFailoverAhead, fix,
 			"synchronized_standby_slots is not set: a failover can lose rows whose events are already published; "+
 				"if it is set, delivery waits for those standby servers")
 	}
 
 	for _, name := range t.primary.SynchronizedStandbySlots {
 		if !slices.Contains(active, name) {
-			fs.fail(fault.CodeFailoverBlocked, fix,
+			fs.Fail(fault.CodeFailoverBlocked, fix,
 				"synchronized_standby_slots names %s, which no standby server is using: delivery waits for it", name)
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
@@ -131,11 +132,11 @@ func TestCheckSaysWhetherTheSlotSurvivesFailover(t *testing.T) {
 				apply(&found)
 			}
 
-			var findings Findings
+			var findings report
 			findings.checkTopology(found)
 
-			hasCode := func(f Finding, code fault.Code) bool { return f.Code == code }
-			if !slices.EqualFunc(findings, test.want, hasCode) || !strings.Contains(findings[0].Fix, test.fix) {
+			hasCode := func(f preflight.Finding, code fault.Code) bool { return f.Code == code }
+			if !slices.EqualFunc(findings.Findings, test.want, hasCode) || !strings.Contains(findings.Findings[0].Fix, test.fix) {
 				t.Errorf("got %v, want %v with fix %q", findings, test.want, test.fix)
 			}
 		})

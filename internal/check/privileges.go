@@ -2,7 +2,6 @@ package check
 
 import (
 	"context"
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -12,50 +11,36 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 )
 
-func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
-	grant := catalog.RequiredGrants(inst.Outbox).DeadLetters
-
-	switch {
-	case inst.DeadLetters == nil:
-		fs.fail(fault.CodeDeadLetterTable, hintMigrate,
-			"table %s does not exist: events that can never be published cannot be stored", grant.Table)
-
-	case !inst.DeadLetters.Allows(grant.Privileges):
-		fs.fail(fault.CodeDeadLetterPrivileges, grant.SQL(inst.Server.Role),
-			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
-	}
-}
-
-func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
-	for _, grant := range inst.MissingReceiptGrants {
-		fs.fail(fault.CodeReceiptPrivileges, grant.SQL(inst.Server.Role),
-			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
-	}
-}
-
 // checkRecoveryPrivileges reports missing privileges that would go unnoticed until an incident.
-func (fs *Findings) checkRecoveryPrivileges(inst *catalog.Installation) {
+func (fs *report) checkRecoveryPrivileges(inst *catalog.Installation) {
 	role := inst.Server.Role
 	grant := catalog.RequiredGrants(inst.Outbox).Outbox
 
 	if inst.Table != nil && !inst.Table.Allows(grant.Privileges) {
-		fs.fail(fault.CodeTablePrivileges, grant.SQL(role),
+		fix := preflight.AsOwner("%s", grant.SQL(role))
+		if !inst.Table.IsSchemaUsable {
+			fix = preflight.AsOwner("GRANT USAGE ON SCHEMA %s TO %s; %s",
+				pg.ReadableIdentifier(grant.Table.Schema), pg.ReadableIdentifier(role), grant.SQL(role))
+		}
+
+		fs.Fail(fault.CodeTablePrivileges, fix,
 			"role %s is missing privileges on %s that recover, replay, verify and prune need", role, grant.Table)
 	}
 
 	if !inst.Server.CanCreateTemporary {
-		fix := fmt.Sprintf("GRANT TEMPORARY ON DATABASE %s TO %s",
+		fix := preflight.AsOwner("GRANT TEMPORARY ON DATABASE %s TO %s",
 			pg.ReadableIdentifier(inst.Server.Database), pg.ReadableIdentifier(role))
 
-		fs.fail(fault.CodeServerTemporary, fix,
+		fs.Fail(fault.CodeServerTemporary, fix,
 			"role %s may not create the temporary tables that recover, verify and the audit need", role)
 	}
 }
 
 // listWriters names the roles that can publish events by inserting into the outbox.
-func (fs *Findings) listWriters(ctx context.Context, conn *pg.Conn, outbox decode.TableName) error {
+func (fs *report) listWriters(ctx context.Context, conn *pg.Conn, outbox decode.TableName) error {
 	writers, err := catalog.ReadWriters(ctx, conn, outbox, outbox, "INSERT")
 	if err != nil {
 		return err
@@ -67,7 +52,7 @@ func (fs *Findings) listWriters(ctx context.Context, conn *pg.Conn, outbox decod
 	}
 
 	if len(grantees) > 0 {
-		fs.add(LevelOK, fault.CodeTableWriters, "", "INSERT on %s is granted to: %s", outbox, strings.Join(grantees, ", "))
+		fs.Add(preflight.LevelOK, fault.CodeTableWriters, "", "INSERT on %s is granted to: %s", outbox, strings.Join(grantees, ", "))
 	}
 
 	return nil
@@ -76,7 +61,7 @@ func (fs *Findings) listWriters(ctx context.Context, conn *pg.Conn, outbox decod
 // checkExposure warns if one of the forwarder's tables is more open than the outbox. A forged
 // receipt lets prune delete an undelivered row, or has the leader publish a forged dead letter. A
 // deleted receipt makes recover publish its rows again.
-func (fs *Findings) checkExposure(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
 	for _, grant := range catalog.RequiredGrants(outbox).Internal() {
 		exposed, err := readExposure(ctx, conn, grant.Table, outbox.Table)
 		if err != nil {
@@ -84,9 +69,9 @@ func (fs *Findings) checkExposure(ctx context.Context, conn *pg.Conn, outbox con
 		}
 
 		for _, grantee := range slices.Sorted(maps.Keys(exposed)) {
-			fix := fmt.Sprintf("REVOKE ALL ON %s FROM %s", catalog.SQLName(grant.Table), grantee)
+			fix := preflight.AsOwner("REVOKE ALL ON %s FROM %s", catalog.SQLName(grant.Table), grantee)
 
-			fs.warn(fault.CodeTableExposed, fix, "%s has %s on %s, which bypasses the restrictions on %s",
+			fs.Warn(fault.CodeTableExposed, fix, "%s has %s on %s, which bypasses the restrictions on %s",
 				grantee, strings.Join(exposed[grantee], ", "), grant.Table, outbox.Table)
 		}
 	}

@@ -5,14 +5,15 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 // applyFixes runs the fixes that contain a text, and returns the codes of their findings.
-func applyFixes(o setuptest.Outbox, findings check.Findings, text string) []fault.Code {
+func applyFixes(o setuptest.Outbox, findings preflight.Findings, text string) []fault.Code {
 	var codes []fault.Code
 
 	for _, finding := range findings {
@@ -29,6 +30,9 @@ func TestFixesOfMissingPrivilegesWork(t *testing.T) {
 	o := setuptest.New(t)
 	role := testenv.UniqueName("role")
 	o.Exec("CREATE ROLE "+role+" LOGIN", "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY")
+
+	// Without these privileges, the command would not get as far as a check.
+	o.Exec(definition.GrantSQL(o.DefinitionTable(), role))
 
 	want := []fault.Code{
 		fault.CodeTableRowSecurity,
@@ -53,15 +57,15 @@ func TestFixesOfMissingPrivilegesWork(t *testing.T) {
 }
 
 func TestCheckFindsTablesMoreOpenThanTheOutbox(t *testing.T) {
-	const grantBoth = "GRANT INSERT ON outbox, outbox_receipt TO {name};"
+	const grantBoth = "GRANT INSERT ON outbox, outbox_cdc.outbox_receipt TO {name};"
 
 	for name, sql := range map[string]string{
-		"table privilege":    "GRANT INSERT ON outbox_receipt TO {name}",
-		"column privilege":   "GRANT INSERT (event_ids) ON outbox_receipt TO {name}",
-		"public":             "GRANT INSERT ON outbox_receipt TO PUBLIC",
-		"gap":                "GRANT INSERT ON outbox_gap TO {name}",
-		"update of receipts": "GRANT UPDATE (state) ON outbox_receipt TO {name}",
-		"delete by producer": "GRANT INSERT ON outbox TO {name}; GRANT DELETE ON outbox_receipt TO {name}",
+		"table privilege":    "GRANT INSERT ON outbox_cdc.outbox_receipt TO {name}",
+		"column privilege":   "GRANT INSERT (event_ids) ON outbox_cdc.outbox_receipt TO {name}",
+		"public":             "GRANT INSERT ON outbox_cdc.outbox_receipt TO PUBLIC",
+		"gap":                "GRANT INSERT ON outbox_cdc.outbox_gap TO {name}",
+		"update of receipts": "GRANT UPDATE (state) ON outbox_cdc.outbox_receipt TO {name}",
+		"delete by producer": "GRANT INSERT ON outbox TO {name}; GRANT DELETE ON outbox_cdc.outbox_receipt TO {name}",
 		"row-level security": grantBoth + "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY",
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -69,7 +73,7 @@ func TestCheckFindsTablesMoreOpenThanTheOutbox(t *testing.T) {
 			o.Exec("CREATE ROLE {name}", sql)
 
 			findings := checkAll(t, o, unreachableNATS)
-			expectFinding(t, findings, check.LevelWarn, fault.CodeTableExposed, "REVOKE")
+			expectFinding(t, findings, preflight.LevelWarn, fault.CodeTableExposed, "REVOKE")
 
 			applyFixes(o, findings, "REVOKE")
 			if findings := checkAll(t, o, unreachableNATS); findings.Has(fault.CodeTableExposed) {
@@ -85,8 +89,8 @@ func TestCheckNamesTrustedWritersWithoutWarning(t *testing.T) {
 		"CREATE ROLE {name}_producer",
 		"CREATE ROLE {name}_forwarders",
 		"CREATE ROLE {name} REPLICATION IN ROLE {name}_forwarders",
-		"GRANT INSERT ON outbox, outbox_receipt TO {name}_producer",
-		"GRANT INSERT ON outbox, outbox_receipt TO {name}_forwarders",
+		"GRANT INSERT ON outbox, outbox_cdc.outbox_receipt TO {name}_producer",
+		"GRANT INSERT ON outbox, outbox_cdc.outbox_receipt TO {name}_forwarders",
 	)
 
 	findings := checkAll(t, o, unreachableNATS)
@@ -94,7 +98,7 @@ func TestCheckNamesTrustedWritersWithoutWarning(t *testing.T) {
 		t.Errorf("unexpected warning: %v", findings)
 	}
 
-	namesWriters := func(f check.Finding) bool {
+	namesWriters := func(f preflight.Finding) bool {
 		return f.Code == fault.CodeTableWriters && strings.Contains(f.Message, o.Expand("{name}_forwarders, {name}_producer"))
 	}
 	if !slices.ContainsFunc(findings, namesWriters) {

@@ -8,11 +8,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 // checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
-func (fs *Findings) checkReceipts(ctx context.Context, conn *pg.Conn, outbox config.Outbox, comparison receipt.Comparison) error {
+func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox config.Outbox, comparison receipt.Comparison) error {
 	ledger := receipt.NewLedger(conn, outbox)
 
 	state, err := ledger.SourceState(ctx)
@@ -23,17 +24,17 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pg.Conn, outbox con
 	// The first audit completes the setup too, unless it finds a gap.
 	if state.Phase == receipt.PhaseNew {
 		// Recover refuses only if there is a row to publish.
-		level := LevelWarn
+		level := preflight.LevelWarn
 		if hasRows(ctx, conn, outbox.Table) {
-			level = LevelFail
+			level = preflight.LevelFail
 		}
 
-		fs.add(level, fault.CodeBackfillMissing, hintSetup,
+		fs.Add(level, fault.CodeBackfillMissing, outbox.Command("setup"),
 			"source %q has not been through setup: recover publishes nothing until a backfill is chosen", outbox.Source)
 	}
 
 	if state.GapEvents > 0 {
-		fs.AddError(receipt.GapError(state.GapEvents))
+		fs.AddError(receipt.GapError(outbox, state.GapEvents))
 	}
 
 	incidents, err := ledger.Incidents(ctx, receipt.FewIDs)
@@ -41,12 +42,12 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pg.Conn, outbox con
 		return err
 	}
 
-	fs.AddError(incidents.Err())
+	fs.AddError(incidents.Err(outbox))
 
 	if comparison.Outcome == receipt.RolledBack {
-		fs.warn(fault.CodeStreamRolledBack, "outbox-cdc start", "%s; a running forwarder republishes them", comparison.Err())
+		fs.Warn(fault.CodeStreamRolledBack, outbox.Command("start"), "%s; a running forwarder republishes them", comparison.Err(outbox))
 	} else {
-		fs.AddError(comparison.Err())
+		fs.AddError(comparison.Err(outbox))
 	}
 
 	createIndex, err := outboxtable.SuggestAuditIndex(ctx, conn, outbox)
@@ -54,7 +55,7 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pg.Conn, outbox con
 		return err
 	}
 	if createIndex != "" {
-		fs.warn(fault.CodeTableAuditIndex, createIndex,
+		fs.Warn(fault.CodeTableAuditIndex, preflight.AsOwner("%s", createIndex),
 			"table %s has no index on a column that grows with time: the larger it gets, the later a gap is detected",
 			outbox.Table)
 	}
@@ -63,7 +64,7 @@ func (fs *Findings) checkReceipts(ctx context.Context, conn *pg.Conn, outbox con
 }
 
 // checkEarlyDeletion warns if the row of an event that was just delivered is already gone.
-func (fs *Findings) checkEarlyDeletion(ctx context.Context, conn *pg.Conn, outbox config.Outbox, newest receipt.Receipt) error {
+func (fs *report) checkEarlyDeletion(ctx context.Context, conn *pg.Conn, outbox config.Outbox, newest receipt.Receipt) error {
 	if newest.Mark.EventID == "" || time.Since(newest.StoredAt) > receipt.SyncPeriod {
 		return nil
 	}
@@ -79,7 +80,7 @@ func (fs *Findings) checkEarlyDeletion(ctx context.Context, conn *pg.Conn, outbo
 	}
 
 	if len(existing) == 0 {
-		fs.warn(fault.CodeTableRowsDeleted, "outbox-cdc start --retention 1h # instead of deleting rows in the application",
+		fs.Warn(fault.CodeTableRowsDeleted, outbox.Command("start --retention 1h")+" # instead of deleting rows in the application",
 			"rows of %s are deleted immediately: their events cannot be recovered if the slot or the stream loses them",
 			outbox.Table)
 	}

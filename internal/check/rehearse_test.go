@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -16,11 +16,11 @@ import (
 const appendEventSQL = "SELECT outbox_append('order', '1', 'OrderPlaced')"
 
 // failedRehearsals returns the commands that would fail.
-func failedRehearsals(findings check.Findings) []string {
+func failedRehearsals(findings preflight.Findings) []string {
 	var commands []string
 
 	for _, finding := range findings {
-		if command, _, found := strings.Cut(finding.Message, " would fail: "); found && finding.Level == check.LevelFail {
+		if command, _, found := strings.Cut(finding.Message, " would fail: "); found && finding.Level == preflight.LevelFail {
 			commands = append(commands, command)
 		}
 	}
@@ -28,10 +28,10 @@ func failedRehearsals(findings check.Findings) []string {
 	return commands
 }
 
-func expectBothRehearsalsPass(t *testing.T, findings check.Findings) {
+func expectBothRehearsalsPass(t *testing.T, findings preflight.Findings) {
 	t.Helper()
 
-	isOther := func(f check.Finding) bool { return f.Code != fault.CodeRehearsalOK }
+	isOther := func(f preflight.Finding) bool { return f.Code != fault.CodeRehearsalOK }
 	if passed := slices.DeleteFunc(slices.Clone(findings), isOther); len(passed) != 2 {
 		t.Errorf("%d rehearsals passed, want 2: %v", len(passed), findings)
 	}
@@ -39,10 +39,10 @@ func expectBothRehearsalsPass(t *testing.T, findings check.Findings) {
 
 func TestRehearsalFindsWhatTheCatalogHides(t *testing.T) {
 	for sql, want := range map[string][]string{
-		"ALTER TABLE outbox_receipt ADD CHECK (number IS NULL) NOT VALID":                       {"start"},
-		"ALTER TABLE outbox_source ADD CHECK (audit_revision = 0) NOT VALID":                    {"start", "recover"},
-		"ALTER TABLE outbox_dead_letter DROP CONSTRAINT outbox_dead_letter_source_position_key": {"start"},
-		"ALTER TABLE outbox_gap ADD tenant text NOT NULL":                                       {"recover"},
+		"ALTER TABLE outbox_cdc.outbox_receipt ADD CHECK (number IS NULL) NOT VALID":                       {"start"},
+		"ALTER TABLE outbox_cdc.outbox_source ADD CHECK (audit_revision = 0) NOT VALID":                    {"start", "recover"},
+		"ALTER TABLE outbox_cdc.outbox_dead_letter DROP CONSTRAINT outbox_dead_letter_source_position_key": {"start"},
+		"ALTER TABLE outbox_cdc.outbox_gap ADD tenant text NOT NULL":                                       {"recover"},
 	} {
 		t.Run(sql, func(t *testing.T) {
 			o := setuptest.New(t)
@@ -59,10 +59,10 @@ func TestRehearsalFindsWhatTheCatalogHides(t *testing.T) {
 func TestRehearsalNeitherWaitsNorLeavesATrace(t *testing.T) {
 	const traceSQL = `
 		SELECT concat_ws(' ',
-			(SELECT count(*) FROM outbox_receipt),
-			(SELECT count(*) FROM outbox_gap),
-			(SELECT count(*) FROM outbox_source),
-			(SELECT is_called FROM outbox_dead_letter_id_seq),
+			(SELECT count(*) FROM outbox_cdc.outbox_receipt),
+			(SELECT count(*) FROM outbox_cdc.outbox_gap),
+			(SELECT count(*) FROM outbox_cdc.outbox_source),
+			(SELECT is_called FROM outbox_cdc.outbox_dead_letter_id_seq),
 			(SELECT count(*) FROM pg_logical_slot_peek_binary_changes(
 				$1::text::name, NULL, NULL, 'proto_version', '1', 'publication_names', $1::text)))`
 
@@ -75,8 +75,8 @@ func TestRehearsalNeitherWaitsNorLeavesATrace(t *testing.T) {
 		BEGIN;
 		SELECT outbox_append('order', '2', 'OrderPlaced');
 		LOCK outbox IN SHARE UPDATE EXCLUSIVE MODE;
-		INSERT INTO outbox_receipt (source, state, number) VALUES ('{name}', 'stored', 2);
-		UPDATE outbox_source SET leader = NULL;
+		INSERT INTO outbox_cdc.outbox_receipt (source, state, number) VALUES ('{name}', 'stored', 2);
+		UPDATE outbox_cdc.outbox_source SET leader = NULL;
 		SELECT pg_advisory_lock(hashtext('outbox-cdc recover'), hashtext('{name}'))`))
 	if err != nil {
 		t.Fatal(err)
@@ -96,13 +96,13 @@ func TestPrintedGrantsSufficeWithoutPublicPrivileges(t *testing.T) {
 
 	o.Exec(appendEventSQL, "REVOKE ALL ON DATABASE "+database+" FROM PUBLIC")
 	for _, statement := range setup.RoleSQL(o.Outbox, catalog.Server{Database: database}) {
-		o.Exec(strings.ReplaceAll(statement, "outbox_cdc", role))
+		o.Exec(strings.NewReplacer("ROLE outbox_cdc", "ROLE "+role, "TO outbox_cdc", "TO "+role).Replace(statement))
 	}
 	expectBothRehearsalsPass(t, checkAll(t, o.As(role), unreachableNATS))
 
 	o.Exec("REVOKE TEMPORARY ON DATABASE " + database + " FROM " + role)
 	findings := checkAll(t, o.As(role), unreachableNATS)
-	expectFinding(t, findings, check.LevelFail, fault.CodeServerTemporary, "GRANT TEMPORARY")
+	expectFinding(t, findings, preflight.LevelFail, fault.CodeServerTemporary, "GRANT TEMPORARY")
 
 	applyFixes(o, findings, "GRANT TEMPORARY")
 	expectBothRehearsalsPass(t, checkAll(t, o.As(role), unreachableNATS))
@@ -133,11 +133,11 @@ func TestCheckReportsOnBothServers(t *testing.T) {
 		},
 		"unknown database": {
 			testenv.Postgres(t).URL("unknown"), workingNATS,
-			[]fault.Code{fault.CodePostgres, fault.CodeStreamOK},
+			[]fault.Code{fault.CodePostgres},
 		},
 		"pooler": {
 			testenv.PgBouncer(t, o.URL), workingNATS,
-			[]fault.Code{fault.CodePooler, fault.CodeStreamOK},
+			[]fault.Code{fault.CodePooler},
 		},
 		"no JetStream": {
 			o.URL, testenv.WithUser(t, accounts, "without", "pw"),

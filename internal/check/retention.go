@@ -6,6 +6,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -13,7 +14,7 @@ import (
 const minDuplicateWindow = 30 * time.Second
 
 // checkRetention warns about limits that make a stream reject events or drop them unread.
-func (fs *Findings) checkRetention(ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus) {
+func (fs *report) checkRetention(ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus) {
 	maxBytesFlag := "--max-bytes=-1"
 
 	if stream.MaxBytes > 0 {
@@ -25,7 +26,7 @@ func (fs *Findings) checkRetention(ctx context.Context, nats *jsadmin.Client, st
 		}
 
 		if stream.MaxBytes >= account.Quota {
-			fs.warn(fault.CodeStreamQuota, editStream(stream, "--max-bytes %s", natsSize(account.Quota/10*9)),
+			fs.Warn(fault.CodeStreamQuota, preflight.EditStream(stream, "--max-bytes %s", preflight.NATSSize(account.Quota/10*9)),
 				"stream %s has a max_bytes of %d, the account's entire storage: when it is full, delivery stops",
 				stream.Name, stream.MaxBytes)
 		}
@@ -37,74 +38,74 @@ func (fs *Findings) checkRetention(ctx context.Context, nats *jsadmin.Client, st
 }
 
 // checkUndetectableLoss warns about a stream in which a lost message looks like a consumed one.
-func (fs *Findings) checkUndetectableLoss(stream sink.StreamStatus) {
+func (fs *report) checkUndetectableLoss(stream sink.StreamStatus) {
 	if stream.Retention == "limits" || stream.Replicas > 1 {
 		return
 	}
 
 	fix := "set sync_interval: always in nats-server, or give the stream replicas in a cluster"
 	if stream.Clustered && stream.ServerVersion.SupportsReplicas() {
-		fix = editStream(stream, "--replicas %d # or set sync_interval: always in nats-server", RecommendedReplicas)
+		fix = preflight.EditStream(stream, "--replicas %d # or set sync_interval: always in nats-server", preflight.RecommendedReplicas)
 	}
 
-	fs.warn(fault.CodeStreamPowerFailure, fix,
+	fs.Warn(fault.CodeStreamPowerFailure, fix,
 		"stream %s has %s retention and a single replica: unless nats-server syncs every write, "+
 			"a power failure can lose messages without a trace", stream.Name, stream.Retention)
 }
 
-func (fs *Findings) checkStreamLimits(stream sink.StreamStatus, maxBytesFlag string) {
+func (fs *report) checkStreamLimits(stream sink.StreamStatus, maxBytesFlag string) {
 	if stream.MaxMsgs > 0 || stream.MaxBytes > 0 {
 		effect := "it drops its oldest events, read or not"
 		if stream.Discard == "new" {
 			effect = "delivery stops"
 		}
 
-		fs.warn(fault.CodeStreamLimit, editStream(stream, "--max-msgs=-1 %s", maxBytesFlag),
+		fs.Warn(fault.CodeStreamLimit, preflight.EditStream(stream, "--max-msgs=-1 %s", maxBytesFlag),
 			"stream %s has %d messages (max_msgs %d) and %d bytes (max_bytes %d): when it is full, %s",
 			stream.Name, stream.Messages, stream.MaxMsgs, stream.Bytes, stream.MaxBytes, effect)
 	}
 
 	if stream.Retention == "interest" && stream.Consumers == 0 {
-		fs.warn(fault.CodeStreamNoInterest, "nats consumer add "+stream.Name,
+		fs.Warn(fault.CodeStreamNoInterest, "nats consumer add "+stream.Name,
 			"stream %s has interest retention and no consumer: it discards every event", stream.Name)
 	}
 
 	if stream.MaxMsgSize > 0 {
-		fs.warn(fault.CodeStreamMessageSize, editStream(stream, "--max-msg-size=-1"),
+		fs.Warn(fault.CodeStreamMessageSize, preflight.EditStream(stream, "--max-msg-size=-1"),
 			"stream %s has a max_msg_size of %d bytes: larger events become dead letters", stream.Name, stream.MaxMsgSize)
 	}
 
 	if stream.MaxMsgsPerSubj > 0 {
-		fs.warn(fault.CodeStreamPerSubject, editStream(stream, "--max-msgs-per-subject=-1"),
+		fs.Warn(fault.CodeStreamPerSubject, preflight.EditStream(stream, "--max-msgs-per-subject=-1"),
 			"stream %s keeps %d messages per subject: it drops older events unread", stream.Name, stream.MaxMsgsPerSubj)
 	}
 
 	if stream.DuplicateWindow < minDuplicateWindow {
-		fs.warn(fault.CodeStreamWindow, editStream(stream, "--dupe-window 2m"),
+		fs.Warn(fault.CodeStreamWindow, preflight.EditStream(stream, "--dupe-window 2m"),
 			"stream %s has a duplicate window of %s: if it has other publishers, a late duplicate may be stored",
 			stream.Name, stream.DuplicateWindow)
 	}
 }
 
 // checkConsumers warns about consumers whose next message the stream has already dropped.
-func (fs *Findings) checkConsumers(ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus, maxBytesFlag string) {
+func (fs *report) checkConsumers(ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus, maxBytesFlag string) {
 	lagging, err := nats.ConsumersBehind(ctx, stream.Name, stream.FirstSequence)
 	if err != nil {
-		fs.warn(fault.CodeStreamConsumers, "nats consumer report "+stream.Name, "%s", err)
+		fs.Warn(fault.CodeStreamConsumers, "nats consumer report "+stream.Name, "%s", err)
 	}
 
-	fix := editStream(stream, "--max-age 0 %s", maxBytesFlag)
+	fix := preflight.EditStream(stream, "--max-age 0 %s", maxBytesFlag)
 
 	for _, consumer := range lagging {
 		// It is no longer known whether the dropped messages matched the consumer's filter.
 		if consumer.Filtered {
-			fs.warn(fault.CodeStreamMaybeDropped, fix,
+			fs.Warn(fault.CodeStreamMaybeDropped, fix,
 				"consumer %s may have missed up to %d messages that stream %s has dropped",
 				consumer.Name, consumer.Dropped, stream.Name)
 			continue
 		}
 
-		fs.warn(fault.CodeStreamDropped, fix,
+		fs.Warn(fault.CodeStreamDropped, fix,
 			"stream %s has dropped %d messages that consumer %s had not acknowledged",
 			stream.Name, consumer.Dropped, consumer.Name)
 	}

@@ -13,7 +13,7 @@ func TestClockSkewIsReportedInBothDirections(t *testing.T) {
 		time.Hour:  true,
 		-time.Hour: true,
 	} {
-		var findings Findings
+		var findings report
 		findings.checkClock(fault.CodeServerClock, "PostgreSQL", skew)
 
 		if got := findings.Has(fault.CodeServerClock); got != want {

@@ -3,147 +3,99 @@ package check
 import (
 	"context"
 	"fmt"
+	"slices"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
-func (fs *Findings) checkTable(inst *catalog.Installation) {
-	name := inst.Outbox.Table
-	table := inst.Table
+// hasRowsTimeout keeps a locked table from delaying setup for the sake of a warning.
+const hasRowsTimeout = time.Second
 
-	if other := inst.Alternatives.ShadowingTable; other != "" {
-		fs.warn(fault.CodeTableShadowed, "--table "+other,
-			"the search_path contains both %s and %s: one shadows the other, and only the former is forwarded", name, other)
-	}
+const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`
 
-	if table == nil {
-		fs.fail(fault.CodeTableMissing, hintSetup,
-			"table %s does not exist in database %s%s",
-			name, inst.Server.Database, suggest("similar", inst.Alternatives.Tables))
-		return
-	}
+// hasRows is false if the table cannot be read at the moment.
+func hasRows(ctx context.Context, conn *pg.Conn, table decode.TableName) bool {
+	ctx, cancel := context.WithTimeout(ctx, hasRowsTimeout)
+	defer cancel()
 
-	if !table.IsTable {
-		fs.fail(fault.CodeTableKind, "outbox-cdc setup --table NAME", "%s is not a table", name)
-		return
-	}
+	var exists bool
+	err := conn.QueryRow(ctx, fmt.Sprintf(hasRowsSQL, table.Sanitize())).Scan(&exists)
 
-	if len(table.Unlogged) > 0 {
-		unlogged := table.Unlogged[0]
-		fs.fail(fault.CodeTableUnlogged, fmt.Sprintf("ALTER TABLE %s SET LOGGED", catalog.SQLName(unlogged)),
-			"table %s is unlogged: its rows are not written to the WAL", unlogged)
-	}
-
-	if table.HasChildren {
-		fs.fail(fault.CodeTableInherited, "ALTER TABLE child NO INHERIT "+catalog.SQLName(name),
-			"table %s has child tables: their rows would not be forwarded", name)
-	}
-
-	if table.RowSecurity {
-		fs.warn(fault.CodeTableRowSecurity, fmt.Sprintf("ALTER ROLE %s BYPASSRLS", pg.ReadableIdentifier(inst.Server.Role)),
-			"table %s has row-level security: commands that read it fail", name)
-	}
-
-	*fs = append(*fs, Columns(inst)...)
-	*fs = append(*fs, UniqueID(inst)...)
+	return err == nil && exists
 }
 
-// Columns reports where the mapping and the subject template do not fit the table, which must exist.
-func Columns(inst *catalog.Installation) Findings {
-	var fs Findings
-
-	fs.checkContentType(inst, decode.FieldPayload)
-	fs.checkContentType(inst, decode.FieldHeaders)
-
-	if column := inst.Table.Column(inst.Outbox.Columns.Column(decode.FieldOccurredAt)); column != nil {
-		fs.AddError(outboxtable.CheckTimeColumn(inst.Outbox.Table, column.Name, column.BaseType))
-	}
-
-	for _, required := range requiredColumns(inst.Outbox) {
-		fs.checkColumnExists(inst, required)
-	}
-
-	return fs
-}
-
-// checkContentType requires the column of a field, if there is one, to be text, JSON or bytea.
-func (fs *Findings) checkContentType(inst *catalog.Installation, field decode.Field) {
-	column := inst.Table.Column(inst.Outbox.Columns.Column(field))
-	if column == nil {
-		return
-	}
-	if column.Category == catalog.CategoryString || column.Category == catalog.CategoryUserDefined {
+// checkExistingRows announces that the first setup of a table with rows requires a backfill.
+func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) {
+	if inst.Slot != nil || inst.Table == nil || !hasRows(ctx, conn, inst.Outbox.Table) {
 		return
 	}
 
-	name := pg.ReadableIdentifier(column.Name)
-	fix := fmt.Sprintf("ALTER TABLE %s ALTER COLUMN %s TYPE text", catalog.SQLName(inst.Outbox.Table), name)
-	isLargeObject := column.Type == "oid"
-	if isLargeObject {
-		fix += fmt.Sprintf(" USING convert_from(lo_get(%s), 'UTF8')", name)
-	}
+	ctx, cancel := context.WithTimeout(ctx, hasRowsTimeout)
+	defer cancel()
 
-	fs.fail(fault.CodeTableColumnType, fix, "column %s has type %s, which cannot store the %s", name, column.Type, field)
+	// Before the first setup, the ledger's tables do not exist.
+	if state, _ := receipt.NewLedger(conn, inst.Outbox).SourceState(ctx); state.Phase == receipt.PhaseNew {
+		fs.Warn(fault.CodeBackfillMissing, inst.Outbox.Command("setup"),
+			"table %s has rows: setup requires --backfill or --backfill-where to choose those to publish", inst.Outbox.Table)
+	}
 }
 
-func (fs *Findings) checkColumnExists(inst *catalog.Installation, required requiredColumn) {
-	column := inst.Table.Column(required.name)
-	if column == nil {
-		var available []string
-		for _, other := range inst.Table.Columns {
-			available = append(available, other.Name)
+// checkSequenceID warns about event IDs that come from a sequence. An integer probably does, even if
+// it is the producer that calls nextval.
+func (fs *report) checkSequenceID(inst *catalog.Installation) {
+	column := preflight.EventIDColumn(inst)
+	if column == nil || column.BaseType == catalog.TypeUUID {
+		return
+	}
+
+	integerTypes := []string{catalog.TypeSmallint, catalog.TypeInteger, catalog.TypeBigint}
+	if column.HasSequence || slices.Contains(integerTypes, column.BaseType) {
+		fs.Warn(fault.CodeTableSequenceID, "use a uuid column as the event ID (docs/MESSAGES.md#event-ids)",
+			"event ID column %s is not a UUID: a sequence can reissue IDs after a failover, "+
+				"and consumers that deduplicate by event ID would then ignore new events", column.Name)
+	}
+}
+
+// checkRowFilters warns about a row filter, unless the table has other outboxes. Those are its shards, whose
+// events would be duplicated without the filter.
+func (fs *report) checkRowFilters(inst *catalog.Installation, others []config.Outbox) {
+	if inst.Publication == nil {
+		return
+	}
+
+	isShard := slices.ContainsFunc(others, func(other config.Outbox) bool { return other.Table == inst.Outbox.Table })
+
+	for _, table := range inst.Publication.Tables {
+		if table.RowFilter == nil {
+			continue
 		}
 
-		fs.fail(fault.CodeTableColumn, required.remapHint(),
-			"column %q not found in table %s (required for %s)%s",
-			required.name, inst.Outbox.Table, required.field, suggest("available columns", available))
-	}
-}
+		observed := fmt.Sprintf("publication %s includes only the rows of %s that match %s", inst.Publication.Name, table.Name, *table.RowFilter)
 
-// requiredColumn is a column without which the forwarder rejects the table.
-type requiredColumn struct {
-	name  string
-	field string
-}
-
-func (c requiredColumn) remapHint() string {
-	return fmt.Sprintf("--columns %s=COLUMN", c.field)
-}
-
-func requiredColumns(outbox config.Outbox) []requiredColumn {
-	var columns []requiredColumn
-
-	for i := range decode.NumFields {
-		field := decode.Field(i)
-
-		isEssential := field == decode.FieldEventID || field == decode.FieldPayload
-		isNamedByUser := outbox.Columns.Explicit(field) || outbox.SubjectUses(field.String())
-		if isEssential || isNamedByUser {
-			columns = append(columns, requiredColumn{name: outbox.Columns.Column(field), field: field.String()})
+		if isShard {
+			fs.Add(preflight.LevelOK, fault.CodePublicationRowFilter, "", "%s: the other outboxes of the table have to cover the rest", observed)
+		} else {
+			fs.Warn(fault.CodePublicationRowFilter, preflight.ResetPublishedTables(inst), "%s: no outbox delivers the others", observed)
 		}
 	}
-
-	for _, extra := range outbox.Columns.Extra() {
-		columns = append(columns, requiredColumn{name: extra.Column, field: extra.Name})
-	}
-
-	return columns
 }
 
 // checkReplicaIdentity reports a publication, usually another program's, that prevents pruning.
-func (fs *Findings) checkReplicaIdentity(ctx context.Context, conn *pg.Conn, table decode.TableName) error {
+func (fs *report) checkReplicaIdentity(ctx context.Context, conn *pg.Conn, table decode.TableName) error {
 	publication, err := catalog.FindBlockingPublication(ctx, conn, table)
 	if err != nil {
 		return err
 	}
 
 	if publication != "" {
-		fs.fail(fault.CodeTableIdentity, fmt.Sprintf("ALTER TABLE %s REPLICA IDENTITY FULL", catalog.SQLName(table)),
+		fs.Fail(fault.CodeTableIdentity, preflight.ReplicaIdentityFix(table),
 			"publication %s publishes updates or deletes of %s, which has no replica identity: UPDATE and DELETE fail",
 			publication, table)
 	}

@@ -6,8 +6,7 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 )
 
 const checkDescription = `Prints each finding as ok, warn or fail, followed by the command or statement that fixes it.
@@ -34,17 +33,10 @@ func newCheckCommand() command {
 }
 
 func (c *checkCommand) run(ctx context.Context, inv *invocation) error {
-	findings, err := forwarder.Check(ctx, forwarder.Config{
-		Outbox:           inv.target.Outbox,
-		Postgres:         inv.target.Postgres,
-		NATS:             inv.target.NATS,
-		AcceptNewCluster: c.acceptNewCluster,
-	})
+	findings, err := inv.app.Check(ctx, c.acceptNewCluster)
 	if err != nil {
 		return err
 	}
-
-	findings = inv.out.completeFindings(findings)
 
 	failure := findings.Fault()
 	document := map[string]any{"findings": findings, "ok": failure == nil}
@@ -56,7 +48,7 @@ func (c *checkCommand) run(ctx context.Context, inv *invocation) error {
 	return failure
 }
 
-func formatFindings(findings check.Findings) string {
+func formatFindings(findings preflight.Findings) string {
 	var text strings.Builder
 	for _, finding := range findings {
 		text.WriteString(finding.String())

@@ -19,7 +19,7 @@ const envPrefix = "OUTBOX_CDC_"
 
 // commandLineOnly lists the flags that express a decision about one invocation. In the environment
 // or a configuration file they would silently apply to every later one.
-var commandLineOnly = []string{"yes", "all", "number", "accept", "dry-run", drill.PostgresProxyFlag, drill.NATSProxyFlag}
+var commandLineOnly = []string{"yes", "all", "number", "accept", "dry-run", "update", drill.PostgresProxyFlag, drill.NATSProxyFlag}
 
 // conventionalVariables maps a flag to the variable that applies if its own is not set.
 var conventionalVariables = map[string]string{

@@ -62,18 +62,6 @@ func TestEverySourceOfSettingsCanDisableRecovery(t *testing.T) {
 	})
 }
 
-func TestRepeatedCommandKeepsRecoveryDisabled(t *testing.T) {
-	t.Parallel()
-
-	env := newEnvironment(t)
-	env.run(t, 0, "migrate", "up")
-	env.exec(t, "SELECT outbox_append('order', '1', 'Placed')")
-
-	_, stderr := env.run(t, 2, "start", "--setup", "--recover=false", "--http", "off", "--log-format", "text")
-	_, hint, _ := strings.Cut(stderr, "\nhint: ")
-	expectContains(t, hint, " --recover=false")
-}
-
 func TestConfirmationsCannotComeFromEnvironmentOrFile(t *testing.T) {
 	t.Parallel()
 

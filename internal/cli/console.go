@@ -10,8 +10,6 @@ import (
 
 	"golang.org/x/term"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 )
@@ -25,9 +23,6 @@ type console struct {
 	json      bool
 	logFormat string
 	logLevel  string
-
-	// command has the flags of the command line, which hints repeat. It is empty until they are read.
-	command config.Command
 
 	// loggedJSON is set by the first JSON log line. Standard error then stays JSON to the end.
 	loggedJSON atomic.Bool
@@ -77,7 +72,7 @@ func (c *console) printRaw(text string) error {
 
 // printFatal reports the error that ends the program. In a JSON log, it is the last change of state.
 func (c *console) printFatal(err error) {
-	message, hint := fault.Describe(err)
+	message, hint := fault.Describe(err, "outbox-cdc --help")
 
 	if !c.logsJSON() {
 		c.printProblem("outbox-cdc", message, hint)
@@ -100,8 +95,6 @@ func (c *console) logsJSON() bool {
 
 // printProblem writes a problem and its hint to standard error, in the format of the preceding logs.
 func (c *console) printProblem(label, message, hint string) {
-	hint = c.problemHint(hint)
-
 	if c.logsJSON() {
 		slog.New(slog.NewJSONHandler(c.stderr, nil)).Error("outbox-cdc", "error", message, "hint", hint)
 		return
@@ -113,9 +106,9 @@ func (c *console) printProblem(label, message, hint string) {
 
 func (c *console) newLogger() *slog.Logger {
 	var level slog.Level
-	_ = level.UnmarshalText([]byte(c.logLevel)) // The flag accepts only valid names.
+	_ = level.UnmarshalText([]byte(c.logLevel)) // The flag accepts only valid names, and the zero value is info.
 
-	options := &slog.HandlerOptions{Level: level, ReplaceAttr: c.completeLoggedHint}
+	options := &slog.HandlerOptions{Level: level}
 
 	defaultsToText := c.logFormat == "" && term.IsTerminal(int(os.Stderr.Fd()))
 	if c.logFormat == "text" || defaultsToText {
@@ -123,14 +116,6 @@ func (c *console) newLogger() *slog.Logger {
 	}
 
 	return slog.New(slog.NewJSONHandler(jsonLogWriter{c}, options))
-}
-
-func (c *console) completeLoggedHint(_ []string, attr slog.Attr) slog.Attr {
-	if attr.Key == "hint" {
-		return slog.String(attr.Key, c.problemHint(attr.Value.String()))
-	}
-
-	return attr
 }
 
 // jsonLogWriter writes to standard error and records that it did.

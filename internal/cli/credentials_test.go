@@ -76,9 +76,6 @@ func TestLogsDoNotDependOnThePassword(t *testing.T) {
 	got := parseJSON(t, line)
 
 	want := map[string]string{
-		"slot":     "outbox",
-		"table":    "public.outbox",
-		"stream":   "OUTBOX",
 		"postgres": "127.0.0.1:1/app",
 		"nats":     "nats://127.0.0.1:1",
 	}

@@ -7,7 +7,7 @@ import (
 
 // crossedDeadLettersSQL stores dead letter 1 for event 2, 2 for event 1, 3 for event 4 and 4 for event 3.
 const crossedDeadLettersSQL = `
-	INSERT INTO outbox_dead_letter (source, position, event_id, reason_code, reason, attempts)
+	INSERT INTO outbox_cdc.outbox_dead_letter (source, position, event_id, reason_code, reason, attempts)
 	SELECT '1/shop', '1:0/8:' || number, event_id, 'refused', '', 1
 	FROM unnest(ARRAY['2', '1', '4', '3']) WITH ORDINALITY AS letter (event_id, number)`
 
@@ -29,7 +29,7 @@ func TestNumericEventIDIsNotANumber(t *testing.T) {
 	expectOpen := func(want ...string) {
 		t.Helper()
 
-		got := env.query(t, "SELECT event_id FROM outbox_dead_letter WHERE resolved_at IS NULL ORDER BY event_id")
+		got := env.query(t, "SELECT event_id FROM outbox_cdc.outbox_dead_letter WHERE resolved_at IS NULL ORDER BY event_id")
 		if !slices.Equal(got, want) {
 			t.Fatalf("the dead letters of events %v are open, want %v", got, want)
 		}

@@ -1,4 +1,4 @@
-// Package cli implements the command line. It parses flags, calls the package that does the work,
+// Package cli implements the command line. It parses flags, calls package app, which does the work,
 // and prints the result.
 //
 // Each command has a file with a constructor that describes it (see command.go) and, if it has

@@ -37,8 +37,8 @@ func TestDrillFindsNothingAndLeavesNothingBehind(t *testing.T) {
 		t.Error("no skipped event was repaired")
 	}
 
-	if remaining := env.query(t, objectNamesSQL); len(remaining) != 1 {
-		t.Errorf("%q remain, want only the slot and publication of setup", remaining)
+	if remaining := env.query(t, objectNamesSQL); len(remaining) != 2 {
+		t.Errorf("%q remain, want only the slot, publication and schema of setup", remaining)
 	}
 }
 

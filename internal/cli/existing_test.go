@@ -247,11 +247,13 @@ func TestSuggestionKeepsFlagsButNotCredentials(t *testing.T) {
 		"--publication", "it's mine", "--no-failover", "--max-age", "7d")
 
 	for _, want := range []string{
-		`--database-url "${DATABASE_URL:?}"`, "--nats-url " + env["NATS_URL"], `--publication 'it'\''s mine'`,
-		"--no-failover", "--max-age 7d", "--payload-type text", "--stream-subjects 'a.>'",
+		`--publication 'it'\''s mine'`,
+		"--no-failover", "--max-age 168h", "--payload-type text", "--stream-subjects 'a.>'",
 	} {
 		expectContains(t, flags, want)
 	}
+
+	expectHidden(t, flags, "hunter2", "-url")
 
 	// Only the user knows what status 2 means.
 	env.shell(t, "setup "+flags).WaitExit(2, testenv.Timeout)
@@ -340,16 +342,19 @@ func TestOccurredAtMustBeTimestamptz(t *testing.T) {
 	env.run(t, 0, "setup", "--columns", "event_id=id")
 
 	for _, column := range []string{"local", "epoch"} {
-		env["OUTBOX_CDC_COLUMNS"] = "event_id=id,occurred_at=" + column
-
-		for _, command := range []string{"check", "start --http off", "prune --retention 1h", "verify --since 1h", "replay --since 1h"} {
-			_, stderr := env.run(t, 3, strings.Fields(command)...)
-			expectContains(t, stderr, "must be timestamptz")
-		}
+		_, stderr := env.run(t, 3, "setup", "--update", "--columns", "event_id=id,occurred_at="+column)
+		expectContains(t, stderr, "must be timestamptz")
 	}
 
 	env.exec(t, fix)
-	env.run(t, 0, "setup", "--columns", "event_id=id,occurred_at=local")
+	env.run(t, 0, "setup", "--update", "--columns", "event_id=id,occurred_at=local")
+
+	env.exec(t, "ALTER TABLE outbox ALTER local TYPE timestamp")
+
+	for _, command := range []string{"check", "start --http off", "prune --retention 1h", "verify --since 1h", "replay --since 1h"} {
+		_, stderr := env.run(t, 3, strings.Fields(command)...)
+		expectContains(t, stderr, "must be timestamptz")
+	}
 }
 
 func TestDryRunPreviewsTheNewestRowWithoutItsPayload(t *testing.T) {
@@ -386,6 +391,7 @@ func TestNearMissesAreRejectedButSecondOutboxesWork(t *testing.T) {
 
 	env := newEnvironment(t)
 	env.run(t, 0, "setup")
+	env["OUTBOX_CDC_SLOT"] = testenv.UniqueName("second")
 
 	_, stderr := env.run(t, 2, "setup", "--columns", "occurredAt=occurred_at")
 	expectContains(t, stderr, "occurred_at=occurred_at")
@@ -395,6 +401,7 @@ func TestNearMissesAreRejectedButSecondOutboxesWork(t *testing.T) {
 		env.run(t, 0, "setup", "--table", table, "--slot", testenv.UniqueName("second"), "--no-slot")
 	}
 
-	env.run(t, 0, "migrate", "up", "--table", "outboxes")
+	script, _ := env.run(t, 0, "migrate", "sql", "--table", "outboxes")
+	env.exec(t, script)
 	env.run(t, 0, "setup", "--table", "outboxes", "--slot", testenv.UniqueName("second"), "--no-slot")
 }

@@ -7,12 +7,12 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// valueFlag returns a flag that is parsed into dst. If defaultText is empty, dst keeps its value. A
-// word in backquotes in usage becomes the placeholder in --help.
+// valueFlag returns a flag that is parsed into dst. Unless the flag is given, dst keeps its value:
+// defaultText only tells --help what the code behind dst does with that. A word in backquotes in usage
+// becomes the placeholder in --help.
 //
 // The value may appear in messages, so the flag rejects credentials.
 func valueFlag[T any](dst *T, name, defaultText string, parse parser[T], usage string) urfave.Flag {
@@ -25,12 +25,6 @@ func valueFlag[T any](dst *T, name, defaultText string, parse parser[T], usage s
 
 		return err
 	}}
-
-	if defaultText != "" {
-		if err := value.Set(defaultText); err != nil {
-			panic("default of --" + name + ": " + err.Error())
-		}
-	}
 
 	return &urfave.GenericFlag{Name: name, Value: value, DefaultText: defaultText, Usage: usage}
 }
@@ -52,11 +46,6 @@ func secretFlag(dst *string, name, usage string) urfave.Flag {
 
 func boolFlag(dst *bool, name, usage string) urfave.Flag {
 	return &urfave.BoolFlag{Name: name, Destination: dst, DisableDefaultText: true, Usage: usage}
-}
-
-func formatFlag[T any](dst *T, parse parser[T]) urfave.Flag {
-	return valueFlag(dst, "format", config.DefaultFormat, parse,
-		"message `FORMAT`: envelope, payload (the column's bytes) or cloudevents (binary mode)")
 }
 
 func sinceFlag(dst *time.Time) urfave.Flag {
@@ -116,9 +105,6 @@ func findFlag(flags []urfave.Flag, name string) urfave.DocGenerationFlag {
 type flagValue struct {
 	store func(text string) error
 
-	// text is the value as it was given. It may contain credentials.
-	text string
-
 	// err is kept because package flag only reports it together with the rejected value.
 	err error
 }
@@ -128,7 +114,6 @@ func (v *flagValue) Set(text string) error {
 	if name, _, _ := splitFlag(text); isFlag(text) && slices.Contains(commandLineOnly, name) {
 		v.err = fmt.Errorf("expected a value before --%s", name)
 	} else {
-		v.text = text
 		v.err = v.store(text)
 	}
 

@@ -19,9 +19,13 @@ Flags:{{range .VisibleFlags}}
 {{end}}`
 
 const helpFooter = `
+setup stores --table, --columns, --payload-type, --publication, --stream, --subject, --format and --source.
+Other commands need none of them, and exit with 2 if one differs from what is stored.
+
 Every flag has an environment variable (--max-in-flight: OUTBOX_CDC_MAX_IN_FLIGHT) and a key of the
 same name in the --config file. Flags override the environment, which overrides the file.
-The exceptions are --yes, --all, --accept and --dry-run, which are only allowed on the command line.
+The exceptions are --yes, --all, --number, --accept, --update and --dry-run, which are only allowed on
+the command line.
 Durations accept days: 7d, 1d12h.
 
 Exit codes:

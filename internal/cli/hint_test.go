@@ -53,11 +53,14 @@ func (env environment) follow(t *testing.T, hint string, admin environment) {
 	}
 }
 
-// The outbox is named only on the command line, so a hinted command has to repeat those flags.
+// The environment has only the two URLs, so a hinted command has to name the outbox.
 func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 	t.Parallel()
 
-	const table = `"My Events"`
+	const (
+		table    = `"My Events"`
+		grantAll = "GRANT USAGE ON SCHEMA outbox_cdc TO {name}; GRANT ALL ON ALL TABLES IN SCHEMA public, outbox_cdc TO {name}"
+	)
 
 	tests := []struct {
 		name string
@@ -70,7 +73,6 @@ func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 		// The command runs as a role that owns nothing if unprivileged is set.
 		unprivileged bool
 		command      string
-		omitTable    bool
 
 		want string
 
@@ -79,8 +81,7 @@ func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 	}{
 		{name: "nothing set up", empty: true, command: "check", want: "outbox-cdc setup"},
 		{name: "slot dropped", sql: []string{"SELECT pg_drop_replication_slot('{name}')"}, command: "status", want: "outbox-cdc recover"},
-		{name: "table of the forwarder dropped", sql: []string{"DROP TABLE outbox_dead_letter"}, command: "check", want: "outbox-cdc migrate up"},
-		{name: "table omitted", command: "status", omitTable: true, want: "outbox-cdc status --table", retryFlags: "--table=" + table},
+		{name: "table of the forwarder dropped", sql: []string{"DROP TABLE outbox_cdc.outbox_dead_letter"}, command: "check", want: "outbox-cdc migrate up"},
 		{name: "unlogged table", sql: []string{"ALTER PUBLICATION {name} DROP TABLE " + table, "ALTER TABLE " + table + " SET UNLOGGED"}, command: "check", want: "SET LOGGED"},
 		{name: "own publication", sql: []string{"ALTER PUBLICATION {name} SET (publish = 'delete')"}, command: "check", want: "SET (publish = 'insert')"},
 		{
@@ -88,7 +89,7 @@ func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 			empty:      true,
 			sql:        []string{"CREATE TABLE other (id int)", "CREATE PUBLICATION {name} FOR ALL TABLES WITH (publish = 'update')"},
 			command:    "setup",
-			want:       "outbox-cdc setup --publication",
+			want:       "--publication {name}_events",
 			retryFlags: "--publication={name}_events",
 		},
 		{
@@ -96,26 +97,33 @@ func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 			empty:      true,
 			sql:        []string{"CREATE TABLE other (id int)", "CREATE PUBLICATION {name} FOR TABLE other"},
 			command:    "setup",
-			want:       "outbox-cdc setup --publication",
+			want:       "--publication {name}_events",
 			retryFlags: "--publication={name}_events",
 		},
 		{
 			name:         "privilege revoked",
-			sql:          []string{"GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}", "REVOKE INSERT ON outbox_receipt FROM {name}", "ALTER ROLE {name} REPLICATION"},
+			sql:          []string{grantAll, "REVOKE INSERT ON outbox_cdc.outbox_receipt FROM {name}", "ALTER ROLE {name} REPLICATION"},
 			unprivileged: true,
 			command:      "check",
 			want:         "GRANT SELECT, INSERT",
 		},
 		{
+			name:         "no access to the state schema",
+			sql:          []string{grantAll, "REVOKE ALL ON SCHEMA outbox_cdc FROM {name}", "ALTER ROLE {name} REPLICATION"},
+			unprivileged: true,
+			command:      "status",
+			want:         "GRANT USAGE ON SCHEMA outbox_cdc",
+		},
+		{
 			name:         "setup without replication",
-			sql:          []string{"GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}", "SELECT pg_drop_replication_slot('{name}')"},
+			sql:          []string{grantAll, "SELECT pg_drop_replication_slot('{name}')"},
 			unprivileged: true,
 			command:      "setup",
 			want:         "REPLICATION; -- as a superuser",
 		},
 		{
 			name:         "no replication",
-			sql:          []string{"GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}"},
+			sql:          []string{grantAll},
 			unprivileged: true,
 			command:      "check",
 			want:         "REPLICATION; -- as a superuser",
@@ -142,15 +150,11 @@ func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 			if test.unprivileged {
 				user = admin.as(t, name)
 			}
-			if test.omitTable {
-				flags = flags[:len(flags)-2]
-			}
-
 			args := append([]string{test.command}, flags...)
 			_, before := user.run(t, 3, args...)
 
 			hint := hintOf(t, before)
-			expectContains(t, hint, test.want)
+			expectContains(t, hint, expand(test.want))
 			user.follow(t, hint, admin)
 
 			if test.retryFlags != "" {

@@ -28,9 +28,9 @@ func Main() int {
 	}
 
 	err := runUntilSignal(func(ctx context.Context) error {
-		app := newApp(out, commands())
+		program := newProgram(out, commands())
 
-		return app.RunContext(ctx, moveCommonFlags(app, os.Args))
+		return program.RunContext(ctx, moveCommonFlags(program, os.Args))
 	})
 	if err != nil {
 		out.printFatal(err)
@@ -57,6 +57,7 @@ func commands() []command {
 		newSlotCommand(),
 		newPublicationCommand(),
 		newMigrateCommand(),
+		newUninstallCommand(),
 		newDevCommand(),
 		newCompletionCommand(),
 		newVersionCommand(),

@@ -1,19 +1,12 @@
 package cli
 
 import (
-	"cmp"
 	"context"
-	"fmt"
-	"strings"
 
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/app"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/setup"
-	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 const migrateSQLDescription = `The SQL is idempotent, records the schema version and has no transaction control.
@@ -28,9 +21,10 @@ func newMigrateCommand() command {
 	flags := []urfave.Flag{boolFlag(&c.inbox, "inbox", "use the migrations for a consumer's inbox tables")}
 
 	return command{
-		name:        "migrate",
-		summary:     "apply, list or print the schema migrations",
-		description: "The tables are created in the schema of --table. The setup command also applies the migrations.",
+		name:    "migrate",
+		summary: "apply, list or print the schema migrations",
+		description: "The outbox table and the inbox tables are created in the schema of --table, the others in --state-schema.\n" +
+			"The setup command also applies the migrations.",
 		subcommands: []command{
 			{
 				name:        "up",
@@ -58,63 +52,21 @@ func newMigrateCommand() command {
 	}
 }
 
-func (c *migrateCommand) migrationSet(outbox config.Outbox) migrations.Set {
-	if c.inbox {
-		return migrations.Inbox(outbox.Table.Schema)
-	}
-
-	return catalog.Migrations(outbox)
-}
-
 func (c *migrateCommand) up(ctx context.Context, inv *invocation) error {
-	conns, err := inv.target.ConnectPostgres(ctx)
-	if err != nil {
-		return err
-	}
-	defer conns.Close()
-
-	set := c.migrationSet(inv.target.Outbox)
-
-	if err := setup.Migrate(ctx, conns.Postgres, set); err != nil {
-		return err
-	}
-
-	return printSchema(ctx, inv.out, conns.Postgres, set)
+	return migrate(ctx, inv, app.MigrateOptions{Inbox: c.inbox, Apply: true})
 }
 
 func (c *migrateCommand) status(ctx context.Context, inv *invocation) error {
-	conns, err := inv.target.ConnectPostgres(ctx)
-	if err != nil {
-		return err
-	}
-	defer conns.Close()
-
-	return printSchema(ctx, inv.out, conns.Postgres, c.migrationSet(inv.target.Outbox))
+	return migrate(ctx, inv, app.MigrateOptions{Inbox: c.inbox})
 }
 
 func (c *migrateCommand) sql(_ context.Context, inv *invocation) error {
-	outbox := inv.target.Outbox
-	outbox.Table.Schema = cmp.Or(outbox.Table.Schema, "public")
-
-	var script strings.Builder
-
-	// CREATE SCHEMA requires a privilege on the database even if the schema exists.
-	if outbox.Table.Schema != "public" {
-		fmt.Fprintf(&script, "CREATE SCHEMA IF NOT EXISTS %s;\n", pg.QuoteIdentifier(outbox.Table.Schema))
-	}
-
-	script.WriteString(c.migrationSet(outbox).Script())
-
-	if c.inbox {
-		script.WriteString(setup.ConsumerNotes(outbox.Table.Schema))
-	}
-
-	return inv.out.printRaw(script.String())
+	return inv.out.printRaw(inv.app.MigrationScript(c.inbox))
 }
 
-// printSchema prints the state of each migration, and returns an error unless all are complete.
-func printSchema(ctx context.Context, out *console, conn *pg.Conn, set migrations.Set) error {
-	schema, err := catalog.ReadSchema(ctx, conn, set)
+// migrate prints the state of each migration, and returns an error unless all are complete.
+func migrate(ctx context.Context, inv *invocation, options app.MigrateOptions) error {
+	schema, err := inv.app.Migrate(ctx, options)
 	if err != nil {
 		return err
 	}
@@ -127,11 +79,10 @@ func printSchema(ctx context.Context, out *console, conn *pg.Conn, set migration
 		list = append(list, map[string]any{"version": m.Version, "name": m.Name, "applied": m.Applied})
 	}
 
-	// An empty list must be encoded as [], not as null.
-	findings := append(check.Findings{}, check.Schema(schema, check.LevelFail)...)
+	findings := schema.Findings
 	document := map[string]any{"version": schema.Version, "migrations": list, "findings": findings}
 
-	if err := out.printResult(document, states.String()+formatFindings(findings)); err != nil {
+	if err := inv.out.printResult(document, states.String()+formatFindings(findings)); err != nil {
 		return err
 	}
 

@@ -6,7 +6,7 @@ import (
 )
 
 const insertDeadLetterSQL = `
-	INSERT INTO outbox_dead_letter (source, position, reason_code, reason, attempts)
+	INSERT INTO outbox_cdc.outbox_dead_letter (source, position, reason_code, reason, attempts)
 	VALUES ('s', '1:0/1:0', 'refused', '', 1)`
 
 func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
@@ -16,7 +16,7 @@ func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
 	env.run(t, 0, "setup")
 
 	for _, upgrade := range []string{"migrate up", "setup"} {
-		env.exec(t, "DROP TABLE outbox_migration, outbox_receipt, outbox_gap, outbox_source")
+		env.exec(t, "DROP TABLE outbox_cdc.outbox_migration, outbox_cdc.outbox_receipt, outbox_cdc.outbox_gap, outbox_cdc.outbox_source")
 
 		for _, command := range []string{"start --http off", "check", "status", "wait", "verify", "recover", "dead-letter list"} {
 			if _, stderr := env.run(t, 3, strings.Fields(command)...); !strings.Contains(stderr, "outbox-cdc migrate up") {
@@ -35,7 +35,7 @@ func TestHintsRestoreDroppedSchemaObjects(t *testing.T) {
 	env := newEnvironment(t)
 	env.run(t, 0, "setup")
 
-	for _, drop := range []string{"DROP FUNCTION outbox_append", "DROP TABLE outbox_gap", "DROP TABLE outbox_source"} {
+	for _, drop := range []string{"DROP FUNCTION outbox_append", "DROP TABLE outbox_cdc.outbox_gap", "DROP TABLE outbox_cdc.outbox_source"} {
 		env.exec(t, drop)
 		env.run(t, 3, "check")
 		env.run(t, 0, "migrate", "up")
@@ -43,7 +43,7 @@ func TestHintsRestoreDroppedSchemaObjects(t *testing.T) {
 	}
 
 	env.exec(t, insertDeadLetterSQL)
-	for _, drop := range []string{"outbox_dead_letter DROP attempts", "outbox DROP traceparent", "outbox_receipt DROP pruned"} {
+	for _, drop := range []string{"outbox_cdc.outbox_dead_letter DROP attempts", "outbox DROP traceparent", "outbox_cdc.outbox_receipt DROP pruned"} {
 		env.exec(t, "ALTER TABLE "+drop)
 		env.run(t, 3, "migrate", "up")
 

@@ -21,6 +21,15 @@ func anyText(text string) (string, error) {
 	return text, nil
 }
 
+// nonEmptyText keeps an unset shell variable from silently selecting the default.
+func nonEmptyText(text string) (string, error) {
+	if strings.TrimSpace(text) == "" {
+		return "", errors.New("must not be empty")
+	}
+
+	return text, nil
+}
+
 func oneOf(words ...string) parser[string] {
 	return func(text string) (string, error) {
 		if !slices.Contains(words, text) {
@@ -31,35 +40,13 @@ func oneOf(words ...string) parser[string] {
 	}
 }
 
-// keepText also stores the text that it has parsed.
-func keepText[T any](dst *string, parse parser[T]) parser[T] {
-	return func(text string) (T, error) {
-		*dst = text
-
-		return parse(text)
+func parseCount(text string) (int, error) {
+	n, err := strconv.Atoi(text)
+	if err != nil || n < 1 {
+		return 0, errors.New("must be a positive number")
 	}
-}
 
-// checked returns the text itself if parse accepts it.
-func checked[T any](parse parser[T]) parser[string] {
-	return func(text string) (string, error) {
-		_, err := parse(text)
-
-		return text, err
-	}
-}
-
-func between(lowest, highest int) parser[int] {
-	return func(text string) (int, error) {
-		n, err := strconv.Atoi(text)
-
-		inRange := lowest <= n && n <= highest
-		if err != nil || !inRange {
-			return 0, fmt.Errorf("must be a number from %d to %d", lowest, highest)
-		}
-
-		return n, nil
-	}
+	return n, nil
 }
 
 // orNone also accepts the word none, which yields the zero value.

@@ -6,10 +6,6 @@ import (
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
-
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 )
 
 type publicationCommand struct {
@@ -26,7 +22,7 @@ func newPublicationCommand() command {
 		subcommands: []command{
 			{
 				name:        "create",
-				summary:     "create the publication for --table",
+				summary:     "create the publication for the outbox table",
 				acceptsJSON: true,
 				run:         c.create,
 			},
@@ -50,18 +46,12 @@ func newPublicationCommand() command {
 }
 
 func (c *publicationCommand) create(ctx context.Context, inv *invocation) error {
-	conns, err := inv.target.ConnectPostgres(ctx)
-	if err != nil {
-		return err
-	}
-	defer conns.Close()
-
-	result, err := setup.CreatePublication(ctx, conns.Postgres, inv.target.Outbox)
+	result, err := inv.app.CreatePublication(ctx)
 	if err != nil {
 		return err
 	}
 
-	return inv.out.printOutcome("publication", inv.target.Outbox.Publication, result)
+	return inv.out.printOutcome("publication", inv.app.Outbox().Publication, result)
 }
 
 func (c *publicationCommand) drop(ctx context.Context, inv *invocation) error {
@@ -69,40 +59,22 @@ func (c *publicationCommand) drop(ctx context.Context, inv *invocation) error {
 		return confirmationRequired("slots that use the publication would break")
 	}
 
-	conns, err := inv.target.ConnectPostgres(ctx)
-	if err != nil {
-		return err
-	}
-	defer conns.Close()
-
-	name := inv.target.Outbox.Publication
-	if err := setup.DropPublication(ctx, conns.Postgres, name); err != nil {
+	if err := inv.app.DropPublication(ctx); err != nil {
 		return err
 	}
 
-	return inv.out.printOutcome("publication", name, "dropped")
+	return inv.out.printOutcome("publication", inv.app.Outbox().Publication, "dropped")
 }
 
 func (c *publicationCommand) show(ctx context.Context, inv *invocation) error {
-	conns, err := inv.target.ConnectPostgres(ctx)
+	publication, err := inv.app.Publication(ctx)
 	if err != nil {
 		return err
-	}
-	defer conns.Close()
-
-	name := inv.target.Outbox.Publication
-
-	publication, err := catalog.ReadPublication(ctx, conns.Postgres, name)
-	if err != nil {
-		return err
-	}
-	if publication == nil {
-		return fault.NewOperator(fault.CodePublicationMissing, "publication "+name+" does not exist", "outbox-cdc setup", nil)
 	}
 
 	var text strings.Builder
 
-	fmt.Fprintf(&text, "publication %s: publishes %s\n", name, listOrNone(publication.Publish))
+	fmt.Fprintf(&text, "publication %s: publishes %s\n", publication.Name, listOrNone(publication.Publish))
 	for _, table := range publication.Tables {
 		fmt.Fprintf(&text, "  %s %s\n", table.Name, textOr(table.RowFilter, ""))
 	}

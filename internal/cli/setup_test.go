@@ -18,8 +18,8 @@ func TestSetupIsSafeToRepeat(t *testing.T) {
 		stdout, _ := env.run(t, 0, "setup", "--json")
 
 		actions, _ := parseJSON(t, stdout)["actions"].([]any)
-		if len(actions) != 4 || strings.Count(stdout, `"result": "`+want+`"`) != 4 {
-			t.Errorf("want 4 parts, all %s: %s", want, stdout)
+		if len(actions) != 5 || strings.Count(stdout, `"result": "`+want+`"`) != 5 {
+			t.Errorf("want 5 parts, all %s: %s", want, stdout)
 		}
 	}
 }
@@ -48,7 +48,7 @@ func TestDryRunPrintsSQLThatPsqlRuns(t *testing.T) {
 	defer env.exec(t, "DROP OWNED BY "+role, "DROP ROLE "+role)
 
 	stdout, _ := env.run(t, 0, "setup", "--no-stream")
-	if strings.Count(stdout, ": exists\n") != 3 {
+	if strings.Count(stdout, ": exists\n") != 4 {
 		t.Errorf("setup after the script: %s", stdout)
 	}
 }

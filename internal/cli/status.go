@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -9,14 +10,16 @@ import (
 	"github.com/dustin/go-humanize/english"
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/app"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
 const watchInterval = time.Second
 
 const statusDescription = `Does not require a running forwarder. Exits with 0 if events are being delivered or none are waiting,
-with 1 after a transient failure, and with 3 if operator action is required.`
+with 1 after a transient failure, and with 3 if operator action is required.
+If the database has several outboxes and no --slot is given, it prints one line for each, and exits with
+the highest code.`
 
 type statusCommand struct {
 	watch bool
@@ -36,42 +39,40 @@ func newStatusCommand() command {
 }
 
 func (c *statusCommand) run(ctx context.Context, inv *invocation) error {
-	reader := newStatusReader(inv)
+	reader := inv.app.NewStatusReader()
 	defer reader.Close()
 
 	if c.watch {
 		return watchStatus(ctx, reader, inv.out)
 	}
 
-	doc := reader.Read(ctx)
-	if err := inv.out.printResult(doc, formatStatus(doc)); err != nil {
+	result, err := reader.Read(ctx)
+	if err != nil {
 		return err
 	}
 
-	return doc.Fault()
-}
-
-func newStatusReader(inv *invocation) *status.Reader {
-	return &status.Reader{
-		Outbox:          inv.target.Outbox,
-		Postgres:        inv.target.Postgres,
-		NATS:            inv.target.NATS,
-		CompleteCommand: inv.out.completeHint,
-		MaxIncidentIDs:  receipt.ManyIDs,
+	if err := inv.out.printResult(renderStatus(result)); err != nil {
+		return err
 	}
+
+	return result.Fault()
 }
 
-func watchStatus(ctx context.Context, reader *status.Reader, out *console) error {
+func watchStatus(ctx context.Context, reader *app.StatusReader, out *console) error {
 	ticker := time.NewTicker(watchInterval)
 	defer ticker.Stop()
 
 	for {
-		doc := reader.Read(ctx)
+		result, err := reader.Read(ctx)
 		if ctx.Err() != nil {
 			return nil // A signal is the normal way to stop watching.
 		}
 
-		if err := printStatusUpdate(out, doc); err != nil {
+		if err != nil {
+			return err
+		}
+
+		if err := printStatusUpdate(out, result); err != nil {
 			return err
 		}
 
@@ -83,12 +84,30 @@ func watchStatus(ctx context.Context, reader *status.Reader, out *console) error
 	}
 }
 
-func printStatusUpdate(out *console, doc status.Document) error {
+func printStatusUpdate(out *console, result app.Status) error {
+	document, text := renderStatus(result)
 	if out.json {
-		return out.printJSONLine(doc)
+		return out.printJSONLine(document)
 	}
 
-	return out.printFrame(formatStatus(doc))
+	return out.printFrame(text)
+}
+
+func renderStatus(result app.Status) (document any, text string) {
+	if !result.IsList {
+		return result.Documents[0], formatStatus(result.Documents[0])
+	}
+
+	lines := &fieldList{}
+	for _, doc := range result.Documents {
+		lines.labelWidth = max(lines.labelWidth, len(doc.Slot.Name)+1)
+	}
+
+	for _, doc := range result.Documents {
+		lines.add(doc.Slot.Name, doc.Summary())
+	}
+
+	return map[string]any{"outboxes": result.Documents}, lines.String()
 }
 
 func formatStatus(doc status.Document) string {
@@ -103,7 +122,27 @@ func formatStatus(doc status.Document) string {
 	addProgressFields(fields, doc)
 	addServerFields(fields, doc)
 
-	return printableLines(summary.String()) + "\n" + fields.String() + formatIncidents(doc.Incidents)
+	return printableLines(summary.String()) + "\n" + fields.String() + formatDefinition(doc.Definition) + formatIncidents(doc.Incidents)
+}
+
+func formatDefinition(definition *status.Definition) string {
+	if definition == nil {
+		return ""
+	}
+
+	fields := &fieldList{indent: "  ", labelWidth: 15}
+	fields.add("--slot", definition.Slot)
+	fields.add("--state-schema", definition.StateSchema)
+	fields.add("--table", definition.Table)
+	fields.add("--columns", cmp.Or(definition.Columns, "(standard)"))
+	fields.add("--payload-type", definition.PayloadType)
+	fields.add("--publication", definition.Publication)
+	fields.add("--stream", definition.Stream)
+	fields.add("--subject", definition.Subject)
+	fields.add("--format", definition.Format)
+	fields.add("--source", definition.Source)
+
+	return "\nDefinition:\n" + fields.String()
 }
 
 func addProgressFields(fields *fieldList, doc status.Document) {

@@ -9,7 +9,6 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -17,8 +16,7 @@ const tailDescription = `Prints each newly committed event as it would be publis
 and body. It uses a temporary slot and does not affect the forwarder.`
 
 type tailCommand struct {
-	limit  int
-	format sink.Format
+	limit int
 }
 
 func newTailCommand() command {
@@ -31,23 +29,16 @@ func newTailCommand() command {
 		acceptsJSON: true,
 		run:         c.run,
 		flags: []urfave.Flag{
-			valueFlag(&c.limit, "limit", "none", orNone(between(1, 1<<30)), "exit after `N` events"),
-			formatFlag(&c.format, sink.ParseFormat),
+			valueFlag(&c.limit, "limit", "none", orNone(parseCount), "exit after `N` events"),
 		},
 	}
 }
 
 func (c *tailCommand) run(ctx context.Context, inv *invocation) error {
-	if err := inv.target.QualifyTable(ctx, inv.log); err != nil {
-		return err
-	}
-
-	cfg := forwarder.Config{Outbox: inv.target.Outbox, Postgres: inv.target.Postgres, Format: c.format}
-
 	var printed int
 	var printErr error
 
-	err := forwarder.Tail(ctx, cfg, inv.log, func(message *sink.Message) (more bool) {
+	err := inv.app.Tail(ctx, func(message *sink.Message) (more bool) {
 		printErr = inv.out.printJSONLine(newTailLine(message))
 		printed++
 

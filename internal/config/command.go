@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// Command is a command line that a hint can repeat with changes.
+// Command is a command line for a hint.
 type Command struct {
 	// Name is the program and its command, such as "outbox-cdc setup".
 	Name string

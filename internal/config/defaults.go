@@ -3,28 +3,23 @@ package config
 import (
 	"fmt"
 	"regexp"
-	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// The defaults of the flags and of relay.Config.
+// The defaults of a definition, which [Request.Propose] applies.
 const (
-	DefaultTable   = "public.outbox"
-	DefaultSlot    = "outbox"
-	DefaultStream  = "OUTBOX"
-	DefaultSubject = "outbox.{aggregate_type}.{event_type}"
-	DefaultFormat  = "envelope"
-
-	DefaultMaxInFlight      = 4096
-	DefaultMaxInFlightBytes = 32 << 20
-	DefaultAckTimeout       = 5 * time.Second
-	DefaultShutdownTimeout  = 10 * time.Second
+	DefaultSlot        = "outbox"
+	DefaultStateSchema = migrations.DefaultStateSchema
+	DefaultStream      = "OUTBOX"
+	DefaultSubject     = sink.DefaultTemplate
+	DefaultFormat      = sink.FormatEnvelope
 )
 
-// The largest valid values of settings.
-const (
-	MaxInFlightLimit = 65536
-	ReplicasLimit    = 5
-)
+// DefaultTable is the outbox table of a definition that names none.
+var DefaultTable = decode.TableName{Schema: "public", Name: "outbox"}
 
 // NamePattern is a regular expression that a whole name must match.
 type NamePattern string
@@ -32,6 +27,7 @@ type NamePattern string
 // The valid names of each kind.
 const (
 	SlotPattern        NamePattern = `[a-z0-9_]{1,63}`
+	SchemaPattern      NamePattern = `[a-z_][a-z0-9_]{0,62}`
 	PublicationPattern NamePattern = `.{1,63}`
 	StreamPattern      NamePattern = `[^\s.*>/\\]+`
 	SourcePattern      NamePattern = `[A-Za-z0-9._:-]{1,128}`

@@ -1,3 +1,4 @@
-// Package config defines the one type that identifies an outbox, and parses the notation in which
-// users write table names and column mappings.
+// Package config says what an outbox is. It parses the settings of a definition, applies their
+// defaults, compares definitions, and writes the command lines that refer to one. It performs no I/O:
+// package definition stores the result.
 package config

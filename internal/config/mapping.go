@@ -63,7 +63,8 @@ func FormatMapping(mapping decode.Mapping) string {
 		}
 	}
 
-	for _, extra := range mapping.Extra() {
+	byName := func(a, b decode.ExtraColumn) int { return strings.Compare(a.Name, b.Name) }
+	for _, extra := range slices.SortedFunc(slices.Values(mapping.Extra()), byName) {
 		pairs = append(pairs, extra.Name+"="+extra.Column)
 	}
 

@@ -36,9 +36,9 @@ func IsNearMiss(a, b string) bool {
 	return smetrics.WagnerFischer(NormalizeName(a), NormalizeName(b), insertion, deletion, substitution) <= maxCost
 }
 
-// MisspelledField returns an extra column of the mapping whose name is a near miss of a field, and
+// misspelledField returns an extra column of the mapping whose name is a near miss of a field, and
 // that field. An extra column may have any name, so those that the subject template uses are exempt.
-func (o Outbox) MisspelledField() (extra decode.ExtraColumn, field decode.Field, found bool) {
+func (o Outbox) misspelledField() (extra decode.ExtraColumn, field decode.Field, found bool) {
 	for _, extra := range o.Columns.Extra() {
 		for field := range decode.Field(decode.NumFields) {
 			if IsNearMiss(extra.Name, field.String()) && !o.SubjectUses(extra.Name) {

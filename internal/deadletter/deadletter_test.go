@@ -62,7 +62,7 @@ func TestDeadLetterIsStoredOncePerPosition(t *testing.T) {
 
 	f.ExpectRows(`
 		SELECT concat_ws('|', source, position, subject, event->>'payload', event->>'aggregate_id', event ? 'topic', attempts)
-		FROM outbox_dead_letter
+		FROM outbox_cdc.outbox_dead_letter
 		ORDER BY id`,
 		fmt.Sprintf(`%s|%s|a.b|{"a": 1}|1|f|1`, outboxtest.Source, events[0].Position),
 		fmt.Sprintf(`%s|%s|a.b|2|f|1`, outboxtest.Source, events[1].Position))
@@ -124,7 +124,7 @@ func TestOnlyTheLeaderStoresDeadLetters(t *testing.T) {
 		t.Errorf("got %v, want a transient error", err)
 	}
 
-	f.ExpectRows("SELECT id FROM outbox_dead_letter")
+	f.ExpectRows("SELECT id FROM outbox_cdc.outbox_dead_letter")
 }
 
 func TestRowAndCopyEqualTheOriginal(t *testing.T) {
@@ -217,6 +217,6 @@ func TestDeadLetterBatchesKeepOrderAndCountAttempts(t *testing.T) {
 
 	f.ExpectRows(`
 		SELECT concat_ws('|', count(*), bool_and((event->>'payload')::int = n), bool_and(attempts = n / 1000 + 1))
-		FROM (SELECT *, row_number() OVER (ORDER BY id) - 1 AS n FROM outbox_dead_letter) numbered`,
+		FROM (SELECT *, row_number() OVER (ORDER BY id) - 1 AS n FROM outbox_cdc.outbox_dead_letter) numbered`,
 		"4000|t|t")
 }

@@ -15,8 +15,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-const hintList = "outbox-cdc dead-letter list"
-
 // Record is a stored dead letter.
 type Record struct {
 	ID         int64     `json:"id"`
@@ -72,7 +70,7 @@ type querier interface {
 
 // OpenEventIDs yields the event IDs of a source's open dead letters, in pages.
 func OpenEventIDs(ctx context.Context, db querier, schema, source string) iter.Seq2[[]string, error] {
-	query := withTable(openEventIDsSQL, config.Outbox{Table: decode.TableName{Schema: schema}})
+	query := withTable(openEventIDsSQL, config.Outbox{StateSchema: schema})
 
 	return func(yield func([]string, error) bool) {
 		for lastID := int64(0); ; {
@@ -129,7 +127,7 @@ func Get(ctx context.Context, conn *pg.Conn, outbox config.Outbox, selection Sel
 
 	record, err := pgx.CollectExactlyOneRow(rows, pgx.RowToStructByNameLax[Record])
 	if errors.Is(err, pgx.ErrNoRows) {
-		return Record{}, fault.NewOperator(fault.CodeDeadLetterMissing, "there is no such dead letter", hintList, nil)
+		return Record{}, fault.NewOperator(fault.CodeDeadLetterMissing, "there is no such dead letter", outbox.Command("dead-letter list"), nil)
 	}
 	if err != nil {
 		return Record{}, fmt.Errorf("read dead letter: %w", err)

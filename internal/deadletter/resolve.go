@@ -8,6 +8,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Resolution is how an operator has closed a dead letter.
@@ -77,8 +78,19 @@ func Resolve(ctx context.Context, tx pgx.Tx, outbox config.Outbox, selection Sel
 	if unmatched := selection.Len() - len(resolved); unmatched > 0 {
 		message := fmt.Sprintf("%d of the %d dead letters are not open; nothing was changed", unmatched, selection.Len())
 
-		return nil, fault.NewOperator(fault.CodeDeadLetterMissing, message, hintList, nil)
+		return nil, fault.NewOperator(fault.CodeDeadLetterMissing, message, outbox.Command("dead-letter list"), nil)
 	}
 
 	return resolved, nil
+}
+
+const eraseSQL = `DELETE FROM {dead_letters} WHERE split_part(source, '/', 2) = $1::text`
+
+// Erase deletes the dead letters of an outbox, whether open or resolved.
+func Erase(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+	if _, err := conn.Exec(ctx, withTable(eraseSQL, outbox), outbox.Source); err != nil {
+		return fmt.Errorf("delete dead letters: %w", err)
+	}
+
+	return nil
 }

@@ -69,7 +69,7 @@ func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox config.Outbox, table 
 
 	message := fmt.Sprintf("nothing was retried: dead letter %s has no copy of column %s, and no row of %s has the value",
 		strings.Join(list, ", "), outbox.Columns.Column(decode.FieldPayload), outbox.Table)
-	hint := "outbox-cdc dead-letter discard --number " + strings.Join(list, " --number ")
+	hint := outbox.Command("dead-letter discard --number " + strings.Join(list, " --number "))
 
 	return fault.NewOperator(fault.CodeDeadLetterPayloadMissing, message, hint, nil)
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Bounds on the max_bytes of the drill's stream, in an account that requires one.
@@ -75,6 +76,8 @@ func (s *sandbox) outbox() config.Outbox {
 		Stream:      s.name,
 		Subject:     s.name + ".{event_type}",
 		Source:      s.name,
+		StateSchema: s.name,
+		Format:      sink.FormatPayload,
 	}
 }
 
@@ -105,11 +108,10 @@ func (s *sandbox) create(ctx context.Context, conn *pg.Conn, userStream string) 
 	}
 
 	plan, err := setup.NewPlan(ctx, conn, s.nats, setup.Options{
-		Outbox:            s.outbox(),
-		Failover:          true,
+		Outbox: s.outbox(),
+
 		AllowSimilarTable: true,
 		StreamSpec: jsadmin.StreamSpec{
-			Name:            s.name,
 			Subjects:        []string{s.name + ".>"},
 			Replicas:        replicas,
 			DuplicateWindow: duplicateWindow,

@@ -1,9 +1,16 @@
 package fault
 
 // Code identifies a kind of error or finding. Codes appear in JSON output and in logs, so their
-// values must stay stable. A new code that concerns a [Component] must also be listed in
-// componentCodes.
+// values must stay stable. A code that concerns a [Component] begins with its name.
 type Code string
+
+// Codes that concern the definition of an outbox.
+const (
+	CodeDefinitionInvalid Code = "definition-invalid"
+	CodeNotSetUp          Code = "not-set-up"
+	CodeOutboxRemoved     Code = "outbox-removed"
+	CodeOutboxUnknown     Code = "outbox-unknown"
+)
 
 // Codes that concern the configuration of the PostgreSQL server.
 const (
@@ -25,6 +32,7 @@ const (
 	CodeSchemaIncomplete Code = "schema-incomplete"
 	CodeSchemaNewer      Code = "schema-newer"
 	CodeSchemaOutdated   Code = "schema-outdated"
+	CodeSchemaOwner      Code = "schema-owner"
 	CodeSchemaPrivileges Code = "schema-privileges"
 	CodeSchemaUserTable  Code = "schema-user-table"
 )
@@ -62,6 +70,7 @@ const (
 	CodePublicationPublish   Code = "publication-publish"
 	CodePublicationRoot      Code = "publication-root"
 	CodePublicationRowFilter Code = "publication-row-filter"
+	CodePublicationShared    Code = "publication-shared"
 	CodePublicationTable     Code = "publication-table"
 )
 
@@ -139,6 +148,7 @@ const (
 	CodeStreamReplicas     Code = "stream-replicas"
 	CodeStreamResync       Code = "stream-resync"
 	CodeStreamRolledBack   Code = "stream-rolled-back"
+	CodeStreamShared       Code = "stream-shared"
 	CodeStreamSubjects     Code = "stream-subjects"
 	CodeStreamUnknown      Code = "stream-unknown"
 	CodeStreamUnusable     Code = "stream-unusable"
@@ -151,11 +161,7 @@ const (
 	CodeAuditFailing     Code = "audit-failing"
 	CodeGap              Code = "gap"
 	CodeIncident         Code = "incident"
-	CodeOtherColumns     Code = "other-columns"
-	CodeOtherSource      Code = "other-source"
-	CodeOtherStream      Code = "other-stream"
 	CodeOtherSystem      Code = "other-system"
-	CodeOtherTable       Code = "other-table"
 	CodePoison           Code = "poison"
 	CodePooler           Code = "pooler"
 	CodePositionAhead    Code = "position-ahead"
@@ -176,6 +182,7 @@ const (
 	CodeNoPostgres      Code = "no-postgres"
 	CodeRehearsalOK     Code = "rehearsal-ok"
 	CodeSlotsUsed       Code = "slots-used"
+	CodeUndelivered     Code = "undelivered"
 	CodeVerify          Code = "verify"
 )
 

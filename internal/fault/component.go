@@ -1,6 +1,6 @@
 package fault
 
-import "slices"
+import "strings"
 
 // Component is the part of an installation that an error or finding concerns.
 type Component string
@@ -19,127 +19,18 @@ const (
 	ComponentStream      Component = "stream"
 )
 
-// Component returns the component that the code concerns, or ComponentNone.
+var components = []Component{
+	ComponentServer, ComponentSchema, ComponentTable, ComponentPublication, ComponentSlot,
+	ComponentReceipt, ComponentDeadLetter, ComponentNATS, ComponentStream,
+}
+
+// Component returns the component after which the code is named, or ComponentNone.
 func (c Code) Component() Component {
-	for component, codes := range componentCodes {
-		if slices.Contains(codes, c) {
+	for _, component := range components {
+		if strings.HasPrefix(string(c), string(component)+"-") {
 			return component
 		}
 	}
 
 	return ComponentNone
-}
-
-var componentCodes = map[Component][]Code{
-	ComponentServer: {
-		CodeServerClock,
-		CodeServerIdleTimeout,
-		CodeServerRole,
-		CodeServerSenders,
-		CodeServerSlots,
-		CodeServerSynchronousStandby,
-		CodeServerTemporary,
-		CodeServerWALLevel,
-		CodeServerWALLimit,
-	},
-	ComponentSchema: {
-		CodeSchemaColumn,
-		CodeSchemaConflict,
-		CodeSchemaIncomplete,
-		CodeSchemaNewer,
-		CodeSchemaOutdated,
-		CodeSchemaPrivileges,
-		CodeSchemaUserTable,
-	},
-	ComponentTable: {
-		CodeTableOK,
-		CodeTableAuditIndex,
-		CodeTableColumn,
-		CodeTableColumnType,
-		CodeTableExposed,
-		CodeTableIdentity,
-		CodeTableInherited,
-		CodeTableKind,
-		CodeTableMissing,
-		CodeTableNearMiss,
-		CodeTableNewestRow,
-		CodeTableNoTime,
-		CodeTablePrivileges,
-		CodeTableRowSecurity,
-		CodeTableRowsDeleted,
-		CodeTableSequenceID,
-		CodeTableShadowed,
-		CodeTableTopic,
-		CodeTableUniqueID,
-		CodeTableUnlogged,
-		CodeTableWriters,
-	},
-	ComponentPublication: {
-		CodePublicationOK,
-		CodePublicationColumns,
-		CodePublicationMissing,
-		CodePublicationPublish,
-		CodePublicationRoot,
-		CodePublicationRowFilter,
-		CodePublicationTable,
-	},
-	ComponentSlot: {
-		CodeSlotOK,
-		CodeSlotFailover,
-		CodeSlotForeign,
-		CodeSlotHeadroom,
-		CodeSlotLost,
-		CodeSlotMissing,
-		CodeSlotTooOld,
-		CodeSlotTwoPhase,
-		CodeSlotUnreadable,
-		CodeSlotUnreserved,
-	},
-	ComponentReceipt: {
-		CodeReceiptConflict,
-		CodeReceiptPrivileges,
-	},
-	ComponentDeadLetter: {
-		CodeDeadLetterMissing,
-		CodeDeadLetterPayloadMissing,
-		CodeDeadLetterPrivileges,
-		CodeDeadLetterTable,
-	},
-	ComponentNATS: {
-		CodeNATSAuthorization,
-		CodeNATSCertificate,
-		CodeNATSClientCertificate,
-		CodeNATSConnectionLimit,
-		CodeNATSPermission,
-		CodeNATSUnreachable,
-	},
-	ComponentStream: {
-		CodeStreamOK,
-		CodeStreamAsync,
-		CodeStreamBatches,
-		CodeStreamClock,
-		CodeStreamConsumers,
-		CodeStreamDiffers,
-		CodeStreamDropped,
-		CodeStreamError,
-		CodeStreamLimit,
-		CodeStreamMaybeDropped,
-		CodeStreamMessageSize,
-		CodeStreamMissing,
-		CodeStreamNoInterest,
-		CodeStreamOverlap,
-		CodeStreamPerSubject,
-		CodeStreamPowerFailure,
-		CodeStreamQuota,
-		CodeStreamRecreated,
-		CodeStreamRejected,
-		CodeStreamReplicas,
-		CodeStreamResync,
-		CodeStreamRolledBack,
-		CodeStreamSubjects,
-		CodeStreamUnknown,
-		CodeStreamUnusable,
-		CodeStreamVersion,
-		CodeStreamWindow,
-	},
 }

@@ -22,13 +22,6 @@ const (
 	Usage
 )
 
-// Hints that many errors share.
-const (
-	HintCheck   = "outbox-cdc check"
-	HintRecover = "outbox-cdc recover"
-	HintAccept  = "outbox-cdc recover --accept --yes"
-)
-
 // Error is a classified failure.
 type Error struct {
 	Class Class
@@ -39,7 +32,7 @@ type Error struct {
 	// What describes the failure. It may be empty if Err is sufficient.
 	What string
 
-	// Hint is a command or statement that the operator can run next. It may be empty.
+	// Hint is the next step: a command, a statement or a sentence. It may be empty.
 	Hint string
 
 	// Err is the underlying cause. It may be nil.
@@ -84,22 +77,18 @@ func (e *Error) Error() string {
 func (e *Error) Unwrap() error { return e.Err }
 
 // Describe returns the message and the hint for err, one line each. An error without a hint of its
-// own gets a generic one.
-func Describe(err error) (message, hint string) {
+// own gets a generic one if its kind has any, and otherwise defaultHint.
+func Describe(err error, defaultHint string) (message, hint string) {
 	classified := Classify(err)
 
-	return classified.Error(), oneLine(cmp.Or(classified.Hint, defaultHint(classified)))
-}
-
-func defaultHint(err *Error) string {
 	switch {
-	case err.Class == Usage:
-		return "outbox-cdc --help"
-	case err.Code == CodeNATSUnreachable:
-		return "check that nats-server is running with JetStream enabled (-js), and that --nats-url is correct"
-	default:
-		return HintCheck
+	case classified.Class == Usage:
+		defaultHint = "outbox-cdc --help"
+	case classified.Code == CodeNATSUnreachable:
+		defaultHint = "check that nats-server is running with JetStream enabled (-js), and that --nats-url is correct"
 	}
+
+	return classified.Error(), oneLine(cmp.Or(classified.Hint, defaultHint))
 }
 
 func oneLine(s string) string {

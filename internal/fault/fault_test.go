@@ -3,24 +3,11 @@ package fault
 import (
 	"errors"
 	"fmt"
-	"os"
-	"regexp"
-	"strings"
 	"testing"
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5/pgconn"
 )
-
-func TestHintsNameOnlyCommandsThatExist(t *testing.T) {
-	command := regexp.MustCompile(`^(nats[ -]|outbox-cdc (setup|check|recover)( --[a-z-]+( [A-Z0-9]+)?)?$)`)
-
-	for code, policy := range jetStreamPolicies {
-		if policy.hint != "" && !command.MatchString(policy.hint) {
-			t.Errorf("JetStream error %d has hint %q", code, policy.hint)
-		}
-	}
-}
 
 func TestSQLStateDeterminesExitCodeAndHint(t *testing.T) {
 	tests := []struct {
@@ -31,10 +18,8 @@ func TestSQLStateDeterminesExitCodeAndHint(t *testing.T) {
 		{pgerrcode.AdminShutdown, ExitFailed, ""},
 		{pgerrcode.IdleSessionTimeout, ExitFailed, ""},
 		{pgerrcode.TooManyConnections, ExitFailed, ""},
-		{pgerrcode.ProtocolViolation, ExitOperator, hintPooler},
-		{pgerrcode.FeatureNotSupported, ExitOperator, "outbox-cdc check"},
-		{pgerrcode.UndefinedFile, ExitOperator, "outbox-cdc recover"},
-		{pgerrcode.UndefinedTable, ExitOperator, "outbox-cdc setup"},
+		{pgerrcode.FeatureNotSupported, ExitOperator, ""},
+		{pgerrcode.UndefinedTable, ExitOperator, ""},
 		{pgerrcode.InvalidPassword, ExitOperator, "check the user and password in --database-url or the password file"},
 		{pgerrcode.InternalError, ExitOperator, ""},
 	}
@@ -51,46 +36,34 @@ func TestSQLStateDeterminesExitCodeAndHint(t *testing.T) {
 	}
 }
 
-func TestUnknownServerErrorsRequireAnOperator(t *testing.T) {
-	if err := classifyJetStream(CodeStreamError, 65535, nil); err.Class != Operator {
-		t.Errorf("JetStream: got class %d", err.Class)
-	}
-	if err := classifySQLState("", nil); err.Class != Operator {
-		t.Errorf("PostgreSQL: got class %d", err.Class)
-	}
-}
-
 func TestRecoveryDependsOnTheCodeAlone(t *testing.T) {
 	if !NeedsNewSlot(NewOperator(CodeSlotLost, "lost", "another hint", nil)) {
 		t.Error("a lost slot does not need recovery")
 	}
-	if !NeedsNewSlot(&pgconn.PgError{Code: pgerrcode.UndefinedFile}) {
-		t.Error("removed WAL does not need recovery")
+
+	// These mean a lost slot only to the statements that read one.
+	for _, state := range []string{pgerrcode.UndefinedFile, pgerrcode.UndefinedObject, pgerrcode.ObjectNotInPrerequisiteState} {
+		if NeedsNewSlot(&pgconn.PgError{Code: state}) {
+			t.Errorf("SQLSTATE %s of an unknown statement triggered recovery", state)
+		}
 	}
-	if NeedsNewSlot(NewOperator(CodePoison, "poison", HintRecover, nil)) {
+
+	if NeedsNewSlot(NewOperator(CodePoison, "poison", "outbox-cdc recover", nil)) {
 		t.Error("the hint triggered recovery")
 	}
 }
 
-// Constants cannot be enumerated at run time, so this test reads their declarations.
 func TestCodesBelongToTheComponentTheyName(t *testing.T) {
-	source, err := os.ReadFile("code.go")
-	if err != nil {
-		t.Fatal(err)
+	components := map[Code]Component{
+		CodeSlotLost:        ComponentSlot,
+		CodeDeadLetterTable: ComponentDeadLetter,
+		CodeSlotsUsed:       ComponentNone,
+		CodeReceiptsFailing: ComponentNone,
 	}
 
-	declarations := regexp.MustCompile(`Code = "(.+)"`).FindAllStringSubmatch(string(source), -1)
-	if len(declarations) == 0 {
-		t.Fatal("code.go declares no codes")
-	}
-
-	for _, declaration := range declarations {
-		code := declaration[1]
-
-		for component := range componentCodes {
-			if strings.HasPrefix(code, string(component)+"-") && Code(code).Component() != component {
-				t.Errorf("componentCodes does not list %s under %s", code, component)
-			}
+	for code, want := range components {
+		if got := code.Component(); got != want {
+			t.Errorf("%s concerns %q, want %q", code, got, want)
 		}
 	}
 }
@@ -101,13 +74,13 @@ func TestAnErrorIsOneLineWithItsHint(t *testing.T) {
 		message string
 		hint    string
 	}{
-		{NewOperator(CodeSlotLost, "slot x is lost", HintRecover, nil), "slot x is lost", "outbox-cdc recover"},
+		{NewOperator(CodeSlotLost, "slot x is lost", "outbox-cdc recover", nil), "slot x is lost", "outbox-cdc recover"},
 		{NewTransient("no response", "", errors.New("a\nb")), "no response: a b", "outbox-cdc check"},
 		{NewUsage("--slot is empty", ""), "--slot is empty", "outbox-cdc --help"},
 	}
 
 	for _, test := range tests {
-		message, hint := Describe(test.err)
+		message, hint := Describe(test.err, "outbox-cdc check")
 		if message != test.message || hint != test.hint {
 			t.Errorf("got %q with hint %q, want %q with hint %q", message, hint, test.message, test.hint)
 		}

@@ -41,7 +41,7 @@ func (a *auditor) recoverRecent(ctx context.Context, receipts *receipt.Recorder)
 
 	recovered, err := a.table.recoverRecent(ctx)
 	if err != nil && ctx.Err() == nil {
-		a.log.Warn("audit failed", failureAttrs(err, "the rows of a gap may follow newer events")...)
+		a.log.Warn("audit failed", a.status.failureAttrs(err, "the rows of a gap may follow newer events")...)
 	}
 
 	a.logRecovered(recovered, "they are published before newer events")
@@ -65,7 +65,7 @@ func (a *auditor) run(ctx context.Context) {
 		delay, err := a.audit(ctx)
 
 		if err != nil && ctx.Err() == nil {
-			a.log.Warn("audit failed", failureAttrs(err, "a gap may remain undetected or open")...)
+			a.log.Warn("audit failed", a.status.failureAttrs(err, "a gap may remain undetected or open")...)
 
 			delay = retryDelay
 			retryDelay = min(2*retryDelay, maxAuditRetryDelay)
@@ -106,13 +106,13 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 	if result.Lost > 0 {
 		a.status.countLost(int(result.Lost))
 		a.log.Error("events lost", "code", fault.CodeIncident, "events", result.Lost,
-			"reason", "the rows of a gap have been deleted", "hint", "outbox-cdc status")
+			"reason", "the rows of a gap have been deleted", "hint", a.status.command("status"))
 	}
 
 	// The drill recognizes a gap by the code.
 	if result.GapEvents > 0 {
 		a.log.Error("gap found", "code", fault.CodeGap, "events", result.GapEvents,
-			"reason", "these rows have no receipt, and the slot will not deliver them", "hint", fault.HintRecover)
+			"reason", "these rows have no receipt, and the slot will not deliver them", "hint", a.status.command("recover"))
 	}
 
 	return result.NextDelay, nil

@@ -8,38 +8,18 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// Check runs [check.All], and rehearses what a forwarder with this configuration and a recovery
-// would do. It uses only the fields Outbox, Postgres, NATS and AcceptNewCluster. It does not acquire
-// the slot, so it is safe while a leader is running.
-func Check(ctx context.Context, cfg Config) (check.Findings, error) {
-	return check.All(ctx, check.Config{
-		Outbox:   cfg.Outbox,
-		Postgres: cfg.Postgres,
-		NATS:     cfg.NATS,
-		Rehearsals: []check.Rehearsal{
-			{Command: "start", Run: rehearseBookkeeping},
-			{Command: "recover", Run: reconcile.Rehearse},
-		},
-		ValidateOrigin: func(ctx context.Context, found check.Origin) error {
-			cfg.Outbox = found.Outbox
-			return validateOrigin(ctx, &cfg, found.Server, found.Stream, found.Comparison)
-		},
-	})
-}
-
-// validateOrigin examines the newest receipt and the messages after it, as a new session does. The
+// ValidateOrigin fails if another database has filled the stream. It uses only cfg.Outbox and
+// cfg.AcceptNewCluster, and examines the newest receipt and the messages after it, as a new session does. The
 // server must have been identified after the comparison.
-func validateOrigin(ctx context.Context, cfg *Config, server replication.Server, stream streamReader, c receipt.Comparison) error {
+func ValidateOrigin(ctx context.Context, cfg *Config, server replication.Server, stream streamReader, c receipt.Comparison) error {
 	origin, err := newOrigin(cfg, server)
 	if err != nil {
 		return err
@@ -57,7 +37,7 @@ func validateOrigin(ctx context.Context, cfg *Config, server replication.Server,
 
 	return stream.Scan(ctx, firstSequence, status.LastSequence, func(m *jsadmin.MessageInfo) error {
 		systemID, sourceName, _ := strings.Cut(m.Source, "/")
-		if sourceName != origin.sourceName {
+		if sourceName != origin.outbox.Source {
 			return nil
 		}
 
@@ -67,9 +47,9 @@ func validateOrigin(ctx context.Context, cfg *Config, server replication.Server,
 	})
 }
 
-// rehearseBookkeeping writes to each table that a leader writes to.
-func rehearseBookkeeping(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox config.Outbox) error {
-	outbox = check.StandIn(outbox)
+// Rehearse writes to each table that a leader writes to. The caller must roll back tx, a transaction of conn.
+func Rehearse(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox config.Outbox) error {
+	outbox = outbox.StandIn()
 
 	if err := rehearseReceipts(ctx, receipt.NewLedger(tx, outbox)); err != nil {
 		return err

@@ -5,7 +5,6 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
@@ -17,7 +16,8 @@ import (
 // sqlTimeout limits a statement that is expected to be quick.
 const sqlTimeout = 5 * time.Second
 
-// newDependencies returns the dependencies that use real servers. They connect on demand.
+// newDependencies returns the dependencies that use real servers. They connect on demand, and refer
+// to cfg, so that they follow its definition.
 func newDependencies(ctx context.Context, cfg *Config, status *statusTracker, log *slog.Logger) (dependencies, error) {
 	db, err := pg.NewPool(ctx, cfg.Postgres, replication.ApplicationName(cfg.Slot, processName(cfg.Slot)))
 	if err != nil {
@@ -28,9 +28,9 @@ func newDependencies(ctx context.Context, cfg *Config, status *statusTracker, lo
 
 	return dependencies{
 		connector:   &serverConnector{db: db, cfg: cfg, status: status, log: log},
-		setup:       &sqlSetupChecker{db: db, outbox: cfg.Outbox, log: log},
-		table:       &sqlOutboxTable{db: db, outbox: cfg.Outbox, auditor: auditor, log: log},
-		deadLetters: &sqlDeadLetterStore{db: db, outbox: cfg.Outbox},
+		setup:       &sqlSetupChecker{db: db, outbox: &cfg.Outbox, log: log},
+		table:       &sqlOutboxTable{db: db, outbox: &cfg.Outbox, auditor: auditor, log: log},
+		deadLetters: &sqlDeadLetterStore{db: db, outbox: &cfg.Outbox},
 		ledger:      receipt.NewLedger(db, cfg.Outbox),
 	}, nil
 }
@@ -66,7 +66,7 @@ func (c *serverConnector) warnNoBatches(stream sink.StreamStatus) {
 	c.log.Warn("the stream allows no batches, so events are published one at a time, which is slow",
 		"stream", stream.Name,
 		"server_version", stream.ServerVersion,
-		"hint", fault.BatchHint(stream))
+		"hint", stream.BatchHint())
 }
 
 func (c *serverConnector) openReplication(ctx context.Context) (replicationConn, error) {

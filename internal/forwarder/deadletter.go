@@ -6,6 +6,7 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -81,6 +82,7 @@ func (p *publisher) unhandledPoison(e *entry) *sink.Poison {
 
 // deadLetterWriter applies the configured policy to the poison events of one session.
 type deadLetterWriter struct {
+	outbox       config.Outbox
 	store        deadLetterStore
 	halt         bool
 	source       string
@@ -91,7 +93,7 @@ type deadLetterWriter struct {
 // returns an error for the first event instead.
 func (w *deadLetterWriter) write(ctx context.Context, poisoned []*entry) (pglogrepl.LSN, error) {
 	if w.halt {
-		return 0, haltError(poisoned[0])
+		return 0, haltError(w.outbox, poisoned[0])
 	}
 
 	batch := deadletter.Batch{Source: w.source, WalsenderPID: w.walsenderPID}
@@ -107,9 +109,9 @@ func (w *deadLetterWriter) write(ctx context.Context, poisoned []*entry) (pglogr
 	return w.store.storeDeadLetters(ctx, batch)
 }
 
-func haltError(e *entry) error {
+func haltError(outbox config.Outbox, e *entry) error {
 	message := fmt.Sprintf("event %q at position %s can never be published: %s", e.displayID(), e.event.Position, e.poison.Reason)
-	hint := "outbox-cdc start --on-poison dead-letter # once, to skip this event"
+	hint := outbox.Command("start --on-poison dead-letter") + " # once, to skip this event"
 
 	return fault.NewOperator(fault.CodePoison, message, hint, nil)
 }

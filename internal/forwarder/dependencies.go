@@ -7,6 +7,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
@@ -38,8 +39,11 @@ type connector interface {
 	close()
 }
 
-// setupChecker verifies the tables, the publication and the slot. Calls must not overlap.
+// setupChecker verifies the definition, the tables, the publication and the slot. Calls must not overlap.
 type setupChecker interface {
+	// readDefinition is [definition.Reload].
+	readDefinition(ctx context.Context) (config.Outbox, error)
+
 	// checkSetup returns the first problem that prevents delivery.
 	checkSetup(ctx context.Context) error
 

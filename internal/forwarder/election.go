@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
@@ -137,8 +138,8 @@ func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream st
 	}
 }
 
-// acquireSlot starts replication from the slot's own position. It checks the setup first, because a
-// process with the wrong table would confirm another outbox's events without publishing them.
+// acquireSlot starts replication from the slot's own position. It checks the setup first, because
+// with a wrong publication the slot would advance past events without delivering them.
 func (f *Forwarder) acquireSlot(ctx context.Context, conn replicationConn) (slotStream, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
@@ -147,22 +148,26 @@ func (f *Forwarder) acquireSlot(ctx context.Context, conn replicationConn) (slot
 		return nil, err
 	}
 
-	slot, err := conn.Start(ctx, replication.StartOptions{
+	acquired, err := conn.Start(ctx, replication.StartOptions{
 		Slot:          f.cfg.Slot,
 		Publication:   f.cfg.Publication,
 		SenderTimeout: f.senderTimeout(),
 	})
 	if err != nil {
-		return nil, err
+		return nil, slot.ClassifyStreamError(f.cfg.Outbox, err)
 	}
 
-	f.status.setWalsenderPID(slot.Server().WalsenderPID)
+	f.status.setWalsenderPID(acquired.Server().WalsenderPID)
 
-	return slot, nil
+	return acquired, nil
 }
 
 // lead forwards from an acquired slot until something fails or ctx is canceled.
 func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream stream) error {
+	if err := f.verifyDefinition(ctx); err != nil {
+		return err
+	}
+
 	session, err := f.newSession(ctx, slot, stream)
 	if err != nil {
 		return err

@@ -84,9 +84,9 @@ func (o *publishObserver) addSpan(ctx context.Context, e *entry, ackedAt time.Ti
 func (o *publishObserver) deadLetterStored(e *entry) {
 	o.countDeadLetter(e.poison.Code)
 
-	hint := "outbox-cdc dead-letter show " + config.QuoteShell(e.id)
+	hint := o.command("dead-letter show " + config.QuoteShell(e.id))
 	if e.displayID() != e.id {
-		hint = "outbox-cdc dead-letter list"
+		hint = o.command("dead-letter list")
 	}
 
 	o.log.Warn("dead letter: the event was not published",

@@ -6,6 +6,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
@@ -19,9 +20,7 @@ type origin struct {
 	replication.Server
 	timelines decode.Timelines
 
-	slotName         string
-	sourceName       string
-	streamName       string
+	outbox           config.Outbox
 	acceptNewCluster bool
 }
 
@@ -34,21 +33,19 @@ func newOrigin(cfg *Config, server replication.Server) (origin, error) {
 	return origin{
 		Server:           server,
 		timelines:        timelines,
-		slotName:         cfg.Slot,
-		sourceName:       cfg.Source,
-		streamName:       cfg.Stream,
+		outbox:           cfg.Outbox,
 		acceptNewCluster: cfg.AcceptNewCluster,
 	}, nil
 }
 
 // source returns the value of the Outbox-Source header.
 func (o *origin) source() string {
-	return o.SystemID + "/" + o.sourceName
+	return o.SystemID + "/" + o.outbox.Source
 }
 
 // session identifies this hold on the slot to the ledger.
 func (o *origin) session() receipt.Session {
-	return receipt.Session{Slot: o.slotName, WalsenderPID: o.WalsenderPID, Timeline: o.Timeline}
+	return receipt.Session{Slot: o.outbox.Slot, WalsenderPID: o.WalsenderPID, Timeline: o.Timeline}
 }
 
 // slotPosition returns the position from which the slot sends events.
@@ -72,8 +69,9 @@ func (o *origin) validateCluster(systemID string) error {
 
 	message := fmt.Sprintf(
 		"stream %q contains source %q from the PostgreSQL cluster with system identifier %s, but this cluster has %s",
-		o.streamName, o.sourceName, systemID, o.SystemID)
-	hint := "outbox-cdc start --accept-new-cluster # after an upgrade; otherwise use a different --source"
+		o.outbox.Stream, o.outbox.Source, systemID, o.SystemID)
+	// Accepting the cluster would stop the other one's forwarder, if that is still running.
+	hint := o.ownStreamHint() + ", unless this is the same database after an upgrade: then start with --accept-new-cluster"
 
 	return fault.NewOperator(fault.CodeOtherSystem, message, hint, nil)
 }
@@ -90,9 +88,9 @@ func (o *origin) validateMessage(
 
 	position, err := decode.ParsePosition(m.Position)
 	if err != nil {
-		message := fmt.Sprintf("message %d of stream %q: %v", m.Sequence, o.streamName, err)
+		message := fmt.Sprintf("message %d of stream %q: %v", m.Sequence, o.outbox.Stream, err)
 
-		return position, fault.NewOperator(fault.CodePositionInvalid, message, "use another stream with --stream", nil)
+		return position, fault.NewOperator(fault.CodePositionInvalid, message, o.ownStreamHint(), nil)
 	}
 
 	// Only this session can have published an event that was committed after it acquired the slot.
@@ -101,8 +99,8 @@ func (o *origin) validateMessage(
 		message := fmt.Sprintf(
 			"stream %q contains an event of this outbox at position %s, but the server's WAL "+
 				"ended at %s on timeline %d: this is an older copy of the database",
-			o.streamName, position, o.WALEndLSN, o.timelines.Current)
-		hint := "after a restore: begin a new timeline (docs/OPERATING.md), then outbox-cdc recover"
+			o.outbox.Stream, position, o.WALEndLSN, o.timelines.Current)
+		hint := "after a restore: begin a new timeline (docs/OPERATING.md), then " + o.outbox.Command("recover")
 
 		return position, fault.NewOperator(fault.CodePositionAhead, message, hint, nil)
 	}
@@ -123,7 +121,12 @@ func (o *origin) validateEventAtMark(e *entry, mark receipt.Mark) error {
 	message := fmt.Sprintf(
 		"stream %q contains event %q at position %s, but this server has event %q at %s: "+
 			"another database has filled this stream",
-		o.streamName, mark.EventID, mark.Position, e.id, e.event.Position)
+		o.outbox.Stream, mark.EventID, mark.Position, e.id, e.event.Position)
 
-	return fault.NewOperator(fault.CodePositionConflict, message, "use a different --source or --stream", nil)
+	return fault.NewOperator(fault.CodePositionConflict, message, o.ownStreamHint(), nil)
+}
+
+// ownStreamHint is for a stream in which another database has published under the same source name.
+func (o *origin) ownStreamHint() string {
+	return o.outbox.Command("uninstall --dry-run") + " # then set up this outbox with a --stream and a --subject of its own"
 }

@@ -425,7 +425,7 @@ func (r *restorer) recordLost(ctx context.Context, events []owedEvent, rows []*d
 		"events", len(lost),
 		"event_ids", lostIDs[:min(len(lostIDs), maxLoggedIDs)],
 		"reason", "the stream does not have their messages, and their rows have been deleted",
-		"hint", "outbox-cdc status")
+		"hint", r.status.command("status"))
 
 	return nil
 }

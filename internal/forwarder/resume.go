@@ -57,6 +57,7 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		stream:    s.stream,
 		receipts:  receipt.NewRecorder(newest, s.origin.Timeline, s.feedback.advance),
 		deadLetters: &deadLetterWriter{
+			outbox:       s.cfg.Outbox,
 			store:        s.deadLetters,
 			halt:         s.cfg.HaltOnPoison,
 			source:       s.origin.source(),
@@ -64,7 +65,7 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		},
 		observer: &publishObserver{
 			statusTracker: s.status,
-			tracer:        s.cfg.Tracer,
+			tracer:        s.cfg.tracer(),
 			streamName:    s.cfg.Stream,
 		},
 		log: s.log,
@@ -86,7 +87,7 @@ func (s *session) reconcileReceipts(ctx context.Context) (receipt.Receipt, error
 	}
 
 	if comparison.Outcome != receipt.RolledBack {
-		return comparison.Newest, comparison.Err()
+		return comparison.Newest, comparison.Err(s.cfg.Outbox)
 	}
 
 	if err := s.ledger.Rewind(ctx, comparison, receipt.Owed); err != nil {

@@ -27,12 +27,9 @@ var simConfig = Config{
 		Stream:  "S",
 		Subject: simSubjectPrefix + "{event_type}",
 		Source:  "s",
+		Format:  sink.FormatEnvelope,
 	},
-	Format:           sink.FormatEnvelope,
-	MaxInFlight:      16,
-	MaxInFlightBytes: 1 << 20,
-	AckTimeout:       5 * time.Second,
-	ShutdownTimeout:  10 * time.Second,
+	Options: Options{MaxInFlight: 16, MaxInFlightBytes: 1 << 20, AckTimeout: 5 * time.Second},
 }
 
 var (
@@ -185,7 +182,7 @@ func (w *world) startProcess() *process {
 	go func() {
 		defer close(p.done)
 
-		err := f.run(ctx, deps, func(context.Context) error { return nil })
+		err := f.run(ctx, p.readDefinition, func() (dependencies, error) { return deps, nil })
 		if err != nil && !errors.Is(err, errStaleCredentials) {
 			w.t.Error(err)
 		}
@@ -280,6 +277,10 @@ func (p *process) watchSetup(ctx context.Context, _ outboxtable.Fingerprint) err
 	<-ctx.Done()
 
 	return nil
+}
+
+func (p *process) readDefinition(context.Context) (config.Outbox, error) {
+	return simConfig.Outbox, nil
 }
 
 func (p *process) readSlotHealth(context.Context) (slot.Health, error) {

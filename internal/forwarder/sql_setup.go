@@ -9,32 +9,46 @@ import (
 
 	"github.com/jackc/pgerrcode"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 // watchInterval is how often the leader checks the setup.
 const watchInterval = 2 * time.Second
 
-// sqlSetupChecker is the setupChecker that runs [check.Preflight] against the database.
+// sqlSetupChecker is the setupChecker that runs [preflight.Run] against the database.
 type sqlSetupChecker struct {
 	db     *pg.Pool
-	outbox config.Outbox
+	outbox *config.Outbox
 	log    *slog.Logger
 
 	// previous contains the findings of the last check, which have already been logged.
-	previous check.Findings
+	previous preflight.Findings
+}
+
+func (c *sqlSetupChecker) readDefinition(ctx context.Context) (current config.Outbox, err error) {
+	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
+	defer cancel()
+
+	err = c.db.Dedicated(ctx, func(conn *pg.Conn) error {
+		current, err = definition.Reload(ctx, conn, *c.outbox)
+
+		return err
+	})
+
+	return current, err
 }
 
 func (c *sqlSetupChecker) checkSetup(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
-	return c.db.Dedicated(ctx, func(conn *pg.Conn) error { return c.preflight(ctx, conn) })
+	return c.db.Dedicated(ctx, func(conn *pg.Conn) error { return c.inspect(ctx, conn) })
 }
 
 // watchSetup keeps a connection open, because that is how it learns of a shutdown: PostgreSQL
@@ -48,7 +62,8 @@ func (c *sqlSetupChecker) watchSetup(ctx context.Context, fingerprint outboxtabl
 		if isShuttingDown {
 			return fault.NewTransient("PostgreSQL is shutting down", "", nil)
 		}
-		if finding, ok := errors.AsType[*fault.Error](err); ok {
+		_, failedToConnect := errors.AsType[*pg.ConnectError](err)
+		if finding, ok := errors.AsType[*fault.Error](err); ok && !failedToConnect {
 			return finding
 		}
 
@@ -62,14 +77,14 @@ func (c *sqlSetupChecker) watchSetup(ctx context.Context, fingerprint outboxtabl
 // poll repeats the check on one connection until it fails or ctx is done.
 func (c *sqlSetupChecker) poll(ctx context.Context, conn *pg.Conn, fingerprint outboxtable.Fingerprint) error {
 	for sleep(ctx, watchInterval) {
-		err := c.preflight(ctx, conn)
+		err := c.inspect(ctx, conn)
 
 		// Delivery continues without receipts, and their writer reports the problem.
 		if err != nil && fault.Classify(err).Code != fault.CodeReceiptPrivileges {
 			return err
 		}
 
-		current, err := readFingerprint(ctx, conn, c.outbox)
+		current, err := readFingerprint(ctx, conn, *c.outbox)
 		if err != nil {
 			return err
 		}
@@ -81,12 +96,21 @@ func (c *sqlSetupChecker) poll(ctx context.Context, conn *pg.Conn, fingerprint o
 	return nil
 }
 
-// preflight logs new warnings, and returns the first failure as a *fault.Error.
-func (c *sqlSetupChecker) preflight(ctx context.Context, conn *pg.Conn) error {
+// inspect logs new warnings, and returns the first failure as a *fault.Error.
+func (c *sqlSetupChecker) inspect(ctx context.Context, conn *pg.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
 	defer cancel()
 
-	findings, err := check.Preflight(ctx, conn, c.outbox)
+	current, err := definition.Reload(ctx, conn, *c.outbox)
+	if err != nil {
+		return err
+	}
+
+	if err := compareDefinitions(*c.outbox, current); err != nil {
+		return err
+	}
+
+	findings, err := preflight.Run(ctx, conn, *c.outbox)
 	if err != nil {
 		return err
 	}

@@ -26,7 +26,7 @@ const (
 // sqlOutboxTable is the outboxTable that queries PostgreSQL.
 type sqlOutboxTable struct {
 	db      *pg.Pool
-	outbox  config.Outbox
+	outbox  *config.Outbox
 	auditor reconcile.Auditor
 	log     *slog.Logger
 }
@@ -63,7 +63,7 @@ func (t *sqlOutboxTable) readFingerprint(ctx context.Context) (fingerprint outbo
 	defer cancel()
 
 	err = t.db.Shared(ctx, func(conn *pg.Conn) error {
-		fingerprint, err = readFingerprint(ctx, conn, t.outbox)
+		fingerprint, err = readFingerprint(ctx, conn, *t.outbox)
 
 		return err
 	})
@@ -84,7 +84,7 @@ func withTable(ctx context.Context, db *pg.Pool, outbox config.Outbox, work func
 }
 
 func (t *sqlOutboxTable) readRows(ctx context.Context, eventIDs []string) (rows []*decode.Event, err error) {
-	err = withTable(ctx, t.db, t.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
+	err = withTable(ctx, t.db, *t.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
 		rows, err = table.ReadRows(ctx, conn, eventIDs)
 
 		return err
@@ -94,7 +94,7 @@ func (t *sqlOutboxTable) readRows(ctx context.Context, eventIDs []string) (rows 
 }
 
 func (t *sqlOutboxTable) findRows(ctx context.Context, eventIDs []string) (hasRow map[string]bool, err error) {
-	err = withTable(ctx, t.db, t.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
+	err = withTable(ctx, t.db, *t.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
 		hasRow, err = table.Existing(ctx, conn, eventIDs)
 
 		return err
@@ -105,7 +105,7 @@ func (t *sqlOutboxTable) findRows(ctx context.Context, eventIDs []string) (hasRo
 
 func (t *sqlOutboxTable) recoverRecent(ctx context.Context) (recovered int64, err error) {
 	err = t.db.Dedicated(ctx, func(conn *pg.Conn) error {
-		recovered, err = t.auditor.RecoverRecent(ctx, conn, t.outbox)
+		recovered, err = t.auditor.RecoverRecent(ctx, conn, *t.outbox)
 
 		return err
 	})
@@ -119,7 +119,7 @@ func (t *sqlOutboxTable) audit(ctx context.Context) (result reconcile.AuditResul
 
 	// The audit creates temporary tables and changes settings, so it cannot use the pool.
 	err = t.db.Dedicated(ctx, func(conn *pg.Conn) error {
-		result, err = t.auditor.Run(ctx, conn, t.outbox)
+		result, err = t.auditor.Run(ctx, conn, *t.outbox)
 		return err
 	})
 
@@ -129,7 +129,7 @@ func (t *sqlOutboxTable) audit(ctx context.Context) (result reconcile.AuditResul
 // sqlDeadLetterStore is the deadLetterStore that uses the table outbox_dead_letter.
 type sqlDeadLetterStore struct {
 	db     *pg.Pool
-	outbox config.Outbox
+	outbox *config.Outbox
 }
 
 func (s *sqlDeadLetterStore) loadDeadLetters(
@@ -139,7 +139,7 @@ func (s *sqlDeadLetterStore) loadDeadLetters(
 	defer cancel()
 
 	err = s.db.Dedicated(ctx, func(conn *pg.Conn) error {
-		positions, storedLSN, err = deadletter.PositionsFrom(ctx, conn, s.outbox, source, from)
+		positions, storedLSN, err = deadletter.PositionsFrom(ctx, conn, *s.outbox, source, from)
 		return err
 	})
 
@@ -147,8 +147,8 @@ func (s *sqlDeadLetterStore) loadDeadLetters(
 }
 
 func (s *sqlDeadLetterStore) readCopy(ctx context.Context, number int64) (event *decode.Event, err error) {
-	err = withTable(ctx, s.db, s.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
-		event, err = deadletter.ReadCopy(ctx, conn, s.outbox, table, number)
+	err = withTable(ctx, s.db, *s.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
+		event, err = deadletter.ReadCopy(ctx, conn, *s.outbox, table, number)
 
 		return err
 	})
@@ -170,7 +170,7 @@ func (s *sqlDeadLetterStore) storeDeadLetters(
 	defer cancel()
 
 	err = s.db.Shared(ctx, func(conn *pg.Conn) error {
-		storedLSN, err = deadletter.Store(ctx, conn, s.outbox, batch)
+		storedLSN, err = deadletter.Store(ctx, conn, *s.outbox, batch)
 		return err
 	})
 

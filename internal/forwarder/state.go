@@ -145,6 +145,10 @@ func (t *statusTracker) enterFailure(cause *fault.Error) {
 
 // isFatal reports whether a failure ends the forwarder instead of being retried.
 func (t *statusTracker) isFatal(cause *fault.Error) bool {
+	if cause.Code == fault.CodeOutboxRemoved {
+		return true
+	}
+
 	return cause.Class != fault.Transient && !t.hasBeenReady()
 }
 
@@ -290,7 +294,7 @@ func (t *statusTracker) logChange(change Change, extraAttrs []any) {
 	if cause := change.Fault; cause != nil {
 		isRecovering := change.State == Retrying && cause.Code.NeedsNewSlot()
 		if level > slog.LevelInfo && !isRecovering {
-			_, hint := fault.Describe(cause)
+			_, hint := t.describe(cause)
 			attrs = append(attrs, "hint", hint)
 		}
 		if cause.Code != "" {

@@ -14,7 +14,7 @@ import (
 
 func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 	var log strings.Builder
-	tracker := newStatusTracker(slog.New(slog.NewJSONHandler(&log, nil)))
+	tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.NewJSONHandler(&log, nil)))
 	tracker.enterStandby("leader")
 
 	for _, step := range []struct {
@@ -40,7 +40,7 @@ func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
-		tracker := newStatusTracker(slog.New(slog.NewTextHandler(&log, nil)))
+		tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil)))
 		tracker.enterStandby("leader")
 
 		var loggedAt []int
@@ -68,7 +68,7 @@ func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 
 func TestFatalErrorIsLeftToTheCaller(t *testing.T) {
 	var log strings.Builder
-	tracker := newStatusTracker(slog.New(slog.NewTextHandler(&log, nil)))
+	tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil)))
 
 	tracker.enterFailure(fault.NewOperator(fault.CodeSlotMissing, "failure", "", nil))
 

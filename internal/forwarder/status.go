@@ -10,6 +10,7 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -103,6 +104,9 @@ type statusTracker struct {
 
 	wasReady atomic.Bool
 
+	// outbox is what hints refer to.
+	outbox atomic.Pointer[config.Outbox]
+
 	mu                   sync.Mutex
 	status               Status
 	receiptErrorLoggedAt time.Time
@@ -122,8 +126,8 @@ type statusTracker struct {
 	failover *failover
 }
 
-func newStatusTracker(log *slog.Logger) *statusTracker {
-	return &statusTracker{
+func newStatusTracker(outbox config.Outbox, log *slog.Logger) *statusTracker {
+	t := &statusTracker{
 		log:     log,
 		changed: make(chan struct{}, 1),
 		status: Status{
@@ -131,6 +135,9 @@ func newStatusTracker(log *slog.Logger) *statusTracker {
 			Counters: Counters{DeadLetters: map[string]int{}},
 		},
 	}
+	t.setOutbox(outbox)
+
+	return t
 }
 
 func (t *statusTracker) snapshot() Status {
@@ -185,18 +192,18 @@ func (t *statusTracker) setReceiptError(err error) {
 		return
 	}
 
-	t.status.ReceiptError, _ = fault.Describe(err)
+	t.status.ReceiptError = fault.Classify(err).Error()
 
 	if time.Since(t.receiptErrorLoggedAt) >= reminderInterval {
 		t.receiptErrorLoggedAt = time.Now()
-		t.log.Warn("cannot write receipts", failureAttrs(err, "the slot does not advance, so it retains WAL")...)
+		t.log.Warn("cannot write receipts", t.failureAttrs(err, "the slot does not advance, so it retains WAL")...)
 	}
 }
 
 // failureAttrs describes the failure of a background task, which is retried. It includes the hint
 // only if operator action is required.
-func failureAttrs(err error, effect string) []any {
-	reason, hint := fault.Describe(err)
+func (t *statusTracker) failureAttrs(err error, effect string) []any {
+	reason, hint := t.describe(err)
 
 	attrs := []any{"reason", reason, "effect", effect}
 	if fault.Classify(err).Class != fault.Transient {
@@ -210,7 +217,7 @@ func failureAttrs(err error, effect string) []any {
 func (t *statusTracker) setAuditError(err error) {
 	reason := ""
 	if err != nil && fault.Classify(err).Class != fault.Transient {
-		reason, _ = fault.Describe(err)
+		reason = fault.Classify(err).Error()
 	}
 
 	t.update(func(s *Status) { s.AuditError = reason })
@@ -291,4 +298,18 @@ func (t *statusTracker) countPostgresReconnect() {
 
 func (t *statusTracker) countNATSReconnect() {
 	t.update(func(s *Status) { s.NATSReconnects++ })
+}
+
+func (t *statusTracker) setOutbox(outbox config.Outbox) {
+	t.outbox.Store(&outbox)
+}
+
+// command is [config.Outbox.Command].
+func (t *statusTracker) command(command string) string {
+	return t.outbox.Load().Command(command)
+}
+
+// describe is [fault.Describe].
+func (t *statusTracker) describe(err error) (message, hint string) {
+	return fault.Describe(err, t.command("check"))
 }

@@ -117,7 +117,7 @@ func (t Table) Column(field decode.Field) (Column, error) {
 	}
 
 	message := fmt.Sprintf("table %s has no column for %s", t.outbox.Table, field)
-	hint := fmt.Sprintf("--columns %s=COLUMN", field)
+	hint := fmt.Sprintf("add %s=COLUMN to --columns, with setup --update", field)
 
 	return Column{}, fault.NewOperator(fault.CodeColumnMissing, message, hint, nil)
 }

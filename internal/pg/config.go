@@ -75,12 +75,12 @@ func addresses(parsed *pgx.ConnConfig) []string {
 // messages, so it rejects a string whose password seems to have spilled into one of them.
 func (c Config) parse() (*pgx.ConnConfig, error) {
 	if hasStrayAtSign(c.URL) {
-		return nil, ErrInvalidURL
+		return nil, invalidURLError{ErrInvalidURL}
 	}
 
 	parsed, err := pgx.ParseConfig(c.URL)
 	if err != nil {
-		return nil, safeParseError(err)
+		return nil, invalidURLError{safeParseError(err)}
 	}
 
 	visible := append(addresses(parsed), parsed.User, parsed.Database)
@@ -89,11 +89,11 @@ func (c Config) parse() (*pgx.ConnConfig, error) {
 	}
 
 	if slices.ContainsFunc(visible, mayContainSecret) {
-		return nil, ErrInvalidURL
+		return nil, invalidURLError{ErrInvalidURL}
 	}
 
 	if err := filterOptions(parsed.RuntimeParams); err != nil {
-		return nil, err
+		return nil, invalidURLError{err}
 	}
 
 	return parsed, nil

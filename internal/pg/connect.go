@@ -74,8 +74,8 @@ func (c *Conn) Another(ctx context.Context, options ...Option) (*Conn, error) {
 }
 
 // Release closes a connection that has nothing left to commit, even if its work was canceled.
-func (c *Conn) Release() {
-	ctx, cancel := context.WithTimeout(context.Background(), cancelTimeout)
+func (c *Conn) Release(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cancelTimeout)
 	defer cancel()
 
 	_ = c.Close(ctx) // The socket is closed either way.

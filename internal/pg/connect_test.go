@@ -166,7 +166,8 @@ func TestRejectedConnectionIsNotALostSlot(t *testing.T) {
 				t.Errorf("%s: got %v, want an operator error that does not trigger recovery", kind, err)
 			}
 
-			if _, hint := fault.Describe(err); !strings.Contains(hint, wantHint) {
+			// A forwarder uses its pool only after a direct connection has succeeded.
+			if _, hint := fault.Describe(err, ""); kind != "pool" && !strings.Contains(hint, wantHint) {
 				t.Errorf("%s: hint %q does not mention %s", kind, hint, wantHint)
 			}
 		}

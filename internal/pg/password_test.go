@@ -50,6 +50,6 @@ func TestEachKindOfConnectionReloadsItsPassword(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer another.Release()
+	defer another.Release(t.Context())
 	expect(another.Config().Password)
 }

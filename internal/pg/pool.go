@@ -26,7 +26,7 @@ type Pool struct {
 func NewPool(ctx context.Context, cfg Config, applicationName string) (*Pool, error) {
 	poolConfig, err := pgxpool.ParseConfig(cfg.URL)
 	if err != nil {
-		return nil, safeParseError(err)
+		return nil, invalidURLError{safeParseError(err)}
 	}
 
 	poolConfig.MinConns = 0
@@ -74,7 +74,7 @@ func (p *Pool) Dedicated(ctx context.Context, work func(*Conn) error) error {
 	if err != nil {
 		return err
 	}
-	defer conn.Release()
+	defer conn.Release(ctx)
 
 	return work(conn)
 }

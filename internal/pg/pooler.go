@@ -41,7 +41,7 @@ func rejectPooler(ctx context.Context, conn *pgconn.PgConn, applicationName stri
 		return nil
 	}
 
-	return ErrPooler
+	return PoolerError(ErrPooler)
 }
 
 // BackendPID returns the ID of the server process. Behind a proxy, it may differ from conn.PID.

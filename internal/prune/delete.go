@@ -9,7 +9,9 @@ import (
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 )
 
 // batchSize is the maximum number of rows that one transaction deletes.
@@ -191,4 +193,13 @@ func (p *pruner) countDeleted(rows int64) {
 	}
 
 	p.progress.SetDone(p.result.Deleted)
+}
+
+// explainDeleteError classifies the refusal of a DELETE that a publication would have to replicate.
+func (p *pruner) explainDeleteError(err error) error {
+	if pg.SQLState(err) != pgerrcode.ObjectNotInPrerequisiteState {
+		return err
+	}
+
+	return fault.NewOperator(fault.CodeTableIdentity, "", preflight.ReplicaIdentityFix(p.outbox.Table), err)
 }

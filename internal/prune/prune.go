@@ -1,6 +1,7 @@
 package prune
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -9,10 +10,10 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
@@ -45,30 +46,27 @@ type Result struct {
 	// Kept counts rows that are old enough, but are not proven delivered or were delivered recently.
 	Kept int64 `json:"kept"`
 
+	// Hint is the command that explains why rows were kept.
+	Hint string `json:"-"`
+
 	// recent is the part of Kept that only has to wait. With a retention of minutes, every run on
 	// a busy outbox finds such rows, so they are no reason for a warning.
 	recent int64
 }
 
-// Run deletes old rows that are proven delivered, in short transactions. A time partition is
+// Streams returns the reader of a stream, given its name.
+type Streams func(name string) reconcile.Stream
+
+// Run deletes the outbox's old rows that every outbox which would publish them has delivered or skipped.
+// It uses short transactions. A time partition is
 // dropped as a whole once its range has ended. Each call needs a connection of its own.
 //
 // If an indexed column grows with time, Run reads the table from its oldest end, and stops after 10,000
 // rows of which none is old enough. Otherwise it reads the whole table, in bounded steps.
 //
 // A receipt counts as proof once it is older than [receipt.SyncPeriod], or Retention if shorter.
-func Run(ctx context.Context, conn *pg.Conn, stream reconcile.Stream, outbox config.Outbox, opts Options) (Result, error) {
-	if err := check.Recoverable(ctx, conn, outbox); err != nil {
-		return Result{}, err
-	}
-
-	outbox, err := receipt.ResolveSource(ctx, conn, outbox)
-	if err != nil {
-		return Result{}, err
-	}
-
-	table, err := outboxtable.Describe(ctx, conn, outbox)
-	if err != nil {
+func Run(ctx context.Context, conn *pg.Conn, streams Streams, outbox config.Outbox, opts Options) (Result, error) {
+	if err := preflight.Recoverable(ctx, conn, outbox); err != nil {
 		return Result{}, err
 	}
 
@@ -76,16 +74,13 @@ func Run(ctx context.Context, conn *pg.Conn, stream reconcile.Stream, outbox con
 		opts.Archive = &decode.TableName{Schema: outbox.Table.Schema, Name: opts.Archive.Name}
 	}
 
-	p := &pruner{
-		Options:  opts,
-		conn:     conn,
-		outbox:   outbox,
-		table:    table,
-		ledger:   receipt.NewLedger(conn, outbox),
-		stream:   stream,
-		progress: progress.Start(opts.Log),
-	}
+	p := &pruner{Options: opts, conn: conn, streams: streams, progress: progress.Start(opts.Log)}
 	defer p.progress.Stop()
+
+	var err error
+	if p.route, err = p.newRoute(ctx, outbox); err != nil {
+		return Result{}, err
+	}
 
 	err = p.run(ctx)
 
@@ -98,11 +93,10 @@ const proofSize = 100_000
 // pruner is the state of one Run. The event IDs to delete are in pg_temp.outbox_prunable.
 type pruner struct {
 	Options
+	route
+
 	conn     *pg.Conn
-	outbox   config.Outbox
-	table    outboxtable.Table
-	ledger   receipt.Ledger
-	stream   reconcile.Stream
+	streams  Streams
 	progress *progress.Reporter
 
 	// Rows are old if their column occurredAt is before cutoff.
@@ -137,6 +131,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 	}
 
 	p.result.Kept = p.oldRows - p.safeRows
+	p.result.Hint = cmp.Or(p.result.Hint, p.outbox.Command("verify"))
 	if p.DryRun {
 		p.result.Deleted = p.safeRows
 
@@ -144,7 +139,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 	}
 
 	if err := p.deleteRows(ctx); err != nil {
-		return err
+		return p.explainDeleteError(err)
 	}
 
 	return p.deleteObsoleteReceipts(ctx)
@@ -241,48 +236,12 @@ const (
 		SELECT $1::bigint + n, event_id FROM unnest($2::text[]) WITH ORDINALITY safe (event_id, n)`
 )
 
-// prove lists those of some old rows that are safe to delete.
-func (p *pruner) prove(ctx context.Context, eventIDs []string) error {
-	if len(eventIDs) == 0 {
-		return nil
-	}
-
-	// This matters only for a retention of seconds, and only decides whether a row goes now or next time.
-	if p.oldRows == 0 {
-		if err := reconcile.WaitForReceipts(ctx, p.conn, p.outbox); err != nil {
-			return err
-		}
-	}
-
-	proof, err := p.ledger.Prove(ctx, p.stream, eventIDs, min(receipt.SyncPeriod, p.Retention))
-	if err != nil {
-		return err
-	}
-
-	if !p.DryRun {
-		if err := p.listPrunable(ctx, proof); err != nil {
-			return err
-		}
-	}
-
-	p.oldRows += int64(len(eventIDs))
-	p.safeRows += int64(len(proof.Safe))
-	p.result.recent += int64(proof.Recent)
-	p.progress.SetDone(p.oldRows)
-
-	return nil
-}
-
-func (p *pruner) listPrunable(ctx context.Context, proof receipt.Proof) error {
-	if err := p.ledger.MarkPruned(ctx, proof); err != nil {
-		return err
-	}
-
+func (p *pruner) listPrunable(ctx context.Context, eventIDs []string) error {
 	if err := p.createPrunable(ctx); err != nil {
 		return err
 	}
 
-	if _, err := p.conn.Exec(ctx, addPrunableSQL, p.safeRows, proof.Safe); err != nil {
+	if _, err := p.conn.Exec(ctx, addPrunableSQL, p.safeRows, eventIDs); err != nil {
 		return fmt.Errorf("list rows to delete: %w", err)
 	}
 

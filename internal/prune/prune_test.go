@@ -41,7 +41,7 @@ func TestReceiptsFollowTheRetentionWithinBounds(t *testing.T) {
 	t.Parallel()
 
 	const staggerReceiptsSQL = `
-		UPDATE outbox_receipt
+		UPDATE outbox_cdc.outbox_receipt
 		SET stored_at = now() - make_interval(mins => ('{90,80,40,30,7,6,4,3}'::int[])[number - 1]), stored_by = '1'
 		WHERE number > 1`
 
@@ -61,11 +61,11 @@ func TestReceiptsFollowTheRetentionWithinBounds(t *testing.T) {
 		{retention: 20 * time.Minute, wantOldest: "5"},
 		{retention: time.Second, wantOldest: "7"},
 	} {
-		if _, err := Run(f.Context(), f.Connect(), stored, f.Outbox, Options{Retention: step.retention}); err != nil {
+		if _, err := Run(f.Context(), f.Connect(), only(stored), f.Outbox, Options{Retention: step.retention}); err != nil {
 			t.Fatal(err)
 		}
 
-		f.ExpectRows("SELECT min(number) FROM outbox_receipt WHERE number > 1", step.wantOldest)
+		f.ExpectRows("SELECT min(number) FROM outbox_cdc.outbox_receipt WHERE number > 1", step.wantOldest)
 	}
 }
 
@@ -75,7 +75,7 @@ func TestPruneRequiresThePublication(t *testing.T) {
 	f := outboxtest.New(t, outboxtest.Options{})
 	f.Exec("DROP PUBLICATION " + f.Outbox.Publication)
 
-	_, err := Run(f.Context(), f.Conn, outboxtest.Stream{}, f.Outbox, Options{Retention: time.Hour})
+	_, err := Run(f.Context(), f.Conn, only(outboxtest.Stream{}), f.Outbox, Options{Retention: time.Hour})
 	if err == nil || fault.Classify(err).Code != fault.CodePublicationMissing {
 		t.Errorf("got %v, want code %s", err, fault.CodePublicationMissing)
 	}
@@ -83,13 +83,19 @@ func TestPruneRequiresThePublication(t *testing.T) {
 
 const (
 	ageRowsSQL     = `UPDATE outbox SET occurred_at = now() - interval '1 day'`
-	ageReceiptsSQL = `UPDATE outbox_receipt SET stored_at = now() - interval '6 minutes'`
+	ageReceiptsSQL = `UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '6 minutes'`
 )
+
+func only(stream reconcile.Stream) Streams {
+	return func(string) reconcile.Stream { return stream }
+}
 
 func expectPruned(t *testing.T, f *outboxtest.Fixture, conn *pg.Conn, stream reconcile.Stream, want Result) {
 	t.Helper()
 
-	got, err := Run(f.Context(), conn, stream, f.Outbox, Options{Retention: time.Hour})
+	got, err := Run(f.Context(), conn, only(stream), f.Outbox, Options{Retention: time.Hour})
+	want.Hint = f.Outbox.Command("verify")
+
 	if err != nil || got != want {
 		t.Fatalf("got %+v, %v, want %+v", got, err, want)
 	}
@@ -157,7 +163,7 @@ func TestOneHoleDoesNotMakePruneReadEverything(t *testing.T) {
 		maxReceiptsRead = 2000
 
 		extendLedgerSQL = `
-			INSERT INTO outbox_receipt (source, state, number, event_ids, first_seq, last_seq)
+			INSERT INTO outbox_cdc.outbox_receipt (source, state, number, event_ids, first_seq, last_seq)
 			SELECT 'shop', 'stored', 2 + n, ARRAY[n::text], 10 + n, 10 + n
 			FROM generate_series(1, %d) n`
 	)

@@ -49,7 +49,7 @@ func Periodically(
 			log.Warn("prune", "error", err.Error())
 		case result.Kept > result.recent:
 			log.Warn("prune", "deleted", result.Deleted, "kept", result.Kept,
-				"reason", KeptReason, "hint", "outbox-cdc verify")
+				"reason", KeptReason, "hint", result.Hint)
 		case result.Deleted > 0:
 			log.Info("prune", "deleted", result.Deleted)
 		}

@@ -123,7 +123,7 @@ func TestCompareNeedsLogarithmicallyManyRequests(t *testing.T) {
 		maxRequests = 2*10*2 + 5
 
 		insertSQL = `
-			INSERT INTO outbox_receipt (source, state, number, last_seq, last_message_id, last_message_at, server_id, stream_created_at)
+			INSERT INTO outbox_cdc.outbox_receipt (source, state, number, last_seq, last_message_id, last_message_at, server_id, stream_created_at)
 			SELECT 'shop', 'stored', n, n, n, now(), 'former', $2
 			FROM generate_series(1, $1::int) n
 			WHERE n % 3 <> 0 AND n NOT BETWEEN 400 AND 600`

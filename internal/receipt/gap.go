@@ -8,15 +8,16 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 // GapError describes rows that have no receipt and that the slot will not deliver.
-func GapError(rows int64) error {
+func GapError(outbox config.Outbox, rows int64) error {
 	skipped := english.Plural(int(rows), "row", "")
 	message := fmt.Sprintf("there is a gap: the slot has skipped %s for which there is no receipt", skipped)
 
-	return fault.NewOperator(fault.CodeGap, message, fault.HintRecover, nil)
+	return fault.NewOperator(fault.CodeGap, message, outbox.Command("recover"), nil)
 }
 
 const (

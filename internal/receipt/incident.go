@@ -10,6 +10,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
@@ -89,7 +90,7 @@ func (is Incidents) Events(kind State) int64 {
 }
 
 // Err returns the incidents as an error that requires an operator, or nil if there are none.
-func (is Incidents) Err() error {
+func (is Incidents) Err(outbox config.Outbox) error {
 	const maxIDs = 3
 
 	if len(is) == 0 {
@@ -101,7 +102,7 @@ func (is Incidents) Err() error {
 		clauses[i] = incident.Describe(maxIDs)
 	}
 
-	hint := fault.HintAccept + " # once you have dealt with the consequences"
+	hint := outbox.Command("recover --accept --yes") + " # once you have dealt with the consequences"
 
 	return fault.NewOperator(fault.CodeIncident, strings.Join(clauses, "; "), hint, nil)
 }

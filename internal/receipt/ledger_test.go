@@ -380,7 +380,7 @@ func TestIncidentNeverSettlesItsID(t *testing.T) {
 func TestReceiptOutlivesOlderTransactions(t *testing.T) {
 	t.Parallel()
 
-	const countSQL = "SELECT count(*) FROM outbox_receipt WHERE events > 0"
+	const countSQL = "SELECT count(*) FROM outbox_cdc.outbox_receipt WHERE events > 0"
 
 	l := newLeader(t)
 	noRows := func(context.Context, []string) (map[string]bool, error) { return nil, nil }
@@ -388,7 +388,7 @@ func TestReceiptOutlivesOlderTransactions(t *testing.T) {
 	commit := l.Begin("SELECT pg_current_xact_id()")
 	l.store(receipt.Receipt{Events: []receipt.Event{{ID: "a"}}})
 	l.store(receipt.Receipt{})
-	l.Exec("UPDATE outbox_receipt SET stored_at = now() - interval '1 day'")
+	l.Exec("UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '1 day'")
 
 	_, err := l.Ledger.DeleteObsolete(l.Context(), noRows, 0, 0)
 	l.must(err)

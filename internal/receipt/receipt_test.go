@@ -29,7 +29,7 @@ func newLedger(t *testing.T) (Ledger, string) {
 	testenv.Exec(t, url, migrations.Outbox("public", "outbox").Script())
 	systemID := testenv.Query(t, url, "SELECT system_identifier FROM pg_control_system()")[0]
 
-	return Ledger{DB: testenv.Connect(t, url), Schema: "public", Source: "shop"}, systemID
+	return Ledger{DB: testenv.Connect(t, url), Schema: migrations.DefaultStateSchema, Source: "shop"}, systemID
 }
 
 func event(n uint64) Event {
@@ -205,7 +205,7 @@ func TestSearchForObsoleteReceiptsIsNotQuadratic(t *testing.T) {
 	const (
 		receipts  = 2000
 		insertSQL = `
-			INSERT INTO outbox_receipt (source, state, number)
+			INSERT INTO outbox_cdc.outbox_receipt (source, state, number)
 			SELECT 'shop', 'stored', generate_series(1, $1::int)`
 
 		fetchedSQL = `

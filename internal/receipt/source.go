@@ -8,7 +8,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 )
@@ -60,11 +59,10 @@ func (s SourceState) Identifies(current outboxtable.Fingerprint) bool {
 
 // LeaderReport is what the process that held the slot last has reported about itself.
 type LeaderReport struct {
-	Host   string    `json:"host"`
-	Slot   string    `json:"slot"`
-	Stream string    `json:"stream"`
-	State  string    `json:"state"`
-	Since  time.Time `json:"since"`
+	Host  string    `json:"host"`
+	Slot  string    `json:"slot"`
+	State string    `json:"state"`
+	Since time.Time `json:"since"`
 
 	// Mode is the publishing mode.
 	Mode string `json:"mode,omitempty"`
@@ -115,42 +113,6 @@ const createSourceSQL = `INSERT INTO {schema}.outbox_source (source) VALUES ($1)
 
 func (l Ledger) createSource(ctx context.Context) error {
 	return l.exec(ctx, "register source "+l.Source, createSourceSQL, l.Source)
-}
-
-const sourceOfSlotSQL = `
-	SELECT source
-	FROM {schema}.outbox_source
-	WHERE leader->>'slot' = $1
-	ORDER BY (leader->>'since')::timestamptz DESC
-	LIMIT 1`
-
-// SourceOfSlot returns the source name that the last leader of a slot used, or l.Source if no
-// leader has reported.
-func (l Ledger) SourceOfSlot(ctx context.Context, slot string) (string, error) {
-	source := l.Source
-
-	err := l.DB.QueryRow(ctx, l.sql(sourceOfSlotSQL), slot).Scan(&source)
-	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
-		return "", fmt.Errorf("read source of slot %s: %w", slot, err)
-	}
-
-	return source, nil
-}
-
-// ResolveSource returns the outbox with the leader's source name if DetectSource is set, and
-// otherwise unchanged. Under any other name, every row would appear to be undelivered.
-func ResolveSource(ctx context.Context, db DB, outbox config.Outbox) (config.Outbox, error) {
-	if !outbox.DetectSource {
-		return outbox, nil
-	}
-
-	source, err := NewLedger(db, outbox).SourceOfSlot(ctx, outbox.Slot)
-	if err != nil {
-		return outbox, err
-	}
-	outbox.Source = source
-
-	return outbox, nil
 }
 
 const reportLeaderSQL = `
@@ -221,4 +183,17 @@ func (l Ledger) SaveDecision(ctx context.Context, phase Phase, rowIdentity strin
 	}
 
 	return l.exec(ctx, "save the state of source "+l.Source, saveDecisionSQL, l.Source, phase, rowIdentity)
+}
+
+const eraseSQL = `
+	WITH receipts AS (
+		DELETE FROM {schema}.outbox_receipt WHERE source = $1
+	), gap AS (
+		DELETE FROM {schema}.outbox_gap WHERE source = $1
+	)
+	DELETE FROM {schema}.outbox_source WHERE source = $1`
+
+// Erase deletes everything that the ledger knows about the source.
+func (l Ledger) Erase(ctx context.Context) error {
+	return l.exec(ctx, "delete the receipts of source "+l.Source, eraseSQL, l.Source)
 }

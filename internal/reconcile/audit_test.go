@@ -157,12 +157,12 @@ func TestInterruptionRevealsRowsBelowTheCursor(t *testing.T) {
 func TestOnlyACleanAuditReplacesTheBackfill(t *testing.T) {
 	t.Parallel()
 
-	const phaseSQL = "SELECT phase FROM outbox_source"
+	const phaseSQL = "SELECT phase FROM outbox_cdc.outbox_source"
 
 	f := outboxtest.New(t, outboxtest.Options{})
 	f.Insert(2)
 	f.Deliver()
-	f.Exec("DELETE FROM outbox_receipt", "DELETE FROM outbox_source")
+	f.Exec("DELETE FROM outbox_cdc.outbox_receipt", "DELETE FROM outbox_cdc.outbox_source")
 
 	f.Resume()
 	expectAudit(t, f, &Auditor{Recovers: true}, 2, 2)
@@ -174,12 +174,12 @@ func TestOnlyACleanAuditReplacesTheBackfill(t *testing.T) {
 }
 
 // ageReceiptsSQL also makes the receipts older than the open transactions of other tests.
-const ageReceiptsSQL = `UPDATE outbox_receipt SET stored_at = now() - interval '2 hours', stored_by = '1'`
+const ageReceiptsSQL = `UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '2 hours', stored_by = '1'`
 
 func TestReceiptsOfDeletedRowsAreDeleted(t *testing.T) {
 	t.Parallel()
 
-	const numbers = "SELECT number FROM outbox_receipt ORDER BY number"
+	const numbers = "SELECT number FROM outbox_cdc.outbox_receipt ORDER BY number"
 
 	f := outboxtest.New(t, outboxtest.Options{})
 	for range 4 {
@@ -202,10 +202,10 @@ func TestPinnedReceiptsDoNotShieldNewerOnes(t *testing.T) {
 
 	const (
 		receiptPerRowSQL = `
-			INSERT INTO outbox_receipt (source, state, number, event_ids)
+			INSERT INTO outbox_cdc.outbox_receipt (source, state, number, event_ids)
 			SELECT 'shop', 'stored', id + 1, ARRAY[event_id::text] FROM outbox ORDER BY id`
 
-		countSQL = "SELECT count(*) FROM outbox_receipt WHERE events > 0"
+		countSQL = "SELECT count(*) FROM outbox_cdc.outbox_receipt WHERE events > 0"
 	)
 
 	f := outboxtest.New(t, outboxtest.Options{})
@@ -227,7 +227,7 @@ func TestAuditHandlesMoreIDsThanOneSet(t *testing.T) {
 	t.Parallel()
 
 	const fillSQL = `
-		INSERT INTO outbox_receipt (source, state, event_ids)
+		INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids)
 		VALUES ('shop', 'skipped', array_fill(''::text, ARRAY[1100000]))`
 
 	f := outboxtest.New(t, outboxtest.Options{})

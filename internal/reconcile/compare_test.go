@@ -125,7 +125,7 @@ func TestOverlappingTransactionsAreNeverReportedMissing(t *testing.T) {
 
 	// The last two transactions are lost with the slot.
 	f.DropSlot()
-	f.Exec("DELETE FROM outbox_receipt WHERE last_seq > 60")
+	f.Exec("DELETE FROM outbox_cdc.outbox_receipt WHERE last_seq > 60")
 
 	result, err := Recover(f.Context(), f.Connect(), stream[20:60], f.Outbox, RecoverOptions{})
 	if err != nil {

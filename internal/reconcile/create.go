@@ -12,10 +12,10 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
@@ -29,8 +29,8 @@ type SlotOptions struct {
 	// Timeout limits the wait for open transactions. Defaults to [DefaultSlotTimeout].
 	Timeout time.Duration
 
-	// Failover enables the slot's failover option on PostgreSQL 17 and later.
-	Failover bool
+	// NoFailover leaves the slot's failover option disabled. It exists on PostgreSQL 17 and later.
+	NoFailover bool
 
 	// Log, if not nil, receives progress reports and warnings.
 	Log *slog.Logger
@@ -45,7 +45,7 @@ type SlotOptions struct {
 func CreateSlot(
 	ctx context.Context, conn *pg.Conn, stream Stream, outbox config.Outbox, opts SlotOptions,
 ) (result RecoverResult, err error) {
-	if err := check.Recoverable(ctx, conn, outbox); err != nil {
+	if err := preflight.Recoverable(ctx, conn, outbox); err != nil {
 		return result, err
 	}
 
@@ -80,7 +80,7 @@ func compareExclusively(
 	if err != nil {
 		return err
 	}
-	defer conn.Release()
+	defer conn.Release(ctx)
 
 	c, err := newComparison(ctx, conn, outbox, reporter)
 	if err != nil {
@@ -109,7 +109,7 @@ func (c *comparison) replaceSlot(ctx context.Context, stream Stream, d decision,
 	if err != nil {
 		return outcome{}, c.explainSlotError(ctx, err, timeout)
 	}
-	defer draft.Close()
+	defer draft.Close(ctx)
 
 	if err := c.doubtEarlierMessages(ctx, draft.StartLSN); err != nil {
 		return outcome{}, err
@@ -149,7 +149,7 @@ func (c *comparison) replaceSlot(ctx context.Context, stream Stream, d decision,
 			"effect", "the rows without a receipt are published before newer ones")
 	}
 
-	if !isOurs || !opts.Failover {
+	if !isOurs || opts.NoFailover {
 		return o, nil
 	}
 
@@ -160,10 +160,7 @@ func (c *comparison) replaceSlot(ctx context.Context, stream Stream, d decision,
 // a slot for a moment whenever it attempts to start.
 func (c *comparison) dropSlot(ctx context.Context) error {
 	dropped, err := poll(ctx, stallTimeout, slotPollInterval, func() (bool, error) {
-		err := slot.Drop(ctx, c.conn, c.outbox.Slot)
-		if err != nil && fault.Classify(err).Code == fault.CodeSlotMissing {
-			return true, nil
-		}
+		_, err := slot.Drop(ctx, c.conn, c.outbox)
 
 		return retryOn(err, pgerrcode.ObjectInUse)
 	})
@@ -231,7 +228,7 @@ func (c *comparison) recordSlotLoss(ctx context.Context, log *slog.Logger) error
 	if isLoss && log != nil {
 		log.Error("events may be lost", "code", fault.CodeIncident,
 			"reason", "the slot has to be replaced, and rows are deleted by something other than prune",
-			"hint", "outbox-cdc status")
+			"hint", c.outbox.Command("status"))
 	}
 
 	return err

@@ -78,7 +78,7 @@ func TestRecoveryNeitherSkipsNorBlocksConcurrentWrites(t *testing.T) {
 				f.AdvanceSlot()
 
 				if tc.isNew {
-					f.Exec("DELETE FROM outbox_receipt", "DELETE FROM outbox_source")
+					f.Exec("DELETE FROM outbox_cdc.outbox_receipt", "DELETE FROM outbox_cdc.outbox_source")
 				}
 				if !tc.hasSlot {
 					f.DropSlot()

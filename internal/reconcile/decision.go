@@ -151,7 +151,7 @@ func (c *comparison) requireBackfill() error {
 
 	message := fmt.Sprintf("table %s has rows without a receipt, and no backfill has been chosen for source %q",
 		c.outbox.Table, c.outbox.Source)
-	hint := "outbox-cdc setup # with --backfill all, --backfill none or --backfill-where SQL"
+	hint := c.outbox.Command("setup") + " # with --backfill all, --backfill none or --backfill-where SQL"
 
 	return fault.NewOperator(fault.CodeBackfillMissing, message, hint, nil)
 }

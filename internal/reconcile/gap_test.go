@@ -250,7 +250,7 @@ func TestOnlyAnInterruptionsGapClosesAutomatically(t *testing.T) {
 func TestAcceptNeverSkipsOwedRows(t *testing.T) {
 	t.Parallel()
 
-	const skippedSQL = "SELECT unnest(event_ids) FROM outbox_receipt WHERE state = 'skipped'"
+	const skippedSQL = "SELECT unnest(event_ids) FROM outbox_cdc.outbox_receipt WHERE state = 'skipped'"
 
 	// Each function leaves rows 2 and 3 owed.
 	for name, owe := range map[string]func(*outbox){
@@ -345,7 +345,7 @@ func TestDeletingResolvedDeadLettersRepublishesNothing(t *testing.T) {
 	_, err = Retry(o.Context(), o.Conn, o.Outbox, deadletter.Selection{EventIDs: o.EventIDs("id = 2")}, nil)
 	must(t, err)
 
-	o.Exec("DELETE FROM outbox_dead_letter WHERE resolved_at IS NOT NULL")
+	o.Exec("DELETE FROM outbox_cdc.outbox_dead_letter WHERE resolved_at IS NOT NULL")
 
 	repair := func(o *outbox) { o.verify(VerifyOptions{Repair: true}) }
 

@@ -6,9 +6,9 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
@@ -52,15 +52,7 @@ type RecoverResult struct {
 func Recover(
 	ctx context.Context, conn *pg.Conn, stream Stream, outbox config.Outbox, opts RecoverOptions,
 ) (RecoverResult, error) {
-	if err := check.Recoverable(ctx, conn, outbox); err != nil {
-		return RecoverResult{}, err
-	}
-
-	outbox, err := receipt.ResolveSource(ctx, conn, outbox)
-	if err != nil {
-		return RecoverResult{}, err
-	}
-	if err := checkMatchesLeader(ctx, conn, outbox); err != nil {
+	if err := preflight.Recoverable(ctx, conn, outbox); err != nil {
 		return RecoverResult{}, err
 	}
 
@@ -95,7 +87,7 @@ func Recover(
 		return result, err
 	}
 
-	if !opts.Failover || len(result.AcceptedIncidents) > 0 {
+	if opts.NoFailover || len(result.AcceptedIncidents) > 0 {
 		return result, nil
 	}
 
@@ -202,9 +194,9 @@ func (c *comparison) describeRemaining(ctx context.Context, stream Stream, inclu
 		return nil, err
 	}
 
-	problems := []error{incidents.Err(), info.Fault(c.outbox.Slot)}
+	problems := []error{incidents.Err(c.outbox), info.Fault(c.outbox)}
 	if source.GapEvents > 0 {
-		problems = append(problems, receipt.GapError(source.GapEvents))
+		problems = append(problems, receipt.GapError(c.outbox, source.GapEvents))
 	}
 
 	if includesOwed {
@@ -229,7 +221,7 @@ func (c *comparison) describeDebt(ctx context.Context, stream Stream) error {
 		return err
 	}
 	if state.Outcome == receipt.Recreated {
-		return state.Err()
+		return state.Err(c.outbox)
 	}
 
 	debt, err := c.ledger.Debt(ctx, state)

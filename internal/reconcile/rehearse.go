@@ -5,9 +5,9 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
@@ -17,15 +17,12 @@ import (
 func Rehearse(ctx context.Context, conn *pg.Conn, _ pgx.Tx, outbox config.Outbox) error {
 	const sampleSize = 10
 
-	if err := check.Recoverable(ctx, conn, outbox); err != nil {
-		return err
-	}
-	if err := checkMatchesLeader(ctx, conn, outbox); err != nil {
+	if err := preflight.Recoverable(ctx, conn, outbox); err != nil {
 		return err
 	}
 
 	// The stand-in has no receipts, so every row of the sample belongs to its gap.
-	c, err := newComparison(ctx, conn, check.StandIn(outbox), new(progress.Reporter))
+	c, err := newComparison(ctx, conn, outbox.StandIn(), new(progress.Reporter))
 	if err != nil {
 		return err
 	}

@@ -9,11 +9,11 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -65,14 +65,7 @@ const (
 // Replay has the leader publish the selected rows, oldest first, whether or not they have been delivered.
 // It fails and changes nothing if there are fewer rows than event IDs.
 func Replay(ctx context.Context, conn *pg.Conn, outbox config.Outbox, opts ReplayOptions) (result ReplayResult, err error) {
-	if err := check.Deliverable(ctx, conn, outbox); err != nil {
-		return result, err
-	}
-
-	if outbox, err = receipt.ResolveSource(ctx, conn, outbox); err != nil {
-		return result, err
-	}
-	if err := checkSourceExists(ctx, conn, outbox); err != nil {
+	if err := preflight.Deliverable(ctx, conn, outbox); err != nil {
 		return result, err
 	}
 

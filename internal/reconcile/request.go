@@ -9,11 +9,11 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -72,7 +72,7 @@ const beginRequestSQL = `
 func Retry(
 	ctx context.Context, conn *pg.Conn, outbox config.Outbox, selection deadletter.Selection, log *slog.Logger,
 ) (queued int64, err error) {
-	if err := check.Deliverable(ctx, conn, outbox); err != nil {
+	if err := preflight.Deliverable(ctx, conn, outbox); err != nil {
 		return 0, err
 	}
 

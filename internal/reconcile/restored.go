@@ -53,7 +53,7 @@ func (c *comparison) refuseOlderCopy(ctx context.Context, stream Stream) error {
 			"this is an older copy of the database", c.outbox.Stream, m.EventID, position)
 
 		return fault.NewOperator(fault.CodePositionAhead, message,
-			"after a restore: begin a new timeline (docs/OPERATING.md), then outbox-cdc recover", nil)
+			"after a restore: begin a new timeline (docs/OPERATING.md), then "+c.outbox.Command("recover"), nil)
 	})
 }
 

@@ -57,7 +57,7 @@ func (c *comparison) readSlotProgress(ctx context.Context, barrierLSN pglogrepl.
 	if err != nil {
 		return slotProgress{}, err
 	}
-	if err := info.Fault(c.outbox.Slot); err != nil {
+	if err := info.Fault(c.outbox); err != nil {
 		return slotProgress{}, err
 	}
 
@@ -122,7 +122,7 @@ func (c *comparison) waitForSlot(ctx context.Context, access slotAccess) error {
 		case time.Since(advancedAt) > stallTimeout:
 			message := fmt.Sprintf("slot %s has made no progress for %s", c.outbox.Slot, stallTimeout)
 
-			return false, fault.NewTransient(message, "outbox-cdc status", nil)
+			return false, fault.NewTransient(message, c.outbox.Command("status"), nil)
 		}
 
 		return false, nil

@@ -7,11 +7,11 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
@@ -110,19 +110,8 @@ const (
 func Verify(
 	ctx context.Context, conn *pg.Conn, stream Stream, outbox config.Outbox, opts VerifyOptions,
 ) (VerifyResult, error) {
-	if err := check.Deliverable(ctx, conn, outbox); err != nil {
+	if err := preflight.Deliverable(ctx, conn, outbox); err != nil {
 		return VerifyResult{}, err
-	}
-
-	outbox, err := receipt.ResolveSource(ctx, conn, outbox)
-	if err != nil {
-		return VerifyResult{}, err
-	}
-
-	if opts.Repair {
-		if err := checkMatchesLeader(ctx, conn, outbox); err != nil {
-			return VerifyResult{}, err
-		}
 	}
 
 	reporter := progress.Start(opts.Log)

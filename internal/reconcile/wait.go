@@ -7,11 +7,11 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
@@ -29,11 +29,6 @@ func Wait(ctx context.Context, conn *pg.Conn, stream *jsadmin.Reader, outbox con
 	deadline := time.Now().Add(timeout)
 
 	if err := waitUntilDeliverable(ctx, conn, outbox, min(timeout, replacementPatience)); err != nil {
-		return err
-	}
-
-	outbox, err := receipt.ResolveSource(ctx, conn, outbox)
-	if err != nil {
 		return err
 	}
 
@@ -60,17 +55,17 @@ func Wait(ctx context.Context, conn *pg.Conn, stream *jsadmin.Reader, outbox con
 
 	message := fmt.Sprintf("not everything was delivered within %s", timeout)
 	if last != nil && !last.active {
-		return fault.NewTransient(message+": no forwarder reads slot "+outbox.Slot, "outbox-cdc start", nil)
+		return fault.NewTransient(message+": no forwarder reads slot "+outbox.Slot, c.outbox.Command("start"), nil)
 	}
 
-	return fault.NewTransient(message+" through slot "+outbox.Slot, "outbox-cdc status", nil)
+	return fault.NewTransient(message+" through slot "+outbox.Slot, c.outbox.Command("status"), nil)
 }
 
 func waitUntilDeliverable(ctx context.Context, conn *pg.Conn, outbox config.Outbox, patience time.Duration) error {
 	var problem error
 
 	_, err := poll(ctx, patience, 250*time.Millisecond, func() (bool, error) {
-		problem = check.Deliverable(ctx, conn, outbox)
+		problem = preflight.Deliverable(ctx, conn, outbox)
 
 		return !fault.NeedsNewSlot(problem), nil
 	})
@@ -113,7 +108,7 @@ func (c *comparison) streamDamage(ctx context.Context, stream *jsadmin.Reader) e
 
 	switch {
 	case err == nil:
-		return state.Err()
+		return state.Err(c.outbox)
 	case fault.Classify(err).Code == fault.CodeStreamMissing:
 		return err
 	default:
@@ -148,7 +143,7 @@ func (c *comparison) checkNoGap(ctx context.Context) (isComplete bool, err error
 	}
 
 	if gap := c.outcomeOf(reportAll()).gap; gap > 0 {
-		return false, receipt.GapError(gap)
+		return false, receipt.GapError(c.outbox, gap)
 	}
 
 	// An operator may have closed a gap in the meantime, whose rows are settled but not published.

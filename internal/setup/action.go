@@ -21,6 +21,7 @@ const (
 	PartTables      Part = "tables"
 	PartPublication Part = "publication"
 	PartStream      Part = "stream"
+	PartDefinition  Part = "definition"
 	PartBackfill    Part = "backfill"
 	PartSlot        Part = "slot"
 )
@@ -92,7 +93,7 @@ func explainDenial(err error) error {
 		return err
 	}
 
-	const hint = "repeat the command as the owner of the database and the outbox table: change the user in --database-url"
+	const hint = "repeat the command as the owner of the outbox table and of the state schema: change the user in --database-url"
 
 	return fault.NewOperator(fault.CodePostgres, "", hint, err)
 }

@@ -28,16 +28,24 @@ const (
 	BackfillNone Backfill = "false"
 )
 
-// readPhase also adopts the source name of an earlier leader.
-func (p *Plan) readPhase(ctx context.Context) (receipt.Phase, error) {
-	outbox, err := receipt.ResolveSource(ctx, p.conn, p.opts.Outbox)
-
-	var state receipt.SourceState
-	if err == nil {
-		p.opts.Outbox = outbox
-		state, err = receipt.NewLedger(p.conn, outbox).SourceState(ctx)
+// ParseBackfill combines the values of --backfill and --backfill-where, either of which may be empty.
+func ParseBackfill(rows, condition string) (Backfill, error) {
+	switch {
+	case rows != "" && condition != "":
+		return "", fault.NewUsage("--backfill and --backfill-where are mutually exclusive", "remove one of them")
+	case rows == "":
+		return Backfill(condition), nil
+	case rows == "all":
+		return BackfillAll, nil
+	case rows == "none":
+		return BackfillNone, nil
+	default:
+		return "", fault.NewUsage("--backfill must be all or none", "to choose rows by a condition, use --backfill-where")
 	}
+}
 
+func (p *Plan) readPhase(ctx context.Context) (receipt.Phase, error) {
+	state, err := receipt.NewLedger(p.conn, p.opts.Outbox).SourceState(ctx)
 	if pg.SQLState(err) == pgerrcode.UndefinedTable {
 		return receipt.PhaseNew, nil
 	}

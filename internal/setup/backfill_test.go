@@ -29,7 +29,9 @@ func newOutboxWithRows(t *testing.T) setuptest.Outbox {
 func expectChosen(t *testing.T, o setuptest.Outbox, backfill setup.Backfill, chosen int64) {
 	t.Helper()
 
-	o.Source = testenv.UniqueName("source")
+	o.Slot = testenv.UniqueName("source")
+	o.Source = o.Slot
+	o.Stream = o.Slot
 	o.Backfill = backfill
 
 	var got reconcile.BackfillResult

@@ -1,8 +1,11 @@
-// Package setup creates what the forwarder needs: tables, publication, stream and replication slot.
-// They are created in that order, because a slot cannot use a publication that is newer than itself.
-// Before the slot, the first setup records its [Backfill]: which existing rows are published.
+// Package setup creates, changes and removes an outbox.
 //
-// A [Plan] creates what is missing and applies pending migrations. It is safe to repeat and to run
-// concurrently. If an existing object is unsuitable, the plan reports it instead of changing it.
-// Only [DropPublication] removes an object.
+// A [Plan] creates what is missing: tables, publication, stream, definition and replication slot. The
+// definition follows the stream, so that a name which NATS rejects is not stored. The slot comes last,
+// because it cannot use a publication that is newer than itself. Before it, the first setup records its
+// [Backfill]: which existing rows are published.
+//
+// A plan is safe to repeat and to apply concurrently. It adopts objects that exist. If one is unsuitable,
+// the plan reports that instead of changing it. An [Update] changes a definition, and [Uninstall] removes
+// what a plan has created, except for the outbox table and the stream.
 package setup

@@ -1,15 +1,15 @@
 package setup
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/suggest"
 )
 
@@ -26,9 +26,14 @@ func (p *Plan) fitExistingTable(ctx context.Context, inst *catalog.Installation)
 		return nil
 	}
 
-	preview, warnings := check.NewestRow(ctx, p.conn, inst, p.opts.Format, p.subjects)
+	preview, warnings := preflight.NewestRow(ctx, p.conn, inst, p.subjects)
 	p.Preview = preview
 	p.Findings = append(p.Findings, warnings...)
+
+	// Another command could only contradict a stored definition.
+	if p.opts.Phase != config.Proposed {
+		return nil
+	}
 
 	for _, finding := range p.Findings {
 		// Subjects that the user has not chosen should not doom the first events.
@@ -39,18 +44,18 @@ func (p *Plan) fitExistingTable(ctx context.Context, inst *catalog.Installation)
 		}
 	}
 
-	p.Findings = append(p.Findings, check.OccurredAt(inst)...)
+	p.Findings = append(p.Findings, preflight.OccurredAt(inst)...)
 
 	return nil
 }
 
 // rejectNearMiss keeps a mistyped name from creating an empty twin of the user's table.
 func (p *Plan) rejectNearMiss(ctx context.Context) error {
-	if p.opts.AllowSimilarTable {
+	if p.opts.AllowSimilarTable || p.opts.Phase != config.Proposed {
 		return nil
 	}
 
-	similar, err := catalog.FindSimilarTable(ctx, p.conn, p.opts.Table)
+	similar, err := catalog.FindSimilarTable(ctx, p.conn, p.opts.Table, p.others)
 	if err != nil || similar == nil {
 		return err
 	}
@@ -64,16 +69,16 @@ func (p *Plan) rejectNearMiss(ctx context.Context) error {
 	}
 
 	command := p.command().With("table", similar.String())
-	problem := check.Finding{
-		Level: check.LevelFail,
+	problem := preflight.Finding{
+		Level: preflight.LevelFail,
 		Code:  fault.CodeTableNearMiss,
 		Fix:   command.String(),
-		Message: fmt.Sprintf("table %s does not exist, but %s does (to create a second outbox, first run migrate up)",
+		Message: fmt.Sprintf("table %s does not exist, but %s does (to have both, first create it with the script of migrate sql)",
 			p.opts.Table, similar),
 	}
 	p.reject(problem)
 
-	isSetUp := inst.IsMigrated() && check.Columns(inst).Fault() == nil
+	isSetUp := inst.IsMigrated() && preflight.Columns(inst).Fault() == nil
 	if isSetUp {
 		return nil
 	}
@@ -82,7 +87,7 @@ func (p *Plan) rejectNearMiss(ctx context.Context) error {
 }
 
 // suggestCommand rejects the plan because of a problem, and completes the command as its fix.
-func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, problem check.Finding, command config.Command) error {
+func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, problem preflight.Finding, command config.Command) error {
 	suggestion, err := suggest.Setup(ctx, p.conn, p.newRequest(inst, command))
 	if err != nil {
 		return err
@@ -92,20 +97,20 @@ func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, p
 	suggested := *inst
 	suggested.Outbox = suggestion.Outbox
 
-	for _, finding := range check.Columns(&suggested) {
+	for _, finding := range preflight.Columns(&suggested) {
 		if finding.Code == fault.CodeTableColumnType {
 			p.reject(finding)
 			return nil
 		}
 	}
 
-	problem.Level = check.LevelFail
+	problem.Level = preflight.LevelFail
 	problem.Fix = suggestion.Command.String()
 	problem.Message = suggestion.Explain(problem.Message)
 	p.reject(problem)
 
 	// The suggested command would fail without this index.
-	p.Findings = append(p.Findings, check.UniqueID(&suggested)...)
+	p.Findings = append(p.Findings, preflight.UniqueID(&suggested)...)
 
 	return nil
 }
@@ -116,7 +121,7 @@ func (p *Plan) requireBackfill(ctx context.Context, inst *catalog.Installation) 
 	request.ChooseBackfill = true
 
 	// The user has already chosen a mapping.
-	request.KeepMapping = inst.IsMigrated()
+	request.KeepMapping = inst.IsMigrated() || p.opts.Phase != config.Proposed
 
 	suggestion, err := suggest.Setup(ctx, p.conn, request)
 	if err != nil {
@@ -149,11 +154,11 @@ func (p *Plan) newRequest(inst *catalog.Installation, command config.Command) su
 }
 
 // reject empties the plan. Findings other than those about the server may stem from the same mistake.
-func (p *Plan) reject(problem check.Finding) {
+func (p *Plan) reject(problem preflight.Finding) {
 	p.Actions = []*Action{}
 	p.steps = nil
 	p.Preview = nil
-	p.Findings = append(check.Findings{problem}, p.Findings.About(fault.ComponentServer)...)
+	p.Findings = append(preflight.Findings{problem}, p.Findings.About(fault.ComponentServer)...)
 }
 
 func (p *Plan) isRejected() bool {
@@ -165,9 +170,44 @@ func (p *Plan) mayChooseSubjects() bool {
 	return p.createsStream && len(p.opts.StreamSpec.Subjects) == 0
 }
 
+// command returns the setup command that has the options of the plan.
 func (p *Plan) command() config.Command {
-	command := p.opts.Command
-	command.Name = cmp.Or(command.Name, "outbox-cdc setup")
+	opts := p.opts
+	command := opts.CommandLine("setup")
+
+	switch opts.Backfill {
+	case "":
+	case BackfillAll:
+		command = command.With("backfill", "all")
+	case BackfillNone:
+		command = command.With("backfill", "none")
+	default:
+		command = command.With("backfill-where", string(opts.Backfill))
+	}
+
+	flags := []struct {
+		isSet bool
+		flag  config.Flag
+	}{
+		{len(opts.StreamSpec.Subjects) > 0, valueFlag("stream-subjects", strings.Join(opts.StreamSpec.Subjects, ","))},
+		{opts.StreamSpec.Replicas != 0, valueFlag("replicas", opts.StreamSpec.Replicas)},
+		{opts.StreamSpec.MaxAge != 0, valueFlag("max-age", opts.StreamSpec.MaxAge)},
+		{opts.StreamSpec.MaxBytes != 0, valueFlag("max-bytes", opts.StreamSpec.MaxBytes)},
+		{opts.NoStream, config.Flag{Name: "no-stream"}},
+		{opts.NoSlot, config.Flag{Name: "no-slot"}},
+		{opts.NoFailover, config.Flag{Name: "no-failover"}},
+		{opts.DryRun, config.Flag{Name: "dry-run"}},
+	}
+
+	for _, f := range flags {
+		if f.isSet {
+			command.Flags = append(command.Flags, f.flag)
+		}
+	}
 
 	return command
+}
+
+func valueFlag(name string, value any) config.Flag {
+	return config.Flag{Name: name, Word: config.QuoteShell(fmt.Sprint(value))}
 }

@@ -7,9 +7,10 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
@@ -40,7 +41,7 @@ func applyPending(ctx context.Context, conn *pg.Conn, set migrations.Set) error 
 		return err
 	}
 
-	obstacles := check.Schema(schema, check.LevelWarn).NotFixedBySetup()
+	obstacles := preflight.Schema(schema, "", preflight.LevelWarn).NotFixedBySetup()
 	if err := obstacles.Fault(); err != nil {
 		return err
 	}
@@ -109,7 +110,7 @@ func describePending(schema catalog.Schema) string {
 	for _, migration := range schema.Pending() {
 		for _, object := range migration.Missing {
 			if object.Kind == migrations.Table {
-				names = append(names, schema.Qualify(object.Name).String())
+				names = append(names, decode.TableName{Schema: object.Schema, Name: object.Name}.String())
 			}
 		}
 	}

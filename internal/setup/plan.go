@@ -2,25 +2,27 @@ package setup
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"slices"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Options specify what to create.
 type Options struct {
+	// Outbox is stored unless it has been already.
 	config.Outbox
 
-	// StreamSpec configures a new stream. Its batch settings, and Replicas if it is 0, are chosen to
+	// StreamSpec configures a new stream, and needs no name. Its batch settings, and Replicas if it is 0, are chosen to
 	// suit the server. Its subjects default to those of the subject template.
 	StreamSpec jsadmin.StreamSpec
 
@@ -35,14 +37,12 @@ type Options struct {
 	// Backfill applies only to the first setup of a source.
 	Backfill Backfill
 
-	// Failover creates a failover slot. It is ignored before PostgreSQL 17.
-	Failover bool
+	// NoFailover creates a slot that is not synchronized to standby servers. It is ignored before
+	// PostgreSQL 17.
+	NoFailover bool
 
-	// Format is the format of [Plan.Preview].
-	Format sink.Format
-
-	// Command is the user's command line, which a suggested fix repeats. Defaults to a plain setup.
-	Command config.Command
+	// DryRun means that the plan is only going to be printed.
+	DryRun bool
 
 	// AllowSimilarTable creates the table even if its name is a near miss of an existing one.
 	AllowSimilarTable bool
@@ -54,19 +54,36 @@ type Options struct {
 	Log *slog.Logger
 }
 
+// Validate checks the options that describe a new stream.
+func (o Options) Validate() error {
+	const maxReplicas = 5
+
+	switch stream := o.StreamSpec; {
+	case stream.Replicas < 0 || stream.Replicas > maxReplicas:
+		return fault.NewUsage(fmt.Sprintf("--replicas must be from 1 to %d", maxReplicas), "outbox-cdc setup --help")
+	case stream.MaxAge < 0 || stream.MaxBytes < 0:
+		return fault.NewUsage("--max-age and --max-bytes must not be negative", "outbox-cdc setup --help")
+	default:
+		return nil
+	}
+}
+
 // Plan lists the parts to create and what is wrong with those that exist. It keeps using the
 // connections that were passed to [NewPlan].
 type Plan struct {
 	Server   catalog.Server
 	Actions  []*Action
-	Findings check.Findings
+	Findings preflight.Findings
 
 	// Preview is the message that the newest row would become. It may be nil.
-	Preview *check.Preview
+	Preview *preflight.Preview
 
 	conn *pg.Conn
 	nats *jsadmin.Client
 	opts Options
+
+	// others are the other outboxes of the database.
+	others []config.Outbox
 
 	// steps are the Actions, and those that are not reported.
 	steps []*Action
@@ -85,17 +102,31 @@ type Plan struct {
 
 // NewPlan inspects both servers without changing them. nats may be nil if opts.NoStream is set.
 func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Options) (*Plan, error) {
+	opts.StreamSpec.Name = opts.Stream
+
+	others, err := definition.Others(ctx, conn, opts.Outbox)
+	if err != nil {
+		return nil, err
+	}
+
 	inst, err := catalog.Inspect(ctx, conn, opts.Outbox)
 	if err != nil {
 		return nil, err
 	}
 
+	if opts.Phase == config.Proposed {
+		if err := refuseConflicts(ctx, conn, inst, others); err != nil {
+			return nil, err
+		}
+	}
+
 	plan := &Plan{
 		Server:   inst.Server,
-		Findings: check.Installation(inst).NotFixedBySetup(),
+		Findings: preflight.Installation(inst).NotFixedBySetup(),
 		conn:     conn,
 		nats:     nats,
 		opts:     opts,
+		others:   others,
 	}
 
 	plan.add(planTables(conn, inst)...)
@@ -108,6 +139,8 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 		}
 		plan.add(action)
 	}
+
+	plan.add(plan.planDefinition())
 
 	if opts.NoSlot || opts.NoReplacement {
 		plan.Findings = plan.Findings.Except(fault.ComponentSlot)
@@ -130,7 +163,7 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 	isSlotOmitted := opts.NoSlot || (opts.NoReplacement && plan.phase == receipt.PhaseReady)
 	if !isSlotOmitted {
 		plan.add(plan.planSlot(inst))
-		plan.Findings = append(plan.Findings, check.SlotDecodes(ctx, conn, inst)...)
+		plan.Findings = append(plan.Findings, preflight.SlotDecodes(ctx, conn, inst)...)
 	}
 
 	return plan, nil
@@ -139,6 +172,11 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 func (p *Plan) add(actions ...*Action) {
 	p.Actions = append(p.Actions, actions...)
 	p.steps = append(p.steps, actions...)
+}
+
+// Outbox returns the definition that the plan is for.
+func (p *Plan) Outbox() config.Outbox {
+	return p.opts.Outbox
 }
 
 // Fault returns the reason why the plan cannot be applied, or nil.

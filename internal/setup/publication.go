@@ -5,10 +5,11 @@ import (
 	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 )
 
 const (
@@ -25,7 +26,7 @@ func CreatePublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox)
 	}
 
 	if inst.Publication != nil {
-		return ResultExists, check.Installation(inst).About(fault.ComponentPublication).Fault()
+		return ResultExists, preflight.Installation(inst).About(fault.ComponentPublication).Fault()
 	}
 
 	action := planPublication(conn, inst)
@@ -36,8 +37,40 @@ func CreatePublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox)
 	return action.Result, nil
 }
 
-// DropPublication drops a publication. Slots that use it stay broken even if it is recreated.
-func DropPublication(ctx context.Context, conn *pg.Conn, name string) error {
+// ReadPublication describes the outbox's publication, and fails if it does not exist.
+func ReadPublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*catalog.Publication, error) {
+	publication, err := catalog.ReadPublication(ctx, conn, outbox.Publication)
+	if err == nil && publication == nil {
+		message := "publication " + outbox.Publication + " does not exist"
+
+		return nil, fault.NewOperator(fault.CodePublicationMissing, message, outbox.Command("check"), nil)
+	}
+
+	return publication, err
+}
+
+// DropPublication drops a publication. Slots that use it stay broken even if it is recreated, so it
+// refuses one that another outbox has too.
+func DropPublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+	name := outbox.Publication
+
+	others, err := definition.Others(ctx, conn, outbox)
+	if err != nil {
+		return err
+	}
+
+	for _, other := range others {
+		if other.Publication == name {
+			message := fmt.Sprintf("outbox %s also uses publication %s", other.Slot, name)
+
+			return fault.NewOperator(fault.CodePublicationShared, message, outbox.Command("uninstall --dry-run"), nil)
+		}
+	}
+
+	if _, err := ReadPublication(ctx, conn, outbox); err != nil {
+		return err
+	}
+
 	if _, err := conn.Exec(ctx, fmt.Sprintf(dropPublicationSQL, pg.QuoteIdentifier(name))); err != nil {
 		return explainDenial(fmt.Errorf("drop publication %s: %w", name, err))
 	}

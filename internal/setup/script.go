@@ -7,9 +7,9 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 )
 
 // Script returns the plan as SQL that psql can run. What SQL cannot do, such as creating the
@@ -50,7 +50,7 @@ func (p *Plan) Script() string {
 }
 
 // previewNotes returns a message as SQL comments. No part of a message contains a line break.
-func previewNotes(preview *check.Preview) string {
+func previewNotes(preview *preflight.Preview) string {
 	var notes strings.Builder
 	fmt.Fprintf(&notes, "\n-- The newest row would be published as:\n--   Subject: %s\n", preview.Subject)
 
@@ -77,6 +77,11 @@ func RoleSQL(outbox config.Outbox, server catalog.Server) []string {
 		createRole,
 		fmt.Sprintf("GRANT CONNECT, TEMPORARY ON DATABASE %s TO %s;", pg.ReadableIdentifier(server.Database), role),
 		fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s;", pg.ReadableIdentifier(outbox.Table.Schema), role),
+		fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s;", pg.ReadableIdentifier(outbox.StateSchema), role),
+	}
+
+	if server.HasForwarderRole {
+		statements = statements[1:]
 	}
 
 	grants := catalog.RequiredGrants(outbox)

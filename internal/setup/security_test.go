@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // newServerWithRoles returns a dedicated server, because roles are shared by all databases.
@@ -26,7 +27,7 @@ func newServerWithRoles(t *testing.T) *testenv.Cluster {
 const accessibleTablesSQL = `
 	SELECT relname::text
 	FROM pg_class
-	WHERE relnamespace = 'public'::regnamespace AND relkind = 'r'
+	WHERE relnamespace IN ('public'::regnamespace, 'outbox_cdc'::regnamespace) AND relkind = 'r'
 	  AND has_table_privilege('app', oid, 'SELECT, INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER')
 	ORDER BY 1`
 
@@ -46,7 +47,7 @@ func runPrintedSQL(o setuptest.Outbox) {
 	}
 }
 
-func TestOnlyForwardersKeepDefaultPrivileges(t *testing.T) {
+func TestOnlyTheOutboxKeepsDefaultPrivileges(t *testing.T) {
 	server := newServerWithRoles(t)
 
 	installers := map[string]func(setuptest.Outbox){
@@ -63,16 +64,16 @@ func TestOnlyForwardersKeepDefaultPrivileges(t *testing.T) {
 		for grantee, sql := range defaults {
 			t.Run(method+"/"+grantee, func(t *testing.T) {
 				o := setuptest.Empty(t, server)
-				o.Exec(sql)
+				o.Exec(sql, "ALTER DEFAULT PRIVILEGES GRANT ALL ON SCHEMAS TO app")
 
 				install(o)
+				o.Exec(migrations.Inbox("public").Script())
 
 				expectAccess(t, o, "outbox")
 				o.As("app").Exec("SELECT outbox_append('order', '1', 'Placed')")
 
-				o.As("forwarder").Exec("INSERT INTO outbox_gap (source, event_ids) VALUES ('s', '{}')", "DELETE FROM outbox_gap")
-				if findings := o.As("forwarder").Preflight(); len(findings) > 0 {
-					t.Errorf("unexpected findings: %v", findings)
+				if got := testenv.Query(t, o.URL, "SELECT has_schema_privilege('app', 'outbox_cdc', 'CREATE')::text"); got[0] != "false" {
+					t.Error("role app can create objects in the state schema")
 				}
 			})
 		}
@@ -83,20 +84,13 @@ func TestMigrationsPreserveExplicitGrants(t *testing.T) {
 	o := setuptest.Empty(t, newServerWithRoles(t))
 	o.Exec("ALTER DEFAULT PRIVILEGES GRANT INSERT ON TABLES TO app")
 
-	// An upgrade revokes what the defaults have granted, and nothing else.
-	const versionWithoutRevoke = 3
-	previous := catalog.Migrations(o.Outbox)
-	previous.Migrations = previous.Migrations[:versionWithoutRevoke]
-	o.Exec(previous.Script(), "GRANT SELECT ON outbox_source TO app")
-
 	o.MustSetup()
-	expectAccess(t, o, "outbox", "outbox_source")
 
 	// Recreating one table reapplies the migration, which must then leave the others alone.
-	o.Exec("GRANT INSERT ON outbox_gap TO app", "DROP TABLE outbox_receipt")
+	o.Exec("GRANT INSERT ON outbox_cdc.outbox_gap TO app", "DROP TABLE outbox_cdc.outbox_receipt")
 
 	o.MustSetup()
-	expectAccess(t, o, "outbox", "outbox_gap", "outbox_source")
+	expectAccess(t, o, "outbox", "outbox_gap")
 }
 
 func TestPrintedSQLIgnoresLookalikesOfBuiltins(t *testing.T) {

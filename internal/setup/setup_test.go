@@ -114,7 +114,7 @@ func TestConcurrentMigrationsRecordEachOutboxOnce(t *testing.T) {
 	close(start)
 	runners.Wait()
 
-	recorded := testenv.Query(t, o.URL, "SELECT table_name FROM shop.outbox_migration")
+	recorded := testenv.Query(t, o.URL, "SELECT table_name FROM outbox_cdc.outbox_migration")
 	if want := 2 * migrations.Outbox("shop", "a").Latest(); len(recorded) != want {
 		t.Errorf("recorded %q, want %d rows", recorded, want)
 	}
@@ -125,15 +125,15 @@ func TestPrintedGrantsCoverVersionAndReceipts(t *testing.T) {
 
 	role := testenv.UniqueName("role")
 	for _, statement := range setup.RoleSQL(o.Outbox, catalog.Server{Database: testenv.DatabaseName(t, o.URL)}) {
-		o.Exec(strings.ReplaceAll(statement, "outbox_cdc", role))
+		o.Exec(strings.NewReplacer("ROLE outbox_cdc", "ROLE "+role, "TO outbox_cdc", "TO "+role).Replace(statement))
 	}
 	defer o.Exec("DROP OWNED BY "+role, "DROP ROLE "+role)
 
 	for privilege, code := range map[string]fault.Code{
-		"SELECT ON outbox_migration": fault.CodeSchemaPrivileges,
-		"DELETE ON outbox_receipt":   fault.CodeReceiptPrivileges,
-		"INSERT ON outbox_gap":       fault.CodeReceiptPrivileges,
-		"UPDATE ON outbox_source":    fault.CodeReceiptPrivileges,
+		"SELECT ON outbox_cdc.outbox_migration": fault.CodeSchemaPrivileges,
+		"DELETE ON outbox_cdc.outbox_receipt":   fault.CodeReceiptPrivileges,
+		"INSERT ON outbox_cdc.outbox_gap":       fault.CodeReceiptPrivileges,
+		"UPDATE ON outbox_cdc.outbox_source":    fault.CodeReceiptPrivileges,
 	} {
 		o.Exec("REVOKE " + privilege + " FROM " + role)
 

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
@@ -40,16 +40,16 @@ func CreateSlot(ctx context.Context, conn *pg.Conn, opts Options) (string, error
 	}
 
 	if inst.Slot != nil {
-		return ResultExists, check.SlotFault(inst)
+		return ResultExists, preflight.SlotFault(inst)
 	}
 
 	if inst.Publication == nil {
 		message := fmt.Sprintf("publication %s does not exist", opts.Publication)
 
-		return "", fault.NewOperator(fault.CodePublicationMissing, message, "outbox-cdc publication create", nil)
+		return "", fault.NewOperator(fault.CodePublicationMissing, message, opts.Command("publication create"), nil)
 	}
 
-	if err := check.Recoverable(ctx, conn, opts.Outbox); err != nil {
+	if err := preflight.Recoverable(ctx, conn, opts.Outbox); err != nil {
 		return "", err
 	}
 
@@ -81,7 +81,7 @@ func (p *Plan) planSlot(inst *catalog.Installation) *Action {
 	}
 
 	template := createSlotSQL
-	if p.opts.Failover && inst.Server.MajorVersion >= failoverVersion {
+	if !p.opts.NoFailover && inst.Server.MajorVersion >= failoverVersion {
 		template = createFailoverSlotSQL
 	}
 
@@ -93,9 +93,9 @@ func (p *Plan) planSlot(inst *catalog.Installation) *Action {
 func (p *Plan) createSlot(ctx context.Context) error {
 	// The leader reads the stream before it publishes anything, so there is no need to here.
 	result, err := reconcile.CreateSlot(ctx, p.conn, nil, p.opts.Outbox, reconcile.SlotOptions{
-		Timeout:  cmp.Or(p.opts.SlotTimeout, defaultSlotTimeout),
-		Failover: p.opts.Failover,
-		Log:      p.opts.Log,
+		Timeout:    cmp.Or(p.opts.SlotTimeout, defaultSlotTimeout),
+		NoFailover: p.opts.NoFailover,
+		Log:        p.opts.Log,
 	})
 	if err == nil && !result.Replaced {
 		return errExists

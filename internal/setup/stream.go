@@ -2,10 +2,14 @@ package setup
 
 import (
 	"context"
+	"fmt"
+	"slices"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // planStream returns the action for the stream, and adds the findings about it to the plan.
@@ -15,7 +19,13 @@ func (p *Plan) planStream(ctx context.Context) (*Action, error) {
 		return nil, err
 	}
 
-	findings, err := check.Stream(ctx, p.nats, stream, p.opts.StreamSpec, p.opts.Subject)
+	// The definition does not include the subjects that the first setup was given.
+	want := p.opts.StreamSpec
+	if p.opts.Phase != config.Proposed && len(want.Subjects) == 0 {
+		want.Subjects = stream.Subjects
+	}
+
+	findings, err := preflight.Stream(ctx, p.nats, stream, want, p.opts.Outbox)
 	if err != nil {
 		return nil, err
 	}
@@ -23,8 +33,12 @@ func (p *Plan) planStream(ctx context.Context) (*Action, error) {
 	// A forwarder can run with such a stream, but it is not the one that setup was asked for.
 	for _, finding := range findings {
 		if finding.Code == fault.CodeStreamDiffers {
-			finding.Level = check.LevelFail
+			finding.Level = preflight.LevelFail
 			finding.Fix += " # or keep the stream as it is with --no-stream"
+		}
+
+		if subject := preflight.OwnSubject(p.opts.Outbox); finding.Code == fault.CodeStreamOverlap && subject != "" {
+			finding.Fix = p.command().With(config.SettingSubject, subject).String()
 		}
 
 		p.Findings = append(p.Findings, finding)
@@ -32,14 +46,31 @@ func (p *Plan) planStream(ctx context.Context) (*Action, error) {
 
 	if stream.Exists {
 		p.subjects = stream.Subjects
+		p.warnAboutSharing(stream)
 		return existing(PartStream, stream.Name), nil
 	}
 
 	p.createsStream = true
 	p.subjects = p.opts.streamSubjects()
-	p.Findings = append(p.Findings, check.NewStreamSubjects(p.subjects, p.opts.Subject)...)
+	p.Findings = append(p.Findings, preflight.NewStreamSubjects(p.subjects, p.opts.Subject)...)
 
 	return p.planNewStream(ctx)
+}
+
+// warnAboutSharing tells the owner of a new outbox that its stream already has a publisher.
+func (p *Plan) warnAboutSharing(stream sink.StreamStatus) {
+	hasOtherOutbox := slices.ContainsFunc(p.others, func(other config.Outbox) bool { return other.Stream == stream.Name })
+	if p.opts.Phase != config.Proposed || (stream.LastSequence == 0 && !hasOtherOutbox) {
+		return
+	}
+
+	p.Findings = append(p.Findings, preflight.Finding{
+		Level: preflight.LevelWarn,
+		Code:  fault.CodeStreamShared,
+		Message: fmt.Sprintf("stream %s has or had another publisher: each outbox in it needs rows and a --source of its own, "+
+			"and only the duplicate window keeps a late duplicate out of a shared stream", stream.Name),
+		Fix: "prefer a --stream and a --subject of its own for each outbox",
+	})
 }
 
 // streamSubjects returns the subjects of a new stream, or none if the options do not determine them.
@@ -48,7 +79,7 @@ func (o Options) streamSubjects() []string {
 		return o.StreamSpec.Subjects
 	}
 
-	return check.DefaultSubjects(o.Subject)
+	return preflight.DefaultSubjects(o.Subject)
 }
 
 // planNewStream plans a stream with every feature that the server offers.
@@ -62,7 +93,7 @@ func (p *Plan) planNewStream(ctx context.Context) (*Action, error) {
 
 	mayReplicate := version.SupportsReplicas() && p.nats.MayBeClustered()
 	if spec.Replicas == 0 && mayReplicate {
-		spec.Replicas = check.RecommendedReplicas
+		spec.Replicas = preflight.RecommendedReplicas
 	}
 	p.Findings.AddError(version.CheckReplicas(spec.Name, spec.Replicas))
 
@@ -101,7 +132,7 @@ func (p *Plan) createStream(ctx context.Context, spec jsadmin.StreamSpec, action
 		return err
 	}
 	if created.Exists {
-		p.Findings = append(p.Findings, check.StreamFeatures(created)...)
+		p.Findings = append(p.Findings, preflight.StreamFeatures(created)...)
 	}
 
 	action.Stream, err = spec.JSON()

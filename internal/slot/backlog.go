@@ -79,7 +79,7 @@ func ReadBacklog(ctx context.Context, conn *pg.Conn, outbox config.Outbox, after
 	if err != nil {
 		return Backlog{}, err
 	}
-	defer s.Release()
+	defer s.Release(ctx)
 
 	name, err := s.copyTemporarily(ctx, outbox.Slot)
 	if err != nil {
@@ -98,5 +98,5 @@ func ReadBacklog(ctx context.Context, conn *pg.Conn, outbox config.Outbox, after
 		"after_ordinal": int64(after.Ordinal),
 	}).Scan(&backlog.Events, &backlog.More, &backlog.PerSecond, &backlog.OldestSeconds)
 
-	return backlog, s.decodingResult(outbox.Slot, err)
+	return backlog, s.decodingResult(outbox, err)
 }

@@ -43,7 +43,7 @@ func NewDraft(ctx context.Context, conn *pg.Conn, outbox config.Outbox, timeout 
 	milliseconds := strconv.FormatInt(timeout.Milliseconds(), 10)
 
 	if err := s.QueryRow(ctx, createTemporarySQL, s.temporaryName(), milliseconds).Scan(&draft.StartLSN); err != nil {
-		s.Release()
+		s.Release(ctx)
 
 		return nil, fmt.Errorf("create slot %s: %w", outbox.Slot, err)
 	}
@@ -71,24 +71,42 @@ func (d *Draft) Persist(ctx context.Context) (bool, error) {
 }
 
 // Close discards the draft. A slot that has been persisted remains.
-func (d *Draft) Close() {
-	d.session.Release()
+func (d *Draft) Close(ctx context.Context) {
+	d.session.Release(ctx)
 }
 
-// Drop drops a slot, and with it the events that it has not delivered. It fails if the slot is
-// missing or foreign, and with SQLSTATE object_in_use if it is being read.
-func Drop(ctx context.Context, conn *pg.Conn, name string) error {
-	info, err := Read(ctx, conn, name)
+// Drop drops the slot of an outbox, and with it the events that it has not delivered. It reports whether
+// there was one. It fails if the slot is foreign, and with SQLSTATE object_in_use if it is being read.
+func Drop(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (existed bool, err error) {
+	info, err := Read(ctx, conn, outbox.Slot)
+	if err != nil || info == nil {
+		return false, err
+	}
+
+	if info.Health() == Foreign {
+		return true, info.Fault(outbox)
+	}
+
+	_, err = conn.Exec(ctx, "SELECT pg_drop_replication_slot($1)", outbox.Slot)
+	if pg.SQLState(err) == pgerrcode.UndefinedObject {
+		return false, nil
+	}
 	if err != nil {
-		return err
+		return true, fmt.Errorf("drop slot %s: %w", outbox.Slot, err)
 	}
 
-	if health := info.Health(); health == Missing || health == Foreign {
-		return info.Fault(name)
-	}
+	return true, nil
+}
 
-	if _, err := conn.Exec(ctx, "SELECT pg_drop_replication_slot($1)", name); err != nil {
-		return fmt.Errorf("drop slot %s: %w", name, err)
+const terminateWalsenderSQL = `
+	SELECT pg_terminate_backend(active_pid)
+	FROM pg_replication_slots
+	WHERE slot_name = $1`
+
+// Disconnect ends the session that reads a slot, if there is one. It does not wait for that.
+func Disconnect(ctx context.Context, conn *pg.Conn, name string) error {
+	if _, err := conn.Exec(ctx, terminateWalsenderSQL, name); err != nil {
+		return fmt.Errorf("disconnect the reader of slot %s: %w", name, err)
 	}
 
 	return nil

@@ -2,7 +2,6 @@ package slot
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -11,11 +10,6 @@ import (
 
 // failoverTimeout is needed because the server waits indefinitely if a forwarder reacquires the slot.
 const failoverTimeout = 5 * time.Second
-
-const terminateWalsenderSQL = `
-	SELECT pg_terminate_backend(active_pid)
-	FROM pg_replication_slots
-	WHERE slot_name = $1`
 
 // EnableFailover has standby servers synchronize the slot, if the server supports that. A slot that
 // comes from a [Draft] is a copy, and a copy never has the failover option. A running leader is
@@ -40,8 +34,8 @@ func EnableFailover(ctx context.Context, conn *pg.Conn, name string) error {
 	defer replicationConn.Close()
 
 	// Only an inactive slot can be altered. The leader reconnects automatically.
-	if _, err := conn.Exec(ctx, terminateWalsenderSQL, name); err != nil {
-		return fmt.Errorf("enable failover of slot %s: %w", name, err)
+	if err := Disconnect(ctx, conn, name); err != nil {
+		return err
 	}
 
 	return replicationConn.SetFailover(ctx, name)

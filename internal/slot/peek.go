@@ -39,7 +39,7 @@ func IsOutboxRelation(ctx context.Context, conn *pg.Conn, table decode.TableName
 	if !tableExists {
 		message := fmt.Sprintf("table %s does not exist, and the publication includes %s", table, relation.Table())
 
-		return false, fault.NewOperator(fault.CodeTableMissing, message, "outbox-cdc setup", nil)
+		return false, fault.NewOperator(fault.CodeTableMissing, message, "", nil)
 	}
 
 	return matches, nil
@@ -99,12 +99,12 @@ func (s *session) copyTemporarily(ctx context.Context, name string) (string, err
 }
 
 // decodingResult explains the result of a statement that has decoded a slot.
-func (s *session) decodingResult(name string, err error) error {
+func (s *session) decodingResult(outbox config.Outbox, err error) error {
 	if s.skippedPublication {
-		return ErrTooOld
+		return tooOldError(outbox, nil)
 	}
 	if err != nil {
-		return fmt.Errorf("read slot %s: %w", name, classifyDecodingError(err))
+		return fmt.Errorf("read slot %s: %w", outbox.Slot, classifyPeekError(outbox, err))
 	}
 
 	return nil
@@ -123,7 +123,7 @@ func Peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Visito
 	if err != nil {
 		return err
 	}
-	defer s.Release()
+	defer s.Release(ctx)
 
 	return s.peek(ctx, conn, outbox, outbox.Slot, visit)
 }
@@ -135,7 +135,7 @@ func PeekCopy(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Vi
 	if err != nil {
 		return err
 	}
-	defer s.Release()
+	defer s.Release(ctx)
 
 	name, err := s.copyTemporarily(ctx, outbox.Slot)
 	if err != nil {
@@ -162,7 +162,7 @@ func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox,
 
 	rows, err := s.Query(ctx, peekSQL, name, pg.QuoteIdentifier(outbox.Publication))
 	if err != nil {
-		return s.decodingResult(outbox.Slot, err)
+		return s.decodingResult(outbox, err)
 	}
 
 	var data []byte
@@ -178,5 +178,5 @@ func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox,
 		return nil
 	})
 
-	return s.decodingResult(outbox.Slot, err)
+	return s.decodingResult(outbox, err)
 }

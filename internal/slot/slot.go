@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -98,21 +99,21 @@ func (s *Info) isInvalidated() bool {
 	return retainsNoWAL || hasValue(s.WALStatus, "lost") || s.InvalidationReason != nil
 }
 
-// Fault returns the health of the named slot as an error, or nil if it is usable.
-func (s *Info) Fault(name string) error {
+// Fault returns the health of an outbox's slot as an error, or nil if it is usable.
+func (s *Info) Fault(outbox config.Outbox) error {
+	name := outbox.Slot
+	hintRecover := outbox.Command("recover")
 	switch s.Health() {
 	case Missing:
-		return fault.NewOperator(fault.CodeSlotMissing, "slot "+name+" does not exist", fault.HintRecover, nil)
+		return fault.NewOperator(fault.CodeSlotMissing, "slot "+name+" does not exist", hintRecover, nil)
 
 	case Foreign:
-		message := "slot " + name + " is used for something else: all databases of a server share slot names"
-
-		return fault.NewOperator(fault.CodeSlotForeign, message, "outbox-cdc setup --slot NAME", nil)
+		return fault.NewOperator(fault.CodeSlotForeign, s.describeForeign(), "drop that slot if it is unused, or set up the outbox with another --slot", nil)
 
 	case TwoPhase:
 		message := "slot " + name + " has two_phase enabled, which the forwarder does not support"
 
-		return fault.NewOperator(fault.CodeSlotTwoPhase, message, fault.HintRecover, nil)
+		return fault.NewOperator(fault.CodeSlotTwoPhase, message, hintRecover, nil)
 
 	case Lost:
 		reason := "wal_removed"
@@ -122,7 +123,7 @@ func (s *Info) Fault(name string) error {
 
 		message := fmt.Sprintf("slot %s is lost (%s): the server no longer retains its WAL", name, reason)
 
-		return fault.NewOperator(fault.CodeSlotLost, message, fault.HintRecover, nil)
+		return fault.NewOperator(fault.CodeSlotLost, message, hintRecover, nil)
 
 	default:
 		return nil
@@ -186,4 +187,18 @@ func Read(ctx context.Context, conn *pg.Conn, name string) (*Info, error) {
 	info.isForeign = info.Temporary || !hasValue(info.Plugin, OutputPlugin) || !hasValue(info.Database, database)
 
 	return &info, nil
+}
+
+// describeForeign says why a slot cannot be that of an outbox in this database.
+func (s *Info) describeForeign() string {
+	switch {
+	case s.Plugin == nil:
+		return fmt.Sprintf("slot %s is a physical slot", s.Name)
+	case *s.Plugin != OutputPlugin:
+		return fmt.Sprintf("slot %s has the output plugin %s, not %s", s.Name, *s.Plugin, OutputPlugin)
+	case s.Temporary:
+		return fmt.Sprintf("slot %s is a temporary slot of another session", s.Name)
+	default:
+		return fmt.Sprintf("slot %s belongs to database %s: all databases of a server share slot names", s.Name, *s.Database)
+	}
 }

@@ -7,10 +7,10 @@ import (
 
 	"github.com/jackc/pgerrcode"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -69,7 +69,7 @@ func (d *Document) diagnose() {
 
 	case risk != nil:
 		d.Reason = risk.Error()
-		d.Verdict = riskVerdict(risk)
+		d.Verdict = d.riskVerdict(risk)
 		d.Pipeline[stagePostgres].Level = levelWarning
 		since = nil // Nothing records when a risk arose.
 
@@ -91,10 +91,6 @@ func (d *Document) diagnose() {
 	}
 
 	d.Verdict.Since = since
-
-	if next := d.Verdict.Next; next != nil && d.completeCommand != nil {
-		next.Command = d.completeCommand(next.Command)
-	}
 }
 
 func (d *Document) isDelivering(failure *fault.Error) bool {
@@ -115,7 +111,8 @@ func stateOf(delivering bool, failure *fault.Error) string {
 
 	code := orZero(failure).Code
 	switch code {
-	case fault.CodeTableMissing, fault.CodeColumnMissing, fault.CodePublicationMissing, fault.CodeStreamMissing:
+	case fault.CodeNotSetUp, fault.CodeOutboxRemoved,
+		fault.CodeTableMissing, fault.CodeColumnMissing, fault.CodePublicationMissing, fault.CodeStreamMissing:
 		return stateNotSetUp
 	case fault.CodeSlotMissing:
 		return stateSlotMissing
@@ -157,12 +154,10 @@ func (d *Document) failure() *fault.Error {
 
 	byPriority := []error{
 		d.postgresErr,
-		d.otherTableError(),
-		d.otherColumnsError(),
 		blockingFindings.Fault(),
 		d.leaderFailure(),
 		d.natsErr,
-		d.receipts.comparison.Err(),
+		d.receipts.comparison.Err(d.outbox),
 	}
 	for _, err := range byPriority {
 		if err != nil {
@@ -182,16 +177,16 @@ func (d *Document) risk() *fault.Error {
 	}
 
 	if cause := d.receipts.failure; cause != "" {
-		return fault.NewOperator(fault.CodeReceiptsFailing, "receipts cannot be written: "+cause, fault.HintCheck, nil)
+		return fault.NewOperator(fault.CodeReceiptsFailing, "receipts cannot be written: "+cause, d.outbox.Command("check"), nil)
 	}
 	if cause := d.receipts.auditFailure; cause != "" {
-		return fault.NewOperator(fault.CodeAuditFailing, "the audit cannot run: "+cause, fault.HintCheck, nil)
+		return fault.NewOperator(fault.CodeAuditFailing, "the audit cannot run: "+cause, d.outbox.Command("check"), nil)
 	}
 
 	return nil
 }
 
-func (d *Document) isRisk(finding check.Finding) bool {
+func (d *Document) isRisk(finding preflight.Finding) bool {
 	switch finding.Code {
 	case fault.CodeGap, fault.CodeIncident, fault.CodeSlotUnreserved:
 		return true

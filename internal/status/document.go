@@ -1,14 +1,17 @@
 package status
 
 import (
+	"cmp"
+	"strings"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -26,6 +29,9 @@ type Document struct {
 
 	Verdict Verdict `json:"verdict"`
 
+	// Definition is nil until it has been read.
+	Definition *Definition `json:"definition"`
+
 	// Pipeline lists the stages that an event passes through: PostgreSQL, forwarder and stream.
 	Pipeline [3]Stage `json:"pipeline"`
 
@@ -38,8 +44,55 @@ type Document struct {
 	// Activity is set only by [Monitor.DocumentWithActivity].
 	*Activity
 
-	// completeCommand is Reader.CompleteCommand.
-	completeCommand func(string) string
+	// outbox is what suggested commands refer to.
+	outbox config.Outbox
+}
+
+// Definition is what setup has stored.
+type Definition struct {
+	Slot        string `json:"slot"`
+	StateSchema string `json:"state_schema"`
+	Table       string `json:"table"`
+	Columns     string `json:"columns"`
+	PayloadType string `json:"payload_type"`
+	Publication string `json:"publication"`
+	Stream      string `json:"stream"`
+	Subject     string `json:"subject"`
+	Format      string `json:"format"`
+	Source      string `json:"source"`
+
+	// Selector has the flags with which a command selects this outbox. It is empty for the default one.
+	Selector string `json:"selector"`
+}
+
+// define sets everything that the definition of the outbox determines.
+func (d *Document) define(outbox config.Outbox) {
+	d.outbox = outbox
+	d.Slot = slot.Info{Name: outbox.Slot}
+	d.Publication = Publication{Name: outbox.Publication, Tables: []string{}}
+	d.Stream = Stream{Name: outbox.Stream}
+
+	if outbox.Phase == config.Proposed {
+		return
+	}
+
+	d.Definition = &Definition{
+		Slot:        outbox.Slot,
+		StateSchema: outbox.StateSchema,
+		Table:       outbox.Table.String(),
+
+		PayloadType: string(cmp.Or(outbox.Columns.PayloadType, decode.PayloadText)),
+		Publication: outbox.Publication,
+		Stream:      outbox.Stream,
+		Subject:     outbox.Subject,
+		Format:      outbox.Format.String(),
+		Source:      outbox.Source,
+		Selector:    strings.TrimSpace(config.Command{Flags: outbox.CommandLine("").Flags}.String()),
+	}
+
+	if !outbox.Columns.IsZero() {
+		d.Definition.Columns = config.FormatMapping(outbox.Columns)
+	}
 }
 
 // The values of Document.State.
@@ -93,7 +146,7 @@ type Servers struct {
 	leaderSince       *time.Time
 	oldestDeadLetters []deadletter.Record
 	receipts          receiptState
-	findings          check.Findings
+	findings          preflight.Findings
 	postgresErr       error
 	natsErr           error
 }
@@ -103,9 +156,6 @@ type Publication struct {
 	Name   string   `json:"name"`
 	Exists bool     `json:"exists"`
 	Tables []string `json:"tables"`
-
-	// onlyTable is zero unless the publication names exactly one table.
-	onlyTable decode.TableName
 }
 
 // Stream describes the outbox's stream.

@@ -1,10 +1,6 @@
 package status
 
 import (
-	"fmt"
-
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 )
@@ -47,43 +43,4 @@ func (d *Document) withLeaderReason(reason string) string {
 	}
 
 	return reason + "; " + report.Host + " last reported: " + report.Reason
-}
-
-// otherTableError returns an error if the slot evidently serves a table other than the configured
-// one.
-func (d *Document) otherTableError() error {
-	isUnpublished := d.findings.Has(fault.CodeTableMissing) || d.findings.Has(fault.CodePublicationTable)
-	if !d.Slot.Exists || !isUnpublished || d.Publication.onlyTable.Name == "" {
-		return nil
-	}
-
-	table := catalog.SQLName(d.Publication.onlyTable)
-
-	message := fmt.Sprintf("slot %s serves table %s, not the one in --table", d.Slot.Name, table)
-	if d.Leader != nil {
-		message = fmt.Sprintf("the forwarder on %s holds slot %s for table %s, not for the one in --table",
-			*d.Leader, d.Slot.Name, table)
-	}
-
-	hint := "outbox-cdc status --table " + config.QuoteShell(table) + " # and the forwarder's --columns, if it has any"
-
-	return fault.NewOperator(fault.CodeOtherTable, message, hint, nil)
-}
-
-// otherColumnsError returns an error if the leader is streaming although a configured column does
-// not exist. With the same mapping, it would have stopped.
-func (d *Document) otherColumnsError() error {
-	isStreaming := d.Leader != nil && d.receipts.report.State == string(forwarder.Streaming)
-	if !isStreaming {
-		return nil
-	}
-
-	for _, finding := range d.findings {
-		if finding.Code == fault.CodeTableColumn {
-			message := fmt.Sprintf("the forwarder on %s is streaming, but with these settings: %s", *d.Leader, finding.Message)
-			return fault.NewOperator(fault.CodeOtherColumns, message, "repeat the command with the forwarder's --columns and --subject", nil)
-		}
-	}
-
-	return nil
 }

@@ -21,15 +21,17 @@ func (r *Reader) readNATS(ctx context.Context, d *Document) error {
 		return err
 	}
 
+	// Without a definition, the name of the stream would be a guess.
+	if d.Definition == nil {
+		return nil
+	}
+
 	stream, err := r.client.StreamStatus(ctx, r.Stream)
 	if err != nil {
 		return err
 	}
 
-	// A leader has validated the stream against its own --subject, which may differ from this one.
-	if d.Leader == nil || !stream.Exists {
-		d.findings.AddError(stream.Validate(r.Subject))
-	}
+	d.findings.AddError(stream.Validate(r.Subject))
 
 	d.Stream.Exists = &stream.Exists
 	if !stream.Exists {

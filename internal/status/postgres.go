@@ -9,10 +9,10 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
@@ -79,11 +79,13 @@ func (r *Reader) postgresAddress() string {
 }
 
 func (r *Reader) readCatalog(ctx context.Context, d *Document) error {
-	table, err := catalog.ResolveTable(ctx, r.conn, r.Table)
+	outbox, err := r.Load(ctx, r.conn)
 	if err != nil {
 		return err
 	}
-	r.Table = table
+
+	r.Outbox = outbox
+	d.define(outbox)
 
 	installation, err := catalog.Inspect(ctx, r.conn, r.Outbox)
 	if err != nil {
@@ -91,7 +93,7 @@ func (r *Reader) readCatalog(ctx context.Context, d *Document) error {
 	}
 
 	d.server = installation.Server
-	d.findings = check.Installation(installation)
+	d.findings = preflight.Installation(installation)
 
 	if installation.Slot != nil {
 		d.Slot = *installation.Slot
@@ -99,7 +101,6 @@ func (r *Reader) readCatalog(ctx context.Context, d *Document) error {
 
 	if installation.Publication != nil {
 		d.Publication.Exists = true
-		d.Publication.onlyTable, _ = installation.Publication.OnlyTable()
 
 		for _, published := range installation.Publication.Tables {
 			d.Publication.Tables = append(d.Publication.Tables, published.Name)

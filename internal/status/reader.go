@@ -8,7 +8,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -18,12 +17,14 @@ const readTimeout = 5 * time.Second
 // Reader queries PostgreSQL and NATS. It connects on first use, reconnects after an error, and
 // keeps its connections until Close. It is not safe for concurrent use.
 type Reader struct {
+	// Outbox is the definition as last loaded. Until then, it is only what the caller has asked for.
 	config.Outbox
+
 	Postgres pg.Config
 	NATS     sink.ClientConfig
 
-	// CompleteCommand, if not nil, adds the user's flags to the command that a verdict suggests.
-	CompleteCommand func(string) string
+	// Load returns the current definition. It is called for each read.
+	Load func(context.Context, *pg.Conn) (config.Outbox, error)
 
 	// MaxIncidentIDs limits the event IDs of each incident. Defaults to [receipt.FewIDs].
 	MaxIncidentIDs int
@@ -53,21 +54,19 @@ func (r *Reader) Close() {
 
 // newDocument returns a document that contains only what the configuration specifies.
 func (r *Reader) newDocument() Document {
-	return Document{
-		At:              time.Now(),
-		completeCommand: r.CompleteCommand,
+	d := Document{
+		At: time.Now(),
+
 		Pipeline: [...]Stage{
 			stagePostgres:  {Name: "PostgreSQL", Address: r.postgresAddress()},
 			stageForwarder: {Name: "outbox-cdc"},
 			stageStream:    {Name: "JetStream", Address: r.natsAddress()},
 		},
-		Servers: Servers{
-			Standbys:    []string{},
-			Slot:        slot.Info{Name: r.Slot},
-			Publication: Publication{Name: r.Publication, Tables: []string{}},
-			Stream:      Stream{Name: r.Stream},
-		},
+		Servers: Servers{Standbys: []string{}},
 	}
+	d.define(r.Outbox)
+
+	return d
 }
 
 // readServers returns a document that has yet to be diagnosed. Counting the backlog is optional

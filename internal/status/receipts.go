@@ -4,12 +4,10 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
@@ -35,20 +33,11 @@ type receiptState struct {
 
 // readSourceState reads the result of the last audit and the leader's report.
 func (r *Reader) readSourceState(ctx context.Context, d *Document) error {
-	// The forwarder's own tables do not depend on the mapped columns.
-	findings := slices.DeleteFunc(slices.Clone(d.findings), func(f check.Finding) bool { return f.Code == fault.CodeTableColumn })
-
 	for _, component := range []fault.Component{fault.ComponentTable, fault.ComponentSchema, fault.ComponentReceipt} {
-		if findings.About(component).Fault() != nil {
+		if d.findings.About(component).Fault() != nil {
 			return nil //nolint:nilerr // The finding explains why the tables cannot be read.
 		}
 	}
-
-	outbox, err := receipt.ResolveSource(ctx, r.conn, r.Outbox)
-	if err != nil {
-		return err
-	}
-	r.Source = outbox.Source
 
 	state, err := receipt.NewLedger(r.conn, r.Outbox).SourceState(ctx)
 	if err != nil {
@@ -57,7 +46,7 @@ func (r *Reader) readSourceState(ctx context.Context, d *Document) error {
 
 	d.GapEvents = &state.GapEvents
 	if state.GapEvents > 0 {
-		d.findings.AddError(receipt.GapError(state.GapEvents))
+		d.findings.AddError(receipt.GapError(r.Outbox, state.GapEvents))
 	}
 
 	d.receipts.report = orZero(state.Leader)
@@ -87,7 +76,7 @@ func (r *Reader) readLedger(ctx context.Context, d *Document) error {
 		return nil
 	}
 
-	d.findings.AddError(d.Incidents.Err())
+	d.findings.AddError(d.Incidents.Err(r.Outbox))
 
 	return err
 }

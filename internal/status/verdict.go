@@ -22,11 +22,7 @@ const (
 // Summary returns the verdict's headline for plain text. No color signals an outage there, so
 // during one the summary always begins with "Not delivering."
 func (d *Document) Summary() string {
-	// Settings that differ from the forwarder's say nothing about delivery.
-	code := fault.Code(d.Verdict.Code)
-	hasOtherSettings := code == fault.CodeOtherTable || code == fault.CodeOtherColumns
-
-	if d.Delivering || hasOtherSettings {
+	if d.Delivering {
 		return d.Verdict.Headline
 	}
 
@@ -41,22 +37,14 @@ func (d *Document) failureVerdict(failure *fault.Error) Verdict {
 		Level:    levelCritical,
 		Headline: sentences("Not delivering", d.describeBacklog()),
 		Detail:   sentences(failure.Error()),
-		Next:     &NextStep{Text: nextStepText, Command: cmp.Or(failure.Hint, fault.HintCheck)},
+		Next:     &NextStep{Text: nextStepText, Command: cmp.Or(failure.Hint, d.outbox.Command("check"))},
 	}
 
 	switch {
-	case failure.Code == fault.CodeOtherTable:
-		v.Level = levelWarning
-		v.Headline = "This slot belongs to another table."
-
-	case failure.Code == fault.CodeOtherColumns:
-		v.Level = levelWarning
-		v.Headline = "The forwarder maps other columns."
-
 	case failure.Code == fault.CodeStreamRolledBack:
 		v.Headline = "The stream has lost acknowledged messages."
 		v.Detail = "A running forwarder republishes them automatically, provided that their rows still exist."
-		v.Next = &NextStep{Text: "If no forwarder is running, start one:", Command: "outbox-cdc start"}
+		v.Next = &NextStep{Text: "If no forwarder is running, start one:", Command: d.outbox.Command("start")}
 
 	case failure.Code == fault.CodeStreamRecreated:
 		v.Headline = notDelivering + " The stream was recreated."
@@ -98,7 +86,7 @@ func (d *Document) failureVerdict(failure *fault.Error) Verdict {
 	return v
 }
 
-func riskVerdict(risk *fault.Error) Verdict {
+func (d *Document) riskVerdict(risk *fault.Error) Verdict {
 	v := Verdict{
 		Code:   string(risk.Code),
 		Level:  levelCritical,
@@ -114,7 +102,7 @@ func riskVerdict(risk *fault.Error) Verdict {
 	case fault.CodeIncident:
 		v.Headline = "Events have been lost or orphaned."
 		v.Next.Text = "Once you have dealt with the consequences:"
-		v.Next.Command = fault.HintAccept
+		v.Next.Command = d.outbox.Command("recover --accept --yes")
 	case fault.CodeGap:
 		v.Headline = "Some rows have not been delivered."
 	default:
@@ -133,7 +121,7 @@ func (d *Document) standbyNotReadyVerdict(failure *fault.Error) Verdict {
 		Detail:   sentences(failure.Error()) + " " + *d.Leader + " holds the slot.",
 		Next: &NextStep{
 			Text:    "Run this on " + d.Process.Host + ":",
-			Command: cmp.Or(failure.Hint, fault.HintCheck),
+			Command: cmp.Or(failure.Hint, d.outbox.Command("check")),
 		},
 	}
 }
@@ -146,7 +134,7 @@ func (d *Document) noForwarderVerdict() Verdict {
 		Detail:   d.describeRetention(),
 		Next: &NextStep{
 			Text:    "If a forwarder is running, check its log. Otherwise, start one:",
-			Command: "outbox-cdc start",
+			Command: d.outbox.Command("start"),
 		},
 	}
 }
@@ -159,7 +147,7 @@ func (d *Document) stalledVerdict() Verdict {
 		Detail:   d.describeRetention(),
 		Next: &NextStep{
 			Text:    "See the leader's log for the cause, or check both servers:",
-			Command: fault.HintCheck,
+			Command: d.outbox.Command("check"),
 		},
 	}
 }
@@ -207,10 +195,10 @@ func (d *Document) deliveringVerdict(local forwarder.Status) Verdict {
 			Code:     "dead-letters",
 			Level:    levelWarning,
 			Headline: sentences(throughput, formatEvents(*d.DeadLetters)+" could not be published"),
-			Detail:   "Such events are kept as dead letters and block nothing; outbox-cdc dead-letter list shows the reasons.",
+			Detail:   "Such events are kept as dead letters and block nothing; " + d.outbox.Command("dead-letter list") + " shows the reasons.",
 			Next: &NextStep{
 				Text:    "After fixing the causes, retry them:",
-				Command: "outbox-cdc dead-letter retry --all",
+				Command: d.outbox.Command("dead-letter retry --all"),
 			},
 		}
 	case d.WaitingEvents == nil:

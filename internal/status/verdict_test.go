@@ -9,8 +9,9 @@ import (
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
@@ -41,7 +42,7 @@ func TestExitCodeAfterALongOutage(t *testing.T) {
 			verdict:  "nats-unreachable",
 			exitCode: 3,
 			servers: Servers{
-				findings: check.Findings{{Level: check.LevelWarn, Code: fault.CodeSlotUnreserved}},
+				findings: preflight.Findings{{Level: preflight.LevelWarn, Code: fault.CodeSlotUnreserved}},
 				natsErr:  natsUnreachable(""),
 			},
 		},
@@ -64,13 +65,14 @@ func TestIncidentRequiresAnOperatorWhileDeliveryContinues(t *testing.T) {
 	for _, kind := range []receipt.State{receipt.Lost, receipt.Orphaned} {
 		d := Document{At: time.Now(), Servers: Servers{Leader: new("a")}}
 		d.Incidents = receipt.Incidents{{Kind: kind, Events: 1, EventIDs: []string{"event-1"}}}
-		d.findings.AddError(d.Incidents.Err())
+		d.define(config.Outbox{Slot: "billing", Phase: config.Stored})
+		d.findings.AddError(d.Incidents.Err(d.outbox))
 		d.diagnose()
 
 		if d.Verdict.Code != "incident" || !d.Delivering || fault.ExitCode(d.Fault()) != fault.ExitOperator {
 			t.Fatalf("%s: got verdict %s, delivering %t and error %v", kind, d.Verdict.Code, d.Delivering, d.Fault())
 		}
-		if !strings.Contains(d.Verdict.Detail, "event-1") || d.Verdict.Next.Command != fault.HintAccept {
+		if !strings.Contains(d.Verdict.Detail, "event-1") || d.Verdict.Next.Command != "outbox-cdc recover --accept --yes --slot billing" {
 			t.Errorf("%s: got detail %q and next step %q", kind, d.Verdict.Detail, d.Verdict.Next.Command)
 		}
 	}
@@ -123,7 +125,7 @@ func TestUnreachableNATSKeepsASpecificHint(t *testing.T) {
 		if got := d.Verdict.Next.Command; got != want {
 			t.Errorf("the next step is %q, want %q", got, want)
 		}
-		if _, got := fault.Describe(d.Fault()); got != want {
+		if _, got := fault.Describe(d.Fault(), ""); got != want {
 			t.Errorf("the hint is %q, want %q", got, want)
 		}
 	}
@@ -137,7 +139,7 @@ func TestSummarySaysNotDeliveringOnce(t *testing.T) {
 	}
 
 	for code, want := range summaries {
-		d := Document{Servers: Servers{findings: check.Findings{{Level: check.LevelFail, Code: code}}}}
+		d := Document{Servers: Servers{findings: preflight.Findings{{Level: preflight.LevelFail, Code: code}}}}
 		d.diagnose()
 
 		if got := d.Summary(); got != want {

@@ -9,107 +9,58 @@ import (
 
 const module = "github.com/outbox-cdc/outbox-cdc/"
 
-// allowed lists the packages of this module that each package may import. The stages of the pipeline
-// are independent, except that sink takes the events of decode. internal/forwarder joins them.
-var allowed = map[string][]string{
-	"replication": {"internal/pg"},
-	"migrations":  {"internal/pg"},
-	"decode":      {},
-	"checkpoint":  {},
-	"sink":        {"decode", "internal/wire"},
+// layer is a set of packages that may import those of any later layer.
+type layer struct {
+	name     string
+	packages []string
+}
 
-	"internal/forwarder": {
-		"checkpoint", "decode", "replication", "sink", "internal/check", "internal/config",
-		"internal/deadletter", "internal/fault", "internal/jsadmin", "internal/outboxtable",
-		"internal/pg", "internal/receipt", "internal/reconcile", "internal/slot",
-	},
-	"internal/status": {
-		"decode", "replication", "sink", "internal/catalog", "internal/check", "internal/config",
-		"internal/deadletter", "internal/fault", "internal/forwarder", "internal/jsadmin", "internal/pg",
-		"internal/receipt", "internal/slot",
-	},
-	"internal/fault":   {"decode", "replication", "sink", "internal/pg"},
-	"internal/jsadmin": {"sink", "internal/fault", "internal/wire"},
-	"internal/config":  {"decode"},
-	"internal/web":     {"internal/forwarder", "internal/receipt", "internal/status"},
-	"internal/slot":    {"decode", "replication", "internal/config", "internal/fault", "internal/pg"},
-	"internal/catalog": {
-		"decode", "migrations", "internal/config", "internal/fault", "internal/pg", "internal/slot",
-	},
-	"internal/check": {
-		"decode", "migrations", "replication", "sink", "internal/catalog", "internal/config",
-		"internal/fault", "internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/receipt",
-		"internal/slot", "internal/wire",
-	},
-	"internal/suggest": {
-		"decode", "sink", "internal/catalog", "internal/check", "internal/config", "internal/pg",
-		"internal/wire",
-	},
-	"internal/setup": {
-		"migrations", "internal/catalog", "internal/check", "internal/config", "internal/fault",
-		"internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/receipt", "internal/reconcile",
-		"internal/suggest", "sink",
-	},
-	"internal/outboxtable": {
-		"decode", "internal/catalog", "internal/config", "internal/fault", "internal/pg",
-	},
-	"internal/deadletter": {"decode", "internal/config", "internal/fault", "internal/outboxtable"},
-	"internal/reconcile": {
-		"decode", "sink", "internal/catalog", "internal/check", "internal/config", "internal/deadletter",
-		"internal/fault", "internal/jsadmin", "internal/outboxtable", "internal/pg", "internal/progress",
-		"internal/receipt", "internal/slot",
-	},
-	"internal/prune": {
-		"decode", "internal/check", "internal/config", "internal/outboxtable", "internal/pg",
-		"internal/progress", "internal/receipt", "internal/reconcile",
-	},
-	"internal/receipt": {
-		"decode", "sink", "internal/config", "internal/deadletter", "internal/fault", "internal/jsadmin",
-		"internal/outboxtable", "internal/pg", "internal/wire",
-	},
-	"internal/drill": {
-		"decode", "sink", "internal/config", "internal/devstack", "internal/drill/proxy",
-		"internal/fault", "internal/forwarder", "internal/jsadmin", "internal/pg", "internal/setup",
-	},
-	"internal/connect": {
-		"sink", "internal/catalog", "internal/config", "internal/fault", "internal/jsadmin", "internal/pg",
-	},
-	"internal/program": {"sink", "internal/config", "internal/pg"},
-	"relay": {
-		"decode", "sink", "internal/config", "internal/connect", "internal/fault", "internal/forwarder",
-		"internal/jsadmin", "internal/pg", "internal/program", "internal/prune", "internal/reconcile",
-		"internal/setup", "internal/status", "internal/web",
-	},
-	"internal/cli": {
-		"relay", "internal/connect", "internal/program", "decode", "migrations", "sink",
-		"internal/catalog", "internal/check", "internal/config", "internal/deadletter",
-		"internal/devstack", "internal/drill", "internal/drill/proxy", "internal/fault",
-		"internal/forwarder", "internal/jsadmin", "internal/pg", "internal/prune", "internal/receipt",
-		"internal/reconcile", "internal/setup", "internal/slot", "internal/status", "internal/web",
-	},
-	"": {"internal/cli"},
+// layers lists every package that is part of the program, from the top down.
+var layers = []layer{
+	{"main", []string{""}},
+	{"front ends", []string{"internal/cli", "relay"}},
+	{"core", []string{"internal/app"}},
+	{"operations", []string{
+		"internal/check", "internal/drill", "internal/forwarder", "internal/prune", "internal/reconcile",
+		"internal/setup", "internal/status", "internal/suggest", "internal/web",
+	}},
+	{"rules", []string{"internal/preflight"}},
+	{"stores", []string{
+		"internal/catalog", "internal/deadletter", "internal/definition", "internal/jsadmin",
+		"internal/outboxtable", "internal/receipt", "internal/slot",
+	}},
+	{"configuration", []string{"internal/config"}},
+	{"stages", []string{"checkpoint", "decode", "migrations", "replication", "sink"}},
+	{"base", []string{
+		"internal/devstack", "internal/drill/proxy", "internal/fault", "internal/pg", "internal/progress", "internal/wire",
+	}},
+}
 
-	// Libraries for applications, and their examples.
+// withinLayer lists the imports between packages of the same layer.
+var withinLayer = map[string][]string{
+	"internal/check":     {"internal/forwarder", "internal/reconcile"},
+	"internal/drill":     {"internal/forwarder", "internal/setup"},
+	"internal/forwarder": {"internal/reconcile"},
+	"internal/prune":     {"internal/reconcile"},
+	"internal/setup":     {"internal/reconcile", "internal/suggest"},
+	"internal/status":    {"internal/forwarder"},
+	"internal/web":       {"internal/forwarder", "internal/status"},
+
+	"internal/catalog":     {"internal/slot"},
+	"internal/deadletter":  {"internal/outboxtable"},
+	"internal/outboxtable": {"internal/catalog"},
+	"internal/receipt":     {"internal/deadletter", "internal/jsadmin", "internal/outboxtable"},
+
+	"sink":        {"decode"},
+	"internal/pg": {"internal/fault"},
+}
+
+// clientLibraries are linked into applications, so each names the little that it may import.
+var clientLibraries = map[string][]string{
 	"outbox":            {"internal/wire"},
-	"inbox":             {"migrations", "internal/pg", "internal/wire"},
 	"outbox/outboxtest": {"outbox"},
+	"inbox":             {"migrations", "internal/pg", "internal/wire"},
 	"inbox/inboxtest":   {"inbox"},
-	"examples/orders":   {"outbox"},
-	"examples/embedded": {"inbox", "outbox", "relay"},
-	"examples/billing":  {"inbox"},
-
-	// For tests.
-	"internal/test/outboxtest": {
-		"decode", "migrations", "sink", "internal/config", "internal/jsadmin", "internal/outboxtable",
-		"internal/pg", "internal/receipt", "internal/test/testenv",
-	},
-	"internal/test/testenv": {"internal/devstack", "internal/drill/proxy"},
-	"internal/test/setuptest": {
-		"decode", "internal/check", "internal/config", "internal/pg", "internal/setup",
-		"internal/test/testenv",
-	},
-	"internal/test/soakconsumer": {"inbox"},
-	"internal/test/decodetest":   {"decode"},
 }
 
 // libraries are imported by these packages alone, so that none of their types goes through the pipeline.
@@ -122,7 +73,7 @@ var libraries = map[string][]string{
 	"github.com/urfave/cli/v2":         {"internal/cli"},
 }
 
-func TestPackagesImportOnlyWhatTheyMay(t *testing.T) {
+func TestPackagesImportOnlyFromLowerLayers(t *testing.T) {
 	const format = `{{.ImportPath}}/ {{join .Imports " "}}`
 
 	listing, err := exec.CommandContext(t.Context(), "go", "list", "-f", format, module+"...").Output()
@@ -169,10 +120,38 @@ func TestRelayLinksNoServerCLIOrExporter(t *testing.T) {
 
 func mayImport(pkg, imported string) bool {
 	if name, ok := strings.CutPrefix(imported, module); ok {
-		return slices.Contains(allowed[pkg], name)
+		return mayImportOurs(pkg, name)
+	}
+
+	// The front ends and the core contain no SQL.
+	if isDriver := imported == "github.com/jackc/pgx/v5"; isDriver && slices.Contains([]string{"internal/cli", "relay", "internal/app"}, pkg) {
+		return false
 	}
 
 	importers, isRestricted := libraries[imported]
 
 	return !isRestricted || slices.Contains(importers, pkg)
+}
+
+func mayImportOurs(pkg, imported string) bool {
+	if imports, isLibrary := clientLibraries[pkg]; isLibrary {
+		return slices.Contains(imports, imported)
+	}
+
+	switch {
+	case strings.HasPrefix(pkg, "internal/test/"):
+		return true
+	case strings.HasPrefix(pkg, "examples/"):
+		return !strings.HasPrefix(imported, "internal/")
+	}
+
+	from, to := layerOf(pkg), layerOf(imported)
+	isDownward := 0 <= from && from < to
+
+	return isDownward || (from == to && slices.Contains(withinLayer[pkg], imported))
+}
+
+// layerOf returns the index of a package's layer, or -1 if it has none.
+func layerOf(pkg string) int {
+	return slices.IndexFunc(layers, func(l layer) bool { return slices.Contains(l.packages, pkg) })
 }

@@ -56,19 +56,19 @@ const createFillSQL = `
 	END $$`
 
 const (
-	// The baseline has only some of these tables.
+	// The baseline has only some of these tables, and may have them in another schema.
 	stateTablesSQL = `
-		SELECT array_agg(tablename::text)
+		SELECT array_agg(schemaname || '.' || tablename)
 		FROM pg_tables
 		WHERE tablename IN ('outbox_receipt', 'outbox_source', 'outbox_gap', 'outbox_dead_letter')`
 	storedColumnsSQL = `
 		SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum)
 		FROM pg_attribute
 		WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''`
-	saveTableSQL    = `CREATE TABLE saved_%[1]s AS TABLE %[1]s`
+	saveTableSQL    = `CREATE TABLE %[1]s_saved AS TABLE %[1]s`
 	restoreTableSQL = `
 		TRUNCATE %[1]s;
-		INSERT INTO %[1]s (%[2]s) OVERRIDING SYSTEM VALUE SELECT %[2]s FROM saved_%[1]s`
+		INSERT INTO %[1]s (%[2]s) OVERRIDING SYSTEM VALUE SELECT %[2]s FROM %[1]s_saved`
 
 	copySlotSQL    = `SELECT pg_copy_logical_replication_slot($1, $2)`
 	dropSlotSQL    = `SELECT pg_drop_replication_slot('outbox')`

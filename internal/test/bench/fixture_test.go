@@ -98,7 +98,7 @@ func (f *fixture) newRun(p program) *run {
 		program:    p,
 		db:         f.backlogs.get(p, f.workload),
 		natsURL:    f.nats.clientURLs[firstServer],
-		streamName: testenv.UniqueName("RUN"),
+		streamName: "OUTBOX", // The definition outlives the run.
 	}
 	r.db.rewind(f.tb)
 

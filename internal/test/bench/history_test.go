@@ -75,7 +75,7 @@ const (
 	// Each receipt names one transaction of ten events, whose made-up LSN precedes the slot. The
 	// sequence of a message is the ID of its row.
 	insertReceiptsSQL = `
-		INSERT INTO outbox_receipt (
+		INSERT INTO outbox_cdc.outbox_receipt (
 			source, state, number, event_ids, positions, system_id, last_position, last_event_id, stored_at,
 			first_seq, last_seq, last_message_id, last_message_at, stream_created_at)
 		SELECT 'outbox', 'stored', number, event_ids, positions,
@@ -100,7 +100,7 @@ func newHistory(b *testing.B, rows int) *history {
 	r := newFixture(b, newBacklogs(b), condition{}).newRun(forwarder)
 	r.db.exec(b, "SELECT pg_drop_replication_slot('backlog')")
 	r.db.exec(b, insertHistorySQL, hours, rowsPerHour)
-	r.db.exec(b, "TRUNCATE outbox_receipt")
+	r.db.exec(b, "TRUNCATE outbox_cdc.outbox_receipt")
 	r.db.exec(b, insertReceiptsSQL, rows, r.stream.CachedInfo().Created)
 	must(b, r.stream.Purge(b.Context(), jetstream.WithPurgeSequence(uint64(rows+1))))
 

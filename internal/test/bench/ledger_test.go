@@ -13,9 +13,9 @@ import (
 
 // longLedgerSQL writes 20,000 old receipts, of which a rollback has made all but the first 2,000 owed.
 const longLedgerSQL = `
-	ALTER TABLE outbox_receipt SET (autovacuum_enabled = off);
+	ALTER TABLE outbox_cdc.outbox_receipt SET (autovacuum_enabled = off);
 
-	INSERT INTO outbox_receipt (source, state, number, event_ids, last_position, positions, stored_at)
+	INSERT INTO outbox_cdc.outbox_receipt (source, state, number, event_ids, last_position, positions, stored_at)
 	SELECT 'shop', CASE WHEN n <= 2000 THEN 'stored' ELSE 'owed' END, n, ARRAY[n::text],
 	       int4send(1) || int8send(n) || int8send(0), int4send(1) || int8send(n) || int8send(0) || '\x00', now() - interval '1 day'
 	FROM generate_series(1, 20000) n`
@@ -36,7 +36,7 @@ func TestLedgerReadsBoundedPagesWithoutStatistics(t *testing.T) {
 	tx, err := conn.Begin(ctx)
 	must(t, err)
 
-	ledger := receipt.Ledger{DB: tx, Schema: "public", Source: "shop"}
+	ledger := receipt.Ledger{DB: tx, Schema: "outbox_cdc", Source: "shop"}
 
 	expectBounded := func(name string, read func() error) {
 		var before, after int64

@@ -13,7 +13,7 @@ func TestStatusReportsAnAuditThatCannotRun(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t))
 	role := testenv.UniqueName("forwarder")
 	o.exec("CREATE ROLE "+role+" LOGIN REPLICATION PASSWORD 'x'",
-		"GRANT ALL ON ALL TABLES IN SCHEMA public TO "+role,
+		grantAllSQL(role),
 		"REVOKE SELECT ON outbox FROM "+role)
 	t.Cleanup(func() {
 		for _, sql := range []string{"DROP OWNED BY " + role, "DROP ROLE " + role} {

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/nats-io/nats.go/jetstream"
@@ -100,11 +101,12 @@ func TestBackfillFollowsPartialInstallations(t *testing.T) {
 		},
 		"empty slot": func(t *testing.T, o *outbox) {
 			o.succeed("publication", "create")
-			expectError(t, o.run("slot", "create"), exitOperator, "no backfill", "--backfill")
 			o.createSlot()
 			o.createStream()
-			expectError(t, o.run("recover"), exitOperator, "no backfill", "--backfill")
-			expectError(t, o.run("verify", "--repair"), exitOperator, "no backfill", "--backfill")
+
+			for _, command := range []string{"slot create", "recover", "verify --repair"} {
+				expectError(t, o.run(strings.Fields(command)...), exitOperator, "no outbox is defined", "outbox-cdc setup")
+			}
 		},
 		"slot with newer events": func(_ *testing.T, o *outbox) {
 			o.succeed("publication", "create")
@@ -179,7 +181,7 @@ func TestBackfillSurvivesWritersAndKills(t *testing.T) {
 
 		// Each obstacle blocks a later step: recording the choice, creating the slot, and finding its rows.
 		for _, step := range []struct{ obstacle, reachedSQL string }{
-			{"LOCK outbox_receipt IN SHARE MODE", countLockWaitsSQL},
+			{"LOCK outbox_cdc.outbox_receipt IN SHARE MODE", countLockWaitsSQL},
 			{appendOpenSQL, countLockWaitsSQL},
 			{"LOCK outbox IN ROW EXCLUSIVE MODE", countDraftsSQL},
 		} {

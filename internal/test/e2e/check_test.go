@@ -4,13 +4,13 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 // waitFinding waits until check, which must succeed, reports a finding.
-func (o *outbox) waitFinding(code string) (finding check.Finding) {
+func (o *outbox) waitFinding(code string) (finding preflight.Finding) {
 	o.tb.Helper()
 
 	testenv.Eventually(o.tb, testenv.Timeout, func() error {
@@ -34,7 +34,7 @@ func TestCheckFollowsTheSlotThroughASwitchover(t *testing.T) {
 	allHosts := p.forwarderDatabaseURL
 
 	// A role without pg_monitor must see the standby server, even if the URL does not list it.
-	p.exec("CREATE ROLE forwarder LOGIN REPLICATION", "GRANT ALL ON ALL TABLES IN SCHEMA public TO forwarder")
+	p.exec("CREATE ROLE forwarder LOGIN REPLICATION", grantAllSQL("forwarder"))
 	primaryOnly := testenv.WithAddress(t, allHosts, testenv.AddressOf(t, p.primary.URL("postgres")))
 	p.forwarderDatabaseURL = testenv.WithUser(t, primaryOnly, "forwarder", "")
 	p.waitFinding("failover-unknown")

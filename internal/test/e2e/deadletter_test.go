@@ -11,11 +11,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-const deadLetterTable = "public.outbox_dead_letter"
+const deadLetterTable = "outbox_cdc.outbox_dead_letter"
 
 const unresolvedDeadLettersSQL = `
 	SELECT coalesce(event_id::text, '')
-	FROM public.outbox_dead_letter
+	FROM outbox_cdc.outbox_dead_letter
 	WHERE resolved_at IS NULL
 	ORDER BY id`
 

@@ -7,7 +7,7 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -20,28 +20,28 @@ func clusterURL(t *testing.T, version string, size int, config string) string {
 }
 
 // findings runs setup or check, which must succeed, and returns the findings by code.
-func (o *outbox) findings(args ...string) map[string]check.Finding {
+func (o *outbox) findings(args ...string) map[string]preflight.Finding {
 	o.tb.Helper()
 	p := o.run(append(args, "--json")...)
 	p.WaitExit(0, testenv.Timeout)
 
 	var report struct {
-		Findings check.Findings `json:"findings"`
+		Findings preflight.Findings `json:"findings"`
 	}
 	if err := json.Unmarshal([]byte(p.Stdout()), &report); err != nil {
 		o.tb.Fatal(err)
 	}
 
-	byCode := map[string]check.Finding{}
+	byCode := map[string]preflight.Finding{}
 	for _, finding := range report.Findings {
 		byCode[string(finding.Code)] = finding
 	}
 	return byCode
 }
 
-func expectWarning(t *testing.T, findings map[string]check.Finding, code, fixSuffix string) {
+func expectWarning(t *testing.T, findings map[string]preflight.Finding, code, fixSuffix string) {
 	t.Helper()
-	if got := findings[code]; got.Level != check.LevelWarn || !strings.HasSuffix(got.Fix, fixSuffix) {
+	if got := findings[code]; got.Level != preflight.LevelWarn || !strings.HasSuffix(got.Fix, fixSuffix) {
 		t.Errorf("no warning %s with a fix ending in %q in %v", code, fixSuffix, findings)
 	}
 }
@@ -57,7 +57,7 @@ func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
 	if cfg := o.streamConfig(js); !cfg.AllowAtomicPublish || cfg.AllowBatchPublish != hasFastBatches {
 		t.Errorf("version %q: setup created %+v", version, cfg)
 	}
-	if findings := o.findings("check"); findings["stream-ok"].Level != check.LevelOK {
+	if findings := o.findings("check"); findings["stream-ok"].Level != preflight.LevelOK {
 		t.Errorf("version %q: check found %v", version, findings)
 	}
 
@@ -87,7 +87,7 @@ func TestSetupReplicatesWhereTheAccountAllows(t *testing.T) {
 	}
 
 	// The rest of the quota has room for one replica of this size, but not for three.
-	o.stream += "LARGE"
+	o = o.plannedSibling(inTable("large"))
 	if o.run("setup", "--max-bytes", "50MB", "--replicas", "3").Wait(testenv.Timeout) == 0 {
 		t.Error("setup ignored --replicas")
 	}

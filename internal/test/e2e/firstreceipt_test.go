@@ -10,11 +10,11 @@ func TestSetupNeverAssumesAnExistingSlotWasIdle(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.expectValue("1", "SELECT count(idle_at) FROM outbox_receipt")
+	o.expectValue("1", "SELECT count(idle_at) FROM outbox_cdc.outbox_receipt")
 
 	// A slot that is taken over from another program has no receipt.
-	o.exec("DELETE FROM outbox_receipt", "DELETE FROM outbox_source")
+	o.exec("DELETE FROM outbox_cdc.outbox_receipt", "DELETE FROM outbox_cdc.outbox_source")
 	o.run("setup").WaitExit(0, testenv.Timeout)
 
-	o.expectValue("0", "SELECT count(idle_at) FROM outbox_receipt")
+	o.expectValue("0", "SELECT count(idle_at) FROM outbox_cdc.outbox_receipt")
 }

@@ -31,6 +31,9 @@ type outbox struct {
 	forwarderDatabaseURL string
 	forwarderNATSURL     string
 
+	// definition has the flags that setup gets in addition to the table, the stream and a subject.
+	definition []string
+
 	// These flags and environment variables are added to every command.
 	flags []string
 	env   []string
@@ -64,6 +67,11 @@ func newOutboxOn(tb testing.TB, cluster *testenv.Cluster, natsURL string, option
 	return o
 }
 
+// definedWith adds flags to setup, and to no other command.
+func definedWith(flags ...string) func(*outbox) {
+	return func(o *outbox) { o.definition = append(o.definition, flags...) }
+}
+
 // withTable creates the outbox table with custom statements.
 func withTable(statements ...string) func(*outbox) {
 	return func(o *outbox) { o.exec(statements...) }
@@ -82,13 +90,28 @@ func (o *outbox) run(args ...string) *testenv.Program {
 		"--database-url", o.forwarderDatabaseURL,
 		"--nats-url", o.forwarderNATSURL,
 		"--slot", o.slot,
-		"--stream", o.stream,
-		"--table", o.table,
-		"--subject", o.stream + ".{aggregate_type}.{event_type}",
+	}
+
+	// All other commands have to load the definition.
+	defines := args[0] == "setup" || slices.Contains(args, "--setup")
+	if defines && !slices.Contains(args, "--update") {
+		flags = append(flags, "--stream", o.stream, "--table", o.table, "--subject", o.stream+".{aggregate_type}.{event_type}")
+		flags = append(flags, o.definition...)
 	}
 
 	args = slices.Concat(args[:words], flags, o.flags, args[words:])
 	return testenv.RunCommand(o.tb, testenv.Command{Path: testenv.Binary(o.tb), Args: args, Env: o.env})
+}
+
+// grantAllSQL gives a role every privilege on the outbox and on the forwarder's own tables.
+func grantAllSQL(role string) string {
+	return fmt.Sprintf("GRANT USAGE ON SCHEMA outbox_cdc TO %s; GRANT ALL ON ALL TABLES IN SCHEMA public, outbox_cdc TO %[1]s", role)
+}
+
+// update changes the definition.
+func (o *outbox) update(flags ...string) {
+	o.tb.Helper()
+	o.run(append([]string{"setup", "--update"}, flags...)...).WaitExit(exitOK, testenv.Timeout)
 }
 
 // exec runs statements.

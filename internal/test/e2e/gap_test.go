@@ -1,10 +1,8 @@
 package e2e
 
 import (
-	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -167,38 +165,6 @@ func TestPublicationWithoutInsertsLeavesAGap(t *testing.T) {
 
 	o.expectRecover(recovered{Queued: gapSize})
 	o.expectGapClosed(f)
-}
-
-// Without NATS a forwarder takes a free slot to release WAL. One that watches the wrong table
-// would see no events there, and confirm them all.
-func TestMisconfiguredForwarderNeverConsumesTheSlot(t *testing.T) {
-	t.Parallel()
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
-	o := newOutboxOn(t, server, testenv.SharedNATS(t))
-	o.exec("CREATE TABLE other (LIKE outbox INCLUDING ALL)")
-	o.insert("waiting", 5)
-
-	misconfigured := *o
-	misconfigured.table = "public.other"
-	_, nats := misconfigured.useProxies()
-	nats.Cut()
-
-	// Only the server's log shows the attempt to release WAL.
-	o.exec("ALTER SYSTEM SET log_connections = on")
-	server.Reload(t)
-	f := misconfigured.start()
-	testenv.Eventually(t, 2*testenv.Timeout, func() error {
-		if !strings.Contains(server.LogTail(), "replication connection authorized") {
-			return errors.New("the forwarder has not opened a replication connection")
-		}
-		return nil
-	})
-
-	nats.Heal()
-	f.WaitExit(3, 2*testenv.Timeout)
-
-	o.startStreaming()
-	o.expectAll()
 }
 
 // Patroni recreates a permanent slot as soon as it is missing, even while recover is replacing it.

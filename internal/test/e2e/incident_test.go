@@ -155,7 +155,7 @@ func TestLateReceiptCannotCoverReissuedIDs(t *testing.T) {
 	var orphans []string
 
 	p.failOverLagging(func() {
-		p.begin("LOCK outbox_receipt IN SHARE MODE")
+		p.begin("LOCK outbox_cdc.outbox_receipt IN SHARE MODE")
 		p.insertTx("orphaned", 80)
 		p.waitStored(83)
 		orphans = p.idsOf("orphaned")

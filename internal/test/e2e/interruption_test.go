@@ -92,8 +92,8 @@ func TestOtherGapsWaitEvenForANewSlot(t *testing.T) {
 			f := o.startStreaming()
 			o.deliverAll()
 
-			o.exec("DELETE FROM outbox_receipt WHERE number < (SELECT max(number) FROM outbox_receipt)")
-			o.exec("UPDATE outbox_receipt SET event_ids = '{}', positions = ''")
+			o.exec("DELETE FROM outbox_cdc.outbox_receipt WHERE number < (SELECT max(number) FROM outbox_cdc.outbox_receipt)")
+			o.exec("UPDATE outbox_cdc.outbox_receipt SET event_ids = '{}', positions = ''")
 			expectError(o.tb, o.run("wait"), exitOperator, "gap", "outbox-cdc recover")
 			f.stop()
 		},

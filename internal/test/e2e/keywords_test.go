@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -94,21 +93,6 @@ func TestEveryCommandQuotesKeywords(t *testing.T) {
 	o.expectValue("t", `SELECT to_regclass('"user"."end"') IS NULL`)
 }
 
-func TestStatusRecognizesTheLeadersKeywordTable(t *testing.T) {
-	t.Parallel()
-
-	o := newOutbox(t, testenv.SharedNATS(t), withKeywordNames)
-	o.startStreaming()
-
-	o.table = "public.outbox"
-	status := o.run("status")
-	status.WaitExit(3, testenv.Timeout)
-
-	if want := `--table '"user"."order"'`; !strings.Contains(status.Stdout()+status.Stderr(), want) {
-		t.Errorf("status does not suggest %s:\n%s", want, status.Stdout())
-	}
-}
-
 func TestSuggestedFixesQuoteKeywords(t *testing.T) {
 	t.Parallel()
 
@@ -130,7 +114,7 @@ func TestSuggestedFixesQuoteKeywords(t *testing.T) {
 	for code, damage := range map[string]string{
 		"publication-table":   `ALTER PUBLICATION "all" DROP TABLE "user"."order"`,
 		"publication-publish": `ALTER PUBLICATION "all" SET (publish = 'update')`,
-		"schema-column":       `ALTER TABLE "user".outbox_dead_letter DROP COLUMN resolution`,
+		"schema-column":       `ALTER TABLE outbox_cdc.outbox_dead_letter DROP COLUMN resolution`,
 	} {
 		o.exec(damage)
 		o.exec(findingWithCode(code).Fix)

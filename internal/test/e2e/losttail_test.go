@@ -40,9 +40,9 @@ func (o *outbox) expectRestored() {
 func (o *outbox) waitNoticed(change func()) {
 	o.tb.Helper()
 
-	before := o.value("SELECT count(*)::text FROM outbox_receipt")
+	before := o.value("SELECT count(*)::text FROM outbox_cdc.outbox_receipt")
 	change()
-	o.expectValue("true", fmt.Sprintf("SELECT (count(*) > %s)::text FROM outbox_receipt", before))
+	o.expectValue("true", fmt.Sprintf("SELECT (count(*) > %s)::text FROM outbox_cdc.outbox_receipt", before))
 }
 
 func TestLostTailIsRepublishedOnceInOrder(t *testing.T) {

@@ -77,9 +77,9 @@ func TestMessageIsByteExactInEachFormat(t *testing.T) {
 		t.Run(format, func(t *testing.T) {
 			t.Parallel()
 
-			o := newOutbox(t, testenv.SharedNATS(t))
+			o := newOutbox(t, testenv.SharedNATS(t), definedWith("--format", format, "--source", "shop"))
 			o.exec(golden)
-			o.startStreaming("--format", format, "--source", "shop")
+			o.startStreaming()
 			o.waitStored(1)
 
 			m := o.published()[0]
@@ -175,7 +175,8 @@ func TestPayloadBytesArePreserved(t *testing.T) {
 
 			o := newOutbox(t, testenv.SharedNATS(t), withPayloadType(c.columnType))
 			for i, format := range []string{"envelope", "payload"} {
-				f := o.startStreaming("--format", format)
+				o.update("--format", format)
+				f := o.startStreaming()
 				o.exec(fmt.Sprintf(insertPayloadSQL, c.literal))
 				o.waitStored(i + 1)
 				o.waitConfirmed()
@@ -269,7 +270,7 @@ func TestDatabaseSettingsDoNotAffectDelivery(t *testing.T) {
 	o.waitStored(5003)
 
 	var count int
-	err := writer.QueryRow(t.Context(), "SELECT count(*) FROM outbox_dead_letter").Scan(&count)
+	err := writer.QueryRow(t.Context(), "SELECT count(*) FROM outbox_cdc.outbox_dead_letter").Scan(&count)
 	if err != nil || count != 1 {
 		t.Errorf("%d dead letters, want 1: %v", count, err)
 	}
@@ -364,7 +365,8 @@ func TestEventsAcceptedByAppendArePublished(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	o.startStreaming("--on-poison", "halt", "--format", "payload")
+	o.update("--format", "payload")
+	o.startStreaming("--on-poison", "halt")
 	o.expectAll()
 
 	for _, m := range o.published()[1:] {

@@ -66,8 +66,8 @@ func TestBatchesSpanPoisonAndRepeatedIDs(t *testing.T) {
 			o.waitConfirmed()
 
 			o.expectStored(o.query(selectPublished)...)
-			o.expectValue("200", "SELECT count(*) FROM outbox_dead_letter")
-			o.expectValue("t", "SELECT count(DISTINCT xmin::text) < 50 FROM outbox_dead_letter")
+			o.expectValue("200", "SELECT count(*) FROM outbox_cdc.outbox_dead_letter")
+			o.expectValue("t", "SELECT count(DISTINCT xmin::text) < 50 FROM outbox_cdc.outbox_dead_letter")
 			f.waitMetric(`outbox_cdc_events_skipped_total{reason="duplicate"}`, 200)
 			f.waitMetric("outbox_cdc_publish_retries_total", 0)
 			o.expectMode(mode)

@@ -67,18 +67,18 @@ var misconfigurations = map[string]struct {
 		wantHint:    "ALTER PUBLICATION",
 	},
 	"missing table": {
-		args:      []string{"--table", "public.outbx"},
-		wantError: "public.outbx",
+		sql:       "DROP TABLE outbox",
+		wantError: "public.outbox",
 		wantHint:  "outbox-cdc setup|--table",
 	},
 	"renamed column": {
 		sql:       "ALTER TABLE outbox RENAME COLUMN event_id TO uid",
 		wantError: "event_id",
-		wantHint:  "--columns",
+		wantHint:  "RENAME COLUMN",
 	},
-	"wrong mapping": {
-		args:      []string{"--columns", "payload=bdy"},
-		wantError: "bdy",
+	"renamed payload": {
+		sql:       "ALTER TABLE outbox RENAME COLUMN payload TO body",
+		wantError: "payload",
 		wantHint:  "--columns",
 	},
 	"missing column for the subject": {
@@ -87,12 +87,12 @@ var misconfigurations = map[string]struct {
 		wantHint:  "--columns|--subject",
 	},
 	"subject not in the stream": {
-		args:      []string{"--subject", "elsewhere.{event_type}"},
+		sql:       "UPDATE outbox_cdc.outbox_definition SET subject = 'elsewhere.{event_type}'",
 		wantError: "elsewhere",
 		wantHint:  "nats stream edit|--subject",
 	},
 	"missing stream": {
-		args:      []string{"--stream", "NOWHERE"},
+		sql:       "UPDATE outbox_cdc.outbox_definition SET stream = 'NOWHERE'",
 		wantError: "NOWHERE",
 		wantHint:  "outbox-cdc setup",
 	},
@@ -211,8 +211,6 @@ func TestRenamedColumnStopsDeliveryUntilItIsMapped(t *testing.T) {
 	o.exec("ALTER TABLE outbox RENAME COLUMN payload TO body")
 	o.exec("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, body) VALUES ('order', 'after', 'placed', '{}')")
 	f.waitFailed()
-	f.stop()
-
-	o.startStreaming("--columns", "payload=body")
+	o.update("--columns", "payload=body")
 	o.expectAll()
 }

@@ -148,7 +148,7 @@ func TestEarlierInstallationHidesNoBackfill(t *testing.T) {
 	published := o.publishedIDs()
 
 	// The slot and the stream remain.
-	o.exec("TRUNCATE outbox, outbox_receipt, outbox_source RESTART IDENTITY")
+	o.exec("TRUNCATE outbox, outbox_cdc.outbox_receipt, outbox_cdc.outbox_source RESTART IDENTITY")
 	skipByAdvancingSlot(o)
 
 	o.succeed("setup", "--backfill", "all")

@@ -251,11 +251,12 @@ func TestStoredEventIsRecognizedAfterAFormatChange(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.flags = []string{"--subject", o.stream + ".{aggregate_type}"}
+	o.update("--subject", o.stream+".{aggregate_type}")
 	o.exec("ALTER TABLE outbox ALTER event_type DROP NOT NULL")
 	o.storeUnconfirmed(1, func() { o.exec("INSERT INTO outbox (aggregate_type, aggregate_id) VALUES ('order', 'a')") })
 
-	o.startStreaming("--format", "cloudevents")
+	o.update("--format", "cloudevents")
+	o.startStreaming()
 	o.waitConfirmed()
 	o.expectAll()
 	o.expectDeadLetters()

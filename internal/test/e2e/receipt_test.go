@@ -14,7 +14,7 @@ func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
 
 	for name, block := range map[string]func(*outbox) (unblock func()){
 		"table locked": func(o *outbox) func() {
-			tx := o.begin("LOCK TABLE outbox_receipt")
+			tx := o.begin("LOCK TABLE outbox_cdc.outbox_receipt")
 			return func() {
 				if err := tx.Rollback(o.tb.Context()); err != nil {
 					o.tb.Fatal(err)
@@ -22,8 +22,8 @@ func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
 			}
 		},
 		"inserts rejected": func(o *outbox) func() {
-			o.exec("ALTER TABLE outbox_receipt ADD CONSTRAINT unwritable CHECK (false) NOT VALID")
-			return func() { o.exec("ALTER TABLE outbox_receipt DROP CONSTRAINT unwritable") }
+			o.exec("ALTER TABLE outbox_cdc.outbox_receipt ADD CONSTRAINT unwritable CHECK (false) NOT VALID")
+			return func() { o.exec("ALTER TABLE outbox_cdc.outbox_receipt DROP CONSTRAINT unwritable") }
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -99,8 +99,8 @@ func TestHugeRowsFitTheShippedMemoryLimit(t *testing.T) {
 func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 	t.Parallel()
 
-	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
-	o.startStreaming("--format", "payload")
+	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"), definedWith("--format", "payload"))
+	o.startStreaming()
 
 	o.exec("INSERT INTO outbox (event_id, payload) VALUES ('big', repeat(repeat('x', 1000), 34000))")
 	o.expectDeadLetters("big")

@@ -98,7 +98,6 @@ func (r *runbook) begin(env ...string) *testenv.Program {
 			"DATABASE_URL="+r.databaseURL,
 			"NATS_URL="+r.natsURL,
 			"OUTBOX_CDC_HTTP=off",
-			"OUTBOX_CDC_SUBJECT=OUTBOX.{aggregate_type}.{event_type}",
 		),
 	})
 }
@@ -216,6 +215,7 @@ func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
 
 	staging := *o
 	staging.databaseURL = clone.URL(testenv.DatabaseName(t, o.databaseURL))
+	staging.stream = "STAGING"
 	staging.natsURL = testenv.NATS(t).URL()
 
 	cloning := staging.runbook("OPERATING", "Clone to staging")
@@ -256,7 +256,7 @@ func TestRecipeForPartitionsWorks(t *testing.T) {
 	o.waitConfirmed()
 
 	// Recently delivered rows are kept, so the receipts are backdated.
-	o.exec("UPDATE outbox_receipt SET stored_at = now() - interval '10 minutes'")
+	o.exec("UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '10 minutes'")
 	recipe.next()
 	o.expectValue("3 rows, t", "SELECT format('%s rows, %s', count(*), to_regclass('ended') IS NULL) FROM outbox")
 }
@@ -301,6 +301,10 @@ func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 		if report := documentOf[verification](&shard, exitOK, "verify"); report.InStream == 0 {
 			t.Errorf("shard %s has no events", shard.slot)
 		}
+		if findings := shard.expectBare("check", "--slot", shard.slot); strings.Contains(findings, "ALTER PUBLICATION") {
+			t.Errorf("check suggests removing the row filter:\n%s", findings)
+		}
+
 		all = append(all, shard.published()...)
 	}
 	o.expectEachRowInOrder(all)

@@ -279,7 +279,7 @@ func TestRowLevelSecurityNeverHidesRowsSilently(t *testing.T) {
 	role := testenv.UniqueName("forwarder")
 	o.exec(
 		"CREATE ROLE "+role+" LOGIN REPLICATION PASSWORD 'x'",
-		"GRANT ALL ON ALL TABLES IN SCHEMA public TO "+role,
+		grantAllSQL(role),
 		"ALTER TABLE outbox ENABLE ROW LEVEL SECURITY",
 	)
 	t.Cleanup(func() {

@@ -49,7 +49,7 @@ func newUsage(c *chain, duration time.Duration) *usage {
 		processGauges(c.consumers),
 		c.connectionGauges(),
 		c.tableGauges("outbox", 3*soakRetention),
-		c.tableGauges("outbox_receipt", 5*time.Minute+2*soakRetention),
+		c.tableGauges("outbox_cdc.outbox_receipt", 5*time.Minute+2*soakRetention),
 	)
 
 	return &usage{chain: c, startedAt: time.Now(), duration: duration, gauges: gauges}

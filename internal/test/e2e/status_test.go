@@ -2,9 +2,7 @@ package e2e
 
 import (
 	"encoding/json"
-	"errors"
 	"fmt"
-	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -122,28 +120,6 @@ func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
 
 	watch.Signal(syscall.SIGINT)
 	watch.WaitExit(0, testenv.Timeout)
-}
-
-func TestStatusNamesTheTableOfTheLeader(t *testing.T) {
-	t.Parallel()
-
-	o := newOutbox(t, testenv.SharedNATS(t), func(o *outbox) { o.table = "public.events" })
-	o.startStreaming()
-
-	o.table = "public.outbox"
-	expectError(t, o.run("status"), exitOperator, "public.events", "status --table public.events")
-
-	// The leader reports its state asynchronously.
-	testenv.Eventually(t, testenv.Timeout, func() error {
-		p := o.run("status", "--table", "public.events", "--columns", "payload=body")
-		p.WaitExit(exitOperator, testenv.Timeout)
-
-		if !strings.HasPrefix(p.Stdout(), "The forwarder maps other columns.") {
-			return errors.New(p.Stdout())
-		}
-
-		return nil
-	})
 }
 
 func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {

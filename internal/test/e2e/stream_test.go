@@ -239,9 +239,10 @@ func TestTwoOutboxesInOneStreamDoNotCollide(t *testing.T) {
 	t.Parallel()
 
 	first := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
-	second := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
-	second.stream = first.stream
-	second.flags = []string{"--subject", first.stream + ".second.{event_type}"}
+	second := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL), func(o *outbox) {
+		o.stream = first.stream
+		o.definition = []string{"--subject", first.stream + ".second.{event_type}"}
+	})
 
 	// Both outboxes use the event IDs 1 to 100.
 	for _, o := range []*outbox{first, second} {

@@ -14,10 +14,11 @@ func TestWaitReportsAMissingOrRecreatedStream(t *testing.T) {
 	o.startStreaming()
 	o.waitConfirmed()
 
-	o.run("wait", "--timeout", "3s", "--stream", "ABSENT").WaitExit(3, testenv.Timeout)
-
 	o.recreateStream(shortWindow)
-	o.run("wait", "--timeout", "3s").WaitExit(3, testenv.Timeout)
+	expectError(t, o.run("wait", "--timeout", "3s"), exitOperator, "recreated", "recover")
+
+	testenv.DeleteStream(t, testenv.JetStream(t, o.natsURL), o.stream)
+	expectError(t, o.run("wait", "--timeout", "3s"), exitOperator, "does not exist", "setup")
 }
 
 func TestWaitWithoutAForwarderExitsWith1(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
@@ -69,6 +70,10 @@ func New(tb testing.TB, opts Options) *Fixture {
 		Slot:        name,
 		Stream:      "S",
 		Source:      "shop",
+		StateSchema: config.DefaultStateSchema,
+		Subject:     config.DefaultSubject,
+		Format:      config.DefaultFormat,
+		Phase:       config.Stored,
 	}
 
 	set := migrations.Outbox("public", "outbox")
@@ -78,7 +83,7 @@ func New(tb testing.TB, opts Options) *Fixture {
 		set.Migrations = set.Migrations[1:]
 	}
 
-	f.Exec(set.Script(), "CREATE PUBLICATION "+name+" FOR TABLE outbox WITH (publish = 'insert')")
+	f.Exec(set.Script(), definition.InsertSQL(f.Outbox), "CREATE PUBLICATION "+name+" FOR TABLE outbox WITH (publish = 'insert')")
 	f.Conn = f.Connect()
 	f.Ledger = receipt.NewLedger(f.Conn, f.Outbox)
 

@@ -1,5 +1,5 @@
 // Package setuptest provides an outbox in a database of its own to the tests of packages catalog,
-// check and setup.
+// check, preflight and setup.
 package setuptest
 
 import (
@@ -8,9 +8,9 @@ import (
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -20,7 +20,8 @@ type Outbox struct {
 	setup.Options
 	URL string
 
-	t *testing.T
+	adminURL string
+	t        *testing.T
 }
 
 // New returns an outbox on the shared server for which everything but the stream has been created.
@@ -46,13 +47,16 @@ func Empty(t *testing.T, server *testenv.Cluster) Outbox {
 			Stream:      name,
 			Subject:     "outbox.{aggregate_type}.{event_type}",
 			Source:      name,
+			StateSchema: config.DefaultStateSchema,
+			Format:      config.DefaultFormat,
 		},
 		NoStream:    true,
-		Failover:    true,
 		SlotTimeout: testenv.Timeout,
 	}
 
-	return Outbox{Options: options, URL: server.NewDatabase(t), t: t}
+	url := server.NewDatabase(t)
+
+	return Outbox{Options: options, URL: url, adminURL: url, t: t}
 }
 
 // As returns the same outbox, accessed by another role.
@@ -94,9 +98,25 @@ func (o Outbox) Connect() *pg.Conn {
 	return conn
 }
 
+// Definition returns the settings of the test, in the phase that the outbox has reached.
+func (o Outbox) Definition() config.Outbox {
+	o.t.Helper()
+
+	const storedSQL = "SELECT slot FROM outbox_cdc.outbox_definition WHERE slot = $1"
+
+	// The query fails before the first setup.
+	if stored, _ := testenv.TryQuery(o.Context(), o.adminURL, storedSQL, o.Slot); len(stored) > 0 {
+		o.Phase = config.Stored
+	}
+
+	return o.Outbox
+}
+
 // Plan returns what setup would do.
 func (o Outbox) Plan() *setup.Plan {
 	o.t.Helper()
+
+	o.Outbox = o.Definition()
 
 	plan, err := setup.NewPlan(o.Context(), o.Connect(), nil, o.Options)
 	if err != nil {
@@ -123,10 +143,10 @@ func (o Outbox) MustSetup() {
 }
 
 // Preflight returns the findings that a forwarder would see.
-func (o Outbox) Preflight() check.Findings {
+func (o Outbox) Preflight() preflight.Findings {
 	o.t.Helper()
 
-	findings, err := check.Preflight(o.Context(), o.Connect(), o.Outbox)
+	findings, err := preflight.Run(o.Context(), o.Connect(), o.Definition())
 	if err != nil {
 		o.t.Fatal(err)
 	}

@@ -1,0 +1,6 @@
+// Package app is the core under both front ends, the command line and package relay. It loads the
+// definition of an outbox, opens the connections, and offers each operation as a method of [App].
+//
+// It knows nothing of flags or printing. Its errors are those of package fault, whose messages and hints
+// are the same for every caller.
+package app

@@ -1,0 +1,99 @@
+package app
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
+)
+
+// MigrateOptions configure [App.Migrate].
+type MigrateOptions struct {
+	// Inbox selects the migrations for a consumer, in the schema of the request's table. A consumer's
+	// database needs no outbox.
+	Inbox bool
+
+	// Apply applies the pending migrations. Otherwise they are only listed.
+	Apply bool
+}
+
+// SchemaState is the result of [App.Migrate].
+type SchemaState struct {
+	catalog.Schema
+
+	// Findings is empty if all migrations are complete.
+	Findings preflight.Findings
+}
+
+// Migrate returns the state of the migrations, after applying them if opts.Apply is set.
+func (a *App) Migrate(ctx context.Context, opts MigrateOptions) (SchemaState, error) {
+	load := func(ctx context.Context, conn *pg.Conn) (outbox config.Outbox, err error) {
+		if opts.Inbox {
+			outbox = a.cfg.Request.Propose()
+			outbox.Table, err = catalog.ResolveTable(ctx, conn, outbox.Table)
+
+			return outbox, err
+		}
+
+		if opts.Apply {
+			if err := a.checkStateOwner(ctx, conn); err != nil {
+				return outbox, err
+			}
+		}
+
+		return a.loadOrPropose(ctx, conn)
+	}
+
+	return inSession(ctx, a, load, withoutNATS, func(s *session) (state SchemaState, err error) {
+		set, command := migrationsOf(s.outbox, opts.Inbox)
+
+		if opts.Apply {
+			if err := setup.Migrate(ctx, s.conn, set); err != nil {
+				return state, err
+			}
+		}
+
+		if state.Schema, err = catalog.ReadSchema(ctx, s.conn, set); err != nil {
+			return state, err
+		}
+
+		// An empty list must be encoded as [], not as null.
+		state.Findings = append(preflight.Findings{}, preflight.Schema(state.Schema, command, preflight.LevelFail)...)
+
+		return state, nil
+	})
+}
+
+// MigrationScript returns the SQL of all migrations for the request, without connecting.
+func (a *App) MigrationScript(inbox bool) string {
+	outbox := a.cfg.Request.Propose()
+	outbox.Table.Schema = cmp.Or(outbox.Table.Schema, config.DefaultTable.Schema)
+
+	set, _ := migrationsOf(outbox, inbox)
+	script := set.Script()
+
+	// CREATE SCHEMA requires a privilege on the database even if the schema exists.
+	if set.Schema != config.DefaultTable.Schema {
+		script = "CREATE SCHEMA IF NOT EXISTS " + pg.QuoteIdentifier(set.Schema) + ";\n" + script
+	}
+
+	if inbox {
+		script += setup.ConsumerNotes(set.Schema)
+	}
+
+	return script
+}
+
+// migrationsOf also returns the command that applies the migrations.
+func migrationsOf(outbox config.Outbox, inbox bool) (set migrations.Set, command string) {
+	if inbox {
+		return migrations.Inbox(outbox.Table.Schema), outbox.Command("migrate up --inbox")
+	}
+
+	return catalog.Migrations(outbox), outbox.Command("migrate up")
+}

@@ -1,0 +1,112 @@
+package app
+
+import (
+	"context"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/prune"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+)
+
+// The operations in this file supply the logger of their options.
+
+// Verify is [reconcile.Verify].
+func (a *App) Verify(ctx context.Context, opts reconcile.VerifyOptions) (reconcile.VerifyResult, error) {
+	opts.Log = a.cfg.Log
+
+	return inSession(ctx, a, a.loadStored, withNATS, func(s *session) (reconcile.VerifyResult, error) {
+		return reconcile.Verify(ctx, s.conn, s.stream(), s.outbox, opts)
+	})
+}
+
+// Recover is [reconcile.Recover].
+func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (reconcile.RecoverResult, error) {
+	opts.Log = a.cfg.Log
+
+	return inSession(ctx, a, a.loadStored, withNATS, func(s *session) (reconcile.RecoverResult, error) {
+		return reconcile.Recover(ctx, s.conn, s.stream(), s.outbox, opts)
+	})
+}
+
+// Replay is [reconcile.Replay].
+func (a *App) Replay(ctx context.Context, opts reconcile.ReplayOptions) (reconcile.ReplayResult, error) {
+	opts.Log = a.cfg.Log
+
+	return inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (reconcile.ReplayResult, error) {
+		return reconcile.Replay(ctx, s.conn, s.outbox, opts)
+	})
+}
+
+// Wait is [reconcile.Wait]. The receipts suffice. If NATS is reachable, they are also checked against the stream.
+func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
+	return a.run(ctx, a.loadStored, withNATSIfReachable, func(s *session) error {
+		var stream *jsadmin.Reader
+		if s.nats != nil {
+			stream = new(s.nats.Reader(s.outbox.Stream))
+		}
+
+		return reconcile.Wait(ctx, s.conn, stream, s.outbox, timeout)
+	})
+}
+
+// Prune is [prune.Run].
+func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, error) {
+	opts.Log = a.cfg.Log
+
+	return inSession(ctx, a, a.loadStored, withNATS, func(s *session) (prune.Result, error) {
+		streams := func(name string) reconcile.Stream { return s.nats.Reader(name) }
+
+		return prune.Run(ctx, s.conn, streams, s.outbox, opts)
+	})
+}
+
+// loadMigrated is for the operations that have no preflight of their own.
+func (a *App) loadMigrated(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+	outbox, err := a.loadStored(ctx, conn)
+	if err != nil {
+		return outbox, err
+	}
+
+	schema, err := catalog.ReadSchema(ctx, conn, catalog.Migrations(outbox))
+	if err != nil {
+		return outbox, err
+	}
+
+	return outbox, preflight.Schema(schema, outbox.Command("migrate up"), preflight.LevelWarn).Fault()
+}
+
+// DeadLetters returns all open dead letters, oldest first.
+func (a *App) DeadLetters(ctx context.Context) ([]deadletter.Record, error) {
+	const noLimit = 0
+
+	return inSession(ctx, a, a.loadMigrated, withoutNATS, func(s *session) ([]deadletter.Record, error) {
+		return deadletter.List(ctx, s.conn, s.outbox, noLimit)
+	})
+}
+
+// DeadLetter is [deadletter.Get].
+func (a *App) DeadLetter(ctx context.Context, selection deadletter.Selection) (deadletter.Record, error) {
+	return inSession(ctx, a, a.loadMigrated, withoutNATS, func(s *session) (deadletter.Record, error) {
+		return deadletter.Get(ctx, s.conn, s.outbox, selection)
+	})
+}
+
+// RetryDeadLetters is [reconcile.Retry].
+func (a *App) RetryDeadLetters(ctx context.Context, selection deadletter.Selection) (int64, error) {
+	return inSession(ctx, a, a.loadMigrated, withoutNATS, func(s *session) (int64, error) {
+		return reconcile.Retry(ctx, s.conn, s.outbox, selection, a.cfg.Log)
+	})
+}
+
+// DiscardDeadLetters is [reconcile.Discard].
+func (a *App) DiscardDeadLetters(ctx context.Context, selection deadletter.Selection) (int64, error) {
+	return inSession(ctx, a, a.loadMigrated, withoutNATS, func(s *session) (int64, error) {
+		return reconcile.Discard(ctx, s.conn, s.outbox, selection)
+	})
+}

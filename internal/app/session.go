@@ -1,0 +1,100 @@
+package app
+
+import (
+	"context"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+)
+
+// optionalDialTimeout bounds the attempt to reach NATS for an operation that can do without it.
+const optionalDialTimeout = 2 * time.Second
+
+// natsUse is whether an operation connects to NATS.
+type natsUse uint8
+
+const (
+	withoutNATS natsUse = iota
+	withNATS
+	withNATSIfReachable
+)
+
+// session is the definition and the connections of one operation.
+type session struct {
+	outbox config.Outbox
+	conn   *pg.Conn
+
+	// nats is nil if the operation does without it.
+	nats *jsadmin.Client
+}
+
+// stream returns the reader of the outbox's stream.
+func (s *session) stream() reconcile.Stream {
+	return s.nats.Reader(s.outbox.Stream)
+}
+
+// inSession connects, loads the definition, and runs work.
+func inSession[T any](ctx context.Context, a *App, load loader, use natsUse, work func(*session) (T, error)) (result T, err error) {
+	s := &session{}
+
+	if s.conn, err = a.connect(ctx); err != nil {
+		return result, err
+	}
+	defer s.conn.Release(ctx)
+
+	if s.outbox, err = load(ctx, s.conn); err != nil {
+		return result, err
+	}
+
+	if s.nats, err = a.dial(ctx, use); err != nil {
+		return result, err
+	}
+	if s.nats != nil {
+		defer s.nats.Close()
+	}
+
+	return work(s)
+}
+
+// run is inSession for work that has no result.
+func (a *App) run(ctx context.Context, load loader, use natsUse, work func(*session) error) error {
+	_, err := inSession(ctx, a, load, use, func(s *session) (struct{}, error) { return struct{}{}, work(s) })
+
+	return err
+}
+
+// loadOnce returns a definition without keeping a connection.
+func (a *App) loadOnce(ctx context.Context, load loader) (config.Outbox, error) {
+	return inSession(ctx, a, load, withoutNATS, func(s *session) (config.Outbox, error) { return s.outbox, nil })
+}
+
+func (a *App) connect(ctx context.Context) (*pg.Conn, error) {
+	conn, err := pg.Connect(ctx, a.cfg.Postgres, a.applicationName())
+	if fault.IsTransient(err) {
+		return nil, fault.NewTransient("", "check that PostgreSQL is running and that --database-url is correct", err)
+	}
+
+	return conn, err
+}
+
+func (a *App) dial(ctx context.Context, use natsUse) (*jsadmin.Client, error) {
+	switch use {
+	case withNATS:
+		return jsadmin.Dial(ctx, a.cfg.NATS)
+
+	case withNATSIfReachable:
+		ctx, cancel := context.WithTimeout(ctx, optionalDialTimeout)
+		defer cancel()
+
+		client, _ := jsadmin.Dial(ctx, a.cfg.NATS) // The client is nil after an error.
+
+		return client, nil
+
+	default:
+		return nil, nil
+	}
+}

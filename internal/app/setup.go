@@ -1,0 +1,197 @@
+package app
+
+import (
+	"context"
+
+	"github.com/jackc/pgerrcode"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+)
+
+// SetUp plans a setup and, unless opts.DryRun is set, applies it. It supplies opts.Outbox and opts.Log, and
+// calls report after each part. The plan is nil only if none could be made.
+func (a *App) SetUp(ctx context.Context, opts setup.Options, report func(setup.Action)) (*setup.Plan, error) {
+	if err := opts.Validate(); err != nil {
+		return nil, err
+	}
+
+	use := withNATS
+	if opts.NoStream {
+		use = withoutNATS
+	}
+
+	return inSession(ctx, a, a.loadForSetup, use, func(s *session) (*setup.Plan, error) {
+		opts.Outbox = s.outbox
+		opts.Log = a.cfg.Log
+
+		plan, err := setup.NewPlan(ctx, s.conn, s.nats, opts)
+		if err != nil {
+			return nil, err
+		}
+
+		if opts.DryRun {
+			return plan, plan.Fault()
+		}
+
+		return plan, plan.Apply(ctx, report)
+	})
+}
+
+// SetUpAndLog is like [App.SetUp], but reports to the log.
+func (a *App) SetUpAndLog(ctx context.Context, opts setup.Options) error {
+	log := a.cfg.Log
+
+	plan, err := a.SetUp(ctx, opts, func(action setup.Action) {
+		log.Info("setup", "part", action.Part, "name", action.Name, "result", action.Result)
+
+		if rows := action.Rows; rows != nil {
+			log.Info("backfill", "chosen", rows.Chosen, "skipped", rows.Skipped)
+		}
+	})
+	if err != nil {
+		return err
+	}
+
+	// The forwarder logs the other warnings itself.
+	for _, finding := range plan.Findings.Warnings() {
+		if finding.Code.Component() == fault.ComponentSlot || finding.Code == fault.CodeStreamShared {
+			log.Warn("setup", "code", finding.Code, "warning", finding.Message, "hint", finding.Fix)
+		}
+	}
+
+	return nil
+}
+
+// Update changes the stored definition to the settings that the request has. Of opts, it uses only DryRun and
+// the subjects of the stream.
+func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, error) {
+	request := a.cfg.Request
+
+	load := func(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+		if err := a.checkStateOwner(ctx, conn); err != nil {
+			return config.Outbox{}, err
+		}
+
+		outbox, err := a.selectOutbox(ctx, conn, config.Request{Slot: request.Slot, StateSchema: request.StateSchema})
+		if err != nil {
+			return outbox, err
+		}
+
+		return outbox, definition.RefuseRemoved(outbox)
+	}
+
+	// Only a new subject has to be compared with the stream.
+	use := withoutNATS
+	if request.Subject != "" {
+		use = withNATS
+	}
+
+	return inSession(ctx, a, load, use, func(s *session) (setup.Update, error) {
+		update, err := setup.PlanUpdate(ctx, s.conn, s.nats, s.outbox, request, opts.StreamSpec.Subjects)
+		if err != nil || opts.DryRun {
+			return update, err
+		}
+
+		return update, update.Apply(ctx, s.conn)
+	})
+}
+
+// loadForRemoval requires a name if there are several outboxes. Otherwise, repeating a removal would select
+// the one that is left.
+func (a *App) loadForRemoval(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+	request := a.cfg.Request
+
+	outboxes, err := definition.List(ctx, conn, request.Schema())
+	if err != nil {
+		return config.Outbox{}, err
+	}
+
+	if len(outboxes) > 1 && request.Slot == "" {
+		return config.Outbox{}, definition.AmbiguityError(outboxes)
+	}
+
+	return a.selectOutbox(ctx, conn, request)
+}
+
+// Uninstall is [setup.Uninstall].
+func (a *App) Uninstall(ctx context.Context, opts setup.UninstallOptions) ([]setup.Removal, error) {
+	return inSession(ctx, a, a.loadForRemoval, withNATSIfReachable, func(s *session) ([]setup.Removal, error) {
+		var stream reconcile.Stream
+
+		// The stream may well have been deleted first.
+		if s.nats != nil {
+			if status, err := s.nats.StreamStatus(ctx, s.outbox.Stream); err == nil && status.Exists {
+				stream = s.stream()
+			}
+		}
+
+		return setup.Uninstall(ctx, s.conn, stream, s.outbox, opts)
+	})
+}
+
+// CreateSlot is [setup.CreateSlot].
+func (a *App) CreateSlot(ctx context.Context, noFailover bool) (string, error) {
+	return inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (string, error) {
+		return setup.CreateSlot(ctx, s.conn, setup.Options{Outbox: s.outbox, NoFailover: noFailover, Log: a.cfg.Log})
+	})
+}
+
+// DropSlot drops the slot, and fails if it does not exist or is in use.
+func (a *App) DropSlot(ctx context.Context) error {
+	return a.run(ctx, a.loadStored, withoutNATS, func(s *session) error {
+		existed, err := slot.Drop(ctx, s.conn, s.outbox)
+
+		switch {
+		case pg.SQLState(err) == pgerrcode.ObjectInUse:
+			return fault.NewTransient("", "stop its forwarders first, or remove the outbox with uninstall", err)
+		case err == nil && !existed:
+			return missingSlotError(s.outbox)
+		default:
+			return err
+		}
+	})
+}
+
+// Slot describes the slot, and fails if it does not exist.
+func (a *App) Slot(ctx context.Context) (*slot.Info, error) {
+	return inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (*slot.Info, error) {
+		info, err := slot.Read(ctx, s.conn, s.outbox.Slot)
+		if err == nil && info == nil {
+			return nil, missingSlotError(s.outbox)
+		}
+
+		return info, err
+	})
+}
+
+func missingSlotError(outbox config.Outbox) error {
+	return fault.NewOperator(fault.CodeSlotMissing, "slot "+outbox.Slot+" does not exist", outbox.Command("status"), nil)
+}
+
+// CreatePublication is [setup.CreatePublication].
+func (a *App) CreatePublication(ctx context.Context) (string, error) {
+	return inSession(ctx, a, a.loadOrPropose, withoutNATS, func(s *session) (string, error) {
+		return setup.CreatePublication(ctx, s.conn, s.outbox)
+	})
+}
+
+// DropPublication is [setup.DropPublication].
+func (a *App) DropPublication(ctx context.Context) error {
+	return a.run(ctx, a.loadOrPropose, withoutNATS, func(s *session) error {
+		return setup.DropPublication(ctx, s.conn, s.outbox)
+	})
+}
+
+// Publication is [setup.ReadPublication].
+func (a *App) Publication(ctx context.Context) (*catalog.Publication, error) {
+	return inSession(ctx, a, a.loadOrPropose, withoutNATS, func(s *session) (*catalog.Publication, error) {
+		return setup.ReadPublication(ctx, s.conn, s.outbox)
+	})
+}

@@ -1,0 +1,180 @@
+package app
+
+import (
+	"context"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/prune"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
+	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// StartOptions configure [App.Start].
+type StartOptions struct {
+	forwarder.Options
+
+	// AutoSetup begins with a setup, which is retried while a server is unreachable. Setup.NoFailover also
+	// applies to a slot that is replaced.
+	AutoSetup bool
+	Setup     setup.Options
+
+	// DisableRecovery leaves a lost slot and every gap to an operator.
+	DisableRecovery bool
+
+	// Retention, if not zero, makes the leader periodically delete delivered rows that are older.
+	Retention time.Duration
+
+	// Expose, if not nil, is called before the first connection. It makes the monitor available until
+	// withdraw is called.
+	Expose func(*status.Monitor) (withdraw func(), err error)
+
+	// OnLoad, if not nil, is called when the definition has been loaded. Its error ends Start.
+	OnLoad func(config.Outbox) error
+
+	// Version and Revision identify the build. LogAttrs are added to the first log record.
+	Version  string
+	Revision string
+	LogAttrs []any
+}
+
+// Start forwards events, or stands by, until ctx is canceled. See [forwarder.Forwarder.Run].
+func (a *App) Start(ctx context.Context, opts StartOptions) error {
+	fwd, err := a.newForwarder(opts)
+	if err != nil {
+		return err
+	}
+
+	// Background tasks outlive ctx, so that health checks work while the forwarder drains.
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
+
+	tasksCtx, stopTasks := context.WithCancel(context.WithoutCancel(ctx))
+	defer stopTasks()
+
+	// The monitor has connections of its own, so it runs only if its results are used.
+	if opts.Expose != nil {
+		monitor := status.NewMonitor(a.newStatusReader(a.loadStored), fwd, opts.Version, opts.Revision)
+
+		withdraw, err := opts.Expose(monitor)
+		if err != nil {
+			return err
+		}
+		defer withdraw()
+
+		tasks.Go(func() { monitor.Run(tasksCtx) })
+	}
+
+	if opts.Retention > 0 {
+		isStreaming := func() bool { return fwd.Status().State == forwarder.Streaming }
+		run := func(ctx context.Context) (prune.Result, error) {
+			return a.Prune(ctx, prune.Options{Retention: opts.Retention})
+		}
+
+		tasks.Go(func() { prune.Periodically(tasksCtx, a.cfg.Log, opts.Retention, isStreaming, run) })
+	}
+
+	// Both connection configurations implement slog.LogValuer and omit their credentials.
+	attrs := []any{"forwarder", fwd.Name(), "version", opts.Version, "postgres", a.cfg.Postgres, "nats", a.cfg.NATS}
+	a.cfg.Log.Info("starting", append(attrs, opts.LogAttrs...)...)
+
+	return fwd.Run(ctx, func(ctx context.Context) (config.Outbox, error) { return a.prepare(ctx, opts) })
+}
+
+func (a *App) newForwarder(opts StartOptions) (*forwarder.Forwarder, error) {
+	if opts.Retention < 0 {
+		return nil, fault.NewUsage("--retention must not be negative", "outbox-cdc start --help")
+	}
+
+	if err := opts.Setup.Validate(); err != nil {
+		return nil, err
+	}
+
+	cfg := a.forwarderConfig()
+	cfg.Options = opts.Options
+
+	if !opts.DisableRecovery {
+		cfg.ReplaceSlot = func(ctx context.Context) error { return a.replaceSlot(ctx, opts.Setup.NoFailover) }
+	}
+
+	return forwarder.New(cfg, a.cfg.Log)
+}
+
+func (a *App) forwarderConfig() forwarder.Config {
+	return forwarder.Config{Outbox: a.Outbox(), Postgres: a.cfg.Postgres, NATS: a.cfg.NATS}
+}
+
+// prepare returns the definition with which a forwarder begins.
+func (a *App) prepare(ctx context.Context, opts StartOptions) (config.Outbox, error) {
+	if opts.AutoSetup {
+		// Whether a lost slot is replaced is up to the forwarder.
+		opts.Setup.NoReplacement = true
+
+		if err := a.SetUpAndLog(ctx, opts.Setup); err != nil {
+			return config.Outbox{}, err
+		}
+	}
+
+	outbox, err := a.loadOnce(ctx, a.loadStored)
+	if err != nil {
+		return outbox, err
+	}
+
+	attrs := []any{"slot", outbox.Slot}
+	for _, setting := range outbox.Settings() {
+		attrs = append(attrs, strings.ReplaceAll(setting.Name, "-", "_"), setting.Value)
+	}
+	a.cfg.Log.Info("definition loaded", attrs...)
+
+	if opts.OnLoad != nil {
+		err = opts.OnLoad(outbox)
+	}
+
+	return outbox, err
+}
+
+func (a *App) replaceSlot(ctx context.Context, noFailover bool) error {
+	return a.run(ctx, a.loadStored, withNATS, func(s *session) error {
+		result, err := reconcile.CreateSlot(ctx, s.conn, s.stream(), s.outbox, reconcile.SlotOptions{NoFailover: noFailover, Log: a.cfg.Log})
+		if err != nil {
+			return err
+		}
+
+		a.cfg.Log.Info("recovered", "queued", result.Queued, "slot_replaced", result.Replaced)
+
+		return nil
+	})
+}
+
+// Tail is [forwarder.Tail].
+func (a *App) Tail(ctx context.Context, show func(*sink.Message) (more bool)) (err error) {
+	cfg := a.forwarderConfig()
+	if cfg.Outbox, err = a.loadOnce(ctx, a.loadStored); err != nil {
+		return err
+	}
+
+	return forwarder.Tail(ctx, cfg, a.cfg.Log, show)
+}
+
+// Check is [check.All]. It works from the request if no outbox is defined.
+func (a *App) Check(ctx context.Context, acceptNewCluster bool) (preflight.Findings, error) {
+	return check.All(ctx, check.Config{
+		Postgres:         a.cfg.Postgres,
+		NATS:             a.cfg.NATS,
+		Load:             a.loadOrPropose,
+		AcceptNewCluster: acceptNewCluster,
+	})
+}
+
+// Definition returns the stored definition or, if no outbox is defined, the one that setup would store.
+func (a *App) Definition(ctx context.Context) (config.Outbox, error) {
+	return a.loadOnce(ctx, a.loadOrPropose)
+}

@@ -1,0 +1,88 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	urfave "github.com/urfave/cli/v2"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
+)
+
+const uninstallDescription = `Stops the forwarders. Then drops the slot, the receipts and dead letters, a publication that nothing else
+uses, the definition, and the state schema if setup has created it and nothing else is in it.
+It never drops the outbox table or the stream, but prints the commands that do.
+Exits with 3 while there are undelivered events, open dead letters or incidents, unless given --accept.
+It is safe to interrupt and repeat. Run it as the owner of the state schema.
+If the database has several outboxes, it requires --slot.`
+
+type uninstallCommand struct {
+	options setup.UninstallOptions
+	yes     bool
+}
+
+func newUninstallCommand() command {
+	c := &uninstallCommand{}
+
+	return command{
+		name:        "uninstall",
+		summary:     "remove an outbox, except for its table and stream",
+		description: uninstallDescription,
+		synopsis:    "(--dry-run | --yes)",
+		acceptsJSON: true,
+		run:         c.run,
+		flags: []urfave.Flag{
+			boolFlag(&c.options.Accept, "accept", "give up undelivered events, open dead letters and incidents"),
+			dryRunFlag(&c.options.DryRun),
+			yesFlag(&c.yes),
+		},
+	}
+}
+
+func (c *uninstallCommand) run(ctx context.Context, inv *invocation) error {
+	if !c.yes && !c.options.DryRun {
+		return confirmationRequired("later events would not be delivered")
+	}
+
+	// The parts are printed even after a failure, to show which of them are gone.
+	removals, failure := inv.app.Uninstall(ctx, c.options)
+	if len(removals) == 0 {
+		return failure
+	}
+
+	document := map[string]any{"parts": removals, "dry_run": c.options.DryRun, "ok": failure == nil}
+	if err := inv.out.printResult(document, c.format(removals)); err != nil {
+		return err
+	}
+
+	return failure
+}
+
+func (c *uninstallCommand) format(removals []setup.Removal) string {
+	var text strings.Builder
+
+	if c.options.DryRun {
+		text.WriteString("dry run, nothing was changed\n")
+	}
+
+	for _, removal := range removals {
+		result := removal.Result
+		if c.options.DryRun && result != setup.ResultMissing {
+			result = "would be " + result
+		}
+
+		fmt.Fprintf(&text, "%s %s: %s", removal.Part, removal.Name, result)
+
+		if removal.Reason != "" {
+			fmt.Fprintf(&text, ", because %s", removal.Reason)
+		}
+		if removal.Command != "" {
+			fmt.Fprintf(&text, "\n  %s", removal.Command)
+		}
+
+		text.WriteString("\n")
+	}
+
+	return text.String()
+}

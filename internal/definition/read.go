@@ -1,0 +1,191 @@
+package definition
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/csv"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// listSQL uses COPY because the table may belong to any role. Unlike a query, COPY expands no view and
+// evaluates no index expression, so it cannot run that role's code.
+const listSQL = `
+	COPY %s (slot, table_schema, table_name, columns, payload_type, publication, stream, subject, format, source, removing)
+	TO STDOUT (FORMAT csv)`
+
+// List returns the outboxes that are defined in a state schema, ordered by name. There are none if the
+// schema or its tables do not exist.
+func List(ctx context.Context, conn *pg.Conn, schema string) ([]config.Outbox, error) {
+	table := config.Outbox{StateSchema: schema}.DefinitionTable()
+
+	var data bytes.Buffer
+
+	_, err := conn.PgConn().CopyTo(ctx, &data, fmt.Sprintf(listSQL, table.Sanitize()))
+	switch state := pg.SQLState(err); {
+	case state == pgerrcode.UndefinedTable, state == pgerrcode.InvalidSchemaName:
+		return nil, nil
+	case state == pgerrcode.InsufficientPrivilege:
+		return nil, privilegeError(conn, table, err)
+	case err != nil:
+		return nil, fmt.Errorf("read %s: %w", table, err)
+	}
+
+	records, err := csv.NewReader(&data).ReadAll()
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", table, err)
+	}
+
+	outboxes := make([]config.Outbox, len(records))
+	for i, record := range records {
+		if outboxes[i], err = parseRecord(schema, record); err != nil {
+			message := fmt.Sprintf("the definition of outbox %s in %s is invalid", record[0], table)
+
+			return nil, fault.NewOperator(fault.CodeDefinitionInvalid, message, "undo the manual change of that row", err)
+		}
+	}
+
+	slices.SortFunc(outboxes, func(a, b config.Outbox) int { return cmp.Compare(a.Slot, b.Slot) })
+
+	return outboxes, nil
+}
+
+func privilegeError(conn *pg.Conn, table decode.TableName, err error) error {
+	role := conn.Config().User
+
+	return fault.NewOperator(fault.CodeSchemaPrivileges, fmt.Sprintf("role %s cannot read %s", role, table), GrantSQL(table, role), err)
+}
+
+// GrantSQL returns the statements that let a role read a table of definitions.
+func GrantSQL(table decode.TableName, role string) string {
+	return fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s; GRANT SELECT ON %s TO %[2]s; -- as the schema's owner",
+		pg.ReadableIdentifier(table.Schema), pg.ReadableIdentifier(role), pg.ReadableIdentifier(table.Schema, table.Name))
+}
+
+// parseRecord parses the columns of listSQL.
+func parseRecord(schema string, record []string) (config.Outbox, error) {
+	outbox := config.Outbox{
+		Slot:        record[0],
+		StateSchema: schema,
+		Table:       decode.TableName{Schema: record[1], Name: record[2]},
+		Publication: record[5],
+		Stream:      record[6],
+		Subject:     record[7],
+		Source:      record[9],
+		Phase:       config.Stored,
+	}
+
+	if record[10] == "t" {
+		outbox.Phase = config.Removing
+	}
+
+	var err error
+	if outbox.Columns, err = decodeMapping(record[3]); err != nil {
+		return outbox, err
+	}
+	outbox.Columns.PayloadType = decode.PayloadType(record[4])
+
+	outbox.Format, err = sink.ParseFormat(record[8])
+
+	return outbox, err
+}
+
+// encodeMapping returns a JSON object with the columns that a mapping names.
+func encodeMapping(mapping decode.Mapping) string {
+	columns := map[string]string{}
+
+	for field := range decode.Field(decode.NumFields) {
+		if column := mapping.Column(field); column == "" || mapping.Explicit(field) {
+			columns[field.String()] = column
+		}
+	}
+
+	for _, extra := range mapping.Extra() {
+		columns[extra.Name] = extra.Column
+	}
+
+	encoded, _ := json.Marshal(columns) // A map of strings is always valid.
+
+	return string(encoded)
+}
+
+func decodeMapping(encoded string) (mapping decode.Mapping, err error) {
+	var columns map[string]string
+	if err := json.Unmarshal([]byte(encoded), &columns); err != nil {
+		return mapping, err
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(columns)) {
+		if err := mapping.Set(name, columns[name]); err != nil {
+			return mapping, err
+		}
+	}
+
+	return mapping, nil
+}
+
+const otherSchemasSQL = `
+	SELECT nspname::text
+	FROM pg_class c
+	JOIN pg_namespace n ON n.oid = relnamespace
+	WHERE relname = 'outbox_definition' AND relkind = 'r' AND relpersistence = 'p' AND nspname <> $1
+	  AND (has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')) = $2
+	ORDER BY 1`
+
+func listOtherSchemas(ctx context.Context, conn *pg.Conn, outbox config.Outbox, readable bool) ([]string, error) {
+	rows, _ := conn.Query(ctx, otherSchemasSQL, outbox.StateSchema, readable) // CollectRows returns the error.
+
+	schemas, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	if err != nil {
+		return nil, fmt.Errorf("list state schemas: %w", err)
+	}
+
+	return schemas, nil
+}
+
+// UnreadableSchemas returns the other state schemas, whose outboxes [Others] cannot list.
+func UnreadableSchemas(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]string, error) {
+	return listOtherSchemas(ctx, conn, outbox, false)
+}
+
+// Others returns all other outboxes of the database: those of the same state schema, and those of any
+// other that the current role can read.
+//
+// Any role may have created such a schema. Its definitions are a reason for caution, but no statement may
+// be run on the objects that they name.
+func Others(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]config.Outbox, error) {
+	others, err := List(ctx, conn, outbox.StateSchema)
+	if err != nil {
+		return nil, err
+	}
+	others = slices.DeleteFunc(others, func(other config.Outbox) bool { return other.Slot == outbox.Slot })
+
+	schemas, err := listOtherSchemas(ctx, conn, outbox, true)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, schema := range schemas {
+		outboxes, err := List(ctx, conn, schema)
+		if fault.IsTransient(err) {
+			return nil, err
+		}
+
+		// After any other error, the table merely has the same name as ours.
+		others = append(others, outboxes...)
+	}
+
+	return others, nil
+}

@@ -1,0 +1,107 @@
+package definition
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// Select returns the outbox that a request means: the one that it names, or else the only one, or else
+// the one with the default name. It fails if the request contradicts that outbox.
+//
+// If no outbox is defined at all, the error has the code [fault.CodeNotSetUp]. If the request names one
+// that is not among those defined, it has the code [fault.CodeOutboxUnknown].
+func Select(outboxes []config.Outbox, request config.Request) (config.Outbox, error) {
+	if len(outboxes) == 0 {
+		// The suggested command has to be valid.
+		if err := request.Propose().Validate(); err != nil {
+			return config.Outbox{}, err
+		}
+
+		message := fmt.Sprintf("no outbox is defined in schema %s of this database", request.Schema())
+
+		return config.Outbox{}, fault.NewOperator(fault.CodeNotSetUp, message, request.Propose().Command("setup"), nil)
+	}
+
+	name := request.Slot
+	if name == "" && len(outboxes) == 1 {
+		name = outboxes[0].Slot
+	}
+
+	if outbox, found := find(outboxes, cmp.Or(name, config.DefaultSlot)); found {
+		return outbox, request.Assert(outbox)
+	}
+
+	if name == "" {
+		return config.Outbox{}, AmbiguityError(outboxes)
+	}
+
+	err := fault.NewUsage(fmt.Sprintf("there is no outbox %s; this database has: %s", name, listNames(outboxes)), hintName)
+	err.Code = fault.CodeOutboxUnknown
+
+	return config.Outbox{}, err
+}
+
+const hintName = "name one of them with --slot"
+
+// AmbiguityError returns the usage error for a request that names none of several outboxes.
+func AmbiguityError(outboxes []config.Outbox) error {
+	return fault.NewUsage("this database has several outboxes: "+listNames(outboxes), hintName)
+}
+
+func listNames(outboxes []config.Outbox) string {
+	names := make([]string, len(outboxes))
+	for i, outbox := range outboxes {
+		names[i] = outbox.Slot
+	}
+
+	return strings.Join(names, ", ")
+}
+
+func find(outboxes []config.Outbox, slot string) (config.Outbox, bool) {
+	i := slices.IndexFunc(outboxes, func(outbox config.Outbox) bool { return outbox.Slot == slot })
+	if i < 0 {
+		return config.Outbox{}, false
+	}
+
+	return outboxes[i], true
+}
+
+// Reload returns the current definition of an outbox that was loaded earlier. If it has been removed
+// since, or is being removed, the error has the code [fault.CodeOutboxRemoved].
+func Reload(ctx context.Context, conn *pg.Conn, earlier config.Outbox) (config.Outbox, error) {
+	outboxes, err := List(ctx, conn, earlier.StateSchema)
+	if err != nil {
+		return earlier, err
+	}
+
+	current, found := find(outboxes, earlier.Slot)
+	if _, isAnother := config.FixedDifference(earlier, current); !found || isAnother {
+		message := fmt.Sprintf("outbox %s has been uninstalled", earlier.Slot)
+		list := config.Outbox{StateSchema: earlier.StateSchema, Phase: config.Stored}.Command("status")
+
+		return earlier, fault.NewOperator(fault.CodeOutboxRemoved, message, list, nil)
+	}
+
+	return current, RefuseRemoved(current)
+}
+
+// RefuseRemoved returns an error with the code [fault.CodeOutboxRemoved] if the outbox is being removed.
+func RefuseRemoved(outbox config.Outbox) error {
+	if outbox.Phase != config.Removing {
+		return nil
+	}
+
+	message := fmt.Sprintf("outbox %s is being uninstalled", outbox.Slot)
+
+	// Even the default name is spelled out, or the command could later select another outbox.
+	finish := outbox.CommandLine("uninstall --yes").With("slot", outbox.Slot)
+
+	return fault.NewOperator(fault.CodeOutboxRemoved, message, finish.String()+" # to finish that", nil)
+}

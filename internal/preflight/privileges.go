@@ -1,0 +1,27 @@
+package preflight
+
+import (
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+)
+
+func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
+	grant := catalog.RequiredGrants(inst.Outbox).DeadLetters
+
+	switch {
+	case inst.DeadLetters == nil:
+		fs.Fail(fault.CodeDeadLetterTable, inst.Outbox.Command("migrate up"),
+			"table %s does not exist: events that can never be published cannot be stored", grant.Table)
+
+	case !inst.DeadLetters.Allows(grant.Privileges):
+		fs.Fail(fault.CodeDeadLetterPrivileges, AsOwner("%s", grant.SQL(inst.Server.Role)),
+			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
+	}
+}
+
+func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
+	for _, grant := range inst.MissingReceiptGrants {
+		fs.Fail(fault.CodeReceiptPrivileges, AsOwner("%s", grant.SQL(inst.Server.Role)),
+			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
+	}
+}

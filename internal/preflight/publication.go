@@ -1,0 +1,173 @@
+package preflight
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// generatedColumnsVersion is the first version of PostgreSQL that can publish generated columns.
+const generatedColumnsVersion = 18
+
+func (fs *Findings) checkPublication(inst *catalog.Installation) {
+	outbox := inst.Outbox
+	publication := inst.Publication
+
+	if publication == nil {
+		fs.Fail(fault.CodePublicationMissing, outbox.Command("setup"),
+			"publication %s does not exist in database %s", outbox.Publication, inst.Server.Database)
+		return
+	}
+
+	fs.checkPublishedOperations(inst)
+
+	if inst.Table == nil {
+		// Setup would otherwise create the table, and a slot that never receives its rows.
+		if !publication.AllTables && MayBeShared(inst) {
+			fs.Fail(fault.CodePublicationTable, ownPublicationHint(inst),
+				"publication %s exists, and does not include table %s", publication.Name, outbox.Table)
+		}
+
+		return
+	}
+
+	publishedAs := outbox.Table
+	if inst.Table.IsPartitioned && !publication.ViaPartitionRoot {
+		fs.Warn(fault.CodePublicationRoot, alterPublication(inst, "SET (publish_via_partition_root = true)"),
+			"publication %s publishes the partitions of %s, not the table itself", publication.Name, outbox.Table)
+
+		// The catalog then lists only partitions, so without one there is nothing to compare.
+		if len(inst.Table.Partitions) == 0 {
+			return
+		}
+		publishedAs = inst.Table.Partitions[0]
+	}
+
+	entry := publication.Find(publishedAs)
+	if entry == nil {
+		fs.Fail(fault.CodePublicationTable, alterPublication(inst, "ADD TABLE "+catalog.SQLName(outbox.Table)),
+			"publication %s does not include table %s; after the fix, recover publishes the missed rows",
+			publication.Name, outbox.Table)
+		return
+	}
+
+	for _, required := range requiredColumns(outbox) {
+		fs.checkColumnPublished(inst, entry, required)
+	}
+}
+
+func (fs *Findings) checkPublishedOperations(inst *catalog.Installation) {
+	operations := inst.Publication.Publish
+	if slices.Equal(operations, []string{"insert"}) {
+		return
+	}
+
+	level := LevelFail
+	fix := alterPublication(inst, "SET (publish = 'insert')")
+
+	if slices.Contains(operations, "insert") {
+		level = LevelWarn
+
+		// Decoding the other operations costs less than the events that a new slot could lose.
+		if MayBeShared(inst) {
+			fix = "keep it once the slot exists: others may use it, and a slot cannot use a newer publication"
+		}
+	}
+
+	published := cmp.Or(strings.Join(operations, ", "), "nothing")
+	fs.Add(level, fault.CodePublicationPublish, fix,
+		"publication %s publishes %s; expected insert only", inst.Outbox.Publication, published)
+}
+
+func (fs *Findings) checkColumnPublished(inst *catalog.Installation, entry *catalog.PublishedTable, required requiredColumn) {
+	column := inst.Table.Column(required.name)
+	if column == nil {
+		return // checkColumnExists reports it.
+	}
+
+	// Older servers may list a generated column although they never publish it.
+	supportsGenerated := inst.Server.MajorVersion >= generatedColumnsVersion
+	isListed := entry.Columns == nil || slices.Contains(entry.Columns, column.Name)
+	isPublishable := column.Generated == "" || supportsGenerated
+	if isListed && isPublishable {
+		return
+	}
+
+	outbox := inst.Outbox
+
+	var fix string
+	switch {
+	case column.Generated == catalog.GeneratedStored && supportsGenerated:
+		fix = alterPublication(inst, "SET (publish_generated_columns = stored)")
+	case column.Generated == catalog.GeneratedStored:
+		fix = AsOwner("ALTER TABLE %s ALTER COLUMN %s DROP EXPRESSION",
+			catalog.SQLName(outbox.Table), pg.ReadableIdentifier(column.Name))
+	case column.Generated == catalog.GeneratedVirtual:
+		fix = required.remapHint(outbox)
+	default:
+		fix = ResetPublishedTables(inst)
+	}
+
+	fs.Fail(fault.CodePublicationColumns, fix,
+		"publication %s omits column %s, which is required for %s", outbox.Publication, column.Name, required.field)
+}
+
+// ResetPublishedTables returns the fix that removes column lists and row filters.
+func ResetPublishedTables(inst *catalog.Installation) string {
+	return alterPublication(inst, "SET TABLE "+catalog.SQLName(inst.Outbox.Table))
+}
+
+// alterPublication returns the statement that changes the publication, unless that could affect
+// another subscriber. The outbox then needs a publication of its own.
+func alterPublication(inst *catalog.Installation, action string) string {
+	if MayBeShared(inst) {
+		return ownPublicationHint(inst)
+	}
+
+	return AsOwner("ALTER PUBLICATION %s %s", pg.ReadableIdentifier(inst.Outbox.Publication), action)
+}
+
+func ownPublicationHint(inst *catalog.Installation) string {
+	outbox := inst.Outbox
+
+	switch {
+	case outbox.Phase != config.Proposed:
+		return "others may use the publication: change it only with their consent, or uninstall and set up with another --publication"
+
+	case inst.Slot != nil:
+		return "give this outbox a --slot and a --publication of its own: others may use the present ones"
+	}
+
+	name := outbox.Slot
+	if name == outbox.Publication {
+		name = fmt.Sprintf("%.56s_events", name)
+	}
+
+	return outbox.FixCommand(config.SettingPublication, name) + " # others may use the present one"
+}
+
+// MayBeShared reports whether the publication seems to serve more than this outbox. PostgreSQL does
+// not record which slots read a publication.
+func MayBeShared(inst *catalog.Installation) bool {
+	outbox := inst.Outbox
+
+	ownTables := []decode.TableName{outbox.Table}
+	if inst.Table != nil {
+		ownTables = append(ownTables, inst.Table.Partitions...)
+	}
+
+	hasOtherTables := slices.ContainsFunc(inst.Publication.Tables, func(entry catalog.PublishedTable) bool {
+		return !slices.Contains(ownTables, decode.TableName{Schema: entry.Schema, Name: entry.Table})
+	})
+	hasOtherSlots := slices.ContainsFunc(inst.Alternatives.Slots, func(slot string) bool { return slot != outbox.Slot })
+	isNamedAfterSlot := outbox.Publication == outbox.Slot
+
+	return inst.Publication.AllTables || hasOtherTables || (hasOtherSlots && !isNamedAfterSlot)
+}

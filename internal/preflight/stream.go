@@ -1,0 +1,209 @@
+package preflight
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// RecommendedReplicas is the smallest number of replicas that survives the loss of a server.
+const RecommendedReplicas = 3
+
+// hintNewStream is the fix for settings that cannot be changed on an existing stream.
+const hintNewStream = "set up the outbox with another --stream and --subject"
+
+// Stream compares a stream with the wanted configuration and the subject template. If the stream
+// does not exist, it reports the streams that would prevent its creation. The wanted subjects
+// default to [DefaultSubjects].
+func Stream(
+	ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus, want jsadmin.StreamSpec, outbox config.Outbox,
+) (Findings, error) {
+	template := outbox.Subject
+	if len(want.Subjects) == 0 {
+		want.Subjects = DefaultSubjects(template)
+	}
+
+	if !stream.Exists {
+		return overlappingStreams(ctx, nats, want, outbox)
+	}
+
+	var fs Findings
+	fs.AddError(stream.Validate(template))
+
+	// A failure already reports a stream that has none of the template's subjects.
+	if fs.Fault() == nil && stream.Coverage(want.Subjects) != sink.CoverageFull {
+		fs.Warn(fault.CodeStreamDiffers, stream.AddSubjectsCommand(want.Subjects),
+			"stream %s: subjects is %s, not %s: other events become dead letters",
+			stream.Name, strings.Join(stream.Subjects, ","), strings.Join(want.Subjects, ","))
+	}
+
+	fs.compareStream(stream, want)
+
+	return append(fs, StreamFeatures(stream)...), nil
+}
+
+// DefaultSubjects returns the subjects of a stream for a template. It returns none if the template
+// begins with a placeholder, because no stream can have every subject.
+func DefaultSubjects(template string) []string {
+	return slices.DeleteFunc(sink.SubjectsFor(template), func(subject string) bool { return subject == ">" })
+}
+
+// NewStreamSubjects reports if a stream with these subjects would store no event of the template.
+func NewStreamSubjects(subjects []string, template string) Findings {
+	var fs Findings
+
+	switch stream := (sink.StreamStatus{Subjects: subjects}); {
+	case len(subjects) == 0:
+		fs.Fail(fault.CodeStreamSubjects, "add --stream-subjects with the subjects of the events, such as 'order.>'",
+			"subject template %s begins with a placeholder, so it does not determine the stream's subjects", template)
+
+	case stream.Coverage(sink.SubjectsFor(template)) == sink.CoverageNone:
+		fs.Fail(fault.CodeStreamSubjects, "add "+sink.SubjectsFor(template)[0]+" to --stream-subjects, or change --subject",
+			"subject template %s matches none of the stream's subjects %s", template, strings.Join(subjects, ","))
+	}
+
+	return fs
+}
+
+// StreamFeatures warns if an existing stream is slower or less durable than it could be.
+func StreamFeatures(stream sink.StreamStatus) Findings {
+	var fs Findings
+	fs.checkBatches(stream)
+	fs.checkDurability(stream)
+
+	return fs
+}
+
+func overlappingStreams(ctx context.Context, nats *jsadmin.Client, want jsadmin.StreamSpec, outbox config.Outbox) (Findings, error) {
+	var fs Findings
+
+	for _, subject := range want.Subjects {
+		others, err := nats.StreamsCovering(ctx, subject)
+		if err != nil {
+			return nil, err
+		}
+
+		// A concurrent setup may have just created the wanted stream.
+		others = slices.DeleteFunc(others, func(name string) bool { return name == want.Name })
+		if len(others) > 0 {
+			fs.Fail(fault.CodeStreamOverlap, ownSubjectHint(outbox),
+				"stream %s already has subject %s, and a subject can belong to only one stream", others[0], subject)
+		}
+	}
+
+	return fs, nil
+}
+
+func ownSubjectHint(outbox config.Outbox) string {
+	if subject := OwnSubject(outbox); subject != "" {
+		return outbox.FixCommand(config.SettingSubject, subject)
+	}
+
+	return "give the outbox a --subject that no other stream has"
+}
+
+// OwnSubject returns a template that is named after the stream of a proposed outbox, or "" if there is no
+// such alternative. Joining the stream that has the present subjects would work too, but would weaken the
+// guarantees of the outbox that is there.
+func OwnSubject(outbox config.Outbox) string {
+	prefix := strings.ToLower(outbox.Stream)
+	first, rest, _ := strings.Cut(outbox.Subject, ".")
+
+	switch {
+	case outbox.Phase != config.Proposed, first == prefix:
+		return ""
+	case rest == "", strings.Contains(first, "{"):
+		rest = outbox.Subject
+	}
+
+	return prefix + "." + rest
+}
+
+// compareStream warns about settings that setup would not have chosen. A zero value in want
+// matches any setting.
+func (fs *Findings) compareStream(stream sink.StreamStatus, want jsadmin.StreamSpec) {
+	differs := func(fix, format string, args ...any) {
+		fs.Warn(fault.CodeStreamDiffers, fix, "stream %s: %s", stream.Name, fmt.Sprintf(format, args...))
+	}
+
+	if stream.Retention != "limits" {
+		differs(hintNewStream, "retention is %s, not limits: events may be dropped unread or stored twice", stream.Retention)
+	}
+
+	if stream.Storage != "file" {
+		differs(hintNewStream, "storage is %s, not file: a restart of NATS loses events", stream.Storage)
+	}
+
+	if want.Replicas != 0 && stream.Replicas != want.Replicas {
+		differs(EditStream(stream, "--replicas %d", want.Replicas),
+			"num_replicas is %d, not %d", stream.Replicas, want.Replicas)
+	}
+
+	if want.MaxAge != 0 && stream.MaxAge != want.MaxAge {
+		differs(EditStream(stream, "--max-age %s", want.MaxAge),
+			"max_age is %s, not %s", stream.MaxAge, want.MaxAge)
+	}
+
+	if want.MaxBytes != 0 && stream.MaxBytes != want.MaxBytes {
+		differs(EditStream(stream, "--max-bytes %s", NATSSize(want.MaxBytes)),
+			"max_bytes is %d, not %d", stream.MaxBytes, want.MaxBytes)
+	}
+}
+
+func (fs *Findings) checkBatches(stream sink.StreamStatus) {
+	fix := stream.BatchHint()
+
+	switch {
+	case !stream.AllowBatched && !stream.AllowAtomic:
+		fs.Warn(fault.CodeStreamBatches, fix,
+			"stream %s on nats-server %s allows no batches: events are published one at a time, which is slow",
+			stream.Name, stream.ServerVersion)
+
+	case fix != "":
+		fs.Warn(fault.CodeStreamBatches, fix,
+			"stream %s has allow_batched %t and allow_atomic %t: publishing can be faster with both",
+			stream.Name, stream.AllowBatched, stream.AllowAtomic)
+	}
+}
+
+// checkDurability warns if the failure of one server can lose events or stop delivery.
+func (fs *Findings) checkDurability(stream sink.StreamStatus) {
+	if stream.AsyncPersist {
+		// Such a stream can neither change its mode nor be replicated.
+		fs.Warn(fault.CodeStreamAsync, hintNewStream,
+			"stream %s has persist_mode async: a crash of NATS loses acknowledged events", stream.Name)
+		return
+	}
+
+	couldReplicate := stream.Clustered && stream.ServerVersion.SupportsReplicas()
+	if couldReplicate && stream.Replicas == 1 {
+		fs.Warn(fault.CodeStreamReplicas, EditStream(stream, "--replicas %d", RecommendedReplicas),
+			"stream %s has a single replica on a cluster: delivery stops while server %s is down", stream.Name, stream.Leader)
+	}
+}
+
+// EditStream returns the command of the nats CLI that applies the formatted flags to a stream.
+func EditStream(stream sink.StreamStatus, format string, args ...any) string {
+	return "nats stream edit " + stream.Name + " " + fmt.Sprintf(format, args...)
+}
+
+// NATSSize formats a size for the nats CLI, which rejects a number that exceeds 32 bits. A size that
+// needs a unit is rounded down to it.
+func NATSSize(bytes int64) string {
+	for _, unit := range []string{"", "KiB", "MiB"} {
+		if bytes <= math.MaxInt32 {
+			return fmt.Sprint(bytes) + unit
+		}
+
+		bytes >>= 10
+	}
+
+	return fmt.Sprint(bytes) + "GiB"
+}

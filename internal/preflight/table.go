@@ -1,0 +1,149 @@
+package preflight
+
+import (
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+func (fs *Findings) checkTable(inst *catalog.Installation) {
+	name := inst.Outbox.Table
+	table := inst.Table
+
+	if other := inst.Alternatives.ShadowingTable; other != "" {
+		fs.Warn(fault.CodeTableShadowed, "qualify the table in the statements of producers, or rename "+other,
+			"the search_path contains both %s and %s: one shadows the other, and only the former is forwarded", name, other)
+	}
+
+	if table == nil {
+		fs.Fail(fault.CodeTableMissing, inst.Outbox.Command("setup"),
+			"table %s does not exist in database %s%s",
+			name, inst.Server.Database, suggest("similar", inst.Alternatives.Tables))
+		return
+	}
+
+	if !table.IsTable {
+		fs.Fail(fault.CodeTableKind, "name a table with --table", "%s is not a table", name)
+		return
+	}
+
+	if len(table.Unlogged) > 0 {
+		unlogged := table.Unlogged[0]
+		fs.Fail(fault.CodeTableUnlogged, AsOwner("ALTER TABLE %s SET LOGGED", catalog.SQLName(unlogged)),
+			"table %s is unlogged: its rows are not written to the WAL", unlogged)
+	}
+
+	if table.HasChildren {
+		fs.Fail(fault.CodeTableInherited, AsOwner("ALTER TABLE child NO INHERIT %s", catalog.SQLName(name)),
+			"table %s has child tables: their rows would not be forwarded", name)
+	}
+
+	if table.RowSecurity {
+		fs.Warn(fault.CodeTableRowSecurity, AsSuperuser("ALTER ROLE %s BYPASSRLS", pg.ReadableIdentifier(inst.Server.Role)),
+			"table %s has row-level security: commands that read it fail", name)
+	}
+
+	*fs = append(*fs, Columns(inst)...)
+	*fs = append(*fs, UniqueID(inst)...)
+}
+
+// Columns reports where the mapping and the subject template do not fit the table, which must exist.
+func Columns(inst *catalog.Installation) Findings {
+	var fs Findings
+
+	fs.checkContentType(inst, decode.FieldPayload)
+	fs.checkContentType(inst, decode.FieldHeaders)
+
+	if column := inst.Table.Column(inst.Outbox.Columns.Column(decode.FieldOccurredAt)); column != nil {
+		fs.AddError(outboxtable.CheckTimeColumn(inst.Outbox.Table, column.Name, column.BaseType))
+	}
+
+	for _, required := range requiredColumns(inst.Outbox) {
+		fs.checkColumnExists(inst, required)
+	}
+
+	return fs
+}
+
+// checkContentType requires the column of a field, if there is one, to be text, JSON or bytea.
+func (fs *Findings) checkContentType(inst *catalog.Installation, field decode.Field) {
+	column := inst.Table.Column(inst.Outbox.Columns.Column(field))
+	if column == nil {
+		return
+	}
+	if column.Category == catalog.CategoryString || column.Category == catalog.CategoryUserDefined {
+		return
+	}
+
+	name := pg.ReadableIdentifier(column.Name)
+
+	var conversion string
+	if isLargeObject := column.Type == "oid"; isLargeObject {
+		conversion = fmt.Sprintf(" USING convert_from(lo_get(%s), 'UTF8')", name)
+	}
+
+	fix := AsOwner("ALTER TABLE %s ALTER COLUMN %s TYPE text%s", catalog.SQLName(inst.Outbox.Table), name, conversion)
+	fs.Fail(fault.CodeTableColumnType, fix, "column %s has type %s, which cannot store the %s", name, column.Type, field)
+}
+
+func (fs *Findings) checkColumnExists(inst *catalog.Installation, required requiredColumn) {
+	column := inst.Table.Column(required.name)
+	if column == nil {
+		var available []string
+		for _, other := range inst.Table.Columns {
+			available = append(available, other.Name)
+		}
+
+		fs.Fail(fault.CodeTableColumn, required.remapHint(inst.Outbox),
+			"column %q not found in table %s (required for %s)%s",
+			required.name, inst.Outbox.Table, required.field, suggest("available columns", available))
+	}
+}
+
+// requiredColumn is a column without which the forwarder rejects the table.
+type requiredColumn struct {
+	name  string
+	field string
+}
+
+func (c requiredColumn) remapHint(outbox config.Outbox) string {
+	// Receipts name the values of this column, so no other one can take its place.
+	if c.field == decode.FieldEventID.String() && outbox.Phase != config.Proposed {
+		return AsOwner("ALTER TABLE %s RENAME COLUMN CURRENT_NAME TO %s", catalog.SQLName(outbox.Table), pg.ReadableIdentifier(c.name))
+	}
+
+	mapping := outbox.Columns
+	_ = mapping.Set(c.field, "COLUMN") // The mapping has this name already, so it has room for it.
+
+	return outbox.FixCommand(config.SettingColumns, config.FormatMapping(mapping))
+}
+
+func requiredColumns(outbox config.Outbox) []requiredColumn {
+	var columns []requiredColumn
+
+	for i := range decode.NumFields {
+		field := decode.Field(i)
+
+		isEssential := field == decode.FieldEventID || field == decode.FieldPayload
+		isNamedByUser := outbox.Columns.Explicit(field) || outbox.SubjectUses(field.String())
+		if isEssential || isNamedByUser {
+			columns = append(columns, requiredColumn{name: outbox.Columns.Column(field), field: field.String()})
+		}
+	}
+
+	for _, extra := range outbox.Columns.Extra() {
+		columns = append(columns, requiredColumn{name: extra.Column, field: extra.Name})
+	}
+
+	return columns
+}
+
+// ReplicaIdentityFix returns the statement that lets any publication replicate deletions from a table.
+func ReplicaIdentityFix(table decode.TableName) string {
+	return AsOwner("ALTER TABLE %s REPLICA IDENTITY FULL", catalog.SQLName(table))
+}

@@ -1,0 +1,203 @@
+package e2e
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestPruneNeedsProofFromEveryOutbox(t *testing.T) {
+	t.Parallel()
+
+	// The second outbox knows the rows by other IDs, and the third has a table of its own.
+	first := newOutbox(t, testenv.SharedNATS(t))
+	second := first.sibling(definedWith("--columns", "event_id=id"))
+	first.sibling(inTable("unrelated"))
+
+	second.deliverAndStop("by both", 3)
+	first.deliverAndStop("by the first", 4)
+
+	first.expectPrune(pruned{Deleted: 3, Kept: 4})
+	first.expectValue("by the first", "SELECT DISTINCT aggregate_id FROM outbox")
+
+	// The rows were still there for a recovery, and the deletions of another outbox's prune are no incident.
+	second.dropSlot()
+	second.startStreaming()
+	second.deliverAll()
+	second.waitMessageCount(7)
+	second.run("status").WaitExit(exitOK, testenv.Timeout)
+
+	first.expectPrune(pruned{Deleted: 4})
+}
+
+func TestPruneNeedsProofFromOutboxesOfPartitions(t *testing.T) {
+	t.Parallel()
+
+	whole := newOutbox(t, testenv.SharedNATS(t), withTable(
+		`CREATE TABLE outbox (
+			id bigserial, event_id uuid DEFAULT gen_random_uuid(), aggregate_type text, aggregate_id text, aggregate_version bigint,
+			event_type text, payload jsonb, occurred_at timestamptz DEFAULT now(), UNIQUE (event_id, aggregate_id)
+		) PARTITION BY LIST (aggregate_id)`,
+		"CREATE TABLE special PARTITION OF outbox FOR VALUES IN ('special')",
+		"CREATE TABLE others PARTITION OF outbox DEFAULT",
+		"CREATE UNIQUE INDEX ON special (event_id)",
+	))
+	whole.sibling(inTable("special"))
+
+	whole.insert("special", 2)
+	whole.deliverAndStop("ordinary", 3)
+
+	whole.expectPrune(pruned{Deleted: 3, Kept: 2})
+}
+
+func TestPruneNamesAMissingReplicaIdentity(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("a", 2)
+	o.exec("ALTER TABLE outbox REPLICA IDENTITY NOTHING", "CREATE PUBLICATION other FOR TABLE outbox")
+
+	expectError(t, o.run("prune", "--retention", "1ms"), exitOperator, "replica identity", "REPLICA IDENTITY FULL")
+}
+
+func TestSecondOutboxLeavesTheFirstAlone(t *testing.T) {
+	t.Parallel()
+
+	first := newOutbox(t, testenv.SharedNATS(t))
+	f := first.startStreaming()
+	first.insert("old", 5)
+	first.expectAll()
+
+	second := first.sibling(definedWith("--backfill", "all", "--publication", first.slot))
+	second.startStreaming()
+	second.insert("new", 2)
+	second.expectAll()
+
+	expectError(t, second.run("publication", "drop", "--yes"), exitOperator, first.slot+" also uses", "uninstall")
+	expectContains(t, second.expectBare("uninstall", "--yes", "--slot", second.slot), "outbox "+first.slot+" uses it")
+
+	first.insert("newest", 2)
+	first.expectAll()
+	first.run("verify").WaitExit(exitOK, testenv.Timeout)
+	f.expectQuietLog()
+}
+
+func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+
+	sameSource := o.plannedSibling(inTable("other"), definedWith("--source", o.slot))
+	expectError(t, sameSource.run("setup"), exitUsage, "already has the source", "--source")
+
+	sameStream := o.plannedSibling(func(other *outbox) { other.stream = o.stream })
+	expectError(t, sameStream.run("setup"), exitUsage, "discard a second copy", "--stream")
+
+	sameTable := o.plannedSibling(definedWith("--state-schema", "team"))
+	expectError(t, sameTable.run("setup"), exitUsage, "share their state schema", "--state-schema outbox_cdc")
+
+	sameSlot := o.plannedSibling(inTable("other"), definedWith("--state-schema", "team"))
+	sameSlot.slot = o.slot
+	expectError(t, sameSlot.run("setup"), exitUsage, "already defined in schema outbox_cdc", "--slot")
+
+	// Another team's outbox is independent, and its hints lead to its own schema.
+	team := o.sibling(inTable("other"), func(o *outbox) { o.flags = []string{"--state-schema", "team"} })
+	team.dropSlot()
+	expectError(t, team.run("status"), exitOperator, "does not exist", "recover --slot "+team.slot+" --state-schema team$")
+	o.expectBare("status")
+}
+
+func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
+	t.Parallel()
+
+	natsURL := testenv.NATS(t).URL()
+
+	newService := func() *outbox {
+		server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+		o := &outbox{tb: t, databaseURL: server.NewDatabase(t), natsURL: natsURL, table: "outbox"}
+		asDocumented(o)
+		o.bypassProxies()
+
+		return o
+	}
+
+	orders := newService()
+	orders.expectBare("setup")
+	orders.startStreaming()
+	orders.insert("before", 2)
+	orders.expectAll()
+
+	payments := newService()
+	p := payments.runBare("setup")
+	p.WaitExit(exitOK, testenv.Timeout)
+	expectContains(t, p.Stderr(), "another publisher")
+
+	expectError(t, payments.start().Program, exitOperator, "system identifier", "^outbox-cdc uninstall --dry-run # ")
+	payments.expectBare("uninstall", "--yes")
+
+	const ownSubject = "payments.{aggregate_type}.{event_type}"
+
+	payments.stream = "PAYMENTS"
+	expectError(t, payments.runBare("setup", "--stream", "PAYMENTS"), exitOperator, "already has subject",
+		"setup --stream PAYMENTS --subject '"+strings.ReplaceAll(ownSubject, "{", `\{`))
+	payments.expectBare("setup", "--stream", "PAYMENTS", "--subject", ownSubject)
+	payments.startStreaming()
+
+	for _, o := range []*outbox{payments, orders} {
+		o.insert("after", 2)
+		o.expectAll()
+	}
+}
+
+func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
+	t.Parallel()
+
+	admin := &outbox{tb: t, natsURL: testenv.SharedNATS(t)}
+	admin.databaseURL = testenv.NewPostgres(t, devstack.PostgresOptions{}).URL("postgres")
+	admin.bypassProxies()
+	admin.exec("CREATE ROLE a LOGIN REPLICATION", "CREATE ROLE b LOGIN REPLICATION", "GRANT CREATE ON DATABASE postgres TO a, b")
+
+	as := func(role string) func(*outbox) {
+		return func(o *outbox) {
+			o.forwarderDatabaseURL = testenv.WithUser(t, o.databaseURL, role, "")
+			o.flags = []string{"--state-schema", "state_" + role}
+		}
+	}
+
+	first := admin.sibling(as("a"), inTable("a.orders"))
+	admin.exec("GRANT USAGE ON SCHEMA a TO b", "GRANT SELECT ON a.orders TO b")
+
+	intruder := admin.plannedSibling(as("b"), inTable("a.orders"), definedWith("--publication", first.slot))
+	expectError(t, intruder.run("setup"), exitOperator, "may belong to an outbox in schema state_a", "GRANT USAGE")
+
+	admin.sibling(as("b"), inTable("b.payments"))
+
+	// Neither team owns the database, so a superuser has to say whose schema it trusts.
+	update := []string{"setup", "--update", "--format", "payload", "--state-schema", "state_a"}
+	expectError(t, admin.runBare(update...), exitOperator, "belongs to role a", "--table")
+	admin.expectBare(append(update, "--table", "a.orders")...)
+
+	// Without the privilege to read the slot, the owner is told what has not been checked.
+	admin.exec("ALTER ROLE a NOREPLICATION")
+	p := first.run("setup", "--update", "--columns", "tenant=aggregate_id")
+	p.WaitExit(exitOK, testenv.Timeout)
+	expectContains(t, p.Stderr(), "could not be checked")
+}
+
+func TestPruneRunsNoCodeOfAnotherStateSchema(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("a", 2)
+
+	o.exec(`
+		CREATE SCHEMA planted;
+		CREATE SEQUENCE planted.calls;
+		CREATE TABLE planted.outbox_definition AS TABLE outbox_cdc.outbox_definition;
+		CREATE VIEW planted.outbox_source AS SELECT * FROM outbox_cdc.outbox_source WHERE nextval('planted.calls') > 0`)
+
+	expectError(t, o.run("prune", "--retention", "1ms"), exitOperator, "schema planted defines", "owner of that schema")
+	o.expectValue("false", "SELECT is_called::text FROM planted.calls")
+}

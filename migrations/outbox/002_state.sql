@@ -1,0 +1,139 @@
+-- What each outbox is. Setup writes a definition, and every other command reads it. The other tables
+-- refer to it by its source.
+CREATE TABLE IF NOT EXISTS {schema}.outbox_definition (
+  slot         text    PRIMARY KEY,
+  source       text    NOT NULL UNIQUE,
+  table_schema text    NOT NULL,
+  table_name   text    NOT NULL,
+  publication  text    NOT NULL,
+  stream       text    NOT NULL,
+  -- The settings that "setup --update" can change. columns maps names of fields to names of columns.
+  columns      jsonb   NOT NULL,
+  payload_type text    NOT NULL,
+  subject      text    NOT NULL,
+  format       text    NOT NULL,
+  -- Whether uninstall has begun.
+  removing     boolean NOT NULL DEFAULT false
+);
+
+-- Events that can never be published as they are.
+CREATE TABLE IF NOT EXISTS {schema}.outbox_dead_letter (
+  id          bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+  source      text        NOT NULL, -- <system identifier>/<source name>
+  position    text        NOT NULL,
+  event_id    text,
+  subject     text,
+  event       jsonb,                -- the columns of the row, each as text
+  reason_code text        NOT NULL,
+  reason      text        NOT NULL,
+  attempts    integer     NOT NULL, -- number of times this event became a dead letter
+  dead_at     timestamptz NOT NULL DEFAULT now(),
+  resolved_at timestamptz,
+  resolution  text,
+  UNIQUE (source, position)
+);
+
+CREATE INDEX IF NOT EXISTS outbox_dead_letter_open ON {schema}.outbox_dead_letter (source) WHERE resolved_at IS NULL;
+
+-- Unlike a B-tree, a hash index accepts an event ID of any length.
+CREATE INDEX IF NOT EXISTS outbox_dead_letter_event ON {schema}.outbox_dead_letter USING hash (event_id);
+
+CREATE INDEX IF NOT EXISTS outbox_dead_letter_lsn
+  ON {schema}.outbox_dead_letter (source, (split_part(position, ':', 2)::pg_lsn));
+
+-- The ledger: each receipt says what has become of some events. An outbox row counts as delivered
+-- only if a receipt names it. Its layout is internal.
+CREATE TABLE IF NOT EXISTS {schema}.outbox_receipt (
+  id                bigint GENERATED ALWAYS AS IDENTITY,
+  source            text        NOT NULL,
+  -- stored:   the stream has acknowledged the events.
+  -- owed:     the leader is to publish them from the table.
+  -- skipped:  a backfill or an operator has chosen not to publish them.
+  -- lost:     neither their messages nor their rows are left.
+  -- orphaned: they were published, but a failover has destroyed their transactions.
+  state             text        NOT NULL CHECK (state IN ('stored', 'owed', 'skipped', 'lost', 'orphaned')),
+  event_ids         text[]      NOT NULL DEFAULT '{}',
+  events            integer     GENERATED ALWAYS AS (cardinality(event_ids)) STORED,
+  positions         bytea       NOT NULL DEFAULT '',
+  -- The last event, and the system identifier of the cluster that its position belongs to.
+  system_id         text        NOT NULL DEFAULT '',
+  last_position     bytea       NOT NULL DEFAULT '',
+  last_event_id     text        NOT NULL DEFAULT '',
+  stored_at         timestamptz NOT NULL DEFAULT now(),
+  stored_by         xid8        NOT NULL DEFAULT pg_current_xact_id(),
+
+  -- The leader numbers its receipts consecutively from 1.
+  number            bigint,
+  -- The stream sequences of the messages, and the Nats-Msg-Id and time of the last one.
+  first_seq         bigint      NOT NULL DEFAULT 0,
+  last_seq          bigint      NOT NULL DEFAULT 0,
+  last_message_id   text        NOT NULL DEFAULT '',
+  last_message_at   timestamptz,
+  stream_created_at timestamptz,
+  -- The nats-server process that may have the last message only in memory, if any.
+  server_id         text        NOT NULL DEFAULT '',
+  -- If set, the source had published nothing after last_seq as of this time.
+  idle_at           timestamptz,
+  -- The LSN to which the slot may advance once this receipt is stored.
+  released_lsn      pg_lsn      NOT NULL DEFAULT '0/0',
+  -- Whether some of the messages have the header Outbox-Republished.
+  has_copies        boolean     NOT NULL DEFAULT false,
+  -- Whether prune has deleted some of the rows.
+  pruned            boolean     NOT NULL DEFAULT false,
+
+  -- A request is an owed receipt that a command has written. It has no last_position until the
+  -- leader places it, at an LSN that is at least not_before. after_id is the newest receipt that
+  -- the command had seen, and dead_letters has the numbers of those that are retried.
+  reason            text        NOT NULL DEFAULT '',
+  not_before        pg_lsn      NOT NULL DEFAULT '0/0',
+  after_id          bigint      NOT NULL DEFAULT 0,
+  dead_letters      bigint[],
+
+  -- Lost and orphaned events are an incident until an operator accepts it.
+  accepted_at       timestamptz,
+  PRIMARY KEY (source, id),
+  UNIQUE (source, number)
+);
+
+-- Event IDs are mostly random, so compressing them would only cost CPU time.
+ALTER TABLE {schema}.outbox_receipt
+  ALTER event_ids SET STORAGE EXTERNAL,
+  ALTER positions SET STORAGE EXTERNAL;
+
+-- An ordinary receipt is in none of these indexes.
+CREATE INDEX IF NOT EXISTS outbox_receipt_owed ON {schema}.outbox_receipt (source, last_position)
+  WHERE state = 'owed';
+CREATE INDEX IF NOT EXISTS outbox_receipt_incident ON {schema}.outbox_receipt (source, last_position)
+  WHERE state IN ('lost', 'orphaned');
+CREATE INDEX IF NOT EXISTS outbox_receipt_exception ON {schema}.outbox_receipt (source, id)
+  WHERE state <> 'stored' OR has_copies;
+
+-- Rows that have no receipt, that the slot will not deliver, and that wait for an operator.
+CREATE TABLE IF NOT EXISTS {schema}.outbox_gap (
+  id        bigint GENERATED ALWAYS AS IDENTITY,
+  source    text    NOT NULL,
+  event_ids text[]  NOT NULL,
+  events    integer GENERATED ALWAYS AS (cardinality(event_ids)) STORED,
+  PRIMARY KEY (source, id)
+);
+
+-- The state of each source, so that "status" works from any machine.
+CREATE TABLE IF NOT EXISTS {schema}.outbox_source (
+  source         text    PRIMARY KEY,
+  -- How far setup has got.
+  phase          text    NOT NULL DEFAULT 'new' CHECK (phase IN ('new', 'backfill-chosen', 'ready')),
+  -- The last state that a leader reported.
+  leader         jsonb,
+  -- How far a leader has confirmed the slot, unless the newest receipt has a higher released_lsn.
+  confirmed_lsn  pg_lsn  NOT NULL DEFAULT '0/0',
+  -- The version of the publication as of the last session.
+  publication    text    NOT NULL DEFAULT '',
+  -- The event ID column, its type and the row filter as of the last comparison of the whole table.
+  row_identity   text    NOT NULL DEFAULT '',
+  -- Whether the slot may have skipped rows since that comparison.
+  interrupted    boolean NOT NULL DEFAULT false,
+  -- Where the next audit resumes. NULL means that it checks the whole table.
+  audit_cursor   jsonb,
+  -- Incremented by whatever makes the result of an audit in progress stale.
+  audit_revision bigint  NOT NULL DEFAULT 0
+);

@@ -1,0 +1,164 @@
+package relay
+
+import (
+	"cmp"
+	"log/slog"
+	"runtime/debug"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/app"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// This file only parses text. Defaults and the remaining checks are shared with the command line.
+
+// withApp runs an operation, and turns its error into an [*Error].
+func (c Config) withApp(operation func(*app.App) error) error {
+	a, err := c.newApp()
+	if err != nil {
+		message, hint := fault.Describe(err, "")
+
+		return newError(err, message, hint)
+	}
+
+	if err := operation(a); err != nil {
+		message, hint := a.Describe(err)
+
+		return newError(err, message, hint)
+	}
+
+	return nil
+}
+
+func (c Config) newApp() (*app.App, error) {
+	// An unset environment variable must not select the servers on localhost.
+	switch {
+	case c.DatabaseURL == "":
+		return nil, fault.NewUsage("Config.DatabaseURL is required", "set it to postgres://user:password@host:5432/database")
+	case c.NATSURL == "":
+		return nil, fault.NewUsage("Config.NATSURL is required", "set it to nats://host:4222")
+	}
+
+	request, err := c.request()
+	if err != nil {
+		return nil, err
+	}
+
+	return app.New(app.Config{
+		Postgres: pg.Config{URL: c.DatabaseURL, Password: c.DatabasePassword},
+		NATS: sink.ClientConfig{
+			URL:         c.NATSURL,
+			CredsFile:   c.NATS.CredsFile,
+			NKeyFile:    c.NATS.NKeyFile,
+			CAFile:      c.NATS.CAFile,
+			CertFile:    c.NATS.CertFile,
+			KeyFile:     c.NATS.KeyFile,
+			TLSFirst:    c.NATS.TLSFirst,
+			InboxPrefix: c.NATS.InboxPrefix,
+			Domain:      c.NATS.Domain,
+		},
+		Request: request,
+		Log:     cmp.Or(c.Logger, slog.Default()),
+	})
+}
+
+func (c Config) request() (config.Request, error) {
+	request := config.Request{Subject: c.Subject}
+
+	err := cmp.Or(
+		parseField(&request.Slot, "Slot", c.Slot, config.SlotPattern.Parse),
+		parseField(&request.StateSchema, "StateSchema", c.StateSchema, config.SchemaPattern.Parse),
+		parseField(&request.Table, "Table", c.Table, config.ParseOutboxName),
+		parseField(&request.Columns, "Columns", c.Columns, config.ParseMapping),
+		parseField(&request.PayloadType, "PayloadType", string(c.PayloadType), config.ParsePayloadType),
+		parseField(&request.Publication, "Publication", c.Publication, config.PublicationPattern.Parse),
+		parseField(&request.Stream, "Stream", c.Stream, config.StreamPattern.Parse),
+		parseField(&request.Format, "Format", string(c.Format), sink.ParseFormat),
+		parseField(&request.Source, "Source", c.Source, config.SourcePattern.Parse),
+	)
+
+	return request, err
+}
+
+func (c Config) startOptions() (opts app.StartOptions, err error) {
+	opts = app.StartOptions{
+		Options: forwarder.Options{
+			AcceptNewCluster: c.AcceptNewCluster,
+			MaxInFlight:      c.MaxInFlight,
+			MaxInFlightBytes: c.MaxInFlightBytes,
+			MaxRate:          c.MaxRate,
+			AckTimeout:       c.AckTimeout,
+			ShutdownTimeout:  c.ShutdownTimeout,
+			TracerProvider:   c.TracerProvider,
+		},
+		AutoSetup:       c.AutoSetup,
+		DisableRecovery: c.DisableRecovery,
+		Retention:       c.Retention,
+		Version:         moduleVersion(),
+		Revision:        "unknown",
+	}
+
+	if err := parseField(&opts.HaltOnPoison, "OnPoison", string(c.OnPoison), forwarder.ParseHaltOnPoison); err != nil {
+		return opts, err
+	}
+
+	opts.Setup, err = c.Setup.options()
+
+	return opts, err
+}
+
+func (c SetupConfig) options() (opts setup.Options, err error) {
+	opts = setup.Options{
+		StreamSpec: jsadmin.StreamSpec{Replicas: c.Replicas, MaxAge: c.MaxAge, MaxBytes: c.MaxBytes},
+		NoStream:   c.NoStream,
+		NoSlot:     c.NoSlot,
+		NoFailover: c.NoFailover,
+	}
+
+	subjects := strings.Join(c.StreamSubjects, ",")
+	if err := parseField(&opts.StreamSpec.Subjects, "Setup.StreamSubjects", subjects, sink.ParseSubjects); err != nil {
+		return opts, err
+	}
+
+	opts.Backfill, err = setup.ParseBackfill(string(c.Backfill), c.BackfillWhere)
+
+	return opts, err
+}
+
+// parseField leaves dst alone if the field is not set.
+func parseField[T any](dst *T, field, text string, parse func(string) (T, error)) (err error) {
+	if text == "" {
+		return nil
+	}
+
+	if *dst, err = parse(text); err != nil {
+		return invalidField(field, err.Error())
+	}
+
+	return nil
+}
+
+func invalidField(field, problem string) error {
+	return fault.NewUsage("Config."+field+": "+problem, "see the documentation of that field")
+}
+
+// moduleVersion returns the version of this module that the caller's program was built with.
+func moduleVersion() string {
+	const modulePath = "github.com/outbox-cdc/outbox-cdc"
+
+	if build, ok := debug.ReadBuildInfo(); ok {
+		for _, module := range build.Deps {
+			if module.Path == modulePath {
+				return module.Version
+			}
+		}
+	}
+
+	return "(devel)"
+}

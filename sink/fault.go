@@ -1,0 +1,186 @@
+package sink
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+)
+
+const hintUpgradeNATS = "upgrade nats-server to 2.12 or newer"
+
+// The errors of this package have As methods, through which outbox-cdc learns whether to retry and what
+// to tell the operator. Each error names its operation, so the result omits what was wrapped around it.
+
+// As classifies the error for the outbox-cdc program. It matches no exported type.
+func (e *Error) As(target any) bool { return setFault(target, e, classifyNATSRequest) }
+
+// As classifies the error for the outbox-cdc program. It matches no exported type.
+func (e *PublishError) As(target any) bool { return setFault(target, e, classifyPublish) }
+
+// As classifies the error for the outbox-cdc program. It matches no exported type.
+func (e *StreamError) As(target any) bool { return setFault(target, e, classifyStream) }
+
+// As classifies the error for the outbox-cdc program. It matches no exported type.
+func (e *ConfigError) As(target any) bool { return setFault(target, e, classifyNATSConfig) }
+
+// setFault calls classify only if it is asked to, because classify may search the error's chain itself.
+func setFault[E error](target any, err E, classify func(E) *fault.Error) bool {
+	result, isFault := target.(**fault.Error)
+	if isFault {
+		*result = classify(err)
+	}
+
+	return isFault
+}
+
+// natsFailures is keyed by [Error.Kind].
+var natsFailures = map[error]fault.Error{
+	ErrHandshake: {
+		Class: fault.Transient,
+		Code:  fault.CodeNATSUnreachable,
+		Hint:  `if the server has handshake_first, set "tls_first": true in a --nats-context, or Config.NATS.TLSFirst in package relay`,
+	},
+	ErrConnectionLimit: {
+		Class: fault.Transient,
+		Code:  fault.CodeNATSConnectionLimit,
+		Hint:  "close other connections, or raise max_connections",
+	},
+	ErrAuthorization: {
+		Class: fault.Operator,
+		Code:  fault.CodeNATSAuthorization,
+		Hint:  "check the user and password in --nats-url, or --nats-creds",
+	},
+	ErrServerCertificate: {
+		Class: fault.Operator,
+		Code:  fault.CodeNATSCertificate,
+		Hint:  "set --nats-ca to the CA that signed the server's certificate",
+	},
+	ErrClientCertificate: {
+		Class: fault.Operator,
+		Code:  fault.CodeNATSClientCertificate,
+		Hint:  "set --nats-cert and --nats-key to a certificate that the server trusts",
+	},
+	ErrPermission: {
+		Class: fault.Operator,
+		Code:  fault.CodeNATSPermission,
+		Hint:  "allow this user to publish to $JS.API.> and to the stream's subjects, and to subscribe to _INBOX.>",
+	},
+}
+
+func classifyNATSRequest(err *Error) *fault.Error {
+	if failure, ok := natsFailures[err.Kind]; ok {
+		failure.Err = err
+		return &failure
+	}
+
+	if apiErr, ok := errors.AsType[*jetstream.APIError](err); ok {
+		return classifyJetStream(fault.CodeStreamError, apiErr.ErrorCode, err)
+	}
+
+	return &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable, Err: err}
+}
+
+func classifyPublish(err *PublishError) *fault.Error {
+	failure := classifyJetStream(fault.CodeStreamRejected, err.Code, err)
+	if err.Code == errorCodeStreamFull {
+		failure.Hint = "nats stream edit " + err.Stream + " --max-bytes BYTES"
+	}
+
+	return failure
+}
+
+func classifyStream(err *StreamError) *fault.Error {
+	code := fault.CodeStreamUnusable
+
+	var hint string
+
+	switch err.Problem {
+	case StreamMissing:
+		code = fault.CodeStreamMissing
+		hint = "check that --nats-url leads to the right account and JetStream domain; outbox-cdc setup would create the stream"
+
+	case StreamUnsafeReplicas:
+		code = fault.CodeStreamVersion
+		hint = hintUpgradeNATS
+
+	case StreamNoAck, StreamSealed:
+		hint = hintAnotherStream
+
+	case StreamMirror:
+		hint = "set up the outbox with the stream that it mirrors"
+
+	case StreamWrongSubjects:
+		hint = err.Stream.AddSubjectsCommand(SubjectsFor(err.Template))
+	}
+
+	return fault.NewOperator(code, "", hint, err)
+}
+
+// natsSettings names the flag, or the key of a context, that sets each field.
+//
+//nolint:gosec // These are names, not credentials.
+var natsSettings = map[Field]string{
+	FieldCredsFile:   "--nats-creds",
+	FieldCAFile:      "--nats-ca",
+	FieldCertFile:    "--nats-cert, --nats-key",
+	FieldNKeyFile:    "--nats-context: nkey",
+	FieldInboxPrefix: "--nats-context: inbox_prefix",
+	FieldDomain:      "--nats-context: jetstream_domain",
+	FieldStream:      "--stream",
+	FieldSubject:     "--subject",
+	FieldAckTimeout:  "--ack-timeout",
+}
+
+func classifyNATSConfig(err *ConfigError) *fault.Error {
+	if err.Field == FieldURL {
+		return fault.NewUsage("--nats-url is not a valid URL",
+			"write nats://user:password@host:4222, with special characters of the password percent-encoded")
+	}
+
+	setting := cmp.Or(natsSettings[err.Field], string(err.Field))
+
+	return &fault.Error{Class: fault.Usage, What: setting, Err: err.Err}
+}
+
+// AddSubjectsCommand returns the command of the nats CLI that adds subjects. It retains those of other
+// publishers, except where the new ones cover them, because a stream's subjects must not overlap.
+func (s StreamStatus) AddSubjectsCommand(wanted []string) string {
+	isCovered := func(subject string) bool {
+		return StreamStatus{Subjects: wanted}.Coverage([]string{subject}) == CoverageFull
+	}
+
+	retained := slices.DeleteFunc(slices.Clone(s.Subjects), isCovered)
+	subjects := strings.Join(append(retained, wanted...), ",")
+
+	return fmt.Sprintf("nats stream edit %s --subjects '%s'", s.Name, subjects)
+}
+
+// BatchHint returns how to enable the kinds of batches that a stream could allow but does not, or
+// "" if there are none.
+func (s StreamStatus) BatchHint() string {
+	if !s.ServerVersion.SupportsAtomicBatches() {
+		return hintUpgradeNATS
+	}
+
+	var flags string
+	if !s.AllowBatched && s.ServerVersion.SupportsFastBatches() {
+		flags += " --allow-fast"
+	}
+
+	// The server rejects allow_atomic in the async persist mode, which cannot be changed.
+	if !s.AllowAtomic && !s.AsyncPersist {
+		flags += " --allow-batch"
+	}
+
+	if flags == "" {
+		return ""
+	}
+
+	return "nats stream edit " + s.Name + flags
+}

@@ -1,0 +1,59 @@
+package sink_test
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+func TestNATSErrorsGetAClassCodeAndHint(t *testing.T) {
+	apiError := func(code jetstream.ErrorCode) error {
+		return &sink.Error{Kind: sink.ErrAPI, Err: &jetstream.APIError{ErrorCode: code}}
+	}
+	otherSubjects := sink.StreamStatus{Exists: true, Name: "S", Subjects: []string{"other.>"}}
+
+	for _, tc := range []struct {
+		err   error
+		class fault.Class
+		code  fault.Code
+		hint  string
+	}{
+		{sink.ErrResync, fault.Transient, fault.CodeStreamResync, ""},
+		{&sink.Error{Kind: sink.ErrUnreachable, Err: io.EOF}, fault.Transient, fault.CodeNATSUnreachable, ""},
+		{&sink.Error{Kind: sink.ErrHandshake, Err: io.EOF}, fault.Transient, fault.CodeNATSUnreachable, "tls_first"},
+		{&sink.Error{Kind: sink.ErrAuthorization, Err: io.EOF}, fault.Operator, fault.CodeNATSAuthorization, "--nats-creds"},
+		{apiError(jetstream.JSErrCodeStreamNotFound), fault.Operator, fault.CodeStreamError, ""},
+		{apiError(65535), fault.Operator, fault.CodeStreamError, ""},
+		{&sink.PublishError{Stream: "S", Code: 10077}, fault.Transient, fault.CodeStreamRejected, "nats stream edit S --max-bytes"},
+		{sink.StreamStatus{}.Validate("a"), fault.Operator, fault.CodeStreamMissing, "outbox-cdc setup"},
+		{otherSubjects.Validate("a.{topic}"), fault.Operator, fault.CodeStreamUnusable, "nats stream edit S --subjects 'other.>,a.>'"},
+		{sink.LegacyVersion.CheckReplicas("S", 3), fault.Operator, fault.CodeStreamVersion, "upgrade"},
+	} {
+		got := fault.Classify(fmt.Errorf("wrapped: %w", tc.err))
+
+		if got.Class != tc.class || got.Code != tc.code {
+			t.Errorf("%v: got class %d and code %s, want %d and %s", tc.err, got.Class, got.Code, tc.class, tc.code)
+		}
+		if !strings.Contains(got.Hint, tc.hint) {
+			t.Errorf("%v: hint %q does not contain %q", tc.err, got.Hint, tc.hint)
+		}
+		if !errors.Is(got, tc.err) {
+			t.Errorf("%v: the cause is lost", tc.err)
+		}
+	}
+}
+
+func TestInvalidNATSConfigurationNamesTheFlag(t *testing.T) {
+	got := fault.Classify(sink.ClientConfig{CredsFile: "/no/such"}.Validate())
+
+	if got.Class != fault.Usage || !strings.HasPrefix(got.Error(), "--nats-creds: ") {
+		t.Errorf("got %v with class %d", got, got.Class)
+	}
+}
