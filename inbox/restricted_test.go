@@ -288,7 +288,8 @@ func TestPurgeOfABacklogIsReported(t *testing.T) {
 	f.publishRange(1, 10)
 
 	r := f.run(failOn(1), Config{MinBackoff: time.Hour, MaxBackoff: time.Hour})
-	r.waitLogged("handling failed")
+	// A purge is noticed by comparison, so the monitor must have seen the backlog first.
+	r.waitLogged("max_ack_pending is reached")
 
 	stream, err := f.js.Stream(f.ctx(), f.stream)
 	must(t, err)

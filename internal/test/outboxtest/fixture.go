@@ -130,9 +130,10 @@ func (f *Fixture) must(err error) {
 	}
 }
 
-// Context returns a context with the default deadline of tests.
+// Context returns a context whose deadline only ends a hang. Some tests read millions of IDs, on a machine
+// that other packages keep busy.
 func (f *Fixture) Context() context.Context {
-	return testenv.Context(f.tb, testenv.Timeout)
+	return testenv.Context(f.tb, 4*testenv.Timeout)
 }
 
 // Connect opens another connection, with the same session settings as in production.
