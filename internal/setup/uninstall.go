@@ -367,8 +367,10 @@ func (u *uninstaller) deleteDefinition(ctx context.Context) error {
 			return err
 		}
 
-		// No other outbox can be defined until the schema is gone.
-		if _, err := tx.Exec(ctx, "LOCK TABLE "+u.outbox.DefinitionTable().Sanitize()); err != nil {
+		// No other outbox can be defined until the schema is gone. The wait is limited, because the forwarders
+		// of other outboxes queue behind it.
+		lock := "SET LOCAL lock_timeout = '3s'; LOCK TABLE " + u.outbox.DefinitionTable().Sanitize()
+		if _, err := tx.Exec(ctx, lock); err != nil {
 			return fmt.Errorf("lock definitions: %w", err)
 		}
 
