@@ -1,17 +1,23 @@
 package sink
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
-	"fmt"
 	"io"
+	"maps"
 	"net"
+	"slices"
+	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 const (
@@ -46,13 +52,14 @@ func Dial(ctx context.Context, cfg ClientConfig) (*Client, error) {
 	options.MaxPingsOut = maxPingsOutstanding
 	options.MaxReconnect = -1
 	options.ReconnectWait = reconnectWait
+	options.ReconnectJitterTLS = nats.DefaultReconnectJitter
 	options.AsyncErrorCB = client.recordAsyncError
 
 	// A message buffered during a reconnect would overtake those lost with the old connection.
 	options.ReconnectBufSize = -1
 
 	// nats.go takes no context, so cancellation closes the socket of a pending handshake.
-	stop := context.AfterFunc(ctx, dialer.closeLast)
+	stop := context.AfterFunc(ctx, dialer.abort)
 	defer stop()
 
 	client.nc, err = options.Connect()
@@ -97,7 +104,7 @@ func connectError(err error) error {
 
 	case errors.Is(err, io.EOF), isNetErr && netErr.Op == "read":
 		kind = ErrHandshake
-		err = fmt.Errorf("%w: %w", ErrHandshake, err)
+		err = handshakeError{err}
 	}
 
 	return &Error{Op: "connect", Kind: kind, Err: err}
@@ -105,9 +112,12 @@ func connectError(err error) error {
 
 // dialer opens the network connections of one Client.
 type dialer struct {
-	dial     func(ctx context.Context, network, address string) (net.Conn, error)
-	lastConn atomic.Pointer[net.Conn]
-	lastErr  atomic.Pointer[error]
+	dial      func(ctx context.Context, network, address string) (net.Conn, error)
+	lastConn  atomic.Pointer[net.Conn]
+	isAborted atomic.Bool
+	// failures has the last error of each address that could not be dialed.
+	mu       sync.Mutex
+	failures dialErrors
 }
 
 // Dial implements nats.CustomDialer.
@@ -120,13 +130,23 @@ func (d *dialer) Dial(network, address string) (net.Conn, error) {
 
 	conn, err := d.dial(ctx, network, address)
 	if err != nil {
-		d.lastErr.Store(&err)
+		d.recordFailure(address, err)
 		return nil, err
 	}
 
 	d.lastConn.Store(&conn)
 
+	if d.isAborted.Load() {
+		d.closeLast()
+	}
+
 	return conn, nil
+}
+
+// abort makes the current attempt fail, and every later one.
+func (d *dialer) abort() {
+	d.isAborted.Store(true)
+	d.closeLast()
 }
 
 // closeLast closes the most recent connection. From another goroutine, that interrupts a handshake.
@@ -136,11 +156,53 @@ func (d *dialer) closeLast() {
 	}
 }
 
-// cause replaces nats.go's "no servers available" with the last dial error, which has the address.
+func (d *dialer) recordFailure(address string, err error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	if d.failures == nil {
+		d.failures = dialErrors{}
+	}
+
+	d.failures[address] = err
+}
+
+// cause replaces nats.go's "no servers available", and its last dial error, with those of all servers.
 func (d *dialer) cause(err error) error {
-	if lastErr := d.lastErr.Load(); lastErr != nil && errors.Is(err, nats.ErrNoServers) {
-		return *lastErr
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	netErr, isNetErr := errors.AsType[*net.OpError](err)
+	isDialErr := errors.Is(err, nats.ErrNoServers) || (isNetErr && netErr.Op == "dial")
+
+	if isDialErr && len(d.failures) > 0 {
+		return maps.Clone(d.failures)
 	}
 
 	return err
 }
+
+// dialErrors is keyed by address.
+type dialErrors map[string]error
+
+// Error gives one cause per server.
+func (e dialErrors) Error() string {
+	var clauses []string
+	for _, address := range slices.Sorted(maps.Keys(e)) {
+		clauses = append(clauses, address+": "+cmp.Or(fault.NetworkCause(e[address]), e[address].Error()))
+	}
+
+	return strings.Join(clauses, "; ")
+}
+
+// Unwrap returns the errors of the dial function.
+func (e dialErrors) Unwrap() []error { return slices.Collect(maps.Values(e)) }
+
+// handshakeError wraps [ErrHandshake] and the network's error.
+type handshakeError struct{ err error }
+
+func (e handshakeError) Error() string {
+	return ErrHandshake.Error() + ": " + cmp.Or(fault.NetworkCause(e.err), e.err.Error())
+}
+
+func (e handshakeError) Unwrap() []error { return []error{ErrHandshake, e.err} }

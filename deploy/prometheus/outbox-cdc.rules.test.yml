@@ -14,7 +14,10 @@ tests:
       - {series: 'outbox_cdc_state{job="pods", outbox="orders", instance="a", state="standby"}', values: 0x30}
       - {series: 'outbox_cdc_state{job="pods", outbox="orders", instance="b", state="streaming"}', values: 0x30}
       - {series: 'outbox_cdc_state{job="pods", outbox="orders", instance="b", state="standby"}', values: 1x30}
+      - {series: 'outbox_cdc_verdict{job="pods", outbox="orders", instance="a", verdict="delivering"}', values: 1x30}
+      - {series: 'outbox_cdc_verdict{job="pods", outbox="orders", instance="b", verdict="standby"}', values: 1x30}
       # billing is running, but not delivering.
+      - {series: 'outbox_cdc_verdict{job="pods", outbox="billing", instance="c", verdict="nats-unreachable"}', values: 1x30}
       - {series: 'outbox_cdc_build_info{job="pods", outbox="billing", instance="c"}', values: 1x30}
       - {series: 'outbox_cdc_state{job="pods", outbox="billing", instance="c", state="streaming"}', values: 0x30}
       - {series: 'outbox_cdc_state{job="pods", outbox="billing", instance="c", state="standby"}', values: 0x30}
@@ -26,23 +29,29 @@ tests:
       - expr: group by (alertname, outbox) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - {labels: '{alertname="OutboxCDCNotStreaming", outbox="billing"}', value: 1}
+          - {labels: '{alertname="OutboxCDCNotDelivering", outbox="billing"}', value: 1}
           - {labels: '{alertname="OutboxCDCNoStandby", outbox="billing"}', value: 1}
           - {labels: '{alertname="OutboxCDCDown", outbox="shipping"}', value: 1}
           - {labels: '{alertname="OutboxCDCDown", outbox="returns"}', value: 1}
 
-  - name: a job is enough to identify an outbox
+  - name: a stall fires although its verdict changes, and a job is enough to identify an outbox
     interval: 1m
     input_series:
-      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 0x30}
+      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 1x30}
+      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="catching-up"}', values: 1x2 stale}
+      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="stalled"}', values: _x3 1 stale}
+      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="nats-unreachable"}', values: _x4 1x10}
     alert_rule_test:
-      - alertname: OutboxCDCNotStreaming
-        eval_time: 5m
+      - alertname: OutboxCDCNotDelivering
+        eval_time: 2m
+        exp_alerts: []
+      - alertname: OutboxCDCNotDelivering
+        eval_time: 4m
         exp_alerts:
           - exp_labels: {job: orders, severity: critical}
             exp_annotations:
-              summary: No forwarder of orders is streaming
-              description: "Run: outbox-cdc status"
+              summary: Events of orders are not being delivered
+              description: "For the cause and the next step, run: outbox-cdc status"
 
   - name: an incident alerts once until it is accepted
     interval: 1m

@@ -9,14 +9,19 @@
 groups:
   - name: outbox-cdc
     rules:
-      - alert: OutboxCDCNotStreaming
-        expr: max by (job, namespace, outbox) (outbox_cdc_state{state="streaming"}) == 0
-        for: 2m
+      # It fires for a stall, an outage, a lost slot, a gap and a failing audit alike: whenever no forwarder has a
+      # verdict that needs no operator. Incidents have a rule of their own.
+      - alert: OutboxCDCNotDelivering
+        expr: >-
+          group by (job, namespace, outbox) (outbox_cdc_verdict)
+          unless group by (job, namespace, outbox)
+          (outbox_cdc_verdict{verdict=~"delivering|catching-up|restoring|auditing|dead-letters|no-consumer|incident"})
+        for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "No forwarder of {{ or $labels.outbox $labels.job }} is streaming"
-          description: "Run: outbox-cdc status"
+          summary: "Events of {{ or $labels.outbox $labels.job }} are not being delivered"
+          description: "For the cause and the next step, run: outbox-cdc status"
 
       - alert: OutboxCDCNoStandby
         expr: max by (job, namespace, outbox) (outbox_cdc_state{state="standby"}) == 0
@@ -49,15 +54,6 @@ groups:
           summary: "No outbox-cdc instance is being scraped"
           description: "Check that the forwarders are running, and that Prometheus lists them as targets."
 
-      - alert: OutboxCDCOldestUnacked
-        expr: max by (job, namespace, outbox) (outbox_cdc_oldest_unacked_seconds) > 60
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: "An event of {{ or $labels.outbox $labels.job }} has been waiting for {{ $value | humanizeDuration }}"
-          description: "JetStream has not acknowledged it. Run: nats stream info OUTBOX"
-
       - alert: OutboxCDCSlow
         expr: histogram_quantile(0.99, sum by (job, namespace, outbox, le) (rate(outbox_cdc_commit_to_ack_seconds_bucket[5m]))) > 5
         for: 10m
@@ -85,15 +81,6 @@ groups:
         annotations:
           summary: "The slot of {{ or $labels.outbox $labels.job }} retains {{ $value | humanize1024 }}B of WAL"
           description: "Delivery is lagging, or a long-running transaction is open. Run: outbox-cdc slot show"
-
-      - alert: OutboxCDCGap
-        expr: max by (job, namespace, outbox) (outbox_cdc_gap_events) > 0
-        for: 1m
-        labels:
-          severity: critical
-        annotations:
-          summary: "The slot of {{ or $labels.outbox $labels.job }} has skipped {{ $value }} rows"
-          description: "They are still in the table. Run: outbox-cdc recover"
 
       # An incident is stored in PostgreSQL, so this alert outlasts restarts until an operator accepts it.
       - alert: OutboxCDCIncident

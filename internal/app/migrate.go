@@ -26,6 +26,9 @@ type MigrateOptions struct {
 type SchemaState struct {
 	catalog.Schema
 
+	// EarlierVersion is the version from before [MigrateOptions.Apply] took effect.
+	EarlierVersion int
+
 	// Findings is empty if all migrations are complete.
 	Findings preflight.Findings
 }
@@ -52,14 +55,20 @@ func (a *App) Migrate(ctx context.Context, opts MigrateOptions) (SchemaState, er
 	return inSession(ctx, a, load, withoutNATS, func(s *session) (state SchemaState, err error) {
 		set, command := migrationsOf(s.outbox, opts.Inbox)
 
+		if state.Schema, err = catalog.ReadSchema(ctx, s.conn, set); err != nil {
+			return state, err
+		}
+
+		state.EarlierVersion = state.Version
+
 		if opts.Apply {
 			if err := setup.Migrate(ctx, s.conn, set); err != nil {
 				return state, err
 			}
-		}
 
-		if state.Schema, err = catalog.ReadSchema(ctx, s.conn, set); err != nil {
-			return state, err
+			if state.Schema, err = catalog.ReadSchema(ctx, s.conn, set); err != nil {
+				return state, err
+			}
 		}
 
 		// An empty list must be encoded as [], not as null.

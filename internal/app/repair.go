@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/lookup"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/prune"
@@ -63,6 +64,13 @@ func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, erro
 		streams := func(name string) reconcile.Stream { return s.nats.Reader(name) }
 
 		return prune.Run(ctx, s.conn, streams, s.outbox, opts)
+	})
+}
+
+// Show is [lookup.Find].
+func (a *App) Show(ctx context.Context, opts lookup.Options) ([]*lookup.Event, error) {
+	return inSession(ctx, a, a.loadMigrated, withNATS, func(s *session) ([]*lookup.Event, error) {
+		return lookup.Find(ctx, s.conn, s.nats, s.outbox, opts)
 	})
 }
 

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
@@ -73,12 +72,7 @@ func (a *App) loadOnce(ctx context.Context, load loader) (config.Outbox, error) 
 }
 
 func (a *App) connect(ctx context.Context) (*pg.Conn, error) {
-	conn, err := pg.Connect(ctx, a.cfg.Postgres, a.applicationName())
-	if fault.IsTransient(err) {
-		return nil, fault.NewTransient("", "check that PostgreSQL is running and that --database-url is correct", err)
-	}
-
-	return conn, err
+	return pg.Connect(ctx, a.cfg.Postgres, a.applicationName())
 }
 
 func (a *App) dial(ctx context.Context, use natsUse) (*jsadmin.Client, error) {

@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/prune"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
@@ -48,10 +49,19 @@ type StartOptions struct {
 
 // Start forwards events, or stands by, until ctx is canceled. See [forwarder.Forwarder.Run].
 func (a *App) Start(ctx context.Context, opts StartOptions) error {
-	fwd, err := a.newForwarder(opts)
+	db, err := a.newForwarderPool(ctx)
 	if err != nil {
 		return err
 	}
+	defer db.Close()
+
+	fwd, err := a.newForwarder(db, opts)
+	if err != nil {
+		return err
+	}
+
+	observer := a.newObserver(db, a.loadStored)
+	defer observer.Close()
 
 	// Background tasks outlive ctx, so that health checks work while the forwarder drains.
 	var tasks sync.WaitGroup
@@ -60,18 +70,17 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 	tasksCtx, stopTasks := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopTasks()
 
-	// The monitor has connections of its own, so it runs only if its results are used.
-	if opts.Expose != nil {
-		monitor := status.NewMonitor(a.newStatusReader(a.loadStored), fwd, opts.Version, opts.Revision)
+	monitor := status.NewMonitor(observer, fwd, opts.Version, opts.Revision, a.cfg.Log)
 
+	if opts.Expose != nil {
 		withdraw, err := opts.Expose(monitor)
 		if err != nil {
 			return err
 		}
 		defer withdraw()
-
-		tasks.Go(func() { monitor.Run(tasksCtx) })
 	}
+
+	tasks.Go(func() { monitor.Run(tasksCtx) })
 
 	if opts.Retention > 0 {
 		isStreaming := func() bool { return fwd.Status().State == forwarder.Streaming }
@@ -89,7 +98,13 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 	return fwd.Run(ctx, func(ctx context.Context) (config.Outbox, error) { return a.prepare(ctx, opts) })
 }
 
-func (a *App) newForwarder(opts StartOptions) (*forwarder.Forwarder, error) {
+// newForwarderPool returns the pool that a forwarder shares with its monitor. The name of the slot may not be
+// known until the definition has been loaded.
+func (a *App) newForwarderPool(ctx context.Context) (*pg.Pool, error) {
+	return pg.NewPool(ctx, a.cfg.Postgres, func() string { return forwarder.ApplicationName(a.Outbox().Slot) })
+}
+
+func (a *App) newForwarder(db *pg.Pool, opts StartOptions) (*forwarder.Forwarder, error) {
 	if opts.Retention < 0 {
 		return nil, fault.NewUsage("--retention must not be negative", "outbox-cdc start --help")
 	}
@@ -98,18 +113,13 @@ func (a *App) newForwarder(opts StartOptions) (*forwarder.Forwarder, error) {
 		return nil, err
 	}
 
-	cfg := a.forwarderConfig()
-	cfg.Options = opts.Options
+	cfg := forwarder.Config{Outbox: a.Outbox(), Options: opts.Options, DB: db, NATS: a.cfg.NATS}
 
 	if !opts.DisableRecovery {
 		cfg.ReplaceSlot = func(ctx context.Context) error { return a.replaceSlot(ctx, opts.Setup.NoFailover) }
 	}
 
 	return forwarder.New(cfg, a.cfg.Log)
-}
-
-func (a *App) forwarderConfig() forwarder.Config {
-	return forwarder.Config{Outbox: a.Outbox(), Postgres: a.cfg.Postgres, NATS: a.cfg.NATS}
 }
 
 // prepare returns the definition with which a forwarder begins.
@@ -155,13 +165,19 @@ func (a *App) replaceSlot(ctx context.Context, noFailover bool) error {
 }
 
 // Tail is [forwarder.Tail].
-func (a *App) Tail(ctx context.Context, show func(*sink.Message) (more bool)) (err error) {
-	cfg := a.forwarderConfig()
-	if cfg.Outbox, err = a.loadOnce(ctx, a.loadStored); err != nil {
+func (a *App) Tail(ctx context.Context, show func(*sink.Message) (more bool)) error {
+	outbox, err := a.loadOnce(ctx, a.loadStored)
+	if err != nil {
 		return err
 	}
 
-	return forwarder.Tail(ctx, cfg, a.cfg.Log, show)
+	db, err := pg.NewPool(ctx, a.cfg.Postgres, a.applicationName)
+	if err != nil {
+		return err
+	}
+	defer db.Close()
+
+	return forwarder.Tail(ctx, forwarder.Config{Outbox: outbox, DB: db}, a.cfg.Log, show)
 }
 
 // Check is [check.All]. It works from the request if no outbox is defined.

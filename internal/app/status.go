@@ -3,6 +3,7 @@ package app
 import (
 	"context"
 	"errors"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -38,29 +39,41 @@ func (s Status) Fault() (worst error) {
 // StatusReader reads the status repeatedly. It is not safe for concurrent use.
 type StatusReader struct {
 	app    *App
-	single *status.Reader
+	db     *pg.Pool
+	single *status.Observer
 
 	// several is empty unless the current read has found the request to mean several outboxes.
 	several []config.Outbox
 }
 
 // NewStatusReader returns a reader that connects on first use. The caller must close it.
-func (a *App) NewStatusReader() *StatusReader {
-	r := &StatusReader{app: a}
-	r.single = r.newReader(r.loadSingle)
+func (a *App) NewStatusReader(ctx context.Context) (*StatusReader, error) {
+	db, err := pg.NewPool(ctx, a.cfg.Postgres, func() string { return "outbox-cdc status" })
+	if err != nil {
+		return nil, err
+	}
 
-	return r
+	r := &StatusReader{app: a, db: db}
+	r.single = r.newObserver(r.loadSingle)
+
+	return r, nil
 }
 
-func (a *App) newStatusReader(load loader) *status.Reader {
-	return &status.Reader{Outbox: a.Outbox(), Postgres: a.cfg.Postgres, NATS: a.cfg.NATS, Load: load}
+func (a *App) newObserver(db *pg.Pool, load loader) *status.Observer {
+	return &status.Observer{Outbox: a.Outbox(), DB: db, NATS: a.cfg.NATS, Load: load}
 }
 
-func (r *StatusReader) newReader(load loader) *status.Reader {
-	reader := r.app.newStatusReader(load)
-	reader.MaxIncidentIDs = receipt.ManyIDs
+func (r *StatusReader) newObserver(load loader) *status.Observer {
+	observer := r.app.newObserver(r.db, load)
+	observer.MaxIncidentIDs = receipt.ManyIDs
 
-	return reader
+	return observer
+}
+
+func diagnose(ctx context.Context, observer *status.Observer) status.Document {
+	snapshot := observer.Observe(ctx, status.Viewer)
+
+	return status.Diagnose(time.Now(), snapshot, nil)
 }
 
 func (r *StatusReader) loadSingle(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
@@ -86,7 +99,7 @@ func (r *StatusReader) loadSingle(ctx context.Context, conn *pg.Conn) (config.Ou
 func (r *StatusReader) Read(ctx context.Context) (Status, error) {
 	r.several = nil
 
-	document := r.single.Read(ctx)
+	document := diagnose(ctx, r.single)
 	if len(r.several) > 0 {
 		return r.readSeveral(ctx)
 	}
@@ -106,13 +119,13 @@ func (r *StatusReader) readSeveral(ctx context.Context) (Status, error) {
 			return Status{}, err
 		}
 
-		reader := r.newReader(func(context.Context, *pg.Conn) (config.Outbox, error) {
+		observer := r.newObserver(func(context.Context, *pg.Conn) (config.Outbox, error) {
 			return outbox, definition.RefuseRemoved(outbox)
 		})
-		reader.Outbox = outbox
+		observer.Outbox = outbox
 
-		list.Documents = append(list.Documents, reader.Read(ctx))
-		reader.Close()
+		list.Documents = append(list.Documents, diagnose(ctx, observer))
+		observer.Close()
 	}
 
 	return list, nil
@@ -121,4 +134,5 @@ func (r *StatusReader) readSeveral(ctx context.Context) (Status, error) {
 // Close closes the connections.
 func (r *StatusReader) Close() {
 	r.single.Close()
+	r.db.Close()
 }

@@ -54,8 +54,12 @@ func Inspect(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*Install
 		return nil, err
 	}
 	if server.InRecovery {
-		return nil, fault.NewTransient("the PostgreSQL server is a standby",
-			"specify the primary, or all hosts, in --database-url", nil)
+		return nil, &fault.Error{
+			Class: fault.Transient,
+			Code:  fault.CodePostgresUnreachable,
+			What:  "the PostgreSQL server is a standby",
+			Hint:  "specify the primary, or all hosts, in --database-url",
+		}
 	}
 
 	inst := &Installation{Outbox: outbox, Server: server}

@@ -41,11 +41,7 @@ func (c *checkCommand) run(ctx context.Context, inv *invocation) error {
 	failure := findings.Fault()
 	document := map[string]any{"findings": findings, "ok": failure == nil}
 
-	if err := inv.out.printResult(document, formatFindings(findings)); err != nil {
-		return err
-	}
-
-	return failure
+	return inv.out.printReport(document, formatFindings(findings), failure)
 }
 
 func formatFindings(findings preflight.Findings) string {

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
 	"os"
 	"sync/atomic"
@@ -24,6 +25,9 @@ type console struct {
 	logFormat string
 	logLevel  string
 
+	// isExplained means that the report on standard output has the error and its hint, and that the user sees it.
+	isExplained bool
+
 	// loggedJSON is set by the first JSON log line. Standard error then stays JSON to the end.
 	loggedJSON atomic.Bool
 }
@@ -43,6 +47,30 @@ func (c *console) printResult(document any, text string) error {
 	}
 
 	return nil
+}
+
+// printReport is printResult for a report that explains failure, which may be nil. It returns failure.
+func (c *console) printReport(document any, text string, failure error) error {
+	if err := c.printResult(document, text); err != nil {
+		return err
+	}
+
+	c.isExplained = !c.json && isSameFile(c.stdout, c.stderr)
+
+	return failure
+}
+
+// isSameFile reports whether two writers lead to the same terminal, pipe or file.
+func isSameFile(a, b io.Writer) bool {
+	stat := func(w io.Writer) (info fs.FileInfo) {
+		if file, isFile := w.(*os.File); isFile {
+			info, _ = file.Stat() // A nil result is not the same as any other.
+		}
+
+		return info
+	}
+
+	return os.SameFile(stat(a), stat(b))
 }
 
 // printOutcome prints what happened to one object, as in "slot outbox: created".
@@ -72,6 +100,10 @@ func (c *console) printRaw(text string) error {
 
 // printFatal reports the error that ends the program. In a JSON log, it is the last change of state.
 func (c *console) printFatal(err error) {
+	if c.isExplained {
+		return
+	}
+
 	message, hint := fault.Describe(err, "outbox-cdc --help")
 
 	if !c.logsJSON() {

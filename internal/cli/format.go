@@ -77,6 +77,13 @@ func (l *fieldList) addf(label, format string, args ...any) {
 	l.add(label, fmt.Sprintf(format, args...))
 }
 
+// addKnown omits a nil value.
+func (l *fieldList) addKnown(label string, value *string) {
+	if value != nil {
+		l.add(label, *value)
+	}
+}
+
 func (l *fieldList) String() string {
 	return l.text.String()
 }

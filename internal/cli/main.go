@@ -46,6 +46,7 @@ func commands() []command {
 		newSetupCommand(),
 		newCheckCommand(),
 		newStatusCommand(),
+		newShowCommand(),
 		newTailCommand(),
 		newVerifyCommand(),
 		newReplayCommand(),

@@ -45,7 +45,7 @@ func TestWrongInputIsNamedBeforeAnyConnection(t *testing.T) {
 		{args: "dead-letter show 7 --number 7", want: "exactly one"},
 		{args: "dead-letter retry --number 7 --all", want: "--all"},
 		{args: "stat", want: "outbox-cdc status"},
-		{args: "show --help", want: "outbox-cdc --help"},
+		{args: "inspect --help", want: "outbox-cdc --help"},
 		{args: "replay", want: "--event-id"},
 		{args: "start", want: "OUTBOX_CDC_RATE", env: environment{"OUTBOX_CDC_RATE": "fast"}},
 		{args: "slot drop", want: "OUTBOX_CDC_YES", env: environment{"OUTBOX_CDC_YES": "true"}},

@@ -75,7 +75,7 @@ func migrate(ctx context.Context, inv *invocation, options app.MigrateOptions) e
 	list := []map[string]any{}
 
 	for _, m := range schema.Migrations {
-		states.add(m.Name, formatMigrationState(m))
+		states.add(m.Name, formatMigrationState(m, options.Apply && m.Version <= schema.EarlierVersion))
 		list = append(list, map[string]any{"version": m.Version, "name": m.Name, "applied": m.Applied})
 	}
 
@@ -89,12 +89,14 @@ func migrate(ctx context.Context, inv *invocation, options app.MigrateOptions) e
 	return findings.Fault()
 }
 
-func formatMigrationState(m catalog.MigrationState) string {
+func formatMigrationState(m catalog.MigrationState, isUnchanged bool) string {
 	switch {
 	case !m.Applied:
 		return "pending"
 	case len(m.Missing) > 0:
 		return "incomplete"
+	case isUnchanged:
+		return "already applied"
 	default:
 		return "applied"
 	}

@@ -39,7 +39,10 @@ func newStatusCommand() command {
 }
 
 func (c *statusCommand) run(ctx context.Context, inv *invocation) error {
-	reader := inv.app.NewStatusReader()
+	reader, err := inv.app.NewStatusReader(ctx)
+	if err != nil {
+		return err
+	}
 	defer reader.Close()
 
 	if c.watch {
@@ -51,11 +54,12 @@ func (c *statusCommand) run(ctx context.Context, inv *invocation) error {
 		return err
 	}
 
-	if err := inv.out.printResult(renderStatus(result)); err != nil {
-		return err
+	document, text := renderStatus(result)
+	if result.IsList {
+		return cmp.Or(inv.out.printResult(document, text), result.Fault())
 	}
 
-	return result.Fault()
+	return inv.out.printReport(document, text, result.Fault())
 }
 
 func watchStatus(ctx context.Context, reader *app.StatusReader, out *console) error {
@@ -146,14 +150,20 @@ func formatDefinition(definition *status.Definition) string {
 }
 
 func addProgressFields(fields *fieldList, doc status.Document) {
-	fields.addf("state", "%s", doc.State)
+	fields.add("verdict", doc.Verdict.Code)
+	fields.add("state", doc.State)
 
 	if since := doc.Verdict.Since; since != nil {
 		elapsed := max(0, doc.At.Sub(*since))
 		fields.addf("since", "%s, %s", formatTime(*since), status.FormatSeconds(elapsed.Seconds()))
 	}
 
-	fields.add("waiting", textOr(doc.WaitingEvents, "unknown"))
+	// The few events that are being published at any moment are not waiting for anything.
+	if count := doc.WaitingEvents; count != nil && *count > 0 && !doc.HasBacklog {
+		fields.addf("in transit", "%d", *count)
+	} else {
+		fields.add("waiting", textOr(count, "unknown"))
+	}
 
 	if owed := doc.OwedEvents; owed != nil && *owed > 0 {
 		fields.addf("owed", "%d", *owed)
@@ -190,6 +200,10 @@ func addServerFields(fields *fieldList, doc status.Document) {
 	}
 
 	fields.add("dead letters", textOr(doc.DeadLetters, "unknown"))
+
+	if failover := doc.LastFailover; failover != nil {
+		fields.addf("last failover", "%s, %s", formatTime(failover.At), failover.Text)
+	}
 }
 
 func isPositive(value *float64) bool {

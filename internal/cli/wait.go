@@ -29,5 +29,9 @@ func newWaitCommand() command {
 }
 
 func (c *waitCommand) run(ctx context.Context, inv *invocation) error {
-	return inv.app.Wait(ctx, c.timeout)
+	if err := inv.app.Wait(ctx, c.timeout); err != nil {
+		return err
+	}
+
+	return inv.out.printRaw("all events committed so far are delivered, or are dead letters\n")
 }

@@ -2,9 +2,9 @@ package deadletter
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"iter"
+	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -13,6 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Record is a stored dead letter.
@@ -25,7 +26,15 @@ type Record struct {
 	Reason     string    `json:"reason"`
 	DeadAt     time.Time `json:"dead_at"`
 
-	// The remaining fields are set by Get, but not by List.
+	// These are nil if the event has no such value.
+	EventType     *string `json:"event_type"`
+	AggregateType *string `json:"aggregate_type"`
+	AggregateID   *string `json:"aggregate_id"`
+
+	// Fix is what has to be done before a retry can succeed.
+	Fix string `json:"fix" db:"-"`
+
+	// List does not set the remaining fields.
 	Attempts   int        `json:"attempts,omitempty"`
 	ResolvedAt *time.Time `json:"resolved_at,omitempty"`
 	Resolution *string    `json:"resolution,omitempty"`
@@ -38,15 +47,19 @@ type Record struct {
 	PayloadTable string `json:"payload_table,omitempty"`
 }
 
-const countSQL = `
+// CountSQL counts the open dead letters of source $1 in the state schema, for which {schema} stands. The ledger
+// makes it part of its summary.
+const CountSQL = `
 	SELECT count(*)
-	FROM {dead_letters}
+	FROM {schema}.outbox_dead_letter
 	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text`
 
 // Count returns the number of open dead letters.
 func Count(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (int64, error) {
+	query := strings.Replace(CountSQL, "{schema}", pg.QuoteIdentifier(outbox.StateSchema), 1)
+
 	var count int64
-	if err := conn.QueryRow(ctx, withTable(countSQL, outbox), outbox.Source).Scan(&count); err != nil {
+	if err := conn.QueryRow(ctx, query, outbox.Source).Scan(&count); err != nil {
 		return 0, fmt.Errorf("count dead letters: %w", err)
 	}
 
@@ -87,52 +100,124 @@ func OpenEventIDs(ctx context.Context, db querier, schema, source string) iter.S
 	}
 }
 
-const listSQL = `
-	SELECT id, event_id, subject, position, reason_code, reason, dead_at
-	FROM {dead_letters}
-	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text
-	ORDER BY id
-	LIMIT nullif($2::int, 0)`
+// recordColumnsSQL takes the names of the columns of the event type and the aggregate in $2 to $4. Any of their
+// values may be the reason for the dead letter, and huge.
+const recordColumnsSQL = `
+	id, event_id, subject, position, reason_code, reason, dead_at,
+	left(event->>$2::text, 256) AS event_type,
+	left(event->>$3::text, 256) AS aggregate_type,
+	left(event->>$4::text, 256) AS aggregate_id`
 
-// List returns the open dead letters, oldest first. A limit of zero returns all of them.
-func List(ctx context.Context, conn *pg.Conn, outbox config.Outbox, limit int) ([]Record, error) {
-	rows, err := conn.Query(ctx, withTable(listSQL, outbox), outbox.Source, limit)
-	if err != nil {
-		return nil, fmt.Errorf("list dead letters: %w", err)
+// queryRecords runs a statement that selects recordColumnsSQL. Its own arguments start at $5.
+func queryRecords(ctx context.Context, conn *pg.Conn, outbox config.Outbox, statement string, args ...any) ([]Record, error) {
+	shared := []any{
+		outbox.Source,
+		outbox.Columns.Column(decode.FieldEventType),
+		outbox.Columns.Column(decode.FieldAggregateType),
+		outbox.Columns.Column(decode.FieldAggregateID),
 	}
+
+	rows, _ := conn.Query(ctx, withTable(statement, outbox), append(shared, args...)...) // CollectRows returns the error.
 
 	records, err := pgx.CollectRows(rows, pgx.RowToStructByNameLax[Record])
 	if err != nil {
-		return nil, fmt.Errorf("list dead letters: %w", err)
+		return nil, fmt.Errorf("read dead letters: %w", err)
+	}
+
+	for i := range records {
+		records[i].Fix = fixFor(records[i].ReasonCode)
 	}
 
 	return records, nil
 }
 
-const getSQL = `
-	SELECT id, event_id, subject, position, reason_code, reason, dead_at,
-	       attempts, resolved_at, resolution, event, event->>$3::text AS payload
+func fixFor(reasonCode string) string {
+	switch reasonCode {
+	case sink.PoisonTooLarge:
+		return "raise the server's max_payload or the stream's max_msg_size"
+	case sink.PoisonSubjectNotInStream:
+		return "add the subject to the stream"
+	case sink.PoisonRejected:
+		return "change the setting of the stream or the server that the reason names"
+	default:
+		return "correct the event's row in the outbox table"
+	}
+}
+
+// Aggregate returns "TYPE/ID", as the flag --aggregate takes it, or "" if the event has no aggregate.
+func (r Record) Aggregate() string {
+	switch {
+	case r.AggregateID == nil:
+		return ""
+	case r.AggregateType == nil:
+		return *r.AggregateID
+	default:
+		return *r.AggregateType + "/" + *r.AggregateID
+	}
+}
+
+// RetryCommand returns the command that retries the dead letter.
+func (r Record) RetryCommand(outbox config.Outbox) string {
+	return outbox.Command(fmt.Sprintf("dead-letter retry --number %d", r.ID))
+}
+
+const listSQL = `
+	SELECT ` + recordColumnsSQL + `
 	FROM {dead_letters}
-	WHERE split_part(source, '/', 2) = $1::text AND (id = ANY ($2::bigint[]) OR event_id = ANY ($4::text[]))
+	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text
+	ORDER BY id
+	LIMIT nullif($5::int, 0)`
+
+// List returns the open dead letters, oldest first. A limit of zero returns all of them.
+func List(ctx context.Context, conn *pg.Conn, outbox config.Outbox, limit int) ([]Record, error) {
+	return queryRecords(ctx, conn, outbox, listSQL, limit)
+}
+
+const (
+	ofEventsSQL = `
+		SELECT ` + recordColumnsSQL + `
+		FROM {dead_letters}
+		WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text AND event_id = ANY ($5::text[])
+		ORDER BY id`
+
+	ofAggregateSQL = `
+		SELECT ` + recordColumnsSQL + `
+		FROM {dead_letters}
+		WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text
+		  AND event->>$3::text = $5::text AND event->>$4::text = $6::text
+		ORDER BY id`
+)
+
+// OfEvents returns the open dead letters of some events, oldest first.
+func OfEvents(ctx context.Context, conn *pg.Conn, outbox config.Outbox, eventIDs []string) ([]Record, error) {
+	return queryRecords(ctx, conn, outbox, ofEventsSQL, eventIDs)
+}
+
+// OfAggregate returns the open dead letters of an aggregate, oldest first.
+func OfAggregate(ctx context.Context, conn *pg.Conn, outbox config.Outbox, aggregateType, aggregateID string) ([]Record, error) {
+	return queryRecords(ctx, conn, outbox, ofAggregateSQL, aggregateType, aggregateID)
+}
+
+const getSQL = `
+	SELECT ` + recordColumnsSQL + `, attempts, resolved_at, resolution, event, event->>$5::text AS payload
+	FROM {dead_letters}
+	WHERE split_part(source, '/', 2) = $1::text AND (id = ANY ($6::bigint[]) OR event_id = ANY ($7::text[]))
 	ORDER BY id DESC
 	LIMIT 1`
 
 // Get returns the newest dead letter that the selection names, whether open or resolved.
 func Get(ctx context.Context, conn *pg.Conn, outbox config.Outbox, selection Selection) (Record, error) {
-	rows, err := conn.Query(ctx, withTable(getSQL, outbox),
-		outbox.Source, selection.Numbers, outbox.Columns.Column(decode.FieldPayload), selection.EventIDs)
+	records, err := queryRecords(ctx, conn, outbox, getSQL,
+		outbox.Columns.Column(decode.FieldPayload), selection.Numbers, selection.EventIDs)
 	if err != nil {
-		return Record{}, fmt.Errorf("read dead letter: %w", err)
+		return Record{}, err
 	}
 
-	record, err := pgx.CollectExactlyOneRow(rows, pgx.RowToStructByNameLax[Record])
-	if errors.Is(err, pgx.ErrNoRows) {
+	if len(records) == 0 {
 		return Record{}, fault.NewOperator(fault.CodeDeadLetterMissing, "there is no such dead letter", outbox.Command("dead-letter list"), nil)
 	}
-	if err != nil {
-		return Record{}, fmt.Errorf("read dead letter: %w", err)
-	}
 
+	record := records[0]
 	for _, value := range record.Event {
 		if value == nil {
 			record.PayloadTable = outbox.Table.String()

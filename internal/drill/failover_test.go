@@ -3,18 +3,18 @@ package drill
 import (
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 func TestSlotSurvivedOnlyIfAForwarderSawIt(t *testing.T) {
 	for _, test := range []struct {
-		outcomes []forwarder.SlotOutcome
+		outcomes []receipt.SlotOutcome
 		want     bool
 	}{
-		{[]forwarder.SlotOutcome{forwarder.SlotSurvived, forwarder.SlotUnknown}, true},
-		{[]forwarder.SlotOutcome{forwarder.SlotUnknown, forwarder.SlotSurvived}, true},
-		{[]forwarder.SlotOutcome{forwarder.SlotLost, forwarder.SlotUnknown}, false},
-		{[]forwarder.SlotOutcome{forwarder.SlotUnknown, forwarder.SlotUnknown}, false},
+		{[]receipt.SlotOutcome{receipt.SlotSurvived, receipt.SlotUnknown}, true},
+		{[]receipt.SlotOutcome{receipt.SlotUnknown, receipt.SlotSurvived}, true},
+		{[]receipt.SlotOutcome{receipt.SlotLost, receipt.SlotUnknown}, false},
+		{[]receipt.SlotOutcome{receipt.SlotUnknown, receipt.SlotUnknown}, false},
 	} {
 		var log failoverLog
 		for _, outcome := range test.outcomes {

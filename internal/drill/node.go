@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/drill/proxy"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 // The hidden flags of the start command through which a forwarder gets the sockets of its proxies.
@@ -73,7 +74,7 @@ func (n *node) readLogLine(line string) {
 		Reason string          `json:"reason"`
 
 		Failover
-		SlotOutcome forwarder.SlotOutcome `json:"slot_outcome"`
+		SlotOutcome receipt.SlotOutcome `json:"slot_outcome"`
 	}
 	if err := json.Unmarshal([]byte(line), &record); err != nil {
 		return

@@ -158,18 +158,20 @@ const (
 
 // Codes that concern delivery as a whole.
 const (
-	CodeAuditFailing     Code = "audit-failing"
-	CodeGap              Code = "gap"
-	CodeIncident         Code = "incident"
-	CodeOtherSystem      Code = "other-system"
-	CodePoison           Code = "poison"
-	CodePooler           Code = "pooler"
-	CodePositionAhead    Code = "position-ahead"
-	CodePositionConflict Code = "position-conflict"
-	CodePositionInvalid  Code = "position-invalid"
-	CodePostgres         Code = "postgres"
-	CodePostgresLogin    Code = "postgres-login"
-	CodeReceiptsFailing  Code = "receipts-failing"
+	CodeAuditFailing        Code = "audit-failing"
+	CodeGap                 Code = "gap"
+	CodeIncident            Code = "incident"
+	CodeOtherSystem         Code = "other-system"
+	CodePoison              Code = "poison"
+	CodePooler              Code = "pooler"
+	CodePositionAhead       Code = "position-ahead"
+	CodePositionConflict    Code = "position-conflict"
+	CodePositionInvalid     Code = "position-invalid"
+	CodePostgres            Code = "postgres"
+	CodePostgresLogin       Code = "postgres-login"
+	CodePostgresUnreachable Code = "postgres-unreachable"
+	CodeReceiptsFailing     Code = "receipts-failing"
+	CodeStalled             Code = "stalled"
 )
 
 // Codes that concern a single command.

@@ -84,6 +84,8 @@ func Describe(err error, defaultHint string) (message, hint string) {
 	switch {
 	case classified.Class == Usage:
 		defaultHint = "outbox-cdc --help"
+	case classified.Code == CodePostgresUnreachable:
+		defaultHint = "check that PostgreSQL is running and that --database-url is correct"
 	case classified.Code == CodeNATSUnreachable:
 		defaultHint = "check that nats-server is running with JetStream enabled (-js), and that --nats-url is correct"
 	}

@@ -14,28 +14,25 @@ const (
 	maxBacklogWait      = 10 * time.Second
 	backlogPollInterval = 300 * time.Millisecond
 
-	// auditRetryDelay is the pause after a first failure. It doubles up to maxAuditRetryDelay.
+	// auditRetryDelay is the pause after a first failure. It grows up to maxAuditRetryDelay.
 	auditRetryDelay    = 5 * time.Second
 	maxAuditRetryDelay = time.Minute
 )
 
 // auditor periodically searches for gaps: rows that the slot has passed but no receipt names.
 type auditor struct {
-	table  outboxTable
-	status *statusTracker
-	log    *slog.Logger
+	table    outboxTable
+	receipts *receipt.Recorder
+	status   *statusTracker
+	log      *slog.Logger
 
 	// caughtUp reports whether the session's initial backlog has been delivered.
 	caughtUp func() bool
 }
 
 // recoverRecent closes the gap among the recent rows. If that fails, the first audit finds the gap.
-func (a *auditor) recoverRecent(ctx context.Context, receipts *receipt.Recorder) {
-	// The rows of messages that have just been read back must not look like a gap.
-	syncCtx, cancel := context.WithTimeout(ctx, sqlTimeout)
-	defer cancel()
-
-	if err := receipts.Sync(syncCtx); err != nil {
+func (a *auditor) recoverRecent(ctx context.Context) {
+	if !a.syncReceipts(ctx) {
 		return
 	}
 
@@ -47,6 +44,15 @@ func (a *auditor) recoverRecent(ctx context.Context, receipts *receipt.Recorder)
 	a.logRecovered(recovered, "they are published before newer events")
 }
 
+// syncReceipts reports whether the pending receipts could be written. Until they are, the absence of one proves
+// nothing, and the rows of messages that have just been read back would look like a gap.
+func (a *auditor) syncReceipts(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
+	defer cancel()
+
+	return a.receipts.Sync(ctx) == nil
+}
+
 func (a *auditor) logRecovered(events int64, effect string) {
 	if events > 0 {
 		a.log.Warn("gap found", "code", fault.CodeGap, "events", events,
@@ -56,19 +62,27 @@ func (a *auditor) logRecovered(events int64, effect string) {
 
 // run audits until ctx is canceled. A failed audit does not affect delivery.
 func (a *auditor) run(ctx context.Context) {
-	defer a.status.setAuditError(nil)
-
 	a.waitForBacklog(ctx)
 
-	retryDelay := auditRetryDelay
-	for ctx.Err() == nil {
+	for failures := 0; ctx.Err() == nil; {
 		delay, err := a.audit(ctx)
 
-		if err != nil && ctx.Err() == nil {
+		switch {
+		case ctx.Err() != nil:
+			return
+		case err == nil:
+			failures = 0
+		default:
 			a.log.Warn("audit failed", a.status.failureAttrs(err, "a gap may remain undetected or open")...)
 
-			delay = retryDelay
-			retryDelay = min(2*retryDelay, maxAuditRetryDelay)
+			// One transient failure is no cause for concern.
+			if failures > 0 || !fault.IsTransient(err) {
+				a.status.setAuditError(err)
+				a.status.announce()
+			}
+
+			delay = min(time.Duration(failures+1)*auditRetryDelay, maxAuditRetryDelay)
+			failures++
 		}
 
 		sleep(ctx, delay)
@@ -88,16 +102,17 @@ func (a *auditor) waitForBacklog(ctx context.Context) {
 
 // audit runs one pass, and returns the delay until the next.
 func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
-	// While receipts cannot be written, their absence proves nothing.
-	if a.status.snapshot().ReceiptError != "" {
+	if !a.syncReceipts(ctx) {
 		return auditRetryDelay, nil
 	}
 
 	result, err := a.table.audit(ctx)
-	a.status.setAuditError(err)
 	if err != nil {
 		return 0, err
 	}
+
+	a.status.setAuditError(nil)
+	a.status.announce()
 
 	a.log.Debug("audit", "rows", result.Rows, "full", result.Full, "duration_seconds", result.Duration.Seconds())
 

@@ -18,21 +18,17 @@ const sqlTimeout = 5 * time.Second
 
 // newDependencies returns the dependencies that use real servers. They connect on demand, and refer
 // to cfg, so that they follow its definition.
-func newDependencies(ctx context.Context, cfg *Config, status *statusTracker, log *slog.Logger) (dependencies, error) {
-	db, err := pg.NewPool(ctx, cfg.Postgres, replication.ApplicationName(cfg.Slot, processName(cfg.Slot)))
-	if err != nil {
-		return dependencies{}, err
-	}
-
+func newDependencies(cfg *Config, status *statusTracker, log *slog.Logger) dependencies {
+	db := cfg.DB
 	auditor := reconcile.Auditor{Recovers: cfg.ReplaceSlot != nil}
 
 	return dependencies{
 		connector:   &serverConnector{db: db, cfg: cfg, status: status, log: log},
-		setup:       &sqlSetupChecker{db: db, outbox: &cfg.Outbox, log: log},
+		setup:       &sqlSetupChecker{db: db, outbox: &cfg.Outbox},
 		table:       &sqlOutboxTable{db: db, outbox: &cfg.Outbox, auditor: auditor, log: log},
 		deadLetters: &sqlDeadLetterStore{db: db, outbox: &cfg.Outbox},
 		ledger:      receipt.NewLedger(db, cfg.Outbox),
-	}, nil
+	}
 }
 
 // serverConnector is the connector for real PostgreSQL and NATS servers. The simulation substitutes
@@ -57,6 +53,8 @@ func (c *serverConnector) openStream(ctx context.Context) (stream, error) {
 		return nil, err
 	}
 
+	c.status.hasUsedNATS.Store(true)
+
 	reader := jsadmin.NewReader(publisher.Client(), c.cfg.Stream)
 
 	return natsStream{Publisher: publisher, Reader: reader}, nil
@@ -72,17 +70,14 @@ func (c *serverConnector) warnNoBatches(stream sink.StreamStatus) {
 func (c *serverConnector) openReplication(ctx context.Context) (replicationConn, error) {
 	// After a failover, pooled connections may still lead to the former primary.
 	c.db.Reset()
+	c.status.announce()
 
-	conn, err := replication.Connect(ctx, replication.Config(c.db.Target), c.db.ApplicationName)
+	conn, err := replication.Connect(ctx, replication.Config(c.db.Target), ApplicationName(c.cfg.Slot))
 	if err != nil {
 		return nil, err
 	}
 
 	return replicationAdapter{conn}, nil
-}
-
-func (c *serverConnector) close() {
-	c.db.Close()
 }
 
 // replicationAdapter implements replicationConn, whose Start returns an interface.

@@ -45,7 +45,7 @@ func (p *publisher) storeDeadLetters(ctx context.Context, entries []*entry) erro
 		p.observer.deadLetterStored(e)
 	}
 
-	p.reportHealthy(0)
+	p.reportHealthy()
 
 	return nil
 }

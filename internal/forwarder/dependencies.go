@@ -34,12 +34,9 @@ type connector interface {
 	openStream(ctx context.Context) (stream, error)
 
 	openReplication(ctx context.Context) (replicationConn, error)
-
-	// close releases the connections that outlive sessions. No dependency may be used afterwards.
-	close()
 }
 
-// setupChecker verifies the definition, the tables, the publication and the slot. Calls must not overlap.
+// setupChecker verifies the definition, the tables, the publication and the slot.
 type setupChecker interface {
 	// readDefinition is [definition.Reload].
 	readDefinition(ctx context.Context) (config.Outbox, error)
@@ -47,9 +44,8 @@ type setupChecker interface {
 	// checkSetup returns the first problem that prevents delivery.
 	checkSetup(ctx context.Context) error
 
-	// watchSetup blocks until such a problem appears, the fingerprint changes, or PostgreSQL starts to shut
-	// down. It returns nil when ctx is canceled.
-	watchSetup(ctx context.Context, fingerprint outboxtable.Fingerprint) error
+	// isSenderWorking reports whether the server confirms that a WAL sender holds the slot and has a reason to be silent.
+	isSenderWorking(ctx context.Context, pid uint32) bool
 
 	readSlotHealth(ctx context.Context) (slot.Health, error)
 }
@@ -94,6 +90,7 @@ type ledger interface {
 	LatestOnDisk(ctx context.Context, maxNumber int64, syncedAt time.Time) (receipt.Receipt, error)
 	Rewind(ctx context.Context, c receipt.Comparison, state receipt.State) error
 	LastOwed(ctx context.Context) (decode.Position, error)
+	LastPrimary(ctx context.Context) (receipt.Primary, error)
 }
 
 type receiptLog interface {
@@ -115,6 +112,7 @@ type incidentLog interface {
 
 type leaderLog interface {
 	ReportLeader(ctx context.Context, report receipt.LeaderReport, walsenderPID uint32) error
+	RecordFailover(ctx context.Context, failover receipt.Failover) error
 	RecordConfirmed(ctx context.Context, session receipt.Session, from, to pglogrepl.LSN) error
 }
 

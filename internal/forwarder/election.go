@@ -17,21 +17,19 @@ import (
 const (
 	connectTimeout = 20 * time.Second
 
-	// A standby forwarder polls the slot and checks the setup at these intervals.
-	slotPollInterval     = 300 * time.Millisecond
-	standbySetupInterval = 10 * time.Second
+	// slotPollInterval is how often a standby forwarder looks whether the slot is free.
+	slotPollInterval = 350 * time.Millisecond
 
-	// baseSenderTimeout is the wal_sender_timeout of the replication connection. After it,
+	// senderTimeout is the wal_sender_timeout of the replication connection. After it,
 	// PostgreSQL drops a frozen or disconnected leader and thereby frees the slot.
-	baseSenderTimeout         = 10 * time.Second
-	maxSenderTimeoutDoublings = 5
+	senderTimeout = 10 * time.Second
 
 	// idleWALInterval is how often the slot is advanced while NATS is unreachable.
 	idleWALInterval = 10 * time.Second
 	idleWALTimeout  = 5 * time.Second
 )
 
-var errInRecovery = fault.NewTransient("PostgreSQL: the server is a standby (in recovery)", "", nil)
+var errInRecovery = &fault.Error{Class: fault.Transient, Code: fault.CodePostgresUnreachable, What: "PostgreSQL: the server is a standby (in recovery)"}
 
 // runSession connects to NATS, waits for the slot, and forwards until something fails or ctx is
 // canceled. PostgreSQL allows one reader per slot, so the slot elects the leader. NATS comes
@@ -114,12 +112,15 @@ func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream st
 			return nil
 		}
 
-		if time.Since(setupCheckedAt) > standbySetupInterval {
-			if err := f.setup.checkSetup(ctx); err != nil {
-				return err
-			}
-
+		if setupCheckedAt.IsZero() {
 			setupCheckedAt = time.Now()
+			err = f.setup.checkSetup(ctx)
+		} else {
+			err = f.inspections.faultSince(setupCheckedAt, f.cfg.Outbox)
+		}
+
+		if err != nil {
+			return err
 		}
 
 		if time.Since(streamCheckedAt) > streamCheckInterval {
@@ -130,7 +131,7 @@ func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream st
 			streamCheckedAt = time.Now()
 		}
 
-		f.status.enterStandby(slot.Holder)
+		f.status.enterStandby(slot, f.name)
 
 		if !sleepOrWake(ctx, slotPollInterval, stream.Changed()) {
 			return ctx.Err()
@@ -151,7 +152,7 @@ func (f *Forwarder) acquireSlot(ctx context.Context, conn replicationConn) (slot
 	acquired, err := conn.Start(ctx, replication.StartOptions{
 		Slot:          f.cfg.Slot,
 		Publication:   f.cfg.Publication,
-		SenderTimeout: f.senderTimeout(),
+		SenderTimeout: senderTimeout,
 	})
 	if err != nil {
 		return nil, slot.ClassifyStreamError(f.cfg.Outbox, err)
@@ -175,21 +176,11 @@ func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream stream) er
 
 	err = session.run(ctx)
 
-	if session.reader.silence.exceeds(baseSenderTimeout / 2) {
-		f.silentSessions++
+	if session.reader.silence.exceeds(suspiciousSilence) {
 		f.status.beginInterruption(session.reader.silence.lastActiveAt)
-	} else {
-		f.silentSessions = 0
 	}
 
 	return err
-}
-
-// senderTimeout returns how long either end of the replication connection may be silent. A
-// walsender neither sends nor receives while it decodes a huge transaction, so the timeout doubles
-// with each session that ends in silence.
-func (f *Forwarder) senderTimeout() time.Duration {
-	return baseSenderTimeout << min(f.silentSessions, maxSenderTimeoutDoublings)
 }
 
 func (f *Forwarder) recordConfirmed(lsn pglogrepl.LSN) {

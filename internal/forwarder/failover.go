@@ -11,42 +11,25 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// SlotOutcome is what a failover did to the slot, as far as one forwarder can tell. It is logged as
-// the attribute "slot_outcome".
-type SlotOutcome string
-
-const (
-	// SlotSurvived means that the new primary has a usable slot from before its promotion.
-	SlotSurvived SlotOutcome = "survived"
-
-	// SlotLost means that the new primary has no slot, or an invalidated one.
-	SlotLost SlotOutcome = "lost"
-
-	// SlotUnknown means that the slot was already past the promotion when this process connected.
-	// Another forwarder may have advanced it, or it may have been recreated.
-	SlotUnknown SlotOutcome = "unknown"
-)
-
-func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) SlotOutcome {
+func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) receipt.SlotOutcome {
 	switch {
 	case health != slot.Usable:
-		return SlotLost
+		return receipt.SlotLost
 	case confirmedLSN == 0 || confirmedLSN > switchLSN:
 		// A slot has no confirmed LSN while it is being created.
-		return SlotUnknown
+		return receipt.SlotUnknown
 	default:
-		return SlotSurvived
+		return receipt.SlotSurvived
 	}
 }
 
-func (o SlotOutcome) effect() string {
-	switch o {
-	case SlotSurvived:
+func (f *failover) effect() string {
+	switch f.slot {
+	case receipt.SlotSurvived:
 		return "the slot survived, and delivery resumes from it"
-	case SlotLost:
+	case receipt.SlotLost:
 		return "the slot did not survive; its replacement begins with the undelivered rows"
 	default:
 		return "the slot has been advanced or recreated since the promotion; the leader's audit finds any gap"
@@ -55,11 +38,11 @@ func (o SlotOutcome) effect() string {
 
 // failover is a promotion that this process has noticed, and what it has meant for events so far.
 type failover struct {
-	from, to replication.Server
+	from, to receipt.Primary
 
 	// switchLSN is where the new primary's history leaves the old primary's timeline.
 	switchLSN pglogrepl.LSN
-	slot      SlotOutcome
+	slot      receipt.SlotOutcome
 
 	// skipped counts the events that the slot resent, recovered those that recover queued, and
 	// orphaned those in the stream whose transactions are missing from the new primary.
@@ -80,6 +63,11 @@ func (f *failover) logAttrs() []any {
 		"switch_lsn", f.switchLSN.String(),
 		"slot_outcome", string(f.slot),
 	}
+}
+
+// record returns what is stored about the failover.
+func (f *failover) record() receipt.Failover {
+	return receipt.Failover{From: f.from, To: f.to, Slot: f.slot, Recovered: int64(f.recovered), Orphaned: int64(f.orphaned)}
 }
 
 // detectFailover reports a failover if the server's timeline descends from that of the previous
@@ -107,8 +95,13 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 	}
 
 	previous := f.primary
-	f.primary = server
-	f.status.setPrimary(server.Address)
+	if previous == (receipt.Primary{}) {
+		// This process may have been started after the failover. Any problem with the ledger is reported later.
+		previous, _ = f.ledger.LastPrimary(ctx)
+	}
+
+	f.primary = receipt.Primary{Address: server.Address, SystemID: server.SystemID, Timeline: server.Timeline}
+	f.status.setPrimary(f.primary)
 
 	index := slices.IndexFunc(timelines.Switches, func(s decode.TimelineSwitch) bool {
 		return s.Timeline == previous.Timeline
@@ -128,7 +121,7 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 
 	f.status.beginFailover(&failover{
 		from:      previous,
-		to:        server,
+		to:        f.primary,
 		switchLSN: switchLSN,
 		slot:      slotOutcome(health, state.ConfirmedLSN, switchLSN),
 	})
@@ -142,7 +135,10 @@ func (t *statusTracker) beginFailover(f *failover) {
 	defer t.mu.Unlock()
 
 	t.failover = f
-	t.log.Warn("failover detected", append(f.logAttrs(), "effect", f.slot.effect())...)
+	t.status.Failover = f.record()
+	t.announce()
+
+	t.log.Warn("failover detected", append(f.logAttrs(), "effect", f.effect())...)
 }
 
 // updateFailover modifies the failover under the lock, if one is in progress.
@@ -152,6 +148,7 @@ func (t *statusTracker) updateFailover(modify func(*failover)) {
 
 	if t.failover != nil {
 		modify(t.failover)
+		t.status.Failover = t.failover.record()
 	}
 }
 
@@ -184,6 +181,8 @@ func (t *statusTracker) completeFailover() {
 	}
 
 	t.failover = nil
+	t.announce()
+
 	t.log.Info("failover complete", append(f.logAttrs(),
 		"events_skipped", f.skipped,
 		"events_recovered", f.recovered,

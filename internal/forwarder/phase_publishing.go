@@ -41,7 +41,7 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 	p.end.applyAck(ack)
 
 	if ack.Stored > 0 {
-		p.reportHealthy(0)
+		p.reportHealthy()
 		p.mark.raiseToMessage(ack.Sequence, ack.MessageID, serverID, sentAt)
 		p.recordAck(drainCtx, batch[:ack.Stored], ack)
 	}

@@ -55,10 +55,8 @@ func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error
 		p.logSkipped()
 	}
 
-	// Skipping does not show that the cause of a failure is gone. It may well be the next event.
-	if p.observer.snapshot().State != Failed {
-		p.reportHealthy(alreadyStored)
-	}
+	p.retry.reset()
+	p.observer.enterStreamingAfterSkip(p.stream.Mode(p.end.expectedSequence()), alreadyStored)
 
 	return reachedMark, nil
 }

@@ -16,6 +16,9 @@ const (
 	initialBackoff = 100 * time.Millisecond
 	maxBackoff     = 5 * time.Second
 
+	// maxNATSBackoff lets delivery resume within a second after NATS returns. An attempt costs it little.
+	maxNATSBackoff = 300 * time.Millisecond
+
 	// natsOutageTimeout is how long a leader that cannot reach NATS keeps the slot.
 	natsOutageTimeout = 10 * time.Second
 )
@@ -50,7 +53,7 @@ func (r *retryPolicy) nextDelay(failure error, startedAt time.Time) (time.Durati
 		return 0, nil
 	}
 
-	delay := r.backoff.NextBackOff()
+	delay := limitDelay(r.backoff.NextBackOff(), cause)
 
 	if cause.Code != fault.CodeNATSUnreachable {
 		r.unreachableSince = time.Time{}
@@ -79,6 +82,15 @@ func (r *retryPolicy) reset() {
 	r.backoff.Reset()
 	r.failures = 0
 	r.unreachableSince = time.Time{}
+}
+
+// limitDelay shortens the delay before the next attempt if the last one could not reach NATS.
+func limitDelay(delay time.Duration, cause *fault.Error) time.Duration {
+	if cause.Code == fault.CodeNATSUnreachable {
+		return min(delay, maxNATSBackoff)
+	}
+
+	return delay
 }
 
 func newBackoff() *backoff.ExponentialBackOff {

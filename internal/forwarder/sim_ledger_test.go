@@ -377,3 +377,11 @@ func countAt(events []receipt.Event, position decode.Position) (count int) {
 func (simTables) ReportLeader(context.Context, receipt.LeaderReport, uint32) error {
 	return nil
 }
+
+func (simTables) RecordFailover(context.Context, receipt.Failover) error {
+	return nil
+}
+
+func (simTables) LastPrimary(context.Context) (receipt.Primary, error) {
+	return receipt.Primary{}, nil
+}

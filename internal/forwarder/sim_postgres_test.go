@@ -224,7 +224,7 @@ func (db *simPostgres) events(yield func(simEvent) bool) {
 
 // runBackgroundTasks enforces wal_sender_timeout, and occasionally persists the slot.
 func (db *simPostgres) runBackgroundTasks() {
-	if db.slotHolder != nil && time.Since(db.slotHolder.lastStatusAt) > baseSenderTimeout {
+	if db.slotHolder != nil && time.Since(db.slotHolder.lastStatusAt) > senderTimeout {
 		db.terminateWalsender()
 	}
 

@@ -13,7 +13,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -182,7 +181,7 @@ func (w *world) startProcess() *process {
 	go func() {
 		defer close(p.done)
 
-		err := f.run(ctx, p.readDefinition, func() (dependencies, error) { return deps, nil })
+		err := f.run(ctx, p.readDefinition, func() dependencies { return deps })
 		if err != nil && !errors.Is(err, errStaleCredentials) {
 			w.t.Error(err)
 		}
@@ -267,16 +266,19 @@ func (p *process) openReplication(context.Context) (replicationConn, error) {
 	return walsender, p.request(walsender.connectionError)
 }
 
-func (p *process) close() {}
-
 func (p *process) checkSetup(context.Context) error {
 	return p.request(func() error { return nil })
 }
 
-func (p *process) watchSetup(ctx context.Context, _ outboxtable.Fingerprint) error {
-	<-ctx.Done()
+func (p *process) isSenderWorking(_ context.Context, pid uint32) (isWorking bool) {
+	_ = p.postgresRequest(func() error {
+		db := p.world.postgres
+		isWorking = db.isHeldBy(pid) && time.Now().Before(db.slotHolder.busyUntil)
 
-	return nil
+		return nil
+	})
+
+	return isWorking
 }
 
 func (p *process) readDefinition(context.Context) (config.Outbox, error) {

@@ -63,7 +63,7 @@ func (t *sqlOutboxTable) readFingerprint(ctx context.Context) (fingerprint outbo
 	defer cancel()
 
 	err = t.db.Shared(ctx, func(conn *pg.Conn) error {
-		fingerprint, err = readFingerprint(ctx, conn, *t.outbox)
+		fingerprint, err = outboxtable.ReadFingerprint(ctx, conn, *t.outbox)
 
 		return err
 	})

@@ -7,7 +7,9 @@ import (
 	"time"
 	"unicode"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -97,16 +99,26 @@ func (t *statusTracker) enterConnecting() {
 	t.enter(Change{State: Connecting, Effect: "events wait in PostgreSQL until both servers are reachable"})
 }
 
-func (t *statusTracker) enterStandby(leader string) {
+// enterStandby takes the state of a slot that is in use, and the name of this process.
+func (t *statusTracker) enterStandby(slot replication.SlotState, name string) {
 	t.wasReady.Store(true)
+
+	if slot.Holder == name && uint32(slot.ActivePID) == t.snapshot().WalsenderPID {
+		message := fmt.Sprintf("the WAL sender of the last session (PID %d) has not released the slot", slot.ActivePID)
+		hint := fmt.Sprintf("SELECT pg_terminate_backend(%d); -- if the process does not end, it is frozen", slot.ActivePID)
+		t.enterFailure(fault.NewTransient(message, hint, nil))
+
+		return
+	}
 
 	// The leader reports its own state and backlog.
 	t.setWalsenderPID(0)
 	t.setOldest(time.Time{})
+	t.setAuditError(nil)
 
 	t.enter(Change{
 		State:  Standby,
-		Reason: "the leader is " + leader,
+		Reason: "the leader is " + slot.Holder,
 		Effect: "this process takes over when the leader exits or loses NATS",
 	})
 }
@@ -124,9 +136,21 @@ func (t *statusTracker) enterStreaming(mode sink.Mode, alreadyStored int) {
 	t.enter(Change{State: Streaming, Effect: effect})
 }
 
+// enterStreamingAfterSkip is like enterStreaming, but does not leave Failed. Skipping does not show that the
+// cause is gone, which may well be the next event.
+func (t *statusTracker) enterStreamingAfterSkip(mode sink.Mode, alreadyStored int) {
+	if t.snapshot().State != Failed {
+		t.enterStreaming(mode, alreadyStored)
+	}
+}
+
 // enterFailure enters Retrying if the cause is transient, and Failed otherwise.
 func (t *statusTracker) enterFailure(cause *fault.Error) {
 	t.beginInterruption(time.Now())
+
+	if t.hasUsedServerOf(cause) {
+		cause = cause.AsOutage()
+	}
 
 	next := Change{State: Retrying, Reason: cause.Error(), Fault: cause}
 
@@ -141,6 +165,15 @@ func (t *statusTracker) enterFailure(cause *fault.Error) {
 	}
 
 	t.enter(next)
+}
+
+// hasUsedServerOf reports whether this process has been connected to the server that a failure concerns.
+func (t *statusTracker) hasUsedServerOf(cause *fault.Error) bool {
+	if cause.Code == fault.CodeNATSUnreachable {
+		return t.hasUsedNATS.Load()
+	}
+
+	return t.outbox.Load().Phase == config.Stored
 }
 
 // isFatal reports whether a failure ends the forwarder instead of being retried.
@@ -207,7 +240,7 @@ func (t *statusTracker) enter(next Change, logAttrs ...any) {
 	}
 
 	t.status.Change = next
-	notify(t.changed)
+	t.announce()
 	t.logChange(next, logAttrs)
 
 	if next.State.isReady() {
@@ -281,7 +314,7 @@ func (t *statusTracker) logChange(change Change, extraAttrs []any) {
 	attrs = append(attrs, extraAttrs...)
 
 	if change.State.isReady() {
-		attrs = append(attrs, "primary", t.primary)
+		attrs = append(attrs, "primary", t.status.Primary.Address)
 	}
 
 	isStopping := change.State == Draining || change.State == Stopped

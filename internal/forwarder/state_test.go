@@ -10,12 +10,13 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 	var log strings.Builder
 	tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.NewJSONHandler(&log, nil)))
-	tracker.enterStandby("leader")
+	tracker.enterStandby(replication.SlotState{Holder: "leader"}, "standby")
 
 	for _, step := range []struct {
 		code      fault.Code
@@ -41,7 +42,7 @@ func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
 		tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil)))
-		tracker.enterStandby("leader")
+		tracker.enterStandby(replication.SlotState{Holder: "leader"}, "standby")
 
 		var loggedAt []int
 		for second := range 230 {

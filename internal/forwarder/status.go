@@ -12,6 +12,8 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -46,8 +48,39 @@ type Status struct {
 	// ReceiptError explains why receipts cannot be written. It is empty if they can.
 	ReceiptError string
 
-	// AuditError explains why the last audit failed, if that requires operator action.
+	// AuditError explains why the audit keeps failing. It is empty if it does not.
 	AuditError string
+
+	// Progress is the last value passed to [Forwarder.SetProgress].
+	Progress receipt.Progress
+
+	// Primary is the PostgreSQL server that this process has last connected to, and Failover the last one
+	// that it has noticed. Either may be zero.
+	Primary  receipt.Primary
+	Failover receipt.Failover
+}
+
+// Report returns the status in the form in which a leader stores it.
+func (s Status) Report(host, slot string) receipt.LeaderReport {
+	report := receipt.LeaderReport{
+		Host:         host,
+		Slot:         slot,
+		State:        string(s.State),
+		Since:        s.Since,
+		Primary:      s.Primary,
+		Mode:         string(s.Mode),
+		ReceiptError: s.ReceiptError,
+		AuditError:   s.AuditError,
+		Progress:     s.Progress,
+	}
+
+	if s.Fault != nil {
+		report.Code = s.Fault.Code
+		report.Reason = s.Fault.Error()
+		report.Hint = s.Fault.Hint
+	}
+
+	return report
 }
 
 // DelayBounds are the upper bounds of the buckets in [Counters.Delays], in seconds. They range from
@@ -99,10 +132,14 @@ type Event struct {
 type statusTracker struct {
 	log *slog.Logger
 
-	// changed is signaled whenever a state is logged.
-	changed chan struct{}
+	// announce signals both channels: one for the state reporter, and one for [Forwarder.Changed].
+	unreported chan struct{}
+	changed    chan struct{}
 
 	wasReady atomic.Bool
+
+	// hasUsedNATS is set by the first connection that works.
+	hasUsedNATS atomic.Bool
 
 	// outbox is what hints refer to.
 	outbox atomic.Pointer[config.Outbox]
@@ -119,17 +156,15 @@ type statusTracker struct {
 	// is in one of them, and until the first failure.
 	interruptedAt time.Time
 
-	// primary is the address of the PostgreSQL primary.
-	primary string
-
 	// failover is nil unless this process has yet to log the summary of one.
 	failover *failover
 }
 
 func newStatusTracker(outbox config.Outbox, log *slog.Logger) *statusTracker {
 	t := &statusTracker{
-		log:     log,
-		changed: make(chan struct{}, 1),
+		log:        log,
+		unreported: make(chan struct{}, 1),
+		changed:    make(chan struct{}, 1),
 		status: Status{
 			Change:   Change{State: Connecting},
 			Counters: Counters{DeadLetters: map[string]int{}},
@@ -171,11 +206,19 @@ func (t *statusTracker) setConfirmedLSN(lsn pglogrepl.LSN) {
 	t.update(func(s *Status) { s.ConfirmedLSN = lsn })
 }
 
-func (t *statusTracker) setPrimary(address string) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+func (t *statusTracker) setPrimary(primary receipt.Primary) {
+	t.update(func(s *Status) { s.Primary = primary })
+}
 
-	t.primary = address
+func (t *statusTracker) setProgress(progress receipt.Progress) {
+	t.update(func(s *Status) { s.Progress = progress })
+	notify(t.unreported)
+}
+
+// announce makes it known that the forwarder has changed its state, or something in PostgreSQL.
+func (t *statusTracker) announce() {
+	notify(t.unreported)
+	notify(t.changed)
 }
 
 func (t *statusTracker) setWalsenderPID(pid uint32) {
@@ -192,7 +235,7 @@ func (t *statusTracker) setReceiptError(err error) {
 		return
 	}
 
-	t.status.ReceiptError = fault.Classify(err).Error()
+	t.status.ReceiptError, _ = t.describe(err)
 
 	if time.Since(t.receiptErrorLoggedAt) >= reminderInterval {
 		t.receiptErrorLoggedAt = time.Now()
@@ -213,11 +256,11 @@ func (t *statusTracker) failureAttrs(err error, effect string) []any {
 	return attrs
 }
 
-// setAuditError records the result of an audit. A transient failure counts as no error.
+// setAuditError records why the audit keeps failing, or nil if it has succeeded.
 func (t *statusTracker) setAuditError(err error) {
 	reason := ""
-	if err != nil && fault.Classify(err).Class != fault.Transient {
-		reason = fault.Classify(err).Error()
+	if err != nil {
+		reason, _ = t.describe(err)
 	}
 
 	t.update(func(s *Status) { s.AuditError = reason })
@@ -311,5 +354,5 @@ func (t *statusTracker) command(command string) string {
 
 // describe is [fault.Describe].
 func (t *statusTracker) describe(err error) (message, hint string) {
-	return fault.Describe(err, t.command("check"))
+	return fault.Describe(pg.Explain(err), t.command("check"))
 }

@@ -24,6 +24,11 @@ func Dial(ctx context.Context, cfg sink.ClientConfig) (*Client, error) {
 	return &Client{Client: client}, nil
 }
 
+// IsConnected reports whether the connection is up, as opposed to being reestablished.
+func (c *Client) IsConnected() bool {
+	return c.JetStream().Conn().IsConnected()
+}
+
 // MayBeClustered reports whether JetStream may run on a cluster. Only an attempt to create a
 // replicated stream can tell for certain.
 func (c *Client) MayBeClustered() bool {

@@ -61,7 +61,7 @@ func Connect(ctx context.Context, cfg Config, applicationName string, options ..
 
 	conn, err := pgx.ConnectConfig(ctx, connConfig)
 	if err != nil {
-		return nil, newConnectError(err)
+		return nil, cfg.explainMissingURL(newConnectError(err))
 	}
 
 	return &Conn{Conn: conn, Target: cfg, ApplicationName: applicationName, options: options}, nil

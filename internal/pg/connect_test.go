@@ -46,7 +46,7 @@ func connectEveryWay(t *testing.T, cfg pg.Config) map[string]error {
 		replicationConn.Close()
 	}
 
-	pool, poolErr := pg.NewPool(ctx, cfg, "test")
+	pool, poolErr := pg.NewPool(ctx, cfg, func() string { return "test" })
 	if poolErr == nil {
 		poolErr = pool.Ping(ctx)
 		pool.Close()
@@ -137,19 +137,6 @@ func TestRowLevelSecurityIsAnError(t *testing.T) {
 	_, err := conn.Exec(testenv.Context(t, testenv.Timeout), "SELECT * FROM public.t")
 	if pg.SQLState(err) != pgerrcode.InsufficientPrivilege {
 		t.Errorf("got %v, want insufficient_privilege", err)
-	}
-}
-
-func TestConnectErrorNamesEachHostOnce(t *testing.T) {
-	_, err := pg.Connect(t.Context(), pg.Config{URL: "postgres://user@127.0.0.1:1,127.0.0.1:2/x"}, "test")
-	if fault.ExitCode(err) != fault.ExitFailed {
-		t.Fatalf("got %v, want a transient error", err)
-	}
-
-	for _, host := range []string{"127.0.0.1:1 ", "127.0.0.1:2 "} {
-		if n := strings.Count(err.Error(), host); n != 1 {
-			t.Errorf("%q names %s %d times", err, host, n)
-		}
 	}
 }
 

@@ -2,8 +2,8 @@ package pg
 
 import (
 	"errors"
-	"slices"
-	"strings"
+	"fmt"
+	"os"
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -32,12 +32,6 @@ func SQLState(err error) string {
 	return ""
 }
 
-// ConnectError reports that no host accepted the connection.
-type ConnectError struct {
-	// Err joins the errors of all attempts.
-	Err error
-}
-
 // newConnectError discards pgx's own wrapper, which holds the whole configuration. It classifies the
 // SQLSTATEs that have a special meaning while connecting.
 func newConnectError(err error) error {
@@ -47,8 +41,8 @@ func newConnectError(err error) error {
 	err = &ConnectError{Err: err}
 
 	serverErr, ok := errors.AsType[*pgconn.PgError](err)
-	if !ok {
-		return err
+	if !ok || isUnavailable(serverErr.Code) {
+		return unreachable(err)
 	}
 
 	var hint string
@@ -80,6 +74,65 @@ func newConnectError(err error) error {
 	return fault.NewOperator(fault.CodePostgres, "", hint, err)
 }
 
+// explainMissingURL says so if a connection has failed because the defaults were used for lack of any setting.
+func (c Config) explainMissingURL(err error) error {
+	isConfigured := c.URL != "" || os.Getenv("PGHOST") != "" || os.Getenv("PGSERVICE") != ""
+	if isConfigured {
+		return err
+	}
+
+	explained := *fault.Classify(err)
+	explained.What = "no database is configured"
+	explained.Hint = "export DATABASE_URL=postgres://USER@HOST/DATABASE"
+
+	return &explained
+}
+
+// isUnavailable reports whether an SQLSTATE means that the server is starting, stopping or has dropped the connection.
+func isUnavailable(state string) bool {
+	return state == pgerrcode.AdminShutdown || state == pgerrcode.CrashShutdown || state == pgerrcode.CannotConnectNow
+}
+
+// unreachable gives an error the code for an outage, unless it has a more specific classification.
+func unreachable(err error) error {
+	if _, isClassified := errors.AsType[*fault.Error](err); isClassified || !fault.IsTransient(err) {
+		return err
+	}
+
+	return &fault.Error{Class: fault.Transient, Code: fault.CodePostgresUnreachable, Err: err}
+}
+
+// Explain classifies the error of a statement if its connection was lost or, in a [Pool], could not be opened.
+// It returns any other error unchanged.
+func Explain(err error) error {
+	if _, isClassified := errors.AsType[*fault.Error](err); isClassified || err == nil {
+		return err
+	}
+
+	if _, isConnecting := errors.AsType[*pgconn.ConnectError](err); isConnecting {
+		return newConnectError(err)
+	}
+
+	if cause := fault.NetworkCause(err); cause != "" {
+		return &fault.Error{Class: fault.Transient, Code: fault.CodePostgresUnreachable, Err: wordedError{"PostgreSQL: " + cause, err}}
+	}
+
+	if isUnavailable(SQLState(err)) {
+		return unreachable(fmt.Errorf("PostgreSQL: %w", err))
+	}
+
+	return err
+}
+
+// wordedError replaces the driver's text.
+type wordedError struct {
+	text string
+	err  error
+}
+
+func (e wordedError) Error() string { return e.text }
+func (e wordedError) Unwrap() error { return e.err }
+
 // PoolerError classifies an error that shows a connection pooler to be in between.
 func PoolerError(err error) error {
 	const hint = "connect to PostgreSQL directly: set --database-url to the server's own host and port"
@@ -110,14 +163,3 @@ func (e invalidURLError) As(target any) bool {
 
 	return true
 }
-
-// Error lists each distinct failure once, because pgx may try a host both with and without TLS.
-func (e *ConnectError) Error() string {
-	attempts := strings.Split(e.Err.Error(), "\n")
-	slices.Sort(attempts)
-
-	return "connect to PostgreSQL: " + strings.Join(slices.Compact(attempts), "; ")
-}
-
-// Unwrap returns the errors of the attempts.
-func (e *ConnectError) Unwrap() error { return e.Err }

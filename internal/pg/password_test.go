@@ -23,7 +23,7 @@ func TestEachKindOfConnectionReloadsItsPassword(t *testing.T) {
 		}
 	}
 
-	pool, err := pg.NewPool(t.Context(), cfg, "test")
+	pool, err := pg.NewPool(t.Context(), cfg, func() string { return "test" })
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,19 +11,23 @@ import (
 const (
 	maxPoolConns    = 4
 	poolIdleTimeout = 10 * time.Second
+
+	// pingAfter exceeds the intervals at which an idle forwarder uses its connection, so that it sends no pings.
+	pingAfter = 8 * time.Second
 )
 
-// Pool is a small pool for a forwarder's own bookkeeping, which connects on demand. Its commits do
+// Pool is a small pool for a forwarder's bookkeeping and for the status, which connects on demand. Its commits do
 // not wait for synchronous standby servers, so that delivery continues without them.
 type Pool struct {
 	*pgxpool.Pool
 
 	Target          Config
-	ApplicationName string
+	applicationName func() string
 }
 
-// NewPool returns a pool whose connections are configured like those of [Connect].
-func NewPool(ctx context.Context, cfg Config, applicationName string) (*Pool, error) {
+// NewPool returns a pool whose connections are configured like those of [Connect]. It calls applicationName
+// for each of them, possibly concurrently.
+func NewPool(ctx context.Context, cfg Config, applicationName func() string) (*Pool, error) {
 	poolConfig, err := pgxpool.ParseConfig(cfg.URL)
 	if err != nil {
 		return nil, invalidURLError{safeParseError(err)}
@@ -33,13 +37,14 @@ func NewPool(ctx context.Context, cfg Config, applicationName string) (*Pool, er
 	poolConfig.MaxConns = maxPoolConns
 	poolConfig.MaxConnIdleTime = poolIdleTimeout
 	poolConfig.HealthCheckPeriod = poolIdleTimeout
+	poolConfig.ShouldPing = func(_ context.Context, conn pgxpool.ShouldPingParams) bool { return conn.IdleDuration > pingAfter }
 
 	poolConfig.BeforeConnect = func(ctx context.Context, connConfig *pgx.ConnConfig) error {
 		// The pool detaches this context from that of its caller.
 		ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 		defer cancel()
 
-		fresh, err := cfg.configure(ctx, applicationName)
+		fresh, err := cfg.configure(ctx, applicationName())
 		if err != nil {
 			return err
 		}
@@ -58,19 +63,39 @@ func NewPool(ctx context.Context, cfg Config, applicationName string) (*Pool, er
 		return nil, err
 	}
 
-	return &Pool{Pool: pool, Target: cfg, ApplicationName: applicationName}, nil
+	return &Pool{Pool: pool, Target: cfg, applicationName: applicationName}, nil
 }
 
-// Shared runs work on a pooled connection, whose session state it must not change.
+// Close closes the connections. It waits for at most a second, because one to an unresponsive server takes long.
+func (p *Pool) Close() {
+	closed := make(chan struct{})
+
+	go func() {
+		p.Pool.Close()
+		close(closed)
+	}()
+
+	select {
+	case <-closed:
+	case <-time.After(time.Second):
+	}
+}
+
+// Shared runs work on a pooled connection, whose session state it must not change. If none can be opened, it
+// fails like [Connect].
 func (p *Pool) Shared(ctx context.Context, work func(*Conn) error) error {
-	return p.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
-		return work(&Conn{Conn: conn.Conn(), Target: p.Target, ApplicationName: p.ApplicationName})
-	})
+	conn, err := p.Acquire(ctx)
+	if err != nil {
+		return p.Target.explainMissingURL(Explain(err))
+	}
+	defer conn.Release()
+
+	return work(&Conn{Conn: conn.Conn(), Target: p.Target, ApplicationName: p.applicationName()})
 }
 
 // Dedicated runs work on a connection of its own, outside the pool.
 func (p *Pool) Dedicated(ctx context.Context, work func(*Conn) error) error {
-	conn, err := Connect(ctx, p.Target, p.ApplicationName)
+	conn, err := Connect(ctx, p.Target, p.applicationName())
 	if err != nil {
 		return err
 	}

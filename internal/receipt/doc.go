@@ -26,6 +26,8 @@
 //	incident.go   lost and orphaned events
 //	source.go     the phase of setup, interruptions, and the state of the audit
 //	gap.go        rows that wait for an operator
+//	report.go     what forwarders report about themselves and about failovers
+//	find.go       what the ledger says about single events
 //
 // No other package interprets the tables outbox_receipt, outbox_gap and outbox_source. Statements
 // that run periodically read a bounded page, however long the history is.

@@ -144,6 +144,11 @@ const debtSQL = `
 	FROM {schema}.outbox_receipt
 	WHERE source = $1 AND state = 'owed'`
 
+// Events returns the total.
+func (d Debt) Events() int64 {
+	return d.Requested + d.Restored
+}
+
 // Debt counts the owed events, including those that the comparison shows the stream to have lost.
 func (l Ledger) Debt(ctx context.Context, c Comparison) (Debt, error) {
 	var debt Debt

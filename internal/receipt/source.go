@@ -8,7 +8,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 )
 
@@ -57,28 +56,6 @@ func (s SourceState) Identifies(current outboxtable.Fingerprint) bool {
 	return s.Fingerprint.RowIdentity == "" || s.Fingerprint.RowIdentity == current.RowIdentity
 }
 
-// LeaderReport is what the process that held the slot last has reported about itself.
-type LeaderReport struct {
-	Host  string    `json:"host"`
-	Slot  string    `json:"slot"`
-	State string    `json:"state"`
-	Since time.Time `json:"since"`
-
-	// Mode is the publishing mode.
-	Mode string `json:"mode,omitempty"`
-
-	// Code, Reason and Hint describe the error that keeps the leader from delivering, if any.
-	Code   fault.Code `json:"code,omitempty"`
-	Reason string     `json:"reason,omitempty"`
-	Hint   string     `json:"hint,omitempty"`
-
-	// ReceiptError reports why receipts cannot be written. It is empty if they can.
-	ReceiptError string `json:"receipt_error,omitempty"`
-
-	// AuditError reports why the last audit failed, if that requires operator action.
-	AuditError string `json:"audit_error,omitempty"`
-}
-
 // AuditCursor separates the rows that an audit has found to be delivered from newer ones.
 type AuditCursor struct {
 	// Key is the highest audited value of Column, as text.
@@ -113,23 +90,6 @@ const createSourceSQL = `INSERT INTO {schema}.outbox_source (source) VALUES ($1)
 
 func (l Ledger) createSource(ctx context.Context) error {
 	return l.exec(ctx, "register source "+l.Source, createSourceSQL, l.Source)
-}
-
-const reportLeaderSQL = `
-	INSERT INTO {schema}.outbox_source (source, leader)
-	SELECT $1, $2
-	WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $3 AND active_pid <> $4)
-	ON CONFLICT (source) DO UPDATE SET leader = excluded.leader`
-
-// ReportLeader stores a report, unless a process other than walsenderPID now holds the slot.
-func (l Ledger) ReportLeader(ctx context.Context, report LeaderReport, walsenderPID uint32) error {
-	_, err := l.DB.Exec(ctx, l.sql(reportLeaderSQL), pgx.QueryExecModeDescribeExec,
-		l.Source, report, report.Slot, walsenderPID)
-	if err != nil {
-		return fmt.Errorf("report leader state: %w", err)
-	}
-
-	return nil
 }
 
 const idBeforeSQL = `

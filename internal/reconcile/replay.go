@@ -4,11 +4,9 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
@@ -17,21 +15,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
-// Selection chooses outbox rows in exactly one way: by event ID, by aggregate or by time.
-type Selection struct {
-	EventIDs []string
-
-	AggregateType string
-	AggregateID   string
-
-	// Since and Until refer to the occurred_at column. A zero time is unbounded.
-	Since time.Time
-	Until time.Time
-}
-
 // ReplayOptions configure [Replay].
 type ReplayOptions struct {
-	Selection Selection
+	Selection outboxtable.Selection
 
 	// DryRun only counts the rows.
 	DryRun bool
@@ -74,7 +60,7 @@ func Replay(ctx context.Context, conn *pg.Conn, outbox config.Outbox, opts Repla
 		return result, err
 	}
 
-	selection, args, err := opts.Selection.condition(table)
+	selection, args, err := opts.Selection.Condition(table)
 	if err != nil {
 		return result, err
 	}
@@ -112,56 +98,4 @@ func Replay(ctx context.Context, conn *pg.Conn, outbox config.Outbox, opts Repla
 	})
 
 	return result, err
-}
-
-// These conditions cast the arguments rather than the columns, so that PostgreSQL can use an index.
-// The planner sees the arguments, and drops a time bound that is NULL.
-const (
-	byEventIDSQL   = `o.{id_column} = ANY ($1::text[]::{id_type}[])`
-	byAggregateSQL = `o.{aggregate_type} = $1::text::{type_type} AND o.{aggregate_id} = $2::text::{aggregate_id_type}`
-	byTimeSQL      = `(o.{occurred_at} >= $1 OR $1 IS NULL) AND (o.{occurred_at} < $2 OR $2 IS NULL)`
-)
-
-// condition returns the condition for the selected rows, and its arguments.
-func (s Selection) condition(table outboxtable.Table) (string, []any, error) {
-	switch {
-	case len(s.EventIDs) > 0:
-		return table.SQL(byEventIDSQL), []any{s.EventIDs}, nil
-	case s.AggregateType != "":
-		return s.byAggregate(table)
-	default:
-		return s.byTime(table)
-	}
-}
-
-func (s Selection) byAggregate(table outboxtable.Table) (string, []any, error) {
-	aggregateType, err := table.Column(decode.FieldAggregateType)
-	if err != nil {
-		return "", nil, err
-	}
-
-	aggregateID, err := table.Column(decode.FieldAggregateID)
-	if err != nil {
-		return "", nil, err
-	}
-
-	condition := table.SQL(byAggregateSQL,
-		"{aggregate_type}", aggregateType.Identifier,
-		"{type_type}", aggregateType.Type,
-		"{aggregate_id}", aggregateID.Identifier,
-		"{aggregate_id_type}", aggregateID.Type,
-	)
-
-	return condition, []any{s.AggregateType, s.AggregateID}, nil
-}
-
-func (s Selection) byTime(table outboxtable.Table) (string, []any, error) {
-	occurredAt, err := table.Column(decode.FieldOccurredAt)
-	if err != nil {
-		return "", nil, err
-	}
-
-	condition := table.SQL(byTimeSQL, "{occurred_at}", occurredAt.Identifier)
-
-	return condition, []any{outboxtable.TimeBound(s.Since), outboxtable.TimeBound(s.Until)}, nil
 }

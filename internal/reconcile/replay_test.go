@@ -25,13 +25,13 @@ func TestSelectedEventsAreFoundByIndex(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, selection := range []Selection{
+	for _, selection := range []outboxtable.Selection{
 		{EventIDs: []string{"00000000-0000-4000-8000-000000000001"}},
 		{AggregateType: "order", AggregateID: "1"},
 		{Since: time.Now()},
 		{Until: time.Now()},
 	} {
-		condition, args, err := selection.condition(table)
+		condition, args, err := selection.Condition(table)
 		if err != nil {
 			t.Fatal(err)
 		}

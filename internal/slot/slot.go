@@ -184,9 +184,14 @@ func Read(ctx context.Context, conn *pg.Conn, name string) (*Info, error) {
 		return nil, fmt.Errorf("read slot %q: %w", name, err)
 	}
 
-	info.isForeign = info.Temporary || !hasValue(info.Plugin, OutputPlugin) || !hasValue(info.Database, database)
+	info.checkOwner(database)
 
 	return &info, nil
+}
+
+// checkOwner determines whether the slot can be that of an outbox in the database.
+func (s *Info) checkOwner(database string) {
+	s.isForeign = s.Temporary || !hasValue(s.Plugin, OutputPlugin) || !hasValue(s.Database, database)
 }
 
 // describeForeign says why a slot cannot be that of an outbox in this database.

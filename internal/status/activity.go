@@ -62,7 +62,7 @@ func (m *Monitor) DocumentWithActivity(after int64) Document {
 		History:           m.historyAfter(after),
 		Changes:           stateChanges(local),
 		Events:            slices.DeleteFunc(local.Events[:], isUnused),
-		OldestDeadLetters: append([]deadletter.Record{}, d.oldestDeadLetters...),
+		OldestDeadLetters: append([]deadletter.Record{}, orZero(m.lastSnapshot().Ledger).OldestDeadLetters...),
 	}
 
 	return d
@@ -124,9 +124,15 @@ func (m *Monitor) recordHistory(ctx context.Context) {
 		d := m.Document()
 		current := d.Process.Forwarder.Counters
 
+		// The stream's rate is an average over several seconds, and would extend into an outage.
+		rate := d.EventsPerSecond
+		if d.Process.Leads || !d.Delivering {
+			rate = new(float64(current.Published-previous.Published) / sampleInterval.Seconds())
+		}
+
 		m.appendSample(Sample{
 			Time:            d.At.Unix(),
-			EventsPerSecond: d.EventsPerSecond,
+			EventsPerSecond: rate,
 			DelayP50:        latencyQuantile(0.5, previous, current),
 			DelayP99:        cmp.Or(latencyQuantile(0.99, previous, current), d.OldestSeconds),
 			RetainedBytes:   d.Slot.RetainedBytes,

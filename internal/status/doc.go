@@ -1,8 +1,9 @@
-// Package status builds the [Document] that describes the health of an outbox. The status command,
-// the status page, /status, /readyz and the metrics all render this document, so they agree with
-// each other.
+// Package status says how an outbox stands. The status command, the status page, /status, /readyz and the
+// metrics all render one [Document], which is made in two steps:
 //
-// A [Reader] queries PostgreSQL and NATS and needs no running forwarder. A [Monitor] polls a Reader
-// from inside a forwarder and adds that forwarder's own state. In both cases, diagnose.go then
-// determines what is wrong, and verdict.go puts it into words.
+//	Observer.Observe  reads PostgreSQL and NATS into a Snapshot        observe*.go
+//	Diagnose          turns a Snapshot into a verdict, without I/O     evidence.go, diagnose.go, rules.go
+//
+// Neither needs a running forwarder. Inside one, a [Monitor] repeats them, adds the forwarder's own state, and
+// passes each snapshot on to the forwarder, which does not poll the catalog itself.
 package status

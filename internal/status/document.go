@@ -6,12 +6,10 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -20,9 +18,11 @@ import (
 // Document is the JSON output of the status command and of GET /status. A value that could not be
 // determined is nil, never zero.
 type Document struct {
-	At         time.Time `json:"at"`
-	State      string    `json:"state"`
-	Delivering bool      `json:"delivering"`
+	At time.Time `json:"at"`
+
+	// State is a coarse summary for scripts. The name of the condition is Verdict.Code.
+	State      string `json:"state"`
+	Delivering bool   `json:"delivering"`
 
 	// Reason describes what is wrong, if anything.
 	Reason string `json:"reason"`
@@ -44,8 +44,87 @@ type Document struct {
 	// Activity is set only by [Monitor.DocumentWithActivity].
 	*Activity
 
-	// outbox is what suggested commands refer to.
-	outbox config.Outbox
+	progress receipt.Progress
+	fault    error
+}
+
+// Fault returns the error that the status command exits with: one that requires an operator if
+// there is any, otherwise a transient error if waiting events are not being delivered.
+func (d *Document) Fault() error {
+	return d.fault
+}
+
+// IsStalled reports whether events wait although no server is known to be down.
+func (d *Document) IsStalled() bool {
+	return d.Verdict.Code == string(fault.CodeStalled)
+}
+
+// Summary returns the verdict's headline for plain text. No color signals an outage there, so
+// during one the summary always begins with "Not delivering."
+func (d *Document) Summary() string {
+	if d.Delivering {
+		return d.Verdict.Headline
+	}
+
+	rest := strings.TrimSpace(strings.TrimPrefix(d.Verdict.Headline, notDelivering))
+
+	return strings.TrimSpace(notDelivering + " " + rest)
+}
+
+// newDocument returns the facts of a document, without any judgment.
+func (e *evidence) newDocument() Document {
+	d := Document{At: e.now, Definition: newDefinition(e.Outbox), Flow: e.flow}
+
+	d.Standbys = e.Activity.Standbys()
+	if e.leader != "" {
+		d.Leader = &e.leader
+	}
+
+	d.Slot = *cmp.Or(e.Activity.Slot, &slot.Info{Name: e.Outbox.Slot})
+	d.Publication = Publication{Name: e.Outbox.Publication, Exists: e.Publication != nil, Tables: []string{}}
+
+	for _, published := range orZero(e.Publication).Tables {
+		d.Publication.Tables = append(d.Publication.Tables, published.Name)
+	}
+
+	d.Stream = e.newStream()
+	d.LastEvent = e.LastEvent
+
+	if ledger := e.Ledger; ledger != nil {
+		d.DeadLetters = &ledger.DeadLetters
+		d.GapEvents = &ledger.GapEvents
+		d.OwedEvents = new(e.owedEvents())
+		d.Incidents = ledger.Incidents
+
+		if ledger.Failover != nil {
+			d.LastFailover = &Failover{Failover: *ledger.Failover, Text: describeFailover(*ledger.Failover)}
+		}
+	}
+
+	return d
+}
+
+func (e *evidence) newStream() Stream {
+	stream := Stream{Name: e.Outbox.Stream}
+	if e.Stream == nil {
+		return stream
+	}
+
+	stream.Exists = &e.Stream.Exists
+	if !e.Stream.Exists {
+		return stream
+	}
+
+	stream.Messages = &e.Stream.Messages
+	stream.Bytes = &e.Stream.Bytes
+	stream.LastSequence = &e.Stream.LastSequence
+	stream.Mode = new(e.Stream.Mode(false))
+
+	if e.leader != "" && e.report.Mode != "" {
+		stream.Mode = new(sink.Mode(e.report.Mode))
+	}
+
+	return stream
 }
 
 // Definition is what setup has stored.
@@ -65,18 +144,13 @@ type Definition struct {
 	Selector string `json:"selector"`
 }
 
-// define sets everything that the definition of the outbox determines.
-func (d *Document) define(outbox config.Outbox) {
-	d.outbox = outbox
-	d.Slot = slot.Info{Name: outbox.Slot}
-	d.Publication = Publication{Name: outbox.Publication, Tables: []string{}}
-	d.Stream = Stream{Name: outbox.Stream}
-
+// newDefinition returns nil for an outbox that is not stored.
+func newDefinition(outbox config.Outbox) *Definition {
 	if outbox.Phase == config.Proposed {
-		return
+		return nil
 	}
 
-	d.Definition = &Definition{
+	definition := &Definition{
 		Slot:        outbox.Slot,
 		StateSchema: outbox.StateSchema,
 		Table:       outbox.Table.String(),
@@ -91,8 +165,10 @@ func (d *Document) define(outbox config.Outbox) {
 	}
 
 	if !outbox.Columns.IsZero() {
-		d.Definition.Columns = config.FormatMapping(outbox.Columns)
+		definition.Columns = config.FormatMapping(outbox.Columns)
 	}
+
+	return definition
 }
 
 // The values of Document.State.
@@ -111,6 +187,9 @@ type Flow struct {
 
 	// WaitingMore means that counting stopped early, so WaitingEvents is a lower bound.
 	WaitingMore bool `json:"waiting_more"`
+
+	// HasBacklog is false if the waiting events, if any, are merely in transit.
+	HasBacklog bool `json:"-"`
 
 	// EventsPerSecond is the rate at which the stream has grown over the last five seconds.
 	EventsPerSecond *float64 `json:"events_per_second"`
@@ -142,13 +221,15 @@ type Servers struct {
 	// Incidents are those that no operator has accepted yet.
 	Incidents receipt.Incidents `json:"incidents"`
 
-	server            catalog.Server
-	leaderSince       *time.Time
-	oldestDeadLetters []deadletter.Record
-	receipts          receiptState
-	findings          preflight.Findings
-	postgresErr       error
-	natsErr           error
+	// LastFailover is nil if no forwarder has noticed one.
+	LastFailover *Failover `json:"last_failover"`
+}
+
+// Failover is a failover together with its description.
+type Failover struct {
+	receipt.Failover
+
+	Text string `json:"text"`
 }
 
 // Publication describes the outbox's publication.
@@ -168,9 +249,6 @@ type Stream struct {
 
 	// Mode is the leader's publishing mode or, without a leader, the mode that the stream allows.
 	Mode *sink.Mode `json:"publishing_mode"`
-
-	// discardsAll means that the stream has interest retention and no consumer.
-	discardsAll bool
 }
 
 // Level is a severity. The status page uses the values to select colors and icons.
@@ -191,7 +269,7 @@ const (
 
 // Verdict is the health summary that an operator reads first.
 type Verdict struct {
-	// Code identifies the situation. For most failures it is the error's [fault.Code].
+	// Code is the name of the condition in every output. For a failure it is the error's [fault.Code].
 	Code     string     `json:"code"`
 	Level    Level      `json:"level"`
 	Headline string     `json:"headline"`
@@ -202,6 +280,9 @@ type Verdict struct {
 
 	// Next is nil if no action is needed.
 	Next *NextStep `json:"next"`
+
+	// reason becomes Document.Reason.
+	reason string
 }
 
 // NextStep is a command that the operator should run, with a sentence that introduces it.
@@ -217,9 +298,8 @@ type Process struct {
 	Version   string    `json:"version"`
 	Revision  string    `json:"revision"`
 	StartedAt time.Time `json:"started_at"`
-	Leads     bool      `json:"leads"`
-
-	// Ready means that the forwarder is delivering or could take over immediately.
+	// Diagnose sets Leads and Ready. Ready means that the forwarder is delivering or could take over immediately.
+	Leads bool `json:"leads"`
 	Ready bool `json:"ready"`
 
 	Forwarder forwarder.Status `json:"-"`

@@ -2,16 +2,22 @@ package status
 
 import (
 	"context"
+	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
 const (
-	// pollInterval is the time between reads of the servers if no client requests one.
-	pollInterval = 2 * time.Second
+	// pollInterval is the time between observations if nothing requests one.
+	pollInterval = 5 * time.Second
+
+	// minPollInterval limits the observations that a forwarder causes by changing its state.
+	minPollInterval = 100 * time.Millisecond
 
 	// minRefreshInterval limits the load that unauthenticated HTTP clients can put on the servers.
 	minRefreshInterval = time.Second
@@ -19,86 +25,152 @@ const (
 	// refreshTimeout is how long Refresh waits for the servers.
 	refreshTimeout = 2 * time.Second
 
-	// viewerTimeout is how long after a Refresh the backlog is still counted. Counting is too
-	// expensive to do when no client is watching.
+	// viewerTimeout is how long after a Refresh someone is assumed to be watching.
 	viewerTimeout = 10 * time.Second
+
+	// stallReminderInterval is how often a lasting stall is logged.
+	stallReminderInterval = time.Minute
 )
 
-// serverReader is implemented by [Reader].
-type serverReader interface {
-	readServers(ctx context.Context, countBacklog bool) Document
-	Close()
+// observer is implemented by [Observer].
+type observer interface {
+	Observe(ctx context.Context, audience Audience) Snapshot
 }
 
-// Monitor keeps the document of a running forwarder up to date. It is safe for concurrent use.
-type Monitor struct {
-	reader          serverReader
-	forwarderStatus func() forwarder.Status
-	process         Process
+// monitored is implemented by [forwarder.Forwarder].
+type monitored interface {
+	Status() forwarder.Status
+	Changed() <-chan struct{}
+	Review(inspection forwarder.Inspection)
+	SetProgress(progress receipt.Progress)
+}
 
-	// refreshRequests carries channels that Run closes after its next read.
+// Monitor observes the servers on behalf of a running forwarder. It is safe for concurrent use.
+type Monitor struct {
+	observer  observer
+	forwarder monitored
+	process   Process
+	log       *slog.Logger
+
+	// refreshRequests carries channels that Run closes after its next observation.
 	refreshRequests chan chan struct{}
 
+	// Only Run uses these. stallLoggedAt is zero unless a stall has been logged, and lasts.
+	loggedWarnings preflight.Findings
+	stallLoggedAt  time.Time
+
 	mu          sync.Mutex
-	lastRead    Document
+	snapshot    Snapshot
 	refreshedAt time.Time
 	history     []Sample
 }
 
-// NewMonitor returns a monitor for f. It takes ownership of the reader.
-func NewMonitor(reader *Reader, f *forwarder.Forwarder, version, revision string) *Monitor {
+// NewMonitor returns a monitor for f. Only the monitor may use the observer until Run has returned.
+func NewMonitor(o *Observer, f *forwarder.Forwarder, version, revision string, log *slog.Logger) *Monitor {
 	return &Monitor{
-		reader:          reader,
-		forwarderStatus: f.Status,
-		process: Process{
-			Host:      f.Name(),
-			Version:   version,
-			Revision:  revision,
-			StartedAt: time.Now(),
-		},
+		observer:        o,
+		forwarder:       f,
+		process:         Process{Host: f.Name(), Version: version, Revision: revision, StartedAt: time.Now()},
+		log:             log.With("forwarder", f.Name()),
 		refreshRequests: make(chan chan struct{}),
-		lastRead:        reader.newDocument(),
+		snapshot:        Snapshot{Outbox: o.Outbox, PostgresAddress: o.postgresAddress(), NATSAddress: o.natsAddress()},
 	}
 }
 
-// Run polls the servers and records the history until ctx is canceled.
+// Run observes the servers and records the history until ctx is canceled.
 func (m *Monitor) Run(ctx context.Context) {
-	defer m.reader.Close()
-
 	// The history has its own goroutine so that it continues while a server is unresponsive.
 	var recorder sync.WaitGroup
 	recorder.Go(func() { m.recordHistory(ctx) })
 	defer recorder.Wait()
 
-	m.poll(ctx)
+	due := time.NewTimer(pollInterval)
+	defer due.Stop()
 
-	for {
+	for done := make(chan struct{}); ctx.Err() == nil; {
 		select {
-		case done := <-m.refreshRequests:
-			m.poll(ctx)
-			close(done)
-		case <-time.After(pollInterval):
-			m.poll(ctx)
+		case done = <-m.refreshRequests:
+		case <-m.forwarder.Changed():
+		case <-due.C:
 		case <-ctx.Done():
 			return
+		}
+
+		due.Reset(pollInterval)
+		m.observe(ctx)
+
+		close(done)
+		done = make(chan struct{})
+
+		select {
+		case <-time.After(minPollInterval):
+		case <-ctx.Done():
 		}
 	}
 }
 
-func (m *Monitor) poll(ctx context.Context) {
-	m.mu.Lock()
-	hasViewer := time.Since(m.refreshedAt) < viewerTimeout
-	m.mu.Unlock()
-
-	countBacklog := hasViewer && !isKeepingUp(m.forwarderStatus())
-	d := m.reader.readServers(ctx, countBacklog)
+func (m *Monitor) observe(ctx context.Context) {
+	snapshot := m.observer.Observe(ctx, m.audience())
+	if ctx.Err() != nil {
+		return
+	}
 
 	m.mu.Lock()
-	m.lastRead = d
+	m.snapshot = snapshot
 	m.mu.Unlock()
+
+	d := m.Document()
+
+	m.forwarder.Review(snapshot.Inspection())
+	m.forwarder.SetProgress(d.progress)
+
+	m.logWarnings(snapshot)
+	m.logStall(d)
 }
 
-// Refresh rereads the servers and waits up to two seconds for the result. It does nothing if the
+func (m *Monitor) audience() Audience {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	if time.Since(m.refreshedAt) < viewerTimeout {
+		return Viewer
+	}
+
+	return Unattended
+}
+
+// logWarnings logs each warning about the setup when it appears.
+func (m *Monitor) logWarnings(s Snapshot) {
+	if s.Inspection().Err != nil {
+		return
+	}
+
+	for _, warning := range s.Findings.Warnings() {
+		if !slices.Contains(m.loggedWarnings, warning) {
+			m.log.Warn("check the setup", "finding", warning.Message, "code", warning.Code, "hint", warning.Fix)
+		}
+	}
+
+	m.loggedWarnings = s.Findings
+}
+
+// logStall logs a stall that the forwarder is not aware of. In any other state than Streaming, it logs the cause itself.
+func (m *Monitor) logStall(d Document) {
+	isStalled := d.IsStalled() && d.Process.Forwarder.State == forwarder.Streaming
+
+	switch {
+	case isStalled && time.Since(m.stallLoggedAt) >= stallReminderInterval:
+		m.stallLoggedAt = time.Now()
+		m.log.Error("stalled", "reason", d.Reason, "effect", "new events wait in PostgreSQL",
+			"hint", d.Verdict.Next.Command, "code", d.Verdict.Code)
+
+	case d.Delivering && !m.stallLoggedAt.IsZero():
+		m.stallLoggedAt = time.Time{}
+		m.log.Info("the stall is over")
+	}
+}
+
+// Refresh observes the servers anew and waits up to two seconds for the result. It does nothing if the
 // previous refresh began less than a second ago.
 func (m *Monitor) Refresh() {
 	if !m.allowRefresh() {
@@ -132,58 +204,17 @@ func (m *Monitor) allowRefresh() bool {
 	return true
 }
 
-// Document combines the last read of the servers with the forwarder's current state. It performs
-// no I/O.
+// Document diagnoses the last snapshot together with the forwarder's current state. It performs no I/O.
 func (m *Monitor) Document() Document {
-	m.mu.Lock()
-	d := m.lastRead
-	m.mu.Unlock()
-
 	process := m.process
-	process.Forwarder = m.forwarderStatus()
+	process.Forwarder = m.forwarder.Status()
 
-	d.At = time.Now()
-	d.addProcess(process)
-	d.diagnose()
-
-	return d
+	return Diagnose(time.Now(), m.lastSnapshot(), &process)
 }
 
-// addProcess adds the local forwarder, whose state is more recent than the last read of the servers.
-func (d *Document) addProcess(process Process) {
-	local := process.Forwarder
-	isStreaming := local.State == forwarder.Streaming
-	isHealthy := isStreaming || local.State == forwarder.Standby
-	holdsSlot := d.Slot.Active && uint32(orZero(d.Slot.ActivePID)) == local.WalsenderPID
+func (m *Monitor) lastSnapshot() Snapshot {
+	m.mu.Lock()
+	defer m.mu.Unlock()
 
-	process.Leads = isStreaming || holdsSlot
-	process.Ready = isHealthy && !d.findings.Has(fault.CodeSlotUnreserved)
-	d.Process = &process
-
-	if process.Leads {
-		d.Leader = &process.Host
-		d.receipts.failure = local.ReceiptError
-	}
-
-	// Without a backlog, the only undelivered events are those in flight.
-	appearsIdle := isStreaming && local.Oldest.IsZero() && d.WaitingEvents == nil
-	if appearsIdle || isKeepingUp(local) {
-		d.Flow = Flow{
-			EventsPerSecond: d.EventsPerSecond,
-			WaitingEvents:   new(int64(local.InFlight)),
-		}
-	}
-
-	if !local.Oldest.IsZero() {
-		d.OldestSeconds = new(max(0, d.At.Sub(local.Oldest).Seconds()))
-	}
-}
-
-// isKeepingUp reports whether the forwarder has delivered an event that was committed only moments
-// ago, which rules out a backlog.
-func isKeepingUp(local forwarder.Status) bool {
-	newest := local.Events[0]
-	secondsSinceCommit := time.Since(newest.StoredAt).Seconds() + newest.DelaySeconds
-
-	return local.State == forwarder.Streaming && secondsSinceCommit < backlogAge.Seconds()
+	return m.snapshot
 }

@@ -9,31 +9,31 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
-type countingReader struct {
-	reads atomic.Int64
+// fakeServers is both the observer and the forwarder of a monitor.
+type fakeServers struct {
+	observations atomic.Int64
 }
 
-func (r *countingReader) readServers(context.Context, bool) Document {
-	r.reads.Add(1)
-	return Document{}
+func (s *fakeServers) Observe(context.Context, Audience) Snapshot {
+	s.observations.Add(1)
+
+	return Snapshot{}
 }
 
-func (*countingReader) Close() {}
+func (*fakeServers) Status() forwarder.Status     { return forwarder.Status{} }
+func (*fakeServers) Changed() <-chan struct{}     { return nil }
+func (*fakeServers) Review(forwarder.Inspection)  {}
+func (*fakeServers) SetProgress(receipt.Progress) {}
 
 func TestRefreshReadsServersOncePerSecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		reader := &countingReader{}
-		monitor := &Monitor{
-			reader:          reader,
-			forwarderStatus: func() forwarder.Status { return forwarder.Status{} },
-			refreshRequests: make(chan chan struct{}),
-		}
+		servers := &fakeServers{}
+		monitor := &Monitor{observer: servers, forwarder: servers, refreshRequests: make(chan chan struct{})}
 
 		go monitor.Run(t.Context())
-		synctest.Wait()
-		initialReads := reader.reads.Load()
 
 		// Ten clients each send 100 requests per second for five seconds of fake time.
 		var clients sync.WaitGroup
@@ -47,8 +47,8 @@ func TestRefreshReadsServersOncePerSecond(t *testing.T) {
 		}
 		clients.Wait()
 
-		if reads := reader.reads.Load() - initialReads; reads != 5 {
-			t.Errorf("read the servers %d times in five seconds, want 5", reads)
+		if n := servers.observations.Load(); n != 5 {
+			t.Errorf("read the servers %d times in five seconds, want 5", n)
 		}
 	})
 }

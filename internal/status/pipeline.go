@@ -2,9 +2,6 @@ package status
 
 import (
 	"cmp"
-	"errors"
-	"io"
-	"strings"
 
 	"github.com/dustin/go-humanize/english"
 
@@ -38,54 +35,66 @@ func stageOf(failure *fault.Error) int {
 	switch {
 	case component == fault.ComponentNATS, component == fault.ComponentStream:
 		return stageStream
-	case failure.Code == fault.CodePoison:
+	case failure.Code == fault.CodePoison, failure.Code == fault.CodeStalled:
 		return stageForwarder
 	default:
 		return stagePostgres
 	}
 }
 
-// describePipeline records what is known about each stage, without regard to failures.
-func (d *Document) describePipeline() {
-	postgres := &d.Pipeline[stagePostgres]
-	if d.Slot.Exists {
-		postgres.set(levelOK, cmp.Or(d.describeBacklog(), "Reachable"))
-	} else {
-		postgres.set(levelNeutral, "Unknown")
+// describePipeline says what is known about each stage. The failure may be nil.
+func (e *evidence) describePipeline(delivering bool, failure *fault.Error) [3]Stage {
+	pipeline := [...]Stage{
+		stagePostgres:  e.describePostgres(delivering),
+		stageForwarder: e.describeForwarders(delivering, failure),
+		stageStream:    {Name: "JetStream", Address: e.NATSAddress, Level: levelNeutral, Note: "Unknown."},
 	}
 
-	process := &d.Pipeline[stageForwarder]
-	process.Address = cmp.Or(orZero(d.Leader), orZero(d.Process).Host)
-
-	switch {
-	case !d.Delivering:
-		process.set(levelNeutral, "Not delivering")
-	case len(d.Standbys) == 0:
-		process.set(levelOK, "Leader, without a standby")
-	default:
-		process.set(levelOK, "Leader; "+english.Plural(len(d.Standbys), "standby is", "standbys are")+" ready")
+	if stream := orZero(e.Stream); stream.Exists {
+		pipeline[stageStream].set(levelOK, formatEvents(int64(stream.Messages))+" in "+stream.Name)
 	}
 
-	stream := &d.Pipeline[stageStream]
-	if d.Stream.Messages != nil {
-		stream.set(levelOK, formatEvents(int64(*d.Stream.Messages))+" in "+d.Stream.Name)
-	} else {
-		stream.set(levelNeutral, "Unknown")
+	// The stage already shows the address, so the cause, such as "connection refused", is enough.
+	if failure != nil {
+		pipeline[stageOf(failure)].set(levelCritical, cmp.Or(fault.NetworkCause(failure), failure.Error()))
 	}
+
+	return pipeline
 }
 
-// markFailedStage shows a failure at the stage in which it occurred.
-func (d *Document) markFailedStage(failure *fault.Error) {
-	note := failure.Error()
+func (e *evidence) describePostgres(delivering bool) Stage {
+	stage := Stage{Name: "PostgreSQL", Address: e.PostgresAddress}
 
-	// The stage already shows the address, so the root cause ("connection refused") is enough.
-	if failure.Code == fault.CodeNATSUnreachable || isPostgresUnreachable(failure) {
-		causes := strings.Split(note, ": ")
-		note = causes[len(causes)-1]
-	}
-	if errors.Is(failure, io.EOF) || errors.Is(failure, io.ErrUnexpectedEOF) {
-		note = "the server closed the connection"
+	switch {
+	case e.Activity.Slot == nil:
+		stage.set(levelNeutral, "Unknown")
+	case delivering && !e.mayHaveBacklog():
+		stage.set(levelOK, "Nothing is waiting")
+	default:
+		stage.set(levelOK, cmp.Or(e.describeBacklog(), e.describeWALLeft()))
 	}
 
-	d.Pipeline[stageOf(failure)].set(levelCritical, note)
+	if e.risk() != nil || e.progress().Stall != "" {
+		stage.Level = levelWarning
+	}
+
+	return stage
+}
+
+func (e *evidence) describeForwarders(delivering bool, failure *fault.Error) Stage {
+	stage := Stage{Name: "outbox-cdc", Address: cmp.Or(e.leader, e.own.Host)}
+	standbys := len(e.Activity.Standbys())
+
+	switch {
+	case failure != nil:
+		stage.set(levelNeutral, "Not delivering")
+	case !delivering:
+		stage.set(levelCritical, "Not delivering")
+	case standbys == 0:
+		stage.set(levelOK, "Leader, without a standby")
+	default:
+		stage.set(levelOK, "Leader; "+english.Plural(standbys, "standby is", "standbys are")+" ready")
+	}
+
+	return stage
 }

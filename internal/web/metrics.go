@@ -110,6 +110,9 @@ func (out scrape) collectProcess(d status.Document) {
 		out.gauge(states, isCurrent, string(state))
 	}
 
+	verdict := describe("verdict", "Always 1. The labels are the code and the level of the verdict, as in /status.", "verdict", "level")
+	out.gauge(verdict, 1, d.Verdict.Code, string(d.Verdict.Level))
+
 	out.gauge(describe("in_flight_events", "Events published but not yet acknowledged."), float64(current.InFlight))
 
 	var oldestAge float64

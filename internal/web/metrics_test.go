@@ -35,6 +35,7 @@ func scrapeOf(d status.Document) string {
 func fullDocument() status.Document {
 	d := status.Document{
 		At:      time.Unix(100, 0),
+		Verdict: status.Verdict{Code: "stalled", Level: "critical"},
 		Process: &status.Process{Version: "v1", Revision: "abc"},
 	}
 
@@ -94,7 +95,8 @@ reconnects_total{side="postgres"} 9
 slot_lag_bytes 13
 slot_retained_bytes 14
 slot_safe_bytes 15
-state{state="retrying"} 1`
+state{state="retrying"} 1
+verdict{level="critical",verdict="stalled"} 1`
 
 	// Leave out empty buckets and inactive states.
 	got := regexp.MustCompile(`(?m)\n.*\} 0$`).ReplaceAllString(scrapeOf(fullDocument()), "")

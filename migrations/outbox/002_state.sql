@@ -124,6 +124,8 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_source (
   phase          text    NOT NULL DEFAULT 'new' CHECK (phase IN ('new', 'backfill-chosen', 'ready')),
   -- The last state that a leader reported.
   leader         jsonb,
+  -- The last failover that a forwarder has noticed.
+  failover       jsonb,
   -- How far a leader has confirmed the slot, unless the newest receipt has a higher released_lsn.
   confirmed_lsn  pg_lsn  NOT NULL DEFAULT '0/0',
   -- The version of the publication as of the last session.

@@ -21,8 +21,8 @@ var layers = []layer{
 	{"front ends", []string{"internal/cli", "relay"}},
 	{"core", []string{"internal/app"}},
 	{"operations", []string{
-		"internal/check", "internal/drill", "internal/forwarder", "internal/prune", "internal/reconcile",
-		"internal/setup", "internal/status", "internal/suggest", "internal/web",
+		"internal/check", "internal/drill", "internal/forwarder", "internal/lookup", "internal/prune",
+		"internal/reconcile", "internal/setup", "internal/status", "internal/suggest", "internal/web",
 	}},
 	{"rules", []string{"internal/preflight"}},
 	{"stores", []string{

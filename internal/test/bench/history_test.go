@@ -45,7 +45,8 @@ func BenchmarkHistory(b *testing.B) {
 			target{longestStatement, absolute, atMost, 1000},
 			target{temporaryFiles, absolute, atMost, 0},
 			target{periodicBuffers, percentOf, atMost, 200},
-			target{idlePruneTime, absolute, atMost, 1000})
+			target{idlePruneTime, absolute, atMost, 1000},
+			target{showTime, absolute, atMost, 1000})
 	}
 
 	b.Run("never-analyzed", compare)
@@ -148,6 +149,8 @@ func (h *history) measure(b *testing.B) series {
 	millis, statement := slowestStatement(b, log)
 	result[longestStatement] = millis
 	fmt.Printf("%s: longest statement: %.150s\n", h.name, statement)
+
+	result[showTime] = h.slowestShow()
 
 	return series{h.name, []figures{result}}
 }

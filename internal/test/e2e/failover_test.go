@@ -195,6 +195,10 @@ func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotS
 		p.tb.Errorf("no forwarder has logged %s", outcome)
 	}
 
+	if noise := regexp.MustCompile(`.*(tls error|ValidateConnect|dial error).*`).FindString(logs); noise != "" {
+		p.tb.Errorf("a forwarder has logged the driver's words: %s", noise)
+	}
+
 	// Only orphaned events need an operator.
 	for line := range strings.Lines(logs) {
 		callsOperator := strings.Contains(line, `"level":"ERROR"`) || strings.Contains(line, `"hint":"outbox-cdc recover`)

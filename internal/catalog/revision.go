@@ -1,0 +1,50 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// revisionSQL takes the schema and name of the outbox table, the state schema and the publication. Every change of
+// a row gives it a new xmin. Unlike pg_partition_tree, pg_inherits can be read without locking the tables.
+const revisionSQL = `
+	WITH RECURSIVE namespace AS (
+		SELECT oid, nspname, xmin FROM pg_namespace WHERE nspname IN ($1, $3)
+	), relation AS (
+		SELECT c.oid
+		FROM namespace n
+		JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = ANY (ARRAY[$2::name] || $5::name[])
+		UNION
+		SELECT inhrelid FROM pg_inherits JOIN relation ON inhparent = relation.oid
+	), publication AS (
+		SELECT oid, xmin FROM pg_publication WHERE pubname = $4
+	), version AS (
+		SELECT xmin FROM namespace
+		UNION ALL SELECT xmin FROM pg_class WHERE oid = ANY (ARRAY(SELECT oid FROM relation))
+		UNION ALL SELECT xmin FROM pg_attribute WHERE attrelid = ANY (ARRAY(SELECT oid FROM relation)) AND attnum > 0
+		UNION ALL SELECT xmin FROM pg_index WHERE indrelid = ANY (ARRAY(SELECT oid FROM relation))
+		UNION ALL SELECT xmin FROM publication
+		UNION ALL SELECT xmin FROM pg_publication_rel WHERE prpubid IN (SELECT oid FROM publication)
+		UNION ALL SELECT xmin FROM pg_auth_members
+		UNION ALL SELECT xmin FROM {definitions}
+	)
+	SELECT concat_ws(' ', pg_postmaster_start_time(), pg_is_in_recovery(), md5(string_agg(xmin::text, ' ' ORDER BY xmin::text)))
+	FROM version`
+
+// ReadRevision returns a value that changes with the server, the definitions, and the tables, privileges and
+// publication that [Inspect] reads. It takes one cheap statement, and fails if the state schema is missing.
+func ReadRevision(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (revision string, err error) {
+	statement := strings.Replace(revisionSQL, "{definitions}", outbox.DefinitionTable().Sanitize(), 1)
+
+	row := conn.QueryRow(ctx, statement,
+		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema, outbox.Publication, Migrations(outbox).StateTables())
+	if err := row.Scan(&revision); err != nil {
+		return "", fmt.Errorf("read the catalog: %w", err)
+	}
+
+	return revision, nil
+}

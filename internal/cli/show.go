@@ -1,0 +1,97 @@
+package cli
+
+import (
+	"context"
+	"strconv"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/lookup"
+)
+
+const defaultShowLimit = 20
+
+const showDescription = `Prints the newest matching events, oldest first, without their payloads. The state is one of
+waiting, delivered, missing, dead-letter, gap, lost, orphaned and skipped. Exits with 3 if nothing matches.
+An event whose row has been pruned is found only by its ID.`
+
+type showCommand struct {
+	events eventFlags
+	limit  int
+}
+
+func newShowCommand() command {
+	c := &showCommand{limit: defaultShowLimit}
+	limitFlag := valueFlag(&c.limit, "limit", strconv.Itoa(defaultShowLimit), parseCount, "maximum `NUMBER` of events")
+
+	return command{
+		name:        "show",
+		summary:     "show where an event is, and which consumers have acknowledged it",
+		description: showDescription,
+		synopsis:    "(--event-id ID... | --aggregate TYPE/ID)",
+		acceptsIDs:  true,
+		acceptsJSON: true,
+		run:         c.run,
+		flags:       append(c.events.flags(), limitFlag),
+	}
+}
+
+func (c *showCommand) run(ctx context.Context, inv *invocation) error {
+	selection := c.events.selection(inv)
+	if byID := len(selection.EventIDs) > 0; byID == (selection.AggregateType != "") {
+		return fault.NewUsage("show requires either --event-id or --aggregate", "outbox-cdc show --help")
+	}
+
+	events, err := inv.app.Show(ctx, lookup.Options{Selection: selection, Limit: c.limit})
+	if err != nil {
+		return err
+	}
+
+	blocks := make([]string, len(events))
+	for i, event := range events {
+		blocks[i] = formatEvent(event)
+	}
+
+	return inv.out.printResult(map[string]any{"events": events}, strings.Join(blocks, "\n"))
+}
+
+func formatEvent(event *lookup.Event) string {
+	fields := &fieldList{indent: "  ", labelWidth: 11}
+
+	if event.Reason != "" {
+		fields.add("reason", event.Reason)
+	}
+	if event.AggregateID != nil {
+		fields.add("aggregate", strings.TrimPrefix(textOr(event.AggregateType, "")+"/"+*event.AggregateID, "/"))
+	}
+
+	fields.addKnown("event type", event.EventType)
+	fields.addKnown("occurred at", event.OccurredAt)
+	fields.addKnown("subject", event.Subject)
+	fields.addKnown("position", event.Position)
+
+	if event.StoredAt != nil {
+		fields.addf("stored", "%s, sequence %s", formatTime(*event.StoredAt), textOr(event.Sequence, "unknown"))
+	}
+
+	for _, consumer := range event.Consumers {
+		fields.addf("consumer", "%s: %s", consumer.Name, formatAcknowledged(consumer.Acknowledged))
+	}
+
+	if event.Hint != "" {
+		fields.add("next step", event.Hint)
+	}
+
+	return printable(event.EventID) + ": " + string(event.State) + "\n" + fields.String()
+}
+
+func formatAcknowledged(acknowledged *bool) string {
+	switch {
+	case acknowledged == nil:
+		return "cannot be told"
+	case *acknowledged:
+		return "acknowledged"
+	default:
+		return "not acknowledged"
+	}
+}

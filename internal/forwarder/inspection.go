@@ -1,0 +1,106 @@
+package forwarder
+
+import (
+	"context"
+	"time"
+
+	"github.com/jackc/pgerrcode"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+)
+
+// Inspection is the setup of the outbox in PostgreSQL at one time. A forwarder checks the setup itself only
+// before it stands by or acquires the slot. From then on it relies on [Forwarder.Review].
+type Inspection struct {
+	// At is when the inspection began.
+	At time.Time
+
+	// Err is why it could not be made. The remaining fields are then not valid.
+	Err error
+
+	Outbox      config.Outbox
+	Findings    preflight.Findings
+	Fingerprint outboxtable.Fingerprint
+}
+
+// inspections holds the newest one that has not been received.
+type inspections chan Inspection
+
+// Review makes the forwarder give up the slot, or its readiness to take over, if an inspection shows that the
+// definition has changed or that events could be missed. It should be called every few seconds, from one
+// goroutine. It does not block.
+func (f *Forwarder) Review(inspection Inspection) {
+	select {
+	case <-f.inspections:
+	default:
+	}
+
+	f.inspections <- inspection
+}
+
+var errShuttingDown = &fault.Error{Class: fault.Transient, Code: fault.CodePostgresUnreachable, What: "PostgreSQL is shutting down"}
+
+// fault returns what keeps a forwarder from going on with a definition, or nil.
+func (i Inspection) fault(used config.Outbox) error {
+	if i.Err == nil {
+		if err := compareDefinitions(used, i.Outbox); err != nil {
+			return err
+		}
+
+		return i.Findings.Fault()
+	}
+
+	// PostgreSQL terminates ordinary connections first, and then waits for the WAL sender.
+	if state := pg.SQLState(i.Err); state == pgerrcode.AdminShutdown || state == pgerrcode.CannotConnectNow {
+		return errShuttingDown
+	}
+
+	switch fault.Classify(i.Err).Code {
+	case fault.CodeOutboxRemoved, fault.CodeDefinitionInvalid, fault.CodeSchemaPrivileges:
+		return i.Err
+	default:
+		// Being unable to check is no reason to interrupt delivery.
+		return nil
+	}
+}
+
+// watchSetup blocks until an inspection requires the session to end. It returns nil when ctx is canceled.
+func (s *session) watchSetup(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+
+		case inspection := <-s.inspections:
+			if inspection.At.Before(s.startedAt) {
+				continue
+			}
+
+			// Delivery continues without receipts, and their writer reports the problem.
+			if err := inspection.fault(s.cfg.Outbox); err != nil && !fault.Is(err, fault.CodeReceiptPrivileges) {
+				return err
+			}
+
+			if inspection.Err == nil && inspection.Fingerprint != s.fingerprint {
+				return errPublicationChanged
+			}
+		}
+	}
+}
+
+// faultSince is [Inspection.fault] for the pending inspection, unless there is none or it began before a time.
+func (c inspections) faultSince(at time.Time, used config.Outbox) error {
+	select {
+	case inspection := <-c:
+		if !inspection.At.Before(at) {
+			return inspection.fault(used)
+		}
+	default:
+	}
+
+	return nil
+}

@@ -1,0 +1,144 @@
+package lookup
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// State is what has become of an event.
+type State string
+
+const (
+	// Waiting means that the event is in the slot, or owed.
+	Waiting State = "waiting"
+
+	// Delivered means that it has a receipt, and that its message is in the stream or has aged out.
+	Delivered State = "delivered"
+
+	// Missing means that it has a receipt, but that its message was removed.
+	Missing State = "missing"
+
+	// DeadLetter means that it cannot be published as it is.
+	DeadLetter State = "dead-letter"
+
+	// Gap means that it has no receipt, and that the slot will not deliver it.
+	Gap State = "gap"
+
+	// Lost and Orphaned are the states of an open incident.
+	Lost     State = "lost"
+	Orphaned State = "orphaned"
+
+	// Skipped means that it was left out by the backfill, discarded or accepted.
+	Skipped State = "skipped"
+)
+
+// Event is the JSON output of the show command. A value that is unknown, or that the event does not have, is nil.
+type Event struct {
+	EventID       string  `json:"event_id"`
+	EventType     *string `json:"event_type"`
+	AggregateType *string `json:"aggregate_type"`
+	AggregateID   *string `json:"aggregate_id"`
+	OccurredAt    *string `json:"occurred_at"`
+
+	State State `json:"state"`
+
+	// Reason explains the state, and Hint is the next step. Either may be empty.
+	Reason string `json:"reason,omitempty"`
+	Hint   string `json:"hint,omitempty"`
+
+	// Subject is that of the message or, without one, what it would be now.
+	Subject  *string    `json:"subject"`
+	Sequence *uint64    `json:"sequence"`
+	Position *string    `json:"position"`
+	StoredAt *time.Time `json:"stored_at"`
+
+	// Consumers are the durable consumers whose filter matches the subject.
+	Consumers []Consumer `json:"consumers"`
+
+	// xid is the transaction that wrote the row, or zero if there is no row.
+	xid uint64
+}
+
+// Consumer says whether a consumer has acknowledged an event.
+type Consumer struct {
+	Name string `json:"name"`
+
+	// Acknowledged is nil if that cannot be told.
+	Acknowledged *bool `json:"acknowledged"`
+}
+
+func (e *Event) hasRow() bool {
+	return e.xid != 0
+}
+
+func (e *Event) set(state State, reason, hint string) {
+	e.State = state
+	e.Reason = reason
+	e.Hint = hint
+}
+
+func eventOfRow(row outboxtable.Row, encoder *sink.Encoder) *Event {
+	subject, occurredAt := encoder.Attributes(row.Event)
+
+	return &Event{
+		EventID:       string(row.Event.Value(decode.FieldEventID)),
+		EventType:     optional(string(row.Event.Value(decode.FieldEventType))),
+		AggregateType: optional(string(row.Event.Value(decode.FieldAggregateType))),
+		AggregateID:   optional(string(row.Event.Value(decode.FieldAggregateID))),
+		OccurredAt:    optional(occurredAt),
+		Subject:       optional(subject),
+		xid:           row.XID,
+	}
+}
+
+// addAttributes fills in what the event's row, if there is one, has not supplied.
+func (e *Event) addAttributes(a jsadmin.Attributes) {
+	e.EventType = cmp.Or(e.EventType, optional(a.EventType))
+	e.AggregateType = cmp.Or(e.AggregateType, optional(a.AggregateType))
+	e.AggregateID = cmp.Or(e.AggregateID, optional(a.AggregateID))
+	e.OccurredAt = cmp.Or(e.OccurredAt, optional(a.OccurredAt))
+}
+
+func (e *Event) addDeadLetter(record deadletter.Record) {
+	e.EventType = cmp.Or(e.EventType, record.EventType)
+	e.AggregateType = cmp.Or(e.AggregateType, record.AggregateType)
+	e.AggregateID = cmp.Or(e.AggregateID, record.AggregateID)
+	e.Subject = cmp.Or(e.Subject, record.Subject)
+	e.Position = &record.Position
+}
+
+func (e *Event) addConsumers(consumers []jsadmin.Consumer) {
+	e.Consumers = []Consumer{}
+
+	for _, consumer := range consumers {
+		if e.Subject == nil || !consumer.Matches(*e.Subject) {
+			continue
+		}
+
+		var acknowledged *bool
+
+		switch {
+		case e.Sequence != nil && e.StoredAt != nil && e.State != Missing:
+			acknowledged = consumer.HasAcknowledged(*e.Sequence, *e.StoredAt)
+		case e.State == Waiting, e.State == DeadLetter, e.State == Gap:
+			acknowledged = new(false)
+		}
+
+		e.Consumers = append(e.Consumers, Consumer{Name: consumer.Name(), Acknowledged: acknowledged})
+	}
+}
+
+// optional returns nil for the empty string.
+func optional(value string) *string {
+	if value == "" {
+		return nil
+	}
+
+	return &value
+}

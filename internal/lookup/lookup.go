@@ -1,0 +1,281 @@
+package lookup
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// peekTimeout limits the search of the slot. Without its result, the whole ledger is searched instead.
+const peekTimeout = 2 * time.Second
+
+// Options select events by event ID or by aggregate.
+type Options struct {
+	Selection outboxtable.Selection
+
+	// Limit is the number of newest events to return. It must be positive.
+	Limit int
+}
+
+// search is one call of [Find].
+type search struct {
+	conn   *pg.Conn
+	outbox config.Outbox
+	ledger receipt.Ledger
+	stream jsadmin.Reader
+
+	// events are ordered oldest first. Their state is empty until it is known.
+	events []*Event
+
+	mentions    receipt.Mentions
+	deadLetters map[string]deadletter.Record
+	inGap       map[string]bool
+	comparison  receipt.Comparison
+
+	// inSlot is nil if the slot has not been read.
+	inSlot map[string]bool
+}
+
+// Find returns the newest matching events, oldest first. It fails with [fault.CodeEventUnknown] if there are none.
+//
+// An event whose row has been deleted is found by its ID. By its aggregate, it is found only if it is a dead letter
+// or orphaned, because nothing else records the aggregate.
+func Find(ctx context.Context, conn *pg.Conn, client *jsadmin.Client, outbox config.Outbox, opts Options) ([]*Event, error) {
+	s := &search{conn: conn, outbox: outbox, ledger: receipt.NewLedger(conn, outbox), stream: client.Reader(outbox.Stream)}
+
+	if err := s.selectEvents(ctx, opts); err != nil {
+		return nil, err
+	}
+
+	if err := s.gatherEvidence(ctx); err != nil {
+		return nil, err
+	}
+
+	for _, event := range s.events {
+		if err := s.determineState(ctx, event); err != nil {
+			return nil, err
+		}
+	}
+
+	events := slices.DeleteFunc(s.events, func(e *Event) bool { return e.State == "" })
+	if len(events) == 0 {
+		return nil, s.noMatch(opts.Selection)
+	}
+
+	consumers, err := client.Consumers(ctx, outbox.Stream)
+	if err != nil {
+		return nil, err
+	}
+
+	events = events[max(0, len(events)-opts.Limit):]
+	for _, event := range events {
+		event.addConsumers(consumers)
+	}
+
+	return events, nil
+}
+
+func (s *search) noMatch(selection outboxtable.Selection) error {
+	if len(selection.EventIDs) > 0 {
+		message := fmt.Sprintf("neither table %s nor the receipts have such an event", s.outbox.Table)
+
+		return fault.NewOperator(fault.CodeEventUnknown, message, "check the event ID, and that the producer's transaction has committed", nil)
+	}
+
+	message := fmt.Sprintf("table %s has no event of aggregate %s/%s", s.outbox.Table, selection.AggregateType, selection.AggregateID)
+	hint := s.outbox.Command("show --event-id ID") + " # also finds an event whose row has been pruned"
+
+	return fault.NewOperator(fault.CodeEventUnknown, message, hint, nil)
+}
+
+// selectEvents lists the candidates: first those without a row, which are usually older, and then the rows.
+func (s *search) selectEvents(ctx context.Context, opts Options) error {
+	table, err := outboxtable.Describe(ctx, s.conn, s.outbox)
+	if err != nil {
+		return err
+	}
+
+	selection := opts.Selection
+
+	rows, err := table.Newest(ctx, s.conn, selection, max(opts.Limit, len(selection.EventIDs)))
+	if err != nil {
+		return err
+	}
+
+	template, err := sink.ParseTemplate(s.outbox.Subject, s.outbox.Columns)
+	if err != nil {
+		return err
+	}
+
+	encoder := sink.NewEncoder(sink.EncoderConfig{Template: template})
+	for _, row := range rows {
+		s.events = append(s.events, eventOfRow(row, encoder))
+	}
+
+	otherIDs := slices.Clone(selection.EventIDs)
+	if len(otherIDs) == 0 {
+		if otherIDs, err = s.rowlessEventsOf(ctx, table, selection); err != nil {
+			return err
+		}
+	}
+
+	for _, id := range slices.Backward(otherIDs) {
+		// PostgreSQL accepts a UUID in either case.
+		isKnown := func(e *Event) bool { return e.EventID == id || (table.HasUUIDs() && strings.EqualFold(e.EventID, id)) }
+
+		if !slices.ContainsFunc(s.events, isKnown) {
+			s.events = slices.Insert(s.events, 0, &Event{EventID: receipt.NormalizeID(id)})
+		}
+	}
+
+	return s.addOrphans(ctx, selection)
+}
+
+// rowlessEventsOf returns the open dead letters of an aggregate whose rows have been deleted.
+func (s *search) rowlessEventsOf(ctx context.Context, table outboxtable.Table, aggregate outboxtable.Selection) ([]string, error) {
+	records, err := deadletter.OfAggregate(ctx, s.conn, s.outbox, aggregate.AggregateType, aggregate.AggregateID)
+	if err != nil {
+		return nil, err
+	}
+
+	var ids []string
+
+	for _, record := range records {
+		if record.EventID != nil {
+			ids = append(ids, *record.EventID)
+		}
+	}
+
+	hasRow, err := table.Existing(ctx, s.conn, ids)
+
+	return slices.DeleteFunc(ids, func(id string) bool { return hasRow[id] }), err
+}
+
+// gatherEvidence reads everything that bears on the events whose state is not known yet. An event moves from the
+// slot to the ledger, and between the ledger and the dead letters, so the order of the steps matters.
+func (s *search) gatherEvidence(ctx context.Context) (err error) {
+	var ids []string
+
+	xids := map[string]uint64{}
+
+	for _, event := range s.events {
+		if event.State == "" {
+			ids = append(ids, event.EventID)
+			xids[event.EventID] = event.xid
+		}
+	}
+
+	if s.mentions, err = s.ledger.FindSince(ctx, ids, xids); err != nil {
+		return err
+	}
+	if err := s.readDeadLetters(ctx, ids); err != nil {
+		return err
+	}
+
+	if ids = slices.DeleteFunc(ids, s.isAccountedFor); len(ids) > 0 {
+		if err := s.explainAbsence(ctx, ids, xids); err != nil {
+			return err
+		}
+	}
+
+	s.comparison, err = receipt.Compare(ctx, s.ledger, s.stream)
+
+	return err
+}
+
+// explainAbsence looks further for events that have no receipt where one was to be expected.
+func (s *search) explainAbsence(ctx context.Context, ids []string, xids map[string]uint64) error {
+	if slices.ContainsFunc(ids, func(id string) bool { return xids[id] != 0 }) {
+		s.peekSlot(ctx, ids)
+	}
+
+	ids = slices.DeleteFunc(ids, s.isAccountedFor)
+
+	if err := s.ledger.FindAnywhere(ctx, s.mentions, ids); err != nil {
+		return err
+	}
+	if err := s.readDeadLetters(ctx, ids); err != nil {
+		return err
+	}
+
+	s.inGap = map[string]bool{}
+
+	for page, err := range s.ledger.Gap(ctx) {
+		if err != nil {
+			return err
+		}
+
+		for _, id := range ids {
+			s.inGap[id] = s.inGap[id] || slices.Contains(page, id)
+		}
+	}
+
+	return nil
+}
+
+func (s *search) isAccountedFor(id string) bool {
+	_, isMentioned := s.mention(id)
+	_, isDeadLetter := s.deadLetters[id]
+
+	return isMentioned || isDeadLetter || s.inSlot[id]
+}
+
+// mention ignores an incident if the table has a row with that ID, which a sequence may have issued again.
+func (s *search) mention(id string) (receipt.Mention, bool) {
+	m, isMentioned := s.mentions[id]
+	hasRow := slices.ContainsFunc(s.events, func(e *Event) bool { return e.EventID == id && e.hasRow() })
+
+	return m, isMentioned && (!hasRow || (m.State != receipt.Lost && m.State != receipt.Orphaned))
+}
+
+// readDeadLetters adds the open ones.
+func (s *search) readDeadLetters(ctx context.Context, ids []string) error {
+	records, err := deadletter.OfEvents(ctx, s.conn, s.outbox, ids)
+
+	if s.deadLetters == nil {
+		s.deadLetters = map[string]deadletter.Record{}
+	}
+
+	for _, record := range records {
+		s.deadLetters[*record.EventID] = record
+	}
+
+	return err
+}
+
+// peekSlot sets inSlot if the slot can be read quickly. A slot that needs replacement holds nothing.
+func (s *search) peekSlot(ctx context.Context, ids []string) {
+	if info, err := slot.Read(ctx, s.conn, s.outbox.Slot); err == nil && info.Health() != slot.Usable {
+		s.inSlot = map[string]bool{}
+
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, peekTimeout)
+	defer cancel()
+
+	inSlot := map[string]bool{}
+
+	err := slot.PeekCopy(ctx, s.conn, s.outbox, func(id string, _ pglogrepl.LSN) {
+		if slices.Contains(ids, id) {
+			inSlot[id] = true
+		}
+	})
+	if err == nil {
+		s.inSlot = inSlot
+	}
+}

@@ -1,0 +1,171 @@
+package lookup
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// determineState sets the state of an event, unless it has one or nothing is known of the event.
+func (s *search) determineState(ctx context.Context, e *Event) error {
+	m, isMentioned := s.mention(e.EventID)
+	record, isDeadLetter := s.deadLetters[e.EventID]
+
+	if isMentioned && m.Position != (decode.Position{}) && e.State == "" {
+		e.Position = new(m.Position.String())
+	}
+
+	switch {
+	case e.State != "":
+
+	case isDeadLetter:
+		e.addDeadLetter(record)
+		e.set(DeadLetter, record.ReasonCode+": "+record.Reason, record.RetryCommand(s.outbox)+" # first "+record.Fix)
+
+	case isMentioned && m.State == receipt.Stored:
+		return s.explainStored(ctx, e, m)
+
+	case isMentioned:
+		s.explainUnstored(e, m)
+
+	case !e.hasRow():
+
+	case s.inGap[e.EventID], s.inSlot != nil && !s.inSlot[e.EventID]:
+		e.set(Gap, "its row has no receipt, and the slot will not deliver it", s.outbox.Command("recover"))
+
+	case s.inSlot == nil:
+		e.set(Waiting, "it has no receipt yet; the slot could not be searched for it", s.outbox.Command("status"))
+
+	default:
+		e.set(Waiting, "it is in the slot", s.outbox.Command("status"))
+	}
+
+	return nil
+}
+
+func (s *search) explainUnstored(e *Event, m receipt.Mention) {
+	accept := s.outbox.Command("recover --accept --yes") + " # once you have dealt with the consequences"
+
+	switch {
+	case m.State == receipt.Owed:
+		e.set(Waiting, "the leader has yet to publish it from the table", s.outbox.Command("status"))
+	case m.State == receipt.Skipped:
+		e.set(Skipped, "it was left out by the backfill, or an operator has discarded or accepted it", s.replayHint(e))
+	case m.IsAccepted:
+		e.set(Skipped, "it was "+string(m.State)+", and an operator has accepted that", "")
+	case m.State == receipt.Lost:
+		e.set(Lost, "neither its message nor its row is left", accept)
+	default:
+		e.set(Orphaned, "it was published, but PostgreSQL has lost its transaction in a failover", accept)
+	}
+}
+
+func (s *search) explainStored(ctx context.Context, e *Event, m receipt.Mention) error {
+	switch isConfirmed := m.IsConfirmedBy(s.comparison); {
+	case !isConfirmed && s.comparison.Outcome == receipt.Recreated:
+		e.set(Missing, "the stream was recreated", s.outbox.Command("recover"))
+
+		return nil
+
+	case !isConfirmed && s.comparison.Outcome == receipt.RolledBack:
+		e.set(Waiting, "the stream has lost its message, which the leader republishes", s.outbox.Command("status"))
+
+		return nil
+	}
+
+	message, err := s.findMessage(ctx, m)
+	if err != nil {
+		return err
+	}
+
+	if message != nil {
+		e.State = Delivered
+
+		return s.addMessage(ctx, e, message)
+	}
+
+	e.StoredAt = &m.StoredAt
+
+	// Unless other messages lie in between, the receipt has the sequence.
+	if m.HasExactSequence {
+		e.Sequence = &m.Sequence
+	}
+
+	if mayHaveAgedOut(s.comparison.Stream, m) {
+		e.set(Delivered, "its message has aged out of the stream", "")
+	} else {
+		e.set(Missing, "its message was deleted or purged from the stream", s.replayHint(e))
+	}
+
+	return nil
+}
+
+// mayHaveAgedOut reports whether the stream's configuration explains the absence of a message.
+func mayHaveAgedOut(stream sink.StreamStatus, m receipt.Mention) bool {
+	// A receipt is written shortly after the acknowledgement, by another clock.
+	const slack = 5 * time.Second
+
+	hasExpired := stream.MaxAge > 0 && stream.ServerTime.Sub(m.StoredAt) > stream.MaxAge-slack
+	hasLimit := hasExpired || stream.MaxMsgs > 0 || stream.MaxBytes > 0
+
+	return !stream.RemovesOnlyOldest() || (hasLimit && m.Sequence < stream.FirstSequence)
+}
+
+func (s *search) replayHint(e *Event) string {
+	if !e.hasRow() {
+		return ""
+	}
+
+	return s.outbox.Command("replay --event-id "+config.QuoteShell(e.EventID)) + " # publishes it"
+}
+
+// errFound ends a scan.
+var errFound = errors.New("found")
+
+// findMessage returns the message of a stored event, or nil.
+func (s *search) findMessage(ctx context.Context, m receipt.Mention) (found *jsadmin.MessageInfo, err error) {
+	// The stream may have deduplicated the event against the message of another outbox.
+	isEvent := func(message *jsadmin.MessageInfo) bool {
+		return receipt.NormalizeID(message.EventID) == m.ID && (message.HasUUID() || message.SourceName() == s.outbox.Source)
+	}
+
+	found, err = s.stream.Message(ctx, m.Sequence)
+	if err != nil || (found != nil && isEvent(found)) {
+		return found, err
+	}
+
+	err = s.stream.Scan(ctx, m.FirstSequence, m.LastSequence, func(message *jsadmin.MessageInfo) error {
+		if found = message; isEvent(message) {
+			return errFound
+		}
+
+		return nil
+	})
+	if errors.Is(err, errFound) {
+		return found, nil
+	}
+
+	return nil, err
+}
+
+func (s *search) addMessage(ctx context.Context, e *Event, message *jsadmin.MessageInfo) error {
+	e.Subject = &message.Subject
+	e.Sequence = &message.Sequence
+	e.Position = &message.Position
+	e.StoredAt = &message.StoredAt
+
+	if e.hasRow() {
+		return nil
+	}
+
+	attributes, err := s.stream.Attributes(ctx, message.Sequence)
+	e.addAttributes(attributes)
+
+	return err
+}

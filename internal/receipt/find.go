@@ -1,0 +1,250 @@
+package receipt
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"time"
+)
+
+// Mention is what one receipt says about one event.
+type Mention struct {
+	Event
+	State State
+
+	// IsAccepted means that an operator has accepted the incident.
+	IsAccepted bool
+
+	// The message of a stored event lies between these sequences, most likely at Sequence.
+	FirstSequence uint64
+	LastSequence  uint64
+	Sequence      uint64
+
+	// HasExactSequence means that the receipt's range has no other messages, so Sequence is certain.
+	HasExactSequence bool
+
+	// StoredAt is when the receipt was written.
+	StoredAt time.Time
+
+	id     int64
+	number int64
+}
+
+// IsConfirmedBy reports whether the event is stored, and the stream has not been rolled back over its receipt.
+func (m Mention) IsConfirmedBy(c Comparison) bool {
+	return c.confirms(record{State: m.State, Number: m.number})
+}
+
+// Mentions are keyed by event ID.
+type Mentions map[string]Mention
+
+// add keeps the mention that says most about an event: that it is owed, then that it is stored, and otherwise
+// the newer one. After an incident, another row may have the same ID.
+func (ms Mentions) add(m Mention) {
+	rank := func(m Mention) int { return slices.Index([]State{Stored, Owed}, m.State) }
+
+	known, isKnown := ms[m.ID]
+	if !isKnown || cmp.Or(cmp.Compare(rank(m), rank(known)), cmp.Compare(m.id, known.id)) > 0 {
+		ms[m.ID] = m
+	}
+}
+
+// without returns the event IDs that no receipt has settled.
+func (ms Mentions) without(eventIDs []string) []string {
+	return slices.DeleteFunc(slices.Clone(eventIDs), func(id string) bool {
+		return ms[id].State == Stored || ms[id].State == Owed || ms[id].State == Skipped
+	})
+}
+
+// searchPageSize is the number of receipt IDs that one statement of a search covers.
+const searchPageSize = 5000
+
+// mentionsSQL returns the receipts with IDs from $2 to $3 that name one of the events $4.
+const mentionsSQL = `
+	SELECT id, coalesce(number, 0), state, accepted_at IS NOT NULL, first_seq, last_seq, stored_at, event_ids, positions
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND id BETWEEN $2 AND $3 AND {filter}
+	  AND EXISTS (SELECT FROM (SELECT unnest(event_ids)) event (id) WHERE event.id = ANY ($4::text[]))
+	ORDER BY id`
+
+// mentioning is a row of mentionsSQL.
+type mentioning struct {
+	ID, Number        int64
+	State             State
+	IsAccepted        bool
+	FirstSeq, LastSeq uint64
+	StoredAt          time.Time
+	EventIDs          []string
+	Positions         []byte
+}
+
+func (r mentioning) mention(i int, events []Event) Mention {
+	m := Mention{
+		Event:         Event{ID: r.EventIDs[i]},
+		State:         r.State,
+		IsAccepted:    r.IsAccepted,
+		FirstSequence: r.FirstSeq,
+		LastSequence:  r.LastSeq,
+		Sequence:      r.FirstSeq + uint64(i),
+		StoredAt:      r.StoredAt,
+		id:            r.ID,
+		number:        r.Number,
+	}
+
+	m.HasExactSequence = r.FirstSeq+uint64(len(r.EventIDs)) == r.LastSeq+1
+
+	// Only events that have been placed have positions.
+	if events != nil {
+		m.Event = events[i]
+	}
+
+	return m
+}
+
+func (l Ledger) addMentions(ctx context.Context, found Mentions, where filter, firstID, lastID int64, eventIDs []string) error {
+	receipts, err := collect[mentioning](ctx, l, strings.Replace(mentionsSQL, "{filter}", string(where), 1), l.Source, firstID, lastID, eventIDs)
+
+	for _, r := range receipts {
+		events, _ := unpackEvents(r.EventIDs, r.Positions)
+
+		for i, id := range r.EventIDs {
+			if slices.Contains(eventIDs, id) {
+				found.add(r.mention(i, events))
+			}
+		}
+	}
+
+	return err
+}
+
+// FindSince searches the exceptions, and the receipts that were written after the events' rows. The ledger has no
+// index of event IDs, but it is ordered by time. xids has the transaction that wrote each row that exists. A row
+// that has been updated may have an earlier receipt; see [Ledger.FindAnywhere].
+func (l Ledger) FindSince(ctx context.Context, eventIDs []string, xids map[string]uint64) (Mentions, error) {
+	found := Mentions{}
+
+	head, err := l.Head(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	if err := l.addMentions(ctx, found, exceptions, 0, head.ID, eventIDs); err != nil {
+		return nil, err
+	}
+
+	wanted := slices.DeleteFunc(found.without(eventIDs), func(id string) bool { return xids[id] == 0 })
+	slices.SortFunc(wanted, func(a, b string) int { return cmp.Compare(xids[a], xids[b]) })
+
+	for nextID := int64(0); len(wanted) > 0 && nextID <= head.ID; nextID += searchPageSize {
+		if nextID, err = l.firstWrittenAfter(ctx, xids[wanted[0]], nextID, head.ID); err != nil {
+			return nil, err
+		}
+
+		if err := l.addMentions(ctx, found, allReceipts, nextID, nextID+searchPageSize-1, wanted); err != nil {
+			return nil, err
+		}
+
+		wanted = found.without(wanted)
+	}
+
+	return found, nil
+}
+
+const nextWriterSQL = `
+	SELECT id, stored_by::text::numeric
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND id >= $2
+	ORDER BY id
+	LIMIT 1`
+
+// firstWrittenAfter bisects the IDs from low to high. It returns one that is at most a page before the first
+// receipt that a transaction after xid has written.
+func (l Ledger) firstWrittenAfter(ctx context.Context, xid uint64, low, high int64) (int64, error) {
+	for high-low > searchPageSize/10 {
+		middle := low + (high-low)/2
+
+		var (
+			id     int64
+			writer uint64
+		)
+
+		if err := l.scanFirst(ctx, nextWriterSQL, []any{l.Source, middle}, &id, &writer); err != nil {
+			return 0, err
+		}
+
+		if id != 0 && writer < xid {
+			low = id
+		} else {
+			high = middle
+		}
+	}
+
+	return low, nil
+}
+
+// FindAnywhere adds what any receipt says about those of the events that are not known to be settled. It reads the
+// ledger backwards until it has found them all.
+func (l Ledger) FindAnywhere(ctx context.Context, found Mentions, eventIDs []string) error {
+	const firstIDSQL = `SELECT id FROM {schema}.outbox_receipt WHERE source = $1 ORDER BY id LIMIT 1`
+
+	if len(found.without(eventIDs)) == 0 {
+		return nil
+	}
+
+	head, err := l.Head(ctx)
+	if err != nil {
+		return err
+	}
+
+	var firstID int64
+	if err := l.scanFirst(ctx, firstIDSQL, []any{l.Source}, &firstID); err != nil {
+		return err
+	}
+
+	for lastID := head.ID; lastID >= firstID && len(found.without(eventIDs)) > 0; lastID -= searchPageSize {
+		if err := l.addMentions(ctx, found, allReceipts, lastID-searchPageSize+1, lastID, found.without(eventIDs)); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+// orphansSQL also returns the last sequence that the ledger has for an earlier position.
+const orphansSQL = `
+	SELECT id, 0, state, accepted_at IS NOT NULL,
+	       1 + coalesce((SELECT last_seq
+	                     FROM {schema}.outbox_receipt earlier
+	                     WHERE source = $1 AND id < orphaned.id AND state = 'stored'
+	                       AND last_position < substr(orphaned.positions, 1, length(orphaned.last_position))
+	                     ORDER BY id DESC
+	                     LIMIT 1), 0),
+	       0, stored_at, event_ids, positions
+	FROM {schema}.outbox_receipt orphaned
+	WHERE source = $1 AND state IN ('lost', 'orphaned') AND state = 'orphaned'`
+
+// Orphans returns the orphaned events, accepted or not, in groups whose messages follow one another.
+// Only FirstSequence is set, from which a search for them can start.
+func (l Ledger) Orphans(ctx context.Context) (groups [][]Mention, err error) {
+	receipts, err := collect[mentioning](ctx, l, orphansSQL, l.Source)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, r := range receipts {
+		events, err := unpackEvents(r.EventIDs, r.Positions)
+		if err != nil {
+			return nil, err
+		}
+
+		group := make([]Mention, len(events))
+		for i := range events {
+			group[i] = r.mention(i, events)
+		}
+
+		groups = append(groups, group)
+	}
+
+	return groups, nil
+}

@@ -1,0 +1,103 @@
+package slot
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+// Activity is a slot together with the forwarders that are connected for it.
+type Activity struct {
+	// Slot is nil if it does not exist.
+	Slot *Info
+
+	// FlushedLSN is the end of the WAL that a WAL sender can read, as of Now on the server's clock.
+	FlushedLSN pglogrepl.LSN
+	Now        time.Time
+
+	// Connections are ordered by name.
+	Connections []Connection
+}
+
+// Connection is one of a forwarder's connections to the server.
+type Connection struct {
+	// Forwarder is the name of the process, as "host[pid]".
+	Forwarder string
+
+	// IsReplication marks a replication connection. A standby keeps one only while it could take over.
+	IsReplication bool `json:"is_replication"`
+	HoldsSlot     bool `json:"holds_slot"`
+
+	// Since is when its current command began. It is nil if the current role may not see that.
+	Since *time.Time
+}
+
+// activitySQL takes the name of the slot, and the prefix that the application_name of its forwarders has.
+const activitySQL = `
+	WITH connection AS (
+		SELECT substr(application_name, length($2::text) + 1) AS forwarder,
+		       pid IN (SELECT pid FROM pg_stat_get_wal_senders()) AS is_replication,
+		       pid IN (SELECT active_pid FROM pg_replication_slots WHERE slot_name = $1) IS TRUE AS holds_slot,
+		       query_start AS since
+		FROM pg_stat_activity
+		WHERE starts_with(application_name, $2::text)
+	)
+	SELECT (SELECT info FROM (` + slotSQL + `) slot (info)),
+	       current_database()::text,
+	       (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END)::text,
+	       clock_timestamp(),
+	       (SELECT jsonb_agg(connection ORDER BY forwarder) FROM connection)`
+
+// ReadActivity reads the activity of a slot in one statement.
+func ReadActivity(ctx context.Context, conn *pg.Conn, name string) (Activity, error) {
+	var (
+		a        Activity
+		database string
+	)
+
+	row := conn.QueryRow(ctx, activitySQL, name, replication.ApplicationName(name, ""))
+	if err := row.Scan(&a.Slot, &database, &a.FlushedLSN, &a.Now, &a.Connections); err != nil {
+		return Activity{}, fmt.Errorf("read slot %q: %w", name, err)
+	}
+
+	if a.Slot != nil {
+		a.Slot.checkOwner(database)
+	}
+
+	return a, nil
+}
+
+// Leader returns the connection that holds the slot, or nil if no forwarder does.
+func (a Activity) Leader() *Connection {
+	for _, c := range a.Connections {
+		if c.IsReplication && c.HoldsSlot {
+			return &c
+		}
+	}
+
+	return nil
+}
+
+// Standbys returns the names of the forwarders that could take over. The result is not nil.
+func (a Activity) Standbys() []string {
+	names := []string{}
+
+	for _, c := range a.Connections {
+		if c.IsReplication && !c.HoldsSlot {
+			names = append(names, c.Forwarder)
+		}
+	}
+
+	return names
+}
+
+// IsConnected reports whether a forwarder has any connection to the server.
+func (a Activity) IsConnected(forwarder string) bool {
+	return slices.ContainsFunc(a.Connections, func(c Connection) bool { return c.Forwarder == forwarder })
+}

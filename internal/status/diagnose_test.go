@@ -1,0 +1,325 @@
+package status
+
+import (
+	"errors"
+	"io"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+const (
+	leaderName = "leader[1]"
+	senderPID  = 7
+)
+
+var testTime = time.Date(2026, time.March, 1, 12, 0, 0, 0, time.UTC)
+
+// scene is an outbox as both servers show it, and as its leader knows it. It is healthy until a test changes it.
+type scene struct {
+	Snapshot
+
+	leader forwarder.Status
+}
+
+func newScene() *scene {
+	since := testTime.Add(-time.Hour)
+	subject := "outbox.{event_type}"
+
+	s := &scene{leader: forwarder.Status{Change: forwarder.Change{State: forwarder.Streaming, Since: since}, WalsenderPID: senderPID}}
+	s.Snapshot = Snapshot{
+		At:              testTime,
+		Outbox:          config.Outbox{Slot: "billing", Stream: "OUTBOX", Subject: subject, Phase: config.Stored},
+		PostgresAddress: "db:5432",
+		NATSAddress:     "nats:4222",
+		Activity: slot.Activity{
+			Slot: &slot.Info{Exists: true, Active: true, ActivePID: new(int32(senderPID)), LagBytes: new(int64(1 << 30))},
+			Now:  testTime,
+			Connections: []slot.Connection{
+				{Forwarder: leaderName, IsReplication: true, HoldsSlot: true, Since: &since},
+				{Forwarder: leaderName},
+			},
+		},
+		Ledger: &Ledger{Incidents: receipt.Incidents{}},
+		Stream: &sink.StreamStatus{Exists: true, Subjects: []string{"outbox.>"}, Retention: "limits", Replicas: 1, ServerTime: testTime},
+		Motion: Motion{Backlog: &slot.Backlog{}},
+	}
+
+	return s
+}
+
+// wait makes three events wait in the slot, with nothing moving.
+func (s *scene) wait(age time.Duration, sender slot.SenderState) {
+	s.Backlog = &slot.Backlog{Events: 3, OldestSeconds: new(age.Seconds())}
+	s.StillFor = age
+	s.Sender.State = sender
+}
+
+// decode makes the WAL sender busy, so that the backlog is not counted.
+func (s *scene) decode(stillFor time.Duration) {
+	s.wait(stillFor, slot.SenderDecoding)
+	s.Backlog = nil
+}
+
+func (s *scene) fail(class fault.Class, code fault.Code) error {
+	s.leader.Fault = &fault.Error{Class: class, Code: code, What: "cause"}
+
+	s.leader.State = forwarder.Failed
+	if class == fault.Transient {
+		s.leader.State = forwarder.Retrying
+	}
+
+	return s.leader.Fault
+}
+
+func (s *scene) releaseSlot() {
+	s.Activity.Connections = s.Activity.Connections[1:]
+	s.Activity.Slot.ActivePID = nil
+}
+
+func (s *scene) find(level preflight.Level, code fault.Code) {
+	s.Findings.Add(level, code, "fix", "finding")
+}
+
+func (s *scene) openIncident() {
+	s.Ledger.Incidents = receipt.Incidents{{Kind: receipt.Lost, Events: 1, EventIDs: []string{"event-1"}}}
+}
+
+func (s *scene) fromLeader() Document {
+	return Diagnose(testTime, s.Snapshot, &Process{Host: leaderName, Forwarder: s.leader})
+}
+
+// from diagnoses the scene in another process, or outside of any, once the leader has stored its report.
+func (s *scene) from(process *Process) Document {
+	if s.Ledger != nil {
+		s.leader.Progress = s.fromLeader().progress
+		s.Ledger.Leader = s.leader.Report(leaderName, s.Outbox.Slot)
+	}
+
+	return Diagnose(testTime, s.Snapshot, process)
+}
+
+func otherProcess(state forwarder.State) *Process {
+	return &Process{Host: "other[2]", Forwarder: forwarder.Status{Change: forwarder.Change{State: state}}}
+}
+
+var conditions = []struct {
+	name     string
+	arrange  func(*scene)
+	verdict  string
+	exitCode int
+	isReady  bool
+}{
+	{"idle", func(*scene) {}, "delivering", 0, true},
+	{"events in transit", func(s *scene) { s.wait(time.Second, slot.SenderIdle) }, "delivering", 0, true},
+	{"WAL without events is held back", func(s *scene) { s.StillFor = time.Hour }, "delivering", 0, true},
+	{"dead letters", func(s *scene) { s.Ledger.DeadLetters = 2 }, "dead-letters", 0, true},
+	{"interest stream", func(s *scene) { s.Stream.Retention = "interest" }, "no-consumer", 0, true},
+	{"interruption", func(s *scene) { s.Ledger.Interrupted = true }, "auditing", 0, true},
+	{"backlog", func(s *scene) { s.wait(10*time.Second, slot.SenderIdle) }, "catching-up", 0, true},
+	{"uncounted backlog", func(s *scene) { s.Backlog = nil }, "catching-up", 0, true},
+	{"unrelated WAL", func(s *scene) { s.decode(30 * time.Second) }, "catching-up", 0, true},
+	{"owed events", func(s *scene) { s.Ledger.Debt.Restored = 30 }, "restoring", 0, true},
+
+	{"locked catalog", func(s *scene) { s.SetupErr = errors.New("locked") }, "unknown", 1, true},
+	{"failing audit", func(s *scene) { s.leader.AuditError = "cause" }, "audit-failing", 3, true},
+	{"failing receipts", func(s *scene) { s.leader.ReceiptError = "cause" }, "receipts-failing", 3, true},
+	{"overdue receipt", func(s *scene) { s.Unreceipted = &jsadmin.MessageInfo{} }, "receipts-failing", 3, true},
+	{"locked ledger", func(s *scene) { s.Ledger, s.LedgerErr = nil, errors.New("locked") }, "receipts-failing", 3, true},
+	{"revoked privileges", func(s *scene) { s.find(preflight.LevelFail, fault.CodeReceiptPrivileges) }, "receipts-failing", 3, true},
+	{"incident", (*scene).openIncident, "incident", 3, true},
+	{"gap", func(s *scene) { s.Ledger.GapEvents = 1 }, "gap", 3, true},
+	{"unreserved slot", func(s *scene) { s.find(preflight.LevelWarn, fault.CodeSlotUnreserved) }, "slot-unreserved", 3, false},
+
+	{"absent standby server", func(s *scene) { s.wait(time.Minute, slot.SenderAwaitsStandby) }, "stalled", 1, false},
+	{"frozen WAL sender", func(s *scene) { s.decode(time.Minute) }, "stalled", 1, false},
+	{"owed events do not move", func(s *scene) { s.Ledger.Debt.Requested, s.StillFor = 1, time.Minute }, "stalled", 1, false},
+	{"stall during an incident", func(s *scene) { s.openIncident(); s.wait(time.Minute, slot.SenderIdle) }, "stalled", 3, false},
+	{"full stream", func(s *scene) {
+		s.wait(time.Second, slot.SenderIdle)
+		_ = s.fail(fault.Transient, fault.CodeStreamRejected)
+	}, "stalled", 1, false},
+
+	{"NATS is down", func(s *scene) {
+		s.wait(time.Minute, slot.SenderIdle)
+		s.Stream, s.NATSErr = nil, s.fail(fault.Transient, fault.CodeNATSUnreachable)
+	}, "nats-unreachable", 1, false},
+	{"only the forwarder has lost NATS", func(s *scene) {
+		s.releaseSlot()
+		_ = s.fail(fault.Transient, fault.CodeNATSUnreachable)
+	}, "nats-unreachable", 0, false},
+	{"PostgreSQL is down", func(s *scene) {
+		s.Snapshot = Snapshot{PostgresErr: s.fail(fault.Transient, fault.CodePostgresUnreachable)}
+	}, "postgres-unreachable", 1, false},
+	{"rollback", func(s *scene) {
+		s.Comparison.Outcome = receipt.RolledBack
+		_ = s.fail(fault.Transient, fault.CodeStreamRolledBack)
+	}, "stream-rolled-back", 1, false},
+	{"recreated stream", func(s *scene) {
+		s.releaseSlot()
+		s.Comparison.Outcome = receipt.Recreated
+		_ = s.fail(fault.Operator, fault.CodeStreamRecreated)
+	}, "stream-recreated", 3, false},
+	{"missing stream", func(s *scene) {
+		s.Stream.Exists = false
+		_ = s.fail(fault.Operator, fault.CodeStreamMissing)
+	}, "stream-missing", 3, false},
+	{"lost slot", func(s *scene) {
+		s.releaseSlot()
+		s.find(preflight.LevelFail, fault.CodeSlotLost)
+		_ = s.fail(fault.Operator, fault.CodeSlotLost)
+	}, "slot-lost", 3, false},
+	{"halt at a poison event", func(s *scene) {
+		s.releaseSlot()
+		_ = s.fail(fault.Operator, fault.CodePoison)
+	}, "poison", 3, false},
+}
+
+func TestEachConditionHasOneVerdictEverywhere(t *testing.T) {
+	for _, condition := range conditions {
+		t.Run(condition.name, func(t *testing.T) {
+			s := newScene()
+			condition.arrange(s)
+
+			leader, command := s.fromLeader(), s.from(nil)
+
+			if leader.Verdict.Code != condition.verdict || command.Verdict.Code != condition.verdict {
+				t.Errorf("the leader says %s and the command %s, want %s", leader.Verdict.Code, command.Verdict.Code, condition.verdict)
+			}
+			if isGreen := command.Verdict.Level == levelOK; isGreen != (condition.verdict == "delivering") {
+				t.Errorf("the level is %s", command.Verdict.Level)
+			}
+			if got := fault.ExitCode(command.Fault()); got != condition.exitCode {
+				t.Errorf("the exit code is %d, want %d", got, condition.exitCode)
+			}
+			if leader.Process.Ready != condition.isReady {
+				t.Errorf("ready is %t, want %t", leader.Process.Ready, condition.isReady)
+			}
+		})
+	}
+}
+
+func TestStandbySharesTheVerdictAndStaysReady(t *testing.T) {
+	for _, condition := range conditions {
+		s := newScene()
+		condition.arrange(s)
+
+		// A standby cannot last through the other conditions.
+		if s.Activity.Leader() == nil || s.NATSErr != nil || condition.verdict == "slot-unreserved" {
+			continue
+		}
+
+		want := strings.Replace(condition.verdict, "delivering", "standby", 1)
+		if d := s.from(otherProcess(forwarder.Standby)); d.Verdict.Code != want || !d.Process.Ready {
+			t.Errorf("%s: got %s and ready %t, want %s and true", condition.name, d.Verdict.Code, d.Process.Ready, want)
+		}
+	}
+}
+
+func TestVerdictsAboutTheProcessItself(t *testing.T) {
+	s := newScene()
+
+	for _, state := range []forwarder.State{forwarder.Connecting, forwarder.Draining, forwarder.Stopped} {
+		if d := s.from(otherProcess(state)); d.Verdict.Code != string(state) || d.Process.Ready {
+			t.Errorf("%s: got %s and ready %t", state, d.Verdict.Code, d.Process.Ready)
+		}
+	}
+
+	failing := otherProcess(forwarder.Retrying)
+	failing.Forwarder.Fault = &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable}
+	s.Stream, s.NATSErr = nil, failing.Forwarder.Fault
+
+	if d := s.from(failing); d.Verdict.Code != "standby-not-ready" || d.Process.Ready {
+		t.Errorf("a standby without NATS: got %s and ready %t", d.Verdict.Code, d.Process.Ready)
+	}
+}
+
+func TestLeaderThatCannotObserveIsNotGreen(t *testing.T) {
+	for _, blind := range []func(*scene){
+		func(s *scene) { s.Snapshot = Snapshot{} },
+		func(s *scene) { s.Snapshot = Snapshot{PostgresErr: errors.New("too many connections")} },
+		func(s *scene) { s.Stream, s.NATSErr = nil, errors.New("too many connections") },
+	} {
+		s := newScene()
+		blind(s)
+
+		if d := s.fromLeader(); d.Verdict.Code != "unknown" || !d.Process.Ready {
+			t.Errorf("got %s and ready %t, want unknown and true", d.Verdict.Code, d.Process.Ready)
+		}
+	}
+}
+
+func TestReportOfAnExitedProcessIsIgnored(t *testing.T) {
+	s := newScene()
+	s.Activity.Connections = nil
+	_ = s.fail(fault.Transient, fault.CodeNATSUnreachable)
+
+	if d := s.from(nil); d.Verdict.Code != "no-forwarder" || d.Fault() != nil {
+		t.Errorf("without a backlog: got %s and %v", d.Verdict.Code, d.Fault())
+	}
+
+	s.Ledger.Debt.Requested = 2
+
+	if d := s.from(nil); fault.ExitCode(d.Fault()) != fault.ExitFailed {
+		t.Errorf("with owed events: got %v, want a transient error", d.Fault())
+	}
+}
+
+// The command sees one moment, and its role may not see the WAL sender at all.
+func TestCommandTrustsWhatTheLeaderHasWatched(t *testing.T) {
+	tests := map[string]receipt.Progress{"stalled": {Stall: "cause"}, "catching-up": {IsDecoding: true}}
+
+	for want, progress := range tests {
+		s := newScene()
+		s.Ledger.Leader = receipt.LeaderReport{Host: leaderName, State: "streaming", Progress: progress}
+
+		s.Backlog = nil
+		if progress.IsDecoding {
+			s.wait(time.Hour, slot.SenderUnknown)
+		}
+
+		if got := Diagnose(testTime, s.Snapshot, nil).Verdict.Code; got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+}
+
+func TestCatchingUpNamesWhatIsLeft(t *testing.T) {
+	s := newScene()
+	s.decode(0)
+
+	if got, want := s.from(nil).Verdict.Headline, "Catching up: 1.0 GiB of WAL is left."; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestOnlyAnUnusedServerGetsAConfigurationHint(t *testing.T) {
+	const probe = "nats server check connection --server nats:4222"
+
+	failure := &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable, Hint: "enable tls_first", Err: io.EOF}
+
+	for want, err := range map[string]error{probe + " # enable tls_first": failure, probe: failure.AsOutage()} {
+		s := newScene()
+		s.Stream, s.NATSErr = nil, err
+		d := s.from(nil)
+
+		if got := d.Verdict.Next.Command; got != want {
+			t.Errorf("the next step is %q, want %q", got, want)
+		}
+		if got := d.Pipeline[stageStream].Note; got != "The server closed the connection." {
+			t.Errorf("the note is %q", got)
+		}
+		if got := d.Summary(); got != "Not delivering. NATS is unreachable. Nothing is waiting." {
+			t.Errorf("the summary is %q", got)
+		}
+	}
+}

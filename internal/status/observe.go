@@ -1,0 +1,116 @@
+package status
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// readTimeout applies to each server separately.
+const readTimeout = 5 * time.Second
+
+// Observer reads PostgreSQL and NATS. It remembers enough to tell whether the slot moves, and to read again only
+// what has changed: an idle outbox takes three statements. It is not safe for concurrent use.
+type Observer struct {
+	// Outbox is the definition as last loaded. Until then, it is only what the caller has asked for.
+	Outbox config.Outbox
+
+	// DB belongs to the caller. The observer connects to NATS on first use, and again after an error.
+	DB   *pg.Pool
+	NATS sink.ClientConfig
+
+	// Load returns the current definition.
+	Load func(context.Context, *pg.Conn) (config.Outbox, error)
+
+	// MaxIncidentIDs limits the event IDs of each incident. Defaults to [receipt.FewIDs].
+	MaxIncidentIDs int
+
+	client *jsadmin.Client
+
+	// These are set once a server has been read.
+	hasUsedPostgres bool
+	hasUsedNATS     bool
+
+	setup   setup
+	newest  receipt.Receipt
+	history history
+	count   backlogCount
+}
+
+// Audience is who a snapshot is for.
+type Audience uint8
+
+const (
+	// Unattended snapshots count the backlog only if the verdict depends on it, because that makes PostgreSQL
+	// decode WAL.
+	Unattended Audience = iota
+
+	// Viewer means that an operator wants the figures.
+	Viewer
+)
+
+// Observe reads both servers. Errors, such as an unreachable server, are part of the snapshot.
+func (o *Observer) Observe(ctx context.Context, audience Audience) Snapshot {
+	s := Snapshot{At: time.Now(), PostgresAddress: o.postgresAddress(), NATSAddress: o.natsAddress()}
+
+	s.PostgresErr = explain(o.readPostgres(ctx, &s, audience), &o.hasUsedPostgres)
+	s.Outbox = o.Outbox
+
+	s.NATSErr = explain(o.readNATS(ctx, &s), &o.hasUsedNATS)
+	if s.NATSErr != nil {
+		o.Close()
+	}
+
+	if s.PostgresErr == nil && s.Activity.Slot.Health() == slot.Usable {
+		o.measureMotion(ctx, &s, audience)
+	}
+
+	return s
+}
+
+// explain records that a server has been used, or else classifies its error accordingly.
+func explain(err error, hasBeenUsed *bool) error {
+	switch {
+	case err == nil:
+		*hasBeenUsed = true
+
+		return nil
+	case *hasBeenUsed:
+		return fault.Classify(err).AsOutage()
+	default:
+		return err
+	}
+}
+
+// Close closes the connection to NATS.
+func (o *Observer) Close() {
+	if o.client != nil {
+		o.client.Close()
+		o.client = nil
+	}
+}
+
+// postgresAddress returns the first configured server, or "" if the URL is invalid.
+func (o *Observer) postgresAddress() string {
+	if addresses := o.DB.Target.Addresses(); len(addresses) > 0 {
+		return addresses[0]
+	}
+
+	return ""
+}
+
+// natsAddress returns the first configured server, without scheme and credentials.
+func (o *Observer) natsAddress() string {
+	firstURL, _, _ := strings.Cut(o.NATS.String(), ",")
+	_, address, _ := strings.Cut(firstURL, "://")
+
+	return address
+}

@@ -1,0 +1,103 @@
+package status
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// rateWindow is the period over which throughput is averaged.
+const rateWindow = 5 * time.Second
+
+// readNATS must run after readPostgres, which identifies the source and its newest receipt.
+func (o *Observer) readNATS(ctx context.Context, s *Snapshot) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
+	defer cancel()
+
+	// A connection that is being reestablished would report an outage that may be over.
+	if o.client == nil || !o.client.IsConnected() {
+		o.Close()
+
+		if o.client, err = jsadmin.Dial(ctx, o.NATS); err != nil {
+			return err
+		}
+	}
+
+	// Without a definition, the name of the stream would be a guess.
+	if o.Outbox.Phase == config.Proposed {
+		return nil
+	}
+
+	stream, err := o.client.StreamStatus(ctx, o.Outbox.Stream)
+	if err != nil {
+		return err
+	}
+
+	s.Stream = &stream
+	if !stream.Exists {
+		return nil
+	}
+
+	source := s.Server.SystemIdentifier + "/" + o.Outbox.Source
+	if s.LastEvent, err = o.client.LastEvent(ctx, o.Outbox.Stream, source, o.Outbox.Subject); err != nil {
+		return err
+	}
+
+	s.EventsPerSecond = o.measureRate(ctx, stream, s.LastEvent)
+
+	if s.Ledger == nil {
+		return nil
+	}
+
+	return o.compareReceipts(ctx, s)
+}
+
+// measureRate returns the messages stored per second during the last rateWindow, or nil if unknown.
+func (o *Observer) measureRate(ctx context.Context, stream sink.StreamStatus, lastEvent *jsadmin.MessageInfo) *float64 {
+	windowStart := stream.ServerTime.Add(-rateWindow)
+
+	isSourceIdle := lastEvent != nil && lastEvent.StoredAt.Before(windowStart)
+	if isSourceIdle || stream.LastTime.Before(windowStart) {
+		return new(0.0)
+	}
+
+	// Older servers cannot look up a message by time.
+	first, err := o.client.Reader(stream.Name).FirstSince(ctx, windowStart)
+	if err != nil || first == nil {
+		return nil
+	}
+
+	stored := max(0, float64(stream.LastSequence+1)-float64(first.Sequence))
+
+	return new(stored / rateWindow.Seconds())
+}
+
+// compareReceipts checks the stream against the receipts, as a leader would.
+func (o *Observer) compareReceipts(ctx context.Context, s *Snapshot) (err error) {
+	stream := o.client.Reader(o.Outbox.Stream)
+
+	s.Comparison, err = receipt.CompareFrom(ctx, s.Ledger.newest, receipt.NewLedger(o.DB, o.Outbox), stream)
+	if _, isFromNATS := errors.AsType[*fault.Error](err); err != nil && !isFromNATS {
+		s.LedgerErr = err
+
+		return nil
+	}
+
+	receiptedSeq := s.Comparison.Newest.Mark.Sequence
+	if err != nil || orZero(s.LastEvent).Sequence <= receiptedSeq {
+		return err
+	}
+
+	s.Unreceipted, err = stream.Message(ctx, receiptedSeq+1)
+	if s.Unreceipted == nil || s.Unreceipted.Source != s.LastEvent.Source {
+		s.Unreceipted = s.LastEvent
+	}
+
+	return err
+}

@@ -1,0 +1,200 @@
+package status
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/jackc/pgerrcode"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+)
+
+const (
+	// connectTimeout leaves time to try each of several hosts.
+	connectTimeout = 15 * time.Second
+
+	// ledgerTimeout is short, because a locked table is a finding and no reason to hang.
+	ledgerTimeout = 2 * time.Second
+
+	// maxSetupAge covers the rare changes that [catalog.ReadRevision] does not reflect, such as that of a role.
+	maxSetupAge = 5 * time.Minute
+
+	maxListedDeadLetters = 5
+)
+
+// setup is the result of the last inspection of the catalog.
+type setup struct {
+	installation *catalog.Installation
+	fingerprint  outboxtable.Fingerprint
+
+	// revision is empty unless it was read before the inspection.
+	revision string
+	at       time.Time
+}
+
+func (o *Observer) readPostgres(ctx context.Context, s *Snapshot, audience Audience) error {
+	connectCtx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+
+	err := o.DB.Shared(connectCtx, func(conn *pg.Conn) error {
+		// With several hosts, show the one that accepted the connection.
+		if len(o.DB.Target.Addresses()) > 1 {
+			s.PostgresAddress = conn.PgConn().Conn().RemoteAddr().String()
+		}
+
+		if err := o.readSetup(ctx, conn, s, audience); err != nil {
+			return err
+		}
+
+		return o.readLedger(ctx, conn, s)
+	})
+	if err != nil {
+		o.setup = setup{}
+	}
+
+	return pg.Explain(err)
+}
+
+func (o *Observer) readSetup(ctx context.Context, conn *pg.Conn, s *Snapshot, audience Audience) error {
+	err := o.refreshSetup(ctx, conn, audience)
+
+	// A lock on the catalog may hold up the WAL sender too, so the slot has to be watched all the more.
+	isLocked := pg.SQLState(err) == pgerrcode.QueryCanceled && o.Outbox.Phase == config.Stored
+	if err != nil && !isLocked {
+		return err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
+	defer cancel()
+
+	if s.Activity, err = slot.ReadActivity(ctx, conn, o.Outbox.Slot); err != nil {
+		return err
+	}
+
+	if isLocked {
+		s.SetupErr = errors.New("the catalog or the definition is locked, or too slow to read")
+
+		return nil
+	}
+
+	installation := *o.setup.installation
+	installation.Slot = s.Activity.Slot
+
+	s.Findings = preflight.Installation(&installation)
+	s.Fingerprint = o.setup.fingerprint
+	s.Server = installation.Server
+	s.Publication = installation.Publication
+
+	return nil
+}
+
+// refreshSetup inspects the catalog unless nothing has changed.
+func (o *Observer) refreshSetup(ctx context.Context, conn *pg.Conn, audience Audience) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
+	defer cancel()
+
+	var revision string
+
+	// Unless it has used up the time, whatever makes this fail is explained by the inspection.
+	if o.setup.installation != nil && audience == Unattended {
+		if revision, err = catalog.ReadRevision(ctx, conn, o.Outbox); ctx.Err() != nil && err != nil {
+			return err
+		}
+	}
+
+	if revision != "" && revision == o.setup.revision && time.Since(o.setup.at) < maxSetupAge {
+		return nil
+	}
+
+	if o.setup, err = o.inspect(ctx, conn); err != nil {
+		return err
+	}
+
+	o.setup.revision = revision
+
+	return nil
+}
+
+func (o *Observer) inspect(ctx context.Context, conn *pg.Conn) (setup, error) {
+	outbox, err := o.Load(ctx, conn)
+	if err != nil {
+		return setup{}, err
+	}
+
+	o.Outbox = outbox
+	o.newest = receipt.Receipt{}
+
+	installation, err := catalog.Inspect(ctx, conn, outbox)
+	if err != nil {
+		return setup{}, err
+	}
+
+	fingerprint, err := outboxtable.ReadFingerprint(ctx, conn, outbox)
+
+	return setup{installation: installation, fingerprint: fingerprint, at: time.Now()}, err
+}
+
+// readLedger returns an error only if the connection has failed.
+func (o *Observer) readLedger(ctx context.Context, conn *pg.Conn, s *Snapshot) error {
+	if s.Findings.About(fault.ComponentSchema).Fault() != nil {
+		return nil //nolint:nilerr // The finding explains why the tables cannot be read.
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, ledgerTimeout)
+	defer cancel()
+
+	ledger, err := o.queryLedger(ctx, conn)
+
+	switch {
+	case err == nil:
+		s.Ledger = ledger
+	case conn.IsClosed():
+		return err
+	case ctx.Err() != nil:
+		s.LedgerErr = fmt.Errorf("the tables in schema %s are locked, or too slow to read", o.Outbox.StateSchema)
+	default:
+		s.LedgerErr = err
+	}
+
+	return nil
+}
+
+func (o *Observer) queryLedger(ctx context.Context, conn *pg.Conn) (_ *Ledger, err error) {
+	receipts := receipt.NewLedger(conn, o.Outbox)
+	ledger := &Ledger{Incidents: receipt.Incidents{}}
+
+	if ledger.Summary, err = receipts.Summary(ctx); err != nil {
+		return nil, err
+	}
+
+	if ledger.NewestNumber != o.newest.Number {
+		if o.newest, err = receipts.Latest(ctx, math.MaxInt64); err != nil {
+			return nil, err
+		}
+	}
+	ledger.newest = o.newest
+
+	if ledger.HasIncident {
+		if ledger.Incidents, err = receipts.Incidents(ctx, cmp.Or(o.MaxIncidentIDs, receipt.FewIDs)); err != nil {
+			return nil, err
+		}
+	}
+
+	if ledger.DeadLetters > 0 {
+		ledger.OldestDeadLetters, err = deadletter.List(ctx, conn, o.Outbox, maxListedDeadLetters)
+	}
+
+	return ledger, err
+}

@@ -1,0 +1,310 @@
+package status
+
+import (
+	"cmp"
+	"net"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+)
+
+// Each rule returns nil if it does not apply. Their order is in diagnose.go.
+
+const (
+	nextStepText  = "Next step:"
+	probeText     = "Check whether the server is reachable from your machine:"
+	notDelivering = "Not delivering."
+)
+
+func (e *evidence) inTransition() *Verdict {
+	switch local := e.own.Forwarder; local.State {
+	case forwarder.Connecting, forwarder.Draining, forwarder.Stopped:
+		return e.neutralVerdict(sentences(string(local.State)))
+	default:
+		return nil
+	}
+}
+
+// neutralVerdict describes a forwarder that is healthy but not streaming.
+func (e *evidence) neutralVerdict(headline string) *Verdict {
+	local := e.own.Forwarder
+
+	return &Verdict{Code: string(local.State), Level: levelNeutral, Headline: headline, Since: &local.Since, Detail: sentences(local.Effect)}
+}
+
+func (e *evidence) failing() *Verdict {
+	failure := e.failure()
+	if failure == nil {
+		return nil
+	}
+
+	v := &Verdict{
+		Code:     string(cmp.Or(failure.Code, fault.CodePostgres)),
+		Level:    levelCritical,
+		Headline: sentences("Not delivering", e.describeBacklog()),
+		Since:    e.outageSince(),
+		Detail:   sentences(failure.Error()),
+		Next:     &NextStep{Text: nextStepText, Command: cmp.Or(failure.Hint, e.Outbox.Command("check"))},
+		reason:   failure.Error(),
+	}
+
+	switch code := failure.Code; {
+	case code == fault.CodeStreamRolledBack:
+		v.Headline = "The stream has lost acknowledged messages."
+		v.Detail = "A running forwarder republishes them automatically, provided that their rows still exist."
+		v.Next = &NextStep{Text: "If no forwarder is running, start one:", Command: e.Outbox.Command("start")}
+
+	case code == fault.CodeStreamRecreated:
+		v.Headline = notDelivering + " The stream was recreated."
+		v.Next.Text = "To refill the stream from the table:"
+
+	case code == fault.CodeNATSUnreachable:
+		v.Headline = sentences("NATS is unreachable", e.describeBacklog())
+		v.Detail += " " + e.describeRetention() + " Delivery resumes, in order, when NATS is reachable again."
+		v.Next = probe("nats server check connection --server "+e.NATSAddress, failure)
+
+	case code == fault.CodePostgresUnreachable:
+		host, port, _ := net.SplitHostPort(e.PostgresAddress) // The observer has joined them.
+
+		v.Headline = "PostgreSQL is unreachable."
+		v.Detail += " Delivery resumes when PostgreSQL is reachable again."
+		v.Next = probe("pg_isready -h "+host+" -p "+port, failure)
+
+	case code.NeedsNewSlot():
+		v.Headline = notDelivering + " The slot is lost."
+		if code == fault.CodeSlotMissing {
+			v.Headline = notDelivering + " The slot is missing."
+		}
+
+		v.Detail += " Undelivered events can be recovered only if their rows are still in the table."
+		v.Next = &NextStep{
+			Text:    "A forwarder replaces the slot unless it has --recover=false. To do so now:",
+			Command: e.Outbox.Command("recover"),
+		}
+	}
+
+	return v
+}
+
+// probe returns the next step for an unreachable server. The failure's hint is only a possible cause: behind a
+// proxy, an outage also looks like a failed handshake.
+func probe(command string, failure *fault.Error) *NextStep {
+	if isAboutConfiguration := failure.Hint != "" && failure.Hint != failure.AsOutage().Hint; isAboutConfiguration {
+		command += " # " + failure.Hint
+	}
+
+	return &NextStep{Text: probeText, Command: command}
+}
+
+func (e *evidence) stalled() *Verdict {
+	cause := e.progress().Stall
+	if cause == "" {
+		return nil
+	}
+
+	return &Verdict{
+		Code:     string(fault.CodeStalled),
+		Level:    levelCritical,
+		Headline: sentences("Not delivering", e.describeBacklog()),
+		Since:    new(e.At.Add(-max(e.StillFor, stallAfter))),
+		Detail:   sentences(cause) + " " + e.describeRetention(),
+		Next:     &NextStep{Text: "See the leader's log, and check both servers:", Command: e.Outbox.Command("check")},
+		reason:   cause,
+	}
+}
+
+func (e *evidence) atRisk() *Verdict {
+	risk := e.risk()
+	if risk == nil {
+		return nil
+	}
+
+	v := &Verdict{
+		Code:   string(risk.Code),
+		Level:  levelCritical,
+		Detail: sentences(risk.Error()),
+		Next:   &NextStep{Text: nextStepText, Command: risk.Hint},
+		reason: risk.Error(),
+	}
+
+	switch risk.Code {
+	case fault.CodeSlotUnreserved:
+		v.Headline = "The slot is about to be lost."
+	case fault.CodeGap:
+		v.Headline = "Some rows have not been delivered."
+	case fault.CodeIncident:
+		v.Headline = "Events have been lost or orphaned."
+		v.Since = &e.Ledger.Incidents[0].Since
+		v.Next = &NextStep{Text: "Once you have dealt with the consequences:", Command: e.Outbox.Command("recover --accept --yes")}
+	case fault.CodeAuditFailing:
+		v.Headline = "A gap would not be detected."
+	default:
+		v.Headline = "Receipts cannot be written, so the slot retains WAL."
+	}
+
+	return v
+}
+
+func (e *evidence) noForwarder() *Verdict {
+	// A standby forwarder may have seen a leader since the snapshot.
+	isOutdated := e.isHealthy() && (e.PostgresErr != nil || e.At.Before(e.own.Forwarder.Since))
+	if e.leader != "" || isOutdated {
+		return nil
+	}
+
+	const reason = "no forwarder holds the slot"
+
+	return &Verdict{
+		Code:     codeNoForwarder,
+		Level:    levelCritical,
+		Headline: sentences(reason, e.describeBacklog()),
+		Since:    e.outageSince(),
+		Detail:   e.describeRetention(),
+		Next:     &NextStep{Text: "If a forwarder is running, check its log. Otherwise, start one:", Command: e.Outbox.Command("start")},
+		reason:   reason,
+	}
+}
+
+// outageSince returns the best estimate of when delivery stopped, or nil.
+func (e *evidence) outageSince() *time.Time {
+	switch {
+	case e.report.Reason != "":
+		return &e.report.Since
+	case e.flow.OldestSeconds != nil:
+		return new(e.now.Add(-seconds(*e.flow.OldestSeconds)))
+	default:
+		return nil
+	}
+}
+
+func (e *evidence) standbyNotReady() *Verdict {
+	if !e.isFailingStandby() {
+		return nil
+	}
+
+	local := e.own.Forwarder
+
+	return &Verdict{
+		Code:     codeStandbyNotReady,
+		Level:    levelWarning,
+		Headline: "This standby is not ready to take over.",
+		Since:    &local.Since,
+		Detail:   sentences(local.Fault.Error()) + " " + e.leader + " holds the slot.",
+		Next:     &NextStep{Text: "Run this on " + e.own.Host + ":", Command: e.Outbox.Command("check")},
+		reason:   local.Fault.Error(),
+	}
+}
+
+// unknown applies if a server cannot be read, although it is not known to be down.
+func (e *evidence) unknown() *Verdict {
+	if e.Ledger != nil && e.Stream != nil && cmp.Or(e.SetupErr, e.NATSErr) == nil && e.leader != "" {
+		return nil
+	}
+
+	reason := "the servers have not been read yet"
+	if err := cmp.Or(e.PostgresErr, e.SetupErr, e.NATSErr); err != nil {
+		reason = err.Error()
+	}
+
+	return &Verdict{
+		Code:     codeUnknown,
+		Level:    levelWarning,
+		Headline: "Whether all events are delivered cannot be determined.",
+		Detail:   sentences(reason),
+		Next:     &NextStep{Text: nextStepText, Command: e.Outbox.Command("check")},
+		reason:   reason,
+	}
+}
+
+func (e *evidence) restoring() *Verdict {
+	if e.owedEvents() == 0 {
+		return nil
+	}
+
+	return warning(codeRestoring, "Republishing "+e.describeDebt()+".", sentences(e.describeThroughput(), "Newer events follow afterwards"))
+}
+
+func (e *evidence) catchingUp() *Verdict {
+	if !e.mayHaveBacklog() {
+		return nil
+	}
+
+	detail := sentences(e.describeThroughput())
+	if orZero(e.EventsPerSecond) == 0 {
+		detail = "No event has reached the stream in the last few seconds."
+
+		if e.progress().IsDecoding {
+			detail = "PostgreSQL is decoding the WAL of other tables or databases. Newer events follow afterwards."
+		}
+	}
+
+	return warning(codeCatchingUp, e.describeCatchUp(), detail)
+}
+
+func (e *evidence) auditing() *Verdict {
+	if !e.Ledger.Interrupted {
+		return nil
+	}
+
+	return warning(codeAuditing, sentences(e.describeThroughput(), "Looking for rows that the slot may have skipped"),
+		"After a crash, or a change of the slot or the publication, the leader compares the whole table with the receipts once.")
+}
+
+func (e *evidence) noConsumer() *Verdict {
+	if e.Stream.Retention != "interest" || e.Stream.Consumers > 0 {
+		return nil
+	}
+
+	v := warning(codeNoConsumer, e.describeThroughput()+", but the stream discards every event.", "It has interest retention and no consumer.")
+	v.Next = &NextStep{Text: "Create a consumer:", Command: "nats consumer add " + e.Outbox.Stream}
+
+	return v
+}
+
+func (e *evidence) deadLetters() *Verdict {
+	if e.Ledger.DeadLetters == 0 {
+		return nil
+	}
+
+	v := warning(codeDeadLetters, sentences(e.describeThroughput(), formatEvents(e.Ledger.DeadLetters)+" could not be published"),
+		"Such events are kept as dead letters and block nothing; "+e.Outbox.Command("dead-letter list")+" shows the reasons.")
+	v.Next = &NextStep{Text: "After fixing the causes, retry them:", Command: e.Outbox.Command("dead-letter retry --all")}
+
+	return v
+}
+
+// warning returns a verdict about a leader that is streaming.
+func warning(code, headline, detail string) *Verdict {
+	return &Verdict{Code: code, Level: levelWarning, Headline: headline, Detail: detail}
+}
+
+func (e *evidence) standingBy() *Verdict {
+	if e.own.Forwarder.State != forwarder.Standby {
+		return nil
+	}
+
+	return e.neutralVerdict("Standing by. " + e.leader + " is delivering.")
+}
+
+func (e *evidence) delivering() *Verdict {
+	v := &Verdict{
+		Code:     codeDelivering,
+		Level:    levelOK,
+		Headline: sentences(e.describeThroughput(), "Nothing is waiting"),
+		Since:    orZero(e.Activity.Leader()).Since,
+		Detail:   "PostgreSQL and NATS are reachable, and new events are published immediately.",
+	}
+
+	if !e.report.Since.IsZero() {
+		v.Since = &e.report.Since
+	}
+
+	// The operator may have opened the page after an alert.
+	if local := e.own.Forwarder; len(local.Earlier) > 0 && local.Earlier[0].Fault != nil {
+		outage := local.Since.Sub(local.Earlier[0].Since)
+		v.Detail = sentences("Delivery resumed after an outage of "+FormatSeconds(outage.Seconds()), local.Effect)
+	}
+
+	return v
+}

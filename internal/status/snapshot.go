@@ -1,0 +1,105 @@
+package status
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// Snapshot is what both servers have shown at one time. It contains no judgment; see [Diagnose].
+type Snapshot struct {
+	// At is when the observation began. It is zero if there has been none yet.
+	At time.Time
+
+	// Outbox is the stored definition or, until that has been read, what the caller has asked for.
+	Outbox config.Outbox
+
+	PostgresAddress string
+	NATSAddress     string
+
+	// After one of these errors, the fields that come from that server may be unset.
+	PostgresErr error
+	NATSErr     error
+
+	// Findings are the problems of the setup in PostgreSQL. They and the next three fields are unset after a SetupErr.
+	SetupErr    error
+	Findings    preflight.Findings
+	Fingerprint outboxtable.Fingerprint
+	Server      catalog.Server
+	Publication *catalog.Publication
+	Activity    slot.Activity
+
+	// Ledger is nil if it has not been read. Then a finding, PostgresErr or LedgerErr says why.
+	Ledger    *Ledger
+	LedgerErr error
+
+	// Stream is nil if it has not been read.
+	Stream    *sink.StreamStatus
+	LastEvent *jsadmin.MessageInfo
+
+	// EventsPerSecond is nil if it is unknown.
+	EventsPerSecond *float64
+
+	// Comparison is how the stream relates to the receipts, and Unreceipted the oldest message that has none.
+	Comparison  receipt.Comparison
+	Unreceipted *jsadmin.MessageInfo
+
+	Motion
+}
+
+// Ledger is what the forwarders' own tables contain.
+type Ledger struct {
+	receipt.Summary
+
+	Incidents         receipt.Incidents
+	OldestDeadLetters []deadletter.Record
+
+	// newest is the receipt with the number NewestNumber.
+	newest receipt.Receipt
+}
+
+// Motion is how the slot moves relative to the end of the server's WAL.
+type Motion struct {
+	// Backlog is nil if the events in the slot have not been counted. BacklogErr is set if that is because the
+	// slot cannot be decoded.
+	Backlog    *slot.Backlog
+	BacklogErr error
+
+	// Sender is watched only while the slot is behind.
+	Sender slot.Sender
+
+	// StillFor is how long the slot has been behind, or events have been owed, without any sign of progress.
+	StillFor time.Duration
+}
+
+// Inspection returns what a forwarder needs to know of the snapshot.
+func (s Snapshot) Inspection() forwarder.Inspection {
+	return forwarder.Inspection{At: s.At, Err: cmp.Or(s.PostgresErr, s.SetupErr), Outbox: s.Outbox, Findings: s.Findings, Fingerprint: s.Fingerprint}
+}
+
+// owedEvents returns zero if the ledger has not been read.
+func (s Snapshot) owedEvents() int64 {
+	return orZero(s.Ledger).Debt.Events()
+}
+
+// leaderAge returns for how long the leader has held the slot. It is unlimited if the server does not tell.
+func (s Snapshot) leaderAge() time.Duration {
+	since := orZero(s.Activity.Leader()).Since
+
+	return s.Activity.Now.Sub(orZero(since))
+}
+
+// messageAge returns how long ago the stream has stored a message, which may be nil. That yields an unlimited age.
+func (s Snapshot) messageAge(m *jsadmin.MessageInfo) time.Duration {
+	return cmp.Or(orZero(s.Stream).ServerTime, s.At).Sub(orZero(m).StoredAt)
+}

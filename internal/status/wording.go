@@ -1,0 +1,121 @@
+package status
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"strings"
+
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+)
+
+func (e *evidence) describeThroughput() string {
+	rate := orZero(e.EventsPerSecond)
+	if rate == 0 {
+		return "Delivering"
+	}
+
+	text := "Delivering " + FormatRate(rate)
+	if local := e.own.Forwarder; e.own.Leads && local.Published > 0 {
+		text += " with " + FormatSeconds(local.Events[0].DelaySeconds) + " lag"
+	}
+
+	return text
+}
+
+func (e *evidence) describeCatchUp() string {
+	// The estimate is rough, so it is rounded up.
+	const stepSeconds = 10
+
+	text := "Catching up: " + cmp.Or(e.describeBacklog(), e.describeWALLeft())
+	if e.flow.CatchUpSeconds != nil {
+		text += ", done in about " + FormatSeconds(math.Ceil(*e.flow.CatchUpSeconds/stepSeconds)*stepSeconds)
+	}
+
+	return text + "."
+}
+
+func (e *evidence) describeWALLeft() string {
+	// A WAL sender reads a transaction up to its commit, and only then decodes it. Little WAL may follow that.
+	const littleBytes = 1 << 20
+
+	info := orZero(e.Activity.Slot)
+	left := orZero(info.LagBytes)
+	text := humanize.IBytes(uint64(max(0, left))) + " of WAL is left"
+
+	if retained := orZero(info.RetainedBytes); e.progress().IsDecoding && left < littleBytes && retained > littleBytes {
+		text += " after a transaction of up to " + humanize.IBytes(uint64(retained))
+	}
+
+	return text
+}
+
+// describeBacklog returns a clause such as "3 events are waiting", or "" if the number is unknown.
+func (e *evidence) describeBacklog() string {
+	count := orZero(e.flow.WaitingEvents)
+	clause := formatEvents(count) + english.PluralWord(int(count), " is", " are") + " waiting"
+
+	switch {
+	case e.owedEvents() > 0:
+		return "the leader has yet to republish " + e.describeDebt()
+	case e.flow.WaitingEvents == nil:
+		return ""
+	case count == 0:
+		return "nothing is waiting"
+	case e.flow.WaitingMore:
+		return "at least " + clause
+	default:
+		return clause
+	}
+}
+
+// describeDebt names the owed events.
+func (e *evidence) describeDebt() string {
+	if e.Ledger.Debt.Requested > 0 {
+		return formatEvents(e.owedEvents()) + " from the table"
+	}
+
+	return formatEvents(e.owedEvents()) + " that the stream has lost"
+}
+
+// describeRetention tells the operator whether undelivered events are safe.
+func (e *evidence) describeRetention() string {
+	if risk := e.risk(); risk != nil && risk.Code != fault.CodeReceiptsFailing {
+		return sentences(risk.Error())
+	}
+	if capacity := orZero(orZero(e.Activity.Slot).SafeWALSize); capacity > 0 {
+		return "The slot retains new events, with capacity for another " + humanize.IBytes(uint64(capacity)) + " of WAL."
+	}
+
+	return "The slot retains new events."
+}
+
+// describeFailover says what a failover has done to the slot and to events.
+func describeFailover(f receipt.Failover) string {
+	clauses := []string{fmt.Sprintf("from %s (timeline %d) to %s (timeline %d)", f.From.Address, f.From.Timeline, f.To.Address, f.To.Timeline)}
+
+	switch f.Slot {
+	case receipt.SlotSurvived:
+		clauses = append(clauses, "the slot survived")
+	case receipt.SlotLost:
+		clauses = append(clauses, "the slot was lost")
+	default:
+		clauses = append(clauses, "the slot had been advanced or recreated by then")
+	}
+
+	if f.Recovered > 0 {
+		clauses = append(clauses, formatEvents(f.Recovered)+" recovered from the table")
+	}
+	if f.Orphaned > 0 {
+		clauses = append(clauses, "incident: "+formatEvents(f.Orphaned)+" orphaned")
+	}
+	if f.Lost > 0 {
+		clauses = append(clauses, "incident: at least "+formatEvents(f.Lost)+" may be lost")
+	}
+
+	return strings.Join(clauses, "; ")
+}

@@ -1,0 +1,149 @@
+package e2e
+
+import (
+	"encoding/json"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+type shownEvent struct {
+	EventID     string `json:"event_id"`
+	EventType   string `json:"event_type"`
+	AggregateID string `json:"aggregate_id"`
+	OccurredAt  string `json:"occurred_at"`
+	State       string
+	Subject     string
+	Sequence    uint64
+	Position    string
+	Hint        string
+	Consumers   []struct {
+		Name         string
+		Acknowledged *bool
+	}
+}
+
+func (o *outbox) show(args ...string) []shownEvent {
+	o.tb.Helper()
+
+	return documentOf[struct{ Events []shownEvent }](o, exitOK, append([]string{"show"}, args...)...).Events
+}
+
+func (o *outbox) expectStates(want []string, args ...string) []shownEvent {
+	o.tb.Helper()
+
+	events := o.show(args...)
+
+	var got []string
+	for _, event := range events {
+		got = append(got, event.State)
+	}
+
+	if !slices.Equal(got, want) {
+		o.tb.Fatalf("show %s: the states are %q, want %q", args, got, want)
+	}
+
+	return events
+}
+
+func TestShowFollowsEventsThroughEachState(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	aggregate := []string{"--aggregate", "order/42"}
+
+	o.insert("42", 3)
+	o.insert("other", 1)
+	poison := o.insertEvent("42", `"private"`, "elsewhere")
+	o.expectStates([]string{"waiting", "waiting", "waiting", "waiting"}, aggregate...)
+
+	o.deliverAndStop("other", 0)
+	ids := o.idsOf("42")
+
+	if err := o.openStream().DeleteMsg(t.Context(), 2); err != nil {
+		t.Fatal(err)
+	}
+
+	events := o.expectStates([]string{"delivered", "missing", "delivered", "dead-letter"}, aggregate...)
+	if third := events[2]; third.EventID != ids[2] || third.Sequence != 3 || third.Position != o.published()[1].Header.Get("Outbox-Position") {
+		t.Errorf("the third event is %+v", third)
+	}
+	if !strings.Contains(events[3].Hint, "dead-letter retry --number 1") {
+		t.Errorf("the hint for the dead letter is %q", events[3].Hint)
+	}
+
+	o.expectStates([]string{"delivered", "dead-letter"}, "--aggregate", "order/42", "--limit", "2")
+	o.expectOutput("order/42", "dead-letter", "list")
+
+	o.succeed("dead-letter", "discard", poison, "--yes")
+	o.succeed("replay", "--event-id", ids[1])
+	o.expectStates([]string{"delivered", "waiting", "delivered", "skipped"}, aggregate...)
+
+	// An update hides when the row was inserted, and a deleted row leaves only its receipt and its message.
+	o.exec("UPDATE outbox SET headers = '{}' WHERE event_id = '"+ids[2]+"'", "DELETE FROM outbox WHERE event_id = '"+ids[0]+"'")
+
+	events = o.expectStates([]string{"delivered", "delivered"}, "--event-id", strings.ToUpper(ids[2]), "--event-id", ids[0], "no such ID")
+	if first := events[0]; first.AggregateID != "42" || first.EventType != "placed" || first.OccurredAt == "" {
+		t.Errorf("the event without a row is %+v", first)
+	}
+
+	skipByAdvancingSlot(o)
+	gap := o.idsOf("skipped")
+	o.expectStates([]string{"gap", "gap", "gap"}, "--aggregate", "order/skipped")
+
+	o.startStreaming("--recover=false")
+	o.waitVerdict("gap", exitOperator)
+	o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")
+	o.succeed("recover")
+	o.expectStates([]string{"lost"}, gap[0])
+
+	o.succeed("recover", "--accept", "--yes")
+	o.expectStates([]string{"skipped"}, gap[0])
+
+	expectError(t, o.run("show", "--aggregate", "order/none"), exitOperator, "no event", "--event-id")
+	expectError(t, o.run("show"), exitUsage, "either", "--help")
+}
+
+func TestShowTellsWhichConsumersHaveAcknowledged(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("42", 2)
+
+	for _, cfg := range []jetstream.ConsumerConfig{
+		{Durable: "idle"},
+		{Durable: "late", DeliverPolicy: jetstream.DeliverNewPolicy},
+		{Durable: "mail"},
+		{Durable: "other", FilterSubject: o.stream + ".invoice.>"},
+		{Name: "ephemeral"},
+	} {
+		consumer, err := o.openStream().CreateConsumer(t.Context(), cfg)
+		if err == nil && cfg.Durable == "mail" {
+			var first jetstream.Msg
+			if first, err = consumer.Next(); err == nil {
+				err = first.DoubleAck(t.Context())
+			}
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	want := []string{
+		`[{"Name":"idle","Acknowledged":false},{"Name":"late","Acknowledged":null},{"Name":"mail","Acknowledged":true}]`,
+		`[{"Name":"idle","Acknowledged":false},{"Name":"late","Acknowledged":null},{"Name":"mail","Acknowledged":false}]`,
+	}
+
+	for i, event := range o.expectStates([]string{"delivered", "delivered"}, "--aggregate", "order/42") {
+		if got, _ := json.Marshal(event.Consumers); string(got) != want[i] {
+			t.Errorf("event %d has the consumers %s, want %s", i, got, want[i])
+		}
+	}
+
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxMsgs = 1 })
+	o.expectStates([]string{"delivered", "delivered"}, "--aggregate", "order/42")
+}

@@ -1,0 +1,333 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// stallDeadline is the limit within which a stall must show.
+const stallDeadline = 60 * time.Second
+
+var (
+	verdictSeries = regexp.MustCompile(`outbox_cdc_verdict\{level="\w+",verdict="([\w-]+)"\} 1`)
+	pageDocument  = regexp.MustCompile(`(?s)id="initial-status">(.*?)</script>`)
+)
+
+func verdictIn(document string) string {
+	var report statusReport
+
+	_ = json.Unmarshal([]byte(document), &report) // The verdict is then empty.
+
+	return report.Verdict.Code
+}
+
+func submatch(pattern *regexp.Regexp, text string) string {
+	if match := pattern.FindStringSubmatch(text); match != nil {
+		return match[1]
+	}
+
+	return ""
+}
+
+// expectEverywhere waits until all five outputs have a verdict at the same time.
+func (o *outbox) expectEverywhere(f *forwarder, verdict string, exitCode, readyz int) {
+	o.tb.Helper()
+
+	testenv.Eventually(o.tb, stallDeadline, func() error {
+		_, page := f.get("/")
+		_, document := f.get("/status")
+		_, metrics := f.get("/metrics")
+		code, readiness := f.get("/readyz")
+
+		got := []string{verdictIn(submatch(pageDocument, page)), verdictIn(document), submatch(verdictSeries, metrics), verdictIn(readiness)}
+		if !slices.Equal(got, slices.Repeat([]string{verdict}, len(got))) || code != readyz {
+			return fmt.Errorf("the page, /status, /metrics and /readyz (%d) say %q, want %s (%d): %s", code, got, verdict, readyz, readiness)
+		}
+
+		command := o.run("status", "--json")
+		if code := command.Wait(testenv.Timeout); verdictIn(command.Stdout()) != verdict || code != exitCode {
+			return fmt.Errorf("status exits with %d, want %d and %s: %s", code, exitCode, verdict, command.Stdout())
+		}
+
+		return nil
+	})
+}
+
+func TestAllOutputsAgreeOnEachVerdict(t *testing.T) {
+	t.Parallel()
+
+	const (
+		ready    = http.StatusOK
+		notReady = http.StatusServiceUnavailable
+	)
+
+	server := testenv.NATS(t)
+	o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), server.URL())
+	postgres, nats := o.useProxies()
+
+	f := o.startStreaming("--recover=false", "--rate", "10")
+	o.insert("first", 1)
+	o.expectEverywhere(f, "delivering", exitOK, ready)
+
+	poison := o.insertEvent("poison", "{}", "elsewhere")
+	o.expectEverywhere(f, "dead-letters", exitOK, ready)
+	o.succeed("dead-letter", "discard", poison, "--yes")
+
+	snapshot := testenv.SnapshotStores(t, server)
+
+	o.insertTx("backlog", 90)
+	o.expectEverywhere(f, "catching-up", exitOK, ready)
+	o.deliverAll()
+
+	snapshot.PowerFailure()
+	o.expectEverywhere(f, "restoring", exitOK, ready)
+	o.deliverAll()
+
+	o.updateStream(rejectAfter(91))
+	o.insert("rejected", 1)
+	o.expectEverywhere(f, "stalled", exitFailed, notReady)
+	o.updateStream(rejectAfter(-1))
+	o.deliverAll()
+
+	nats.Cut()
+	o.insert("waiting", 1)
+	o.expectEverywhere(f, "nats-unreachable", exitFailed, notReady)
+	nats.Resume()
+
+	postgres.Cut()
+	o.expectEverywhere(f, "postgres-unreachable", exitFailed, notReady)
+	postgres.Resume()
+	o.deliverAll()
+
+	skipByChangingPublication(o)
+	o.expectEverywhere(f, "gap", exitOperator, ready)
+
+	o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")
+	o.succeed("recover")
+	o.expectEverywhere(f, "incident", exitOperator, ready)
+	o.succeed("recover", "--accept", "--yes")
+
+	o.dropSlot()
+	o.expectEverywhere(f, "slot-missing", exitOperator, notReady)
+
+	o.exec("ALTER TABLE outbox RENAME TO renamed")
+	o.expectEverywhere(f, "table-missing", exitOperator, notReady)
+}
+
+// expectStall waits for a stall without making any request that counts as a viewer.
+func (o *outbox) expectStall(f *forwarder, cause string) {
+	o.tb.Helper()
+
+	testenv.Eventually(o.tb, stallDeadline, func() error {
+		if code, body := f.get("/readyz"); code != http.StatusServiceUnavailable || verdictIn(body) != "stalled" {
+			return fmt.Errorf("GET /readyz: %d %s", code, body)
+		}
+
+		return nil
+	})
+
+	f.WaitLine(`"level":"(WARN|ERROR)".*`+cause, testenv.Timeout)
+	o.expectEverywhere(f, "stalled", exitFailed, http.StatusServiceUnavailable)
+}
+
+func (o *outbox) signalWALSender(signal syscall.Signal) {
+	o.tb.Helper()
+
+	pid, err := strconv.Atoi(o.walsenderPID())
+	if err == nil {
+		err = syscall.Kill(pid, signal)
+	}
+	if err != nil {
+		o.tb.Fatal(err)
+	}
+}
+
+func TestStallShowsWithNoOneWatching(t *testing.T) {
+	t.Parallel()
+
+	t.Run("frozen WAL sender", func(t *testing.T) {
+		t.Parallel()
+
+		o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
+		f := o.startStreaming()
+		o.waitConfirmed()
+
+		o.signalWALSender(syscall.SIGSTOP)
+		resume := sync.OnceFunc(func() { o.signalWALSender(syscall.SIGCONT) })
+		defer resume()
+
+		o.insert("a", 3)
+		o.expectStall(f, "WAL sender")
+
+		resume()
+		o.expectAll()
+		f.waitReady()
+	})
+
+	t.Run("owed rows are locked", func(t *testing.T) {
+		t.Parallel()
+
+		o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))
+		o.deliverAndStop("a", 3)
+		o.succeed("replay", "--aggregate", "order/a")
+
+		// The lock on the index leaves the catalog and the WAL sender alone.
+		lock := o.begin("REINDEX INDEX outbox_event_id_key")
+		f := o.startStreaming()
+		o.expectStall(f, "stalled")
+
+		if err := lock.Rollback(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+
+		o.waitMessageCount(6)
+		f.waitReady()
+	})
+}
+
+// Before PostgreSQL 17 the setting does not exist, and a locked catalog holds the WAL sender up instead.
+func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+	f := o.startStreaming()
+	o.waitConfirmed()
+
+	cause := "synchronized_standby_slots have them"
+	release := func() {
+		o.exec("ALTER SYSTEM RESET synchronized_standby_slots")
+		server.Reload(t)
+	}
+
+	if server.Major() >= 17 {
+		o.exec("SELECT pg_create_physical_replication_slot('absent', true)", "ALTER SYSTEM SET synchronized_standby_slots = 'absent'")
+		server.Reload(t)
+		o.insert("a", 3)
+	} else {
+		// The WAL sender reads the publication when it decodes its first row.
+		producer := o.connect()
+		execInSession(t, producer, "BEGIN; SELECT outbox_append('order', '1', 'placed')")
+		lock := o.begin("LOCK TABLE pg_publication_rel")
+		execInSession(t, producer, "COMMIT")
+
+		cause = "waits for a lock"
+		release = func() { execInSession(t, lock.Conn(), "ROLLBACK") }
+	}
+
+	o.expectStall(f, cause)
+
+	if notices := strings.Count(f.Stderr(), "notice from PostgreSQL"); notices > 2 {
+		t.Errorf("the notice was logged %d times", notices)
+	}
+
+	release()
+	o.expectAll()
+	f.waitLog("the stall is over")
+}
+
+func TestUnrelatedWALIsCatchingUp(t *testing.T) {
+	t.Parallel()
+
+	// Each commit of a small catalog change costs the WAL sender far more than it costs the server.
+	const slowToDecode = `
+		DO $$ BEGIN
+			FOR i IN 1..2500 LOOP
+				EXECUTE format('CREATE TABLE unrelated_%s (id int PRIMARY KEY)', i);
+			END LOOP;
+		END $$`
+
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{
+		"max_locks_per_transaction": "1024",
+		"logical_decoding_work_mem": "64kB",
+	}})
+	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+	o.exec(slowToDecode)
+	o.insert("a", 1)
+
+	f := o.startStreaming()
+	walsender := o.walsenderPID()
+
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		_, body := f.get("/readyz")
+		if !regexp.MustCompile(`(?s)Catching up: [\d.]+ \w*B of WAL is left.*PostgreSQL is decoding`).MatchString(body) {
+			return fmt.Errorf("GET /readyz: %s", body)
+		}
+
+		return nil
+	})
+
+	o.expectAll()
+	expectNoOutput(t, f.Program, regexp.MustCompile(`"msg":"(stalled|retrying)"`))
+
+	if now := o.walsenderPID(); now != walsender {
+		t.Errorf("the WAL sender has changed from %s to %s", walsender, now)
+	}
+}
+
+func TestLastFailoverOutlastsTheForwarder(t *testing.T) {
+	t.Parallel()
+
+	p := newPair(t, testenv.SharedNATS(t))
+	f := p.startStreaming()
+	p.insert("kept", 1)
+	p.deliverAll()
+
+	// No process is running during the promotion.
+	p.failOverLagging(func() {
+		p.insert("orphaned", 2)
+		p.waitStored(3)
+		f.Kill()
+	})
+
+	f = p.startStreaming()
+	p.waitVerdict("incident", exitOperator)
+	p.expectStates([]string{"orphaned", "orphaned"}, "--aggregate", "order/orphaned")
+
+	want := fmt.Sprintf(`from %s \(timeline 1\) to %s \(timeline 2\); the slot (was lost|survived); incident: 2 events orphaned`,
+		testenv.AddressOf(t, p.standby.URL("postgres")), testenv.AddressOf(t, p.primary.URL("postgres")))
+
+	f.expectPage("incident", http.StatusOK, "Events have been lost or orphaned", "Last failover", "2 events orphaned")
+
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		if _, page := f.get("/"); !regexp.MustCompile(`data-field="text">` + want).MatchString(page) {
+			return fmt.Errorf("the page does not match %s", want)
+		}
+
+		return nil
+	})
+
+	p.succeed("recover", "--accept", "--yes")
+	f.stop()
+
+	p.run("status").WaitLine(`last failover +\d{4}-.*, `+want, testenv.Timeout)
+}
+
+func TestUsedServerGetsNoConfigurationHint(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	_, nats := o.useProxies()
+	f := o.startStreaming()
+
+	// The proxy accepts connections and closes them, which is also what a server with handshake_first does.
+	nats.Cut()
+	f.WaitLine(`"level":"WARN","msg":"retrying".*closed the connection.*"hint"`, testenv.Timeout)
+
+	_, document := f.get("/status")
+	if output := f.Stderr() + document; regexp.MustCompile(`tls_first|--nats-url`).MatchString(output) {
+		t.Errorf("the forwarder doubts its configuration:\n%s", output)
+	}
+}
