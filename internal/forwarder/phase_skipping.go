@@ -159,7 +159,9 @@ func (s *skippedEvents) add(e *entry) {
 	s.hasOwed = s.hasOwed || e.owed
 
 	isInferred := s.inference != nil && e.event.Position.Compare(s.inference.after) > 0
-	hadMessage := e.poison == nil && !e.isOmitted()
+	// The slot resends an event whose row is gone, but an earlier leader may have had only the row, and left it out.
+	// The incident that says so may have been lost in a failover.
+	hadMessage := e.poison == nil && !e.isOmitted() && !e.restored
 
 	if isInferred && hadMessage {
 		s.inference.events = append(s.inference.events, e.receiptEvent())

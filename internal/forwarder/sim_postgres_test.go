@@ -316,6 +316,8 @@ func (db *simPostgres) discardLostCommits() {
 		for e := range db.events {
 			if isReported[e.id] {
 				db.world.inGap[e.name] = true
+				db.world.abandoned[e.position] = true
+
 			}
 		}
 	}
