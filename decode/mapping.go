@@ -33,6 +33,9 @@ type Mapping struct {
 	// PayloadType has no effect on a payload column of type json, jsonb or bytea.
 	PayloadType PayloadType
 
+	// Time has no effect on an occurred_at column of type timestamptz.
+	Time TimeFormat
+
 	// overrides is nil for a field that has its default column.
 	overrides [NumFields]*string
 	extra     []ExtraColumn

@@ -3,8 +3,11 @@ package migrations_test
 import (
 	"os"
 	"slices"
+	"strconv"
 	"testing"
+	"time"
 
+	"github.com/google/uuid"
 	"github.com/jackc/pgerrcode"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -65,5 +68,36 @@ func TestAppendInsertsWithTheCallersPrivileges(t *testing.T) {
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestDefaultEventIDIsAVersion7UUID(t *testing.T) {
+	t.Parallel()
+
+	url := testenv.Postgres(t).NewDatabase(t)
+	testenv.Exec(t, url, migrations.Outbox("public", "outbox").Script())
+
+	serverTime := func() int64 {
+		millis, err := strconv.ParseInt(testenv.Query(t, url, "SELECT (extract(epoch FROM now()) * 1000)::bigint")[0], 10, 64)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		return millis
+	}
+
+	before := serverTime()
+	testenv.Exec(t, url,
+		"SELECT outbox_append('order', '42', 'placed') FROM generate_series(1, 100)",
+		"INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) SELECT 'order', '42', 'placed', '{}' FROM generate_series(1, 100)")
+	after := serverTime()
+
+	for _, text := range testenv.Query(t, url, "SELECT event_id FROM outbox") {
+		id := uuid.MustParse(text)
+		millis := time.Unix(id.Time().UnixTime()).UnixMilli()
+
+		if id.Version() != 7 || id.Variant() != uuid.RFC4122 || millis < before || millis > after {
+			t.Fatalf("%s has %v, variant %v and time %d, want a time from %d to %d", id, id.Version(), id.Variant(), millis, before, after)
+		}
 	}
 }

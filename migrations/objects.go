@@ -53,7 +53,7 @@ func (s Set) declaredObjects(template string) []Object {
 			column := table
 			column.Kind = Column
 			column.Column = line[1]
-			column.Definition = strings.Join(strings.Fields(line[2]), " ")
+			column.Definition = strings.ReplaceAll(strings.Join(strings.Fields(line[2]), " "), "{uuidv7}", uuidV7SQL)
 
 			objects = append(objects, column)
 		}

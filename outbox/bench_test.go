@@ -3,6 +3,7 @@ package outbox_test
 import (
 	"context"
 	"fmt"
+	"strconv"
 	"testing"
 
 	"github.com/google/uuid"
@@ -101,5 +102,59 @@ func BenchmarkAppend(b *testing.B) {
 				b.ReportMetric(float64(b.N*n)/b.Elapsed().Seconds(), "events/s")
 			})
 		}
+	}
+}
+
+// BenchmarkInsertCost measures what an event costs its producer when that is highest: after a checkpoint, when the
+// first change of each page writes the whole page to the WAL.
+func BenchmarkInsertCost(b *testing.B) {
+	const (
+		fillSQL = `
+			INSERT INTO outbox (event_id, aggregate_type, aggregate_id, event_type, payload)
+			SELECT %s, 'order', n, 'OrderPlaced', '{}' FROM generate_series(1000001, 2000000) n`
+
+		// These IDs are in order, and older than any that is made now.
+		orderedID = "lpad(to_hex(n), 32, '0')::uuid"
+		randomID  = "gen_random_uuid()"
+
+		appendSQL = `SELECT outbox_append('order', $1, 'OrderPlaced', $2, event_id => %s)`
+		inserts   = 3000
+	)
+
+	for _, ids := range []struct{ name, existing, appended string }{
+		{"default", orderedID, "NULL"},
+		{"random", randomID, randomID},
+	} {
+		b.Run("ids="+ids.name, func(b *testing.B) {
+			ctx := b.Context()
+			conn := testenv.Connect(b, newDatabase(b, defaultTable))
+
+			for _, sql := range []string{fmt.Sprintf(fillSQL, ids.existing), "VACUUM outbox", "CHECKPOINT"} {
+				_, err := conn.Exec(ctx, sql)
+				must(b, err)
+			}
+
+			var start, walBytes float64
+
+			const positionSQL = "SELECT pg_current_wal_insert_lsn() - '0/0' - $1"
+			must(b, conn.QueryRow(ctx, positionSQL, 0).Scan(&start))
+
+			payload := benchEvents(1)[0].Payload
+			count := 0
+
+			for b.Loop() {
+				for range inserts {
+					count++
+
+					_, err := conn.Exec(ctx, fmt.Sprintf(appendSQL, ids.appended), strconv.Itoa(2000000+count), payload)
+					must(b, err)
+				}
+			}
+
+			must(b, conn.QueryRow(ctx, positionSQL, start).Scan(&walBytes))
+
+			b.ReportMetric(walBytes/float64(count), "WAL-B/insert")
+			b.ReportMetric(float64(b.Elapsed().Microseconds())/float64(count), "µs/insert")
+		})
 	}
 }

@@ -99,6 +99,13 @@ type Config struct {
 	// PayloadType defaults to [PayloadJSON] with the preset "debezium", and to [PayloadText] otherwise.
 	PayloadType PayloadType // --payload-type
 
+	// TimeZone names the time zone of an occurred_at column of type timestamp, such as "UTC".
+	TimeZone string // --time-zone
+
+	// TimeUnit is that of a numeric occurred_at column, which counts from 1970: [time.Second],
+	// [time.Millisecond] or [time.Microsecond].
+	TimeUnit time.Duration // --time-unit
+
 	// Publication is the name of the publication. Defaults to Slot.
 	Publication string // --publication
 

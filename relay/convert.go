@@ -70,6 +70,11 @@ func (c Config) newApp() (*app.App, error) {
 
 func (c Config) request() (config.Request, error) {
 	request := config.Request{Subject: c.Subject}
+	request.Time.Unit = c.TimeUnit
+
+	if c.TimeUnit != 0 && config.FormatTimeUnit(c.TimeUnit) == "" {
+		return request, invalidField("TimeUnit", "must be a second, a millisecond or a microsecond")
+	}
 
 	err := cmp.Or(
 		parseField(&request.Slot, "Slot", c.Slot, config.SlotPattern.Parse),
@@ -77,6 +82,7 @@ func (c Config) request() (config.Request, error) {
 		parseField(&request.Table, "Table", c.Table, config.ParseOutboxName),
 		parseField(&request.Columns, "Columns", c.Columns, config.ParseMapping),
 		parseField(&request.PayloadType, "PayloadType", string(c.PayloadType), config.ParsePayloadType),
+		parseField(&request.Time.Zone, "TimeZone", c.TimeZone, config.ParseTimeZone),
 		parseField(&request.Publication, "Publication", c.Publication, config.PublicationPattern.Parse),
 		parseField(&request.Stream, "Stream", c.Stream, config.StreamPattern.Parse),
 		parseField(&request.Format, "Format", string(c.Format), sink.ParseFormat),

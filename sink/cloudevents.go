@@ -1,6 +1,7 @@
 package sink
 
 import (
+	"strings"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -20,12 +21,16 @@ var cloudEventsAttributes = []string{
 	wire.HeaderCEType,
 	wire.HeaderCESubject,
 	wire.HeaderCETime,
+	wire.HeaderCEContentType,
+	wire.HeaderCETraceparent,
+	wire.HeaderCETracestate,
 }
 
 func (e *Encoder) writeCloudEventsAttributes(event *decode.Event) {
 	e.headers.addString(wire.HeaderCESpecVersion, "1.0")
 	e.writeCloudEventsHeader(wire.HeaderCEID, event.Value(decode.FieldEventID))
-	e.writeCloudEventsHeader(wire.HeaderCESource, []byte(e.source))
+	// Consumers deduplicate by source and ID, so the source must not change with the cluster.
+	e.writeCloudEventsHeader(wire.HeaderCESource, []byte(e.cfg.Source))
 	e.writeCloudEventsHeader(wire.HeaderCEType, event.Value(decode.FieldEventType))
 
 	// The subject is optional, but must not be empty.
@@ -33,15 +38,29 @@ func (e *Encoder) writeCloudEventsAttributes(event *decode.Event) {
 		e.writeCloudEventsHeader(wire.HeaderCESubject, subject)
 	}
 
-	occurredAt := event.Value(decode.FieldOccurredAt)
-	if hasTimeColumn(event) {
-		occurredAt = appendTime(nil, occurredAt)
+	// The time is optional, but must be in RFC 3339 format.
+	at := occurredAt(event)
+	if _, err := time.Parse(time.RFC3339, string(at)); err == nil {
+		e.writeCloudEventsHeader(wire.HeaderCETime, at)
+	}
+}
+
+// writeCloudEventsTrace repeats a W3C trace header as an attribute of the distributed tracing extension. It ignores
+// any other header.
+func (e *Encoder) writeCloudEventsTrace(lowerName string, value []byte) {
+	if e.cfg.Format != FormatCloudEvents {
+		return
 	}
 
-	// The time is optional, but must be in RFC 3339 format.
-	if _, err := time.Parse(time.RFC3339, string(occurredAt)); err == nil {
-		e.writeCloudEventsHeader(wire.HeaderCETime, occurredAt)
+	if name := cloudEventsPrefix + lowerName; name == wire.HeaderCETraceparent || name == wire.HeaderCETracestate {
+		e.writeCloudEventsHeader(name, value)
 	}
+}
+
+// writeCloudEventsContentType avoids the optional space before a parameter. It would have to be percent-encoded,
+// which the Go SDK does not undo.
+func (e *Encoder) writeCloudEventsContentType(contentType string) {
+	e.writeCloudEventsHeader(wire.HeaderCEContentType, []byte(strings.ReplaceAll(contentType, "; ", ";")))
 }
 
 func (e *Encoder) writeCloudEventsHeader(name string, value []byte) {

@@ -84,8 +84,8 @@ func appendVersionMember(b []byte, key string, event *decode.Event, field decode
 }
 
 func appendTimeMember(b []byte, key string, event *decode.Event) []byte {
-	value := event.Value(decode.FieldOccurredAt)
-	if value == nil || !hasTimeColumn(event) {
+	value, isTime := event.OccurredAt()
+	if !isTime {
 		return appendStringMember(b, key, value)
 	}
 

@@ -37,6 +37,7 @@ func TestOnlyForwarderAndServerHeadersAreReserved(t *testing.T) {
 		wire.HeaderEventID,
 		wire.HeaderRepublished,
 		wire.HeaderPayloadNull,
+		wire.HeaderOccurredAt,
 		"Status",
 		"Description",
 	}
@@ -102,13 +103,14 @@ func TestHeadersColumnAddsCloudEventsExtensions(t *testing.T) {
 	expectText(t, "ignored", ignored, "ce-id ce-subject ce-time")
 	expectText(t, "attributes", attributes, `
 ce-id: `+testID+`
-ce-source: 7000/outbox
+ce-source: outbox
 ce-type: placed
 ce-bar: 2
 ce-foo: f%20%C3%A9%25
 ce-my_attr: 1
 tenant: a é
 Content-Type: application/json
+ce-datacontenttype: application/json
 
 {}
 `)

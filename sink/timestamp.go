@@ -8,11 +8,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 )
 
-// hasTimeColumn reports whether the event's occurred_at column has a type that appendTime converts.
-func hasTimeColumn(event *decode.Event) bool {
-	kind := event.Kind(decode.FieldOccurredAt)
+// occurredAt returns the time of an event in RFC 3339 format if it can, and nil if there is none.
+func occurredAt(event *decode.Event) []byte {
+	value, isTime := event.OccurredAt()
+	if isTime {
+		return appendTime(nil, value)
+	}
 
-	return kind == decode.KindTimestampTZ || kind == decode.KindTimestamp || kind == decode.KindDate
+	return value
 }
 
 // appendTime converts a PostgreSQL date or timestamp to RFC 3339. A date becomes midnight UTC, or

@@ -15,7 +15,8 @@ groups:
         expr: >-
           group by (job, namespace, outbox) (outbox_cdc_verdict)
           unless group by (job, namespace, outbox)
-          (outbox_cdc_verdict{verdict=~"delivering|catching-up|restoring|auditing|dead-letters|no-consumer|incident"})
+          (outbox_cdc_verdict{verdict=~"delivering|catching-up|restoring|auditing|dead-letters|no-consumer"}
+          or (outbox_cdc_verdict{verdict="incident"} and on (job, instance) outbox_cdc_state{state="streaming"} == 1))
         for: 1m
         labels:
           severity: critical

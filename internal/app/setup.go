@@ -2,6 +2,7 @@ package app
 
 import (
 	"context"
+	"slices"
 
 	"github.com/jackc/pgerrcode"
 
@@ -16,18 +17,19 @@ import (
 )
 
 // SetUp plans a setup and, unless opts.DryRun is set, applies it. It supplies opts.Outbox and opts.Log, and
-// calls report after each part. The plan is nil only if none could be made.
+// calls report after each part; without report, it only plans. The plan is nil only if none could be made.
 func (a *App) SetUp(ctx context.Context, opts setup.Options, report func(setup.Action)) (*setup.Plan, error) {
 	if err := opts.Validate(); err != nil {
 		return nil, err
 	}
 
-	use := withNATS
-	if opts.NoStream {
-		use = withoutNATS
-	}
+	return inSession(ctx, a, a.loadForSetup, withoutNATS, func(s *session) (*setup.Plan, error) {
+		if !opts.NoStream {
+			if s.nats, opts.NATSErr = a.dial(ctx, withNATS); opts.NATSErr == nil {
+				defer s.nats.Close()
+			}
+		}
 
-	return inSession(ctx, a, a.loadForSetup, use, func(s *session) (*setup.Plan, error) {
 		opts.Outbox = s.outbox
 		opts.Log = a.cfg.Log
 
@@ -36,7 +38,7 @@ func (a *App) SetUp(ctx context.Context, opts setup.Options, report func(setup.A
 			return nil, err
 		}
 
-		if opts.DryRun {
+		if opts.DryRun || report == nil {
 			return plan, plan.Fault()
 		}
 
@@ -55,13 +57,18 @@ func (a *App) SetUpAndLog(ctx context.Context, opts setup.Options) error {
 			log.Info("backfill", "chosen", rows.Chosen, "skipped", rows.Skipped)
 		}
 	})
+	if plan != nil && err != nil {
+		a.logObstacles(plan.EarlierFailures())
+	}
 	if err != nil {
 		return err
 	}
 
 	// The forwarder logs the other warnings itself.
 	for _, finding := range plan.Findings.Warnings() {
-		if finding.Code.Component() == fault.ComponentSlot || finding.Code == fault.CodeStreamShared {
+		onlySetupFinds := []fault.Code{fault.CodeStreamShared, fault.CodeTableFutureTime, fault.CodeTablePartitionKey}
+
+		if finding.Code.Component() == fault.ComponentSlot || slices.Contains(onlySetupFinds, finding.Code) {
 			log.Warn("setup", "code", finding.Code, "warning", finding.Message, "hint", finding.Fix)
 		}
 	}

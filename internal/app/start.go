@@ -95,7 +95,15 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 	attrs := []any{"forwarder", fwd.Name(), "version", opts.Version, "postgres", a.cfg.Postgres, "nats", a.cfg.NATS}
 	a.cfg.Log.Info("starting", append(attrs, opts.LogAttrs...)...)
 
-	return fwd.Run(ctx, func(ctx context.Context) (config.Outbox, error) { return a.prepare(ctx, opts) })
+	err = fwd.Run(ctx, func(ctx context.Context) (config.Outbox, error) { return a.prepare(ctx, opts) })
+
+	// A setup that has failed has reported its findings itself.
+	hasSetupFailed := opts.AutoSetup && a.selected.Load() == nil
+	if fault.ExitCode(err) == fault.ExitOperator && !hasSetupFailed && !fault.Is(err, fault.CodeOutboxRemoved) {
+		a.reportObstacles(ctx, err, opts)
+	}
+
+	return err
 }
 
 // newForwarderPool returns the pool that a forwarder shares with its monitor. The name of the slot may not be
@@ -113,7 +121,7 @@ func (a *App) newForwarder(db *pg.Pool, opts StartOptions) (*forwarder.Forwarder
 		return nil, err
 	}
 
-	cfg := forwarder.Config{Outbox: a.Outbox(), Options: opts.Options, DB: db, NATS: a.cfg.NATS}
+	cfg := forwarder.Config{Outbox: a.Outbox(), Options: opts.Options, Retention: opts.Retention, DB: db, NATS: a.cfg.NATS}
 
 	if !opts.DisableRecovery {
 		cfg.ReplaceSlot = func(ctx context.Context) error { return a.replaceSlot(ctx, opts.Setup.NoFailover) }

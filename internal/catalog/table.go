@@ -67,10 +67,16 @@ type Column struct {
 	Generated string
 }
 
+// IsTimestamp reports whether the column is a timestamp, with or without a time zone.
+func (c Column) IsTimestamp() bool {
+	return c.BaseType == TypeTimestamp || c.BaseType == TypeTimestampTZ
+}
+
 // Values of Column.Category. PostgreSQL files json, jsonb and bytea under "user-defined".
 const (
-	CategoryBoolean     = "B"
-	CategoryDateTime    = "D"
+	CategoryBoolean  = "B"
+	CategoryDateTime = "D"
+
 	CategoryString      = "S"
 	CategoryUserDefined = "U"
 )
@@ -84,6 +90,11 @@ const (
 	TypeTimestamp   = "timestamp without time zone"
 	TypeTimestampTZ = "timestamp with time zone"
 )
+
+// IsNumber reports whether a base type is an integer or another number.
+func IsNumber(baseType string) bool {
+	return slices.Contains([]string{TypeInteger, TypeBigint, "numeric", "double precision"}, baseType)
+}
 
 // Values of Column.Generated.
 const (
@@ -210,4 +221,15 @@ func ReadRelatives(ctx context.Context, conn *pg.Conn, table decode.TableName) (
 	}
 
 	return relatives, nil
+}
+
+const hasDeletionsSQL = `SELECT pg_stat_get_tuples_deleted($1::text::regclass) > 0`
+
+// HasDeletions reports whether rows of a table have been deleted since its statistics were last reset.
+func HasDeletions(ctx context.Context, conn *pg.Conn, table decode.TableName) (hasDeletions bool, err error) {
+	if err := conn.QueryRow(ctx, hasDeletionsSQL, table.Sanitize()).Scan(&hasDeletions); err != nil {
+		return false, fmt.Errorf("read the statistics of %s: %w", table, err)
+	}
+
+	return hasDeletions, nil
 }

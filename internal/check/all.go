@@ -79,6 +79,7 @@ func All(ctx context.Context, cfg Config) (preflight.Findings, error) {
 
 		_, warnings := preflight.NewestRow(ctx, c.conn, c.inst, c.stream.Subjects)
 		c.findings.Append(warnings...)
+		c.addError(c.findings.checkOperation(ctx, c.conn, c.inst), fixPostgres)
 	}
 
 	return c.findings.Findings, ctx.Err()
@@ -215,6 +216,7 @@ func (c *fullCheck) checkExisting(ctx context.Context) {
 	if c.inst != nil {
 		c.findings.Append(preflight.SlotDecodes(ctx, c.conn, c.inst)...)
 		c.findings.checkExistingRows(ctx, c.conn, c.inst)
+		c.findings.Append(preflight.Surprises(ctx, c.conn, c.inst)...)
 		c.findings.checkSlotHeadroom(c.inst)
 	}
 

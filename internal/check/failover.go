@@ -166,25 +166,31 @@ func (fs *report) checkStandby(t topology, host standby) {
 	}
 }
 
-// synchronizationFix names the first requirement of slot synchronization that the host is missing.
+// synchronizationFix names every requirement of slot synchronization that the host is missing.
 func (host standby) synchronizationFix(t topology) string {
-	var statement string
-
-	switch {
-	case !t.isFailoverSlot():
+	if !t.isFailoverSlot() {
 		return fixKeepRecovery
-	case !host.SyncReplicationSlots:
-		statement = "ALTER SYSTEM SET sync_replication_slots = on"
-	case !host.HotStandbyFeedback:
-		statement = "ALTER SYSTEM SET hot_standby_feedback = on"
-	case host.PrimarySlotName == "":
-		statement = "ALTER SYSTEM SET primary_slot_name = 'PHYSICAL_SLOT'"
-	default:
-		// Only privileged roles can read primary_conninfo.
-		return "make sure that primary_conninfo on " + host.address + " has a dbname, and read that server's log"
 	}
 
-	return statement + "; -- as a superuser on " + host.address
+	var statements []string
+
+	if !host.SyncReplicationSlots {
+		statements = append(statements, "ALTER SYSTEM SET sync_replication_slots = on;")
+	}
+	if !host.HotStandbyFeedback {
+		statements = append(statements, "ALTER SYSTEM SET hot_standby_feedback = on;")
+	}
+	if host.PrimarySlotName == "" {
+		statements = append(statements, "ALTER SYSTEM SET primary_slot_name = 'PHYSICAL_SLOT';")
+	}
+
+	// Only privileged roles can read primary_conninfo.
+	if len(statements) == 0 {
+		return "allow a minute for the first copy; if there is still none, make sure that primary_conninfo on " + host.address + " has a dbname"
+	}
+
+	return strings.Join(statements, " ") + " SELECT pg_reload_conf(); -- as a superuser on " + host.address +
+		", whose primary_conninfo also needs a dbname"
 }
 
 // predatesPromotion reports whether a slot has confirmed nothing of the current timeline.

@@ -64,7 +64,7 @@ func TestCheckSaysWhetherTheSlotSurvivesFailover(t *testing.T) {
 		"synchronization off": {
 			changes: []change{noCopy, syncOff},
 			want:    []fault.Code{fault.CodeFailoverLosesSlot},
-			fix:     "sync_replication_slots = on; -- as a superuser on db2:5432",
+			fix:     "sync_replication_slots = on; SELECT pg_reload_conf(); -- as a superuser on db2:5432",
 		},
 		"no feedback": {
 			changes: []change{noCopy, func(t *topology) { t.standbys[0].HotStandbyFeedback = false }},

@@ -2,6 +2,7 @@ package check
 
 import (
 	"context"
+	"regexp"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -34,7 +35,31 @@ func (fs *report) checkRetention(ctx context.Context, nats *jsadmin.Client, stre
 
 	fs.checkStreamLimits(stream, maxBytesFlag)
 	fs.checkUndetectableLoss(stream)
+	fs.checkRepublish(ctx, nats, stream)
 	fs.checkConsumers(ctx, nats, stream, maxBytesFlag)
+}
+
+// mappedToken matches a token of a destination that stands for a part of the original subject.
+var mappedToken = regexp.MustCompile(`\{\{[^}]*\}\}|\$\d+`)
+
+// checkRepublish warns about a second stream that is fed by republishing. The copies keep the header
+// Nats-Expected-Stream, so that stream silently rejects them.
+func (fs *report) checkRepublish(ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus) {
+	if stream.RepublishTo == "" {
+		return
+	}
+
+	// Without the permission to list streams, one has to be assumed.
+	targets, err := nats.StreamsCovering(ctx, mappedToken.ReplaceAllString(stream.RepublishTo, "*"))
+	if err != nil {
+		targets = []string{"STREAM"}
+	}
+
+	for _, target := range targets {
+		fs.Warn(fault.CodeStreamRepublish, "nats stream edit "+target+" --source "+stream.Name+" # instead of republishing",
+			"stream %s republishes to %s, but stream %s rejects those messages: they have the header Nats-Expected-Stream",
+			stream.Name, stream.RepublishTo, target)
+	}
 }
 
 // checkUndetectableLoss warns about a stream in which a lost message looks like a consumed one.
@@ -63,6 +88,11 @@ func (fs *report) checkStreamLimits(stream sink.StreamStatus, maxBytesFlag strin
 		fs.Warn(fault.CodeStreamLimit, preflight.EditStream(stream, "--max-msgs=-1 %s", maxBytesFlag),
 			"stream %s has %d messages (max_msgs %d) and %d bytes (max_bytes %d): when it is full, %s",
 			stream.Name, stream.Messages, stream.MaxMsgs, stream.Bytes, stream.MaxBytes, effect)
+	}
+
+	if isUnlimited := max(stream.MaxMsgs, stream.MaxBytes, int64(stream.MaxAge)) <= 0; isUnlimited && stream.Retention == "limits" {
+		fs.Warn(fault.CodeStreamUnlimited, preflight.EditStream(stream, "--max-age 30d # longer than any consumer may be down"),
+			"stream %s has no limit: it grows until the server's storage is full, and then delivery stops", stream.Name)
 	}
 
 	if stream.Retention == "interest" && stream.Consumers == 0 {

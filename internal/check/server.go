@@ -62,10 +62,7 @@ func (fs *report) checkReplicationLimits(ctx context.Context, conn *pg.Conn, ins
 			limits.IdleSlotTimeout)
 	}
 
-	if !limits.CanReplicate {
-		fs.Fail(fault.CodeServerRole, server.ReplicationHint(),
-			"role %s is not permitted to read a replication slot", server.Role)
-	}
+	fs.Append(preflight.ReplicationRole(server, limits)...)
 
 	return nil
 }

@@ -6,12 +6,24 @@ import (
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
+	"github.com/xrash/smetrics"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 // urfave/cli v2 accepts a flag only between its command and the first positional argument. This file
 // lifts both restrictions, and turns the parser's errors into a message and a hint.
+
+// translateHelp turns "help COMMAND" into "COMMAND --help", and no arguments into "--help".
+func translateHelp(args []string) []string {
+	if len(args) > 1 && args[1] != "help" {
+		return args
+	}
+
+	topic := args[min(2, len(args)):]
+
+	return slices.Concat(args[:1], topic, []string{"--help"})
+}
 
 // moveCommonFlags moves common flags that precede a command name to after it.
 func moveCommonFlags(app *urfave.App, args []string) []string {
@@ -115,28 +127,45 @@ func unknownCommand(c *urfave.Context) error {
 	}
 
 	message := fmt.Sprintf("unknown command %q", displayName(word))
-	if suggestion := suggestCommand(c.Command.Subcommands, word); suggestion != "" {
+	var names []string
+	for _, cmd := range c.Command.VisibleCommands() {
+		names = append(names, cmd.Name)
+	}
+
+	if suggestion := closest(names, word); suggestion != "" {
 		return fault.NewUsage(message, c.Command.HelpName+" "+suggestion)
 	}
 
 	return commandUsageError(c, message)
 }
 
-func suggestCommand(commands []*urfave.Command, word string) string {
-	// Prefixes come first, because by similarity "stat" would be taken for start.
-	for _, cmd := range commands {
-		if strings.HasPrefix(cmd.Name, word) {
-			return cmd.Name
+// closest returns the name that a word abbreviates or misspells, or "". A distant guess could lead from a harmless
+// wish to a harmful command, as from pause to prune.
+func closest(names []string, word string) string {
+	const minPrefix, longWord = 4, 8
+
+	// Prefixes come first, because "stat" is also a misspelling of start.
+	for _, name := range names {
+		if len(word) >= minPrefix && strings.HasPrefix(name, word) {
+			return name
 		}
 	}
 
-	// SuggestCommand returns `Did you mean "name"?`, however distant the name is.
-	_, nearest, _ := strings.Cut(urfave.SuggestCommand(commands, word), `"`)
-	if !strings.HasPrefix(nearest, word[:1]) {
-		return ""
+	letters := func(s string) string { return string(slices.Sorted(slices.Values([]byte(s)))) }
+
+	for _, name := range names {
+		// Swapping two letters takes two edits.
+		allowed := 1
+		if len(word) >= longWord || letters(name) == letters(word) {
+			allowed = 2
+		}
+
+		if smetrics.WagnerFischer(name, word, 1, 1, 1) <= allowed {
+			return name
+		}
 	}
 
-	return strings.TrimRight(nearest, `"?`)
+	return ""
 }
 
 // usageError rewords an error of package flag. Those errors have no types, and may quote a value.
@@ -161,12 +190,14 @@ func usageError(c *urfave.Context, err error, _ bool) error {
 func unknownFlag(c *urfave.Context, name string) error {
 	message := "unknown flag --" + displayName(name)
 
-	nearest := urfave.SuggestFlag(c.Command.Flags, name, true)
-	beginsAlike := strings.HasPrefix(nearest, "--"+name[:min(2, len(name))])
+	var names []string
+	for _, flag := range c.Command.Flags {
+		names = append(names, flagName(flag))
+	}
 
-	switch {
-	case beginsAlike:
-		return fault.NewUsage(message, "did you mean "+nearest+"?")
+	switch nearest := closest(names, name); {
+	case nearest != "":
+		return fault.NewUsage(message, "did you mean --"+nearest+"?")
 	case len(c.Command.Subcommands) > 0:
 		return fault.NewUsage(message, "put flags after the command name")
 	default:

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"os/exec"
 	"regexp"
+	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -30,9 +32,11 @@ type tableShape struct {
 
 	// want lists further parts of the message.
 	want []string
+
+	hasNoTime bool
 }
 
-const hasTime = `"occurredAt":"2026-02-01T03:04:05.000000Z"`
+const hasTime = `"occurredAt":"2025-02-01T03:04:05.000000Z"`
 
 // tableShapes abbreviates a unique column with a random default as {uuid}, and a fixed time as {time}.
 var tableShapes = map[string]tableShape{
@@ -42,7 +46,7 @@ var tableShapes = map[string]tableShape{
 			topic text DEFAULT 'order.created', payload jsonb, created_at timestamptz {time}, sent_at timestamptz`,
 		markSent:    "sent_at = now()",
 		wantSubject: "order.created",
-		want:        []string{hasTime, `"eventType":"order.created"`, `"aggregateId":"7"`},
+		want:        []string{`"eventType":"order.created"`, `"aggregateId":"7"`},
 	},
 	"poller with topic and status": {
 		table: "outbox_events",
@@ -50,7 +54,7 @@ var tableShapes = map[string]tableShape{
 			payload jsonb, created_at timestamptz {time}, status text DEFAULT 'pending'`,
 		markSent:    "status = 'sent'",
 		wantSubject: "orders",
-		want:        []string{hasTime, `"aggregateVersion":3`},
+		want:        []string{`"aggregateVersion":3`},
 	},
 	"poller with standard names": {
 		table: "outbox",
@@ -58,6 +62,7 @@ var tableShapes = map[string]tableShape{
 			aggregate_id varchar(128), event_type varchar(128) DEFAULT 'placed', payload json, status text DEFAULT 'NEW'`,
 		markSent:    "status = 'PUBLISHED'",
 		wantSubject: "outbox.order.placed",
+		hasNoTime:   true,
 	},
 	"poller with sequence": {
 		table: "outbox",
@@ -65,14 +70,14 @@ var tableShapes = map[string]tableShape{
 			payload jsonb, created_at timestamptz {time}, published boolean DEFAULT false`,
 		markSent:    "published = true",
 		wantSubject: "outbox.placed",
-		want:        []string{hasTime, `"aggregateVersion":4`},
+		want:        []string{`"aggregateVersion":4`},
 	},
 	"Debezium Quarkus": {
 		table: "outboxevent",
 		columns: `id uuid {uuid}, aggregatetype varchar(255) DEFAULT 'order', aggregateid varchar(255) DEFAULT '7',
 			type varchar(255) DEFAULT 'placed', timestamp timestamp {time}, payload varchar(8000), tracingspancontext text`,
 		wantSubject: "outbox.order.placed",
-		want:        []string{`"aggregateId":"7"`, "--columns debezium"},
+		want:        []string{`"aggregateId":"7"`, "--columns debezium", "--time-zone UTC"},
 	},
 	"Watermill SQL": {
 		table: "watermill_orders",
@@ -88,7 +93,6 @@ var tableShapes = map[string]tableShape{
 			"MessageId" uuid {uuid}, "MessageType" text DEFAULT 'urn:message:Shop:Placed', "Body" text`,
 		payload:     `"Body"`,
 		wantSubject: "outbox.urn:message:Shop:Placed",
-		want:        []string{hasTime},
 	},
 	"DotNetCore.CAP": {
 		table: "cap.published",
@@ -107,12 +111,11 @@ var tableShapes = map[string]tableShape{
 		payload:     "serialized_event",
 		markSent:    "completion_date = now()",
 		wantSubject: "outbox.shop.Placed",
-		want:        []string{hasTime},
 	},
 	"Eventuate Tram": {
 		table: "message",
 		columns: `id varchar(1000) {uuid}, destination text DEFAULT 'orders', headers text DEFAULT '{"tenant":"a"}',
-			payload text, published smallint DEFAULT 0, creation_time bigint DEFAULT 1798183191774`,
+			payload text, published smallint DEFAULT 0, creation_time bigint DEFAULT 1738379045000`,
 		markSent:    "published = 1",
 		wantSubject: "outbox.orders",
 		want:        []string{"tenant:[a]"},
@@ -123,7 +126,14 @@ var tableShapes = map[string]tableShape{
 			payload jsonb, metadata jsonb DEFAULT '{"tenant":7}', created_at timestamptz {time}, processed_at timestamptz`,
 		markSent:    "processed_at = now()",
 		wantSubject: "outbox.order.placed",
-		want:        []string{hasTime, "tenant:[7]"},
+		want:        []string{"tenant:[7]"},
+	},
+	"Axon style": {
+		table: "outbox",
+		columns: `id bigserial PRIMARY KEY, identifier uuid {uuid}, event text DEFAULT 'placed', payload jsonb,
+			created bigint DEFAULT 1738379045`,
+		wantSubject: "outbox.placed",
+		want:        []string{"event_id=identifier", "--time-unit s"},
 	},
 	"Prisma": {
 		table: `"OutboxEvent"`,
@@ -136,7 +146,7 @@ var tableShapes = map[string]tableShape{
 }
 
 func (s tableShape) createSQL() string {
-	defaults := strings.NewReplacer("{uuid}", "UNIQUE DEFAULT gen_random_uuid()", "{time}", "DEFAULT '2026-02-01 03:04:05+00'")
+	defaults := strings.NewReplacer("{uuid}", "UNIQUE DEFAULT gen_random_uuid()", "{time}", "DEFAULT '2025-02-01 03:04:05+00'")
 
 	return fmt.Sprintf("CREATE SCHEMA cap; CREATE TABLE %s (%s)", s.table, defaults.Replace(s.columns))
 }
@@ -181,8 +191,17 @@ func TestExistingTablesWorkAtTheSecondTry(t *testing.T) {
 					expectContains(t, got, want)
 				}
 
-				if strings.Contains(got, "occurredAt") && !strings.Contains(strings.Join(shape.want, ""), hasTime) {
-					t.Errorf("a time without a zone was published: %s", got)
+				if strings.Contains(got, hasTime) == shape.hasNoTime {
+					t.Errorf("wrong time in %s", got)
+				}
+			}
+
+			if !shape.hasNoTime {
+				env.run(t, 0, "wait")
+				env.run(t, 0, "prune", "--retention", "1h")
+
+				if rows := env.query(t, "SELECT count(*) FROM "+shape.table)[0]; rows != "0" {
+					t.Errorf("prune left %s rows", rows)
 				}
 			}
 		})
@@ -329,32 +348,169 @@ func TestTopicsNeedOnlyStreamSubjects(t *testing.T) {
 	env.start(t, "start", "--http", "off").WaitLine("--payload-type json", testenv.Timeout)
 }
 
-func TestOccurredAtMustBeTimestamptz(t *testing.T) {
+func TestTimeWithoutZoneOrUnitIsNeverGuessed(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
-	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, payload jsonb, local timestamp, epoch bigint)")
-	env["OUTBOX_CDC_SUBJECT"] = "outbox.event"
-
-	_, stderr := env.run(t, 3, "setup", "--columns", "event_id=id,occurred_at=local")
-	_, fix, _ := strings.Cut(stderr, "hint: ")
-
-	env.run(t, 0, "setup", "--columns", "event_id=id")
-
-	for _, column := range []string{"local", "epoch"} {
-		_, stderr := env.run(t, 3, "setup", "--update", "--columns", "event_id=id,occurred_at="+column)
-		expectContains(t, stderr, "must be timestamptz")
-	}
-
-	env.exec(t, fix)
-	env.run(t, 0, "setup", "--update", "--columns", "event_id=id,occurred_at=local")
-
-	env.exec(t, "ALTER TABLE outbox ALTER local TYPE timestamp")
+	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, payload jsonb, local timestamp, epoch bigint, at timestamptz)")
+	env.run(t, 0, "setup", "--columns", "event_id=id,occurred_at=at", "--subject", "outbox.event")
+	env.exec(t, "ALTER TABLE outbox ALTER at TYPE timestamp")
 
 	for _, command := range []string{"check", "start --http off", "prune --retention 1h", "verify --since 1h", "replay --since 1h"} {
 		_, stderr := env.run(t, 3, strings.Fields(command)...)
-		expectContains(t, stderr, "must be timestamptz")
+		expectContains(t, stderr, "requires --time-zone")
 	}
+
+	for column, flag := range map[string]string{"local": "--time-zone", "epoch": "--time-unit"} {
+		_, stderr := env.run(t, 3, "setup", "--update", "--columns", "event_id=id,occurred_at="+column)
+		expectContains(t, stderr, "requires "+flag)
+		env.followHint(t, stderr)
+	}
+}
+
+// followHint runs the last command that some output suggests.
+func (env environment) followHint(t *testing.T, output string) {
+	t.Helper()
+
+	hints := regexp.MustCompile(`hint: outbox-cdc (.*)`).FindAllStringSubmatch(output, -1)
+	if hints == nil {
+		t.Fatalf("no command is suggested:\n%s", output)
+	}
+
+	env.shell(t, hints[len(hints)-1][1]).WaitExit(0, testenv.Timeout)
+}
+
+func TestPruneHonorsTimeZoneAndUnit(t *testing.T) {
+	t.Parallel()
+
+	// Read as UTC, the rows of the first zone would all be old, and those of the second all new.
+	for flags, c := range map[string]struct{ columnType, valueOfAt string }{
+		"--time-zone America/Los_Angeles": {"timestamp", "at AT TIME ZONE 'America/Los_Angeles'"},
+		"--time-zone Asia/Kathmandu":      {"timestamp", "at AT TIME ZONE 'Asia/Kathmandu'"},
+		"--time-unit s":                   {"integer", "extract(epoch FROM at)"},
+		"--time-unit us":                  {"bigint", "extract(epoch FROM at) * 1e6"},
+	} {
+		t.Run(flags, func(t *testing.T) {
+			t.Parallel()
+
+			env := newEnvironment(t)
+			env.exec(t, "CREATE TABLE outbox (id int PRIMARY KEY, payload jsonb, occurred_at "+c.columnType+")")
+			env.shell(t, "setup --columns event_id=id --subject outbox.event "+flags).WaitExit(0, testenv.Timeout)
+			env.start(t, "start", "--http", "off")
+
+			env.exec(t, "INSERT INTO outbox SELECT id, '{}', "+c.valueOfAt+` FROM (VALUES
+				(1, timestamptz '2025-07-01 03:04:05+00'), (2, now() - interval '2 h'), (3, now())) row (id, at)`)
+			expectContains(t, string(env.waitMessage(t, 1).Data), `"occurredAt":"2025-07-01T03:04:05.000000Z"`)
+
+			env.run(t, 0, "wait")
+			env.run(t, 0, "prune", "--retention", "1h")
+
+			if left := env.query(t, "SELECT id FROM outbox"); !slices.Equal(left, []string{"3"}) {
+				t.Errorf("prune left rows %v, want 3", left)
+			}
+		})
+	}
+}
+
+func TestHintOfPruneMapsTheCreationTime(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, `CREATE TABLE outbox (id bigserial PRIMARY KEY, payload jsonb, "createdAt" timestamp(3))`)
+	env.run(t, 0, "setup", "--columns", "event_id=id", "--subject", "outbox.event")
+
+	_, stderr := env.run(t, 3, "prune", "--retention", "1h")
+	env.followHint(t, stderr)
+	env.run(t, 0, "prune", "--retention", "1h")
+}
+
+func TestSetupAccountsForEveryColumn(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, `CREATE TABLE outbox (id bigserial PRIMARY KEY, payload jsonb, tenant_id int, "Note" text, span text, available_at timestamptz)`,
+		`INSERT INTO outbox (payload, tenant_id, span, available_at) VALUES ('{}', 7, 'traceparent=1', now() + '14 days')`)
+
+	// The warning has to come before the backfill is chosen.
+	args := []string{"setup", "--columns", "event_id=id,tenant=tenant_id,traceparent=span", "--subject", "outbox.event"}
+	_, stderr := env.run(t, 2, args...)
+	expectContains(t, stderr, "column available_at of public.outbox has values in the future")
+
+	stdout, stderr := env.run(t, 0, append(args, "--backfill", "all")...)
+	expectContains(t, stdout, `"Note", available_at`)
+	expectContains(t, stderr, "is not a W3C traceparent")
+
+	findings, _ := env.run(t, 0, "check", "--json")
+	expectContains(t, findings, `"table-future-time"`)
+
+	env.start(t, "start", "--http", "off")
+	if header := env.waitMessage(t, 1).Header; header.Get("tenant") != "7" {
+		t.Errorf("no tenant in %v", header)
+	}
+
+	_, stderr = env.run(t, 2, "setup", "--update", "--columns", "event_id=id,Nats-Msg-Id=tenant_id")
+	expectContains(t, stderr, "is reserved")
+}
+
+func TestChangeablePartitionKeyIsReported(t *testing.T) {
+	t.Parallel()
+
+	for key, wantWarning := range map[string]bool{"status": true, "occurred_at": false} {
+		env := newEnvironment(t)
+		env.exec(t, fmt.Sprintf(`
+			CREATE TABLE outbox (event_id uuid, payload jsonb, status text, occurred_at timestamptz, PRIMARY KEY (event_id, %[1]s))
+			PARTITION BY LIST (%[1]s);
+			CREATE TABLE outbox_rest PARTITION OF outbox DEFAULT`, key))
+
+		for _, command := range []string{"setup", "check"} {
+			findings, _ := env.run(t, 0, command, "--json", "--subject", "outbox.event")
+			if strings.Contains(findings, `"table-partition-key"`) != wantWarning {
+				t.Errorf("%s on a table that is partitioned by %s:\n%s", command, key, findings)
+			}
+		}
+	}
+}
+
+func TestBackfillKeepsTheOrderOfUpdatedRows(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, "CREATE TABLE outbox (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), payload jsonb, attempts int)")
+
+	args := []string{"setup", "--subject", "outbox.event", "--format", "payload", "--backfill", "all"}
+	_, stderr := env.run(t, 0, append(args, "--dry-run")...)
+	expectContains(t, stderr, "shows the order of its rows")
+
+	// The column that is added last has the same value in every row.
+	env.exec(t, "ALTER TABLE outbox ADD created_at timestamp",
+		"INSERT INTO outbox (payload, created_at) SELECT to_jsonb(n), timestamp '2025-01-01' + n * interval '1 s' FROM generate_series(1, 5) n",
+		"UPDATE outbox SET attempts = 1 WHERE payload < '3'",
+		"ALTER TABLE outbox ADD occurred_at timestamptz NOT NULL DEFAULT now()")
+
+	stdout, _ := env.run(t, 0, args...)
+	expectContains(t, stdout, "occurred_at, then created_at")
+
+	env.start(t, "start", "--http", "off")
+	for n := 1; n <= 5; n++ {
+		if got := string(env.waitMessage(t, n).Data); got != strconv.Itoa(n) {
+			t.Errorf("message %d has row %s", n, got)
+		}
+	}
+}
+
+func TestUnquotedColumnInAConditionIsExplained(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, `CREATE TABLE outbox ("Id" bigserial PRIMARY KEY, "Content" text, "StatusName" text)`,
+		`INSERT INTO outbox ("StatusName") VALUES ('Delayed')`)
+
+	flags := env.suggestedFlags(t)
+	program := env.shell(t, "setup "+strings.Replace(flags, "<CONDITION>", "StatusName IS NULL", 1))
+	program.WaitLine("needs double quotes", testenv.Timeout)
+	program.WaitExit(2, testenv.Timeout)
+
+	env.shell(t, "setup "+strings.Replace(flags, "<CONDITION>", `"StatusName" IS NULL`, 1)).WaitExit(0, testenv.Timeout)
 }
 
 func TestDryRunPreviewsTheNewestRowWithoutItsPayload(t *testing.T) {

@@ -19,8 +19,8 @@ Flags:{{range .VisibleFlags}}
 {{end}}`
 
 const helpFooter = `
-setup stores --table, --columns, --payload-type, --publication, --stream, --subject, --format and --source.
-Other commands need none of them, and exit with 2 if one differs from what is stored.
+setup stores the flags from --table to --source. Other commands need none of them, and exit with 2 if one
+differs from what is stored.
 
 Every flag has an environment variable (--max-in-flight: OUTBOX_CDC_MAX_IN_FLIGHT) and a key of the
 same name in the --config file. Flags override the environment, which overrides the file.

@@ -30,7 +30,7 @@ func Main() int {
 	err := runUntilSignal(func(ctx context.Context) error {
 		program := newProgram(out, commands())
 
-		return program.RunContext(ctx, moveCommonFlags(program, os.Args))
+		return program.RunContext(ctx, moveCommonFlags(program, translateHelp(os.Args)))
 	})
 	if err != nil {
 		out.printFatal(err)

@@ -3,13 +3,12 @@ package cli
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -22,8 +21,8 @@ published before newer ones, and the others count as delivered. Later runs keep 
 For an existing table that needs more flags, it prints a complete command to review and run.
 --dry-run prints SQL for psql, the stream configuration, the grants for a least-privilege role, and the
 message that the newest row would become.
---update changes the given --columns, --payload-type, --subject or --format, and nothing else. Running
-forwarders follow within 15 seconds, from one event to the next.`
+--update changes the given --columns, --payload-type, --time-zone, --time-unit, --subject or --format, and
+nothing else. Running forwarders follow within 15 seconds, from one event to the next.`
 
 type setupCommand struct {
 	setup  setupFlags
@@ -72,6 +71,8 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 
 	if c.dryRun {
 		text.WriteString(plan.Script())
+	} else if plan.Table != nil && failure == nil {
+		text.WriteString(strings.Join(plan.Table.Lines(), "\n") + "\n")
 	}
 
 	// The actions are printed even after a failure, to show which of them were completed.
@@ -80,6 +81,7 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 		"roles":    setup.RoleSQL(plan.Outbox(), plan.Server),
 		"findings": plan.Findings,
 		"preview":  plan.Preview,
+		"table":    plan.Table,
 		"ok":       failure == nil,
 	}
 	if err := inv.out.printResult(document, text.String()); err != nil {
@@ -87,7 +89,10 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 	}
 
 	if !inv.out.json {
-		printOtherFindings(inv.out, plan.Findings, failure)
+		// Main prints the last failure.
+		for _, finding := range slices.Concat(plan.Findings.Warnings(), plan.EarlierFailures()) {
+			inv.out.printProblem(string(finding.Level), finding.Message, finding.Fix)
+		}
 	}
 
 	return failure
@@ -123,16 +128,6 @@ func (c *setupCommand) runUpdate(ctx context.Context, inv *invocation, options s
 	changes := append([]config.Difference{}, update.Changes...)
 
 	return inv.out.printResult(map[string]any{"changes": changes, "ok": true}, text)
-}
-
-// printOtherFindings prints all findings except the one that Main will print as the failure.
-func printOtherFindings(out *console, findings preflight.Findings, failure error) {
-	for _, finding := range findings {
-		isFailure := failure != nil && *fault.Classify(finding.Fault()) == *fault.Classify(failure)
-		if !isFailure {
-			out.printProblem(string(finding.Level), finding.Message, finding.Fix)
-		}
-	}
 }
 
 // setupFlags stores the flags that setup shares with start --setup and dev.

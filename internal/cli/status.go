@@ -140,6 +140,13 @@ func formatDefinition(definition *status.Definition) string {
 	fields.add("--table", definition.Table)
 	fields.add("--columns", cmp.Or(definition.Columns, "(standard)"))
 	fields.add("--payload-type", definition.PayloadType)
+	if definition.TimeZone != "" {
+		fields.add("--time-zone", definition.TimeZone)
+	}
+	if definition.TimeUnit != "" {
+		fields.add("--time-unit", definition.TimeUnit)
+	}
+
 	fields.add("--publication", definition.Publication)
 	fields.add("--stream", definition.Stream)
 	fields.add("--subject", definition.Subject)

@@ -21,12 +21,12 @@ var debeziumPreset = []string{
 	"payload=payload",
 }
 
-var mappingKey = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_]*$`)
+var mappingKey = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_-]*$`)
 
 // ParseMapping parses the value of --columns: comma-separated key=column pairs, optionally preceded
 // by the preset "debezium", which also sets the payload type to JSON.
 //
-// A key is a field, or any other name for use in the subject template. A column is case-sensitive
+// A key is a field, or the name of a header, which the subject template can use too. A column is case-sensitive
 // and may be in double quotes. An empty column means that the table has none for the field. If a
 // field is repeated, the last pair applies.
 func ParseMapping(text string) (decode.Mapping, error) {

@@ -65,7 +65,7 @@ func TestInvalidMappingsAreRejected(t *testing.T) {
 	for problem, mappings := range map[string][]string{
 		"not a pair":       {"event_id", "event_id=a,payload", "event_id=a,"},
 		"preset not first": {"payload=a,debezium"},
-		"invalid key":      {"=a", "a-b=c", "1a=c"},
+		"invalid key":      {"=a", "a.b=c", "1a=c"},
 		"invalid column":   {"tenant=", "topic=" + strings.Repeat("x", 64)},
 		"too many columns": {"a=a,b=b,c=c,d=d,e=e,f=f,g=g,h=h,i=i"},
 	} {

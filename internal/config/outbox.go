@@ -118,13 +118,19 @@ func (o Outbox) CommandLine(command string) Command {
 	return line
 }
 
-// FixCommand returns how to change one setting: by updating a stored definition, or by another setup.
-func (o Outbox) FixCommand(setting, value string) string {
+// ChangeCommand returns the command to which changed settings are added: an update of a stored definition, or
+// another setup.
+func (o Outbox) ChangeCommand() Command {
 	if o.Phase == Proposed {
-		return o.CommandLine("setup").With(setting, value).String()
+		return o.CommandLine("setup")
 	}
 
-	return o.CommandLine("setup --update").With(setting, value).String()
+	return o.CommandLine("setup --update")
+}
+
+// FixCommand returns how to change one setting.
+func (o Outbox) FixCommand(setting, value string) string {
+	return o.ChangeCommand().With(setting, value).String()
 }
 
 // StandIn returns the outbox under a source and slot name that no other process uses. The rows and

@@ -22,6 +22,7 @@ type Request struct {
 	// The payload type of Columns is only a default for PayloadType.
 	Columns     decode.Mapping
 	PayloadType decode.PayloadType
+	Time        decode.TimeFormat
 
 	Publication string
 	Stream      string
@@ -61,10 +62,14 @@ func (r Request) Apply(o Outbox) Outbox {
 	}
 
 	payloadType := cmp.Or(r.PayloadType, o.Columns.PayloadType)
+	timeFormat := decode.TimeFormat{Zone: cmp.Or(r.Time.Zone, o.Columns.Time.Zone), Unit: cmp.Or(r.Time.Unit, o.Columns.Time.Unit)}
+
 	if !r.Columns.IsZero() {
 		o.Columns = r.Columns
 	}
+
 	o.Columns.PayloadType = payloadType
+	o.Columns.Time = timeFormat
 
 	o.Publication = cmp.Or(r.Publication, o.Publication)
 	o.Stream = cmp.Or(r.Stream, o.Stream)
@@ -120,6 +125,12 @@ func (o Outbox) Validate() error {
 
 	if extra, field, found := o.misspelledField(); found {
 		return fault.NewUsage("--columns: unknown field "+extra.Name, fmt.Sprintf("did you mean %s=%s?", field, extra.Column))
+	}
+
+	for _, extra := range o.Columns.Extra() {
+		if !sink.IsColumnHeader(extra.Name) && !o.SubjectUses(extra.Name) {
+			return fault.NewUsage("--columns: the header "+extra.Name+" is reserved", fmt.Sprintf("use another name, such as X-%s=%s", extra.Name, extra.Column))
+		}
 	}
 
 	return nil

@@ -11,6 +11,8 @@ const (
 	SettingTable       = "table"
 	SettingColumns     = "columns"
 	SettingPayloadType = "payload-type"
+	SettingTimeZone    = "time-zone"
+	SettingTimeUnit    = "time-unit"
 	SettingPublication = "publication"
 	SettingStream      = "stream"
 	SettingSubject     = "subject"
@@ -33,6 +35,8 @@ func (o Outbox) Settings() []Setting {
 		{SettingTable, o.Table.String()},
 		{SettingColumns, FormatMapping(o.Columns)},
 		{SettingPayloadType, string(o.Columns.PayloadType)},
+		{SettingTimeZone, FormatTimeZone(o.Columns.Time.Zone)},
+		{SettingTimeUnit, FormatTimeUnit(o.Columns.Time.Unit)},
 		{SettingPublication, o.Publication},
 		{SettingStream, o.Stream},
 		{SettingSubject, o.Subject},

@@ -23,7 +23,8 @@ import (
 // listSQL uses COPY because the table may belong to any role. Unlike a query, COPY expands no view and
 // evaluates no index expression, so it cannot run that role's code.
 const listSQL = `
-	COPY %s (slot, table_schema, table_name, columns, payload_type, publication, stream, subject, format, source, removing)
+	COPY %s (slot, table_schema, table_name, columns, payload_type, publication, stream, subject, format, source, removing,
+	         time_zone, time_unit)
 	TO STDOUT (FORMAT csv)`
 
 // List returns the outboxes that are defined in a state schema, ordered by name. There are none if the
@@ -96,6 +97,18 @@ func parseRecord(schema string, record []string) (config.Outbox, error) {
 		return outbox, err
 	}
 	outbox.Columns.PayloadType = decode.PayloadType(record[4])
+
+	if zone := record[11]; zone != "" {
+		if outbox.Columns.Time.Zone, err = config.ParseTimeZone(zone); err != nil {
+			return outbox, fmt.Errorf("time zone %q: %w", zone, err)
+		}
+	}
+
+	if unit := record[12]; unit != "" {
+		if outbox.Columns.Time.Unit, err = config.ParseTimeUnit(unit); err != nil {
+			return outbox, fmt.Errorf("time unit %q: %w", unit, err)
+		}
+	}
 
 	outbox.Format, err = sink.ParseFormat(record[8])
 

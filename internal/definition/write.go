@@ -3,6 +3,7 @@ package definition
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -11,14 +12,14 @@ import (
 
 // The statements of setup have no parameters, because a dry run prints them.
 const (
-	insertSQL = `INSERT INTO %s (slot, source, table_schema, table_name, publication, stream, columns, payload_type, subject, format)
+	insertSQL = `INSERT INTO %s (slot, source, table_schema, table_name, publication, stream, columns, payload_type, time_zone, time_unit, subject, format)
 VALUES (%s, %s, %s, %s, %s, %s, %s);
 `
 
 	updateSQL = `UPDATE %s
-SET (columns, payload_type, subject, format) = (%s)
+SET (columns, payload_type, time_zone, time_unit, subject, format) = (%s)
 WHERE slot = %s AND NOT removing
-  AND (columns, payload_type, subject, format) = (%s);
+  AND (columns, payload_type, time_zone, time_unit, subject, format) = (%s);
 `
 )
 
@@ -41,11 +42,17 @@ func UpdateSQL(before, after config.Outbox) string {
 func changeableValues(o config.Outbox) string {
 	quote := pg.QuoteLiteral
 
-	return fmt.Sprintf("%s, %s, %s, %s",
-		quote(encodeMapping(o.Columns)), quote(string(o.Columns.PayloadType)), quote(o.Subject), quote(o.Format.String()))
+	return strings.Join([]string{
+		quote(encodeMapping(o.Columns)),
+		quote(string(o.Columns.PayloadType)),
+		quote(config.FormatTimeZone(o.Columns.Time.Zone)),
+		quote(config.FormatTimeUnit(o.Columns.Time.Unit)),
+		quote(o.Subject),
+		quote(o.Format.String()),
+	}, ", ")
 }
 
-// Update changes the columns, payload type, subject and format. It fails with a transient error if the
+// Update changes the columns, how they are read, the subject and the format. It fails with a transient error if the
 // definition has changed since it was read.
 func Update(ctx context.Context, conn *pg.Conn, before, after config.Outbox) error {
 	result, err := conn.Exec(ctx, UpdateSQL(before, after))

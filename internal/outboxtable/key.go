@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/jackc/pgx/v5"
 
@@ -15,41 +16,50 @@ import (
 
 // Key is a column whose value grows with time.
 type Key struct {
-	// Identifier is the name of the column, quoted for SQL.
+	Name string
+
+	// Identifier is the name, quoted for SQL.
 	Identifier string
+	BaseType   string
 
 	IsTime    bool
 	IsIndexed bool
-
-	// IsLocalTime marks a timestamp without time zone. It orders rows, but cannot be compared with
-	// the current time.
-	IsLocalTime bool
-
 	IsNotNull bool
+
+	// IsOrderOnly marks a time that orders rows, but cannot be compared with the server's clock.
+	IsOrderOnly bool
 }
 
-// keysSQL selects integer columns that are named id or filled by a sequence, and timestamp columns
-// that are mapped to occurred_at or default to the current time.
+// keysSQL selects the integer columns that are named id or filled by a sequence, and then the times: the column
+// of occurred_at ($2), those that are named like a creation time ($3), and those that default to the current time.
 const keysSQL = `
-	SELECT quote_ident(a.attname),
-	       a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype) AS is_time,
+	WITH attribute AS (
+		SELECT attrelid, attnum, attname, attnotnull, base_type,
+		       base_type IN ('integer', 'bigint') AND (attname = 'id' OR attidentity <> '' OR expression LIKE 'nextval(%')
+		           AS is_sequence,
+		       attname = $2::text AS is_mapped,
+		       array_position($3::text[], lower(replace(attname, '_', ''))) AS name_rank,
+		       base_type LIKE 'timestamp%' AND expression ~* '(now|_timestamp)\M' AS defaults_to_now
+		FROM pg_attribute
+		JOIN pg_type t ON t.oid = atttypid
+		LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum,
+		LATERAL format_type(coalesce(nullif(typbasetype, 0), atttypid), NULL) base_type,
+		LATERAL coalesce(pg_get_expr(adbin, adrelid), '') expression
+		WHERE attrelid = $1::text::regclass AND attnum > 0
+	)
+	SELECT attname::text, quote_ident(attname), base_type, NOT is_sequence,
 	       EXISTS (SELECT FROM pg_index
-	               WHERE indrelid = a.attrelid AND indkey[0] = a.attnum AND indisvalid AND indpred IS NULL
+	               WHERE indrelid = attrelid AND indkey[0] = attnum AND indisvalid AND indpred IS NULL
 	                 AND pg_index_column_has_property(indexrelid, 1, 'orderable')),
-	       a.atttypid = 'timestamp'::regtype,
-	       a.attnotnull
-	FROM pg_attribute a
-	LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
-	WHERE a.attrelid = $1::text::regclass
-	  AND CASE WHEN a.atttypid IN ('int4'::regtype, 'int8'::regtype)
-	           THEN a.attname = 'id' OR a.attidentity <> '' OR pg_get_expr(adbin, adrelid) LIKE 'nextval(%'
-	           WHEN a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype)
-	           THEN a.attname = $2::text OR pg_get_expr(adbin, adrelid) ~* '(now|_timestamp)\M'
-	      END
-	ORDER BY is_time, a.attname IN ('id', $2::text) DESC, a.attnum`
+	       attnotnull,
+	       NOT is_sequence AND NOT (base_type = 'timestamp with time zone' AND (is_mapped OR defaults_to_now))
+	FROM attribute
+	WHERE is_sequence OR defaults_to_now
+	   OR (is_mapped OR name_rank IS NOT NULL) AND base_type ~ '^(timestamp|integer$|bigint$|numeric$|double)'
+	ORDER BY is_sequence DESC, attname = 'id' OR is_mapped DESC, name_rank, attnum`
 
 func readKeys(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]Key, error) {
-	rows, err := conn.Query(ctx, keysSQL, outbox.Table.Sanitize(), outbox.Columns.Column(decode.FieldOccurredAt))
+	rows, err := conn.Query(ctx, keysSQL, outbox.Table.Sanitize(), outbox.Columns.Column(decode.FieldOccurredAt), config.CreationTimeNames)
 	if err != nil {
 		return nil, err
 	}
@@ -57,16 +67,26 @@ func readKeys(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]Key, 
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[Key])
 }
 
-// order returns an ORDER BY list that puts the oldest rows first. An UPDATE changes xmin and ctid,
-// so they only break ties.
-func (t Table) order() string {
-	const tieBreakers = "age(o.xmin) DESC, o.tableoid, o.ctid"
+// Keys returns the columns by which rows are ordered when they are published from the table. Where all of them are
+// equal, or if there are none, the row that was last written earlier goes first.
+func (t Table) Keys() []Key {
+	return t.keys
+}
 
-	if len(t.keys) == 0 {
-		return tieBreakers
+// order returns an ORDER BY list that puts the oldest rows first. An UPDATE changes xmin and ctid,
+// so they only break ties. A column that was added later is NULL in the older rows.
+func (t Table) order() string {
+	var terms []string
+	for _, key := range t.keys {
+		term := "o." + key.Identifier
+		if !key.IsNotNull {
+			term += " NULLS FIRST"
+		}
+
+		terms = append(terms, term)
 	}
 
-	return "o." + t.keys[0].Identifier + ", " + tieBreakers
+	return strings.Join(append(terms, "age(o.xmin) DESC", "o.tableoid", "o.ctid"), ", ")
 }
 
 // AuditKey returns the column that the audit's cursor refers to, or nil if none is suitable.
@@ -87,7 +107,7 @@ func (t Table) HasIndexedKey(column Column) bool {
 
 // cursorKeys returns the keys that the audit could use if they had an index.
 func (t Table) cursorKeys() []Key {
-	return slices.DeleteFunc(slices.Clone(t.keys), func(key Key) bool { return key.IsLocalTime })
+	return slices.DeleteFunc(slices.Clone(t.keys), func(key Key) bool { return key.IsOrderOnly })
 }
 
 // SuggestAuditIndex returns a statement that lets the audit skip the rows that it has already

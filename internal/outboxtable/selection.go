@@ -75,7 +75,7 @@ func (s Selection) byTime(table Table) (string, []any, error) {
 
 	condition := table.SQL(byTimeSQL, "{occurred_at}", occurredAt.Identifier)
 
-	return condition, []any{TimeBound(s.Since), TimeBound(s.Until)}, nil
+	return condition, []any{table.TimeBound(occurredAt, s.Since), table.TimeBound(occurredAt, s.Until)}, nil
 }
 
 // Row is an outbox row without its payload and headers.

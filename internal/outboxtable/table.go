@@ -3,14 +3,12 @@ package outboxtable
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
-	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -110,7 +108,7 @@ func (t Table) Column(field decode.Field) (Column, error) {
 		}
 
 		if field == decode.FieldOccurredAt {
-			return column, CheckTimeColumn(t.outbox.Table, column.Name, column.BaseType)
+			return column, CheckTimeColumn(t.outbox, column.Name, column.BaseType)
 		}
 
 		return column, nil
@@ -119,29 +117,11 @@ func (t Table) Column(field decode.Field) (Column, error) {
 	message := fmt.Sprintf("table %s has no column for %s", t.outbox.Table, field)
 	hint := fmt.Sprintf("add %s=COLUMN to --columns, with setup --update", field)
 
+	if i := slices.IndexFunc(t.keys, func(key Key) bool { return key.IsTime }); field == decode.FieldOccurredAt && i >= 0 {
+		hint = TimeColumnCommand(t.outbox, t.keys[i].Name, t.keys[i].BaseType)
+	}
+
 	return Column{}, fault.NewOperator(fault.CodeColumnMissing, message, hint, nil)
-}
-
-// CheckTimeColumn returns an error unless a column of the given base type can serve as occurred_at.
-// Only timestamptz identifies an instant. The time zone of a timestamp and the unit of a number are
-// known to the writer alone, and a wrong guess would let prune delete recent rows.
-func CheckTimeColumn(table decode.TableName, column, baseType string) error {
-	if baseType == catalog.TypeTimestampTZ {
-		return nil
-	}
-
-	name := pg.ReadableIdentifier(column)
-	message := fmt.Sprintf("column %s of %s has type %s, but occurred_at must be timestamptz or unmapped (occurred_at=)",
-		name, table, baseType)
-
-	hint := fmt.Sprintf("ALTER TABLE %s ALTER COLUMN %s TYPE timestamptz -- in the time zone of its values",
-		catalog.SQLName(table), name)
-	if baseType != catalog.TypeTimestamp {
-		hint = fmt.Sprintf("ALTER TABLE %s ADD COLUMN inserted_at timestamptz NOT NULL DEFAULT now() "+
-			"-- then map occurred_at=inserted_at", catalog.SQLName(table))
-	}
-
-	return fault.NewOperator(fault.CodeTableColumnType, message, hint, nil)
 }
 
 // SQL substitutes these placeholders in a statement, and others given as pairs of name and value:
@@ -173,10 +153,4 @@ func (t Table) SQL(statement string, pairs ...string) string {
 	)
 
 	return strings.NewReplacer(pairs...).Replace(statement)
-}
-
-// TimeBound returns the argument for comparing the occurred_at column with a time, or NULL for the
-// zero time. It is text in UTC, which PostgreSQL converts to the type of the column.
-func TimeBound(at time.Time) pgtype.Text {
-	return pgtype.Text{String: at.UTC().Format(time.RFC3339Nano), Valid: !at.IsZero()}
 }

@@ -66,6 +66,11 @@ func (fs Findings) Warnings() Findings {
 	return fs.filter(func(f Finding) bool { return f.Level == LevelWarn })
 }
 
+// Failures returns the findings of level fail.
+func (fs Findings) Failures() Findings {
+	return fs.filter(func(f Finding) bool { return f.Level == LevelFail })
+}
+
 // About returns the findings that concern a component.
 func (fs Findings) About(component fault.Component) Findings {
 	return fs.filter(func(f Finding) bool { return f.Code.Component() == component })

@@ -81,6 +81,15 @@ func NewestRow(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, s
 			outbox.Table, outbox.Stream, message.Subject)
 	}
 
+	if traceparent := event.Value(decode.FieldTraceparent); len(traceparent) > 0 && sink.TraceID(traceparent) == nil {
+		mapping := outbox.Columns
+		_ = mapping.Set(decode.FieldTraceparent.String(), "") // Only an extra column can be rejected.
+
+		fs.Warn(fault.CodeTableNewestRow, outbox.FixCommand(config.SettingColumns, config.FormatMapping(mapping)),
+			"column %s of the newest row of %s is not a W3C traceparent: consumers cannot continue its trace",
+			pg.ReadableIdentifier(outbox.Columns.Column(decode.FieldTraceparent)), outbox.Table)
+	}
+
 	if HasUndeclaredJSON(event, outbox.Columns) {
 		fs.Warn(fault.CodeTableNewestRow, PayloadTypeHint(outbox),
 			"the newest row of %s has JSON in a text column: consumers receive it as a string", outbox.Table)
@@ -160,22 +169,4 @@ func bodyShape(event *decode.Event, message *sink.Message, format sink.Format) s
 	}
 
 	return attributes + member + description + "}"
-}
-
-// OccurredAt warns if an existing table has no column for occurred_at.
-func OccurredAt(inst *catalog.Installation) Findings {
-	// A field that the user has unmapped is left out deliberately.
-	column := inst.Outbox.Columns.Column(decode.FieldOccurredAt)
-	if inst.Table == nil || column != decode.FieldOccurredAt.String() || inst.Table.Column(column) != nil {
-		return nil
-	}
-
-	fix := AsOwner("ALTER TABLE %s ADD COLUMN occurred_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(inst.Outbox.Table))
-
-	var fs Findings
-	fs.Warn(fault.CodeTableNoTime, fix,
-		"no timestamptz column of %s is mapped to occurred_at: messages have no time, and prune and --since are unavailable",
-		inst.Outbox.Table)
-
-	return fs
 }

@@ -19,3 +19,14 @@ func (fs *Findings) checkServer(server catalog.Server) {
 			"synchronous_standby_names is '%s': commits may wait for the forwarder", server.SyncStandbyNames)
 	}
 }
+
+// ReplicationRole reports a role that may not use a replication slot.
+func ReplicationRole(server catalog.Server, limits catalog.ReplicationLimits) Findings {
+	var fs Findings
+
+	if !limits.CanReplicate {
+		fs.Fail(fault.CodeServerRole, server.ReplicationHint(), "role %s is not permitted to read a replication slot", server.Role)
+	}
+
+	return fs
+}

@@ -60,7 +60,7 @@ func Columns(inst *catalog.Installation) Findings {
 	fs.checkContentType(inst, decode.FieldHeaders)
 
 	if column := inst.Table.Column(inst.Outbox.Columns.Column(decode.FieldOccurredAt)); column != nil {
-		fs.AddError(outboxtable.CheckTimeColumn(inst.Outbox.Table, column.Name, column.BaseType))
+		fs.AddError(outboxtable.CheckTimeColumn(inst.Outbox, column.Name, column.BaseType))
 	}
 
 	for _, required := range requiredColumns(inst.Outbox) {

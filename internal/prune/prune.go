@@ -124,7 +124,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 		return err
 	}
 
-	p.cutoff = outboxtable.TimeBound(time.Now().Add(-p.Retention))
+	p.cutoff = p.table.TimeBound(p.occurredAt, time.Now().Add(-p.Retention))
 
 	if err := p.proveOldRows(ctx); err != nil {
 		return err
@@ -166,13 +166,13 @@ func (p *pruner) deleteObsoleteReceipts(ctx context.Context) error {
 const timePartitionsSQL = `
 	WITH partition AS MATERIALIZED (
 		SELECT relid::text AS name,
-		       substring(pg_get_expr(relpartbound, relid) FROM ' TO \(''(.*)''\)$')::timestamptz AS ends_at
+		       nullif(substring(pg_get_expr(relpartbound, relid) FROM ' TO \(''?([^'']*)''?\)$'), 'MAXVALUE')::{type} AS ends_at
 		FROM pg_partition_tree($1::text::regclass)
 		JOIN pg_class c ON c.oid = relid
 		WHERE isleaf AND pg_get_partkeydef(parentrelid) = format('RANGE (%I)', $2::text)
 	)
-	SELECT ARRAY(SELECT name FROM partition WHERE ends_at <= $3::timestamptz),
-	       ARRAY(SELECT name FROM partition WHERE ends_at > $3::timestamptz)`
+	SELECT ARRAY(SELECT name FROM partition WHERE ends_at <= $3::text::{type}),
+	       ARRAY(SELECT name FROM partition WHERE ends_at > $3::text::{type})`
 
 // isOldSQL spares the partitions whose range has not ended, $4, so that they can be dropped as a whole.
 const isOldSQL = `(o.{occurred_at} < $3 AND o.tableoid <> ALL ($4::text[]::regclass[]))`
@@ -182,7 +182,9 @@ func (p *pruner) proveOldRows(ctx context.Context) error {
 
 	var openPartitions []string
 
-	err := p.conn.QueryRow(ctx, timePartitionsSQL, p.outbox.Table.Sanitize(), p.occurredAt.Name, p.cutoff).
+	query := p.table.SQL(timePartitionsSQL, "{type}", p.occurredAt.BaseType)
+
+	err := p.conn.QueryRow(ctx, query, p.outbox.Table.Sanitize(), p.occurredAt.Name, p.cutoff).
 		Scan(&p.endedPartitions, &openPartitions)
 	if err != nil {
 		return fmt.Errorf("list partitions: %w", err)

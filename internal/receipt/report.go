@@ -26,6 +26,9 @@ type LeaderReport struct {
 	// Mode is the publishing mode.
 	Mode string `json:"mode,omitempty"`
 
+	// Prunes means that it runs with --retention.
+	Prunes bool `json:"prunes,omitempty"`
+
 	// Code, Reason and Hint describe the error that keeps the leader from delivering, if any.
 	Code   fault.Code `json:"code,omitempty"`
 	Reason string     `json:"reason,omitempty"`

@@ -9,7 +9,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
-	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
@@ -183,7 +182,9 @@ func (c *comparison) selectRowsToVerify(ctx context.Context, opts VerifyOptions)
 	rows.ignoresGap = true
 	condition := c.table.SQL(inPeriodSQL, "{occurred_at}", occurredAt.Identifier)
 
-	return c.selectRows(ctx, rows, receipt.Listed(nil), condition, outboxtable.TimeBound(opts.Since), outboxtable.TimeBound(opts.Until))
+	since, until := c.table.TimeBound(occurredAt, opts.Since), c.table.TimeBound(occurredAt, opts.Until)
+
+	return c.selectRows(ctx, rows, receipt.Listed(nil), condition, since, until)
 }
 
 // findMissing reads the whole stream, and leaves as candidates the rows that are neither present nor on

@@ -169,6 +169,10 @@ func explainConditionError(err error) error {
 		return err
 	}
 
-	return fault.NewUsage("--backfill-where: "+rejection.Message,
-		"write one Boolean expression such as 'sent_at IS NULL', and qualify other tables and functions with their schema")
+	hint := "write one Boolean expression such as 'sent_at IS NULL', and qualify other tables and functions with their schema"
+	if rejection.Code == pgerrcode.UndefinedColumn {
+		hint = `check the name; one with capital letters needs double quotes, as in --backfill-where '"SentAt" IS NULL'`
+	}
+
+	return fault.NewUsage("--backfill-where: "+rejection.Message, hint)
 }

@@ -28,7 +28,8 @@ func (p *Plan) fitExistingTable(ctx context.Context, inst *catalog.Installation)
 
 	preview, warnings := preflight.NewestRow(ctx, p.conn, inst, p.subjects)
 	p.Preview = preview
-	p.Findings = append(p.Findings, warnings...)
+	p.Findings = slices.Concat(p.Findings, warnings, preflight.Surprises(ctx, p.conn, inst))
+	p.describeTable(ctx, inst)
 
 	// Another command could only contradict a stored definition.
 	if p.opts.Phase != config.Proposed {
@@ -107,10 +108,8 @@ func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, p
 	problem.Level = preflight.LevelFail
 	problem.Fix = suggestion.Command.String()
 	problem.Message = suggestion.Explain(problem.Message)
-	p.reject(problem)
-
 	// The suggested command would fail without this index.
-	p.Findings = append(p.Findings, preflight.UniqueID(&suggested)...)
+	p.reject(append(preflight.UniqueID(&suggested), problem)...)
 
 	return nil
 }
@@ -133,7 +132,9 @@ func (p *Plan) requireBackfill(ctx context.Context, inst *catalog.Installation) 
 	p.usageError = fault.NewUsage(suggestion.Explain(message), suggestion.Command.String())
 
 	// The suggestion may resolve the warnings about the table.
-	p.Findings = p.Findings.Except(fault.ComponentTable)
+	p.Findings = slices.DeleteFunc(p.Findings, func(f preflight.Finding) bool {
+		return f.Code.Component() == fault.ComponentTable && !concernsRows(f)
+	})
 
 	return nil
 }
@@ -153,12 +154,20 @@ func (p *Plan) newRequest(inst *catalog.Installation, command config.Command) su
 	return request
 }
 
-// reject empties the plan. Findings other than those about the server may stem from the same mistake.
-func (p *Plan) reject(problem preflight.Finding) {
+// reject empties the plan. Findings other than the prerequisites may stem from the same mistake.
+func (p *Plan) reject(problems ...preflight.Finding) {
 	p.Actions = []*Action{}
 	p.steps = nil
 	p.Preview = nil
-	p.Findings = append(preflight.Findings{problem}, p.Findings.About(fault.ComponentServer)...)
+	p.Table = nil
+
+	aboutRows := slices.DeleteFunc(p.Findings, func(f preflight.Finding) bool { return !concernsRows(f) })
+	p.Findings = slices.Concat(p.prerequisites, aboutRows, problems)
+}
+
+// concernsRows reports whether a warning bears on the choice of the backfill, whatever the other options are.
+func concernsRows(f preflight.Finding) bool {
+	return f.Code == fault.CodeTableFutureTime
 }
 
 func (p *Plan) isRejected() bool {

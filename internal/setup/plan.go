@@ -41,6 +41,9 @@ type Options struct {
 	// PostgreSQL 17.
 	NoFailover bool
 
+	// NATSErr is why no client could be passed to [NewPlan], although the plan needs one.
+	NATSErr error
+
 	// DryRun means that the plan is only going to be printed.
 	DryRun bool
 
@@ -71,9 +74,14 @@ func (o Options) Validate() error {
 // Plan lists the parts to create and what is wrong with those that exist. It keeps using the
 // connections that were passed to [NewPlan].
 type Plan struct {
-	Server   catalog.Server
-	Actions  []*Action
+	Server  catalog.Server
+	Actions []*Action
+
+	// The failures among the findings are in an order in which their fixes can be applied.
 	Findings preflight.Findings
+
+	// Table is nil unless the outbox table existed before.
+	Table *TableUse
 
 	// Preview is the message that the newest row would become. It may be nil.
 	Preview *preflight.Preview
@@ -87,6 +95,10 @@ type Plan struct {
 
 	// steps are the Actions, and those that are not reported.
 	steps []*Action
+
+	// prerequisites are the findings that no other options can resolve. natsErr is one of them.
+	prerequisites preflight.Findings
+	natsErr       error
 
 	// usageError is the reason why the options are insufficient, if they are.
 	usageError error
@@ -121,23 +133,28 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 	}
 
 	plan := &Plan{
-		Server:   inst.Server,
-		Findings: preflight.Installation(inst).NotFixedBySetup(),
-		conn:     conn,
-		nats:     nats,
-		opts:     opts,
-		others:   others,
+		Server: inst.Server,
+
+		conn:   conn,
+		nats:   nats,
+		opts:   opts,
+		others: others,
 	}
+
+	privileges, err := plan.checkPrivileges(ctx, inst)
+	if err != nil {
+		return nil, err
+	}
+
+	installed := preflight.Installation(inst).NotFixedBySetup()
+	plan.prerequisites = slices.Concat(installed.About(fault.ComponentServer), privileges)
+	plan.Findings = slices.Concat(plan.prerequisites, installed.Except(fault.ComponentServer))
 
 	plan.add(planTables(conn, inst)...)
 	plan.add(planPublication(conn, inst))
 
 	if !opts.NoStream {
-		action, err := plan.planStream(ctx)
-		if err != nil {
-			return nil, err
-		}
-		plan.add(action)
+		plan.addStream(ctx)
 	}
 
 	plan.add(plan.planDefinition())
@@ -154,8 +171,8 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 	}
 
 	// After a failure, the table or the receipts may not be readable.
-	if plan.Findings.Fault() == nil {
-		if err := plan.planBackfill(ctx, inst); err != nil {
+	if hasFailed := plan.Findings.Fault() != nil; !hasFailed || plan.hasOnlyPrerequisites() {
+		if err := plan.planBackfill(ctx, inst); err != nil && !hasFailed {
 			return nil, err
 		}
 	}
@@ -169,6 +186,29 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 	return plan, nil
 }
 
+// addStream makes a failure of NATS a finding, so that it does not hide those about PostgreSQL.
+func (p *Plan) addStream(ctx context.Context) {
+	var action *Action
+
+	if p.natsErr = p.opts.NATSErr; p.natsErr == nil {
+		action, p.natsErr = p.planStream(ctx)
+	}
+
+	if p.natsErr == nil {
+		p.add(action)
+
+		return
+	}
+
+	p.prerequisites.AddError(p.natsErr)
+	p.Findings.AddError(p.natsErr)
+}
+
+// hasOnlyPrerequisites reports whether no failure concerns the objects of the outbox itself.
+func (p *Plan) hasOnlyPrerequisites() bool {
+	return len(p.Findings.Failures()) == len(p.prerequisites.Failures())
+}
+
 func (p *Plan) add(actions ...*Action) {
 	p.Actions = append(p.Actions, actions...)
 	p.steps = append(p.steps, actions...)
@@ -179,13 +219,37 @@ func (p *Plan) Outbox() config.Outbox {
 	return p.opts.Outbox
 }
 
-// Fault returns the reason why the plan cannot be applied, or nil.
+// Fault returns the last of the reasons why the plan cannot be applied, or nil. See [Plan.EarlierFailures].
 func (p *Plan) Fault() error {
-	if err := p.Findings.Fault(); err != nil {
-		return err
+	failures := p.Findings.Failures()
+
+	switch {
+	case len(failures) == 0:
+		return p.usageError
+
+	case len(failures) == 1 && p.natsErr != nil && p.usageError == nil:
+		// That may well be transient.
+		return p.natsErr
+
+	case p.usageError != nil:
+		choice := fault.Classify(p.usageError)
+
+		return fault.NewOperator(fault.CodeBackfillMissing, choice.What, choice.Hint, nil)
+
+	default:
+		return failures[len(failures)-1].Fault()
+	}
+}
+
+// EarlierFailures returns those that have to be fixed before the one that [Plan.Fault] returns.
+func (p *Plan) EarlierFailures() preflight.Findings {
+	failures := p.Findings.Failures()
+
+	if len(failures) == 0 || p.usageError != nil {
+		return failures
 	}
 
-	return p.usageError
+	return failures[:len(failures)-1]
 }
 
 // Apply creates the missing parts in order, and calls report after each part. It changes nothing if

@@ -134,6 +134,8 @@ type Definition struct {
 	Table       string `json:"table"`
 	Columns     string `json:"columns"`
 	PayloadType string `json:"payload_type"`
+	TimeZone    string `json:"time_zone"`
+	TimeUnit    string `json:"time_unit"`
 	Publication string `json:"publication"`
 	Stream      string `json:"stream"`
 	Subject     string `json:"subject"`
@@ -156,6 +158,8 @@ func newDefinition(outbox config.Outbox) *Definition {
 		Table:       outbox.Table.String(),
 
 		PayloadType: string(cmp.Or(outbox.Columns.PayloadType, decode.PayloadText)),
+		TimeZone:    config.FormatTimeZone(outbox.Columns.Time.Zone),
+		TimeUnit:    config.FormatTimeUnit(outbox.Columns.Time.Unit),
 		Publication: outbox.Publication,
 		Stream:      outbox.Stream,
 		Subject:     outbox.Subject,

@@ -179,7 +179,7 @@ func (e *evidence) reportedFailure(state forwarder.State) error {
 	case report.State != string(state):
 		return nil
 	case state == forwarder.Failed:
-		return fault.NewOperator(report.Code, "the forwarder on "+report.Host+" has stopped: "+report.Reason, report.Hint, nil)
+		return fault.NewOperator(report.Code, "the forwarder on "+report.Host+" has stopped delivering: "+report.Reason, report.Hint, nil)
 	}
 
 	failure := &fault.Error{Class: fault.Transient, Code: report.Code, What: report.Host + " is retrying: " + report.Reason, Hint: report.Hint}

@@ -55,7 +55,7 @@ func (s *suggester) chooseBackfill(ctx context.Context) error {
 	s.Command = s.Command.With("backfill-where", condition)
 
 	if condition == unknownCondition {
-		s.note("replace %s with the condition on column %s that selects the unsent rows", condition, column.Name)
+		s.note("replace %s with the condition on column %s that selects the unsent rows", condition, pg.ReadableIdentifier(column.Name))
 	} else {
 		s.note("the suggested command publishes the existing rows where %s, and skips the others", condition)
 	}

@@ -4,10 +4,13 @@ import (
 	"context"
 	"encoding/json"
 	"slices"
+	"strconv"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
@@ -17,26 +20,23 @@ const unknownColumn = "COLUMN"
 // commonNames lists the normalized names that pollers and frameworks give to each field, the most
 // specific first.
 var commonNames = [decode.NumFields][]string{
-	decode.FieldEventID:          {"eventid", "messageid", "uuid", "id"},
-	decode.FieldAggregateType:    {"aggregatetype", "entitytype"},
-	decode.FieldAggregateID:      {"aggregateid", "entityid"},
+	decode.FieldEventID:          {"eventid", "messageid", "uuid", "identifier", "id"},
+	decode.FieldAggregateType:    {"aggregatetype", "entitytype", "aggregate", "entity"},
+	decode.FieldAggregateID:      {"aggregateid", "entityid", "aggregateidentifier"},
 	decode.FieldAggregateVersion: {"aggregateversion", "sequence"},
-	decode.FieldEventType:        {"eventtype", "messagetype", "type", "eventname", "name", "routingkey", "destination"},
+	decode.FieldEventType:        {"eventtype", "messagetype", "type", "eventname", "event", "kind", "name", "routingkey", "destination"},
 	decode.FieldEventVersion:     {"eventversion"},
 	decode.FieldTopic:            {"topic"},
 	decode.FieldPayload:          {"payload", "body", "content", "data", "eventdata", "serializedevent", "message"},
 	decode.FieldHeaders:          {"headers", "metadata"},
 	decode.FieldTraceparent:      {"traceparent"},
-	decode.FieldOccurredAt: {
-		"occurredat", "occurredon", "occurredonutc", "createdat", "createdon", "created", "creationtime",
-		"insertedat", "timestamp", "publicationdate", "senttime", "added",
-	},
+	decode.FieldOccurredAt:       config.CreationTimeNames,
 }
 
 // chooseColumns maps the fields. chooseSubject may still change them, and sets the flag.
 func (s *suggester) chooseColumns(ctx context.Context) error {
 	given := s.request.Outbox.Columns
-	s.Outbox.Columns = decode.Mapping{PayloadType: given.PayloadType}
+	s.Outbox.Columns = decode.Mapping{PayloadType: given.PayloadType, Time: given.Time}
 
 	for field := range decode.Field(decode.NumFields) {
 		column := s.chooseColumn(field)
@@ -107,7 +107,10 @@ func (s *suggester) findUniqueID() *catalog.Column {
 func canStore(column catalog.Column, field decode.Field) bool {
 	switch field {
 	case decode.FieldOccurredAt:
-		return column.BaseType == catalog.TypeTimestampTZ
+		return column.IsTimestamp() || catalog.IsNumber(column.BaseType)
+	case decode.FieldEventType, decode.FieldAggregateType:
+		// A JSON column that is named event or entity has the thing itself.
+		return column.Category != catalog.CategoryUserDefined
 	case decode.FieldPayload, decode.FieldHeaders:
 		return column.Category == catalog.CategoryString || column.Category == catalog.CategoryUserDefined
 	default:
@@ -195,4 +198,49 @@ func (s *suggester) choosePayloadType(ctx context.Context) error {
 	s.Command = s.Command.With("payload-type", string(s.Outbox.Columns.PayloadType))
 
 	return nil
+}
+
+const sampleMaximumSQL = `SELECT max({column})::text FROM (SELECT {column} FROM {table} LIMIT 1000) sample HAVING count({column}) > 0`
+
+// chooseTimeFormat proposes what only the producer knows, and says so.
+func (s *suggester) chooseTimeFormat(ctx context.Context) error {
+	column := s.column(decode.FieldOccurredAt)
+	format := &s.Outbox.Columns.Time
+
+	switch {
+	case column == nil:
+
+	case column.BaseType == catalog.TypeTimestamp && format.Zone == nil:
+		format.Zone = time.UTC
+		s.Command = s.Command.With(config.SettingTimeZone, format.Zone.String())
+		s.note("column %s has no time zone: correct --time-zone unless the producer writes UTC", pg.ReadableIdentifier(column.Name))
+
+	case catalog.IsNumber(column.BaseType) && format.Unit == 0:
+		maximum, err := s.sample(ctx, sampleMaximumSQL, column)
+		if err != nil {
+			return err
+		}
+
+		format.Unit = unitOf(maximum)
+		s.Command = s.Command.With(config.SettingTimeUnit, config.FormatTimeUnit(format.Unit))
+		s.note("column %s is a number: check that --time-unit is its unit", pg.ReadableIdentifier(column.Name))
+	}
+
+	return nil
+}
+
+// unitOf returns the unit in which a sampled time is in this era, or the most common one if there is no sample.
+func unitOf(sample []string) time.Duration {
+	if len(sample) == 0 {
+		return time.Millisecond
+	}
+
+	switch number, _ := strconv.ParseFloat(sample[0], 64); {
+	case number < 1e11:
+		return time.Second
+	case number < 1e14:
+		return time.Millisecond
+	default:
+		return time.Microsecond
+	}
 }

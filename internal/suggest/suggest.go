@@ -63,7 +63,7 @@ func Setup(ctx context.Context, conn *pg.Conn, request Request) (Suggestion, err
 
 	var steps []func(context.Context) error
 	if !request.KeepMapping {
-		steps = append(steps, s.chooseColumns, s.chooseSubject, s.choosePayloadType)
+		steps = append(steps, s.chooseColumns, s.chooseSubject, s.choosePayloadType, s.chooseTimeFormat)
 	}
 	if request.ChooseBackfill {
 		steps = append(steps, s.chooseBackfill)

@@ -39,6 +39,9 @@ const (
 	HeaderCEType        = "ce-type"
 	HeaderCESubject     = "ce-subject"
 	HeaderCETime        = "ce-time"
+	HeaderCEContentType = "ce-datacontenttype"
+	HeaderCETraceparent = "ce-traceparent"
+	HeaderCETracestate  = "ce-tracestate"
 )
 
 // Headers under which clients expose the status line of a server's control message. They mistake

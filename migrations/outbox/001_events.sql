@@ -1,8 +1,10 @@
 -- Producers insert events in the same transaction as the change that they describe. Only inserts
 -- are published. The composite unique index also serves lookups by aggregate.
+-- The event ID is a version 7 UUID. Unlike a random one, it is added to the end of its index, so an
+-- insert writes far fewer full pages to the WAL.
 CREATE TABLE IF NOT EXISTS {table} (
   id                bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
-  event_id          uuid        NOT NULL DEFAULT gen_random_uuid() UNIQUE,
+  event_id          uuid        NOT NULL DEFAULT {uuidv7} UNIQUE,
   aggregate_type    text        NOT NULL,
   aggregate_id      text        NOT NULL,
   aggregate_version bigint,
@@ -32,7 +34,7 @@ CREATE OR REPLACE FUNCTION {append}(
   occurred_at       timestamptz DEFAULT NULL
 ) RETURNS uuid LANGUAGE plpgsql AS $function$
 BEGIN
-  event_id := coalesce(event_id, gen_random_uuid());
+  event_id := coalesce(event_id, {uuidv7});
 
   INSERT INTO {table} (
     event_id, aggregate_type, aggregate_id, aggregate_version, event_type, event_version,

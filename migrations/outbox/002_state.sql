@@ -10,6 +10,8 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_definition (
   -- The settings that "setup --update" can change. columns maps names of fields to names of columns.
   columns      jsonb   NOT NULL,
   payload_type text    NOT NULL,
+  time_zone    text    NOT NULL,
+  time_unit    text    NOT NULL,
   subject      text    NOT NULL,
   format       text    NOT NULL,
   -- Whether uninstall has begun.

@@ -12,7 +12,7 @@ import (
 const maxReadmeBytes = 10_000
 
 var (
-	goCodeBlock = regexp.MustCompile("(?s)```go\n(.*?)```")
+	goProgram = regexp.MustCompile("(?s)```go\n(package main\n.*?)```")
 
 	// relativeLink captures the path of a Markdown link that has no scheme.
 	relativeLink = regexp.MustCompile(`\]\(([^:#)]+)[#)]`)
@@ -21,7 +21,13 @@ var (
 func readReadme(t *testing.T) string {
 	t.Helper()
 
-	text, err := os.ReadFile("../../../README.md")
+	return readPage(t, "README.md")
+}
+
+func readPage(t *testing.T, name string) string {
+	t.Helper()
+
+	text, err := os.ReadFile(filepath.Join("../../..", name))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -35,10 +41,10 @@ func TestReadmeIsShort(t *testing.T) {
 	}
 }
 
-func TestReadmeHasOnlyCompleteGoPrograms(t *testing.T) {
-	blocks := goCodeBlock.FindAllStringSubmatch(readReadme(t), -1)
+func TestEmbeddingGuideHasACompleteGoProgram(t *testing.T) {
+	blocks := goProgram.FindAllStringSubmatch(readPage(t, "docs/EMBEDDING.md"), -1)
 	if len(blocks) == 0 {
-		t.Fatal("README.md has no Go code")
+		t.Fatal("docs/EMBEDDING.md has no Go program")
 	}
 
 	for i, block := range blocks {

@@ -23,7 +23,7 @@ type runbook struct {
 }
 
 var (
-	fencedCode      = regexp.MustCompile("(?s)```(sh|sql)\n(.*?)```")
+	fencedCode      = regexp.MustCompile("(?s)```(sh|sql|nats-conf)\n(.*?)```")
 	exitCodeComment = regexp.MustCompile(`# exit code (\d).*`)
 )
 

@@ -1,0 +1,44 @@
+package app
+
+import (
+	"context"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
+)
+
+// obstaclesTimeout keeps an unresponsive server from delaying the error that is known already.
+const obstaclesTimeout = 20 * time.Second
+
+// reportObstacles logs whatever else would keep a forwarder from starting once cause has been fixed, so that it
+// does not take one attempt per problem. The findings are in an order in which their fixes can be applied.
+func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOptions) {
+	ctx, cancel := context.WithTimeout(ctx, obstaclesTimeout)
+	defer cancel()
+
+	var failures preflight.Findings
+
+	if fault.Is(cause, fault.CodeNotSetUp) {
+		if plan, _ := a.SetUp(ctx, setup.Options{}, nil); plan != nil {
+			failures = plan.Findings.Failures()
+		}
+	} else {
+		findings, _ := a.Check(ctx, opts.AcceptNewCluster) // They are empty after an error.
+		failures = findings.Failures()
+	}
+
+	// The caller reports the cause afterwards.
+	if last := len(failures) - 1; last >= 0 && fault.Is(cause, failures[last].Code) {
+		failures = failures[:last]
+	}
+
+	a.logObstacles(failures)
+}
+
+func (a *App) logObstacles(failures preflight.Findings) {
+	for _, finding := range failures {
+		a.cfg.Log.Error("cannot start", "finding", finding.Message, "hint", finding.Fix, "code", finding.Code)
+	}
+}

@@ -1,0 +1,42 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// CreationPrivileges are what the current role may do in the way of setting up an outbox.
+type CreationPrivileges struct {
+	// InDatabase allows for a schema or a publication.
+	InDatabase bool
+
+	// These are true if the schema does not exist, and InDatabase is.
+	InTableSchema bool
+	InStateSchema bool
+
+	// OwnsTable is true if the outbox table does not exist.
+	OwnsTable bool
+}
+
+const creationPrivilegesSQL = `
+	SELECT in_database,
+	       coalesce(has_schema_privilege(to_regnamespace(quote_ident($1)), 'CREATE'), in_database) AS in_table_schema,
+	       coalesce(has_schema_privilege(to_regnamespace(quote_ident($3)), 'CREATE'), in_database) AS in_state_schema,
+	       NOT EXISTS (SELECT FROM pg_class
+	                   WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = $2
+	                     AND NOT pg_has_role(relowner, 'USAGE')) AS owns_table
+	FROM has_database_privilege(current_database(), 'CREATE') in_database`
+
+// ReadCreationPrivileges returns those of the role of conn.
+func ReadCreationPrivileges(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (CreationPrivileges, error) {
+	privileges, err := queryOptional[CreationPrivileges](ctx, conn, creationPrivilegesSQL,
+		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
+	if err != nil {
+		return CreationPrivileges{}, fmt.Errorf("read privileges: %w", err)
+	}
+
+	return *privileges, nil
+}

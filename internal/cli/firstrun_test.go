@@ -1,0 +1,134 @@
+package cli_test
+
+import (
+	"net"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+func TestFirstRunReportsEveryObstacleAtOnce(t *testing.T) {
+	t.Parallel()
+
+	dir := testenv.ReachableDir(t)
+	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{Dir: dir, Settings: map[string]string{"wal_level": "replica"}})
+	superuserURL := cluster.URL("postgres")
+	testenv.Exec(t, superuserURL, "CREATE ROLE app LOGIN")
+
+	env := environment{"DATABASE_URL": testenv.WithUser(t, superuserURL, "app", ""), "NATS_URL": testenv.NATS(t).URL()}
+
+	for _, command := range []string{"setup", "start --http off", "start --http off --setup"} {
+		_, stderr := env.run(t, 3, strings.Fields(command)...)
+
+		for _, want := range []string{"wal_level", "GRANT CREATE ON DATABASE", "ALTER ROLE app REPLICATION"} {
+			expectContains(t, stderr, want)
+		}
+	}
+
+	if schemas := env.query(t, "SELECT nspname FROM pg_namespace WHERE nspname = 'outbox_cdc'"); len(schemas) > 0 {
+		t.Fatal("a failed setup created the schema")
+	}
+
+	// One request to the administrator is enough.
+	_, stderr := env.run(t, 3, "setup")
+	for _, hint := range regexp.MustCompile(`hint: ((ALTER|GRANT) .*)`).FindAllStringSubmatch(stderr, -1) {
+		testenv.Exec(t, superuserURL, hint[1])
+	}
+
+	// The command line of the first server would override ALTER SYSTEM.
+	expectContains(t, testenv.Query(t, superuserURL, "SELECT pg_read_file('postgresql.auto.conf')")[0], "wal_level = 'logical'")
+	must(t, cluster.Close())
+
+	cluster = testenv.NewPostgres(t, devstack.PostgresOptions{Dir: dir})
+	env["DATABASE_URL"] = testenv.WithUser(t, cluster.URL("postgres"), "app", "")
+
+	env.run(t, 0, "setup")
+	env.start(t, "start", "--http", "off")
+	env.exec(t, "SELECT outbox_append('order', '42', 'OrderPlaced', '{}')")
+	env.waitMessage(t, 1)
+}
+
+func TestUnreachableNATSHidesNoOtherObstacle(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	role := testenv.UniqueName("app")
+	env.exec(t, "CREATE ROLE "+role+" LOGIN")
+
+	env["DATABASE_URL"] = testenv.WithUser(t, env["DATABASE_URL"], role, "")
+	env["NATS_URL"] = "nats://127.0.0.1:1"
+
+	_, stderr := env.run(t, 3, "setup")
+	expectContains(t, stderr, "REPLICATION")
+	expectContains(t, stderr, "127.0.0.1:1")
+}
+
+func TestFirstStartWithSetupLogsNoLoss(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	program := env.start(t, "start", "--setup", "--http", "off")
+	program.WaitLine("streaming", testenv.Timeout)
+
+	expectHidden(t, program.Stderr(), "slot replaced", "does not exist", "lost")
+}
+
+func TestHelpIsPrintedHoweverItIsAsked(t *testing.T) {
+	t.Parallel()
+
+	for asked, sameAs := range map[string]string{
+		"":                      "--help",
+		"help":                  "--help",
+		"help start":            "start --help",
+		"help dead-letter list": "dead-letter list --help",
+	} {
+		got, _ := environment{}.run(t, 0, strings.Fields(asked)...)
+		want, _ := environment{}.run(t, 0, strings.Fields(sameAs)...)
+
+		if got != want || got == "" {
+			t.Errorf("%q printed:\n%s", asked, got)
+		}
+	}
+}
+
+func TestOnlyACloseMisspellingGetsASuggestion(t *testing.T) {
+	t.Parallel()
+
+	for typed, hint := range map[string]string{
+		"stauts":          "outbox-cdc status",
+		"stat":            "outbox-cdc status",
+		"recovr":          "outbox-cdc recover",
+		"pause":           "outbox-cdc --help",
+		"config":          "outbox-cdc --help",
+		"stop":            "outbox-cdc --help",
+		"start --slto x":  "did you mean --slot?",
+		"start --sleep x": "outbox-cdc start --help",
+	} {
+		_, stderr := environment{}.run(t, 2, strings.Fields(typed)...)
+		expectContains(t, stderr, "hint: "+hint+"\n")
+	}
+}
+
+func TestSecondStartOnAHostBecomesAStandby(t *testing.T) {
+	t.Parallel()
+
+	// If the port cannot be bound, another process has taken it, which serves as well.
+	const defaultAddress = "127.0.0.1:9477"
+	if listener, err := net.Listen("tcp", defaultAddress); err == nil {
+		t.Cleanup(func() { must(t, listener.Close()) })
+	}
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup")
+	env.start(t, "start").WaitLine("streaming", testenv.Timeout)
+
+	second := env.start(t, "start")
+	second.WaitLine("health and metrics are not served", testenv.Timeout)
+	second.WaitLine("standby", testenv.Timeout)
+
+	_, stderr := env.run(t, 3, "start", "--http", defaultAddress)
+	expectContains(t, stderr, "address already in use")
+}

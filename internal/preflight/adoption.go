@@ -1,0 +1,124 @@
+package preflight
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// This file has the warnings about what a table of another program may rely on, but the forwarder does not honor.
+
+// futureSlack allows for the clock of a producer.
+const futureSlack = time.Minute
+
+// OccurredAt warns if an existing table has no column for occurred_at.
+func OccurredAt(inst *catalog.Installation) Findings {
+	// A field that the user has unmapped is left out deliberately.
+	name := inst.Outbox.Columns.Column(decode.FieldOccurredAt)
+	if inst.Table == nil || name != decode.FieldOccurredAt.String() || inst.Table.Column(name) != nil {
+		return nil
+	}
+
+	fix := AsOwner("ALTER TABLE %s ADD COLUMN occurred_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(inst.Outbox.Table))
+
+	if i := slices.IndexFunc(inst.Table.Columns, IsCreationTime); i >= 0 {
+		// The definition is stored by the time that this is read.
+		stored := inst.Outbox
+		stored.Phase = config.Stored
+		fix = outboxtable.TimeColumnCommand(stored, inst.Table.Columns[i].Name, inst.Table.Columns[i].BaseType)
+	}
+
+	var fs Findings
+	fs.Warn(fault.CodeTableNoTime, fix,
+		"no column of %s is mapped to occurred_at: messages have no time, and prune and --since are unavailable", inst.Outbox.Table)
+
+	return fs
+}
+
+// IsCreationTime reports whether the name and the type of a column suggest that it is when the row was written.
+func IsCreationTime(column catalog.Column) bool {
+	return slices.Contains(config.CreationTimeNames, config.NormalizeName(column.Name)) && (column.IsTimestamp() || catalog.IsNumber(column.BaseType))
+}
+
+// UnpublishedColumns returns the columns of the table that no message contains, quoted where SQL requires it.
+func UnpublishedColumns(inst *catalog.Installation) []string {
+	mapped := inst.Outbox.MappedColumns()
+	names := []string{}
+
+	for _, column := range inst.Table.Columns {
+		if !slices.Contains(mapped, column.Name) {
+			names = append(names, pg.ReadableIdentifier(column.Name))
+		}
+	}
+
+	return names
+}
+
+// Surprises warns about a schedule in the table, and about a way in which it can repeat an insert. It is
+// best-effort: a table that cannot be read at the moment yields no finding.
+func Surprises(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) Findings {
+	if inst.Table == nil || Columns(inst).Fault() != nil {
+		return nil
+	}
+
+	var fs Findings
+	fs.checkPartitionKeys(inst)
+	fs.checkFutureTimes(ctx, conn, inst)
+
+	return fs
+}
+
+// checkPartitionKeys trusts the columns that make up the event not to change.
+func (fs *Findings) checkPartitionKeys(inst *catalog.Installation) {
+	mapped := inst.Outbox.MappedColumns()
+
+	for _, name := range inst.Table.PartitionKeys {
+		column := inst.Table.Column(name)
+		if column == nil || slices.Contains(mapped, name) || name == "id" || column.HasSequence || IsCreationTime(*column) {
+			continue
+		}
+
+		key := pg.ReadableIdentifier(name)
+
+		fs.Warn(fault.CodeTablePartitionKey, "never update "+key+", or partition the table by its creation time",
+			"table %s is partitioned by %s: an UPDATE that moves a row to another partition is an insert in the WAL, "+
+				"and publishes the event again", inst.Outbox.Table, key)
+	}
+}
+
+func (fs *Findings) checkFutureTimes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) {
+	ctx, cancel := context.WithTimeout(ctx, newestRowTimeout)
+	defer cancel()
+
+	table, err := outboxtable.Describe(ctx, conn, inst.Outbox)
+	if err != nil {
+		return
+	}
+
+	for _, column := range inst.Table.Columns {
+		isOccurredAt := column.Name == inst.Outbox.Columns.Column(decode.FieldOccurredAt)
+		if !column.IsTimestamp() && !isOccurredAt {
+			continue
+		}
+
+		if isFuture, _ := table.HasFutureValue(ctx, conn, column, inst.Server.Now.Add(futureSlack)); !isFuture {
+			continue
+		}
+
+		fix := "keep delayed events in a table of their own until they are due (docs/RECIPES.md#delayed-events)"
+		if column.BaseType != catalog.TypeTimestampTZ {
+			fix += "; or, if the values are not meant to be in the future, correct --time-zone or --time-unit"
+		}
+
+		fs.Warn(fault.CodeTableFutureTime, fix,
+			"column %s of %s has values in the future: if that is a schedule, it is ignored, and each event is published at its commit",
+			pg.ReadableIdentifier(column.Name), inst.Outbox.Table)
+	}
+}

@@ -1,0 +1,66 @@
+package setup
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+)
+
+// checkPrivileges reports everything that would make the plan fail halfway. A dry run is exempt, because
+// another role applies its script.
+func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) (fs preflight.Findings, err error) {
+	if p.opts.DryRun {
+		return nil, nil
+	}
+
+	may, err := catalog.ReadCreationPrivileges(ctx, p.conn, p.opts.Outbox)
+	if err != nil {
+		return nil, err
+	}
+
+	role := pg.ReadableIdentifier(inst.Server.Role)
+	database := pg.ReadableIdentifier(inst.Server.Database)
+
+	deny := func(statement, purpose string) {
+		fs.Fail(fault.CodeServerPrivileges, statement+"; -- as the owner, who can also run setup instead", "role %s may not %s", role, purpose)
+	}
+
+	createsState := len(inst.Schema.Pending()) > 0
+	createsTable := inst.Table == nil
+
+	needsDatabase := inst.Publication == nil || (createsState && !may.InStateSchema && !inst.IsMigrated())
+	if needsDatabase && !may.InDatabase {
+		deny(fmt.Sprintf("GRANT CREATE ON DATABASE %s TO %s", database, role), "create a publication or a schema")
+	}
+
+	if createsTable && !may.InTableSchema && (may.InDatabase || p.opts.Table.Schema == config.DefaultTable.Schema) {
+		deny(fmt.Sprintf("GRANT CREATE ON SCHEMA %s TO %s", pg.ReadableIdentifier(p.opts.Table.Schema), role), "create table "+p.opts.Table.String())
+	}
+
+	if inst.Publication == nil && !may.OwnsTable {
+		deny(fmt.Sprintf("CREATE PUBLICATION %s FOR TABLE %s WITH (publish = 'insert', publish_via_partition_root = true)",
+			pg.ReadableIdentifier(p.opts.Publication), catalog.SQLName(p.opts.Table)), "publish a table that it does not own")
+	}
+
+	if inst.Slot != nil || p.opts.NoSlot || (p.opts.NoReplacement && p.opts.Phase != config.Proposed) {
+		return fs, nil
+	}
+
+	limits, err := catalog.ReadReplicationLimits(ctx, p.conn)
+	if err != nil {
+		return nil, err
+	}
+
+	fs.Append(preflight.ReplicationRole(inst.Server, limits)...)
+
+	if limits.FreeSlots < 1 {
+		fs.Fail(fault.CodeServerSlots, inst.Server.RaiseSlotsHint(), "all %d replication slots are in use", inst.Server.MaxSlots)
+	}
+
+	return fs, nil
+}

@@ -1,0 +1,141 @@
+package e2e
+
+import (
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	cenats "github.com/cloudevents/sdk-go/protocol/nats_jetstream/v2"
+	"github.com/cloudevents/sdk-go/v2/binding"
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+func TestCloudEventsSDKReadsTheMessage(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t), definedWith("--format", "cloudevents", "--source", "shop"))
+	o.exec(strings.Replace(golden, `"tenant": "blue"`, `"tracestate": "vendor=1"`, 1))
+	o.startStreaming()
+	o.waitStored(1)
+
+	m := o.published()[0]
+
+	event, err := binding.ToEvent(t.Context(), cenats.NewMessage(&nats.Msg{Subject: m.Subject, Header: m.Header, Data: m.Data}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := event.Validate(); err != nil {
+		t.Error(err)
+	}
+
+	extensions := event.Extensions()
+	got := fmt.Sprintln(event.ID(), event.Source(), event.Type(), event.Time().UTC(), event.DataContentType(),
+		extensions["traceparent"], extensions["tracestate"])
+	want := fmt.Sprintln(goldenID, "shop", "placed", "2026-03-01 10:34:56.7 +0000 UTC", "application/json", goldenTrace, "vendor=1")
+
+	if got != want {
+		t.Errorf("the SDK read %swant %s", got, want)
+	}
+
+	var data struct{ Name string }
+	if err := event.DataAs(&data); err != nil || data.Name != "Ångström <&>" {
+		t.Errorf("data %+v: %v", data, err)
+	}
+}
+
+// documentedHeaders returns the names in the first column of the table of headers.
+func documentedHeaders(t *testing.T) map[string]bool {
+	t.Helper()
+
+	page, err := os.ReadFile(filepath.Join(testenv.ModuleRoot(t), "docs", "MESSAGES.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	_, section, _ := strings.Cut(string(page), "\n## Headers and body\n")
+	_, table, _ := strings.Cut(section, "\n| Header |")
+	table, _, _ = strings.Cut(table, "\n\n")
+
+	names := map[string]bool{}
+	for _, row := range strings.Split(table, "\n")[1:] {
+		for _, name := range regexp.MustCompile("`([^`]+)`").FindAllStringSubmatch(strings.Split(row, "|")[1], -1) {
+			names[name[1]] = true
+		}
+	}
+
+	return names
+}
+
+func TestDocumentedHeadersAreTheStoredOnes(t *testing.T) {
+	t.Parallel()
+
+	stored := map[string]bool{}
+
+	// The headers of the publisher depend on what the stream allows.
+	for _, mode := range []sink.Mode{sink.ModeFastBatch, sink.ModeAtomicBatch, sink.ModeSingle} {
+		o := newOutbox(t, testenv.SharedNATS(t), definedWith("--format", "cloudevents"))
+		o.updateStream(onlyMode(mode))
+		o.exec(strings.Replace(golden, `"tenant": "blue"`, `"tracestate": "vendor=1"`, 1),
+			"ALTER TABLE outbox ALTER payload DROP NOT NULL",
+			"INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '1', 'placed', NULL)")
+		o.insertTx("a", 100)
+
+		o.startStreaming()
+		o.waitStored(102)
+		o.run("replay", "--event-id", goldenID).WaitExit(0, testenv.Timeout)
+		o.waitStored(103)
+
+		for _, m := range o.stored() {
+			for name := range m.Header {
+				stored[name] = true
+			}
+		}
+	}
+
+	// This one is the row's own.
+	delete(stored, "tracestate")
+
+	got, want := slices.Sorted(maps.Keys(stored)), slices.Sorted(maps.Keys(documentedHeaders(t)))
+	if !slices.Equal(got, want) {
+		t.Errorf("stored headers:\n%v\ndocumented headers:\n%v", got, want)
+	}
+}
+
+func TestCheckWarnsAboutRepublishingIntoAStream(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NATS(t)
+	o := newOutbox(t, server.URL())
+	o.updateStream(func(cfg *jetstream.StreamConfig) {
+		cfg.RePublish = &jetstream.RePublish{Source: o.stream + ".>", Destination: "audit.>"}
+	})
+
+	warns := func() bool {
+		check := o.run("check", "--json")
+		check.WaitExit(0, testenv.Timeout)
+
+		return strings.Contains(check.Stdout(), `"stream-republish"`)
+	}
+
+	if warns() {
+		t.Error("check warns about republishing to plain subscribers")
+	}
+
+	audit := jetstream.StreamConfig{Name: "AUDIT", Subjects: []string{"audit.>"}}
+	if _, err := testenv.JetStream(t, server.URL()).CreateStream(t.Context(), audit); err != nil {
+		t.Fatal(err)
+	}
+
+	if !warns() {
+		t.Error("check does not warn about a stream that captures the copies")
+	}
+}
