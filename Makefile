@@ -31,10 +31,10 @@ SOAK     ?= 10
 SOAK_DURATION ?= 30m
 SOAK_SEED ?= 0
 SEEDS    ?= 10000
-QUICK_SEEDS ?= 50
+FIRST_SEED ?= $$RANDOM$$RANDOM
 POWER_FAILURES ?= 50
 SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
-SLOW_TESTS := TestRunbook|TestHuge|TestObservingDrill|TestAllProgramsDrain
+
 POSTGRES ?= 14 15 16 17 18
 NATS     ?= v2.12.15 v2.14.10 current unsupported
 DOCKER   ?= docker
@@ -64,20 +64,22 @@ demo: ## run orders, outbox-cdc and billing locally; ORDERS=1000, CHAOS=1
 test-quick: ## test the packages that need no servers, in seconds
 	@packages=$$(go list -f '{{.ImportPath}} {{.TestImports}} {{.XTestImports}}' ./... | \
 		awk '/testing/ && !/\/testenv/ { print $$1 }'); \
-	OUTBOX_CDC_SIM_SEEDS=$(QUICK_SEEDS) go test $$packages
+	go test $$packages
 
 .PHONY: test
-test: ## run all but the slow tests against real servers; select any with TEST_FLAGS='-run TestName'
-	@TEST_FLAGS='$(or $(TEST_FLAGS),-skip $(SLOW_TESTS))' .ci/test
+test: ## run the essential tests against real servers, in 4 minutes; select any with TEST_FLAGS='-run TestName'
+	@slow=$$(.ci/slow-tests); TEST_FLAGS=$${TEST_FLAGS:--skip $$slow} .ci/test
 
 .PHONY: test-slow
-test-slow: ## test the runbooks, huge rows and transactions, drill --observe and the benchmark programs
-	@TEST_FLAGS='-run $(SLOW_TESTS)' TEST_PACKAGES='./internal/test/e2e ./internal/test/bench ./internal/cli' .ci/test
+test-slow: ## run the other tests: most that start the binary, the runbooks, the recipes and the examples
+	@.ci/need pgbouncer
+	@slow=$$(.ci/slow-tests); TEST_TIMEOUT=40m TEST_FLAGS="-run $$slow" .ci/test
 
 # The race detector inflates the memory use that TestHugeRows measures.
 .PHONY: test-race
 test-race: ## like test and test-slow, but with the race detector, which takes about twice as long
 	@.ci/need cc
+	@.ci/need pgbouncer
 	@TEST_RACE=true TEST_FLAGS='-skip TestHugeRows $(TEST_FLAGS)' .ci/test
 
 .PHONY: test-matrix
@@ -88,6 +90,7 @@ test-matrix: ## test against each version in POSTGRES (needs micromamba) and NAT
 .PHONY: test-ha
 test-ha: ## test failovers with Patroni, etcd and PgBouncer, and upgrades with pg_upgrade
 	@.ci/need patroni
+	@.ci/need pgbouncer
 	@TEST_FLAGS='-tags ha -run TestPatroni|PgUpgrade $(TEST_FLAGS)' TEST_PACKAGES=./internal/test/e2e .ci/test
 
 .PHONY: test-power
@@ -138,6 +141,7 @@ vuln: ## scan reachable code for known vulnerabilities; VULN_REQUIRED=1 fails if
 .PHONY: bench
 bench: bench-forwarder ## compare the forwarder, outbox and inbox with bare loops; see docs/PERFORMANCE.md
 	@go test -run '^$$' -bench Append -benchtime 2s -timeout 10m ./outbox
+	@go test -run '^$$' -bench InsertCost -benchtime 1x -timeout 20m ./outbox
 	@BENCH_EVENTS=$(BENCH_EVENTS) go test -run '^$$' -bench Inbox -benchtime 1x -timeout 20m ./inbox
 
 .PHONY: bench-forwarder
@@ -155,8 +159,8 @@ soak-chain: ## look for losses and leaks from producer to consumer, for SOAK_DUR
 	@go test -tags soak -count=1 -v -parallel 2 -timeout 0 -run TestSoak ./internal/test/e2e -soak-duration $(SOAK_DURATION) -soak-seed $(SOAK_SEED)
 
 .PHONY: sim
-sim: ## run the forwarder simulation with SEEDS=10000; reproduce one with OUTBOX_CDC_SIM_SEED=n
-	@OUTBOX_CDC_SIM_SEEDS=$(SEEDS) go test ./internal/forwarder -count=1 -timeout 60m -v -run Simulated
+sim: ## run the forwarder simulation with SEEDS=10000, from a random seed or from FIRST_SEED=n
+	@OUTBOX_CDC_SIM_SEED=$(FIRST_SEED) OUTBOX_CDC_SIM_SEEDS=$(SEEDS) go test ./internal/forwarder -count=1 -timeout 60m -v -run Simulated
 
 .PHONY: fuzz
 fuzz: ## run each fuzz test for FUZZTIME=10m

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"runtime/debug"
 	"slices"
 	"strconv"
@@ -67,34 +66,16 @@ func sharedDir(tb testing.TB) string {
 	return dir
 }
 
-// built has its own lock, so that a build does not use up the timeouts of tests that only need a
-// shared server.
-var built struct {
-	sync.Mutex
-	path string
-}
-
 // Binary returns the path of outbox-cdc, built with the race detector if the tests use it. The
 // first call builds it, which can take minutes, so call Binary before starting a timeout.
 func Binary(tb testing.TB) string {
 	tb.Helper()
 
-	built.Lock()
-	defer built.Unlock()
+	return cached(tb, "outbox-cdc", func(path string) error {
+		race := "-race=" + strconv.FormatBool(raceEnabled())
 
-	if built.path != "" {
-		return built.path
-	}
-
-	path := filepath.Join(sharedDir(tb), "outbox-cdc")
-	race := "-race=" + strconv.FormatBool(raceEnabled())
-	out, err := Go("build", race, "-ldflags=-w", "-o", path, "github.com/outbox-cdc/outbox-cdc").CombinedOutput()
-	if err != nil {
-		tb.Fatalf("build outbox-cdc: %v\n%s", err, out)
-	}
-
-	built.path = path
-	return path
+		return run(Go("build", race, "-ldflags=-w", "-o", path, "github.com/outbox-cdc/outbox-cdc"))
+	})
 }
 
 func raceEnabled() bool {

@@ -5,7 +5,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 
@@ -52,16 +51,12 @@ func SharedNATS(tb testing.TB) string {
 	return shared.nats.URL()
 }
 
-// natsBinary builds nats-server and returns a line with its path.
-var natsBinary = sync.OnceValues(Go("tool", "-n", "nats-server").Output)
-
 func newNATS(tb testing.TB, home string, config []string) *NATSServer {
 	tb.Helper()
 
-	binary, err := natsBinary()
-	if err != nil {
-		tb.Fatalf("build nats-server: %v", err)
-	}
+	binary := cached(tb, "nats-server", func(path string) error {
+		return run(Go("build", "-ldflags=-w", "-o", path, "github.com/nats-io/nats-server/v2"))
+	})
 
 	port, err := devstack.FreePort(tb.Context())
 	if err != nil {
@@ -69,7 +64,7 @@ func newNATS(tb testing.TB, home string, config []string) *NATSServer {
 	}
 
 	n := &NATSServer{tb: tb, port: port, home: home}
-	n.command = Command{Path: strings.TrimSpace(string(binary)), Args: []string{"-c", n.configure(config)}}
+	n.command = Command{Path: binary, Args: []string{"-c", n.configure(config)}}
 	if version := os.Getenv(NATSVersionEnv); version != "" {
 		n.command.Path = NATSBinary(tb, version)
 	}

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"net/url"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -32,20 +34,42 @@ func Postgres(tb testing.TB) *Cluster {
 	defer shared.Unlock()
 
 	if shared.cluster == nil {
-		shared.cluster = startPostgres(tb, devstack.PostgresOptions{Settings: map[string]string{
+		settings := map[string]string{
+			"fsync": "off",
+
 			// Parallel tests exceed the default limits.
 			"max_connections":           "300",
 			"max_wal_senders":           "60",
 			"max_replication_slots":     "60",
 			"max_prepared_transactions": "10",
-		}})
+		}
+
+		shared.cluster = startPostgres(tb, devstack.PostgresOptions{Dir: copyNewCluster(tb), Settings: settings})
 		afterAll(shared.cluster.Close)
 	}
 
 	return shared.cluster
 }
 
-// NewPostgres starts a dedicated server for the test.
+// copyNewCluster returns a directory with a copy of a new cluster, which takes a tenth of the time of initdb.
+func copyNewCluster(tb testing.TB) string {
+	tb.Helper()
+
+	original := cached(tb, "cluster", func(path string) error {
+		server := startPostgres(tb, devstack.PostgresOptions{Dir: filepath.Join(ReachableDir(tb), "cluster")})
+
+		return cmp.Or(server.Close(), run(exec.Command("cp", "-Rp", filepath.Dir(server.DataDir()), path)))
+	})
+
+	dir := sharedDir(tb)
+	if err := run(exec.Command("cp", "-Rp", original+"/.", dir)); err != nil {
+		tb.Fatal(err)
+	}
+
+	return dir
+}
+
+// NewPostgres starts a dedicated server for the test, with a system identifier of its own.
 func NewPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 	tb.Helper()
 
