@@ -89,7 +89,12 @@ func classifyNATSRequest(err *Error) *fault.Error {
 func classifyPublish(err *PublishError) *fault.Error {
 	failure := classifyJetStream(fault.CodeStreamRejected, err.Code, err)
 	if err.Code == errorCodeStreamFull {
-		failure.Hint = "nats stream edit " + err.Stream + " --max-bytes BYTES"
+		limit := "--max-bytes BYTES"
+		if strings.Contains(err.Description, "maximum messages") {
+			limit = "--max-msgs COUNT"
+		}
+
+		failure.Hint = "nats stream edit " + err.Stream + " " + limit
 	}
 
 	return failure

@@ -317,7 +317,6 @@ func (db *simPostgres) discardLostCommits() {
 			if isReported[e.id] {
 				db.world.inGap[e.name] = true
 				db.world.abandoned[e.position] = true
-
 			}
 		}
 	}

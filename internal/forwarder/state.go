@@ -103,7 +103,7 @@ func (t *statusTracker) enterConnecting() {
 func (t *statusTracker) enterStandby(slot replication.SlotState, name string) {
 	t.wasReady.Store(true)
 
-	if slot.Holder == name && uint32(slot.ActivePID) == t.snapshot().WalsenderPID {
+	if slot.Holder == name && slot.ActivePID == t.snapshot().WalsenderPID {
 		message := fmt.Sprintf("the WAL sender of the last session (PID %d) has not released the slot", slot.ActivePID)
 		hint := fmt.Sprintf("SELECT pg_terminate_backend(%d); -- if the process does not end, it is frozen", slot.ActivePID)
 		t.enterFailure(fault.NewTransient(message, hint, nil))

@@ -30,8 +30,10 @@ const (
 	// Gap means that it has no receipt, and that the slot will not deliver it.
 	Gap State = "gap"
 
-	// Lost and Orphaned are the states of an open incident.
-	Lost     State = "lost"
+	// Lost means that neither its message nor its row is left, and that the incident is open.
+	Lost State = "lost"
+
+	// Orphaned means that a failover has destroyed its transaction, and that the incident is open.
 	Orphaned State = "orphaned"
 
 	// Skipped means that it was left out by the backfill, discarded or accepted.
@@ -63,6 +65,9 @@ type Event struct {
 
 	// xid is the transaction that wrote the row, or zero if there is no row.
 	xid uint64
+
+	// mayBeDiscarded means that a limit of the stream may have removed the message before a consumer got it.
+	mayBeDiscarded bool
 }
 
 // Consumer says whether a consumer has acknowledged an event.
@@ -124,6 +129,8 @@ func (e *Event) addConsumers(consumers []jsadmin.Consumer) {
 		var acknowledged *bool
 
 		switch {
+		case e.mayBeDiscarded:
+			// A consumer passes over a removed message as if it had acknowledged it.
 		case e.Sequence != nil && e.StoredAt != nil && e.State != Missing:
 			acknowledged = consumer.HasAcknowledged(*e.Sequence, *e.StoredAt)
 		case e.State == Waiting, e.State == DeadLetter, e.State == Gap:

@@ -3,6 +3,7 @@ package lookup
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -135,9 +136,11 @@ func (s *search) selectEvents(ctx context.Context, opts Options) error {
 
 	for _, id := range slices.Backward(otherIDs) {
 		// PostgreSQL accepts a UUID in either case.
-		isKnown := func(e *Event) bool { return e.EventID == id || (table.HasUUIDs() && strings.EqualFold(e.EventID, id)) }
+		if table.HasUUIDs() {
+			id = strings.ToLower(id)
+		}
 
-		if !slices.ContainsFunc(s.events, isKnown) {
+		if !slices.ContainsFunc(s.events, func(e *Event) bool { return e.EventID == id }) {
 			s.events = slices.Insert(s.events, 0, &Event{EventID: receipt.NormalizeID(id)})
 		}
 	}
@@ -224,7 +227,30 @@ func (s *search) explainAbsence(ctx context.Context, ids []string, xids map[stri
 		}
 	}
 
-	return nil
+	isUnexplained := func(id string) bool { return xids[id] != 0 && !s.isAccountedFor(id) && !s.inGap[id] }
+	if s.inSlot == nil || !slices.ContainsFunc(ids, isUnexplained) {
+		return nil
+	}
+
+	return s.lookAgain(ctx, ids, xids)
+}
+
+// lookAgain rules out that a row is missing from the slot only because its commit has not been flushed yet.
+func (s *search) lookAgain(ctx context.Context, ids []string, xids map[string]uint64) error {
+	if err := slot.WaitForAsyncCommits(ctx, s.conn); err != nil {
+		return err
+	}
+
+	s.peekSlot(ctx, ids)
+
+	found, err := s.ledger.FindSince(ctx, ids, xids)
+	if err != nil {
+		return err
+	}
+
+	maps.Copy(s.mentions, found)
+
+	return s.readDeadLetters(ctx, ids)
 }
 
 func (s *search) isAccountedFor(id string) bool {
@@ -257,7 +283,7 @@ func (s *search) readDeadLetters(ctx context.Context, ids []string) error {
 	return err
 }
 
-// peekSlot sets inSlot if the slot can be read quickly. A slot that needs replacement holds nothing.
+// peekSlot adds to inSlot if the slot can be read quickly, and otherwise sets it to nil. A slot that needs replacement holds nothing.
 func (s *search) peekSlot(ctx context.Context, ids []string) {
 	if info, err := slot.Read(ctx, s.conn, s.outbox.Slot); err == nil && info.Health() != slot.Usable {
 		s.inSlot = map[string]bool{}
@@ -269,6 +295,8 @@ func (s *search) peekSlot(ctx context.Context, ids []string) {
 	defer cancel()
 
 	inSlot := map[string]bool{}
+	maps.Copy(inSlot, s.inSlot)
+	s.inSlot = nil
 
 	err := slot.PeekCopy(ctx, s.conn, s.outbox, func(id string, _ pglogrepl.LSN) {
 		if slices.Contains(ids, id) {

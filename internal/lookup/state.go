@@ -97,24 +97,30 @@ func (s *search) explainStored(ctx context.Context, e *Event, m receipt.Mention)
 		e.Sequence = &m.Sequence
 	}
 
-	if mayHaveAgedOut(s.comparison.Stream, m) {
+	e.mayBeDiscarded = mayHaveAgedOut(s.comparison.Stream, m)
+
+	switch {
+	case e.mayBeDiscarded:
 		e.set(Delivered, "its message has aged out of the stream", "")
-	} else {
+	case s.comparison.Stream.Retention != "limits":
+		e.set(Delivered, "the stream keeps a message only until it has been consumed", "")
+	default:
 		e.set(Missing, "its message was deleted or purged from the stream", s.replayHint(e))
 	}
 
 	return nil
 }
 
-// mayHaveAgedOut reports whether the stream's configuration explains the absence of a message.
+// mayHaveAgedOut reports whether the stream's limits explain the absence of a message.
 func mayHaveAgedOut(stream sink.StreamStatus, m receipt.Mention) bool {
 	// A receipt is written shortly after the acknowledgement, by another clock.
 	const slack = 5 * time.Second
 
 	hasExpired := stream.MaxAge > 0 && stream.ServerTime.Sub(m.StoredAt) > stream.MaxAge-slack
-	hasLimit := hasExpired || stream.MaxMsgs > 0 || stream.MaxBytes > 0
+	isHalfFull := func(used uint64, limit int64) bool { return limit > 0 && used >= uint64(limit)/2 }
+	isAtALimit := hasExpired || isHalfFull(stream.Messages, stream.MaxMsgs) || isHalfFull(stream.Bytes, stream.MaxBytes)
 
-	return !stream.RemovesOnlyOldest() || (hasLimit && m.Sequence < stream.FirstSequence)
+	return stream.MaxMsgsPerSubj > 0 || (isAtALimit && m.Sequence < stream.FirstSequence)
 }
 
 func (s *search) replayHint(e *Event) string {

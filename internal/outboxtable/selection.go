@@ -82,7 +82,7 @@ func (s Selection) byTime(table Table) (string, []any, error) {
 type Row struct {
 	Event *decode.Event
 
-	// XID is the transaction that wrote the row, unless that was more than two billion transactions ago.
+	// XID is the transaction that wrote the row, unless that was more than four billion transactions ago.
 	XID uint64
 }
 
@@ -90,16 +90,14 @@ const (
 	// newestSQL widens xmin to 64 bits, by its distance from the next transaction ID.
 	newestSQL = `
 		WITH selected AS MATERIALIZED (
-			SELECT {event_id} AS event_id, age(o.xmin) AS age, row_number() OVER (ORDER BY {order}) AS n
+			SELECT {event_id} AS event_id, o.xmin::text::numeric AS xid, row_number() OVER (ORDER BY {order}) AS n
 			FROM {outbox} o
 			WHERE {row_filter} AND {event_id} <> '' AND {selection}
 		)
-		SELECT event_id, greatest(1, pg_snapshot_xmax(pg_current_snapshot())::text::numeric - age - {xid_slack})
-		FROM (SELECT * FROM selected ORDER BY n DESC LIMIT {limit}) newest
+		SELECT event_id, greatest(1, next_xid - (next_xid - xid) % 4294967296)
+		FROM (SELECT * FROM selected ORDER BY n DESC LIMIT {limit}) newest,
+		     CAST(pg_snapshot_xmax(pg_current_snapshot())::text AS numeric) next_xid
 		ORDER BY n`
-
-	// xidSlack allows for the transactions that begin during that statement. An earlier XID is harmless.
-	xidSlack = 1000
 )
 
 // Newest returns the last of the selected rows that the publication includes, oldest first.
@@ -119,7 +117,7 @@ func (t Table) Newest(ctx context.Context, conn *pg.Conn, s Selection, limit int
 		return nil, err
 	}
 
-	statement := t.SQL(newestSQL, "{selection}", condition, "{limit}", strconv.Itoa(limit), "{xid_slack}", strconv.Itoa(xidSlack))
+	statement := t.SQL(newestSQL, "{selection}", condition, "{limit}", strconv.Itoa(limit))
 	result, _ := conn.Query(ctx, statement, args...) // ForEachRow returns the error.
 
 	var (

@@ -30,7 +30,7 @@ func TestConnectErrorGivesOneCausePerHost(t *testing.T) {
 
 	for url, want := range tests {
 		_, err := pg.Connect(t.Context(), pg.Config{URL: url}, "test")
-		if err == nil || err.Error() != "connect to PostgreSQL: "+want {
+		if err = pg.Explain(err); err == nil || err.Error() != "connect to PostgreSQL: "+want {
 			t.Errorf("%s: got %v, want %s", url, err, want)
 		}
 	}

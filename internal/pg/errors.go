@@ -109,6 +109,10 @@ func Explain(err error) error {
 		return err
 	}
 
+	if _, isExplained := errors.AsType[*ConnectError](err); isExplained {
+		return err
+	}
+
 	if _, isConnecting := errors.AsType[*pgconn.ConnectError](err); isConnecting {
 		return newConnectError(err)
 	}

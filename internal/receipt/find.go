@@ -3,6 +3,7 @@ package receipt
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -29,6 +30,7 @@ type Mention struct {
 
 	id     int64
 	number int64
+	writer uint64
 }
 
 // IsConfirmedBy reports whether the event is stored, and the stream has not been rolled back over its receipt.
@@ -62,11 +64,18 @@ const searchPageSize = 5000
 
 // mentionsSQL returns the receipts with IDs from $2 to $3 that name one of the events $4.
 const mentionsSQL = `
-	SELECT id, coalesce(number, 0), state, accepted_at IS NOT NULL, first_seq, last_seq, stored_at, event_ids, positions
+	SELECT id, coalesce(number, 0), state, accepted_at IS NOT NULL, first_seq, last_seq, stored_at, event_ids, positions,
+	       stored_by::text::numeric
 	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND id BETWEEN $2 AND $3 AND {filter}
-	  AND EXISTS (SELECT FROM (SELECT unnest(event_ids)) event (id) WHERE event.id = ANY ($4::text[]))
+	WHERE source = $1 AND id BETWEEN $2 AND $3 AND {filter} AND {names_event}
 	ORDER BY id`
+
+// The overlap operator compares every pair of IDs, which is several times faster than unnest while there are few.
+const (
+	overlapsSQL   = `event_ids && $4::text[]`
+	unnestsSQL    = `EXISTS (SELECT FROM (SELECT unnest(event_ids)) event (id) WHERE event.id = ANY ($4::text[]))`
+	maxOverlapIDs = 10
+)
 
 // mentioning is a row of mentionsSQL.
 type mentioning struct {
@@ -77,6 +86,7 @@ type mentioning struct {
 	StoredAt          time.Time
 	EventIDs          []string
 	Positions         []byte
+	Writer            uint64
 }
 
 func (r mentioning) mention(i int, events []Event) Mention {
@@ -90,6 +100,7 @@ func (r mentioning) mention(i int, events []Event) Mention {
 		StoredAt:      r.StoredAt,
 		id:            r.ID,
 		number:        r.Number,
+		writer:        r.Writer,
 	}
 
 	m.HasExactSequence = r.FirstSeq+uint64(len(r.EventIDs)) == r.LastSeq+1
@@ -103,7 +114,14 @@ func (r mentioning) mention(i int, events []Event) Mention {
 }
 
 func (l Ledger) addMentions(ctx context.Context, found Mentions, where filter, firstID, lastID int64, eventIDs []string) error {
-	receipts, err := collect[mentioning](ctx, l, strings.Replace(mentionsSQL, "{filter}", string(where), 1), l.Source, firstID, lastID, eventIDs)
+	namesEvent := unnestsSQL
+	if len(eventIDs) <= maxOverlapIDs {
+		namesEvent = overlapsSQL
+	}
+
+	statement := strings.NewReplacer("{filter}", string(where), "{names_event}", namesEvent).Replace(mentionsSQL)
+
+	receipts, err := collect[mentioning](ctx, l, statement, l.Source, firstID, lastID, eventIDs)
 
 	for _, r := range receipts {
 		events, _ := unpackEvents(r.EventIDs, r.Positions)
@@ -144,6 +162,9 @@ func (l Ledger) FindSince(ctx context.Context, eventIDs []string, xids map[strin
 		if err := l.addMentions(ctx, found, allReceipts, nextID, nextID+searchPageSize-1, wanted); err != nil {
 			return nil, err
 		}
+
+		// An older receipt may be that of another row, whose ID has been issued again.
+		maps.DeleteFunc(found, func(id string, m Mention) bool { return m.State == Stored && m.writer < xids[id] })
 
 		wanted = found.without(wanted)
 	}
@@ -220,7 +241,7 @@ const orphansSQL = `
 	                       AND last_position < substr(orphaned.positions, 1, length(orphaned.last_position))
 	                     ORDER BY id DESC
 	                     LIMIT 1), 0),
-	       0, stored_at, event_ids, positions
+	       0, stored_at, event_ids, positions, 0
 	FROM {schema}.outbox_receipt orphaned
 	WHERE source = $1 AND state IN ('lost', 'orphaned') AND state = 'orphaned'`
 

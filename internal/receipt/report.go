@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
@@ -179,9 +180,13 @@ type Summary struct {
 	Leader   LeaderReport
 	Failover *Failover
 
-	// Interrupted and GapEvents are as in [SourceState].
+	// Interrupted and GapEvents are as in [SourceState], and Publication is as in its fingerprint.
 	Interrupted bool
 	GapEvents   int64
+	Publication string
+
+	// RecordedLSN is how far a leader is known to have confirmed the slot, or zero.
+	RecordedLSN pglogrepl.LSN
 
 	Debt        Debt
 	HasIncident bool
@@ -194,7 +199,8 @@ type Summary struct {
 }
 
 const summarySQL = `
-	SELECT coalesce(leader, '{}'), failover, interrupted IS TRUE,
+	SELECT coalesce(leader, '{}'), failover, interrupted IS TRUE, coalesce(publication, ''),
+	       coalesce(` + recordedLSNSQL + `, '0/0')::text,
 	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1),
 	       debt.requested, debt.restored,
 	       EXISTS (SELECT FROM {schema}.outbox_receipt
@@ -202,14 +208,14 @@ const summarySQL = `
 	       (` + deadletter.CountSQL + `),
 	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $1)
 	FROM (` + debtSQL + `) debt (requested, restored)
-	LEFT JOIN {schema}.outbox_source ON source = $1`
+	LEFT JOIN {schema}.outbox_source s ON source = $1`
 
 // Summary takes one statement, which is cheap enough to be polled.
 func (l Ledger) Summary(ctx context.Context) (Summary, error) {
 	var s Summary
 
-	err := l.DB.QueryRow(ctx, l.sql(summarySQL), l.Source, 0, 0).Scan(&s.Leader, &s.Failover, &s.Interrupted, &s.GapEvents,
-		&s.Debt.Requested, &s.Debt.Restored, &s.HasIncident, &s.DeadLetters, &s.NewestNumber)
+	err := l.DB.QueryRow(ctx, l.sql(summarySQL), l.Source, 0, 0).Scan(&s.Leader, &s.Failover, &s.Interrupted, &s.Publication,
+		&s.RecordedLSN, &s.GapEvents, &s.Debt.Requested, &s.Debt.Restored, &s.HasIncident, &s.DeadLetters, &s.NewestNumber)
 	if err != nil {
 		return Summary{}, fmt.Errorf("read receipts: %w", err)
 	}

@@ -29,6 +29,7 @@ type Activity struct {
 type Connection struct {
 	// Forwarder is the name of the process, as "host[pid]".
 	Forwarder string
+	Role      string
 
 	// IsReplication marks a replication connection. A standby keeps one only while it could take over.
 	IsReplication bool `json:"is_replication"`
@@ -42,6 +43,7 @@ type Connection struct {
 const activitySQL = `
 	WITH connection AS (
 		SELECT substr(application_name, length($2::text) + 1) AS forwarder,
+		       usename AS role,
 		       pid IN (SELECT pid FROM pg_stat_get_wal_senders()) AS is_replication,
 		       pid IN (SELECT active_pid FROM pg_replication_slots WHERE slot_name = $1) IS TRUE AS holds_slot,
 		       query_start AS since
@@ -100,4 +102,20 @@ func (a Activity) Standbys() []string {
 // IsConnected reports whether a forwarder has any connection to the server.
 func (a Activity) IsConnected(forwarder string) bool {
 	return slices.ContainsFunc(a.Connections, func(c Connection) bool { return c.Forwarder == forwarder })
+}
+
+// An asynchronous commit is flushed within three times wal_writer_delay; see "Asynchronous Commit" in the manual.
+const waitForAsyncCommitsSQL = `
+	SELECT pg_sleep(3 * setting::float8 / 1000)
+	FROM pg_settings
+	WHERE name = 'wal_writer_delay' AND pg_current_wal_flush_lsn() < pg_current_wal_insert_lsn()`
+
+// WaitForAsyncCommits blocks until a slot can see every transaction that has committed so far. With the default
+// settings, that takes at most 600 ms.
+func WaitForAsyncCommits(ctx context.Context, conn *pg.Conn) error {
+	if _, err := conn.Exec(ctx, waitForAsyncCommitsSQL); err != nil {
+		return fmt.Errorf("wait for the WAL writer: %w", err)
+	}
+
+	return nil
 }

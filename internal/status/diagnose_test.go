@@ -125,6 +125,11 @@ var conditions = []struct {
 	{"dead letters", func(s *scene) { s.Ledger.DeadLetters = 2 }, "dead-letters", 0, true},
 	{"interest stream", func(s *scene) { s.Stream.Retention = "interest" }, "no-consumer", 0, true},
 	{"interruption", func(s *scene) { s.Ledger.Interrupted = true }, "auditing", 0, true},
+	{"unnoticed change of the publication", func(s *scene) { s.Ledger.Publication = "former" }, "auditing", 0, true},
+	{"read-only observer", func(s *scene) {
+		s.Server.Role = "monitoring"
+		s.find(preflight.LevelFail, fault.CodeDeadLetterPrivileges)
+	}, "delivering", 0, true},
 	{"backlog", func(s *scene) { s.wait(10*time.Second, slot.SenderIdle) }, "catching-up", 0, true},
 	{"uncounted backlog", func(s *scene) { s.Backlog = nil }, "catching-up", 0, true},
 	{"unrelated WAL", func(s *scene) { s.decode(30 * time.Second) }, "catching-up", 0, true},

@@ -65,6 +65,13 @@ func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 		e.report = stored
 	}
 
+	// What this role may not do says nothing about a leader that has another one.
+	if leader := s.Activity.Leader(); leader != nil && leader.Role != s.Server.Role {
+		e.Findings = slices.DeleteFunc(slices.Clone(s.Findings), func(f preflight.Finding) bool {
+			return f.Code == fault.CodeReceiptPrivileges || f.Code == fault.CodeDeadLetterPrivileges
+		})
+	}
+
 	e.flow = e.measureFlow()
 
 	return e
@@ -182,7 +189,8 @@ func (e *evidence) reportedFailure(state forwarder.State) error {
 		return fault.NewOperator(report.Code, "the forwarder on "+report.Host+" has stopped delivering: "+report.Reason, report.Hint, nil)
 	}
 
-	failure := &fault.Error{Class: fault.Transient, Code: report.Code, What: report.Host + " is retrying: " + report.Reason, Hint: report.Hint}
+	failure := &fault.Error{Class: fault.Transient, Code: report.Code, Hint: report.Hint}
+	failure.What = "the forwarder on " + report.Host + " is retrying: " + report.Reason
 
 	// Whatever else keeps a forwarder retrying is one condition.
 	hasOwnVerdict := report.Code.IsUnreachable() || report.Code.NeedsNewSlot() || report.Code == fault.CodeStreamRolledBack
@@ -244,8 +252,21 @@ func (e *evidence) mayHaveBacklog() bool {
 	return e.owedEvents() > 0 || e.flow.WaitingEvents == nil || orZero(e.flow.OldestSeconds) > backlogAge.Seconds()
 }
 
+// mayHaveSkipped reports whether the slot may have passed over rows, even if no leader has noticed that yet.
+func (e *evidence) mayHaveSkipped() bool {
+	ledger := orZero(e.Ledger)
+
+	isPublicationChanged := ledger.Publication != "" && e.SetupErr == nil && ledger.Publication != e.Fingerprint.Publication
+
+	// Only a leader that has shut down has recorded its last confirmation.
+	isSlotMoved := e.leader == "" && ledger.Leader.State == string(forwarder.Stopped) &&
+		e.Activity.Slot != nil && e.Activity.Slot.ConfirmedLSN() > ledger.RecordedLSN
+
+	return ledger.Interrupted || isPublicationChanged || isSlotMoved
+}
+
 func (e *evidence) isNothingWaiting() bool {
-	if e.owedEvents() > 0 || e.Comparison.Outcome != receipt.Intact {
+	if e.owedEvents() > 0 || e.Comparison.Outcome != receipt.Intact || e.mayHaveSkipped() {
 		return false
 	}
 

@@ -125,7 +125,7 @@ func (m *Monitor) observe(ctx context.Context) {
 	m.forwarder.SetProgress(d.progress)
 
 	m.logWarnings(snapshot)
-	m.logStall(d)
+	m.logStall(d, snapshot)
 }
 
 func (m *Monitor) audience() Audience {
@@ -155,7 +155,7 @@ func (m *Monitor) logWarnings(s Snapshot) {
 }
 
 // logStall logs a stall that the forwarder is not aware of. In any other state than Streaming, it logs the cause itself.
-func (m *Monitor) logStall(d Document) {
+func (m *Monitor) logStall(d Document, s Snapshot) {
 	isStalled := d.IsStalled() && d.Process.Forwarder.State == forwarder.Streaming
 
 	switch {
@@ -164,7 +164,7 @@ func (m *Monitor) logStall(d Document) {
 		m.log.Error("stalled", "reason", d.Reason, "effect", "new events wait in PostgreSQL",
 			"hint", d.Verdict.Next.Command, "code", d.Verdict.Code)
 
-	case d.Delivering && !m.stallLoggedAt.IsZero():
+	case d.Delivering && s.StillFor < stallAfter && !m.stallLoggedAt.IsZero():
 		m.stallLoggedAt = time.Time{}
 		m.log.Info("the stall is over")
 	}

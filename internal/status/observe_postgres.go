@@ -149,7 +149,7 @@ func (o *Observer) inspect(ctx context.Context, conn *pg.Conn) (setup, error) {
 // readLedger returns an error only if the connection has failed.
 func (o *Observer) readLedger(ctx context.Context, conn *pg.Conn, s *Snapshot) error {
 	if s.Findings.About(fault.ComponentSchema).Fault() != nil {
-		return nil //nolint:nilerr // The finding explains why the tables cannot be read.
+		return nil // The finding explains why the tables cannot be read.
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, ledgerTimeout)

@@ -243,7 +243,7 @@ func (e *evidence) catchingUp() *Verdict {
 }
 
 func (e *evidence) auditing() *Verdict {
-	if !e.Ledger.Interrupted {
+	if !e.mayHaveSkipped() {
 		return nil
 	}
 

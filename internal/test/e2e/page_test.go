@@ -125,6 +125,20 @@ func (f *forwarder) expectInChromium(name string, patterns []string, args ...str
 	}
 }
 
+// newOrderService returns an outbox on servers of its own, with names that suit a screenshot.
+func newOrderService(t *testing.T, opts devstack.PostgresOptions) *outbox {
+	t.Helper()
+
+	server := testenv.NewPostgres(t, opts)
+	testenv.Exec(t, server.URL("postgres"), "CREATE DATABASE shop")
+
+	return newOutboxOn(t, server, testenv.NATS(t).URL(), func(o *outbox) {
+		o.databaseURL = server.URL("shop")
+		o.slot = "orders"
+		o.stream = "ORDERS"
+	})
+}
+
 func TestPageExplainsEachState(t *testing.T) {
 	t.Parallel()
 
@@ -134,8 +148,7 @@ func TestPageExplainsEachState(t *testing.T) {
 	)
 
 	// Counting the backlog has a time limit, which the WAL of other tests on a shared server would use up.
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
-	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+	o := newOrderService(t, devstack.PostgresOptions{})
 	postgres, nats := o.useProxies()
 	f := o.startStreaming("--rate", "250")
 
@@ -178,13 +191,30 @@ func TestPageExplainsEachState(t *testing.T) {
 	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events are waiting, done in about \d+`, "retrying")
 }
 
+func TestPageExplainsAStallAndAnIncident(t *testing.T) {
+	t.Parallel()
+
+	o := newOrderService(t, devstack.PostgresOptions{})
+	f := o.startStreaming("--recover=false")
+
+	o.updateStream(rejectAfter(40))
+	o.insert("42", 52)
+	f.expectPage("stalled", http.StatusServiceUnavailable, `Not delivering\.`, "the stream is full", "--max-msgs")
+
+	o.updateStream(rejectAfter(-1))
+	o.deliverAll()
+
+	skipByChangingPublication(o)
+	o.waitVerdict("gap", exitOperator)
+	o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")
+	o.succeed("recover")
+	f.expectPage("incident", http.StatusOK, "Events have been lost or orphaned", "recover --accept --yes")
+}
+
 func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {
 	t.Parallel()
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{
-		Settings: map[string]string{"max_slot_wal_keep_size": "1MB"},
-	})
-	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+	o := newOrderService(t, devstack.PostgresOptions{Settings: map[string]string{"max_slot_wal_keep_size": "1MB"}})
 	f := o.startStreaming("--recover=false")
 
 	// The open transaction keeps the slot from releasing WAL.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -146,4 +147,71 @@ func TestShowTellsWhichConsumersHaveAcknowledged(t *testing.T) {
 
 	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxMsgs = 1 })
 	o.expectStates([]string{"delivered", "delivered"}, "--aggregate", "order/42")
+}
+
+func TestShowTellsRemovedMessagesFromConsumedOnes(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxMsgs, cfg.Discard = 4, jetstream.DiscardOld })
+
+	consumer, err := o.openStream().CreateConsumer(t.Context(), jetstream.ConsumerConfig{Durable: "billing"})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	o.deliverAndStop("42", 5)
+	ids := o.rows()
+
+	// The consumer starts with the second message, because the first has made room.
+	message, err := consumer.Next()
+	if err == nil {
+		err = message.DoubleAck(t.Context())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	o.exec("DELETE FROM outbox WHERE id = 2")
+
+	if first := o.expectStates([]string{"delivered"}, "--event-id", ids[0])[0]; first.Consumers[0].Acknowledged != nil {
+		t.Errorf("the discarded event is acknowledged: %t", *first.Consumers[0].Acknowledged)
+	}
+	o.expectStates([]string{"delivered"}, "--event-id", strings.ToUpper(ids[1]))
+
+	// An empty stream is not at its limit.
+	o.purge()
+	o.expectStates([]string{"missing"}, "--event-id", ids[4])
+}
+
+func TestShowDistinguishesRowsWithTheSameID(t *testing.T) {
+	t.Parallel()
+
+	const insert = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '42', 'placed')"
+
+	o := newOutbox(t, testenv.SharedNATS(t),
+		withTable("CREATE TABLE outbox (event_id bigserial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text, payload jsonb)"))
+
+	f := o.startStreaming()
+	o.exec(insert)
+	o.waitConfirmed()
+	f.stop()
+
+	o.exec("UPDATE outbox SET payload = '{}'")
+	o.expectStates([]string{"delivered"}, "--event-id", "1")
+
+	o.exec("TRUNCATE outbox RESTART IDENTITY", insert)
+	o.expectStates([]string{"waiting"}, "--event-id", "1")
+}
+
+func TestShowTakesNoAsynchronousCommitForAGap(t *testing.T) {
+	t.Parallel()
+
+	settings := map[string]string{"synchronous_commit": "off", "wal_writer_delay": "3s"}
+	o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{Settings: settings}), testenv.SharedNATS(t))
+
+	// Only the first commit wakes a WAL writer that has been idle.
+	o.insert("other", 1)
+	o.insert("42", 1)
+	o.expectStates([]string{"waiting"}, "--aggregate", "order/42")
 }

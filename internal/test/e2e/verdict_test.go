@@ -331,3 +331,26 @@ func TestUsedServerGetsNoConfigurationHint(t *testing.T) {
 		t.Errorf("the forwarder doubts its configuration:\n%s", output)
 	}
 }
+
+func TestUnnoticedSkipIsNotReportedAsNothingWaiting(t *testing.T) {
+	t.Parallel()
+
+	for name, skip := range map[string]func(*outbox){
+		"changed publication": skipByChangingPublication,
+		"moved slot": func(o *outbox) {
+			o.insert("skipped", 3)
+			o.query("SELECT pg_replication_slot_advance($1, pg_current_wal_lsn())::text", o.slot)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			o.deliverAndStop("a", 3)
+			o.waitVerdict("no-forwarder", exitOK)
+
+			skip(o)
+			o.run("status").WaitExit(exitFailed, testenv.Timeout)
+		})
+	}
+}
