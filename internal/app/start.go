@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/check"
@@ -95,10 +96,17 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 	attrs := []any{"forwarder", fwd.Name(), "version", opts.Version, "postgres", a.cfg.Postgres, "nats", a.cfg.NATS}
 	a.cfg.Log.Info("starting", append(attrs, opts.LogAttrs...)...)
 
-	err = fwd.Run(ctx, func(ctx context.Context) (config.Outbox, error) { return a.prepare(ctx, opts) })
+	var isPrepared atomic.Bool
 
-	// A setup that has failed has reported its findings itself.
-	hasSetupFailed := opts.AutoSetup && a.selected.Load() == nil
+	err = fwd.Run(ctx, func(ctx context.Context) (config.Outbox, error) {
+		outbox, err := a.prepare(ctx, opts)
+		isPrepared.Store(err == nil)
+
+		return outbox, err
+	})
+
+	// A setup that has failed has reported its findings itself, and may have refused to touch the schema.
+	hasSetupFailed := opts.AutoSetup && !isPrepared.Load()
 	if fault.ExitCode(err) == fault.ExitOperator && !hasSetupFailed && !fault.Is(err, fault.CodeOutboxRemoved) {
 		a.reportObstacles(ctx, err, opts)
 	}

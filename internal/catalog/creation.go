@@ -13,9 +13,9 @@ type CreationPrivileges struct {
 	// InDatabase allows for a schema or a publication.
 	InDatabase bool
 
-	// These are true if the schema does not exist, and InDatabase is.
-	InTableSchema bool
-	InStateSchema bool
+	// These are nil if the schema does not exist.
+	InTableSchema *bool
+	InStateSchema *bool
 
 	// OwnsTable is true if the outbox table does not exist.
 	OwnsTable bool
@@ -23,8 +23,8 @@ type CreationPrivileges struct {
 
 const creationPrivilegesSQL = `
 	SELECT in_database,
-	       coalesce(has_schema_privilege(to_regnamespace(quote_ident($1)), 'CREATE'), in_database) AS in_table_schema,
-	       coalesce(has_schema_privilege(to_regnamespace(quote_ident($3)), 'CREATE'), in_database) AS in_state_schema,
+	       has_schema_privilege(to_regnamespace(quote_ident($1)), 'CREATE') AS in_table_schema,
+	       has_schema_privilege(to_regnamespace(quote_ident($3)), 'CREATE') AS in_state_schema,
 	       NOT EXISTS (SELECT FROM pg_class
 	                   WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = $2
 	                     AND NOT pg_has_role(relowner, 'USAGE')) AS owns_table

@@ -56,7 +56,7 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox confi
 	}
 	if createIndex != "" {
 		fs.Warn(fault.CodeTableAuditIndex, preflight.AsOwner("%s", createIndex),
-			"table %s has no index on a column that grows with time: the larger it gets, the later a gap is detected",
+			"table %s has no index on a sequence or a timestamptz that grows with time: the larger it gets, the later a gap is detected",
 			outbox.Table)
 	}
 

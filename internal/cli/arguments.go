@@ -14,13 +14,18 @@ import (
 // urfave/cli v2 accepts a flag only between its command and the first positional argument. This file
 // lifts both restrictions, and turns the parser's errors into a message and a hint.
 
-// translateHelp turns "help COMMAND" into "COMMAND --help", and no arguments into "--help".
 func translateHelp(args []string) []string {
-	if len(args) > 1 && args[1] != "help" {
+	// The word counts only among the leading names of commands, which are at most two.
+	names := args[1:min(3, len(args))]
+	if i := slices.IndexFunc(names, isFlag); i >= 0 {
+		names = names[:i]
+	}
+
+	if len(args) > 1 && !slices.Contains(names, "help") {
 		return args
 	}
 
-	topic := args[min(2, len(args)):]
+	topic := slices.DeleteFunc(slices.Clone(args[1:]), func(arg string) bool { return arg == "help" })
 
 	return slices.Concat(args[:1], topic, []string{"--help"})
 }

@@ -197,8 +197,7 @@ func TestExistingTablesWorkAtTheSecondTry(t *testing.T) {
 			}
 
 			if !shape.hasNoTime {
-				env.run(t, 0, "wait")
-				env.run(t, 0, "prune", "--retention", "1h")
+				env.prune(t)
 
 				if rows := env.query(t, "SELECT count(*) FROM "+shape.table)[0]; rows != "0" {
 					t.Errorf("prune left %s rows", rows)
@@ -206,6 +205,15 @@ func TestExistingTablesWorkAtTheSecondTry(t *testing.T) {
 			}
 		})
 	}
+}
+
+// prune deletes the rows that are older than an hour, without the delay for events that were just delivered.
+func (env environment) prune(t *testing.T) {
+	t.Helper()
+
+	env.run(t, 0, "wait")
+	env.exec(t, "UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '10 minutes'")
+	env.run(t, 0, "prune", "--retention", "1h")
 }
 
 // suggestedFlags runs a setup that must fail without a change, and returns the flags of its only hint.
@@ -402,14 +410,29 @@ func TestPruneHonorsTimeZoneAndUnit(t *testing.T) {
 				(1, timestamptz '2025-07-01 03:04:05+00'), (2, now() - interval '2 h'), (3, now())) row (id, at)`)
 			expectContains(t, string(env.waitMessage(t, 1).Data), `"occurredAt":"2025-07-01T03:04:05.000000Z"`)
 
-			env.run(t, 0, "wait")
-			env.run(t, 0, "prune", "--retention", "1h")
+			env.prune(t)
 
 			if left := env.query(t, "SELECT id FROM outbox"); !slices.Equal(left, []string{"3"}) {
 				t.Errorf("prune left rows %v, want 3", left)
 			}
 		})
 	}
+}
+
+func TestWrongTimeUnitIsRefused(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, "CREATE TABLE outbox (event_id uuid PRIMARY KEY, payload jsonb, occurred_at bigint)")
+	env.run(t, 0, "setup", "--subject", "outbox.event", "--time-unit", "ms")
+	env.exec(t, "INSERT INTO outbox VALUES (gen_random_uuid(), '{}', extract(epoch FROM now()))")
+
+	env.run(t, 3, "check")
+	env.run(t, 3, "setup", "--update", "--time-unit", "us")
+
+	_, stderr := env.run(t, 3, "prune", "--retention", "7d")
+	env.followHint(t, stderr)
+	env.run(t, 0, "prune", "--retention", "7d")
 }
 
 func TestHintOfPruneMapsTheCreationTime(t *testing.T) {
@@ -432,13 +455,20 @@ func TestSetupAccountsForEveryColumn(t *testing.T) {
 		`INSERT INTO outbox (payload, tenant_id, span, available_at) VALUES ('{}', 7, 'traceparent=1', now() + '14 days')`)
 
 	// The warning has to come before the backfill is chosen.
+	const schedule = "column available_at of public.outbox has values in the future"
+
+	_, stderr := env.run(t, 3, "setup")
+	expectContains(t, stderr, schedule)
+
 	args := []string{"setup", "--columns", "event_id=id,tenant=tenant_id,traceparent=span", "--subject", "outbox.event"}
-	_, stderr := env.run(t, 2, args...)
-	expectContains(t, stderr, "column available_at of public.outbox has values in the future")
+	_, stderr = env.run(t, 2, args...)
+	expectContains(t, stderr, schedule)
 
 	stdout, stderr := env.run(t, 0, append(args, "--backfill", "all")...)
 	expectContains(t, stdout, `"Note", available_at`)
-	expectContains(t, stderr, "is not a W3C traceparent")
+
+	_, traceparentWarning, _ := strings.Cut(stderr, "is not a W3C traceparent")
+	env.followHint(t, strings.Split(traceparentWarning, "\n")[1])
 
 	findings, _ := env.run(t, 0, "check", "--json")
 	expectContains(t, findings, `"table-future-time"`)
@@ -463,7 +493,7 @@ func TestChangeablePartitionKeyIsReported(t *testing.T) {
 			CREATE TABLE outbox_rest PARTITION OF outbox DEFAULT`, key))
 
 		for _, command := range []string{"setup", "check"} {
-			findings, _ := env.run(t, 0, command, "--json", "--subject", "outbox.event")
+			findings, _ := env.run(t, 0, command, "--json", "--subject", "outbox.event", "--columns", "state=status")
 			if strings.Contains(findings, `"table-partition-key"`) != wantWarning {
 				t.Errorf("%s on a table that is partitioned by %s:\n%s", command, key, findings)
 			}
@@ -475,7 +505,7 @@ func TestBackfillKeepsTheOrderOfUpdatedRows(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
-	env.exec(t, "CREATE TABLE outbox (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), payload jsonb, attempts int)")
+	env.exec(t, "CREATE TABLE outbox (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), payload jsonb, sent_time timestamptz)")
 
 	args := []string{"setup", "--subject", "outbox.event", "--format", "payload", "--backfill", "all"}
 	_, stderr := env.run(t, 0, append(args, "--dry-run")...)
@@ -484,7 +514,7 @@ func TestBackfillKeepsTheOrderOfUpdatedRows(t *testing.T) {
 	// The column that is added last has the same value in every row.
 	env.exec(t, "ALTER TABLE outbox ADD created_at timestamp",
 		"INSERT INTO outbox (payload, created_at) SELECT to_jsonb(n), timestamp '2025-01-01' + n * interval '1 s' FROM generate_series(1, 5) n",
-		"UPDATE outbox SET attempts = 1 WHERE payload < '3'",
+		"UPDATE outbox SET sent_time = now() WHERE payload < '3'",
 		"ALTER TABLE outbox ADD occurred_at timestamptz NOT NULL DEFAULT now()")
 
 	stdout, _ := env.run(t, 0, args...)

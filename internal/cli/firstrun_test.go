@@ -1,6 +1,7 @@
 package cli_test
 
 import (
+	"maps"
 	"net"
 	"regexp"
 	"strings"
@@ -66,6 +67,27 @@ func TestUnreachableNATSHidesNoOtherObstacle(t *testing.T) {
 	expectContains(t, stderr, "127.0.0.1:1")
 }
 
+func TestHintsLetAnotherRoleAdoptATable(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	superuser := maps.Clone(env)
+	role := testenv.UniqueName("app")
+
+	env.exec(t, "CREATE ROLE "+role+" LOGIN", "CREATE SCHEMA shop", "CREATE SCHEMA outbox_cdc", "GRANT USAGE ON SCHEMA outbox_cdc TO "+role,
+		"CREATE TABLE shop.outbox (id bigserial PRIMARY KEY, body text)",
+		"REVOKE TEMPORARY ON DATABASE "+testenv.DatabaseName(t, env["DATABASE_URL"])+" FROM PUBLIC")
+	env["DATABASE_URL"] = testenv.WithUser(t, env["DATABASE_URL"], role, "")
+
+	_, stderr := env.run(t, 3, "setup", "--table", "shop.outbox")
+	for _, hint := range regexp.MustCompile(`hint: ((ALTER|GRANT|CREATE) .*)`).FindAllStringSubmatch(stderr, -1) {
+		superuser.exec(t, hint[1])
+	}
+
+	// Only now can the table be read for a suggestion.
+	env.shell(t, "setup "+env.suggestedFlags(t, "--table", "shop.outbox")).WaitExit(0, testenv.Timeout)
+}
+
 func TestFirstStartWithSetupLogsNoLoss(t *testing.T) {
 	t.Parallel()
 
@@ -82,6 +104,8 @@ func TestHelpIsPrintedHoweverItIsAsked(t *testing.T) {
 	for asked, sameAs := range map[string]string{
 		"":                      "--help",
 		"help":                  "--help",
+		"help help":             "--help",
+		"slot help":             "slot --help",
 		"help start":            "start --help",
 		"help dead-letter list": "dead-letter list --help",
 	} {

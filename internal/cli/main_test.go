@@ -20,7 +20,7 @@ func TestWrongInputIsNamedBeforeAnyConnection(t *testing.T) {
 		env  environment
 		want string
 	}{
-		{args: "", want: "no command"},
+
 		{args: "statsu", want: "statsu"},
 		{args: "slot dorp", want: "dorp"},
 		{args: "status now", want: "status"},

@@ -32,13 +32,15 @@ type Key struct {
 
 // keysSQL selects the integer columns that are named id or filled by a sequence, and then the times: the column
 // of occurred_at ($2), those that are named like a creation time ($3), and those that default to the current time.
+// A time that every row has precedes one that may be NULL, and a nullable sent_time is a poller's mark.
 const keysSQL = `
 	WITH attribute AS (
 		SELECT attrelid, attnum, attname, attnotnull, base_type,
 		       base_type IN ('integer', 'bigint') AND (attname = 'id' OR attidentity <> '' OR expression LIKE 'nextval(%')
 		           AS is_sequence,
 		       attname = $2::text AS is_mapped,
-		       array_position($3::text[], lower(replace(attname, '_', ''))) AS name_rank,
+		       CASE WHEN attnotnull OR attname !~* '^sent'
+		            THEN array_position($3::text[], lower(replace(attname, '_', ''))) END AS name_rank,
 		       base_type LIKE 'timestamp%' AND expression ~* '(now|_timestamp)\M' AS defaults_to_now
 		FROM pg_attribute
 		JOIN pg_type t ON t.oid = atttypid
@@ -56,7 +58,8 @@ const keysSQL = `
 	FROM attribute
 	WHERE is_sequence OR defaults_to_now
 	   OR (is_mapped OR name_rank IS NOT NULL) AND base_type ~ '^(timestamp|integer$|bigint$|numeric$|double)'
-	ORDER BY is_sequence DESC, attname = 'id' OR is_mapped DESC, name_rank, attnum`
+	ORDER BY is_sequence DESC, attname = 'id' DESC,
+	         (is_mapped OR name_rank IS NOT NULL) AND (attnotnull OR defaults_to_now) DESC, is_mapped DESC, name_rank, attnum`
 
 func readKeys(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]Key, error) {
 	rows, err := conn.Query(ctx, keysSQL, outbox.Table.Sanitize(), outbox.Columns.Column(decode.FieldOccurredAt), config.CreationTimeNames)

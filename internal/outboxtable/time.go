@@ -24,6 +24,10 @@ func CheckTimeColumn(outbox config.Outbox, column, baseType string) error {
 	var message, hint string
 
 	switch isNumber := catalog.IsNumber(baseType); {
+	case baseType == catalog.TypeInteger && format.Unit != time.Second:
+		message = observed + ", so occurred_at requires --time-unit s"
+		hint = TimeColumnCommand(outbox, column, baseType)
+
 	case baseType == catalog.TypeTimestampTZ, baseType == catalog.TypeTimestamp && format.Zone != nil, isNumber && format.Unit != 0:
 		return nil
 
@@ -50,6 +54,8 @@ func TimeColumnCommand(outbox config.Outbox, column, baseType string) string {
 	switch format := outbox.Columns.Time; {
 	case baseType == catalog.TypeTimestamp && format.Zone == nil:
 		return command.With(config.SettingTimeZone, "UTC").String() + " # or the time zone in which the producer writes it"
+	case baseType == catalog.TypeInteger:
+		return command.With(config.SettingTimeUnit, "s").String()
 	case catalog.IsNumber(baseType) && format.Unit == 0:
 		return command.With(config.SettingTimeUnit, "ms").String() + " # or s or us, as the producer writes it"
 	default:
@@ -103,4 +109,46 @@ func (t Table) HasFutureValue(ctx context.Context, conn *pg.Conn, column catalog
 	}
 
 	return found, nil
+}
+
+const sampleMaximumSQL = `SELECT max(value)::float8 FROM (SELECT %s AS value FROM %s LIMIT 1000) sample`
+
+// GuessTimeUnit returns the unit in which a sample of a numeric column is in this era, from 1973 to 5138. It
+// returns zero if there are no values.
+func GuessTimeUnit(ctx context.Context, conn *pg.Conn, table decode.TableName, column string) (time.Duration, error) {
+	var maximum *float64
+
+	if err := conn.QueryRow(ctx, fmt.Sprintf(sampleMaximumSQL, pg.QuoteIdentifier(column), table.Sanitize())).Scan(&maximum); err != nil {
+		return 0, fmt.Errorf("read %s: %w", table, err)
+	}
+
+	switch {
+	case maximum == nil:
+		return 0, nil
+	case *maximum < 1e11:
+		return time.Second, nil
+	case *maximum < 1e14:
+		return time.Millisecond, nil
+	default:
+		return time.Microsecond, nil
+	}
+}
+
+// CheckTimeUnit returns an error with [fault.CodeTableColumnType] if the values of a numeric occurred_at column
+// contradict the outbox's unit. With one that is too small, every row would seem to be from 1970.
+func CheckTimeUnit(ctx context.Context, conn *pg.Conn, outbox config.Outbox, column, baseType string) error {
+	if !catalog.IsNumber(baseType) {
+		return nil
+	}
+
+	unit, err := GuessTimeUnit(ctx, conn, outbox.Table, column)
+	if err != nil || unit == 0 || unit == outbox.Columns.Time.Unit {
+		return err
+	}
+
+	message := fmt.Sprintf("the values of column %s of %s are not in --time-unit %s",
+		pg.ReadableIdentifier(column), outbox.Table, config.FormatTimeUnit(outbox.Columns.Time.Unit))
+	hint := mappingCommand(outbox, column).With(config.SettingTimeUnit, config.FormatTimeUnit(unit)).String()
+
+	return fault.NewOperator(fault.CodeTableColumnType, message, hint, nil)
 }

@@ -29,10 +29,7 @@ func OccurredAt(inst *catalog.Installation) Findings {
 	fix := AsOwner("ALTER TABLE %s ADD COLUMN occurred_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(inst.Outbox.Table))
 
 	if i := slices.IndexFunc(inst.Table.Columns, IsCreationTime); i >= 0 {
-		// The definition is stored by the time that this is read.
-		stored := inst.Outbox
-		stored.Phase = config.Stored
-		fix = outboxtable.TimeColumnCommand(stored, inst.Table.Columns[i].Name, inst.Table.Columns[i].BaseType)
+		fix = outboxtable.TimeColumnCommand(asStored(inst.Outbox), inst.Table.Columns[i].Name, inst.Table.Columns[i].BaseType)
 	}
 
 	var fs Findings
@@ -40,6 +37,13 @@ func OccurredAt(inst *catalog.Installation) Findings {
 		"no column of %s is mapped to occurred_at: messages have no time, and prune and --since are unavailable", inst.Outbox.Table)
 
 	return fs
+}
+
+// asStored is for the fix of a warning. That does not stop a setup, so the definition is stored when it is read.
+func asStored(outbox config.Outbox) config.Outbox {
+	outbox.Phase = config.Stored
+
+	return outbox
 }
 
 // IsCreationTime reports whether the name and the type of a column suggest that it is when the row was written.
@@ -61,23 +65,43 @@ func UnpublishedColumns(inst *catalog.Installation) []string {
 	return names
 }
 
-// Surprises warns about a schedule in the table, and about a way in which it can repeat an insert. It is
+// Surprises reports a wrong time unit, a schedule in the table, and a way in which it can repeat an insert. It is
 // best-effort: a table that cannot be read at the moment yields no finding.
 func Surprises(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) Findings {
 	if inst.Table == nil || Columns(inst).Fault() != nil {
 		return nil
 	}
 
-	var fs Findings
+	fs := TimeUnit(ctx, conn, inst)
 	fs.checkPartitionKeys(inst)
 	fs.checkFutureTimes(ctx, conn, inst)
 
 	return fs
 }
 
-// checkPartitionKeys trusts the columns that make up the event not to change.
+// TimeUnit fails if the rows contradict --time-unit. A table that cannot be read yields no finding.
+func TimeUnit(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (fs Findings) {
+	column := inst.Table.Column(inst.Outbox.Columns.Column(decode.FieldOccurredAt))
+	if column == nil {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, newestRowTimeout)
+	defer cancel()
+
+	if err := outboxtable.CheckTimeUnit(ctx, conn, inst.Outbox, column.Name, column.BaseType); fault.Is(err, fault.CodeTableColumnType) {
+		fs.AddError(err)
+	}
+
+	return fs
+}
+
+// checkPartitionKeys trusts the fields of the event not to change. An extra column may be anything.
 func (fs *Findings) checkPartitionKeys(inst *catalog.Installation) {
-	mapped := inst.Outbox.MappedColumns()
+	var mapped []string
+	for field := range decode.Field(decode.NumFields) {
+		mapped = append(mapped, inst.Outbox.Columns.Column(field))
+	}
 
 	for _, name := range inst.Table.PartitionKeys {
 		column := inst.Table.Column(name)

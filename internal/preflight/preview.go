@@ -85,7 +85,7 @@ func NewestRow(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, s
 		mapping := outbox.Columns
 		_ = mapping.Set(decode.FieldTraceparent.String(), "") // Only an extra column can be rejected.
 
-		fs.Warn(fault.CodeTableNewestRow, outbox.FixCommand(config.SettingColumns, config.FormatMapping(mapping)),
+		fs.Warn(fault.CodeTableNewestRow, asStored(outbox).FixCommand(config.SettingColumns, config.FormatMapping(mapping)),
 			"column %s of the newest row of %s is not a W3C traceparent: consumers cannot continue its trace",
 			pg.ReadableIdentifier(outbox.Columns.Column(decode.FieldTraceparent)), outbox.Table)
 	}

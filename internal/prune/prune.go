@@ -124,6 +124,10 @@ func (p *pruner) run(ctx context.Context) (err error) {
 		return err
 	}
 
+	if err := outboxtable.CheckTimeUnit(ctx, p.conn, p.outbox, p.occurredAt.Name, p.occurredAt.BaseType); err != nil {
+		return err
+	}
+
 	p.cutoff = p.table.TimeBound(p.occurredAt, time.Now().Add(-p.Retention))
 
 	if err := p.proveOldRows(ctx); err != nil {

@@ -105,6 +105,10 @@ func PlanUpdate(
 		}
 	}
 
+	if err := preflight.TimeUnit(ctx, conn, inst).Fault(); err != nil {
+		return Update{}, err
+	}
+
 	if updated.Subject != stored.Subject {
 		if err := checkCaptured(ctx, nats, updated, subjects); err != nil {
 			return Update{}, err

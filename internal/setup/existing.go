@@ -98,7 +98,9 @@ func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, p
 	suggested := *inst
 	suggested.Outbox = suggestion.Outbox
 
-	for _, finding := range preflight.Columns(&suggested) {
+	surprises := preflight.Surprises(ctx, p.conn, &suggested)
+
+	for _, finding := range slices.Concat(preflight.Columns(&suggested), surprises) {
 		if finding.Code == fault.CodeTableColumnType {
 			p.reject(finding)
 			return nil
@@ -108,6 +110,11 @@ func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, p
 	problem.Level = preflight.LevelFail
 	problem.Fix = suggestion.Command.String()
 	problem.Message = suggestion.Explain(problem.Message)
+	// These may have had no chance under the user's mapping.
+	if !slices.ContainsFunc(p.Findings, concernsRows) {
+		p.Findings.Append(surprises...)
+	}
+
 	// The suggested command would fail without this index.
 	p.reject(append(preflight.UniqueID(&suggested), problem)...)
 

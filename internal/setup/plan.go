@@ -164,7 +164,12 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 	}
 
 	if err := plan.fitExistingTable(ctx, inst); err != nil {
-		return nil, err
+		// The error may well be due to a missing privilege.
+		if plan.prerequisites.Fault() == nil {
+			return nil, err
+		}
+
+		plan.reject()
 	}
 	if plan.isRejected() {
 		return plan, nil

@@ -30,16 +30,42 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 		fs.Fail(fault.CodeServerPrivileges, statement+"; -- as the owner, who can also run setup instead", "role %s may not %s", role, purpose)
 	}
 
-	createsState := len(inst.Schema.Pending()) > 0
-	createsTable := inst.Table == nil
+	// Whoever may create a schema owns it afterwards.
+	needsDatabase := inst.Publication == nil
 
-	needsDatabase := inst.Publication == nil || (createsState && !may.InStateSchema && !inst.IsMigrated())
+	for _, schema := range []struct {
+		name      string
+		isNeeded  bool
+		mayCreate *bool
+	}{
+		{p.opts.Table.Schema, inst.Table == nil, may.InTableSchema},
+		{p.opts.StateSchema, len(inst.Schema.Pending()) > 0, may.InStateSchema},
+	} {
+		switch name := pg.ReadableIdentifier(schema.name); {
+		case !schema.isNeeded:
+		case schema.mayCreate == nil:
+			needsDatabase = true
+		case !*schema.mayCreate:
+			deny(fmt.Sprintf("GRANT USAGE, CREATE ON SCHEMA %s TO %s", name, role), "create tables in schema "+name)
+		}
+	}
+
 	if needsDatabase && !may.InDatabase {
 		deny(fmt.Sprintf("GRANT CREATE ON DATABASE %s TO %s", database, role), "create a publication or a schema")
 	}
 
-	if createsTable && !may.InTableSchema && (may.InDatabase || p.opts.Table.Schema == config.DefaultTable.Schema) {
-		deny(fmt.Sprintf("GRANT CREATE ON SCHEMA %s TO %s", pg.ReadableIdentifier(p.opts.Table.Schema), role), "create table "+p.opts.Table.String())
+	// The first setup of a table decides about its rows.
+	if inst.Table != nil && p.opts.Phase == config.Proposed {
+		if !inst.Table.IsSchemaUsable {
+			deny(fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s", pg.ReadableIdentifier(p.opts.Table.Schema), role), "use the schema of the table")
+		}
+		if !inst.Table.Allows([]string{"SELECT"}) {
+			deny(fmt.Sprintf("GRANT SELECT ON %s TO %s", catalog.SQLName(p.opts.Table), role), "read table "+p.opts.Table.String())
+		}
+	}
+
+	if p.opts.Phase == config.Proposed && !inst.Server.CanCreateTemporary {
+		deny(fmt.Sprintf("GRANT TEMPORARY ON DATABASE %s TO %s", database, role), "create temporary tables")
 	}
 
 	if inst.Publication == nil && !may.OwnsTable {

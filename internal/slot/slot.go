@@ -108,7 +108,7 @@ func (s *Info) Fault(outbox config.Outbox) error {
 		return fault.NewOperator(fault.CodeSlotMissing, "slot "+name+" does not exist", hintRecover, nil)
 
 	case Foreign:
-		return fault.NewOperator(fault.CodeSlotForeign, s.describeForeign(), "drop that slot if it is unused, or set up the outbox with another --slot", nil)
+		return fault.NewOperator(fault.CodeSlotForeign, s.describeForeign(), "set up the outbox with another --slot, or drop that slot if it is unused", nil)
 
 	case TwoPhase:
 		message := "slot " + name + " has two_phase enabled, which the forwarder does not support"

@@ -1,15 +1,16 @@
 package suggest
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"slices"
-	"strconv"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
@@ -107,7 +108,10 @@ func (s *suggester) findUniqueID() *catalog.Column {
 func canStore(column catalog.Column, field decode.Field) bool {
 	switch field {
 	case decode.FieldOccurredAt:
-		return column.IsTimestamp() || catalog.IsNumber(column.BaseType)
+		// If that can be NULL, it is a poller's mark.
+		isMark := config.NormalizeName(column.Name) == "senttime" && !column.NotNull
+
+		return !isMark && (column.IsTimestamp() || catalog.IsNumber(column.BaseType))
 	case decode.FieldEventType, decode.FieldAggregateType:
 		// A JSON column that is named event or entity has the thing itself.
 		return column.Category != catalog.CategoryUserDefined
@@ -200,8 +204,6 @@ func (s *suggester) choosePayloadType(ctx context.Context) error {
 	return nil
 }
 
-const sampleMaximumSQL = `SELECT max({column})::text FROM (SELECT {column} FROM {table} LIMIT 1000) sample HAVING count({column}) > 0`
-
 // chooseTimeFormat proposes what only the producer knows, and says so.
 func (s *suggester) chooseTimeFormat(ctx context.Context) error {
 	column := s.column(decode.FieldOccurredAt)
@@ -213,34 +215,23 @@ func (s *suggester) chooseTimeFormat(ctx context.Context) error {
 	case column.BaseType == catalog.TypeTimestamp && format.Zone == nil:
 		format.Zone = time.UTC
 		s.Command = s.Command.With(config.SettingTimeZone, format.Zone.String())
-		s.note("column %s has no time zone: correct --time-zone unless the producer writes UTC", pg.ReadableIdentifier(column.Name))
+		s.note("column %s has no time zone: correct --time-zone unless the producer writes UTC; "+
+			"now() writes the zone that SHOW timezone prints in its session", pg.ReadableIdentifier(column.Name))
 
 	case catalog.IsNumber(column.BaseType) && format.Unit == 0:
-		maximum, err := s.sample(ctx, sampleMaximumSQL, column)
+		unit, err := outboxtable.GuessTimeUnit(ctx, s.conn, s.Outbox.Table, column.Name)
 		if err != nil {
 			return err
 		}
 
-		format.Unit = unitOf(maximum)
+		if column.BaseType == catalog.TypeInteger {
+			unit = time.Second
+		}
+
+		format.Unit = cmp.Or(unit, time.Millisecond)
 		s.Command = s.Command.With(config.SettingTimeUnit, config.FormatTimeUnit(format.Unit))
 		s.note("column %s is a number: check that --time-unit is its unit", pg.ReadableIdentifier(column.Name))
 	}
 
 	return nil
-}
-
-// unitOf returns the unit in which a sampled time is in this era, or the most common one if there is no sample.
-func unitOf(sample []string) time.Duration {
-	if len(sample) == 0 {
-		return time.Millisecond
-	}
-
-	switch number, _ := strconv.ParseFloat(sample[0], 64); {
-	case number < 1e11:
-		return time.Second
-	case number < 1e14:
-		return time.Millisecond
-	default:
-		return time.Microsecond
-	}
 }

@@ -303,7 +303,7 @@ func TestPlantedSchemaRunsNoCode(t *testing.T) {
 		"definition": `CREATE VIEW outbox_cdc.outbox_definition AS SELECT outbox_cdc.trap()::text AS slot`,
 		"whole outbox": migrations.Outbox("outbox_cdc", "events").Script() + `
 			INSERT INTO outbox_cdc.outbox_definition
-			VALUES ('outbox', 'outbox', 'outbox_cdc', 'events', 'p', 'S', '{}', '', 'a', 'payload');
+			VALUES ('outbox', 'outbox', 'outbox_cdc', 'events', 'p', 'S', '{}', '', '', '', 'a', 'payload');
 			CREATE PUBLICATION p FOR TABLE outbox_cdc.events;
 			CREATE FUNCTION outbox_cdc.fire() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM outbox_cdc.trap(); RETURN NULL; END $$;
 			CREATE TRIGGER trap AFTER INSERT OR DELETE ON outbox_cdc.outbox_receipt EXECUTE FUNCTION outbox_cdc.fire()`,
