@@ -77,7 +77,17 @@ func TestAllOutputsAgreeOnEachVerdict(t *testing.T) {
 	o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), server.URL())
 	postgres, nats := o.useProxies()
 
-	f := o.startStreaming("--recover=false", "--rate", "10")
+	// At this rate, the backlog outlasts the deadline of a step.
+	const backlog = 1500
+
+	slowly := []string{"--rate", "10"}
+	f := o.startStreaming(append(slowly, "--recover=false")...)
+
+	restart := func(flags ...string) {
+		f.stop()
+		f = o.startStreaming(append(flags, "--recover=false")...)
+	}
+
 	o.insert("first", 1)
 	o.expectEverywhere(f, "delivering", exitOK, ready)
 
@@ -87,15 +97,18 @@ func TestAllOutputsAgreeOnEachVerdict(t *testing.T) {
 
 	snapshot := testenv.SnapshotStores(t, server)
 
-	o.insertTx("backlog", 90)
+	o.insertTx("backlog", backlog)
 	o.expectEverywhere(f, "catching-up", exitOK, ready)
+	restart()
 	o.deliverAll()
 
+	restart(slowly...)
 	snapshot.PowerFailure()
 	o.expectEverywhere(f, "restoring", exitOK, ready)
+	restart()
 	o.deliverAll()
 
-	o.updateStream(rejectAfter(91))
+	o.updateStream(rejectAfter(1 + backlog))
 	o.insert("rejected", 1)
 	o.expectEverywhere(f, "stalled", exitFailed, notReady)
 	o.updateStream(rejectAfter(-1))
