@@ -73,7 +73,9 @@ test: ## run the essential tests against real servers, in 4 minutes; select any 
 .PHONY: test-slow
 test-slow: ## run the other tests: most that start the binary, the runbooks, the recipes and the examples
 	@.ci/need pgbouncer
-	@slow=$$(.ci/slow-tests); TEST_TIMEOUT=40m TEST_FLAGS="-run $$slow" .ci/test
+	@slow=$$(.ci/slow-tests); TEST_TIMEOUT=40m TEST_FLAGS="-run $$slow -skip TestHuge" .ci/test
+	@# These take so much memory that tests beside them time out.
+	@TEST_FLAGS='-run TestHuge' TEST_PACKAGES=./internal/test/e2e .ci/test
 
 # The race detector inflates the memory use that TestHugeRows measures.
 .PHONY: test-race

@@ -13,6 +13,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 )
 
 // console writes results to standard output, and logs and errors to standard error.
@@ -128,7 +129,14 @@ func (c *console) logsJSON() bool {
 // printProblem writes a problem and its hint to standard error, in the format of the preceding logs.
 func (c *console) printProblem(label, message, hint string) {
 	if c.logsJSON() {
-		slog.New(slog.NewJSONHandler(c.stderr, nil)).Error("outbox-cdc", "error", message, "hint", hint)
+		log := slog.New(slog.NewJSONHandler(c.stderr, nil))
+
+		if label == string(preflight.LevelWarn) {
+			log.Warn("outbox-cdc", "warning", message, "hint", hint)
+		} else {
+			log.Error("outbox-cdc", "error", message, "hint", hint)
+		}
+
 		return
 	}
 

@@ -464,11 +464,17 @@ func TestSetupAccountsForEveryColumn(t *testing.T) {
 	_, stderr = env.run(t, 2, args...)
 	expectContains(t, stderr, schedule)
 
-	stdout, stderr := env.run(t, 0, append(args, "--backfill", "all")...)
-	expectContains(t, stdout, `"Note", available_at`)
+	script, _ := env.run(t, 0, append(args, "--backfill", "all", "--dry-run")...)
+	expectContains(t, script, `"Note", available_at`)
 
-	_, traceparentWarning, _ := strings.Cut(stderr, "is not a W3C traceparent")
-	env.followHint(t, strings.Split(traceparentWarning, "\n")[1])
+	document, _ := env.run(t, 0, append(args, "--backfill", "all", "--json")...)
+
+	fix := regexp.MustCompile(`"fix": "(outbox-cdc [^"]*traceparent=[^"]*)"`).FindStringSubmatch(document)
+	if fix == nil {
+		t.Fatalf("no fix for the traceparent in %s", document)
+	}
+
+	env.followHint(t, "hint: "+fix[1])
 
 	findings, _ := env.run(t, 0, "check", "--json")
 	expectContains(t, findings, `"table-future-time"`)
