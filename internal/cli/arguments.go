@@ -147,7 +147,10 @@ func unknownCommand(c *urfave.Context) error {
 // closest returns the name that a word abbreviates or misspells, or "". A distant guess could lead from a harmless
 // wish to a harmful command, as from pause to prune.
 func closest(names []string, word string) string {
-	const minPrefix, longWord = 4, 8
+	const (
+		minPrefix = 4
+		longWord  = 8
+	)
 
 	// Prefixes come first, because "stat" is also a misspelling of start.
 	for _, name := range names {

@@ -425,7 +425,8 @@ func TestWrongTimeUnitIsRefused(t *testing.T) {
 	env := newEnvironment(t)
 	env.exec(t, "CREATE TABLE outbox (event_id uuid PRIMARY KEY, payload jsonb, occurred_at bigint)")
 	env.run(t, 0, "setup", "--subject", "outbox.event", "--time-unit", "ms")
-	env.exec(t, "INSERT INTO outbox VALUES (gen_random_uuid(), '{}', extract(epoch FROM now()))")
+	env.exec(t, "INSERT INTO outbox SELECT gen_random_uuid(), '{}', extract(epoch FROM now()) FROM generate_series(1, 2)",
+		"INSERT INTO outbox VALUES (gen_random_uuid(), '{}', 9e18)")
 
 	env.run(t, 3, "check")
 	env.run(t, 3, "setup", "--update", "--time-unit", "us")

@@ -111,23 +111,26 @@ func (t Table) HasFutureValue(ctx context.Context, conn *pg.Conn, column catalog
 	return found, nil
 }
 
-const sampleMaximumSQL = `SELECT max(value)::float8 FROM (SELECT %s AS value FROM %s LIMIT 1000) sample`
+// sampleMedianSQL is not misled by a stray value, such as NaN.
+const sampleMedianSQL = `
+	SELECT (percentile_disc(0.5) WITHIN GROUP (ORDER BY value))::float8
+	FROM (SELECT %s AS value FROM %s LIMIT 1000) sample`
 
 // GuessTimeUnit returns the unit in which a sample of a numeric column is in this era, from 1973 to 5138. It
 // returns zero if there are no values.
 func GuessTimeUnit(ctx context.Context, conn *pg.Conn, table decode.TableName, column string) (time.Duration, error) {
-	var maximum *float64
+	var median *float64
 
-	if err := conn.QueryRow(ctx, fmt.Sprintf(sampleMaximumSQL, pg.QuoteIdentifier(column), table.Sanitize())).Scan(&maximum); err != nil {
+	if err := conn.QueryRow(ctx, fmt.Sprintf(sampleMedianSQL, pg.QuoteIdentifier(column), table.Sanitize())).Scan(&median); err != nil {
 		return 0, fmt.Errorf("read %s: %w", table, err)
 	}
 
 	switch {
-	case maximum == nil:
+	case median == nil:
 		return 0, nil
-	case *maximum < 1e11:
+	case *median < 1e11:
 		return time.Second, nil
-	case *maximum < 1e14:
+	case *median < 1e14:
 		return time.Millisecond, nil
 	default:
 		return time.Microsecond, nil

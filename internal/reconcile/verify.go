@@ -182,7 +182,8 @@ func (c *comparison) selectRowsToVerify(ctx context.Context, opts VerifyOptions)
 	rows.ignoresGap = true
 	condition := c.table.SQL(inPeriodSQL, "{occurred_at}", occurredAt.Identifier)
 
-	since, until := c.table.TimeBound(occurredAt, opts.Since), c.table.TimeBound(occurredAt, opts.Until)
+	since := c.table.TimeBound(occurredAt, opts.Since)
+	until := c.table.TimeBound(occurredAt, opts.Until)
 
 	return c.selectRows(ctx, rows, receipt.Listed(nil), condition, since, until)
 }

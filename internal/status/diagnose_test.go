@@ -156,7 +156,8 @@ var conditions = []struct {
 
 	{"NATS is down", func(s *scene) {
 		s.wait(time.Minute, slot.SenderIdle)
-		s.Stream, s.NATSErr = nil, s.fail(fault.Transient, fault.CodeNATSUnreachable)
+		s.Stream = nil
+		s.NATSErr = s.fail(fault.Transient, fault.CodeNATSUnreachable)
 	}, "nats-unreachable", 1, false},
 	{"only the forwarder has lost NATS", func(s *scene) {
 		s.releaseSlot()
@@ -241,7 +242,8 @@ func TestVerdictsAboutTheProcessItself(t *testing.T) {
 
 	failing := otherProcess(forwarder.Retrying)
 	failing.Forwarder.Fault = &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable}
-	s.Stream, s.NATSErr = nil, failing.Forwarder.Fault
+	s.Stream = nil
+	s.NATSErr = failing.Forwarder.Fault
 
 	if d := s.from(failing); d.Verdict.Code != "standby-not-ready" || d.Process.Ready {
 		t.Errorf("a standby without NATS: got %s and ready %t", d.Verdict.Code, d.Process.Ready)
@@ -252,7 +254,10 @@ func TestLeaderThatCannotObserveIsNotGreen(t *testing.T) {
 	for _, blind := range []func(*scene){
 		func(s *scene) { s.Snapshot = Snapshot{} },
 		func(s *scene) { s.Snapshot = Snapshot{PostgresErr: errors.New("too many connections")} },
-		func(s *scene) { s.Stream, s.NATSErr = nil, errors.New("too many connections") },
+		func(s *scene) {
+			s.Stream = nil
+			s.NATSErr = errors.New("too many connections")
+		},
 	} {
 		s := newScene()
 		blind(s)
@@ -314,7 +319,8 @@ func TestOnlyAnUnusedServerGetsAConfigurationHint(t *testing.T) {
 
 	for want, err := range map[string]error{probe + " # enable tls_first": failure, probe: failure.AsOutage()} {
 		s := newScene()
-		s.Stream, s.NATSErr = nil, err
+		s.Stream = nil
+		s.NATSErr = err
 		d := s.from(nil)
 
 		if got := d.Verdict.Next.Command; got != want {

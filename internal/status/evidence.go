@@ -142,7 +142,8 @@ func (e *evidence) isFailingStandby() bool {
 
 // failure returns the error that prevents delivery, or nil.
 func (e *evidence) failure() *fault.Error {
-	postgresErr, natsErr := e.PostgresErr, e.NATSErr
+	postgresErr := e.PostgresErr
+	natsErr := e.NATSErr
 	if e.isHealthy() {
 		postgresErr = nil
 	}

@@ -219,6 +219,9 @@ func (s *suggester) chooseTimeFormat(ctx context.Context) error {
 			"now() writes the zone that SHOW timezone prints in its session", pg.ReadableIdentifier(column.Name))
 
 	case catalog.IsNumber(column.BaseType) && format.Unit == 0:
+		ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
+		defer cancel()
+
 		unit, err := outboxtable.GuessTimeUnit(ctx, s.conn, s.Outbox.Table, column.Name)
 		if err != nil {
 			return err

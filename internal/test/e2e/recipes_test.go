@@ -125,7 +125,8 @@ func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
 
 	recipe := o.runbook("RECIPES", "Delayed events")
 	recipe.next()
-	schedule, move := recipe.blocks[0].code, recipe.blocks[1].code
+	schedule := recipe.blocks[0].code
+	move := recipe.blocks[1].code
 
 	recipe.next()
 	recipe.next()

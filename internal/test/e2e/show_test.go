@@ -153,7 +153,10 @@ func TestShowTellsRemovedMessagesFromConsumedOnes(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxMsgs, cfg.Discard = 4, jetstream.DiscardOld })
+	o.updateStream(func(cfg *jetstream.StreamConfig) {
+		cfg.MaxMsgs = 4
+		cfg.Discard = jetstream.DiscardOld
+	})
 
 	consumer, err := o.openStream().CreateConsumer(t.Context(), jetstream.ConsumerConfig{Durable: "billing"})
 	if err != nil {
