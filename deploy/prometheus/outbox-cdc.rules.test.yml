@@ -66,6 +66,18 @@ tests:
         eval_time: 8m
         exp_samples: [{value: 1}]
 
+  - name: a standby's verdict does not hide the leader's
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="unknown"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 1x10}
+      - {series: 'outbox_cdc_verdict{job="orders", instance="b", verdict="dead-letters"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="orders", instance="b", state="streaming"}', values: 0x10}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="OutboxCDCNotDelivering", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{value: 1}]
+
   - name: an incident alerts once until it is accepted
     interval: 1m
     input_series:

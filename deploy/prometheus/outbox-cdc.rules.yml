@@ -9,14 +9,14 @@
 groups:
   - name: outbox-cdc
     rules:
-      # It fires for a stall, an outage, a lost slot, a gap and a failing audit alike: whenever no forwarder has a
+      # It fires for a stall, an outage, a lost slot, a gap and a failing audit alike: whenever no leader has a
       # verdict that needs no operator. Incidents have a rule of their own.
       - alert: OutboxCDCNotDelivering
         expr: >-
           group by (job, namespace, outbox) (outbox_cdc_verdict)
           unless group by (job, namespace, outbox)
-          (outbox_cdc_verdict{verdict=~"delivering|catching-up|restoring|auditing|dead-letters|no-consumer"}
-          or (outbox_cdc_verdict{verdict="incident"} and on (job, instance) outbox_cdc_state{state="streaming"} == 1))
+          (outbox_cdc_verdict{verdict=~"delivering|catching-up|restoring|auditing|dead-letters|incident"}
+          and on (job, instance) outbox_cdc_state{state="streaming"} == 1)
         for: 1m
         labels:
           severity: critical

@@ -54,8 +54,8 @@ func (i Inspection) fault(used config.Outbox) error {
 		return i.Findings.Fault()
 	}
 
-	// PostgreSQL terminates ordinary connections first, and then waits for the WAL sender.
-	if state := pg.SQLState(i.Err); state == pgerrcode.AdminShutdown || state == pgerrcode.CannotConnectNow {
+	// PostgreSQL refuses ordinary connections first, and then waits for the WAL sender.
+	if pg.SQLState(i.Err) == pgerrcode.CannotConnectNow {
 		return errShuttingDown
 	}
 

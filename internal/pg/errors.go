@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -76,7 +77,9 @@ func newConnectError(err error) error {
 
 // explainMissingURL says so if a connection has failed because the defaults were used for lack of any setting.
 func (c Config) explainMissingURL(err error) error {
-	isConfigured := c.URL != "" || os.Getenv("PGHOST") != "" || os.Getenv("PGSERVICE") != ""
+	isSet := func(variable string) bool { return os.Getenv(variable) != "" }
+
+	isConfigured := c.URL != "" || slices.ContainsFunc([]string{"PGHOST", "PGPORT", "PGDATABASE", "PGUSER", "PGSERVICE"}, isSet)
 	if isConfigured {
 		return err
 	}

@@ -28,6 +28,9 @@ const (
 	recentGapTimeout = 5 * time.Second
 )
 
+// auditSettingsSQL makes a pass fail, and thereby show, if it would wait for a lock indefinitely.
+const auditSettingsSQL = `SET lock_timeout = '10s'`
+
 // AuditResult is the result of one pass of an [Auditor].
 type AuditResult struct {
 	// Rows is the number of rows checked, which is all of them if Full is set.
@@ -187,6 +190,10 @@ func (c *comparison) pendingBeforeGap(ctx context.Context) (*receipt.IDSet, erro
 // Run performs one pass and stores its result. A pass over an unchanged table writes nothing. It
 // needs a connection of its own and a running leader.
 func (a *Auditor) Run(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (AuditResult, error) {
+	if err := exec(ctx, conn, "configure session", auditSettingsSQL); err != nil {
+		return AuditResult{}, err
+	}
+
 	c, err := newComparison(ctx, conn, outbox, new(progress.Reporter))
 	if err != nil {
 		return AuditResult{}, err

@@ -225,7 +225,7 @@ func (c *comparison) describeDebt(ctx context.Context, stream Stream) error {
 	}
 
 	debt, err := c.ledger.Debt(ctx, state)
-	if owed := debt.Requested + debt.Restored; owed > 0 {
+	if owed := debt.Events(); owed > 0 {
 		return fmt.Errorf("the leader has yet to publish %s from the table", english.Plural(int(owed), "owed event", ""))
 	}
 

@@ -58,7 +58,35 @@ func CountUndelivered(ctx context.Context, conn *pg.Conn, stream Stream, outbox 
 
 	debt, err := c.ledger.Debt(ctx, state)
 
-	return c.candidates.count(found, reported) + debt.Requested + debt.Restored, err
+	return c.candidates.count(found, reported) + debt.Events(), err
+}
+
+// HasUndeliveredRecentRows reports whether a row that the audit has not passed yet has neither a receipt nor a
+// message. It stores nothing, but needs a connection of its own. The stream may be nil.
+func HasUndeliveredRecentRows(ctx context.Context, conn *pg.Conn, stream Stream, outbox config.Outbox) (bool, error) {
+	c, err := newComparison(ctx, conn, outbox, new(progress.Reporter))
+	if err != nil {
+		return false, err
+	}
+
+	recent, err := c.recentRows(ctx)
+	if err != nil {
+		return false, err
+	}
+
+	if err := c.selectUnsettled(ctx, recent); err != nil {
+		return false, err
+	}
+
+	if err := c.ruleOutUnreceipted(ctx, stream); err != nil {
+		return false, err
+	}
+
+	if err := c.narrowToGap(ctx); err != nil {
+		return false, err
+	}
+
+	return c.candidates.count(found) > 0, nil
 }
 
 // selectSlotContents adds the events that only the slot has to the candidates.
@@ -84,7 +112,8 @@ func (c *comparison) selectSlotContents(ctx context.Context) error {
 	}
 
 	err = slot.PeekCopy(ctx, c.conn, c.outbox, func(eventID string, _ pglogrepl.LSN) {
-		if page = append(page, eventID); len(page) == pageSize && pageErr == nil {
+		page = append(page, eventID)
+		if len(page) == pageSize && pageErr == nil {
 			flush()
 		}
 	})

@@ -142,12 +142,21 @@ var conditions = []struct {
 	{"locked ledger", func(s *scene) { s.Ledger, s.LedgerErr = nil, errors.New("locked") }, "receipts-failing", 3, true},
 	{"revoked privileges", func(s *scene) { s.find(preflight.LevelFail, fault.CodeReceiptPrivileges) }, "receipts-failing", 3, true},
 	{"incident", (*scene).openIncident, "incident", 3, true},
+	{"failing audit during an incident", func(s *scene) {
+		s.openIncident()
+		s.leader.AuditError = "cause"
+	}, "audit-failing", 3, true},
 	{"gap", func(s *scene) { s.Ledger.GapEvents = 1 }, "gap", 3, true},
 	{"unreserved slot", func(s *scene) { s.find(preflight.LevelWarn, fault.CodeSlotUnreserved) }, "slot-unreserved", 3, false},
 
 	{"absent standby server", func(s *scene) { s.wait(time.Minute, slot.SenderAwaitsStandby) }, "stalled", 1, false},
 	{"frozen WAL sender", func(s *scene) { s.decode(time.Minute) }, "stalled", 1, false},
 	{"owed events do not move", func(s *scene) { s.Ledger.Debt.Requested, s.StillFor = 1, time.Minute }, "stalled", 1, false},
+	{"sessions keep ending", func(s *scene) {
+		s.decode(time.Minute)
+		s.Activity.Connections[0].Since = &testTime
+		s.IsRestarting = true
+	}, "stalled", 1, false},
 	{"stall during an incident", func(s *scene) { s.openIncident(); s.wait(time.Minute, slot.SenderIdle) }, "stalled", 3, false},
 	{"full stream", func(s *scene) {
 		s.wait(time.Second, slot.SenderIdle)
@@ -265,6 +274,43 @@ func TestLeaderThatCannotObserveIsNotGreen(t *testing.T) {
 		if d := s.fromLeader(); d.Verdict.Code != "unknown" || !d.Process.Ready {
 			t.Errorf("got %s and ready %t, want unknown and true", d.Verdict.Code, d.Process.Ready)
 		}
+	}
+}
+
+func TestNewLeaderIsNotBlamedForTheOutage(t *testing.T) {
+	s := newScene()
+	s.wait(time.Minute, slot.SenderUnknown)
+	s.releaseSlot()
+
+	// The snapshot is from before the forwarder has acquired the slot.
+	if d := s.fromLeader(); d.Verdict.Code != "catching-up" || !d.Process.Ready {
+		t.Errorf("got %s and ready %t, want catching-up and true", d.Verdict.Code, d.Process.Ready)
+	}
+}
+
+func TestUnreadLedgerRulesOutNothing(t *testing.T) {
+	s := newScene()
+	s.Activity.Connections = nil
+	s.Ledger = nil
+	s.LedgerErr = errors.New("locked")
+
+	if d := s.from(nil); d.Verdict.Code != "no-forwarder" || fault.ExitCode(d.Fault()) != fault.ExitFailed {
+		t.Errorf("got %s and %v, want no-forwarder and a transient error", d.Verdict.Code, d.Fault())
+	}
+}
+
+func TestBlindLeaderStallsUnlessItPublishes(t *testing.T) {
+	s := newScene()
+	s.Snapshot = Snapshot{At: testTime, PostgresErr: errors.New("too many connections"), Motion: Motion{StillFor: time.Minute}}
+
+	if d := s.fromLeader(); d.Verdict.Code != "stalled" || d.Process.Ready {
+		t.Errorf("got %s and ready %t, want stalled and false", d.Verdict.Code, d.Process.Ready)
+	}
+
+	s.leader.Events[0].StoredAt = testTime.Add(-time.Second)
+
+	if d := s.fromLeader(); d.Verdict.Code != "unknown" || !d.Process.Ready {
+		t.Errorf("while publishing: got %s and ready %t, want unknown and true", d.Verdict.Code, d.Process.Ready)
 	}
 }
 

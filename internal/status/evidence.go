@@ -52,7 +52,9 @@ func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 	local := e.own.Forwarder
 
 	holdsSlot := e.leader != "" && uint32(orZero(s.Activity.Slot.ActivePID)) == local.WalsenderPID
-	if e.own.Leads = holdsSlot || local.State == forwarder.Streaming; e.own.Leads {
+	e.own.Leads = holdsSlot || local.State == forwarder.Streaming
+
+	if e.own.Leads {
 		e.leader = e.own.Host
 	}
 
@@ -224,19 +226,35 @@ func (e *evidence) progress() receipt.Progress {
 	switch {
 	case !e.mayHaveBacklog():
 		return receipt.Progress{}
-	case e.StillFor >= limit && e.leaderAge() >= newLeaderGrace && !isHidden:
+	case e.isStillFor(limit) && !isHidden:
 		return receipt.Progress{Stall: e.describeStall()}
 	default:
 		return receipt.Progress{IsDecoding: isDecoding, Stall: e.report.Progress.Stall}
 	}
 }
 
+// isStillFor reports whether the leader has shown no sign of progress for a duration.
+func (e *evidence) isStillFor(duration time.Duration) bool {
+	if e.PostgresErr == nil {
+		return e.StillFor >= duration && (e.leaderAge() >= newLeaderGrace || e.IsRestarting)
+	}
+
+	// The leader is this process. It cannot see whether events wait, so only publishing them shows that none do.
+	local := e.own.Forwarder
+
+	return min(e.StillFor, e.now.Sub(local.Since), e.now.Sub(local.Events[0].StoredAt)) >= duration
+}
+
 func (e *evidence) describeStall() string {
 	switch {
+	case e.PostgresErr != nil:
+		return "no events reach the stream, and the leader cannot query PostgreSQL: " + e.PostgresErr.Error()
 	case e.Sender.State == slot.SenderAwaitsStandby:
 		return "PostgreSQL holds events back until the standby servers in synchronized_standby_slots have them"
 	case e.Sender.State == slot.SenderAwaitsLock:
 		return "the WAL sender waits for a lock on a system catalog"
+	case e.IsRestarting:
+		return "one session after another ends before any event reaches the stream"
 	case e.Sender.State == slot.SenderDecoding:
 		return "the WAL sender is not waiting for anything, but shows no sign of progress"
 	case e.receiptFailure() != "":
@@ -260,27 +278,27 @@ func (e *evidence) mayHaveSkipped() bool {
 	isPublicationChanged := ledger.Publication != "" && e.SetupErr == nil && ledger.Publication != e.Fingerprint.Publication
 
 	// Only a leader that has shut down has recorded its last confirmation.
-	isSlotMoved := e.leader == "" && ledger.Leader.State == string(forwarder.Stopped) &&
-		e.Activity.Slot != nil && e.Activity.Slot.ConfirmedLSN() > ledger.RecordedLSN
+	isSlotMoved := e.leader == "" && ledger.Leader.State == string(forwarder.Stopped) && e.isSlotAhead()
 
-	return ledger.Interrupted || isPublicationChanged || isSlotMoved
+	return ledger.Interrupted || isPublicationChanged || isSlotMoved || e.MayHaveSkippedRows
 }
 
 func (e *evidence) isNothingWaiting() bool {
-	if e.owedEvents() > 0 || e.Comparison.Outcome != receipt.Intact || e.mayHaveSkipped() {
+	isLedgerClear := e.Ledger != nil && e.owedEvents() == 0 && e.Comparison.Outcome == receipt.Intact
+	if !isLedgerClear || e.mayHaveSkipped() {
 		return false
 	}
 
 	return e.flow.WaitingEvents != nil && *e.flow.WaitingEvents == 0
 }
 
-// receiptFailure says why receipts cannot be read or written. It is empty if they can.
+// receiptFailure says why the leader cannot read or write receipts. It is empty if it can, or if there is none.
 func (e *evidence) receiptFailure() string {
 	switch {
-	case e.LedgerErr != nil:
-		return e.LedgerErr.Error()
 	case e.leader == "":
 		return ""
+	case e.LedgerErr != nil:
+		return e.LedgerErr.Error()
 	case e.report.ReceiptError != "":
 		return e.report.ReceiptError
 	}
@@ -307,15 +325,19 @@ func (e *evidence) risk() *fault.Error {
 		}
 	}
 
+	// Whatever stalls delivery, such as a lock, usually holds up the audit too.
+	isAuditFailing := e.leader != "" && e.report.AuditError != "" && e.progress().Stall == ""
+
 	switch {
 	case ledger.GapEvents > 0:
 		return fault.Classify(receipt.GapError(e.Outbox, ledger.GapEvents))
-	case len(ledger.Incidents) > 0:
-		return fault.Classify(ledger.Incidents.Err(e.Outbox))
 	case e.receiptFailure() != "":
 		return fault.NewOperator(fault.CodeReceiptsFailing, "receipts cannot be written: "+e.receiptFailure(), check, nil)
-	case e.leader != "" && e.report.AuditError != "":
+	case isAuditFailing:
 		return fault.NewOperator(fault.CodeAuditFailing, "the audit keeps failing: "+e.report.AuditError, check, nil)
+	case len(ledger.Incidents) > 0:
+		// This comes last, because it may stay open for days and has a metric of its own.
+		return fault.Classify(ledger.Incidents.Err(e.Outbox))
 	default:
 		return nil
 	}

@@ -87,7 +87,9 @@ func (m *Monitor) Run(ctx context.Context) {
 	due := time.NewTimer(pollInterval)
 	defer due.Stop()
 
-	for done := make(chan struct{}); ctx.Err() == nil; {
+	for ctx.Err() == nil {
+		var done chan struct{}
+
 		select {
 		case done = <-m.refreshRequests:
 		case <-m.forwarder.Changed():
@@ -99,8 +101,9 @@ func (m *Monitor) Run(ctx context.Context) {
 		due.Reset(pollInterval)
 		m.observe(ctx)
 
-		close(done)
-		done = make(chan struct{})
+		if done != nil {
+			close(done)
+		}
 
 		select {
 		case <-time.After(minPollInterval):
@@ -154,9 +157,9 @@ func (m *Monitor) logWarnings(s Snapshot) {
 	m.loggedWarnings = s.Findings
 }
 
-// logStall logs a stall that the forwarder is not aware of. In any other state than Streaming, it logs the cause itself.
+// logStall logs a stall that the forwarder is not aware of. It logs a failure of its own itself.
 func (m *Monitor) logStall(d Document, s Snapshot) {
-	isStalled := d.IsStalled() && d.Process.Forwarder.State == forwarder.Streaming
+	isStalled := d.IsStalled() && d.Process.Leads && d.Process.Forwarder.Fault == nil
 
 	switch {
 	case isStalled && time.Since(m.stallLoggedAt) >= stallReminderInterval:

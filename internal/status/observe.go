@@ -43,6 +43,7 @@ type Observer struct {
 	newest  receipt.Receipt
 	history history
 	count   backlogCount
+	rows    rowCheck
 }
 
 // Audience is who a snapshot is for.
@@ -69,8 +70,12 @@ func (o *Observer) Observe(ctx context.Context, audience Audience) Snapshot {
 		o.Close()
 	}
 
-	if s.PostgresErr == nil && s.Activity.Slot.Health() == slot.Usable {
+	switch {
+	case s.PostgresErr != nil:
+		s.StillFor = o.history.timeSinceProgress(s.At)
+	case s.Activity.Slot.Health() == slot.Usable:
 		o.measureMotion(ctx, &s, audience)
+		o.checkRecentRows(ctx, &s, audience)
 	}
 
 	return s

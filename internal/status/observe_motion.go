@@ -13,32 +13,39 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
-// Health is judged against the server, not against what a forwarder has received: each look notes where the WAL
-// ends, and later ones show whether the slot has got there.
+// Health is judged against the server, not against what a forwarder has received: each observation notes where
+// the WAL ends, and later ones show whether the slot has got there.
 
 const (
 	// A slot keeps up if it has reached the end that the WAL had this long ago. The first value exceeds pollInterval.
 	unattendedLag = 8 * time.Second
 	viewerLag     = 3 * time.Second
 
-	// firstLookPatience is how long an observer without a history waits for the slot to move, if nothing else shows
+	// firstMoveTimeout is how long an observer without a history waits for the slot to move, if nothing else shows
 	// that it does. A leader confirms about once a second.
-	firstLookPatience = 2500 * time.Millisecond
-	firstLookInterval = 250 * time.Millisecond
+	firstMoveTimeout  = 2500 * time.Millisecond
+	firstMoveInterval = 250 * time.Millisecond
+
+	// maxRestarts is how often the WAL sender may change, as in a takeover, before delivery has to move.
+	maxRestarts = 1
 
 	// countReuseFactor is how long a count is reused, as a multiple of the time it took. It limits
 	// counting to about a fifth of one PostgreSQL backend's time.
 	countReuseFactor = 4
 )
 
-// history is what earlier looks have shown.
+// history is what earlier observations have shown.
 type history struct {
 	// walEnds has those of the last unattendedLag, oldest first.
 	walEnds []walEnd
 
 	position position
 
-	// movedAt is the last look that showed progress, or nothing to do. Until there is one, it is an estimate.
+	// senderPID is the last WAL sender that held the slot. restarts counts its changes since delivery last moved.
+	senderPID int32
+	restarts  int
+
+	// movedAt is the last observation that showed progress, or nothing to do. Until there is one, it is an estimate.
 	movedAt time.Time
 }
 
@@ -50,11 +57,14 @@ type walEnd struct {
 // position has everything that changes while delivery makes progress.
 type position struct {
 	confirmedLSN pglogrepl.LSN
-	lastSequence uint64
 	owedEvents   int64
+
+	// A stream that removes consumed messages may never show a last one, and receipts may be failing.
+	lastSequence uint64
+	lastReceipt  int64
 }
 
-// record adds a look, and reports whether the position has changed since the previous one.
+// record adds an observation, and reports whether the position has changed since the previous one.
 func (h *history) record(s *Snapshot) (hasMoved bool) {
 	h.walEnds = slices.DeleteFunc(h.walEnds, func(end walEnd) bool { return s.At.Sub(end.at) > unattendedLag })
 	h.walEnds = append(h.walEnds, walEnd{lsn: s.Activity.FlushedLSN, at: s.At})
@@ -67,12 +77,39 @@ func (h *history) record(s *Snapshot) (hasMoved bool) {
 	}
 	if s.Ledger != nil {
 		h.position.owedEvents = s.owedEvents()
+		h.position.lastReceipt = s.Ledger.NewestNumber
 	}
 
 	// A new request is no progress.
 	previous.owedEvents = max(previous.owedEvents, h.position.owedEvents)
 
 	return previous.confirmedLSN != 0 && previous != h.position
+}
+
+// recordSender adds the WAL sender of an observation, and returns the restarts since delivery last moved.
+func (h *history) recordSender(s *Snapshot, isMoving bool) (restarts int) {
+	if pid := orZero(s.Activity.Slot.ActivePID); pid != 0 && pid != h.senderPID {
+		if h.senderPID != 0 {
+			h.restarts++
+		}
+
+		h.senderPID = pid
+	}
+
+	if isMoving {
+		h.restarts = 0
+	}
+
+	return h.restarts
+}
+
+// timeSinceProgress is for an observation that could not read the slot. If none could, it counts from the first.
+func (h *history) timeSinceProgress(now time.Time) time.Duration {
+	if h.movedAt.IsZero() {
+		h.movedAt = now
+	}
+
+	return now.Sub(h.movedAt)
 }
 
 // hasConfirmedSince reports whether the slot has reached an end that the WAL had at or after a time.
@@ -84,7 +121,7 @@ func (h *history) hasConfirmedSince(at time.Time) bool {
 
 // measureMotion sets s.Motion. What cannot be read remains unknown.
 func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audience) {
-	isFirstLook := o.history.movedAt.IsZero()
+	isFirst := o.history.movedAt.IsZero()
 	hasMoved := o.history.record(s)
 	isKeepingUp := o.isKeepingUp(s, audience)
 
@@ -94,14 +131,19 @@ func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audi
 		o.examineBacklog(ctx, s, audience, hasMoved)
 	}
 
+	isMoving := hasMoved || (isKeepingUp && s.owedEvents() == 0)
+	s.IsRestarting = o.history.recordSender(s, isMoving) > maxRestarts
+
+	// A WAL sender that keeps starting over is busy, but gets nowhere.
 	isDecoding := s.Sender.State == slot.SenderDecoding
+	isWorking := isDecoding && s.Sender.IsAlive && !s.IsRestarting
 
 	switch {
-	case hasMoved, isDecoding && s.Sender.IsAlive, isKeepingUp && s.owedEvents() == 0:
+	case isMoving, isWorking:
 		o.history.movedAt = s.At
-	case isFirstLook && !isKeepingUp && !isDecoding:
-		o.history.movedAt = s.At.Add(-o.estimateStillness(ctx, s))
-	case isFirstLook:
+	case isFirst && !isKeepingUp && !isDecoding:
+		o.history.movedAt = s.At.Add(-o.estimateTimeSinceProgress(ctx, s))
+	case isFirst:
 		o.history.movedAt = s.At
 	}
 
@@ -138,8 +180,9 @@ func (o *Observer) examineBacklog(ctx context.Context, s *Snapshot, audience Aud
 	// Counting would decode the same unrelated WAL a second time, and take just as long.
 	isInUnrelatedWAL := s.Sender.State == slot.SenderDecoding && s.messageAge(s.LastEvent) > rateWindow
 	maybeStalled := hasLeader && !hasMoved
+	isCountNeeded := audience == Viewer || maybeStalled
 
-	if s.Publication == nil || isInUnrelatedWAL || (audience == Unattended && !maybeStalled) {
+	if s.Publication == nil || isInUnrelatedWAL || !isCountNeeded {
 		return
 	}
 
@@ -155,14 +198,15 @@ func (o *Observer) examineBacklog(ctx context.Context, s *Snapshot, audience Aud
 	}
 }
 
-// estimateStillness stands in for the history of a slot that is behind.
-func (o *Observer) estimateStillness(ctx context.Context, s *Snapshot) time.Duration {
+// estimateTimeSinceProgress stands in for the history of a slot that is behind.
+func (o *Observer) estimateTimeSinceProgress(ctx context.Context, s *Snapshot) time.Duration {
 	if s.Activity.Leader() == nil {
 		return 0
 	}
 
 	oldestEvent := seconds(orZero(orZero(s.Backlog).OldestSeconds))
-	stillFor := min(oldestEvent, s.messageAge(s.LastEvent), s.leaderAge())
+	newestReceipt := s.Activity.Now.Sub(orZero(s.Ledger).newest.StoredAt)
+	stillFor := min(oldestEvent, newestReceipt, s.messageAge(s.LastEvent), s.leaderAge())
 
 	isInDoubt := s.Backlog == nil || stillFor >= stallAfter
 	if !isInDoubt {
@@ -182,13 +226,13 @@ func (o *Observer) estimateStillness(ctx context.Context, s *Snapshot) time.Dura
 	return stillFor
 }
 
-// waitForSlot returns the slot's confirmed LSN once it has reached lsn, or after firstLookPatience.
+// waitForSlot returns the slot's confirmed LSN once it has reached lsn, or after firstMoveTimeout.
 func (o *Observer) waitForSlot(ctx context.Context, lsn pglogrepl.LSN) pglogrepl.LSN {
 	confirmedLSN := o.history.position.confirmedLSN
 
-	for deadline := time.Now().Add(firstLookPatience); confirmedLSN < lsn && time.Now().Before(deadline); {
+	for deadline := time.Now().Add(firstMoveTimeout); confirmedLSN < lsn && time.Now().Before(deadline); {
 		select {
-		case <-time.After(firstLookInterval):
+		case <-time.After(firstMoveInterval):
 		case <-ctx.Done():
 			return confirmedLSN
 		}

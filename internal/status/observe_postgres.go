@@ -45,6 +45,18 @@ type setup struct {
 }
 
 func (o *Observer) readPostgres(ctx context.Context, s *Snapshot, audience Audience) error {
+	err := o.tryPostgres(ctx, s, audience)
+
+	// Only a new connection tells whether the server is shutting down, or someone has terminated idle sessions.
+	if pg.SQLState(err) == pgerrcode.AdminShutdown {
+		o.DB.Reset()
+		err = o.tryPostgres(ctx, s, audience)
+	}
+
+	return pg.Explain(err)
+}
+
+func (o *Observer) tryPostgres(ctx context.Context, s *Snapshot, audience Audience) error {
 	connectCtx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
@@ -64,7 +76,7 @@ func (o *Observer) readPostgres(ctx context.Context, s *Snapshot, audience Audie
 		o.setup = setup{}
 	}
 
-	return pg.Explain(err)
+	return err
 }
 
 func (o *Observer) readSetup(ctx context.Context, conn *pg.Conn, s *Snapshot, audience Audience) error {

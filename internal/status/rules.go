@@ -198,7 +198,10 @@ func (e *evidence) standbyNotReady() *Verdict {
 
 // unknown applies if a server cannot be read, although it is not known to be down.
 func (e *evidence) unknown() *Verdict {
-	if e.Ledger != nil && e.Stream != nil && cmp.Or(e.SetupErr, e.NATSErr) == nil && e.leader != "" {
+	hasReadPostgres := e.Ledger != nil && e.SetupErr == nil
+	hasReadNATS := e.Stream != nil && e.NATSErr == nil
+
+	if hasReadPostgres && hasReadNATS && e.leader != "" {
 		return nil
 	}
 

@@ -79,12 +79,26 @@ type Motion struct {
 	Sender slot.Sender
 
 	// StillFor is how long the slot has been behind, or events have been owed, without any sign of progress.
+	// After a PostgresErr, it is the time since the last observation that showed progress, or nothing to do.
 	StillFor time.Duration
+
+	// IsRestarting means that one WAL sender after another has held the slot without any progress.
+	IsRestarting bool
+
+	// MayHaveSkippedRows is set if there is no leader, and the recent rows do not show that the slot has moved
+	// over unrelated WAL only.
+	MayHaveSkippedRows bool
 }
 
 // Inspection returns what a forwarder needs to know of the snapshot.
 func (s Snapshot) Inspection() forwarder.Inspection {
-	return forwarder.Inspection{At: s.At, Err: cmp.Or(s.PostgresErr, s.SetupErr), Outbox: s.Outbox, Findings: s.Findings, Fingerprint: s.Fingerprint}
+	return forwarder.Inspection{
+		At:          s.At,
+		Err:         cmp.Or(s.PostgresErr, s.SetupErr),
+		Outbox:      s.Outbox,
+		Findings:    s.Findings,
+		Fingerprint: s.Fingerprint,
+	}
 }
 
 // owedEvents returns zero if the ledger has not been read.
@@ -92,14 +106,23 @@ func (s Snapshot) owedEvents() int64 {
 	return orZero(s.Ledger).Debt.Events()
 }
 
-// leaderAge returns for how long the leader has held the slot. It is unlimited if the server does not tell.
-func (s Snapshot) leaderAge() time.Duration {
-	since := orZero(s.Activity.Leader()).Since
-
-	return s.Activity.Now.Sub(orZero(since))
+// isSlotAhead reports whether the slot has moved beyond the last confirmation that a leader has recorded.
+func (s Snapshot) isSlotAhead() bool {
+	return s.Ledger != nil && s.Activity.Slot != nil && s.Activity.Slot.ConfirmedLSN() > s.Ledger.RecordedLSN
 }
 
-// messageAge returns how long ago the stream has stored a message, which may be nil. That yields an unlimited age.
+// leaderAge returns for how long the leader has held the slot. It is zero if there is none, and unlimited if the
+// server does not tell.
+func (s Snapshot) leaderAge() time.Duration {
+	leader := s.Activity.Leader()
+	if leader == nil {
+		return 0
+	}
+
+	return s.Activity.Now.Sub(orZero(leader.Since))
+}
+
+// messageAge returns how long ago the stream stored a message, which may be nil. That yields an unlimited age.
 func (s Snapshot) messageAge(m *jsadmin.MessageInfo) time.Duration {
 	return cmp.Or(orZero(s.Stream).ServerTime, s.At).Sub(orZero(m).StoredAt)
 }

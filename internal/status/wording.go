@@ -64,6 +64,8 @@ func (e *evidence) describeBacklog() string {
 		return "the leader has yet to republish " + e.describeDebt()
 	case e.flow.WaitingEvents == nil:
 		return ""
+	case count == 0 && e.mayHaveSkipped():
+		return "the slot is empty, but it may have skipped rows"
 	case count == 0:
 		return "nothing is waiting"
 	case e.flow.WaitingMore:

@@ -43,7 +43,7 @@ var withinLayer = map[string][]string{
 	"internal/forwarder": {"internal/reconcile"},
 	"internal/prune":     {"internal/reconcile"},
 	"internal/setup":     {"internal/reconcile", "internal/suggest"},
-	"internal/status":    {"internal/forwarder"},
+	"internal/status":    {"internal/forwarder", "internal/reconcile"},
 	"internal/web":       {"internal/forwarder", "internal/status"},
 
 	"internal/catalog":     {"internal/slot"},

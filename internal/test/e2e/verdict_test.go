@@ -139,11 +139,11 @@ func TestAllOutputsAgreeOnEachVerdict(t *testing.T) {
 	o.expectEverywhere(f, "table-missing", exitOperator, notReady)
 }
 
-// expectStall waits for a stall without making any request that counts as a viewer.
-func (o *outbox) expectStall(f *forwarder, cause string) {
-	o.tb.Helper()
+// waitStalled waits for a stall without making any request that counts as a viewer.
+func (f *forwarder) waitStalled(cause string) {
+	f.tb.Helper()
 
-	testenv.Eventually(o.tb, stallDeadline, func() error {
+	testenv.Eventually(f.tb, stallDeadline, func() error {
 		if code, body := f.get("/readyz"); code != http.StatusServiceUnavailable || verdictIn(body) != "stalled" {
 			return fmt.Errorf("GET /readyz: %d %s", code, body)
 		}
@@ -152,6 +152,13 @@ func (o *outbox) expectStall(f *forwarder, cause string) {
 	})
 
 	f.WaitLine(`"level":"(WARN|ERROR)".*`+cause, testenv.Timeout)
+}
+
+// expectStall is like waitStalled, but then compares all outputs.
+func (o *outbox) expectStall(f *forwarder, cause string) {
+	o.tb.Helper()
+
+	f.waitStalled(cause)
 	o.expectEverywhere(f, "stalled", exitFailed, http.StatusServiceUnavailable)
 }
 
@@ -186,6 +193,32 @@ func TestStallShowsWithNoOneWatching(t *testing.T) {
 
 		resume()
 		o.expectAll()
+		f.waitReady()
+	})
+
+	t.Run("only the replication connection is left", func(t *testing.T) {
+		t.Parallel()
+
+		const terminateOthersSQL = `
+			SELECT pg_terminate_backend(pid)::text
+			FROM pg_stat_activity
+			WHERE backend_type = 'client backend' AND datname = $1`
+
+		server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+		o := newOutboxOn(t, server, testenv.SharedNATS(t))
+		database := o.value("SELECT current_database()")
+
+		f := o.startStreaming()
+		o.waitVerdict("delivering", exitOK)
+
+		admin := server.URL("template1")
+		testenv.Exec(t, admin, "ALTER DATABASE "+database+" ALLOW_CONNECTIONS false")
+		testenv.Query(t, admin, terminateOthersSQL, database)
+
+		f.waitStalled("cannot query PostgreSQL")
+
+		testenv.Exec(t, admin, "ALTER DATABASE "+database+" ALLOW_CONNECTIONS true")
+		f.waitLog("the stall is over")
 		f.waitReady()
 	})
 
@@ -290,6 +323,32 @@ func TestUnrelatedWALIsCatchingUp(t *testing.T) {
 	}
 }
 
+func TestTerminatedIdleSessionsLeaveTheWALSender(t *testing.T) {
+	t.Parallel()
+
+	const terminateOthersSQL = `
+		SELECT pg_terminate_backend(pid, 5000)::text
+		FROM pg_stat_activity
+		WHERE backend_type = 'client backend' AND datname = current_database() AND application_name LIKE 'outbox-cdc%'`
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startStreaming()
+	o.expectEverywhere(f, "delivering", exitOK, http.StatusOK)
+	walsender := o.walsenderPID()
+
+	if terminated := o.query(terminateOthersSQL); len(terminated) == 0 {
+		t.Fatal("the leader has no session to terminate")
+	}
+
+	// A dead letter shows only in an observation that was made afterwards.
+	o.insertEvent("a", "{}", "elsewhere")
+	o.expectEverywhere(f, "dead-letters", exitOK, http.StatusOK)
+
+	if now := o.walsenderPID(); now != walsender {
+		t.Errorf("the WAL sender has changed from %s to %s", walsender, now)
+	}
+}
+
 func TestLastFailoverOutlastsTheForwarder(t *testing.T) {
 	t.Parallel()
 
@@ -366,4 +425,26 @@ func TestUnnoticedSkipIsNotReportedAsNothingWaiting(t *testing.T) {
 			o.run("status").WaitExit(exitFailed, testenv.Timeout)
 		})
 	}
+}
+
+func TestCrashedLeaderDoesNotHideAMovedSlot(t *testing.T) {
+	t.Parallel()
+
+	const advanceSQL = "SELECT pg_replication_slot_advance($1, pg_current_wal_lsn())::text"
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startStreaming()
+	o.insert("a", 3)
+	o.deliverAll()
+	f.Kill()
+	o.waitVerdict("no-forwarder", exitOK)
+
+	// An idle leader would have confirmed this much, too.
+	o.exec("CREATE TABLE unrelated ()")
+	o.query(advanceSQL, o.slot)
+	o.waitVerdict("no-forwarder", exitOK)
+
+	o.insert("skipped", 3)
+	o.query(advanceSQL, o.slot)
+	o.run("status").WaitExit(exitFailed, testenv.Timeout)
 }
