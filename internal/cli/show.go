@@ -88,7 +88,7 @@ func formatEvent(event *lookup.Event) string {
 func formatAcknowledged(acknowledged *bool) string {
 	switch {
 	case acknowledged == nil:
-		return "cannot be told"
+		return "unknown"
 	case *acknowledged:
 		return "acknowledged"
 	default:

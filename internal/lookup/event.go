@@ -68,6 +68,12 @@ type Event struct {
 
 	// mayBeDiscarded means that a limit of the stream may have removed the message before a consumer got it.
 	mayBeDiscarded bool
+
+	// isRemovedOnInterest means that the stream has kept the message only for the consumers that existed then.
+	isRemovedOnInterest bool
+
+	// mayBePublished means that a waiting event may have reached consumers already, without a receipt or before a replay.
+	mayBePublished bool
 }
 
 // Consumer says whether a consumer has acknowledged an event.
@@ -129,8 +135,10 @@ func (e *Event) addConsumers(consumers []jsadmin.Consumer) {
 		var acknowledged *bool
 
 		switch {
-		case e.mayBeDiscarded:
+		case e.mayBeDiscarded, e.isRemovedOnInterest && consumer.CreatedAt().After(*e.StoredAt):
 			// A consumer passes over a removed message as if it had acknowledged it.
+		case e.mayBePublished:
+			// Its sequence is unknown.
 		case e.Sequence != nil && e.StoredAt != nil && e.State != Missing:
 			acknowledged = consumer.HasAcknowledged(*e.Sequence, *e.StoredAt)
 		case e.State == Waiting, e.State == DeadLetter, e.State == Gap:

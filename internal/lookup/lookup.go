@@ -189,7 +189,8 @@ func (s *search) gatherEvidence(ctx context.Context) (err error) {
 		return err
 	}
 
-	if ids = slices.DeleteFunc(ids, s.isAccountedFor); len(ids) > 0 {
+	ids = slices.DeleteFunc(ids, s.isAccountedFor)
+	if len(ids) > 0 {
 		if err := s.explainAbsence(ctx, ids, xids); err != nil {
 			return err
 		}
@@ -202,9 +203,8 @@ func (s *search) gatherEvidence(ctx context.Context) (err error) {
 
 // explainAbsence looks further for events that have no receipt where one was to be expected.
 func (s *search) explainAbsence(ctx context.Context, ids []string, xids map[string]uint64) error {
-	if slices.ContainsFunc(ids, func(id string) bool { return xids[id] != 0 }) {
-		s.peekSlot(ctx, ids)
-	}
+	// The slot also has the events whose rows were deleted at once.
+	s.peekSlot(ctx, ids)
 
 	ids = slices.DeleteFunc(ids, s.isAccountedFor)
 
@@ -264,8 +264,10 @@ func (s *search) isAccountedFor(id string) bool {
 func (s *search) mention(id string) (receipt.Mention, bool) {
 	m, isMentioned := s.mentions[id]
 	hasRow := slices.ContainsFunc(s.events, func(e *Event) bool { return e.EventID == id && e.hasRow() })
+	isIncident := m.State == receipt.Lost || m.State == receipt.Orphaned
+	isAnotherEvent := isIncident && hasRow
 
-	return m, isMentioned && (!hasRow || (m.State != receipt.Lost && m.State != receipt.Orphaned))
+	return m, isMentioned && !isAnotherEvent
 }
 
 // readDeadLetters adds the open ones.

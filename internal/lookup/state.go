@@ -23,6 +23,7 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 
 	switch {
 	case e.State != "":
+		// It is an orphan.
 
 	case isDeadLetter:
 		e.addDeadLetter(record)
@@ -34,16 +35,19 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 	case isMentioned:
 		s.explainUnstored(e, m)
 
-	case !e.hasRow():
+	case s.inSlot[e.EventID]:
+		e.set(Waiting, "it is in the slot", s.outbox.Command("status"))
+		e.mayBePublished = s.comparison.Stream.LastSequence > s.comparison.Newest.Mark.Sequence
 
-	case s.inGap[e.EventID], s.inSlot != nil && !s.inSlot[e.EventID]:
+	case !e.hasRow():
+		// There is no trace of it.
+
+	case s.inGap[e.EventID], s.inSlot != nil:
 		e.set(Gap, "its row has no receipt, and the slot will not deliver it", s.outbox.Command("recover"))
 
-	case s.inSlot == nil:
-		e.set(Waiting, "it has no receipt yet; the slot could not be searched for it", s.outbox.Command("status"))
-
 	default:
-		e.set(Waiting, "it is in the slot", s.outbox.Command("status"))
+		e.set(Waiting, "it has no receipt yet; the slot could not be searched for it", s.outbox.Command("status"))
+		e.mayBePublished = true
 	}
 
 	return nil
@@ -55,6 +59,7 @@ func (s *search) explainUnstored(e *Event, m receipt.Mention) {
 	switch {
 	case m.State == receipt.Owed:
 		e.set(Waiting, "the leader has yet to publish it from the table", s.outbox.Command("status"))
+		e.mayBePublished = true
 	case m.State == receipt.Skipped:
 		e.set(Skipped, "it was left out by the backfill, or an operator has discarded or accepted it", s.replayHint(e))
 	case m.IsAccepted:
@@ -75,6 +80,7 @@ func (s *search) explainStored(ctx context.Context, e *Event, m receipt.Mention)
 
 	case !isConfirmed && s.comparison.Outcome == receipt.RolledBack:
 		e.set(Waiting, "the stream has lost its message, which the leader republishes", s.outbox.Command("status"))
+		e.mayBePublished = true
 
 		return nil
 	}
@@ -104,6 +110,7 @@ func (s *search) explainStored(ctx context.Context, e *Event, m receipt.Mention)
 		e.set(Delivered, "its message has aged out of the stream", "")
 	case s.comparison.Stream.Retention != "limits":
 		e.set(Delivered, "the stream keeps a message only until it has been consumed", "")
+		e.isRemovedOnInterest = s.comparison.Stream.Retention == "interest"
 	default:
 		e.set(Missing, "its message was deleted or purged from the stream", s.replayHint(e))
 	}
@@ -147,7 +154,9 @@ func (s *search) findMessage(ctx context.Context, m receipt.Mention) (found *jsa
 	}
 
 	err = s.stream.Scan(ctx, m.FirstSequence, m.LastSequence, func(message *jsadmin.MessageInfo) error {
-		if found = message; isEvent(message) {
+		if isEvent(message) {
+			found = message
+
 			return errFound
 		}
 

@@ -232,7 +232,8 @@ func (l Ledger) FindAnywhere(ctx context.Context, found Mentions, eventIDs []str
 	return nil
 }
 
-// orphansSQL also returns the last sequence that the ledger has for an earlier position.
+// orphansSQL also returns the last sequence that the ledger has for an earlier position. It repeats the condition
+// of the partial index.
 const orphansSQL = `
 	SELECT id, 0, state, accepted_at IS NOT NULL,
 	       1 + coalesce((SELECT last_seq

@@ -218,3 +218,30 @@ func TestShowTakesNoAsynchronousCommitForAGap(t *testing.T) {
 	o.insert("42", 1)
 	o.expectStates([]string{"waiting"}, "--aggregate", "order/42")
 }
+
+func TestShowFindsAWaitingEventWithoutARow(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.insert("42", 1)
+	id := o.rows()[0]
+	o.exec("DELETE FROM outbox")
+
+	o.expectStates([]string{"waiting"}, "--event-id", id)
+}
+
+func TestShowCreditsNoLaterConsumerOfInterest(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.InterestPolicy })
+	o.deliverAndStop("42", 1)
+
+	if _, err := o.openStream().CreateConsumer(t.Context(), jetstream.ConsumerConfig{Durable: "late"}); err != nil {
+		t.Fatal(err)
+	}
+
+	if event := o.expectStates([]string{"delivered"}, "--aggregate", "order/42")[0]; event.Consumers[0].Acknowledged != nil {
+		t.Errorf("the discarded event is acknowledged: %t", *event.Consumers[0].Acknowledged)
+	}
+}
