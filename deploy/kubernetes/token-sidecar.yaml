@@ -10,7 +10,7 @@ spec:
       serviceAccountName: outbox-cdc
       initContainers:
         - name: token
-          image: public.ecr.aws/aws-cli/aws-cli # Pin a version.
+          image: amazon/aws-cli # Pin a version.
           restartPolicy: Always # This makes it a sidecar.
           command:
             - bash

@@ -8,7 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// CreationPrivileges are what the current role may do in the way of setting up an outbox.
+// CreationPrivileges say which parts of an outbox the current role may create.
 type CreationPrivileges struct {
 	// InDatabase allows for a schema or a publication.
 	InDatabase bool
@@ -19,6 +19,9 @@ type CreationPrivileges struct {
 
 	// OwnsTable is true if the outbox table does not exist.
 	OwnsTable bool
+
+	// Define allows for storing a definition. It is true if the table of definitions does not exist.
+	Define bool
 }
 
 const creationPrivilegesSQL = `
@@ -27,13 +30,16 @@ const creationPrivilegesSQL = `
 	       has_schema_privilege(to_regnamespace(quote_ident($3)), 'CREATE') AS in_state_schema,
 	       NOT EXISTS (SELECT FROM pg_class
 	                   WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = $2
-	                     AND NOT pg_has_role(relowner, 'USAGE')) AS owns_table
+	                     AND NOT pg_has_role(relowner, 'USAGE')) AS owns_table,
+	       NOT EXISTS (SELECT FROM pg_class
+	                   WHERE relnamespace = to_regnamespace(quote_ident($3)) AND relname = $4
+	                     AND NOT has_table_privilege(oid, 'INSERT')) AS define
 	FROM has_database_privilege(current_database(), 'CREATE') in_database`
 
 // ReadCreationPrivileges returns those of the role of conn.
 func ReadCreationPrivileges(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (CreationPrivileges, error) {
 	privileges, err := queryOptional[CreationPrivileges](ctx, conn, creationPrivilegesSQL,
-		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
+		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema, outbox.DefinitionTable().Name)
 	if err != nil {
 		return CreationPrivileges{}, fmt.Errorf("read privileges: %w", err)
 	}

@@ -34,7 +34,7 @@ func (inst *Installation) IsMigrated() bool {
 	return inst.Schema.Version > 0
 }
 
-// Alternatives names, for display, the objects that the user may have meant instead.
+// Alternatives names the objects that the user may have meant instead, or that may share the outbox's own.
 type Alternatives struct {
 	// ShadowingTable is a table of the same name elsewhere in the user's search_path, if any.
 	ShadowingTable string

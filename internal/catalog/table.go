@@ -74,9 +74,8 @@ func (c Column) IsTimestamp() bool {
 
 // Values of Column.Category. PostgreSQL files json, jsonb and bytea under "user-defined".
 const (
-	CategoryBoolean  = "B"
-	CategoryDateTime = "D"
-
+	CategoryBoolean     = "B"
+	CategoryDateTime    = "D"
 	CategoryString      = "S"
 	CategoryUserDefined = "U"
 )

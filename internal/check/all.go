@@ -176,10 +176,7 @@ func (c *fullCheck) inspectPostgres(ctx context.Context) error {
 func (c *fullCheck) inspectNATS(ctx context.Context) {
 	var err error
 	if c.nats, err = jsadmin.Dial(ctx, c.NATS); err != nil {
-		finding := failure(err, fixNATSConnection)
-		finding.Code = fault.CodeStreamUnknown
-		c.natsFailure = preflight.Findings{finding}
-
+		c.natsFailure = preflight.Findings{failure(err, fixNATSConnection)}
 		return
 	}
 
@@ -217,6 +214,7 @@ func (c *fullCheck) checkExisting(ctx context.Context) {
 		c.findings.Append(preflight.SlotDecodes(ctx, c.conn, c.inst)...)
 		c.findings.checkExistingRows(ctx, c.conn, c.inst)
 		c.findings.Append(preflight.Surprises(ctx, c.conn, c.inst)...)
+		c.findings.Append(preflight.OccurredAt(c.inst)...)
 		c.findings.checkSlotHeadroom(c.inst)
 	}
 

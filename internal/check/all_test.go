@@ -313,12 +313,12 @@ func TestCheckFindsDroppedMessages(t *testing.T) {
 func TestUnreachableNATSIsAFinding(t *testing.T) {
 	findings := checkAll(t, setuptest.New(t), unreachableNATS)
 
-	expectFinding(t, findings, preflight.LevelFail, fault.CodeStreamUnknown, "")
+	expectFinding(t, findings, preflight.LevelFail, fault.CodeNATSUnreachable, "")
 	expectFinding(t, findings, preflight.LevelOK, fault.CodeSlotOK, "")
 
 	failure := fault.Classify(findings.Fault())
-	if failure.Code != fault.CodeStreamUnknown || failure.Class != fault.Operator {
-		t.Errorf("got %v, want an operator error with code %s", failure, fault.CodeStreamUnknown)
+	if failure.Code != fault.CodeNATSUnreachable || failure.Class != fault.Operator {
+		t.Errorf("got %v, want an operator error with code %s", failure, fault.CodeNATSUnreachable)
 	}
 }
 

@@ -129,7 +129,7 @@ func TestCheckReportsOnBothServers(t *testing.T) {
 	}{
 		"both unreachable": {
 			testenv.WithAddress(t, o.URL, "127.0.0.1:1"), unreachableNATS,
-			[]fault.Code{fault.CodePostgresUnreachable, fault.CodeStreamUnknown},
+			[]fault.Code{fault.CodePostgresUnreachable, fault.CodeNATSUnreachable},
 		},
 		"unknown database": {
 			testenv.Postgres(t).URL("unknown"), workingNATS,

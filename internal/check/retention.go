@@ -14,6 +14,9 @@ import (
 // minDuplicateWindow covers a publish that is delayed by the ack timeout and a change of leader.
 const minDuplicateWindow = 30 * time.Second
 
+// maxAgeFlag is the limit that the fixes recommend. It ends a command.
+const maxAgeFlag = "--max-age 30d # longer than any consumer may be down"
+
 // checkRetention warns about limits that make a stream reject events or drop them unread.
 func (fs *report) checkRetention(ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus) {
 	maxBytesFlag := "--max-bytes=-1"
@@ -85,13 +88,19 @@ func (fs *report) checkStreamLimits(stream sink.StreamStatus, maxBytesFlag strin
 			effect = "delivery stops"
 		}
 
-		fs.Warn(fault.CodeStreamLimit, preflight.EditStream(stream, "--max-msgs=-1 %s", maxBytesFlag),
+		// Without any limit, the stream would fill the server's storage instead.
+		flags := "--max-msgs=-1 " + maxBytesFlag
+		if stream.MaxAge <= 0 {
+			flags += " " + maxAgeFlag
+		}
+
+		fs.Warn(fault.CodeStreamLimit, preflight.EditStream(stream, "%s", flags),
 			"stream %s has %d messages (max_msgs %d) and %d bytes (max_bytes %d): when it is full, %s",
 			stream.Name, stream.Messages, stream.MaxMsgs, stream.Bytes, stream.MaxBytes, effect)
 	}
 
 	if isUnlimited := max(stream.MaxMsgs, stream.MaxBytes, int64(stream.MaxAge)) <= 0; isUnlimited && stream.Retention == "limits" {
-		fs.Warn(fault.CodeStreamUnlimited, preflight.EditStream(stream, "--max-age 30d # longer than any consumer may be down"),
+		fs.Warn(fault.CodeStreamUnlimited, preflight.EditStream(stream, maxAgeFlag),
 			"stream %s has no limit: it grows until the server's storage is full, and then delivery stops", stream.Name)
 	}
 
@@ -124,7 +133,7 @@ func (fs *report) checkConsumers(ctx context.Context, nats *jsadmin.Client, stre
 		fs.Warn(fault.CodeStreamConsumers, "nats consumer report "+stream.Name, "%s", err)
 	}
 
-	fix := preflight.EditStream(stream, "--max-age 0 %s", maxBytesFlag)
+	fix := preflight.EditStream(stream, "--max-msgs=-1 %s --max-age DURATION # longer than any consumer may be down", maxBytesFlag)
 
 	for _, consumer := range lagging {
 		// It is no longer known whether the dropped messages matched the consumer's filter.

@@ -9,13 +9,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 const (
 	maxClockSkew = time.Minute
 
 	// minFreeSlots is the number of additional slots that recover uses.
-	minFreeSlots = 2
+	minFreeSlots = slot.NeededToCreate
 
 	// minFreeSenders lets a forwarder connect before its previous WAL sender has exited.
 	minFreeSenders = 2

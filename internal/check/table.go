@@ -15,7 +15,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 )
 
-// hasRowsTimeout keeps a locked table from delaying setup for the sake of a warning.
+// hasRowsTimeout keeps a locked table from delaying the check for the sake of a warning.
 const hasRowsTimeout = time.Second
 
 const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`

@@ -14,9 +14,12 @@ import (
 // urfave/cli v2 accepts a flag only between its command and the first positional argument. This file
 // lifts both restrictions, and turns the parser's errors into a message and a hint.
 
+// translateHelp turns the word help, and an empty command line, into --help.
 func translateHelp(args []string) []string {
-	// The word counts only among the leading names of commands, which are at most two.
-	names := args[1:min(3, len(args))]
+	// The word counts only as the first argument that is not a common flag, or right after it.
+	first := 1 + countCommonFlags(args[1:])
+
+	names := args[first:min(first+2, len(args))]
 	if i := slices.IndexFunc(names, isFlag); i >= 0 {
 		names = names[:i]
 	}
@@ -25,16 +28,35 @@ func translateHelp(args []string) []string {
 		return args
 	}
 
-	topic := slices.DeleteFunc(slices.Clone(args[1:]), func(arg string) bool { return arg == "help" })
+	topic := slices.DeleteFunc(slices.Clone(args[first:]), func(arg string) bool { return arg == "help" })
 
 	return slices.Concat(args[:1], topic, []string{"--help"})
+}
+
+// countCommonFlags returns the number of leading arguments that are common flags and their values.
+func countCommonFlags(args []string) (count int) {
+	common := commonFlags()
+
+	for count < len(args) {
+		name, _, hasValue := splitFlag(args[count])
+		if !isFlag(args[count]) || findFlag(common, name) == nil {
+			break
+		}
+
+		// Every common flag takes a value.
+		count++
+		if !hasValue {
+			count++
+		}
+	}
+
+	return min(count, len(args))
 }
 
 // moveCommonFlags moves common flags that precede a command name to after it.
 func moveCommonFlags(app *urfave.App, args []string) []string {
 	var names, flags []string
 
-	common := commonFlags()
 	commands := app.Commands
 	rest := args[1:]
 
@@ -47,15 +69,9 @@ func moveCommonFlags(app *urfave.App, args []string) []string {
 			continue
 		}
 
-		name, _, hasValue := splitFlag(rest[0])
-		if !isFlag(rest[0]) || findFlag(common, name) == nil {
+		length := countCommonFlags(rest)
+		if length == 0 {
 			break
-		}
-
-		// Every common flag takes a value.
-		length := min(2, len(rest))
-		if hasValue {
-			length = 1
 		}
 
 		flags = append(flags, rest[:length]...)
@@ -162,9 +178,11 @@ func closest(names []string, word string) string {
 	letters := func(s string) string { return string(slices.Sorted(slices.Values([]byte(s)))) }
 
 	for _, name := range names {
-		// Swapping two letters takes two edits.
+		// Swapping two letters takes two edits. Another beginning makes another word, such as reinstall.
+		isLongAndAlike := len(word) >= longWord && word[0] == name[0]
+
 		allowed := 1
-		if len(word) >= longWord || letters(name) == letters(word) {
+		if isLongAndAlike || letters(name) == letters(word) {
 			allowed = 2
 		}
 

@@ -376,6 +376,25 @@ func TestTimeWithoutZoneOrUnitIsNeverGuessed(t *testing.T) {
 	}
 }
 
+func TestUpdateReportsWhatItDropsOrIgnores(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, payload jsonb, tenant_id text, created_at timestamptz)")
+	env.run(t, 0, "setup", "--columns", "event_id=id,occurred_at=created_at", "--subject", "outbox.event")
+
+	env.run(t, 2, "setup", "--update", "--max-age", "7d")
+	env.run(t, 2, "setup", "--update", "--backfill", "all")
+	env.run(t, 2, "setup", "--update", "--columns", "event_id=id,tenant=tenant_id,Tenant=tenant_id")
+
+	_, stderr := env.run(t, 0, "setup", "--update", "--columns", "event_id=id,tenant=tenant_id")
+	expectContains(t, stderr, "no longer has occurred_at=created_at")
+
+	findings, _ := env.run(t, 0, "check", "--json")
+	expectContains(t, findings, "table-no-time")
+	expectHidden(t, findings, "table-unpruned")
+}
+
 // followHint runs the last command that some output suggests.
 func (env environment) followHint(t *testing.T, output string) {
 	t.Helper()

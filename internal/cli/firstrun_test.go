@@ -67,6 +67,34 @@ func TestUnreachableNATSHidesNoOtherObstacle(t *testing.T) {
 	expectContains(t, stderr, "127.0.0.1:1")
 }
 
+func TestUnmappedTableHidesNoOtherObstacle(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, body text)", "CREATE PUBLICATION outbox FOR TABLE outbox WITH (publish = 'delete')")
+
+	_, stderr := env.run(t, 3, "setup", "--publication", "outbox")
+	expectContains(t, stderr, "publication outbox")
+	expectContains(t, stderr, "payload=body")
+}
+
+func TestSetupNeedsToStoreItsDefinition(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.run(t, 0, "migrate", "up")
+
+	role := testenv.UniqueName("app")
+	env.exec(t, "CREATE ROLE "+role+" LOGIN REPLICATION", "CREATE PUBLICATION outbox FOR TABLE outbox",
+		"GRANT USAGE ON SCHEMA outbox_cdc TO "+role, "GRANT ALL ON ALL TABLES IN SCHEMA public, outbox_cdc TO "+role,
+		"REVOKE INSERT ON outbox_cdc.outbox_definition FROM "+role)
+	env["DATABASE_URL"] = testenv.WithUser(t, env["DATABASE_URL"], role, "")
+
+	stdout, stderr := env.run(t, 3, "setup")
+	expectContains(t, stderr, "GRANT INSERT ON outbox_cdc.outbox_definition")
+	expectHidden(t, stdout, "created")
+}
+
 func TestHintsLetAnotherRoleAdoptATable(t *testing.T) {
 	t.Parallel()
 
@@ -105,6 +133,7 @@ func TestHelpIsPrintedHoweverItIsAsked(t *testing.T) {
 		"":                      "--help",
 		"help":                  "--help",
 		"help help":             "--help",
+		"--slot a help start":   "start --help",
 		"slot help":             "slot --help",
 		"help start":            "start --help",
 		"help dead-letter list": "dead-letter list --help",
@@ -127,6 +156,7 @@ func TestOnlyACloseMisspellingGetsASuggestion(t *testing.T) {
 		"recovr":          "outbox-cdc recover",
 		"pause":           "outbox-cdc --help",
 		"config":          "outbox-cdc --help",
+		"reinstall":       "outbox-cdc --help",
 		"stop":            "outbox-cdc --help",
 		"start --slto x":  "did you mean --slot?",
 		"start --sleep x": "outbox-cdc start --help",

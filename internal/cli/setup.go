@@ -9,6 +9,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -22,7 +23,8 @@ For an existing table that needs more flags, it prints a complete command to rev
 --dry-run prints SQL for psql, the stream configuration, the grants for a least-privilege role, and the
 message that the newest row would become.
 --update changes the given --columns, --payload-type, --time-zone, --time-unit, --subject or --format, and
-nothing else. Running forwarders follow within 15 seconds, from one event to the next.`
+nothing else. --columns replaces the whole mapping. Running forwarders follow within 15 seconds, from one
+event to the next.`
 
 type setupCommand struct {
 	setup  setupFlags
@@ -99,6 +101,15 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 }
 
 func (c *setupCommand) runUpdate(ctx context.Context, inv *invocation, options setup.Options) error {
+	stream := options.StreamSpec
+
+	if changesStream := stream.Replicas != 0 || stream.MaxAge != 0 || stream.MaxBytes != 0; changesStream {
+		return fault.NewUsage("--update changes only the definition, not --replicas, --max-age or --max-bytes", "nats stream edit STREAM")
+	}
+	if options.Backfill != "" {
+		return fault.NewUsage("a backfill applies only to the first setup, not to --update", "outbox-cdc replay --help")
+	}
+
 	update, err := inv.app.Update(ctx, options)
 	if err != nil {
 		return err

@@ -3,6 +3,8 @@ package config
 import (
 	"cmp"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -127,7 +129,12 @@ func (o Outbox) Validate() error {
 		return fault.NewUsage("--columns: unknown field "+extra.Name, fmt.Sprintf("did you mean %s=%s?", field, extra.Column))
 	}
 
-	for _, extra := range o.Columns.Extra() {
+	for i, extra := range o.Columns.Extra() {
+		isSameHeader := func(other decode.ExtraColumn) bool { return strings.EqualFold(other.Name, extra.Name) }
+		if slices.ContainsFunc(o.Columns.Extra()[:i], isSameHeader) {
+			return fault.NewUsage("--columns: the header "+extra.Name+" differs from another only in case", "rename one of the two")
+		}
+
 		if !sink.IsColumnHeader(extra.Name) && !o.SubjectUses(extra.Name) {
 			return fault.NewUsage("--columns: the header "+extra.Name+" is reserved", fmt.Sprintf("use another name, such as X-%s=%s", extra.Name, extra.Column))
 		}

@@ -52,7 +52,7 @@ func List(ctx context.Context, conn *pg.Conn, schema string) ([]config.Outbox, e
 	outboxes := make([]config.Outbox, len(records))
 	for i, record := range records {
 		if outboxes[i], err = parseRecord(schema, record); err != nil {
-			message := fmt.Sprintf("the definition of outbox %s in %s is invalid", record[0], table)
+			message := fmt.Sprintf("the definition of outbox %s in %s is invalid", record[columnSlot], table)
 
 			return nil, fault.NewOperator(fault.CodeDefinitionInvalid, message, "undo the manual change of that row", err)
 		}
@@ -75,42 +75,59 @@ func GrantSQL(table decode.TableName, role string) string {
 		pg.ReadableIdentifier(table.Schema), pg.ReadableIdentifier(role), pg.ReadableIdentifier(table.Schema, table.Name))
 }
 
-// parseRecord parses the columns of listSQL.
+// The columns of listSQL.
+const (
+	columnSlot = iota
+	columnTableSchema
+	columnTableName
+	columnColumns
+	columnPayloadType
+	columnPublication
+	columnStream
+	columnSubject
+	columnFormat
+	columnSource
+	columnRemoving
+	columnTimeZone
+	columnTimeUnit
+)
+
+// parseRecord parses a row of listSQL.
 func parseRecord(schema string, record []string) (config.Outbox, error) {
 	outbox := config.Outbox{
-		Slot:        record[0],
+		Slot:        record[columnSlot],
 		StateSchema: schema,
-		Table:       decode.TableName{Schema: record[1], Name: record[2]},
-		Publication: record[5],
-		Stream:      record[6],
-		Subject:     record[7],
-		Source:      record[9],
+		Table:       decode.TableName{Schema: record[columnTableSchema], Name: record[columnTableName]},
+		Publication: record[columnPublication],
+		Stream:      record[columnStream],
+		Subject:     record[columnSubject],
+		Source:      record[columnSource],
 		Phase:       config.Stored,
 	}
 
-	if record[10] == "t" {
+	if record[columnRemoving] == "t" {
 		outbox.Phase = config.Removing
 	}
 
 	var err error
-	if outbox.Columns, err = decodeMapping(record[3]); err != nil {
+	if outbox.Columns, err = decodeMapping(record[columnColumns]); err != nil {
 		return outbox, err
 	}
-	outbox.Columns.PayloadType = decode.PayloadType(record[4])
+	outbox.Columns.PayloadType = decode.PayloadType(record[columnPayloadType])
 
-	if zone := record[11]; zone != "" {
+	if zone := record[columnTimeZone]; zone != "" {
 		if outbox.Columns.Time.Zone, err = config.ParseTimeZone(zone); err != nil {
 			return outbox, fmt.Errorf("time zone %q: %w", zone, err)
 		}
 	}
 
-	if unit := record[12]; unit != "" {
+	if unit := record[columnTimeUnit]; unit != "" {
 		if outbox.Columns.Time.Unit, err = config.ParseTimeUnit(unit); err != nil {
 			return outbox, fmt.Errorf("time unit %q: %w", unit, err)
 		}
 	}
 
-	outbox.Format, err = sink.ParseFormat(record[8])
+	outbox.Format, err = sink.ParseFormat(record[columnFormat])
 
 	return outbox, err
 }

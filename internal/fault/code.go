@@ -157,7 +157,6 @@ const (
 	CodeStreamRolledBack   Code = "stream-rolled-back"
 	CodeStreamShared       Code = "stream-shared"
 	CodeStreamSubjects     Code = "stream-subjects"
-	CodeStreamUnknown      Code = "stream-unknown"
 	CodeStreamUnlimited    Code = "stream-unlimited"
 	CodeStreamUnusable     Code = "stream-unusable"
 	CodeStreamVersion      Code = "stream-version"

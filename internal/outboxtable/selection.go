@@ -86,19 +86,17 @@ type Row struct {
 	XID uint64
 }
 
-const (
-	// newestSQL widens xmin to 64 bits, by its distance from the next transaction ID.
-	newestSQL = `
-		WITH selected AS MATERIALIZED (
-			SELECT {event_id} AS event_id, o.xmin::text::numeric AS xid, row_number() OVER (ORDER BY {order}) AS n
-			FROM {outbox} o
-			WHERE {row_filter} AND {event_id} <> '' AND {selection}
-		)
-		SELECT event_id, greatest(1, next_xid - (next_xid - xid) % 4294967296)
-		FROM (SELECT * FROM selected ORDER BY n DESC LIMIT {limit}) newest,
-		     CAST(pg_snapshot_xmax(pg_current_snapshot())::text AS numeric) next_xid
-		ORDER BY n`
-)
+// newestSQL widens xmin to 64 bits, by its distance from the next transaction ID.
+const newestSQL = `
+	WITH selected AS MATERIALIZED (
+		SELECT {event_id} AS event_id, o.xmin::text::numeric AS xid, row_number() OVER (ORDER BY {order}) AS n
+		FROM {outbox} o
+		WHERE {row_filter} AND {event_id} <> '' AND {selection}
+	)
+	SELECT event_id, greatest(1, next_xid - (next_xid - xid) % 4294967296)
+	FROM (SELECT * FROM selected ORDER BY n DESC LIMIT {limit}) newest,
+	     CAST(pg_snapshot_xmax(pg_current_snapshot())::text AS numeric) next_xid
+	ORDER BY n`
 
 // Newest returns the last of the selected rows that the publication includes, oldest first.
 func (t Table) Newest(ctx context.Context, conn *pg.Conn, s Selection, limit int) ([]Row, error) {

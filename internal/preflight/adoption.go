@@ -105,7 +105,12 @@ func (fs *Findings) checkPartitionKeys(inst *catalog.Installation) {
 
 	for _, name := range inst.Table.PartitionKeys {
 		column := inst.Table.Column(name)
-		if column == nil || slices.Contains(mapped, name) || name == "id" || column.HasSequence || IsCreationTime(*column) {
+		if column == nil {
+			continue
+		}
+
+		isConstant := slices.Contains(mapped, name) || name == "id" || column.HasSequence || IsCreationTime(*column)
+		if isConstant {
 			continue
 		}
 

@@ -75,7 +75,9 @@ func refuseSharedRows(ctx context.Context, conn *pg.Conn, inst *catalog.Installa
 	}
 
 	// Shards have no rows in common, which their owner has to ensure.
-	ours, theirs := rowFilter(inst.Publication, proposed.Table), rowFilter(publication, other.Table)
+	ours := rowFilter(inst.Publication, proposed.Table)
+	theirs := rowFilter(publication, other.Table)
+
 	if areShards := ours != "" && theirs != "" && ours != theirs; areShards {
 		return nil
 	}

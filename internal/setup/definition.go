@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/jackc/pglogrepl"
@@ -118,10 +119,36 @@ func PlanUpdate(
 	update := Update{Changes: config.Differences(stored, updated), before: stored, after: updated}
 
 	if config.FormatMapping(updated.Columns) != config.FormatMapping(stored.Columns) {
-		update.Warnings = checkBacklog(ctx, conn, updated)
+		update.Warnings = slices.Concat(checkDroppedColumns(stored, updated), checkBacklog(ctx, conn, updated))
 	}
 
 	return update, update.Warnings.Fault()
+}
+
+// checkDroppedColumns warns about the columns that a new mapping no longer names, which is easily an oversight.
+func checkDroppedColumns(stored, updated config.Outbox) (findings preflight.Findings) {
+	var dropped []string
+
+	for field := range decode.Field(decode.NumFields) {
+		isDefault := updated.Columns.Column(field) != "" && !updated.Columns.Explicit(field)
+
+		if column := stored.Columns.Column(field); isDefault && column != "" && column != field.String() {
+			dropped = append(dropped, field.String()+"="+column)
+		}
+	}
+
+	for _, extra := range stored.Columns.Extra() {
+		if _, isKept := updated.Columns.ExtraIndex(extra.Name); !isKept {
+			dropped = append(dropped, extra.Name+"="+extra.Column)
+		}
+	}
+
+	if len(dropped) > 0 {
+		findings.Warn(fault.CodeTableColumn, "if that is not intended, repeat the update with those in --columns too",
+			"--columns replaces the whole mapping, which no longer has %s", strings.Join(dropped, ","))
+	}
+
+	return findings
 }
 
 // checkBacklog fails if the slot holds rows that were written before a mapped column existed. It only warns

@@ -41,6 +41,8 @@ func (p *Plan) fitExistingTable(ctx context.Context, inst *catalog.Installation)
 		missesTopic := finding.Code == fault.CodeTableTopic && !inst.IsMigrated() && p.mayChooseSubjects()
 
 		if missesTopic || slices.Contains(mismatchCodes, finding.Code) {
+			p.keepIndependentFailures()
+
 			return p.suggestCommand(ctx, inst, finding, p.command())
 		}
 	}
@@ -48,6 +50,17 @@ func (p *Plan) fitExistingTable(ctx context.Context, inst *catalog.Installation)
 	p.Findings = append(p.Findings, preflight.OccurredAt(inst)...)
 
 	return nil
+}
+
+// keepIndependentFailures makes prerequisites of the failures that another mapping would not resolve.
+func (p *Plan) keepIndependentFailures() {
+	failures := p.Findings.Failures()
+
+	for _, f := range slices.Concat(failures.About(fault.ComponentPublication), failures.About(fault.ComponentStream)) {
+		if !slices.Contains(mismatchCodes, f.Code) && !slices.Contains(p.prerequisites, f) {
+			p.prerequisites.Append(f)
+		}
+	}
 }
 
 // rejectNearMiss keeps a mistyped name from creating an empty twin of the user's table.
@@ -110,6 +123,7 @@ func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, p
 	problem.Level = preflight.LevelFail
 	problem.Fix = suggestion.Command.String()
 	problem.Message = suggestion.Explain(problem.Message)
+
 	// These may have had no chance under the user's mapping.
 	if !slices.ContainsFunc(p.Findings, concernsRows) {
 		p.Findings.Append(surprises...)

@@ -134,7 +134,6 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 
 	plan := &Plan{
 		Server: inst.Server,
-
 		conn:   conn,
 		nats:   nats,
 		opts:   opts,
@@ -195,7 +194,8 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 func (p *Plan) addStream(ctx context.Context) {
 	var action *Action
 
-	if p.natsErr = p.opts.NATSErr; p.natsErr == nil {
+	p.natsErr = p.opts.NATSErr
+	if p.natsErr == nil {
 		action, p.natsErr = p.planStream(ctx)
 	}
 

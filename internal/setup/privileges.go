@@ -9,6 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 // checkPrivileges reports everything that would make the plan fail halfway. A dry run is exempt, because
@@ -68,12 +69,17 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 		deny(fmt.Sprintf("GRANT TEMPORARY ON DATABASE %s TO %s", database, role), "create temporary tables")
 	}
 
+	if p.opts.Phase == config.Proposed && !may.Define {
+		deny(fmt.Sprintf("GRANT INSERT ON %s TO %s", catalog.SQLName(p.opts.DefinitionTable()), role), "store a definition")
+	}
+
 	if inst.Publication == nil && !may.OwnsTable {
 		deny(fmt.Sprintf("CREATE PUBLICATION %s FOR TABLE %s WITH (publish = 'insert', publish_via_partition_root = true)",
 			pg.ReadableIdentifier(p.opts.Publication), catalog.SQLName(p.opts.Table)), "publish a table that it does not own")
 	}
 
-	if inst.Slot != nil || p.opts.NoSlot || (p.opts.NoReplacement && p.opts.Phase != config.Proposed) {
+	isLeftToForwarder := p.opts.NoReplacement && p.opts.Phase != config.Proposed
+	if createsSlot := inst.Slot == nil && !p.opts.NoSlot && !isLeftToForwarder; !createsSlot {
 		return fs, nil
 	}
 
@@ -84,8 +90,9 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 
 	fs.Append(preflight.ReplicationRole(inst.Server, limits)...)
 
-	if limits.FreeSlots < 1 {
-		fs.Fail(fault.CodeServerSlots, inst.Server.RaiseSlotsHint(), "all %d replication slots are in use", inst.Server.MaxSlots)
+	if limits.FreeSlots < slot.NeededToCreate {
+		fs.Fail(fault.CodeServerSlots, inst.Server.RaiseSlotsHint(), "%d of %d replication slots are free, but creating one needs two free slots",
+			limits.FreeSlots, inst.Server.MaxSlots)
 	}
 
 	return fs, nil

@@ -75,20 +75,24 @@ func previewNotes(preview *preflight.Preview) string {
 func RoleSQL(outbox config.Outbox, server catalog.Server) []string {
 	const role = "outbox_cdc"
 
-	createRole := fmt.Sprintf("CREATE ROLE %s LOGIN REPLICATION;", role)
-	if server.Provider == catalog.ProviderRDS {
-		createRole = fmt.Sprintf("CREATE ROLE %s LOGIN IN ROLE rds_replication;", role)
+	var defineRole string
+
+	switch isRDS := server.Provider == catalog.ProviderRDS; {
+	case server.HasForwarderRole && isRDS:
+		defineRole = "GRANT rds_replication TO %s;"
+	case server.HasForwarderRole:
+		defineRole = "ALTER ROLE %s REPLICATION;"
+	case isRDS:
+		defineRole = "CREATE ROLE %s LOGIN IN ROLE rds_replication;"
+	default:
+		defineRole = "CREATE ROLE %s LOGIN REPLICATION;"
 	}
 
 	statements := []string{
-		createRole,
+		fmt.Sprintf(defineRole, role),
 		fmt.Sprintf("GRANT CONNECT, TEMPORARY ON DATABASE %s TO %s;", pg.ReadableIdentifier(server.Database), role),
 		fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s;", pg.ReadableIdentifier(outbox.Table.Schema), role),
 		fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s;", pg.ReadableIdentifier(outbox.StateSchema), role),
-	}
-
-	if server.HasForwarderRole {
-		statements = statements[1:]
 	}
 
 	grants := catalog.RequiredGrants(outbox)

@@ -53,7 +53,7 @@ func TestFirstSetupSaysHowManySlotsItNeeds(t *testing.T) {
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"max_replication_slots": "1"}})
 
 	failure := fault.Classify(setuptest.Empty(t, server).Setup())
-	if failure.Code != fault.CodeSlotsUsed || !strings.Contains(failure.What, "two free") {
+	if failure.Code != fault.CodeServerSlots || !strings.Contains(failure.What, "two free") {
 		t.Errorf("got %v, want an error that asks for two free slots", failure)
 	}
 }

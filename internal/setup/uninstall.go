@@ -27,8 +27,8 @@ import (
 )
 
 const (
-	// leaderPatience is how long a leader is given to notice the removal and to drain, before it is disconnected.
-	leaderPatience = 15 * time.Second
+	// leaderStopTimeout is how long a leader is given to notice the removal and to drain, before it is disconnected.
+	leaderStopTimeout = 15 * time.Second
 
 	releasePollInterval = 100 * time.Millisecond
 )
@@ -147,6 +147,12 @@ func (u *uninstaller) inspect(ctx context.Context) (err error) {
 		return err
 	}
 
+	// A column mapping hides the standard table's function from the inspection.
+	standard := migrations.OutboxWithState(u.outbox.Table.Schema, u.outbox.Table.Name, u.outbox.StateSchema)
+	if u.inst.Schema, err = catalog.ReadSchema(ctx, u.conn, standard); err != nil {
+		return err
+	}
+
 	// Without this check, the forwarders would be stopped in vain.
 	limits, err := catalog.ReadReplicationLimits(ctx, u.conn)
 	if err == nil && u.hasSlot() && !limits.CanReplicate {
@@ -161,8 +167,8 @@ func (u *uninstaller) inspect(ctx context.Context) (err error) {
 // refuseLoss fails if anything has yet to be delivered or decided. It then also withdraws the mark of
 // removal, so that a forwarder can deliver it.
 func (u *uninstaller) refuseLoss(ctx context.Context) error {
-	isPastReturn := u.outbox.Phase == config.Removing && !u.hasSlot()
-	if u.Accept || isPastReturn {
+	isIrreversible := u.outbox.Phase == config.Removing && !u.hasSlot()
+	if u.Accept || isIrreversible {
 		return nil
 	}
 
@@ -257,7 +263,7 @@ func (u *uninstaller) waitForRelease(ctx context.Context) error {
 			return struct{}{}, nil
 		}
 
-		if time.Since(startedAt) > leaderPatience {
+		if time.Since(startedAt) > leaderStopTimeout {
 			err = slot.Disconnect(ctx, u.conn, u.outbox.Slot)
 		}
 
@@ -265,7 +271,7 @@ func (u *uninstaller) waitForRelease(ctx context.Context) error {
 	}
 
 	_, err := backoff.Retry(ctx, attempt,
-		backoff.WithBackOff(backoff.NewConstantBackOff(releasePollInterval)), backoff.WithMaxElapsedTime(2*leaderPatience))
+		backoff.WithBackOff(backoff.NewConstantBackOff(releasePollInterval)), backoff.WithMaxElapsedTime(2*leaderStopTimeout))
 
 	return err
 }
@@ -280,7 +286,7 @@ func (u *uninstaller) dropSlot(ctx context.Context) error {
 		return nil
 
 	case !u.hasSlot():
-		u.keep(PartSlot, name, "it is not that of this outbox", "")
+		u.keep(PartSlot, name, "it does not belong to this outbox", "")
 
 		return nil
 
@@ -408,12 +414,16 @@ func (u *uninstaller) deleteDefinition(ctx context.Context) error {
 
 // reasonToKeepSchema returns "" if there is none.
 func (u *uninstaller) reasonToKeepSchema(ctx context.Context) (reason string, err error) {
-	if u.others, err = definition.Others(ctx, u.conn, u.outbox); err != nil {
+	// Another outbox may have been defined since the inspection.
+	defined, err := definition.List(ctx, u.conn, u.outbox.StateSchema)
+	if err != nil {
 		return "", err
 	}
 
-	if reason := u.sharedWith(func(other config.Outbox) bool { return other.StateSchema == u.outbox.StateSchema }); reason != "" {
-		return reason, nil
+	for _, other := range defined {
+		if other.Slot != u.outbox.Slot {
+			return "outbox " + other.Slot + " uses it", nil
+		}
 	}
 
 	isDisposable, err := catalog.IsStateSchemaDisposable(ctx, u.conn, u.outbox)
@@ -421,7 +431,7 @@ func (u *uninstaller) reasonToKeepSchema(ctx context.Context) (reason string, er
 		return "", err
 	}
 
-	return "setup has not created it, or it contains other objects", nil
+	return "setup did not create it, or it contains other objects", nil
 }
 
 func (u *uninstaller) dropSchema(ctx context.Context, tx pgx.Tx) error {

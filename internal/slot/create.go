@@ -56,6 +56,9 @@ func (d *Draft) Peek(ctx context.Context, visit Visitor) error {
 	return d.session.peek(ctx, d.conn, d.outbox, d.session.temporaryName(), visit)
 }
 
+// NeededToCreate is the number of free slots that it takes to create one; see [Draft.Persist].
+const NeededToCreate = 2
+
 // Persist creates the permanent slot, which takes a second free slot for a moment. It returns false
 // if another program has created one of that name in the meantime.
 func (d *Draft) Persist(ctx context.Context) (bool, error) {

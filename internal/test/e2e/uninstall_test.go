@@ -26,6 +26,9 @@ func TestUninstallLeavesOnlyTableAndStream(t *testing.T) {
 	o.expectBare("uninstall", "--dry-run")
 	o.expectValue("slot publication schema", remainsSQL)
 
+	// The function is still ours once the table has a mapping.
+	o.expectBare("setup", "--update", "--columns", "tenant=aggregate_id")
+
 	expectContains(t, o.expectBare("uninstall", "--yes"),
 		"DROP TABLE public.domain_events; DROP FUNCTION public.domain_events_append;", "nats stream rm "+o.stream)
 
