@@ -216,7 +216,20 @@ func (c *chain) waitFlowing() {
 		WHERE produced_at > $1::text::timestamptz
 		ORDER BY consumer`
 
+	const throughputSQL = `
+		SELECT format('%s: %s', consumer, count(*))
+		FROM handled
+		WHERE handled_at > $1::text::timestamptz
+		GROUP BY consumer`
+
 	since := c.value("SELECT now()::text")
+
+	// This tells a consumer that is stuck from one that is merely too slow for the producers.
+	defer func() {
+		if c.tb.Failed() {
+			c.tb.Logf("events handled while waiting: %v", c.query(throughputSQL, since))
+		}
+	}()
 
 	testenv.Eventually(c.tb, recoveryTimeout, func() error {
 		for _, n := range slices.Concat(c.forwarders.nodes(), c.consumers.nodes()) {
