@@ -74,7 +74,7 @@ func TestUnmappedTableHidesNoOtherObstacle(t *testing.T) {
 	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, body text)", "CREATE PUBLICATION outbox FOR TABLE outbox WITH (publish = 'delete')")
 
 	_, stderr := env.run(t, 3, "setup", "--publication", "outbox")
-	expectContains(t, stderr, "publication outbox")
+	expectContains(t, stderr, "expected insert only")
 	expectContains(t, stderr, "payload=body")
 }
 

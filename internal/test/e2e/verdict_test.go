@@ -13,6 +13,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/nats-io/nats.go/jetstream"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -340,9 +342,9 @@ func TestTerminatedIdleSessionsLeaveTheWALSender(t *testing.T) {
 		t.Fatal("the leader has no session to terminate")
 	}
 
-	// A dead letter shows only in an observation that was made afterwards.
-	o.insertEvent("a", "{}", "elsewhere")
-	o.expectEverywhere(f, "dead-letters", exitOK, http.StatusOK)
+	// Only an observation that was made afterwards can show this.
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.InterestPolicy })
+	o.expectEverywhere(f, "no-consumer", exitOK, http.StatusOK)
 
 	if now := o.walsenderPID(); now != walsender {
 		t.Errorf("the WAL sender has changed from %s to %s", walsender, now)
