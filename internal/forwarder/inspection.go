@@ -4,12 +4,9 @@ import (
 	"context"
 	"time"
 
-	"github.com/jackc/pgerrcode"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 )
 
@@ -19,8 +16,11 @@ type Inspection struct {
 	// At is when the inspection began.
 	At time.Time
 
-	// Err is why it could not be made. The remaining fields are then not valid.
+	// Err is why it could not be made. Outbox, Findings and Fingerprint are then not valid.
 	Err error
+
+	// IsShuttingDown means that Err is due to a shutdown of the primary.
+	IsShuttingDown bool
 
 	Outbox      config.Outbox
 	Findings    preflight.Findings
@@ -55,7 +55,7 @@ func (i Inspection) fault(used config.Outbox) error {
 	}
 
 	// PostgreSQL refuses ordinary connections first, and then waits for the WAL sender.
-	if pg.SQLState(i.Err) == pgerrcode.CannotConnectNow {
+	if i.IsShuttingDown {
 		return errShuttingDown
 	}
 

@@ -61,28 +61,19 @@ func CountUndelivered(ctx context.Context, conn *pg.Conn, stream Stream, outbox 
 	return c.candidates.count(found, reported) + debt.Events(), err
 }
 
-// HasUndeliveredRecentRows reports whether a row that the audit has not passed yet has neither a receipt nor a
-// message. It stores nothing, but needs a connection of its own. The stream may be nil.
-func HasUndeliveredRecentRows(ctx context.Context, conn *pg.Conn, stream Stream, outbox config.Outbox) (bool, error) {
+// HasUndeliveredRows reports whether some row has neither a receipt nor a message. Unlike [CountUndelivered], it
+// is for an outbox without a leader, and ignores the slot. It needs a connection of its own. The stream may be nil.
+func HasUndeliveredRows(ctx context.Context, conn *pg.Conn, stream Stream, outbox config.Outbox) (bool, error) {
 	c, err := newComparison(ctx, conn, outbox, new(progress.Reporter))
 	if err != nil {
 		return false, err
 	}
 
-	recent, err := c.recentRows(ctx)
-	if err != nil {
-		return false, err
-	}
-
-	if err := c.selectUnsettled(ctx, recent); err != nil {
+	if err := c.selectUnsettled(ctx, c.wholeTable()); err != nil {
 		return false, err
 	}
 
 	if err := c.ruleOutUnreceipted(ctx, stream); err != nil {
-		return false, err
-	}
-
-	if err := c.narrowToGap(ctx); err != nil {
 		return false, err
 	}
 

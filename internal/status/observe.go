@@ -35,6 +35,9 @@ type Observer struct {
 
 	client *jsadmin.Client
 
+	// remoteAddress is that of the last connection to PostgreSQL.
+	remoteAddress string
+
 	// These are set once a server has been read.
 	hasUsedPostgres bool
 	hasUsedNATS     bool
@@ -75,7 +78,7 @@ func (o *Observer) Observe(ctx context.Context, audience Audience) Snapshot {
 		s.StillFor = o.history.timeSinceProgress(s.At)
 	case s.Activity.Slot.Health() == slot.Usable:
 		o.measureMotion(ctx, &s, audience)
-		o.checkRecentRows(ctx, &s, audience)
+		o.checkRows(ctx, &s, audience)
 	}
 
 	return s

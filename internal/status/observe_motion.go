@@ -27,7 +27,9 @@ const (
 	firstMoveInterval = 250 * time.Millisecond
 
 	// maxRestarts is how often the WAL sender may change, as in a takeover, before delivery has to move.
-	maxRestarts = 1
+	// That no longer applies once one has lasted for settledSenderAge.
+	maxRestarts      = 1
+	settledSenderAge = decodingStallAfter
 
 	// countReuseFactor is how long a count is reused, as a multiple of the time it took. It limits
 	// counting to about a fifth of one PostgreSQL backend's time.
@@ -132,7 +134,8 @@ func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audi
 	}
 
 	isMoving := hasMoved || (isKeepingUp && s.owedEvents() == 0)
-	s.IsRestarting = o.history.recordSender(s, isMoving) > maxRestarts
+	restarts := o.history.recordSender(s, isMoving)
+	s.IsRestarting = restarts > maxRestarts && s.leaderAge() < settledSenderAge
 
 	// A WAL sender that keeps starting over is busy, but gets nowhere.
 	isDecoding := s.Sender.State == slot.SenderDecoding
@@ -268,6 +271,11 @@ func (c backlogCount) isStale(info *slot.Info) bool {
 func (o *Observer) countBacklog(ctx context.Context, s *Snapshot) backlogCount {
 	// Without a valid position, every unconfirmed event counts as undelivered.
 	lastDelivered, _ := decode.ParsePosition(orZero(s.LastEvent).Position)
+
+	// The stream may have removed the last event once it was consumed.
+	if mark := s.Comparison.Valid.Mark; s.LastEvent == nil && mark.SystemID == s.Server.SystemIdentifier {
+		lastDelivered = mark.Position
+	}
 
 	// LSNs of different timelines are not comparable.
 	if lastDelivered.Timeline != s.Server.Timeline {

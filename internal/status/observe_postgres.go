@@ -53,7 +53,13 @@ func (o *Observer) readPostgres(ctx context.Context, s *Snapshot, audience Audie
 		err = o.tryPostgres(ctx, s, audience)
 	}
 
-	return pg.Explain(err)
+	err = pg.Explain(err)
+
+	if _, isRefused := errors.AsType[*pg.ConnectError](err); isRefused && o.remoteAddress != "" {
+		s.IsPostgresShuttingDown = o.DB.IsShuttingDown(ctx, o.remoteAddress)
+	}
+
+	return err
 }
 
 func (o *Observer) tryPostgres(ctx context.Context, s *Snapshot, audience Audience) error {
@@ -61,9 +67,11 @@ func (o *Observer) tryPostgres(ctx context.Context, s *Snapshot, audience Audien
 	defer cancel()
 
 	err := o.DB.Shared(connectCtx, func(conn *pg.Conn) error {
+		o.remoteAddress = conn.PgConn().Conn().RemoteAddr().String()
+
 		// With several hosts, show the one that accepted the connection.
 		if len(o.DB.Target.Addresses()) > 1 {
-			s.PostgresAddress = conn.PgConn().Conn().RemoteAddr().String()
+			s.PostgresAddress = o.remoteAddress
 		}
 
 		if err := o.readSetup(ctx, conn, s, audience); err != nil {
@@ -119,9 +127,11 @@ func (o *Observer) refreshSetup(ctx context.Context, conn *pg.Conn, audience Aud
 
 	var revision string
 
-	// Unless it has used up the time, whatever makes this fail is explained by the inspection.
 	if o.setup.installation != nil && audience == Unattended {
-		if revision, err = catalog.ReadRevision(ctx, conn, o.Outbox); ctx.Err() != nil && err != nil {
+		revision, err = catalog.ReadRevision(ctx, conn, o.Outbox)
+
+		// The inspection explains any other error.
+		if isFinal := ctx.Err() != nil || conn.IsClosed(); err != nil && isFinal {
 			return err
 		}
 	}

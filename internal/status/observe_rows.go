@@ -9,15 +9,15 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
-// rowCheck is the result of comparing the recent rows with the receipts. It holds until the slot moves.
+// rowCheck is the result of comparing the table with the receipts. It holds until the slot moves.
 type rowCheck struct {
 	confirmedLSN   pglogrepl.LSN
-	hasUndelivered bool
+	mayHaveSkipped bool
 }
 
-// checkRecentRows sets s.MayHaveSkippedRows. A leader that has crashed leaves its slot ahead of its record, and so
+// checkRows sets s.MayHaveSkippedRows. A leader that has crashed leaves its slot ahead of its record, and so
 // does someone who advances the slot. Until the next leader's audit, only the rows can tell the two apart.
-func (o *Observer) checkRecentRows(ctx context.Context, s *Snapshot, audience Audience) {
+func (o *Observer) checkRows(ctx context.Context, s *Snapshot, audience Audience) {
 	isSlotEmpty := s.Backlog != nil && s.Backlog.Events == 0
 	isInDoubt := s.Activity.Leader() == nil && s.isSlotAhead() && isSlotEmpty
 	if !isInDoubt || audience == Unattended {
@@ -26,16 +26,12 @@ func (o *Observer) checkRecentRows(ctx context.Context, s *Snapshot, audience Au
 
 	if confirmedLSN := s.Activity.Slot.ConfirmedLSN(); confirmedLSN != o.rows.confirmedLSN {
 		hasUndelivered, err := o.hasUndeliveredRows(ctx)
-		if err != nil {
-			s.MayHaveSkippedRows = true
 
-			return
-		}
-
-		o.rows = rowCheck{confirmedLSN: confirmedLSN, hasUndelivered: hasUndelivered}
+		// A table that is too large to compare in time is not tried again.
+		o.rows = rowCheck{confirmedLSN: confirmedLSN, mayHaveSkipped: hasUndelivered || err != nil}
 	}
 
-	s.MayHaveSkippedRows = o.rows.hasUndelivered
+	s.MayHaveSkippedRows = o.rows.mayHaveSkipped
 }
 
 func (o *Observer) hasUndeliveredRows(ctx context.Context) (found bool, err error) {
@@ -49,7 +45,7 @@ func (o *Observer) hasUndeliveredRows(ctx context.Context) (found bool, err erro
 
 	// The comparison changes settings, so it cannot use the pool.
 	err = o.DB.Dedicated(ctx, func(conn *pg.Conn) error {
-		found, err = reconcile.HasUndeliveredRecentRows(ctx, conn, stream, o.Outbox)
+		found, err = reconcile.HasUndeliveredRows(ctx, conn, stream, o.Outbox)
 
 		return err
 	})

@@ -31,6 +31,9 @@ type Snapshot struct {
 	PostgresErr error
 	NATSErr     error
 
+	// IsPostgresShuttingDown is the cause of a PostgresErr, if the server that was read last says so.
+	IsPostgresShuttingDown bool
+
 	// Findings are the problems of the setup in PostgreSQL. They and the next three fields are unset after a SetupErr.
 	SetupErr    error
 	Findings    preflight.Findings
@@ -82,10 +85,10 @@ type Motion struct {
 	// After a PostgresErr, it is the time since the last observation that showed progress, or nothing to do.
 	StillFor time.Duration
 
-	// IsRestarting means that one WAL sender after another has held the slot without any progress.
+	// IsRestarting means that one WAL sender after another has briefly held the slot, without any progress.
 	IsRestarting bool
 
-	// MayHaveSkippedRows is set if there is no leader, and the recent rows do not show that the slot has moved
+	// MayHaveSkippedRows is set if there is no leader, and the table does not show that the slot has moved
 	// over unrelated WAL only.
 	MayHaveSkippedRows bool
 }
@@ -93,11 +96,12 @@ type Motion struct {
 // Inspection returns what a forwarder needs to know of the snapshot.
 func (s Snapshot) Inspection() forwarder.Inspection {
 	return forwarder.Inspection{
-		At:          s.At,
-		Err:         cmp.Or(s.PostgresErr, s.SetupErr),
-		Outbox:      s.Outbox,
-		Findings:    s.Findings,
-		Fingerprint: s.Fingerprint,
+		At:             s.At,
+		Err:            cmp.Or(s.PostgresErr, s.SetupErr),
+		IsShuttingDown: s.IsPostgresShuttingDown,
+		Outbox:         s.Outbox,
+		Findings:       s.Findings,
+		Fingerprint:    s.Fingerprint,
 	}
 }
 

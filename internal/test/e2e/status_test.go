@@ -66,9 +66,10 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		t.Errorf("the oldest event has waited %.0f s, want the time since its commit", *report.OldestSeconds)
 	}
 
+	// Otherwise the slot that is dropped below would be missing only for a moment.
 	o.updateStream(rejectAfter(3))
-	o.startStreaming()
-	o.startStandby()
+	o.startStreaming("--recover=false")
+	o.startStandby("--recover=false")
 	o.waitConfirmed()
 
 	report = o.waitStatus("delivering", 0, "streaming")

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -147,4 +148,26 @@ func TestForwarderDoesNotDelayPostgresShutdown(t *testing.T) {
 	o.expectAll()
 	o.waitConfirmed()
 	f.waitReady()
+}
+
+func TestOnlyThePrimarysShutdownEndsTheSession(t *testing.T) {
+	t.Parallel()
+
+	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	o := newOutboxOn(t, cluster, testenv.SharedNATS(t))
+
+	// The first host refuses the forwarder with an error of its own.
+	other := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	testenv.Exec(t, other.URL("postgres"), "CREATE DATABASE "+testenv.DatabaseName(t, o.databaseURL)+" ALLOW_CONNECTIONS false")
+
+	address := testenv.AddressOf(t, o.databaseURL)
+	o.forwarderDatabaseURL = strings.Replace(o.databaseURL, address, testenv.AddressOf(t, other.URL("postgres"))+","+address, 1)
+
+	// The WAL sender waits until its events are confirmed, which takes receipts.
+	f := o.startStreaming("--rate", "1")
+	o.insert("a", 200)
+	o.waitStored(2)
+
+	stopServer(t, cluster, devstack.StopFast)
+	f.WaitLine("PostgreSQL is shutting down", testenv.Timeout)
 }
