@@ -52,6 +52,10 @@ func (c *showCommand) run(ctx context.Context, inv *invocation) error {
 		blocks[i] = formatEvent(event)
 	}
 
+	if mayBeTruncated := len(events) == c.limit && len(selection.EventIDs) != c.limit; mayBeTruncated {
+		blocks = append(blocks, "There may be older events; --limit shows more.\n")
+	}
+
 	return inv.out.printResult(map[string]any{"events": events}, strings.Join(blocks, "\n"))
 }
 

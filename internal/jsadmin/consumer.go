@@ -86,11 +86,6 @@ func (c Consumer) HasAcknowledged(sequence uint64, storedAt time.Time) *bool {
 	}
 }
 
-// CreatedAt is on the server's clock.
-func (c Consumer) CreatedAt() time.Time {
-	return c.info.Created
-}
-
 // mayStartAfter reports whether the consumer's deliver policy may have passed over a message.
 func (c Consumer) mayStartAfter(sequence uint64, storedAt time.Time) bool {
 	switch cfg := c.info.Config; cfg.DeliverPolicy {

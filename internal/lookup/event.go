@@ -66,11 +66,8 @@ type Event struct {
 	// xid is the transaction that wrote the row, or zero if there is no row.
 	xid uint64
 
-	// mayBeDiscarded means that a limit of the stream may have removed the message before a consumer got it.
-	mayBeDiscarded bool
-
-	// isRemovedOnInterest means that the stream has kept the message only for the consumers that existed then.
-	isRemovedOnInterest bool
+	// isRemoved means that the stream no longer has the message.
+	isRemoved bool
 
 	// mayBePublished means that a waiting event may have reached consumers already, without a receipt or before a replay.
 	mayBePublished bool
@@ -135,11 +132,11 @@ func (e *Event) addConsumers(consumers []jsadmin.Consumer) {
 		var acknowledged *bool
 
 		switch {
-		case e.mayBeDiscarded, e.isRemovedOnInterest && consumer.CreatedAt().After(*e.StoredAt):
+		case e.isRemoved:
 			// A consumer passes over a removed message as if it had acknowledged it.
 		case e.mayBePublished:
 			// Its sequence is unknown.
-		case e.Sequence != nil && e.StoredAt != nil && e.State != Missing:
+		case e.Sequence != nil && e.StoredAt != nil:
 			acknowledged = consumer.HasAcknowledged(*e.Sequence, *e.StoredAt)
 		case e.State == Waiting, e.State == DeadLetter, e.State == Gap:
 			acknowledged = new(false)

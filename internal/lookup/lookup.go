@@ -91,6 +91,12 @@ func Find(ctx context.Context, conn *pg.Conn, client *jsadmin.Client, outbox con
 }
 
 func (s *search) noMatch(selection outboxtable.Selection) error {
+	if len(selection.EventIDs) > 0 && s.inSlot == nil {
+		message := fmt.Sprintf("neither table %s nor the receipts have such an event, and the slot could not be searched for it", s.outbox.Table)
+
+		return fault.NewTransient(message, s.outbox.Command("status")+" # try again once the slot has no backlog", nil)
+	}
+
 	if len(selection.EventIDs) > 0 {
 		message := fmt.Sprintf("neither table %s nor the receipts have such an event", s.outbox.Table)
 

@@ -103,14 +103,13 @@ func (s *search) explainStored(ctx context.Context, e *Event, m receipt.Mention)
 		e.Sequence = &m.Sequence
 	}
 
-	e.mayBeDiscarded = mayHaveAgedOut(s.comparison.Stream, m)
+	e.isRemoved = true
 
 	switch {
-	case e.mayBeDiscarded:
+	case mayHaveAgedOut(s.comparison.Stream, m):
 		e.set(Delivered, "its message has aged out of the stream", "")
 	case s.comparison.Stream.Retention != "limits":
 		e.set(Delivered, "the stream keeps a message only until it has been consumed", "")
-		e.isRemovedOnInterest = s.comparison.Stream.Retention == "interest"
 	default:
 		e.set(Missing, "its message was deleted or purged from the stream", s.replayHint(e))
 	}

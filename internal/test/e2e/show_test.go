@@ -78,6 +78,7 @@ func TestShowFollowsEventsThroughEachState(t *testing.T) {
 	}
 
 	o.expectStates([]string{"delivered", "dead-letter"}, "--aggregate", "order/42", "--limit", "2")
+	o.expectOutput("--limit shows more", "show", "--aggregate", "order/42", "--limit", "2")
 	o.expectOutput("order/42", "dead-letter", "list")
 
 	o.succeed("dead-letter", "discard", poison, "--yes")
@@ -230,7 +231,7 @@ func TestShowFindsAWaitingEventWithoutARow(t *testing.T) {
 	o.expectStates([]string{"waiting"}, "--event-id", id)
 }
 
-func TestShowCreditsNoLaterConsumerOfInterest(t *testing.T) {
+func TestShowCreditsNoConsumerWithARemovedMessage(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
