@@ -22,7 +22,11 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 
 	if fault.Is(cause, fault.CodeNotSetUp) {
 		if plan, _ := a.SetUp(ctx, setup.Options{}, nil); plan != nil {
-			failures = plan.Findings.Failures()
+			failures = plan.EarlierFailures()
+
+			if err := plan.Fault(); err != nil {
+				failures.AddError(err)
+			}
 		}
 	} else {
 		findings, _ := a.Check(ctx, opts.AcceptNewCluster) // They are empty after an error.

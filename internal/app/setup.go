@@ -101,7 +101,7 @@ func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, err
 	}
 
 	return inSession(ctx, a, load, use, func(s *session) (setup.Update, error) {
-		update, err := setup.PlanUpdate(ctx, s.conn, s.nats, s.outbox, request, opts.StreamSpec.Subjects)
+		update, err := setup.PlanUpdate(ctx, s.conn, s.nats, s.outbox, request, opts)
 		if err != nil || opts.DryRun {
 			return update, err
 		}
@@ -132,11 +132,11 @@ func (a *App) Uninstall(ctx context.Context, opts setup.UninstallOptions) ([]set
 	return inSession(ctx, a, a.loadForRemoval, withNATSIfReachable, func(s *session) ([]setup.Removal, error) {
 		var stream reconcile.Stream
 
-		// The stream may well have been deleted first.
-		if s.nats != nil {
-			if status, err := s.nats.StreamStatus(ctx, s.outbox.Stream); err == nil && status.Exists {
-				stream = s.stream()
-			}
+		// The stream, or NATS, may well have been removed first.
+		if s.nats == nil {
+			a.cfg.Log.Warn("NATS is unreachable", "effect", "events that the stream has lost do not count as undelivered")
+		} else if status, err := s.nats.StreamStatus(ctx, s.outbox.Stream); err == nil && status.Exists {
+			stream = s.stream()
 		}
 
 		return setup.Uninstall(ctx, s.conn, stream, s.outbox, opts)

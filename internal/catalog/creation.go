@@ -22,6 +22,9 @@ type CreationPrivileges struct {
 
 	// Define allows for storing a definition. It is true if the table of definitions does not exist.
 	Define bool
+
+	// StateOwner owns the table of definitions. It is empty if there is none, or the current role can act as that.
+	StateOwner string
 }
 
 const creationPrivilegesSQL = `
@@ -33,7 +36,10 @@ const creationPrivilegesSQL = `
 	                     AND NOT pg_has_role(relowner, 'USAGE')) AS owns_table,
 	       NOT EXISTS (SELECT FROM pg_class
 	                   WHERE relnamespace = to_regnamespace(quote_ident($3)) AND relname = $4
-	                     AND NOT has_table_privilege(oid, 'INSERT')) AS define
+	                     AND NOT has_table_privilege(oid, 'INSERT')) AS define,
+	       coalesce((SELECT pg_get_userbyid(relowner)::text FROM pg_class
+	                 WHERE relnamespace = to_regnamespace(quote_ident($3)) AND relname = $4
+	                   AND NOT pg_has_role(relowner, 'USAGE')), '') AS state_owner
 	FROM has_database_privilege(current_database(), 'CREATE') in_database`
 
 // ReadCreationPrivileges returns those of the role of conn.

@@ -387,7 +387,13 @@ func TestUpdateReportsWhatItDropsOrIgnores(t *testing.T) {
 	env.run(t, 2, "setup", "--update", "--backfill", "all")
 	env.run(t, 2, "setup", "--update", "--columns", "event_id=id,tenant=tenant_id,Tenant=tenant_id")
 
-	_, stderr := env.run(t, 0, "setup", "--update", "--columns", "event_id=id,tenant=tenant_id")
+	// Every event would be a dead letter.
+	_, stderr := env.run(t, 3, "setup", "--update", "--format", "cloudevents", "--dry-run")
+	expectContains(t, stderr, "--dry-run --format cloudevents --columns event_id=id,event_type=COLUMN,occurred_at=created_at")
+
+	env["OUTBOX_CDC_MAX_AGE"] = "7d"
+
+	_, stderr = env.run(t, 0, "setup", "--update", "--columns", "event_id=id,tenant=tenant_id")
 	expectContains(t, stderr, "no longer has occurred_at=created_at")
 
 	findings, _ := env.run(t, 0, "check", "--json")

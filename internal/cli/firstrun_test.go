@@ -78,6 +78,52 @@ func TestUnmappedTableHidesNoOtherObstacle(t *testing.T) {
 	expectContains(t, stderr, "payload=body")
 }
 
+func TestHintRepeatsTheCommandThatWasGiven(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, "CREATE TABLE events (id uuid PRIMARY KEY, body jsonb)", "CREATE TABLE other ()", "CREATE PUBLICATION shared FOR TABLE other")
+
+	_, stderr := env.run(t, 3, "setup", "--table", "events", "--publication", "shared", "--backfill", "all", "--dry-run")
+
+	hints := regexp.MustCompile(`hint: outbox-cdc setup .*`).FindAllString(stderr, -1)
+	if len(hints) != 2 {
+		t.Fatalf("want a hint for the publication and one for the mapping:\n%s", stderr)
+	}
+
+	for _, hint := range hints {
+		expectContains(t, hint, "--backfill all --dry-run")
+	}
+
+	env.followHint(t, stderr)
+}
+
+func TestBackfillIsAskedForWithOtherObstacles(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.exec(t, "CREATE UNLOGGED TABLE events (event_id uuid, payload jsonb)", "INSERT INTO events VALUES (gen_random_uuid(), '{}')")
+
+	for _, command := range []string{"setup", "start --http off"} {
+		_, stderr := env.run(t, 3, strings.Fields(command+" --table events --subject outbox.event")...)
+
+		for _, want := range []string{"SET LOGGED", "CREATE UNIQUE INDEX", "--backfill"} {
+			expectContains(t, stderr, want)
+		}
+	}
+}
+
+func TestRejectedStreamLeavesNothingInPostgres(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.run(t, 3, "setup", "--replicas", "3")
+
+	if schemas := env.query(t, "SELECT nspname FROM pg_namespace WHERE nspname = 'outbox_cdc'"); len(schemas) > 0 {
+		t.Error("a failed setup created the schema")
+	}
+}
+
 func TestSetupNeedsToStoreItsDefinition(t *testing.T) {
 	t.Parallel()
 
@@ -91,7 +137,7 @@ func TestSetupNeedsToStoreItsDefinition(t *testing.T) {
 	env["DATABASE_URL"] = testenv.WithUser(t, env["DATABASE_URL"], role, "")
 
 	stdout, stderr := env.run(t, 3, "setup")
-	expectContains(t, stderr, "GRANT INSERT ON outbox_cdc.outbox_definition")
+	expectContains(t, stderr, "run setup as role postgres")
 	expectHidden(t, stdout, "created")
 }
 

@@ -101,13 +101,14 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 }
 
 func (c *setupCommand) runUpdate(ctx context.Context, inv *invocation, options setup.Options) error {
-	stream := options.StreamSpec
-
-	if changesStream := stream.Replicas != 0 || stream.MaxAge != 0 || stream.MaxBytes != 0; changesStream {
-		return fault.NewUsage("--update changes only the definition, not --replicas, --max-age or --max-bytes", "nats stream edit STREAM")
-	}
-	if options.Backfill != "" {
-		return fault.NewUsage("a backfill applies only to the first setup, not to --update", "outbox-cdc replay --help")
+	// A configuration file may have these for the first setup.
+	for _, name := range inv.typedFlags {
+		switch name {
+		case "replicas", "max-age", "max-bytes":
+			return fault.NewUsage("--update changes only the definition, not --"+name, "nats stream edit STREAM")
+		case "backfill", "backfill-where":
+			return fault.NewUsage("--"+name+" applies only to the first setup, not to --update", "outbox-cdc replay --help")
+		}
 	}
 
 	update, err := inv.app.Update(ctx, options)

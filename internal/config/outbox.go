@@ -32,6 +32,10 @@ type Outbox struct {
 	Source string
 
 	Phase Phase
+
+	// RunningFlags are not part of the definition. They are what else a running setup or update was given, which
+	// [Outbox.ChangeCommand] repeats: a hint without --dry-run or the backfill would do something else.
+	RunningFlags []Flag
 }
 
 // Phase is whether a definition is stored.
@@ -80,6 +84,15 @@ func (o Outbox) MappedColumns() []string {
 	return names
 }
 
+// Requires reports whether no message can be made without a field.
+func (o Outbox) Requires(field decode.Field) bool {
+	if field == decode.FieldEventType {
+		return o.Format == sink.FormatCloudEvents
+	}
+
+	return field == decode.FieldEventID || field == decode.FieldPayload
+}
+
 // SubjectUses reports whether the subject template refers to a field or an extra column.
 func (o Outbox) SubjectUses(name string) bool {
 	return strings.Contains(o.Subject, "{"+name+"}")
@@ -121,11 +134,14 @@ func (o Outbox) CommandLine(command string) Command {
 // ChangeCommand returns the command to which changed settings are added: an update of a stored definition, or
 // another setup.
 func (o Outbox) ChangeCommand() Command {
+	command := o.CommandLine("setup --update")
 	if o.Phase == Proposed {
-		return o.CommandLine("setup")
+		command = o.CommandLine("setup")
 	}
 
-	return o.CommandLine("setup --update")
+	command.Flags = append(command.Flags, o.RunningFlags...)
+
+	return command
 }
 
 // FixCommand returns how to change one setting.

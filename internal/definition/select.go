@@ -103,5 +103,5 @@ func RefuseRemoved(outbox config.Outbox) error {
 	// Even the default name is spelled out, or the command could later select another outbox.
 	finish := outbox.CommandLine("uninstall --yes").With("slot", outbox.Slot)
 
-	return fault.NewOperator(fault.CodeOutboxRemoved, message, finish.String()+" # to finish that", nil)
+	return fault.NewOperator(fault.CodeOutboxRemoved, message, finish.String()+" # only if that was interrupted", nil)
 }

@@ -42,6 +42,7 @@ func OccurredAt(inst *catalog.Installation) Findings {
 // asStored is for the fix of a warning. That does not stop a setup, so the definition is stored when it is read.
 func asStored(outbox config.Outbox) config.Outbox {
 	outbox.Phase = config.Stored
+	outbox.RunningFlags = nil
 
 	return outbox
 }

@@ -145,12 +145,22 @@ func ownPublicationHint(inst *catalog.Installation) string {
 		return "give this outbox a --slot and a --publication of its own: others may use the present ones"
 	}
 
-	name := outbox.Slot
-	if name == outbox.Publication {
-		name = fmt.Sprintf("%.56s_events", name)
-	}
+	return outbox.FixCommand(config.SettingPublication, OwnPublication(inst)) + " # others may use the present one"
+}
 
-	return outbox.FixCommand(config.SettingPublication, name) + " # others may use the present one"
+// OwnPublication returns another name for the publication of a proposed outbox, or "" if the present one can be
+// changed instead, or a slot depends on it.
+func OwnPublication(inst *catalog.Installation) string {
+	outbox := inst.Outbox
+
+	switch {
+	case inst.Publication == nil, inst.Slot != nil, !MayBeShared(inst):
+		return ""
+	case outbox.Publication == outbox.Slot:
+		return fmt.Sprintf("%.56s_events", outbox.Slot)
+	default:
+		return outbox.Slot
+	}
 }
 
 // MayBeShared reports whether the publication seems to serve more than this outbox. PostgreSQL does

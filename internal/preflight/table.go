@@ -129,7 +129,7 @@ func requiredColumns(outbox config.Outbox) []requiredColumn {
 	for i := range decode.NumFields {
 		field := decode.Field(i)
 
-		isEssential := field == decode.FieldEventID || field == decode.FieldPayload
+		isEssential := outbox.Requires(field)
 		isNamedByUser := outbox.Columns.Explicit(field) || outbox.SubjectUses(field.String())
 		if isEssential || isNamedByUser {
 			columns = append(columns, requiredColumn{name: outbox.Columns.Column(field), field: field.String()})

@@ -73,9 +73,10 @@ type Update struct {
 }
 
 // PlanUpdate applies a request to a stored outbox, and verifies that a forwarder could follow. It changes
-// nothing. subjects are those that a new template is going to produce. They default to all that it can.
+// nothing. Of opts, it uses DryRun and the subjects of the stream. Those are what a new template is going to
+// produce, and default to all that it can.
 func PlanUpdate(
-	ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, stored config.Outbox, request config.Request, subjects []string,
+	ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, stored config.Outbox, request config.Request, opts Options,
 ) (Update, error) {
 	updated := request.Apply(stored)
 
@@ -94,7 +95,17 @@ func PlanUpdate(
 		return Update{}, err
 	}
 
-	inst, err := catalog.Inspect(ctx, conn, updated)
+	changes := config.Differences(stored, updated)
+	subjects := opts.StreamSpec.Subjects
+
+	inspected := updated
+	inspected.RunningFlags = Options{StreamSpec: jsadmin.StreamSpec{Subjects: subjects}, DryRun: opts.DryRun}.flags(nil)
+
+	for _, change := range changes {
+		inspected.RunningFlags = append(inspected.RunningFlags, valueFlag(change.Setting, change.New))
+	}
+
+	inst, err := catalog.Inspect(ctx, conn, inspected)
 	if err != nil {
 		return Update{}, err
 	}
@@ -116,23 +127,27 @@ func PlanUpdate(
 		}
 	}
 
-	update := Update{Changes: config.Differences(stored, updated), before: stored, after: updated}
+	update := Update{Changes: changes, before: stored, after: updated}
 
 	if config.FormatMapping(updated.Columns) != config.FormatMapping(stored.Columns) {
-		update.Warnings = slices.Concat(checkDroppedColumns(stored, updated), checkBacklog(ctx, conn, updated))
+		update.Warnings = slices.Concat(checkDroppedColumns(stored, updated, inst.Table), checkBacklog(ctx, conn, updated))
 	}
 
 	return update, update.Warnings.Fault()
 }
 
 // checkDroppedColumns warns about the columns that a new mapping no longer names, which is easily an oversight.
-func checkDroppedColumns(stored, updated config.Outbox) (findings preflight.Findings) {
+func checkDroppedColumns(stored, updated config.Outbox, table *catalog.Table) (findings preflight.Findings) {
 	var dropped []string
 
 	for field := range decode.Field(decode.NumFields) {
 		isDefault := updated.Columns.Column(field) != "" && !updated.Columns.Explicit(field)
+		column := stored.Columns.Column(field)
 
-		if column := stored.Columns.Column(field); isDefault && column != "" && column != field.String() {
+		// Ignoring a column matters only if there is one.
+		wasDefault := column == field.String() || (column == "" && table.Column(field.String()) == nil)
+
+		if isDefault && !wasDefault {
 			dropped = append(dropped, field.String()+"="+column)
 		}
 	}

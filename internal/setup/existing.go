@@ -43,7 +43,7 @@ func (p *Plan) fitExistingTable(ctx context.Context, inst *catalog.Installation)
 		if missesTopic || slices.Contains(mismatchCodes, finding.Code) {
 			p.keepIndependentFailures()
 
-			return p.suggestCommand(ctx, inst, finding, p.command())
+			return p.suggestCommand(ctx, inst, finding, p.commandWithOwnPublication(inst))
 		}
 	}
 
@@ -61,6 +61,20 @@ func (p *Plan) keepIndependentFailures() {
 			p.prerequisites.Append(f)
 		}
 	}
+}
+
+// commandWithOwnPublication includes the fix for a publication that is unsuitable, and that others may use.
+func (p *Plan) commandWithOwnPublication(inst *catalog.Installation) config.Command {
+	if p.Findings.About(fault.ComponentPublication).Fault() == nil {
+		return p.command()
+	}
+
+	name := preflight.OwnPublication(inst)
+	if name == "" {
+		return p.command()
+	}
+
+	return p.command().With(config.SettingPublication, name)
 }
 
 // rejectNearMiss keeps a mistyped name from creating an empty twin of the user's table.
@@ -115,7 +129,8 @@ func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, p
 
 	for _, finding := range slices.Concat(preflight.Columns(&suggested), surprises) {
 		if finding.Code == fault.CodeTableColumnType {
-			p.reject(finding)
+			p.reject(append(preflight.UniqueID(&suggested), finding)...)
+
 			return nil
 		}
 	}
@@ -154,7 +169,7 @@ func (p *Plan) requireBackfill(ctx context.Context, inst *catalog.Installation) 
 
 	// The suggestion may resolve the warnings about the table.
 	p.Findings = slices.DeleteFunc(p.Findings, func(f preflight.Finding) bool {
-		return f.Code.Component() == fault.ComponentTable && !concernsRows(f)
+		return f.Level == preflight.LevelWarn && f.Code.Component() == fault.ComponentTable && !concernsRows(f)
 	})
 
 	return nil
@@ -202,40 +217,43 @@ func (p *Plan) mayChooseSubjects() bool {
 
 // command returns the setup command that has the options of the plan.
 func (p *Plan) command() config.Command {
-	opts := p.opts
-	command := opts.CommandLine("setup")
+	command := p.opts.CommandLine("setup")
+	command.Flags = append(command.Flags, p.opts.flags(p.others)...)
 
-	switch opts.Backfill {
-	case "":
-	case BackfillAll:
-		command = command.With("backfill", "all")
-	case BackfillNone:
-		command = command.With("backfill", "none")
-	default:
-		command = command.With("backfill-where", string(opts.Backfill))
-	}
+	return command
+}
 
-	flags := []struct {
+// flags returns those that a command needs, besides the definition's, to repeat a setup among other outboxes.
+func (o Options) flags(others []config.Outbox) (flags []config.Flag) {
+	isCondition := o.Backfill != "" && o.Backfill != BackfillAll && o.Backfill != BackfillNone
+
+	candidates := []struct {
 		isSet bool
 		flag  config.Flag
 	}{
-		{len(opts.StreamSpec.Subjects) > 0, valueFlag("stream-subjects", strings.Join(opts.StreamSpec.Subjects, ","))},
-		{opts.StreamSpec.Replicas != 0, valueFlag("replicas", opts.StreamSpec.Replicas)},
-		{opts.StreamSpec.MaxAge != 0, valueFlag("max-age", opts.StreamSpec.MaxAge)},
-		{opts.StreamSpec.MaxBytes != 0, valueFlag("max-bytes", opts.StreamSpec.MaxBytes)},
-		{opts.NoStream, config.Flag{Name: "no-stream"}},
-		{opts.NoSlot, config.Flag{Name: "no-slot"}},
-		{opts.NoFailover, config.Flag{Name: "no-failover"}},
-		{opts.DryRun, config.Flag{Name: "dry-run"}},
+		// Without the name, the command would select the only outbox that exists.
+		{o.Slot == config.DefaultSlot && len(others) > 0, valueFlag("slot", o.Slot)},
+
+		{o.Backfill == BackfillAll, valueFlag("backfill", "all")},
+		{o.Backfill == BackfillNone, valueFlag("backfill", "none")},
+		{isCondition, valueFlag("backfill-where", o.Backfill)},
+		{len(o.StreamSpec.Subjects) > 0, valueFlag("stream-subjects", strings.Join(o.StreamSpec.Subjects, ","))},
+		{o.StreamSpec.Replicas != 0, valueFlag("replicas", o.StreamSpec.Replicas)},
+		{o.StreamSpec.MaxAge != 0, valueFlag("max-age", o.StreamSpec.MaxAge)},
+		{o.StreamSpec.MaxBytes != 0, valueFlag("max-bytes", o.StreamSpec.MaxBytes)},
+		{o.NoStream, config.Flag{Name: "no-stream"}},
+		{o.NoSlot, config.Flag{Name: "no-slot"}},
+		{o.NoFailover, config.Flag{Name: "no-failover"}},
+		{o.DryRun, config.Flag{Name: "dry-run"}},
 	}
 
-	for _, f := range flags {
-		if f.isSet {
-			command.Flags = append(command.Flags, f.flag)
+	for _, candidate := range candidates {
+		if candidate.isSet {
+			flags = append(flags, candidate.flag)
 		}
 	}
 
-	return command
+	return flags
 }
 
 func valueFlag(name string, value any) config.Flag {

@@ -121,7 +121,13 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 		return nil, err
 	}
 
-	inst, err := catalog.Inspect(ctx, conn, opts.Outbox)
+	// The fixes for a stored outbox are updates, to which these flags do not apply.
+	inspected := opts.Outbox
+	if opts.Phase == config.Proposed {
+		inspected.RunningFlags = opts.flags(others)
+	}
+
+	inst, err := catalog.Inspect(ctx, conn, inspected)
 	if err != nil {
 		return nil, err
 	}
@@ -146,14 +152,21 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 	}
 
 	installed := preflight.Installation(inst).NotFixedBySetup()
-	plan.prerequisites = slices.Concat(installed.About(fault.ComponentServer), privileges)
-	plan.Findings = slices.Concat(plan.prerequisites, installed.Except(fault.ComponentServer))
+
+	// These come first, because the statement that creates a publication needs them.
+	isRepair := func(f preflight.Finding) bool {
+		return f.Code.Component() == fault.ComponentServer || f.Code == fault.CodeTableUnlogged || f.Code == fault.CodeTableInherited
+	}
+	repairs := slices.DeleteFunc(slices.Clone(installed), func(f preflight.Finding) bool { return !isRepair(f) })
+
+	plan.prerequisites = slices.Concat(repairs, privileges)
+	plan.Findings = slices.Concat(plan.prerequisites, slices.DeleteFunc(installed, isRepair))
 
 	plan.add(planTables(conn, inst)...)
 	plan.add(planPublication(conn, inst))
 
 	if !opts.NoStream {
-		plan.addStream(ctx)
+		plan.addStream(ctx, inspected)
 	}
 
 	plan.add(plan.planDefinition())
@@ -175,7 +188,9 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 	}
 
 	// After a failure, the table or the receipts may not be readable.
-	if hasFailed := plan.Findings.Fault() != nil; !hasFailed || plan.hasOnlyPrerequisites() {
+	if plan.mayReadTables() {
+		hasFailed := plan.Findings.Fault() != nil
+
 		if err := plan.planBackfill(ctx, inst); err != nil && !hasFailed {
 			return nil, err
 		}
@@ -191,12 +206,12 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 }
 
 // addStream makes a failure of NATS a finding, so that it does not hide those about PostgreSQL.
-func (p *Plan) addStream(ctx context.Context) {
+func (p *Plan) addStream(ctx context.Context, outbox config.Outbox) {
 	var action *Action
 
 	p.natsErr = p.opts.NATSErr
 	if p.natsErr == nil {
-		action, p.natsErr = p.planStream(ctx)
+		action, p.natsErr = p.planStream(ctx, outbox)
 	}
 
 	if p.natsErr == nil {
@@ -209,9 +224,9 @@ func (p *Plan) addStream(ctx context.Context) {
 	p.Findings.AddError(p.natsErr)
 }
 
-// hasOnlyPrerequisites reports whether no failure concerns the objects of the outbox itself.
-func (p *Plan) hasOnlyPrerequisites() bool {
-	return len(p.Findings.Failures()) == len(p.prerequisites.Failures())
+// mayReadTables reports whether the outbox table and the ledger are what they should be, and so safe to query.
+func (p *Plan) mayReadTables() bool {
+	return !p.Findings.Has(fault.CodeTableKind) && p.Findings.About(fault.ComponentSchema).Fault() == nil
 }
 
 func (p *Plan) add(actions ...*Action) {
@@ -257,11 +272,22 @@ func (p *Plan) EarlierFailures() preflight.Findings {
 	return failures[:len(failures)-1]
 }
 
-// Apply creates the missing parts in order, and calls report after each part. It changes nothing if
+// Apply creates the missing parts, and calls report for each of the actions in order. It changes nothing if
 // [Plan.Fault] returns an error.
 func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 	if err := p.Fault(); err != nil {
 		return err
+	}
+
+	// Only the attempt shows whether NATS accepts the stream, so that is made before anything else is created.
+	for _, action := range p.steps {
+		if action.Part != PartStream {
+			continue
+		}
+
+		if err := action.apply(ctx); err != nil {
+			return err
+		}
 	}
 
 	for _, action := range p.steps {

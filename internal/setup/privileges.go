@@ -31,6 +31,17 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 		fs.Fail(fault.CodeServerPrivileges, statement+"; -- as the owner, who can also run setup instead", "role %s may not %s", role, purpose)
 	}
 
+	// Only their owner changes the state tables, so any grant would be in vain.
+	changesState := len(inst.Schema.Pending()) > 0 || (p.opts.Phase == config.Proposed && !may.Define)
+	if changesState && may.StateOwner != "" {
+		owner := pg.ReadableIdentifier(may.StateOwner)
+
+		fs.Fail(fault.CodeServerPrivileges, "run setup as role "+owner+", or give the outbox a --state-schema of its own",
+			"role %s may not change the tables in schema %s, which belong to %s", role, p.opts.StateSchema, owner)
+
+		return fs, nil
+	}
+
 	// Whoever may create a schema owns it afterwards.
 	needsDatabase := inst.Publication == nil
 
@@ -67,10 +78,6 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 
 	if p.opts.Phase == config.Proposed && !inst.Server.CanCreateTemporary {
 		deny(fmt.Sprintf("GRANT TEMPORARY ON DATABASE %s TO %s", database, role), "create temporary tables")
-	}
-
-	if p.opts.Phase == config.Proposed && !may.Define {
-		deny(fmt.Sprintf("GRANT INSERT ON %s TO %s", catalog.SQLName(p.opts.DefinitionTable()), role), "store a definition")
 	}
 
 	if inst.Publication == nil && !may.OwnsTable {

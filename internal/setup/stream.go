@@ -13,7 +13,7 @@ import (
 )
 
 // planStream returns the action for the stream, and adds the findings about it to the plan.
-func (p *Plan) planStream(ctx context.Context) (*Action, error) {
+func (p *Plan) planStream(ctx context.Context, outbox config.Outbox) (*Action, error) {
 	stream, err := p.nats.StreamStatus(ctx, p.opts.StreamSpec.Name)
 	if err != nil {
 		return nil, err
@@ -25,7 +25,7 @@ func (p *Plan) planStream(ctx context.Context) (*Action, error) {
 		want.Subjects = stream.Subjects
 	}
 
-	findings, err := preflight.Stream(ctx, p.nats, stream, want, p.opts.Outbox)
+	findings, err := preflight.Stream(ctx, p.nats, stream, want, outbox)
 	if err != nil {
 		return nil, err
 	}
@@ -35,10 +35,6 @@ func (p *Plan) planStream(ctx context.Context) (*Action, error) {
 		if finding.Code == fault.CodeStreamDiffers {
 			finding.Level = preflight.LevelFail
 			finding.Fix += " # or keep the stream as it is with --no-stream"
-		}
-
-		if subject := preflight.OwnSubject(p.opts.Outbox); finding.Code == fault.CodeStreamOverlap && subject != "" {
-			finding.Fix = p.command().With(config.SettingSubject, subject).String()
 		}
 
 		p.Findings = append(p.Findings, finding)

@@ -87,7 +87,7 @@ func (s *suggester) chooseColumn(field decode.Field) string {
 		return column.Name
 	}
 
-	isRequired := field == decode.FieldEventID || field == decode.FieldPayload
+	isRequired := s.Outbox.Requires(field)
 
 	switch {
 	case sameName == nil && isRequired:
