@@ -14,8 +14,8 @@ import (
 // minDuplicateWindow covers a publish that is delayed by the ack timeout and a change of leader.
 const minDuplicateWindow = 30 * time.Second
 
-// maxAgeFlag is the limit that the fixes recommend. It ends a command.
-const maxAgeFlag = "--max-age 30d # longer than any consumer may be down"
+// maxAgeFlag is the limit that the fixes recommend.
+const maxAgeFlag = "--max-age 30d"
 
 // checkRetention warns about limits that make a stream reject events or drop them unread.
 func (fs *report) checkRetention(ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus) {
@@ -91,7 +91,7 @@ func (fs *report) checkStreamLimits(stream sink.StreamStatus, maxBytesFlag strin
 		// Without any limit, the stream would fill the server's storage instead.
 		flags := "--max-msgs=-1 " + maxBytesFlag
 		if stream.MaxAge <= 0 {
-			flags += " " + maxAgeFlag
+			flags = maxAgeFlag + " " + flags
 		}
 
 		fs.Warn(fault.CodeStreamLimit, preflight.EditStream(stream, "%s", flags),
@@ -100,7 +100,7 @@ func (fs *report) checkStreamLimits(stream sink.StreamStatus, maxBytesFlag strin
 	}
 
 	if isUnlimited := max(stream.MaxMsgs, stream.MaxBytes, int64(stream.MaxAge)) <= 0; isUnlimited && stream.Retention == "limits" {
-		fs.Warn(fault.CodeStreamUnlimited, preflight.EditStream(stream, maxAgeFlag),
+		fs.Warn(fault.CodeStreamUnlimited, preflight.EditStream(stream, "%s # longer than any consumer may be down", maxAgeFlag),
 			"stream %s has no limit: it grows until the server's storage is full, and then delivery stops", stream.Name)
 	}
 
@@ -133,7 +133,7 @@ func (fs *report) checkConsumers(ctx context.Context, nats *jsadmin.Client, stre
 		fs.Warn(fault.CodeStreamConsumers, "nats consumer report "+stream.Name, "%s", err)
 	}
 
-	fix := preflight.EditStream(stream, "--max-msgs=-1 %s --max-age DURATION # longer than any consumer may be down", maxBytesFlag)
+	fix := preflight.EditStream(stream, "--max-age DURATION --max-msgs=-1 %s", maxBytesFlag)
 
 	for _, consumer := range lagging {
 		// It is no longer known whether the dropped messages matched the consumer's filter.

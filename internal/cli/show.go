@@ -47,9 +47,9 @@ func (c *showCommand) run(ctx context.Context, inv *invocation) error {
 		return err
 	}
 
-	blocks := make([]string, len(events))
-	for i, event := range events {
-		blocks[i] = formatEvent(event)
+	var blocks []string
+	for _, event := range events {
+		blocks = append(blocks, formatEvent(event))
 	}
 
 	if mayBeTruncated := len(events) == c.limit && len(selection.EventIDs) != c.limit; mayBeTruncated {

@@ -146,21 +146,9 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 		others: others,
 	}
 
-	privileges, err := plan.checkPrivileges(ctx, inst)
-	if err != nil {
+	if err := plan.checkInstallation(ctx, inst); err != nil {
 		return nil, err
 	}
-
-	installed := preflight.Installation(inst).NotFixedBySetup()
-
-	// These come first, because the statement that creates a publication needs them.
-	isRepair := func(f preflight.Finding) bool {
-		return f.Code.Component() == fault.ComponentServer || f.Code == fault.CodeTableUnlogged || f.Code == fault.CodeTableInherited
-	}
-	repairs := slices.DeleteFunc(slices.Clone(installed), func(f preflight.Finding) bool { return !isRepair(f) })
-
-	plan.prerequisites = slices.Concat(repairs, privileges)
-	plan.Findings = slices.Concat(plan.prerequisites, slices.DeleteFunc(installed, isRepair))
 
 	plan.add(planTables(conn, inst)...)
 	plan.add(planPublication(conn, inst))
@@ -203,6 +191,27 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 	}
 
 	return plan, nil
+}
+
+// checkInstallation sets the findings about PostgreSQL.
+func (p *Plan) checkInstallation(ctx context.Context, inst *catalog.Installation) error {
+	privileges, err := p.checkPrivileges(ctx, inst)
+	if err != nil {
+		return err
+	}
+
+	installed := preflight.Installation(inst).NotFixedBySetup()
+
+	// These come first, because the statement that creates a publication needs them.
+	isRepair := func(f preflight.Finding) bool {
+		return f.Code.Component() == fault.ComponentServer || f.Code == fault.CodeTableUnlogged || f.Code == fault.CodeTableInherited
+	}
+	repairs := slices.DeleteFunc(slices.Clone(installed), func(f preflight.Finding) bool { return !isRepair(f) })
+
+	p.prerequisites = slices.Concat(repairs, privileges)
+	p.Findings = slices.Concat(p.prerequisites, slices.DeleteFunc(installed, isRepair))
+
+	return nil
 }
 
 // addStream makes a failure of NATS a finding, so that it does not hide those about PostgreSQL.

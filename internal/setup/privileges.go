@@ -85,9 +85,16 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 			pg.ReadableIdentifier(p.opts.Publication), catalog.SQLName(p.opts.Table)), "publish a table that it does not own")
 	}
 
+	slotFindings, err := p.checkSlotCreation(ctx, inst)
+
+	return append(fs, slotFindings...), err
+}
+
+// checkSlotCreation reports what would keep the plan from creating a slot, if it has to.
+func (p *Plan) checkSlotCreation(ctx context.Context, inst *catalog.Installation) (fs preflight.Findings, err error) {
 	isLeftToForwarder := p.opts.NoReplacement && p.opts.Phase != config.Proposed
 	if createsSlot := inst.Slot == nil && !p.opts.NoSlot && !isLeftToForwarder; !createsSlot {
-		return fs, nil
+		return nil, nil
 	}
 
 	limits, err := catalog.ReadReplicationLimits(ctx, p.conn)
