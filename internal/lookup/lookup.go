@@ -21,8 +21,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// peekTimeout limits the search of the slot. Without its result, the whole ledger is searched instead.
-const peekTimeout = 2 * time.Second
+const (
+	// peekTimeout limits the search of the slot. Without its result, the whole ledger is searched instead.
+	peekTimeout = 2 * time.Second
+
+	// rowlessPeekTimeout applies if none of the events has a row. Most such events have been pruned, or never existed.
+	rowlessPeekTimeout = 300 * time.Millisecond
+)
 
 // Options select events by event ID or by aggregate.
 type Options struct {
@@ -94,7 +99,7 @@ func (s *search) noMatch(selection outboxtable.Selection) error {
 	if len(selection.EventIDs) > 0 && s.inSlot == nil {
 		message := fmt.Sprintf("neither table %s nor the receipts have such an event, and the slot could not be searched for it", s.outbox.Table)
 
-		return fault.NewTransient(message, s.outbox.Command("status")+" # try again once the slot has no backlog", nil)
+		return fault.NewOperator(fault.CodeEventUnknown, message, s.outbox.Command("wait")+" # then try again", nil)
 	}
 
 	if len(selection.EventIDs) > 0 {
@@ -210,7 +215,12 @@ func (s *search) gatherEvidence(ctx context.Context) (err error) {
 // explainAbsence looks further for events that have no receipt where one was to be expected.
 func (s *search) explainAbsence(ctx context.Context, ids []string, xids map[string]uint64) error {
 	// The slot also has the events whose rows were deleted at once.
-	s.peekSlot(ctx, ids)
+	timeout := rowlessPeekTimeout
+	if slices.ContainsFunc(ids, func(id string) bool { return xids[id] != 0 }) {
+		timeout = peekTimeout
+	}
+
+	s.peekSlot(ctx, ids, timeout)
 
 	ids = slices.DeleteFunc(ids, s.isAccountedFor)
 
@@ -247,7 +257,7 @@ func (s *search) lookAgain(ctx context.Context, ids []string, xids map[string]ui
 		return err
 	}
 
-	s.peekSlot(ctx, ids)
+	s.peekSlot(ctx, ids, peekTimeout)
 
 	found, err := s.ledger.FindSince(ctx, ids, xids)
 	if err != nil {
@@ -291,15 +301,20 @@ func (s *search) readDeadLetters(ctx context.Context, ids []string) error {
 	return err
 }
 
-// peekSlot adds to inSlot if the slot can be read quickly, and otherwise sets it to nil. A slot that needs replacement holds nothing.
-func (s *search) peekSlot(ctx context.Context, ids []string) {
-	if info, err := slot.Read(ctx, s.conn, s.outbox.Slot); err == nil && info.Health() != slot.Usable {
+// holdsNothing reports whether a slot needs replacement, or has reached the end of the WAL.
+func holdsNothing(info *slot.Info) bool {
+	return info.Health() != slot.Usable || (info.LagBytes != nil && *info.LagBytes <= 0)
+}
+
+// peekSlot adds to inSlot if the slot can be read in time, and otherwise sets it to nil.
+func (s *search) peekSlot(ctx context.Context, ids []string, timeout time.Duration) {
+	if info, err := slot.Read(ctx, s.conn, s.outbox.Slot); err == nil && holdsNothing(info) {
 		s.inSlot = map[string]bool{}
 
 		return
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, peekTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	inSlot := map[string]bool{}

@@ -157,7 +157,7 @@ func (m *Monitor) logWarnings(s Snapshot) {
 	m.loggedWarnings = s.Findings
 }
 
-// logStall logs a stall that the forwarder is not aware of. It logs a failure of its own itself.
+// logStall logs a stall that the forwarder is not aware of. The forwarder logs its own failures.
 func (m *Monitor) logStall(d Document, s Snapshot) {
 	isStalled := d.IsStalled() && d.Process.Leads && d.Process.Forwarder.Fault == nil
 
