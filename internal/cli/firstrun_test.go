@@ -132,12 +132,12 @@ func TestSetupNeedsToStoreItsDefinition(t *testing.T) {
 
 	role := testenv.UniqueName("app")
 	env.exec(t, "CREATE ROLE "+role+" LOGIN REPLICATION", "CREATE PUBLICATION outbox FOR TABLE outbox",
-		"GRANT USAGE ON SCHEMA outbox_cdc TO "+role, "GRANT ALL ON ALL TABLES IN SCHEMA public, outbox_cdc TO "+role,
-		"REVOKE INSERT ON outbox_cdc.outbox_definition FROM "+role)
+		"GRANT USAGE ON SCHEMA outbox_cdc TO "+role, "GRANT SELECT ON ALL TABLES IN SCHEMA public, outbox_cdc TO "+role)
 	env["DATABASE_URL"] = testenv.WithUser(t, env["DATABASE_URL"], role, "")
 
 	stdout, stderr := env.run(t, 3, "setup")
 	expectContains(t, stderr, "run setup as role postgres")
+	expectHidden(t, stderr, "GRANT")
 	expectHidden(t, stdout, "created")
 }
 

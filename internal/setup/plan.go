@@ -202,6 +202,13 @@ func (p *Plan) checkInstallation(ctx context.Context, inst *catalog.Installation
 
 	installed := preflight.Installation(inst).NotFixedBySetup()
 
+	// No grant on the state tables helps a role that would have to own them.
+	if privileges.Has(fault.CodeSchemaOwner) {
+		installed = slices.DeleteFunc(installed, func(f preflight.Finding) bool {
+			return f.Code == fault.CodeReceiptPrivileges || f.Code == fault.CodeDeadLetterPrivileges
+		})
+	}
+
 	// These come first, because the statement that creates a publication needs them.
 	isRepair := func(f preflight.Finding) bool {
 		return f.Code.Component() == fault.ComponentServer || f.Code == fault.CodeTableUnlogged || f.Code == fault.CodeTableInherited
@@ -288,24 +295,8 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 		return err
 	}
 
-	// Only the attempt shows whether NATS accepts the stream, so that is made before anything else is created.
-	for _, action := range p.steps {
-		if action.Part != PartStream {
-			continue
-		}
-
-		if err := action.apply(ctx); err != nil {
-			return err
-		}
-	}
-
-	for _, action := range p.steps {
-		if err := action.apply(ctx); err != nil {
-			return err
-		}
-		if slices.Contains(p.Actions, action) {
-			report(*action)
-		}
+	if err := p.applySteps(ctx, report); err != nil {
+		return err
 	}
 
 	// Some checks need all parts to exist, and a concurrent setup may have used other options.
@@ -315,4 +306,30 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 	}
 
 	return outcome.Findings.Fault()
+}
+
+func (p *Plan) applySteps(ctx context.Context, report func(Action)) error {
+	// Only the attempt shows whether NATS accepts the stream, so that is made before anything else is created.
+	stream := slices.IndexFunc(p.steps, func(action *Action) bool { return action.Part == PartStream })
+	if stream >= 0 {
+		if err := p.steps[stream].apply(ctx); err != nil {
+			return err
+		}
+	}
+
+	for i, action := range p.steps {
+		if err := action.apply(ctx); err != nil {
+			if i < stream {
+				report(*p.steps[stream])
+			}
+
+			return err
+		}
+
+		if slices.Contains(p.Actions, action) {
+			report(*action)
+		}
+	}
+
+	return nil
 }

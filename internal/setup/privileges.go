@@ -36,7 +36,7 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 	if changesState && may.StateOwner != "" {
 		owner := pg.ReadableIdentifier(may.StateOwner)
 
-		fs.Fail(fault.CodeServerPrivileges, "run setup as role "+owner+", or give the outbox a --state-schema of its own",
+		fs.Fail(fault.CodeSchemaOwner, "run setup as role "+owner+", or give the outbox a --state-schema of its own",
 			"role %s may not change the tables in schema %s, which belong to %s", role, p.opts.StateSchema, owner)
 
 		return fs, nil

@@ -139,7 +139,8 @@ func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audi
 
 	// A WAL sender that keeps starting over is busy, but gets nowhere.
 	isDecoding := s.Sender.State == slot.SenderDecoding
-	isWorking := isDecoding && s.Sender.IsAlive && !s.IsRestarting
+	isBusy := isDecoding && s.Sender.IsAlive
+	isWorking := isBusy && !s.IsRestarting
 
 	switch {
 	case isMoving, isWorking:
@@ -151,6 +152,11 @@ func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audi
 	}
 
 	s.StillFor = s.At.Sub(o.history.movedAt)
+
+	// The present sender may be the one that lasts, so only the time of its predecessors counts against it.
+	if isBusy && s.IsRestarting {
+		s.StillFor = max(0, s.StillFor-s.leaderAge())
+	}
 }
 
 // isKeepingUp reports whether the only undelivered events in the slot are those in transit.
