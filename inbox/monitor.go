@@ -44,7 +44,10 @@ func (m *monitor) inspect(ctx context.Context) error {
 		return err
 	}
 
-	m.warnIfRemoved(stream.CachedInfo(), info)
+	if err := m.warnIfRemoved(ctx, stream, info); err != nil {
+		return err
+	}
+
 	m.warnIfStalled(info)
 	m.previous = info
 
@@ -52,25 +55,37 @@ func (m *monitor) inspect(ctx context.Context) error {
 }
 
 // warnIfRemoved reports messages that left the stream before they were delivered. With a filter, it
-// is no longer known whether they matched.
-func (m *monitor) warnIfRemoved(stream *jetstream.StreamInfo, info *jetstream.ConsumerInfo) {
-	first := stream.State.FirstSeq
+// is no longer known whether they matched. The stream's cached information must be older than info.
+func (m *monitor) warnIfRemoved(ctx context.Context, stream jetstream.Stream, info *jetstream.ConsumerInfo) error {
+	first := stream.CachedInfo().State.FirstSeq
 
 	// The other policies routinely remove what does not match this consumer's filter.
-	keepsAll := stream.Config.Retention == jetstream.LimitsPolicy
+	keepsAll := stream.CachedInfo().Config.Retention == jetstream.LimitsPolicy
 	behind := keepsAll && first > info.Delivered.Stream+1
 
 	// A pull or a purge moves the consumer past the gap. What remains is a backlog that has shrunk
 	// by more than was delivered.
+	previous := m.previous
+	shrunk := previous != nil && info.Delivered.Consumer+info.NumPending < previous.Delivered.Consumer+previous.NumPending
 	skipped := false
-	if previous := m.previous; previous != nil && first > previous.Delivered.Stream+1 {
-		skipped = info.Delivered.Consumer+info.NumPending < previous.Delivered.Consumer+previous.NumPending
+
+	if shrunk {
+		// That may have happened after the stream was read.
+		current, err := stream.Info(ctx)
+		if err != nil {
+			return fmt.Errorf("read stream %s: %w", m.cfg.Stream, err)
+		}
+
+		first = current.State.FirstSeq
+		skipped = first > previous.Delivered.Stream+1
 	}
 
 	if behind || skipped {
 		m.cfg.Logger.Warn("the stream's retention may have removed unread events: replay them, and raise its limits",
 			"stream", m.cfg.Stream, "first_sequence", first)
 	}
+
+	return nil
 }
 
 func (m *monitor) warnIfStalled(info *jetstream.ConsumerInfo) {
