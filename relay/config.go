@@ -142,7 +142,7 @@ type Config struct {
 	// Defaults to 10 seconds.
 	ShutdownTimeout time.Duration // --shutdown-timeout
 
-	// Retention makes the leader periodically delete delivered rows that are older than this. By
+	// Retention makes the leader periodically delete rows that were delivered longer ago than this. By
 	// default, no row is deleted.
 	Retention time.Duration // --retention
 

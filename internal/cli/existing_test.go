@@ -207,12 +207,12 @@ func TestExistingTablesWorkAtTheSecondTry(t *testing.T) {
 	}
 }
 
-// prune deletes the rows that are older than an hour, without the delay for events that were just delivered.
+// prune deletes the rows whose time is older than an hour, as if they had been delivered before that.
 func (env environment) prune(t *testing.T) {
 	t.Helper()
 
 	env.run(t, 0, "wait")
-	env.exec(t, "UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '10 minutes'")
+	env.exec(t, "UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '61 minutes'")
 	env.run(t, 0, "prune", "--retention", "1h")
 }
 
@@ -398,7 +398,7 @@ func TestUpdateReportsWhatItDropsOrIgnores(t *testing.T) {
 
 	findings, _ := env.run(t, 0, "check", "--json")
 	expectContains(t, findings, "table-no-time")
-	expectHidden(t, findings, "table-unpruned")
+	expectContains(t, findings, "table-unpruned")
 }
 
 // followHint runs the last command that some output suggests.
@@ -461,16 +461,19 @@ func TestWrongTimeUnitIsRefused(t *testing.T) {
 	env.run(t, 0, "prune", "--retention", "7d")
 }
 
-func TestHintOfPruneMapsTheCreationTime(t *testing.T) {
+func TestHintOfSinceMapsTheCreationTime(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
 	env.exec(t, `CREATE TABLE outbox (id bigserial PRIMARY KEY, payload jsonb, "createdAt" timestamp(3))`)
 	env.run(t, 0, "setup", "--columns", "event_id=id", "--subject", "outbox.event")
 
-	_, stderr := env.run(t, 3, "prune", "--retention", "1h")
-	env.followHint(t, stderr)
+	// Unlike --since, prune can do without a time.
 	env.run(t, 0, "prune", "--retention", "1h")
+
+	_, stderr := env.run(t, 3, "verify", "--since", "1h")
+	env.followHint(t, stderr)
+	env.run(t, 0, "verify", "--since", "1h")
 }
 
 func TestSetupAccountsForEveryColumn(t *testing.T) {

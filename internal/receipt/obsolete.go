@@ -2,12 +2,8 @@ package receipt
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"slices"
 	"time"
-
-	"github.com/jackc/pgx/v5"
 )
 
 // ObsoleteAge is the age at which a receipt is deleted at the latest, if none of its rows remain.
@@ -55,8 +51,23 @@ type oldReceipt struct {
 	IsOld       bool
 }
 
+type namedEvents struct {
+	ID       int64
+	EventIDs []string
+}
+
 const (
-	eventIDsSQL = `SELECT event_ids FROM {schema}.outbox_receipt WHERE source = $1 AND id = $2`
+	// eventIDsSQL returns the first of the receipts $2, up to about 10,000 events.
+	eventIDsSQL = `
+		WITH wanted AS (
+			SELECT id, event_ids, sum(events) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) - events AS preceding_events
+			FROM {schema}.outbox_receipt
+			WHERE source = $1 AND ` + amongIDsSQL + `
+		)
+		SELECT id, event_ids
+		FROM wanted
+		WHERE preceding_events < 10000
+		ORDER BY id`
 
 	// A receipt may have become owed since it was read.
 	deleteReceiptsSQL = `
@@ -104,28 +115,40 @@ func (l Ledger) findObsolete(ctx context.Context, findRows RowFinder, receipts [
 		return nil, err
 	}
 
-	var obsolete []int64
+	var suspects []int64
 
 	for _, r := range receipts {
-		if hasRow[r.LastEventID] {
-			continue
+		if !hasRow[r.LastEventID] {
+			suspects = append(suspects, r.ID)
+		}
+	}
+
+	var obsolete []int64
+
+	for len(suspects) > 0 {
+		page, err := collect[namedEvents](ctx, l, eventIDsSQL, l.Source, suspects)
+		if err != nil || len(page) == 0 {
+			return obsolete, err
 		}
 
 		var eventIDs []string
-
-		err := l.DB.QueryRow(ctx, l.sql(eventIDsSQL), binaryMode, l.Source, r.ID).Scan(&eventIDs)
-		if err != nil && !errors.Is(err, pgx.ErrNoRows) {
-			return nil, fmt.Errorf("read receipts: %w", err)
+		for _, r := range page {
+			eventIDs = append(eventIDs, r.EventIDs...)
 		}
 
-		remaining, err := findRows(ctx, eventIDs)
+		hasRow, err := findRows(ctx, eventIDs)
 		if err != nil {
 			return nil, err
 		}
 
-		if len(remaining) == 0 {
-			obsolete = append(obsolete, r.ID)
+		for _, r := range page {
+			if !slices.ContainsFunc(r.EventIDs, func(id string) bool { return hasRow[id] }) {
+				obsolete = append(obsolete, r.ID)
+			}
 		}
+
+		lastID := page[len(page)-1].ID
+		suspects = slices.DeleteFunc(suspects, func(id int64) bool { return id <= lastID })
 	}
 
 	return obsolete, nil

@@ -1,8 +1,8 @@
 // Package bench holds the benchmarks behind make bench. They measure the built forwarder against
 // real servers, and compare it with a minimal forwarder (package bareloop) or with an earlier build,
 // the baseline. Each figure is printed next to its target. A missed target fails only
-// BenchmarkRecovery, History, Idle and Resume, because the other figures depend more on the machine. The
-// benchmarks require Linux and PostgreSQL 15 or later.
+// BenchmarkRecovery, History, Prune, Idle and Resume, because the other figures depend more on the machine.
+// The benchmarks require Linux and PostgreSQL 15 or later.
 //
 // To run one benchmark, or one of its conditions:
 //
