@@ -142,8 +142,8 @@ func (l Ledger) placeRequest(ctx context.Context, request dueRequest, served ser
 
 // servedEvents are the events for which a request has become pointless, by its reason.
 //
-// A recovery is pointless once the event has any message. A copy is pointless if an earlier leader has
-// published it, and a failover has then lost the placement but not the request.
+// A recovery or backfill is pointless once the event has any message. A copy is pointless if an earlier
+// leader has published it, and a failover has then lost the placement but not the request.
 type servedEvents map[Reason]*IDSet
 
 func (s servedEvents) add(reason Reason, id string) {
@@ -155,6 +155,10 @@ func (s servedEvents) add(reason Reason, id string) {
 }
 
 func (s servedEvents) contains(reason Reason, id string) bool {
+	if reason == ReasonBackfill {
+		reason = ReasonRecover
+	}
+
 	return s[reason] != nil && s[reason].Contains(id)
 }
 
@@ -186,7 +190,7 @@ func (l Ledger) readServed(ctx context.Context, session Session, requests []dueR
 
 	for _, request := range requests {
 		afterID = min(afterID, request.AfterID)
-		hasRecovery = hasRecovery || request.Reason == ReasonRecover
+		hasRecovery = hasRecovery || !wire.IsRequestedCopy(string(request.Reason))
 	}
 
 	served := servedEvents{}

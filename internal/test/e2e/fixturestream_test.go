@@ -68,11 +68,28 @@ func (o *outbox) expectStored(ids ...string) {
 
 	o.waitStored(len(ids))
 	messages := o.published()
-	if got := testenv.MessageIDs(messages); !slices.Equal(got, ids) {
+	if got := originalIDs(messages); !slices.Equal(got, ids) {
 		o.tb.Fatalf("stream holds %s, want %s", summary(got), summary(ids))
 	}
 
 	o.expectIncreasingPositions(messages)
+}
+
+// originalIDs returns the message IDs, without the position that a backfill appends to a UUID.
+func originalIDs(messages []testenv.Message) []string {
+	ids := testenv.MessageIDs(messages)
+
+	for i, m := range messages {
+		if m.Header.Get("Outbox-Republished") == "recover" && ids[i] == backfillID(m) {
+			ids[i] = m.Header.Get("Outbox-Event-Id")
+		}
+	}
+
+	return ids
+}
+
+func backfillID(m testenv.Message) string {
+	return m.Header.Get("Outbox-Event-Id") + "~" + m.Header.Get("Outbox-Position")
 }
 
 // expectCommitOrder is like expectAll for concurrent writers, whose commits are not in ID order.
@@ -112,7 +129,7 @@ func (o *outbox) expectEachRowInOrder(messages []testenv.Message) {
 		}
 	}
 
-	got := slices.Sorted(slices.Values(testenv.MessageIDs(messages)))
+	got := slices.Sorted(slices.Values(originalIDs(messages)))
 	want := slices.Sorted(slices.Values(o.rows()))
 	if !slices.Equal(got, want) {
 		o.tb.Fatalf("stream holds %s, want %s", summary(got), summary(want))
