@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
@@ -95,9 +96,9 @@ func (l Ledger) fence(ctx context.Context, session Session) error {
 }
 
 const (
-	requestSQL = `SELECT event_ids, dead_letters FROM {schema}.outbox_receipt WHERE source = $1 AND id = $2`
+	requestSQL = `SELECT event_ids, positions, dead_letters FROM {schema}.outbox_receipt WHERE source = $1 AND id = $2`
 
-	narrowRequestSQL = `UPDATE {schema}.outbox_receipt SET event_ids = $3, dead_letters = $4 WHERE source = $1 AND id = $2`
+	narrowRequestSQL = `UPDATE {schema}.outbox_receipt SET event_ids = $3, positions = $4, has_copies = true WHERE source = $1 AND id = $2`
 	placeRequestSQL  = `UPDATE {schema}.outbox_receipt SET last_position = $3 WHERE source = $1 AND id = $2`
 	deleteRequestSQL = `DELETE FROM {schema}.outbox_receipt WHERE source = $1 AND id = $2`
 )
@@ -105,39 +106,37 @@ const (
 // placeRequest places those events of a request that have not been served, and returns their number.
 func (l Ledger) placeRequest(ctx context.Context, request dueRequest, served servedEvents, first decode.Position) (int, error) {
 	var (
-		ids, keptIDs                 []string
-		deadLetters, keptDeadLetters []int64
+		ids         []string
+		positions   []byte
+		deadLetters []int64
 	)
 
-	if err := l.DB.QueryRow(ctx, l.sql(requestSQL), binaryMode, l.Source, request.ID).Scan(&ids, &deadLetters); err != nil {
+	if err := l.DB.QueryRow(ctx, l.sql(requestSQL), binaryMode, l.Source, request.ID).Scan(&ids, &positions, &deadLetters); err != nil {
 		return 0, fmt.Errorf("read request: %w", err)
 	}
 
-	for i, id := range ids {
-		if served.contains(request.Reason, id) {
-			continue
-		}
-
-		keptIDs = append(keptIDs, id)
-		if i < len(deadLetters) {
-			keptDeadLetters = append(keptDeadLetters, deadLetters[i])
-		}
+	events, err := requestedEvents(ids, positions, request.Reason, deadLetters)
+	if err != nil {
+		return 0, err
 	}
 
-	if len(keptIDs) == 0 {
+	kept := slices.DeleteFunc(events, func(e Event) bool { return served.contains(Reason(e.Republished), e.ID) })
+	if len(kept) == 0 {
 		return 0, l.exec(ctx, "delete request", deleteRequestSQL, l.Source, request.ID)
 	}
 
-	if len(keptIDs) < len(ids) {
-		if err := l.exec(ctx, "narrow request", narrowRequestSQL, l.Source, request.ID, keptIDs, keptDeadLetters); err != nil {
+	if len(kept) < len(ids) {
+		keptIDs, keptPositions := packEvents(kept)
+
+		if err := l.exec(ctx, "narrow request", narrowRequestSQL, l.Source, request.ID, keptIDs, keptPositions); err != nil {
 			return 0, err
 		}
 	}
 
 	last := first
-	last.Ordinal += uint64(len(keptIDs) - 1)
+	last.Ordinal += uint64(len(kept) - 1)
 
-	return len(keptIDs), l.exec(ctx, "store position", placeRequestSQL, l.Source, request.ID, appendPosition(nil, last))
+	return len(kept), l.exec(ctx, "store position", placeRequestSQL, l.Source, request.ID, appendPosition(nil, last))
 }
 
 // servedEvents are the events for which a request has become pointless, by its reason.
