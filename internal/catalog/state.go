@@ -41,6 +41,8 @@ const isDisposableSQL = `
 	           LEFT JOIN pg_class c ON d.classid = 'pg_class'::regclass AND c.oid = d.objid
 	           WHERE d.refclassid = 'pg_namespace'::regclass AND d.refobjid = n.oid AND d.deptype = 'n'
 	             AND (c.relname = ANY ($2::name[])) IS NOT TRUE
+	             AND (d.classid = 'pg_proc'::regclass
+	                  AND d.objid = to_regprocedure(format('%I.outbox_advance_sequence()', nspname))) IS NOT TRUE
 	             AND NOT EXISTS (SELECT FROM pg_depend
 	                             WHERE classid = d.classid AND objid = d.objid AND deptype = 'i')
 	       )
@@ -48,7 +50,7 @@ const isDisposableSQL = `
 	WHERE nspname = $1`
 
 // IsStateSchemaDisposable reports whether the migrations have created the state schema, which must exist,
-// and whether it contains only their tables.
+// and whether it contains only their objects.
 func IsStateSchemaDisposable(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (isDisposable bool, err error) {
 	row := conn.QueryRow(ctx, isDisposableSQL, outbox.StateSchema, Migrations(outbox).StateTables(), migrations.SchemaComment)
 	if err := row.Scan(&isDisposable); err != nil {

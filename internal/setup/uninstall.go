@@ -440,7 +440,9 @@ func (u *uninstaller) dropSchema(ctx context.Context, tx pgx.Tx) error {
 		tables[i] = u.outbox.StateTable(name).Sanitize()
 	}
 
-	script := fmt.Sprintf("DROP TABLE IF EXISTS %s; DROP SCHEMA %s", strings.Join(tables, ", "), pg.QuoteIdentifier(u.outbox.StateSchema))
+	const dropSQL = `DROP TABLE IF EXISTS %s; DROP FUNCTION IF EXISTS %[2]s.outbox_advance_sequence(); DROP SCHEMA %[2]s`
+
+	script := fmt.Sprintf(dropSQL, strings.Join(tables, ", "), pg.QuoteIdentifier(u.outbox.StateSchema))
 	if _, err := tx.Exec(ctx, script); err != nil {
 		return fmt.Errorf("drop schema %s: %w", u.outbox.StateSchema, err)
 	}

@@ -1,11 +1,16 @@
 package e2e
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/nats-io/nats.go/jetstream"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -72,4 +77,46 @@ func TestRollbackAcrossAnUpgradeIsInOrder(t *testing.T) {
 
 	expectIDs(t, o.publishedIDs(), o.rows())
 	o.succeed("verify")
+}
+
+// Logical replication leaves the sequences at their start, and copies the other cluster's transaction IDs.
+func TestUpgradeNeedsNoSequencesOfTheStateSchema(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+
+	// Failed inserts could otherwise use up the few IDs that are taken.
+	o.exec(
+		"ALTER TABLE outbox_cdc.outbox_receipt ALTER id RESTART WITH 1000",
+		"ALTER TABLE outbox_cdc.outbox_dead_letter ALTER id RESTART WITH 1000")
+
+	o.insertEvent("poison", "1", "elsewhere")
+	o.deliverAndStop("first", 3)
+	o.deliverAndStop("second", 3)
+
+	o.moveToNewCluster()
+	o.exec(
+		"UPDATE outbox_cdc.outbox_receipt SET stored_by = '4000000000'",
+		"ALTER TABLE outbox_cdc.outbox_receipt ALTER id RESTART",
+		"ALTER TABLE outbox_cdc.outbox_dead_letter ALTER id RESTART")
+
+	definition := config.Outbox{Table: decode.TableName{Schema: "public", Name: "outbox"}, StateSchema: "outbox_cdc"}
+	o.exec(setup.RoleSQL(definition, catalog.Server{Database: "postgres"})...)
+	o.forwarderDatabaseURL = testenv.WithUser(t, o.databaseURL, "outbox_cdc", "unused")
+
+	o.insert("upgraded", 3)
+	o.startStreaming("--accept-new-cluster")
+	o.insertEvent("poison", "2", "elsewhere")
+	o.deliverAll()
+
+	expectIDs(t, o.publishedIDs(), slices.Concat(o.idsOf("first"), o.idsOf("second"), o.idsOf("upgraded")))
+	o.expectValue("2", "SELECT count(*) FILTER (WHERE id >= 1000) FROM outbox_cdc.outbox_dead_letter")
+	o.expectValue("true", `
+		SELECT (array_agg(id ORDER BY number) = array_agg(id ORDER BY id))::text
+		FROM outbox_cdc.outbox_receipt
+		WHERE number IS NOT NULL`)
+
+	for _, aggregate := range []string{"order/first", "order/upgraded"} {
+		o.expectStates([]string{"delivered", "delivered", "delivered"}, "--aggregate", aggregate)
+	}
 }
