@@ -199,7 +199,7 @@ func parseMapping(t *testing.T, text string) decode.Mapping {
 	return mapping
 }
 
-func TestPartitionsArePublishedViaRootOrIndividually(t *testing.T) {
+func TestPartitionsMustBePublishedViaTheRoot(t *testing.T) {
 	const partitionOutboxSQL = `
 		DROP TABLE outbox;
 		CREATE TABLE outbox (event_id uuid, aggregate_type text, event_type text, payload jsonb, at date)
@@ -215,8 +215,8 @@ func TestPartitionsArePublishedViaRootOrIndividually(t *testing.T) {
 
 		findings := o.Preflight()
 
-		wantWarning := !viaRoot
-		if findings.Fault() != nil || findings.Has(fault.CodePublicationRoot) != wantWarning {
+		isRefused := findings.Fault() != nil && findings.Has(fault.CodePublicationRoot)
+		if isRefused == viaRoot {
 			t.Errorf("publish_via_partition_root = %t: %v", viaRoot, findings)
 		}
 	}

@@ -38,19 +38,16 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 		return
 	}
 
-	publishedAs := outbox.Table
+	// Otherwise the WAL names only the partition. Once that has been detached or dropped, nothing shows that
+	// its rows were events.
 	if inst.Table.IsPartitioned && !publication.ViaPartitionRoot {
-		fs.Warn(fault.CodePublicationRoot, alterPublication(inst, "SET (publish_via_partition_root = true)"),
-			"publication %s publishes the partitions of %s, not the table itself", publication.Name, outbox.Table)
-
-		// The catalog then lists only partitions, so without one there is nothing to compare.
-		if len(inst.Table.Partitions) == 0 {
-			return
-		}
-		publishedAs = inst.Table.Partitions[0]
+		fs.Fail(fault.CodePublicationRoot, alterPublication(inst, "SET (publish_via_partition_root = true)"),
+			"publication %s publishes the partitions of %s; expected publish_via_partition_root = true",
+			publication.Name, outbox.Table)
+		return
 	}
 
-	entry := publication.Find(publishedAs)
+	entry := publication.Find(outbox.Table)
 	if entry == nil {
 		fs.Fail(fault.CodePublicationTable, alterPublication(inst, "ADD TABLE "+catalog.SQLName(outbox.Table)),
 			"publication %s does not include table %s; after the fix, recover publishes the missed rows",

@@ -74,26 +74,50 @@ func TestPartitionsAreForwardedAsOneOutbox(t *testing.T) {
 		VALUES ($1::text::date, 'order', 'a', 'placed')
 		RETURNING event_id::text`
 
-	for _, viaRoot := range []bool{true, false} {
-		t.Run(fmt.Sprintf("via root %t", viaRoot), func(t *testing.T) {
-			t.Parallel()
+	o := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
 
-			o := newOutbox(t, testenv.SharedNATS(t), withTable(createTable))
-			o.exec(fmt.Sprintf("ALTER PUBLICATION %s SET (publish_via_partition_root = %t)", o.slot, viaRoot))
-			f := o.startStreaming()
-			first := o.value(insertOnDay, "2026-01-01")
+	// The events that were written before the fix name their partition.
+	o.exec(fmt.Sprintf("ALTER PUBLICATION %s SET (publish_via_partition_root = false)", o.slot))
+	first := o.value(insertOnDay, "2026-01-01")
+	o.start().expectFailed("publishes the partitions", "SET (publish_via_partition_root = true)")
 
-			o.exec("CREATE TABLE outbox_2 PARTITION OF outbox FOR VALUES FROM ('2026-01-02') TO ('2026-01-03')")
-			second := o.value(insertOnDay, "2026-01-02")
-			third := o.value(insertOnDay, "2026-01-01")
-			o.waitStored(3)
+	o.exec(fmt.Sprintf("ALTER PUBLICATION %s SET (publish_via_partition_root = true)", o.slot))
+	f := o.startStreaming()
 
-			o.exec("ALTER TABLE outbox DETACH PARTITION outbox_1", "DROP TABLE outbox_1")
-			fourth := o.value(insertOnDay, "2026-01-02")
+	o.exec("CREATE TABLE outbox_2 PARTITION OF outbox FOR VALUES FROM ('2026-01-02') TO ('2026-01-03')")
+	second := o.value(insertOnDay, "2026-01-02")
+	o.waitConfirmed()
+	f.stop()
 
-			o.expectStored(first, second, third, fourth)
-			o.waitConfirmed()
-			f.waitReady()
-		})
-	}
+	third := o.value(insertOnDay, "2026-01-01")
+	o.exec("ALTER TABLE outbox DETACH PARTITION outbox_1", "DROP TABLE outbox_1")
+	fourth := o.value(insertOnDay, "2026-01-02")
+
+	o.startStreaming()
+	o.expectStored(first, second, third, fourth)
+}
+
+// This is the procedure that the documentation gives for a publication of all tables.
+func TestTableRebuiltInTwoStepsRepeatsNothing(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t),
+		withTable("CREATE PUBLICATION everything FOR ALL TABLES"), definedWith("--publication", "everything"))
+	o.updateStream(shortWindow)
+
+	f := o.startStreaming()
+	o.insert("history", 5)
+
+	o.exec("CREATE TABLE rebuilt (LIKE outbox INCLUDING ALL)", "INSERT INTO rebuilt OVERRIDING SYSTEM VALUE SELECT * FROM outbox")
+	o.deliverAll()
+	f.stop()
+
+	// The backlog of the dropped table has the outbox's name.
+	o.insert("backlog", 2)
+	want := o.rows()
+	o.exec("DROP TABLE outbox", "ALTER TABLE rebuilt RENAME TO outbox")
+
+	o.startStreaming()
+	o.deliverAll()
+	expectIDs(t, o.publishedIDs(), want)
 }
