@@ -76,6 +76,13 @@ func TestUnreachableSynchronousStandbyBlocksNothing(t *testing.T) {
 		end(f)
 	}
 
+	delivered := o.rows()
+
+	o.startStreaming()
+	o.insertEvent("poison", "1", "elsewhere")
+	o.expectStored(append(delivered, o.insertEvent("after", "1"))...)
+	o.expectValue("1", "SELECT count(*) FROM outbox_cdc.outbox_dead_letter")
+
 	o.expectValue("0", "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
 }
 
