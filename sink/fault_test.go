@@ -17,6 +17,9 @@ func TestNATSErrorsGetAClassCodeAndHint(t *testing.T) {
 	apiError := func(code jetstream.ErrorCode) error {
 		return &sink.Error{Kind: sink.ErrAPI, Err: &jetstream.APIError{ErrorCode: code}}
 	}
+	streamFull := func(description string) error {
+		return &sink.PublishError{Stream: "S", Code: 10077, Description: description}
+	}
 	otherSubjects := sink.StreamStatus{Exists: true, Name: "S", Subjects: []string{"other.>"}}
 
 	for _, tc := range []struct {
@@ -32,6 +35,8 @@ func TestNATSErrorsGetAClassCodeAndHint(t *testing.T) {
 		{apiError(jetstream.JSErrCodeStreamNotFound), fault.Operator, fault.CodeStreamError, ""},
 		{apiError(65535), fault.Operator, fault.CodeStreamError, ""},
 		{&sink.PublishError{Stream: "S", Code: 10077}, fault.Transient, fault.CodeStreamRejected, "nats stream edit S --max-bytes"},
+		{streamFull("maximum messages exceeded"), fault.Transient, fault.CodeStreamRejected, "--max-msgs COUNT"},
+		{streamFull("maximum messages per subject exceeded"), fault.Transient, fault.CodeStreamRejected, "--max-msgs-per-subject COUNT"},
 		{sink.StreamStatus{}.Validate("a"), fault.Operator, fault.CodeStreamMissing, "outbox-cdc setup"},
 		{otherSubjects.Validate("a.{topic}"), fault.Operator, fault.CodeStreamUnusable, "nats stream edit S --subjects 'other.>,a.>'"},
 		{sink.LegacyVersion.CheckReplicas("S", 3), fault.Operator, fault.CodeStreamVersion, "upgrade"},
