@@ -21,7 +21,7 @@ const (
 	// Delivered means that it has a receipt, and that its message is in the stream or has aged out.
 	Delivered State = "delivered"
 
-	// Missing means that it has a receipt, but that its message was removed.
+	// Missing means that it has a receipt, but that its message was removed while older ones remain.
 	Missing State = "missing"
 
 	// DeadLetter means that it cannot be published as it is.

@@ -3,13 +3,11 @@ package lookup
 import (
 	"context"
 	"errors"
-	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // determineState sets the state of an event, unless it has one or nothing is known of the event.
@@ -105,28 +103,27 @@ func (s *search) explainStored(ctx context.Context, e *Event, m receipt.Mention)
 
 	e.isRemoved = true
 
+	return s.explainRemoval(ctx, e, m)
+}
+
+func (s *search) explainRemoval(ctx context.Context, e *Event, m receipt.Mention) (err error) {
+	// Retention may have removed the message since the stream's status was read.
+	if !m.IsExcusedBy(s.comparison) {
+		if s.comparison, err = receipt.Compare(ctx, s.ledger, s.stream); err != nil {
+			return err
+		}
+	}
+
 	switch {
-	case mayHaveAgedOut(s.comparison.Stream, m):
-		e.set(Delivered, "its message has aged out of the stream", "")
+	case !m.IsExcusedBy(s.comparison):
+		e.set(Missing, "its message was deleted from the stream", s.replayHint(e))
 	case s.comparison.Stream.Retention != "limits":
 		e.set(Delivered, "the stream keeps a message only until it has been consumed", "")
 	default:
-		e.set(Missing, "its message was deleted or purged from the stream", s.replayHint(e))
+		e.set(Delivered, "its message has aged out of the stream, or was purged", "")
 	}
 
 	return nil
-}
-
-// mayHaveAgedOut reports whether the stream's limits explain the absence of a message.
-func mayHaveAgedOut(stream sink.StreamStatus, m receipt.Mention) bool {
-	// A receipt is written shortly after the acknowledgement, by another clock.
-	const slack = 5 * time.Second
-
-	hasExpired := stream.MaxAge > 0 && stream.ServerTime.Sub(m.StoredAt) > stream.MaxAge-slack
-	isHalfFull := func(used uint64, limit int64) bool { return limit > 0 && used >= uint64(limit)/2 }
-	isAtALimit := hasExpired || isHalfFull(stream.Messages, stream.MaxMsgs) || isHalfFull(stream.Bytes, stream.MaxBytes)
-
-	return stream.MaxMsgsPerSubj > 0 || (isAtALimit && m.Sequence < stream.FirstSequence)
 }
 
 func (s *search) replayHint(e *Event) string {

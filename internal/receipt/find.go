@@ -38,6 +38,14 @@ func (m Mention) IsConfirmedBy(c Comparison) bool {
 	return c.confirms(record{State: m.State, Number: m.number})
 }
 
+// IsExcusedBy reports whether the event counts as present without a message, as it does for verify and prune.
+// The comparison must be more recent than the search for the message.
+func (m Mention) IsExcusedBy(c Comparison) bool {
+	r := record{State: m.State, Number: m.number, FirstSeq: m.Sequence, LastSeq: m.LastSequence, EventIDs: []string{m.ID}}
+
+	return len(c.excused(r)) > 0
+}
+
 // Mentions are keyed by event ID.
 type Mentions map[string]Mention
 

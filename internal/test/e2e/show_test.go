@@ -183,9 +183,17 @@ func TestShowTellsRemovedMessagesFromConsumedOnes(t *testing.T) {
 	}
 	o.expectStates([]string{"delivered"}, "--event-id", strings.ToUpper(ids[1]))
 
-	// An empty stream is not at its limit.
+	// The command agrees with verify about a hole, and about a purge.
+	if err := o.openStream().DeleteMsg(t.Context(), 4); err != nil {
+		t.Fatal(err)
+	}
+
+	o.expectStates([]string{"missing"}, "--event-id", ids[3])
+	o.run("verify").WaitExit(exitOperator, testenv.Timeout)
+
 	o.purge()
-	o.expectStates([]string{"missing"}, "--event-id", ids[4])
+	o.expectStates([]string{"delivered", "delivered"}, "--event-id", ids[3], "--event-id", ids[4])
+	o.succeed("verify")
 }
 
 func TestShowDistinguishesRowsWithTheSameID(t *testing.T) {
