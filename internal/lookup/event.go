@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -83,6 +84,18 @@ type Consumer struct {
 
 func (e *Event) hasRow() bool {
 	return e.xid != 0
+}
+
+// insertion must be called while OccurredAt is that of the row.
+func (e *Event) insertion() receipt.Insertion {
+	insertion := receipt.Insertion{XID: e.xid}
+
+	if e.hasRow() && e.OccurredAt != nil {
+		// A value that is no time yields zero.
+		insertion.Time, _ = time.Parse(time.RFC3339, *e.OccurredAt)
+	}
+
+	return insertion
 }
 
 func (e *Event) set(state State, reason, hint string) {

@@ -3,7 +3,6 @@ package receipt
 import (
 	"cmp"
 	"context"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -67,13 +66,13 @@ func (ms Mentions) without(eventIDs []string) []string {
 	})
 }
 
-// searchPageSize is the number of receipt IDs that one statement of a search covers.
-const searchPageSize = 5000
+// writerSQL is the transaction that wrote a receipt. Those of a former cluster precede all of this one's.
+const writerSQL = `CASE WHEN system_id IN ('', ` + systemIDSQL + `) THEN stored_by::text::numeric ELSE 0 END`
 
 // mentionsSQL returns the receipts with IDs from $2 to $3 that name one of the events $4.
 const mentionsSQL = `
 	SELECT id, coalesce(number, 0), state, accepted_at IS NOT NULL, first_seq, last_seq, stored_at, event_ids, positions,
-	       stored_by::text::numeric
+	       ` + writerSQL + `
 	FROM {schema}.outbox_receipt
 	WHERE source = $1 AND id BETWEEN $2 AND $3 AND {filter} AND {names_event}
 	ORDER BY id`
@@ -142,102 +141,6 @@ func (l Ledger) addMentions(ctx context.Context, found Mentions, where filter, f
 	}
 
 	return err
-}
-
-// FindSince searches the exceptions, and the receipts that were written after the events' rows. The ledger has no
-// index of event IDs, but it is ordered by time. xids has the transaction that wrote each row that exists. A row
-// that has been updated may have an earlier receipt; see [Ledger.FindAnywhere].
-func (l Ledger) FindSince(ctx context.Context, eventIDs []string, xids map[string]uint64) (Mentions, error) {
-	found := Mentions{}
-
-	head, err := l.Head(ctx)
-	if err != nil {
-		return nil, err
-	}
-
-	if err := l.addMentions(ctx, found, exceptions, 0, head.ID, eventIDs); err != nil {
-		return nil, err
-	}
-
-	wanted := slices.DeleteFunc(found.without(eventIDs), func(id string) bool { return xids[id] == 0 })
-	slices.SortFunc(wanted, func(a, b string) int { return cmp.Compare(xids[a], xids[b]) })
-
-	for nextID := int64(0); len(wanted) > 0 && nextID <= head.ID; nextID += searchPageSize {
-		if nextID, err = l.firstWrittenAfter(ctx, xids[wanted[0]], nextID, head.ID); err != nil {
-			return nil, err
-		}
-
-		if err := l.addMentions(ctx, found, allReceipts, nextID, nextID+searchPageSize-1, wanted); err != nil {
-			return nil, err
-		}
-
-		// An older receipt may be that of another row, whose ID has been issued again.
-		maps.DeleteFunc(found, func(id string, m Mention) bool { return m.State == Stored && m.writer < xids[id] })
-
-		wanted = found.without(wanted)
-	}
-
-	return found, nil
-}
-
-const nextWriterSQL = `
-	SELECT id, stored_by::text::numeric
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND id >= $2
-	ORDER BY id
-	LIMIT 1`
-
-// firstWrittenAfter bisects the IDs from low to high. It returns one that is at most a page before the first
-// receipt that a transaction after xid has written.
-func (l Ledger) firstWrittenAfter(ctx context.Context, xid uint64, low, high int64) (int64, error) {
-	for high-low > searchPageSize/10 {
-		middle := low + (high-low)/2
-
-		var (
-			id     int64
-			writer uint64
-		)
-
-		if err := l.scanFirst(ctx, nextWriterSQL, []any{l.Source, middle}, &id, &writer); err != nil {
-			return 0, err
-		}
-
-		if id != 0 && writer < xid {
-			low = id
-		} else {
-			high = middle
-		}
-	}
-
-	return low, nil
-}
-
-// FindAnywhere adds what any receipt says about those of the events that are not known to be settled. It reads the
-// ledger backwards until it has found them all.
-func (l Ledger) FindAnywhere(ctx context.Context, found Mentions, eventIDs []string) error {
-	const firstIDSQL = `SELECT id FROM {schema}.outbox_receipt WHERE source = $1 ORDER BY id LIMIT 1`
-
-	if len(found.without(eventIDs)) == 0 {
-		return nil
-	}
-
-	head, err := l.Head(ctx)
-	if err != nil {
-		return err
-	}
-
-	var firstID int64
-	if err := l.scanFirst(ctx, firstIDSQL, []any{l.Source}, &firstID); err != nil {
-		return err
-	}
-
-	for lastID := head.ID; lastID >= firstID && len(found.without(eventIDs)) > 0; lastID -= searchPageSize {
-		if err := l.addMentions(ctx, found, allReceipts, lastID-searchPageSize+1, lastID, found.without(eventIDs)); err != nil {
-			return err
-		}
-	}
-
-	return nil
 }
 
 // orphansSQL also returns the last sequence that the ledger has for an earlier position. It repeats the condition
