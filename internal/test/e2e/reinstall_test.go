@@ -45,6 +45,16 @@ func TestBackfillOutlastsAnEarlierDuplicateWindow(t *testing.T) {
 			o.succeed("setup", "--backfill", "all", "--no-slot")
 			o.createSlot()
 		},
+		"rows reported as a gap": func(o *outbox) {
+			o.succeed("setup", "--backfill", "all", "--no-slot")
+			o.createSlot()
+
+			f := o.startStreaming("--recover=false")
+			o.waitVerdict("gap", exitOperator)
+			f.stop()
+
+			o.succeed("recover")
+		},
 		"slot lost before the start": func(o *outbox) {
 			o.succeed("setup", "--backfill", "all")
 			o.dropSlot()
