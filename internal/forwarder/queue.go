@@ -25,6 +25,9 @@ type change struct {
 
 	// endLSN is an LSN before which the slot has no further events.
 	endLSN pglogrepl.LSN
+
+	// readErr is why the reader has stopped. It is the last change of a session.
+	readErr error
 }
 
 // entry is an event between the reader and the stream.

@@ -60,6 +60,9 @@ type simPostgres struct {
 	// stallLSN, unless zero, is how far the walsender decodes.
 	stallLSN pglogrepl.LSN
 
+	// decodingErr, unless nil, is what the walsender sends once it has reached stallLSN.
+	decodingErr error
+
 	slotHolder       *simWalsender
 	slotAcquisitions uint32
 
@@ -425,6 +428,10 @@ func (s *simWalsender) Receive(deadline time.Time) (frame replication.Frame, err
 	for err == nil && time.Now().Before(deadline) {
 		err = s.process.request(func() error {
 			frame = s.nextFrame()
+			if frame.Kind == replication.FrameKeepalive && s.postgres.decodingErr != nil {
+				return s.postgres.decodingErr
+			}
+
 			return s.connectionError()
 		})
 		if frame.Kind != replication.FrameNone {

@@ -25,6 +25,9 @@ type window struct {
 	// endLSN is an LSN before which every event has been added.
 	endLSN pglogrepl.LSN
 
+	// readErr, if not nil, is why no further event will be added.
+	readErr error
+
 	// deadLetters contains the events that became dead letters in an earlier session.
 	deadLetters map[decode.Position]bool
 
@@ -90,6 +93,12 @@ func (w *window) fill() {
 }
 
 func (w *window) add(c change) {
+	if c.readErr != nil {
+		w.readErr = c.readErr
+
+		return
+	}
+
 	e := c.entry
 	if e == nil {
 		w.endLSN = max(w.endLSN, c.endLSN)

@@ -71,8 +71,13 @@ func (l Ledger) Place(ctx context.Context, session Session, first decode.Positio
 const (
 	lockSourceSQL = `SELECT FROM {schema}.outbox_source WHERE source = $1 FOR UPDATE`
 
+	// A WAL sender that fails to decode releases the slot but stays connected, while its leader handles the
+	// events that precede the failure.
 	holdsSlotSQL = `
-		SELECT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1::text AND active_pid = $2::bigint)
+		SELECT EXISTS (
+			SELECT FROM pg_replication_slots
+			WHERE slot_name = $1::text
+			  AND (active_pid = $2::bigint OR active_pid IS NULL AND $2::bigint IN (SELECT pid FROM pg_stat_replication)))
 		       AND $3::bigint = ` + timelineSQL
 )
 
