@@ -81,16 +81,17 @@ const (
 
 // Codes that concern the replication slot.
 const (
-	CodeSlotOK         Code = "slot-ok"
-	CodeSlotFailover   Code = "slot-failover"
-	CodeSlotForeign    Code = "slot-foreign"
-	CodeSlotHeadroom   Code = "slot-headroom"
-	CodeSlotLost       Code = "slot-lost"
-	CodeSlotMissing    Code = "slot-missing"
-	CodeSlotTooOld     Code = "slot-too-old"
-	CodeSlotTwoPhase   Code = "slot-two-phase"
-	CodeSlotUnreadable Code = "slot-unreadable"
-	CodeSlotUnreserved Code = "slot-unreserved"
+	CodeSlotOK          Code = "slot-ok"
+	CodeSlotFailover    Code = "slot-failover"
+	CodeSlotForeign     Code = "slot-foreign"
+	CodeSlotHeadroom    Code = "slot-headroom"
+	CodeSlotLost        Code = "slot-lost"
+	CodeSlotMissing     Code = "slot-missing"
+	CodeSlotTooOld      Code = "slot-too-old"
+	CodeSlotTwoPhase    Code = "slot-two-phase"
+	CodeSlotUndecodable Code = "slot-undecodable"
+	CodeSlotUnreadable  Code = "slot-unreadable"
+	CodeSlotUnreserved  Code = "slot-unreserved"
 )
 
 // Codes that concern a failover to a standby server.
@@ -195,7 +196,8 @@ const (
 	CodeVerify          Code = "verify"
 )
 
-// NeedsNewSlot reports whether errors with this code are resolved by replacing the slot.
+// NeedsNewSlot reports whether errors with this code are known to be resolved by replacing the slot, which a
+// forwarder therefore does by itself.
 func (c Code) NeedsNewSlot() bool {
 	switch c {
 	case CodeSlotMissing, CodeSlotLost, CodeSlotUnreadable, CodeSlotTooOld, CodeSlotTwoPhase:
@@ -208,7 +210,7 @@ func (c Code) NeedsNewSlot() bool {
 // NeedsRecover reports whether the recover command resolves errors with this code.
 func (c Code) NeedsRecover() bool {
 	switch c {
-	case CodeSlotFailover, CodeGap, CodeStreamRecreated:
+	case CodeSlotFailover, CodeSlotUndecodable, CodeGap, CodeStreamRecreated:
 		return true
 	default:
 		return c.NeedsNewSlot()

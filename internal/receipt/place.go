@@ -77,7 +77,7 @@ const (
 		SELECT EXISTS (
 			SELECT FROM pg_replication_slots
 			WHERE slot_name = $1::text
-			  AND (active_pid = $2::bigint OR active_pid IS NULL AND $2::bigint IN (SELECT pid FROM pg_stat_replication)))
+			  AND (active_pid = $2::bigint OR active_pid IS NULL AND $2::bigint IN (SELECT pid FROM pg_stat_get_wal_senders())))
 		       AND $3::bigint = ` + timelineSQL
 )
 

@@ -59,8 +59,17 @@ type session struct {
 func openSession(ctx context.Context, conn *pg.Conn) (*session, error) {
 	s := &session{}
 
+	// Such a database may contain invalid UTF-8, which the server would refuse to decode for a UTF-8 client.
+	keepEncoding := func(connConfig *pgx.ConnConfig) error {
+		if conn.PgConn().ParameterStatus("server_encoding") == "SQL_ASCII" {
+			connConfig.RuntimeParams["client_encoding"] = "SQL_ASCII"
+		}
+
+		return nil
+	}
+
 	var err error
-	if s.Conn, err = conn.Another(ctx, s.configure); err != nil {
+	if s.Conn, err = conn.Another(ctx, s.configure, keepEncoding); err != nil {
 		return nil, err
 	}
 
@@ -149,16 +158,22 @@ const peekSQL = `
 	SELECT data
 	FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, 'proto_version', '1', 'publication_names', $2)`
 
-// peek decodes the named slot. The session is busy meanwhile, so relations are looked up on conn.
-func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, name string, visit Visitor) error {
-	decoder := decode.New(decode.Config{
-		Table:    outbox.Table,
-		Mapping:  outbox.Columns,
-		Required: []decode.Field{decode.FieldEventID},
+// newIDDecoder returns a decoder that requires only the event ID, and looks up relations on conn.
+func newIDDecoder(ctx context.Context, conn *pg.Conn, outbox config.Outbox, timelines decode.Timelines) *decode.Decoder {
+	return decode.New(decode.Config{
+		Table:     outbox.Table,
+		Mapping:   outbox.Columns,
+		Timelines: timelines,
+		Required:  []decode.Field{decode.FieldEventID},
 		AcceptRelation: func(relation decode.Relation) (bool, error) {
 			return IsOutboxRelation(ctx, conn, outbox.Table, relation)
 		},
 	})
+}
+
+// peek decodes the named slot. The session is busy meanwhile, so relations are looked up on conn.
+func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, name string, visit Visitor) error {
+	decoder := newIDDecoder(ctx, conn, outbox, decode.Timelines{})
 
 	rows, err := s.Query(ctx, peekSQL, name, pg.QuoteIdentifier(outbox.Publication))
 	if err != nil {

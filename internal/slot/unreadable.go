@@ -16,9 +16,14 @@ import (
 // A slot can look intact in pg_replication_slots although the server can never decode it. Only an
 // attempt to do so reveals that. The same SQLSTATEs mean something else in any other statement.
 
-// walReaderFile is the source file of PostgreSQL that reports a missing WAL segment. A missing output
-// plugin has the same SQLSTATE, but is no reason to give up the slot.
-const walReaderFile = "xlogutils.c"
+// These source files of PostgreSQL tell errors with the same SQLSTATE apart.
+const (
+	// walReaderFile reports a missing WAL segment. A missing output plugin is no reason to give up the slot.
+	walReaderFile = "xlogutils.c"
+
+	// temporaryFileWriter reports that the result of a statement does not fit on the disk. A leader needs none.
+	temporaryFileWriter = "buffile.c"
+)
 
 // tooOldError reports that the slot predates its publication. The cause may be nil.
 func tooOldError(outbox config.Outbox, cause error) error {
@@ -44,17 +49,66 @@ func classifyPeekError(outbox config.Outbox, err error) error {
 
 		return fault.NewOperator(fault.CodeSlotUnreadable, message, outbox.Command("recover"), nil)
 
-	default:
+	case serverErr.Code == pgerrcode.UndefinedFile, serverErr.File == temporaryFileWriter:
 		return err
+
+	default:
+		return classifyDecodingFailure(outbox, err)
 	}
 }
 
-// ClassifyStreamError classifies an error from starting or receiving the replication stream of a slot.
+// ClassifyStreamError classifies an error from receiving the replication stream of a slot.
 func ClassifyStreamError(outbox config.Outbox, err error) error {
 	if notice, ok := errors.AsType[*replication.NoticeError](err); ok && notice.SkipsPublication() {
 		return tooOldError(outbox, err)
 	}
 
+	if known := ClassifyStartError(outbox, err); IsUnreadable(known) {
+		return known
+	}
+
+	return classifyDecodingFailure(outbox, err)
+}
+
+// classifyDecodingFailure handles the errors that are on no list, such as that for a row whose text exceeds 1 GB,
+// or for a catalog that was vacuumed while the server was a standby. Their cause may pass, so only an operator
+// gives up the slot.
+func classifyDecodingFailure(outbox config.Outbox, err error) error {
+	serverErr, ok := errors.AsType[*pgconn.PgError](err)
+	if !ok || !concernsWAL(serverErr) {
+		return err
+	}
+
+	return &fault.Error{
+		Class: fault.Classify(serverErr).Class,
+		Code:  fault.CodeSlotUndecodable,
+		What:  "the server cannot decode the slot",
+		Hint:  outbox.Command("recover"),
+		Err:   err,
+	}
+}
+
+// concernsWAL reports whether an error may be due to what the slot contains, rather than to the connection,
+// a timeout, a privilege or the availability of slots.
+func concernsWAL(err *pgconn.PgError) bool {
+	// Anything more severe ends the connection.
+	if err.SeverityUnlocalized != "ERROR" {
+		return false
+	}
+
+	switch err.Code {
+	case pgerrcode.LockNotAvailable,
+		pgerrcode.InsufficientPrivilege,
+		pgerrcode.ObjectInUse,
+		pgerrcode.ConfigurationLimitExceeded:
+		return false
+	default:
+		return !pgerrcode.IsConnectionException(err.Code) && !pgerrcode.IsOperatorIntervention(err.Code)
+	}
+}
+
+// ClassifyStartError classifies an error from starting the replication stream of a slot.
+func ClassifyStartError(outbox config.Outbox, err error) error {
 	switch pg.SQLState(err) {
 	case pgerrcode.UndefinedObject:
 		const message = "the slot is missing, or older than its publication"
@@ -85,7 +139,8 @@ func ClassifyDecoderError(err error) error {
 	return err
 }
 
-// IsUnreadable reports whether err shows that the server cannot decode a slot. It has to be replaced.
+// IsUnreadable reports whether err shows that the server has failed to decode a slot. The slot may still deliver
+// the events before the failure; see [ReadRemnant].
 func IsUnreadable(err error) bool {
-	return fault.Is(err, fault.CodeSlotTooOld) || fault.Is(err, fault.CodeSlotUnreadable)
+	return fault.Is(err, fault.CodeSlotTooOld) || fault.Is(err, fault.CodeSlotUnreadable) || fault.Is(err, fault.CodeSlotUndecodable)
 }

@@ -84,6 +84,9 @@ func (e *evidence) isCurrent(report receipt.LeaderReport) bool {
 	switch {
 	case e.leader != "":
 		return report.Host == e.leader
+	case report.Code == fault.CodeSlotUndecodable:
+		// A count of the backlog may give up before it reaches the failure.
+		return e.Activity.IsConnected(report.Host)
 	case report.State == string(forwarder.Failed):
 		// It remains after the process has exited, and after the cause has been fixed.
 		return !isObservable(report.Code)
@@ -162,8 +165,8 @@ func (e *evidence) failure() *fault.Error {
 		postgresErr,
 		slices.DeleteFunc(slices.Clone(e.Findings), e.isSurvivable).Fault(),
 		streamErr,
-		e.BacklogErr,
 		e.reportedFailure(forwarder.Failed),
+		e.BacklogErr,
 		natsErr,
 		e.Comparison.Err(e.Outbox),
 		e.reportedFailure(forwarder.Retrying),
@@ -196,7 +199,8 @@ func (e *evidence) reportedFailure(state forwarder.State) error {
 	failure.What = "the forwarder on " + report.Host + " is retrying: " + report.Reason
 
 	// Whatever else keeps a forwarder retrying is one condition.
-	hasOwnVerdict := report.Code.IsUnreachable() || report.Code.NeedsNewSlot() || report.Code == fault.CodeStreamRolledBack
+	hasOwnVerdict := report.Code.IsUnreachable() || report.Code.NeedsNewSlot() ||
+		report.Code == fault.CodeSlotUndecodable || report.Code == fault.CodeStreamRolledBack
 	if !hasOwnVerdict {
 		failure.Code = fault.CodeStalled
 	}

@@ -71,6 +71,10 @@ func (e *evidence) failing() *Verdict {
 		v.Detail += " Delivery resumes when PostgreSQL is reachable again."
 		v.Next = probe("pg_isready -h "+host+" -p "+port, failure)
 
+	case code == fault.CodeSlotUndecodable:
+		v.Detail += " The events after the failure can be recovered only if their rows are still in the table."
+		v.Next.Text = "If the error persists, replace the slot:"
+
 	case code.NeedsNewSlot():
 		v.Headline = notDelivering + " The slot is lost."
 		if code == fault.CodeSlotMissing {

@@ -1,0 +1,198 @@
+package reconcile
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/dustin/go-humanize/english"
+	"github.com/jackc/pgerrcode"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+)
+
+// A slot that the server fails to decode still delivers the events before the failure, its remnant. Those whose
+// rows were deleted exist nowhere else, so a leader has to publish them before the slot is replaced. The slot's
+// position does not show whether that has happened, because nothing can be confirmed after the failure.
+
+// initiator is who wants a slot replaced.
+type initiator uint8
+
+const (
+	// byOperator replaces a slot whatever the server's error is.
+	byOperator initiator = iota
+
+	// automatically replaces it only for a cause that is known to be permanent.
+	automatically
+)
+
+// remnant is the result of reading a slot up to its failure.
+type remnant struct {
+	// failure is nil if the server has decoded the whole slot.
+	failure error
+
+	// last is the position of the last event before the failure, or zero.
+	last decode.Position
+
+	// unpublished counts the events that a leader would still publish.
+	unpublished int
+}
+
+// repeats reports whether the server has failed in the same way, and at the same position, as before.
+func (r remnant) repeats(earlier remnant) bool {
+	return r.failure != nil && r.last == earlier.last && pg.SQLState(r.failure) == pg.SQLState(earlier.failure)
+}
+
+// approveReplacement fails unless a slot that examineSlot has given up on can deliver nothing more. It is called
+// before replaceSlot, except where no leader may publish from the slot. The stream may be nil.
+func (c *comparison) approveReplacement(ctx context.Context, stream Stream, by initiator) error {
+	info, err := slot.Read(ctx, c.conn, c.outbox.Slot)
+	if err != nil || info.Health() != slot.Usable {
+		return err
+	}
+
+	c.progress.Begin("reading what is left in the slot", 0)
+
+	first, err := c.readRemnant(ctx, stream)
+
+	switch {
+	case err != nil:
+		return err
+	case first.failure == nil:
+		return c.intermittentFailureError()
+	case first.unpublished > 0:
+		return c.unpublishedError(first, by)
+	case fault.NeedsNewSlot(first.failure):
+		return nil
+	case by == automatically:
+		return first.failure
+	}
+
+	second, err := c.readRemnant(ctx, stream)
+	if err != nil {
+		return err
+	}
+	if !second.repeats(first) {
+		return c.intermittentFailureError()
+	}
+
+	return nil
+}
+
+// readRemnant waits for the slot, which a failing forwarder holds during each of its attempts.
+func (c *comparison) readRemnant(ctx context.Context, stream Stream) (r remnant, err error) {
+	wasFree, err := poll(ctx, stallTimeout, slotPollInterval, func() (bool, error) {
+		info, err := slot.Read(ctx, c.conn, c.outbox.Slot)
+		if err != nil {
+			return true, err
+		}
+		if err := info.Fault(c.outbox); err != nil || info.Active {
+			return false, err
+		}
+
+		// A forwarder may have acquired the slot just now.
+		r, err = c.readFreeSlot(ctx, stream, info)
+
+		return retryOn(err, pgerrcode.ObjectInUse)
+	})
+	if err != nil || wasFree {
+		return r, err
+	}
+
+	message := fmt.Sprintf("slot %s is not replaced yet: a leader is still publishing the events that it can deliver", c.outbox.Slot)
+
+	return r, fault.NewTransient(message, "repeat this command once the leader logs that the server cannot read the slot", nil)
+}
+
+func (c *comparison) readFreeSlot(ctx context.Context, stream Stream, info *slot.Info) (r remnant, err error) {
+	isPublished, err := c.readPublished(ctx, stream, info)
+	if err != nil {
+		return r, err
+	}
+
+	err = slot.ReadRemnant(ctx, c.conn, c.outbox, func(position decode.Position) {
+		r.last = position
+
+		if !isPublished(position) {
+			r.unpublished++
+		}
+	})
+	if !slot.IsUnreadable(err) {
+		return r, err
+	}
+
+	r.failure = err
+
+	return r, nil
+}
+
+// readPublished returns a function that reports whether a leader would pass over the event at a position: it is
+// at or before the high-water mark, or has a dead letter. Event IDs would not do, because the receipts of deleted
+// rows expire, and a leader does not write them again.
+func (c *comparison) readPublished(ctx context.Context, stream Stream, info *slot.Info) (func(decode.Position) bool, error) {
+	server, err := catalog.ReadServer(ctx, c.conn)
+	if err != nil {
+		return nil, err
+	}
+
+	newest, err := c.newestValidReceipt(ctx, stream)
+	if err != nil {
+		return nil, err
+	}
+
+	// The positions of another cluster say nothing about this one.
+	var mark decode.Position
+	if newest.Mark.SystemID == server.SystemIdentifier {
+		mark = newest.Mark.Position
+	}
+
+	source := server.SystemIdentifier + "/" + c.outbox.Source
+
+	deadLetters, _, err := deadletter.PositionsFrom(ctx, c.conn, c.outbox, source, info.ConfirmedLSN())
+	if err != nil {
+		return nil, err
+	}
+
+	return func(position decode.Position) bool { return position.Compare(mark) <= 0 || deadLetters[position] }, nil
+}
+
+// newestValidReceipt leaves out the receipts whose messages the stream has lost, unless the stream is nil.
+func (c *comparison) newestValidReceipt(ctx context.Context, stream Stream) (receipt.Receipt, error) {
+	if stream != nil {
+		state, err := receipt.Compare(ctx, c.ledger, stream)
+
+		return state.Valid, err
+	}
+
+	head, err := c.ledger.Head(ctx)
+	if err != nil {
+		return receipt.Receipt{}, err
+	}
+
+	return c.ledger.Latest(ctx, head.Number)
+}
+
+func (c *comparison) unpublishedError(r remnant, by initiator) error {
+	message := fmt.Sprintf("slot %s is not replaced yet: it can still deliver %s, which a leader has to publish first",
+		c.outbox.Slot, english.Plural(r.unpublished, "event", ""))
+
+	// The forwarder's next session publishes them, or that of another forwarder is doing so.
+	if by == automatically {
+		return fault.NewTransient(message, "", nil)
+	}
+
+	hint := c.outbox.Command("start") + " # unless a forwarder is running; its log says when to repeat this command"
+
+	return fault.NewOperator(fault.CodeUndelivered, message, hint, nil)
+}
+
+func (c *comparison) intermittentFailureError() error {
+	message := fmt.Sprintf("slot %s is not replaced: the server has failed to decode it, but not again at the same position", c.outbox.Slot)
+
+	return fault.NewTransient(message, "see the log of PostgreSQL for the cause, and repeat this command", nil)
+}

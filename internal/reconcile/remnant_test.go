@@ -1,0 +1,40 @@
+package reconcile
+
+import (
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
+)
+
+func TestAutomaticReplacementKeepsASlotWithEvents(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Insert(3)
+	f.Exec("DROP PUBLICATION "+f.Outbox.Publication,
+		"CREATE TABLE schema_migrations AS SELECT 1",
+		"CREATE PUBLICATION "+f.Outbox.Publication+" FOR TABLE outbox WITH (publish = 'insert')")
+
+	slotLSN := f.SlotLSN()
+
+	if _, err := CreateSlot(f.Context(), f.Conn, nil, f.Outbox, SlotOptions{}); !fault.IsTransient(err) {
+		t.Errorf("got %v, want a transient error", err)
+	}
+	if got := f.SlotLSN(); got != slotLSN {
+		t.Errorf("the slot has moved from %s to %s", slotLSN, got)
+	}
+}
+
+func TestSlotThatDecodesAgainIsKept(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+
+	err := compareExclusively(f.Context(), f.Conn, f.Outbox, nil, func(c *comparison) error {
+		return c.approveReplacement(f.Context(), nil, byOperator)
+	})
+	if !fault.IsTransient(err) {
+		t.Errorf("got %v, want a transient error", err)
+	}
+}
