@@ -120,17 +120,17 @@ func TestOwedEventsDoNotBlockTheReadableOnes(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.deliverAndStop("a", 1)
-	replayed := o.rows()[0]
+	o.insert("owed", 3)
+	o.run("slot", "drop", "--yes").WaitExit(exitOK, testenv.Timeout)
+	o.run("recover").WaitExit(exitOK, testenv.Timeout)
 
-	// The leader places the request after PostgreSQL has released the slot.
-	o.run("replay", "--event-id", replayed).WaitExit(exitOK, testenv.Timeout)
-	o.insert("b", 3)
+	o.insert("readable", 3)
 	o.recreatePublication()
 
+	// The leader places the owed events after PostgreSQL has released the slot.
 	o.start().waitLog("recovered")
 	o.waitConfirmed()
-	o.waitMessageCount(5)
+	o.expectAll()
 }
 
 func TestOnlyRecoverReplacesAnUndecodableSlot(t *testing.T) {
