@@ -21,7 +21,7 @@ import (
 func (a *App) Verify(ctx context.Context, opts reconcile.VerifyOptions) (reconcile.VerifyResult, error) {
 	opts.Log = a.cfg.Log
 
-	return inSession(ctx, a, a.loadStored, withNATS, func(s *session) (reconcile.VerifyResult, error) {
+	return onLedger(ctx, a, a.loadStored, withNATS, func(s *session) (reconcile.VerifyResult, error) {
 		return reconcile.Verify(ctx, s.conn, s.stream(), s.outbox, opts)
 	})
 }
@@ -39,7 +39,7 @@ func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (recon
 func (a *App) Replay(ctx context.Context, opts reconcile.ReplayOptions) (reconcile.ReplayResult, error) {
 	opts.Log = a.cfg.Log
 
-	return inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (reconcile.ReplayResult, error) {
+	return onLedger(ctx, a, a.loadStored, withNATSIfReachable, func(s *session) (reconcile.ReplayResult, error) {
 		return reconcile.Replay(ctx, s.conn, s.outbox, opts)
 	})
 }
@@ -47,6 +47,10 @@ func (a *App) Replay(ctx context.Context, opts reconcile.ReplayOptions) (reconci
 // Wait is [reconcile.Wait]. The receipts suffice. If NATS is reachable, they are also checked against the stream.
 func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
 	return a.run(ctx, a.loadStored, withNATSIfReachable, func(s *session) error {
+		if err := s.checkIdentity(ctx); err != nil {
+			return err
+		}
+
 		var stream *jsadmin.Reader
 		if s.nats != nil {
 			stream = new(s.nats.Reader(s.outbox.Stream))
@@ -60,7 +64,7 @@ func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
 func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, error) {
 	opts.Log = a.cfg.Log
 
-	return inSession(ctx, a, a.loadStored, withNATS, func(s *session) (prune.Result, error) {
+	return onLedger(ctx, a, a.loadStored, withNATS, func(s *session) (prune.Result, error) {
 		streams := func(name string) reconcile.Stream { return s.nats.Reader(name) }
 
 		return prune.Run(ctx, s.conn, streams, s.outbox, opts)
@@ -69,7 +73,7 @@ func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, erro
 
 // Show is [lookup.Find].
 func (a *App) Show(ctx context.Context, opts lookup.Options) ([]*lookup.Event, error) {
-	return inSession(ctx, a, a.loadMigrated, withNATS, func(s *session) ([]*lookup.Event, error) {
+	return onLedger(ctx, a, a.loadMigrated, withNATS, func(s *session) ([]*lookup.Event, error) {
 		return lookup.Find(ctx, s.conn, s.nats, s.outbox, opts)
 	})
 }
@@ -107,14 +111,14 @@ func (a *App) DeadLetter(ctx context.Context, selection deadletter.Selection) (d
 
 // RetryDeadLetters is [reconcile.Retry].
 func (a *App) RetryDeadLetters(ctx context.Context, selection deadletter.Selection) (int64, error) {
-	return inSession(ctx, a, a.loadMigrated, withoutNATS, func(s *session) (int64, error) {
+	return onLedger(ctx, a, a.loadMigrated, withNATSIfReachable, func(s *session) (int64, error) {
 		return reconcile.Retry(ctx, s.conn, s.outbox, selection, a.cfg.Log)
 	})
 }
 
 // DiscardDeadLetters is [reconcile.Discard].
 func (a *App) DiscardDeadLetters(ctx context.Context, selection deadletter.Selection) (int64, error) {
-	return inSession(ctx, a, a.loadMigrated, withoutNATS, func(s *session) (int64, error) {
+	return onLedger(ctx, a, a.loadMigrated, withNATSIfReachable, func(s *session) (int64, error) {
 		return reconcile.Discard(ctx, s.conn, s.outbox, selection)
 	})
 }

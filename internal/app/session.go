@@ -1,12 +1,14 @@
 package app
 
 import (
+	"cmp"
 	"context"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
@@ -34,6 +36,45 @@ type session struct {
 // stream returns the reader of the outbox's stream.
 func (s *session) stream() reconcile.Stream {
 	return s.nats.Reader(s.outbox.Stream)
+}
+
+// optionalStream is like stream, but returns nil if NATS is unreachable or does not show the stream.
+func (s *session) optionalStream(ctx context.Context) reconcile.Stream {
+	if s.nats == nil {
+		return nil
+	}
+
+	if status, err := s.nats.StreamStatus(ctx, s.outbox.Stream); err != nil || !status.Exists {
+		return nil
+	}
+
+	return s.stream()
+}
+
+// checkIdentity fails if the database is an older copy. A new cluster is for a forwarder to refuse or accept.
+func (s *session) checkIdentity(ctx context.Context) error {
+	err := reconcile.CheckIdentity(ctx, s.conn, s.optionalStream(ctx), s.outbox, reconcile.IdentityOptions{})
+	if err == nil {
+		return nil
+	}
+
+	// A missing table or privilege has a better explanation, and would stop recover too.
+	return cmp.Or(preflight.Recoverable(ctx, s.conn, s.outbox), err)
+}
+
+// onLedger is inSession for work that relies on the ledger or writes to it. It fails unless the ledger describes
+// this database and this table.
+func onLedger[T any](ctx context.Context, a *App, load loader, use natsUse, work func(*session) (T, error)) (T, error) {
+	return inSession(ctx, a, load, use, func(s *session) (result T, err error) {
+		if err := s.checkIdentity(ctx); err != nil {
+			return result, err
+		}
+		if err := reconcile.WaitForAdoption(ctx, s.conn, s.outbox); err != nil {
+			return result, err
+		}
+
+		return work(s)
+	})
 }
 
 // inSession connects, loads the definition, and runs work.

@@ -11,7 +11,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
@@ -130,23 +129,19 @@ func (a *App) loadForRemoval(ctx context.Context, conn *pg.Conn) (config.Outbox,
 // Uninstall is [setup.Uninstall].
 func (a *App) Uninstall(ctx context.Context, opts setup.UninstallOptions) ([]setup.Removal, error) {
 	return inSession(ctx, a, a.loadForRemoval, withNATSIfReachable, func(s *session) ([]setup.Removal, error) {
-		var stream reconcile.Stream
-
 		// The stream, or NATS, may well have been removed first.
 		if s.nats == nil {
 			a.cfg.Log.Warn("NATS is unreachable", "effect", "events that the stream has lost do not count as undelivered")
-		} else if status, err := s.nats.StreamStatus(ctx, s.outbox.Stream); err == nil && status.Exists {
-			stream = s.stream()
 		}
 
-		return setup.Uninstall(ctx, s.conn, stream, s.outbox, opts)
+		return setup.Uninstall(ctx, s.conn, s.optionalStream(ctx), s.outbox, opts)
 	})
 }
 
 // CreateSlot is [setup.CreateSlot].
 func (a *App) CreateSlot(ctx context.Context, noFailover bool) (string, error) {
-	return inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (string, error) {
-		return setup.CreateSlot(ctx, s.conn, setup.Options{Outbox: s.outbox, NoFailover: noFailover, Log: a.cfg.Log})
+	return inSession(ctx, a, a.loadStored, withNATSIfReachable, func(s *session) (string, error) {
+		return setup.CreateSlot(ctx, s.conn, s.nats, setup.Options{Outbox: s.outbox, NoFailover: noFailover, Log: a.cfg.Log})
 	})
 }
 

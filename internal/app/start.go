@@ -132,7 +132,7 @@ func (a *App) newForwarder(db *pg.Pool, opts StartOptions) (*forwarder.Forwarder
 	cfg := forwarder.Config{Outbox: a.Outbox(), Options: opts.Options, Retention: opts.Retention, DB: db, NATS: a.cfg.NATS}
 
 	if !opts.DisableRecovery {
-		cfg.ReplaceSlot = func(ctx context.Context) error { return a.replaceSlot(ctx, opts.Setup.NoFailover) }
+		cfg.ReplaceSlot = func(ctx context.Context) error { return a.replaceSlot(ctx, opts) }
 	}
 
 	return forwarder.New(cfg, a.cfg.Log)
@@ -167,9 +167,13 @@ func (a *App) prepare(ctx context.Context, opts StartOptions) (config.Outbox, er
 	return outbox, err
 }
 
-func (a *App) replaceSlot(ctx context.Context, noFailover bool) error {
+func (a *App) replaceSlot(ctx context.Context, opts StartOptions) error {
 	return a.run(ctx, a.loadStored, withNATS, func(s *session) error {
-		result, err := reconcile.CreateSlot(ctx, s.conn, s.stream(), s.outbox, reconcile.SlotOptions{NoFailover: noFailover, Log: a.cfg.Log})
+		result, err := reconcile.CreateSlot(ctx, s.conn, s.stream(), s.outbox, reconcile.SlotOptions{
+			NoFailover: opts.Setup.NoFailover,
+			Identity:   reconcile.IdentityOptions{RefuseNewCluster: !opts.AcceptNewCluster},
+			Log:        a.cfg.Log,
+		})
 		if err != nil {
 			return err
 		}

@@ -10,11 +10,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -349,14 +349,8 @@ func (c *fullCheck) checkDelivery(ctx context.Context) error {
 		return err
 	}
 
-	// The server is identified afterwards, so that its WAL contains every event that was compared.
-	server, err := c.replication.Identify(ctx, c.Outbox.Slot)
-	if err != nil {
-		return err
-	}
-
-	cfg := &forwarder.Config{Outbox: c.Outbox, Options: forwarder.Options{AcceptNewCluster: c.AcceptNewCluster}}
-	c.addError(forwarder.ValidateOrigin(ctx, cfg, server, stream, comparison), fixJetStream)
+	identity := reconcile.IdentityOptions{RefuseNewCluster: !c.AcceptNewCluster}
+	c.addError(reconcile.CheckIdentity(ctx, c.conn, stream, c.Outbox, identity), fixJetStream)
 
 	return c.findings.checkReceipts(ctx, c.conn, c.Outbox, comparison)
 }

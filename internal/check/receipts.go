@@ -2,7 +2,6 @@ package check
 
 import (
 	"context"
-	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -60,30 +59,37 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox confi
 			outbox.Table)
 	}
 
-	return fs.checkEarlyDeletion(ctx, conn, outbox, comparison.Newest)
-}
-
-// checkEarlyDeletion warns if the row of an event that was just delivered is already gone.
-func (fs *report) checkEarlyDeletion(ctx context.Context, conn *pg.Conn, outbox config.Outbox, newest receipt.Receipt) error {
-	if newest.Mark.EventID == "" || time.Since(newest.StoredAt) > receipt.SyncPeriod {
-		return nil
-	}
-
-	table, err := outboxtable.Describe(ctx, conn, outbox)
+	areDeleted, err := areRowsDeleted(ctx, conn, outbox)
 	if err != nil {
 		return err
 	}
 
-	existing, err := table.Existing(ctx, conn, []string{newest.Mark.EventID})
-	if err != nil {
-		return err
-	}
-
-	if len(existing) == 0 {
+	if state.OthersDeleteRows || areDeleted {
 		fs.Warn(fault.CodeTableRowsDeleted, outbox.Command("start --retention 1h")+" # instead of deleting rows in the application",
-			"rows of %s are deleted immediately: their events cannot be recovered if the slot or the stream loses them",
+			"rows of %s are deleted within an hour of their delivery: their events cannot be recovered if the slot or the stream loses them",
 			outbox.Table)
 	}
 
 	return nil
+}
+
+// areRowsDeleted reports whether rows that were delivered recently are gone, which the next audit has yet to record.
+func areRowsDeleted(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (bool, error) {
+	table, err := outboxtable.Describe(ctx, conn, outbox)
+	if err != nil {
+		return false, err
+	}
+
+	delivered, err := receipt.NewLedger(conn, outbox).RecentlyDelivered(ctx)
+	if err != nil {
+		return false, err
+	}
+
+	findRows := func(ctx context.Context, eventIDs []string) (map[string]bool, error) {
+		return table.Existing(ctx, conn, eventIDs)
+	}
+
+	absent, err := receipt.Absent(ctx, findRows, delivered)
+
+	return len(absent) > 0, err
 }

@@ -16,8 +16,8 @@ import (
 
 const watchInterval = time.Second
 
-const statusDescription = `Does not require a running forwarder. Exits with 0 if events are being delivered or none are waiting,
-with 1 after a transient failure, and with 3 if operator action is required.
+const statusDescription = `Does not require a running forwarder. Exits with 0 if a leader is delivering events,
+with 1 without a leader or after a transient failure, and with 3 if operator action is required.
 If the database has several outboxes and no --slot is given, it prints one line for each, and exits with
 the highest code.`
 

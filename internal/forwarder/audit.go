@@ -7,6 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
 const (
@@ -122,6 +123,10 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 		a.status.countLost(int(result.Lost))
 		a.log.Error("events lost", "code", fault.CodeIncident, "events", result.Lost,
 			"reason", "the rows of a gap have been deleted", "hint", a.status.command("status"))
+	}
+
+	if result.HasUnnamedLoss {
+		reconcile.LogUnnamedLoss(a.log, a.status.command("status"))
 	}
 
 	// The drill recognizes a gap by the code.

@@ -3,49 +3,15 @@ package forwarder
 import (
 	"context"
 	"errors"
-	"strings"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
-
-// ValidateOrigin fails if another database has filled the stream. It uses only cfg.Outbox and
-// cfg.AcceptNewCluster, and examines the newest receipt and the messages after it, as a new session does. The
-// server must have been identified after the comparison.
-func ValidateOrigin(ctx context.Context, cfg *Config, server replication.Server, stream streamReader, c receipt.Comparison) error {
-	origin, err := newOrigin(cfg, server)
-	if err != nil {
-		return err
-	}
-
-	newest := c.Valid
-	if newest.Mark.Sequence > 0 {
-		if err := origin.validateCluster(newest.Mark.SystemID); err != nil {
-			return err
-		}
-	}
-
-	status := c.Stream
-	firstSequence := receipt.ScanStart(ctx, stream, status, newest.Mark.Sequence, newest.IdleAt)
-
-	return stream.Scan(ctx, firstSequence, status.LastSequence, func(m *jsadmin.MessageInfo) error {
-		systemID, sourceName, _ := strings.Cut(m.Source, "/")
-		if sourceName != origin.outbox.Source {
-			return nil
-		}
-
-		_, err := origin.validateMessage(m, systemID, origin.WALEndLSN)
-
-		return err
-	})
-}
 
 // Rehearse writes to each table that a leader writes to. The caller must roll back tx, a transaction of conn.
 func Rehearse(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox config.Outbox) error {

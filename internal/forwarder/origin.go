@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
@@ -45,7 +46,13 @@ func (o *origin) source() string {
 
 // session identifies this hold on the slot to the ledger.
 func (o *origin) session() receipt.Session {
-	return receipt.Session{Slot: o.outbox.Slot, WalsenderPID: o.WalsenderPID, Timeline: o.Timeline}
+	return receipt.Session{
+		Slot:          o.outbox.Slot,
+		WalsenderPID:  o.WalsenderPID,
+		Timeline:      o.Timeline,
+		StartLSN:      o.ConfirmedLSN,
+		StartTimeline: o.timelines.At(o.ConfirmedLSN - 1),
+	}
 }
 
 // slotPosition returns the position from which the slot sends events.
@@ -61,48 +68,34 @@ func (o *origin) lostInFailover(position decode.Position) bool {
 	return position.Timeline < o.timelines.Current && o.timelines.At(position.CommitLSN) != position.Timeline
 }
 
-// validateCluster rejects a stream that another cluster has filled under this source name.
-func (o *origin) validateCluster(systemID string) error {
-	if systemID == o.SystemID || o.acceptNewCluster {
-		return nil
-	}
-
-	message := fmt.Sprintf(
-		"stream %q contains source %q from the PostgreSQL cluster with system identifier %s, but this cluster has %s",
-		o.outbox.Stream, o.outbox.Source, systemID, o.SystemID)
-	// Accepting the cluster would stop the other one's forwarder, if that is still running.
-	hint := o.ownStreamHint() + ", unless this is the same database after an upgrade: then start with --accept-new-cluster"
-
-	return fault.NewOperator(fault.CodeOtherSystem, message, hint, nil)
-}
-
 // validateMessage returns the position of a message with this source's name, or an error if the
-// message cannot have come from this database. receivedLSN is the newest commit that the slot has
+// message cannot have come from this database. The session has checked the identity of the database, but
+// a clone's forwarder may publish at any time. receivedLSN is the newest commit that the slot has
 // sent. The position is zero for a message of an accepted former cluster.
 func (o *origin) validateMessage(
 	m *jsadmin.MessageInfo, systemID string, receivedLSN pglogrepl.LSN,
 ) (decode.Position, error) {
+	if systemID != o.SystemID && o.acceptNewCluster {
+		return decode.Position{}, nil
+	}
 	if systemID != o.SystemID {
-		return decode.Position{}, o.validateCluster(systemID)
+		return decode.Position{}, reconcile.OtherClusterError(o.outbox, systemID, o.SystemID)
 	}
 
 	position, err := decode.ParsePosition(m.Position)
 	if err != nil {
 		message := fmt.Sprintf("message %d of stream %q: %v", m.Sequence, o.outbox.Stream, err)
 
-		return position, fault.NewOperator(fault.CodePositionInvalid, message, o.ownStreamHint(), nil)
+		return position, fault.NewOperator(fault.CodePositionInvalid, message, reconcile.OwnStreamHint(o.outbox), nil)
 	}
 
 	// Only this session can have published an event that was committed after it acquired the slot.
 	beyondWAL := !o.lostInFailover(position) && position.CommitLSN > max(o.WALEndLSN, receivedLSN)
 	if beyondWAL || position.Timeline > o.timelines.Current {
-		message := fmt.Sprintf(
-			"stream %q contains an event of this outbox at position %s, but the server's WAL "+
-				"ended at %s on timeline %d: this is an older copy of the database",
-			o.outbox.Stream, position, o.WALEndLSN, o.timelines.Current)
-		hint := "after a restore: begin a new timeline (docs/OPERATING.md), then " + o.outbox.Command("recover")
+		evidence := fmt.Sprintf("stream %q contains event %q at position %s, but the WAL ended at %s on timeline %d",
+			o.outbox.Stream, m.EventID, position, o.WALEndLSN, o.timelines.Current)
 
-		return position, fault.NewOperator(fault.CodePositionAhead, message, hint, nil)
+		return position, reconcile.OlderCopyError(o.outbox, evidence)
 	}
 
 	return position, nil
@@ -123,10 +116,13 @@ func (o *origin) validateEventAtMark(e *entry, mark receipt.Mark) error {
 			"another database has filled this stream",
 		o.outbox.Stream, mark.EventID, mark.Position, e.id, e.event.Position)
 
-	return fault.NewOperator(fault.CodePositionConflict, message, o.ownStreamHint(), nil)
+	return fault.NewOperator(fault.CodePositionConflict, message, reconcile.OwnStreamHint(o.outbox), nil)
 }
 
-// ownStreamHint is for a stream in which another database has published under the same source name.
-func (o *origin) ownStreamHint() string {
-	return o.outbox.Command("uninstall --dry-run") + " # then set up this outbox with a --stream and a --subject of its own"
+// missingEventError reports that the slot has passed the mark without sending any event at or after it.
+func (o *origin) missingEventError(mark receipt.Mark) error {
+	message := fmt.Sprintf("stream %q contains event %q at position %s, but this server has no event there: "+
+		"another database has filled this stream", o.outbox.Stream, mark.EventID, mark.Position)
+
+	return fault.NewOperator(fault.CodePositionConflict, message, reconcile.OwnStreamHint(o.outbox), nil)
 }

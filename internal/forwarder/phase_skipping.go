@@ -73,6 +73,14 @@ func (p *publisher) hasPassedOwedMark() bool {
 	return isReachable && p.window.endLSN > p.mark.Position.CommitLSN
 }
 
+// hasMissedEventAtMark reports whether the slot has passed the mark without sending its event. The events that
+// were skipped so far are then those of another database. Waiting for the next one would look healthy.
+func (p *publisher) hasMissedEventAtMark() bool {
+	isExpected := p.phase == skipping && !p.isMarkOwed() && !p.origin.lostInFailover(p.mark.Position)
+
+	return isExpected && p.window.isEmpty() && p.window.endLSN > p.mark.Position.CommitLSN
+}
+
 func (p *publisher) skipHead() {
 	p.skipped.add(p.window.head())
 	p.window.remove(1)

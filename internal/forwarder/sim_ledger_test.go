@@ -20,8 +20,9 @@ type simLedger struct {
 	receipts []simReceipt
 
 	// recordedLSN is how far a leader is known to have confirmed the slot.
-	recordedLSN pglogrepl.LSN
-	interrupted bool
+	recordedLSN  pglogrepl.LSN
+	interrupted  bool
+	walsenderPID uint32
 }
 
 // simReceipt is a row of outbox_receipt. Versions of the ledger share its Events.
@@ -158,17 +159,29 @@ func (t simTables) Head(context.Context) (head receipt.Head, err error) {
 	return head, err
 }
 
+func (t simTables) Acquire(_ context.Context, session receipt.Session) error {
+	return t.writeLedger(func(l *simLedger) error {
+		if session.Timeline != t.postgres.timeline {
+			return receipt.ErrConflict
+		}
+
+		l.interrupted = l.interrupted || session.StartLSN > l.recordedLSN
+		l.recordedLSN = max(l.recordedLSN, session.StartLSN)
+		l.walsenderPID = session.WalsenderPID
+
+		return nil
+	})
+}
+
 func (t simTables) Resume(
-	_ context.Context, session receipt.Session, slotLSN pglogrepl.LSN, _ outboxtable.Fingerprint,
-) (interrupted bool, err error) {
+	_ context.Context, session receipt.Session, _ outboxtable.Fingerprint,
+) (resumption receipt.Resumption, err error) {
 	err = t.writeLedger(func(l *simLedger) error {
 		if session.Timeline != t.postgres.timeline {
 			return receipt.ErrConflict
 		}
 
-		l.interrupted = l.interrupted || slotLSN > l.recordedLSN
-		l.recordedLSN = max(l.recordedLSN, slotLSN)
-		interrupted = l.interrupted
+		resumption.IsInterrupted = l.interrupted
 
 		for i, r := range l.receipts {
 			if r.isRequest() && r.request.Reason != receipt.ReasonRecover {
@@ -179,17 +192,16 @@ func (t simTables) Resume(
 		return nil
 	})
 
-	return interrupted, err
+	return resumption, err
 }
 
-func (t simTables) RecordConfirmed(_ context.Context, session receipt.Session, from, to pglogrepl.LSN) error {
+func (t simTables) Release(_ context.Context, session receipt.Session, confirmedLSN pglogrepl.LSN) error {
 	return t.writeLedger(func(l *simLedger) error {
-		extendsRecord := from <= l.recordedLSN && l.recordedLSN < to
-		if !extendsRecord || session.Timeline != t.postgres.timeline {
+		if session.WalsenderPID != l.walsenderPID || session.Timeline != t.postgres.timeline {
 			return receipt.ErrConflict
 		}
 
-		l.recordedLSN = to
+		l.recordedLSN = max(l.recordedLSN, confirmedLSN)
 
 		return nil
 	})

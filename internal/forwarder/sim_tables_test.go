@@ -120,6 +120,10 @@ func (t simTables) findRows(context.Context, []string) (map[string]bool, error) 
 	})
 }
 
+func (simTables) adopt(context.Context) error {
+	return errors.ErrUnsupported
+}
+
 // recoverRecent occasionally leaves the gap to the audit, as it would if the search took too long.
 func (t simTables) recoverRecent(context.Context) (recovered int64, err error) {
 	err = t.process.postgresRequest(func() error {

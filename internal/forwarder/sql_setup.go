@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
@@ -53,6 +54,12 @@ func (c *sqlSetupChecker) checkSetup(ctx context.Context) error {
 		}
 
 		return findings.Fault()
+	})
+}
+
+func (c *sqlSetupChecker) checkIdentity(ctx context.Context, stream streamReader, opts reconcile.IdentityOptions) error {
+	return c.db.Shared(ctx, func(conn *pg.Conn) error {
+		return reconcile.CheckIdentity(ctx, conn, stream, *c.outbox, opts)
 	})
 }
 

@@ -103,6 +103,15 @@ func (t *sqlOutboxTable) findRows(ctx context.Context, eventIDs []string) (hasRo
 	return hasRow, err
 }
 
+func (t *sqlOutboxTable) adopt(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, auditTimeout)
+	defer cancel()
+
+	return t.db.Dedicated(ctx, func(conn *pg.Conn) error {
+		return reconcile.AdoptTable(ctx, conn, *t.outbox, t.log)
+	})
+}
+
 func (t *sqlOutboxTable) recoverRecent(ctx context.Context) (recovered int64, err error) {
 	err = t.db.Dedicated(ctx, func(conn *pg.Conn) error {
 		recovered, err = t.auditor.RecoverRecent(ctx, conn, *t.outbox)

@@ -50,6 +50,7 @@ type Status struct {
 
 	// AuditError explains why the audit keeps failing. It is empty if it does not.
 	AuditError string
+	AuditHint  string
 
 	// Progress is the last value passed to [Forwarder.SetProgress].
 	Progress receipt.Progress
@@ -71,6 +72,7 @@ func (s Status) Report(host, slot string) receipt.LeaderReport {
 		Mode:         string(s.Mode),
 		ReceiptError: s.ReceiptError,
 		AuditError:   s.AuditError,
+		AuditHint:    s.AuditHint,
 		Progress:     s.Progress,
 	}
 
@@ -258,12 +260,15 @@ func (t *statusTracker) failureAttrs(err error, effect string) []any {
 
 // setAuditError records why the audit keeps failing, or nil if it has succeeded.
 func (t *statusTracker) setAuditError(err error) {
-	reason := ""
+	var reason, hint string
 	if err != nil {
-		reason, _ = t.describe(err)
+		reason, hint = t.describe(err)
 	}
 
-	t.update(func(s *Status) { s.AuditError = reason })
+	t.update(func(s *Status) {
+		s.AuditError = reason
+		s.AuditHint = hint
+	})
 }
 
 func (t *statusTracker) beginPublish(events int) {

@@ -3,7 +3,6 @@ package outboxtable
 import (
 	"context"
 	"fmt"
-	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -12,19 +11,18 @@ import (
 
 // Fingerprint summarizes what determines which rows the slot delivers, and under which IDs.
 type Fingerprint struct {
+	// TableOID is zero if the table does not exist.
+	TableOID uint32
+
+	// HasUUIDs means that the event ID column has type uuid, so no sequence can reissue its values.
+	HasUUIDs bool
+
 	// Publication changes whenever the publication or its entry for the table is written, even if it is
-	// changed back. It also differs between clusters.
+	// changed back. It also differs between clusters and between tables.
 	Publication string
 
 	// RowIdentity consists of the event ID column, its type, and the row filter.
 	RowIdentity string
-}
-
-// Table returns the part of Publication that identifies the cluster and the table.
-func (f Fingerprint) Table() string {
-	fields := strings.Fields(f.Publication)
-
-	return strings.Join(fields[:min(len(fields), 2)], " ")
 }
 
 // rowFilterSQL goes through to_jsonb because PostgreSQL 14 has no column rowfilter. The text is
@@ -38,7 +36,10 @@ const fingerprintSQL = `
 	WITH outbox AS (
 		SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace(quote_ident($2)) AND relname = $3
 	)
-	SELECT concat_ws(' ',
+	SELECT coalesce((SELECT oid FROM outbox), 0),
+	       EXISTS (SELECT FROM outbox, pg_attribute JOIN pg_type t ON t.oid = atttypid
+	               WHERE attrelid = outbox.oid AND attname = $4 AND 'uuid'::regtype IN (atttypid, typbasetype)),
+	       concat_ws(' ',
 	           (SELECT system_identifier FROM pg_control_system()),
 	           (SELECT oid FROM outbox),
 	           (SELECT concat_ws(' ', p.xmin, (SELECT min(r.xmin::text)
@@ -58,7 +59,7 @@ func ReadFingerprint(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (
 
 	row := conn.QueryRow(ctx, fingerprintSQL,
 		outbox.Publication, outbox.Table.Schema, outbox.Table.Name, outbox.Columns.Column(decode.FieldEventID))
-	if err := row.Scan(&f.Publication, &f.RowIdentity); err != nil {
+	if err := row.Scan(&f.TableOID, &f.HasUUIDs, &f.Publication, &f.RowIdentity); err != nil {
 		return Fingerprint{}, fmt.Errorf("read publication %q: %w", outbox.Publication, err)
 	}
 

@@ -20,15 +20,19 @@
 //
 // # Reading order
 //
-//	evidence.go   the definitions of settled, present and safe to delete
-//	compare.go    whether the stream still has what it acknowledged
-//	owed.go       how an event is published again
-//	incident.go   lost and orphaned events
-//	source.go     the phase of setup, interruptions, and the state of the audit
-//	gap.go        rows that wait for an operator
-//	report.go     what forwarders report about themselves and about failovers
-//	find.go       what the ledger says about single events
+//	evidence.go      the definitions of settled, present and safe to delete
+//	compare.go       whether the stream still has what it acknowledged
+//	owed.go          how an event is published again
+//	incident.go      lost and orphaned events
+//	source.go        the phase of setup, and the state of the audit
+//	interruption.go  whether the slot may have skipped rows
+//	table.go         which table the receipts hold for
+//	deletion.go      whether others delete rows
+//	gap.go           rows that wait for an operator
+//	report.go        what forwarders report about themselves and about failovers
+//	find.go          what the ledger says about single events
 //
 // No other package interprets the tables outbox_receipt, outbox_gap and outbox_source. Statements
-// that run periodically read a bounded page, however long the history is.
+// that run periodically read a bounded page, however long the history is. For a comparison with the
+// outbox table, this package supplies queries as [IDs], and PostgreSQL does the join.
 package receipt

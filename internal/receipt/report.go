@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
@@ -40,6 +39,7 @@ type LeaderReport struct {
 
 	// AuditError reports why the audit keeps failing. It is empty if it does not.
 	AuditError string `json:"audit_error,omitempty"`
+	AuditHint  string `json:"audit_hint,omitempty"`
 
 	Progress Progress `json:"progress,omitzero"`
 }
@@ -180,13 +180,12 @@ type Summary struct {
 	Leader   LeaderReport
 	Failover *Failover
 
-	// Interrupted and GapEvents are as in [SourceState], and Publication is as in its fingerprint.
-	Interrupted bool
+	// IsInterrupted means that an [Interruption] is stored.
+	IsInterrupted bool
+
+	// GapEvents is as in [SourceState], and Publication is as in its fingerprint.
 	GapEvents   int64
 	Publication string
-
-	// RecordedLSN is how far a leader is known to have confirmed the slot, or zero.
-	RecordedLSN pglogrepl.LSN
 
 	Debt        Debt
 	HasIncident bool
@@ -199,8 +198,7 @@ type Summary struct {
 }
 
 const summarySQL = `
-	SELECT coalesce(leader, '{}'), failover, interrupted IS TRUE, coalesce(publication, ''),
-	       coalesce(` + recordedLSNSQL + `, '0/0')::text,
+	SELECT coalesce(leader, '{}'), failover, (interruption > 0) IS TRUE, coalesce(publication, ''),
 	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1),
 	       debt.requested, debt.restored,
 	       EXISTS (SELECT FROM {schema}.outbox_receipt
@@ -214,8 +212,8 @@ const summarySQL = `
 func (l Ledger) Summary(ctx context.Context) (Summary, error) {
 	var s Summary
 
-	err := l.DB.QueryRow(ctx, l.sql(summarySQL), l.Source, 0, 0).Scan(&s.Leader, &s.Failover, &s.Interrupted, &s.Publication,
-		&s.RecordedLSN, &s.GapEvents, &s.Debt.Requested, &s.Debt.Restored, &s.HasIncident, &s.DeadLetters, &s.NewestNumber)
+	err := l.DB.QueryRow(ctx, l.sql(summarySQL), l.Source, 0, 0).Scan(&s.Leader, &s.Failover, &s.IsInterrupted, &s.Publication,
+		&s.GapEvents, &s.Debt.Requested, &s.Debt.Restored, &s.HasIncident, &s.DeadLetters, &s.NewestNumber)
 	if err != nil {
 		return Summary{}, fmt.Errorf("read receipts: %w", err)
 	}

@@ -36,12 +36,19 @@ type SourceState struct {
 	// GapEvents is the size of the reported gap.
 	GapEvents int64
 
-	// Fingerprint has the publication as of the last session, and the row identity as of the last
-	// comparison of the whole table. Either is empty before the first.
-	Fingerprint outboxtable.Fingerprint
+	// Table is the one whose rows the receipts name.
+	Table RecordedTable
 
-	// Interrupted means that the slot may have skipped rows since that comparison.
-	Interrupted bool
+	// Publication is the version in the fingerprint as of the last session. RowIdentity is as of the last
+	// comparison of the whole table. Either is empty before the first.
+	Publication string
+	RowIdentity string
+
+	// Interruption is the most certain one since that comparison.
+	Interruption Interruption
+
+	// OthersDeleteRows is the fact that [Ledger.RecordDeletion] stores.
+	OthersDeleteRows bool
 
 	// AuditCursor is nil if the next audit has to check the whole table.
 	AuditCursor *AuditCursor
@@ -53,7 +60,7 @@ type SourceState struct {
 // Identifies reports whether the receipts refer to the rows of the table as it is now. After a change of
 // the event ID or the row filter, a row without a receipt may well have been delivered.
 func (s SourceState) Identifies(current outboxtable.Fingerprint) bool {
-	return s.Fingerprint.RowIdentity == "" || s.Fingerprint.RowIdentity == current.RowIdentity
+	return s.RowIdentity == "" || s.RowIdentity == current.RowIdentity
 }
 
 // AuditCursor separates the rows that an audit has found to be delivered from newer ones.
@@ -67,7 +74,8 @@ type AuditCursor struct {
 }
 
 const sourceStateSQL = `
-	SELECT phase, leader, publication, row_identity, interrupted, audit_cursor, audit_revision,
+	SELECT phase, leader, system_id, coalesce(table_class::oid, 0), table_oid,
+	       publication, row_identity, interruption, others_delete_rows, audit_cursor, audit_revision,
 	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1)
 	FROM {schema}.outbox_source
 	WHERE source = $1`
@@ -77,8 +85,8 @@ func (l Ledger) SourceState(ctx context.Context) (SourceState, error) {
 	s := SourceState{Phase: PhaseNew}
 
 	err := l.DB.QueryRow(ctx, l.sql(sourceStateSQL), l.Source).Scan(
-		&s.Phase, &s.Leader, &s.Fingerprint.Publication, &s.Fingerprint.RowIdentity,
-		&s.Interrupted, &s.AuditCursor, &s.AuditRevision, &s.GapEvents)
+		&s.Phase, &s.Leader, &s.Table.SystemID, &s.Table.OID, &s.Table.OriginalOID,
+		&s.Publication, &s.RowIdentity, &s.Interruption, &s.OthersDeleteRows, &s.AuditCursor, &s.AuditRevision, &s.GapEvents)
 	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
 		return SourceState{Phase: PhaseNew}, fmt.Errorf("read state of source %q: %w", l.Source, err)
 	}
@@ -108,7 +116,7 @@ func (l Ledger) IDBefore(ctx context.Context, age time.Duration) (id int64, err 
 
 const saveAuditSQL = `
 	UPDATE {schema}.outbox_source
-	SET phase = $3, row_identity = $4, interrupted = $5, audit_cursor = $6, audit_revision = audit_revision + 1
+	SET phase = $3, row_identity = $4, interruption = $5, audit_cursor = $6, audit_revision = audit_revision + 1
 	WHERE source = $1 AND audit_revision = $2`
 
 // SaveAudit stores the phase, the row identity, the interruption and the cursor. It returns [ErrConflict]
@@ -119,7 +127,7 @@ func (l Ledger) SaveAudit(ctx context.Context, s SourceState) error {
 	}
 
 	result, err := l.DB.Exec(ctx, l.sql(saveAuditSQL), binaryMode,
-		l.Source, s.AuditRevision, s.Phase, s.Fingerprint.RowIdentity, s.Interrupted, s.AuditCursor)
+		l.Source, s.AuditRevision, s.Phase, s.RowIdentity, s.Interruption, s.AuditCursor)
 	if err != nil {
 		return fmt.Errorf("save audit result: %w", err)
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
@@ -32,8 +33,8 @@ const (
 // an existing slot that cannot deliver events.
 //
 // PostgreSQL first waits for all transactions that have written, in any database. After
-// opts.SlotTimeout, CreateSlot returns a transient error that names one of them.
-func CreateSlot(ctx context.Context, conn *pg.Conn, opts Options) (string, error) {
+// opts.SlotTimeout, CreateSlot returns a transient error that names one of them. nats may be nil.
+func CreateSlot(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Options) (string, error) {
 	inst, err := catalog.Inspect(ctx, conn, opts.Outbox)
 	if err != nil {
 		return "", err
@@ -53,7 +54,7 @@ func CreateSlot(ctx context.Context, conn *pg.Conn, opts Options) (string, error
 		return "", err
 	}
 
-	plan := &Plan{conn: conn, opts: opts}
+	plan := &Plan{conn: conn, nats: nats, opts: opts}
 	if plan.phase, err = plan.readPhase(ctx); err != nil {
 		return "", err
 	}
@@ -91,8 +92,16 @@ func (p *Plan) planSlot(inst *catalog.Installation) *Action {
 }
 
 func (p *Plan) createSlot(ctx context.Context) error {
-	// The leader reads the stream before it publishes anything, so there is no need to here.
-	result, err := reconcile.CreateSlot(ctx, p.conn, nil, p.opts.Outbox, reconcile.SlotOptions{
+	// The stream reveals an older copy of the database. A new outbox has no history to compare with it.
+	var stream reconcile.Stream
+
+	if p.nats != nil && p.phase == receipt.PhaseReady {
+		if status, err := p.nats.StreamStatus(ctx, p.opts.Stream); err == nil && status.Exists {
+			stream = p.nats.Reader(p.opts.Stream)
+		}
+	}
+
+	result, err := reconcile.CreateSlot(ctx, p.conn, stream, p.opts.Outbox, reconcile.SlotOptions{
 		Timeout:    cmp.Or(p.opts.SlotTimeout, defaultSlotTimeout),
 		NoFailover: p.opts.NoFailover,
 		Log:        p.opts.Log,

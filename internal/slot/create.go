@@ -53,7 +53,7 @@ func NewDraft(ctx context.Context, conn *pg.Conn, outbox config.Outbox, timeout 
 
 // Peek is like the function [Peek].
 func (d *Draft) Peek(ctx context.Context, visit Visitor) error {
-	return d.session.peek(ctx, d.conn, d.outbox, d.session.temporaryName(), visit)
+	return d.session.peek(ctx, d.conn, d.outbox, d.session.temporaryName(), endOfWAL, visit)
 }
 
 // NeededToCreate is the number of free slots that it takes to create one; see [Draft.Persist].

@@ -3,6 +3,7 @@ package slot
 import (
 	"context"
 	"fmt"
+	"math"
 
 	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
@@ -134,12 +135,20 @@ func Peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Visito
 	}
 	defer s.Release(ctx)
 
-	return s.peek(ctx, conn, outbox, outbox.Slot, visit)
+	return s.peek(ctx, conn, outbox, outbox.Slot, endOfWAL, visit)
 }
 
 // PeekCopy is like [Peek], but reads a temporary copy, so it does not disturb a running forwarder.
 // If the server has no free slot, the error has SQLSTATE configuration_limit_exceeded.
 func PeekCopy(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Visitor) error {
+	return PeekCopyUpTo(ctx, conn, outbox, endOfWAL, visit)
+}
+
+// endOfWAL lets a peek continue as far as the WAL is flushed.
+const endOfWAL pglogrepl.LSN = math.MaxInt64
+
+// PeekCopyUpTo is like [PeekCopy], but stops after the commit that begins at or spans an LSN.
+func PeekCopyUpTo(ctx context.Context, conn *pg.Conn, outbox config.Outbox, lsn pglogrepl.LSN, visit Visitor) error {
 	s, err := openSession(ctx, conn)
 	if err != nil {
 		return err
@@ -151,12 +160,12 @@ func PeekCopy(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Vi
 		return err
 	}
 
-	return s.peek(ctx, conn, outbox, name, visit)
+	return s.peek(ctx, conn, outbox, name, lsn, visit)
 }
 
 const peekSQL = `
 	SELECT data
-	FROM pg_logical_slot_peek_binary_changes($1::text::name, NULL, NULL, 'proto_version', '1', 'publication_names', $2)`
+	FROM pg_logical_slot_peek_binary_changes($1::text::name, $3::text::pg_lsn, NULL, 'proto_version', '1', 'publication_names', $2)`
 
 // newIDDecoder returns a decoder that requires only the event ID, and looks up relations on conn.
 func newIDDecoder(ctx context.Context, conn *pg.Conn, outbox config.Outbox, timelines decode.Timelines) *decode.Decoder {
@@ -172,10 +181,10 @@ func newIDDecoder(ctx context.Context, conn *pg.Conn, outbox config.Outbox, time
 }
 
 // peek decodes the named slot. The session is busy meanwhile, so relations are looked up on conn.
-func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, name string, visit Visitor) error {
+func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, name string, upTo pglogrepl.LSN, visit Visitor) error {
 	decoder := newIDDecoder(ctx, conn, outbox, decode.Timelines{})
 
-	rows, err := s.Query(ctx, peekSQL, name, pg.QuoteIdentifier(outbox.Publication))
+	rows, err := s.Query(ctx, peekSQL, name, pg.QuoteIdentifier(outbox.Publication), (upTo + 1).String())
 	if err != nil {
 		return s.decodingResult(outbox, err)
 	}

@@ -89,7 +89,7 @@ func (e *evidence) exitError(d Document, failure *fault.Error) error {
 	if d.Verdict.Code == codeUnknown {
 		return fault.NewTransient(d.Reason, d.Verdict.Next.Command, nil)
 	}
-	if d.Delivering || e.isNothingWaiting() {
+	if d.Delivering {
 		return nil
 	}
 

@@ -281,19 +281,7 @@ func (e *evidence) mayHaveSkipped() bool {
 
 	isPublicationChanged := ledger.Publication != "" && e.SetupErr == nil && ledger.Publication != e.Fingerprint.Publication
 
-	// Only a leader that has shut down has recorded its last confirmation.
-	isSlotMoved := e.leader == "" && ledger.Leader.State == string(forwarder.Stopped) && e.isSlotAhead()
-
-	return ledger.Interrupted || isPublicationChanged || isSlotMoved || e.MayHaveSkippedRows
-}
-
-func (e *evidence) isNothingWaiting() bool {
-	isLedgerClear := e.Ledger != nil && e.owedEvents() == 0 && e.Comparison.Outcome == receipt.Intact
-	if !isLedgerClear || e.mayHaveSkipped() {
-		return false
-	}
-
-	return e.flow.WaitingEvents != nil && *e.flow.WaitingEvents == 0
+	return ledger.IsInterrupted || isPublicationChanged
 }
 
 // receiptFailure says why the leader cannot read or write receipts. It is empty if it can, or if there is none.
@@ -338,7 +326,7 @@ func (e *evidence) risk() *fault.Error {
 	case e.receiptFailure() != "":
 		return fault.NewOperator(fault.CodeReceiptsFailing, "receipts cannot be written: "+e.receiptFailure(), check, nil)
 	case isAuditFailing:
-		return fault.NewOperator(fault.CodeAuditFailing, "the audit keeps failing: "+e.report.AuditError, check, nil)
+		return fault.NewOperator(fault.CodeAuditFailing, "the audit keeps failing: "+e.report.AuditError, cmp.Or(e.report.AuditHint, check), nil)
 	case len(ledger.Incidents) > 0:
 		// This comes last, because it may stay open for days and has a metric of its own.
 		return fault.Classify(ledger.Incidents.Err(e.Outbox))

@@ -21,6 +21,7 @@ const (
 	longestStatement metric = "longest statement, ms"
 	temporaryFiles   metric = "temporary files"
 	idlePruneTime    metric = "prune of nothing, ms"
+	slotLossTime     metric = "dropped slot to next event, s"
 )
 
 const (
@@ -37,7 +38,7 @@ const (
 // BenchmarkHistory compares what a leader with --retention costs with a large and a small table. It
 // counts the buffers of the outbox and the ledger that are accessed, which unlike time is repeatable.
 func BenchmarkHistory(b *testing.B) {
-	large := newHistory(b, max(scaled(b, 2_000_000), 2*smallHistory))
+	large := newHistory(b, max(scaled(b, 4_000_000), 2*smallHistory))
 	small := newHistory(b, smallHistory)
 
 	compare := func(b *testing.B) {
@@ -46,7 +47,9 @@ func BenchmarkHistory(b *testing.B) {
 			target{temporaryFiles, absolute, atMost, 0},
 			target{periodicBuffers, percentOf, atMost, 200},
 			target{idlePruneTime, absolute, atMost, 1000},
-			target{showTime, absolute, atMost, 1000})
+			target{showTime, absolute, atMost, 1000},
+			target{slotLossTime, absolute, atMost, 5},
+			target{peakMemory, absolute, atMost, 128})
 	}
 
 	b.Run("never-analyzed", compare)
@@ -118,7 +121,6 @@ func newHistory(b *testing.B, rows int) *history {
 
 func (h *history) measure(b *testing.B) series {
 	h.tb = b
-	h.db.clearLog(b)
 
 	// A slot that has moved makes the leader compare the whole table.
 	h.db.checkpoint(b)
@@ -127,6 +129,9 @@ func (h *history) measure(b *testing.B) series {
 	startedAt := time.Now()
 	result := figures{peakMemory: h.lead(true)}
 	result[comparisonTime] = time.Since(startedAt).Seconds()
+
+	// Only the comparison of the whole table may take long statements and temporary files.
+	h.db.clearLog(b)
 
 	for range steadyRounds {
 		h.db.fill(b, newRows)
@@ -152,7 +157,50 @@ func (h *history) measure(b *testing.B) series {
 
 	result[showTime] = h.slowestShow()
 
+	elapsed, peak := h.loseSlot()
+	result[slotLossTime] = elapsed.Seconds()
+	result[peakMemory] = max(result[peakMemory], peak)
+
 	return series{h.name, []figures{result}}
+}
+
+// takeSlotSQL drops the slot before the leader can reconnect.
+const takeSlotSQL = `
+	DO $$ BEGIN
+		LOOP
+			PERFORM pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = 'outbox';
+			BEGIN
+				PERFORM pg_drop_replication_slot('outbox');
+				RETURN;
+			EXCEPTION WHEN object_in_use THEN
+				PERFORM pg_sleep(0.001);
+			END;
+		END LOOP;
+	END $$`
+
+// loseSlot drops the slot of a running leader, and commits an event. It returns how long that takes to arrive, and
+// the leader's peak memory in MiB once it has also compared the whole table.
+func (h *history) loseSlot() (time.Duration, float64) {
+	h.start("--log-level", "debug")
+	h.expectLog(auditLine, `"full":false,`)
+
+	before := h.waitStored(0).LastSeq
+	startedAt := time.Now()
+
+	h.db.exec(h.tb, takeSlotSQL)
+	h.db.exec(h.tb, appendSQL)
+	h.waitStream(func(state jetstream.StreamState) bool { return state.LastSeq > before })
+
+	elapsed := time.Since(startedAt)
+
+	h.command("wait", "--timeout", stepTimeout.String()).WaitExit(0, stepTimeout)
+	peak := peakMiB(h.tb, h.process.PID())
+
+	// An event that the new slot has delivered would not have needed the search.
+	h.expectLog(`"msg":"slot replaced"`, `"queued":1,`)
+	h.stop()
+
+	return elapsed, peak
 }
 
 // lead lets an hour's rows fall due, and runs a leader until it has audited and pruned once. A new

@@ -138,20 +138,20 @@ func TestSlotCopiedWithoutItsWALIsRecovered(t *testing.T) {
 
 // waitSlotNeedsNoOlderWAL waits until the slot's restart LSN is past the WAL written so far, and
 // thus past the standby's base backup. It requires a running forwarder.
-func (p *pair) waitSlotNeedsNoOlderWAL() {
-	p.tb.Helper()
+func (o *outbox) waitSlotNeedsNoOlderWAL() {
+	o.tb.Helper()
 
 	const restartedSQL = "SELECT restart_lsn >= $1::text::pg_lsn FROM pg_replication_slots WHERE slot_name = $2"
 
-	markerLSN := p.value(emitMarkerSQL)
+	markerLSN := o.value(emitMarkerSQL)
 
 	// The restart LSN moves to a standby snapshot, which each checkpoint logs. PostgreSQL ignores a
 	// snapshot while an earlier one is unconfirmed, so one checkpoint is not always enough.
-	testenv.Eventually(p.tb, testenv.Timeout, func() error {
-		p.exec("CHECKPOINT")
-		p.waitConfirmed()
+	testenv.Eventually(o.tb, testenv.Timeout, func() error {
+		o.exec("CHECKPOINT")
+		o.waitConfirmed()
 
-		if p.query(restartedSQL, markerLSN, p.slot)[0] != "t" {
+		if o.query(restartedSQL, markerLSN, o.slot)[0] != "t" {
 			return fmt.Errorf("the slot still needs WAL before %s", markerLSN)
 		}
 		return nil

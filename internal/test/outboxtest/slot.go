@@ -135,14 +135,17 @@ func (f *Fixture) DropSlot() {
 }
 
 // Resume begins a session at the slot's position as a leader would, and reports whether an interruption
-// is stored.
+// is stored. The session never stops, so a later one finds it crashed.
 func (f *Fixture) Resume() bool {
 	f.tb.Helper()
 
-	interrupted, err := f.Ledger.Resume(f.Context(), receipt.Session{Timeline: 1}, f.SlotLSN(), f.Fingerprint())
+	session := receipt.Session{WalsenderPID: 1, Timeline: 1, StartLSN: f.SlotLSN(), StartTimeline: 1}
+	f.must(f.Ledger.Acquire(f.Context(), session))
+
+	resumption, err := f.Ledger.Resume(f.Context(), session, f.Fingerprint())
 	f.must(err)
 
-	return interrupted
+	return resumption.IsInterrupted
 }
 
 // SlotLSN returns how far the slot is confirmed.

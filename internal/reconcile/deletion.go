@@ -1,0 +1,52 @@
+package reconcile
+
+import (
+	"context"
+	"log/slog"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+)
+
+// lookForDeletions stores the fact that others delete rows, if recently delivered ones are gone. It returns false
+// if that cannot be told yet.
+func (c *comparison) lookForDeletions(ctx context.Context) (isConclusive bool, err error) {
+	// After a change of the event ID's type, no receipt may match a row.
+	if c.state.OthersDeleteRows || !c.state.Identifies(c.fingerprint) {
+		return true, nil
+	}
+
+	delivered, err := c.ledger.RecentlyDelivered(ctx)
+	if err != nil {
+		return false, err
+	}
+
+	absent, err := receipt.Absent(ctx, c.findRows, delivered)
+	if err != nil || len(absent) == 0 {
+		return true, err
+	}
+
+	// A commit that waits for a synchronous standby is published, but its rows are invisible until it has ended.
+	writers, err := c.table.Writers(ctx, c.conn)
+	if err != nil {
+		return false, err
+	}
+
+	hasEnded, err := c.waitForWriters(ctx, writers, writerPatience)
+	if err != nil || !hasEnded {
+		return false, err
+	}
+
+	deleted, err := receipt.Absent(ctx, c.findRows, absent)
+	if err != nil || len(deleted) == 0 {
+		return true, err
+	}
+
+	return true, c.ledger.RecordDeletion(ctx, deleted)
+}
+
+// LogUnnamedLoss logs that an incident without IDs has been opened.
+func LogUnnamedLoss(log *slog.Logger, hint string) {
+	log.Error("events may be lost", "code", fault.CodeIncident,
+		"reason", "the slot was interrupted, and rows are deleted by something other than prune", "hint", hint)
+}

@@ -1,0 +1,83 @@
+package reconcile
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/jackc/pglogrepl"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+)
+
+// eventList is a temporary table of events that have been read from the slot or the stream, so that
+// PostgreSQL can join them. The table may not exist while count is zero.
+type eventList struct {
+	conn  *pg.Conn
+	table string
+	count int64
+}
+
+// copyBatchSize is the number of rows that are held in memory on their way into a temporary table.
+const copyBatchSize = 10_000
+
+const createEventListSQL = `
+	DROP TABLE IF EXISTS pg_temp.%[1]s;
+	CREATE TEMPORARY TABLE %[1]s (n bigint, event_id text, commit_lsn bigint)`
+
+// fill replaces the events with those that read visits. After an error there are none.
+func (l *eventList) fill(ctx context.Context, read func(slot.Visitor) error) error {
+	l.count = 0
+
+	if err := exec(ctx, l.conn, "create temporary table", fmt.Sprintf(createEventListSQL, l.table)); err != nil {
+		return err
+	}
+
+	var (
+		rows     [][]any
+		count    int64
+		writeErr error
+	)
+
+	// A visitor cannot fail, so the events after a failed write are discarded.
+	flush := func() {
+		if writeErr == nil {
+			columns := []string{"n", "event_id", "commit_lsn"}
+			_, writeErr = l.conn.CopyFrom(ctx, pgx.Identifier{"pg_temp", l.table}, columns, pgx.CopyFromRows(rows))
+		}
+
+		rows = rows[:0]
+	}
+
+	err := read(func(eventID string, commitLSN pglogrepl.LSN) {
+		count++
+		rows = append(rows, []any{count, receipt.NormalizeID(eventID), int64(commitLSN)})
+
+		if len(rows) == copyBatchSize {
+			flush()
+		}
+	})
+	if err != nil {
+		return err
+	}
+
+	flush()
+
+	if writeErr != nil {
+		return fmt.Errorf("list events: %w", writeErr)
+	}
+
+	l.count = count
+
+	return nil
+}
+
+func (l *eventList) ids() receipt.IDs {
+	if l.count == 0 {
+		return receipt.None
+	}
+
+	return receipt.IDs("SELECT event_id FROM pg_temp." + l.table)
+}
