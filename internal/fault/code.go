@@ -199,7 +199,7 @@ const (
 )
 
 // NeedsNewSlot reports whether errors with this code are known to be resolved by replacing the slot, which a
-// forwarder therefore does by itself.
+// forwarder therefore does automatically.
 func (c Code) NeedsNewSlot() bool {
 	switch c {
 	case CodeSlotMissing, CodeSlotLost, CodeSlotUnreadable, CodeSlotTooOld, CodeSlotTwoPhase:

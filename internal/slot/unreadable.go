@@ -71,7 +71,7 @@ func ClassifyStreamError(outbox config.Outbox, err error) error {
 }
 
 // classifyDecodingFailure handles the errors that are on no list, such as that for a row whose text exceeds 1 GB,
-// or for a catalog that was vacuumed while the server was a standby. Their cause may pass, so only an operator
+// or for a catalog that was vacuumed while the server was a standby. Their cause may be transient, so only an operator
 // gives up the slot.
 func classifyDecodingFailure(outbox config.Outbox, err error) error {
 	serverErr, ok := errors.AsType[*pgconn.PgError](err)
