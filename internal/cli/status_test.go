@@ -34,6 +34,7 @@ func TestStatusReportsAnIncidentUntilAccepted(t *testing.T) {
 
 	env.run(t, 0, "recover", "--accept", "--yes")
 
-	stdout, _ = env.run(t, 0, "status", "--json")
+	// No forwarder is running.
+	stdout, _ = env.run(t, 1, "status", "--json")
 	expectContains(t, stdout, `"incidents": []`)
 }

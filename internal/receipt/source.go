@@ -74,7 +74,7 @@ type AuditCursor struct {
 }
 
 const sourceStateSQL = `
-	SELECT phase, leader, system_id, coalesce(table_class::oid, 0), table_oid,
+	SELECT phase, leader, system_id, coalesce(table_class::oid, 0), table_oid, database_oid <> ` + databaseOIDSQL + `,
 	       publication, row_identity, interruption, others_delete_rows, audit_cursor, audit_revision,
 	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1)
 	FROM {schema}.outbox_source
@@ -85,7 +85,7 @@ func (l Ledger) SourceState(ctx context.Context) (SourceState, error) {
 	s := SourceState{Phase: PhaseNew}
 
 	err := l.DB.QueryRow(ctx, l.sql(sourceStateSQL), l.Source).Scan(
-		&s.Phase, &s.Leader, &s.Table.SystemID, &s.Table.OID, &s.Table.OriginalOID,
+		&s.Phase, &s.Leader, &s.Table.SystemID, &s.Table.OID, &s.Table.OriginalOID, &s.Table.IsInOtherDatabase,
 		&s.Publication, &s.RowIdentity, &s.Interruption, &s.OthersDeleteRows, &s.AuditCursor, &s.AuditRevision, &s.GapEvents)
 	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
 		return SourceState{Phase: PhaseNew}, fmt.Errorf("read state of source %q: %w", l.Source, err)

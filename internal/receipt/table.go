@@ -19,12 +19,15 @@ type RecordedTable struct {
 	// OriginalOID stays as it was recorded.
 	OID         uint32
 	OriginalOID uint32
+
+	// IsInOtherDatabase reveals CREATE DATABASE with a template, which preserves the OIDs of all tables.
+	IsInOtherDatabase bool
 }
 
-// IsRestoredIn reports whether the table and the ledger have since been dumped and restored in the same cluster.
-// In another cluster, that is an upgrade.
+// IsRestoredIn reports whether the table and the ledger have since been restored from a dump or a template in
+// the same cluster. In another cluster, that is an upgrade.
 func (t RecordedTable) IsRestoredIn(systemID string) bool {
-	return t.SystemID == systemID && t.OID != t.OriginalOID
+	return t.SystemID == systemID && (t.OID != t.OriginalOID || t.IsInOtherDatabase)
 }
 
 // NamesFormerTable reports whether the table has been replaced by one whose rows may have the IDs of the
@@ -33,11 +36,14 @@ func (s SourceState) NamesFormerTable(current outboxtable.Fingerprint) bool {
 	return s.Table.OID != 0 && s.Table.OID != current.TableOID && !current.HasUUIDs
 }
 
+const databaseOIDSQL = `(SELECT oid FROM pg_database WHERE datname = current_database())`
+
 // recordTableSQL also forgets an LSN of another cluster.
 const recordTableSQL = `
 	UPDATE {schema}.outbox_source
 	SET deletions_lsn = CASE WHEN system_id IN ('', ` + systemIDSQL + `) THEN deletions_lsn ELSE '0/0' END,
 	    system_id = ` + systemIDSQL + `,
+	    database_oid = ` + databaseOIDSQL + `,
 	    table_class = $2::oid,
 	    table_oid = $2::oid
 	WHERE source = $1`
