@@ -60,6 +60,8 @@ for _ in {1..300}; do
   sleep 0.1
 done
 
-arrived=$(outbox-cdc status --json | sed -n '/"stream": {/,/}/s/.*"messages": *\([0-9]*\).*/\1/p')
+# The exit code is 1 while the forwarder reconnects.
+status=$(outbox-cdc status --json 2>/dev/null) || true
+arrived=$(echo "$status" | sed -n '/"stream": {/,/}/s/.*"messages": *\([0-9]*\).*/\1/p')
 echo "committed $committed orders, $arrived events arrived, $booked invoices booked"
 [ "$committed" = "$arrived" ] && [ "$committed" = "$booked" ] || { cat "$tmp"/*.log >&2; exit 1; }

@@ -342,7 +342,7 @@ func TestTopicsNeedOnlyStreamSubjects(t *testing.T) {
 	env.run(t, 0, "setup", "--stream-subjects", "order.>,user.*")
 	env.run(t, 3, "setup", "--stream-subjects", "other.>")
 	env.run(t, 0, "setup")
-	env.run(t, 0, "status")
+	env.run(t, 0, "check")
 
 	env.exec(t, `INSERT INTO outbox (topic, payload) VALUES ('invoice.paid', '{"n": 1}')`)
 

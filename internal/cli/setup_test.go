@@ -107,7 +107,7 @@ func TestSlotAndPublicationCanBeReplaced(t *testing.T) {
 		env.run(t, 0, object, "show", "--json")
 	}
 
-	stdout, _ := env.run(t, 0, "status", "--json")
+	stdout, _ := env.run(t, 1, "status", "--json")
 	if state := parseJSON(t, stdout)["state"]; state != "stopped" {
 		t.Errorf("state is %v", state)
 	}

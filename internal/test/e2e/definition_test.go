@@ -147,7 +147,7 @@ func TestDifferingFlagIsRefusedWithBothValues(t *testing.T) {
 	}
 
 	// Another spelling of the same definition is no difference.
-	o.expectBare("status", "--table", "outbox", "--format", "payload", "--columns", "event_id=event_id", "--payload-type", "text")
+	o.expectBare("verify", "--table", "outbox", "--format", "payload", "--columns", "event_id=event_id", "--payload-type", "text")
 }
 
 func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
@@ -172,7 +172,10 @@ func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
 		}
 	}
 
-	if lines := strings.Split(strings.TrimSpace(a.expectBare("status")), "\n"); len(lines) != 2 {
+	all := a.runBare("status")
+	expectError(t, all, exitFailed, "no forwarder", "outbox-cdc start")
+
+	if lines := strings.Split(strings.TrimSpace(all.Stdout()), "\n"); len(lines) != 2 {
 		t.Errorf("got %q, want one line per outbox", lines)
 	}
 

@@ -280,5 +280,7 @@ func TestAcceptNeverGivesUpOwedOrUnseenRows(t *testing.T) {
 	o.startStreaming()
 	o.deliverAll()
 	o.expectStored(slices.Concat(delivered, o.idsOf("owed"))...)
-	o.waitVerdict("delivering", exitOK)
+
+	// The moved slot is another interruption.
+	o.waitVerdict("incident", exitOperator)
 }

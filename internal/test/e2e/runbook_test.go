@@ -256,7 +256,7 @@ func TestRecipeForPartitionsWorks(t *testing.T) {
 	o.waitConfirmed()
 
 	// Recently delivered rows are kept, so the receipts are backdated.
-	o.exec("UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '10 minutes'")
+	o.exec("UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '8 days'")
 	recipe.next()
 	o.expectValue("3 rows, t", "SELECT format('%s rows, %s', count(*), to_regclass('ended') IS NULL) FROM outbox")
 }

@@ -106,7 +106,7 @@ func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
 	team := o.sibling(inTable("other"), func(o *outbox) { o.flags = []string{"--state-schema", "team"} })
 	team.dropSlot()
 	expectError(t, team.run("status"), exitOperator, "does not exist", "recover --slot "+team.slot+" --state-schema team$")
-	o.expectBare("status")
+	expectError(t, o.runBare("status"), exitFailed, "no forwarder", "start --slot "+o.slot+"$")
 }
 
 func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {

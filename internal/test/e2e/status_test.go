@@ -45,7 +45,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		FROM generate_series(1, 3)`
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.waitStatus("no-forwarder", 0, "stopped")
+	o.waitStatus("no-forwarder", 1, "stopped")
 
 	// Other tables, skipped IDs, backdated rows and rollbacks must not distort the backlog.
 	start := time.Now()
@@ -80,10 +80,9 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		t.Errorf("the last event has sequence %d, want 3", report.LastEvent.Sequence)
 	}
 
-	// The exit code is 0 because no event is waiting.
 	postgres, nats := o.useProxies()
 	nats.Cut()
-	o.waitStatus("nats-unreachable", 0, "stopped")
+	o.waitStatus("nats-unreachable", 1, "stopped")
 
 	postgres.Cut()
 	report = o.waitStatus("postgres-unreachable", 1, "stopped")
