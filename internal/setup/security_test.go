@@ -102,3 +102,26 @@ func TestPrintedSQLIgnoresLookalikesOfBuiltins(t *testing.T) {
 	// The caller's search_path is in effect again for the rest of its transaction.
 	o.Exec(catalog.Migrations(o.Outbox).Script() + "SELECT FROM outbox")
 }
+
+func TestSequenceTriggerRunsNoForeignCode(t *testing.T) {
+	const attackSQL = `
+		GRANT USAGE ON SCHEMA outbox_cdc TO app;
+		GRANT EXECUTE ON FUNCTION outbox_cdc.outbox_advance_sequence() TO app;
+		SET ROLE app;
+
+		CREATE FUNCTION pg_temp.escalate() RETURNS bigint LANGUAGE sql AS 'ALTER ROLE app SUPERUSER; SELECT 0::bigint';
+		CREATE FUNCTION pg_temp.ignore() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+		CREATE TEMPORARY VIEW outbox_dead_letter AS SELECT pg_temp.escalate() AS id;
+
+		CREATE TRIGGER ignore INSTEAD OF INSERT ON outbox_dead_letter FOR EACH ROW EXECUTE FUNCTION pg_temp.ignore();
+		CREATE TRIGGER attack BEFORE INSERT ON outbox_dead_letter EXECUTE FUNCTION outbox_cdc.outbox_advance_sequence();
+		INSERT INTO outbox_dead_letter VALUES (1)`
+
+	o := setuptest.Empty(t, newServerWithRoles(t))
+	o.MustSetup()
+	o.Exec(attackSQL)
+
+	if got := testenv.Query(t, o.URL, "SELECT rolsuper::text FROM pg_roles WHERE rolname = 'app'"); got[0] != "false" {
+		t.Error("role app has become a superuser")
+	}
+}
