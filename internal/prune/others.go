@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
 // consultOthers lets each other outbox that would publish some of the rows veto their deletion.
@@ -148,7 +149,7 @@ func (p *pruner) translate(ctx context.Context, other *route, part *part, eventI
 // readUntilDecided judges rows by the ledger of another outbox, and reads only as much more of it as they
 // require. Both outboxes have published them in about the same order, so both walks keep pace.
 func (p *pruner) readUntilDecided(ctx context.Context, other *route, rows []*row) error {
-	if err := other.open(ctx, p.Retention); err != nil {
+	if err := p.openOther(ctx, other); err != nil {
 		return err
 	}
 	if err := other.refresh(ctx, len(rows)); err != nil {
@@ -197,6 +198,23 @@ func (p *pruner) readUntilDecided(ctx context.Context, other *route, rows []*row
 	}
 
 	return nil
+}
+
+// openOther refuses a ledger that does not describe these rows. After a restore or a replacement of the table,
+// one outbox may have been recovered while another has not.
+func (p *pruner) openOther(ctx context.Context, other *route) error {
+	if other.cursors != nil {
+		return nil
+	}
+
+	if err := reconcile.CheckIdentity(ctx, p.conn, other.stream, other.outbox, reconcile.IdentityOptions{}); err != nil {
+		return err
+	}
+	if err := reconcile.WaitForAdoption(ctx, p.conn, other.outbox); err != nil {
+		return err
+	}
+
+	return other.open(ctx, p.Retention)
 }
 
 // proveAll proves a page for all rows that it names, because a later page of the pruned outbox may ask for them.

@@ -642,3 +642,26 @@ func TestRollbackDuringARunKeepsItsRows(t *testing.T) {
 
 	l.ExpectRows(remainingSQL, fmt.Sprint(pageSize+1))
 }
+
+func TestReceiptsOfAFormerTableProveNothing(t *testing.T) {
+	t.Parallel()
+
+	const replacedSQL = `
+		INSERT INTO outbox_cdc.outbox_source (source, table_class, table_oid)
+		VALUES ('other', 'pg_class', 'pg_class'::regclass)
+		ON CONFLICT (source) DO UPDATE SET table_class = excluded.table_class, table_oid = excluded.table_oid`
+
+	forEachLayout(t, func(l *ledgerTest) {
+		l.addOutbox("other")
+		l.insert(1, 3, inRest)
+		l.store("shop", old, 1, 3)
+		l.store("other", old, 1, 3)
+		l.Exec(replacedSQL)
+
+		if _, err := l.run(l.Context(), outboxtest.Hooks{}, false); !fault.Is(err, fault.CodeTableReplaced) {
+			l.t.Errorf("got %v, want code %s", err, fault.CodeTableReplaced)
+		}
+
+		l.ExpectRows(remainingSQL, "1", "2", "3")
+	})
+}
