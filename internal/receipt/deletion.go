@@ -155,7 +155,8 @@ func (l Ledger) ForgetDeletions(ctx context.Context, findRows RowFinder) error {
 	return l.exec(ctx, "record that rows are kept", forgetDeletionsSQL, l.Source, lsn.String())
 }
 
-func (l Ledger) ignoreDeletionsUpTo(ctx context.Context, lsn pglogrepl.LSN) error {
+// IgnoreDeletionsUpTo keeps the absence of the rows up to an LSN from counting as a deletion.
+func (l Ledger) IgnoreDeletionsUpTo(ctx context.Context, lsn pglogrepl.LSN) error {
 	if err := l.createSource(ctx); err != nil {
 		return err
 	}
