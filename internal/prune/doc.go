@@ -4,7 +4,7 @@
 // the ledger of each outbox that would publish it can prove that it is safe to delete.
 //
 // A run walks the receipts from the oldest on. For each page, it finds the rows that they name,
-// judges them, and deletes the proven ones. What it has to remember between pages is in temporary tables.
+// evaluates them, and deletes the proven ones. What it has to remember between pages is in temporary tables.
 //
 // # Reading order
 //

@@ -146,7 +146,7 @@ func (p *pruner) translate(ctx context.Context, other *route, part *part, eventI
 	return translated, nil
 }
 
-// readUntilDecided judges rows by the ledger of another outbox, and reads only as much more of it as they
+// readUntilDecided evaluates rows by the ledger of another outbox, and reads only as much more of it as they
 // require. Both outboxes have published them in about the same order, so both walks keep pace.
 func (p *pruner) readUntilDecided(ctx context.Context, other *route, rows []*row) error {
 	if err := p.openOther(ctx, other); err != nil {
@@ -170,7 +170,7 @@ func (p *pruner) readUntilDecided(ctx context.Context, other *route, rows []*row
 		{other.cursors.Young, isUnnamed},
 	}
 
-	if err := other.judge(ctx, rows); err != nil {
+	if err := other.evaluate(ctx, rows); err != nil {
 		return err
 	}
 
@@ -191,7 +191,7 @@ func (p *pruner) readUntilDecided(ctx context.Context, other *route, rows []*row
 			isNamed := setOf(page.EventIDs())
 			named := filter(rows, func(r *row) bool { return isNamed[r.eventID] })
 
-			if err := other.judge(ctx, named); err != nil {
+			if err := other.evaluate(ctx, named); err != nil {
 				return err
 			}
 		}

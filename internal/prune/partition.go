@@ -240,7 +240,7 @@ func (p *part) tally(rows []*row, isFinal bool) {
 
 		p.hasKeptRow = p.hasKeptRow || r.fate == keep
 
-		// A proven row is held by something else than its receipts, and is not judged again.
+		// A proven row is held by something else than its receipts, and is not evaluated again.
 		if isFinal || r.isProven() {
 			p.state = pinned
 		}

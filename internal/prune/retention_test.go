@@ -304,7 +304,7 @@ func TestEveryReceiptOfADeletedRowIsMarked(t *testing.T) {
 			l.insert(1, 2, c.at)
 			l.insert(3, 4, inSecond)
 
-			// Row 1 was recovered once more, and row 2 is an accepted hole. The other outbox lacks rows 3 and 4.
+			// Row 1 was recovered once more, and row 2 is an accepted hole. The other outbox is missing rows 3 and 4.
 			l.store("shop", old, 3, 4)
 			l.store("shop", old, 1, 1)
 			l.store("shop", young, 2, 2, 2)

@@ -25,7 +25,7 @@ type row struct {
 	hasTime bool
 	part    *part
 
-	// [route.judge] sets the remaining fields. verdict is the best one among the receipts.
+	// [route.evaluate] sets the remaining fields. verdict is the best one among the receipts.
 	verdict  receipt.Verdict
 	isNeeded bool
 	fate     fate

@@ -62,7 +62,7 @@ func TestAuditPruneAndLostSlotRaiseNoIncident(t *testing.T) {
 		want = slices.Concat(want, o.idsOf(old), o.idsOf(skipped))
 
 		// The leader replaces the slot, and then begins its full audit and its prune together. A second prune and
-		// a second comparison run beside them.
+		// a second comparison run alongside them.
 		f = o.start("--retention", "1h")
 		prune := o.run("prune", "--retention", "1h")
 		comparison := o.run("recover", "--dry-run")
