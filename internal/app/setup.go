@@ -15,8 +15,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
-// SetUp plans a setup and, unless opts.DryRun is set, applies it. It supplies opts.Outbox and opts.Log, and
-// calls report after each part; without report, it only plans. The plan is nil only if none could be made.
+// SetUp plans a setup and, unless opts.DryRun is set, applies it. It supplies opts.Outbox, IsStreamNamed and Log,
+// and calls report after each part; without report, it only plans. The plan is nil only if none could be made.
 func (a *App) SetUp(ctx context.Context, opts setup.Options, report func(setup.Action)) (*setup.Plan, error) {
 	if err := opts.Validate(); err != nil {
 		return nil, err
@@ -30,6 +30,7 @@ func (a *App) SetUp(ctx context.Context, opts setup.Options, report func(setup.A
 		}
 
 		opts.Outbox = s.outbox
+		opts.IsStreamNamed = a.cfg.Request.Stream != ""
 		opts.Log = a.cfg.Log
 
 		plan, err := setup.NewPlan(ctx, s.conn, s.nats, opts)
@@ -63,13 +64,13 @@ func (a *App) SetUpAndLog(ctx context.Context, opts setup.Options) error {
 		return err
 	}
 
-	// The forwarder logs the other warnings itself.
-	for _, finding := range plan.Findings.Warnings() {
-		onlySetupFinds := []fault.Code{fault.CodeStreamShared, fault.CodeTableFutureTime, fault.CodeTablePartitionKey}
+	// At a later start, the forwarder logs the warnings that concern it.
+	if !slices.ContainsFunc(plan.Actions, func(action *setup.Action) bool { return action.Result == setup.ResultCreated }) {
+		return nil
+	}
 
-		if finding.Code.Component() == fault.ComponentSlot || slices.Contains(onlySetupFinds, finding.Code) {
-			log.Warn("setup", "code", finding.Code, "warning", finding.Message, "hint", finding.Fix)
-		}
+	for _, finding := range plan.Findings.Warnings() {
+		log.Warn("setup", "code", finding.Code, "warning", finding.Message, "hint", finding.Fix)
 	}
 
 	return nil

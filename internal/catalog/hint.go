@@ -94,17 +94,33 @@ func (s Server) RaiseSendersHint() string {
 // replicationHeadroom is by how much a hint raises a limit. A fixed value could lower it.
 const replicationHeadroom = 10
 
-// ReplicationHint returns the statement that lets the current role use replication slots.
+// ForwarderRole is the name that is suggested for the forwarder's own role.
+const ForwarderRole = "outbox_cdc"
+
+// ReplicationHint is for a role that may not use replication slots. That privilege reveals every change in the
+// cluster, and the role may be an application's, so only [ForwarderRole] is told to get it.
 func (s Server) ReplicationHint() string {
 	admin := "a superuser"
 	if terms, isManaged := providers[s.Provider]; isManaged {
 		admin = terms.admin
 	}
 
-	template := "ALTER ROLE %s REPLICATION; -- as %s"
+	const useIt = "run the forwarder as role " + ForwarderRole + ", and give this role's setup --no-slot"
+
+	permit := "ALTER ROLE " + ForwarderRole + " REPLICATION"
+	create := "CREATE ROLE " + ForwarderRole + " LOGIN REPLICATION IN ROLE "
+
 	if s.Provider == ProviderRDS {
-		template = "GRANT rds_replication TO %s; -- as %s"
+		permit = "GRANT rds_replication TO " + ForwarderRole
+		create = "CREATE ROLE " + ForwarderRole + " LOGIN IN ROLE rds_replication, "
 	}
 
-	return fmt.Sprintf(template, pg.ReadableIdentifier(s.Role), admin)
+	switch {
+	case s.Role == ForwarderRole:
+		return fmt.Sprintf("%s; -- as %s", permit, admin)
+	case s.HasForwarderRole:
+		return useIt
+	default:
+		return fmt.Sprintf("%s%s; -- as %s, with a password; then %s", create, pg.ReadableIdentifier(s.Role), admin, useIt)
+	}
 }

@@ -15,12 +15,16 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // applicationName differs from a forwarder's, so that status does not list a check as a standby.
 const applicationName = "outbox-cdc-check"
+
+// checked are the operations that have to work.
+const checked = preflight.Start | preflight.Repair
 
 // These fixes apply to an error that has no hint of its own.
 const (
@@ -57,15 +61,12 @@ func All(ctx context.Context, cfg Config) (preflight.Findings, error) {
 	c.addError(err, fixPostgresConnection)
 	c.inspectNATS(ctx)
 
-	c.checkExisting(ctx)
-	c.reportPresence()
-
 	if c.inst != nil {
-		c.addError(c.checkPostgresRisks(ctx), fixPostgres)
-		c.checkReplicationConnection(ctx)
-		c.addError(c.checkFailover(ctx), fixPostgres)
-		c.rehearse(ctx)
+		c.checkPostgres(ctx)
 	}
+
+	c.checkStream(ctx)
+	c.reportWorkingParts()
 
 	if c.stream.Exists {
 		c.checkPublisher(ctx)
@@ -74,7 +75,7 @@ func All(ctx context.Context, cfg Config) (preflight.Findings, error) {
 	}
 
 	// This check uses both servers, so it would only repeat an earlier failure.
-	if c.findings.Fault() == nil {
+	if c.findings.For(checked).Fault() == nil {
 		c.addError(c.checkDelivery(ctx), fixPostgres)
 
 		_, warnings := preflight.NewestRow(ctx, c.conn, c.inst, c.stream.Subjects)
@@ -82,7 +83,7 @@ func All(ctx context.Context, cfg Config) (preflight.Findings, error) {
 		c.addError(c.findings.checkOperation(ctx, c.conn, c.inst), fixPostgres)
 	}
 
-	return c.findings.Findings, ctx.Err()
+	return c.findings.For(checked), ctx.Err()
 }
 
 // fullCheck holds the state of one call of All.
@@ -144,7 +145,7 @@ func failure(err error, defaultFix string) preflight.Finding {
 	// Only the network errors of a PostgreSQL connection have no code.
 	code := cmp.Or(cause.Code, fault.CodePostgres)
 
-	return preflight.Finding{Level: preflight.LevelFail, Code: code, Message: cause.Error(), Fix: fix}
+	return preflight.Finding{Level: preflight.LevelFail, Code: code, Message: cause.Error(), Fix: fix, Blocks: preflight.Everything}
 }
 
 func (c *fullCheck) inspectPostgres(ctx context.Context) error {
@@ -195,88 +196,60 @@ func (c *fullCheck) inspectNATS(ctx context.Context) {
 	c.natsSkew = time.Until(stream.ServerTime)
 }
 
-// checkExisting reports what is wrong with the objects that exist.
-func (c *fullCheck) checkExisting(ctx context.Context) {
-	if c.inst != nil {
-		findings := preflight.Installation(c.inst).NotFixedBySetup().Except(fault.ComponentSchema)
-		c.findings.Append(failIfRecoverWould(findings)...)
+func (c *fullCheck) checkPostgres(ctx context.Context) {
+	c.findings.Append(preflight.WithoutSlot(c.inst)...)
+	c.findings.Append(preflight.Surprises(ctx, c.conn, c.inst)...)
+	c.findings.Append(preflight.OccurredAt(c.inst)...)
+	c.findings.checkExistingRows(ctx, c.conn, c.inst)
+
+	c.addError(c.checkPostgresRisks(ctx), fixPostgres)
+	c.checkReplicationConnection(ctx)
+	c.addError(c.checkFailover(ctx), fixPostgres)
+
+	// A rehearsal would only repeat one of these failures. It does not use the slot, unless that is another's.
+	if c.findings.For(checked).Fault() == nil && c.inst.Slot.Health() != slot.Foreign {
+		c.rehearse(ctx)
 	}
 
-	if c.stream.Name != "" {
-		want := jsadmin.StreamSpec{Name: c.Outbox.Stream}
+	c.findings.Append(preflight.Slot(c.inst)...)
+	c.findings.Append(preflight.SlotDecodes(ctx, c.conn, c.inst)...)
+	c.findings.checkSlotHeadroom(c.inst)
+}
 
-		findings, err := preflight.Stream(ctx, c.nats, c.stream, want, c.Outbox)
-		c.findings.Append(findings...)
-		c.addError(err, fixJetStream)
-	}
-
-	if c.inst != nil {
-		c.findings.Append(preflight.SlotDecodes(ctx, c.conn, c.inst)...)
-		c.findings.checkExistingRows(ctx, c.conn, c.inst)
-		c.findings.Append(preflight.Surprises(ctx, c.conn, c.inst)...)
-		c.findings.Append(preflight.OccurredAt(c.inst)...)
-		c.findings.checkSlotHeadroom(c.inst)
-	}
-
-	// Unlike a forwarder's preflight, this check also fails on objects that only producers use.
-	if c.inst != nil && c.inst.Table != nil {
-		c.findings.Append(preflight.Schema(c.inst.Schema, c.Outbox.Command("migrate up"), preflight.LevelFail)...)
-	}
-
+func (c *fullCheck) checkStream(ctx context.Context) {
 	c.findings.Append(c.natsFailure...)
-}
 
-// failIfRecoverWould raises the warning that a forwarder can live with, but recover cannot.
-func failIfRecoverWould(findings preflight.Findings) preflight.Findings {
-	for i, finding := range findings {
-		if finding.Code == fault.CodeTableRowSecurity {
-			findings[i].Level = preflight.LevelFail
-		}
+	if c.stream.Name == "" {
+		return
 	}
 
-	return findings
+	findings, err := preflight.Stream(ctx, c.nats, c.stream, jsadmin.StreamSpec{Name: c.Outbox.Stream}, c.Outbox)
+	c.findings.Append(findings...)
+	c.addError(err, fixJetStream)
 }
 
-// reportPresence reports each component that is missing, or that exists and has no findings.
-func (c *fullCheck) reportPresence() {
-	hintSetup := c.Outbox.Command("setup")
-
+// reportWorkingParts reports each part that has been inspected, and has no findings.
+func (c *fullCheck) reportWorkingParts() {
 	if c.inst != nil {
-		// A failure of the schema already reports more precisely what is wrong with the tables.
-		if c.findings.About(fault.ComponentSchema).Fault() == nil {
-			hasTables := len(c.inst.Schema.Pending()) == 0
-			c.report(c.Outbox.Table.String(), hasTables, fault.CodeTableOK, fault.CodeTableMissing, hintSetup)
-		}
-
-		c.report(c.Outbox.Publication, c.inst.Publication != nil, fault.CodePublicationOK, fault.CodePublicationMissing, hintSetup)
+		c.reportWorking(fault.CodeTableOK, c.Outbox.Table.String())
+		c.reportWorking(fault.CodePublicationOK, c.Outbox.Publication)
+		c.reportWorking(fault.CodeSlotOK, c.Outbox.Slot)
 	}
 
 	if c.stream.Name != "" {
-		c.report(c.Outbox.Stream, c.stream.Exists, fault.CodeStreamOK, fault.CodeStreamMissing, hintSetup)
-	}
-
-	if c.inst != nil {
-		// If the publication exists, the outbox may already have rows that a new slot would skip.
-		slotFix := hintSetup
-		if c.inst.Publication != nil && c.Outbox.Phase != config.Proposed {
-			slotFix = c.Outbox.Command("recover")
-		}
-
-		c.report(c.Outbox.Slot, c.inst.Slot != nil, fault.CodeSlotOK, fault.CodeSlotMissing, slotFix)
+		c.reportWorking(fault.CodeStreamOK, c.Outbox.Stream)
 	}
 
 	// Objects that an administrator has created by hand still have to be adopted.
-	if c.inst != nil && c.Outbox.Phase == config.Proposed && c.findings.Fault() == nil {
-		c.findings.Fail(fault.CodeNotSetUp, hintSetup, "outbox %s is not defined yet", c.Outbox.Slot)
+	if c.inst != nil && c.Outbox.Phase == config.Proposed && c.findings.For(checked).Fault() == nil {
+		c.findings.Fail(fault.CodeNotSetUp, c.Outbox.Command("setup"), "outbox %s is not defined yet", c.Outbox.Slot)
 	}
 }
 
-func (c *fullCheck) report(name string, exists bool, ok, missing fault.Code, fix string) {
+func (c *fullCheck) reportWorking(ok fault.Code, name string) {
 	component := ok.Component()
 
-	if !exists {
-		c.findings.Fail(missing, fix, "%s %s does not exist", component, name)
-	} else if len(c.findings.About(component)) == 0 {
+	if about := c.findings.About(component); len(about.Failures())+len(about.Warnings()) == 0 {
 		c.findings.Add(preflight.LevelOK, ok, "", "%s %s is configured correctly", component, name)
 	}
 }

@@ -30,13 +30,7 @@ func (fs *report) checkRecoveryPrivileges(inst *catalog.Installation) {
 			"role %s is missing privileges on %s that recover, replay, verify and prune need", role, grant.Table)
 	}
 
-	if !inst.Server.CanCreateTemporary {
-		fix := preflight.AsOwner("GRANT TEMPORARY ON DATABASE %s TO %s",
-			pg.ReadableIdentifier(inst.Server.Database), pg.ReadableIdentifier(role))
-
-		fs.Fail(fault.CodeServerTemporary, fix,
-			"role %s may not create the temporary tables that recover, verify and the audit need", role)
-	}
+	fs.Append(preflight.TemporaryTables(inst.Server)...)
 }
 
 // listWriters names the roles that can publish events by inserting into the outbox.

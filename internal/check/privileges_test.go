@@ -29,20 +29,19 @@ func applyFixes(o setuptest.Outbox, findings preflight.Findings, text string) []
 func TestFixesOfMissingPrivilegesWork(t *testing.T) {
 	o := setuptest.New(t)
 	role := testenv.UniqueName("role")
-	o.Exec("CREATE ROLE "+role+" LOGIN", "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY")
+	o.Exec("CREATE ROLE "+role+" LOGIN REPLICATION", "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY")
 
 	// Without these privileges, the command would not get as far as a check.
 	o.Exec(definition.GrantSQL(o.DefinitionTable(), role))
 
 	want := []fault.Code{
 		fault.CodeTableRowSecurity,
+		fault.CodeSchemaPrivileges,
 		fault.CodeDeadLetterPrivileges,
 		fault.CodeReceiptPrivileges,
 		fault.CodeReceiptPrivileges,
 		fault.CodeReceiptPrivileges,
-		fault.CodeSchemaPrivileges,
 		fault.CodeTablePrivileges,
-		fault.CodeServerRole,
 	}
 
 	findings := checkAll(t, o.As(role), unreachableNATS)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/jackc/pgx/v5"
 
@@ -32,10 +31,6 @@ var rehearsals = []rehearsal{
 
 // rehearse finds what the catalog does not show, such as a trigger or a constraint.
 func (c *fullCheck) rehearse(ctx context.Context) {
-	if slices.ContainsFunc(c.findings.Findings, preventsRehearsal) {
-		return
-	}
-
 	for _, r := range rehearsals {
 		if err := c.runAndRollBack(ctx, r); err != nil {
 			finding := failure(err, fixPostgres)
@@ -48,15 +43,6 @@ func (c *fullCheck) rehearse(ctx context.Context) {
 		c.findings.Add(preflight.LevelOK, fault.CodeRehearsalOK, "",
 			"the statements of %s work for role %s", r.command, c.inst.Server.Role)
 	}
-}
-
-// preventsRehearsal reports whether a finding is a failure that a rehearsal would only repeat.
-// Rehearsals use neither NATS nor the slot.
-func preventsRehearsal(f preflight.Finding) bool {
-	unused := []fault.Component{fault.ComponentNATS, fault.ComponentStream, fault.ComponentSlot}
-	isUnused := slices.Contains(unused, f.Code.Component()) && f.Code != fault.CodeSlotForeign
-
-	return f.Level == preflight.LevelFail && !isUnused
 }
 
 func (c *fullCheck) runAndRollBack(ctx context.Context, r rehearsal) (err error) {

@@ -9,14 +9,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 const (
 	maxClockSkew = time.Minute
-
-	// minFreeSlots is the number of additional slots that recover uses.
-	minFreeSlots = slot.NeededToCreate
 
 	// minFreeSenders lets a forwarder connect before its previous WAL sender has exited.
 	minFreeSenders = 2
@@ -31,21 +27,7 @@ func (fs *report) checkReplicationLimits(ctx context.Context, conn *pg.Conn, ins
 		return err
 	}
 
-	if limits.FreeSlots < minFreeSlots {
-		// Recover drops the outbox's own slot before it creates the others.
-		available := limits.FreeSlots
-		if inst.Slot != nil {
-			available++
-		}
-
-		level := preflight.LevelWarn
-		if available < minFreeSlots {
-			level = preflight.LevelFail
-		}
-
-		fs.Add(level, fault.CodeServerSlots, server.RaiseSlotsHint(),
-			"%d replication slots are free: recover needs %d, and status needs 1", limits.FreeSlots, minFreeSlots)
-	}
+	fs.Append(preflight.FreeSlots(inst, limits)...)
 
 	if limits.FreeSenders < minFreeSenders {
 		fs.Warn(fault.CodeServerSenders, server.RaiseSendersHint(),

@@ -17,9 +17,8 @@ import (
 
 // tableShape is an outbox table of another program.
 type tableShape struct {
-	// table is the name in SQL, and typed the name that the user tries first, if that differs.
+	// table is the name in SQL.
 	table string
-	typed string
 
 	// columns have a default for everything but the payload, so that all shapes insert alike.
 	columns string
@@ -88,7 +87,6 @@ var tableShapes = map[string]tableShape{
 	},
 	"MassTransit": {
 		table: `"OutboxMessage"`,
-		typed: "OutboxMessage",
 		columns: `"SequenceNumber" bigserial, "SentTime" timestamptz NOT NULL {time}, "Headers" text DEFAULT '[]',
 			"MessageId" uuid {uuid}, "MessageType" text DEFAULT 'urn:message:Shop:Placed', "Body" text`,
 		payload:     `"Body"`,
@@ -96,7 +94,6 @@ var tableShapes = map[string]tableShape{
 	},
 	"DotNetCore.CAP": {
 		table: "cap.published",
-		typed: "published",
 		columns: `"Id" bigserial PRIMARY KEY, "Version" varchar(20) DEFAULT 'v1', "Name" varchar(200) DEFAULT 'order.placed',
 			"Content" text, "Added" timestamp {time}, "StatusName" varchar(50) DEFAULT 'Scheduled'`,
 		payload:     `"Content"`,
@@ -105,7 +102,6 @@ var tableShapes = map[string]tableShape{
 	},
 	"Spring Modulith": {
 		table: "event_publication",
-		typed: "event_publications",
 		columns: `id uuid {uuid}, listener_id text, event_type text DEFAULT 'shop.Placed', serialized_event text,
 			publication_date timestamptz {time}, completion_date timestamptz`,
 		payload:     "serialized_event",
@@ -137,7 +133,6 @@ var tableShapes = map[string]tableShape{
 	},
 	"Prisma": {
 		table: `"OutboxEvent"`,
-		typed: "OutboxEvent",
 		columns: `id text {uuid}, "aggregateType" text DEFAULT 'order', "aggregateId" text, "eventType" text DEFAULT 'placed',
 			payload jsonb, "createdAt" timestamp(3) {time}, "processedAt" timestamp(3)`,
 		markSent:    `"processedAt" = now()`,
@@ -174,7 +169,7 @@ func TestExistingTablesWorkAtTheSecondTry(t *testing.T) {
 				wantRows = []string{"pending", "new"}
 			}
 
-			flags := env.suggestedFlags(t, "--table", cmp.Or(shape.typed, shape.table))
+			flags := env.suggestedFlags(t, "--table", shape.table)
 			env.shell(t, "setup "+flags).WaitExit(0, testenv.Timeout)
 
 			env.exec(t, shape.insertSQL("new"))
@@ -275,7 +270,7 @@ func TestSuggestionKeepsFlagsButNotCredentials(t *testing.T) {
 
 	for _, want := range []string{
 		`--publication 'it'\''s mine'`,
-		"--no-failover", "--max-age 168h", "--payload-type text", "--stream-subjects 'a.>'",
+		"--no-failover", "--max-age 7d", "--payload-type text", "--stream-subjects 'a.>'",
 	} {
 		expectContains(t, flags, want)
 	}
@@ -389,7 +384,7 @@ func TestUpdateReportsWhatItDropsOrIgnores(t *testing.T) {
 
 	// Every event would be a dead letter.
 	_, stderr := env.run(t, 3, "setup", "--update", "--format", "cloudevents", "--dry-run")
-	expectContains(t, stderr, "--dry-run --format cloudevents --columns event_id=id,event_type=COLUMN,occurred_at=created_at")
+	expectContains(t, stderr, "--columns event_id=id,event_type=COLUMN,occurred_at=created_at")
 
 	env["OUTBOX_CDC_MAX_AGE"] = "7d"
 
@@ -607,22 +602,52 @@ func TestDryRunPreviewsTheNewestRowWithoutItsPayload(t *testing.T) {
 	expectContains(t, stdout, "table public.outbox: exists\n")
 }
 
-func TestNearMissesAreRejectedButSecondOutboxesWork(t *testing.T) {
+func TestSetupCreatesTheTableThatItIsTold(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
-	env.run(t, 0, "setup")
-	env["OUTBOX_CDC_SLOT"] = testenv.UniqueName("second")
+	env.exec(t, "CREATE TABLE cart_outbox (id bigserial PRIMARY KEY, payload jsonb)")
 
 	_, stderr := env.run(t, 2, "setup", "--columns", "occurredAt=occurred_at")
 	expectContains(t, stderr, "occurred_at=occurred_at")
-	expectContains(t, env.suggestedFlags(t, "--table", "outbx"), "--table public.outbox")
 
-	for _, table := range []string{"outbox2", "outbox_orders", "billing.outbox"} {
-		env.run(t, 0, "setup", "--table", table, "--slot", testenv.UniqueName("second"), "--no-slot")
-	}
+	env.run(t, 0, "setup", "--table", "card_outbox")
+	env.start(t, "start", "--http", "off")
+	env.exec(t, "SELECT card_outbox_append('card', '1', 'Issued', '{}')")
+	env.waitMessage(t, 1)
+}
 
-	script, _ := env.run(t, 0, "migrate", "sql", "--table", "outboxes")
-	env.exec(t, script)
-	env.run(t, 0, "setup", "--table", "outboxes", "--slot", testenv.UniqueName("second"), "--no-slot")
+func TestStreamIsSharedOnlyOnRequest(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+
+	js := testenv.JetStream(t, env["NATS_URL"])
+	_, err := js.CreateStream(t.Context(), jetstream.StreamConfig{Name: "OUTBOX", Subjects: []string{"outbox.>"}})
+	must(t, err)
+	_, err = js.Publish(t.Context(), "outbox.foreign", nil)
+	must(t, err)
+
+	_, stderr := env.run(t, 3, "setup")
+	expectContains(t, stderr, "holds the messages of another publisher")
+	expectContains(t, stderr, "share it with --stream OUTBOX")
+
+	env.run(t, 0, "setup", "--stream", "OUTBOX")
+	env.run(t, 0, "setup")
+	env.start(t, "start", "--http", "off")
+	env.exec(t, "SELECT outbox_append('order', '1', 'Placed', '{}')")
+	env.waitMessage(t, 2)
+}
+
+func TestOwnEarlierMessagesAreNoSharing(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	forwarder := env.start(t, "start", "--setup", "--http", "off")
+	forwarder.WaitLine("streaming", testenv.Timeout)
+
+	env.exec(t, "SELECT outbox_append('order', '1', 'Placed', '{}')")
+	env.run(t, 0, "wait")
+	env.run(t, 0, "uninstall", "--yes")
+	env.run(t, 0, "setup", "--backfill", "none")
 }

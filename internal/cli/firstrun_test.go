@@ -24,7 +24,7 @@ func TestFirstRunReportsEveryObstacleAtOnce(t *testing.T) {
 	for _, command := range []string{"setup", "start --http off", "start --http off --setup"} {
 		_, stderr := env.run(t, 3, strings.Fields(command)...)
 
-		for _, want := range []string{"wal_level", "GRANT CREATE ON DATABASE", "ALTER ROLE app REPLICATION"} {
+		for _, want := range []string{"wal_level", "GRANT CREATE ON DATABASE", "CREATE ROLE outbox_cdc LOGIN REPLICATION"} {
 			expectContains(t, stderr, want)
 		}
 	}
@@ -35,7 +35,7 @@ func TestFirstRunReportsEveryObstacleAtOnce(t *testing.T) {
 
 	// One request to the administrator is enough.
 	_, stderr := env.run(t, 3, "setup")
-	for _, hint := range regexp.MustCompile(`hint: ((ALTER|GRANT) .*)`).FindAllStringSubmatch(stderr, -1) {
+	for _, hint := range regexp.MustCompile(`hint: ((ALTER|GRANT|CREATE) .*)`).FindAllStringSubmatch(stderr, -1) {
 		testenv.Exec(t, superuserURL, hint[1])
 	}
 
@@ -46,10 +46,14 @@ func TestFirstRunReportsEveryObstacleAtOnce(t *testing.T) {
 	cluster = testenv.NewPostgres(t, devstack.PostgresOptions{Dir: dir})
 	env["DATABASE_URL"] = testenv.WithUser(t, cluster.URL("postgres"), "app", "")
 
-	env.run(t, 0, "setup")
-	env.start(t, "start", "--http", "off")
+	env.run(t, 0, "setup", "--no-slot")
 	env.exec(t, "SELECT outbox_append('order', '42', 'OrderPlaced', '{}')")
+	env.as(t, "outbox_cdc").start(t, "start", "--http", "off")
 	env.waitMessage(t, 1)
+
+	if env.query(t, "SELECT rolreplication::text FROM pg_roles WHERE rolname = 'app'")[0] != "false" {
+		t.Error("a hint has let the application read replication slots")
+	}
 }
 
 func TestUnreachableNATSHidesNoOtherObstacle(t *testing.T) {
@@ -78,7 +82,7 @@ func TestUnmappedTableHidesNoOtherObstacle(t *testing.T) {
 	expectContains(t, stderr, "payload=body")
 }
 
-func TestHintRepeatsTheCommandThatWasGiven(t *testing.T) {
+func TestSuggestionKeepsTheFlagsThatWereGiven(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -86,13 +90,10 @@ func TestHintRepeatsTheCommandThatWasGiven(t *testing.T) {
 
 	_, stderr := env.run(t, 3, "setup", "--table", "events", "--publication", "shared", "--backfill", "all", "--dry-run")
 
-	hints := regexp.MustCompile(`hint: outbox-cdc setup .*`).FindAllString(stderr, -1)
-	if len(hints) != 2 {
-		t.Fatalf("want a hint for the publication and one for the mapping:\n%s", stderr)
-	}
+	expectContains(t, stderr, "hint: repeat the command with --publication")
 
-	for _, hint := range hints {
-		expectContains(t, hint, "--backfill all --dry-run")
+	for _, flag := range []string{"--publication " + env["OUTBOX_CDC_SLOT"], "--backfill all", "--dry-run"} {
+		expectContains(t, hintOf(t, stderr), flag)
 	}
 
 	env.followHint(t, stderr)
@@ -148,7 +149,7 @@ func TestHintsLetAnotherRoleAdoptATable(t *testing.T) {
 	superuser := maps.Clone(env)
 	role := testenv.UniqueName("app")
 
-	env.exec(t, "CREATE ROLE "+role+" LOGIN", "CREATE SCHEMA shop", "CREATE SCHEMA outbox_cdc", "GRANT USAGE ON SCHEMA outbox_cdc TO "+role,
+	env.exec(t, "CREATE ROLE "+role+" LOGIN REPLICATION", "CREATE SCHEMA shop", "CREATE SCHEMA outbox_cdc", "GRANT USAGE ON SCHEMA outbox_cdc TO "+role,
 		"CREATE TABLE shop.outbox (id bigserial PRIMARY KEY, body text)",
 		"REVOKE TEMPORARY ON DATABASE "+testenv.DatabaseName(t, env["DATABASE_URL"])+" FROM PUBLIC")
 	env["DATABASE_URL"] = testenv.WithUser(t, env["DATABASE_URL"], role, "")

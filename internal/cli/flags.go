@@ -7,6 +7,7 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
@@ -16,15 +17,17 @@ import (
 //
 // The value may appear in messages, so the flag rejects credentials.
 func valueFlag[T any](dst *T, name, defaultText string, parse parser[T], usage string) urfave.Flag {
-	value := &flagValue{store: func(text string) (err error) {
+	value := &flagValue{}
+	value.store = func(text string) (err error) {
 		if containsCredentials(text) {
 			return errCredentials
 		}
 
+		value.word = config.QuoteShell(text)
 		*dst, err = parse(text)
 
 		return err
-	}}
+	}
 
 	return &urfave.GenericFlag{Name: name, Value: value, DefaultText: defaultText, Usage: usage}
 }
@@ -105,6 +108,9 @@ func findFlag(flags []urfave.Flag, name string) urfave.DocGenerationFlag {
 type flagValue struct {
 	store func(text string) error
 
+	// word is the value in shell syntax. It stays empty for a secret.
+	word string
+
 	// err is kept because package flag only reports it together with the rejected value.
 	err error
 }
@@ -134,4 +140,17 @@ func parseError(flag urfave.Flag) error {
 	}
 
 	return nil
+}
+
+// readTypedFlags returns the flags that have been set so far, except for Booleans that are false.
+func readTypedFlags(c *urfave.Context) (flags []config.Flag) {
+	for _, name := range c.LocalFlagNames() {
+		if value, ok := c.Generic(name).(*flagValue); ok {
+			flags = append(flags, config.Flag{Name: name, Word: value.word})
+		} else if c.Bool(name) {
+			flags = append(flags, config.Flag{Name: name})
+		}
+	}
+
+	return flags
 }

@@ -76,7 +76,7 @@ func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 
 		want string
 
-		// retryFlags are those that the hint says to pass from now on.
+		// retryFlags are those that the hint says to repeat the command with.
 		retryFlags string
 	}{
 		{name: "nothing set up", empty: true, command: "check", want: "outbox-cdc setup"},
@@ -114,20 +114,6 @@ func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 			command:      "check",
 			want:         "GRANT USAGE ON SCHEMA outbox_cdc",
 		},
-		{
-			name:         "setup without replication",
-			sql:          []string{grantAll, "SELECT pg_drop_replication_slot('{name}')"},
-			unprivileged: true,
-			command:      "setup",
-			want:         "REPLICATION; -- as a superuser",
-		},
-		{
-			name:         "no replication",
-			sql:          []string{grantAll},
-			unprivileged: true,
-			command:      "check",
-			want:         "REPLICATION; -- as a superuser",
-		},
 	}
 
 	for _, test := range tests {
@@ -155,9 +141,10 @@ func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 
 			hint := hintOf(t, before)
 			expectContains(t, hint, expand(test.want))
-			user.follow(t, hint, admin)
 
-			if test.retryFlags != "" {
+			if test.retryFlags == "" {
+				user.follow(t, hint, admin)
+			} else {
 				args = append(args, expand(test.retryFlags))
 			}
 
@@ -229,13 +216,15 @@ func TestHintsOnAmazonRDSNeedNoSuperuser(t *testing.T) {
 		t.Errorf("a fix needs a superuser:\n%s", findings)
 	}
 
-	const grant = "GRANT rds_replication TO app; -- as the master user"
+	const grant = "CREATE ROLE outbox_cdc LOGIN IN ROLE rds_replication, app; -- as the master user"
 	expectContains(t, findings, grant)
 	master.exec(t, grant)
 
-	if findings, _ = app.run(t, 3, "check"); strings.Contains(findings, grant) {
-		t.Errorf("the grant has changed nothing:\n%s", findings)
+	if findings, _ = admin.as(t, "outbox_cdc").run(t, 3, "check"); strings.Contains(findings, "not permitted") {
+		t.Errorf("the statement has changed nothing:\n%s", findings)
 	}
+
+	master.exec(t, "DROP ROLE outbox_cdc")
 
 	script, _ := master.run(t, 3, "setup", "--dry-run", "--no-stream")
 	_, createRole, _ := strings.Cut(script, "\nCREATE ROLE")

@@ -48,7 +48,7 @@ func newSetupCommand() command {
 }
 
 func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
-	options, err := c.setup.options()
+	options, err := c.setup.options(inv)
 	if err != nil {
 		return err
 	}
@@ -102,8 +102,8 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 
 func (c *setupCommand) runUpdate(ctx context.Context, inv *invocation, options setup.Options) error {
 	// A configuration file may have these for the first setup.
-	for _, name := range inv.typedFlags {
-		switch name {
+	for _, flag := range inv.typedFlags {
+		switch name := flag.Name; name {
 		case "replicas", "max-age", "max-bytes":
 			return fault.NewUsage("--update changes only the definition, not --"+name, "nats stream edit STREAM")
 		case "backfill", "backfill-where":
@@ -170,8 +170,18 @@ func (s *setupFlags) flags() []urfave.Flag {
 	}
 }
 
-func (s *setupFlags) options() (options setup.Options, err error) {
+func (s *setupFlags) options(inv *invocation) (options setup.Options, err error) {
 	options = s.values
+
+	// The definition supplies the other flags of a suggested command, but omits a stream that has the default name.
+	setupOnly := new(setupFlags).flags()
+
+	for _, flag := range inv.typedFlags {
+		if findFlag(setupOnly, flag.Name) != nil || flag.Name == "dry-run" || flag.Name == config.SettingStream {
+			options.TypedFlags = append(options.TypedFlags, flag)
+		}
+	}
+
 	options.Backfill, err = setup.ParseBackfill(s.backfill, s.backfillWhere)
 
 	return options, err

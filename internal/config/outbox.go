@@ -32,10 +32,6 @@ type Outbox struct {
 	Source string
 
 	Phase Phase
-
-	// RunningFlags are not part of the definition. They are what else a running setup or update was given, which
-	// [Outbox.ChangeCommand] repeats: a hint without --dry-run or the backfill would do something else.
-	RunningFlags []Flag
 }
 
 // Phase is whether a definition is stored.
@@ -131,17 +127,14 @@ func (o Outbox) CommandLine(command string) Command {
 	return line
 }
 
-// ChangeCommand returns the command to which changed settings are added: an update of a stored definition, or
-// another setup.
+// ChangeCommand returns what changed settings are added to: an update of a stored definition, or else the words
+// that ask for them in the command that has failed.
 func (o Outbox) ChangeCommand() Command {
-	command := o.CommandLine("setup --update")
 	if o.Phase == Proposed {
-		command = o.CommandLine("setup")
+		return Command{Name: "repeat the command with"}
 	}
 
-	command.Flags = append(command.Flags, o.RunningFlags...)
-
-	return command
+	return o.CommandLine("setup --update")
 }
 
 // FixCommand returns how to change one setting.

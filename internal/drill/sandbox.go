@@ -110,7 +110,6 @@ func (s *sandbox) create(ctx context.Context, conn *pg.Conn, userStream string) 
 	plan, err := setup.NewPlan(ctx, conn, s.nats, setup.Options{
 		Outbox: s.outbox(),
 
-		AllowSimilarTable: true,
 		StreamSpec: jsadmin.StreamSpec{
 			Subjects:        []string{s.name + ".>"},
 			Replicas:        replicas,

@@ -51,7 +51,6 @@ const (
 	CodeTableInherited    Code = "table-inherited"
 	CodeTableKind         Code = "table-kind"
 	CodeTableMissing      Code = "table-missing"
-	CodeTableNearMiss     Code = "table-near-miss"
 	CodeTableNewestRow    Code = "table-newest-row"
 	CodeTableNoTime       Code = "table-no-time"
 	CodeTableNoOrder      Code = "table-no-order"

@@ -19,7 +19,7 @@ func UniqueID(inst *catalog.Installation) Findings {
 	}
 
 	var fs Findings
-	fs.Fail(fault.CodeTableUniqueID, uniqueIndexFix(inst, column.Name),
+	fs.Block(Forwarding, fault.CodeTableUniqueID, uniqueIndexFix(inst, column.Name),
 		"event ID column %s of table %s has no unique index: events that share an ID would be lost; "+
 			"if its values repeat, choose another column with --columns",
 		column.Name, inst.Outbox.Table)

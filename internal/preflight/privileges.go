@@ -9,19 +9,23 @@ func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
 	grant := catalog.RequiredGrants(inst.Outbox).DeadLetters
 
 	switch {
+	case inst.DeadLetters == nil && !inst.IsMigrated():
+		// The schema's finding says so.
+
 	case inst.DeadLetters == nil:
-		fs.Fail(fault.CodeDeadLetterTable, inst.Outbox.Command("migrate up"),
+		fs.Missing(fault.CodeDeadLetterTable, inst.Outbox.Command("migrate up"),
 			"table %s does not exist: events that can never be published cannot be stored", grant.Table)
 
 	case !inst.DeadLetters.Allows(grant.Privileges):
-		fs.Fail(fault.CodeDeadLetterPrivileges, AsOwner("%s", grant.SQL(inst.Server.Role)),
+		fs.Block(Forwarding, fault.CodeDeadLetterPrivileges, AsOwner("%s", grant.SQL(inst.Server.Role)),
 			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
 	}
 }
 
+// checkReceiptPrivileges does not block a running leader, which publishes for a while without receipts.
 func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
 	for _, grant := range inst.MissingReceiptGrants {
-		fs.Fail(fault.CodeReceiptPrivileges, AsOwner("%s", grant.SQL(inst.Server.Role)),
+		fs.Block(Start|Setup, fault.CodeReceiptPrivileges, AsOwner("%s", grant.SQL(inst.Server.Role)),
 			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
 	}
 }

@@ -21,7 +21,7 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 	publication := inst.Publication
 
 	if publication == nil {
-		fs.Fail(fault.CodePublicationMissing, outbox.Command("setup"),
+		fs.Missing(fault.CodePublicationMissing, outbox.Command("setup"),
 			"publication %s does not exist in database %s", outbox.Publication, inst.Server.Database)
 		return
 	}

@@ -50,10 +50,10 @@ func (fs *Findings) checkSchemaVersion(schema catalog.Schema, migrate string) {
 			table, schema.Version, latest)
 
 	case schema.Version == 0:
-		fs.Fail(fault.CodeSchemaOutdated, migrate, "the migrations have not been applied for %s", table)
+		fs.Missing(fault.CodeSchemaOutdated, migrate, "the migrations have not been applied for %s", table)
 
 	case schema.Version < latest:
-		fs.Fail(fault.CodeSchemaOutdated, migrate,
+		fs.Missing(fault.CodeSchemaOutdated, migrate,
 			"the schema of %s is too old: version %d, need %d", table, schema.Version, latest)
 	}
 }
@@ -75,7 +75,7 @@ func (fs *Findings) checkMigration(migration catalog.MigrationState, migrate str
 				name, object.Column, object.Definition)
 
 		case migration.Applied:
-			fs.Add(level, fault.CodeSchemaIncomplete, migrate, "%s %s does not exist", object.Kind, name)
+			fs.Missing(fault.CodeSchemaIncomplete, migrate, "%s %s does not exist", object.Kind, name)
 		}
 	}
 }

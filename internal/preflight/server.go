@@ -5,6 +5,8 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 func (fs *Findings) checkServer(server catalog.Server) {
@@ -27,6 +29,40 @@ func ReplicationRole(server catalog.Server, limits catalog.ReplicationLimits) Fi
 	if !limits.CanReplicate {
 		fs.Fail(fault.CodeServerRole, server.ReplicationHint(), "role %s is not permitted to read a replication slot", server.Role)
 	}
+
+	return fs
+}
+
+// FreeSlots reports if a slot cannot be created, or only after the outbox's own has been dropped.
+func FreeSlots(inst *catalog.Installation, limits catalog.ReplicationLimits) Findings {
+	if limits.FreeSlots >= slot.NeededToCreate {
+		return nil
+	}
+
+	blocks := Setup | Repair
+	if inst.Slot != nil && limits.FreeSlots+1 >= slot.NeededToCreate {
+		blocks = 0
+	}
+
+	var fs Findings
+	fs.Block(blocks, fault.CodeServerSlots, inst.Server.RaiseSlotsHint(),
+		"%d of %d replication slots are free: creating or replacing one needs two free slots, and status needs one",
+		limits.FreeSlots, inst.Server.MaxSlots)
+
+	return fs
+}
+
+// TemporaryTables reports a role that cannot compare the table with the ledger.
+func TemporaryTables(server catalog.Server) Findings {
+	if server.CanCreateTemporary {
+		return nil
+	}
+
+	fix := AsOwner("GRANT TEMPORARY ON DATABASE %s TO %s", pg.ReadableIdentifier(server.Database), pg.ReadableIdentifier(server.Role))
+
+	var fs Findings
+	fs.Block(Setup|Repair, fault.CodeServerTemporary, fix,
+		"role %s may not create the temporary tables that setup, recover, verify and the audit need", server.Role)
 
 	return fs
 }

@@ -5,26 +5,28 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
-// SlotFault returns an error if the slot cannot deliver events.
-func SlotFault(inst *catalog.Installation) error {
+// Slot reports a slot that cannot deliver events, or that is at risk.
+func Slot(inst *catalog.Installation) Findings {
 	var fs Findings
-	fs.checkSlot(inst)
 
-	return fs.Fault()
-}
-
-func (fs *Findings) checkSlot(inst *catalog.Installation) {
 	info := inst.Slot
 	name := inst.Outbox.Slot
 
 	switch {
-	case info.Health() != slot.Usable:
+	case info.Health() == slot.Missing:
+		fs.Append(missingSlot(inst))
+
+	case info.Health() == slot.Foreign:
 		fs.AddError(info.Fault(inst.Outbox))
+
+	case info.Health() != slot.Usable:
+		fs.BlockWith(Forwarding, info.Fault(inst.Outbox))
 
 	case info.Unreserved():
 		fs.Warn(fault.CodeSlotUnreserved, inst.Server.SettingHint("max_slot_wal_keep_size", "-1"),
@@ -33,6 +35,25 @@ func (fs *Findings) checkSlot(inst *catalog.Installation) {
 	case info.FailoverDisabled():
 		fs.Warn(fault.CodeSlotFailover, inst.Outbox.Command("recover"),
 			"slot %s has failover disabled: it is not synchronized to standby servers", name)
+	}
+
+	return fs
+}
+
+// missingSlot does not block a repair, because that creates a slot too.
+func missingSlot(inst *catalog.Installation) Finding {
+	fix := inst.Outbox.Command("recover")
+	if inst.Outbox.Phase == config.Proposed {
+		fix = inst.Outbox.Command("setup")
+	}
+
+	return Finding{
+		Level:         LevelFail,
+		Code:          fault.CodeSlotMissing,
+		Message:       "slot " + inst.Outbox.Slot + " does not exist",
+		Fix:           fix,
+		Blocks:        Start | Publish,
+		IsMissingPart: true,
 	}
 }
 
@@ -47,7 +68,7 @@ func SlotDecodes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation)
 
 	_, err := slot.ReadBacklog(ctx, conn, inst.Outbox, decode.Position{}, inst.Server.Now)
 	if slot.IsUnreadable(err) {
-		fs.AddError(err)
+		fs.BlockWith(Forwarding, err)
 	}
 
 	return fs

@@ -19,6 +19,9 @@ const RecommendedReplicas = 3
 // hintNewStream is the fix for settings that cannot be changed on an existing stream.
 const hintNewStream = "set up the outbox with another --stream and --subject"
 
+// orKeepStream ends the fix for a stream that a forwarder can use, but that is not what setup was asked for.
+const orKeepStream = " # or keep the stream as it is, and give setup --no-stream"
+
 // Stream compares a stream with the wanted configuration and the subject template. If the stream
 // does not exist, it reports the streams that would prevent its creation. The wanted subjects
 // default to [DefaultSubjects].
@@ -31,7 +34,10 @@ func Stream(
 	}
 
 	if !stream.Exists {
-		return overlappingStreams(ctx, nats, want, outbox)
+		fs, err := overlappingStreams(ctx, nats, want, outbox)
+		fs.Missing(fault.CodeStreamMissing, outbox.Command("setup"), "stream %s does not exist", stream.Name)
+
+		return fs, err
 	}
 
 	var fs Findings
@@ -39,7 +45,7 @@ func Stream(
 
 	// A failure already reports a stream that has none of the template's subjects.
 	if fs.Fault() == nil && stream.Coverage(want.Subjects) != sink.CoverageFull {
-		fs.Warn(fault.CodeStreamDiffers, stream.AddSubjectsCommand(want.Subjects),
+		fs.Block(Setup, fault.CodeStreamDiffers, stream.AddSubjectsCommand(want.Subjects)+orKeepStream,
 			"stream %s: subjects is %s, not %s: other events become dead letters",
 			stream.Name, strings.Join(stream.Subjects, ","), strings.Join(want.Subjects, ","))
 	}
@@ -126,11 +132,11 @@ func OwnSubject(outbox config.Outbox) string {
 	return prefix + "." + rest
 }
 
-// compareStream warns about settings that setup would not have chosen. A zero value in want
+// compareStream reports settings that setup would not have chosen. A zero value in want
 // matches any setting.
 func (fs *Findings) compareStream(stream sink.StreamStatus, want jsadmin.StreamSpec) {
 	differs := func(fix, format string, args ...any) {
-		fs.Warn(fault.CodeStreamDiffers, fix, "stream %s: %s", stream.Name, fmt.Sprintf(format, args...))
+		fs.Block(Setup, fault.CodeStreamDiffers, fix+orKeepStream, "stream %s: %s", stream.Name, fmt.Sprintf(format, args...))
 	}
 
 	if stream.Retention != "limits" {

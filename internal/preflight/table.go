@@ -21,7 +21,7 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 	}
 
 	if table == nil {
-		fs.Fail(fault.CodeTableMissing, inst.Outbox.Command("setup"),
+		fs.Missing(fault.CodeTableMissing, inst.Outbox.Command("setup"),
 			"table %s does not exist in database %s%s",
 			name, inst.Server.Database, suggest("similar", inst.Alternatives.Tables))
 		return
@@ -44,7 +44,7 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 	}
 
 	if table.RowSecurity {
-		fs.Warn(fault.CodeTableRowSecurity, AsSuperuser("ALTER ROLE %s BYPASSRLS", pg.ReadableIdentifier(inst.Server.Role)),
+		fs.Block(Repair, fault.CodeTableRowSecurity, AsSuperuser("ALTER ROLE %s BYPASSRLS", pg.ReadableIdentifier(inst.Server.Role)),
 			"table %s has row-level security: commands that read it fail", name)
 	}
 
@@ -60,7 +60,7 @@ func Columns(inst *catalog.Installation) Findings {
 	fs.checkContentType(inst, decode.FieldHeaders)
 
 	if column := inst.Table.Column(inst.Outbox.Columns.Column(decode.FieldOccurredAt)); column != nil {
-		fs.AddError(outboxtable.CheckTimeColumn(inst.Outbox, column.Name, column.BaseType))
+		fs.BlockWith(Forwarding, outboxtable.CheckTimeColumn(inst.Outbox, column.Name, column.BaseType))
 	}
 
 	for _, required := range requiredColumns(inst.Outbox) {
@@ -88,7 +88,7 @@ func (fs *Findings) checkContentType(inst *catalog.Installation, field decode.Fi
 	}
 
 	fix := AsOwner("ALTER TABLE %s ALTER COLUMN %s TYPE text%s", catalog.SQLName(inst.Outbox.Table), name, conversion)
-	fs.Fail(fault.CodeTableColumnType, fix, "column %s has type %s, which cannot store the %s", name, column.Type, field)
+	fs.Block(Forwarding, fault.CodeTableColumnType, fix, "column %s has type %s, which cannot store the %s", name, column.Type, field)
 }
 
 func (fs *Findings) checkColumnExists(inst *catalog.Installation, required requiredColumn) {
@@ -99,7 +99,7 @@ func (fs *Findings) checkColumnExists(inst *catalog.Installation, required requi
 			available = append(available, other.Name)
 		}
 
-		fs.Fail(fault.CodeTableColumn, required.remapHint(inst.Outbox),
+		fs.Block(Forwarding, fault.CodeTableColumn, required.remapHint(inst.Outbox),
 			"column %q not found in table %s (required for %s)%s",
 			required.name, inst.Outbox.Table, required.field, suggest("available columns", available))
 	}

@@ -53,8 +53,8 @@ func (p *Plan) readPhase(ctx context.Context) (receipt.Phase, error) {
 	return state.Phase, err
 }
 
-// planBackfill plans the decision about existing rows, unless an earlier setup has made it.
-func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) (err error) {
+// readProgress reads whether the table has rows, and how far earlier setups have got.
+func (p *Plan) readProgress(ctx context.Context, inst *catalog.Installation) (err error) {
 	// The phase is read afterwards: rows are not old if a concurrent setup finished before they were written.
 	if inst.Table != nil {
 		if p.hasRows, err = p.readHasRows(ctx); err != nil {
@@ -62,10 +62,13 @@ func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) (er
 		}
 	}
 
-	if p.phase, err = p.readPhase(ctx); err != nil {
-		return err
-	}
+	p.phase, err = p.readPhase(ctx)
 
+	return err
+}
+
+// planBackfill plans the decision about existing rows, unless an earlier setup has made it.
+func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) error {
 	if p.phase == receipt.PhaseNew {
 		return p.planFirstBackfill(ctx, inst)
 	}
@@ -96,10 +99,6 @@ func (p *Plan) planFirstBackfill(ctx context.Context, inst *catalog.Installation
 	table, err := outboxtable.Describe(ctx, p.conn, p.opts.Outbox)
 	if err != nil {
 		return err
-	}
-
-	if p.opts.Backfill == "" && p.hasRows {
-		return p.requireBackfill(ctx, inst)
 	}
 
 	// Evaluating the condition now reveals a mistake in it before anything is changed.

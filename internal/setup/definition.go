@@ -98,14 +98,7 @@ func PlanUpdate(
 	changes := config.Differences(stored, updated)
 	subjects := opts.StreamSpec.Subjects
 
-	inspected := updated
-	inspected.RunningFlags = Options{StreamSpec: jsadmin.StreamSpec{Subjects: subjects}, DryRun: opts.DryRun}.flags(nil)
-
-	for _, change := range changes {
-		inspected.RunningFlags = append(inspected.RunningFlags, valueFlag(change.Setting, change.New))
-	}
-
-	inst, err := catalog.Inspect(ctx, conn, inspected)
+	inst, err := catalog.Inspect(ctx, conn, updated)
 	if err != nil {
 		return Update{}, err
 	}

@@ -41,7 +41,7 @@ func applyPending(ctx context.Context, conn *pg.Conn, set migrations.Set) error 
 		return err
 	}
 
-	obstacles := preflight.Schema(schema, "", preflight.LevelWarn).NotFixedBySetup()
+	obstacles := preflight.Schema(schema, "", preflight.LevelWarn).For(preflight.Setup)
 	if err := obstacles.Fault(); err != nil {
 		return err
 	}

@@ -47,8 +47,11 @@ type Options struct {
 	// DryRun means that the plan is only going to be printed.
 	DryRun bool
 
-	// AllowSimilarTable creates the table even if its name is a near miss of an existing one.
-	AllowSimilarTable bool
+	// IsStreamNamed means that the user has chosen the stream, which may then be shared.
+	IsStreamNamed bool
+
+	// TypedFlags are those of the user's command that a suggested one has to keep.
+	TypedFlags []config.Flag
 
 	// SlotTimeout is how long creating the slot may wait for open transactions. Defaults to 30s.
 	SlotTimeout time.Duration
@@ -77,7 +80,7 @@ type Plan struct {
 	Server  catalog.Server
 	Actions []*Action
 
-	// The failures among the findings are in an order in which their fixes can be applied.
+	// Findings are as they bear on setup, in an order in which their fixes can be applied.
 	Findings preflight.Findings
 
 	// Table is nil unless the outbox table existed before.
@@ -95,13 +98,6 @@ type Plan struct {
 
 	// steps are the Actions, and those that are not reported.
 	steps []*Action
-
-	// prerequisites are the findings that no other options can resolve. natsErr is one of them.
-	prerequisites preflight.Findings
-	natsErr       error
-
-	// usageError is the reason why the options are insufficient, if they are.
-	usageError error
 
 	// phase is how far earlier setups have got. It is empty if there is a failure.
 	phase   receipt.Phase
@@ -121,13 +117,7 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 		return nil, err
 	}
 
-	// The fixes for a stored outbox are updates, to which these flags do not apply.
-	inspected := opts.Outbox
-	if opts.Phase == config.Proposed {
-		inspected.RunningFlags = opts.flags(others)
-	}
-
-	inst, err := catalog.Inspect(ctx, conn, inspected)
+	inst, err := catalog.Inspect(ctx, conn, opts.Outbox)
 	if err != nil {
 		return nil, err
 	}
@@ -139,110 +129,101 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 	}
 
 	plan := &Plan{
-		Server: inst.Server,
-		conn:   conn,
-		nats:   nats,
-		opts:   opts,
-		others: others,
+		Server:  inst.Server,
+		Actions: []*Action{},
+		conn:    conn,
+		nats:    nats,
+		opts:    opts,
+		others:  others,
 	}
 
-	if err := plan.checkInstallation(ctx, inst); err != nil {
+	stream, streamFindings := plan.planStream(ctx)
+
+	obstacles, err := plan.findObstacles(ctx, inst, streamFindings)
+	if err != nil {
 		return nil, err
 	}
 
-	plan.add(planTables(conn, inst)...)
-	plan.add(planPublication(conn, inst))
+	plan.Findings = obstacles
 
-	if !opts.NoStream {
-		plan.addStream(ctx, inspected)
-	}
-
-	plan.add(plan.planDefinition())
-
-	if opts.NoSlot || opts.NoReplacement {
-		plan.Findings = plan.Findings.Except(fault.ComponentSlot)
-	}
-
-	if err := plan.fitExistingTable(ctx, inst); err != nil {
-		// The error may well be due to a missing privilege.
-		if plan.prerequisites.Fault() == nil {
-			return nil, err
-		}
-
-		plan.reject()
-	}
-	if plan.isRejected() {
-		return plan, nil
-	}
-
-	// After a failure, the table or the receipts may not be readable.
-	if plan.mayReadTables() {
-		hasFailed := plan.Findings.Fault() != nil
-
-		if err := plan.planBackfill(ctx, inst); err != nil && !hasFailed {
-			return nil, err
-		}
-	}
-
-	isSlotOmitted := opts.NoSlot || (opts.NoReplacement && plan.phase == receipt.PhaseReady)
-	if !isSlotOmitted {
-		plan.add(plan.planSlot(inst))
-		plan.Findings = append(plan.Findings, preflight.SlotDecodes(ctx, conn, inst)...)
+	// An error in reading the table or the ledger may well be due to one of the obstacles.
+	if err := plan.planParts(ctx, inst, stream, streamFindings); err != nil && obstacles.Fault() == nil {
+		return nil, err
 	}
 
 	return plan, nil
 }
 
-// checkInstallation sets the findings about PostgreSQL.
-func (p *Plan) checkInstallation(ctx context.Context, inst *catalog.Installation) error {
+// findObstacles returns the findings that need no row to be read.
+func (p *Plan) findObstacles(ctx context.Context, inst *catalog.Installation, streamFindings preflight.Findings) (preflight.Findings, error) {
 	privileges, err := p.checkPrivileges(ctx, inst)
 	if err != nil {
+		return nil, err
+	}
+
+	// Another role has to run setup, so no grant to this one would help.
+	if privileges.Has(fault.CodeSchemaOwner) {
+		return slices.Concat(privileges, streamFindings).For(preflight.Setup), nil
+	}
+
+	installed := preflight.Installation(inst)
+	if p.opts.NoSlot || p.opts.NoReplacement {
+		installed = preflight.WithoutSlot(inst)
+	}
+
+	return slices.Concat(installed, privileges, streamFindings).For(preflight.Setup), nil
+}
+
+// planParts plans nothing, and suggests another command instead, if the options do not suffice for an existing
+// table. stream may be nil.
+func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, stream *Action, streamFindings preflight.Findings) error {
+	if !mayReadTables(inst) {
+		return nil
+	}
+
+	if err := p.readProgress(ctx, inst); err != nil {
 		return err
 	}
 
-	installed := preflight.Installation(inst).NotFixedBySetup()
+	if inst.Table != nil {
+		if problem := p.findInsufficiency(ctx, inst); problem != nil {
+			return p.suggestCommand(ctx, inst, *problem, streamFindings)
+		}
 
-	// No grant on the state tables helps a role that would have to own them.
-	if privileges.Has(fault.CodeSchemaOwner) {
-		installed = slices.DeleteFunc(installed, func(f preflight.Finding) bool {
-			return f.Code == fault.CodeReceiptPrivileges || f.Code == fault.CodeDeadLetterPrivileges
-		})
+		p.describeTable(ctx, inst)
 	}
 
-	// These come first, because the statement that creates a publication needs them.
-	isRepair := func(f preflight.Finding) bool {
-		return f.Code.Component() == fault.ComponentServer || f.Code == fault.CodeTableUnlogged || f.Code == fault.CodeTableInherited
-	}
-	repairs := slices.DeleteFunc(slices.Clone(installed), func(f preflight.Finding) bool { return !isRepair(f) })
+	p.add(planTables(p.conn, inst)...)
+	p.add(planPublication(p.conn, inst))
 
-	p.prerequisites = slices.Concat(repairs, privileges)
-	p.Findings = slices.Concat(p.prerequisites, slices.DeleteFunc(installed, isRepair))
+	if stream != nil {
+		p.add(stream)
+	}
+
+	p.add(p.planDefinition())
+
+	if err := p.planBackfill(ctx, inst); err != nil {
+		return err
+	}
+
+	isSlotOmitted := p.opts.NoSlot || (p.opts.NoReplacement && p.phase == receipt.PhaseReady)
+	if !isSlotOmitted {
+		p.add(p.planSlot(inst))
+		p.report(preflight.SlotDecodes(ctx, p.conn, inst))
+	}
 
 	return nil
 }
 
-// addStream makes a failure of NATS a finding, so that it does not hide those about PostgreSQL.
-func (p *Plan) addStream(ctx context.Context, outbox config.Outbox) {
-	var action *Action
+// mayReadTables reports whether the outbox table and the ledger are what they should be, and so safe to query.
+func mayReadTables(inst *catalog.Installation) bool {
+	isOtherRelation := inst.Table != nil && !inst.Table.IsTable
 
-	p.natsErr = p.opts.NATSErr
-	if p.natsErr == nil {
-		action, p.natsErr = p.planStream(ctx, outbox)
-	}
-
-	if p.natsErr == nil {
-		p.add(action)
-
-		return
-	}
-
-	p.prerequisites.AddError(p.natsErr)
-	p.Findings.AddError(p.natsErr)
+	return !isOtherRelation && preflight.Schema(inst.Schema, "", preflight.LevelWarn).For(preflight.Setup).Fault() == nil
 }
 
-// mayReadTables reports whether the outbox table and the ledger are what they should be, and so safe to query.
-func (p *Plan) mayReadTables() bool {
-	return !p.Findings.Has(fault.CodeTableKind) && p.Findings.About(fault.ComponentSchema).Fault() == nil
+func (p *Plan) report(findings preflight.Findings) {
+	p.Findings = append(p.Findings, findings.For(preflight.Setup)...)
 }
 
 func (p *Plan) add(actions ...*Action) {
@@ -255,37 +236,27 @@ func (p *Plan) Outbox() config.Outbox {
 	return p.opts.Outbox
 }
 
-// Fault returns the last of the reasons why the plan cannot be applied, or nil. See [Plan.EarlierFailures].
+// Fault returns the last of the reasons why the plan cannot be applied, or nil. It is printed after
+// [Plan.EarlierFailures], so its class has to stand for them too.
 func (p *Plan) Fault() error {
 	failures := p.Findings.Failures()
-
-	switch {
-	case len(failures) == 0:
-		return p.usageError
-
-	case len(failures) == 1 && p.natsErr != nil && p.usageError == nil:
-		// That may well be transient.
-		return p.natsErr
-
-	case p.usageError != nil:
-		choice := fault.Classify(p.usageError)
-
-		return fault.NewOperator(fault.CodeBackfillMissing, choice.What, choice.Hint, nil)
-
-	default:
-		return failures[len(failures)-1].Fault()
+	if len(failures) == 0 {
+		return nil
 	}
+
+	last := failures[len(failures)-1]
+	if len(failures) > 1 {
+		return fault.NewOperator(last.Code, last.Message, last.Fix, nil)
+	}
+
+	return last.Fault()
 }
 
 // EarlierFailures returns those that have to be fixed before the one that [Plan.Fault] returns.
 func (p *Plan) EarlierFailures() preflight.Findings {
 	failures := p.Findings.Failures()
 
-	if len(failures) == 0 || p.usageError != nil {
-		return failures
-	}
-
-	return failures[:len(failures)-1]
+	return failures[:max(0, len(failures)-1)]
 }
 
 // Apply creates the missing parts, and calls report for each of the actions in order. It changes nothing if

@@ -9,7 +9,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 // checkPrivileges reports everything that would make the plan fail halfway. A dry run is exempt, because
@@ -76,8 +75,8 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 		}
 	}
 
-	if p.opts.Phase == config.Proposed && !inst.Server.CanCreateTemporary {
-		deny(fmt.Sprintf("GRANT TEMPORARY ON DATABASE %s TO %s", database, role), "create temporary tables")
+	if p.opts.Phase == config.Proposed {
+		fs.Append(preflight.TemporaryTables(inst.Server)...)
 	}
 
 	if inst.Publication == nil && !may.OwnsTable {
@@ -91,7 +90,7 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 }
 
 // checkSlotCreation reports what would keep the plan from creating a slot, if it has to.
-func (p *Plan) checkSlotCreation(ctx context.Context, inst *catalog.Installation) (fs preflight.Findings, err error) {
+func (p *Plan) checkSlotCreation(ctx context.Context, inst *catalog.Installation) (preflight.Findings, error) {
 	isLeftToForwarder := p.opts.NoReplacement && p.opts.Phase != config.Proposed
 	if createsSlot := inst.Slot == nil && !p.opts.NoSlot && !isLeftToForwarder; !createsSlot {
 		return nil, nil
@@ -102,12 +101,5 @@ func (p *Plan) checkSlotCreation(ctx context.Context, inst *catalog.Installation
 		return nil, err
 	}
 
-	fs.Append(preflight.ReplicationRole(inst.Server, limits)...)
-
-	if limits.FreeSlots < slot.NeededToCreate {
-		fs.Fail(fault.CodeServerSlots, inst.Server.RaiseSlotsHint(), "%d of %d replication slots are free, but creating one needs two free slots",
-			limits.FreeSlots, inst.Server.MaxSlots)
-	}
-
-	return fs, nil
+	return append(preflight.ReplicationRole(inst.Server, limits), preflight.FreeSlots(inst, limits)...), nil
 }

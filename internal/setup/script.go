@@ -15,7 +15,7 @@ import (
 // Script returns the plan as SQL that psql can run. What SQL cannot do, such as creating the
 // stream, is described in comments. The script is empty if the options do not fit the table.
 func (p *Plan) Script() string {
-	if p.isRejected() {
+	if len(p.Actions) == 0 {
 		return ""
 	}
 
@@ -73,7 +73,7 @@ func previewNotes(preview *preflight.Preview) string {
 // RoleSQL returns the statements that create a least-privilege role for the forwarder. They are
 // only printed, never run.
 func RoleSQL(outbox config.Outbox, server catalog.Server) []string {
-	const role = "outbox_cdc"
+	const role = catalog.ForwarderRole
 
 	var defineRole string
 

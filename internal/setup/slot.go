@@ -41,7 +41,7 @@ func CreateSlot(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts O
 	}
 
 	if inst.Slot != nil {
-		return ResultExists, preflight.SlotFault(inst)
+		return ResultExists, preflight.Slot(inst).Fault()
 	}
 
 	if inst.Publication == nil {

@@ -2,7 +2,6 @@ package setup
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -12,11 +11,27 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// planStream returns the action for the stream, and adds the findings about it to the plan.
-func (p *Plan) planStream(ctx context.Context, outbox config.Outbox) (*Action, error) {
+// planStream returns the action for the stream, which may be nil, and the findings about it. A failure of NATS is
+// one of them, so that it does not hide those about PostgreSQL.
+func (p *Plan) planStream(ctx context.Context) (action *Action, findings preflight.Findings) {
+	if p.opts.NoStream {
+		return nil, nil
+	}
+
+	err := p.opts.NATSErr
+	if err == nil {
+		action, findings, err = p.inspectStream(ctx)
+	}
+
+	findings.AddError(err)
+
+	return action, findings
+}
+
+func (p *Plan) inspectStream(ctx context.Context) (*Action, preflight.Findings, error) {
 	stream, err := p.nats.StreamStatus(ctx, p.opts.StreamSpec.Name)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 
 	// The definition does not include the subjects that the first setup was given.
@@ -25,48 +40,95 @@ func (p *Plan) planStream(ctx context.Context, outbox config.Outbox) (*Action, e
 		want.Subjects = stream.Subjects
 	}
 
-	findings, err := preflight.Stream(ctx, p.nats, stream, want, outbox)
+	findings, err := preflight.Stream(ctx, p.nats, stream, want, p.opts.Outbox)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 
-	// A forwarder can run with such a stream, but it is not the one that setup was asked for.
-	for _, finding := range findings {
-		if finding.Code == fault.CodeStreamDiffers {
-			finding.Level = preflight.LevelFail
-			finding.Fix += " # or keep the stream as it is with --no-stream"
-		}
-
-		p.Findings = append(p.Findings, finding)
+	sharing, err := p.checkSharing(ctx, stream)
+	if err != nil {
+		return nil, findings, err
 	}
+
+	// The other fixes would adapt a stream that is not ours.
+	if sharing.Fault() != nil {
+		return nil, sharing, nil
+	}
+
+	findings.Append(sharing...)
 
 	if stream.Exists {
 		p.subjects = stream.Subjects
-		p.warnAboutSharing(stream)
-		return existing(PartStream, stream.Name), nil
+
+		return existing(PartStream, stream.Name), findings, nil
 	}
 
 	p.createsStream = true
 	p.subjects = p.opts.streamSubjects()
-	p.Findings = append(p.Findings, preflight.NewStreamSubjects(p.subjects, p.opts.Subject)...)
+	findings.Append(preflight.NewStreamSubjects(p.subjects, p.opts.Subject)...)
 
-	return p.planNewStream(ctx)
+	action, err := p.planNewStream(ctx)
+
+	return action, findings, err
 }
 
-// warnAboutSharing tells the owner of a new outbox that its stream already has a publisher.
-func (p *Plan) warnAboutSharing(stream sink.StreamStatus) {
-	hasOtherOutbox := slices.ContainsFunc(p.others, func(other config.Outbox) bool { return other.Stream == stream.Name })
-	if p.opts.Phase != config.Proposed || (stream.LastSequence == 0 && !hasOtherOutbox) {
-		return
+// checkSharing lets a new outbox join the stream of another publisher only if the user has named that stream.
+func (p *Plan) checkSharing(ctx context.Context, stream sink.StreamStatus) (fs preflight.Findings, err error) {
+	if p.opts.Phase != config.Proposed {
+		return nil, nil
 	}
 
-	p.Findings = append(p.Findings, preflight.Finding{
-		Level: preflight.LevelWarn,
-		Code:  fault.CodeStreamShared,
-		Message: fmt.Sprintf("stream %s has or had another publisher: each outbox in it needs rows and a --source of its own, "+
-			"and only the duplicate window keeps a late duplicate out of a shared stream", stream.Name),
-		Fix: "prefer a --stream and a --subject of its own for each outbox",
-	})
+	sharing, err := p.describeSharing(ctx, stream)
+
+	switch {
+	case err != nil || sharing == "":
+	case p.opts.IsStreamNamed:
+		fs.Warn(fault.CodeStreamShared, "prefer a --stream and a --subject of its own for each outbox",
+			"stream %s %s: each outbox in it needs rows and a --source of its own, "+
+				"and only the duplicate window keeps a late duplicate out of a shared stream", stream.Name, sharing)
+	default:
+		fs.Fail(fault.CodeStreamShared, "repeat the command with another --stream and --subject, or share it with --stream "+stream.Name,
+			"stream %s %s", stream.Name, sharing)
+	}
+
+	return fs, err
+}
+
+// sharingSample is how many messages are examined at each end of a stream.
+const sharingSample = 1000
+
+// describeSharing returns a predicate that says who else uses a stream, or "". The messages of an earlier
+// installation of this outbox do not count.
+func (p *Plan) describeSharing(ctx context.Context, stream sink.StreamStatus) (sharing string, err error) {
+	if i := slices.IndexFunc(p.others, func(other config.Outbox) bool { return other.Stream == stream.Name }); i >= 0 {
+		return "belongs to outbox " + p.others[i].Slot, nil
+	}
+
+	first := stream.FirstSequence
+	last := stream.LastSequence
+
+	if isEmpty := last == 0 || first > last; isEmpty {
+		return "", nil
+	}
+
+	visit := func(m *jsadmin.MessageInfo) error {
+		if m.Source != p.Server.SystemIdentifier+"/"+p.opts.Source {
+			sharing = "holds the messages of another publisher"
+		}
+
+		return nil
+	}
+
+	reader := p.nats.Reader(stream.Name)
+	span := min(last-first, sharingSample)
+
+	if err := reader.Scan(ctx, first, first+span, visit); err != nil {
+		return "", err
+	}
+
+	err = reader.Scan(ctx, last-span, last, visit)
+
+	return sharing, err
 }
 
 // streamSubjects returns the subjects of a new stream, or none if the options do not determine them.
@@ -91,7 +153,10 @@ func (p *Plan) planNewStream(ctx context.Context) (*Action, error) {
 	if spec.Replicas == 0 && mayReplicate {
 		spec.Replicas = preflight.RecommendedReplicas
 	}
-	p.Findings.AddError(version.CheckReplicas(spec.Name, spec.Replicas))
+
+	if err := version.CheckReplicas(spec.Name, spec.Replicas); err != nil {
+		return nil, err
+	}
 
 	encoded, err := spec.JSON()
 	if err != nil {
@@ -128,7 +193,7 @@ func (p *Plan) createStream(ctx context.Context, spec jsadmin.StreamSpec, action
 		return err
 	}
 	if created.Exists {
-		p.Findings = append(p.Findings, preflight.StreamFeatures(created)...)
+		p.report(preflight.StreamFeatures(created))
 	}
 
 	action.Stream, err = spec.JSON()

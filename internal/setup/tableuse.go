@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
@@ -31,8 +32,19 @@ func (u TableUse) Lines() []string {
 	}
 }
 
-// describeTable sets p.Table, unless a finding explains why the table cannot be described.
+// describeTable previews the newest row, reports what may surprise the owner of the table, and sets p.Table unless
+// a finding explains why the table cannot be described.
 func (p *Plan) describeTable(ctx context.Context, inst *catalog.Installation) {
+	preview, warnings := preflight.NewestRow(ctx, p.conn, inst, p.subjects)
+	p.Preview = preview
+
+	p.report(warnings)
+	p.report(preflight.Surprises(ctx, p.conn, inst))
+
+	if p.opts.Phase == config.Proposed {
+		p.report(preflight.OccurredAt(inst))
+	}
+
 	table, err := outboxtable.Describe(ctx, p.conn, inst.Outbox)
 	if err != nil {
 		return

@@ -158,7 +158,7 @@ func (u *uninstaller) inspect(ctx context.Context) (err error) {
 	if err == nil && u.hasSlot() && !limits.CanReplicate {
 		message := fmt.Sprintf("role %s is not permitted to drop a replication slot", u.inst.Server.Role)
 
-		return fault.NewOperator(fault.CodeServerRole, message, u.inst.Server.ReplicationHint(), nil)
+		return fault.NewOperator(fault.CodeServerRole, message, "repeat the command as a superuser, or as a role that has REPLICATION and owns the state schema", nil)
 	}
 
 	return err

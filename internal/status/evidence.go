@@ -163,7 +163,7 @@ func (e *evidence) failure() *fault.Error {
 
 	byPriority := []error{
 		postgresErr,
-		slices.DeleteFunc(slices.Clone(e.Findings), e.isSurvivable).Fault(),
+		e.Findings.For(e.operation()).Fault(),
 		streamErr,
 		e.reportedFailure(forwarder.Failed),
 		e.BacklogErr,
@@ -179,9 +179,13 @@ func (e *evidence) failure() *fault.Error {
 	return nil
 }
 
-// isSurvivable reports whether a running leader keeps publishing despite a finding that no forwarder could start with.
-func (e *evidence) isSurvivable(finding preflight.Finding) bool {
-	return finding.Code == fault.CodeReceiptPrivileges && e.leader != ""
+// operation returns what has to work for events to be delivered.
+func (e *evidence) operation() preflight.Operations {
+	if e.leader != "" {
+		return preflight.Publish
+	}
+
+	return preflight.Start
 }
 
 // reportedFailure returns the error in the report if that has the given state.
@@ -312,7 +316,7 @@ func (e *evidence) risk() *fault.Error {
 		if finding.Code == fault.CodeSlotUnreserved {
 			return fault.Classify(finding.Fault())
 		}
-		if e.isSurvivable(finding) {
+		if finding.Code == fault.CodeReceiptPrivileges && e.leader != "" {
 			return fault.NewOperator(fault.CodeReceiptsFailing, finding.Message, finding.Fix, nil)
 		}
 	}
