@@ -36,6 +36,15 @@ type Mapping struct {
 	// Time has no effect on an occurred_at column of type timestamptz.
 	Time TimeFormat
 
+	// TableColumns has the name and number of each column that the table had when the mapping was made. Unless
+	// it is empty, a field that has not been set requires its default column if that is among them, and
+	// otherwise has none. The event ID and the payload always have one.
+	TableColumns map[string]int
+
+	// FormerColumns lists, by the name of a field or an extra column, what its column was called before, oldest
+	// first. A row that lacks the column is read by the newest former name that it has.
+	FormerColumns map[string][]string
+
 	// overrides is nil for a field that has its default column.
 	overrides [NumFields]*string
 	extra     []ExtraColumn
@@ -68,11 +77,56 @@ func (m *Mapping) Set(name, column string) error {
 
 // Column returns the column of a field, or "" if the field has none.
 func (m Mapping) Column(f Field) string {
-	if m.overrides[f] == nil {
+	if m.IsSet(f) {
+		return *m.overrides[f]
+	}
+
+	return m.DefaultColumn(f)
+}
+
+// DefaultColumn returns the column that a field has unless it is set, or "" if there is none.
+func (m Mapping) DefaultColumn(f Field) string {
+	_, existed := m.TableColumns[f.String()]
+	isEssential := f == FieldEventID || f == FieldPayload
+
+	if existed || isEssential || len(m.TableColumns) == 0 {
 		return f.String()
 	}
 
-	return *m.overrides[f]
+	return ""
+}
+
+// Columns returns the column of each field that has one, and the extra columns.
+func (m Mapping) Columns() []ExtraColumn {
+	var columns []ExtraColumn
+
+	for f := range Field(NumFields) {
+		if column := m.Column(f); column != "" {
+			columns = append(columns, ExtraColumn{Name: f.String(), Column: column})
+		}
+	}
+
+	return append(columns, m.extra...)
+}
+
+// OriginalColumn returns what the column of a field or an extra column was called before any rename.
+func (m Mapping) OriginalColumn(name string) string {
+	if former := m.FormerColumns[name]; len(former) > 0 {
+		return former[0]
+	}
+
+	for _, mapped := range m.Columns() {
+		if mapped.Name == name {
+			return mapped.Column
+		}
+	}
+
+	return ""
+}
+
+// IsSet reports whether [Mapping.Set] has been called for the field.
+func (m Mapping) IsSet(f Field) bool {
+	return m.overrides[f] != nil
 }
 
 // IsZero reports whether no column has been set.
@@ -80,9 +134,9 @@ func (m Mapping) IsZero() bool {
 	return m.overrides == [NumFields]*string{} && len(m.extra) == 0
 }
 
-// Explicit reports whether [Mapping.Set] named a column for the field. Such a column must exist.
+// Explicit reports whether [Mapping.Set] or TableColumns names a column for the field. Such a column must exist.
 func (m Mapping) Explicit(f Field) bool {
-	return m.overrides[f] != nil && *m.overrides[f] != ""
+	return m.Column(f) != "" && (m.IsSet(f) || len(m.TableColumns) > 0)
 }
 
 // Extra returns the extra columns in the order of [Event.Extra]. The caller must not modify them.

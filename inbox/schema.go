@@ -16,6 +16,7 @@ const (
 
 	// These errors surface in the user's program, where nothing else could add the remedy.
 	migrateHint = "call inbox.Migrate first"
+	droppedHint = "if a table has been dropped, restore it, or delete the rows of inbox_migration before that"
 	grantsHint  = "the consumer's role needs full access to the inbox tables, and SELECT on inbox_migration"
 )
 
@@ -39,7 +40,7 @@ func (c *Consumer) checkSchema(ctx context.Context) error {
 
 		switch pg.SQLState(err) {
 		case pgerrcode.UndefinedTable:
-			return fmt.Errorf("%w: %w: %s", ErrSchemaOutdated, err, migrateHint)
+			return fmt.Errorf("%w: %w: %s; %s", ErrSchemaOutdated, err, migrateHint, droppedHint)
 		case pgerrcode.InsufficientPrivilege:
 			return fmt.Errorf("%w: %s", err, grantsHint)
 		}

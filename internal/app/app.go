@@ -85,7 +85,7 @@ func (a *App) loadStored(ctx context.Context, conn *pg.Conn) (config.Outbox, err
 		return outbox, err
 	}
 
-	return outbox, definition.RefuseRemoved(outbox)
+	return outbox, definition.RefuseUnusable(outbox)
 }
 
 // selectOutbox also returns an outbox that is being removed.

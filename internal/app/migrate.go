@@ -6,6 +6,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
@@ -26,10 +27,10 @@ type MigrateOptions struct {
 type SchemaState struct {
 	catalog.Schema
 
-	// EarlierVersion is the version from before [MigrateOptions.Apply] took effect.
-	EarlierVersion int
+	// JustApplied are the migrations that [MigrateOptions.Apply] has applied.
+	JustApplied []migrations.Migration
 
-	// Findings is empty if all migrations are complete.
+	// Findings has no failure if all migrations have been applied.
 	Findings preflight.Findings
 }
 
@@ -52,30 +53,44 @@ func (a *App) Migrate(ctx context.Context, opts MigrateOptions) (SchemaState, er
 		return a.loadOrPropose(ctx, conn)
 	}
 
-	return inSession(ctx, a, load, withoutNATS, func(s *session) (state SchemaState, err error) {
-		set, command := migrationsOf(s.outbox, opts.Inbox)
-
-		if state.Schema, err = catalog.ReadSchema(ctx, s.conn, set); err != nil {
-			return state, err
+	return inSession(ctx, a, load, withoutNATS, func(s *session) (SchemaState, error) {
+		before, err := readSchemaState(ctx, s, opts.Inbox)
+		if err != nil || !opts.Apply || !before.Findings.Has(fault.CodeSchemaOutdated) {
+			return before, err
 		}
 
-		state.EarlierVersion = state.Version
-
-		if opts.Apply {
-			if err := setup.Migrate(ctx, s.conn, set); err != nil {
-				return state, err
-			}
-
-			if state.Schema, err = catalog.ReadSchema(ctx, s.conn, set); err != nil {
-				return state, err
-			}
+		if err := setup.Migrate(ctx, s.conn, before.Set); err != nil {
+			return before, err
 		}
 
-		// An empty list must be encoded as [], not as null.
-		state.Findings = append(preflight.Findings{}, preflight.Schema(state.Schema, command, preflight.LevelFail)...)
+		after, err := readSchemaState(ctx, s, opts.Inbox)
+		after.JustApplied = before.Pending()
 
-		return state, nil
+		return after, err
 	})
+}
+
+func readSchemaState(ctx context.Context, s *session, inbox bool) (state SchemaState, err error) {
+	command := "migrate up"
+
+	if inbox {
+		command += " --inbox"
+		state.Schema, err = catalog.ReadSchema(ctx, s.conn, migrations.Inbox(s.outbox.Table.Schema))
+	} else {
+		state.Schema, err = catalog.ReadOutboxSchema(ctx, s.conn, s.outbox)
+	}
+	if err != nil {
+		return state, err
+	}
+
+	// An empty list must be encoded as [], not as null.
+	state.Findings = append(preflight.Findings{}, preflight.Schema(state.Schema, s.outbox.Command(command))...)
+
+	if state.IsTableDropped {
+		state.Findings.Append(preflight.DroppedTable(s.outbox)...)
+	}
+
+	return state, nil
 }
 
 // MigrationScript returns the SQL of all migrations for the request, without connecting.
@@ -83,7 +98,11 @@ func (a *App) MigrationScript(inbox bool) string {
 	outbox := a.cfg.Request.Propose()
 	outbox.Table.Schema = cmp.Or(outbox.Table.Schema, config.DefaultTable.Schema)
 
-	set, _ := migrationsOf(outbox, inbox)
+	set := catalog.Migrations(outbox)
+	if inbox {
+		set = migrations.Inbox(outbox.Table.Schema)
+	}
+
 	script := set.Script()
 
 	// CREATE SCHEMA requires a privilege on the database even if the schema exists.
@@ -96,13 +115,4 @@ func (a *App) MigrationScript(inbox bool) string {
 	}
 
 	return script
-}
-
-// migrationsOf also returns the command that applies the migrations.
-func migrationsOf(outbox config.Outbox, inbox bool) (set migrations.Set, command string) {
-	if inbox {
-		return migrations.Inbox(outbox.Table.Schema), outbox.Command("migrate up --inbox")
-	}
-
-	return catalog.Migrations(outbox), outbox.Command("migrate up")
 }

@@ -85,12 +85,12 @@ func (a *App) loadMigrated(ctx context.Context, conn *pg.Conn) (config.Outbox, e
 		return outbox, err
 	}
 
-	schema, err := catalog.ReadSchema(ctx, conn, catalog.Migrations(outbox))
+	schema, err := catalog.ReadOutboxSchema(ctx, conn, outbox)
 	if err != nil {
 		return outbox, err
 	}
 
-	return outbox, preflight.Schema(schema, outbox.Command("migrate up"), preflight.LevelWarn).Fault()
+	return outbox, preflight.Schema(schema, outbox.Command("migrate up")).Fault()
 }
 
 // DeadLetters returns all open dead letters, oldest first.

@@ -91,7 +91,7 @@ func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, err
 			return outbox, err
 		}
 
-		return outbox, definition.RefuseRemoved(outbox)
+		return outbox, definition.RefuseUnusable(outbox)
 	}
 
 	// Only a new subject has to be compared with the stream.

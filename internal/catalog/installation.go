@@ -23,27 +23,31 @@ type Installation struct {
 	Publication *Publication
 	Slot        *slot.Info
 
+	// Renamed is the table that the outbox has delivered from, if that has another name now. It is looked up
+	// only if Table is missing or is not in the publication.
+	Renamed *RenamedTable
+
 	// MissingReceiptGrants lists what the current role still needs in order to write receipts.
 	MissingReceiptGrants []Grant
 
 	Alternatives Alternatives
 }
 
-// IsMigrated reports whether the migrations have been applied for this table.
+// IsMigrated reports whether the state schema has a version, and the table is not new to us: it is
+// that of a stored outbox, or the standard table.
 func (inst *Installation) IsMigrated() bool {
-	return inst.Schema.Version > 0
+	isKnown := inst.Outbox.Phase != config.Proposed || inst.Schema.HasAppendFunction
+
+	return inst.Schema.Version > 0 && isKnown
 }
 
-// Alternatives names the objects that the user may have meant instead, or that may share the outbox's own.
+// Alternatives names the objects that the user may have meant instead.
 type Alternatives struct {
 	// ShadowingTable is a table of the same name elsewhere in the user's search_path, if any.
 	ShadowingTable string
 
 	// Tables differ from the outbox at most in schema and letter case.
 	Tables []string
-
-	// Slots lists the slots of this database that could read the publication.
-	Slots []string
 }
 
 // Inspect reads the state of an outbox. It returns a transient error on a standby server, whose
@@ -72,7 +76,7 @@ func Inspect(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*Install
 	if inst.Publication, err = ReadPublication(ctx, conn, outbox.Publication); err != nil {
 		return nil, err
 	}
-	if inst.Schema, err = ReadSchema(ctx, conn, Migrations(outbox)); err != nil {
+	if inst.Schema, err = ReadOutboxSchema(ctx, conn, outbox); err != nil {
 		return nil, err
 	}
 
@@ -88,6 +92,13 @@ func Inspect(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*Install
 		return nil, err
 	}
 
+	isUnpublished := inst.Publication != nil && inst.Publication.Find(outbox.Table) == nil
+	if inst.Table == nil || isUnpublished {
+		if inst.Renamed, err = ReadRenamedTable(ctx, conn, outbox); err != nil {
+			return nil, err
+		}
+	}
+
 	if inst.Alternatives, err = readAlternatives(ctx, conn, outbox.Table); err != nil {
 		return nil, err
 	}
@@ -95,8 +106,8 @@ func Inspect(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*Install
 	return inst, nil
 }
 
-// alternativesSQL takes the schema ($1) and name ($2) of the outbox table, the name of the setting
-// that preserves the user's search_path ($3), and the output plugin ($4).
+// alternativesSQL takes the schema ($1) and name ($2) of the outbox table, and the name of the setting
+// that preserves the user's search_path ($3).
 const alternativesSQL = `
 	WITH user_path AS (
 		SELECT regexp_split_to_array(replace(current_setting($3), '$user', current_user), '[", ]+') AS schemas
@@ -107,17 +118,14 @@ const alternativesSQL = `
 	          AND ARRAY[schemaname::text, $1::text] <@ schemas) AS shadowing_table,
 	       ARRAY(SELECT oid::regclass::text
 	             FROM pg_class
-	             WHERE lower(relname) = lower($2) AND relkind IN ('r', 'p')) AS tables,
-	       ARRAY(SELECT slot_name::text
-	             FROM pg_replication_slots
-	             WHERE database = current_database() AND plugin = $4 AND NOT temporary) AS slots`
+	             WHERE lower(relname) = lower($2) AND relkind IN ('r', 'p')) AS tables`
 
 func readAlternatives(ctx context.Context, conn *pg.Conn, table decode.TableName) (Alternatives, error) {
 	var found Alternatives
 
-	row := conn.QueryRow(ctx, alternativesSQL, table.Schema, table.Name, pg.UserSearchPath, slot.OutputPlugin)
-	if err := row.Scan(&found.ShadowingTable, &found.Tables, &found.Slots); err != nil {
-		return found, fmt.Errorf("list tables and slots: %w", err)
+	row := conn.QueryRow(ctx, alternativesSQL, table.Schema, table.Name, pg.UserSearchPath)
+	if err := row.Scan(&found.ShadowingTable, &found.Tables); err != nil {
+		return found, fmt.Errorf("list similar tables: %w", err)
 	}
 
 	return found, nil

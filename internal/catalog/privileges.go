@@ -8,7 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/migrations"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
 // Grant is a set of privileges on a table.
@@ -47,7 +47,7 @@ func RequiredGrants(outbox config.Outbox) Grants {
 		Receipts:    grant("outbox_receipt", "SELECT", "INSERT", "UPDATE", "DELETE"),
 		Gaps:        grant("outbox_gap", "SELECT", "INSERT", "DELETE"),
 		Sources:     grant("outbox_source", "SELECT", "INSERT", "UPDATE"),
-		Migrations:  grant(migrations.OutboxHistory, "SELECT"),
+		Migrations:  grant(stateschema.OutboxHistory, "SELECT"),
 	}
 }
 

@@ -10,11 +10,18 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// PublicationComment marks a publication that setup has created. Unlike a row in the state schema, a comment can
+// precede the definition, and does not outlive the publication to vouch for another of the same name.
+const PublicationComment = "Created by outbox-cdc. Remove this comment to make uninstall keep the publication."
+
 // Publication describes a publication and the tables that it includes.
 type Publication struct {
 	Name      string `json:"name"`
 	Owner     string `json:"owner"`
 	AllTables bool   `json:"all_tables"`
+
+	// IsOurs reports whether the publication has [PublicationComment].
+	IsOurs bool `json:"created_by_setup"`
 
 	// Publish lists the published operations, such as "insert".
 	Publish []string `json:"publish"`
@@ -54,6 +61,7 @@ const publicationSQL = `
 	SELECT pubname AS name,
 	       pg_get_userbyid(pubowner) AS owner,
 	       puballtables AS all_tables,
+	       obj_description(p.oid, 'pg_publication') IS NOT DISTINCT FROM $2::text AS is_ours,
 	       array_remove(ARRAY[CASE WHEN pubinsert THEN 'insert' END,
 	                          CASE WHEN pubupdate THEN 'update' END,
 	                          CASE WHEN pubdelete THEN 'delete' END,
@@ -72,7 +80,7 @@ const publicationSQL = `
 
 // ReadPublication returns a publication, or nil if it does not exist.
 func ReadPublication(ctx context.Context, conn *pg.Conn, name string) (*Publication, error) {
-	publication, err := queryOptional[Publication](ctx, conn, publicationSQL, name)
+	publication, err := queryOptional[Publication](ctx, conn, publicationSQL, name, PublicationComment)
 	if err != nil {
 		return nil, fmt.Errorf("read publication %q: %w", name, err)
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
 // revisionSQL takes the schema and name of the outbox table, the state schema and the publication. Every change of
@@ -41,7 +42,7 @@ func ReadRevision(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (rev
 	statement := strings.Replace(revisionSQL, "{definitions}", outbox.DefinitionTable().Sanitize(), 1)
 
 	row := conn.QueryRow(ctx, statement,
-		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema, outbox.Publication, Migrations(outbox).StateTables())
+		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema, outbox.Publication, stateschema.Outbox(outbox.StateSchema).Tables())
 	if err := row.Scan(&revision); err != nil {
 		return "", fmt.Errorf("read the catalog: %w", err)
 	}

@@ -2,13 +2,13 @@ package catalog
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
@@ -17,30 +17,46 @@ import (
 func Migrations(outbox config.Outbox) migrations.Set {
 	set := migrations.OutboxWithState(outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
 	if !outbox.Columns.IsZero() {
-		set.Migrations = slices.DeleteFunc(set.Migrations, func(m migrations.Migration) bool { return m.Optional })
+		return withoutStandardTable(set)
 	}
+
+	return set
+}
+
+func withoutStandardTable(set migrations.Set) migrations.Set {
+	set.Migrations = slices.DeleteFunc(slices.Clone(set.Migrations), func(m migrations.Migration) bool { return m.Optional })
 
 	return set
 }
 
 // Schema is the state of a migration set in a database.
 type Schema struct {
+	// Set lacks the standard table if the user has a table of their own, or if it has been dropped.
 	Set migrations.Set
 
 	// Exists and TableExists report whether Set.Schema and Set.Table exist.
 	Exists      bool
 	TableExists bool
 
+	// IsTableDropped means that a stored outbox has lost its table, which no migration recreates.
+	IsTableDropped bool
+
+	// HasAppendFunction reports whether the function of the standard table exists.
+	HasAppendFunction bool
+
 	// Role is the current role. MissingPrivilege is what it needs in order to read the version, as
 	// written in a GRANT statement, or empty.
 	Role             string
 	MissingPrivilege string
 
-	// Version is the highest recorded migration, or 0 if none is recorded.
+	// Version is the highest recorded migration, or 0 if none is recorded. All outboxes of a state
+	// schema have the same.
 	Version int
 
-	// Migrations is empty if the version is unreadable or newer than this release.
-	Migrations []MigrationState
+	// MissingTables are those of the latest version that the state schema does not contain.
+	MissingTables []string
+
+	DefaultGrants []DefaultGrant
 }
 
 // Table returns the name of the outbox or inbox table.
@@ -48,138 +64,147 @@ func (s Schema) Table() decode.TableName {
 	return decode.TableName{Schema: s.Set.Schema, Name: s.Set.Table}
 }
 
-// Pending returns the migrations that upgrade the schema and recreate dropped tables and functions.
-func (s Schema) Pending() []MigrationState {
-	for i, migration := range s.Migrations {
-		if !migration.Applied || migration.IsMissingTableOrFunction() {
-			// Later migrations may alter what this one recreates, so they are reapplied too.
-			return s.Migrations[i:]
-		}
+// IsApplied reports whether a migration of the set has been applied.
+func (s Schema) IsApplied(migration migrations.Migration) bool {
+	if migration.Optional {
+		return s.TableExists
+	}
+
+	return migration.Version <= s.Version
+}
+
+// Pending returns the migrations that are to be applied. There are none if the version is unreadable.
+func (s Schema) Pending() []migrations.Migration {
+	if s.MissingPrivilege != "" {
+		return nil
+	}
+
+	return slices.DeleteFunc(slices.Clone(s.Set.Migrations), s.IsApplied)
+}
+
+// ReadOutboxSchema is [ReadSchema] for the migrations of an outbox.
+func ReadOutboxSchema(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (Schema, error) {
+	schema, err := ReadSchema(ctx, conn, Migrations(outbox))
+
+	// The table may only have been renamed, and an empty one in its place would hide that.
+	if outbox.Phase != config.Proposed && !schema.TableExists {
+		schema.IsTableDropped = true
+		schema.Set = withoutStandardTable(schema.Set)
+	}
+
+	return schema, err
+}
+
+// ReadSchema reads the recorded version, and what the catalog says about the tables of a set.
+func ReadSchema(ctx context.Context, conn *pg.Conn, set migrations.Set) (schema Schema, err error) {
+	schema.Set = set
+	state := stateschema.Schema{Name: set.StateSchema, History: set.History}
+
+	if err := schema.readVersion(ctx, conn); err != nil {
+		return schema, fmt.Errorf("read schema version: %w", err)
+	}
+
+	// The tables are read after the version, so that those of a concurrent migration do not seem to have been dropped.
+	row := conn.QueryRow(ctx, schemaObjectsSQL, set.Schema, set.Table, state.Name, state.Tables())
+	if err := row.Scan(&schema.Exists, &schema.TableExists, &schema.HasAppendFunction, &schema.MissingTables); err != nil {
+		return schema, fmt.Errorf("list tables: %w", err)
+	}
+
+	if isUserTable := schema.TableExists && !schema.HasAppendFunction; isUserTable {
+		schema.Set = withoutStandardTable(set)
+	}
+
+	schema.DefaultGrants, err = readDefaultGrants(ctx, conn, state)
+
+	return schema, err
+}
+
+const (
+	// schemaObjectsSQL takes the schema and name of the outbox or inbox table, the state schema, and its tables.
+	schemaObjectsSQL = `
+		SELECT n.oid IS NOT NULL AS schema_exists,
+		       EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = $2::text::name) AS table_exists,
+		       EXISTS (SELECT FROM pg_proc
+		               WHERE pronamespace = n.oid AND proname = ($2::text || '_append')::name) AS has_append_function,
+		       ARRAY(SELECT wanted
+		             FROM unnest($4::text[]) AS wanted
+		             WHERE NOT EXISTS (SELECT FROM pg_class
+		                               WHERE relnamespace = state.oid AND relname = wanted::name)) AS missing_tables
+		FROM (SELECT) AS one_row
+		LEFT JOIN pg_namespace n ON n.nspname = $1
+		LEFT JOIN pg_namespace state ON state.nspname = $3`
+
+	// historyAccessSQL takes the schema and name of the history table.
+	historyAccessSQL = `
+		SELECT current_user::text,
+		       history.oid IS NOT NULL AS has_history,
+		       coalesce(has_schema_privilege(state.oid, 'USAGE'), true) AS can_use,
+		       coalesce(has_table_privilege(history.oid, 'SELECT'), true) AS can_select
+		FROM (SELECT) AS one_row
+		LEFT JOIN pg_namespace state ON state.nspname = $1
+		LEFT JOIN pg_class history ON history.relnamespace = state.oid AND history.relname = $2`
+
+	versionSQL = `SELECT coalesce(max(version), 0) FROM %s`
+)
+
+// readVersion sets Role, and either Version or MissingPrivilege.
+func (s *Schema) readVersion(ctx context.Context, conn *pg.Conn) error {
+	history := decode.TableName{Schema: s.Set.StateSchema, Name: s.Set.History}
+
+	var hasHistory, canUse, canSelect bool
+
+	row := conn.QueryRow(ctx, historyAccessSQL, history.Schema, history.Name)
+	if err := row.Scan(&s.Role, &hasHistory, &canUse, &canSelect); err != nil {
+		return err
+	}
+
+	switch {
+	case !canUse:
+		s.MissingPrivilege = "USAGE ON SCHEMA " + pg.ReadableIdentifier(history.Schema)
+	case !canSelect:
+		s.MissingPrivilege = "SELECT ON " + SQLName(history)
+	case hasHistory:
+		return conn.QueryRow(ctx, fmt.Sprintf(versionSQL, history.Sanitize())).Scan(&s.Version)
 	}
 
 	return nil
 }
 
-// MigrationState is a migration and how much of it the database has.
-type MigrationState struct {
-	migrations.Migration
-	Applied bool
-	Missing []migrations.Object
+// DefaultGrant is a role whose privileges on some of our tables match default privileges, as they do after
+// a dump has been restored. Both fields are written as in SQL.
+type DefaultGrant struct {
+	Grantee string
+	Tables  string
 }
 
-// IsMissingTableOrFunction reports whether applying the migration would create a missing object.
-// It never adds a column to an existing table.
-func (m MigrationState) IsMissingTableOrFunction() bool {
-	return slices.ContainsFunc(m.Missing, func(o migrations.Object) bool { return o.Kind != migrations.Column })
-}
-
-// ReadSchema reads the recorded version and compares the catalog with what the migrations create.
-func ReadSchema(ctx context.Context, conn *pg.Conn, set migrations.Set) (Schema, error) {
-	schema := Schema{Set: set}
-
-	recorded, err := schema.readHistory(ctx, conn)
+func readDefaultGrants(ctx context.Context, conn *pg.Conn, state stateschema.Schema) ([]DefaultGrant, error) {
+	grants, err := queryAll[DefaultGrant](ctx, conn, state.DefaultGrantsSQL())
 	if err != nil {
-		return schema, fmt.Errorf("read schema version: %w", err)
+		return nil, fmt.Errorf("read privileges in schema %s: %w", state.Name, err)
 	}
 
-	if schema.MissingPrivilege != "" || schema.Version > set.Latest() {
-		return schema, nil
+	return grants, nil
+}
+
+const inboxSchemasSQL = `SELECT ARRAY(SELECT schemaname::text FROM pg_tables WHERE tablename = $1 ORDER BY 1)`
+
+// ReadInboxDefaultGrants returns those on the tables of all inboxes in the database.
+func ReadInboxDefaultGrants(ctx context.Context, conn *pg.Conn) ([]DefaultGrant, error) {
+	var schemas []string
+	if err := conn.QueryRow(ctx, inboxSchemasSQL, stateschema.InboxHistory).Scan(&schemas); err != nil {
+		return nil, fmt.Errorf("list inboxes: %w", err)
 	}
 
-	for _, migration := range set.Migrations {
-		missing, err := missingObjects(ctx, conn, migration.Objects)
+	var all []DefaultGrant
+
+	for _, name := range schemas {
+		grants, err := readDefaultGrants(ctx, conn, stateschema.Schema{Name: name, History: stateschema.InboxHistory})
 		if err != nil {
-			return schema, fmt.Errorf("check migration %s: %w", migration.Name, err)
+			return nil, err
 		}
 
-		// An outbox table belongs to the user unless we recorded it or it is exactly what we create.
-		isOurs := slices.Contains(recorded, migration.Version) || len(missing) == 0
-		isUserTable := schema.TableExists && !isOurs
-		if migration.Optional && isUserTable {
-			continue
-		}
-
-		schema.Migrations = append(schema.Migrations, MigrationState{
-			Migration: migration,
-			Applied:   migration.Version <= schema.Version,
-			Missing:   missing,
-		})
+		all = append(all, grants...)
 	}
 
-	return schema, nil
-}
-
-const (
-	// schemaAccessSQL takes the schema and name of the outbox or inbox table, and those of the history.
-	schemaAccessSQL = `
-		SELECT current_user::text,
-		       n.oid IS NOT NULL AS schema_exists,
-		       EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = $2) AS table_exists,
-		       history.oid IS NOT NULL AS has_history,
-		       coalesce(has_schema_privilege(state.oid, 'USAGE'), true) AS can_use,
-		       coalesce(has_table_privilege(history.oid, 'SELECT'), true) AS can_select
-		FROM (SELECT) AS one_row
-		LEFT JOIN pg_namespace n ON n.nspname = $1
-		LEFT JOIN pg_namespace state ON state.nspname = $3
-		LEFT JOIN pg_class history ON history.relnamespace = state.oid AND history.relname = $4`
-
-	appliedVersionsSQL = `
-		SELECT coalesce(max(version), 0), array_agg(version)
-		FROM %s
-		WHERE table_name = $1`
-)
-
-// readHistory fills in everything but Migrations, and returns the recorded versions.
-func (s *Schema) readHistory(ctx context.Context, conn *pg.Conn) (recorded []int, err error) {
-	var hasHistory, canUse, canSelect bool
-
-	row := conn.QueryRow(ctx, schemaAccessSQL, s.Set.Schema, s.Set.Table, s.Set.StateSchema, s.Set.History)
-	if err := row.Scan(&s.Role, &s.Exists, &s.TableExists, &hasHistory, &canUse, &canSelect); err != nil {
-		return nil, err
-	}
-
-	history := decode.TableName{Schema: s.Set.StateSchema, Name: s.Set.History}
-
-	switch {
-	case !canUse:
-		s.MissingPrivilege = "USAGE ON SCHEMA " + pg.ReadableIdentifier(s.Set.StateSchema)
-	case !canSelect:
-		s.MissingPrivilege = "SELECT ON " + SQLName(history)
-	case hasHistory:
-		query := fmt.Sprintf(appliedVersionsSQL, history.Sanitize())
-		err = conn.QueryRow(ctx, query, s.Set.HistoryKey).Scan(&s.Version, &recorded)
-	}
-
-	return recorded, err
-}
-
-// missingObjectsSQL reads only the catalog, so a locked table cannot block it. The columns of a
-// missing table are not reported.
-const missingObjectsSQL = `
-	SELECT jsonb_agg(object)
-	FROM jsonb_array_elements($1::jsonb) AS object
-	LEFT JOIN pg_namespace n ON n.nspname = (object->>'schema')::name
-	LEFT JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = (object->>'name')::name
-	WHERE CASE object->>'kind'
-		WHEN 'table' THEN c.oid IS NULL
-		WHEN 'column' THEN c.oid IS NOT NULL
-			AND (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid AND attname = (object->>'column')::name) = 0
-		WHEN 'function' THEN
-			(SELECT count(*) FROM pg_proc WHERE pronamespace = n.oid AND proname = (object->>'name')::name) = 0
-	END`
-
-func missingObjects(ctx context.Context, conn *pg.Conn, want []migrations.Object) ([]migrations.Object, error) {
-	if len(want) == 0 {
-		return nil, nil
-	}
-
-	encoded, err := json.Marshal(want)
-	if err != nil {
-		return nil, err
-	}
-
-	var missing []migrations.Object
-	err = conn.QueryRow(ctx, missingObjectsSQL, string(encoded)).Scan(&missing)
-
-	return missing, err
+	return all, nil
 }

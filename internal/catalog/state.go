@@ -11,13 +11,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/migrations"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
 // CheckStateOwner fails if another role may have planted the state schema. It reads only the catalog, so
 // it is safe to call before any statement on the tables of that schema.
 func CheckStateOwner(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
-	_, err := conn.Exec(ctx, Migrations(outbox).CheckOwnerSQL())
+	_, err := conn.Exec(ctx, stateschema.Outbox(outbox.StateSchema).CheckOwnerSQL(outbox.Table.Schema, outbox.Table.Name))
 
 	if serverErr, ok := errors.AsType[*pgconn.PgError](err); ok && serverErr.Code == pgerrcode.InvalidSchemaDefinition {
 		const hint = "if you trust that role, repeat the command as that role or name its outbox table with --table; " +
@@ -52,7 +52,7 @@ const isDisposableSQL = `
 // IsStateSchemaDisposable reports whether the migrations have created the state schema, which must exist,
 // and whether it contains only their objects.
 func IsStateSchemaDisposable(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (isDisposable bool, err error) {
-	row := conn.QueryRow(ctx, isDisposableSQL, outbox.StateSchema, Migrations(outbox).StateTables(), migrations.SchemaComment)
+	row := conn.QueryRow(ctx, isDisposableSQL, outbox.StateSchema, stateschema.Outbox(outbox.StateSchema).Tables(), stateschema.Comment)
 	if err := row.Scan(&isDisposable); err != nil {
 		return false, fmt.Errorf("read schema %s: %w", outbox.StateSchema, err)
 	}

@@ -47,6 +47,9 @@ type Table struct {
 type Column struct {
 	Name string
 
+	// Number is pg_attribute.attnum, which a rename does not change.
+	Number int
+
 	// Type is written as in SQL, and Category is its pg_type.typcategory.
 	Type     string
 	Category string
@@ -148,6 +151,7 @@ const tableSQL = `
 	               AND has_table_privilege(t.oid, privilege)) AS privileges,
 	       (SELECT jsonb_agg(jsonb_build_object(
 	                   'name', attname,
+	                   'number', attnum,
 	                   'type', format_type(atttypid, atttypmod),
 	                   'category', typcategory,
 	                   'basetype', format_type(coalesce(nullif(typbasetype, 0), atttypid), NULL),

@@ -143,7 +143,7 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			name:  "dropped dead letter table",
 			sql:   []string{"DROP TABLE outbox_cdc.outbox_dead_letter"},
 			level: preflight.LevelFail,
-			code:  fault.CodeSchemaIncomplete,
+			code:  fault.CodeSchemaDamaged,
 			fix:   "migrate up",
 		},
 		{

@@ -70,7 +70,11 @@ func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox confi
 		}
 	}
 
-	return nil
+	// A forged dead letter in an inbox reaches the handler. The grants in the state schema are reported with its version.
+	grants, err := catalog.ReadInboxDefaultGrants(ctx, conn)
+	fs.Append(preflight.DefaultGrants(grants)...)
+
+	return err
 }
 
 // readExposure returns, by grantee, the privileges to change a table that exceed those on the outbox.

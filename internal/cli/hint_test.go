@@ -81,7 +81,6 @@ func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 	}{
 		{name: "nothing set up", empty: true, command: "check", want: "outbox-cdc setup"},
 		{name: "slot dropped", sql: []string{"SELECT pg_drop_replication_slot('{name}')"}, command: "check", want: "outbox-cdc recover"},
-		{name: "table of the forwarder dropped", sql: []string{"DROP TABLE outbox_cdc.outbox_dead_letter"}, command: "check", want: "outbox-cdc migrate up"},
 		{name: "unlogged table", sql: []string{"ALTER PUBLICATION {name} DROP TABLE " + table, "ALTER TABLE " + table + " SET UNLOGGED"}, command: "check", want: "SET LOGGED"},
 		{name: "own publication", sql: []string{"ALTER PUBLICATION {name} SET (publish = 'delete')"}, command: "check", want: "SET (publish = 'insert')"},
 		{

@@ -2,11 +2,12 @@ package cli
 
 import (
 	"context"
+	"slices"
 
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/app"
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 const migrateSQLDescription = `The SQL is idempotent, records the schema version and has no transaction control.
@@ -36,7 +37,7 @@ func newMigrateCommand() command {
 			{
 				name:        "status",
 				summary:     "list the migrations",
-				description: "Exits with 3 if the schema is outdated or incomplete.",
+				description: "Exits with 3 if the schema is outdated, or if a table has been dropped.",
 				flags:       flags,
 				acceptsJSON: true,
 				run:         c.status,
@@ -64,7 +65,7 @@ func (c *migrateCommand) sql(_ context.Context, inv *invocation) error {
 	return inv.out.printRaw(inv.app.MigrationScript(c.inbox))
 }
 
-// migrate prints the state of each migration, and returns an error unless all are complete.
+// migrate prints the state of each migration, and returns an error unless all have been applied.
 func migrate(ctx context.Context, inv *invocation, options app.MigrateOptions) error {
 	schema, err := inv.app.Migrate(ctx, options)
 	if err != nil {
@@ -74,9 +75,9 @@ func migrate(ctx context.Context, inv *invocation, options app.MigrateOptions) e
 	states := &fieldList{labelWidth: 16}
 	list := []map[string]any{}
 
-	for _, m := range schema.Migrations {
-		states.add(m.Name, formatMigrationState(m, options.Apply && m.Version <= schema.EarlierVersion))
-		list = append(list, map[string]any{"version": m.Version, "name": m.Name, "applied": m.Applied})
+	for _, m := range schema.Set.Migrations {
+		states.add(m.Name, formatMigrationState(schema, m, options))
+		list = append(list, map[string]any{"version": m.Version, "name": m.Name, "applied": schema.IsApplied(m)})
 	}
 
 	findings := schema.Findings
@@ -89,13 +90,13 @@ func migrate(ctx context.Context, inv *invocation, options app.MigrateOptions) e
 	return findings.Fault()
 }
 
-func formatMigrationState(m catalog.MigrationState, isUnchanged bool) string {
+func formatMigrationState(schema app.SchemaState, m migrations.Migration, options app.MigrateOptions) string {
 	switch {
-	case !m.Applied:
+	case schema.MissingPrivilege != "":
+		return "unknown"
+	case !schema.IsApplied(m):
 		return "pending"
-	case len(m.Missing) > 0:
-		return "incomplete"
-	case isUnchanged:
+	case options.Apply && !slices.Contains(schema.JustApplied, m):
 		return "already applied"
 	default:
 		return "applied"

@@ -5,10 +5,6 @@ import (
 	"testing"
 )
 
-const insertDeadLetterSQL = `
-	INSERT INTO outbox_cdc.outbox_dead_letter (source, position, reason_code, reason, attempts)
-	VALUES ('s', '1:0/1:0', 'refused', '', 1)`
-
 func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
 	t.Parallel()
 
@@ -25,31 +21,6 @@ func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
 		}
 
 		env.run(t, 0, strings.Fields(upgrade)...)
-		env.run(t, 0, "check")
-	}
-}
-
-func TestHintsRestoreDroppedSchemaObjects(t *testing.T) {
-	t.Parallel()
-
-	env := newEnvironment(t)
-	env.run(t, 0, "setup")
-
-	for _, drop := range []string{"DROP FUNCTION outbox_append", "DROP TABLE outbox_cdc.outbox_gap", "DROP TABLE outbox_cdc.outbox_source"} {
-		env.exec(t, drop)
-		env.run(t, 3, "check")
-		env.run(t, 0, "migrate", "up")
-		env.run(t, 0, "check")
-	}
-
-	env.exec(t, insertDeadLetterSQL)
-	for _, drop := range []string{"outbox_cdc.outbox_dead_letter DROP attempts", "outbox DROP traceparent", "outbox_cdc.outbox_receipt DROP pruned"} {
-		env.exec(t, "ALTER TABLE "+drop)
-		env.run(t, 3, "migrate", "up")
-
-		_, stderr := env.run(t, 3, "check")
-		_, fix, _ := strings.Cut(stderr, "hint: ")
-		env.exec(t, fix)
 		env.run(t, 0, "check")
 	}
 }

@@ -23,8 +23,8 @@ For an existing table that needs more flags, it prints a complete command to rev
 --dry-run prints SQL for psql, the stream configuration, the grants for a least-privilege role, and the
 message that the newest row would become.
 --update changes the given --columns, --payload-type, --time-zone, --time-unit, --subject or --format, and
-nothing else. --columns replaces the whole mapping. Running forwarders follow within 15 seconds, from one
-event to the next.`
+nothing else. --columns replaces the whole mapping. After a rename, it also accepts the new --table or event
+ID column. Running forwarders follow within 15 seconds, from one event to the next.`
 
 type setupCommand struct {
 	setup  setupFlags

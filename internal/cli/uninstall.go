@@ -10,8 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 )
 
-const uninstallDescription = `Stops the forwarders. Then drops the slot, the receipts and dead letters, a publication that nothing else
-uses, the definition, and the state schema if setup has created it and nothing else is in it.
+const uninstallDescription = `Stops the forwarders. Then drops the slot, the receipts and dead letters, the definition, and the
+publication and the state schema if setup has created them and nothing else uses them.
 It never drops the outbox table or the stream, but prints the commands that do.
 Exits with 3 while there are undelivered events, open dead letters or incidents, unless given --accept.
 It is safe to interrupt and repeat. Run it as the owner of the state schema.

@@ -58,7 +58,9 @@ func FormatMapping(mapping decode.Mapping) string {
 
 	for field := range decode.Field(decode.NumFields) {
 		column := mapping.Column(field)
-		if column != field.String() || field == decode.FieldEventID {
+		isImplied := !mapping.IsSet(field) || (column != "" && column == mapping.DefaultColumn(field))
+
+		if !isImplied || field == decode.FieldEventID {
 			pairs = append(pairs, field.String()+"="+column)
 		}
 	}

@@ -32,6 +32,9 @@ type Outbox struct {
 	Source string
 
 	Phase Phase
+
+	// Unreadable is why a stored definition could not be read in full, or nil. Columns and Format are then unreliable.
+	Unreadable error
 }
 
 // Phase is whether a definition is stored.
@@ -67,14 +70,8 @@ func (o Outbox) DefinitionTable() decode.TableName {
 func (o Outbox) MappedColumns() []string {
 	var names []string
 
-	for field := range decode.NumFields {
-		if column := o.Columns.Column(decode.Field(field)); column != "" {
-			names = append(names, column)
-		}
-	}
-
-	for _, extra := range o.Columns.Extra() {
-		names = append(names, extra.Column)
+	for _, mapped := range o.Columns.Columns() {
+		names = append(names, mapped.Column)
 	}
 
 	return names

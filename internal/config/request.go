@@ -67,6 +67,8 @@ func (r Request) Apply(o Outbox) Outbox {
 	timeFormat := decode.TimeFormat{Zone: cmp.Or(r.Time.Zone, o.Columns.Time.Zone), Unit: cmp.Or(r.Time.Unit, o.Columns.Time.Unit)}
 
 	if !r.Columns.IsZero() {
+		r.Columns.TableColumns = o.Columns.TableColumns
+		r.Columns.FormerColumns = o.Columns.FormerColumns
 		o.Columns = r.Columns
 	}
 

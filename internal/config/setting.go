@@ -20,7 +20,7 @@ const (
 	SettingSource      = "source"
 )
 
-// SettingEventID is the part of SettingColumns that can never change.
+// SettingEventID is the part of SettingColumns that can change only by a rename.
 const SettingEventID = "event ID column"
 
 // Setting is a part of a definition. Its value is written as for its flag, and is empty if it has none.
@@ -67,19 +67,19 @@ func Differences(before, after Outbox) []Difference {
 }
 
 // FixedDifference returns a difference that makes two definitions those of different outboxes. Receipts
-// name the IDs of one table and the sequences of one stream, and a slot is tied to its publication.
+// name the IDs of one column and the sequences of one stream, and a slot is tied to its publication.
 func FixedDifference(before, after Outbox) (Difference, bool) {
 	for _, d := range Differences(before, after) {
 		switch d.Setting {
-		case SettingTable, SettingPublication, SettingStream, SettingSource:
+		case SettingPublication, SettingStream, SettingSource:
 			return d, true
 		}
 	}
 
 	d := Difference{
 		Setting: SettingEventID,
-		Old:     before.Columns.Column(decode.FieldEventID),
-		New:     after.Columns.Column(decode.FieldEventID),
+		Old:     before.Columns.OriginalColumn(decode.FieldEventID.String()),
+		New:     after.Columns.OriginalColumn(decode.FieldEventID.String()),
 	}
 
 	return d, d.Old != d.New

@@ -2,7 +2,9 @@ package deadletter
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -106,12 +108,33 @@ func retrySQL(statement string, outbox config.Outbox, table outboxtable.Table) (
 	}
 
 	return table.SQL(statement,
-		"{dead_letters}", outbox.DeadLetterTable().Sanitize(),
+		"{dead_letters}", withPresentNames(outbox),
 		"{columns}", table.ColumnList(copiedValue),
 		"{id_key}", id.Literal,
 		"{payload_column}", payload.Identifier,
 		"{payload_key}", payload.Literal,
 	), nil
+}
+
+const withPresentNamesSQL = `(
+	SELECT ctid, id, (SELECT jsonb_object_agg(coalesce(%s::jsonb->>key, key), value) FROM jsonb_each(event)) AS event
+	FROM %s)`
+
+// withPresentNames returns the dead letters as a subquery. A copy has the column names of the time it was made.
+func withPresentNames(outbox config.Outbox) string {
+	presentNames := map[string]string{}
+
+	for _, mapped := range outbox.Columns.Columns() {
+		for _, former := range outbox.Columns.FormerColumns[mapped.Name] {
+			if !slices.Contains(outbox.MappedColumns(), former) {
+				presentNames[former] = mapped.Column
+			}
+		}
+	}
+
+	encoded, _ := json.Marshal(presentNames) // A map of strings is always valid.
+
+	return fmt.Sprintf(withPresentNamesSQL, pg.QuoteLiteral(string(encoded)), outbox.DeadLetterTable().Sanitize())
 }
 
 func copiedValue(column outboxtable.Column) string {

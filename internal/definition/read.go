@@ -24,11 +24,12 @@ import (
 // evaluates no index expression, so it cannot run that role's code.
 const listSQL = `
 	COPY %s (slot, table_schema, table_name, columns, payload_type, publication, stream, subject, format, source, removing,
-	         time_zone, time_unit)
+	         time_zone, time_unit, table_columns, former_columns)
 	TO STDOUT (FORMAT csv)`
 
 // List returns the outboxes that are defined in a state schema, ordered by name. There are none if the
-// schema or its tables do not exist.
+// schema or its tables do not exist. A definition that this release cannot read, such as one that a later
+// release has written, is listed with [config.Outbox.Unreadable] set.
 func List(ctx context.Context, conn *pg.Conn, schema string) ([]config.Outbox, error) {
 	table := config.Outbox{StateSchema: schema}.DefinitionTable()
 
@@ -53,8 +54,9 @@ func List(ctx context.Context, conn *pg.Conn, schema string) ([]config.Outbox, e
 	for i, record := range records {
 		if outboxes[i], err = parseRecord(schema, record); err != nil {
 			message := fmt.Sprintf("the definition of outbox %s in %s is invalid", record[columnSlot], table)
+			hint := "use the release of outbox-cdc that has set it up, or undo the manual change of that row"
 
-			return nil, fault.NewOperator(fault.CodeDefinitionInvalid, message, "undo the manual change of that row", err)
+			outboxes[i].Unreadable = fault.NewOperator(fault.CodeDefinitionInvalid, message, hint, err)
 		}
 	}
 
@@ -90,6 +92,8 @@ const (
 	columnRemoving
 	columnTimeZone
 	columnTimeUnit
+	columnTableColumns
+	columnFormerColumns
 )
 
 // parseRecord parses a row of listSQL.
@@ -115,6 +119,13 @@ func parseRecord(schema string, record []string) (config.Outbox, error) {
 	}
 	outbox.Columns.PayloadType = decode.PayloadType(record[columnPayloadType])
 
+	if err := json.Unmarshal([]byte(record[columnTableColumns]), &outbox.Columns.TableColumns); err != nil {
+		return outbox, fmt.Errorf("table_columns: %w", err)
+	}
+	if err := json.Unmarshal([]byte(record[columnFormerColumns]), &outbox.Columns.FormerColumns); err != nil {
+		return outbox, fmt.Errorf("former_columns: %w", err)
+	}
+
 	if zone := record[columnTimeZone]; zone != "" {
 		if outbox.Columns.Time.Zone, err = config.ParseTimeZone(zone); err != nil {
 			return outbox, fmt.Errorf("time zone %q: %w", zone, err)
@@ -137,8 +148,8 @@ func encodeMapping(mapping decode.Mapping) string {
 	columns := map[string]string{}
 
 	for field := range decode.Field(decode.NumFields) {
-		if column := mapping.Column(field); column == "" || mapping.Explicit(field) {
-			columns[field.String()] = column
+		if mapping.IsSet(field) {
+			columns[field.String()] = mapping.Column(field)
 		}
 	}
 

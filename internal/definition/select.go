@@ -82,6 +82,10 @@ func Reload(ctx context.Context, conn *pg.Conn, earlier config.Outbox) (config.O
 	}
 
 	current, found := find(outboxes, earlier.Slot)
+	if current.Unreadable != nil {
+		return earlier, current.Unreadable
+	}
+
 	if _, isAnother := config.FixedDifference(earlier, current); !found || isAnother {
 		message := fmt.Sprintf("outbox %s has been uninstalled", earlier.Slot)
 		list := config.Outbox{StateSchema: earlier.StateSchema, Phase: config.Stored}.Command("status")
@@ -89,13 +93,14 @@ func Reload(ctx context.Context, conn *pg.Conn, earlier config.Outbox) (config.O
 		return earlier, fault.NewOperator(fault.CodeOutboxRemoved, message, list, nil)
 	}
 
-	return current, RefuseRemoved(current)
+	return current, RefuseUnusable(current)
 }
 
-// RefuseRemoved returns an error with the code [fault.CodeOutboxRemoved] if the outbox is being removed.
-func RefuseRemoved(outbox config.Outbox) error {
+// RefuseUnusable returns an error with the code [fault.CodeOutboxRemoved] if the outbox is being removed,
+// and otherwise why its definition is unreadable, if it is.
+func RefuseUnusable(outbox config.Outbox) error {
 	if outbox.Phase != config.Removing {
-		return nil
+		return outbox.Unreadable
 	}
 
 	message := fmt.Sprintf("outbox %s is being uninstalled", outbox.Slot)

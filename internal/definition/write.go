@@ -2,7 +2,9 @@ package definition
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
+	"maps"
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
@@ -12,38 +14,69 @@ import (
 
 // The statements of setup have no parameters, because a dry run prints them.
 const (
-	insertSQL = `INSERT INTO %s (slot, source, table_schema, table_name, publication, stream, columns, payload_type, time_zone, time_unit, subject, format)
-VALUES (%s, %s, %s, %s, %s, %s, %s);
+	// insertSQL reads the columns itself, because the table may not exist yet when a script is printed.
+	insertSQL = `INSERT INTO %s (slot, source, publication, stream, table_columns,
+  ` + changeableColumns + `)
+SELECT %s, %s, %s, %s, coalesce(pg_catalog.jsonb_object_agg(attname, attnum), '{}'),
+  %s
+FROM pg_catalog.pg_attribute
+WHERE attrelid = pg_catalog.to_regclass(%s)::oid AND attnum > 0::int2 AND NOT attisdropped;
 `
 
 	updateSQL = `UPDATE %s
-SET (columns, payload_type, time_zone, time_unit, subject, format) = (%s)
+SET (` + changeableColumns + `) = (%s)
 WHERE slot = %s AND NOT removing
-  AND (columns, payload_type, time_zone, time_unit, subject, format) = (%s);
+  AND (` + changeableColumns + `) = (%s);
 `
+
+	// renameOthersSQL keeps the outboxes of a table together. Prune would otherwise take one that still has
+	// the former name for that of another table, and delete the rows that it has yet to deliver.
+	renameOthersSQL = `UPDATE %s
+SET (table_schema, table_name) = (%s)
+WHERE slot <> %s AND (table_schema, table_name) = (%s);
+`
+
+	changeableColumns = `table_schema, table_name, columns, former_columns, payload_type, time_zone, time_unit, subject, format`
 )
 
-// InsertSQL returns the statement that stores a new definition. It violates a unique constraint if the
-// slot or the source is taken.
+// InsertSQL returns the statement that stores a new definition, with the columns that its table has by then. It
+// violates a unique constraint if the slot or the source is taken.
 func InsertSQL(o config.Outbox) string {
 	quote := pg.QuoteLiteral
 
 	return fmt.Sprintf(insertSQL, o.DefinitionTable().Sanitize(),
-		quote(o.Slot), quote(o.Source), quote(o.Table.Schema), quote(o.Table.Name), quote(o.Publication), quote(o.Stream),
-		changeableValues(o))
+		quote(o.Slot), quote(o.Source), quote(o.Publication), quote(o.Stream), changeableValues(o), quote(o.Table.Sanitize()))
 }
 
-// UpdateSQL returns the statement that [Update] runs.
+// UpdateSQL returns the statements that [Update] runs.
 func UpdateSQL(before, after config.Outbox) string {
-	return fmt.Sprintf(updateSQL,
-		before.DefinitionTable().Sanitize(), changeableValues(after), pg.QuoteLiteral(before.Slot), changeableValues(before))
+	definitions := before.DefinitionTable().Sanitize()
+	slot := pg.QuoteLiteral(before.Slot)
+
+	update := fmt.Sprintf(updateSQL, definitions, changeableValues(after), slot, changeableValues(before))
+	if after.Table == before.Table {
+		return update
+	}
+
+	return fmt.Sprintf(renameOthersSQL, definitions, tableValues(after), slot, tableValues(before)) + update
+}
+
+func tableValues(o config.Outbox) string {
+	return pg.QuoteLiteral(o.Table.Schema) + ", " + pg.QuoteLiteral(o.Table.Name)
 }
 
 func changeableValues(o config.Outbox) string {
 	quote := pg.QuoteLiteral
 
+	// A nil map would be encoded as null.
+	former := map[string][]string{}
+	maps.Copy(former, o.Columns.FormerColumns)
+	encodedFormer, _ := json.Marshal(former) // A map of strings is always valid.
+
 	return strings.Join([]string{
+		tableValues(o),
 		quote(encodeMapping(o.Columns)),
+		quote(string(encodedFormer)),
 		quote(string(o.Columns.PayloadType)),
 		quote(config.FormatTimeZone(o.Columns.Time.Zone)),
 		quote(config.FormatTimeUnit(o.Columns.Time.Unit)),
@@ -52,8 +85,8 @@ func changeableValues(o config.Outbox) string {
 	}, ", ")
 }
 
-// Update changes the columns, how they are read, the subject and the format. It fails with a transient error if the
-// definition has changed since it was read.
+// Update changes the name of the table, the columns, how they are read, the subject and the format. It fails with
+// a transient error if the definition has changed since it was read.
 func Update(ctx context.Context, conn *pg.Conn, before, after config.Outbox) error {
 	result, err := conn.Exec(ctx, UpdateSQL(before, after))
 	if err != nil {

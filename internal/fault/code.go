@@ -29,9 +29,9 @@ const (
 
 // Codes that concern the objects that the migrations create.
 const (
-	CodeSchemaColumn     Code = "schema-column"
 	CodeSchemaConflict   Code = "schema-conflict"
-	CodeSchemaIncomplete Code = "schema-incomplete"
+	CodeSchemaDamaged    Code = "schema-damaged"
+	CodeSchemaExposed    Code = "schema-exposed"
 	CodeSchemaNewer      Code = "schema-newer"
 	CodeSchemaOutdated   Code = "schema-outdated"
 	CodeSchemaOwner      Code = "schema-owner"
@@ -119,7 +119,6 @@ const (
 	CodeDeadLetterMissing        Code = "dead-letter-missing"
 	CodeDeadLetterPayloadMissing Code = "dead-letter-payload-missing"
 	CodeDeadLetterPrivileges     Code = "dead-letter-privileges"
-	CodeDeadLetterTable          Code = "dead-letter-table"
 )
 
 // Codes that concern the connection to NATS.

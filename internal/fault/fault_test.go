@@ -55,10 +55,10 @@ func TestRecoveryDependsOnTheCodeAlone(t *testing.T) {
 
 func TestCodesBelongToTheComponentTheyName(t *testing.T) {
 	components := map[Code]Component{
-		CodeSlotLost:        ComponentSlot,
-		CodeDeadLetterTable: ComponentDeadLetter,
-		CodeSlotsUsed:       ComponentNone,
-		CodeReceiptsFailing: ComponentNone,
+		CodeSlotLost:             ComponentSlot,
+		CodeDeadLetterPrivileges: ComponentDeadLetter,
+		CodeSlotsUsed:            ComponentNone,
+		CodeReceiptsFailing:      ComponentNone,
 	}
 
 	for code, want := range components {

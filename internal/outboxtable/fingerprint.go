@@ -21,7 +21,7 @@ type Fingerprint struct {
 	// changed back. It also differs between clusters and between tables.
 	Publication string
 
-	// RowIdentity consists of the event ID column, its type, and the row filter.
+	// RowIdentity consists of the original name of the event ID column, its type, and the row filter.
 	RowIdentity string
 }
 
@@ -48,7 +48,7 @@ const fingerprintSQL = `
 	            FROM pg_publication p
 	            WHERE pubname = $1)),
 	       concat_ws(' ',
-	           (SELECT format('%I %s', attname, format_type(atttypid, NULL))
+	           (SELECT format('%I %s', $5::text, format_type(atttypid, NULL))
 	            FROM pg_attribute, outbox
 	            WHERE attrelid = outbox.oid AND attname = $4),
 	           (` + rowFilterSQL + `))`
@@ -58,7 +58,8 @@ func ReadFingerprint(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (
 	var f Fingerprint
 
 	row := conn.QueryRow(ctx, fingerprintSQL,
-		outbox.Publication, outbox.Table.Schema, outbox.Table.Name, outbox.Columns.Column(decode.FieldEventID))
+		outbox.Publication, outbox.Table.Schema, outbox.Table.Name,
+		outbox.Columns.Column(decode.FieldEventID), outbox.Columns.OriginalColumn(decode.FieldEventID.String()))
 	if err := row.Scan(&f.TableOID, &f.HasUUIDs, &f.Publication, &f.RowIdentity); err != nil {
 		return Fingerprint{}, fmt.Errorf("read publication %q: %w", outbox.Publication, err)
 	}

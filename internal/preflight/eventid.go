@@ -18,6 +18,11 @@ func UniqueID(inst *catalog.Installation) Findings {
 		return nil
 	}
 
+	// No index makes that layout work, and a hypertable would reject the statement.
+	if inst.Table.HasChildren {
+		return nil
+	}
+
 	var fs Findings
 	fs.Block(Forwarding, fault.CodeTableUniqueID, uniqueIndexFix(inst, column.Name),
 		"event ID column %s of table %s has no unique index: events that share an ID would be lost; "+

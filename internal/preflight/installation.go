@@ -33,7 +33,7 @@ func WithoutSlot(inst *catalog.Installation) Findings {
 	fs.checkServer(inst.Server)
 	fs.checkTable(inst)
 	fs.checkPublication(inst)
-	fs = append(fs, Schema(inst.Schema, inst.Outbox.Command("migrate up"), LevelWarn)...)
+	fs = append(fs, Schema(inst.Schema, inst.Outbox.Command("migrate up"))...)
 	fs.checkDeadLetterTable(inst)
 	fs.checkReceiptPrivileges(inst)
 

@@ -32,7 +32,7 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 			name: "dropped table",
 			sql:  []string{"DROP TABLE outbox"},
 			code: fault.CodeTableMissing,
-			fix:  "outbox-cdc setup",
+			fix:  "restore the table",
 		},
 		{
 			name: "view",
@@ -49,13 +49,19 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 			name: "child table",
 			sql:  []string{"CREATE TABLE child () INHERITS (outbox)"},
 			code: fault.CodeTableInherited,
-			fix:  "NO INHERIT public.outbox",
+			fix:  "inheritance and hypertables are not supported",
 		},
 		{
-			name: "renamed column",
-			sql:  []string{"ALTER TABLE outbox RENAME event_id TO key"},
+			name: "dropped event ID",
+			sql:  []string{"ALTER TABLE outbox DROP event_id"},
 			code: fault.CodeTableColumn,
-			fix:  "RENAME COLUMN CURRENT_NAME TO event_id",
+			fix:  "restore the column",
+		},
+		{
+			name: "publication of another program",
+			sql:  []string{"DROP PUBLICATION {name}", "CREATE PUBLICATION {name}"},
+			code: fault.CodePublicationTable,
+			fix:  "others may use the publication",
 		},
 		{
 			name:    "mapping to a missing column",
@@ -158,7 +164,7 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 		{
 			name: "dropped dead letter table",
 			sql:  []string{"DROP TABLE outbox_cdc.outbox_dead_letter"},
-			code: fault.CodeDeadLetterTable,
+			code: fault.CodeSchemaDamaged,
 			fix:  "outbox-cdc migrate up",
 		},
 	}
@@ -224,7 +230,7 @@ func TestPartitionsMustBePublishedViaTheRoot(t *testing.T) {
 
 func TestNewerSchemaOnlyWarns(t *testing.T) {
 	o := setuptest.New(t)
-	o.Exec("INSERT INTO outbox_cdc.outbox_migration SELECT DISTINCT table_name, 999 FROM outbox_cdc.outbox_migration")
+	o.Exec("INSERT INTO outbox_cdc.outbox_migration VALUES (999)")
 
 	findings := o.Preflight()
 

@@ -8,15 +8,7 @@ import (
 func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
 	grant := catalog.RequiredGrants(inst.Outbox).DeadLetters
 
-	switch {
-	case inst.DeadLetters == nil && !inst.IsMigrated():
-		// The schema's finding says so.
-
-	case inst.DeadLetters == nil:
-		fs.Missing(fault.CodeDeadLetterTable, inst.Outbox.Command("migrate up"),
-			"table %s does not exist: events that can never be published cannot be stored", grant.Table)
-
-	case !inst.DeadLetters.Allows(grant.Privileges):
+	if inst.DeadLetters != nil && !inst.DeadLetters.Allows(grant.Privileges) {
 		fs.Block(Forwarding, fault.CodeDeadLetterPrivileges, AsOwner("%s", grant.SQL(inst.Server.Role)),
 			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
 	}

@@ -30,7 +30,7 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 
 	if inst.Table == nil {
 		// Setup would otherwise create the table, and a slot that never receives its rows.
-		if !publication.AllTables && MayBeShared(inst) {
+		if outbox.Phase == config.Proposed && !publication.AllTables && !mayAlterPublication(inst) {
 			fs.Fail(fault.CodePublicationTable, ownPublicationHint(inst),
 				"publication %s exists, and does not include table %s", publication.Name, outbox.Table)
 		}
@@ -49,15 +49,33 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 
 	entry := publication.Find(outbox.Table)
 	if entry == nil {
-		fs.Fail(fault.CodePublicationTable, alterPublication(inst, "ADD TABLE "+catalog.SQLName(outbox.Table)),
-			"publication %s does not include table %s; after the fix, recover publishes the missed rows",
-			publication.Name, outbox.Table)
+		fs.Fail(fault.CodePublicationTable, publishTableHint(inst),
+			"publication %s does not include table %s%s; after the fix, recover publishes the missed rows",
+			publication.Name, outbox.Table, describeSwap(inst))
 		return
 	}
 
 	for _, required := range requiredColumns(outbox) {
 		fs.checkColumnPublished(inst, entry, required)
 	}
+}
+
+// publishTableHint returns the fix for a table that is not in the publication. After a swap, the publication has
+// followed the former table to its new name.
+func publishTableHint(inst *catalog.Installation) string {
+	if inst.Renamed != nil && mayAlterPublication(inst) {
+		return ResetPublishedTables(inst)
+	}
+
+	return alterPublication(inst, "ADD TABLE "+catalog.SQLName(inst.Outbox.Table))
+}
+
+func describeSwap(inst *catalog.Installation) string {
+	if inst.Renamed == nil {
+		return ""
+	}
+
+	return ", whose predecessor is now " + inst.Renamed.Name.String()
 }
 
 func (fs *Findings) checkPublishedOperations(inst *catalog.Installation) {
@@ -73,7 +91,7 @@ func (fs *Findings) checkPublishedOperations(inst *catalog.Installation) {
 		level = LevelWarn
 
 		// Decoding the other operations costs less than the events that a new slot could lose.
-		if MayBeShared(inst) {
+		if !mayAlterPublication(inst) {
 			fix = "keep it once the slot exists: others may use it, and a slot cannot use a newer publication"
 		}
 	}
@@ -121,28 +139,28 @@ func ResetPublishedTables(inst *catalog.Installation) string {
 	return alterPublication(inst, "SET TABLE "+catalog.SQLName(inst.Outbox.Table))
 }
 
-// alterPublication returns the statement that changes the publication, unless that could affect
-// another subscriber. The outbox then needs a publication of its own.
+// alterPublication returns the statement that changes the publication, unless that could affect another
+// subscriber. A new outbox then gets a publication of its own. A slot cannot move to a newer one, so for a stored
+// outbox the decision is the operator's.
 func alterPublication(inst *catalog.Installation, action string) string {
-	if MayBeShared(inst) {
-		return ownPublicationHint(inst)
-	}
+	statement := fmt.Sprintf("ALTER PUBLICATION %s %s", pg.ReadableIdentifier(inst.Outbox.Publication), action)
 
-	return AsOwner("ALTER PUBLICATION %s %s", pg.ReadableIdentifier(inst.Outbox.Publication), action)
+	switch {
+	case mayAlterPublication(inst):
+		return AsOwner("%s", statement)
+	case inst.Outbox.Phase == config.Proposed:
+		return ownPublicationHint(inst)
+	default:
+		return "others may use the publication, so decide with them whether its owner can run: " + statement
+	}
 }
 
 func ownPublicationHint(inst *catalog.Installation) string {
-	outbox := inst.Outbox
-
-	switch {
-	case outbox.Phase != config.Proposed:
-		return "others may use the publication: change it only with their consent, or uninstall and set up with another --publication"
-
-	case inst.Slot != nil:
+	if inst.Slot != nil {
 		return "give this outbox a --slot and a --publication of its own: others may use the present ones"
 	}
 
-	return outbox.FixCommand(config.SettingPublication, OwnPublication(inst)) + " # others may use the present one"
+	return inst.Outbox.FixCommand(config.SettingPublication, OwnPublication(inst)) + " # others may use the present one"
 }
 
 // OwnPublication returns another name for the publication of a proposed outbox, or "" if the present one can be
@@ -151,7 +169,7 @@ func OwnPublication(inst *catalog.Installation) string {
 	outbox := inst.Outbox
 
 	switch {
-	case inst.Publication == nil, inst.Slot != nil, !MayBeShared(inst):
+	case inst.Publication == nil, inst.Slot != nil, mayAlterPublication(inst):
 		return ""
 	case outbox.Publication == outbox.Slot:
 		return fmt.Sprintf("%.56s_events", outbox.Slot)
@@ -160,21 +178,23 @@ func OwnPublication(inst *catalog.Installation) string {
 	}
 }
 
-// MayBeShared reports whether the publication seems to serve more than this outbox. PostgreSQL does
-// not record which slots read a publication.
-func MayBeShared(inst *catalog.Installation) bool {
-	outbox := inst.Outbox
+// mayAlterPublication reports whether the publication is this outbox's alone. PostgreSQL does not record which
+// slots read a publication, so one that setup has not created may always have another subscriber.
+func mayAlterPublication(inst *catalog.Installation) bool {
+	return inst.Publication.IsOurs && !PublishesOtherTables(inst)
+}
 
-	ownTables := []decode.TableName{outbox.Table}
+// PublishesOtherTables reports whether the publication includes a table that neither is nor was the outbox's.
+func PublishesOtherTables(inst *catalog.Installation) bool {
+	ownTables := []decode.TableName{inst.Outbox.Table}
 	if inst.Table != nil {
 		ownTables = append(ownTables, inst.Table.Partitions...)
 	}
+	if inst.Renamed != nil {
+		ownTables = append(ownTables, inst.Renamed.Name)
+	}
 
-	hasOtherTables := slices.ContainsFunc(inst.Publication.Tables, func(entry catalog.PublishedTable) bool {
+	return slices.ContainsFunc(inst.Publication.Tables, func(entry catalog.PublishedTable) bool {
 		return !slices.Contains(ownTables, decode.TableName{Schema: entry.Schema, Name: entry.Table})
 	})
-	hasOtherSlots := slices.ContainsFunc(inst.Alternatives.Slots, func(slot string) bool { return slot != outbox.Slot })
-	isNamedAfterSlot := outbox.Publication == outbox.Slot
-
-	return inst.Publication.AllTables || hasOtherTables || (hasOtherSlots && !isNamedAfterSlot)
 }

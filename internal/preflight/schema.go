@@ -2,106 +2,76 @@ package preflight
 
 import (
 	"fmt"
-	"slices"
-	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
-// Schema reports how a schema differs from what this release needs. Objects missing from an
-// optional migration affect only producers, so the caller chooses their level. migrate is the command
-// that applies the migrations.
-func Schema(schema catalog.Schema, migrate string, optional Level) Findings {
+// Schema reports how a schema differs from what this release needs. migrate is the command that
+// applies the migrations. That resolves a finding with the code [fault.CodeSchemaOutdated], and no other.
+func Schema(schema catalog.Schema, migrate string) Findings {
 	var fs Findings
-	fs.checkSchemaVersion(schema, migrate)
 
-	for _, migration := range schema.Migrations {
-		level := LevelFail
-		if migration.Optional {
-			level = optional
-		}
+	set := schema.Set
+	latest := set.Latest()
 
-		fs.checkMigration(migration, migrate, level)
-	}
-
-	return fs
-}
-
-func (fs *Findings) checkSchemaVersion(schema catalog.Schema, migrate string) {
-	table := schema.Table()
-	latest := schema.Set.Latest()
+	// The first migration of an inbox, or the standard one of an outbox, creates the table.
+	createsTable := set.Migrations[0].Version == 1
+	isUserTableMissing := !schema.TableExists && !createsTable && !schema.IsTableDropped
 
 	switch {
 	case schema.MissingPrivilege != "":
 		fix := AsOwner("GRANT %s TO %s", schema.MissingPrivilege, pg.ReadableIdentifier(schema.Role))
 		fs.Fail(fault.CodeSchemaPrivileges, fix, "role %s cannot read the schema version", schema.Role)
 
-	case !schema.TableExists && !createsTable(schema.Set):
+	case isUserTableMissing:
 		fs.Fail(fault.CodeSchemaUserTable, "create the table, or name another with --table",
-			"--columns describes an existing table, but %s does not exist", table)
+			"--columns describes an existing table, but %s does not exist", schema.Table())
+
+	case schema.Version == latest && len(schema.MissingTables) > 0:
+		fix := fmt.Sprintf("restore it from a backup; to give up its contents instead, delete the rows of %s and run %s",
+			pg.ReadableIdentifier(set.StateSchema, set.History), migrate)
+
+		fs.Fail(fault.CodeSchemaDamaged, fix, "table %s.%s has been dropped", set.StateSchema, schema.MissingTables[0])
+
+	case schema.Version > 0 && schema.Version < latest:
+		fs.Missing(fault.CodeSchemaOutdated, migrate,
+			"the tables in schema %s are too old: version %d, need %d", set.StateSchema, schema.Version, latest)
+
+	case len(schema.Pending()) > 0:
+		fs.Missing(fault.CodeSchemaOutdated, migrate, "the migrations have not been applied for %s", schema.Table())
 
 	case schema.Version > latest:
 		fs.Warn(fault.CodeSchemaNewer, "upgrade outbox-cdc",
-			"the schema of %s has version %d, newer than this release's %d",
-			table, schema.Version, latest)
-
-	case schema.Version == 0:
-		fs.Missing(fault.CodeSchemaOutdated, migrate, "the migrations have not been applied for %s", table)
-
-	case schema.Version < latest:
-		fs.Missing(fault.CodeSchemaOutdated, migrate,
-			"the schema of %s is too old: version %d, need %d", table, schema.Version, latest)
+			"the tables in schema %s have version %d, newer than this release's %d", set.StateSchema, schema.Version, latest)
 	}
+
+	return append(fs, DefaultGrants(schema.DefaultGrants)...)
 }
 
-func (fs *Findings) checkMigration(migration catalog.MigrationState, migrate string, level Level) {
-	for _, object := range migration.Missing {
-		name := decode.TableName{Schema: object.Schema, Name: object.Name}
+// DefaultGrants warns about each grant. Nothing shows whether it is deliberate, so none is revoked.
+func DefaultGrants(grants []catalog.DefaultGrant) Findings {
+	var fs Findings
 
-		switch {
-		case object.Kind == migrations.Column && migration.Applied:
-			fs.Add(level, fault.CodeSchemaColumn, AsOwner("%s", addColumnSQL(name, object)),
-				"table %s has no column %s", name, object.Column)
+	for _, grant := range grants {
+		fix := AsOwner("REVOKE ALL ON %s FROM %s", grant.Tables, grant.Grantee) + ", unless that role needs them"
 
-		case object.Kind == migrations.Column:
-			// The table may belong to another program, so we do not suggest altering it.
-			fix := "rename that table, or use another schema"
-			fs.Add(level, fault.CodeSchemaConflict, fix,
-				"table %s already exists without column %s (%s)",
-				name, object.Column, object.Definition)
-
-		case migration.Applied:
-			fs.Missing(fault.CodeSchemaIncomplete, migrate, "%s %s does not exist", object.Kind, name)
-		}
+		fs.Warn(fault.CodeSchemaExposed, fix, "the grants to %s on %s match default privileges", grant.Grantee, grant.Tables)
 	}
+
+	return fs
 }
 
-// createsTable reports whether the set creates its outbox or inbox table, rather than using a user's.
-func createsTable(set migrations.Set) bool {
-	return slices.Contains(set.Migrations[0].Objects, migrations.Object{Kind: migrations.Table, Schema: set.Schema, Name: set.Table})
-}
+// DroppedTable reports that the table of a stored outbox does not exist.
+func DroppedTable(outbox config.Outbox) Findings {
+	var fs Findings
 
-// addColumnSQL returns the statement that restores a dropped column.
-func addColumnSQL(table decode.TableName, column migrations.Object) string {
-	sql := fmt.Sprintf("ALTER TABLE %s ADD COLUMN %s %s",
-		catalog.SQLName(table), pg.ReadableIdentifier(column.Column), column.Definition)
+	fix := fmt.Sprintf("restore the table; if it was renamed, run %s; to start over, run %s",
+		outbox.FixCommand("table", "NEW_NAME"), outbox.CommandLine("uninstall").With("slot", outbox.Slot))
 
-	// Existing rows need a value if the column is required and has no default.
-	columnType, needsDefault := strings.CutSuffix(column.Definition, " NOT NULL")
-	if !needsDefault {
-		return sql
-	}
+	fs.Fail(fault.CodeTableMissing, fix, "table %s of outbox %s no longer exists", outbox.Table, outbox.Slot)
 
-	switch columnType {
-	case "text":
-		return sql + " DEFAULT ''"
-	case "json":
-		return sql + " DEFAULT '{}'"
-	default:
-		return sql + " DEFAULT 0"
-	}
+	return fs
 }

@@ -20,6 +20,16 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 			"the search_path contains both %s and %s: one shadows the other, and only the former is forwarded", name, other)
 	}
 
+	if renamed := inst.Renamed; table == nil && renamed != nil {
+		fs.Fail(fault.CodeTableMissing, followRenameHint(inst.Outbox, renamed), "table %s has been renamed to %s", name, renamed.Name)
+		return
+	}
+
+	if table == nil && inst.Schema.IsTableDropped {
+		fs.Append(DroppedTable(inst.Outbox)...)
+		return
+	}
+
 	if table == nil {
 		fs.Missing(fault.CodeTableMissing, inst.Outbox.Command("setup"),
 			"table %s does not exist in database %s%s",
@@ -39,7 +49,11 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 	}
 
 	if table.HasChildren {
-		fs.Fail(fault.CodeTableInherited, AsOwner("ALTER TABLE child NO INHERIT %s", catalog.SQLName(name)),
+		// Detaching the children would silence this finding, while a trigger goes on diverting rows to them.
+		const fix = "inheritance and hypertables are not supported: have the producers write to a plain table, " +
+			"or to one with declarative partitioning"
+
+		fs.Fail(fault.CodeTableInherited, fix,
 			"table %s has child tables: their rows would not be forwarded", name)
 	}
 
@@ -99,7 +113,7 @@ func (fs *Findings) checkColumnExists(inst *catalog.Installation, required requi
 			available = append(available, other.Name)
 		}
 
-		fs.Block(Forwarding, fault.CodeTableColumn, required.remapHint(inst.Outbox),
+		fs.Block(Forwarding, fault.CodeTableColumn, required.missingHint(inst),
 			"column %q not found in table %s (required for %s)%s",
 			required.name, inst.Outbox.Table, required.field, suggest("available columns", available))
 	}
@@ -111,12 +125,57 @@ type requiredColumn struct {
 	field string
 }
 
-func (c requiredColumn) remapHint(outbox config.Outbox) string {
-	// Receipts name the values of this column, so no other one can take its place.
-	if c.field == decode.FieldEventID.String() && outbox.Phase != config.Proposed {
-		return AsOwner("ALTER TABLE %s RENAME COLUMN CURRENT_NAME TO %s", catalog.SQLName(outbox.Table), pg.ReadableIdentifier(c.name))
+// missingHint returns the fix for a column that the table does not have.
+func (c requiredColumn) missingHint(inst *catalog.Installation) string {
+	outbox := inst.Outbox
+	if outbox.Phase == config.Proposed {
+		return c.remapHint(outbox)
 	}
 
+	field, isField := decode.ParseField(c.field)
+	isOptional := isField && !outbox.Requires(field) && !outbox.SubjectUses(c.field)
+	mapping := followColumns(outbox.Columns, inst.Table)
+
+	switch {
+	case inst.Table.RenamedColumn(outbox.Columns, c.field) != "":
+		return outbox.FixCommand(config.SettingColumns, config.FormatMapping(mapping))
+
+	case isField && field == decode.FieldEventID:
+		return "restore the column, or set up another outbox: receipts name its values, so no other column can take its place"
+
+	case isOptional:
+		return c.remapHint(outbox) + " # or " + c.field + "= to publish events without it"
+
+	default:
+		return c.remapHint(outbox)
+	}
+}
+
+// followRenameHint returns the update that follows a table, and any columns that were renamed along with it.
+func followRenameHint(outbox config.Outbox, renamed *catalog.RenamedTable) string {
+	command := outbox.CommandLine("setup --update").With(config.SettingTable, renamed.Name.String())
+
+	if columns := config.FormatMapping(followColumns(outbox.Columns, renamed.Table)); columns != config.FormatMapping(outbox.Columns) {
+		command = command.With(config.SettingColumns, columns)
+	}
+
+	return command.String()
+}
+
+// followColumns returns the mapping with the present name of each column that has been renamed.
+func followColumns(mapping decode.Mapping, table *catalog.Table) decode.Mapping {
+	followed := mapping
+
+	for _, mapped := range mapping.Columns() {
+		if name := table.RenamedColumn(mapping, mapped.Name); name != "" && table.Column(mapped.Column) == nil {
+			_ = followed.Set(mapped.Name, name) // The mapping has this name already, so it has room for it.
+		}
+	}
+
+	return followed
+}
+
+func (c requiredColumn) remapHint(outbox config.Outbox) string {
 	mapping := outbox.Columns
 	_ = mapping.Set(c.field, "COLUMN") // The mapping has this name already, so it has room for it.
 

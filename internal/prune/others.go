@@ -62,6 +62,10 @@ func (p *pruner) otherRoutes(ctx context.Context) ([]*route, error) {
 			return nil, fault.NewOperator(fault.CodeDefinitionInvalid, message, "have the owner of that schema remove the outbox", nil)
 		}
 
+		if other.Unreadable != nil {
+			return nil, noProofError(other, other.Unreadable)
+		}
+
 		if p.routes[other.Source] == nil {
 			if _, err := p.addRoute(ctx, other); err != nil {
 				return nil, noProofError(other, err)

@@ -61,6 +61,8 @@ func (p *Plan) storeDefinition(ctx context.Context) error {
 	return err
 }
 
+const hintAnotherOutbox = "to change it, set up another outbox with its own --slot, and then uninstall this one"
+
 // Update is a change of a stored definition.
 type Update struct {
 	// Changes is empty if the definition is as requested already.
@@ -78,14 +80,17 @@ type Update struct {
 func PlanUpdate(
 	ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, stored config.Outbox, request config.Request, opts Options,
 ) (Update, error) {
-	updated := request.Apply(stored)
+	updated, err := followRenames(ctx, conn, stored, request.Apply(stored))
+	if err != nil {
+		return Update{}, err
+	}
 
 	if d, found := config.FixedDifference(stored, updated); found {
 		message := fmt.Sprintf("the %s of outbox %s cannot be changed from %s to %s", d.Setting, stored.Slot, d.Old, d.New)
 
-		hint := "to change it, set up another outbox with its own --slot, and then uninstall this one"
+		hint := hintAnotherOutbox
 		if d.Setting == config.SettingEventID {
-			hint = "--columns replaces the whole mapping, so include event_id=" + d.Old + "; " + hint
+			hint = "--columns replaces the whole mapping, so include event_id=" + stored.Columns.Column(decode.FieldEventID) + "; " + hint
 		}
 
 		return Update{}, fault.NewUsage(message, hint)
@@ -123,7 +128,7 @@ func PlanUpdate(
 	update := Update{Changes: changes, before: stored, after: updated}
 
 	if config.FormatMapping(updated.Columns) != config.FormatMapping(stored.Columns) {
-		update.Warnings = slices.Concat(checkDroppedColumns(stored, updated, inst.Table), checkBacklog(ctx, conn, updated))
+		update.Warnings = slices.Concat(checkDroppedColumns(stored, updated, inst.Table), checkBacklog(ctx, conn, stored, updated))
 	}
 
 	return update, update.Warnings.Fault()
@@ -134,13 +139,13 @@ func checkDroppedColumns(stored, updated config.Outbox, table *catalog.Table) (f
 	var dropped []string
 
 	for field := range decode.Field(decode.NumFields) {
-		isDefault := updated.Columns.Column(field) != "" && !updated.Columns.Explicit(field)
+		isDefault := !updated.Columns.IsSet(field)
 		column := stored.Columns.Column(field)
 
 		// Ignoring a column matters only if there is one.
-		wasDefault := column == field.String() || (column == "" && table.Column(field.String()) == nil)
+		isSame := column == updated.Columns.Column(field) || (column == "" && table.Column(field.String()) == nil)
 
-		if isDefault && !wasDefault {
+		if isDefault && !isSame {
 			dropped = append(dropped, field.String()+"="+column)
 		}
 	}
@@ -161,12 +166,18 @@ func checkDroppedColumns(stored, updated config.Outbox, table *catalog.Table) (f
 
 // checkBacklog fails if the slot holds rows that were written before a mapped column existed. It only warns
 // if the slot cannot be read, because the owner of the state schema need not be a replication role.
-func checkBacklog(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (findings preflight.Findings) {
+func checkBacklog(ctx context.Context, conn *pg.Conn, stored, outbox config.Outbox) (findings preflight.Findings) {
 	err := slot.PeekCopy(ctx, conn, outbox, func(string, pglogrepl.LSN) {})
 
 	if missing, ok := errors.AsType[*decode.MissingColumnError](err); ok {
-		findings.Fail(fault.CodeColumnMissing, outbox.Command("wait")+" # then repeat the update",
-			"the slot still holds rows that were written without column %s", missing.Column)
+		fix := outbox.Command("wait") + " # then repeat the update"
+
+		// After a rename, the stored definition cannot deliver those rows either.
+		if storedErr := slot.PeekCopy(ctx, conn, stored, func(string, pglogrepl.LSN) {}); storedErr != nil {
+			fix = slot.HintMissingColumn
+		}
+
+		findings.Fail(fault.CodeColumnMissing, fix, "the slot still holds rows that were written without column %s", missing.Column)
 	} else if err != nil {
 		findings.Warn(fault.CodeColumnMissing, outbox.Command("wait")+" # if that fails, undo the update until the slot has caught up",
 			"delivery stops if the slot still holds rows that were written without a mapped column, which could not be checked: %s", err)

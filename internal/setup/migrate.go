@@ -5,12 +5,13 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
@@ -28,6 +29,13 @@ func Migrate(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
 
 		return applyPending(ctx, conn, set)
 	})
+
+	// The migration has skipped a table that exists, and has then failed to index it.
+	if pg.SQLState(err) == pgerrcode.UndefinedColumn {
+		message := fmt.Sprintf("schema %s contains a table that has the name of one of ours, but other columns", set.StateSchema)
+
+		return fault.NewOperator(fault.CodeSchemaConflict, message, "rename that table, or use another schema", err)
+	}
 	if err != nil {
 		return explainDenial(fmt.Errorf("apply migrations: %w", err))
 	}
@@ -41,11 +49,6 @@ func applyPending(ctx context.Context, conn *pg.Conn, set migrations.Set) error 
 		return err
 	}
 
-	obstacles := preflight.Schema(schema, "", preflight.LevelWarn).For(preflight.Setup)
-	if err := obstacles.Fault(); err != nil {
-		return err
-	}
-
 	_, err = conn.PgConn().Exec(ctx, pendingSQL(schema)).ReadAll()
 
 	return err
@@ -54,18 +57,7 @@ func applyPending(ctx context.Context, conn *pg.Conn, set migrations.Set) error 
 // pendingSQL returns the script that applies the pending migrations. It is empty if there are none.
 func pendingSQL(schema catalog.Schema) string {
 	pending := schema.Set
-	pending.Migrations = nil
-
-	for _, state := range schema.Pending() {
-		migration := state.Migration
-
-		// An existing outbox is only recorded, which preserves the user's changes.
-		if migration.Optional && !state.IsMissingTableOrFunction() {
-			migration.SQL = ""
-		}
-
-		pending.Migrations = append(pending.Migrations, migration)
-	}
+	pending.Migrations = schema.Pending()
 
 	switch {
 	case len(pending.Migrations) == 0:
@@ -105,18 +97,13 @@ func planTables(conn *pg.Conn, inst *catalog.Installation) []*Action {
 
 // describePending lists the tables that the pending migrations create, or else the version they reach.
 func describePending(schema catalog.Schema) string {
-	var names []string
-
-	for _, migration := range schema.Pending() {
-		for _, object := range migration.Missing {
-			if object.Kind == migrations.Table {
-				names = append(names, decode.TableName{Schema: object.Schema, Name: object.Name}.String())
-			}
-		}
+	if len(schema.MissingTables) == 0 {
+		return fmt.Sprintf("of schema version %d", schema.Set.Latest())
 	}
 
-	if len(names) == 0 {
-		return fmt.Sprintf("of schema version %d", schema.Set.Latest())
+	var names []string
+	for _, name := range schema.MissingTables {
+		names = append(names, decode.TableName{Schema: schema.Set.StateSchema, Name: name}.String())
 	}
 
 	return strings.Join(names, ", ")

@@ -219,7 +219,7 @@ func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, stream
 func mayReadTables(inst *catalog.Installation) bool {
 	isOtherRelation := inst.Table != nil && !inst.Table.IsTable
 
-	return !isOtherRelation && preflight.Schema(inst.Schema, "", preflight.LevelWarn).For(preflight.Setup).Fault() == nil
+	return !isOtherRelation && preflight.Schema(inst.Schema, "").For(preflight.Setup).Fault() == nil
 }
 
 func (p *Plan) report(findings preflight.Findings) {

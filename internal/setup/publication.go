@@ -13,8 +13,10 @@ import (
 )
 
 const (
-	createPublicationSQL = `CREATE PUBLICATION %s FOR TABLE %s WITH (publish = 'insert', publish_via_partition_root = true)`
-	dropPublicationSQL   = `DROP PUBLICATION %s`
+	createPublicationSQL = `CREATE PUBLICATION %s FOR TABLE %s WITH (publish = 'insert', publish_via_partition_root = true); ` +
+		`COMMENT ON PUBLICATION %[1]s IS %[3]s`
+
+	dropPublicationSQL = `DROP PUBLICATION %s`
 )
 
 // CreatePublication creates the outbox's publication, and returns [ResultCreated] or
@@ -85,7 +87,7 @@ func planPublication(conn *pg.Conn, inst *catalog.Installation) *Action {
 	}
 
 	table := inst.Outbox.Table
-	sql := fmt.Sprintf(createPublicationSQL, pg.QuoteIdentifier(name), table.Sanitize())
+	sql := fmt.Sprintf(createPublicationSQL, pg.QuoteIdentifier(name), table.Sanitize(), pg.QuoteLiteral(catalog.PublicationComment))
 
 	return &Action{
 		Part:   PartPublication,

@@ -4,6 +4,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/jackc/pgx/v5/pgconn"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
@@ -86,11 +88,49 @@ func TestMigrationsPreserveExplicitGrants(t *testing.T) {
 
 	o.MustSetup()
 
-	// Recreating one table reapplies the migration, which must then leave the others alone.
-	o.Exec("GRANT INSERT ON outbox_cdc.outbox_gap TO app", "DROP TABLE outbox_cdc.outbox_receipt")
+	// A migration that creates one table must leave the others alone.
+	o.Exec("GRANT INSERT ON outbox_cdc.outbox_gap TO app", "DROP TABLE outbox_cdc.outbox_receipt",
+		"DELETE FROM outbox_cdc.outbox_migration")
 
 	o.MustSetup()
 	expectAccess(t, o, "outbox", "outbox_gap")
+}
+
+func TestScriptWarnsOfRestoredDefaultPrivileges(t *testing.T) {
+	o := setuptest.Empty(t, newServerWithRoles(t))
+	script := catalog.Migrations(o.Outbox).Script()
+
+	o.Exec("ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO app, forwarder", script,
+		"GRANT ALL ON outbox_cdc.outbox_gap TO app, forwarder")
+
+	cfg, err := pgconn.ParseConfig(o.URL)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var hints []string
+	cfg.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
+		if notice.SeverityUnlocalized == "WARNING" {
+			hints = append(hints, notice.Hint)
+		}
+	}
+
+	conn, err := pgconn.ConnectConfig(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close(t.Context())
+
+	if _, err := conn.Exec(t.Context(), script).ReadAll(); err != nil {
+		t.Fatal(err)
+	}
+
+	if len(hints) != 1 {
+		t.Fatalf("got the hints %q, want one, which spares the forwarder", hints)
+	}
+
+	o.Exec(hints[0])
+	expectAccess(t, o, "outbox")
 }
 
 func TestPrintedSQLIgnoresLookalikesOfBuiltins(t *testing.T) {

@@ -95,7 +95,7 @@ func TestFixOfAGeneratedColumnWorks(t *testing.T) {
 	o.MustSetup()
 }
 
-func TestConcurrentMigrationsRecordEachOutboxOnce(t *testing.T) {
+func TestConcurrentMigrationsCreateEachOutboxTable(t *testing.T) {
 	o := setuptest.Empty(t, testenv.Postgres(t))
 	start := make(chan struct{})
 
@@ -114,9 +114,10 @@ func TestConcurrentMigrationsRecordEachOutboxOnce(t *testing.T) {
 	close(start)
 	runners.Wait()
 
-	recorded := testenv.Query(t, o.URL, "SELECT table_name FROM outbox_cdc.outbox_migration")
-	if want := 2 * migrations.Outbox("shop", "a").Latest(); len(recorded) != want {
-		t.Errorf("recorded %q, want %d rows", recorded, want)
+	o.Exec("SELECT shop.a_append('order', '1', 'Placed'), shop.b_append('order', '1', 'Placed')")
+
+	if recorded := testenv.Query(t, o.URL, "SELECT version::text FROM outbox_cdc.outbox_migration"); len(recorded) != 1 {
+		t.Errorf("recorded %q, want one version", recorded)
 	}
 }
 

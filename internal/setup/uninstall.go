@@ -23,7 +23,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
-	"github.com/outbox-cdc/outbox-cdc/migrations"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
 const (
@@ -35,6 +35,7 @@ const (
 
 // The parts that only [Uninstall] reports.
 const (
+	PartEvents  Part = "events"
 	PartRecords Part = "records"
 	PartSchema  Part = "schema"
 )
@@ -78,6 +79,7 @@ func Uninstall(
 		u.inspect,
 		u.refuseLoss,
 		u.stopForwarders,
+		u.reportLateEvents,
 		u.dropSlot,
 		u.eraseRecords,
 		u.dropPublication,
@@ -147,12 +149,6 @@ func (u *uninstaller) inspect(ctx context.Context) (err error) {
 		return err
 	}
 
-	// A column mapping hides the standard table's function from the inspection.
-	standard := migrations.OutboxWithState(u.outbox.Table.Schema, u.outbox.Table.Name, u.outbox.StateSchema)
-	if u.inst.Schema, err = catalog.ReadSchema(ctx, u.conn, standard); err != nil {
-		return err
-	}
-
 	// Without this check, the forwarders would be stopped in vain.
 	limits, err := catalog.ReadReplicationLimits(ctx, u.conn)
 	if err == nil && u.hasSlot() && !limits.CanReplicate {
@@ -179,15 +175,16 @@ func (u *uninstaller) refuseLoss(ctx context.Context) error {
 
 	message := fmt.Sprintf("outbox %s has %s", u.outbox.Slot, english.WordSeries(open, "and"))
 
+	hint := u.outbox.Command("status") + " # resolve that with the producers stopped, or give it up with uninstall --accept"
+
 	if u.outbox.Phase == config.Removing && !u.DryRun {
 		if err := definition.SetRemoving(ctx, u.conn, u.outbox, false); err != nil {
 			return err
 		}
 
-		message += "; nothing was removed, but its forwarders have been stopped"
+		message += "; an interrupted uninstall has stopped its forwarders, and its slot retains WAL"
+		hint = u.outbox.Command("start") + " # or give that up with uninstall --accept"
 	}
-
-	hint := u.outbox.Command("status") + " # resolve that with the producers stopped, or give it up with uninstall --accept"
 
 	return fault.NewOperator(fault.CodeUndelivered, message, hint, nil)
 }
@@ -199,6 +196,8 @@ func (u *uninstaller) listOpen(ctx context.Context) (open []string, err error) {
 	// The table may only have been renamed, and the slot may have the last copy of its rows.
 	if u.inst.Table == nil {
 		open = append(open, fmt.Sprintf("events that cannot be counted without table %s", u.outbox.Table))
+	} else if u.outbox.Unreadable != nil {
+		open = append(open, "events that cannot be counted without a readable definition")
 	} else if undelivered, err = reconcile.CountUndelivered(ctx, u.conn, u.stream, u.outbox); err != nil {
 		return nil, err
 	}
@@ -241,12 +240,24 @@ func (u *uninstaller) stopForwarders(ctx context.Context) error {
 		return err
 	}
 
-	if err := u.waitForRelease(ctx); err != nil {
-		return err
+	return u.waitForRelease(ctx)
+}
+
+// reportLateEvents counts what producers have committed since refuseLoss. Those events share the fate of all later
+// ones: a refusal at this point would leave a slot that retains WAL, and no forwarder to read it.
+func (u *uninstaller) reportLateEvents(ctx context.Context) error {
+	mayHaveLateEvents := !u.Accept && !u.DryRun && u.hasSlot()
+	if !mayHaveLateEvents {
+		return nil
 	}
 
-	// Producers may have written while the leader was stopping.
-	return u.refuseLoss(ctx)
+	late, err := reconcile.CountUndelivered(ctx, u.conn, u.stream, u.outbox)
+	if late > 0 {
+		reason := fmt.Sprintf("producers are still writing: %s and all later ones will not be published", english.Plural(int(late), "event", ""))
+		u.keep(PartEvents, "in "+u.outbox.Table.String(), reason, "")
+	}
+
+	return err
 }
 
 // waitForRelease also reads the slot again, which a recovery may have created in the meantime.
@@ -332,13 +343,14 @@ func (u *uninstaller) dropPublication(ctx context.Context) error {
 		return nil
 	}
 
-	// The slots of the other outboxes are known to use other publications.
-	u.inst.Alternatives.Slots = slices.DeleteFunc(u.inst.Alternatives.Slots, func(slot string) bool {
-		return slices.ContainsFunc(u.others, func(other config.Outbox) bool { return other.Slot == slot })
-	})
+	if !u.inst.Publication.IsOurs {
+		u.keep(PartPublication, name, "setup did not create it, so another subscriber may use it", "")
 
-	if preflight.MayBeShared(u.inst) {
-		u.keep(PartPublication, name, "another subscriber may use it", "")
+		return nil
+	}
+
+	if preflight.PublishesOtherTables(u.inst) {
+		u.keep(PartPublication, name, "other tables have been added to it", "")
 
 		return nil
 	}
@@ -435,7 +447,7 @@ func (u *uninstaller) reasonToKeepSchema(ctx context.Context) (reason string, er
 }
 
 func (u *uninstaller) dropSchema(ctx context.Context, tx pgx.Tx) error {
-	tables := catalog.Migrations(u.outbox).StateTables()
+	tables := stateschema.Outbox(u.outbox.StateSchema).Tables()
 	for i, name := range tables {
 		tables[i] = u.outbox.StateTable(name).Sanitize()
 	}
@@ -478,12 +490,8 @@ func (u *uninstaller) reportTableAndStream() {
 func dropTableSQL(inst *catalog.Installation) string {
 	statements := []string{"DROP TABLE " + catalog.SQLName(inst.Outbox.Table) + ";"}
 
-	for _, migration := range inst.Schema.Migrations {
-		for _, object := range migration.Objects {
-			if object.Kind == migrations.Function && !slices.Contains(migration.Missing, object) {
-				statements = append(statements, "DROP FUNCTION "+pg.ReadableIdentifier(object.Schema, object.Name)+";")
-			}
-		}
+	if table := inst.Outbox.Table; inst.Schema.HasAppendFunction {
+		statements = append(statements, "DROP FUNCTION "+pg.ReadableIdentifier(table.Schema, table.Name+"_append")+";")
 	}
 
 	return strings.Join(statements, " ")

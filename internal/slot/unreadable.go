@@ -124,12 +124,14 @@ func ClassifyStartError(outbox config.Outbox, err error) error {
 	}
 }
 
+// HintMissingColumn is the advice for rows in the slot that do not fit the mapping.
+const HintMissingColumn = "with setup --update --columns, follow a renamed column, or leave out a new one until those rows are delivered; " +
+	"failing that, run slot drop --yes and recover, which publish only the events whose rows still exist"
+
 // ClassifyDecoderError classifies an error from decoding the messages of a slot.
 func ClassifyDecoderError(err error) error {
 	if _, ok := errors.AsType[*decode.MissingColumnError](err); ok {
-		hint := "with setup --update --columns, map only those columns until the slot has delivered such rows"
-
-		return fault.NewOperator(fault.CodeColumnMissing, "", hint, err)
+		return fault.NewOperator(fault.CodeColumnMissing, "", HintMissingColumn, err)
 	}
 
 	if errors.Is(err, decode.ErrInvalidMessage) {

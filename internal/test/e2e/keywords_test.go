@@ -114,7 +114,6 @@ func TestSuggestedFixesQuoteKeywords(t *testing.T) {
 	for code, damage := range map[string]string{
 		"publication-table":   `ALTER PUBLICATION "all" DROP TABLE "user"."order"`,
 		"publication-publish": `ALTER PUBLICATION "all" SET (publish = 'update')`,
-		"schema-column":       `ALTER TABLE outbox_cdc.outbox_dead_letter DROP COLUMN resolution`,
 	} {
 		o.exec(damage)
 		o.exec(findingWithCode(code).Fix)

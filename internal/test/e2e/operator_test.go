@@ -69,12 +69,12 @@ var misconfigurations = map[string]struct {
 	"missing table": {
 		sql:       "DROP TABLE outbox",
 		wantError: "public.outbox",
-		wantHint:  "outbox-cdc setup|--table",
+		wantHint:  "restore the table|--table",
 	},
 	"renamed column": {
 		sql:       "ALTER TABLE outbox RENAME COLUMN event_id TO uid",
 		wantError: "event_id",
-		wantHint:  "RENAME COLUMN",
+		wantHint:  "--columns event_id=uid$",
 	},
 	"renamed payload": {
 		sql:       "ALTER TABLE outbox RENAME COLUMN payload TO body",
@@ -196,21 +196,4 @@ func TestRunningForwarderWaitsForOperatorAction(t *testing.T) {
 			f.expectQuietLog()
 		})
 	}
-}
-
-// In the WAL, earlier rows have the old column name and later rows have the new one.
-func TestRenamedColumnStopsDeliveryUntilItIsMapped(t *testing.T) {
-	t.Parallel()
-
-	o := newOutbox(t, testenv.SharedNATS(t))
-	f := o.startStreaming()
-	o.insert("before", 3)
-	o.expectAll()
-	o.waitConfirmed()
-
-	o.exec("ALTER TABLE outbox RENAME COLUMN payload TO body")
-	o.exec("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, body) VALUES ('order', 'after', 'placed', '{}')")
-	f.waitFailed()
-	o.update("--columns", "payload=body")
-	o.expectAll()
 }

@@ -162,6 +162,60 @@ func TestUninstallKeepsWhatOthersMayUse(t *testing.T) {
 	o.expectValue("0", "SELECT count(*)::text FROM outbox_cdc.outbox_receipt")
 }
 
+func TestUninstallDropsOnlyAPublicationOfOurs(t *testing.T) {
+	t.Parallel()
+
+	tests := map[string]struct {
+		create  func(*outbox)
+		remains string
+	}{
+		"adopted": {
+			create:  func(o *outbox) { o.exec("CREATE PUBLICATION " + o.slot + " FOR TABLE outbox") },
+			remains: "publication",
+		},
+		"publication create": {
+			create: func(o *outbox) { o.succeed("publication", "create") },
+		},
+		"recreated by hand": {
+			create: func(o *outbox) {
+				o.succeed("publication", "create")
+				o.exec("DROP PUBLICATION "+o.slot, "CREATE PUBLICATION "+o.slot+" FOR TABLE outbox")
+			},
+			remains: "publication",
+		},
+	}
+
+	for name, test := range tests {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t), func(o *outbox) {
+				o.bypassProxies()
+				o.succeed("migrate", "up")
+				test.create(o)
+			})
+
+			o.succeed("uninstall", "--yes")
+			o.expectValue(test.remains, remainsSQL)
+		})
+	}
+}
+
+func TestUninstallFinishesOnceItHasStoppedForwarders(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+
+	// The trigger stands for a producer that commits just as the forwarders are told to stop.
+	o.exec(`
+		CREATE FUNCTION produce() RETURNS trigger LANGUAGE plpgsql AS $$
+			BEGIN PERFORM public.outbox_append('order', '1', 'placed'); RETURN NULL; END $$;
+		CREATE TRIGGER produce AFTER UPDATE ON outbox_cdc.outbox_definition EXECUTE FUNCTION produce()`)
+
+	expectContains(t, o.expectBare("uninstall", "--yes"), "1 event and all later ones will not be published")
+	o.expectValue("", remainsSQL)
+}
+
 func TestRepeatedUninstallNeverSelectsAnotherOutbox(t *testing.T) {
 	t.Parallel()
 

@@ -1,0 +1,70 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/jackc/pgerrcode"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// RenamedTable is an outbox's table under a name that its definition does not have.
+type RenamedTable struct {
+	Name  decode.TableName
+	Table *Table
+}
+
+const recordedTableSQL = `
+	SELECT nspname::text AS schema, relname::text AS name
+	FROM %s s
+	JOIN pg_class c ON c.oid = s.table_class::oid
+	JOIN pg_namespace n ON n.oid = c.relnamespace
+	WHERE s.source = $1`
+
+// ReadRenamedTable returns the table whose OID the ledger has recorded. It returns nil if that still has its
+// name or has been dropped, and if the ledger has none or cannot be read.
+func ReadRenamedTable(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*RenamedTable, error) {
+	if outbox.Phase == config.Proposed {
+		return nil, nil
+	}
+
+	query := fmt.Sprintf(recordedTableSQL, outbox.StateTable("outbox_source").Sanitize())
+	name, err := queryOptional[decode.TableName](ctx, conn, query, outbox.Source)
+
+	switch state := pg.SQLState(err); {
+	case state == pgerrcode.UndefinedTable, state == pgerrcode.InsufficientPrivilege:
+		return nil, nil // Those are findings of their own.
+	case err != nil:
+		return nil, fmt.Errorf("look up the recorded table: %w", err)
+	case name == nil || *name == outbox.Table:
+		return nil, nil
+	}
+
+	table, err := ReadTable(ctx, conn, *name)
+	if table == nil {
+		return nil, err
+	}
+
+	return &RenamedTable{Name: *name, Table: table}, nil
+}
+
+// RenamedColumn returns the present name of the column that setup found for a field or an extra column, or ""
+// if that is not known.
+func (t *Table) RenamedColumn(mapping decode.Mapping, name string) string {
+	number := mapping.TableColumns[mapping.OriginalColumn(name)]
+
+	for _, column := range t.Columns {
+		// A restore renumbers the columns that follow a dropped one, so the number may now be a neighbor's.
+		formerNumber, existed := mapping.TableColumns[column.Name]
+		isNeighbor := existed && formerNumber != number
+
+		if column.Number == number && !isNeighbor {
+			return column.Name
+		}
+	}
+
+	return ""
+}

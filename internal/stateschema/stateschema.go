@@ -1,0 +1,80 @@
+package stateschema
+
+import (
+	_ "embed"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// The tables that record applied migrations.
+const (
+	OutboxHistory = "outbox_migration"
+	InboxHistory  = "inbox_migration"
+)
+
+// Comment marks a state schema that a migration script has created.
+const Comment = "Created by outbox-cdc."
+
+var (
+	//go:embed owner.sql
+	checkOwnerSQL string
+
+	//go:embed grants.sql
+	defaultGrantsSQL string
+)
+
+// Schema is a schema that contains the forwarder's tables, or those of an inbox.
+type Schema struct {
+	Name string
+
+	// History is [OutboxHistory] or [InboxHistory].
+	History string
+}
+
+// Outbox returns the schema with the forwarder's tables.
+func Outbox(name string) Schema {
+	return Schema{Name: name, History: OutboxHistory}
+}
+
+// Tables returns the names of the tables as of the latest migration.
+func (s Schema) Tables() []string {
+	if s.History == InboxHistory {
+		return []string{"inbox", "inbox_attempt", "inbox_dead_letter", "inbox_version", InboxHistory}
+	}
+
+	return []string{"outbox_definition", "outbox_dead_letter", "outbox_receipt", "outbox_gap", "outbox_source", OutboxHistory}
+}
+
+// CheckOwnerSQL returns a statement that changes nothing, and fails with SQLSTATE
+// invalid_schema_definition if the schema or one of its tables belongs to a role that the current one
+// has no reason to trust. The owner of the given outbox table is trusted.
+func (s Schema) CheckOwnerSQL(tableSchema, table string) string {
+	return s.Render(checkOwnerSQL, "{outbox_schema_name}", pg.QuoteLiteral(tableSchema), "{outbox_name}", pg.QuoteLiteral(table))
+}
+
+// DefaultGrantsSQL returns a query for the grants on the tables that match default privileges. It has
+// one row per role, with the columns grantee and tables, both written as in SQL.
+func (s Schema) DefaultGrantsSQL() string {
+	return s.Render(defaultGrantsSQL)
+}
+
+// Render substitutes the names of the schema and its tables in a template, and further pairs of a
+// placeholder and its text.
+func (s Schema) Render(template string, pairs ...string) string {
+	tables := s.Tables()
+	for i, name := range tables {
+		tables[i] = pg.QuoteLiteral(name)
+	}
+
+	own := []string{
+		"{schema}", pg.QuoteIdentifier(s.Name),
+		"{schema_name}", pg.QuoteLiteral(s.Name),
+		"{schema_comment}", pg.QuoteLiteral(Comment),
+		"{history}", pg.QuoteIdentifier(s.Name, s.History),
+		"{history_name}", pg.QuoteLiteral(s.History),
+		"{table_names}", strings.Join(tables, ", "),
+	}
+
+	return strings.NewReplacer(append(own, pairs...)...).Replace(template)
+}
