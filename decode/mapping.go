@@ -42,7 +42,7 @@ type Mapping struct {
 	TableColumns map[string]int
 
 	// FormerColumns lists, by the name of a field or an extra column, what its column was called before, oldest
-	// first. A row that lacks the column is read by the newest former name that it has.
+	// first. A row without the column is read by the newest former name that it has.
 	FormerColumns map[string][]string
 
 	// overrides is nil for a field that has its default column.

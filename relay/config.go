@@ -80,7 +80,7 @@ type Config struct {
 	NATS NATSConfig
 
 	// Slot is the name of the outbox and of its replication slot. Of the relays that share it, one
-	// leads. Defaults to the only outbox of the database, or else to "outbox".
+	// leads. Defaults to "outbox", whatever other outboxes the database has.
 	Slot string // --slot
 
 	// StateSchema is the schema of the definition, the receipts and the dead letters. Defaults to
@@ -110,11 +110,11 @@ type Config struct {
 	Publication string // --publication
 
 	// Stream is the name of the JetStream stream, which preferably has no other publishers. Defaults
-	// to "OUTBOX".
+	// to Slot in upper case.
 	Stream string // --stream
 
 	// Subject is the template for the subject of a message, with mapped columns in braces. Defaults
-	// to "outbox.{aggregate_type}.{event_type}".
+	// to Slot followed by ".{aggregate_type}.{event_type}".
 	Subject string // --subject
 
 	// Format defaults to [FormatEnvelope].

@@ -66,14 +66,13 @@ var natsFailures = map[error]fault.Error{
 		Code:  fault.CodeNATSClientCertificate,
 		Hint:  "set --nats-cert and --nats-key to a certificate that the server trusts",
 	},
-	ErrPermission: {
-		Class: fault.Operator,
-		Code:  fault.CodeNATSPermission,
-		Hint:  "allow this user to publish to $JS.API.> and to the stream's subjects, and to subscribe to _INBOX.>",
-	},
 }
 
 func classifyNATSRequest(err *Error) *fault.Error {
+	if errors.Is(err.Kind, ErrPermission) {
+		return fault.NewOperator(fault.CodeNATSPermission, "", permissionHint(err), err)
+	}
+
 	if failure, ok := natsFailures[err.Kind]; ok {
 		failure.Err = err
 		return &failure

@@ -156,3 +156,11 @@ func TestHeaderValuesOfOtherTypesBecomeJSONText(t *testing.T) {
 		t.Errorf("got %v", headers)
 	}
 }
+
+func TestEmptyHeadersColumnMeansNoHeaders(t *testing.T) {
+	for _, column := range []string{"[]", " [ ] ", "{}", "null", `""`, "", " "} {
+		if headers, err := parseRowHeaders([]byte(column)); len(headers) > 0 || err != nil {
+			t.Errorf("%q: got %v and error %v, want neither", column, headers, err)
+		}
+	}
+}

@@ -3,6 +3,7 @@ package app
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"sync/atomic"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
@@ -30,6 +31,9 @@ type App struct {
 	// selected is nil until a stored definition has been loaded. From then on the request no longer
 	// matters, so that a running process follows an update and ignores a second outbox.
 	selected atomic.Pointer[config.Outbox]
+
+	// defined is nil until an outbox has been selected. It has all that the state schema had at that time.
+	defined atomic.Pointer[[]config.Outbox]
 }
 
 // New validates what can be validated without connecting.
@@ -59,6 +63,18 @@ func (a *App) Outbox() config.Outbox {
 	}
 
 	return a.cfg.Request.Propose()
+}
+
+// Uncovered returns the outboxes that the operations so far have left out because the request names none.
+func (a *App) Uncovered() []config.Outbox {
+	defined := a.defined.Load()
+	if defined == nil || a.cfg.Request.Slot != "" {
+		return nil
+	}
+
+	isCovered := func(outbox config.Outbox) bool { return outbox.Slot == a.Outbox().Slot }
+
+	return slices.DeleteFunc(slices.Clone(*defined), isCovered)
 }
 
 // Describe is [fault.Describe] for the errors of the operations.
@@ -101,6 +117,7 @@ func (a *App) selectOutbox(ctx context.Context, conn *pg.Conn, request config.Re
 	}
 
 	a.selected.CompareAndSwap(nil, &outbox)
+	a.defined.Store(&outboxes)
 
 	return outbox, nil
 }
@@ -109,6 +126,16 @@ func (a *App) selectOutbox(ctx context.Context, conn *pg.Conn, request config.Re
 func (a *App) loadOrPropose(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
 	outbox, err := a.loadStored(ctx, conn)
 	if fault.Is(err, fault.CodeNotSetUp) {
+		return a.propose(ctx, conn)
+	}
+
+	return outbox, err
+}
+
+// loadIfDefined is for work that needs no outbox. A name that the request gives must still be right.
+func (a *App) loadIfDefined(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+	outbox, err := a.loadOrPropose(ctx, conn)
+	if fault.Is(err, fault.CodeOutboxUnknown) && a.cfg.Request.Slot == "" {
 		return a.propose(ctx, conn)
 	}
 

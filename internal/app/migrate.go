@@ -50,7 +50,7 @@ func (a *App) Migrate(ctx context.Context, opts MigrateOptions) (SchemaState, er
 			}
 		}
 
-		return a.loadOrPropose(ctx, conn)
+		return a.loadIfDefined(ctx, conn)
 	}
 
 	return inSession(ctx, a, load, withoutNATS, func(s *session) (SchemaState, error) {

@@ -1,18 +1,22 @@
 package app
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/lookup"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/prune"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // The operations in this file supply the logger of their options.
@@ -35,6 +39,15 @@ func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (recon
 	})
 }
 
+// Accept is [reconcile.Accept].
+func (a *App) Accept(ctx context.Context, opts reconcile.AcceptOptions) (reconcile.AcceptResult, error) {
+	opts.Log = a.cfg.Log
+
+	return onLedger(ctx, a, a.loadStored, withNATS, func(s *session) (reconcile.AcceptResult, error) {
+		return reconcile.Accept(ctx, s.conn, s.stream(), s.outbox, opts)
+	})
+}
+
 // Replay is [reconcile.Replay].
 func (a *App) Replay(ctx context.Context, opts reconcile.ReplayOptions) (reconcile.ReplayResult, error) {
 	opts.Log = a.cfg.Log
@@ -45,8 +58,9 @@ func (a *App) Replay(ctx context.Context, opts reconcile.ReplayOptions) (reconci
 }
 
 // Wait is [reconcile.Wait]. The receipts suffice. If NATS is reachable, they are also checked against the stream.
+// After the timeout, the error gives the cause that the status reports.
 func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
-	return a.run(ctx, a.loadStored, withNATSIfReachable, func(s *session) error {
+	err := a.run(ctx, a.loadStored, withNATSIfReachable, func(s *session) error {
 		if err := s.checkIdentity(ctx); err != nil {
 			return err
 		}
@@ -58,6 +72,11 @@ func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
 
 		return reconcile.Wait(ctx, s.conn, stream, s.outbox, timeout)
 	})
+	if errors.Is(err, reconcile.ErrNotDelivered) {
+		return a.explainTimeout(ctx, err)
+	}
+
+	return err
 }
 
 // Prune is [prune.Run].
@@ -71,11 +90,29 @@ func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, erro
 	})
 }
 
-// Show is [lookup.Find].
+// Show is [lookup.Find]. If NATS fails, it returns that error together with what PostgreSQL knows.
 func (a *App) Show(ctx context.Context, opts lookup.Options) ([]*lookup.Event, error) {
-	return onLedger(ctx, a, a.loadMigrated, withNATS, func(s *session) ([]*lookup.Event, error) {
+	find := func(s *session) ([]*lookup.Event, error) {
 		return lookup.Find(ctx, s.conn, s.nats, s.outbox, opts)
-	})
+	}
+
+	events, natsErr := onLedger(ctx, a, a.loadMigrated, withNATS, find)
+	if _, isNATS := errors.AsType[*sink.Error](natsErr); !isNATS {
+		return events, natsErr
+	}
+
+	events, err := onLedger(ctx, a, a.loadMigrated, withoutNATS, find)
+
+	// The stream may know more: only its messages tell the aggregate of an orphaned event.
+	if fault.Is(err, fault.CodeEventUnknown) {
+		failure := *fault.Classify(natsErr)
+		failure.What = err.Error() + "; " + failure.Error()
+		failure.Err = nil
+
+		return nil, &failure
+	}
+
+	return events, cmp.Or(err, natsErr)
 }
 
 // loadMigrated is for the operations that have no preflight of their own.

@@ -110,8 +110,7 @@ func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, err
 	})
 }
 
-// loadForRemoval requires a name if there are several outboxes. Otherwise, repeating a removal would select
-// the one that is left.
+// loadForRemoval requires a name if there are several outboxes: whoever forgets it may mean another.
 func (a *App) loadForRemoval(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
 	request := a.cfg.Request
 

@@ -174,11 +174,13 @@ func (a *App) replaceSlot(ctx context.Context, opts StartOptions) error {
 			Identity:   reconcile.IdentityOptions{RefuseNewCluster: !opts.AcceptNewCluster},
 			Log:        a.cfg.Log,
 		})
-		if err != nil {
+
+		// Another forwarder may have been quicker.
+		if err != nil || !result.Replaced {
 			return err
 		}
 
-		a.cfg.Log.Info("recovered", "queued", result.Queued, "slot_replaced", result.Replaced)
+		a.cfg.Log.Info("recovered", "queued", result.Queued)
 
 		return nil
 	})
@@ -210,7 +212,7 @@ func (a *App) Check(ctx context.Context, acceptNewCluster bool) (preflight.Findi
 	})
 }
 
-// Definition returns the stored definition or, if no outbox is defined, the one that setup would store.
+// Definition returns the stored definition or, if there is none, the one that setup would store.
 func (a *App) Definition(ctx context.Context) (config.Outbox, error) {
-	return a.loadOnce(ctx, a.loadOrPropose)
+	return a.loadOnce(ctx, a.loadIfDefined)
 }

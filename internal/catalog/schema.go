@@ -31,7 +31,7 @@ func withoutStandardTable(set migrations.Set) migrations.Set {
 
 // Schema is the state of a migration set in a database.
 type Schema struct {
-	// Set lacks the standard table if the user has a table of their own, or if it has been dropped.
+	// Set omits the standard table if the user has a table of their own, or if it has been dropped.
 	Set migrations.Set
 
 	// Exists and TableExists report whether Set.Schema and Set.Table exist.

@@ -27,6 +27,9 @@ type Server struct {
 	WALLevel         string
 	SyncStandbyNames string
 
+	// CanReplicate reports whether Role may use replication slots.
+	CanReplicate bool
+
 	// CanCreateTemporary reports whether Role may create temporary tables in Database.
 	CanCreateTemporary bool
 
@@ -48,7 +51,7 @@ type Server struct {
 }
 
 // serverSQL takes the timeline from the name of the current WAL file, because the control file
-// reports a promotion only after the next checkpoint.
+// reports a promotion only after the next checkpoint. On Amazon RDS, a role replaces the REPLICATION attribute.
 const serverSQL = `
 	SELECT current_setting('server_version') AS version,
 	       current_setting('server_version_num')::int / 10000 AS major_version,
@@ -61,6 +64,9 @@ const serverSQL = `
 	       current_user AS role,
 	       current_setting('wal_level') AS wal_level,
 	       current_setting('synchronous_standby_names') AS sync_standby_names,
+	       EXISTS (SELECT FROM pg_roles
+	               WHERE (rolname = current_user AND (rolreplication OR rolsuper))
+	                  OR (rolname = 'rds_replication' AND pg_has_role(oid, 'USAGE'))) AS can_replicate,
 	       has_database_privilege(current_database(), 'TEMPORARY') AS can_create_temporary,
 	       current_setting('max_replication_slots')::int AS max_slots,
 	       current_setting('max_wal_senders')::int AS max_senders,
@@ -87,7 +93,7 @@ func ReadServer(ctx context.Context, conn *pg.Conn) (Server, error) {
 	return *server, nil
 }
 
-// ReplicationLimits are the settings that restrict replication for the current role.
+// ReplicationLimits are the settings that restrict replication.
 type ReplicationLimits struct {
 	FreeSlots   int
 	FreeSenders int
@@ -97,21 +103,15 @@ type ReplicationLimits struct {
 
 	// IdleSlotTimeout is idle_replication_slot_timeout, or empty if idle slots never expire.
 	IdleSlotTimeout string
-
-	CanReplicate bool
 }
 
-// replicationLimitsSQL allows for Amazon RDS, where a role replaces the REPLICATION attribute.
 const replicationLimitsSQL = `
 	SELECT current_setting('max_replication_slots')::int - (SELECT count(*) FROM pg_replication_slots) AS free_slots,
 	       current_setting('max_wal_senders')::int - (SELECT count(*) FROM pg_stat_get_wal_senders()) AS free_senders,
 	       current_setting('max_slot_wal_keep_size') <> '-1' AS limits_slot_wal,
-	       coalesce(nullif(current_setting('idle_replication_slot_timeout', true), '0'), '') AS idle_slot_timeout,
-	       EXISTS (SELECT FROM pg_roles
-	               WHERE (rolname = current_user AND (rolreplication OR rolsuper))
-	                  OR (rolname = 'rds_replication' AND pg_has_role(oid, 'USAGE'))) AS can_replicate`
+	       coalesce(nullif(current_setting('idle_replication_slot_timeout', true), '0'), '') AS idle_slot_timeout`
 
-// ReadReplicationLimits returns the limits that apply to the role of conn.
+// ReadReplicationLimits returns the limits of the server.
 func ReadReplicationLimits(ctx context.Context, conn *pg.Conn) (ReplicationLimits, error) {
 	limits, err := queryOptional[ReplicationLimits](ctx, conn, replicationLimitsSQL)
 	if err != nil {

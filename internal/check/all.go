@@ -66,6 +66,11 @@ func All(ctx context.Context, cfg Config) (preflight.Findings, error) {
 	}
 
 	c.checkStream(ctx)
+
+	if c.inst != nil {
+		c.checkSlot(ctx)
+	}
+
 	c.reportWorkingParts()
 
 	if c.stream.Exists {
@@ -81,6 +86,8 @@ func All(ctx context.Context, cfg Config) (preflight.Findings, error) {
 		_, warnings := preflight.NewestRow(ctx, c.conn, c.inst, c.stream.Subjects)
 		c.findings.Append(warnings...)
 		c.addError(c.findings.checkOperation(ctx, c.conn, c.inst), fixPostgres)
+		c.addError(c.findings.checkDefaultPartition(ctx, c.conn, c.Outbox), fixPostgres)
+		c.addError(c.findings.checkLastFailure(ctx, c.conn, c.Outbox, c.AcceptNewCluster), fixPostgres)
 	}
 
 	return c.findings.For(checked), ctx.Err()
@@ -210,9 +217,18 @@ func (c *fullCheck) checkPostgres(ctx context.Context) {
 	if c.findings.For(checked).Fault() == nil && c.inst.Slot.Health() != slot.Foreign {
 		c.rehearse(ctx)
 	}
+}
+
+// checkSlot begins with the database's identity. An older copy often has no slot, and must not be told simply to
+// replace it.
+func (c *fullCheck) checkSlot(ctx context.Context) {
+	if c.findings.For(checked).Fault() == nil {
+		identity := reconcile.IdentityOptions{RefuseNewCluster: !c.AcceptNewCluster}
+		c.addError(reconcile.CheckIdentity(ctx, c.conn, c.nats.Reader(c.Outbox.Stream), c.Outbox, identity), fixJetStream)
+	}
 
 	c.findings.Append(preflight.Slot(c.inst)...)
-	c.findings.Append(preflight.SlotDecodes(ctx, c.conn, c.inst)...)
+	c.findings.checkDecoding(ctx, c.conn, c.inst)
 	c.findings.checkSlotHeadroom(c.inst)
 }
 
@@ -313,7 +329,7 @@ func (c *fullCheck) checkPublisher(ctx context.Context) {
 	publisher.Close()
 }
 
-// checkDelivery verifies that earlier events were delivered, and that they came from this database.
+// checkDelivery verifies that earlier events were delivered.
 func (c *fullCheck) checkDelivery(ctx context.Context) error {
 	stream := c.nats.Reader(c.Outbox.Stream)
 
@@ -321,9 +337,6 @@ func (c *fullCheck) checkDelivery(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-
-	identity := reconcile.IdentityOptions{RefuseNewCluster: !c.AcceptNewCluster}
-	c.addError(reconcile.CheckIdentity(ctx, c.conn, stream, c.Outbox, identity), fixJetStream)
 
 	return c.findings.checkReceipts(ctx, c.conn, c.Outbox, comparison)
 }

@@ -165,7 +165,7 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
 			level: preflight.LevelFail,
 			code:  fault.CodeIncident,
-			fix:   "outbox-cdc recover --accept --yes",
+			fix:   "outbox-cdc accept incidents --yes",
 		},
 		{
 			name:  "shared publication of all operations",

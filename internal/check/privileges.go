@@ -26,7 +26,7 @@ func (fs *report) checkRecoveryPrivileges(inst *catalog.Installation) {
 				pg.ReadableIdentifier(grant.Table.Schema), pg.ReadableIdentifier(role), grant.SQL(role))
 		}
 
-		fs.Fail(fault.CodeTablePrivileges, fix,
+		fs.Fail(fault.CodeTablePrivileges, preflight.ForForwarder(inst, fix),
 			"role %s is missing privileges on %s that recover, replay, verify and prune need", role, grant.Table)
 	}
 

@@ -104,3 +104,21 @@ func TestCheckNamesTrustedWritersWithoutWarning(t *testing.T) {
 		t.Errorf("the writers are not named: %v", findings)
 	}
 }
+
+func TestNoFixWidensAnApplicationsRole(t *testing.T) {
+	o := setuptest.New(t)
+	role := testenv.UniqueName("app")
+	o.Exec("CREATE ROLE "+role+" LOGIN", "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY",
+		"GRANT USAGE ON SCHEMA outbox_cdc TO "+role, "GRANT SELECT ON ALL TABLES IN SCHEMA outbox_cdc TO "+role)
+
+	findings := checkAll(t, o.As(role), unreachableNATS)
+	if !findings.Has(fault.CodeReceiptPrivileges) || !findings.Has(fault.CodeServerRole) {
+		t.Fatalf("the missing privileges are not reported: %v", findings)
+	}
+
+	for _, finding := range findings {
+		if strings.Contains(finding.Fix, "TO "+role) || strings.Contains(finding.Fix, "ALTER ROLE "+role) {
+			t.Errorf("%s: %s", finding.Code, finding.Fix)
+		}
+	}
+}

@@ -45,7 +45,7 @@ func (fs *report) checkReplicationLimits(ctx context.Context, conn *pg.Conn, ins
 			limits.IdleSlotTimeout)
 	}
 
-	fs.Append(preflight.ReplicationRole(server, limits)...)
+	fs.Append(preflight.ReplicationRole(server)...)
 
 	return nil
 }

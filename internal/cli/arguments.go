@@ -33,6 +33,48 @@ func translateHelp(args []string) []string {
 	return slices.Concat(args[:1], topic, []string{"--help"})
 }
 
+// isolateHelp reduces a command line that has --help anywhere to the name of its command and that flag. urfave/cli
+// would overlook it after an ID, or take it for the value of another flag, and run the command.
+func isolateHelp(app *urfave.App, args []string) []string {
+	rest := slices.DeleteFunc(slices.Clone(args[1:]), isHelpFlag)
+	if len(rest) == len(args[1:]) {
+		return args
+	}
+
+	var names []string
+
+	commands := app.Commands
+	mayBeValue := false
+
+	for len(commands) > 0 {
+		rest = rest[countCommonFlags(rest):]
+		if len(rest) == 0 {
+			break
+		}
+
+		word := rest[0]
+		rest = rest[1:]
+
+		if cmd := findCommand(commands, word); cmd != nil {
+			names = append(names, word)
+			commands = cmd.Subcommands
+		} else if !isFlag(word) && !mayBeValue {
+			// There is no help for an unknown command, which is reported as such.
+			return slices.Concat(args[:1], names, []string{word})
+		}
+
+		mayBeValue = isFlag(word)
+	}
+
+	return slices.Concat(args[:1], names, []string{"--help"})
+}
+
+func isHelpFlag(argument string) bool {
+	name, _, _ := splitFlag(argument)
+
+	return isFlag(argument) && (name == "help" || name == "h")
+}
+
 // countCommonFlags returns the number of leading arguments that are common flags and their values.
 func countCommonFlags(args []string) (count int) {
 	common := commonFlags()

@@ -1,15 +1,18 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"strings"
 
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
-const checkDescription = `Prints each finding as ok, warn or fail, followed by the command or statement that fixes it.
+const checkDescription = `Prints the definition, and each finding as ok, warn or fail, followed by what fixes it.
+Decodes a temporary copy of the slot, and repeats the last failure of the leader.
 Opens the connections of start, and rehearses the statements of start and recover in a transaction
 that it rolls back. Changes nothing, and exits with 3 if a check fails. Run it as the forwarder's role.`
 
@@ -24,6 +27,9 @@ func newCheckCommand() command {
 		name:        "check",
 		summary:     "find problems that would stop, delay or lose events",
 		description: checkDescription,
+
+		namesUncovered: true,
+
 		flags: []urfave.Flag{
 			boolFlag(&c.acceptNewCluster, "accept-new-cluster", "check as for a start with this flag"),
 		},
@@ -39,9 +45,10 @@ func (c *checkCommand) run(ctx context.Context, inv *invocation) error {
 	}
 
 	failure := findings.Fault()
-	document := map[string]any{"findings": findings, "ok": failure == nil}
+	definition := status.NewDefinition(inv.app.Outbox())
+	document := map[string]any{"definition": definition, "findings": findings, "ok": failure == nil}
 
-	return inv.out.printReport(document, formatFindings(findings), failure)
+	return inv.out.printReport(document, formatDefinition(definition)+formatFindings(findings), failure)
 }
 
 func formatFindings(findings preflight.Findings) string {
@@ -51,4 +58,31 @@ func formatFindings(findings preflight.Findings) string {
 	}
 
 	return text.String()
+}
+
+func formatDefinition(definition *status.Definition) string {
+	if definition == nil {
+		return ""
+	}
+
+	fields := &fieldList{indent: "  ", labelWidth: 15}
+	fields.add("--slot", definition.Slot)
+	fields.add("--state-schema", definition.StateSchema)
+	fields.add("--table", definition.Table)
+	fields.add("--columns", cmp.Or(definition.Columns, "(standard)"))
+	fields.add("--payload-type", definition.PayloadType)
+	if definition.TimeZone != "" {
+		fields.add("--time-zone", definition.TimeZone)
+	}
+	if definition.TimeUnit != "" {
+		fields.add("--time-unit", definition.TimeUnit)
+	}
+
+	fields.add("--publication", definition.Publication)
+	fields.add("--stream", definition.Stream)
+	fields.add("--subject", definition.Subject)
+	fields.add("--format", definition.Format)
+	fields.add("--source", definition.Source)
+
+	return "Definition:\n" + fields.String() + "\n"
 }

@@ -97,7 +97,7 @@ func TestContextSelectsAnotherDomain(t *testing.T) {
 	forwarder.Signal(syscall.SIGTERM)
 	forwarder.WaitExit(0, testenv.Timeout)
 
-	stream, err := testenv.JetStream(t, hub.URL()).Stream(t.Context(), "OUTBOX")
+	stream, err := testenv.JetStream(t, hub.URL()).Stream(t.Context(), env.stream())
 	must(t, err)
 
 	if got := stream.CachedInfo().State.Msgs; got != 10 {

@@ -48,7 +48,8 @@ func TestObservingDrillReportsAnOutage(t *testing.T) {
 	server := testenv.NATS(t)
 	env := environment{"DATABASE_URL": testenv.Postgres(t).NewDatabase(t), "NATS_URL": server.URL()}
 
-	drill := env.start(t, "drill", "--observe", "--duration", "1h")
+	drill := env.start(t, "drill", "--observe", "--duration", "1h", "--log-level", "debug")
+	drill.WaitLine(`"node":"[AB]".*"state":"streaming"`, 2*testenv.Timeout)
 	drill.WaitLine("stands by", 2*testenv.Timeout)
 
 	server.Stop()
@@ -77,4 +78,23 @@ func TestOnlyFlagsSelectTheDrillsProxies(t *testing.T) {
 		variable := "OUTBOX_CDC_DRILL_" + strings.ToUpper(server) + "_PROXY"
 		environment{variable: "/no/such/socket"}.run(t, 2, "start")
 	}
+}
+
+func TestDrillNamesAMissingPrivilege(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NATS(t, `authorization {
+		users: [{user: fwd, password: pw, permissions: {publish: {deny: ["$JS.API.STREAM.DELETE.*"]}}}]
+	}`)
+	env := environment{"DATABASE_URL": testenv.Postgres(t).NewDatabase(t), "NATS_URL": testenv.WithUser(t, server.URL(), "fwd", "pw")}
+
+	_, stderr := env.run(t, 3, "drill")
+	expectContains(t, stderr, "allow this user to publish to $JS.API.STREAM.DELETE.outbox_cdc_drill_")
+
+	role := "drill_" + env.query(t, "SELECT current_database()::text")[0]
+	env.exec(t, "CREATE ROLE "+role+" LOGIN REPLICATION PASSWORD 'pw'")
+	env = environment{"DATABASE_URL": testenv.WithUser(t, env["DATABASE_URL"], role, "pw"), "NATS_URL": testenv.SharedNATS(t)}
+
+	_, stderr = env.run(t, 3, "drill")
+	expectContains(t, stderr, "CREATE")
 }

@@ -177,8 +177,8 @@ func TestExistingTablesWorkAtTheSecondTry(t *testing.T) {
 
 			for i, row := range wantRows {
 				message := env.waitMessage(t, i+1)
-				if message.Subject != shape.wantSubject {
-					t.Errorf("subject %s, want %s", message.Subject, shape.wantSubject)
+				if want := strings.Replace(shape.wantSubject, "outbox.", env["OUTBOX_CDC_SLOT"]+".", 1); message.Subject != want {
+					t.Errorf("subject %s, want %s", message.Subject, want)
 				}
 
 				got := fmt.Sprintf("%s\n%v\n%s", flags, message.Header, message.Data)
@@ -246,7 +246,7 @@ func (env environment) shell(t *testing.T, arguments string) *testenv.Program {
 func (env environment) waitMessage(t *testing.T, sequence int) (message *jetstream.RawStreamMsg) {
 	t.Helper()
 
-	stream, err := testenv.JetStream(t, env["NATS_URL"]).Stream(t.Context(), "OUTBOX")
+	stream, err := testenv.JetStream(t, env["NATS_URL"]).Stream(t.Context(), env.stream())
 	must(t, err)
 
 	testenv.Eventually(t, testenv.Timeout, func() error {

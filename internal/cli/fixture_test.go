@@ -27,6 +27,11 @@ func newEnvironment(t *testing.T) environment {
 	}
 }
 
+// stream returns the default name of the outbox's stream.
+func (env environment) stream() string {
+	return strings.ToUpper(env["OUTBOX_CDC_SLOT"])
+}
+
 // start runs the binary in the background.
 func (env environment) start(t *testing.T, args ...string) *testenv.Program {
 	t.Helper()

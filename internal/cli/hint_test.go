@@ -235,6 +235,8 @@ func TestSetupFailsIfTheStreamDiffers(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
+	env["OUTBOX_CDC_STREAM"] = "OUTBOX"
+	env["OUTBOX_CDC_SUBJECT"] = "outbox.{aggregate_type}.{event_type}"
 	js := testenv.JetStream(t, env["NATS_URL"])
 
 	// The stream allows no batches, which alone is no reason to fail.

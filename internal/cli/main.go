@@ -29,8 +29,9 @@ func Main() int {
 
 	err := runUntilSignal(func(ctx context.Context) error {
 		program := newProgram(out, commands())
+		args := isolateHelp(program, translateHelp(os.Args))
 
-		return program.RunContext(ctx, moveCommonFlags(program, translateHelp(os.Args)))
+		return program.RunContext(ctx, moveCommonFlags(program, args))
 	})
 	if err != nil {
 		out.printFatal(err)
@@ -51,6 +52,7 @@ func commands() []command {
 		newVerifyCommand(),
 		newReplayCommand(),
 		newRecoverCommand(),
+		newAcceptCommand(),
 		newDeadLetterCommand(),
 		newPruneCommand(),
 		newWaitCommand(),

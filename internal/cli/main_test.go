@@ -73,6 +73,29 @@ func TestWrongInputIsNamedBeforeAnyConnection(t *testing.T) {
 	}
 }
 
+func TestHelpAnywhereOnlyPrintsHelp(t *testing.T) {
+	t.Parallel()
+
+	commands := map[string]string{
+		"replay 7 --help":                    "replay",
+		"replay 7 -h --since x":              "replay",
+		"dead-letter discard 7 --yes --help": "dead-letter discard",
+		"dead-letter --help discard 7":       "dead-letter discard",
+		"--help slot drop --yes":             "slot drop",
+		"--slot status prune --help":         "prune",
+		"--timeout 3s wait --help":           "wait",
+		"setup --stream --help":              "setup",
+		"start --nope --rate fast --help":    "start",
+		"replay -- 7 --help":                 "replay",
+		"--slot x --help":                    "COMMAND",
+	}
+
+	for args, command := range commands {
+		stdout, _ := environment{}.run(t, 0, strings.Fields(args)...)
+		expectContains(t, stdout, "Usage: outbox-cdc "+command+" ")
+	}
+}
+
 func TestShellCompletesCommandsAndFlags(t *testing.T) {
 	t.Parallel()
 

@@ -82,7 +82,7 @@ func TestPlainPublicationOfTheTableIsEnough(t *testing.T) {
 	env.start(t, "start", "--http", "off")
 	env.run(t, 0, "wait")
 
-	if got := testenv.DumpHeaders(t, env["NATS_URL"], "OUTBOX"); len(got) != 1 {
+	if got := testenv.DumpHeaders(t, env["NATS_URL"], env.stream()); len(got) != 1 {
 		t.Errorf("the stream has %d messages, want 1", len(got))
 	}
 }
@@ -108,7 +108,5 @@ func TestSlotAndPublicationCanBeReplaced(t *testing.T) {
 	}
 
 	stdout, _ := env.run(t, 1, "status", "--json")
-	if state := parseJSON(t, stdout)["state"]; state != "stopped" {
-		t.Errorf("state is %v", state)
-	}
+	expectContains(t, stdout, `"code": "no-forwarder"`)
 }

@@ -13,7 +13,8 @@ const defaultShowLimit = 20
 
 const showDescription = `Prints the newest matching events, oldest first, without their payloads. The state is one of
 waiting, delivered, missing, dead-letter, gap, lost, orphaned and skipped. Exits with 3 if nothing matches.
-An event whose row has been pruned is found only by its ID.`
+An event whose row has been pruned is found only by its ID. If NATS is unreachable, it prints what
+PostgreSQL knows, and exits with 1.`
 
 type showCommand struct {
 	events eventFlags
@@ -42,9 +43,9 @@ func (c *showCommand) run(ctx context.Context, inv *invocation) error {
 		return fault.NewUsage("show requires either --event-id or --aggregate", "outbox-cdc show --help")
 	}
 
-	events, err := inv.app.Show(ctx, lookup.Options{Selection: selection, Limit: c.limit})
-	if err != nil {
-		return err
+	events, showErr := inv.app.Show(ctx, lookup.Options{Selection: selection, Limit: c.limit})
+	if len(events) == 0 {
+		return showErr
 	}
 
 	var blocks []string
@@ -56,7 +57,11 @@ func (c *showCommand) run(ctx context.Context, inv *invocation) error {
 		blocks = append(blocks, "There may be older events; --limit shows more.\n")
 	}
 
-	return inv.out.printResult(map[string]any{"events": events}, strings.Join(blocks, "\n"))
+	if err := inv.out.printResult(map[string]any{"events": events}, strings.Join(blocks, "\n")); err != nil {
+		return err
+	}
+
+	return showErr
 }
 
 func formatEvent(event *lookup.Event) string {
@@ -76,6 +81,10 @@ func formatEvent(event *lookup.Event) string {
 
 	if event.StoredAt != nil {
 		fields.addf("stored", "%s, sequence %s", formatTime(*event.StoredAt), textOr(event.Sequence, "unknown"))
+	}
+
+	if event.AcceptedAt != nil {
+		fields.addf("accepted", "%s, by role %s", formatTime(*event.AcceptedAt), textOr(event.AcceptedBy, "unknown"))
 	}
 
 	for _, consumer := range event.Consumers {

@@ -16,8 +16,9 @@ import (
 
 const watchInterval = time.Second
 
-const statusDescription = `Does not require a running forwarder. Exits with 0 if a leader is delivering events,
-with 1 without a leader or after a transient failure, and with 3 if operator action is required.
+const statusDescription = `Does not require a running forwarder. The exit code follows from the verdict: 0 if a leader is
+delivering events, 1 for no forwarder, an unreachable server, a stall and unknown, and 3 if operator
+action is required. --json includes the definition.
 If the database has several outboxes and no --slot is given, it prints one line for each, and exits with
 the highest code.`
 
@@ -126,39 +127,11 @@ func formatStatus(doc status.Document) string {
 	addProgressFields(fields, doc)
 	addServerFields(fields, doc)
 
-	return printableLines(summary.String()) + "\n" + fields.String() + formatDefinition(doc.Definition) + formatIncidents(doc.Incidents)
-}
-
-func formatDefinition(definition *status.Definition) string {
-	if definition == nil {
-		return ""
-	}
-
-	fields := &fieldList{indent: "  ", labelWidth: 15}
-	fields.add("--slot", definition.Slot)
-	fields.add("--state-schema", definition.StateSchema)
-	fields.add("--table", definition.Table)
-	fields.add("--columns", cmp.Or(definition.Columns, "(standard)"))
-	fields.add("--payload-type", definition.PayloadType)
-	if definition.TimeZone != "" {
-		fields.add("--time-zone", definition.TimeZone)
-	}
-	if definition.TimeUnit != "" {
-		fields.add("--time-unit", definition.TimeUnit)
-	}
-
-	fields.add("--publication", definition.Publication)
-	fields.add("--stream", definition.Stream)
-	fields.add("--subject", definition.Subject)
-	fields.add("--format", definition.Format)
-	fields.add("--source", definition.Source)
-
-	return "\nDefinition:\n" + fields.String()
+	return printableLines(summary.String()) + "\n" + fields.String() + formatIncidents(doc.Incidents)
 }
 
 func addProgressFields(fields *fieldList, doc status.Document) {
 	fields.add("verdict", doc.Verdict.Code)
-	fields.add("state", doc.State)
 
 	if since := doc.Verdict.Since; since != nil {
 		elapsed := max(0, doc.At.Sub(*since))

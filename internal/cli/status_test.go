@@ -32,7 +32,7 @@ func TestStatusReportsAnIncidentUntilAccepted(t *testing.T) {
 		t.Errorf("the incident names %v", got)
 	}
 
-	env.run(t, 0, "recover", "--accept", "--yes")
+	env.run(t, 0, "accept", "incidents", "--yes")
 
 	// No forwarder is running.
 	stdout, _ = env.run(t, 1, "status", "--json")

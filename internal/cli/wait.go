@@ -8,7 +8,7 @@ import (
 )
 
 const waitDescription = `A row counts as delivered when it has a receipt or a dead letter.
-Exits with 1 after --timeout, and with 3 if there is a gap.`
+Exits with 1 after --timeout, giving the cause that status reports, and with 3 if there is a gap.`
 
 type waitCommand struct {
 	timeout time.Duration
@@ -21,7 +21,10 @@ func newWaitCommand() command {
 		name:        "wait",
 		summary:     "wait until all events committed so far are delivered",
 		description: waitDescription,
-		run:         c.run,
+
+		namesUncovered: true,
+
+		run: c.run,
 		flags: []urfave.Flag{
 			valueFlag(&c.timeout, "timeout", "30s", parseDuration, "maximum `DURATION` to wait"),
 		},

@@ -13,10 +13,14 @@ import (
 const (
 	DefaultSlot        = "outbox"
 	DefaultStateSchema = migrations.DefaultStateSchema
-	DefaultStream      = "OUTBOX"
-	DefaultSubject     = sink.DefaultTemplate
 	DefaultFormat      = sink.FormatEnvelope
 )
+
+// DefaultSubject is the subject template of the outbox with the default name.
+const DefaultSubject = DefaultSlot + subjectSuffix
+
+// subjectSuffix follows the name of an outbox in its default subject template.
+const subjectSuffix = ".{aggregate_type}.{event_type}"
 
 // DefaultTable is the outbox table of a definition that names none.
 var DefaultTable = decode.TableName{Schema: "public", Name: "outbox"}

@@ -48,8 +48,8 @@ func (r Request) Propose() Outbox {
 		Table:       DefaultTable,
 		Columns:     decode.Mapping{PayloadType: r.Columns.PayloadType},
 		Publication: slot,
-		Stream:      DefaultStream,
-		Subject:     DefaultSubject,
+		Stream:      strings.ToUpper(slot),
+		Subject:     slot + subjectSuffix,
 		Format:      DefaultFormat,
 		Source:      slot,
 	})

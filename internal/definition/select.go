@@ -12,11 +12,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Select returns the outbox that a request means: the one that it names, or else the only one, or else
-// the one with the default name. It fails if the request contradicts that outbox.
+// Select returns the outbox that a request names, or else the one with the default name. What else is installed
+// must not matter, or a restarted forwarder could switch to another service's outbox. Select fails if the request
+// contradicts that outbox.
 //
-// If no outbox is defined at all, the error has the code [fault.CodeNotSetUp]. If the request names one
-// that is not among those defined, it has the code [fault.CodeOutboxUnknown].
+// If no outbox is defined at all, the error has the code [fault.CodeNotSetUp]. If only others are, it
+// has the code [fault.CodeOutboxUnknown].
 func Select(outboxes []config.Outbox, request config.Request) (config.Outbox, error) {
 	if len(outboxes) == 0 {
 		// The suggested command has to be valid.
@@ -29,17 +30,9 @@ func Select(outboxes []config.Outbox, request config.Request) (config.Outbox, er
 		return config.Outbox{}, fault.NewOperator(fault.CodeNotSetUp, message, request.Propose().Command("setup"), nil)
 	}
 
-	name := request.Slot
-	if name == "" && len(outboxes) == 1 {
-		name = outboxes[0].Slot
-	}
-
-	if outbox, found := find(outboxes, cmp.Or(name, config.DefaultSlot)); found {
+	name := cmp.Or(request.Slot, config.DefaultSlot)
+	if outbox, found := find(outboxes, name); found {
 		return outbox, request.Assert(outbox)
-	}
-
-	if name == "" {
-		return config.Outbox{}, AmbiguityError(outboxes)
 	}
 
 	err := fault.NewUsage(fmt.Sprintf("there is no outbox %s; this database has: %s", name, listNames(outboxes)), hintName)
@@ -105,7 +98,7 @@ func RefuseUnusable(outbox config.Outbox) error {
 
 	message := fmt.Sprintf("outbox %s is being uninstalled", outbox.Slot)
 
-	// Even the default name is spelled out, or the command could later select another outbox.
+	// With several outboxes, uninstall requires even the default name.
 	finish := outbox.CommandLine("uninstall --yes").With("slot", outbox.Slot)
 
 	return fault.NewOperator(fault.CodeOutboxRemoved, message, finish.String()+" # only if that was interrupted", nil)

@@ -1,8 +1,11 @@
 package drill
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
+	"log/slog"
+	"maps"
 	"path/filepath"
 	"slices"
 	"sync/atomic"
@@ -68,6 +71,8 @@ func (n *node) start() (err error) {
 
 // readLogLine follows the forwarder by the attributes of its log records. Messages are for people.
 func (n *node) readLogLine(line string) {
+	n.relayLogLine(line)
+
 	var record struct {
 		State  forwarder.State `json:"state"`
 		Code   fault.Code      `json:"code"`
@@ -92,6 +97,35 @@ func (n *node) readLogLine(line string) {
 	if slices.Contains(forwarder.States(), record.State) {
 		n.status.Store(&nodeStatus{state: record.State, reason: record.Reason})
 	}
+}
+
+// relayLogLine shows a record of the forwarder at its own level, but only in a drill that logs at the debug level.
+func (n *node) relayLogLine(line string) {
+	ctx := context.Background()
+	if !n.pair.log.Enabled(ctx, slog.LevelDebug) {
+		return
+	}
+
+	// A line that is not a record, as in a panic, becomes the message.
+	header := struct {
+		Level   slog.Level `json:"level"`
+		Message string     `json:"msg"`
+	}{Message: line}
+
+	var fields map[string]any
+
+	_ = json.Unmarshal([]byte(line), &header)
+	_ = json.Unmarshal([]byte(line), &fields)
+
+	attrs := []any{"node", n.name}
+
+	for _, key := range slices.Sorted(maps.Keys(fields)) {
+		if key != slog.TimeKey && key != slog.LevelKey && key != slog.MessageKey {
+			attrs = append(attrs, key, fields[key])
+		}
+	}
+
+	n.pair.log.Log(ctx, header.Level, header.Message, attrs...)
 }
 
 func (n *node) state() forwarder.State {

@@ -2,6 +2,7 @@ package drill
 
 import (
 	"fmt"
+	"log/slog"
 	"os"
 	"os/exec"
 	"sync/atomic"
@@ -14,6 +15,7 @@ type pair struct {
 	nodes      []*node
 	socketDir  string
 	newCommand func() *exec.Cmd
+	log        *slog.Logger
 
 	// The nodes set these fields from their logs.
 	lastLeader atomic.Pointer[node]
@@ -21,13 +23,13 @@ type pair struct {
 	failovers  *failoverLog
 }
 
-func startPair(newCommand func() *exec.Cmd, failovers *failoverLog) (*pair, error) {
+func startPair(newCommand func() *exec.Cmd, failovers *failoverLog, log *slog.Logger) (*pair, error) {
 	socketDir, err := os.MkdirTemp("", "outbox-cdc-drill-")
 	if err != nil {
 		return nil, err
 	}
 
-	p := &pair{socketDir: socketDir, newCommand: newCommand, failovers: failovers}
+	p := &pair{socketDir: socketDir, newCommand: newCommand, failovers: failovers, log: log}
 
 	for _, name := range []string{"A", "B"} {
 		n := &node{name: name, pair: p}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/jackc/pgerrcode"
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -22,6 +23,8 @@ const (
 	minStreamBytes = 4 << 20
 	maxStreamBytes = 256 << 20
 )
+
+const deleteTimeout = 5 * time.Second
 
 // duplicateWindow is so short that only the forwarder itself can prevent duplicates.
 const duplicateWindow = 100 * time.Millisecond
@@ -90,12 +93,8 @@ func (s *sandbox) sql(statement string) string {
 	return fmt.Sprintf(statement, pg.QuoteIdentifier(s.name))
 }
 
-// create replaces any leftover sandbox. The new stream has as many replicas as userStream.
+// create creates the sandbox. Its stream has as many replicas as userStream.
 func (s *sandbox) create(ctx context.Context, conn *pg.Conn, userStream string) error {
-	if err := s.remove(ctx); err != nil {
-		return err
-	}
-
 	model, err := s.nats.StreamStatus(ctx, userStream)
 	if err != nil {
 		return err
@@ -146,9 +145,13 @@ func (s *sandbox) streamSize(ctx context.Context, replicas int) (int64, error) {
 
 // remove deletes whichever parts of the sandbox exist.
 func (s *sandbox) remove(ctx context.Context) error {
-	err := s.nats.JetStream().DeleteStream(ctx, s.name)
+	// A request that the user has no permission for is never answered.
+	requestCtx, cancel := context.WithTimeout(ctx, deleteTimeout)
+	defer cancel()
+
+	err := s.nats.JetStream().DeleteStream(requestCtx, s.name)
 	if err != nil && !errors.Is(err, jetstream.ErrStreamNotFound) {
-		return fmt.Errorf("delete stream %s: %w", s.name, err)
+		return s.nats.WrapError("delete stream "+s.name, err)
 	}
 
 	// The drill's first connection may not have survived the operator's faults.
@@ -172,4 +175,20 @@ func (s *sandbox) remove(ctx context.Context) error {
 	}
 
 	return nil
+}
+
+// explain adds to the error for a missing privilege that a drill needs more of them than a forwarder.
+func (s *sandbox) explain(err error) error {
+	failure := *fault.Classify(err)
+
+	switch {
+	case failure.Code == fault.CodeNATSPermission:
+		failure.Hint = fmt.Sprintf("run the drill as a NATS user that may create, use and delete the stream %s, or %s", s.name, failure.Hint)
+	case pg.SQLState(err) == pgerrcode.InsufficientPrivilege:
+		failure.Hint = "run the drill as a role that has REPLICATION, and the CREATE privilege on the database"
+	default:
+		return err
+	}
+
+	return &failure
 }

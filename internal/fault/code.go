@@ -1,7 +1,9 @@
 package fault
 
-// Code identifies a kind of error or finding. Codes appear in JSON output and in logs, so their
-// values must stay stable. A code that concerns a [Component] begins with its name.
+// Code identifies a kind of error or finding. Codes appear in JSON output and in logs. Only those that the
+// documentation lists are stable; the others are labels, and may change.
+//
+// A code that concerns a [Component] begins with its name.
 type Code string
 
 // Codes that concern the definition of an outbox.
@@ -68,6 +70,9 @@ const (
 	CodeTableWriters      Code = "table-writers"
 )
 
+// CodeTableDefaultPartition means that rows have fallen outside the ranges of the outbox table's partitions.
+const CodeTableDefaultPartition Code = "table-default-partition"
+
 // Codes that concern the publication.
 const (
 	CodePublicationOK        Code = "publication-ok"
@@ -90,6 +95,7 @@ const (
 	CodeSlotMissing     Code = "slot-missing"
 	CodeSlotTooOld      Code = "slot-too-old"
 	CodeSlotTwoPhase    Code = "slot-two-phase"
+	CodeSlotUnchecked   Code = "slot-unchecked"
 	CodeSlotUndecodable Code = "slot-undecodable"
 	CodeSlotUnreadable  Code = "slot-unreadable"
 	CodeSlotUnreserved  Code = "slot-unreserved"

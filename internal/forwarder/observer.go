@@ -24,6 +24,8 @@ type publishObserver struct {
 	// tracer is nil if tracing is disabled.
 	tracer     trace.Tracer
 	streamName string
+
+	republishing republishingLog
 }
 
 // acknowledged counts, logs and traces events that the stream has acknowledged.

@@ -134,6 +134,7 @@ func (p *publisher) settle(n, acknowledged int) {
 	}
 
 	p.observer.countDuplicates(n - acknowledged - omitted)
+	p.observer.republishing.settled(p.log, p.window.entries[:n])
 
 	p.window.settle(n)
 	p.window.remove(n)

@@ -83,6 +83,7 @@ func (p *publisher) hasMissedEventAtMark() bool {
 
 func (p *publisher) skipHead() {
 	p.skipped.add(p.window.head())
+	p.observer.republishing.settled(p.log, p.window.entries[:1])
 	p.window.remove(1)
 }
 

@@ -52,6 +52,9 @@ type entry struct {
 	owed     bool
 	restored bool
 
+	// isLastOwed means that no later event was owed when this one was queued.
+	isLastOwed bool
+
 	// lost means that the event is owed but has no row, or that there is no event. Only its position is known.
 	lost bool
 

@@ -176,6 +176,7 @@ func (r *restorer) precedeEvent(ctx context.Context, e *entry) error {
 	// The slot's own version of an event is preferred, because the row may have changed or be gone.
 	if len(r.page) > 0 && r.page[0].Position == position {
 		e.owed = true
+		e.isLastOwed = position == r.last
 		e.restored = !r.page[0].isStandIn()
 		r.page = r.page[1:]
 	}
@@ -437,6 +438,7 @@ func (r *restorer) newEntry(event owedEvent, row *decode.Event) *entry {
 		event:      row,
 		deadLetter: event.DeadLetter,
 		owed:       true,
+		isLastOwed: event.Position == r.last,
 		restored:   event.isRestored,
 		lost:       row == nil,
 	}

@@ -7,6 +7,8 @@ import (
 	"time"
 	"unicode"
 
+	"github.com/jackc/pglogrepl"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/replication"
@@ -80,6 +82,9 @@ type Change struct {
 
 	// Fault is the cause of Retrying or Failed, and nil in other states.
 	Fault *fault.Error
+
+	// failedAtLSN is what had been confirmed when Fault last occurred.
+	failedAtLSN pglogrepl.LSN
 }
 
 const (
@@ -152,7 +157,7 @@ func (t *statusTracker) enterFailure(cause *fault.Error) {
 		cause = cause.AsOutage()
 	}
 
-	next := Change{State: Retrying, Reason: cause.Error(), Fault: cause}
+	next := Change{State: Retrying, Reason: cause.Error(), Fault: cause, failedAtLSN: t.snapshot().ConfirmedLSN}
 
 	switch {
 	case cause.Class != fault.Transient:
@@ -235,6 +240,7 @@ func (t *statusTracker) enter(next Change, logAttrs ...any) {
 	default:
 		t.status.Reason = next.Reason
 		t.status.Fault = next.Fault
+		t.status.failedAtLSN = next.failedAtLSN
 
 		return
 	}

@@ -63,6 +63,16 @@ type Status struct {
 
 // Report returns the status in the form in which a leader stores it.
 func (s Status) Report(host, slot string) receipt.LeaderReport {
+	// Each attempt on an undecodable slot streams until the server fails again, which takes seconds for a huge row.
+	if previous := s.previousChange(); s.State == Streaming && s.isStuckAt(previous) {
+		s.Change = previous
+	}
+
+	// Stopping a forwarder does not fix what it has failed at.
+	if previous := s.previousChange(); previous.State == Failed && (s.State == Draining || s.State == Stopped) {
+		s.Fault = previous.Fault
+	}
+
 	report := receipt.LeaderReport{
 		Host:         host,
 		Slot:         slot,
@@ -83,6 +93,24 @@ func (s Status) Report(host, slot string) receipt.LeaderReport {
 	}
 
 	return report
+}
+
+// previousChange returns the change before the current state, or before the shutdown. It is zero if there is none.
+func (s Status) previousChange() Change {
+	for _, change := range s.Earlier {
+		if change.State != Draining {
+			return change
+		}
+	}
+
+	return Change{}
+}
+
+// isStuckAt reports whether a change was a failure to decode the slot, and nothing has been confirmed since.
+func (s Status) isStuckAt(change Change) bool {
+	isUndecodable := change.Fault != nil && change.Fault.Code == fault.CodeSlotUndecodable
+
+	return isUndecodable && s.ConfirmedLSN <= change.failedAtLSN
 }
 
 // DelayBounds are the upper bounds of the buckets in [Counters.Delays], in seconds. They range from

@@ -61,7 +61,11 @@ type Event struct {
 	Position *string    `json:"position"`
 	StoredAt *time.Time `json:"stored_at"`
 
-	// Consumers are the durable consumers whose filter matches the subject.
+	// AcceptedBy is the role that has given up the event or closed its incident, and AcceptedAt is when.
+	AcceptedBy *string    `json:"accepted_by"`
+	AcceptedAt *time.Time `json:"accepted_at"`
+
+	// Consumers are the durable consumers whose filter matches the subject. They are nil without NATS.
 	Consumers []Consumer `json:"consumers"`
 
 	// xid is the transaction that wrote the row, or zero if there is no row.
@@ -124,6 +128,16 @@ func (e *Event) addAttributes(a jsadmin.Attributes) {
 	e.AggregateType = cmp.Or(e.AggregateType, optional(a.AggregateType))
 	e.AggregateID = cmp.Or(e.AggregateID, optional(a.AggregateID))
 	e.OccurredAt = cmp.Or(e.OccurredAt, optional(a.OccurredAt))
+}
+
+// addReceipt substitutes for a message that cannot be read.
+func (e *Event) addReceipt(m receipt.Mention) {
+	e.StoredAt = &m.StoredAt
+
+	// Unless other messages lie in between, the receipt has the sequence.
+	if m.HasExactSequence {
+		e.Sequence = &m.Sequence
+	}
 }
 
 func (e *Event) addDeadLetter(record deadletter.Record) {

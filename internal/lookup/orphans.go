@@ -81,6 +81,10 @@ func (s *search) readOrphans(ctx context.Context, group []receipt.Mention) ([]*E
 		byPosition[m.Position.String()] = events[i]
 	}
 
+	if !s.hasStream {
+		return events, nil
+	}
+
 	first := group[0].FirstSequence
 	last := group[len(group)-1].Position
 

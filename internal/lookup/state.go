@@ -27,6 +27,10 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 		e.addDeadLetter(record)
 		e.set(DeadLetter, record.ReasonCode+": "+record.Reason, record.RetryCommand(s.outbox)+" # first "+record.Fix)
 
+	case isMentioned && m.State == receipt.Stored && !s.hasStream:
+		e.set(Delivered, "it has a receipt; the stream could not be searched for its message", "")
+		e.addReceipt(m)
+
 	case isMentioned && m.State == receipt.Stored:
 		return s.explainStored(ctx, e, m)
 
@@ -52,15 +56,20 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 }
 
 func (s *search) explainUnstored(e *Event, m receipt.Mention) {
-	accept := s.outbox.Command("recover --accept --yes") + " # once you have dealt with the consequences"
+	accept := s.outbox.Command("accept incidents --yes") + " # once you have dealt with the consequences"
+
+	e.AcceptedAt = m.AcceptedAt
+	e.AcceptedBy = m.AcceptedBy
 
 	switch {
 	case m.State == receipt.Owed:
 		e.set(Waiting, "the leader has yet to publish it from the table", s.outbox.Command("status"))
 		e.mayBePublished = true
+	case m.State == receipt.Skipped && m.AcceptedAt != nil:
+		e.set(Skipped, "it was in a gap or missing from the stream, and an operator has given it up", s.replayHint(e))
 	case m.State == receipt.Skipped:
-		e.set(Skipped, "it was left out by the backfill, or an operator has discarded or accepted it", s.replayHint(e))
-	case m.IsAccepted:
+		e.set(Skipped, "it was left out by the backfill, or an operator has discarded it", s.replayHint(e))
+	case m.AcceptedAt != nil:
 		e.set(Skipped, "it was "+string(m.State)+", and an operator has accepted that", "")
 	case m.State == receipt.Lost:
 		e.set(Lost, "neither its message nor its row is left", accept)
@@ -94,13 +103,7 @@ func (s *search) explainStored(ctx context.Context, e *Event, m receipt.Mention)
 		return s.addMessage(ctx, e, message)
 	}
 
-	e.StoredAt = &m.StoredAt
-
-	// Unless other messages lie in between, the receipt has the sequence.
-	if m.HasExactSequence {
-		e.Sequence = &m.Sequence
-	}
-
+	e.addReceipt(m)
 	e.isRemoved = true
 
 	return s.explainRemoval(ctx, e, m)

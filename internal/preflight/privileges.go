@@ -5,11 +5,21 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
+// ForForwarder returns a fix that gives the current role a privilege of the forwarder, unless that role cannot be
+// a forwarder's. It may then be an application's, which must not be able to forge a receipt or delete an event.
+func ForForwarder(inst *catalog.Installation, fix string) string {
+	if inst.Server.CanReplicate {
+		return fix
+	}
+
+	return "repeat the command as the forwarder's role; " + inst.Outbox.Command("setup --dry-run") + " prints the statements that create one"
+}
+
 func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
 	grant := catalog.RequiredGrants(inst.Outbox).DeadLetters
 
 	if inst.DeadLetters != nil && !inst.DeadLetters.Allows(grant.Privileges) {
-		fs.Block(Forwarding, fault.CodeDeadLetterPrivileges, AsOwner("%s", grant.SQL(inst.Server.Role)),
+		fs.Block(Forwarding, fault.CodeDeadLetterPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),
 			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
 	}
 }
@@ -17,7 +27,7 @@ func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
 // checkReceiptPrivileges does not block a running leader, which publishes for a while without receipts.
 func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
 	for _, grant := range inst.MissingReceiptGrants {
-		fs.Block(Start|Setup, fault.CodeReceiptPrivileges, AsOwner("%s", grant.SQL(inst.Server.Role)),
+		fs.Block(Start|Setup, fault.CodeReceiptPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),
 			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
 	}
 }

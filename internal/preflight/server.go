@@ -23,10 +23,10 @@ func (fs *Findings) checkServer(server catalog.Server) {
 }
 
 // ReplicationRole reports a role that may not use a replication slot.
-func ReplicationRole(server catalog.Server, limits catalog.ReplicationLimits) Findings {
+func ReplicationRole(server catalog.Server) Findings {
 	var fs Findings
 
-	if !limits.CanReplicate {
+	if !server.CanReplicate {
 		fs.Fail(fault.CodeServerRole, server.ReplicationHint(), "role %s is not permitted to read a replication slot", server.Role)
 	}
 

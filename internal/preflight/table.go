@@ -58,7 +58,9 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 	}
 
 	if table.RowSecurity {
-		fs.Block(Repair, fault.CodeTableRowSecurity, AsSuperuser("ALTER ROLE %s BYPASSRLS", pg.ReadableIdentifier(inst.Server.Role)),
+		bypass := AsSuperuser("ALTER ROLE %s BYPASSRLS", pg.ReadableIdentifier(inst.Server.Role))
+
+		fs.Block(Repair, fault.CodeTableRowSecurity, ForForwarder(inst, bypass),
 			"table %s has row-level security: commands that read it fail", name)
 	}
 

@@ -13,8 +13,10 @@ type Mention struct {
 	Event
 	State State
 
-	// IsAccepted means that an operator has accepted the incident.
-	IsAccepted bool
+	// AcceptedAt is when an operator accepted the incident or gave up the event, and AcceptedBy is the role.
+	// Both are nil otherwise.
+	AcceptedAt *time.Time
+	AcceptedBy *string
 
 	// The message of a stored event lies between these sequences, most likely at Sequence.
 	FirstSequence uint64
@@ -51,7 +53,14 @@ type Mentions map[string]Mention
 // add keeps the mention that says most about an event: that it is owed, then that it is stored, and otherwise
 // the newer one. After an incident, another row may have the same ID.
 func (ms Mentions) add(m Mention) {
-	rank := func(m Mention) int { return slices.Index([]State{Stored, Owed}, m.State) }
+	rank := func(m Mention) int {
+		// An event is accepted after its message has been deleted, and may be replayed after that.
+		if m.State == Skipped && m.AcceptedAt != nil {
+			m.State = Stored
+		}
+
+		return slices.Index([]State{Stored, Owed}, m.State)
+	}
 
 	known, isKnown := ms[m.ID]
 	if !isKnown || cmp.Or(cmp.Compare(rank(m), rank(known)), cmp.Compare(m.id, known.id)) > 0 {
@@ -71,7 +80,7 @@ const writerSQL = `CASE WHEN system_id IN ('', ` + systemIDSQL + `) THEN stored_
 
 // mentionsSQL returns the receipts with IDs from $2 to $3 that name one of the events $4.
 const mentionsSQL = `
-	SELECT id, coalesce(number, 0), state, accepted_at IS NOT NULL, first_seq, last_seq, stored_at, event_ids, positions,
+	SELECT id, coalesce(number, 0), state, accepted_at, accepted_by, first_seq, last_seq, stored_at, event_ids, positions,
 	       ` + writerSQL + `
 	FROM {schema}.outbox_receipt
 	WHERE source = $1 AND id BETWEEN $2 AND $3 AND {filter} AND {names_event}
@@ -88,7 +97,8 @@ const (
 type mentioning struct {
 	ID, Number        int64
 	State             State
-	IsAccepted        bool
+	AcceptedAt        *time.Time
+	AcceptedBy        *string
 	FirstSeq, LastSeq uint64
 	StoredAt          time.Time
 	EventIDs          []string
@@ -100,7 +110,8 @@ func (r mentioning) mention(i int, events []Event) Mention {
 	m := Mention{
 		Event:         Event{ID: r.EventIDs[i]},
 		State:         r.State,
-		IsAccepted:    r.IsAccepted,
+		AcceptedAt:    r.AcceptedAt,
+		AcceptedBy:    r.AcceptedBy,
 		FirstSequence: r.FirstSeq,
 		LastSequence:  r.LastSeq,
 		Sequence:      r.FirstSeq + uint64(i),
@@ -146,7 +157,7 @@ func (l Ledger) addMentions(ctx context.Context, found Mentions, where filter, f
 // orphansSQL also returns the last sequence that the ledger has for an earlier position. It repeats the condition
 // of the partial index.
 const orphansSQL = `
-	SELECT id, 0, state, accepted_at IS NOT NULL,
+	SELECT id, 0, state, accepted_at, accepted_by,
 	       1 + coalesce((SELECT last_seq
 	                     FROM {schema}.outbox_receipt earlier
 	                     WHERE source = $1 AND id < orphaned.id AND state = 'stored'

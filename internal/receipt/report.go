@@ -29,7 +29,8 @@ type LeaderReport struct {
 	// Prunes means that it runs with --retention.
 	Prunes bool `json:"prunes,omitempty"`
 
-	// Code, Reason and Hint describe the error that keeps the leader from delivering, if any.
+	// Code, Reason and Hint describe the error that keeps the leader from delivering, if any. They remain
+	// after a shutdown if the error needs an operator.
 	Code   fault.Code `json:"code,omitempty"`
 	Reason string     `json:"reason,omitempty"`
 	Hint   string     `json:"hint,omitempty"`

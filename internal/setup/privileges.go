@@ -101,5 +101,5 @@ func (p *Plan) checkSlotCreation(ctx context.Context, inst *catalog.Installation
 		return nil, err
 	}
 
-	return append(preflight.ReplicationRole(inst.Server, limits), preflight.FreeSlots(inst, limits)...), nil
+	return append(preflight.ReplicationRole(inst.Server), preflight.FreeSlots(inst, limits)...), nil
 }

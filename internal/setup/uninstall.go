@@ -150,14 +150,15 @@ func (u *uninstaller) inspect(ctx context.Context) (err error) {
 	}
 
 	// Without this check, the forwarders would be stopped in vain.
-	limits, err := catalog.ReadReplicationLimits(ctx, u.conn)
-	if err == nil && u.hasSlot() && !limits.CanReplicate {
+	if u.hasSlot() && !u.inst.Server.CanReplicate {
+		const hint = "repeat the command as a superuser, or as a role that has REPLICATION and owns the state schema"
+
 		message := fmt.Sprintf("role %s is not permitted to drop a replication slot", u.inst.Server.Role)
 
-		return fault.NewOperator(fault.CodeServerRole, message, "repeat the command as a superuser, or as a role that has REPLICATION and owns the state schema", nil)
+		return fault.NewOperator(fault.CodeServerRole, message, hint, nil)
 	}
 
-	return err
+	return nil
 }
 
 // refuseLoss fails if anything has yet to be delivered or decided. It then also withdraws the mark of

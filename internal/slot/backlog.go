@@ -75,6 +75,18 @@ func ReadBacklog(ctx context.Context, conn *pg.Conn, outbox config.Outbox, after
 	ctx, cancel := context.WithTimeout(ctx, backlogTimeout)
 	defer cancel()
 
+	return readBacklog(ctx, conn, outbox, after, now)
+}
+
+// TryDecoding makes the server decode as much of a temporary copy of the slot as [ReadBacklog] would, but has no
+// time limit of its own. [IsUnreadable] may be true of the error.
+func TryDecoding(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+	_, err := readBacklog(ctx, conn, outbox, decode.Position{}, time.Now())
+
+	return err
+}
+
+func readBacklog(ctx context.Context, conn *pg.Conn, outbox config.Outbox, after decode.Position, now time.Time) (Backlog, error) {
 	s, err := openSession(ctx, conn)
 	if err != nil {
 		return Backlog{}, err

@@ -64,12 +64,11 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 	d.Delivering = e.leader != "" && failure == nil && d.progress.Stall == ""
 	d.HasBacklog = !d.Delivering || e.mayHaveBacklog()
 	d.Reason = d.Verdict.reason
-	d.State = stateOf(d.Delivering, failure)
 	d.Pipeline = e.describePipeline(d.Delivering, failure)
-	d.fault = e.exitError(d, failure)
+	d.fault = exitError(d.Verdict, failure)
 
 	if process != nil {
-		isStalledLeader := e.own.Leads && d.IsStalled()
+		isStalledLeader := e.own.Leads && (d.IsStalled() || e.report.Code == fault.CodeSlotUndecodable)
 
 		d.Process = &e.own
 		d.Process.Ready = e.isHealthy() && !isStalledLeader && !s.Findings.Has(fault.CodeSlotUnreserved)
@@ -78,45 +77,23 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 	return d
 }
 
-// exitError returns the result of [Document.Fault].
-func (e *evidence) exitError(d Document, failure *fault.Error) error {
-	if failure != nil && failure.Class != fault.Transient {
+// exitError returns the result of [Document.Fault]. The failure may be nil.
+func exitError(v Verdict, failure *fault.Error) error {
+	if failure != nil && failure.Class == fault.Usage {
 		return failure
 	}
-	if risk := e.risk(); risk != nil {
-		return risk
-	}
-	if d.Verdict.Code == codeUnknown {
-		return fault.NewTransient(d.Reason, d.Verdict.Next.Command, nil)
-	}
-	if d.Delivering {
+
+	err := &fault.Error{Class: fault.Operator, Code: fault.Code(v.Code), What: v.reason, Hint: orZero(v.Next).Command}
+
+	switch err.Code {
+	case codeDelivering, codeRestoring, codeCatchingUp, codeAuditing, codeDeadLetters:
 		return nil
+	case codeUnknown:
+		err.Class = fault.Transient
+	case codeNoForwarder, fault.CodePostgresUnreachable, fault.CodeNATSUnreachable, fault.CodeStalled, fault.CodeStreamRolledBack:
+		err.Class = fault.Transient
+		err.What = "not delivering: " + v.reason
 	}
 
-	return &fault.Error{
-		Class: fault.Transient,
-		Code:  fault.Code(d.Verdict.Code),
-		What:  "not delivering: " + d.Reason,
-		Hint:  orZero(d.Verdict.Next).Command,
-	}
-}
-
-func stateOf(delivering bool, failure *fault.Error) string {
-	if delivering {
-		return stateStreaming
-	}
-
-	switch code := orZero(failure).Code; code {
-	case fault.CodeNotSetUp, fault.CodeOutboxRemoved,
-		fault.CodeTableMissing, fault.CodeColumnMissing, fault.CodePublicationMissing, fault.CodeStreamMissing:
-		return stateNotSetUp
-	case fault.CodeSlotMissing:
-		return stateSlotMissing
-	default:
-		if code.NeedsNewSlot() {
-			return stateSlotLost
-		}
-
-		return stateStopped
-	}
+	return err
 }

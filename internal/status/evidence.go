@@ -6,8 +6,11 @@ import (
 	"slices"
 	"time"
 
+	"github.com/jackc/pgerrcode"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
@@ -44,6 +47,9 @@ type evidence struct {
 	// report comes from the leader or, if there is none, from a forwarder that has failed. It may be zero.
 	report receipt.LeaderReport
 
+	// ownPrivilegeErr is set if this role cannot read the state schema, and the leader has another.
+	ownPrivilegeErr error
+
 	flow Flow
 }
 
@@ -69,14 +75,46 @@ func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 
 	// What this role may not do says nothing about a leader that has another one.
 	if leader := s.Activity.Leader(); leader != nil && leader.Role != s.Server.Role {
-		e.Findings = slices.DeleteFunc(slices.Clone(s.Findings), func(f preflight.Finding) bool {
-			return f.Code == fault.CodeReceiptPrivileges || f.Code == fault.CodeDeadLetterPrivileges
-		})
+		e.Findings = slices.DeleteFunc(slices.Clone(s.Findings), concernsRole)
+
+		if s.Ledger == nil && s.Findings.Has(fault.CodeSchemaPrivileges) {
+			e.ownPrivilegeErr = fmt.Errorf("role %s cannot read the tables in schema %s", s.Server.Role, s.Outbox.StateSchema)
+		}
 	}
 
 	e.flow = e.measureFlow()
 
 	return e
+}
+
+// concernsRole reports whether a finding applies only to the role that has inspected the catalog.
+func concernsRole(f preflight.Finding) bool {
+	switch f.Code {
+	case fault.CodeReceiptPrivileges, fault.CodeDeadLetterPrivileges, fault.CodeSchemaPrivileges, fault.CodeTablePrivileges, fault.CodeServerRole:
+		return true
+	default:
+		return false
+	}
+}
+
+// isOwnProblem reports whether an error keeps a command from reading a server, but says nothing about the
+// forwarders: they may have the right password, for instance.
+func (e *evidence) isOwnProblem(err error) bool {
+	if isForwarder := e.own.Forwarder.State != ""; err == nil || isForwarder {
+		return false
+	}
+
+	cause := fault.Classify(err)
+	if cause.Class == fault.Usage || cause.Code.IsUnreachable() {
+		return false
+	}
+
+	switch cause.Code {
+	case fault.CodePostgres, fault.CodePostgresLogin, fault.CodePooler, fault.CodeSchemaPrivileges:
+		return true
+	default:
+		return cause.Class == fault.Transient || cause.Code.Component() == fault.ComponentNATS
+	}
 }
 
 // isCurrent reports whether a stored report still applies.
@@ -149,10 +187,10 @@ func (e *evidence) isFailingStandby() bool {
 func (e *evidence) failure() *fault.Error {
 	postgresErr := e.PostgresErr
 	natsErr := e.NATSErr
-	if e.isHealthy() {
+	if e.isHealthy() || e.isOwnProblem(postgresErr) {
 		postgresErr = nil
 	}
-	if e.isHealthy() || e.isFailingStandby() {
+	if e.isHealthy() || e.isFailingStandby() || e.isOwnProblem(natsErr) {
 		natsErr = nil
 	}
 
@@ -293,7 +331,8 @@ func (e *evidence) receiptFailure() string {
 	switch {
 	case e.leader == "":
 		return ""
-	case e.LedgerErr != nil:
+	case e.LedgerErr != nil && pg.SQLState(e.LedgerErr) != pgerrcode.InsufficientPrivilege:
+		// A lock holds up the leader too. If the leader is missing a privilege, a finding or its report says so.
 		return e.LedgerErr.Error()
 	case e.report.ReceiptError != "":
 		return e.report.ReceiptError

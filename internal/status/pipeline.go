@@ -88,6 +88,8 @@ func (e *evidence) describeForwarders(delivering bool, failure *fault.Error) Sta
 	switch {
 	case failure != nil:
 		stage.set(levelNeutral, "Not delivering")
+	case e.isOwnProblem(e.PostgresErr):
+		stage.set(levelNeutral, "Unknown")
 	case !delivering:
 		stage.set(levelCritical, "Not delivering")
 	case standbys == 0:

@@ -140,7 +140,7 @@ func (e *evidence) atRisk() *Verdict {
 	case fault.CodeIncident:
 		v.Headline = "Events have been lost or orphaned."
 		v.Since = &e.Ledger.Incidents[0].Since
-		v.Next = &NextStep{Text: "Once you have dealt with the consequences:", Command: e.Outbox.Command("recover --accept --yes")}
+		v.Next = &NextStep{Text: "Once you have dealt with the consequences:", Command: e.Outbox.Command("accept incidents --yes")}
 	case fault.CodeAuditFailing:
 		v.Headline = "A gap would not be detected."
 	default:
@@ -153,18 +153,24 @@ func (e *evidence) atRisk() *Verdict {
 func (e *evidence) noForwarder() *Verdict {
 	// A standby forwarder may have seen a leader since the snapshot.
 	isOutdated := e.isHealthy() && (e.PostgresErr != nil || e.At.Before(e.own.Forwarder.Since))
-	if e.leader != "" || isOutdated {
+	if e.leader != "" || isOutdated || e.isOwnProblem(e.PostgresErr) {
 		return nil
 	}
 
 	const reason = "no forwarder holds the slot"
+
+	// A forwarder that is started with the same settings would fail in the same way.
+	detail := e.describeRetention()
+	if e.isOwnProblem(e.NATSErr) {
+		detail += " " + sentences("The stream cannot be read: "+e.NATSErr.Error())
+	}
 
 	return &Verdict{
 		Code:     codeNoForwarder,
 		Level:    levelCritical,
 		Headline: sentences(reason, e.describeBacklog()),
 		Since:    e.outageSince(),
-		Detail:   e.describeRetention(),
+		Detail:   detail,
 		Next:     &NextStep{Text: "If a forwarder is running, check its log. Otherwise, start one:", Command: e.Outbox.Command("start")},
 		reason:   reason,
 	}
@@ -202,7 +208,7 @@ func (e *evidence) standbyNotReady() *Verdict {
 
 // unknown applies if a server cannot be read, although it is not known to be down.
 func (e *evidence) unknown() *Verdict {
-	hasReadPostgres := e.Ledger != nil && e.SetupErr == nil
+	hasReadPostgres := e.Ledger != nil && e.SetupErr == nil && e.LedgerErr == nil
 	hasReadNATS := e.Stream != nil && e.NATSErr == nil
 
 	if hasReadPostgres && hasReadNATS && e.leader != "" {
@@ -210,8 +216,11 @@ func (e *evidence) unknown() *Verdict {
 	}
 
 	reason := "the servers have not been read yet"
-	if err := cmp.Or(e.PostgresErr, e.SetupErr, e.NATSErr); err != nil {
+	next := e.Outbox.Command("check")
+
+	if err := cmp.Or(e.PostgresErr, e.SetupErr, e.NATSErr, e.LedgerErr, e.ownPrivilegeErr); err != nil {
 		reason = err.Error()
+		next = cmp.Or(fault.Classify(err).Hint, next)
 	}
 
 	return &Verdict{
@@ -219,7 +228,7 @@ func (e *evidence) unknown() *Verdict {
 		Level:    levelWarning,
 		Headline: "Whether all events are delivered cannot be determined.",
 		Detail:   sentences(reason),
-		Next:     &NextStep{Text: nextStepText, Command: e.Outbox.Command("check")},
+		Next:     &NextStep{Text: nextStepText, Command: next},
 		reason:   reason,
 	}
 }
@@ -265,6 +274,7 @@ func (e *evidence) noConsumer() *Verdict {
 
 	v := warning(codeNoConsumer, e.describeThroughput()+", but the stream discards every event.", "It has interest retention and no consumer.")
 	v.Next = &NextStep{Text: "Create a consumer:", Command: "nats consumer add " + e.Outbox.Stream}
+	v.reason = "stream " + e.Outbox.Stream + " discards every event: it has interest retention and no consumer"
 
 	return v
 }

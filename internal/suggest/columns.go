@@ -145,7 +145,8 @@ func (s *suggester) askForColumn(purpose string) string {
 
 const sampleValuesSQL = `SELECT {column}::text FROM {table} WHERE {column} IS NOT NULL LIMIT 20`
 
-// dropUnusableHeaders unmaps a guessed headers column that would turn its rows into dead letters.
+// dropUnusableHeaders unmaps a guessed headers column unless there is evidence that it has headers. A wrong guess
+// would turn every row into a dead letter.
 func (s *suggester) dropUnusableHeaders(ctx context.Context) error {
 	column := s.column(decode.FieldHeaders)
 	if column == nil || s.request.Outbox.Columns.Explicit(decode.FieldHeaders) {
@@ -157,11 +158,20 @@ func (s *suggester) dropUnusableHeaders(ctx context.Context) error {
 		return err
 	}
 
-	if slices.ContainsFunc(values, isNotHeaderObject) {
-		return s.Outbox.Columns.Set(decode.FieldHeaders.String(), "")
+	values = slices.DeleteFunc(values, func(value string) bool { return wire.IsEmptyHeaders([]byte(value)) })
+
+	isStandard := column.Name == decode.FieldHeaders.String() && column.Category == catalog.CategoryUserDefined
+	hasEvidence := isStandard || len(values) > 0
+
+	if hasEvidence && !slices.ContainsFunc(values, isNotHeaderObject) {
+		return nil
 	}
 
-	return nil
+	if !hasEvidence {
+		s.note("no row shows that column %s has message headers: if it will, as a JSON object, map headers to it", pg.ReadableIdentifier(column.Name))
+	}
+
+	return s.Outbox.Columns.Set(decode.FieldHeaders.String(), "")
 }
 
 func isNotHeaderObject(value string) bool {

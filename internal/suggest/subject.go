@@ -125,7 +125,7 @@ func (s *suggester) replaceTemplate(topics topics) error {
 // buildTemplate returns the default template without the fields that have no column. It keeps the
 // prefix of the stream's subjects or of the user's template.
 func (s *suggester) buildTemplate() string {
-	template := "outbox"
+	template := s.Outbox.Slot
 
 	for _, subject := range slices.Concat(s.request.StreamSubjects, preflight.DefaultSubjects(s.Outbox.Subject)) {
 		if prefix, ok := strings.CutSuffix(subject, ".>"); ok && !strings.Contains(prefix, "*") {

@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"bytes"
 	"slices"
 	"strings"
 )
@@ -181,4 +182,16 @@ func startsC1Control[T string | []byte](value T, i int) bool {
 	}
 
 	return value[i] == 0xc2 && value[i+1] < 0xa0
+}
+
+// IsEmptyHeaders reports whether the value of a headers column means that there are none: it is blank, or JSON's null,
+// empty string or empty array. PHP encodes an empty map as an array.
+func IsEmptyHeaders(column []byte) bool {
+	column = bytes.TrimSpace(column)
+
+	if elements, isArray := bytes.CutPrefix(column, []byte("[")); isArray {
+		return string(bytes.TrimSpace(elements)) == "]"
+	}
+
+	return len(column) == 0 || string(column) == "null" || string(column) == `""`
 }

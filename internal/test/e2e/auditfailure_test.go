@@ -25,8 +25,8 @@ func TestStatusReportsAnAuditThatCannotRun(t *testing.T) {
 
 	o.forwarderDatabaseURL = testenv.WithUser(t, o.databaseURL, role, "x")
 	o.startStreaming()
-	o.waitStatus("audit-failing", 3, "streaming")
+	o.waitStatus("audit-failing", 3)
 
 	o.exec("GRANT SELECT ON outbox TO " + role)
-	o.waitStatus("delivering", 0, "streaming")
+	o.waitStatus("delivering", 0)
 }

@@ -13,13 +13,24 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
-// runBare starts a command that is given nothing but the two URLs, in the environment.
+// runBare starts a command that is given only the two URLs and, unless it is the default, the outbox's name.
 func (o *outbox) runBare(args ...string) *testenv.Program {
 	o.tb.Helper()
 
 	env := []string{"DATABASE_URL=" + o.forwarderDatabaseURL, "NATS_URL=" + o.forwarderNATSURL}
+	if o.slot != "" && o.slot != "outbox" {
+		env = append(env, "OUTBOX_CDC_SLOT="+o.slot)
+	}
 
 	return testenv.RunCommand(o.tb, testenv.Command{Path: testenv.Binary(o.tb), Args: args, Env: env})
+}
+
+// unnamed returns a copy whose bare commands name no outbox.
+func (o *outbox) unnamed() *outbox {
+	other := *o
+	other.slot = ""
+
+	return &other
 }
 
 // expectBare runs a bare command, and returns its standard output.
@@ -99,11 +110,13 @@ func TestOnCallCommandsNeedOnlyTheURLs(t *testing.T) {
 	poison := insert("elsewhere")
 	o.expectBare("wait")
 
-	expectContains(t, o.expectBare("status"), "billing.events", "payload=body", "invoices", "1 event could not be published")
+	expectContains(t, o.expectBare("status"), "1 event could not be published")
+	expectContains(t, o.expectBare("status", "--json"), "payload=body", "invoices")
+	expectContains(t, o.expectBare("check"), "payload=body", "invoices")
 	expectContains(t, o.expectBare("dead-letter", "list"), poison, "1 open")
 	expectContains(t, o.expectBare("publication", "show"), "chosen")
 
-	for _, command := range []string{"check", "verify", "setup", "migrate status", "slot show", "prune --retention 7d --dry-run"} {
+	for _, command := range []string{"verify", "setup", "migrate status", "slot show", "prune --retention 7d --dry-run"} {
 		o.expectBare(strings.Fields(command)...)
 	}
 
@@ -166,13 +179,13 @@ func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
 	for _, command := range []string{"dead-letter list", "verify", "start --http off", "check"} {
 		words := strings.Fields(command)
 
-		for _, p := range []*testenv.Program{a.runBare(words...), a.runBare(append(words, "--slot", "mistyped")...)} {
+		for _, p := range []*testenv.Program{empty.runBare(words...), a.runBare(append(words, "--slot", "mistyped")...)} {
 			expectError(t, p, exitUsage, a.slot, "--slot")
 			expectContains(t, p.Stderr(), b.slot)
 		}
 	}
 
-	all := a.runBare("status")
+	all := empty.runBare("status")
 	expectError(t, all, exitFailed, "no forwarder", "outbox-cdc start")
 
 	if lines := strings.Split(strings.TrimSpace(all.Stdout()), "\n"); len(lines) != 2 {
@@ -183,7 +196,7 @@ func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
 	a.insert("waiting", 1)
 	b.dropSlot()
 
-	p := a.runBare("status", "--json")
+	p := empty.runBare("status", "--json")
 	expectError(t, p, exitOperator, b.slot, "outbox-cdc recover --slot "+b.slot)
 
 	var list struct{ Outboxes []statusReport }
@@ -326,8 +339,12 @@ func TestPlantedSchemaRunsNoCode(t *testing.T) {
 
 			// These commands work with any stored definition.
 			if name != "whole outbox" {
-				for _, command := range []string{"check", "status", "migrate status"} {
+				for _, command := range []string{"check", "migrate status"} {
 					o.runBare(strings.Fields(command)...).WaitExit(exitOperator, testenv.Timeout)
+				}
+
+				if o.runBare("status").Wait(testenv.Timeout) == exitOK {
+					t.Error("status is green")
 				}
 			}
 

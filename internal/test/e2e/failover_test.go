@@ -191,6 +191,12 @@ func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotS
 		return nil
 	})
 
+	for _, f := range forwarders {
+		if log := f.Stderr(); strings.Count(log, `"msg":"recovered"`) > strings.Count(log, `"msg":"slot replaced"`) {
+			p.tb.Error("a forwarder has logged a recovery without replacing the slot")
+		}
+	}
+
 	if !regexp.MustCompile(change + ".*" + outcome).MatchString(logs) {
 		p.tb.Errorf("no forwarder has logged %s", outcome)
 	}
@@ -261,7 +267,7 @@ func (o *outbox) acceptOrphans(ids []string) {
 			o.tb.Fatalf("the incident names %s, want %s", summary(got[0].EventIDs), summary(ids))
 		}
 
-		o.succeed("recover", "--accept", "--yes")
+		o.succeed("accept", "incidents", "--yes")
 	}
 
 	o.waitVerdict("delivering", exitOK)

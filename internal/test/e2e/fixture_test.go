@@ -82,7 +82,7 @@ func (o *outbox) run(args ...string) *testenv.Program {
 	o.tb.Helper()
 
 	words := 1
-	if slices.Contains([]string{"dead-letter", "publication", "slot", "migrate"}, args[0]) {
+	if slices.Contains([]string{"accept", "dead-letter", "publication", "slot", "migrate"}, args[0]) {
 		words = 2
 	}
 

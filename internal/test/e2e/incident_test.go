@@ -45,7 +45,7 @@ func (o *outbox) expectIncident(f *forwarder, kind string, ids []string) {
 func (o *outbox) acceptIncident(f *forwarder, kind string) {
 	o.tb.Helper()
 
-	o.expectOutput("remaining: nothing", "recover", "--accept", "--yes")
+	o.expectOutput("incident accepted", "accept", "incidents", "--yes")
 	f.waitMetric(`outbox_cdc_incident_events{kind="`+kind+`"}`, 0)
 	o.waitVerdict("delivering", exitOK)
 	o.run("verify").WaitExit(exitOK, testenv.Timeout)
@@ -272,14 +272,16 @@ func TestAcceptNeverGivesUpOwedOrUnseenRows(t *testing.T) {
 		t.Fatalf("status reports the incidents %+v, want one without IDs", got)
 	}
 
-	// The first call accepts only the incident, although there is a gap too.
+	// No audit has reported these rows, so the operator cannot have meant them.
 	skipByAdvancingSlot(o)
-	o.expectOutput("3 owed events", "recover", "--accept", "--yes")
-	o.expectRecover(recovered{Accepted: gapSize}, "--accept", "--yes")
+
+	for _, damage := range []string{"incidents", "gap", "missing"} {
+		o.expectAccept(damage, 0)
+	}
 
 	o.startStreaming()
 	o.deliverAll()
-	o.expectStored(slices.Concat(delivered, o.idsOf("owed"))...)
+	o.expectStored(slices.Concat(delivered, o.idsOf("owed"), o.idsOf("skipped"))...)
 
 	// The moved slot is another interruption.
 	o.waitVerdict("incident", exitOperator)

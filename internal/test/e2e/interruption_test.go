@@ -120,7 +120,7 @@ func TestOtherGapsWaitEvenForANewSlot(t *testing.T) {
 			f.waitMetric("outbox_cdc_gap_events", gapSize)
 			o.waitVerdict("gap", exitOperator)
 
-			o.expectRecover(recovered{Accepted: gapSize}, "--accept", "--yes")
+			o.expectAccept("gap", gapSize)
 			o.deliverAll()
 			o.waitVerdict("delivering", exitOK)
 

@@ -132,6 +132,7 @@ func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
 		t.Run(tables, func(t *testing.T) {
 			o := newUninstalledOutbox(t, server)
 			o.slot = "debezium"
+			o.stream = "DEBEZIUM"
 			o.table = "public.outboxevent"
 			o.flags = []string{"--columns", "debezium", "--publication", "dbz_publication"}
 

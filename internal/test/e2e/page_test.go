@@ -208,7 +208,7 @@ func TestPageExplainsAStallAndAnIncident(t *testing.T) {
 	o.waitVerdict("gap", exitOperator)
 	o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")
 	o.succeed("recover")
-	f.expectPage("incident", http.StatusOK, "Events have been lost or orphaned", "recover --accept --yes")
+	f.expectPage("incident", http.StatusOK, "Events have been lost or orphaned", "accept incidents --yes")
 }
 
 func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {

@@ -21,6 +21,7 @@ func newRecipeOutbox(t *testing.T, natsURL string) *outbox {
 
 	return newOutbox(t, natsURL, func(o *outbox) {
 		o.stream = "OUTBOX"
+		o.env = []string{"OUTBOX_CDC_SLOT=" + o.slot} // The server is shared, so the name cannot be the default.
 		o.definition = []string{"--subject", "outbox.{aggregate_type}.{event_type}"}
 	})
 }

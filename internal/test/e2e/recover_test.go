@@ -35,8 +35,8 @@ func (o *outbox) dropSlot() {
 
 // recovered is the JSON output of recover.
 type recovered struct {
-	Queued, Accepted, Refill int
-	Slot                     string
+	Queued, Refill int
+	Slot           string
 }
 
 // expectRecover runs recover and checks its report.

@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -93,7 +94,7 @@ func (r *runbook) begin(env ...string) *testenv.Program {
 	return testenv.RunCommand(r.tb, testenv.Command{
 		Path: "bash",
 		Args: []string{"-euxc", block.script()},
-		Env: append(env,
+		Env: append(slices.Concat(r.env, env),
 			"PATH="+filepath.Dir(testenv.Binary(r.tb))+":"+os.Getenv("PATH"),
 			"DATABASE_URL="+r.databaseURL,
 			"NATS_URL="+r.natsURL,

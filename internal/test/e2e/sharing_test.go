@@ -106,7 +106,7 @@ func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
 	team := o.sibling(inTable("other"), func(o *outbox) { o.flags = []string{"--state-schema", "team"} })
 	team.dropSlot()
 	expectError(t, team.run("status"), exitOperator, "does not exist", "recover --slot "+team.slot+" --state-schema team$")
-	expectError(t, o.runBare("status"), exitFailed, "no forwarder", "start --slot "+o.slot+"$")
+	expectError(t, o.unnamed().runBare("status"), exitFailed, "no forwarder", "start --slot "+o.slot+"$")
 }
 
 func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
@@ -175,7 +175,7 @@ func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
 	admin.sibling(as("b"), inTable("b.payments"))
 
 	// Neither team owns the database, so a superuser has to say whose schema it trusts.
-	update := []string{"setup", "--update", "--format", "payload", "--state-schema", "state_a"}
+	update := []string{"setup", "--update", "--format", "payload", "--state-schema", "state_a", "--slot", first.slot}
 	expectError(t, admin.runBare(update...), exitOperator, "belongs to role a", "--table")
 	admin.expectBare(append(update, "--table", "a.orders")...)
 

@@ -22,6 +22,8 @@ type shownEvent struct {
 	Sequence    uint64
 	Position    string
 	Hint        string
+	AcceptedBy  string `json:"accepted_by"`
+	AcceptedAt  string `json:"accepted_at"`
 	Consumers   []struct {
 		Name         string
 		Acknowledged *bool
@@ -103,8 +105,8 @@ func TestShowFollowsEventsThroughEachState(t *testing.T) {
 	o.succeed("recover")
 	o.expectStates([]string{"lost"}, gap[0])
 
-	o.succeed("recover", "--accept", "--yes")
-	o.expectStates([]string{"skipped"}, gap[0])
+	o.succeed("accept", "incidents", "--yes")
+	o.expectAcceptedBy(gap[0])
 
 	expectError(t, o.run("show", "--aggregate", "order/none"), exitOperator, "no event", "--event-id")
 	expectError(t, o.run("show"), exitUsage, "either", "--help")
@@ -253,4 +255,58 @@ func TestShowCreditsNoConsumerWithARemovedMessage(t *testing.T) {
 	if event := o.expectStates([]string{"delivered"}, "--aggregate", "order/42")[0]; event.Consumers[0].Acknowledged != nil {
 		t.Errorf("the discarded event is acknowledged: %t", *event.Consumers[0].Acknowledged)
 	}
+}
+
+// runHint runs the command that the hint of a failed one gives, and returns its output.
+func (o *outbox) runHint(args ...string) string {
+	o.tb.Helper()
+
+	failed := o.run(args...)
+	failed.WaitExit(exitOperator, testenv.Timeout)
+
+	_, hint, _ := strings.Cut(failed.Stderr(), "hint: outbox-cdc ")
+	if hint == "" {
+		o.tb.Fatalf("%s hints at no command: %s", args, failed.Stderr())
+	}
+
+	hinted := o.run(strings.Fields(hint)...)
+	hinted.WaitExit(exitOK, testenv.Timeout)
+
+	return hinted.Stdout()
+}
+
+func TestMistakenEventIDGetsAWorkingHint(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	id := o.insertEvent("42", "{}", "elsewhere")
+	o.startStreaming()
+	o.deliverAll()
+
+	for _, args := range [][]string{{"show", "order/42"}, {"dead-letter", "show", "1"}, {"dead-letter", "discard", "1", "--yes"}} {
+		if output := o.runHint(args...); !strings.Contains(output, id) {
+			t.Errorf("the hint of %s does not show %s: %s", args, id, output)
+		}
+	}
+
+	o.exec("UPDATE outbox SET topic = NULL")
+	o.runHint("dead-letter", "retry", "1")
+	o.waitStored(1)
+}
+
+func TestShowWithoutNATSPrintsWhatPostgreSQLKnows(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NATS(t)
+	o := newOutbox(t, server.URL())
+	o.deliverAndStop("42", 1)
+	o.insertEvent("42", "{}")
+	server.Stop()
+
+	events := documentOf[struct{ Events []shownEvent }](o, exitFailed, "show", "--aggregate", "order/42").Events
+	if len(events) != 2 || events[0].State != "delivered" || events[0].Sequence != 1 || events[1].State != "waiting" {
+		t.Errorf("got %+v, want a delivered and a waiting event", events)
+	}
+
+	expectError(t, o.run("show", "--aggregate", "order/none"), exitFailed, "no event.*NATS", ".")
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// waitStatus waits until status reports this verdict, exit code and state.
-func (o *outbox) waitStatus(verdict string, exitCode int, state string) (document status.Document) {
+// waitStatus waits until status reports this verdict and exit code.
+func (o *outbox) waitStatus(verdict string, exitCode int) (document status.Document) {
 	o.tb.Helper()
 
 	testenv.Eventually(o.tb, testenv.Timeout, func() error {
@@ -26,9 +26,9 @@ func (o *outbox) waitStatus(verdict string, exitCode int, state string) (documen
 			return fmt.Errorf("parse status: %w: %s", err, p.Stderr())
 		}
 
-		matches := document.Verdict.Code == verdict && code == exitCode && document.State == state
+		matches := document.Verdict.Code == verdict && code == exitCode
 		if !matches {
-			return fmt.Errorf("status exited with %d, want %d, %s and %s: %s", code, exitCode, verdict, state, p.Stdout())
+			return fmt.Errorf("status exited with %d, want %d and %s: %s", code, exitCode, verdict, p.Stdout())
 		}
 		return nil
 	})
@@ -45,7 +45,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		FROM generate_series(1, 3)`
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.waitStatus("no-forwarder", 1, "stopped")
+	o.waitStatus("no-forwarder", 1)
 
 	// Other tables, skipped IDs, backdated rows and rollbacks must not distort the backlog.
 	start := time.Now()
@@ -58,7 +58,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		"BEGIN; "+insertBackdated+"; ROLLBACK",
 	)
 
-	report := o.waitStatus("no-forwarder", 1, "stopped")
+	report := o.waitStatus("no-forwarder", 1)
 	if *report.WaitingEvents != 3 {
 		t.Errorf("%d events are waiting, want 3", *report.WaitingEvents)
 	}
@@ -72,7 +72,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 	o.startStandby("--recover=false")
 	o.waitConfirmed()
 
-	report = o.waitStatus("delivering", 0, "streaming")
+	report = o.waitStatus("delivering", 0)
 	if len(report.Standbys) != 1 || report.Standbys[0] == *report.Leader {
 		t.Errorf("want the leader and one standby forwarder, under different names: %+v", report)
 	}
@@ -82,23 +82,23 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 
 	postgres, nats := o.useProxies()
 	nats.Cut()
-	o.waitStatus("nats-unreachable", 1, "stopped")
+	o.waitStatus("nats-unreachable", 1)
 
 	postgres.Cut()
-	report = o.waitStatus("postgres-unreachable", 1, "stopped")
+	report = o.waitStatus("postgres-unreachable", 1)
 	if report.WaitingEvents != nil {
 		t.Error("status reports a backlog although PostgreSQL is unreachable")
 	}
 
 	o.bypassProxies()
 	o.exec("ALTER TABLE outbox ALTER id RESTART 1", insertBackdated)
-	o.waitStatus("stalled", 1, "stopped")
+	o.waitStatus("stalled", 1)
 
 	o.dropSlot()
-	o.waitStatus("slot-missing", 3, "slot-missing")
+	o.waitStatus("slot-missing", 3)
 
 	o.exec("DROP TABLE outbox, other")
-	o.waitStatus("table-missing", 3, "not-set-up")
+	o.waitStatus("table-missing", 3)
 }
 
 func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
@@ -129,7 +129,7 @@ func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
 	o.recreateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.InterestPolicy })
 	o.startStreaming()
 
-	o.waitStatus("no-consumer", 0, "streaming")
+	o.waitStatus("no-consumer", 3)
 }
 
 func TestLongCommandsLogTheirProgress(t *testing.T) {

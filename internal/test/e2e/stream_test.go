@@ -205,6 +205,13 @@ func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 		"JetStream API": `{user: fwd, password: right, permissions: {publish: {deny: ["$JS.API.>"]}}}`,
 	}
 
+	hints := map[string]string{
+		"password":      "password",
+		"publish":       `publish to \w+\.>, which`,
+		"reply inbox":   `subscribe to _INBOX\.>`,
+		"JetStream API": `publish to \$JS\.API\.STREAM\.INFO\.\w+$`,
+	}
+
 	for name, revokedUser := range revokedUsers {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -224,7 +231,7 @@ func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 			// The running forwarder waits, whereas a new one exits.
 			o.insert("during", 20)
 			f.waitNotReady()
-			expectError(t, o.start("--ack-timeout", "1s").Program, exitOperator, ".", ".")
+			expectError(t, o.start("--ack-timeout", "1s").Program, exitOperator, ".", hints[name])
 
 			server.Reload(natsUsers(validUser))
 			o.insert("after", 5)

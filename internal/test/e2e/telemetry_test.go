@@ -88,8 +88,7 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 
 	// The keys are spelled out here because clients depend on them.
 	var document struct {
-		State      string `json:"state"`
-		Delivering bool   `json:"delivering"`
+		Delivering bool `json:"delivering"`
 		Slot       struct {
 			Name   string `json:"name"`
 			Exists bool   `json:"exists"`
@@ -108,7 +107,7 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	want := fmt.Sprintf("{streaming true {%s true true} {100} {%s 100}}", o.slot, o.rows()[99])
+	want := fmt.Sprintf("{true {%s true true} {100} {%s 100}}", o.slot, o.rows()[99])
 	if got := fmt.Sprint(document); got != want {
 		t.Errorf("GET /status: %s, want %s", got, want)
 	}

@@ -132,7 +132,7 @@ func TestAllOutputsAgreeOnEachVerdict(t *testing.T) {
 	o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")
 	o.succeed("recover")
 	o.expectEverywhere(f, "incident", exitOperator, ready)
-	o.succeed("recover", "--accept", "--yes")
+	o.succeed("accept", "incidents", "--yes")
 
 	o.dropSlot()
 	o.expectEverywhere(f, "slot-missing", exitOperator, notReady)
@@ -344,7 +344,7 @@ func TestTerminatedIdleSessionsLeaveTheWALSender(t *testing.T) {
 
 	// Only an observation that was made afterwards can show this.
 	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.InterestPolicy })
-	o.expectEverywhere(f, "no-consumer", exitOK, http.StatusOK)
+	o.expectEverywhere(f, "no-consumer", exitOperator, http.StatusOK)
 
 	if now := o.walsenderPID(); now != walsender {
 		t.Errorf("the WAL sender has changed from %s to %s", walsender, now)
@@ -383,7 +383,7 @@ func TestLastFailoverOutlastsTheForwarder(t *testing.T) {
 		return nil
 	})
 
-	p.succeed("recover", "--accept", "--yes")
+	p.succeed("accept", "incidents", "--yes")
 	f.stop()
 
 	p.run("status").WaitLine(`last failover +\d{4}-.*, `+want, testenv.Timeout)

@@ -21,6 +21,8 @@ type verification struct {
 	Duplicates []struct{ Sequences []uint64 }
 	Inversions []struct{ Sequences []uint64 } `json:"order_inversions"`
 	Unknown    int                            `json:"unknown_count"`
+	Skipped    int                            `json:"skipped_count"`
+	AgedOut    int                            `json:"aged_out_count"`
 	OK         bool
 }
 

@@ -21,11 +21,14 @@ func TestWaitReportsAMissingOrRecreatedStream(t *testing.T) {
 	expectError(t, o.run("wait", "--timeout", "3s"), exitOperator, "does not exist", "setup")
 }
 
-func TestWaitWithoutAForwarderExitsWith1(t *testing.T) {
+func TestWaitGivesTheCauseOfTheVerdict(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.insert("a", 1)
+	expectError(t, o.run("wait", "--timeout", "100ms"), exitFailed, "No forwarder holds the slot", "outbox-cdc start")
 
-	o.run("wait", "--timeout", "100ms").WaitExit(1, testenv.Timeout)
+	_, nats := o.useProxies()
+	nats.Cut()
+	expectError(t, o.run("wait", "--timeout", "100ms"), exitFailed, "NATS is unreachable", "nats server check")
 }

@@ -1,0 +1,75 @@
+package forwarder
+
+import (
+	"log/slog"
+	"time"
+)
+
+// reasonRefill is the reason of the events that the stream has lost, whether in a rollback or by being recreated.
+const reasonRefill = "refill"
+
+// republishingLog logs each run of owed events that have the same reason. A run ends with the last owed event, or
+// with the session. It is used only by the publisher's goroutine.
+type republishingLog struct {
+	// reason is empty between runs.
+	reason    string
+	events    int
+	startedAt time.Time
+}
+
+// settled counts those of the entries that this session has published. An event whose acknowledgement was lost
+// is among the skipped ones.
+func (r *republishingLog) settled(log *slog.Logger, entries []*entry) {
+	for _, e := range entries {
+		if e.owed && e.sent && !e.isOmitted() {
+			r.add(log, e)
+		}
+
+		if e.isLastOwed {
+			r.finish(log)
+		}
+	}
+}
+
+func (r *republishingLog) add(log *slog.Logger, e *entry) {
+	reason := e.event.Republished
+	effect := "they are not in commit order"
+
+	if e.restored {
+		reason = reasonRefill
+		effect = "the events that the stream has lost return in their original order"
+	}
+
+	// The slot itself has sent an event at a position that an owed receipt only marks.
+	if reason == "" {
+		return
+	}
+
+	if reason != r.reason {
+		r.finish(log)
+		log.Info("publishing from the table", "reason", reason, "effect", effect)
+
+		*r = republishingLog{reason: reason, startedAt: time.Now()}
+	}
+
+	r.events++
+}
+
+func (r *republishingLog) finish(log *slog.Logger) {
+	r.end(log, "published from the table")
+}
+
+// interrupt is for the end of a session. The next one continues with a run of its own.
+func (r *republishingLog) interrupt(log *slog.Logger) {
+	r.end(log, "publishing from the table interrupted")
+}
+
+func (r *republishingLog) end(log *slog.Logger, message string) {
+	if r.reason == "" {
+		return
+	}
+
+	log.Info(message, "reason", r.reason, "events", r.events, "duration_seconds", time.Since(r.startedAt).Seconds())
+
+	*r = republishingLog{}
+}

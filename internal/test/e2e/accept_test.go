@@ -1,0 +1,183 @@
+package e2e
+
+import (
+	"regexp"
+	"slices"
+	"testing"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// expectAccept accepts one kind of damage, and checks how many events that has given up.
+func (o *outbox) expectAccept(damage string, want int) {
+	o.tb.Helper()
+
+	if got := documentOf[struct{ Accepted int }](o, exitOK, "accept", damage, "--yes").Accepted; got != want {
+		o.tb.Fatalf("accept %s has given up %d events, want %d", damage, got, want)
+	}
+}
+
+// expectAcceptedBy checks that show attributes an event to the role of the test.
+func (o *outbox) expectAcceptedBy(id string) {
+	o.tb.Helper()
+
+	event := o.expectStates([]string{"skipped"}, id)[0]
+	if role := o.value("SELECT session_user::text"); event.AcceptedBy != role || event.AcceptedAt == "" {
+		o.tb.Errorf("got %+v, want it accepted by %s", event, role)
+	}
+}
+
+func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
+	t.Parallel()
+
+	for name, c := range map[string]struct {
+		// damage leaves no forwarder running.
+		damage  func(*outbox)
+		command []string
+		output  string
+		skipped int
+	}{
+		"incidents": {
+			damage: func(o *outbox) {
+				o.exec("INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) SELECT source, 'lost', '{a}' FROM outbox_cdc.outbox_source")
+			},
+			command: []string{"accept", "incidents", "--yes"},
+			output:  "incident accepted",
+		},
+		"gap": {
+			damage: func(o *outbox) {
+				skipByAdvancingSlot(o)
+
+				f := o.startStreaming("--recover=false")
+				f.waitLog("gap found")
+				f.stop()
+			},
+			command: []string{"accept", "gap", "--yes"},
+			output:  "3 events will never be published",
+			skipped: gapSize,
+		},
+		"deleted message": {
+			damage: func(o *outbox) {
+				if err := o.openStream().DeleteMsg(o.tb.Context(), 2); err != nil {
+					o.tb.Fatal(err)
+				}
+			},
+			command: []string{"accept", "missing", "--yes"},
+			output:  "1 event will never be published",
+			skipped: 1,
+		},
+		"recreated stream": {
+			damage:  func(o *outbox) { o.recreateStream(func(*jetstream.StreamConfig) {}) },
+			command: []string{"accept", "missing", "--yes"},
+			output:  "4 events will never be published",
+			skipped: 4,
+		},
+		"dead letter": {
+			damage: func(o *outbox) {
+				o.insertEvent("dead", "{}", "elsewhere")
+				o.deliverAndStop("newer", 1)
+			},
+			command: []string{"dead-letter", "discard", "--all", "--yes"},
+			output:  "discarded 1 dead letter",
+			skipped: 1,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			o.deliverAndStop("old", 4)
+			c.damage(o)
+
+			// The damage is also accepted while rows are waiting for a lost slot.
+			o.insert("earlier", 2)
+			o.dropSlot()
+			o.expectOutput(c.output, c.command...)
+
+			o.insert("waiting", 5)
+
+			ledger := o.value(ledgerSQL)
+			o.succeed(c.command...)
+			o.expectValue(ledger, ledgerSQL)
+
+			if slots := o.query("SELECT slot_name::text FROM pg_replication_slots WHERE slot_name = $1", o.slot); len(slots) > 0 {
+				t.Error("the slot has been replaced")
+			}
+
+			o.startStreaming()
+			o.deliverAll()
+
+			published := o.publishedIDs()
+			waiting := slices.Concat(o.idsOf("earlier"), o.idsOf("waiting"))
+
+			if !slices.Equal(published[max(0, len(published)-len(waiting)):], waiting) {
+				t.Errorf("the stream holds %s, want it to end with %s", summary(published), summary(waiting))
+			}
+
+			if got := documentOf[verification](o, exitOK, "verify"); got.Skipped != c.skipped || got.AgedOut != 0 {
+				t.Errorf("verify: %+v, want %d skipped events and none aged out", got, c.skipped)
+			}
+		})
+	}
+}
+
+func TestEachAcceptLeavesTheOtherDamage(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("old", 3)
+	skipByAdvancingSlot(o)
+
+	if err := o.openStream().DeleteMsg(t.Context(), 2); err != nil {
+		t.Fatal(err)
+	}
+
+	o.startStreaming("--recover=false").waitLog("gap found")
+
+	o.expectAccept("incidents", 0)
+	o.expectAccept("missing", 1)
+	o.expectAcceptedBy(o.idsOf("old")[1])
+	o.waitVerdict("gap", exitOperator)
+
+	o.expectAccept("gap", gapSize)
+	o.expectAcceptedBy(o.idsOf("skipped")[0])
+	o.waitVerdict("delivering", exitOK)
+}
+
+func TestLogTellsWhatIsPublishedFromTheTable(t *testing.T) {
+	t.Parallel()
+
+	// Each function leaves 5 events to be published from the table.
+	for reason, owe := range map[string]func(*outbox){
+		"refill": func(o *outbox) {
+			o.recreateStream(func(*jetstream.StreamConfig) {})
+			o.succeed("recover")
+		},
+		"recover": func(o *outbox) {
+			o.insert("waiting", 5)
+			o.dropSlot()
+		},
+		"replay": func(o *outbox) {
+			o.succeed("replay", "--aggregate", "order/old", "--yes")
+		},
+	} {
+		t.Run(reason, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			expectNoOutput(t, o.deliverAndStop("old", 5).Program, regexp.MustCompile(`"msg":"[^"]*from the table`))
+			owe(o)
+
+			f := o.start()
+
+			if begin := f.waitLog("publishing from the table"); begin["reason"] != reason {
+				t.Errorf("the first record is %v", begin)
+			}
+			if end := f.waitLog("published from the table"); end["reason"] != reason || end["events"] != 5.0 {
+				t.Errorf("the last record is %v, want 5 events", end)
+			}
+		})
+	}
+}
