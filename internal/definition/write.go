@@ -29,11 +29,11 @@ WHERE slot = %s AND NOT removing
   AND (` + changeableColumns + `) = (%s);
 `
 
-	// renameOthersSQL keeps the outboxes of a table together. Prune would otherwise take one that still has
-	// the former name for that of another table, and delete the rows that it has yet to deliver.
+	// renameOthersSQL keeps the outboxes of a table together. It goes by the table that their ledgers have recorded,
+	// because another table may have taken the former name.
 	renameOthersSQL = `UPDATE %s
 SET (table_schema, table_name) = (%s)
-WHERE slot <> %s AND (table_schema, table_name) = (%s);
+WHERE slot <> %s AND source IN (SELECT source FROM %s WHERE table_class::oid = pg_catalog.to_regclass(%s)::oid);
 `
 
 	changeableColumns = `table_schema, table_name, columns, former_columns, payload_type, time_zone, time_unit, subject, format`
@@ -58,7 +58,9 @@ func UpdateSQL(before, after config.Outbox) string {
 		return update
 	}
 
-	return fmt.Sprintf(renameOthersSQL, definitions, tableValues(after), slot, tableValues(before)) + update
+	sources := before.StateTable("outbox_source").Sanitize()
+
+	return fmt.Sprintf(renameOthersSQL, definitions, tableValues(after), slot, sources, pg.QuoteLiteral(after.Table.Sanitize())) + update
 }
 
 func tableValues(o config.Outbox) string {

@@ -63,6 +63,13 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 // publishTableHint returns the fix for a table that is not in the publication. After a swap, the publication has
 // followed the former table to its new name.
 func publishTableHint(inst *catalog.Installation) string {
+	// Without its filter, each shard would publish every row.
+	for _, entry := range inst.Publication.Tables {
+		if inst.Renamed != nil && entry.RowFilter != nil && mayAlterPublication(inst) {
+			return alterPublication(inst, fmt.Sprintf("SET TABLE %s WHERE (%s)", catalog.SQLName(inst.Outbox.Table), *entry.RowFilter))
+		}
+	}
+
 	if inst.Renamed != nil && mayAlterPublication(inst) {
 		return ResetPublishedTables(inst)
 	}

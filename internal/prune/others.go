@@ -7,6 +7,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -51,6 +52,10 @@ func (p *pruner) otherRoutes(ctx context.Context) ([]*route, error) {
 
 	for _, other := range others {
 		if !slices.Contains(relatives, other.Table) {
+			if err := p.refuseRenamed(ctx, other, relatives); err != nil {
+				return nil, err
+			}
+
 			continue
 		}
 
@@ -76,6 +81,20 @@ func (p *pruner) otherRoutes(ctx context.Context) ([]*route, error) {
 	}
 
 	return routes, nil
+}
+
+// refuseRenamed fails if another outbox shares the rows, but still has a former name of their table.
+func (p *pruner) refuseRenamed(ctx context.Context, other config.Outbox, relatives []decode.TableName) error {
+	if other.StateSchema != p.outbox.StateSchema {
+		return nil
+	}
+
+	renamed, err := catalog.ReadRenamedTable(ctx, p.conn, other)
+	if renamed == nil || !slices.Contains(relatives, renamed.Name) {
+		return err
+	}
+
+	return noProofError(other, fault.NewOperator(fault.CodeTableMissing, "its table has been renamed", "", nil))
 }
 
 // noProofError keeps a failure of another outbox from being taken for one of the pruned outbox.

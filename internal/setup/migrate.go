@@ -36,6 +36,9 @@ func Migrate(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
 
 		return fault.NewOperator(fault.CodeSchemaConflict, message, "rename that table, or use another schema", err)
 	}
+	if pg.SQLState(err) == pgerrcode.DuplicateFunction {
+		return fault.NewOperator(fault.CodeSchemaConflict, "", "repeat the command with another --table", err)
+	}
 	if err != nil {
 		return explainDenial(fmt.Errorf("apply migrations: %w", err))
 	}

@@ -126,7 +126,7 @@ func ClassifyStartError(outbox config.Outbox, err error) error {
 
 // HintMissingColumn is the advice for rows in the slot that do not fit the mapping.
 const HintMissingColumn = "with setup --update --columns, follow a renamed column, or leave out a new one until those rows are delivered; " +
-	"failing that, run slot drop --yes and recover, which publish only the events whose rows still exist"
+	"failing that, run slot drop --yes and recover with this outbox's --slot, which publish only the events whose rows still exist"
 
 // ClassifyDecoderError classifies an error from decoding the messages of a slot.
 func ClassifyDecoderError(err error) error {

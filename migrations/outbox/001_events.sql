@@ -1,3 +1,18 @@
+-- After a table has been renamed, its function may still have the former name. Replacing that would
+-- divert the events of its producers to the new table.
+DO $guard$
+DECLARE
+  table_name    text := $name${table}$name$;
+  function_name text := $name${append}$name$;
+  definition    text := pg_catalog.pg_get_functiondef(pg_catalog.to_regproc(function_name));
+BEGIN
+  IF pg_catalog.to_regclass(table_name) IS NULL AND pg_catalog.strpos(definition, table_name) = 0 THEN
+    RAISE duplicate_function USING MESSAGE = pg_catalog.format(
+      'function %s writes to another table than %s, so this outbox needs another --table', function_name, table_name);
+  END IF;
+END
+$guard$;
+
 -- Producers insert events in the same transaction as the change that they describe. Only inserts
 -- are published. The composite unique index also serves lookups by aggregate.
 -- The event ID is a version 7 UUID. Unlike a random one, it is added to the end of its index, so an

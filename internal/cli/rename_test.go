@@ -1,0 +1,68 @@
+package cli_test
+
+import (
+	"maps"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// another returns the environment of a further outbox in the same database.
+func (env environment) another() environment {
+	other := maps.Clone(env)
+	other["OUTBOX_CDC_SLOT"] = testenv.UniqueName("other")
+
+	return other
+}
+
+func TestNewTableNeverTakesOverAnAppendFunction(t *testing.T) {
+	t.Parallel()
+
+	const followSQL = `
+		DO $$ BEGIN
+			EXECUTE replace(pg_get_functiondef('outbox_append'::regproc), '"public"."outbox"', 'public.events');
+		END $$`
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup")
+	env.exec(t, "ALTER TABLE outbox RENAME TO events", followSQL)
+	env.run(t, 0, "setup", "--update", "--table", "events")
+
+	_, stderr := env.another().run(t, 3, "setup")
+	expectContains(t, stderr, "writes to another table")
+
+	env.start(t, "start", "--http", "off")
+	env.exec(t, "SELECT outbox_append('order', '1', 'Placed', '{}')")
+	env.waitMessage(t, 1)
+}
+
+func TestRenameSparesTheOutboxOfANamesake(t *testing.T) {
+	t.Parallel()
+
+	former := newEnvironment(t)
+	former.run(t, 0, "setup")
+	former.exec(t, "ALTER TABLE outbox RENAME TO legacy", "CREATE TABLE outbox (LIKE legacy INCLUDING ALL)")
+
+	namesake := former.another()
+	namesake.run(t, 0, "setup")
+	former.run(t, 0, "setup", "--update", "--table", "legacy")
+
+	namesake.start(t, "start", "--http", "off")
+	namesake.exec(t, "SELECT outbox_append('order', '1', 'Placed', '{}')")
+	namesake.waitMessage(t, 1)
+}
+
+func TestPruneWaitsForAnOutboxToFollowARename(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup")
+	env.exec(t, "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, occurred_at) VALUES ('order', '1', 'Placed', '2001-01-01')",
+		"ALTER TABLE outbox RENAME TO events")
+
+	other := env.another()
+	other.run(t, 0, "setup", "--table", "events", "--backfill", "none")
+
+	_, stderr := other.run(t, 3, "prune", "--retention", "1h")
+	expectContains(t, stderr, "has been renamed")
+}
