@@ -83,7 +83,7 @@ func TestUnsetFieldsAssertNothing(t *testing.T) {
 	defined.Format = relay.FormatPayload
 	must(t, relay.Setup(t.Context(), defined))
 
-	cfg := relay.Config{DatabaseURL: defined.DatabaseURL, NATSURL: defined.NATSURL, Logger: defined.Logger}
+	cfg := relay.Config{Slot: defined.Slot, DatabaseURL: defined.DatabaseURL, NATSURL: defined.NATSURL, Logger: defined.Logger}
 	must(t, relay.Setup(t.Context(), cfg))
 
 	differing := cfg

@@ -328,7 +328,7 @@ func TestTopicsNeedOnlyStreamSubjects(t *testing.T) {
 	env.exec(t, "CREATE TABLE outbox (id bigserial PRIMARY KEY, topic text, payload text)")
 
 	// An empty table reveals no topics.
-	expectContains(t, env.suggestedFlags(t), "topic= --subject 'outbox.{event_type}'")
+	expectContains(t, env.suggestedFlags(t), "topic= --subject '"+env["OUTBOX_CDC_SLOT"]+".{event_type}'")
 	expectContains(t, env.suggestedFlags(t, "--stream-subjects", "order.>"), "--subject '{topic}'")
 
 	env["OUTBOX_CDC_COLUMNS"] = "event_id=id"
@@ -623,16 +623,18 @@ func TestStreamIsSharedOnlyOnRequest(t *testing.T) {
 	env := newEnvironment(t)
 
 	js := testenv.JetStream(t, env["NATS_URL"])
-	_, err := js.CreateStream(t.Context(), jetstream.StreamConfig{Name: "OUTBOX", Subjects: []string{"outbox.>"}})
+	prefix := env["OUTBOX_CDC_SLOT"]
+
+	_, err := js.CreateStream(t.Context(), jetstream.StreamConfig{Name: env.stream(), Subjects: []string{prefix + ".>"}})
 	must(t, err)
-	_, err = js.Publish(t.Context(), "outbox.foreign", nil)
+	_, err = js.Publish(t.Context(), prefix+".foreign", nil)
 	must(t, err)
 
 	_, stderr := env.run(t, 3, "setup")
 	expectContains(t, stderr, "holds the messages of another publisher")
-	expectContains(t, stderr, "share it with --stream OUTBOX")
+	expectContains(t, stderr, "share it with --stream "+env.stream())
 
-	env.run(t, 0, "setup", "--stream", "OUTBOX")
+	env.run(t, 0, "setup", "--stream", env.stream())
 	env.run(t, 0, "setup")
 	env.start(t, "start", "--http", "off")
 	env.exec(t, "SELECT outbox_append('order', '1', 'Placed', '{}')")

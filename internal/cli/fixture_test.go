@@ -1,6 +1,7 @@
 package cli_test
 
 import (
+	"cmp"
 	"encoding/json"
 	"os"
 	"os/exec"
@@ -29,7 +30,7 @@ func newEnvironment(t *testing.T) environment {
 
 // stream returns the default name of the outbox's stream.
 func (env environment) stream() string {
-	return strings.ToUpper(env["OUTBOX_CDC_SLOT"])
+	return strings.ToUpper(cmp.Or(env["OUTBOX_CDC_SLOT"], "outbox"))
 }
 
 // start runs the binary in the background.

@@ -36,20 +36,20 @@ func TestNewTableNeverTakesOverAnAppendFunction(t *testing.T) {
 	env.waitMessage(t, 1)
 }
 
-func TestRenameSparesTheOutboxOfANamesake(t *testing.T) {
+func TestRenameSparesTheOutboxOfASuccessor(t *testing.T) {
 	t.Parallel()
 
 	former := newEnvironment(t)
 	former.run(t, 0, "setup")
 	former.exec(t, "ALTER TABLE outbox RENAME TO legacy", "CREATE TABLE outbox (LIKE legacy INCLUDING ALL)")
 
-	namesake := former.another()
-	namesake.run(t, 0, "setup")
+	successor := former.another()
+	successor.run(t, 0, "setup")
 	former.run(t, 0, "setup", "--update", "--table", "legacy")
 
-	namesake.start(t, "start", "--http", "off")
-	namesake.exec(t, "SELECT outbox_append('order', '1', 'Placed', '{}')")
-	namesake.waitMessage(t, 1)
+	successor.start(t, "start", "--http", "off")
+	successor.exec(t, "SELECT outbox_append('order', '1', 'Placed', '{}')")
+	successor.waitMessage(t, 1)
 }
 
 func TestPruneWaitsForAnOutboxToFollowARename(t *testing.T) {

@@ -125,7 +125,7 @@ func (n *node) relayLogLine(line string) {
 		}
 	}
 
-	n.pair.log.Log(ctx, header.Level, header.Message, attrs...)
+	n.pair.log.Log(ctx, header.Level, header.Message, attrs...) //nolint:sloglint // It is another process's record.
 }
 
 func (n *node) state() forwarder.State {

@@ -56,20 +56,22 @@ func (r *republishingLog) add(log *slog.Logger, e *entry) {
 }
 
 func (r *republishingLog) finish(log *slog.Logger) {
-	r.end(log, "published from the table")
+	if r.reason != "" {
+		r.end(log).Info("published from the table")
+	}
 }
 
 // interrupt is for the end of a session. The next one continues with a run of its own.
 func (r *republishingLog) interrupt(log *slog.Logger) {
-	r.end(log, "publishing from the table interrupted")
+	if r.reason != "" {
+		r.end(log).Info("publishing from the table interrupted")
+	}
 }
 
-func (r *republishingLog) end(log *slog.Logger, message string) {
-	if r.reason == "" {
-		return
-	}
-
-	log.Info(message, "reason", r.reason, "events", r.events, "duration_seconds", time.Since(r.startedAt).Seconds())
-
+// end forgets the run, and returns a logger that describes it.
+func (r *republishingLog) end(log *slog.Logger) *slog.Logger {
+	run := *r
 	*r = republishingLog{}
+
+	return log.With("reason", run.reason, "events", run.events, "duration_seconds", time.Since(run.startedAt).Seconds())
 }

@@ -22,8 +22,10 @@ const (
 type Operations uint8
 
 const (
-	// Start is the beginning of a forwarder's session, and Publish what a leader does once it has begun.
+	// Start is the beginning of a forwarder's session.
 	Start Operations = 1 << iota
+
+	// Publish is what a leader does once its session has begun.
 	Publish
 
 	// Setup is the command that creates the missing parts.

@@ -51,7 +51,7 @@ func (p *Plan) inspectStream(ctx context.Context) (*Action, preflight.Findings, 
 	}
 
 	// The other fixes would adapt a stream that is not ours.
-	if sharing.Fault() != nil {
+	if len(sharing.Failures()) > 0 {
 		return nil, sharing, nil
 	}
 

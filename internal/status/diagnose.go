@@ -93,6 +93,8 @@ func exitError(v Verdict, failure *fault.Error) error {
 	case codeNoForwarder, fault.CodePostgresUnreachable, fault.CodeNATSUnreachable, fault.CodeStalled, fault.CodeStreamRolledBack:
 		err.Class = fault.Transient
 		err.What = "not delivering: " + v.reason
+	default:
+		// Every other verdict needs an operator.
 	}
 
 	return err

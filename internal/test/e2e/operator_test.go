@@ -63,7 +63,7 @@ var misconfigurations = map[string]struct {
 	"publication without a column": {
 		minPostgres: 15,
 		sql:         "ALTER PUBLICATION SLOT SET TABLE outbox (event_id, event_type, aggregate_type)",
-		wantError:   "payload",
+		wantError:   "omits column",
 		wantHint:    "ALTER PUBLICATION",
 	},
 	"missing table": {

@@ -130,7 +130,9 @@ func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
 	orders.expectAll()
 
 	payments := newService()
-	p := payments.runBare("setup")
+	expectError(t, payments.runBare("setup"), exitOperator, "another publisher", "share it with --stream OUTBOX")
+
+	p := payments.runBare("setup", "--stream", "OUTBOX")
 	p.WaitExit(exitOK, testenv.Timeout)
 	expectContains(t, p.Stderr(), "another publisher")
 
@@ -141,7 +143,7 @@ func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
 
 	payments.stream = "PAYMENTS"
 	expectError(t, payments.runBare("setup", "--stream", "PAYMENTS"), exitOperator, "already has subject",
-		"setup --stream PAYMENTS --subject '"+strings.ReplaceAll(ownSubject, "{", `\{`))
+		"repeat the command with --subject '"+strings.ReplaceAll(ownSubject, "{", `\{`))
 	payments.expectBare("setup", "--stream", "PAYMENTS", "--subject", ownSubject)
 	payments.startStreaming()
 
