@@ -147,13 +147,6 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			fix:   "migrate up",
 		},
 		{
-			name:  "installed without setup",
-			sql:   []string{"DELETE FROM outbox_cdc.outbox_source"},
-			level: preflight.LevelWarn,
-			code:  fault.CodeBackfillMissing,
-			fix:   "outbox-cdc setup",
-		},
-		{
 			name:  "rows without a backfill",
 			sql:   []string{"DELETE FROM outbox_cdc.outbox_source", appendEventSQL},
 			level: preflight.LevelFail,

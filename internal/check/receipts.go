@@ -20,18 +20,6 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox confi
 		return err
 	}
 
-	// The first audit completes the setup too, unless it finds a gap.
-	if state.Phase == receipt.PhaseNew {
-		// Recover refuses only if there is a row to publish.
-		level := preflight.LevelWarn
-		if hasRows(ctx, conn, outbox.Table) {
-			level = preflight.LevelFail
-		}
-
-		fs.Add(level, fault.CodeBackfillMissing, outbox.Command("setup"),
-			"source %q has not been through setup: recover publishes nothing until a backfill is chosen", outbox.Source)
-	}
-
 	if state.GapEvents > 0 {
 		fs.AddError(receipt.GapError(outbox, state.GapEvents))
 	}

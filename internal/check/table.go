@@ -31,20 +31,24 @@ func hasRows(ctx context.Context, conn *pg.Conn, table decode.TableName) bool {
 	return err == nil && exists
 }
 
-// checkExistingRows announces that the first setup of a table with rows requires a backfill.
+// checkExistingRows reports a table whose rows wait for the choice of a backfill.
 func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) {
-	if inst.Slot != nil || inst.Table == nil || !hasRows(ctx, conn, inst.Outbox.Table) {
+	if inst.Table == nil {
 		return
 	}
+
+	isFilled := hasRows(ctx, conn, inst.Outbox.Table)
 
 	ctx, cancel := context.WithTimeout(ctx, hasRowsTimeout)
 	defer cancel()
 
-	// Before the first setup, the ledger's tables do not exist.
-	if state, _ := receipt.NewLedger(conn, inst.Outbox).SourceState(ctx); state.Phase == receipt.PhaseNew {
-		fs.Warn(fault.CodeBackfillMissing, inst.Outbox.Command("setup"),
-			"table %s has rows: setup requires --backfill or --backfill-where to choose those to publish", inst.Outbox.Table)
+	// Before the first setup, the ledger's tables do not exist. Later, other rules say why they cannot be read.
+	state, err := receipt.NewLedger(conn, inst.Outbox).SourceState(ctx)
+	if err != nil && inst.Outbox.Phase != config.Proposed {
+		return
 	}
+
+	fs.AddError(state.Phase.RequireBackfill(inst.Outbox, isFilled))
 }
 
 // checkSequenceID warns about event IDs that come from a sequence. An integer probably does, even if

@@ -33,9 +33,11 @@ func TestFirstRunReportsEveryObstacleAtOnce(t *testing.T) {
 		t.Fatal("a failed setup created the schema")
 	}
 
-	// One request to the administrator is enough.
+	// One request to the administrator is enough. Whether the application may create things is their decision.
 	_, stderr := env.run(t, 3, "setup")
-	for _, hint := range regexp.MustCompile(`hint: ((ALTER|GRANT|CREATE) .*)`).FindAllStringSubmatch(stderr, -1) {
+	expectHidden(t, stderr, "hint: GRANT")
+
+	for _, hint := range regexp.MustCompile(`: ((ALTER|GRANT|CREATE) .*)`).FindAllStringSubmatch(stderr, -1) {
 		testenv.Exec(t, superuserURL, hint[1])
 	}
 

@@ -58,6 +58,9 @@ type Finding struct {
 	// IsMissingPart means that setup resolves the finding by creating something.
 	IsMissingPart bool `json:"-"`
 
+	// IsMissingPrivilege means that the finding applies only to the role that has inspected the catalog.
+	IsMissingPrivilege bool `json:"-"`
+
 	// Class determines the exit code. The zero value means that an operator is required.
 	Class fault.Class `json:"-"`
 }
@@ -132,6 +135,11 @@ func (fs Findings) About(component fault.Component) Findings {
 	return fs.filter(func(f Finding) bool { return f.Code.Component() == component })
 }
 
+// ForAnotherRole returns the findings that do not depend on the role that has inspected the catalog.
+func (fs Findings) ForAnotherRole() Findings {
+	return fs.filter(func(f Finding) bool { return !f.IsMissingPrivilege })
+}
+
 // filter never returns nil, which JSON would encode as null.
 func (fs Findings) filter(keep func(Finding) bool) Findings {
 	kept := Findings{}
@@ -186,6 +194,13 @@ func (fs *Findings) Missing(code fault.Code, fix, format string, args ...any) {
 	message := fmt.Sprintf(format, args...)
 
 	fs.Append(Finding{Level: LevelFail, Code: code, Message: message, Fix: fix, Blocks: Everything &^ Setup, IsMissingPart: true})
+}
+
+// Deny is like [Findings.Block] for a privilege that the current role does not have.
+func (fs *Findings) Deny(operations Operations, code fault.Code, fix, format string, args ...any) {
+	message := fmt.Sprintf(format, args...)
+
+	fs.Append(Finding{Level: levelOf(operations), Code: code, Message: message, Fix: fix, Blocks: operations, IsMissingPrivilege: true})
 }
 
 // Add adds a finding of any level with a formatted message. A failure blocks everything.

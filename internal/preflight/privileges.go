@@ -19,7 +19,7 @@ func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
 	grant := catalog.RequiredGrants(inst.Outbox).DeadLetters
 
 	if inst.DeadLetters != nil && !inst.DeadLetters.Allows(grant.Privileges) {
-		fs.Block(Forwarding, fault.CodeDeadLetterPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),
+		fs.Deny(Forwarding, fault.CodeDeadLetterPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),
 			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
 	}
 }
@@ -27,7 +27,7 @@ func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
 // checkReceiptPrivileges does not block a running leader, which publishes for a while without receipts.
 func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
 	for _, grant := range inst.MissingReceiptGrants {
-		fs.Block(Start|Setup, fault.CodeReceiptPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),
+		fs.Deny(Start|Setup, fault.CodeReceiptPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),
 			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
 	}
 }

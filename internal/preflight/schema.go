@@ -24,7 +24,7 @@ func Schema(schema catalog.Schema, migrate string) Findings {
 	switch {
 	case schema.MissingPrivilege != "":
 		fix := AsOwner("GRANT %s TO %s", schema.MissingPrivilege, pg.ReadableIdentifier(schema.Role))
-		fs.Fail(fault.CodeSchemaPrivileges, fix, "role %s cannot read the schema version", schema.Role)
+		fs.Deny(Everything, fault.CodeSchemaPrivileges, fix, "role %s cannot read the schema version", schema.Role)
 
 	case isUserTableMissing:
 		fs.Fail(fault.CodeSchemaUserTable, "create the table, or name another with --table",

@@ -27,7 +27,7 @@ func ReplicationRole(server catalog.Server) Findings {
 	var fs Findings
 
 	if !server.CanReplicate {
-		fs.Fail(fault.CodeServerRole, server.ReplicationHint(), "role %s is not permitted to read a replication slot", server.Role)
+		fs.Deny(Everything, fault.CodeServerRole, server.ReplicationHint(), "role %s is not permitted to read a replication slot", server.Role)
 	}
 
 	return fs
@@ -61,7 +61,7 @@ func TemporaryTables(server catalog.Server) Findings {
 	fix := AsOwner("GRANT TEMPORARY ON DATABASE %s TO %s", pg.ReadableIdentifier(server.Database), pg.ReadableIdentifier(server.Role))
 
 	var fs Findings
-	fs.Block(Setup|Repair, fault.CodeServerTemporary, fix,
+	fs.Deny(Setup|Repair, fault.CodeServerTemporary, fix,
 		"role %s may not create the temporary tables that setup, recover, verify and the audit need", server.Role)
 
 	return fs

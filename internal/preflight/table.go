@@ -60,7 +60,7 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 	if table.RowSecurity {
 		bypass := AsSuperuser("ALTER ROLE %s BYPASSRLS", pg.ReadableIdentifier(inst.Server.Role))
 
-		fs.Block(Repair, fault.CodeTableRowSecurity, ForForwarder(inst, bypass),
+		fs.Deny(Repair, fault.CodeTableRowSecurity, ForForwarder(inst, bypass),
 			"table %s has row-level security: commands that read it fail", name)
 	}
 

@@ -8,6 +8,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 )
 
@@ -25,6 +27,19 @@ const (
 	// PhaseReady means that the source has also had a slot.
 	PhaseReady Phase = "ready"
 )
+
+// RequireBackfill fails if the table has rows, and no backfill has decided about those that predate setup.
+func (p Phase) RequireBackfill(outbox config.Outbox, hasRows bool) error {
+	if p != PhaseNew || !hasRows {
+		return nil
+	}
+
+	message := fmt.Sprintf("table %s already has rows: choose which of them to publish "+
+		"with --backfill all, --backfill none or --backfill-where SQL", outbox.Table)
+
+	// Without a choice, setup changes nothing, and suggests one.
+	return fault.NewOperator(fault.CodeBackfillMissing, message, outbox.Command("setup"), nil)
+}
 
 // SourceState is what the ledger knows about a source as a whole.
 type SourceState struct {

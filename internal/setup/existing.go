@@ -3,14 +3,12 @@ package setup
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/suggest"
 )
 
@@ -23,11 +21,10 @@ func (p *Plan) findInsufficiency(ctx context.Context, inst *catalog.Installation
 		problems = p.findMismatches(ctx, inst)
 	}
 
-	if p.phase == receipt.PhaseNew && p.hasRows && p.opts.Backfill == "" {
-		message := fmt.Sprintf("table %s already has rows: choose which of them to publish "+
-			"with --backfill all, --backfill none or --backfill-where SQL", p.opts.Table)
-
-		problems.Append(preflight.Finding{Code: fault.CodeBackfillMissing, Message: message, Class: fault.Usage})
+	if err := p.phase.RequireBackfill(p.opts.Outbox, p.hasRows); err != nil && p.opts.Backfill == "" {
+		// Here the choice is a flag that the user has left out.
+		cause := fault.Classify(err)
+		problems.Append(preflight.Finding{Code: cause.Code, Message: cause.What, Class: fault.Usage})
 	}
 
 	if len(problems) == 0 {

@@ -27,7 +27,7 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 	database := pg.ReadableIdentifier(inst.Server.Database)
 
 	deny := func(statement, purpose string) {
-		fs.Fail(fault.CodeServerPrivileges, statement+"; -- as the owner, who can also run setup instead", "role %s may not %s", role, purpose)
+		fs.Fail(fault.CodeServerPrivileges, ownerHint(inst.Server, statement), "role %s may not %s", role, purpose)
 	}
 
 	// Only their owner changes the state tables, so any grant would be in vain.
@@ -87,6 +87,16 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 	slotFindings, err := p.checkSlotCreation(ctx, inst)
 
 	return append(fs, slotFindings...), err
+}
+
+// ownerHint returns the fix for a step of setup that needs a statement of the owner's. A role that cannot be a
+// forwarder's may be an application's, whose privileges no hint widens.
+func ownerHint(server catalog.Server, statement string) string {
+	if server.CanReplicate {
+		return statement + "; -- as the owner, who can also run setup instead"
+	}
+
+	return "have the owner run setup, unless you decide that this role may do more than it can now: " + preflight.AsOwner("%s", statement)
 }
 
 // checkSlotCreation reports what would keep the plan from creating a slot, if it has to.

@@ -3,7 +3,6 @@ package status
 import (
 	"cmp"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/jackc/pgerrcode"
@@ -75,7 +74,7 @@ func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 
 	// What this role may not do says nothing about a leader that has another one.
 	if leader := s.Activity.Leader(); leader != nil && leader.Role != s.Server.Role {
-		e.Findings = slices.DeleteFunc(slices.Clone(s.Findings), concernsRole)
+		e.Findings = s.Findings.ForAnotherRole()
 
 		if s.Ledger == nil && s.Findings.Has(fault.CodeSchemaPrivileges) {
 			e.ownPrivilegeErr = fmt.Errorf("role %s cannot read the tables in schema %s", s.Server.Role, s.Outbox.StateSchema)
@@ -85,16 +84,6 @@ func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 	e.flow = e.measureFlow()
 
 	return e
-}
-
-// concernsRole reports whether a finding applies only to the role that has inspected the catalog.
-func concernsRole(f preflight.Finding) bool {
-	switch f.Code {
-	case fault.CodeReceiptPrivileges, fault.CodeDeadLetterPrivileges, fault.CodeSchemaPrivileges, fault.CodeTablePrivileges, fault.CodeServerRole:
-		return true
-	default:
-		return false
-	}
 }
 
 // isOwnProblem reports whether an error keeps a command from reading a server, but says nothing about the
