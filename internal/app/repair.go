@@ -90,14 +90,15 @@ func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, erro
 	})
 }
 
-// Show is [lookup.Find]. If NATS fails, it returns that error together with what PostgreSQL knows.
+// Show is [lookup.Find]. If NATS fails or the stream is missing, it returns that error together with what
+// PostgreSQL knows.
 func (a *App) Show(ctx context.Context, opts lookup.Options) ([]*lookup.Event, error) {
 	find := func(s *session) ([]*lookup.Event, error) {
 		return lookup.Find(ctx, s.conn, s.nats, s.outbox, opts)
 	}
 
 	events, natsErr := onLedger(ctx, a, a.loadMigrated, withNATS, find)
-	if _, isNATS := errors.AsType[*sink.Error](natsErr); !isNATS {
+	if _, isNATS := errors.AsType[*sink.Error](natsErr); !isNATS && !fault.Is(natsErr, fault.CodeStreamMissing) {
 		return events, natsErr
 	}
 

@@ -159,10 +159,21 @@ func addProgressFields(fields *fieldList, doc status.Document) {
 	}
 }
 
-func addServerFields(fields *fieldList, doc status.Document) {
-	if doc.Slot.Exists {
+func addForwarderFields(fields *fieldList, doc status.Document) {
+	// During a NATS outage no forwarder holds the slot or stands by, but "none" would suggest that they are gone.
+	if isAnyReady := doc.Leader != nil || len(doc.Standbys) > 0; isAnyReady || len(doc.NotReady) == 0 {
 		fields.add("leader", textOr(doc.Leader, "none"))
 		fields.add("standbys", listOrNone(doc.Standbys))
+	}
+
+	if len(doc.NotReady) > 0 {
+		fields.addf("forwarders", "%s: running, but not ready", strings.Join(doc.NotReady, ", "))
+	}
+}
+
+func addServerFields(fields *fieldList, doc status.Document) {
+	if doc.Slot.Exists {
+		addForwarderFields(fields, doc)
 		fields.add("slot", formatSlot(doc.Slot))
 		fields.addf("publication", "%s: %s", doc.Publication.Name, listOrNone(doc.Publication.Tables))
 	}

@@ -69,10 +69,13 @@ func (s State) canBecome(next State) bool {
 	}
 }
 
-// Change describes the transition into a state.
+// Change describes the transition into a state, or to another cause of the same state.
 type Change struct {
 	State State
 	Since time.Time
+
+	// At is when the present cause appeared. It is later than Since if the state had another cause before.
+	At time.Time
 
 	// Reason explains why the state was entered. It may be empty.
 	Reason string
@@ -85,6 +88,15 @@ type Change struct {
 
 	// failedAtLSN is what had been confirmed when Fault last occurred.
 	failedAtLSN pglogrepl.LSN
+}
+
+// continues reports whether a change has the same state and the same kind of cause as an earlier one.
+func (c Change) continues(earlier Change) bool {
+	if c.Fault != nil && earlier.Fault != nil {
+		return c.State == earlier.State && c.Fault.Code == earlier.Fault.Code
+	}
+
+	return c.State == earlier.State && c.Reason == earlier.Reason
 }
 
 const (
@@ -223,24 +235,37 @@ func (t *statusTracker) enter(next Change, logAttrs ...any) {
 		return
 	}
 
-	switch isFirst := current.Since.IsZero(); {
-	case isFirst:
-		next.Since = time.Now()
+	isFirst := current.Since.IsZero()
 
-	case next.State != current.State:
-		next.Since = time.Now()
+	switch {
+	case isFirst:
+		next.At = time.Now()
+
+	case next.continues(current):
+		next.At = current.At
+
+	default:
+		next.At = time.Now()
 
 		// Snapshots share the old slice, so it must not be modified.
 		older := t.status.Earlier[:min(len(t.status.Earlier), maxOlderChanges)]
 		t.status.Earlier = append([]Change{current}, older...)
+	}
+
+	switch {
+	case isFirst || next.State != current.State:
+		next.Since = next.At
 
 	case t.needsReminder(next):
 		next.Since = current.Since
 
+	case next.State == Streaming:
+		// Its effect may have the number of events that were already stored.
+		return
+
 	default:
-		t.status.Reason = next.Reason
-		t.status.Fault = next.Fault
-		t.status.failedAtLSN = next.failedAtLSN
+		next.Since = current.Since
+		t.status.Change = next
 
 		return
 	}
@@ -309,6 +334,10 @@ func withoutDigits(reason string) string {
 func (t *statusTracker) logChange(change Change, extraAttrs []any) {
 	// Run returns a fatal error, and its caller reports it.
 	if change.Fault != nil && t.isFatal(change.Fault) {
+		return
+	}
+
+	if t.status.isRetryingUndecodable() {
 		return
 	}
 

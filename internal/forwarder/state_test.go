@@ -9,6 +9,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/jackc/pglogrepl"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
@@ -65,6 +67,45 @@ func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 			t.Errorf("logged after %v seconds, want %v", loggedAt, want)
 		}
 	})
+}
+
+func TestEachCauseKeepsItsOwnTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.DiscardHandler))
+		crashedAt := time.Now()
+
+		for _, code := range []fault.Code{fault.CodePostgresUnreachable, fault.CodePostgresUnreachable, fault.CodeSlotMissing} {
+			tracker.enterFailure(&fault.Error{Class: fault.Transient, Code: code})
+			sleep(t.Context(), 4*time.Second)
+		}
+
+		status := tracker.snapshot()
+		if !status.Since.Equal(crashedAt) || status.At.Sub(crashedAt) != 8*time.Second {
+			t.Errorf("the state dates from %s and its cause from %s, want %s and 8 seconds later", status.Since, status.At, crashedAt)
+		}
+		if len(status.Earlier) != 1 || !status.Earlier[0].At.Equal(crashedAt) {
+			t.Errorf("the history is %+v, want only the crash", status.Earlier)
+		}
+	})
+}
+
+func TestUndecodableSlotIsNotLoggedAsStreaming(t *testing.T) {
+	var log strings.Builder
+	tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil)))
+	tracker.setConfirmedLSN(100)
+	tracker.enterFailure(fault.NewOperator(fault.CodeSlotUndecodable, "failure", "", nil))
+	tracker.enterStreaming("", 0)
+
+	for _, step := range []struct {
+		confirmedLSN pglogrepl.LSN
+		wantLines    int
+	}{{100, 0}, {101, 1}, {102, 1}} {
+		tracker.setConfirmedLSN(step.confirmedLSN)
+
+		if lines := strings.Count(log.String(), "state=streaming"); lines != step.wantLines {
+			t.Fatalf("after %+v, the log is:\n%s", step, &log)
+		}
+	}
 }
 
 func TestFatalErrorIsLeftToTheCaller(t *testing.T) {

@@ -23,7 +23,7 @@ type Status struct {
 	Change
 	Counters
 
-	// Earlier lists recent states before the current one, newest first.
+	// Earlier lists recent changes before the current one, newest first.
 	Earlier []Change
 
 	// Events lists the most recently published events, newest first. Unused elements are zero.
@@ -63,9 +63,8 @@ type Status struct {
 
 // Report returns the status in the form in which a leader stores it.
 func (s Status) Report(host, slot string) receipt.LeaderReport {
-	// Each attempt on an undecodable slot streams until the server fails again, which takes seconds for a huge row.
-	if previous := s.previousChange(); s.State == Streaming && s.isStuckAt(previous) {
-		s.Change = previous
+	if s.isRetryingUndecodable() {
+		s.Change = s.previousChange()
 	}
 
 	// Stopping a forwarder does not fix what it has failed at.
@@ -106,11 +105,13 @@ func (s Status) previousChange() Change {
 	return Change{}
 }
 
-// isStuckAt reports whether a change was a failure to decode the slot, and nothing has been confirmed since.
-func (s Status) isStuckAt(change Change) bool {
-	isUndecodable := change.Fault != nil && change.Fault.Code == fault.CodeSlotUndecodable
+// isRetryingUndecodable reports whether the forwarder streams after a failure to decode the slot, and has confirmed
+// nothing since. Each attempt streams until the server fails again, which takes seconds for a huge row.
+func (s Status) isRetryingUndecodable() bool {
+	previous := s.previousChange()
+	wasUndecodable := previous.Fault != nil && previous.Fault.Code == fault.CodeSlotUndecodable
 
-	return isUndecodable && s.ConfirmedLSN <= change.failedAtLSN
+	return s.State == Streaming && wasUndecodable && s.ConfirmedLSN <= previous.failedAtLSN
 }
 
 // DelayBounds are the upper bounds of the buckets in [Counters.Delays], in seconds. They range from
@@ -233,7 +234,15 @@ func (t *statusTracker) setOldest(commitTime time.Time) {
 }
 
 func (t *statusTracker) setConfirmedLSN(lsn pglogrepl.LSN) {
-	t.update(func(s *Status) { s.ConfirmedLSN = lsn })
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	t.status.ConfirmedLSN = lsn
+
+	// The line is withheld until an attempt on an undecodable slot makes progress.
+	if t.status.State == Streaming && t.logged.State != Streaming {
+		t.logChange(t.status.Change, nil)
+	}
 }
 
 func (t *statusTracker) setPrimary(primary receipt.Primary) {

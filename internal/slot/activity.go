@@ -99,6 +99,23 @@ func (a Activity) Standbys() []string {
 	return names
 }
 
+// NotReady returns the names of the forwarders that are connected, but are neither the leader nor a standby, as
+// during a NATS outage. The result is not nil.
+func (a Activity) NotReady() []string {
+	names := []string{}
+
+	for _, c := range a.Connections {
+		isReady := slices.ContainsFunc(a.Connections, func(other Connection) bool {
+			return other.Forwarder == c.Forwarder && other.IsReplication
+		})
+		if !isReady {
+			names = append(names, c.Forwarder)
+		}
+	}
+
+	return slices.Compact(names)
+}
+
 // IsConnected reports whether a forwarder has any connection to the server.
 func (a Activity) IsConnected(forwarder string) bool {
 	return slices.ContainsFunc(a.Connections, func(c Connection) bool { return c.Forwarder == forwarder })

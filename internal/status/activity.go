@@ -42,7 +42,7 @@ type Sample struct {
 	RetainedBytes *int64 `json:"retained_bytes"`
 }
 
-// StateChange records that the forwarder entered a state.
+// StateChange records that the forwarder entered a state, or remained in it for another cause.
 type StateChange struct {
 	At    time.Time       `json:"at"`
 	State forwarder.State `json:"state"`
@@ -73,7 +73,7 @@ func stateChanges(local forwarder.Status) []StateChange {
 
 	for _, change := range append([]forwarder.Change{local.Change}, local.Earlier...) {
 		changes = append(changes, StateChange{
-			At:    change.Since,
+			At:    change.At,
 			State: change.State,
 			Level: levelOf(change.State),
 			Text:  sentences(change.Reason, change.Effect),

@@ -5,11 +5,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/jackc/pgerrcode"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
@@ -68,7 +65,7 @@ func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 
 		// That was derived from an earlier snapshot.
 		e.report.Progress = receipt.Progress{}
-	} else if stored := orZero(s.Ledger).Leader; e.isCurrent(stored) {
+	} else if stored := s.storedReport(); e.isCurrent(stored) {
 		e.report = stored
 	}
 
@@ -320,9 +317,6 @@ func (e *evidence) receiptFailure() string {
 	switch {
 	case e.leader == "":
 		return ""
-	case e.LedgerErr != nil && pg.SQLState(e.LedgerErr) != pgerrcode.InsufficientPrivilege:
-		// A lock holds up the leader too. If the leader is missing a privilege, a finding or its report says so.
-		return e.LedgerErr.Error()
 	case e.report.ReceiptError != "":
 		return e.report.ReceiptError
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
@@ -191,7 +192,10 @@ func (o *Observer) examineBacklog(ctx context.Context, s *Snapshot, audience Aud
 	maybeStalled := hasLeader && !hasMoved
 	isCountNeeded := audience == Viewer || maybeStalled
 
-	if s.Publication == nil || isInUnrelatedWAL || !isCountNeeded {
+	// The count finds the table by its name, so after a rename it would pass over the events in the slot.
+	isCountable := s.Publication != nil && !s.Findings.Has(fault.CodeTableMissing) && !s.Findings.Has(fault.CodePublicationTable)
+
+	if !isCountable || isInUnrelatedWAL || !isCountNeeded {
 		return
 	}
 

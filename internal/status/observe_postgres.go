@@ -174,23 +174,38 @@ func (o *Observer) readLedger(ctx context.Context, conn *pg.Conn, s *Snapshot) e
 		return nil // The finding explains why the tables cannot be read.
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, ledgerTimeout)
+	queryCtx, cancel := context.WithTimeout(ctx, ledgerTimeout)
 	defer cancel()
 
-	ledger, err := o.queryLedger(ctx, conn)
+	ledger, err := o.queryLedger(queryCtx, conn)
 
 	switch {
 	case err == nil:
 		s.Ledger = ledger
+
+		return nil
 	case conn.IsClosed():
 		return err
-	case ctx.Err() != nil:
+	case queryCtx.Err() != nil:
 		s.LedgerErr = fmt.Errorf("the tables in schema %s are locked, or too slow to read", o.Outbox.StateSchema)
 	default:
 		s.LedgerErr = err
 	}
 
+	s.ReportWithoutLedger = o.readReport(ctx, conn)
+
 	return nil
+}
+
+// readReport returns the leader's report, or the zero value. While the receipts are locked, only the leader can
+// tell whether that holds it up too.
+func (o *Observer) readReport(ctx context.Context, conn *pg.Conn) receipt.LeaderReport {
+	ctx, cancel := context.WithTimeout(ctx, ledgerTimeout)
+	defer cancel()
+
+	state, _ := receipt.NewLedger(conn, o.Outbox).SourceState(ctx) // The snapshot has an error already.
+
+	return orZero(state.Leader)
 }
 
 func (o *Observer) queryLedger(ctx context.Context, conn *pg.Conn) (_ *Ledger, err error) {

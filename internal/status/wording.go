@@ -65,7 +65,7 @@ func (e *evidence) describeBacklog() string {
 	case e.flow.WaitingEvents == nil:
 		return ""
 	case count == 0 && e.mayHaveSkipped():
-		return "the slot is empty, but it may have skipped rows"
+		return "the slot may have skipped rows"
 	case count == 0:
 		return "nothing is waiting"
 	case e.flow.WaitingMore:

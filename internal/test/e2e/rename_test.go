@@ -84,8 +84,14 @@ func TestUpdateTellsARenameFromAReplacement(t *testing.T) {
 
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.sibling()
+	o.insert("waiting", 2)
 
 	o.exec("CREATE TABLE other (LIKE outbox INCLUDING ALL)", "ALTER TABLE outbox RENAME TO events")
+
+	if count := o.waitStatus("table-missing", exitOperator).WaitingEvents; count != nil {
+		t.Errorf("status has counted %d waiting events without knowing their table", *count)
+	}
+
 	expectError(t, o.run("setup", "--update", "--table", "other"), exitUsage, "another table", "--table public.events$")
 
 	o.update("--table", "events")

@@ -301,12 +301,21 @@ func TestShowWithoutNATSPrintsWhatPostgreSQLKnows(t *testing.T) {
 	o := newOutbox(t, server.URL())
 	o.deliverAndStop("42", 1)
 	o.insertEvent("42", "{}")
-	server.Stop()
 
-	events := documentOf[struct{ Events []shownEvent }](o, exitFailed, "show", "--aggregate", "order/42").Events
-	if len(events) != 2 || events[0].State != "delivered" || events[0].Sequence != 1 || events[1].State != "waiting" {
-		t.Errorf("got %+v, want a delivered and a waiting event", events)
+	expectShown := func(exitCode int, cause string) {
+		t.Helper()
+
+		events := documentOf[struct{ Events []shownEvent }](o, exitCode, "show", "--aggregate", "order/42").Events
+		if len(events) != 2 || events[0].State != "delivered" || events[0].Sequence != 1 || events[1].State != "waiting" {
+			t.Errorf("got %+v, want a delivered and a waiting event", events)
+		}
+
+		expectError(t, o.run("show", "--aggregate", "order/none"), exitCode, "no event.*"+cause, ".")
 	}
 
-	expectError(t, o.run("show", "--aggregate", "order/none"), exitFailed, "no event.*NATS", ".")
+	testenv.DeleteStream(t, testenv.JetStream(t, o.natsURL), o.stream)
+	expectShown(exitOperator, "does not exist")
+
+	server.Stop()
+	expectShown(exitFailed, "NATS")
 }

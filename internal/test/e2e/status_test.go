@@ -3,6 +3,7 @@ package e2e
 import (
 	"encoding/json"
 	"fmt"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -99,6 +100,26 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 
 	o.exec("DROP TABLE outbox, other")
 	o.waitStatus("table-missing", 3)
+}
+
+func TestStatusNamesAForwarderThatAwaitsNATS(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	_, nats := o.useProxies()
+	nats.Cut()
+	o.start().waitState("retrying")
+
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		p := o.run("status")
+		p.WaitExit(exitFailed, testenv.Timeout)
+
+		if text := p.Stdout(); !strings.Contains(text, "]: running, but not ready") || strings.Contains(text, "standbys") {
+			return fmt.Errorf("want the forwarder instead of an empty list of standbys: %s", text)
+		}
+
+		return nil
+	})
 }
 
 func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
