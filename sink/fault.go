@@ -114,7 +114,6 @@ func classifyStream(err *StreamError) *fault.Error {
 	switch err.Problem {
 	case StreamMissing:
 		code = fault.CodeStreamMissing
-		hint = "check that --nats-url leads to the right account and JetStream domain; outbox-cdc setup would create the stream, given this outbox's --slot"
 
 	case StreamUnsafeReplicas:
 		code = fault.CodeStreamVersion

@@ -79,7 +79,7 @@ func (a *App) Uncovered() []config.Outbox {
 
 // Describe is [fault.Describe] for the errors of the operations.
 func (a *App) Describe(err error) (message, hint string) {
-	return fault.Describe(err, a.Outbox().Command("check"))
+	return fault.Describe(a.Outbox().CompleteHint(err), a.Outbox().Command("check"))
 }
 
 // applicationName identifies our connections to both servers.

@@ -15,11 +15,15 @@ import (
 type RenamedTable struct {
 	Name  decode.TableName
 	Table *Table
+
+	// IsNameTaken means that the former name is now that of a table which another outbox of the state schema has recorded.
+	IsNameTaken bool
 }
 
 const recordedTableSQL = `
-	SELECT nspname::text AS schema, relname::text AS name
-	FROM %s s
+	SELECT nspname::text AS schema, relname::text AS name,
+	       EXISTS (SELECT FROM %[1]s other WHERE other.table_class::oid = to_regclass($2::text)::oid) AS is_name_taken
+	FROM %[1]s s
 	JOIN pg_class c ON c.oid = s.table_class::oid
 	JOIN pg_namespace n ON n.oid = c.relnamespace
 	WHERE s.source = $1`
@@ -31,24 +35,30 @@ func ReadRenamedTable(ctx context.Context, conn *pg.Conn, outbox config.Outbox) 
 		return nil, nil
 	}
 
+	type recordedTable struct {
+		decode.TableName
+
+		IsNameTaken bool
+	}
+
 	query := fmt.Sprintf(recordedTableSQL, outbox.StateTable("outbox_source").Sanitize())
-	name, err := queryOptional[decode.TableName](ctx, conn, query, outbox.Source)
+	recorded, err := queryOptional[recordedTable](ctx, conn, query, outbox.Source, outbox.Table.Sanitize())
 
 	switch state := pg.SQLState(err); {
 	case state == pgerrcode.UndefinedTable, state == pgerrcode.InsufficientPrivilege:
 		return nil, nil // Those are findings of their own.
 	case err != nil:
 		return nil, fmt.Errorf("look up the recorded table: %w", err)
-	case name == nil || *name == outbox.Table:
+	case recorded == nil || recorded.TableName == outbox.Table:
 		return nil, nil
 	}
 
-	table, err := ReadTable(ctx, conn, *name)
+	table, err := ReadTable(ctx, conn, recorded.TableName)
 	if table == nil {
 		return nil, err
 	}
 
-	return &RenamedTable{Name: *name, Table: table}, nil
+	return &RenamedTable{Name: recorded.TableName, Table: table, IsNameTaken: recorded.IsNameTaken}, nil
 }
 
 // RenamedColumn returns the present name of the column that setup found for a field or an extra column, or ""

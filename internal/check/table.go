@@ -74,21 +74,21 @@ func (fs *report) checkRowFilters(inst *catalog.Installation, others []config.Ou
 		return
 	}
 
+	entry := inst.Publication.Find(inst.Outbox.Table)
+	if entry == nil || entry.RowFilter == nil {
+		return
+	}
+
+	observed := fmt.Sprintf("publication %s includes only the rows of %s that match %s", inst.Publication.Name, entry.Name, *entry.RowFilter)
 	isShard := slices.ContainsFunc(others, func(other config.Outbox) bool { return other.Table == inst.Outbox.Table })
 
-	for _, table := range inst.Publication.Tables {
-		if table.RowFilter == nil {
-			continue
-		}
-
-		observed := fmt.Sprintf("publication %s includes only the rows of %s that match %s", inst.Publication.Name, table.Name, *table.RowFilter)
-
-		if isShard {
-			fs.Add(preflight.LevelOK, fault.CodePublicationRowFilter, "", "%s: the other outboxes of the table have to cover the rest", observed)
-		} else {
-			fs.Warn(fault.CodePublicationRowFilter, preflight.ResetPublishedTables(inst), "%s: no outbox delivers the others", observed)
-		}
+	if isShard {
+		fs.Add(preflight.LevelOK, fault.CodePublicationRowFilter, "", "%s: the other outboxes of the table have to cover the rest", observed)
+		return
 	}
+
+	fix := preflight.ReplaceEntry(inst, catalog.SQLName(inst.Outbox.Table))
+	fs.Warn(fault.CodePublicationRowFilter, fix, "%s: no outbox delivers the others", observed)
 }
 
 // checkReplicaIdentity reports a publication, usually another program's, that prevents pruning.

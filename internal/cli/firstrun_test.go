@@ -163,6 +163,13 @@ func TestHintsLetAnotherRoleAdoptATable(t *testing.T) {
 
 	// Only now can the table be read for a suggestion.
 	env.shell(t, "setup "+env.suggestedFlags(t, "--table", "shop.outbox")).WaitExit(0, testenv.Timeout)
+
+	publication, _ := env.run(t, 0, "publication", "show", "--json")
+	expectContains(t, publication, `"created_by_setup": true`)
+
+	env.start(t, "start", "--http", "off")
+	superuser.exec(t, "INSERT INTO shop.outbox (body) VALUES ('{}')")
+	env.waitMessage(t, 1)
 }
 
 func TestFirstStartWithSetupLogsNoLoss(t *testing.T) {

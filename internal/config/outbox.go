@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -137,6 +138,19 @@ func (o Outbox) ChangeCommand() Command {
 // FixCommand returns how to change one setting.
 func (o Outbox) FixCommand(setting, value string) string {
 	return o.ChangeCommand().With(setting, value).String()
+}
+
+// CompleteHint gives the error for a missing stream its hint, which package sink cannot, because it does not know
+// the outbox. It returns any other error unchanged.
+func (o Outbox) CompleteHint(err error) error {
+	if !fault.Is(err, fault.CodeStreamMissing) {
+		return err
+	}
+
+	failure := *fault.Classify(err)
+	failure.Hint = o.Command("setup") + " # creates the stream; first check that --nats-url leads to the right account and JetStream domain"
+
+	return &failure
 }
 
 // StandIn returns the outbox under a source and slot name that no other process uses. The rows and

@@ -396,5 +396,5 @@ func (t *statusTracker) command(command string) string {
 
 // describe is [fault.Describe].
 func (t *statusTracker) describe(err error) (message, hint string) {
-	return fault.Describe(pg.Explain(err), t.command("check"))
+	return fault.Describe(t.outbox.Load().CompleteHint(pg.Explain(err)), t.command("check"))
 }

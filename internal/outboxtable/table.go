@@ -115,7 +115,10 @@ func (t Table) Column(field decode.Field) (Column, error) {
 	}
 
 	message := fmt.Sprintf("table %s has no column for %s", t.outbox.Table, field)
-	hint := fmt.Sprintf("add %s=COLUMN to --columns, with setup --update", field)
+
+	mapping := t.outbox.Columns
+	_ = mapping.Set(field.String(), "COLUMN") // Every mapping has room for a field.
+	hint := t.outbox.FixCommand(config.SettingColumns, config.FormatMapping(mapping))
 
 	if i := slices.IndexFunc(t.keys, func(key Key) bool { return key.IsTime }); field == decode.FieldOccurredAt && i >= 0 {
 		hint = TimeColumnCommand(t.outbox, t.keys[i].Name, t.keys[i].BaseType)

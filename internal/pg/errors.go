@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -36,7 +37,10 @@ func SQLState(err error) string {
 // newConnectError discards pgx's own wrapper, which holds the whole configuration. It classifies the
 // SQLSTATEs that have a special meaning while connecting.
 func newConnectError(err error) error {
+	database := "DATABASE"
+
 	if wrapper, ok := errors.AsType[*pgconn.ConnectError](err); ok {
+		database = ReadableIdentifier(cmp.Or(wrapper.Config.Database, wrapper.Config.User))
 		err = wrapper.Unwrap()
 	}
 	err = &ConnectError{Err: err}
@@ -57,7 +61,7 @@ func newConnectError(err error) error {
 		hint = "correct the name of the database in --database-url, or create it"
 
 	case pgerrcode.ObjectNotInPrerequisiteState:
-		hint = "ALTER DATABASE name ALLOW_CONNECTIONS true; -- as its owner"
+		hint = "ALTER DATABASE " + database + " ALLOW_CONNECTIONS true; -- as its owner, from another database"
 
 	case pgerrcode.UndefinedObject, pgerrcode.CantChangeRuntimeParam:
 		hint = "remove the rejected setting from --database-url"

@@ -63,18 +63,34 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 // publishTableHint returns the fix for a table that is not in the publication. After a swap, the publication has
 // followed the former table to its new name.
 func publishTableHint(inst *catalog.Installation) string {
-	// Without its filter, each shard would publish every row.
-	for _, entry := range inst.Publication.Tables {
-		if inst.Renamed != nil && entry.RowFilter != nil && mayAlterPublication(inst) {
-			return alterPublication(inst, fmt.Sprintf("SET TABLE %s WHERE (%s)", catalog.SQLName(inst.Outbox.Table), *entry.RowFilter))
-		}
+	renamed := inst.Renamed
+	if renamed == nil {
+		return alterPublication(inst, "ADD TABLE "+catalog.SQLName(inst.Outbox.Table))
 	}
 
-	if inst.Renamed != nil && mayAlterPublication(inst) {
-		return ResetPublishedTables(inst)
+	action := "ADD TABLE "
+	if mayAlterPublication(inst) {
+		action = "SET TABLE "
 	}
 
-	return alterPublication(inst, "ADD TABLE "+catalog.SQLName(inst.Outbox.Table))
+	publish := alterPublication(inst, action+withRowFilter(inst.Outbox.Table, inst.Publication.Find(renamed.Name)))
+	if !renamed.IsNameTaken {
+		return publish
+	}
+
+	// The other outbox is either a shard that has followed the same swap, or that of another service.
+	return fmt.Sprintf("another outbox delivers %s, so decide which table belongs to this one: for %s, run %s; for %[1]s: %[4]s",
+		inst.Outbox.Table, renamed.Name, followRenameHint(inst.Outbox, renamed), publish)
+}
+
+// withRowFilter returns a table for ALTER PUBLICATION, with the row filter of an entry, which may be nil. Without
+// its filter, each shard would publish every row.
+func withRowFilter(table decode.TableName, entry *catalog.PublishedTable) string {
+	if entry == nil || entry.RowFilter == nil {
+		return catalog.SQLName(table)
+	}
+
+	return fmt.Sprintf("%s WHERE (%s)", catalog.SQLName(table), *entry.RowFilter)
 }
 
 func describeSwap(inst *catalog.Installation) string {
@@ -134,16 +150,23 @@ func (fs *Findings) checkColumnPublished(inst *catalog.Installation, entry *cata
 	case column.Generated == catalog.GeneratedVirtual:
 		fix = required.remapHint(outbox)
 	default:
-		fix = ResetPublishedTables(inst)
+		fix = ReplaceEntry(inst, withRowFilter(outbox.Table, entry))
 	}
 
 	fs.Fail(fault.CodePublicationColumns, fix,
 		"publication %s omits column %s, which is required for %s", outbox.Publication, column.Name, required.field)
 }
 
-// ResetPublishedTables returns the fix that removes column lists and row filters.
-func ResetPublishedTables(inst *catalog.Installation) string {
-	return alterPublication(inst, "SET TABLE "+catalog.SQLName(inst.Outbox.Table))
+// ReplaceEntry returns the fix that replaces the column list and the row filter of the outbox's table. The entry
+// is written as in ALTER PUBLICATION.
+func ReplaceEntry(inst *catalog.Installation, entry string) string {
+	if !PublishesOtherTables(inst) {
+		return alterPublication(inst, "SET TABLE "+entry)
+	}
+
+	// SET TABLE would take the other tables away from their subscribers.
+	return alterPublication(inst, fmt.Sprintf("DROP TABLE %s; ALTER PUBLICATION %s ADD TABLE %s",
+		catalog.SQLName(inst.Outbox.Table), pg.ReadableIdentifier(inst.Outbox.Publication), entry))
 }
 
 // alterPublication returns the statement that changes the publication, unless that could affect another

@@ -80,8 +80,7 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 	}
 
 	if inst.Publication == nil && !may.OwnsTable {
-		deny(fmt.Sprintf("CREATE PUBLICATION %s FOR TABLE %s WITH (publish = 'insert', publish_via_partition_root = true)",
-			pg.ReadableIdentifier(p.opts.Publication), catalog.SQLName(p.opts.Table)), "publish a table that it does not own")
+		deny(publicationSQL(p.opts.Outbox), "publish a table that it does not own")
 	}
 
 	slotFindings, err := p.checkSlotCreation(ctx, inst)

@@ -80,14 +80,19 @@ func DropPublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) e
 	return nil
 }
 
+// publicationSQL returns the statements that create the outbox's publication, and mark it as ours.
+func publicationSQL(outbox config.Outbox) string {
+	return fmt.Sprintf(createPublicationSQL,
+		pg.QuoteIdentifier(outbox.Publication), outbox.Table.Sanitize(), pg.QuoteLiteral(catalog.PublicationComment))
+}
+
 func planPublication(conn *pg.Conn, inst *catalog.Installation) *Action {
 	name := inst.Outbox.Publication
 	if inst.Publication != nil {
 		return existing(PartPublication, name)
 	}
 
-	table := inst.Outbox.Table
-	sql := fmt.Sprintf(createPublicationSQL, pg.QuoteIdentifier(name), table.Sanitize(), pg.QuoteLiteral(catalog.PublicationComment))
+	sql := publicationSQL(inst.Outbox)
 
 	return &Action{
 		Part:   PartPublication,

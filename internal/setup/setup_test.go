@@ -80,6 +80,10 @@ func TestSlotTimeoutNamesTheBlockingTransaction(t *testing.T) {
 	if len(slots) > 0 {
 		t.Error("the slot was left behind")
 	}
+
+	o.Exec(failure.Hint)
+	o.SlotTimeout = testenv.Timeout
+	o.MustSetup()
 }
 
 func TestFixOfAGeneratedColumnWorks(t *testing.T) {

@@ -52,7 +52,7 @@ func ReadRemnant(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit
 		case replication.FrameData:
 			change, err := decoder.Decode(frame.Data)
 			if err != nil {
-				return ClassifyDecoderError(fmt.Errorf("decode WAL: %w", err))
+				return ClassifyDecoderError(outbox, fmt.Errorf("decode WAL: %w", err))
 			}
 
 			if change.Kind == decode.ChangeEvent {

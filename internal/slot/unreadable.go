@@ -2,6 +2,7 @@ package slot
 
 import (
 	"errors"
+	"fmt"
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -38,7 +39,7 @@ func classifyPeekError(outbox config.Outbox, err error) error {
 
 	switch {
 	case !ok:
-		return ClassifyDecoderError(err)
+		return ClassifyDecoderError(outbox, err)
 
 	case serverErr.Code == pgerrcode.UndefinedObject:
 		return tooOldError(outbox, nil)
@@ -124,14 +125,17 @@ func ClassifyStartError(outbox config.Outbox, err error) error {
 	}
 }
 
-// HintMissingColumn is the advice for rows in the slot that do not fit the mapping.
-const HintMissingColumn = "with setup --update --columns, follow a renamed column, or leave out a new one until those rows are delivered; " +
-	"failing that, run slot drop --yes and recover with this outbox's --slot, which publish only the events whose rows still exist"
+// MissingColumnHint returns the advice for rows in the slot that do not fit the mapping.
+func MissingColumnHint(outbox config.Outbox) string {
+	return fmt.Sprintf("follow a renamed column, or leave out a new one until those rows are delivered, with %s; "+
+		"failing that, decide whether to give up the waiting events whose rows have been deleted, with: %s && %s",
+		outbox.FixCommand(config.SettingColumns, "MAPPING"), outbox.Command("slot drop --yes"), outbox.Command("recover"))
+}
 
 // ClassifyDecoderError classifies an error from decoding the messages of a slot.
-func ClassifyDecoderError(err error) error {
+func ClassifyDecoderError(outbox config.Outbox, err error) error {
 	if _, ok := errors.AsType[*decode.MissingColumnError](err); ok {
-		return fault.NewOperator(fault.CodeColumnMissing, "", HintMissingColumn, err)
+		return fault.NewOperator(fault.CodeColumnMissing, "", MissingColumnHint(outbox), err)
 	}
 
 	if errors.Is(err, decode.ErrInvalidMessage) {

@@ -182,7 +182,7 @@ func (e *evidence) failure() *fault.Error {
 
 	var streamErr error
 	if e.Stream != nil {
-		streamErr = e.Stream.Validate(e.Outbox.Subject)
+		streamErr = e.Outbox.CompleteHint(e.Stream.Validate(e.Outbox.Subject))
 	}
 
 	byPriority := []error{
