@@ -96,6 +96,15 @@ var remedies = map[string]remedy{
 		sql:   []string{insertSQL, "SELECT pg_drop_replication_slot('{name}')"},
 		steps: []step{{"check", "outbox-cdc recover.*"}},
 	},
+	"slot without failover": {
+		minVersion: 17,
+		sql:        []string{"SELECT pg_drop_replication_slot('{name}')", "SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')"},
+		steps:      []step{{"check", "outbox-cdc recover.*"}},
+	},
+	"unversioned schema": {
+		sql:   []string{"DROP TABLE outbox_cdc.outbox_migration", insertSQL},
+		steps: []step{{"check", "outbox-cdc migrate up.*"}},
+	},
 	"deleted stream and accept": {
 		provoke: deleteStream,
 		steps:   []step{{"accept missing --yes", "outbox-cdc setup.*"}, {"wait --timeout 100ms", "outbox-cdc recover.*"}},
@@ -267,7 +276,7 @@ func TestHintsLeadToDelivery(t *testing.T) {
 
 				hasForwarder = hasForwarder || isStart(hint)
 
-				// A mere warning does not stop delivery, and a forwarder repairs some failures by itself.
+				// A mere warning does not stop delivery, and a forwarder repairs some failures automatically.
 				if step.command == "check" {
 					env.waitResolved(t, hint)
 				}
