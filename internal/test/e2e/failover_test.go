@@ -28,15 +28,15 @@ type pair struct {
 func newPair(t *testing.T, natsURL string, options ...func(*outbox)) *pair {
 	t.Helper()
 
-	opts := devstack.PostgresOptions{Settings: map[string]string{
+	settings := map[string]string{
 		"hot_standby_feedback":         "on",
 		"wal_receiver_status_interval": "1s",
 		"wal_retrieve_retry_interval":  "100ms",
 		"wal_keep_size":                "64MB",
-	}}
+	}
 	p := &pair{
-		primary: testenv.NewPostgres(t, opts),
-		standby: testenv.NewPostgres(t, opts),
+		primary: testenv.CopyPostgres(t, settings),
+		standby: testenv.CopyPostgres(t, settings),
 	}
 
 	p.outbox = newOutboxOn(t, p.primary, natsURL, options...)
@@ -99,11 +99,17 @@ func startInRecovery(tb testing.TB, server *testenv.Cluster, settings string) {
 func (p *pair) follow() {
 	p.tb.Helper()
 
-	p.exec("SELECT pg_create_physical_replication_slot('standby', true)")
-	p.link = testenv.NewProxy(p.tb, testenv.AddressOf(p.tb, p.primary.URL("postgres")))
-
 	// Remove any slots left over from when this server was the primary.
 	command(p.tb, "find", filepath.Join(p.standby.DataDir(), "pg_replslot"), "-mindepth", "1", "-delete")
+	p.attachStandby()
+}
+
+// attachStandby is like follow, but leaves the slots of the standby as they are.
+func (p *pair) attachStandby() {
+	p.tb.Helper()
+
+	p.exec("SELECT pg_create_physical_replication_slot('standby', true)")
+	p.link = testenv.NewProxy(p.tb, testenv.AddressOf(p.tb, p.primary.URL("postgres")))
 
 	settings := "primary_slot_name = standby\nprimary_conninfo = '" + p.link.URL(p.primary.URL("postgres")) + "'\n"
 	if p.primary.Major() >= 17 {
@@ -118,24 +124,32 @@ func (p *pair) follow() {
 func (p *pair) waitStandby() {
 	p.tb.Helper()
 
-	const (
-		replayedSQL   = "SELECT pg_last_wal_replay_lsn() >= $1::text::pg_lsn"
-		slotSyncedSQL = "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE synced AND NOT temporary)"
-	)
+	const slotSyncedSQL = "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE synced AND NOT temporary)"
 
-	standbyURL := p.standby.URL("postgres")
+	if p.primary.Major() >= 17 {
+		testenv.Eventually(p.tb, 4*testenv.Timeout, func() error {
+			// The slot advances at standby snapshots, which the server only logs every 15 seconds.
+			p.exec("SELECT pg_log_standby_snapshot(), pg_current_xact_id()")
+			if testenv.Query(p.tb, p.standby.URL("postgres"), slotSyncedSQL)[0] != "t" {
+				return errors.New("the slot is not synchronized")
+			}
+			return nil
+		})
+	}
+
+	p.waitReplayed()
+}
+
+// waitReplayed waits until the standby has replayed all WAL written so far.
+func (p *pair) waitReplayed() {
+	p.tb.Helper()
+
+	const replayedSQL = "SELECT pg_last_wal_replay_lsn() >= $1::text::pg_lsn"
+
 	markerLSN := p.value(emitMarkerSQL)
 
 	testenv.Eventually(p.tb, 4*testenv.Timeout, func() error {
-		if p.primary.Major() >= 17 {
-			// The slot advances at standby snapshots, which the server only logs every 15 seconds.
-			p.exec("SELECT pg_log_standby_snapshot(), pg_current_xact_id()")
-			if testenv.Query(p.tb, standbyURL, slotSyncedSQL)[0] != "t" {
-				return errors.New("the slot is not synchronized")
-			}
-		}
-
-		if testenv.Query(p.tb, standbyURL, replayedSQL, markerLSN)[0] != "t" {
+		if testenv.Query(p.tb, p.standby.URL("postgres"), replayedSQL, markerLSN)[0] != "t" {
 			return fmt.Errorf("the standby has not replayed %s", markerLSN)
 		}
 		return nil

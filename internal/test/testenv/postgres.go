@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/url"
 	"os"
 	"os/exec"
@@ -44,15 +45,15 @@ func Postgres(tb testing.TB) *Cluster {
 			"max_prepared_transactions": "10",
 		}
 
-		shared.cluster = startPostgres(tb, devstack.PostgresOptions{Dir: copyNewCluster(tb), Settings: settings})
+		shared.cluster = startPostgres(tb, devstack.PostgresOptions{Dir: copyNewCluster(tb, sharedDir(tb)), Settings: settings})
 		afterAll(shared.cluster.Close)
 	}
 
 	return shared.cluster
 }
 
-// copyNewCluster returns a directory with a copy of a new cluster, which takes a tenth of the time of initdb.
-func copyNewCluster(tb testing.TB) string {
+// copyNewCluster fills a directory with a copy of a new cluster, which takes a tenth of the time of initdb.
+func copyNewCluster(tb testing.TB, dir string) string {
 	tb.Helper()
 
 	original := cached(tb, "cluster", func(path string) error {
@@ -61,7 +62,6 @@ func copyNewCluster(tb testing.TB) string {
 		return cmp.Or(server.Close(), run(exec.Command("cp", "-Rp", filepath.Dir(server.DataDir()), path)))
 	})
 
-	dir := sharedDir(tb)
 	if err := run(exec.Command("cp", "-Rp", original+"/.", dir)); err != nil {
 		tb.Fatal(err)
 	}
@@ -85,6 +85,16 @@ func NewPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
 	})
 
 	return c
+}
+
+// CopyPostgres is like NewPostgres, but faster. The server has the system identifier of the shared one.
+func CopyPostgres(tb testing.TB, settings map[string]string) *Cluster {
+	tb.Helper()
+
+	all := map[string]string{"fsync": "off"}
+	maps.Copy(all, settings)
+
+	return NewPostgres(tb, devstack.PostgresOptions{Dir: copyNewCluster(tb, ReachableDir(tb)), Settings: all})
 }
 
 func startPostgres(tb testing.TB, opts devstack.PostgresOptions) *Cluster {
