@@ -34,6 +34,16 @@ func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
 			o.insert("older", 2)
 			skipByChangingPublication(o)
 		}},
+		"publication changed after a crash": {skip: func(o *outbox) {
+			// The slot still holds events that have receipts.
+			o.query("SELECT pg_copy_logical_replication_slot($1, $1 || '_copy')::text", o.slot)
+			o.deliverAndStop("unconfirmed", 2)
+			o.dropSlot()
+			o.query("SELECT pg_copy_logical_replication_slot($1 || '_copy', $1)::text", o.slot)
+
+			o.insert("older", 2)
+			skipByChangingPublication(o)
+		}},
 		"start --setup": {skip: skipByDroppingSlot, flags: []string{"--setup"}},
 		"setup":         {skip: thenRun("setup"), flags: []string{"--recover=false"}},
 		"slot create":   {skip: thenRun("slot", "create"), flags: []string{"--recover=false"}},
@@ -54,6 +64,23 @@ func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
 			o.waitVerdict("delivering", exitOK)
 		})
 	}
+}
+
+func TestBacklogOfADroppedTableArrivesFirst(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("before", 2)
+	o.insert("older", 2)
+	formerRows := o.rows()
+
+	o.exec("CREATE TABLE successor (LIKE outbox INCLUDING ALL); DROP TABLE outbox; ALTER TABLE successor RENAME TO outbox")
+	o.insert("skipped", 2)
+	o.exec("ALTER PUBLICATION " + o.slot + " ADD TABLE outbox")
+	o.insert("after", 2)
+
+	o.startStreaming()
+	o.expectStored(append(formerRows, o.rows()...)...)
 }
 
 func TestRunningLeaderKeepsOrderAcrossPublicationChange(t *testing.T) {
