@@ -78,6 +78,21 @@ func (l Ledger) ReportLeader(ctx context.Context, report LeaderReport, walsender
 	return nil
 }
 
+const retractFailureSQL = `
+	UPDATE {schema}.outbox_source
+	SET leader = leader - ARRAY['state', 'code', 'reason', 'hint']
+	WHERE source = $1 AND leader ->> 'code' = $2`
+
+// RetractFailure removes a failure of one kind from the leader's report, once a command has resolved it. A
+// forwarder that has exited over it cannot do that itself.
+func (l Ledger) RetractFailure(ctx context.Context, code fault.Code) error {
+	if _, err := l.DB.Exec(ctx, l.sql(retractFailureSQL), l.Source, string(code)); err != nil {
+		return fmt.Errorf("update the leader's report: %w", err)
+	}
+
+	return nil
+}
+
 // LastPrimary returns the server that the last leader was connected to, or the zero value.
 func (l Ledger) LastPrimary(ctx context.Context) (Primary, error) {
 	state, err := l.SourceState(ctx)
