@@ -136,6 +136,10 @@ var remedies = map[string]remedy{
 		},
 		steps: []step{{"accept gap --yes", "outbox-cdc start.*"}, {"status", "outbox-cdc recover.*"}},
 	},
+	"column renamed and publication dropped": {
+		sql:   []string{"DROP PUBLICATION {name}", "ALTER TABLE outbox RENAME payload TO body", insertSQL},
+		steps: []step{{"status", "outbox-cdc setup --update.*"}, {"status", "outbox-cdc setup.*"}},
+	},
 	"column renamed twice": {
 		sql: []string{"ALTER TABLE outbox RENAME payload TO body", insertSQL, "ALTER TABLE outbox RENAME body TO content"},
 		steps: []step{

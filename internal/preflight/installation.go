@@ -40,6 +40,19 @@ func WithoutSlot(inst *catalog.Installation) Findings {
 	return fs
 }
 
+// Mapping reports where the definition does not fit the table, or needs a column that is not published.
+func Mapping(inst *catalog.Installation) Findings {
+	var fs Findings
+
+	fs.checkTable(inst)
+
+	if inst.Table != nil && inst.Publication != nil {
+		fs.checkColumnsPublished(inst)
+	}
+
+	return fs
+}
+
 // Deliverable returns an error unless the slot will deliver what is inserted into the outbox.
 func Deliverable(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
 	inst, err := catalog.Inspect(ctx, conn, outbox)

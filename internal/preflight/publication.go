@@ -47,15 +47,23 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 		return
 	}
 
-	entry := publication.Find(outbox.Table)
-	if entry == nil {
+	if publication.Find(outbox.Table) == nil {
 		fs.Fail(fault.CodePublicationTable, publishTableHint(inst),
 			"publication %s does not include table %s%s; after the fix, recover publishes the missed rows",
 			publication.Name, outbox.Table, describeSwap(inst))
 		return
 	}
 
-	for _, required := range requiredColumns(outbox) {
+	fs.checkColumnsPublished(inst)
+}
+
+func (fs *Findings) checkColumnsPublished(inst *catalog.Installation) {
+	entry := inst.Publication.Find(inst.Outbox.Table)
+	if entry == nil {
+		return
+	}
+
+	for _, required := range requiredColumns(inst.Outbox) {
 		fs.checkColumnPublished(inst, entry, required)
 	}
 }

@@ -108,11 +108,9 @@ func PlanUpdate(
 		return Update{}, err
 	}
 
-	findings := preflight.Installation(inst)
-	for _, component := range []fault.Component{fault.ComponentTable, fault.ComponentPublication} {
-		if err := findings.About(component).Fault(); err != nil {
-			return Update{}, err
-		}
+	// Any other fault is there with either definition, and its fix may need the update first.
+	if err := preflight.Mapping(inst).Fault(); err != nil {
+		return Update{}, err
 	}
 
 	if err := preflight.TimeUnit(ctx, conn, inst).Fault(); err != nil {

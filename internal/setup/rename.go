@@ -58,10 +58,17 @@ func resolveRenamedTable(ctx context.Context, conn *pg.Conn, stored config.Outbo
 		return requested, err
 	}
 
-	// After the script of a dry run, no table is recorded until the first session. The publication still has
-	// to include the requested one.
+	// After the script of a dry run, no table is recorded until the first session. Only the publication then shows
+	// which one it is.
 	if former == nil && state.Table.OID == 0 {
-		return catalog.ResolveTable(ctx, conn, requested)
+		if requested, err = catalog.ResolveTable(ctx, conn, requested); err != nil {
+			return requested, err
+		}
+
+		publication, err := catalog.ReadPublication(ctx, conn, stored.Publication)
+		if err != nil || (publication != nil && publication.Find(requested) != nil) {
+			return requested, err
+		}
 	}
 
 	return requested, fault.NewUsage(message, hintAnotherOutbox)
