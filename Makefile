@@ -30,7 +30,6 @@ FUZZTIME ?= 10m
 SOAK     ?= 10
 SOAK_DURATION ?= 30m
 SOAK_SEED ?= 0
-SEEDS    ?= 10000
 FIRST_SEED ?= $$RANDOM$$RANDOM
 POWER_FAILURES ?= 50
 SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
@@ -160,7 +159,15 @@ soak-chain: ## look for losses and leaks from producer to consumer, for SOAK_DUR
 	@.ci/need
 	@go test -tags soak -count=1 -v -parallel 2 -timeout 0 -run TestSoak ./internal/test/e2e -soak-duration $(SOAK_DURATION) -soak-seed $(SOAK_SEED)
 
+# The seeds mostly wait for timeouts, so several run on each processor.
+.PHONY: soak-operations
+soak-operations: SEEDS ?= 20
+soak-operations: ## apply random operations and follow the hints, for SEEDS=20, from a random seed or from FIRST_SEED=n
+	@OUTBOX_CDC_OPERATIONS_SEED=$(FIRST_SEED) OUTBOX_CDC_OPERATIONS_SEEDS=$(SEEDS) TEST_TIMEOUT=0 \
+		TEST_FLAGS='-tags soak -parallel 5 -run TestRandomOperations' TEST_PACKAGES=./internal/test/e2e .ci/test
+
 .PHONY: sim
+sim: SEEDS ?= 10000
 sim: ## run the forwarder simulation with SEEDS=10000, from a random seed or from FIRST_SEED=n
 	@OUTBOX_CDC_SIM_SEED=$(FIRST_SEED) OUTBOX_CDC_SIM_SEEDS=$(SEEDS) go test ./internal/forwarder -count=1 -timeout 60m -v -run Simulated
 

@@ -5,5 +5,5 @@
 // dedicated server if it stops or reconfigures it, or holds a long-running transaction.
 //
 // The tests of Patroni and pg_upgrade have the build tag ha, and run with make test-ha. The
-// soak test has the build tag soak, and runs with make soak-chain.
+// soak tests have the build tag soak, and run with make soak-chain and make soak-operations.
 package e2e

@@ -1,0 +1,223 @@
+//go:build soak
+
+package e2e
+
+import (
+	"cmp"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// The files operations*_test.go are one test. A seed chooses a setup (operationssetup) and a sequence of
+// operations (operationstable). After each round, someone on call follows the hints (operationsoncall), and the
+// oracle (operationsoracle) compares what the producer has committed with what a consumer has received.
+
+const operationsPerSeed = 10
+
+func TestRandomOperationsEndInDelivery(t *testing.T) {
+	first := numberFromEnv(t, "OUTBOX_CDC_OPERATIONS_SEED")
+	seeds := numberFromEnv(t, "OUTBOX_CDC_OPERATIONS_SEEDS")
+
+	for seed := first; seed < first+seeds; seed++ {
+		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
+			t.Parallel()
+
+			setup, rounds := drawPlan(seed)
+
+			s := newSite(t, seed, setup)
+			for _, round := range rounds {
+				s.play(round)
+			}
+		})
+	}
+}
+
+// numberFromEnv defaults to 1.
+func numberFromEnv(t *testing.T, name string) uint64 {
+	t.Helper()
+
+	number, err := strconv.ParseUint(cmp.Or(os.Getenv(name), "1"), 10, 64)
+	if err != nil {
+		t.Fatalf("%s: %v", name, err)
+	}
+
+	return number
+}
+
+// round is one or two operations, after which someone reacts.
+type round []operation
+
+// drawPlan makes every random choice of a seed. Only the timing differs when it is repeated.
+func drawPlan(seed uint64) (outboxSetup, []round) {
+	random := rand.New(rand.NewPCG(seed, 0)) //nolint:gosec // It has to be repeatable.
+
+	setup := standardSetup
+	if random.IntN(2) == 0 {
+		setup = otherSetups[random.IntN(len(otherSetups))]
+	}
+
+	var rounds []round
+
+	for drawn := 0; drawn < operationsPerSeed; {
+		var next round
+		for _, i := range random.Perm(len(operations))[:1+random.IntN(2)] {
+			next = append(next, operations[i])
+		}
+
+		if !isLimit(setup, next) {
+			rounds = append(rounds, next)
+			drawn += len(next)
+		}
+	}
+
+	return setup, rounds
+}
+
+// site is what one seed runs: the servers, the outbox under test, and the bystanders.
+type site struct {
+	*pair
+
+	t    *testing.T
+	nats *testenv.NATSServer
+
+	// orders is the outbox that the operations are aimed at. It is also the pair's.
+	orders *pipeline
+
+	// refunds and subscriber are the bystanders.
+	refunds    *pipeline
+	subscriber *subscriber
+
+	producer *steadyProducer
+
+	// outages are those that operations have caused, in order.
+	outages []outage
+
+	// addedSlots name the outboxes that an operation has added.
+	addedSlots []string
+
+	history []string
+}
+
+func newSite(t *testing.T, seed uint64, setup outboxSetup) *site {
+	t.Helper()
+
+	s := &site{t: t}
+
+	// The first cleanup runs last, so its report follows the logs of the processes.
+	t.Cleanup(func() { s.report(seed) })
+	s.note("setup: %s", setup.name)
+
+	s.nats = testenv.NATS(t)
+	s.pair = newPair(t, s.nats.URL(), setup.prepare)
+	s.orders = s.newPipeline(s.outbox, setup, "order")
+	s.refunds = s.newPipeline(s.setUpRefunds(setup), setup.ofBystander(), "refund")
+	s.subscriber = newSubscriber(s.outbox)
+	s.producer = startSteadyProducer(t, s.databaseURL, s.pipelines())
+
+	s.orders.forwarders = make([]*forwarder, 2)
+	s.refunds.forwarders = make([]*forwarder, 1)
+	s.orders.startForwarders()
+	s.refunds.startForwarders()
+
+	s.play(nil)
+
+	return s
+}
+
+func (s *site) pipelines() []*pipeline { return []*pipeline{s.orders, s.refunds} }
+
+// play applies the operations, reacts to them, and checks the result.
+func (s *site) play(operations round) {
+	s.t.Helper()
+
+	for _, operation := range operations {
+		s.endOutages(operation.cannotRunDuring...)
+		s.subscriber.write()
+
+		s.note("operation: %s", operation.name)
+		operation.apply(s)
+		s.produce()
+	}
+
+	s.endOutages(forwardersDown, natsDown, transactionOpen)
+	s.produce()
+
+	for _, p := range s.pipelines() {
+		s.followHints(p)
+	}
+
+	s.subscriber.expectEveryRow()
+}
+
+// produce commits a few events to each outbox.
+func (s *site) produce() {
+	s.t.Helper()
+	s.producer.commit(5)
+}
+
+// outageKind names a condition that outlasts its operation, so that the next one can meet it.
+type outageKind string
+
+const (
+	forwardersDown  outageKind = "the forwarders are down"
+	natsDown        outageKind = "NATS is down"
+	transactionOpen outageKind = "a transaction is open"
+)
+
+type outage struct {
+	kind outageKind
+	end  func()
+}
+
+func (s *site) beginOutage(kind outageKind, end func()) {
+	s.outages = append(s.outages, outage{kind: kind, end: end})
+}
+
+func (s *site) endOutages(kinds ...outageKind) {
+	s.outages = slices.DeleteFunc(s.outages, func(o outage) bool {
+		if !slices.Contains(kinds, o.kind) {
+			return false
+		}
+
+		s.note("  no longer: %s", o.kind)
+		o.end()
+
+		return true
+	})
+}
+
+// note adds a line to the history that a failure prints.
+func (s *site) note(format string, args ...any) {
+	s.history = append(s.history, time.Now().Format("15:04:05.000 ")+fmt.Sprintf(format, args...))
+}
+
+// failf ends the seed.
+func (s *site) failf(format string, args ...any) {
+	s.t.Helper()
+
+	s.note("FAILED: "+format, args...)
+	s.t.Fatalf(format, args...)
+}
+
+func (s *site) report(seed uint64) {
+	s.t.Logf("the history of seed %d:\n%s", seed, strings.Join(s.history, "\n"))
+
+	if !s.t.Failed() {
+		return
+	}
+
+	repeat := fmt.Sprintf("make soak-operations FIRST_SEED=%d SEEDS=1", seed)
+	if dir := os.Getenv(testenv.BinDirEnv); dir != "" {
+		repeat = testenv.BinDirEnv + "=" + dir + " " + repeat
+	}
+
+	s.t.Logf("repeat it with: %s", repeat)
+}

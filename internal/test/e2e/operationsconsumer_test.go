@@ -1,0 +1,195 @@
+//go:build soak
+
+package e2e
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strconv"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// messageKey identifies a stored message, even if a rollback has reissued its sequence. A redelivery by
+// JetStream has the same key, and a second publication has another.
+type messageKey struct {
+	storedAt int64
+	sequence uint64
+}
+
+// arrival is a message that the consumer has received.
+type arrival struct {
+	messageKey
+
+	// number is that of the journal entry, or -1 if the message has none.
+	number int
+
+	// republished is the header Outbox-Republished.
+	republished string
+
+	// isDestroyed means that the stream has since lost the message, so that its event may be published again.
+	isDestroyed bool
+}
+
+// recorder is a durable consumer that remembers what it has received.
+type recorder struct {
+	tb     testing.TB
+	js     jetstream.JetStream
+	stream string
+	config jetstream.ConsumerConfig
+
+	// fetching is held during each request, and while the consumer is paused.
+	fetching sync.Mutex
+	consumer jetstream.Consumer
+
+	mu       sync.Mutex
+	arrivals map[messageKey]arrival
+}
+
+func startRecorder(o *outbox, aggregateType string) *recorder {
+	const idleInterval = 200 * time.Millisecond
+
+	r := &recorder{
+		tb:       o.tb,
+		js:       testenv.JetStream(o.tb, o.natsURL),
+		stream:   o.stream,
+		arrivals: map[messageKey]arrival{},
+		config: jetstream.ConsumerConfig{
+			Durable:       aggregateType,
+			FilterSubject: o.stream + "." + aggregateType + ".>",
+			AckWait:       2 * time.Second,
+		},
+	}
+
+	repeatUntilCleanup(o.tb, func(ctx context.Context) {
+		r.paused(func() {
+			// After any error, the stream may be another one.
+			if err := r.fetch(ctx); err != nil {
+				r.consumer = nil
+			}
+		})
+
+		pause(ctx, idleInterval)
+	})
+
+	return r
+}
+
+// paused runs a function while the consumer receives nothing.
+func (r *recorder) paused(do func()) {
+	r.fetching.Lock()
+	defer r.fetching.Unlock()
+
+	do()
+}
+
+var numberInPayload = regexp.MustCompile(`"number": ?(\d+)`)
+
+func (r *recorder) fetch(ctx context.Context) (err error) {
+	const maxBatch = 1000
+
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+
+	if r.consumer == nil {
+		if r.consumer, err = r.js.CreateOrUpdateConsumer(ctx, r.stream, r.config); err != nil {
+			return err
+		}
+	}
+
+	batch, err := r.consumer.FetchNoWait(maxBatch)
+	if err != nil {
+		return err
+	}
+
+	for message := range batch.Messages() {
+		if err := r.record(message); err != nil {
+			return err
+		}
+	}
+
+	return batch.Error()
+}
+
+func (r *recorder) record(message jetstream.Msg) error {
+	metadata, err := message.Metadata()
+	if err != nil {
+		return err
+	}
+
+	received := arrival{
+		messageKey:  messageKey{storedAt: metadata.Timestamp.UnixNano(), sequence: metadata.Sequence.Stream},
+		republished: message.Headers().Get("Outbox-Republished"),
+	}
+
+	if received.number, err = strconv.Atoi(submatch(numberInPayload, string(message.Data()))); err != nil {
+		received.number = -1
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if _, isRedelivery := r.arrivals[received.messageKey]; !isRedelivery {
+		r.arrivals[received.messageKey] = received
+	}
+
+	return message.Ack()
+}
+
+// inStreamOrder returns the arrivals in the order in which the messages were stored.
+func (r *recorder) inStreamOrder() []arrival {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	return slices.SortedFunc(maps.Values(r.arrivals), func(a, b arrival) int {
+		return cmp.Or(cmp.Compare(a.storedAt, b.storedAt), cmp.Compare(a.sequence, b.sequence))
+	})
+}
+
+// noteDestroyed marks the messages that are no longer among those of the stream.
+func (r *recorder) noteDestroyed(remaining []testenv.Message) {
+	exists := map[messageKey]bool{}
+	for _, message := range remaining {
+		exists[messageKey{storedAt: message.StoredAt.UnixNano(), sequence: message.Sequence}] = true
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	for key, received := range r.arrivals {
+		received.isDestroyed = !exists[key]
+		r.arrivals[key] = received
+	}
+}
+
+// drain waits until the consumer has received what the stream holds now, and returns the last of those sequences.
+func (r *recorder) drain() (lastSequence uint64) {
+	r.tb.Helper()
+
+	testenv.Eventually(r.tb, testenv.Timeout, func() error {
+		consumer, err := r.js.Consumer(testenv.Context(r.tb, 2*time.Second), r.stream, r.config.Durable)
+		if err != nil {
+			return err
+		}
+
+		info := consumer.CachedInfo()
+		if info.NumPending > 0 || info.NumAckPending > 0 {
+			return fmt.Errorf("consumer %s has %d messages pending, and %d unacknowledged", info.Name, info.NumPending, info.NumAckPending)
+		}
+
+		lastSequence = info.Delivered.Stream
+
+		return nil
+	})
+
+	return lastSequence
+}

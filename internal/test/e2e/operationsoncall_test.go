@@ -1,0 +1,245 @@
+//go:build soak
+
+package e2e
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+const (
+	// maxHints is how many steps it may take to get from any round to green.
+	maxHints = 5
+
+	// patience is how long someone on call waits for a step to take effect, or for a transient failure to pass.
+	patience = 30 * time.Second
+)
+
+// followHints does what someone on call would, who knows only what status prints. Once that is green, it
+// asks the oracle.
+func (s *site) followHints(p *pipeline) {
+	s.t.Helper()
+
+	var previous, beforePrevious observation
+
+	for hints := 0; ; hints++ {
+		current, isDelivered := p.observe(previous)
+		if isDelivered {
+			p.startForwarders()
+			return
+		}
+
+		verdict := current.document.Verdict
+		s.note("  %s: %s: %s", p.slot, verdict.Code, current.document.Reason)
+
+		if hints == maxHints {
+			s.failf("outbox %s is not green after %d hints", p.slot, maxHints)
+		}
+		if current.repeats(previous) && current.repeats(beforePrevious) {
+			s.failf("the hint for outbox %s has been followed twice without effect", p.slot)
+		}
+		if verdict.Next == nil {
+			s.failf("outbox %s is not delivering, and status has no next step", p.slot)
+		}
+
+		p.follow(verdict.Next.Command)
+
+		beforePrevious = previous
+		previous = current
+	}
+}
+
+// observation is one result of status --json.
+type observation struct {
+	exitCode int
+	document status.Document
+}
+
+// repeats reports whether status still says the same.
+func (o observation) repeats(previous observation) bool {
+	now := o.document.Verdict
+	before := previous.document.Verdict
+
+	return now.Code == before.Code && now.Next != nil && before.Next != nil && *now.Next == *before.Next
+}
+
+// observe runs status until the oracle has confirmed a green one, or there is something to do. That is so if the
+// verdict needs an operator and is not the one that has just been acted on, or if it has outlasted the patience.
+func (p *pipeline) observe(previous observation) (current observation, isDelivered bool) {
+	p.tb.Helper()
+
+	const interval = time.Second
+
+	for deadline := time.Now().Add(patience); ; pause(p.tb.Context(), interval) {
+		current = p.readStatus()
+
+		if current.exitCode == exitOK {
+			if current, isDelivered = p.confirmGreen(); isDelivered {
+				return current, true
+			}
+		}
+
+		needsOperator := current.exitCode == exitOperator && !current.repeats(previous)
+		needsForwarder := current.document.Verdict.Code == "no-forwarder" && !p.isForwarderRunning()
+
+		if needsOperator || needsForwarder || time.Now().After(deadline) {
+			return current, false
+		}
+	}
+}
+
+// confirmGreen runs wait, and asks the oracle if that succeeds and status is still green.
+func (p *pipeline) confirmGreen() (current observation, isDelivered bool) {
+	p.tb.Helper()
+
+	entries := p.entries()
+	waited := p.shell("outbox-cdc wait --timeout 20s --slot " + p.slot)
+	current = p.readStatus()
+
+	if waited.exitCode != exitOK {
+		p.site.note("  %s: wait exits with %d: %s", p.slot, waited.exitCode, waited.summary())
+	}
+
+	if waited.exitCode != exitOK || current.exitCode != exitOK {
+		return current, false
+	}
+
+	p.site.note("  %s: %s", p.slot, current.document.Verdict.Code)
+	p.expectDelivered(entries)
+
+	return current, true
+}
+
+func (p *pipeline) readStatus() observation {
+	p.tb.Helper()
+
+	result := p.shell("outbox-cdc status --json --slot " + p.slot)
+	current := observation{exitCode: result.exitCode}
+
+	p.parse(result, &current.document)
+	p.readReports(current.document)
+
+	return current
+}
+
+func (p *pipeline) isForwarderRunning() bool {
+	for _, f := range p.forwarders {
+		if !f.Exited() {
+			return true
+		}
+	}
+
+	return false
+}
+
+var (
+	startCommand = regexp.MustCompile(`^outbox-cdc start( --slot \w+)?$`)
+	shellCommand = regexp.MustCompile(`^(outbox-cdc|pg_isready) `)
+	sqlStatement = regexp.MustCompile(`^(ALTER|CREATE|GRANT|SELECT) `)
+)
+
+// follow takes a next step as it is printed.
+func (p *pipeline) follow(step string) {
+	p.tb.Helper()
+
+	p.site.note("  hint: %s", step)
+
+	switch {
+	case startCommand.MatchString(step):
+		p.startForwarders()
+
+	case shellCommand.MatchString(step):
+		p.try(step)
+
+	case sqlStatement.MatchString(step):
+		p.exec(step)
+
+	default:
+		p.followSentence(step)
+	}
+}
+
+// sentences are the hints that leave a decision to the operator, each with what its runbook says.
+var sentences = map[string]func(p *pipeline, hint string){}
+
+func (p *pipeline) followSentence(hint string) {
+	p.tb.Helper()
+
+	for words, runbook := range sentences {
+		if strings.Contains(hint, words) {
+			runbook(p, hint)
+			return
+		}
+	}
+
+	p.site.failf("the hint is no command, and names no runbook: %s", hint)
+}
+
+// try runs a command that may be refused, and notes its result. Whether it has helped is for status to say.
+func (p *pipeline) try(commandLine string) shellResult {
+	p.tb.Helper()
+
+	result := p.shell(commandLine)
+	p.site.note("    $ %s: exit %d: %s", commandLine, result.exitCode, result.summary())
+
+	return result
+}
+
+type shellResult struct {
+	exitCode int
+	stdout   string
+	stderr   string
+}
+
+// summary returns the output on one line.
+func (r shellResult) summary() string {
+	const maxLength = 500
+
+	text := strings.Join(strings.Fields(r.stdout+" "+r.stderr), " ")
+	if len(text) > maxLength {
+		return "..." + text[len(text)-maxLength:]
+	}
+
+	return text
+}
+
+// shell runs a command line with nothing but the two URLs in its environment.
+func (p *pipeline) shell(commandLine string) shellResult {
+	p.tb.Helper()
+
+	var stdout, stderr bytes.Buffer
+
+	cmd := exec.CommandContext(testenv.Context(p.tb, 4*testenv.Timeout), "bash", "-c", "exec "+commandLine)
+	cmd.Stdout = &stdout
+	cmd.Stderr = &stderr
+	cmd.Env = append(testenv.CleanEnv(),
+		"PATH="+filepath.Dir(testenv.Binary(p.tb))+":"+os.Getenv("PATH"),
+		"DATABASE_URL="+p.forwarderDatabaseURL,
+		"NATS_URL="+p.natsURL,
+	)
+
+	err := cmd.Run()
+	if exit, hasRun := errors.AsType[*exec.ExitError](err); err != nil && (!hasRun || !exit.Exited()) {
+		p.site.failf("%s: %v: %s", commandLine, err, &stderr)
+	}
+
+	return shellResult{exitCode: cmd.ProcessState.ExitCode(), stdout: stdout.String(), stderr: stderr.String()}
+}
+
+func (p *pipeline) parse(result shellResult, document any) {
+	p.tb.Helper()
+
+	if err := json.Unmarshal([]byte(result.stdout), document); err != nil {
+		p.site.failf("a command has exited with %d, and printed no JSON: %s", result.exitCode, result.summary())
+	}
+}

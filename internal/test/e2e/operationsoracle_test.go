@@ -1,0 +1,232 @@
+//go:build soak
+
+package e2e
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// pipeline is an outbox with its forwarders, the producer's record of its events, and a consumer. The oracle
+// compares the last two. It knows what the commands have printed, and never reads the ledger.
+type pipeline struct {
+	*outbox
+
+	site       *site
+	setup      outboxSetup
+	forwarders []*forwarder
+	consumer   *recorder
+
+	// The producer's lock guards these fields, and the name of the table.
+	aggregateType string
+	idColumn      string
+	payloadColumn string
+	journal       []*journalEntry
+
+	// These facts excuse what would otherwise be a fault of the standard setup.
+	hasLostRows     bool
+	hasBeenReplayed bool
+}
+
+func (s *site) newPipeline(o *outbox, setup outboxSetup, aggregateType string) *pipeline {
+	return &pipeline{
+		outbox:        o,
+		site:          s,
+		setup:         setup,
+		consumer:      startRecorder(o, aggregateType),
+		aggregateType: aggregateType,
+		idColumn:      cmp.Or(setup.idColumn, "event_id"),
+		payloadColumn: cmp.Or(setup.payloadColumn, "payload"),
+	}
+}
+
+// startForwarders starts those that are not running, as a supervisor does.
+func (p *pipeline) startForwarders() {
+	for i, f := range p.forwarders {
+		if f == nil || f.Exited() {
+			p.forwarders[i] = p.start()
+		}
+	}
+}
+
+// entries returns the journal as it is now. The entries of finished transactions no longer change by themselves.
+func (p *pipeline) entries() (entries []*journalEntry) {
+	p.site.producer.paused(func() { entries = slices.Clone(p.journal) })
+
+	return entries
+}
+
+// undelivered returns the committed events among these that have not arrived, and that no report covers.
+func (p *pipeline) undelivered(entries []*journalEntry) []*journalEntry {
+	hasArrived := map[int]bool{}
+	for _, received := range p.consumer.inStreamOrder() {
+		hasArrived[received.number] = true
+	}
+
+	return slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool {
+		return e.fate != committed || hasArrived[e.number] || e.coveredBy != ""
+	})
+}
+
+// expectDelivered is the guarantee: status is green, and wait has succeeded after these events were committed.
+func (p *pipeline) expectDelivered(entries []*journalEntry) {
+	p.tb.Helper()
+
+	p.consumer.drain()
+
+	if missing := p.undelivered(entries); len(missing) > 0 {
+		p.site.failf("outbox %s is green, but %d committed events have not arrived: %v", p.slot, len(missing), missing[:min(len(missing), 10)])
+	}
+
+	arrivals := p.consumer.inStreamOrder()
+	journal := p.entries()
+
+	for _, received := range arrivals {
+		if received.number < 0 {
+			p.site.failf("outbox %s has published message %d, which is none of the producer's events", p.slot, received.sequence)
+		}
+	}
+
+	if p.setup.isStandard() {
+		p.expectOnce(arrivals, journal)
+		p.expectInOrder(arrivals, journal)
+	}
+}
+
+// expectOnce allows the duplicates that docs/GUARANTEES.md lists: a replay, and the repair of a stream.
+func (p *pipeline) expectOnce(arrivals []arrival, journal []*journalEntry) {
+	p.tb.Helper()
+
+	previous := map[int]arrival{}
+
+	for _, received := range arrivals {
+		if received.republished == "replay" && p.hasBeenReplayed {
+			continue
+		}
+
+		if earlier, isRepeated := previous[received.number]; isRepeated && !earlier.isDestroyed {
+			p.site.failf("outbox %s has published event %v twice, as messages %d and %d (%q)",
+				p.slot, journal[received.number], earlier.sequence, received.sequence, received.republished)
+		}
+
+		previous[received.number] = received
+	}
+}
+
+// expectInOrder allows the exceptions to commit order that docs/GUARANTEES.md lists.
+func (p *pipeline) expectInOrder(arrivals []arrival, journal []*journalEntry) {
+	p.tb.Helper()
+
+	hasArrived := map[int]bool{}
+	newest := &journalEntry{}
+
+	for _, received := range arrivals {
+		entry := journal[received.number]
+
+		isFromTable := received.republished == "recover"
+		isRequested := received.republished != "" && !isFromTable
+
+		// A row from the table is in table order, and follows newer events if its gap has waited for recover.
+		mayBeLate := isFromTable && entry.mayBeLate
+
+		if isRequested || mayBeLate || hasArrived[entry.number] {
+			continue
+		}
+
+		if entry.commitRank < newest.commitRank {
+			p.site.failf("outbox %s has published event %v, as message %d (%q), after event %v, which was committed later",
+				p.slot, entry, received.sequence, received.republished, newest)
+		}
+
+		hasArrived[entry.number] = true
+		newest = entry
+	}
+}
+
+// readReports notes the events that an incident or a dead letter covers. In the standard setup, it checks that
+// what status reports has really happened.
+func (p *pipeline) readReports(document status.Document) {
+	p.tb.Helper()
+
+	switch document.Verdict.Code {
+	case "gap":
+		p.readGap(int(*document.GapEvents))
+		p.noteWaitingForRecover()
+	case "stream-recreated":
+		p.noteWaitingForRecover()
+	case "dead-letters":
+		p.readDeadLetters()
+	}
+
+	for _, incident := range document.Incidents {
+		p.readIncident(incident)
+	}
+}
+
+// noteWaitingForRecover lets the rows that the slot has skipped so far follow newer events.
+func (p *pipeline) noteWaitingForRecover() {
+	for _, entry := range p.undelivered(p.entries()) {
+		entry.mayBeLate = true
+	}
+}
+
+func (p *pipeline) readGap(rows int) {
+	p.tb.Helper()
+
+	entries := p.entries()
+	doubtful := slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool { return e.fate != inDoubt })
+
+	if undelivered := len(p.undelivered(entries)) + len(doubtful); p.setup.isStandard() && rows > undelivered {
+		p.site.failf("outbox %s reports a gap of %d rows, but only %d events have not arrived", p.slot, rows, undelivered)
+	}
+}
+
+func (p *pipeline) readIncident(incident receipt.Incident) {
+	p.tb.Helper()
+
+	mayBeLost := p.hasLostRows || !p.setup.isStandard()
+	if incident.Unnamed && !mayBeLost {
+		p.site.failf("outbox %s reports a loss, but no one has deleted a row: %s", p.slot, incident.Describe(10))
+	}
+
+	for _, entry := range p.entries() {
+		isNamed := slices.Contains(incident.EventIDs, entry.id)
+
+		switch {
+		case incident.Kind == receipt.Lost && isNamed && entry.fate == committed && !mayBeLost:
+			p.site.failf("outbox %s reports event %v as lost, but no one has deleted its row", p.slot, entry)
+
+		case incident.Kind == receipt.Lost && (isNamed || incident.Unnamed):
+			entry.coveredBy = "an incident"
+
+		case incident.Kind == receipt.Orphaned && isNamed && entry.fate == committed && p.setup.isStandard():
+			p.site.failf("outbox %s reports event %v as orphaned, but PostgreSQL has not lost it", p.slot, entry)
+		}
+	}
+}
+
+func (p *pipeline) readDeadLetters() {
+	p.tb.Helper()
+
+	var listed deadLetters
+	p.parse(p.shell("outbox-cdc dead-letter list --json --slot "+p.slot), &listed)
+
+	for _, letter := range listed.DeadLetters {
+		for _, entry := range p.entries() {
+			if entry.id == letter.EventID && entry.isPoison {
+				entry.coveredBy = "a dead letter"
+			}
+		}
+	}
+}
+
+// noteDestroyedMessages lets the events be published again whose messages an operation has destroyed.
+func (p *pipeline) noteDestroyedMessages() {
+	if p.setup.isStandard() {
+		p.consumer.noteDestroyed(testenv.DumpHeaders(p.tb, p.natsURL, p.stream))
+	}
+}

@@ -1,0 +1,250 @@
+//go:build soak
+
+package e2e
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// outboxSetup is a way to run an outbox. Each departs from the standard setup in one respect. A single
+// nats-server stands in for its replicas: only the operation that rolls it back loses what it has acknowledged.
+type outboxSetup struct {
+	name string
+
+	// createTableSQL is empty if setup creates the table.
+	createTableSQL string
+
+	// flags are given to the first setup.
+	flags []string
+
+	// These name the columns, where they differ from those of the standard table.
+	idColumn      string
+	payloadColumn string
+
+	// sequenceColumn is the identity column, if there is one.
+	sequenceColumn string
+
+	isPartitioned  bool
+	areRowsDeleted bool
+	isStreamShared bool
+	isWorkQueue    bool
+}
+
+var standardSetup = outboxSetup{name: "standard", sequenceColumn: "id"}
+
+var otherSetups = []outboxSetup{
+	{
+		name:           "serial IDs",
+		sequenceColumn: "event_id",
+		createTableSQL: `
+			CREATE TABLE outbox (
+				event_id       bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+				aggregate_type text,
+				aggregate_id   text,
+				event_type     text,
+				payload        jsonb
+			)`,
+	},
+	{
+		name:           "partitions",
+		sequenceColumn: "id",
+		isPartitioned:  true,
+		createTableSQL: `
+			CREATE TABLE outbox (
+				id             bigint GENERATED ALWAYS AS IDENTITY,
+				event_id       uuid NOT NULL DEFAULT gen_random_uuid(),
+				aggregate_type text,
+				aggregate_id   text,
+				event_type     text,
+				payload        jsonb,
+				occurred_at    timestamptz NOT NULL DEFAULT now(),
+				PRIMARY KEY (event_id, occurred_at)
+			) PARTITION BY RANGE (occurred_at);
+			CREATE INDEX ON outbox (occurred_at)`,
+	},
+	{
+		name:          "adopted table",
+		idColumn:      "id",
+		payloadColumn: "body",
+		flags:         []string{"--columns", "event_id=id,payload=body,occurred_at=created_at", "--backfill", "none"},
+		createTableSQL: `
+			CREATE TABLE outbox (
+				id             uuid PRIMARY KEY DEFAULT gen_random_uuid(),
+				aggregate_type text,
+				aggregate_id   text,
+				event_type     text,
+				body           jsonb,
+				created_at     timestamptz NOT NULL DEFAULT now(),
+				sent_at        timestamptz
+			);
+			INSERT INTO outbox (aggregate_type, aggregate_id, event_type, body, created_at, sent_at)
+			SELECT 'order', 'former', 'placed', '{"history": true}', now() - interval '1 day', now()
+			FROM generate_series(1, 100)`,
+	},
+	{name: "rows deleted at once", sequenceColumn: "id", areRowsDeleted: true},
+	{name: "shared stream", sequenceColumn: "id", isStreamShared: true},
+	{name: "work queue", sequenceColumn: "id", isWorkQueue: true, flags: []string{"--no-stream"}},
+}
+
+func (setup outboxSetup) isStandard() bool { return setup.name == standardSetup.name }
+
+// ofBystander returns the setup of the second outbox.
+func (setup outboxSetup) ofBystander() outboxSetup {
+	if setup.isStreamShared {
+		return setup
+	}
+
+	return standardSetup
+}
+
+// prepare creates what has to exist before the first setup.
+func (setup outboxSetup) prepare(o *outbox) {
+	asDocumented(o)
+	o.definition = setup.flags
+
+	if setup.createTableSQL != "" {
+		o.exec(setup.createTableSQL)
+	}
+
+	if setup.isPartitioned {
+		o.exec(createPartitionsSQL("outbox"))
+	}
+
+	if setup.isWorkQueue {
+		cfg := jetstream.StreamConfig{
+			Name:              o.stream,
+			Subjects:          []string{o.stream + ".>"},
+			Retention:         jetstream.WorkQueuePolicy,
+			AllowBatchPublish: true,
+		}
+
+		if _, err := testenv.JetStream(o.tb, o.natsURL).CreateStream(testenv.Context(o.tb, testenv.Timeout), cfg); err != nil {
+			o.tb.Fatal(err)
+		}
+	}
+}
+
+// createPartitionsSQL divides a table at the present, so that prune can drop the first partition.
+func createPartitionsSQL(table string) string {
+	const sql = `
+		DO $$
+		DECLARE
+			boundary timestamptz := now() + interval '5 seconds';
+		BEGIN
+			EXECUTE format('CREATE TABLE %%s PARTITION OF %[1]s FOR VALUES FROM (MINVALUE) TO (%%L)', '%[2]s_a', boundary);
+			EXECUTE format('CREATE TABLE %%s PARTITION OF %[1]s FOR VALUES FROM (%%L) TO (MAXVALUE)', '%[2]s_b', boundary);
+		END $$`
+
+	return fmt.Sprintf(sql, table, testenv.UniqueName("part"))
+}
+
+// setUpRefunds adds a second outbox to the database.
+func (s *site) setUpRefunds(setup outboxSetup) *outbox {
+	s.t.Helper()
+
+	refunds := *s.outbox
+	refunds.slot = "refunds"
+	refunds.table = "public.refunds"
+	refunds.definition = nil
+
+	if !setup.isStreamShared {
+		refunds.stream = "REFUNDS"
+	}
+
+	refunds.succeed("setup")
+
+	return &refunds
+}
+
+// subscriber is another program that reads a slot and a publication of its own, in the same database.
+type subscriber struct {
+	database *outbox
+
+	// unread counts the rows that it has yet to receive.
+	unread int
+}
+
+// subscriberName is that of the table and the publication. It is also what an outbox would be called.
+const subscriberName = "audit"
+
+func newSubscriber(database *outbox) *subscriber {
+	const createSQL = `
+		CREATE TABLE audit (
+			event_id       uuid PRIMARY KEY DEFAULT gen_random_uuid(),
+			aggregate_type text DEFAULT 'audit',
+			aggregate_id   text DEFAULT '1',
+			event_type     text DEFAULT 'written',
+			payload        jsonb
+		);
+		CREATE PUBLICATION audit FOR TABLE audit`
+
+	database.exec(createSQL)
+
+	s := &subscriber{database: database}
+	s.resubscribe()
+
+	return s
+}
+
+// resubscribe replaces the slot, after an operation that no slot survives.
+func (s *subscriber) resubscribe() {
+	s.unread = 0
+	s.database.exec(
+		"SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'reader'",
+		"SELECT pg_create_logical_replication_slot('reader', 'pgoutput')",
+	)
+}
+
+func (s *subscriber) write() {
+	s.database.exec("INSERT INTO audit DEFAULT VALUES")
+	s.unread++
+}
+
+// expectEveryRow writes one more row, and checks that the slot delivers it and all before it.
+func (s *subscriber) expectEveryRow() {
+	s.database.tb.Helper()
+
+	// A slot that is read through SQL can repeat its changes after a restart.
+	const countInsertsSQL = `
+		SELECT count(DISTINCT data) >= $1
+		FROM pg_logical_slot_get_binary_changes('reader', NULL, NULL, 'proto_version', '1', 'publication_names', 'audit')
+		WHERE get_byte(data, 0) = ascii('I')`
+
+	s.write()
+
+	if s.database.value(countInsertsSQL, s.unread) != "t" {
+		s.database.tb.Fatalf("the other program's slot has not delivered all of its %d rows", s.unread)
+	}
+
+	s.unread = 0
+}
+
+// limit is a combination that docs/GUARANTEES.md names as a limit, and that is therefore not drawn.
+type limit struct {
+	// reference is the number of the limit, and what it says.
+	reference string
+
+	// setup is empty if the limit applies to all.
+	setup string
+
+	// operations are the names of one operation, or of two in one round.
+	operations []string
+}
+
+var limits = []limit{}
+
+func isLimit(setup outboxSetup, operations round) bool {
+	isAbsent := func(name string) bool {
+		return !slices.ContainsFunc(operations, func(o operation) bool { return strings.HasPrefix(o.name, name) })
+	}
+
+	return slices.ContainsFunc(limits, func(l limit) bool {
+		return (l.setup == "" || l.setup == setup.name) && !slices.ContainsFunc(l.operations, isAbsent)
+	})
+}

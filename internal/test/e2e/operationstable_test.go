@@ -1,0 +1,477 @@
+//go:build soak
+
+package e2e
+
+import (
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// operation is something that happens to an outbox in production. It leaves PostgreSQL running.
+type operation struct {
+	name  string
+	apply func(*site)
+
+	// cannotRunDuring lists the outages that are ended first.
+	cannotRunDuring []outageKind
+}
+
+var (
+	needsNATS       = []outageKind{natsDown}
+	needsLocks      = []outageKind{transactionOpen}
+	needsBoth       = []outageKind{natsDown, transactionOpen}
+	needsForwarders = []outageKind{forwardersDown}
+)
+
+// Adding an operation changes what each seed draws.
+var operations = []operation{
+	{"restart the forwarders in turn", (*site).restartForwarders, needsForwarders},
+	{"kill the leader", (*site).killLeader, needsForwarders},
+	{"kill the forwarders", func(s *site) { s.endForwarders(syscall.SIGKILL) }, needsForwarders},
+	{"stop the forwarders", func(s *site) { s.endForwarders(syscall.SIGTERM) }, needsForwarders},
+
+	{"restart PostgreSQL", func(s *site) { s.restartPostgres(devstack.StopFast) }, nil},
+	{"crash PostgreSQL", func(s *site) { s.restartPostgres(devstack.StopImmediate) }, nil},
+	{"switch over", (*site).switchOver, nil},
+	{"switch over and back", (*site).switchOverAndBack, nil},
+	{"fail over to a lagging standby", (*site).failOverWithLag, nil},
+	{"restore a dump in place", (*site).restoreDump, needsLocks},
+
+	{"drop the slot", (*site).dropSlot, nil},
+	{"advance the slot", (*site).advanceSlot, nil},
+	{"invalidate the slots", (*site).invalidateSlots, needsLocks},
+
+	{"change the publication and change it back", (*site).suspendPublication, needsLocks},
+	{"remove the table from the publication", (*site).unpublishTable, needsLocks},
+	{"drop the publication", (*site).dropPublication, needsLocks},
+
+	{"rename the table", (*site).renameTable, needsLocks},
+	{"rebuild the table", (*site).rebuildTable, needsLocks},
+	{"recreate the table", (*site).recreateTable, needsLocks},
+	{"add a column", (*site).addColumn, needsLocks},
+	{"rename a column", (*site).renameColumn, needsLocks},
+
+	{"stop NATS", (*site).stopNATS, needsNATS},
+	{"kill NATS", (*site).killNATS, needsNATS},
+	{"roll back the streams", (*site).rollBackStreams, needsNATS},
+	{"purge the stream", (*site).purgeStream, needsNATS},
+	{"recreate the stream", (*site).replaceStream, needsNATS},
+
+	{"write a poison event", (*site).writePoison, nil},
+	{"keep a transaction open", (*site).keepTransactionOpen, nil},
+
+	{"prune", (*site).prune, needsLocks},
+	{"replay", (*site).replay, nil},
+	{"update the subject", (*site).updateSubject, nil},
+	{"add an outbox on the same table", (*site).addOutboxOnSameTable, needsBoth},
+	{"add an outbox on the other program's publication", (*site).addOutboxOnPublication, needsBoth},
+	{"uninstall an outbox", (*site).uninstallOutbox, needsBoth},
+}
+
+func (s *site) restartForwarders() {
+	for _, f := range s.orders.forwarders {
+		f.Signal(syscall.SIGTERM)
+		f.Wait(2 * testenv.Timeout)
+		s.orders.startForwarders()
+		s.produce()
+	}
+}
+
+func (s *site) killLeader() {
+	for _, f := range s.orders.forwarders {
+		if f.lastState() == "streaming" {
+			f.Kill()
+		}
+	}
+
+	s.orders.startForwarders()
+}
+
+func (s *site) endForwarders(signal syscall.Signal) {
+	s.signalForwarders(signal)
+
+	for _, f := range s.orders.forwarders {
+		f.Wait(2 * testenv.Timeout)
+	}
+
+	s.beginOutage(forwardersDown, s.orders.startForwarders)
+}
+
+func (s *site) signalForwarders(signal syscall.Signal) {
+	for _, f := range s.orders.forwarders {
+		f.Signal(signal)
+	}
+}
+
+// whileFrozen runs a function while the forwarders are too slow to react.
+func (s *site) whileFrozen(do func()) {
+	s.signalForwarders(syscall.SIGSTOP)
+	defer s.signalForwarders(syscall.SIGCONT)
+
+	do()
+}
+
+func (s *site) restartPostgres(mode devstack.StopMode) {
+	stopServer(s.t, s.primary, mode)
+	startServer(s.t, s.primary)
+}
+
+// switchOver leaves the logical slots of the former primary behind, as stale ones.
+func (s *site) switchOver() {
+	s.waitReplayed()
+	stopServer(s.t, s.primary, devstack.StopFast)
+	s.promote()
+
+	command(s.t, "rm", "-rf", filepath.Join(s.standby.DataDir(), "pg_replslot", "standby"))
+	s.attachStandby()
+	s.resubscribe()
+}
+
+func (s *site) switchOverAndBack() {
+	s.switchOver()
+	s.produce()
+	s.switchOver()
+}
+
+func (s *site) failOverWithLag() {
+	var lastReplicated int
+
+	s.producer.paused(func() {
+		s.waitReplayed()
+		s.link.Cut()
+		lastReplicated = s.producer.lastCommit()
+	})
+
+	s.produce()
+
+	s.producer.paused(func() {
+		stopServer(s.t, s.primary, devstack.StopImmediate)
+		s.producer.undoAfter(lastReplicated)
+	})
+
+	s.promote()
+	baseBackup(s.t, s.primary, s.standby)
+	s.follow()
+	s.resubscribe()
+}
+
+// resubscribe gives the other program a new slot. Creating one would wait for an open transaction.
+func (s *site) resubscribe() {
+	s.endOutages(transactionOpen)
+	s.subscriber.resubscribe()
+}
+
+func (s *site) restoreDump() {
+	var (
+		restore    func()
+		lastDumped int
+	)
+
+	s.producer.paused(func() {
+		restore = dumpInPlace(s.outbox, s.primary, "--clean", "--if-exists", "--single-transaction")
+		lastDumped = s.producer.lastCommit()
+	})
+
+	s.produce()
+
+	// The application is down during a restore, and so are its forwarders.
+	s.producer.paused(func() {
+		for _, p := range s.pipelines() {
+			for _, f := range p.forwarders {
+				f.Signal(syscall.SIGTERM)
+				f.Wait(2 * testenv.Timeout)
+			}
+		}
+
+		// pg_restore cannot drop the constraints that a partition has inherited.
+		if s.orders.setup.isPartitioned {
+			s.exec("DROP TABLE " + s.table)
+		}
+
+		restore()
+		s.producer.undoAfter(lastDumped)
+	})
+
+	s.resubscribe()
+	s.refunds.startForwarders()
+	s.beginOutage(forwardersDown, s.orders.startForwarders)
+}
+
+// skipRows runs a statement on the slot, if that exists, after some events that the forwarders have not read.
+func (s *site) skipRows(sql string) {
+	const releaseSQL = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1"
+
+	s.whileFrozen(func() {
+		s.query(releaseSQL, s.slot)
+		s.produce()
+
+		testenv.Eventually(s.t, testenv.Timeout, func() error {
+			s.query(releaseSQL, s.slot)
+			_, err := testenv.TryQuery(s.t.Context(), s.databaseURL, sql, s.slot)
+
+			return err
+		})
+	})
+}
+
+func (s *site) dropSlot() {
+	s.skipRows("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1")
+}
+
+func (s *site) advanceSlot() {
+	s.skipRows(`
+		SELECT pg_replication_slot_advance(slot_name, pg_current_wal_flush_lsn())
+		FROM pg_replication_slots
+		WHERE slot_name = $1 AND wal_status IN ('reserved', 'extended')`)
+}
+
+// invalidateSlots writes more WAL than the slots may retain. That affects the bystanders too.
+func (s *site) invalidateSlots() {
+	const segmentsBeyondKeepSize = 6
+
+	s.exec("ALTER SYSTEM SET max_slot_wal_keep_size = '16MB'")
+	s.primary.Reload(s.t)
+
+	s.whileFrozen(func() {
+		s.produce()
+		s.advanceWALSegments(segmentsBeyondKeepSize)
+		s.waitReplayed()
+
+		// The checkpoint would wait for a WAL sender that cannot tell its frozen client why it exits.
+		s.query("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1", s.slot)
+		s.exec("CHECKPOINT")
+	})
+
+	s.exec("ALTER SYSTEM RESET max_slot_wal_keep_size")
+	s.primary.Reload(s.t)
+	s.resubscribe()
+}
+
+// alterPublication tolerates that an earlier operation has dropped the publication, or taken the table out of it.
+func (s *site) alterPublication(action string) {
+	s.exec(fmt.Sprintf("DO $$ BEGIN ALTER PUBLICATION %s %s; EXCEPTION WHEN undefined_object THEN END $$", s.slot, action))
+}
+
+func (s *site) suspendPublication() {
+	s.alterPublication("SET (publish = '')")
+	s.produce()
+	s.alterPublication("SET (publish = 'insert')")
+}
+
+func (s *site) unpublishTable() {
+	s.alterPublication("DROP TABLE " + s.table)
+}
+
+func (s *site) dropPublication() {
+	s.exec("DROP PUBLICATION " + s.slot)
+}
+
+func (s *site) renameTable() {
+	name := testenv.UniqueName("events")
+
+	s.producer.paused(func() {
+		s.exec("ALTER TABLE " + s.table + " RENAME TO " + name)
+		s.table = "public." + name
+	})
+}
+
+// rebuildTable copies the rows to a new table, as a migration does that changes its layout.
+func (s *site) rebuildTable() {
+	fill := "INSERT INTO successor OVERRIDING SYSTEM VALUE SELECT * FROM " + s.table
+
+	if column := s.orders.setup.sequenceColumn; column != "" {
+		const continueSequenceSQL = "; SELECT setval(pg_get_serial_sequence('successor', '%s'), nextval(pg_get_serial_sequence('%s', '%[1]s')))"
+
+		fill += fmt.Sprintf(continueSequenceSQL, column, s.table)
+	}
+
+	s.replaceTable(fill)
+}
+
+// recreateTable starts over with an empty table and a new sequence.
+func (s *site) recreateTable() {
+	s.orders.hasLostRows = true
+	s.replaceTable("")
+}
+
+func (s *site) replaceTable(fillSQL string) {
+	create := "CREATE TABLE successor (LIKE " + s.table + " INCLUDING ALL)"
+	if s.orders.setup.isPartitioned {
+		create += " PARTITION BY RANGE (occurred_at);" + createPartitionsSQL("successor")
+	}
+
+	statements := []string{
+		"LOCK TABLE " + s.table,
+		create,
+		fillSQL,
+		"DROP TABLE " + s.table,
+		"ALTER TABLE successor RENAME TO " + strings.TrimPrefix(s.table, "public."),
+	}
+
+	s.producer.paused(func() { s.exec("BEGIN;" + strings.Join(statements, ";") + "; COMMIT") })
+}
+
+func (s *site) addColumn() {
+	s.exec("ALTER TABLE " + s.table + " ADD COLUMN " + testenv.UniqueName("note") + " text DEFAULT 'none'")
+}
+
+func (s *site) renameColumn() {
+	name := testenv.UniqueName("content")
+
+	s.producer.paused(func() {
+		s.exec("ALTER TABLE " + s.table + " RENAME " + s.orders.payloadColumn + " TO " + name)
+		s.orders.payloadColumn = name
+	})
+}
+
+func (s *site) stopNATS() {
+	s.nats.Stop()
+	s.beginOutage(natsDown, s.nats.Start)
+}
+
+func (s *site) killNATS() {
+	s.nats.Kill()
+	s.nats.Start()
+}
+
+// unconsumed has a few events published that no consumer receives, and then runs a function that destroys them.
+func (s *site) unconsumed(before, destroy func()) {
+	s.orders.consumer.paused(func() {
+		s.refunds.consumer.paused(func() {
+			before()
+			s.produce()
+
+			// After another operation, the events may not be published in time, which is a case too.
+			s.orders.shell("outbox-cdc wait --timeout 2s")
+			destroy()
+
+			for _, p := range s.pipelines() {
+				p.noteDestroyedMessages()
+			}
+		})
+	})
+}
+
+func (s *site) rollBackStreams() {
+	var snapshot *testenv.StoreSnapshot
+
+	s.unconsumed(
+		func() { snapshot = testenv.SnapshotStores(s.t, s.nats) },
+		func() { snapshot.PowerFailure() },
+	)
+}
+
+func (s *site) replaceStream() {
+	s.unconsumed(
+		func() {},
+		func() { s.recreateStream(func(*jetstream.StreamConfig) {}) },
+	)
+}
+
+// purgeStream removes what has been consumed. That includes the newest message, unless the forwarders are behind.
+func (s *site) purgeStream() {
+	s.producer.paused(func() {
+		consumed := s.orders.consumer.drain()
+		if s.orders.setup.isStreamShared {
+			consumed = min(consumed, s.refunds.consumer.drain())
+		}
+
+		// The sequence 1 would purge everything.
+		if consumed > 0 {
+			s.purge(jetstream.WithPurgeSequence(consumed + 1))
+		}
+	})
+}
+
+func (s *site) writePoison() {
+	const beyondMaxPayload = 1 << 21
+
+	conn := s.connect()
+
+	s.producer.paused(func() {
+		entry, tx, err := s.orders.beginEvent(s.t.Context(), conn, beyondMaxPayload)
+		if err == nil {
+			entry.isPoison = true
+			err = s.producer.commitEvent(s.t.Context(), entry, tx)
+		}
+
+		if err != nil {
+			s.t.Fatal(err)
+		}
+	})
+}
+
+func (s *site) keepTransactionOpen() {
+	conn := s.connect()
+
+	s.producer.paused(func() {
+		entry, tx, err := s.orders.beginEvent(s.t.Context(), conn, 0)
+		if err != nil {
+			s.t.Fatal(err)
+		}
+
+		entry.mayBeLate = true
+
+		s.beginOutage(transactionOpen, func() {
+			// If PostgreSQL has restarted, the event stays in doubt.
+			s.producer.paused(func() { _ = s.producer.commitEvent(s.t.Context(), entry, tx) })
+		})
+	})
+}
+
+// prune keeps rows for as short a time as it can, so that there is something to delete.
+func (s *site) prune() {
+	s.orders.try("outbox-cdc prune --retention 1s")
+}
+
+func (s *site) replay() {
+	s.orders.hasBeenReplayed = true
+	s.orders.try("outbox-cdc replay --aggregate order/1 --yes")
+}
+
+func (s *site) updateSubject() {
+	s.orders.try(fmt.Sprintf("outbox-cdc setup --update --subject '%s.{aggregate_type}.%s'", s.stream, testenv.UniqueName("v")))
+}
+
+// addOutboxOnSameTable adds an outbox that no forwarder serves, so prune has to keep its rows.
+func (s *site) addOutboxOnSameTable() {
+	columns := fmt.Sprintf("event_id=%s,payload=%s", s.orders.idColumn, s.orders.payloadColumn)
+
+	s.addOutbox(testenv.UniqueName("copy"), "--table "+s.table+" --columns "+columns)
+}
+
+// addOutboxOnPublication adds an outbox that finds the other program's publication under its own name.
+func (s *site) addOutboxOnPublication() {
+	s.addOutbox(subscriberName, "--table "+subscriberName)
+}
+
+func (s *site) addOutbox(slot, flags string) {
+	result := s.orders.try("outbox-cdc setup --backfill none --slot " + slot + " " + flags)
+
+	if result.exitCode == exitOK && !slices.Contains(s.addedSlots, slot) {
+		s.addedSlots = append(s.addedSlots, slot)
+	}
+}
+
+// uninstallOutbox removes the outboxes that were added, or else one that it adds first.
+func (s *site) uninstallOutbox() {
+	if len(s.addedSlots) == 0 {
+		s.addOutboxOnPublication()
+	}
+
+	for _, slot := range s.addedSlots {
+		if result := s.orders.try("outbox-cdc uninstall --accept --yes --slot " + slot); result.exitCode != exitOK {
+			s.failf("outbox %s cannot be uninstalled", slot)
+		}
+	}
+
+	s.addedSlots = nil
+}
