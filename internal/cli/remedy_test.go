@@ -140,6 +140,10 @@ var remedies = map[string]remedy{
 		sql:   []string{"DROP PUBLICATION {name}", "ALTER TABLE outbox RENAME payload TO body", insertSQL},
 		steps: []step{{"status", "outbox-cdc setup --update.*"}, {"status", "outbox-cdc setup.*"}},
 	},
+	"publication dropped during a backlog": {
+		sql:   []string{insertSQL, "DROP PUBLICATION {name}", insertSQL, "CREATE PUBLICATION {name} FOR TABLE outbox WITH (publish = 'insert')"},
+		steps: []step{{"status", "outbox-cdc start.*"}},
+	},
 	"column renamed twice": {
 		sql: []string{"ALTER TABLE outbox RENAME payload TO body", insertSQL, "ALTER TABLE outbox RENAME body TO content"},
 		steps: []step{

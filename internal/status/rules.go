@@ -7,6 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
 // Each rule returns nil if it does not apply. Their order is in diagnose.go.
@@ -71,6 +72,10 @@ func (e *evidence) failing() *Verdict {
 		v.Detail += " Delivery resumes when PostgreSQL is reachable again."
 		v.Next = probe("pg_isready -h "+host+" -p "+port, failure)
 
+	case slot.IsUnreadable(failure) && e.awaitsFirstAttempt(code):
+		v.Detail += " The slot is replaced only after a leader has published the events before the failure."
+		v.Next = &NextStep{Text: "Start a forwarder:", Command: e.Outbox.Command("start")}
+
 	case code == fault.CodeSlotUndecodable:
 		v.Detail += " The events after the failure can be recovered only if their rows are still in the table."
 		v.Next.Text = "If the error persists, replace the slot:"
@@ -89,6 +94,11 @@ func (e *evidence) failing() *Verdict {
 	}
 
 	return v
+}
+
+// awaitsFirstAttempt reports whether no forwarder is running, and the last one did not fail with a code.
+func (e *evidence) awaitsFirstAttempt(code fault.Code) bool {
+	return len(e.Activity.Connections) == 0 && orZero(e.Ledger).Leader.Code != code
 }
 
 // probe returns the next step for an unreachable server. The failure's hint is only a possible cause: behind a
