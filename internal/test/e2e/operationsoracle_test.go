@@ -178,9 +178,9 @@ func (p *pipeline) readGap(rows int) {
 	p.tb.Helper()
 
 	entries := p.entries()
-	doubtful := slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool { return e.fate != inDoubt })
+	inDoubtEntries := slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool { return e.fate != inDoubt })
 
-	if undelivered := len(p.undelivered(entries)) + len(doubtful); p.setup.isStandard() && rows > undelivered {
+	if undelivered := len(p.undelivered(entries)) + len(inDoubtEntries); p.setup.isStandard() && rows > undelivered {
 		p.site.failf("outbox %s reports a gap of %d rows, but only %d events have not arrived", p.slot, rows, undelivered)
 	}
 }
