@@ -138,7 +138,7 @@ var remedies = map[string]remedy{
 	},
 	"column renamed and publication dropped": {
 		sql:   []string{"DROP PUBLICATION {name}", "ALTER TABLE outbox RENAME payload TO body", insertSQL},
-		steps: []step{{"status", "outbox-cdc setup --update.*"}, {"status", "outbox-cdc setup.*"}},
+		steps: []step{{"status", "outbox-cdc setup --update.*"}, {"status", "outbox-cdc setup.*"}, {"status", "outbox-cdc start.*"}},
 	},
 	"publication dropped during a backlog": {
 		sql:   []string{insertSQL, "DROP PUBLICATION {name}", insertSQL, "CREATE PUBLICATION {name} FOR TABLE outbox WITH (publish = 'insert')"},

@@ -149,11 +149,8 @@ var rules = []struct {
 	{fault.CodeSlotUnreserved, nothing, func(o *observed) { o.Slot.WALStatus = new("unreserved") }},
 	{fault.CodeSlotFailover, nothing, func(o *observed) { o.Slot.Failover = new(false) }},
 
-	{fault.CodeStreamDiffers, nothing, func(o *observed) { o.stream.Retention = "workqueue" }},
-	{fault.CodeStreamDiffers, preflight.Setup, func(o *observed) {
-		o.stream.Storage = "memory"
-		o.Outbox.Phase = config.Proposed
-	}},
+	{fault.CodeStreamDiffers, preflight.Setup, func(o *observed) { o.stream.Retention = "workqueue" }},
+	{fault.CodeStreamDiffers, preflight.Setup, func(o *observed) { o.stream.Storage = "memory" }},
 	{fault.CodeStreamDiffers, preflight.Setup, func(o *observed) { o.stream.Subjects = []string{"outbox.order.>"} }},
 	{fault.CodeStreamUnusable, preflight.Everything, func(o *observed) { o.stream.Subjects = []string{"other.>"} }},
 	{fault.CodeStreamBatches, nothing, func(o *observed) { o.stream.AllowBatched = false }},

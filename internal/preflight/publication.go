@@ -21,8 +21,14 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 	publication := inst.Publication
 
 	if publication == nil {
-		fs.Missing(fault.CodePublicationMissing, outbox.Command("setup"),
-			"publication %s does not exist in database %s", outbox.Publication, inst.Server.Database)
+		// Otherwise setup would object again to a stream that the user has chosen to keep, such as a work queue.
+		fix := outbox.Command("setup --no-stream")
+		if outbox.Phase == config.Proposed {
+			fix = outbox.Command("setup")
+		}
+
+		fs.Missing(fault.CodePublicationMissing, fix, "publication %s does not exist in database %s", outbox.Publication, inst.Server.Database)
+
 		return
 	}
 

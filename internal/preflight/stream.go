@@ -50,7 +50,6 @@ func Stream(
 			stream.Name, strings.Join(stream.Subjects, ","), strings.Join(want.Subjects, ","))
 	}
 
-	fs.checkStreamKind(stream, outbox)
 	fs.compareStream(stream, want)
 
 	return append(fs, StreamFeatures(stream)...), nil
@@ -133,32 +132,19 @@ func OwnSubject(outbox config.Outbox) string {
 	return prefix + "." + rest
 }
 
-// checkStreamKind reports a stream that setup would not have created. Once the outbox is stored, the user has
-// decided to keep it, and setup may be needed to restore something else.
-func (fs *Findings) checkStreamKind(stream sink.StreamStatus, outbox config.Outbox) {
-	blocks := Operations(0)
-	fix := hintNewStream
-
-	if outbox.Phase == config.Proposed {
-		blocks = Setup
-		fix += orKeepStream
-	}
-
-	if stream.Retention != "limits" {
-		fs.Block(blocks, fault.CodeStreamDiffers, fix,
-			"stream %s: retention is %s, not limits: events may be dropped unread or stored twice", stream.Name, stream.Retention)
-	}
-
-	if stream.Storage != "file" {
-		fs.Block(blocks, fault.CodeStreamDiffers, fix,
-			"stream %s: storage is %s, not file: a restart of NATS loses events", stream.Name, stream.Storage)
-	}
-}
-
-// compareStream reports settings that differ from the requested ones. A zero value in want matches any setting.
+// compareStream reports settings that setup would not have chosen. A zero value in want
+// matches any setting.
 func (fs *Findings) compareStream(stream sink.StreamStatus, want jsadmin.StreamSpec) {
 	differs := func(fix, format string, args ...any) {
 		fs.Block(Setup, fault.CodeStreamDiffers, fix+orKeepStream, "stream %s: %s", stream.Name, fmt.Sprintf(format, args...))
+	}
+
+	if stream.Retention != "limits" {
+		differs(hintNewStream, "retention is %s, not limits: events may be dropped unread or stored twice", stream.Retention)
+	}
+
+	if stream.Storage != "file" {
+		differs(hintNewStream, "storage is %s, not file: a restart of NATS loses events", stream.Storage)
 	}
 
 	if want.Replicas != 0 && stream.Replicas != want.Replicas {

@@ -74,7 +74,10 @@ func (e *evidence) failing() *Verdict {
 
 	case slot.IsUnreadable(failure) && e.awaitsFirstAttempt(code):
 		v.Detail += " The slot is replaced only after a leader has published the events before the failure."
-		v.Next = &NextStep{Text: "Start a forwarder:", Command: e.Outbox.Command("start")}
+		v.Next = &NextStep{
+			Text:    "Start a forwarder:",
+			Command: e.Outbox.Command("start") + " # then, if the error persists: " + e.Outbox.Command("recover"),
+		}
 
 	case code == fault.CodeSlotUndecodable:
 		v.Detail += " The events after the failure can be recovered only if their rows are still in the table."

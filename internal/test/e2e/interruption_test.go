@@ -36,10 +36,10 @@ func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
 		}},
 		"publication changed after a crash": {skip: func(o *outbox) {
 			// The slot still holds events that have receipts.
-			o.query("SELECT pg_copy_logical_replication_slot($1, $1 || '_copy')::text", o.slot)
+			o.query("SELECT pg_copy_logical_replication_slot($1, $2)::text", o.slot, o.slot+"_copy")
 			o.deliverAndStop("unconfirmed", 2)
 			o.dropSlot()
-			o.query("SELECT pg_copy_logical_replication_slot($1 || '_copy', $1)::text", o.slot)
+			o.query("SELECT pg_copy_logical_replication_slot($1, $2)::text", o.slot+"_copy", o.slot)
 
 			o.insert("older", 2)
 			skipByChangingPublication(o)

@@ -143,7 +143,7 @@ func (p *pipeline) isForwarderRunning() bool {
 }
 
 var (
-	startCommand = regexp.MustCompile(`^outbox-cdc start( --slot \w+)?$`)
+	startCommand = regexp.MustCompile(`^outbox-cdc start( --slot \w+)?( #.*)?$`)
 	shellCommand = regexp.MustCompile(`^(outbox-cdc|pg_isready) `)
 	sqlStatement = regexp.MustCompile(`^(ALTER|CREATE|GRANT|SELECT) `)
 )
