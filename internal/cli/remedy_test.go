@@ -144,6 +144,14 @@ var remedies = map[string]remedy{
 		sql:   []string{insertSQL, "DROP PUBLICATION {name}", insertSQL, "CREATE PUBLICATION {name} FOR TABLE outbox WITH (publish = 'insert')"},
 		steps: []step{{"status", "outbox-cdc start.*"}},
 	},
+	"column renamed under a forwarder that has exited": {
+		sql: []string{
+			"ALTER TABLE outbox RENAME payload TO body",
+			insertSQL,
+			`UPDATE outbox_cdc.outbox_source SET leader = '{"host": "a[1]", "state": "failed", "code": "column-missing", "reason": "cause"}'`,
+		},
+		steps: []step{{"status", "outbox-cdc setup --update.*"}, {"status", "outbox-cdc start.*"}},
+	},
 	"column renamed twice": {
 		sql: []string{"ALTER TABLE outbox RENAME payload TO body", insertSQL, "ALTER TABLE outbox RENAME body TO content"},
 		steps: []step{

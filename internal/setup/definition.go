@@ -17,6 +17,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -228,5 +229,10 @@ func (u Update) Apply(ctx context.Context, conn *pg.Conn) error {
 		return nil
 	}
 
-	return explainDenial(definition.Update(ctx, conn, u.before, u.after))
+	if err := definition.Update(ctx, conn, u.before, u.after); err != nil {
+		return explainDenial(err)
+	}
+
+	// That failure was under the former definition, and its hint would go on to suggest dropping the slot.
+	return receipt.NewLedger(conn, u.after).RetractFailure(ctx, fault.CodeColumnMissing)
 }
