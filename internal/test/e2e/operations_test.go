@@ -72,7 +72,7 @@ func drawPlan(seed uint64) (outboxSetup, []round) {
 			next = append(next, operations[i])
 		}
 
-		if !isLimit(setup, next) {
+		if !next.isLimit() {
 			rounds = append(rounds, next)
 			drawn += len(next)
 		}

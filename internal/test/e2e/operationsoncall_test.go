@@ -165,24 +165,9 @@ func (p *pipeline) follow(step string) {
 		p.exec(step)
 
 	default:
-		p.followSentence(step)
+		// None of the operations should leave a decision to the operator.
+		p.site.failf("the hint is neither a command nor a statement: %s", step)
 	}
-}
-
-// sentences are the hints that leave a decision to the operator, each with what its runbook says.
-var sentences = map[string]func(p *pipeline, hint string){}
-
-func (p *pipeline) followSentence(hint string) {
-	p.tb.Helper()
-
-	for words, runbook := range sentences {
-		if strings.Contains(hint, words) {
-			runbook(p, hint)
-			return
-		}
-	}
-
-	p.site.failf("the hint is no command, and names no runbook: %s", hint)
 }
 
 // try runs a command that may be refused, and notes its result. Whether it has helped is for status to say.

@@ -5,7 +5,6 @@ package e2e
 import (
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/nats-io/nats.go/jetstream"
 
@@ -225,26 +224,15 @@ func (s *subscriber) expectEveryRow() {
 	s.unread = 0
 }
 
-// limit is a combination that docs/GUARANTEES.md names as a limit, and that is therefore not drawn.
-type limit struct {
-	// reference is the number of the limit, and what it says.
-	reference string
-
-	// setup is empty if the limit applies to all.
-	setup string
-
-	// operations are the names of one operation, or of two in one round.
-	operations []string
+// limits are the rounds that docs/GUARANTEES.md names as limits, and that are therefore not drawn.
+var limits = [][]string{
+	// Limit 21: a renamed table is followed only until it is replaced.
+	{"rename the table", "rebuild the table"},
+	{"rename the table", "recreate the table"},
 }
 
-var limits = []limit{}
+func (r round) isLimit() bool {
+	hasName := func(o operation, name string) bool { return o.name == name }
 
-func isLimit(setup outboxSetup, operations round) bool {
-	isAbsent := func(name string) bool {
-		return !slices.ContainsFunc(operations, func(o operation) bool { return strings.HasPrefix(o.name, name) })
-	}
-
-	return slices.ContainsFunc(limits, func(l limit) bool {
-		return (l.setup == "" || l.setup == setup.name) && !slices.ContainsFunc(l.operations, isAbsent)
-	})
+	return slices.ContainsFunc(limits, func(names []string) bool { return slices.EqualFunc(r, names, hasName) })
 }
