@@ -137,6 +137,8 @@ func TestInvalidEventLeavesTheTransactionUsable(t *testing.T) {
 		`header "a/b" is not a valid`: func(e *outbox.Event) { e.Headers = map[string]string{"a/b": ""} },
 		`"nats-msg-id" is reserved`:   func(e *outbox.Event) { e.Headers = map[string]string{"nats-msg-id": ""} },
 		"invalid character":           func(e *outbox.Event) { e.Payload = json.RawMessage("{]") },
+		"contains a NUL":              func(e *outbox.Event) { e.AggregateID = "a\x00" },
+		"NUL character":               func(e *outbox.Event) { e.Payload = json.RawMessage(`{"a": "\\\u0000"}`) },
 		"unsupported type":            func(e *outbox.Event) { e.Payload = make(chan int) },
 	}
 
@@ -164,8 +166,9 @@ func TestPostgresErrorsNameTheEvent(t *testing.T) {
 	sameID := placed(8)
 	sameID.ID = existing.ID
 
-	withNUL := placed(9)
-	withNUL.Payload = "\x00"
+	// Go accepts half of a surrogate pair, but PostgreSQL does not.
+	unpaired := placed(9)
+	unpaired.Payload = json.RawMessage(`"\udc00"`)
 
 	url := newDatabase(t, defaultTable)
 	for driver, appendTo := range drivers(t, url) {
@@ -180,13 +183,13 @@ func TestPostgresErrorsNameTheEvent(t *testing.T) {
 			_, err = appendTo(defaultTable, placed(1), placed(2), placed(7), placed(3))
 			expectEventError(t, err, 2, "_aggregate_version_event__key")
 
-			_, err = appendTo(defaultTable, withNUL)
-			expectEventError(t, err, 0, "unsupported Unicode")
+			_, err = appendTo(defaultTable, unpaired)
+			expectEventError(t, err, 0, "invalid input syntax")
 
 			// With lib/pq, the line number that identifies one of several events is unavailable.
 			if driver != libPQ {
-				_, err = appendTo(defaultTable, placed(1), placed(2), withNUL, placed(3))
-				expectEventError(t, err, 2, "unsupported Unicode")
+				_, err = appendTo(defaultTable, placed(1), placed(2), unpaired, placed(3))
+				expectEventError(t, err, 2, "invalid input syntax")
 			}
 		})
 	}

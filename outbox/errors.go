@@ -10,7 +10,7 @@ import (
 
 // ErrInvalidEvent indicates that an event was rejected before anything was sent to PostgreSQL: a
 // required field is missing, the ID is not a UUID, the topic or a header could never be published,
-// or the payload cannot be encoded as JSON. Test for it with [errors.Is].
+// the payload cannot be encoded as JSON, or any field contains a NUL character. Test for it with [errors.Is].
 var ErrInvalidEvent = errors.New("invalid event")
 
 // eventError attributes err to the event at the given index.

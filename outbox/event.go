@@ -1,6 +1,7 @@
 package outbox
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -78,7 +79,24 @@ func (e Event) marshal() ([]byte, error) {
 		e.Payload = json.RawMessage(raw)
 	}
 
-	return json.Marshal(e)
+	row, err := json.Marshal(e)
+	if err == nil && hasNUL(row) {
+		return nil, errors.New("it contains a NUL character, which PostgreSQL cannot store")
+	}
+
+	return row, err
+}
+
+// hasNUL reports whether a string in a JSON document contains U+0000. JSON allows only one way to write that.
+func hasNUL(document []byte) bool {
+	const escapedNUL = `\u0000`
+
+	if !bytes.Contains(document, []byte(escapedNUL)) {
+		return false
+	}
+
+	// The backslash may be the second one of an escaped backslash.
+	return bytes.Contains(bytes.ReplaceAll(document, []byte(`\\`), []byte("_")), []byte(escapedNUL))
 }
 
 // validate rejects an event that could never be published, while the producer can still react.
