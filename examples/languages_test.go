@@ -4,8 +4,6 @@ package examples_test
 
 import (
 	"slices"
-	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -21,12 +19,8 @@ func TestLanguagesBookEachOrderOnce(t *testing.T) {
 	for _, language := range languages {
 		t.Run(language.name, func(t *testing.T) {
 			binary := testenv.Binary(t)
-			databaseURL, natsURL := startDev(t, binary)
-
-			run := func(path string, args ...string) *testenv.Program {
-				env := []string{"DATABASE_URL=" + databaseURL, "NATS_URL=" + natsURL}
-				return testenv.RunCommand(t, testenv.Command{Path: path, Args: args, Env: env})
-			}
+			dev := startDev(t)
+			run := dev.run
 
 			run(binary, "migrate", "up", "--inbox").WaitExit(0, testenv.Timeout)
 			run(language.interpreter, language.orders).WaitExit(0, testenv.Timeout)
@@ -43,30 +37,12 @@ func TestLanguagesBookEachOrderOnce(t *testing.T) {
 			billing.WaitLine("^skipped duplicate of order 1$", 2*testenv.Timeout)
 			billing.WaitLine("^booked order 2$", 2*testenv.Timeout)
 
-			got := testenv.Query(t, databaseURL, "SELECT concat_ws(' ', order_id, customer, cents) FROM invoices ORDER BY id")
+			got := testenv.Query(t, dev.databaseURL, "SELECT concat_ws(' ', order_id, customer, cents) FROM invoices ORDER BY id")
 			if want := []string{"1 Ada 450", "2 Ada 450"}; !slices.Equal(got, want) {
 				t.Errorf("invoices: %q, want %q", got, want)
 			}
+
+			dev.expectSampleBookedAfterInvalidEvents(billing)
 		})
 	}
-}
-
-// startDev runs `outbox-cdc dev` until the test ends, and returns the URLs of its servers.
-func startDev(t *testing.T, binary string) (databaseURL, natsURL string) {
-	t.Helper()
-
-	dev := testenv.Run(t, binary, "dev", "--http", "off")
-
-	// Only a graceful shutdown removes the temporary data.
-	t.Cleanup(func() {
-		dev.Signal(syscall.SIGTERM)
-		dev.WaitExit(0, testenv.Timeout)
-	})
-
-	exported := func(name string) string {
-		_, quoted, _ := strings.Cut(dev.WaitLine("^export "+name+"=", 2*testenv.Timeout), "=")
-		return strings.Trim(quoted, "'")
-	}
-
-	return exported("DATABASE_URL"), exported("NATS_URL")
 }

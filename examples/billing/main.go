@@ -89,6 +89,11 @@ const insertInvoiceSQL = "INSERT INTO invoices (order_id, customer, cents) VALUE
 
 // bookInvoice runs in the transaction that records the event as handled.
 func bookInvoice(ctx context.Context, tx pgx.Tx, _ inbox.Event, placed OrderPlaced) error {
+	// Another attempt would fail too, so the event is set aside in inbox_dead_letter at once.
+	if placed.Order == 0 || placed.Customer == "" {
+		return inbox.Permanent(errors.New("the payload has no order or no customer"))
+	}
+
 	_, err := tx.Exec(ctx, insertInvoiceSQL, placed.Order, placed.Customer, placed.Cents)
 	return err
 }

@@ -1,6 +1,7 @@
 // Books one invoice for each order, until it is interrupted. JetStream may deliver a message more
 // than once. The event ID is recorded in the same transaction as the invoice, so a redelivery has no
-// effect. After an error the program exits, and JetStream redelivers what was not acknowledged.
+// effect. An event that can never be booked is set aside in inbox_dead_letter. After any other error
+// the program exits, and JetStream redelivers what was not acknowledged.
 
 import { AckPolicy, jetstream, jetstreamManager } from "@nats-io/jetstream";
 import { connect } from "@nats-io/transport-node";
@@ -14,9 +15,22 @@ CREATE TABLE IF NOT EXISTS invoices (
   customer text   NOT NULL,
   cents    bigint NOT NULL)`;
 
-// The table is created by `outbox-cdc migrate up --inbox`.
+// The inbox tables are created by `outbox-cdc migrate up --inbox`.
 const recordEventSQL = "INSERT INTO inbox (consumer, event_id) VALUES ('billing', $1) ON CONFLICT DO NOTHING";
 const insertInvoiceSQL = "INSERT INTO invoices (order_id, customer, cents) VALUES ($1, $2, $3)";
+
+// The event gets no inbox row, so `outbox-cdc replay` has it handled again.
+const setAsideSQL = `
+INSERT INTO inbox_dead_letter (
+  consumer, event_id, event_type, aggregate_type, aggregate_id,
+  stream, stream_sequence, subject, headers, payload, reason_code, reason, attempts)
+VALUES ('billing', $1, 'OrderPlaced', 'order', '', 'OUTBOX', $2, $3, '{}', $4, 'permanent', $5, 1)`;
+
+// isPermanent reports whether an error is due to the event: it is not JSON, it has no payload, or
+// PostgreSQL rejects its values (SQLSTATE classes 22 and 23).
+function isPermanent(error) {
+  return error instanceof SyntaxError || error instanceof TypeError || /^2[23]/.test(error.code);
+}
 
 // bookInvoice returns false if the event has already been handled.
 async function bookInvoice(db, { eventId, payload }) {
@@ -37,6 +51,26 @@ async function bookInvoice(db, { eventId, payload }) {
   }
 }
 
+// handle returns what has become of the event.
+async function handle(db, message) {
+  try {
+    const event = message.json();
+    const booked = await bookInvoice(db, event);
+
+    return `${booked ? "booked" : "skipped duplicate of"} order ${event.aggregateId}`;
+  } catch (error) {
+    if (!isPermanent(error)) {
+      throw error;
+    }
+
+    const eventId = message.headers?.get("Outbox-Event-Id") ?? "";
+    const reason = error.message.replaceAll("\0", "");
+    await db.query(setAsideSQL, [eventId, message.seq, message.subject, Buffer.from(message.data), reason]);
+
+    return `set aside message ${message.seq}: ${reason}`;
+  }
+}
+
 const db = new pg.Client(process.env.DATABASE_URL);
 await db.connect();
 await db.query(createTableSQL);
@@ -51,11 +85,10 @@ await manager.consumers.add("OUTBOX", {
 const consumer = await jetstream(nc).consumers.get("OUTBOX", "billing-node");
 
 for await (const message of await consumer.consume()) {
-  const event = message.json();
-  const booked = await bookInvoice(db, event);
+  const outcome = await handle(db, message);
 
   // Acknowledging before the commit would lose the event in a crash.
   await message.ackAck();
 
-  console.log(`${booked ? "booked" : "skipped duplicate of"} order ${event.aggregateId}`);
+  console.log(outcome);
 }

@@ -1,8 +1,9 @@
 """Books one invoice for each order, until it is interrupted.
 
 JetStream may deliver a message more than once. The event ID is recorded in the same transaction as
-the invoice, so a redelivery has no effect. After an error the program exits, and JetStream
-redelivers what was not acknowledged.
+the invoice, so a redelivery has no effect. An event that can never be booked is set aside in
+inbox_dead_letter. After any other error the program exits, and JetStream redelivers what was not
+acknowledged.
 """
 
 import asyncio
@@ -21,9 +22,19 @@ CREATE TABLE IF NOT EXISTS invoices (
     customer text   NOT NULL,
     cents    bigint NOT NULL)"""
 
-# The table is created by `outbox-cdc migrate up --inbox`.
+# The inbox tables are created by `outbox-cdc migrate up --inbox`.
 RECORD_EVENT_SQL = "INSERT INTO inbox (consumer, event_id) VALUES ('billing', %s) ON CONFLICT DO NOTHING"
-INSERT_INVOICE_SQL = "INSERT INTO invoices (order_id, customer, cents) VALUES (%(order)s, %(customer)s, %(cents)s)"
+INSERT_INVOICE_SQL = "INSERT INTO invoices (order_id, customer, cents) VALUES (%s, %s, %s)"
+
+# The event gets no inbox row, so `outbox-cdc replay` has it handled again.
+SET_ASIDE_SQL = """
+INSERT INTO inbox_dead_letter (
+    consumer, event_id, event_type, aggregate_type, aggregate_id,
+    stream, stream_sequence, subject, headers, payload, reason_code, reason, attempts)
+VALUES ('billing', %s, 'OrderPlaced', 'order', '', 'OUTBOX', %s, %s, '{}', %s, 'permanent', %s, 1)"""
+
+# These are due to the event: it is not JSON, a field is missing, or PostgreSQL rejects a value.
+PERMANENT_ERRORS = (ValueError, KeyError, TypeError, psycopg.DataError, psycopg.IntegrityError)
 
 
 async def book_invoice(db, event):
@@ -33,9 +44,26 @@ async def book_invoice(db, event):
         if recorded.rowcount == 0:
             return False
 
-        await db.execute(INSERT_INVOICE_SQL, event["payload"])
+        # As text, a value of the wrong type is a data error like any other.
+        payload = event["payload"]
+        await db.execute(INSERT_INVOICE_SQL, [str(payload[field]) for field in ("order", "customer", "cents")])
 
     return True
+
+
+async def handle(db, message):
+    """Returns what has become of the event."""
+    try:
+        event = json.loads(message.data)
+        outcome = "booked" if await book_invoice(db, event) else "skipped duplicate of"
+
+        return f"{outcome} order {event['aggregateId']}"
+    except PERMANENT_ERRORS as error:
+        event_id = (message.headers or {}).get("Outbox-Event-Id", "")
+        sequence = message.metadata.sequence.stream
+        await db.execute(SET_ASIDE_SQL, [event_id, sequence, message.subject, message.data, repr(error)])
+
+        return f"set aside message {sequence}: {error!r}"
 
 
 async def consume(db, subscription):
@@ -46,14 +74,12 @@ async def consume(db, subscription):
             continue  # No event has arrived.
 
         for message in messages:
-            event = json.loads(message.data)
-            booked = await book_invoice(db, event)
+            outcome = await handle(db, message)
 
             # Acknowledging before the commit would lose the event in a crash.
             await message.ack_sync()
 
-            outcome = "booked" if booked else "skipped duplicate of"
-            print(f"{outcome} order {event['aggregateId']}", flush=True)
+            print(outcome, flush=True)
 
 
 async def main():
