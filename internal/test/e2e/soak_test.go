@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"regexp"
 	"slices"
+	"syscall"
 	"testing"
 	"time"
 
@@ -67,6 +68,9 @@ func (c *chain) soak(seed uint64, processFaults, systemFaults []chainFault) {
 	processDeck := &deck{random: random, faults: processFaults}
 	systemDeck := &deck{random: random, faults: systemFaults}
 
+	// These have a source of their own, so that a seed's other faults do not depend on them.
+	extraRandom := rand.New(rand.NewPCG(seed, 1))
+
 	usage := newUsage(c, *soakDuration)
 	for usage.elapsed() < *soakDuration {
 		round := []chainFault{processDeck.draw()}
@@ -77,6 +81,13 @@ func (c *chain) soak(seed uint64, processFaults, systemFaults []chainFault) {
 
 		c.tb.Logf("%s: %v for %s", usage.elapsed().Round(time.Second), round, duration.Round(time.Millisecond))
 		c.survive(round, duration)
+
+		switch extraRandom.IntN(6) {
+		case 0:
+			c.stallConsumers()
+		case 1:
+			c.replayRecentEvents()
+		}
 
 		// A leak shows only in a process that both lives long and does the work.
 		c.handOver(c.forwarders.mortal, c.forwarders.steady)
@@ -206,6 +217,34 @@ func (c *chain) rollBackStream() {
 	snapshot := testenv.SnapshotStores(c.tb, c.server)
 	pause(c.tb.Context(), maxRollback)
 	snapshot.PowerFailure()
+}
+
+// stallConsumers stops both processes for 3 seconds out of every 3.5. They have to make progress even so.
+func (c *chain) stallConsumers() {
+	const stalls = 5
+
+	c.tb.Log("stalled consumers")
+
+	signalFor := func(signal syscall.Signal, duration time.Duration) {
+		for _, n := range c.consumers.nodes() {
+			n.Signal(signal)
+		}
+
+		pause(c.tb.Context(), duration)
+	}
+
+	for range stalls {
+		signalFor(syscall.SIGSTOP, 3*time.Second)
+		signalFor(syscall.SIGCONT, 500*time.Millisecond)
+	}
+
+	c.waitFlowing()
+}
+
+// replayRecentEvents leaves about 1,500 duplicates in the stream, for the takeover that the next fault may cause.
+func (c *chain) replayRecentEvents() {
+	c.tb.Log("replay")
+	c.run("replay", "--since", "10s", "--yes").WaitExit(exitOK, recoveryTimeout)
 }
 
 // survive applies the faults together, and waits until the chain has recovered from them. The first

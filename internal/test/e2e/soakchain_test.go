@@ -305,7 +305,10 @@ func (c *chain) expectEachEventOnce() {
 
 	c.waitConfirmed()
 
-	stored := slices.Sorted(slices.Values(testenv.MessageIDs(testenv.DumpHeaders(c.tb, c.natsURL, c.stream))))
+	isReplayed := func(m testenv.Message) bool { return m.Header.Get("Outbox-Republished") == "replay" }
+	originals := slices.DeleteFunc(testenv.DumpHeaders(c.tb, c.natsURL, c.stream), isReplayed)
+
+	stored := slices.Sorted(slices.Values(testenv.MessageIDs(originals)))
 	if !slices.Equal(stored, produced) {
 		c.tb.Errorf("stream holds %s, want %s", summary(stored), summary(produced))
 	}
