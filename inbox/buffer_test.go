@@ -26,7 +26,7 @@ func (r *runningConsumer) expectWithinBuffer() {
 
 	total := 0
 	for _, j := range r.queue.held {
-		if !j.started {
+		if j.takenAt.IsZero() {
 			total += len(j.event.body) + len(j.event.Payload)
 		}
 	}

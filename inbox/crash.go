@@ -4,25 +4,90 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
+	"slices"
 
 	"github.com/jackc/pgx/v5"
 )
 
-// maxCrashes is the number of crashes in quarantine after which an event becomes a dead letter.
+// A crashed process cannot record anything, so a crash is counted before the handler runs, and withdrawn if the
+// process survives. That is done only for redelivered events: the first crash that an event causes is free.
+//
+// An event that is left with a count was running when a process died, possibly along with the one that was to
+// blame. It is a suspect, and runs alone from then on.
+
+// maxCrashes is the number of counted crashes after which an event becomes a dead letter.
 const maxCrashes = 3
 
-var errCrash = errors.New("the process crashed while the event was being handled")
+var (
+	errCrash        = errors.New("the process crashed while the event was being handled")
+	errCrashSuspect = errors.New("a process has died while the event was being handled")
+)
 
-// isCrashSuspect reports whether an event has been delivered more often than ordinary failures can
-// explain, which suggests that handling it crashes the process.
-func (c *Consumer) isCrashSuspect(j *job) bool {
-	return j.event.Delivery > max(c.cfg.MaxAttempts, maxCrashes)
+const countFirstCrashSQL = `
+INSERT INTO {schema}.inbox_attempt AS a (consumer, event_id, crashes)
+SELECT $1, unnest($2::text[]), 1
+ON CONFLICT (consumer, event_id) DO UPDATE
+SET crashes = 1
+WHERE a.crashes = 0
+RETURNING event_id`
+
+// watchForCrash calls handle, unless one of the jobs is a suspect. It then returns errCrashSuspect.
+func (c *Consumer) watchForCrash(ctx context.Context, jobs []*job, handle func() error) error {
+	var redelivered []string
+
+	for _, j := range jobs {
+		if j.event.Delivery > 1 {
+			redelivered = append(redelivered, j.event.ID)
+		}
+	}
+
+	if len(redelivered) == 0 {
+		return handle()
+	}
+
+	// A batch can contain an event twice. Sorting also keeps two processes from deadlocking.
+	slices.Sort(redelivered)
+	redelivered = slices.Compact(redelivered)
+
+	var counted []string
+
+	err := c.retryTransient(ctx, func() (err error) {
+		counted, err = c.countFirstCrash(ctx, redelivered)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	err = errCrashSuspect
+	if len(counted) == len(redelivered) {
+		err = handle()
+	}
+
+	// This call must not be deferred, because runtime.Goexit counts as a crash.
+	c.withdrawCrashes(ctx, counted)
+
+	return err
 }
 
-// attemptInQuarantine handles a crash suspect while no other handler runs, so that a crash is
-// attributed to the right event. A crashed process cannot record anything, so the crash is counted
-// in advance and the count is reset if the process survives.
+// countFirstCrash counts a crash for those of the events that have none, and returns their IDs.
+func (c *Consumer) countFirstCrash(ctx context.Context, eventIDs []string) ([]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+
+	// CollectRows returns the error of Query too.
+	rows, _ := c.pool.Query(ctx, c.sql(countFirstCrashSQL), unprepared, c.cfg.Name, eventIDs)
+
+	counted, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	if err != nil {
+		return nil, fmt.Errorf("%w: count crash: %w", errDatabaseDown, err)
+	}
+
+	return counted, nil
+}
+
+// attemptInQuarantine handles a suspect while no other handler runs, so that a crash is attributed to the right
+// event.
 func (c *Consumer) attemptInQuarantine(ctx context.Context, j *job) error {
 	c.quarantine.Lock()
 	defer c.quarantine.Unlock()
@@ -33,8 +98,8 @@ func (c *Consumer) attemptInQuarantine(ctx context.Context, j *job) error {
 
 	err := c.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, []*job{j}) })
 
-	// This call must not be deferred, because runtime.Goexit counts as a crash.
-	c.resetCrashes(ctx, j)
+	// This call must not be deferred either.
+	c.withdrawCrashes(ctx, []string{j.event.ID})
 
 	return err
 }
@@ -63,13 +128,25 @@ func (c *Consumer) countCrash(ctx context.Context, j *job) error {
 	return nil
 }
 
-const resetCrashesSQL = "UPDATE {schema}.inbox_attempt SET crashes = 0 WHERE consumer = $1 AND event_id = $2"
+// withdrawCrashesSQL keeps a row only if it counts failures of the handler.
+const withdrawCrashesSQL = `
+WITH deleted AS (
+    DELETE FROM {schema}.inbox_attempt
+    WHERE consumer = $1 AND event_id = ANY ($2) AND attempts = 0
+)
+UPDATE {schema}.inbox_attempt
+SET crashes = 0
+WHERE consumer = $1 AND event_id = ANY ($2) AND attempts > 0`
 
-func (c *Consumer) resetCrashes(ctx context.Context, j *job) {
+func (c *Consumer) withdrawCrashes(ctx context.Context, eventIDs []string) {
+	if len(eventIDs) == 0 {
+		return
+	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
 
-	if _, err := c.pool.Exec(ctx, c.sql(resetCrashesSQL), unprepared, c.cfg.Name, j.event.ID); err != nil {
-		c.logEvent(ctx, slog.LevelWarn, "cannot reset the crash count", &j.event, slog.Any("error", err))
+	if _, err := c.pool.Exec(ctx, c.sql(withdrawCrashesSQL), unprepared, c.cfg.Name, eventIDs); err != nil {
+		c.cfg.Logger.Warn("cannot reset the crash count", "event_id", eventIDs[0], "events", len(eventIDs), "error", err)
 	}
 }

@@ -42,7 +42,7 @@ const (
 )
 
 var (
-	errLocked         = errors.New("another transaction holds the inbox row of the event")
+	errLocked         = errors.New("another transaction has locked the event or its aggregate")
 	errDatabaseDown   = errors.New("the database is unavailable")
 	errConnectionLost = errors.New("the connection was lost")
 	errReadOnly       = errors.New("the session is read-only")

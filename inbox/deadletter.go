@@ -118,21 +118,39 @@ func (c *Consumer) serveRetryRequests(ctx, handlerCtx context.Context) {
 			return
 		}
 
-		if err := c.retryDeadLetter(ctx, handlerCtx, dead); err != nil {
-			recordErr := c.recordFailedRetry(ctx, dead.ID, err)
-			c.cfg.Logger.Warn("the retry of a dead letter failed", "id", dead.ID, "error", errors.Join(err, recordErr))
+		err = c.retryDeadLetter(ctx, handlerCtx, dead)
+		if err == nil {
+			continue
+		}
+
+		// The handler has not had its turn, so the request stands.
+		isPostponed := ctx.Err() != nil || errors.Is(err, errLocked)
+
+		recordErr := c.recordFailedRetry(ctx, dead.ID, err, isPostponed)
+		c.cfg.Logger.Warn("the retry of a dead letter failed", "id", dead.ID, "error", errors.Join(err, recordErr))
+
+		if isPostponed {
+			return
 		}
 	}
 }
 
+// claimDeadLetterSQL passes over a dead letter while an earlier one of its aggregate waits for its retry or is
+// being retried, in whichever process. $2 is whether that applies, and $3 how long a retry can take.
 const claimDeadLetterSQL = `
 UPDATE {schema}.inbox_dead_letter
 SET retry_requested_at = NULL,
+    retry_started_at = now(),
     attempts = attempts + 1
 WHERE id = (
     SELECT id
-    FROM {schema}.inbox_dead_letter
+    FROM {schema}.inbox_dead_letter d
     WHERE consumer = $1 AND resolved_at IS NULL AND retry_requested_at IS NOT NULL
+      AND NOT ($2 AND aggregate_id <> '' AND EXISTS (
+          SELECT FROM {schema}.inbox_dead_letter earlier
+          WHERE earlier.consumer = $1 AND earlier.resolved_at IS NULL AND earlier.id < d.id
+            AND earlier.aggregate_type = d.aggregate_type AND earlier.aggregate_id = d.aggregate_id
+            AND (earlier.retry_requested_at IS NOT NULL OR earlier.retry_started_at > now() - $3::interval)))
     ORDER BY id
     LIMIT 1
     FOR UPDATE SKIP LOCKED)
@@ -144,7 +162,10 @@ func (c *Consumer) claimDeadLetter(ctx context.Context) (*deadLetter, error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	rows, err := c.pool.Query(ctx, c.sql(claimDeadLetterSQL), unprepared, c.cfg.Name)
+	// After that, the process has died. A retry waits for its aggregate for as long as its handler may run.
+	maxDuration := 2*c.cfg.HandlerTimeout + c.cfg.ShutdownTimeout
+
+	rows, err := c.pool.Query(ctx, c.sql(claimDeadLetterSQL), unprepared, c.cfg.Name, c.cfg.Ordered, maxDuration)
 	if err != nil {
 		return nil, err
 	}
@@ -193,6 +214,10 @@ const markDeadLetterStaleSQL = "UPDATE {schema}.inbox_dead_letter SET resolution
 // resolveAndHandle resolves a dead letter and handles its event in tx. The inbox row already exists,
 // so it is the update of the dead letter that deduplicates concurrent retries.
 func (c *Consumer) resolveAndHandle(ctx context.Context, tx pgx.Tx, id int64, event Event) (result, error) {
+	if err := c.lockAggregate(ctx, tx, &event); err != nil {
+		return resultFailed, err
+	}
+
 	resolveCtx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
@@ -222,18 +247,16 @@ const recordFailedRetrySQL = `
 UPDATE {schema}.inbox_dead_letter
 SET reason = $2,
     dead_at = now(),
+    retry_started_at = NULL,
     retry_requested_at = CASE WHEN $3 THEN now() END
 WHERE id = $1 AND resolved_at IS NULL`
 
-// recordFailedRetry stores why a retry failed. If a shutdown interrupted the retry, it also restores
-// the request for the next process.
-func (c *Consumer) recordFailedRetry(ctx context.Context, id int64, cause error) error {
-	interrupted := ctx.Err() != nil
-
+// recordFailedRetry stores why a retry failed, and restores the request if it is only postponed.
+func (c *Consumer) recordFailedRetry(ctx context.Context, id int64, cause error, isPostponed bool) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
 
-	_, err := c.pool.Exec(ctx, c.sql(recordFailedRetrySQL), unprepared, id, sanitize(cause.Error()), interrupted)
+	_, err := c.pool.Exec(ctx, c.sql(recordFailedRetrySQL), unprepared, id, sanitize(cause.Error()), isPostponed)
 
 	return err
 }

@@ -13,8 +13,9 @@ var (
 	// ErrSchemaOutdated is returned by Consumer.Run if the inbox tables need to be migrated.
 	ErrSchemaOutdated = errors.New("the inbox schema is missing or too old")
 
-	// ErrHandlerStuck is returned by Consumer.Run if it gave up waiting for a handler during
-	// shutdown. The handler still occupies a connection, so closing the pool would block.
+	// ErrHandlerStuck is returned by Consumer.Run if a handler has outlived Config.HandlerTimeout by
+	// Config.ShutdownTimeout, or if a shutdown gave up waiting for one. The program should exit: the
+	// handler still occupies a connection, so closing the pool would block.
 	ErrHandlerStuck = errors.New("a handler is still running after its context was canceled")
 
 	// ErrTxEnded is returned to a Handler that calls Commit or Rollback on its transaction.

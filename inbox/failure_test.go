@@ -114,8 +114,9 @@ func TestEventHandledElsewhereIsNotADeadLetter(t *testing.T) {
 	must(t, other.Commit(t.Context()))
 
 	r := f.run(writeEffect, Config{})
+	r.waitLogged("handling events")
 	r.queue.setPaused(true)
-	j := &job{event: Decode(msg), msg: delivery{conn: r.js.Conn(), reply: msg.Reply()}}
+	j := &job{event: Decode(msg), msg: delivery{conn: r.js.Conn(), reply: msg.Reply(), requestedAt: time.Now(), sourceCreatedAt: r.source.CachedInfo().Created}}
 	r.queue.add(j)
 
 	settled := r.fail(t.Context(), j, Permanent(errInjected))

@@ -31,7 +31,7 @@ type fetcher struct {
 // fetch requests up to n messages and passes each to enqueue. It cannot be canceled, because
 // messages abandoned in flight would be redelivered only after their ack wait.
 func (f *fetcher) fetch(n int, enqueue func(*nats.Msg, *job)) error {
-	requestedAt := time.Now()
+	origin := delivery{conn: f.js.Conn(), sourceCreatedAt: f.source.CachedInfo().Created, requestedAt: time.Now()}
 	received := 0
 
 	err := f.send(f.request(n), func(msg *nats.Msg) error {
@@ -40,7 +40,7 @@ func (f *fetcher) fetch(n int, enqueue func(*nats.Msg, *job)) error {
 		}
 
 		received++
-		enqueue(msg, f.newJob(msg, requestedAt))
+		enqueue(msg, newJob(msg, origin))
 
 		return nil
 	})
@@ -101,7 +101,8 @@ func isStripped(msg *nats.Msg) bool {
 	return len(msg.Data) == 0 && size != "" && size != "0"
 }
 
-func (c *Consumer) newJob(msg *nats.Msg, deliveredAt time.Time) *job {
+// newJob completes origin, which describes the request, with the message's reply subject.
+func newJob(msg *nats.Msg, origin delivery) *job {
 	event := decode(msg.Subject, msg.Header, msg.Data)
 	if meta, err := msg.Metadata(); err == nil {
 		event.setDelivery(meta.Stream, meta.Sequence.Stream, meta.NumDelivered, meta.Timestamp)
@@ -113,12 +114,9 @@ func (c *Consumer) newJob(msg *nats.Msg, deliveredAt time.Time) *job {
 		size += len(event.Payload)
 	}
 
-	return &job{
-		event:      event,
-		size:       size,
-		msg:        delivery{conn: c.js.Conn(), reply: msg.Reply},
-		extendedAt: deliveredAt,
-	}
+	origin.reply = msg.Reply
+
+	return &job{event: event, size: size, msg: origin, extendedAt: origin.requestedAt}
 }
 
 func headerSize(header nats.Header) (size int) {
@@ -129,18 +127,4 @@ func headerSize(header nats.Header) (size int) {
 	}
 
 	return size
-}
-
-// delivery acknowledges a message. Unlike a nats.Msg, it does not keep the body in memory.
-type delivery struct {
-	conn  *nats.Conn
-	reply string
-}
-
-func (d delivery) ack() error        { return d.conn.Publish(d.reply, []byte("+ACK")) }
-func (d delivery) nak() error        { return d.conn.Publish(d.reply, []byte("-NAK")) }
-func (d delivery) inProgress() error { return d.conn.Publish(d.reply, []byte("+WPI")) }
-
-func (d delivery) nakWithDelay(delay time.Duration) error {
-	return d.conn.Publish(d.reply, fmt.Appendf(nil, `-NAK {"delay": %d}`, delay.Nanoseconds()))
 }

@@ -17,7 +17,7 @@ import (
 //
 // A Handler may use savepoints, but must not commit or roll back tx, or use it after returning. It
 // must be safe for concurrent use, even with one worker, because dead letters are retried alongside
-// the workers.
+// the workers. It must return once ctx is done; see [ErrHandlerStuck].
 type Handler func(ctx context.Context, tx pgx.Tx, event Event) error
 
 // handleEvent calls the handler unless the version guard skips the event.
@@ -69,6 +69,8 @@ func (c *Consumer) callHandler(ctx context.Context, tx pgx.Tx, event Event) erro
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.HandlerTimeout)
 	defer cancel()
 
+	defer c.watchHandler(ctx, tx, &event)()
+
 	guarded := &guardedTx{Tx: tx}
 	start := time.Now()
 	err := callWithRecover(ctx, c.handler, guarded, event)
@@ -84,6 +86,34 @@ func (c *Consumer) callHandler(ctx context.Context, tx pgx.Tx, event Event) erro
 	endSpan(span, err)
 
 	return err
+}
+
+// watchHandler stops Run if a handler ignores its timeout. The caller must call done when the handler has returned.
+func (c *Consumer) watchHandler(ctx context.Context, tx pgx.Tx, event *Event) (done func()) {
+	returned := make(chan struct{})
+	socket := tx.Conn().PgConn().Conn()
+
+	// The second period begins only when the first is seen to end, so that a process which was frozen for longer
+	// than both still gives its handlers time to return.
+	timeout := time.AfterFunc(c.cfg.HandlerTimeout, func() {
+		select {
+		case <-returned:
+			return
+		case <-time.After(c.cfg.ShutdownTimeout):
+		}
+
+		c.logEvent(ctx, slog.LevelError, "the handler ignores its timeout: shutting down", event)
+		c.stop(ErrHandlerStuck)
+
+		// This ends the transaction, whose locks would hold up the next process. Unlike a pgx.Conn, the socket is
+		// safe for concurrent use.
+		_ = socket.Close()
+	})
+
+	return func() {
+		timeout.Stop()
+		close(returned)
+	}
 }
 
 func callWithRecover(ctx context.Context, handler Handler, tx pgx.Tx, event Event) (err error) {

@@ -1,6 +1,7 @@
 package inbox
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,6 +22,9 @@ const (
 
 	// takeoverPollInterval is how often a takeover looks for redeliveries.
 	takeoverPollInterval = 100 * time.Millisecond
+
+	// unpinTimeout is how long a shutdown waits for a request that NATS drops if the user may not make it.
+	unpinTimeout = time.Second
 )
 
 // pinState is the role of a process under Config.Ordered.
@@ -54,6 +58,9 @@ type orderedPuller struct {
 
 	// redeliveries is the number of redelivered messages in the most recent response.
 	redeliveries int
+
+	// missing is the number of unacknowledged messages that a takeover was last seen to be waiting for.
+	missing int
 }
 
 func (p *orderedPuller) next(ctx context.Context) error {
@@ -72,11 +79,10 @@ func (p *orderedPuller) next(ctx context.Context) error {
 		return nil
 	}
 
-	complete, err := p.holdsAllPending(ctx)
-	if err != nil {
+	if p.missing, err = p.countMissing(ctx); err != nil {
 		return err
 	}
-	if complete {
+	if p.missing == 0 {
 		p.becomeActive()
 	}
 
@@ -106,10 +112,11 @@ func (p *orderedPuller) waitForDemand(ctx context.Context) int {
 }
 
 // waitForRedeliveries is waitForDemand during a takeover. JetStream sends the redeliveries that are
-// due before any new message, so the requests grow for as long as they return redeliveries.
+// due before any new message, so the requests grow for as long as they return redeliveries. Any
+// new message that they return as well lengthens the next takeover.
 func (p *orderedPuller) waitForRedeliveries(ctx context.Context) int {
 	if p.redeliveries > 0 {
-		return min(2*p.redeliveries, maxFetchMessages)
+		return min(2*p.redeliveries, max(p.missing, 1), maxFetchMessages)
 	}
 
 	sleepWithJitter(ctx, min(takeoverPollInterval, p.requestTimeout()/2))
@@ -145,6 +152,8 @@ func (p *orderedPuller) enqueue(msg *nats.Msg, j *job) {
 
 	if j.event.Delivery > 1 {
 		p.redeliveries++
+	} else {
+		j.firstPinID = p.pinID
 	}
 
 	p.lastDelivery = sequence
@@ -172,43 +181,83 @@ func (p *orderedPuller) becomeStandby() {
 	nakAll(p.queue.removeUnstarted())
 }
 
-// holdsAllPending reports whether the queue contains every message that awaits an ack.
+// resign removes the pin, which would otherwise outlast this process by up to the ack wait.
+func (p *orderedPuller) resign(ctx context.Context) {
+	if p.state == pinStandby {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), unpinTimeout)
+	defer cancel()
+
+	if err := p.unpin(ctx); err != nil {
+		p.cfg.Logger.Warn("cannot unpin: a standby process takes over only after the ack wait", "error", cmp.Or(p.permissions.check(), err))
+	}
+}
+
+func (p *orderedPuller) unpin(ctx context.Context) error {
+	stream, err := p.js.Stream(ctx, p.cfg.Stream)
+	if err != nil {
+		return err
+	}
+
+	info, err := p.source.Info(ctx)
+	if err != nil {
+		return err
+	}
+
+	// The request removes any pin, and another process may have taken over already.
+	for _, group := range info.PriorityGroups {
+		if group.PinnedClientID == p.pinID {
+			return stream.UnpinConsumer(ctx, p.durable, group.Group)
+		}
+	}
+
+	return nil
+}
+
+// countMissing returns how many of the messages that await an ack are not in the queue, or a lower bound of that.
 //
 // JetStream reports only how many there are, so a queued message that is no longer pending would
-// mask a missing one. The previous process may just have acknowledged any event that has an inbox
-// row; these are therefore acknowledged here instead of being counted.
-func (p *orderedPuller) holdsAllPending(ctx context.Context) (bool, error) {
+// mask a missing one. The previous process may just have acknowledged any message that it has seen, if
+// the event has an inbox row; these are therefore acknowledged here instead of being counted.
+func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
 	info, err := p.sourceInfo(ctx)
 	if err != nil {
-		return false, err
+		return 0, err
 	}
 
 	// While redeliveries are outstanding, the counts usually show it without a query.
 	held := p.queue.all()
 	if len(held) < info.NumAckPending {
-		return false, nil
+		return info.NumAckPending - len(held), nil
 	}
 
 	handled, err := p.findHandled(ctx, eventIDs(held))
 	if err != nil {
-		return false, fmt.Errorf("find handled events: %w", err)
+		return 0, fmt.Errorf("find handled events: %w", err)
 	}
 
-	pending := 0
+	missing := info.NumAckPending
+
 	for _, j := range held {
-		if handled[j.event.ID] {
-			msg := p.queue.remove(j)
-			_ = msg.ack() // At worst, the message is redelivered and deduplicated.
-			continue
-		}
+		// No other process can acknowledge a message that only this one has seen, even if it is a duplicate. If that
+		// did not count, each request for a redelivery would return the next duplicate of a replay, and never be the last.
+		mayBeAcknowledged := handled[j.event.ID] && j.firstPinID != p.pinID
 
-		// An unhandled message at or below the ack floor has been deleted from the stream.
-		if j.event.StreamSequence > info.AckFloor.Stream {
-			pending++
+		switch {
+		case mayBeAcknowledged:
+			_ = p.acknowledge(ctx, p.queue.remove(j)) // At worst, the message is redelivered and deduplicated.
+
+		case j.event.StreamSequence <= info.AckFloor.Stream:
+			// It has been deleted from the stream.
+
+		case p.isFromCurrentSource(p.queue.deliveryOf(j)):
+			missing--
 		}
 	}
 
-	return pending >= info.NumAckPending, nil
+	return max(missing, 0), nil
 }
 
 const findHandledSQL = "SELECT event_id FROM {schema}.inbox WHERE consumer = $1 AND event_id = ANY ($2)"

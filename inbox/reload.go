@@ -27,7 +27,7 @@ func (c *Consumer) reload(ctx context.Context, jobs []*job) bool {
 
 		case ctx.Err() == nil:
 			c.logEvent(ctx, slog.LevelWarn, "cannot read the event from the stream", &j.event, slog.Any("error", err))
-			c.queue.postpone(j, fetchRetryInterval)
+			c.queue.postpone(j, fetchRetryInterval, stallNATS)
 		}
 
 		return false

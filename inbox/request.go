@@ -60,16 +60,22 @@ func (c *Consumer) send(request pullRequest, receive func(*nats.Msg) error) erro
 		return err
 	}
 
-	return readResponse(request, responses, receive)
+	return readResponse(conn, request, responses, receive)
 }
 
-func readResponse(request pullRequest, responses <-chan *nats.Msg, receive func(*nats.Msg) error) error {
+func readResponse(conn *nats.Conn, request pullRequest, responses <-chan *nats.Msg, receive func(*nats.Msg) error) error {
 	for remaining := request.Batch; remaining > 0; {
 		var msg *nats.Msg
 
 		select {
 		case msg = <-responses:
 		case <-time.After(request.Expires + responseGrace):
+			// If this process was stopped, the timer fires before the connection has read the response. Giving up
+			// would abandon its messages until their ack wait has passed.
+			if conn.FlushTimeout(responseGrace) == nil && len(responses) > 0 {
+				continue
+			}
+
 			return nats.ErrTimeout
 		}
 

@@ -32,7 +32,7 @@ func TestShutdownDoesNotCountAsAnAttempt(t *testing.T) {
 	f := newFixture(t)
 	f.publishRange(1, 1)
 
-	// This many deliveries make the event a crash suspect and would then exceed the crash limit.
+	// This many shutdowns would exceed the crash limit.
 	for range 2*maxCrashes + 1 {
 		gate := newGate()
 		r := f.run(gate.blockUntilCanceled, Config{MaxAttempts: 1, ShutdownTimeout: time.Nanosecond})

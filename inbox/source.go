@@ -19,8 +19,6 @@ const (
 	// orderedAckWait is shorter because all events wait this long after the active process is killed.
 	orderedAckWait = 10 * time.Second
 
-	// pinnedTTL is how long standby processes wait after the active one has stopped pulling.
-	pinnedTTL   = 2 * time.Second
 	pinnedGroup = "inbox"
 
 	// errCodeMaxAckPending is JSConsumerMaxPendingAckExcessErrF of nats-server.
@@ -65,6 +63,12 @@ func (c *Consumer) tryOpenSource(ctx context.Context, monitor *monitor) error {
 		if _, err := c.getMessage(ctx, 1); err != nil && !errors.Is(err, nats.ErrMsgNotFound) {
 			return fmt.Errorf("read a message of stream %s: %w", c.cfg.Stream, err)
 		}
+	}
+
+	// An operator adds a subject before the outbox changes to it.
+	if extra := difference(filterSubjects(&source.CachedInfo().Config), c.cfg.Subjects); len(c.cfg.Subjects) > 0 && len(extra) > 0 {
+		c.cfg.Logger.Info("the JetStream consumer has subjects in addition to Config.Subjects: their events are handled too",
+			"subjects", extra)
 	}
 
 	if threshold := source.CachedInfo().Config.InactiveThreshold; threshold > 0 {
@@ -119,7 +123,10 @@ func (c *Config) sourceConfig() jetstream.ConsumerConfig {
 	if c.Ordered {
 		config.PriorityPolicy = jetstream.PriorityPolicyPinned
 		config.PriorityGroups = []string{pinnedGroup}
-		config.PinnedTTL = pinnedTTL
+
+		// A successor has to wait for the ack wait of the held messages in any case. With a shorter pin, a brief stall
+		// would cause a takeover, whose load would cause the next.
+		config.PinnedTTL = c.AckWait
 	}
 
 	return config
@@ -163,20 +170,25 @@ func (c *Config) validateSource(source *jetstream.ConsumerConfig) error {
 		return errors.New("Config.Ordered requires the pinned priority policy of nats-server 2.11")
 	case !c.Ordered && source.PriorityPolicy != jetstream.PriorityPolicyNone:
 		return errors.New("a priority policy is set but Config.Ordered is not")
-	case len(c.Subjects) > 0 && !slices.Equal(filter, slices.Sorted(slices.Values(c.Subjects))):
-		return fmt.Errorf("the filter subjects are %q, but Config.Subjects is %q", filter, c.Subjects)
+	case len(difference(c.Subjects, filter)) > 0:
+		return fmt.Errorf("the filter subjects are %q, which omits %q of Config.Subjects", filter, difference(c.Subjects, filter))
 	default:
 		return nil
 	}
 }
 
-// filterSubjects returns a consumer's subjects in sorted order, from whichever field holds them.
+// filterSubjects returns a consumer's subjects, from whichever field holds them.
 func filterSubjects(source *jetstream.ConsumerConfig) []string {
 	if source.FilterSubject != "" {
 		return []string{source.FilterSubject}
 	}
 
-	return slices.Sorted(slices.Values(source.FilterSubjects))
+	return source.FilterSubjects
+}
+
+// difference returns the subjects that are not among the others.
+func difference(subjects, others []string) []string {
+	return slices.DeleteFunc(slices.Clone(subjects), func(subject string) bool { return slices.Contains(others, subject) })
 }
 
 // isRefusal reports whether a JetStream request failed for a reason that waiting cannot fix.

@@ -21,7 +21,7 @@ func gather(t *testing.T, registry *prometheus.Registry, consumer string) map[st
 	values := map[string]float64{}
 	for _, family := range families {
 		for _, metric := range family.GetMetric() {
-			labels := metric.GetLabel() // Labels are sorted by name: consumer, result.
+			labels := metric.GetLabel() // Labels are sorted by name: consumer, and then reason or result.
 			if labels[0].GetValue() != consumer {
 				continue
 			}
@@ -29,6 +29,10 @@ func gather(t *testing.T, registry *prometheus.Registry, consumer string) map[st
 			switch family.GetName() {
 			case "outbox_cdc_inbox_events_total":
 				values[labels[1].GetValue()] = metric.GetCounter().GetValue()
+			case "outbox_cdc_inbox_stalled":
+				if value := metric.GetGauge().GetValue(); value != 0 {
+					values[labels[1].GetValue()] = value
+				}
 			case "outbox_cdc_inbox_held_messages":
 				values["held"] = metric.GetGauge().GetValue()
 			case "outbox_cdc_inbox_dead_letters":

@@ -4,14 +4,13 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"slices"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 )
 
-// lockedRetryDelay is long compared with the lock wait, so that an event locked by a frozen process
-// occupies a worker only for a fraction of the time.
-const lockedRetryDelay = 4 * statementTimeout
+// lockedRetryDelay is the pause before another attempt at an event that another transaction has locked.
+const lockedRetryDelay = 2 * time.Second
 
 // work handles queued events until the queue is closed, which happens when ctx is done. Handlers
 // run under handlerCtx so that they can finish during shutdown.
@@ -49,8 +48,7 @@ func (c *Consumer) waitForRateLimit(ctx context.Context, n int) bool {
 // process handles jobs in one transaction if it can. Otherwise it handles them individually, so
 // that a failure counts only against the event that caused it.
 func (c *Consumer) process(ctx context.Context, jobs []*job) {
-	batchable := len(jobs) > 1 && !slices.ContainsFunc(jobs, c.isCrashSuspect)
-	if batchable {
+	if len(jobs) > 1 {
 		if err := c.attempt(ctx, jobs...); err == nil {
 			for _, j := range jobs {
 				c.ack(ctx, j)
@@ -74,11 +72,9 @@ func (c *Consumer) process(ctx context.Context, jobs []*job) {
 // processOne handles a job in its own transaction. It reports whether the event is settled, meaning
 // that it needs no further attempt.
 func (c *Consumer) processOne(ctx context.Context, j *job) (settled bool) {
-	var err error
-	if c.isCrashSuspect(j) {
+	err := c.attempt(ctx, j)
+	if errors.Is(err, errCrashSuspect) {
 		err = c.attemptInQuarantine(ctx, j)
-	} else {
-		err = c.attempt(ctx, j)
 	}
 
 	switch {
@@ -91,8 +87,8 @@ func (c *Consumer) processOne(ctx context.Context, j *job) (settled bool) {
 		return false
 
 	case errors.Is(err, errLocked):
-		c.logEvent(ctx, slog.LevelWarn, errLocked.Error(), &j.event)
-		c.retryLater(j, lockedRetryDelay)
+		c.lockedLog.Do(func() { c.logEvent(ctx, slog.LevelWarn, errLocked.Error(), &j.event) })
+		c.retryLater(ctx, j, lockedRetryDelay, stallLocked)
 		return false
 
 	default:
@@ -105,7 +101,17 @@ func (c *Consumer) attempt(ctx context.Context, jobs ...*job) error {
 	c.quarantine.RLock()
 	defer c.quarantine.RUnlock()
 
-	return c.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, jobs) })
+	err := c.watchForCrash(ctx, jobs, func() error {
+		return c.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, jobs) })
+	})
+
+	if errors.Is(err, errLocked) {
+		for _, j := range jobs {
+			j.wasLocked = true
+		}
+	}
+
+	return err
 }
 
 // handleInTx handles the jobs that are not duplicates, and sets the result of every job.
@@ -124,33 +130,6 @@ func (c *Consumer) handleInTx(ctx context.Context, tx pgx.Tx, jobs []*job) error
 	}
 
 	return nil
-}
-
-// claim inserts the inbox rows of jobs. It returns the jobs whose row is new and marks the others
-// as duplicates. See insertRows for xid.
-func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed []*job, xid string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
-	defer cancel()
-
-	inserted, xid, err := c.cfg.Table.insertRows(ctx, tx, c.cfg.Name, eventIDs(jobs))
-	if err != nil {
-		return nil, "", timeoutAsLocked(err)
-	}
-
-	claimed = make([]*job, 0, len(inserted))
-	for _, j := range jobs {
-		i := slices.Index(inserted, j.event.ID)
-		if i < 0 {
-			j.result = resultDuplicate
-			continue
-		}
-
-		// A batch can contain an event twice. Only the first occurrence gets the row.
-		inserted = slices.Delete(inserted, i, i+1)
-		claimed = append(claimed, j)
-	}
-
-	return claimed, xid, nil
 }
 
 const deleteInboxRowSQL = "DELETE FROM {schema}.inbox WHERE consumer = $1 AND event_id = $2 AND xmin = $3::text::xid"
@@ -180,9 +159,9 @@ func (c *Consumer) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, xid s
 // ack removes a settled job from the queue and acknowledges its message.
 func (c *Consumer) ack(ctx context.Context, j *job) {
 	c.metrics.count(j.result)
+	c.settled.Add(1)
 
-	msg := c.queue.remove(j)
-	if err := msg.ack(); err != nil {
+	if err := c.acknowledge(ctx, c.queue.remove(j)); err != nil {
 		c.logEvent(ctx, slog.LevelWarn, "ack failed: the event will be redelivered as a duplicate", &j.event,
 			slog.Any("error", err))
 		return

@@ -100,3 +100,28 @@ tests:
       - alertname: OutboxCDCIncident
         eval_time: 2h1m
         exp_alerts: []
+
+  - name: a consumer alerts while it is stalled for any reason, and for its dead letters
+    interval: 30s
+    input_series:
+      - {series: 'outbox_cdc_inbox_stalled{job="shop", consumer="billing", reason="takeover"}', values: 1 1 0x10}
+      - {series: 'outbox_cdc_inbox_stalled{job="shop", consumer="billing", reason="locked"}', values: 0 0 1 1 0x8}
+      - {series: 'outbox_cdc_inbox_dead_letters{job="shop", consumer="billing"}', values: 2x11}
+    alert_rule_test:
+      - alertname: OutboxCDCConsumerStalled
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: shop, consumer: billing, severity: critical}
+            exp_annotations:
+              summary: Consumer billing holds events and makes no progress
+              description: The reason is in its log, and in the label reason of outbox_cdc_inbox_stalled.
+      - alertname: OutboxCDCConsumerStalled
+        eval_time: 3m
+        exp_alerts: []
+      - alertname: OutboxCDCConsumerDeadLetters
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: shop, consumer: billing, severity: warning}
+            exp_annotations:
+              summary: Consumer billing has 2 open dead letters
+              description: "To list them, run: SELECT * FROM inbox_dead_letter WHERE resolved_at IS NULL"

@@ -109,6 +109,25 @@ groups:
           summary: "{{ $value }} events of {{ or $labels.outbox $labels.job }} could not be delivered"
           description: "Run: outbox-cdc dead-letter list"
 
+      # These two use the metrics of package inbox, which the consuming service exports.
+      - alert: OutboxCDCConsumerStalled
+        expr: max by (job, namespace, consumer) (outbox_cdc_inbox_stalled) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} holds events and makes no progress"
+          description: "The reason is in its log, and in the label reason of outbox_cdc_inbox_stalled."
+
+      - alert: OutboxCDCConsumerDeadLetters
+        expr: max by (job, namespace, consumer) (outbox_cdc_inbox_dead_letters) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} has {{ $value }} open dead letters"
+          description: "To list them, run: SELECT * FROM inbox_dead_letter WHERE resolved_at IS NULL"
+
       - alert: OutboxCDCReconnecting
         expr: sum by (job, namespace, outbox, side) (increase(outbox_cdc_reconnects_total[10m])) > 5
         for: 5m

@@ -137,6 +137,9 @@ func TestDashboardAndAlertsNameOnlyRealMetrics(t *testing.T) {
 	exported := metricName.FindAllString(scrapeOf(fullDocument()), -1)
 	exported = append(exported, "outbox_cdc_state")
 
+	// Package inbox has tests for the names of its own metrics.
+	exported = append(exported, "outbox_cdc_inbox_stalled", "outbox_cdc_inbox_dead_letters")
+
 	for _, path := range []string{"../../deploy/grafana/outbox-cdc.json", "../../deploy/prometheus/outbox-cdc.rules.yml"} {
 		content, err := os.ReadFile(path)
 		if err != nil {

@@ -36,6 +36,7 @@ CREATE TABLE IF NOT EXISTS {schema}.inbox_dead_letter (
   attempts           integer     NOT NULL,
   dead_at            timestamptz NOT NULL DEFAULT now(),
   retry_requested_at timestamptz,
+  retry_started_at   timestamptz,
   resolved_at        timestamptz,
   resolution         text
 );

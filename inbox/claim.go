@@ -1,0 +1,182 @@
+package inbox
+
+import (
+	"context"
+	"errors"
+	"hash/fnv"
+	"slices"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// A transaction claims its events by inserting their inbox rows. With Config.Ordered it also takes a shared
+// advisory lock on their aggregates, which the retry of a dead letter takes exclusively. A retry is no message, so
+// neither the pin nor the queue would keep it away from the other events of its aggregate.
+
+// aggregateLocks is the number of advisory locks that the aggregates of a consumer share. It bounds the entries in
+// PostgreSQL's lock table, whatever Config.Batch is.
+const aggregateLocks = 1024
+
+// aggregateLock returns the key of the event's advisory lock, if it needs one.
+func (c *Consumer) aggregateLock(event *Event) (key int64, isNeeded bool) {
+	if !c.cfg.Ordered || event.AggregateID == "" {
+		return 0, false
+	}
+
+	consumer := hashOf(c.cfg.Table.schema(), c.cfg.Name)
+	aggregate := hashOf(event.AggregateType, event.AggregateID) % aggregateLocks
+
+	return int64(consumer)<<31 | int64(aggregate), true
+}
+
+func hashOf(first, second string) uint32 {
+	hash := fnv.New32a()
+	hash.Write([]byte(first + "\x00" + second))
+
+	return hash.Sum32()
+}
+
+const (
+	// claimSQL also returns the xmin of the new rows.
+	claimSQL = `
+WITH inserted AS (
+    INSERT INTO {schema}.inbox (consumer, event_id)
+    SELECT $1, unnest($2::text[])
+    ON CONFLICT DO NOTHING
+    RETURNING event_id
+)
+SELECT ARRAY(TABLE inserted),
+       pg_current_xact_id()::xid::text,
+       (SELECT bool_and(pg_try_advisory_xact_lock_shared(key)) FROM unnest($3::bigint[]) AS key) IS NOT FALSE`
+
+	// claimOneSQL is cheaper for PostgreSQL. Its lock is NULL if the event needs none.
+	claimOneSQL = `
+INSERT INTO {schema}.inbox (consumer, event_id)
+VALUES ($1, $2)
+ON CONFLICT DO NOTHING
+RETURNING pg_try_advisory_xact_lock_shared($3::bigint) IS NOT FALSE`
+)
+
+// claim returns the jobs whose inbox row is new, and marks the others as duplicates. If there is more than one
+// job, xid is the xmin of those rows. It returns errLocked if another transaction is in the way.
+func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed []*job, xid string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+
+	var inserted []string
+
+	insert := func() (err error) {
+		if len(jobs) == 1 {
+			inserted, err = c.claimOne(ctx, tx, &jobs[0].event)
+		} else {
+			inserted, xid, err = c.claimMany(ctx, tx, jobs)
+		}
+
+		return err
+	}
+
+	if slices.ContainsFunc(jobs, (*job).mayBeLocked) {
+		err = withoutWaiting(ctx, tx, insert)
+	} else {
+		err = insert()
+	}
+
+	if err != nil {
+		return nil, "", timeoutAsLocked(err)
+	}
+
+	claimed = make([]*job, 0, len(inserted))
+	for _, j := range jobs {
+		i := slices.Index(inserted, j.event.ID)
+		if i < 0 {
+			j.result = resultDuplicate
+			continue
+		}
+
+		// A batch can contain an event twice. Only the first occurrence gets the row.
+		inserted = slices.Delete(inserted, i, i+1)
+		claimed = append(claimed, j)
+	}
+
+	return claimed, xid, nil
+}
+
+func (c *Consumer) claimOne(ctx context.Context, tx pgx.Tx, event *Event) (inserted []string, err error) {
+	var lock *int64
+	if key, isNeeded := c.aggregateLock(event); isNeeded {
+		lock = &key
+	}
+
+	var hasLock bool
+
+	err = tx.QueryRow(ctx, c.sql(claimOneSQL), c.cfg.Name, event.ID, lock).Scan(&hasLock)
+	switch {
+	case errors.Is(err, pgx.ErrNoRows):
+		return nil, nil
+	case err != nil:
+		return nil, err
+	case !hasLock:
+		return nil, errLocked
+	default:
+		return []string{event.ID}, nil
+	}
+}
+
+func (c *Consumer) claimMany(ctx context.Context, tx pgx.Tx, jobs []*job) (inserted []string, xid string, err error) {
+	var locks []int64
+
+	for _, j := range jobs {
+		if key, isNeeded := c.aggregateLock(&j.event); isNeeded {
+			locks = append(locks, key)
+		}
+	}
+
+	var hasLocks bool
+
+	err = tx.QueryRow(ctx, c.sql(claimSQL), c.cfg.Name, eventIDs(jobs), locks).Scan(&inserted, &xid, &hasLocks)
+	if err == nil && !hasLocks {
+		err = errLocked
+	}
+
+	return inserted, xid, err
+}
+
+const (
+	shortenLockTimeoutSQL = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', '20ms', true)"
+	restoreLockTimeoutSQL = "SELECT set_config('lock_timeout', $1, true)"
+)
+
+// withoutWaiting makes the statements of a function fail rather than wait for a lock. A frozen process may hold
+// the rows of whole batches, and waiting for each of them in turn would occupy the workers for minutes.
+func withoutWaiting(ctx context.Context, tx pgx.Tx, statements func() error) error {
+	var usual string
+	if err := tx.QueryRow(ctx, shortenLockTimeoutSQL).Scan(&usual, nil); err != nil {
+		return err
+	}
+
+	if err := statements(); err != nil {
+		return err
+	}
+
+	// The handler's statements run under the user's own setting.
+	_, err := tx.Exec(ctx, restoreLockTimeoutSQL, usual)
+
+	return err
+}
+
+const lockAggregateSQL = "SELECT pg_advisory_xact_lock($1::bigint)"
+
+// lockAggregate waits until no other event of the aggregate is running, and keeps it so until tx ends.
+func (c *Consumer) lockAggregate(ctx context.Context, tx pgx.Tx, event *Event) error {
+	key, isNeeded := c.aggregateLock(event)
+	if !isNeeded {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.HandlerTimeout)
+	defer cancel()
+
+	_, err := tx.Exec(ctx, lockAggregateSQL, key)
+
+	return timeoutAsLocked(err)
+}
