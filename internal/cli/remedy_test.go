@@ -152,6 +152,25 @@ var remedies = map[string]remedy{
 		},
 		steps: []step{{"status", "outbox-cdc setup --update.*"}, {"status", "outbox-cdc start.*"}},
 	},
+	"stream deleted and slot dropped": {
+		provoke: func(t *testing.T, env environment) {
+			deleteStream(t, env)
+			env.exec(t, insertSQL, "SELECT pg_drop_replication_slot('"+env["OUTBOX_CDC_SLOT"]+"')")
+		},
+		steps: []step{{"status", "outbox-cdc setup.*"}, {"status", "outbox-cdc recover.*"}},
+	},
+	"stream deleted and publication dropped": {
+		provoke: func(t *testing.T, env environment) {
+			deleteStream(t, env)
+			env.exec(t, insertSQL, "DROP PUBLICATION "+env["OUTBOX_CDC_SLOT"], insertSQL)
+		},
+		steps: []step{
+			{"status", "outbox-cdc setup --no-stream.*"},
+			{"status", "outbox-cdc setup.*"},
+			{"status", "outbox-cdc recover.*"},
+			{"status", "outbox-cdc start.*"},
+		},
+	},
 	"column renamed twice": {
 		sql: []string{"ALTER TABLE outbox RENAME payload TO body", insertSQL, "ALTER TABLE outbox RENAME body TO content"},
 		steps: []step{

@@ -233,6 +233,10 @@ func (u Update) Apply(ctx context.Context, conn *pg.Conn) error {
 		return explainDenial(err)
 	}
 
-	// That failure was under the former definition, and its hint would go on to suggest dropping the slot.
+	if config.FormatMapping(u.after.Columns) == config.FormatMapping(u.before.Columns) {
+		return nil
+	}
+
+	// That failure was under the former mapping, and its hint would go on to suggest dropping the slot.
 	return receipt.NewLedger(conn, u.after).RetractFailure(ctx, fault.CodeColumnMissing)
 }

@@ -209,6 +209,10 @@ func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, stream
 	isSlotOmitted := p.opts.NoSlot || (p.opts.NoReplacement && p.phase == receipt.PhaseReady)
 	if !isSlotOmitted {
 		p.add(p.planSlot(inst))
+	}
+
+	// Only recover resolves this, and that needs the stream.
+	if !isSlotOmitted && !p.createsStream {
 		p.report(preflight.SlotDecodes(ctx, p.conn, inst))
 	}
 

@@ -185,9 +185,15 @@ func (e *evidence) failure() *fault.Error {
 		streamErr = e.Outbox.CompleteHint(e.Stream.Validate(e.Outbox.Subject))
 	}
 
+	// A slot cannot be replaced without the stream.
+	setupErr := e.Findings.For(e.operation()).Fault()
+	if fault.NeedsNewSlot(setupErr) && streamErr != nil {
+		setupErr = nil
+	}
+
 	byPriority := []error{
 		postgresErr,
-		e.Findings.For(e.operation()).Fault(),
+		setupErr,
 		streamErr,
 		e.reportedFailure(forwarder.Failed),
 		e.BacklogErr,

@@ -7,6 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/slot"
 )
 
@@ -99,9 +100,12 @@ func (e *evidence) failing() *Verdict {
 	return v
 }
 
-// awaitsFirstAttempt reports whether no forwarder is running, and the last one did not fail with a code.
+// awaitsFirstAttempt reports whether no forwarder is running, the last one did not fail with a code, and a new one
+// would get as far as the slot. With a recreated stream it would not, until recover has allowed the refill.
 func (e *evidence) awaitsFirstAttempt(code fault.Code) bool {
-	return len(e.Activity.Connections) == 0 && orZero(e.Ledger).Leader.Code != code
+	hasFailed := orZero(e.Ledger).Leader.Code == code
+
+	return len(e.Activity.Connections) == 0 && !hasFailed && e.Comparison.Outcome != receipt.Recreated
 }
 
 // probe returns the next step for an unreachable server. The failure's hint is only a possible cause: behind a
