@@ -57,7 +57,7 @@ type round []operation
 
 // drawPlan makes every random choice of a seed. Only the timing differs when it is repeated.
 func drawPlan(seed uint64) (outboxSetup, []round) {
-	random := rand.New(rand.NewPCG(seed, 0)) //nolint:gosec // It has to be repeatable.
+	random := rand.New(rand.NewPCG(seed, 0))
 
 	setup := standardSetup
 	if random.IntN(2) == 0 {

@@ -188,8 +188,7 @@ func (p *pipeline) readGap(rows int) {
 func (p *pipeline) readIncident(incident receipt.Incident) {
 	p.tb.Helper()
 
-	mayBeLost := p.hasLostRows || !p.setup.isStandard()
-	if incident.Unnamed && !mayBeLost {
+	if incident.Unnamed && p.setup.isStandard() && !p.hasLostRows {
 		p.site.failf("outbox %s reports a loss, but no one has deleted a row: %s", p.slot, incident.Describe(10))
 	}
 
@@ -197,10 +196,11 @@ func (p *pipeline) readIncident(incident receipt.Incident) {
 		isNamed := slices.Contains(incident.EventIDs, entry.id)
 
 		switch {
-		case incident.Kind == receipt.Lost && isNamed && entry.fate == committed && !mayBeLost:
+		case incident.Kind == receipt.Lost && isNamed && entry.fate == committed && !entry.isRowDeleted && p.setup.isStandard():
 			p.site.failf("outbox %s reports event %v as lost, but no one has deleted its row", p.slot, entry)
 
-		case incident.Kind == receipt.Lost && (isNamed || incident.Unnamed):
+		// An event that still has its row has to arrive, whatever is reported.
+		case incident.Kind == receipt.Lost && entry.isRowDeleted && (isNamed || incident.Unnamed):
 			entry.coveredBy = "an incident"
 
 		case incident.Kind == receipt.Orphaned && isNamed && entry.fate == committed && p.setup.isStandard():

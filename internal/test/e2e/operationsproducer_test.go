@@ -45,6 +45,9 @@ type journalEntry struct {
 	// isPoison means that it is too large to be published.
 	isPoison bool
 
+	// isRowDeleted means that the producer or a migration has deleted its row.
+	isRowDeleted bool
+
 	// coveredBy names the report that accounts for an event that is not delivered.
 	coveredBy string
 }
@@ -180,7 +183,7 @@ func (p *pipeline) beginEvent(ctx context.Context, conn *pgx.Conn, paddingBytes 
 		deleteSQL = `DELETE FROM %s WHERE %s = $1`
 	)
 
-	entry := &journalEntry{number: len(p.journal), fate: inDoubt}
+	entry := &journalEntry{number: len(p.journal), fate: inDoubt, isRowDeleted: p.setup.areRowsDeleted}
 	p.journal = append(p.journal, entry)
 
 	tx, err := conn.Begin(ctx)

@@ -293,13 +293,20 @@ func (s *site) rebuildTable() {
 		fill += fmt.Sprintf(continueSequenceSQL, column, s.table)
 	}
 
-	s.replaceTable(fill)
+	s.producer.paused(func() { s.replaceTable(fill) })
 }
 
 // recreateTable starts over with an empty table and a new sequence.
 func (s *site) recreateTable() {
 	s.orders.hasLostRows = true
-	s.replaceTable("")
+
+	s.producer.paused(func() {
+		s.replaceTable("")
+
+		for _, entry := range s.orders.journal {
+			entry.isRowDeleted = true
+		}
+	})
 }
 
 func (s *site) replaceTable(fillSQL string) {
@@ -316,7 +323,7 @@ func (s *site) replaceTable(fillSQL string) {
 		"ALTER TABLE successor RENAME TO " + strings.TrimPrefix(s.table, "public."),
 	}
 
-	s.producer.paused(func() { s.exec("BEGIN;" + strings.Join(statements, ";") + "; COMMIT") })
+	s.exec("BEGIN;" + strings.Join(statements, ";") + "; COMMIT")
 }
 
 func (s *site) addColumn() {
