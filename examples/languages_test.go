@@ -31,10 +31,12 @@ func TestLanguagesBookEachOrderOnce(t *testing.T) {
 			// A replayed event has the same ID, and a restarted consumer must still recognize it.
 			billing.Kill()
 			run(binary, "replay", "--aggregate", "order/1").WaitExit(0, testenv.Timeout)
-			run(language.interpreter, language.orders).WaitExit(0, testenv.Timeout)
 
 			billing = run(language.interpreter, language.billing)
 			billing.WaitLine("^skipped duplicate of order 1$", 2*testenv.Timeout)
+
+			// An earlier order could have overtaken the replay.
+			run(language.interpreter, language.orders).WaitExit(0, testenv.Timeout)
 			billing.WaitLine("^booked order 2$", 2*testenv.Timeout)
 
 			got := testenv.Query(t, dev.databaseURL, "SELECT concat_ws(' ', order_id, customer, cents) FROM invoices ORDER BY id")

@@ -51,7 +51,7 @@ func (f *fixture) countRequests(subject string) func() int {
 func TestTakeoverDoesNotCrawlThroughDuplicates(t *testing.T) {
 	t.Parallel()
 
-	const duplicates = 600
+	const duplicates = 3 * orderedPrefetch
 
 	f := newOrderedFixture(t)
 	f.publishDuplicates(duplicates)
@@ -63,7 +63,7 @@ func TestTakeoverDoesNotCrawlThroughDuplicates(t *testing.T) {
 	f.run(writeEffect, Config{Batch: 50})
 	f.eventually("new", "SELECT aggregate FROM effect")
 
-	if n := rounds(); n > duplicates/2 {
+	if n := rounds(); n > duplicates/4 {
 		t.Errorf("%d requests for %d duplicates", n, duplicates)
 	}
 }
