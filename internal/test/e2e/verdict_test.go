@@ -59,8 +59,10 @@ func (o *outbox) expectEverywhere(f *forwarder, verdict string, exitCode, readyz
 		}
 
 		command := o.run("status", "--json")
-		if code := command.Wait(testenv.Timeout); verdictIn(command.Stdout()) != verdict || code != exitCode {
-			return fmt.Errorf("status exits with %d, want %d and %s: %s", code, exitCode, verdict, command.Stdout())
+		code = command.Wait(testenv.Timeout)
+
+		if got := verdictIn(command.Stdout()); got != verdict || code != exitCode {
+			return fmt.Errorf("status says %s and exits with %d, want %s and %d: %s", got, code, verdict, exitCode, command.Stdout())
 		}
 
 		return nil
@@ -249,7 +251,9 @@ func TestStallShowsWithNoOneWatching(t *testing.T) {
 func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
 	t.Parallel()
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	// Analyzing a catalog invalidates pg_internal.init. A new connection then opens every catalog to rebuild that
+	// file, and would wait for the lock too: PostgreSQL would really be unreachable.
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"autovacuum": "off"}})
 	o := newOutboxOn(t, server, testenv.SharedNATS(t))
 	f := o.startStreaming()
 	o.waitConfirmed()
