@@ -55,7 +55,7 @@ func numberFromEnv(t *testing.T, name string) uint64 {
 // round is one or two operations, after which someone reacts.
 type round []operation
 
-// drawPlan makes every random choice of a seed. Only the timing differs when it is repeated.
+// drawPlan chooses the setup and the operations of a seed. Only the timing differs when it is repeated.
 func drawPlan(seed uint64) (outboxSetup, []round) {
 	random := rand.New(rand.NewPCG(seed, 0))
 
@@ -88,6 +88,9 @@ type site struct {
 	t    *testing.T
 	nats *testenv.NATSServer
 
+	// random decides when someone looks at the status.
+	random *rand.Rand
+
 	// orders is the outbox that the operations are aimed at. It is also the pair's.
 	orders *pipeline
 
@@ -109,7 +112,7 @@ type site struct {
 func newSite(t *testing.T, seed uint64, setup outboxSetup) *site {
 	t.Helper()
 
-	s := &site{t: t}
+	s := &site{t: t, random: rand.New(rand.NewPCG(seed, 1))}
 
 	// The first cleanup runs last, so its report follows the logs of the processes.
 	t.Cleanup(func() { s.report(seed) })
@@ -145,6 +148,11 @@ func (s *site) play(operations round) {
 		s.note("operation: %s", operation.name)
 		operation.apply(s)
 		s.produce()
+
+		// Looking takes time, in which the forwarders may recover. So the next operation often comes at once.
+		if isLookedAt := s.random.IntN(2) == 0; isLookedAt && len(s.outages) == 0 {
+			s.orders.glance()
+		}
 	}
 
 	s.endOutages(forwardersDown, natsDown, transactionOpen)

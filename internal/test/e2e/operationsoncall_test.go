@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -98,6 +99,15 @@ func (p *pipeline) observe(previous observation) (current observation, isDeliver
 	}
 }
 
+// glance asks the oracle if status happens to be green, and reacts to nothing.
+func (p *pipeline) glance() {
+	p.tb.Helper()
+
+	if p.readStatus().exitCode == exitOK {
+		p.confirmGreen()
+	}
+}
+
 // confirmGreen runs wait, and asks the oracle if that succeeds and status is still green.
 func (p *pipeline) confirmGreen() (current observation, isDelivered bool) {
 	p.tb.Helper()
@@ -146,6 +156,7 @@ var (
 	startCommand = regexp.MustCompile(`^outbox-cdc start( --slot \w+)?( #.*)?$`)
 	shellCommand = regexp.MustCompile(`^(outbox-cdc|pg_isready) `)
 	sqlStatement = regexp.MustCompile(`^(ALTER|CREATE|GRANT|SELECT) `)
+	namedRunbook = regexp.MustCompile(`"([^"]+)" in docs/(\w+)\.md`)
 )
 
 // follow takes a next step as it is printed.
@@ -159,15 +170,69 @@ func (p *pipeline) follow(step string) {
 		p.startForwarders()
 
 	case shellCommand.MatchString(step):
-		p.try(step)
+		// A command that refuses may name a runbook too.
+		if result := p.try(step); result.exitCode == exitOperator && namedRunbook.MatchString(result.stderr) {
+			p.followRunbook(result.stderr)
+		}
 
 	case sqlStatement.MatchString(step):
 		p.exec(step)
 
+	case namedRunbook.MatchString(step):
+		p.followRunbook(step)
+
 	default:
 		// None of the operations should leave a decision to the operator.
-		p.site.failf("the hint is neither a command nor a statement: %s", step)
+		p.site.failf("the hint is a sentence that names no runbook: %s", step)
 	}
+}
+
+// runbookPreparations are the steps that a runbook gives in prose, before its code blocks.
+var runbookPreparations = map[string]func(*site){
+	"Restore from a backup": func(s *site) {
+		stopServer(s.t, s.primary, devstack.StopFast)
+		startInRecovery(s.t, s.primary, "")
+	},
+}
+
+// followRunbook runs the code blocks of the section that a hint names, for this outbox.
+func (p *pipeline) followRunbook(hint string) {
+	p.tb.Helper()
+
+	name := namedRunbook.FindStringSubmatch(hint)
+	title := name[1]
+	page := name[2]
+
+	p.site.note("  runbook: %s", title)
+
+	p.site.producer.paused(func() {
+		if prepare := runbookPreparations[title]; prepare != nil {
+			prepare(p.site)
+		}
+	})
+
+	for _, block := range readCodeBlocks(p.tb, page, title) {
+		for line := range strings.Lines(block.code) {
+			p.followRunbookLine(block.language, strings.TrimSpace(line))
+		}
+	}
+}
+
+func (p *pipeline) followRunbookLine(language, line string) {
+	p.tb.Helper()
+
+	if language == "sql" {
+		testenv.Exec(p.tb, p.site.primary.URL("postgres"), strings.ReplaceAll(line, "'outbox'", "'"+p.slot+"'"))
+
+		return
+	}
+
+	// The next command may close an incident that the oracle has yet to see.
+	p.readStatus()
+	p.startForwarders()
+
+	commandLine, _, _ := strings.Cut(line, "#")
+	p.try(commandLine + " --slot " + p.slot)
 }
 
 // try runs a command that may be refused, and notes its result. Whether it has helped is for status to say.

@@ -4,7 +4,11 @@ package e2e
 
 import (
 	"cmp"
+	"errors"
 	"slices"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
@@ -226,7 +230,33 @@ func (p *pipeline) readDeadLetters() {
 
 // noteDestroyedMessages lets the events be published again whose messages an operation has destroyed.
 func (p *pipeline) noteDestroyedMessages() {
-	if p.setup.isStandard() {
-		p.consumer.noteDestroyed(testenv.DumpHeaders(p.tb, p.natsURL, p.stream))
+	if !p.setup.isStandard() {
+		return
 	}
+
+	var remaining []testenv.Message
+	if p.hasStream() {
+		remaining = testenv.DumpHeaders(p.tb, p.natsURL, p.stream)
+	}
+
+	p.consumer.noteDestroyed(remaining)
+}
+
+// hasStream reports false after an operation has deleted the stream, until a hint has created another.
+func (p *pipeline) hasStream() bool {
+	p.tb.Helper()
+
+	js := testenv.JetStream(p.tb, p.natsURL)
+
+	var err error
+
+	testenv.Eventually(p.tb, testenv.Timeout, func() error {
+		if _, err = js.Stream(testenv.Context(p.tb, 2*time.Second), p.stream); errors.Is(err, jetstream.ErrStreamNotFound) {
+			return nil
+		}
+
+		return err
+	})
+
+	return err == nil
 }

@@ -44,6 +44,8 @@ var operations = []operation{
 	{"switch over and back", (*site).switchOverAndBack, nil},
 	{"fail over to a lagging standby", (*site).failOverWithLag, nil},
 	{"restore a dump in place", (*site).restoreDump, needsLocks},
+	{"restore a base backup", func(s *site) { s.restoreBaseBackup(s.produce) }, needsLocks},
+	{"restore a base backup from before a switchover", func(s *site) { s.restoreBaseBackup(s.switchOver) }, needsLocks},
 
 	{"drop the slot", (*site).dropSlot, nil},
 	{"advance the slot", (*site).advanceSlot, nil},
@@ -64,6 +66,7 @@ var operations = []operation{
 	{"roll back the streams", (*site).rollBackStreams, needsNATS},
 	{"purge the stream", (*site).purgeStream, needsNATS},
 	{"recreate the stream", (*site).replaceStream, needsNATS},
+	{"delete the stream", (*site).deleteStream, needsNATS},
 
 	{"write a poison event", (*site).writePoison, nil},
 	{"keep a transaction open", (*site).keepTransactionOpen, nil},
@@ -203,6 +206,39 @@ func (s *site) restoreDump() {
 	s.resubscribe()
 	s.refunds.startForwarders()
 	s.beginOutage(forwardersDown, s.orders.startForwarders)
+}
+
+// restoreBaseBackup takes a backup, lets something happen, and then starts the backup on its own timeline.
+func (s *site) restoreBaseBackup(meanwhile func()) {
+	backup := testenv.CopyPostgres(s.t, nil)
+
+	var lastBackedUp int
+
+	s.producer.paused(func() {
+		baseBackup(s.t, s.primary, backup)
+		lastBackedUp = s.producer.lastCommit()
+	})
+
+	meanwhile()
+	s.produce()
+
+	// After another operation, the events may not be published in time, which is a case too.
+	s.orders.shell("outbox-cdc wait --timeout 5s")
+
+	s.producer.paused(func() {
+		stopServer(s.t, s.primary, devstack.StopImmediate)
+		stopServer(s.t, s.standby, devstack.StopImmediate)
+
+		command(s.t, "rm", "-rf", s.primary.DataDir())
+		command(s.t, "mv", backup.DataDir(), s.primary.DataDir())
+
+		startServer(s.t, s.primary)
+		s.producer.undoAfter(lastBackedUp)
+	})
+
+	baseBackup(s.t, s.primary, s.standby)
+	s.follow()
+	s.resubscribe()
 }
 
 // skipRows runs a statement on the slot, if that exists, after some events that the forwarders have not read.
@@ -377,14 +413,34 @@ func (s *site) rollBackStreams() {
 }
 
 func (s *site) replaceStream() {
+	if !s.orders.hasStream() {
+		return
+	}
+
 	s.unconsumed(
 		func() {},
 		func() { s.recreateStream(func(*jetstream.StreamConfig) {}) },
 	)
 }
 
+// deleteStream leaves it to the hints to create another one.
+func (s *site) deleteStream() {
+	if !s.orders.hasStream() {
+		return
+	}
+
+	s.unconsumed(
+		func() {},
+		func() { testenv.DeleteStream(s.t, testenv.JetStream(s.t, s.natsURL), s.stream) },
+	)
+}
+
 // purgeStream removes what has been consumed. That includes the newest message, unless the forwarders are behind.
 func (s *site) purgeStream() {
+	if !s.orders.hasStream() {
+		return
+	}
+
 	s.producer.paused(func() {
 		consumed := s.orders.consumer.drain()
 		if s.orders.setup.isStreamShared {

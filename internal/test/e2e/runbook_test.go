@@ -60,28 +60,36 @@ func newDocumentedOutbox(t *testing.T, options ...func(*outbox)) (*outbox, *test
 func (o *outbox) runbook(page, title string) *runbook {
 	o.tb.Helper()
 
-	text, err := os.ReadFile("../../../docs/" + page + ".md")
-	if err != nil {
-		o.tb.Fatal(err)
-	}
-
-	_, section, found := strings.Cut(string(text), "\n## "+title+"\n")
-	if !found {
-		o.tb.Fatalf("%s has no section %q", page, title)
-	}
-	section, _, _ = strings.Cut(section, "\n## ")
-
-	r := &runbook{outbox: o}
-	for _, match := range fencedCode.FindAllStringSubmatch(section, -1) {
-		r.blocks = append(r.blocks, codeBlock{language: match[1], code: match[2]})
-	}
+	r := &runbook{outbox: o, blocks: readCodeBlocks(o.tb, page, title)}
 
 	o.tb.Cleanup(func() {
 		if len(r.blocks) > 0 {
 			o.tb.Errorf("a code block of %q was not run:\n%s", title, r.blocks[0].code)
 		}
 	})
+
 	return r
+}
+
+func readCodeBlocks(tb testing.TB, page, title string) (blocks []codeBlock) {
+	tb.Helper()
+
+	text, err := os.ReadFile("../../../docs/" + page + ".md")
+	if err != nil {
+		tb.Fatal(err)
+	}
+
+	_, section, found := strings.Cut(string(text), "\n## "+title+"\n")
+	if !found {
+		tb.Fatalf("%s has no section %q", page, title)
+	}
+	section, _, _ = strings.Cut(section, "\n## ")
+
+	for _, match := range fencedCode.FindAllStringSubmatch(section, -1) {
+		blocks = append(blocks, codeBlock{language: match[1], code: match[2]})
+	}
+
+	return blocks
 }
 
 // begin starts the next block without waiting for it.
