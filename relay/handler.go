@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
-	"github.com/outbox-cdc/outbox-cdc/internal/web"
+	"github.com/outbox-cdc/outbox-cdc/internal/status/web"
 )
 
 // Handler serves the status page and the health checks of the [Run] that has it in its [Config]:

@@ -9,7 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
-	"github.com/outbox-cdc/outbox-cdc/internal/web"
+	"github.com/outbox-cdc/outbox-cdc/internal/status/web"
 )
 
 // Run forwards committed events to JetStream, or stands by while another relay does. It blocks until

@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/setup"
 )
 
 // obstaclesTimeout keeps an unresponsive server from delaying the error that is known already.

@@ -11,7 +11,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/drill"
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/drill"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 

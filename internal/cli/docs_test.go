@@ -86,7 +86,7 @@ func TestHintsNameOnlyWhatExists(t *testing.T) {
 
 	index := newHelpIndex(readFile(t, flagsPage))
 
-	for _, source := range glob(t, "../../*/*.go", "../../internal/*/*.go") {
+	for _, source := range glob(t, "../../*/*.go", "../../internal/*/*.go", "../../internal/*/*/*.go") {
 		if strings.HasSuffix(source, "_test.go") {
 			continue
 		}

@@ -7,7 +7,7 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/setup"
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 )
 
 const uninstallDescription = `Stops the forwarders. Then drops the slot, the receipts and dead letters, the definition, and the

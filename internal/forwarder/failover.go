@@ -10,7 +10,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
 func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) receipt.SlotOutcome {

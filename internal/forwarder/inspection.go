@@ -6,8 +6,8 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
 // Inspection is the setup of the outbox in PostgreSQL at one time. A forwarder checks the setup itself only

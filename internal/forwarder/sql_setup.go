@@ -9,7 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
-	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
 // senderWatchTimeout is short, because a server that has gone silent may well be unreachable.

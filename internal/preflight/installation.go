@@ -5,9 +5,9 @@ import (
 	"context"
 	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
 // Run inspects the outbox in PostgreSQL and returns the findings of [Installation].

@@ -1,8 +1,8 @@
 package preflight
 
 import (
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
 // ForForwarder returns a fix that gives the current role a privilege of the forwarder, unless that role cannot be

@@ -3,10 +3,10 @@ package preflight
 import (
 	"fmt"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
 // Schema reports how a schema differs from what this release needs. migrate is the command that

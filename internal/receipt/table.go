@@ -3,7 +3,7 @@ package receipt
 import (
 	"context"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
 // A receipt names a row by its event ID alone, so it holds only for the table in which it was issued. Another

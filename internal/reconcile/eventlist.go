@@ -9,7 +9,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
-	"github.com/outbox-cdc/outbox-cdc/internal/slot"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
 // eventList is a temporary table of events that have been read from the slot or the stream, so that

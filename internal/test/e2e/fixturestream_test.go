@@ -11,7 +11,7 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/drill"
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/drill"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 

@@ -3,7 +3,7 @@ package testenv
 import (
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/drill/proxy"
+	"github.com/outbox-cdc/outbox-cdc/internal/proxy"
 )
 
 // The directions of a Proxy.

@@ -1,0 +1,386 @@
+package check_test
+
+import (
+	"context"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/check"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
+
+const dropSlotSQL = "SELECT pg_drop_replication_slot('{name}')"
+
+// unreachableNATS is for tests that concern only PostgreSQL.
+const unreachableNATS = "nats://127.0.0.1:1"
+
+func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) preflight.Findings {
+	t.Helper()
+
+	outbox := o.Definition()
+
+	findings, err := check.All(o.Context(), check.Config{
+		Load:     func(context.Context, *pg.Conn) (config.Outbox, error) { return outbox, nil },
+		Postgres: pg.Config{URL: o.URL},
+		NATS:     sink.ClientConfig{URL: natsURL},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for _, finding := range findings {
+		isDeadEnd := finding.Level == preflight.LevelFail && finding.Fix == ""
+		if isDeadEnd || strings.HasPrefix(finding.Fix, "outbox-cdc check") {
+			t.Errorf("the fix does not help: %v", finding)
+		}
+	}
+
+	return findings
+}
+
+// expectFinding requires a finding with the level and code, whose fix contains the given text.
+func expectFinding(t *testing.T, findings preflight.Findings, level preflight.Level, code fault.Code, fix string) {
+	t.Helper()
+
+	matches := func(f preflight.Finding) bool {
+		return f.Level == level && f.Code == code && strings.Contains(f.Fix, fix)
+	}
+
+	if !slices.ContainsFunc(findings, matches) {
+		t.Errorf("no %s %s with fix %q in %v", level, code, fix, findings)
+	}
+}
+
+// createStream creates the outbox's stream. If change is nil, the stream causes no warnings.
+func createStream(t *testing.T, js jetstream.JetStream, name string, change func(*jetstream.StreamConfig)) jetstream.Stream {
+	t.Helper()
+
+	cfg := jetstream.StreamConfig{
+		Name:               name,
+		Subjects:           []string{"outbox.>"},
+		AllowBatchPublish:  true,
+		AllowAtomicPublish: true,
+	}
+	if change != nil {
+		change(&cfg)
+	}
+
+	stream, err := js.CreateStream(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	return stream
+}
+
+func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
+	tests := []struct {
+		name       string
+		minVersion int
+		sql        []string
+		stream     func(*jetstream.StreamConfig)
+		level      preflight.Level
+		code       fault.Code
+		fix        string
+	}{
+		{
+			name:  "healthy table",
+			level: preflight.LevelOK,
+			code:  fault.CodeTableOK,
+		},
+		{
+			name:  "healthy stream",
+			level: preflight.LevelOK,
+			code:  fault.CodeStreamOK,
+		},
+		{
+			name:  "unlimited WAL retention",
+			level: preflight.LevelWarn,
+			code:  fault.CodeServerWALLimit,
+			fix:   "ALTER SYSTEM SET max_slot_wal_keep_size",
+		},
+		{
+			name:  "dropped slot",
+			sql:   []string{dropSlotSQL},
+			level: preflight.LevelFail,
+			code:  fault.CodeSlotMissing,
+			fix:   "outbox-cdc recover",
+		},
+		{
+			name:       "row filter",
+			minVersion: 15,
+			sql:        []string{"ALTER PUBLICATION {name} SET TABLE outbox WHERE (id > 5)"},
+			level:      preflight.LevelWarn,
+			code:       fault.CodePublicationRowFilter,
+			fix:        "ALTER PUBLICATION {name} SET TABLE public.outbox",
+		},
+		{
+			name: "no replica identity",
+			sql: []string{
+				"ALTER TABLE outbox DROP CONSTRAINT outbox_pkey",
+				"CREATE PUBLICATION other FOR TABLE outbox",
+			},
+			level: preflight.LevelFail,
+			code:  fault.CodeTableIdentity,
+			fix:   "ALTER TABLE public.outbox REPLICA IDENTITY FULL",
+		},
+		{
+			name:  "dropped dead letter table",
+			sql:   []string{"DROP TABLE outbox_cdc.outbox_dead_letter"},
+			level: preflight.LevelFail,
+			code:  fault.CodeSchemaDamaged,
+			fix:   "migrate up",
+		},
+		{
+			name:  "rows without a backfill",
+			sql:   []string{"DELETE FROM outbox_cdc.outbox_source", appendEventSQL},
+			level: preflight.LevelFail,
+			code:  fault.CodeBackfillMissing,
+			fix:   "outbox-cdc setup",
+		},
+		{
+			name:  "open incident",
+			sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
+			level: preflight.LevelFail,
+			code:  fault.CodeIncident,
+			fix:   "outbox-cdc accept incidents --yes",
+		},
+		{
+			name:  "shared publication of all operations",
+			sql:   []string{"DROP PUBLICATION {name}", "CREATE PUBLICATION {name} FOR ALL TABLES"},
+			level: preflight.LevelWarn,
+			code:  fault.CodePublicationPublish,
+			fix:   "keep it",
+		},
+		{
+			name: "asynchronous persistence",
+			stream: func(c *jetstream.StreamConfig) {
+				c.AllowAtomicPublish = false
+				c.PersistMode = jetstream.AsyncPersistMode
+			},
+			level: preflight.LevelWarn,
+			code:  fault.CodeStreamAsync,
+			fix:   "--stream",
+		},
+		{
+			name:   "no fast batches",
+			stream: func(c *jetstream.StreamConfig) { c.AllowBatchPublish = false },
+			level:  preflight.LevelWarn,
+			code:   fault.CodeStreamBatches,
+			fix:    "--allow-fast",
+		},
+		{
+			name:   "unrelated subjects",
+			stream: func(c *jetstream.StreamConfig) { c.Subjects = []string{"other"} },
+			level:  preflight.LevelFail,
+			code:   fault.CodeStreamUnusable,
+			fix:    "--subjects 'other,outbox.>'",
+		},
+		{
+			name:   "narrower subjects",
+			stream: func(c *jetstream.StreamConfig) { c.Subjects = []string{"outbox.a.>"} },
+			level:  preflight.LevelWarn,
+			code:   fault.CodeStreamDiffers,
+			fix:    "--subjects 'outbox.>'",
+		},
+		{
+			name:   "interest retention",
+			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.InterestPolicy },
+			level:  preflight.LevelWarn,
+			code:   fault.CodeStreamDiffers,
+			fix:    "--stream",
+		},
+		{
+			name:   "unreplicated interest stream",
+			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.InterestPolicy },
+			level:  preflight.LevelWarn,
+			code:   fault.CodeStreamPowerFailure,
+			fix:    "sync_interval: always",
+		},
+		{
+			name:   "unreplicated work queue",
+			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.WorkQueuePolicy },
+			level:  preflight.LevelWarn,
+			code:   fault.CodeStreamPowerFailure,
+			fix:    "sync_interval: always",
+		},
+		{
+			name:   "memory storage",
+			stream: func(c *jetstream.StreamConfig) { c.Storage = jetstream.MemoryStorage },
+			level:  preflight.LevelWarn,
+			code:   fault.CodeStreamDiffers,
+			fix:    "--stream",
+		},
+		{
+			name:   "message limit",
+			stream: func(c *jetstream.StreamConfig) { c.MaxMsgs = 9 },
+			level:  preflight.LevelWarn,
+			code:   fault.CodeStreamLimit,
+			fix:    "--max-msgs=-1",
+		},
+		{
+			name:   "message size limit",
+			stream: func(c *jetstream.StreamConfig) { c.MaxMsgSize = 999 },
+			level:  preflight.LevelWarn,
+			code:   fault.CodeStreamMessageSize,
+			fix:    "--max-msg-size=-1",
+		},
+		{
+			name:   "subjects in another stream",
+			stream: func(c *jetstream.StreamConfig) { c.Name = "OTHER" },
+			level:  preflight.LevelFail,
+			code:   fault.CodeStreamOverlap,
+			fix:    "--subject",
+		},
+		{
+			name:   "limit per subject",
+			stream: func(c *jetstream.StreamConfig) { c.MaxMsgsPerSubject = 1 },
+			level:  preflight.LevelWarn,
+			code:   fault.CodeStreamPerSubject,
+			fix:    "--max-msgs-per-subject=-1",
+		},
+		{
+			name:   "short duplicate window",
+			stream: func(c *jetstream.StreamConfig) { c.Duplicates = time.Second },
+			level:  preflight.LevelWarn,
+			code:   fault.CodeStreamWindow,
+			fix:    "--dupe-window 2m",
+		},
+	}
+
+	server := testenv.NATS(t)
+	js := testenv.JetStream(t, server.URL())
+
+	for _, test := range tests {
+		if testenv.Postgres(t).Major() < test.minVersion {
+			continue
+		}
+
+		t.Run(test.name, func(t *testing.T) {
+			o := setuptest.New(t)
+			o.Exec(test.sql...)
+
+			stream := createStream(t, js, o.Stream, test.stream)
+			defer testenv.DeleteStream(t, js, stream.CachedInfo().Config.Name)
+
+			expectFinding(t, checkAll(t, o, server.URL()), test.level, test.code, o.Expand(test.fix))
+		})
+	}
+}
+
+func TestCheckFindsDroppedMessages(t *testing.T) {
+	o := setuptest.New(t)
+	server := testenv.NATS(t)
+	js := testenv.JetStream(t, server.URL())
+	stream := createStream(t, js, o.Stream, func(c *jetstream.StreamConfig) { c.MaxMsgs = 2 })
+
+	consumer := jetstream.ConsumerConfig{Durable: "billing", AckPolicy: jetstream.AckExplicitPolicy}
+	if _, err := stream.CreateConsumer(t.Context(), consumer); err != nil {
+		t.Fatal(err)
+	}
+
+	for range 5 {
+		if _, err := js.Publish(t.Context(), "outbox.a", nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	expectFinding(t, checkAll(t, o, server.URL()), preflight.LevelWarn, fault.CodeStreamDropped, "nats stream edit "+o.Stream)
+}
+
+func TestUnreachableNATSIsAFinding(t *testing.T) {
+	findings := checkAll(t, setuptest.New(t), unreachableNATS)
+
+	expectFinding(t, findings, preflight.LevelFail, fault.CodeNATSUnreachable, "")
+	expectFinding(t, findings, preflight.LevelOK, fault.CodeSlotOK, "")
+
+	failure := fault.Classify(findings.Fault())
+	if failure.Code != fault.CodeNATSUnreachable || failure.Class != fault.Operator {
+		t.Errorf("got %v, want an operator error with code %s", failure, fault.CodeNATSUnreachable)
+	}
+}
+
+func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{
+		"max_replication_slots":     "2",
+		"max_wal_senders":           "1",
+		"synchronous_standby_names": "*",
+		"synchronous_commit":        "off",
+		"max_slot_wal_keep_size":    "64MB",
+	}})
+	o := setuptest.Empty(t, server)
+	o.MustSetup()
+
+	findings := checkAll(t, o, unreachableNATS)
+
+	expectFinding(t, findings, preflight.LevelWarn, fault.CodeServerSlots, "max_replication_slots")
+	expectFinding(t, findings, preflight.LevelWarn, fault.CodeServerSenders, "max_wal_senders")
+	expectFinding(t, findings, preflight.LevelWarn, fault.CodeServerSynchronousStandby, "synchronous_standby_names")
+	if findings.Has(fault.CodeSlotHeadroom) {
+		t.Errorf("a new slot is already at risk: %v", findings)
+	}
+
+	// Use up three of the four WAL segments, the other slot and the only WAL sender.
+	for range 3 {
+		o.Exec("SELECT pg_logical_emit_message(true, '', '')", "SELECT pg_switch_wal()")
+	}
+	o.Exec("SELECT pg_create_physical_replication_slot('other')")
+
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		sender, err := replication.Connect(o.Context(), replication.Config{URL: o.URL}, "other")
+		if err == nil {
+			t.Cleanup(sender.Close)
+		}
+
+		return err
+	})
+
+	findings = checkAll(t, o, unreachableNATS)
+
+	expectFinding(t, findings, preflight.LevelWarn, fault.CodeSlotHeadroom, "max_slot_wal_keep_size")
+	expectFinding(t, findings, preflight.LevelFail, fault.CodeServerSlots, "max_replication_slots")
+	expectFinding(t, findings, preflight.LevelFail, fault.CodePostgres, "")
+}
+
+func TestCheckFindsTheWrongWALLevel(t *testing.T) {
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"wal_level": "replica"}})
+
+	findings := checkAll(t, setuptest.Empty(t, server), unreachableNATS)
+
+	expectFinding(t, findings, preflight.LevelFail, fault.CodeServerWALLevel, "SET wal_level = 'logical'")
+}
+
+func TestCheckFindsMissingNATSPermissions(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NATS(t, `authorization {
+		users: [{user: mute, password: pw, permissions: {publish: {deny: ["outbox.>", "$JS.API.CONSUMER.>"]}}}]
+	}`)
+	natsURL := testenv.WithUser(t, server.URL(), "mute", "pw")
+
+	o := setuptest.New(t)
+	createStream(t, testenv.JetStream(t, natsURL), o.Stream, func(c *jetstream.StreamConfig) {
+		c.AllowBatchPublish = false
+		c.AllowAtomicPublish = false
+	})
+
+	findings := checkAll(t, o, natsURL)
+
+	expectFinding(t, findings, preflight.LevelWarn, fault.CodeStreamConsumers, "nats consumer report")
+	expectFinding(t, findings, preflight.LevelFail, fault.CodeNATSPermission, "allow this user")
+}

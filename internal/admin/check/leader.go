@@ -1,0 +1,118 @@
+package check
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+)
+
+// This file finds what only an attempt to deliver reveals.
+
+const (
+	// decodingTimeout is generous, because the server needs many seconds to fail at a huge row.
+	decodingTimeout = time.Minute
+
+	// retryPatience is the time within which a running forwarder retries, and reports the result.
+	retryPatience      = 10 * time.Second
+	reportPollInterval = 250 * time.Millisecond
+)
+
+// checkDecoding reports a slot that the server cannot decode, which the catalog does not show.
+func (fs *report) checkDecoding(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) {
+	if inst.Publication == nil || inst.Slot.Health() != slot.Usable {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, decodingTimeout)
+	defer cancel()
+
+	switch err := slot.TryDecoding(ctx, conn, inst.Outbox); {
+	case slot.IsUnreadable(err):
+		fs.AddError(err)
+	case fault.IsTransient(err):
+		fs.Warn(fault.CodeSlotUnchecked, inst.Outbox.Command("status")+" # shows whether a leader can decode it",
+			"whether the server can decode slot %s is unknown: %v", inst.Outbox.Slot, err)
+	}
+}
+
+// checkLastFailure repeats the leader's last failure if that needs an operator. It is for an outbox in which the
+// other checks have found no failure.
+func (fs *report) checkLastFailure(ctx context.Context, conn *pg.Conn, outbox config.Outbox, acceptNewCluster bool) error {
+	// The operator may have just fixed the cause, which a running forwarder notices at its next attempt.
+	deadline := time.Now().Add(retryPatience)
+
+	for {
+		summary, err := receipt.NewLedger(conn, outbox).Summary(ctx)
+		if err != nil {
+			return err
+		}
+
+		last := summary.Leader
+
+		needsOperator := last.Reason != "" && last.State != string(forwarder.Retrying)
+		isAccepted := last.Code == fault.CodeOtherSystem && acceptNewCluster
+		if !needsOperator || isAccepted {
+			return nil
+		}
+
+		activity, err := slot.ReadActivity(ctx, conn, outbox.Slot)
+		if err != nil {
+			return err
+		}
+
+		if !activity.IsConnected(last.Host) {
+			fs.repeatFinalFailure(last, outbox)
+
+			return nil
+		}
+
+		if time.Now().After(deadline) {
+			fs.Fail(cmp.Or(last.Code, fault.CodePostgres), cmp.Or(last.Hint, "read the log of that forwarder"),
+				"the forwarder on %s has stopped delivering: %s", last.Host, last.Reason)
+
+			return nil
+		}
+
+		select {
+		case <-time.After(reportPollInterval):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// repeatFinalFailure reports the failure of a forwarder that has exited, unless the other checks have ruled it out.
+func (fs *report) repeatFinalFailure(last receipt.LeaderReport, outbox config.Outbox) {
+	if !fs.cannotRuleOut(last.Code) {
+		return
+	}
+
+	// Only a new leader replaces the report.
+	fix := outbox.Command("start") + " # once that is fixed"
+	if last.Hint != "" {
+		fix = last.Hint + " # this finding remains until a forwarder is started: " + outbox.Command("start")
+	}
+
+	fs.Fail(cmp.Or(last.Code, fault.CodePostgres), fix, "the last leader, on %s, has failed: %s", last.Host, last.Reason)
+}
+
+// cannotRuleOut reports whether a failure may persist although no other check has found it.
+func (fs *report) cannotRuleOut(code fault.Code) bool {
+	switch code {
+	case "", fault.CodePoison, fault.CodePostgres, fault.CodeColumnMissing, fault.CodeReceiptConflict,
+		fault.CodePositionConflict, fault.CodePositionInvalid, fault.CodeStreamError, fault.CodeStreamRejected:
+		return true
+	case fault.CodeSlotUndecodable, fault.CodeSlotUnreadable, fault.CodeSlotTooOld:
+		return fs.Has(fault.CodeSlotUnchecked)
+	default:
+		return false
+	}
+}

@@ -1,0 +1,44 @@
+package check
+
+import (
+	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+)
+
+// checkOperation warns about what is missing from the way in which the forwarders are run.
+func (fs *report) checkOperation(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) error {
+	outbox := inst.Outbox
+
+	activity, err := slot.ReadActivity(ctx, conn, outbox.Slot)
+	if err != nil {
+		return err
+	}
+
+	if activity.Leader() != nil && len(activity.Standbys()) == 0 {
+		fs.Warn(fault.CodeFailoverOneForwarder, outbox.Command("start")+" # on another machine",
+			"the leader has no standby forwarder: delivery stops while it is down")
+	}
+
+	summary, err := receipt.NewLedger(conn, outbox).Summary(ctx)
+	if err != nil {
+		return err
+	}
+
+	hasDeletions, err := catalog.HasDeletions(ctx, conn, outbox.Table)
+	if err != nil {
+		return err
+	}
+
+	// Partitions are dropped instead.
+	if !inst.Table.IsPartitioned && !summary.Leader.Prunes && !hasDeletions {
+		fs.Warn(fault.CodeTableUnpruned, outbox.Command("start --retention 7d")+" # or run prune periodically",
+			"nothing has deleted rows of %s, and no leader has --retention: the table grows without limit", outbox.Table)
+	}
+
+	return nil
+}

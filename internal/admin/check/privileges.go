@@ -1,0 +1,99 @@
+package check
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+// checkRecoveryPrivileges reports missing privileges that would go unnoticed until an incident.
+func (fs *report) checkRecoveryPrivileges(inst *catalog.Installation) {
+	role := inst.Server.Role
+	grant := catalog.RequiredGrants(inst.Outbox).Outbox
+
+	if inst.Table != nil && !inst.Table.Allows(grant.Privileges) {
+		fix := preflight.AsOwner("%s", grant.SQL(role))
+		if !inst.Table.IsSchemaUsable {
+			fix = preflight.AsOwner("GRANT USAGE ON SCHEMA %s TO %s; %s",
+				pg.ReadableIdentifier(grant.Table.Schema), pg.ReadableIdentifier(role), grant.SQL(role))
+		}
+
+		fs.Fail(fault.CodeTablePrivileges, preflight.ForForwarder(inst, fix),
+			"role %s is missing privileges on %s that recover, replay, verify and prune need", role, grant.Table)
+	}
+
+	fs.Append(preflight.TemporaryTables(inst.Server)...)
+}
+
+// listWriters names the roles that can publish events by inserting into the outbox.
+func (fs *report) listWriters(ctx context.Context, conn *pg.Conn, outbox decode.TableName) error {
+	writers, err := catalog.ReadWriters(ctx, conn, outbox, outbox, "INSERT")
+	if err != nil {
+		return err
+	}
+
+	var grantees []string
+	for _, writer := range writers {
+		grantees = append(grantees, writer.Grantee)
+	}
+
+	if len(grantees) > 0 {
+		fs.Add(preflight.LevelOK, fault.CodeTableWriters, "", "INSERT on %s is granted to: %s", outbox, strings.Join(grantees, ", "))
+	}
+
+	return nil
+}
+
+// checkExposure warns if one of the forwarder's tables is more open than the outbox. A forged
+// receipt lets prune delete an undelivered row, or has the leader publish a forged dead letter. A
+// deleted receipt makes recover publish its rows again.
+func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+	for _, grant := range catalog.RequiredGrants(outbox).Internal() {
+		exposed, err := readExposure(ctx, conn, grant.Table, outbox.Table)
+		if err != nil {
+			return err
+		}
+
+		for _, grantee := range slices.Sorted(maps.Keys(exposed)) {
+			fix := preflight.AsOwner("REVOKE ALL ON %s FROM %s", catalog.SQLName(grant.Table), grantee)
+
+			fs.Warn(fault.CodeTableExposed, fix, "%s has %s on %s, which bypasses the restrictions on %s",
+				grantee, strings.Join(exposed[grantee], ", "), grant.Table, outbox.Table)
+		}
+	}
+
+	// A forged dead letter in an inbox reaches the handler. The grants in the state schema are reported with its version.
+	grants, err := catalog.ReadInboxDefaultGrants(ctx, conn)
+	fs.Append(preflight.DefaultGrants(grants)...)
+
+	return err
+}
+
+// readExposure returns, by grantee, the privileges to change a table that exceed those on the outbox.
+func readExposure(ctx context.Context, conn *pg.Conn, table, outbox decode.TableName) (map[string][]string, error) {
+	exposed := map[string][]string{}
+
+	for _, privilege := range []string{"INSERT", "UPDATE", "DELETE", "TRUNCATE"} {
+		writers, err := catalog.ReadWriters(ctx, conn, table, outbox, privilege)
+		if err != nil {
+			return nil, err
+		}
+
+		for _, writer := range writers {
+			isTrusted := writer.IsOwner || writer.IsForwarder || writer.CanWriteOutbox
+			if !isTrusted {
+				exposed[writer.Grantee] = append(exposed[writer.Grantee], privilege)
+			}
+		}
+	}
+
+	return exposed, nil
+}

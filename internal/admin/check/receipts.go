@@ -1,0 +1,83 @@
+package check
+
+import (
+	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+)
+
+// checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
+func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox config.Outbox, comparison receipt.Comparison) error {
+	ledger := receipt.NewLedger(conn, outbox)
+
+	state, err := ledger.SourceState(ctx)
+	if err != nil {
+		return err
+	}
+
+	if state.GapEvents > 0 {
+		fs.AddError(receipt.GapError(outbox, state.GapEvents))
+	}
+
+	incidents, err := ledger.Incidents(ctx, receipt.FewIDs)
+	if err != nil {
+		return err
+	}
+
+	fs.AddError(incidents.Err(outbox))
+
+	if comparison.Outcome == receipt.RolledBack {
+		fs.Warn(fault.CodeStreamRolledBack, outbox.Command("start"), "%s; a running forwarder republishes them", comparison.Err(outbox))
+	} else {
+		fs.AddError(comparison.Err(outbox))
+	}
+
+	createIndex, err := outboxtable.SuggestAuditIndex(ctx, conn, outbox)
+	if err != nil {
+		return err
+	}
+	if createIndex != "" {
+		fs.Warn(fault.CodeTableAuditIndex, preflight.AsOwner("%s", createIndex),
+			"table %s has no index on a sequence or a timestamptz that grows with time: the larger it gets, the later a gap is detected",
+			outbox.Table)
+	}
+
+	areDeleted, err := areRowsDeleted(ctx, conn, outbox)
+	if err != nil {
+		return err
+	}
+
+	if state.OthersDeleteRows || areDeleted {
+		fs.Warn(fault.CodeTableRowsDeleted, outbox.Command("start --retention 1h")+" # instead of deleting rows in the application",
+			"rows of %s are deleted within an hour of their delivery: their events cannot be recovered if the slot or the stream loses them",
+			outbox.Table)
+	}
+
+	return nil
+}
+
+// areRowsDeleted reports whether rows that were delivered recently are gone, which the next audit has yet to record.
+func areRowsDeleted(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (bool, error) {
+	table, err := outboxtable.Describe(ctx, conn, outbox)
+	if err != nil {
+		return false, err
+	}
+
+	delivered, err := receipt.NewLedger(conn, outbox).RecentlyDelivered(ctx)
+	if err != nil {
+		return false, err
+	}
+
+	findRows := func(ctx context.Context, eventIDs []string) (map[string]bool, error) {
+		return table.Existing(ctx, conn, eventIDs)
+	}
+
+	absent, err := receipt.Absent(ctx, findRows, delivered)
+
+	return len(absent) > 0, err
+}

@@ -1,0 +1,83 @@
+package check
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+const (
+	maxClockSkew = time.Minute
+
+	// minFreeSenders lets a forwarder connect before its previous WAL sender has exited.
+	minFreeSenders = 2
+)
+
+// checkReplicationLimits reports settings that can stop delivery later.
+func (fs *report) checkReplicationLimits(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) error {
+	server := inst.Server
+
+	limits, err := catalog.ReadReplicationLimits(ctx, conn)
+	if err != nil {
+		return err
+	}
+
+	fs.Append(preflight.FreeSlots(inst, limits)...)
+
+	if limits.FreeSenders < minFreeSenders {
+		fs.Warn(fault.CodeServerSenders, server.RaiseSendersHint(),
+			"%d WAL senders are free: a restarted forwarder may have to wait", limits.FreeSenders)
+	}
+
+	if !limits.LimitsSlotWAL {
+		fs.Warn(fault.CodeServerWALLimit, server.SettingHint("max_slot_wal_keep_size", "'50GB'"),
+			"max_slot_wal_keep_size is not set: a long outage of NATS or the forwarder fills PostgreSQL's disk")
+	}
+
+	if limits.IdleSlotTimeout != "" {
+		fs.Warn(fault.CodeServerIdleTimeout, server.SettingHint("idle_replication_slot_timeout", "0"),
+			"idle_replication_slot_timeout is %s: the slot is lost if no forwarder runs for that long",
+			limits.IdleSlotTimeout)
+	}
+
+	fs.Append(preflight.ReplicationRole(server)...)
+
+	return nil
+}
+
+// checkClock compares a server's clock with ours, given how far ahead it is.
+func (fs *report) checkClock(code fault.Code, server string, skew time.Duration) {
+	if skew.Abs() > maxClockSkew {
+		fs.Warn(code, "timedatectl set-ntp true",
+			"the clock of %s differs from the local clock by %s", server, skew.Round(time.Second))
+	}
+}
+
+// checkSlotHeadroom warns once the slot has used half of max_slot_wal_keep_size. By the time it is
+// unreserved, the next checkpoint may already invalidate it.
+func (fs *report) checkSlotHeadroom(inst *catalog.Installation) {
+	slot := inst.Slot
+
+	isLimited := slot != nil && slot.SafeWALSize != nil && slot.RetainedBytes != nil
+	if !isLimited || slot.Unreserved() {
+		return
+	}
+
+	const megabyte = 1 << 20
+
+	retainedMB := *slot.RetainedBytes / megabyte
+	remainingMB := *slot.SafeWALSize / megabyte
+
+	if remainingMB < retainedMB {
+		fix := inst.Server.SettingHint("max_slot_wal_keep_size", fmt.Sprintf("'%dMB'", 4*retainedMB))
+
+		fs.Warn(fault.CodeSlotHeadroom, fix,
+			"slot %s retains %d MB of WAL, and may be lost after another %d MB unless it advances",
+			slot.Name, retainedMB, remainingMB)
+	}
+}

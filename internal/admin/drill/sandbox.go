@@ -1,0 +1,194 @@
+package drill
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgerrcode"
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// Bounds on the max_bytes of the drill's stream, in an account that requires one.
+const (
+	minStreamBytes = 4 << 20
+	maxStreamBytes = 256 << 20
+)
+
+const deleteTimeout = 5 * time.Second
+
+// duplicateWindow is so short that only the forwarder itself can prevent duplicates.
+const duplicateWindow = 100 * time.Millisecond
+
+const (
+	// lockNameSQL derives the name of the sandbox from the database, and tries to lock that name.
+	lockNameSQL = `
+		WITH sandbox AS (
+			SELECT 'outbox_cdc_drill_' || left(md5(system_identifier || current_database()), 8) AS name
+			FROM pg_control_system()
+		)
+		SELECT name, pg_try_advisory_lock(hashtext(name))
+		FROM sandbox`
+
+	dropSlotSQL = `
+		SELECT pg_drop_replication_slot(slot_name)
+		FROM pg_replication_slots
+		WHERE slot_name = $1`
+
+	dropPublicationSQL = `DROP PUBLICATION IF EXISTS %s`
+	dropSchemaSQL      = `DROP SCHEMA IF EXISTS %s CASCADE`
+)
+
+// sandbox is the drill's temporary outbox: a schema, publication, slot and stream of the same name.
+type sandbox struct {
+	name     string
+	postgres pg.Config
+	nats     *jsadmin.Client
+}
+
+// lockSandboxName returns the name of the sandbox, and locks it until conn is closed. The name is
+// derived from the database, so that a drill finds what a killed one has left.
+func lockSandboxName(ctx context.Context, conn *pg.Conn) (string, error) {
+	var name string
+	var locked bool
+
+	if err := conn.QueryRow(ctx, lockNameSQL).Scan(&name, &locked); err != nil {
+		return "", fmt.Errorf("acquire drill lock: %w", err)
+	}
+	if !locked {
+		return "", fault.NewTransient("another drill is running in this database", "wait until it has finished", nil)
+	}
+
+	return name, nil
+}
+
+func (s *sandbox) outbox() config.Outbox {
+	return config.Outbox{
+		Table:       decode.TableName{Schema: s.name, Name: "outbox"},
+		Publication: s.name,
+		Slot:        s.name,
+		Stream:      s.name,
+		Subject:     s.name + ".{event_type}",
+		Source:      s.name,
+		StateSchema: s.name,
+		Format:      sink.FormatPayload,
+	}
+}
+
+func (s *sandbox) connect(ctx context.Context) (*pg.Conn, error) {
+	return pg.Connect(ctx, s.postgres, s.name)
+}
+
+// sql substitutes the sandbox's name into a statement.
+func (s *sandbox) sql(statement string) string {
+	return fmt.Sprintf(statement, pg.QuoteIdentifier(s.name))
+}
+
+// create creates the sandbox. Its stream has as many replicas as userStream.
+func (s *sandbox) create(ctx context.Context, conn *pg.Conn, userStream string) error {
+	model, err := s.nats.StreamStatus(ctx, userStream)
+	if err != nil {
+		return err
+	}
+
+	replicas := max(1, model.Replicas)
+	maxBytes, err := s.streamSize(ctx, replicas)
+	if err != nil {
+		return err
+	}
+
+	plan, err := setup.NewPlan(ctx, conn, s.nats, setup.Options{
+		Outbox: s.outbox(),
+
+		StreamSpec: jsadmin.StreamSpec{
+			Subjects:        []string{s.name + ".>"},
+			Replicas:        replicas,
+			DuplicateWindow: duplicateWindow,
+			MaxBytes:        maxBytes,
+		},
+	})
+	if err != nil {
+		return err
+	}
+
+	return plan.Apply(ctx, func(setup.Action) {})
+}
+
+// streamSize returns the max_bytes of the drill's stream, or 0 if the account requires none.
+func (s *sandbox) streamSize(ctx context.Context, replicas int) (int64, error) {
+	limits := s.nats.StorageLimits(ctx, replicas)
+	if !limits.MaxBytesRequired {
+		return 0, nil
+	}
+
+	// Leave headroom, because an exhausted quota would also stop the user's streams.
+	size := min(limits.Available/2, maxStreamBytes)
+	if size < minStreamBytes {
+		// A smaller stream could drop events unread, and the drill would report them as lost.
+		message := fmt.Sprintf("the NATS account allows %d bytes for another stream, but the drill needs %d",
+			limits.Available, 2*minStreamBytes)
+
+		return 0, fault.NewOperator(fault.CodeStreamQuota, message, "nats account info", nil)
+	}
+
+	return size, nil
+}
+
+// remove deletes whichever parts of the sandbox exist.
+func (s *sandbox) remove(ctx context.Context) error {
+	// A request that the user has no permission for is never answered.
+	requestCtx, cancel := context.WithTimeout(ctx, deleteTimeout)
+	defer cancel()
+
+	err := s.nats.JetStream().DeleteStream(requestCtx, s.name)
+	if err != nil && !errors.Is(err, jetstream.ErrStreamNotFound) {
+		return s.nats.WrapError("delete stream "+s.name, err)
+	}
+
+	// The drill's first connection may not have survived the operator's faults.
+	conn, err := s.connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close(ctx) }()
+
+	if _, err := conn.Exec(ctx, terminateWalsenderSQL, s.name); err != nil {
+		return fmt.Errorf("release slot %s: %w", s.name, err)
+	}
+	if _, err := conn.Exec(ctx, dropSlotSQL, s.name); err != nil {
+		return fmt.Errorf("drop slot %s: %w", s.name, err)
+	}
+	if _, err := conn.Exec(ctx, s.sql(dropPublicationSQL)); err != nil {
+		return fmt.Errorf("drop publication %s: %w", s.name, err)
+	}
+	if _, err := conn.Exec(ctx, s.sql(dropSchemaSQL)); err != nil {
+		return fmt.Errorf("drop schema %s: %w", s.name, err)
+	}
+
+	return nil
+}
+
+// explain adds to the error for a missing privilege that a drill needs more of them than a forwarder.
+func (s *sandbox) explain(err error) error {
+	failure := *fault.Classify(err)
+
+	switch {
+	case failure.Code == fault.CodeNATSPermission:
+		failure.Hint = fmt.Sprintf("run the drill as a NATS user that may create, use and delete the stream %s, or %s", s.name, failure.Hint)
+	case pg.SQLState(err) == pgerrcode.InsufficientPrivilege:
+		failure.Hint = "run the drill as a role that has REPLICATION, and the CREATE privilege on the database"
+	default:
+		return err
+	}
+
+	return &failure
+}

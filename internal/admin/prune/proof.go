@@ -1,0 +1,247 @@
+package prune
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+)
+
+// route is an outbox that publishes rows of the pruned table. A row may be deleted only if every route
+// that would publish it has proof of its delivery.
+//
+// The ledger has no index on event IDs, so a route copies what it reads of it to two temporary tables that do.
+type route struct {
+	conn   *pg.Conn
+	outbox config.Outbox
+	table  outboxtable.Table
+	ledger receipt.Ledger
+	stream reconcile.Stream
+
+	// tables substitutes the names of the temporary tables for {claims} and {needed}.
+	tables *strings.Replacer
+
+	// cursors is nil until the route is opened.
+	cursors *receipt.Cursors
+
+	// neededEvents is the size of {needed}, and evaluatedSince the number of rows evaluated since it was filled.
+	neededEvents, evaluatedSince int64
+
+	// lastPrunedID is the newest receipt that this run has marked.
+	lastPrunedID int64
+}
+
+func (p *pruner) addRoute(ctx context.Context, outbox config.Outbox) (*route, error) {
+	table, err := outboxtable.Describe(ctx, p.conn, outbox)
+	if err != nil {
+		return nil, err
+	}
+
+	r := &route{
+		conn:   p.conn,
+		outbox: outbox,
+		table:  table,
+		ledger: receipt.NewLedger(p.conn, outbox),
+		stream: p.streams(outbox.Stream),
+		tables: strings.NewReplacer(
+			"{claims}", fmt.Sprintf("pg_temp.outbox_claim_%d", len(p.routes)),
+			"{needed}", fmt.Sprintf("pg_temp.outbox_needed_%d", len(p.routes))),
+	}
+	p.routes[outbox.Source] = r
+
+	return r, nil
+}
+
+const createEvidenceSQL = `
+	CREATE TABLE {claims} (event_id text COLLATE "C", receipt_id bigint, verdict smallint);
+	CREATE INDEX ON {claims} (event_id);
+
+	CREATE TABLE {needed} (event_id text COLLATE "C");
+	CREATE INDEX ON {needed} (event_id)`
+
+// open prepares the route for reading its ledger.
+func (r *route) open(ctx context.Context, retention time.Duration) error {
+	// This only decides whether a row goes now or next time.
+	if retention < time.Minute {
+		if err := reconcile.WaitForReceipts(ctx, r.conn, r.outbox); err != nil {
+			return err
+		}
+	}
+
+	if _, err := r.conn.Exec(ctx, r.tables.Replace(createEvidenceSQL)); err != nil {
+		return fmt.Errorf("create temporary tables: %w", err)
+	}
+
+	cursors, err := r.ledger.Cursors(ctx, retention)
+	r.cursors = &cursors
+
+	return err
+}
+
+// prove checks what the receipts of a page say about some of their events, and remembers it.
+func (r *route) prove(ctx context.Context, page receipt.Page, isWanted map[string]bool) error {
+	claims, err := r.ledger.Prove(ctx, r.stream, page, isWanted)
+	if err != nil {
+		return err
+	}
+
+	return r.addClaims(ctx, claims)
+}
+
+const addClaimsSQL = `INSERT INTO {claims} SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::smallint[])`
+
+func (r *route) addClaims(ctx context.Context, claims []receipt.Claim) error {
+	eventIDs := make([]string, len(claims))
+	receiptIDs := make([]int64, len(claims))
+	verdicts := make([]int16, len(claims))
+
+	for i, claim := range claims {
+		eventIDs[i] = claim.EventID
+		receiptIDs[i] = claim.ReceiptID
+		verdicts[i] = int16(claim.Verdict)
+	}
+
+	if _, err := r.conn.Exec(ctx, r.tables.Replace(addClaimsSQL), binaryMode, eventIDs, receiptIDs, verdicts); err != nil {
+		return fmt.Errorf("list receipts: %w", err)
+	}
+
+	return nil
+}
+
+// refresh catches up with what has happened in the ledger, before a number of rows is evaluated for deletion.
+func (r *route) refresh(ctx context.Context, rows int) error {
+	// Millions of events can be owed. Copying them for each page would take quadratic time, so the copy is
+	// renewed once as many rows have been evaluated as it holds.
+	r.evaluatedSince += int64(rows)
+
+	if r.evaluatedSince >= r.neededEvents {
+		if err := r.copyNeeded(ctx); err != nil {
+			return err
+		}
+	}
+
+	// This comes second, because an event that is no longer owed has a new receipt.
+	for _, cursor := range []*receipt.Cursor{r.cursors.Copies, r.cursors.Recent} {
+		if err := r.copyClaims(ctx, cursor); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+const (
+	clearNeededSQL = `TRUNCATE {needed}`
+	copyNeededSQL  = `INSERT INTO {needed} (event_id) `
+)
+
+func (r *route) copyNeeded(ctx context.Context) error {
+	if r.neededEvents > 0 {
+		if _, err := r.conn.Exec(ctx, r.tables.Replace(clearNeededSQL)); err != nil {
+			return fmt.Errorf("list needed events: %w", err)
+		}
+	}
+
+	result, err := r.conn.Exec(ctx, r.tables.Replace(copyNeededSQL)+string(r.ledger.Needed()))
+	if err != nil {
+		return fmt.Errorf("list needed events: %w", err)
+	}
+
+	r.neededEvents = result.RowsAffected()
+	r.evaluatedSince = 0
+
+	return nil
+}
+
+func (r *route) copyClaims(ctx context.Context, cursor *receipt.Cursor) error {
+	for {
+		page, err := cursor.Next(ctx)
+		if err != nil || page.IsEmpty() {
+			return err
+		}
+
+		if err := r.addClaims(ctx, page.Claims()); err != nil {
+			return err
+		}
+	}
+}
+
+// evidenceSQL returns one row for each event ID, in order.
+const evidenceSQL = `
+	SELECT coalesce(claim.verdict, 0::smallint), claim.receipt_ids,
+	       (SELECT true FROM {needed} n WHERE n.event_id = wanted.id LIMIT 1) IS NOT NULL
+	FROM unnest($1::text[]) WITH ORDINALITY wanted (id, n),
+	     LATERAL (SELECT max(verdict) AS verdict, array_agg(receipt_id) AS receipt_ids
+	              FROM {claims} c
+	              WHERE c.event_id = wanted.id) claim
+	ORDER BY wanted.n`
+
+// evaluate sets the fate of rows according to the receipts that the route has read so far.
+func (r *route) evaluate(ctx context.Context, rows []*row) error {
+	if len(rows) == 0 {
+		return nil
+	}
+
+	var (
+		verdict    int16
+		receiptIDs []int64
+		isNeeded   bool
+		next       int
+	)
+
+	result, _ := r.conn.Query(ctx, r.tables.Replace(evidenceSQL), binaryMode, eventIDsOf(rows)) // ForEachRow returns the error.
+	_, err := pgx.ForEachRow(result, []any{&verdict, &receiptIDs, &isNeeded}, func() error {
+		row := rows[next]
+		next++
+
+		row.verdict = receipt.Verdict(verdict)
+		row.isNeeded = isNeeded
+		row.fate = fateOf(row)
+
+		row.receipts = nil
+		for _, id := range receiptIDs {
+			row.receipts = append(row.receipts, receiptRef{route: r, id: id})
+		}
+
+		return nil
+	})
+	if err != nil {
+		return fmt.Errorf("look up receipts: %w", err)
+	}
+
+	return nil
+}
+
+// fate is what becomes of a row in this run. Among several outboxes, the lowest prevails.
+type fate uint8
+
+const (
+	// keep means that the row is needed or unproven, which is worth a warning.
+	keep fate = iota
+
+	// wait means that a receipt is not old enough yet.
+	wait
+
+	remove
+)
+
+func fateOf(r *row) fate {
+	switch {
+	case r.isNeeded:
+		return keep
+	case r.isProven():
+		return remove
+	case r.verdict >= receipt.TooYoung:
+		return wait
+	default:
+		return keep
+	}
+}

@@ -1,0 +1,177 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+)
+
+// Backfill chooses the existing rows that the first setup publishes. It is [BackfillAll],
+// [BackfillNone], or a Boolean SQL expression such as "sent_at IS NULL". The other rows count as
+// delivered from then on. The zero value makes no choice, which is an error if the table has rows.
+type Backfill string
+
+// The backfills that need no SQL.
+const (
+	BackfillAll  Backfill = "true"
+	BackfillNone Backfill = "false"
+)
+
+// ParseBackfill combines the values of --backfill and --backfill-where, either of which may be empty.
+func ParseBackfill(rows, condition string) (Backfill, error) {
+	switch {
+	case rows != "" && condition != "":
+		return "", fault.NewUsage("--backfill and --backfill-where are mutually exclusive", "remove one of them")
+	case rows == "":
+		return Backfill(condition), nil
+	case rows == "all":
+		return BackfillAll, nil
+	case rows == "none":
+		return BackfillNone, nil
+	default:
+		return "", fault.NewUsage("--backfill must be all or none", "to choose rows by a condition, use --backfill-where")
+	}
+}
+
+func (p *Plan) readPhase(ctx context.Context) (receipt.Phase, error) {
+	state, err := receipt.NewLedger(p.conn, p.opts.Outbox).SourceState(ctx)
+	if pg.SQLState(err) == pgerrcode.UndefinedTable {
+		return receipt.PhaseNew, nil
+	}
+
+	return state.Phase, err
+}
+
+// readProgress reads whether the table has rows, and how far earlier setups have got.
+func (p *Plan) readProgress(ctx context.Context, inst *catalog.Installation) (err error) {
+	// The phase is read afterwards: rows are not old if a concurrent setup finished before they were written.
+	if inst.Table != nil {
+		if p.hasRows, err = p.readHasRows(ctx); err != nil {
+			return err
+		}
+	}
+
+	p.phase, err = p.readPhase(ctx)
+
+	return err
+}
+
+// planBackfill plans the decision about existing rows, unless an earlier setup has made it.
+func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) error {
+	if p.phase == receipt.PhaseNew {
+		return p.planFirstBackfill(ctx, inst)
+	}
+
+	if p.opts.Backfill != "" {
+		p.add(existing(PartBackfill, p.opts.Table.String()))
+	}
+
+	return nil
+}
+
+const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`
+
+func (p *Plan) readHasRows(ctx context.Context) (exists bool, err error) {
+	if err := p.conn.QueryRow(ctx, fmt.Sprintf(hasRowsSQL, p.opts.Table.Sanitize())).Scan(&exists); err != nil {
+		return false, fmt.Errorf("read %s: %w", p.opts.Table, err)
+	}
+
+	return exists, nil
+}
+
+func (p *Plan) planFirstBackfill(ctx context.Context, inst *catalog.Installation) error {
+	if inst.Table == nil {
+		p.planEmptyBackfill()
+		return nil
+	}
+
+	table, err := outboxtable.Describe(ctx, p.conn, p.opts.Outbox)
+	if err != nil {
+		return err
+	}
+
+	// Evaluating the condition now reveals a mistake in it before anything is changed.
+	chosen, err := outboxtable.NewCondition(ctx, p.conn, string(cmp.Or(p.opts.Backfill, BackfillAll)))
+	if err != nil {
+		return err
+	}
+
+	matching, err := chosen.Count(ctx, p.conn, table)
+	if err != nil {
+		return explainConditionError(err)
+	}
+
+	if !p.hasRows {
+		p.planEmptyBackfill()
+		return nil
+	}
+
+	action := p.backfillAction(p.opts.Backfill)
+	action.SQL = fmt.Sprintf("-- Rows that match the backfill: %d. Only outbox-cdc setup can record it.\n", matching)
+	p.add(action)
+
+	return nil
+}
+
+// planEmptyBackfill plans a step that is not worth reporting. Rows that arrive in the meantime
+// are new, so all of them are published.
+func (p *Plan) planEmptyBackfill() {
+	p.steps = append(p.steps, p.backfillAction(BackfillAll))
+}
+
+func (p *Plan) backfillAction(backfill Backfill) *Action {
+	action := &Action{Part: PartBackfill, Name: p.opts.Table.String(), Result: ResultMissing}
+
+	action.create = func(ctx context.Context) error {
+		chosen, err := outboxtable.NewCondition(ctx, p.conn, string(backfill))
+		if err != nil {
+			return err
+		}
+
+		rows, err := reconcile.Backfill(ctx, p.conn, p.opts.Outbox, chosen, p.opts.Log)
+		if err != nil {
+			return err
+		}
+		if rows == nil {
+			return errExists
+		}
+
+		action.Rows = rows
+
+		return nil
+	}
+
+	return action
+}
+
+// explainConditionError blames the condition for any error of the server that a retry would not fix.
+func explainConditionError(err error) error {
+	rejection, ok := errors.AsType[*pgconn.PgError](err)
+	if !ok {
+		return err
+	}
+
+	// These are transient elsewhere. Here they mean a placeholder such as $1, or a side effect.
+	isMistake := rejection.Code == pgerrcode.ProtocolViolation || rejection.Code == pgerrcode.ReadOnlySQLTransaction
+	if !isMistake && fault.Classify(err).Class == fault.Transient {
+		return err
+	}
+
+	hint := "write one Boolean expression such as 'sent_at IS NULL', and qualify other tables and functions with their schema"
+	if rejection.Code == pgerrcode.UndefinedColumn {
+		hint = `check the name; one with capital letters needs double quotes, as in --backfill-where '"SentAt" IS NULL'`
+	}
+
+	return fault.NewUsage("--backfill-where: "+rejection.Message, hint)
+}

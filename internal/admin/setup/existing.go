@@ -1,0 +1,136 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/suggest"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+// findInsufficiency returns the first reason why an existing table needs other options, or nil.
+func (p *Plan) findInsufficiency(ctx context.Context, inst *catalog.Installation) *preflight.Finding {
+	var problems preflight.Findings
+
+	// Other settings could only contradict a stored definition.
+	if p.opts.Phase == config.Proposed {
+		problems = p.findMismatches(ctx, inst)
+	}
+
+	if err := p.phase.RequireBackfill(p.opts.Outbox, p.hasRows); err != nil && p.opts.Backfill == "" {
+		// Here the choice is a flag that the user has left out.
+		cause := fault.Classify(err)
+		problems.Append(preflight.Finding{Code: cause.Code, Message: cause.What, Class: fault.Usage})
+	}
+
+	if len(problems) == 0 {
+		return nil
+	}
+
+	return &problems[0]
+}
+
+// findMismatches reports where the columns and the subjects do not fit the table.
+func (p *Plan) findMismatches(ctx context.Context, inst *catalog.Installation) preflight.Findings {
+	mismatches := preflight.Columns(inst)
+
+	if p.createsStream || len(p.subjects) > 0 {
+		mismatches.Append(preflight.NewStreamSubjects(p.subjects, p.opts.Subject)...)
+	}
+
+	// Subjects that the user has not chosen should not doom the first events.
+	if p.mayChooseSubjects() && !inst.IsMigrated() {
+		_, warnings := preflight.NewestRow(ctx, p.conn, inst, p.subjects)
+
+		if i := slices.IndexFunc(warnings, func(f preflight.Finding) bool { return f.Code == fault.CodeTableTopic }); i >= 0 {
+			mismatches.Append(warnings[i])
+		}
+	}
+
+	return mismatches
+}
+
+// suggestCommand reports a problem with a complete command as its fix, after whatever would still block that command.
+func (p *Plan) suggestCommand(
+	ctx context.Context, inst *catalog.Installation, problem preflight.Finding, streamFindings preflight.Findings,
+) error {
+	suggestion, err := suggest.Setup(ctx, p.conn, p.newRequest(inst, problem))
+	if err != nil {
+		return err
+	}
+
+	suggested := *inst
+	suggested.Outbox = suggestion.Outbox
+
+	obstacles, err := p.findObstacles(ctx, &suggested, streamFindings)
+	if err != nil {
+		return err
+	}
+
+	// The suggestion has notes on the columns and subjects that it could not choose.
+	obstacles = slices.DeleteFunc(obstacles.Failures(), func(f preflight.Finding) bool {
+		return f.Code == fault.CodeTableColumn || f.Code == fault.CodeStreamSubjects
+	})
+
+	// A schedule bears on the choice of the backfill. Other warnings can wait until the options are complete.
+	p.Findings = slices.Concat(obstacles, preflight.FutureTimes(ctx, p.conn, &suggested), preflight.TimeUnit(ctx, p.conn, &suggested))
+
+	// No option helps a column that has to be altered.
+	if slices.ContainsFunc(obstacles, func(f preflight.Finding) bool { return f.Message == problem.Message }) {
+		return nil
+	}
+
+	p.Findings.AddError(&fault.Error{
+		Class: cmp.Or(problem.Class, fault.Operator),
+		Code:  problem.Code,
+		What:  suggestion.Explain(problem.Message),
+		Hint:  suggestion.Command.String(),
+	})
+
+	return nil
+}
+
+func (p *Plan) newRequest(inst *catalog.Installation, problem preflight.Finding) suggest.Request {
+	isMappingChosen := inst.IsMigrated() || p.opts.Phase != config.Proposed
+	isAboutBackfill := problem.Code == fault.CodeBackfillMissing
+
+	request := suggest.Request{
+		Command:        p.command(inst),
+		Outbox:         inst.Outbox,
+		Table:          inst.Table,
+		KeepMapping:    isAboutBackfill && isMappingChosen,
+		ChooseSubjects: p.mayChooseSubjects(),
+		ChooseBackfill: p.opts.Backfill == "" && (isAboutBackfill || !inst.IsMigrated()),
+	}
+	if !request.ChooseSubjects {
+		request.StreamSubjects = p.subjects
+	}
+
+	return request
+}
+
+// mayChooseSubjects reports whether the plan creates a stream whose subjects the user has left open.
+func (p *Plan) mayChooseSubjects() bool {
+	return p.createsStream && len(p.opts.StreamSpec.Subjects) == 0
+}
+
+// command returns the user's setup, with a publication of its own if the present one is unsuitable and not ours.
+func (p *Plan) command(inst *catalog.Installation) config.Command {
+	command := p.opts.CommandLine("setup")
+
+	for _, flag := range p.opts.TypedFlags {
+		if !slices.Contains(command.Flags, flag) {
+			command.Flags = append(command.Flags, flag)
+		}
+	}
+
+	if name := preflight.OwnPublication(inst); name != "" && p.Findings.About(fault.ComponentPublication).Fault() != nil {
+		return command.With(config.SettingPublication, name)
+	}
+
+	return command
+}

@@ -1,0 +1,113 @@
+package setup
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
+)
+
+// Migrate applies the pending migrations in one transaction. Concurrent calls wait for each other.
+func Migrate(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
+	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
+		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock($1::bigint)", pg.MigrationLock); err != nil {
+			return err
+		}
+
+		// Waiting for a table lock would block all other users of that table.
+		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '3s'"); err != nil {
+			return err
+		}
+
+		return applyPending(ctx, conn, set)
+	})
+
+	// The migration has skipped a table that exists, and has then failed to index it.
+	if pg.SQLState(err) == pgerrcode.UndefinedColumn {
+		message := fmt.Sprintf("schema %s contains a table that has the name of one of ours, but other columns", set.StateSchema)
+
+		return fault.NewOperator(fault.CodeSchemaConflict, message, "rename that table, or use another schema", err)
+	}
+	if pg.SQLState(err) == pgerrcode.DuplicateFunction {
+		return fault.NewOperator(fault.CodeSchemaConflict, "", "repeat the command with another --table", err)
+	}
+	if err != nil {
+		return explainDenial(fmt.Errorf("apply migrations: %w", err))
+	}
+
+	return nil
+}
+
+func applyPending(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
+	schema, err := catalog.ReadSchema(ctx, conn, set)
+	if err != nil {
+		return err
+	}
+
+	_, err = conn.PgConn().Exec(ctx, pendingSQL(schema)).ReadAll()
+
+	return err
+}
+
+// pendingSQL returns the script that applies the pending migrations. It is empty if there are none.
+func pendingSQL(schema catalog.Schema) string {
+	pending := schema.Set
+	pending.Migrations = schema.Pending()
+
+	switch {
+	case len(pending.Migrations) == 0:
+		return ""
+	case schema.Exists:
+		return pending.Script()
+	default:
+		return fmt.Sprintf("CREATE SCHEMA %s;\n%s", pg.QuoteIdentifier(pending.Schema), pending.Script())
+	}
+}
+
+// planTables returns one action for the outbox table and the forwarder's tables, or one for each if
+// only the former exists.
+func planTables(conn *pg.Conn, inst *catalog.Installation) []*Action {
+	name := inst.Outbox.Table.String()
+
+	sql := pendingSQL(inst.Schema)
+	if sql == "" {
+		return []*Action{existing(PartTables, name)}
+	}
+
+	migrate := &Action{
+		Part:   PartTables,
+		Name:   name,
+		Result: ResultMissing,
+		SQL:    sql,
+		create: func(ctx context.Context) error { return Migrate(ctx, conn, inst.Schema.Set) },
+	}
+	if inst.Table == nil {
+		return []*Action{migrate}
+	}
+
+	migrate.Name = describePending(inst.Schema)
+
+	return []*Action{existing(PartOutboxTable, name), migrate}
+}
+
+// describePending lists the tables that the pending migrations create, or else the version they reach.
+func describePending(schema catalog.Schema) string {
+	if len(schema.MissingTables) == 0 {
+		return fmt.Sprintf("of schema version %d", schema.Set.Latest())
+	}
+
+	var names []string
+	for _, name := range schema.MissingTables {
+		names = append(names, decode.TableName{Schema: schema.Set.StateSchema, Name: name}.String())
+	}
+
+	return strings.Join(names, ", ")
+}

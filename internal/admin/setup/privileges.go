@@ -1,0 +1,114 @@
+package setup
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+// checkPrivileges reports everything that would make the plan fail halfway. A dry run is exempt, because
+// another role applies its script.
+func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) (fs preflight.Findings, err error) {
+	if p.opts.DryRun {
+		return nil, nil
+	}
+
+	may, err := catalog.ReadCreationPrivileges(ctx, p.conn, p.opts.Outbox)
+	if err != nil {
+		return nil, err
+	}
+
+	role := pg.ReadableIdentifier(inst.Server.Role)
+	database := pg.ReadableIdentifier(inst.Server.Database)
+
+	deny := func(statement, purpose string) {
+		fs.Fail(fault.CodeServerPrivileges, ownerHint(inst.Server, statement), "role %s may not %s", role, purpose)
+	}
+
+	// Only their owner changes the state tables, so any grant would be in vain.
+	changesState := len(inst.Schema.Pending()) > 0 || (p.opts.Phase == config.Proposed && !may.Define)
+	if changesState && may.StateOwner != "" {
+		owner := pg.ReadableIdentifier(may.StateOwner)
+
+		fs.Fail(fault.CodeSchemaOwner, "run setup as role "+owner+", or give the outbox a --state-schema of its own",
+			"role %s may not change the tables in schema %s, which belong to %s", role, p.opts.StateSchema, owner)
+
+		return fs, nil
+	}
+
+	// Whoever may create a schema owns it afterwards.
+	needsDatabase := inst.Publication == nil
+
+	for _, schema := range []struct {
+		name      string
+		isNeeded  bool
+		mayCreate *bool
+	}{
+		{p.opts.Table.Schema, inst.Table == nil, may.InTableSchema},
+		{p.opts.StateSchema, len(inst.Schema.Pending()) > 0, may.InStateSchema},
+	} {
+		switch name := pg.ReadableIdentifier(schema.name); {
+		case !schema.isNeeded:
+		case schema.mayCreate == nil:
+			needsDatabase = true
+		case !*schema.mayCreate:
+			deny(fmt.Sprintf("GRANT USAGE, CREATE ON SCHEMA %s TO %s", name, role), "create tables in schema "+name)
+		}
+	}
+
+	if needsDatabase && !may.InDatabase {
+		deny(fmt.Sprintf("GRANT CREATE ON DATABASE %s TO %s", database, role), "create a publication or a schema")
+	}
+
+	// The first setup of a table decides about its rows.
+	if inst.Table != nil && p.opts.Phase == config.Proposed {
+		if !inst.Table.IsSchemaUsable {
+			deny(fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s", pg.ReadableIdentifier(p.opts.Table.Schema), role), "use the schema of the table")
+		}
+		if !inst.Table.Allows([]string{"SELECT"}) {
+			deny(fmt.Sprintf("GRANT SELECT ON %s TO %s", catalog.SQLName(p.opts.Table), role), "read table "+p.opts.Table.String())
+		}
+	}
+
+	if p.opts.Phase == config.Proposed {
+		fs.Append(preflight.TemporaryTables(inst.Server)...)
+	}
+
+	if inst.Publication == nil && !may.OwnsTable {
+		deny(publicationSQL(p.opts.Outbox), "publish a table that it does not own")
+	}
+
+	slotFindings, err := p.checkSlotCreation(ctx, inst)
+
+	return append(fs, slotFindings...), err
+}
+
+// ownerHint returns the fix for a step of setup that needs a statement of the owner's. A role that cannot be a
+// forwarder's may be an application's, whose privileges no hint widens.
+func ownerHint(server catalog.Server, statement string) string {
+	if server.CanReplicate {
+		return statement + "; -- as the owner, who can also run setup instead"
+	}
+
+	return "have the owner run setup, unless you decide that this role may do more than it can now: " + preflight.AsOwner("%s", statement)
+}
+
+// checkSlotCreation reports what would keep the plan from creating a slot, if it has to.
+func (p *Plan) checkSlotCreation(ctx context.Context, inst *catalog.Installation) (preflight.Findings, error) {
+	isLeftToForwarder := p.opts.NoReplacement && p.opts.Phase != config.Proposed
+	if createsSlot := inst.Slot == nil && !p.opts.NoSlot && !isLeftToForwarder; !createsSlot {
+		return nil, nil
+	}
+
+	limits, err := catalog.ReadReplicationLimits(ctx, p.conn)
+	if err != nil {
+		return nil, err
+	}
+
+	return append(preflight.ReplicationRole(inst.Server), preflight.FreeSlots(inst, limits)...), nil
+}

@@ -1,0 +1,111 @@
+package setup
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+const (
+	createPublicationSQL = `CREATE PUBLICATION %s FOR TABLE %s WITH (publish = 'insert', publish_via_partition_root = true); ` +
+		`COMMENT ON PUBLICATION %[1]s IS %[3]s`
+
+	dropPublicationSQL = `DROP PUBLICATION %s`
+)
+
+// CreatePublication creates the outbox's publication, and returns [ResultCreated] or
+// [ResultExists]. An existing publication that would not deliver events is an error.
+func CreatePublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (string, error) {
+	inst, err := catalog.Inspect(ctx, conn, outbox)
+	if err != nil {
+		return "", err
+	}
+
+	if inst.Publication != nil {
+		return ResultExists, preflight.Installation(inst).About(fault.ComponentPublication).Fault()
+	}
+
+	action := planPublication(conn, inst)
+	if err := action.apply(ctx); err != nil {
+		return "", err
+	}
+
+	return action.Result, nil
+}
+
+// ReadPublication describes the outbox's publication, and fails if it does not exist.
+func ReadPublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*catalog.Publication, error) {
+	publication, err := catalog.ReadPublication(ctx, conn, outbox.Publication)
+	if err == nil && publication == nil {
+		message := "publication " + outbox.Publication + " does not exist"
+
+		return nil, fault.NewOperator(fault.CodePublicationMissing, message, outbox.Command("check"), nil)
+	}
+
+	return publication, err
+}
+
+// DropPublication drops a publication. Slots that use it stay broken even if it is recreated, so it
+// refuses one that another outbox has too.
+func DropPublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+	name := outbox.Publication
+
+	others, err := definition.Others(ctx, conn, outbox)
+	if err != nil {
+		return err
+	}
+
+	for _, other := range others {
+		if other.Publication == name {
+			message := fmt.Sprintf("outbox %s also uses publication %s", other.Slot, name)
+
+			return fault.NewOperator(fault.CodePublicationShared, message, outbox.Command("uninstall --dry-run"), nil)
+		}
+	}
+
+	if _, err := ReadPublication(ctx, conn, outbox); err != nil {
+		return err
+	}
+
+	if _, err := conn.Exec(ctx, fmt.Sprintf(dropPublicationSQL, pg.QuoteIdentifier(name))); err != nil {
+		return explainDenial(fmt.Errorf("drop publication %s: %w", name, err))
+	}
+
+	return nil
+}
+
+// publicationSQL returns the statements that create the outbox's publication, and mark it as ours.
+func publicationSQL(outbox config.Outbox) string {
+	return fmt.Sprintf(createPublicationSQL,
+		pg.QuoteIdentifier(outbox.Publication), outbox.Table.Sanitize(), pg.QuoteLiteral(catalog.PublicationComment))
+}
+
+func planPublication(conn *pg.Conn, inst *catalog.Installation) *Action {
+	name := inst.Outbox.Publication
+	if inst.Publication != nil {
+		return existing(PartPublication, name)
+	}
+
+	sql := publicationSQL(inst.Outbox)
+
+	return &Action{
+		Part:   PartPublication,
+		Name:   name,
+		Result: ResultMissing,
+		SQL:    sql + ";\n",
+		create: func(ctx context.Context) error {
+			// The error quotes the statement so that a role with more privileges can run it.
+			if _, err := conn.Exec(ctx, sql); err != nil {
+				return explainDenial(fmt.Errorf("%s: %w", sql, err))
+			}
+
+			return nil
+		},
+	}
+}

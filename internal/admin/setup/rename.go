@@ -1,0 +1,103 @@
+package setup
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+// followRenames completes an updated definition with the schema of its table and the former names of its columns.
+// It fails if the table is another one.
+func followRenames(ctx context.Context, conn *pg.Conn, stored, updated config.Outbox) (_ config.Outbox, err error) {
+	if updated.Table != stored.Table {
+		if updated.Table, err = resolveRenamedTable(ctx, conn, stored, updated.Table); err != nil {
+			return updated, err
+		}
+	}
+
+	table, err := catalog.ReadTable(ctx, conn, updated.Table)
+	if table != nil {
+		updated.Columns.FormerColumns = formerColumns(stored.Columns, updated.Columns, table)
+	}
+
+	return updated, err
+}
+
+// resolveRenamedTable returns the qualified name of the requested table, which must be the one that the receipts
+// are about.
+func resolveRenamedTable(ctx context.Context, conn *pg.Conn, stored config.Outbox, requested decode.TableName) (decode.TableName, error) {
+	state, err := receipt.NewLedger(conn, stored).SourceState(ctx)
+	if err != nil {
+		return requested, err
+	}
+
+	renamed, err := catalog.ReadRenamedTable(ctx, conn, stored)
+	if err != nil {
+		return requested, err
+	}
+
+	message := fmt.Sprintf("the table of outbox %s cannot be changed from %s to %s, which is another table", stored.Slot, stored.Table, requested)
+
+	if renamed != nil {
+		if requested == renamed.Name || requested == (decode.TableName{Name: renamed.Name.Name}) {
+			return renamed.Name, nil
+		}
+
+		return requested, fault.NewUsage(message, stored.CommandLine("setup --update").With(config.SettingTable, renamed.Name.String()).String())
+	}
+
+	former, err := catalog.ReadTable(ctx, conn, stored.Table)
+	if err != nil {
+		return requested, err
+	}
+
+	// After the script of a dry run, no table is recorded until the first session. Only the publication then shows
+	// which one it is.
+	if former == nil && state.Table.OID == 0 {
+		if requested, err = catalog.ResolveTable(ctx, conn, requested); err != nil {
+			return requested, err
+		}
+
+		publication, err := catalog.ReadPublication(ctx, conn, stored.Publication)
+		if err != nil || (publication != nil && publication.Find(requested) != nil) {
+			return requested, err
+		}
+	}
+
+	return requested, fault.NewUsage(message, hintAnotherOutbox)
+}
+
+// formerColumns returns the names under which the slot may hold the columns of an updated mapping.
+func formerColumns(stored, updated decode.Mapping, table *catalog.Table) map[string][]string {
+	former := map[string][]string{}
+
+	for _, after := range updated.Columns() {
+		i := slices.IndexFunc(stored.Columns(), func(before decode.ExtraColumn) bool { return before.Name == after.Name })
+		if i < 0 {
+			continue
+		}
+
+		oldName := stored.Columns()[i].Column
+		olderNames := stored.FormerColumns[after.Name]
+
+		// The number is unknown for a column that was added after setup. Only the event ID requires that proof.
+		isRenamed := table.RenamedColumn(stored, after.Name) == after.Column
+		isSuperseded := table.Column(oldName) == nil && after.Name != decode.FieldEventID.String()
+
+		switch {
+		case after.Column == oldName && len(olderNames) > 0:
+			former[after.Name] = olderNames
+		case after.Column != oldName && (isRenamed || isSuperseded):
+			former[after.Name] = append(slices.Clone(olderNames), oldName)
+		}
+	}
+
+	return former
+}

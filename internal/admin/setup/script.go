@@ -1,0 +1,138 @@
+package setup
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+// Script returns the plan as SQL that psql can run. What SQL cannot do, such as creating the
+// stream, is described in comments. The script is empty if the options do not fit the table.
+func (p *Plan) Script() string {
+	if len(p.Actions) == 0 {
+		return ""
+	}
+
+	var script strings.Builder
+	fmt.Fprintf(&script, "-- outbox-cdc setup: database %s, PostgreSQL %s\n", p.Server.Database, p.Server.Version)
+
+	if p.Table != nil {
+		// The name of a column may contain a line break.
+		for _, line := range p.Table.Lines() {
+			fmt.Fprintf(&script, "-- %s\n", strings.Join(strings.Fields(line), " "))
+		}
+	}
+
+	if p.Preview != nil {
+		script.WriteString(previewNotes(p.Preview))
+	}
+
+	for _, action := range p.Actions {
+		fmt.Fprintf(&script, "\n-- %s %s: %s\n%s", action.Part, action.Name, action.Result, action.SQL)
+
+		if action.Stream != nil {
+			fmt.Fprintf(&script, "-- %s\n", strings.ReplaceAll(string(action.Stream), "\n", "\n-- "))
+		}
+	}
+
+	script.WriteString(roleNotes)
+	for _, statement := range RoleSQL(p.opts.Outbox, p.Server) {
+		fmt.Fprintln(&script, statement)
+	}
+
+	script.WriteString(producerNotes(p.opts.Outbox))
+	script.WriteString(ConsumerNotes(p.opts.Table.Schema))
+
+	if !p.opts.NoStream {
+		script.WriteString(natsNotes(p.opts.StreamSpec.Name, p.subjects))
+	}
+
+	return script.String()
+}
+
+// previewNotes returns a message as SQL comments. No part of a message contains a line break.
+func previewNotes(preview *preflight.Preview) string {
+	var notes strings.Builder
+	fmt.Fprintf(&notes, "\n-- The newest row would be published as:\n--   Subject: %s\n", preview.Subject)
+
+	for _, name := range slices.Sorted(maps.Keys(preview.Headers)) {
+		fmt.Fprintf(&notes, "--   %s: %s\n", name, preview.Headers[name])
+	}
+
+	fmt.Fprintf(&notes, "--   %s\n", preview.Body)
+
+	return notes.String()
+}
+
+// RoleSQL returns the statements that create a least-privilege role for the forwarder. They are
+// only printed, never run.
+func RoleSQL(outbox config.Outbox, server catalog.Server) []string {
+	const role = catalog.ForwarderRole
+
+	var defineRole string
+
+	switch isRDS := server.Provider == catalog.ProviderRDS; {
+	case server.HasForwarderRole && isRDS:
+		defineRole = "GRANT rds_replication TO %s;"
+	case server.HasForwarderRole:
+		defineRole = "ALTER ROLE %s REPLICATION;"
+	case isRDS:
+		defineRole = "CREATE ROLE %s LOGIN IN ROLE rds_replication;"
+	default:
+		defineRole = "CREATE ROLE %s LOGIN REPLICATION;"
+	}
+
+	statements := []string{
+		fmt.Sprintf(defineRole, role),
+		fmt.Sprintf("GRANT CONNECT, TEMPORARY ON DATABASE %s TO %s;", pg.ReadableIdentifier(server.Database), role),
+		fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s;", pg.ReadableIdentifier(outbox.Table.Schema), role),
+		fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s;", pg.ReadableIdentifier(outbox.StateSchema), role),
+	}
+
+	grants := catalog.RequiredGrants(outbox)
+	for _, grant := range grants.Internal() {
+		statements = append(statements, grant.SQL(role)+";")
+	}
+
+	return append(statements, grants.Outbox.SQL(role)+"; -- for replay, verify, recover and prune")
+}
+
+const roleNotes = `
+-- A least-privilege role, for an administrator to create. It also needs a password and an entry in pg_hba.conf.
+`
+
+// producerNotes returns, as an SQL comment, the privileges for inserting into the outbox table.
+func producerNotes(outbox config.Outbox) string {
+	return fmt.Sprintf("-- Producers need INSERT ON %s and USAGE ON SCHEMA %s.\n",
+		catalog.SQLName(outbox.Table), pg.ReadableIdentifier(outbox.Table.Schema))
+}
+
+// ConsumerNotes returns, as SQL comments, the grants for a consumer whose inbox is in the schema.
+func ConsumerNotes(schema string) string {
+	const notes = `-- Grants for an inbox consumer (example role: billing):
+--   GRANT USAGE ON SCHEMA {schema} TO billing;
+--   GRANT SELECT ON {schema}.inbox_migration TO billing;
+--   GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.inbox, {schema}.inbox_attempt TO billing;
+--   GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.inbox_dead_letter, {schema}.inbox_version TO billing;
+`
+
+	return strings.ReplaceAll(notes, "{schema}", pg.ReadableIdentifier(schema))
+}
+
+// natsNotes returns, as SQL comments, the permissions that the forwarder's NATS user needs.
+func natsNotes(stream string, subjects []string) string {
+	const notes = `-- The forwarder's NATS user needs to subscribe to _INBOX.> and to publish to {subjects},
+-- $JS.API.INFO, $JS.API.STREAM.INFO.{stream}, $JS.API.STREAM.MSG.GET.{stream} and, to read the stream,
+-- $JS.API.CONSUMER.CREATE.{stream}.>, $JS.API.CONSUMER.DELETE.{stream}.*, $JS.API.CONSUMER.LIST.{stream} and $JS.FC.>
+-- Optional: to detect messages lost in a power failure when an unreplicated stream is on another
+-- server than the connected one, it also needs to publish to _INBOX.*.trace
+`
+
+	return strings.NewReplacer("{stream}", stream, "{subjects}", strings.Join(subjects, ", ")).Replace(notes)
+}

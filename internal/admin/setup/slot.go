@@ -1,0 +1,114 @@
+package setup
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+const (
+	defaultSlotTimeout = 30 * time.Second
+
+	// failoverVersion is the first version of PostgreSQL that has failover slots.
+	failoverVersion = 17
+)
+
+// The function is qualified because a printed plan runs under the user's search_path.
+const (
+	createSlotSQL         = `SELECT pg_catalog.pg_create_logical_replication_slot(%s, 'pgoutput')`
+	createFailoverSlotSQL = `SELECT pg_catalog.pg_create_logical_replication_slot(%s, 'pgoutput', failover => true)`
+)
+
+// CreateSlot creates the outbox's slot, and returns [ResultCreated] or [ResultExists]. Like every way of
+// creating it, that is a recovery: see [reconcile.CreateSlot]. A missing publication is an error, and so is
+// an existing slot that cannot deliver events.
+//
+// PostgreSQL first waits for all transactions that have written, in any database. After
+// opts.SlotTimeout, CreateSlot returns a transient error that names one of them. nats may be nil.
+func CreateSlot(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Options) (string, error) {
+	inst, err := catalog.Inspect(ctx, conn, opts.Outbox)
+	if err != nil {
+		return "", err
+	}
+
+	if inst.Slot != nil {
+		return ResultExists, preflight.Slot(inst).Fault()
+	}
+
+	if inst.Publication == nil {
+		message := fmt.Sprintf("publication %s does not exist", opts.Publication)
+
+		return "", fault.NewOperator(fault.CodePublicationMissing, message, opts.Command("publication create"), nil)
+	}
+
+	if err := preflight.Recoverable(ctx, conn, opts.Outbox); err != nil {
+		return "", err
+	}
+
+	plan := &Plan{conn: conn, nats: nats, opts: opts}
+	if plan.phase, err = plan.readPhase(ctx); err != nil {
+		return "", err
+	}
+
+	action := plan.planSlot(inst)
+	if err := action.apply(ctx); err != nil {
+		return "", err
+	}
+
+	return action.Result, nil
+}
+
+func (p *Plan) planSlot(inst *catalog.Installation) *Action {
+	if inst.Slot != nil {
+		return existing(PartSlot, p.opts.Slot)
+	}
+
+	action := &Action{Part: PartSlot, Name: p.opts.Slot, Result: ResultMissing, create: p.createSlot}
+
+	// A slot that is created by SQL would skip the existing rows.
+	if p.hasRows || p.phase == receipt.PhaseReady {
+		action.SQL = "-- Only outbox-cdc can create a slot that begins with the undelivered rows.\n"
+
+		return action
+	}
+
+	template := createSlotSQL
+	if !p.opts.NoFailover && inst.Server.MajorVersion >= failoverVersion {
+		template = createFailoverSlotSQL
+	}
+
+	action.SQL = fmt.Sprintf(template, pg.QuoteLiteral(p.opts.Slot)) + ";\n"
+
+	return action
+}
+
+func (p *Plan) createSlot(ctx context.Context) error {
+	// The stream reveals an older copy of the database. A new outbox has no history to compare with it.
+	var stream reconcile.Stream
+
+	if p.nats != nil && p.phase == receipt.PhaseReady {
+		if status, err := p.nats.StreamStatus(ctx, p.opts.Stream); err == nil && status.Exists {
+			stream = p.nats.Reader(p.opts.Stream)
+		}
+	}
+
+	result, err := reconcile.CreateSlot(ctx, p.conn, stream, p.opts.Outbox, reconcile.SlotOptions{
+		Timeout:    cmp.Or(p.opts.SlotTimeout, defaultSlotTimeout),
+		NoFailover: p.opts.NoFailover,
+		Log:        p.opts.Log,
+	})
+	if err == nil && !result.Replaced {
+		return errExists
+	}
+
+	return err
+}

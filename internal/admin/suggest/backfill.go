@@ -1,0 +1,139 @@
+package suggest
+
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+// unknownCondition stands for a condition that only the user can write. It is not valid SQL for any
+// table, so the command fails unless it is replaced.
+const unknownCondition = "<CONDITION>"
+
+var (
+	// sentWords describe a row that a poller has published. They occur in column names and as statuses.
+	sentWords = []string{
+		"sent", "published", "processed", "dispatched", "delivered", "relayed",
+		"completed", "completion", "succeeded", "success", "done",
+	}
+
+	pendingWords = []string{
+		"pending", "new", "created", "scheduled", "queued", "ready", "waiting", "unsent", "unpublished",
+		"processing", "sending", "publishing", "inprogress", "retry", "retrying",
+	}
+)
+
+const hasRowsSQL = `SELECT '' FROM {table} LIMIT 1`
+
+// chooseBackfill selects the rows that a poller has not sent yet. It never chooses all rows.
+func (s *suggester) chooseBackfill(ctx context.Context) error {
+	rows, err := s.sample(ctx, hasRowsSQL, &catalog.Column{})
+	if err != nil || len(rows) == 0 {
+		return err
+	}
+
+	column := s.findStateColumn()
+	if column == nil {
+		s.Command = s.Command.With("backfill", "none")
+		s.note("no column shows which rows were sent, so --backfill none skips all existing rows: " +
+			"use --backfill all to publish them")
+
+		return nil
+	}
+
+	condition, err := s.pendingCondition(ctx, column)
+	if err != nil {
+		return err
+	}
+
+	s.Command = s.Command.With("backfill-where", condition)
+
+	if condition == unknownCondition {
+		s.note("replace %s with the condition on column %s that selects the unsent rows", condition, pg.ReadableIdentifier(column.Name))
+	} else {
+		s.note("the suggested command publishes the existing rows where %s, and skips the others", condition)
+	}
+
+	return nil
+}
+
+// findStateColumn returns the column in which a poller may record that it has sent a row, or nil.
+func (s *suggester) findStateColumn() *catalog.Column {
+	for _, matches := range []func(name string) bool{isSentMarker, isStatus, mentionsSending} {
+		for _, column := range s.request.Table.Columns {
+			// A time that every row has cannot tell them apart.
+			isCreationTime := column.Category == catalog.CategoryDateTime && column.NotNull
+
+			if matches(config.NormalizeName(column.Name)) && !isCreationTime {
+				return &column
+			}
+		}
+	}
+
+	return nil
+}
+
+var (
+	sentPattern = strings.Join(sentWords, "|")
+
+	// These match normalized column names. Only a marker, such as sent_at, has an evident meaning.
+	isSentMarker    = regexp.MustCompile(`^(is)?(` + sentPattern + `)(at|on|date|time)?(utc)?$`).MatchString
+	isStatus        = regexp.MustCompile(`status(name)?$|^state$`).MatchString
+	mentionsSending = regexp.MustCompile(sentPattern + `|pending|status|state$`).MatchString
+)
+
+const statusesSQL = `SELECT DISTINCT coalesce({column}::text, 'NULL') FROM {table} ORDER BY 1 LIMIT 20`
+
+// pendingCondition returns the SQL condition for unsent rows, or unknownCondition.
+func (s *suggester) pendingCondition(ctx context.Context, column *catalog.Column) (string, error) {
+	name := pg.ReadableIdentifier(column.Name)
+	isMarker := isSentMarker(config.NormalizeName(column.Name))
+
+	switch {
+	case isMarker && column.Category == catalog.CategoryDateTime:
+		return name + " IS NULL", nil
+	case isMarker && column.Category == catalog.CategoryBoolean:
+		return name + " IS NOT TRUE", nil
+	}
+
+	statuses, err := s.sample(ctx, statusesSQL, column)
+	if err != nil {
+		return "", err
+	}
+
+	isNotBit := func(status string) bool { return status != "0" && status != "1" }
+	if isMarker && !slices.ContainsFunc(statuses, isNotBit) {
+		return name + " = '0'", nil
+	}
+
+	return statusCondition(name, statuses), nil
+}
+
+// statusCondition excludes the statuses that mean sent. Whether rows with a status such as "failed"
+// or 2 should be published is for the user to decide.
+func statusCondition(column string, statuses []string) string {
+	var sent, pending []string
+
+	for _, status := range statuses {
+		switch word := config.NormalizeName(status); {
+		case slices.Contains(sentWords, word):
+			sent = append(sent, pg.QuoteLiteral(status))
+		case slices.Contains(pendingWords, word):
+			pending = append(pending, pg.QuoteLiteral(status))
+		default:
+			return unknownCondition
+		}
+	}
+
+	if len(sent) == 0 {
+		return fmt.Sprintf("%s IN (%s)", column, strings.Join(pending, ", "))
+	}
+
+	return fmt.Sprintf("%s NOT IN (%s)", column, strings.Join(sent, ", "))
+}

@@ -1,0 +1,160 @@
+package web
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"regexp"
+	"runtime"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/status"
+)
+
+// scrapeOf returns the outbox_cdc series for a document, one per line.
+func scrapeOf(d status.Document) string {
+	// As in a forwarder, most values are still unknown when the collector is registered.
+	current := status.Document{Process: &status.Process{}}
+	handler := metricsHandler(func() status.Document { return current })
+	current = d
+
+	response := httptest.NewRecorder()
+	handler.ServeHTTP(response, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+
+	series := regexp.MustCompile(`(?m)^outbox_cdc_.*`).FindAllString(response.Body.String(), -1)
+
+	return strings.Join(series, "\n")
+}
+
+// fullDocument returns a document with a distinct value for every metric.
+func fullDocument() status.Document {
+	d := status.Document{
+		At:      time.Unix(100, 0),
+		Verdict: status.Verdict{Code: "stalled", Level: "critical"},
+		Process: &status.Process{Version: "v1", Revision: "abc"},
+	}
+
+	d.Process.Forwarder = forwarder.Status{
+		Change:       forwarder.Change{State: forwarder.Retrying},
+		InFlight:     5,
+		Oldest:       time.Unix(40, 0),
+		ConfirmedLSN: 7,
+		Counters: forwarder.Counters{
+			Published:          3,
+			Restored:           16,
+			Lost:               17,
+			Retries:            6,
+			AlreadyStored:      8,
+			Duplicates:         4,
+			PostgresReconnects: 9,
+			NATSReconnects:     10,
+			DeadLetters:        map[string]int{"refused": 11},
+			Delays:             [19]int{16: 1, 17: 1, 18: 1},
+			DelaySumSeconds:    12,
+		},
+	}
+
+	d.DeadLetters = new(int64(2))
+	d.GapEvents = new(int64(18))
+	d.Incidents = receipt.Incidents{{Kind: receipt.Lost, Events: 19}, {Kind: receipt.Orphaned, Events: 20}}
+	d.Slot.LagBytes = new(int64(13))
+	d.Slot.RetainedBytes = new(int64(14))
+	d.Slot.SafeWALSize = new(int64(15))
+
+	return d
+}
+
+func TestMetricsAreExactlyThoseOfTheContract(t *testing.T) {
+	want := `build_info{goversion="` + runtime.Version() + `",revision="abc",version="v1"} 1
+commit_to_ack_seconds_bucket{le="300"} 1
+commit_to_ack_seconds_bucket{le="1800"} 2
+commit_to_ack_seconds_bucket{le="+Inf"} 3
+commit_to_ack_seconds_sum 12
+commit_to_ack_seconds_count 3
+confirmed_lsn 7
+dead_letters 2
+dead_letters_total{reason="refused"} 11
+events_lost_total 17
+events_published_total 3
+events_restored_total 16
+events_skipped_total{reason="already-stored"} 8
+events_skipped_total{reason="duplicate"} 4
+gap_events 18
+in_flight_events 5
+incident_events{kind="lost"} 19
+incident_events{kind="orphaned"} 20
+oldest_unacked_seconds 60
+publish_retries_total 6
+reconnects_total{side="nats"} 10
+reconnects_total{side="postgres"} 9
+slot_lag_bytes 13
+slot_retained_bytes 14
+slot_safe_bytes 15
+state{state="retrying"} 1
+verdict{level="critical",verdict="stalled"} 1`
+
+	// Leave out empty buckets and inactive states.
+	got := regexp.MustCompile(`(?m)\n.*\} 0$`).ReplaceAllString(scrapeOf(fullDocument()), "")
+	got = strings.ReplaceAll(got, "outbox_cdc_", "")
+
+	if got != want {
+		t.Errorf("got\n%s\nwant\n%s", got, want)
+	}
+}
+
+func TestUnknownValuesAreAbsent(t *testing.T) {
+	series := scrapeOf(status.Document{Process: &status.Process{}})
+	if series == "" {
+		t.Fatal("no metrics are exported")
+	}
+
+	if regexp.MustCompile(`outbox_cdc_(slot|confirmed|incident|dead_letters )`).MatchString(series) {
+		t.Errorf("unknown values are exported:\n%s", series)
+	}
+}
+
+func TestNoIncidentIsExportedAsZero(t *testing.T) {
+	d := fullDocument()
+	d.Incidents = receipt.Incidents{}
+
+	series := strings.Split(scrapeOf(d), "\n")
+
+	for _, want := range []string{`outbox_cdc_incident_events{kind="lost"} 0`, `outbox_cdc_incident_events{kind="orphaned"} 0`} {
+		if !slices.Contains(series, want) {
+			t.Errorf("%s is not exported", want)
+		}
+	}
+}
+
+func TestDashboardAndAlertsNameOnlyRealMetrics(t *testing.T) {
+	metricName := regexp.MustCompile(`\boutbox_cdc_\w+(\{state="[a-z ]+"\})?`)
+
+	exported := metricName.FindAllString(scrapeOf(fullDocument()), -1)
+	exported = append(exported, "outbox_cdc_state")
+
+	// Package inbox has tests for the names of its own metrics.
+	exported = append(exported, "outbox_cdc_inbox_stalled", "outbox_cdc_inbox_dead_letters")
+
+	for _, path := range []string{"../../../deploy/grafana/outbox-cdc.json", "../../../deploy/prometheus/outbox-cdc.rules.yml"} {
+		content, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		used := metricName.FindAllString(string(content), -1)
+		if len(used) == 0 {
+			t.Fatalf("%s uses no metrics", path)
+		}
+
+		for _, name := range used {
+			if !slices.Contains(exported, name) {
+				t.Errorf("%s uses %s, which is not exported", path, name)
+			}
+		}
+	}
+}

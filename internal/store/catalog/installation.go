@@ -1,0 +1,132 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+)
+
+// Installation is the state of an outbox in PostgreSQL. A pointer is nil if the object is missing.
+type Installation struct {
+	// Outbox is the configuration that was inspected.
+	Outbox config.Outbox
+
+	Server      Server
+	Schema      Schema
+	Table       *Table
+	DeadLetters *Table
+	Publication *Publication
+	Slot        *slot.Info
+
+	// Renamed is the table that the outbox has delivered from, if that has another name now. It is looked up
+	// only if Table is missing or is not in the publication.
+	Renamed *RenamedTable
+
+	// MissingReceiptGrants lists what the current role still needs in order to write receipts.
+	MissingReceiptGrants []Grant
+
+	Alternatives Alternatives
+}
+
+// IsMigrated reports whether the state schema has a version, and the table is not new to us: it is
+// that of a stored outbox, or the standard table.
+func (inst *Installation) IsMigrated() bool {
+	isKnown := inst.Outbox.Phase != config.Proposed || inst.Schema.HasAppendFunction
+
+	return inst.Schema.Version > 0 && isKnown
+}
+
+// Alternatives names the objects that the user may have meant instead.
+type Alternatives struct {
+	// ShadowingTable is a table of the same name elsewhere in the user's search_path, if any.
+	ShadowingTable string
+
+	// Tables differ from the outbox at most in schema and letter case.
+	Tables []string
+}
+
+// Inspect reads the state of an outbox. It returns a transient error on a standby server, whose
+// slots are not those of the primary.
+func Inspect(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*Installation, error) {
+	server, err := ReadServer(ctx, conn)
+	if err != nil {
+		return nil, err
+	}
+	if server.InRecovery {
+		return nil, &fault.Error{
+			Class: fault.Transient,
+			Code:  fault.CodePostgresUnreachable,
+			What:  "the PostgreSQL server is a standby",
+			Hint:  "specify the primary, or all hosts, in --database-url",
+		}
+	}
+
+	inst := &Installation{Outbox: outbox, Server: server}
+
+	// Objects are read in the reverse order of their creation. During a concurrent setup, we
+	// therefore never see an object without those that it depends on.
+	if inst.Slot, err = slot.Read(ctx, conn, outbox.Slot); err != nil {
+		return nil, err
+	}
+	if inst.Publication, err = ReadPublication(ctx, conn, outbox.Publication); err != nil {
+		return nil, err
+	}
+	if inst.Schema, err = ReadOutboxSchema(ctx, conn, outbox); err != nil {
+		return nil, err
+	}
+
+	grants := RequiredGrants(outbox)
+	if inst.MissingReceiptGrants, err = missingGrants(ctx, conn, grants.Receipts, grants.Gaps, grants.Sources); err != nil {
+		return nil, err
+	}
+
+	if inst.DeadLetters, err = ReadTable(ctx, conn, outbox.DeadLetterTable()); err != nil {
+		return nil, err
+	}
+	if inst.Table, err = ReadTable(ctx, conn, outbox.Table); err != nil {
+		return nil, err
+	}
+
+	isUnpublished := inst.Publication != nil && inst.Publication.Find(outbox.Table) == nil
+	if inst.Table == nil || isUnpublished {
+		if inst.Renamed, err = ReadRenamedTable(ctx, conn, outbox); err != nil {
+			return nil, err
+		}
+	}
+
+	if inst.Alternatives, err = readAlternatives(ctx, conn, outbox.Table); err != nil {
+		return nil, err
+	}
+
+	return inst, nil
+}
+
+// alternativesSQL takes the schema ($1) and name ($2) of the outbox table, and the name of the setting
+// that preserves the user's search_path ($3).
+const alternativesSQL = `
+	WITH user_path AS (
+		SELECT regexp_split_to_array(replace(current_setting($3), '$user', current_user), '[", ]+') AS schemas
+	)
+	SELECT (SELECT coalesce(min(format('%I.%I', schemaname, tablename)), '')
+	        FROM pg_tables, user_path
+	        WHERE schemaname <> $1::text AND tablename = $2::text
+	          AND ARRAY[schemaname::text, $1::text] <@ schemas) AS shadowing_table,
+	       ARRAY(SELECT oid::regclass::text
+	             FROM pg_class
+	             WHERE lower(relname) = lower($2) AND relkind IN ('r', 'p')) AS tables`
+
+func readAlternatives(ctx context.Context, conn *pg.Conn, table decode.TableName) (Alternatives, error) {
+	var found Alternatives
+
+	row := conn.QueryRow(ctx, alternativesSQL, table.Schema, table.Name, pg.UserSearchPath)
+	if err := row.Scan(&found.ShadowingTable, &found.Tables); err != nil {
+		return found, fmt.Errorf("list similar tables: %w", err)
+	}
+
+	return found, nil
+}

@@ -1,0 +1,134 @@
+package outboxtable
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+// Key is a column whose value grows with time.
+type Key struct {
+	Name string
+
+	// Identifier is the name, quoted for SQL.
+	Identifier string
+	BaseType   string
+
+	IsTime    bool
+	IsIndexed bool
+	IsNotNull bool
+
+	// IsOrderOnly marks a time that orders rows, but cannot be compared with the server's clock.
+	IsOrderOnly bool
+}
+
+// keysSQL selects the integer columns that are named id or filled by a sequence, and then the times: the column
+// of occurred_at ($2), those that are named like a creation time ($3), and those that default to the current time.
+// A time that every row has precedes one that may be NULL, and a nullable sent_time is a poller's mark.
+const keysSQL = `
+	WITH attribute AS (
+		SELECT attrelid, attnum, attname, attnotnull, base_type,
+		       base_type IN ('integer', 'bigint') AND (attname = 'id' OR attidentity <> '' OR expression LIKE 'nextval(%')
+		           AS is_sequence,
+		       attname = $2::text AS is_mapped,
+		       CASE WHEN attnotnull OR attname !~* '^sent'
+		            THEN array_position($3::text[], lower(replace(attname, '_', ''))) END AS name_rank,
+		       base_type LIKE 'timestamp%' AND expression ~* '(now|_timestamp)\M' AS defaults_to_now
+		FROM pg_attribute
+		JOIN pg_type t ON t.oid = atttypid
+		LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum,
+		LATERAL format_type(coalesce(nullif(typbasetype, 0), atttypid), NULL) base_type,
+		LATERAL coalesce(pg_get_expr(adbin, adrelid), '') expression
+		WHERE attrelid = $1::text::regclass AND attnum > 0
+	)
+	SELECT attname::text, quote_ident(attname), base_type, NOT is_sequence,
+	       EXISTS (SELECT FROM pg_index
+	               WHERE indrelid = attrelid AND indkey[0] = attnum AND indisvalid AND indpred IS NULL
+	                 AND pg_index_column_has_property(indexrelid, 1, 'orderable')),
+	       attnotnull,
+	       NOT is_sequence AND NOT (base_type = 'timestamp with time zone' AND (is_mapped OR defaults_to_now))
+	FROM attribute
+	WHERE is_sequence OR defaults_to_now
+	   OR (is_mapped OR name_rank IS NOT NULL) AND base_type ~ '^(timestamp|integer$|bigint$|numeric$|double)'
+	ORDER BY is_sequence DESC, attname = 'id' DESC,
+	         (is_mapped OR name_rank IS NOT NULL) AND (attnotnull OR defaults_to_now) DESC, is_mapped DESC, name_rank, attnum`
+
+func readKeys(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]Key, error) {
+	rows, err := conn.Query(ctx, keysSQL, outbox.Table.Sanitize(), outbox.Columns.Column(decode.FieldOccurredAt), config.CreationTimeNames)
+	if err != nil {
+		return nil, err
+	}
+
+	return pgx.CollectRows(rows, pgx.RowToStructByPos[Key])
+}
+
+// Keys returns the columns by which rows are ordered when they are published from the table. Where all of them are
+// equal, or if there are none, the row that was last written earlier goes first.
+func (t Table) Keys() []Key {
+	return t.keys
+}
+
+// order returns an ORDER BY list that puts the oldest rows first. An UPDATE changes xmin and ctid,
+// so they only break ties. A column that was added later is NULL in the older rows.
+func (t Table) order() string {
+	var terms []string
+	for _, key := range t.keys {
+		term := "o." + key.Identifier
+		if !key.IsNotNull {
+			term += " NULLS FIRST"
+		}
+
+		terms = append(terms, term)
+	}
+
+	return strings.Join(append(terms, "age(o.xmin) DESC", "o.tableoid", "o.ctid"), ", ")
+}
+
+// AuditKey returns the column that the audit's cursor refers to, or nil if none is suitable.
+func (t Table) AuditKey() *Key {
+	for _, key := range t.cursorKeys() {
+		if key.IsIndexed {
+			return &key
+		}
+	}
+
+	return nil
+}
+
+// cursorKeys returns the keys that the audit could use if they had an index.
+func (t Table) cursorKeys() []Key {
+	return slices.DeleteFunc(slices.Clone(t.keys), func(key Key) bool { return key.IsOrderOnly })
+}
+
+// SuggestAuditIndex returns a statement that lets the audit skip the rows that it has already
+// checked, or an empty string if the table has a suitable index.
+func SuggestAuditIndex(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (string, error) {
+	table, err := Describe(ctx, conn, outbox)
+	if err != nil {
+		return "", err
+	}
+
+	name := catalog.SQLName(outbox.Table)
+	keys := table.cursorKeys()
+
+	switch {
+	case table.AuditKey() != nil:
+		return "", nil
+
+	case len(keys) > 0:
+		return fmt.Sprintf("CREATE INDEX ON %s (%s)", name, keys[0].Identifier), nil
+
+	default:
+		addColumn := fmt.Sprintf("ALTER TABLE %s ADD COLUMN inserted_at timestamptz NOT NULL DEFAULT now()", name)
+
+		return fmt.Sprintf("%s; CREATE INDEX ON %s (inserted_at)", addColumn, name), nil
+	}
+}
