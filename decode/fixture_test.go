@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/decodetest"
 )
 
@@ -88,7 +88,7 @@ func mustDecode(tb testing.TB, decoder *decode.Decoder, messages ...[]byte) (las
 }
 
 func mustMap(text string) decode.Mapping {
-	mapping, err := config.ParseMapping(text)
+	mapping, err := definition.ParseMapping(text)
 	if err != nil {
 		panic(err)
 	}

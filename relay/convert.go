@@ -8,11 +8,11 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/app"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -68,25 +68,25 @@ func (c Config) newApp() (*app.App, error) {
 	})
 }
 
-func (c Config) request() (config.Request, error) {
-	request := config.Request{Subject: c.Subject}
+func (c Config) request() (definition.Request, error) {
+	request := definition.Request{Subject: c.Subject}
 	request.Time.Unit = c.TimeUnit
 
-	if c.TimeUnit != 0 && config.FormatTimeUnit(c.TimeUnit) == "" {
+	if c.TimeUnit != 0 && definition.FormatTimeUnit(c.TimeUnit) == "" {
 		return request, invalidField("TimeUnit", "must be a second, a millisecond or a microsecond")
 	}
 
 	err := cmp.Or(
-		parseField(&request.Slot, "Slot", c.Slot, config.SlotPattern.Parse),
-		parseField(&request.StateSchema, "StateSchema", c.StateSchema, config.SchemaPattern.Parse),
-		parseField(&request.Table, "Table", c.Table, config.ParseOutboxName),
-		parseField(&request.Columns, "Columns", c.Columns, config.ParseMapping),
-		parseField(&request.PayloadType, "PayloadType", string(c.PayloadType), config.ParsePayloadType),
-		parseField(&request.Time.Zone, "TimeZone", c.TimeZone, config.ParseTimeZone),
-		parseField(&request.Publication, "Publication", c.Publication, config.PublicationPattern.Parse),
-		parseField(&request.Stream, "Stream", c.Stream, config.StreamPattern.Parse),
+		parseField(&request.Slot, "Slot", c.Slot, definition.SlotPattern.Parse),
+		parseField(&request.StateSchema, "StateSchema", c.StateSchema, definition.SchemaPattern.Parse),
+		parseField(&request.Table, "Table", c.Table, definition.ParseOutboxName),
+		parseField(&request.Columns, "Columns", c.Columns, definition.ParseMapping),
+		parseField(&request.PayloadType, "PayloadType", string(c.PayloadType), definition.ParsePayloadType),
+		parseField(&request.Time.Zone, "TimeZone", c.TimeZone, definition.ParseTimeZone),
+		parseField(&request.Publication, "Publication", c.Publication, definition.PublicationPattern.Parse),
+		parseField(&request.Stream, "Stream", c.Stream, definition.StreamPattern.Parse),
 		parseField(&request.Format, "Format", string(c.Format), sink.ParseFormat),
-		parseField(&request.Source, "Source", c.Source, config.SourcePattern.Parse),
+		parseField(&request.Source, "Source", c.Source, definition.SourcePattern.Parse),
 	)
 
 	return request, err
@@ -121,7 +121,7 @@ func (c Config) startOptions() (opts app.StartOptions, err error) {
 
 func (c SetupConfig) options() (opts setup.Options, err error) {
 	opts = setup.Options{
-		StreamSpec: jsadmin.StreamSpec{Replicas: c.Replicas, MaxAge: c.MaxAge, MaxBytes: c.MaxBytes},
+		StreamSpec: stream.StreamSpec{Replicas: c.Replicas, MaxAge: c.MaxAge, MaxBytes: c.MaxBytes},
 		NoStream:   c.NoStream,
 		NoSlot:     c.NoSlot,
 		NoFailover: c.NoFailover,

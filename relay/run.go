@@ -6,7 +6,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/app"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/status/web"
@@ -37,7 +37,7 @@ func Run(ctx context.Context, cfg Config) error {
 		if cfg.Handler != nil || cfg.Registerer != nil {
 			e := &exposure{cfg: cfg}
 			opts.Expose = e.begin
-			opts.OnLoad = func(outbox config.Outbox) error { return e.register(outbox.Slot) }
+			opts.OnLoad = func(outbox definition.Outbox) error { return e.register(outbox.Slot) }
 		}
 
 		return a.Start(ctx, opts)

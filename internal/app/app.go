@@ -6,7 +6,6 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -18,7 +17,7 @@ import (
 type Config struct {
 	Postgres pg.Config
 	NATS     sink.ClientConfig
-	Request  config.Request
+	Request  definition.Request
 
 	// Log is required.
 	Log *slog.Logger
@@ -30,10 +29,10 @@ type App struct {
 
 	// selected is nil until a stored definition has been loaded. From then on the request no longer
 	// matters, so that a running process follows an update and ignores a second outbox.
-	selected atomic.Pointer[config.Outbox]
+	selected atomic.Pointer[definition.Outbox]
 
 	// defined is nil until an outbox has been selected. It has all that the state schema had at that time.
-	defined atomic.Pointer[[]config.Outbox]
+	defined atomic.Pointer[[]definition.Outbox]
 }
 
 // New validates what can be validated without connecting.
@@ -57,7 +56,7 @@ func New(cfg Config) (*App, error) {
 }
 
 // Outbox returns the definition that was loaded first, or else the one that the request proposes.
-func (a *App) Outbox() config.Outbox {
+func (a *App) Outbox() definition.Outbox {
 	if selected := a.selected.Load(); selected != nil {
 		return *selected
 	}
@@ -66,13 +65,13 @@ func (a *App) Outbox() config.Outbox {
 }
 
 // Uncovered returns the outboxes that the operations so far have left out because the request names none.
-func (a *App) Uncovered() []config.Outbox {
+func (a *App) Uncovered() []definition.Outbox {
 	defined := a.defined.Load()
 	if defined == nil || a.cfg.Request.Slot != "" {
 		return nil
 	}
 
-	isCovered := func(outbox config.Outbox) bool { return outbox.Slot == a.Outbox().Slot }
+	isCovered := func(outbox definition.Outbox) bool { return outbox.Slot == a.Outbox().Slot }
 
 	return slices.DeleteFunc(slices.Clone(*defined), isCovered)
 }
@@ -88,10 +87,10 @@ func (a *App) applicationName() string {
 }
 
 // loader determines the definition that an operation works with.
-type loader func(context.Context, *pg.Conn) (config.Outbox, error)
+type loader func(context.Context, *pg.Conn) (definition.Outbox, error)
 
 // loadStored requires an outbox that is set up, and that is not being removed.
-func (a *App) loadStored(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+func (a *App) loadStored(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
 	if selected := a.selected.Load(); selected != nil {
 		return definition.Reload(ctx, conn, *selected)
 	}
@@ -105,15 +104,15 @@ func (a *App) loadStored(ctx context.Context, conn *pg.Conn) (config.Outbox, err
 }
 
 // selectOutbox also returns an outbox that is being removed.
-func (a *App) selectOutbox(ctx context.Context, conn *pg.Conn, request config.Request) (config.Outbox, error) {
+func (a *App) selectOutbox(ctx context.Context, conn *pg.Conn, request definition.Request) (definition.Outbox, error) {
 	outboxes, err := definition.List(ctx, conn, request.Schema())
 	if err != nil {
-		return config.Outbox{}, err
+		return definition.Outbox{}, err
 	}
 
 	outbox, err := definition.Select(outboxes, request)
 	if err != nil {
-		return config.Outbox{}, err
+		return definition.Outbox{}, err
 	}
 
 	a.selected.CompareAndSwap(nil, &outbox)
@@ -123,7 +122,7 @@ func (a *App) selectOutbox(ctx context.Context, conn *pg.Conn, request config.Re
 }
 
 // loadOrPropose works from the request if no outbox is defined at all.
-func (a *App) loadOrPropose(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+func (a *App) loadOrPropose(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
 	outbox, err := a.loadStored(ctx, conn)
 	if fault.Is(err, fault.CodeNotSetUp) {
 		return a.propose(ctx, conn)
@@ -133,7 +132,7 @@ func (a *App) loadOrPropose(ctx context.Context, conn *pg.Conn) (config.Outbox, 
 }
 
 // loadIfDefined is for work that needs no outbox. A name that the request gives must still be right.
-func (a *App) loadIfDefined(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+func (a *App) loadIfDefined(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
 	outbox, err := a.loadOrPropose(ctx, conn)
 	if fault.Is(err, fault.CodeOutboxUnknown) && a.cfg.Request.Slot == "" {
 		return a.propose(ctx, conn)
@@ -143,9 +142,9 @@ func (a *App) loadIfDefined(ctx context.Context, conn *pg.Conn) (config.Outbox, 
 }
 
 // loadForSetup also proposes an outbox whose name is new.
-func (a *App) loadForSetup(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+func (a *App) loadForSetup(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
 	if err := a.checkStateOwner(ctx, conn); err != nil {
-		return config.Outbox{}, err
+		return definition.Outbox{}, err
 	}
 
 	outbox, err := a.loadOrPropose(ctx, conn)
@@ -157,7 +156,7 @@ func (a *App) loadForSetup(ctx context.Context, conn *pg.Conn) (config.Outbox, e
 }
 
 // propose returns the definition that setup would store.
-func (a *App) propose(ctx context.Context, conn *pg.Conn) (outbox config.Outbox, err error) {
+func (a *App) propose(ctx context.Context, conn *pg.Conn) (outbox definition.Outbox, err error) {
 	outbox = a.cfg.Request.Propose()
 	if err := outbox.Validate(); err != nil {
 		return outbox, err

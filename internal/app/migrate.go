@@ -5,10 +5,10 @@ import (
 	"context"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
@@ -31,12 +31,12 @@ type SchemaState struct {
 	JustApplied []migrations.Migration
 
 	// Findings has no failure if all migrations have been applied.
-	Findings preflight.Findings
+	Findings rules.Findings
 }
 
 // Migrate returns the state of the migrations, after applying them if opts.Apply is set.
 func (a *App) Migrate(ctx context.Context, opts MigrateOptions) (SchemaState, error) {
-	load := func(ctx context.Context, conn *pg.Conn) (outbox config.Outbox, err error) {
+	load := func(ctx context.Context, conn *pg.Conn) (outbox definition.Outbox, err error) {
 		if opts.Inbox {
 			outbox = a.cfg.Request.Propose()
 			outbox.Table, err = catalog.ResolveTable(ctx, conn, outbox.Table)
@@ -84,10 +84,10 @@ func readSchemaState(ctx context.Context, s *session, inbox bool) (state SchemaS
 	}
 
 	// An empty list must be encoded as [], not as null.
-	state.Findings = append(preflight.Findings{}, preflight.Schema(state.Schema, s.outbox.Command(command))...)
+	state.Findings = append(rules.Findings{}, rules.Schema(state.Schema, s.outbox.Command(command))...)
 
 	if state.IsTableDropped {
-		state.Findings.Append(preflight.DroppedTable(s.outbox)...)
+		state.Findings.Append(rules.DroppedTable(s.outbox)...)
 	}
 
 	return state, nil
@@ -96,7 +96,7 @@ func readSchemaState(ctx context.Context, s *session, inbox bool) (state SchemaS
 // MigrationScript returns the SQL of all migrations for the request, without connecting.
 func (a *App) MigrationScript(inbox bool) string {
 	outbox := a.cfg.Request.Propose()
-	outbox.Table.Schema = cmp.Or(outbox.Table.Schema, config.DefaultTable.Schema)
+	outbox.Table.Schema = cmp.Or(outbox.Table.Schema, definition.DefaultTable.Schema)
 
 	set := catalog.Migrations(outbox)
 	if inbox {
@@ -106,7 +106,7 @@ func (a *App) MigrationScript(inbox bool) string {
 	script := set.Script()
 
 	// CREATE SCHEMA requires a privilege on the database even if the schema exists.
-	if set.Schema != config.DefaultTable.Schema {
+	if set.Schema != definition.DefaultTable.Schema {
 		script = "CREATE SCHEMA IF NOT EXISTS " + pg.QuoteIdentifier(set.Schema) + ";\n" + script
 	}
 

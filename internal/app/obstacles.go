@@ -6,7 +6,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
 
 // obstaclesTimeout keeps an unresponsive server from delaying the error that is known already.
@@ -18,7 +18,7 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 	ctx, cancel := context.WithTimeout(ctx, obstaclesTimeout)
 	defer cancel()
 
-	var failures preflight.Findings
+	var failures rules.Findings
 
 	if fault.Is(cause, fault.CodeNotSetUp) {
 		if plan, _ := a.SetUp(ctx, setup.Options{}, nil); plan != nil {
@@ -41,7 +41,7 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 	a.logObstacles(failures)
 }
 
-func (a *App) logObstacles(failures preflight.Findings) {
+func (a *App) logObstacles(failures rules.Findings) {
 	for _, finding := range failures {
 		a.cfg.Log.Error("cannot start", "finding", finding.Message, "hint", finding.Fix, "code", finding.Code)
 	}

@@ -7,15 +7,15 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/show"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/lookup"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -65,12 +65,12 @@ func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
 			return err
 		}
 
-		var stream *jsadmin.Reader
+		var reader *stream.Reader
 		if s.nats != nil {
-			stream = new(s.nats.Reader(s.outbox.Stream))
+			reader = new(s.nats.Reader(s.outbox.Stream))
 		}
 
-		return reconcile.Wait(ctx, s.conn, stream, s.outbox, timeout)
+		return reconcile.Wait(ctx, s.conn, reader, s.outbox, timeout)
 	})
 	if errors.Is(err, reconcile.ErrNotDelivered) {
 		return a.explainTimeout(ctx, err)
@@ -90,11 +90,11 @@ func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, erro
 	})
 }
 
-// Show is [lookup.Find]. If NATS fails or the stream is missing, it returns that error together with what
+// Show is [show.Find]. If NATS fails or the stream is missing, it returns that error together with what
 // PostgreSQL knows.
-func (a *App) Show(ctx context.Context, opts lookup.Options) ([]*lookup.Event, error) {
-	find := func(s *session) ([]*lookup.Event, error) {
-		return lookup.Find(ctx, s.conn, s.nats, s.outbox, opts)
+func (a *App) Show(ctx context.Context, opts show.Options) ([]*show.Event, error) {
+	find := func(s *session) ([]*show.Event, error) {
+		return show.Find(ctx, s.conn, s.nats, s.outbox, opts)
 	}
 
 	events, natsErr := onLedger(ctx, a, a.loadMigrated, withNATS, find)
@@ -116,8 +116,8 @@ func (a *App) Show(ctx context.Context, opts lookup.Options) ([]*lookup.Event, e
 	return events, cmp.Or(err, natsErr)
 }
 
-// loadMigrated is for the operations that have no preflight of their own.
-func (a *App) loadMigrated(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+// loadMigrated is for the operations that do not evaluate the rules themselves.
+func (a *App) loadMigrated(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
 	outbox, err := a.loadStored(ctx, conn)
 	if err != nil {
 		return outbox, err
@@ -128,7 +128,7 @@ func (a *App) loadMigrated(ctx context.Context, conn *pg.Conn) (config.Outbox, e
 		return outbox, err
 	}
 
-	return outbox, preflight.Schema(schema, outbox.Command("migrate up")).Fault()
+	return outbox, rules.Schema(schema, outbox.Command("migrate up")).Fault()
 }
 
 // DeadLetters returns all open dead letters, oldest first.

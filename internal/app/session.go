@@ -5,11 +5,11 @@ import (
 	"context"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
 // optionalDialTimeout bounds the attempt to reach NATS for an operation that can do without it.
@@ -26,11 +26,11 @@ const (
 
 // session is the definition and the connections of one operation.
 type session struct {
-	outbox config.Outbox
+	outbox definition.Outbox
 	conn   *pg.Conn
 
 	// nats is nil if the operation does without it.
-	nats *jsadmin.Client
+	nats *stream.Client
 }
 
 // stream returns the reader of the outbox's stream.
@@ -59,7 +59,7 @@ func (s *session) checkIdentity(ctx context.Context) error {
 	}
 
 	// A missing table or privilege has a better explanation, and would stop recover too.
-	return cmp.Or(preflight.Recoverable(ctx, s.conn, s.outbox), err)
+	return cmp.Or(rules.Recoverable(ctx, s.conn, s.outbox), err)
 }
 
 // onLedger is inSession for work that relies on the ledger or writes to it. It fails unless the ledger describes
@@ -108,24 +108,24 @@ func (a *App) run(ctx context.Context, load loader, use natsUse, work func(*sess
 }
 
 // loadOnce returns a definition without keeping a connection.
-func (a *App) loadOnce(ctx context.Context, load loader) (config.Outbox, error) {
-	return inSession(ctx, a, load, withoutNATS, func(s *session) (config.Outbox, error) { return s.outbox, nil })
+func (a *App) loadOnce(ctx context.Context, load loader) (definition.Outbox, error) {
+	return inSession(ctx, a, load, withoutNATS, func(s *session) (definition.Outbox, error) { return s.outbox, nil })
 }
 
 func (a *App) connect(ctx context.Context) (*pg.Conn, error) {
 	return pg.Connect(ctx, a.cfg.Postgres, a.applicationName())
 }
 
-func (a *App) dial(ctx context.Context, use natsUse) (*jsadmin.Client, error) {
+func (a *App) dial(ctx context.Context, use natsUse) (*stream.Client, error) {
 	switch use {
 	case withNATS:
-		return jsadmin.Dial(ctx, a.cfg.NATS)
+		return stream.Dial(ctx, a.cfg.NATS)
 
 	case withNATSIfReachable:
 		ctx, cancel := context.WithTimeout(ctx, optionalDialTimeout)
 		defer cancel()
 
-		client, _ := jsadmin.Dial(ctx, a.cfg.NATS) // The client is nil after an error.
+		client, _ := stream.Dial(ctx, a.cfg.NATS) // The client is nil after an error.
 
 		return client, nil
 

@@ -7,7 +7,6 @@ import (
 	"github.com/jackc/pgerrcode"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -81,12 +80,12 @@ func (a *App) SetUpAndLog(ctx context.Context, opts setup.Options) error {
 func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, error) {
 	request := a.cfg.Request
 
-	load := func(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+	load := func(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
 		if err := a.checkStateOwner(ctx, conn); err != nil {
-			return config.Outbox{}, err
+			return definition.Outbox{}, err
 		}
 
-		outbox, err := a.selectOutbox(ctx, conn, config.Request{Slot: request.Slot, StateSchema: request.StateSchema})
+		outbox, err := a.selectOutbox(ctx, conn, definition.Request{Slot: request.Slot, StateSchema: request.StateSchema})
 		if err != nil {
 			return outbox, err
 		}
@@ -111,16 +110,16 @@ func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, err
 }
 
 // loadForRemoval requires a name if there are several outboxes: whoever forgets it may mean another.
-func (a *App) loadForRemoval(ctx context.Context, conn *pg.Conn) (config.Outbox, error) {
+func (a *App) loadForRemoval(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
 	request := a.cfg.Request
 
 	outboxes, err := definition.List(ctx, conn, request.Schema())
 	if err != nil {
-		return config.Outbox{}, err
+		return definition.Outbox{}, err
 	}
 
 	if len(outboxes) > 1 && request.Slot == "" {
-		return config.Outbox{}, definition.AmbiguityError(outboxes)
+		return definition.Outbox{}, definition.AmbiguityError(outboxes)
 	}
 
 	return a.selectOutbox(ctx, conn, request)
@@ -173,7 +172,7 @@ func (a *App) Slot(ctx context.Context) (*slot.Info, error) {
 	})
 }
 
-func missingSlotError(outbox config.Outbox) error {
+func missingSlotError(outbox definition.Outbox) error {
 	return fault.NewOperator(fault.CodeSlotMissing, "slot "+outbox.Slot+" does not exist", outbox.Command("status"), nil)
 }
 

@@ -10,12 +10,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -40,7 +40,7 @@ type StartOptions struct {
 	Expose func(*status.Monitor) (withdraw func(), err error)
 
 	// OnLoad, if not nil, is called when the definition has been loaded. Its error ends Start.
-	OnLoad func(config.Outbox) error
+	OnLoad func(definition.Outbox) error
 
 	// Version and Revision identify the build. LogAttrs are added to the first log record.
 	Version  string
@@ -98,7 +98,7 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 
 	var isPrepared atomic.Bool
 
-	err = fwd.Run(ctx, func(ctx context.Context) (config.Outbox, error) {
+	err = fwd.Run(ctx, func(ctx context.Context) (definition.Outbox, error) {
 		outbox, err := a.prepare(ctx, opts)
 		isPrepared.Store(err == nil)
 
@@ -139,13 +139,13 @@ func (a *App) newForwarder(db *pg.Pool, opts StartOptions) (*forwarder.Forwarder
 }
 
 // prepare returns the definition with which a forwarder begins.
-func (a *App) prepare(ctx context.Context, opts StartOptions) (config.Outbox, error) {
+func (a *App) prepare(ctx context.Context, opts StartOptions) (definition.Outbox, error) {
 	if opts.AutoSetup {
 		// Whether a lost slot is replaced is up to the forwarder.
 		opts.Setup.NoReplacement = true
 
 		if err := a.SetUpAndLog(ctx, opts.Setup); err != nil {
-			return config.Outbox{}, err
+			return definition.Outbox{}, err
 		}
 	}
 
@@ -203,7 +203,7 @@ func (a *App) Tail(ctx context.Context, show func(*sink.Message) (more bool)) er
 }
 
 // Check is [check.All]. It works from the request if no outbox is defined.
-func (a *App) Check(ctx context.Context, acceptNewCluster bool) (preflight.Findings, error) {
+func (a *App) Check(ctx context.Context, acceptNewCluster bool) (rules.Findings, error) {
 	return check.All(ctx, check.Config{
 		Postgres:         a.cfg.Postgres,
 		NATS:             a.cfg.NATS,
@@ -213,6 +213,6 @@ func (a *App) Check(ctx context.Context, acceptNewCluster bool) (preflight.Findi
 }
 
 // Definition returns the stored definition or, if there is none, the one that setup would store.
-func (a *App) Definition(ctx context.Context) (config.Outbox, error) {
+func (a *App) Definition(ctx context.Context) (definition.Outbox, error) {
 	return a.loadOnce(ctx, a.loadIfDefined)
 }

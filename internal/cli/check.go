@@ -7,7 +7,7 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
@@ -51,7 +51,7 @@ func (c *checkCommand) run(ctx context.Context, inv *invocation) error {
 	return inv.out.printReport(document, formatDefinition(definition)+formatFindings(findings), failure)
 }
 
-func formatFindings(findings preflight.Findings) string {
+func formatFindings(findings rules.Findings) string {
 	var text strings.Builder
 	for _, finding := range findings {
 		text.WriteString(finding.String())

@@ -13,7 +13,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
 
 // console writes results to standard output, and logs and errors to standard error.
@@ -131,7 +131,7 @@ func (c *console) printProblem(label, message, hint string) {
 	if c.logsJSON() {
 		log := slog.New(slog.NewJSONHandler(c.stderr, nil))
 
-		if label == string(preflight.LevelWarn) {
+		if label == string(rules.LevelWarn) {
 			log.Warn("outbox-cdc", "warning", message, "hint", hint)
 		} else {
 			log.Error("outbox-cdc", "error", message, "hint", hint)

@@ -7,7 +7,7 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
@@ -23,7 +23,7 @@ func valueFlag[T any](dst *T, name, defaultText string, parse parser[T], usage s
 			return errCredentials
 		}
 
-		value.word = config.QuoteShell(text)
+		value.word = definition.QuoteShell(text)
 		*dst, err = parse(text)
 
 		return err
@@ -143,12 +143,12 @@ func parseError(flag urfave.Flag) error {
 }
 
 // readTypedFlags returns the flags that have been set so far, except for Booleans that are false.
-func readTypedFlags(c *urfave.Context) (flags []config.Flag) {
+func readTypedFlags(c *urfave.Context) (flags []definition.Flag) {
 	for _, name := range c.LocalFlagNames() {
 		if value, ok := c.Generic(name).(*flagValue); ok {
-			flags = append(flags, config.Flag{Name: name, Word: value.word})
+			flags = append(flags, definition.Flag{Name: name, Word: value.word})
 		} else if c.Bool(name) {
-			flags = append(flags, config.Flag{Name: name})
+			flags = append(flags, definition.Flag{Name: name})
 		}
 	}
 

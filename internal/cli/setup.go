@@ -9,7 +9,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -125,7 +125,7 @@ func (c *setupCommand) runUpdate(ctx context.Context, inv *invocation, options s
 	var lines []string
 	for _, change := range update.Changes {
 		lines = append(lines, fmt.Sprintf("definition %s: --%s %s becomes %s",
-			name, change.Setting, config.QuoteShell(change.Old), config.QuoteShell(change.New)))
+			name, change.Setting, definition.QuoteShell(change.Old), definition.QuoteShell(change.New)))
 	}
 	if len(lines) == 0 {
 		lines = []string{"definition " + name + ": unchanged"}
@@ -137,7 +137,7 @@ func (c *setupCommand) runUpdate(ctx context.Context, inv *invocation, options s
 	}
 
 	// An empty list must be encoded as [], not as null.
-	changes := append([]config.Difference{}, update.Changes...)
+	changes := append([]definition.Difference{}, update.Changes...)
 
 	return inv.out.printResult(map[string]any{"changes": changes, "ok": true}, text)
 }
@@ -177,7 +177,7 @@ func (s *setupFlags) options(inv *invocation) (options setup.Options, err error)
 	setupOnly := new(setupFlags).flags()
 
 	for _, flag := range inv.typedFlags {
-		if findFlag(setupOnly, flag.Name) != nil || flag.Name == "dry-run" || flag.Name == config.SettingStream {
+		if findFlag(setupOnly, flag.Name) != nil || flag.Name == "dry-run" || flag.Name == definition.SettingStream {
 			options.TypedFlags = append(options.TypedFlags, flag)
 		}
 	}

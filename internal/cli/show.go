@@ -5,8 +5,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/show"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/lookup"
 )
 
 const defaultShowLimit = 20
@@ -43,7 +43,7 @@ func (c *showCommand) run(ctx context.Context, inv *invocation) error {
 		return fault.NewUsage("show requires either --event-id or --aggregate", "outbox-cdc show --help")
 	}
 
-	events, showErr := inv.app.Show(ctx, lookup.Options{Selection: selection, Limit: c.limit})
+	events, showErr := inv.app.Show(ctx, show.Options{Selection: selection, Limit: c.limit})
 	if len(events) == 0 {
 		return showErr
 	}
@@ -64,7 +64,7 @@ func (c *showCommand) run(ctx context.Context, inv *invocation) error {
 	return showErr
 }
 
-func formatEvent(event *lookup.Event) string {
+func formatEvent(event *show.Event) string {
 	fields := &fieldList{indent: "  ", labelWidth: 11}
 
 	if event.Reason != "" {

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 func TestStatusReportsAnIncidentUntilAccepted(t *testing.T) {
@@ -25,7 +25,7 @@ func TestStatusReportsAnIncidentUntilAccepted(t *testing.T) {
 	var document status.Document
 	must(t, json.Unmarshal([]byte(stdout), &document))
 
-	if document.Verdict.Code != "incident" || document.Incidents.Events(receipt.Lost) != 2 {
+	if document.Verdict.Code != "incident" || document.Incidents.Events(ledger.Lost) != 2 {
 		t.Fatalf("want the verdict incident and 2 lost events: %s", stdout)
 	}
 	if got := document.Incidents[0].EventIDs; !slices.Equal(got, []string{"first", "second"}) {

@@ -14,7 +14,6 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -29,9 +28,9 @@ const listSQL = `
 
 // List returns the outboxes that are defined in a state schema, ordered by name. There are none if the
 // schema or its tables do not exist. A definition that this release cannot read, such as one that a later
-// release has written, is listed with [config.Outbox.Unreadable] set.
-func List(ctx context.Context, conn *pg.Conn, schema string) ([]config.Outbox, error) {
-	table := config.Outbox{StateSchema: schema}.DefinitionTable()
+// release has written, is listed with [Outbox.Unreadable] set.
+func List(ctx context.Context, conn *pg.Conn, schema string) ([]Outbox, error) {
+	table := Outbox{StateSchema: schema}.DefinitionTable()
 
 	var data bytes.Buffer
 
@@ -50,7 +49,7 @@ func List(ctx context.Context, conn *pg.Conn, schema string) ([]config.Outbox, e
 		return nil, fmt.Errorf("read %s: %w", table, err)
 	}
 
-	outboxes := make([]config.Outbox, len(records))
+	outboxes := make([]Outbox, len(records))
 	for i, record := range records {
 		if outboxes[i], err = parseRecord(schema, record); err != nil {
 			message := fmt.Sprintf("the definition of outbox %s in %s is invalid", record[columnSlot], table)
@@ -60,7 +59,7 @@ func List(ctx context.Context, conn *pg.Conn, schema string) ([]config.Outbox, e
 		}
 	}
 
-	slices.SortFunc(outboxes, func(a, b config.Outbox) int { return cmp.Compare(a.Slot, b.Slot) })
+	slices.SortFunc(outboxes, func(a, b Outbox) int { return cmp.Compare(a.Slot, b.Slot) })
 
 	return outboxes, nil
 }
@@ -97,8 +96,8 @@ const (
 )
 
 // parseRecord parses a row of listSQL.
-func parseRecord(schema string, record []string) (config.Outbox, error) {
-	outbox := config.Outbox{
+func parseRecord(schema string, record []string) (Outbox, error) {
+	outbox := Outbox{
 		Slot:        record[columnSlot],
 		StateSchema: schema,
 		Table:       decode.TableName{Schema: record[columnTableSchema], Name: record[columnTableName]},
@@ -106,11 +105,11 @@ func parseRecord(schema string, record []string) (config.Outbox, error) {
 		Stream:      record[columnStream],
 		Subject:     record[columnSubject],
 		Source:      record[columnSource],
-		Phase:       config.Stored,
+		Phase:       Stored,
 	}
 
 	if record[columnRemoving] == "t" {
-		outbox.Phase = config.Removing
+		outbox.Phase = Removing
 	}
 
 	var err error
@@ -127,13 +126,13 @@ func parseRecord(schema string, record []string) (config.Outbox, error) {
 	}
 
 	if zone := record[columnTimeZone]; zone != "" {
-		if outbox.Columns.Time.Zone, err = config.ParseTimeZone(zone); err != nil {
+		if outbox.Columns.Time.Zone, err = ParseTimeZone(zone); err != nil {
 			return outbox, fmt.Errorf("time zone %q: %w", zone, err)
 		}
 	}
 
 	if unit := record[columnTimeUnit]; unit != "" {
-		if outbox.Columns.Time.Unit, err = config.ParseTimeUnit(unit); err != nil {
+		if outbox.Columns.Time.Unit, err = ParseTimeUnit(unit); err != nil {
 			return outbox, fmt.Errorf("time unit %q: %w", unit, err)
 		}
 	}
@@ -185,7 +184,7 @@ const otherSchemasSQL = `
 	  AND (has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')) = $2
 	ORDER BY 1`
 
-func listOtherSchemas(ctx context.Context, conn *pg.Conn, outbox config.Outbox, readable bool) ([]string, error) {
+func listOtherSchemas(ctx context.Context, conn *pg.Conn, outbox Outbox, readable bool) ([]string, error) {
 	rows, _ := conn.Query(ctx, otherSchemasSQL, outbox.StateSchema, readable) // CollectRows returns the error.
 
 	schemas, err := pgx.CollectRows(rows, pgx.RowTo[string])
@@ -197,7 +196,7 @@ func listOtherSchemas(ctx context.Context, conn *pg.Conn, outbox config.Outbox, 
 }
 
 // UnreadableSchemas returns the other state schemas, whose outboxes [Others] cannot list.
-func UnreadableSchemas(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]string, error) {
+func UnreadableSchemas(ctx context.Context, conn *pg.Conn, outbox Outbox) ([]string, error) {
 	return listOtherSchemas(ctx, conn, outbox, false)
 }
 
@@ -206,12 +205,12 @@ func UnreadableSchemas(ctx context.Context, conn *pg.Conn, outbox config.Outbox)
 //
 // Any role may have created such a schema. Its definitions are a reason for caution, but no statement may
 // be run on the objects that they name.
-func Others(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]config.Outbox, error) {
+func Others(ctx context.Context, conn *pg.Conn, outbox Outbox) ([]Outbox, error) {
 	others, err := List(ctx, conn, outbox.StateSchema)
 	if err != nil {
 		return nil, err
 	}
-	others = slices.DeleteFunc(others, func(other config.Outbox) bool { return other.Slot == outbox.Slot })
+	others = slices.DeleteFunc(others, func(other Outbox) bool { return other.Slot == outbox.Slot })
 
 	schemas, err := listOtherSchemas(ctx, conn, outbox, true)
 	if err != nil {

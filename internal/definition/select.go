@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -18,19 +17,19 @@ import (
 //
 // If no outbox is defined at all, the error has the code [fault.CodeNotSetUp]. If only others are, it
 // has the code [fault.CodeOutboxUnknown].
-func Select(outboxes []config.Outbox, request config.Request) (config.Outbox, error) {
+func Select(outboxes []Outbox, request Request) (Outbox, error) {
 	if len(outboxes) == 0 {
 		// The suggested command has to be valid.
 		if err := request.Propose().Validate(); err != nil {
-			return config.Outbox{}, err
+			return Outbox{}, err
 		}
 
 		message := fmt.Sprintf("no outbox is defined in schema %s of this database", request.Schema())
 
-		return config.Outbox{}, fault.NewOperator(fault.CodeNotSetUp, message, request.Propose().Command("setup"), nil)
+		return Outbox{}, fault.NewOperator(fault.CodeNotSetUp, message, request.Propose().Command("setup"), nil)
 	}
 
-	name := cmp.Or(request.Slot, config.DefaultSlot)
+	name := cmp.Or(request.Slot, DefaultSlot)
 	if outbox, found := find(outboxes, name); found {
 		return outbox, request.Assert(outbox)
 	}
@@ -38,17 +37,17 @@ func Select(outboxes []config.Outbox, request config.Request) (config.Outbox, er
 	err := fault.NewUsage(fmt.Sprintf("there is no outbox %s; this database has: %s", name, listNames(outboxes)), hintName)
 	err.Code = fault.CodeOutboxUnknown
 
-	return config.Outbox{}, err
+	return Outbox{}, err
 }
 
 const hintName = "name one of them with --slot"
 
 // AmbiguityError returns the usage error for a request that names none of several outboxes.
-func AmbiguityError(outboxes []config.Outbox) error {
+func AmbiguityError(outboxes []Outbox) error {
 	return fault.NewUsage("this database has several outboxes: "+listNames(outboxes), hintName)
 }
 
-func listNames(outboxes []config.Outbox) string {
+func listNames(outboxes []Outbox) string {
 	names := make([]string, len(outboxes))
 	for i, outbox := range outboxes {
 		names[i] = outbox.Slot
@@ -57,10 +56,10 @@ func listNames(outboxes []config.Outbox) string {
 	return strings.Join(names, ", ")
 }
 
-func find(outboxes []config.Outbox, slot string) (config.Outbox, bool) {
-	i := slices.IndexFunc(outboxes, func(outbox config.Outbox) bool { return outbox.Slot == slot })
+func find(outboxes []Outbox, slot string) (Outbox, bool) {
+	i := slices.IndexFunc(outboxes, func(outbox Outbox) bool { return outbox.Slot == slot })
 	if i < 0 {
-		return config.Outbox{}, false
+		return Outbox{}, false
 	}
 
 	return outboxes[i], true
@@ -68,7 +67,7 @@ func find(outboxes []config.Outbox, slot string) (config.Outbox, bool) {
 
 // Reload returns the current definition of an outbox that was loaded earlier. If it has been removed
 // since, or is being removed, the error has the code [fault.CodeOutboxRemoved].
-func Reload(ctx context.Context, conn *pg.Conn, earlier config.Outbox) (config.Outbox, error) {
+func Reload(ctx context.Context, conn *pg.Conn, earlier Outbox) (Outbox, error) {
 	outboxes, err := List(ctx, conn, earlier.StateSchema)
 	if err != nil {
 		return earlier, err
@@ -79,9 +78,9 @@ func Reload(ctx context.Context, conn *pg.Conn, earlier config.Outbox) (config.O
 		return earlier, current.Unreadable
 	}
 
-	if _, isAnother := config.FixedDifference(earlier, current); !found || isAnother {
+	if _, isAnother := FixedDifference(earlier, current); !found || isAnother {
 		message := fmt.Sprintf("outbox %s has been uninstalled", earlier.Slot)
-		list := config.Outbox{StateSchema: earlier.StateSchema, Phase: config.Stored}.Command("status")
+		list := Outbox{StateSchema: earlier.StateSchema, Phase: Stored}.Command("status")
 
 		return earlier, fault.NewOperator(fault.CodeOutboxRemoved, message, list, nil)
 	}
@@ -91,8 +90,8 @@ func Reload(ctx context.Context, conn *pg.Conn, earlier config.Outbox) (config.O
 
 // RefuseUnusable returns an error with the code [fault.CodeOutboxRemoved] if the outbox is being removed,
 // and otherwise why its definition is unreadable, if it is.
-func RefuseUnusable(outbox config.Outbox) error {
-	if outbox.Phase != config.Removing {
+func RefuseUnusable(outbox Outbox) error {
+	if outbox.Phase != Removing {
 		return outbox.Unreadable
 	}
 

@@ -7,7 +7,6 @@ import (
 	"maps"
 	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -41,7 +40,7 @@ WHERE slot <> %s AND source IN (SELECT source FROM %s WHERE table_class::oid = p
 
 // InsertSQL returns the statement that stores a new definition, with the columns that its table has by then. It
 // violates a unique constraint if the slot or the source is taken.
-func InsertSQL(o config.Outbox) string {
+func InsertSQL(o Outbox) string {
 	quote := pg.QuoteLiteral
 
 	return fmt.Sprintf(insertSQL, o.DefinitionTable().Sanitize(),
@@ -49,7 +48,7 @@ func InsertSQL(o config.Outbox) string {
 }
 
 // UpdateSQL returns the statements that [Update] runs.
-func UpdateSQL(before, after config.Outbox) string {
+func UpdateSQL(before, after Outbox) string {
 	definitions := before.DefinitionTable().Sanitize()
 	slot := pg.QuoteLiteral(before.Slot)
 
@@ -63,11 +62,11 @@ func UpdateSQL(before, after config.Outbox) string {
 	return fmt.Sprintf(renameOthersSQL, definitions, tableValues(after), slot, sources, pg.QuoteLiteral(after.Table.Sanitize())) + update
 }
 
-func tableValues(o config.Outbox) string {
+func tableValues(o Outbox) string {
 	return pg.QuoteLiteral(o.Table.Schema) + ", " + pg.QuoteLiteral(o.Table.Name)
 }
 
-func changeableValues(o config.Outbox) string {
+func changeableValues(o Outbox) string {
 	quote := pg.QuoteLiteral
 
 	// A nil map would be encoded as null.
@@ -80,8 +79,8 @@ func changeableValues(o config.Outbox) string {
 		quote(encodeMapping(o.Columns)),
 		quote(string(encodedFormer)),
 		quote(string(o.Columns.PayloadType)),
-		quote(config.FormatTimeZone(o.Columns.Time.Zone)),
-		quote(config.FormatTimeUnit(o.Columns.Time.Unit)),
+		quote(FormatTimeZone(o.Columns.Time.Zone)),
+		quote(FormatTimeUnit(o.Columns.Time.Unit)),
 		quote(o.Subject),
 		quote(o.Format.String()),
 	}, ", ")
@@ -89,7 +88,7 @@ func changeableValues(o config.Outbox) string {
 
 // Update changes the name of the table, the columns, how they are read, the subject and the format. It fails with
 // a transient error if the definition has changed since it was read.
-func Update(ctx context.Context, conn *pg.Conn, before, after config.Outbox) error {
+func Update(ctx context.Context, conn *pg.Conn, before, after Outbox) error {
 	result, err := conn.Exec(ctx, UpdateSQL(before, after))
 	if err != nil {
 		return fmt.Errorf("update the definition of outbox %s: %w", before.Slot, err)
@@ -108,7 +107,7 @@ const (
 )
 
 // SetRemoving marks an outbox as being removed, which stops its forwarders, or withdraws the mark.
-func SetRemoving(ctx context.Context, conn *pg.Conn, outbox config.Outbox, removing bool) error {
+func SetRemoving(ctx context.Context, conn *pg.Conn, outbox Outbox, removing bool) error {
 	if _, err := conn.Exec(ctx, fmt.Sprintf(setRemovingSQL, outbox.DefinitionTable().Sanitize()), outbox.Slot, removing); err != nil {
 		return fmt.Errorf("mark outbox %s: %w", outbox.Slot, err)
 	}
@@ -117,7 +116,7 @@ func SetRemoving(ctx context.Context, conn *pg.Conn, outbox config.Outbox, remov
 }
 
 // Delete deletes a definition.
-func Delete(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+func Delete(ctx context.Context, conn *pg.Conn, outbox Outbox) error {
 	if _, err := conn.Exec(ctx, fmt.Sprintf(deleteSQL, outbox.DefinitionTable().Sanitize()), outbox.Slot); err != nil {
 		return fmt.Errorf("delete the definition of outbox %s: %w", outbox.Slot, err)
 	}

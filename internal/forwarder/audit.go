@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 const (
@@ -23,7 +23,7 @@ const (
 // auditor periodically searches for gaps: rows that the slot has passed but no receipt names.
 type auditor struct {
 	table    outboxTable
-	receipts *receipt.Recorder
+	receipts *ledger.Recorder
 	status   *statusTracker
 	log      *slog.Logger
 

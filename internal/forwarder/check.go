@@ -7,17 +7,17 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // Rehearse writes to each table that a leader writes to. The caller must roll back tx, a transaction of conn.
-func Rehearse(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox config.Outbox) error {
+func Rehearse(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox definition.Outbox) error {
 	outbox = outbox.StandIn()
 
-	if err := rehearseReceipts(ctx, receipt.NewLedger(tx, outbox)); err != nil {
+	if err := rehearseReceipts(ctx, ledger.New(tx, outbox)); err != nil {
 		return err
 	}
 
@@ -36,18 +36,18 @@ func Rehearse(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox config.Outbo
 	return err
 }
 
-func rehearseReceipts(ctx context.Context, ledger receipt.Ledger) error {
-	first := receipt.Receipt{Number: 1, Events: []receipt.Event{{ID: ledger.Source}}}
+func rehearseReceipts(ctx context.Context, receipts ledger.Ledger) error {
+	first := ledger.Receipt{Number: 1, Events: []ledger.Event{{ID: receipts.Source}}}
 
-	if err := ledger.Append(ctx, first); err != nil {
+	if err := receipts.Append(ctx, first); err != nil {
 		return err
 	}
-	if err := ledger.Rewind(ctx, receipt.Comparison{Newest: first}, receipt.Owed); err != nil {
+	if err := receipts.Rewind(ctx, ledger.Comparison{Newest: first}, ledger.Owed); err != nil {
 		return err
 	}
-	if err := ledger.SaveAudit(ctx, receipt.SourceState{Phase: receipt.PhaseNew}); err != nil {
+	if err := receipts.SaveAudit(ctx, ledger.SourceState{Phase: ledger.PhaseNew}); err != nil {
 		return err
 	}
 
-	return ledger.ReportLeader(ctx, receipt.LeaderReport{}, 0)
+	return receipts.ReportLeader(ctx, ledger.LeaderReport{}, 0)
 }

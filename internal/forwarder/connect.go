@@ -5,10 +5,10 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -27,7 +27,7 @@ func newDependencies(cfg *Config, status *statusTracker, log *slog.Logger) depen
 		setup:       &sqlSetupChecker{db: db, outbox: &cfg.Outbox},
 		table:       &sqlOutboxTable{db: db, outbox: &cfg.Outbox, auditor: auditor, log: log},
 		deadLetters: &sqlDeadLetterStore{db: db, outbox: &cfg.Outbox},
-		ledger:      receipt.NewLedger(db, cfg.Outbox),
+		ledger:      ledger.New(db, cfg.Outbox),
 	}
 }
 
@@ -40,7 +40,7 @@ type serverConnector struct {
 	log    *slog.Logger
 }
 
-func (c *serverConnector) openStream(ctx context.Context) (stream, error) {
+func (c *serverConnector) openStream(ctx context.Context) (streamConn, error) {
 	publisher, err := sink.NewPublisher(ctx, sink.PublisherConfig{
 		Client:      c.cfg.NATS,
 		Stream:      c.cfg.Stream,
@@ -55,16 +55,16 @@ func (c *serverConnector) openStream(ctx context.Context) (stream, error) {
 
 	c.status.hasUsedNATS.Store(true)
 
-	reader := jsadmin.NewReader(publisher.Client(), c.cfg.Stream)
+	reader := stream.NewReader(publisher.Client(), c.cfg.Stream)
 
 	return natsStream{Publisher: publisher, Reader: reader}, nil
 }
 
-func (c *serverConnector) warnNoBatches(stream sink.StreamStatus) {
+func (c *serverConnector) warnNoBatches(status sink.StreamStatus) {
 	c.log.Warn("the stream allows no batches, so events are published one at a time, which is slow",
-		"stream", stream.Name,
-		"server_version", stream.ServerVersion,
-		"hint", stream.BatchHint())
+		"stream", status.Name,
+		"server_version", status.ServerVersion,
+		"hint", status.BatchHint())
 }
 
 func (c *serverConnector) openReplication(ctx context.Context) (replicationConn, error) {
@@ -97,5 +97,5 @@ func (a replicationAdapter) Start(ctx context.Context, opts replication.StartOpt
 // natsStream implements stream. It publishes and reads back over the same connection.
 type natsStream struct {
 	*sink.Publisher
-	jsadmin.Reader
+	stream.Reader
 }

@@ -6,7 +6,7 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -82,7 +82,7 @@ func (p *publisher) unhandledPoison(e *entry) *sink.Poison {
 
 // deadLetterWriter applies the configured policy to the poison events of one session.
 type deadLetterWriter struct {
-	outbox       config.Outbox
+	outbox       definition.Outbox
 	store        deadLetterStore
 	halt         bool
 	source       string
@@ -109,7 +109,7 @@ func (w *deadLetterWriter) write(ctx context.Context, poisoned []*entry) (pglogr
 	return w.store.storeDeadLetters(ctx, batch)
 }
 
-func haltError(outbox config.Outbox, e *entry) error {
+func haltError(outbox definition.Outbox, e *entry) error {
 	message := fmt.Sprintf("event %q at position %s can never be published: %s", e.displayID(), e.event.Position, e.poison.Reason)
 	hint := outbox.Command("start --on-poison dead-letter") + " # once, to skip this event"
 

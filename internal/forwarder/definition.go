@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -17,7 +17,7 @@ import (
 var errRedefined = fault.NewTransient("the definition of the outbox has changed", "", nil)
 
 // define must not be called while a session is running.
-func (f *Forwarder) define(outbox config.Outbox) error {
+func (f *Forwarder) define(outbox definition.Outbox) error {
 	template, err := sink.ParseTemplate(outbox.Subject, outbox.Columns)
 	if err != nil {
 		return fault.NewUsage("--subject: "+err.Error(), "")
@@ -43,7 +43,7 @@ func (f *Forwarder) forward(ctx context.Context) error {
 			return err
 		}
 
-		differences := config.Differences(f.cfg.Outbox, current)
+		differences := definition.Differences(f.cfg.Outbox, current)
 		if err != nil || len(differences) == 0 {
 			return sessionErr
 		}
@@ -79,8 +79,8 @@ func (f *Forwarder) verifyDefinition(ctx context.Context) error {
 	return compareDefinitions(f.cfg.Outbox, current)
 }
 
-func compareDefinitions(used, stored config.Outbox) error {
-	if len(config.Differences(used, stored)) > 0 {
+func compareDefinitions(used, stored definition.Outbox) error {
+	if len(definition.Differences(used, stored)) > 0 {
 		return errRedefined
 	}
 

@@ -9,27 +9,27 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) receipt.SlotOutcome {
+func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) ledger.SlotOutcome {
 	switch {
 	case health != slot.Usable:
-		return receipt.SlotLost
+		return ledger.SlotLost
 	case confirmedLSN == 0 || confirmedLSN > switchLSN:
 		// A slot has no confirmed LSN while it is being created.
-		return receipt.SlotUnknown
+		return ledger.SlotUnknown
 	default:
-		return receipt.SlotSurvived
+		return ledger.SlotSurvived
 	}
 }
 
 func (f *failover) effect() string {
 	switch f.slot {
-	case receipt.SlotSurvived:
+	case ledger.SlotSurvived:
 		return "the slot survived, and delivery resumes from it"
-	case receipt.SlotLost:
+	case ledger.SlotLost:
 		return "the slot did not survive; its replacement begins with the undelivered rows"
 	default:
 		return "the slot has been advanced or recreated since the promotion; the leader's audit finds any gap"
@@ -38,11 +38,11 @@ func (f *failover) effect() string {
 
 // failover is a promotion that this process has noticed, and what it has meant for events so far.
 type failover struct {
-	from, to receipt.Primary
+	from, to ledger.Primary
 
 	// switchLSN is where the new primary's history leaves the old primary's timeline.
 	switchLSN pglogrepl.LSN
-	slot      receipt.SlotOutcome
+	slot      ledger.SlotOutcome
 
 	// skipped counts the events that the slot resent, recovered those that recover queued, and
 	// orphaned those in the stream whose transactions are missing from the new primary.
@@ -66,8 +66,8 @@ func (f *failover) logAttrs() []any {
 }
 
 // record returns what is stored about the failover.
-func (f *failover) record() receipt.Failover {
-	return receipt.Failover{From: f.from, To: f.to, Slot: f.slot, Recovered: int64(f.recovered), Orphaned: int64(f.orphaned)}
+func (f *failover) record() ledger.Failover {
+	return ledger.Failover{From: f.from, To: f.to, Slot: f.slot, Recovered: int64(f.recovered), Orphaned: int64(f.orphaned)}
 }
 
 // detectFailover reports a failover if the server's timeline descends from that of the previous
@@ -95,12 +95,12 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 	}
 
 	previous := f.primary
-	if previous == (receipt.Primary{}) {
+	if previous == (ledger.Primary{}) {
 		// This process may have been started after the failover. Any problem with the ledger is reported later.
 		previous, _ = f.ledger.LastPrimary(ctx)
 	}
 
-	f.primary = receipt.Primary{Address: server.Address, SystemID: server.SystemID, Timeline: server.Timeline}
+	f.primary = ledger.Primary{Address: server.Address, SystemID: server.SystemID, Timeline: server.Timeline}
 	f.status.setPrimary(f.primary)
 
 	index := slices.IndexFunc(timelines.Switches, func(s decode.TimelineSwitch) bool {
@@ -156,7 +156,7 @@ func (t *statusTracker) updateFailover(modify func(*failover)) {
 func (t *statusTracker) countRecovered(stored []*entry) {
 	t.updateFailover(func(f *failover) {
 		for _, e := range stored {
-			if e.event.Republished == string(receipt.ReasonRecover) {
+			if e.event.Republished == string(ledger.ReasonRecover) {
 				f.recovered++
 			}
 		}

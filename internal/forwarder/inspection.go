@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
@@ -22,8 +22,8 @@ type Inspection struct {
 	// IsShuttingDown means that Err is due to a shutdown of the primary.
 	IsShuttingDown bool
 
-	Outbox      config.Outbox
-	Findings    preflight.Findings
+	Outbox      definition.Outbox
+	Findings    rules.Findings
 	Fingerprint outboxtable.Fingerprint
 }
 
@@ -45,7 +45,7 @@ func (f *Forwarder) Review(inspection Inspection) {
 var errShuttingDown = &fault.Error{Class: fault.Transient, Code: fault.CodePostgresUnreachable, What: "PostgreSQL is shutting down"}
 
 // fault returns what keeps a forwarder from going on with a definition, or nil.
-func (i Inspection) fault(used config.Outbox) error {
+func (i Inspection) fault(used definition.Outbox) error {
 	if i.Err == nil {
 		if err := compareDefinitions(used, i.Outbox); err != nil {
 			return err
@@ -93,7 +93,7 @@ func (s *session) watchSetup(ctx context.Context) error {
 }
 
 // faultSince is [Inspection.fault] for the pending inspection, unless there is none or it began before a time.
-func (c inspections) faultSince(at time.Time, used config.Outbox) error {
+func (c inspections) faultSince(at time.Time, used definition.Outbox) error {
 	select {
 	case inspection := <-c:
 		if !inspection.At.Before(at) {

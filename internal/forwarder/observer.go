@@ -12,7 +12,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -86,7 +86,7 @@ func (o *publishObserver) addSpan(ctx context.Context, e *entry, ackedAt time.Ti
 func (o *publishObserver) deadLetterStored(e *entry) {
 	o.countDeadLetter(e.poison.Code)
 
-	hint := o.command("dead-letter show " + config.QuoteShell(e.id))
+	hint := o.command("dead-letter show " + definition.QuoteShell(e.id))
 	if e.displayID() != e.id {
 		hint = o.command("dead-letter list")
 	}

@@ -6,11 +6,11 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
@@ -21,7 +21,7 @@ type origin struct {
 	replication.Server
 	timelines decode.Timelines
 
-	outbox           config.Outbox
+	outbox           definition.Outbox
 	acceptNewCluster bool
 }
 
@@ -45,8 +45,8 @@ func (o *origin) source() string {
 }
 
 // session identifies this hold on the slot to the ledger.
-func (o *origin) session() receipt.Session {
-	return receipt.Session{
+func (o *origin) session() ledger.Session {
+	return ledger.Session{
 		Slot:          o.outbox.Slot,
 		WalsenderPID:  o.WalsenderPID,
 		Timeline:      o.Timeline,
@@ -73,7 +73,7 @@ func (o *origin) lostInFailover(position decode.Position) bool {
 // a clone's forwarder may publish at any time. receivedLSN is the newest commit that the slot has
 // sent. The position is zero for a message of an accepted former cluster.
 func (o *origin) validateMessage(
-	m *jsadmin.MessageInfo, systemID string, receivedLSN pglogrepl.LSN,
+	m *stream.MessageInfo, systemID string, receivedLSN pglogrepl.LSN,
 ) (decode.Position, error) {
 	if systemID != o.SystemID && o.acceptNewCluster {
 		return decode.Position{}, nil
@@ -103,9 +103,9 @@ func (o *origin) validateMessage(
 
 // validateEventAtMark verifies that the first event at or after the mark is the one that the mark
 // names. A clone of the database has the same system identifier, but different events.
-func (o *origin) validateEventAtMark(e *entry, mark receipt.Mark) error {
+func (o *origin) validateEventAtMark(e *entry, mark ledger.Mark) error {
 	idIsUnknown := mark.EventID == "" || e.lost
-	idMatches := idIsUnknown || receipt.NormalizeID(e.id) == receipt.NormalizeID(mark.EventID)
+	idMatches := idIsUnknown || ledger.NormalizeID(e.id) == ledger.NormalizeID(mark.EventID)
 
 	if e.event.Position == mark.Position && idMatches {
 		return nil
@@ -120,7 +120,7 @@ func (o *origin) validateEventAtMark(e *entry, mark receipt.Mark) error {
 }
 
 // missingEventError reports that the slot has passed the mark without sending any event at or after it.
-func (o *origin) missingEventError(mark receipt.Mark) error {
+func (o *origin) missingEventError(mark ledger.Mark) error {
 	message := fmt.Sprintf("stream %q contains event %q at position %s, but this server has no event there: "+
 		"another database has filled this stream", o.outbox.Stream, mark.EventID, mark.Position)
 

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // skipStored removes the events up to the high-water mark from the window. They are settled only
@@ -138,22 +138,22 @@ type skippedEvents struct {
 // the high-water mark may be part of a gap.
 type inference struct {
 	after  decode.Position
-	events []receipt.Event
+	events []ledger.Event
 
 	// readBack contains the events whose messages follow the missing ones. Their receipt has to wait,
 	// and the reader need not supply them again: the slot may be past them, or their rows deleted.
-	readBack []receipt.Event
+	readBack []ledger.Event
 }
 
 // take removes the events that have been collected so far, and returns each once, in order.
-func (i *inference) take() []receipt.Event {
+func (i *inference) take() []ledger.Event {
 	events := slices.Concat(i.events, i.readBack)
 	i.events = nil
 	i.readBack = nil
 
-	slices.SortStableFunc(events, func(a, b receipt.Event) int { return a.Position.Compare(b.Position) })
+	slices.SortStableFunc(events, func(a, b ledger.Event) int { return a.Position.Compare(b.Position) })
 
-	return slices.CompactFunc(events, func(a, b receipt.Event) bool { return a.Position == b.Position })
+	return slices.CompactFunc(events, func(a, b ledger.Event) bool { return a.Position == b.Position })
 }
 
 // inferReceiptsAfter starts an inference, unless one is in progress.

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -70,8 +70,8 @@ func (e *entry) isOmitted() bool {
 	return e.lost || e.hasDeadLetter
 }
 
-func (e *entry) receiptEvent() receipt.Event {
-	return receipt.Event{
+func (e *entry) receiptEvent() ledger.Event {
+	return ledger.Event{
 		ID:          e.id,
 		Position:    e.event.Position,
 		Republished: e.event.Republished,

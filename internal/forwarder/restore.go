@@ -12,7 +12,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -55,7 +55,7 @@ func (p *publisher) planRestore() (after decode.Position) {
 // advancePast moves the high-water mark past an owed event that is not published, and records the new mark
 // in a receipt. Otherwise the event would remain owed.
 func (p *publisher) advancePast(position decode.Position) {
-	p.mark.raiseToEvent(p.origin.SystemID, receipt.Event{Position: position})
+	p.mark.raiseToEvent(p.origin.SystemID, ledger.Event{Position: position})
 	p.receipts.Add(p.mark.Mark)
 }
 
@@ -69,7 +69,7 @@ type restorer struct {
 	ledger      owedLog
 	table       outboxTable
 	deadLetters deadLetterStore
-	receipts    *receipt.Recorder
+	receipts    *ledger.Recorder
 	encoder     *sink.Encoder
 	queue       *queue
 	origin      origin
@@ -97,7 +97,7 @@ type restorer struct {
 
 // owedEvent is an event of an owed receipt. One without an ID or a dead letter only stands in for a position.
 type owedEvent struct {
-	receipt.Event
+	ledger.Event
 
 	// storedAt substitutes for the commit time.
 	storedAt time.Time
@@ -112,7 +112,7 @@ func (e owedEvent) isStandIn() bool {
 }
 
 // noteRequest makes the restorer place the requests that a head of the ledger shows.
-func (r *restorer) noteRequest(head receipt.Head) {
+func (r *restorer) noteRequest(head ledger.Head) {
 	if head.RequestLSN != 0 {
 		r.requestLSN.Store(uint64(head.RequestLSN))
 	}
@@ -295,7 +295,7 @@ func (r *restorer) loadPage(ctx context.Context) error {
 }
 
 // eventsAfter returns the distinct events of the receipts after a position, in order.
-func eventsAfter(receipts []receipt.Receipt, after decode.Position) []owedEvent {
+func eventsAfter(receipts []ledger.Receipt, after decode.Position) []owedEvent {
 	var events []owedEvent
 
 	for _, r := range receipts {
@@ -306,7 +306,7 @@ func eventsAfter(receipts []receipt.Receipt, after decode.Position) []owedEvent 
 
 	// A receipt's mark may be an event that it does not list. The high-water mark has to advance that far.
 	for _, r := range receipts {
-		events = append(events, owedEvent{Event: receipt.Event{Position: r.Mark.Position}, storedAt: r.StoredAt})
+		events = append(events, owedEvent{Event: ledger.Event{Position: r.Mark.Position}, storedAt: r.StoredAt})
 	}
 
 	events = slices.DeleteFunc(events, func(e owedEvent) bool { return e.Position.Compare(after) <= 0 })
@@ -392,7 +392,7 @@ func (r *restorer) recordLost(ctx context.Context, events []owedEvent, rows []*d
 	const maxLoggedIDs = 100
 
 	var (
-		lost       []receipt.Event
+		lost       []ledger.Event
 		lostIDs    []string
 		unreplayed int
 	)
@@ -400,7 +400,7 @@ func (r *restorer) recordLost(ctx context.Context, events []owedEvent, rows []*d
 	for i, event := range events {
 		switch {
 		case rows[i] != nil, event.isStandIn(), event.isPruned, event.Position.Compare(r.stored) <= 0:
-		case receipt.Reason(event.Republished) == receipt.ReasonReplay:
+		case ledger.Reason(event.Republished) == ledger.ReasonReplay:
 			unreplayed++
 		default:
 			lost = append(lost, event.Event)
@@ -416,7 +416,7 @@ func (r *restorer) recordLost(ctx context.Context, events []owedEvent, rows []*d
 		return nil
 	}
 
-	if err := r.ledger.RecordIncident(ctx, receipt.Lost, lost); err != nil {
+	if err := r.ledger.RecordIncident(ctx, ledger.Lost, lost); err != nil {
 		return err
 	}
 

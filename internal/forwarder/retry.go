@@ -8,7 +8,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -43,7 +43,7 @@ func newRetryPolicy() *retryPolicy {
 func (r *retryPolicy) nextDelay(failure error, startedAt time.Time) (time.Duration, error) {
 	// A rollback is transient, but only a new session restores the lost messages.
 	cause := classify(failure)
-	if cause.Class != fault.Transient || errors.Is(failure, receipt.ErrRolledBack) {
+	if cause.Class != fault.Transient || errors.Is(failure, ledger.ErrRolledBack) {
 		return 0, cause
 	}
 

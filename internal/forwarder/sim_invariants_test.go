@@ -7,8 +7,8 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
@@ -40,12 +40,12 @@ type delivery struct {
 	isCopy bool
 }
 
-func deliveryOf(m jsadmin.MessageInfo) delivery {
+func deliveryOf(m stream.MessageInfo) delivery {
 	return delivery{row: strings.TrimPrefix(m.Subject, simSubjectPrefix), isCopy: wire.IsRequestedCopy(m.Republished)}
 }
 
 // checkOnceInOrder is called for each event that the stream stores, and adds it to its index.
-func (s *simStream) checkOnceInOrder(m jsadmin.MessageInfo) {
+func (s *simStream) checkOnceInOrder(m stream.MessageInfo) {
 	w := s.world
 	d := deliveryOf(m)
 
@@ -94,7 +94,7 @@ func (w *world) checkConfirmOnlySettled(lsn pglogrepl.LSN) {
 		return
 	}
 
-	hasReceipt := w.postgres.ledger().eventIDs(receipt.Stored, receipt.Owed, receipt.Lost)
+	hasReceipt := w.postgres.ledger().eventIDs(ledger.Stored, ledger.Owed, ledger.Lost)
 
 	for e := range w.postgres.events {
 		isPassed := from <= e.position.CommitLSN && e.position.CommitLSN < lsn
@@ -121,7 +121,7 @@ func (w *world) checkNoLoss() {
 func (w *world) checkConvergence() {
 	if !w.hasConverged() {
 		w.violate(convergence, "confirmed %s of %s, with %d owed receipts",
-			w.postgres.confirmedLSN, w.postgres.endLSN, len(w.postgres.ledger().inState(receipt.Owed)))
+			w.postgres.confirmedLSN, w.postgres.endLSN, len(w.postgres.ledger().inState(ledger.Owed)))
 	}
 }
 
@@ -136,8 +136,8 @@ func (w *world) hasConverged() bool {
 // firstUndelivered returns an event or a requested copy that is missing from the stream without a trace.
 func (w *world) firstUndelivered() (delivery, bool) {
 	db := w.postgres
-	hasReceipt := db.ledger().eventIDs(receipt.Stored)
-	isLost := db.ledger().eventIDs(receipt.Lost)
+	hasReceipt := db.ledger().eventIDs(ledger.Stored)
+	isLost := db.ledger().eventIDs(ledger.Lost)
 
 	for e := range db.events {
 		original := delivery{row: e.name}
@@ -167,7 +167,7 @@ func (w *world) firstUndelivered() (delivery, bool) {
 // that nothing is reported without cause.
 func (w *world) checkIncidents() {
 	db := w.postgres
-	orphans := db.ledger().events(receipt.Orphaned)
+	orphans := db.ledger().events(ledger.Orphaned)
 
 	for d, position := range w.stream.delivered {
 		// The leader of a shared stream has no reason to read a late message back.
@@ -187,7 +187,7 @@ func (w *world) checkIncidents() {
 		}
 	}
 
-	for _, event := range db.ledger().events(receipt.Lost) {
+	for _, event := range db.ledger().events(ledger.Lost) {
 		if _, hasRow := rows[event.ID]; hasRow {
 			w.violate(exactIncidents, "event %s at %s is not lost", event.ID, event.Position)
 		}
@@ -195,7 +195,7 @@ func (w *world) checkIncidents() {
 }
 
 // recordGap records the rows that a fault has left before the slot without a receipt in one of the states.
-func (w *world) recordGap(states ...receipt.State) {
+func (w *world) recordGap(states ...ledger.State) {
 	if w.withoutReceipts {
 		return
 	}

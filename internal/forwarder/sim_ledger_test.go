@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
@@ -27,11 +27,11 @@ type simLedger struct {
 
 // simReceipt is a row of outbox_receipt. Versions of the ledger share its Events.
 type simReceipt struct {
-	receipt.Receipt
+	ledger.Receipt
 
 	id      int64
-	state   receipt.State
-	request receipt.Request
+	state   ledger.State
+	request ledger.Request
 }
 
 // isRequest reports whether a command has written the receipt, and it has yet to be placed.
@@ -55,7 +55,7 @@ func (db *simPostgres) commitLedger(l *simLedger) {
 }
 
 // owe commits a request, as a command does.
-func (db *simPostgres) owe(request receipt.Request, rows []simEvent) {
+func (db *simPostgres) owe(request ledger.Request, rows []simEvent) {
 	if len(rows) == 0 {
 		return
 	}
@@ -63,9 +63,9 @@ func (db *simPostgres) owe(request receipt.Request, rows []simEvent) {
 	l := db.ledger()
 	request.AfterID = l.head().ID
 
-	r := simReceipt{state: receipt.Owed, request: request}
+	r := simReceipt{state: ledger.Owed, request: request}
 	for _, row := range rows {
-		r.Events = append(r.Events, receipt.Event{ID: row.id, Republished: string(request.Reason)})
+		r.Events = append(r.Events, ledger.Event{ID: row.id, Republished: string(request.Reason)})
 	}
 
 	l.insert(r)
@@ -81,11 +81,11 @@ func (l *simLedger) insert(r simReceipt) {
 	l.receipts = append(l.receipts, r)
 }
 
-func (l *simLedger) inState(states ...receipt.State) []simReceipt {
+func (l *simLedger) inState(states ...ledger.State) []simReceipt {
 	return slices.DeleteFunc(slices.Clone(l.receipts), func(r simReceipt) bool { return !slices.Contains(states, r.state) })
 }
 
-func (l *simLedger) events(states ...receipt.State) (events []receipt.Event) {
+func (l *simLedger) events(states ...ledger.State) (events []ledger.Event) {
 	for _, r := range l.inState(states...) {
 		events = append(events, r.Events...)
 	}
@@ -93,7 +93,7 @@ func (l *simLedger) events(states ...receipt.State) (events []receipt.Event) {
 	return events
 }
 
-func (l *simLedger) eventIDs(states ...receipt.State) map[string]bool {
+func (l *simLedger) eventIDs(states ...ledger.State) map[string]bool {
 	ids := map[string]bool{}
 	for _, event := range l.events(states...) {
 		ids[event.ID] = true
@@ -102,11 +102,11 @@ func (l *simLedger) eventIDs(states ...receipt.State) map[string]bool {
 	return ids
 }
 
-func (l *simLedger) head() (head receipt.Head) {
+func (l *simLedger) head() (head ledger.Head) {
 	for _, r := range l.receipts {
 		head.ID = max(head.ID, r.id)
 		head.Number = max(head.Number, r.Number)
-		head.IsOwing = head.IsOwing || r.state == receipt.Owed
+		head.IsOwing = head.IsOwing || r.state == ledger.Owed
 
 		if lsn := max(r.request.NotBefore, 1); r.isRequest() {
 			head.RequestLSN = min(cmp.Or(head.RequestLSN, lsn), lsn)
@@ -118,7 +118,7 @@ func (l *simLedger) head() (head receipt.Head) {
 
 // placed returns the owed receipts that have a position, in its order.
 func (l *simLedger) placed() []simReceipt {
-	owed := slices.DeleteFunc(l.inState(receipt.Owed), simReceipt.isRequest)
+	owed := slices.DeleteFunc(l.inState(ledger.Owed), simReceipt.isRequest)
 	slices.SortStableFunc(owed, func(a, b simReceipt) int { return a.Mark.Position.Compare(b.Mark.Position) })
 
 	return owed
@@ -153,16 +153,16 @@ func (t simTables) writeLedger(modify func(*simLedger) error) error {
 	})
 }
 
-func (t simTables) Head(context.Context) (head receipt.Head, err error) {
+func (t simTables) Head(context.Context) (head ledger.Head, err error) {
 	err = t.readLedger(func(l *simLedger) { head = l.head() })
 
 	return head, err
 }
 
-func (t simTables) Acquire(_ context.Context, session receipt.Session) error {
+func (t simTables) Acquire(_ context.Context, session ledger.Session) error {
 	return t.writeLedger(func(l *simLedger) error {
 		if session.Timeline != t.postgres.timeline {
-			return receipt.ErrConflict
+			return ledger.ErrConflict
 		}
 
 		l.interrupted = l.interrupted || session.StartLSN > l.recordedLSN
@@ -174,17 +174,17 @@ func (t simTables) Acquire(_ context.Context, session receipt.Session) error {
 }
 
 func (t simTables) Resume(
-	_ context.Context, session receipt.Session, _ outboxtable.Fingerprint,
-) (resumption receipt.Resumption, err error) {
+	_ context.Context, session ledger.Session, _ outboxtable.Fingerprint,
+) (resumption ledger.Resumption, err error) {
 	err = t.writeLedger(func(l *simLedger) error {
 		if session.Timeline != t.postgres.timeline {
-			return receipt.ErrConflict
+			return ledger.ErrConflict
 		}
 
 		resumption.IsInterrupted = l.interrupted
 
 		for i, r := range l.receipts {
-			if r.isRequest() && r.request.Reason != receipt.ReasonRecover {
+			if r.isRequest() && r.request.Reason != ledger.ReasonRecover {
 				l.receipts[i].request.NotBefore = max(r.request.NotBefore, t.postgres.endLSN)
 			}
 		}
@@ -195,10 +195,10 @@ func (t simTables) Resume(
 	return resumption, err
 }
 
-func (t simTables) Release(_ context.Context, session receipt.Session, confirmedLSN pglogrepl.LSN) error {
+func (t simTables) Release(_ context.Context, session ledger.Session, confirmedLSN pglogrepl.LSN) error {
 	return t.writeLedger(func(l *simLedger) error {
 		if session.WalsenderPID != l.walsenderPID || session.Timeline != t.postgres.timeline {
-			return receipt.ErrConflict
+			return ledger.ErrConflict
 		}
 
 		l.recordedLSN = max(l.recordedLSN, confirmedLSN)
@@ -207,25 +207,25 @@ func (t simTables) Release(_ context.Context, session receipt.Session, confirmed
 	})
 }
 
-func (t simTables) Append(_ context.Context, r receipt.Receipt) error {
+func (t simTables) Append(_ context.Context, r ledger.Receipt) error {
 	return t.writeLedger(func(l *simLedger) error { return t.append(l, r) })
 }
 
-func (t simTables) append(l *simLedger, r receipt.Receipt) error {
+func (t simTables) append(l *simLedger, r ledger.Receipt) error {
 	isOnTimeline := r.Timeline == 0 || r.Timeline == t.postgres.timeline || t.world.withoutTimelineGuard
 	if r.Number != l.head().Number+1 || !isOnTimeline {
-		return receipt.ErrConflict
+		return ledger.ErrConflict
 	}
 
 	if t.world.withoutReceipts {
-		r = receipt.Receipt{Number: r.Number}
+		r = ledger.Receipt{Number: r.Number}
 	}
 
-	l.insert(simReceipt{Receipt: r, state: receipt.Stored})
+	l.insert(simReceipt{Receipt: r, state: ledger.Stored})
 	l.recordedLSN = max(l.recordedLSN, r.ReleasedLSN)
 
 	l.receipts = slices.DeleteFunc(l.receipts, func(old simReceipt) bool {
-		isPlaced := old.state == receipt.Owed && !old.isRequest()
+		isPlaced := old.state == ledger.Owed && !old.isRequest()
 
 		return isPlaced && old.Mark.Position.Compare(r.Mark.Position) <= 0
 	})
@@ -236,11 +236,11 @@ func (t simTables) append(l *simLedger, r receipt.Receipt) error {
 	return nil
 }
 
-func (t simTables) Rewind(_ context.Context, c receipt.Comparison, state receipt.State) error {
+func (t simTables) Rewind(_ context.Context, c ledger.Comparison, state ledger.State) error {
 	return t.writeLedger(func(l *simLedger) error {
 		for i, r := range l.receipts {
 			isRolledBack := c.Valid.Number < r.Number && r.Number <= c.Newest.Number
-			if r.state == receipt.Stored && isRolledBack {
+			if r.state == ledger.Stored && isRolledBack {
 				l.receipts[i].state = state
 			}
 		}
@@ -249,17 +249,17 @@ func (t simTables) Rewind(_ context.Context, c receipt.Comparison, state receipt
 	})
 }
 
-func (t simTables) Latest(_ context.Context, maxNumber int64) (receipt.Receipt, error) {
-	return t.latest(maxNumber, func(receipt.Mark) bool { return true })
+func (t simTables) Latest(_ context.Context, maxNumber int64) (ledger.Receipt, error) {
+	return t.latest(maxNumber, func(ledger.Mark) bool { return true })
 }
 
-func (t simTables) LatestOnDisk(_ context.Context, maxNumber int64, syncedAt time.Time) (receipt.Receipt, error) {
-	return t.latest(maxNumber, func(mark receipt.Mark) bool { return mark.ServerID == "" || mark.MessageAt.Before(syncedAt) })
+func (t simTables) LatestOnDisk(_ context.Context, maxNumber int64, syncedAt time.Time) (ledger.Receipt, error) {
+	return t.latest(maxNumber, func(mark ledger.Mark) bool { return mark.ServerID == "" || mark.MessageAt.Before(syncedAt) })
 }
 
-func (t simTables) latest(maxNumber int64, matches func(receipt.Mark) bool) (latest receipt.Receipt, err error) {
+func (t simTables) latest(maxNumber int64, matches func(ledger.Mark) bool) (latest ledger.Receipt, err error) {
 	err = t.readLedger(func(l *simLedger) {
-		for _, r := range l.inState(receipt.Stored) {
+		for _, r := range l.inState(ledger.Stored) {
 			if r.Number <= maxNumber && matches(r.Mark) {
 				latest = r.Receipt
 			}
@@ -280,7 +280,7 @@ func (t simTables) LastOwed(context.Context) (last decode.Position, err error) {
 }
 
 // OwedAfter returns the smallest possible page: the receipts that end at the next position.
-func (t simTables) OwedAfter(_ context.Context, after decode.Position) (page []receipt.Receipt, err error) {
+func (t simTables) OwedAfter(_ context.Context, after decode.Position) (page []ledger.Receipt, err error) {
 	err = t.readLedger(func(l *simLedger) {
 		for _, r := range l.placed() {
 			fitsPage := len(page) == 0 || page[0].Mark.Position == r.Mark.Position
@@ -294,13 +294,13 @@ func (t simTables) OwedAfter(_ context.Context, after decode.Position) (page []r
 }
 
 // Place reads the ledger once, and then uses one transaction per request.
-func (t simTables) Place(_ context.Context, session receipt.Session, first decode.Position) (last decode.Position, err error) {
+func (t simTables) Place(_ context.Context, session ledger.Session, first decode.Position) (last decode.Position, err error) {
 	var before *simLedger
 	if err := t.readLedger(func(l *simLedger) { before = l }); err != nil {
 		return last, err
 	}
 
-	due := slices.DeleteFunc(before.inState(receipt.Owed), func(r simReceipt) bool {
+	due := slices.DeleteFunc(before.inState(ledger.Owed), func(r simReceipt) bool {
 		return !r.isRequest() || r.request.NotBefore > first.CommitLSN+1
 	})
 
@@ -323,11 +323,11 @@ func (t simTables) Place(_ context.Context, session receipt.Session, first decod
 }
 
 // unserved returns the events of a request that the receipts after an ID have not made pointless.
-func (l *simLedger) unserved(request simReceipt, afterID int64, timeline uint32) []receipt.Event {
+func (l *simLedger) unserved(request simReceipt, afterID int64, timeline uint32) []ledger.Event {
 	reason := string(request.request.Reason)
 	served := map[string]bool{}
 
-	for _, r := range l.inState(receipt.Stored) {
+	for _, r := range l.inState(ledger.Stored) {
 		for _, event := range r.Events {
 			isEarlierCopy := event.Republished == reason && event.Position.Timeline < timeline
 			if r.id > afterID && (isEarlierCopy || !wire.IsRequestedCopy(reason)) {
@@ -336,12 +336,12 @@ func (l *simLedger) unserved(request simReceipt, afterID int64, timeline uint32)
 		}
 	}
 
-	return slices.DeleteFunc(slices.Clone(request.Events), func(e receipt.Event) bool { return served[e.ID] })
+	return slices.DeleteFunc(slices.Clone(request.Events), func(e ledger.Event) bool { return served[e.ID] })
 }
 
-func (t simTables) storePlacement(l *simLedger, session receipt.Session, id int64, events []receipt.Event) error {
+func (t simTables) storePlacement(l *simLedger, session ledger.Session, id int64, events []ledger.Event) error {
 	if !t.postgres.isHeldBy(session.WalsenderPID) || session.Timeline != t.postgres.timeline {
-		return receipt.ErrConflict
+		return ledger.ErrConflict
 	}
 
 	i := slices.IndexFunc(l.receipts, func(r simReceipt) bool { return r.id == id })
@@ -359,24 +359,24 @@ func (t simTables) storePlacement(l *simLedger, session receipt.Session, id int6
 	return nil
 }
 
-func (t simTables) RecordIncident(_ context.Context, kind receipt.State, events []receipt.Event) error {
-	var known []receipt.Event
+func (t simTables) RecordIncident(_ context.Context, kind ledger.State, events []ledger.Event) error {
+	var known []ledger.Event
 	if err := t.readLedger(func(l *simLedger) { known = l.events(kind) }); err != nil {
 		return err
 	}
 
-	events = slices.DeleteFunc(slices.Clone(events), func(e receipt.Event) bool { return countAt(known, e.Position) > 0 })
+	events = slices.DeleteFunc(slices.Clone(events), func(e ledger.Event) bool { return countAt(known, e.Position) > 0 })
 	if len(events) == 0 {
 		return nil
 	}
 
 	return t.writeLedger(func(l *simLedger) error {
-		l.insert(simReceipt{Receipt: receipt.Receipt{Events: events}, state: kind})
+		l.insert(simReceipt{Receipt: ledger.Receipt{Events: events}, state: kind})
 		return nil
 	})
 }
 
-func countAt(events []receipt.Event, position decode.Position) (count int) {
+func countAt(events []ledger.Event, position decode.Position) (count int) {
 	for _, event := range events {
 		if event.Position == position {
 			count++
@@ -386,14 +386,14 @@ func countAt(events []receipt.Event, position decode.Position) (count int) {
 	return count
 }
 
-func (simTables) ReportLeader(context.Context, receipt.LeaderReport, uint32) error {
+func (simTables) ReportLeader(context.Context, ledger.LeaderReport, uint32) error {
 	return nil
 }
 
-func (simTables) RecordFailover(context.Context, receipt.Failover) error {
+func (simTables) RecordFailover(context.Context, ledger.Failover) error {
 	return nil
 }
 
-func (simTables) LastPrimary(context.Context) (receipt.Primary, error) {
-	return receipt.Primary{}, nil
+func (simTables) LastPrimary(context.Context) (ledger.Primary, error) {
+	return ledger.Primary{}, nil
 }

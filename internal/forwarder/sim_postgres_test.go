@@ -15,7 +15,7 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/decodetest"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
@@ -254,7 +254,7 @@ func (db *simPostgres) recreateSlot() {
 	db.terminateWalsender()
 	db.confirmedLSN = db.endLSN
 	db.persistedLSN = db.endLSN
-	db.world.recordGap(receipt.Stored, receipt.Owed)
+	db.world.recordGap(ledger.Stored, ledger.Owed)
 }
 
 // promote fails over to a standby server that may be missing the last transactions.
@@ -283,7 +283,7 @@ func (db *simPostgres) promoteAt(replicatedLSN pglogrepl.LSN) {
 	db.discardLostCommits()
 
 	// An owed event is passed over if the stream has later ones, and its dead letter or incident is lost.
-	db.world.recordGap(receipt.Stored)
+	db.world.recordGap(ledger.Stored)
 	db.world.log.Debug("promoted", "switch_lsn", db.endLSN, "confirmed_lsn", db.confirmedLSN)
 
 	db.timelineHistory += fmt.Sprintf("%d\t%s\tno recovery target specified\n", db.timeline, db.endLSN)
@@ -304,17 +304,17 @@ func (db *simPostgres) discardLostCommits() {
 	db.ledgerVersions = kept
 
 	// The next leader knows nothing of the placements that are lost.
-	stillKnown := db.ledger().events(receipt.Stored, receipt.Owed)
+	stillKnown := db.ledger().events(ledger.Stored, ledger.Owed)
 
 	for _, lost := range versions[len(kept):] {
-		for _, event := range lost.events(receipt.Owed) {
+		for _, event := range lost.events(ledger.Owed) {
 			if event.Position.IsBetweenCommits() && !slices.Contains(stillKnown, event) {
 				db.world.abandoned[event.Position] = true
 			}
 		}
 
 		// Nor does it look at an event again once the stream has later ones. Only the log has reported the loss.
-		isReported := lost.eventIDs(receipt.Lost)
+		isReported := lost.eventIDs(ledger.Lost)
 
 		for e := range db.events {
 			if isReported[e.id] {

@@ -8,9 +8,9 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
@@ -162,7 +162,7 @@ func (t simTables) audit(context.Context) (reconcile.AuditResult, error) {
 // It ignores those that no fault explains, so that it cannot make up for a bug.
 func (w *world) recoverGap() int64 {
 	db := w.postgres
-	hasReceipt := db.ledger().eventIDs(receipt.Stored, receipt.Owed)
+	hasReceipt := db.ledger().eventIDs(ledger.Stored, ledger.Owed)
 
 	var gap []simEvent
 
@@ -178,7 +178,7 @@ func (w *world) recoverGap() int64 {
 		}
 	}
 
-	db.owe(receipt.Request{Reason: receipt.ReasonRecover}, gap)
+	db.owe(ledger.Request{Reason: ledger.ReasonRecover}, gap)
 
 	return int64(len(gap))
 }
@@ -195,7 +195,7 @@ func (w *world) replay() {
 		}
 	}
 
-	db.owe(receipt.Request{Reason: receipt.ReasonReplay, NotBefore: db.endLSN}, rows)
+	db.owe(ledger.Request{Reason: ledger.ReasonReplay, NotBefore: db.endLSN}, rows)
 
 	for _, e := range rows {
 		db.replays[e.name] = db.endLSN

@@ -4,11 +4,10 @@ import (
 	"context"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -18,10 +17,10 @@ const senderWatchTimeout = 2 * time.Second
 // sqlSetupChecker is the setupChecker that queries PostgreSQL.
 type sqlSetupChecker struct {
 	db     *pg.Pool
-	outbox *config.Outbox
+	outbox *definition.Outbox
 }
 
-func (c *sqlSetupChecker) readDefinition(ctx context.Context) (current config.Outbox, err error) {
+func (c *sqlSetupChecker) readDefinition(ctx context.Context) (current definition.Outbox, err error) {
 	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
 	defer cancel()
 
@@ -48,7 +47,7 @@ func (c *sqlSetupChecker) checkSetup(ctx context.Context) error {
 			return err
 		}
 
-		findings, err := preflight.Run(ctx, conn, *c.outbox)
+		findings, err := rules.Run(ctx, conn, *c.outbox)
 		if err != nil {
 			return err
 		}

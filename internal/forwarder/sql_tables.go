@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
@@ -26,7 +26,7 @@ const (
 // sqlOutboxTable is the outboxTable that queries PostgreSQL.
 type sqlOutboxTable struct {
 	db      *pg.Pool
-	outbox  *config.Outbox
+	outbox  *definition.Outbox
 	auditor reconcile.Auditor
 	log     *slog.Logger
 }
@@ -72,7 +72,7 @@ func (t *sqlOutboxTable) readFingerprint(ctx context.Context) (fingerprint outbo
 }
 
 // withTable runs work on a shared connection, with the columns that the outbox table has now.
-func withTable(ctx context.Context, db *pg.Pool, outbox config.Outbox, work func(*pg.Conn, outboxtable.Table) error) error {
+func withTable(ctx context.Context, db *pg.Pool, outbox definition.Outbox, work func(*pg.Conn, outboxtable.Table) error) error {
 	return db.Shared(ctx, func(conn *pg.Conn) error {
 		table, err := outboxtable.Describe(ctx, conn, outbox)
 		if err != nil {
@@ -138,7 +138,7 @@ func (t *sqlOutboxTable) audit(ctx context.Context) (result reconcile.AuditResul
 // sqlDeadLetterStore is the deadLetterStore that uses the table outbox_dead_letter.
 type sqlDeadLetterStore struct {
 	db     *pg.Pool
-	outbox *config.Outbox
+	outbox *definition.Outbox
 }
 
 func (s *sqlDeadLetterStore) loadDeadLetters(

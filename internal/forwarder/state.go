@@ -9,7 +9,7 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -190,7 +190,7 @@ func (t *statusTracker) hasUsedServerOf(cause *fault.Error) bool {
 		return t.hasUsedNATS.Load()
 	}
 
-	return t.outbox.Load().Phase == config.Stored
+	return t.outbox.Load().Phase == definition.Stored
 }
 
 // isFatal reports whether a failure ends the forwarder instead of being retried.

@@ -10,10 +10,10 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -53,16 +53,16 @@ type Status struct {
 	AuditHint  string
 
 	// Progress is the last value passed to [Forwarder.SetProgress].
-	Progress receipt.Progress
+	Progress ledger.Progress
 
 	// Primary is the PostgreSQL server that this process has last connected to, and Failover the last one
 	// that it has noticed. Either may be zero.
-	Primary  receipt.Primary
-	Failover receipt.Failover
+	Primary  ledger.Primary
+	Failover ledger.Failover
 }
 
 // Report returns the status in the form in which a leader stores it.
-func (s Status) Report(host, slot string) receipt.LeaderReport {
+func (s Status) Report(host, slot string) ledger.LeaderReport {
 	if s.isRetryingUndecodable() {
 		s.Change = s.previousChange()
 	}
@@ -72,7 +72,7 @@ func (s Status) Report(host, slot string) receipt.LeaderReport {
 		s.Fault = previous.Fault
 	}
 
-	report := receipt.LeaderReport{
+	report := ledger.LeaderReport{
 		Host:         host,
 		Slot:         slot,
 		State:        string(s.State),
@@ -173,7 +173,7 @@ type statusTracker struct {
 	hasUsedNATS atomic.Bool
 
 	// outbox is what hints refer to.
-	outbox atomic.Pointer[config.Outbox]
+	outbox atomic.Pointer[definition.Outbox]
 
 	mu                   sync.Mutex
 	status               Status
@@ -191,7 +191,7 @@ type statusTracker struct {
 	failover *failover
 }
 
-func newStatusTracker(outbox config.Outbox, log *slog.Logger) *statusTracker {
+func newStatusTracker(outbox definition.Outbox, log *slog.Logger) *statusTracker {
 	t := &statusTracker{
 		log:        log,
 		unreported: make(chan struct{}, 1),
@@ -245,11 +245,11 @@ func (t *statusTracker) setConfirmedLSN(lsn pglogrepl.LSN) {
 	}
 }
 
-func (t *statusTracker) setPrimary(primary receipt.Primary) {
+func (t *statusTracker) setPrimary(primary ledger.Primary) {
 	t.update(func(s *Status) { s.Primary = primary })
 }
 
-func (t *statusTracker) setProgress(progress receipt.Progress) {
+func (t *statusTracker) setProgress(progress ledger.Progress) {
 	t.update(func(s *Status) { s.Progress = progress })
 	notify(t.unreported)
 }
@@ -385,11 +385,11 @@ func (t *statusTracker) countNATSReconnect() {
 	t.update(func(s *Status) { s.NATSReconnects++ })
 }
 
-func (t *statusTracker) setOutbox(outbox config.Outbox) {
+func (t *statusTracker) setOutbox(outbox definition.Outbox) {
 	t.outbox.Store(&outbox)
 }
 
-// command is [config.Outbox.Command].
+// command is [definition.Outbox.Command].
 func (t *statusTracker) command(command string) string {
 	return t.outbox.Load().Command(command)
 }

@@ -5,7 +5,7 @@ import (
 	"log/slog"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // lookForDeletions stores the fact that others delete rows, if recently delivered ones are gone. It returns false
@@ -21,7 +21,7 @@ func (c *comparison) lookForDeletions(ctx context.Context) (isConclusive bool, e
 		return false, err
 	}
 
-	absent, err := receipt.Absent(ctx, c.findRows, delivered)
+	absent, err := ledger.Absent(ctx, c.findRows, delivered)
 	if err != nil || len(absent) == 0 {
 		return true, err
 	}
@@ -37,7 +37,7 @@ func (c *comparison) lookForDeletions(ctx context.Context) (isConclusive bool, e
 		return false, err
 	}
 
-	deleted, err := receipt.Absent(ctx, c.findRows, absent)
+	deleted, err := ledger.Absent(ctx, c.findRows, absent)
 	if err != nil || len(deleted) == 0 {
 		return true, err
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -53,7 +53,7 @@ func (l *eventList) fill(ctx context.Context, read func(slot.Visitor) error) err
 
 	err := read(func(eventID string, commitLSN pglogrepl.LSN) {
 		count++
-		rows = append(rows, []any{count, receipt.NormalizeID(eventID), int64(commitLSN)})
+		rows = append(rows, []any{count, ledger.NormalizeID(eventID), int64(commitLSN)})
 
 		if len(rows) == copyBatchSize {
 			flush()
@@ -74,10 +74,10 @@ func (l *eventList) fill(ctx context.Context, read func(slot.Visitor) error) err
 	return nil
 }
 
-func (l *eventList) ids() receipt.IDs {
+func (l *eventList) ids() ledger.IDs {
 	if l.count == 0 {
-		return receipt.None
+		return ledger.None
 	}
 
-	return receipt.IDs("SELECT event_id FROM pg_temp." + l.table)
+	return ledger.IDs("SELECT event_id FROM pg_temp." + l.table)
 }

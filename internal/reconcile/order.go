@@ -2,8 +2,8 @@ package reconcile
 
 import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
 // Inversion is a message that was stored after that of a later event.
@@ -17,7 +17,7 @@ type Inversion struct {
 // orderChecker finds inversions while the stream is read.
 type orderChecker struct {
 	// highest is the message with the highest position so far, by source.
-	highest map[string]receipt.Mark
+	highest map[string]ledger.Mark
 
 	// inversions are the first maxListed of count.
 	inversions []Inversion
@@ -26,12 +26,12 @@ type orderChecker struct {
 
 func newOrderChecker() *orderChecker {
 	return &orderChecker{
-		highest:    map[string]receipt.Mark{},
+		highest:    map[string]ledger.Mark{},
 		inversions: []Inversion{}, // An empty list must not become null in JSON.
 	}
 }
 
-func (o *orderChecker) observe(message *jsadmin.MessageInfo) {
+func (o *orderChecker) observe(message *stream.MessageInfo) {
 	position, err := decode.ParsePosition(message.Position)
 	if err != nil {
 		// The message comes from another publisher.
@@ -40,7 +40,7 @@ func (o *orderChecker) observe(message *jsadmin.MessageInfo) {
 
 	highest := o.highest[message.Source]
 	if position.Compare(highest.Position) > 0 {
-		o.highest[message.Source] = receipt.Mark{Position: position, Sequence: message.Sequence}
+		o.highest[message.Source] = ledger.Mark{Position: position, Sequence: message.Sequence}
 		return
 	}
 

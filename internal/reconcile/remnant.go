@@ -10,9 +10,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -162,16 +162,16 @@ func (c *comparison) readPublished(ctx context.Context, stream Stream, info *slo
 }
 
 // newestValidReceipt leaves out the receipts whose messages the stream has lost, unless the stream is nil.
-func (c *comparison) newestValidReceipt(ctx context.Context, stream Stream) (receipt.Receipt, error) {
+func (c *comparison) newestValidReceipt(ctx context.Context, stream Stream) (ledger.Receipt, error) {
 	if stream != nil {
-		state, err := receipt.Compare(ctx, c.ledger, stream)
+		state, err := ledger.Compare(ctx, c.ledger, stream)
 
 		return state.Valid, err
 	}
 
 	head, err := c.ledger.Head(ctx)
 	if err != nil {
-		return receipt.Receipt{}, err
+		return ledger.Receipt{}, err
 	}
 
 	return c.ledger.Latest(ctx, head.Number)

@@ -9,11 +9,11 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
@@ -25,16 +25,16 @@ const standbyTimeout = 5 * time.Second
 // A commit that waits for a synchronous standby is invisible to the leader. So the request is committed
 // locally first, and then given some time to reach the standby. The logger may be nil.
 func request(
-	ctx context.Context, conn *pg.Conn, outbox config.Outbox, reason receipt.Reason, log *slog.Logger,
-	write func(pgx.Tx, receipt.Request) error,
+	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reason ledger.Reason, log *slog.Logger,
+	write func(pgx.Tx, ledger.Request) error,
 ) error {
 	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		head, err := receipt.NewLedger(tx, outbox).Head(ctx)
+		head, err := ledger.New(tx, outbox).Head(ctx)
 		if err != nil {
 			return err
 		}
 
-		r := receipt.Request{Reason: reason, AfterID: head.ID}
+		r := ledger.Request{Reason: reason, AfterID: head.ID}
 		if err := tx.QueryRow(ctx, beginRequestSQL).Scan(&r.NotBefore); err != nil {
 			return fmt.Errorf("read the end of the WAL: %w", err)
 		}
@@ -70,9 +70,9 @@ const beginRequestSQL = `
 // fails and changes nothing if neither has the payload, or if the slot is not usable. An event that still
 // cannot be published becomes a new dead letter.
 func Retry(
-	ctx context.Context, conn *pg.Conn, outbox config.Outbox, selection deadletter.Selection, log *slog.Logger,
+	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection deadletter.Selection, log *slog.Logger,
 ) (queued int64, err error) {
-	if err := preflight.Deliverable(ctx, conn, outbox); err != nil {
+	if err := rules.Deliverable(ctx, conn, outbox); err != nil {
 		return 0, err
 	}
 
@@ -81,7 +81,7 @@ func Retry(
 		return 0, err
 	}
 
-	err = request(ctx, conn, outbox, receipt.ReasonRetry, log, func(tx pgx.Tx, r receipt.Request) error {
+	err = request(ctx, conn, outbox, ledger.ReasonRetry, log, func(tx pgx.Tx, r ledger.Request) error {
 		resolved, err := deadletter.Resolve(ctx, tx, outbox, selection, deadletter.Retried)
 		if err != nil || len(resolved) == 0 {
 			return err
@@ -92,7 +92,7 @@ func Retry(
 
 		queued = int64(len(resolved))
 
-		return receipt.NewLedger(tx, outbox).OweRetries(ctx, r, resolved)
+		return ledger.New(tx, outbox).OweRetries(ctx, r, resolved)
 	})
 	if err != nil {
 		return 0, err
@@ -102,7 +102,7 @@ func Retry(
 }
 
 // Discard resolves open dead letters without publishing their events, and returns their number.
-func Discard(ctx context.Context, conn *pg.Conn, outbox config.Outbox, selection deadletter.Selection) (discarded int64, err error) {
+func Discard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection deadletter.Selection) (discarded int64, err error) {
 	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		resolved, err := deadletter.Resolve(ctx, tx, outbox, selection, deadletter.Discarded)
 		if err != nil {
@@ -118,7 +118,7 @@ func Discard(ctx context.Context, conn *pg.Conn, outbox config.Outbox, selection
 		}
 
 		discarded = int64(len(resolved))
-		_, err = receipt.NewLedger(tx, outbox).Skip(ctx, receipt.Listed(ids))
+		_, err = ledger.New(tx, outbox).Skip(ctx, ledger.Listed(ids))
 
 		return err
 	})

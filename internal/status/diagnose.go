@@ -19,9 +19,9 @@ const (
 	codeDelivering      = "delivering"
 )
 
-// rules are tried in order, and the first that applies gives the verdict. Only the last is green, so it is
+// verdictRules are tried in order, and the first that applies gives the verdict. Only the last is green, so it is
 // reached only if everything before it has been ruled out.
-var rules = []func(*evidence) *Verdict{
+var verdictRules = []func(*evidence) *Verdict{
 	// This process has nothing to say yet, or any more.
 	(*evidence).inTransition,
 
@@ -51,7 +51,7 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 	e := newEvidence(now, s, process)
 	d := e.newDocument()
 
-	for _, rule := range rules {
+	for _, rule := range verdictRules {
 		if verdict := rule(e); verdict != nil {
 			d.Verdict = *verdict
 			break

@@ -7,8 +7,8 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -41,7 +41,7 @@ type evidence struct {
 	leader string
 
 	// report comes from the leader or, if there is none, from a forwarder that has failed. It may be zero.
-	report receipt.LeaderReport
+	report ledger.LeaderReport
 
 	// ownPrivilegeErr is set if this role cannot read the state schema, and the leader has another.
 	ownPrivilegeErr error
@@ -64,7 +64,7 @@ func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 		e.report = local.Report(e.own.Host, s.Outbox.Slot)
 
 		// That was derived from an earlier snapshot.
-		e.report.Progress = receipt.Progress{}
+		e.report.Progress = ledger.Progress{}
 	} else if stored := s.storedReport(); e.isCurrent(stored) {
 		e.report = stored
 	}
@@ -104,7 +104,7 @@ func (e *evidence) isOwnProblem(err error) bool {
 }
 
 // isCurrent reports whether a stored report still applies.
-func (e *evidence) isCurrent(report receipt.LeaderReport) bool {
+func (e *evidence) isCurrent(report ledger.LeaderReport) bool {
 	switch {
 	case e.leader != "":
 		return report.Host == e.leader
@@ -210,12 +210,12 @@ func (e *evidence) failure() *fault.Error {
 }
 
 // operation returns what has to work for events to be delivered.
-func (e *evidence) operation() preflight.Operations {
+func (e *evidence) operation() rules.Operations {
 	if e.leader != "" {
-		return preflight.Publish
+		return rules.Publish
 	}
 
-	return preflight.Start
+	return rules.Start
 }
 
 // reportedFailure returns the error in the report if that has the given state.
@@ -243,9 +243,9 @@ func (e *evidence) reportedFailure(state forwarder.State) error {
 }
 
 // progress returns what the snapshot shows of a leader's progress, or else what that leader has reported.
-func (e *evidence) progress() receipt.Progress {
+func (e *evidence) progress() ledger.Progress {
 	if e.leader == "" {
-		return receipt.Progress{}
+		return ledger.Progress{}
 	}
 
 	isDecoding := e.Sender.State == slot.SenderDecoding
@@ -263,11 +263,11 @@ func (e *evidence) progress() receipt.Progress {
 
 	switch {
 	case !e.mayHaveBacklog():
-		return receipt.Progress{}
+		return ledger.Progress{}
 	case e.isStillFor(limit) && !isHidden:
-		return receipt.Progress{Stall: e.describeStall()}
+		return ledger.Progress{Stall: e.describeStall()}
 	default:
-		return receipt.Progress{IsDecoding: isDecoding, Stall: e.report.Progress.Stall}
+		return ledger.Progress{IsDecoding: isDecoding, Stall: e.report.Progress.Stall}
 	}
 }
 
@@ -311,14 +311,14 @@ func (e *evidence) mayHaveBacklog() bool {
 
 // mayHaveSkipped reports whether the slot may have passed over rows, even if no leader has noticed that yet.
 func (e *evidence) mayHaveSkipped() bool {
-	ledger := orZero(e.Ledger)
+	summary := orZero(e.Ledger)
 
-	isPublicationChanged := ledger.Publication != "" && e.SetupErr == nil && ledger.Publication != e.Fingerprint.Publication
+	isPublicationChanged := summary.Publication != "" && e.SetupErr == nil && summary.Publication != e.Fingerprint.Publication
 
-	return ledger.IsInterrupted || isPublicationChanged
+	return summary.IsInterrupted || isPublicationChanged
 }
 
-// receiptFailure says why the leader cannot read or write receipts. It is empty if it can, or if there is none.
+// receiptFailure says why the leader cannot read or write summary. It is empty if it can, or if there is none.
 func (e *evidence) receiptFailure() string {
 	switch {
 	case e.leader == "":
@@ -337,7 +337,7 @@ func (e *evidence) receiptFailure() string {
 
 // risk returns a condition that requires an operator although delivery may continue, or nil.
 func (e *evidence) risk() *fault.Error {
-	ledger := orZero(e.Ledger)
+	summary := orZero(e.Ledger)
 	check := e.Outbox.Command("check")
 
 	for _, finding := range e.Findings {
@@ -353,15 +353,15 @@ func (e *evidence) risk() *fault.Error {
 	isAuditFailing := e.leader != "" && e.report.AuditError != "" && e.progress().Stall == ""
 
 	switch {
-	case ledger.GapEvents > 0:
-		return fault.Classify(receipt.GapError(e.Outbox, ledger.GapEvents))
+	case summary.GapEvents > 0:
+		return fault.Classify(ledger.GapError(e.Outbox, summary.GapEvents))
 	case e.receiptFailure() != "":
 		return fault.NewOperator(fault.CodeReceiptsFailing, "receipts cannot be written: "+e.receiptFailure(), check, nil)
 	case isAuditFailing:
 		return fault.NewOperator(fault.CodeAuditFailing, "the audit keeps failing: "+e.report.AuditError, cmp.Or(e.report.AuditHint, check), nil)
-	case len(ledger.Incidents) > 0:
+	case len(summary.Incidents) > 0:
 		// This comes last, because it may stay open for days and has a metric of its own.
-		return fault.Classify(ledger.Incidents.Err(e.Outbox))
+		return fault.Classify(summary.Incidents.Err(e.Outbox))
 	default:
 		return nil
 	}

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 const (
@@ -42,7 +42,7 @@ type monitored interface {
 	Status() forwarder.Status
 	Changed() <-chan struct{}
 	Review(inspection forwarder.Inspection)
-	SetProgress(progress receipt.Progress)
+	SetProgress(progress ledger.Progress)
 }
 
 // Monitor observes the servers on behalf of a running forwarder. It is safe for concurrent use.
@@ -56,7 +56,7 @@ type Monitor struct {
 	refreshRequests chan chan struct{}
 
 	// Only Run uses these. stallLoggedAt is zero unless a stall has been logged, and lasts.
-	loggedWarnings preflight.Findings
+	loggedWarnings rules.Findings
 	stallLoggedAt  time.Time
 
 	mu          sync.Mutex

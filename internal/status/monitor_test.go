@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // fakeServers is both the observer and the forwarder of a monitor.
@@ -23,10 +23,10 @@ func (s *fakeServers) Observe(context.Context, Audience) Snapshot {
 	return Snapshot{}
 }
 
-func (*fakeServers) Status() forwarder.Status     { return forwarder.Status{} }
-func (*fakeServers) Changed() <-chan struct{}     { return nil }
-func (*fakeServers) Review(forwarder.Inspection)  {}
-func (*fakeServers) SetProgress(receipt.Progress) {}
+func (*fakeServers) Status() forwarder.Status    { return forwarder.Status{} }
+func (*fakeServers) Changed() <-chan struct{}    { return nil }
+func (*fakeServers) Review(forwarder.Inspection) {}
+func (*fakeServers) SetProgress(ledger.Progress) {}
 
 func TestRefreshReadsServersOncePerSecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -5,10 +5,10 @@ import (
 	"errors"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -24,23 +24,23 @@ func (o *Observer) readNATS(ctx context.Context, s *Snapshot) (err error) {
 	if o.client == nil || !o.client.IsConnected() {
 		o.Close()
 
-		if o.client, err = jsadmin.Dial(ctx, o.NATS); err != nil {
+		if o.client, err = stream.Dial(ctx, o.NATS); err != nil {
 			return err
 		}
 	}
 
 	// Without a definition, the name of the stream would be a guess.
-	if o.Outbox.Phase == config.Proposed {
+	if o.Outbox.Phase == definition.Proposed {
 		return nil
 	}
 
-	stream, err := o.client.StreamStatus(ctx, o.Outbox.Stream)
+	status, err := o.client.StreamStatus(ctx, o.Outbox.Stream)
 	if err != nil {
 		return err
 	}
 
-	s.Stream = &stream
-	if !stream.Exists {
+	s.Stream = &status
+	if !status.Exists {
 		return nil
 	}
 
@@ -49,7 +49,7 @@ func (o *Observer) readNATS(ctx context.Context, s *Snapshot) (err error) {
 		return err
 	}
 
-	s.EventsPerSecond = o.measureRate(ctx, stream, s.LastEvent)
+	s.EventsPerSecond = o.measureRate(ctx, status, s.LastEvent)
 
 	if s.Ledger == nil {
 		return nil
@@ -59,30 +59,30 @@ func (o *Observer) readNATS(ctx context.Context, s *Snapshot) (err error) {
 }
 
 // measureRate returns the messages stored per second during the last rateWindow, or nil if unknown.
-func (o *Observer) measureRate(ctx context.Context, stream sink.StreamStatus, lastEvent *jsadmin.MessageInfo) *float64 {
-	windowStart := stream.ServerTime.Add(-rateWindow)
+func (o *Observer) measureRate(ctx context.Context, status sink.StreamStatus, lastEvent *stream.MessageInfo) *float64 {
+	windowStart := status.ServerTime.Add(-rateWindow)
 
 	isSourceIdle := lastEvent != nil && lastEvent.StoredAt.Before(windowStart)
-	if isSourceIdle || stream.LastTime.Before(windowStart) {
+	if isSourceIdle || status.LastTime.Before(windowStart) {
 		return new(0.0)
 	}
 
 	// Older servers cannot look up a message by time.
-	first, err := o.client.Reader(stream.Name).FirstSince(ctx, windowStart)
+	first, err := o.client.Reader(status.Name).FirstSince(ctx, windowStart)
 	if err != nil || first == nil {
 		return nil
 	}
 
-	stored := max(0, float64(stream.LastSequence+1)-float64(first.Sequence))
+	stored := max(0, float64(status.LastSequence+1)-float64(first.Sequence))
 
 	return new(stored / rateWindow.Seconds())
 }
 
 // compareReceipts checks the stream against the receipts, as a leader would.
 func (o *Observer) compareReceipts(ctx context.Context, s *Snapshot) (err error) {
-	stream := o.client.Reader(o.Outbox.Stream)
+	reader := o.client.Reader(o.Outbox.Stream)
 
-	s.Comparison, err = receipt.CompareFrom(ctx, s.Ledger.newest, receipt.NewLedger(o.DB, o.Outbox), stream)
+	s.Comparison, err = ledger.CompareFrom(ctx, s.Ledger.newest, ledger.New(o.DB, o.Outbox), reader)
 	if _, isFromNATS := errors.AsType[*fault.Error](err); err != nil && !isFromNATS {
 		s.LedgerErr = err
 
@@ -94,7 +94,7 @@ func (o *Observer) compareReceipts(ctx context.Context, s *Snapshot) (err error)
 		return err
 	}
 
-	s.Unreceipted, err = stream.Message(ctx, receiptedSeq+1)
+	s.Unreceipted, err = reader.Message(ctx, receiptedSeq+1)
 	if s.Unreceipted == nil || s.Unreceipted.Source != s.LastEvent.Source {
 		s.Unreceipted = s.LastEvent
 	}

@@ -10,13 +10,13 @@ import (
 
 	"github.com/jackc/pgerrcode"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
@@ -91,7 +91,7 @@ func (o *Observer) readSetup(ctx context.Context, conn *pg.Conn, s *Snapshot, au
 	err := o.refreshSetup(ctx, conn, audience)
 
 	// A lock on the catalog may hold up the WAL sender too, so the slot has to be watched all the more.
-	isLocked := pg.SQLState(err) == pgerrcode.QueryCanceled && o.Outbox.Phase == config.Stored
+	isLocked := pg.SQLState(err) == pgerrcode.QueryCanceled && o.Outbox.Phase == definition.Stored
 	if err != nil && !isLocked {
 		return err
 	}
@@ -112,7 +112,7 @@ func (o *Observer) readSetup(ctx context.Context, conn *pg.Conn, s *Snapshot, au
 	installation := *o.setup.installation
 	installation.Slot = s.Activity.Slot
 
-	s.Findings = preflight.Installation(&installation)
+	s.Findings = rules.Installation(&installation)
 	s.Fingerprint = o.setup.fingerprint
 	s.Server = installation.Server
 	s.Publication = installation.Publication
@@ -156,7 +156,7 @@ func (o *Observer) inspect(ctx context.Context, conn *pg.Conn) (setup, error) {
 	}
 
 	o.Outbox = outbox
-	o.newest = receipt.Receipt{}
+	o.newest = ledger.Receipt{}
 
 	installation, err := catalog.Inspect(ctx, conn, outbox)
 	if err != nil {
@@ -177,11 +177,11 @@ func (o *Observer) readLedger(ctx context.Context, conn *pg.Conn, s *Snapshot) e
 	queryCtx, cancel := context.WithTimeout(ctx, ledgerTimeout)
 	defer cancel()
 
-	ledger, err := o.queryLedger(queryCtx, conn)
+	receipts, err := o.queryLedger(queryCtx, conn)
 
 	switch {
 	case err == nil:
-		s.Ledger = ledger
+		s.Ledger = receipts
 
 		return nil
 	case conn.IsClosed():
@@ -199,39 +199,39 @@ func (o *Observer) readLedger(ctx context.Context, conn *pg.Conn, s *Snapshot) e
 
 // readReport returns the leader's report, or the zero value. While the receipts are locked, only the leader can
 // tell whether that holds it up too.
-func (o *Observer) readReport(ctx context.Context, conn *pg.Conn) receipt.LeaderReport {
+func (o *Observer) readReport(ctx context.Context, conn *pg.Conn) ledger.LeaderReport {
 	ctx, cancel := context.WithTimeout(ctx, ledgerTimeout)
 	defer cancel()
 
-	state, _ := receipt.NewLedger(conn, o.Outbox).SourceState(ctx) // The snapshot has an error already.
+	state, _ := ledger.New(conn, o.Outbox).SourceState(ctx) // The snapshot has an error already.
 
 	return orZero(state.Leader)
 }
 
 func (o *Observer) queryLedger(ctx context.Context, conn *pg.Conn) (_ *Ledger, err error) {
-	receipts := receipt.NewLedger(conn, o.Outbox)
-	ledger := &Ledger{Incidents: receipt.Incidents{}}
+	receipts := ledger.New(conn, o.Outbox)
+	summary := &Ledger{Incidents: ledger.Incidents{}}
 
-	if ledger.Summary, err = receipts.Summary(ctx); err != nil {
+	if summary.Summary, err = receipts.Summary(ctx); err != nil {
 		return nil, err
 	}
 
-	if ledger.NewestNumber != o.newest.Number {
+	if summary.NewestNumber != o.newest.Number {
 		if o.newest, err = receipts.Latest(ctx, math.MaxInt64); err != nil {
 			return nil, err
 		}
 	}
-	ledger.newest = o.newest
+	summary.newest = o.newest
 
-	if ledger.HasIncident {
-		if ledger.Incidents, err = receipts.Incidents(ctx, cmp.Or(o.MaxIncidentIDs, receipt.FewIDs)); err != nil {
+	if summary.HasIncident {
+		if summary.Incidents, err = receipts.Incidents(ctx, cmp.Or(o.MaxIncidentIDs, ledger.FewIDs)); err != nil {
 			return nil, err
 		}
 	}
 
-	if ledger.DeadLetters > 0 {
-		ledger.OldestDeadLetters, err = deadletter.List(ctx, conn, o.Outbox, maxListedDeadLetters)
+	if summary.DeadLetters > 0 {
+		summary.OldestDeadLetters, err = deadletter.List(ctx, conn, o.Outbox, maxListedDeadLetters)
 	}
 
-	return ledger, err
+	return summary, err
 }

@@ -7,7 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -105,7 +105,7 @@ func (e *evidence) failing() *Verdict {
 func (e *evidence) awaitsFirstAttempt(code fault.Code) bool {
 	hasFailed := orZero(e.Ledger).Leader.Code == code
 
-	return len(e.Activity.Connections) == 0 && !hasFailed && e.Comparison.Outcome != receipt.Recreated
+	return len(e.Activity.Connections) == 0 && !hasFailed && e.Comparison.Outcome != ledger.Recreated
 }
 
 // probe returns the next step for an unreachable server. The failure's hint is only a possible cause: behind a

@@ -10,7 +10,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 func (e *evidence) describeThroughput() string {
@@ -97,13 +97,13 @@ func (e *evidence) describeRetention() string {
 }
 
 // describeFailover says what a failover has done to the slot and to events.
-func describeFailover(f receipt.Failover) string {
+func describeFailover(f ledger.Failover) string {
 	clauses := []string{fmt.Sprintf("from %s (timeline %d) to %s (timeline %d)", f.From.Address, f.From.Timeline, f.To.Address, f.To.Timeline)}
 
 	switch f.Slot {
-	case receipt.SlotSurvived:
+	case ledger.SlotSurvived:
 		clauses = append(clauses, "the slot survived")
-	case receipt.SlotLost:
+	case ledger.SlotLost:
 		clauses = append(clauses, "the slot was lost")
 	default:
 		clauses = append(clauses, "the slot had been advanced or recreated by then")

@@ -6,16 +6,15 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -24,7 +23,7 @@ import (
 const applicationName = "outbox-cdc-check"
 
 // checked are the operations that have to work.
-const checked = preflight.Start | preflight.Repair
+const checked = rules.Start | rules.Repair
 
 // These fixes apply to an error that has no hint of its own.
 const (
@@ -40,7 +39,7 @@ type Config struct {
 	NATS     sink.ClientConfig
 
 	// Load returns the definition of the outbox, which may be a proposed one.
-	Load func(context.Context, *pg.Conn) (config.Outbox, error)
+	Load func(context.Context, *pg.Conn) (definition.Outbox, error)
 
 	// AcceptNewCluster is that of the forwarder whose start is checked.
 	AcceptNewCluster bool
@@ -49,7 +48,7 @@ type Config struct {
 // All runs every check, with the privileges of the PostgreSQL role and of the NATS user. Components
 // that are in order get a finding of level ok. Whatever goes wrong with one server is a finding, and
 // the other is still checked. The only errors are that of ctx, and a usage error of cfg.Load.
-func All(ctx context.Context, cfg Config) (preflight.Findings, error) {
+func All(ctx context.Context, cfg Config) (rules.Findings, error) {
 	c := &fullCheck{Config: cfg}
 	defer c.close(ctx)
 
@@ -83,7 +82,7 @@ func All(ctx context.Context, cfg Config) (preflight.Findings, error) {
 	if c.findings.For(checked).Fault() == nil {
 		c.addError(c.checkDelivery(ctx), fixPostgres)
 
-		_, warnings := preflight.NewestRow(ctx, c.conn, c.inst, c.stream.Subjects)
+		_, warnings := rules.NewestRow(ctx, c.conn, c.inst, c.stream.Subjects)
 		c.findings.Append(warnings...)
 		c.addError(c.findings.checkOperation(ctx, c.conn, c.inst), fixPostgres)
 		c.addError(c.findings.checkDefaultPartition(ctx, c.conn, c.Outbox), fixPostgres)
@@ -98,19 +97,19 @@ type fullCheck struct {
 	Config
 
 	// Outbox is zero if it could not be loaded.
-	Outbox config.Outbox
+	Outbox definition.Outbox
 
 	// Each connection is nil if it could not be opened.
 	conn        *pg.Conn
 	replication *replication.Conn
-	nats        *jsadmin.Client
+	nats        *stream.Client
 
 	// inst is nil if PostgreSQL could not be inspected.
 	inst *catalog.Installation
 
 	// natsFailure is empty unless the stream could not be inspected.
 	stream      sink.StreamStatus
-	natsFailure preflight.Findings
+	natsFailure rules.Findings
 
 	// The skews are how far each server's clock was ahead of ours when it was inspected.
 	postgresSkew time.Duration
@@ -121,7 +120,7 @@ type fullCheck struct {
 
 // report collects the findings. Its methods are the rules that only this package applies.
 type report struct {
-	preflight.Findings
+	rules.Findings
 }
 
 func (c *fullCheck) close(ctx context.Context) {
@@ -144,7 +143,7 @@ func (c *fullCheck) addError(err error, defaultFix string) {
 }
 
 // failure turns an error into a finding whose fix does not lead back to the check command.
-func failure(err error, defaultFix string) preflight.Finding {
+func failure(err error, defaultFix string) rules.Finding {
 	cause := fault.Classify(err)
 
 	fix := cmp.Or(cause.Hint, defaultFix)
@@ -152,7 +151,7 @@ func failure(err error, defaultFix string) preflight.Finding {
 	// Only the network errors of a PostgreSQL connection have no code.
 	code := cmp.Or(cause.Code, fault.CodePostgres)
 
-	return preflight.Finding{Level: preflight.LevelFail, Code: code, Message: cause.Error(), Fix: fix, Blocks: preflight.Everything}
+	return rules.Finding{Level: rules.LevelFail, Code: code, Message: cause.Error(), Fix: fix, Blocks: rules.Everything}
 }
 
 func (c *fullCheck) inspectPostgres(ctx context.Context) error {
@@ -183,8 +182,8 @@ func (c *fullCheck) inspectPostgres(ctx context.Context) error {
 
 func (c *fullCheck) inspectNATS(ctx context.Context) {
 	var err error
-	if c.nats, err = jsadmin.Dial(ctx, c.NATS); err != nil {
-		c.natsFailure = preflight.Findings{failure(err, fixNATSConnection)}
+	if c.nats, err = stream.Dial(ctx, c.NATS); err != nil {
+		c.natsFailure = rules.Findings{failure(err, fixNATSConnection)}
 		return
 	}
 
@@ -193,20 +192,20 @@ func (c *fullCheck) inspectNATS(ctx context.Context) {
 		return
 	}
 
-	stream, err := c.nats.StreamStatus(ctx, c.Outbox.Stream)
+	status, err := c.nats.StreamStatus(ctx, c.Outbox.Stream)
 	if err != nil {
-		c.natsFailure = preflight.Findings{failure(err, fixJetStream)}
+		c.natsFailure = rules.Findings{failure(err, fixJetStream)}
 		return
 	}
 
-	c.stream = stream
-	c.natsSkew = time.Until(stream.ServerTime)
+	c.stream = status
+	c.natsSkew = time.Until(status.ServerTime)
 }
 
 func (c *fullCheck) checkPostgres(ctx context.Context) {
-	c.findings.Append(preflight.WithoutSlot(c.inst)...)
-	c.findings.Append(preflight.Surprises(ctx, c.conn, c.inst)...)
-	c.findings.Append(preflight.OccurredAt(c.inst)...)
+	c.findings.Append(rules.WithoutSlot(c.inst)...)
+	c.findings.Append(rules.Surprises(ctx, c.conn, c.inst)...)
+	c.findings.Append(rules.OccurredAt(c.inst)...)
 	c.findings.checkExistingRows(ctx, c.conn, c.inst)
 
 	c.addError(c.checkPostgresRisks(ctx), fixPostgres)
@@ -227,7 +226,7 @@ func (c *fullCheck) checkSlot(ctx context.Context) {
 		c.addError(reconcile.CheckIdentity(ctx, c.conn, c.nats.Reader(c.Outbox.Stream), c.Outbox, identity), fixJetStream)
 	}
 
-	c.findings.Append(preflight.Slot(c.inst)...)
+	c.findings.Append(rules.Slot(c.inst)...)
 	c.findings.checkDecoding(ctx, c.conn, c.inst)
 	c.findings.checkSlotHeadroom(c.inst)
 }
@@ -239,7 +238,7 @@ func (c *fullCheck) checkStream(ctx context.Context) {
 		return
 	}
 
-	findings, err := preflight.Stream(ctx, c.nats, c.stream, jsadmin.StreamSpec{Name: c.Outbox.Stream}, c.Outbox)
+	findings, err := rules.Stream(ctx, c.nats, c.stream, stream.StreamSpec{Name: c.Outbox.Stream}, c.Outbox)
 	c.findings.Append(findings...)
 	c.addError(err, fixJetStream)
 }
@@ -257,7 +256,7 @@ func (c *fullCheck) reportWorkingParts() {
 	}
 
 	// Objects that an administrator has created by hand still have to be adopted.
-	if c.inst != nil && c.Outbox.Phase == config.Proposed && c.findings.For(checked).Fault() == nil {
+	if c.inst != nil && c.Outbox.Phase == definition.Proposed && c.findings.For(checked).Fault() == nil {
 		c.findings.Fail(fault.CodeNotSetUp, c.Outbox.Command("setup"), "outbox %s is not defined yet", c.Outbox.Slot)
 	}
 }
@@ -266,11 +265,11 @@ func (c *fullCheck) reportWorking(ok fault.Code, name string) {
 	component := ok.Component()
 
 	if about := c.findings.About(component); len(about.Failures())+len(about.Warnings()) == 0 {
-		c.findings.Add(preflight.LevelOK, ok, "", "%s %s is configured correctly", component, name)
+		c.findings.Add(rules.LevelOK, ok, "", "%s %s is configured correctly", component, name)
 	}
 }
 
-// checkPostgresRisks reports the privileges and settings that a forwarder's preflight ignores.
+// checkPostgresRisks reports the privileges and settings that a forwarder does not check when it starts.
 func (c *fullCheck) checkPostgresRisks(ctx context.Context) error {
 	if err := c.findings.listWriters(ctx, c.conn, c.Outbox.Table); err != nil {
 		return err
@@ -331,9 +330,9 @@ func (c *fullCheck) checkPublisher(ctx context.Context) {
 
 // checkDelivery verifies that earlier events were delivered.
 func (c *fullCheck) checkDelivery(ctx context.Context) error {
-	stream := c.nats.Reader(c.Outbox.Stream)
+	reader := c.nats.Reader(c.Outbox.Stream)
 
-	comparison, err := receipt.Compare(ctx, receipt.NewLedger(c.conn, c.Outbox), stream)
+	comparison, err := ledger.Compare(ctx, ledger.New(c.conn, c.Outbox), reader)
 	if err != nil {
 		return err
 	}

@@ -11,11 +11,11 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/check"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/replication"
@@ -29,13 +29,13 @@ const dropSlotSQL = "SELECT pg_drop_replication_slot('{name}')"
 // unreachableNATS is for tests that concern only PostgreSQL.
 const unreachableNATS = "nats://127.0.0.1:1"
 
-func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) preflight.Findings {
+func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) rules.Findings {
 	t.Helper()
 
 	outbox := o.Definition()
 
 	findings, err := check.All(o.Context(), check.Config{
-		Load:     func(context.Context, *pg.Conn) (config.Outbox, error) { return outbox, nil },
+		Load:     func(context.Context, *pg.Conn) (definition.Outbox, error) { return outbox, nil },
 		Postgres: pg.Config{URL: o.URL},
 		NATS:     sink.ClientConfig{URL: natsURL},
 	})
@@ -44,7 +44,7 @@ func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) preflight.Findin
 	}
 
 	for _, finding := range findings {
-		isDeadEnd := finding.Level == preflight.LevelFail && finding.Fix == ""
+		isDeadEnd := finding.Level == rules.LevelFail && finding.Fix == ""
 		if isDeadEnd || strings.HasPrefix(finding.Fix, "outbox-cdc check") {
 			t.Errorf("the fix does not help: %v", finding)
 		}
@@ -54,10 +54,10 @@ func checkAll(t *testing.T, o setuptest.Outbox, natsURL string) preflight.Findin
 }
 
 // expectFinding requires a finding with the level and code, whose fix contains the given text.
-func expectFinding(t *testing.T, findings preflight.Findings, level preflight.Level, code fault.Code, fix string) {
+func expectFinding(t *testing.T, findings rules.Findings, level rules.Level, code fault.Code, fix string) {
 	t.Helper()
 
-	matches := func(f preflight.Finding) bool {
+	matches := func(f rules.Finding) bool {
 		return f.Level == level && f.Code == code && strings.Contains(f.Fix, fix)
 	}
 
@@ -94,30 +94,30 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 		minVersion int
 		sql        []string
 		stream     func(*jetstream.StreamConfig)
-		level      preflight.Level
+		level      rules.Level
 		code       fault.Code
 		fix        string
 	}{
 		{
 			name:  "healthy table",
-			level: preflight.LevelOK,
+			level: rules.LevelOK,
 			code:  fault.CodeTableOK,
 		},
 		{
 			name:  "healthy stream",
-			level: preflight.LevelOK,
+			level: rules.LevelOK,
 			code:  fault.CodeStreamOK,
 		},
 		{
 			name:  "unlimited WAL retention",
-			level: preflight.LevelWarn,
+			level: rules.LevelWarn,
 			code:  fault.CodeServerWALLimit,
 			fix:   "ALTER SYSTEM SET max_slot_wal_keep_size",
 		},
 		{
 			name:  "dropped slot",
 			sql:   []string{dropSlotSQL},
-			level: preflight.LevelFail,
+			level: rules.LevelFail,
 			code:  fault.CodeSlotMissing,
 			fix:   "outbox-cdc recover",
 		},
@@ -125,7 +125,7 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			name:       "row filter",
 			minVersion: 15,
 			sql:        []string{"ALTER PUBLICATION {name} SET TABLE outbox WHERE (id > 5)"},
-			level:      preflight.LevelWarn,
+			level:      rules.LevelWarn,
 			code:       fault.CodePublicationRowFilter,
 			fix:        "ALTER PUBLICATION {name} SET TABLE public.outbox",
 		},
@@ -135,35 +135,35 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 				"ALTER TABLE outbox DROP CONSTRAINT outbox_pkey",
 				"CREATE PUBLICATION other FOR TABLE outbox",
 			},
-			level: preflight.LevelFail,
+			level: rules.LevelFail,
 			code:  fault.CodeTableIdentity,
 			fix:   "ALTER TABLE public.outbox REPLICA IDENTITY FULL",
 		},
 		{
 			name:  "dropped dead letter table",
 			sql:   []string{"DROP TABLE outbox_cdc.outbox_dead_letter"},
-			level: preflight.LevelFail,
+			level: rules.LevelFail,
 			code:  fault.CodeSchemaDamaged,
 			fix:   "migrate up",
 		},
 		{
 			name:  "rows without a backfill",
 			sql:   []string{"DELETE FROM outbox_cdc.outbox_source", appendEventSQL},
-			level: preflight.LevelFail,
+			level: rules.LevelFail,
 			code:  fault.CodeBackfillMissing,
 			fix:   "outbox-cdc setup",
 		},
 		{
 			name:  "open incident",
 			sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
-			level: preflight.LevelFail,
+			level: rules.LevelFail,
 			code:  fault.CodeIncident,
 			fix:   "outbox-cdc accept incidents --yes",
 		},
 		{
 			name:  "shared publication of all operations",
 			sql:   []string{"DROP PUBLICATION {name}", "CREATE PUBLICATION {name} FOR ALL TABLES"},
-			level: preflight.LevelWarn,
+			level: rules.LevelWarn,
 			code:  fault.CodePublicationPublish,
 			fix:   "keep it",
 		},
@@ -173,91 +173,91 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 				c.AllowAtomicPublish = false
 				c.PersistMode = jetstream.AsyncPersistMode
 			},
-			level: preflight.LevelWarn,
+			level: rules.LevelWarn,
 			code:  fault.CodeStreamAsync,
 			fix:   "--stream",
 		},
 		{
 			name:   "no fast batches",
 			stream: func(c *jetstream.StreamConfig) { c.AllowBatchPublish = false },
-			level:  preflight.LevelWarn,
+			level:  rules.LevelWarn,
 			code:   fault.CodeStreamBatches,
 			fix:    "--allow-fast",
 		},
 		{
 			name:   "unrelated subjects",
 			stream: func(c *jetstream.StreamConfig) { c.Subjects = []string{"other"} },
-			level:  preflight.LevelFail,
+			level:  rules.LevelFail,
 			code:   fault.CodeStreamUnusable,
 			fix:    "--subjects 'other,outbox.>'",
 		},
 		{
 			name:   "narrower subjects",
 			stream: func(c *jetstream.StreamConfig) { c.Subjects = []string{"outbox.a.>"} },
-			level:  preflight.LevelWarn,
+			level:  rules.LevelWarn,
 			code:   fault.CodeStreamDiffers,
 			fix:    "--subjects 'outbox.>'",
 		},
 		{
 			name:   "interest retention",
 			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.InterestPolicy },
-			level:  preflight.LevelWarn,
+			level:  rules.LevelWarn,
 			code:   fault.CodeStreamDiffers,
 			fix:    "--stream",
 		},
 		{
 			name:   "unreplicated interest stream",
 			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.InterestPolicy },
-			level:  preflight.LevelWarn,
+			level:  rules.LevelWarn,
 			code:   fault.CodeStreamPowerFailure,
 			fix:    "sync_interval: always",
 		},
 		{
 			name:   "unreplicated work queue",
 			stream: func(c *jetstream.StreamConfig) { c.Retention = jetstream.WorkQueuePolicy },
-			level:  preflight.LevelWarn,
+			level:  rules.LevelWarn,
 			code:   fault.CodeStreamPowerFailure,
 			fix:    "sync_interval: always",
 		},
 		{
 			name:   "memory storage",
 			stream: func(c *jetstream.StreamConfig) { c.Storage = jetstream.MemoryStorage },
-			level:  preflight.LevelWarn,
+			level:  rules.LevelWarn,
 			code:   fault.CodeStreamDiffers,
 			fix:    "--stream",
 		},
 		{
 			name:   "message limit",
 			stream: func(c *jetstream.StreamConfig) { c.MaxMsgs = 9 },
-			level:  preflight.LevelWarn,
+			level:  rules.LevelWarn,
 			code:   fault.CodeStreamLimit,
 			fix:    "--max-msgs=-1",
 		},
 		{
 			name:   "message size limit",
 			stream: func(c *jetstream.StreamConfig) { c.MaxMsgSize = 999 },
-			level:  preflight.LevelWarn,
+			level:  rules.LevelWarn,
 			code:   fault.CodeStreamMessageSize,
 			fix:    "--max-msg-size=-1",
 		},
 		{
 			name:   "subjects in another stream",
 			stream: func(c *jetstream.StreamConfig) { c.Name = "OTHER" },
-			level:  preflight.LevelFail,
+			level:  rules.LevelFail,
 			code:   fault.CodeStreamOverlap,
 			fix:    "--subject",
 		},
 		{
 			name:   "limit per subject",
 			stream: func(c *jetstream.StreamConfig) { c.MaxMsgsPerSubject = 1 },
-			level:  preflight.LevelWarn,
+			level:  rules.LevelWarn,
 			code:   fault.CodeStreamPerSubject,
 			fix:    "--max-msgs-per-subject=-1",
 		},
 		{
 			name:   "short duplicate window",
 			stream: func(c *jetstream.StreamConfig) { c.Duplicates = time.Second },
-			level:  preflight.LevelWarn,
+			level:  rules.LevelWarn,
 			code:   fault.CodeStreamWindow,
 			fix:    "--dupe-window 2m",
 		},
@@ -300,14 +300,14 @@ func TestCheckFindsDroppedMessages(t *testing.T) {
 		}
 	}
 
-	expectFinding(t, checkAll(t, o, server.URL()), preflight.LevelWarn, fault.CodeStreamDropped, "nats stream edit "+o.Stream)
+	expectFinding(t, checkAll(t, o, server.URL()), rules.LevelWarn, fault.CodeStreamDropped, "nats stream edit "+o.Stream)
 }
 
 func TestUnreachableNATSIsAFinding(t *testing.T) {
 	findings := checkAll(t, setuptest.New(t), unreachableNATS)
 
-	expectFinding(t, findings, preflight.LevelFail, fault.CodeNATSUnreachable, "")
-	expectFinding(t, findings, preflight.LevelOK, fault.CodeSlotOK, "")
+	expectFinding(t, findings, rules.LevelFail, fault.CodeNATSUnreachable, "")
+	expectFinding(t, findings, rules.LevelOK, fault.CodeSlotOK, "")
 
 	failure := fault.Classify(findings.Fault())
 	if failure.Code != fault.CodeNATSUnreachable || failure.Class != fault.Operator {
@@ -328,9 +328,9 @@ func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
 
 	findings := checkAll(t, o, unreachableNATS)
 
-	expectFinding(t, findings, preflight.LevelWarn, fault.CodeServerSlots, "max_replication_slots")
-	expectFinding(t, findings, preflight.LevelWarn, fault.CodeServerSenders, "max_wal_senders")
-	expectFinding(t, findings, preflight.LevelWarn, fault.CodeServerSynchronousStandby, "synchronous_standby_names")
+	expectFinding(t, findings, rules.LevelWarn, fault.CodeServerSlots, "max_replication_slots")
+	expectFinding(t, findings, rules.LevelWarn, fault.CodeServerSenders, "max_wal_senders")
+	expectFinding(t, findings, rules.LevelWarn, fault.CodeServerSynchronousStandby, "synchronous_standby_names")
 	if findings.Has(fault.CodeSlotHeadroom) {
 		t.Errorf("a new slot is already at risk: %v", findings)
 	}
@@ -352,9 +352,9 @@ func TestCheckFindsRiskyReplicationSettings(t *testing.T) {
 
 	findings = checkAll(t, o, unreachableNATS)
 
-	expectFinding(t, findings, preflight.LevelWarn, fault.CodeSlotHeadroom, "max_slot_wal_keep_size")
-	expectFinding(t, findings, preflight.LevelFail, fault.CodeServerSlots, "max_replication_slots")
-	expectFinding(t, findings, preflight.LevelFail, fault.CodePostgres, "")
+	expectFinding(t, findings, rules.LevelWarn, fault.CodeSlotHeadroom, "max_slot_wal_keep_size")
+	expectFinding(t, findings, rules.LevelFail, fault.CodeServerSlots, "max_replication_slots")
+	expectFinding(t, findings, rules.LevelFail, fault.CodePostgres, "")
 }
 
 func TestCheckFindsTheWrongWALLevel(t *testing.T) {
@@ -362,7 +362,7 @@ func TestCheckFindsTheWrongWALLevel(t *testing.T) {
 
 	findings := checkAll(t, setuptest.Empty(t, server), unreachableNATS)
 
-	expectFinding(t, findings, preflight.LevelFail, fault.CodeServerWALLevel, "SET wal_level = 'logical'")
+	expectFinding(t, findings, rules.LevelFail, fault.CodeServerWALLevel, "SET wal_level = 'logical'")
 }
 
 func TestCheckFindsMissingNATSPermissions(t *testing.T) {
@@ -381,6 +381,6 @@ func TestCheckFindsMissingNATSPermissions(t *testing.T) {
 
 	findings := checkAll(t, o, natsURL)
 
-	expectFinding(t, findings, preflight.LevelWarn, fault.CodeStreamConsumers, "nats consumer report")
-	expectFinding(t, findings, preflight.LevelFail, fault.CodeNATSPermission, "allow this user")
+	expectFinding(t, findings, rules.LevelWarn, fault.CodeStreamConsumers, "nats consumer report")
+	expectFinding(t, findings, rules.LevelFail, fault.CodeNATSPermission, "allow this user")
 }

@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -100,7 +100,7 @@ func TestPartitioningByAnExpressionIsRejected(t *testing.T) {
 	o := setuptest.Empty(t, testenv.Postgres(t))
 	o.Exec(createOutboxSQL + " PARTITION BY LIST ((n % 4))")
 
-	expectFinding(t, o.Preflight(), preflight.LevelFail, fault.CodeTableUniqueID, "partition the table by columns")
+	expectFinding(t, o.Preflight(), rules.LevelFail, fault.CodeTableUniqueID, "partition the table by columns")
 }
 
 func TestOnlyCheckWarnsAboutSequenceIDs(t *testing.T) {

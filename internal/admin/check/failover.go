@@ -9,7 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
@@ -153,14 +153,14 @@ func (fs *report) checkStandby(t topology, host standby) {
 			"slot %s would not survive a failover to %s, where its copy has been invalidated", name, host.address)
 
 	case isSynchronizing:
-		fs.Add(preflight.LevelOK, fault.CodeFailoverOK, "", "slot %s is synchronized to standby server %s", name, host.address)
+		fs.Add(rules.LevelOK, fault.CodeFailoverOK, "", "slot %s is synchronized to standby server %s", name, host.address)
 
 	case t.predatesPromotion(host.slot) && !t.predatesPromotion(t.slot):
 		fs.Warn(fault.CodeFailoverStaleSlot, dropCopy,
 			"slot %s on standby server %s has not advanced since the last failover: it retains WAL there", name, host.address)
 
 	default:
-		fs.Add(preflight.LevelOK, fault.CodeFailoverOK, "",
+		fs.Add(rules.LevelOK, fault.CodeFailoverOK, "",
 			"standby server %s has a copy of slot %s at %s (primary: %s); a program such as Patroni must keep advancing it",
 			host.address, name, host.slot.ConfirmedLSN(), t.slot.ConfirmedLSN())
 	}
@@ -209,7 +209,7 @@ func (fs *report) checkUnlistedStandbys(t topology) {
 
 	switch {
 	case known == 0 && len(t.standbys) == 0:
-		fs.Add(preflight.LevelOK, fault.CodeFailoverNoStandby, "", "no standby server was found, so failover was not checked")
+		fs.Add(rules.LevelOK, fault.CodeFailoverNoStandby, "", "no standby server was found, so failover was not checked")
 
 	case known <= len(t.standbys):
 		// Each has a finding of its own.
@@ -231,7 +231,7 @@ func (fs *report) checkSynchronizedStandbySlots(t topology) {
 	}
 
 	active := t.primary.ActivePhysicalSlots
-	fix := preflight.AsSuperuser("ALTER SYSTEM SET synchronized_standby_slots = %s", pg.QuoteLiteral(strings.Join(active, ", ")))
+	fix := rules.AsSuperuser("ALTER SYSTEM SET synchronized_standby_slots = %s", pg.QuoteLiteral(strings.Join(active, ", ")))
 
 	if len(t.primary.SynchronizedStandbySlots) == 0 && len(active) > 0 {
 		fs.Warn(fault.CodeFailoverAhead, fix,

@@ -8,7 +8,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
@@ -135,7 +135,7 @@ func TestCheckSaysWhetherTheSlotSurvivesFailover(t *testing.T) {
 			var findings report
 			findings.checkTopology(found)
 
-			hasCode := func(f preflight.Finding, code fault.Code) bool { return f.Code == code }
+			hasCode := func(f rules.Finding, code fault.Code) bool { return f.Code == code }
 			if !slices.EqualFunc(findings.Findings, test.want, hasCode) || !strings.Contains(findings.Findings[0].Fix, test.fix) {
 				t.Errorf("got %v, want %v with fix %q", findings, test.want, test.fix)
 			}

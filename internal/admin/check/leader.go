@@ -5,12 +5,12 @@ import (
 	"context"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -45,12 +45,12 @@ func (fs *report) checkDecoding(ctx context.Context, conn *pg.Conn, inst *catalo
 
 // checkLastFailure repeats the leader's last failure if that needs an operator. It is for an outbox in which the
 // other checks have found no failure.
-func (fs *report) checkLastFailure(ctx context.Context, conn *pg.Conn, outbox config.Outbox, acceptNewCluster bool) error {
+func (fs *report) checkLastFailure(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, acceptNewCluster bool) error {
 	// The operator may have just fixed the cause, which a running forwarder notices at its next attempt.
 	deadline := time.Now().Add(retryPatience)
 
 	for {
-		summary, err := receipt.NewLedger(conn, outbox).Summary(ctx)
+		summary, err := ledger.New(conn, outbox).Summary(ctx)
 		if err != nil {
 			return err
 		}
@@ -90,7 +90,7 @@ func (fs *report) checkLastFailure(ctx context.Context, conn *pg.Conn, outbox co
 }
 
 // repeatFinalFailure reports the failure of a forwarder that has exited, unless the other checks have ruled it out.
-func (fs *report) repeatFinalFailure(last receipt.LeaderReport, outbox config.Outbox) {
+func (fs *report) repeatFinalFailure(last ledger.LeaderReport, outbox definition.Outbox) {
 	if !fs.cannotRuleOut(last.Code) {
 		return
 	}

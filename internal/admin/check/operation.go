@@ -5,8 +5,8 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -24,7 +24,7 @@ func (fs *report) checkOperation(ctx context.Context, conn *pg.Conn, inst *catal
 			"the leader has no standby forwarder: delivery stops while it is down")
 	}
 
-	summary, err := receipt.NewLedger(conn, outbox).Summary(ctx)
+	summary, err := ledger.New(conn, outbox).Summary(ctx)
 	if err != nil {
 		return err
 	}

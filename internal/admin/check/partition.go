@@ -7,7 +7,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -24,7 +24,7 @@ const partitionHasRowsSQL = `SELECT EXISTS (SELECT FROM %s WHERE %s)`
 
 // checkDefaultPartition warns before someone empties the default partition in the usual way, by inserting its rows
 // into the table again.
-func (fs *report) checkDefaultPartition(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+func (fs *report) checkDefaultPartition(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	var name, constraint string
 
 	err := conn.QueryRow(ctx, defaultPartitionSQL, outbox.Table.Sanitize()).Scan(&name, &constraint)

@@ -7,10 +7,10 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
@@ -20,17 +20,17 @@ func (fs *report) checkRecoveryPrivileges(inst *catalog.Installation) {
 	grant := catalog.RequiredGrants(inst.Outbox).Outbox
 
 	if inst.Table != nil && !inst.Table.Allows(grant.Privileges) {
-		fix := preflight.AsOwner("%s", grant.SQL(role))
+		fix := rules.AsOwner("%s", grant.SQL(role))
 		if !inst.Table.IsSchemaUsable {
-			fix = preflight.AsOwner("GRANT USAGE ON SCHEMA %s TO %s; %s",
+			fix = rules.AsOwner("GRANT USAGE ON SCHEMA %s TO %s; %s",
 				pg.ReadableIdentifier(grant.Table.Schema), pg.ReadableIdentifier(role), grant.SQL(role))
 		}
 
-		fs.Fail(fault.CodeTablePrivileges, preflight.ForForwarder(inst, fix),
+		fs.Fail(fault.CodeTablePrivileges, rules.ForForwarder(inst, fix),
 			"role %s is missing privileges on %s that recover, replay, verify and prune need", role, grant.Table)
 	}
 
-	fs.Append(preflight.TemporaryTables(inst.Server)...)
+	fs.Append(rules.TemporaryTables(inst.Server)...)
 }
 
 // listWriters names the roles that can publish events by inserting into the outbox.
@@ -46,7 +46,7 @@ func (fs *report) listWriters(ctx context.Context, conn *pg.Conn, outbox decode.
 	}
 
 	if len(grantees) > 0 {
-		fs.Add(preflight.LevelOK, fault.CodeTableWriters, "", "INSERT on %s is granted to: %s", outbox, strings.Join(grantees, ", "))
+		fs.Add(rules.LevelOK, fault.CodeTableWriters, "", "INSERT on %s is granted to: %s", outbox, strings.Join(grantees, ", "))
 	}
 
 	return nil
@@ -55,7 +55,7 @@ func (fs *report) listWriters(ctx context.Context, conn *pg.Conn, outbox decode.
 // checkExposure warns if one of the forwarder's tables is more open than the outbox. A forged
 // receipt lets prune delete an undelivered row, or has the leader publish a forged dead letter. A
 // deleted receipt makes recover publish its rows again.
-func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	for _, grant := range catalog.RequiredGrants(outbox).Internal() {
 		exposed, err := readExposure(ctx, conn, grant.Table, outbox.Table)
 		if err != nil {
@@ -63,7 +63,7 @@ func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox confi
 		}
 
 		for _, grantee := range slices.Sorted(maps.Keys(exposed)) {
-			fix := preflight.AsOwner("REVOKE ALL ON %s FROM %s", catalog.SQLName(grant.Table), grantee)
+			fix := rules.AsOwner("REVOKE ALL ON %s FROM %s", catalog.SQLName(grant.Table), grantee)
 
 			fs.Warn(fault.CodeTableExposed, fix, "%s has %s on %s, which bypasses the restrictions on %s",
 				grantee, strings.Join(exposed[grantee], ", "), grant.Table, outbox.Table)
@@ -72,7 +72,7 @@ func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox confi
 
 	// A forged dead letter in an inbox reaches the handler. The grants in the state schema are reported with its version.
 	grants, err := catalog.ReadInboxDefaultGrants(ctx, conn)
-	fs.Append(preflight.DefaultGrants(grants)...)
+	fs.Append(rules.DefaultGrants(grants)...)
 
 	return err
 }

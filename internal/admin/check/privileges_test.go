@@ -7,13 +7,13 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 // applyFixes runs the fixes that contain a text, and returns the codes of their findings.
-func applyFixes(o setuptest.Outbox, findings preflight.Findings, text string) []fault.Code {
+func applyFixes(o setuptest.Outbox, findings rules.Findings, text string) []fault.Code {
 	var codes []fault.Code
 
 	for _, finding := range findings {
@@ -72,7 +72,7 @@ func TestCheckFindsTablesMoreOpenThanTheOutbox(t *testing.T) {
 			o.Exec("CREATE ROLE {name}", sql)
 
 			findings := checkAll(t, o, unreachableNATS)
-			expectFinding(t, findings, preflight.LevelWarn, fault.CodeTableExposed, "REVOKE")
+			expectFinding(t, findings, rules.LevelWarn, fault.CodeTableExposed, "REVOKE")
 
 			applyFixes(o, findings, "REVOKE")
 			if findings := checkAll(t, o, unreachableNATS); findings.Has(fault.CodeTableExposed) {
@@ -97,7 +97,7 @@ func TestCheckNamesTrustedWritersWithoutWarning(t *testing.T) {
 		t.Errorf("unexpected warning: %v", findings)
 	}
 
-	namesWriters := func(f preflight.Finding) bool {
+	namesWriters := func(f rules.Finding) bool {
 		return f.Code == fault.CodeTableWriters && strings.Contains(f.Message, o.Expand("{name}_forwarders, {name}_producer"))
 	}
 	if !slices.ContainsFunc(findings, namesWriters) {

@@ -3,35 +3,35 @@ package check
 import (
 	"context"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
 // checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
-func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox config.Outbox, comparison receipt.Comparison) error {
-	ledger := receipt.NewLedger(conn, outbox)
+func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, comparison ledger.Comparison) error {
+	receipts := ledger.New(conn, outbox)
 
-	state, err := ledger.SourceState(ctx)
+	state, err := receipts.SourceState(ctx)
 	if err != nil {
 		return err
 	}
 
 	if state.GapEvents > 0 {
-		fs.AddError(receipt.GapError(outbox, state.GapEvents))
+		fs.AddError(ledger.GapError(outbox, state.GapEvents))
 	}
 
-	incidents, err := ledger.Incidents(ctx, receipt.FewIDs)
+	incidents, err := receipts.Incidents(ctx, ledger.FewIDs)
 	if err != nil {
 		return err
 	}
 
 	fs.AddError(incidents.Err(outbox))
 
-	if comparison.Outcome == receipt.RolledBack {
+	if comparison.Outcome == ledger.RolledBack {
 		fs.Warn(fault.CodeStreamRolledBack, outbox.Command("start"), "%s; a running forwarder republishes them", comparison.Err(outbox))
 	} else {
 		fs.AddError(comparison.Err(outbox))
@@ -42,7 +42,7 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox confi
 		return err
 	}
 	if createIndex != "" {
-		fs.Warn(fault.CodeTableAuditIndex, preflight.AsOwner("%s", createIndex),
+		fs.Warn(fault.CodeTableAuditIndex, rules.AsOwner("%s", createIndex),
 			"table %s has no index on a sequence or a timestamptz that grows with time: the larger it gets, the later a gap is detected",
 			outbox.Table)
 	}
@@ -62,13 +62,13 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox confi
 }
 
 // areRowsDeleted reports whether rows that were delivered recently are gone, which the next audit has yet to record.
-func areRowsDeleted(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (bool, error) {
+func areRowsDeleted(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (bool, error) {
 	table, err := outboxtable.Describe(ctx, conn, outbox)
 	if err != nil {
 		return false, err
 	}
 
-	delivered, err := receipt.NewLedger(conn, outbox).RecentlyDelivered(ctx)
+	delivered, err := ledger.New(conn, outbox).RecentlyDelivered(ctx)
 	if err != nil {
 		return false, err
 	}
@@ -77,7 +77,7 @@ func areRowsDeleted(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (b
 		return table.Existing(ctx, conn, eventIDs)
 	}
 
-	absent, err := receipt.Absent(ctx, findRows, delivered)
+	absent, err := ledger.Absent(ctx, findRows, delivered)
 
 	return len(absent) > 0, err
 }

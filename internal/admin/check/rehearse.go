@@ -7,12 +7,12 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
 
 // rehearsal tries out the statements of a command. Its code belongs to the package that owns them.
@@ -21,7 +21,7 @@ type rehearsal struct {
 
 	// run executes the statements in tx, a transaction of conn, which is rolled back afterwards. It must not commit, take a
 	// lock that blocks writers, or read a whole table.
-	run func(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox config.Outbox) error
+	run func(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox definition.Outbox) error
 }
 
 var rehearsals = []rehearsal{
@@ -40,7 +40,7 @@ func (c *fullCheck) rehearse(ctx context.Context) {
 			continue
 		}
 
-		c.findings.Add(preflight.LevelOK, fault.CodeRehearsalOK, "",
+		c.findings.Add(rules.LevelOK, fault.CodeRehearsalOK, "",
 			"the statements of %s work for role %s", r.command, c.inst.Server.Role)
 	}
 }

@@ -7,7 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -16,11 +16,11 @@ import (
 const appendEventSQL = "SELECT outbox_append('order', '1', 'OrderPlaced')"
 
 // failedRehearsals returns the commands that would fail.
-func failedRehearsals(findings preflight.Findings) []string {
+func failedRehearsals(findings rules.Findings) []string {
 	var commands []string
 
 	for _, finding := range findings {
-		if command, _, found := strings.Cut(finding.Message, " would fail: "); found && finding.Level == preflight.LevelFail {
+		if command, _, found := strings.Cut(finding.Message, " would fail: "); found && finding.Level == rules.LevelFail {
 			commands = append(commands, command)
 		}
 	}
@@ -28,10 +28,10 @@ func failedRehearsals(findings preflight.Findings) []string {
 	return commands
 }
 
-func expectBothRehearsalsPass(t *testing.T, findings preflight.Findings) {
+func expectBothRehearsalsPass(t *testing.T, findings rules.Findings) {
 	t.Helper()
 
-	isOther := func(f preflight.Finding) bool { return f.Code != fault.CodeRehearsalOK }
+	isOther := func(f rules.Finding) bool { return f.Code != fault.CodeRehearsalOK }
 	if passed := slices.DeleteFunc(slices.Clone(findings), isOther); len(passed) != 2 {
 		t.Errorf("%d rehearsals passed, want 2: %v", len(passed), findings)
 	}
@@ -102,7 +102,7 @@ func TestPrintedGrantsSufficeWithoutPublicPrivileges(t *testing.T) {
 
 	o.Exec("REVOKE TEMPORARY ON DATABASE " + database + " FROM " + role)
 	findings := checkAll(t, o.As(role), unreachableNATS)
-	expectFinding(t, findings, preflight.LevelFail, fault.CodeServerTemporary, "GRANT TEMPORARY")
+	expectFinding(t, findings, rules.LevelFail, fault.CodeServerTemporary, "GRANT TEMPORARY")
 
 	applyFixes(o, findings, "GRANT TEMPORARY")
 	expectBothRehearsalsPass(t, checkAll(t, o.As(role), unreachableNATS))

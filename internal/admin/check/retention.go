@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -18,28 +18,28 @@ const minDuplicateWindow = 30 * time.Second
 const maxAgeFlag = "--max-age 30d"
 
 // checkRetention warns about limits that make a stream reject events or drop them unread.
-func (fs *report) checkRetention(ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus) {
+func (fs *report) checkRetention(ctx context.Context, nats *stream.Client, status sink.StreamStatus) {
 	maxBytesFlag := "--max-bytes=-1"
 
-	if stream.MaxBytes > 0 {
-		account := nats.StorageLimits(ctx, stream.Replicas)
+	if status.MaxBytes > 0 {
+		account := nats.StorageLimits(ctx, status.Replicas)
 
 		// Such an account rejects an unlimited stream, so the limit can only be raised.
 		if account.MaxBytesRequired {
 			maxBytesFlag = "--max-bytes BYTES"
 		}
 
-		if stream.MaxBytes >= account.Quota {
-			fs.Warn(fault.CodeStreamQuota, preflight.EditStream(stream, "--max-bytes %s", preflight.NATSSize(account.Quota/10*9)),
+		if status.MaxBytes >= account.Quota {
+			fs.Warn(fault.CodeStreamQuota, rules.EditStream(status, "--max-bytes %s", rules.NATSSize(account.Quota/10*9)),
 				"stream %s has a max_bytes of %d, the account's entire storage: when it is full, delivery stops",
-				stream.Name, stream.MaxBytes)
+				status.Name, status.MaxBytes)
 		}
 	}
 
-	fs.checkStreamLimits(stream, maxBytesFlag)
-	fs.checkUndetectableLoss(stream)
-	fs.checkRepublish(ctx, nats, stream)
-	fs.checkConsumers(ctx, nats, stream, maxBytesFlag)
+	fs.checkStreamLimits(status, maxBytesFlag)
+	fs.checkUndetectableLoss(status)
+	fs.checkRepublish(ctx, nats, status)
+	fs.checkConsumers(ctx, nats, status, maxBytesFlag)
 }
 
 // mappedToken matches a token of a destination that stands for a part of the original subject.
@@ -47,105 +47,105 @@ var mappedToken = regexp.MustCompile(`\{\{[^}]*\}\}|\$\d+`)
 
 // checkRepublish warns about a second stream that is fed by republishing. The copies keep the header
 // Nats-Expected-Stream, so that stream silently rejects them.
-func (fs *report) checkRepublish(ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus) {
-	if stream.RepublishTo == "" {
+func (fs *report) checkRepublish(ctx context.Context, nats *stream.Client, status sink.StreamStatus) {
+	if status.RepublishTo == "" {
 		return
 	}
 
 	// Without the permission to list streams, one has to be assumed.
-	targets, err := nats.StreamsCovering(ctx, mappedToken.ReplaceAllString(stream.RepublishTo, "*"))
+	targets, err := nats.StreamsCovering(ctx, mappedToken.ReplaceAllString(status.RepublishTo, "*"))
 	if err != nil {
 		targets = []string{"STREAM"}
 	}
 
 	for _, target := range targets {
-		fs.Warn(fault.CodeStreamRepublish, "nats stream edit "+target+" --source "+stream.Name+" # instead of republishing",
+		fs.Warn(fault.CodeStreamRepublish, "nats stream edit "+target+" --source "+status.Name+" # instead of republishing",
 			"stream %s republishes to %s, but stream %s rejects those messages: they have the header Nats-Expected-Stream",
-			stream.Name, stream.RepublishTo, target)
+			status.Name, status.RepublishTo, target)
 	}
 }
 
 // checkUndetectableLoss warns about a stream in which a lost message looks like a consumed one.
-func (fs *report) checkUndetectableLoss(stream sink.StreamStatus) {
-	if stream.Retention == "limits" || stream.Replicas > 1 {
+func (fs *report) checkUndetectableLoss(status sink.StreamStatus) {
+	if status.Retention == "limits" || status.Replicas > 1 {
 		return
 	}
 
 	fix := "set sync_interval: always in nats-server, or give the stream replicas in a cluster"
-	if stream.Clustered && stream.ServerVersion.SupportsReplicas() {
-		fix = preflight.EditStream(stream, "--replicas %d # or set sync_interval: always in nats-server", preflight.RecommendedReplicas)
+	if status.Clustered && status.ServerVersion.SupportsReplicas() {
+		fix = rules.EditStream(status, "--replicas %d # or set sync_interval: always in nats-server", rules.RecommendedReplicas)
 	}
 
 	fs.Warn(fault.CodeStreamPowerFailure, fix,
 		"stream %s has %s retention and a single replica: unless nats-server syncs every write, "+
-			"a power failure can lose messages without a trace", stream.Name, stream.Retention)
+			"a power failure can lose messages without a trace", status.Name, status.Retention)
 }
 
-func (fs *report) checkStreamLimits(stream sink.StreamStatus, maxBytesFlag string) {
-	if stream.MaxMsgs > 0 || stream.MaxBytes > 0 {
+func (fs *report) checkStreamLimits(status sink.StreamStatus, maxBytesFlag string) {
+	if status.MaxMsgs > 0 || status.MaxBytes > 0 {
 		effect := "it drops its oldest events, read or not"
-		if stream.Discard == "new" {
+		if status.Discard == "new" {
 			effect = "delivery stops"
 		}
 
 		// Without any limit, the stream would fill the server's storage instead.
 		flags := "--max-msgs=-1 " + maxBytesFlag
-		if stream.MaxAge <= 0 {
+		if status.MaxAge <= 0 {
 			flags = maxAgeFlag + " " + flags
 		}
 
-		fs.Warn(fault.CodeStreamLimit, preflight.EditStream(stream, "%s", flags),
+		fs.Warn(fault.CodeStreamLimit, rules.EditStream(status, "%s", flags),
 			"stream %s has %d messages (max_msgs %d) and %d bytes (max_bytes %d): when it is full, %s",
-			stream.Name, stream.Messages, stream.MaxMsgs, stream.Bytes, stream.MaxBytes, effect)
+			status.Name, status.Messages, status.MaxMsgs, status.Bytes, status.MaxBytes, effect)
 	}
 
-	if isUnlimited := max(stream.MaxMsgs, stream.MaxBytes, int64(stream.MaxAge)) <= 0; isUnlimited && stream.Retention == "limits" {
-		fs.Warn(fault.CodeStreamUnlimited, preflight.EditStream(stream, "%s # longer than any consumer may be down", maxAgeFlag),
-			"stream %s has no limit: it grows until the server's storage is full, and then delivery stops", stream.Name)
+	if isUnlimited := max(status.MaxMsgs, status.MaxBytes, int64(status.MaxAge)) <= 0; isUnlimited && status.Retention == "limits" {
+		fs.Warn(fault.CodeStreamUnlimited, rules.EditStream(status, "%s # longer than any consumer may be down", maxAgeFlag),
+			"stream %s has no limit: it grows until the server's storage is full, and then delivery stops", status.Name)
 	}
 
-	if stream.Retention == "interest" && stream.Consumers == 0 {
-		fs.Warn(fault.CodeStreamNoInterest, "nats consumer add "+stream.Name,
-			"stream %s has interest retention and no consumer: it discards every event", stream.Name)
+	if status.Retention == "interest" && status.Consumers == 0 {
+		fs.Warn(fault.CodeStreamNoInterest, "nats consumer add "+status.Name,
+			"stream %s has interest retention and no consumer: it discards every event", status.Name)
 	}
 
-	if stream.MaxMsgSize > 0 {
-		fs.Warn(fault.CodeStreamMessageSize, preflight.EditStream(stream, "--max-msg-size=-1"),
-			"stream %s has a max_msg_size of %d bytes: larger events become dead letters", stream.Name, stream.MaxMsgSize)
+	if status.MaxMsgSize > 0 {
+		fs.Warn(fault.CodeStreamMessageSize, rules.EditStream(status, "--max-msg-size=-1"),
+			"stream %s has a max_msg_size of %d bytes: larger events become dead letters", status.Name, status.MaxMsgSize)
 	}
 
-	if stream.MaxMsgsPerSubj > 0 {
-		fs.Warn(fault.CodeStreamPerSubject, preflight.EditStream(stream, "--max-msgs-per-subject=-1"),
-			"stream %s keeps %d messages per subject: it drops older events unread", stream.Name, stream.MaxMsgsPerSubj)
+	if status.MaxMsgsPerSubj > 0 {
+		fs.Warn(fault.CodeStreamPerSubject, rules.EditStream(status, "--max-msgs-per-subject=-1"),
+			"stream %s keeps %d messages per subject: it drops older events unread", status.Name, status.MaxMsgsPerSubj)
 	}
 
-	if stream.DuplicateWindow < minDuplicateWindow {
-		fs.Warn(fault.CodeStreamWindow, preflight.EditStream(stream, "--dupe-window 2m"),
+	if status.DuplicateWindow < minDuplicateWindow {
+		fs.Warn(fault.CodeStreamWindow, rules.EditStream(status, "--dupe-window 2m"),
 			"stream %s has a duplicate window of %s: if it has other publishers, a late duplicate may be stored",
-			stream.Name, stream.DuplicateWindow)
+			status.Name, status.DuplicateWindow)
 	}
 }
 
 // checkConsumers warns about consumers whose next message the stream has already dropped.
-func (fs *report) checkConsumers(ctx context.Context, nats *jsadmin.Client, stream sink.StreamStatus, maxBytesFlag string) {
-	lagging, err := nats.ConsumersBehind(ctx, stream.Name, stream.FirstSequence)
+func (fs *report) checkConsumers(ctx context.Context, nats *stream.Client, status sink.StreamStatus, maxBytesFlag string) {
+	lagging, err := nats.ConsumersBehind(ctx, status.Name, status.FirstSequence)
 	if err != nil {
-		fs.Warn(fault.CodeStreamConsumers, "nats consumer report "+stream.Name, "%s", err)
+		fs.Warn(fault.CodeStreamConsumers, "nats consumer report "+status.Name, "%s", err)
 	}
 
-	fix := preflight.EditStream(stream, "--max-age DURATION --max-msgs=-1 %s", maxBytesFlag)
+	fix := rules.EditStream(status, "--max-age DURATION --max-msgs=-1 %s", maxBytesFlag)
 
 	for _, consumer := range lagging {
 		// It is no longer known whether the dropped messages matched the consumer's filter.
 		if consumer.Filtered {
 			fs.Warn(fault.CodeStreamMaybeDropped, fix,
 				"consumer %s may have missed up to %d messages that stream %s has dropped",
-				consumer.Name, consumer.Dropped, stream.Name)
+				consumer.Name, consumer.Dropped, status.Name)
 			continue
 		}
 
 		fs.Warn(fault.CodeStreamDropped, fix,
 			"stream %s has dropped %d messages that consumer %s had not acknowledged",
-			stream.Name, consumer.Dropped, consumer.Name)
+			status.Name, consumer.Dropped, consumer.Name)
 	}
 }

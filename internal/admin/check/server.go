@@ -7,7 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
@@ -27,7 +27,7 @@ func (fs *report) checkReplicationLimits(ctx context.Context, conn *pg.Conn, ins
 		return err
 	}
 
-	fs.Append(preflight.FreeSlots(inst, limits)...)
+	fs.Append(rules.FreeSlots(inst, limits)...)
 
 	if limits.FreeSenders < minFreeSenders {
 		fs.Warn(fault.CodeServerSenders, server.RaiseSendersHint(),
@@ -45,7 +45,7 @@ func (fs *report) checkReplicationLimits(ctx context.Context, conn *pg.Conn, ins
 			limits.IdleSlotTimeout)
 	}
 
-	fs.Append(preflight.ReplicationRole(server)...)
+	fs.Append(rules.ReplicationRole(server)...)
 
 	return nil
 }

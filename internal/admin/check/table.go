@@ -7,12 +7,12 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // hasRowsTimeout keeps a locked table from delaying the check for the sake of a warning.
@@ -43,8 +43,8 @@ func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *ca
 	defer cancel()
 
 	// Before the first setup, the ledger's tables do not exist. Later, other rules say why they cannot be read.
-	state, err := receipt.NewLedger(conn, inst.Outbox).SourceState(ctx)
-	if err != nil && inst.Outbox.Phase != config.Proposed {
+	state, err := ledger.New(conn, inst.Outbox).SourceState(ctx)
+	if err != nil && inst.Outbox.Phase != definition.Proposed {
 		return
 	}
 
@@ -54,7 +54,7 @@ func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *ca
 // checkSequenceID warns about event IDs that come from a sequence. An integer probably does, even if
 // it is the producer that calls nextval.
 func (fs *report) checkSequenceID(inst *catalog.Installation) {
-	column := preflight.EventIDColumn(inst)
+	column := rules.EventIDColumn(inst)
 	if column == nil || column.BaseType == catalog.TypeUUID {
 		return
 	}
@@ -69,7 +69,7 @@ func (fs *report) checkSequenceID(inst *catalog.Installation) {
 
 // checkRowFilters warns about a row filter, unless the table has other outboxes. Those are its shards, whose
 // events would be duplicated without the filter.
-func (fs *report) checkRowFilters(inst *catalog.Installation, others []config.Outbox) {
+func (fs *report) checkRowFilters(inst *catalog.Installation, others []definition.Outbox) {
 	if inst.Publication == nil {
 		return
 	}
@@ -80,14 +80,14 @@ func (fs *report) checkRowFilters(inst *catalog.Installation, others []config.Ou
 	}
 
 	observed := fmt.Sprintf("publication %s includes only the rows of %s that match %s", inst.Publication.Name, entry.Name, *entry.RowFilter)
-	isShard := slices.ContainsFunc(others, func(other config.Outbox) bool { return other.Table == inst.Outbox.Table })
+	isShard := slices.ContainsFunc(others, func(other definition.Outbox) bool { return other.Table == inst.Outbox.Table })
 
 	if isShard {
-		fs.Add(preflight.LevelOK, fault.CodePublicationRowFilter, "", "%s: the other outboxes of the table have to cover the rest", observed)
+		fs.Add(rules.LevelOK, fault.CodePublicationRowFilter, "", "%s: the other outboxes of the table have to cover the rest", observed)
 		return
 	}
 
-	fix := preflight.ReplaceEntry(inst, catalog.SQLName(inst.Outbox.Table))
+	fix := rules.ReplaceEntry(inst, catalog.SQLName(inst.Outbox.Table))
 	fs.Warn(fault.CodePublicationRowFilter, fix, "%s: no outbox delivers the others", observed)
 }
 
@@ -99,7 +99,7 @@ func (fs *report) checkReplicaIdentity(ctx context.Context, conn *pg.Conn, table
 	}
 
 	if publication != "" {
-		fs.Fail(fault.CodeTableIdentity, preflight.ReplicaIdentityFix(table),
+		fs.Fail(fault.CodeTableIdentity, rules.ReplicaIdentityFix(table),
 			"publication %s publishes updates or deletes of %s, which has no replica identity: UPDATE and DELETE fail",
 			publication, table)
 	}

@@ -12,8 +12,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -74,7 +74,7 @@ func Run(ctx context.Context, cfg Config) (Report, error) {
 		return Report{}, fmt.Errorf("find executable: %w", err)
 	}
 
-	nats, err := jsadmin.Dial(ctx, cfg.NATS)
+	nats, err := stream.Dial(ctx, cfg.NATS)
 	if err != nil {
 		return Report{}, err
 	}

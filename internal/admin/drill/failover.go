@@ -7,7 +7,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // slotCaveat is part of every report with a failover. Failover managers treat slots by name.
@@ -43,7 +43,7 @@ type failoverLog struct {
 
 // add records one forwarder's view. The first to reconnect sees a surviving slot before either has
 // advanced it, so the slot has survived exactly if one of them says so.
-func (l *failoverLog) add(f Failover, outcome receipt.SlotOutcome) {
+func (l *failoverLog) add(f Failover, outcome ledger.SlotOutcome) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
@@ -51,7 +51,7 @@ func (l *failoverLog) add(f Failover, outcome receipt.SlotOutcome) {
 		l.byTimeline = map[uint32]Failover{}
 	}
 
-	f.SlotSurvived = outcome == receipt.SlotSurvived || l.byTimeline[f.Timeline].SlotSurvived
+	f.SlotSurvived = outcome == ledger.SlotSurvived || l.byTimeline[f.Timeline].SlotSurvived
 	l.byTimeline[f.Timeline] = f
 }
 

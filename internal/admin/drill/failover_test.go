@@ -3,18 +3,18 @@ package drill
 import (
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 func TestSlotSurvivedOnlyIfAForwarderSawIt(t *testing.T) {
 	for _, test := range []struct {
-		outcomes []receipt.SlotOutcome
+		outcomes []ledger.SlotOutcome
 		want     bool
 	}{
-		{[]receipt.SlotOutcome{receipt.SlotSurvived, receipt.SlotUnknown}, true},
-		{[]receipt.SlotOutcome{receipt.SlotUnknown, receipt.SlotSurvived}, true},
-		{[]receipt.SlotOutcome{receipt.SlotLost, receipt.SlotUnknown}, false},
-		{[]receipt.SlotOutcome{receipt.SlotUnknown, receipt.SlotUnknown}, false},
+		{[]ledger.SlotOutcome{ledger.SlotSurvived, ledger.SlotUnknown}, true},
+		{[]ledger.SlotOutcome{ledger.SlotUnknown, ledger.SlotSurvived}, true},
+		{[]ledger.SlotOutcome{ledger.SlotLost, ledger.SlotUnknown}, false},
+		{[]ledger.SlotOutcome{ledger.SlotUnknown, ledger.SlotUnknown}, false},
 	} {
 		var log failoverLog
 		for _, outcome := range test.outcomes {

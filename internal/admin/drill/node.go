@@ -15,7 +15,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/proxy"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // The hidden flags of the start command through which a forwarder gets the sockets of its proxies.
@@ -79,7 +79,7 @@ func (n *node) readLogLine(line string) {
 		Reason string          `json:"reason"`
 
 		Failover
-		SlotOutcome receipt.SlotOutcome `json:"slot_outcome"`
+		SlotOutcome ledger.SlotOutcome `json:"slot_outcome"`
 	}
 	if err := json.Unmarshal([]byte(line), &record); err != nil {
 		return

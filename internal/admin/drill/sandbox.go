@@ -11,10 +11,10 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -52,7 +52,7 @@ const (
 type sandbox struct {
 	name     string
 	postgres pg.Config
-	nats     *jsadmin.Client
+	nats     *stream.Client
 }
 
 // lockSandboxName returns the name of the sandbox, and locks it until conn is closed. The name is
@@ -71,8 +71,8 @@ func lockSandboxName(ctx context.Context, conn *pg.Conn) (string, error) {
 	return name, nil
 }
 
-func (s *sandbox) outbox() config.Outbox {
-	return config.Outbox{
+func (s *sandbox) outbox() definition.Outbox {
+	return definition.Outbox{
 		Table:       decode.TableName{Schema: s.name, Name: "outbox"},
 		Publication: s.name,
 		Slot:        s.name,
@@ -109,7 +109,7 @@ func (s *sandbox) create(ctx context.Context, conn *pg.Conn, userStream string) 
 	plan, err := setup.NewPlan(ctx, conn, s.nats, setup.Options{
 		Outbox: s.outbox(),
 
-		StreamSpec: jsadmin.StreamSpec{
+		StreamSpec: stream.StreamSpec{
 			Subjects:        []string{s.name + ".>"},
 			Replicas:        replicas,
 			DuplicateWindow: duplicateWindow,

@@ -13,8 +13,8 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // These statements find rows by the ID that was proven, which unlike a row's location survives a rewrite of
@@ -108,7 +108,7 @@ func (p *pruner) markPruned(ctx context.Context, tx pgx.Tx, receipts receiptSet)
 		ids := slices.Sorted(maps.Keys(set))
 		r.lastPrunedID = max(r.lastPrunedID, ids[len(ids)-1])
 
-		if err := receipt.NewLedger(tx, r.outbox).MarkPruned(ctx, ids); err != nil {
+		if err := ledger.New(tx, r.outbox).MarkPruned(ctx, ids); err != nil {
 			return err
 		}
 	}
@@ -264,5 +264,5 @@ func (p *pruner) explainDeleteError(err error) error {
 		return err
 	}
 
-	return fault.NewOperator(fault.CodeTableIdentity, "", preflight.ReplicaIdentityFix(p.outbox.Table), err)
+	return fault.NewOperator(fault.CodeTableIdentity, "", rules.ReplicaIdentityFix(p.outbox.Table), err)
 }

@@ -8,12 +8,11 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // consultOthers lets each other outbox that would publish some of the rows veto their deletion.
@@ -84,7 +83,7 @@ func (p *pruner) otherRoutes(ctx context.Context) ([]*route, error) {
 }
 
 // refuseRenamed fails if another outbox shares the rows, but still has a former name of their table.
-func (p *pruner) refuseRenamed(ctx context.Context, other config.Outbox, relatives []decode.TableName) error {
+func (p *pruner) refuseRenamed(ctx context.Context, other definition.Outbox, relatives []decode.TableName) error {
 	if other.StateSchema != p.outbox.StateSchema {
 		return nil
 	}
@@ -98,7 +97,7 @@ func (p *pruner) refuseRenamed(ctx context.Context, other config.Outbox, relativ
 }
 
 // noProofError keeps a failure of another outbox from being taken for one of the pruned outbox.
-func noProofError(other config.Outbox, err error) error {
+func noProofError(other definition.Outbox, err error) error {
 	failure := *fault.Classify(err)
 	failure.What = fmt.Sprintf("outbox %s publishes the same rows, and their delivery cannot be proven: %s", other.Slot, &failure)
 	failure.Hint = other.Command("status")
@@ -180,10 +179,10 @@ func (p *pruner) readUntilDecided(ctx context.Context, other *route, rows []*row
 	}
 
 	isUnproven := func(r *row) bool { return r.fate != remove && !r.isNeeded }
-	isUnnamed := func(r *row) bool { return r.verdict == receipt.Unnamed && !r.isNeeded }
+	isUnnamed := func(r *row) bool { return r.verdict == ledger.Unnamed && !r.isNeeded }
 
 	stages := []struct {
-		cursor      *receipt.Cursor
+		cursor      *ledger.Cursor
 		isUndecided func(*row) bool
 	}{
 		{other.cursors.Old, isUnproven},
@@ -241,7 +240,7 @@ func (p *pruner) openOther(ctx context.Context, other *route) error {
 }
 
 // proveAll proves a page for all rows that it names, because a later page of the pruned outbox may ask for them.
-func (p *pruner) proveAll(ctx context.Context, other *route, page receipt.Page) error {
+func (p *pruner) proveAll(ctx context.Context, other *route, page ledger.Page) error {
 	// Reading a message in vain is cheaper than looking for its row in every partition.
 	if p.hasTimePartitions() {
 		return other.prove(ctx, page, setOf(page.EventIDs()))

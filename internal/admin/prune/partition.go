@@ -303,7 +303,7 @@ const notDeletedSQL = `
 	       FROM pg_temp.outbox_listed l
 	       WHERE l.event_id = wanted.id) IS NOT TRUE`
 
-// findRemaining is the [receipt.RowFinder] of the table. It does not search the partitions for rows that are
+// findRemaining is the [ledger.RowFinder] of the table. It does not search the partitions for rows that are
 // known to be gone.
 func (p *pruner) findRemaining(ctx context.Context, eventIDs []string) (map[string]bool, error) {
 	if p.hasTimePartitions() {

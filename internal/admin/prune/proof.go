@@ -8,10 +8,10 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
@@ -21,16 +21,16 @@ import (
 // The ledger has no index on event IDs, so a route copies what it reads of it to two temporary tables that do.
 type route struct {
 	conn   *pg.Conn
-	outbox config.Outbox
+	outbox definition.Outbox
 	table  outboxtable.Table
-	ledger receipt.Ledger
+	ledger ledger.Ledger
 	stream reconcile.Stream
 
 	// tables substitutes the names of the temporary tables for {claims} and {needed}.
 	tables *strings.Replacer
 
 	// cursors is nil until the route is opened.
-	cursors *receipt.Cursors
+	cursors *ledger.Cursors
 
 	// neededEvents is the size of {needed}, and evaluatedSince the number of rows evaluated since it was filled.
 	neededEvents, evaluatedSince int64
@@ -39,7 +39,7 @@ type route struct {
 	lastPrunedID int64
 }
 
-func (p *pruner) addRoute(ctx context.Context, outbox config.Outbox) (*route, error) {
+func (p *pruner) addRoute(ctx context.Context, outbox definition.Outbox) (*route, error) {
 	table, err := outboxtable.Describe(ctx, p.conn, outbox)
 	if err != nil {
 		return nil, err
@@ -49,7 +49,7 @@ func (p *pruner) addRoute(ctx context.Context, outbox config.Outbox) (*route, er
 		conn:   p.conn,
 		outbox: outbox,
 		table:  table,
-		ledger: receipt.NewLedger(p.conn, outbox),
+		ledger: ledger.New(p.conn, outbox),
 		stream: p.streams(outbox.Stream),
 		tables: strings.NewReplacer(
 			"{claims}", fmt.Sprintf("pg_temp.outbox_claim_%d", len(p.routes)),
@@ -87,7 +87,7 @@ func (r *route) open(ctx context.Context, retention time.Duration) error {
 }
 
 // prove checks what the receipts of a page say about some of their events, and remembers it.
-func (r *route) prove(ctx context.Context, page receipt.Page, isWanted map[string]bool) error {
+func (r *route) prove(ctx context.Context, page ledger.Page, isWanted map[string]bool) error {
 	claims, err := r.ledger.Prove(ctx, r.stream, page, isWanted)
 	if err != nil {
 		return err
@@ -98,7 +98,7 @@ func (r *route) prove(ctx context.Context, page receipt.Page, isWanted map[strin
 
 const addClaimsSQL = `INSERT INTO {claims} SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::smallint[])`
 
-func (r *route) addClaims(ctx context.Context, claims []receipt.Claim) error {
+func (r *route) addClaims(ctx context.Context, claims []ledger.Claim) error {
 	eventIDs := make([]string, len(claims))
 	receiptIDs := make([]int64, len(claims))
 	verdicts := make([]int16, len(claims))
@@ -129,7 +129,7 @@ func (r *route) refresh(ctx context.Context, rows int) error {
 	}
 
 	// This comes second, because an event that is no longer owed has a new receipt.
-	for _, cursor := range []*receipt.Cursor{r.cursors.Copies, r.cursors.Recent} {
+	for _, cursor := range []*ledger.Cursor{r.cursors.Copies, r.cursors.Recent} {
 		if err := r.copyClaims(ctx, cursor); err != nil {
 			return err
 		}
@@ -161,7 +161,7 @@ func (r *route) copyNeeded(ctx context.Context) error {
 	return nil
 }
 
-func (r *route) copyClaims(ctx context.Context, cursor *receipt.Cursor) error {
+func (r *route) copyClaims(ctx context.Context, cursor *ledger.Cursor) error {
 	for {
 		page, err := cursor.Next(ctx)
 		if err != nil || page.IsEmpty() {
@@ -202,7 +202,7 @@ func (r *route) evaluate(ctx context.Context, rows []*row) error {
 		row := rows[next]
 		next++
 
-		row.verdict = receipt.Verdict(verdict)
+		row.verdict = ledger.Verdict(verdict)
 		row.isNeeded = isNeeded
 		row.fate = fateOf(row)
 
@@ -239,7 +239,7 @@ func fateOf(r *row) fate {
 		return keep
 	case r.isProven():
 		return remove
-	case r.verdict >= receipt.TooYoung:
+	case r.verdict >= ledger.TooYoung:
 		return wait
 	default:
 		return keep

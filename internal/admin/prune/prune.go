@@ -7,12 +7,12 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // KeptReason explains [Result.Kept] to an operator.
@@ -54,8 +54,8 @@ type Streams func(name string) reconcile.Stream
 // Run deletes the outbox's old rows that every outbox which would publish them has delivered or skipped.
 // It uses short transactions, so an interrupted run keeps its progress. A time partition is dropped whole
 // once its range has ended. Each call needs a connection of its own.
-func Run(ctx context.Context, conn *pg.Conn, streams Streams, outbox config.Outbox, opts Options) (Result, error) {
-	if err := preflight.Recoverable(ctx, conn, outbox); err != nil {
+func Run(ctx context.Context, conn *pg.Conn, streams Streams, outbox definition.Outbox, opts Options) (Result, error) {
+	if err := rules.Recoverable(ctx, conn, outbox); err != nil {
 		return Result{}, err
 	}
 
@@ -156,7 +156,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 	return p.deleteObsoleteReceipts(ctx)
 }
 
-func (p *pruner) walk(ctx context.Context, cursor *receipt.Cursor) error {
+func (p *pruner) walk(ctx context.Context, cursor *ledger.Cursor) error {
 	for !p.isFinished() {
 		page, err := cursor.Next(ctx)
 		if err != nil || page.IsEmpty() {
@@ -196,7 +196,7 @@ func (p *pruner) walkYoungSkipped(ctx context.Context) error {
 	return p.walk(ctx, p.cursors.YoungSkipped)
 }
 
-func (p *pruner) prunePage(ctx context.Context, page receipt.Page) error {
+func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
 	rows, err := p.findRows(ctx, page.EventIDs())
 	if err != nil {
 		return err
@@ -295,8 +295,8 @@ func (p *pruner) countKept(ctx context.Context, rows []*row) error {
 func (p *pruner) deleteObsoleteReceipts(ctx context.Context) error {
 	p.progress.Begin("deleting obsolete receipts", 0)
 
-	comparison, err := receipt.Compare(ctx, p.ledger, p.stream)
-	if err != nil || comparison.Outcome != receipt.Intact {
+	comparison, err := ledger.Compare(ctx, p.ledger, p.stream)
+	if err != nil || comparison.Outcome != ledger.Intact {
 		return err
 	}
 

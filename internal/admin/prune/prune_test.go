@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -86,14 +86,14 @@ const (
 	ageReceiptsSQL = `UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '61 minutes'`
 )
 
-func only(stream reconcile.Stream) Streams {
-	return func(string) reconcile.Stream { return stream }
+func only(reader reconcile.Stream) Streams {
+	return func(string) reconcile.Stream { return reader }
 }
 
-func expectPruned(t *testing.T, f *outboxtest.Fixture, conn *pg.Conn, stream reconcile.Stream, want Result) {
+func expectPruned(t *testing.T, f *outboxtest.Fixture, conn *pg.Conn, reader reconcile.Stream, want Result) {
 	t.Helper()
 
-	got, err := Run(f.Context(), conn, only(stream), f.Outbox, Options{Retention: time.Hour})
+	got, err := Run(f.Context(), conn, only(reader), f.Outbox, Options{Retention: time.Hour})
 	want.Hint = f.Outbox.Command("verify")
 
 	if err != nil || got != want {
@@ -145,8 +145,8 @@ type countingStream struct {
 	messages int
 }
 
-func (s *countingStream) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*jsadmin.MessageInfo) error) error {
-	return s.Stream.Scan(ctx, firstSeq, lastSeq, func(m *jsadmin.MessageInfo) error {
+func (s *countingStream) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*stream.MessageInfo) error) error {
+	return s.Stream.Scan(ctx, firstSeq, lastSeq, func(m *stream.MessageInfo) error {
 		s.messages++
 
 		return visit(m)
@@ -171,9 +171,9 @@ func TestOneHoleDoesNotMakePruneReadEverything(t *testing.T) {
 	f := outboxtest.New(t, outboxtest.Options{})
 	f.Insert(10)
 
-	stream := &countingStream{Stream: slices.Delete(f.Deliver(), 5, 6)}
+	reader := &countingStream{Stream: slices.Delete(f.Deliver(), 5, 6)}
 	for n := range uint64(laterReceipts) {
-		stream.Stream = append(stream.Stream, jsadmin.MessageInfo{Sequence: 11 + n, Source: outboxtest.Source})
+		reader.Stream = append(reader.Stream, stream.MessageInfo{Sequence: 11 + n, Source: outboxtest.Source})
 	}
 
 	f.Exec(ageRowsSQL, ageReceiptsSQL, fmt.Sprintf(extendLedgerSQL, laterReceipts))
@@ -181,17 +181,17 @@ func TestOneHoleDoesNotMakePruneReadEverything(t *testing.T) {
 	for _, want := range []Result{{Deleted: 9, Kept: 1}, {Kept: 1}} {
 		var receiptsRead int64
 
-		stream.messages = 0
+		reader.messages = 0
 		conn := f.ConnectWith(outboxtest.Hooks{After: func(sql string, rows int64) {
 			if strings.Contains(sql, ".outbox_receipt") {
 				receiptsRead += rows
 			}
 		}})
 
-		expectPruned(t, f, conn, stream, want)
+		expectPruned(t, f, conn, reader, want)
 
-		if stream.messages != 9 || receiptsRead == 0 || receiptsRead > maxReceiptsRead {
-			t.Errorf("read %d messages and %d receipts, want 9 and at most %d", stream.messages, receiptsRead, maxReceiptsRead)
+		if reader.messages != 9 || receiptsRead == 0 || receiptsRead > maxReceiptsRead {
+			t.Errorf("read %d messages and %d receipts, want 9 and at most %d", reader.messages, receiptsRead, maxReceiptsRead)
 		}
 	}
 }
@@ -209,7 +209,7 @@ func TestPrunedRowsAreNoLossWithTheSlot(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		incidents, err := f.Ledger.Incidents(f.Context(), receipt.FewIDs)
+		incidents, err := f.Ledger.Incidents(f.Context(), ledger.FewIDs)
 		if err != nil || len(incidents) != want || (want > 0 && !incidents[0].Unnamed) {
 			t.Fatalf("got %+v, %v, want %d unnamed incidents", incidents, err, want)
 		}

@@ -9,11 +9,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -60,7 +59,7 @@ func newLedgerTest(t *testing.T, createTable string) *ledgerTest {
 	return &ledgerTest{Fixture: f, t: t, retention: time.Hour}
 }
 
-func (l *ledgerTest) addOutbox(source string) config.Outbox {
+func (l *ledgerTest) addOutbox(source string) definition.Outbox {
 	other := l.Outbox
 	other.Source = source
 	other.Slot += "_" + source
@@ -87,7 +86,7 @@ func (l *ledgerTest) store(source, age string, first, last int, holes ...int) {
 	firstSeq := len(l.stream.Stream) + 1
 
 	for id := first; id <= last; id++ {
-		message := jsadmin.MessageInfo{Sequence: uint64(len(l.stream.Stream) + 1), Source: "7/" + source, EventID: fmt.Sprint(id)}
+		message := stream.MessageInfo{Sequence: uint64(len(l.stream.Stream) + 1), Source: "7/" + source, EventID: fmt.Sprint(id)}
 		if slices.Contains(holes, id) {
 			message.Source = "7/stranger"
 		}

@@ -12,7 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
@@ -26,14 +26,14 @@ type row struct {
 	part    *part
 
 	// [route.evaluate] sets the remaining fields. verdict is the best one among the receipts.
-	verdict  receipt.Verdict
+	verdict  ledger.Verdict
 	isNeeded bool
 	fate     fate
 	receipts []receiptRef
 }
 
 func (r *row) isProven() bool {
-	return r.verdict == receipt.Proven || r.verdict == receipt.ProvenIfDated && r.hasTime
+	return r.verdict == ledger.Proven || r.verdict == ledger.ProvenIfDated && r.hasTime
 }
 
 // age tells the old rows of a table by its time column.

@@ -11,9 +11,9 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
@@ -44,10 +44,10 @@ func ParseBackfill(rows, condition string) (Backfill, error) {
 	}
 }
 
-func (p *Plan) readPhase(ctx context.Context) (receipt.Phase, error) {
-	state, err := receipt.NewLedger(p.conn, p.opts.Outbox).SourceState(ctx)
+func (p *Plan) readPhase(ctx context.Context) (ledger.Phase, error) {
+	state, err := ledger.New(p.conn, p.opts.Outbox).SourceState(ctx)
 	if pg.SQLState(err) == pgerrcode.UndefinedTable {
-		return receipt.PhaseNew, nil
+		return ledger.PhaseNew, nil
 	}
 
 	return state.Phase, err
@@ -69,7 +69,7 @@ func (p *Plan) readProgress(ctx context.Context, inst *catalog.Installation) (er
 
 // planBackfill plans the decision about existing rows, unless an earlier setup has made it.
 func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) error {
-	if p.phase == receipt.PhaseNew {
+	if p.phase == ledger.PhaseNew {
 		return p.planFirstBackfill(ctx, inst)
 	}
 

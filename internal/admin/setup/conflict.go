@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -14,7 +13,7 @@ import (
 )
 
 // refuseConflicts fails if a new outbox could damage another of the database, or be damaged by it.
-func refuseConflicts(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, others []config.Outbox) error {
+func refuseConflicts(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, others []definition.Outbox) error {
 	proposed := inst.Outbox
 
 	relatives, err := catalog.ReadRelatives(ctx, conn, proposed.Table)
@@ -38,7 +37,7 @@ func refuseConflicts(ctx context.Context, conn *pg.Conn, inst *catalog.Installat
 	return refuseUnknownOutboxes(ctx, conn, inst, relatives, others)
 }
 
-func refuseSameName(proposed, other config.Outbox) error {
+func refuseSameName(proposed, other definition.Outbox) error {
 	switch {
 	case other.Slot == proposed.Slot:
 		message := fmt.Sprintf("outbox %s is already defined in schema %s", other.Slot, other.StateSchema)
@@ -54,7 +53,7 @@ func refuseSameName(proposed, other config.Outbox) error {
 }
 
 // refuseSharedRows applies to an outbox whose table has rows in common with the new one's.
-func refuseSharedRows(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, other config.Outbox) error {
+func refuseSharedRows(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, other definition.Outbox) error {
 	proposed := inst.Outbox
 
 	// Prune needs the ledger of every outbox that would publish a row.
@@ -62,7 +61,7 @@ func refuseSharedRows(ctx context.Context, conn *pg.Conn, inst *catalog.Installa
 		message := fmt.Sprintf("table %s has an outbox %s in schema %s, and the outboxes of one table share their state schema",
 			other.Table, other.Slot, other.StateSchema)
 
-		return fault.NewUsage(message, "repeat the command with --state-schema "+config.QuoteShell(other.StateSchema))
+		return fault.NewUsage(message, "repeat the command with --state-schema "+definition.QuoteShell(other.StateSchema))
 	}
 
 	if other.Stream != proposed.Stream {
@@ -105,7 +104,7 @@ func rowFilter(publication *catalog.Publication, table decode.TableName) string 
 // refuseUnknownOutboxes fails if the slot, or a publication of the table, may belong to an outbox whose
 // definition the current role cannot read.
 func refuseUnknownOutboxes(
-	ctx context.Context, conn *pg.Conn, inst *catalog.Installation, tables []decode.TableName, others []config.Outbox,
+	ctx context.Context, conn *pg.Conn, inst *catalog.Installation, tables []decode.TableName, others []definition.Outbox,
 ) error {
 	unreadable, err := definition.UnreadableSchemas(ctx, conn, inst.Outbox)
 	if err != nil || len(unreadable) == 0 {
@@ -120,7 +119,7 @@ func refuseUnknownOutboxes(
 	publications = slices.DeleteFunc(publications, func(name string) bool {
 		isFromEarlierAttempt := name == inst.Outbox.Publication && inst.Publication != nil && inst.Publication.Owner == inst.Server.Role
 
-		return isFromEarlierAttempt || slices.ContainsFunc(others, func(other config.Outbox) bool { return other.Publication == name })
+		return isFromEarlierAttempt || slices.ContainsFunc(others, func(other definition.Outbox) bool { return other.Publication == name })
 	})
 
 	var object string
@@ -135,7 +134,7 @@ func refuseUnknownOutboxes(
 	}
 
 	message := fmt.Sprintf("%s may belong to an outbox in schema %s, which role %s cannot read", object, unreadable[0], inst.Server.Role)
-	table := config.Outbox{StateSchema: unreadable[0]}.DefinitionTable()
+	table := definition.Outbox{StateSchema: unreadable[0]}.DefinitionTable()
 
 	return fault.NewOperator(fault.CodeSchemaPrivileges, message, definition.GrantSQL(table, inst.Server.Role), nil)
 }

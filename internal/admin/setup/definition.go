@@ -10,20 +10,19 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 func (p *Plan) planDefinition() *Action {
-	if p.opts.Phase != config.Proposed {
+	if p.opts.Phase != definition.Proposed {
 		return existing(PartDefinition, p.opts.Slot)
 	}
 
@@ -50,14 +49,14 @@ func (p *Plan) storeDefinition(ctx context.Context) error {
 		if fault.IsTransient(readErr) {
 			return readErr
 		}
-		if readErr != nil || len(config.Differences(proposed, stored)) > 0 {
+		if readErr != nil || len(definition.Differences(proposed, stored)) > 0 {
 			return fault.NewUsage("a concurrent setup has stored a conflicting definition", "compare the settings of both commands")
 		}
 
 		err = errExists
 	}
 
-	p.opts.Phase = config.Stored
+	p.opts.Phase = definition.Stored
 
 	return err
 }
@@ -67,30 +66,30 @@ const hintAnotherOutbox = "to change it, set up another outbox with its own --sl
 // Update is a change of a stored definition.
 type Update struct {
 	// Changes is empty if the definition is as requested already.
-	Changes []config.Difference
+	Changes []definition.Difference
 
 	// Warnings lists what could not be verified.
-	Warnings preflight.Findings
+	Warnings rules.Findings
 
-	before, after config.Outbox
+	before, after definition.Outbox
 }
 
 // PlanUpdate applies a request to a stored outbox, and verifies that a forwarder could follow. It changes
 // nothing. Of opts, it uses DryRun and the subjects of the stream. Those are what a new template is going to
 // produce, and default to all that it can.
 func PlanUpdate(
-	ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, stored config.Outbox, request config.Request, opts Options,
+	ctx context.Context, conn *pg.Conn, nats *stream.Client, stored definition.Outbox, request definition.Request, opts Options,
 ) (Update, error) {
 	updated, err := followRenames(ctx, conn, stored, request.Apply(stored))
 	if err != nil {
 		return Update{}, err
 	}
 
-	if d, found := config.FixedDifference(stored, updated); found {
+	if d, found := definition.FixedDifference(stored, updated); found {
 		message := fmt.Sprintf("the %s of outbox %s cannot be changed from %s to %s", d.Setting, stored.Slot, d.Old, d.New)
 
 		hint := hintAnotherOutbox
-		if d.Setting == config.SettingEventID {
+		if d.Setting == definition.SettingEventID {
 			hint = "--columns replaces the whole mapping, so include event_id=" + stored.Columns.Column(decode.FieldEventID) + "; " + hint
 		}
 
@@ -101,7 +100,7 @@ func PlanUpdate(
 		return Update{}, err
 	}
 
-	changes := config.Differences(stored, updated)
+	changes := definition.Differences(stored, updated)
 	subjects := opts.StreamSpec.Subjects
 
 	inst, err := catalog.Inspect(ctx, conn, updated)
@@ -110,11 +109,11 @@ func PlanUpdate(
 	}
 
 	// Any other fault is there with either definition, and its fix may need the update first.
-	if err := preflight.Mapping(inst).Fault(); err != nil {
+	if err := rules.Mapping(inst).Fault(); err != nil {
 		return Update{}, err
 	}
 
-	if err := preflight.TimeUnit(ctx, conn, inst).Fault(); err != nil {
+	if err := rules.TimeUnit(ctx, conn, inst).Fault(); err != nil {
 		return Update{}, err
 	}
 
@@ -126,7 +125,7 @@ func PlanUpdate(
 
 	update := Update{Changes: changes, before: stored, after: updated}
 
-	if config.FormatMapping(updated.Columns) != config.FormatMapping(stored.Columns) {
+	if definition.FormatMapping(updated.Columns) != definition.FormatMapping(stored.Columns) {
 		update.Warnings = slices.Concat(checkDroppedColumns(stored, updated, inst.Table), checkBacklog(ctx, conn, stored, updated))
 	}
 
@@ -134,7 +133,7 @@ func PlanUpdate(
 }
 
 // checkDroppedColumns warns about the columns that a new mapping no longer names, which is easily an oversight.
-func checkDroppedColumns(stored, updated config.Outbox, table *catalog.Table) (findings preflight.Findings) {
+func checkDroppedColumns(stored, updated definition.Outbox, table *catalog.Table) (findings rules.Findings) {
 	var dropped []string
 
 	for field := range decode.Field(decode.NumFields) {
@@ -165,7 +164,7 @@ func checkDroppedColumns(stored, updated config.Outbox, table *catalog.Table) (f
 
 // checkBacklog fails if the slot holds rows that were written before a mapped column existed. It only warns
 // if the slot cannot be read, because the owner of the state schema need not be a replication role.
-func checkBacklog(ctx context.Context, conn *pg.Conn, stored, outbox config.Outbox) (findings preflight.Findings) {
+func checkBacklog(ctx context.Context, conn *pg.Conn, stored, outbox definition.Outbox) (findings rules.Findings) {
 	err := slot.PeekCopy(ctx, conn, outbox, func(string, pglogrepl.LSN) {})
 
 	if missing, ok := errors.AsType[*decode.MissingColumnError](err); ok {
@@ -186,32 +185,32 @@ func checkBacklog(ctx context.Context, conn *pg.Conn, stored, outbox config.Outb
 }
 
 // checkCaptured fails if the subject template can produce a subject that the stream does not have.
-func checkCaptured(ctx context.Context, nats *jsadmin.Client, outbox config.Outbox, subjects []string) error {
-	stream, err := nats.StreamStatus(ctx, outbox.Stream)
+func checkCaptured(ctx context.Context, nats *stream.Client, outbox definition.Outbox, subjects []string) error {
+	status, err := nats.StreamStatus(ctx, outbox.Stream)
 	if err != nil {
 		return err
 	}
 
-	if err := stream.Validate(outbox.Subject); err != nil {
+	if err := status.Validate(outbox.Subject); err != nil {
 		return err
 	}
 
 	if len(subjects) == 0 {
-		subjects = preflight.DefaultSubjects(outbox.Subject)
+		subjects = rules.DefaultSubjects(outbox.Subject)
 	}
 
-	if err := preflight.NewStreamSubjects(subjects, outbox.Subject).Fault(); err != nil {
+	if err := rules.NewStreamSubjects(subjects, outbox.Subject).Fault(); err != nil {
 		return err
 	}
 
-	if stream.Coverage(subjects) == sink.CoverageFull {
+	if status.Coverage(subjects) == sink.CoverageFull {
 		return nil
 	}
 
 	message := fmt.Sprintf("stream %s does not capture every subject of %s (it has: %s)",
-		stream.Name, outbox.Subject, strings.Join(stream.Subjects, ", "))
+		status.Name, outbox.Subject, strings.Join(status.Subjects, ", "))
 
-	return fault.NewOperator(fault.CodeStreamSubjects, message, stream.AddSubjectsCommand(subjects), nil)
+	return fault.NewOperator(fault.CodeStreamSubjects, message, status.AddSubjectsCommand(subjects), nil)
 }
 
 // Script returns the update as SQL that psql can run. It is empty if there are no changes.
@@ -233,10 +232,10 @@ func (u Update) Apply(ctx context.Context, conn *pg.Conn) error {
 		return explainDenial(err)
 	}
 
-	if config.FormatMapping(u.after.Columns) == config.FormatMapping(u.before.Columns) {
+	if definition.FormatMapping(u.after.Columns) == definition.FormatMapping(u.before.Columns) {
 		return nil
 	}
 
 	// That failure was under the former mapping, and its hint would go on to suggest dropping the slot.
-	return receipt.NewLedger(conn, u.after).RetractFailure(ctx, fault.CodeColumnMissing)
+	return ledger.New(conn, u.after).RetractFailure(ctx, fault.CodeColumnMissing)
 }

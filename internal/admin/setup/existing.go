@@ -6,25 +6,25 @@ import (
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/suggest"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
 // findInsufficiency returns the first reason why an existing table needs other options, or nil.
-func (p *Plan) findInsufficiency(ctx context.Context, inst *catalog.Installation) *preflight.Finding {
-	var problems preflight.Findings
+func (p *Plan) findInsufficiency(ctx context.Context, inst *catalog.Installation) *rules.Finding {
+	var problems rules.Findings
 
 	// Other settings could only contradict a stored definition.
-	if p.opts.Phase == config.Proposed {
+	if p.opts.Phase == definition.Proposed {
 		problems = p.findMismatches(ctx, inst)
 	}
 
 	if err := p.phase.RequireBackfill(p.opts.Outbox, p.hasRows); err != nil && p.opts.Backfill == "" {
 		// Here the choice is a flag that the user has left out.
 		cause := fault.Classify(err)
-		problems.Append(preflight.Finding{Code: cause.Code, Message: cause.What, Class: fault.Usage})
+		problems.Append(rules.Finding{Code: cause.Code, Message: cause.What, Class: fault.Usage})
 	}
 
 	if len(problems) == 0 {
@@ -35,18 +35,18 @@ func (p *Plan) findInsufficiency(ctx context.Context, inst *catalog.Installation
 }
 
 // findMismatches reports where the columns and the subjects do not fit the table.
-func (p *Plan) findMismatches(ctx context.Context, inst *catalog.Installation) preflight.Findings {
-	mismatches := preflight.Columns(inst)
+func (p *Plan) findMismatches(ctx context.Context, inst *catalog.Installation) rules.Findings {
+	mismatches := rules.Columns(inst)
 
 	if p.createsStream || len(p.subjects) > 0 {
-		mismatches.Append(preflight.NewStreamSubjects(p.subjects, p.opts.Subject)...)
+		mismatches.Append(rules.NewStreamSubjects(p.subjects, p.opts.Subject)...)
 	}
 
 	// Subjects that the user has not chosen should not doom the first events.
 	if p.mayChooseSubjects() && !inst.IsMigrated() {
-		_, warnings := preflight.NewestRow(ctx, p.conn, inst, p.subjects)
+		_, warnings := rules.NewestRow(ctx, p.conn, inst, p.subjects)
 
-		if i := slices.IndexFunc(warnings, func(f preflight.Finding) bool { return f.Code == fault.CodeTableTopic }); i >= 0 {
+		if i := slices.IndexFunc(warnings, func(f rules.Finding) bool { return f.Code == fault.CodeTableTopic }); i >= 0 {
 			mismatches.Append(warnings[i])
 		}
 	}
@@ -56,7 +56,7 @@ func (p *Plan) findMismatches(ctx context.Context, inst *catalog.Installation) p
 
 // suggestCommand reports a problem with a complete command as its fix, after whatever would still block that command.
 func (p *Plan) suggestCommand(
-	ctx context.Context, inst *catalog.Installation, problem preflight.Finding, streamFindings preflight.Findings,
+	ctx context.Context, inst *catalog.Installation, problem rules.Finding, streamFindings rules.Findings,
 ) error {
 	suggestion, err := suggest.Setup(ctx, p.conn, p.newRequest(inst, problem))
 	if err != nil {
@@ -72,15 +72,15 @@ func (p *Plan) suggestCommand(
 	}
 
 	// The suggestion has notes on the columns and subjects that it could not choose.
-	obstacles = slices.DeleteFunc(obstacles.Failures(), func(f preflight.Finding) bool {
+	obstacles = slices.DeleteFunc(obstacles.Failures(), func(f rules.Finding) bool {
 		return f.Code == fault.CodeTableColumn || f.Code == fault.CodeStreamSubjects
 	})
 
 	// A schedule bears on the choice of the backfill. Other warnings can wait until the options are complete.
-	p.Findings = slices.Concat(obstacles, preflight.FutureTimes(ctx, p.conn, &suggested), preflight.TimeUnit(ctx, p.conn, &suggested))
+	p.Findings = slices.Concat(obstacles, rules.FutureTimes(ctx, p.conn, &suggested), rules.TimeUnit(ctx, p.conn, &suggested))
 
 	// No option helps a column that has to be altered.
-	if slices.ContainsFunc(obstacles, func(f preflight.Finding) bool { return f.Message == problem.Message }) {
+	if slices.ContainsFunc(obstacles, func(f rules.Finding) bool { return f.Message == problem.Message }) {
 		return nil
 	}
 
@@ -94,8 +94,8 @@ func (p *Plan) suggestCommand(
 	return nil
 }
 
-func (p *Plan) newRequest(inst *catalog.Installation, problem preflight.Finding) suggest.Request {
-	isMappingChosen := inst.IsMigrated() || p.opts.Phase != config.Proposed
+func (p *Plan) newRequest(inst *catalog.Installation, problem rules.Finding) suggest.Request {
+	isMappingChosen := inst.IsMigrated() || p.opts.Phase != definition.Proposed
 	isAboutBackfill := problem.Code == fault.CodeBackfillMissing
 
 	request := suggest.Request{
@@ -119,7 +119,7 @@ func (p *Plan) mayChooseSubjects() bool {
 }
 
 // command returns the user's setup, with a publication of its own if the present one is unsuitable and not ours.
-func (p *Plan) command(inst *catalog.Installation) config.Command {
+func (p *Plan) command(inst *catalog.Installation) definition.Command {
 	command := p.opts.CommandLine("setup")
 
 	for _, flag := range p.opts.TypedFlags {
@@ -128,8 +128,8 @@ func (p *Plan) command(inst *catalog.Installation) config.Command {
 		}
 	}
 
-	if name := preflight.OwnPublication(inst); name != "" && p.Findings.About(fault.ComponentPublication).Fault() != nil {
-		return command.With(config.SettingPublication, name)
+	if name := rules.OwnPublication(inst); name != "" && p.Findings.About(fault.ComponentPublication).Fault() != nil {
+		return command.With(definition.SettingPublication, name)
 	}
 
 	return command

@@ -7,24 +7,23 @@ import (
 	"slices"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
 // Options specify what to create.
 type Options struct {
 	// Outbox is stored unless it has been already.
-	config.Outbox
+	definition.Outbox
 
 	// StreamSpec configures a new stream, and needs no name. Its batch settings, and Replicas if it is 0, are chosen to
 	// suit the server. Its subjects default to those of the subject template.
-	StreamSpec jsadmin.StreamSpec
+	StreamSpec stream.StreamSpec
 
 	// NoStream and NoSlot omit a part from the plan, which then neither creates nor checks it.
 	NoStream bool
@@ -51,7 +50,7 @@ type Options struct {
 	IsStreamNamed bool
 
 	// TypedFlags are those of the user's command that a suggested one has to keep.
-	TypedFlags []config.Flag
+	TypedFlags []definition.Flag
 
 	// SlotTimeout is how long creating the slot may wait for open transactions. Defaults to 30s.
 	SlotTimeout time.Duration
@@ -64,10 +63,10 @@ type Options struct {
 func (o Options) Validate() error {
 	const maxReplicas = 5
 
-	switch stream := o.StreamSpec; {
-	case stream.Replicas < 0 || stream.Replicas > maxReplicas:
+	switch spec := o.StreamSpec; {
+	case spec.Replicas < 0 || spec.Replicas > maxReplicas:
 		return fault.NewUsage(fmt.Sprintf("--replicas must be from 1 to %d", maxReplicas), "outbox-cdc setup --help")
-	case stream.MaxAge < 0 || stream.MaxBytes < 0:
+	case spec.MaxAge < 0 || spec.MaxBytes < 0:
 		return fault.NewUsage("--max-age and --max-bytes must not be negative", "outbox-cdc setup --help")
 	default:
 		return nil
@@ -81,26 +80,26 @@ type Plan struct {
 	Actions []*Action
 
 	// Findings are as they bear on setup, in an order in which their fixes can be applied.
-	Findings preflight.Findings
+	Findings rules.Findings
 
 	// Table is nil unless the outbox table existed before.
 	Table *TableUse
 
 	// Preview is the message that the newest row would become. It may be nil.
-	Preview *preflight.Preview
+	Preview *rules.Preview
 
 	conn *pg.Conn
-	nats *jsadmin.Client
+	nats *stream.Client
 	opts Options
 
 	// others are the other outboxes of the database.
-	others []config.Outbox
+	others []definition.Outbox
 
 	// steps are the Actions, and those that are not reported.
 	steps []*Action
 
 	// phase is how far earlier setups have got. It is empty if there is a failure.
-	phase   receipt.Phase
+	phase   ledger.Phase
 	hasRows bool
 
 	// subjects are those that the stream has or will have.
@@ -109,7 +108,7 @@ type Plan struct {
 }
 
 // NewPlan inspects both servers without changing them. nats may be nil if opts.NoStream is set.
-func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Options) (*Plan, error) {
+func NewPlan(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Options) (*Plan, error) {
 	opts.StreamSpec.Name = opts.Stream
 
 	others, err := definition.Others(ctx, conn, opts.Outbox)
@@ -122,7 +121,7 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 		return nil, err
 	}
 
-	if opts.Phase == config.Proposed {
+	if opts.Phase == definition.Proposed {
 		if err := refuseConflicts(ctx, conn, inst, others); err != nil {
 			return nil, err
 		}
@@ -137,7 +136,7 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 		others:  others,
 	}
 
-	stream, streamFindings := plan.planStream(ctx)
+	streamAction, streamFindings := plan.planStream(ctx)
 
 	obstacles, err := plan.findObstacles(ctx, inst, streamFindings)
 	if err != nil {
@@ -147,7 +146,7 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 	plan.Findings = obstacles
 
 	// An error in reading the table or the ledger may well be due to one of the obstacles.
-	if err := plan.planParts(ctx, inst, stream, streamFindings); err != nil && obstacles.Fault() == nil {
+	if err := plan.planParts(ctx, inst, streamAction, streamFindings); err != nil && obstacles.Fault() == nil {
 		return nil, err
 	}
 
@@ -155,7 +154,7 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Opti
 }
 
 // findObstacles returns the findings that need no row to be read.
-func (p *Plan) findObstacles(ctx context.Context, inst *catalog.Installation, streamFindings preflight.Findings) (preflight.Findings, error) {
+func (p *Plan) findObstacles(ctx context.Context, inst *catalog.Installation, streamFindings rules.Findings) (rules.Findings, error) {
 	privileges, err := p.checkPrivileges(ctx, inst)
 	if err != nil {
 		return nil, err
@@ -163,20 +162,20 @@ func (p *Plan) findObstacles(ctx context.Context, inst *catalog.Installation, st
 
 	// Another role has to run setup, so no grant to this one would help.
 	if privileges.Has(fault.CodeSchemaOwner) {
-		return slices.Concat(privileges, streamFindings).For(preflight.Setup), nil
+		return slices.Concat(privileges, streamFindings).For(rules.Setup), nil
 	}
 
-	installed := preflight.Installation(inst)
+	installed := rules.Installation(inst)
 	if p.opts.NoSlot || p.opts.NoReplacement {
-		installed = preflight.WithoutSlot(inst)
+		installed = rules.WithoutSlot(inst)
 	}
 
-	return slices.Concat(installed, privileges, streamFindings).For(preflight.Setup), nil
+	return slices.Concat(installed, privileges, streamFindings).For(rules.Setup), nil
 }
 
 // planParts plans nothing, and suggests another command instead, if the options do not suffice for an existing
 // table. stream may be nil.
-func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, stream *Action, streamFindings preflight.Findings) error {
+func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, streamAction *Action, streamFindings rules.Findings) error {
 	if !mayReadTables(inst) {
 		return nil
 	}
@@ -196,8 +195,8 @@ func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, stream
 	p.add(planTables(p.conn, inst)...)
 	p.add(planPublication(p.conn, inst))
 
-	if stream != nil {
-		p.add(stream)
+	if streamAction != nil {
+		p.add(streamAction)
 	}
 
 	p.add(p.planDefinition())
@@ -206,14 +205,14 @@ func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, stream
 		return err
 	}
 
-	isSlotOmitted := p.opts.NoSlot || (p.opts.NoReplacement && p.phase == receipt.PhaseReady)
+	isSlotOmitted := p.opts.NoSlot || (p.opts.NoReplacement && p.phase == ledger.PhaseReady)
 	if !isSlotOmitted {
 		p.add(p.planSlot(inst))
 	}
 
 	// Only recover resolves this, and that needs the stream.
 	if !isSlotOmitted && !p.createsStream {
-		p.report(preflight.SlotDecodes(ctx, p.conn, inst))
+		p.report(rules.SlotDecodes(ctx, p.conn, inst))
 	}
 
 	return nil
@@ -223,11 +222,11 @@ func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, stream
 func mayReadTables(inst *catalog.Installation) bool {
 	isOtherRelation := inst.Table != nil && !inst.Table.IsTable
 
-	return !isOtherRelation && preflight.Schema(inst.Schema, "").For(preflight.Setup).Fault() == nil
+	return !isOtherRelation && rules.Schema(inst.Schema, "").For(rules.Setup).Fault() == nil
 }
 
-func (p *Plan) report(findings preflight.Findings) {
-	p.Findings = append(p.Findings, findings.For(preflight.Setup)...)
+func (p *Plan) report(findings rules.Findings) {
+	p.Findings = append(p.Findings, findings.For(rules.Setup)...)
 }
 
 func (p *Plan) add(actions ...*Action) {
@@ -236,7 +235,7 @@ func (p *Plan) add(actions ...*Action) {
 }
 
 // Outbox returns the definition that the plan is for.
-func (p *Plan) Outbox() config.Outbox {
+func (p *Plan) Outbox() definition.Outbox {
 	return p.opts.Outbox
 }
 
@@ -257,7 +256,7 @@ func (p *Plan) Fault() error {
 }
 
 // EarlierFailures returns those that have to be fixed before the one that [Plan.Fault] returns.
-func (p *Plan) EarlierFailures() preflight.Findings {
+func (p *Plan) EarlierFailures() rules.Findings {
 	failures := p.Findings.Failures()
 
 	return failures[:max(0, len(failures)-1)]
@@ -285,17 +284,17 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 
 func (p *Plan) applySteps(ctx context.Context, report func(Action)) error {
 	// Only the attempt shows whether NATS accepts the stream, so that is made before anything else is created.
-	stream := slices.IndexFunc(p.steps, func(action *Action) bool { return action.Part == PartStream })
-	if stream >= 0 {
-		if err := p.steps[stream].apply(ctx); err != nil {
+	streamStep := slices.IndexFunc(p.steps, func(action *Action) bool { return action.Part == PartStream })
+	if streamStep >= 0 {
+		if err := p.steps[streamStep].apply(ctx); err != nil {
 			return err
 		}
 	}
 
 	for i, action := range p.steps {
 		if err := action.apply(ctx); err != nil {
-			if i < stream {
-				report(*p.steps[stream])
+			if i < streamStep {
+				report(*p.steps[streamStep])
 			}
 
 			return err

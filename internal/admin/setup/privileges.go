@@ -4,16 +4,16 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
 // checkPrivileges reports everything that would make the plan fail halfway. A dry run is exempt, because
 // another role applies its script.
-func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) (fs preflight.Findings, err error) {
+func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) (fs rules.Findings, err error) {
 	if p.opts.DryRun {
 		return nil, nil
 	}
@@ -31,7 +31,7 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 	}
 
 	// Only their owner changes the state tables, so any grant would be in vain.
-	changesState := len(inst.Schema.Pending()) > 0 || (p.opts.Phase == config.Proposed && !may.Define)
+	changesState := len(inst.Schema.Pending()) > 0 || (p.opts.Phase == definition.Proposed && !may.Define)
 	if changesState && may.StateOwner != "" {
 		owner := pg.ReadableIdentifier(may.StateOwner)
 
@@ -66,7 +66,7 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 	}
 
 	// The first setup of a table decides about its rows.
-	if inst.Table != nil && p.opts.Phase == config.Proposed {
+	if inst.Table != nil && p.opts.Phase == definition.Proposed {
 		if !inst.Table.IsSchemaUsable {
 			deny(fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s", pg.ReadableIdentifier(p.opts.Table.Schema), role), "use the schema of the table")
 		}
@@ -75,8 +75,8 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 		}
 	}
 
-	if p.opts.Phase == config.Proposed {
-		fs.Append(preflight.TemporaryTables(inst.Server)...)
+	if p.opts.Phase == definition.Proposed {
+		fs.Append(rules.TemporaryTables(inst.Server)...)
 	}
 
 	if inst.Publication == nil && !may.OwnsTable {
@@ -95,12 +95,12 @@ func ownerHint(server catalog.Server, statement string) string {
 		return statement + "; -- as the owner, who can also run setup instead"
 	}
 
-	return "have the owner run setup, unless you decide that this role may do more than it can now: " + preflight.AsOwner("%s", statement)
+	return "have the owner run setup, unless you decide that this role may do more than it can now: " + rules.AsOwner("%s", statement)
 }
 
 // checkSlotCreation reports what would keep the plan from creating a slot, if it has to.
-func (p *Plan) checkSlotCreation(ctx context.Context, inst *catalog.Installation) (preflight.Findings, error) {
-	isLeftToForwarder := p.opts.NoReplacement && p.opts.Phase != config.Proposed
+func (p *Plan) checkSlotCreation(ctx context.Context, inst *catalog.Installation) (rules.Findings, error) {
+	isLeftToForwarder := p.opts.NoReplacement && p.opts.Phase != definition.Proposed
 	if createsSlot := inst.Slot == nil && !p.opts.NoSlot && !isLeftToForwarder; !createsSlot {
 		return nil, nil
 	}
@@ -110,5 +110,5 @@ func (p *Plan) checkSlotCreation(ctx context.Context, inst *catalog.Installation
 		return nil, err
 	}
 
-	return append(preflight.ReplicationRole(inst.Server), preflight.FreeSlots(inst, limits)...), nil
+	return append(rules.ReplicationRole(inst.Server), rules.FreeSlots(inst, limits)...), nil
 }

@@ -4,11 +4,10 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
@@ -21,14 +20,14 @@ const (
 
 // CreatePublication creates the outbox's publication, and returns [ResultCreated] or
 // [ResultExists]. An existing publication that would not deliver events is an error.
-func CreatePublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (string, error) {
+func CreatePublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (string, error) {
 	inst, err := catalog.Inspect(ctx, conn, outbox)
 	if err != nil {
 		return "", err
 	}
 
 	if inst.Publication != nil {
-		return ResultExists, preflight.Installation(inst).About(fault.ComponentPublication).Fault()
+		return ResultExists, rules.Installation(inst).About(fault.ComponentPublication).Fault()
 	}
 
 	action := planPublication(conn, inst)
@@ -40,7 +39,7 @@ func CreatePublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox)
 }
 
 // ReadPublication describes the outbox's publication, and fails if it does not exist.
-func ReadPublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*catalog.Publication, error) {
+func ReadPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (*catalog.Publication, error) {
 	publication, err := catalog.ReadPublication(ctx, conn, outbox.Publication)
 	if err == nil && publication == nil {
 		message := "publication " + outbox.Publication + " does not exist"
@@ -53,7 +52,7 @@ func ReadPublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (
 
 // DropPublication drops a publication. Slots that use it stay broken even if it is recreated, so it
 // refuses one that another outbox has too.
-func DropPublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+func DropPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	name := outbox.Publication
 
 	others, err := definition.Others(ctx, conn, outbox)
@@ -81,7 +80,7 @@ func DropPublication(ctx context.Context, conn *pg.Conn, outbox config.Outbox) e
 }
 
 // publicationSQL returns the statements that create the outbox's publication, and mark it as ours.
-func publicationSQL(outbox config.Outbox) string {
+func publicationSQL(outbox definition.Outbox) string {
 	return fmt.Sprintf(createPublicationSQL,
 		pg.QuoteIdentifier(outbox.Publication), outbox.Table.Sanitize(), pg.QuoteLiteral(catalog.PublicationComment))
 }

@@ -6,16 +6,16 @@ import (
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // followRenames completes an updated definition with the schema of its table and the former names of its columns.
 // It fails if the table is another one.
-func followRenames(ctx context.Context, conn *pg.Conn, stored, updated config.Outbox) (_ config.Outbox, err error) {
+func followRenames(ctx context.Context, conn *pg.Conn, stored, updated definition.Outbox) (_ definition.Outbox, err error) {
 	if updated.Table != stored.Table {
 		if updated.Table, err = resolveRenamedTable(ctx, conn, stored, updated.Table); err != nil {
 			return updated, err
@@ -32,8 +32,8 @@ func followRenames(ctx context.Context, conn *pg.Conn, stored, updated config.Ou
 
 // resolveRenamedTable returns the qualified name of the requested table, which must be the one that the receipts
 // are about.
-func resolveRenamedTable(ctx context.Context, conn *pg.Conn, stored config.Outbox, requested decode.TableName) (decode.TableName, error) {
-	state, err := receipt.NewLedger(conn, stored).SourceState(ctx)
+func resolveRenamedTable(ctx context.Context, conn *pg.Conn, stored definition.Outbox, requested decode.TableName) (decode.TableName, error) {
+	state, err := ledger.New(conn, stored).SourceState(ctx)
 	if err != nil {
 		return requested, err
 	}
@@ -50,7 +50,7 @@ func resolveRenamedTable(ctx context.Context, conn *pg.Conn, stored config.Outbo
 			return renamed.Name, nil
 		}
 
-		return requested, fault.NewUsage(message, stored.CommandLine("setup --update").With(config.SettingTable, renamed.Name.String()).String())
+		return requested, fault.NewUsage(message, stored.CommandLine("setup --update").With(definition.SettingTable, renamed.Name.String()).String())
 	}
 
 	former, err := catalog.ReadTable(ctx, conn, stored.Table)

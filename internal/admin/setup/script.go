@@ -6,9 +6,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
@@ -57,7 +57,7 @@ func (p *Plan) Script() string {
 }
 
 // previewNotes returns a message as SQL comments. No part of a message contains a line break.
-func previewNotes(preview *preflight.Preview) string {
+func previewNotes(preview *rules.Preview) string {
 	var notes strings.Builder
 	fmt.Fprintf(&notes, "\n-- The newest row would be published as:\n--   Subject: %s\n", preview.Subject)
 
@@ -72,7 +72,7 @@ func previewNotes(preview *preflight.Preview) string {
 
 // RoleSQL returns the statements that create a least-privilege role for the forwarder. They are
 // only printed, never run.
-func RoleSQL(outbox config.Outbox, server catalog.Server) []string {
+func RoleSQL(outbox definition.Outbox, server catalog.Server) []string {
 	const role = catalog.ForwarderRole
 
 	var defineRole string
@@ -108,7 +108,7 @@ const roleNotes = `
 `
 
 // producerNotes returns, as an SQL comment, the privileges for inserting into the outbox table.
-func producerNotes(outbox config.Outbox) string {
+func producerNotes(outbox definition.Outbox) string {
 	return fmt.Sprintf("-- Producers need INSERT ON %s and USAGE ON SCHEMA %s.\n",
 		catalog.SQLName(outbox.Table), pg.ReadableIdentifier(outbox.Table.Schema))
 }

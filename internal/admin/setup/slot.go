@@ -7,12 +7,12 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
 const (
@@ -34,14 +34,14 @@ const (
 //
 // PostgreSQL first waits for all transactions that have written, in any database. After
 // opts.SlotTimeout, CreateSlot returns a transient error that names one of them. nats may be nil.
-func CreateSlot(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts Options) (string, error) {
+func CreateSlot(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Options) (string, error) {
 	inst, err := catalog.Inspect(ctx, conn, opts.Outbox)
 	if err != nil {
 		return "", err
 	}
 
 	if inst.Slot != nil {
-		return ResultExists, preflight.Slot(inst).Fault()
+		return ResultExists, rules.Slot(inst).Fault()
 	}
 
 	if inst.Publication == nil {
@@ -50,7 +50,7 @@ func CreateSlot(ctx context.Context, conn *pg.Conn, nats *jsadmin.Client, opts O
 		return "", fault.NewOperator(fault.CodePublicationMissing, message, opts.Command("publication create"), nil)
 	}
 
-	if err := preflight.Recoverable(ctx, conn, opts.Outbox); err != nil {
+	if err := rules.Recoverable(ctx, conn, opts.Outbox); err != nil {
 		return "", err
 	}
 
@@ -75,7 +75,7 @@ func (p *Plan) planSlot(inst *catalog.Installation) *Action {
 	action := &Action{Part: PartSlot, Name: p.opts.Slot, Result: ResultMissing, create: p.createSlot}
 
 	// A slot that is created by SQL would skip the existing rows.
-	if p.hasRows || p.phase == receipt.PhaseReady {
+	if p.hasRows || p.phase == ledger.PhaseReady {
 		action.SQL = "-- Only outbox-cdc can create a slot that begins with the undelivered rows.\n"
 
 		return action
@@ -93,15 +93,15 @@ func (p *Plan) planSlot(inst *catalog.Installation) *Action {
 
 func (p *Plan) createSlot(ctx context.Context) error {
 	// The stream reveals an older copy of the database. A new outbox has no history to compare with it.
-	var stream reconcile.Stream
+	var reader reconcile.Stream
 
-	if p.nats != nil && p.phase == receipt.PhaseReady {
+	if p.nats != nil && p.phase == ledger.PhaseReady {
 		if status, err := p.nats.StreamStatus(ctx, p.opts.Stream); err == nil && status.Exists {
-			stream = p.nats.Reader(p.opts.Stream)
+			reader = p.nats.Reader(p.opts.Stream)
 		}
 	}
 
-	result, err := reconcile.CreateSlot(ctx, p.conn, stream, p.opts.Outbox, reconcile.SlotOptions{
+	result, err := reconcile.CreateSlot(ctx, p.conn, reader, p.opts.Outbox, reconcile.SlotOptions{
 		Timeout:    cmp.Or(p.opts.SlotTimeout, defaultSlotTimeout),
 		NoFailover: p.opts.NoFailover,
 		Log:        p.opts.Log,

@@ -4,16 +4,16 @@ import (
 	"context"
 	"slices"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // planStream returns the action for the stream, which may be nil, and the findings about it. A failure of NATS is
 // one of them, so that it does not hide those about PostgreSQL.
-func (p *Plan) planStream(ctx context.Context) (action *Action, findings preflight.Findings) {
+func (p *Plan) planStream(ctx context.Context) (action *Action, findings rules.Findings) {
 	if p.opts.NoStream {
 		return nil, nil
 	}
@@ -28,24 +28,24 @@ func (p *Plan) planStream(ctx context.Context) (action *Action, findings preflig
 	return action, findings
 }
 
-func (p *Plan) inspectStream(ctx context.Context) (*Action, preflight.Findings, error) {
-	stream, err := p.nats.StreamStatus(ctx, p.opts.StreamSpec.Name)
+func (p *Plan) inspectStream(ctx context.Context) (*Action, rules.Findings, error) {
+	status, err := p.nats.StreamStatus(ctx, p.opts.StreamSpec.Name)
 	if err != nil {
 		return nil, nil, err
 	}
 
 	// The definition does not include the subjects that the first setup was given.
 	want := p.opts.StreamSpec
-	if p.opts.Phase != config.Proposed && len(want.Subjects) == 0 {
-		want.Subjects = stream.Subjects
+	if p.opts.Phase != definition.Proposed && len(want.Subjects) == 0 {
+		want.Subjects = status.Subjects
 	}
 
-	findings, err := preflight.Stream(ctx, p.nats, stream, want, p.opts.Outbox)
+	findings, err := rules.Stream(ctx, p.nats, status, want, p.opts.Outbox)
 	if err != nil {
 		return nil, nil, err
 	}
 
-	sharing, err := p.checkSharing(ctx, stream)
+	sharing, err := p.checkSharing(ctx, status)
 	if err != nil {
 		return nil, findings, err
 	}
@@ -57,15 +57,15 @@ func (p *Plan) inspectStream(ctx context.Context) (*Action, preflight.Findings, 
 
 	findings.Append(sharing...)
 
-	if stream.Exists {
-		p.subjects = stream.Subjects
+	if status.Exists {
+		p.subjects = status.Subjects
 
-		return existing(PartStream, stream.Name), findings, nil
+		return existing(PartStream, status.Name), findings, nil
 	}
 
 	p.createsStream = true
 	p.subjects = p.opts.streamSubjects()
-	findings.Append(preflight.NewStreamSubjects(p.subjects, p.opts.Subject)...)
+	findings.Append(rules.NewStreamSubjects(p.subjects, p.opts.Subject)...)
 
 	action, err := p.planNewStream(ctx)
 
@@ -73,22 +73,22 @@ func (p *Plan) inspectStream(ctx context.Context) (*Action, preflight.Findings, 
 }
 
 // checkSharing lets a new outbox join the stream of another publisher only if the user has named that stream.
-func (p *Plan) checkSharing(ctx context.Context, stream sink.StreamStatus) (fs preflight.Findings, err error) {
-	if p.opts.Phase != config.Proposed {
+func (p *Plan) checkSharing(ctx context.Context, status sink.StreamStatus) (fs rules.Findings, err error) {
+	if p.opts.Phase != definition.Proposed {
 		return nil, nil
 	}
 
-	sharing, err := p.describeSharing(ctx, stream)
+	sharing, err := p.describeSharing(ctx, status)
 
 	switch {
 	case err != nil || sharing == "":
 	case p.opts.IsStreamNamed:
 		fs.Warn(fault.CodeStreamShared, "prefer a --stream and a --subject of its own for each outbox",
 			"stream %s %s: each outbox in it needs rows and a --source of its own, "+
-				"and only the duplicate window keeps a late duplicate out of a shared stream", stream.Name, sharing)
+				"and only the duplicate window keeps a late duplicate out of a shared stream", status.Name, sharing)
 	default:
-		fs.Fail(fault.CodeStreamShared, "repeat the command with another --stream and --subject, or share it with --stream "+stream.Name,
-			"stream %s %s", stream.Name, sharing)
+		fs.Fail(fault.CodeStreamShared, "repeat the command with another --stream and --subject, or share it with --stream "+status.Name,
+			"stream %s %s", status.Name, sharing)
 	}
 
 	return fs, err
@@ -99,19 +99,19 @@ const sharingSample = 1000
 
 // describeSharing returns a predicate that says who else uses a stream, or "". The messages of an earlier
 // installation of this outbox do not count.
-func (p *Plan) describeSharing(ctx context.Context, stream sink.StreamStatus) (sharing string, err error) {
-	if i := slices.IndexFunc(p.others, func(other config.Outbox) bool { return other.Stream == stream.Name }); i >= 0 {
+func (p *Plan) describeSharing(ctx context.Context, status sink.StreamStatus) (sharing string, err error) {
+	if i := slices.IndexFunc(p.others, func(other definition.Outbox) bool { return other.Stream == status.Name }); i >= 0 {
 		return "belongs to outbox " + p.others[i].Slot, nil
 	}
 
-	first := stream.FirstSequence
-	last := stream.LastSequence
+	first := status.FirstSequence
+	last := status.LastSequence
 
 	if isEmpty := last == 0 || first > last; isEmpty {
 		return "", nil
 	}
 
-	visit := func(m *jsadmin.MessageInfo) error {
+	visit := func(m *stream.MessageInfo) error {
 		if m.Source != p.Server.SystemIdentifier+"/"+p.opts.Source {
 			sharing = "holds the messages of another publisher"
 		}
@@ -119,7 +119,7 @@ func (p *Plan) describeSharing(ctx context.Context, stream sink.StreamStatus) (s
 		return nil
 	}
 
-	reader := p.nats.Reader(stream.Name)
+	reader := p.nats.Reader(status.Name)
 	span := min(last-first, sharingSample)
 
 	if err := reader.Scan(ctx, first, first+span, visit); err != nil {
@@ -137,7 +137,7 @@ func (o Options) streamSubjects() []string {
 		return o.StreamSpec.Subjects
 	}
 
-	return preflight.DefaultSubjects(o.Subject)
+	return rules.DefaultSubjects(o.Subject)
 }
 
 // planNewStream plans a stream with every feature that the server offers.
@@ -151,7 +151,7 @@ func (p *Plan) planNewStream(ctx context.Context) (*Action, error) {
 
 	mayReplicate := version.SupportsReplicas() && p.nats.MayBeClustered()
 	if spec.Replicas == 0 && mayReplicate {
-		spec.Replicas = preflight.RecommendedReplicas
+		spec.Replicas = rules.RecommendedReplicas
 	}
 
 	if err := version.CheckReplicas(spec.Name, spec.Replicas); err != nil {
@@ -175,12 +175,12 @@ func (p *Plan) planNewStream(ctx context.Context) (*Action, error) {
 }
 
 // createStream creates the stream and records its final configuration in action.
-func (p *Plan) createStream(ctx context.Context, spec jsadmin.StreamSpec, action *Action) error {
+func (p *Plan) createStream(ctx context.Context, spec stream.StreamSpec, action *Action) error {
 	err := p.nats.CreateStream(ctx, spec)
 
 	// Only the server knows whether the cluster and the account allow that many replicas.
 	usesDefaultReplicas := spec.Replicas != p.opts.StreamSpec.Replicas
-	if usesDefaultReplicas && jsadmin.IsRejection(err) {
+	if usesDefaultReplicas && stream.IsRejection(err) {
 		spec.Replicas = 1
 		err = p.nats.CreateStream(ctx, spec)
 	}
@@ -193,7 +193,7 @@ func (p *Plan) createStream(ctx context.Context, spec jsadmin.StreamSpec, action
 		return err
 	}
 	if created.Exists {
-		p.report(preflight.StreamFeatures(created))
+		p.report(rules.StreamFeatures(created))
 	}
 
 	action.Stream, err = spec.JSON()

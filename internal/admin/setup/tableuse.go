@@ -6,9 +6,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
@@ -35,14 +35,14 @@ func (u TableUse) Lines() []string {
 // describeTable previews the newest row, reports what may surprise the owner of the table, and sets p.Table unless
 // a finding explains why the table cannot be described.
 func (p *Plan) describeTable(ctx context.Context, inst *catalog.Installation) {
-	preview, warnings := preflight.NewestRow(ctx, p.conn, inst, p.subjects)
+	preview, warnings := rules.NewestRow(ctx, p.conn, inst, p.subjects)
 	p.Preview = preview
 
 	p.report(warnings)
-	p.report(preflight.Surprises(ctx, p.conn, inst))
+	p.report(rules.Surprises(ctx, p.conn, inst))
 
-	if p.opts.Phase == config.Proposed {
-		p.report(preflight.OccurredAt(inst))
+	if p.opts.Phase == definition.Proposed {
+		p.report(rules.OccurredAt(inst))
 	}
 
 	table, err := outboxtable.Describe(ctx, p.conn, inst.Outbox)
@@ -50,13 +50,13 @@ func (p *Plan) describeTable(ctx context.Context, inst *catalog.Installation) {
 		return
 	}
 
-	p.Table = &TableUse{Unpublished: preflight.UnpublishedColumns(inst), Order: []string{}}
+	p.Table = &TableUse{Unpublished: rules.UnpublishedColumns(inst), Order: []string{}}
 	for _, key := range table.Keys() {
 		p.Table.Order = append(p.Table.Order, key.Identifier)
 	}
 
 	if len(p.Table.Order) == 0 {
-		fix := preflight.AsOwner("ALTER TABLE %s ADD COLUMN inserted_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(p.opts.Table))
+		fix := rules.AsOwner("ALTER TABLE %s ADD COLUMN inserted_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(p.opts.Table))
 
 		p.Findings.Warn(fault.CodeTableNoOrder, fix,
 			"no column of %s shows the order of its rows: in a backfill or a recovery, a row that was updated follows newer ones", p.opts.Table)

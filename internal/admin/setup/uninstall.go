@@ -13,16 +13,15 @@ import (
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -71,7 +70,7 @@ type Removal struct {
 //
 // The stream may be nil. Events that it has lost then do not count as undelivered.
 func Uninstall(
-	ctx context.Context, conn *pg.Conn, stream reconcile.Stream, outbox config.Outbox, opts UninstallOptions,
+	ctx context.Context, conn *pg.Conn, stream reconcile.Stream, outbox definition.Outbox, opts UninstallOptions,
 ) ([]Removal, error) {
 	u := &uninstaller{UninstallOptions: opts, conn: conn, stream: stream, outbox: outbox, removals: []Removal{}}
 
@@ -109,10 +108,10 @@ type uninstaller struct {
 
 	conn   *pg.Conn
 	stream reconcile.Stream
-	outbox config.Outbox
+	outbox definition.Outbox
 
 	inst     *catalog.Installation
-	others   []config.Outbox
+	others   []definition.Outbox
 	removals []Removal
 }
 
@@ -125,7 +124,7 @@ func (u *uninstaller) keep(part Part, name, reason, command string) {
 }
 
 // sharedWith says which other outbox meets a condition, or returns "" if none does.
-func (u *uninstaller) sharedWith(uses func(other config.Outbox) bool) string {
+func (u *uninstaller) sharedWith(uses func(other definition.Outbox) bool) string {
 	if i := slices.IndexFunc(u.others, uses); i >= 0 {
 		return "outbox " + u.others[i].Slot + " uses it"
 	}
@@ -164,7 +163,7 @@ func (u *uninstaller) inspect(ctx context.Context) (err error) {
 // refuseLoss fails if anything has yet to be delivered or decided. It then also withdraws the mark of
 // removal, so that a forwarder can deliver it.
 func (u *uninstaller) refuseLoss(ctx context.Context) error {
-	isIrreversible := u.outbox.Phase == config.Removing && !u.hasSlot()
+	isIrreversible := u.outbox.Phase == definition.Removing && !u.hasSlot()
 	if u.Accept || isIrreversible {
 		return nil
 	}
@@ -178,7 +177,7 @@ func (u *uninstaller) refuseLoss(ctx context.Context) error {
 
 	hint := u.outbox.Command("status") + " # resolve that with the producers stopped, or give it up with uninstall --accept"
 
-	if u.outbox.Phase == config.Removing && !u.DryRun {
+	if u.outbox.Phase == definition.Removing && !u.DryRun {
 		if err := definition.SetRemoving(ctx, u.conn, u.outbox, false); err != nil {
 			return err
 		}
@@ -208,7 +207,7 @@ func (u *uninstaller) listOpen(ctx context.Context) (open []string, err error) {
 		return nil, err
 	}
 
-	incidents, err := receipt.NewLedger(u.conn, u.outbox).Incidents(ctx, receipt.FewIDs)
+	incidents, err := ledger.New(u.conn, u.outbox).Incidents(ctx, ledger.FewIDs)
 	if err != nil {
 		return nil, err
 	}
@@ -235,7 +234,7 @@ func (u *uninstaller) stopForwarders(ctx context.Context) error {
 	if err := definition.SetRemoving(ctx, u.conn, u.outbox, true); err != nil {
 		return err
 	}
-	u.outbox.Phase = config.Removing
+	u.outbox.Phase = definition.Removing
 
 	if err := reconcile.LockSlot(ctx, u.conn, u.outbox.Slot); err != nil {
 		return err
@@ -315,7 +314,7 @@ func (u *uninstaller) dropSlot(ctx context.Context) error {
 
 func (u *uninstaller) eraseRecords(ctx context.Context) error {
 	if !u.DryRun {
-		if err := receipt.NewLedger(u.conn, u.outbox).Erase(ctx); err != nil {
+		if err := ledger.New(u.conn, u.outbox).Erase(ctx); err != nil {
 			return err
 		}
 
@@ -338,7 +337,7 @@ func (u *uninstaller) dropPublication(ctx context.Context) error {
 		return nil
 	}
 
-	if reason := u.sharedWith(func(other config.Outbox) bool { return other.Publication == name }); reason != "" {
+	if reason := u.sharedWith(func(other definition.Outbox) bool { return other.Publication == name }); reason != "" {
 		u.keep(PartPublication, name, reason, "")
 
 		return nil
@@ -350,7 +349,7 @@ func (u *uninstaller) dropPublication(ctx context.Context) error {
 		return nil
 	}
 
-	if preflight.PublishesOtherTables(u.inst) {
+	if rules.PublishesOtherTables(u.inst) {
 		u.keep(PartPublication, name, "other tables have been added to it", "")
 
 		return nil
@@ -469,7 +468,7 @@ func (u *uninstaller) reportTableAndStream() {
 
 	table := u.outbox.Table
 
-	switch reason := u.sharedWith(func(other config.Outbox) bool { return other.Table == table }); {
+	switch reason := u.sharedWith(func(other definition.Outbox) bool { return other.Table == table }); {
 	case u.inst.Table == nil:
 		u.report(PartOutboxTable, table.String(), ResultMissing)
 	case reason != "":
@@ -480,10 +479,10 @@ func (u *uninstaller) reportTableAndStream() {
 
 	name := u.outbox.Stream
 
-	if reason := u.sharedWith(func(other config.Outbox) bool { return other.Stream == name }); reason != "" {
+	if reason := u.sharedWith(func(other definition.Outbox) bool { return other.Stream == name }); reason != "" {
 		u.keep(PartStream, name, reason, "")
 	} else {
-		u.keep(PartStream, name, containsEvents, "nats stream rm "+config.QuoteShell(name)+" # unless something else uses it")
+		u.keep(PartStream, name, containsEvents, "nats stream rm "+definition.QuoteShell(name)+" # unless something else uses it")
 	}
 }
 

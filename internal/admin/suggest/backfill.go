@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
@@ -70,7 +70,7 @@ func (s *suggester) findStateColumn() *catalog.Column {
 			// A time that every row has cannot tell them apart.
 			isCreationTime := column.Category == catalog.CategoryDateTime && column.NotNull
 
-			if matches(config.NormalizeName(column.Name)) && !isCreationTime {
+			if matches(definition.NormalizeName(column.Name)) && !isCreationTime {
 				return &column
 			}
 		}
@@ -93,7 +93,7 @@ const statusesSQL = `SELECT DISTINCT coalesce({column}::text, 'NULL') FROM {tabl
 // pendingCondition returns the SQL condition for unsent rows, or unknownCondition.
 func (s *suggester) pendingCondition(ctx context.Context, column *catalog.Column) (string, error) {
 	name := pg.ReadableIdentifier(column.Name)
-	isMarker := isSentMarker(config.NormalizeName(column.Name))
+	isMarker := isSentMarker(definition.NormalizeName(column.Name))
 
 	switch {
 	case isMarker && column.Category == catalog.CategoryDateTime:
@@ -121,7 +121,7 @@ func statusCondition(column string, statuses []string) string {
 	var sent, pending []string
 
 	for _, status := range statuses {
-		switch word := config.NormalizeName(status); {
+		switch word := definition.NormalizeName(status); {
 		case slices.Contains(sentWords, word):
 			sent = append(sent, pg.QuoteLiteral(status))
 		case slices.Contains(pendingWords, word):

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
@@ -31,7 +31,7 @@ var commonNames = [decode.NumFields][]string{
 	decode.FieldPayload:          {"payload", "body", "content", "data", "eventdata", "serializedevent", "message"},
 	decode.FieldHeaders:          {"headers", "metadata"},
 	decode.FieldTraceparent:      {"traceparent"},
-	decode.FieldOccurredAt:       config.CreationTimeNames,
+	decode.FieldOccurredAt:       definition.CreationTimeNames,
 }
 
 // chooseColumns maps the fields. chooseSubject may still change them, and sets the flag.
@@ -109,7 +109,7 @@ func canStore(column catalog.Column, field decode.Field) bool {
 	switch field {
 	case decode.FieldOccurredAt:
 		// If that can be NULL, it is a poller's mark.
-		isMark := config.NormalizeName(column.Name) == "senttime" && !column.NotNull
+		isMark := definition.NormalizeName(column.Name) == "senttime" && !column.NotNull
 
 		return !isMark && (column.IsTimestamp() || catalog.IsNumber(column.BaseType))
 	case decode.FieldEventType, decode.FieldAggregateType:
@@ -129,7 +129,7 @@ func (s *suggester) correctSpelling(name string) string {
 	}
 
 	for _, column := range s.request.Table.Columns {
-		if config.IsNearMiss(column.Name, name) {
+		if definition.IsNearMiss(column.Name, name) {
 			return column.Name
 		}
 	}
@@ -224,7 +224,7 @@ func (s *suggester) chooseTimeFormat(ctx context.Context) error {
 
 	case column.BaseType == catalog.TypeTimestamp && format.Zone == nil:
 		format.Zone = time.UTC
-		s.Command = s.Command.With(config.SettingTimeZone, format.Zone.String())
+		s.Command = s.Command.With(definition.SettingTimeZone, format.Zone.String())
 		s.note("column %s has no time zone: correct --time-zone unless the producer writes UTC; "+
 			"now() writes the zone that SHOW timezone prints in its session", pg.ReadableIdentifier(column.Name))
 
@@ -242,7 +242,7 @@ func (s *suggester) chooseTimeFormat(ctx context.Context) error {
 		}
 
 		format.Unit = cmp.Or(unit, time.Millisecond)
-		s.Command = s.Command.With(config.SettingTimeUnit, config.FormatTimeUnit(format.Unit))
+		s.Command = s.Command.With(definition.SettingTimeUnit, definition.FormatTimeUnit(format.Unit))
 		s.note("column %s is a number: check that --time-unit is its unit", pg.ReadableIdentifier(column.Name))
 	}
 

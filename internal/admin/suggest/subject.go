@@ -6,8 +6,8 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -28,7 +28,7 @@ func (s *suggester) chooseSubject(ctx context.Context) error {
 	}
 
 	if !s.Outbox.Columns.IsZero() || !s.request.Outbox.Columns.IsZero() {
-		s.Command = s.Command.With("columns", config.FormatMapping(s.Outbox.Columns))
+		s.Command = s.Command.With("columns", definition.FormatMapping(s.Outbox.Columns))
 	}
 	if s.Outbox.Subject != s.request.Outbox.Subject {
 		s.Command = s.Command.With("subject", s.Outbox.Subject)
@@ -87,7 +87,7 @@ func (s *suggester) templateFits(topics topics) bool {
 	}
 
 	if s.request.ChooseSubjects {
-		return len(preflight.DefaultSubjects(s.Outbox.Subject)) > 0 || len(topics.filters) > 0
+		return len(rules.DefaultSubjects(s.Outbox.Subject)) > 0 || len(topics.filters) > 0
 	}
 
 	stream := sink.StreamStatus{Subjects: s.request.StreamSubjects}
@@ -127,7 +127,7 @@ func (s *suggester) replaceTemplate(topics topics) error {
 func (s *suggester) buildTemplate() string {
 	template := s.Outbox.Slot
 
-	for _, subject := range slices.Concat(s.request.StreamSubjects, preflight.DefaultSubjects(s.Outbox.Subject)) {
+	for _, subject := range slices.Concat(s.request.StreamSubjects, rules.DefaultSubjects(s.Outbox.Subject)) {
 		if prefix, ok := strings.CutSuffix(subject, ".>"); ok && !strings.Contains(prefix, "*") {
 			template = prefix
 			break
@@ -150,7 +150,7 @@ func (s *suggester) buildTemplate() string {
 
 // chooseStreamSubjects adds the topics to the subjects of the template.
 func (s *suggester) chooseStreamSubjects(topics topics) {
-	defaults := preflight.DefaultSubjects(s.Outbox.Subject)
+	defaults := rules.DefaultSubjects(s.Outbox.Subject)
 
 	// The filter of a topic is at least as wide as any subject that it overlaps.
 	subjects := slices.DeleteFunc(slices.Clone(defaults), func(subject string) bool {

@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
@@ -20,8 +20,8 @@ const sampleTimeout = 30 * time.Second
 // Request describes an attempt to set up an existing table.
 type Request struct {
 	// Command is what the user ran, and Outbox the configuration that resulted from it.
-	Command config.Command
-	Outbox  config.Outbox
+	Command definition.Command
+	Outbox  definition.Outbox
 
 	// Table describes Outbox.Table. It is required.
 	Table *catalog.Table
@@ -40,10 +40,10 @@ type Request struct {
 
 // Suggestion is a command to try next.
 type Suggestion struct {
-	Command config.Command
+	Command definition.Command
 
 	// Outbox is the configuration that results from Command.
-	Outbox config.Outbox
+	Outbox definition.Outbox
 
 	notes []string
 }
@@ -99,7 +99,7 @@ func (s *suggester) column(field decode.Field) *catalog.Column {
 func (s *suggester) findColumn(names []string, isSuitable func(catalog.Column) bool) *catalog.Column {
 	for _, name := range names {
 		for _, column := range s.request.Table.Columns {
-			if config.NormalizeName(column.Name) == name && isSuitable(column) {
+			if definition.NormalizeName(column.Name) == name && isSuitable(column) {
 				return &column
 			}
 		}

@@ -9,8 +9,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 const maxConcurrentScrapes = 4
@@ -39,7 +39,7 @@ func (Collector) Describe(descs chan<- *prometheus.Desc) {
 	complete.Process.Forwarder.Counters.DeadLetters = map[string]int{"": 0}
 	complete.GapEvents = known
 	complete.DeadLetters = known
-	complete.Incidents = receipt.Incidents{}
+	complete.Incidents = ledger.Incidents{}
 	complete.Slot.LagBytes = known
 	complete.Slot.RetainedBytes = known
 	complete.Slot.SafeWALSize = known
@@ -151,7 +151,7 @@ func (out scrape) collectServers(s status.Servers) {
 	}
 
 	incidents := describe("incident_events", "Lost or orphaned events that no operator has accepted.", "kind")
-	for _, kind := range []receipt.State{receipt.Lost, receipt.Orphaned} {
+	for _, kind := range []ledger.State{ledger.Lost, ledger.Orphaned} {
 		out.gauge(incidents, float64(s.Incidents.Events(kind)), string(kind))
 	}
 }

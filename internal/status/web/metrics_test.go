@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // scrapeOf returns the outbox_cdc series for a document, one per line.
@@ -61,7 +61,7 @@ func fullDocument() status.Document {
 
 	d.DeadLetters = new(int64(2))
 	d.GapEvents = new(int64(18))
-	d.Incidents = receipt.Incidents{{Kind: receipt.Lost, Events: 19}, {Kind: receipt.Orphaned, Events: 20}}
+	d.Incidents = ledger.Incidents{{Kind: ledger.Lost, Events: 19}, {Kind: ledger.Orphaned, Events: 20}}
 	d.Slot.LagBytes = new(int64(13))
 	d.Slot.RetainedBytes = new(int64(14))
 	d.Slot.SafeWALSize = new(int64(15))
@@ -120,7 +120,7 @@ func TestUnknownValuesAreAbsent(t *testing.T) {
 
 func TestNoIncidentIsExportedAsZero(t *testing.T) {
 	d := fullDocument()
-	d.Incidents = receipt.Incidents{}
+	d.Incidents = ledger.Incidents{}
 
 	series := strings.Split(scrapeOf(d), "\n")
 

@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -43,7 +43,7 @@ const creationPrivilegesSQL = `
 	FROM has_database_privilege(current_database(), 'CREATE') in_database`
 
 // ReadCreationPrivileges returns those of the role of conn.
-func ReadCreationPrivileges(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (CreationPrivileges, error) {
+func ReadCreationPrivileges(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (CreationPrivileges, error) {
 	privileges, err := queryOptional[CreationPrivileges](ctx, conn, creationPrivilegesSQL,
 		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema, outbox.DefinitionTable().Name)
 	if err != nil {

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
@@ -14,7 +14,7 @@ import (
 // Installation is the state of an outbox in PostgreSQL. A pointer is nil if the object is missing.
 type Installation struct {
 	// Outbox is the configuration that was inspected.
-	Outbox config.Outbox
+	Outbox definition.Outbox
 
 	Server      Server
 	Schema      Schema
@@ -36,7 +36,7 @@ type Installation struct {
 // IsMigrated reports whether the state schema has a version, and the table is not new to us: it is
 // that of a stored outbox, or the standard table.
 func (inst *Installation) IsMigrated() bool {
-	isKnown := inst.Outbox.Phase != config.Proposed || inst.Schema.HasAppendFunction
+	isKnown := inst.Outbox.Phase != definition.Proposed || inst.Schema.HasAppendFunction
 
 	return inst.Schema.Version > 0 && isKnown
 }
@@ -52,7 +52,7 @@ type Alternatives struct {
 
 // Inspect reads the state of an outbox. It returns a transient error on a standby server, whose
 // slots are not those of the primary.
-func Inspect(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*Installation, error) {
+func Inspect(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (*Installation, error) {
 	server, err := ReadServer(ctx, conn)
 	if err != nil {
 		return nil, err

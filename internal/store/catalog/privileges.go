@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
@@ -35,7 +35,7 @@ type Grants struct {
 }
 
 // RequiredGrants returns the privileges that are needed to forward and repair an outbox.
-func RequiredGrants(outbox config.Outbox) Grants {
+func RequiredGrants(outbox definition.Outbox) Grants {
 	grant := func(table string, privileges ...string) Grant {
 		return Grant{Table: outbox.StateTable(table), Privileges: privileges}
 	}

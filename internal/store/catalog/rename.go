@@ -7,7 +7,7 @@ import (
 	"github.com/jackc/pgerrcode"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -30,8 +30,8 @@ const recordedTableSQL = `
 
 // ReadRenamedTable returns the table whose OID the ledger has recorded. It returns nil if that still has its
 // name or has been dropped, and if the ledger has none or cannot be read.
-func ReadRenamedTable(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*RenamedTable, error) {
-	if outbox.Phase == config.Proposed {
+func ReadRenamedTable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (*RenamedTable, error) {
+	if outbox.Phase == definition.Proposed {
 		return nil, nil
 	}
 

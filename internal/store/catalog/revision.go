@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
@@ -38,7 +38,7 @@ const revisionSQL = `
 
 // ReadRevision returns a value that changes with the server, the definitions, and the tables, privileges and
 // publication that [Inspect] reads. It takes one cheap statement, and fails if the state schema is missing.
-func ReadRevision(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (revision string, err error) {
+func ReadRevision(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (revision string, err error) {
 	statement := strings.Replace(revisionSQL, "{definitions}", outbox.DefinitionTable().Sanitize(), 1)
 
 	row := conn.QueryRow(ctx, statement,

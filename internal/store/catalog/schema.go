@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
@@ -14,7 +14,7 @@ import (
 
 // Migrations returns the migrations of an outbox. A column mapping describes a user's table, so
 // the standard table is then omitted.
-func Migrations(outbox config.Outbox) migrations.Set {
+func Migrations(outbox definition.Outbox) migrations.Set {
 	set := migrations.OutboxWithState(outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
 	if !outbox.Columns.IsZero() {
 		return withoutStandardTable(set)
@@ -83,11 +83,11 @@ func (s Schema) Pending() []migrations.Migration {
 }
 
 // ReadOutboxSchema is [ReadSchema] for the migrations of an outbox.
-func ReadOutboxSchema(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (Schema, error) {
+func ReadOutboxSchema(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (Schema, error) {
 	schema, err := ReadSchema(ctx, conn, Migrations(outbox))
 
 	// The table may only have been renamed, and an empty one in its place would hide that.
-	if outbox.Phase != config.Proposed && !schema.TableExists {
+	if outbox.Phase != definition.Proposed && !schema.TableExists {
 		schema.IsTableDropped = true
 		schema.Set = withoutStandardTable(schema.Set)
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
@@ -16,7 +16,7 @@ import (
 
 // CheckStateOwner fails if another role may have planted the state schema. It reads only the catalog, so
 // it is safe to call before any statement on the tables of that schema.
-func CheckStateOwner(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+func CheckStateOwner(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	_, err := conn.Exec(ctx, stateschema.Outbox(outbox.StateSchema).CheckOwnerSQL(outbox.Table.Schema, outbox.Table.Name))
 
 	if serverErr, ok := errors.AsType[*pgconn.PgError](err); ok && serverErr.Code == pgerrcode.InvalidSchemaDefinition {
@@ -51,7 +51,7 @@ const isDisposableSQL = `
 
 // IsStateSchemaDisposable reports whether the migrations have created the state schema, which must exist,
 // and whether it contains only their objects.
-func IsStateSchemaDisposable(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (isDisposable bool, err error) {
+func IsStateSchemaDisposable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (isDisposable bool, err error) {
 	row := conn.QueryRow(ctx, isDisposableSQL, outbox.StateSchema, stateschema.Outbox(outbox.StateSchema).Tables(), stateschema.Comment)
 	if err := row.Scan(&isDisposable); err != nil {
 		return false, fmt.Errorf("read schema %s: %w", outbox.StateSchema, err)

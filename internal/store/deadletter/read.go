@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -54,7 +54,7 @@ const CountSQL = `
 	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text`
 
 // Count returns the number of open dead letters.
-func Count(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (int64, error) {
+func Count(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (int64, error) {
 	query := strings.Replace(CountSQL, "{schema}", pg.QuoteIdentifier(outbox.StateSchema), 1)
 
 	var count int64
@@ -80,7 +80,7 @@ const recordColumnsSQL = `
 	left(event->>$4::text, 256) AS aggregate_id`
 
 // queryRecords runs a statement that selects recordColumnsSQL. Its own arguments start at $5.
-func queryRecords(ctx context.Context, conn *pg.Conn, outbox config.Outbox, statement string, args ...any) ([]Record, error) {
+func queryRecords(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, statement string, args ...any) ([]Record, error) {
 	shared := []any{
 		outbox.Source,
 		outbox.Columns.Column(decode.FieldEventType),
@@ -102,7 +102,7 @@ func queryRecords(ctx context.Context, conn *pg.Conn, outbox config.Outbox, stat
 	return records, nil
 }
 
-func fixFor(reasonCode string, outbox config.Outbox) string {
+func fixFor(reasonCode string, outbox definition.Outbox) string {
 	switch reasonCode {
 	case sink.PoisonTooLarge:
 		return "raise the server's max_payload or the stream's max_msg_size"
@@ -114,7 +114,7 @@ func fixFor(reasonCode string, outbox config.Outbox) string {
 		_ = columns.Set(decode.FieldHeaders.String(), "") // That field is optional.
 
 		return "correct the event's row, or publish all events without that column: " +
-			outbox.FixCommand(config.SettingColumns, config.FormatMapping(columns))
+			outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(columns))
 	case sink.PoisonRejected:
 		return "change the setting of the stream or the server that the reason names"
 	default:
@@ -135,7 +135,7 @@ func (r Record) Aggregate() string {
 }
 
 // RetryCommand returns the command that retries the dead letter.
-func (r Record) RetryCommand(outbox config.Outbox) string {
+func (r Record) RetryCommand(outbox definition.Outbox) string {
 	return outbox.Command(fmt.Sprintf("dead-letter retry --number %d", r.ID))
 }
 
@@ -147,7 +147,7 @@ const listSQL = `
 	LIMIT nullif($5::int, 0)`
 
 // List returns the open dead letters, oldest first. A limit of zero returns all of them.
-func List(ctx context.Context, conn *pg.Conn, outbox config.Outbox, limit int) ([]Record, error) {
+func List(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, limit int) ([]Record, error) {
 	return queryRecords(ctx, conn, outbox, listSQL, limit)
 }
 
@@ -167,12 +167,12 @@ const (
 )
 
 // OfEvents returns the open dead letters of some events, oldest first.
-func OfEvents(ctx context.Context, conn *pg.Conn, outbox config.Outbox, eventIDs []string) ([]Record, error) {
+func OfEvents(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, eventIDs []string) ([]Record, error) {
 	return queryRecords(ctx, conn, outbox, ofEventsSQL, eventIDs)
 }
 
 // OfAggregate returns the open dead letters of an aggregate, oldest first.
-func OfAggregate(ctx context.Context, conn *pg.Conn, outbox config.Outbox, aggregateType, aggregateID string) ([]Record, error) {
+func OfAggregate(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, aggregateType, aggregateID string) ([]Record, error) {
 	return queryRecords(ctx, conn, outbox, ofAggregateSQL, aggregateType, aggregateID)
 }
 
@@ -184,7 +184,7 @@ const getSQL = `
 	LIMIT 1`
 
 // Get returns the newest dead letter that the selection names, whether open or resolved.
-func Get(ctx context.Context, conn *pg.Conn, outbox config.Outbox, selection Selection) (Record, error) {
+func Get(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection Selection) (Record, error) {
 	records, err := queryRecords(ctx, conn, outbox, getSQL,
 		outbox.Columns.Column(decode.FieldPayload), selection.Numbers, selection.EventIDs)
 	if err != nil {

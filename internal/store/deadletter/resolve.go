@@ -6,7 +6,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -58,7 +58,7 @@ const resolveSQL = `
 
 // Resolve resolves open dead letters and returns them, oldest first. It fails unless each that the
 // selection names is open; the caller must then roll tx back.
-func Resolve(ctx context.Context, tx pgx.Tx, outbox config.Outbox, selection Selection, resolution Resolution) ([]Resolved, error) {
+func Resolve(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, selection Selection, resolution Resolution) ([]Resolved, error) {
 	rows, err := tx.Query(ctx, withTable(resolveSQL, outbox), pgx.StrictNamedArgs{
 		"source":     outbox.Source,
 		"resolution": string(resolution),
@@ -87,7 +87,7 @@ func Resolve(ctx context.Context, tx pgx.Tx, outbox config.Outbox, selection Sel
 const eraseSQL = `DELETE FROM {dead_letters} WHERE split_part(source, '/', 2) = $1::text`
 
 // Erase deletes the dead letters of an outbox, whether open or resolved.
-func Erase(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+func Erase(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	if _, err := conn.Exec(ctx, withTable(eraseSQL, outbox), outbox.Source); err != nil {
 		return fmt.Errorf("delete dead letters: %w", err)
 	}

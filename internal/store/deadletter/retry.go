@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
@@ -44,7 +44,7 @@ const (
 )
 
 // CheckRetryable returns an error if neither the row nor the copy of a dead letter has its payload.
-func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox config.Outbox, table outboxtable.Table, deadLetters []Resolved) error {
+func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, table outboxtable.Table, deadLetters []Resolved) error {
 	query, err := retrySQL(unretryableSQL, outbox, table)
 	if err != nil {
 		return err
@@ -78,7 +78,7 @@ func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox config.Outbox, table 
 
 // ReadCopy returns the event that a dead letter has copied, without a position. It returns nil if there is
 // no such dead letter, or if its copy is incomplete or no longer fits the table.
-func ReadCopy(ctx context.Context, conn *pg.Conn, outbox config.Outbox, table outboxtable.Table, number int64) (*decode.Event, error) {
+func ReadCopy(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, table outboxtable.Table, number int64) (*decode.Event, error) {
 	query, err := retrySQL(readCopySQL, outbox, table)
 	if err != nil {
 		return nil, err
@@ -96,7 +96,7 @@ func ReadCopy(ctx context.Context, conn *pg.Conn, outbox config.Outbox, table ou
 }
 
 // retrySQL substitutes the placeholders of the statements above.
-func retrySQL(statement string, outbox config.Outbox, table outboxtable.Table) (string, error) {
+func retrySQL(statement string, outbox definition.Outbox, table outboxtable.Table) (string, error) {
 	id, err := table.Column(decode.FieldEventID)
 	if err != nil {
 		return "", err
@@ -121,7 +121,7 @@ const withPresentNamesSQL = `(
 	FROM %s)`
 
 // withPresentNames returns the dead letters as a subquery. A copy has the column names of the time it was made.
-func withPresentNames(outbox config.Outbox) string {
+func withPresentNames(outbox definition.Outbox) string {
 	presentNames := map[string]string{}
 
 	for _, mapped := range outbox.Columns.Columns() {

@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -85,7 +85,7 @@ const storeSQL = `
 // It returns an LSN at or after the commit: a standby server that has replayed that far has the
 // dead letters. If another process now holds the slot, the error is transient and wraps
 // [ErrNotLeader].
-func Store(ctx context.Context, conn *pg.Conn, outbox config.Outbox, batch Batch) (pglogrepl.LSN, error) {
+func Store(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, batch Batch) (pglogrepl.LSN, error) {
 	if len(batch.Entries) == 0 {
 		return flushedLSN(ctx, conn)
 	}
@@ -111,7 +111,7 @@ func Store(ctx context.Context, conn *pg.Conn, outbox config.Outbox, batch Batch
 }
 
 // storeArgs transposes a batch into the arrays that storeSQL takes.
-func storeArgs(outbox config.Outbox, batch Batch) pgx.NamedArgs {
+func storeArgs(outbox definition.Outbox, batch Batch) pgx.NamedArgs {
 	var (
 		positions, eventIDs, subjects, codes, reasons []string
 
@@ -187,7 +187,7 @@ const positionsSQL = `
 // PositionsFrom returns the positions of the dead letters whose events were committed at or after
 // fromLSN. The source is as in [Batch], and storedLSN is as the result of [Store].
 func PositionsFrom(
-	ctx context.Context, conn *pg.Conn, outbox config.Outbox, source string, fromLSN pglogrepl.LSN,
+	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, source string, fromLSN pglogrepl.LSN,
 ) (positions map[decode.Position]bool, storedLSN pglogrepl.LSN, err error) {
 	rows, err := conn.Query(ctx, withTable(positionsSQL, outbox), source, fromLSN.String())
 	if err != nil {
@@ -232,6 +232,6 @@ func flushedLSN(ctx context.Context, conn *pg.Conn) (pglogrepl.LSN, error) {
 }
 
 // withTable substitutes the placeholder {dead_letters} in a statement.
-func withTable(statement string, outbox config.Outbox) string {
+func withTable(statement string, outbox definition.Outbox) string {
 	return strings.ReplaceAll(statement, "{dead_letters}", outbox.DeadLetterTable().Sanitize())
 }

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -54,7 +54,7 @@ const fingerprintSQL = `
 	           (` + rowFilterSQL + `))`
 
 // ReadFingerprint reads the fingerprint of an outbox from the catalog.
-func ReadFingerprint(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (Fingerprint, error) {
+func ReadFingerprint(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (Fingerprint, error) {
 	var f Fingerprint
 
 	row := conn.QueryRow(ctx, fingerprintSQL,

@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
@@ -61,8 +61,8 @@ const keysSQL = `
 	ORDER BY is_sequence DESC, attname = 'id' DESC,
 	         (is_mapped OR name_rank IS NOT NULL) AND (attnotnull OR defaults_to_now) DESC, is_mapped DESC, name_rank, attnum`
 
-func readKeys(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]Key, error) {
-	rows, err := conn.Query(ctx, keysSQL, outbox.Table.Sanitize(), outbox.Columns.Column(decode.FieldOccurredAt), config.CreationTimeNames)
+func readKeys(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) ([]Key, error) {
+	rows, err := conn.Query(ctx, keysSQL, outbox.Table.Sanitize(), outbox.Columns.Column(decode.FieldOccurredAt), definition.CreationTimeNames)
 	if err != nil {
 		return nil, err
 	}
@@ -110,7 +110,7 @@ func (t Table) cursorKeys() []Key {
 
 // SuggestAuditIndex returns a statement that lets the audit skip the rows that it has already
 // checked, or an empty string if the table has a suitable index.
-func SuggestAuditIndex(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (string, error) {
+func SuggestAuditIndex(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (string, error) {
 	table, err := Describe(ctx, conn, outbox)
 	if err != nil {
 		return "", err

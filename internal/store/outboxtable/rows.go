@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -107,7 +107,7 @@ const newestRowSQL = `SELECT o.ctid, {columns} FROM {outbox} o ORDER BY {newest_
 
 // ReadNewestRow returns the event in the newest row, without a position, or nil if there are no rows.
 // It scans the table unless a column that grows with time has an index.
-func ReadNewestRow(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (*decode.Event, error) {
+func ReadNewestRow(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (*decode.Event, error) {
 	table, err := Describe(ctx, conn, outbox)
 	if err != nil {
 		return nil, err
@@ -148,7 +148,7 @@ func (t Table) QueryEvents(ctx context.Context, conn *pg.Conn, query string, arg
 	return events, nil
 }
 
-func decodeRows(outbox config.Outbox, rows pgx.Rows) (events []*decode.Event, err error) {
+func decodeRows(outbox definition.Outbox, rows pgx.Rows) (events []*decode.Event, err error) {
 	defer rows.Close()
 
 	var decoder *decode.RowDecoder
@@ -179,7 +179,7 @@ func decodeRows(outbox config.Outbox, rows pgx.Rows) (events []*decode.Event, er
 	return events, rows.Err()
 }
 
-func newRowDecoder(outbox config.Outbox, rows pgx.Rows) (*decode.RowDecoder, error) {
+func newRowDecoder(outbox definition.Outbox, rows pgx.Rows) (*decode.RowDecoder, error) {
 	var columns []decode.Column
 	for _, field := range rows.FieldDescriptions() {
 		columns = append(columns, decode.Column{Name: field.Name, TypeOID: field.DataTypeOID})

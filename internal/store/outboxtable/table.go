@@ -9,14 +9,14 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Table is an outbox table as the catalog describes it.
 type Table struct {
-	outbox config.Outbox
+	outbox definition.Outbox
 
 	// columns are the mapped columns that exist.
 	columns []Column
@@ -47,7 +47,7 @@ type Column struct {
 }
 
 // Describe reads the columns of an outbox table from the catalog.
-func Describe(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (Table, error) {
+func Describe(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (Table, error) {
 	columns, err := readColumns(ctx, conn, outbox)
 	if err != nil {
 		return Table{}, fmt.Errorf("read columns of %s: %w", outbox.Table, err)
@@ -83,7 +83,7 @@ const columnsSQL = `
 	WHERE a.attrelid = $1::text::regclass AND a.attnum > 0 AND a.attname = ANY ($2::text[])
 	ORDER BY a.attnum`
 
-func readColumns(ctx context.Context, conn *pg.Conn, outbox config.Outbox) ([]Column, error) {
+func readColumns(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) ([]Column, error) {
 	rows, err := conn.Query(ctx, columnsSQL, outbox.Table.Sanitize(), outbox.MappedColumns())
 	if err != nil {
 		return nil, err
@@ -118,7 +118,7 @@ func (t Table) Column(field decode.Field) (Column, error) {
 
 	mapping := t.outbox.Columns
 	_ = mapping.Set(field.String(), "COLUMN") // Every mapping has room for a field.
-	hint := t.outbox.FixCommand(config.SettingColumns, config.FormatMapping(mapping))
+	hint := t.outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(mapping))
 
 	if i := slices.IndexFunc(t.keys, func(key Key) bool { return key.IsTime }); field == decode.FieldOccurredAt && i >= 0 {
 		hint = TimeColumnCommand(t.outbox, t.keys[i].Name, t.keys[i].BaseType)

@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
@@ -17,7 +17,7 @@ import (
 // CheckTimeColumn returns an error unless a column of the given base type can serve as occurred_at. Only
 // timestamptz identifies an instant. The time zone of a timestamp and the unit of a number are known to the writer
 // alone, and a wrong guess would let prune delete recent rows.
-func CheckTimeColumn(outbox config.Outbox, column, baseType string) error {
+func CheckTimeColumn(outbox definition.Outbox, column, baseType string) error {
 	format := outbox.Columns.Time
 	observed := fmt.Sprintf("column %s of %s has type %s", pg.ReadableIdentifier(column), outbox.Table, baseType)
 
@@ -48,26 +48,26 @@ func CheckTimeColumn(outbox config.Outbox, column, baseType string) error {
 }
 
 // TimeColumnCommand returns the command that maps occurred_at to a timestamp or a number.
-func TimeColumnCommand(outbox config.Outbox, column, baseType string) string {
+func TimeColumnCommand(outbox definition.Outbox, column, baseType string) string {
 	command := mappingCommand(outbox, column)
 
 	switch format := outbox.Columns.Time; {
 	case baseType == catalog.TypeTimestamp && format.Zone == nil:
-		return command.With(config.SettingTimeZone, "UTC").String() + " # or the time zone in which the producer writes it"
+		return command.With(definition.SettingTimeZone, "UTC").String() + " # or the time zone in which the producer writes it"
 	case baseType == catalog.TypeInteger:
-		return command.With(config.SettingTimeUnit, "s").String()
+		return command.With(definition.SettingTimeUnit, "s").String()
 	case catalog.IsNumber(baseType) && format.Unit == 0:
-		return command.With(config.SettingTimeUnit, "ms").String() + " # or s or us, as the producer writes it"
+		return command.With(definition.SettingTimeUnit, "ms").String() + " # or s or us, as the producer writes it"
 	default:
 		return command.String()
 	}
 }
 
-func mappingCommand(outbox config.Outbox, occurredAt string) config.Command {
+func mappingCommand(outbox definition.Outbox, occurredAt string) definition.Command {
 	mapping := outbox.Columns
 	_ = mapping.Set(decode.FieldOccurredAt.String(), occurredAt) // Only an extra column can be rejected.
 
-	return outbox.ChangeCommand().With(config.SettingColumns, config.FormatMapping(mapping))
+	return outbox.ChangeCommand().With(definition.SettingColumns, definition.FormatMapping(mapping))
 }
 
 // TimeBound returns the argument for comparing a time column with a time, or NULL for the zero time. It is text,
@@ -139,7 +139,7 @@ func GuessTimeUnit(ctx context.Context, conn *pg.Conn, table decode.TableName, c
 
 // CheckTimeUnit returns an error with [fault.CodeTableColumnType] if the values of a numeric occurred_at column
 // contradict the outbox's unit. With one that is too small, every row would seem to be from 1970.
-func CheckTimeUnit(ctx context.Context, conn *pg.Conn, outbox config.Outbox, column, baseType string) error {
+func CheckTimeUnit(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, column, baseType string) error {
 	if !catalog.IsNumber(baseType) {
 		return nil
 	}
@@ -150,8 +150,8 @@ func CheckTimeUnit(ctx context.Context, conn *pg.Conn, outbox config.Outbox, col
 	}
 
 	message := fmt.Sprintf("the values of column %s of %s are not in --time-unit %s",
-		pg.ReadableIdentifier(column), outbox.Table, config.FormatTimeUnit(outbox.Columns.Time.Unit))
-	hint := mappingCommand(outbox, column).With(config.SettingTimeUnit, config.FormatTimeUnit(unit)).String()
+		pg.ReadableIdentifier(column), outbox.Table, definition.FormatTimeUnit(outbox.Columns.Time.Unit))
+	hint := mappingCommand(outbox, column).With(definition.SettingTimeUnit, definition.FormatTimeUnit(unit)).String()
 
 	return fault.NewOperator(fault.CodeTableColumnType, message, hint, nil)
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -71,7 +71,7 @@ const backlogSQL = `
 // seconds, and may return an error for which [IsUnreadable] is true.
 //
 // It reads a temporary copy of the slot, so it does not disturb a running forwarder.
-func ReadBacklog(ctx context.Context, conn *pg.Conn, outbox config.Outbox, after decode.Position, now time.Time) (Backlog, error) {
+func ReadBacklog(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, after decode.Position, now time.Time) (Backlog, error) {
 	ctx, cancel := context.WithTimeout(ctx, backlogTimeout)
 	defer cancel()
 
@@ -80,13 +80,13 @@ func ReadBacklog(ctx context.Context, conn *pg.Conn, outbox config.Outbox, after
 
 // TryDecoding makes the server decode as much of a temporary copy of the slot as [ReadBacklog] would, but has no
 // time limit of its own. [IsUnreadable] may be true of the error.
-func TryDecoding(ctx context.Context, conn *pg.Conn, outbox config.Outbox) error {
+func TryDecoding(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	_, err := readBacklog(ctx, conn, outbox, decode.Position{}, time.Now())
 
 	return err
 }
 
-func readBacklog(ctx context.Context, conn *pg.Conn, outbox config.Outbox, after decode.Position, now time.Time) (Backlog, error) {
+func readBacklog(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, after decode.Position, now time.Time) (Backlog, error) {
 	s, err := openSession(ctx, conn)
 	if err != nil {
 		return Backlog{}, err

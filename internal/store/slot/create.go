@@ -9,7 +9,7 @@ import (
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -21,7 +21,7 @@ type Draft struct {
 
 	conn    *pg.Conn
 	session *session
-	outbox  config.Outbox
+	outbox  definition.Outbox
 }
 
 const createTemporarySQL = `
@@ -33,7 +33,7 @@ const createTemporarySQL = `
 //
 // PostgreSQL first waits for the transactions that have written, in any database. If one outlasts
 // the timeout, the error has SQLSTATE lock_not_available.
-func NewDraft(ctx context.Context, conn *pg.Conn, outbox config.Outbox, timeout time.Duration) (*Draft, error) {
+func NewDraft(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, timeout time.Duration) (*Draft, error) {
 	s, err := openSession(ctx, conn)
 	if err != nil {
 		return nil, err
@@ -80,7 +80,7 @@ func (d *Draft) Close(ctx context.Context) {
 
 // Drop drops the slot of an outbox, and with it the events that it has not delivered. It reports whether
 // there was one. It fails if the slot is foreign, and with SQLSTATE object_in_use if it is being read.
-func Drop(ctx context.Context, conn *pg.Conn, outbox config.Outbox) (existed bool, err error) {
+func Drop(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (existed bool, err error) {
 	info, err := Read(ctx, conn, outbox.Slot)
 	if err != nil || info == nil {
 		return false, err

@@ -10,7 +10,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/replication"
@@ -109,7 +109,7 @@ func (s *session) copyTemporarily(ctx context.Context, name string) (string, err
 }
 
 // decodingResult explains the result of a statement that has decoded a slot.
-func (s *session) decodingResult(outbox config.Outbox, err error) error {
+func (s *session) decodingResult(outbox definition.Outbox, err error) error {
 	if s.skippedPublication {
 		return tooOldError(outbox, nil)
 	}
@@ -128,7 +128,7 @@ type Visitor func(eventID string, commitLSN pglogrepl.LSN)
 //
 // The slot must not be in use, or the error has SQLSTATE object_in_use. No forwarder can start
 // until Peek returns.
-func Peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Visitor) error {
+func Peek(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit Visitor) error {
 	s, err := openSession(ctx, conn)
 	if err != nil {
 		return err
@@ -140,7 +140,7 @@ func Peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Visito
 
 // PeekCopy is like [Peek], but reads a temporary copy, so it does not disturb a running forwarder.
 // If the server has no free slot, the error has SQLSTATE configuration_limit_exceeded.
-func PeekCopy(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Visitor) error {
+func PeekCopy(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit Visitor) error {
 	return PeekCopyUpTo(ctx, conn, outbox, endOfWAL, visit)
 }
 
@@ -148,7 +148,7 @@ func PeekCopy(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit Vi
 const endOfWAL pglogrepl.LSN = math.MaxInt64
 
 // PeekCopyUpTo is like [PeekCopy], but stops after the commit that begins at or spans an LSN.
-func PeekCopyUpTo(ctx context.Context, conn *pg.Conn, outbox config.Outbox, lsn pglogrepl.LSN, visit Visitor) error {
+func PeekCopyUpTo(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, lsn pglogrepl.LSN, visit Visitor) error {
 	s, err := openSession(ctx, conn)
 	if err != nil {
 		return err
@@ -168,7 +168,7 @@ const peekSQL = `
 	FROM pg_logical_slot_peek_binary_changes($1::text::name, $3::text::pg_lsn, NULL, 'proto_version', '1', 'publication_names', $2)`
 
 // newIDDecoder returns a decoder that requires only the event ID, and looks up relations on conn.
-func newIDDecoder(ctx context.Context, conn *pg.Conn, outbox config.Outbox, timelines decode.Timelines) *decode.Decoder {
+func newIDDecoder(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, timelines decode.Timelines) *decode.Decoder {
 	return decode.New(decode.Config{
 		Table:     outbox.Table,
 		Mapping:   outbox.Columns,
@@ -181,7 +181,7 @@ func newIDDecoder(ctx context.Context, conn *pg.Conn, outbox config.Outbox, time
 }
 
 // peek decodes the named slot. The session is busy meanwhile, so relations are looked up on conn.
-func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox config.Outbox, name string, upTo pglogrepl.LSN, visit Visitor) error {
+func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, name string, upTo pglogrepl.LSN, visit Visitor) error {
 	decoder := newIDDecoder(ctx, conn, outbox, decode.Timelines{})
 
 	rows, err := s.Query(ctx, peekSQL, name, pg.QuoteIdentifier(outbox.Publication), (upTo + 1).String())

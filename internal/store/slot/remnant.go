@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
@@ -20,7 +20,7 @@ const receiveTick = 100 * time.Millisecond
 //
 // Unlike [Peek], it uses a replication connection, because a statement that fails returns no rows. The slot must
 // not be in use, or the error has SQLSTATE object_in_use.
-func ReadRemnant(ctx context.Context, conn *pg.Conn, outbox config.Outbox, visit func(decode.Position)) error {
+func ReadRemnant(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit func(decode.Position)) error {
 	sender, err := replication.Connect(ctx, replication.Config(conn.Target), "outbox-cdc")
 	if err != nil {
 		return err

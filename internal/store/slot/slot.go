@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -100,7 +100,7 @@ func (s *Info) isInvalidated() bool {
 }
 
 // Fault returns the health of an outbox's slot as an error, or nil if it is usable.
-func (s *Info) Fault(outbox config.Outbox) error {
+func (s *Info) Fault(outbox definition.Outbox) error {
 	name := outbox.Slot
 	hintRecover := outbox.Command("recover")
 	switch s.Health() {

@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/replication"
@@ -27,14 +27,14 @@ const (
 )
 
 // tooOldError reports that the slot predates its publication. The cause may be nil.
-func tooOldError(outbox config.Outbox, cause error) error {
+func tooOldError(outbox definition.Outbox, cause error) error {
 	const message = "the slot is older than its publication: the server cannot read it"
 
 	return fault.NewOperator(fault.CodeSlotTooOld, message, outbox.Command("recover"), cause)
 }
 
 // classifyPeekError classifies an error from decoding a slot through SQL.
-func classifyPeekError(outbox config.Outbox, err error) error {
+func classifyPeekError(outbox definition.Outbox, err error) error {
 	serverErr, ok := errors.AsType[*pgconn.PgError](err)
 
 	switch {
@@ -59,7 +59,7 @@ func classifyPeekError(outbox config.Outbox, err error) error {
 }
 
 // ClassifyStreamError classifies an error from receiving the replication stream of a slot.
-func ClassifyStreamError(outbox config.Outbox, err error) error {
+func ClassifyStreamError(outbox definition.Outbox, err error) error {
 	if notice, ok := errors.AsType[*replication.NoticeError](err); ok && notice.SkipsPublication() {
 		return tooOldError(outbox, err)
 	}
@@ -74,7 +74,7 @@ func ClassifyStreamError(outbox config.Outbox, err error) error {
 // classifyDecodingFailure handles the errors that are on no list, such as that for a row whose text exceeds 1 GB,
 // or for a catalog that was vacuumed while the server was a standby. Their cause may be transient, so only an operator
 // gives up the slot.
-func classifyDecodingFailure(outbox config.Outbox, err error) error {
+func classifyDecodingFailure(outbox definition.Outbox, err error) error {
 	serverErr, ok := errors.AsType[*pgconn.PgError](err)
 	if !ok || !concernsWAL(serverErr) {
 		return err
@@ -109,7 +109,7 @@ func concernsWAL(err *pgconn.PgError) bool {
 }
 
 // ClassifyStartError classifies an error from starting the replication stream of a slot.
-func ClassifyStartError(outbox config.Outbox, err error) error {
+func ClassifyStartError(outbox definition.Outbox, err error) error {
 	switch pg.SQLState(err) {
 	case pgerrcode.UndefinedObject:
 		const message = "the slot is missing, or older than its publication"
@@ -126,14 +126,14 @@ func ClassifyStartError(outbox config.Outbox, err error) error {
 }
 
 // MissingColumnHint returns the advice for rows in the slot that do not fit the mapping.
-func MissingColumnHint(outbox config.Outbox) string {
+func MissingColumnHint(outbox definition.Outbox) string {
 	return fmt.Sprintf("follow a renamed column, or leave out a new one until those rows are delivered, with %s; "+
 		"failing that, decide whether to give up the waiting events whose rows have been deleted, with: %s && %s",
-		outbox.FixCommand(config.SettingColumns, "MAPPING"), outbox.Command("slot drop --yes"), outbox.Command("recover"))
+		outbox.FixCommand(definition.SettingColumns, "MAPPING"), outbox.Command("slot drop --yes"), outbox.Command("recover"))
 }
 
 // ClassifyDecoderError classifies an error from decoding the messages of a slot.
-func ClassifyDecoderError(outbox config.Outbox, err error) error {
+func ClassifyDecoderError(outbox definition.Outbox, err error) error {
 	if _, ok := errors.AsType[*decode.MissingColumnError](err); ok {
 		return fault.NewOperator(fault.CodeColumnMissing, "", MissingColumnHint(outbox), err)
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
@@ -33,8 +33,8 @@ func TestOnlyDecodingFailuresCountAgainstASlot(t *testing.T) {
 		"slot in use":       {failure(pgerrcode.ObjectInUse), false},
 		"mapping":           {&decode.MissingColumnError{Column: "payload"}, false},
 	} {
-		for _, classify := range []func(config.Outbox, error) error{ClassifyStreamError, classifyPeekError} {
-			err := classify(config.Outbox{}, c.err)
+		for _, classify := range []func(definition.Outbox, error) error{ClassifyStreamError, classifyPeekError} {
+			err := classify(definition.Outbox{}, c.err)
 
 			if IsUnreadable(err) != c.counts {
 				t.Errorf("%s: counts is %t, want %t", name, IsUnreadable(err), c.counts)

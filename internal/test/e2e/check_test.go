@@ -5,12 +5,12 @@ import (
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 // waitFinding waits until check, which must succeed, reports a finding.
-func (o *outbox) waitFinding(code string) (finding preflight.Finding) {
+func (o *outbox) waitFinding(code string) (finding rules.Finding) {
 	o.tb.Helper()
 
 	testenv.Eventually(o.tb, testenv.Timeout, func() error {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -20,28 +20,28 @@ func clusterURL(t *testing.T, version string, size int, config string) string {
 }
 
 // findings runs setup or check, which must succeed, and returns the findings by code.
-func (o *outbox) findings(args ...string) map[string]preflight.Finding {
+func (o *outbox) findings(args ...string) map[string]rules.Finding {
 	o.tb.Helper()
 	p := o.run(append(args, "--json")...)
 	p.WaitExit(0, testenv.Timeout)
 
 	var report struct {
-		Findings preflight.Findings `json:"findings"`
+		Findings rules.Findings `json:"findings"`
 	}
 	if err := json.Unmarshal([]byte(p.Stdout()), &report); err != nil {
 		o.tb.Fatal(err)
 	}
 
-	byCode := map[string]preflight.Finding{}
+	byCode := map[string]rules.Finding{}
 	for _, finding := range report.Findings {
 		byCode[string(finding.Code)] = finding
 	}
 	return byCode
 }
 
-func expectWarning(t *testing.T, findings map[string]preflight.Finding, code, fixSuffix string) {
+func expectWarning(t *testing.T, findings map[string]rules.Finding, code, fixSuffix string) {
 	t.Helper()
-	if got := findings[code]; got.Level != preflight.LevelWarn || !strings.HasSuffix(got.Fix, fixSuffix) {
+	if got := findings[code]; got.Level != rules.LevelWarn || !strings.HasSuffix(got.Fix, fixSuffix) {
 		t.Errorf("no warning %s with a fix ending in %q in %v", code, fixSuffix, findings)
 	}
 }
@@ -57,7 +57,7 @@ func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
 	if cfg := o.streamConfig(js); !cfg.AllowAtomicPublish || cfg.AllowBatchPublish != hasFastBatches {
 		t.Errorf("version %q: setup created %+v", version, cfg)
 	}
-	if findings := o.findings("check"); findings["stream-ok"].Level != preflight.LevelOK {
+	if findings := o.findings("check"); findings["stream-ok"].Level != rules.LevelOK {
 		t.Errorf("version %q: check found %v", version, findings)
 	}
 

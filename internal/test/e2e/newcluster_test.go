@@ -8,7 +8,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -100,8 +100,8 @@ func TestUpgradeNeedsNoSequencesOfTheStateSchema(t *testing.T) {
 		"ALTER TABLE outbox_cdc.outbox_receipt ALTER id RESTART",
 		"ALTER TABLE outbox_cdc.outbox_dead_letter ALTER id RESTART")
 
-	definition := config.Outbox{Table: decode.TableName{Schema: "public", Name: "outbox"}, StateSchema: "outbox_cdc"}
-	o.exec(setup.RoleSQL(definition, catalog.Server{Database: "postgres"})...)
+	described := definition.Outbox{Table: decode.TableName{Schema: "public", Name: "outbox"}, StateSchema: "outbox_cdc"}
+	o.exec(setup.RoleSQL(described, catalog.Server{Database: "postgres"})...)
 	o.forwarderDatabaseURL = testenv.WithUser(t, o.databaseURL, "outbox_cdc", "unused")
 
 	o.insert("upgraded", 3)

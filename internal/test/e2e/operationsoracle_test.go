@@ -10,8 +10,8 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -189,7 +189,7 @@ func (p *pipeline) readGap(rows int) {
 	}
 }
 
-func (p *pipeline) readIncident(incident receipt.Incident) {
+func (p *pipeline) readIncident(incident ledger.Incident) {
 	p.tb.Helper()
 
 	if incident.Unnamed && p.setup.isStandard() && !p.hasLostRows {
@@ -200,14 +200,14 @@ func (p *pipeline) readIncident(incident receipt.Incident) {
 		isNamed := slices.Contains(incident.EventIDs, entry.id)
 
 		switch {
-		case incident.Kind == receipt.Lost && isNamed && entry.fate == committed && !entry.isRowDeleted && p.setup.isStandard():
+		case incident.Kind == ledger.Lost && isNamed && entry.fate == committed && !entry.isRowDeleted && p.setup.isStandard():
 			p.site.failf("outbox %s reports event %v as lost, but no one has deleted its row", p.slot, entry)
 
 		// An event that still has its row has to arrive, whatever is reported.
-		case incident.Kind == receipt.Lost && entry.isRowDeleted && (isNamed || incident.Unnamed):
+		case incident.Kind == ledger.Lost && entry.isRowDeleted && (isNamed || incident.Unnamed):
 			entry.coveredBy = "an incident"
 
-		case incident.Kind == receipt.Orphaned && isNamed && entry.fate == committed && p.setup.isStandard():
+		case incident.Kind == ledger.Orphaned && isNamed && entry.fate == committed && p.setup.isStandard():
 			p.site.failf("outbox %s reports event %v as orphaned, but PostgreSQL has not lost it", p.slot, entry)
 		}
 	}

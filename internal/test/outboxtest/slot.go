@@ -9,8 +9,8 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
-	"github.com/outbox-cdc/outbox-cdc/internal/receipt"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -96,16 +96,16 @@ func (f *Fixture) Deliver() Stream {
 	newest, err := f.Ledger.Latest(f.Context(), math.MaxInt64)
 	f.must(err)
 
-	recorder := receipt.NewRecorder(newest, 0, nil)
+	recorder := ledger.NewRecorder(newest, 0, nil)
 	events := f.PendingEvents()
 
-	var stream Stream
+	var reader Stream
 
 	for i, event := range events {
 		id := string(event.Value(decode.FieldEventID))
 		sequence := newest.Mark.Sequence + uint64(i+1)
 
-		stream = append(stream, jsadmin.MessageInfo{
+		reader = append(reader, stream.MessageInfo{
 			Sequence:  sequence,
 			Source:    Source,
 			Position:  event.Position.String(),
@@ -113,8 +113,8 @@ func (f *Fixture) Deliver() Stream {
 			MessageID: id,
 		})
 
-		mark := receipt.Mark{SystemID: newest.Mark.SystemID, Position: event.Position, Sequence: sequence, MessageID: id}
-		recorder.Add(mark, receipt.Event{ID: id, Position: event.Position})
+		mark := ledger.Mark{SystemID: newest.Mark.SystemID, Position: event.Position, Sequence: sequence, MessageID: id}
+		recorder.Add(mark, ledger.Event{ID: id, Position: event.Position})
 
 		endsTransaction := i == len(events)-1 || events[i+1].Position.Ordinal == 0
 		if endsTransaction {
@@ -125,7 +125,7 @@ func (f *Fixture) Deliver() Stream {
 
 	f.AdvanceSlot()
 
-	return stream
+	return reader
 }
 
 // DropSlot drops the slot with every pending event.
@@ -139,7 +139,7 @@ func (f *Fixture) DropSlot() {
 func (f *Fixture) Resume() bool {
 	f.tb.Helper()
 
-	session := receipt.Session{WalsenderPID: 1, Timeline: 1, StartLSN: f.SlotLSN(), StartTimeline: 1}
+	session := ledger.Session{WalsenderPID: 1, Timeline: 1, StartLSN: f.SlotLSN(), StartTimeline: 1}
 	f.must(f.Ledger.Acquire(f.Context(), session))
 
 	resumption, err := f.Ledger.Resume(f.Context(), session, f.Fingerprint())

@@ -5,12 +5,12 @@ import (
 	"errors"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/jsadmin"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Stream is a read-only stream that contains these messages, in order of sequence.
-type Stream []jsadmin.MessageInfo
+type Stream []stream.MessageInfo
 
 // Status describes a stream with limits retention.
 func (s Stream) Status(context.Context) (sink.StreamStatus, error) {
@@ -25,7 +25,7 @@ func (s Stream) Status(context.Context) (sink.StreamStatus, error) {
 }
 
 // Message returns the message with a sequence, or nil if there is none.
-func (s Stream) Message(_ context.Context, sequence uint64) (*jsadmin.MessageInfo, error) {
+func (s Stream) Message(_ context.Context, sequence uint64) (*stream.MessageInfo, error) {
 	for _, message := range s {
 		if message.Sequence == sequence {
 			return &message, nil
@@ -41,7 +41,7 @@ func (Stream) ServerID(context.Context, sink.StreamStatus) (string, error) {
 }
 
 // FirstFrom returns the first message at or after a sequence, or nil if there is none.
-func (s Stream) FirstFrom(_ context.Context, sequence uint64) (*jsadmin.MessageInfo, error) {
+func (s Stream) FirstFrom(_ context.Context, sequence uint64) (*stream.MessageInfo, error) {
 	for _, message := range s {
 		if message.Sequence >= sequence {
 			return &message, nil
@@ -52,12 +52,12 @@ func (s Stream) FirstFrom(_ context.Context, sequence uint64) (*jsadmin.MessageI
 }
 
 // FirstSince is not supported.
-func (Stream) FirstSince(context.Context, time.Time) (*jsadmin.MessageInfo, error) {
+func (Stream) FirstSince(context.Context, time.Time) (*stream.MessageInfo, error) {
 	return nil, errors.ErrUnsupported
 }
 
 // Scan visits the messages from firstSeq through lastSeq.
-func (s Stream) Scan(_ context.Context, firstSeq, lastSeq uint64, visit func(*jsadmin.MessageInfo) error) error {
+func (s Stream) Scan(_ context.Context, firstSeq, lastSeq uint64, visit func(*stream.MessageInfo) error) error {
 	for _, message := range s {
 		if message.Sequence < firstSeq || message.Sequence > lastSeq {
 			continue

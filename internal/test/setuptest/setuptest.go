@@ -1,5 +1,5 @@
 // Package setuptest provides an outbox in a database of its own to the tests of packages catalog,
-// check, preflight and setup.
+// check, rules and setup.
 package setuptest
 
 import (
@@ -9,9 +9,9 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
-	"github.com/outbox-cdc/outbox-cdc/internal/config"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/preflight"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -40,15 +40,15 @@ func Empty(t *testing.T, server *testenv.Cluster) Outbox {
 
 	name := testenv.UniqueName("outbox")
 	options := setup.Options{
-		Outbox: config.Outbox{
+		Outbox: definition.Outbox{
 			Table:       decode.TableName{Schema: "public", Name: "outbox"},
 			Publication: name,
 			Slot:        name,
 			Stream:      name,
 			Subject:     "outbox.{aggregate_type}.{event_type}",
 			Source:      name,
-			StateSchema: config.DefaultStateSchema,
-			Format:      config.DefaultFormat,
+			StateSchema: definition.DefaultStateSchema,
+			Format:      definition.DefaultFormat,
 		},
 		NoStream:    true,
 		SlotTimeout: testenv.Timeout,
@@ -99,14 +99,14 @@ func (o Outbox) Connect() *pg.Conn {
 }
 
 // Definition returns the settings of the test, in the phase that the outbox has reached.
-func (o Outbox) Definition() config.Outbox {
+func (o Outbox) Definition() definition.Outbox {
 	o.t.Helper()
 
 	const storedSQL = "SELECT slot FROM outbox_cdc.outbox_definition WHERE slot = $1"
 
 	// The query fails before the first setup.
 	if stored, _ := testenv.TryQuery(o.Context(), o.adminURL, storedSQL, o.Slot); len(stored) > 0 {
-		o.Phase = config.Stored
+		o.Phase = definition.Stored
 	}
 
 	return o.Outbox
@@ -143,10 +143,10 @@ func (o Outbox) MustSetup() {
 }
 
 // Preflight returns the findings that a forwarder would see.
-func (o Outbox) Preflight() preflight.Findings {
+func (o Outbox) Preflight() rules.Findings {
 	o.t.Helper()
 
-	findings, err := preflight.Run(o.Context(), o.Connect(), o.Definition())
+	findings, err := rules.Run(o.Context(), o.Connect(), o.Definition())
 	if err != nil {
 		o.t.Fatal(err)
 	}

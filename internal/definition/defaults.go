@@ -1,0 +1,47 @@
+package definition
+
+import (
+	"fmt"
+	"regexp"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// The defaults of a definition, which [Request.Propose] applies.
+const (
+	DefaultSlot        = "outbox"
+	DefaultStateSchema = migrations.DefaultStateSchema
+	DefaultFormat      = sink.FormatEnvelope
+)
+
+// DefaultSubject is the subject template of the outbox with the default name.
+const DefaultSubject = DefaultSlot + subjectSuffix
+
+// subjectSuffix follows the name of an outbox in its default subject template.
+const subjectSuffix = ".{aggregate_type}.{event_type}"
+
+// DefaultTable is the outbox table of a definition that names none.
+var DefaultTable = decode.TableName{Schema: "public", Name: "outbox"}
+
+// NamePattern is a regular expression that a whole name must match.
+type NamePattern string
+
+// The valid names of each kind.
+const (
+	SlotPattern        NamePattern = `[a-z0-9_]{1,63}`
+	SchemaPattern      NamePattern = `[a-z_][a-z0-9_]{0,62}`
+	PublicationPattern NamePattern = `.{1,63}`
+	StreamPattern      NamePattern = `[^\s.*>/\\]+`
+	SourcePattern      NamePattern = `[A-Za-z0-9._:-]{1,128}`
+)
+
+// Parse returns the name if it is valid. The error does not quote it.
+func (p NamePattern) Parse(name string) (string, error) {
+	if !regexp.MustCompile("^" + string(p) + "$").MatchString(name) {
+		return "", fmt.Errorf("must match %s", p)
+	}
+
+	return name, nil
+}

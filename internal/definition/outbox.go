@@ -1,0 +1,166 @@
+package definition
+
+import (
+	"crypto/rand"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// Outbox is the definition of an outbox: its table, and the route that its events take.
+type Outbox struct {
+	// Slot is the name of the replication slot, and of the outbox itself.
+	Slot string
+
+	// StateSchema contains the definition, the ledger and the dead letters.
+	StateSchema string
+
+	// Table is the outbox table, and Columns maps the fields of an event to its columns.
+	Table   decode.TableName
+	Columns decode.Mapping
+
+	// Publication includes Table.
+	Publication string
+
+	// Stream is the JetStream stream, and Subject the template for the subjects of its messages.
+	Stream  string
+	Subject string
+	Format  sink.Format
+
+	// Source is the name of the outbox in the stream, without the system identifier.
+	Source string
+
+	Phase Phase
+
+	// Unreadable is why a stored definition could not be read in full, or nil. Columns and Format are then unreliable.
+	Unreadable error
+}
+
+// Phase is whether a definition is stored.
+type Phase uint8
+
+const (
+	// Proposed means that the definition consists of flags and defaults, which setup has yet to store.
+	Proposed Phase = iota
+
+	// Stored means that the definition has been read from the database.
+	Stored
+
+	// Removing means that the definition is stored, but that uninstall has begun to remove the outbox.
+	Removing
+)
+
+// StateTable returns the name of one of the forwarder's own tables.
+func (o Outbox) StateTable(name string) decode.TableName {
+	return decode.TableName{Schema: o.StateSchema, Name: name}
+}
+
+// DeadLetterTable returns the name of the table that stores dead letters.
+func (o Outbox) DeadLetterTable() decode.TableName {
+	return o.StateTable("outbox_dead_letter")
+}
+
+// DefinitionTable returns the name of the table that stores definitions.
+func (o Outbox) DefinitionTable() decode.TableName {
+	return o.StateTable("outbox_definition")
+}
+
+// MappedColumns returns the columns that make up an event. The table need not have all of them.
+func (o Outbox) MappedColumns() []string {
+	var names []string
+
+	for _, mapped := range o.Columns.Columns() {
+		names = append(names, mapped.Column)
+	}
+
+	return names
+}
+
+// Requires reports whether no message can be made without a field.
+func (o Outbox) Requires(field decode.Field) bool {
+	if field == decode.FieldEventType {
+		return o.Format == sink.FormatCloudEvents
+	}
+
+	return field == decode.FieldEventID || field == decode.FieldPayload
+}
+
+// SubjectUses reports whether the subject template refers to a field or an extra column.
+func (o Outbox) SubjectUses(name string) bool {
+	return strings.Contains(o.Subject, "{"+name+"}")
+}
+
+// Command returns the command line that applies a command, such as "recover", to this outbox. It is
+// the same for every user who has the two URLs in the environment.
+func (o Outbox) Command(command string) string {
+	return o.CommandLine(command).String()
+}
+
+// CommandLine is like [Outbox.Command], but the result can be extended. A stored outbox needs only its
+// name. A proposed one also needs each setting that differs from the default.
+func (o Outbox) CommandLine(command string) Command {
+	line := Command{Name: "outbox-cdc " + command}
+
+	if o.Slot != DefaultSlot && o.Slot != "" {
+		line = line.With("slot", o.Slot)
+	}
+	if o.StateSchema != DefaultStateSchema && o.StateSchema != "" {
+		line = line.With("state-schema", o.StateSchema)
+	}
+
+	if o.Phase != Proposed {
+		return line
+	}
+
+	// Any mapping, even that of the standard table, means that the table is the user's.
+	for _, difference := range Differences(Request{Slot: o.Slot}.Propose(), o) {
+		line = line.With(difference.Setting, difference.New)
+	}
+	if !o.Columns.IsZero() {
+		line = line.With(SettingColumns, FormatMapping(o.Columns))
+	}
+
+	return line
+}
+
+// ChangeCommand returns what changed settings are added to: an update of a stored definition, or else the words
+// that ask for them in the command that has failed.
+func (o Outbox) ChangeCommand() Command {
+	if o.Phase == Proposed {
+		return Command{Name: "repeat the command with"}
+	}
+
+	return o.CommandLine("setup --update")
+}
+
+// FixCommand returns how to change one setting.
+func (o Outbox) FixCommand(setting, value string) string {
+	return o.ChangeCommand().With(setting, value).String()
+}
+
+// CompleteHint gives the error for a missing stream its hint, which package sink cannot, because it does not know
+// the outbox. It returns any other error unchanged.
+func (o Outbox) CompleteHint(err error) error {
+	if !fault.Is(err, fault.CodeStreamMissing) {
+		return err
+	}
+
+	failure := *fault.Classify(err)
+	failure.Hint = o.Command("setup") + " # creates the stream; first check that --nats-url leads to the right account and JetStream domain"
+
+	return &failure
+}
+
+// StandIn returns the outbox under a source and slot name that no other process uses. The rows and
+// locks of a rehearsal then never conflict with those of a running leader.
+func (o Outbox) StandIn() Outbox {
+	name := "check-" + rand.Text()
+
+	o.Source = name
+	o.Slot = name
+	o.Phase = Proposed
+
+	return o
+}

@@ -1,0 +1,146 @@
+package definition
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// Request is what a caller says about an outbox, in flags or in a relay.Config. A zero field says
+// nothing. Slot and StateSchema select an outbox. The other fields define a new one, or are
+// assertions about one that is stored.
+type Request struct {
+	Slot        string
+	StateSchema string
+
+	// Table may be unqualified.
+	Table decode.TableName
+
+	// The payload type of Columns is only a default for PayloadType.
+	Columns     decode.Mapping
+	PayloadType decode.PayloadType
+	Time        decode.TimeFormat
+
+	Publication string
+	Stream      string
+	Subject     string
+	Format      sink.Format
+	Source      string
+}
+
+// Schema returns the schema in which to look for definitions.
+func (r Request) Schema() string {
+	return cmp.Or(r.StateSchema, DefaultStateSchema)
+}
+
+// Propose returns the definition of a new outbox. This is the only place that applies defaults.
+func (r Request) Propose() Outbox {
+	slot := cmp.Or(r.Slot, DefaultSlot)
+
+	return r.Apply(Outbox{
+		Slot:        slot,
+		StateSchema: r.Schema(),
+		Table:       DefaultTable,
+		Columns:     decode.Mapping{PayloadType: r.Columns.PayloadType},
+		Publication: slot,
+		Stream:      strings.ToUpper(slot),
+		Subject:     slot + subjectSuffix,
+		Format:      DefaultFormat,
+		Source:      slot,
+	})
+}
+
+// Apply returns the outbox with the settings that the request has. It keeps the others.
+func (r Request) Apply(o Outbox) Outbox {
+	// An unqualified name says nothing about the schema of a stored table.
+	namesSameTable := o.Phase != Proposed && r.Table == decode.TableName{Name: o.Table.Name}
+	if !namesSameTable {
+		o.Table = cmp.Or(r.Table, o.Table)
+	}
+
+	payloadType := cmp.Or(r.PayloadType, o.Columns.PayloadType)
+	timeFormat := decode.TimeFormat{Zone: cmp.Or(r.Time.Zone, o.Columns.Time.Zone), Unit: cmp.Or(r.Time.Unit, o.Columns.Time.Unit)}
+
+	if !r.Columns.IsZero() {
+		r.Columns.TableColumns = o.Columns.TableColumns
+		r.Columns.FormerColumns = o.Columns.FormerColumns
+		o.Columns = r.Columns
+	}
+
+	o.Columns.PayloadType = payloadType
+	o.Columns.Time = timeFormat
+
+	o.Publication = cmp.Or(r.Publication, o.Publication)
+	o.Stream = cmp.Or(r.Stream, o.Stream)
+	o.Subject = cmp.Or(r.Subject, o.Subject)
+	o.Format = cmp.Or(r.Format, o.Format)
+	o.Source = cmp.Or(r.Source, o.Source)
+
+	return o
+}
+
+// Assert returns a usage error that names both values if the request contradicts a stored outbox.
+func (r Request) Assert(stored Outbox) error {
+	for _, d := range Differences(stored, r.Apply(stored)) {
+		// Declaring a payload to be text only silences a warning.
+		if d.Setting == SettingPayloadType && d.Old == "" && d.New == string(decode.PayloadText) {
+			continue
+		}
+
+		message := fmt.Sprintf("outbox %s has --%s %s, not %s", stored.Slot, d.Setting, QuoteShell(d.Old), QuoteShell(d.New))
+		hint := fmt.Sprintf("omit --%s: setup --update changes a definition, and another --slot names another outbox", d.Setting)
+
+		return fault.NewUsage(message, hint)
+	}
+
+	return nil
+}
+
+// Validate checks what does not depend on a stored definition.
+func (r Request) Validate() error {
+	switch {
+	case r.Subject == "":
+		return nil
+	case r.Columns.IsZero():
+		return subjectError(sink.CheckTemplateSyntax(r.Subject))
+	default:
+		return r.Propose().Validate()
+	}
+}
+
+func subjectError(err error) error {
+	if err == nil {
+		return nil
+	}
+
+	return fault.NewUsage("--subject: "+err.Error(), "use mapped columns in braces, such as "+DefaultSubject)
+}
+
+// Validate checks the settings that depend on each other.
+func (o Outbox) Validate() error {
+	if _, err := sink.ParseTemplate(o.Subject, o.Columns); err != nil {
+		return subjectError(err)
+	}
+
+	if extra, field, found := o.misspelledField(); found {
+		return fault.NewUsage("--columns: unknown field "+extra.Name, fmt.Sprintf("did you mean %s=%s?", field, extra.Column))
+	}
+
+	for i, extra := range o.Columns.Extra() {
+		isSameHeader := func(other decode.ExtraColumn) bool { return strings.EqualFold(other.Name, extra.Name) }
+		if slices.ContainsFunc(o.Columns.Extra()[:i], isSameHeader) {
+			return fault.NewUsage("--columns: the header "+extra.Name+" differs from another only in case", "rename one of the two")
+		}
+
+		if !sink.IsColumnHeader(extra.Name) && !o.SubjectUses(extra.Name) {
+			return fault.NewUsage("--columns: the header "+extra.Name+" is reserved", fmt.Sprintf("use another name, such as X-%s=%s", extra.Name, extra.Column))
+		}
+	}
+
+	return nil
+}

@@ -1,0 +1,158 @@
+package rules
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+)
+
+// This file has the warnings about what a table of another program may rely on, but the forwarder does not honor.
+
+// futureSlack allows for the clock of a producer.
+const futureSlack = time.Minute
+
+// OccurredAt warns if an existing table has no column for occurred_at.
+func OccurredAt(inst *catalog.Installation) Findings {
+	mapping := inst.Outbox.Columns
+
+	// A field that the user has unmapped is left out deliberately.
+	if inst.Table == nil || mapping.IsSet(decode.FieldOccurredAt) || inst.Table.Column(mapping.Column(decode.FieldOccurredAt)) != nil {
+		return nil
+	}
+
+	// A column that is added after setup is not used until the definition names it.
+	fix := AsOwner("ALTER TABLE %s ADD COLUMN occurred_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(inst.Outbox.Table)) +
+		", then run: " + outboxtable.TimeColumnCommand(asStored(inst.Outbox), "occurred_at", catalog.TypeTimestampTZ)
+
+	if i := slices.IndexFunc(inst.Table.Columns, IsCreationTime); i >= 0 {
+		fix = outboxtable.TimeColumnCommand(asStored(inst.Outbox), inst.Table.Columns[i].Name, inst.Table.Columns[i].BaseType)
+	}
+
+	var fs Findings
+	fs.Warn(fault.CodeTableNoTime, fix,
+		"no column of %s is mapped to occurred_at: messages have no time, and --since is unavailable", inst.Outbox.Table)
+
+	return fs
+}
+
+// asStored is for the fix of a warning. That does not stop a setup, so the definition is stored when it is read.
+func asStored(outbox definition.Outbox) definition.Outbox {
+	outbox.Phase = definition.Stored
+
+	return outbox
+}
+
+// IsCreationTime reports whether the name and the type of a column suggest that it is when the row was written.
+func IsCreationTime(column catalog.Column) bool {
+	return slices.Contains(definition.CreationTimeNames, definition.NormalizeName(column.Name)) && (column.IsTimestamp() || catalog.IsNumber(column.BaseType))
+}
+
+// UnpublishedColumns returns the columns of the table that no message contains, quoted where SQL requires it.
+func UnpublishedColumns(inst *catalog.Installation) []string {
+	mapped := inst.Outbox.MappedColumns()
+	names := []string{}
+
+	for _, column := range inst.Table.Columns {
+		if !slices.Contains(mapped, column.Name) {
+			names = append(names, pg.ReadableIdentifier(column.Name))
+		}
+	}
+
+	return names
+}
+
+// Surprises reports a wrong time unit, a schedule in the table, and a way in which it can repeat an insert. It is
+// best-effort: a table that cannot be read at the moment yields no finding.
+func Surprises(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) Findings {
+	if inst.Table == nil || Columns(inst).Fault() != nil {
+		return nil
+	}
+
+	fs := TimeUnit(ctx, conn, inst)
+	fs.checkPartitionKeys(inst)
+
+	return append(fs, FutureTimes(ctx, conn, inst)...)
+}
+
+// TimeUnit fails if the rows contradict --time-unit. A table that cannot be read yields no finding.
+func TimeUnit(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (fs Findings) {
+	column := inst.Table.Column(inst.Outbox.Columns.Column(decode.FieldOccurredAt))
+	if column == nil {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, newestRowTimeout)
+	defer cancel()
+
+	if err := outboxtable.CheckTimeUnit(ctx, conn, inst.Outbox, column.Name, column.BaseType); fault.Is(err, fault.CodeTableColumnType) {
+		fs.AddError(err)
+	}
+
+	return fs
+}
+
+// checkPartitionKeys trusts the fields of the event not to change. An extra column may be anything.
+func (fs *Findings) checkPartitionKeys(inst *catalog.Installation) {
+	var mapped []string
+	for field := range decode.Field(decode.NumFields) {
+		mapped = append(mapped, inst.Outbox.Columns.Column(field))
+	}
+
+	for _, name := range inst.Table.PartitionKeys {
+		column := inst.Table.Column(name)
+		if column == nil {
+			continue
+		}
+
+		isConstant := slices.Contains(mapped, name) || name == "id" || column.HasSequence || IsCreationTime(*column)
+		if isConstant {
+			continue
+		}
+
+		key := pg.ReadableIdentifier(name)
+
+		fs.Warn(fault.CodeTablePartitionKey, "never update "+key+", or partition the table by its creation time",
+			"table %s is partitioned by %s: an UPDATE that moves a row to another partition is an insert in the WAL, "+
+				"and publishes the event again", inst.Outbox.Table, key)
+	}
+}
+
+// FutureTimes warns about a column that may be a schedule. A table that cannot be read yields no finding.
+func FutureTimes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (fs Findings) {
+	ctx, cancel := context.WithTimeout(ctx, newestRowTimeout)
+	defer cancel()
+
+	table, err := outboxtable.Describe(ctx, conn, inst.Outbox)
+	if err != nil {
+		return nil
+	}
+
+	for _, column := range inst.Table.Columns {
+		isOccurredAt := column.Name == inst.Outbox.Columns.Column(decode.FieldOccurredAt)
+		if !column.IsTimestamp() && !isOccurredAt {
+			continue
+		}
+
+		if isFuture, _ := table.HasFutureValue(ctx, conn, column, inst.Server.Now.Add(futureSlack)); !isFuture {
+			continue
+		}
+
+		fix := "keep delayed events in a table of their own until they are due (docs/RECIPES.md#delayed-events)"
+		if column.BaseType != catalog.TypeTimestampTZ {
+			fix += "; or, if the values are not meant to be in the future, correct --time-zone or --time-unit"
+		}
+
+		fs.Warn(fault.CodeTableFutureTime, fix,
+			"column %s of %s has values in the future: if that is a schedule, it is ignored, and each event is published at its commit",
+			pg.ReadableIdentifier(column.Name), inst.Outbox.Table)
+	}
+
+	return fs
+}

@@ -1,0 +1,33 @@
+package rules
+
+import (
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+// ForForwarder returns a fix that gives the current role a privilege of the forwarder, unless that role cannot be
+// a forwarder's. It may then be an application's, which must not be able to forge a receipt or delete an event.
+func ForForwarder(inst *catalog.Installation, fix string) string {
+	if inst.Server.CanReplicate {
+		return fix
+	}
+
+	return "repeat the command as the forwarder's role; " + inst.Outbox.Command("setup --dry-run") + " prints the statements that create one"
+}
+
+func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
+	grant := catalog.RequiredGrants(inst.Outbox).DeadLetters
+
+	if inst.DeadLetters != nil && !inst.DeadLetters.Allows(grant.Privileges) {
+		fs.Deny(Forwarding, fault.CodeDeadLetterPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),
+			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
+	}
+}
+
+// checkReceiptPrivileges does not block a running leader, which publishes for a while without receipts.
+func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
+	for _, grant := range inst.MissingReceiptGrants {
+		fs.Deny(Start|Setup, fault.CodeReceiptPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),
+			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
+	}
+}

@@ -1,0 +1,78 @@
+package rules
+
+import (
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+// Schema reports how a schema differs from what this release needs. migrate is the command that
+// applies the migrations. That resolves a finding with the code [fault.CodeSchemaOutdated], and no other.
+func Schema(schema catalog.Schema, migrate string) Findings {
+	var fs Findings
+
+	set := schema.Set
+	latest := set.Latest()
+
+	// The first migration of an inbox, or the standard one of an outbox, creates the table.
+	createsTable := set.Migrations[0].Version == 1
+	isUserTableMissing := !schema.TableExists && !createsTable && !schema.IsTableDropped
+
+	switch {
+	case schema.MissingPrivilege != "":
+		fix := AsOwner("GRANT %s TO %s", schema.MissingPrivilege, pg.ReadableIdentifier(schema.Role))
+		fs.Deny(Everything, fault.CodeSchemaPrivileges, fix, "role %s cannot read the schema version", schema.Role)
+
+	case isUserTableMissing:
+		fs.Fail(fault.CodeSchemaUserTable, "create the table, or name another with --table",
+			"--columns describes an existing table, but %s does not exist", schema.Table())
+
+	case schema.Version == latest && len(schema.MissingTables) > 0:
+		fix := fmt.Sprintf("restore it from a backup; to give up its contents instead, delete the rows of %s and run %s",
+			pg.ReadableIdentifier(set.StateSchema, set.History), migrate)
+
+		fs.Fail(fault.CodeSchemaDamaged, fix, "table %s.%s has been dropped", set.StateSchema, schema.MissingTables[0])
+
+	case schema.Version > 0 && schema.Version < latest:
+		fs.Missing(fault.CodeSchemaOutdated, migrate,
+			"the tables in schema %s are too old: version %d, need %d", set.StateSchema, schema.Version, latest)
+
+	case len(schema.Pending()) > 0:
+		fs.Missing(fault.CodeSchemaOutdated, migrate, "the migrations have not been applied for %s", schema.Table())
+
+	case schema.Version > latest:
+		fs.Warn(fault.CodeSchemaNewer, "upgrade outbox-cdc",
+			"the tables in schema %s have version %d, newer than this release's %d", set.StateSchema, schema.Version, latest)
+	}
+
+	return append(fs, DefaultGrants(schema.DefaultGrants)...)
+}
+
+// DefaultGrants warns about each grant. Nothing shows whether it is deliberate, so none is revoked.
+func DefaultGrants(grants []catalog.DefaultGrant) Findings {
+	var fs Findings
+
+	for _, grant := range grants {
+		fix := AsOwner("REVOKE ALL ON %s FROM %s", grant.Tables, grant.Grantee) + ", unless that role needs them"
+
+		fs.Warn(fault.CodeSchemaExposed, fix, "the grants to %s on %s match default privileges", grant.Grantee, grant.Tables)
+	}
+
+	return fs
+}
+
+// DroppedTable reports that the table of a stored outbox does not exist.
+func DroppedTable(outbox definition.Outbox) Findings {
+	var fs Findings
+
+	fix := fmt.Sprintf("restore the table, or give its name to the one that has replaced it; if it was only renamed, run %s; "+
+		"to start over, run %s",
+		outbox.FixCommand("table", "NEW_NAME"), outbox.CommandLine("uninstall").With("slot", outbox.Slot))
+
+	fs.Fail(fault.CodeTableMissing, fix, "table %s of outbox %s no longer exists", outbox.Table, outbox.Slot)
+
+	return fs
+}

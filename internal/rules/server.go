@@ -1,0 +1,68 @@
+package rules
+
+import (
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+)
+
+func (fs *Findings) checkServer(server catalog.Server) {
+	if server.WALLevel != "logical" {
+		fs.Fail(fault.CodeServerWALLevel, server.SettingHint("wal_level", "'logical'"),
+			"wal_level is %s, not logical; changing it requires a restart of PostgreSQL", server.WALLevel)
+	}
+
+	// A wildcard matches the forwarder's replication connection too.
+	if strings.Contains(server.SyncStandbyNames, "*") {
+		fs.Warn(fault.CodeServerSynchronousStandby, "replace * in synchronous_standby_names with the names of the standby servers",
+			"synchronous_standby_names is '%s': commits may wait for the forwarder", server.SyncStandbyNames)
+	}
+}
+
+// ReplicationRole reports a role that may not use a replication slot.
+func ReplicationRole(server catalog.Server) Findings {
+	var fs Findings
+
+	if !server.CanReplicate {
+		fs.Deny(Everything, fault.CodeServerRole, server.ReplicationHint(), "role %s is not permitted to read a replication slot", server.Role)
+	}
+
+	return fs
+}
+
+// FreeSlots reports if a slot cannot be created, or only after the outbox's own has been dropped.
+func FreeSlots(inst *catalog.Installation, limits catalog.ReplicationLimits) Findings {
+	if limits.FreeSlots >= slot.NeededToCreate {
+		return nil
+	}
+
+	blocks := Setup | Repair
+	if inst.Slot != nil && limits.FreeSlots+1 >= slot.NeededToCreate {
+		blocks = 0
+	}
+
+	var fs Findings
+	fs.Block(blocks, fault.CodeServerSlots, inst.Server.RaiseSlotsHint(),
+		"%d of %d replication slots are free: creating or replacing one needs two free slots, and status needs one",
+		limits.FreeSlots, inst.Server.MaxSlots)
+
+	return fs
+}
+
+// TemporaryTables reports a role that cannot compare the table with the ledger.
+func TemporaryTables(server catalog.Server) Findings {
+	if server.CanCreateTemporary {
+		return nil
+	}
+
+	fix := AsOwner("GRANT TEMPORARY ON DATABASE %s TO %s", pg.ReadableIdentifier(server.Database), pg.ReadableIdentifier(server.Role))
+
+	var fs Findings
+	fs.Deny(Setup|Repair, fault.CodeServerTemporary, fix,
+		"role %s may not create the temporary tables that setup, recover, verify and the audit need", server.Role)
+
+	return fs
+}

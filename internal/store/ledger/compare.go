@@ -1,0 +1,274 @@
+package ledger
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// history is the part of [Ledger] that Compare reads.
+type history interface {
+	Latest(ctx context.Context, maxNumber int64) (Receipt, error)
+	LatestOnDisk(ctx context.Context, maxNumber int64, syncedAt time.Time) (Receipt, error)
+}
+
+// streamReader is the part of [stream.Reader] that looks at single messages.
+type streamReader interface {
+	Status(ctx context.Context) (sink.StreamStatus, error)
+	ServerID(ctx context.Context, status sink.StreamStatus) (string, error)
+	Message(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
+	FirstFrom(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
+	FirstSince(ctx context.Context, at time.Time) (*stream.MessageInfo, error)
+}
+
+// scanner also reads ranges of messages.
+type scanner interface {
+	streamReader
+	Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*stream.MessageInfo) error) error
+}
+
+// Outcome describes how a stream relates to the receipts.
+type Outcome int
+
+const (
+	// Intact means that the stream agrees with the newest receipt.
+	Intact Outcome = iota
+
+	// RolledBack means that the stream has lost its newest messages, as in a power failure.
+	RolledBack
+
+	// Recreated means that this is a different stream, which has none of the messages. That may be
+	// intentional, so an operator decides whether it is refilled.
+	Recreated
+)
+
+// ErrRolledBack reports that the stream has lost acknowledged messages. The next session of a
+// forwarder republishes them.
+var ErrRolledBack error = &fault.Error{
+	Class: fault.Transient,
+	Code:  fault.CodeStreamRolledBack,
+	What:  "the stream has lost acknowledged messages",
+}
+
+// Comparison is the result of [Compare]. Its receipts have no Events, and are zero where no such
+// receipt exists.
+type Comparison struct {
+	Outcome Outcome
+	Stream  sink.StreamStatus
+
+	// Newest is the newest receipt.
+	Newest Receipt
+
+	// Valid is the newest receipt that the stream agrees with.
+	Valid Receipt
+
+	// isValidKept is set after a loss if the stream has the message of Valid's mark.
+	isValidKept bool
+}
+
+// Err returns the outcome as an error, or nil if the stream is intact.
+func (c Comparison) Err(outbox definition.Outbox) error {
+	switch c.Outcome {
+	case RolledBack:
+		return ErrRolledBack
+	case Recreated:
+		message := fmt.Sprintf("stream %q was recreated and has none of the delivered events; "+
+			"recover refills it, and %s continues without them", c.Stream.Name, outbox.Command("accept missing --yes"))
+
+		return fault.NewOperator(fault.CodeStreamRecreated, message, outbox.Command("recover"), nil)
+	default:
+		return nil
+	}
+}
+
+// Compare finds the newest receipt that the stream agrees with. It changes nothing, and is safe
+// while a leader is publishing. The number of requests is logarithmic in the number of receipts.
+func Compare(ctx context.Context, receipts history, reader streamReader) (Comparison, error) {
+	// Read the receipt first. One written after the stream's status would look like a rollback.
+	newest, err := receipts.Latest(ctx, math.MaxInt64)
+	if err != nil {
+		return Comparison{}, err
+	}
+
+	return CompareFrom(ctx, newest, receipts, reader)
+}
+
+// CompareFrom is [Compare] for a caller that has read the newest receipt. It queries PostgreSQL only after a loss.
+func CompareFrom(ctx context.Context, newest Receipt, receipts history, reader streamReader) (Comparison, error) {
+	status, err := reader.Status(ctx)
+	if err != nil {
+		return Comparison{}, err
+	}
+
+	c := Comparison{Stream: status, Newest: newest, Valid: newest}
+
+	fate, err := FateOf(ctx, reader, status, newest.Mark)
+	if err != nil || !fate.IsLoss() {
+		return c, err
+	}
+
+	// A rollback is followed by a restart, so both kinds of loss can occur together.
+	if fate == Revoked {
+		if c.Valid, fate, err = lastUnrevoked(ctx, receipts, reader, c); err != nil {
+			return Comparison{}, err
+		}
+	}
+
+	if fate == Vanished {
+		if c.Valid, fate, err = lastSurviving(ctx, receipts, reader, c); err != nil {
+			return Comparison{}, err
+		}
+	}
+
+	c.isValidKept = fate == Kept
+	c.Outcome = RolledBack
+	if c.Valid.Mark.Sequence == 0 && isDifferentStream(status, newest.Mark) {
+		c.Outcome = Recreated
+	}
+
+	return c, nil
+}
+
+// lastUnrevoked returns the newest receipt whose sequence still means the same, and the fate of its mark.
+func lastUnrevoked(ctx context.Context, receipts history, reader streamReader, c Comparison) (Receipt, Fate, error) {
+	valid, err := bisect(ctx, receipts, Receipt{}, c.Newest.Number, func(mark Mark) (bool, error) {
+		fate, err := FateOf(ctx, reader, c.Stream, mark)
+
+		return fate != Revoked, err
+	})
+	if err != nil {
+		return Receipt{}, 0, err
+	}
+
+	fate, err := FateOf(ctx, reader, c.Stream, valid.Mark)
+
+	return valid, fate, err
+}
+
+// lastSurviving returns the newest receipt that has outlived the power failure in which the message of
+// c.Valid vanished, and the fate of its mark. Such a failure takes only the end of the stream, and only what was
+// recent at the time. That time is the newest receipt's, because the outage may have been long.
+func lastSurviving(ctx context.Context, receipts history, reader streamReader, c Comparison) (Receipt, Fate, error) {
+	onDisk, err := receipts.LatestOnDisk(ctx, c.Valid.Number-1, c.Newest.Mark.MessageAt.Add(-SyncPeriod))
+	if err != nil {
+		return Receipt{}, 0, err
+	}
+
+	valid, err := bisect(ctx, receipts, onDisk, c.Valid.Number, func(mark Mark) (bool, error) {
+		if hasExpired(c.Stream, mark) {
+			return true, nil
+		}
+
+		survivor, err := reader.FirstFrom(ctx, mark.Sequence)
+
+		return survivor != nil && survivor.Sequence <= c.Valid.Mark.Sequence, err
+	})
+	if err != nil {
+		return Receipt{}, 0, err
+	}
+
+	fate, err := FateOf(ctx, reader, c.Stream, valid.Mark)
+
+	return valid, fate, err
+}
+
+// bisect returns the newest receipt whose mark holds, given one that does and the number of a later one
+// that does not. The numbers in between need not all exist.
+func bisect(ctx context.Context, receipts history, good Receipt, bad int64, holds func(Mark) (bool, error)) (Receipt, error) {
+	for low := good.Number; low+1 < bad; {
+		middle := low + (bad-low)/2
+
+		r, err := receipts.Latest(ctx, middle)
+		if err != nil {
+			return Receipt{}, err
+		}
+
+		if r.Number <= low {
+			low = middle
+			continue
+		}
+
+		isGood, err := holds(r.Mark)
+		if err != nil {
+			return Receipt{}, err
+		}
+
+		if isGood {
+			good = r
+			low = middle
+		} else {
+			bad = r.Number
+		}
+	}
+
+	return good, nil
+}
+
+// isDifferentStream reports whether the creation time suggests another stream than the mark's.
+// That alone proves nothing: nats-server 2.12 resets the time if a stream is updated between two
+// restarts.
+func isDifferentStream(status sink.StreamStatus, mark Mark) bool {
+	// PostgreSQL stores only microseconds.
+	sameCreationTime := status.CreatedAt.Sub(mark.StreamCreatedAt).Abs() < time.Millisecond
+	restoredFromBackup := status.Messages > 0 && status.FirstTime.Before(status.CreatedAt)
+
+	return !sameCreationTime && !restoredFromBackup
+}
+
+// beganAfter reports whether the stream was recreated with a first_seq that skips the mark's
+// sequence. Raising first_seq on the same stream is merely a purge.
+func beganAfter(status sink.StreamStatus, mark Mark) bool {
+	return status.InitialSequence > mark.Sequence && isDifferentStream(status, mark)
+}
+
+const (
+	// CheapScan is a number of messages whose headers can be read in about a second.
+	CheapScan = 100_000
+
+	// maxClockSkew is the tolerated difference between the clocks of PostgreSQL and NATS.
+	maxClockSkew = 2 * time.Minute
+)
+
+// ScanStart returns the sequence from which to search for messages that have no receipt. Normally
+// that is afterSeq+1. If other publishers have since added more than CheapScan messages, those
+// stored before idleAt are skipped; see [Receipt.IdleAt].
+func ScanStart(ctx context.Context, streamStatus streamReader, status sink.StreamStatus, afterSeq uint64, idleAt time.Time) uint64 {
+	if idleAt.IsZero() || status.LastSequence <= afterSeq+CheapScan {
+		return afterSeq + 1
+	}
+
+	first, err := streamStatus.FirstSince(ctx, idleAt.Add(-maxClockSkew))
+	if err != nil {
+		// Reading every message is slower, but equally correct.
+		return afterSeq + 1
+	}
+
+	start := status.LastSequence - CheapScan
+	if first != nil {
+		start = min(start, first.Sequence)
+	}
+
+	return max(start, afterSeq+1)
+}
+
+// Vouches reports whether a message after c.Valid is certain to get a receipt from the next leader. An
+// ID that is not a UUID may belong to another row if the message stems from an earlier timeline, cluster or
+// installation. Only the leader can tell, and [Ledger.Place] makes use of its result.
+func (c Comparison) Vouches(m *stream.MessageInfo, systemID string, timeline uint32) bool {
+	if m.HasUUID() {
+		return true
+	}
+
+	position, err := decode.ParsePosition(m.Position)
+
+	isOnTimeline := err == nil && m.SystemID() == systemID && position.Timeline == timeline
+
+	return isOnTimeline && position.Compare(c.Valid.Mark.Position) > 0
+}

@@ -1,0 +1,166 @@
+package ledger
+
+import (
+	"context"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// emptyStream has a status, but no messages.
+type emptyStream struct {
+	streamReader
+
+	status sink.StreamStatus
+}
+
+func (s emptyStream) Status(context.Context) (sink.StreamStatus, error) { return s.status, nil }
+
+func (emptyStream) Message(context.Context, uint64) (*stream.MessageInfo, error) {
+	return nil, nil
+}
+
+func TestCompareTellsRecreatedFromPurgedStreams(t *testing.T) {
+	original := time.Unix(1000, 0)
+	later := time.Unix(2000, 0)
+
+	ledger, _ := newLedger(t)
+	must(t, ledger.Append(t.Context(), Receipt{Number: 1, Mark: Mark{Sequence: 10, StreamCreatedAt: original}}))
+	must(t, ledger.Append(t.Context(), Receipt{Number: 2, Mark: Mark{Sequence: 20, StreamCreatedAt: original}}))
+
+	for _, tc := range []struct {
+		name      string
+		createdAt time.Time
+		firstSeq  uint64
+		lastSeq   uint64
+		want      Outcome
+	}{
+		{name: "purged", createdAt: original, lastSeq: 20, want: Intact},
+		{name: "purged, and creation time reset", createdAt: later, firstSeq: 5, lastSeq: 20, want: Intact},
+		{name: "purged by raising first_seq", createdAt: original, firstSeq: 21, lastSeq: 20, want: Intact},
+		{name: "recreated", createdAt: later, want: Recreated},
+		{name: "recreated between two receipts", createdAt: later, firstSeq: 15, lastSeq: 14, want: Recreated},
+		{name: "recreated after all receipts", createdAt: later, firstSeq: 21, lastSeq: 20, want: Recreated},
+	} {
+		status := sink.StreamStatus{CreatedAt: tc.createdAt, InitialSequence: tc.firstSeq, LastSequence: tc.lastSeq}
+
+		got, err := Compare(t.Context(), ledger, emptyStream{status: status})
+		if err != nil || got.Outcome != tc.want {
+			t.Errorf("%s: got outcome %d, %v, want %d", tc.name, got.Outcome, err, tc.want)
+		}
+	}
+}
+
+// requestCounter counts the requests to a ledger and a stream.
+type requestCounter struct {
+	history
+	streamReader
+
+	requests int
+}
+
+func (c *requestCounter) Latest(ctx context.Context, maxNumber int64) (Receipt, error) {
+	c.requests++
+
+	return c.history.Latest(ctx, maxNumber)
+}
+
+func (c *requestCounter) Message(ctx context.Context, sequence uint64) (*stream.MessageInfo, error) {
+	c.requests++
+
+	return c.streamReader.Message(ctx, sequence)
+}
+
+func (c *requestCounter) FirstFrom(ctx context.Context, sequence uint64) (*stream.MessageInfo, error) {
+	c.requests++
+
+	return c.streamReader.FirstFrom(ctx, sequence)
+}
+
+// newStream returns a stream that has assigned the sequences up to last, and has the messages up to kept.
+// The ID of each is its sequence.
+func newStream(t *testing.T, kept, last int) stream.Reader {
+	t.Helper()
+
+	ctx := testenv.Context(t, testenv.Timeout)
+	name := testenv.UniqueName("S")
+
+	client, err := stream.Dial(ctx, sink.ClientConfig{URL: testenv.SharedNATS(t)})
+	must(t, err)
+	t.Cleanup(client.Close)
+
+	js := client.JetStream()
+
+	created, err := js.CreateStream(ctx, jetstream.StreamConfig{Name: name, Subjects: []string{name + ".*"}})
+	must(t, err)
+
+	for sequence := 1; sequence <= last; sequence++ {
+		subject := name + ".kept"
+		if sequence > kept {
+			subject = name + ".gone"
+		}
+
+		_, err := js.Publish(ctx, subject, nil, jetstream.WithMsgID(strconv.Itoa(sequence)))
+		must(t, err)
+	}
+
+	must(t, created.Purge(ctx, jetstream.WithPurgeSubject(name+".gone")))
+
+	return client.Reader(name)
+}
+
+func TestCompareNeedsLogarithmicallyManyRequests(t *testing.T) {
+	const (
+		newest = 1024
+
+		// Each of two bisections takes up to 10 steps of two requests.
+		maxRequests = 2*10*2 + 5
+
+		insertSQL = `
+			INSERT INTO outbox_cdc.outbox_receipt (source, state, number, last_seq, last_message_id, last_message_at, server_id, stream_created_at)
+			SELECT 'shop', 'stored', n, n, n, now(), 'former', $2
+			FROM generate_series(1, $1::int) n
+			WHERE n % 3 <> 0 AND n NOT BETWEEN 400 AND 600`
+	)
+
+	for _, tc := range []struct {
+		name       string
+		kept, last int
+		wantValid  int64
+	}{
+		{name: "revoked", kept: 100, last: 100, wantValid: 100},
+		{name: "revoked among missing numbers", kept: 500, last: 500, wantValid: 398},
+		{name: "revoked entirely", wantValid: 0},
+		{name: "vanished", kept: 601, last: newest, wantValid: 601},
+		{name: "vanished among missing numbers", kept: 600, last: newest, wantValid: 398},
+		{name: "vanished entirely", last: newest, wantValid: 0},
+		{name: "revoked and vanished", kept: 99, last: 700, wantValid: 98},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			ledger, _ := newLedger(t)
+			counter := &requestCounter{history: ledger, streamReader: newStream(t, tc.kept, tc.last)}
+
+			status, err := counter.Status(t.Context())
+			must(t, err)
+
+			_, err = ledger.DB.Exec(t.Context(), insertSQL, newest, status.CreatedAt)
+			must(t, err)
+
+			got, err := Compare(t.Context(), counter, counter)
+			must(t, err)
+
+			if got.Outcome != RolledBack || got.Valid.Number != tc.wantValid {
+				t.Errorf("got outcome %d after receipt %d, want a rollback to %d", got.Outcome, got.Valid.Number, tc.wantValid)
+			}
+			if counter.requests > maxRequests {
+				t.Errorf("made %d requests, want at most %d", counter.requests, maxRequests)
+			}
+		})
+	}
+}

@@ -1,0 +1,142 @@
+package ledger
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// Cursors divide the ledger as prune needs it. A receipt is old if it has outlived the retention period, and
+// young otherwise.
+type Cursors struct {
+	// Old reads the old receipts that are stored or skipped, and YoungSkipped the other skipped ones. Only these
+	// can prove anything.
+	Old, YoungSkipped *Cursor
+
+	// Young reads the stored receipts that follow the old ones.
+	Young *Cursor
+
+	// Recent reads the stored receipts of the last hour, and Copies the earlier ones with republished events.
+	// They may name a row that another receipt proves, and then have to be marked as pruned too. Both omit
+	// old receipts that are marked already.
+	Recent, Copies *Cursor
+}
+
+// Cursor reads some of the receipts, from the oldest on. Its zero value is not usable.
+type Cursor struct {
+	ledger  Ledger
+	where   filter
+	afterID int64
+
+	cutoff          time.Time
+	lastExceptionID int64
+}
+
+// Page is a series of receipts with about 10,000 events.
+type Page struct {
+	// IsFinal reports that no later receipt repairs or skips any event.
+	IsFinal bool
+
+	receipts []record
+	cutoff   time.Time
+}
+
+// IsEmpty reports whether the cursor has reached the end.
+func (p Page) IsEmpty() bool {
+	return len(p.receipts) == 0
+}
+
+// EventIDs returns the events that the receipts name. One may occur several times.
+func (p Page) EventIDs() []string {
+	var ids []string
+	for _, r := range p.receipts {
+		ids = append(ids, r.EventIDs...)
+	}
+
+	return ids
+}
+
+// Next returns the next page. After an empty one, it returns the receipts that have been written since.
+func (c *Cursor) Next(ctx context.Context) (Page, error) {
+	receipts, err := c.ledger.page(ctx, c.where, c.afterID)
+	if err != nil || len(receipts) == 0 {
+		return Page{}, err
+	}
+
+	c.afterID = receipts[len(receipts)-1].ID
+
+	return Page{IsFinal: c.afterID >= c.lastExceptionID, receipts: receipts, cutoff: c.cutoff}, nil
+}
+
+// landmarksSQL returns the time of $2 seconds ago, the last receipt from before the last $3 seconds, and the
+// last exception.
+const landmarksSQL = `
+	SELECT now() - make_interval(secs => $2),
+	       coalesce((SELECT id
+	                 FROM {schema}.outbox_receipt
+	                 WHERE source = $1 AND stored_at < now() - make_interval(secs => $3)
+	                 ORDER BY id DESC
+	                 LIMIT 1), 0),
+	       coalesce((SELECT id
+	                 FROM {schema}.outbox_receipt
+	                 WHERE source = $1 AND ` + string(exceptions) + `
+	                 ORDER BY id DESC
+	                 LIMIT 1), 0)`
+
+// Cursors divides the ledger by a retention period that ends now, on the server's clock.
+func (l Ledger) Cursors(ctx context.Context, retention time.Duration) (Cursors, error) {
+	var (
+		cutoff                          time.Time
+		beforeRecentID, lastExceptionID int64
+	)
+
+	args := []any{l.Source, retention.Seconds(), ObsoleteAge.Seconds()}
+	if err := l.scanFirst(ctx, landmarksSQL, args, &cutoff, &beforeRecentID, &lastExceptionID); err != nil {
+		return Cursors{}, err
+	}
+
+	lastOldID, err := l.lastOldID(ctx, cutoff)
+	if err != nil {
+		return Cursors{}, err
+	}
+
+	cursor := func(afterID int64, condition string, args ...any) *Cursor {
+		where := filter(fmt.Sprintf(condition, args...))
+
+		return &Cursor{ledger: l, where: where, afterID: afterID, cutoff: cutoff, lastExceptionID: lastExceptionID}
+	}
+
+	isOld := fmt.Sprintf(`(id <= %d AND stored_at < %s)`, lastOldID, pg.QuoteLiteral(cutoff.UTC().Format(time.RFC3339Nano)))
+
+	return Cursors{
+		Old:          cursor(0, `state IN ('stored', 'skipped') AND %s`, isOld),
+		YoungSkipped: cursor(0, `%s AND state = 'skipped' AND NOT %s`, exceptions, isOld),
+		Young:        cursor(lastOldID, `state = 'stored'`),
+		Recent:       cursor(beforeRecentID, `state = 'stored' AND NOT (pruned AND %s)`, isOld),
+		Copies:       cursor(0, `%s AND state = 'stored' AND id <= %d AND NOT (pruned AND %s)`, exceptions, beforeRecentID, isOld),
+	}, nil
+}
+
+// lastOldSQL returns the last receipt from before $3 among the next 1,000 after ID $2, or else $2.
+const lastOldSQL = `
+	SELECT coalesce(max(id) FILTER (WHERE stored_at < $3), $2)
+	FROM (SELECT id, stored_at FROM {schema}.outbox_receipt WHERE source = $1 AND id > $2 ORDER BY id LIMIT 1000) next`
+
+// lastOldID spares a run the young receipts, which are most of the ledger. It does not stop at the first of them,
+// because the server's clock may have been set back.
+func (l Ledger) lastOldID(ctx context.Context, cutoff time.Time) (int64, error) {
+	for lastID := int64(0); ; {
+		var nextID int64
+		if err := l.scanFirst(ctx, lastOldSQL, []any{l.Source, lastID, cutoff}, &nextID); err != nil {
+			return 0, err
+		}
+
+		if nextID == lastID {
+			return lastID, nil
+		}
+
+		lastID = nextID
+	}
+}

@@ -1,0 +1,442 @@
+package ledger_test
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// leader is a fixture whose ledger a test writes as a leader would.
+type leader struct {
+	*outboxtest.Fixture
+
+	t *testing.T
+}
+
+func newLeader(t *testing.T) leader {
+	t.Helper()
+
+	return leader{Fixture: outboxtest.New(t, outboxtest.Options{}), t: t}
+}
+
+func (l leader) must(err error) {
+	l.t.Helper()
+
+	if err != nil {
+		l.t.Fatal(err)
+	}
+}
+
+func (l leader) head() ledger.Head {
+	l.t.Helper()
+
+	head, err := l.Ledger.Head(l.Context())
+	l.must(err)
+
+	return head
+}
+
+// store appends a receipt. Its number and, by default, its cluster follow from the newest one.
+func (l leader) store(r ledger.Receipt) {
+	l.t.Helper()
+
+	newest, err := l.Ledger.Latest(l.Context(), l.head().Number)
+	l.must(err)
+
+	r.Number = newest.Number + 1
+	r.Mark.SystemID = cmp.Or(r.Mark.SystemID, newest.Mark.SystemID)
+	l.must(l.Ledger.Append(l.Context(), r))
+}
+
+func (l leader) holdSlot() ledger.Session {
+	l.t.Helper()
+
+	return ledger.Session{Slot: l.Outbox.Slot, WalsenderPID: l.HoldSlot(), Timeline: 1}
+}
+
+func (l leader) owe(reason ledger.Reason, notBefore pglogrepl.LSN, ids ...string) {
+	l.t.Helper()
+
+	request := ledger.Request{Reason: reason, NotBefore: notBefore, AfterID: l.head().ID}
+	_, err := l.Ledger.Owe(l.Context(), request, ledger.Listed(ids))
+	l.must(err)
+}
+
+func at(lsn pglogrepl.LSN, ordinal uint64) decode.Position {
+	return decode.Position{Timeline: 1, CommitLSN: lsn, Ordinal: ordinal}
+}
+
+// expectPlaced places the due requests from an LSN on, and checks the events that are then owed there.
+func (l leader) expectPlaced(session ledger.Session, lsn pglogrepl.LSN, want ...ledger.Event) {
+	l.t.Helper()
+
+	var wantLast decode.Position
+	for i := range want {
+		wantLast = at(lsn, uint64(i))
+		want[i].Position = wantLast
+	}
+
+	last, err := l.Ledger.Place(l.Context(), session, at(lsn, 0))
+	l.must(err)
+
+	owed, err := l.Ledger.OwedAfter(l.Context(), at(lsn-1, 0))
+	l.must(err)
+
+	var got []ledger.Event
+	for _, r := range owed {
+		got = append(got, r.Events...)
+	}
+
+	if !slices.Equal(got, want) || last != wantLast {
+		l.t.Fatalf("placed %+v up to %s, want %+v", got, last, want)
+	}
+}
+
+func copyOf(id string, reason ledger.Reason) ledger.Event {
+	return ledger.Event{ID: id, Republished: string(reason)}
+}
+
+func TestRequestsArePlacedInOrderWhenDue(t *testing.T) {
+	t.Parallel()
+
+	l := newLeader(t)
+	session := l.holdSlot()
+
+	l.owe(ledger.ReasonReplay, 208, "late")
+	l.owe(ledger.ReasonRecover, 0, "b", "a")
+	l.must(l.Ledger.OweRetries(l.Context(),
+		ledger.Request{Reason: ledger.ReasonRetry, NotBefore: 104}, []deadletter.Resolved{{Number: 7, EventID: "c"}}))
+
+	l.expectPlaced(session, 103,
+		copyOf("b", ledger.ReasonRecover), copyOf("a", ledger.ReasonRecover), ledger.Event{ID: "c", Republished: "retry", DeadLetter: 7})
+	l.expectPlaced(session, 199)
+
+	if head := l.head(); head.RequestLSN != 208 {
+		t.Errorf("got %+v, want a request that waits for LSN 208", head)
+	}
+
+	l.expectPlaced(session, 207, copyOf("late", ledger.ReasonReplay))
+
+	// A receipt supersedes only the requests that it has passed entirely.
+	l.store(ledger.Receipt{Mark: ledger.Mark{Position: at(103, 1)}})
+	l.ExpectIDs(l.Ledger.Requested(), "late", "c")
+}
+
+func TestCopiesFollowWhatAFormerLeaderMaySend(t *testing.T) {
+	t.Parallel()
+
+	l := newLeader(t)
+	session := l.holdSlot()
+
+	l.owe(ledger.ReasonReplay, 104, "replayed")
+	l.owe(ledger.ReasonRecover, 104, "recovered")
+
+	_, err := l.Ledger.Resume(l.Context(), session, l.Fingerprint())
+	l.must(err)
+
+	l.expectPlaced(session, 103, copyOf("recovered", ledger.ReasonRecover))
+
+	if head := l.head(); head.RequestLSN < l.SlotLSN() {
+		t.Errorf("got %+v, want a request that waits for the start of the session", head)
+	}
+}
+
+func TestDeletionsCountRecoveredRowsButNoCopies(t *testing.T) {
+	t.Parallel()
+
+	l := newLeader(t)
+
+	for _, reason := range []ledger.Reason{ledger.ReasonReplay, ledger.ReasonRecover} {
+		event := copyOf(string(reason), reason)
+		event.Position.CommitLSN = l.SlotLSN()
+		l.store(ledger.Receipt{Events: []ledger.Event{event}})
+	}
+
+	rows, err := l.Ledger.RecentlyDelivered(l.Context())
+	if err != nil || len(rows) != 1 || rows[0].EventID != string(ledger.ReasonRecover) {
+		t.Errorf("got %+v, %v, want only the recovered row", rows, err)
+	}
+}
+
+func TestPlaceDropsOnlyServedEvents(t *testing.T) {
+	t.Parallel()
+
+	// The session is on timeline 1.
+	const formerTimeline = 0
+
+	for _, tc := range []struct {
+		name      string
+		requested ledger.Reason
+		published ledger.Reason
+		timeline  uint32
+		isServed  bool
+	}{
+		{name: "recovery after the original", requested: ledger.ReasonRecover, timeline: 1, isServed: true},
+		{name: "recovery after a copy", requested: ledger.ReasonRecover, published: ledger.ReasonReplay, timeline: 1, isServed: true},
+		{name: "replay after the original", requested: ledger.ReasonReplay, timeline: formerTimeline},
+		{name: "replay after another", requested: ledger.ReasonReplay, published: ledger.ReasonReplay, timeline: 1},
+		{name: "replay after a repair", requested: ledger.ReasonReplay, published: ledger.ReasonRepair, timeline: formerTimeline},
+		{
+			name:      "replay whose placement a failover has lost",
+			requested: ledger.ReasonReplay, published: ledger.ReasonReplay, timeline: formerTimeline, isServed: true,
+		},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			l := newLeader(t)
+			l.owe(tc.requested, 0, "a", "b")
+
+			published := copyOf("a", tc.published)
+			published.Position.Timeline = tc.timeline
+			l.store(ledger.Receipt{Events: []ledger.Event{published}})
+
+			want := []ledger.Event{copyOf("a", tc.requested), copyOf("b", tc.requested)}
+			if tc.isServed {
+				want = want[1:]
+			}
+
+			l.expectPlaced(l.holdSlot(), 103, want...)
+		})
+	}
+}
+
+func TestFullyServedRequestIsDeleted(t *testing.T) {
+	t.Parallel()
+
+	l := newLeader(t)
+	l.owe(ledger.ReasonRecover, 0, "a")
+	l.store(ledger.Receipt{Events: []ledger.Event{{ID: "a"}}})
+	l.expectPlaced(l.holdSlot(), 103)
+
+	if head := l.head(); head.IsOwing {
+		t.Errorf("got %+v, want nothing owed", head)
+	}
+}
+
+func TestOnlyTheSlotHolderPlacesRequests(t *testing.T) {
+	t.Parallel()
+
+	l := newLeader(t)
+	session := l.holdSlot()
+	l.owe(ledger.ReasonReplay, 0, "a")
+
+	for _, stale := range []ledger.Session{
+		{Slot: session.Slot, WalsenderPID: session.WalsenderPID + 1, Timeline: 1},
+		{Slot: session.Slot, WalsenderPID: session.WalsenderPID, Timeline: 2},
+	} {
+		if _, err := l.Ledger.Place(l.Context(), stale, at(55, 0)); !errors.Is(err, ledger.ErrConflict) {
+			t.Errorf("%+v: got %v, want a conflict", stale, err)
+		}
+	}
+
+	l.expectPlaced(session, 103, copyOf("a", ledger.ReasonReplay))
+}
+
+func TestInterruptionsAreCertainSuspectedOrNone(t *testing.T) {
+	t.Parallel()
+
+	// A first session starts at an LSN, and the next one finds the slot 800 bytes further on.
+	const advance = 800
+
+	type preparation func(l leader, first ledger.Session)
+
+	crash := func(leader, ledger.Session) {}
+	stopAt := func(bytes pglogrepl.LSN) preparation {
+		return func(l leader, first ledger.Session) {
+			l.must(l.Ledger.Release(l.Context(), first, first.StartLSN+bytes))
+		}
+	}
+	stopAnd := func(sql string) preparation {
+		return func(l leader, first ledger.Session) {
+			stopAt(advance)(l, first)
+			l.Exec(strings.ReplaceAll(sql, "{publication}", l.Outbox.Publication))
+		}
+	}
+
+	for _, tc := range []struct {
+		name    string
+		prepare preparation
+
+		// startTimeline is that of the slot's position when the next session finds it.
+		startTimeline uint32
+		want          ledger.Interruption
+	}{
+		{name: "confirmed by the leader", prepare: stopAt(advance)},
+		{name: "unrelated column added", prepare: stopAnd("ALTER TABLE outbox ADD note text")},
+		{name: "table rewritten", prepare: stopAnd("VACUUM FULL outbox")},
+		{name: "released further by a receipt", prepare: func(l leader, first ledger.Session) {
+			l.store(ledger.Receipt{ReleasedLSN: first.StartLSN + 2*advance})
+		}},
+
+		{name: "crashed", want: ledger.Suspected, prepare: crash},
+		{name: "stopped on another timeline", want: ledger.Suspected, prepare: func(l leader, first ledger.Session) {
+			first.Timeline++
+			stopAt(advance)(l, first)
+		}},
+		{name: "stopped after a crashed successor began", want: ledger.Suspected, prepare: func(l leader, first ledger.Session) {
+			successor := first
+			successor.WalsenderPID++
+			l.must(l.Ledger.Acquire(l.Context(), successor))
+
+			stopAt(0)(l, first)
+		}},
+		{name: "released in another cluster", want: ledger.Suspected, prepare: func(l leader, first ledger.Session) {
+			l.store(ledger.Receipt{ReleasedLSN: first.StartLSN + advance, Mark: ledger.Mark{SystemID: "7"}})
+		}},
+		{name: "ID type changed", want: ledger.Suspected, prepare: stopAnd("ALTER TABLE outbox ALTER event_id TYPE text")},
+
+		{name: "moved after a clean stop", want: ledger.Certain, prepare: stopAt(advance - 8)},
+		{name: "beyond the switch point", want: ledger.Certain, prepare: crash, startTimeline: 2},
+		{name: "publication changed and changed back", want: ledger.Certain, prepare: stopAnd(
+			"ALTER PUBLICATION {publication} SET (publish = ''); ALTER PUBLICATION {publication} SET (publish = 'insert')")},
+		{name: "table removed and added", want: ledger.Certain, prepare: stopAnd(
+			"ALTER PUBLICATION {publication} DROP TABLE outbox; ALTER PUBLICATION {publication} ADD TABLE outbox")},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			l := newLeader(t)
+
+			first := ledger.Session{WalsenderPID: 10, Timeline: 1, StartLSN: l.SlotLSN(), StartTimeline: 1}
+			l.must(l.Ledger.Acquire(l.Context(), first))
+			tc.prepare(l, first)
+
+			next := ledger.Session{WalsenderPID: 20, Timeline: 1, StartLSN: first.StartLSN + advance, StartTimeline: max(1, tc.startTimeline)}
+
+			// The second session shows that the first has not erased the evidence.
+			for range 2 {
+				l.must(l.Ledger.Acquire(l.Context(), next))
+
+				_, err := l.Ledger.Resume(l.Context(), next, l.Fingerprint())
+				l.must(err)
+
+				if state, err := l.Ledger.SourceState(l.Context()); err != nil || state.Interruption != tc.want {
+					t.Fatalf("got interruption %d, %v, want %d", state.Interruption, err, tc.want)
+				}
+			}
+		})
+	}
+}
+
+func TestSessionsOfAnotherTimelineAreRefused(t *testing.T) {
+	t.Parallel()
+
+	l := newLeader(t)
+	session := ledger.Session{Timeline: 2, StartLSN: l.SlotLSN()}
+
+	if err := l.Ledger.Acquire(l.Context(), session); !errors.Is(err, ledger.ErrConflict) {
+		t.Errorf("Acquire: got %v, want a conflict", err)
+	}
+	if _, err := l.Ledger.Resume(l.Context(), session, l.Fingerprint()); !errors.Is(err, ledger.ErrConflict) {
+		t.Errorf("Resume: got %v, want a conflict", err)
+	}
+}
+
+func (l leader) expectIncident(kind ledger.State, want ...string) {
+	l.t.Helper()
+
+	incidents, err := l.Ledger.Incidents(l.Context(), ledger.FewIDs)
+	l.must(err)
+
+	var got []string
+	for _, incident := range incidents {
+		got = append(got, incident.EventIDs...)
+	}
+
+	if !slices.Equal(got, want) || incidents.Events(kind) != int64(len(want)) {
+		l.t.Fatalf("got %+v, want the %s events %q", incidents, kind, want)
+	}
+}
+
+func TestIncidentIsRecordedOncePerPosition(t *testing.T) {
+	t.Parallel()
+
+	events := []ledger.Event{{ID: "a", Position: at(8, 0)}, {ID: "b", Position: at(8, 1)}, {ID: "a", Position: at(16, 0)}}
+
+	for _, kind := range []ledger.State{ledger.Lost, ledger.Orphaned} {
+		l := newLeader(t)
+
+		for _, batch := range [][]ledger.Event{nil, events[:2], events[:2], events[1:], events} {
+			l.must(l.Ledger.RecordIncident(l.Context(), kind, batch))
+		}
+
+		l.expectIncident(kind, "a", "b", "a")
+
+		// An accepted incident stays closed, and one that the operator has not seen stays open.
+		seenID := l.head().ID
+		l.must(l.Ledger.RecordIncident(l.Context(), kind, []ledger.Event{{ID: "c", Position: at(24, 0)}}))
+		l.must(l.Ledger.AcceptIncidents(l.Context(), seenID))
+		l.must(l.Ledger.RecordIncident(l.Context(), kind, events))
+		l.expectIncident(kind, "c")
+	}
+}
+
+func TestIncidentNeverSettlesItsID(t *testing.T) {
+	t.Parallel()
+
+	for _, kind := range []ledger.State{ledger.Lost, ledger.Orphaned} {
+		l := newLeader(t)
+		stream := outboxtest.Stream{{Sequence: 1, Source: outboxtest.Source, EventID: "1"}}
+
+		l.must(l.Ledger.RecordIncident(l.Context(), kind, []ledger.Event{{ID: "1", Position: at(8, 0)}}))
+
+		for _, acceptedID := range []int64{0, l.head().ID} {
+			l.must(l.Ledger.AcceptIncidents(l.Context(), acceptedID))
+			l.ExpectIDs(l.Ledger.Settled(0))
+			l.ExpectIDs(l.Ledger.Excused(ledger.Comparison{}))
+
+			cursors, err := l.Ledger.Cursors(l.Context(), 0)
+			l.must(err)
+
+			page, err := cursors.Old.Next(l.Context())
+			l.must(err)
+
+			claims, err := l.Ledger.Prove(l.Context(), stream, page, map[string]bool{"1": true})
+			if err != nil || len(claims) > 0 {
+				t.Errorf("%s: got %+v, %v, want no claim", kind, claims, err)
+			}
+		}
+	}
+}
+
+// A commit that waits for a synchronous standby is published while its rows are still invisible.
+func TestReceiptOutlivesOlderTransactions(t *testing.T) {
+	t.Parallel()
+
+	const countSQL = "SELECT count(*) FROM outbox_cdc.outbox_receipt WHERE events > 0"
+
+	l := newLeader(t)
+	noRows := func(context.Context, []string) (map[string]bool, error) { return nil, nil }
+
+	commit := l.Begin("SELECT pg_current_xact_id()")
+	l.store(ledger.Receipt{Events: []ledger.Event{{ID: "a"}}})
+	l.store(ledger.Receipt{})
+	l.Exec("UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '1 day'")
+
+	_, err := l.Ledger.DeleteObsolete(l.Context(), noRows, 0, 0)
+	l.must(err)
+	l.ExpectRows(countSQL, "1")
+
+	commit()
+
+	// The transactions of other tests count too.
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		_, err := l.Ledger.DeleteObsolete(l.Context(), noRows, 0, 0)
+		l.must(err)
+
+		if count := testenv.Query(t, l.URL, countSQL)[0]; count != "0" {
+			return fmt.Errorf("%s receipts remain", count)
+		}
+
+		return nil
+	})
+}

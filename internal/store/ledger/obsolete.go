@@ -1,0 +1,155 @@
+package ledger
+
+import (
+	"context"
+	"slices"
+	"time"
+)
+
+// ObsoleteAge is the age at which a receipt is deleted at the latest, if none of its rows remain.
+const ObsoleteAge = time.Hour
+
+// RowFinder returns those of the event IDs that have a row in the outbox table.
+type RowFinder func(ctx context.Context, eventIDs []string) (map[string]bool, error)
+
+// oldReceiptsSQL returns the next receipts of source $1 after ID $2, and whether each may be deleted
+// if its rows are gone. It must be older than $3 seconds, and so must the successor of a stored
+// receipt, which leaves one to fall back to in a rollback.
+//
+// The rows of a transaction are published at its commit, but stay invisible while it waits for a
+// synchronous standby. So the transactions older than the receipt must have ended too. A transaction
+// ID from the future stems from a dump of another cluster.
+//
+// The successors come from reading one page ahead. A lookup for each receipt would take quadratic time
+// while the table has no statistics, as after an upgrade.
+const oldReceiptsSQL = `
+	WITH ahead AS (
+		SELECT id, state, number, event_ids, events, stored_at, stored_by
+		FROM {schema}.outbox_receipt
+		WHERE source = $1 AND id > $2
+		ORDER BY id
+		LIMIT 1000
+	), page AS (
+		SELECT *, min(stored_at) FILTER (WHERE state = 'stored') OVER newer AS successor_at
+		FROM ahead
+		WINDOW newer AS (ORDER BY id DESC ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)
+		ORDER BY id
+		LIMIT 500
+	)
+	SELECT id,
+	       coalesce(event_ids[events], ''),
+	       state IN ('stored', 'skipped')
+	       AND stored_at < now() - make_interval(secs => $3)
+	       AND (number IS NULL OR (successor_at < now() - make_interval(secs => $3)) IS TRUE)
+	       AND (stored_by < pg_snapshot_xmin(pg_current_snapshot()) OR stored_by > pg_snapshot_xmax(pg_current_snapshot()))
+	FROM page
+	ORDER BY id`
+
+type oldReceipt struct {
+	ID          int64
+	LastEventID string
+	IsOld       bool
+}
+
+type namedEvents struct {
+	ID       int64
+	EventIDs []string
+}
+
+const (
+	// eventIDsSQL returns the first of the receipts $2, up to about 10,000 events.
+	eventIDsSQL = `
+		WITH wanted AS (
+			SELECT id, event_ids, sum(events) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) - events AS preceding_events
+			FROM {schema}.outbox_receipt
+			WHERE source = $1 AND ` + amongIDsSQL + `
+		)
+		SELECT id, event_ids
+		FROM wanted
+		WHERE preceding_events < 10000
+		ORDER BY id`
+
+	// A receipt may have become owed since it was read.
+	deleteReceiptsSQL = `
+		DELETE FROM {schema}.outbox_receipt
+		WHERE source = $1 AND ` + amongIDsSQL + ` AND state IN ('stored', 'skipped')`
+)
+
+// DeleteObsolete deletes receipts after an ID that are older than minAge and whose rows are all gone.
+// It works in pages, and stops after the first in which it finds none. It returns the ID after which
+// a later call can continue, or zero if it has reached the end.
+//
+// However small minAge is, a receipt stays until its messages are on disk, so that the events lost in
+// a power failure can be named.
+func (l Ledger) DeleteObsolete(ctx context.Context, findRows RowFinder, afterID int64, minAge time.Duration) (int64, error) {
+	minAge = min(max(minAge, SyncPeriod), ObsoleteAge)
+
+	for {
+		page, err := collect[oldReceipt](ctx, l, oldReceiptsSQL, l.Source, afterID, minAge.Seconds())
+		if err != nil || len(page) == 0 {
+			return 0, err
+		}
+
+		afterID = page[len(page)-1].ID
+
+		obsolete, err := l.findObsolete(ctx, findRows, slices.DeleteFunc(page, func(r oldReceipt) bool { return !r.IsOld }))
+		if err != nil || len(obsolete) == 0 {
+			return afterID, err
+		}
+
+		if err := l.exec(ctx, "delete obsolete receipts", deleteReceiptsSQL, l.Source, obsolete); err != nil {
+			return 0, err
+		}
+	}
+}
+
+func (l Ledger) findObsolete(ctx context.Context, findRows RowFinder, receipts []oldReceipt) ([]int64, error) {
+	// Rows are usually deleted oldest first, so one lookup shows that a receipt is still in use.
+	lastIDs := make([]string, len(receipts))
+	for i, r := range receipts {
+		lastIDs[i] = r.LastEventID
+	}
+
+	hasRow, err := findRows(ctx, lastIDs)
+	if err != nil {
+		return nil, err
+	}
+
+	var suspects []int64
+
+	for _, r := range receipts {
+		if !hasRow[r.LastEventID] {
+			suspects = append(suspects, r.ID)
+		}
+	}
+
+	var obsolete []int64
+
+	for len(suspects) > 0 {
+		page, err := collect[namedEvents](ctx, l, eventIDsSQL, l.Source, suspects)
+		if err != nil || len(page) == 0 {
+			return obsolete, err
+		}
+
+		var eventIDs []string
+		for _, r := range page {
+			eventIDs = append(eventIDs, r.EventIDs...)
+		}
+
+		hasRow, err := findRows(ctx, eventIDs)
+		if err != nil {
+			return nil, err
+		}
+
+		for _, r := range page {
+			if !slices.ContainsFunc(r.EventIDs, func(id string) bool { return hasRow[id] }) {
+				obsolete = append(obsolete, r.ID)
+			}
+		}
+
+		lastID := page[len(page)-1].ID
+		suspects = slices.DeleteFunc(suspects, func(id int64) bool { return id <= lastID })
+	}
+
+	return obsolete, nil
+}

@@ -1,0 +1,233 @@
+package ledger
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"os"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
+
+// newLedger returns an empty ledger and the system identifier of its cluster.
+func newLedger(t *testing.T) (Ledger, string) {
+	t.Helper()
+
+	url := testenv.Postgres(t).NewDatabase(t)
+	testenv.Exec(t, url, migrations.Outbox("public", "outbox").Script())
+	systemID := testenv.Query(t, url, "SELECT system_identifier FROM pg_control_system()")[0]
+
+	return Ledger{DB: testenv.Connect(t, url), Schema: migrations.DefaultStateSchema, Source: "shop"}, systemID
+}
+
+func event(n uint64) Event {
+	return Event{
+		ID:          fmt.Sprint("e", n),
+		Position:    decode.Position{Timeline: 1, CommitLSN: 1 << 40, Ordinal: n},
+		Republished: "replay"[:n%7], // Cover every length, including zero.
+	}
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestStaleWriterCannotAppendOrRewind(t *testing.T) {
+	ledger, _ := newLedger(t)
+	must(t, ledger.Append(t.Context(), Receipt{Number: 1}))
+	must(t, ledger.Append(t.Context(), Receipt{Number: 2}))
+
+	for _, number := range []int64{2, 4} {
+		if err := ledger.Append(t.Context(), Receipt{Number: number}); !errors.Is(err, ErrConflict) {
+			t.Errorf("append receipt %d: %v", number, err)
+		}
+	}
+
+	if err := ledger.Rewind(t.Context(), Comparison{Newest: Receipt{Number: 1}}, Owed); !errors.Is(err, ErrConflict) {
+		t.Errorf("rewind: %v", err)
+	}
+}
+
+// The newest receipt is empty after an idle period or an earlier rewind.
+func TestRewindAcceptsAnEmptyNewestReceipt(t *testing.T) {
+	ledger, systemID := newLedger(t)
+	mark := Mark{SystemID: systemID, Position: event(1).Position, Sequence: 1}
+	empty := Receipt{Number: 2, Mark: mark}
+
+	must(t, ledger.Append(t.Context(), Receipt{Number: 1, Mark: mark, Events: []Event{event(1)}}))
+	must(t, ledger.Append(t.Context(), empty))
+	must(t, ledger.Rewind(t.Context(), Comparison{Newest: empty}, Owed))
+
+	lastOwed, err := ledger.LastOwed(t.Context())
+	if err != nil || lastOwed != mark.Position {
+		t.Errorf("the last owed position is %s, %v; want %s", lastOwed, err, mark.Position)
+	}
+}
+
+func TestOwedReceiptsReturnEveryEventInPages(t *testing.T) {
+	ledger, systemID := newLedger(t)
+	recorder := NewRecorder(Receipt{}, 0, nil)
+
+	var want []Event
+	for n := range uint64(40_000) {
+		want = append(want, event(n))
+		recorder.Add(Mark{SystemID: systemID, Position: event(n).Position, Sequence: n + 1}, event(n))
+	}
+
+	written, err := recorder.Flush(t.Context(), ledger)
+	must(t, err)
+	must(t, ledger.Rewind(t.Context(), Comparison{Newest: Receipt{Number: int64(written)}}, Owed))
+
+	var got []Event
+	var after decode.Position
+
+	pages := 0
+	for ; ; pages++ {
+		page, err := ledger.OwedAfter(t.Context(), after)
+		must(t, err)
+		if len(page) == 0 {
+			break
+		}
+
+		for _, r := range page {
+			got = append(got, r.Events...)
+			after = r.Mark.Position
+		}
+	}
+
+	if !slices.Equal(got, want) || pages < 3 {
+		t.Errorf("got %d events in %d pages, want the same %d in at least 3", len(got), pages, len(want))
+	}
+}
+
+func TestStaleAuditIsNotSaved(t *testing.T) {
+	ledger, _ := newLedger(t)
+
+	stale, err := ledger.SourceState(t.Context())
+	must(t, err)
+	must(t, ledger.SaveDecision(t.Context(), PhaseReady, "identity"))
+
+	if err := ledger.SaveAudit(t.Context(), stale); !errors.Is(err, ErrConflict) {
+		t.Errorf("got %v, want a conflict", err)
+	}
+	if state, err := ledger.SourceState(t.Context()); err != nil || state.Phase != PhaseReady {
+		t.Errorf("got %+v, %v", state, err)
+	}
+}
+
+func TestAppendRefusesAnotherTimeline(t *testing.T) {
+	ledger, _ := newLedger(t)
+
+	for timeline, want := range []error{1: nil, 2: ErrConflict} {
+		newest, err := ledger.Latest(t.Context(), math.MaxInt64)
+		must(t, err)
+
+		recorder := NewRecorder(newest, uint32(timeline), nil)
+		recorder.Add(Mark{}, event(1))
+
+		if _, err := recorder.Flush(t.Context(), ledger); !errors.Is(err, want) {
+			t.Errorf("timeline %d: got %v, want %v", timeline, err, want)
+		}
+	}
+}
+
+type appendResult struct{ err error }
+
+func (a appendResult) Append(context.Context, Receipt) error { return a.err }
+
+func TestUnwrittenReceiptsHoldBackLSNAndPublisher(t *testing.T) {
+	var confirmed pglogrepl.LSN
+	recorder := NewRecorder(Receipt{}, 0, func(lsn pglogrepl.LSN) { confirmed = lsn })
+
+	recorder.Release(1)
+	recorder.Add(Mark{}, Event{ID: string(make([]byte, maxPendingBytes))})
+	recorder.Release(2)
+
+	canceled, cancel := context.WithCancel(t.Context())
+	cancel()
+
+	if _, err := recorder.Flush(t.Context(), appendResult{os.ErrClosed}); err == nil || confirmed != 1 {
+		t.Errorf("failed write: confirmed %d, error %v", confirmed, err)
+	}
+	if recorder.WaitForCapacity(canceled) == nil {
+		t.Error("a full recorder has capacity")
+	}
+
+	if _, err := recorder.Flush(t.Context(), appendResult{}); err != nil || confirmed != 2 {
+		t.Errorf("successful write: confirmed %d, error %v", confirmed, err)
+	}
+	must(t, recorder.WaitForCapacity(canceled))
+}
+
+// secondlyStream has stored message n at n seconds after the Unix epoch.
+type secondlyStream struct{ streamReader }
+
+func (secondlyStream) FirstSince(_ context.Context, at time.Time) (*stream.MessageInfo, error) {
+	return &stream.MessageInfo{Sequence: uint64(at.Unix())}, nil
+}
+
+func TestScanSkipsOnlyMessagesFromIdlePeriods(t *testing.T) {
+	for _, tc := range []struct {
+		lastSeq uint64
+		idleAt  time.Time
+		want    uint64
+	}{
+		{lastSeq: 1_000_000, want: 11},
+		{lastSeq: 50_000, idleAt: time.Unix(40_000, 0), want: 11},
+		{lastSeq: 1_000_000, idleAt: time.Unix(500_000, 0), want: 499_880},
+		{lastSeq: 1_000_000, idleAt: time.Unix(999_999, 0), want: 900_000},
+	} {
+		got := ScanStart(t.Context(), secondlyStream{}, sink.StreamStatus{LastSequence: tc.lastSeq}, 10, tc.idleAt)
+		if got != tc.want {
+			t.Errorf("%+v: got %d", tc, got)
+		}
+	}
+}
+
+// The table has no statistics, so the planner expects a handful of rows.
+func TestSearchForObsoleteReceiptsIsNotQuadratic(t *testing.T) {
+	const (
+		receipts  = 2000
+		insertSQL = `
+			INSERT INTO outbox_cdc.outbox_receipt (source, state, number)
+			SELECT 'shop', 'stored', generate_series(1, $1::int)`
+
+		fetchedSQL = `
+			SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'outbox_receipt'`
+	)
+
+	ledger, _ := newLedger(t)
+	noRows := func(context.Context, []string) (map[string]bool, error) { return nil, nil }
+
+	var fetched int
+
+	must(t, ledger.inTx(t.Context(), func(tx Ledger) error {
+		_, err := tx.DB.Exec(t.Context(), insertSQL, receipts)
+		must(t, err)
+
+		_, err = tx.DeleteObsolete(t.Context(), noRows, 0, 0)
+		must(t, err)
+
+		return tx.DB.QueryRow(t.Context(), fetchedSQL).Scan(&fetched)
+	}))
+
+	if fetched > 2*receipts {
+		t.Errorf("fetched %d rows of %d receipts", fetched, receipts)
+	}
+}

@@ -1,0 +1,101 @@
+package stream
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// Consumer is a durable consumer of a stream.
+type Consumer struct {
+	info *jetstream.ConsumerInfo
+}
+
+// Consumers lists the durable consumers of a stream by name.
+func (c *Client) Consumers(ctx context.Context, name string) ([]Consumer, error) {
+	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
+	defer cancel()
+
+	stream, err := c.JetStream().Stream(ctx, name)
+	if err != nil {
+		return nil, c.WrapError("read stream "+name, err)
+	}
+
+	var consumers []Consumer
+
+	list := stream.ListConsumers(ctx)
+	for info := range list.Info() {
+		if info.Config.Durable != "" {
+			consumers = append(consumers, Consumer{info})
+		}
+	}
+
+	if err := list.Err(); err != nil {
+		return nil, c.WrapError("list the consumers of stream "+name, err)
+	}
+
+	slices.SortFunc(consumers, func(a, b Consumer) int { return cmp.Compare(a.Name(), b.Name()) })
+
+	return consumers, nil
+}
+
+// Name returns the durable name.
+func (c Consumer) Name() string {
+	return c.info.Name
+}
+
+// Matches reports whether the consumer's filter includes a subject.
+func (c Consumer) Matches(subject string) bool {
+	filters := c.info.Config.FilterSubjects
+	if len(filters) == 0 {
+		filters = []string{cmp.Or(c.info.Config.FilterSubject, ">")}
+	}
+
+	return slices.ContainsFunc(filters, func(filter string) bool { return wire.SubjectMatches(filter, subject) })
+}
+
+// HasAcknowledged reports whether the consumer has acknowledged a message that matches its filter. It returns nil
+// if that cannot be told: the server reports only the sequence below which nothing is pending, and the highest
+// one that it has delivered.
+func (c Consumer) HasAcknowledged(sequence uint64, storedAt time.Time) *bool {
+	info := c.info
+
+	// The server stops waiting for a message that has used up its deliveries.
+	mayHaveGivenUp := info.Config.MaxDeliver > 0 && (info.NumRedelivered > 0 || info.Config.MaxDeliver == 1)
+
+	switch {
+	case sequence > info.Delivered.Stream:
+		return new(false)
+	case info.Config.AckPolicy == jetstream.AckNonePolicy, mayHaveGivenUp, c.mayStartAfter(sequence, storedAt):
+		return nil
+	case sequence <= info.AckFloor.Stream, info.NumAckPending == 0:
+		return new(true)
+	case sequence == info.AckFloor.Stream+1, info.Config.AckPolicy == jetstream.AckAllPolicy:
+		return new(false)
+	case uint64(info.NumAckPending) >= info.Delivered.Consumer-info.AckFloor.Consumer:
+		// Everything that was delivered after the floor is pending.
+		return new(false)
+	default:
+		return nil
+	}
+}
+
+// mayStartAfter reports whether the consumer's deliver policy may have passed over a message.
+func (c Consumer) mayStartAfter(sequence uint64, storedAt time.Time) bool {
+	switch cfg := c.info.Config; cfg.DeliverPolicy {
+	case jetstream.DeliverAllPolicy:
+		return false
+	case jetstream.DeliverByStartSequencePolicy:
+		return sequence < cfg.OptStartSeq
+	case jetstream.DeliverByStartTimePolicy:
+		return cfg.OptStartTime == nil || storedAt.Before(*cfg.OptStartTime)
+	default:
+		return storedAt.Before(c.info.Created)
+	}
+}

@@ -1,0 +1,124 @@
+package stream
+
+import (
+	"cmp"
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// cliContext is a context file of the nats CLI.
+//
+// The natscontext package of orbit.go (v0.1.4) reads the same files, but exports only Connect. It
+// loads the context's NKey and certificates before it applies the caller's options, so a flag could
+// not replace a file that is missing. Nor can it validate a context without connecting.
+type cliContext struct {
+	URL         string `json:"url"`
+	User        string `json:"user"`
+	Password    string `json:"password"`
+	Token       string `json:"token"`
+	CredsFile   string `json:"creds"`
+	NKeyFile    string `json:"nkey"`
+	CAFile      string `json:"ca"`
+	CertFile    string `json:"cert"`
+	KeyFile     string `json:"key"`
+	TLSFirst    bool   `json:"tls_first"`
+	InboxPrefix string `json:"inbox_prefix"`
+	Domain      string `json:"jetstream_domain"`
+}
+
+// unsupportedContextKeys affect where or as whom the nats CLI connects, so they cannot be ignored.
+var unsupportedContextKeys = []string{"nsc", "socks_proxy", "user_jwt", "jetstream_api_prefix", "windows_cert_store"}
+
+// ApplyContext fills the empty fields of cfg from a context of the nats CLI, given by its name or
+// by an absolute path. It does nothing if the name is empty.
+func ApplyContext(cfg *sink.ClientConfig, name string) error {
+	if name == "" {
+		return nil
+	}
+
+	stored, err := readContext(name)
+	if err != nil {
+		return err
+	}
+
+	cfg.URL = cmp.Or(cfg.URL, stored.URL)
+	cfg.User = cmp.Or(cfg.User, stored.User)
+	cfg.Password = cmp.Or(cfg.Password, stored.Password)
+	cfg.Token = cmp.Or(cfg.Token, stored.Token)
+	cfg.InboxPrefix = cmp.Or(cfg.InboxPrefix, stored.InboxPrefix)
+	cfg.Domain = cmp.Or(cfg.Domain, stored.Domain)
+	cfg.TLSFirst = cfg.TLSFirst || stored.TLSFirst
+
+	cfg.CredsFile = resolvePath(cfg.CredsFile, stored.CredsFile)
+	cfg.NKeyFile = resolvePath(cfg.NKeyFile, stored.NKeyFile)
+	cfg.CAFile = resolvePath(cfg.CAFile, stored.CAFile)
+	cfg.CertFile = resolvePath(cfg.CertFile, stored.CertFile)
+	cfg.KeyFile = resolvePath(cfg.KeyFile, stored.KeyFile)
+
+	return nil
+}
+
+func readContext(name string) (*cliContext, error) {
+	const listHint = "nats context ls"
+
+	// The errors below quote the name. JSON or a URL given in its place may contain a password.
+	if strings.Contains(name, `"`) || strings.Contains(name, "://") {
+		return nil, fault.NewUsage("--nats-context: expected the name or absolute path of a context", listHint)
+	}
+
+	path := contextPath(name)
+
+	content, err := os.ReadFile(path)
+	if err != nil {
+		return nil, fault.NewUsage("--nats-context: "+err.Error(), listHint)
+	}
+
+	var (
+		stored  cliContext
+		allKeys map[string]any
+	)
+
+	// The parser's error is dropped because it can quote the content.
+	if json.Unmarshal(content, &stored) != nil || json.Unmarshal(content, &allKeys) != nil {
+		return nil, fault.NewUsage("--nats-context: "+path+" is not a context of the nats CLI", listHint)
+	}
+
+	for _, key := range unsupportedContextKeys {
+		if value, _ := allKeys[key].(string); value != "" {
+			return nil, fault.NewUsage("--nats-context: "+key+" is not supported", "nats context edit "+name)
+		}
+	}
+
+	return &stored, nil
+}
+
+func contextPath(name string) string {
+	if filepath.IsAbs(name) {
+		return name
+	}
+
+	configDir := cmp.Or(os.Getenv("XDG_CONFIG_HOME"), expandHome("~/.config"))
+
+	return filepath.Join(configDir, "nats", "context", name+".json")
+}
+
+func resolvePath(override, stored string) string {
+	return expandHome(cmp.Or(override, os.ExpandEnv(stored)))
+}
+
+// expandHome replaces a leading tilde with the home directory, if there is one.
+func expandHome(path string) string {
+	rest, hasTilde := strings.CutPrefix(path, "~")
+
+	home, err := os.UserHomeDir()
+	if !hasTilde || err != nil {
+		return path
+	}
+
+	return home + rest
+}

@@ -1,0 +1,52 @@
+package stream_test
+
+import (
+	"os"
+	"path/filepath"
+	"reflect"
+	"strings"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+func writeContext(t *testing.T, content string) string {
+	t.Helper()
+
+	path := filepath.Join(t.TempDir(), "context.json")
+	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+
+	return path
+}
+
+func TestContextFillsOnlyEmptyFields(t *testing.T) {
+	t.Setenv("HOME", "/home/bob")
+	path := writeContext(t, `{"url": "stored", "creds": "stored.creds", "ca": "~/ca.pem", "nkey": "$HOME/seed"}`)
+
+	cfg := sink.ClientConfig{URL: "given", CredsFile: "given.creds"}
+	if err := stream.ApplyContext(&cfg, path); err != nil {
+		t.Fatal(err)
+	}
+
+	want := sink.ClientConfig{URL: "given", CredsFile: "given.creds", CAFile: "/home/bob/ca.pem", NKeyFile: "/home/bob/seed"}
+	if !reflect.DeepEqual(cfg, want) {
+		t.Errorf("got %#v, want %#v", cfg, want)
+	}
+}
+
+func TestContextErrorsRevealNoCredentials(t *testing.T) {
+	for _, name := range []string{
+		`{"token": "hush"}`,
+		"nats://hush@127.0.0.1",
+		writeContext(t, `{"token": hush}`),
+		writeContext(t, `{"user_jwt": "hush"}`),
+	} {
+		err := stream.ApplyContext(&sink.ClientConfig{}, name)
+		if err == nil || strings.Contains(err.Error(), "hush") {
+			t.Errorf("context %s: got %v, want an error without the secret", name, err)
+		}
+	}
+}

@@ -1,0 +1,186 @@
+package stream
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/nats-io/nats.go"
+
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// Reader reads a stream without consuming its messages. It is safe for concurrent use.
+type Reader struct {
+	client *sink.Client
+	stream string
+}
+
+// NewReader returns a reader of the named stream.
+func NewReader(client *sink.Client, stream string) Reader {
+	return Reader{client: client, stream: stream}
+}
+
+// Reader returns a reader of the named stream that uses this connection.
+func (c *Client) Reader(stream string) Reader {
+	return NewReader(c.Client, stream)
+}
+
+// Status returns the state of the stream. It fails if the stream does not exist or has no leader.
+func (r Reader) Status(ctx context.Context) (sink.StreamStatus, error) {
+	return r.client.LeaderStatus(ctx, r.stream)
+}
+
+// ServerID returns the current ID of the server that holds an unreplicated stream, or "" if it
+// cannot be determined. See [sink.Client.StreamServerID].
+func (r Reader) ServerID(ctx context.Context, stream sink.StreamStatus) (string, error) {
+	return r.client.StreamServerID(ctx, stream)
+}
+
+// Message returns the message with the given sequence, or nil if there is none.
+func (r Reader) Message(ctx context.Context, sequence uint64) (*MessageInfo, error) {
+	return r.get(ctx, sink.MessageQuery{Sequence: sequence})
+}
+
+// FirstFrom returns the first message at or after a sequence, or nil if there is none.
+func (r Reader) FirstFrom(ctx context.Context, sequence uint64) (*MessageInfo, error) {
+	return r.get(ctx, sink.MessageQuery{Sequence: max(sequence, 1), NextBySubject: ">"})
+}
+
+// FirstSince returns the first message stored at or after a time of the server's clock, or nil if
+// there is none. It requires nats-server 2.11.
+func (r Reader) FirstSince(ctx context.Context, at time.Time) (*MessageInfo, error) {
+	return r.get(ctx, sink.MessageQuery{StartTime: at, NextBySubject: ">"})
+}
+
+const (
+	// minConsumerScan is the number of messages above which creating a consumer is faster than
+	// requesting each message.
+	minConsumerScan = 8
+
+	// consumerIdleTimeout is how long Scan waits for a consumer's next message.
+	consumerIdleTimeout = 3 * time.Second
+)
+
+var errConsumerRejected = errors.New("the server rejected the consumer")
+
+// Scan calls visit, in order, with the messages from firstSeq through lastSeq that the stream still
+// contains. It stops at the first error of visit and returns it.
+//
+// Scan uses a temporary consumer. Where the server rejects that, as on a work queue or at an
+// account's consumer limit, it requests the messages one at a time.
+func (r Reader) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*MessageInfo) error) error {
+	nextSeq := max(firstSeq, 1)
+	advance := func(m *MessageInfo) error {
+		nextSeq = m.Sequence + 1
+		if m.Sequence > lastSeq {
+			return nil
+		}
+
+		return visit(m)
+	}
+
+	useConsumer := true
+	for nextSeq <= lastSeq {
+		m, err := r.FirstFrom(ctx, nextSeq)
+		if err != nil {
+			return err
+		}
+		if m == nil {
+			return nil
+		}
+		if err := advance(m); err != nil {
+			return err
+		}
+
+		if !useConsumer || nextSeq+minConsumerScan > lastSeq {
+			continue
+		}
+
+		err = r.consume(ctx, nextSeq, lastSeq, advance)
+		if errors.Is(err, errConsumerRejected) {
+			useConsumer = false
+		} else if err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+// consume reads headers through a consumer. It may return before lastSeq without an error: a
+// silent consumer does not reveal whether the messages are gone or the server is, but Scan's next
+// request does.
+func (r Reader) consume(ctx context.Context, firstSeq, lastSeq uint64, visit func(*MessageInfo) error) error {
+	js := r.client.JetStream()
+
+	// The legacy API's ordered consumer never mistakes a message's header for a server status.
+	legacy, err := js.Conn().JetStream(nats.APIPrefix(js.Options().APIPrefix))
+	if err != nil {
+		return r.client.WrapError("read stream "+r.stream, err)
+	}
+
+	sub, err := legacy.SubscribeSync(">",
+		nats.BindStream(r.stream), nats.OrderedConsumer(), nats.HeadersOnly(), nats.StartSequence(firstSeq))
+	if _, rejected := errors.AsType[*nats.APIError](err); rejected {
+		return errConsumerRejected
+	}
+	if err != nil {
+		return r.client.WrapError("read stream "+r.stream, err)
+	}
+	defer sub.Unsubscribe() //nolint:errcheck // The server also deletes an inactive consumer.
+
+	for ctx.Err() == nil {
+		msg, err := sub.NextMsg(consumerIdleTimeout)
+		if errors.Is(err, nats.ErrTimeout) {
+			return nil
+		}
+		if err != nil {
+			return r.client.WrapError("read stream "+r.stream, err)
+		}
+
+		meta, err := msg.Metadata()
+		if err != nil {
+			return r.client.WrapError("read stream "+r.stream, err)
+		}
+		if err := visit(newMessageInfo(meta.Sequence.Stream, msg.Subject, meta.Timestamp, msg.Header)); err != nil {
+			return err
+		}
+
+		if meta.Sequence.Stream >= lastSeq || meta.NumPending == 0 {
+			return nil
+		}
+	}
+
+	return ctx.Err()
+}
+
+// LastEvent returns the newest message of a source ("<system identifier>/<name>"), or nil. It
+// considers only the stream's last message and the last one on the template's subjects.
+func (c *Client) LastEvent(ctx context.Context, stream, source, template string) (*MessageInfo, error) {
+	filters := append([]string{">"}, sink.SubjectsFor(template)...)
+
+	for _, filter := range filters {
+		m, err := c.Reader(stream).get(ctx, sink.MessageQuery{LastBySubject: filter})
+		if err != nil {
+			return nil, err
+		}
+		if m != nil && m.Source == source {
+			return m, nil
+		}
+	}
+
+	return nil, nil
+}
+
+func (r Reader) get(ctx context.Context, query sink.MessageQuery) (*MessageInfo, error) {
+	m, err := r.client.LeaderMessage(ctx, r.stream, query)
+	if err != nil {
+		return nil, err
+	}
+	if m == nil {
+		return nil, nil
+	}
+
+	return newMessageInfo(m.Sequence, m.Subject, m.Time, m.Header), nil
+}

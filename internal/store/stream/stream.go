@@ -1,0 +1,147 @@
+package stream
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// StreamSpec describes a stream to create. It always has file storage and limits retention, and
+// discards its oldest messages when it reaches a limit.
+type StreamSpec struct {
+	Name     string
+	Subjects []string
+
+	// Replicas defaults to 1.
+	Replicas int
+
+	// DuplicateWindow defaults to the server's setting.
+	DuplicateWindow time.Duration
+
+	// MaxAge and MaxBytes default to unlimited.
+	MaxAge   time.Duration
+	MaxBytes int64
+
+	// AllowBatched enables [sink.ModeFastBatch], and AllowAtomic enables [sink.ModeAtomicBatch].
+	AllowBatched bool
+	AllowAtomic  bool
+}
+
+func (s StreamSpec) config() jetstream.StreamConfig {
+	const unlimited = -1
+
+	return jetstream.StreamConfig{
+		Name:               s.Name,
+		Subjects:           s.Subjects,
+		Retention:          jetstream.LimitsPolicy,
+		Storage:            jetstream.FileStorage,
+		Discard:            jetstream.DiscardOld,
+		Replicas:           max(1, s.Replicas),
+		MaxAge:             s.MaxAge,
+		MaxBytes:           cmp.Or(s.MaxBytes, unlimited),
+		MaxMsgs:            unlimited,
+		MaxMsgsPerSubject:  unlimited,
+		MaxMsgSize:         unlimited,
+		MaxConsumers:       unlimited,
+		Duplicates:         s.DuplicateWindow,
+		AllowDirect:        true,
+		AllowBatchPublish:  s.AllowBatched,
+		AllowAtomicPublish: s.AllowAtomic,
+	}
+}
+
+// JSON returns the indented configuration in the format of the JetStream API.
+func (s StreamSpec) JSON() ([]byte, error) {
+	var text bytes.Buffer
+
+	encoder := json.NewEncoder(&text)
+	encoder.SetEscapeHTML(false) // Subjects contain ">".
+	encoder.SetIndent("", "  ")
+
+	if err := encoder.Encode(s.config()); err != nil {
+		return nil, fmt.Errorf("encode configuration of stream %q: %w", s.Name, err)
+	}
+
+	return bytes.TrimSpace(text.Bytes()), nil
+}
+
+// CreateStream creates a stream. It also succeeds if an identical stream exists.
+func (c *Client) CreateStream(ctx context.Context, spec StreamSpec) error {
+	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
+	defer cancel()
+
+	if _, err := c.JetStream().CreateStream(ctx, spec.config()); err != nil {
+		return c.WrapError(fmt.Sprintf("create stream %q", spec.Name), err)
+	}
+
+	return nil
+}
+
+// StreamsCovering returns the names of the streams whose subjects overlap a filter.
+func (c *Client) StreamsCovering(ctx context.Context, filter string) ([]string, error) {
+	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
+	defer cancel()
+
+	var names []string
+
+	lister := c.JetStream().StreamNames(ctx, jetstream.WithStreamListSubject(filter))
+	for name := range lister.Name() {
+		names = append(names, name)
+	}
+	if err := lister.Err(); err != nil {
+		return nil, c.WrapError(fmt.Sprintf("list streams on %q", filter), err)
+	}
+
+	return names, nil
+}
+
+// LaggingConsumer is a consumer that had not acknowledged messages which the stream has dropped.
+type LaggingConsumer struct {
+	Name string
+
+	// Dropped is the number of dropped messages above the consumer's acknowledgement floor.
+	Dropped uint64
+
+	// Filtered reports whether the consumer has a subject filter. The server cannot tell how many
+	// of the dropped messages matched it.
+	Filtered bool
+}
+
+// ConsumersBehind returns the consumers that had not acknowledged all messages before firstSeq.
+func (c *Client) ConsumersBehind(ctx context.Context, streamName string, firstSeq uint64) ([]LaggingConsumer, error) {
+	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
+	defer cancel()
+
+	stream, err := c.JetStream().Stream(ctx, streamName)
+	if err != nil {
+		return nil, c.WrapError(fmt.Sprintf("read stream %q", streamName), err)
+	}
+
+	var lagging []LaggingConsumer
+
+	lister := stream.ListConsumers(ctx)
+	for consumer := range lister.Info() {
+		firstUnacked := consumer.AckFloor.Stream + 1
+		if firstUnacked >= firstSeq || consumer.Config.AckPolicy == jetstream.AckNonePolicy {
+			continue
+		}
+
+		lagging = append(lagging, LaggingConsumer{
+			Name:     consumer.Name,
+			Dropped:  firstSeq - firstUnacked,
+			Filtered: consumer.Config.FilterSubject != "" || len(consumer.Config.FilterSubjects) > 0,
+		})
+	}
+	if err := lister.Err(); err != nil {
+		return nil, c.WrapError(fmt.Sprintf("list consumers of stream %q", streamName), err)
+	}
+
+	return lagging, nil
+}
