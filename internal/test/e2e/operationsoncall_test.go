@@ -242,6 +242,10 @@ func (p *pipeline) try(commandLine string) shellResult {
 	result := p.shell(commandLine)
 	p.site.note("    $ %s: exit %d: %s", commandLine, result.exitCode, result.summary())
 
+	if strings.HasPrefix(commandLine, "outbox-cdc accept incidents") {
+		p.readAccepted(result.stdout)
+	}
+
 	return result
 }
 

@@ -6,7 +6,9 @@ import (
 	"cmp"
 	"errors"
 	"slices"
+	"strings"
 	"time"
+	"unicode"
 
 	"github.com/nats-io/nats.go/jetstream"
 
@@ -209,6 +211,17 @@ func (p *pipeline) readIncident(incident ledger.Incident) {
 
 		case incident.Kind == ledger.Orphaned && isNamed && entry.fate == committed && p.setup.isStandard():
 			p.site.failf("outbox %s reports event %v as orphaned, but PostgreSQL has not lost it", p.slot, entry)
+		}
+	}
+}
+
+// readAccepted notes the events that accept has printed. An incident can grow after status has shown it.
+func (p *pipeline) readAccepted(output string) {
+	words := strings.FieldsFunc(output, func(r rune) bool { return r == ',' || unicode.IsSpace(r) })
+
+	for _, entry := range p.entries() {
+		if entry.isRowDeleted && slices.Contains(words, entry.id) {
+			entry.coveredBy = "accept"
 		}
 	}
 }
