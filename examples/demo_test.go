@@ -9,6 +9,7 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
+//test:slow
 func TestDemoBooksEachOrderOnce(t *testing.T) {
 	demo := testenv.RunCommand(t, testenv.Command{Path: "./demo.sh", Env: []string{"ORDERS=50", "CHAOS=1"}})
 	demo.WaitLine("^committed 45 orders, 45 events arrived, 45 invoices booked$", 10*testenv.Timeout)

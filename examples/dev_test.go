@@ -82,6 +82,7 @@ func (d devServers) expectSampleBookedAfterInvalidEvents(billing *testenv.Progra
 	})
 }
 
+//test:slow
 func TestBillingSetsAsideInvalidEvents(t *testing.T) {
 	binary := filepath.Join(t.TempDir(), "billing")
 	if out, err := testenv.Go("build", "-ldflags=-w", "-o", binary, "./billing").CombinedOutput(); err != nil {

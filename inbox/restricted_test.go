@@ -72,6 +72,7 @@ func (f *fixture) behindPgBouncer(table Table, settings ...string) *fixture {
 	return &pooled
 }
 
+//test:slow
 func TestEachQueryModeWorksBehindPgBouncer(t *testing.T) {
 	t.Parallel()
 
@@ -91,6 +92,7 @@ func TestEachQueryModeWorksBehindPgBouncer(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestLostPreparedStatementsStopRun(t *testing.T) {
 	t.Parallel()
 

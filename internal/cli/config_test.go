@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestFlagBeatsEnvironmentBeatsFile(t *testing.T) {
 	t.Parallel()
 
@@ -29,6 +30,7 @@ func TestFlagBeatsEnvironmentBeatsFile(t *testing.T) {
 	expectContains(t, sql, "before_command")
 }
 
+//test:slow
 func TestEverySourceOfSettingsCanDisableRecovery(t *testing.T) {
 	t.Parallel()
 
@@ -62,6 +64,7 @@ func TestEverySourceOfSettingsCanDisableRecovery(t *testing.T) {
 	})
 }
 
+//test:slow
 func TestConfirmationsCannotComeFromEnvironmentOrFile(t *testing.T) {
 	t.Parallel()
 
@@ -75,6 +78,7 @@ func TestConfirmationsCannotComeFromEnvironmentOrFile(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestNoCommandIgnoresDryRun(t *testing.T) {
 	t.Parallel()
 

@@ -38,6 +38,7 @@ const (
 // natsContext is a context of the nats CLI.
 type natsContext map[string]string
 
+//test:slow
 func TestContextSupportsEachKindOfCredentials(t *testing.T) {
 	t.Parallel()
 
@@ -70,6 +71,8 @@ func TestContextSupportsEachKindOfCredentials(t *testing.T) {
 }
 
 // The forwarder connects to a leaf node that has its own JetStream, as a user with private inboxes.
+//
+//test:slow
 func TestContextSelectsAnotherDomain(t *testing.T) {
 	t.Parallel()
 

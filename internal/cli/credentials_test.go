@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestNoPasswordIsShown(t *testing.T) {
 	t.Parallel()
 
@@ -49,6 +50,7 @@ func TestNoPasswordIsShown(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestCredentialsGivenAsFileNameAreNotEchoed(t *testing.T) {
 	t.Parallel()
 
@@ -64,6 +66,7 @@ func TestCredentialsGivenAsFileNameAreNotEchoed(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestLogsDoNotDependOnThePassword(t *testing.T) {
 	t.Parallel()
 
@@ -86,6 +89,7 @@ func TestLogsDoNotDependOnThePassword(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestInvalidCollectorURLIsNotEchoed(t *testing.T) {
 	t.Parallel()
 

@@ -11,6 +11,7 @@ const crossedDeadLettersSQL = `
 	SELECT '1/shop', '1:0/8:' || number, event_id, 'refused', '', 1
 	FROM unnest(ARRAY['2', '1', '4', '3']) WITH ORDINALITY AS letter (event_id, number)`
 
+//test:slow
 func TestNumericEventIDIsNotANumber(t *testing.T) {
 	t.Parallel()
 

@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestDevDeliversAndLeavesNothingBehind(t *testing.T) {
 	t.Parallel()
 

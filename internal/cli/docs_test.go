@@ -47,6 +47,7 @@ func TestGoldenFlagsPageIsTheHelp(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestDocumentationLinksResolve(t *testing.T) {
 	t.Parallel()
 
@@ -59,6 +60,7 @@ func TestDocumentationLinksResolve(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestDocumentationNamesOnlyWhatExists(t *testing.T) {
 	t.Parallel()
 
@@ -81,6 +83,7 @@ func TestDocumentationNamesOnlyWhatExists(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestHintsNameOnlyWhatExists(t *testing.T) {
 	t.Parallel()
 

@@ -15,6 +15,7 @@ const objectNamesSQL = `
 	UNION
 	SELECT pubname::text FROM pg_publication`
 
+//test:slow
 func TestDrillFindsNothingAndLeavesNothingBehind(t *testing.T) {
 	t.Parallel()
 
@@ -42,6 +43,7 @@ func TestDrillFindsNothingAndLeavesNothingBehind(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestObservingDrillReportsAnOutage(t *testing.T) {
 	t.Parallel()
 
@@ -64,6 +66,8 @@ func TestObservingDrillReportsAnOutage(t *testing.T) {
 }
 
 // If the forwarders bypassed their proxies, the drill would pass without injecting network faults.
+//
+//test:slow
 func TestOnlyFlagsSelectTheDrillsProxies(t *testing.T) {
 	t.Parallel()
 
@@ -80,6 +84,7 @@ func TestOnlyFlagsSelectTheDrillsProxies(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestDrillNamesAMissingPrivilege(t *testing.T) {
 	t.Parallel()
 

@@ -153,6 +153,7 @@ func (s tableShape) insertSQL(name string) string {
 // setupOnlyFlags matches the flags of a suggested command that other commands do not take.
 var setupOnlyFlags = regexp.MustCompile(` --(stream-subjects|backfill|backfill-where) ('[^']*'|\\'|[^' ])+`)
 
+//test:slow
 func TestExistingTablesWorkAtTheSecondTry(t *testing.T) {
 	t.Parallel()
 
@@ -257,6 +258,7 @@ func (env environment) waitMessage(t *testing.T, sequence int) (message *jetstre
 	return message
 }
 
+//test:slow
 func TestSuggestionKeepsFlagsButNotCredentials(t *testing.T) {
 	t.Parallel()
 
@@ -282,6 +284,7 @@ func TestSuggestionKeepsFlagsButNotCredentials(t *testing.T) {
 	env.shell(t, "setup "+strings.Replace(flags, "<CONDITION>", "status = 0", 1)).WaitExit(0, testenv.Timeout)
 }
 
+//test:slow
 func TestSuggestionPrefersAUniqueEventID(t *testing.T) {
 	t.Parallel()
 
@@ -291,6 +294,7 @@ func TestSuggestionPrefersAUniqueEventID(t *testing.T) {
 	expectContains(t, env.suggestedFlags(t), "event_id=id,")
 }
 
+//test:slow
 func TestSuggestionIncludesTheMissingUniqueIndex(t *testing.T) {
 	t.Parallel()
 
@@ -309,6 +313,7 @@ func TestSuggestionIncludesTheMissingUniqueIndex(t *testing.T) {
 	env.shell(t, hints[2]).WaitExit(0, testenv.Timeout)
 }
 
+//test:slow
 func TestUnclearPollerStateIsLeftToTheUser(t *testing.T) {
 	t.Parallel()
 
@@ -321,6 +326,7 @@ func TestUnclearPollerStateIsLeftToTheUser(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestTopicsNeedOnlyStreamSubjects(t *testing.T) {
 	t.Parallel()
 
@@ -351,6 +357,7 @@ func TestTopicsNeedOnlyStreamSubjects(t *testing.T) {
 	env.start(t, "start", "--http", "off").WaitLine("--payload-type json", testenv.Timeout)
 }
 
+//test:slow
 func TestTimeWithoutZoneOrUnitIsNeverGuessed(t *testing.T) {
 	t.Parallel()
 
@@ -371,6 +378,7 @@ func TestTimeWithoutZoneOrUnitIsNeverGuessed(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestUpdateReportsWhatItDropsOrIgnores(t *testing.T) {
 	t.Parallel()
 
@@ -408,6 +416,7 @@ func (env environment) followHint(t *testing.T, output string) {
 	env.shell(t, hints[len(hints)-1][1]).WaitExit(0, testenv.Timeout)
 }
 
+//test:slow
 func TestPruneHonorsTimeZoneAndUnit(t *testing.T) {
 	t.Parallel()
 
@@ -439,6 +448,7 @@ func TestPruneHonorsTimeZoneAndUnit(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestWrongTimeUnitIsRefused(t *testing.T) {
 	t.Parallel()
 
@@ -456,6 +466,7 @@ func TestWrongTimeUnitIsRefused(t *testing.T) {
 	env.run(t, 0, "prune", "--retention", "7d")
 }
 
+//test:slow
 func TestHintOfSinceMapsTheCreationTime(t *testing.T) {
 	t.Parallel()
 
@@ -471,6 +482,7 @@ func TestHintOfSinceMapsTheCreationTime(t *testing.T) {
 	env.run(t, 0, "verify", "--since", "1h")
 }
 
+//test:slow
 func TestSetupAccountsForEveryColumn(t *testing.T) {
 	t.Parallel()
 
@@ -512,6 +524,7 @@ func TestSetupAccountsForEveryColumn(t *testing.T) {
 	expectContains(t, stderr, "is reserved")
 }
 
+//test:slow
 func TestChangeablePartitionKeyIsReported(t *testing.T) {
 	t.Parallel()
 
@@ -531,6 +544,7 @@ func TestChangeablePartitionKeyIsReported(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestBackfillKeepsTheOrderOfUpdatedRows(t *testing.T) {
 	t.Parallel()
 
@@ -558,6 +572,7 @@ func TestBackfillKeepsTheOrderOfUpdatedRows(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestUnquotedColumnInAConditionIsExplained(t *testing.T) {
 	t.Parallel()
 
@@ -573,6 +588,7 @@ func TestUnquotedColumnInAConditionIsExplained(t *testing.T) {
 	env.shell(t, "setup "+strings.Replace(flags, "<CONDITION>", `"StatusName" IS NULL`, 1)).WaitExit(0, testenv.Timeout)
 }
 
+//test:slow
 func TestDryRunPreviewsTheNewestRowWithoutItsPayload(t *testing.T) {
 	t.Parallel()
 
@@ -602,6 +618,7 @@ func TestDryRunPreviewsTheNewestRowWithoutItsPayload(t *testing.T) {
 	expectContains(t, stdout, "table public.outbox: exists\n")
 }
 
+//test:slow
 func TestSetupCreatesTheTableThatItIsTold(t *testing.T) {
 	t.Parallel()
 
@@ -617,6 +634,7 @@ func TestSetupCreatesTheTableThatItIsTold(t *testing.T) {
 	env.waitMessage(t, 1)
 }
 
+//test:slow
 func TestStreamIsSharedOnlyOnRequest(t *testing.T) {
 	t.Parallel()
 
@@ -641,6 +659,7 @@ func TestStreamIsSharedOnlyOnRequest(t *testing.T) {
 	env.waitMessage(t, 2)
 }
 
+//test:slow
 func TestOwnEarlierMessagesAreNoSharing(t *testing.T) {
 	t.Parallel()
 

@@ -58,6 +58,7 @@ func TestFirstRunReportsEveryObstacleAtOnce(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestUnreachableNATSHidesNoOtherObstacle(t *testing.T) {
 	t.Parallel()
 
@@ -73,6 +74,7 @@ func TestUnreachableNATSHidesNoOtherObstacle(t *testing.T) {
 	expectContains(t, stderr, "127.0.0.1:1")
 }
 
+//test:slow
 func TestUnmappedTableHidesNoOtherObstacle(t *testing.T) {
 	t.Parallel()
 
@@ -84,6 +86,7 @@ func TestUnmappedTableHidesNoOtherObstacle(t *testing.T) {
 	expectContains(t, stderr, "payload=body")
 }
 
+//test:slow
 func TestSuggestionKeepsTheFlagsThatWereGiven(t *testing.T) {
 	t.Parallel()
 
@@ -101,6 +104,7 @@ func TestSuggestionKeepsTheFlagsThatWereGiven(t *testing.T) {
 	env.followHint(t, stderr)
 }
 
+//test:slow
 func TestBackfillIsAskedForWithOtherObstacles(t *testing.T) {
 	t.Parallel()
 
@@ -116,6 +120,7 @@ func TestBackfillIsAskedForWithOtherObstacles(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestRejectedStreamLeavesNothingInPostgres(t *testing.T) {
 	t.Parallel()
 
@@ -127,6 +132,7 @@ func TestRejectedStreamLeavesNothingInPostgres(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestSetupNeedsToStoreItsDefinition(t *testing.T) {
 	t.Parallel()
 
@@ -144,6 +150,7 @@ func TestSetupNeedsToStoreItsDefinition(t *testing.T) {
 	expectHidden(t, stdout, "created")
 }
 
+//test:slow
 func TestHintsLetAnotherRoleAdoptATable(t *testing.T) {
 	t.Parallel()
 
@@ -172,6 +179,7 @@ func TestHintsLetAnotherRoleAdoptATable(t *testing.T) {
 	env.waitMessage(t, 1)
 }
 
+//test:slow
 func TestFirstStartWithSetupLogsNoLoss(t *testing.T) {
 	t.Parallel()
 
@@ -203,6 +211,7 @@ func TestHelpIsPrintedHoweverItIsAsked(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestOnlyACloseMisspellingGetsASuggestion(t *testing.T) {
 	t.Parallel()
 
@@ -222,6 +231,7 @@ func TestOnlyACloseMisspellingGetsASuggestion(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestSecondStartOnAHostBecomesAStandby(t *testing.T) {
 	t.Parallel()
 

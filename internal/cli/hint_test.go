@@ -54,6 +54,8 @@ func (env environment) follow(t *testing.T, hint string, admin environment) {
 }
 
 // The environment has only the two URLs, so a hinted command has to name the outbox.
+//
+//test:slow
 func TestFollowingAHintResolvesTheFailure(t *testing.T) {
 	t.Parallel()
 
@@ -169,6 +171,7 @@ func (env environment) as(t *testing.T, role string) environment {
 	return other
 }
 
+//test:slow
 func TestCheckNeverSuggestsItself(t *testing.T) {
 	t.Parallel()
 
@@ -194,6 +197,8 @@ func TestCheckNeverSuggestsItself(t *testing.T) {
 }
 
 // Roles belong to the whole server, so this test has its own.
+//
+//test:slow
 func TestHintsOnAmazonRDSNeedNoSuperuser(t *testing.T) {
 	t.Parallel()
 
@@ -231,6 +236,7 @@ func TestHintsOnAmazonRDSNeedNoSuperuser(t *testing.T) {
 	master.exec(t, "CREATE ROLE"+createRole)
 }
 
+//test:slow
 func TestSetupFailsIfTheStreamDiffers(t *testing.T) {
 	t.Parallel()
 

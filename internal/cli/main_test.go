@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestWrongInputIsNamedBeforeAnyConnection(t *testing.T) {
 	t.Parallel()
 
@@ -73,6 +74,7 @@ func TestWrongInputIsNamedBeforeAnyConnection(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestHelpAnywhereOnlyPrintsHelp(t *testing.T) {
 	t.Parallel()
 
@@ -96,6 +98,7 @@ func TestHelpAnywhereOnlyPrintsHelp(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestShellCompletesCommandsAndFlags(t *testing.T) {
 	t.Parallel()
 
@@ -125,6 +128,7 @@ func TestShellCompletesCommandsAndFlags(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestErrorsStayJSONAfterJSONLogs(t *testing.T) {
 	t.Parallel()
 
@@ -149,6 +153,7 @@ func TestErrorsStayJSONAfterJSONLogs(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestUsageErrorsHonorLogFormatVariable(t *testing.T) {
 	t.Parallel()
 

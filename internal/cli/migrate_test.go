@@ -5,6 +5,7 @@ import (
 	"testing"
 )
 
+//test:slow
 func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
 	t.Parallel()
 
@@ -25,6 +26,7 @@ func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestPrintedMigrationsRunInTheCallersTransaction(t *testing.T) {
 	t.Parallel()
 
@@ -45,6 +47,7 @@ func TestPrintedMigrationsRunInTheCallersTransaction(t *testing.T) {
 	env.run(t, 0, "migrate", "status")
 }
 
+//test:slow
 func TestMigrationsLeaveUserTablesAlone(t *testing.T) {
 	t.Parallel()
 

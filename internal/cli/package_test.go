@@ -16,6 +16,7 @@ var (
 	commentedKey = regexp.MustCompile(`(?m)^#([a-z-]+): `)
 )
 
+//test:slow
 func TestPackagedUnitStartsWithThePackagedSample(t *testing.T) {
 	t.Parallel()
 
@@ -42,6 +43,7 @@ func TestPackagedUnitStartsWithThePackagedSample(t *testing.T) {
 	env.start(t, args...).WaitLine("streaming", testenv.Timeout)
 }
 
+//test:slow
 func TestSampleConfigurationSuggestsOnlyFlagsOfStart(t *testing.T) {
 	t.Parallel()
 

@@ -5,6 +5,7 @@ import (
 	"time"
 )
 
+//test:slow
 func TestDurationsAcceptDays(t *testing.T) {
 	valid := map[string]time.Duration{
 		"7d":    168 * time.Hour,

@@ -275,6 +275,7 @@ var remedies = map[string]remedy{
 	},
 }
 
+//test:slow
 func TestHintsLeadToDelivery(t *testing.T) {
 	t.Parallel()
 
@@ -329,6 +330,7 @@ func TestHintsLeadToDelivery(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestHintsCoverTheOtherOutboxes(t *testing.T) {
 	t.Parallel()
 
@@ -349,6 +351,7 @@ func TestHintsCoverTheOtherOutboxes(t *testing.T) {
 	named.expectAllRows(t, "outbox")
 }
 
+//test:slow
 func TestHintsOfUnknownLeadToAVerdict(t *testing.T) {
 	t.Parallel()
 
@@ -372,6 +375,7 @@ func TestHintsOfUnknownLeadToAVerdict(t *testing.T) {
 	admin.expectAllRows(t, "outbox")
 }
 
+//test:slow
 func TestHintReopensAClosedDatabase(t *testing.T) {
 	t.Parallel()
 
@@ -386,6 +390,7 @@ func TestHintReopensAClosedDatabase(t *testing.T) {
 	env.expectAllRows(t, "outbox")
 }
 
+//test:slow
 func TestHintsOfCheckConfigureTheServer(t *testing.T) {
 	t.Parallel()
 

@@ -15,6 +15,7 @@ func (env environment) another() environment {
 	return other
 }
 
+//test:slow
 func TestNewTableNeverTakesOverAnAppendFunction(t *testing.T) {
 	t.Parallel()
 
@@ -36,6 +37,7 @@ func TestNewTableNeverTakesOverAnAppendFunction(t *testing.T) {
 	env.waitMessage(t, 1)
 }
 
+//test:slow
 func TestRenameSparesTheOutboxOfASuccessor(t *testing.T) {
 	t.Parallel()
 
@@ -52,6 +54,7 @@ func TestRenameSparesTheOutboxOfASuccessor(t *testing.T) {
 	successor.waitMessage(t, 1)
 }
 
+//test:slow
 func TestPruneWaitsForAnOutboxToFollowARename(t *testing.T) {
 	t.Parallel()
 

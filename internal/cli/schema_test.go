@@ -27,6 +27,7 @@ func (env environment) addOutbox(t *testing.T, table string) string {
 	return name
 }
 
+//test:slow
 func TestAddingAnOutboxLeavesTheStateTablesAlone(t *testing.T) {
 	t.Parallel()
 
@@ -61,6 +62,7 @@ func TestAddingAnOutboxLeavesTheStateTablesAlone(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestDroppedOutboxTableIsNotRecreated(t *testing.T) {
 	t.Parallel()
 
@@ -78,6 +80,7 @@ func TestDroppedOutboxTableIsNotRecreated(t *testing.T) {
 	env.expectDelivery(t, "outbox")
 }
 
+//test:slow
 func TestDroppedStateTableHasAWayOut(t *testing.T) {
 	t.Parallel()
 
@@ -100,6 +103,7 @@ func TestDroppedStateTableHasAWayOut(t *testing.T) {
 	env.expectDelivery(t, "outbox")
 }
 
+//test:slow
 func TestCheckFindsADamagedStateTable(t *testing.T) {
 	t.Parallel()
 
@@ -116,6 +120,7 @@ func TestCheckFindsADamagedStateTable(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestGrantsThatMatchDefaultPrivilegesAreReported(t *testing.T) {
 	t.Parallel()
 
@@ -150,6 +155,7 @@ func TestGrantsThatMatchDefaultPrivilegesAreReported(t *testing.T) {
 	env.expectDelivery(t, "outbox")
 }
 
+//test:slow
 func TestUnreadableDefinitionAffectsOnlyItsOutbox(t *testing.T) {
 	t.Parallel()
 

@@ -2,6 +2,7 @@ package cli
 
 import "testing"
 
+//test:slow
 func TestSmallScreenKeepsTheHeadline(t *testing.T) {
 	const width, height = 12, 3
 

@@ -9,6 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestSetupIsSafeToRepeat(t *testing.T) {
 	t.Parallel()
 
@@ -24,6 +25,7 @@ func TestSetupIsSafeToRepeat(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestDryRunPrintsSQLThatPsqlRuns(t *testing.T) {
 	t.Parallel()
 
@@ -53,6 +55,7 @@ func TestDryRunPrintsSQLThatPsqlRuns(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestSetupChangesNothingThatDiffers(t *testing.T) {
 	t.Parallel()
 
@@ -67,6 +70,7 @@ func TestSetupChangesNothingThatDiffers(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestPlainPublicationOfTheTableIsEnough(t *testing.T) {
 	t.Parallel()
 
@@ -87,6 +91,7 @@ func TestPlainPublicationOfTheTableIsEnough(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestSlotAndPublicationCanBeReplaced(t *testing.T) {
 	t.Parallel()
 

@@ -16,6 +16,7 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
+//test:slow
 func TestPostgresKeepsItsDataAcrossRestarts(t *testing.T) {
 	opts := devstack.PostgresOptions{
 		Dir:      filepath.Join(testenv.ReachableDir(t), "postgres"),
@@ -34,6 +35,7 @@ func TestPostgresKeepsItsDataAcrossRestarts(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestPostgresRequiresAPrivatePassword(t *testing.T) {
 	server := startPostgres(t, devstack.PostgresOptions{})
 

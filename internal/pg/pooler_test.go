@@ -19,6 +19,7 @@ const ignoreStartupParameters = "ignore_startup_parameters = " +
 	"row_security, statement_timeout, lock_timeout, idle_in_transaction_session_timeout, idle_session_timeout, " +
 	"tcp_keepalives_idle, tcp_keepalives_interval, tcp_keepalives_count, synchronous_commit, replication"
 
+//test:slow
 func TestPoolerIsRejectedBeforeAnySettingChanges(t *testing.T) {
 	for name, settings := range map[string][]string{
 		"rejects parameters": {"pool_mode = transaction"},

@@ -19,6 +19,7 @@ const dropSlotSQL = "SELECT pg_drop_replication_slot('{name}')"
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
+//test:slow
 func TestEachFindingNamesItsFix(t *testing.T) {
 	tests := []struct {
 		name       string

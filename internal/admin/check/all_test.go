@@ -88,6 +88,7 @@ func createStream(t *testing.T, js jetstream.JetStream, name string, change func
 	return stream
 }
 
+//test:slow
 func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 	tests := []struct {
 		name       string

@@ -108,6 +108,7 @@ func TestPrintedGrantsSufficeWithoutPublicPrivileges(t *testing.T) {
 	expectBothRehearsalsPass(t, checkAll(t, o.As(role), unreachableNATS))
 }
 
+//test:slow
 func TestCheckReportsOnBothServers(t *testing.T) {
 	const noInbox = `authorization { users: [{user: u, password: pw, permissions: {subscribe: {deny: ["_INBOX.>"]}}}] }`
 

@@ -14,6 +14,7 @@ const stepTimeout = 10 * time.Minute
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
+//test:slow
 func TestAllProgramsDrainTheSameBacklog(t *testing.T) {
 	c := condition{workload: workload{rows: 2000, rowsPerCommit: 10, payloadBytes: 300}}
 	f := newFixture(t, newBacklogs(t), c)

@@ -29,6 +29,7 @@ func (o *outbox) expectAcceptedBy(id string) {
 	}
 }
 
+//test:slow
 func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 	t.Parallel()
 
@@ -123,6 +124,7 @@ func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestEachAcceptLeavesTheOtherDamage(t *testing.T) {
 	t.Parallel()
 
@@ -146,6 +148,7 @@ func TestEachAcceptLeavesTheOtherDamage(t *testing.T) {
 	o.waitVerdict("delivering", exitOK)
 }
 
+//test:slow
 func TestLogTellsWhatIsPublishedFromTheTable(t *testing.T) {
 	t.Parallel()
 

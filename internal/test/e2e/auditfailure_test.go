@@ -7,6 +7,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestStatusReportsAnAuditThatCannotRun(t *testing.T) {
 	t.Parallel()
 

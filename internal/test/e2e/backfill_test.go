@@ -59,6 +59,7 @@ func (o *outbox) succeed(args ...string) {
 	o.run(args...).WaitExit(0, testenv.Timeout)
 }
 
+//test:slow
 func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
 	t.Parallel()
 
@@ -91,6 +92,7 @@ func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
 	o.expectPrune(pruned{Deleted: 6})
 }
 
+//test:slow
 func TestBackfillFollowsPartialInstallations(t *testing.T) {
 	t.Parallel()
 
@@ -132,6 +134,7 @@ func TestBackfillFollowsPartialInstallations(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestBackfillIsRememberedUntilTheSlotIsCreated(t *testing.T) {
 	t.Parallel()
 
@@ -165,6 +168,8 @@ func (o *outbox) createStream() {
 
 // The subtests share a dedicated server and run in sequence, because an open transaction keeps
 // every database from creating a slot.
+//
+//test:slow
 func TestBackfillSurvivesWritersAndKills(t *testing.T) {
 	t.Parallel()
 

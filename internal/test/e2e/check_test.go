@@ -27,6 +27,7 @@ func (o *outbox) waitFinding(code string) (finding rules.Finding) {
 	return finding
 }
 
+//test:slow
 func TestCheckFollowsTheSlotThroughASwitchover(t *testing.T) {
 	t.Parallel()
 
@@ -76,6 +77,7 @@ func TestCheckFollowsTheSlotThroughASwitchover(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestWidenedColumnNeedsNoMigration(t *testing.T) {
 	t.Parallel()
 

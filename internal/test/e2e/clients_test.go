@@ -19,6 +19,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
+//test:slow
 func TestCloudEventsSDKReadsTheMessage(t *testing.T) {
 	t.Parallel()
 
@@ -75,6 +76,7 @@ func documentedHeaders(t *testing.T) map[string]bool {
 	return names
 }
 
+//test:slow
 func TestDocumentedHeadersAreTheStoredOnes(t *testing.T) {
 	t.Parallel()
 
@@ -110,6 +112,7 @@ func TestDocumentedHeadersAreTheStoredOnes(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestCheckWarnsAboutRepublishingIntoAStream(t *testing.T) {
 	t.Parallel()
 

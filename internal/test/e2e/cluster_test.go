@@ -91,6 +91,8 @@ func (c *natsCluster) changeLeadersDuringBursts() {
 
 // A former leader may remember message IDs that it never stored, so a long duplicate window is
 // tested as well as a short one.
+//
+//test:slow
 func TestLeaderChangesPreserveExactlyOnceOrder(t *testing.T) {
 	t.Parallel()
 
@@ -118,6 +120,7 @@ func TestLeaderChangesPreserveExactlyOnceOrder(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestDeliveryResumesWhenClusterRegainsMajority(t *testing.T) {
 	t.Parallel()
 

@@ -21,6 +21,8 @@ func command(tb testing.TB, name string, args ...string) {
 }
 
 // The data directory is restored from a copy that predates the stream's last event.
+//
+//test:slow
 func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 	t.Parallel()
 
@@ -53,6 +55,8 @@ func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 
 // The promoted standby has the slot, but is missing the last transactions, which were already published.
 // It reuses their LSNs for new transactions.
+//
+//test:slow
 func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
 	t.Parallel()
 
@@ -116,6 +120,8 @@ func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
 
 // The standby was cloned after the slot's restart LSN, so its copy of the slot looks intact but
 // cannot be read.
+//
+//test:slow
 func TestSlotCopiedWithoutItsWALIsRecovered(t *testing.T) {
 	t.Parallel()
 

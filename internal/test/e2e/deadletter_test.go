@@ -34,6 +34,7 @@ func (o *outbox) expectDeadLetters(ids ...string) {
 // jsonString returns a JSON string of n characters.
 func jsonString(n int) string { return `"` + strings.Repeat("x", n) + `"` }
 
+//test:slow
 func TestPoisonBecomesADeadLetter(t *testing.T) {
 	t.Parallel()
 
@@ -121,6 +122,7 @@ func TestCrashesNeverDuplicateADeadLetter(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestHaltPolicyStopsBeforeThePoisonEvent(t *testing.T) {
 	t.Parallel()
 

@@ -46,6 +46,7 @@ func expectWarning(t *testing.T, findings map[string]rules.Finding, code, fixSuf
 	}
 }
 
+//test:slow
 func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
 	t.Parallel()
 
@@ -79,6 +80,7 @@ func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
 	expectWarning(t, o.findings("setup"), "stream-batches", o.stream+flags)
 }
 
+//test:slow
 func TestSetupReplicatesWhereTheAccountAllows(t *testing.T) {
 	t.Parallel()
 	o := newOutbox(t, clusterURL(t, "", 3, hostedAccount), withMaxBytes("10MB"))
@@ -94,12 +96,14 @@ func TestSetupReplicatesWhereTheAccountAllows(t *testing.T) {
 	expectWarning(t, o.findings("setup", "--max-bytes", "50MB"), "stream-replicas", "--replicas 3")
 }
 
+//test:slow
 func TestSmallClusterGetsOneReplicaAndWarning(t *testing.T) {
 	t.Parallel()
 	o := newOutbox(t, clusterURL(t, "", 2, ""))
 	expectWarning(t, o.findings("check"), "stream-replicas", "--replicas 3")
 }
 
+//test:slow
 func TestCheckWarnsOnlyAboutUnreplicatedWorkQueues(t *testing.T) {
 	t.Parallel()
 

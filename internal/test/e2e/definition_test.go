@@ -80,6 +80,7 @@ func expectContains(tb testing.TB, text string, wanted ...string) {
 	}
 }
 
+//test:slow
 func TestOnCallCommandsNeedOnlyTheURLs(t *testing.T) {
 	t.Parallel()
 
@@ -136,6 +137,7 @@ func TestOnCallCommandsNeedOnlyTheURLs(t *testing.T) {
 	o.expectValue("1", "SELECT count(*)::text FROM pg_replication_slots WHERE database = current_database() AND NOT temporary")
 }
 
+//test:slow
 func TestDifferingFlagIsRefusedWithBothValues(t *testing.T) {
 	t.Parallel()
 
@@ -163,6 +165,7 @@ func TestDifferingFlagIsRefusedWithBothValues(t *testing.T) {
 	o.expectBare("verify", "--table", "outbox", "--format", "payload", "--columns", "event_id=event_id", "--payload-type", "text")
 }
 
+//test:slow
 func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
 	t.Parallel()
 
@@ -205,6 +208,7 @@ func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestSubjectChangesExactlyOnceUnderLoad(t *testing.T) {
 	t.Parallel()
 
@@ -245,6 +249,7 @@ func TestSubjectChangesExactlyOnceUnderLoad(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestUpdateRefusesWhatWouldBeAnotherOutbox(t *testing.T) {
 	t.Parallel()
 
@@ -273,6 +278,7 @@ func TestUpdateRefusesWhatWouldBeAnotherOutbox(t *testing.T) {
 	o.expectBare("check", "--subject", o.stream+".all", "--format", "payload")
 }
 
+//test:slow
 func TestAdministratorsObjectsAreAdopted(t *testing.T) {
 	t.Parallel()
 
@@ -300,6 +306,7 @@ func TestAdministratorsObjectsAreAdopted(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestPlantedSchemaRunsNoCode(t *testing.T) {
 	t.Parallel()
 

@@ -24,6 +24,7 @@ func (o *outbox) deleteRowsAndIdle() {
 	o.exec("UPDATE outbox_cdc.outbox_receipt SET event_ids = '{}', positions = ''")
 }
 
+//test:slow
 func TestCertainInterruptionsAreIncidentsIfRowsAreDeleted(t *testing.T) {
 	t.Parallel()
 
@@ -63,6 +64,8 @@ func TestCertainInterruptionsAreIncidentsIfRowsAreDeleted(t *testing.T) {
 }
 
 // The leader has not stopped cleanly, so only the switch point shows that the slot is a new one.
+//
+//test:slow
 func TestSlotRecreatedAfterAFailoverIsAnIncident(t *testing.T) {
 	t.Parallel()
 
@@ -83,6 +86,7 @@ func TestSlotRecreatedAfterAFailoverIsAnIncident(t *testing.T) {
 	p.waitVerdict("incident", exitOperator)
 }
 
+//test:slow
 func TestCrashesAndOutagesAreNoIncidentIfRowsAreDeleted(t *testing.T) {
 	t.Parallel()
 

@@ -7,6 +7,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestStatusWithoutPrivilegesDoesNotBlameTheLeader(t *testing.T) {
 	t.Parallel()
 
@@ -28,6 +29,7 @@ func TestStatusWithoutPrivilegesDoesNotBlameTheLeader(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestCheckRepeatsTheLeadersLastFailure(t *testing.T) {
 	t.Parallel()
 
@@ -48,6 +50,7 @@ func TestCheckRepeatsTheLeadersLastFailure(t *testing.T) {
 	o.run("check").WaitExit(exitOK, 2*testenv.Timeout)
 }
 
+//test:slow
 func TestMovingDefaultPartitionRowsPublishesNothing(t *testing.T) {
 	t.Parallel()
 
@@ -78,6 +81,7 @@ func TestMovingDefaultPartitionRowsPublishesNothing(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestHintForInvalidHeadersLeadsToDelivery(t *testing.T) {
 	t.Parallel()
 

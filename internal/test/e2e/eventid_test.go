@@ -46,6 +46,7 @@ func (o *outbox) expectSerialIDs(ids ...int) {
 	}
 }
 
+//test:slow
 func TestEventsArriveAfterRestartIdentity(t *testing.T) {
 	t.Parallel()
 
@@ -59,6 +60,7 @@ func TestEventsArriveAfterRestartIdentity(t *testing.T) {
 	o.expectSerialIDs(1, 2, 3, 1, 2, 3, 4)
 }
 
+//test:slow
 func TestEventsOfARecreatedDatabaseArrive(t *testing.T) {
 	t.Parallel()
 
@@ -79,6 +81,7 @@ func TestEventsOfARecreatedDatabaseArrive(t *testing.T) {
 	o.expectSerialIDs(1, 2, 3, 4, 5, 1, 2, 3, 4, 5, 6, 7)
 }
 
+//test:slow
 func TestForwardingRequiresAUniqueEventID(t *testing.T) {
 	t.Parallel()
 

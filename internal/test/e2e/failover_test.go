@@ -290,6 +290,8 @@ func (o *outbox) acceptOrphans(ids []string) {
 // The servers swap roles under load while the forwarders keep running. Rounds alternate between a
 // clean switchover and a crash with replication lag. On PostgreSQL 17 and later the slot fails
 // over; on older versions the forwarders recreate it.
+//
+//test:slow
 func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 	t.Parallel()
 
@@ -368,6 +370,7 @@ func waitUntilNoneStreams(tb testing.TB, forwarders []*forwarder) {
 	})
 }
 
+//test:slow
 func TestObservingDrillRemovesOrNamesItsSlots(t *testing.T) {
 	t.Parallel()
 

@@ -204,6 +204,7 @@ func (s *system) inject(l *load, faults ...fault) {
 	s.tb.Logf("%s: %.1f s", strings.Join(names, ", "), time.Since(began).Seconds())
 }
 
+//test:slow
 func TestNoFaultLosesDuplicatesOrReordersEvents(t *testing.T) {
 	t.Parallel()
 
@@ -227,6 +228,8 @@ func TestNoFaultLosesDuplicatesOrReordersEvents(t *testing.T) {
 
 // This covers the other publishing modes, and a shared stream, where only deduplication by message
 // ID rejects late duplicates.
+//
+//test:slow
 func TestOtherStreamConfigurationsSurviveFaults(t *testing.T) {
 	t.Parallel()
 

@@ -6,6 +6,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestSetupNeverAssumesAnExistingSlotWasIdle(t *testing.T) {
 	t.Parallel()
 

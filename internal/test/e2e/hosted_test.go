@@ -46,12 +46,14 @@ func (o *outbox) addFilteredConsumers(names ...string) {
 	}
 }
 
+//test:slow
 func TestHostedAccountCanRunADrill(t *testing.T) {
 	t.Parallel()
 	o := newHostedOutbox(t, "10MB")
 	o.run("drill", "--duration", "1s").WaitExit(0, 6*testenv.Timeout)
 }
 
+//test:slow
 func TestHostedAccountReportsAFullyReservedQuota(t *testing.T) {
 	t.Parallel()
 	o := newHostedOutbox(t, "100MiB")
@@ -60,6 +62,7 @@ func TestHostedAccountReportsAFullyReservedQuota(t *testing.T) {
 	expectError(t, o.run("drill"), exitOperator, "allows 0 bytes", "nats account info")
 }
 
+//test:slow
 func TestHostedAccountWarnsAboutFilteredConsumers(t *testing.T) {
 	t.Parallel()
 	o := newHostedOutbox(t, "100KB")
@@ -75,6 +78,7 @@ func TestHostedAccountWarnsAboutFilteredConsumers(t *testing.T) {
 	expectWarning(t, findings, "stream-maybe-dropped", "--max-bytes BYTES")
 }
 
+//test:slow
 func TestHostedAccountRecoversWithoutASpareConsumer(t *testing.T) {
 	t.Parallel()
 	o := newHostedOutbox(t, "10MB")
@@ -97,6 +101,7 @@ func TestHostedAccountRecoversWithoutASpareConsumer(t *testing.T) {
 	o.run("verify").WaitExit(0, testenv.Timeout)
 }
 
+//test:slow
 func TestHostedAccountNamesItsConnectionLimit(t *testing.T) {
 	t.Parallel()
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -110,6 +115,7 @@ func TestHostedAccountNamesItsConnectionLimit(t *testing.T) {
 	o.start().WaitLine("connections exceeded", testenv.Timeout)
 }
 
+//test:slow
 func TestHintForTLSFirstServerWorks(t *testing.T) {
 	t.Parallel()
 	write := func(content []byte) string {

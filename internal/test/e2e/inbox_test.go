@@ -19,6 +19,8 @@ import (
 
 // A replicated consumer can end a response before it has sent the messages. If any were dropped,
 // they would be redelivered only after the ack wait, long after this test has timed out.
+//
+//test:slow
 func TestInboxDropsNothingFromAReplicatedConsumer(t *testing.T) {
 	t.Parallel()
 

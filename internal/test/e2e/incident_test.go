@@ -80,6 +80,7 @@ func (p *pair) failOverLagging(lag func()) {
 	p.promote()
 }
 
+//test:slow
 func TestOrphansAreAnIncidentAndHideNoRow(t *testing.T) {
 	t.Parallel()
 
@@ -144,6 +145,8 @@ func TestOrphansAreAnIncidentAndHideNoRow(t *testing.T) {
 }
 
 // A leader whose receipt is delayed must not store it on the new primary, which does not have the rows.
+//
+//test:slow
 func TestLateReceiptCannotCoverReissuedIDs(t *testing.T) {
 	t.Parallel()
 
@@ -171,6 +174,7 @@ func TestLateReceiptCannotCoverReissuedIDs(t *testing.T) {
 	p.expectIncident(f, "orphaned", orphans)
 }
 
+//test:slow
 func TestLostEventsAreAnIncidentUntilAccepted(t *testing.T) {
 	t.Parallel()
 
@@ -233,6 +237,7 @@ func TestLostEventsAreAnIncidentUntilAccepted(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestRefillMissesOnlyRowsThatWereNotPruned(t *testing.T) {
 	t.Parallel()
 
@@ -254,6 +259,7 @@ func TestRefillMissesOnlyRowsThatWereNotPruned(t *testing.T) {
 	o.expectIncident(f, "lost", deleted)
 }
 
+//test:slow
 func TestAcceptNeverGivesUpOwedOrUnseenRows(t *testing.T) {
 	t.Parallel()
 

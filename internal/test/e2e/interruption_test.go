@@ -11,6 +11,7 @@ func skipByDroppingSlot(o *outbox) {
 	o.dropSlot()
 }
 
+//test:slow
 func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
 	t.Parallel()
 
@@ -66,6 +67,7 @@ func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestBacklogOfADroppedTableArrivesFirst(t *testing.T) {
 	t.Parallel()
 
@@ -98,6 +100,7 @@ func TestRunningLeaderKeepsOrderAcrossPublicationChange(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestOtherGapsWaitEvenForANewSlot(t *testing.T) {
 	t.Parallel()
 

@@ -35,6 +35,7 @@ func withKeywordNames(o *outbox) {
 	o.flags = append(o.flags, "--publication", "all")
 }
 
+//test:slow
 func TestEveryCommandQuotesKeywords(t *testing.T) {
 	t.Parallel()
 
@@ -93,6 +94,7 @@ func TestEveryCommandQuotesKeywords(t *testing.T) {
 	o.expectValue("t", `SELECT to_regclass('"user"."end"') IS NULL`)
 }
 
+//test:slow
 func TestSuggestedFixesQuoteKeywords(t *testing.T) {
 	t.Parallel()
 

@@ -42,6 +42,7 @@ func (o *outbox) startStandby(args ...string) *forwarder {
 	return f
 }
 
+//test:slow
 func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
 	t.Parallel()
 
@@ -172,6 +173,8 @@ func TestStandbyReplacesOnlyADeadLeader(t *testing.T) {
 
 // After a network partition, PostgreSQL still considers the old connection alive. The forwarder
 // must regain the slot over a new connection.
+//
+//test:slow
 func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 	t.Parallel()
 
@@ -194,6 +197,7 @@ func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 	f.expectQuietLog()
 }
 
+//test:slow
 func TestFrozenLeaderResumesWithoutDuplicates(t *testing.T) {
 	t.Parallel()
 

@@ -45,6 +45,7 @@ func (o *outbox) waitNoticed(change func()) {
 	o.expectValue("true", fmt.Sprintf("SELECT (count(*) > %s)::text FROM outbox_cdc.outbox_receipt", before))
 }
 
+//test:slow
 func TestLostTailIsRepublishedOnceInOrder(t *testing.T) {
 	t.Parallel()
 
@@ -90,6 +91,7 @@ func TestLostTailIsRepublishedOnceInOrder(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestForeignMessagesDoNotHideALostTail(t *testing.T) {
 	t.Parallel()
 
@@ -141,6 +143,8 @@ func TestRepublishedTailSurvivesASecondLoss(t *testing.T) {
 }
 
 // The forwarder's connection survives, and the restart usually falls between two stream checks.
+//
+//test:slow
 func TestTailLostOnAnotherServerIsRepublished(t *testing.T) {
 	t.Parallel()
 
@@ -165,6 +169,7 @@ func TestTailLostOnAnotherServerIsRepublished(t *testing.T) {
 	o.expectRestored()
 }
 
+//test:slow
 func TestRestartsDoNotBringBackRemovedMessages(t *testing.T) {
 	t.Parallel()
 

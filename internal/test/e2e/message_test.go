@@ -156,6 +156,7 @@ const insertPayloadSQL = `
 	INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
 	VALUES ('order', 'a', 'placed', %s)`
 
+//test:slow
 func TestPayloadBytesArePreserved(t *testing.T) {
 	t.Parallel()
 
@@ -224,6 +225,7 @@ var applicationSettings = map[string]string{
 	"idle_session_timeout":                "100ms",
 }
 
+//test:slow
 func TestDatabaseSettingsDoNotAffectDelivery(t *testing.T) {
 	t.Parallel()
 
@@ -290,6 +292,7 @@ func TestDatabaseSettingsDoNotAffectDelivery(t *testing.T) {
 	f.expectQuietLog()
 }
 
+//test:slow
 func TestOtherEncodingsAreConvertedToUTF8(t *testing.T) {
 	t.Parallel()
 
@@ -328,6 +331,8 @@ func TestOtherEncodingsAreConvertedToUTF8(t *testing.T) {
 }
 
 // The events are at the limits of what package outbox accepts. None may be treated as poison.
+//
+//test:slow
 func TestEventsAcceptedByAppendArePublished(t *testing.T) {
 	t.Parallel()
 

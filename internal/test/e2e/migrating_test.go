@@ -52,6 +52,7 @@ func (r *runbook) keepExports() {
 	}
 }
 
+//test:slow
 func TestRunbooksForPollerAndUninstallingWork(t *testing.T) {
 	t.Parallel()
 
@@ -123,6 +124,7 @@ const (
 	insertDebeziumRowSQL = `INSERT INTO outboxevent DEFAULT VALUES RETURNING id::text`
 )
 
+//test:slow
 func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
 	t.Parallel()
 

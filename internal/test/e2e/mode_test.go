@@ -37,6 +37,8 @@ func (o *outbox) expectMode(want sink.Mode) {
 
 // Poison events and repeated IDs must not interrupt batches: nothing is sent twice, and the dead
 // letters share a few transactions. Another subscriber's replies must not disturb them either.
+//
+//test:slow
 func TestBatchesSpanPoisonAndRepeatedIDs(t *testing.T) {
 	t.Parallel()
 
@@ -76,6 +78,8 @@ func TestBatchesSpanPoisonAndRepeatedIDs(t *testing.T) {
 }
 
 // Another publisher has used some of the message IDs, so only the stream knows the duplicates.
+//
+//test:slow
 func TestDuplicatesOfAnotherPublisherGetReceipts(t *testing.T) {
 	t.Parallel()
 

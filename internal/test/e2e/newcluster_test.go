@@ -38,6 +38,7 @@ func (o *outbox) upgradeAndDeliver(aggregate string, n int) {
 	f.stop()
 }
 
+//test:slow
 func TestRefillAfterUpgradesIsInOrder(t *testing.T) {
 	t.Parallel()
 
@@ -59,6 +60,7 @@ func TestRefillAfterUpgradesIsInOrder(t *testing.T) {
 	o.succeed("verify")
 }
 
+//test:slow
 func TestRollbackAcrossAnUpgradeIsInOrder(t *testing.T) {
 	t.Parallel()
 
@@ -80,6 +82,8 @@ func TestRollbackAcrossAnUpgradeIsInOrder(t *testing.T) {
 }
 
 // Logical replication leaves the sequences at their start, and copies the other cluster's transaction IDs.
+//
+//test:slow
 func TestUpgradeNeedsNoSequencesOfTheStateSchema(t *testing.T) {
 	t.Parallel()
 

@@ -98,6 +98,7 @@ var misconfigurations = map[string]struct {
 	},
 }
 
+//test:slow
 func TestMisconfiguredStartExitsWith3AndAHint(t *testing.T) {
 	t.Parallel()
 
@@ -123,6 +124,8 @@ func TestMisconfiguredStartExitsWith3AndAHint(t *testing.T) {
 }
 
 // A forwarder that has already streamed does not exit. It is not ready until the cause is fixed.
+//
+//test:slow
 func TestRunningForwarderWaitsForOperatorAction(t *testing.T) {
 	t.Parallel()
 

@@ -9,6 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestWrongDatabaseNeverGetsASlot(t *testing.T) {
 	t.Parallel()
 
@@ -68,6 +69,8 @@ func TestWrongDatabaseNeverGetsASlot(t *testing.T) {
 }
 
 // Each case replaces the database with one that is behind the stream, and whose WAL is not.
+//
+//test:slow
 func TestRestoredDatabaseDeliversReissuedIDs(t *testing.T) {
 	t.Parallel()
 
@@ -140,6 +143,7 @@ func TestRestoredDatabaseDeliversReissuedIDs(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestEarlierInstallationHidesNoBackfill(t *testing.T) {
 	t.Parallel()
 

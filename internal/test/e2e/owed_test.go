@@ -9,6 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestRecoveryFitsTheWALLimitThatLostTheSlot(t *testing.T) {
 	t.Parallel()
 
@@ -71,6 +72,8 @@ func TestKilledLeadersPublishOwedEventsOnce(t *testing.T) {
 }
 
 // The standby has the request, but not the position at which the leader has published its events.
+//
+//test:slow
 func TestFailoverWhileOwedPublishesNothingTwice(t *testing.T) {
 	t.Parallel()
 
@@ -100,6 +103,7 @@ func TestFailoverWhileOwedPublishesNothingTwice(t *testing.T) {
 	expectIDs(t, p.publishedIDs(), slices.Concat(p.rows(), replayed))
 }
 
+//test:slow
 func TestOwedEventsHoldNoLockUnderBackpressure(t *testing.T) {
 	t.Parallel()
 

@@ -139,6 +139,7 @@ func newOrderService(t *testing.T, opts devstack.PostgresOptions) *outbox {
 	})
 }
 
+//test:slow
 func TestPageExplainsEachState(t *testing.T) {
 	t.Parallel()
 
@@ -191,6 +192,7 @@ func TestPageExplainsEachState(t *testing.T) {
 	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events are waiting, done in about \d+`, "retrying")
 }
 
+//test:slow
 func TestPageExplainsAStallAndAnIncident(t *testing.T) {
 	t.Parallel()
 
@@ -211,6 +213,7 @@ func TestPageExplainsAStallAndAnIncident(t *testing.T) {
 	f.expectPage("incident", http.StatusOK, "Events have been lost or orphaned", "accept incidents --yes")
 }
 
+//test:slow
 func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {
 	t.Parallel()
 

@@ -180,6 +180,7 @@ func TestAllKindsOfTransactionsArriveInCommitOrder(t *testing.T) {
 	o.waitConfirmed()
 }
 
+//test:slow
 func TestHugeTransactionIsNeverHeldInMemory(t *testing.T) {
 	t.Parallel()
 
@@ -216,6 +217,8 @@ func TestHugeTransactionIsNeverHeldInMemory(t *testing.T) {
 
 // After a crash the slot redelivers events that the stream has already evicted. Republishing them
 // would evict newer ones.
+//
+//test:slow
 func TestRestartDoesNotEvictNewerMessages(t *testing.T) {
 	t.Parallel()
 
@@ -247,6 +250,8 @@ func TestRestartDoesNotEvictNewerMessages(t *testing.T) {
 }
 
 // CloudEvents requires a type, so this event would be poison if it were not already stored.
+//
+//test:slow
 func TestStoredEventIsRecognizedAfterAFormatChange(t *testing.T) {
 	t.Parallel()
 
@@ -263,6 +268,8 @@ func TestStoredEventIsRecognizedAfterAFormatChange(t *testing.T) {
 }
 
 // No process streams from the slot during the outage, so the WAL of other tables would accumulate.
+//
+//test:slow
 func TestIdleSlotReleasesWALWhileNATSIsUnreachable(t *testing.T) {
 	t.Parallel()
 

@@ -18,6 +18,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestPowerFailuresLoseDuplicateAndReorderNothing(t *testing.T) {
 	t.Parallel()
 

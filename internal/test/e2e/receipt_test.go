@@ -9,6 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
 	t.Parallel()
 
@@ -56,6 +57,7 @@ func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestUnreachableSynchronousStandbyBlocksNothing(t *testing.T) {
 	t.Parallel()
 
@@ -86,6 +88,7 @@ func TestUnreachableSynchronousStandbyBlocksNothing(t *testing.T) {
 	o.expectValue("0", "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
 }
 
+//test:slow
 func TestStatusShowsWhyTheLeaderStopped(t *testing.T) {
 	t.Parallel()
 

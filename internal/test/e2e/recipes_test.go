@@ -26,6 +26,7 @@ func newRecipeOutbox(t *testing.T, natsURL string) *outbox {
 	})
 }
 
+//test:slow
 func TestRecipeForParallelConsumersKeepsOrder(t *testing.T) {
 	t.Parallel()
 
@@ -116,6 +117,7 @@ func (o *outbox) handleWithRedelivery(name string) (handled []testenv.Message) {
 	return handled
 }
 
+//test:slow
 func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
 	t.Parallel()
 
@@ -161,6 +163,7 @@ func (o *outbox) expectSubjects(want ...string) {
 	}
 }
 
+//test:slow
 func TestRecipeForTenantsSeparatesTheirEvents(t *testing.T) {
 	t.Parallel()
 
@@ -200,6 +203,7 @@ func (o *outbox) expectCheckViolation(sql string) {
 	}
 }
 
+//test:slow
 func TestRecipeForOversizedPayloadsDeliversThem(t *testing.T) {
 	t.Parallel()
 
@@ -259,6 +263,7 @@ func (o *outbox) expectBillingReceivesAll() {
 	}
 }
 
+//test:slow
 func TestRecipeForChangingTheSubjectLosesNothing(t *testing.T) {
 	t.Parallel()
 
@@ -288,6 +293,7 @@ func TestRecipeForChangingTheSubjectLosesNothing(t *testing.T) {
 	o.expectBare("verify")
 }
 
+//test:slow
 func TestRecipeForPausingHoldsEventsBack(t *testing.T) {
 	t.Parallel()
 

@@ -89,6 +89,7 @@ func TestRecoverPublishesMissingEvents(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestKilledRecoverLosesAndDuplicatesNothing(t *testing.T) {
 	t.Parallel()
 
@@ -150,6 +151,7 @@ func killRecoverUnderLoad(t *testing.T, recoverFlag string) {
 	o.expectValue("true", fmt.Sprintf(selectFailover, o.slot))
 }
 
+//test:slow
 func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
 	t.Parallel()
 
@@ -168,6 +170,8 @@ func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
 
 // With no forwarder running, PostgreSQL 18 invalidates the slot for being idle, and older versions
 // for retaining too much WAL.
+//
+//test:slow
 func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	t.Parallel()
 
@@ -205,6 +209,7 @@ func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestStartRecoverLeavesAHealthyOutboxAlone(t *testing.T) {
 	t.Parallel()
 
@@ -231,6 +236,7 @@ func TestStartRecoverLeavesAHealthyOutboxAlone(t *testing.T) {
 	o.expectStored(o.rows()[3:]...)
 }
 
+//test:slow
 func TestUpdatedRowsDoNotMisleadRecover(t *testing.T) {
 	t.Parallel()
 
@@ -247,6 +253,7 @@ func TestUpdatedRowsDoNotMisleadRecover(t *testing.T) {
 	o.expectStored(o.rows()[1:]...)
 }
 
+//test:slow
 func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
 	t.Parallel()
 
@@ -275,6 +282,8 @@ func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
 }
 
 // PostgreSQL reports a missing plugin with the same SQLSTATE as missing WAL.
+//
+//test:slow
 func TestRecoverKeepsASlotWhosePluginIsMissing(t *testing.T) {
 	t.Parallel()
 

@@ -25,6 +25,7 @@ func (o *outbox) expectBackfill() {
 	o.succeed("verify")
 }
 
+//test:slow
 func TestBackfillOutlastsAnEarlierDuplicateWindow(t *testing.T) {
 	t.Parallel()
 
@@ -75,6 +76,7 @@ func TestBackfillOutlastsAnEarlierDuplicateWindow(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestBackfillRepeatsOnlyRemovedMessages(t *testing.T) {
 	t.Parallel()
 
@@ -92,6 +94,7 @@ func TestBackfillRepeatsOnlyRemovedMessages(t *testing.T) {
 	o.succeed("verify")
 }
 
+//test:slow
 func TestEarlierSerialIDsHideNoDeferredBackfill(t *testing.T) {
 	t.Parallel()
 
@@ -112,6 +115,8 @@ func TestEarlierSerialIDsHideNoDeferredBackfill(t *testing.T) {
 }
 
 // The receipts are written by the next leader, from the messages, and then have to restore them.
+//
+//test:slow
 func TestBackfillKeepsItsIDsThroughTakeoverAndRollback(t *testing.T) {
 	t.Parallel()
 
@@ -138,6 +143,7 @@ func TestBackfillKeepsItsIDsThroughTakeoverAndRollback(t *testing.T) {
 	o.expectBackfill()
 }
 
+//test:slow
 func TestRecoveryAfterLostSlotKeepsMessageIDs(t *testing.T) {
 	t.Parallel()
 

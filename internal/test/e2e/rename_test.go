@@ -27,6 +27,7 @@ func (o *outbox) followRenameHint() {
 	o.expectBare(strings.Fields(command)...)
 }
 
+//test:slow
 func TestUpdateFollowsARenameWithABacklog(t *testing.T) {
 	t.Parallel()
 
@@ -79,6 +80,7 @@ func TestUpdateFollowsARenameWithABacklog(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestUpdateTellsARenameFromAReplacement(t *testing.T) {
 	t.Parallel()
 
@@ -101,6 +103,7 @@ func TestUpdateTellsARenameFromAReplacement(t *testing.T) {
 	expectError(t, o.run("setup", "--update", "--columns", "event_id=uid"), exitUsage, "cannot be changed", "another outbox")
 }
 
+//test:slow
 func TestDeadLetterIsRetriedAfterARename(t *testing.T) {
 	t.Parallel()
 
@@ -121,6 +124,7 @@ func TestDeadLetterIsRetriedAfterARename(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestSwappedTableIsPublishedByItsHint(t *testing.T) {
 	t.Parallel()
 
@@ -141,6 +145,7 @@ func TestSwappedTableIsPublishedByItsHint(t *testing.T) {
 	o.expectStored(append(want, o.rows()...)...)
 }
 
+//test:slow
 func TestOnlyTheColumnsFoundBySetupAreUsed(t *testing.T) {
 	t.Parallel()
 

@@ -24,6 +24,7 @@ func (o *outbox) republished(reason string) (ids []string) {
 // replayed is the JSON output of replay.
 type replayed struct{ Selected, Queued int }
 
+//test:slow
 func TestReplayRepublishesSelectedEventsInOrder(t *testing.T) {
 	t.Parallel()
 
@@ -97,6 +98,7 @@ func (o *outbox) expectListedDeadLetters(want ...string) {
 	}
 }
 
+//test:slow
 func TestDeadLettersAreListedRetriedAndDiscarded(t *testing.T) {
 	t.Parallel()
 

@@ -24,6 +24,7 @@ func requireLogin(t *testing.T, cluster *testenv.Cluster, rule string) {
 	cluster.Reload(t)
 }
 
+//test:slow
 func TestRotatedPasswordIsReadFromThePasswordFile(t *testing.T) {
 	t.Parallel()
 

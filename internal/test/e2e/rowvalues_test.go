@@ -61,6 +61,7 @@ func binaryHasRaceDetector(tb testing.TB) bool {
 	return slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
 }
 
+//test:slow
 func TestHugeRowsFitTheShippedMemoryLimit(t *testing.T) {
 	t.Parallel()
 
@@ -96,6 +97,7 @@ func TestHugeRowsFitTheShippedMemoryLimit(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 	t.Parallel()
 
@@ -121,6 +123,7 @@ func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestRowValuesCannotControlTheTerminal(t *testing.T) {
 	t.Parallel()
 
@@ -141,6 +144,7 @@ func TestRowValuesCannotControlTheTerminal(t *testing.T) {
 	o.expectOutput(`\u009b2J`, "status")
 }
 
+//test:slow
 func TestVerifyHandlesEncodedAndNullIDs(t *testing.T) {
 	t.Parallel()
 
@@ -154,6 +158,7 @@ func TestVerifyHandlesEncodedAndNullIDs(t *testing.T) {
 	o.expectOutput(`"in_stream": 3`, "verify", "--json")
 }
 
+//test:slow
 func TestInvalidHeaderNameIsPoisonOverTLS(t *testing.T) {
 	t.Parallel()
 

@@ -117,6 +117,7 @@ func (r *runbook) next(env ...string) {
 	r.begin(env...).WaitExit(0, 4*testenv.Timeout)
 }
 
+//test:slow
 func TestRunbooksForASingleServerWork(t *testing.T) {
 	t.Parallel()
 
@@ -157,6 +158,7 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestRunbooksForPromotionsWork(t *testing.T) {
 	t.Parallel()
 
@@ -183,6 +185,7 @@ func TestRunbooksForPromotionsWork(t *testing.T) {
 	p.expectAll()
 }
 
+//test:slow
 func TestRunbookRecoversAfterARestore(t *testing.T) {
 	t.Parallel()
 
@@ -211,6 +214,7 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 	o.expectStored(append(before, o.rows()[3:]...)...)
 }
 
+//test:slow
 func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
 	t.Parallel()
 
@@ -247,6 +251,7 @@ func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestRecipeForPartitionsWorks(t *testing.T) {
 	t.Parallel()
 
@@ -270,6 +275,7 @@ func TestRecipeForPartitionsWorks(t *testing.T) {
 	o.expectValue("3 rows, t", "SELECT format('%s rows, %s', count(*), to_regclass('ended') IS NULL) FROM outbox")
 }
 
+//test:slow
 func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 	t.Parallel()
 

@@ -22,6 +22,8 @@ func (o *outbox) waitAuditCursor(f *forwarder) *forwarder {
 }
 
 // The largest internal pages have 10,000 events, or 1,000 receipts.
+//
+//test:slow
 func TestAuditPruneAndLostSlotRaiseNoIncident(t *testing.T) {
 	t.Parallel()
 
@@ -82,6 +84,8 @@ func TestAuditPruneAndLostSlotRaiseNoIncident(t *testing.T) {
 }
 
 // A partition is detached until its receipts have been deleted, and then attached again.
+//
+//test:slow
 func TestRestartReportsAReattachedPartition(t *testing.T) {
 	t.Parallel()
 

@@ -47,6 +47,7 @@ func installCertificate(t *testing.T, cluster *testenv.Cluster) []byte {
 	return cert
 }
 
+//test:slow
 func TestCertificatesAreVerifiedOnEveryConnection(t *testing.T) {
 	t.Parallel()
 
@@ -132,6 +133,7 @@ func expectNoSecret(tb testing.TB, where, text string) {
 	}
 }
 
+//test:slow
 func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	t.Parallel()
 
@@ -192,6 +194,7 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestCommandsRejectAConnectionPooler(t *testing.T) {
 	t.Parallel()
 
@@ -231,6 +234,8 @@ func (o *outbox) requireCertificate(t *testing.T, cluster *testenv.Cluster) stri
 }
 
 // The role that setup --dry-run prints has every privilege that the forwarder needs.
+//
+//test:slow
 func TestPrintedRoleSufficesWithAClientCertificate(t *testing.T) {
 	t.Parallel()
 
@@ -272,6 +277,7 @@ func TestPrintedRoleSufficesWithAClientCertificate(t *testing.T) {
 	f.waitReady()
 }
 
+//test:slow
 func TestRowLevelSecurityNeverHidesRowsSilently(t *testing.T) {
 	t.Parallel()
 

@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestDefaultOutboxNeverDependsOnTheOthers(t *testing.T) {
 	t.Parallel()
 
@@ -42,6 +43,7 @@ func TestDefaultOutboxNeverDependsOnTheOthers(t *testing.T) {
 	refunds.expectSubjects("refunds.order.placed")
 }
 
+//test:slow
 func TestHelpAfterAnIDChangesNothing(t *testing.T) {
 	t.Parallel()
 

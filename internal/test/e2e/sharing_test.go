@@ -32,6 +32,7 @@ func TestPruneNeedsProofFromEveryOutbox(t *testing.T) {
 	first.expectPrune(pruned{Deleted: 4})
 }
 
+//test:slow
 func TestPruneNeedsProofFromOutboxesOfPartitions(t *testing.T) {
 	t.Parallel()
 
@@ -52,6 +53,7 @@ func TestPruneNeedsProofFromOutboxesOfPartitions(t *testing.T) {
 	whole.expectPrune(pruned{Deleted: 3, Kept: 2})
 }
 
+//test:slow
 func TestPruneNamesAMissingReplicaIdentity(t *testing.T) {
 	t.Parallel()
 
@@ -62,6 +64,7 @@ func TestPruneNamesAMissingReplicaIdentity(t *testing.T) {
 	expectError(t, o.run("prune", "--retention", "1ms"), exitOperator, "replica identity", "REPLICA IDENTITY FULL")
 }
 
+//test:slow
 func TestSecondOutboxLeavesTheFirstAlone(t *testing.T) {
 	t.Parallel()
 
@@ -84,6 +87,7 @@ func TestSecondOutboxLeavesTheFirstAlone(t *testing.T) {
 	f.expectQuietLog()
 }
 
+//test:slow
 func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
 	t.Parallel()
 
@@ -109,6 +113,7 @@ func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
 	expectError(t, o.unnamed().runBare("status"), exitFailed, "no forwarder", "start --slot "+o.slot+"$")
 }
 
+//test:slow
 func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
 	t.Parallel()
 
@@ -153,6 +158,7 @@ func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
 	t.Parallel()
 
@@ -188,6 +194,7 @@ func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
 	expectContains(t, p.Stderr(), "could not be checked")
 }
 
+//test:slow
 func TestPruneRunsNoCodeOfAnotherStateSchema(t *testing.T) {
 	t.Parallel()
 

@@ -53,6 +53,7 @@ func (o *outbox) expectStates(want []string, args ...string) []shownEvent {
 	return events
 }
 
+//test:slow
 func TestShowFollowsEventsThroughEachState(t *testing.T) {
 	t.Parallel()
 
@@ -112,6 +113,7 @@ func TestShowFollowsEventsThroughEachState(t *testing.T) {
 	expectError(t, o.run("show"), exitUsage, "either", "--help")
 }
 
+//test:slow
 func TestShowTellsWhichConsumersHaveAcknowledged(t *testing.T) {
 	t.Parallel()
 
@@ -152,6 +154,7 @@ func TestShowTellsWhichConsumersHaveAcknowledged(t *testing.T) {
 	o.expectStates([]string{"delivered", "delivered"}, "--aggregate", "order/42")
 }
 
+//test:slow
 func TestShowTellsRemovedMessagesFromConsumedOnes(t *testing.T) {
 	t.Parallel()
 
@@ -198,6 +201,7 @@ func TestShowTellsRemovedMessagesFromConsumedOnes(t *testing.T) {
 	o.succeed("verify")
 }
 
+//test:slow
 func TestShowDistinguishesRowsWithTheSameID(t *testing.T) {
 	t.Parallel()
 
@@ -218,6 +222,7 @@ func TestShowDistinguishesRowsWithTheSameID(t *testing.T) {
 	o.expectStates([]string{"waiting"}, "--event-id", "1")
 }
 
+//test:slow
 func TestShowTakesNoAsynchronousCommitForAGap(t *testing.T) {
 	t.Parallel()
 
@@ -230,6 +235,7 @@ func TestShowTakesNoAsynchronousCommitForAGap(t *testing.T) {
 	o.expectStates([]string{"waiting"}, "--aggregate", "order/42")
 }
 
+//test:slow
 func TestShowFindsAWaitingEventWithoutARow(t *testing.T) {
 	t.Parallel()
 
@@ -241,6 +247,7 @@ func TestShowFindsAWaitingEventWithoutARow(t *testing.T) {
 	o.expectStates([]string{"waiting"}, "--event-id", id)
 }
 
+//test:slow
 func TestShowCreditsNoConsumerWithARemovedMessage(t *testing.T) {
 	t.Parallel()
 
@@ -275,6 +282,7 @@ func (o *outbox) runHint(args ...string) string {
 	return hinted.Stdout()
 }
 
+//test:slow
 func TestMistakenEventIDGetsAWorkingHint(t *testing.T) {
 	t.Parallel()
 
@@ -294,6 +302,7 @@ func TestMistakenEventIDGetsAWorkingHint(t *testing.T) {
 	o.waitStored(1)
 }
 
+//test:slow
 func TestShowWithoutNATSPrintsWhatPostgreSQLKnows(t *testing.T) {
 	t.Parallel()
 

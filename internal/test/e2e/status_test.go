@@ -37,6 +37,7 @@ func (o *outbox) waitStatus(verdict string, exitCode int) (document status.Docum
 	return document
 }
 
+//test:slow
 func TestStatusWorksAsAHealthProbe(t *testing.T) {
 	t.Parallel()
 
@@ -102,6 +103,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 	o.waitStatus("table-missing", 3)
 }
 
+//test:slow
 func TestStatusNamesAForwarderThatAwaitsNATS(t *testing.T) {
 	t.Parallel()
 
@@ -122,6 +124,7 @@ func TestStatusNamesAForwarderThatAwaitsNATS(t *testing.T) {
 	})
 }
 
+//test:slow
 func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
 	t.Parallel()
 
@@ -143,6 +146,7 @@ func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
 	watch.WaitExit(0, testenv.Timeout)
 }
 
+//test:slow
 func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
 	t.Parallel()
 
@@ -153,6 +157,7 @@ func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
 	o.waitStatus("no-consumer", 3)
 }
 
+//test:slow
 func TestLongCommandsLogTheirProgress(t *testing.T) {
 	t.Parallel()
 

@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestGracefulShutdownConfirmsAcknowledgedEvents(t *testing.T) {
 	t.Parallel()
 
@@ -35,6 +36,7 @@ func TestGracefulShutdownConfirmsAcknowledgedEvents(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
 	t.Parallel()
 
@@ -83,6 +85,7 @@ func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestSignalStopsAConnectingForwarder(t *testing.T) {
 	t.Parallel()
 
@@ -113,6 +116,8 @@ func TestSignalStopsAConnectingForwarder(t *testing.T) {
 }
 
 // The fault tests cover a shutdown while NATS is unreachable.
+//
+//test:slow
 func TestForwarderDoesNotDelayPostgresShutdown(t *testing.T) {
 	t.Parallel()
 
@@ -150,6 +155,7 @@ func TestForwarderDoesNotDelayPostgresShutdown(t *testing.T) {
 	f.waitReady()
 }
 
+//test:slow
 func TestOnlyThePrimarysShutdownEndsTheSession(t *testing.T) {
 	t.Parallel()
 

@@ -19,6 +19,7 @@ func natsUsers(more ...string) string {
 	return "authorization { users: [ {user: admin, password: admin}, " + strings.Join(more, ", ") + " ] }"
 }
 
+//test:slow
 func TestFullStreamStaysInOrder(t *testing.T) {
 	t.Parallel()
 
@@ -102,6 +103,7 @@ func (o *outbox) answer(subject string, reply func(n int64) []byte) (*nats.Subsc
 	return sub, received
 }
 
+//test:slow
 func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
 	t.Parallel()
 
@@ -146,6 +148,8 @@ func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
 
 // A stream briefly rejects messages during a leader election. To simulate that, a subject mapping
 // diverts the events to a subscriber that replies with the same errors.
+//
+//test:slow
 func TestTransientRejectionsAreRetried(t *testing.T) {
 	t.Parallel()
 
@@ -194,6 +198,7 @@ func TestTransientRejectionsAreRetried(t *testing.T) {
 	f.expectQuietLog()
 }
 
+//test:slow
 func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 	t.Parallel()
 
@@ -242,6 +247,7 @@ func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestTwoOutboxesInOneStreamDoNotCollide(t *testing.T) {
 	t.Parallel()
 
@@ -297,6 +303,7 @@ func TestForeignMessagesDoNotHideStoredEvents(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestNewClusterMustBeAcceptedExplicitly(t *testing.T) {
 	t.Parallel()
 

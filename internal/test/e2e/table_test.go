@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestIdentifiersAreNeitherFoldedNorSplit(t *testing.T) {
 	t.Parallel()
 
@@ -39,6 +40,7 @@ func TestIdentifiersAreNeitherFoldedNorSplit(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestUnqualifiedTableIsResolvedThroughSearchPath(t *testing.T) {
 	t.Parallel()
 
@@ -53,6 +55,7 @@ func TestUnqualifiedTableIsResolvedThroughSearchPath(t *testing.T) {
 	o.expectStored(o.query("SELECT event_id::text FROM tenant.outbox")...)
 }
 
+//test:slow
 func TestPartitionsAreForwardedAsOneOutbox(t *testing.T) {
 	t.Parallel()
 
@@ -98,6 +101,8 @@ func TestPartitionsAreForwardedAsOneOutbox(t *testing.T) {
 }
 
 // This is the procedure that the documentation gives for a publication of all tables.
+//
+//test:slow
 func TestTableRebuiltInTwoStepsRepeatsNothing(t *testing.T) {
 	t.Parallel()
 

@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestTailPrintsEventsAsTheyCommit(t *testing.T) {
 	t.Parallel()
 

@@ -15,6 +15,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestPublishedEventJoinsTheProducersTrace(t *testing.T) {
 	t.Parallel()
 
@@ -50,6 +51,7 @@ func TestPublishedEventJoinsTheProducersTrace(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 	t.Parallel()
 
@@ -116,6 +118,7 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 	expectError(t, o.run("start", "--http", addressInUse), exitOperator, "address|listen", "--http")
 }
 
+//test:slow
 func TestDebugLogIdentifiesEventsWithoutPayload(t *testing.T) {
 	t.Parallel()
 

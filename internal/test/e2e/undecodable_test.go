@@ -61,6 +61,7 @@ func (o *outbox) expectUndecodable(f *forwarder) {
 	}
 }
 
+//test:slow
 func TestReplacementWaitsForTheReadableEvents(t *testing.T) {
 	t.Parallel()
 
@@ -85,6 +86,7 @@ func TestReplacementWaitsForTheReadableEvents(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestRecoverRefusesWhileTheSlotCanDeliver(t *testing.T) {
 	t.Parallel()
 
@@ -116,6 +118,7 @@ func TestRecoverRefusesWhileTheSlotCanDeliver(t *testing.T) {
 	o.expectDeadLetters(poison)
 }
 
+//test:slow
 func TestOwedEventsDoNotBlockTheReadableOnes(t *testing.T) {
 	t.Parallel()
 
@@ -133,6 +136,7 @@ func TestOwedEventsDoNotBlockTheReadableOnes(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestOnlyRecoverReplacesAnUndecodableSlot(t *testing.T) {
 	t.Parallel()
 
@@ -154,6 +158,8 @@ func TestOnlyRecoverReplacesAnUndecodableSlot(t *testing.T) {
 }
 
 // The leader receives the bytes of such a database as they are, and so must every command.
+//
+//test:slow
 func TestInvalidUTF8DoesNotMakeASlotUndecodable(t *testing.T) {
 	t.Parallel()
 
@@ -165,6 +171,8 @@ func TestInvalidUTF8DoesNotMakeASlotUndecodable(t *testing.T) {
 }
 
 // From PostgreSQL 16, the standby server invalidates the slot. Earlier versions fail to decode it.
+//
+//test:slow
 func TestRecoverReplacesAStaleSlotAfterFailback(t *testing.T) {
 	t.Parallel()
 
@@ -217,6 +225,8 @@ func TestRecoverReplacesAStaleSlotAfterFailback(t *testing.T) {
 }
 
 // PostgreSQL stores these payloads, but their text would exceed 1 GB.
+//
+//test:slow
 func TestHugeUnprintableRowBecomesADeadLetter(t *testing.T) {
 	for payloadType, payload := range map[string]string{
 		"bytea": "convert_to(repeat(repeat('a', 1000), 540000), 'UTF8')",

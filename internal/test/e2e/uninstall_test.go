@@ -14,6 +14,7 @@ const remainsSQL = `
 		(SELECT 'publication' FROM pg_publication),
 		(SELECT 'schema' FROM pg_namespace WHERE nspname = 'outbox_cdc'))`
 
+//test:slow
 func TestUninstallLeavesOnlyTableAndStream(t *testing.T) {
 	t.Parallel()
 
@@ -46,6 +47,7 @@ func TestUninstallLeavesOnlyTableAndStream(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestUninstallRefusesToGiveUpEvents(t *testing.T) {
 	t.Parallel()
 
@@ -121,6 +123,7 @@ func TestUninstallRefusesToGiveUpEvents(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestInterruptedUninstallBlocksRecoveryAndResumes(t *testing.T) {
 	t.Parallel()
 
@@ -151,6 +154,7 @@ func TestInterruptedUninstallBlocksRecoveryAndResumes(t *testing.T) {
 	o.expectValue("", remainsSQL)
 }
 
+//test:slow
 func TestUninstallKeepsWhatOthersMayUse(t *testing.T) {
 	t.Parallel()
 
@@ -162,6 +166,7 @@ func TestUninstallKeepsWhatOthersMayUse(t *testing.T) {
 	o.expectValue("0", "SELECT count(*)::text FROM outbox_cdc.outbox_receipt")
 }
 
+//test:slow
 func TestUninstallDropsOnlyAPublicationOfOurs(t *testing.T) {
 	t.Parallel()
 
@@ -201,6 +206,7 @@ func TestUninstallDropsOnlyAPublicationOfOurs(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestUninstallFinishesOnceItHasStoppedForwarders(t *testing.T) {
 	t.Parallel()
 
@@ -216,6 +222,7 @@ func TestUninstallFinishesOnceItHasStoppedForwarders(t *testing.T) {
 	o.expectValue("", remainsSQL)
 }
 
+//test:slow
 func TestRepeatedUninstallNeverSelectsAnotherOutbox(t *testing.T) {
 	t.Parallel()
 

@@ -178,6 +178,7 @@ func (o *outbox) signalWALSender(signal syscall.Signal) {
 	}
 }
 
+//test:slow
 func TestStallShowsWithNoOneWatching(t *testing.T) {
 	t.Parallel()
 
@@ -248,6 +249,8 @@ func TestStallShowsWithNoOneWatching(t *testing.T) {
 }
 
 // Before PostgreSQL 17 the setting does not exist, and a locked catalog holds the WAL sender up instead.
+//
+//test:slow
 func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
 	t.Parallel()
 
@@ -290,6 +293,7 @@ func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
 	f.waitLog("the stall is over")
 }
 
+//test:slow
 func TestUnrelatedWALIsCatchingUp(t *testing.T) {
 	t.Parallel()
 
@@ -329,6 +333,7 @@ func TestUnrelatedWALIsCatchingUp(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestTerminatedIdleSessionsLeaveTheWALSender(t *testing.T) {
 	t.Parallel()
 
@@ -355,6 +360,7 @@ func TestTerminatedIdleSessionsLeaveTheWALSender(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestLastFailoverOutlastsTheForwarder(t *testing.T) {
 	t.Parallel()
 
@@ -393,6 +399,7 @@ func TestLastFailoverOutlastsTheForwarder(t *testing.T) {
 	p.run("status").WaitLine(`last failover +\d{4}-.*, `+want, testenv.Timeout)
 }
 
+//test:slow
 func TestUsedServerGetsNoConfigurationHint(t *testing.T) {
 	t.Parallel()
 

@@ -26,6 +26,7 @@ type verification struct {
 	OK         bool
 }
 
+//test:slow
 func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
 	t.Parallel()
 
@@ -87,6 +88,8 @@ func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
 }
 
 // Logical replication sends char(n) values with their trailing spaces.
+//
+//test:slow
 func TestVerifyIgnoresThePaddingOfIDs(t *testing.T) {
 	t.Parallel()
 

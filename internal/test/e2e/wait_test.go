@@ -6,6 +6,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+//test:slow
 func TestWaitReportsAMissingOrRecreatedStream(t *testing.T) {
 	t.Parallel()
 
@@ -21,6 +22,7 @@ func TestWaitReportsAMissingOrRecreatedStream(t *testing.T) {
 	expectError(t, o.run("wait", "--timeout", "3s"), exitOperator, "does not exist", "setup")
 }
 
+//test:slow
 func TestWaitGivesTheCauseOfTheVerdict(t *testing.T) {
 	t.Parallel()
 
