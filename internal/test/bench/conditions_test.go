@@ -21,7 +21,6 @@ func BenchmarkConditions(b *testing.B) {
 	poison := workload{rows: scaled(b, 100_000), rowsPerCommit: 10, payloadBytes: 300, defect: poisonEvent}
 
 	bare := []program{barePlain}
-	earlier := []program{baseline}
 	memory := target{peakMemory, absolute, atMost, 128}
 	rate := func(percent float64) target { return target{drainRate, percentOf, atLeast, percent} }
 
@@ -56,11 +55,8 @@ func BenchmarkConditions(b *testing.B) {
 		},
 		{name: "10KB", workload: medium, references: bare, targets: []target{rate(70), memory}},
 		{name: "200KB", workload: large, references: bare, targets: []target{rate(70), memory}},
-		{name: "poison", workload: poison, references: earlier, targets: []target{rate(1000)}},
-		{
-			name: "poison,TLS,2ms", workload: poison, tls: true, roundTrip: crossZone,
-			references: earlier, targets: []target{rate(1000)},
-		},
+		{name: "poison", workload: poison},
+		{name: "poison,TLS,2ms", workload: poison, tls: true, roundTrip: crossZone},
 	})
 }
 

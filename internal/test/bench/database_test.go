@@ -55,12 +55,15 @@ const createFillSQL = `
 		END LOOP;
 	END $$`
 
+// stateTables are the tables that a run changes.
+var stateTables = []string{
+	"outbox_cdc.outbox_receipt",
+	"outbox_cdc.outbox_source",
+	"outbox_cdc.outbox_gap",
+	"outbox_cdc.outbox_dead_letter",
+}
+
 const (
-	// The baseline has only some of these tables, and may have them in another schema.
-	stateTablesSQL = `
-		SELECT array_agg(schemaname || '.' || tablename)
-		FROM pg_tables
-		WHERE tablename IN ('outbox_receipt', 'outbox_source', 'outbox_gap', 'outbox_dead_letter')`
 	storedColumnsSQL = `
 		SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum)
 		FROM pg_attribute
@@ -118,7 +121,7 @@ func newDatabase(tb testing.TB, binary string) *database {
 	db.exec(tb, createFillSQL)
 
 	db.exec(tb, copySlotSQL, "outbox", "backlog")
-	for _, table := range queryValue[[]string](tb, db, stateTablesSQL) {
+	for _, table := range stateTables {
 		db.exec(tb, fmt.Sprintf(saveTableSQL, table))
 	}
 	return db
@@ -162,7 +165,7 @@ func (db *database) rewind(tb testing.TB) {
 	db.dropSlot(tb)
 	db.exec(tb, copySlotSQL, "backlog", "outbox")
 
-	for _, table := range queryValue[[]string](tb, db, stateTablesSQL) {
+	for _, table := range stateTables {
 		columns := queryValue[string](tb, db, storedColumnsSQL, table)
 		db.exec(tb, fmt.Sprintf(restoreTableSQL, table, columns))
 	}

@@ -20,7 +20,7 @@ func runConditions(b *testing.B, measure func(*fixture, program) figures, condit
 			measure(f, forwarder) // Warms the caches and provides the bare loops' sample.
 
 			programs := append([]program{forwarder}, c.references...)
-			results := takeTurns(runCount(b), programs, func(p program) figures { return measure(f, p) })
+			results := takeTurns(runCount(b), withBaseline(programs...), func(p program) figures { return measure(f, p) })
 			report(b, results, c.targets...)
 		})
 	}
@@ -73,7 +73,7 @@ func (f *fixture) drainFor(p program, limit time.Duration) figures {
 	}
 
 	// The WAL is complete only once the last receipt is written.
-	if p == forwarder && limit == noLimit {
+	if p.writesReceipts() && limit == noLimit {
 		r.db.waitConfirmed(f.tb)
 		result[walPerEvent] = r.db.walSince(f.tb, startLSN).clients / events
 	}

@@ -2,7 +2,6 @@ package bench
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
@@ -24,8 +23,20 @@ const (
 	bareBatches program = "bare, batches"
 )
 
-// defaultBaseline is a revision from before receipts and atomic batches.
-const defaultBaseline = "be1f4d3"
+// baselineEnv names another build of outbox-cdc to compare with.
+const baselineEnv = "BENCH_BASELINE"
+
+// withBaseline appends the baseline to the programs, if one was asked for.
+func withBaseline(programs ...program) []program {
+	if os.Getenv(baselineEnv) == "" {
+		return programs
+	}
+	return append(programs, baseline)
+}
+
+func (p program) writesReceipts() bool {
+	return p == forwarder || p == baseline
+}
 
 // outboxBinary returns the build of outbox-cdc that sets up the program's database and stream.
 func (p program) outboxBinary(tb testing.TB) string {
@@ -37,7 +48,7 @@ func (p program) outboxBinary(tb testing.TB) string {
 
 // baselineBinary returns the binary that BENCH_BASELINE names. A revision is built once, into .bin.
 func baselineBinary(tb testing.TB) string {
-	name := cmp.Or(os.Getenv("BENCH_BASELINE"), defaultBaseline)
+	name := os.Getenv(baselineEnv)
 	if filepath.IsAbs(name) {
 		return name
 	}
