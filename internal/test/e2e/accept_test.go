@@ -10,25 +10,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// expectAccept accepts one kind of damage, and checks how many events that has given up.
-func (o *outbox) expectAccept(damage string, want int) {
-	o.tb.Helper()
-
-	if got := documentOf[struct{ Accepted int }](o, exitOK, "accept", damage, "--yes").Accepted; got != want {
-		o.tb.Fatalf("accept %s has given up %d events, want %d", damage, got, want)
-	}
-}
-
-// expectAcceptedBy checks that show attributes an event to the role of the test.
-func (o *outbox) expectAcceptedBy(id string) {
-	o.tb.Helper()
-
-	event := o.expectStates([]string{"skipped"}, id)[0]
-	if role := o.value("SELECT session_user::text"); event.AcceptedBy != role || event.AcceptedAt == "" {
-		o.tb.Errorf("got %+v, want it accepted by %s", event, role)
-	}
-}
-
 //test:slow
 func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 	t.Parallel()

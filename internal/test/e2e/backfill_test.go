@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
@@ -18,19 +17,6 @@ const (
 
 	countSlotWaitsSQL = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'"
 )
-
-func expectIDs(tb testing.TB, got, want []string) {
-	tb.Helper()
-
-	if !slices.Equal(got, want) {
-		tb.Fatalf("the stream contains %s, want %s", summary(got), summary(want))
-	}
-}
-
-// keepOnly returns the elements of ids that are also in wanted.
-func keepOnly(ids, wanted []string) []string {
-	return slices.DeleteFunc(slices.Clone(ids), func(id string) bool { return !slices.Contains(wanted, id) })
-}
 
 // newOutboxWithHistory returns an outbox that has not been set up, with three rows that were sent
 // and two that are pending.
@@ -52,11 +38,6 @@ func newOutboxWithHistory(t *testing.T, server *testenv.Cluster) *outbox {
 	o.insertTx("pending", 2)
 
 	return o
-}
-
-func (o *outbox) succeed(args ...string) {
-	o.tb.Helper()
-	o.run(args...).WaitExit(0, testenv.Timeout)
 }
 
 //test:slow
@@ -147,13 +128,6 @@ func TestBackfillIsRememberedUntilTheSlotIsCreated(t *testing.T) {
 
 	o.startStreaming()
 	o.expectStored(o.rows()[3:]...)
-}
-
-// createSlot creates the outbox's slot as another program would, without a recovery.
-func (o *outbox) createSlot() {
-	o.tb.Helper()
-
-	o.query("SELECT pg_create_logical_replication_slot($1, 'pgoutput')::text", o.slot)
 }
 
 // createStream creates the outbox's stream without running setup.

@@ -1,8 +1,6 @@
 package e2e
 
 import (
-	"fmt"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"testing"
@@ -10,15 +8,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-// command runs an external program, which must succeed.
-func command(tb testing.TB, name string, args ...string) {
-	tb.Helper()
-
-	if out, err := exec.CommandContext(testenv.Context(tb, testenv.Timeout), name, args...).CombinedOutput(); err != nil {
-		tb.Fatalf("%s: %v: %s", name, err, out)
-	}
-}
 
 // The data directory is restored from a copy that predates the stream's last event.
 //
@@ -140,28 +129,6 @@ func TestSlotCopiedWithoutItsWALIsRecovered(t *testing.T) {
 
 	o.startStreaming()
 	o.expectAll()
-}
-
-// waitSlotNeedsNoOlderWAL waits until the slot's restart LSN is past the WAL written so far, and
-// thus past the standby's base backup. It requires a running forwarder.
-func (o *outbox) waitSlotNeedsNoOlderWAL() {
-	o.tb.Helper()
-
-	const restartedSQL = "SELECT restart_lsn >= $1::text::pg_lsn FROM pg_replication_slots WHERE slot_name = $2"
-
-	markerLSN := o.value(emitMarkerSQL)
-
-	// The restart LSN moves to a standby snapshot, which each checkpoint logs. PostgreSQL ignores a
-	// snapshot while an earlier one is unconfirmed, so one checkpoint is not always enough.
-	testenv.Eventually(o.tb, testenv.Timeout, func() error {
-		o.exec("CHECKPOINT")
-		o.waitConfirmed()
-
-		if o.query(restartedSQL, markerLSN, o.slot)[0] != "t" {
-			return fmt.Errorf("the slot still needs WAL before %s", markerLSN)
-		}
-		return nil
-	})
 }
 
 // copySlot copies the slot's files to the standby, and restarts it.

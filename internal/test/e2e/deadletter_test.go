@@ -11,26 +11,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-const deadLetterTable = "outbox_cdc.outbox_dead_letter"
-
-const unresolvedDeadLettersSQL = `
-	SELECT coalesce(event_id::text, '')
-	FROM outbox_cdc.outbox_dead_letter
-	WHERE resolved_at IS NULL
-	ORDER BY id`
-
-// expectDeadLetters waits until exactly these events are unresolved dead letters.
-func (o *outbox) expectDeadLetters(ids ...string) {
-	o.tb.Helper()
-
-	testenv.Eventually(o.tb, 2*testenv.Timeout, func() error {
-		if got := o.query(unresolvedDeadLettersSQL); !slices.Equal(got, ids) {
-			return fmt.Errorf("dead letters of %q, want %q", got, ids)
-		}
-		return nil
-	})
-}
-
 // jsonString returns a JSON string of n characters.
 func jsonString(n int) string { return `"` + strings.Repeat("x", n) + `"` }
 

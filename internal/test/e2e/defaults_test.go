@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"encoding/json"
 	"strings"
 	"testing"
 
@@ -10,41 +9,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-// clusterURL starts a NATS cluster and returns its comma-separated URLs.
-func clusterURL(t *testing.T, version string, size int, config string) string {
-	t.Helper()
-
-	_, url := testenv.NATSCluster(t, version, size, config)
-	return url
-}
-
-// findings runs setup or check, which must succeed, and returns the findings by code.
-func (o *outbox) findings(args ...string) map[string]rules.Finding {
-	o.tb.Helper()
-	p := o.run(append(args, "--json")...)
-	p.WaitExit(0, testenv.Timeout)
-
-	var report struct {
-		Findings rules.Findings `json:"findings"`
-	}
-	if err := json.Unmarshal([]byte(p.Stdout()), &report); err != nil {
-		o.tb.Fatal(err)
-	}
-
-	byCode := map[string]rules.Finding{}
-	for _, finding := range report.Findings {
-		byCode[string(finding.Code)] = finding
-	}
-	return byCode
-}
-
-func expectWarning(t *testing.T, findings map[string]rules.Finding, code, fixSuffix string) {
-	t.Helper()
-	if got := findings[code]; got.Level != rules.LevelWarn || !strings.HasSuffix(got.Fix, fixSuffix) {
-		t.Errorf("no warning %s with a fix ending in %q in %v", code, fixSuffix, findings)
-	}
-}
 
 //test:slow
 func TestSetupEnablesWhatTheServerOffers(t *testing.T) {

@@ -1,50 +1,10 @@
 package e2e
 
 import (
-	"fmt"
-	"slices"
-	"strings"
 	"testing"
-
-	"github.com/nats-io/nats.go"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-const createSerialTableSQL = `
-	CREATE TABLE outbox (
-		event_id          bigserial PRIMARY KEY,
-		aggregate_type    text,
-		aggregate_id      text,
-		aggregate_version bigint,
-		event_type        text,
-		payload           jsonb
-	)`
-
-// qualifiedIDs returns the message IDs without their positions.
-func qualifiedIDs(messages []testenv.Message) []string {
-	ids := make([]string, len(messages))
-	for i, m := range messages {
-		ids[i], _, _ = strings.Cut(m.Header.Get(nats.MsgIdHdr), "~")
-	}
-
-	return ids
-}
-
-// expectSerialIDs checks that exactly the events with these serial IDs were published, in this order.
-func (o *outbox) expectSerialIDs(ids ...int) {
-	o.tb.Helper()
-
-	var want []string
-	for _, id := range ids {
-		want = append(want, fmt.Sprintf("%s/%d", o.slot, id))
-	}
-
-	o.waitConfirmed()
-	if got := qualifiedIDs(o.published()); !slices.Equal(got, want) {
-		o.tb.Fatalf("stream holds %q, want %q", got, want)
-	}
-}
 
 //test:slow
 func TestEventsArriveAfterRestartIdentity(t *testing.T) {

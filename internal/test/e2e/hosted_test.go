@@ -12,21 +12,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// hostedAccount has limits that are typical of hosted NATS.
-const hostedAccount = `
-no_auth_user: app
-accounts {
-	APP {
-		users: [{user: app, password: secret}]
-		limits { max_connections: 5 }
-		jetstream { max_file: 100MB, max_bytes_required: true, max_ack_pending: 1000, max_consumers: 2 }
-	}
-}`
-
-func withMaxBytes(size string) func(*outbox) {
-	return func(o *outbox) { o.env = append(o.env, "OUTBOX_CDC_MAX_BYTES="+size) }
-}
-
 func newHostedOutbox(t *testing.T, maxBytes string) *outbox {
 	t.Helper()
 	return newOutbox(t, testenv.NATS(t, hostedAccount).URL(), withMaxBytes(maxBytes))

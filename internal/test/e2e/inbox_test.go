@@ -3,14 +3,11 @@ package e2e
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"strconv"
-	"sync"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/inbox"
@@ -50,34 +47,4 @@ func TestInboxDropsNothingFromAReplicatedConsumer(t *testing.T) {
 			return nil
 		})
 	}
-}
-
-// runInbox runs an inbox consumer of the outbox's stream until the test ends.
-func (o *outbox) runInbox(cfg inbox.Config, handler inbox.Handler) {
-	o.tb.Helper()
-
-	ctx := o.tb.Context()
-
-	pool, err := pgxpool.New(ctx, o.databaseURL)
-	if err != nil {
-		o.tb.Fatal(err)
-	}
-	o.tb.Cleanup(pool.Close)
-
-	cfg.Stream = o.stream
-	cfg.Batch = 200
-	cfg.Logger = slog.New(slog.NewTextHandler(o.tb.Output(), nil))
-
-	consumer, err := inbox.New(pool, testenv.JetStream(o.tb, o.natsURL), handler, cfg)
-	if err != nil {
-		o.tb.Fatal(err)
-	}
-
-	var running sync.WaitGroup
-	running.Go(func() {
-		if err := consumer.Run(ctx); err != nil {
-			o.tb.Errorf("run consumer: %v", err)
-		}
-	})
-	o.tb.Cleanup(running.Wait)
 }

@@ -2,83 +2,11 @@ package e2e
 
 import (
 	"slices"
-	"strings"
 	"syscall"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-// incidentReport is the part of the JSON output of status and verify that lists incidents.
-type incidentReport struct {
-	Incidents []struct {
-		Kind     string
-		Events   int
-		EventIDs []string `json:"event_ids"`
-	}
-}
-
-// expectIncident checks that status, verify and the metric report exactly these events.
-func (o *outbox) expectIncident(f *forwarder, kind string, ids []string) {
-	o.tb.Helper()
-
-	f.waitMetric(`outbox_cdc_incident_events{kind="`+kind+`"}`, float64(len(ids)))
-	o.waitVerdict("incident", exitOperator)
-
-	for _, command := range []string{"status", "verify"} {
-		got := documentOf[incidentReport](o, exitOperator, command).Incidents
-		if len(got) != 1 || got[0].Kind != kind || !slices.Equal(got[0].EventIDs, ids) {
-			o.tb.Fatalf("%s reports the incidents %+v, want %s: %s", command, got, kind, summary(ids))
-		}
-
-		text := o.run(command)
-		text.WaitExit(exitOperator, testenv.Timeout)
-
-		if !strings.Contains(text.Stdout(), strings.Join(ids, ", ")) {
-			o.tb.Errorf("%s does not name the events: %s", command, text.Stdout())
-		}
-	}
-}
-
-// acceptIncident accepts the open incident, and checks that everything is in order afterwards.
-func (o *outbox) acceptIncident(f *forwarder, kind string) {
-	o.tb.Helper()
-
-	o.expectOutput("incident accepted", "accept", "incidents", "--yes")
-	f.waitMetric(`outbox_cdc_incident_events{kind="`+kind+`"}`, 0)
-	o.waitVerdict("delivering", exitOK)
-	o.run("verify").WaitExit(exitOK, testenv.Timeout)
-}
-
-func (o *outbox) idsOf(aggregate string) []string {
-	o.tb.Helper()
-
-	return o.query("SELECT event_id::text FROM outbox WHERE aggregate_id = $1 ORDER BY aggregate_version", aggregate)
-}
-
-func (o *outbox) publishedIDs() (ids []string) {
-	o.tb.Helper()
-
-	for _, m := range o.published() {
-		ids = append(ids, m.Header.Get("Outbox-Event-Id"))
-	}
-
-	return ids
-}
-
-// failOverLagging promotes the standby without the WAL that is written during lag.
-func (p *pair) failOverLagging(lag func()) {
-	p.tb.Helper()
-
-	p.waitStandby()
-	p.link.Cut()
-
-	lag()
-
-	stopServer(p.tb, p.primary, devstack.StopImmediate)
-	p.promote()
-}
 
 //test:slow
 func TestOrphansAreAnIncidentAndHideNoRow(t *testing.T) {

@@ -6,11 +6,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-func skipByDroppingSlot(o *outbox) {
-	o.insert("skipped", gapSize)
-	o.dropSlot()
-}
-
 //test:slow
 func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
 	t.Parallel()

@@ -14,34 +14,6 @@ import (
 // maxTakeoverTime is how long a standby may take to deliver after its leader has lost NATS.
 const maxTakeoverTime = 20 * time.Second
 
-// useProxies routes subsequent commands through a proxy to each server.
-func (o *outbox) useProxies() (postgres, nats *testenv.Proxy) {
-	o.tb.Helper()
-
-	postgres = testenv.NewProxy(o.tb, testenv.AddressOf(o.tb, o.databaseURL))
-	o.forwarderDatabaseURL = postgres.URL(o.databaseURL)
-
-	nats = testenv.NewProxy(o.tb, testenv.AddressOf(o.tb, o.natsURL))
-	o.forwarderNATSURL = nats.URL(o.natsURL)
-
-	return postgres, nats
-}
-
-// bypassProxies makes subsequent commands connect without proxies.
-func (o *outbox) bypassProxies() {
-	o.forwarderDatabaseURL = o.databaseURL
-	o.forwarderNATSURL = o.natsURL
-}
-
-func (o *outbox) startStandby(args ...string) *forwarder {
-	o.tb.Helper()
-
-	f := o.start(args...)
-	f.waitState("standby")
-	f.waitReady()
-	return f
-}
-
 //test:slow
 func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
 	t.Parallel()

@@ -17,27 +17,6 @@ import (
 	producer "github.com/outbox-cdc/outbox-cdc/outbox"
 )
 
-const (
-	goldenID    = "0195f2b0-1111-7000-8000-00000000abcd"
-	goldenTrace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
-
-	// goldenPayload is the payload as jsonb normalizes it.
-	goldenPayload = `{"id": 12345678901234567890, "big": 1000000000000000000000000000000, ` +
-		`"name": "Ångström <&>", "amount": 0.10}`
-)
-
-// golden inserts an event whose message is known byte for byte.
-const golden = `
-	INSERT INTO outbox (
-		event_id, aggregate_type, aggregate_id, aggregate_version, event_type, event_version,
-		headers, payload, traceparent, occurred_at
-	) VALUES (
-		'` + goldenID + `', 'order', 'A "1"', 7, 'placed', 2,
-		'{"tenant": "blue", "Outbox-Source": "forged"}',
-		'{"amount": 0.10, "id": 12345678901234567890, "name": "Ångström <&>", "big": 1e30}',
-		'` + goldenTrace + `', '2026-03-01 12:34:56.7+02'
-	)`
-
 func TestMessageIsByteExactInEachFormat(t *testing.T) {
 	t.Parallel()
 

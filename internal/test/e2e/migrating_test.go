@@ -31,17 +31,6 @@ const (
 		FROM generate_series(1, %d)`
 )
 
-// newUninstalledOutbox returns an empty database with the default names. It requires a dedicated server.
-func newUninstalledOutbox(t *testing.T, server *testenv.Cluster) *outbox {
-	t.Helper()
-
-	o := &outbox{tb: t, databaseURL: server.NewDatabase(t), natsURL: testenv.NATS(t).URL(), table: "public.outbox"}
-	asDocumented(o)
-	o.bypassProxies()
-
-	return o
-}
-
 // keepExports prepends the next block, which exports variables, to each of the remaining ones.
 func (r *runbook) keepExports() {
 	exports := r.blocks[0].code

@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 
@@ -10,30 +9,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
-
-// onlyMode disallows the batches of every other mode.
-func onlyMode(mode sink.Mode) func(*jetstream.StreamConfig) {
-	return func(cfg *jetstream.StreamConfig) {
-		cfg.AllowBatchPublish = mode == sink.ModeFastBatch
-		cfg.AllowAtomicPublish = mode == sink.ModeAtomicBatch
-	}
-}
-
-// expectMode waits until status reports a publishing mode.
-func (o *outbox) expectMode(want sink.Mode) {
-	o.tb.Helper()
-
-	testenv.Eventually(o.tb, testenv.Timeout, func() error {
-		status := o.run("status")
-		status.Wait(testenv.Timeout)
-
-		if !strings.Contains(status.Stdout(), string(want)+" mode") {
-			return fmt.Errorf("status does not report mode %s:\n%s", want, status.Stdout())
-		}
-
-		return nil
-	})
-}
 
 // Poison events and repeated IDs must not interrupt batches: nothing is sent twice, and the dead
 // letters share a few transactions. Another subscriber's replies must not disturb them either.

@@ -1,72 +1,15 @@
 package e2e
 
 import (
-	"cmp"
 	"encoding/json"
-	"flag"
 	"fmt"
 	"net/http"
-	"os"
-	"path/filepath"
-	"regexp"
-	"strings"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-var screenshots = flag.String("screenshots", "",
-	"also render the status page in Chromium, and save screenshots in this directory")
-
-// expectPage waits until the status page, /status and /readyz agree on a verdict. The patterns in
-// rendered match what the page's script adds, and are checked only with -screenshots.
-func (f *forwarder) expectPage(verdict string, readyz int, headline string, rendered ...string) {
-	f.tb.Helper()
-
-	headline = `<h1[^>]*>` + headline
-	testenv.Eventually(f.tb, 2*testenv.Timeout, func() error {
-		if _, page := f.get("/"); !regexp.MustCompile(headline).MatchString(page) {
-			return fmt.Errorf("the page shows %s, want %s", regexp.MustCompile(`<h1.*`).FindString(page), headline)
-		}
-		if err := f.checkDocument("/status?after=0", http.StatusOK, verdict); err != nil {
-			return err
-		}
-		return f.checkDocument("/readyz", readyz, verdict)
-	})
-
-	if *screenshots == "" {
-		return
-	}
-
-	rendered = append(rendered, headline, `<body class="filled"`, `(?s)(<canvas.*){3}`)
-	f.expectInChromium(verdict, rendered, "--window-size=1280,1200")
-	f.expectInChromium(verdict+"-narrow-dark", rendered, "--window-size=500,2000", "--blink-settings=preferredColorScheme=0")
-}
-
-// checkDocument returns an error unless path serves a status document with this code and verdict.
-func (f *forwarder) checkDocument(path string, wantCode int, verdict string) error {
-	f.tb.Helper()
-
-	code, body := f.get(path)
-	if strings.Contains(body, "private") {
-		f.tb.Fatalf("%s exposes a payload: %s", path, body)
-	}
-
-	var document status.Document
-	if err := json.Unmarshal([]byte(body), &document); err != nil {
-		return fmt.Errorf("parse %s: %w: %s", path, err, body)
-	}
-
-	if code != wantCode || document.Verdict.Code != verdict {
-		return fmt.Errorf("%s: %d, want %d and %s: %s", path, code, wantCode, verdict, body)
-	}
-	if document.Activity != nil && len(document.History) < 2 {
-		return fmt.Errorf("%s has too few samples for a chart: %s", path, body)
-	}
-	return nil
-}
 
 // waitHistory waits until the plots have n samples. They are taken every two seconds.
 func (f *forwarder) waitHistory(n int) {
@@ -84,45 +27,6 @@ func (f *forwarder) waitHistory(n int) {
 		}
 		return nil
 	})
-}
-
-// expectInChromium renders the page, saves a screenshot and matches the patterns against the DOM.
-func (f *forwarder) expectInChromium(name string, patterns []string, args ...string) {
-	f.tb.Helper()
-
-	if os.Geteuid() == 0 {
-		args = append(args, "--no-sandbox")
-	}
-	args = append(args,
-		"--headless",
-		"--disable-gpu",
-		"--no-first-run",
-		"--disable-background-networking",
-		"--disable-component-update",
-		"--hide-scrollbars",
-		"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-		"--user-data-dir="+f.tb.TempDir(),
-		"--enable-logging=stderr",
-		"--virtual-time-budget=3000",
-		"--dump-dom",
-		"--screenshot="+filepath.Join(*screenshots, name+".png"),
-		f.url,
-	)
-
-	browser := testenv.Run(f.tb, cmp.Or(os.Getenv("CHROMIUM"), "chromium"), args...)
-	browser.WaitExit(0, 2*testenv.Timeout)
-
-	// Console output means that a script failed or violated the content security policy.
-	if line := regexp.MustCompile(`.*:CONSOLE.*`).FindString(browser.Stderr()); line != "" {
-		f.tb.Errorf("%s: %s", name, line)
-	}
-
-	visible, _, _ := strings.Cut(browser.Stdout(), `<script type="application/json"`)
-	for _, pattern := range patterns {
-		if !regexp.MustCompile(pattern).MatchString(visible) {
-			f.tb.Errorf("%s: the page does not match %s", name, pattern)
-		}
-	}
 }
 
 // newOrderService returns an outbox on servers of its own, with names that suit a screenshot.

@@ -1,76 +1,14 @@
 package e2e
 
 import (
-	"fmt"
 	"slices"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-// storeUnconfirmed runs a forwarder that delivers one event normally, then stores the n events of
-// insert and is killed before their confirmation reaches PostgreSQL.
-func (o *outbox) storeUnconfirmed(n int, insert func()) {
-	o.tb.Helper()
-
-	postgres, _ := o.useProxies()
-	f := o.startStreaming()
-	o.insert(testenv.UniqueName("confirmed"), 1)
-	o.waitConfirmed()
-
-	js := testenv.JetStream(o.tb, o.natsURL)
-	before, err := o.state(js)
-	if err != nil {
-		o.tb.Fatal(err)
-	}
-
-	postgres.Hold(testenv.ToServer)
-	insert()
-	testenv.Eventually(o.tb, testenv.Timeout, func() error {
-		state, err := o.state(js)
-		if err != nil {
-			return err
-		}
-		if want := before.LastSeq + uint64(n); state.LastSeq < want {
-			return fmt.Errorf("the last sequence is %d, want %d", state.LastSeq, want)
-		}
-		return nil
-	})
-
-	f.Kill()
-	postgres.Drop()
-	o.bypassProxies()
-}
-
-// writeUnrelatedWAL commits two transactions without events, and returns an LSN between them.
-func writeUnrelatedWAL(tb testing.TB, databaseURL string) string {
-	tb.Helper()
-
-	const emitMessage = "SELECT pg_logical_emit_message(true, 'neighbour', repeat('x', 10000))"
-
-	testenv.Exec(tb, databaseURL, emitMessage)
-	lsn := testenv.Query(tb, databaseURL, "SELECT pg_current_wal_lsn()::text")[0]
-	testenv.Exec(tb, databaseURL, emitMessage)
-
-	return lsn
-}
-
-// waitSlotReaches waits until the slot's confirmed LSN is at or after lsn.
-func (o *outbox) waitSlotReaches(lsn string, timeout time.Duration) {
-	o.tb.Helper()
-
-	want := parseLSN(o.tb, lsn)
-	testenv.Eventually(o.tb, timeout, func() error {
-		if confirmedLSN := o.confirmed(); confirmedLSN < want {
-			return fmt.Errorf("the slot is at %s, want at least %s", confirmedLSN, want)
-		}
-		return nil
-	})
-}
 
 func TestSlotNeverPassesAPendingEvent(t *testing.T) {
 	t.Parallel()

@@ -147,22 +147,6 @@ func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
 	expectContains(t, string(o.stored()[1].Data), `"aggregateId":"43"`)
 }
 
-// expectSubjects waits for delivery, and checks the subjects of all messages in the stream.
-func (o *outbox) expectSubjects(want ...string) {
-	o.tb.Helper()
-
-	o.deliverAll()
-
-	var got []string
-	for _, m := range o.stored() {
-		got = append(got, m.Subject)
-	}
-
-	if !slices.Equal(got, want) {
-		o.tb.Fatalf("the stream has the subjects %q, want %q", got, want)
-	}
-}
-
 //test:slow
 func TestRecipeForTenantsSeparatesTheirEvents(t *testing.T) {
 	t.Parallel()

@@ -15,40 +15,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// dropSlot drops the slot, terminating its walsender if it is active.
-func (o *outbox) dropSlot() {
-	o.tb.Helper()
-
-	const terminate = "SELECT pg_terminate_backend(active_pid)::text FROM pg_replication_slots WHERE slot_name = $1 AND active"
-	const drop = "SELECT pg_drop_replication_slot(slot_name)::text FROM pg_replication_slots WHERE slot_name = $1"
-
-	ctx := testenv.Context(o.tb, testenv.Timeout)
-	testenv.Eventually(o.tb, testenv.Timeout, func() error {
-		if _, err := testenv.TryQuery(ctx, o.databaseURL, terminate, o.slot); err != nil {
-			return err
-		}
-
-		_, err := testenv.TryQuery(ctx, o.databaseURL, drop, o.slot)
-		return err
-	})
-}
-
-// recovered is the JSON output of recover.
-type recovered struct {
-	Queued, Refill int
-	Slot           string
-}
-
-// expectRecover runs recover and checks its report.
-func (o *outbox) expectRecover(want recovered, flags ...string) {
-	o.tb.Helper()
-
-	want.Slot = o.slot
-	if got := documentOf[recovered](o, exitOK, append([]string{"recover"}, flags...)...); got != want {
-		o.tb.Fatalf("recover %v: %+v, want %+v", flags, got, want)
-	}
-}
-
 func TestRecoverPublishesMissingEvents(t *testing.T) {
 	t.Parallel()
 

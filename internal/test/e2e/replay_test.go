@@ -9,21 +9,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// republished returns the IDs of the events that were republished for the given reason.
-func (o *outbox) republished(reason string) (ids []string) {
-	o.tb.Helper()
-
-	for _, m := range o.stored() {
-		if m.Header.Get("Outbox-Republished") == reason {
-			ids = append(ids, m.Header.Get("Outbox-Event-Id"))
-		}
-	}
-	return ids
-}
-
-// replayed is the JSON output of replay.
-type replayed struct{ Selected, Queued int }
-
 //test:slow
 func TestReplayRepublishesSelectedEventsInOrder(t *testing.T) {
 	t.Parallel()
@@ -67,35 +52,6 @@ func TestReplayRepublishesSelectedEventsInOrder(t *testing.T) {
 	// An unknown ID and conflicting selectors are rejected.
 	o.run("replay", "--event-id", "00000000-0000-4000-8000-000000000000").WaitExit(3, testenv.Timeout)
 	o.run("replay", "--since", "1h", "--aggregate", "order/a").WaitExit(2, testenv.Timeout)
-}
-
-// deadLetters is the JSON output of dead-letter list.
-type deadLetters struct {
-	DeadLetters []struct {
-		ID         int
-		EventID    string `json:"event_id"`
-		ReasonCode string `json:"reason_code"`
-	} `json:"dead_letters"`
-	Open int
-}
-
-// expectListedDeadLetters checks that dead-letter list reports exactly these events, with reasons.
-func (o *outbox) expectListedDeadLetters(want ...string) {
-	o.tb.Helper()
-
-	list := documentOf[deadLetters](o, exitOK, "dead-letter", "list")
-
-	var got []string
-	for _, deadLetter := range list.DeadLetters {
-		got = append(got, deadLetter.EventID)
-		if deadLetter.ReasonCode == "" {
-			o.tb.Errorf("dead letter %d has no reason code", deadLetter.ID)
-		}
-	}
-
-	if list.Open != len(want) || !slices.Equal(got, want) {
-		o.tb.Fatalf("dead-letter list: %+v, want %v", list, want)
-	}
 }
 
 //test:slow

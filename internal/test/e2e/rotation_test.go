@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"os"
 	"path/filepath"
 	"syscall"
 	"testing"
@@ -9,20 +8,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-// requireLogin puts a rule for the role fwd at the top of pg_hba.conf.
-func requireLogin(t *testing.T, cluster *testenv.Cluster, rule string) {
-	t.Helper()
-
-	hba := filepath.Join(cluster.DataDir(), "pg_hba.conf")
-	rules, err := os.ReadFile(hba)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	write(t, hba, append([]byte(rule+"\n"), rules...))
-	cluster.Reload(t)
-}
 
 //test:slow
 func TestRotatedPasswordIsReadFromThePasswordFile(t *testing.T) {

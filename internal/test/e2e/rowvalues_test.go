@@ -3,52 +3,13 @@ package e2e
 import (
 	"debug/buildinfo"
 	"fmt"
-	"os"
 	"path/filepath"
-	"regexp"
 	"runtime/debug"
 	"slices"
-	"strconv"
-	"strings"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-// looseTable creates an outbox with text IDs whose only constraint is that they are unique.
-func looseTable(payloadType string) func(*outbox) {
-	return withTable(`CREATE TABLE outbox (
-		id bigserial, event_id text UNIQUE, aggregate_type text DEFAULT 'order', event_type text DEFAULT 'placed',
-		topic text, headers jsonb, payload ` + payloadType + `)`)
-}
-
-// expectOutput runs a command that must succeed and print want.
-func (o *outbox) expectOutput(want string, args ...string) {
-	o.tb.Helper()
-
-	command := o.run(args...)
-	command.WaitExit(0, testenv.Timeout)
-
-	if got := command.Stdout(); !strings.Contains(got, want) || strings.ContainsAny(got, "\x1b\u009b\u202e") {
-		o.tb.Errorf("%s printed %q, want %q and no control characters", args, got, want)
-	}
-}
-
-func (f *forwarder) peakMemoryKB() int {
-	f.tb.Helper()
-
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", f.PID()))
-	if err != nil {
-		f.tb.Fatal(err)
-	}
-
-	peak, err := strconv.Atoi(string(regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)[1]))
-	if err != nil {
-		f.tb.Fatal(err)
-	}
-
-	return peak
-}
 
 func binaryHasRaceDetector(tb testing.TB) bool {
 	tb.Helper()

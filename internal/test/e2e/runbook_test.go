@@ -2,10 +2,6 @@ package e2e
 
 import (
 	"fmt"
-	"os"
-	"path/filepath"
-	"regexp"
-	"slices"
 	"strings"
 	"testing"
 
@@ -14,108 +10,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-// runbook is a section of the documentation. A test must run all of its code blocks, in order.
-type runbook struct {
-	*outbox
-
-	// blocks are the code blocks that have not been run yet.
-	blocks []codeBlock
-}
-
-var (
-	fencedCode      = regexp.MustCompile("(?s)```(sh|sql|nats-conf)\n(.*?)```")
-	exitCodeComment = regexp.MustCompile(`# exit code (\d).*`)
-)
-
-type codeBlock struct{ language, code string }
-
-// script converts the block for bash -e. Each command must exit with 0, or with the code given in
-// its "# exit code N" comment.
-func (b codeBlock) script() string {
-	script := b.code
-	if b.language == "sql" {
-		script = "psql -X -v ON_ERROR_STOP=1 \"$DATABASE_URL\" <<'END'\n" + script + "\nEND"
-	}
-	script = exitCodeComment.ReplaceAllString(script, `&& exit 9 || [ $$? = $1 ]`)
-
-	// The forwarder replaces the shell, so that the test's cleanup terminates it.
-	return strings.Replace(script, "outbox-cdc start", "exec outbox-cdc start", 1)
-}
-
-// asDocumented gives an outbox the default names. It requires dedicated servers.
-func asDocumented(o *outbox) {
-	o.slot = "outbox"
-	o.stream = "OUTBOX"
-}
-
-func newDocumentedOutbox(t *testing.T, options ...func(*outbox)) (*outbox, *testenv.Cluster) {
-	t.Helper()
-
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
-	return newOutboxOn(t, server, testenv.NATS(t).URL(), append(options, asDocumented)...), server
-}
-
-// runbook reads a section of a page in docs. The test fails if it leaves a code block unexecuted.
-func (o *outbox) runbook(page, title string) *runbook {
-	o.tb.Helper()
-
-	r := &runbook{outbox: o, blocks: readCodeBlocks(o.tb, page, title)}
-
-	o.tb.Cleanup(func() {
-		if len(r.blocks) > 0 {
-			o.tb.Errorf("a code block of %q was not run:\n%s", title, r.blocks[0].code)
-		}
-	})
-
-	return r
-}
-
-func readCodeBlocks(tb testing.TB, page, title string) (blocks []codeBlock) {
-	tb.Helper()
-
-	text, err := os.ReadFile("../../../docs/" + page + ".md")
-	if err != nil {
-		tb.Fatal(err)
-	}
-
-	_, section, found := strings.Cut(string(text), "\n## "+title+"\n")
-	if !found {
-		tb.Fatalf("%s has no section %q", page, title)
-	}
-	section, _, _ = strings.Cut(section, "\n## ")
-
-	for _, match := range fencedCode.FindAllStringSubmatch(section, -1) {
-		blocks = append(blocks, codeBlock{language: match[1], code: match[2]})
-	}
-
-	return blocks
-}
-
-// begin starts the next block without waiting for it.
-func (r *runbook) begin(env ...string) *testenv.Program {
-	r.tb.Helper()
-
-	block := r.blocks[0]
-	r.blocks = r.blocks[1:]
-
-	return testenv.RunCommand(r.tb, testenv.Command{
-		Path: "bash",
-		Args: []string{"-euxc", block.script()},
-		Env: append(slices.Concat(r.env, env),
-			"PATH="+filepath.Dir(testenv.Binary(r.tb))+":"+os.Getenv("PATH"),
-			"DATABASE_URL="+r.databaseURL,
-			"NATS_URL="+r.natsURL,
-			"OUTBOX_CDC_HTTP=off",
-		),
-	})
-}
-
-// next runs the next block to completion.
-func (r *runbook) next(env ...string) {
-	r.tb.Helper()
-	r.begin(env...).WaitExit(0, 4*testenv.Timeout)
-}
 
 //test:slow
 func TestRunbooksForASingleServerWork(t *testing.T) {

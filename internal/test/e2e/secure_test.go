@@ -13,14 +13,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-func write(tb testing.TB, file string, content []byte) {
-	tb.Helper()
-
-	if err := os.WriteFile(file, content, 0o600); err != nil {
-		tb.Fatal(err)
-	}
-}
-
 // installCertificate writes a new self-signed certificate and its key to the cluster's data
 // directory, and returns the certificate.
 func installCertificate(t *testing.T, cluster *testenv.Cluster) []byte {

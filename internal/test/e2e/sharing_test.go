@@ -8,6 +8,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+// unnamed returns a copy whose bare commands name no outbox.
+func (o *outbox) unnamed() *outbox {
+	other := *o
+	other.slot = ""
+
+	return &other
+}
+
 func TestPruneNeedsProofFromEveryOutbox(t *testing.T) {
 	t.Parallel()
 

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"encoding/json"
-	"slices"
 	"strings"
 	"testing"
 
@@ -11,47 +10,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-type shownEvent struct {
-	EventID     string `json:"event_id"`
-	EventType   string `json:"event_type"`
-	AggregateID string `json:"aggregate_id"`
-	OccurredAt  string `json:"occurred_at"`
-	State       string
-	Subject     string
-	Sequence    uint64
-	Position    string
-	Hint        string
-	AcceptedBy  string `json:"accepted_by"`
-	AcceptedAt  string `json:"accepted_at"`
-	Consumers   []struct {
-		Name         string
-		Acknowledged *bool
-	}
-}
-
-func (o *outbox) show(args ...string) []shownEvent {
-	o.tb.Helper()
-
-	return documentOf[struct{ Events []shownEvent }](o, exitOK, append([]string{"show"}, args...)...).Events
-}
-
-func (o *outbox) expectStates(want []string, args ...string) []shownEvent {
-	o.tb.Helper()
-
-	events := o.show(args...)
-
-	var got []string
-	for _, event := range events {
-		got = append(got, event.State)
-	}
-
-	if !slices.Equal(got, want) {
-		o.tb.Fatalf("show %s: the states are %q, want %q", args, got, want)
-	}
-
-	return events
-}
 
 //test:slow
 func TestShowFollowsEventsThroughEachState(t *testing.T) {

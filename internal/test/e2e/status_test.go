@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"encoding/json"
 	"fmt"
 	"strings"
 	"syscall"
@@ -10,32 +9,8 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-// waitStatus waits until status reports this verdict and exit code.
-func (o *outbox) waitStatus(verdict string, exitCode int) (document status.Document) {
-	o.tb.Helper()
-
-	testenv.Eventually(o.tb, testenv.Timeout, func() error {
-		p := o.run("status", "--json")
-		code := p.Wait(testenv.Timeout)
-
-		document = status.Document{}
-		if err := json.Unmarshal([]byte(p.Stdout()), &document); err != nil {
-			return fmt.Errorf("parse status: %w: %s", err, p.Stderr())
-		}
-
-		matches := document.Verdict.Code == verdict && code == exitCode
-		if !matches {
-			return fmt.Errorf("status exited with %d, want %d and %s: %s", code, exitCode, verdict, p.Stdout())
-		}
-		return nil
-	})
-
-	return document
-}
 
 //test:slow
 func TestStatusWorksAsAHealthProbe(t *testing.T) {

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 
 	"github.com/nats-io/nats.go"
@@ -13,11 +12,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-// natsUsers returns a server configuration with an admin user and the given users.
-func natsUsers(more ...string) string {
-	return "authorization { users: [ {user: admin, password: admin}, " + strings.Join(more, ", ") + " ] }"
-}
 
 //test:slow
 func TestFullStreamStaysInOrder(t *testing.T) {
@@ -77,30 +71,6 @@ func takeMessage(t *testing.T, stream jetstream.Stream, sequence uint64) string 
 	}
 
 	return m.Header.Get(nats.MsgIdHdr)
-}
-
-// answer subscribes to subject and responds to the nth message with reply(n), unless that is nil.
-// It returns the subscription and a counter of received messages.
-func (o *outbox) answer(subject string, reply func(n int64) []byte) (*nats.Subscription, *atomic.Int64) {
-	o.tb.Helper()
-
-	nc := testenv.ConnectNATS(o.tb, o.natsURL)
-	received := new(atomic.Int64)
-
-	sub, err := nc.Subscribe(subject, func(m *nats.Msg) {
-		data := reply(received.Add(1))
-		if data != nil && m.Reply != "" {
-			_ = m.Respond(data) // The connection may already be closed when the test finishes.
-		}
-	})
-	if err != nil {
-		o.tb.Fatal(err)
-	}
-	if err := nc.Flush(); err != nil {
-		o.tb.Fatal(err)
-	}
-
-	return sub, received
 }
 
 //test:slow

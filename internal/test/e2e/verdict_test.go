@@ -35,14 +35,6 @@ func verdictIn(document string) string {
 	return report.Verdict.Code
 }
 
-func submatch(pattern *regexp.Regexp, text string) string {
-	if match := pattern.FindStringSubmatch(text); match != nil {
-		return match[1]
-	}
-
-	return ""
-}
-
 // expectEverywhere waits until all five outputs have a verdict at the same time.
 func (o *outbox) expectEverywhere(f *forwarder, verdict string, exitCode, readyz int) {
 	o.tb.Helper()

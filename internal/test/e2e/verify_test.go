@@ -11,21 +11,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// verification is the JSON output of verify.
-type verification struct {
-	Checked  int
-	InStream int `json:"in_stream"`
-	Missing  []struct {
-		EventID string `json:"event_id"`
-	}
-	Duplicates []struct{ Sequences []uint64 }
-	Inversions []struct{ Sequences []uint64 } `json:"order_inversions"`
-	Unknown    int                            `json:"unknown_count"`
-	Skipped    int                            `json:"skipped_count"`
-	AgedOut    int                            `json:"aged_out_count"`
-	OK         bool
-}
-
 //test:slow
 func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
 	t.Parallel()

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"regexp"
 	"strconv"
 	"strings"
@@ -14,6 +15,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
+
+// This file starts and stops forwarders, and observes their logs, HTTP endpoints and metrics.
 
 // forwarder is a running `outbox-cdc start`.
 type forwarder struct {
@@ -55,6 +58,35 @@ func (o *outbox) startStreaming(args ...string) *forwarder {
 	return f
 }
 
+func (o *outbox) startStandby(args ...string) *forwarder {
+	o.tb.Helper()
+
+	f := o.start(args...)
+	f.waitState("standby")
+	f.waitReady()
+	return f
+}
+
+// deliverAndStop commits n events and runs a forwarder until they are delivered.
+func (o *outbox) deliverAndStop(aggregate string, n int) *forwarder {
+	o.tb.Helper()
+
+	o.insert(aggregate, n)
+	f := o.startStreaming()
+	o.waitConfirmed()
+	f.stop()
+
+	return f
+}
+
+// stop sends SIGTERM and expects a clean exit.
+func (f *forwarder) stop() {
+	f.tb.Helper()
+
+	f.Signal(syscall.SIGTERM)
+	f.WaitExit(0, 2*testenv.Timeout)
+}
+
 // waitState waits for the next log line that names one of these states, such as "standby|streaming".
 func (f *forwarder) waitState(states string) map[string]any {
 	f.tb.Helper()
@@ -89,12 +121,34 @@ func (f *forwarder) lastState() string {
 	return state
 }
 
-// stop sends SIGTERM and expects a clean exit.
-func (f *forwarder) stop() {
+// waitFailed waits until a running forwarder reports that operator action is required.
+func (f *forwarder) waitFailed() {
 	f.tb.Helper()
 
-	f.Signal(syscall.SIGTERM)
-	f.WaitExit(0, 2*testenv.Timeout)
+	f.waitState("failed")
+	f.waitNotReady()
+}
+
+// expectFailed waits for the failed state, checks its reason and hint, and kills the forwarder if
+// it is still running.
+func (f *forwarder) expectFailed(reason, hint string) {
+	f.tb.Helper()
+
+	line := f.waitState("failed")
+	if !strings.Contains(fmt.Sprint(line["reason"]), reason) || !strings.Contains(fmt.Sprint(line["hint"]), hint) {
+		f.tb.Errorf("failed with %v, want %q and the hint %q", line, reason, hint)
+	}
+
+	f.Kill()
+}
+
+// expectQuietLog checks that the forwarder has not logged every retry.
+func (f *forwarder) expectQuietLog() {
+	f.tb.Helper()
+
+	if lines := f.Lines(); len(lines) > 20 {
+		f.tb.Errorf("%d lines:\n%s", len(lines), strings.Join(lines, "\n"))
+	}
 }
 
 // get requests a path from the forwarder. If the request fails, it returns 0 and the error text.
@@ -145,14 +199,6 @@ func (f *forwarder) waitReadyz(want int) {
 	})
 }
 
-// The exit codes are repeated here, not imported, so that changing one fails the tests.
-const (
-	exitOK       = 0
-	exitFailed   = 1
-	exitUsage    = 2
-	exitOperator = 3
-)
-
 // metricAbsent is the value of a series that the forwarder does not expose.
 const metricAbsent = -1
 
@@ -193,53 +239,18 @@ func (f *forwarder) waitMetricBetween(series string, low, high float64) {
 	})
 }
 
-// waitFailed waits until a running forwarder reports that operator action is required.
-func (f *forwarder) waitFailed() {
+func (f *forwarder) peakMemoryKB() int {
 	f.tb.Helper()
 
-	f.waitState("failed")
-	f.waitNotReady()
-}
-
-// expectFailed waits for the failed state, checks its reason and hint, and kills the forwarder if
-// it is still running.
-func (f *forwarder) expectFailed(reason, hint string) {
-	f.tb.Helper()
-
-	line := f.waitState("failed")
-	if !strings.Contains(fmt.Sprint(line["reason"]), reason) || !strings.Contains(fmt.Sprint(line["hint"]), hint) {
-		f.tb.Errorf("failed with %v, want %q and the hint %q", line, reason, hint)
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", f.PID()))
+	if err != nil {
+		f.tb.Fatal(err)
 	}
 
-	f.Kill()
-}
-
-// expectQuietLog checks that the forwarder has not logged every retry.
-func (f *forwarder) expectQuietLog() {
-	f.tb.Helper()
-
-	if lines := f.Lines(); len(lines) > 20 {
-		f.tb.Errorf("%d lines:\n%s", len(lines), strings.Join(lines, "\n"))
+	peak, err := strconv.Atoi(string(regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)[1]))
+	if err != nil {
+		f.tb.Fatal(err)
 	}
-}
 
-// expectError waits for a command to exit with the code, and matches its error and hint against
-// regular expressions. They are the last two lines of stderr, or its last JSON record.
-func expectError(tb testing.TB, p *testenv.Program, code int, message, hint string) {
-	tb.Helper()
-
-	p.WaitExit(code, 2*testenv.Timeout)
-
-	lines := strings.Split(strings.TrimSpace(p.Stderr()), "\n")
-	var last struct{ Error, Hint string }
-	if json.Unmarshal([]byte(lines[len(lines)-1]), &last) != nil {
-		last.Error = lines[max(0, len(lines)-2)]
-		last.Hint = lines[len(lines)-1]
-	}
-	if !regexp.MustCompile(message).MatchString(last.Error) {
-		tb.Errorf("the error is %q, want one that matches %q", last.Error, message)
-	}
-	if last.Hint == "" || !regexp.MustCompile(hint).MatchString(last.Hint) {
-		tb.Errorf("the hint is %q, want one that matches %q", last.Hint, hint)
-	}
+	return peak
 }

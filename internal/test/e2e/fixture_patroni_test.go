@@ -23,6 +23,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+// This file sets up a Patroni cluster with etcd and PgBouncer, and fails over between its nodes.
+
 // failoverTimeout allows for the leader lock to expire, and for pg_rewind and a restart.
 const failoverTimeout = 4 * testenv.Timeout
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -13,6 +14,93 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
+
+// This file writes events to the outbox table, at once or as a continuous load, and lists its rows.
+
+// insert commits n events, each in its own transaction.
+func (o *outbox) insert(aggregate string, n int) {
+	o.tb.Helper()
+
+	const insertSQL = `
+		DO $$ BEGIN
+			FOR i IN 1..%d LOOP
+				INSERT INTO %s (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
+				VALUES ('order', '%s', i, 'placed', jsonb_build_object('n', i));
+				COMMIT;
+			END LOOP;
+		END $$`
+
+	o.exec(fmt.Sprintf(insertSQL, n, o.table, aggregate))
+}
+
+// insertTx commits n events in one transaction.
+func (o *outbox) insertTx(aggregate string, n int) {
+	o.tb.Helper()
+
+	const insertSQL = `
+		INSERT INTO %s (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
+		SELECT 'order', '%s', i, 'placed', jsonb_build_object('n', i)
+		FROM generate_series(1, %d) i`
+
+	o.exec(fmt.Sprintf(insertSQL, o.table, aggregate, n))
+}
+
+// insertPaddedTx commits n events with payloads of the given size in one transaction.
+func (o *outbox) insertPaddedTx(aggregate string, n, payloadBytes int) {
+	o.tb.Helper()
+
+	const insert = `
+		INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
+		SELECT 'order', '%s', i, 'placed', to_jsonb(repeat('x', %d))
+		FROM generate_series(1, %d) i`
+
+	o.exec(fmt.Sprintf(insert, aggregate, payloadBytes, n))
+}
+
+// insertEvent commits one event and returns its id.
+func (o *outbox) insertEvent(aggregate, payload string, topic ...string) string {
+	o.tb.Helper()
+
+	const insertSQL = `
+		INSERT INTO %s (aggregate_type, aggregate_id, event_type, topic, payload)
+		VALUES ('order', $1, 'placed', nullif($2, ''), $3::text::jsonb)
+		RETURNING event_id::text`
+
+	return o.value(fmt.Sprintf(insertSQL, o.table), aggregate, strings.Join(topic, ""), payload)
+}
+
+const (
+	goldenID    = "0195f2b0-1111-7000-8000-00000000abcd"
+	goldenTrace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+
+	// goldenPayload is the payload as jsonb normalizes it.
+	goldenPayload = `{"id": 12345678901234567890, "big": 1000000000000000000000000000000, ` +
+		`"name": "Ångström <&>", "amount": 0.10}`
+)
+
+// golden inserts an event whose message is known byte for byte.
+const golden = `
+	INSERT INTO outbox (
+		event_id, aggregate_type, aggregate_id, aggregate_version, event_type, event_version,
+		headers, payload, traceparent, occurred_at
+	) VALUES (
+		'` + goldenID + `', 'order', 'A "1"', 7, 'placed', 2,
+		'{"tenant": "blue", "Outbox-Source": "forged"}',
+		'{"amount": 0.10, "id": 12345678901234567890, "name": "Ångström <&>", "big": 1e30}',
+		'` + goldenTrace + `', '2026-03-01 12:34:56.7+02'
+	)`
+
+// rows returns the table's event IDs, ordered by row ID.
+func (o *outbox) rows() []string {
+	o.tb.Helper()
+	return o.query("SELECT event_id::text FROM " + o.table + " ORDER BY id")
+}
+
+func (o *outbox) idsOf(aggregate string) []string {
+	o.tb.Helper()
+
+	return o.query("SELECT event_id::text FROM outbox WHERE aggregate_id = $1 ORDER BY aggregate_version", aggregate)
+}
 
 // load writes transactions of random size from several sessions, rolls some back, and reconnects
 // after failures. A commit may succeed unacknowledged, so only the table shows what was committed.
