@@ -26,8 +26,8 @@ func TestStatusReportsAnAuditThatCannotRun(t *testing.T) {
 
 	o.forwarderDatabaseURL = testenv.WithUser(t, o.databaseURL, role, "x")
 	o.startStreaming()
-	o.waitStatus("audit-failing", 3)
+	o.waitVerdict("audit-failing", 3)
 
 	o.exec("GRANT SELECT ON outbox TO " + role)
-	o.waitStatus("delivering", 0)
+	o.waitVerdict("delivering", 0)
 }

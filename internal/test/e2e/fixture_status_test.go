@@ -22,9 +22,15 @@ import (
 // This file checks what an operator sees: the verdict, the status page, gaps, incidents, dead letters,
 // and the reports of wait, verify, show and check.
 
+// statusReport is the part of the JSON output of status that tests check.
 type statusReport struct {
-	Verdict   struct{ Code string }
-	GapEvents int `json:"gap_events"`
+	Verdict       struct{ Code string }
+	Leader        *string
+	Standbys      []string
+	GapEvents     int                        `json:"gap_events"`
+	WaitingEvents *int64                     `json:"waiting_events"`
+	OldestSeconds *float64                   `json:"oldest_undelivered_seconds"`
+	LastEvent     *struct{ Sequence uint64 } `json:"last_event"`
 }
 
 // waitVerdict waits until status reports this verdict and exit code.
@@ -47,29 +53,6 @@ func (o *outbox) waitVerdict(verdict string, exitCode int) (report statusReport)
 		return nil
 	})
 	return report
-}
-
-// waitStatus waits until status reports this verdict and exit code.
-func (o *outbox) waitStatus(verdict string, exitCode int) (document status.Document) {
-	o.tb.Helper()
-
-	testenv.Eventually(o.tb, testenv.Timeout, func() error {
-		p := o.run("status", "--json")
-		code := p.Wait(testenv.Timeout)
-
-		document = status.Document{}
-		if err := json.Unmarshal([]byte(p.Stdout()), &document); err != nil {
-			return fmt.Errorf("parse status: %w: %s", err, p.Stderr())
-		}
-
-		matches := document.Verdict.Code == verdict && code == exitCode
-		if !matches {
-			return fmt.Errorf("status exited with %d, want %d and %s: %s", code, exitCode, verdict, p.Stdout())
-		}
-		return nil
-	})
-
-	return document
 }
 
 // expectMode waits until status reports a publishing mode.

@@ -90,7 +90,7 @@ func TestUpdateTellsARenameFromAReplacement(t *testing.T) {
 
 	o.exec("CREATE TABLE other (LIKE outbox INCLUDING ALL)", "ALTER TABLE outbox RENAME TO events")
 
-	if count := o.waitStatus("table-missing", exitOperator).WaitingEvents; count != nil {
+	if count := o.waitVerdict("table-missing", exitOperator).WaitingEvents; count != nil {
 		t.Errorf("status has counted %d waiting events without knowing their table", *count)
 	}
 

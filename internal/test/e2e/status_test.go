@@ -22,7 +22,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		FROM generate_series(1, 3)`
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.waitStatus("no-forwarder", 1)
+	o.waitVerdict("no-forwarder", 1)
 
 	// Other tables, skipped IDs, backdated rows and rollbacks must not distort the backlog.
 	start := time.Now()
@@ -35,7 +35,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		"BEGIN; "+insertBackdated+"; ROLLBACK",
 	)
 
-	report := o.waitStatus("no-forwarder", 1)
+	report := o.waitVerdict("no-forwarder", 1)
 	if *report.WaitingEvents != 3 {
 		t.Errorf("%d events are waiting, want 3", *report.WaitingEvents)
 	}
@@ -49,7 +49,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 	o.startStandby("--recover=false")
 	o.waitConfirmed()
 
-	report = o.waitStatus("delivering", 0)
+	report = o.waitVerdict("delivering", 0)
 	if len(report.Standbys) != 1 || report.Standbys[0] == *report.Leader {
 		t.Errorf("want the leader and one standby forwarder, under different names: %+v", report)
 	}
@@ -59,23 +59,23 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 
 	postgres, nats := o.useProxies()
 	nats.Cut()
-	o.waitStatus("nats-unreachable", 1)
+	o.waitVerdict("nats-unreachable", 1)
 
 	postgres.Cut()
-	report = o.waitStatus("postgres-unreachable", 1)
+	report = o.waitVerdict("postgres-unreachable", 1)
 	if report.WaitingEvents != nil {
 		t.Error("status reports a backlog although PostgreSQL is unreachable")
 	}
 
 	o.bypassProxies()
 	o.exec("ALTER TABLE outbox ALTER id RESTART 1", insertBackdated)
-	o.waitStatus("stalled", 1)
+	o.waitVerdict("stalled", 1)
 
 	o.dropSlot()
-	o.waitStatus("slot-missing", 3)
+	o.waitVerdict("slot-missing", 3)
 
 	o.exec("DROP TABLE outbox, other")
-	o.waitStatus("table-missing", 3)
+	o.waitVerdict("table-missing", 3)
 }
 
 //test:slow
@@ -129,7 +129,7 @@ func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
 	o.recreateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.InterestPolicy })
 	o.startStreaming()
 
-	o.waitStatus("no-consumer", 3)
+	o.waitVerdict("no-consumer", 3)
 }
 
 //test:slow
