@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
@@ -18,19 +17,6 @@ const (
 
 	countSlotWaitsSQL = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'transactionid'"
 )
-
-func expectIDs(tb testing.TB, got, want []string) {
-	tb.Helper()
-
-	if !slices.Equal(got, want) {
-		tb.Fatalf("the stream contains %s, want %s", summary(got), summary(want))
-	}
-}
-
-// keepOnly returns the elements of ids that are also in wanted.
-func keepOnly(ids, wanted []string) []string {
-	return slices.DeleteFunc(slices.Clone(ids), func(id string) bool { return !slices.Contains(wanted, id) })
-}
 
 // newOutboxWithHistory returns an outbox that has not been set up, with three rows that were sent
 // and two that are pending.
@@ -54,11 +40,7 @@ func newOutboxWithHistory(t *testing.T, server *testenv.Cluster) *outbox {
 	return o
 }
 
-func (o *outbox) succeed(args ...string) {
-	o.tb.Helper()
-	o.run(args...).WaitExit(0, testenv.Timeout)
-}
-
+//test:slow
 func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
 	t.Parallel()
 
@@ -91,6 +73,7 @@ func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
 	o.expectPrune(pruned{Deleted: 6})
 }
 
+//test:slow
 func TestBackfillFollowsPartialInstallations(t *testing.T) {
 	t.Parallel()
 
@@ -132,6 +115,7 @@ func TestBackfillFollowsPartialInstallations(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestBackfillIsRememberedUntilTheSlotIsCreated(t *testing.T) {
 	t.Parallel()
 
@@ -146,13 +130,6 @@ func TestBackfillIsRememberedUntilTheSlotIsCreated(t *testing.T) {
 	o.expectStored(o.rows()[3:]...)
 }
 
-// createSlot creates the outbox's slot as another program would, without a recovery.
-func (o *outbox) createSlot() {
-	o.tb.Helper()
-
-	o.query("SELECT pg_create_logical_replication_slot($1, 'pgoutput')::text", o.slot)
-}
-
 // createStream creates the outbox's stream without running setup.
 func (o *outbox) createStream() {
 	o.tb.Helper()
@@ -165,6 +142,8 @@ func (o *outbox) createStream() {
 
 // The subtests share a dedicated server and run in sequence, because an open transaction keeps
 // every database from creating a slot.
+//
+//test:slow
 func TestBackfillSurvivesWritersAndKills(t *testing.T) {
 	t.Parallel()
 

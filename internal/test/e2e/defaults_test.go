@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"encoding/json"
 	"strings"
 	"testing"
 
@@ -11,41 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// clusterURL starts a NATS cluster and returns its comma-separated URLs.
-func clusterURL(t *testing.T, version string, size int, config string) string {
-	t.Helper()
-
-	_, url := testenv.NATSCluster(t, version, size, config)
-	return url
-}
-
-// findings runs setup or check, which must succeed, and returns the findings by code.
-func (o *outbox) findings(args ...string) map[string]rules.Finding {
-	o.tb.Helper()
-	p := o.run(append(args, "--json")...)
-	p.WaitExit(0, testenv.Timeout)
-
-	var report struct {
-		Findings rules.Findings `json:"findings"`
-	}
-	if err := json.Unmarshal([]byte(p.Stdout()), &report); err != nil {
-		o.tb.Fatal(err)
-	}
-
-	byCode := map[string]rules.Finding{}
-	for _, finding := range report.Findings {
-		byCode[string(finding.Code)] = finding
-	}
-	return byCode
-}
-
-func expectWarning(t *testing.T, findings map[string]rules.Finding, code, fixSuffix string) {
-	t.Helper()
-	if got := findings[code]; got.Level != rules.LevelWarn || !strings.HasSuffix(got.Fix, fixSuffix) {
-		t.Errorf("no warning %s with a fix ending in %q in %v", code, fixSuffix, findings)
-	}
-}
-
+//test:slow
 func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
 	t.Parallel()
 
@@ -79,6 +44,7 @@ func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
 	expectWarning(t, o.findings("setup"), "stream-batches", o.stream+flags)
 }
 
+//test:slow
 func TestSetupReplicatesWhereTheAccountAllows(t *testing.T) {
 	t.Parallel()
 	o := newOutbox(t, clusterURL(t, "", 3, hostedAccount), withMaxBytes("10MB"))
@@ -94,12 +60,14 @@ func TestSetupReplicatesWhereTheAccountAllows(t *testing.T) {
 	expectWarning(t, o.findings("setup", "--max-bytes", "50MB"), "stream-replicas", "--replicas 3")
 }
 
+//test:slow
 func TestSmallClusterGetsOneReplicaAndWarning(t *testing.T) {
 	t.Parallel()
 	o := newOutbox(t, clusterURL(t, "", 2, ""))
 	expectWarning(t, o.findings("check"), "stream-replicas", "--replicas 3")
 }
 
+//test:slow
 func TestCheckWarnsOnlyAboutUnreplicatedWorkQueues(t *testing.T) {
 	t.Parallel()
 

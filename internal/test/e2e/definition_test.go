@@ -13,73 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
-// runBare starts a command that is given only the two URLs and, unless it is the default, the outbox's name.
-func (o *outbox) runBare(args ...string) *testenv.Program {
-	o.tb.Helper()
-
-	env := []string{"DATABASE_URL=" + o.forwarderDatabaseURL, "NATS_URL=" + o.forwarderNATSURL}
-	if o.slot != "" && o.slot != "outbox" {
-		env = append(env, "OUTBOX_CDC_SLOT="+o.slot)
-	}
-
-	return testenv.RunCommand(o.tb, testenv.Command{Path: testenv.Binary(o.tb), Args: args, Env: env})
-}
-
-// unnamed returns a copy whose bare commands name no outbox.
-func (o *outbox) unnamed() *outbox {
-	other := *o
-	other.slot = ""
-
-	return &other
-}
-
-// expectBare runs a bare command, and returns its standard output.
-func (o *outbox) expectBare(args ...string) string {
-	o.tb.Helper()
-
-	p := o.runBare(args...)
-	p.WaitExit(exitOK, 2*testenv.Timeout)
-
-	return p.Stdout()
-}
-
-// sibling sets up another outbox in the same database. It has the same table unless an option changes that.
-func (o *outbox) sibling(options ...func(*outbox)) *outbox {
-	o.tb.Helper()
-
-	other := o.plannedSibling(options...)
-	other.run("setup").WaitExit(exitOK, testenv.Timeout)
-
-	return other
-}
-
-func (o *outbox) plannedSibling(options ...func(*outbox)) *outbox {
-	other := *o
-	other.slot = testenv.UniqueName("ob")
-	other.stream = testenv.UniqueName("OB")
-	other.definition = nil
-
-	for _, option := range options {
-		option(&other)
-	}
-
-	return &other
-}
-
-func inTable(name string) func(*outbox) {
-	return func(o *outbox) { o.table = name }
-}
-
-func expectContains(tb testing.TB, text string, wanted ...string) {
-	tb.Helper()
-
-	for _, want := range wanted {
-		if !strings.Contains(text, want) {
-			tb.Errorf("the output does not contain %q:\n%s", want, text)
-		}
-	}
-}
-
+//test:slow
 func TestOnCallCommandsNeedOnlyTheURLs(t *testing.T) {
 	t.Parallel()
 
@@ -136,6 +70,7 @@ func TestOnCallCommandsNeedOnlyTheURLs(t *testing.T) {
 	o.expectValue("1", "SELECT count(*)::text FROM pg_replication_slots WHERE database = current_database() AND NOT temporary")
 }
 
+//test:slow
 func TestDifferingFlagIsRefusedWithBothValues(t *testing.T) {
 	t.Parallel()
 
@@ -163,6 +98,7 @@ func TestDifferingFlagIsRefusedWithBothValues(t *testing.T) {
 	o.expectBare("verify", "--table", "outbox", "--format", "payload", "--columns", "event_id=event_id", "--payload-type", "text")
 }
 
+//test:slow
 func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
 	t.Parallel()
 
@@ -205,6 +141,7 @@ func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestSubjectChangesExactlyOnceUnderLoad(t *testing.T) {
 	t.Parallel()
 
@@ -245,6 +182,7 @@ func TestSubjectChangesExactlyOnceUnderLoad(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestUpdateRefusesWhatWouldBeAnotherOutbox(t *testing.T) {
 	t.Parallel()
 
@@ -273,6 +211,7 @@ func TestUpdateRefusesWhatWouldBeAnotherOutbox(t *testing.T) {
 	o.expectBare("check", "--subject", o.stream+".all", "--format", "payload")
 }
 
+//test:slow
 func TestAdministratorsObjectsAreAdopted(t *testing.T) {
 	t.Parallel()
 
@@ -300,6 +239,7 @@ func TestAdministratorsObjectsAreAdopted(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestPlantedSchemaRunsNoCode(t *testing.T) {
 	t.Parallel()
 

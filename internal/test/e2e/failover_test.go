@@ -4,8 +4,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -16,160 +14,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
-
-// pair is an outbox on a primary with a standby. Its URLs name both servers.
-type pair struct {
-	*outbox
-	primary *testenv.Cluster
-	standby *testenv.Cluster
-	link    *testenv.Proxy // Carries the standby's replication connection.
-}
-
-func newPair(t *testing.T, natsURL string, options ...func(*outbox)) *pair {
-	t.Helper()
-
-	settings := map[string]string{
-		"hot_standby_feedback":         "on",
-		"wal_receiver_status_interval": "1s",
-		"wal_retrieve_retry_interval":  "100ms",
-		"wal_keep_size":                "64MB",
-	}
-	p := &pair{
-		primary: testenv.CopyPostgres(t, settings),
-		standby: testenv.CopyPostgres(t, settings),
-	}
-
-	p.outbox = newOutboxOn(t, p.primary, natsURL, options...)
-	p.updateStream(shortWindow)
-
-	primaryAddress := testenv.AddressOf(t, p.databaseURL)
-	standbyAddress := testenv.AddressOf(t, p.standby.URL("postgres"))
-	p.forwarderDatabaseURL = strings.Replace(p.databaseURL, primaryAddress, primaryAddress+","+standbyAddress, 1)
-	p.databaseURL = p.forwarderDatabaseURL + "&target_session_attrs=read-write"
-	baseBackup(t, p.primary, p.standby)
-	p.follow()
-	return p
-}
-
-func stopServer(tb testing.TB, server *testenv.Cluster, mode devstack.StopMode) {
-	tb.Helper()
-
-	if err := server.Stop(testenv.Context(tb, testenv.Timeout), mode); err != nil {
-		tb.Fatal(err)
-	}
-}
-
-func startServer(tb testing.TB, server *testenv.Cluster) {
-	tb.Helper()
-
-	if err := server.Start(testenv.Context(tb, 2*testenv.Timeout)); err != nil {
-		tb.Fatal(err)
-	}
-}
-
-// baseBackup stops the server to and replaces its data directory with a base backup of from.
-func baseBackup(tb testing.TB, from, to *testenv.Cluster) {
-	tb.Helper()
-
-	stopServer(tb, to, devstack.StopImmediate)
-	command(tb, "rm", "-rf", to.DataDir())
-
-	backup := to.Command(testenv.Context(tb, 2*testenv.Timeout), "pg_basebackup",
-		"-d", from.URL("postgres"), "-D", to.DataDir(), "--no-sync", "--checkpoint=fast")
-	if out, err := backup.CombinedOutput(); err != nil {
-		tb.Fatalf("pg_basebackup: %v: %s", err, out)
-	}
-}
-
-// startInRecovery starts a stopped server as a standby, with these settings.
-func startInRecovery(tb testing.TB, server *testenv.Cluster, settings string) {
-	tb.Helper()
-
-	config := filepath.Join(server.DataDir(), "postgresql.auto.conf")
-	if err := os.WriteFile(config, []byte(settings), 0o600); err != nil {
-		tb.Fatal(err)
-	}
-
-	// Copying gives the signal file the right owner. Its content is ignored.
-	command(tb, "cp", "-a", config, filepath.Join(server.DataDir(), "standby.signal"))
-	startServer(tb, server)
-}
-
-// follow starts the stopped standby as a replica of the primary.
-func (p *pair) follow() {
-	p.tb.Helper()
-
-	// Remove any slots left over from when this server was the primary.
-	command(p.tb, "find", filepath.Join(p.standby.DataDir(), "pg_replslot"), "-mindepth", "1", "-delete")
-	p.attachStandby()
-}
-
-// attachStandby is like follow, but leaves the slots of the standby as they are.
-func (p *pair) attachStandby() {
-	p.tb.Helper()
-
-	p.exec("SELECT pg_create_physical_replication_slot('standby', true)")
-	p.link = testenv.NewProxy(p.tb, testenv.AddressOf(p.tb, p.primary.URL("postgres")))
-
-	settings := "primary_slot_name = standby\nprimary_conninfo = '" + p.link.URL(p.primary.URL("postgres")) + "'\n"
-	if p.primary.Major() >= 17 {
-		settings += "sync_replication_slots = on\n"
-	}
-
-	startInRecovery(p.tb, p.standby, settings)
-}
-
-// waitStandby waits until the standby has replayed all WAL written so far. On PostgreSQL 17 and
-// later it also waits for the slot to be synchronized, which requires a running forwarder.
-func (p *pair) waitStandby() {
-	p.tb.Helper()
-
-	const slotSyncedSQL = "SELECT EXISTS (SELECT FROM pg_replication_slots WHERE synced AND NOT temporary)"
-
-	if p.primary.Major() >= 17 {
-		testenv.Eventually(p.tb, 4*testenv.Timeout, func() error {
-			// The slot advances at standby snapshots, which the server only logs every 15 seconds.
-			p.exec("SELECT pg_log_standby_snapshot(), pg_current_xact_id()")
-			if testenv.Query(p.tb, p.standby.URL("postgres"), slotSyncedSQL)[0] != "t" {
-				return errors.New("the slot is not synchronized")
-			}
-			return nil
-		})
-	}
-
-	p.waitReplayed()
-}
-
-// waitReplayed waits until the standby has replayed all WAL written so far.
-func (p *pair) waitReplayed() {
-	p.tb.Helper()
-
-	const replayedSQL = "SELECT pg_last_wal_replay_lsn() >= $1::text::pg_lsn"
-
-	markerLSN := p.value(emitMarkerSQL)
-
-	testenv.Eventually(p.tb, 4*testenv.Timeout, func() error {
-		if testenv.Query(p.tb, p.standby.URL("postgres"), replayedSQL, markerLSN)[0] != "t" {
-			return fmt.Errorf("the standby has not replayed %s", markerLSN)
-		}
-		return nil
-	})
-}
-
-// waitDelivered is like waitConfirmed, but first waits for the slot to exist.
-func (p *pair) waitDelivered() {
-	p.tb.Helper()
-
-	p.expectValue("1", "SELECT count(*)::text FROM pg_replication_slots WHERE slot_name = '"+p.slot+"'")
-	p.waitConfirmed()
-}
-
-func (p *pair) promote() {
-	p.tb.Helper()
-
-	testenv.Exec(p.tb, p.standby.URL("postgres"), "SELECT pg_promote()")
-	p.primary, p.standby = p.standby, p.primary
-}
 
 // expectFailoverLogged checks the logs of a promotion that has started the given timeline.
 func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotSurvives bool) {
@@ -240,56 +84,11 @@ func sumOfAttribute(logs, message, name string) (sum int) {
 	return sum
 }
 
-// withRows returns the messages whose rows exist, which excludes transactions lost in a failover.
-func (o *outbox) withRows(messages []testenv.Message) []testenv.Message {
-	o.tb.Helper()
-
-	rows := slices.Sorted(slices.Values(o.rows()))
-
-	return slices.DeleteFunc(slices.Clone(messages), func(m testenv.Message) bool {
-		_, hasRow := slices.BinarySearch(rows, m.Header.Get("Outbox-Event-Id"))
-		return !hasRow
-	})
-}
-
-// idsWithoutRows returns the event IDs of the messages that withRows omits.
-func (o *outbox) idsWithoutRows(messages []testenv.Message) (ids []string) {
-	o.tb.Helper()
-
-	rows := slices.Sorted(slices.Values(o.rows()))
-
-	for _, m := range messages {
-		id := m.Header.Get("Outbox-Event-Id")
-		if _, hasRow := slices.BinarySearch(rows, id); !hasRow {
-			ids = append(ids, id)
-		}
-	}
-
-	return ids
-}
-
-// acceptOrphans checks that exactly these events, if any, are an incident, and accepts it.
-func (o *outbox) acceptOrphans(ids []string) {
-	o.tb.Helper()
-
-	if len(ids) > 0 {
-		got := documentOf[incidentReport](o, exitOperator, "verify").Incidents
-		if len(got) != 1 || got[0].Kind != "orphaned" {
-			o.tb.Fatalf("verify reports the incidents %+v, want only orphaned events", got)
-		}
-		if !slices.Equal(got[0].EventIDs, ids) {
-			o.tb.Fatalf("the incident names %s, want %s", summary(got[0].EventIDs), summary(ids))
-		}
-
-		o.succeed("accept", "incidents", "--yes")
-	}
-
-	o.waitVerdict("delivering", exitOK)
-}
-
 // The servers swap roles under load while the forwarders keep running. Rounds alternate between a
 // clean switchover and a crash with replication lag. On PostgreSQL 17 and later the slot fails
 // over; on older versions the forwarders recreate it.
+//
+//test:slow
 func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 	t.Parallel()
 
@@ -368,6 +167,7 @@ func waitUntilNoneStreams(tb testing.TB, forwarders []*forwarder) {
 	})
 }
 
+//test:slow
 func TestObservingDrillRemovesOrNamesItsSlots(t *testing.T) {
 	t.Parallel()
 

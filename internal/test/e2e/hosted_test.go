@@ -12,21 +12,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// hostedAccount has limits that are typical of hosted NATS.
-const hostedAccount = `
-no_auth_user: app
-accounts {
-	APP {
-		users: [{user: app, password: secret}]
-		limits { max_connections: 5 }
-		jetstream { max_file: 100MB, max_bytes_required: true, max_ack_pending: 1000, max_consumers: 2 }
-	}
-}`
-
-func withMaxBytes(size string) func(*outbox) {
-	return func(o *outbox) { o.env = append(o.env, "OUTBOX_CDC_MAX_BYTES="+size) }
-}
-
 func newHostedOutbox(t *testing.T, maxBytes string) *outbox {
 	t.Helper()
 	return newOutbox(t, testenv.NATS(t, hostedAccount).URL(), withMaxBytes(maxBytes))
@@ -46,12 +31,14 @@ func (o *outbox) addFilteredConsumers(names ...string) {
 	}
 }
 
+//test:slow
 func TestHostedAccountCanRunADrill(t *testing.T) {
 	t.Parallel()
 	o := newHostedOutbox(t, "10MB")
 	o.run("drill", "--duration", "1s").WaitExit(0, 6*testenv.Timeout)
 }
 
+//test:slow
 func TestHostedAccountReportsAFullyReservedQuota(t *testing.T) {
 	t.Parallel()
 	o := newHostedOutbox(t, "100MiB")
@@ -60,6 +47,7 @@ func TestHostedAccountReportsAFullyReservedQuota(t *testing.T) {
 	expectError(t, o.run("drill"), exitOperator, "allows 0 bytes", "nats account info")
 }
 
+//test:slow
 func TestHostedAccountWarnsAboutFilteredConsumers(t *testing.T) {
 	t.Parallel()
 	o := newHostedOutbox(t, "100KB")
@@ -75,6 +63,7 @@ func TestHostedAccountWarnsAboutFilteredConsumers(t *testing.T) {
 	expectWarning(t, findings, "stream-maybe-dropped", "--max-bytes BYTES")
 }
 
+//test:slow
 func TestHostedAccountRecoversWithoutASpareConsumer(t *testing.T) {
 	t.Parallel()
 	o := newHostedOutbox(t, "10MB")
@@ -97,6 +86,7 @@ func TestHostedAccountRecoversWithoutASpareConsumer(t *testing.T) {
 	o.run("verify").WaitExit(0, testenv.Timeout)
 }
 
+//test:slow
 func TestHostedAccountNamesItsConnectionLimit(t *testing.T) {
 	t.Parallel()
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -110,6 +100,7 @@ func TestHostedAccountNamesItsConnectionLimit(t *testing.T) {
 	o.start().WaitLine("connections exceeded", testenv.Timeout)
 }
 
+//test:slow
 func TestHintForTLSFirstServerWorks(t *testing.T) {
 	t.Parallel()
 	write := func(content []byte) string {

@@ -6,11 +6,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-func skipByDroppingSlot(o *outbox) {
-	o.insert("skipped", gapSize)
-	o.dropSlot()
-}
-
+//test:slow
 func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
 	t.Parallel()
 
@@ -66,6 +62,7 @@ func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestBacklogOfADroppedTableArrivesFirst(t *testing.T) {
 	t.Parallel()
 
@@ -98,6 +95,7 @@ func TestRunningLeaderKeepsOrderAcrossPublicationChange(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestOtherGapsWaitEvenForANewSlot(t *testing.T) {
 	t.Parallel()
 

@@ -14,34 +14,7 @@ import (
 // maxTakeoverTime is how long a standby may take to deliver after its leader has lost NATS.
 const maxTakeoverTime = 20 * time.Second
 
-// useProxies routes subsequent commands through a proxy to each server.
-func (o *outbox) useProxies() (postgres, nats *testenv.Proxy) {
-	o.tb.Helper()
-
-	postgres = testenv.NewProxy(o.tb, testenv.AddressOf(o.tb, o.databaseURL))
-	o.forwarderDatabaseURL = postgres.URL(o.databaseURL)
-
-	nats = testenv.NewProxy(o.tb, testenv.AddressOf(o.tb, o.natsURL))
-	o.forwarderNATSURL = nats.URL(o.natsURL)
-
-	return postgres, nats
-}
-
-// bypassProxies makes subsequent commands connect without proxies.
-func (o *outbox) bypassProxies() {
-	o.forwarderDatabaseURL = o.databaseURL
-	o.forwarderNATSURL = o.natsURL
-}
-
-func (o *outbox) startStandby(args ...string) *forwarder {
-	o.tb.Helper()
-
-	f := o.start(args...)
-	f.waitState("standby")
-	f.waitReady()
-	return f
-}
-
+//test:slow
 func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
 	t.Parallel()
 
@@ -172,6 +145,8 @@ func TestStandbyReplacesOnlyADeadLeader(t *testing.T) {
 
 // After a network partition, PostgreSQL still considers the old connection alive. The forwarder
 // must regain the slot over a new connection.
+//
+//test:slow
 func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 	t.Parallel()
 
@@ -194,6 +169,7 @@ func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 	f.expectQuietLog()
 }
 
+//test:slow
 func TestFrozenLeaderResumesWithoutDuplicates(t *testing.T) {
 	t.Parallel()
 

@@ -26,6 +26,7 @@ func newRecipeOutbox(t *testing.T, natsURL string) *outbox {
 	})
 }
 
+//test:slow
 func TestRecipeForParallelConsumersKeepsOrder(t *testing.T) {
 	t.Parallel()
 
@@ -116,6 +117,7 @@ func (o *outbox) handleWithRedelivery(name string) (handled []testenv.Message) {
 	return handled
 }
 
+//test:slow
 func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
 	t.Parallel()
 
@@ -145,22 +147,7 @@ func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
 	expectContains(t, string(o.stored()[1].Data), `"aggregateId":"43"`)
 }
 
-// expectSubjects waits for delivery, and checks the subjects of all messages in the stream.
-func (o *outbox) expectSubjects(want ...string) {
-	o.tb.Helper()
-
-	o.deliverAll()
-
-	var got []string
-	for _, m := range o.stored() {
-		got = append(got, m.Subject)
-	}
-
-	if !slices.Equal(got, want) {
-		o.tb.Fatalf("the stream has the subjects %q, want %q", got, want)
-	}
-}
-
+//test:slow
 func TestRecipeForTenantsSeparatesTheirEvents(t *testing.T) {
 	t.Parallel()
 
@@ -200,6 +187,7 @@ func (o *outbox) expectCheckViolation(sql string) {
 	}
 }
 
+//test:slow
 func TestRecipeForOversizedPayloadsDeliversThem(t *testing.T) {
 	t.Parallel()
 
@@ -259,6 +247,7 @@ func (o *outbox) expectBillingReceivesAll() {
 	}
 }
 
+//test:slow
 func TestRecipeForChangingTheSubjectLosesNothing(t *testing.T) {
 	t.Parallel()
 
@@ -288,6 +277,7 @@ func TestRecipeForChangingTheSubjectLosesNothing(t *testing.T) {
 	o.expectBare("verify")
 }
 
+//test:slow
 func TestRecipeForPausingHoldsEventsBack(t *testing.T) {
 	t.Parallel()
 

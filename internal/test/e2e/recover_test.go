@@ -15,40 +15,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// dropSlot drops the slot, terminating its walsender if it is active.
-func (o *outbox) dropSlot() {
-	o.tb.Helper()
-
-	const terminate = "SELECT pg_terminate_backend(active_pid)::text FROM pg_replication_slots WHERE slot_name = $1 AND active"
-	const drop = "SELECT pg_drop_replication_slot(slot_name)::text FROM pg_replication_slots WHERE slot_name = $1"
-
-	ctx := testenv.Context(o.tb, testenv.Timeout)
-	testenv.Eventually(o.tb, testenv.Timeout, func() error {
-		if _, err := testenv.TryQuery(ctx, o.databaseURL, terminate, o.slot); err != nil {
-			return err
-		}
-
-		_, err := testenv.TryQuery(ctx, o.databaseURL, drop, o.slot)
-		return err
-	})
-}
-
-// recovered is the JSON output of recover.
-type recovered struct {
-	Queued, Refill int
-	Slot           string
-}
-
-// expectRecover runs recover and checks its report.
-func (o *outbox) expectRecover(want recovered, flags ...string) {
-	o.tb.Helper()
-
-	want.Slot = o.slot
-	if got := documentOf[recovered](o, exitOK, append([]string{"recover"}, flags...)...); got != want {
-		o.tb.Fatalf("recover %v: %+v, want %+v", flags, got, want)
-	}
-}
-
 func TestRecoverPublishesMissingEvents(t *testing.T) {
 	t.Parallel()
 
@@ -89,6 +55,7 @@ func TestRecoverPublishesMissingEvents(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestKilledRecoverLosesAndDuplicatesNothing(t *testing.T) {
 	t.Parallel()
 
@@ -150,6 +117,7 @@ func killRecoverUnderLoad(t *testing.T, recoverFlag string) {
 	o.expectValue("true", fmt.Sprintf(selectFailover, o.slot))
 }
 
+//test:slow
 func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
 	t.Parallel()
 
@@ -168,6 +136,8 @@ func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
 
 // With no forwarder running, PostgreSQL 18 invalidates the slot for being idle, and older versions
 // for retaining too much WAL.
+//
+//test:slow
 func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	t.Parallel()
 
@@ -205,6 +175,7 @@ func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestStartRecoverLeavesAHealthyOutboxAlone(t *testing.T) {
 	t.Parallel()
 
@@ -231,6 +202,7 @@ func TestStartRecoverLeavesAHealthyOutboxAlone(t *testing.T) {
 	o.expectStored(o.rows()[3:]...)
 }
 
+//test:slow
 func TestUpdatedRowsDoNotMisleadRecover(t *testing.T) {
 	t.Parallel()
 
@@ -247,6 +219,7 @@ func TestUpdatedRowsDoNotMisleadRecover(t *testing.T) {
 	o.expectStored(o.rows()[1:]...)
 }
 
+//test:slow
 func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
 	t.Parallel()
 
@@ -275,6 +248,8 @@ func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
 }
 
 // PostgreSQL reports a missing plugin with the same SQLSTATE as missing WAL.
+//
+//test:slow
 func TestRecoverKeepsASlotWhosePluginIsMissing(t *testing.T) {
 	t.Parallel()
 

@@ -13,14 +13,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-func write(tb testing.TB, file string, content []byte) {
-	tb.Helper()
-
-	if err := os.WriteFile(file, content, 0o600); err != nil {
-		tb.Fatal(err)
-	}
-}
-
 // installCertificate writes a new self-signed certificate and its key to the cluster's data
 // directory, and returns the certificate.
 func installCertificate(t *testing.T, cluster *testenv.Cluster) []byte {
@@ -47,6 +39,7 @@ func installCertificate(t *testing.T, cluster *testenv.Cluster) []byte {
 	return cert
 }
 
+//test:slow
 func TestCertificatesAreVerifiedOnEveryConnection(t *testing.T) {
 	t.Parallel()
 
@@ -132,6 +125,7 @@ func expectNoSecret(tb testing.TB, where, text string) {
 	}
 }
 
+//test:slow
 func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	t.Parallel()
 
@@ -192,6 +186,7 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestCommandsRejectAConnectionPooler(t *testing.T) {
 	t.Parallel()
 
@@ -231,6 +226,8 @@ func (o *outbox) requireCertificate(t *testing.T, cluster *testenv.Cluster) stri
 }
 
 // The role that setup --dry-run prints has every privilege that the forwarder needs.
+//
+//test:slow
 func TestPrintedRoleSufficesWithAClientCertificate(t *testing.T) {
 	t.Parallel()
 
@@ -272,6 +269,7 @@ func TestPrintedRoleSufficesWithAClientCertificate(t *testing.T) {
 	f.waitReady()
 }
 
+//test:slow
 func TestRowLevelSecurityNeverHidesRowsSilently(t *testing.T) {
 	t.Parallel()
 

@@ -8,6 +8,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+// unnamed returns a copy whose bare commands name no outbox.
+func (o *outbox) unnamed() *outbox {
+	other := *o
+	other.slot = ""
+
+	return &other
+}
+
 func TestPruneNeedsProofFromEveryOutbox(t *testing.T) {
 	t.Parallel()
 
@@ -32,6 +40,7 @@ func TestPruneNeedsProofFromEveryOutbox(t *testing.T) {
 	first.expectPrune(pruned{Deleted: 4})
 }
 
+//test:slow
 func TestPruneNeedsProofFromOutboxesOfPartitions(t *testing.T) {
 	t.Parallel()
 
@@ -52,6 +61,7 @@ func TestPruneNeedsProofFromOutboxesOfPartitions(t *testing.T) {
 	whole.expectPrune(pruned{Deleted: 3, Kept: 2})
 }
 
+//test:slow
 func TestPruneNamesAMissingReplicaIdentity(t *testing.T) {
 	t.Parallel()
 
@@ -62,6 +72,7 @@ func TestPruneNamesAMissingReplicaIdentity(t *testing.T) {
 	expectError(t, o.run("prune", "--retention", "1ms"), exitOperator, "replica identity", "REPLICA IDENTITY FULL")
 }
 
+//test:slow
 func TestSecondOutboxLeavesTheFirstAlone(t *testing.T) {
 	t.Parallel()
 
@@ -84,6 +95,7 @@ func TestSecondOutboxLeavesTheFirstAlone(t *testing.T) {
 	f.expectQuietLog()
 }
 
+//test:slow
 func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
 	t.Parallel()
 
@@ -109,6 +121,7 @@ func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
 	expectError(t, o.unnamed().runBare("status"), exitFailed, "no forwarder", "start --slot "+o.slot+"$")
 }
 
+//test:slow
 func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
 	t.Parallel()
 
@@ -153,6 +166,7 @@ func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
 	t.Parallel()
 
@@ -188,6 +202,7 @@ func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
 	expectContains(t, p.Stderr(), "could not be checked")
 }
 
+//test:slow
 func TestPruneRunsNoCodeOfAnotherStateSchema(t *testing.T) {
 	t.Parallel()
 

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"encoding/json"
-	"slices"
 	"strings"
 	"testing"
 
@@ -12,47 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-type shownEvent struct {
-	EventID     string `json:"event_id"`
-	EventType   string `json:"event_type"`
-	AggregateID string `json:"aggregate_id"`
-	OccurredAt  string `json:"occurred_at"`
-	State       string
-	Subject     string
-	Sequence    uint64
-	Position    string
-	Hint        string
-	AcceptedBy  string `json:"accepted_by"`
-	AcceptedAt  string `json:"accepted_at"`
-	Consumers   []struct {
-		Name         string
-		Acknowledged *bool
-	}
-}
-
-func (o *outbox) show(args ...string) []shownEvent {
-	o.tb.Helper()
-
-	return documentOf[struct{ Events []shownEvent }](o, exitOK, append([]string{"show"}, args...)...).Events
-}
-
-func (o *outbox) expectStates(want []string, args ...string) []shownEvent {
-	o.tb.Helper()
-
-	events := o.show(args...)
-
-	var got []string
-	for _, event := range events {
-		got = append(got, event.State)
-	}
-
-	if !slices.Equal(got, want) {
-		o.tb.Fatalf("show %s: the states are %q, want %q", args, got, want)
-	}
-
-	return events
-}
-
+//test:slow
 func TestShowFollowsEventsThroughEachState(t *testing.T) {
 	t.Parallel()
 
@@ -112,6 +71,7 @@ func TestShowFollowsEventsThroughEachState(t *testing.T) {
 	expectError(t, o.run("show"), exitUsage, "either", "--help")
 }
 
+//test:slow
 func TestShowTellsWhichConsumersHaveAcknowledged(t *testing.T) {
 	t.Parallel()
 
@@ -152,6 +112,7 @@ func TestShowTellsWhichConsumersHaveAcknowledged(t *testing.T) {
 	o.expectStates([]string{"delivered", "delivered"}, "--aggregate", "order/42")
 }
 
+//test:slow
 func TestShowTellsRemovedMessagesFromConsumedOnes(t *testing.T) {
 	t.Parallel()
 
@@ -198,6 +159,7 @@ func TestShowTellsRemovedMessagesFromConsumedOnes(t *testing.T) {
 	o.succeed("verify")
 }
 
+//test:slow
 func TestShowDistinguishesRowsWithTheSameID(t *testing.T) {
 	t.Parallel()
 
@@ -218,6 +180,7 @@ func TestShowDistinguishesRowsWithTheSameID(t *testing.T) {
 	o.expectStates([]string{"waiting"}, "--event-id", "1")
 }
 
+//test:slow
 func TestShowTakesNoAsynchronousCommitForAGap(t *testing.T) {
 	t.Parallel()
 
@@ -230,6 +193,7 @@ func TestShowTakesNoAsynchronousCommitForAGap(t *testing.T) {
 	o.expectStates([]string{"waiting"}, "--aggregate", "order/42")
 }
 
+//test:slow
 func TestShowFindsAWaitingEventWithoutARow(t *testing.T) {
 	t.Parallel()
 
@@ -241,6 +205,7 @@ func TestShowFindsAWaitingEventWithoutARow(t *testing.T) {
 	o.expectStates([]string{"waiting"}, "--event-id", id)
 }
 
+//test:slow
 func TestShowCreditsNoConsumerWithARemovedMessage(t *testing.T) {
 	t.Parallel()
 
@@ -275,6 +240,7 @@ func (o *outbox) runHint(args ...string) string {
 	return hinted.Stdout()
 }
 
+//test:slow
 func TestMistakenEventIDGetsAWorkingHint(t *testing.T) {
 	t.Parallel()
 
@@ -294,6 +260,7 @@ func TestMistakenEventIDGetsAWorkingHint(t *testing.T) {
 	o.waitStored(1)
 }
 
+//test:slow
 func TestShowWithoutNATSPrintsWhatPostgreSQLKnows(t *testing.T) {
 	t.Parallel()
 

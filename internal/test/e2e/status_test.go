@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"encoding/json"
 	"fmt"
 	"strings"
 	"syscall"
@@ -10,33 +9,10 @@ import (
 
 	"github.com/nats-io/nats.go/jetstream"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// waitStatus waits until status reports this verdict and exit code.
-func (o *outbox) waitStatus(verdict string, exitCode int) (document status.Document) {
-	o.tb.Helper()
-
-	testenv.Eventually(o.tb, testenv.Timeout, func() error {
-		p := o.run("status", "--json")
-		code := p.Wait(testenv.Timeout)
-
-		document = status.Document{}
-		if err := json.Unmarshal([]byte(p.Stdout()), &document); err != nil {
-			return fmt.Errorf("parse status: %w: %s", err, p.Stderr())
-		}
-
-		matches := document.Verdict.Code == verdict && code == exitCode
-		if !matches {
-			return fmt.Errorf("status exited with %d, want %d and %s: %s", code, exitCode, verdict, p.Stdout())
-		}
-		return nil
-	})
-
-	return document
-}
-
+//test:slow
 func TestStatusWorksAsAHealthProbe(t *testing.T) {
 	t.Parallel()
 
@@ -46,7 +22,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		FROM generate_series(1, 3)`
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.waitStatus("no-forwarder", 1)
+	o.waitVerdict("no-forwarder", 1)
 
 	// Other tables, skipped IDs, backdated rows and rollbacks must not distort the backlog.
 	start := time.Now()
@@ -59,7 +35,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 		"BEGIN; "+insertBackdated+"; ROLLBACK",
 	)
 
-	report := o.waitStatus("no-forwarder", 1)
+	report := o.waitVerdict("no-forwarder", 1)
 	if *report.WaitingEvents != 3 {
 		t.Errorf("%d events are waiting, want 3", *report.WaitingEvents)
 	}
@@ -73,7 +49,7 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 	o.startStandby("--recover=false")
 	o.waitConfirmed()
 
-	report = o.waitStatus("delivering", 0)
+	report = o.waitVerdict("delivering", 0)
 	if len(report.Standbys) != 1 || report.Standbys[0] == *report.Leader {
 		t.Errorf("want the leader and one standby forwarder, under different names: %+v", report)
 	}
@@ -83,25 +59,26 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 
 	postgres, nats := o.useProxies()
 	nats.Cut()
-	o.waitStatus("nats-unreachable", 1)
+	o.waitVerdict("nats-unreachable", 1)
 
 	postgres.Cut()
-	report = o.waitStatus("postgres-unreachable", 1)
+	report = o.waitVerdict("postgres-unreachable", 1)
 	if report.WaitingEvents != nil {
 		t.Error("status reports a backlog although PostgreSQL is unreachable")
 	}
 
 	o.bypassProxies()
 	o.exec("ALTER TABLE outbox ALTER id RESTART 1", insertBackdated)
-	o.waitStatus("stalled", 1)
+	o.waitVerdict("stalled", 1)
 
 	o.dropSlot()
-	o.waitStatus("slot-missing", 3)
+	o.waitVerdict("slot-missing", 3)
 
 	o.exec("DROP TABLE outbox, other")
-	o.waitStatus("table-missing", 3)
+	o.waitVerdict("table-missing", 3)
 }
 
+//test:slow
 func TestStatusNamesAForwarderThatAwaitsNATS(t *testing.T) {
 	t.Parallel()
 
@@ -122,6 +99,7 @@ func TestStatusNamesAForwarderThatAwaitsNATS(t *testing.T) {
 	})
 }
 
+//test:slow
 func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
 	t.Parallel()
 
@@ -143,6 +121,7 @@ func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
 	watch.WaitExit(0, testenv.Timeout)
 }
 
+//test:slow
 func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
 	t.Parallel()
 
@@ -150,9 +129,10 @@ func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
 	o.recreateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.InterestPolicy })
 	o.startStreaming()
 
-	o.waitStatus("no-consumer", 3)
+	o.waitVerdict("no-consumer", 3)
 }
 
+//test:slow
 func TestLongCommandsLogTheirProgress(t *testing.T) {
 	t.Parallel()
 

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 
 	"github.com/nats-io/nats.go"
@@ -14,11 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// natsUsers returns a server configuration with an admin user and the given users.
-func natsUsers(more ...string) string {
-	return "authorization { users: [ {user: admin, password: admin}, " + strings.Join(more, ", ") + " ] }"
-}
-
+//test:slow
 func TestFullStreamStaysInOrder(t *testing.T) {
 	t.Parallel()
 
@@ -78,30 +73,7 @@ func takeMessage(t *testing.T, stream jetstream.Stream, sequence uint64) string 
 	return m.Header.Get(nats.MsgIdHdr)
 }
 
-// answer subscribes to subject and responds to the nth message with reply(n), unless that is nil.
-// It returns the subscription and a counter of received messages.
-func (o *outbox) answer(subject string, reply func(n int64) []byte) (*nats.Subscription, *atomic.Int64) {
-	o.tb.Helper()
-
-	nc := testenv.ConnectNATS(o.tb, o.natsURL)
-	received := new(atomic.Int64)
-
-	sub, err := nc.Subscribe(subject, func(m *nats.Msg) {
-		data := reply(received.Add(1))
-		if data != nil && m.Reply != "" {
-			_ = m.Respond(data) // The connection may already be closed when the test finishes.
-		}
-	})
-	if err != nil {
-		o.tb.Fatal(err)
-	}
-	if err := nc.Flush(); err != nil {
-		o.tb.Fatal(err)
-	}
-
-	return sub, received
-}
-
+//test:slow
 func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
 	t.Parallel()
 
@@ -146,6 +118,8 @@ func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
 
 // A stream briefly rejects messages during a leader election. To simulate that, a subject mapping
 // diverts the events to a subscriber that replies with the same errors.
+//
+//test:slow
 func TestTransientRejectionsAreRetried(t *testing.T) {
 	t.Parallel()
 
@@ -194,6 +168,7 @@ func TestTransientRejectionsAreRetried(t *testing.T) {
 	f.expectQuietLog()
 }
 
+//test:slow
 func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 	t.Parallel()
 
@@ -242,6 +217,7 @@ func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestTwoOutboxesInOneStreamDoNotCollide(t *testing.T) {
 	t.Parallel()
 
@@ -297,6 +273,7 @@ func TestForeignMessagesDoNotHideStoredEvents(t *testing.T) {
 	o.expectAll()
 }
 
+//test:slow
 func TestNewClusterMustBeAcceptedExplicitly(t *testing.T) {
 	t.Parallel()
 

@@ -35,14 +35,6 @@ func verdictIn(document string) string {
 	return report.Verdict.Code
 }
 
-func submatch(pattern *regexp.Regexp, text string) string {
-	if match := pattern.FindStringSubmatch(text); match != nil {
-		return match[1]
-	}
-
-	return ""
-}
-
 // expectEverywhere waits until all five outputs have a verdict at the same time.
 func (o *outbox) expectEverywhere(f *forwarder, verdict string, exitCode, readyz int) {
 	o.tb.Helper()
@@ -178,6 +170,7 @@ func (o *outbox) signalWALSender(signal syscall.Signal) {
 	}
 }
 
+//test:slow
 func TestStallShowsWithNoOneWatching(t *testing.T) {
 	t.Parallel()
 
@@ -248,6 +241,8 @@ func TestStallShowsWithNoOneWatching(t *testing.T) {
 }
 
 // Before PostgreSQL 17 the setting does not exist, and a locked catalog holds the WAL sender up instead.
+//
+//test:slow
 func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
 	t.Parallel()
 
@@ -290,6 +285,7 @@ func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
 	f.waitLog("the stall is over")
 }
 
+//test:slow
 func TestUnrelatedWALIsCatchingUp(t *testing.T) {
 	t.Parallel()
 
@@ -329,6 +325,7 @@ func TestUnrelatedWALIsCatchingUp(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestTerminatedIdleSessionsLeaveTheWALSender(t *testing.T) {
 	t.Parallel()
 
@@ -355,6 +352,7 @@ func TestTerminatedIdleSessionsLeaveTheWALSender(t *testing.T) {
 	}
 }
 
+//test:slow
 func TestLastFailoverOutlastsTheForwarder(t *testing.T) {
 	t.Parallel()
 
@@ -393,6 +391,7 @@ func TestLastFailoverOutlastsTheForwarder(t *testing.T) {
 	p.run("status").WaitLine(`last failover +\d{4}-.*, `+want, testenv.Timeout)
 }
 
+//test:slow
 func TestUsedServerGetsNoConfigurationHint(t *testing.T) {
 	t.Parallel()
 
