@@ -2,4 +2,15 @@
 // time. In every statement the table has the alias o.
 //
 // Nothing here locks out writers. The lookups by event ID rely on its unique index.
+//
+// # Reading order
+//
+//	table.go        [Table], and the placeholders of its statements
+//	key.go          the columns that put rows in order
+//	rows.go         reading rows by event ID; size.go keeps oversized values on the server
+//	selection.go    the rows that an operator names; newest.go lists them
+//	condition.go    the rows that match an operator's SQL
+//	time.go         the column of occurred_at
+//	fingerprint.go  what determines which rows the slot delivers
+//	writers.go      the transactions whose rows may not be visible yet
 package outboxtable

@@ -108,7 +108,7 @@ func (t Table) cursorKeys() []Key {
 	return slices.DeleteFunc(slices.Clone(t.keys), func(key Key) bool { return key.IsOrderOnly })
 }
 
-// SuggestAuditIndex returns a statement that lets the audit skip the rows that it has already
+// SuggestAuditIndex returns a statement that lets the audit leave out the rows that it has already
 // checked, or an empty string if the table has a suitable index.
 func SuggestAuditIndex(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (string, error) {
 	table, err := Describe(ctx, conn, outbox)

@@ -42,6 +42,8 @@ func (t Table) ReadRows(ctx context.Context, conn *pg.Conn, eventIDs []string) (
 		return t.queryWithinLimit(ctx, conn, query, textBytesUnlessJSONB, eventIDs)
 	}
 
+	// After the ID column has been changed from text to uuid, a receipt may name an ID that fails the cast, and
+	// with it the whole statement. Halve the list until that ID is left out, or is the only one.
 	switch {
 	case !IsInvalidValue(err):
 		return events, err
@@ -65,6 +67,7 @@ func (t Table) Existing(ctx context.Context, conn *pg.Conn, eventIDs []string) (
 	return existing, t.addExisting(ctx, conn, eventIDs, existing)
 }
 
+// addExisting bisects the list around an ID that the column cannot hold.
 func (t Table) addExisting(ctx context.Context, conn *pg.Conn, eventIDs []string, existing map[string]bool) error {
 	if len(eventIDs) == 0 {
 		return nil

@@ -1,17 +1,9 @@
 package outboxtable
 
 import (
-	"context"
-	"fmt"
-	"maps"
-	"slices"
-	"strconv"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Selection chooses outbox rows in exactly one way: by event ID, by aggregate or by time.
@@ -76,94 +68,4 @@ func (s Selection) byTime(table Table) (string, []any, error) {
 	condition := table.SQL(byTimeSQL, "{occurred_at}", occurredAt.Identifier)
 
 	return condition, []any{table.TimeBound(occurredAt, s.Since), table.TimeBound(occurredAt, s.Until)}, nil
-}
-
-// Row is an outbox row without its payload and headers.
-type Row struct {
-	Event *decode.Event
-
-	// XID is the transaction that wrote the row, unless that was more than four billion transactions ago.
-	XID uint64
-}
-
-// newestSQL widens xmin to 64 bits, by its distance from the next transaction ID.
-const newestSQL = `
-	WITH selected AS MATERIALIZED (
-		SELECT {event_id} AS event_id, o.xmin::text::numeric AS xid, row_number() OVER (ORDER BY {order}) AS n
-		FROM {outbox} o
-		WHERE {row_filter} AND {event_id} <> '' AND {selection}
-	)
-	SELECT event_id, greatest(1, next_xid - (next_xid - xid) % 4294967296)
-	FROM (SELECT * FROM selected ORDER BY n DESC LIMIT {limit}) newest,
-	     CAST(pg_snapshot_xmax(pg_current_snapshot())::text AS numeric) next_xid
-	ORDER BY n`
-
-// Newest returns the last of the selected rows that the publication includes, oldest first.
-func (t Table) Newest(ctx context.Context, conn *pg.Conn, s Selection, limit int) ([]Row, error) {
-	if len(s.EventIDs) > 0 {
-		// That drops the IDs which the column cannot hold.
-		existing, err := t.Existing(ctx, conn, s.EventIDs)
-		if err != nil || len(existing) == 0 {
-			return nil, err
-		}
-
-		s.EventIDs = slices.Collect(maps.Keys(existing))
-	}
-
-	condition, args, err := s.Condition(t)
-	if err != nil {
-		return nil, err
-	}
-
-	statement := t.SQL(newestSQL, "{selection}", condition, "{limit}", strconv.Itoa(limit))
-	result, _ := conn.Query(ctx, statement, args...) // ForEachRow returns the error.
-
-	var (
-		ids  []string
-		rows []Row
-		id   string
-		xid  uint64
-	)
-
-	_, err = pgx.ForEachRow(result, []any{&id, &xid}, func() error {
-		ids = append(ids, id)
-		rows = append(rows, Row{XID: xid})
-
-		return nil
-	})
-
-	switch {
-	case IsInvalidValue(err):
-		return nil, nil
-	case err != nil:
-		return nil, fmt.Errorf("read rows of %s: %w", t.outbox.Table, err)
-	}
-
-	return t.addEvents(ctx, conn, rows, ids)
-}
-
-// addEvents omits the rows that have been deleted in the meantime.
-func (t Table) addEvents(ctx context.Context, conn *pg.Conn, rows []Row, eventIDs []string) ([]Row, error) {
-	columns := t.ColumnList(func(column Column) string {
-		isLarge := column.Name == t.outbox.Columns.Column(decode.FieldPayload) || column.Name == t.outbox.Columns.Column(decode.FieldHeaders)
-		if isLarge {
-			return "(NULL::" + t.outbox.Table.Sanitize() + ")." + column.Identifier
-		}
-
-		return qualifiedName(column)
-	})
-
-	for done := 0; done < len(rows); {
-		events, err := t.QueryEvents(ctx, conn, t.SQL(readRowsSQL, "{columns}", columns), eventIDs[done:])
-		if err != nil {
-			return nil, err
-		}
-
-		for _, event := range events {
-			rows[done].Event = event
-			done++
-		}
-	}
-
-	return slices.DeleteFunc(rows, func(row Row) bool { return row.Event == nil }), nil
 }
