@@ -17,7 +17,7 @@ import (
 func Rehearse(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox definition.Outbox) error {
 	outbox = outbox.StandIn()
 
-	if err := rehearseReceipts(ctx, ledger.New(tx, outbox)); err != nil {
+	if err := rehearseReceipts(ctx, tx, outbox); err != nil {
 		return err
 	}
 
@@ -36,18 +36,19 @@ func Rehearse(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox definition.O
 	return err
 }
 
-func rehearseReceipts(ctx context.Context, receipts ledger.Ledger) error {
-	first := ledger.Receipt{Number: 1, Events: []ledger.Event{{ID: receipts.Source}}}
+func rehearseReceipts(ctx context.Context, tx pgx.Tx, outbox definition.Outbox) error {
+	receipts := ledger.New(tx, outbox)
+	first := ledger.Receipt{Number: 1, Events: []ledger.Event{{ID: outbox.Source}}}
 
-	if err := receipts.Append(ctx, first); err != nil {
+	if err := receipts.Log.Append(ctx, first); err != nil {
 		return err
 	}
-	if err := receipts.Rewind(ctx, ledger.Comparison{Newest: first}, ledger.Owed); err != nil {
+	if err := receipts.Log.Rewind(ctx, ledger.Continuity{Newest: first}, ledger.Owed); err != nil {
 		return err
 	}
-	if err := receipts.SaveAudit(ctx, ledger.SourceState{Phase: ledger.PhaseNew}); err != nil {
+	if err := receipts.Source.SaveAudit(ctx, ledger.SourceState{Phase: ledger.PhaseNew}); err != nil {
 		return err
 	}
 
-	return receipts.ReportLeader(ctx, ledger.LeaderReport{}, 0)
+	return receipts.Reports.ReportLeader(ctx, ledger.LeaderReport{}, 0)
 }

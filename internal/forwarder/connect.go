@@ -27,8 +27,21 @@ func newDependencies(cfg *Config, status *statusTracker, log *slog.Logger) depen
 		setup:       &sqlSetupChecker{db: db, outbox: &cfg.Outbox},
 		table:       &sqlOutboxTable{db: db, outbox: &cfg.Outbox, auditor: auditor, log: log},
 		deadLetters: &sqlDeadLetterStore{db: db, outbox: &cfg.Outbox},
-		ledger:      ledger.New(db, cfg.Outbox),
+		ledger:      newSQLLedger(ledger.New(db, cfg.Outbox)),
 	}
+}
+
+// sqlLedger is the ledgerStore for a real server: the parts of the ledger that a leader uses.
+type sqlLedger struct {
+	ledger.Log
+	ledger.OwedQueue
+	ledger.IncidentLog
+	ledger.Sessions
+	ledger.Reports
+}
+
+func newSQLLedger(l ledger.Ledger) sqlLedger {
+	return sqlLedger{Log: l.Log, OwedQueue: l.Owed, IncidentLog: l.Incidents, Sessions: l.Sessions, Reports: l.Reports}
 }
 
 // serverConnector is the connector for real PostgreSQL and NATS servers. The simulation substitutes

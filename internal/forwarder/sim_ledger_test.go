@@ -236,7 +236,7 @@ func (t simTables) append(l *simLedger, r ledger.Receipt) error {
 	return nil
 }
 
-func (t simTables) Rewind(_ context.Context, c ledger.Comparison, state ledger.State) error {
+func (t simTables) Rewind(_ context.Context, c ledger.Continuity, state ledger.State) error {
 	return t.writeLedger(func(l *simLedger) error {
 		for i, r := range l.receipts {
 			isRolledBack := c.Valid.Number < r.Number && r.Number <= c.Newest.Number

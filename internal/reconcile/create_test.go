@@ -19,7 +19,7 @@ import (
 func expectEachRowOnce(t *testing.T, f *outboxtest.Fixture) {
 	t.Helper()
 
-	got := f.Collect(f.Ledger.Requested())
+	got := f.Collect(f.Ledger.Events.Requested())
 	for _, event := range f.PendingEvents() {
 		got = append(got, string(event.Value(decode.FieldEventID)))
 	}
@@ -173,6 +173,6 @@ func TestCommitThatAwaitsAStandbyIsNotSkipped(t *testing.T) {
 	must(t, <-inserted)
 
 	// The row is requested, so it has indeed preceded the slot.
-	f.ExpectIDs(f.Ledger.Requested(), f.EventIDs("true")...)
+	f.ExpectIDs(f.Ledger.Events.Requested(), f.EventIDs("true")...)
 	expectEachRowOnce(t, f)
 }

@@ -16,7 +16,7 @@ func (c *comparison) lookForDeletions(ctx context.Context) (isConclusive bool, e
 		return true, nil
 	}
 
-	delivered, err := c.ledger.RecentlyDelivered(ctx)
+	delivered, err := c.ledger.Deletions.RecentlyDelivered(ctx)
 	if err != nil {
 		return false, err
 	}
@@ -42,7 +42,7 @@ func (c *comparison) lookForDeletions(ctx context.Context) (isConclusive bool, e
 		return true, err
 	}
 
-	return true, c.ledger.RecordDeletion(ctx, deleted)
+	return true, c.ledger.Deletions.Record(ctx, deleted)
 }
 
 // LogUnnamedLoss logs that an incident without IDs has been opened.

@@ -164,17 +164,17 @@ func (c *comparison) readPublished(ctx context.Context, stream Stream, info *slo
 // newestValidReceipt leaves out the receipts whose messages the stream has lost, unless the stream is nil.
 func (c *comparison) newestValidReceipt(ctx context.Context, stream Stream) (ledger.Receipt, error) {
 	if stream != nil {
-		state, err := ledger.Compare(ctx, c.ledger, stream)
+		state, err := ledger.CheckContinuity(ctx, c.ledger.Log, stream)
 
 		return state.Valid, err
 	}
 
-	head, err := c.ledger.Head(ctx)
+	head, err := c.ledger.Log.Head(ctx)
 	if err != nil {
 		return ledger.Receipt{}, err
 	}
 
-	return c.ledger.Latest(ctx, head.Number)
+	return c.ledger.Log.Latest(ctx, head.Number)
 }
 
 func (c *comparison) unpublishedError(r remnant, by initiator) error {

@@ -29,7 +29,7 @@ func request(
 	write func(pgx.Tx, ledger.Request) error,
 ) error {
 	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		head, err := ledger.New(tx, outbox).Head(ctx)
+		head, err := ledger.New(tx, outbox).Log.Head(ctx)
 		if err != nil {
 			return err
 		}
@@ -92,7 +92,7 @@ func Retry(
 
 		queued = int64(len(resolved))
 
-		return ledger.New(tx, outbox).OweRetries(ctx, r, resolved)
+		return ledger.New(tx, outbox).Owed.OweRetries(ctx, r, resolved)
 	})
 	if err != nil {
 		return 0, err
@@ -118,7 +118,7 @@ func Discard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selec
 		}
 
 		discarded = int64(len(resolved))
-		_, err = ledger.New(tx, outbox).Skip(ctx, ledger.Listed(ids))
+		_, err = ledger.New(tx, outbox).Decisions.Skip(ctx, ledger.Listed(ids))
 
 		return err
 	})

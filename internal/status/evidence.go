@@ -198,7 +198,7 @@ func (e *evidence) failure() *fault.Error {
 		e.reportedFailure(forwarder.Failed),
 		e.BacklogErr,
 		natsErr,
-		e.Comparison.Err(e.Outbox),
+		e.Continuity.Err(e.Outbox),
 		e.reportedFailure(forwarder.Retrying),
 	}
 

@@ -283,7 +283,7 @@ func (o *Observer) countBacklog(ctx context.Context, s *Snapshot) backlogCount {
 	lastDelivered, _ := decode.ParsePosition(orZero(s.LastEvent).Position)
 
 	// The stream may have removed the last event once it was consumed.
-	if mark := s.Comparison.Valid.Mark; s.LastEvent == nil && mark.SystemID == s.Server.SystemIdentifier {
+	if mark := s.Continuity.Valid.Mark; s.LastEvent == nil && mark.SystemID == s.Server.SystemIdentifier {
 		lastDelivered = mark.Position
 	}
 

@@ -82,14 +82,14 @@ func (o *Observer) measureRate(ctx context.Context, status sink.StreamStatus, la
 func (o *Observer) compareReceipts(ctx context.Context, s *Snapshot) (err error) {
 	reader := o.client.Reader(o.Outbox.Stream)
 
-	s.Comparison, err = ledger.CompareFrom(ctx, s.Ledger.newest, ledger.New(o.DB, o.Outbox), reader)
+	s.Continuity, err = ledger.CheckContinuityFrom(ctx, s.Ledger.newest, ledger.New(o.DB, o.Outbox).Log, reader)
 	if _, isFromNATS := errors.AsType[*fault.Error](err); err != nil && !isFromNATS {
 		s.LedgerErr = err
 
 		return nil
 	}
 
-	receiptedSeq := s.Comparison.Newest.Mark.Sequence
+	receiptedSeq := s.Continuity.Newest.Mark.Sequence
 	if err != nil || orZero(s.LastEvent).Sequence <= receiptedSeq {
 		return err
 	}

@@ -203,7 +203,7 @@ func (o *Observer) readReport(ctx context.Context, conn *pg.Conn) ledger.LeaderR
 	ctx, cancel := context.WithTimeout(ctx, ledgerTimeout)
 	defer cancel()
 
-	state, _ := ledger.New(conn, o.Outbox).SourceState(ctx) // The snapshot has an error already.
+	state, _ := ledger.New(conn, o.Outbox).Source.State(ctx) // The snapshot has an error already.
 
 	return orZero(state.Leader)
 }
@@ -217,14 +217,14 @@ func (o *Observer) queryLedger(ctx context.Context, conn *pg.Conn) (_ *Ledger, e
 	}
 
 	if summary.NewestNumber != o.newest.Number {
-		if o.newest, err = receipts.Latest(ctx, math.MaxInt64); err != nil {
+		if o.newest, err = receipts.Log.Latest(ctx, math.MaxInt64); err != nil {
 			return nil, err
 		}
 	}
 	summary.newest = o.newest
 
 	if summary.HasIncident {
-		if summary.Incidents, err = receipts.Incidents(ctx, cmp.Or(o.MaxIncidentIDs, ledger.FewIDs)); err != nil {
+		if summary.Incidents, err = receipts.Incidents.Open(ctx, cmp.Or(o.MaxIncidentIDs, ledger.FewIDs)); err != nil {
 			return nil, err
 		}
 	}

@@ -105,7 +105,7 @@ func (e *evidence) failing() *Verdict {
 func (e *evidence) awaitsFirstAttempt(code fault.Code) bool {
 	hasFailed := orZero(e.Ledger).Leader.Code == code
 
-	return len(e.Activity.Connections) == 0 && !hasFailed && e.Comparison.Outcome != ledger.Recreated
+	return len(e.Activity.Connections) == 0 && !hasFailed && e.Continuity.Outcome != ledger.Recreated
 }
 
 // probe returns the next step for an unreachable server. The failure's hint is only a possible cause: behind a

@@ -332,10 +332,10 @@ func (c *fullCheck) checkPublisher(ctx context.Context) {
 func (c *fullCheck) checkDelivery(ctx context.Context) error {
 	reader := c.nats.Reader(c.Outbox.Stream)
 
-	comparison, err := ledger.Compare(ctx, ledger.New(c.conn, c.Outbox), reader)
+	continuity, err := ledger.CheckContinuity(ctx, ledger.New(c.conn, c.Outbox).Log, reader)
 	if err != nil {
 		return err
 	}
 
-	return c.findings.checkReceipts(ctx, c.conn, c.Outbox, comparison)
+	return c.findings.checkReceipts(ctx, c.conn, c.Outbox, continuity)
 }

@@ -12,10 +12,10 @@ import (
 )
 
 // checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
-func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, comparison ledger.Comparison) error {
+func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, continuity ledger.Continuity) error {
 	receipts := ledger.New(conn, outbox)
 
-	state, err := receipts.SourceState(ctx)
+	state, err := receipts.Source.State(ctx)
 	if err != nil {
 		return err
 	}
@@ -24,17 +24,17 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox defin
 		fs.AddError(ledger.GapError(outbox, state.GapEvents))
 	}
 
-	incidents, err := receipts.Incidents(ctx, ledger.FewIDs)
+	incidents, err := receipts.Incidents.Open(ctx, ledger.FewIDs)
 	if err != nil {
 		return err
 	}
 
 	fs.AddError(incidents.Err(outbox))
 
-	if comparison.Outcome == ledger.RolledBack {
-		fs.Warn(fault.CodeStreamRolledBack, outbox.Command("start"), "%s; a running forwarder republishes them", comparison.Err(outbox))
+	if continuity.Outcome == ledger.RolledBack {
+		fs.Warn(fault.CodeStreamRolledBack, outbox.Command("start"), "%s; a running forwarder republishes them", continuity.Err(outbox))
 	} else {
-		fs.AddError(comparison.Err(outbox))
+		fs.AddError(continuity.Err(outbox))
 	}
 
 	createIndex, err := outboxtable.SuggestAuditIndex(ctx, conn, outbox)
@@ -68,7 +68,7 @@ func areRowsDeleted(ctx context.Context, conn *pg.Conn, outbox definition.Outbox
 		return false, err
 	}
 
-	delivered, err := ledger.New(conn, outbox).RecentlyDelivered(ctx)
+	delivered, err := ledger.New(conn, outbox).Deletions.RecentlyDelivered(ctx)
 	if err != nil {
 		return false, err
 	}

@@ -43,7 +43,7 @@ func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *ca
 	defer cancel()
 
 	// Before the first setup, the ledger's tables do not exist. Later, other rules say why they cannot be read.
-	state, err := ledger.New(conn, inst.Outbox).SourceState(ctx)
+	state, err := ledger.New(conn, inst.Outbox).Source.State(ctx)
 	if err != nil && inst.Outbox.Phase != definition.Proposed {
 		return
 	}

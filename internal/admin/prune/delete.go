@@ -108,7 +108,7 @@ func (p *pruner) markPruned(ctx context.Context, tx pgx.Tx, receipts receiptSet)
 		ids := slices.Sorted(maps.Keys(set))
 		r.lastPrunedID = max(r.lastPrunedID, ids[len(ids)-1])
 
-		if err := ledger.New(tx, r.outbox).MarkPruned(ctx, ids); err != nil {
+		if err := ledger.New(tx, r.outbox).Pruning.MarkPruned(ctx, ids); err != nil {
 			return err
 		}
 	}

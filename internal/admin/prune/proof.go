@@ -80,7 +80,7 @@ func (r *route) open(ctx context.Context, retention time.Duration) error {
 		return fmt.Errorf("create temporary tables: %w", err)
 	}
 
-	cursors, err := r.ledger.Cursors(ctx, retention)
+	cursors, err := r.ledger.Pruning.Cursors(ctx, retention)
 	r.cursors = &cursors
 
 	return err
@@ -88,7 +88,7 @@ func (r *route) open(ctx context.Context, retention time.Duration) error {
 
 // prove checks what the receipts of a page say about some of their events, and remembers it.
 func (r *route) prove(ctx context.Context, page ledger.Page, isWanted map[string]bool) error {
-	claims, err := r.ledger.Prove(ctx, r.stream, page, isWanted)
+	claims, err := r.ledger.Pruning.Prove(ctx, r.stream, page, isWanted)
 	if err != nil {
 		return err
 	}
@@ -150,7 +150,7 @@ func (r *route) copyNeeded(ctx context.Context) error {
 		}
 	}
 
-	result, err := r.conn.Exec(ctx, r.tables.Replace(copyNeededSQL)+string(r.ledger.Needed()))
+	result, err := r.conn.Exec(ctx, r.tables.Replace(copyNeededSQL)+string(r.ledger.Events.Needed()))
 	if err != nil {
 		return fmt.Errorf("list needed events: %w", err)
 	}

@@ -295,14 +295,14 @@ func (p *pruner) countKept(ctx context.Context, rows []*row) error {
 func (p *pruner) deleteObsoleteReceipts(ctx context.Context) error {
 	p.progress.Begin("deleting obsolete receipts", 0)
 
-	comparison, err := ledger.Compare(ctx, p.ledger, p.stream)
-	if err != nil || comparison.Outcome != ledger.Intact {
+	continuity, err := ledger.CheckContinuity(ctx, p.ledger.Log, p.stream)
+	if err != nil || continuity.Outcome != ledger.Intact {
 		return err
 	}
 
 	// The receipts of kept rows must not shield those of the rows that were deleted after them.
 	for afterID := int64(0); ; {
-		afterID, err = p.ledger.DeleteObsolete(ctx, p.findRemaining, afterID, p.Retention)
+		afterID, err = p.ledger.Pruning.DeleteObsolete(ctx, p.findRemaining, afterID, p.Retention)
 		if err != nil || afterID == 0 || afterID >= p.lastPrunedID {
 			return err
 		}

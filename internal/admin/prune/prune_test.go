@@ -209,7 +209,7 @@ func TestPrunedRowsAreNoLossWithTheSlot(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		incidents, err := f.Ledger.Incidents(f.Context(), ledger.FewIDs)
+		incidents, err := f.Ledger.Incidents.Open(f.Context(), ledger.FewIDs)
 		if err != nil || len(incidents) != want || (want > 0 && !incidents[0].Unnamed) {
 			t.Fatalf("got %+v, %v, want %d unnamed incidents", incidents, err, want)
 		}

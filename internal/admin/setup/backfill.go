@@ -45,7 +45,7 @@ func ParseBackfill(rows, condition string) (Backfill, error) {
 }
 
 func (p *Plan) readPhase(ctx context.Context) (ledger.Phase, error) {
-	state, err := ledger.New(p.conn, p.opts.Outbox).SourceState(ctx)
+	state, err := ledger.New(p.conn, p.opts.Outbox).Source.State(ctx)
 	if pg.SQLState(err) == pgerrcode.UndefinedTable {
 		return ledger.PhaseNew, nil
 	}

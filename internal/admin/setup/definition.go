@@ -237,5 +237,5 @@ func (u Update) Apply(ctx context.Context, conn *pg.Conn) error {
 	}
 
 	// That failure was under the former mapping, and its hint would go on to suggest dropping the slot.
-	return ledger.New(conn, u.after).RetractFailure(ctx, fault.CodeColumnMissing)
+	return ledger.New(conn, u.after).Reports.RetractFailure(ctx, fault.CodeColumnMissing)
 }

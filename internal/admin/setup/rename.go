@@ -33,7 +33,7 @@ func followRenames(ctx context.Context, conn *pg.Conn, stored, updated definitio
 // resolveRenamedTable returns the qualified name of the requested table, which must be the one that the receipts
 // are about.
 func resolveRenamedTable(ctx context.Context, conn *pg.Conn, stored definition.Outbox, requested decode.TableName) (decode.TableName, error) {
-	state, err := ledger.New(conn, stored).SourceState(ctx)
+	state, err := ledger.New(conn, stored).Source.State(ctx)
 	if err != nil {
 		return requested, err
 	}

@@ -207,7 +207,7 @@ func (u *uninstaller) listOpen(ctx context.Context) (open []string, err error) {
 		return nil, err
 	}
 
-	incidents, err := ledger.New(u.conn, u.outbox).Incidents(ctx, ledger.FewIDs)
+	incidents, err := ledger.New(u.conn, u.outbox).Incidents.Open(ctx, ledger.FewIDs)
 	if err != nil {
 		return nil, err
 	}

@@ -54,7 +54,7 @@ type search struct {
 	mentions    ledger.Mentions
 	deadLetters map[string]deadletter.Record
 	inGap       map[string]bool
-	comparison  ledger.Comparison
+	continuity  ledger.Continuity
 
 	// inSlot is nil if the slot has not been read.
 	inSlot map[string]bool
@@ -141,7 +141,7 @@ func (s *search) noMatch(ctx context.Context, selection outboxtable.Selection) e
 
 	if len(s.partlySearched) > 0 {
 		message := fmt.Sprintf("neither table %s nor the oldest and newest receipts have such an event", s.outbox.Table)
-		hint := s.ledger.SearchSQL(s.partlySearched) + " -- searches the others, in case its row was deleted"
+		hint := s.ledger.Search.OperatorSQL(s.partlySearched) + " -- searches the others, in case its row was deleted"
 
 		return fault.NewOperator(fault.CodeEventUnknown, message, hint, nil)
 	}
@@ -238,7 +238,7 @@ func (s *search) gatherEvidence(ctx context.Context) (err error) {
 		}
 	}
 
-	if s.mentions, err = s.ledger.FindSince(ctx, ids, rows); err != nil {
+	if s.mentions, err = s.ledger.Search.FindSince(ctx, ids, rows); err != nil {
 		return err
 	}
 	if err := s.readDeadLetters(ctx, ids); err != nil {
@@ -253,7 +253,7 @@ func (s *search) gatherEvidence(ctx context.Context) (err error) {
 	}
 
 	if s.hasStream {
-		s.comparison, err = ledger.Compare(ctx, s.ledger, s.stream)
+		s.continuity, err = ledger.CheckContinuity(ctx, s.ledger.Log, s.stream)
 	}
 
 	return err
@@ -271,7 +271,7 @@ func (s *search) explainAbsence(ctx context.Context, ids []string, rows map[stri
 
 	ids = slices.DeleteFunc(ids, s.isAccountedFor)
 
-	isComplete, err := s.ledger.FindAnywhere(ctx, s.mentions, ids, rows)
+	isComplete, err := s.ledger.Search.FindAnywhere(ctx, s.mentions, ids, rows)
 	if err != nil {
 		return err
 	}
@@ -284,7 +284,7 @@ func (s *search) explainAbsence(ctx context.Context, ids []string, rows map[stri
 		return err
 	}
 
-	if s.inGap, err = s.ledger.Among(ctx, ids, s.ledger.Gap()); err != nil {
+	if s.inGap, err = s.ledger.Events.Among(ctx, ids, s.ledger.Events.Gap()); err != nil {
 		return err
 	}
 
@@ -304,7 +304,7 @@ func (s *search) lookAgain(ctx context.Context, ids []string, rows map[string]le
 
 	s.peekSlot(ctx, ids, peekTimeout)
 
-	found, err := s.ledger.FindSince(ctx, ids, rows)
+	found, err := s.ledger.Search.FindSince(ctx, ids, rows)
 	if err != nil {
 		return err
 	}

@@ -17,7 +17,7 @@ const maxOrphans = 2000
 // addOrphans adds the selected events that a failover has orphaned. They have no row, and a row with the same ID
 // is another event. Only their messages say what they were.
 func (s *search) addOrphans(ctx context.Context, selection outboxtable.Selection) error {
-	groups, err := s.ledger.Orphans(ctx)
+	groups, err := s.ledger.Search.Orphans(ctx)
 	if err != nil {
 		return err
 	}

@@ -39,7 +39,7 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 
 	case s.inSlot[e.EventID]:
 		e.set(Waiting, "it is in the slot", s.outbox.Command("status"))
-		e.mayBePublished = s.comparison.Stream.LastSequence > s.comparison.Newest.Mark.Sequence
+		e.mayBePublished = s.continuity.Stream.LastSequence > s.continuity.Newest.Mark.Sequence
 
 	case !e.hasRow():
 		// There is no trace of it.
@@ -79,13 +79,13 @@ func (s *search) explainUnstored(e *Event, m ledger.Mention) {
 }
 
 func (s *search) explainStored(ctx context.Context, e *Event, m ledger.Mention) error {
-	switch isConfirmed := m.IsConfirmedBy(s.comparison); {
-	case !isConfirmed && s.comparison.Outcome == ledger.Recreated:
+	switch isConfirmed := m.IsConfirmedBy(s.continuity); {
+	case !isConfirmed && s.continuity.Outcome == ledger.Recreated:
 		e.set(Missing, "the stream was recreated", s.outbox.Command("recover"))
 
 		return nil
 
-	case !isConfirmed && s.comparison.Outcome == ledger.RolledBack:
+	case !isConfirmed && s.continuity.Outcome == ledger.RolledBack:
 		e.set(Waiting, "the stream has lost its message, which the leader republishes", s.outbox.Command("status"))
 		e.mayBePublished = true
 
@@ -111,16 +111,16 @@ func (s *search) explainStored(ctx context.Context, e *Event, m ledger.Mention) 
 
 func (s *search) explainRemoval(ctx context.Context, e *Event, m ledger.Mention) (err error) {
 	// Retention may have removed the message since the stream's status was read.
-	if !m.IsExcusedBy(s.comparison) {
-		if s.comparison, err = ledger.Compare(ctx, s.ledger, s.stream); err != nil {
+	if !m.IsExcusedBy(s.continuity) {
+		if s.continuity, err = ledger.CheckContinuity(ctx, s.ledger.Log, s.stream); err != nil {
 			return err
 		}
 	}
 
 	switch {
-	case !m.IsExcusedBy(s.comparison):
+	case !m.IsExcusedBy(s.continuity):
 		e.set(Missing, "its message was deleted from the stream", s.replayHint(e))
-	case s.comparison.Stream.Retention != "limits":
+	case s.continuity.Stream.Retention != "limits":
 		e.set(Delivered, "the stream keeps a message only until it has been consumed", "")
 	default:
 		e.set(Delivered, "its message has aged out of the stream, or was purged", "")

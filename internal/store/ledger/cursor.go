@@ -8,6 +8,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// Pruning finds out which rows prune may delete, and deletes the receipts that are left without rows. A run
+// reads pages of receipts through [Pruning.Cursors], calls [Pruning.Prove] for each, and calls
+// [Pruning.MarkPruned] as it deletes the rows.
+type Pruning struct{ store }
+
 // Cursors divide the ledger as prune needs it. A receipt is old if it has outlived the retention period, and
 // young otherwise.
 type Cursors struct {
@@ -26,7 +31,7 @@ type Cursors struct {
 
 // Cursor reads some of the receipts, from the oldest on. Its zero value is not usable.
 type Cursor struct {
-	ledger  Ledger
+	pruning Pruning
 	where   filter
 	afterID int64
 
@@ -60,7 +65,7 @@ func (p Page) EventIDs() []string {
 
 // Next returns the next page. After an empty one, it returns the receipts that have been written since.
 func (c *Cursor) Next(ctx context.Context) (Page, error) {
-	receipts, err := c.ledger.page(ctx, c.where, c.afterID)
+	receipts, err := c.pruning.page(ctx, c.where, c.afterID)
 	if err != nil || len(receipts) == 0 {
 		return Page{}, err
 	}
@@ -86,18 +91,18 @@ const landmarksSQL = `
 	                 LIMIT 1), 0)`
 
 // Cursors divides the ledger by a retention period that ends now, on the server's clock.
-func (l Ledger) Cursors(ctx context.Context, retention time.Duration) (Cursors, error) {
+func (p Pruning) Cursors(ctx context.Context, retention time.Duration) (Cursors, error) {
 	var (
 		cutoff                          time.Time
 		beforeRecentID, lastExceptionID int64
 	)
 
-	args := []any{l.Source, retention.Seconds(), ObsoleteAge.Seconds()}
-	if err := l.scanFirst(ctx, landmarksSQL, args, &cutoff, &beforeRecentID, &lastExceptionID); err != nil {
+	args := []any{p.source, retention.Seconds(), ObsoleteAge.Seconds()}
+	if err := p.scanFirst(ctx, landmarksSQL, args, &cutoff, &beforeRecentID, &lastExceptionID); err != nil {
 		return Cursors{}, err
 	}
 
-	lastOldID, err := l.lastOldID(ctx, cutoff)
+	lastOldID, err := p.lastOldID(ctx, cutoff)
 	if err != nil {
 		return Cursors{}, err
 	}
@@ -105,7 +110,7 @@ func (l Ledger) Cursors(ctx context.Context, retention time.Duration) (Cursors, 
 	cursor := func(afterID int64, condition string, args ...any) *Cursor {
 		where := filter(fmt.Sprintf(condition, args...))
 
-		return &Cursor{ledger: l, where: where, afterID: afterID, cutoff: cutoff, lastExceptionID: lastExceptionID}
+		return &Cursor{pruning: p, where: where, afterID: afterID, cutoff: cutoff, lastExceptionID: lastExceptionID}
 	}
 
 	isOld := fmt.Sprintf(`(id <= %d AND stored_at < %s)`, lastOldID, pg.QuoteLiteral(cutoff.UTC().Format(time.RFC3339Nano)))
@@ -126,10 +131,10 @@ const lastOldSQL = `
 
 // lastOldID spares a run the young receipts, which are most of the ledger. It does not stop at the first of them,
 // because the server's clock may have been set back.
-func (l Ledger) lastOldID(ctx context.Context, cutoff time.Time) (int64, error) {
+func (p Pruning) lastOldID(ctx context.Context, cutoff time.Time) (int64, error) {
 	for lastID := int64(0); ; {
 		var nextID int64
-		if err := l.scanFirst(ctx, lastOldSQL, []any{l.Source, lastID, cutoff}, &nextID); err != nil {
+		if err := p.scanFirst(ctx, lastOldSQL, []any{p.source, lastID, cutoff}, &nextID); err != nil {
 			return 0, err
 		}
 

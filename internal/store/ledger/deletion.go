@@ -10,9 +10,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-// If the slot skips a row, and the application deletes it, nothing shows that the event has existed. The only
+// Deletions keeps track of whether anything other than prune deletes rows.
+//
+// If the slot misses a row, and the application deletes it, nothing shows that the event has existed. The only
 // warning is that the application deletes delivered rows too. That evidence expires with their receipts, so it is
 // stored as a fact of the source as soon as it is seen.
+type Deletions struct{ store }
 
 // deletionWindow is how long after its delivery a row is expected to exist, unless prune deletes it.
 const deletionWindow = time.Hour
@@ -42,7 +45,7 @@ type DeliveredRow struct {
 
 // RecentlyDelivered returns a sample of the rows that were delivered within the last hour, and that no prune
 // has touched. Up to 5,000 rows are returned in full. A row may not be visible yet.
-func (l Ledger) RecentlyDelivered(ctx context.Context) ([]DeliveredRow, error) {
+func (d Deletions) RecentlyDelivered(ctx context.Context) ([]DeliveredRow, error) {
 	type sampled struct {
 		ID        int64
 		EventIDs  []string
@@ -50,12 +53,12 @@ func (l Ledger) RecentlyDelivered(ctx context.Context) ([]DeliveredRow, error) {
 		AfterLSN  pglogrepl.LSN
 	}
 
-	afterID, err := l.IDBefore(ctx, deletionWindow)
+	afterID, err := d.ledger().Log.IDBefore(ctx, deletionWindow)
 	if err != nil {
 		return nil, err
 	}
 
-	receipts, err := collect[sampled](ctx, l, sampledReceiptsSQL, l.Source, afterID)
+	receipts, err := collect[sampled](ctx, d.store, sampledReceiptsSQL, d.source, afterID)
 	if err != nil {
 		return nil, err
 	}
@@ -101,15 +104,15 @@ const recordDeletionSQL = `
 	WHERE source = $1
 	  AND EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1 AND id = ANY ($2::bigint[]) AND NOT pruned)`
 
-// RecordDeletion stores the fact that others delete rows, given some that are absent although their
+// Record stores the fact that others delete rows, given some that are absent although their
 // transactions have ended.
-func (l Ledger) RecordDeletion(ctx context.Context, absent []DeliveredRow) error {
+func (d Deletions) Record(ctx context.Context, absent []DeliveredRow) error {
 	receiptIDs := make([]int64, len(absent))
 	for i, row := range absent {
 		receiptIDs[i] = row.receiptID
 	}
 
-	return l.exec(ctx, "record that rows are deleted", recordDeletionSQL, l.Source, slices.Compact(receiptIDs))
+	return d.exec(ctx, "record that rows are deleted", recordDeletionSQL, d.source, slices.Compact(receiptIDs))
 }
 
 const (
@@ -128,15 +131,15 @@ const (
 	ignoreDeletionsSQL = `UPDATE {schema}.outbox_source SET deletions_lsn = $2::text::pg_lsn WHERE source = $1`
 )
 
-// ForgetDeletions clears the fact that others delete rows, provided that the newest delivered rows still exist.
+// Forget clears the fact that others delete rows, provided that the newest delivered rows still exist.
 // The deletions so far no longer count then, or the next audit would find them again.
-func (l Ledger) ForgetDeletions(ctx context.Context, findRows RowFinder) error {
+func (d Deletions) Forget(ctx context.Context, findRows RowFinder) error {
 	var (
 		eventIDs []string
 		position []byte
 	)
 
-	if err := l.scanFirst(ctx, newestDeliveredSQL, []any{l.Source}, &eventIDs, &position); err != nil {
+	if err := d.scanFirst(ctx, newestDeliveredSQL, []any{d.source}, &eventIDs, &position); err != nil {
 		return err
 	}
 
@@ -152,14 +155,14 @@ func (l Ledger) ForgetDeletions(ctx context.Context, findRows RowFinder) error {
 
 	lsn := parsePosition(position).CommitLSN
 
-	return l.exec(ctx, "record that rows are kept", forgetDeletionsSQL, l.Source, lsn.String())
+	return d.exec(ctx, "record that rows are kept", forgetDeletionsSQL, d.source, lsn.String())
 }
 
-// IgnoreDeletionsUpTo keeps the absence of the rows up to an LSN from counting as a deletion.
-func (l Ledger) IgnoreDeletionsUpTo(ctx context.Context, lsn pglogrepl.LSN) error {
-	if err := l.createSource(ctx); err != nil {
+// IgnoreUpTo keeps the absence of the rows up to an LSN from counting as a deletion.
+func (d Deletions) IgnoreUpTo(ctx context.Context, lsn pglogrepl.LSN) error {
+	if err := d.ledger().Source.create(ctx); err != nil {
 		return err
 	}
 
-	return l.exec(ctx, "save the state of source "+l.Source, ignoreDeletionsSQL, l.Source, lsn.String())
+	return d.exec(ctx, "save the state of source "+d.source, ignoreDeletionsSQL, d.source, lsn.String())
 }

@@ -14,23 +14,41 @@
 //	lost      whoever finds that a needed row is gone    forever; an incident until it is accepted
 //	orphaned  the leader, after a failover               forever; an incident until it is accepted
 //
-// The leader's receipts form a numbered log, which it extends through a [Recorder]. Each ends in a
-// [Mark], the source's newest message at that time. A receipt can only be appended directly after the
-// one that its writer has seen, and on its writer's timeline. That fences off a former leader.
+// A [Ledger] consists of parts, each with one job. The leader extends the [Log] through a [Recorder].
 //
 // # Reading order
 //
-//	evidence.go      the definitions of settled, present and safe to delete
-//	compare.go       whether the stream still has what it acknowledged
-//	owed.go          how an event is published again
-//	incident.go      lost and orphaned events
-//	source.go        the phase of setup, and the state of the audit
-//	interruption.go  whether the slot may have skipped rows
-//	table.go         which table the receipts hold for
-//	deletion.go      whether others delete rows
-//	gap.go           rows that wait for an operator
-//	report.go        what forwarders report about themselves and about failovers
-//	find.go          what the ledger says about single events
+// What a receipt is, and how the leader writes one:
+//
+//	receipt.go       [Receipt], [Mark] and their encoding
+//	log.go           [Log], the leader's numbered receipts
+//	recorder.go      [Recorder], which holds an LSN back until its events have a receipt
+//
+// Whether the stream still has what it acknowledged:
+//
+//	fate.go          what has become of one message
+//	continuity.go    [Continuity], the newest receipt that the stream agrees with
+//	rewind.go        how the log continues after a loss
+//	unreceipted.go   the messages after the newest receipt
+//
+// What becomes of the other events:
+//
+//	owed.go          [OwedQueue], through which an event is published again; then place.go and served.go
+//	decision.go      [Decisions]: skipped rows, and the gap that waits for an operator
+//	incident.go      [IncidentLog]: lost and orphaned events
+//
+// Questions to the receipts:
+//
+//	evidence.go      [EventSets], with the definitions of settled and present; then excused.go and ids.go
+//	search.go        [Search], for single events; then mention.go
+//	cursor.go        [Pruning]; then prove.go and obsolete.go
+//
+// The source as a whole:
+//
+//	source.go        [Source]: the phase of setup, and the state of the audit; then table.go
+//	interruption.go  [Sessions]: whether the slot may have missed rows
+//	deletion.go      [Deletions]: whether others delete rows
+//	report.go        [Reports]: what forwarders report about themselves and about failovers
 //
 // No other package interprets the tables outbox_receipt, outbox_gap and outbox_source. Statements
 // that run periodically read a bounded page, however long the history is. For a comparison with the

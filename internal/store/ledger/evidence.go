@@ -1,8 +1,6 @@
 package ledger
 
 import (
-	"fmt"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
@@ -12,77 +10,56 @@ import (
 //	present         the stream has its message, or is not expected to: verify asks this
 //	safe to delete  it is present, and the row will not be needed again: prune asks this
 
+// EventSets builds the queries for those answers. Apart from [EventSets.Among], it runs none of them.
+type EventSets struct{ store }
+
 // Settled returns the settled events: those that are stored, owed or skipped, and the open dead
-// letters. Only receipts after an ID count; see [Head.ID]. Lost and orphaned events are not settled,
-// because another row may have their ID.
-func (l Ledger) Settled(afterID int64) IDs {
-	return Union(l.named(`id > %d AND state NOT IN ('lost', 'orphaned')`, afterID), l.DeadLetters())
+// letters. Only receipts after an ID count; see [Head.ID].
+//
+// Lost and orphaned events are not settled. If a failover destroys row 7 after it was published, the new
+// primary may issue ID 7 again, and that row has yet to be delivered.
+func (e EventSets) Settled(afterID int64) IDs {
+	return Union(e.named(`id > %d AND state NOT IN ('lost', 'orphaned')`, afterID), e.DeadLetters())
 }
 
 // Stored returns the events that a stream has acknowledged, whether or not it still has them.
-func (l Ledger) Stored() IDs {
-	return l.named(`state = 'stored'`)
+func (e EventSets) Stored() IDs {
+	return e.named(`state = 'stored'`)
 }
 
 // Skipped returns the events that a backfill has left out, or that an operator has given up.
-func (l Ledger) Skipped() IDs {
-	return l.named(`state = 'skipped'`)
+func (e EventSets) Skipped() IDs {
+	return e.named(`state = 'skipped'`)
 }
 
 // DeadLetters returns the events that have an open dead letter.
-func (l Ledger) DeadLetters() IDs {
-	return l.selectIDs(deadletter.OpenEventIDsSQL)
-}
-
-// excused returns the events of a receipt that are present without a message: they were skipped, or
-// the stream's retention may have removed them. The comparison must be more recent than the search
-// for the messages, because retention continues in the meantime.
-func (c Comparison) excused(r record) []string {
-	firstRetained := c.Stream.FirstSequence
-
-	switch {
-	case r.State == Skipped:
-		return r.EventIDs
-	case !c.confirms(r):
-		return nil
-	case !c.Stream.RemovesOnlyOldest(), r.LastSeq < firstRetained:
-		return r.EventIDs
-	case r.FirstSeq < firstRetained:
-		// The nth event has sequence FirstSeq + n - 1, or a higher one in a shared stream.
-		return r.EventIDs[:min(firstRetained-r.FirstSeq, uint64(len(r.EventIDs)))]
-	default:
-		return nil
-	}
-}
-
-// confirms reports whether a receipt is stored, and the stream has not been rolled back over it.
-func (c Comparison) confirms(r record) bool {
-	return r.State == Stored && r.Number <= c.Valid.Number
-}
-
-// excusedSQL is [Comparison.excused] for all receipts.
-const excusedSQL = `
-	SELECT unnest(CASE WHEN state = 'skipped' OR NOT %[1]t OR last_seq < %[2]d THEN event_ids
-	                   WHEN first_seq < %[2]d THEN event_ids[:least(%[2]d - first_seq, events)] END) AS event_id
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND (state = 'skipped' OR state = 'stored' AND number <= %[3]d)`
-
-// Excused returns the events that are present even if the stream has no message for them.
-func (l Ledger) Excused(c Comparison) IDs {
-	return l.selectIDs(fmt.Sprintf(excusedSQL, c.Stream.RemovesOnlyOldest(), c.Stream.FirstSequence, c.Valid.Number))
+func (e EventSets) DeadLetters() IDs {
+	return e.selectIDs(deadletter.OpenEventIDsSQL)
 }
 
 // Requested returns the events that a command has asked the leader to publish, in that order.
-func (l Ledger) Requested() IDs {
-	return l.named(`state = 'owed' AND number IS NULL`) + " ORDER BY id"
+func (e EventSets) Requested() IDs {
+	return e.named(`state = 'owed' AND number IS NULL`) + " ORDER BY id"
 }
 
 // Owed returns the events that the leader has yet to publish from the table. That includes those of a
 // rollback that it has not noticed yet.
-func (l Ledger) Owed(c Comparison) IDs {
+func (e EventSets) Owed(c Continuity) IDs {
 	if c.Outcome != RolledBack {
-		return l.named(`state = 'owed'`)
+		return e.named(`state = 'owed'`)
 	}
 
-	return l.named(`state = 'owed' OR state = 'stored' AND number > %d`, c.Valid.Number)
+	return e.named(`state = 'owed' OR state = 'stored' AND number > %d`, c.Valid.Number)
+}
+
+const gapSQL = `SELECT unnest(event_ids) AS event_id FROM {schema}.outbox_gap WHERE source = $1 ORDER BY id`
+
+// Gap returns the events of the gap that has been reported and waits for an operator.
+func (e EventSets) Gap() IDs {
+	return e.selectIDs(gapSQL)
+}
+
+// Needed returns the events whose rows must stay whatever their receipts say.
+func (e EventSets) Needed() IDs {
+	return Union(e.Owed(Continuity{}), Union(e.Gap(), e.DeadLetters()))
 }

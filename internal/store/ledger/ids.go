@@ -31,20 +31,20 @@ func Union(first, second IDs) IDs {
 }
 
 // selectIDs completes a query in which $1 is the source.
-func (l Ledger) selectIDs(query string) IDs {
-	return IDs(strings.NewReplacer("{schema}", l.sql("{schema}"), "$1", pg.QuoteLiteral(l.Source)).Replace(query))
+func (e EventSets) selectIDs(query string) IDs {
+	return IDs(strings.NewReplacer("{schema}", e.sql("{schema}"), "$1", pg.QuoteLiteral(e.source)).Replace(query))
 }
 
 const namedSQL = `SELECT unnest(event_ids) AS event_id FROM {schema}.outbox_receipt WHERE source = $1 AND (%s)`
 
 // named returns the events of the receipts that meet a condition, which is a format for args. They are in
 // no particular order.
-func (l Ledger) named(condition string, args ...any) IDs {
-	return l.selectIDs(fmt.Sprintf(namedSQL, fmt.Sprintf(condition, args...)))
+func (e EventSets) named(condition string, args ...any) IDs {
+	return e.selectIDs(fmt.Sprintf(namedSQL, fmt.Sprintf(condition, args...)))
 }
 
 // Among returns those of the events that are among the IDs.
-func (l Ledger) Among(ctx context.Context, eventIDs []string, ids IDs) (map[string]bool, error) {
+func (e EventSets) Among(ctx context.Context, eventIDs []string, ids IDs) (map[string]bool, error) {
 	if len(eventIDs) == 0 {
 		return nil, nil
 	}
@@ -52,7 +52,7 @@ func (l Ledger) Among(ctx context.Context, eventIDs []string, ids IDs) (map[stri
 	var members []string
 
 	query := "SELECT array_agg(event_id) FROM (" + string(ids) + ") event WHERE event_id = ANY ($1::text[])"
-	if err := l.DB.QueryRow(ctx, query, binaryMode, eventIDs).Scan(&members); err != nil {
+	if err := e.db.QueryRow(ctx, query, binaryMode, eventIDs).Scan(&members); err != nil {
 		return nil, fmt.Errorf("read receipts: %w", err)
 	}
 
@@ -80,13 +80,13 @@ const insertChunksSQL = `
 	SELECT coalesce(sum(events), 0) FROM inserted`
 
 // insertChunks inserts one row for each chunk of the IDs, in order, and returns the number of IDs.
-func (l Ledger) insertChunks(ctx context.Context, action string, ids IDs, insert string, args ...any) (count int64, err error) {
+func (s store) insertChunks(ctx context.Context, action string, ids IDs, insert string, args ...any) (count int64, err error) {
 	if ids == None {
 		return 0, nil
 	}
 
-	statement := fmt.Sprintf(insertChunksSQL, ids, chunkSize, l.sql(insert))
-	if err := l.DB.QueryRow(ctx, statement, append([]any{binaryMode}, args...)...).Scan(&count); err != nil {
+	statement := fmt.Sprintf(insertChunksSQL, ids, chunkSize, s.sql(insert))
+	if err := s.db.QueryRow(ctx, statement, append([]any{binaryMode}, args...)...).Scan(&count); err != nil {
 		return 0, fmt.Errorf("%s: %w", action, err)
 	}
 

@@ -14,7 +14,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// Limits for [Ledger.Incidents].
+// IncidentLog has the [Lost] and [Orphaned] events, which nothing can repair. They are reported until an
+// operator accepts them.
+type IncidentLog struct{ store }
+
+// Limits for [IncidentLog.Open].
 const (
 	// FewIDs suits a document that is refreshed every few seconds.
 	FewIDs = 100
@@ -127,9 +131,9 @@ const incidentsSQL = `
 	GROUP BY state
 	ORDER BY state`
 
-// Incidents returns the open incidents, with up to maxIDs event IDs each. The result is not nil.
-func (l Ledger) Incidents(ctx context.Context, maxIDs int) (Incidents, error) {
-	incidents, err := collect[Incident](ctx, l, incidentsSQL, l.Source, maxIDs)
+// Open returns the open incidents, with up to maxIDs event IDs each. The result is not nil.
+func (l IncidentLog) Open(ctx context.Context, maxIDs int) (Incidents, error) {
+	incidents, err := collect[Incident](ctx, l.store, incidentsSQL, l.source, maxIDs)
 
 	return append(Incidents{}, incidents...), err
 }
@@ -139,9 +143,9 @@ const acceptIncidentsSQL = `
 	SET accepted_at = now(), accepted_by = session_user
 	WHERE source = $1 AND state IN ('lost', 'orphaned') AND accepted_at IS NULL AND id <= $2`
 
-// AcceptIncidents closes the incidents up to a receipt ID. The events keep their state.
-func (l Ledger) AcceptIncidents(ctx context.Context, maxID int64) error {
-	return l.exec(ctx, "accept incidents", acceptIncidentsSQL, l.Source, maxID)
+// Accept closes the incidents up to a receipt ID. The events keep their state.
+func (l IncidentLog) Accept(ctx context.Context, maxID int64) error {
+	return l.exec(ctx, "accept incidents", acceptIncidentsSQL, l.source, maxID)
 }
 
 const (
@@ -161,12 +165,12 @@ const (
 //
 // The leader must call it before it stores or publishes anything that comes after the events, because
 // no later session would look at them again.
-func (l Ledger) RecordIncident(ctx context.Context, kind State, events []Event) error {
+func (l IncidentLog) RecordIncident(ctx context.Context, kind State, events []Event) error {
 	if len(events) == 0 {
 		return nil
 	}
 
-	known, err := l.incidentPositions(ctx, kind, events[0].Position)
+	known, err := l.positions(ctx, kind, events[0].Position)
 	if err != nil {
 		return err
 	}
@@ -179,18 +183,18 @@ func (l Ledger) RecordIncident(ctx context.Context, kind State, events []Event) 
 	ids, positions := packEvents(events)
 	last := appendPosition(nil, events[len(events)-1].Position)
 
-	return l.exec(ctx, "record "+string(kind)+" events", insertIncidentSQL, l.Source, kind, ids, positions, last)
+	return l.exec(ctx, "record "+string(kind)+" events", insertIncidentSQL, l.source, kind, ids, positions, last)
 }
 
 // OrphanPositions returns the positions of the orphaned messages, accepted or not. Such a message proves
 // nothing about a row with the same ID.
-func (l Ledger) OrphanPositions(ctx context.Context) (map[decode.Position]bool, error) {
-	return l.incidentPositions(ctx, Orphaned, decode.Position{})
+func (l IncidentLog) OrphanPositions(ctx context.Context) (map[decode.Position]bool, error) {
+	return l.positions(ctx, Orphaned, decode.Position{})
 }
 
-// incidentPositions returns the positions in the receipts of a kind that end at or after a position.
-func (l Ledger) incidentPositions(ctx context.Context, kind State, from decode.Position) (map[decode.Position]bool, error) {
-	receipts, err := collect[packedEvents](ctx, l, incidentEventsSQL, l.Source, kind, appendPosition(nil, from))
+// positions returns the positions in the receipts of a kind that end at or after a position.
+func (l IncidentLog) positions(ctx context.Context, kind State, from decode.Position) (map[decode.Position]bool, error) {
+	receipts, err := collect[packedEvents](ctx, l.store, incidentEventsSQL, l.source, kind, appendPosition(nil, from))
 	if err != nil {
 		return nil, err
 	}
@@ -214,8 +218,8 @@ func (l Ledger) incidentPositions(ctx context.Context, kind State, from decode.P
 const insertUnplacedSQL = `INSERT INTO {schema}.outbox_receipt (source, state, event_ids) SELECT $1, $2, event_ids`
 
 // Lose records events as lost that never had a position, and returns their number.
-func (l Ledger) Lose(ctx context.Context, ids IDs) (int64, error) {
-	return l.insertChunks(ctx, "record lost events", ids, insertUnplacedSQL, l.Source, Lost)
+func (l IncidentLog) Lose(ctx context.Context, ids IDs) (int64, error) {
+	return l.insertChunks(ctx, "record lost events", ids, insertUnplacedSQL, l.source, Lost)
 }
 
 const recordUnnamedLossSQL = `
@@ -228,8 +232,8 @@ const recordUnnamedLossSQL = `
 
 // RecordUnnamedLoss opens an incident without IDs if others delete rows, and reports whether it has. It is for
 // the transaction that closes a certain interruption: the slot was the only trace of a row that is gone.
-func (l Ledger) RecordUnnamedLoss(ctx context.Context) (bool, error) {
-	result, err := l.DB.Exec(ctx, l.sql(recordUnnamedLossSQL), l.Source)
+func (l IncidentLog) RecordUnnamedLoss(ctx context.Context) (bool, error) {
+	result, err := l.db.Exec(ctx, l.sql(recordUnnamedLossSQL), l.source)
 	if err != nil {
 		return false, fmt.Errorf("record lost events: %w", err)
 	}

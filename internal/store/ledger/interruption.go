@@ -8,11 +8,10 @@ import (
 	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// Interruption is anything that may have made the slot skip rows. It is stored until the whole table has been
+// Interruption is anything that may have made the slot miss rows. It is stored until the whole table has been
 // compared with the receipts. Only a gap that it explains is closed without an operator.
 type Interruption int16
 
@@ -28,6 +27,10 @@ const (
 	// Certain means that the slot was replaced or moved, the publication altered, or the table replaced.
 	Certain
 )
+
+// Sessions records where each leader finds the slot, and where it leaves it. A slot that is found further on
+// than it was left has been moved by another program, which is an [Interruption].
+type Sessions struct{ store }
 
 // Session identifies a leader's hold on the slot.
 type Session struct {
@@ -50,6 +53,7 @@ const recordedLSNSQL = `
 		ORDER BY number DESC
 		LIMIT 1))`
 
+// acquireSQL and resumeSQL write an [Interruption] as a number: 1 is suspected, and 2 is certain.
 const acquireSQL = `
 	UPDATE {schema}.outbox_source s
 	SET interruption = greatest(interruption, CASE
@@ -68,13 +72,13 @@ const acquireSQL = `
 // Acquire records that a session holds the slot, and stores an interruption if the slot has moved. It must
 // precede the session's first confirmation, which would otherwise be taken for such a move. It returns
 // [ErrConflict] if the server is no longer on the session's timeline.
-func (l Ledger) Acquire(ctx context.Context, session Session) error {
-	if err := l.createSource(ctx); err != nil {
+func (s Sessions) Acquire(ctx context.Context, session Session) error {
+	if err := s.ledger().Source.create(ctx); err != nil {
 		return err
 	}
 
-	result, err := l.DB.Exec(ctx, l.sql(acquireSQL), binaryMode, pgx.StrictNamedArgs{
-		"source":         l.Source,
+	result, err := s.db.Exec(ctx, s.sql(acquireSQL), binaryMode, pgx.StrictNamedArgs{
+		"source":         s.source,
 		"lsn":            session.StartLSN.String(),
 		"start_timeline": session.StartTimeline,
 		"pid":            session.WalsenderPID,
@@ -96,9 +100,9 @@ const releaseSQL = `
 	WHERE source = $1 AND walsender_pid = $3::bigint AND $4::bigint = ` + timelineSQL
 
 // Release records that a session has stopped cleanly, and how far it has confirmed the slot. It does nothing if
-// another session has called [Ledger.Acquire] since, because that one may be advancing the slot.
-func (l Ledger) Release(ctx context.Context, session Session, confirmedLSN pglogrepl.LSN) error {
-	return l.exec(ctx, "record the confirmed LSN", releaseSQL, l.Source, confirmedLSN.String(), session.WalsenderPID, session.Timeline)
+// another session has called [Sessions.Acquire] since, because that one may be advancing the slot.
+func (s Sessions) Release(ctx context.Context, session Session, confirmedLSN pglogrepl.LSN) error {
+	return s.exec(ctx, "record the confirmed LSN", releaseSQL, s.source, confirmedLSN.String(), session.WalsenderPID, session.Timeline)
 }
 
 // resumeSQL forgets the recorded LSN if the publication differs, as it does in another cluster.
@@ -135,14 +139,14 @@ type Resumption struct {
 	FormerTableLSN pglogrepl.LSN
 }
 
-// Resume continues after [Ledger.Acquire], for a session that is going to publish. It stores an interruption if
+// Resume continues after [Sessions.Acquire], for a session that is going to publish. It stores an interruption if
 // the fingerprint has changed. That overwrites the evidence of a restore, so the identity of the database must
 // have been checked.
-func (l Ledger) Resume(ctx context.Context, session Session, current outboxtable.Fingerprint) (Resumption, error) {
+func (s Sessions) Resume(ctx context.Context, session Session, current outboxtable.Fingerprint) (Resumption, error) {
 	var endLSN pglogrepl.LSN
 
-	err := l.DB.QueryRow(ctx, l.sql(resumeSQL), binaryMode, pgx.StrictNamedArgs{
-		"source":       l.Source,
+	err := s.db.QueryRow(ctx, s.sql(resumeSQL), binaryMode, pgx.StrictNamedArgs{
+		"source":       s.source,
 		"lsn":          session.StartLSN.String(),
 		"publication":  current.Publication,
 		"row_identity": current.RowIdentity,
@@ -155,11 +159,11 @@ func (l Ledger) Resume(ctx context.Context, session Session, current outboxtable
 		return Resumption{}, fmt.Errorf("record the start of the session: %w", err)
 	}
 
-	if err := l.exec(ctx, "postpone requests", postponeCopiesSQL, l.Source); err != nil {
+	if err := s.exec(ctx, "postpone requests", postponeCopiesSQL, s.source); err != nil {
 		return Resumption{}, err
 	}
 
-	state, err := l.SourceState(ctx)
+	state, err := s.ledger().Source.State(ctx)
 	if err != nil {
 		return Resumption{}, err
 	}
@@ -168,54 +172,5 @@ func (l Ledger) Resume(ctx context.Context, session Session, current outboxtable
 		return Resumption{IsInterrupted: true, FormerTableLSN: endLSN}, nil
 	}
 
-	return Resumption{IsInterrupted: state.Interruption != Uninterrupted}, l.RecordTable(ctx, current)
-}
-
-const recordSlotSQL = `
-	UPDATE {schema}.outbox_source
-	SET confirmed_lsn = $2::text::pg_lsn, walsender_pid = NULL, timeline = ` + timelineSQL + `,
-	    publication = $3, interruption = $4
-	WHERE source = $1`
-
-// RecordSlot records where a new slot starts. The interruption is [Uninterrupted] if every row before that is
-// settled or in the reported gap, and [Certain] if only the recent rows have been compared.
-func (l Ledger) RecordSlot(ctx context.Context, startLSN pglogrepl.LSN, current outboxtable.Fingerprint, remaining Interruption) error {
-	if err := l.exec(ctx, "record the slot", recordSlotSQL, l.Source, startLSN.String(), current.Publication, remaining); err != nil {
-		return err
-	}
-
-	return l.RecordTable(ctx, current)
-}
-
-// RaiseMark appends an empty receipt to the newest one, which has number zero if there is none. It raises the
-// mark to the system ID and position of another. That tells the leader that the messages up to there may stem
-// from other rows, so that only a UUID proves anything.
-//
-// It does nothing if the mark would pass an owed event, or if a leader has just written a receipt.
-func (l Ledger) RaiseMark(ctx context.Context, newest Receipt, to Mark) error {
-	lastOwed, err := l.LastOwed(ctx)
-	if err != nil {
-		return err
-	}
-
-	isHighEnough := newest.Mark.SystemID == to.SystemID && newest.Mark.Position.Compare(to.Position) >= 0
-	if lastOwed != (decode.Position{}) || isHighEnough {
-		return nil
-	}
-
-	next := Receipt{Number: newest.Number + 1, Mark: newest.Mark, IdleAt: newest.IdleAt}
-	next.Mark.SystemID = to.SystemID
-	next.Mark.Position = to.Position
-	next.Mark.EventID = ""
-
-	// The leader writes receipts for those messages too, and their rows may be long gone.
-	if err := l.IgnoreDeletionsUpTo(ctx, to.Position.CommitLSN); err != nil {
-		return err
-	}
-
-	if err := l.Append(ctx, next); !errors.Is(err, ErrConflict) {
-		return err
-	}
-
-	return nil
+	return Resumption{IsInterrupted: state.Interruption != Uninterrupted}, s.ledger().Source.RecordTable(ctx, current)
 }

@@ -42,7 +42,7 @@ func (l leader) must(err error) {
 func (l leader) head() ledger.Head {
 	l.t.Helper()
 
-	head, err := l.Ledger.Head(l.Context())
+	head, err := l.Ledger.Log.Head(l.Context())
 	l.must(err)
 
 	return head
@@ -52,12 +52,12 @@ func (l leader) head() ledger.Head {
 func (l leader) store(r ledger.Receipt) {
 	l.t.Helper()
 
-	newest, err := l.Ledger.Latest(l.Context(), l.head().Number)
+	newest, err := l.Ledger.Log.Latest(l.Context(), l.head().Number)
 	l.must(err)
 
 	r.Number = newest.Number + 1
 	r.Mark.SystemID = cmp.Or(r.Mark.SystemID, newest.Mark.SystemID)
-	l.must(l.Ledger.Append(l.Context(), r))
+	l.must(l.Ledger.Log.Append(l.Context(), r))
 }
 
 func (l leader) holdSlot() ledger.Session {
@@ -70,7 +70,7 @@ func (l leader) owe(reason ledger.Reason, notBefore pglogrepl.LSN, ids ...string
 	l.t.Helper()
 
 	request := ledger.Request{Reason: reason, NotBefore: notBefore, AfterID: l.head().ID}
-	_, err := l.Ledger.Owe(l.Context(), request, ledger.Listed(ids))
+	_, err := l.Ledger.Owed.Owe(l.Context(), request, ledger.Listed(ids))
 	l.must(err)
 }
 
@@ -88,10 +88,10 @@ func (l leader) expectPlaced(session ledger.Session, lsn pglogrepl.LSN, want ...
 		want[i].Position = wantLast
 	}
 
-	last, err := l.Ledger.Place(l.Context(), session, at(lsn, 0))
+	last, err := l.Ledger.Owed.Place(l.Context(), session, at(lsn, 0))
 	l.must(err)
 
-	owed, err := l.Ledger.OwedAfter(l.Context(), at(lsn-1, 0))
+	owed, err := l.Ledger.Owed.OwedAfter(l.Context(), at(lsn-1, 0))
 	l.must(err)
 
 	var got []ledger.Event
@@ -116,7 +116,7 @@ func TestRequestsArePlacedInOrderWhenDue(t *testing.T) {
 
 	l.owe(ledger.ReasonReplay, 208, "late")
 	l.owe(ledger.ReasonRecover, 0, "b", "a")
-	l.must(l.Ledger.OweRetries(l.Context(),
+	l.must(l.Ledger.Owed.OweRetries(l.Context(),
 		ledger.Request{Reason: ledger.ReasonRetry, NotBefore: 104}, []deadletter.Resolved{{Number: 7, EventID: "c"}}))
 
 	l.expectPlaced(session, 103,
@@ -131,7 +131,7 @@ func TestRequestsArePlacedInOrderWhenDue(t *testing.T) {
 
 	// A receipt supersedes only the requests that it has passed entirely.
 	l.store(ledger.Receipt{Mark: ledger.Mark{Position: at(103, 1)}})
-	l.ExpectIDs(l.Ledger.Requested(), "late", "c")
+	l.ExpectIDs(l.Ledger.Events.Requested(), "late", "c")
 }
 
 func TestCopiesFollowWhatAFormerLeaderMaySend(t *testing.T) {
@@ -143,7 +143,7 @@ func TestCopiesFollowWhatAFormerLeaderMaySend(t *testing.T) {
 	l.owe(ledger.ReasonReplay, 104, "replayed")
 	l.owe(ledger.ReasonRecover, 104, "recovered")
 
-	_, err := l.Ledger.Resume(l.Context(), session, l.Fingerprint())
+	_, err := l.Ledger.Sessions.Resume(l.Context(), session, l.Fingerprint())
 	l.must(err)
 
 	l.expectPlaced(session, 103, copyOf("recovered", ledger.ReasonRecover))
@@ -164,7 +164,7 @@ func TestDeletionsCountRecoveredRowsButNoCopies(t *testing.T) {
 		l.store(ledger.Receipt{Events: []ledger.Event{event}})
 	}
 
-	rows, err := l.Ledger.RecentlyDelivered(l.Context())
+	rows, err := l.Ledger.Deletions.RecentlyDelivered(l.Context())
 	if err != nil || len(rows) != 1 || rows[0].EventID != string(ledger.ReasonRecover) {
 		t.Errorf("got %+v, %v, want only the recovered row", rows, err)
 	}
@@ -235,7 +235,7 @@ func TestOnlyTheSlotHolderPlacesRequests(t *testing.T) {
 		{Slot: session.Slot, WalsenderPID: session.WalsenderPID + 1, Timeline: 1},
 		{Slot: session.Slot, WalsenderPID: session.WalsenderPID, Timeline: 2},
 	} {
-		if _, err := l.Ledger.Place(l.Context(), stale, at(55, 0)); !errors.Is(err, ledger.ErrConflict) {
+		if _, err := l.Ledger.Owed.Place(l.Context(), stale, at(55, 0)); !errors.Is(err, ledger.ErrConflict) {
 			t.Errorf("%+v: got %v, want a conflict", stale, err)
 		}
 	}
@@ -254,7 +254,7 @@ func TestInterruptionsAreCertainSuspectedOrNone(t *testing.T) {
 	crash := func(leader, ledger.Session) {}
 	stopAt := func(bytes pglogrepl.LSN) preparation {
 		return func(l leader, first ledger.Session) {
-			l.must(l.Ledger.Release(l.Context(), first, first.StartLSN+bytes))
+			l.must(l.Ledger.Sessions.Release(l.Context(), first, first.StartLSN+bytes))
 		}
 	}
 	stopAnd := func(sql string) preparation {
@@ -287,7 +287,7 @@ func TestInterruptionsAreCertainSuspectedOrNone(t *testing.T) {
 		{name: "stopped after a crashed successor began", want: ledger.Suspected, prepare: func(l leader, first ledger.Session) {
 			successor := first
 			successor.WalsenderPID++
-			l.must(l.Ledger.Acquire(l.Context(), successor))
+			l.must(l.Ledger.Sessions.Acquire(l.Context(), successor))
 
 			stopAt(0)(l, first)
 		}},
@@ -307,19 +307,19 @@ func TestInterruptionsAreCertainSuspectedOrNone(t *testing.T) {
 			l := newLeader(t)
 
 			first := ledger.Session{WalsenderPID: 10, Timeline: 1, StartLSN: l.SlotLSN(), StartTimeline: 1}
-			l.must(l.Ledger.Acquire(l.Context(), first))
+			l.must(l.Ledger.Sessions.Acquire(l.Context(), first))
 			tc.prepare(l, first)
 
 			next := ledger.Session{WalsenderPID: 20, Timeline: 1, StartLSN: first.StartLSN + advance, StartTimeline: max(1, tc.startTimeline)}
 
 			// The second session shows that the first has not erased the evidence.
 			for range 2 {
-				l.must(l.Ledger.Acquire(l.Context(), next))
+				l.must(l.Ledger.Sessions.Acquire(l.Context(), next))
 
-				_, err := l.Ledger.Resume(l.Context(), next, l.Fingerprint())
+				_, err := l.Ledger.Sessions.Resume(l.Context(), next, l.Fingerprint())
 				l.must(err)
 
-				if state, err := l.Ledger.SourceState(l.Context()); err != nil || state.Interruption != tc.want {
+				if state, err := l.Ledger.Source.State(l.Context()); err != nil || state.Interruption != tc.want {
 					t.Fatalf("got interruption %d, %v, want %d", state.Interruption, err, tc.want)
 				}
 			}
@@ -333,10 +333,10 @@ func TestSessionsOfAnotherTimelineAreRefused(t *testing.T) {
 	l := newLeader(t)
 	session := ledger.Session{Timeline: 2, StartLSN: l.SlotLSN()}
 
-	if err := l.Ledger.Acquire(l.Context(), session); !errors.Is(err, ledger.ErrConflict) {
+	if err := l.Ledger.Sessions.Acquire(l.Context(), session); !errors.Is(err, ledger.ErrConflict) {
 		t.Errorf("Acquire: got %v, want a conflict", err)
 	}
-	if _, err := l.Ledger.Resume(l.Context(), session, l.Fingerprint()); !errors.Is(err, ledger.ErrConflict) {
+	if _, err := l.Ledger.Sessions.Resume(l.Context(), session, l.Fingerprint()); !errors.Is(err, ledger.ErrConflict) {
 		t.Errorf("Resume: got %v, want a conflict", err)
 	}
 }
@@ -344,7 +344,7 @@ func TestSessionsOfAnotherTimelineAreRefused(t *testing.T) {
 func (l leader) expectIncident(kind ledger.State, want ...string) {
 	l.t.Helper()
 
-	incidents, err := l.Ledger.Incidents(l.Context(), ledger.FewIDs)
+	incidents, err := l.Ledger.Incidents.Open(l.Context(), ledger.FewIDs)
 	l.must(err)
 
 	var got []string
@@ -366,16 +366,16 @@ func TestIncidentIsRecordedOncePerPosition(t *testing.T) {
 		l := newLeader(t)
 
 		for _, batch := range [][]ledger.Event{nil, events[:2], events[:2], events[1:], events} {
-			l.must(l.Ledger.RecordIncident(l.Context(), kind, batch))
+			l.must(l.Ledger.Incidents.RecordIncident(l.Context(), kind, batch))
 		}
 
 		l.expectIncident(kind, "a", "b", "a")
 
 		// An accepted incident stays closed, and one that the operator has not seen stays open.
 		seenID := l.head().ID
-		l.must(l.Ledger.RecordIncident(l.Context(), kind, []ledger.Event{{ID: "c", Position: at(24, 0)}}))
-		l.must(l.Ledger.AcceptIncidents(l.Context(), seenID))
-		l.must(l.Ledger.RecordIncident(l.Context(), kind, events))
+		l.must(l.Ledger.Incidents.RecordIncident(l.Context(), kind, []ledger.Event{{ID: "c", Position: at(24, 0)}}))
+		l.must(l.Ledger.Incidents.Accept(l.Context(), seenID))
+		l.must(l.Ledger.Incidents.RecordIncident(l.Context(), kind, events))
 		l.expectIncident(kind, "c")
 	}
 }
@@ -387,20 +387,20 @@ func TestIncidentNeverSettlesItsID(t *testing.T) {
 		l := newLeader(t)
 		stream := outboxtest.Stream{{Sequence: 1, Source: outboxtest.Source, EventID: "1"}}
 
-		l.must(l.Ledger.RecordIncident(l.Context(), kind, []ledger.Event{{ID: "1", Position: at(8, 0)}}))
+		l.must(l.Ledger.Incidents.RecordIncident(l.Context(), kind, []ledger.Event{{ID: "1", Position: at(8, 0)}}))
 
 		for _, acceptedID := range []int64{0, l.head().ID} {
-			l.must(l.Ledger.AcceptIncidents(l.Context(), acceptedID))
-			l.ExpectIDs(l.Ledger.Settled(0))
-			l.ExpectIDs(l.Ledger.Excused(ledger.Comparison{}))
+			l.must(l.Ledger.Incidents.Accept(l.Context(), acceptedID))
+			l.ExpectIDs(l.Ledger.Events.Settled(0))
+			l.ExpectIDs(l.Ledger.Events.Excused(ledger.Continuity{}))
 
-			cursors, err := l.Ledger.Cursors(l.Context(), 0)
+			cursors, err := l.Ledger.Pruning.Cursors(l.Context(), 0)
 			l.must(err)
 
 			page, err := cursors.Old.Next(l.Context())
 			l.must(err)
 
-			claims, err := l.Ledger.Prove(l.Context(), stream, page, map[string]bool{"1": true})
+			claims, err := l.Ledger.Pruning.Prove(l.Context(), stream, page, map[string]bool{"1": true})
 			if err != nil || len(claims) > 0 {
 				t.Errorf("%s: got %+v, %v, want no claim", kind, claims, err)
 			}
@@ -422,7 +422,7 @@ func TestReceiptOutlivesOlderTransactions(t *testing.T) {
 	l.store(ledger.Receipt{})
 	l.Exec("UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '1 day'")
 
-	_, err := l.Ledger.DeleteObsolete(l.Context(), noRows, 0, 0)
+	_, err := l.Ledger.Pruning.DeleteObsolete(l.Context(), noRows, 0, 0)
 	l.must(err)
 	l.ExpectRows(countSQL, "1")
 
@@ -430,7 +430,7 @@ func TestReceiptOutlivesOlderTransactions(t *testing.T) {
 
 	// The transactions of other tests count too.
 	testenv.Eventually(t, testenv.Timeout, func() error {
-		_, err := l.Ledger.DeleteObsolete(l.Context(), noRows, 0, 0)
+		_, err := l.Ledger.Pruning.DeleteObsolete(l.Context(), noRows, 0, 0)
 		l.must(err)
 
 		if count := testenv.Query(t, l.URL, countSQL)[0]; count != "0" {

@@ -81,29 +81,29 @@ const (
 //
 // However small minAge is, a receipt stays until its messages are on disk, so that the events lost in
 // a power failure can be named.
-func (l Ledger) DeleteObsolete(ctx context.Context, findRows RowFinder, afterID int64, minAge time.Duration) (int64, error) {
+func (p Pruning) DeleteObsolete(ctx context.Context, findRows RowFinder, afterID int64, minAge time.Duration) (int64, error) {
 	minAge = min(max(minAge, SyncPeriod), ObsoleteAge)
 
 	for {
-		page, err := collect[oldReceipt](ctx, l, oldReceiptsSQL, l.Source, afterID, minAge.Seconds())
+		page, err := collect[oldReceipt](ctx, p.store, oldReceiptsSQL, p.source, afterID, minAge.Seconds())
 		if err != nil || len(page) == 0 {
 			return 0, err
 		}
 
 		afterID = page[len(page)-1].ID
 
-		obsolete, err := l.findObsolete(ctx, findRows, slices.DeleteFunc(page, func(r oldReceipt) bool { return !r.IsOld }))
+		obsolete, err := p.findObsolete(ctx, findRows, slices.DeleteFunc(page, func(r oldReceipt) bool { return !r.IsOld }))
 		if err != nil || len(obsolete) == 0 {
 			return afterID, err
 		}
 
-		if err := l.exec(ctx, "delete obsolete receipts", deleteReceiptsSQL, l.Source, obsolete); err != nil {
+		if err := p.exec(ctx, "delete obsolete receipts", deleteReceiptsSQL, p.source, obsolete); err != nil {
 			return 0, err
 		}
 	}
 }
 
-func (l Ledger) findObsolete(ctx context.Context, findRows RowFinder, receipts []oldReceipt) ([]int64, error) {
+func (p Pruning) findObsolete(ctx context.Context, findRows RowFinder, receipts []oldReceipt) ([]int64, error) {
 	// Rows are usually deleted oldest first, so one lookup shows that a receipt is still in use.
 	lastIDs := make([]string, len(receipts))
 	for i, r := range receipts {
@@ -126,7 +126,7 @@ func (l Ledger) findObsolete(ctx context.Context, findRows RowFinder, receipts [
 	var obsolete []int64
 
 	for len(suspects) > 0 {
-		page, err := collect[namedEvents](ctx, l, eventIDsSQL, l.Source, suspects)
+		page, err := collect[namedEvents](ctx, p.store, eventIDsSQL, p.source, suspects)
 		if err != nil || len(page) == 0 {
 			return obsolete, err
 		}

@@ -14,6 +14,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
+// OwedQueue has the events that the leader is to publish from the table.
+//
 // An event is published again in three steps, and only the leader reads its row:
 //
 //  1. A command writes a request: an owed receipt that names the event, but has no position.
@@ -22,6 +24,7 @@ import (
 //     the owed one.
 //
 // The receipts that a rollback turns into owed ones keep their positions, and begin at step 3.
+type OwedQueue struct{ store }
 
 // Reason is why an event is requested. It determines the Outbox-Republished header of the message.
 type Reason string
@@ -61,60 +64,46 @@ const (
 
 // Owe has the leader publish the rows of events in the given order, and returns their number. DB should
 // be a transaction that is about to end.
-func (l Ledger) Owe(ctx context.Context, request Request, ids IDs) (int64, error) {
-	count, err := l.insertRequest(ctx, request, ids, nil)
+func (q OwedQueue) Owe(ctx context.Context, request Request, ids IDs) (int64, error) {
+	count, err := q.insertRequest(ctx, request, ids, nil)
 	if err != nil || count == 0 {
 		return count, err
 	}
 
-	return count, l.auditAgain(ctx, request)
+	return count, q.auditAgain(ctx, request)
 }
 
-// OweRetries is like [Ledger.Owe] for dead letters, whose copies serve if the rows are gone.
-func (l Ledger) OweRetries(ctx context.Context, request Request, deadLetters []deadletter.Resolved) error {
+// OweRetries is like [OwedQueue.Owe] for dead letters, whose copies serve if the rows are gone.
+func (q OwedQueue) OweRetries(ctx context.Context, request Request, deadLetters []deadletter.Resolved) error {
 	for chunk := range slices.Chunk(deadLetters, chunkSize) {
 		ids := make([]string, len(chunk))
 		numbers := make([]int64, len(chunk))
 
-		for i, d := range chunk {
-			ids[i] = d.EventID
-			numbers[i] = d.Number
+		for i, deadLetter := range chunk {
+			ids[i] = deadLetter.EventID
+			numbers[i] = deadLetter.Number
 		}
 
-		if _, err := l.insertRequest(ctx, request, Listed(ids), numbers); err != nil {
+		if _, err := q.insertRequest(ctx, request, Listed(ids), numbers); err != nil {
 			return err
 		}
 	}
 
-	return l.auditAgain(ctx, request)
+	return q.auditAgain(ctx, request)
 }
 
-func (l Ledger) insertRequest(ctx context.Context, r Request, ids IDs, deadLetters []int64) (int64, error) {
-	return l.insertChunks(ctx, "record owed events", ids, oweSQL, l.Source, r.Reason, r.NotBefore.String(), r.AfterID, deadLetters)
+func (q OwedQueue) insertRequest(ctx context.Context, r Request, ids IDs, deadLetters []int64) (int64, error) {
+	return q.insertChunks(ctx, "record owed events", ids, oweSQL, q.source, r.Reason, r.NotBefore.String(), r.AfterID, deadLetters)
 }
 
 // auditAgain makes the audit confirm that undelivered events get their receipts. In a shared stream, a
 // former leader's late message can raise the high-water mark past them.
-func (l Ledger) auditAgain(ctx context.Context, request Request) error {
+func (q OwedQueue) auditAgain(ctx context.Context, request Request) error {
 	if request.Reason == ReasonReplay || request.IsAfterCursor {
 		return nil
 	}
 
-	return l.exec(ctx, "reset the audit", forgetCursorSQL, l.Source)
-}
-
-// Skip records that events are not to be published, and returns their number.
-func (l Ledger) Skip(ctx context.Context, ids IDs) (int64, error) {
-	return l.insertChunks(ctx, "record skipped events", ids, insertUnplacedSQL, l.Source, Skipped)
-}
-
-const acceptSQL = `
-	INSERT INTO {schema}.outbox_receipt (source, state, accepted_at, accepted_by, event_ids)
-	SELECT $1, 'skipped', now(), session_user, event_ids`
-
-// Accept is like [Ledger.Skip], but also records the role and the time.
-func (l Ledger) Accept(ctx context.Context, ids IDs) (int64, error) {
-	return l.insertChunks(ctx, "record accepted events", ids, acceptSQL, l.Source)
+	return q.exec(ctx, "reset the audit", forgetCursorSQL, q.source)
 }
 
 // Debt counts the events that the leader has yet to publish from the table.
@@ -140,11 +129,11 @@ func (d Debt) Events() int64 {
 	return d.Requested + d.Restored
 }
 
-// Debt counts the owed events, including those that the comparison shows the stream to have lost.
-func (l Ledger) Debt(ctx context.Context, c Comparison) (Debt, error) {
+// Debt counts the owed events, including those that c shows the stream to have lost.
+func (q OwedQueue) Debt(ctx context.Context, c Continuity) (Debt, error) {
 	var debt Debt
 
-	err := l.DB.QueryRow(ctx, l.sql(debtSQL), l.Source, c.Valid.Number, c.Newest.Number).Scan(&debt.Requested, &debt.Restored)
+	err := q.db.QueryRow(ctx, q.sql(debtSQL), q.source, c.Valid.Number, c.Newest.Number).Scan(&debt.Requested, &debt.Restored)
 	if err != nil {
 		return Debt{}, fmt.Errorf("count owed events: %w", err)
 	}
@@ -164,19 +153,19 @@ const lastOwedSQL = `
 // LastOwed returns the highest position at which an event is owed, or the zero position.
 //
 // The positions of a former cluster mean nothing here. If such a receipt is owed, LastOwed calls
-// [Ledger.Unplace]: the newer events would otherwise keep their positions, and overtake the older ones.
-func (l Ledger) LastOwed(ctx context.Context) (decode.Position, error) {
+// [OwedQueue.Unplace]: the newer events would otherwise keep their positions, and overtake the older ones.
+func (q OwedQueue) LastOwed(ctx context.Context) (decode.Position, error) {
 	var (
 		position   []byte
 		hasForeign bool
 	)
 
-	if err := l.DB.QueryRow(ctx, l.sql(lastOwedSQL), l.Source).Scan(&position, &hasForeign); err != nil {
+	if err := q.db.QueryRow(ctx, q.sql(lastOwedSQL), q.source).Scan(&position, &hasForeign); err != nil {
 		return decode.Position{}, fmt.Errorf("read owed receipts: %w", err)
 	}
 
 	if hasForeign {
-		return decode.Position{}, l.Unplace(ctx)
+		return decode.Position{}, q.Unplace(ctx)
 	}
 
 	return parsePosition(position), nil
@@ -195,8 +184,8 @@ const unplaceSQL = `
 // Unplace turns all owed receipts into requests, which the leader places in the order of the receipts, as
 // soon as possible. That is for positions that do not belong to this server's WAL. No leader may be
 // publishing owed events.
-func (l Ledger) Unplace(ctx context.Context) error {
-	return l.exec(ctx, "turn owed receipts into requests", unplaceSQL, l.Source)
+func (q OwedQueue) Unplace(ctx context.Context) error {
+	return q.exec(ctx, "turn owed receipts into requests", unplaceSQL, q.source)
 }
 
 // owedAfterSQL returns one page of the owed receipts of source $1 after position $2. A page is limited
@@ -230,8 +219,8 @@ type owedRow struct {
 // OwedAfter returns the next owed receipts that end after a position, in order, up to about 10,000
 // events. Only Number, Events, Mark.Position, Pruned and StoredAt are set. Receipts overlap if the
 // stream was rolled back while events were owed.
-func (l Ledger) OwedAfter(ctx context.Context, after decode.Position) ([]Receipt, error) {
-	rows, err := collect[owedRow](ctx, l, owedAfterSQL, l.Source, appendPosition(nil, after))
+func (q OwedQueue) OwedAfter(ctx context.Context, after decode.Position) ([]Receipt, error) {
+	rows, err := collect[owedRow](ctx, q.store, owedAfterSQL, q.source, appendPosition(nil, after))
 	if err != nil {
 		return nil, err
 	}

@@ -2,13 +2,8 @@ package ledger
 
 import (
 	"context"
-	"fmt"
 	"strings"
 	"time"
-
-	"github.com/jackc/pgx/v5"
-
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // record is a row of outbox_receipt, as far as it is evidence about single events.
@@ -48,40 +43,8 @@ const pageSQL = `
 	ORDER BY id`
 
 // page returns the next receipts after an ID, oldest first, or none at the end.
-func (l Ledger) page(ctx context.Context, where filter, afterID int64) ([]record, error) {
+func (p Pruning) page(ctx context.Context, where filter, afterID int64) ([]record, error) {
 	statement := strings.Replace(pageSQL, "{filter}", string(where), 1)
 
-	return collect[record](ctx, l, statement, l.Source, afterID)
-}
-
-// binaryMode transfers arrays in binary format, and does not keep a plan made for an empty table.
-const binaryMode = pgx.QueryExecModeCacheDescribe
-
-// collect returns the rows of a query, whose columns are in the order of the fields of T.
-func collect[T any](ctx context.Context, l Ledger, statement string, args ...any) (values []T, err error) {
-	err = pg.QueryInIndexOrder(ctx, l.DB, l.sql(statement), args, func(rows pgx.Rows) (err error) {
-		values, err = pgx.CollectRows(rows, pgx.RowToStructByPos[T])
-
-		return err
-	})
-	if err != nil {
-		return nil, fmt.Errorf("read receipts: %w", err)
-	}
-
-	return values, nil
-}
-
-// scanFirst scans the row of a query that selects the first receipts in some order. It leaves dest
-// unchanged if there is no row.
-func (l Ledger) scanFirst(ctx context.Context, statement string, args []any, dest ...any) error {
-	err := pg.QueryInIndexOrder(ctx, l.DB, l.sql(statement), args, func(rows pgx.Rows) error {
-		_, err := pgx.ForEachRow(rows, dest, func() error { return nil })
-
-		return err
-	})
-	if err != nil {
-		return fmt.Errorf("read receipts: %w", err)
-	}
-
-	return nil
+	return collect[record](ctx, p.store, statement, p.source, afterID)
 }

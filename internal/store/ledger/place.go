@@ -3,12 +3,22 @@ package ledger
 import (
 	"context"
 	"fmt"
-	"math"
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
+
+// The stream must stay ordered by position, because its newest message tells the next leader where to resume.
+// A requested event therefore needs a position of its own. WAL records are aligned, so the leader uses an odd
+// LSN, at which no transaction commits:
+//
+//	LSN 96, ordinal 0    an event from the slot
+//	LSN 103, ordinal 0   the first requested event
+//	LSN 103, ordinal 1   the second one
+//	LSN 104, ordinal 0   the next event from the slot
+//
+// The positions are stored before anything is published at them. If the leader crashes after the first
+// requested event, its successor finds the mark at LSN 103, ordinal 0, and publishes only the second.
 
 // dueRequestsSQL lists the requests of source $1 that may be placed at LSN $2.
 const dueRequestsSQL = `
@@ -27,14 +37,17 @@ type dueRequest struct {
 // or the zero position if nothing was placed. It returns [ErrConflict] if the session has lost the slot.
 //
 // first must lie between commits, after everything that has been published or placed. Every event that
-// has been published must have its receipt: Place drops those that need not be published after all.
-func (l Ledger) Place(ctx context.Context, session Session, first decode.Position) (last decode.Position, err error) {
-	requests, err := collect[dueRequest](ctx, l, dueRequestsSQL, l.Source, (first.CommitLSN + 1).String())
+// has been published must have its receipt: Place drops the [servedEvents].
+func (q OwedQueue) Place(ctx context.Context, session Session, first decode.Position) (last decode.Position, err error) {
+	// A request that has to follow every commit before LSN 104 is due at 103 already.
+	nextCommitLSN := first.CommitLSN + 1
+
+	requests, err := collect[dueRequest](ctx, q.store, dueRequestsSQL, q.source, nextCommitLSN.String())
 	if err != nil || len(requests) == 0 {
 		return last, err
 	}
 
-	served, err := l.readServed(ctx, session, requests)
+	served, err := q.readServed(ctx, session, requests)
 	if err != nil {
 		return last, err
 	}
@@ -44,12 +57,12 @@ func (l Ledger) Place(ctx context.Context, session Session, first decode.Positio
 	for _, request := range requests {
 		var events int
 
-		err := l.inTx(ctx, func(tx Ledger) (err error) {
-			if err := tx.fence(ctx, session); err != nil {
+		err := q.inTx(ctx, func(tx Ledger) (err error) {
+			if err := tx.Owed.fence(ctx, session); err != nil {
 				return err
 			}
 
-			events, err = tx.placeRequest(ctx, request, served, next)
+			events, err = tx.Owed.placeRequest(ctx, request, served, next)
 
 			return err
 		})
@@ -71,8 +84,8 @@ func (l Ledger) Place(ctx context.Context, session Session, first decode.Positio
 const (
 	lockSourceSQL = `SELECT FROM {schema}.outbox_source WHERE source = $1 FOR UPDATE`
 
-	// A WAL sender that fails to decode releases the slot but stays connected, while its leader handles the
-	// events that precede the failure.
+	// A slot that is free counts as held while the session's WAL sender exists. One that fails to decode
+	// releases the slot but stays connected, and its leader still publishes what precedes the failure.
 	holdsSlotSQL = `
 		SELECT EXISTS (
 			SELECT FROM pg_replication_slots
@@ -81,15 +94,18 @@ const (
 		       AND $3::bigint = ` + timelineSQL
 )
 
-// fence fails unless the session holds the slot. The next leader calls [Ledger.Resume] before it reads
-// the owed receipts, and that waits for the transaction.
-func (l Ledger) fence(ctx context.Context, session Session) error {
-	if err := l.exec(ctx, "lock the source", lockSourceSQL, l.Source); err != nil {
+// fence fails unless the session holds the slot. A leader that was frozen might otherwise place a request
+// at a position that its successor has already passed, and the events would never be published.
+//
+// The lock covers a takeover just after the check. The successor updates the same row in [Sessions.Resume]
+// before it reads the owed receipts, so it waits for this transaction and sees the placement.
+func (q OwedQueue) fence(ctx context.Context, session Session) error {
+	if err := q.exec(ctx, "lock the source", lockSourceSQL, q.source); err != nil {
 		return err
 	}
 
 	var holdsSlot bool
-	if err := l.DB.QueryRow(ctx, holdsSlotSQL, session.Slot, session.WalsenderPID, session.Timeline).Scan(&holdsSlot); err != nil {
+	if err := q.db.QueryRow(ctx, holdsSlotSQL, session.Slot, session.WalsenderPID, session.Timeline).Scan(&holdsSlot); err != nil {
 		return fmt.Errorf("read slot %s: %w", session.Slot, err)
 	}
 
@@ -109,14 +125,14 @@ const (
 )
 
 // placeRequest places those events of a request that have not been served, and returns their number.
-func (l Ledger) placeRequest(ctx context.Context, request dueRequest, served servedEvents, first decode.Position) (int, error) {
+func (q OwedQueue) placeRequest(ctx context.Context, request dueRequest, served servedEvents, first decode.Position) (int, error) {
 	var (
 		ids         []string
 		positions   []byte
 		deadLetters []int64
 	)
 
-	if err := l.DB.QueryRow(ctx, l.sql(requestSQL), binaryMode, l.Source, request.ID).Scan(&ids, &positions, &deadLetters); err != nil {
+	if err := q.db.QueryRow(ctx, q.sql(requestSQL), binaryMode, q.source, request.ID).Scan(&ids, &positions, &deadLetters); err != nil {
 		return 0, fmt.Errorf("read request: %w", err)
 	}
 
@@ -127,13 +143,14 @@ func (l Ledger) placeRequest(ctx context.Context, request dueRequest, served ser
 
 	kept := slices.DeleteFunc(events, func(e Event) bool { return served.contains(Reason(e.Republished), e.ID) })
 	if len(kept) == 0 {
-		return 0, l.exec(ctx, "delete request", deleteRequestSQL, l.Source, request.ID)
+		return 0, q.exec(ctx, "delete request", deleteRequestSQL, q.source, request.ID)
 	}
 
+	// The events of a request have consecutive ordinals, so the served ones have to be removed from it.
 	if len(kept) < len(ids) {
 		keptIDs, keptPositions := packEvents(kept)
 
-		if err := l.exec(ctx, "narrow request", narrowRequestSQL, l.Source, request.ID, keptIDs, keptPositions); err != nil {
+		if err := q.exec(ctx, "narrow request", narrowRequestSQL, q.source, request.ID, keptIDs, keptPositions); err != nil {
 			return 0, err
 		}
 	}
@@ -141,85 +158,5 @@ func (l Ledger) placeRequest(ctx context.Context, request dueRequest, served ser
 	last := first
 	last.Ordinal += uint64(len(kept) - 1)
 
-	return len(kept), l.exec(ctx, "store position", placeRequestSQL, l.Source, request.ID, appendPosition(nil, last))
-}
-
-// servedEvents are the events for which a request has become pointless, by its reason.
-//
-// A recovery or backfill is pointless once the event has any message. A copy is pointless if an earlier
-// leader has published it, and a failover has then lost the placement but not the request.
-type servedEvents map[Reason]*IDSet
-
-func (s servedEvents) add(reason Reason, id string) {
-	if s[reason] == nil {
-		s[reason] = new(IDSet)
-	}
-
-	s[reason].Add(id)
-}
-
-func (s servedEvents) contains(reason Reason, id string) bool {
-	if reason == ReasonBackfill {
-		reason = ReasonRecover
-	}
-
-	return s[reason] != nil && s[reason].Contains(id)
-}
-
-// storedAfterSQL returns the next stored receipts of source $1 after ID $2, up to about 10,000 events.
-// Unless $3 is true, it returns only those with copies.
-const storedAfterSQL = `
-	WITH next AS (
-		SELECT id, event_ids, positions,
-		       sum(events) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) - events AS preceding_events
-		FROM {schema}.outbox_receipt
-		WHERE source = $1 AND id > $2 AND state = 'stored' AND ($3::boolean OR has_copies)
-		ORDER BY id
-		LIMIT 1000
-	)
-	SELECT id, event_ids, positions
-	FROM next
-	WHERE preceding_events < 10000
-	ORDER BY id`
-
-func (l Ledger) readServed(ctx context.Context, session Session, requests []dueRequest) (servedEvents, error) {
-	type row struct {
-		ID        int64
-		EventIDs  []string
-		Positions []byte
-	}
-
-	afterID := int64(math.MaxInt64)
-	hasRecovery := false
-
-	for _, request := range requests {
-		afterID = min(afterID, request.AfterID)
-		hasRecovery = hasRecovery || !wire.IsRequestedCopy(string(request.Reason))
-	}
-
-	served := servedEvents{}
-
-	for {
-		page, err := collect[row](ctx, l, storedAfterSQL, l.Source, afterID, hasRecovery)
-		if err != nil || len(page) == 0 {
-			return served, err
-		}
-
-		for _, r := range page {
-			events, err := unpackEvents(r.EventIDs, r.Positions)
-			if err != nil {
-				return nil, err
-			}
-
-			for _, event := range events {
-				served.add(ReasonRecover, event.ID)
-
-				if wire.IsRequestedCopy(event.Republished) && event.Position.Timeline < session.Timeline {
-					served.add(Reason(event.Republished), event.ID)
-				}
-			}
-
-			afterID = r.ID
-		}
-	}
+	return len(kept), q.exec(ctx, "store position", placeRequestSQL, q.source, request.ID, appendPosition(nil, last))
 }

@@ -13,7 +13,7 @@ import (
 const maxUnreadSequences = 1000
 
 // Verdict is what one receipt says about deleting the row of an event. A higher one overrides a lower one.
-// None of them applies to an event that is [Ledger.Needed].
+// None of them applies to an event that is [EventSets.Needed].
 type Verdict int16
 
 const (
@@ -39,11 +39,6 @@ type Claim struct {
 	EventID   string
 	ReceiptID int64
 	Verdict   Verdict
-}
-
-// Needed returns the events whose rows must stay whatever their receipts say.
-func (l Ledger) Needed() IDs {
-	return Union(l.Owed(Comparison{}), Union(l.Gap(), l.DeadLetters()))
 }
 
 // Claims returns what the receipts say about their events without the stream, which proves no stored one.
@@ -78,7 +73,7 @@ func (p Page) verdict(r record, isPresent bool) Verdict {
 
 // Prove returns what the receipts of a page say about some of their events. A stored event is present if its
 // message can be read back or has aged out. Only the messages of the receipts that name these events are read.
-func (l Ledger) Prove(ctx context.Context, reader scanner, page Page, isWanted map[string]bool) ([]Claim, error) {
+func (p Pruning) Prove(ctx context.Context, reader scanner, page Page, isWanted map[string]bool) ([]Claim, error) {
 	receipts := slices.DeleteFunc(slices.Clone(page.receipts), func(r record) bool {
 		return !slices.ContainsFunc(r.EventIDs, func(id string) bool { return isWanted[id] })
 	})
@@ -86,18 +81,19 @@ func (l Ledger) Prove(ctx context.Context, reader scanner, page Page, isWanted m
 		return nil, nil
 	}
 
-	sequences, err := l.readMessages(ctx, reader, receipts)
+	sequences, err := p.readMessages(ctx, reader, receipts)
 	if err != nil {
 		return nil, err
 	}
 
-	comparison, err := Compare(ctx, l, reader)
+	continuity, err := CheckContinuity(ctx, p.ledger().Log, reader)
 	if err != nil {
 		return nil, err
 	}
 
-	// This comes last. If a leader has noticed a rollback in the meantime, the comparison shows none.
-	stillStored, err := l.stillStored(ctx, receipts)
+	// This comes last. If a leader has noticed a rollback in the meantime, the stream looks intact again,
+	// and only the state of the receipts shows that they have become owed.
+	stillStored, err := p.stillStored(ctx, receipts)
 	if err != nil {
 		return nil, err
 	}
@@ -107,8 +103,8 @@ func (l Ledger) Prove(ctx context.Context, reader scanner, page Page, isWanted m
 	for _, r := range receipts {
 		// A message outside the receipt's range may belong to another row with the same ID.
 		isInRange := func(sequence uint64) bool { return r.FirstSeq <= sequence && sequence <= r.LastSeq }
-		isConfirmed := comparison.confirms(r) && slices.Contains(stillStored, r.ID)
-		excused := len(comparison.excused(r))
+		isConfirmed := continuity.confirms(r) && slices.Contains(stillStored, r.ID)
+		excused := continuity.excusedEvents(r)
 
 		for i, id := range r.EventIDs {
 			// An empty ID stands for NULL, and identifies no row.
@@ -129,13 +125,13 @@ const stillStoredSQL = `
 	FROM {schema}.outbox_receipt
 	WHERE source = $1 AND ` + amongIDsSQL + ` AND state = 'stored'`
 
-func (l Ledger) stillStored(ctx context.Context, receipts []record) (stored []int64, err error) {
+func (p Pruning) stillStored(ctx context.Context, receipts []record) (stored []int64, err error) {
 	ids := make([]int64, len(receipts))
 	for i, r := range receipts {
 		ids[i] = r.ID
 	}
 
-	if err := l.DB.QueryRow(ctx, l.sql(stillStoredSQL), binaryMode, l.Source, ids).Scan(&stored); err != nil {
+	if err := p.db.QueryRow(ctx, p.sql(stillStoredSQL), binaryMode, p.source, ids).Scan(&stored); err != nil {
 		return nil, fmt.Errorf("read receipts: %w", err)
 	}
 
@@ -144,13 +140,13 @@ func (l Ledger) stillStored(ctx context.Context, receipts []record) (stored []in
 
 // readMessages returns the sequences of the messages within the ranges of the receipts. Only reading a
 // message reveals that it is corrupted.
-func (l Ledger) readMessages(ctx context.Context, reader scanner, page []record) (map[string][]uint64, error) {
+func (p Pruning) readMessages(ctx context.Context, reader scanner, page []record) (map[string][]uint64, error) {
 	status, err := reader.Status(ctx)
 	if err != nil || !status.RemovesOnlyOldest() {
 		return nil, err
 	}
 
-	orphans, err := l.OrphanPositions(ctx)
+	orphans, err := p.ledger().Incidents.OrphanPositions(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -160,7 +156,7 @@ func (l Ledger) readMessages(ctx context.Context, reader scanner, page []record)
 		// An invalid position is zero, which no event has.
 		position, _ := decode.ParsePosition(m.Position)
 
-		if id := NormalizeID(m.EventID); m.SourceName() == l.Source && !orphans[position] {
+		if id := NormalizeID(m.EventID); m.SourceName() == p.source && !orphans[position] {
 			sequences[id] = append(sequences[id], m.Sequence)
 		}
 
@@ -209,11 +205,11 @@ const markPrunedSQL = `
 
 // MarkPruned records that rows of some receipts are deleted, so that their absence is not mistaken for a loss.
 // The IDs must be ascending. DB should be the transaction that deletes the rows.
-func (l Ledger) MarkPruned(ctx context.Context, receiptIDs []int64) error {
+func (p Pruning) MarkPruned(ctx context.Context, receiptIDs []int64) error {
 	const receiptsPerStatement = 5000
 
 	for ids := range slices.Chunk(receiptIDs, receiptsPerStatement) {
-		if err := l.exec(ctx, "mark receipts as pruned", markPrunedSQL, l.Source, ids); err != nil {
+		if err := p.exec(ctx, "mark receipts as pruned", markPrunedSQL, p.source, ids); err != nil {
 			return err
 		}
 	}

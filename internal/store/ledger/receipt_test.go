@@ -29,7 +29,7 @@ func newLedger(t *testing.T) (Ledger, string) {
 	testenv.Exec(t, url, migrations.Outbox("public", "outbox").Script())
 	systemID := testenv.Query(t, url, "SELECT system_identifier FROM pg_control_system()")[0]
 
-	return Ledger{DB: testenv.Connect(t, url), Schema: migrations.DefaultStateSchema, Source: "shop"}, systemID
+	return store{db: testenv.Connect(t, url), schema: migrations.DefaultStateSchema, source: "shop"}.ledger(), systemID
 }
 
 func event(n uint64) Event {
@@ -50,16 +50,16 @@ func must(t *testing.T, err error) {
 
 func TestStaleWriterCannotAppendOrRewind(t *testing.T) {
 	ledger, _ := newLedger(t)
-	must(t, ledger.Append(t.Context(), Receipt{Number: 1}))
-	must(t, ledger.Append(t.Context(), Receipt{Number: 2}))
+	must(t, ledger.Log.Append(t.Context(), Receipt{Number: 1}))
+	must(t, ledger.Log.Append(t.Context(), Receipt{Number: 2}))
 
 	for _, number := range []int64{2, 4} {
-		if err := ledger.Append(t.Context(), Receipt{Number: number}); !errors.Is(err, ErrConflict) {
+		if err := ledger.Log.Append(t.Context(), Receipt{Number: number}); !errors.Is(err, ErrConflict) {
 			t.Errorf("append receipt %d: %v", number, err)
 		}
 	}
 
-	if err := ledger.Rewind(t.Context(), Comparison{Newest: Receipt{Number: 1}}, Owed); !errors.Is(err, ErrConflict) {
+	if err := ledger.Log.Rewind(t.Context(), Continuity{Newest: Receipt{Number: 1}}, Owed); !errors.Is(err, ErrConflict) {
 		t.Errorf("rewind: %v", err)
 	}
 }
@@ -70,11 +70,11 @@ func TestRewindAcceptsAnEmptyNewestReceipt(t *testing.T) {
 	mark := Mark{SystemID: systemID, Position: event(1).Position, Sequence: 1}
 	empty := Receipt{Number: 2, Mark: mark}
 
-	must(t, ledger.Append(t.Context(), Receipt{Number: 1, Mark: mark, Events: []Event{event(1)}}))
-	must(t, ledger.Append(t.Context(), empty))
-	must(t, ledger.Rewind(t.Context(), Comparison{Newest: empty}, Owed))
+	must(t, ledger.Log.Append(t.Context(), Receipt{Number: 1, Mark: mark, Events: []Event{event(1)}}))
+	must(t, ledger.Log.Append(t.Context(), empty))
+	must(t, ledger.Log.Rewind(t.Context(), Continuity{Newest: empty}, Owed))
 
-	lastOwed, err := ledger.LastOwed(t.Context())
+	lastOwed, err := ledger.Owed.LastOwed(t.Context())
 	if err != nil || lastOwed != mark.Position {
 		t.Errorf("the last owed position is %s, %v; want %s", lastOwed, err, mark.Position)
 	}
@@ -90,16 +90,16 @@ func TestOwedReceiptsReturnEveryEventInPages(t *testing.T) {
 		recorder.Add(Mark{SystemID: systemID, Position: event(n).Position, Sequence: n + 1}, event(n))
 	}
 
-	written, err := recorder.Flush(t.Context(), ledger)
+	written, err := recorder.Flush(t.Context(), ledger.Log)
 	must(t, err)
-	must(t, ledger.Rewind(t.Context(), Comparison{Newest: Receipt{Number: int64(written)}}, Owed))
+	must(t, ledger.Log.Rewind(t.Context(), Continuity{Newest: Receipt{Number: int64(written)}}, Owed))
 
 	var got []Event
 	var after decode.Position
 
 	pages := 0
 	for ; ; pages++ {
-		page, err := ledger.OwedAfter(t.Context(), after)
+		page, err := ledger.Owed.OwedAfter(t.Context(), after)
 		must(t, err)
 		if len(page) == 0 {
 			break
@@ -119,14 +119,14 @@ func TestOwedReceiptsReturnEveryEventInPages(t *testing.T) {
 func TestStaleAuditIsNotSaved(t *testing.T) {
 	ledger, _ := newLedger(t)
 
-	stale, err := ledger.SourceState(t.Context())
+	stale, err := ledger.Source.State(t.Context())
 	must(t, err)
-	must(t, ledger.SaveDecision(t.Context(), PhaseReady, "identity"))
+	must(t, ledger.Source.SaveDecision(t.Context(), PhaseReady, "identity"))
 
-	if err := ledger.SaveAudit(t.Context(), stale); !errors.Is(err, ErrConflict) {
+	if err := ledger.Source.SaveAudit(t.Context(), stale); !errors.Is(err, ErrConflict) {
 		t.Errorf("got %v, want a conflict", err)
 	}
-	if state, err := ledger.SourceState(t.Context()); err != nil || state.Phase != PhaseReady {
+	if state, err := ledger.Source.State(t.Context()); err != nil || state.Phase != PhaseReady {
 		t.Errorf("got %+v, %v", state, err)
 	}
 }
@@ -135,13 +135,13 @@ func TestAppendRefusesAnotherTimeline(t *testing.T) {
 	ledger, _ := newLedger(t)
 
 	for timeline, want := range []error{1: nil, 2: ErrConflict} {
-		newest, err := ledger.Latest(t.Context(), math.MaxInt64)
+		newest, err := ledger.Log.Latest(t.Context(), math.MaxInt64)
 		must(t, err)
 
 		recorder := NewRecorder(newest, uint32(timeline), nil)
 		recorder.Add(Mark{}, event(1))
 
-		if _, err := recorder.Flush(t.Context(), ledger); !errors.Is(err, want) {
+		if _, err := recorder.Flush(t.Context(), ledger.Log); !errors.Is(err, want) {
 			t.Errorf("timeline %d: got %v, want %v", timeline, err, want)
 		}
 	}
@@ -182,7 +182,7 @@ func (secondlyStream) FirstSince(_ context.Context, at time.Time) (*stream.Messa
 	return &stream.MessageInfo{Sequence: uint64(at.Unix())}, nil
 }
 
-func TestScanSkipsOnlyMessagesFromIdlePeriods(t *testing.T) {
+func TestScanOmitsOnlyMessagesFromIdlePeriods(t *testing.T) {
 	for _, tc := range []struct {
 		lastSeq uint64
 		idleAt  time.Time
@@ -218,13 +218,13 @@ func TestSearchForObsoleteReceiptsIsNotQuadratic(t *testing.T) {
 	var fetched int
 
 	must(t, ledger.inTx(t.Context(), func(tx Ledger) error {
-		_, err := tx.DB.Exec(t.Context(), insertSQL, receipts)
+		_, err := tx.db.Exec(t.Context(), insertSQL, receipts)
 		must(t, err)
 
-		_, err = tx.DeleteObsolete(t.Context(), noRows, 0, 0)
+		_, err = tx.Pruning.DeleteObsolete(t.Context(), noRows, 0, 0)
 		must(t, err)
 
-		return tx.DB.QueryRow(t.Context(), fetchedSQL).Scan(&fetched)
+		return tx.db.QueryRow(t.Context(), fetchedSQL).Scan(&fetched)
 	}))
 
 	if fetched > 2*receipts {

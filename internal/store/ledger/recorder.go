@@ -18,7 +18,7 @@ const (
 	maxPendingBytes = 32 * maxReceiptBytes
 )
 
-// appender is the part of [Ledger] that a Recorder writes to.
+// appender is the part of [Log] that a Recorder writes to.
 type appender interface {
 	Append(ctx context.Context, r Receipt) error
 }

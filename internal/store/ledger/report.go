@@ -8,10 +8,10 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
-// This file has what forwarders store about themselves, so that the status is the same on every machine.
+// Reports has what forwarders store about themselves, so that the status is the same on every machine.
+type Reports struct{ store }
 
 // LeaderReport is what the process that held the slot last has reported about itself.
 type LeaderReport struct {
@@ -68,9 +68,9 @@ const reportLeaderSQL = `
 	ON CONFLICT (source) DO UPDATE SET leader = excluded.leader`
 
 // ReportLeader stores a report, unless a process other than walsenderPID now holds the slot.
-func (l Ledger) ReportLeader(ctx context.Context, report LeaderReport, walsenderPID uint32) error {
-	_, err := l.DB.Exec(ctx, l.sql(reportLeaderSQL), pgx.QueryExecModeDescribeExec,
-		l.Source, report, report.Slot, walsenderPID)
+func (r Reports) ReportLeader(ctx context.Context, report LeaderReport, walsenderPID uint32) error {
+	_, err := r.db.Exec(ctx, r.sql(reportLeaderSQL), pgx.QueryExecModeDescribeExec,
+		r.source, report, report.Slot, walsenderPID)
 	if err != nil {
 		return fmt.Errorf("report leader state: %w", err)
 	}
@@ -85,8 +85,8 @@ const retractFailureSQL = `
 
 // RetractFailure removes a failure of one kind from the leader's report, once a command has resolved it. A
 // forwarder that has exited over it cannot do that itself.
-func (l Ledger) RetractFailure(ctx context.Context, code fault.Code) error {
-	if _, err := l.DB.Exec(ctx, l.sql(retractFailureSQL), l.Source, string(code)); err != nil {
+func (r Reports) RetractFailure(ctx context.Context, code fault.Code) error {
+	if _, err := r.db.Exec(ctx, r.sql(retractFailureSQL), r.source, string(code)); err != nil {
 		return fmt.Errorf("update the leader's report: %w", err)
 	}
 
@@ -94,8 +94,8 @@ func (l Ledger) RetractFailure(ctx context.Context, code fault.Code) error {
 }
 
 // LastPrimary returns the server that the last leader was connected to, or the zero value.
-func (l Ledger) LastPrimary(ctx context.Context) (Primary, error) {
-	state, err := l.SourceState(ctx)
+func (r Reports) LastPrimary(ctx context.Context) (Primary, error) {
+	state, err := r.ledger().Source.State(ctx)
 	if err != nil || state.Leader == nil {
 		return Primary{}, err
 	}
@@ -142,17 +142,17 @@ const (
 
 // RecordFailover stores a failover. Each forwarder may call it repeatedly: what they have found about the same
 // promotion is combined. It sets At and Lost itself.
-func (l Ledger) RecordFailover(ctx context.Context, f Failover) error {
+func (r Reports) RecordFailover(ctx context.Context, f Failover) error {
 	// The slot may be replaced a moment before the failover is recorded.
 	const incidentSlack = time.Minute
 
-	return l.inTx(ctx, func(tx Ledger) error {
-		if err := tx.createSource(ctx); err != nil {
+	return r.inTx(ctx, func(tx Ledger) error {
+		if err := tx.Source.create(ctx); err != nil {
 			return err
 		}
 
 		var stored *Failover
-		if err := tx.DB.QueryRow(ctx, l.sql(lockFailoverSQL), l.Source).Scan(&stored, &f.At); err != nil {
+		if err := tx.db.QueryRow(ctx, r.sql(lockFailoverSQL), r.source).Scan(&stored, &f.At); err != nil {
 			return fmt.Errorf("read the last failover: %w", err)
 		}
 
@@ -160,7 +160,7 @@ func (l Ledger) RecordFailover(ctx context.Context, f Failover) error {
 			f = stored.combine(f)
 		}
 
-		incidents, err := tx.Incidents(ctx, 0)
+		incidents, err := tx.Incidents.Open(ctx, 0)
 		if err != nil {
 			return err
 		}
@@ -171,7 +171,7 @@ func (l Ledger) RecordFailover(ctx context.Context, f Failover) error {
 			}
 		}
 
-		return tx.exec(ctx, "record the failover", recordFailoverSQL, l.Source, f)
+		return tx.exec(ctx, "record the failover", recordFailoverSQL, r.source, f)
 	})
 }
 
@@ -188,51 +188,4 @@ func (f Failover) combine(later Failover) Failover {
 	f.Orphaned = max(f.Orphaned, later.Orphaned)
 
 	return f
-}
-
-// Summary is what the status needs to know about a source.
-type Summary struct {
-	// Leader is zero if no leader has reported yet, and Failover is nil if there has been none.
-	Leader   LeaderReport
-	Failover *Failover
-
-	// IsInterrupted means that an [Interruption] is stored.
-	IsInterrupted bool
-
-	// GapEvents is as in [SourceState], and Publication is as in its fingerprint.
-	GapEvents   int64
-	Publication string
-
-	Debt        Debt
-	HasIncident bool
-
-	// DeadLetters counts the open ones.
-	DeadLetters int64
-
-	// NewestNumber is that of the leader's newest receipt.
-	NewestNumber int64
-}
-
-const summarySQL = `
-	SELECT coalesce(leader, '{}'), failover, (interruption > 0) IS TRUE, coalesce(publication, ''),
-	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1),
-	       debt.requested, debt.restored,
-	       EXISTS (SELECT FROM {schema}.outbox_receipt
-	               WHERE source = $1 AND state IN ('lost', 'orphaned') AND accepted_at IS NULL),
-	       (` + deadletter.CountSQL + `),
-	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $1)
-	FROM (` + debtSQL + `) debt (requested, restored)
-	LEFT JOIN {schema}.outbox_source s ON source = $1`
-
-// Summary takes one statement, which is cheap enough to be polled.
-func (l Ledger) Summary(ctx context.Context) (Summary, error) {
-	var s Summary
-
-	err := l.DB.QueryRow(ctx, l.sql(summarySQL), l.Source, 0, 0).Scan(&s.Leader, &s.Failover, &s.IsInterrupted, &s.Publication,
-		&s.GapEvents, &s.Debt.Requested, &s.Debt.Restored, &s.HasIncident, &s.DeadLetters, &s.NewestNumber)
-	if err != nil {
-		return Summary{}, fmt.Errorf("read receipts: %w", err)
-	}
-
-	return s, nil
 }

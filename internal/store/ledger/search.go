@@ -13,9 +13,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// Search finds what the receipts say about single events.
+//
 // The ledger has no index of event IDs, but it is ordered by time, and a receipt usually follows its rows closely.
 // A search for a row begins there, and reads the whole ledger only as a last resort. An event without a row gives
 // no such clue, so only the two ends of the ledger are searched for it.
+type Search struct{ store }
 
 const (
 	// searchPageSize is the number of receipt IDs that one statement of an unbounded search covers.
@@ -42,46 +45,49 @@ type Insertion struct {
 }
 
 // FindSince searches the exceptions, and the receipts that were written after the events' rows. A row that has
-// been updated may have an earlier receipt; see [Ledger.FindAnywhere].
-func (l Ledger) FindSince(ctx context.Context, eventIDs []string, rows map[string]Insertion) (Mentions, error) {
+// been updated may have an earlier receipt; see [Search.FindAnywhere].
+func (s Search) FindSince(ctx context.Context, eventIDs []string, rows map[string]Insertion) (Mentions, error) {
 	found := Mentions{}
 
-	head, err := l.Head(ctx)
+	head, err := s.ledger().Log.Head(ctx)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := l.addMentions(ctx, found, exceptions, 0, head.ID, eventIDs); err != nil {
+	if err := s.addMentions(ctx, found, exceptions, 0, head.ID, eventIDs); err != nil {
 		return nil, err
 	}
 
-	wanted := slices.DeleteFunc(found.without(eventIDs), func(id string) bool { return rows[id].XID == 0 })
+	wanted := slices.DeleteFunc(found.unsettled(eventIDs), func(id string) bool { return rows[id].XID == 0 })
 	slices.SortFunc(wanted, func(a, b string) int { return cmp.Compare(rows[a].XID, rows[b].XID) })
 
 	ordinary := Mentions{}
-	if err := l.findByTime(ctx, ordinary, wanted, rows, head.ID); err != nil {
+	if err := s.findByTime(ctx, ordinary, wanted, rows, head.ID); err != nil {
 		return nil, err
 	}
 
-	wanted = ordinary.without(wanted)
+	wanted = ordinary.unsettled(wanted)
 
-	// An older receipt may be that of another row, whose ID has been issued again.
+	// After TRUNCATE ... RESTART IDENTITY, a receipt for ID 7 may be that of an earlier row 7. Only one that was
+	// written after the row can be its own.
 	precedesRow := func(id string, m Mention) bool { return m.State == Stored && m.writer < rows[id].XID }
 	maps.DeleteFunc(ordinary, precedesRow)
 
+	// The time of a row may be missing or wrong. Its transaction ID is not: read on from the first receipt
+	// that was written after the oldest of the remaining rows.
 	for nextID := int64(0); len(wanted) > 0 && nextID <= head.ID; nextID += searchPageSize {
 		followsRow := func(xid uint64, _ time.Time) bool { return xid >= rows[wanted[0]].XID }
 
-		if nextID, err = l.firstWritten(ctx, followsRow, nextID, head.ID); err != nil {
+		if nextID, err = s.firstWritten(ctx, followsRow, nextID, head.ID); err != nil {
 			return nil, err
 		}
 
-		if err := l.addMentions(ctx, ordinary, allReceipts, nextID, nextID+searchPageSize-1, wanted); err != nil {
+		if err := s.addMentions(ctx, ordinary, allReceipts, nextID, nextID+searchPageSize-1, wanted); err != nil {
 			return nil, err
 		}
 
 		maps.DeleteFunc(ordinary, precedesRow)
-		wanted = ordinary.without(wanted)
+		wanted = ordinary.unsettled(wanted)
 	}
 
 	for _, m := range ordinary {
@@ -92,8 +98,8 @@ func (l Ledger) FindSince(ctx context.Context, eventIDs []string, rows map[strin
 }
 
 // findByTime looks for each event that is not settled yet among the first receipts after the time of its row.
-func (l Ledger) findByTime(ctx context.Context, found Mentions, eventIDs []string, rows map[string]Insertion, headID int64) error {
-	dated := slices.DeleteFunc(found.without(eventIDs), func(id string) bool { return rows[id].Time.IsZero() })
+func (s Search) findByTime(ctx context.Context, found Mentions, eventIDs []string, rows map[string]Insertion, headID int64) error {
+	dated := slices.DeleteFunc(found.unsettled(eventIDs), func(id string) bool { return rows[id].Time.IsZero() })
 	slices.SortFunc(dated, func(a, b string) int { return rows[a].Time.Compare(rows[b].Time) })
 
 	nextID := int64(0)
@@ -106,21 +112,21 @@ func (l Ledger) findByTime(ctx context.Context, found Mentions, eventIDs []strin
 		since := rows[dated[0]].Time.Add(-rowClockSkew)
 		followsRow := func(_ uint64, at time.Time) bool { return !at.Before(since) }
 
-		firstID, err := l.firstWritten(ctx, followsRow, nextID, headID)
+		firstID, err := s.firstWritten(ctx, followsRow, nextID, headID)
 		if err != nil {
 			return err
 		}
 
 		lastID := headID
-		if err := l.scanFirst(ctx, windowEndSQL, []any{l.Source, firstID, nearbyCost}, &lastID); err != nil {
+		if err := s.scanFirst(ctx, windowEndSQL, []any{s.source, firstID, nearbyCost}, &lastID); err != nil {
 			return err
 		}
 
-		if err := l.addMentions(ctx, found, allReceipts, firstID, lastID, dated); err != nil {
+		if err := s.addMentions(ctx, found, allReceipts, firstID, lastID, dated); err != nil {
 			return err
 		}
 
-		dated = found.without(dated[1:])
+		dated = found.unsettled(dated[1:])
 		nextID = lastID + 1
 	}
 
@@ -159,7 +165,7 @@ const nextWriterSQL = `
 
 // firstWritten bisects the IDs from low to high. It returns one that is at or just before the first stored
 // receipt that was written late enough.
-func (l Ledger) firstWritten(ctx context.Context, isLateEnough func(xid uint64, at time.Time) bool, low, high int64) (int64, error) {
+func (s Search) firstWritten(ctx context.Context, isLateEnough func(xid uint64, at time.Time) bool, low, high int64) (int64, error) {
 	for high-low > 1 {
 		middle := low + (high-low)/2
 
@@ -168,7 +174,7 @@ func (l Ledger) firstWritten(ctx context.Context, isLateEnough func(xid uint64, 
 			storedAt   time.Time
 		)
 
-		if err := l.scanFirst(ctx, nextWriterSQL, []any{l.Source, middle}, &id, &writer, &storedAt); err != nil {
+		if err := s.scanFirst(ctx, nextWriterSQL, []any{s.source, middle}, &id, &writer, &storedAt); err != nil {
 			return 0, err
 		}
 
@@ -185,68 +191,69 @@ func (l Ledger) firstWritten(ctx context.Context, isLateEnough func(xid uint64, 
 // FindAnywhere adds what any receipt says about those of the events that are not known to be settled. It reports
 // whether the search was complete: for events without a row, it omits the middle of a large ledger. Their receipts
 // are the oldest if prune has deleted the rows, and the newest if the application has.
-func (l Ledger) FindAnywhere(ctx context.Context, found Mentions, eventIDs []string, rows map[string]Insertion) (isComplete bool, err error) {
-	if len(found.without(eventIDs)) == 0 {
+func (s Search) FindAnywhere(ctx context.Context, found Mentions, eventIDs []string, rows map[string]Insertion) (isComplete bool, err error) {
+	if len(found.unsettled(eventIDs)) == 0 {
 		return true, nil
 	}
 
-	head, err := l.Head(ctx)
+	head, err := s.ledger().Log.Head(ctx)
 	if err != nil {
 		return false, err
 	}
 
-	if err := l.findByTime(ctx, found, eventIDs, rows, head.ID); err != nil {
+	if err := s.findByTime(ctx, found, eventIDs, rows, head.ID); err != nil {
 		return false, err
 	}
-	if len(found.without(eventIDs)) == 0 {
+	if len(found.unsettled(eventIDs)) == 0 {
 		return true, nil
 	}
 
-	afterID, beforeID, err := l.searchEnds(ctx, found, eventIDs, head.ID)
+	afterID, beforeID, err := s.searchEnds(ctx, found, eventIDs, head.ID)
 	if err != nil {
 		return false, err
 	}
 
+	// The middle is read, newest first, only for events that have a row.
 	hasNoRow := func(id string) bool { return rows[id].XID == 0 }
-	wanted := slices.DeleteFunc(found.without(eventIDs), hasNoRow)
+	wanted := slices.DeleteFunc(found.unsettled(eventIDs), hasNoRow)
 
 	for lastID := beforeID - 1; lastID > afterID && len(wanted) > 0; lastID -= searchPageSize {
-		if err := l.addMentions(ctx, found, allReceipts, lastID-searchPageSize+1, lastID, wanted); err != nil {
+		if err := s.addMentions(ctx, found, allReceipts, lastID-searchPageSize+1, lastID, wanted); err != nil {
 			return false, err
 		}
 
-		wanted = found.without(wanted)
+		wanted = found.unsettled(wanted)
 	}
 
 	hasMiddle := afterID+1 < beforeID
 
-	return !hasMiddle || !slices.ContainsFunc(found.without(eventIDs), hasNoRow), nil
+	return !hasMiddle || !slices.ContainsFunc(found.unsettled(eventIDs), hasNoRow), nil
 }
 
 // searchEnds searches the newest and the oldest receipts. Those between the IDs that it returns remain.
-func (l Ledger) searchEnds(ctx context.Context, found Mentions, eventIDs []string, headID int64) (afterID, beforeID int64, err error) {
-	if err := l.scanFirst(ctx, windowStartSQL, []any{l.Source, headID, endCost}, &beforeID); err != nil {
+func (s Search) searchEnds(ctx context.Context, found Mentions, eventIDs []string, headID int64) (afterID, beforeID int64, err error) {
+	if err := s.scanFirst(ctx, windowStartSQL, []any{s.source, headID, endCost}, &beforeID); err != nil {
 		return 0, 0, err
 	}
-	if err := l.addMentions(ctx, found, allReceipts, beforeID, math.MaxInt64, found.without(eventIDs)); err != nil {
+	if err := s.addMentions(ctx, found, allReceipts, beforeID, math.MaxInt64, found.unsettled(eventIDs)); err != nil {
 		return 0, 0, err
 	}
 
-	wanted := found.without(eventIDs)
+	wanted := found.unsettled(eventIDs)
 	if beforeID == 0 || len(wanted) == 0 {
 		return 0, 0, nil
 	}
 
 	afterID = beforeID
-	if err := l.scanFirst(ctx, windowEndSQL, []any{l.Source, 0, endCost}, &afterID); err != nil {
+	if err := s.scanFirst(ctx, windowEndSQL, []any{s.source, 0, endCost}, &afterID); err != nil {
 		return 0, 0, err
 	}
 
-	return afterID, beforeID, l.addMentions(ctx, found, allReceipts, 0, min(afterID, beforeID-1), wanted)
+	return afterID, beforeID, s.addMentions(ctx, found, allReceipts, 0, min(afterID, beforeID-1), wanted)
 }
 
-// SearchSQL returns a statement with which an operator can search the whole ledger for events.
-func (l Ledger) SearchSQL(eventIDs []string) string {
+// OperatorSQL returns a statement with which an operator can search the whole ledger for events.
+func (s Search) OperatorSQL(eventIDs []string) string {
 	const searchSQL = `SELECT state, stored_at FROM %s WHERE source = %s AND event_ids && ARRAY[%s];`
 
 	literals := make([]string, len(eventIDs))
@@ -254,7 +261,7 @@ func (l Ledger) SearchSQL(eventIDs []string) string {
 		literals[i] = pg.QuoteLiteral(id)
 	}
 
-	table := pg.ReadableIdentifier(l.Schema, "outbox_receipt")
+	table := pg.ReadableIdentifier(s.schema, "outbox_receipt")
 
-	return fmt.Sprintf(searchSQL, table, pg.QuoteLiteral(l.Source), strings.Join(literals, ", "))
+	return fmt.Sprintf(searchSQL, table, pg.QuoteLiteral(s.source), strings.Join(literals, ", "))
 }

@@ -20,7 +20,7 @@ func newLongLedger(t *testing.T) (ledger Ledger, start time.Time) {
 	ledger, _ = newLedger(t)
 	start = time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)
 
-	_, err := ledger.DB.Exec(t.Context(), fillSQL, ledger.Source, start)
+	_, err := ledger.db.Exec(t.Context(), fillSQL, ledger.source, start)
 	must(t, err)
 
 	return ledger, start
@@ -45,7 +45,7 @@ func TestSearchIsCompleteOrSaysSo(t *testing.T) {
 	} {
 		found := Mentions{}
 
-		isComplete, err := ledger.FindAnywhere(t.Context(), found, []string{test.id}, map[string]Insertion{test.id: test.row})
+		isComplete, err := ledger.Search.FindAnywhere(t.Context(), found, []string{test.id}, map[string]Insertion{test.id: test.row})
 		must(t, err)
 
 		if isFound := found[test.id].State == Stored; isFound != test.isFound || isComplete != test.isFound {
@@ -53,7 +53,7 @@ func TestSearchIsCompleteOrSaysSo(t *testing.T) {
 		}
 	}
 
-	rows, _ := ledger.DB.Query(t.Context(), ledger.SearchSQL([]string{"150-1"}))
+	rows, _ := ledger.db.Query(t.Context(), ledger.Search.OperatorSQL([]string{"150-1"}))
 
 	receipts, err := pgx.CollectRows(rows, pgx.RowToMap)
 	if err != nil || len(receipts) != 1 {
@@ -65,12 +65,12 @@ func TestSearchIsCompleteOrSaysSo(t *testing.T) {
 func TestSearchBeginsAtTheTimeOfTheRow(t *testing.T) {
 	ledger, start := newLongLedger(t)
 
-	_, err := ledger.DB.Exec(t.Context(), "UPDATE outbox_cdc.outbox_receipt SET event_ids = '{150-1}' WHERE number = 300")
+	_, err := ledger.db.Exec(t.Context(), "UPDATE outbox_cdc.outbox_receipt SET event_ids = '{150-1}' WHERE number = 300")
 	must(t, err)
 
 	storedAt := start.Add(150 * time.Hour)
 
-	found, err := ledger.FindSince(t.Context(), []string{"150-1"}, map[string]Insertion{"150-1": {XID: 1, Time: storedAt}})
+	found, err := ledger.Search.FindSince(t.Context(), []string{"150-1"}, map[string]Insertion{"150-1": {XID: 1, Time: storedAt}})
 	if err != nil || !found["150-1"].StoredAt.Equal(storedAt) {
 		t.Errorf("found %+v, %v; want the receipt of %s", found, err, storedAt)
 	}

@@ -4,14 +4,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
+	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
+
+// Source keeps what is known about a source as a whole: how far its setup has got, which table and slot its
+// receipts refer to, and where the audit stands.
+type Source struct{ store }
 
 // Phase is how far the setup of a source has got.
 type Phase string
@@ -62,7 +66,7 @@ type SourceState struct {
 	// Interruption is the most certain one since that comparison.
 	Interruption Interruption
 
-	// OthersDeleteRows is the fact that [Ledger.RecordDeletion] stores.
+	// OthersDeleteRows is the fact that [Deletions.Record] stores.
 	OthersDeleteRows bool
 
 	// AuditCursor is nil if the next audit has to check the whole table.
@@ -95,38 +99,25 @@ const sourceStateSQL = `
 	FROM {schema}.outbox_source
 	WHERE source = $1`
 
-// SourceState reads the state of the source. Its phase is [PhaseNew] if it is unknown, and after an error.
-func (l Ledger) SourceState(ctx context.Context) (SourceState, error) {
-	s := SourceState{Phase: PhaseNew}
+// State reads the state of the source. Its phase is [PhaseNew] if it is unknown, and after an error.
+func (s Source) State(ctx context.Context) (SourceState, error) {
+	state := SourceState{Phase: PhaseNew}
 
-	err := l.DB.QueryRow(ctx, l.sql(sourceStateSQL), l.Source).Scan(
-		&s.Phase, &s.Leader, &s.Table.SystemID, &s.Table.OID, &s.Table.OriginalOID, &s.Table.IsInOtherDatabase,
-		&s.Publication, &s.RowIdentity, &s.Interruption, &s.OthersDeleteRows, &s.AuditCursor, &s.AuditRevision, &s.GapEvents)
+	err := s.db.QueryRow(ctx, s.sql(sourceStateSQL), s.source).Scan(
+		&state.Phase, &state.Leader, &state.Table.SystemID, &state.Table.OID, &state.Table.OriginalOID, &state.Table.IsInOtherDatabase,
+		&state.Publication, &state.RowIdentity, &state.Interruption, &state.OthersDeleteRows,
+		&state.AuditCursor, &state.AuditRevision, &state.GapEvents)
 	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
-		return SourceState{Phase: PhaseNew}, fmt.Errorf("read state of source %q: %w", l.Source, err)
+		return SourceState{Phase: PhaseNew}, fmt.Errorf("read state of source %q: %w", s.source, err)
 	}
 
-	return s, nil
+	return state, nil
 }
 
 const createSourceSQL = `INSERT INTO {schema}.outbox_source (source) VALUES ($1) ON CONFLICT DO NOTHING`
 
-func (l Ledger) createSource(ctx context.Context) error {
-	return l.exec(ctx, "register source "+l.Source, createSourceSQL, l.Source)
-}
-
-const idBeforeSQL = `
-	SELECT coalesce((SELECT id
-	                 FROM {schema}.outbox_receipt
-	                 WHERE source = $1 AND stored_at <= now() - make_interval(secs => $2)
-	                 ORDER BY id DESC
-	                 LIMIT 1), 0)`
-
-// IDBefore returns the ID of the newest receipt that has at least the given age, or zero.
-func (l Ledger) IDBefore(ctx context.Context, age time.Duration) (id int64, err error) {
-	err = l.scanFirst(ctx, idBeforeSQL, []any{l.Source, age.Seconds()}, &id)
-
-	return id, err
+func (s Source) create(ctx context.Context) error {
+	return s.exec(ctx, "register source "+s.source, createSourceSQL, s.source)
 }
 
 const saveAuditSQL = `
@@ -136,13 +127,13 @@ const saveAuditSQL = `
 
 // SaveAudit stores the phase, the row identity, the interruption and the cursor. It returns [ErrConflict]
 // if the state has changed since it was read, so that a slow audit cannot reopen a gap that has been closed.
-func (l Ledger) SaveAudit(ctx context.Context, s SourceState) error {
-	if err := l.createSource(ctx); err != nil {
+func (s Source) SaveAudit(ctx context.Context, state SourceState) error {
+	if err := s.create(ctx); err != nil {
 		return err
 	}
 
-	result, err := l.DB.Exec(ctx, l.sql(saveAuditSQL), binaryMode,
-		l.Source, s.AuditRevision, s.Phase, s.RowIdentity, s.Interruption, s.AuditCursor)
+	result, err := s.db.Exec(ctx, s.sql(saveAuditSQL), binaryMode,
+		s.source, state.AuditRevision, state.Phase, state.RowIdentity, state.Interruption, state.AuditCursor)
 	if err != nil {
 		return fmt.Errorf("save audit result: %w", err)
 	}
@@ -160,23 +151,26 @@ const saveDecisionSQL = `
 
 // SaveDecision records that a command has settled rows under a row identity, and the phase that this
 // leaves the source in. An audit in progress becomes stale.
-func (l Ledger) SaveDecision(ctx context.Context, phase Phase, rowIdentity string) error {
-	if err := l.createSource(ctx); err != nil {
+func (s Source) SaveDecision(ctx context.Context, phase Phase, rowIdentity string) error {
+	if err := s.create(ctx); err != nil {
 		return err
 	}
 
-	return l.exec(ctx, "save the state of source "+l.Source, saveDecisionSQL, l.Source, phase, rowIdentity)
+	return s.exec(ctx, "save the state of source "+s.source, saveDecisionSQL, s.source, phase, rowIdentity)
 }
 
-const eraseSQL = `
-	WITH receipts AS (
-		DELETE FROM {schema}.outbox_receipt WHERE source = $1
-	), gap AS (
-		DELETE FROM {schema}.outbox_gap WHERE source = $1
-	)
-	DELETE FROM {schema}.outbox_source WHERE source = $1`
+const recordSlotSQL = `
+	UPDATE {schema}.outbox_source
+	SET confirmed_lsn = $2::text::pg_lsn, walsender_pid = NULL, timeline = ` + timelineSQL + `,
+	    publication = $3, interruption = $4
+	WHERE source = $1`
 
-// Erase deletes everything that the ledger knows about the source.
-func (l Ledger) Erase(ctx context.Context) error {
-	return l.exec(ctx, "delete the receipts of source "+l.Source, eraseSQL, l.Source)
+// RecordSlot records where a new slot starts. The interruption is [Uninterrupted] if every row before that is
+// settled or in the reported gap, and [Certain] if only the recent rows have been compared.
+func (s Source) RecordSlot(ctx context.Context, startLSN pglogrepl.LSN, current outboxtable.Fingerprint, remaining Interruption) error {
+	if err := s.exec(ctx, "record the slot", recordSlotSQL, s.source, startLSN.String(), current.Publication, remaining); err != nil {
+		return err
+	}
+
+	return s.RecordTable(ctx, current)
 }

@@ -49,9 +49,9 @@ const recordTableSQL = `
 	WHERE source = $1`
 
 // RecordTable records that the receipts name rows of the table as it is now. If they name those of a former
-// table, the caller must call [Ledger.ForgetEvents] in the same transaction.
-func (l Ledger) RecordTable(ctx context.Context, current outboxtable.Fingerprint) error {
-	return l.exec(ctx, "record the table", recordTableSQL, l.Source, current.TableOID)
+// table, the caller must call [Log.ForgetEvents] in the same transaction.
+func (s Source) RecordTable(ctx context.Context, current outboxtable.Fingerprint) error {
+	return s.exec(ctx, "record the table", recordTableSQL, s.source, current.TableOID)
 }
 
 const forgetEventsSQL = `
@@ -61,10 +61,10 @@ const forgetEventsSQL = `
 
 // ForgetEvents removes the event IDs from the stored and skipped receipts, so that they cover no row of another
 // table. Their marks remain. The next audit checks the whole table.
-func (l Ledger) ForgetEvents(ctx context.Context) error {
-	if err := l.exec(ctx, "clear the receipts of the former table", forgetEventsSQL, l.Source); err != nil {
+func (l Log) ForgetEvents(ctx context.Context) error {
+	if err := l.exec(ctx, "clear the receipts of the former table", forgetEventsSQL, l.source); err != nil {
 		return err
 	}
 
-	return l.exec(ctx, "reset the audit", restartAuditSQL, l.Source)
+	return l.exec(ctx, "reset the audit", restartAuditSQL, l.source)
 }

@@ -93,7 +93,7 @@ func (f *Fixture) PendingEvents() []*decode.Event {
 func (f *Fixture) Deliver() Stream {
 	f.tb.Helper()
 
-	newest, err := f.Ledger.Latest(f.Context(), math.MaxInt64)
+	newest, err := f.Ledger.Log.Latest(f.Context(), math.MaxInt64)
 	f.must(err)
 
 	recorder := ledger.NewRecorder(newest, 0, nil)
@@ -118,7 +118,7 @@ func (f *Fixture) Deliver() Stream {
 
 		endsTransaction := i == len(events)-1 || events[i+1].Position.Ordinal == 0
 		if endsTransaction {
-			_, err := recorder.Flush(f.Context(), f.Ledger)
+			_, err := recorder.Flush(f.Context(), f.Ledger.Log)
 			f.must(err)
 		}
 	}
@@ -140,9 +140,9 @@ func (f *Fixture) Resume() bool {
 	f.tb.Helper()
 
 	session := ledger.Session{WalsenderPID: 1, Timeline: 1, StartLSN: f.SlotLSN(), StartTimeline: 1}
-	f.must(f.Ledger.Acquire(f.Context(), session))
+	f.must(f.Ledger.Sessions.Acquire(f.Context(), session))
 
-	resumption, err := f.Ledger.Resume(f.Context(), session, f.Fingerprint())
+	resumption, err := f.Ledger.Sessions.Resume(f.Context(), session, f.Fingerprint())
 	f.must(err)
 
 	return resumption.IsInterrupted

@@ -26,13 +26,13 @@ func (emptyStream) Message(context.Context, uint64) (*stream.MessageInfo, error)
 	return nil, nil
 }
 
-func TestCompareTellsRecreatedFromPurgedStreams(t *testing.T) {
+func TestContinuityTellsRecreatedFromPurgedStreams(t *testing.T) {
 	original := time.Unix(1000, 0)
 	later := time.Unix(2000, 0)
 
 	ledger, _ := newLedger(t)
-	must(t, ledger.Append(t.Context(), Receipt{Number: 1, Mark: Mark{Sequence: 10, StreamCreatedAt: original}}))
-	must(t, ledger.Append(t.Context(), Receipt{Number: 2, Mark: Mark{Sequence: 20, StreamCreatedAt: original}}))
+	must(t, ledger.Log.Append(t.Context(), Receipt{Number: 1, Mark: Mark{Sequence: 10, StreamCreatedAt: original}}))
+	must(t, ledger.Log.Append(t.Context(), Receipt{Number: 2, Mark: Mark{Sequence: 20, StreamCreatedAt: original}}))
 
 	for _, tc := range []struct {
 		name      string
@@ -50,7 +50,7 @@ func TestCompareTellsRecreatedFromPurgedStreams(t *testing.T) {
 	} {
 		status := sink.StreamStatus{CreatedAt: tc.createdAt, InitialSequence: tc.firstSeq, LastSequence: tc.lastSeq}
 
-		got, err := Compare(t.Context(), ledger, emptyStream{status: status})
+		got, err := CheckContinuity(t.Context(), ledger.Log, emptyStream{status: status})
 		if err != nil || got.Outcome != tc.want {
 			t.Errorf("%s: got outcome %d, %v, want %d", tc.name, got.Outcome, err, tc.want)
 		}
@@ -115,7 +115,7 @@ func newStream(t *testing.T, kept, last int) stream.Reader {
 	return client.Reader(name)
 }
 
-func TestCompareNeedsLogarithmicallyManyRequests(t *testing.T) {
+func TestContinuityNeedsLogarithmicallyManyRequests(t *testing.T) {
 	const (
 		newest = 1024
 
@@ -144,15 +144,15 @@ func TestCompareNeedsLogarithmicallyManyRequests(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			ledger, _ := newLedger(t)
-			counter := &requestCounter{history: ledger, streamReader: newStream(t, tc.kept, tc.last)}
+			counter := &requestCounter{history: ledger.Log, streamReader: newStream(t, tc.kept, tc.last)}
 
 			status, err := counter.Status(t.Context())
 			must(t, err)
 
-			_, err = ledger.DB.Exec(t.Context(), insertSQL, newest, status.CreatedAt)
+			_, err = ledger.db.Exec(t.Context(), insertSQL, newest, status.CreatedAt)
 			must(t, err)
 
-			got, err := Compare(t.Context(), counter, counter)
+			got, err := CheckContinuity(t.Context(), counter, counter)
 			must(t, err)
 
 			if got.Outcome != RolledBack || got.Valid.Number != tc.wantValid {

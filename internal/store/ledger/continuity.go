@@ -6,14 +6,13 @@ import (
 	"math"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// history is the part of [Ledger] that Compare reads.
+// history is the part of [Log] that CheckContinuity reads.
 type history interface {
 	Latest(ctx context.Context, maxNumber int64) (Receipt, error)
 	LatestOnDisk(ctx context.Context, maxNumber int64, syncedAt time.Time) (Receipt, error)
@@ -57,9 +56,9 @@ var ErrRolledBack error = &fault.Error{
 	What:  "the stream has lost acknowledged messages",
 }
 
-// Comparison is the result of [Compare]. Its receipts have no Events, and are zero where no such
-// receipt exists.
-type Comparison struct {
+// Continuity says whether the stream still has what it has acknowledged; see [CheckContinuity]. Its receipts
+// have no Events, and are zero where no such receipt exists.
+type Continuity struct {
 	Outcome Outcome
 	Stream  sink.StreamStatus
 
@@ -74,7 +73,7 @@ type Comparison struct {
 }
 
 // Err returns the outcome as an error, or nil if the stream is intact.
-func (c Comparison) Err(outbox definition.Outbox) error {
+func (c Continuity) Err(outbox definition.Outbox) error {
 	switch c.Outcome {
 	case RolledBack:
 		return ErrRolledBack
@@ -88,42 +87,44 @@ func (c Comparison) Err(outbox definition.Outbox) error {
 	}
 }
 
-// Compare finds the newest receipt that the stream agrees with. It changes nothing, and is safe
+// CheckContinuity finds the newest receipt that the stream agrees with. It changes nothing, and is safe
 // while a leader is publishing. The number of requests is logarithmic in the number of receipts.
-func Compare(ctx context.Context, receipts history, reader streamReader) (Comparison, error) {
+func CheckContinuity(ctx context.Context, receipts history, reader streamReader) (Continuity, error) {
 	// Read the receipt first. One written after the stream's status would look like a rollback.
 	newest, err := receipts.Latest(ctx, math.MaxInt64)
 	if err != nil {
-		return Comparison{}, err
+		return Continuity{}, err
 	}
 
-	return CompareFrom(ctx, newest, receipts, reader)
+	return CheckContinuityFrom(ctx, newest, receipts, reader)
 }
 
-// CompareFrom is [Compare] for a caller that has read the newest receipt. It queries PostgreSQL only after a loss.
-func CompareFrom(ctx context.Context, newest Receipt, receipts history, reader streamReader) (Comparison, error) {
+// CheckContinuityFrom is [CheckContinuity] for a caller that has read the newest receipt. It queries
+// PostgreSQL only after a loss.
+func CheckContinuityFrom(ctx context.Context, newest Receipt, receipts history, reader streamReader) (Continuity, error) {
 	status, err := reader.Status(ctx)
 	if err != nil {
-		return Comparison{}, err
+		return Continuity{}, err
 	}
 
-	c := Comparison{Stream: status, Newest: newest, Valid: newest}
+	c := Continuity{Stream: status, Newest: newest, Valid: newest}
 
 	fate, err := FateOf(ctx, reader, status, newest.Mark)
 	if err != nil || !fate.IsLoss() {
 		return c, err
 	}
 
-	// A rollback is followed by a restart, so both kinds of loss can occur together.
+	// One power failure can cause both kinds of loss. If the stream had reached sequence 100, its index on
+	// disk 90 and its messages 80, then the marks after 90 are revoked, and those from 81 to 90 have vanished.
 	if fate == Revoked {
 		if c.Valid, fate, err = lastUnrevoked(ctx, receipts, reader, c); err != nil {
-			return Comparison{}, err
+			return Continuity{}, err
 		}
 	}
 
 	if fate == Vanished {
 		if c.Valid, fate, err = lastSurviving(ctx, receipts, reader, c); err != nil {
-			return Comparison{}, err
+			return Continuity{}, err
 		}
 	}
 
@@ -137,7 +138,7 @@ func CompareFrom(ctx context.Context, newest Receipt, receipts history, reader s
 }
 
 // lastUnrevoked returns the newest receipt whose sequence still means the same, and the fate of its mark.
-func lastUnrevoked(ctx context.Context, receipts history, reader streamReader, c Comparison) (Receipt, Fate, error) {
+func lastUnrevoked(ctx context.Context, receipts history, reader streamReader, c Continuity) (Receipt, Fate, error) {
 	valid, err := bisect(ctx, receipts, Receipt{}, c.Newest.Number, func(mark Mark) (bool, error) {
 		fate, err := FateOf(ctx, reader, c.Stream, mark)
 
@@ -155,7 +156,7 @@ func lastUnrevoked(ctx context.Context, receipts history, reader streamReader, c
 // lastSurviving returns the newest receipt that has outlived the power failure in which the message of
 // c.Valid vanished, and the fate of its mark. Such a failure takes only the end of the stream, and only what was
 // recent at the time. That time is the newest receipt's, because the outage may have been long.
-func lastSurviving(ctx context.Context, receipts history, reader streamReader, c Comparison) (Receipt, Fate, error) {
+func lastSurviving(ctx context.Context, receipts history, reader streamReader, c Continuity) (Receipt, Fate, error) {
 	onDisk, err := receipts.LatestOnDisk(ctx, c.Valid.Number-1, c.Newest.Mark.MessageAt.Add(-SyncPeriod))
 	if err != nil {
 		return Receipt{}, 0, err
@@ -222,53 +223,8 @@ func isDifferentStream(status sink.StreamStatus, mark Mark) bool {
 	return !sameCreationTime && !restoredFromBackup
 }
 
-// beganAfter reports whether the stream was recreated with a first_seq that skips the mark's
+// beganAfter reports whether the stream was recreated with a first_seq beyond the mark's
 // sequence. Raising first_seq on the same stream is merely a purge.
 func beganAfter(status sink.StreamStatus, mark Mark) bool {
 	return status.InitialSequence > mark.Sequence && isDifferentStream(status, mark)
-}
-
-const (
-	// CheapScan is a number of messages whose headers can be read in about a second.
-	CheapScan = 100_000
-
-	// maxClockSkew is the tolerated difference between the clocks of PostgreSQL and NATS.
-	maxClockSkew = 2 * time.Minute
-)
-
-// ScanStart returns the sequence from which to search for messages that have no receipt. Normally
-// that is afterSeq+1. If other publishers have since added more than CheapScan messages, those
-// stored before idleAt are skipped; see [Receipt.IdleAt].
-func ScanStart(ctx context.Context, streamStatus streamReader, status sink.StreamStatus, afterSeq uint64, idleAt time.Time) uint64 {
-	if idleAt.IsZero() || status.LastSequence <= afterSeq+CheapScan {
-		return afterSeq + 1
-	}
-
-	first, err := streamStatus.FirstSince(ctx, idleAt.Add(-maxClockSkew))
-	if err != nil {
-		// Reading every message is slower, but equally correct.
-		return afterSeq + 1
-	}
-
-	start := status.LastSequence - CheapScan
-	if first != nil {
-		start = min(start, first.Sequence)
-	}
-
-	return max(start, afterSeq+1)
-}
-
-// Vouches reports whether a message after c.Valid is certain to get a receipt from the next leader. An
-// ID that is not a UUID may belong to another row if the message stems from an earlier timeline, cluster or
-// installation. Only the leader can tell, and [Ledger.Place] makes use of its result.
-func (c Comparison) Vouches(m *stream.MessageInfo, systemID string, timeline uint32) bool {
-	if m.HasUUID() {
-		return true
-	}
-
-	position, err := decode.ParsePosition(m.Position)
-
-	isOnTimeline := err == nil && m.SystemID() == systemID && position.Timeline == timeline
-
-	return isOnTimeline && position.Compare(c.Valid.Mark.Position) > 0
 }

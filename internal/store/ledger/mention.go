@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// Mention is what one receipt says about one event.
+// Mention is what one receipt says about one event. Several receipts may name the same event, for example
+// that of its delivery and that of a replay. A [Search] collects them in [Mentions].
 type Mention struct {
 	Event
 	State State
@@ -29,49 +30,62 @@ type Mention struct {
 	// StoredAt is when the receipt was written.
 	StoredAt time.Time
 
-	id     int64
-	number int64
-	writer uint64
+	// These describe the receipt. writer is the transaction that wrote it; see writerSQL.
+	receiptID int64
+	number    int64
+	writer    uint64
 }
 
 // IsConfirmedBy reports whether the event is stored, and the stream has not been rolled back over its receipt.
-func (m Mention) IsConfirmedBy(c Comparison) bool {
+func (m Mention) IsConfirmedBy(c Continuity) bool {
 	return c.confirms(record{State: m.State, Number: m.number})
 }
 
 // IsExcusedBy reports whether the event counts as present without a message, as it does for verify and prune.
-// The comparison must be more recent than the search for the message.
-func (m Mention) IsExcusedBy(c Comparison) bool {
+// The continuity must be more recent than the search for the message.
+func (m Mention) IsExcusedBy(c Continuity) bool {
+	// This is the part of the receipt that begins with the event.
 	r := record{State: m.State, Number: m.number, FirstSeq: m.Sequence, LastSeq: m.LastSequence, EventIDs: []string{m.ID}}
 
-	return len(c.excused(r)) > 0
+	return c.excusedEvents(r) > 0
 }
 
-// Mentions are keyed by event ID.
+// rank orders the mentions of one event by how much they say about it.
+func (m Mention) rank() int {
+	switch {
+	// A replay of a delivered event is still to come.
+	case m.State == Owed:
+		return 2
+
+	// An operator accepts an event after its message has been deleted, and may replay it after that. So
+	// neither of these overrides the other.
+	case m.State == Stored, m.State == Skipped && m.AcceptedAt != nil:
+		return 1
+
+	// A row that a backfill has skipped may have been replayed. After an incident, another row may have been
+	// delivered under the same ID.
+	default:
+		return 0
+	}
+}
+
+// Mentions has the most telling mention of each event, by event ID.
 type Mentions map[string]Mention
 
-// add keeps the mention that says most about an event: that it is owed, then that it is stored, and otherwise
-// the newer one. After an incident, another row may have the same ID.
+// add keeps the mention with the higher rank, or else that of the newer receipt.
 func (ms Mentions) add(m Mention) {
-	rank := func(m Mention) int {
-		// An event is accepted after its message has been deleted, and may be replayed after that.
-		if m.State == Skipped && m.AcceptedAt != nil {
-			m.State = Stored
-		}
-
-		return slices.Index([]State{Stored, Owed}, m.State)
-	}
-
 	known, isKnown := ms[m.ID]
-	if !isKnown || cmp.Or(cmp.Compare(rank(m), rank(known)), cmp.Compare(m.id, known.id)) > 0 {
+	if !isKnown || cmp.Or(cmp.Compare(m.rank(), known.rank()), cmp.Compare(m.receiptID, known.receiptID)) > 0 {
 		ms[m.ID] = m
 	}
 }
 
-// without returns the event IDs that no receipt has settled.
-func (ms Mentions) without(eventIDs []string) []string {
+// unsettled returns those of the event IDs that none of the mentions settles. A search continues for them.
+func (ms Mentions) unsettled(eventIDs []string) []string {
 	return slices.DeleteFunc(slices.Clone(eventIDs), func(id string) bool {
-		return ms[id].State == Stored || ms[id].State == Owed || ms[id].State == Skipped
+		state := ms[id].State
+
+		return state == Stored || state == Owed || state == Skipped
 	})
 }
 
@@ -93,8 +107,8 @@ const (
 	maxOverlapIDs = 10
 )
 
-// mentioning is a row of mentionsSQL.
-type mentioning struct {
+// foundReceipt is a row of mentionsSQL or orphansSQL.
+type foundReceipt struct {
 	ID, Number        int64
 	State             State
 	AcceptedAt        *time.Time
@@ -106,7 +120,8 @@ type mentioning struct {
 	Writer            uint64
 }
 
-func (r mentioning) mention(i int, events []Event) Mention {
+// mentionAt returns what the receipt says about its ith event. events are its unpacked events, or nil.
+func (r foundReceipt) mentionAt(i int, events []Event) Mention {
 	m := Mention{
 		Event:         Event{ID: r.EventIDs[i]},
 		State:         r.State,
@@ -116,14 +131,14 @@ func (r mentioning) mention(i int, events []Event) Mention {
 		LastSequence:  r.LastSeq,
 		Sequence:      r.FirstSeq + uint64(i),
 		StoredAt:      r.StoredAt,
-		id:            r.ID,
+		receiptID:     r.ID,
 		number:        r.Number,
 		writer:        r.Writer,
 	}
 
+	// In a shared stream, three events may lie anywhere in sequences 10 to 19. In 10 to 12, they cannot.
 	m.HasExactSequence = r.FirstSeq+uint64(len(r.EventIDs)) == r.LastSeq+1
 
-	// Only events that have been placed have positions.
 	if events != nil {
 		m.Event = events[i]
 	}
@@ -131,7 +146,8 @@ func (r mentioning) mention(i int, events []Event) Mention {
 	return m
 }
 
-func (l Ledger) addMentions(ctx context.Context, found Mentions, where filter, firstID, lastID int64, eventIDs []string) error {
+// addMentions adds to found what the receipts from firstID through lastID say about the events.
+func (s Search) addMentions(ctx context.Context, found Mentions, where filter, firstID, lastID int64, eventIDs []string) error {
 	namesEvent := unnestsSQL
 	if len(eventIDs) <= maxOverlapIDs {
 		namesEvent = overlapsSQL
@@ -139,14 +155,15 @@ func (l Ledger) addMentions(ctx context.Context, found Mentions, where filter, f
 
 	statement := strings.NewReplacer("{filter}", string(where), "{names_event}", namesEvent).Replace(mentionsSQL)
 
-	receipts, err := collect[mentioning](ctx, l, statement, l.Source, firstID, lastID, eventIDs)
+	receipts, err := collect[foundReceipt](ctx, s.store, statement, s.source, firstID, lastID, eventIDs)
 
 	for _, r := range receipts {
+		// A request or a skipped receipt may have no positions. Its events are then known by their IDs alone.
 		events, _ := unpackEvents(r.EventIDs, r.Positions)
 
 		for i, id := range r.EventIDs {
 			if slices.Contains(eventIDs, id) {
-				found.add(r.mention(i, events))
+				found.add(r.mentionAt(i, events))
 			}
 		}
 	}
@@ -154,8 +171,9 @@ func (l Ledger) addMentions(ctx context.Context, found Mentions, where filter, f
 	return err
 }
 
-// orphansSQL also returns the last sequence that the ledger has for an earlier position. It repeats the condition
-// of the partial index.
+// orphansSQL has the columns of mentionsSQL. An orphaned receipt has no sequences, but the stream is ordered by
+// position, so its messages follow those of the last stored receipt at an earlier position. The substr is the
+// position of its first event. The condition on state repeats that of the partial index, so that it is used.
 const orphansSQL = `
 	SELECT id, 0, state, accepted_at, accepted_by,
 	       1 + coalesce((SELECT last_seq
@@ -170,8 +188,8 @@ const orphansSQL = `
 
 // Orphans returns the orphaned events, accepted or not, in groups whose messages follow one another.
 // Only FirstSequence is set, from which a search for them can start.
-func (l Ledger) Orphans(ctx context.Context) (groups [][]Mention, err error) {
-	receipts, err := collect[mentioning](ctx, l, orphansSQL, l.Source)
+func (s Search) Orphans(ctx context.Context) (groups [][]Mention, err error) {
+	receipts, err := collect[foundReceipt](ctx, s.store, orphansSQL, s.source)
 	if err != nil {
 		return nil, err
 	}
@@ -184,7 +202,7 @@ func (l Ledger) Orphans(ctx context.Context) (groups [][]Mention, err error) {
 
 		group := make([]Mention, len(events))
 		for i := range events {
-			group[i] = r.mention(i, events)
+			group[i] = r.mentionAt(i, events)
 		}
 
 		groups = append(groups, group)

@@ -1,0 +1,223 @@
+package ledger
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype/zeronull"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+)
+
+// Log is the leader's numbered series of receipts. Each ends in a [Mark], from which the next leader
+// continues. A receipt can only be appended directly after the one that its writer has seen, and on its
+// writer's timeline. That fences off a leader that was frozen while another one took over.
+type Log struct{ store }
+
+// Head is the end of a source's ledger.
+type Head struct {
+	// ID is that of the newest receipt. Receipts that are written later have higher IDs.
+	ID int64
+
+	// Number is that of the leader's newest receipt.
+	Number int64
+
+	// IsOwing reports whether the leader has yet to publish events from the table.
+	IsOwing bool
+
+	// RequestLSN is the lowest LSN at which a request can be placed, or zero if none is waiting.
+	RequestLSN pglogrepl.LSN
+}
+
+const headSQL = `
+	SELECT (SELECT coalesce(max(id), 0) FROM {schema}.outbox_receipt WHERE source = $1),
+	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $1),
+	       EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1 AND state = 'owed'),
+	       (SELECT coalesce(min(greatest(not_before, '0/1')), '0/0')::text
+	        FROM {schema}.outbox_receipt
+	        WHERE source = $1 AND state = 'owed' AND last_position = '')`
+
+// Head reads the end of the ledger. It is cheap enough to be polled.
+func (l Log) Head(ctx context.Context) (Head, error) {
+	var h Head
+	if err := l.db.QueryRow(ctx, l.sql(headSQL), l.source).Scan(&h.ID, &h.Number, &h.IsOwing, &h.RequestLSN); err != nil {
+		return Head{}, fmt.Errorf("read receipts: %w", err)
+	}
+
+	return h, nil
+}
+
+const (
+	receiptColumnsSQL = `
+		SELECT number, first_seq, last_seq, last_message_id, last_message_at, server_id, stream_created_at,
+		       system_id, last_position, last_event_id, idle_at, stored_at
+		FROM {schema}.outbox_receipt`
+
+	latestSQL = receiptColumnsSQL + `
+		WHERE source = $1 AND state = 'stored' AND number <= $2
+		ORDER BY number DESC
+		LIMIT 1`
+
+	latestOnDiskSQL = receiptColumnsSQL + `
+		WHERE source = $1 AND state = 'stored' AND number <= $2 AND (server_id = '' OR last_message_at < $3)
+		ORDER BY number DESC
+		LIMIT 1`
+)
+
+// Latest returns the newest stored receipt up to a number, without its events. It returns the zero
+// Receipt if there is none.
+func (l Log) Latest(ctx context.Context, maxNumber int64) (Receipt, error) {
+	return l.readReceipt(ctx, latestSQL, l.source, maxNumber)
+}
+
+// LatestOnDisk is like [Log.Latest], but considers only receipts whose mark has no ServerID, or
+// whose last message was stored before syncedAt.
+func (l Log) LatestOnDisk(ctx context.Context, maxNumber int64, syncedAt time.Time) (Receipt, error) {
+	return l.readReceipt(ctx, latestOnDiskSQL, l.source, maxNumber, syncedAt)
+}
+
+func (l Log) readReceipt(ctx context.Context, statement string, args ...any) (Receipt, error) {
+	var (
+		r                                  Receipt
+		position                           []byte
+		messageAt, streamCreatedAt, idleAt zeronull.Timestamptz
+	)
+
+	err := l.scanFirst(ctx, statement, args,
+		&r.Number, &r.FirstSequence, &r.Mark.Sequence, &r.Mark.MessageID, &messageAt, &r.Mark.ServerID, &streamCreatedAt,
+		&r.Mark.SystemID, &position, &r.Mark.EventID, &idleAt, &r.StoredAt)
+	if err != nil {
+		return Receipt{}, err
+	}
+
+	r.Mark.Position = parsePosition(position)
+	r.Mark.MessageAt = time.Time(messageAt)
+	r.Mark.StreamCreatedAt = time.Time(streamCreatedAt)
+	r.IdleAt = time.Time(idleAt)
+
+	return r, nil
+}
+
+// appendSQL also deletes the owed receipts that the new one supersedes. Should one of their events not
+// have been republished, it is left without a receipt and the audit reports it.
+const appendSQL = `
+	WITH appended AS (
+		INSERT INTO {schema}.outbox_receipt (
+			source, state, number, event_ids, positions, has_copies, first_seq, last_seq,
+			last_message_id, last_message_at, server_id, stream_created_at,
+			system_id, last_position, last_event_id, idle_at, released_lsn)
+		SELECT @source::text, 'stored', @number::bigint, @event_ids, @positions, @has_copies, @first_seq, @last_seq,
+		       @message_id, @message_at, @server_id, @stream_created_at,
+		       @system_id::text, @position, @event_id, @idle_at, @released_lsn::text::pg_lsn
+		WHERE @number - 1 = (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = @source)
+		  AND @timeline::bigint IN (0, ` + timelineSQL + `)
+		ON CONFLICT (source, number) DO NOTHING
+		RETURNING last_position
+	), superseded AS (
+		DELETE FROM {schema}.outbox_receipt
+		WHERE source = @source AND state = 'owed' AND system_id = @system_id
+		  AND last_position > '' AND last_position <= (SELECT last_position FROM appended)
+	)
+	SELECT FROM appended`
+
+// Append stores a receipt. It returns [ErrConflict] unless r.Number directly follows the number of
+// the newest receipt, and the server is on r.Timeline.
+func (l Log) Append(ctx context.Context, r Receipt) error {
+	ids, positions := packEvents(r.Events)
+
+	result, err := l.db.Exec(ctx, l.sql(appendSQL), binaryMode, pgx.StrictNamedArgs{
+		"source":            l.source,
+		"number":            r.Number,
+		"event_ids":         ids,
+		"positions":         positions,
+		"has_copies":        slices.ContainsFunc(r.Events, func(e Event) bool { return e.Republished != "" }),
+		"first_seq":         r.FirstSequence,
+		"last_seq":          r.Mark.Sequence,
+		"message_id":        r.Mark.MessageID,
+		"message_at":        zeronull.Timestamptz(r.Mark.MessageAt),
+		"server_id":         r.Mark.ServerID,
+		"stream_created_at": zeronull.Timestamptz(r.Mark.StreamCreatedAt),
+		"system_id":         r.Mark.SystemID,
+		"position":          appendPosition(nil, r.Mark.Position),
+		"event_id":          NormalizeID(r.Mark.EventID),
+		"idle_at":           zeronull.Timestamptz(r.IdleAt),
+		"released_lsn":      r.ReleasedLSN.String(),
+		"timeline":          r.Timeline,
+	})
+	if err != nil {
+		return fmt.Errorf("write receipt: %w", err)
+	}
+	if result.RowsAffected() == 0 {
+		return ErrConflict
+	}
+
+	return nil
+}
+
+// isRewrittenSQL compares the transaction that wrote the row with the one that wrote the receipt.
+const isRewrittenSQL = `
+	SELECT xmin <> stored_by::xid
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND number = $2`
+
+// IsRewritten reports whether a receipt has been updated or loaded from a dump since it was stored.
+func (l Log) IsRewritten(ctx context.Context, number int64) (isRewritten bool, err error) {
+	err = l.scanFirst(ctx, isRewrittenSQL, []any{l.source, number}, &isRewritten)
+
+	return isRewritten, err
+}
+
+const idBeforeSQL = `
+	SELECT coalesce((SELECT id
+	                 FROM {schema}.outbox_receipt
+	                 WHERE source = $1 AND stored_at <= now() - make_interval(secs => $2)
+	                 ORDER BY id DESC
+	                 LIMIT 1), 0)`
+
+// IDBefore returns the ID of the newest receipt that has at least the given age, or zero.
+func (l Log) IDBefore(ctx context.Context, age time.Duration) (id int64, err error) {
+	err = l.scanFirst(ctx, idBeforeSQL, []any{l.source, age.Seconds()}, &id)
+
+	return id, err
+}
+
+// RaiseMark appends an empty receipt to the newest one, which has number zero if there is none. It raises the
+// mark to the system ID and position of another.
+//
+// After a restore from a backup, the stream may have a message for event 7 that no receipt names, while a
+// sequence issues ID 7 again. The raised mark tells the leader that the messages up to there may stem from
+// other rows, so that only a UUID proves anything.
+//
+// It does nothing if the mark would pass an owed event, or if a leader has just written a receipt.
+func (l Log) RaiseMark(ctx context.Context, newest Receipt, to Mark) error {
+	lastOwed, err := l.ledger().Owed.LastOwed(ctx)
+	if err != nil {
+		return err
+	}
+
+	isHighEnough := newest.Mark.SystemID == to.SystemID && newest.Mark.Position.Compare(to.Position) >= 0
+	if lastOwed != (decode.Position{}) || isHighEnough {
+		return nil
+	}
+
+	next := Receipt{Number: newest.Number + 1, Mark: newest.Mark, IdleAt: newest.IdleAt}
+	next.Mark.SystemID = to.SystemID
+	next.Mark.Position = to.Position
+	next.Mark.EventID = ""
+
+	// The leader writes receipts for those messages too, and their rows may be long gone.
+	if err := l.ledger().Deletions.IgnoreUpTo(ctx, to.Position.CommitLSN); err != nil {
+		return err
+	}
+
+	if err := l.Append(ctx, next); !errors.Is(err, ErrConflict) {
+		return err
+	}
+
+	return nil
+}
