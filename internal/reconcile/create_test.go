@@ -55,7 +55,7 @@ func recoverAll(f *outboxtest.Fixture, conn *pg.Conn) error {
 }
 
 // A producer commits a row before each statement of the operation, while the table is locked as by VACUUM.
-func TestRecoveryNeitherSkipsNorBlocksConcurrentWrites(t *testing.T) {
+func TestRecoveryNeitherMissesNorBlocksConcurrentWrites(t *testing.T) {
 	t.Parallel()
 
 	for _, tc := range []struct {
@@ -104,7 +104,7 @@ func TestRecoveryNeitherSkipsNorBlocksConcurrentWrites(t *testing.T) {
 
 // PostgreSQL creates a slot in two phases, each of which waits for the transactions that are open at its
 // beginning. A commit during the second precedes the slot, but need not be visible when the slot is ready.
-func TestCommitThatAwaitsAStandbyIsNotSkipped(t *testing.T) {
+func TestCommitThatAwaitsAStandbyIsNotMissed(t *testing.T) {
 	t.Parallel()
 
 	const (

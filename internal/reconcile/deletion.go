@@ -10,39 +10,34 @@ import (
 
 // lookForDeletions stores the fact that others delete rows, if recently delivered ones are gone. It returns false
 // if that cannot be told yet.
-func (c *comparison) lookForDeletions(ctx context.Context) (isConclusive bool, err error) {
+func (b baseline) lookForDeletions(ctx context.Context) (isConclusive bool, err error) {
 	// After a change of the event ID's type, no receipt may match a row.
-	if c.state.OthersDeleteRows || !c.state.Identifies(c.fingerprint) {
+	if b.state.OthersDeleteRows || !b.hasSameRowIdentity() {
 		return true, nil
 	}
 
-	delivered, err := c.ledger.Deletions.RecentlyDelivered(ctx)
+	delivered, err := b.ledger.Deletions.RecentlyDelivered(ctx)
 	if err != nil {
 		return false, err
 	}
 
-	absent, err := ledger.Absent(ctx, c.findRows, delivered)
+	absent, err := ledger.Absent(ctx, b.findRows, delivered)
 	if err != nil || len(absent) == 0 {
 		return true, err
 	}
 
 	// A commit that waits for a synchronous standby is published, but its rows are invisible until it has ended.
-	writers, err := c.table.Writers(ctx, c.conn)
-	if err != nil {
-		return false, err
-	}
-
-	hasEnded, err := c.waitForWriters(ctx, writers, writerPatience)
+	hasEnded, err := b.waitForCurrentWriters(ctx, writerPatience)
 	if err != nil || !hasEnded {
 		return false, err
 	}
 
-	deleted, err := ledger.Absent(ctx, c.findRows, absent)
+	deleted, err := ledger.Absent(ctx, b.findRows, absent)
 	if err != nil || len(deleted) == 0 {
 		return true, err
 	}
 
-	return true, c.ledger.Deletions.Record(ctx, deleted)
+	return true, b.ledger.Deletions.Record(ctx, deleted)
 }
 
 // LogUnnamedLoss logs that an incident without IDs has been opened.

@@ -9,10 +9,45 @@
 // Nothing here publishes, reads a payload or blocks a producer. Commands name event IDs in owed receipts,
 // and the leader reads the rows.
 //
-// A comparison first selects candidates, the rows that might be missing. It then rules out those that
-// are in the slot, the stream or the ledger, and records a decision about the rest. Placeholders in its
-// statements, such as {outbox}, are described at [outboxtable.Table.SQL].
+// # A comparison
+//
+// A comparison works by elimination: rows become candidates, and each kind of evidence rules some of them
+// out. Each step is a type, which the step before it returns, so they cannot be taken in another order:
+//
+//	baseline    the state of the ledger, before any row is read
+//	selection   the rows that might be missing
+//	examined    the same, after the slot has passed them or has been read
+//	finding     the rows that no evidence has ruled out; it commits a decision about them
+//
+// The candidates are in one temporary table, which each step narrows. A step is therefore used up once the
+// next one has been taken. Placeholders in the statements, such as {outbox}, are described at
+// [outboxtable.Table.SQL].
 //
 // A comparison leaves temporary tables, settings and an advisory lock in its session, so each call
 // needs a connection of its own.
+//
+// # Reading order
+//
+// The steps of a comparison:
+//
+//	baseline.go    with workspace.go, which all steps share, and lock.go
+//	selection.go   with scope.go, the part of the table, and candidates.go
+//	examined.go    with slot.go and readback.go, which read the slot and the stream
+//	finding.go     with decision.go
+//
+// Their users, from the simplest on:
+//
+//	recover.go     closes a gap; accept.go gives it up, and backfill.go decides about the first one
+//	create.go      creates a slot; remnant.go says when the former one may go
+//	audit.go       with pass.go, cursor.go and deletion.go; recent.go runs as a session starts
+//	wait.go        uses a pass too; undelivered.go only counts
+//	verify.go      with verification.go and order.go, which search the whole stream
+//	rehearse.go    tries the statements out
+//
+// When the receipts may be those of other rows:
+//
+//	identity.go    recognizes a restored database, which restored.go puts back into service
+//	replaced.go    adopts a table that has replaced the former one
+//
+// Requests in replay.go and request.go need no comparison. join.go runs the statements that may take minutes.
 package reconcile

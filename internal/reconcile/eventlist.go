@@ -13,9 +13,8 @@ import (
 )
 
 // eventList is a temporary table of events that have been read from the slot or the stream, so that
-// PostgreSQL can join them. The table may not exist while count is zero.
+// PostgreSQL can join them. The zero value is empty, and has no table.
 type eventList struct {
-	conn  *pg.Conn
 	table string
 	count int64
 }
@@ -27,12 +26,10 @@ const createEventListSQL = `
 	DROP TABLE IF EXISTS pg_temp.%[1]s;
 	CREATE TEMPORARY TABLE %[1]s (n bigint, event_id text, commit_lsn bigint)`
 
-// fill replaces the events with those that read visits. After an error there are none.
-func (l *eventList) fill(ctx context.Context, read func(slot.Visitor) error) error {
-	l.count = 0
-
-	if err := exec(ctx, l.conn, "create temporary table", fmt.Sprintf(createEventListSQL, l.table)); err != nil {
-		return err
+// listEvents replaces a temporary table with the events that read visits. After an error the list is empty.
+func listEvents(ctx context.Context, conn *pg.Conn, table string, read func(slot.Visitor) error) (eventList, error) {
+	if err := exec(ctx, conn, "create temporary table", fmt.Sprintf(createEventListSQL, table)); err != nil {
+		return eventList{}, err
 	}
 
 	var (
@@ -45,7 +42,7 @@ func (l *eventList) fill(ctx context.Context, read func(slot.Visitor) error) err
 	flush := func() {
 		if writeErr == nil {
 			columns := []string{"n", "event_id", "commit_lsn"}
-			_, writeErr = l.conn.CopyFrom(ctx, pgx.Identifier{"pg_temp", l.table}, columns, pgx.CopyFromRows(rows))
+			_, writeErr = conn.CopyFrom(ctx, pgx.Identifier{"pg_temp", table}, columns, pgx.CopyFromRows(rows))
 		}
 
 		rows = rows[:0]
@@ -60,21 +57,19 @@ func (l *eventList) fill(ctx context.Context, read func(slot.Visitor) error) err
 		}
 	})
 	if err != nil {
-		return err
+		return eventList{}, err
 	}
 
 	flush()
 
 	if writeErr != nil {
-		return fmt.Errorf("list events: %w", writeErr)
+		return eventList{}, fmt.Errorf("list events: %w", writeErr)
 	}
 
-	l.count = count
-
-	return nil
+	return eventList{table: table, count: count}, nil
 }
 
-func (l *eventList) ids() ledger.IDs {
+func (l eventList) ids() ledger.IDs {
 	if l.count == 0 {
 		return ledger.None
 	}

@@ -63,7 +63,7 @@ func TestJoinNamesTheTempFileLimit(t *testing.T) {
 		FROM generate_series(1, 100) n`
 
 	o := newOutbox(t, outboxtest.Options{})
-	o.skip(3)
+	o.miss(3)
 	o.Exec(fillSQL, "ALTER DATABASE "+testenv.DatabaseName(t, o.URL)+" SET temp_file_limit = '1MB'")
 
 	conn := o.Connect()

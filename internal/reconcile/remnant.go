@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pgerrcode"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
@@ -48,55 +49,57 @@ func (r remnant) repeats(earlier remnant) bool {
 	return r.failure != nil && r.last == earlier.last && pg.SQLState(r.failure) == pg.SQLState(earlier.failure)
 }
 
-// approveReplacement fails unless a slot that examineSlot has given up on can deliver nothing more. It is called
-// before replaceSlot, except where no leader may publish from the slot. The stream may be nil.
-func (c *comparison) approveReplacement(ctx context.Context, stream Stream, by initiator) error {
-	info, err := slot.Read(ctx, c.conn, c.outbox.Slot)
+// approveReplacement fails unless a slot that [slotReader.examine] has given up on can deliver nothing more. It is
+// called before replaceSlot, except where no leader may publish from the slot. The stream may be nil.
+func approveReplacement(ctx context.Context, w *workspace, stream Stream, by initiator) error {
+	info, err := slot.Read(ctx, w.conn, w.outbox.Slot)
 	if err != nil || info.Health() != slot.Usable {
 		return err
 	}
 
-	c.progress.Begin("reading what is left in the slot", 0)
+	w.progress.Begin("reading what is left in the slot", 0)
 
-	first, err := c.readRemnant(ctx, stream)
+	first, err := readRemnant(ctx, w, stream)
 
 	switch {
 	case err != nil:
 		return err
 	case first.failure == nil:
-		return c.intermittentFailureError()
+		return intermittentFailureError(w.outbox)
 	case first.unpublished > 0:
-		return c.unpublishedError(first, by)
+		return unpublishedError(w.outbox, first, by)
 	case fault.NeedsNewSlot(first.failure):
 		return nil
 	case by == automatically:
 		return first.failure
 	}
 
-	second, err := c.readRemnant(ctx, stream)
+	// The cause is not known to be permanent. A slot that fails only now and then still has its events, so it is
+	// given up only if it fails again in the same way.
+	second, err := readRemnant(ctx, w, stream)
 	if err != nil {
 		return err
 	}
 	if !second.repeats(first) {
-		return c.intermittentFailureError()
+		return intermittentFailureError(w.outbox)
 	}
 
 	return nil
 }
 
 // readRemnant waits for the slot, which a failing forwarder holds during each of its attempts.
-func (c *comparison) readRemnant(ctx context.Context, stream Stream) (r remnant, err error) {
+func readRemnant(ctx context.Context, w *workspace, stream Stream) (r remnant, err error) {
 	wasFree, err := poll(ctx, stallTimeout, slotPollInterval, func() (bool, error) {
-		info, err := slot.Read(ctx, c.conn, c.outbox.Slot)
+		info, err := slot.Read(ctx, w.conn, w.outbox.Slot)
 		if err != nil {
 			return true, err
 		}
-		if err := info.Fault(c.outbox); err != nil || info.Active {
+		if err := info.Fault(w.outbox); err != nil || info.Active {
 			return false, err
 		}
 
 		// A forwarder may have acquired the slot just now.
-		r, err = c.readFreeSlot(ctx, stream, info)
+		r, err = readFreeSlot(ctx, w, stream, info)
 
 		return retryOn(err, pgerrcode.ObjectInUse)
 	})
@@ -104,18 +107,18 @@ func (c *comparison) readRemnant(ctx context.Context, stream Stream) (r remnant,
 		return r, err
 	}
 
-	message := fmt.Sprintf("slot %s is not replaced yet: a leader is still publishing the events that it can deliver", c.outbox.Slot)
+	message := fmt.Sprintf("slot %s is not replaced yet: a leader is still publishing the events that it can deliver", w.outbox.Slot)
 
 	return r, fault.NewTransient(message, "repeat this command once the leader logs that the server cannot read the slot", nil)
 }
 
-func (c *comparison) readFreeSlot(ctx context.Context, stream Stream, info *slot.Info) (r remnant, err error) {
-	isPublished, err := c.readPublished(ctx, stream, info)
+func readFreeSlot(ctx context.Context, w *workspace, stream Stream, info *slot.Info) (r remnant, err error) {
+	isPublished, err := readPublished(ctx, w, stream, info)
 	if err != nil {
 		return r, err
 	}
 
-	err = slot.ReadRemnant(ctx, c.conn, c.outbox, func(position decode.Position) {
+	err = slot.ReadRemnant(ctx, w.conn, w.outbox, func(position decode.Position) {
 		r.last = position
 
 		if !isPublished(position) {
@@ -134,13 +137,13 @@ func (c *comparison) readFreeSlot(ctx context.Context, stream Stream, info *slot
 // readPublished returns a function that reports whether a leader would pass over the event at a position: it is
 // at or before the high-water mark, or has a dead letter. Event IDs would not do, because the receipts of deleted
 // rows expire, and a leader does not write them again.
-func (c *comparison) readPublished(ctx context.Context, stream Stream, info *slot.Info) (func(decode.Position) bool, error) {
-	server, err := catalog.ReadServer(ctx, c.conn)
+func readPublished(ctx context.Context, w *workspace, stream Stream, info *slot.Info) (func(decode.Position) bool, error) {
+	server, err := catalog.ReadServer(ctx, w.conn)
 	if err != nil {
 		return nil, err
 	}
 
-	newest, err := c.newestValidReceipt(ctx, stream)
+	newest, err := newestValidReceipt(ctx, w.ledger.Log, stream)
 	if err != nil {
 		return nil, err
 	}
@@ -151,9 +154,9 @@ func (c *comparison) readPublished(ctx context.Context, stream Stream, info *slo
 		mark = newest.Mark.Position
 	}
 
-	source := server.SystemIdentifier + "/" + c.outbox.Source
+	source := server.SystemIdentifier + "/" + w.outbox.Source
 
-	deadLetters, _, err := deadletter.PositionsFrom(ctx, c.conn, c.outbox, source, info.ConfirmedLSN())
+	deadLetters, _, err := deadletter.PositionsFrom(ctx, w.conn, w.outbox, source, info.ConfirmedLSN())
 	if err != nil {
 		return nil, err
 	}
@@ -162,37 +165,37 @@ func (c *comparison) readPublished(ctx context.Context, stream Stream, info *slo
 }
 
 // newestValidReceipt leaves out the receipts whose messages the stream has lost, unless the stream is nil.
-func (c *comparison) newestValidReceipt(ctx context.Context, stream Stream) (ledger.Receipt, error) {
+func newestValidReceipt(ctx context.Context, log ledger.Log, stream Stream) (ledger.Receipt, error) {
 	if stream != nil {
-		state, err := ledger.CheckContinuity(ctx, c.ledger.Log, stream)
+		continuity, err := ledger.CheckContinuity(ctx, log, stream)
 
-		return state.Valid, err
+		return continuity.Valid, err
 	}
 
-	head, err := c.ledger.Log.Head(ctx)
+	head, err := log.Head(ctx)
 	if err != nil {
 		return ledger.Receipt{}, err
 	}
 
-	return c.ledger.Log.Latest(ctx, head.Number)
+	return log.Latest(ctx, head.Number)
 }
 
-func (c *comparison) unpublishedError(r remnant, by initiator) error {
+func unpublishedError(outbox definition.Outbox, r remnant, by initiator) error {
 	message := fmt.Sprintf("slot %s is not replaced yet: it can still deliver %s, which a leader has to publish first",
-		c.outbox.Slot, english.Plural(r.unpublished, "event", ""))
+		outbox.Slot, english.Plural(r.unpublished, "event", ""))
 
 	// The forwarder's next session publishes them, or that of another forwarder is doing so.
 	if by == automatically {
 		return fault.NewTransient(message, "", nil)
 	}
 
-	hint := c.outbox.Command("start") + " # unless a forwarder is running; its log says when to repeat this command"
+	hint := outbox.Command("start") + " # unless a forwarder is running; its log says when to repeat this command"
 
 	return fault.NewOperator(fault.CodeUndelivered, message, hint, nil)
 }
 
-func (c *comparison) intermittentFailureError() error {
-	message := fmt.Sprintf("slot %s is not replaced: the server has failed to decode it, but not again at the same position", c.outbox.Slot)
+func intermittentFailureError(outbox definition.Outbox) error {
+	message := fmt.Sprintf("slot %s is not replaced: the server has failed to decode it, but not again at the same position", outbox.Slot)
 
 	return fault.NewTransient(message, "see the log of PostgreSQL for the cause, and repeat this command", nil)
 }

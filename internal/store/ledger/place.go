@@ -95,7 +95,7 @@ const (
 )
 
 // fence fails unless the session holds the slot. A leader that was frozen might otherwise place a request
-// at a position that its successor has already passed, and the events would never be published.
+// at a position that its successor has already passed, where its events would not be published.
 //
 // The lock covers a takeover just after the check. The successor updates the same row in [Sessions.Resume]
 // before it reads the owed receipts, so it waits for this transaction and sees the placement.

@@ -104,9 +104,9 @@ func (r *Recorder) AddDuplicate(mark Mark, event Event, sequence uint64) {
 	open.FirstSequence = min(open.FirstSequence, sequence)
 }
 
-// SkipSequences records that the events added from now on have messages after a sequence. The events of
+// PassSequences records that the events added from now on have messages after a sequence. The events of
 // a receipt would otherwise seem older than they are, and aged out too early.
-func (r *Recorder) SkipSequences(last uint64) {
+func (r *Recorder) PassSequences(last uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 

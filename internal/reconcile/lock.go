@@ -1,0 +1,90 @@
+package reconcile
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/progress"
+)
+
+// Two comparisons that find the same gap would each have its rows published. One that is going to record a
+// decision therefore takes an advisory lock before it reads its baseline. Only the audit and wait do not:
+// they take the lock as they commit, and discard their result if it is stale.
+
+const (
+	// tryLockSQL also makes the server notice a killed client soon, and release its lock.
+	tryLockSQL = `
+		SELECT pg_try_advisory_lock(hashtext('outbox-cdc recover'), hashtext($1::text))
+		FROM set_config('client_connection_check_interval', '200ms', false)`
+
+	tryTransactionLockSQL = `SELECT pg_try_advisory_xact_lock(hashtext('outbox-cdc recover'), hashtext($1::text))`
+)
+
+// beginExclusiveComparison is [beginComparison] for a caller that is going to record a decision.
+func beginExclusiveComparison(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (baseline, error) {
+	b, err := beginComparison(ctx, conn, outbox, reporter)
+	if err != nil {
+		return baseline{}, err
+	}
+
+	reporter.Begin("waiting for another recovery", 0)
+
+	if err := LockSlot(ctx, conn, outbox.Slot); err != nil {
+		return baseline{}, err
+	}
+
+	// The lock may have been held by uninstall. A slot that is created after that would retain WAL forever.
+	if outbox.Phase != definition.Proposed {
+		if _, err := definition.Reload(ctx, conn, outbox); err != nil {
+			return baseline{}, err
+		}
+	}
+
+	// Whoever has held the lock may have recorded a decision.
+	return readBaseline(ctx, b.workspace)
+}
+
+// compareExclusively runs work on an additional connection, which leaves the session of conn as it is.
+func compareExclusively(
+	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, log *slog.Logger, work func(baseline) error,
+) error {
+	reporter := progress.Start(log)
+	defer reporter.Stop()
+
+	conn, err := conn.Another(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Release(ctx)
+
+	b, err := beginExclusiveComparison(ctx, conn, outbox, reporter)
+	if err != nil {
+		return err
+	}
+
+	return work(b)
+}
+
+// LockSlot keeps recoveries and repairs away from a slot until conn is closed. It waits up to 30 seconds
+// for one that is running.
+func LockSlot(ctx context.Context, conn *pg.Conn, name string) error {
+	locked, err := poll(ctx, stallTimeout, 100*time.Millisecond, func() (locked bool, err error) {
+		err = conn.QueryRow(ctx, tryLockSQL, name).Scan(&locked)
+
+		return locked, err
+	})
+	if err != nil {
+		return fmt.Errorf("lock slot %s: %w", name, err)
+	}
+
+	if !locked {
+		return fault.NewTransient("another recovery or repair is running for slot "+name, "wait until it has finished", nil)
+	}
+
+	return nil
+}

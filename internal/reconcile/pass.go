@@ -1,0 +1,144 @@
+package reconcile
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+)
+
+// pass is a comparison that runs alongside the leader and without the lock, as those of the audit and of wait do.
+// On an idle outbox it writes nothing, not even WAL.
+type pass struct {
+	// gap has the recent rows that the slot has missed, or all such rows after an interruption.
+	gap finding
+
+	// rows is the number of rows checked.
+	rows int64
+
+	// waited is the time spent waiting for the slot.
+	waited time.Duration
+}
+
+func runPass(ctx context.Context, b baseline, access slotAccess) (p pass, err error) {
+	rows := wholeTable()
+	if !b.isInterrupted() {
+		if rows, err = b.recentRows(ctx); err != nil {
+			return pass{}, err
+		}
+	}
+
+	var isSettled bool
+	if p.rows, isSettled, err = probe(ctx, b, rows); err != nil {
+		return pass{}, err
+	}
+
+	if isSettled {
+		p.gap = b.noGap(rows)
+
+		return p, nil
+	}
+
+	selected, err := b.selectUnsettled(ctx, rows)
+	if err != nil {
+		return pass{}, err
+	}
+
+	// The rows of the reported gap stay in it until they are settled, whatever the slot holds. If there are no
+	// others, the barrier would only write WAL on an idle server.
+	e := selected.withoutSlot()
+
+	if selected.candidates.count(found) > 0 {
+		waitingSince := time.Now()
+		if e, err = selected.waitForSlot(ctx, access); err != nil {
+			return pass{}, err
+		}
+
+		p.waited = time.Since(waitingSince)
+	}
+
+	p.gap, err = e.narrowToGap(ctx, nil)
+
+	return p, err
+}
+
+const (
+	countRowsSQL = `SELECT count(*) FROM {outbox} o WHERE {scope}`
+	anyRowSQL    = `SELECT` + rowsSQL + ` LIMIT 1`
+)
+
+// probe counts the rows of a scope, and reports whether they are known to be settled. Selecting candidates
+// would create a temporary table, and so write WAL on an idle server.
+func probe(ctx context.Context, b baseline, rows scope) (count int64, isSettled bool, err error) {
+	if err := rows.enter(ctx, b.conn); err != nil {
+		return 0, false, err
+	}
+
+	if _, err := join(ctx, b.conn, b.table.SQL(countRowsSQL, "{scope}", rows.condition), rows.args, &count); err != nil {
+		return 0, false, fmt.Errorf("count rows of %s: %w", b.outbox.Table, err)
+	}
+
+	// The result is going to be written anyway.
+	if b.isInterrupted() || b.state.GapEvents > 0 {
+		return count, false, nil
+	}
+
+	statement := b.table.SQL(anyRowSQL, "{scope}", rows.condition, "{excluded}", string(b.ledger.Events.Settled(rows.afterID)))
+
+	unsettled, err := join(ctx, b.conn, statement, rows.args)
+	if err != nil {
+		return 0, false, fmt.Errorf("compare event IDs: %w", err)
+	}
+
+	return count, unsettled == 0, nil
+}
+
+// commit records a decision and the state that it leaves the source in, and reports whether it has opened an
+// incident without IDs. It returns [ledger.ErrConflict] if the result may be stale.
+func (p pass) commit(ctx context.Context, d decision, after ledger.SourceState) (hasUnnamedLoss bool, err error) {
+	b := p.gap.base
+
+	if after == b.state && !p.gap.changesLedger(d) {
+		return false, nil
+	}
+
+	_, err = p.gap.commit(ctx, d, func() error {
+		var locked bool
+		if err := b.conn.QueryRow(ctx, tryTransactionLockSQL, b.outbox.Slot).Scan(&locked); err != nil {
+			return fmt.Errorf("lock slot %s: %w", b.outbox.Slot, err)
+		}
+
+		current, err := outboxtable.ReadFingerprint(ctx, b.conn, b.outbox)
+		if err != nil {
+			return err
+		}
+
+		// A command such as recover is running, and may be deciding about the same rows.
+		if !locked {
+			return ledger.ErrConflict
+		}
+
+		// A change that the leader has yet to notice may explain the gap. Its next session then publishes the
+		// rows, which it would not do once they have been reported.
+		if hasChangedPublication(after, current) || !after.Identifies(current) {
+			return ledger.ErrConflict
+		}
+
+		if b.state.Interruption == ledger.Certain && after.Interruption == ledger.Uninterrupted {
+			if hasUnnamedLoss, err = b.ledger.Incidents.RecordUnnamedLoss(ctx); err != nil {
+				return err
+			}
+		}
+
+		return b.ledger.Source.SaveAudit(ctx, after)
+	})
+
+	return hasUnnamedLoss, err
+}
+
+// hasChangedPublication reports an interruption that is not stored yet.
+func hasChangedPublication(state ledger.SourceState, current outboxtable.Fingerprint) bool {
+	return state.Publication != "" && state.Publication != current.Publication
+}

@@ -1,0 +1,119 @@
+package reconcile
+
+import (
+	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+)
+
+// selection is the second step of a comparison: the rows that might be missing. On a busy outbox, most of them
+// are merely on their way, so nothing can be decided before the slot has been [examined].
+type selection struct {
+	*workspace
+
+	base       baseline
+	scope      scope
+	candidates *candidates
+}
+
+// selectNothing returns a selection without candidates. It runs no statement.
+func (b baseline) selectNothing(rows scope) selection {
+	return selection{workspace: b.workspace, base: b, scope: rows, candidates: newCandidates(b.conn)}
+}
+
+const (
+	// rowsSQL omits a row without an event ID, which the forwarder turns into a dead letter. Unlike EXCEPT,
+	// NOT EXISTS spills to disk if there are more IDs than the planner expects.
+	rowsSQL = `
+		FROM {outbox} o
+		WHERE {scope} AND {row_filter} AND {event_id} <> ''
+		  AND NOT EXISTS (SELECT FROM ({excluded}) event WHERE event.event_id = {event_id} COLLATE "default")`
+
+	selectRowsSQL = `
+		INSERT INTO pg_temp.outbox_candidate
+		SELECT row_number() OVER (ORDER BY {order}), 'found', {event_id}` + rowsSQL
+
+	// selectGapSQL also adds the rows that are outside the scope, or gone.
+	selectGapSQL = `
+		WITH gap AS (
+			SELECT row_number() OVER () AS n, event_id FROM ({gap}) gap
+		), marked AS (
+			UPDATE pg_temp.outbox_candidate c SET kind = 'reported' FROM gap WHERE gap.event_id = c.event_id
+		)
+		INSERT INTO pg_temp.outbox_candidate
+		SELECT n + (SELECT coalesce(max(n), 0) FROM pg_temp.outbox_candidate), 'reported', event_id
+		FROM gap
+		WHERE NOT EXISTS (SELECT FROM pg_temp.outbox_candidate c WHERE c.event_id = gap.event_id)`
+)
+
+// selectRows selects the rows of a scope that are not excluded, oldest first.
+func (b baseline) selectRows(ctx context.Context, rows scope, excluded ledger.IDs) (selection, error) {
+	b.progress.Begin("reading the table", 0)
+
+	if err := rows.enter(ctx, b.conn); err != nil {
+		return selection{}, err
+	}
+
+	s := b.selectNothing(rows)
+
+	statement := b.table.SQL(selectRowsSQL, "{scope}", rows.condition, "{excluded}", string(excluded))
+	if _, err := s.candidates.modify(ctx, statement, rows.args...); err != nil {
+		return selection{}, err
+	}
+
+	// After a change of the event ID column, the IDs of the gap may name other rows, or none.
+	if b.state.GapEvents == 0 || rows.ignoresGap || !b.hasSameRowIdentity() {
+		return s, nil
+	}
+
+	if _, err := s.candidates.modify(ctx, b.table.SQL(selectGapSQL, "{gap}", string(b.ledger.Events.Gap()))); err != nil {
+		return selection{}, err
+	}
+
+	_, err := s.candidates.ruleOut(ctx, excluded, reported)
+
+	return s, err
+}
+
+// selectUnsettled selects the rows of a scope that are not settled.
+func (b baseline) selectUnsettled(ctx context.Context, rows scope) (selection, error) {
+	if b.hasFormerTable() {
+		return b.selectUnsettledInNewTable(ctx)
+	}
+
+	s, err := b.selectRows(ctx, rows, b.ledger.Events.Settled(rows.afterID))
+	if err != nil {
+		return selection{}, err
+	}
+
+	// Most candidates were merely in flight, and have got their receipts while the table was read.
+	return s, s.ruleOutSettledSince(ctx)
+}
+
+// ruleOutSettledSince removes the candidates that have been settled since the baseline.
+func (s selection) ruleOutSettledSince(ctx context.Context) error {
+	// A leader may be publishing the last events of the former table. A receipt for its event 7 says nothing
+	// about row 7 of this one.
+	if s.base.hasFormerTable() {
+		return nil
+	}
+
+	_, err := s.candidates.ruleOut(ctx, s.ledger.Events.Settled(s.base.head.ID), found, reported)
+
+	return err
+}
+
+// ruleOutUnreceipted removes the candidates whose messages follow the newest valid receipt. A leader has
+// published them, but their receipt was not written or was lost in a failover. The stream may be nil.
+func (s selection) ruleOutUnreceipted(ctx context.Context, stream Stream) error {
+	if stream == nil || s.candidates.isEmpty() || s.base.hasFormerTable() {
+		return nil
+	}
+
+	published, err := listUnreceipted(ctx, s.workspace, stream)
+	if err != nil {
+		return err
+	}
+
+	return s.candidates.ruleOutListed(ctx, published)
+}

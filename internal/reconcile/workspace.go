@@ -1,0 +1,97 @@
+package reconcile
+
+import (
+	"context"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/progress"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// Stream is the part of [stream.Reader] that this package uses.
+type Stream interface {
+	Status(ctx context.Context) (sink.StreamStatus, error)
+	ServerID(ctx context.Context, status sink.StreamStatus) (string, error)
+	Message(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
+	FirstFrom(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
+	FirstSince(ctx context.Context, at time.Time) (*stream.MessageInfo, error)
+	Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*stream.MessageInfo) error) error
+}
+
+// stallTimeout is how long a step that should take moments may make no progress.
+var stallTimeout = 30 * time.Second
+
+// workspace is a connection that is prepared for comparing one outbox. Every step of a comparison embeds it.
+// Its fields never change: what a step finds out is in the value that the step returns.
+type workspace struct {
+	outbox   definition.Outbox
+	table    outboxtable.Table
+	conn     *pg.Conn
+	ledger   ledger.Ledger
+	slot     slotReader
+	progress *progress.Reporter
+}
+
+// comparisonSettingsSQL keeps commits from waiting for synchronous standbys. If a failover loses what a comparison
+// has written, the next one finds the rows again.
+const comparisonSettingsSQL = `
+	SET jit = off;
+	SET work_mem = '64MB';
+	SET synchronous_commit = local;
+	SET idle_in_transaction_session_timeout = '10s'`
+
+func newWorkspace(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (*workspace, error) {
+	table, err := outboxtable.Describe(ctx, conn, outbox)
+	if err != nil {
+		return nil, err
+	}
+
+	if err := exec(ctx, conn, "configure session", comparisonSettingsSQL); err != nil {
+		return nil, err
+	}
+
+	receipts := ledger.New(conn, outbox)
+
+	return &workspace{
+		outbox:   outbox,
+		table:    table,
+		conn:     conn,
+		ledger:   receipts,
+		slot:     slotReader{outbox: outbox, conn: conn, log: receipts.Log, progress: reporter},
+		progress: reporter,
+	}, nil
+}
+
+// findRows is the [ledger.RowFinder] of the table.
+func (w *workspace) findRows(ctx context.Context, eventIDs []string) (map[string]bool, error) {
+	return w.table.Existing(ctx, w.conn, eventIDs)
+}
+
+// waitForCurrentWriters reports whether the transactions that are writing to the table now have ended within
+// the timeout. The rows of every commit so far are visible then.
+func (w *workspace) waitForCurrentWriters(ctx context.Context, timeout time.Duration) (bool, error) {
+	writers, err := w.table.Writers(ctx, w.conn)
+	if err != nil {
+		return false, err
+	}
+
+	return w.waitForWriters(ctx, writers, timeout)
+}
+
+// waitForWriters reports whether some transactions have ended within the timeout.
+func (w *workspace) waitForWriters(ctx context.Context, writers outboxtable.Writers, timeout time.Duration) (bool, error) {
+	if len(writers) == 0 {
+		return true, nil
+	}
+
+	return poll(ctx, timeout, slotPollInterval, func() (bool, error) {
+		now, err := w.table.Writers(ctx, w.conn)
+
+		return writers.HaveEnded(now), err
+	})
+}
