@@ -35,6 +35,37 @@ func collect[T any](ctx context.Context, conn *pg.Conn, sql string, args ...any)
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[T])
 }
 
+// copyBatchSize is the number of rows that a copier holds in memory.
+const copyBatchSize = 10_000
+
+// copier fills a temporary table in batches. Its errors are prefixed with the action.
+type copier struct {
+	conn    *pg.Conn
+	action  string
+	table   string
+	columns []string
+	rows    [][]any
+}
+
+func (c *copier) add(ctx context.Context, values ...any) error {
+	c.rows = append(c.rows, values)
+	if len(c.rows) < copyBatchSize {
+		return nil
+	}
+
+	return c.flush(ctx)
+}
+
+func (c *copier) flush(ctx context.Context) error {
+	if _, err := c.conn.CopyFrom(ctx, pgx.Identifier{"pg_temp", c.table}, c.columns, pgx.CopyFromRows(c.rows)); err != nil {
+		return fmt.Errorf("%s: %w", c.action, err)
+	}
+
+	c.rows = c.rows[:0]
+
+	return nil
+}
+
 // noTimeout leaves it to the context or the attempt to stop a poll.
 const noTimeout time.Duration = math.MaxInt64
 

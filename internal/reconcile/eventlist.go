@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"github.com/jackc/pglogrepl"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -19,9 +18,6 @@ type eventList struct {
 	count int64
 }
 
-// copyBatchSize is the number of rows that are held in memory on their way into a temporary table.
-const copyBatchSize = 10_000
-
 const createEventListSQL = `
 	DROP TABLE IF EXISTS pg_temp.%[1]s;
 	CREATE TEMPORARY TABLE %[1]s (n bigint, event_id text, commit_lsn bigint)`
@@ -32,38 +28,30 @@ func listEvents(ctx context.Context, conn *pg.Conn, table string, read func(slot
 		return eventList{}, err
 	}
 
+	events := copier{conn: conn, action: "list events", table: table, columns: []string{"n", "event_id", "commit_lsn"}}
+
 	var (
-		rows     [][]any
 		count    int64
 		writeErr error
 	)
 
-	// A visitor cannot fail, so the events after a failed write are discarded.
-	flush := func() {
-		if writeErr == nil {
-			columns := []string{"n", "event_id", "commit_lsn"}
-			_, writeErr = conn.CopyFrom(ctx, pgx.Identifier{"pg_temp", table}, columns, pgx.CopyFromRows(rows))
-		}
-
-		rows = rows[:0]
-	}
-
 	err := read(func(eventID string, commitLSN pglogrepl.LSN) {
 		count++
-		rows = append(rows, []any{count, ledger.NormalizeID(eventID), int64(commitLSN)})
 
-		if len(rows) == copyBatchSize {
-			flush()
+		// A visitor cannot fail, so the events after a failed write are discarded.
+		if writeErr == nil {
+			writeErr = events.add(ctx, count, ledger.NormalizeID(eventID), int64(commitLSN))
 		}
 	})
 	if err != nil {
 		return eventList{}, err
 	}
 
-	flush()
-
+	if writeErr == nil {
+		writeErr = events.flush(ctx)
+	}
 	if writeErr != nil {
-		return eventList{}, fmt.Errorf("list events: %w", writeErr)
+		return eventList{}, writeErr
 	}
 
 	return eventList{table: table, count: count}, nil

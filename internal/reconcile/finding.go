@@ -94,18 +94,18 @@ func (f finding) record(ctx context.Context, d decision) error {
 	f.progress.Begin("recording event IDs", 0)
 
 	if !d.keepsGap {
-		if _, err := f.ledger.Decisions.SetGap(ctx, f.candidates.ids(d.report...)); err != nil {
+		if err := f.ledger.Decisions.SetGap(ctx, f.candidates.ids(d.report...)); err != nil {
 			return err
 		}
 	}
 
-	if _, err := f.ledger.Incidents.Lose(ctx, f.candidates.ids(deleted)); err != nil {
+	if err := f.ledger.Incidents.Lose(ctx, f.candidates.ids(deleted)); err != nil {
 		return err
 	}
-	if _, err := f.ledger.Decisions.Skip(ctx, f.candidates.ids(d.skip...)); err != nil {
+	if err := f.ledger.Decisions.Skip(ctx, f.candidates.ids(d.skip...)); err != nil {
 		return err
 	}
-	if _, err := f.ledger.Decisions.Accept(ctx, f.candidates.ids(d.accept...)); err != nil {
+	if err := f.ledger.Decisions.Accept(ctx, f.candidates.ids(d.accept...)); err != nil {
 		return err
 	}
 

@@ -2,6 +2,7 @@ package reconcile
 
 import (
 	"context"
+	"time"
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pglogrepl"
@@ -11,6 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
+
+// recentGapTimeout is how long delivery waits for the search for a gap among the recent rows.
+const recentGapTimeout = 5 * time.Second
 
 // RecoverRecent closes the gap that an interruption has left among the recent rows, so that they can be
 // published before newer ones. The leader calls it before it reads the slot. If the search takes more than

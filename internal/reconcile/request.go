@@ -118,9 +118,8 @@ func Discard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selec
 		}
 
 		discarded = int64(len(resolved))
-		_, err = ledger.New(tx, outbox).Decisions.Skip(ctx, ledger.Listed(ids))
 
-		return err
+		return ledger.New(tx, outbox).Decisions.Skip(ctx, ledger.Listed(ids))
 	})
 	if err != nil {
 		return 0, err

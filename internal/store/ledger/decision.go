@@ -14,9 +14,11 @@ import (
 // are to be published go to the [OwedQueue] instead.
 type Decisions struct{ store }
 
-// Skip records that events are not to be published, and returns their number.
-func (d Decisions) Skip(ctx context.Context, ids IDs) (int64, error) {
-	return d.insertChunks(ctx, "record skipped events", ids, insertUnplacedSQL, d.source, Skipped)
+// Skip records that events are not to be published.
+func (d Decisions) Skip(ctx context.Context, ids IDs) error {
+	_, err := d.insertChunks(ctx, "record skipped events", ids, insertUnplacedSQL, d.source, Skipped)
+
+	return err
 }
 
 const acceptSQL = `
@@ -24,8 +26,10 @@ const acceptSQL = `
 	SELECT $1, 'skipped', now(), session_user, event_ids`
 
 // Accept is like [Decisions.Skip], but also records the role and the time.
-func (d Decisions) Accept(ctx context.Context, ids IDs) (int64, error) {
-	return d.insertChunks(ctx, "record accepted events", ids, acceptSQL, d.source)
+func (d Decisions) Accept(ctx context.Context, ids IDs) error {
+	_, err := d.insertChunks(ctx, "record accepted events", ids, acceptSQL, d.source)
+
+	return err
 }
 
 // GapError describes rows that have no receipt and that the slot will not deliver.
@@ -41,11 +45,13 @@ const (
 	extendGapSQL = `INSERT INTO {schema}.outbox_gap (source, event_ids) SELECT $1, event_ids`
 )
 
-// SetGap replaces the reported gap, and returns its new size. DB should be a transaction.
-func (d Decisions) SetGap(ctx context.Context, ids IDs) (int64, error) {
+// SetGap replaces the reported gap. DB should be a transaction.
+func (d Decisions) SetGap(ctx context.Context, ids IDs) error {
 	if err := d.exec(ctx, "clear the gap", clearGapSQL, d.source); err != nil {
-		return 0, err
+		return err
 	}
 
-	return d.insertChunks(ctx, "record the gap", ids, extendGapSQL, d.source)
+	_, err := d.insertChunks(ctx, "record the gap", ids, extendGapSQL, d.source)
+
+	return err
 }

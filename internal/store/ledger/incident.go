@@ -217,9 +217,11 @@ func (l IncidentLog) positions(ctx context.Context, kind State, from decode.Posi
 
 const insertUnplacedSQL = `INSERT INTO {schema}.outbox_receipt (source, state, event_ids) SELECT $1, $2, event_ids`
 
-// Lose records events as lost that never had a position, and returns their number.
-func (l IncidentLog) Lose(ctx context.Context, ids IDs) (int64, error) {
-	return l.insertChunks(ctx, "record lost events", ids, insertUnplacedSQL, l.source, Lost)
+// Lose records events as lost that never had a position.
+func (l IncidentLog) Lose(ctx context.Context, ids IDs) error {
+	_, err := l.insertChunks(ctx, "record lost events", ids, insertUnplacedSQL, l.source, Lost)
+
+	return err
 }
 
 const recordUnnamedLossSQL = `

@@ -103,6 +103,7 @@ func (p Pruning) DeleteObsolete(ctx context.Context, findRows RowFinder, afterID
 	}
 }
 
+// findObsolete returns the IDs of those receipts of which no row is left.
 func (p Pruning) findObsolete(ctx context.Context, findRows RowFinder, receipts []oldReceipt) ([]int64, error) {
 	// Rows are usually deleted oldest first, so one lookup shows that a receipt is still in use.
 	lastIDs := make([]string, len(receipts))
@@ -123,6 +124,8 @@ func (p Pruning) findObsolete(ctx context.Context, findRows RowFinder, receipts 
 		}
 	}
 
+	// The last row of each suspect is gone, but an earlier one may have been kept. Without its receipt, the audit
+	// would take that row for a gap.
 	var obsolete []int64
 
 	for len(suspects) > 0 {

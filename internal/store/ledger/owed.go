@@ -245,6 +245,8 @@ func (q OwedQueue) OwedAfter(ctx context.Context, after decode.Position) ([]Rece
 	return receipts, nil
 }
 
+// events returns the events with their positions. A receipt that a rollback has made owed has a number, and
+// stores the position of each event. A request stores only that of its last one.
 func (row owedRow) events() ([]Event, error) {
 	if row.Number > 0 {
 		return unpackEvents(row.EventIDs, row.Positions)

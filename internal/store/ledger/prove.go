@@ -54,6 +54,7 @@ func (p Page) Claims() []Claim {
 	return claims
 }
 
+// verdict is what a receipt says about one of its events, given whether that is present.
 func (p Page) verdict(r record, isPresent bool) Verdict {
 	isOld := r.StoredAt.Before(p.cutoff)
 
@@ -125,6 +126,7 @@ const stillStoredSQL = `
 	FROM {schema}.outbox_receipt
 	WHERE source = $1 AND ` + amongIDsSQL + ` AND state = 'stored'`
 
+// stillStored returns the IDs of those receipts that are still [Stored].
 func (p Pruning) stillStored(ctx context.Context, receipts []record) (stored []int64, err error) {
 	ids := make([]int64, len(receipts))
 	for i, r := range receipts {

@@ -175,6 +175,7 @@ func (r Reports) RecordFailover(ctx context.Context, f Failover) error {
 	})
 }
 
+// combine adds what another forwarder has found. One that reports an earlier promotion is ignored.
 func (f Failover) combine(later Failover) Failover {
 	if later.To.Timeline != f.To.Timeline {
 		return f

@@ -191,7 +191,9 @@ func (s Search) firstWritten(ctx context.Context, isLateEnough func(xid uint64, 
 // FindAnywhere adds what any receipt says about those of the events that are not known to be settled. It reports
 // whether the search was complete: for events without a row, it omits the middle of a large ledger. Their receipts
 // are the oldest if prune has deleted the rows, and the newest if the application has.
-func (s Search) FindAnywhere(ctx context.Context, found Mentions, eventIDs []string, rows map[string]Insertion) (isComplete bool, err error) {
+func (s Search) FindAnywhere(
+	ctx context.Context, found Mentions, eventIDs []string, rows map[string]Insertion,
+) (isComplete bool, err error) {
 	if len(found.unsettled(eventIDs)) == 0 {
 		return true, nil
 	}
