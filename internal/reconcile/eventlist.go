@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"github.com/jackc/pglogrepl"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -13,68 +12,52 @@ import (
 )
 
 // eventList is a temporary table of events that have been read from the slot or the stream, so that
-// PostgreSQL can join them. The table may not exist while count is zero.
+// PostgreSQL can join them. The zero value is empty, and has no table.
 type eventList struct {
-	conn  *pg.Conn
 	table string
 	count int64
 }
-
-// copyBatchSize is the number of rows that are held in memory on their way into a temporary table.
-const copyBatchSize = 10_000
 
 const createEventListSQL = `
 	DROP TABLE IF EXISTS pg_temp.%[1]s;
 	CREATE TEMPORARY TABLE %[1]s (n bigint, event_id text, commit_lsn bigint)`
 
-// fill replaces the events with those that read visits. After an error there are none.
-func (l *eventList) fill(ctx context.Context, read func(slot.Visitor) error) error {
-	l.count = 0
-
-	if err := exec(ctx, l.conn, "create temporary table", fmt.Sprintf(createEventListSQL, l.table)); err != nil {
-		return err
+// listEvents replaces a temporary table with the events that read visits. After an error the list is empty.
+func listEvents(ctx context.Context, conn *pg.Conn, table string, read func(slot.Visitor) error) (eventList, error) {
+	if err := exec(ctx, conn, "create temporary table", fmt.Sprintf(createEventListSQL, table)); err != nil {
+		return eventList{}, err
 	}
 
+	events := copier{conn: conn, action: "list events", table: table, columns: []string{"n", "event_id", "commit_lsn"}}
+
 	var (
-		rows     [][]any
 		count    int64
 		writeErr error
 	)
 
-	// A visitor cannot fail, so the events after a failed write are discarded.
-	flush := func() {
-		if writeErr == nil {
-			columns := []string{"n", "event_id", "commit_lsn"}
-			_, writeErr = l.conn.CopyFrom(ctx, pgx.Identifier{"pg_temp", l.table}, columns, pgx.CopyFromRows(rows))
-		}
-
-		rows = rows[:0]
-	}
-
 	err := read(func(eventID string, commitLSN pglogrepl.LSN) {
 		count++
-		rows = append(rows, []any{count, ledger.NormalizeID(eventID), int64(commitLSN)})
 
-		if len(rows) == copyBatchSize {
-			flush()
+		// A visitor cannot fail, so the events after a failed write are discarded.
+		if writeErr == nil {
+			writeErr = events.add(ctx, count, ledger.NormalizeID(eventID), int64(commitLSN))
 		}
 	})
 	if err != nil {
-		return err
+		return eventList{}, err
 	}
 
-	flush()
-
+	if writeErr == nil {
+		writeErr = events.flush(ctx)
+	}
 	if writeErr != nil {
-		return fmt.Errorf("list events: %w", writeErr)
+		return eventList{}, writeErr
 	}
 
-	l.count = count
-
-	return nil
+	return eventList{table: table, count: count}, nil
 }
 
-func (l *eventList) ids() ledger.IDs {
+func (l eventList) ids() ledger.IDs {
 	if l.count == 0 {
 		return ledger.None
 	}
