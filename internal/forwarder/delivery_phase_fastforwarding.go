@@ -56,7 +56,7 @@ func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error
 	}
 
 	p.retry.reset()
-	p.observer.enterStreamingAfterSkip(p.stream.Mode(p.end.expectedSequence()), alreadyStored)
+	p.observer.state.enterStreamingAfterSkip(p.stream.Mode(p.end.expectedSequence()), alreadyStored)
 
 	return reachedMark, nil
 }

@@ -63,10 +63,10 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 		messages[i] = e.message
 	}
 
-	p.observer.beginPublish(len(batch))
+	p.observer.counter.beginPublish(len(batch))
 	ack, err := p.stream.Publish(ctx, messages, p.end.expectedSequence())
 	retries := markSent(batch[:ack.Sent])
-	p.observer.endPublish(retries)
+	p.observer.counter.endPublish(retries)
 
 	// In a shared stream, no expected sequence guards against a rollback. A low sequence may also
 	// result from skipped duplicates, so only the stream itself can tell the two apart.
@@ -111,7 +111,7 @@ func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack
 		}
 	}
 
-	p.observer.countRestored(restored)
+	p.observer.counter.countRestored(restored)
 	p.observer.acknowledged(ctx, stored, ack)
 }
 
@@ -133,7 +133,7 @@ func (p *publisher) settle(n, acknowledged int) {
 		}
 	}
 
-	p.observer.countDuplicates(n - acknowledged - omitted)
+	p.observer.counter.countDuplicates(n - acknowledged - omitted)
 	p.observer.republishing.settled(p.log, p.window.entries[:n])
 
 	p.window.settle(n)

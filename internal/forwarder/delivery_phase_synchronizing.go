@@ -247,9 +247,9 @@ func (p *publisher) logOrphans() {
 		"last_event_id", p.orphans.last.ID,
 		"last_position", p.orphans.last.Position.String(),
 		"effect", "consumers receive events whose transactions no longer exist, and a sequence may issue their IDs again",
-		"hint", p.observer.command("status"))
+		"hint", p.observer.hints.command("status"))
 
-	p.observer.countOrphaned(p.orphans.count)
+	p.observer.failover.countOrphaned(p.orphans.count)
 	p.orphans = orphanedEvents{}
 }
 

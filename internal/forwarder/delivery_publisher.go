@@ -160,7 +160,7 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 
 	if caughtUp := p.window.confirmableLSN() >= p.origin.WALEndLSN; caughtUp {
 		p.logSkipped()
-		p.observer.completeFailover()
+		p.observer.failover.complete()
 	}
 
 	select {
@@ -301,7 +301,7 @@ func (p *publisher) backOff(ctx context.Context, failure error, startedAt time.T
 
 	// A few resynchronizations are not worth a change of state.
 	if !errors.Is(failure, sink.ErrResync) || delay > time.Second {
-		p.observer.enterFailure(classify(failure))
+		p.observer.state.enterFailure(classify(failure))
 	}
 
 	sleepOrWake(ctx, delay, p.stream.Changed())
@@ -312,11 +312,11 @@ func (p *publisher) backOff(ctx context.Context, failure error, startedAt time.T
 // reportHealthy records that events are being delivered, or that none are waiting.
 func (p *publisher) reportHealthy() {
 	p.retry.reset()
-	p.observer.enterStreaming(p.stream.Mode(p.end.expectedSequence()), 0)
+	p.observer.state.enterStreaming(p.stream.Mode(p.end.expectedSequence()), 0)
 }
 
 // reportProgress allows the slot to pass the settled events once their receipts are stored.
 func (p *publisher) reportProgress() {
 	p.receipts.Release(p.window.confirmableLSN())
-	p.observer.setOldest(p.window.oldestCommitTime())
+	p.observer.board.setOldest(p.window.oldestCommitTime())
 }

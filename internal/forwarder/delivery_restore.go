@@ -73,7 +73,8 @@ type restorer struct {
 	encoder     *sink.Encoder
 	queue       *queue
 	origin      origin
-	status      *statusTracker
+	counter     *counter
+	hints       *hinter
 	log         *slog.Logger
 
 	// stored is the high-water mark at the start of the session.
@@ -420,13 +421,13 @@ func (r *restorer) recordLost(ctx context.Context, events []owedEvent, rows []*d
 		return err
 	}
 
-	r.status.countLost(len(lost))
+	r.counter.countLost(len(lost))
 	r.log.Error("events lost",
 		"code", fault.CodeIncident,
 		"events", len(lost),
 		"event_ids", lostIDs[:min(len(lostIDs), maxLoggedIDs)],
 		"reason", "the stream does not have their messages, and their rows have been deleted",
-		"hint", r.status.command("status"))
+		"hint", r.hints.command("status"))
 
 	return nil
 }

@@ -18,12 +18,12 @@ const sqlTimeout = 5 * time.Second
 
 // newDependencies returns the dependencies that use real servers. They connect on demand, and refer
 // to cfg, so that they follow its definition.
-func newDependencies(cfg *Config, status *statusTracker, log *slog.Logger) dependencies {
+func newDependencies(cfg *Config, report reporting, log *slog.Logger) dependencies {
 	db := cfg.DB
 	auditor := reconcile.Auditor{Recovers: cfg.ReplaceSlot != nil}
 
 	return dependencies{
-		connector:   &serverConnector{db: db, cfg: cfg, status: status, log: log},
+		connector:   &serverConnector{db: db, cfg: cfg, report: report, log: log},
 		setup:       &sqlSetupChecker{db: db, outbox: &cfg.Outbox},
 		table:       &sqlOutboxTable{db: db, outbox: &cfg.Outbox, auditor: auditor, log: log},
 		deadLetters: &sqlDeadLetterStore{db: db, outbox: &cfg.Outbox},
@@ -36,7 +36,7 @@ func newDependencies(cfg *Config, status *statusTracker, log *slog.Logger) depen
 type serverConnector struct {
 	db     *pg.Pool
 	cfg    *Config
-	status *statusTracker
+	report reporting
 	log    *slog.Logger
 }
 
@@ -46,14 +46,14 @@ func (c *serverConnector) openStream(ctx context.Context) (streamConn, error) {
 		Stream:      c.cfg.Stream,
 		Subject:     c.cfg.Subject,
 		AckTimeout:  c.cfg.AckTimeout,
-		OnReconnect: c.status.countNATSReconnect,
+		OnReconnect: c.report.counter.countNATSReconnect,
 		OnNoBatches: c.warnNoBatches,
 	})
 	if err != nil {
 		return nil, err
 	}
 
-	c.status.hasUsedNATS.Store(true)
+	c.report.state.hasUsedNATS.Store(true)
 
 	reader := stream.NewReader(publisher.Client(), c.cfg.Stream)
 
@@ -70,7 +70,7 @@ func (c *serverConnector) warnNoBatches(status sink.StreamStatus) {
 func (c *serverConnector) openReplication(ctx context.Context) (replicationConn, error) {
 	// After a failover, pooled connections may still lead to the former primary.
 	c.db.Reset()
-	c.status.announce()
+	c.report.board.announce()
 
 	conn, err := replication.Connect(ctx, replication.Config(c.db.Target), ApplicationName(c.cfg.Slot))
 	if err != nil {

@@ -24,7 +24,10 @@ const (
 type auditor struct {
 	table    outboxTable
 	receipts *ledger.Recorder
-	status   *statusTracker
+	board    *statusBoard
+	counter  *counter
+	tasks    *taskErrors
+	hints    *hinter
 	log      *slog.Logger
 
 	// caughtUp reports whether the session's initial backlog has been delivered.
@@ -39,7 +42,7 @@ func (a *auditor) recoverRecent(ctx context.Context) {
 
 	recovered, err := a.table.recoverRecent(ctx)
 	if err != nil && ctx.Err() == nil {
-		a.log.Warn("audit failed", a.status.failureAttrs(err, "the rows of a gap may follow newer events")...)
+		a.log.Warn("audit failed", a.hints.failureAttrs(err, "the rows of a gap may follow newer events")...)
 	}
 
 	a.logRecovered(recovered, "they are published before newer events")
@@ -74,12 +77,12 @@ func (a *auditor) run(ctx context.Context) {
 		case err == nil:
 			failures = 0
 		default:
-			a.log.Warn("audit failed", a.status.failureAttrs(err, "a gap may remain undetected or open")...)
+			a.log.Warn("audit failed", a.hints.failureAttrs(err, "a gap may remain undetected or open")...)
 
 			// One transient failure is no cause for concern.
 			if failures > 0 || !fault.IsTransient(err) {
-				a.status.setAuditError(err)
-				a.status.announce()
+				a.tasks.setAuditError(err)
+				a.board.announce()
 			}
 
 			delay = min(time.Duration(failures+1)*auditRetryDelay, maxAuditRetryDelay)
@@ -112,27 +115,27 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 		return 0, err
 	}
 
-	a.status.setAuditError(nil)
-	a.status.announce()
+	a.tasks.setAuditError(nil)
+	a.board.announce()
 
 	a.log.Debug("audit", "rows", result.Rows, "full", result.Full, "duration_seconds", result.Duration.Seconds())
 
 	a.logRecovered(result.Recovered, "they are published now, possibly after newer events")
 
 	if result.Lost > 0 {
-		a.status.countLost(int(result.Lost))
+		a.counter.countLost(int(result.Lost))
 		a.log.Error("events lost", "code", fault.CodeIncident, "events", result.Lost,
-			"reason", "the rows of a gap have been deleted", "hint", a.status.command("status"))
+			"reason", "the rows of a gap have been deleted", "hint", a.hints.command("status"))
 	}
 
 	if result.HasUnnamedLoss {
-		reconcile.LogUnnamedLoss(a.log, a.status.command("status"))
+		reconcile.LogUnnamedLoss(a.log, a.hints.command("status"))
 	}
 
 	// The drill recognizes a gap by the code.
 	if result.GapEvents > 0 {
 		a.log.Error("gap found", "code", fault.CodeGap, "events", result.GapEvents,
-			"reason", "these rows have no receipt, and the slot will not deliver them", "hint", a.status.command("recover"))
+			"reason", "these rows have no receipt, and the slot will not deliver them", "hint", a.hints.command("recover"))
 	}
 
 	return result.NextDelay, nil

@@ -25,7 +25,7 @@ func (f *Forwarder) define(outbox definition.Outbox) error {
 
 	f.cfg.Outbox = outbox
 	f.template = template
-	f.status.setOutbox(outbox)
+	f.report.hints.setOutbox(outbox)
 
 	return nil
 }

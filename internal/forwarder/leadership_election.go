@@ -42,8 +42,8 @@ func (f *Forwarder) runSession(ctx context.Context) error {
 	}
 	defer stream.Close()
 
-	if f.status.hasBeenReady() {
-		f.status.countNATSReconnect()
+	if f.report.state.hasBeenReady() {
+		f.report.counter.countNATSReconnect()
 	}
 
 	conn, err := f.connector.openReplication(ctx)
@@ -52,8 +52,8 @@ func (f *Forwarder) runSession(ctx context.Context) error {
 	}
 	defer conn.Close()
 
-	if f.status.hasBeenReady() {
-		f.status.countPostgresReconnect()
+	if f.report.state.hasBeenReady() {
+		f.report.counter.countPostgresReconnect()
 	}
 
 	if err := f.detectFailover(ctx, conn); err != nil {
@@ -131,7 +131,7 @@ func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream st
 			streamCheckedAt = time.Now()
 		}
 
-		f.status.enterStandby(slot, f.name)
+		f.report.state.enterStandby(slot, f.name)
 
 		if !sleepOrWake(ctx, slotPollInterval, stream.Changed()) {
 			return ctx.Err()
@@ -158,7 +158,7 @@ func (f *Forwarder) acquireSlot(ctx context.Context, conn replicationConn) (slot
 		return nil, slot.ClassifyStartError(f.cfg.Outbox, err)
 	}
 
-	f.status.setWalsenderPID(acquired.Server().WalsenderPID)
+	f.report.board.setWalsenderPID(acquired.Server().WalsenderPID)
 
 	return acquired, nil
 }
@@ -177,7 +177,7 @@ func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream streamConn
 	err = session.run(ctx)
 
 	if session.reader.silence.exceeds(suspiciousSilence) {
-		f.status.beginInterruption(session.reader.silence.lastActiveAt)
+		f.report.state.beginOutage(session.reader.silence.lastActiveAt)
 	}
 
 	return err
@@ -185,7 +185,7 @@ func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream streamConn
 
 func (f *Forwarder) recordConfirmed(lsn pglogrepl.LSN) {
 	f.confirmedAt = time.Now()
-	f.status.setConfirmedLSN(lsn)
+	f.report.state.setConfirmedLSN(lsn)
 }
 
 // confirmIdleWAL briefly acquires the slot and confirms the WAL up to the first event. Otherwise a
@@ -212,7 +212,7 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		return
 	case state.Active:
 		// Another process is the leader, and reports the backlog.
-		f.status.setOldest(time.Time{})
+		f.report.board.setOldest(time.Time{})
 		return
 	case state.InRecovery:
 		return
@@ -247,7 +247,7 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		return
 	}
 	if first != nil {
-		f.status.setOldest(first.event.CommitTime)
+		f.report.board.setOldest(first.event.CommitTime)
 	}
 
 	f.confirmations.report(origin, feedback.confirmableLSN())

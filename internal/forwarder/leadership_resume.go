@@ -64,9 +64,14 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 			walsenderPID: s.origin.WalsenderPID,
 		},
 		observer: &publishObserver{
-			statusTracker: s.status,
-			tracer:        s.cfg.tracer(),
-			streamName:    s.cfg.Stream,
+			board:      s.report.board,
+			state:      s.report.state,
+			counter:    s.report.counter,
+			failover:   s.report.failover,
+			hints:      s.report.hints,
+			log:        s.log,
+			tracer:     s.cfg.tracer(),
+			streamName: s.cfg.Stream,
 		},
 		log: s.log,
 	}, nil

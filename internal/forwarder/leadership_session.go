@@ -36,7 +36,7 @@ const lastReportTimeout = time.Second
 type session struct {
 	dependencies
 	cfg           *Config
-	status        *statusTracker
+	report        reporting
 	confirmations confirmations
 	inspections   inspections
 	log           *slog.Logger
@@ -92,7 +92,7 @@ func (f *Forwarder) newSession(ctx context.Context, slot slotStream, stream stre
 	return &session{
 		dependencies:  f.dependencies,
 		cfg:           &f.cfg,
-		status:        f.status,
+		report:        f.report,
 		log:           f.log,
 		origin:        origin,
 		stream:        stream,
@@ -173,7 +173,7 @@ func (s *session) startReceiptWriter(drainCtx context.Context, recorder *ledger.
 		recorder: recorder,
 		ledger:   s.ledger,
 		feedback: s.feedback,
-		status:   s.status,
+		tasks:    s.report.tasks,
 		onHead:   restorer.noteRequest,
 	}
 
@@ -195,7 +195,8 @@ func (s *session) newRestorer(receipts *ledger.Recorder) *restorer {
 		encoder:     s.reader.encoder,
 		queue:       s.queue,
 		origin:      s.origin,
-		status:      s.status,
+		counter:     s.report.counter,
+		hints:       s.report.hints,
 		log:         s.log,
 		rowsPerRead: initialRowsPerRead,
 	}
@@ -208,7 +209,10 @@ func (s *session) startReader(ctx context.Context, restorer *restorer) {
 		table:    s.table,
 		receipts: restorer.receipts,
 		caughtUp: func() bool { return s.feedback.confirmableLSN() >= s.origin.WALEndLSN },
-		status:   s.status,
+		board:    s.report.board,
+		counter:  s.report.counter,
+		tasks:    s.report.tasks,
+		hints:    s.report.hints,
 		log:      s.log,
 	}
 
@@ -297,9 +301,9 @@ func (s *session) runStage(stage func() error) {
 	}
 }
 
-// fail stops the session. The interruption begins now, although the stages may take seconds to end.
+// fail stops the session. The outage begins now, although the stages may take seconds to end.
 func (s *session) fail(err error) {
-	s.status.beginInterruption(time.Now())
+	s.report.state.beginOutage(time.Now())
 	s.stop(err)
 }
 
@@ -311,7 +315,7 @@ func (f *Forwarder) startStateReporter(ctx context.Context) (stop func()) {
 		host:          f.name,
 		slot:          f.cfg.Slot,
 		prunes:        f.cfg.Retention > 0,
-		status:        f.status,
+		board:         f.report.board,
 		confirmations: f.confirmations,
 		log:           f.log,
 	}

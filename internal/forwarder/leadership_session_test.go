@@ -243,13 +243,13 @@ func TestFailoverIsLoggedWithItsConsequences(t *testing.T) {
 	const change = `old_primary=db1:5432 new_primary=db2:5432 old_timeline=1 timeline=2 switch_lsn=0/1\w+ slot_outcome=survived`
 
 	for _, pattern := range []string{
-		`level=INFO msg=retrying .*effect="[^"]*" (interruption=\S+ )?state=retrying`,
-		`level=WARN msg=retrying .*interruption=1\d\S*s hint=`,
+		`level=INFO msg=retrying .*effect="[^"]*" (outage=\S+ )?state=retrying`,
+		`level=WARN msg=retrying .*outage=1\d\S*s hint=`,
 		`msg="failover detected" .*` + change,
 		`lost in a failover" .*events=2 first_event_id="orphaned 1" .*last_event_id="orphaned 2"`,
-		`msg=streaming .*primary=db2:5432 interruption=3\d\S*s`,
+		`msg=streaming .*primary=db2:5432 outage=3\d\S*s`,
 		`msg="skipped events[^"]*" .*events=3\n`,
-		`msg="failover complete" .*` + change + ` events_skipped=3 events_recovered=0 events_orphaned=2 interruption=3\d\S*s`,
+		`msg="failover complete" .*` + change + ` events_already_stored=3 events_recovered=0 events_orphaned=2 outage=3\d\S*s`,
 	} {
 		if n := len(regexp.MustCompile(pattern).FindAllString(log, -1)); n != 1 {
 			t.Errorf("%d lines match %s, want 1", n, pattern)

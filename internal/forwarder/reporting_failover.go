@@ -3,6 +3,7 @@ package forwarder
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"slices"
 	"time"
 
@@ -13,6 +14,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
+// slotOutcome tells what a failover has done to the slot. One that is beyond the switch point has been
+// advanced or created on the new primary, so it no longer shows whether it had survived.
 func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) ledger.SlotOutcome {
 	switch {
 	case health != slot.Usable:
@@ -25,6 +28,24 @@ func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) ledg
 	}
 }
 
+// failover is a promotion that this process has noticed, and what it has meant for events so far.
+type failover struct {
+	from, to ledger.Primary
+
+	// switchLSN is where the new primary's history leaves the old primary's timeline.
+	switchLSN pglogrepl.LSN
+	slot      ledger.SlotOutcome
+
+	// alreadyStored counts the events that the slot resent, recovered those that recover queued, and
+	// orphaned those in the stream whose transactions are missing from the new primary.
+	alreadyStored int
+	recovered     int
+	orphaned      int
+
+	// outage is the time until this process was streaming again.
+	outage time.Duration
+}
+
 func (f *failover) effect() string {
 	switch f.slot {
 	case ledger.SlotSurvived:
@@ -34,24 +55,6 @@ func (f *failover) effect() string {
 	default:
 		return "the slot has been advanced or recreated since the promotion; the leader's audit finds any gap"
 	}
-}
-
-// failover is a promotion that this process has noticed, and what it has meant for events so far.
-type failover struct {
-	from, to ledger.Primary
-
-	// switchLSN is where the new primary's history leaves the old primary's timeline.
-	switchLSN pglogrepl.LSN
-	slot      ledger.SlotOutcome
-
-	// skipped counts the events that the slot resent, recovered those that recover queued, and
-	// orphaned those in the stream whose transactions are missing from the new primary.
-	skipped   int
-	recovered int
-	orphaned  int
-
-	// interruption is the time until this process was streaming again.
-	interruption time.Duration
 }
 
 func (f *failover) logAttrs() []any {
@@ -101,7 +104,7 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 	}
 
 	f.primary = ledger.Primary{Address: server.Address, SystemID: server.SystemID, Timeline: server.Timeline}
-	f.status.setPrimary(f.primary)
+	f.report.board.setPrimary(f.primary)
 
 	index := slices.IndexFunc(timelines.Switches, func(s decode.TimelineSwitch) bool {
 		return s.Timeline == previous.Timeline
@@ -112,6 +115,7 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 
 	health, err := f.setup.readSlotHealth(ctx)
 	if err != nil {
+		// The next attempt has to detect the failover again.
 		f.primary = previous
 
 		return err
@@ -119,7 +123,7 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 
 	switchLSN := timelines.Switches[index].EndLSN
 
-	f.status.beginFailover(&failover{
+	f.report.failover.begin(&failover{
 		from:      previous,
 		to:        f.primary,
 		switchLSN: switchLSN,
@@ -129,32 +133,58 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 	return nil
 }
 
-// beginFailover logs a failover, and starts to count its consequences.
-func (t *statusTracker) beginFailover(f *failover) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+// failoverSummary collects the consequences of a failover, from its detection until the backlog has
+// been delivered. At other times, it ignores what it is told.
+type failoverSummary struct {
+	board *statusBoard
+	log   *slog.Logger
 
-	t.failover = f
-	t.status.Failover = f.record()
-	t.announce()
-
-	t.log.Warn("failover detected", append(f.logAttrs(), "effect", f.effect())...)
+	// pending is nil unless this process has yet to log a summary. The board's lock guards it.
+	pending *failover
 }
 
-// updateFailover modifies the failover under the lock, if one is in progress.
-func (t *statusTracker) updateFailover(modify func(*failover)) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+// begin logs a failover, and starts to count its consequences.
+func (s *failoverSummary) begin(f *failover) {
+	s.board.mu.Lock()
+	defer s.board.mu.Unlock()
 
-	if t.failover != nil {
-		modify(t.failover)
-		t.status.Failover = t.failover.record()
+	s.pending = f
+	s.board.status.Failover = f.record()
+	s.board.announce()
+
+	s.log.Warn("failover detected", append(f.logAttrs(), "effect", f.effect())...)
+}
+
+// update modifies the failover under the lock, if one is in progress.
+func (s *failoverSummary) update(modify func(*failover)) {
+	s.board.mu.Lock()
+	defer s.board.mu.Unlock()
+
+	if s.pending != nil {
+		modify(s.pending)
+		s.board.status.Failover = s.pending.record()
 	}
 }
 
+// endOutage is called on entering Streaming or Standby. The caller must hold the board's lock.
+func (s *failoverSummary) endOutage(state State, outage time.Duration) {
+	if state == Standby {
+		// The leader logs the summary.
+		s.pending = nil
+	}
+
+	if s.pending != nil {
+		s.pending.outage += outage
+	}
+}
+
+func (s *failoverSummary) countAlreadyStored(events int) {
+	s.update(func(f *failover) { f.alreadyStored += events })
+}
+
 // countRecovered counts the acknowledged events that recover has queued.
-func (t *statusTracker) countRecovered(stored []*entry) {
-	t.updateFailover(func(f *failover) {
+func (s *failoverSummary) countRecovered(stored []*entry) {
+	s.update(func(f *failover) {
 		for _, e := range stored {
 			if e.event.Republished == string(ledger.ReasonRecover) {
 				f.recovered++
@@ -165,27 +195,27 @@ func (t *statusTracker) countRecovered(stored []*entry) {
 
 // countOrphaned records the result of reading back the stream. A later session may find the same
 // events again, so results are not added up.
-func (t *statusTracker) countOrphaned(events int) {
-	t.updateFailover(func(f *failover) { f.orphaned = max(f.orphaned, events) })
+func (s *failoverSummary) countOrphaned(events int) {
+	s.update(func(f *failover) { f.orphaned = max(f.orphaned, events) })
 }
 
-// completeFailover logs the summary of a failover in progress. The leader calls it when it has
+// complete logs the summary of a failover in progress. The leader calls it when it has
 // delivered the backlog.
-func (t *statusTracker) completeFailover() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+func (s *failoverSummary) complete() {
+	s.board.mu.Lock()
+	defer s.board.mu.Unlock()
 
-	f := t.failover
-	if f == nil || t.status.State != Streaming {
+	f := s.pending
+	if f == nil || s.board.status.State != Streaming {
 		return
 	}
 
-	t.failover = nil
-	t.announce()
+	s.pending = nil
+	s.board.announce()
 
-	t.log.Info("failover complete", append(f.logAttrs(),
-		"events_skipped", f.skipped,
+	s.log.Info("failover complete", append(f.logAttrs(),
+		"events_already_stored", f.alreadyStored,
 		"events_recovered", f.recovered,
 		"events_orphaned", f.orphaned,
-		"interruption", formatDuration(f.interruption))...)
+		"outage", formatDuration(f.outage))...)
 }

@@ -2,7 +2,6 @@ package forwarder
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -15,115 +14,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-const (
-	receiptInterval = time.Second
-	receiptTimeout  = 10 * time.Second
-
-	// While it has nothing to write, the leader reads the end of the ledger at the first interval if the WAL has
-	// grown, and otherwise at the second: a commit that waits for a standby server becomes visible later.
-	headInterval     = 2 * time.Second
-	idleHeadInterval = 5 * time.Second
-
-	// reportRetryInterval is how often a failed state report is retried.
-	reportRetryInterval = 2 * time.Second
-)
-
-// receiptWriter stores the receipts that the publisher records, so that publishing does not wait
-// for PostgreSQL.
-type receiptWriter struct {
-	recorder *ledger.Recorder
-	ledger   receiptLog
-	feedback *feedback
-	status   *statusTracker
-
-	// onHead is called with the end of the ledger after each flush.
-	onHead func(ledger.Head)
-
-	// headReadAt is when the end of the ledger was last read, and headLSN how far the slot had got by then.
-	headReadAt time.Time
-	headLSN    pglogrepl.LSN
-
-	// login is needed here because the replication connection outlives a change of password.
-	login loginWatch
-}
-
-// run flushes the recorder periodically, and a last time once done is closed. A failed write is
-// retried: in the meantime events are still published, but the slot does not advance.
-func (w *receiptWriter) run(ctx context.Context, done <-chan struct{}) error {
-	defer w.status.setReceiptError(nil)
-
-	ticker := time.NewTicker(receiptInterval)
-	defer ticker.Stop()
-
-	for {
-		select {
-		case <-ticker.C:
-		case <-w.recorder.Due():
-		case <-done:
-			_, err := w.flush(ctx)
-			return err
-		}
-
-		written, err := w.flush(ctx)
-		if written > 0 {
-			w.feedback.requestSend()
-		}
-
-		if err == nil && written == 0 && !w.isHeadDue() {
-			continue
-		}
-
-		if err == nil {
-			err = w.readHead(ctx)
-		}
-		if errors.Is(err, ledger.ErrConflict) {
-			return err
-		}
-
-		w.status.setReceiptError(err)
-
-		if err := w.login.observe(err); err != nil {
-			return err
-		}
-	}
-}
-
-func (w *receiptWriter) flush(ctx context.Context) (written int, err error) {
-	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
-	defer cancel()
-
-	return w.recorder.Flush(ctx, w.ledger)
-}
-
-func (w *receiptWriter) isHeadDue() bool {
-	// The ticks are not exact.
-	elapsed := time.Since(w.headReadAt).Round(receiptInterval)
-	hasWALGrown := w.feedback.confirmableLSN() != w.headLSN
-
-	return elapsed >= idleHeadInterval || (hasWALGrown && elapsed >= headInterval)
-}
-
-// readHead notices requests. It also detects a former leader's last receipt, which may be committed after this
-// session has compared the others with the stream.
-func (w *receiptWriter) readHead(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
-	defer cancel()
-
-	readAt := time.Now()
-	lsn := w.feedback.confirmableLSN()
-
-	head, err := w.ledger.Head(ctx)
-	if err != nil {
-		return err
-	}
-
-	w.headReadAt = readAt
-	w.headLSN = lsn
-
-	w.onHead(head)
-
-	return w.recorder.Verify(head)
-}
+// reportRetryInterval is how often a failed state report is retried.
+const reportRetryInterval = 2 * time.Second
 
 // confirmation is how far one hold on the slot has advanced it.
 type confirmation struct {
@@ -150,7 +42,7 @@ type stateReporter struct {
 	host          string
 	slot          string
 	prunes        bool
-	status        *statusTracker
+	board         *statusBoard
 	log           *slog.Logger
 
 	// These are the last values that were stored.
@@ -162,7 +54,7 @@ type stateReporter struct {
 func (r *stateReporter) run(ctx context.Context, done <-chan struct{}) {
 	for {
 		select {
-		case <-r.status.unreported:
+		case <-r.board.unreported:
 		case <-time.After(reportRetryInterval):
 		case c := <-r.confirmations:
 			r.recordConfirmed(ctx, c)
@@ -193,7 +85,7 @@ func (r *stateReporter) report(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
 	defer cancel()
 
-	status := r.status.snapshot()
+	status := r.board.snapshot()
 
 	// The session already reports problems with PostgreSQL.
 	if err := r.reportFailover(ctx, status.Failover); err != nil {
@@ -218,7 +110,7 @@ func (r *stateReporter) reportFailover(ctx context.Context, failover ledger.Fail
 	}
 
 	r.failover = failover
-	notify(r.status.changed)
+	notify(r.board.changed)
 
 	return nil
 }

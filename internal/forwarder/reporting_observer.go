@@ -19,7 +19,12 @@ import (
 // publishObserver turns the publisher's progress into status, log lines and spans. The publisher
 // only writes to it.
 type publishObserver struct {
-	*statusTracker
+	board    *statusBoard
+	state    *stateMachine
+	counter  *counter
+	failover *failoverSummary
+	hints    *hinter
+	log      *slog.Logger
 
 	// tracer is nil if tracing is disabled.
 	tracer     trace.Tracer
@@ -31,13 +36,13 @@ type publishObserver struct {
 // acknowledged counts, logs and traces events that the stream has acknowledged.
 func (o *publishObserver) acknowledged(ctx context.Context, stored []*entry, ack sink.Ack) {
 	if ack.Duplicate {
-		o.countDuplicates(1)
+		o.counter.countDuplicates(1)
 		return
 	}
 
 	ackedAt := time.Now()
-	o.countPublished(stored, ackedAt)
-	o.countRecovered(stored)
+	o.counter.countPublished(stored, ackedAt)
+	o.failover.countRecovered(stored)
 
 	if o.log.Enabled(ctx, slog.LevelDebug) {
 		firstSequence := ack.Sequence - uint64(len(stored)-1)
@@ -51,6 +56,12 @@ func (o *publishObserver) acknowledged(ctx context.Context, stored []*entry, ack
 			o.addSpan(ctx, e, ackedAt)
 		}
 	}
+}
+
+// countAlreadyStored counts events that the publisher has fast-forwarded past.
+func (o *publishObserver) countAlreadyStored(events int) {
+	o.counter.countAlreadyStored(events)
+	o.failover.countAlreadyStored(events)
 }
 
 func (o *publishObserver) logPublished(e *entry, sequence uint64) {
@@ -84,11 +95,11 @@ func (o *publishObserver) addSpan(ctx context.Context, e *entry, ackedAt time.Ti
 }
 
 func (o *publishObserver) deadLetterStored(e *entry) {
-	o.countDeadLetter(e.poison.Code)
+	o.counter.countDeadLetter(e.poison.Code)
 
-	hint := o.command("dead-letter show " + definition.QuoteShell(e.id))
+	hint := o.hints.command("dead-letter show " + definition.QuoteShell(e.id))
 	if e.displayID() != e.id {
-		hint = o.command("dead-letter list")
+		hint = o.hints.command("dead-letter list")
 	}
 
 	o.log.Warn("dead letter: the event was not published",

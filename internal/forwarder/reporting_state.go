@@ -2,14 +2,11 @@ package forwarder
 
 import (
 	"fmt"
-	"log/slog"
-	"strings"
+	"sync/atomic"
 	"time"
-	"unicode"
 
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -99,41 +96,56 @@ func (c Change) continues(earlier Change) bool {
 	return c.State == earlier.State && c.Reason == earlier.Reason
 }
 
-const (
-	// briefFailure is how long a transient failure is no cause for concern. A failure that lasts
-	// longer is logged again, at intervals that double up to reminderInterval.
-	briefFailure     = 10 * time.Second
-	reminderInterval = time.Minute
+// maxOlderChanges is how many changes are kept in addition to the current and the previous one.
+const maxOlderChanges = 50
 
-	// minLogInterval limits how often a cause that keeps changing is logged.
-	minLogInterval = time.Second
+// stateMachine moves a forwarder between its states, and measures its outages.
+type stateMachine struct {
+	board    *statusBoard
+	hints    *hinter
+	failover *failoverSummary
 
-	// maxOlderChanges is how many changes are kept in addition to the current and the previous one.
-	maxOlderChanges = 50
-)
+	wasReady atomic.Bool
 
-func (t *statusTracker) enterConnecting() {
-	t.enter(Change{State: Connecting, Effect: "events wait in PostgreSQL until both servers are reachable"})
+	// hasUsedNATS is set by the first connection that works.
+	hasUsedNATS atomic.Bool
+
+	// These are guarded by the board's lock.
+	outage outageClock
+	log    stateLog
+}
+
+// hasBeenReady reports whether the forwarder has ever been in Streaming or Standby.
+func (m *stateMachine) hasBeenReady() bool {
+	return m.wasReady.Load()
+}
+
+func (m *stateMachine) enterConnecting() {
+	m.enter(Change{State: Connecting, Effect: "events wait in PostgreSQL until both servers are reachable"})
 }
 
 // enterStandby takes the state of a slot that is in use, and the name of this process.
-func (t *statusTracker) enterStandby(slot replication.SlotState, name string) {
-	t.wasReady.Store(true)
+func (m *stateMachine) enterStandby(slot replication.SlotState, name string) {
+	m.wasReady.Store(true)
 
-	if slot.Holder == name && slot.ActivePID == t.snapshot().WalsenderPID {
+	// A session has ended, but its WAL sender lives on. To stand by would look healthy, although nobody leads.
+	if slot.Holder == name && slot.ActivePID == m.board.snapshot().WalsenderPID {
 		message := fmt.Sprintf("the WAL sender of the last session (PID %d) has not released the slot", slot.ActivePID)
 		hint := fmt.Sprintf("SELECT pg_terminate_backend(%d); -- if the process does not end, it is frozen", slot.ActivePID)
-		t.enterFailure(fault.NewTransient(message, hint, nil))
+		m.enterFailure(fault.NewTransient(message, hint, nil))
 
 		return
 	}
 
 	// The leader reports its own state and backlog.
-	t.setWalsenderPID(0)
-	t.setOldest(time.Time{})
-	t.setAuditError(nil)
+	m.board.update(func(s *Status) {
+		s.WalsenderPID = 0
+		s.Oldest = time.Time{}
+		s.AuditError = ""
+		s.AuditHint = ""
+	})
 
-	t.enter(Change{
+	m.enter(Change{
 		State:  Standby,
 		Reason: "the leader is " + slot.Holder,
 		Effect: "this process takes over when the leader exits or loses NATS",
@@ -141,35 +153,35 @@ func (t *statusTracker) enterStandby(slot replication.SlotState, name string) {
 }
 
 // enterStreaming takes the final number of events that were skipped, or zero if it is not known.
-func (t *statusTracker) enterStreaming(mode sink.Mode, alreadyStored int) {
-	t.wasReady.Store(true)
-	t.update(func(s *Status) { s.Mode = mode })
+func (m *stateMachine) enterStreaming(mode sink.Mode, alreadyStored int) {
+	m.wasReady.Store(true)
+	m.board.update(func(s *Status) { s.Mode = mode })
 
 	effect := "events are published in commit order"
 	if alreadyStored > 0 {
 		effect = fmt.Sprintf("%d events were already stored; newer ones are published in commit order", alreadyStored)
 	}
 
-	t.enter(Change{State: Streaming, Effect: effect})
+	m.enter(Change{State: Streaming, Effect: effect})
 }
 
 // enterStreamingAfterSkip is like enterStreaming, but does not leave Failed. Skipping does not show that the
 // cause is gone, which may well be the next event.
-func (t *statusTracker) enterStreamingAfterSkip(mode sink.Mode, alreadyStored int) {
-	if t.snapshot().State != Failed {
-		t.enterStreaming(mode, alreadyStored)
+func (m *stateMachine) enterStreamingAfterSkip(mode sink.Mode, alreadyStored int) {
+	if m.board.snapshot().State != Failed {
+		m.enterStreaming(mode, alreadyStored)
 	}
 }
 
 // enterFailure enters Retrying if the cause is transient, and Failed otherwise.
-func (t *statusTracker) enterFailure(cause *fault.Error) {
-	t.beginInterruption(time.Now())
+func (m *stateMachine) enterFailure(cause *fault.Error) {
+	m.beginOutage(time.Now())
 
-	if t.hasUsedServerOf(cause) {
+	if m.hasUsedServerOf(cause) {
 		cause = cause.AsOutage()
 	}
 
-	next := Change{State: Retrying, Reason: cause.Error(), Fault: cause, failedAtLSN: t.snapshot().ConfirmedLSN}
+	next := Change{State: Retrying, Reason: cause.Error(), Fault: cause, failedAtLSN: m.board.snapshot().ConfirmedLSN}
 
 	switch {
 	case cause.Class != fault.Transient:
@@ -181,56 +193,47 @@ func (t *statusTracker) enterFailure(cause *fault.Error) {
 		next.Effect = "new events wait in PostgreSQL"
 	}
 
-	t.enter(next)
+	m.enter(next)
 }
 
 // hasUsedServerOf reports whether this process has been connected to the server that a failure concerns.
-func (t *statusTracker) hasUsedServerOf(cause *fault.Error) bool {
+func (m *stateMachine) hasUsedServerOf(cause *fault.Error) bool {
 	if cause.Code == fault.CodeNATSUnreachable {
-		return t.hasUsedNATS.Load()
+		return m.hasUsedNATS.Load()
 	}
 
-	return t.outbox.Load().Phase == definition.Stored
+	return m.hints.hasStoredDefinition()
 }
 
-// isFatal reports whether a failure ends the forwarder instead of being retried.
-func (t *statusTracker) isFatal(cause *fault.Error) bool {
+// isFatal reports whether a failure ends the forwarder instead of being retried. A process that is
+// started with a wrong setup exits at once. One that has worked waits for the cause to be fixed.
+func (m *stateMachine) isFatal(cause *fault.Error) bool {
 	if cause.Code == fault.CodeOutboxRemoved {
 		return true
 	}
 
-	return cause.Class != fault.Transient && !t.hasBeenReady()
+	return cause.Class != fault.Transient && !m.hasBeenReady()
 }
 
-// beginInterruption records the start of an interruption, unless an earlier one is known.
-func (t *statusTracker) beginInterruption(at time.Time) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	if t.interruptedAt.IsZero() || at.Before(t.interruptedAt) {
-		t.interruptedAt = at
-	}
+func (m *stateMachine) enterDraining() {
+	m.enter(Change{State: Draining, Effect: "waiting for the events in flight"})
 }
 
-func (t *statusTracker) enterDraining() {
-	t.enter(Change{State: Draining, Effect: "waiting for the events in flight"})
-}
+func (m *stateMachine) enterStopped() {
+	status := m.board.snapshot()
 
-func (t *statusTracker) enterStopped() {
-	status := t.snapshot()
-
-	t.enter(Change{State: Stopped, Effect: "the next leader continues from the slot"},
+	m.enter(Change{State: Stopped, Effect: "the next leader continues from the slot"},
 		"confirmed_lsn", status.ConfirmedLSN.String(),
 		"events_published", status.Published)
 }
 
 // enter records and logs a change of state. Entering the current state again only updates its
 // cause, unless a reminder is due.
-func (t *statusTracker) enter(next Change, logAttrs ...any) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+func (m *stateMachine) enter(next Change, logAttrs ...any) {
+	m.board.mu.Lock()
+	defer m.board.mu.Unlock()
 
-	current := t.status.Change
+	current := m.board.status.Change
 	if !current.State.canBecome(next.State) {
 		return
 	}
@@ -248,161 +251,102 @@ func (t *statusTracker) enter(next Change, logAttrs ...any) {
 		next.At = time.Now()
 
 		// Snapshots share the old slice, so it must not be modified.
-		older := t.status.Earlier[:min(len(t.status.Earlier), maxOlderChanges)]
-		t.status.Earlier = append([]Change{current}, older...)
+		older := m.board.status.Earlier[:min(len(m.board.status.Earlier), maxOlderChanges)]
+		m.board.status.Earlier = append([]Change{current}, older...)
 	}
 
 	switch {
 	case isFirst || next.State != current.State:
 		next.Since = next.At
 
-	case t.needsReminder(next):
+	case m.log.needsReminder(next, m.outage.startedAt):
 		next.Since = current.Since
 
 	case next.State == Streaming:
-		// Its effect may have the number of events that were already stored.
+		// The publisher enters Streaming after each batch. That must not replace the first effect,
+		// which may have the number of events that were already stored.
 		return
 
 	default:
 		next.Since = current.Since
-		t.status.Change = next
+		m.board.status.Change = next
 
 		return
 	}
 
-	t.status.Change = next
-	t.announce()
-	t.logChange(next, logAttrs)
+	m.board.status.Change = next
+	m.board.announce()
+	m.logChange(next, logAttrs)
 
 	if next.State.isReady() {
-		t.endInterruption()
+		m.failover.endOutage(next.State, m.outage.duration())
+		m.outage.end()
 	}
 }
 
-// endInterruption is called on entering Streaming or Standby. The caller must hold the lock.
-func (t *statusTracker) endInterruption() {
-	if t.status.State == Standby {
-		// The leader logs the summary.
-		t.failover = nil
-	}
+// beginOutage dates an outage from before the state changes, as when a session takes seconds to end.
+func (m *stateMachine) beginOutage(at time.Time) {
+	m.board.mu.Lock()
+	defer m.board.mu.Unlock()
 
-	if t.failover != nil {
-		t.failover.interruption += t.interruption()
-	}
-
-	t.interruptedAt = time.Time{}
+	m.outage.begin(at)
 }
 
-// interruption returns the length of the current interruption, or zero if there is none. The caller
-// must hold the lock.
-func (t *statusTracker) interruption() time.Duration {
-	if t.interruptedAt.IsZero() {
+// setConfirmedLSN records the progress of the slot.
+func (m *stateMachine) setConfirmedLSN(lsn pglogrepl.LSN) {
+	m.board.mu.Lock()
+	defer m.board.mu.Unlock()
+
+	m.board.status.ConfirmedLSN = lsn
+
+	// logChange withholds this line until an attempt on an undecodable slot makes progress.
+	if m.board.status.State == Streaming && m.log.logged.State != Streaming {
+		m.logChange(m.board.status.Change, nil)
+	}
+}
+
+// logChange logs a state, unless that would mislead. The caller must hold the board's lock.
+func (m *stateMachine) logChange(change Change, extraAttrs []any) {
+	// Run returns a fatal error, and its caller reports it.
+	if change.Fault != nil && m.isFatal(change.Fault) {
+		return
+	}
+
+	if m.board.status.isRetryingUndecodable() {
+		return
+	}
+
+	current := circumstances{
+		primaryAddress: m.board.status.Primary.Address,
+		outage:         m.outage.duration(),
+		hasBeenReady:   m.hasBeenReady(),
+	}
+
+	m.log.write(change, current, extraAttrs)
+}
+
+// outageClock measures the time since a forwarder was last in Streaming or Standby.
+type outageClock struct {
+	// startedAt is zero while it is in one of them, and until the first failure.
+	startedAt time.Time
+}
+
+// begin records the start of an outage, unless an earlier one is known.
+func (c *outageClock) begin(at time.Time) {
+	if c.startedAt.IsZero() || at.Before(c.startedAt) {
+		c.startedAt = at
+	}
+}
+
+func (c *outageClock) end() {
+	c.startedAt = time.Time{}
+}
+
+// duration returns the length of the current outage, or zero if there is none.
+func (c *outageClock) duration() time.Duration {
+	if c.startedAt.IsZero() {
 		return 0
 	}
 
-	return time.Since(t.interruptedAt)
-}
-
-// needsReminder reports whether a lasting failure should be logged again: periodically, and
-// whenever its cause has changed. The caller must hold the lock.
-func (t *statusTracker) needsReminder(next Change) bool {
-	if next.Fault == nil || t.logged.Fault == nil {
-		return false
-	}
-
-	elapsed := time.Since(t.loggedAt)
-
-	switch {
-	case next.State == Failed && next.Fault.Code != t.logged.Fault.Code:
-		return true
-	case withoutDigits(next.Reason) != withoutDigits(t.logged.Reason):
-		return elapsed >= minLogInterval
-	default:
-		interval := max(briefFailure, t.loggedAt.Sub(t.interruptedAt))
-
-		return elapsed >= min(interval, reminderInterval)
-	}
-}
-
-// withoutDigits removes what differs between occurrences of the same cause, such as the client's port.
-func withoutDigits(reason string) string {
-	return strings.Join(strings.FieldsFunc(reason, unicode.IsDigit), "")
-}
-
-// logChange logs a state. Programs such as the drill read the attributes "state" and "code", not the
-// message. The caller must hold the lock.
-func (t *statusTracker) logChange(change Change, extraAttrs []any) {
-	// Run returns a fatal error, and its caller reports it.
-	if change.Fault != nil && t.isFatal(change.Fault) {
-		return
-	}
-
-	if t.status.isRetryingUndecodable() {
-		return
-	}
-
-	var attrs []any
-	if change.Reason != "" {
-		attrs = append(attrs, "reason", change.Reason)
-	}
-	attrs = append(attrs, "effect", change.Effect)
-	attrs = append(attrs, extraAttrs...)
-
-	if change.State.isReady() {
-		attrs = append(attrs, "primary", t.status.Primary.Address)
-	}
-
-	isStopping := change.State == Draining || change.State == Stopped
-	if interruption := t.interruption(); interruption >= time.Millisecond && !isStopping {
-		attrs = append(attrs, "interruption", formatDuration(interruption))
-	}
-
-	level := t.levelOf(change)
-
-	if cause := change.Fault; cause != nil {
-		isRecovering := change.State == Retrying && cause.Code.NeedsNewSlot()
-		if level > slog.LevelInfo && !isRecovering {
-			_, hint := t.describe(cause)
-			attrs = append(attrs, "hint", hint)
-		}
-		if cause.Code != "" {
-			attrs = append(attrs, "code", cause.Code)
-		}
-	}
-
-	attrs = append(attrs, "state", change.State.String())
-
-	t.logged = change
-	t.loggedAt = time.Now()
-
-	var write func(msg string, attrs ...any)
-	switch level {
-	case slog.LevelError:
-		write = t.log.Error
-	case slog.LevelWarn:
-		write = t.log.Warn
-	default:
-		write = t.log.Info
-	}
-
-	write(change.State.String(), attrs...)
-}
-
-// levelOf returns the log level of a state. A transient failure deserves attention if it lasts, or
-// if the configuration has never worked. The caller must hold the lock.
-func (t *statusTracker) levelOf(change Change) slog.Level {
-	isSuspicious := t.interruption() >= briefFailure || !t.hasBeenReady()
-
-	switch {
-	case change.State == Failed:
-		return slog.LevelError
-	case change.State == Retrying && isSuspicious:
-		return slog.LevelWarn
-	default:
-		return slog.LevelInfo
-	}
-}
-
-func formatDuration(d time.Duration) string {
-	return d.Round(time.Millisecond).String()
+	return time.Since(c.startedAt)
 }

@@ -17,8 +17,8 @@ import (
 
 func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 	var log strings.Builder
-	tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.NewJSONHandler(&log, nil)))
-	tracker.enterStandby(replication.SlotState{Holder: "leader"}, "standby")
+	machine := newReporting(simConfig.Outbox, slog.New(slog.NewJSONHandler(&log, nil))).state
+	machine.enterStandby(replication.SlotState{Holder: "leader"}, "standby")
 
 	for _, step := range []struct {
 		code      fault.Code
@@ -29,12 +29,12 @@ func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 		{fault.CodeSlotMissing, "second", 1},
 		{fault.CodeGap, "second", 2},
 	} {
-		tracker.enterFailure(fault.NewOperator(step.code, "failure", step.hint, nil))
+		machine.enterFailure(fault.NewOperator(step.code, "failure", step.hint, nil))
 
 		if lines := strings.Count(log.String(), `"state":"failed"`); lines != step.wantLines {
 			t.Fatalf("after %+v, the log is:\n%s", step, &log)
 		}
-		if hint := tracker.snapshot().Fault.Hint; hint != step.hint {
+		if hint := machine.board.snapshot().Fault.Hint; hint != step.hint {
 			t.Fatalf("after %+v, the status has the hint %q", step, hint)
 		}
 	}
@@ -43,8 +43,8 @@ func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
-		tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil)))
-		tracker.enterStandby(replication.SlotState{Holder: "leader"}, "standby")
+		machine := newReporting(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil))).state
+		machine.enterStandby(replication.SlotState{Holder: "leader"}, "standby")
 
 		var loggedAt []int
 		for second := range 230 {
@@ -54,7 +54,7 @@ func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 			}
 
 			log.Reset()
-			tracker.enterFailure(fault.NewTransient(reason, "", nil))
+			machine.enterFailure(fault.NewTransient(reason, "", nil))
 
 			if strings.Contains(log.String(), reason) {
 				loggedAt = append(loggedAt, second)
@@ -71,15 +71,15 @@ func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 
 func TestEachCauseKeepsItsOwnTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.DiscardHandler))
+		machine := newReporting(simConfig.Outbox, slog.New(slog.DiscardHandler)).state
 		crashedAt := time.Now()
 
 		for _, code := range []fault.Code{fault.CodePostgresUnreachable, fault.CodePostgresUnreachable, fault.CodeSlotMissing} {
-			tracker.enterFailure(&fault.Error{Class: fault.Transient, Code: code})
+			machine.enterFailure(&fault.Error{Class: fault.Transient, Code: code})
 			sleep(t.Context(), 4*time.Second)
 		}
 
-		status := tracker.snapshot()
+		status := machine.board.snapshot()
 		if !status.Since.Equal(crashedAt) || status.At.Sub(crashedAt) != 8*time.Second {
 			t.Errorf("the state dates from %s and its cause from %s, want %s and 8 seconds later", status.Since, status.At, crashedAt)
 		}
@@ -91,16 +91,16 @@ func TestEachCauseKeepsItsOwnTime(t *testing.T) {
 
 func TestUndecodableSlotIsNotLoggedAsStreaming(t *testing.T) {
 	var log strings.Builder
-	tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil)))
-	tracker.setConfirmedLSN(100)
-	tracker.enterFailure(fault.NewOperator(fault.CodeSlotUndecodable, "failure", "", nil))
-	tracker.enterStreaming("", 0)
+	machine := newReporting(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil))).state
+	machine.setConfirmedLSN(100)
+	machine.enterFailure(fault.NewOperator(fault.CodeSlotUndecodable, "failure", "", nil))
+	machine.enterStreaming("", 0)
 
 	for _, step := range []struct {
 		confirmedLSN pglogrepl.LSN
 		wantLines    int
 	}{{100, 0}, {101, 1}, {102, 1}} {
-		tracker.setConfirmedLSN(step.confirmedLSN)
+		machine.setConfirmedLSN(step.confirmedLSN)
 
 		if lines := strings.Count(log.String(), "state=streaming"); lines != step.wantLines {
 			t.Fatalf("after %+v, the log is:\n%s", step, &log)
@@ -110,11 +110,11 @@ func TestUndecodableSlotIsNotLoggedAsStreaming(t *testing.T) {
 
 func TestFatalErrorIsLeftToTheCaller(t *testing.T) {
 	var log strings.Builder
-	tracker := newStatusTracker(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil)))
+	machine := newReporting(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil))).state
 
-	tracker.enterFailure(fault.NewOperator(fault.CodeSlotMissing, "failure", "", nil))
+	machine.enterFailure(fault.NewOperator(fault.CodeSlotMissing, "failure", "", nil))
 
-	if state := tracker.snapshot().State; state != Failed || log.Len() > 0 {
+	if state := machine.board.snapshot().State; state != Failed || log.Len() > 0 {
 		t.Errorf("state %s, want failed and an empty log:\n%s", state, &log)
 	}
 }

@@ -1,18 +1,13 @@
 package forwarder
 
 import (
-	"log/slog"
 	"maps"
-	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -158,42 +153,20 @@ type Event struct {
 	DelaySeconds float64   `json:"delay_seconds"`
 }
 
-// statusTracker maintains the Status. It is safe for concurrent use. The methods that change the
-// state are in state.go.
-type statusTracker struct {
-	log *slog.Logger
-
+// statusBoard holds the Status, and signals its changes. It has setters for the values that are
+// merely displayed. The other parts of [reporting] maintain the rest.
+type statusBoard struct {
 	// announce signals both channels: one for the state reporter, and one for [Forwarder.Changed].
 	unreported chan struct{}
 	changed    chan struct{}
 
-	wasReady atomic.Bool
-
-	// hasUsedNATS is set by the first connection that works.
-	hasUsedNATS atomic.Bool
-
-	// outbox is what hints refer to.
-	outbox atomic.Pointer[definition.Outbox]
-
-	mu                   sync.Mutex
-	status               Status
-	receiptErrorLoggedAt time.Time
-
-	// logged is the last state that was logged, at loggedAt.
-	logged   Change
-	loggedAt time.Time
-
-	// interruptedAt is when the forwarder ceased to be in Streaming or Standby. It is zero while it
-	// is in one of them, and until the first failure.
-	interruptedAt time.Time
-
-	// failover is nil unless this process has yet to log the summary of one.
-	failover *failover
+	// mu also guards the fields of the other parts, so that a snapshot never shows half a change.
+	mu     sync.Mutex
+	status Status
 }
 
-func newStatusTracker(outbox definition.Outbox, log *slog.Logger) *statusTracker {
-	t := &statusTracker{
-		log:        log,
+func newStatusBoard() *statusBoard {
+	return &statusBoard{
 		unreported: make(chan struct{}, 1),
 		changed:    make(chan struct{}, 1),
 		status: Status{
@@ -201,200 +174,45 @@ func newStatusTracker(outbox definition.Outbox, log *slog.Logger) *statusTracker
 			Counters: Counters{DeadLetters: map[string]int{}},
 		},
 	}
-	t.setOutbox(outbox)
-
-	return t
 }
 
-func (t *statusTracker) snapshot() Status {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+func (b *statusBoard) snapshot() Status {
+	b.mu.Lock()
+	defer b.mu.Unlock()
 
-	status := t.status
+	status := b.status
 	status.DeadLetters = maps.Clone(status.DeadLetters)
 
 	return status
 }
 
-// hasBeenReady reports whether the forwarder has ever been in Streaming or Standby.
-func (t *statusTracker) hasBeenReady() bool {
-	return t.wasReady.Load()
+// update modifies the status under the lock. Only the parts of [reporting] call it.
+func (b *statusBoard) update(modify func(*Status)) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+
+	modify(&b.status)
 }
 
-// update modifies the status under the lock. Only the tracker's own methods call it.
-func (t *statusTracker) update(modify func(*Status)) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	modify(&t.status)
+func (b *statusBoard) setOldest(commitTime time.Time) {
+	b.update(func(s *Status) { s.Oldest = commitTime })
 }
 
-func (t *statusTracker) setOldest(commitTime time.Time) {
-	t.update(func(s *Status) { s.Oldest = commitTime })
+func (b *statusBoard) setPrimary(primary ledger.Primary) {
+	b.update(func(s *Status) { s.Primary = primary })
 }
 
-func (t *statusTracker) setConfirmedLSN(lsn pglogrepl.LSN) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	t.status.ConfirmedLSN = lsn
-
-	// The line is withheld until an attempt on an undecodable slot makes progress.
-	if t.status.State == Streaming && t.logged.State != Streaming {
-		t.logChange(t.status.Change, nil)
-	}
-}
-
-func (t *statusTracker) setPrimary(primary ledger.Primary) {
-	t.update(func(s *Status) { s.Primary = primary })
-}
-
-func (t *statusTracker) setProgress(progress ledger.Progress) {
-	t.update(func(s *Status) { s.Progress = progress })
-	notify(t.unreported)
+func (b *statusBoard) setProgress(progress ledger.Progress) {
+	b.update(func(s *Status) { s.Progress = progress })
+	notify(b.unreported)
 }
 
 // announce makes it known that the forwarder has changed its state, or something in PostgreSQL.
-func (t *statusTracker) announce() {
-	notify(t.unreported)
-	notify(t.changed)
+func (b *statusBoard) announce() {
+	notify(b.unreported)
+	notify(b.changed)
 }
 
-func (t *statusTracker) setWalsenderPID(pid uint32) {
-	t.update(func(s *Status) { s.WalsenderPID = pid })
-}
-
-// setReceiptError records the result of writing receipts. It logs failures once per minute.
-func (t *statusTracker) setReceiptError(err error) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	if err == nil {
-		t.status.ReceiptError = ""
-		return
-	}
-
-	t.status.ReceiptError, _ = t.describe(err)
-
-	if time.Since(t.receiptErrorLoggedAt) >= reminderInterval {
-		t.receiptErrorLoggedAt = time.Now()
-		t.log.Warn("cannot write receipts", t.failureAttrs(err, "the slot does not advance, so it retains WAL")...)
-	}
-}
-
-// failureAttrs describes the failure of a background task, which is retried. It includes the hint
-// only if operator action is required.
-func (t *statusTracker) failureAttrs(err error, effect string) []any {
-	reason, hint := t.describe(err)
-
-	attrs := []any{"reason", reason, "effect", effect}
-	if fault.Classify(err).Class != fault.Transient {
-		attrs = append(attrs, "hint", hint)
-	}
-
-	return attrs
-}
-
-// setAuditError records why the audit keeps failing, or nil if it has succeeded.
-func (t *statusTracker) setAuditError(err error) {
-	var reason, hint string
-	if err != nil {
-		reason, hint = t.describe(err)
-	}
-
-	t.update(func(s *Status) {
-		s.AuditError = reason
-		s.AuditHint = hint
-	})
-}
-
-func (t *statusTracker) beginPublish(events int) {
-	t.update(func(s *Status) { s.InFlight = events })
-}
-
-func (t *statusTracker) endPublish(retries int) {
-	t.update(func(s *Status) {
-		s.InFlight = 0
-		s.Retries += retries
-	})
-}
-
-// countPublished adds acknowledged events to the counters and to the list of recent events.
-func (t *statusTracker) countPublished(stored []*entry, ackedAt time.Time) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	t.status.Published += len(stored)
-
-	for _, e := range stored {
-		delay := commitDelay(e, ackedAt).Seconds()
-		bucket, _ := slices.BinarySearch(DelayBounds[:], delay)
-
-		t.status.Delays[bucket]++
-		t.status.DelaySumSeconds += delay
-	}
-
-	recent := t.status.Events[:]
-	added := min(len(stored), len(recent))
-	copy(recent[added:], recent)
-
-	for i := range added {
-		e := stored[len(stored)-1-i]
-		recent[i] = Event{
-			EventID:      e.message.EventID,
-			Subject:      e.message.Subject,
-			StoredAt:     ackedAt,
-			Bytes:        len(e.message.Body()),
-			DelaySeconds: commitDelay(e, ackedAt).Seconds(),
-		}
-	}
-}
-
-// commitDelay returns the time from commit to acknowledgement. The two are measured by different
-// clocks, so a negative difference counts as zero.
-func commitDelay(e *entry, ackedAt time.Time) time.Duration {
-	return max(0, ackedAt.Sub(e.event.CommitTime))
-}
-
-func (t *statusTracker) countAlreadyStored(events int) {
-	t.update(func(s *Status) { s.AlreadyStored += events })
-	t.updateFailover(func(f *failover) { f.skipped += events })
-}
-
-func (t *statusTracker) countDuplicates(events int) {
-	t.update(func(s *Status) { s.Duplicates += events })
-}
-
-func (t *statusTracker) countRestored(events int) {
-	t.update(func(s *Status) { s.Restored += events })
-}
-
-func (t *statusTracker) countLost(events int) {
-	t.update(func(s *Status) { s.Lost += events })
-}
-
-func (t *statusTracker) countDeadLetter(reasonCode string) {
-	t.update(func(s *Status) { s.DeadLetters[reasonCode]++ })
-}
-
-func (t *statusTracker) countPostgresReconnect() {
-	t.update(func(s *Status) { s.PostgresReconnects++ })
-}
-
-func (t *statusTracker) countNATSReconnect() {
-	t.update(func(s *Status) { s.NATSReconnects++ })
-}
-
-func (t *statusTracker) setOutbox(outbox definition.Outbox) {
-	t.outbox.Store(&outbox)
-}
-
-// command is [definition.Outbox.Command].
-func (t *statusTracker) command(command string) string {
-	return t.outbox.Load().Command(command)
-}
-
-// describe is [fault.Describe].
-func (t *statusTracker) describe(err error) (message, hint string) {
-	return fault.Describe(t.outbox.Load().CompleteHint(pg.Explain(err)), t.command("check"))
+func (b *statusBoard) setWalsenderPID(pid uint32) {
+	b.update(func(s *Status) { s.WalsenderPID = pid })
 }

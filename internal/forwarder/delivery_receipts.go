@@ -1,0 +1,118 @@
+package forwarder
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+)
+
+const (
+	receiptInterval = time.Second
+	receiptTimeout  = 10 * time.Second
+
+	// While it has nothing to write, the leader reads the end of the ledger at the first interval if the WAL has
+	// grown, and otherwise at the second: a commit that waits for a standby server becomes visible later.
+	headInterval     = 2 * time.Second
+	idleHeadInterval = 5 * time.Second
+)
+
+// receiptWriter stores the receipts that the publisher records, so that publishing does not wait
+// for PostgreSQL.
+type receiptWriter struct {
+	recorder *ledger.Recorder
+	ledger   receiptLog
+	feedback *feedback
+	tasks    *taskErrors
+
+	// onHead is called with the end of the ledger after each flush.
+	onHead func(ledger.Head)
+
+	// headReadAt is when the end of the ledger was last read, and headLSN how far the slot had got by then.
+	headReadAt time.Time
+	headLSN    pglogrepl.LSN
+
+	// login is needed here because the replication connection outlives a change of password.
+	login loginWatch
+}
+
+// run flushes the recorder periodically, and a last time once done is closed. A failed write is
+// retried: in the meantime events are still published, but the slot does not advance.
+func (w *receiptWriter) run(ctx context.Context, done <-chan struct{}) error {
+	defer w.tasks.setReceiptError(nil)
+
+	ticker := time.NewTicker(receiptInterval)
+	defer ticker.Stop()
+
+	for {
+		select {
+		case <-ticker.C:
+		case <-w.recorder.Due():
+		case <-done:
+			_, err := w.flush(ctx)
+			return err
+		}
+
+		written, err := w.flush(ctx)
+		if written > 0 {
+			w.feedback.requestSend()
+		}
+
+		if err == nil && written == 0 && !w.isHeadDue() {
+			continue
+		}
+
+		if err == nil {
+			err = w.readHead(ctx)
+		}
+		if errors.Is(err, ledger.ErrConflict) {
+			return err
+		}
+
+		w.tasks.setReceiptError(err)
+
+		if err := w.login.observe(err); err != nil {
+			return err
+		}
+	}
+}
+
+func (w *receiptWriter) flush(ctx context.Context) (written int, err error) {
+	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
+	defer cancel()
+
+	return w.recorder.Flush(ctx, w.ledger)
+}
+
+func (w *receiptWriter) isHeadDue() bool {
+	// The ticks are not exact.
+	elapsed := time.Since(w.headReadAt).Round(receiptInterval)
+	hasWALGrown := w.feedback.confirmableLSN() != w.headLSN
+
+	return elapsed >= idleHeadInterval || (hasWALGrown && elapsed >= headInterval)
+}
+
+// readHead notices requests. It also detects a former leader's last receipt, which may be committed after this
+// session has compared the others with the stream.
+func (w *receiptWriter) readHead(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
+	defer cancel()
+
+	readAt := time.Now()
+	lsn := w.feedback.confirmableLSN()
+
+	head, err := w.ledger.Head(ctx)
+	if err != nil {
+		return err
+	}
+
+	w.headReadAt = readAt
+	w.headLSN = lsn
+
+	w.onHead(head)
+
+	return w.recorder.Verify(head)
+}
