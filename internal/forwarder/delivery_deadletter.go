@@ -13,7 +13,7 @@ import (
 )
 
 // storeDeadLetters stores a dead letter for each poison event among the entries, in one statement.
-// Publishing can then skip all of them without interrupting a batch.
+// Publishing can then omit all of them without splitting a batch.
 func (p *publisher) storeDeadLetters(ctx context.Context, entries []*entry) error {
 	// Do not reject events on the basis of a stale stream configuration.
 	if _, err := p.stream.Check(ctx); err != nil {
@@ -111,7 +111,7 @@ func (w *deadLetterWriter) write(ctx context.Context, poisoned []*entry) (pglogr
 
 func haltError(outbox definition.Outbox, e *entry) error {
 	message := fmt.Sprintf("event %q at position %s can never be published: %s", e.displayID(), e.event.Position, e.poison.Reason)
-	hint := outbox.Command("start --on-poison dead-letter") + " # once, to skip this event"
+	hint := outbox.Command("start --on-poison dead-letter") + " # once, to store this event as a dead letter"
 
 	return fault.NewOperator(fault.CodePoison, message, hint, nil)
 }

@@ -100,7 +100,7 @@ func (f *feedback) send(requestReply bool) error {
 }
 
 // finish sends a last update and ends replication. The reader must have returned. Errors are
-// ignored: if PostgreSQL misses the update, the next session skips a few more events.
+// ignored: if PostgreSQL misses the update, the next session fast-forwards past a few more events.
 func (f *feedback) finish() {
 	if err := f.send(false); err == nil {
 		_ = f.slot.Finish(finishTimeout)

@@ -8,10 +8,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// skipStored removes the events up to the high-water mark from the window. They are settled only
+// fastForward removes the events up to the high-water mark from the window. They are finished only
 // once the event at the mark has arrived with the same ID, which proves that the stream was filled
 // from this database.
-func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error) {
+func (p *publisher) fastForward(ctx context.Context) (reachedMark bool, err error) {
 	beforeMark := p.window.before(p.mark.Position)
 
 	if err := p.restoreDeadLetters(ctx, beforeMark); err != nil {
@@ -19,7 +19,7 @@ func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error
 	}
 
 	for range beforeMark {
-		p.skipHead()
+		p.passHead()
 	}
 
 	reachedMark = !p.window.isEmpty()
@@ -34,7 +34,7 @@ func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error
 		}
 
 		if !p.window.isEmpty() && p.window.head().event.Position == p.mark.Position {
-			p.skipHead()
+			p.passHead()
 		}
 	case !reachedMark:
 		return false, nil
@@ -43,20 +43,20 @@ func (p *publisher) skipStored(ctx context.Context) (reachedMark bool, err error
 			return false, err
 		}
 
-		p.skipHead()
+		p.passHead()
 	}
 
-	p.settleSkipped()
+	p.finishPassed()
 
 	alreadyStored := 0
 	if reachedMark {
-		alreadyStored = p.skipped.unlogged
-		p.skipped.inference = nil
-		p.logSkipped()
+		alreadyStored = p.passed.unlogged
+		p.passed.inference = nil
+		p.logAlreadyStored()
 	}
 
 	p.retry.reset()
-	p.observer.state.enterStreamingAfterSkip(p.stream.Mode(p.end.expectedSequence()), alreadyStored)
+	p.observer.state.enterStreamingUnlessFailed(p.stream.Mode(p.end.expectedSequence()), alreadyStored)
 
 	return reachedMark, nil
 }
@@ -73,57 +73,57 @@ func (p *publisher) hasPassedOwedMark() bool {
 	return isReachable && p.window.endLSN > p.mark.Position.CommitLSN
 }
 
-// hasMissedEventAtMark reports whether the slot has passed the mark without sending its event. The events that
-// were skipped so far are then those of another database. Waiting for the next one would look healthy.
-func (p *publisher) hasMissedEventAtMark() bool {
-	isExpected := p.phase == skipping && !p.isMarkOwed() && !p.origin.lostInFailover(p.mark.Position)
+// lacksEventAtMark reports whether the slot has passed the mark without sending its event. The events that
+// were passed so far are then those of another database. Waiting for the next one would look healthy.
+func (p *publisher) lacksEventAtMark() bool {
+	isExpected := p.phase == fastForwarding && !p.isMarkOwed() && !p.origin.lostInFailover(p.mark.Position)
 
 	return isExpected && p.window.isEmpty() && p.window.endLSN > p.mark.Position.CommitLSN
 }
 
-func (p *publisher) skipHead() {
-	p.skipped.add(p.window.head())
-	p.observer.republishing.settled(p.log, p.window.entries[:1])
+func (p *publisher) passHead() {
+	p.passed.add(p.window.head())
+	p.observer.republishing.countFinished(p.log, p.window.entries[:1])
 	p.window.remove(1)
 }
 
-func (p *publisher) settleSkipped() {
-	if inferred := p.skipped.inference; inferred != nil {
+func (p *publisher) finishPassed() {
+	if inferred := p.passed.inference; inferred != nil {
 		p.receipts.Add(p.mark.Mark, inferred.take()...)
-	} else if p.skipped.hasOwed {
+	} else if p.passed.hasOwed {
 		// Any new receipt replaces the owed ones that the mark has passed.
 		p.receipts.Add(p.mark.Mark)
 	}
 
-	count := p.skipped.count
+	count := p.passed.count
 	if count == 0 {
 		return
 	}
 
-	p.skipped.unlogged += count
+	p.passed.unlogged += count
 	p.observer.countAlreadyStored(count)
 
-	p.window.settle(count)
-	p.skipped.count = 0
-	p.skipped.hasOwed = false
+	p.window.finish(count)
+	p.passed.count = 0
+	p.passed.hasOwed = false
 	p.reportProgress()
 }
 
-// logSkipped logs one total for events that may have been settled in many steps.
-func (p *publisher) logSkipped() {
-	if p.skipped.unlogged > 0 {
-		p.log.Info("skipped events that are already in the stream", "events", p.skipped.unlogged)
-		p.skipped.unlogged = 0
+// logAlreadyStored logs one total for events that may have been finished in many steps.
+func (p *publisher) logAlreadyStored() {
+	if p.passed.unlogged > 0 {
+		p.log.Info("fast-forwarded past events that are already in the stream", "events_already_stored", p.passed.unlogged)
+		p.passed.unlogged = 0
 	}
 }
 
-// skippedEvents are the events that have left the window in phase skipping and are not yet settled.
+// passedEvents are the events that have left the window while fast-forwarding and are not yet finished.
 // They are retained if the publisher has to synchronize in between.
-type skippedEvents struct {
+type passedEvents struct {
 	count   int
 	hasOwed bool
 
-	// unlogged is the number of settled events that logSkipped has yet to report.
+	// unlogged is the number of finished events that logAlreadyStored has yet to report.
 	unlogged int
 
 	// inference is nil unless some of the events need a receipt.
@@ -134,7 +134,7 @@ type skippedEvents struct {
 //
 // On a work queue, for example, a message may be consumed before its receipt is written. A later
 // message that is still there proves that it was stored, and the reader supplies the event again.
-// This is the only case in which skipping an event yields a receipt: in general, an event before
+// This is the only case in which passing an event yields a receipt: in general, an event before
 // the high-water mark may be part of a gap.
 type inference struct {
 	after  decode.Position
@@ -157,13 +157,13 @@ func (i *inference) take() []ledger.Event {
 }
 
 // inferReceiptsAfter starts an inference, unless one is in progress.
-func (s *skippedEvents) inferReceiptsAfter(position decode.Position) {
+func (s *passedEvents) inferReceiptsAfter(position decode.Position) {
 	if s.inference == nil {
 		s.inference = &inference{after: position}
 	}
 }
 
-func (s *skippedEvents) add(e *entry) {
+func (s *passedEvents) add(e *entry) {
 	s.count++
 	s.hasOwed = s.hasOwed || e.owed
 

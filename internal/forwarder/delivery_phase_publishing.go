@@ -8,14 +8,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// publishBatch publishes a batch from the head of the window. Even if it fails, it settles the
+// publishBatch publishes a batch from the head of the window. Even if it fails, it finishes the
 // events that the stream has acknowledged.
 func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 	maxSize := p.stream.MaxBatch(p.end.expectedSequence())
 
 	batch, covered := p.batcher.next(p.window.entries, maxSize)
 	if len(batch) == 0 {
-		p.settle(covered, 0)
+		p.finish(covered, 0)
 		return nil
 	}
 
@@ -51,7 +51,7 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 		covered = slices.Index(p.window.entries, batch[ack.Stored])
 	}
 
-	p.settle(covered, ack.Stored)
+	p.finish(covered, ack.Stored)
 
 	return err
 }
@@ -69,7 +69,7 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 	p.observer.counter.endPublish(retries)
 
 	// In a shared stream, no expected sequence guards against a rollback. A low sequence may also
-	// result from skipped duplicates, so only the stream itself can tell the two apart.
+	// result from discarded duplicates, so only the stream itself can tell the two apart.
 	storedNewMessages := ack.Stored > 0 && !ack.Duplicate
 	if storedNewMessages && ack.Sequence < p.mark.Sequence+uint64(ack.Stored) {
 		if _, err := p.checkStream(ctx); err != nil {
@@ -115,9 +115,9 @@ func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack
 	p.observer.acknowledged(ctx, stored, ack)
 }
 
-// settle removes the first n events from the window and allows the slot to pass them. Those that
+// finish removes the first n events from the window and allows the slot to pass them. Those that
 // were not acknowledged are either omitted or duplicates.
-func (p *publisher) settle(n, acknowledged int) {
+func (p *publisher) finish(n, acknowledged int) {
 	if n == 0 {
 		return
 	}
@@ -134,9 +134,9 @@ func (p *publisher) settle(n, acknowledged int) {
 	}
 
 	p.observer.counter.countDuplicates(n - acknowledged - omitted)
-	p.observer.republishing.settled(p.log, p.window.entries[:n])
+	p.observer.republishing.countFinished(p.log, p.window.entries[:n])
 
-	p.window.settle(n)
+	p.window.finish(n)
 	p.window.remove(n)
 	p.reportProgress()
 }

@@ -33,7 +33,7 @@ func (p *publisher) refreshMark(ctx context.Context) error {
 	p.end.applyStatus(status, p.mark.Sequence, endsInHole)
 	p.logOrphans()
 
-	if p.skipped.inference == nil {
+	if p.passed.inference == nil {
 		p.receipts.SkipSequences(status.LastSequence)
 	}
 
@@ -66,7 +66,7 @@ func (p *publisher) checkStream(ctx context.Context) (sink.StreamStatus, error) 
 	p.server = server
 
 	// An empty receipt records what the check has shown, so that a later restart casts no doubt on it.
-	if p.skipped.inference == nil && p.mark.reviseServer(fate, server) {
+	if p.passed.inference == nil && p.mark.reviseServer(fate, server) {
 		p.receipts.Add(p.mark.Mark)
 	}
 
@@ -134,7 +134,7 @@ func (p *publisher) recordStored(ctx context.Context, page []storedMessage) erro
 	for _, m := range page {
 		// The removed messages may have been ours. If so, only the slot or an owed receipt can name them.
 		if m.followsHole && p.arrivesAgain(m) {
-			p.skipped.inferReceiptsAfter(p.mark.localPosition())
+			p.passed.inferReceiptsAfter(p.mark.localPosition())
 		}
 
 		var proven []ledger.Event
@@ -145,7 +145,7 @@ func (p *publisher) recordStored(ctx context.Context, page []storedMessage) erro
 		p.mark.raiseToEvent(m.systemID, m.event)
 		p.mark.raiseToMessage(m.Sequence, m.MessageID, p.server.id, m.StoredAt)
 
-		if inferred := p.skipped.inference; inferred != nil {
+		if inferred := p.passed.inference; inferred != nil {
 			inferred.readBack = append(inferred.readBack, proven...)
 		} else {
 			p.receipts.Add(p.mark.Mark, proven...)
@@ -253,7 +253,7 @@ func (p *publisher) logOrphans() {
 	p.orphans = orphanedEvents{}
 }
 
-// recordIdle lets a later readBack skip the messages that other publishers have added so far.
+// recordIdle lets a later readBack ignore the messages that other publishers have added so far.
 func (p *publisher) recordIdle(status sink.StreamStatus) {
 	p.end.idleAt = status.ServerTime
 

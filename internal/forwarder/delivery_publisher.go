@@ -29,11 +29,11 @@ var errReceiptsPending = &fault.Error{
 // phase describes how the next event relates to the high-water mark. It changes only through the
 // publisher's become methods:
 //
-//	from           to             when
-//	synchronizing  publishing     the mark is before the next event
-//	synchronizing  skipping       the mark is at or after the next event
-//	skipping       publishing     the slot has reached the mark
-//	any            synchronizing  a step has failed, or the NATS connection has changed
+//	from             to               when
+//	synchronizing    publishing       the mark is before the next event
+//	synchronizing    fast-forwarding  the mark is at or after the next event
+//	fast-forwarding  publishing       the slot has reached the mark
+//	any              synchronizing    a step has failed, or the NATS connection has changed
 type phase uint8
 
 const (
@@ -41,8 +41,8 @@ const (
 	// session starts in this phase.
 	synchronizing phase = iota
 
-	// skipping means that the slot is resending events that the stream already contains.
-	skipping
+	// fastForwarding means that the slot is resending events that are already stored.
+	fastForwarding
 
 	// publishing means that the next event is not in the stream.
 	publishing
@@ -59,7 +59,7 @@ type publisher struct {
 
 	end     streamEnd
 	server  streamServer
-	skipped skippedEvents
+	passed  passedEvents
 	orphans orphanedEvents
 	batcher *batcher
 	retry   *retryPolicy
@@ -83,9 +83,9 @@ func (p *publisher) becomeSynchronizing() {
 	p.phase = synchronizing
 }
 
-// becomeSkipping starts to discard the events up to the mark, which must be up to date.
-func (p *publisher) becomeSkipping() {
-	p.phase = skipping
+// becomeFastForwarding starts to discard the events up to the mark, which must be up to date.
+func (p *publisher) becomeFastForwarding() {
+	p.phase = fastForwarding
 }
 
 // becomePublishing starts to publish from the head of the window. The mark must be up to date and
@@ -94,11 +94,11 @@ func (p *publisher) becomePublishing() {
 	p.phase = publishing
 }
 
-// run publishes queued events until ctx is canceled. A publish in progress is interrupted only by
+// run publishes queued events until ctx is canceled. A publish in progress is aborted only by
 // drainCtx. An error ends the session. The reader's is returned only once every event before it has a
 // stored receipt.
 func (p *publisher) run(ctx, drainCtx context.Context) error {
-	defer p.logSkipped()
+	defer p.logAlreadyStored()
 
 	p.end.nextCheckAt = time.Now().Add(firstEventDelay)
 
@@ -130,12 +130,12 @@ func (p *publisher) run(ctx, drainCtx context.Context) error {
 
 // hasReachedReadError reports whether the reader has failed, and no step is left to take before that.
 func (p *publisher) hasReachedReadError() bool {
-	return p.window.readErr != nil && p.window.isEmpty() && p.phase != synchronizing && !p.canEndSkipping()
+	return p.window.readErr != nil && p.window.isEmpty() && p.phase != synchronizing && !p.canEndFastForwarding()
 }
 
-// canEndSkipping reports whether the skipped events can be settled without waiting for another.
-func (p *publisher) canEndSkipping() bool {
-	return p.phase == skipping && p.hasPassedOwedMark()
+// canEndFastForwarding reports whether the passed events can be finished without waiting for another.
+func (p *publisher) canEndFastForwarding() bool {
+	return p.phase == fastForwarding && p.hasPassedOwedMark()
 }
 
 // finishAtReadError waits for the receipts, and returns the reader's error. If they cannot be stored, it returns
@@ -159,7 +159,7 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 	p.reportProgress()
 
 	if caughtUp := p.window.confirmableLSN() >= p.origin.WALEndLSN; caughtUp {
-		p.logSkipped()
+		p.logAlreadyStored()
 		p.observer.failover.complete()
 	}
 
@@ -172,16 +172,16 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 	switch {
 	case p.phase == synchronizing:
 		return p.stepSynchronizing(drainCtx)
-	case p.canEndSkipping():
-		return p.stepSkipping(drainCtx)
+	case p.canEndFastForwarding():
+		return p.stepFastForwarding(drainCtx)
 	case p.hasReachedReadError():
 		return nil
-	case p.hasMissedEventAtMark():
+	case p.lacksEventAtMark():
 		return p.origin.missingEventError(p.mark.Mark)
 	case p.window.isEmpty():
 		return p.waitForEvents(ctx)
-	case p.phase == skipping:
-		return p.stepSkipping(drainCtx)
+	case p.phase == fastForwarding:
+		return p.stepFastForwarding(drainCtx)
 	default:
 		return p.stepPublishing(ctx, drainCtx)
 	}
@@ -202,12 +202,12 @@ func (p *publisher) resumeFromMark() {
 	if p.mark.precedes(p.window.nextPosition) {
 		p.becomePublishing()
 	} else {
-		p.becomeSkipping()
+		p.becomeFastForwarding()
 	}
 }
 
-func (p *publisher) stepSkipping(ctx context.Context) error {
-	reachedMark, err := p.skipStored(ctx)
+func (p *publisher) stepFastForwarding(ctx context.Context) error {
+	reachedMark, err := p.fastForward(ctx)
 	if err != nil {
 		return err
 	}
@@ -315,7 +315,7 @@ func (p *publisher) reportHealthy() {
 	p.observer.state.enterStreaming(p.stream.Mode(p.end.expectedSequence()), 0)
 }
 
-// reportProgress allows the slot to pass the settled events once their receipts are stored.
+// reportProgress allows the slot to pass the finished events once their receipts are stored.
 func (p *publisher) reportProgress() {
 	p.receipts.Release(p.window.confirmableLSN())
 	p.observer.board.setOldest(p.window.oldestCommitTime())

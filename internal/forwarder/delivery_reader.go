@@ -122,9 +122,9 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 	return nil
 }
 
-// skipIdleWAL advances the feedback up to the first event or endLSN, whichever comes first. It
+// passIdleWAL advances the feedback up to the first event or endLSN, whichever comes first. It
 // returns that event, or nil if there is none.
-func (r *reader) skipIdleWAL(ctx context.Context, endLSN pglogrepl.LSN) (*entry, error) {
+func (r *reader) passIdleWAL(ctx context.Context, endLSN pglogrepl.LSN) (*entry, error) {
 	for ctx.Err() == nil && r.feedback.confirmableLSN() < endLSN {
 		c, err := r.receive()
 		if err != nil {

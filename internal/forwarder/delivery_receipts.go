@@ -96,7 +96,7 @@ func (w *receiptWriter) isHeadDue() bool {
 }
 
 // readHead notices requests. It also detects a former leader's last receipt, which may be committed after this
-// session has compared the others with the stream.
+// session has checked the continuity of the stream.
 func (w *receiptWriter) readHead(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
 	defer cancel()

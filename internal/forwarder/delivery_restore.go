@@ -31,7 +31,7 @@ func (p *publisher) planRestore() (after decode.Position) {
 	after = p.mark.localPosition()
 
 	// Messages that were consumed before their receipt was written need their events again.
-	if inferred := p.skipped.inference; inferred != nil {
+	if inferred := p.passed.inference; inferred != nil {
 		after = inferred.after
 	}
 
@@ -40,7 +40,7 @@ func (p *publisher) planRestore() (after decode.Position) {
 
 	case after.Compare(p.lastOwed) >= 0:
 		// Any new receipt replaces the owed ones that the mark has passed.
-		if p.skipped.inference == nil {
+		if p.passed.inference == nil {
 			p.receipts.Add(p.mark.Mark)
 		}
 
@@ -227,7 +227,7 @@ func (r *restorer) place(ctx context.Context, first decode.Position) error {
 	}
 
 	// The ledger drops the events that need no publishing after all, so it has to be up to date. The
-	// publisher holds receipts back while it is skipping, which ends with an entry after the mark.
+	// publisher holds receipts back while it is fast-forwarding, which ends with an entry after the mark.
 	r.queue.put(ctx, change{entry: &entry{event: &decode.Event{Position: first}, lost: true}})
 
 	if err := r.queue.waitUntilEmpty(ctx); err != nil {

@@ -12,8 +12,8 @@ import (
 
 // window contains the next events in commit order, and tracks how far the slot may advance.
 //
-// An event leaves in two steps: remove frees its memory, and settle allows the slot to pass it.
-// They are separate because any number of events may be skipped before the first can be settled.
+// An event leaves in two steps: remove frees its memory, and finish allows the slot to pass it.
+// They are separate because any number of events may be passed before the first can be finished.
 type window struct {
 	// entries are ordered by position. None precedes nextPosition.
 	entries      []*entry
@@ -137,8 +137,8 @@ func (w *window) continueAfter(position decode.Position) {
 	w.nextPosition.Ordinal++
 }
 
-// settle allows the slot to pass the n oldest unsettled events.
-func (w *window) settle(n int) {
+// finish allows the slot to pass the n oldest unfinished events.
+func (w *window) finish(n int) {
 	w.tracker.Settle(n)
 }
 
@@ -147,7 +147,7 @@ func (w *window) holdSlot(lsn pglogrepl.LSN) {
 	w.tracker.Hold(lsn)
 }
 
-// confirmableLSN returns an LSN before which all events are settled.
+// confirmableLSN returns an LSN before which all events are finished.
 func (w *window) confirmableLSN() pglogrepl.LSN {
 	return w.tracker.ConfirmableLSN()
 }

@@ -60,7 +60,7 @@ func (a *auditor) syncReceipts(ctx context.Context) bool {
 func (a *auditor) logRecovered(events int64, effect string) {
 	if events > 0 {
 		a.log.Warn("gap found", "code", fault.CodeGap, "events", events,
-			"reason", "the slot has skipped these rows while it was moved or the publication was changed", "effect", effect)
+			"reason", "the slot has missed these rows while it was moved or the publication was changed", "effect", effect)
 	}
 }
 

@@ -242,7 +242,7 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 	feedback := newFeedback(slot, f.recordConfirmed)
 	reader := f.newReader(slot, decode.Timelines{}, feedback)
 
-	first, err := reader.skipIdleWAL(ctx, slot.Server().WALEndLSN)
+	first, err := reader.passIdleWAL(ctx, slot.Server().WALEndLSN)
 	if err != nil {
 		return
 	}

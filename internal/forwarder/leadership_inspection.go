@@ -63,7 +63,7 @@ func (i Inspection) fault(used definition.Outbox) error {
 	case fault.CodeOutboxRemoved, fault.CodeDefinitionInvalid, fault.CodeSchemaPrivileges:
 		return i.Err
 	default:
-		// Being unable to check is no reason to interrupt delivery.
+		// Being unable to check is no reason to stop delivery.
 		return nil
 	}
 }

@@ -66,7 +66,7 @@ type session struct {
 	publisherDone chan struct{}
 }
 
-// errPublicationChanged ends a session whose slot may be skipping rows.
+// errPublicationChanged ends a session whose slot may be missing rows.
 var errPublicationChanged = fault.NewTransient("the publication or the type of the event ID has changed", "", nil)
 
 // errFormerTableEnded ends a session that has published the last events of a table that was replaced. The ledger
@@ -163,7 +163,7 @@ func (s *session) deliver(ctx, drainCtx context.Context) error {
 	restorer.loaded = publisher.planRestore()
 
 	s.startReader(ctx, restorer)
-	defer publisher.observer.republishing.interrupt(s.log)
+	defer publisher.observer.republishing.suspend(s.log)
 
 	return publisher.run(ctx, drainCtx)
 }
@@ -265,7 +265,7 @@ func isConnectionLoss(err error) bool {
 }
 
 // checkRelation keeps the events after a change of the publication from overtaking the rows that it has
-// made the slot skip. If it cannot tell, delivery continues, and the setup watcher notices the change.
+// made the slot miss. If it cannot tell, delivery continues, and the setup watcher notices the change.
 func (s *session) checkRelation(ctx context.Context, oid uint32, name decode.TableName) error {
 	// Under another name, the new table was still being filled while the former one was in use.
 	isNewTable := oid == s.fingerprint.TableOID && name == s.cfg.Table
@@ -287,7 +287,7 @@ func (s *session) start(stage func() error) {
 }
 
 // runStage stops the session if the stage fails or panics. A new session is safe even after a
-// panic, because only settled events have been confirmed.
+// panic, because only finished events have been confirmed.
 func (s *session) runStage(stage func() error) {
 	defer func() {
 		if value := recover(); value != nil {

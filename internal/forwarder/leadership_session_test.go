@@ -81,7 +81,7 @@ func TestAgeGrowsForEventsOfAnOutage(t *testing.T) {
 	})
 }
 
-func TestSkippedEventsAreLoggedOnce(t *testing.T) {
+func TestAlreadyStoredEventsAreLoggedOnce(t *testing.T) {
 	log := runScenario(t, func(w *world, _ *process) {
 		for n := range maxQueuedChanges + 1000 {
 			w.postgres.commit(fmt.Sprint("e", n))
@@ -91,7 +91,7 @@ func TestSkippedEventsAreLoggedOnce(t *testing.T) {
 		w.postgres.restart()
 	})
 
-	if lines := strings.Count(log, "skipped events"); lines != 1 {
+	if lines := strings.Count(log, "fast-forwarded"); lines != 1 {
 		t.Errorf("logged %d lines, want 1", lines)
 	}
 }
@@ -145,18 +145,18 @@ func TestMarkThatTheSlotPassesIsRejected(t *testing.T) {
 	}
 }
 
-func TestRollbackWhileSkippingLosesNothing(t *testing.T) {
+func TestRollbackWhileFastForwardingLosesNothing(t *testing.T) {
 	runScenario(t, func(w *world, p *process) {
 		db := w.postgres
 
-		db.commit("skipped")
-		skippedLSN := db.endLSN
+		db.commit("earlier")
+		earlierLSN := db.endLSN
 		db.commit("mark")
 		w.wait(time.Minute)
 
 		// The slot resends the first event, and stalls before the one at the high-water mark.
 		db.restart()
-		db.stallLSN = skippedLSN
+		db.stallLSN = earlierLSN
 		w.wait(time.Minute)
 
 		// The stream loses both during an outage that is too short to end the session.
@@ -211,7 +211,7 @@ func TestHaltedForwarderStaysInStateFailed(t *testing.T) {
 		w.postgres.restart()
 		p.forwarder.cfg.HaltOnPoison = true
 
-		// Every session skips the first event and then fails at the second.
+		// Every session passes the first event and then fails at the second.
 		w.postgres.commit("stored", "large")
 	})
 
@@ -248,7 +248,7 @@ func TestFailoverIsLoggedWithItsConsequences(t *testing.T) {
 		`msg="failover detected" .*` + change,
 		`lost in a failover" .*events=2 first_event_id="orphaned 1" .*last_event_id="orphaned 2"`,
 		`msg=streaming .*primary=db2:5432 outage=3\d\S*s`,
-		`msg="skipped events[^"]*" .*events=3\n`,
+		`msg="fast-forwarded[^"]*" .*events_already_stored=3\n`,
 		`msg="failover complete" .*` + change + ` events_already_stored=3 events_recovered=0 events_orphaned=2 outage=3\d\S*s`,
 	} {
 		if n := len(regexp.MustCompile(pattern).FindAllString(log, -1)); n != 1 {

@@ -17,9 +17,9 @@ type republishingLog struct {
 	startedAt time.Time
 }
 
-// settled counts those of the entries that this session has published. An event whose acknowledgement was lost
-// is among the skipped ones.
-func (r *republishingLog) settled(log *slog.Logger, entries []*entry) {
+// countFinished counts those of the entries that this session has published. An event whose acknowledgement was lost
+// is among those that are already stored.
+func (r *republishingLog) countFinished(log *slog.Logger, entries []*entry) {
 	for _, e := range entries {
 		if e.owed && e.sent && !e.isOmitted() {
 			r.add(log, e)
@@ -61,10 +61,10 @@ func (r *republishingLog) finish(log *slog.Logger) {
 	}
 }
 
-// interrupt is for the end of a session. The next one continues with a run of its own.
-func (r *republishingLog) interrupt(log *slog.Logger) {
+// suspend is for the end of a session. The next one continues with a run of its own.
+func (r *republishingLog) suspend(log *slog.Logger) {
 	if r.reason != "" {
-		r.end(log).Info("publishing from the table interrupted")
+		r.end(log).Info("publishing from the table suspended")
 	}
 }
 

@@ -28,7 +28,7 @@ const (
 	// Streaming means that this process holds the slot and delivers events.
 	Streaming State = "streaming"
 
-	// Retrying means that a transient failure has interrupted delivery.
+	// Retrying means that a transient failure has stopped delivery.
 	Retrying State = "retrying"
 
 	// Failed means that operator action is required. Delivery resumes once the cause is fixed.
@@ -152,7 +152,7 @@ func (m *stateMachine) enterStandby(slot replication.SlotState, name string) {
 	})
 }
 
-// enterStreaming takes the final number of events that were skipped, or zero if it is not known.
+// enterStreaming takes the final number of events that were already stored, or zero if it is not known.
 func (m *stateMachine) enterStreaming(mode sink.Mode, alreadyStored int) {
 	m.wasReady.Store(true)
 	m.board.update(func(s *Status) { s.Mode = mode })
@@ -165,9 +165,9 @@ func (m *stateMachine) enterStreaming(mode sink.Mode, alreadyStored int) {
 	m.enter(Change{State: Streaming, Effect: effect})
 }
 
-// enterStreamingAfterSkip is like enterStreaming, but does not leave Failed. Skipping does not show that the
-// cause is gone, which may well be the next event.
-func (m *stateMachine) enterStreamingAfterSkip(mode sink.Mode, alreadyStored int) {
+// enterStreamingUnlessFailed is like enterStreaming, but does not leave Failed. Fast-forwarding does not
+// show that the cause is gone, which may well be the next event.
+func (m *stateMachine) enterStreamingUnlessFailed(mode sink.Mode, alreadyStored int) {
 	if m.board.snapshot().State != Failed {
 		m.enterStreaming(mode, alreadyStored)
 	}

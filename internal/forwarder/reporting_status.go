@@ -30,7 +30,7 @@ type Status struct {
 	// Mode is the current publishing mode. It is empty until the forwarder first streams.
 	Mode sink.Mode
 
-	// Oldest is the commit time of the oldest unsettled event, or zero if there is none.
+	// Oldest is the commit time of the oldest unfinished event, or zero if there is none.
 	Oldest time.Time
 
 	// ConfirmedLSN is the last LSN that this process has confirmed to PostgreSQL.
@@ -121,7 +121,8 @@ type Counters struct {
 	// Retries counts the messages that were resent after a failure.
 	Retries int
 
-	// AlreadyStored counts the events skipped because they were at or before the high-water mark.
+	// AlreadyStored counts the events that were not published again, because they were at or before the
+	// high-water mark.
 	AlreadyStored int
 
 	// Duplicates counts the events that were deduplicated by their ID.

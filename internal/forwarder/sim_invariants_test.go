@@ -15,11 +15,11 @@ import (
 type invariant string
 
 const (
-	onceInOrder        invariant = "events are stored once and in order"
-	confirmOnlySettled invariant = "the slot passes only settled events"
-	noLoss             invariant = "no event is lost silently"
-	exactIncidents     invariant = "incidents name exactly the lost and orphaned events"
-	convergence        invariant = "delivery catches up after the last fault"
+	onceInOrder         invariant = "events are stored once and in order"
+	confirmOnlyFinished invariant = "the slot passes only finished events"
+	noLoss              invariant = "no event is lost silently"
+	exactIncidents      invariant = "incidents name exactly the lost and orphaned events"
+	convergence         invariant = "delivery catches up after the last fault"
 )
 
 type violation struct {
@@ -86,9 +86,9 @@ func (s *simStream) has(d delivery) bool {
 	return found
 }
 
-// checkConfirmOnlySettled is called before the slot advances to lsn. Each event that it passes
+// checkConfirmOnlyFinished is called before the slot advances to lsn. Each event that it passes
 // needs a receipt, or a dead letter that any standby server with that slot position has too.
-func (w *world) checkConfirmOnlySettled(lsn pglogrepl.LSN) {
+func (w *world) checkConfirmOnlyFinished(lsn pglogrepl.LSN) {
 	from := w.postgres.confirmedLSN
 	if lsn <= from || w.withoutReceipts {
 		return
@@ -106,7 +106,7 @@ func (w *world) checkConfirmOnlySettled(lsn pglogrepl.LSN) {
 		hasDeadLetter := found && deadLetter.storedLSN <= lsn
 
 		if !hasReceipt[e.id] && !hasDeadLetter {
-			w.violate(confirmOnlySettled, "confirmed %s, but row %s at %s is not settled", lsn, e.name, e.position)
+			w.violate(confirmOnlyFinished, "confirmed %s, but row %s at %s is not finished", lsn, e.name, e.position)
 			return
 		}
 	}

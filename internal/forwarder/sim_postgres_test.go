@@ -510,7 +510,7 @@ func (s *simWalsender) SendStatus(lsn pglogrepl.LSN, replyRequested bool) error 
 			s.keepaliveLSN = 0
 		}
 
-		s.world.checkConfirmOnlySettled(lsn)
+		s.world.checkConfirmOnlyFinished(lsn)
 		s.postgres.confirmedLSN = max(s.postgres.confirmedLSN, lsn)
 
 		return nil

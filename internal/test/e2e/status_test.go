@@ -136,7 +136,7 @@ func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
 	slow.Kill()
 
 	// The count has a line of its own if skipping ends after the forwarder has begun to stream.
-	o.start().WaitLine(`\d+ events were already stored|already in the stream".*"events":[1-9]`, 2*testenv.Timeout)
+	o.start().WaitLine(`\d+ events were already stored|already in the stream".*"events_already_stored":[1-9]`, 2*testenv.Timeout)
 	watch.WaitLine(`^Delivering.* Nothing is waiting\.$`, testenv.Timeout)
 
 	watch.Signal(syscall.SIGINT)
