@@ -15,7 +15,8 @@ import (
 // storeDeadLetters stores a dead letter for each poison event among the entries, in one statement.
 // Publishing can then omit all of them without splitting a batch.
 func (p *publisher) storeDeadLetters(ctx context.Context, entries []*entry) error {
-	// Do not reject events on the basis of a stale stream configuration.
+	// Do not reject events on the basis of a stale stream configuration: an operator may just have raised
+	// the maximum message size.
 	if _, err := p.stream.Check(ctx); err != nil {
 		return err
 	}
@@ -37,7 +38,8 @@ func (p *publisher) storeDeadLetters(ctx context.Context, entries []*entry) erro
 		return err
 	}
 
-	// A promoted standby server must have either the event in its slot or the dead letter.
+	// Say that the event is at 100, and that its dead letter commits at 400. A standby server that is
+	// promoted at 300 lacks the dead letter, so its copy of the slot must not have passed the event.
 	p.window.holdSlot(storedLSN)
 
 	for _, e := range poisoned {

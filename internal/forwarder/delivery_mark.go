@@ -5,24 +5,24 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
-
-// sharedPeriod is how long a stream counts as shared after a message of another publisher.
-const sharedPeriod = time.Minute
 
 // highWaterMark identifies the newest event of this source in the stream. It never moves back:
 // if the stream does, the session ends.
+//
+// It has two halves. The position says where to resume in the log of events, and the sequence says which
+// message to look for when checking the stream's continuity. They usually move together. If the stream
+// discards an event as a duplicate, only the position does.
 type highWaterMark struct {
 	ledger.Mark
 
-	// localSystemID identifies the cluster that this session reads. Mark.SystemID differs from it
-	// until the first event of this cluster is stored.
+	// localSystemID identifies the cluster that this session reads. After pg_upgrade, for example,
+	// Mark.SystemID differs from it until the first event of the new cluster is stored.
 	localSystemID string
 }
 
-// localPosition returns the mark's position in the local cluster's WAL. Events of another cluster
-// precede all events of this one.
+// localPosition returns the mark's position in the local cluster's WAL. It is zero for a mark of a former
+// cluster, whose events precede all events of this one, even if their LSNs are higher.
 func (m *highWaterMark) localPosition() decode.Position {
 	if m.SystemID != m.localSystemID {
 		return decode.Position{}
@@ -36,11 +36,15 @@ func (m *highWaterMark) precedes(position decode.Position) bool {
 	return m.localPosition().Compare(position) < 0
 }
 
-// raiseToEvent advances the mark, unless the event is a late duplicate of an earlier one.
+// raiseToEvent advances the mark's position, unless the event is a late duplicate of an earlier one. A
+// frozen leader that resumes can add such a message to a shared stream.
 func (m *highWaterMark) raiseToEvent(systemID string, event ledger.Event) {
 	isLater := systemID == m.localSystemID && event.Position.Compare(m.Position) > 0
 
-	if isLater || m.SystemID != m.localSystemID {
+	// The position of a former cluster cannot be compared, so any event replaces it.
+	isMarkForeign := m.SystemID != m.localSystemID
+
+	if isLater || isMarkForeign {
 		m.SystemID = systemID
 		m.Position = event.Position
 		m.EventID = event.ID
@@ -60,10 +64,19 @@ func (m *highWaterMark) raiseToMessage(sequence uint64, messageID, serverID stri
 
 // reviseServer updates which server could still lose the mark's message, given its fate in a check that has
 // found no loss. It reports whether that has changed.
+//
+// A message that is gone counts as lost if the server process that the mark names has been replaced; see
+// [ledger.Vanished]. So the mark names:
+//
+//   - the current process, if the message is there and too recent to be on disk;
+//   - none, if the message is old enough, or has been seen to be removed on purpose.
 func (m *highWaterMark) reviseServer(fate ledger.Fate, server streamServer) bool {
 	previous := m.ServerID
 
-	isAtRisk := previous != "" && fate == ledger.Kept && server.now().Sub(m.MessageAt) <= ledger.SyncPeriod
+	wasAtRisk := previous != ""
+	mayBeUnsynced := server.now().Sub(m.MessageAt) <= ledger.SyncPeriod
+
+	isAtRisk := wasAtRisk && fate == ledger.Kept && mayBeUnsynced
 	if isAtRisk {
 		m.ServerID = server.id
 	} else {
@@ -75,7 +88,8 @@ func (m *highWaterMark) reviseServer(fate ledger.Fate, server streamServer) bool
 
 // streamServer is the stream's server as of a check.
 type streamServer struct {
-	// id is the result of [ledger.ServerAtRisk]. An outdated one errs toward republishing.
+	// id is the result of [ledger.ServerAtRisk]. If the server has restarted since the check, new
+	// messages are ascribed to the former process. That errs toward republishing them.
 	id string
 
 	// time is what the server's clock showed at checkedAt.
@@ -83,64 +97,7 @@ type streamServer struct {
 	checkedAt time.Time
 }
 
+// now estimates the server's clock, which dates the messages and may differ from that of this process.
 func (s streamServer) now() time.Time {
 	return s.time.Add(time.Since(s.checkedAt))
-}
-
-// streamEnd is what the publisher knows about the end of the stream. The end is after the
-// high-water mark if other publishers share the stream.
-type streamEnd struct {
-	// sequence is the last one whose message has been acknowledged or read back.
-	sequence uint64
-
-	// foreignAt is when a message of another publisher was last seen.
-	foreignAt time.Time
-
-	// idleAt is a time at which this source had published nothing after sequence, or zero.
-	// idleSequence is the stream's last sequence when such a time was last recorded in a receipt.
-	idleAt       time.Time
-	idleSequence uint64
-
-	// nextCheckAt is when an idle publisher checks the stream again.
-	nextCheckAt time.Time
-}
-
-func (e *streamEnd) isShared() bool {
-	return time.Since(e.foreignAt) < sharedPeriod
-}
-
-// expectedSequence returns the last sequence that the stream must have to accept the next message.
-func (e *streamEnd) expectedSequence() uint64 {
-	if e.isShared() {
-		return sink.AnySequence
-	}
-
-	return e.sequence
-}
-
-// applyAck moves the end past the messages that a publish has stored.
-func (e *streamEnd) applyAck(ack sink.Ack) {
-	// The sequence of a duplicate is that of the original message.
-	if ack.Stored == 0 || ack.Duplicate {
-		return
-	}
-
-	if ack.Sequence != e.sequence+uint64(ack.Stored) {
-		e.foreignAt = time.Now()
-	}
-
-	e.sequence = ack.Sequence
-}
-
-// applyStatus adopts the end that the stream reports. markSequence must be up to date.
-func (e *streamEnd) applyStatus(status sink.StreamStatus, markSequence uint64, endsInHole bool) {
-	// Unless consumers remove messages, a hole is what a power failure leaves, and no sign of another publisher.
-	endsWithUnknownMessage := status.LastSequence != max(e.sequence, markSequence)
-	isOwnHole := endsInHole && status.Retention == "limits"
-
-	if status.Messages > 0 && endsWithUnknownMessage && !isOwnHole {
-		e.foreignAt = time.Now()
-	}
-
-	e.sequence = status.LastSequence
 }

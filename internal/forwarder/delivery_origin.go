@@ -17,6 +17,9 @@ import (
 // origin is the database that a session reads, as of the moment it acquired the slot. Positions are
 // meaningless in any other database, so the publisher trusts the high-water mark only after origin
 // has validated that the stream was filled from here.
+//
+// Say that the stream's newest event is at 900, and that the database is a backup whose WAL ends at 500.
+// Without these checks, the publisher would take all new events up to 900 for already stored.
 type origin struct {
 	replication.Server
 	timelines decode.Timelines
@@ -47,10 +50,12 @@ func (o *origin) source() string {
 // session identifies this hold on the slot to the ledger.
 func (o *origin) session() ledger.Session {
 	return ledger.Session{
-		Slot:          o.outbox.Slot,
-		WalsenderPID:  o.WalsenderPID,
-		Timeline:      o.Timeline,
-		StartLSN:      o.ConfirmedLSN,
+		Slot:         o.outbox.Slot,
+		WalsenderPID: o.WalsenderPID,
+		Timeline:     o.Timeline,
+		StartLSN:     o.ConfirmedLSN,
+
+		// A slot that is exactly at a switch point has read only the old timeline.
 		StartTimeline: o.timelines.At(o.ConfirmedLSN - 1),
 	}
 }
@@ -63,22 +68,26 @@ func (o *origin) slotPosition() decode.Position {
 	}
 }
 
-// lostInFailover reports whether a position lies on an earlier timeline beyond its switch point.
+// lostInFailover reports whether a position lies on an earlier timeline beyond its switch point. If
+// timeline 2 begins at 250, then LSN 200 of timeline 1 has survived, and LSN 300 of timeline 1 has not.
 func (o *origin) lostInFailover(position decode.Position) bool {
 	return position.Timeline < o.timelines.Current && o.timelines.At(position.CommitLSN) != position.Timeline
 }
 
 // validateMessage returns the position of a message with this source's name, or an error if the
 // message cannot have come from this database. The session has checked the identity of the database, but
-// a clone's forwarder may publish at any time. receivedLSN is the newest commit that the slot has
-// sent. The position is zero for a message of an accepted former cluster.
+// a clone's forwarder may publish at any time.
+//
+// receivedLSN is the newest commit that the slot has sent. The position is zero for a message of an
+// accepted former cluster.
 func (o *origin) validateMessage(
 	m *stream.MessageInfo, systemID string, receivedLSN pglogrepl.LSN,
 ) (decode.Position, error) {
-	if systemID != o.SystemID && o.acceptNewCluster {
-		return decode.Position{}, nil
-	}
 	if systemID != o.SystemID {
+		if o.acceptNewCluster {
+			return decode.Position{}, nil
+		}
+
 		return decode.Position{}, reconcile.OtherClusterError(o.outbox, systemID, o.SystemID)
 	}
 
@@ -89,9 +98,7 @@ func (o *origin) validateMessage(
 		return position, fault.NewOperator(fault.CodePositionInvalid, message, reconcile.OwnStreamHint(o.outbox), nil)
 	}
 
-	// Only this session can have published an event that was committed after it acquired the slot.
-	beyondWAL := !o.lostInFailover(position) && position.CommitLSN > max(o.WALEndLSN, receivedLSN)
-	if beyondWAL || position.Timeline > o.timelines.Current {
+	if o.isInFuture(position, receivedLSN) {
 		evidence := fmt.Sprintf("stream %q contains event %q at position %s, but the WAL ended at %s on timeline %d",
 			o.outbox.Stream, m.EventID, position, o.WALEndLSN, o.timelines.Current)
 
@@ -101,9 +108,26 @@ func (o *origin) validateMessage(
 	return position, nil
 }
 
+// isInFuture reports whether this database has yet to reach a position, which makes it an older copy of
+// the one that has published there.
+func (o *origin) isInFuture(position decode.Position, receivedLSN pglogrepl.LSN) bool {
+	if position.Timeline > o.timelines.Current {
+		return true
+	}
+
+	// The old primary may well have been further than this server. Its events are orphans.
+	if o.lostInFailover(position) {
+		return false
+	}
+
+	// Only this session can have published an event that was committed after it acquired the slot.
+	return position.CommitLSN > max(o.WALEndLSN, receivedLSN)
+}
+
 // validateEventAtMark verifies that the first event at or after the mark is the one that the mark
 // names. A clone of the database has the same system identifier, but different events.
 func (o *origin) validateEventAtMark(e *entry, mark ledger.Mark) error {
+	// The mark has no ID if it has passed an event without publishing it, and a lost entry may have none.
 	idIsUnknown := mark.EventID == "" || e.lost
 	idMatches := idIsUnknown || ledger.NormalizeID(e.id) == ledger.NormalizeID(mark.EventID)
 

@@ -2,15 +2,56 @@ package forwarder
 
 import (
 	"context"
-	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// fastForward removes the events up to the high-water mark from the window. They are finished only
-// once the event at the mark has arrived with the same ID, which proves that the stream was filled
-// from this database.
+// The slot resends every event after its confirmed LSN, which lags behind the stream. Suppose that a
+// leader has published the events at 100, 200 and 300, and has crashed with only the first confirmed:
+//
+//	slot sends         200   300   400
+//	stream has   100   200   300
+//	                          ^ high-water mark
+//
+// The next leader fast-forwards: it passes 200 and 300 without publishing them, and publishes 400.
+//
+// It does not let the slot pass 200 until 300 has arrived with the ID that the mark names. If the
+// forwarder of a cloned database had filled the stream, this database's event at 200 would never have
+// been published, and to confirm it would lose it.
+
+// markKind says whether the slot sends the event at the high-water mark, and thereby what ends
+// fast-forwarding.
+type markKind uint8
+
+const (
+	// markInSlot is the usual case. The event must arrive, and proves that this database has filled
+	// the stream.
+	markInSlot markKind = iota
+
+	// markOwed means that the slot does not send the event: it was placed between two commits, as by a
+	// replay, or it precedes the slot and was restored after a rollback. It comes from the table if it
+	// is still owed, and otherwise not at all. It is enough that the reader gets past its position.
+	markOwed
+
+	// markLostInFailover means that the event was committed at 300, say, but the promoted server has
+	// the old primary's WAL only up to 250. There is no proof to wait for. The events up to 250 are
+	// finished as they arrive, and the first event of the new timeline ends the phase.
+	markLostInFailover
+)
+
+func (p *publisher) kindOfMark() markKind {
+	switch {
+	case p.origin.lostInFailover(p.mark.Position):
+		return markLostInFailover
+	case p.mark.Position.IsBetweenCommits(), p.mark.precedes(p.origin.slotPosition()):
+		return markOwed
+	default:
+		return markInSlot
+	}
+}
+
+// fastForward removes the events up to the high-water mark from the window, and reports whether it has
+// reached the mark. That can take many calls, because the slot may resend more than a window holds.
 func (p *publisher) fastForward(ctx context.Context) (reachedMark bool, err error) {
 	beforeMark := p.window.before(p.mark.Position)
 
@@ -22,32 +63,20 @@ func (p *publisher) fastForward(ctx context.Context) (reachedMark bool, err erro
 		p.passHead()
 	}
 
-	reachedMark = !p.window.isEmpty()
-
-	switch {
-	case p.origin.lostInFailover(p.mark.Position):
-		// The event at the mark will never arrive, so there is no proof to wait for.
-	case p.isMarkOwed():
-		// Its event arrives only if it is still owed, and proves nothing then.
-		if reachedMark = reachedMark || p.hasPassedOwedMark(); !reachedMark {
-			return false, nil
-		}
-
-		if !p.window.isEmpty() && p.window.head().event.Position == p.mark.Position {
-			p.passHead()
-		}
-	case !reachedMark:
-		return false, nil
-	default:
-		if err := p.origin.validateEventAtMark(p.window.head(), p.mark.Mark); err != nil {
-			return false, err
-		}
-
-		p.passHead()
+	reachedMark, err = p.passMark()
+	if err != nil {
+		return false, err
 	}
 
+	mustWaitForMark := !reachedMark && p.kindOfMark() != markLostInFailover
+	if mustWaitForMark {
+		return false, nil
+	}
+
+	p.recordPassed()
 	p.finishPassed()
 
+	// The total is known only at the mark.
 	alreadyStored := 0
 	if reachedMark {
 		alreadyStored = p.passed.unlogged
@@ -61,40 +90,77 @@ func (p *publisher) fastForward(ctx context.Context) (reachedMark bool, err erro
 	return reachedMark, nil
 }
 
-// isMarkOwed reports whether the event at the mark is one that the slot does not send.
-func (p *publisher) isMarkOwed() bool {
-	return p.mark.Position.IsBetweenCommits() || p.mark.precedes(p.origin.slotPosition())
+// passMark reports whether the reader has reached the mark, and passes the event there if it has
+// arrived. The window must contain nothing before the mark.
+func (p *publisher) passMark() (reachedMark bool, err error) {
+	if p.window.isEmpty() {
+		return p.hasPassedOwedMark(), nil
+	}
+
+	head := p.window.head()
+
+	switch p.kindOfMark() {
+	case markInSlot:
+		if err := p.origin.validateEventAtMark(head, p.mark.Mark); err != nil {
+			return false, err
+		}
+
+		p.passHead()
+
+	case markOwed:
+		if head.event.Position == p.mark.Position {
+			p.passHead()
+		}
+
+	case markLostInFailover:
+		// The head is an event of a later timeline, which has yet to be published.
+	}
+
+	return true, nil
 }
 
-// hasPassedOwedMark reports whether the window has received everything up to such an event.
+// hasPassedOwedMark reports whether the reader is beyond a mark whose event need not arrive. Say that a
+// replay at 299 was the last message, and that the outbox is idle. Only a keepalive at 300 can end the
+// phase then.
 func (p *publisher) hasPassedOwedMark() bool {
-	isReachable := p.isMarkOwed() && !p.origin.lostInFailover(p.mark.Position)
-
-	return isReachable && p.window.endLSN > p.mark.Position.CommitLSN
+	return p.kindOfMark() == markOwed && p.hasReadBeyondMark()
 }
 
-// lacksEventAtMark reports whether the slot has passed the mark without sending its event. The events that
-// were passed so far are then those of another database. Waiting for the next one would look healthy.
+// lacksEventAtMark reports whether the slot is beyond the mark, and has not sent the event that should
+// be there. Another database has then filled the stream. To wait for the next event would look healthy.
 func (p *publisher) lacksEventAtMark() bool {
-	isExpected := p.phase == fastForwarding && !p.isMarkOwed() && !p.origin.lostInFailover(p.mark.Position)
+	isWaitingForEvent := p.phase == fastForwarding && p.kindOfMark() == markInSlot
 
-	return isExpected && p.window.isEmpty() && p.window.endLSN > p.mark.Position.CommitLSN
+	return isWaitingForEvent && p.window.isEmpty() && p.hasReadBeyondMark()
 }
 
+// hasReadBeyondMark reports whether every event up to the mark has been added to the window.
+func (p *publisher) hasReadBeyondMark() bool {
+	return p.window.endLSN > p.mark.Position.CommitLSN
+}
+
+// passHead removes the first event from the window, but does not yet allow the slot to pass it.
 func (p *publisher) passHead() {
 	p.passed.add(p.window.head())
 	p.observer.republishing.countFinished(p.log, p.window.entries[:1])
 	p.window.remove(1)
 }
 
-func (p *publisher) finishPassed() {
-	if inferred := p.passed.inference; inferred != nil {
-		p.receipts.Add(p.mark.Mark, inferred.take()...)
-	} else if p.passed.hasOwed {
-		// Any new receipt replaces the owed ones that the mark has passed.
+// recordPassed adds the receipt that the passed events need, if any. Most need none: they have had
+// one since an earlier session, or since their messages were read back.
+func (p *publisher) recordPassed() {
+	switch {
+	case p.passed.inference != nil:
+		p.receipts.Add(p.mark.Mark, p.passed.inference.take()...)
+
+	case p.passed.hasOwed:
+		// An owed receipt is deleted by any new receipt whose mark has passed it, even an empty one.
 		p.receipts.Add(p.mark.Mark)
 	}
+}
 
+// finishPassed allows the slot to advance beyond the passed events.
+func (p *publisher) finishPassed() {
 	count := p.passed.count
 	if count == 0 {
 		return
@@ -117,10 +183,12 @@ func (p *publisher) logAlreadyStored() {
 	}
 }
 
-// passedEvents are the events that have left the window while fast-forwarding and are not yet finished.
-// They are retained if the publisher has to synchronize in between.
+// passedEvents are the events that have left the window while fast-forwarding, and are not yet
+// finished. They are retained if the publisher has to synchronize in between.
 type passedEvents struct {
-	count   int
+	count int
+
+	// hasOwed means that an owed receipt names at least one of them.
 	hasOwed bool
 
 	// unlogged is the number of finished events that logAlreadyStored has yet to report.
@@ -130,49 +198,18 @@ type passedEvents struct {
 	inference *inference
 }
 
-// inference collects events that are known to have been stored although they cannot be read back.
-//
-// On a work queue, for example, a message may be consumed before its receipt is written. A later
-// message that is still there proves that it was stored, and the reader supplies the event again.
-// This is the only case in which passing an event yields a receipt: in general, an event before
-// the high-water mark may be part of a gap.
-type inference struct {
-	after  decode.Position
-	events []ledger.Event
+func (s *passedEvents) add(e *entry) {
+	s.count++
+	s.hasOwed = s.hasOwed || e.owed
 
-	// readBack contains the events whose messages follow the missing ones. Their receipt has to wait,
-	// and the reader need not supply them again: the slot may be past them, or their rows deleted.
-	readBack []ledger.Event
-}
-
-// take removes the events that have been collected so far, and returns each once, in order.
-func (i *inference) take() []ledger.Event {
-	events := slices.Concat(i.events, i.readBack)
-	i.events = nil
-	i.readBack = nil
-
-	slices.SortStableFunc(events, func(a, b ledger.Event) int { return a.Position.Compare(b.Position) })
-
-	return slices.CompactFunc(events, func(a, b ledger.Event) bool { return a.Position == b.Position })
+	if s.inference != nil {
+		s.inference.add(e)
+	}
 }
 
 // inferReceiptsAfter starts an inference, unless one is in progress.
 func (s *passedEvents) inferReceiptsAfter(position decode.Position) {
 	if s.inference == nil {
 		s.inference = &inference{after: position}
-	}
-}
-
-func (s *passedEvents) add(e *entry) {
-	s.count++
-	s.hasOwed = s.hasOwed || e.owed
-
-	isInferred := s.inference != nil && e.event.Position.Compare(s.inference.after) > 0
-	// The slot resends an event whose row is gone, but an earlier leader may have had only the row, and left it out.
-	// The incident that says so may have been lost in a failover.
-	hadMessage := e.poison == nil && !e.isOmitted() && !e.restored
-
-	if isInferred && hadMessage {
-		s.inference.events = append(s.inference.events, e.receiptEvent())
 	}
 }

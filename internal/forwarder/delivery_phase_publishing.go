@@ -5,6 +5,8 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -13,6 +15,7 @@ import (
 func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 	maxSize := p.stream.MaxBatch(p.end.expectedSequence())
 
+	// The batch is a subset of the first covered entries. The others among those need no message.
 	batch, covered := p.batcher.next(p.window.entries, maxSize)
 	if len(batch) == 0 {
 		p.finish(covered, 0)
@@ -68,8 +71,9 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 	retries := markSent(batch[:ack.Sent])
 	p.observer.counter.endPublish(retries)
 
-	// In a shared stream, no expected sequence guards against a rollback. A low sequence may also
-	// result from discarded duplicates, so only the stream itself can tell the two apart.
+	// In a shared stream, no expected sequence guards against a rollback. If the mark is at sequence 50, a
+	// batch of 10 should end at 60 or later. If it ends at 55, the stream has either lost messages or
+	// discarded duplicates, and only a check can tell which.
 	storedNewMessages := ack.Stored > 0 && !ack.Duplicate
 	if storedNewMessages && ack.Sequence < p.mark.Sequence+uint64(ack.Stored) {
 		if _, err := p.checkStream(ctx); err != nil {
@@ -139,4 +143,12 @@ func (p *publisher) finish(n, acknowledged int) {
 	p.window.finish(n)
 	p.window.remove(n)
 	p.reportProgress()
+}
+
+// advancePast moves the high-water mark past an owed event that is not published, as when its row is gone,
+// and records the new mark in a receipt. If it is the last one, it would otherwise remain owed until the
+// next event happens to arrive.
+func (p *publisher) advancePast(position decode.Position) {
+	p.mark.raiseToEvent(p.origin.SystemID, ledger.Event{Position: position})
+	p.receipts.Add(p.mark.Mark)
 }

@@ -2,15 +2,20 @@ package forwarder
 
 import (
 	"context"
-	"slices"
 	"strings"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
+
+// The publisher knows the stream only up to its last acknowledgement or, at the start of a session, up to
+// the newest receipt. The stream can differ from that in both directions. With the mark at sequence 50:
+//
+//   - If the stream ends at 53, an acknowledgement or a receipt was lost. The publisher reads 51 to 53
+//     back, records receipts for them, and raises the mark.
+//   - If it ends at 47, it has been rolled back. The session ends, and the next one restores 48 to 50.
 
 // readBackPageSize is the number of messages that are examined together.
 const readBackPageSize = 1000
@@ -31,8 +36,10 @@ func (p *publisher) refreshMark(ctx context.Context) error {
 	}
 
 	p.end.applyStatus(status, p.mark.Sequence, endsInHole)
-	p.logOrphans()
+	p.orphans.report(p.observer)
 
+	// The next receipt begins after the end of the stream, unless it is to name inferred events, whose
+	// messages were earlier.
 	if p.passed.inference == nil {
 		p.receipts.SkipSequences(status.LastSequence)
 	}
@@ -65,7 +72,9 @@ func (p *publisher) checkStream(ctx context.Context) (sink.StreamStatus, error) 
 
 	p.server = server
 
-	// An empty receipt records what the check has shown, so that a later restart casts no doubt on it.
+	// Say that an operator has purged the mark's message. An empty receipt records that this check has seen
+	// it gone, or else a later restart of the server would make that look like a power failure. During an
+	// inference, no receipt may record the mark yet.
 	if p.passed.inference == nil && p.mark.reviseServer(fate, server) {
 		p.receipts.Add(p.mark.Mark)
 	}
@@ -80,9 +89,12 @@ type storedMessage struct {
 	systemID string
 	event    ledger.Event
 
-	// followsHole means that earlier messages after the mark have been removed.
+	// followsHole means that earlier messages after the mark have been removed, as by a consumer of a
+	// work queue.
 	followsHole bool
-	isOrphaned  bool
+
+	// isOrphaned is set by [orphanFinder.record].
+	isOrphaned bool
 }
 
 // readBack raises the mark to each later message of this source, and adds it to the receipts. It reports
@@ -97,6 +109,7 @@ func (p *publisher) readBack(ctx context.Context, status sink.StreamStatus) (end
 		sawHole = sawHole || m.Sequence != nextSequence
 		nextSequence = m.Sequence + 1
 
+		// In a shared stream, the message may be another publisher's.
 		systemID, sourceName, _ := strings.Cut(m.Source, "/")
 		if sourceName != p.origin.outbox.Source {
 			return nil
@@ -123,11 +136,14 @@ func (p *publisher) readBack(ctx context.Context, status sink.StreamStatus) (end
 		return false, err
 	}
 
-	return nextSequence <= status.LastSequence, p.recordStored(ctx, page)
+	endsInHole = nextSequence <= status.LastSequence
+
+	return endsInHole, p.recordStored(ctx, page)
 }
 
+// recordStored raises the mark past a page of messages, and gives a receipt to those that prove a delivery.
 func (p *publisher) recordStored(ctx context.Context, page []storedMessage) error {
-	if err := p.recordOrphans(ctx, page); err != nil {
+	if err := p.orphans.record(ctx, page); err != nil {
 		return err
 	}
 
@@ -155,105 +171,28 @@ func (p *publisher) recordStored(ctx context.Context, page []storedMessage) erro
 	return p.receipts.WaitForCapacity(ctx)
 }
 
-// arrivesAgain reports whether the event of a message is yet to pass through the window.
+// arrivesAgain reports whether the event of a message is yet to pass through the window. If not, as when
+// the slot has been recreated beyond it, neither will the events before it, and nothing can be inferred.
 func (p *publisher) arrivesAgain(m storedMessage) bool {
 	position := m.event.Position
 	isOwed := p.mark.precedes(position) && position.Compare(p.lastOwed) <= 0
+	isAheadOfWindow := position.Compare(p.window.nextPosition) >= 0
 
-	return m.systemID == p.origin.SystemID && (isOwed || position.Compare(p.window.nextPosition) >= 0)
+	return m.systemID == p.origin.SystemID && (isOwed || isAheadOfWindow)
 }
 
-// provesDelivery reports whether a message belongs to the row that has its event ID now. Unless that is a
-// UUID, a message of another cluster or before the mark may stem from a table whose IDs are being issued again.
+// provesDelivery reports whether a message belongs to the row that has its event ID now.
+//
+// A UUID always does, unless the message is an orphan. The ID 42, however, may have been issued again, as in
+// a table that was set up anew. It counts only in a message of this cluster that follows the mark.
 func (p *publisher) provesDelivery(m storedMessage) bool {
 	followsMark := m.systemID == p.origin.SystemID && p.mark.precedes(m.event.Position)
 
 	return !m.isOrphaned && (m.HasUUID() || followsMark)
 }
 
-// recordOrphans opens an incident for the messages whose transactions a failover has destroyed, and flags
-// them. Their receipts were committed later and are lost too, so readBack encounters all of them.
-//
-// A message from lost WAL is not orphaned if its ID is a UUID that the table has: it is a copy of an older
-// row. Any other ID may have been issued again.
-func (p *publisher) recordOrphans(ctx context.Context, page []storedMessage) error {
-	var uuids []string
-
-	for i, m := range page {
-		page[i].isOrphaned = m.systemID == p.origin.SystemID && p.origin.lostInFailover(m.event.Position)
-		if page[i].isOrphaned && m.HasUUID() {
-			uuids = append(uuids, m.EventID)
-		}
-	}
-
-	var hasRow map[string]bool
-
-	if len(uuids) > 0 {
-		var err error
-		if hasRow, err = p.table.findRows(ctx, uuids); err != nil {
-			return err
-		}
-	}
-
-	var orphans []ledger.Event
-
-	for i, m := range page {
-		page[i].isOrphaned = m.isOrphaned && !hasRow[m.EventID]
-		if page[i].isOrphaned {
-			orphans = append(orphans, m.event)
-		}
-	}
-
-	if len(orphans) == 0 {
-		return nil
-	}
-
-	slices.SortFunc(orphans, func(a, b ledger.Event) int { return a.Position.Compare(b.Position) })
-
-	if err := p.incidents.RecordIncident(ctx, ledger.Orphaned, orphans); err != nil {
-		return err
-	}
-
-	p.orphans.add(orphans)
-
-	return nil
-}
-
-// orphanedEvents summarizes for the log the events that recordOrphans has found.
-type orphanedEvents struct {
-	count       int
-	first, last ledger.Event
-}
-
-func (o *orphanedEvents) add(events []ledger.Event) {
-	if o.count == 0 {
-		o.first = events[0]
-	}
-
-	o.last = events[len(events)-1]
-	o.count += len(events)
-}
-
-func (p *publisher) logOrphans() {
-	if p.orphans.count == 0 {
-		return
-	}
-
-	p.log.Error("the stream contains events that this server lost in a failover",
-		"code", fault.CodeIncident,
-		"events", p.orphans.count,
-		"first_event_id", p.orphans.first.ID,
-		"first_position", p.orphans.first.Position.String(),
-		"last_event_id", p.orphans.last.ID,
-		"last_position", p.orphans.last.Position.String(),
-		"effect", "consumers receive events whose transactions no longer exist, and a sequence may issue their IDs again",
-		"hint", p.observer.hints.command("status"))
-
-	p.observer.failover.countOrphaned(p.orphans.count)
-	p.orphans = orphanedEvents{}
-}
-
-// recordIdle lets a later readBack ignore the messages that other publishers have added so far.
+// recordIdle lets a later readBack ignore the messages that other publishers have added so far. If this
+// outbox is idle for a week in a busy shared stream, the next session would otherwise read them all.
 func (p *publisher) recordIdle(status sink.StreamStatus) {
 	p.end.idleAt = status.ServerTime
 

@@ -60,7 +60,7 @@ type publisher struct {
 	end     streamEnd
 	server  streamServer
 	passed  passedEvents
-	orphans orphanedEvents
+	orphans orphanFinder
 	batcher *batcher
 	retry   *retryPolicy
 
@@ -69,8 +69,6 @@ type publisher struct {
 	lastOwed    decode.Position
 	origin      origin
 	stream      streamConn
-	table       outboxTable
-	incidents   incidentLog
 	receipts    *ledger.Recorder
 	deadLetters *deadLetterWriter
 	observer    *publishObserver
@@ -158,6 +156,7 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 	p.window.fill()
 	p.reportProgress()
 
+	// After a failover, the mark may never be reached, so the end of the backlog has to log the totals.
 	if caughtUp := p.window.confirmableLSN() >= p.origin.WALEndLSN; caughtUp {
 		p.logAlreadyStored()
 		p.observer.failover.complete()

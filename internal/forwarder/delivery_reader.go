@@ -114,6 +114,7 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 			queue.put(ctx, c)
 		}
 
+		// The slot has no further events of a table that was replaced.
 		if r.formerTableLSN != 0 && c.endLSN >= r.formerTableLSN {
 			return errFormerTableEnded
 		}

@@ -11,59 +11,31 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-const (
-	// The number of rows that the restorer reads at a time adapts to their size.
-	initialRowsPerRead = 16
-	maxRowsPerRead     = 2000
-
-	// maxCopiedBytes limits the copies of dead letters that the restorer holds at a time.
-	maxCopiedBytes = 8 << 20
-)
-
-// planRestore returns the position after which the restorer supplies owed events, and rewinds the window
-// if they precede the slot. The high-water mark must be up to date.
-func (p *publisher) planRestore() (after decode.Position) {
-	after = p.mark.localPosition()
-
-	// Messages that were consumed before their receipt was written need their events again.
-	if inferred := p.passed.inference; inferred != nil {
-		after = inferred.after
-	}
-
-	switch {
-	case p.lastOwed == decode.Position{}:
-
-	case after.Compare(p.lastOwed) >= 0:
-		// Any new receipt replaces the owed ones that the mark has passed.
-		if p.passed.inference == nil {
-			p.receipts.Add(p.mark.Mark)
-		}
-
-	case after.Compare(p.window.nextPosition) < 0:
-		p.window.continueAfter(after)
-		p.resumeFromMark()
-	}
-
-	return after
-}
-
-// advancePast moves the high-water mark past an owed event that is not published, and records the new mark
-// in a receipt. Otherwise the event would remain owed.
-func (p *publisher) advancePast(position decode.Position) {
-	p.mark.raiseToEvent(p.origin.SystemID, ledger.Event{Position: position})
-	p.receipts.Add(p.mark.Mark)
-}
+// An owed event is one that the leader has to publish from the table. It gets its position in one of
+// two ways:
+//
+//   - After a rollback, the receipts of the lost messages become owed, and keep their positions.
+//   - A command such as replay writes a request, which has none. The restorer places it between two
+//     commits, at an odd LSN, which no commit has.
+//
+// The restorer then merges the owed events into those of the slot, so the publisher sees one ordered
+// log. Here, the stream has lost the events at 100 and 200, the slot has been confirmed up to 150, and
+// a replay of two events is due at 300:
+//
+//	owed        100   200   299:0   299:1
+//	slot              200                   300
+//	published   100   200   299:0   299:1   300
+//	from        table slot  table   table   slot
 
 // restorer merges the events that the leader owes into those of the slot, by position. It reads them from
 // the outbox table, and queues them as if the slot had sent them. It runs on the reader's goroutine; only
 // noteRequest may be called from another.
 //
-// After a rollback, the order matters beyond the guarantee itself: consumers on nats-server 2.12 skip
+// After a rollback, the order matters beyond the guarantee itself: consumers on nats-server 2.12 ignore
 // sequences that they have already seen, so each sequence must get the same event again.
 type restorer struct {
 	ledger      owedLog
@@ -77,13 +49,16 @@ type restorer struct {
 	hints       *hinter
 	log         *slog.Logger
 
-	// stored is the high-water mark at the start of the session.
-	stored decode.Position
+	// markAtStart is the high-water mark at the start of the session.
+	markAtStart decode.Position
 
-	// Events are owed up to last. Those up to loaded have been queued, or are in page.
-	last   decode.Position
-	loaded decode.Position
-	page   []owedEvent
+	// The owed events are loaded from the ledger one page at a time:
+	//
+	//	... queued ... | ... page ... | ... only in the ledger ... |
+	//	                           loaded                      lastOwed
+	page     []owedEvent
+	loaded   decode.Position
+	lastOwed decode.Position
 
 	// boundary is the latest LSN at which the slot was between transactions. inTransaction means that
 	// events have been queued since.
@@ -96,30 +71,35 @@ type restorer struct {
 	rowsPerRead int
 }
 
-// owedEvent is an event of an owed receipt. One without an ID or a dead letter only stands in for a position.
+// owedEvent is an event of an owed receipt, or a stand-in for the receipt's mark; see [eventsAfter].
 type owedEvent struct {
 	ledger.Event
 
-	// storedAt substitutes for the commit time.
+	// storedAt substitutes for the commit time, which the table does not have.
 	storedAt time.Time
 
 	// isRestored means that the stream has had the message, as opposed to a command having requested it.
 	isRestored bool
-	isPruned   bool
+
+	// isPruned means that a recreated stream is being refilled, and that prune may have deleted the row.
+	isPruned bool
 }
 
+// isStandIn reports whether there is no event, only a position.
 func (e owedEvent) isStandIn() bool {
 	return e.ID == "" && e.DeadLetter == 0
 }
 
-// noteRequest makes the restorer place the requests that a head of the ledger shows.
+// noteRequest makes the restorer place the requests that a head of the ledger shows. The receipt writer
+// calls it whenever it has read the head.
 func (r *restorer) noteRequest(head ledger.Head) {
 	if head.RequestLSN != 0 {
 		r.requestLSN.Store(uint64(head.RequestLSN))
 	}
 }
 
-// start queues the events that are owed before the slot's position.
+// start queues the events that are owed before the slot's position, such as the rows that a lost slot has
+// missed. They must not wait for the slot to send something.
 func (r *restorer) start(ctx context.Context) error {
 	if err := r.readRequests(ctx); err != nil {
 		return err
@@ -128,6 +108,7 @@ func (r *restorer) start(ctx context.Context) error {
 	return r.precede(ctx, change{endLSN: r.origin.ConfirmedLSN})
 }
 
+// readRequests replaces requestLSN by what the ledger says now.
 func (r *restorer) readRequests(ctx context.Context) error {
 	r.requestLSN.Store(0)
 
@@ -141,7 +122,10 @@ func (r *restorer) readRequests(ctx context.Context) error {
 	return nil
 }
 
-// precede queues the owed events that come before a change of the slot, which may be the zero value.
+// precede queues the owed events that come before a change of the slot.
+//
+// The change is the zero value if the slot has sent nothing for a moment. That lets a request be placed
+// at the last boundary while the outbox is idle.
 func (r *restorer) precede(ctx context.Context, c change) error {
 	if c.entry != nil {
 		return r.precedeEvent(ctx, c.entry)
@@ -152,6 +136,7 @@ func (r *restorer) precede(ctx context.Context, c change) error {
 		r.inTransaction = false
 	}
 
+	// The boundary precedes events that have been queued already, so nothing can be placed there.
 	if r.inTransaction {
 		return nil
 	}
@@ -159,9 +144,11 @@ func (r *restorer) precede(ctx context.Context, c change) error {
 	return r.reach(ctx, r.boundary)
 }
 
+// precedeEvent queues the owed events before an event of the slot, and flags that one if it is owed too.
 func (r *restorer) precedeEvent(ctx context.Context, e *entry) error {
 	position := e.event.Position
 
+	// Just before the first event of a transaction is the last chance to place a request ahead of it.
 	if !r.inTransaction {
 		r.inTransaction = true
 
@@ -174,10 +161,11 @@ func (r *restorer) precedeEvent(ctx context.Context, e *entry) error {
 		return err
 	}
 
-	// The slot's own version of an event is preferred, because the row may have changed or be gone.
+	// If a server crashes with both PostgreSQL and NATS on it, the slot resends events that are also owed.
+	// The slot's version is preferred, because the row may have changed or be gone.
 	if len(r.page) > 0 && r.page[0].Position == position {
 		e.owed = true
-		e.isLastOwed = position == r.last
+		e.isLastOwed = position == r.lastOwed
 		e.restored = !r.page[0].isStandIn()
 		r.page = r.page[1:]
 	}
@@ -185,55 +173,51 @@ func (r *restorer) precedeEvent(ctx context.Context, e *entry) error {
 	return nil
 }
 
-// reach is called when every transaction that committed before an LSN has been queued, and no other.
+// reach queues the owed events before an LSN, and places the requests that are due there. Every
+// transaction that committed before the LSN must have been queued, and no other.
 func (r *restorer) reach(ctx context.Context, lsn pglogrepl.LSN) error {
 	requestLSN := pglogrepl.LSN(r.requestLSN.Load())
-	hasRequest := requestLSN != 0 && requestLSN <= lsn
+	isRequestDue := requestLSN != 0 && requestLSN <= lsn
 
-	if !hasRequest && r.isDone() {
+	if !isRequestDue && r.isDone() {
 		return nil
 	}
 
+	// For LSN 300, first is 299:0, and end follows every ordinal at 299. If a new timeline begins at 300,
+	// end is on that one, so it also follows whatever the old primary has written beyond the switch.
 	first := r.origin.timelines.Before(lsn)
-
-	// At a switch of timelines, this also follows whatever the old primary has written beyond it.
 	end := decode.Position{Timeline: r.origin.timelines.At(lsn), CommitLSN: first.CommitLSN, Ordinal: math.MaxUint64}
 
-	if err := r.queueBefore(ctx, end); err != nil || !hasRequest {
+	if err := r.queueBefore(ctx, end); err != nil {
 		return err
 	}
+
+	if !isRequestDue {
+		return nil
+	}
+
 	if err := r.place(ctx, first); err != nil {
 		return err
 	}
 
+	// The events that have just been placed are now owed like any others.
 	return r.queueBefore(ctx, end)
 }
 
+// isDone reports whether every owed event that has a position has been queued.
 func (r *restorer) isDone() bool {
-	return len(r.page) == 0 && r.loaded.Compare(r.last) >= 0
+	return len(r.page) == 0 && r.loaded.Compare(r.lastOwed) >= 0
 }
 
-// place gives the requests that are due positions from first on, unless the stream or the ledger is
-// already further.
+// place gives the requests that are due positions from first on. If that is not possible yet, they
+// remain due, and the next boundary is tried.
 func (r *restorer) place(ctx context.Context, first decode.Position) error {
-	for _, taken := range []decode.Position{r.stored, r.last} {
-		if taken.Timeline == first.Timeline && taken.CommitLSN == first.CommitLSN {
-			first.Ordinal = max(first.Ordinal, taken.Ordinal+1)
-		}
-
-		if first.Compare(taken) <= 0 {
-			return nil
-		}
+	first, isFree := r.firstFreePosition(first)
+	if !isFree {
+		return nil
 	}
 
-	// The ledger drops the events that need no publishing after all, so it has to be up to date. The
-	// publisher holds receipts back while it is fast-forwarding, which ends with an entry after the mark.
-	r.queue.put(ctx, change{entry: &entry{event: &decode.Event{Position: first}, lost: true}})
-
-	if err := r.queue.waitUntilEmpty(ctx); err != nil {
-		return err
-	}
-	if err := r.receipts.Sync(ctx); err != nil {
+	if err := r.waitForReceipts(ctx, first); err != nil {
 		return err
 	}
 
@@ -242,11 +226,50 @@ func (r *restorer) place(ctx context.Context, first decode.Position) error {
 		return err
 	}
 
+	// It is zero if none of the events needed publishing any more.
 	if last != (decode.Position{}) {
-		r.last = last
+		r.lastOwed = last
 	}
 
 	return r.readRequests(ctx)
+}
+
+// firstFreePosition returns the first position at the LSN of first that follows everything that is
+// published or owed. It reports false if there is none.
+func (r *restorer) firstFreePosition(first decode.Position) (_ decode.Position, isFree bool) {
+	for _, taken := range []decode.Position{r.markAtStart, r.lastOwed} {
+		// Two requests can be placed at the same boundary. If the first has ended at 299:4, the second
+		// begins at 299:5.
+		if taken.Timeline == first.Timeline && taken.CommitLSN == first.CommitLSN {
+			first.Ordinal = max(first.Ordinal, taken.Ordinal+1)
+		}
+
+		// The slot is resending 200, say, while the mark is at 300. An event at 199 would be taken for
+		// one that is already stored.
+		if first.Compare(taken) <= 0 {
+			return decode.Position{}, false
+		}
+	}
+
+	return first, true
+}
+
+// waitForReceipts blocks until every event that has been queued is finished, and its receipt stored.
+// next must follow those events and the mark.
+//
+// Recover may have requested a row whose event is still in the queue. The ledger drops it from the
+// request, but only if it can see the receipt.
+func (r *restorer) waitForReceipts(ctx context.Context, next decode.Position) error {
+	// A publisher that is fast-forwarding may hold receipts back until an entry after the mark arrives,
+	// and the reader is blocked here. This entry has only a position, and is not published.
+	marker := &entry{event: &decode.Event{Position: next}, lost: true}
+	r.queue.put(ctx, change{entry: marker})
+
+	if err := r.queue.waitUntilEmpty(ctx); err != nil {
+		return err
+	}
+
+	return r.receipts.Sync(ctx)
 }
 
 // queueBefore queues the owed events that precede a position.
@@ -278,14 +301,16 @@ func (r *restorer) queueBefore(ctx context.Context, end decode.Position) error {
 	return nil
 }
 
+// loadPage replaces the page, which must be empty, by the next owed events.
 func (r *restorer) loadPage(ctx context.Context) error {
 	receipts, err := r.ledger.OwedAfter(ctx, r.loaded)
 	if err != nil {
 		return err
 	}
 
+	// Nothing is left, so isDone has to become true.
 	if len(receipts) == 0 {
-		r.loaded = r.last
+		r.loaded = r.lastOwed
 		return nil
 	}
 
@@ -300,161 +325,57 @@ func eventsAfter(receipts []ledger.Receipt, after decode.Position) []owedEvent {
 	var events []owedEvent
 
 	for _, r := range receipts {
+		// Only a receipt that was once stored has a number. A request has none.
+		isRestored := r.Number > 0
+
 		for _, event := range r.Events {
-			events = append(events, owedEvent{Event: event, storedAt: r.StoredAt, isRestored: r.Number > 0, isPruned: r.Pruned})
+			events = append(events, owedEvent{Event: event, storedAt: r.StoredAt, isRestored: isRestored, isPruned: r.Pruned})
 		}
 	}
 
-	// A receipt's mark may be an event that it does not list. The high-water mark has to advance that far.
+	// A receipt may list the event at 100 and have its mark at 200, because the row at 200 was gone. It
+	// remains owed until the high-water mark reaches 200, so a stand-in takes the publisher there.
 	for _, r := range receipts {
-		events = append(events, owedEvent{Event: ledger.Event{Position: r.Mark.Position}, storedAt: r.StoredAt})
+		standIn := owedEvent{Event: ledger.Event{Position: r.Mark.Position}, storedAt: r.StoredAt}
+		events = append(events, standIn)
 	}
 
+	// The first receipt may have been published in part by an earlier session.
 	events = slices.DeleteFunc(events, func(e owedEvent) bool { return e.Position.Compare(after) <= 0 })
+
+	// Receipts overlap after a second rollback. The sort is stable, so an event wins over a stand-in.
 	slices.SortStableFunc(events, func(a, b owedEvent) int { return a.Position.Compare(b.Position) })
 
 	return slices.CompactFunc(events, func(a, b owedEvent) bool { return a.Position == b.Position })
 }
 
-// queueRows queues the first of some events, and returns their number. The query has ended by then, so
-// backpressure holds neither a snapshot nor a lock on the table.
-func (r *restorer) queueRows(ctx context.Context, events []owedEvent) (int, error) {
-	rows, err := r.readRows(ctx, events)
-	if err != nil {
-		return 0, err
+// planRestore returns the position after which the restorer supplies owed events, and prepares the
+// publisher for them. The high-water mark must be up to date.
+func (p *publisher) planRestore() (after decode.Position) {
+	after = p.mark.localPosition()
+
+	// Messages that were consumed before their receipt was written need their events again.
+	if inferred := p.passed.inference; inferred != nil {
+		after = inferred.after
 	}
 
 	switch {
-	case len(rows) < len(events):
-		r.rowsPerRead = len(rows)
-	case len(rows) == r.rowsPerRead:
-		r.rowsPerRead = min(2*r.rowsPerRead, maxRowsPerRead)
-	}
+	case p.lastOwed == decode.Position{}:
+		// Nothing is owed, except perhaps for requests that have yet to be placed.
 
-	events = events[:len(rows)]
-
-	if err := r.recordLost(ctx, events, rows); err != nil {
-		return 0, err
-	}
-
-	for i, row := range rows {
-		r.queue.put(ctx, change{entry: r.newEntry(events[i], row)})
-
-		if err := ctx.Err(); err != nil {
-			return 0, err
-		}
-	}
-
-	return len(rows), nil
-}
-
-// readRows returns the rows of the first events, with nil for each that is gone.
-func (r *restorer) readRows(ctx context.Context, events []owedEvent) ([]*decode.Event, error) {
-	ids := make([]string, len(events))
-	for i, event := range events {
-		ids[i] = event.ID
-	}
-
-	rows, err := r.table.readRows(ctx, ids)
-	if err != nil {
-		return nil, err
-	}
-
-	copiedBytes := 0
-
-	for i, row := range rows {
-		hasPayload := row != nil && row.Value(decode.FieldPayload) != nil
-		if events[i].DeadLetter == 0 || hasPayload {
-			continue
+	case after.Compare(p.lastOwed) >= 0:
+		// The mark has passed everything that is owed. Any new receipt deletes the owed ones, and an
+		// inference writes its own.
+		if p.passed.inference == nil {
+			p.receipts.Add(p.mark.Mark)
 		}
 
-		copied, err := r.deadLetters.readCopy(ctx, events[i].DeadLetter)
-		if err != nil {
-			return nil, err
-		}
-
-		isBetter := copied != nil && (row == nil || copied.Value(decode.FieldPayload) != nil)
-		if !isBetter {
-			continue
-		}
-
-		rows[i] = copied
-
-		if copiedBytes += copied.Size(); copiedBytes > maxCopiedBytes {
-			return rows[:i+1], nil
-		}
+	case after.Compare(p.window.nextPosition) < 0:
+		// The stream has been rolled back to 100, say, and the slot is at 300. The window expects the
+		// slot's first event, but the owed one at 200 will arrive before it.
+		p.window.continueAfter(after)
+		p.resumeFromMark()
 	}
 
-	return rows, nil
-}
-
-// recordLost opens an incident for the events that have neither a message nor a row.
-func (r *restorer) recordLost(ctx context.Context, events []owedEvent, rows []*decode.Event) error {
-	const maxLoggedIDs = 100
-
-	var (
-		lost       []ledger.Event
-		lostIDs    []string
-		unreplayed int
-	)
-
-	for i, event := range events {
-		switch {
-		case rows[i] != nil, event.isStandIn(), event.isPruned, event.Position.Compare(r.stored) <= 0:
-		case ledger.Reason(event.Republished) == ledger.ReasonReplay:
-			unreplayed++
-		default:
-			lost = append(lost, event.Event)
-			lostIDs = append(lostIDs, event.ID)
-		}
-	}
-
-	if unreplayed > 0 {
-		r.log.Warn("events not replayed", "events", unreplayed, "reason", "their rows have been deleted")
-	}
-
-	if len(lost) == 0 {
-		return nil
-	}
-
-	if err := r.ledger.RecordIncident(ctx, ledger.Lost, lost); err != nil {
-		return err
-	}
-
-	r.counter.countLost(len(lost))
-	r.log.Error("events lost",
-		"code", fault.CodeIncident,
-		"events", len(lost),
-		"event_ids", lostIDs[:min(len(lostIDs), maxLoggedIDs)],
-		"reason", "the stream does not have their messages, and their rows have been deleted",
-		"hint", r.hints.command("status"))
-
-	return nil
-}
-
-// newEntry combines an owed event with its row, which is nil if it has been deleted.
-func (r *restorer) newEntry(event owedEvent, row *decode.Event) *entry {
-	e := &entry{
-		id:         event.ID,
-		event:      row,
-		deadLetter: event.DeadLetter,
-		owed:       true,
-		isLastOwed: event.Position == r.last,
-		restored:   event.isRestored,
-		lost:       row == nil,
-	}
-
-	if e.lost {
-		e.event = new(decode.Event)
-	}
-
-	e.event.Position = event.Position
-	e.event.Republished = event.Republished
-	e.event.CommitTime = event.storedAt
-
-	if !e.lost {
-		e.message, e.poison = r.encoder.Encode(e.event)
-	}
-
-	return e
+	return after
 }

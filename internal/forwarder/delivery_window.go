@@ -46,7 +46,8 @@ func newWindow(queue *queue, capacity int, start decode.Position) *window {
 	}
 }
 
-// omitDeadLetters declares the events whose dead letters were committed before storedLSN.
+// omitDeadLetters declares the events whose dead letters were committed before storedLSN. The slot is
+// held as in the session that stored them; see [publisher.storeDeadLetters].
 func (w *window) omitDeadLetters(positions map[decode.Position]bool, storedLSN pglogrepl.LSN) {
 	if len(positions) > 0 {
 		w.deadLetters = positions
@@ -107,7 +108,8 @@ func (w *window) add(c change) {
 		return
 	}
 
-	// A request can be placed just before the slot's position.
+	// If the slot starts at 300, a request can be placed at 299. Should its acknowledgement be lost, the
+	// mark at 299 must not seem to precede the window, or the event would be published again.
 	if e.owed && e.event.Position.Compare(w.nextPosition) < 0 {
 		w.nextPosition = e.event.Position
 	}

@@ -94,7 +94,7 @@ func (a replicationAdapter) Start(ctx context.Context, opts replication.StartOpt
 	return slot, nil
 }
 
-// natsStream implements stream. It publishes and reads back over the same connection.
+// natsStream implements streamConn. It publishes and reads back over the same connection.
 type natsStream struct {
 	*sink.Publisher
 	stream.Reader

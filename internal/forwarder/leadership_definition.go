@@ -38,6 +38,8 @@ func (f *Forwarder) forward(ctx context.Context) error {
 			return sessionErr
 		}
 
+		// The session may have failed only because its definition is obsolete, as when the stream that it
+		// names has been deleted after setup --update.
 		current, err := f.setup.readDefinition(ctx)
 		if fault.Is(err, fault.CodeOutboxRemoved) {
 			return err

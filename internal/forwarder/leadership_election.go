@@ -112,6 +112,7 @@ func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream st
 			return nil
 		}
 
+		// The first check is this process's own. The inspections that follow cost it no query.
 		if setupCheckedAt.IsZero() {
 			setupCheckedAt = time.Now()
 			err = f.setup.checkSetup(ctx)
@@ -176,6 +177,7 @@ func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream streamConn
 
 	err = session.run(ctx)
 
+	// If PostgreSQL has gone silent, the outage began then, and not when the session gave up.
 	if session.reader.silence.exceeds(suspiciousSilence) {
 		f.report.state.beginOutage(session.reader.silence.lastActiveAt)
 	}

@@ -158,8 +158,9 @@ func (s *session) deliver(ctx, drainCtx context.Context) error {
 		return err
 	}
 
-	restorer.stored = publisher.mark.localPosition()
-	restorer.last = publisher.lastOwed
+	// Only now is it known which of the owed events an earlier leader has published.
+	restorer.markAtStart = publisher.mark.localPosition()
+	restorer.lastOwed = publisher.lastOwed
 	restorer.loaded = publisher.planRestore()
 
 	s.startReader(ctx, restorer)

@@ -13,7 +13,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// Rehearse writes to each table that a leader writes to. The caller must roll back tx, a transaction of conn.
+// Rehearse writes to each table that a leader writes to, so that check finds a trigger or constraint
+// that would make it fail. The caller must roll back tx, a transaction of conn.
 func Rehearse(ctx context.Context, conn *pg.Conn, tx pgx.Tx, outbox definition.Outbox) error {
 	outbox = outbox.StandIn()
 

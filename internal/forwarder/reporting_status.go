@@ -58,6 +58,7 @@ type Status struct {
 
 // Report returns the status in the form in which a leader stores it.
 func (s Status) Report(host, slot string) ledger.LeaderReport {
+	// The verdict must not turn green for the few seconds that each attempt takes.
 	if s.isRetryingUndecodable() {
 		s.Change = s.previousChange()
 	}

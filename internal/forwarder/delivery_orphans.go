@@ -1,0 +1,104 @@
+package forwarder
+
+import (
+	"context"
+	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+)
+
+// orphanFinder opens an incident for the messages whose transactions a failover has destroyed.
+//
+// Say that the event at 300 was published, and that the promoted server has the WAL only up to 250.
+// The event's receipt was committed after 300, and is lost too. The new leader therefore reads every
+// such message back, and needs no search of its own.
+type orphanFinder struct {
+	origin    origin
+	table     outboxTable
+	incidents incidentLog
+
+	// count, first and last summarize the orphans that have yet to be logged.
+	count       int
+	first, last ledger.Event
+}
+
+// record flags the orphans in a page, and opens an incident for them.
+func (f *orphanFinder) record(ctx context.Context, page []storedMessage) error {
+	hasRow, err := f.findSurvivingRows(ctx, page)
+	if err != nil {
+		return err
+	}
+
+	var orphans []ledger.Event
+
+	for i, m := range page {
+		if f.isFromLostWAL(m) && !hasRow[m.EventID] {
+			page[i].isOrphaned = true
+			orphans = append(orphans, m.event)
+		}
+	}
+
+	if len(orphans) == 0 {
+		return nil
+	}
+
+	slices.SortFunc(orphans, func(a, b ledger.Event) int { return a.Position.Compare(b.Position) })
+
+	if err := f.incidents.RecordIncident(ctx, ledger.Orphaned, orphans); err != nil {
+		return err
+	}
+
+	if f.count == 0 {
+		f.first = orphans[0]
+	}
+
+	f.last = orphans[len(orphans)-1]
+	f.count += len(orphans)
+
+	return nil
+}
+
+func (f *orphanFinder) isFromLostWAL(m storedMessage) bool {
+	return m.systemID == f.origin.SystemID && f.origin.lostInFailover(m.event.Position)
+}
+
+// findSurvivingRows returns the IDs of the messages from lost WAL whose rows exist. A replay that was
+// placed at 299, for example, is a copy of an older row, and no orphan.
+//
+// Only a UUID shows that. A sequence may have issued the ID of an orphan to a new row.
+func (f *orphanFinder) findSurvivingRows(ctx context.Context, page []storedMessage) (hasRow map[string]bool, err error) {
+	var uuids []string
+
+	for _, m := range page {
+		if f.isFromLostWAL(m) && m.HasUUID() {
+			uuids = append(uuids, m.EventID)
+		}
+	}
+
+	if len(uuids) == 0 {
+		return nil, nil
+	}
+
+	return f.table.findRows(ctx, uuids)
+}
+
+// report logs the orphans that have been recorded since the last call.
+func (f *orphanFinder) report(observer *publishObserver) {
+	if f.count == 0 {
+		return
+	}
+
+	observer.log.Error("the stream contains events that this server lost in a failover",
+		"code", fault.CodeIncident,
+		"events", f.count,
+		"first_event_id", f.first.ID,
+		"first_position", f.first.Position.String(),
+		"last_event_id", f.last.ID,
+		"last_position", f.last.Position.String(),
+		"effect", "consumers receive events whose transactions no longer exist, and a sequence may issue their IDs again",
+		"hint", observer.hints.command("status"))
+
+	observer.failover.countOrphaned(f.count)
+	f.count = 0
+}

@@ -1,0 +1,192 @@
+package forwarder
+
+import (
+	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+)
+
+const (
+	// The number of rows that the restorer reads at a time adapts to their size.
+	initialRowsPerRead = 16
+	maxRowsPerRead     = 2000
+
+	// maxCopiedBytes limits the copies of dead letters that the restorer holds at a time.
+	maxCopiedBytes = 8 << 20
+)
+
+// queueRows queues as many of the events as one read returns, and returns their number. The query has
+// ended by then, so backpressure holds neither a snapshot nor a lock on the table.
+func (r *restorer) queueRows(ctx context.Context, events []owedEvent) (int, error) {
+	rows, err := r.readRows(ctx, events)
+	if err != nil {
+		return 0, err
+	}
+
+	r.adaptRowsPerRead(len(events), len(rows))
+
+	events = events[:len(rows)]
+
+	if err := r.recordLost(ctx, events, rows); err != nil {
+		return 0, err
+	}
+
+	for i, row := range rows {
+		r.queue.put(ctx, change{entry: r.newEntry(events[i], row)})
+
+		if err := ctx.Err(); err != nil {
+			return 0, err
+		}
+	}
+
+	return len(rows), nil
+}
+
+// adaptRowsPerRead asks for fewer rows after a read that their size has cut short, and for twice as many
+// after a full one.
+func (r *restorer) adaptRowsPerRead(requested, returned int) {
+	switch {
+	case returned < requested:
+		r.rowsPerRead = returned
+	case returned == r.rowsPerRead:
+		r.rowsPerRead = min(2*r.rowsPerRead, maxRowsPerRead)
+	}
+}
+
+// readRows returns the rows of the first events, with nil for each that is gone. It returns fewer rows
+// than there are events if they are large.
+func (r *restorer) readRows(ctx context.Context, events []owedEvent) ([]*decode.Event, error) {
+	ids := make([]string, len(events))
+	for i, event := range events {
+		ids[i] = event.ID
+	}
+
+	rows, err := r.table.readRows(ctx, ids)
+	if err != nil {
+		return nil, err
+	}
+
+	return r.substituteCopies(ctx, events, rows)
+}
+
+// substituteCopies lets a dead letter be retried from its own copy of the event, if the row or its payload
+// is gone. The row is preferred, because an operator may have corrected it. Like readRows, it may
+// return only the first rows.
+func (r *restorer) substituteCopies(ctx context.Context, events []owedEvent, rows []*decode.Event) ([]*decode.Event, error) {
+	copiedBytes := 0
+
+	for i, row := range rows {
+		if events[i].DeadLetter == 0 || hasPayload(row) {
+			continue
+		}
+
+		copied, err := r.deadLetters.readCopy(ctx, events[i].DeadLetter)
+		if err != nil {
+			return nil, err
+		}
+
+		isBetter := hasPayload(copied) || (copied != nil && row == nil)
+		if !isBetter {
+			continue
+		}
+
+		rows[i] = copied
+
+		copiedBytes += copied.Size()
+		if copiedBytes > maxCopiedBytes {
+			return rows[:i+1], nil
+		}
+	}
+
+	return rows, nil
+}
+
+func hasPayload(row *decode.Event) bool {
+	return row != nil && row.Value(decode.FieldPayload) != nil
+}
+
+// recordLost opens an incident for the events that have neither a message nor a row.
+func (r *restorer) recordLost(ctx context.Context, events []owedEvent, rows []*decode.Event) error {
+	const maxLoggedIDs = 100
+
+	var (
+		lost       []ledger.Event
+		lostIDs    []string
+		unreplayed int
+	)
+
+	for i, event := range events {
+		if rows[i] != nil || !r.needsRow(event) {
+			continue
+		}
+
+		// A replay only repeats an event, so nothing is lost if it cannot.
+		if ledger.Reason(event.Republished) == ledger.ReasonReplay {
+			unreplayed++
+			continue
+		}
+
+		lost = append(lost, event.Event)
+		lostIDs = append(lostIDs, event.ID)
+	}
+
+	if unreplayed > 0 {
+		r.log.Warn("events not replayed", "events", unreplayed, "reason", "their rows have been deleted")
+	}
+
+	if len(lost) == 0 {
+		return nil
+	}
+
+	if err := r.ledger.RecordIncident(ctx, ledger.Lost, lost); err != nil {
+		return err
+	}
+
+	r.counter.countLost(len(lost))
+	r.log.Error("events lost",
+		"code", fault.CodeIncident,
+		"events", len(lost),
+		"event_ids", lostIDs[:min(len(lostIDs), maxLoggedIDs)],
+		"reason", "the stream does not have their messages, and their rows have been deleted",
+		"hint", r.hints.command("status"))
+
+	return nil
+}
+
+// needsRow reports whether the absence of an event's row has to be reported.
+func (r *restorer) needsRow(event owedEvent) bool {
+	// An earlier leader has dealt with such an event. It is supplied again only for an inference.
+	isBeforeMark := event.Position.Compare(r.markAtStart) <= 0
+
+	return !event.isStandIn() && !event.isPruned && !isBeforeMark
+}
+
+// newEntry combines an owed event with its row, which is nil if it has been deleted.
+func (r *restorer) newEntry(event owedEvent, row *decode.Event) *entry {
+	e := &entry{
+		id:         event.ID,
+		event:      row,
+		deadLetter: event.DeadLetter,
+		owed:       true,
+		isLastOwed: event.Position == r.lastOwed,
+		restored:   event.isRestored,
+		lost:       row == nil,
+	}
+
+	// An event without a row is queued nevertheless, so that the high-water mark passes its position.
+	if e.lost {
+		e.event = new(decode.Event)
+	}
+
+	e.event.Position = event.Position
+	e.event.Republished = event.Republished
+	e.event.CommitTime = event.storedAt
+
+	if !e.lost {
+		e.message, e.poison = r.encoder.Encode(e.event)
+	}
+
+	return e
+}
