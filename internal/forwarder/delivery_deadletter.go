@@ -39,7 +39,7 @@ func (p *publisher) storeDeadLetters(ctx context.Context, entries []*entry) erro
 	}
 
 	// Say that the event is at 100, and that its dead letter commits at 400. A standby server that is
-	// promoted at 300 lacks the dead letter, so its copy of the slot must not have passed the event.
+	// promoted at 300 is missing the dead letter, so its copy of the slot must not have passed the event.
 	p.window.holdSlot(storedLSN)
 
 	for _, e := range poisoned {

@@ -126,9 +126,9 @@ func (p *publisher) hasPassedOwedMark() bool {
 	return p.kindOfMark() == markOwed && p.hasReadBeyondMark()
 }
 
-// lacksEventAtMark reports whether the slot is beyond the mark, and has not sent the event that should
+// isEventAtMarkAbsent reports whether the slot is beyond the mark, and has not sent the event that should
 // be there. Another database has then filled the stream. To wait for the next event would look healthy.
-func (p *publisher) lacksEventAtMark() bool {
+func (p *publisher) isEventAtMarkAbsent() bool {
 	isWaitingForEvent := p.phase == fastForwarding && p.kindOfMark() == markInSlot
 
 	return isWaitingForEvent && p.window.isEmpty() && p.hasReadBeyondMark()

@@ -175,7 +175,7 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 		return p.stepFastForwarding(drainCtx)
 	case p.hasReachedReadError():
 		return nil
-	case p.lacksEventAtMark():
+	case p.isEventAtMarkAbsent():
 		return p.origin.missingEventError(p.mark.Mark)
 	case p.window.isEmpty():
 		return p.waitForEvents(ctx)
