@@ -5,17 +5,20 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// publishBatch publishes a batch from the head of the window. Even if it fails, it settles the
+// publishBatch publishes a batch from the head of the window. Even if it fails, it finishes the
 // events that the stream has acknowledged.
 func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 	maxSize := p.stream.MaxBatch(p.end.expectedSequence())
 
+	// The batch is a subset of the first covered entries. The others among those need no message.
 	batch, covered := p.batcher.next(p.window.entries, maxSize)
 	if len(batch) == 0 {
-		p.settle(covered, 0)
+		p.finish(covered, 0)
 		return nil
 	}
 
@@ -51,7 +54,7 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 		covered = slices.Index(p.window.entries, batch[ack.Stored])
 	}
 
-	p.settle(covered, ack.Stored)
+	p.finish(covered, ack.Stored)
 
 	return err
 }
@@ -63,13 +66,14 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 		messages[i] = e.message
 	}
 
-	p.observer.beginPublish(len(batch))
+	p.observer.counter.beginPublish(len(batch))
 	ack, err := p.stream.Publish(ctx, messages, p.end.expectedSequence())
 	retries := markSent(batch[:ack.Sent])
-	p.observer.endPublish(retries)
+	p.observer.counter.endPublish(retries)
 
-	// In a shared stream, no expected sequence guards against a rollback. A low sequence may also
-	// result from skipped duplicates, so only the stream itself can tell the two apart.
+	// In a shared stream, no expected sequence guards against a rollback. If the mark is at sequence 50, a
+	// batch of 10 should end at 60 or later. If it ends at 55, the stream has either lost messages or
+	// discarded duplicates, and only a check can tell which.
 	storedNewMessages := ack.Stored > 0 && !ack.Duplicate
 	if storedNewMessages && ack.Sequence < p.mark.Sequence+uint64(ack.Stored) {
 		if _, err := p.checkStream(ctx); err != nil {
@@ -111,13 +115,13 @@ func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack
 		}
 	}
 
-	p.observer.countRestored(restored)
+	p.observer.counter.countRestored(restored)
 	p.observer.acknowledged(ctx, stored, ack)
 }
 
-// settle removes the first n events from the window and allows the slot to pass them. Those that
+// finish removes the first n events from the window and allows the slot to pass them. Those that
 // were not acknowledged are either omitted or duplicates.
-func (p *publisher) settle(n, acknowledged int) {
+func (p *publisher) finish(n, acknowledged int) {
 	if n == 0 {
 		return
 	}
@@ -133,10 +137,18 @@ func (p *publisher) settle(n, acknowledged int) {
 		}
 	}
 
-	p.observer.countDuplicates(n - acknowledged - omitted)
-	p.observer.republishing.settled(p.log, p.window.entries[:n])
+	p.observer.counter.countDuplicates(n - acknowledged - omitted)
+	p.observer.republishing.countFinished(p.log, p.window.entries[:n])
 
-	p.window.settle(n)
+	p.window.finish(n)
 	p.window.remove(n)
 	p.reportProgress()
+}
+
+// advancePast moves the high-water mark past an owed event that is not published, as when its row is gone,
+// and records the new mark in a receipt. If it is the last one, it would otherwise remain owed until the
+// next event happens to arrive.
+func (p *publisher) advancePast(position decode.Position) {
+	p.mark.raiseToEvent(p.origin.SystemID, ledger.Event{Position: position})
+	p.receipts.Add(p.mark.Mark)
 }

@@ -36,7 +36,7 @@ const lastReportTimeout = time.Second
 type session struct {
 	dependencies
 	cfg           *Config
-	status        *statusTracker
+	report        reporting
 	confirmations confirmations
 	inspections   inspections
 	log           *slog.Logger
@@ -66,7 +66,7 @@ type session struct {
 	publisherDone chan struct{}
 }
 
-// errPublicationChanged ends a session whose slot may be skipping rows.
+// errPublicationChanged ends a session whose slot may be missing rows.
 var errPublicationChanged = fault.NewTransient("the publication or the type of the event ID has changed", "", nil)
 
 // errFormerTableEnded ends a session that has published the last events of a table that was replaced. The ledger
@@ -92,7 +92,7 @@ func (f *Forwarder) newSession(ctx context.Context, slot slotStream, stream stre
 	return &session{
 		dependencies:  f.dependencies,
 		cfg:           &f.cfg,
-		status:        f.status,
+		report:        f.report,
 		log:           f.log,
 		origin:        origin,
 		stream:        stream,
@@ -158,12 +158,13 @@ func (s *session) deliver(ctx, drainCtx context.Context) error {
 		return err
 	}
 
-	restorer.stored = publisher.mark.localPosition()
-	restorer.last = publisher.lastOwed
+	// Only now is it known which of the owed events an earlier leader has published.
+	restorer.markAtStart = publisher.mark.localPosition()
+	restorer.lastOwed = publisher.lastOwed
 	restorer.loaded = publisher.planRestore()
 
 	s.startReader(ctx, restorer)
-	defer publisher.observer.republishing.interrupt(s.log)
+	defer publisher.observer.republishing.suspend(s.log)
 
 	return publisher.run(ctx, drainCtx)
 }
@@ -173,7 +174,7 @@ func (s *session) startReceiptWriter(drainCtx context.Context, recorder *ledger.
 		recorder: recorder,
 		ledger:   s.ledger,
 		feedback: s.feedback,
-		status:   s.status,
+		tasks:    s.report.tasks,
 		onHead:   restorer.noteRequest,
 	}
 
@@ -195,7 +196,8 @@ func (s *session) newRestorer(receipts *ledger.Recorder) *restorer {
 		encoder:     s.reader.encoder,
 		queue:       s.queue,
 		origin:      s.origin,
-		status:      s.status,
+		counter:     s.report.counter,
+		hints:       s.report.hints,
 		log:         s.log,
 		rowsPerRead: initialRowsPerRead,
 	}
@@ -208,7 +210,10 @@ func (s *session) startReader(ctx context.Context, restorer *restorer) {
 		table:    s.table,
 		receipts: restorer.receipts,
 		caughtUp: func() bool { return s.feedback.confirmableLSN() >= s.origin.WALEndLSN },
-		status:   s.status,
+		board:    s.report.board,
+		counter:  s.report.counter,
+		tasks:    s.report.tasks,
+		hints:    s.report.hints,
 		log:      s.log,
 	}
 
@@ -261,7 +266,7 @@ func isConnectionLoss(err error) bool {
 }
 
 // checkRelation keeps the events after a change of the publication from overtaking the rows that it has
-// made the slot skip. If it cannot tell, delivery continues, and the setup watcher notices the change.
+// made the slot miss. If it cannot tell, delivery continues, and the setup watcher notices the change.
 func (s *session) checkRelation(ctx context.Context, oid uint32, name decode.TableName) error {
 	// Under another name, the new table was still being filled while the former one was in use.
 	isNewTable := oid == s.fingerprint.TableOID && name == s.cfg.Table
@@ -283,7 +288,7 @@ func (s *session) start(stage func() error) {
 }
 
 // runStage stops the session if the stage fails or panics. A new session is safe even after a
-// panic, because only settled events have been confirmed.
+// panic, because only finished events have been confirmed.
 func (s *session) runStage(stage func() error) {
 	defer func() {
 		if value := recover(); value != nil {
@@ -297,9 +302,9 @@ func (s *session) runStage(stage func() error) {
 	}
 }
 
-// fail stops the session. The interruption begins now, although the stages may take seconds to end.
+// fail stops the session. The outage begins now, although the stages may take seconds to end.
 func (s *session) fail(err error) {
-	s.status.beginInterruption(time.Now())
+	s.report.state.beginOutage(time.Now())
 	s.stop(err)
 }
 
@@ -311,7 +316,7 @@ func (f *Forwarder) startStateReporter(ctx context.Context) (stop func()) {
 		host:          f.name,
 		slot:          f.cfg.Slot,
 		prunes:        f.cfg.Retention > 0,
-		status:        f.status,
+		board:         f.report.board,
 		confirmations: f.confirmations,
 		log:           f.log,
 	}

@@ -12,8 +12,8 @@ import (
 
 // window contains the next events in commit order, and tracks how far the slot may advance.
 //
-// An event leaves in two steps: remove frees its memory, and settle allows the slot to pass it.
-// They are separate because any number of events may be skipped before the first can be settled.
+// An event leaves in two steps: remove frees its memory, and finish allows the slot to pass it.
+// They are separate because any number of events may be passed before the first can be finished.
 type window struct {
 	// entries are ordered by position. None precedes nextPosition.
 	entries      []*entry
@@ -46,7 +46,8 @@ func newWindow(queue *queue, capacity int, start decode.Position) *window {
 	}
 }
 
-// omitDeadLetters declares the events whose dead letters were committed before storedLSN.
+// omitDeadLetters declares the events whose dead letters were committed before storedLSN. The slot is
+// held as in the session that stored them; see [publisher.storeDeadLetters].
 func (w *window) omitDeadLetters(positions map[decode.Position]bool, storedLSN pglogrepl.LSN) {
 	if len(positions) > 0 {
 		w.deadLetters = positions
@@ -107,7 +108,8 @@ func (w *window) add(c change) {
 		return
 	}
 
-	// A request can be placed just before the slot's position.
+	// If the slot starts at 300, a request can be placed at 299. Should its acknowledgement be lost, the
+	// mark at 299 must not seem to precede the window, or the event would be published again.
 	if e.owed && e.event.Position.Compare(w.nextPosition) < 0 {
 		w.nextPosition = e.event.Position
 	}
@@ -137,8 +139,8 @@ func (w *window) continueAfter(position decode.Position) {
 	w.nextPosition.Ordinal++
 }
 
-// settle allows the slot to pass the n oldest unsettled events.
-func (w *window) settle(n int) {
+// finish allows the slot to pass the n oldest unfinished events.
+func (w *window) finish(n int) {
 	w.tracker.Settle(n)
 }
 
@@ -147,7 +149,7 @@ func (w *window) holdSlot(lsn pglogrepl.LSN) {
 	w.tracker.Hold(lsn)
 }
 
-// confirmableLSN returns an LSN before which all events are settled.
+// confirmableLSN returns an LSN before which all events are finished.
 func (w *window) confirmableLSN() pglogrepl.LSN {
 	return w.tracker.ConfirmableLSN()
 }

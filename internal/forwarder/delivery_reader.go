@@ -114,6 +114,7 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 			queue.put(ctx, c)
 		}
 
+		// The slot has no further events of a table that was replaced.
 		if r.formerTableLSN != 0 && c.endLSN >= r.formerTableLSN {
 			return errFormerTableEnded
 		}
@@ -122,9 +123,9 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 	return nil
 }
 
-// skipIdleWAL advances the feedback up to the first event or endLSN, whichever comes first. It
+// passIdleWAL advances the feedback up to the first event or endLSN, whichever comes first. It
 // returns that event, or nil if there is none.
-func (r *reader) skipIdleWAL(ctx context.Context, endLSN pglogrepl.LSN) (*entry, error) {
+func (r *reader) passIdleWAL(ctx context.Context, endLSN pglogrepl.LSN) (*entry, error) {
 	for ctx.Err() == nil && r.feedback.confirmableLSN() < endLSN {
 		c, err := r.receive()
 		if err != nil {

@@ -1,0 +1,103 @@
+package forwarder
+
+import (
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+)
+
+// highWaterMark identifies the newest event of this source in the stream. It never moves back:
+// if the stream does, the session ends.
+//
+// It has two halves. The position says where to resume in the log of events, and the sequence says which
+// message to look for when checking the stream's continuity. They usually move together. If the stream
+// discards an event as a duplicate, only the position does.
+type highWaterMark struct {
+	ledger.Mark
+
+	// localSystemID identifies the cluster that this session reads. After pg_upgrade, for example,
+	// Mark.SystemID differs from it until the first event of the new cluster is stored.
+	localSystemID string
+}
+
+// localPosition returns the mark's position in the local cluster's WAL. It is zero for a mark of a former
+// cluster, whose events precede all events of this one, even if their LSNs are higher.
+func (m *highWaterMark) localPosition() decode.Position {
+	if m.SystemID != m.localSystemID {
+		return decode.Position{}
+	}
+
+	return m.Position
+}
+
+// precedes reports whether the mark is before a position of the local cluster.
+func (m *highWaterMark) precedes(position decode.Position) bool {
+	return m.localPosition().Compare(position) < 0
+}
+
+// raiseToEvent advances the mark's position, unless the event is a late duplicate of an earlier one. A
+// frozen leader that resumes can add such a message to a shared stream.
+func (m *highWaterMark) raiseToEvent(systemID string, event ledger.Event) {
+	isLater := systemID == m.localSystemID && event.Position.Compare(m.Position) > 0
+
+	// The position of a former cluster cannot be compared, so any event replaces it.
+	isMarkForeign := m.SystemID != m.localSystemID
+
+	if isLater || isMarkForeign {
+		m.SystemID = systemID
+		m.Position = event.Position
+		m.EventID = event.ID
+	}
+}
+
+// raiseToMessage advances the mark's sequence, unless it is already past the message. serverID and storedAt
+// are as in [ledger.Mark].
+func (m *highWaterMark) raiseToMessage(sequence uint64, messageID, serverID string, storedAt time.Time) {
+	if sequence > m.Sequence {
+		m.Sequence = sequence
+		m.MessageID = messageID
+		m.ServerID = serverID
+		m.MessageAt = storedAt
+	}
+}
+
+// reviseServer updates which server could still lose the mark's message, given its fate in a check that has
+// found no loss. It reports whether that has changed.
+//
+// A message that is gone counts as lost if the server process that the mark names has been replaced; see
+// [ledger.Vanished]. So the mark names:
+//
+//   - the current process, if the message is there and too recent to be on disk;
+//   - none, if the message is old enough, or has been seen to be removed on purpose.
+func (m *highWaterMark) reviseServer(fate ledger.Fate, server streamServer) bool {
+	previous := m.ServerID
+
+	wasAtRisk := previous != ""
+	mayBeUnsynced := server.now().Sub(m.MessageAt) <= ledger.SyncPeriod
+
+	isAtRisk := wasAtRisk && fate == ledger.Kept && mayBeUnsynced
+	if isAtRisk {
+		m.ServerID = server.id
+	} else {
+		m.ServerID = ""
+	}
+
+	return m.ServerID != previous
+}
+
+// streamServer is the stream's server as of a check.
+type streamServer struct {
+	// id is the result of [ledger.ServerAtRisk]. If the server has restarted since the check, new
+	// messages are ascribed to the former process. That errs toward republishing them.
+	id string
+
+	// time is what the server's clock showed at checkedAt.
+	time      time.Time
+	checkedAt time.Time
+}
+
+// now estimates the server's clock, which dates the messages and may differ from that of this process.
+func (s streamServer) now() time.Time {
+	return s.time.Add(time.Since(s.checkedAt))
+}

@@ -1,0 +1,215 @@
+package forwarder
+
+import (
+	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+)
+
+// The slot resends every event after its confirmed LSN, which lags behind the stream. Suppose that a
+// leader has published the events at 100, 200 and 300, and has crashed with only the first confirmed:
+//
+//	slot sends         200   300   400
+//	stream has   100   200   300
+//	                          ^ high-water mark
+//
+// The next leader fast-forwards: it passes 200 and 300 without publishing them, and publishes 400.
+//
+// It does not let the slot pass 200 until 300 has arrived with the ID that the mark names. If the
+// forwarder of a cloned database had filled the stream, this database's event at 200 would never have
+// been published, and to confirm it would lose it.
+
+// markKind says whether the slot sends the event at the high-water mark, and thereby what ends
+// fast-forwarding.
+type markKind uint8
+
+const (
+	// markInSlot is the usual case. The event must arrive, and proves that this database has filled
+	// the stream.
+	markInSlot markKind = iota
+
+	// markOwed means that the slot does not send the event: it was placed between two commits, as by a
+	// replay, or it precedes the slot and was restored after a rollback. It comes from the table if it
+	// is still owed, and otherwise not at all. It is enough that the reader gets past its position.
+	markOwed
+
+	// markLostInFailover means that the event was committed at 300, say, but the promoted server has
+	// the old primary's WAL only up to 250. There is no proof to wait for. The events up to 250 are
+	// finished as they arrive, and the first event of the new timeline ends the phase.
+	markLostInFailover
+)
+
+func (p *publisher) kindOfMark() markKind {
+	switch {
+	case p.origin.lostInFailover(p.mark.Position):
+		return markLostInFailover
+	case p.mark.Position.IsBetweenCommits(), p.mark.precedes(p.origin.slotPosition()):
+		return markOwed
+	default:
+		return markInSlot
+	}
+}
+
+// fastForward removes the events up to the high-water mark from the window, and reports whether it has
+// reached the mark. That can take many calls, because the slot may resend more than a window holds.
+func (p *publisher) fastForward(ctx context.Context) (reachedMark bool, err error) {
+	beforeMark := p.window.before(p.mark.Position)
+
+	if err := p.restoreDeadLetters(ctx, beforeMark); err != nil {
+		return false, err
+	}
+
+	for range beforeMark {
+		p.passHead()
+	}
+
+	reachedMark, err = p.passMark()
+	if err != nil {
+		return false, err
+	}
+
+	mustWaitForMark := !reachedMark && p.kindOfMark() != markLostInFailover
+	if mustWaitForMark {
+		return false, nil
+	}
+
+	p.recordPassed()
+	p.finishPassed()
+
+	// The total is known only at the mark.
+	alreadyStored := 0
+	if reachedMark {
+		alreadyStored = p.passed.unlogged
+		p.passed.inference = nil
+		p.logAlreadyStored()
+	}
+
+	p.retry.reset()
+	p.observer.state.enterStreamingUnlessFailed(p.stream.Mode(p.end.expectedSequence()), alreadyStored)
+
+	return reachedMark, nil
+}
+
+// passMark reports whether the reader has reached the mark, and passes the event there if it has
+// arrived. The window must contain nothing before the mark.
+func (p *publisher) passMark() (reachedMark bool, err error) {
+	if p.window.isEmpty() {
+		return p.hasPassedOwedMark(), nil
+	}
+
+	head := p.window.head()
+
+	switch p.kindOfMark() {
+	case markInSlot:
+		if err := p.origin.validateEventAtMark(head, p.mark.Mark); err != nil {
+			return false, err
+		}
+
+		p.passHead()
+
+	case markOwed:
+		if head.event.Position == p.mark.Position {
+			p.passHead()
+		}
+
+	case markLostInFailover:
+		// The head is an event of a later timeline, which has yet to be published.
+	}
+
+	return true, nil
+}
+
+// hasPassedOwedMark reports whether the reader is beyond a mark whose event need not arrive. Say that a
+// replay at 299 was the last message, and that the outbox is idle. Only a keepalive at 300 can end the
+// phase then.
+func (p *publisher) hasPassedOwedMark() bool {
+	return p.kindOfMark() == markOwed && p.hasReadBeyondMark()
+}
+
+// isEventAtMarkAbsent reports whether the slot is beyond the mark, and has not sent the event that should
+// be there. Another database has then filled the stream. To wait for the next event would look healthy.
+func (p *publisher) isEventAtMarkAbsent() bool {
+	isWaitingForEvent := p.phase == fastForwarding && p.kindOfMark() == markInSlot
+
+	return isWaitingForEvent && p.window.isEmpty() && p.hasReadBeyondMark()
+}
+
+// hasReadBeyondMark reports whether every event up to the mark has been added to the window.
+func (p *publisher) hasReadBeyondMark() bool {
+	return p.window.endLSN > p.mark.Position.CommitLSN
+}
+
+// passHead removes the first event from the window, but does not yet allow the slot to pass it.
+func (p *publisher) passHead() {
+	p.passed.add(p.window.head())
+	p.observer.republishing.countFinished(p.log, p.window.entries[:1])
+	p.window.remove(1)
+}
+
+// recordPassed adds the receipt that the passed events need, if any. Most need none: they have had
+// one since an earlier session, or since their messages were read back.
+func (p *publisher) recordPassed() {
+	switch {
+	case p.passed.inference != nil:
+		p.receipts.Add(p.mark.Mark, p.passed.inference.take()...)
+
+	case p.passed.hasOwed:
+		// An owed receipt is deleted by any new receipt whose mark has passed it, even an empty one.
+		p.receipts.Add(p.mark.Mark)
+	}
+}
+
+// finishPassed allows the slot to advance beyond the passed events.
+func (p *publisher) finishPassed() {
+	count := p.passed.count
+	if count == 0 {
+		return
+	}
+
+	p.passed.unlogged += count
+	p.observer.countAlreadyStored(count)
+
+	p.window.finish(count)
+	p.passed.count = 0
+	p.passed.hasOwed = false
+	p.reportProgress()
+}
+
+// logAlreadyStored logs one total for events that may have been finished in many steps.
+func (p *publisher) logAlreadyStored() {
+	if p.passed.unlogged > 0 {
+		p.log.Info("fast-forwarded past events that are already in the stream", "events_already_stored", p.passed.unlogged)
+		p.passed.unlogged = 0
+	}
+}
+
+// passedEvents are the events that have left the window while fast-forwarding, and are not yet
+// finished. They are retained if the publisher has to synchronize in between.
+type passedEvents struct {
+	count int
+
+	// hasOwed means that an owed receipt names at least one of them.
+	hasOwed bool
+
+	// unlogged is the number of finished events that logAlreadyStored has yet to report.
+	unlogged int
+
+	// inference is nil unless some of the events need a receipt.
+	inference *inference
+}
+
+func (s *passedEvents) add(e *entry) {
+	s.count++
+	s.hasOwed = s.hasOwed || e.owed
+
+	if s.inference != nil {
+		s.inference.add(e)
+	}
+}
+
+// inferReceiptsAfter starts an inference, unless one is in progress.
+func (s *passedEvents) inferReceiptsAfter(position decode.Position) {
+	if s.inference == nil {
+		s.inference = &inference{after: position}
+	}
+}

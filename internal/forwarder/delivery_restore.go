@@ -1,0 +1,381 @@
+package forwarder
+
+import (
+	"context"
+	"log/slog"
+	"math"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// An owed event is one that the leader has to publish from the table. It gets its position in one of
+// two ways:
+//
+//   - After a rollback, the receipts of the lost messages become owed, and keep their positions.
+//   - A command such as replay writes a request, which has none. The restorer places it between two
+//     commits, at an odd LSN, which no commit has.
+//
+// The restorer then merges the owed events into those of the slot, so the publisher sees one ordered
+// log. Here, the stream has lost the events at 100 and 200, the slot has been confirmed up to 150, and
+// a replay of two events is due at 300:
+//
+//	owed        100   200   299:0   299:1
+//	slot              200                   300
+//	published   100   200   299:0   299:1   300
+//	from        table slot  table   table   slot
+
+// restorer merges the events that the leader owes into those of the slot, by position. It reads them from
+// the outbox table, and queues them as if the slot had sent them. It runs on the reader's goroutine; only
+// noteRequest may be called from another.
+//
+// After a rollback, the order matters beyond the guarantee itself: consumers on nats-server 2.12 ignore
+// sequences that they have already seen, so each sequence must get the same event again.
+type restorer struct {
+	ledger      owedLog
+	table       outboxTable
+	deadLetters deadLetterStore
+	receipts    *ledger.Recorder
+	encoder     *sink.Encoder
+	queue       *queue
+	origin      origin
+	counter     *counter
+	hints       *hinter
+	log         *slog.Logger
+
+	// markAtStart is the high-water mark at the start of the session.
+	markAtStart decode.Position
+
+	// The owed events are loaded from the ledger one page at a time:
+	//
+	//	... queued ... | ... page ... | ... only in the ledger ... |
+	//	                           loaded                      lastOwed
+	page     []owedEvent
+	loaded   decode.Position
+	lastOwed decode.Position
+
+	// boundary is the latest LSN at which the slot was between transactions. inTransaction means that
+	// events have been queued since.
+	boundary      pglogrepl.LSN
+	inTransaction bool
+
+	// requestLSN is the lowest LSN at which a request can be placed, or zero if none is known.
+	requestLSN atomic.Uint64
+
+	rowsPerRead int
+}
+
+// owedEvent is an event of an owed receipt, or a stand-in for the receipt's mark; see [eventsAfter].
+type owedEvent struct {
+	ledger.Event
+
+	// storedAt substitutes for the commit time, which the table does not have.
+	storedAt time.Time
+
+	// isRestored means that the stream has had the message, as opposed to a command having requested it.
+	isRestored bool
+
+	// isPruned means that a recreated stream is being refilled, and that prune may have deleted the row.
+	isPruned bool
+}
+
+// isStandIn reports whether there is no event, only a position.
+func (e owedEvent) isStandIn() bool {
+	return e.ID == "" && e.DeadLetter == 0
+}
+
+// noteRequest makes the restorer place the requests that a head of the ledger shows. The receipt writer
+// calls it whenever it has read the head.
+func (r *restorer) noteRequest(head ledger.Head) {
+	if head.RequestLSN != 0 {
+		r.requestLSN.Store(uint64(head.RequestLSN))
+	}
+}
+
+// start queues the events that are owed before the slot's position, such as the rows that a lost slot has
+// missed. They must not wait for the slot to send something.
+func (r *restorer) start(ctx context.Context) error {
+	if err := r.readRequests(ctx); err != nil {
+		return err
+	}
+
+	return r.precede(ctx, change{endLSN: r.origin.ConfirmedLSN})
+}
+
+// readRequests replaces requestLSN by what the ledger says now.
+func (r *restorer) readRequests(ctx context.Context) error {
+	r.requestLSN.Store(0)
+
+	head, err := r.ledger.Head(ctx)
+	if err != nil {
+		return err
+	}
+
+	r.noteRequest(head)
+
+	return nil
+}
+
+// precede queues the owed events that come before a change of the slot.
+//
+// The change is the zero value if the slot has sent nothing for a moment. That lets a request be placed
+// at the last boundary while the outbox is idle.
+func (r *restorer) precede(ctx context.Context, c change) error {
+	if c.entry != nil {
+		return r.precedeEvent(ctx, c.entry)
+	}
+
+	if c.endLSN != 0 {
+		r.boundary = max(r.boundary, c.endLSN)
+		r.inTransaction = false
+	}
+
+	// The boundary precedes events that have been queued already, so nothing can be placed there.
+	if r.inTransaction {
+		return nil
+	}
+
+	return r.reach(ctx, r.boundary)
+}
+
+// precedeEvent queues the owed events before an event of the slot, and flags that one if it is owed too.
+func (r *restorer) precedeEvent(ctx context.Context, e *entry) error {
+	position := e.event.Position
+
+	// Just before the first event of a transaction is the last chance to place a request ahead of it.
+	if !r.inTransaction {
+		r.inTransaction = true
+
+		if err := r.reach(ctx, position.CommitLSN); err != nil {
+			return err
+		}
+	}
+
+	if err := r.queueBefore(ctx, position); err != nil {
+		return err
+	}
+
+	// If a server crashes with both PostgreSQL and NATS on it, the slot resends events that are also owed.
+	// The slot's version is preferred, because the row may have changed or be gone.
+	if len(r.page) > 0 && r.page[0].Position == position {
+		e.owed = true
+		e.isLastOwed = position == r.lastOwed
+		e.restored = !r.page[0].isStandIn()
+		r.page = r.page[1:]
+	}
+
+	return nil
+}
+
+// reach queues the owed events before an LSN, and places the requests that are due there. Every
+// transaction that committed before the LSN must have been queued, and no other.
+func (r *restorer) reach(ctx context.Context, lsn pglogrepl.LSN) error {
+	requestLSN := pglogrepl.LSN(r.requestLSN.Load())
+	isRequestDue := requestLSN != 0 && requestLSN <= lsn
+
+	if !isRequestDue && r.isDone() {
+		return nil
+	}
+
+	// For LSN 300, first is 299:0, and end follows every ordinal at 299. If a new timeline begins at 300,
+	// end is on that one, so it also follows whatever the old primary has written beyond the switch.
+	first := r.origin.timelines.Before(lsn)
+	end := decode.Position{Timeline: r.origin.timelines.At(lsn), CommitLSN: first.CommitLSN, Ordinal: math.MaxUint64}
+
+	if err := r.queueBefore(ctx, end); err != nil {
+		return err
+	}
+
+	if !isRequestDue {
+		return nil
+	}
+
+	if err := r.place(ctx, first); err != nil {
+		return err
+	}
+
+	// The events that have just been placed are now owed like any others.
+	return r.queueBefore(ctx, end)
+}
+
+// isDone reports whether every owed event that has a position has been queued.
+func (r *restorer) isDone() bool {
+	return len(r.page) == 0 && r.loaded.Compare(r.lastOwed) >= 0
+}
+
+// place gives the requests that are due positions from first on. If that is not possible yet, they
+// remain due, and the next boundary is tried.
+func (r *restorer) place(ctx context.Context, first decode.Position) error {
+	first, isFree := r.firstFreePosition(first)
+	if !isFree {
+		return nil
+	}
+
+	if err := r.waitForReceipts(ctx, first); err != nil {
+		return err
+	}
+
+	last, err := r.ledger.Place(ctx, r.origin.session(), first)
+	if err != nil {
+		return err
+	}
+
+	// It is zero if none of the events needed publishing any more.
+	if last != (decode.Position{}) {
+		r.lastOwed = last
+	}
+
+	return r.readRequests(ctx)
+}
+
+// firstFreePosition returns the first position at the LSN of first that follows everything that is
+// published or owed. It reports false if there is none.
+func (r *restorer) firstFreePosition(first decode.Position) (_ decode.Position, isFree bool) {
+	for _, taken := range []decode.Position{r.markAtStart, r.lastOwed} {
+		// Two requests can be placed at the same boundary. If the first has ended at 299:4, the second
+		// begins at 299:5.
+		if taken.Timeline == first.Timeline && taken.CommitLSN == first.CommitLSN {
+			first.Ordinal = max(first.Ordinal, taken.Ordinal+1)
+		}
+
+		// The slot is resending 200, say, while the mark is at 300. An event at 199 would be taken for
+		// one that is already stored.
+		if first.Compare(taken) <= 0 {
+			return decode.Position{}, false
+		}
+	}
+
+	return first, true
+}
+
+// waitForReceipts blocks until every event that has been queued is finished, and its receipt stored.
+// next must follow those events and the mark.
+//
+// Recover may have requested a row whose event is still in the queue. The ledger drops it from the
+// request, but only if it can see the receipt.
+func (r *restorer) waitForReceipts(ctx context.Context, next decode.Position) error {
+	// A publisher that is fast-forwarding may hold receipts back until an entry after the mark arrives,
+	// and the reader is blocked here. This entry has only a position, and is not published.
+	marker := &entry{event: &decode.Event{Position: next}, lost: true}
+	r.queue.put(ctx, change{entry: marker})
+
+	if err := r.queue.waitUntilEmpty(ctx); err != nil {
+		return err
+	}
+
+	return r.receipts.Sync(ctx)
+}
+
+// queueBefore queues the owed events that precede a position.
+func (r *restorer) queueBefore(ctx context.Context, end decode.Position) error {
+	for !r.isDone() {
+		if len(r.page) == 0 {
+			if err := r.loadPage(ctx); err != nil {
+				return err
+			}
+
+			continue
+		}
+
+		due, _ := slices.BinarySearchFunc(r.page, end, func(e owedEvent, end decode.Position) int {
+			return e.Position.Compare(end)
+		})
+		if due == 0 {
+			return nil
+		}
+
+		queued, err := r.queueRows(ctx, r.page[:min(due, r.rowsPerRead)])
+		if err != nil {
+			return err
+		}
+
+		r.page = r.page[queued:]
+	}
+
+	return nil
+}
+
+// loadPage replaces the page, which must be empty, by the next owed events.
+func (r *restorer) loadPage(ctx context.Context) error {
+	receipts, err := r.ledger.OwedAfter(ctx, r.loaded)
+	if err != nil {
+		return err
+	}
+
+	// Nothing is left, so isDone has to become true.
+	if len(receipts) == 0 {
+		r.loaded = r.lastOwed
+		return nil
+	}
+
+	r.page = eventsAfter(receipts, r.loaded)
+	r.loaded = receipts[len(receipts)-1].Mark.Position
+
+	return nil
+}
+
+// eventsAfter returns the distinct events of the receipts after a position, in order.
+func eventsAfter(receipts []ledger.Receipt, after decode.Position) []owedEvent {
+	var events []owedEvent
+
+	for _, r := range receipts {
+		// Only a receipt that was once stored has a number. A request has none.
+		isRestored := r.Number > 0
+
+		for _, event := range r.Events {
+			events = append(events, owedEvent{Event: event, storedAt: r.StoredAt, isRestored: isRestored, isPruned: r.Pruned})
+		}
+	}
+
+	// A receipt may list the event at 100 and have its mark at 200, because the row at 200 was gone. It
+	// remains owed until the high-water mark reaches 200, so a stand-in takes the publisher there.
+	for _, r := range receipts {
+		standIn := owedEvent{Event: ledger.Event{Position: r.Mark.Position}, storedAt: r.StoredAt}
+		events = append(events, standIn)
+	}
+
+	// The first receipt may have been published in part by an earlier session.
+	events = slices.DeleteFunc(events, func(e owedEvent) bool { return e.Position.Compare(after) <= 0 })
+
+	// Receipts overlap after a second rollback. The sort is stable, so an event wins over a stand-in.
+	slices.SortStableFunc(events, func(a, b owedEvent) int { return a.Position.Compare(b.Position) })
+
+	return slices.CompactFunc(events, func(a, b owedEvent) bool { return a.Position == b.Position })
+}
+
+// planRestore returns the position after which the restorer supplies owed events, and prepares the
+// publisher for them. The high-water mark must be up to date.
+func (p *publisher) planRestore() (after decode.Position) {
+	after = p.mark.localPosition()
+
+	// Messages that were consumed before their receipt was written need their events again.
+	if inferred := p.passed.inference; inferred != nil {
+		after = inferred.after
+	}
+
+	switch {
+	case p.lastOwed == decode.Position{}:
+		// Nothing is owed, except perhaps for requests that have yet to be placed.
+
+	case after.Compare(p.lastOwed) >= 0:
+		// The mark has passed everything that is owed. Any new receipt deletes the owed ones, and an
+		// inference writes its own.
+		if p.passed.inference == nil {
+			p.receipts.Add(p.mark.Mark)
+		}
+
+	case after.Compare(p.window.nextPosition) < 0:
+		// The stream has been rolled back to 100, say, and the slot is at 300. The window expects the
+		// slot's first event, but the owed one at 200 will arrive before it.
+		p.window.continueAfter(after)
+		p.resumeFromMark()
+	}
+
+	return after
+}

@@ -1,0 +1,352 @@
+package forwarder
+
+import (
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// State is what a forwarder is doing. Its values appear in logs, health checks and metrics.
+//
+// A forwarder starts in Connecting, and then moves freely between Standby, Streaming, Retrying and
+// Failed. Shutdown leads from any of these through Draining to Stopped, and cannot be reversed.
+type State string
+
+const (
+	// Connecting means that the first session has neither succeeded nor failed yet.
+	Connecting State = "connecting"
+
+	// Standby means that another process holds the slot, and that this one is ready to take over.
+	Standby State = "standby"
+
+	// Streaming means that this process holds the slot and delivers events.
+	Streaming State = "streaming"
+
+	// Retrying means that a transient failure has stopped delivery.
+	Retrying State = "retrying"
+
+	// Failed means that operator action is required. Delivery resumes once the cause is fixed.
+	Failed State = "failed"
+
+	// Draining means that the process is shutting down and waiting for the events in flight.
+	Draining State = "draining"
+
+	// Stopped means that shutdown is complete.
+	Stopped State = "stopped"
+)
+
+// States returns all states.
+func States() []State {
+	return []State{Connecting, Standby, Streaming, Retrying, Draining, Stopped, Failed}
+}
+
+// String returns the name of the state.
+func (s State) String() string {
+	return string(s)
+}
+
+func (s State) isReady() bool {
+	return s == Streaming || s == Standby
+}
+
+func (s State) canBecome(next State) bool {
+	switch s {
+	case Stopped:
+		return false
+	case Draining:
+		return next == Stopped
+	default:
+		return true
+	}
+}
+
+// Change describes the transition into a state, or to another cause of the same state.
+type Change struct {
+	State State
+	Since time.Time
+
+	// At is when the present cause appeared. It is later than Since if the state had another cause before.
+	At time.Time
+
+	// Reason explains why the state was entered. It may be empty.
+	Reason string
+
+	// Effect explains what the state means for events.
+	Effect string
+
+	// Fault is the cause of Retrying or Failed, and nil in other states.
+	Fault *fault.Error
+
+	// failedAtLSN is what had been confirmed when Fault last occurred.
+	failedAtLSN pglogrepl.LSN
+}
+
+// continues reports whether a change has the same state and the same kind of cause as an earlier one.
+func (c Change) continues(earlier Change) bool {
+	if c.Fault != nil && earlier.Fault != nil {
+		return c.State == earlier.State && c.Fault.Code == earlier.Fault.Code
+	}
+
+	return c.State == earlier.State && c.Reason == earlier.Reason
+}
+
+// maxOlderChanges is how many changes are kept in addition to the current and the previous one.
+const maxOlderChanges = 50
+
+// stateMachine moves a forwarder between its states, and measures its outages.
+type stateMachine struct {
+	board    *statusBoard
+	hints    *hinter
+	failover *failoverSummary
+
+	wasReady atomic.Bool
+
+	// hasUsedNATS is set by the first connection that works.
+	hasUsedNATS atomic.Bool
+
+	// These are guarded by the board's lock.
+	outage outageClock
+	log    stateLog
+}
+
+// hasBeenReady reports whether the forwarder has ever been in Streaming or Standby.
+func (m *stateMachine) hasBeenReady() bool {
+	return m.wasReady.Load()
+}
+
+func (m *stateMachine) enterConnecting() {
+	m.enter(Change{State: Connecting, Effect: "events wait in PostgreSQL until both servers are reachable"})
+}
+
+// enterStandby takes the state of a slot that is in use, and the name of this process.
+func (m *stateMachine) enterStandby(slot replication.SlotState, name string) {
+	m.wasReady.Store(true)
+
+	// A session has ended, but its WAL sender lives on. To stand by would look healthy, although no forwarder leads.
+	if slot.Holder == name && slot.ActivePID == m.board.snapshot().WalsenderPID {
+		message := fmt.Sprintf("the WAL sender of the last session (PID %d) has not released the slot", slot.ActivePID)
+		hint := fmt.Sprintf("SELECT pg_terminate_backend(%d); -- if the process does not end, it is frozen", slot.ActivePID)
+		m.enterFailure(fault.NewTransient(message, hint, nil))
+
+		return
+	}
+
+	// The leader reports its own state and backlog.
+	m.board.update(func(s *Status) {
+		s.WalsenderPID = 0
+		s.Oldest = time.Time{}
+		s.AuditError = ""
+		s.AuditHint = ""
+	})
+
+	m.enter(Change{
+		State:  Standby,
+		Reason: "the leader is " + slot.Holder,
+		Effect: "this process takes over when the leader exits or loses NATS",
+	})
+}
+
+// enterStreaming takes the final number of events that were already stored, or zero if it is not known.
+func (m *stateMachine) enterStreaming(mode sink.Mode, alreadyStored int) {
+	m.wasReady.Store(true)
+	m.board.update(func(s *Status) { s.Mode = mode })
+
+	effect := "events are published in commit order"
+	if alreadyStored > 0 {
+		effect = fmt.Sprintf("%d events were already stored; newer ones are published in commit order", alreadyStored)
+	}
+
+	m.enter(Change{State: Streaming, Effect: effect})
+}
+
+// enterStreamingUnlessFailed is like enterStreaming, but does not leave Failed. Fast-forwarding does not
+// show that the cause is gone, which may well be the next event.
+func (m *stateMachine) enterStreamingUnlessFailed(mode sink.Mode, alreadyStored int) {
+	if m.board.snapshot().State != Failed {
+		m.enterStreaming(mode, alreadyStored)
+	}
+}
+
+// enterFailure enters Retrying if the cause is transient, and Failed otherwise.
+func (m *stateMachine) enterFailure(cause *fault.Error) {
+	m.beginOutage(time.Now())
+
+	if m.hasUsedServerOf(cause) {
+		cause = cause.AsOutage()
+	}
+
+	next := Change{State: Retrying, Reason: cause.Error(), Fault: cause, failedAtLSN: m.board.snapshot().ConfirmedLSN}
+
+	switch {
+	case cause.Class != fault.Transient:
+		next.State = Failed
+		next.Effect = "this process delivers nothing until that is fixed"
+	case cause.Code.NeedsNewSlot():
+		next.Effect = "one of the forwarders replaces the slot"
+	default:
+		next.Effect = "new events wait in PostgreSQL"
+	}
+
+	m.enter(next)
+}
+
+// hasUsedServerOf reports whether this process has been connected to the server that a failure concerns.
+func (m *stateMachine) hasUsedServerOf(cause *fault.Error) bool {
+	if cause.Code == fault.CodeNATSUnreachable {
+		return m.hasUsedNATS.Load()
+	}
+
+	return m.hints.hasStoredDefinition()
+}
+
+// isFatal reports whether a failure ends the forwarder instead of being retried. A process that is
+// started with a wrong setup exits at once. One that has worked waits for the cause to be fixed.
+func (m *stateMachine) isFatal(cause *fault.Error) bool {
+	if cause.Code == fault.CodeOutboxRemoved {
+		return true
+	}
+
+	return cause.Class != fault.Transient && !m.hasBeenReady()
+}
+
+func (m *stateMachine) enterDraining() {
+	m.enter(Change{State: Draining, Effect: "waiting for the events in flight"})
+}
+
+func (m *stateMachine) enterStopped() {
+	status := m.board.snapshot()
+
+	m.enter(Change{State: Stopped, Effect: "the next leader continues from the slot"},
+		"confirmed_lsn", status.ConfirmedLSN.String(),
+		"events_published", status.Published)
+}
+
+// enter records and logs a change of state. Entering the current state again only updates its
+// cause, unless a reminder is due.
+func (m *stateMachine) enter(next Change, logAttrs ...any) {
+	m.board.mu.Lock()
+	defer m.board.mu.Unlock()
+
+	current := m.board.status.Change
+	if !current.State.canBecome(next.State) {
+		return
+	}
+
+	isFirst := current.Since.IsZero()
+
+	switch {
+	case isFirst:
+		next.At = time.Now()
+
+	case next.continues(current):
+		next.At = current.At
+
+	default:
+		next.At = time.Now()
+
+		// Snapshots share the old slice, so it must not be modified.
+		older := m.board.status.Earlier[:min(len(m.board.status.Earlier), maxOlderChanges)]
+		m.board.status.Earlier = append([]Change{current}, older...)
+	}
+
+	switch {
+	case isFirst || next.State != current.State:
+		next.Since = next.At
+
+	case m.log.needsReminder(next, m.outage.startedAt):
+		next.Since = current.Since
+
+	case next.State == Streaming:
+		// The publisher enters Streaming after each batch. That must not replace the first effect,
+		// which may have the number of events that were already stored.
+		return
+
+	default:
+		next.Since = current.Since
+		m.board.status.Change = next
+
+		return
+	}
+
+	m.board.status.Change = next
+	m.board.announce()
+	m.logChange(next, logAttrs)
+
+	if next.State.isReady() {
+		m.failover.endOutage(next.State, m.outage.duration())
+		m.outage.end()
+	}
+}
+
+// beginOutage dates an outage from before the state changes, as when a session takes seconds to end.
+func (m *stateMachine) beginOutage(at time.Time) {
+	m.board.mu.Lock()
+	defer m.board.mu.Unlock()
+
+	m.outage.begin(at)
+}
+
+// setConfirmedLSN records the progress of the slot.
+func (m *stateMachine) setConfirmedLSN(lsn pglogrepl.LSN) {
+	m.board.mu.Lock()
+	defer m.board.mu.Unlock()
+
+	m.board.status.ConfirmedLSN = lsn
+
+	// logChange withholds this line until an attempt on an undecodable slot makes progress.
+	if m.board.status.State == Streaming && m.log.logged.State != Streaming {
+		m.logChange(m.board.status.Change, nil)
+	}
+}
+
+// logChange logs a state, unless that would mislead. The caller must hold the board's lock.
+func (m *stateMachine) logChange(change Change, extraAttrs []any) {
+	// Run returns a fatal error, and its caller reports it.
+	if change.Fault != nil && m.isFatal(change.Fault) {
+		return
+	}
+
+	if m.board.status.isRetryingUndecodable() {
+		return
+	}
+
+	current := circumstances{
+		primaryAddress: m.board.status.Primary.Address,
+		outage:         m.outage.duration(),
+		hasBeenReady:   m.hasBeenReady(),
+	}
+
+	m.log.write(change, current, extraAttrs)
+}
+
+// outageClock measures the time since a forwarder was last in Streaming or Standby.
+type outageClock struct {
+	// startedAt is zero while it is in one of them, and until the first failure.
+	startedAt time.Time
+}
+
+// begin records the start of an outage, unless an earlier one is known.
+func (c *outageClock) begin(at time.Time) {
+	if c.startedAt.IsZero() || at.Before(c.startedAt) {
+		c.startedAt = at
+	}
+}
+
+func (c *outageClock) end() {
+	c.startedAt = time.Time{}
+}
+
+// duration returns the length of the current outage, or zero if there is none.
+func (c *outageClock) duration() time.Duration {
+	if c.startedAt.IsZero() {
+		return 0
+	}
+
+	return time.Since(c.startedAt)
+}
