@@ -226,7 +226,7 @@ func (s *subscriber) expectEveryRow() {
 
 // limits are the rounds that docs/GUARANTEES.md names as limits, and that are therefore not drawn.
 var limits = [][]string{
-	// Limit 21: a renamed table is followed only until it is replaced.
+	// "A renamed table is followed only until it is replaced."
 	{"rename the table", "rebuild the table"},
 	{"rename the table", "recreate the table"},
 }
