@@ -33,7 +33,7 @@ func TestLanguagesBookEachOrderOnce(t *testing.T) {
 			run(binary, "replay", "--aggregate", "order/1").WaitExit(0, testenv.Timeout)
 
 			billing = run(language.interpreter, language.billing)
-			billing.WaitLine("^skipped duplicate of order 1$", 2*testenv.Timeout)
+			billing.WaitLine("^ignored duplicate of order 1$", 2*testenv.Timeout)
 
 			// An earlier order could have overtaken the replay.
 			run(language.interpreter, language.orders).WaitExit(0, testenv.Timeout)

@@ -20,7 +20,7 @@ import (
 // the workers. It must return once ctx is done; see [ErrHandlerStuck].
 type Handler func(ctx context.Context, tx pgx.Tx, event Event) error
 
-// handleEvent calls the handler unless the version guard skips the event.
+// handleEvent calls the handler unless the version guard ignores the event.
 func (c *Consumer) handleEvent(ctx context.Context, tx pgx.Tx, event Event) (result, error) {
 	versioned := event.AggregateID != "" && event.AggregateVersion != 0
 	if c.cfg.VersionGuard && versioned {
@@ -29,7 +29,7 @@ func (c *Consumer) handleEvent(ctx context.Context, tx pgx.Tx, event Event) (res
 			return resultFailed, err
 		}
 		if !advanced {
-			c.logEvent(ctx, slog.LevelInfo, "skipped: this version or a later one was already handled", &event)
+			c.logEvent(ctx, slog.LevelInfo, "ignored: this version or a later one was already handled", &event)
 			return resultStale, nil
 		}
 	}

@@ -67,7 +67,7 @@ func (m *monitor) warnIfRemoved(ctx context.Context, stream jetstream.Stream, in
 	// by more than was delivered.
 	previous := m.previous
 	shrunk := previous != nil && info.Delivered.Consumer+info.NumPending < previous.Delivered.Consumer+previous.NumPending
-	skipped := false
+	hasMissed := false
 
 	if shrunk {
 		// That may have happened after the stream was read.
@@ -77,10 +77,10 @@ func (m *monitor) warnIfRemoved(ctx context.Context, stream jetstream.Stream, in
 		}
 
 		first = current.State.FirstSeq
-		skipped = first > previous.Delivered.Stream+1
+		hasMissed = first > previous.Delivered.Stream+1
 	}
 
-	if behind || skipped {
+	if behind || hasMissed {
 		m.cfg.Logger.Warn("the stream's retention may have removed unread events: replay them, and raise its limits",
 			"stream", m.cfg.Stream, "first_sequence", first)
 	}

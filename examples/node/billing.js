@@ -57,7 +57,7 @@ async function handle(db, message) {
     const event = message.json();
     const booked = await bookInvoice(db, event);
 
-    return `${booked ? "booked" : "skipped duplicate of"} order ${event.aggregateId}`;
+    return `${booked ? "booked" : "ignored duplicate of"} order ${event.aggregateId}`;
   } catch (error) {
     if (!isPermanent(error)) {
       throw error;

@@ -55,7 +55,7 @@ async def handle(db, message):
     """Returns what has become of the event."""
     try:
         event = json.loads(message.data)
-        outcome = "booked" if await book_invoice(db, event) else "skipped duplicate of"
+        outcome = "booked" if await book_invoice(db, event) else "ignored duplicate of"
 
         return f"{outcome} order {event['aggregateId']}"
     except PERMANENT_ERRORS as error:

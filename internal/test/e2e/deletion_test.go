@@ -32,7 +32,7 @@ func TestCertainInterruptionsAreIncidentsIfRowsAreDeleted(t *testing.T) {
 		"slot dropped":        skipByDroppingSlot,
 		"slot advanced":       skipByAdvancingSlot,
 		"slot recreated":      skipByRecreatingSlot,
-		"publication changed": skipByChangingPublication,
+		"publication changed": missByChangingPublication,
 		"table replaced": func(o *outbox) {
 			o.exec("CREATE TABLE n (LIKE outbox INCLUDING ALL); DROP TABLE outbox; ALTER TABLE n RENAME TO outbox")
 			o.insert("skipped", gapSize)

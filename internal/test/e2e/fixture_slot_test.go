@@ -263,8 +263,8 @@ func skipByRecreatingSlot(o *outbox) {
 	o.createSlot()
 }
 
-// skipByChangingPublication uses one transaction, so that no other session ever sees the change.
-func skipByChangingPublication(o *outbox) {
+// missByChangingPublication uses one transaction, so that no other session ever sees the change.
+func missByChangingPublication(o *outbox) {
 	o.exec(fmt.Sprintf(`
 		ALTER PUBLICATION %[1]s DROP TABLE outbox;
 		SELECT outbox_append('order', 'skipped', 'placed', '{}') FROM generate_series(1, %[2]d);

@@ -7,7 +7,7 @@ import (
 )
 
 //test:slow
-func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
+func TestMissedRowsArriveBeforeNewerOnes(t *testing.T) {
 	t.Parallel()
 
 	// thenRun has a command create the slot.
@@ -25,10 +25,10 @@ func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
 		"slot dropped":        {skip: skipByDroppingSlot},
 		"slot advanced":       {skip: skipByAdvancingSlot},
 		"slot recreated":      {skip: skipByRecreatingSlot},
-		"publication changed": {skip: skipByChangingPublication},
+		"publication changed": {skip: missByChangingPublication},
 		"publication changed during a backlog": {skip: func(o *outbox) {
 			o.insert("older", 2)
-			skipByChangingPublication(o)
+			missByChangingPublication(o)
 		}},
 		"publication changed after a crash": {skip: func(o *outbox) {
 			// The slot still holds events that have receipts.
@@ -38,7 +38,7 @@ func TestSkippedRowsArriveBeforeNewerOnes(t *testing.T) {
 			o.query("SELECT pg_copy_logical_replication_slot($1, $2)::text", o.slot+"_copy", o.slot)
 
 			o.insert("older", 2)
-			skipByChangingPublication(o)
+			missByChangingPublication(o)
 		}},
 		"start --setup": {skip: skipByDroppingSlot, flags: []string{"--setup"}},
 		"setup":         {skip: thenRun("setup"), flags: []string{"--recover=false"}},
@@ -88,7 +88,7 @@ func TestRunningLeaderKeepsOrderAcrossPublicationChange(t *testing.T) {
 	o.insert("before", 2)
 	o.deliverAll()
 
-	skipByChangingPublication(o)
+	missByChangingPublication(o)
 	o.insert("after", 2)
 
 	o.deliverAll()

@@ -241,8 +241,8 @@ func (s *site) restoreBaseBackup(meanwhile func()) {
 	s.resubscribe()
 }
 
-// skipRows runs a statement on the slot, if that exists, after some events that the forwarders have not read.
-func (s *site) skipRows(sql string) {
+// missRows runs a statement on the slot, if that exists, after some events that the forwarders have not read.
+func (s *site) missRows(sql string) {
 	const releaseSQL = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1"
 
 	s.whileFrozen(func() {
@@ -259,11 +259,11 @@ func (s *site) skipRows(sql string) {
 }
 
 func (s *site) dropSlot() {
-	s.skipRows("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1")
+	s.missRows("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1")
 }
 
 func (s *site) advanceSlot() {
-	s.skipRows(`
+	s.missRows(`
 		SELECT pg_replication_slot_advance(slot_name, pg_current_wal_flush_lsn())
 		FROM pg_replication_slots
 		WHERE slot_name = $1 AND wal_status IN ('reserved', 'extended')`)

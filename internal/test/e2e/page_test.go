@@ -110,7 +110,7 @@ func TestPageExplainsAStallAndAnIncident(t *testing.T) {
 	o.updateStream(rejectAfter(-1))
 	o.deliverAll()
 
-	skipByChangingPublication(o)
+	missByChangingPublication(o)
 	o.waitVerdict("gap", exitOperator)
 	o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")
 	o.succeed("recover")

@@ -177,7 +177,7 @@ func (s *service) faults() (all []chainFault) {
 func (c *chain) systemFaults() (all []chainFault) {
 	dataFaults := []fault{
 		{name: "dropped slot", begin: func(*system, *node) { c.dropSlot() }},
-		{name: "advanced slot", begin: func(*system, *node) { c.skipEvents() }},
+		{name: "advanced slot", begin: func(*system, *node) { c.missEvents() }},
 		{name: "NATS power failure", begin: func(*system, *node) { c.rollBackStream() }},
 	}
 
@@ -188,8 +188,8 @@ func (c *chain) systemFaults() (all []chainFault) {
 	return all
 }
 
-// skipEvents advances the slot past events that no forwarder has read.
-func (c *chain) skipEvents() {
+// missEvents advances the slot past events that no forwarder has read.
+func (c *chain) missEvents() {
 	const (
 		terminateSQL = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1"
 		advanceSQL   = "SELECT pg_replication_slot_advance($1, pg_current_wal_lsn())"

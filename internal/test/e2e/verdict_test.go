@@ -120,7 +120,7 @@ func TestAllOutputsAgreeOnEachVerdict(t *testing.T) {
 	postgres.Resume()
 	o.deliverAll()
 
-	skipByChangingPublication(o)
+	missByChangingPublication(o)
 	o.expectEverywhere(f, "gap", exitOperator, ready)
 
 	o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")

@@ -46,7 +46,7 @@ func (f *Fixture) ReleaseSlot() {
 	})
 }
 
-// AdvanceSlot makes the slot skip every pending event.
+// AdvanceSlot makes the slot miss every pending event.
 func (f *Fixture) AdvanceSlot() {
 	f.tb.Helper()
 	f.Exec("SELECT pg_replication_slot_advance('" + f.Outbox.Slot + "', pg_current_wal_lsn())")
