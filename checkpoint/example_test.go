@@ -14,10 +14,10 @@ func Example() {
 	tracker.Event()
 	tracker.End(0x200)
 
-	tracker.Settle(1)
+	tracker.Finish(1)
 	fmt.Println("one acknowledged:", tracker.ConfirmableLSN())
 
-	tracker.Settle(1)
+	tracker.Finish(1)
 	fmt.Println("both acknowledged:", tracker.ConfirmableLSN())
 
 	// Output:

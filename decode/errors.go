@@ -6,14 +6,9 @@ import (
 	"strings"
 )
 
-var (
-	// ErrInvalidMessage means that a message is malformed, out of sequence, or of a kind that this
-	// package does not support.
-	ErrInvalidMessage = errors.New("invalid pgoutput message")
-
-	// ErrInvalidMapping means that [Mapping.Set] rejected a column.
-	ErrInvalidMapping = errors.New("cannot map column")
-)
+// ErrInvalidMessage means that a message is malformed, out of sequence, or of a kind that this
+// package does not support.
+var ErrInvalidMessage = errors.New("invalid pgoutput message")
 
 // MissingColumnError reports a row without a column that is required or explicitly mapped.
 type MissingColumnError struct {

@@ -1,6 +1,7 @@
 package decode
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 )
@@ -53,7 +54,7 @@ type Mapping struct {
 // Set maps the named [Field] to a column, or to none if column is empty. Any other name adds or
 // replaces an [ExtraColumn].
 //
-// The error wraps [ErrInvalidMapping] if an extra column is empty or would exceed [MaxExtraColumns].
+// It fails if an extra column is empty or would exceed [MaxExtraColumns].
 func (m *Mapping) Set(name, column string) error {
 	if field, ok := ParseField(name); ok {
 		m.overrides[field] = &column
@@ -61,13 +62,13 @@ func (m *Mapping) Set(name, column string) error {
 	}
 
 	if column == "" {
-		return fmt.Errorf("%w: its name is empty", ErrInvalidMapping)
+		return errors.New("cannot map column: its name is empty")
 	}
 	// Copies of the mapping share the slice, so it must not be changed in place.
 	others := slices.DeleteFunc(slices.Clone(m.extra), func(extra ExtraColumn) bool { return extra.Name == name })
 
 	if len(others) == MaxExtraColumns {
-		return fmt.Errorf("%w: at most %d extra columns are allowed", ErrInvalidMapping, MaxExtraColumns)
+		return fmt.Errorf("cannot map column: at most %d extra columns are allowed", MaxExtraColumns)
 	}
 
 	m.extra = append(others, ExtraColumn{Name: name, Column: column})

@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/migrations"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
 // Migrate creates or upgrades the inbox tables in the schema public, in one transaction. Every
@@ -55,8 +55,8 @@ func (t Table) migrate(ctx context.Context, tx pgx.Tx) error {
 		}
 	}
 
-	pending := migrations.Inbox(t.schema())
-	pending.Migrations = slices.DeleteFunc(pending.Migrations, func(m migrations.Migration) bool {
+	pending := stateschema.InboxMigrations(t.schema())
+	pending.Migrations = slices.DeleteFunc(pending.Migrations, func(m stateschema.Migration) bool {
 		return m.Version <= version
 	})
 	if len(pending.Migrations) == 0 {

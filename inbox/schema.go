@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgerrcode"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/migrations"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
 const (
@@ -64,7 +64,7 @@ func (c *Consumer) readSchemaVersion(ctx context.Context) (version int, err erro
 }
 
 func (c *Consumer) checkSchemaVersion(version int) error {
-	latest := migrations.Inbox("").Latest()
+	latest := stateschema.InboxMigrations("").Latest()
 	if version < latest {
 		return fmt.Errorf("%w: version %d, need %d: %s", ErrSchemaOutdated, version, latest, migrateHint)
 	}

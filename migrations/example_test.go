@@ -1,26 +1,27 @@
 package migrations_test
 
 import (
-	"fmt"
+	"context"
+	"log"
+	"os"
+
+	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
-// This example prepares one script per migration, for use with another migration tool.
+// This example creates or upgrades the tables of an outbox.
 func Example() {
-	set := migrations.Outbox("public", "outbox")
-	scripts := map[string]string{}
+	ctx := context.Background()
 
-	for _, migration := range set.Migrations {
-		// Unlike migration.SQL, the script also records the version, which the forwarder checks.
-		step := set
-		step.Migrations = []migrations.Migration{migration}
-		scripts[migration.Name] = step.Script()
-
-		fmt.Println(migration.Name)
+	conn, err := pgx.Connect(ctx, os.Getenv("DATABASE_URL"))
+	if err != nil {
+		log.Fatal(err)
 	}
+	defer conn.Close(ctx)
 
-	// Output:
-	// 001_events
-	// 002_state
+	// PostgreSQL runs the statements of one query in one transaction.
+	if _, err := conn.Exec(ctx, migrations.Outbox("public", "outbox").Script()); err != nil {
+		log.Print(err)
+	}
 }

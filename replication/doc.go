@@ -8,4 +8,10 @@
 // SQLSTATE. Errors never repeat the connection string.
 //
 // Protocol: https://www.postgresql.org/docs/current/protocol-replication.html
+//
+// # Stability
+//
+// This package is not part of the stable API, and may change in any release. It is a stage of
+// outbox-cdc's own forwarder, and is public for those who build a similar one and pin a version.
+// To forward an outbox from a Go program, use package relay.
 package replication

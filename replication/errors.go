@@ -4,21 +4,12 @@ import (
 	"errors"
 
 	"github.com/jackc/pgerrcode"
-
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 var (
-	// ErrInvalidURL means that Config.URL is malformed or names an unreadable file.
-	ErrInvalidURL = pg.ErrInvalidURL
-
-	// ErrUnsupportedOption means that Config.URL has a libpq option, such as hostaddr or sslcrl,
-	// that pgx does not implement and that is unsafe to ignore.
-	ErrUnsupportedOption = pg.ErrUnsupportedOption
-
-	// ErrNotReplicationConnection means that the server treats the connection as an ordinary one,
+	// errNotReplicationConnection means that the server treats the connection as an ordinary one,
 	// usually because a connection pooler dropped the replication parameter.
-	ErrNotReplicationConnection = errors.New("not a replication connection")
+	errNotReplicationConnection = errors.New("not a replication connection")
 
 	// ErrStreamEnded means that the server stopped streaming without an error, as it does at shutdown.
 	ErrStreamEnded = errors.New("the server ended the replication stream")

@@ -2,7 +2,6 @@ package replication_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"time"
@@ -49,9 +48,7 @@ func ExampleConnect_unsupportedOption() {
 	cfg := replication.Config{URL: "host=localhost gssencmode=require"}
 
 	_, err := replication.Connect(context.Background(), cfg, "example")
-	if errors.Is(err, replication.ErrUnsupportedOption) {
-		fmt.Println(err)
-	}
+	fmt.Println(err)
 
 	// Output: unsupported connection option gssencmode
 }

@@ -47,17 +47,13 @@ type Server struct {
 
 	// WalsenderPID is the ID of the server process that sends the stream.
 	WalsenderPID uint32
-
-	// Version is the server_version, such as "15.18 (Debian)".
-	Version string
 }
 
 // Start acquires the slot and streams from its confirmed LSN, with pgoutput protocol version 1.
 // The context applies only to this call.
 //
 // On success the Stream owns the connection, and only Close may still be called on c. If the server
-// rejects the request, for example with SQLSTATE 55006 for a slot in use, c remains usable. Through
-// a connection pooler, the error may wrap [ErrNotReplicationConnection].
+// rejects the request, for example with SQLSTATE 55006 for a slot in use, c remains usable.
 func (c *Conn) Start(ctx context.Context, opts StartOptions) (*Stream, error) {
 	server, err := c.Identify(ctx, opts.Slot)
 	if err != nil {
@@ -97,7 +93,7 @@ func (c *Conn) Identify(ctx context.Context, slot string) (Server, error) {
 
 	system, err := pglogrepl.IdentifySystem(ctx, c.pgConn)
 	if pg.SQLState(err) == pgerrcode.SyntaxError {
-		return Server{}, pg.PoolerError(fmt.Errorf("identify system: %w: %w", ErrNotReplicationConnection, err))
+		return Server{}, pg.PoolerError(fmt.Errorf("identify system: %w: %w", errNotReplicationConnection, err))
 	}
 	if err != nil {
 		return Server{}, fmt.Errorf("identify system: %w", err)
@@ -120,7 +116,6 @@ func (c *Conn) Identify(ctx context.Context, slot string) (Server, error) {
 		WALEndLSN:    system.XLogPos,
 		ConfirmedLSN: state.ConfirmedLSN,
 		WalsenderPID: walsenderPID,
-		Version:      c.pgConn.ParameterStatus("server_version"),
 	}
 
 	if system.Timeline > 1 {

@@ -59,8 +59,7 @@ type ClientConfig struct {
 	DialFunc func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-// Validate checks the configuration and reads the files that it names, without connecting. The
-// error is a *[ConfigError].
+// Validate checks the configuration and reads the files that it names, without connecting.
 func (cfg ClientConfig) Validate() error {
 	_, err := cfg.options()
 
@@ -132,10 +131,10 @@ func (cfg ClientConfig) options() (nats.Options, error) {
 	options := nats.GetDefaultOptions()
 
 	if _, ok := cfg.servers(); !ok {
-		return options, invalidField(FieldURL, "not a valid URL")
+		return options, invalidField(fieldURL, "not a valid URL")
 	}
 	if cfg.Domain != "" && !isSubjectToken(cfg.Domain) {
-		return options, invalidField(FieldDomain, "%q is not a valid name", cfg.Domain)
+		return options, invalidField(fieldDomain, "%q is not a valid name", cfg.Domain)
 	}
 
 	for server := range strings.SplitSeq(cmp.Or(cfg.URL, nats.DefaultURL), ",") {
@@ -151,7 +150,7 @@ func (cfg ClientConfig) options() (nats.Options, error) {
 
 	if cfg.InboxPrefix != "" {
 		if err := nats.CustomInboxPrefix(cfg.InboxPrefix)(&options); err != nil {
-			return options, invalidField(FieldInboxPrefix, "%q: %w", cfg.InboxPrefix, err)
+			return options, invalidField(fieldInboxPrefix, "%q: %w", cfg.InboxPrefix, err)
 		}
 	}
 
@@ -169,7 +168,7 @@ func isSubjectToken(name string) bool {
 func (cfg ClientConfig) loadFiles(options *nats.Options) error {
 	if cfg.CredsFile != "" {
 		if err := nats.UserCredentials(cfg.CredsFile)(options); err != nil {
-			return fileError(FieldCredsFile, err, cfg.CredsFile)
+			return fileError(fieldCredsFile, err, cfg.CredsFile)
 		}
 	}
 
@@ -179,22 +178,22 @@ func (cfg ClientConfig) loadFiles(options *nats.Options) error {
 			err = option(options)
 		}
 		if err != nil {
-			return fileError(FieldNKeyFile, err, cfg.NKeyFile)
+			return fileError(fieldNKeyFile, err, cfg.NKeyFile)
 		}
 	}
 
 	if cfg.CAFile != "" {
 		if err := nats.RootCAs(cfg.CAFile)(options); err != nil {
-			return fileError(FieldCAFile, err, cfg.CAFile)
+			return fileError(fieldCAFile, err, cfg.CAFile)
 		}
 	}
 
 	if (cfg.CertFile == "") != (cfg.KeyFile == "") {
-		return invalidField(FieldCertFile, "a client certificate and its key must be given together")
+		return invalidField(fieldCertFile, "a client certificate and its key must be given together")
 	}
 	if cfg.CertFile != "" {
 		if err := nats.ClientCert(cfg.CertFile, cfg.KeyFile)(options); err != nil {
-			return fileError(FieldCertFile, err, cfg.CertFile, cfg.KeyFile)
+			return fileError(fieldCertFile, err, cfg.CertFile, cfg.KeyFile)
 		}
 	}
 
@@ -203,9 +202,9 @@ func (cfg ClientConfig) loadFiles(options *nats.Options) error {
 
 // fileError describes a failure to load files. Passing a secret in place of its path is a common
 // mistake, and the cause quotes the path, so the cause is kept only for what is clearly a path.
-func fileError(field Field, cause error, paths ...string) error {
+func fileError(field configField, cause error, paths ...string) error {
 	if !slices.ContainsFunc(paths, mayBeSecret) {
-		return &ConfigError{Field: field, Err: cause}
+		return &configError{Field: field, Err: cause}
 	}
 
 	err := errors.New("cannot load the file (expected a path, not the file's contents)")
@@ -213,7 +212,7 @@ func fileError(field Field, cause error, paths ...string) error {
 		err = fmt.Errorf("%w: %w", err, pathErr.Err)
 	}
 
-	return &ConfigError{Field: field, Err: err}
+	return &configError{Field: field, Err: err}
 }
 
 // mayBeSecret reports whether a supposed path could be a JWT, a seed or a PEM block, possibly in

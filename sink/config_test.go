@@ -10,10 +10,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-func expectInvalidField(t *testing.T, err error, want Field) {
+func expectInvalidField(t *testing.T, err error, want configField) {
 	t.Helper()
 
-	if configErr, ok := errors.AsType[*ConfigError](err); !ok || configErr.Field != want {
+	if configErr, ok := errors.AsType[*configError](err); !ok || configErr.Field != want {
 		t.Fatalf("got %v, want an invalid %s", err, want)
 	}
 }
@@ -28,14 +28,14 @@ func expectNoSecret(t *testing.T, output any) {
 }
 
 func TestInvalidConfigurationNamesTheField(t *testing.T) {
-	for want, cfg := range map[Field]PublisherConfig{
-		FieldStream:      {},
-		FieldSubject:     {Stream: testStream, Subject: "a.{"},
-		FieldAckTimeout:  {Stream: testStream, AckTimeout: -1},
-		FieldURL:         {Stream: testStream, Client: ClientConfig{URL: "http://127.0.0.1"}},
-		FieldDomain:      {Stream: testStream, Client: ClientConfig{Domain: "a b"}},
-		FieldInboxPrefix: {Stream: testStream, Client: ClientConfig{InboxPrefix: "a.>"}},
-		FieldCertFile:    {Stream: testStream, Client: ClientConfig{KeyFile: "key.pem"}},
+	for want, cfg := range map[configField]PublisherConfig{
+		fieldStream:      {},
+		fieldSubject:     {Stream: testStream, Subject: "a.{"},
+		fieldAckTimeout:  {Stream: testStream, AckTimeout: -1},
+		fieldURL:         {Stream: testStream, Client: ClientConfig{URL: "http://127.0.0.1"}},
+		fieldDomain:      {Stream: testStream, Client: ClientConfig{Domain: "a b"}},
+		fieldInboxPrefix: {Stream: testStream, Client: ClientConfig{InboxPrefix: "a.>"}},
+		fieldCertFile:    {Stream: testStream, Client: ClientConfig{KeyFile: "key.pem"}},
 	} {
 		_, err := NewPublisher(t.Context(), cfg)
 		expectInvalidField(t, err, want)
@@ -48,13 +48,13 @@ func TestContentsGivenAsAPathAreNotEchoed(t *testing.T) {
 	for _, secret := range []string{creds, strings.ReplaceAll(creds, "\n", " "), "eyJ0.hush.signature", "SUAhush", "LS0t/hush=="} {
 		for _, tc := range []struct {
 			cfg  ClientConfig
-			want Field
+			want configField
 		}{
-			{ClientConfig{CredsFile: secret}, FieldCredsFile},
-			{ClientConfig{NKeyFile: secret}, FieldNKeyFile},
-			{ClientConfig{CAFile: secret}, FieldCAFile},
-			{ClientConfig{CertFile: secret, KeyFile: "doc.go"}, FieldCertFile},
-			{ClientConfig{CertFile: "doc.go", KeyFile: secret}, FieldCertFile},
+			{ClientConfig{CredsFile: secret}, fieldCredsFile},
+			{ClientConfig{NKeyFile: secret}, fieldNKeyFile},
+			{ClientConfig{CAFile: secret}, fieldCAFile},
+			{ClientConfig{CertFile: secret, KeyFile: "doc.go"}, fieldCertFile},
+			{ClientConfig{CertFile: "doc.go", KeyFile: secret}, fieldCertFile},
 		} {
 			err := tc.cfg.Validate()
 			expectInvalidField(t, err, tc.want)
@@ -77,7 +77,7 @@ func TestUnescapedPasswordIsNotTakenForAnAddress(t *testing.T) {
 		cfg := ClientConfig{URL: "nats://" + credentials + "@127.0.0.1:1"}
 
 		err := cfg.Validate()
-		expectInvalidField(t, err, FieldURL)
+		expectInvalidField(t, err, fieldURL)
 		expectNoSecret(t, err)
 		expectNoSecret(t, cfg)
 	}

@@ -31,7 +31,7 @@ const (
 )
 
 // Dial tries each server once, allowing 5 seconds each for the connection and the handshake. Once
-// connected, the client reconnects until it is closed. The error is a *[ConfigError] or an *[Error].
+// connected, the client reconnects until it is closed.
 func Dial(ctx context.Context, cfg ClientConfig) (*Client, error) {
 	options, err := cfg.options()
 	if err != nil {
@@ -84,30 +84,30 @@ func connectError(err error) error {
 	certErr, isCertErr := errors.AsType[*tls.CertificateVerificationError](err)
 	netErr, isNetErr := errors.AsType[*net.OpError](err)
 
-	kind := ErrUnreachable
+	kind := errUnreachable
 
 	switch {
 	case errors.Is(err, nats.ErrAuthorization), errors.Is(err, nats.ErrAuthExpired):
-		kind = ErrAuthorization
+		kind = errAuthorization
 
 	case isCertErr:
-		kind = ErrServerCertificate
+		kind = errServerCertificate
 		err = certErr
 
 	case isNetErr && netErr.Op == "remote error":
 		// This is how crypto/tls reports an alert from the peer.
-		kind = ErrClientCertificate
+		kind = errClientCertificate
 		err = netErr
 
 	case errors.Is(err, nats.ErrMaxConnectionsExceeded), errors.Is(err, nats.ErrMaxAccountConnectionsExceeded):
-		kind = ErrConnectionLimit
+		kind = errConnectionLimit
 
 	case errors.Is(err, io.EOF), isNetErr && netErr.Op == "read":
-		kind = ErrHandshake
+		kind = errHandshake
 		err = handshakeError{err}
 	}
 
-	return &Error{Op: "connect", Kind: kind, Err: err}
+	return &Error{op: "connect", kind: kind, cause: err}
 }
 
 // dialer opens the network connections of one Client.
@@ -198,11 +198,11 @@ func (e dialErrors) Error() string {
 // Unwrap returns the errors of the dial function.
 func (e dialErrors) Unwrap() []error { return slices.Collect(maps.Values(e)) }
 
-// handshakeError wraps [ErrHandshake] and the network's error.
+// handshakeError wraps errHandshake and the network's error.
 type handshakeError struct{ err error }
 
 func (e handshakeError) Error() string {
-	return ErrHandshake.Error() + ": " + cmp.Or(fault.NetworkCause(e.err), e.err.Error())
+	return errHandshake.Error() + ": " + cmp.Or(fault.NetworkCause(e.err), e.err.Error())
 }
 
-func (e handshakeError) Unwrap() []error { return []error{ErrHandshake, e.err} }
+func (e handshakeError) Unwrap() []error { return []error{errHandshake, e.err} }

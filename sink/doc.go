@@ -13,12 +13,16 @@
 //
 // # Errors
 //
-//   - *[ConfigError]: the configuration is invalid.
-//   - *[Error]: a connection attempt or request failed. [errors.Is] tells the kind.
-//   - *[StreamError]: the stream is missing or unsuitable.
-//   - *[PublishError]: the stream rejects messages, for example because it is full.
 //   - *[Poison]: one event can never be published, but others can.
 //   - [ErrResync]: the stream is not in the expected state.
+//   - *[Error]: a connection attempt or request failed.
+//   - Any other: the configuration is invalid, or the stream is missing, unsuitable or full.
 //
 // Errors do not contain passwords, tokens or payloads.
+//
+// # Stability
+//
+// This package is not part of the stable API, and may change in any release. It is a stage of
+// outbox-cdc's own forwarder, and is public for those who build a similar one and pin a version.
+// To forward an outbox from a Go program, use package relay.
 package sink

@@ -113,22 +113,22 @@ func TestEncoderReportsEachKindOfPoison(t *testing.T) {
 		format Format
 		want   string
 	}{
-		"null event ID":  {row: row{}, want: PoisonEventIDNull},
-		"empty event ID": {row: row{"event_id": ""}, types: columnTypes, want: PoisonEventIDEmpty},
-		"null type":      {row: row{"event_id": testID}, format: FormatCloudEvents, want: PoisonNoType},
-		"empty type":     {row: rowWith("event_type", ""), format: FormatCloudEvents, want: PoisonNoType},
-		"wildcard topic": {row: rowWith("topic", "a.*"), want: PoisonSubjectInvalid},
-		"empty topic":    {row: rowWith("topic", ""), want: PoisonSubjectInvalid},
-		"empty token":    {row: rowWith("topic", "a..b"), want: PoisonSubjectInvalid},
-		"API topic":      {row: rowWith("topic", "$JS.API.STREAM.PURGE.x"), want: PoisonSubjectReserved},
-		"inbox topic":    {row: rowWith("topic", "_INBOX.a"), want: PoisonSubjectReserved},
-		"long topic":     {row: rowWith("topic", strings.Repeat("a", 1025)), want: PoisonSubjectTooLong},
+		"null event ID":  {row: row{}, want: poisonEventIDNull},
+		"empty event ID": {row: row{"event_id": ""}, types: columnTypes, want: poisonEventIDEmpty},
+		"null type":      {row: row{"event_id": testID}, format: FormatCloudEvents, want: poisonNoType},
+		"empty type":     {row: rowWith("event_type", ""), format: FormatCloudEvents, want: poisonNoType},
+		"wildcard topic": {row: rowWith("topic", "a.*"), want: poisonSubjectInvalid},
+		"empty topic":    {row: rowWith("topic", ""), want: poisonSubjectInvalid},
+		"empty token":    {row: rowWith("topic", "a..b"), want: poisonSubjectInvalid},
+		"API topic":      {row: rowWith("topic", "$JS.API.STREAM.PURGE.x"), want: poisonSubjectReserved},
+		"inbox topic":    {row: rowWith("topic", "_INBOX.a"), want: poisonSubjectReserved},
+		"long topic":     {row: rowWith("topic", strings.Repeat("a", 1025)), want: poisonSubjectTooLong},
 		"headers array":  {row: rowWith("headers", "[1]"), want: PoisonHeadersInvalid},
 		"header name":    {row: rowWith("headers", `{"a b":"1"}`), want: PoisonHeadersInvalid},
-		"huge headers":   {row: rowWith("headers", hugeHeaders), want: PoisonHeadersTooLarge},
-		"not a number":   {row: rowWith("aggregate_version", "NaN"), types: columnTypes, want: PoisonNotNumber},
-		"not UTF-8":      {row: rowWith("payload", "\xff"), types: columnTypes, want: PoisonNotUTF8},
-		"not hex":        {row: rowWith("payload", `\xzz`), types: types{"payload": pgtype.ByteaOID}, want: PoisonBytea},
+		"huge headers":   {row: rowWith("headers", hugeHeaders), want: poisonHeadersTooLarge},
+		"not a number":   {row: rowWith("aggregate_version", "NaN"), types: columnTypes, want: poisonNotNumber},
+		"not UTF-8":      {row: rowWith("payload", "\xff"), types: columnTypes, want: poisonNotUTF8},
+		"not hex":        {row: rowWith("payload", `\xzz`), types: types{"payload": pgtype.ByteaOID}, want: poisonBytea},
 	} {
 		encoder := NewEncoder(EncoderConfig{Format: tc.format})
 
@@ -204,8 +204,8 @@ func TestJSONInTextIsEmbeddedOrPoison(t *testing.T) {
 		}
 
 		for _, invalid := range []string{"", `1,"eventId":"forged"`} {
-			if _, poison := encoder.Encode(event(invalid)); poison == nil || poison.Code != PoisonNotJSON {
-				t.Errorf("%q: got poison %v, want %s", invalid, poison, PoisonNotJSON)
+			if _, poison := encoder.Encode(event(invalid)); poison == nil || poison.Code != poisonNotJSON {
+				t.Errorf("%q: got poison %v, want %s", invalid, poison, poisonNotJSON)
 			}
 		}
 	}

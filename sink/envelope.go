@@ -45,7 +45,7 @@ func checkVersions(event *decode.Event) *Poison {
 		}
 
 		if value := event.Value(field); value != nil && !json.Valid(value) {
-			return poisonf(PoisonNotNumber, "column %s contains %q, which is not a JSON number", field, truncate(string(value)))
+			return poisonf(poisonNotNumber, "column %s contains %q, which is not a JSON number", field, truncate(string(value)))
 		}
 	}
 
@@ -65,11 +65,11 @@ func checkUTF8(envelope []byte, event *decode.Event) *Poison {
 
 	for field := range decode.Field(decode.NumFields) {
 		if !utf8.Valid(event.Value(field)) {
-			return poisonf(PoisonNotUTF8, "column %s is not valid UTF-8", field)
+			return poisonf(poisonNotUTF8, "column %s is not valid UTF-8", field)
 		}
 	}
 
-	return poisonf(PoisonNotUTF8, "the body is not valid UTF-8")
+	return poisonf(poisonNotUTF8, "the body is not valid UTF-8")
 }
 
 // appendVersionMember writes integers and floats as JSON numbers. Any other type, including

@@ -18,66 +18,65 @@ var ErrResync error = &fault.Error{
 	What:  "NATS: the stream has other messages than expected",
 }
 
-// The kinds of an [Error], for use with [errors.Is].
+// The kinds of an [Error], which determine how it is classified.
 var (
-	// ErrUnreachable means that the server or JetStream did not respond.
-	ErrUnreachable = errors.New("NATS is unreachable")
+	// errUnreachable means that the server or JetStream did not respond.
+	errUnreachable = errors.New("NATS is unreachable")
 
-	// ErrHandshake means that the server accepted the connection but then closed it or stayed
+	// errHandshake means that the server accepted the connection but then closed it or stayed
 	// silent, as it does when it requires [ClientConfig.TLSFirst].
-	ErrHandshake = errors.New("the server did not complete the handshake")
+	errHandshake = errors.New("the server did not complete the handshake")
 
-	// ErrConnectionLimit means that the server or the account has too many connections.
-	ErrConnectionLimit = errors.New("too many connections")
+	// errConnectionLimit means that the server or the account has too many connections.
+	errConnectionLimit = errors.New("too many connections")
 
-	// ErrAuthorization means that the credentials are wrong or have expired.
-	ErrAuthorization = errors.New("the server rejected the credentials")
+	// errAuthorization means that the credentials are wrong or have expired.
+	errAuthorization = errors.New("the server rejected the credentials")
 
-	// ErrServerCertificate means that the server's certificate could not be verified.
-	ErrServerCertificate = errors.New("the server's certificate is not trusted")
+	// errServerCertificate means that the server's certificate could not be verified.
+	errServerCertificate = errors.New("the server's certificate is not trusted")
 
-	// ErrClientCertificate means that the server aborted the TLS handshake.
-	ErrClientCertificate = errors.New("the server rejected the client certificate")
+	// errClientCertificate means that the server aborted the TLS handshake.
+	errClientCertificate = errors.New("the server rejected the client certificate")
 
-	// ErrPermission means that the user may not publish or subscribe to a subject.
-	ErrPermission = errors.New("permission denied")
+	// errPermission means that the user may not publish or subscribe to a subject.
+	errPermission = errors.New("permission denied")
 
-	// ErrAPI means that the JetStream API responded with an error. The cause is a
+	// errAPI means that the JetStream API responded with an error. The cause is a
 	// *[jetstream.APIError].
-	ErrAPI = errors.New("JetStream rejected the request")
+	errAPI = errors.New("JetStream rejected the request")
 )
 
 // Error is a failed connection attempt or request.
 type Error struct {
-	// Op is the operation that failed, such as "connect".
-	Op string
+	// op is the operation that failed, such as "connect".
+	op string
 
-	// Kind is [ErrUnreachable] or one of the errors declared with it.
-	Kind error
+	// kind is errUnreachable or one of the errors declared with it.
+	kind error
 
-	// Err is the cause.
-	Err error
+	cause error
 }
 
 // Error returns the operation and the cause.
 func (e *Error) Error() string {
-	return fmt.Sprintf("NATS: %s: %v", e.Op, e.Err)
+	return fmt.Sprintf("NATS: %s: %v", e.op, e.cause)
 }
 
 // Unwrap returns the kind and the cause.
 func (e *Error) Unwrap() []error {
-	return []error{e.Kind, e.Err}
+	return []error{e.kind, e.cause}
 }
 
 var errConnectionLost = errors.New("the connection is lost")
 
 func unreachable(op string, cause error) error {
-	return &Error{Op: op, Kind: ErrUnreachable, Err: cause}
+	return &Error{op: op, kind: errUnreachable, cause: cause}
 }
 
-// PublishError means that a stream rejected a message for a reason that applies to other messages
+// publishError means that a stream rejected a message for a reason that applies to other messages
 // too, for example because it is full.
-type PublishError struct {
+type publishError struct {
 	Stream string
 
 	// Code and Description are those of the server's response.
@@ -86,26 +85,26 @@ type PublishError struct {
 }
 
 // Error returns the stream's name and the server's response.
-func (e *PublishError) Error() string {
+func (e *publishError) Error() string {
 	return fmt.Sprintf("NATS: stream %q rejected a message with error %d: %s", e.Stream, e.Code, e.Description)
 }
 
-// StreamProblem is a reason why events cannot be published to a stream.
-type StreamProblem uint8
+// streamProblem is a reason why events cannot be published to a stream.
+type streamProblem uint8
 
-// The problems that a [StreamError] reports.
+// The problems that a [streamError] reports.
 const (
-	StreamMissing        StreamProblem = iota + 1 // The stream does not exist.
-	StreamNoAck                                   // It does not acknowledge messages.
-	StreamSealed                                  // It is sealed.
-	StreamMirror                                  // It mirrors another stream.
-	StreamWrongSubjects                           // It has none of the template's subjects.
-	StreamUnsafeReplicas                          // See [ServerVersion.SupportsReplicas].
+	streamMissing        streamProblem = iota + 1 // The stream does not exist.
+	streamNoAck                                   // It does not acknowledge messages.
+	streamSealed                                  // It is sealed.
+	streamMirror                                  // It mirrors another stream.
+	streamWrongSubjects                           // It has none of the template's subjects.
+	streamUnsafeReplicas                          // See [ServerVersion.SupportsReplicas].
 )
 
-// StreamError means that a stream is missing or that its configuration is unsuitable.
-type StreamError struct {
-	Problem StreamProblem
+// streamError means that a stream is missing or that its configuration is unsuitable.
+type streamError struct {
+	Problem streamProblem
 
 	// Stream contains at least the name and the settings that cause the problem.
 	Stream StreamStatus
@@ -115,62 +114,62 @@ type StreamError struct {
 }
 
 // Error returns the stream's name and its problem.
-func (e *StreamError) Error() string {
+func (e *streamError) Error() string {
 	return fmt.Sprintf("stream %q %s", e.Stream.Name, e.describeProblem())
 }
 
-func (e *StreamError) describeProblem() string {
+func (e *streamError) describeProblem() string {
 	switch e.Problem {
-	case StreamMissing:
+	case streamMissing:
 		return "does not exist"
-	case StreamNoAck:
+	case streamNoAck:
 		return "does not acknowledge messages (no_ack)"
-	case StreamSealed:
+	case streamSealed:
 		return "is sealed"
-	case StreamMirror:
+	case streamMirror:
 		return "is a mirror"
-	case StreamWrongSubjects:
+	case streamWrongSubjects:
 		return fmt.Sprintf("does not cover the subjects of %s (it has: %s)", e.Template, strings.Join(e.Stream.Subjects, ", "))
-	case StreamUnsafeReplicas:
+	case streamUnsafeReplicas:
 		return fmt.Sprintf("with %d replicas can lose events on nats-server %s", e.Stream.Replicas, e.Stream.ServerVersion)
 	default:
 		return "is unusable"
 	}
 }
 
-// Field names a field of [ClientConfig] or [PublisherConfig].
-type Field string
+// configField names a field of [ClientConfig] or [PublisherConfig].
+type configField string
 
-// The fields that can be invalid. FieldCertFile includes KeyFile.
+// The fields that can be invalid. fieldCertFile includes KeyFile.
 const (
-	FieldURL         Field = "URL"
-	FieldCredsFile   Field = "CredsFile"
-	FieldNKeyFile    Field = "NKeyFile"
-	FieldCAFile      Field = "CAFile"
-	FieldCertFile    Field = "CertFile"
-	FieldInboxPrefix Field = "InboxPrefix"
-	FieldDomain      Field = "Domain"
-	FieldStream      Field = "Stream"
-	FieldSubject     Field = "Subject"
-	FieldAckTimeout  Field = "AckTimeout"
+	fieldURL         configField = "URL"
+	fieldCredsFile   configField = "CredsFile"
+	fieldNKeyFile    configField = "NKeyFile"
+	fieldCAFile      configField = "CAFile"
+	fieldCertFile    configField = "CertFile"
+	fieldInboxPrefix configField = "InboxPrefix"
+	fieldDomain      configField = "Domain"
+	fieldStream      configField = "Stream"
+	fieldSubject     configField = "Subject"
+	fieldAckTimeout  configField = "AckTimeout"
 )
 
-// ConfigError reports an invalid configuration. It is detected before any connection attempt.
-type ConfigError struct {
-	Field Field
+// configError reports an invalid configuration. It is detected before any connection attempt.
+type configError struct {
+	Field configField
 	Err   error
 }
 
 // Error returns the field and the cause.
-func (e *ConfigError) Error() string {
+func (e *configError) Error() string {
 	return fmt.Sprintf("NATS configuration: %s: %v", e.Field, e.Err)
 }
 
 // Unwrap returns the cause.
-func (e *ConfigError) Unwrap() error {
+func (e *configError) Unwrap() error {
 	return e.Err
 }
 
-func invalidField(field Field, format string, args ...any) error {
-	return &ConfigError{Field: field, Err: fmt.Errorf(format, args...)}
+func invalidField(field configField, format string, args ...any) error {
+	return &configError{Field: field, Err: fmt.Errorf(format, args...)}
 }

@@ -42,7 +42,7 @@ func ExampleEncoder() {
 	}
 
 	fmt.Println(message.Subject)
-	fmt.Println(message.ID())
+	fmt.Println(message.EventID)
 	fmt.Println(string(message.Body()))
 
 	// Output:

@@ -21,13 +21,13 @@ const hintUpgradeNATS = "upgrade nats-server to 2.12 or newer"
 func (e *Error) As(target any) bool { return setFault(target, e, classifyNATSRequest) }
 
 // As classifies the error for the outbox-cdc program. It matches no exported type.
-func (e *PublishError) As(target any) bool { return setFault(target, e, classifyPublish) }
+func (e *publishError) As(target any) bool { return setFault(target, e, classifyPublish) }
 
 // As classifies the error for the outbox-cdc program. It matches no exported type.
-func (e *StreamError) As(target any) bool { return setFault(target, e, classifyStream) }
+func (e *streamError) As(target any) bool { return setFault(target, e, classifyStream) }
 
 // As classifies the error for the outbox-cdc program. It matches no exported type.
-func (e *ConfigError) As(target any) bool { return setFault(target, e, classifyNATSConfig) }
+func (e *configError) As(target any) bool { return setFault(target, e, classifyNATSConfig) }
 
 // setFault calls classify only if it is asked to, because classify may search the error's chain itself.
 func setFault[E error](target any, err E, classify func(E) *fault.Error) bool {
@@ -39,29 +39,29 @@ func setFault[E error](target any, err E, classify func(E) *fault.Error) bool {
 	return isFault
 }
 
-// natsFailures is keyed by [Error.Kind].
+// natsFailures is keyed by the kind of an [Error].
 var natsFailures = map[error]fault.Error{
-	ErrHandshake: {
+	errHandshake: {
 		Class: fault.Transient,
 		Code:  fault.CodeNATSUnreachable,
 		Hint:  `if the server has handshake_first, set "tls_first": true in a --nats-context, or Config.NATS.TLSFirst in package relay`,
 	},
-	ErrConnectionLimit: {
+	errConnectionLimit: {
 		Class: fault.Transient,
 		Code:  fault.CodeNATSConnectionLimit,
 		Hint:  "close other connections, or raise max_connections",
 	},
-	ErrAuthorization: {
+	errAuthorization: {
 		Class: fault.Operator,
 		Code:  fault.CodeNATSAuthorization,
 		Hint:  "check the user and password in --nats-url, or --nats-creds",
 	},
-	ErrServerCertificate: {
+	errServerCertificate: {
 		Class: fault.Operator,
 		Code:  fault.CodeNATSCertificate,
 		Hint:  "set --nats-ca to the CA that signed the server's certificate",
 	},
-	ErrClientCertificate: {
+	errClientCertificate: {
 		Class: fault.Operator,
 		Code:  fault.CodeNATSClientCertificate,
 		Hint:  "set --nats-cert and --nats-key to a certificate that the server trusts",
@@ -69,11 +69,11 @@ var natsFailures = map[error]fault.Error{
 }
 
 func classifyNATSRequest(err *Error) *fault.Error {
-	if errors.Is(err.Kind, ErrPermission) {
+	if errors.Is(err.kind, errPermission) {
 		return fault.NewOperator(fault.CodeNATSPermission, "", permissionHint(err), err)
 	}
 
-	if failure, ok := natsFailures[err.Kind]; ok {
+	if failure, ok := natsFailures[err.kind]; ok {
 		failure.Err = err
 		return &failure
 	}
@@ -85,7 +85,7 @@ func classifyNATSRequest(err *Error) *fault.Error {
 	return &fault.Error{Class: fault.Transient, Code: fault.CodeNATSUnreachable, Err: err}
 }
 
-func classifyPublish(err *PublishError) *fault.Error {
+func classifyPublish(err *publishError) *fault.Error {
 	failure := classifyJetStream(fault.CodeStreamRejected, err.Code, err)
 	if err.Code == errorCodeStreamFull {
 		// The server has one error code for all limits.
@@ -106,26 +106,26 @@ func classifyPublish(err *PublishError) *fault.Error {
 	return failure
 }
 
-func classifyStream(err *StreamError) *fault.Error {
+func classifyStream(err *streamError) *fault.Error {
 	code := fault.CodeStreamUnusable
 
 	var hint string
 
 	switch err.Problem {
-	case StreamMissing:
+	case streamMissing:
 		code = fault.CodeStreamMissing
 
-	case StreamUnsafeReplicas:
+	case streamUnsafeReplicas:
 		code = fault.CodeStreamVersion
 		hint = hintUpgradeNATS
 
-	case StreamNoAck, StreamSealed:
+	case streamNoAck, streamSealed:
 		hint = hintAnotherStream
 
-	case StreamMirror:
+	case streamMirror:
 		hint = "set up the outbox with the stream that it mirrors"
 
-	case StreamWrongSubjects:
+	case streamWrongSubjects:
 		hint = err.Stream.AddSubjectsCommand(SubjectsFor(err.Template))
 	}
 
@@ -135,20 +135,20 @@ func classifyStream(err *StreamError) *fault.Error {
 // natsSettings names the flag, or the key of a context, that sets each field.
 //
 //nolint:gosec // These are names, not credentials.
-var natsSettings = map[Field]string{
-	FieldCredsFile:   "--nats-creds",
-	FieldCAFile:      "--nats-ca",
-	FieldCertFile:    "--nats-cert, --nats-key",
-	FieldNKeyFile:    "--nats-context: nkey",
-	FieldInboxPrefix: "--nats-context: inbox_prefix",
-	FieldDomain:      "--nats-context: jetstream_domain",
-	FieldStream:      "--stream",
-	FieldSubject:     "--subject",
-	FieldAckTimeout:  "--ack-timeout",
+var natsSettings = map[configField]string{
+	fieldCredsFile:   "--nats-creds",
+	fieldCAFile:      "--nats-ca",
+	fieldCertFile:    "--nats-cert, --nats-key",
+	fieldNKeyFile:    "--nats-context: nkey",
+	fieldInboxPrefix: "--nats-context: inbox_prefix",
+	fieldDomain:      "--nats-context: jetstream_domain",
+	fieldStream:      "--stream",
+	fieldSubject:     "--subject",
+	fieldAckTimeout:  "--ack-timeout",
 }
 
-func classifyNATSConfig(err *ConfigError) *fault.Error {
-	if err.Field == FieldURL {
+func classifyNATSConfig(err *configError) *fault.Error {
+	if err.Field == fieldURL {
 		return fault.NewUsage("--nats-url is not a valid URL",
 			"write nats://user:password@host:4222, with special characters of the password percent-encoded")
 	}
@@ -161,9 +161,7 @@ func classifyNATSConfig(err *ConfigError) *fault.Error {
 // AddSubjectsCommand returns the command of the nats CLI that adds subjects. It retains those of other
 // publishers, except where the new ones cover them, because a stream's subjects must not overlap.
 func (s StreamStatus) AddSubjectsCommand(wanted []string) string {
-	isCovered := func(subject string) bool {
-		return StreamStatus{Subjects: wanted}.Coverage([]string{subject}) == CoverageFull
-	}
+	isCovered := StreamStatus{Subjects: wanted}.covers
 
 	retained := slices.DeleteFunc(slices.Clone(s.Subjects), isCovered)
 	subjects := strings.Join(append(retained, wanted...), ",")

@@ -1,4 +1,4 @@
-package sink_test
+package sink
 
 import (
 	"errors"
@@ -10,17 +10,16 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 func TestNATSErrorsGetAClassCodeAndHint(t *testing.T) {
 	apiError := func(code jetstream.ErrorCode) error {
-		return &sink.Error{Kind: sink.ErrAPI, Err: &jetstream.APIError{ErrorCode: code}}
+		return &Error{kind: errAPI, cause: &jetstream.APIError{ErrorCode: code}}
 	}
 	streamFull := func(description string) error {
-		return &sink.PublishError{Stream: "S", Code: 10077, Description: description}
+		return &publishError{Stream: "S", Code: 10077, Description: description}
 	}
-	otherSubjects := sink.StreamStatus{Exists: true, Name: "S", Subjects: []string{"other.>"}}
+	otherSubjects := StreamStatus{Exists: true, Name: "S", Subjects: []string{"other.>"}}
 
 	for _, tc := range []struct {
 		err   error
@@ -28,18 +27,18 @@ func TestNATSErrorsGetAClassCodeAndHint(t *testing.T) {
 		code  fault.Code
 		hint  string
 	}{
-		{sink.ErrResync, fault.Transient, fault.CodeStreamResync, ""},
-		{&sink.Error{Kind: sink.ErrUnreachable, Err: io.EOF}, fault.Transient, fault.CodeNATSUnreachable, ""},
-		{&sink.Error{Kind: sink.ErrHandshake, Err: io.EOF}, fault.Transient, fault.CodeNATSUnreachable, "tls_first"},
-		{&sink.Error{Kind: sink.ErrAuthorization, Err: io.EOF}, fault.Operator, fault.CodeNATSAuthorization, "--nats-creds"},
+		{ErrResync, fault.Transient, fault.CodeStreamResync, ""},
+		{&Error{kind: errUnreachable, cause: io.EOF}, fault.Transient, fault.CodeNATSUnreachable, ""},
+		{&Error{kind: errHandshake, cause: io.EOF}, fault.Transient, fault.CodeNATSUnreachable, "tls_first"},
+		{&Error{kind: errAuthorization, cause: io.EOF}, fault.Operator, fault.CodeNATSAuthorization, "--nats-creds"},
 		{apiError(jetstream.JSErrCodeStreamNotFound), fault.Operator, fault.CodeStreamError, ""},
 		{apiError(65535), fault.Operator, fault.CodeStreamError, ""},
-		{&sink.PublishError{Stream: "S", Code: 10077}, fault.Transient, fault.CodeStreamRejected, "nats stream edit S --max-bytes"},
+		{&publishError{Stream: "S", Code: 10077}, fault.Transient, fault.CodeStreamRejected, "nats stream edit S --max-bytes"},
 		{streamFull("maximum messages exceeded"), fault.Transient, fault.CodeStreamRejected, "--max-msgs COUNT"},
 		{streamFull("maximum messages per subject exceeded"), fault.Transient, fault.CodeStreamRejected, "--max-msgs-per-subject COUNT"},
-		{sink.StreamStatus{}.Validate("a"), fault.Operator, fault.CodeStreamMissing, ""},
+		{StreamStatus{}.Validate("a"), fault.Operator, fault.CodeStreamMissing, ""},
 		{otherSubjects.Validate("a.{topic}"), fault.Operator, fault.CodeStreamUnusable, "nats stream edit S --subjects 'other.>,a.>'"},
-		{sink.LegacyVersion.CheckReplicas("S", 3), fault.Operator, fault.CodeStreamVersion, "upgrade"},
+		{LegacyVersion.CheckReplicas("S", 3), fault.Operator, fault.CodeStreamVersion, "upgrade"},
 	} {
 		got := fault.Classify(fmt.Errorf("wrapped: %w", tc.err))
 
@@ -56,7 +55,7 @@ func TestNATSErrorsGetAClassCodeAndHint(t *testing.T) {
 }
 
 func TestInvalidNATSConfigurationNamesTheFlag(t *testing.T) {
-	got := fault.Classify(sink.ClientConfig{CredsFile: "/no/such"}.Validate())
+	got := fault.Classify(ClientConfig{CredsFile: "/no/such"}.Validate())
 
 	if got.Class != fault.Usage || !strings.HasPrefix(got.Error(), "--nats-creds: ") {
 		t.Errorf("got %v with class %d", got, got.Class)

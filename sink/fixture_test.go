@@ -150,13 +150,13 @@ func expectHeader(t *testing.T, m *Message, name, want string) {
 	expectText(t, name, maps.Collect(m.Headers)[name], want)
 }
 
-// createStream creates testStream, by default with the subjects of DefaultTemplate.
+// createStream creates testStream, by default with the subjects of defaultTemplate.
 func createStream(tb testing.TB, url string, cfg jetstream.StreamConfig) jetstream.Stream {
 	tb.Helper()
 
 	cfg.Name = testStream
 	if cfg.Subjects == nil {
-		cfg.Subjects = SubjectsFor(DefaultTemplate)
+		cfg.Subjects = SubjectsFor(defaultTemplate)
 	}
 
 	stream, err := testenv.JetStream(tb, url).CreateStream(tb.Context(), cfg)

@@ -21,7 +21,7 @@ const (
 // stream has other publishers, so that messages cannot carry an expected sequence.
 func (s StreamStatus) Mode(shared bool) Mode {
 	// A replicated stream may remember the IDs of messages that a former leader never stored. A fast
-	// batch skips those, which only the expected sequence reveals. An atomic batch is rejected.
+	// batch drops those, which only the expected sequence reveals. An atomic batch is rejected.
 	fastIsSafe := !shared || s.Replicas <= 1
 
 	switch {

@@ -7,7 +7,7 @@ import (
 
 // Poison is the reason why an event can never be published.
 type Poison struct {
-	// Code is a stable identifier such as [PoisonTooLarge].
+	// Code is one of those below, such as [PoisonTooLarge]. All are stable, and listed in docs/CODES.md.
 	Code string
 
 	// Reason names the offending column, subject or limit. It never includes the payload.
@@ -24,19 +24,19 @@ func (p *Poison) Error() string {
 
 // Poison codes that [Encoder.Encode] reports.
 const (
-	PoisonRowTooLarge     = "row-too-large"      // The row exceeds [decode.MaxEventBytes].
-	PoisonEventIDNull     = "event-id-null"      // The event ID is NULL.
-	PoisonEventIDEmpty    = "event-id-empty"     // The event ID is the empty string.
-	PoisonNoType          = "event-type-missing" // A CloudEvent has no type.
-	PoisonSubjectInvalid  = "subject-invalid"    // The subject is malformed or has a wildcard.
-	PoisonSubjectReserved = "subject-reserved"   // The subject begins with "$" or "_INBOX".
-	PoisonSubjectTooLong  = "subject-too-long"   // The subject exceeds 1,024 bytes.
+	poisonRowTooLarge     = "row-too-large"      // The row exceeds [decode.MaxEventBytes].
+	poisonEventIDNull     = "event-id-null"      // The event ID is NULL.
+	poisonEventIDEmpty    = "event-id-empty"     // The event ID is the empty string.
+	poisonNoType          = "event-type-missing" // A CloudEvent has no type.
+	poisonSubjectInvalid  = "subject-invalid"    // The subject is malformed or has a wildcard.
+	poisonSubjectReserved = "subject-reserved"   // The subject begins with "$" or "_INBOX".
+	poisonSubjectTooLong  = "subject-too-long"   // The subject exceeds 1,024 bytes.
 	PoisonHeadersInvalid  = "headers-invalid"    // The headers column has an invalid name or value.
-	PoisonHeadersTooLarge = "headers-too-large"  // The headers exceed about 64 KiB.
-	PoisonNotUTF8         = "not-utf8"           // A text value is not valid UTF-8.
-	PoisonNotJSON         = "not-json"           // A text payload that should hold JSON does not.
-	PoisonNotNumber       = "not-a-number"       // A version is NaN or infinite.
-	PoisonBytea           = "bytea-invalid"      // A bytea payload cannot be decoded.
+	poisonHeadersTooLarge = "headers-too-large"  // The headers exceed about 64 KiB.
+	poisonNotUTF8         = "not-utf8"           // A text value is not valid UTF-8.
+	poisonNotJSON         = "not-json"           // A text payload that should hold JSON does not.
+	poisonNotNumber       = "not-a-number"       // A version is NaN or infinite.
+	poisonBytea           = "bytea-invalid"      // A bytea payload cannot be decoded.
 )
 
 // Poison codes that a [Publisher] reports. [Encoder.Encode] also reports [PoisonTooLarge].

@@ -60,8 +60,8 @@ func (p *Publisher) MaxBatch(lastSeq uint64) int {
 //
 // The Ack is valid even with an error, which is one of:
 //   - *[Poison]: the first message can never be stored.
-//   - *[PublishError] or *[StreamError]: the stream does not accept messages at present.
 //   - [ErrResync] or *[Error]: more messages may have been stored than the Ack reports.
+//   - Any other: the stream does not accept messages at present.
 func (p *Publisher) Publish(ctx context.Context, messages []*Message, lastSeq uint64) (Ack, error) {
 	if len(messages) == 0 {
 		return Ack{}, nil
@@ -142,7 +142,7 @@ func (p *Publisher) interpret(ctx context.Context, b batch, r response) (Ack, er
 		return ack, p.rejection(b, r.Error)
 	}
 
-	// An acknowledgement without a sequence settles nothing. A replicated stream on nats-server 2.10
+	// An acknowledgement without a sequence proves nothing. A replicated stream on nats-server 2.10
 	// reports a duplicate in that way for an ID that it has seen but never stored.
 	if r.Type != "" || r.Sequence == 0 {
 		return ack, ErrResync
@@ -157,7 +157,7 @@ func (p *Publisher) interpret(ctx context.Context, b batch, r response) (Ack, er
 	case b.lastSeq == AnySequence:
 		ack.Stored = min(int(r.Count), ack.Sent)
 	case r.Sequence > b.lastSeq:
-		// Count would include skipped duplicates, but those take no sequence.
+		// Count would include dropped duplicates, but those take no sequence.
 		ack.Stored = min(int(r.Sequence-b.lastSeq), ack.Sent)
 	}
 
@@ -171,9 +171,9 @@ func (p *Publisher) interpret(ctx context.Context, b batch, r response) (Ack, er
 	}
 
 	ack.Sequence = r.Sequence
-	ack.MessageID = b.messages[ack.Stored-1].ID()
+	ack.MessageID = b.messages[ack.Stored-1].id()
 
-	// Without expected sequences, the last messages of a fast batch may have been skipped as duplicates.
+	// Without expected sequences, the last messages of a fast batch may have been dropped as duplicates.
 	if b.mode == ModeFastBatch && b.lastSeq == AnySequence {
 		last, err := p.client.LeaderMessage(ctx, p.cfg.Stream, MessageQuery{Sequence: r.Sequence})
 		if err != nil {
@@ -216,7 +216,7 @@ func (p *Publisher) rejection(b batch, cause jetstream.APIError) error {
 		return ErrResync
 	}
 
-	err := &PublishError{Stream: p.cfg.Stream, Code: code, Description: cause.Description}
+	err := &publishError{Stream: p.cfg.Stream, Code: code, Description: cause.Description}
 
 	switch code {
 	case jetstream.JSErrCodeStreamWrongLastSequence, codeDuplicateInProgress, codeFastBatchDisabled, codeFastBatchUnknown:

@@ -83,8 +83,8 @@ func FuzzEveryRowIsStoredOrPoison(f *testing.F) {
 		if stored.Subject != message.Subject || !bytes.Equal(stored.Data, message.Body()) {
 			t.Errorf("stored %.100q on %q, want %.100q on %q", stored.Data, stored.Subject, message.Body(), message.Subject)
 		}
-		if got := stored.Header.Get(wire.HeaderMsgID); got != message.ID() {
-			t.Errorf("stored message ID %q, want %q", got, message.ID())
+		if got := stored.Header.Get(wire.HeaderMsgID); got != message.id() {
+			t.Errorf("stored message ID %q, want %q", got, message.id())
 		}
 	})
 }

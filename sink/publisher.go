@@ -24,7 +24,7 @@ type PublisherConfig struct {
 	Stream string
 
 	// Subject is the subject template of the messages. The stream has to cover at least some of its
-	// subjects. Defaults to [DefaultTemplate].
+	// subjects. See [Template] for the default.
 	Subject string
 
 	// AckTimeout is how long the stream may stay silent while an acknowledgement is due. Defaults to
@@ -41,13 +41,13 @@ type PublisherConfig struct {
 
 func (cfg PublisherConfig) validate() error {
 	if !isSubjectToken(cfg.Stream) {
-		return invalidField(FieldStream, "%q is not a valid name", cfg.Stream)
+		return invalidField(fieldStream, "%q is not a valid name", cfg.Stream)
 	}
 	if err := CheckTemplateSyntax(cfg.Subject); err != nil {
-		return &ConfigError{Field: FieldSubject, Err: err}
+		return &configError{Field: fieldSubject, Err: err}
 	}
 	if cfg.AckTimeout < 0 {
-		return invalidField(FieldAckTimeout, "%s is negative", cfg.AckTimeout)
+		return invalidField(fieldAckTimeout, "%s is negative", cfg.AckTimeout)
 	}
 
 	return nil
@@ -76,7 +76,7 @@ type Publisher struct {
 // NewPublisher connects to NATS and verifies that messages can be published. It blocks and fails
 // like [Dial], [Publisher.Check] and [Publisher.Probe]. The caller must close the publisher.
 func NewPublisher(ctx context.Context, cfg PublisherConfig) (*Publisher, error) {
-	cfg.Subject = cmp.Or(cfg.Subject, DefaultTemplate)
+	cfg.Subject = cmp.Or(cfg.Subject, defaultTemplate)
 	cfg.AckTimeout = cmp.Or(cfg.AckTimeout, DefaultAckTimeout)
 
 	if err := cfg.validate(); err != nil {
@@ -146,7 +146,7 @@ func (p *Publisher) signalChange() {
 }
 
 // Changed returns a channel that receives a value after a disconnect or reconnect. Unless the
-// caller receives that value, the next Publish or Probe fails with [ErrUnreachable].
+// caller receives that value, the next Publish or Probe fails with errUnreachable.
 func (p *Publisher) Changed() <-chan struct{} {
 	return p.changed
 }
@@ -162,7 +162,7 @@ func (p *Publisher) Close() {
 }
 
 // Check reads the stream's status from its leader, and applies its limits and modes to later
-// publishes. The error is a *[StreamError] or an *[Error].
+// publishes. It fails if the stream is missing or unsuitable.
 func (p *Publisher) Check(ctx context.Context) (StreamStatus, error) {
 	if !p.client.nc.IsConnected() {
 		return StreamStatus{}, unreachable("check stream", errConnectionLost)

@@ -96,8 +96,8 @@ func TestFullStreamIsAPublishError(t *testing.T) {
 	expectAck(t, publisher, messages(t, "e1"), 0, firstOnly)
 
 	_, err := publisher.Publish(t.Context(), messages(t, "e2"), 1)
-	if _, ok := errors.AsType[*PublishError](err); !ok {
-		t.Errorf("got %v, want a PublishError", err)
+	if _, ok := errors.AsType[*publishError](err); !ok {
+		t.Errorf("got %v, want a publishError", err)
 	}
 }
 
@@ -105,9 +105,9 @@ func TestUnsuitableStreamIsAStreamError(t *testing.T) {
 	url := testenv.NATS(t).URL()
 	createStream(t, url, jetstream.StreamConfig{Subjects: []string{"other.>"}})
 
-	for name, want := range map[string]StreamProblem{"MISSING": StreamMissing, testStream: StreamWrongSubjects} {
+	for name, want := range map[string]streamProblem{"MISSING": streamMissing, testStream: streamWrongSubjects} {
 		_, err := NewPublisher(t.Context(), PublisherConfig{Client: ClientConfig{URL: url}, Stream: name})
-		if streamErr, ok := errors.AsType[*StreamError](err); !ok || streamErr.Problem != want {
+		if streamErr, ok := errors.AsType[*streamError](err); !ok || streamErr.Problem != want {
 			t.Errorf("stream %s: got %v, want problem %d", name, err, want)
 		}
 	}
@@ -141,7 +141,7 @@ func TestDialUsesTheConfiguredFunction(t *testing.T) {
 	_, err := Dial(t.Context(), ClientConfig{
 		DialFunc: func(context.Context, string, string) (net.Conn, error) { return nil, errBlocked },
 	})
-	if !errors.Is(err, errBlocked) || !errors.Is(err, ErrUnreachable) {
-		t.Errorf("got %v, want ErrUnreachable caused by the dial function", err)
+	if !errors.Is(err, errBlocked) || !errors.Is(err, errUnreachable) {
+		t.Errorf("got %v, want errUnreachable caused by the dial function", err)
 	}
 }

@@ -55,7 +55,7 @@ type pendingTrace struct {
 // delivered. That requires nats-server 2.11, and permission to publish to one of the stream's
 // subjects and to "<inbox prefix>.*.trace". Where tracing is impossible, the ID is empty.
 //
-// It blocks for a few times [RequestTimeout] at most. The error is an *[Error] or a *[StreamError].
+// It blocks for a few times [RequestTimeout] at most.
 func (c *Client) StreamServerID(ctx context.Context, stream StreamStatus) (string, error) {
 	connectedID := c.nc.ConnectedServerId()
 	isLocal := c.isConnectedTo(stream)
@@ -102,7 +102,7 @@ func (c *Client) StreamServerID(ctx context.Context, stream StreamStatus) (strin
 // among the JetStream servers of one domain.
 func (c *Client) isConnectedTo(stream StreamStatus) bool {
 	hasJetStream, _ := c.nc.ConnectedServerJetStream()
-	isInDomain := hasJetStream && stream.Domain == c.nc.ConnectedDomain()
+	isInDomain := hasJetStream && stream.domain == c.nc.ConnectedDomain()
 
 	return isInDomain && stream.Leader == c.nc.ConnectedServerName()
 }

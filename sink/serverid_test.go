@@ -61,8 +61,8 @@ func expectIDFollowsRestart(t *testing.T, client *Client, status StreamStatus, s
 		if err == nil && id == "" {
 			t.Fatal("an outage was taken for a lasting condition")
 		}
-		if !errors.Is(err, ErrUnreachable) {
-			return fmt.Errorf("got the ID %q, want ErrUnreachable: %w", id, err)
+		if !errors.Is(err, errUnreachable) {
+			return fmt.Errorf("got the ID %q, want errUnreachable: %w", id, err)
 		}
 		return nil
 	})
@@ -128,7 +128,7 @@ func TestAnotherClusterMemberIsIdentifiedByTrace(t *testing.T) {
 			t.Errorf("%s sent %d messages, want 1", user, got)
 		}
 
-		if err := client.WrapError("read", errConnectionLost); errors.Is(err, ErrPermission) {
+		if err := client.WrapError("read", errConnectionLost); errors.Is(err, errPermission) {
 			t.Errorf("%s: a later failure is reported as %v", user, err)
 		}
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-// DefaultTemplate is the subject template of a configuration that specifies none.
-const DefaultTemplate = "outbox.{aggregate_type}.{event_type}"
+// defaultTemplate is the subject template of a configuration that specifies none.
+const defaultTemplate = "outbox.{aggregate_type}.{event_type}"
 
 var placeholderPattern = regexp.MustCompile(`\{[^}]*\}`)
 
@@ -20,7 +20,8 @@ var placeholderPattern = regexp.MustCompile(`\{[^}]*\}`)
 // percent-encoded, and an empty or NULL value becomes "%00". Dots within a value are kept, so that
 // consumers can filter on the parts of an event type such as "order.created".
 //
-// Create one with [ParseTemplate]. In an [EncoderConfig], the zero value means [DefaultTemplate].
+// Create one with [ParseTemplate]. In an [EncoderConfig], the zero value means
+// "outbox.{aggregate_type}.{event_type}".
 type Template struct {
 	placeholders []placeholder
 
@@ -38,7 +39,7 @@ type placeholder struct {
 	extraIndex int
 }
 
-// ParseTemplate parses a subject template such as [DefaultTemplate]. Each name in braces must be a
+// ParseTemplate parses a subject template such as "outbox.{event_type}". Each name in braces must be a
 // field or an extra column of the mapping. It returns an error for any other name, for unbalanced
 // braces, and if the text around the placeholders is not valid in a subject.
 func ParseTemplate(text string, mapping decode.Mapping) (Template, error) {
@@ -96,7 +97,7 @@ func newPlaceholder(prefix, name string, mapping decode.Mapping) (placeholder, e
 }
 
 // SubjectsFor returns filters that match every subject that a template can produce. Values may
-// contain dots, so everything from the first placeholder on is open: [DefaultTemplate] yields
+// contain dots, so everything from the first placeholder on is open: "outbox.{event_type}" yields
 // "outbox.>".
 func SubjectsFor(template string) []string {
 	prefix, _, hasPlaceholder := strings.Cut(template, "{")

@@ -24,14 +24,14 @@ func (v ServerVersion) SupportsReplicas() bool { return v.atLeast(2, 12) }
 // supportsTraces reports whether the server understands Nats-Trace-Dest and Nats-Trace-Only.
 func (v ServerVersion) supportsTraces() bool { return v.atLeast(2, 11) }
 
-// CheckReplicas returns a *[StreamError] if a stream with that many replicas is unsupported.
+// CheckReplicas returns an error if a stream with that many replicas is unsupported.
 func (v ServerVersion) CheckReplicas(stream string, replicas int) error {
 	if replicas <= 1 || v.SupportsReplicas() {
 		return nil
 	}
 
-	return &StreamError{
-		Problem: StreamUnsafeReplicas,
+	return &streamError{
+		Problem: streamUnsafeReplicas,
 		Stream:  StreamStatus{Name: stream, Replicas: replicas, ServerVersion: v},
 	}
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
-	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // MigrateOptions configure [App.Migrate].
@@ -28,7 +28,7 @@ type SchemaState struct {
 	catalog.Schema
 
 	// JustApplied are the migrations that [MigrateOptions.Apply] has applied.
-	JustApplied []migrations.Migration
+	JustApplied []stateschema.Migration
 
 	// Findings has no failure if all migrations have been applied.
 	Findings rules.Findings
@@ -75,7 +75,7 @@ func readSchemaState(ctx context.Context, s *session, inbox bool) (state SchemaS
 
 	if inbox {
 		command += " --inbox"
-		state.Schema, err = catalog.ReadSchema(ctx, s.conn, migrations.Inbox(s.outbox.Table.Schema))
+		state.Schema, err = catalog.ReadSchema(ctx, s.conn, stateschema.InboxMigrations(s.outbox.Table.Schema))
 	} else {
 		state.Schema, err = catalog.ReadOutboxSchema(ctx, s.conn, s.outbox)
 	}
@@ -100,7 +100,7 @@ func (a *App) MigrationScript(inbox bool) string {
 
 	set := catalog.Migrations(outbox)
 	if inbox {
-		set = migrations.Inbox(outbox.Table.Schema)
+		set = stateschema.InboxMigrations(outbox.Table.Schema)
 	}
 
 	script := set.Script()

@@ -1,7 +1,6 @@
 package forwarder
 
 import (
-	"errors"
 	"testing"
 	"time"
 
@@ -9,7 +8,6 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 func TestLoginRejectedForAMinuteEndsTheForwarder(t *testing.T) {
@@ -25,7 +23,7 @@ func TestLoginRejectedForAMinuteEndsTheForwarder(t *testing.T) {
 			p.world.postgres.restart()
 		},
 		"NATS": func(p *process) {
-			p.natsLoginErr = &sink.Error{Op: "connect", Kind: sink.ErrAuthorization, Err: errors.New("rejected")}
+			p.natsLoginErr = fault.NewOperator(fault.CodeNATSAuthorization, "rejected", "", nil)
 			p.world.postgres.restart()
 		},
 	}

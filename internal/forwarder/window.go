@@ -139,7 +139,7 @@ func (w *window) continueAfter(position decode.Position) {
 
 // settle allows the slot to pass the n oldest unsettled events.
 func (w *window) settle(n int) {
-	w.tracker.Settle(n)
+	w.tracker.Finish(n)
 }
 
 // holdSlot keeps the slot in place until it can advance to lsn or beyond.

@@ -72,7 +72,7 @@ func NewestRow(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, s
 	}
 
 	stream := sink.StreamStatus{Subjects: subjects}
-	if len(subjects) > 0 && stream.Coverage([]string{message.Subject}) != sink.CoverageFull {
+	if len(subjects) > 0 && !stream.CoversAll(message.Subject) {
 		fix := fmt.Sprintf("nats stream edit %s --subjects %s",
 			outbox.Stream, definition.QuoteShell(strings.Join(subjects, ",")+","+message.Subject))
 

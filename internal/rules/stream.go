@@ -44,7 +44,7 @@ func Stream(
 	fs.AddError(status.Validate(template))
 
 	// A failure already reports a stream that has none of the template's subjects.
-	if fs.Fault() == nil && status.Coverage(want.Subjects) != sink.CoverageFull {
+	if fs.Fault() == nil && !status.CoversAll(want.Subjects...) {
 		fs.Block(Setup, fault.CodeStreamDiffers, status.AddSubjectsCommand(want.Subjects)+orKeepStream,
 			"stream %s: subjects is %s, not %s: other events become dead letters",
 			status.Name, strings.Join(status.Subjects, ","), strings.Join(want.Subjects, ","))
@@ -70,7 +70,7 @@ func NewStreamSubjects(subjects []string, template string) Findings {
 		fs.Fail(fault.CodeStreamSubjects, "add --stream-subjects with the subjects of the events, such as 'order.>'",
 			"subject template %s begins with a placeholder, so it does not determine the stream's subjects", template)
 
-	case status.Coverage(sink.SubjectsFor(template)) == sink.CoverageNone:
+	case !status.CoversSome(template):
 		fs.Fail(fault.CodeStreamSubjects, "add "+sink.SubjectsFor(template)[0]+" to --stream-subjects, or change --subject",
 			"subject template %s matches none of the stream's subjects %s", template, strings.Join(subjects, ","))
 	}

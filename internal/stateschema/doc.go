@@ -1,3 +1,13 @@
-// Package stateschema names the tables that the migrations create besides the outbox table, and
-// provides the catalog queries about them that both the migration scripts and the commands run.
+// Package stateschema has the numbered SQL migrations, the names of the tables that they create, and
+// the catalog queries about those that both the migration scripts and the commands run. Package
+// migrations offers the scripts to applications.
+//
+// Applied migrations are recorded in outbox_migration and inbox_migration. The highest recorded number
+// is the version of the schema, however many outboxes share it. The standard outbox table is not recorded.
+//
+// Every migration must:
+//   - be idempotent, so that it can be applied again after its record has been deleted;
+//   - keep the previous release working, so that upgrades can be rolling;
+//   - contain no transaction control, so that other migration tools can run it;
+//   - be valid inside a PL/pgSQL block, and qualify the names of our objects.
 package stateschema

@@ -50,18 +50,18 @@ func (s Schema) Tables() []string {
 // invalid_schema_definition if the schema or one of its tables belongs to a role that the current one
 // has no reason to trust. The owner of the given outbox table is trusted.
 func (s Schema) CheckOwnerSQL(tableSchema, table string) string {
-	return s.Render(checkOwnerSQL, "{outbox_schema_name}", pg.QuoteLiteral(tableSchema), "{outbox_name}", pg.QuoteLiteral(table))
+	return s.render(checkOwnerSQL, "{outbox_schema_name}", pg.QuoteLiteral(tableSchema), "{outbox_name}", pg.QuoteLiteral(table))
 }
 
 // DefaultGrantsSQL returns a query for the grants on the tables that match default privileges. It has
 // one row per role, with the columns grantee and tables, both written as in SQL.
 func (s Schema) DefaultGrantsSQL() string {
-	return s.Render(defaultGrantsSQL)
+	return s.render(defaultGrantsSQL)
 }
 
-// Render substitutes the names of the schema and its tables in a template, and further pairs of a
+// render substitutes the names of the schema and its tables in a template, and further pairs of a
 // placeholder and its text.
-func (s Schema) Render(template string, pairs ...string) string {
+func (s Schema) render(template string, pairs ...string) string {
 	tables := s.Tables()
 	for i, name := range tables {
 		tables[i] = pg.QuoteLiteral(name)

@@ -18,7 +18,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 func (p *Plan) planDefinition() *Action {
@@ -203,7 +202,7 @@ func checkCaptured(ctx context.Context, nats *stream.Client, outbox definition.O
 		return err
 	}
 
-	if status.Coverage(subjects) == sink.CoverageFull {
+	if status.CoversAll(subjects...) {
 		return nil
 	}
 

@@ -11,12 +11,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
-	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // Migrate applies the pending migrations in one transaction. Concurrent calls wait for each other.
-func Migrate(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
+func Migrate(ctx context.Context, conn *pg.Conn, set stateschema.Set) error {
 	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock($1::bigint)", pg.MigrationLock); err != nil {
 			return err
@@ -46,7 +46,7 @@ func Migrate(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
 	return nil
 }
 
-func applyPending(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
+func applyPending(ctx context.Context, conn *pg.Conn, set stateschema.Set) error {
 	schema, err := catalog.ReadSchema(ctx, conn, set)
 	if err != nil {
 		return err

@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -109,7 +110,7 @@ func TestConcurrentMigrationsCreateEachOutboxTable(t *testing.T) {
 
 		runners.Go(func() {
 			<-start
-			if err := setup.Migrate(t.Context(), conn, migrations.Outbox("shop", table)); err != nil {
+			if err := setup.Migrate(t.Context(), conn, stateschema.OutboxMigrations("shop", table, migrations.DefaultStateSchema)); err != nil {
 				t.Error(err)
 			}
 		})

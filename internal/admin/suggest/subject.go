@@ -92,7 +92,7 @@ func (s *suggester) templateFits(topics topics) bool {
 
 	stream := sink.StreamStatus{Subjects: s.request.StreamSubjects}
 
-	return len(stream.Subjects) == 0 || stream.Coverage(sink.SubjectsFor(s.Outbox.Subject)) != sink.CoverageNone
+	return len(stream.Subjects) == 0 || stream.CoversSome(s.Outbox.Subject)
 }
 
 // replaceTemplate chooses a template that uses only the columns that the table has.

@@ -9,22 +9,15 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
-	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // Migrations returns the migrations of an outbox. A column mapping describes a user's table, so
 // the standard table is then omitted.
-func Migrations(outbox definition.Outbox) migrations.Set {
-	set := migrations.OutboxWithState(outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
+func Migrations(outbox definition.Outbox) stateschema.Set {
+	set := stateschema.OutboxMigrations(outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
 	if !outbox.Columns.IsZero() {
-		return withoutStandardTable(set)
+		return set.WithoutStandardTable()
 	}
-
-	return set
-}
-
-func withoutStandardTable(set migrations.Set) migrations.Set {
-	set.Migrations = slices.DeleteFunc(slices.Clone(set.Migrations), func(m migrations.Migration) bool { return m.Optional })
 
 	return set
 }
@@ -32,7 +25,7 @@ func withoutStandardTable(set migrations.Set) migrations.Set {
 // Schema is the state of a migration set in a database.
 type Schema struct {
 	// Set omits the standard table if the user has a table of their own, or if it has been dropped.
-	Set migrations.Set
+	Set stateschema.Set
 
 	// Exists and TableExists report whether Set.Schema and Set.Table exist.
 	Exists      bool
@@ -65,7 +58,7 @@ func (s Schema) Table() decode.TableName {
 }
 
 // IsApplied reports whether a migration of the set has been applied.
-func (s Schema) IsApplied(migration migrations.Migration) bool {
+func (s Schema) IsApplied(migration stateschema.Migration) bool {
 	if migration.Optional {
 		return s.TableExists
 	}
@@ -74,7 +67,7 @@ func (s Schema) IsApplied(migration migrations.Migration) bool {
 }
 
 // Pending returns the migrations that are to be applied. There are none if the version is unreadable.
-func (s Schema) Pending() []migrations.Migration {
+func (s Schema) Pending() []stateschema.Migration {
 	if s.MissingPrivilege != "" {
 		return nil
 	}
@@ -89,16 +82,16 @@ func ReadOutboxSchema(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 	// The table may only have been renamed, and an empty one in its place would hide that.
 	if outbox.Phase != definition.Proposed && !schema.TableExists {
 		schema.IsTableDropped = true
-		schema.Set = withoutStandardTable(schema.Set)
+		schema.Set = schema.Set.WithoutStandardTable()
 	}
 
 	return schema, err
 }
 
 // ReadSchema reads the recorded version, and what the catalog says about the tables of a set.
-func ReadSchema(ctx context.Context, conn *pg.Conn, set migrations.Set) (schema Schema, err error) {
+func ReadSchema(ctx context.Context, conn *pg.Conn, set stateschema.Set) (schema Schema, err error) {
 	schema.Set = set
-	state := stateschema.Schema{Name: set.StateSchema, History: set.History}
+	state := set.State()
 
 	if err := schema.readVersion(ctx, conn); err != nil {
 		return schema, fmt.Errorf("read schema version: %w", err)
@@ -111,7 +104,7 @@ func ReadSchema(ctx context.Context, conn *pg.Conn, set migrations.Set) (schema 
 	}
 
 	if isUserTable := schema.TableExists && !schema.HasAppendFunction; isUserTable {
-		schema.Set = withoutStandardTable(set)
+		schema.Set = set.WithoutStandardTable()
 	}
 
 	schema.DefaultGrants, err = readDefaultGrants(ctx, conn, state)
