@@ -1,205 +1,101 @@
 package fault
 
-// Code identifies a kind of error or finding. Codes appear in JSON output and in logs. Only those that the
-// documentation lists are stable; the others are labels, and may change.
+// Code identifies a kind of error or finding. Codes appear in JSON output and in logs. One that concerns a
+// [Component] begins with its name.
 //
-// A code that concerns a [Component] begins with its name.
+// Only the codes in this file are stable, and docs/CODES.md says what each of them means. A new code belongs in
+// code_unstable.go until the documentation, an alert or the dashboard needs to name it.
 type Code string
 
-// Codes that concern the definition of an outbox.
+// Stable codes that concern delivery as a whole.
 const (
-	CodeDefinitionInvalid Code = "definition-invalid"
-	CodeNotSetUp          Code = "not-set-up"
-	CodeOutboxRemoved     Code = "outbox-removed"
-	CodeOutboxUnknown     Code = "outbox-unknown"
+	CodePostgresUnreachable Code = "postgres-unreachable"
+	CodeNATSUnreachable     Code = "nats-unreachable"
+	CodeStalled             Code = "stalled"
+	CodePoison              Code = "poison"
+	CodeGap                 Code = "gap"
+	CodeIncident            Code = "incident"
+	CodeReceiptsFailing     Code = "receipts-failing"
+	CodeAuditFailing        Code = "audit-failing"
+	CodeOlderCopy           Code = "older-copy"
+	CodePositionConflict    Code = "position-conflict"
 )
 
-// Codes that concern the configuration of the PostgreSQL server.
+// Stable codes that concern the PostgreSQL server.
 const (
-	CodeServerClock              Code = "server-clock"
-	CodeServerIdleTimeout        Code = "server-idle-timeout"
-	CodeServerPrivileges         Code = "server-privileges"
-	CodeServerRole               Code = "server-role"
-	CodeServerSenders            Code = "server-senders"
-	CodeServerSlots              Code = "server-slots"
-	CodeServerSynchronousStandby Code = "server-synchronous-standby"
-	CodeServerTempFileLimit      Code = "server-temp-file-limit"
-	CodeServerTemporary          Code = "server-temporary"
-	CodeServerWALLevel           Code = "server-wal-level"
-	CodeServerWALLimit           Code = "server-wal-limit"
+	CodePooler              Code = "pooler"
+	CodeServerWALLevel      Code = "server-wal-level"
+	CodeServerRole          Code = "server-role"
+	CodeServerSlots         Code = "server-slots"
+	CodeServerSenders       Code = "server-senders"
+	CodeServerWALLimit      Code = "server-wal-limit"
+	CodeServerIdleTimeout   Code = "server-idle-timeout"
+	CodeServerTempFileLimit Code = "server-temp-file-limit"
 )
 
-// Codes that concern the objects that the migrations create.
+// Stable codes that concern the state schema.
 const (
-	CodeSchemaConflict   Code = "schema-conflict"
-	CodeSchemaDamaged    Code = "schema-damaged"
-	CodeSchemaExposed    Code = "schema-exposed"
-	CodeSchemaNewer      Code = "schema-newer"
-	CodeSchemaOutdated   Code = "schema-outdated"
-	CodeSchemaOwner      Code = "schema-owner"
-	CodeSchemaPrivileges Code = "schema-privileges"
-	CodeSchemaUserTable  Code = "schema-user-table"
-)
-
-// Codes that concern the outbox table.
-const (
-	CodeTableOK           Code = "table-ok"
-	CodeTableAuditIndex   Code = "table-audit-index"
-	CodeTableColumn       Code = "table-column"
-	CodeTableColumnType   Code = "table-column-type"
-	CodeTableExposed      Code = "table-exposed"
-	CodeTableFutureTime   Code = "table-future-time"
-	CodeTableIdentity     Code = "table-identity"
-	CodeTableInherited    Code = "table-inherited"
-	CodeTableKind         Code = "table-kind"
-	CodeTableMissing      Code = "table-missing"
-	CodeTableNewestRow    Code = "table-newest-row"
-	CodeTableNoTime       Code = "table-no-time"
-	CodeTableNoOrder      Code = "table-no-order"
-	CodeTablePartitionKey Code = "table-partition-key"
-	CodeTablePrivileges   Code = "table-privileges"
-	CodeTableReplaced     Code = "table-replaced"
-	CodeTableRowSecurity  Code = "table-row-security"
-	CodeTableRowsDeleted  Code = "table-rows-deleted"
-	CodeTableSequenceID   Code = "table-sequence-id"
-	CodeTableShadowed     Code = "table-shadowed"
-	CodeTableTopic        Code = "table-topic"
-	CodeTableUniqueID     Code = "table-unique-id"
-	CodeTableUnlogged     Code = "table-unlogged"
-	CodeTableUnpruned     Code = "table-unpruned"
-	CodeTableWriters      Code = "table-writers"
-)
-
-// CodeTableDefaultPartition means that rows have fallen outside the ranges of the outbox table's partitions.
-const CodeTableDefaultPartition Code = "table-default-partition"
-
-// Codes that concern the publication.
-const (
-	CodePublicationOK        Code = "publication-ok"
-	CodePublicationColumns   Code = "publication-columns"
-	CodePublicationMissing   Code = "publication-missing"
-	CodePublicationPublish   Code = "publication-publish"
-	CodePublicationRoot      Code = "publication-root"
-	CodePublicationRowFilter Code = "publication-row-filter"
-	CodePublicationShared    Code = "publication-shared"
-	CodePublicationTable     Code = "publication-table"
-)
-
-// Codes that concern the replication slot.
-const (
-	CodeSlotOK          Code = "slot-ok"
-	CodeSlotFailover    Code = "slot-failover"
-	CodeSlotForeign     Code = "slot-foreign"
-	CodeSlotHeadroom    Code = "slot-headroom"
-	CodeSlotLost        Code = "slot-lost"
-	CodeSlotMissing     Code = "slot-missing"
-	CodeSlotTooOld      Code = "slot-too-old"
-	CodeSlotTwoPhase    Code = "slot-two-phase"
-	CodeSlotUnchecked   Code = "slot-unchecked"
-	CodeSlotUndecodable Code = "slot-undecodable"
-	CodeSlotUnreadable  Code = "slot-unreadable"
-	CodeSlotUnreserved  Code = "slot-unreserved"
-)
-
-// Codes that concern a failover to a standby server.
-const (
-	CodeFailoverOK           Code = "failover-ok"
-	CodeFailoverAhead        Code = "failover-ahead"
-	CodeFailoverBlocked      Code = "failover-blocked"
-	CodeFailoverLosesSlot    Code = "failover-loses-slot"
-	CodeFailoverNoStandby    Code = "failover-no-standby"
-	CodeFailoverOneForwarder Code = "failover-one-forwarder"
-	CodeFailoverPatroni      Code = "failover-patroni"
-	CodeFailoverStaleSlot    Code = "failover-stale-slot"
-	CodeFailoverUnknown      Code = "failover-unknown"
-)
-
-// Codes that concern the receipt tables.
-const (
-	CodeReceiptConflict   Code = "receipt-conflict"
+	CodeSchemaOwner       Code = "schema-owner"
+	CodeSchemaDamaged     Code = "schema-damaged"
+	CodeSchemaExposed     Code = "schema-exposed"
 	CodeReceiptPrivileges Code = "receipt-privileges"
 )
 
-// Codes that concern dead letters and their table.
+// Stable codes that concern the outbox table and the publication.
 const (
-	CodeDeadLetterMissing        Code = "dead-letter-missing"
-	CodeDeadLetterPayloadMissing Code = "dead-letter-payload-missing"
-	CodeDeadLetterPrivileges     Code = "dead-letter-privileges"
+	CodeTableMissing          Code = "table-missing"
+	CodeTablePrivileges       Code = "table-privileges"
+	CodeTableExposed          Code = "table-exposed"
+	CodeTableUniqueID         Code = "table-unique-id"
+	CodeTableSequenceID       Code = "table-sequence-id"
+	CodeTableNoTime           Code = "table-no-time"
+	CodeTableFutureTime       Code = "table-future-time"
+	CodeTableAuditIndex       Code = "table-audit-index"
+	CodeTableUnpruned         Code = "table-unpruned"
+	CodeTableRowsDeleted      Code = "table-rows-deleted"
+	CodeTablePartitionKey     Code = "table-partition-key"
+	CodeTableDefaultPartition Code = "table-default-partition"
+	CodePublicationRoot       Code = "publication-root"
 )
 
-// Codes that concern the connection to NATS.
+// Stable codes that concern the replication slot.
 const (
-	CodeNATSAuthorization     Code = "nats-authorization"
-	CodeNATSCertificate       Code = "nats-certificate"
-	CodeNATSClientCertificate Code = "nats-client-certificate"
-	CodeNATSConnectionLimit   Code = "nats-connection-limit"
-	CodeNATSPermission        Code = "nats-permission"
-	CodeNATSUnreachable       Code = "nats-unreachable"
+	CodeSlotMissing     Code = "slot-missing"
+	CodeSlotLost        Code = "slot-lost"
+	CodeSlotUnreserved  Code = "slot-unreserved"
+	CodeSlotHeadroom    Code = "slot-headroom"
+	CodeSlotTooOld      Code = "slot-too-old"
+	CodeSlotUndecodable Code = "slot-undecodable"
+	CodeSlotUnchecked   Code = "slot-unchecked"
 )
 
-// Codes that concern the JetStream stream.
+// Stable codes that concern a failover.
 const (
-	CodeStreamOK           Code = "stream-ok"
-	CodeStreamAsync        Code = "stream-async"
-	CodeStreamBatches      Code = "stream-batches"
-	CodeStreamClock        Code = "stream-clock"
-	CodeStreamConsumers    Code = "stream-consumers"
-	CodeStreamDiffers      Code = "stream-differs"
-	CodeStreamDropped      Code = "stream-dropped"
-	CodeStreamError        Code = "stream-error"
-	CodeStreamLimit        Code = "stream-limit"
-	CodeStreamMaybeDropped Code = "stream-maybe-dropped"
-	CodeStreamMessageSize  Code = "stream-message-size"
-	CodeStreamMissing      Code = "stream-missing"
-	CodeStreamNoInterest   Code = "stream-no-interest"
-	CodeStreamOverlap      Code = "stream-overlap"
-	CodeStreamPerSubject   Code = "stream-per-subject"
-	CodeStreamPowerFailure Code = "stream-power-failure"
-	CodeStreamQuota        Code = "stream-quota"
+	CodeFailoverOneForwarder Code = "failover-one-forwarder"
+	CodeFailoverUnknown      Code = "failover-unknown"
+	CodeFailoverLosesSlot    Code = "failover-loses-slot"
+	CodeFailoverStaleSlot    Code = "failover-stale-slot"
+	CodeFailoverPatroni      Code = "failover-patroni"
+	CodeFailoverAhead        Code = "failover-ahead"
+	CodeFailoverBlocked      Code = "failover-blocked"
+)
+
+// Stable codes that concern the stream.
+const (
 	CodeStreamRecreated    Code = "stream-recreated"
-	CodeStreamRejected     Code = "stream-rejected"
-	CodeStreamReplicas     Code = "stream-replicas"
-	CodeStreamRepublish    Code = "stream-republish"
-	CodeStreamResync       Code = "stream-resync"
 	CodeStreamRolledBack   Code = "stream-rolled-back"
 	CodeStreamShared       Code = "stream-shared"
-	CodeStreamSubjects     Code = "stream-subjects"
 	CodeStreamUnlimited    Code = "stream-unlimited"
-	CodeStreamUnusable     Code = "stream-unusable"
-	CodeStreamVersion      Code = "stream-version"
-	CodeStreamWindow       Code = "stream-window"
-)
-
-// Codes that concern delivery as a whole.
-const (
-	CodeAuditFailing        Code = "audit-failing"
-	CodeGap                 Code = "gap"
-	CodeIncident            Code = "incident"
-	CodeOlderCopy           Code = "older-copy"
-	CodeOtherSystem         Code = "other-system"
-	CodePoison              Code = "poison"
-	CodePooler              Code = "pooler"
-	CodePositionConflict    Code = "position-conflict"
-	CodePositionInvalid     Code = "position-invalid"
-	CodePostgres            Code = "postgres"
-	CodePostgresLogin       Code = "postgres-login"
-	CodePostgresUnreachable Code = "postgres-unreachable"
-	CodeReceiptsFailing     Code = "receipts-failing"
-	CodeStalled             Code = "stalled"
-)
-
-// Codes that concern a single command.
-const (
-	CodeBackfillMissing Code = "backfill-missing"
-	CodeColumnMissing   Code = "column-missing"
-	CodeDrillFailed     Code = "drill-failed"
-	CodeEventUnknown    Code = "event-unknown"
-	CodeHTTPListen      Code = "http-listen"
-	CodeNoPostgres      Code = "no-postgres"
-	CodeRehearsalOK     Code = "rehearsal-ok"
-	CodeSlotsUsed       Code = "slots-used"
-	CodeUndelivered     Code = "undelivered"
-	CodeVerify          Code = "verify"
+	CodeStreamLimit        Code = "stream-limit"
+	CodeStreamQuota        Code = "stream-quota"
+	CodeStreamPerSubject   Code = "stream-per-subject"
+	CodeStreamDropped      Code = "stream-dropped"
+	CodeStreamNoInterest   Code = "stream-no-interest"
+	CodeStreamReplicas     Code = "stream-replicas"
+	CodeStreamAsync        Code = "stream-async"
+	CodeStreamPowerFailure Code = "stream-power-failure"
+	CodeStreamBatches      Code = "stream-batches"
+	CodeStreamRepublish    Code = "stream-republish"
 )
 
 // NeedsNewSlot reports whether errors with this code are known to be resolved by replacing the slot, which a
@@ -210,15 +106,5 @@ func (c Code) NeedsNewSlot() bool {
 		return true
 	default:
 		return false
-	}
-}
-
-// NeedsRecover reports whether the recover command resolves errors with this code.
-func (c Code) NeedsRecover() bool {
-	switch c {
-	case CodeSlotFailover, CodeSlotUndecodable, CodeGap, CodeStreamRecreated:
-		return true
-	default:
-		return c.NeedsNewSlot()
 	}
 }

@@ -1,0 +1,89 @@
+package archtest
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+)
+
+const codesPage = "docs/CODES.md"
+
+var (
+	// listedCode captures the first cell of a table's row.
+	listedCode = regexp.MustCompile("(?m)^\\| `([^`]+)` \\|")
+
+	// declaredCode captures the value of a constant such as CodeGap, codeAuditing or PoisonTooLarge.
+	declaredCode = regexp.MustCompile(`(?m)^(?:\t|const )(?:[Cc]ode|[Pp]oison)\w+ +(?:Code )?= "([^"]+)"`)
+
+	// publicFiles matches the paths of what a user relies on.
+	publicFiles = regexp.MustCompile(`\.md$|^deploy/|^relay/`)
+)
+
+func TestListedCodesAreTheStableOnes(t *testing.T) {
+	listed := findCodes(t, codesPage, listedCode)
+
+	stable := slices.Concat(
+		findCodes(t, "internal/fault/code.go", declaredCode),
+		findCodes(t, "internal/status/diagnose.go", declaredCode),
+		findCodes(t, "sink/poison.go", declaredCode),
+	)
+
+	// A forwarder that is healthy but not streaming reports its state as its verdict.
+	for _, state := range []forwarder.State{forwarder.Connecting, forwarder.Standby, forwarder.Draining, forwarder.Stopped} {
+		stable = append(stable, string(state))
+	}
+
+	for _, code := range listed {
+		if !slices.Contains(stable, code) {
+			t.Errorf("%s lists %s, which the source does not declare as stable", codesPage, code)
+		}
+	}
+
+	for _, code := range stable {
+		if !slices.Contains(listed, code) {
+			t.Errorf("%s does not list the stable code %s", codesPage, code)
+		}
+	}
+}
+
+func TestDocumentationNamesNoUnstableCode(t *testing.T) {
+	const dashboard = "deploy/grafana/outbox-cdc.json"
+
+	files := readTextFiles(t)
+	files[dashboard] = readPage(t, dashboard)
+
+	for _, code := range findCodes(t, "internal/fault/code_unstable.go", declaredCode) {
+		// A single word, such as postgres or verify, usually means something else.
+		if !strings.Contains(code, "-") {
+			continue
+		}
+
+		// The flag --stream-subjects is not the code stream-subjects.
+		mention := regexp.MustCompile(`[^\w#-]` + code + `[^\w-]`)
+
+		for name, text := range files {
+			isPublic := publicFiles.MatchString(name) && !strings.HasSuffix(name, "_test.go")
+
+			if isPublic && strings.Contains(text, code) && mention.MatchString(text) {
+				t.Errorf("%s names %s: move that code to internal/fault/code.go, and list it in %s", name, code, codesPage)
+			}
+		}
+	}
+}
+
+func findCodes(t *testing.T, file string, pattern *regexp.Regexp) (codes []string) {
+	t.Helper()
+
+	for _, match := range pattern.FindAllStringSubmatch(readPage(t, file), -1) {
+		codes = append(codes, match[1])
+	}
+
+	if len(codes) == 0 {
+		t.Fatalf("found no code in %s", file)
+	}
+
+	return codes
+}
