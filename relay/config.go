@@ -151,7 +151,7 @@ type Config struct {
 
 	// DisableRecovery leaves a lost slot and every gap to an operator, who runs outbox-cdc recover. By
 	// default, [Run] replaces a missing or unusable slot, and publishes the rows that a moved slot or a
-	// changed publication has skipped, before newer ones.
+	// changed publication has missed, before newer ones.
 	DisableRecovery bool // --recover=false
 
 	// AcceptNewCluster allows a stream that was filled under another system identifier. Set it after

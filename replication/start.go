@@ -151,15 +151,15 @@ func (c *Conn) startReplication(ctx context.Context, opts StartOptions, startLSN
 
 	err := pglogrepl.StartReplication(ctx, c.pgConn, pg.QuoteIdentifier(opts.Slot), startLSN, options)
 	if pg.SQLState(err) != "" {
-		return errors.Join(err, c.skipToReady(ctx))
+		return errors.Join(err, c.readUntilReady(ctx))
 	}
 
 	return err
 }
 
-// skipToReady consumes the ReadyForQuery message that follows a server error. pglogrepl leaves it
+// readUntilReady consumes the ReadyForQuery message that follows a server error. pglogrepl leaves it
 // unread, and the next query would mistake it for its own response.
-func (c *Conn) skipToReady(ctx context.Context) error {
+func (c *Conn) readUntilReady(ctx context.Context) error {
 	for {
 		msg, err := c.pgConn.ReceiveMessage(ctx)
 		if err != nil {

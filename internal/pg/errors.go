@@ -24,7 +24,7 @@ var (
 	ErrPooler = errors.New("the session's process ID differs from the one in the handshake")
 )
 
-// SQLState returns the SQLSTATE of the server error in err's chain, for comparison with the
+// SQLState returns the SQLSTATE of the server error in err's chain, which is one of the
 // constants of pgerrcode. It returns "" if there is none, as after a network failure.
 func SQLState(err error) string {
 	if serverErr, ok := errors.AsType[*pgconn.PgError](err); ok {

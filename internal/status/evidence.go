@@ -309,8 +309,8 @@ func (e *evidence) mayHaveBacklog() bool {
 	return e.owedEvents() > 0 || e.flow.WaitingEvents == nil || orZero(e.flow.OldestSeconds) > backlogAge.Seconds()
 }
 
-// mayHaveSkipped reports whether the slot may have passed over rows, even if no leader has noticed that yet.
-func (e *evidence) mayHaveSkipped() bool {
+// mayHaveMissedRows reports whether the slot may have missed rows, even if no leader has noticed that yet.
+func (e *evidence) mayHaveMissedRows() bool {
 	summary := orZero(e.Ledger)
 
 	isPublicationChanged := summary.Publication != "" && e.SetupErr == nil && summary.Publication != e.Fingerprint.Publication

@@ -28,9 +28,9 @@ const (
 	firstMoveInterval = 250 * time.Millisecond
 
 	// maxRestarts is how often the WAL sender may change, as in a takeover, before delivery has to move.
-	// That no longer applies once one has lasted for settledSenderAge.
-	maxRestarts      = 1
-	settledSenderAge = decodingStallAfter
+	// That no longer applies once one has lasted for stableSenderAge.
+	maxRestarts     = 1
+	stableSenderAge = decodingStallAfter
 
 	// countReuseFactor is how long a count is reused, as a multiple of the time it took. It limits
 	// counting to about a fifth of one PostgreSQL backend's time.
@@ -136,7 +136,7 @@ func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audi
 
 	isMoving := hasMoved || (isKeepingUp && s.owedEvents() == 0)
 	restarts := o.history.recordSender(s, isMoving)
-	s.IsRestarting = restarts > maxRestarts && s.leaderAge() < settledSenderAge
+	s.IsRestarting = restarts > maxRestarts && s.leaderAge() < stableSenderAge
 
 	// A WAL sender that keeps starting over is busy, but gets nowhere.
 	isDecoding := s.Sender.State == slot.SenderDecoding
@@ -226,7 +226,7 @@ func (o *Observer) estimateTimeSinceProgress(ctx context.Context, s *Snapshot) t
 		return stillFor
 	}
 
-	// The leader may be skipping events that the stream already has, or the server may have no slot to count with.
+	// The leader may be fast-forwarding through events that the stream already has, or the server may have no slot to count with.
 	confirmedLSN := o.waitForSlot(ctx, s.Activity.FlushedLSN)
 	if confirmedLSN >= s.Activity.FlushedLSN {
 		s.Backlog = &slot.Backlog{}

@@ -276,11 +276,11 @@ func (e *evidence) catchingUp() *Verdict {
 }
 
 func (e *evidence) auditing() *Verdict {
-	if !e.mayHaveSkipped() {
+	if !e.mayHaveMissedRows() {
 		return nil
 	}
 
-	return warning(codeAuditing, sentences(e.describeThroughput(), "Looking for rows that the slot may have skipped"),
+	return warning(codeAuditing, sentences(e.describeThroughput(), "Looking for rows that the slot may have missed"),
 		"After a crash, or a change of the slot or the publication, the leader compares the whole table with the receipts once.")
 }
 

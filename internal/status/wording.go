@@ -64,8 +64,8 @@ func (e *evidence) describeBacklog() string {
 		return "the leader has yet to republish " + e.describeDebt()
 	case e.flow.WaitingEvents == nil:
 		return ""
-	case count == 0 && e.mayHaveSkipped():
-		return "the slot may have skipped rows"
+	case count == 0 && e.mayHaveMissedRows():
+		return "the slot may have missed rows"
 	case count == 0:
 		return "nothing is waiting"
 	case e.flow.WaitingMore:

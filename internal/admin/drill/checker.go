@@ -11,11 +11,11 @@ type Checker struct {
 
 	findings Findings
 
-	// highestBeforeSkip is the value of highest when the drill last made the slot skip events.
-	highestBeforeSkip int64
+	// highestBeforeGap is the value of highest when the drill last made the slot miss events.
+	highestBeforeGap int64
 
-	// skipped are the events that may still arrive late, and repaired counts those that did.
-	skipped  span
+	// missed are the events that may still arrive late, and repaired counts those that did.
+	missed   span
 	repaired int64
 }
 
@@ -66,27 +66,27 @@ func (c *Checker) addLate(number int64) {
 	delete(c.missing, number)
 
 	// An event that an earlier fault lost still counts as lost when recover republishes it.
-	if number <= c.highestBeforeSkip {
+	if number <= c.highestBeforeGap {
 		return
 	}
 
 	c.findings.Lost--
 
-	if !c.skipped.contains(number) {
+	if !c.missed.contains(number) {
 		c.findings.OutOfOrder++
 		return
 	}
 
-	// Skipped events must keep their order among themselves.
-	c.skipped.first = number + 1
+	// Missed events must keep their order among themselves.
+	c.missed.first = number + 1
 	c.repaired++
 }
 
 // allowLate allows the events after the highest arrival, up to and including last, to arrive late.
 // Events that are already missing remain lost.
 func (c *Checker) allowLate(last int64) {
-	c.highestBeforeSkip = c.highest
-	c.skipped = span{first: c.highest + 1, last: last}
+	c.highestBeforeGap = c.highest
+	c.missed = span{first: c.highest + 1, last: last}
 }
 
 // Findings returns the violations so far, given that at least written events were committed.

@@ -27,10 +27,10 @@ func TestCheckerFindsLostDuplicateAndReorderedEvents(t *testing.T) {
 	}
 }
 
-func TestOnlySkippedEventsMayArriveLate(t *testing.T) {
+func TestOnlyMissedEventsMayArriveLate(t *testing.T) {
 	const (
-		lastSkipped = 4
-		written     = 6
+		lastMissed = 4
+		written    = 6
 	)
 
 	tests := map[string]struct {
@@ -50,7 +50,7 @@ func TestOnlySkippedEventsMayArriveLate(t *testing.T) {
 		checker := NewChecker()
 
 		addAll(checker, test.before)
-		checker.allowLate(lastSkipped)
+		checker.allowLate(lastMissed)
 		addAll(checker, test.after)
 
 		if got := checker.Findings(written); got != test.want {

@@ -43,7 +43,7 @@ var scenarios = []scenario{
 	},
 	{
 		description: "the slot is moved past undelivered events while {leader} and {standby} are down",
-		run:         skipEvents,
+		run:         missEvents,
 	},
 	{
 		description: "leader {leader} is killed (kill -9)",

@@ -26,10 +26,10 @@ const (
 	advanceSlotSQL = `SELECT pg_replication_slot_advance($1, $2::text::pg_lsn)`
 )
 
-// skipEvents moves the slot past undelivered events, as a failover manager might. Then it does
+// missEvents moves the slot past undelivered events, as a failover manager might. Then it does
 // what an operator would do: it waits for the alert and runs recover once. The forwarders run
 // with --recover=false, because recovery would also repair the losses that other faults are meant to expose.
-func skipEvents(ctx context.Context, d *drill) (string, error) {
+func missEvents(ctx context.Context, d *drill) (string, error) {
 	// An interrupted drill must finish the repair, or it would report its own fault as a loss.
 	ctx = context.WithoutCancel(ctx)
 	before := d.recorder.progress()
@@ -41,21 +41,21 @@ func skipEvents(ctx context.Context, d *drill) (string, error) {
 	sleep(ctx, time.Second)
 	waitUntil(ctx, func() bool { return d.written.Load() > d.recorder.progress().highest })
 
-	lastSkipped, err := d.sandbox.advanceSlot(ctx)
+	lastMissed, err := d.sandbox.advanceSlot(ctx)
 	if err != nil {
 		return "", fmt.Errorf("advance slot: %w", err)
 	}
 
 	moved := time.Now()
 
-	d.recorder.allowLate(lastSkipped)
+	d.recorder.allowLate(lastMissed)
 	d.nodes.gapFound.Store(false)
 	if err := d.nodes.repair(); err != nil {
 		return "", err
 	}
 
-	// The checker misses the skipped events only once a later event has arrived.
-	noticed := func() bool { return d.nodes.gapFound.Load() && d.recorder.progress().highest > lastSkipped }
+	// The checker notices the missed events only once a later event has arrived.
+	noticed := func() bool { return d.nodes.gapFound.Load() && d.recorder.progress().highest > lastMissed }
 	if !waitUntil(ctx, noticed) {
 		return "no forwarder reports the gap and resumes delivery", nil
 	}
@@ -65,14 +65,14 @@ func skipEvents(ctx context.Context, d *drill) (string, error) {
 	if err := d.runRecover(); err != nil {
 		return fmt.Sprintf("%s; %s", alert, err), nil
 	}
-	waitUntil(ctx, func() bool { return !d.recorder.progress().skipped.contains(lastSkipped) })
+	waitUntil(ctx, func() bool { return !d.recorder.progress().missed.contains(lastMissed) })
 
 	repaired := d.recorder.progress().repaired - before.repaired
 	return fmt.Sprintf("%s; +%.1f s recover has repaired %d events", alert, time.Since(moved).Seconds(), repaired), nil
 }
 
 // advanceSlot moves the slot past every committed event, and returns the number of the last one.
-func (s *sandbox) advanceSlot(ctx context.Context) (lastSkipped int64, err error) {
+func (s *sandbox) advanceSlot(ctx context.Context) (lastMissed int64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, waitTimeout)
 	defer cancel()
 
@@ -88,7 +88,7 @@ func (s *sandbox) advanceSlot(ctx context.Context) (lastSkipped int64, err error
 		if _, err := tx.Exec(ctx, s.sql(lockOutboxSQL)); err != nil {
 			return err
 		}
-		return tx.QueryRow(ctx, s.sql(lastEventSQL)).Scan(&lastSkipped, &targetLSN)
+		return tx.QueryRow(ctx, s.sql(lastEventSQL)).Scan(&lastMissed, &targetLSN)
 	})
 	if err != nil {
 		return 0, err
@@ -99,7 +99,7 @@ func (s *sandbox) advanceSlot(ctx context.Context) (lastSkipped int64, err error
 	}
 
 	_, err = conn.Exec(ctx, advanceSlotSQL, s.name, targetLSN)
-	return lastSkipped, err
+	return lastMissed, err
 }
 
 func (d *drill) runRecover() error {

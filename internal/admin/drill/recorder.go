@@ -24,7 +24,7 @@ type recorder struct {
 type progress struct {
 	highest  int64
 	findings Findings
-	skipped  span
+	missed   span
 	repaired int64
 
 	// newestEvent is when the event that arrived last was written.
@@ -79,7 +79,7 @@ func (r *recorder) progress() progress {
 	return progress{
 		highest:     r.checker.highest,
 		findings:    r.checker.findings,
-		skipped:     r.checker.skipped,
+		missed:      r.checker.missed,
 		repaired:    r.checker.repaired,
 		newestEvent: r.newestEvent,
 	}

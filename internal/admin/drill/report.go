@@ -13,7 +13,7 @@ type Report struct {
 	Events int64 `json:"events"`
 	Findings
 
-	// Repaired counts the events that the drill made the slot skip and that recover republished.
+	// Repaired counts the events that the drill made the slot miss and that recover republished.
 	Repaired int64 `json:"repaired"`
 
 	LongestDelay    float64 `json:"longest_delay_seconds"`
@@ -45,7 +45,7 @@ func (r Report) String() string {
 	result := fmt.Sprintf("All %d events are in the stream, once and in order.", r.Events)
 	if r.Repaired > 0 {
 		result = fmt.Sprintf("All %d events are in the stream, once and in order, except that the %d that the slot was made "+
-			"to skip follow newer ones, as expected.", r.Events, r.Repaired)
+			"to miss follow newer ones, as expected.", r.Events, r.Repaired)
 	}
 	if !r.OK {
 		result = fmt.Sprintf("FAILED: of %d events, %s.", r.Events, r.Findings)

@@ -30,7 +30,7 @@ func Migrate(ctx context.Context, conn *pg.Conn, set stateschema.Set) error {
 		return applyPending(ctx, conn, set)
 	})
 
-	// The migration has skipped a table that exists, and has then failed to index it.
+	// The migration has left an existing table alone, and has then failed to index it.
 	if pg.SQLState(err) == pgerrcode.UndefinedColumn {
 		message := fmt.Sprintf("schema %s contains a table that has the name of one of ours, but other columns", set.StateSchema)
 

@@ -74,7 +74,7 @@ func (p *Plan) planSlot(inst *catalog.Installation) *Action {
 
 	action := &Action{Part: PartSlot, Name: p.opts.Slot, Result: ResultMissing, create: p.createSlot}
 
-	// A slot that is created by SQL would skip the existing rows.
+	// A slot that is created by SQL would miss the existing rows.
 	if p.hasRows || p.phase == ledger.PhaseReady {
 		action.SQL = "-- Only outbox-cdc can create a slot that begins with the undelivered rows.\n"
 

@@ -68,9 +68,9 @@ func (out scrape) collectCounters(c forwarder.Counters) {
 	out.counter(describe("events_lost_total", "Events that this process should have published from rows that no longer exist."), c.Lost)
 	out.counter(describe("publish_retries_total", "Messages republished after a failure or a timeout."), c.Retries)
 
-	skipped := describe("events_skipped_total", "Events skipped because the stream already contains them.", "reason")
-	out.counter(skipped, c.AlreadyStored, "already-stored")
-	out.counter(skipped, c.Duplicates, "duplicate")
+	alreadyStored := describe("events_already_stored_total", "Events that were not stored again, because the stream already contains them.", "reason")
+	out.counter(alreadyStored, c.AlreadyStored, "fast-forward")
+	out.counter(alreadyStored, c.Duplicates, "duplicate")
 
 	reconnects := describe("reconnects_total", "Reconnections after a connection was lost.", "side")
 	out.counter(reconnects, c.PostgresReconnects, "postgres")
@@ -132,7 +132,7 @@ func (out scrape) collectServers(s status.Servers) {
 		help  string
 		value *int64
 	}{
-		{"gap_events", "Rows that the slot has skipped and that have no receipt, as of the last audit.", s.GapEvents},
+		{"gap_events", "Rows that the slot has missed and that have no receipt, as of the last audit.", s.GapEvents},
 		{"dead_letters", "Unresolved dead letters.", s.DeadLetters},
 		{"slot_lag_bytes", "Replication lag: bytes of WAL that the slot has not confirmed.", s.Slot.LagBytes},
 		{"slot_retained_bytes", "Bytes of WAL that the server retains for the slot.", s.Slot.RetainedBytes},

@@ -36,7 +36,7 @@ func IsOutboxRelation(ctx context.Context, conn *pg.Conn, table decode.TableName
 		return false, fmt.Errorf("look up relation %s: %w", relation.Table(), err)
 	}
 
-	// The relation may be the renamed outbox, so its rows must not be skipped.
+	// The relation may be the renamed outbox, so its rows must not be ignored.
 	if !tableExists {
 		message := fmt.Sprintf("table %s does not exist, and the publication includes %s", table, relation.Table())
 
@@ -51,9 +51,9 @@ func IsOutboxRelation(ctx context.Context, conn *pg.Conn, table decode.TableName
 type session struct {
 	*pg.Conn
 
-	// skippedPublication is set by the warning with which PostgreSQL 18 omits the rows of a publication
+	// hasIgnoredPublication is set by the warning with which PostgreSQL 18 omits the rows of a publication
 	// that it cannot find. Earlier versions fail.
-	skippedPublication bool
+	hasIgnoredPublication bool
 }
 
 // openSession connects to the same server as conn. The caller must release the session.
@@ -80,8 +80,8 @@ func openSession(ctx context.Context, conn *pg.Conn) (*session, error) {
 func (s *session) configure(connConfig *pgx.ConnConfig) error {
 	connConfig.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
 		warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
-		if warning.SkipsPublication() {
-			s.skippedPublication = true
+		if warning.IgnoresPublication() {
+			s.hasIgnoredPublication = true
 		}
 	}
 
@@ -110,7 +110,7 @@ func (s *session) copyTemporarily(ctx context.Context, name string) (string, err
 
 // decodingResult explains the result of a statement that has decoded a slot.
 func (s *session) decodingResult(outbox definition.Outbox, err error) error {
-	if s.skippedPublication {
+	if s.hasIgnoredPublication {
 		return tooOldError(outbox, nil)
 	}
 	if err != nil {

@@ -60,7 +60,7 @@ func ReadRemnant(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, v
 			}
 
 		case replication.FrameNotice:
-			if frame.Notice.SkipsPublication() {
+			if frame.Notice.IgnoresPublication() {
 				return ClassifyStreamError(outbox, frame.Notice)
 			}
 

@@ -18,7 +18,7 @@ func TestMain(m *testing.M) {
 	os.Exit(testenv.Main(m))
 }
 
-func TestScanSkipsDeletedMessages(t *testing.T) {
+func TestScanOmitsDeletedMessages(t *testing.T) {
 	ctx := testenv.Context(t, testenv.Timeout)
 
 	client, err := stream.Dial(ctx, sink.ClientConfig{URL: testenv.NATS(t).URL()})

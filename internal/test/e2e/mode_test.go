@@ -68,7 +68,7 @@ func TestBatchesSpanPoisonAndRepeatedIDs(t *testing.T) {
 			o.expectStored(o.query(selectPublished)...)
 			o.expectValue("200", "SELECT count(*) FROM outbox_cdc.outbox_dead_letter")
 			o.expectValue("t", "SELECT count(DISTINCT xmin::text) < 50 FROM outbox_cdc.outbox_dead_letter")
-			f.waitMetric(`outbox_cdc_events_skipped_total{reason="duplicate"}`, 200)
+			f.waitMetric(`outbox_cdc_events_already_stored_total{reason="duplicate"}`, 200)
 			f.waitMetric("outbox_cdc_publish_retries_total", 0)
 			o.expectMode(mode)
 		})

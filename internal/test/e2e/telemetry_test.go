@@ -60,8 +60,8 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 	o.waitConfirmed()
 
 	f.waitMetricBetween("outbox_cdc_slot_lag_bytes", 0, 1<<40)
-	f.waitMetric(`outbox_cdc_events_skipped_total{reason="already-stored"}`, 0)
-	f.waitMetric(`outbox_cdc_events_skipped_total{reason="duplicate"}`, 0)
+	f.waitMetric(`outbox_cdc_events_already_stored_total{reason="fast-forward"}`, 0)
+	f.waitMetric(`outbox_cdc_events_already_stored_total{reason="duplicate"}`, 0)
 	f.waitMetric("outbox_cdc_publish_retries_total", 0)
 	f.waitMetric("outbox_cdc_in_flight_events", 0)
 	f.waitMetric("outbox_cdc_oldest_unacked_seconds", 0)
