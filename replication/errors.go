@@ -27,9 +27,9 @@ type NoticeError struct {
 	SourceFile string
 }
 
-// IgnoresPublication reports whether the server is ignoring a missing publication, and with it the
+// SkipsPublication reports whether the server is skipping a missing publication, and with it the
 // rows. PostgreSQL 18 gives no other sign of this data loss.
-func (e *NoticeError) IgnoresPublication() bool {
+func (e *NoticeError) SkipsPublication() bool {
 	// The SQLSTATE alone would also match a warning about synchronized_standby_slots.
 	return e.SQLState == pgerrcode.ObjectNotInPrerequisiteState && e.SourceFile == "pgoutput.c"
 }

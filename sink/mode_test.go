@@ -86,7 +86,7 @@ func TestSingleMessageDoesNotUndoHalving(t *testing.T) {
 	}
 }
 
-func TestAcknowledgementWithoutSequenceSettlesNothing(t *testing.T) {
+func TestAcknowledgementWithoutSequenceProvesNothing(t *testing.T) {
 	single := batch{mode: ModeSingle, messages: []*Message{{}}}
 
 	ack, err := new(Publisher).interpret(t.Context(), single, response{Duplicate: true})

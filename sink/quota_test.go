@@ -54,7 +54,7 @@ func TestAccountQuotaLeavesNoHoleInBatches(t *testing.T) {
 	}
 }
 
-func TestIncompleteAtomicBatchSettlesNothing(t *testing.T) {
+func TestIncompleteAtomicBatchProvesNothing(t *testing.T) {
 	b := batch{mode: ModeAtomicBatch, messages: []*Message{{}, {}, {}}}
 
 	ack, err := new(Publisher).interpret(t.Context(), b, response{Sequence: 2, Count: 3})

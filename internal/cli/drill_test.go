@@ -34,7 +34,7 @@ func TestDrillFindsNothingAndLeavesNothingBehind(t *testing.T) {
 		t.Errorf("only %g events were written", events)
 	}
 	if report["repaired"].(float64) == 0 {
-		t.Error("no skipped event was repaired")
+		t.Error("no missed event was repaired")
 	}
 
 	if remaining := env.query(t, objectNamesSQL); len(remaining) != 2 {

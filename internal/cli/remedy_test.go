@@ -567,7 +567,7 @@ func (env environment) deliverAndStop(t *testing.T, inserts ...string) {
 	stop(forwarder)
 }
 
-// reportGap has the slot skip a row, and a forwarder report it.
+// reportGap has the slot miss a row, and a forwarder report it.
 func (env environment) reportGap(t *testing.T) {
 	t.Helper()
 

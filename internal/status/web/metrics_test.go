@@ -79,11 +79,11 @@ commit_to_ack_seconds_count 3
 confirmed_lsn 7
 dead_letters 2
 dead_letters_total{reason="refused"} 11
+events_already_stored_total{reason="duplicate"} 4
+events_already_stored_total{reason="fast-forward"} 8
 events_lost_total 17
 events_published_total 3
 events_restored_total 16
-events_already_stored_total{reason="fast-forward"} 8
-events_already_stored_total{reason="duplicate"} 4
 gap_events 18
 in_flight_events 5
 incident_events{kind="lost"} 19

@@ -80,7 +80,7 @@ func openSession(ctx context.Context, conn *pg.Conn) (*session, error) {
 func (s *session) configure(connConfig *pgx.ConnConfig) error {
 	connConfig.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
 		warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
-		if warning.IgnoresPublication() {
+		if warning.SkipsPublication() {
 			s.hasIgnoredPublication = true
 		}
 	}

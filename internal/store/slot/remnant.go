@@ -60,7 +60,7 @@ func ReadRemnant(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, v
 			}
 
 		case replication.FrameNotice:
-			if frame.Notice.IgnoresPublication() {
+			if frame.Notice.SkipsPublication() {
 				return ClassifyStreamError(outbox, frame.Notice)
 			}
 

@@ -60,7 +60,7 @@ func classifyPeekError(outbox definition.Outbox, err error) error {
 
 // ClassifyStreamError classifies an error from receiving the replication stream of a slot.
 func ClassifyStreamError(outbox definition.Outbox, err error) error {
-	if notice, ok := errors.AsType[*replication.NoticeError](err); ok && notice.IgnoresPublication() {
+	if notice, ok := errors.AsType[*replication.NoticeError](err); ok && notice.SkipsPublication() {
 		return tooOldError(outbox, err)
 	}
 
