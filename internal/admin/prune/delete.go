@@ -5,9 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"time"
 
-	"github.com/cenkalti/backoff/v5"
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 
@@ -50,7 +48,7 @@ func (p *pruner) deleteRows(ctx context.Context, part *part, rows []*row) error 
 
 	pairs := []string{"{bounds}", part.bounds, "{is_due}", p.age.isDue}
 
-	statement := p.table.SQL(deleteRowsSQL, pairs...)
+	statement := p.own.table.SQL(deleteRowsSQL, pairs...)
 	if p.Archive != nil {
 		statement = p.archiveSQL(archiveRowsSQL, pairs...)
 	}
@@ -75,7 +73,7 @@ func (p *pruner) deleteRows(ctx context.Context, part *part, rows []*row) error 
 		return p.markPruned(ctx, tx, receipts)
 	})
 	if err != nil {
-		return p.explainDeleteError(fmt.Errorf("delete rows of %s: %w", p.outbox.Table, err))
+		return p.explainDeleteError(fmt.Errorf("delete rows of %s: %w", p.own.outbox.Table, err))
 	}
 
 	p.countDeleted(int64(len(deleted)))
@@ -116,139 +114,6 @@ func (p *pruner) markPruned(ctx context.Context, tx pgx.Tx, receipts receiptSet)
 	return nil
 }
 
-const (
-	createArchiveSQL = `CREATE TABLE IF NOT EXISTS {archive} (LIKE {outbox})`
-
-	// archiveColumnsSQL lists the outbox's columns, except those that the archive generates.
-	archiveColumnsSQL = `
-		SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum)
-		FROM pg_attribute
-		WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped
-		  AND attname NOT IN (SELECT attname FROM pg_attribute WHERE attrelid = $2::text::regclass AND attgenerated <> '')`
-)
-
-func (p *pruner) prepareArchive(ctx context.Context) error {
-	if p.Archive == nil || p.archiveColumns != "" {
-		return nil
-	}
-
-	if _, err := p.conn.Exec(ctx, p.archiveSQL(createArchiveSQL)); err != nil {
-		return fmt.Errorf("create archive: %w", err)
-	}
-
-	err := p.conn.QueryRow(ctx, archiveColumnsSQL, p.outbox.Table.Sanitize(), p.Archive.Sanitize()).Scan(&p.archiveColumns)
-	if err != nil {
-		return fmt.Errorf("read columns of %s: %w", p.outbox.Table, err)
-	}
-
-	return nil
-}
-
-// archiveSQL is [outboxtable.Table.SQL] with the additional placeholders {archive} and {columns}.
-// Statements name every column, because an existing archive may order them differently.
-func (p *pruner) archiveSQL(statement string, pairs ...string) string {
-	return p.table.SQL(statement, append(pairs, "{archive}", p.Archive.Sanitize(), "{columns}", p.archiveColumns)...)
-}
-
-const (
-	// Dropping a partition locks its parent, and producers wait behind a lock request.
-	lockPartitionSQL = `
-		SET LOCAL lock_timeout = '50ms';
-		LOCK TABLE {partition} IN SHARE MODE`
-
-	// isUnchangedSQL reports whether partition $1 has exactly the $2 rows that were listed.
-	isUnchangedSQL = `
-		SELECT count(*) = $2 AND count(listed.partition) = $2
-		FROM {partition} o
-		LEFT JOIN LATERAL (
-			SELECT partition FROM pg_temp.outbox_listed l WHERE l.event_id = {event_id} COLLATE "C" AND l.partition = $1 LIMIT 1
-		) listed ON true`
-
-	archivePartitionSQL = `
-		INSERT INTO {archive} ({columns}) OVERRIDING SYSTEM VALUE
-		SELECT {columns} FROM {partition}`
-
-	dropPartitionSQL = `DROP TABLE {partition}`
-)
-
-// dropPartition drops a partition whose listed rows are all proven. If it has received another row since, it
-// stays until the next run.
-func (p *pruner) dropPartition(ctx context.Context, part *part) error {
-	if p.DryRun {
-		p.countDeleted(part.listed)
-		part.state = dropped
-
-		return nil
-	}
-
-	if err := p.prepareArchive(ctx); err != nil {
-		return err
-	}
-
-	var isUnchanged bool
-
-	err := pgx.BeginFunc(ctx, p.conn, func(tx pgx.Tx) error {
-		if err := execPatiently(ctx, tx, p.table.SQL(lockPartitionSQL, "{partition}", part.name)); err != nil {
-			return err
-		}
-
-		err := tx.QueryRow(ctx, p.table.SQL(isUnchangedSQL, "{partition}", part.name), part.oid, part.listed).Scan(&isUnchanged)
-		if err != nil || !isUnchanged {
-			return err
-		}
-
-		if p.Archive != nil {
-			if _, err := tx.Exec(ctx, p.archiveSQL(archivePartitionSQL, "{partition}", part.name)); err != nil {
-				return err
-			}
-		}
-
-		if err := p.markPruned(ctx, tx, part.receipts); err != nil {
-			return err
-		}
-
-		return execPatiently(ctx, tx, p.table.SQL(dropPartitionSQL, "{partition}", part.name))
-	})
-	if err != nil {
-		return fmt.Errorf("drop partition %s: %w", part.name, err)
-	}
-
-	part.receipts = nil
-	part.state = pinned
-
-	if isUnchanged {
-		p.countDeleted(part.listed)
-		part.state = dropped
-	}
-
-	return nil
-}
-
-// execPatiently repeats a statement for some seconds while it runs into lock_timeout.
-func execPatiently(ctx context.Context, tx pgx.Tx, statement string) error {
-	const (
-		pause   = 200 * time.Millisecond
-		timeout = 5 * time.Second
-	)
-
-	attempt := func() (struct{}, error) {
-		err := pgx.BeginFunc(ctx, tx, func(savepoint pgx.Tx) error {
-			_, err := savepoint.Exec(ctx, statement)
-
-			return err
-		})
-		if err != nil && pg.SQLState(err) != pgerrcode.LockNotAvailable {
-			err = backoff.Permanent(err)
-		}
-
-		return struct{}{}, err
-	}
-
-	_, err := backoff.Retry(ctx, attempt, backoff.WithBackOff(backoff.NewConstantBackOff(pause)), backoff.WithMaxElapsedTime(timeout))
-
-	return err
-}
-
 func (p *pruner) countDeleted(rows int64) {
 	p.result.Deleted += rows
 	if p.Archive != nil && !p.DryRun {
@@ -264,5 +129,5 @@ func (p *pruner) explainDeleteError(err error) error {
 		return err
 	}
 
-	return fault.NewOperator(fault.CodeTableIdentity, "", rules.ReplicaIdentityFix(p.outbox.Table), err)
+	return fault.NewOperator(fault.CodeTableIdentity, "", rules.ReplicaIdentityFix(p.own.outbox.Table), err)
 }

@@ -1,17 +1,29 @@
 // Package prune deletes or archives old rows of the outbox table, once or periodically.
 //
 // A row is the only copy from which a lost event can be recovered, so it is deleted only if
-// the ledger of each outbox that would publish it can prove that it is safe to delete.
+// the ledger of each outbox that would publish it can prove that it is safe to delete. fateOf decides that for
+// one outbox.
 //
-// A run walks the receipts from the oldest on. For each page, it finds the rows that they name,
-// evaluates them, and deletes the proven ones. What it has to remember between pages is in temporary tables.
+// A run walks the receipts from the oldest on. For each page of them, it
+//  1. finds the rows that they name, and that are due: older than the retention period, or without a time;
+//  2. has the ledger prove the delivery of those rows, which gives each a fate;
+//  3. lets the other outboxes of the table veto a deletion;
+//  4. deletes the rows that remain, or drops their time partition once all of its rows have got this far.
+//
+// Several receipts can name one row, as after a replay, and a later one can improve its fate. What a run has
+// to remember between pages may not fit in memory, and is in temporary tables.
 //
 // # Reading order
 //
-//	prune.go      the walk
-//	rows.go       which rows are old enough, and how they are found
-//	proof.go      what the ledger of one outbox says about a row
-//	others.go     other outboxes that publish the same rows
-//	partition.go  time partitions, which are dropped whole
-//	delete.go     deleting, archiving and dropping
+//	prune.go           the walk
+//	age.go, rows.go    step 1, and the fates of a row
+//	route.go           step 2: what the ledger of one outbox says about a row
+//	others.go          step 3
+//	delete.go          step 4, row by row, and archive.go
+//	part.go            the states of a time partition
+//	partition_list.go  step 1 for time partitions
+//	partition_drop.go  step 4 for time partitions
+//	kept.go            the count of the rows that had to stay
+//	obsolete.go        the receipts whose rows are gone
+//	schedule.go        the runs of start --retention
 package prune

@@ -35,14 +35,15 @@ func (p *pruner) consultOthers(ctx context.Context, part *part, rows []*row) err
 	return nil
 }
 
-// otherRoutes returns the other outboxes that share rows with the pruned one. One may be set up during a run.
+// otherRoutes returns the other outboxes that share rows with the pruned one. It reads them anew for each page,
+// because one may be set up during a run.
 func (p *pruner) otherRoutes(ctx context.Context) ([]*route, error) {
-	others, err := definition.Others(ctx, p.conn, p.outbox)
+	others, err := definition.Others(ctx, p.conn, p.own.outbox)
 	if err != nil || len(others) == 0 {
 		return nil, err
 	}
 
-	relatives, err := catalog.ReadRelatives(ctx, p.conn, p.outbox.Table)
+	relatives, err := catalog.ReadRelatives(ctx, p.conn, p.own.outbox.Table)
 	if err != nil {
 		return nil, err
 	}
@@ -59,7 +60,7 @@ func (p *pruner) otherRoutes(ctx context.Context) ([]*route, error) {
 		}
 
 		// Setup refuses such an outbox, so anyone may have planted it, and its ledger could run their code.
-		if other.StateSchema != p.outbox.StateSchema {
+		if other.StateSchema != p.own.outbox.StateSchema {
 			message := fmt.Sprintf("schema %s defines an outbox %s for the same rows, but the outboxes of one table share their state schema",
 				other.StateSchema, other.Slot)
 
@@ -84,7 +85,7 @@ func (p *pruner) otherRoutes(ctx context.Context) ([]*route, error) {
 
 // refuseRenamed fails if another outbox shares the rows, but still has a former name of their table.
 func (p *pruner) refuseRenamed(ctx context.Context, other definition.Outbox, relatives []decode.TableName) error {
-	if other.StateSchema != p.outbox.StateSchema {
+	if other.StateSchema != p.own.outbox.StateSchema {
 		return nil
 	}
 
@@ -105,14 +106,15 @@ func noProofError(other definition.Outbox, err error) error {
 	return &failure
 }
 
-// consult reads nothing of the ledger of a shard, which shares no rows.
+// consult lowers the fate of each row to the one that it has in another outbox. That may know the row by another
+// event ID, or not publish it at all, as with a shard. Its ledger is not read then.
 func (p *pruner) consult(ctx context.Context, other *route, part *part, rows []*row) error {
 	translated, err := p.translate(ctx, other, part, eventIDsOf(rows))
 	if err != nil || len(translated) == 0 {
 		return err
 	}
 
-	// Each alias is a row as the other outbox knows it.
+	// aliases[i] is originals[i] as the other outbox knows it.
 	var aliases, originals []*row
 
 	for _, r := range rows {
@@ -150,7 +152,7 @@ const translateSQL = `
 // translate returns the event IDs that some rows have in another outbox, if that publishes them.
 func (p *pruner) translate(ctx context.Context, other *route, part *part, eventIDs []string) (map[string][]string, error) {
 	statement := other.table.SQL(translateSQL,
-		"{pruned_column}", p.table.SQL("{id_column}"), "{pruned_type}", p.table.SQL("{id_type}"), "{bounds}", part.bounds)
+		"{pruned_column}", p.own.table.SQL("{id_column}"), "{pruned_type}", p.own.table.SQL("{id_type}"), "{bounds}", part.bounds)
 
 	var id, otherID string
 
@@ -188,7 +190,7 @@ func (p *pruner) readUntilDecided(ctx context.Context, other *route, rows []*row
 		{other.cursors.Old, isUnproven},
 		{other.cursors.YoungSkipped, isUnproven},
 
-		// These prove nothing, but show that a row only has to wait.
+		// Young receipts prove nothing. But a row that one of them names only has to wait, and is not reported as kept.
 		{other.cursors.Young, isUnnamed},
 	}
 

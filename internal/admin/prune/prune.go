@@ -75,7 +75,7 @@ func Run(ctx context.Context, conn *pg.Conn, streams Streams, outbox definition.
 	defer p.progress.Stop()
 
 	var err error
-	if p.route, err = p.addRoute(ctx, outbox); err != nil {
+	if p.own, err = p.addRoute(ctx, outbox); err != nil {
 		return Result{}, err
 	}
 
@@ -88,8 +88,8 @@ func Run(ctx context.Context, conn *pg.Conn, streams Streams, outbox definition.
 type pruner struct {
 	Options
 
-	// route is the pruned outbox. routes has it and the others, by source.
-	*route
+	// own is the pruned outbox. routes has it and the others, by source.
+	own    *route
 	routes map[string]*route
 
 	conn     *pg.Conn
@@ -125,7 +125,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 		return fmt.Errorf("configure session: %w", err)
 	}
 
-	if err := p.open(ctx, p.Retention); err != nil {
+	if err := p.own.open(ctx, p.Retention); err != nil {
 		return err
 	}
 
@@ -140,7 +140,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 		return err
 	}
 
-	if err := p.walk(ctx, p.cursors.Old); err != nil {
+	if err := p.walk(ctx, p.own.cursors.Old); err != nil {
 		return err
 	}
 	if err := p.walkYoungSkipped(ctx); err != nil {
@@ -156,6 +156,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 	return p.deleteObsoleteReceipts(ctx)
 }
 
+// walk prunes page after page, until the cursor ends or every listed row of the time partitions is dealt with.
 func (p *pruner) walk(ctx context.Context, cursor *ledger.Cursor) error {
 	for !p.isFinished() {
 		page, err := cursor.Next(ctx)
@@ -171,18 +172,20 @@ func (p *pruner) walk(ctx context.Context, cursor *ledger.Cursor) error {
 	return nil
 }
 
-// walkYoungSkipped prunes adopted history. That can be millions of rows, of which none is old enough.
+// walkYoungSkipped prunes adopted history: rows that a backfill has skipped just now, but whose own time may be
+// old enough.
 func (p *pruner) walkYoungSkipped(ctx context.Context) error {
 	if p.isFinished() {
 		return nil
 	}
 
-	page, err := p.cursors.YoungSkipped.Next(ctx)
+	page, err := p.own.cursors.YoungSkipped.Next(ctx)
 	if err != nil || page.IsEmpty() {
 		return err
 	}
 
-	// A kept row may turn out to have been accepted, and then only has to wait.
+	// Those can be millions of rows of which none is old enough, so one query tries to spare the walk. It is
+	// needed anyway if rows were kept: one of them may turn out to have been accepted, and then only has to wait.
 	if p.result.Kept == 0 && !p.hasTimePartitions() {
 		if found, err := p.hasOldRow(ctx); err != nil || !found {
 			return err
@@ -193,17 +196,19 @@ func (p *pruner) walkYoungSkipped(ctx context.Context) error {
 		return err
 	}
 
-	return p.walk(ctx, p.cursors.YoungSkipped)
+	return p.walk(ctx, p.own.cursors.YoungSkipped)
 }
 
+// prunePage takes the rows that a page of receipts names through the four steps.
 func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
 	rows, err := p.findRows(ctx, page.EventIDs())
 	if err != nil {
 		return err
 	}
 
-	// An earlier page has dealt with a row that is proven already. It is still there after a dry run, for example.
-	if err := p.evaluate(ctx, rows); err != nil {
+	// A replayed event has two receipts. If the first has proven its row, that is still there in a dry run, or
+	// in a partition that has yet to be dropped, and must not be counted again.
+	if err := p.own.evaluate(ctx, rows); err != nil {
 		return err
 	}
 
@@ -212,13 +217,15 @@ func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
 		return nil
 	}
 
-	if err := p.prove(ctx, page, setOf(eventIDsOf(rows))); err != nil {
+	if err := p.own.prove(ctx, page, setOf(eventIDsOf(rows))); err != nil {
 		return err
 	}
-	if err := p.refresh(ctx, len(rows)); err != nil {
+
+	// While the messages were read, a replay may have asked for one of these rows.
+	if err := p.own.refresh(ctx, len(rows)); err != nil {
 		return err
 	}
-	if err := p.evaluate(ctx, rows); err != nil {
+	if err := p.own.evaluate(ctx, rows); err != nil {
 		return err
 	}
 
@@ -236,7 +243,7 @@ func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
 	return p.dropProven(ctx)
 }
 
-// prunePart acts on rows that the pruned outbox has evaluated.
+// prunePart takes steps 3 and 4 for rows that the pruned outbox has evaluated. See [part.tally] for isFinal.
 func (p *pruner) prunePart(ctx context.Context, part *part, rows []*row, isFinal bool) error {
 	isRemovable := func(r *row) bool { return r.fate == remove }
 
@@ -263,47 +270,19 @@ func (p *pruner) prunePart(ctx context.Context, part *part, rows []*row, isFinal
 	return p.deleteRows(ctx, part, rows)
 }
 
-// countKeptSQL adds the events $1 to the kept ones, removes the events $2, and returns the difference.
-const countKeptSQL = `
-	WITH added AS (
-		INSERT INTO pg_temp.outbox_kept SELECT unnest($1::text[]) ON CONFLICT DO NOTHING RETURNING true
-	), removed AS (
-		DELETE FROM pg_temp.outbox_kept WHERE event_id = ANY ($2::text[]) RETURNING true
-	)
-	SELECT (SELECT count(*) FROM added) - (SELECT count(*) FROM removed)`
-
-// countKept counts a row once, however many receipts name it, and not at all if a later one has repaired it.
-func (p *pruner) countKept(ctx context.Context, rows []*row) error {
-	kept := eventIDsOf(filter(rows, func(r *row) bool { return r.fate == keep }))
-	if len(kept) == 0 && p.result.Kept == 0 {
-		return nil
-	}
-
-	others := eventIDsOf(filter(rows, func(r *row) bool { return r.fate != keep }))
-
-	var difference int64
-	if err := p.conn.QueryRow(ctx, countKeptSQL, binaryMode, kept, others).Scan(&difference); err != nil {
-		return fmt.Errorf("count kept rows: %w", err)
-	}
-
-	p.result.Kept += difference
-
-	return nil
-}
-
 // deleteObsoleteReceipts leaves them alone while the stream has lost messages, which they have yet to name.
 func (p *pruner) deleteObsoleteReceipts(ctx context.Context) error {
 	p.progress.Begin("deleting obsolete receipts", 0)
 
-	comparison, err := ledger.Compare(ctx, p.ledger, p.stream)
+	comparison, err := ledger.Compare(ctx, p.own.ledger, p.own.stream)
 	if err != nil || comparison.Outcome != ledger.Intact {
 		return err
 	}
 
 	// The receipts of kept rows must not shield those of the rows that were deleted after them.
 	for afterID := int64(0); ; {
-		afterID, err = p.ledger.DeleteObsolete(ctx, p.findRemaining, afterID, p.Retention)
-		if err != nil || afterID == 0 || afterID >= p.lastPrunedID {
+		afterID, err = p.own.ledger.DeleteObsolete(ctx, p.findRemaining, afterID, p.Retention)
+		if err != nil || afterID == 0 || afterID >= p.own.lastPrunedID {
 			return err
 		}
 	}

@@ -5,13 +5,9 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
@@ -36,40 +32,30 @@ func (r *row) isProven() bool {
 	return r.verdict == ledger.Proven || r.verdict == ledger.ProvenIfDated && r.hasTime
 }
 
-// age tells the old rows of a table by its time column.
-type age struct {
-	// column and cutoff are empty if the table has no time column.
-	column outboxtable.Column
-	cutoff string
+// fate is what becomes of a row in this run. Among several outboxes, the lowest prevails.
+type fate uint8
 
-	// These are SQL conditions on row o.
-	hasTime, isOld, isDue string
-}
+const (
+	// keep means that the row is needed or unproven, which is worth a warning.
+	keep fate = iota
 
-// readAge fails if a time column is mapped, but unusable. Ignoring it would delete rows that it protects.
-func (p *pruner) readAge(ctx context.Context) (age, error) {
-	column, err := p.table.Column(decode.FieldOccurredAt)
-	if fault.Is(err, fault.CodeColumnMissing) && !p.outbox.Columns.Explicit(decode.FieldOccurredAt) {
-		return age{hasTime: "false", isOld: "false", isDue: "true"}, nil
+	// wait means that a receipt is not old enough yet.
+	wait
+
+	remove
+)
+
+func fateOf(r *row) fate {
+	switch {
+	case r.isNeeded:
+		return keep
+	case r.isProven():
+		return remove
+	case r.verdict >= ledger.TooYoung:
+		return wait
+	default:
+		return keep
 	}
-	if err != nil {
-		return age{}, err
-	}
-
-	if err := outboxtable.CheckTimeUnit(ctx, p.conn, p.outbox, column.Name, column.BaseType); err != nil {
-		return age{}, err
-	}
-
-	cutoff := p.table.TimeBound(column, time.Now().Add(-p.Retention)).String
-	isOld := fmt.Sprintf("(o.%s < %s)", column.Identifier, pg.QuoteLiteral(cutoff))
-
-	return age{
-		column:  column,
-		cutoff:  cutoff,
-		hasTime: fmt.Sprintf("(o.%s IS NOT NULL)", column.Identifier),
-		isOld:   isOld,
-		isDue:   fmt.Sprintf("(%s IS NOT FALSE)", isOld),
-	}, nil
 }
 
 // Both statements use a lateral join, which the planner cannot turn into a scan.
@@ -96,7 +82,7 @@ func (p *pruner) findRows(ctx context.Context, eventIDs []string) ([]*row, error
 		return p.queryRows(ctx, findInListSQL, eventIDs)
 	}
 
-	statement := p.table.SQL(findInTableSQL, "{has_time}", p.age.hasTime, "{is_due}", p.age.isDue)
+	statement := p.own.table.SQL(findInTableSQL, "{has_time}", p.age.hasTime, "{is_due}", p.age.isDue)
 
 	rows, err := p.queryRows(ctx, statement, eventIDs)
 	if !outboxtable.IsInvalidValue(err) {
@@ -104,7 +90,7 @@ func (p *pruner) findRows(ctx context.Context, eventIDs []string) ([]*row, error
 	}
 
 	// Some of the IDs date from before the column's type was changed.
-	hasRow, err := p.table.Existing(ctx, p.conn, eventIDs)
+	hasRow, err := p.own.table.Existing(ctx, p.conn, eventIDs)
 	if err != nil {
 		return nil, err
 	}
@@ -129,21 +115,10 @@ func (p *pruner) queryRows(ctx context.Context, statement string, eventIDs []str
 		return nil
 	})
 	if err != nil {
-		return nil, fmt.Errorf("look up rows of %s: %w", p.outbox.Table, err)
+		return nil, fmt.Errorf("look up rows of %s: %w", p.own.outbox.Table, err)
 	}
 
 	return rows, nil
-}
-
-const hasOldRowSQL = `SELECT EXISTS (SELECT FROM {outbox} o WHERE {is_old} AND {row_filter})`
-
-// hasOldRow scans the table unless its time has an index. That is still far cheaper than looking up each row.
-func (p *pruner) hasOldRow(ctx context.Context) (found bool, err error) {
-	if err := p.conn.QueryRow(ctx, p.table.SQL(hasOldRowSQL, "{is_old}", p.age.isOld)).Scan(&found); err != nil {
-		return false, fmt.Errorf("read %s: %w", p.outbox.Table, err)
-	}
-
-	return found, nil
 }
 
 func eventIDsOf(rows []*row) []string {

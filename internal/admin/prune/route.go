@@ -18,7 +18,9 @@ import (
 // route is an outbox that publishes rows of the pruned table. A row may be deleted only if every route
 // that would publish it has proof of its delivery.
 //
-// The ledger has no index on event IDs, so a route copies what it reads of it to two temporary tables that do.
+// The ledger has no index on event IDs, so a route copies what it reads of it to two temporary tables that do:
+//   - {claims} has what each receipt that was read says about each of its events;
+//   - {needed} has the events whose rows must stay whatever their receipts say, such as owed ones.
 type route struct {
 	conn   *pg.Conn
 	outbox definition.Outbox
@@ -69,7 +71,8 @@ const createEvidenceSQL = `
 
 // open prepares the route for reading its ledger.
 func (r *route) open(ctx context.Context, retention time.Duration) error {
-	// This only decides whether a row goes now or next time.
+	// The leader writes receipts with a short delay, so a prune with a tiny retention would leave the rows that
+	// were delivered just before it. Waiting only lets them go now instead of next time.
 	if retention < time.Minute {
 		if err := reconcile.WaitForReceipts(ctx, r.conn, r.outbox); err != nil {
 			return err
@@ -128,7 +131,8 @@ func (r *route) refresh(ctx context.Context, rows int) error {
 		}
 	}
 
-	// This comes second, because an event that is no longer owed has a new receipt.
+	// This comes second. If an event has just been replayed, it is no longer needed, but has a new receipt that
+	// must be marked when its row is deleted.
 	for _, cursor := range []*ledger.Cursor{r.cursors.Copies, r.cursors.Recent} {
 		if err := r.copyClaims(ctx, cursor); err != nil {
 			return err
@@ -218,30 +222,4 @@ func (r *route) evaluate(ctx context.Context, rows []*row) error {
 	}
 
 	return nil
-}
-
-// fate is what becomes of a row in this run. Among several outboxes, the lowest prevails.
-type fate uint8
-
-const (
-	// keep means that the row is needed or unproven, which is worth a warning.
-	keep fate = iota
-
-	// wait means that a receipt is not old enough yet.
-	wait
-
-	remove
-)
-
-func fateOf(r *row) fate {
-	switch {
-	case r.isNeeded:
-		return keep
-	case r.isProven():
-		return remove
-	case r.verdict >= ledger.TooYoung:
-		return wait
-	default:
-		return keep
-	}
 }

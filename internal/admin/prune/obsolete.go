@@ -1,0 +1,50 @@
+package prune
+
+import (
+	"context"
+	"fmt"
+)
+
+// This file tells the ledger which rows are left, so that it can delete the receipts of the others.
+
+const noteDeletedSQL = `UPDATE pg_temp.outbox_listed SET is_deleted = true WHERE event_id = ANY ($1::text[]) AND partition = $2`
+
+func (p *pruner) noteDeleted(ctx context.Context, part *part, eventIDs []string) error {
+	if !p.hasTimePartitions() {
+		return nil
+	}
+
+	if _, err := p.conn.Exec(ctx, noteDeletedSQL, binaryMode, eventIDs, part.oid); err != nil {
+		return fmt.Errorf("list deleted rows: %w", err)
+	}
+
+	return nil
+}
+
+// notDeletedSQL returns the events that this run has neither deleted nor dropped with one of the partitions $2.
+const notDeletedSQL = `
+	SELECT array_agg(wanted.id)
+	FROM unnest($1::text[]) wanted (id)
+	WHERE (SELECT bool_and(is_deleted OR partition = ANY ($2::oid[]))
+	       FROM pg_temp.outbox_listed l
+	       WHERE l.event_id = wanted.id) IS NOT TRUE`
+
+// findRemaining is the [ledger.RowFinder] of the table. It does not search the partitions for rows that are
+// known to be gone.
+func (p *pruner) findRemaining(ctx context.Context, eventIDs []string) (map[string]bool, error) {
+	if p.hasTimePartitions() {
+		var oids []uint32
+
+		for oid, part := range p.partitions {
+			if part.state == dropped {
+				oids = append(oids, oid)
+			}
+		}
+
+		if err := p.conn.QueryRow(ctx, notDeletedSQL, binaryMode, eventIDs, oids).Scan(&eventIDs); err != nil {
+			return nil, fmt.Errorf("look up deleted rows: %w", err)
+		}
+	}
+
+	return p.own.table.Existing(ctx, p.conn, eventIDs)
+}

@@ -1,0 +1,184 @@
+package prune
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// tally notes the fate of some rows of an ended partition, and pins it if one of them is sure to stay. isFinal
+// means that no later receipt can improve a fate, as that of a repair would.
+func (p *part) tally(rows []*row, isFinal bool) {
+	for _, r := range rows {
+		if r.fate == remove {
+			p.proven++
+			p.receipts.add(r.receipts)
+
+			continue
+		}
+
+		p.hasKeptRow = p.hasKeptRow || r.fate == keep
+
+		// A row whose delivery is proven can still be needed by a replay, or vetoed by another outbox. Later
+		// pages leave out proven rows, so that is final too.
+		if isFinal || r.isProven() {
+			p.state = pinned
+		}
+	}
+}
+
+// dropProven drops the partitions whose rows are all proven.
+func (p *pruner) dropProven(ctx context.Context) error {
+	for _, part := range p.partitions {
+		if !part.isDroppable() {
+			continue
+		}
+
+		// Since its first rows were proven, a replay may have asked for one.
+		if err := p.pinNeeded(ctx); err != nil {
+			return err
+		}
+		if !part.isDroppable() {
+			continue
+		}
+
+		if err := p.dropPartition(ctx, part); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+const neededPartitionsSQL = `
+	SELECT DISTINCT partition
+	FROM {needed} n,
+	     LATERAL (SELECT partition FROM pg_temp.outbox_listed l WHERE l.event_id = n.event_id OFFSET 0) l`
+
+// pinNeeded pins the partitions that have a needed row, such as that of a dead letter.
+func (p *pruner) pinNeeded(ctx context.Context) error {
+	if err := p.own.copyNeeded(ctx); err != nil {
+		return err
+	}
+
+	rows, _ := p.conn.Query(ctx, p.own.tables.Replace(neededPartitionsSQL)) // CollectRows returns the error.
+
+	oids, err := pgx.CollectRows(rows, pgx.RowTo[uint32])
+	if err != nil {
+		return fmt.Errorf("look up needed events: %w", err)
+	}
+
+	for _, oid := range oids {
+		if part := p.partitions[oid]; part.state == ended {
+			part.state = pinned
+			part.hasKeptRow = true
+		}
+	}
+
+	return nil
+}
+
+const (
+	// Dropping a partition locks its parent, and producers wait behind a lock request.
+	lockPartitionSQL = `
+		SET LOCAL lock_timeout = '50ms';
+		LOCK TABLE {partition} IN SHARE MODE`
+
+	// isUnchangedSQL reports whether partition $1 has exactly the $2 rows that were listed.
+	isUnchangedSQL = `
+		SELECT count(*) = $2 AND count(listed.partition) = $2
+		FROM {partition} o
+		LEFT JOIN LATERAL (
+			SELECT partition FROM pg_temp.outbox_listed l WHERE l.event_id = {event_id} COLLATE "C" AND l.partition = $1 LIMIT 1
+		) listed ON true`
+
+	archivePartitionSQL = `
+		INSERT INTO {archive} ({columns}) OVERRIDING SYSTEM VALUE
+		SELECT {columns} FROM {partition}`
+
+	dropPartitionSQL = `DROP TABLE {partition}`
+)
+
+// dropPartition drops a partition whose listed rows are all proven. If it has received another row since, it
+// stays until the next run.
+func (p *pruner) dropPartition(ctx context.Context, part *part) error {
+	if p.DryRun {
+		p.countDeleted(part.listed)
+		part.state = dropped
+
+		return nil
+	}
+
+	if err := p.prepareArchive(ctx); err != nil {
+		return err
+	}
+
+	var isUnchanged bool
+
+	err := pgx.BeginFunc(ctx, p.conn, func(tx pgx.Tx) error {
+		if err := execPatiently(ctx, tx, p.own.table.SQL(lockPartitionSQL, "{partition}", part.name)); err != nil {
+			return err
+		}
+
+		err := tx.QueryRow(ctx, p.own.table.SQL(isUnchangedSQL, "{partition}", part.name), part.oid, part.listed).Scan(&isUnchanged)
+		if err != nil || !isUnchanged {
+			return err
+		}
+
+		if p.Archive != nil {
+			if _, err := tx.Exec(ctx, p.archiveSQL(archivePartitionSQL, "{partition}", part.name)); err != nil {
+				return err
+			}
+		}
+
+		if err := p.markPruned(ctx, tx, part.receipts); err != nil {
+			return err
+		}
+
+		return execPatiently(ctx, tx, p.own.table.SQL(dropPartitionSQL, "{partition}", part.name))
+	})
+	if err != nil {
+		return fmt.Errorf("drop partition %s: %w", part.name, err)
+	}
+
+	part.receipts = nil
+	part.state = pinned
+
+	if isUnchanged {
+		p.countDeleted(part.listed)
+		part.state = dropped
+	}
+
+	return nil
+}
+
+// execPatiently repeats a statement for some seconds while it runs into lock_timeout.
+func execPatiently(ctx context.Context, tx pgx.Tx, statement string) error {
+	const (
+		pause   = 200 * time.Millisecond
+		timeout = 5 * time.Second
+	)
+
+	attempt := func() (struct{}, error) {
+		err := pgx.BeginFunc(ctx, tx, func(savepoint pgx.Tx) error {
+			_, err := savepoint.Exec(ctx, statement)
+
+			return err
+		})
+		if err != nil && pg.SQLState(err) != pgerrcode.LockNotAvailable {
+			err = backoff.Permanent(err)
+		}
+
+		return struct{}{}, err
+	}
+
+	_, err := backoff.Retry(ctx, attempt, backoff.WithBackOff(backoff.NewConstantBackOff(pause)), backoff.WithMaxElapsedTime(timeout))
+
+	return err
+}

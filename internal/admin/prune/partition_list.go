@@ -1,0 +1,135 @@
+package prune
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// A lookup by event ID would probe every partition of a table that is partitioned by time. A run therefore first
+// lists the due rows of the few partitions that it can prune in pg_temp.outbox_listed, and looks there instead.
+
+// partitionsSQL returns the partitions of table $1, and whether their range of column $2 has ended before $3.
+// That is NULL for one that has no such end. The table may itself be a partition, which must not be dropped.
+const partitionsSQL = `
+	SELECT c.oid, relid::text, coalesce(pg_get_partition_constraintdef(relid), 'true'),
+	       pg_relation_size(relid) / current_setting('block_size')::bigint,
+	       CASE WHEN pg_get_partkeydef(parentrelid) = format('RANGE (%I)', $2::text)
+	            THEN nullif(substring(pg_get_expr(relpartbound, relid) FROM ' TO \(''?([^'']*)''?\)$'), 'MAXVALUE')::{type}
+	                 <= $3::text::{type}
+	       END
+	FROM pg_partition_tree($1::text::regclass)
+	JOIN pg_class c ON c.oid = relid
+	WHERE isleaf AND level > 0
+	ORDER BY c.oid`
+
+type partitionInfo struct {
+	OID      uint32
+	Name     string
+	Bounds   string
+	Blocks   int64
+	HasEnded *bool
+}
+
+const createListSQL = `
+	CREATE TABLE pg_temp.outbox_listed (event_id text COLLATE "C", partition oid, has_time boolean, is_deleted boolean);
+	CREATE INDEX ON pg_temp.outbox_listed (event_id)`
+
+// listPartitions lists the due rows of a table that has time partitions, except in those whose range has not ended.
+func (p *pruner) listPartitions(ctx context.Context) error {
+	if p.age.cutoff == "" {
+		return nil
+	}
+
+	query := p.own.table.SQL(partitionsSQL, "{type}", p.age.column.BaseType)
+	rows, _ := p.conn.Query(ctx, query, p.own.outbox.Table.Sanitize(), p.age.column.Name, p.age.cutoff) // CollectRows returns the error.
+
+	partitions, err := pgx.CollectRows(rows, pgx.RowToStructByPos[partitionInfo])
+	if err != nil {
+		return fmt.Errorf("list partitions: %w", err)
+	}
+
+	if !slices.ContainsFunc(partitions, func(info partitionInfo) bool { return info.HasEnded != nil }) {
+		return nil
+	}
+
+	if _, err := p.conn.Exec(ctx, createListSQL); err != nil {
+		return fmt.Errorf("create temporary table: %w", err)
+	}
+
+	p.progress.Begin("reading partitions", 0)
+	p.partitions = map[uint32]*part{}
+
+	for _, info := range partitions {
+		if info.HasEnded != nil && !*info.HasEnded {
+			continue
+		}
+
+		if p.partitions[info.OID], err = p.listRows(ctx, info); err != nil {
+			return fmt.Errorf("read partition %s: %w", info.Name, err)
+		}
+	}
+
+	if p.isFinished() {
+		return nil
+	}
+
+	// One dead letter keeps its whole partition, so reading the messages of its other rows would be in vain.
+	return p.pinNeeded(ctx)
+}
+
+const (
+	// Without statistics, the planner would read the whole partition through its index for each range of blocks.
+	scanBlocksSQL = `SET LOCAL enable_indexscan = off`
+
+	// listRowsSQL counts the listed rows, and those that the outbox does not publish. It reads through the
+	// outbox table, because privileges on that do not extend to its partitions.
+	listRowsSQL = `
+		WITH due AS (
+			SELECT {event_id} AS event_id, {has_time} AS has_time, {row_filter} IS TRUE AS is_published
+			FROM {outbox} o
+			WHERE {bounds} AND o.tableoid = $1 AND o.ctid >= $2::text::tid AND o.ctid < $3::text::tid AND {is_due}
+		), listed AS (
+			INSERT INTO pg_temp.outbox_listed SELECT event_id, $1, has_time, false FROM due WHERE is_published
+		)
+		SELECT count(*) FILTER (WHERE is_published), count(*) FILTER (WHERE NOT is_published) FROM due`
+
+	// blocksPerStatement keeps each statement short, so that DDL on the table does not hold up producers.
+	blocksPerStatement = 500
+)
+
+func (p *pruner) listRows(ctx context.Context, info partitionInfo) (*part, error) {
+	part := &part{oid: info.OID, name: info.Name, bounds: "(" + info.Bounds + ")", receipts: receiptSet{}}
+	if info.HasEnded != nil {
+		part.state = ended
+	}
+
+	statement := p.own.table.SQL(listRowsSQL, "{bounds}", part.bounds, "{has_time}", p.age.hasTime, "{is_due}", p.age.isDue)
+	startOf := func(block int64) string { return fmt.Sprintf("(%d,0)", block) }
+
+	for block := int64(0); block < info.Blocks; block += blocksPerStatement {
+		var listed, foreign int64
+
+		err := pgx.BeginFunc(ctx, p.conn, func(tx pgx.Tx) error {
+			if _, err := tx.Exec(ctx, scanBlocksSQL); err != nil {
+				return err
+			}
+
+			return tx.QueryRow(ctx, statement, info.OID, startOf(block), startOf(block+blocksPerStatement)).Scan(&listed, &foreign)
+		})
+		if err != nil {
+			return nil, err
+		}
+
+		part.listed += listed
+
+		// Each shard deletes its own rows, and the last one drops the partition.
+		if foreign > 0 {
+			part.state = rowByRow
+		}
+	}
+
+	return part, nil
+}
