@@ -121,7 +121,7 @@ func (c Config) startOptions() (opts app.StartOptions, err error) {
 
 func (c SetupConfig) options() (opts setup.Options, err error) {
 	opts = setup.Options{
-		StreamSpec: stream.StreamSpec{Replicas: c.Replicas, MaxAge: c.MaxAge, MaxBytes: c.MaxBytes},
+		StreamSpec: stream.Spec{Replicas: c.Replicas, MaxAge: c.MaxAge, MaxBytes: c.MaxBytes},
 		NoStream:   c.NoStream,
 		NoSlot:     c.NoSlot,
 		NoFailover: c.NoFailover,

@@ -44,7 +44,7 @@ func (s *session) optionalStream(ctx context.Context) reconcile.Stream {
 		return nil
 	}
 
-	if status, err := s.nats.StreamStatus(ctx, s.outbox.Stream); err != nil || !status.Exists {
+	if info, err := s.nats.StreamStatus(ctx, s.outbox.Stream); err != nil || !info.Exists {
 		return nil
 	}
 

@@ -23,7 +23,7 @@ func OccurredAt(inst *catalog.Installation) Findings {
 	mapping := inst.Outbox.Columns
 
 	// A field that the user has unmapped is left out deliberately.
-	if inst.Table == nil || mapping.IsSet(decode.FieldOccurredAt) || inst.Table.Column(mapping.Column(decode.FieldOccurredAt)) != nil {
+	if inst.Table == nil || mapping.IsSet(decode.FieldOccurredAt) || inst.Column(decode.FieldOccurredAt) != nil {
 		return nil
 	}
 
@@ -83,7 +83,7 @@ func Surprises(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) F
 
 // TimeUnit fails if the rows contradict --time-unit. A table that cannot be read yields no finding.
 func TimeUnit(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (fs Findings) {
-	column := inst.Table.Column(inst.Outbox.Columns.Column(decode.FieldOccurredAt))
+	column := inst.Column(decode.FieldOccurredAt)
 	if column == nil {
 		return nil
 	}

@@ -13,7 +13,7 @@ import (
 // UniqueID reports an event ID column without a unique index. Receipts and consumers identify an
 // event by its ID, so one event would pass for all rows that share it.
 func UniqueID(inst *catalog.Installation) Findings {
-	column := EventIDColumn(inst)
+	column := inst.Column(decode.FieldEventID)
 	if column == nil || column.IsUnique {
 		return nil
 	}
@@ -53,13 +53,4 @@ func uniqueIndexFix(inst *catalog.Installation, column string) string {
 	}
 
 	return AsOwner("%s ON %s (%s)", command, catalog.SQLName(inst.Outbox.Table), strings.Join(keys, ", "))
-}
-
-// EventIDColumn returns nil if the table or the column does not exist.
-func EventIDColumn(inst *catalog.Installation) *catalog.Column {
-	if inst.Table == nil {
-		return nil
-	}
-
-	return inst.Table.Column(inst.Outbox.Columns.Column(decode.FieldEventID))
 }

@@ -66,7 +66,7 @@ func (o *observed) evaluate(t *testing.T) rules.Findings {
 	t.Helper()
 
 	// NATS is asked only about a stream that does not exist.
-	streamFindings, err := rules.Stream(t.Context(), nil, o.stream, stream.StreamSpec{}, o.Outbox)
+	streamFindings, err := rules.Stream(t.Context(), nil, o.stream, stream.Spec{}, o.Outbox)
 	if err != nil {
 		t.Fatal(err)
 	}

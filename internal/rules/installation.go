@@ -73,8 +73,8 @@ func Recoverable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) e
 	return findings.For(Repair).Fault()
 }
 
-// suggest returns the end of a message that lists alternatives, if there are any.
-func suggest(label string, names []string) string {
+// listAlternatives returns the end of a message that lists alternatives, if there are any.
+func listAlternatives(label string, names []string) string {
 	if len(names) == 0 {
 		return ""
 	}

@@ -26,33 +26,33 @@ const orKeepStream = " # or keep the stream as it is, and give setup --no-stream
 // does not exist, it reports the streams that would prevent its creation. The wanted subjects
 // default to [DefaultSubjects].
 func Stream(
-	ctx context.Context, nats *stream.Client, status sink.StreamStatus, want stream.StreamSpec, outbox definition.Outbox,
+	ctx context.Context, nats *stream.Client, info sink.StreamStatus, want stream.Spec, outbox definition.Outbox,
 ) (Findings, error) {
 	template := outbox.Subject
 	if len(want.Subjects) == 0 {
 		want.Subjects = DefaultSubjects(template)
 	}
 
-	if !status.Exists {
+	if !info.Exists {
 		fs, err := overlappingStreams(ctx, nats, want, outbox)
-		fs.Missing(fault.CodeStreamMissing, outbox.Command("setup"), "stream %s does not exist", status.Name)
+		fs.Missing(fault.CodeStreamMissing, outbox.Command("setup"), "stream %s does not exist", info.Name)
 
 		return fs, err
 	}
 
 	var fs Findings
-	fs.AddError(status.Validate(template))
+	fs.AddError(info.Validate(template))
 
 	// A failure already reports a stream that has none of the template's subjects.
-	if fs.Fault() == nil && !status.CoversAll(want.Subjects...) {
-		fs.Block(Setup, fault.CodeStreamDiffers, status.AddSubjectsCommand(want.Subjects)+orKeepStream,
+	if fs.Fault() == nil && !info.CoversAll(want.Subjects...) {
+		fs.Block(Setup, fault.CodeStreamDiffers, info.AddSubjectsCommand(want.Subjects)+orKeepStream,
 			"stream %s: subjects is %s, not %s: other events become dead letters",
-			status.Name, strings.Join(status.Subjects, ","), strings.Join(want.Subjects, ","))
+			info.Name, strings.Join(info.Subjects, ","), strings.Join(want.Subjects, ","))
 	}
 
-	fs.compareStream(status, want)
+	fs.checkSettings(info, want)
 
-	return append(fs, StreamFeatures(status)...), nil
+	return append(fs, StreamFeatures(info)...), nil
 }
 
 // DefaultSubjects returns the subjects of a stream for a template. It returns none if the template
@@ -65,12 +65,12 @@ func DefaultSubjects(template string) []string {
 func NewStreamSubjects(subjects []string, template string) Findings {
 	var fs Findings
 
-	switch status := (sink.StreamStatus{Subjects: subjects}); {
+	switch info := (sink.StreamStatus{Subjects: subjects}); {
 	case len(subjects) == 0:
 		fs.Fail(fault.CodeStreamSubjects, "add --stream-subjects with the subjects of the events, such as 'order.>'",
 			"subject template %s begins with a placeholder, so it does not determine the stream's subjects", template)
 
-	case !status.CoversSome(template):
+	case !info.CoversSome(template):
 		fs.Fail(fault.CodeStreamSubjects, "add "+sink.SubjectsFor(template)[0]+" to --stream-subjects, or change --subject",
 			"subject template %s matches none of the stream's subjects %s", template, strings.Join(subjects, ","))
 	}
@@ -79,15 +79,15 @@ func NewStreamSubjects(subjects []string, template string) Findings {
 }
 
 // StreamFeatures warns if an existing stream is slower or less durable than it could be.
-func StreamFeatures(status sink.StreamStatus) Findings {
+func StreamFeatures(info sink.StreamStatus) Findings {
 	var fs Findings
-	fs.checkBatches(status)
-	fs.checkDurability(status)
+	fs.checkBatches(info)
+	fs.checkDurability(info)
 
 	return fs
 }
 
-func overlappingStreams(ctx context.Context, nats *stream.Client, want stream.StreamSpec, outbox definition.Outbox) (Findings, error) {
+func overlappingStreams(ctx context.Context, nats *stream.Client, want stream.Spec, outbox definition.Outbox) (Findings, error) {
 	var fs Findings
 
 	for _, subject := range want.Subjects {
@@ -132,72 +132,72 @@ func OwnSubject(outbox definition.Outbox) string {
 	return prefix + "." + rest
 }
 
-// compareStream reports settings that setup would not have chosen. A zero value in want
+// checkSettings reports settings that setup would not have chosen. A zero value in want
 // matches any setting.
-func (fs *Findings) compareStream(status sink.StreamStatus, want stream.StreamSpec) {
+func (fs *Findings) checkSettings(info sink.StreamStatus, want stream.Spec) {
 	differs := func(fix, format string, args ...any) {
-		fs.Block(Setup, fault.CodeStreamDiffers, fix+orKeepStream, "stream %s: %s", status.Name, fmt.Sprintf(format, args...))
+		fs.Block(Setup, fault.CodeStreamDiffers, fix+orKeepStream, "stream %s: %s", info.Name, fmt.Sprintf(format, args...))
 	}
 
-	if status.Retention != "limits" {
-		differs(hintNewStream, "retention is %s, not limits: events may be dropped unread or stored twice", status.Retention)
+	if info.Retention != "limits" {
+		differs(hintNewStream, "retention is %s, not limits: events may be dropped unread or stored twice", info.Retention)
 	}
 
-	if status.Storage != "file" {
-		differs(hintNewStream, "storage is %s, not file: a restart of NATS loses events", status.Storage)
+	if info.Storage != "file" {
+		differs(hintNewStream, "storage is %s, not file: a restart of NATS loses events", info.Storage)
 	}
 
-	if want.Replicas != 0 && status.Replicas != want.Replicas {
-		differs(EditStream(status, "--replicas %d", want.Replicas),
-			"num_replicas is %d, not %d", status.Replicas, want.Replicas)
+	if want.Replicas != 0 && info.Replicas != want.Replicas {
+		differs(EditStream(info, "--replicas %d", want.Replicas),
+			"num_replicas is %d, not %d", info.Replicas, want.Replicas)
 	}
 
-	if want.MaxAge != 0 && status.MaxAge != want.MaxAge {
-		differs(EditStream(status, "--max-age %s", want.MaxAge),
-			"max_age is %s, not %s", status.MaxAge, want.MaxAge)
+	if want.MaxAge != 0 && info.MaxAge != want.MaxAge {
+		differs(EditStream(info, "--max-age %s", want.MaxAge),
+			"max_age is %s, not %s", info.MaxAge, want.MaxAge)
 	}
 
-	if want.MaxBytes != 0 && status.MaxBytes != want.MaxBytes {
-		differs(EditStream(status, "--max-bytes %s", NATSSize(want.MaxBytes)),
-			"max_bytes is %d, not %d", status.MaxBytes, want.MaxBytes)
+	if want.MaxBytes != 0 && info.MaxBytes != want.MaxBytes {
+		differs(EditStream(info, "--max-bytes %s", NATSSize(want.MaxBytes)),
+			"max_bytes is %d, not %d", info.MaxBytes, want.MaxBytes)
 	}
 }
 
-func (fs *Findings) checkBatches(status sink.StreamStatus) {
-	fix := status.BatchHint()
+func (fs *Findings) checkBatches(info sink.StreamStatus) {
+	fix := info.BatchHint()
 
 	switch {
-	case !status.AllowBatched && !status.AllowAtomic:
+	case !info.AllowBatched && !info.AllowAtomic:
 		fs.Warn(fault.CodeStreamBatches, fix,
 			"stream %s on nats-server %s allows no batches: events are published one at a time, which is slow",
-			status.Name, status.ServerVersion)
+			info.Name, info.ServerVersion)
 
 	case fix != "":
 		fs.Warn(fault.CodeStreamBatches, fix,
 			"stream %s has allow_batched %t and allow_atomic %t: publishing can be faster with both",
-			status.Name, status.AllowBatched, status.AllowAtomic)
+			info.Name, info.AllowBatched, info.AllowAtomic)
 	}
 }
 
 // checkDurability warns if the failure of one server can lose events or stop delivery.
-func (fs *Findings) checkDurability(status sink.StreamStatus) {
-	if status.AsyncPersist {
+func (fs *Findings) checkDurability(info sink.StreamStatus) {
+	if info.AsyncPersist {
 		// Such a stream can neither change its mode nor be replicated.
 		fs.Warn(fault.CodeStreamAsync, hintNewStream,
-			"stream %s has persist_mode async: a crash of NATS loses acknowledged events", status.Name)
+			"stream %s has persist_mode async: a crash of NATS loses acknowledged events", info.Name)
 		return
 	}
 
-	couldReplicate := status.Clustered && status.ServerVersion.SupportsReplicas()
-	if couldReplicate && status.Replicas == 1 {
-		fs.Warn(fault.CodeStreamReplicas, EditStream(status, "--replicas %d", RecommendedReplicas),
-			"stream %s has a single replica on a cluster: delivery stops while server %s is down", status.Name, status.Leader)
+	couldReplicate := info.Clustered && info.ServerVersion.SupportsReplicas()
+	if couldReplicate && info.Replicas == 1 {
+		fs.Warn(fault.CodeStreamReplicas, EditStream(info, "--replicas %d", RecommendedReplicas),
+			"stream %s has a single replica on a cluster: delivery stops while server %s is down", info.Name, info.Leader)
 	}
 }
 
 // EditStream returns the command of the nats CLI that applies the formatted flags to a stream.
-func EditStream(status sink.StreamStatus, format string, args ...any) string {
-	return "nats stream edit " + status.Name + " " + fmt.Sprintf(format, args...)
+func EditStream(info sink.StreamStatus, format string, args ...any) string {
+	return "nats stream edit " + info.Name + " " + fmt.Sprintf(format, args...)
 }
 
 // NATSSize formats a size for the nats CLI, which rejects a number that exceeds 32 bits. A size that

@@ -33,7 +33,7 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 	if table == nil {
 		fs.Missing(fault.CodeTableMissing, inst.Outbox.Command("setup"),
 			"table %s does not exist in database %s%s",
-			name, inst.Server.Database, suggest("similar", inst.Alternatives.Tables))
+			name, inst.Server.Database, listAlternatives("similar", inst.Alternatives.Tables))
 		return
 	}
 
@@ -75,7 +75,7 @@ func Columns(inst *catalog.Installation) Findings {
 	fs.checkContentType(inst, decode.FieldPayload)
 	fs.checkContentType(inst, decode.FieldHeaders)
 
-	if column := inst.Table.Column(inst.Outbox.Columns.Column(decode.FieldOccurredAt)); column != nil {
+	if column := inst.Column(decode.FieldOccurredAt); column != nil {
 		fs.BlockWith(Forwarding, outboxtable.CheckTimeColumn(inst.Outbox, column.Name, column.BaseType))
 	}
 
@@ -88,7 +88,7 @@ func Columns(inst *catalog.Installation) Findings {
 
 // checkContentType requires the column of a field, if there is one, to be text, JSON or bytea.
 func (fs *Findings) checkContentType(inst *catalog.Installation, field decode.Field) {
-	column := inst.Table.Column(inst.Outbox.Columns.Column(field))
+	column := inst.Column(field)
 	if column == nil {
 		return
 	}
@@ -117,7 +117,7 @@ func (fs *Findings) checkColumnExists(inst *catalog.Installation, required requi
 
 		fs.Block(Forwarding, fault.CodeTableColumn, required.missingHint(inst),
 			"column %q not found in table %s (required for %s)%s",
-			required.name, inst.Outbox.Table, required.field, suggest("available columns", available))
+			required.name, inst.Outbox.Table, required.field, listAlternatives("available columns", available))
 	}
 }
 

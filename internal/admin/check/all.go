@@ -74,7 +74,7 @@ func All(ctx context.Context, cfg Config) (rules.Findings, error) {
 
 	if c.stream.Exists {
 		c.checkPublisher(ctx)
-		c.findings.checkRetention(ctx, c.nats, c.stream)
+		c.findings.checkStreamRisks(ctx, c.nats, c.stream)
 		c.findings.checkClock(fault.CodeStreamClock, "NATS", c.natsSkew)
 	}
 
@@ -84,7 +84,7 @@ func All(ctx context.Context, cfg Config) (rules.Findings, error) {
 
 		_, warnings := rules.NewestRow(ctx, c.conn, c.inst, c.stream.Subjects)
 		c.findings.Append(warnings...)
-		c.addError(c.findings.checkOperation(ctx, c.conn, c.inst), fixPostgres)
+		c.addError(c.findings.checkDeployment(ctx, c.conn, c.inst), fixPostgres)
 		c.addError(c.findings.checkDefaultPartition(ctx, c.conn, c.Outbox), fixPostgres)
 		c.addError(c.findings.checkLastFailure(ctx, c.conn, c.Outbox, c.AcceptNewCluster), fixPostgres)
 	}
@@ -192,14 +192,14 @@ func (c *fullCheck) inspectNATS(ctx context.Context) {
 		return
 	}
 
-	status, err := c.nats.StreamStatus(ctx, c.Outbox.Stream)
+	info, err := c.nats.StreamStatus(ctx, c.Outbox.Stream)
 	if err != nil {
 		c.natsFailure = rules.Findings{failure(err, fixJetStream)}
 		return
 	}
 
-	c.stream = status
-	c.natsSkew = time.Until(status.ServerTime)
+	c.stream = info
+	c.natsSkew = time.Until(info.ServerTime)
 }
 
 func (c *fullCheck) checkPostgres(ctx context.Context) {
@@ -238,7 +238,7 @@ func (c *fullCheck) checkStream(ctx context.Context) {
 		return
 	}
 
-	findings, err := rules.Stream(ctx, c.nats, c.stream, stream.StreamSpec{Name: c.Outbox.Stream}, c.Outbox)
+	findings, err := rules.Stream(ctx, c.nats, c.stream, stream.Spec{Name: c.Outbox.Stream}, c.Outbox)
 	c.findings.Append(findings...)
 	c.addError(err, fixJetStream)
 }

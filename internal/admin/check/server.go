@@ -61,23 +61,23 @@ func (fs *report) checkClock(code fault.Code, server string, skew time.Duration)
 // checkSlotHeadroom warns once the slot has used half of max_slot_wal_keep_size. By the time it is
 // unreserved, the next checkpoint may already invalidate it.
 func (fs *report) checkSlotHeadroom(inst *catalog.Installation) {
-	slot := inst.Slot
+	info := inst.Slot
 
-	isLimited := slot != nil && slot.SafeWALSize != nil && slot.RetainedBytes != nil
-	if !isLimited || slot.Unreserved() {
+	isLimited := info != nil && info.SafeWALSize != nil && info.RetainedBytes != nil
+	if !isLimited || info.Unreserved() {
 		return
 	}
 
 	const megabyte = 1 << 20
 
-	retainedMB := *slot.RetainedBytes / megabyte
-	remainingMB := *slot.SafeWALSize / megabyte
+	retainedMB := *info.RetainedBytes / megabyte
+	remainingMB := *info.SafeWALSize / megabyte
 
 	if remainingMB < retainedMB {
 		fix := inst.Server.SettingHint("max_slot_wal_keep_size", fmt.Sprintf("'%dMB'", 4*retainedMB))
 
 		fs.Warn(fault.CodeSlotHeadroom, fix,
 			"slot %s retains %d MB of WAL, and may be lost after another %d MB unless it advances",
-			slot.Name, retainedMB, remainingMB)
+			info.Name, retainedMB, remainingMB)
 	}
 }

@@ -54,7 +54,7 @@ func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *ca
 // checkSequenceID warns about event IDs that come from a sequence. An integer probably does, even if
 // it is the producer that calls nextval.
 func (fs *report) checkSequenceID(inst *catalog.Installation) {
-	column := rules.EventIDColumn(inst)
+	column := inst.Column(decode.FieldEventID)
 	if column == nil || column.BaseType == catalog.TypeUUID {
 		return
 	}

@@ -109,7 +109,7 @@ func (s *sandbox) create(ctx context.Context, conn *pg.Conn, userStream string) 
 	plan, err := setup.NewPlan(ctx, conn, s.nats, setup.Options{
 		Outbox: s.outbox(),
 
-		StreamSpec: stream.StreamSpec{
+		StreamSpec: stream.Spec{
 			Subjects:        []string{s.name + ".>"},
 			Replicas:        replicas,
 			DuplicateWindow: duplicateWindow,

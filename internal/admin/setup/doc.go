@@ -8,4 +8,6 @@
 // A plan is safe to repeat and to apply concurrently. It adopts objects that exist. If one is unsuitable,
 // the plan reports that instead of changing it. An [Update] changes a definition, and [Uninstall] removes
 // what a plan has created, except for the outbox table and the stream.
+//
+// To read a setup, begin with [NewPlan] in plan.go, and then apply.go. Each part is planned in the file of its name.
 package setup

@@ -2,10 +2,7 @@ package setup
 
 import (
 	"context"
-	"fmt"
-	"log/slog"
 	"slices"
-	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -15,63 +12,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
-
-// Options specify what to create.
-type Options struct {
-	// Outbox is stored unless it has been already.
-	definition.Outbox
-
-	// StreamSpec configures a new stream, and needs no name. Its batch settings, and Replicas if it is 0, are chosen to
-	// suit the server. Its subjects default to those of the subject template.
-	StreamSpec stream.StreamSpec
-
-	// NoStream and NoSlot omit a part from the plan, which then neither creates nor checks it.
-	NoStream bool
-	NoSlot   bool
-
-	// NoReplacement leaves the slot of an outbox that has had one to a forwarder, which first makes sure that
-	// this database is the one that has filled the stream.
-	NoReplacement bool
-
-	// Backfill applies only to the first setup of a source.
-	Backfill Backfill
-
-	// NoFailover creates a slot that is not synchronized to standby servers. It is ignored before
-	// PostgreSQL 17.
-	NoFailover bool
-
-	// NATSErr is why no client could be passed to [NewPlan], although the plan needs one.
-	NATSErr error
-
-	// DryRun means that the plan is only going to be printed.
-	DryRun bool
-
-	// IsStreamNamed means that the user has chosen the stream, which may then be shared.
-	IsStreamNamed bool
-
-	// TypedFlags are those of the user's command that a suggested one has to keep.
-	TypedFlags []definition.Flag
-
-	// SlotTimeout is how long creating the slot may wait for open transactions. Defaults to 30s.
-	SlotTimeout time.Duration
-
-	// Log, if not nil, receives progress reports.
-	Log *slog.Logger
-}
-
-// Validate checks the options that describe a new stream.
-func (o Options) Validate() error {
-	const maxReplicas = 5
-
-	switch spec := o.StreamSpec; {
-	case spec.Replicas < 0 || spec.Replicas > maxReplicas:
-		return fault.NewUsage(fmt.Sprintf("--replicas must be from 1 to %d", maxReplicas), "outbox-cdc setup --help")
-	case spec.MaxAge < 0 || spec.MaxBytes < 0:
-		return fault.NewUsage("--max-age and --max-bytes must not be negative", "outbox-cdc setup --help")
-	default:
-		return nil
-	}
-}
 
 // Plan lists the parts to create and what is wrong with those that exist. It keeps using the
 // connections that were passed to [NewPlan].
@@ -95,16 +35,14 @@ type Plan struct {
 	// others are the other outboxes of the database.
 	others []definition.Outbox
 
-	// steps are the Actions, and those that are not reported.
+	stream streamPlan
+
+	// steps are what Apply runs: the Actions, and the backfill of an empty table, which is not worth reporting.
 	steps []*Action
 
 	// phase is how far earlier setups have got. It is empty if there is a failure.
 	phase   ledger.Phase
 	hasRows bool
-
-	// subjects are those that the stream has or will have.
-	subjects      []string
-	createsStream bool
 }
 
 // NewPlan inspects both servers without changing them. nats may be nil if opts.NoStream is set.
@@ -136,17 +74,18 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Optio
 		others:  others,
 	}
 
-	streamAction, streamFindings := plan.planStream(ctx)
+	plan.stream = plan.planStream(ctx)
 
-	obstacles, err := plan.findObstacles(ctx, inst, streamFindings)
+	obstacles, err := plan.findObstacles(ctx, inst)
 	if err != nil {
 		return nil, err
 	}
 
 	plan.Findings = obstacles
 
-	// An error in reading the table or the ledger may well be due to one of the obstacles.
-	if err := plan.planParts(ctx, inst, streamAction, streamFindings); err != nil && obstacles.Fault() == nil {
+	// Planning goes on despite obstacles, so that the user learns of all problems at once. If it fails, say for
+	// lack of SELECT on the table, an obstacle explains that better than the error does.
+	if err := plan.planParts(ctx, inst); err != nil && obstacles.Fault() == nil {
 		return nil, err
 	}
 
@@ -154,7 +93,7 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Optio
 }
 
 // findObstacles returns the findings that need no row to be read.
-func (p *Plan) findObstacles(ctx context.Context, inst *catalog.Installation, streamFindings rules.Findings) (rules.Findings, error) {
+func (p *Plan) findObstacles(ctx context.Context, inst *catalog.Installation) (rules.Findings, error) {
 	privileges, err := p.checkPrivileges(ctx, inst)
 	if err != nil {
 		return nil, err
@@ -162,7 +101,7 @@ func (p *Plan) findObstacles(ctx context.Context, inst *catalog.Installation, st
 
 	// Another role has to run setup, so no grant to this one would help.
 	if privileges.Has(fault.CodeSchemaOwner) {
-		return slices.Concat(privileges, streamFindings).For(rules.Setup), nil
+		return slices.Concat(privileges, p.stream.findings).For(rules.Setup), nil
 	}
 
 	installed := rules.Installation(inst)
@@ -170,12 +109,12 @@ func (p *Plan) findObstacles(ctx context.Context, inst *catalog.Installation, st
 		installed = rules.WithoutSlot(inst)
 	}
 
-	return slices.Concat(installed, privileges, streamFindings).For(rules.Setup), nil
+	return slices.Concat(installed, privileges, p.stream.findings).For(rules.Setup), nil
 }
 
 // planParts plans nothing, and suggests another command instead, if the options do not suffice for an existing
-// table. stream may be nil.
-func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, streamAction *Action, streamFindings rules.Findings) error {
+// table.
+func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation) error {
 	if !mayReadTables(inst) {
 		return nil
 	}
@@ -186,7 +125,7 @@ func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, stream
 
 	if inst.Table != nil {
 		if problem := p.findInsufficiency(ctx, inst); problem != nil {
-			return p.suggestCommand(ctx, inst, *problem, streamFindings)
+			return p.suggestCommand(ctx, inst, *problem)
 		}
 
 		p.describeTable(ctx, inst)
@@ -195,8 +134,8 @@ func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, stream
 	p.add(planTables(p.conn, inst)...)
 	p.add(planPublication(p.conn, inst))
 
-	if streamAction != nil {
-		p.add(streamAction)
+	if p.stream.action != nil {
+		p.add(p.stream.action)
 	}
 
 	p.add(p.planDefinition())
@@ -210,8 +149,9 @@ func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation, stream
 		p.add(p.planSlot(inst))
 	}
 
-	// Only recover resolves this, and that needs the stream.
-	if !isSlotOmitted && !p.createsStream {
+	// Only recover can replace a slot that the server cannot decode, and it needs the stream. So this must not
+	// keep a setup from creating that.
+	if !isSlotOmitted && !p.stream.isNew {
 		p.report(rules.SlotDecodes(ctx, p.conn, inst))
 	}
 
@@ -225,6 +165,7 @@ func mayReadTables(inst *catalog.Installation) bool {
 	return !isOtherRelation && rules.Schema(inst.Schema, "").For(rules.Setup).Fault() == nil
 }
 
+// report adds findings as they bear on setup.
 func (p *Plan) report(findings rules.Findings) {
 	p.Findings = append(p.Findings, findings.For(rules.Setup)...)
 }
@@ -239,8 +180,8 @@ func (p *Plan) Outbox() definition.Outbox {
 	return p.opts.Outbox
 }
 
-// Fault returns the last of the reasons why the plan cannot be applied, or nil. It is printed after
-// [Plan.EarlierFailures], so its class has to stand for them too.
+// Fault returns the last of the reasons why the plan cannot be applied, or nil. The caller prints
+// [Plan.EarlierFailures] first, and then exits with this error.
 func (p *Plan) Fault() error {
 	failures := p.Findings.Failures()
 	if len(failures) == 0 {
@@ -248,6 +189,8 @@ func (p *Plan) Fault() error {
 	}
 
 	last := failures[len(failures)-1]
+
+	// If wal_level is wrong and NATS is unreachable too, the error must not be transient: no retry would succeed.
 	if len(failures) > 1 {
 		return fault.NewOperator(last.Code, last.Message, last.Fix, nil)
 	}
@@ -260,50 +203,4 @@ func (p *Plan) EarlierFailures() rules.Findings {
 	failures := p.Findings.Failures()
 
 	return failures[:max(0, len(failures)-1)]
-}
-
-// Apply creates the missing parts, and calls report for each of the actions in order. It changes nothing if
-// [Plan.Fault] returns an error.
-func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
-	if err := p.Fault(); err != nil {
-		return err
-	}
-
-	if err := p.applySteps(ctx, report); err != nil {
-		return err
-	}
-
-	// Some checks need all parts to exist, and a concurrent setup may have used other options.
-	outcome, err := NewPlan(ctx, p.conn, p.nats, p.opts)
-	if err != nil {
-		return err
-	}
-
-	return outcome.Findings.Fault()
-}
-
-func (p *Plan) applySteps(ctx context.Context, report func(Action)) error {
-	// Only the attempt shows whether NATS accepts the stream, so that is made before anything else is created.
-	streamStep := slices.IndexFunc(p.steps, func(action *Action) bool { return action.Part == PartStream })
-	if streamStep >= 0 {
-		if err := p.steps[streamStep].apply(ctx); err != nil {
-			return err
-		}
-	}
-
-	for i, action := range p.steps {
-		if err := action.apply(ctx); err != nil {
-			if i < streamStep {
-				report(*p.steps[streamStep])
-			}
-
-			return err
-		}
-
-		if slices.Contains(p.Actions, action) {
-			report(*action)
-		}
-	}
-
-	return nil
 }

@@ -96,7 +96,7 @@ func (p *Plan) createSlot(ctx context.Context) error {
 	var reader reconcile.Stream
 
 	if p.nats != nil && p.phase == ledger.PhaseReady {
-		if status, err := p.nats.StreamStatus(ctx, p.opts.Stream); err == nil && status.Exists {
+		if info, err := p.nats.StreamStatus(ctx, p.opts.Stream); err == nil && info.Exists {
 			reader = p.nats.Reader(p.opts.Stream)
 		}
 	}

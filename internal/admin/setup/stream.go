@@ -5,130 +5,81 @@ import (
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// planStream returns the action for the stream, which may be nil, and the findings about it. A failure of NATS is
-// one of them, so that it does not hide those about PostgreSQL.
-func (p *Plan) planStream(ctx context.Context) (action *Action, findings rules.Findings) {
-	if p.opts.NoStream {
-		return nil, nil
-	}
+// streamPlan is the part of a [Plan] that concerns NATS. It is zero if the options omit the stream.
+type streamPlan struct {
+	// action is nil if a finding says why the stream cannot be inspected, shared or created.
+	action   *Action
+	findings rules.Findings
 
-	err := p.opts.NATSErr
-	if err == nil {
-		action, findings, err = p.inspectStream(ctx)
-	}
-
-	findings.AddError(err)
-
-	return action, findings
+	// subjects are those that the stream has or, if it is new, will have.
+	subjects []string
+	isNew    bool
 }
 
-func (p *Plan) inspectStream(ctx context.Context) (*Action, rules.Findings, error) {
-	status, err := p.nats.StreamStatus(ctx, p.opts.StreamSpec.Name)
-	if err != nil {
-		return nil, nil, err
+// planStream turns an error into a finding, so that an unreachable NATS does not hide what is wrong in PostgreSQL.
+func (p *Plan) planStream(ctx context.Context) streamPlan {
+	if p.opts.NoStream {
+		return streamPlan{}
 	}
 
-	// The definition does not include the subjects that the first setup was given.
+	plan, err := p.inspectStream(ctx)
+	plan.findings.AddError(err)
+
+	return plan
+}
+
+// inspectStream returns what it has found so far together with an error.
+func (p *Plan) inspectStream(ctx context.Context) (plan streamPlan, err error) {
+	if p.opts.NATSErr != nil {
+		return plan, p.opts.NATSErr
+	}
+
+	info, err := p.nats.StreamStatus(ctx, p.opts.StreamSpec.Name)
+	if err != nil {
+		return plan, err
+	}
+
+	// The definition does not store --stream-subjects. A repeated setup without that flag must not object to
+	// the subjects that the first one was given.
 	want := p.opts.StreamSpec
 	if p.opts.Phase != definition.Proposed && len(want.Subjects) == 0 {
-		want.Subjects = status.Subjects
+		want.Subjects = info.Subjects
 	}
 
-	findings, err := rules.Stream(ctx, p.nats, status, want, p.opts.Outbox)
+	findings, err := rules.Stream(ctx, p.nats, info, want, p.opts.Outbox)
 	if err != nil {
-		return nil, nil, err
+		return plan, err
 	}
 
-	sharing, err := p.checkSharing(ctx, status)
+	sharing, err := p.checkSharing(ctx, info)
 	if err != nil {
-		return nil, findings, err
+		return streamPlan{findings: findings}, err
 	}
 
-	// The other fixes would adapt a stream that is not ours.
-	if len(sharing.Failures()) > 0 {
-		return nil, sharing, nil
+	// The other fixes would have the user edit the stream of another service.
+	if sharing.Fault() != nil {
+		return streamPlan{findings: sharing}, nil
 	}
 
-	findings.Append(sharing...)
+	plan.findings = slices.Concat(findings, sharing)
 
-	if status.Exists {
-		p.subjects = status.Subjects
+	if info.Exists {
+		plan.subjects = info.Subjects
+		plan.action = existing(PartStream, info.Name)
 
-		return existing(PartStream, status.Name), findings, nil
+		return plan, nil
 	}
 
-	p.createsStream = true
-	p.subjects = p.opts.streamSubjects()
-	findings.Append(rules.NewStreamSubjects(p.subjects, p.opts.Subject)...)
+	plan.isNew = true
+	plan.subjects = p.opts.streamSubjects()
+	plan.findings.Append(rules.NewStreamSubjects(plan.subjects, p.opts.Subject)...)
+	plan.action, err = p.planNewStream(ctx, plan.subjects)
 
-	action, err := p.planNewStream(ctx)
-
-	return action, findings, err
-}
-
-// checkSharing lets a new outbox join the stream of another publisher only if the user has named that stream.
-func (p *Plan) checkSharing(ctx context.Context, status sink.StreamStatus) (fs rules.Findings, err error) {
-	if p.opts.Phase != definition.Proposed {
-		return nil, nil
-	}
-
-	sharing, err := p.describeSharing(ctx, status)
-
-	switch {
-	case err != nil || sharing == "":
-	case p.opts.IsStreamNamed:
-		fs.Warn(fault.CodeStreamShared, "prefer a --stream and a --subject of its own for each outbox",
-			"stream %s %s: each outbox in it needs rows and a --source of its own, "+
-				"and only the duplicate window keeps a late duplicate out of a shared stream", status.Name, sharing)
-	default:
-		fs.Fail(fault.CodeStreamShared, "repeat the command with another --stream and --subject, or share it with --stream "+status.Name,
-			"stream %s %s", status.Name, sharing)
-	}
-
-	return fs, err
-}
-
-// sharingSample is how many messages are examined at each end of a stream.
-const sharingSample = 1000
-
-// describeSharing returns a predicate that says who else uses a stream, or "". The messages of an earlier
-// installation of this outbox do not count.
-func (p *Plan) describeSharing(ctx context.Context, status sink.StreamStatus) (sharing string, err error) {
-	if i := slices.IndexFunc(p.others, func(other definition.Outbox) bool { return other.Stream == status.Name }); i >= 0 {
-		return "belongs to outbox " + p.others[i].Slot, nil
-	}
-
-	first := status.FirstSequence
-	last := status.LastSequence
-
-	if isEmpty := last == 0 || first > last; isEmpty {
-		return "", nil
-	}
-
-	visit := func(m *stream.MessageInfo) error {
-		if m.Source != p.Server.SystemIdentifier+"/"+p.opts.Source {
-			sharing = "holds the messages of another publisher"
-		}
-
-		return nil
-	}
-
-	reader := p.nats.Reader(status.Name)
-	span := min(last-first, sharingSample)
-
-	if err := reader.Scan(ctx, first, first+span, visit); err != nil {
-		return "", err
-	}
-
-	err = reader.Scan(ctx, last-span, last, visit)
-
-	return sharing, err
+	return plan, err
 }
 
 // streamSubjects returns the subjects of a new stream, or none if the options do not determine them.
@@ -141,11 +92,11 @@ func (o Options) streamSubjects() []string {
 }
 
 // planNewStream plans a stream with every feature that the server offers.
-func (p *Plan) planNewStream(ctx context.Context) (*Action, error) {
+func (p *Plan) planNewStream(ctx context.Context, subjects []string) (*Action, error) {
 	version := p.nats.JetStreamVersion(ctx)
 
 	spec := p.opts.StreamSpec
-	spec.Subjects = p.subjects
+	spec.Subjects = subjects
 	spec.AllowBatched = version.SupportsFastBatches()
 	spec.AllowAtomic = version.SupportsAtomicBatches()
 
@@ -175,10 +126,11 @@ func (p *Plan) planNewStream(ctx context.Context) (*Action, error) {
 }
 
 // createStream creates the stream and records its final configuration in action.
-func (p *Plan) createStream(ctx context.Context, spec stream.StreamSpec, action *Action) error {
+func (p *Plan) createStream(ctx context.Context, spec stream.Spec, action *Action) error {
 	err := p.nats.CreateStream(ctx, spec)
 
-	// Only the server knows whether the cluster and the account allow that many replicas.
+	// A cluster of two servers rejects three replicas, and a client cannot tell its size beforehand. A number that
+	// the user has asked for is never reduced.
 	usesDefaultReplicas := spec.Replicas != p.opts.StreamSpec.Replicas
 	if usesDefaultReplicas && stream.IsRejection(err) {
 		spec.Replicas = 1

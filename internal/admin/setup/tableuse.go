@@ -35,7 +35,7 @@ func (u TableUse) Lines() []string {
 // describeTable previews the newest row, reports what may surprise the owner of the table, and sets p.Table unless
 // a finding explains why the table cannot be described.
 func (p *Plan) describeTable(ctx context.Context, inst *catalog.Installation) {
-	preview, warnings := rules.NewestRow(ctx, p.conn, inst, p.subjects)
+	preview, warnings := rules.NewestRow(ctx, p.conn, inst, p.stream.subjects)
 	p.Preview = preview
 
 	p.report(warnings)

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -29,23 +31,27 @@ type CreationPrivileges struct {
 
 const creationPrivilegesSQL = `
 	SELECT in_database,
-	       has_schema_privilege(to_regnamespace(quote_ident($1)), 'CREATE') AS in_table_schema,
-	       has_schema_privilege(to_regnamespace(quote_ident($3)), 'CREATE') AS in_state_schema,
+	       has_schema_privilege(to_regnamespace(quote_ident(@table_schema)), 'CREATE') AS in_table_schema,
+	       has_schema_privilege(to_regnamespace(quote_ident(@state_schema)), 'CREATE') AS in_state_schema,
 	       NOT EXISTS (SELECT FROM pg_class
-	                   WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = $2
+	                   WHERE relnamespace = to_regnamespace(quote_ident(@table_schema)) AND relname = @table_name
 	                     AND NOT pg_has_role(relowner, 'USAGE')) AS owns_table,
 	       NOT EXISTS (SELECT FROM pg_class
-	                   WHERE relnamespace = to_regnamespace(quote_ident($3)) AND relname = $4
+	                   WHERE relnamespace = to_regnamespace(quote_ident(@state_schema)) AND relname = @definitions
 	                     AND NOT has_table_privilege(oid, 'INSERT')) AS define,
 	       coalesce((SELECT pg_get_userbyid(relowner)::text FROM pg_class
-	                 WHERE relnamespace = to_regnamespace(quote_ident($3)) AND relname = $4
+	                 WHERE relnamespace = to_regnamespace(quote_ident(@state_schema)) AND relname = @definitions
 	                   AND NOT pg_has_role(relowner, 'USAGE')), '') AS state_owner
 	FROM has_database_privilege(current_database(), 'CREATE') in_database`
 
 // ReadCreationPrivileges returns those of the role of conn.
 func ReadCreationPrivileges(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (CreationPrivileges, error) {
-	privileges, err := queryOptional[CreationPrivileges](ctx, conn, creationPrivilegesSQL,
-		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema, outbox.DefinitionTable().Name)
+	privileges, err := queryOptional[CreationPrivileges](ctx, conn, creationPrivilegesSQL, pgx.StrictNamedArgs{
+		"table_schema": outbox.Table.Schema,
+		"table_name":   outbox.Table.Name,
+		"state_schema": outbox.StateSchema,
+		"definitions":  outbox.DefinitionTable().Name,
+	})
 	if err != nil {
 		return CreationPrivileges{}, fmt.Errorf("read privileges: %w", err)
 	}

@@ -41,6 +41,15 @@ func (inst *Installation) IsMigrated() bool {
 	return inst.Schema.Version > 0 && isKnown
 }
 
+// Column returns the column that a field is mapped to, or nil if it or the table does not exist.
+func (inst *Installation) Column(field decode.Field) *Column {
+	if inst.Table == nil {
+		return nil
+	}
+
+	return inst.Table.Column(inst.Outbox.Columns.Column(field))
+}
+
 // Alternatives names the objects that the user may have meant instead.
 type Alternatives struct {
 	// ShadowingTable is a table of the same name elsewhere in the user's search_path, if any.

@@ -59,16 +59,14 @@ const resolveSQL = `
 // Resolve resolves open dead letters and returns them, oldest first. It fails unless each that the
 // selection names is open; the caller must then roll tx back.
 func Resolve(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, selection Selection, resolution Resolution) ([]Resolved, error) {
-	rows, err := tx.Query(ctx, withTable(resolveSQL, outbox), pgx.StrictNamedArgs{
+	// CollectRows returns the error.
+	rows, _ := tx.Query(ctx, withTable(resolveSQL, outbox), pgx.StrictNamedArgs{
 		"source":     outbox.Source,
 		"resolution": string(resolution),
 		"all":        selection.Len() == 0,
 		"numbers":    selection.Numbers,
 		"event_ids":  selection.EventIDs,
 	})
-	if err != nil {
-		return nil, fmt.Errorf("resolve dead letters: %w", err)
-	}
 
 	resolved, err := pgx.CollectRows(rows, pgx.RowToStructByPos[Resolved])
 	if err != nil {

@@ -189,10 +189,7 @@ const positionsSQL = `
 func PositionsFrom(
 	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, source string, fromLSN pglogrepl.LSN,
 ) (positions map[decode.Position]bool, storedLSN pglogrepl.LSN, err error) {
-	rows, err := conn.Query(ctx, withTable(positionsSQL, outbox), source, fromLSN.String())
-	if err != nil {
-		return nil, 0, fmt.Errorf("read dead letters from %s: %w", fromLSN, err)
-	}
+	rows, _ := conn.Query(ctx, withTable(positionsSQL, outbox), source, fromLSN.String()) // collectPositions returns the error.
 
 	positions, err = collectPositions(rows)
 	if err != nil {

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -36,16 +38,20 @@ type Sender struct {
 	IsAlive bool
 }
 
-// senderSQL samples the wait event of process $2 if it holds slot $1. Unlike sent_lsn, that is visible to every
-// session of the same role, and unlike the other columns of pg_stat_activity it is read anew in each call.
+// senderSQL samples the wait event of a process 50 times, if it holds the slot. Unlike sent_lsn, that is visible to
+// every session of the same role, and unlike the other columns of pg_stat_activity it is read anew in each call.
+//
+// With a constant argument, PostgreSQL would call pg_stat_get_activity once and repeat its result, so a busy sender
+// would look frozen. Adding 0 * pause.n makes each call depend on its own pause, and OFFSET 0 keeps the planner
+// from optimizing that subquery away.
 const senderSQL = `
 	WITH sample AS (
 		SELECT wait_event_type, wait_event
 		FROM generate_series(1, 50) n,
 		     LATERAL (SELECT n, pg_sleep(0.002) OFFSET 0) pause,
-		     LATERAL pg_stat_get_activity($2::int + 0 * pause.n) sender
+		     LATERAL pg_stat_get_activity(@pid::int + 0 * pause.n) sender
 		WHERE sender.backend_start IS NOT NULL
-		  AND EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active_pid = $2::int)
+		  AND EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = @slot AND active_pid = @pid::int)
 	)
 	SELECT count(*),
 	       count(*) FILTER (WHERE wait_event = 'WaitForStandbyConfirmation'),
@@ -61,7 +67,8 @@ func WatchSender(ctx context.Context, conn *pg.Conn, name string, pid uint32) (S
 		samples, awaitsStandby, awaitsLock, idle int
 	)
 
-	if err := conn.QueryRow(ctx, senderSQL, name, pid).Scan(&samples, &awaitsStandby, &awaitsLock, &idle, &sender.IsAlive); err != nil {
+	row := conn.QueryRow(ctx, senderSQL, pgx.StrictNamedArgs{"slot": name, "pid": pid})
+	if err := row.Scan(&samples, &awaitsStandby, &awaitsLock, &idle, &sender.IsAlive); err != nil {
 		return Sender{}, fmt.Errorf("watch the WAL sender of slot %q: %w", name, err)
 	}
 

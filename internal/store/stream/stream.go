@@ -13,9 +13,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// StreamSpec describes a stream to create. It always has file storage and limits retention, and
+// Spec describes a stream to create. It always has file storage and limits retention, and
 // discards its oldest messages when it reaches a limit.
-type StreamSpec struct {
+type Spec struct {
 	Name     string
 	Subjects []string
 
@@ -34,7 +34,7 @@ type StreamSpec struct {
 	AllowAtomic  bool
 }
 
-func (s StreamSpec) config() jetstream.StreamConfig {
+func (s Spec) config() jetstream.StreamConfig {
 	const unlimited = -1
 
 	return jetstream.StreamConfig{
@@ -58,7 +58,7 @@ func (s StreamSpec) config() jetstream.StreamConfig {
 }
 
 // JSON returns the indented configuration in the format of the JetStream API.
-func (s StreamSpec) JSON() ([]byte, error) {
+func (s Spec) JSON() ([]byte, error) {
 	var text bytes.Buffer
 
 	encoder := json.NewEncoder(&text)
@@ -73,7 +73,7 @@ func (s StreamSpec) JSON() ([]byte, error) {
 }
 
 // CreateStream creates a stream. It also succeeds if an identical stream exists.
-func (c *Client) CreateStream(ctx context.Context, spec StreamSpec) error {
+func (c *Client) CreateStream(ctx context.Context, spec Spec) error {
 	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
 	defer cancel()
 

@@ -38,13 +38,13 @@ func (p *Plan) findInsufficiency(ctx context.Context, inst *catalog.Installation
 func (p *Plan) findMismatches(ctx context.Context, inst *catalog.Installation) rules.Findings {
 	mismatches := rules.Columns(inst)
 
-	if p.createsStream || len(p.subjects) > 0 {
-		mismatches.Append(rules.NewStreamSubjects(p.subjects, p.opts.Subject)...)
+	if p.stream.isNew || len(p.stream.subjects) > 0 {
+		mismatches.Append(rules.NewStreamSubjects(p.stream.subjects, p.opts.Subject)...)
 	}
 
 	// Subjects that the user has not chosen should not doom the first events.
 	if p.mayChooseSubjects() && !inst.IsMigrated() {
-		_, warnings := rules.NewestRow(ctx, p.conn, inst, p.subjects)
+		_, warnings := rules.NewestRow(ctx, p.conn, inst, p.stream.subjects)
 
 		if i := slices.IndexFunc(warnings, func(f rules.Finding) bool { return f.Code == fault.CodeTableTopic }); i >= 0 {
 			mismatches.Append(warnings[i])
@@ -55,9 +55,7 @@ func (p *Plan) findMismatches(ctx context.Context, inst *catalog.Installation) r
 }
 
 // suggestCommand reports a problem with a complete command as its fix, after whatever would still block that command.
-func (p *Plan) suggestCommand(
-	ctx context.Context, inst *catalog.Installation, problem rules.Finding, streamFindings rules.Findings,
-) error {
+func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, problem rules.Finding) error {
 	suggestion, err := suggest.Setup(ctx, p.conn, p.newRequest(inst, problem))
 	if err != nil {
 		return err
@@ -66,7 +64,7 @@ func (p *Plan) suggestCommand(
 	suggested := *inst
 	suggested.Outbox = suggestion.Outbox
 
-	obstacles, err := p.findObstacles(ctx, &suggested, streamFindings)
+	obstacles, err := p.findObstacles(ctx, &suggested)
 	if err != nil {
 		return err
 	}
@@ -107,7 +105,7 @@ func (p *Plan) newRequest(inst *catalog.Installation, problem rules.Finding) sug
 		ChooseBackfill: p.opts.Backfill == "" && (isAboutBackfill || !inst.IsMigrated()),
 	}
 	if !request.ChooseSubjects {
-		request.StreamSubjects = p.subjects
+		request.StreamSubjects = p.stream.subjects
 	}
 
 	return request
@@ -115,7 +113,7 @@ func (p *Plan) newRequest(inst *catalog.Installation, problem rules.Finding) sug
 
 // mayChooseSubjects reports whether the plan creates a stream whose subjects the user has left open.
 func (p *Plan) mayChooseSubjects() bool {
-	return p.createsStream && len(p.opts.StreamSpec.Subjects) == 0
+	return p.stream.isNew && len(p.opts.StreamSpec.Subjects) == 0
 }
 
 // command returns the user's setup, with a publication of its own if the present one is unsuitable and not ours.

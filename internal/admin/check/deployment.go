@@ -10,8 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// checkOperation warns about what is missing from the way in which the forwarders are run.
-func (fs *report) checkOperation(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) error {
+// checkDeployment warns if the leader runs without a standby, or if nothing prunes the table.
+func (fs *report) checkDeployment(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) error {
 	outbox := inst.Outbox
 
 	activity, err := slot.ReadActivity(ctx, conn, outbox.Slot)
@@ -34,7 +34,7 @@ func (fs *report) checkOperation(ctx context.Context, conn *pg.Conn, inst *catal
 		return err
 	}
 
-	// Partitions are dropped instead.
+	// Dropping a partition does not count as a deletion, so the statistics say nothing about a partitioned table.
 	if !inst.Table.IsPartitioned && !summary.Leader.Prunes && !hasDeletions {
 		fs.Warn(fault.CodeTableUnpruned, outbox.Command("start --retention 7d")+" # or run prune periodically",
 			"nothing has deleted rows of %s, and no leader has --retention: the table grows without limit", outbox.Table)

@@ -1,0 +1,151 @@
+package check
+
+import (
+	"context"
+	"regexp"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// minDuplicateWindow covers a publish that is delayed by the ack timeout and a change of leader.
+const minDuplicateWindow = 30 * time.Second
+
+// maxAgeFlag is the limit that the fixes recommend.
+const maxAgeFlag = "--max-age 30d"
+
+// checkStreamRisks warns about settings that make a stream reject events, or lose them unread.
+func (fs *report) checkStreamRisks(ctx context.Context, nats *stream.Client, info sink.StreamStatus) {
+	maxBytesFlag := "--max-bytes=-1"
+
+	if info.MaxBytes > 0 {
+		account := nats.StorageLimits(ctx, info.Replicas)
+
+		// Such an account rejects an unlimited stream, so the limit can only be raised.
+		if account.MaxBytesRequired {
+			maxBytesFlag = "--max-bytes BYTES"
+		}
+
+		if info.MaxBytes >= account.Quota {
+			fs.Warn(fault.CodeStreamQuota, rules.EditStream(info, "--max-bytes %s", rules.NATSSize(account.Quota/10*9)),
+				"stream %s has a max_bytes of %d, the account's entire storage: when it is full, delivery stops",
+				info.Name, info.MaxBytes)
+		}
+	}
+
+	fs.checkStreamLimits(info, maxBytesFlag)
+	fs.checkUndetectableLoss(info)
+	fs.checkRepublish(ctx, nats, info)
+	fs.checkConsumers(ctx, nats, info, maxBytesFlag)
+}
+
+// mappedToken matches a token of a destination that stands for a part of the original subject.
+var mappedToken = regexp.MustCompile(`\{\{[^}]*\}\}|\$\d+`)
+
+// checkRepublish warns about a second stream that is fed by republishing. The copies keep the header
+// Nats-Expected-Stream, so that stream silently rejects them.
+func (fs *report) checkRepublish(ctx context.Context, nats *stream.Client, info sink.StreamStatus) {
+	if info.RepublishTo == "" {
+		return
+	}
+
+	// Without the permission to list streams, one has to be assumed.
+	targets, err := nats.StreamsCovering(ctx, mappedToken.ReplaceAllString(info.RepublishTo, "*"))
+	if err != nil {
+		targets = []string{"STREAM"}
+	}
+
+	for _, target := range targets {
+		fs.Warn(fault.CodeStreamRepublish, "nats stream edit "+target+" --source "+info.Name+" # instead of republishing",
+			"stream %s republishes to %s, but stream %s rejects those messages: they have the header Nats-Expected-Stream",
+			info.Name, info.RepublishTo, target)
+	}
+}
+
+// checkUndetectableLoss warns about a stream in which a lost message looks like a consumed one.
+func (fs *report) checkUndetectableLoss(info sink.StreamStatus) {
+	if info.Retention == "limits" || info.Replicas > 1 {
+		return
+	}
+
+	fix := "set sync_interval: always in nats-server, or give the stream replicas in a cluster"
+	if info.Clustered && info.ServerVersion.SupportsReplicas() {
+		fix = rules.EditStream(info, "--replicas %d # or set sync_interval: always in nats-server", rules.RecommendedReplicas)
+	}
+
+	fs.Warn(fault.CodeStreamPowerFailure, fix,
+		"stream %s has %s retention and a single replica: unless nats-server syncs every write, "+
+			"a power failure can lose messages without a trace", info.Name, info.Retention)
+}
+
+func (fs *report) checkStreamLimits(info sink.StreamStatus, maxBytesFlag string) {
+	if info.MaxMsgs > 0 || info.MaxBytes > 0 {
+		effect := "it drops its oldest events, read or not"
+		if info.Discard == "new" {
+			effect = "delivery stops"
+		}
+
+		// Without any limit, the stream would fill the server's storage instead.
+		flags := "--max-msgs=-1 " + maxBytesFlag
+		if info.MaxAge <= 0 {
+			flags = maxAgeFlag + " " + flags
+		}
+
+		fs.Warn(fault.CodeStreamLimit, rules.EditStream(info, "%s", flags),
+			"stream %s has %d messages (max_msgs %d) and %d bytes (max_bytes %d): when it is full, %s",
+			info.Name, info.Messages, info.MaxMsgs, info.Bytes, info.MaxBytes, effect)
+	}
+
+	if isUnlimited := max(info.MaxMsgs, info.MaxBytes, int64(info.MaxAge)) <= 0; isUnlimited && info.Retention == "limits" {
+		fs.Warn(fault.CodeStreamUnlimited, rules.EditStream(info, "%s # longer than any consumer may be down", maxAgeFlag),
+			"stream %s has no limit: it grows until the server's storage is full, and then delivery stops", info.Name)
+	}
+
+	if info.Retention == "interest" && info.Consumers == 0 {
+		fs.Warn(fault.CodeStreamNoInterest, "nats consumer add "+info.Name,
+			"stream %s has interest retention and no consumer: it discards every event", info.Name)
+	}
+
+	if info.MaxMsgSize > 0 {
+		fs.Warn(fault.CodeStreamMessageSize, rules.EditStream(info, "--max-msg-size=-1"),
+			"stream %s has a max_msg_size of %d bytes: larger events become dead letters", info.Name, info.MaxMsgSize)
+	}
+
+	if info.MaxMsgsPerSubj > 0 {
+		fs.Warn(fault.CodeStreamPerSubject, rules.EditStream(info, "--max-msgs-per-subject=-1"),
+			"stream %s keeps %d messages per subject: it drops older events unread", info.Name, info.MaxMsgsPerSubj)
+	}
+
+	if info.DuplicateWindow < minDuplicateWindow {
+		fs.Warn(fault.CodeStreamWindow, rules.EditStream(info, "--dupe-window 2m"),
+			"stream %s has a duplicate window of %s: if it has other publishers, a late duplicate may be stored",
+			info.Name, info.DuplicateWindow)
+	}
+}
+
+// checkConsumers warns about consumers whose next message the stream has already dropped.
+func (fs *report) checkConsumers(ctx context.Context, nats *stream.Client, info sink.StreamStatus, maxBytesFlag string) {
+	lagging, err := nats.ConsumersBehind(ctx, info.Name, info.FirstSequence)
+	if err != nil {
+		fs.Warn(fault.CodeStreamConsumers, "nats consumer report "+info.Name, "%s", err)
+	}
+
+	fix := rules.EditStream(info, "--max-age DURATION --max-msgs=-1 %s", maxBytesFlag)
+
+	for _, consumer := range lagging {
+		// It is no longer known whether the dropped messages matched the consumer's filter.
+		if consumer.Filtered {
+			fs.Warn(fault.CodeStreamMaybeDropped, fix,
+				"consumer %s may have missed up to %d messages that stream %s has dropped",
+				consumer.Name, consumer.Dropped, info.Name)
+			continue
+		}
+
+		fs.Warn(fault.CodeStreamDropped, fix,
+			"stream %s has dropped %d messages that consumer %s had not acknowledged",
+			info.Name, consumer.Dropped, consumer.Name)
+	}
+}

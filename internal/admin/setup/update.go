@@ -1,0 +1,200 @@
+package setup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+)
+
+const hintAnotherOutbox = "to change it, set up another outbox with its own --slot, and then uninstall this one"
+
+// Update is a change of a stored definition.
+type Update struct {
+	// Changes is empty if the definition is as requested already.
+	Changes []definition.Difference
+
+	// Warnings lists what could not be verified.
+	Warnings rules.Findings
+
+	before, after definition.Outbox
+}
+
+// PlanUpdate applies a request to a stored outbox, and verifies that a forwarder could follow. It changes
+// nothing. Of opts, it uses DryRun and the subjects of the stream. Those are what a new template is going to
+// produce, and default to all that it can.
+func PlanUpdate(
+	ctx context.Context, conn *pg.Conn, nats *stream.Client, stored definition.Outbox, request definition.Request, opts Options,
+) (Update, error) {
+	updated, err := followRenames(ctx, conn, stored, request.Apply(stored))
+	if err != nil {
+		return Update{}, err
+	}
+
+	if d, found := definition.FixedDifference(stored, updated); found {
+		message := fmt.Sprintf("the %s of outbox %s cannot be changed from %s to %s", d.Setting, stored.Slot, d.Old, d.New)
+
+		hint := hintAnotherOutbox
+		if d.Setting == definition.SettingEventID {
+			hint = "--columns replaces the whole mapping, so include event_id=" + stored.Columns.Column(decode.FieldEventID) + "; " + hint
+		}
+
+		return Update{}, fault.NewUsage(message, hint)
+	}
+
+	if err := updated.Validate(); err != nil {
+		return Update{}, err
+	}
+
+	changes := definition.Differences(stored, updated)
+	subjects := opts.StreamSpec.Subjects
+
+	inst, err := catalog.Inspect(ctx, conn, updated)
+	if err != nil {
+		return Update{}, err
+	}
+
+	// Any other fault is there with either definition, and its fix may need the update first.
+	if err := rules.Mapping(inst).Fault(); err != nil {
+		return Update{}, err
+	}
+
+	if err := rules.TimeUnit(ctx, conn, inst).Fault(); err != nil {
+		return Update{}, err
+	}
+
+	if updated.Subject != stored.Subject {
+		if err := checkCaptured(ctx, nats, updated, subjects); err != nil {
+			return Update{}, err
+		}
+	}
+
+	update := Update{Changes: changes, before: stored, after: updated}
+
+	if definition.FormatMapping(updated.Columns) != definition.FormatMapping(stored.Columns) {
+		update.Warnings = slices.Concat(checkDroppedColumns(stored, updated, inst.Table), checkBacklog(ctx, conn, stored, updated))
+	}
+
+	return update, update.Warnings.Fault()
+}
+
+// checkDroppedColumns warns about the columns that a new mapping no longer names, which is easily an oversight.
+func checkDroppedColumns(stored, updated definition.Outbox, table *catalog.Table) (findings rules.Findings) {
+	var dropped []string
+
+	for field := range decode.Field(decode.NumFields) {
+		isDefault := !updated.Columns.IsSet(field)
+		column := stored.Columns.Column(field)
+
+		// Ignoring a column matters only if there is one.
+		isSame := column == updated.Columns.Column(field) || (column == "" && table.Column(field.String()) == nil)
+
+		if isDefault && !isSame {
+			dropped = append(dropped, field.String()+"="+column)
+		}
+	}
+
+	for _, extra := range stored.Columns.Extra() {
+		if _, isKept := updated.Columns.ExtraIndex(extra.Name); !isKept {
+			dropped = append(dropped, extra.Name+"="+extra.Column)
+		}
+	}
+
+	if len(dropped) > 0 {
+		findings.Warn(fault.CodeTableColumn, "if that is not intended, repeat the update with those in --columns too",
+			"--columns replaces the whole mapping, which no longer has %s", strings.Join(dropped, ","))
+	}
+
+	return findings
+}
+
+// checkBacklog fails if the slot holds rows that were written before a mapped column existed. It only warns
+// if the slot cannot be read, because the owner of the state schema need not be a replication role.
+func checkBacklog(ctx context.Context, conn *pg.Conn, stored, outbox definition.Outbox) (findings rules.Findings) {
+	err := slot.PeekCopy(ctx, conn, outbox, func(string, pglogrepl.LSN) {})
+
+	if missing, ok := errors.AsType[*decode.MissingColumnError](err); ok {
+		fix := outbox.Command("wait") + " # then repeat the update"
+
+		// After a rename, the stored definition cannot deliver those rows either.
+		if storedErr := slot.PeekCopy(ctx, conn, stored, func(string, pglogrepl.LSN) {}); storedErr != nil {
+			fix = slot.MissingColumnHint(stored)
+		}
+
+		findings.Fail(fault.CodeColumnMissing, fix, "the slot still holds rows that were written without column %s", missing.Column)
+	} else if err != nil {
+		findings.Warn(fault.CodeColumnMissing, outbox.Command("wait")+" # if that fails, undo the update until the slot has caught up",
+			"delivery stops if the slot still holds rows that were written without a mapped column, which could not be checked: %s", err)
+	}
+
+	return findings
+}
+
+// checkCaptured fails if the subject template can produce a subject that the stream does not have.
+func checkCaptured(ctx context.Context, nats *stream.Client, outbox definition.Outbox, subjects []string) error {
+	info, err := nats.StreamStatus(ctx, outbox.Stream)
+	if err != nil {
+		return err
+	}
+
+	if err := info.Validate(outbox.Subject); err != nil {
+		return err
+	}
+
+	if len(subjects) == 0 {
+		subjects = rules.DefaultSubjects(outbox.Subject)
+	}
+
+	if err := rules.NewStreamSubjects(subjects, outbox.Subject).Fault(); err != nil {
+		return err
+	}
+
+	if info.CoversAll(subjects...) {
+		return nil
+	}
+
+	message := fmt.Sprintf("stream %s does not capture every subject of %s (it has: %s)",
+		info.Name, outbox.Subject, strings.Join(info.Subjects, ", "))
+
+	return fault.NewOperator(fault.CodeStreamSubjects, message, info.AddSubjectsCommand(subjects), nil)
+}
+
+// Script returns the update as SQL that psql can run. It is empty if there are no changes.
+func (u Update) Script() string {
+	if len(u.Changes) == 0 {
+		return ""
+	}
+
+	return definition.UpdateSQL(u.before, u.after)
+}
+
+// Apply stores the new definition. Running forwarders follow it within seconds.
+func (u Update) Apply(ctx context.Context, conn *pg.Conn) error {
+	if len(u.Changes) == 0 {
+		return nil
+	}
+
+	if err := definition.Update(ctx, conn, u.before, u.after); err != nil {
+		return explainDenial(err)
+	}
+
+	if definition.FormatMapping(u.after.Columns) == definition.FormatMapping(u.before.Columns) {
+		return nil
+	}
+
+	// That failure was under the former mapping, and its hint would go on to suggest dropping the slot.
+	return ledger.New(conn, u.after).RetractFailure(ctx, fault.CodeColumnMissing)
+}

@@ -1,0 +1,79 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+)
+
+// Writer is a role that has been granted a privilege to change a table or some of its columns.
+type Writer struct {
+	// Grantee is written as in SQL: a quoted role name, or PUBLIC.
+	Grantee string
+
+	IsOwner bool
+
+	// IsForwarder reports whether the role, or a member of it, may use replication.
+	IsForwarder bool
+
+	// CanWriteOutbox reports whether the role has that privilege on the outbox too, unrestricted by
+	// policies.
+	CanWriteOutbox bool
+}
+
+// writersSQL returns a [Writer] for each role that is granted a privilege on the target table.
+//   - writer has the grantees, of the table or of a column. PUBLIC is among them, but not in pg_roles.
+//   - forwarder has the roles that may use replication. A superuser is a member of every role, and would make each
+//     writer pass for a forwarder's. So those that can act as the owner, and need no grant, are left out.
+const writersSQL = `
+	WITH target AS (
+		SELECT oid, relowner, coalesce(relacl, acldefault('r', relowner)) AS acl
+		FROM pg_class
+		WHERE relnamespace = to_regnamespace(quote_ident(@target_schema)) AND relname = @target_table
+	), outbox AS (
+		SELECT oid, relowner, relrowsecurity
+		FROM pg_class
+		WHERE relnamespace = to_regnamespace(quote_ident(@outbox_schema)) AND relname = @outbox_table
+	), writer AS (
+		SELECT grantee FROM target, aclexplode(acl) WHERE privilege_type = @privilege::text
+		UNION
+		SELECT grantee
+		FROM target, pg_attribute, aclexplode(attacl)
+		WHERE attrelid = target.oid AND NOT attisdropped AND privilege_type = @privilege::text
+	), forwarder AS (
+		SELECT r.oid
+		FROM target, pg_roles r
+		WHERE (rolreplication OR pg_has_role(r.oid, to_regrole('rds_replication'), 'USAGE'))
+		  AND NOT pg_has_role(r.oid, relowner, 'USAGE')
+	)
+	SELECT coalesce(quote_ident(r.rolname), 'PUBLIC') AS grantee,
+	       writer.grantee = target.relowner AS is_owner,
+	       EXISTS (SELECT FROM forwarder WHERE pg_has_role(forwarder.oid, r.oid, 'USAGE')) AS is_forwarder,
+	       CASE WHEN @privilege::text IN ('INSERT', 'UPDATE')
+	            THEN has_any_column_privilege(coalesce(r.rolname, 'public'), outbox.oid, @privilege::text)
+	            ELSE has_table_privilege(coalesce(r.rolname, 'public'), outbox.oid, @privilege::text)
+	       END AND (NOT outbox.relrowsecurity OR r.rolbypassrls OR r.oid = outbox.relowner) IS TRUE AS can_write_outbox
+	FROM target, outbox, writer
+	LEFT JOIN pg_roles r ON r.oid = writer.grantee
+	ORDER BY 1`
+
+// ReadWriters returns the roles with a privilege, such as INSERT, on a table.
+// The result is empty if that table or the outbox does not exist.
+func ReadWriters(ctx context.Context, conn *pg.Conn, table, outbox decode.TableName, privilege string) ([]Writer, error) {
+	writers, err := queryAll[Writer](ctx, conn, writersSQL, pgx.StrictNamedArgs{
+		"privilege":     privilege,
+		"target_schema": table.Schema,
+		"target_table":  table.Name,
+		"outbox_schema": outbox.Schema,
+		"outbox_table":  outbox.Name,
+	})
+	if err != nil {
+		return nil, fmt.Errorf("read privileges on %s: %w", table, err)
+	}
+
+	return writers, nil
+}
