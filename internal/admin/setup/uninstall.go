@@ -2,18 +2,23 @@ package setup
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
+	"github.com/dustin/go-humanize/english"
 	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -155,6 +160,133 @@ func (u *uninstaller) inspect(ctx context.Context) (err error) {
 	return nil
 }
 
+// refuseLoss fails if anything has yet to be delivered or decided. It then also withdraws the mark of
+// removal, so that a forwarder can deliver it.
+func (u *uninstaller) refuseLoss(ctx context.Context) error {
+	isIrreversible := u.outbox.Phase == definition.Removing && !u.hasSlot()
+	if u.Accept || isIrreversible {
+		return nil
+	}
+
+	open, err := u.listOpen(ctx)
+	if err != nil || len(open) == 0 {
+		return err
+	}
+
+	message := fmt.Sprintf("outbox %s has %s", u.outbox.Slot, english.WordSeries(open, "and"))
+
+	hint := u.outbox.Command("status") + " # resolve that with the producers stopped, or give it up with uninstall --accept"
+
+	if u.outbox.Phase == definition.Removing && !u.DryRun {
+		if err := definition.SetRemoving(ctx, u.conn, u.outbox, false); err != nil {
+			return err
+		}
+
+		message += "; an interrupted uninstall has stopped its forwarders, and its slot retains WAL"
+		hint = u.outbox.Command("start") + " # or give that up with uninstall --accept"
+	}
+
+	return fault.NewOperator(fault.CodeUndelivered, message, hint, nil)
+}
+
+// listOpen describes what would be given up.
+func (u *uninstaller) listOpen(ctx context.Context) (open []string, err error) {
+	var undelivered int64
+
+	// The table may only have been renamed, and the slot may have the last copy of its rows.
+	if u.inst.Table == nil {
+		open = append(open, fmt.Sprintf("events that cannot be counted without table %s", u.outbox.Table))
+	} else if u.outbox.Unreadable != nil {
+		open = append(open, "events that cannot be counted without a readable definition")
+	} else if undelivered, err = reconcile.CountUndelivered(ctx, u.conn, u.stream, u.outbox); err != nil {
+		return nil, err
+	}
+
+	deadLetters, err := deadletter.Count(ctx, u.conn, u.outbox)
+	if err != nil {
+		return nil, err
+	}
+
+	incidents, err := ledger.New(u.conn, u.outbox).Incidents(ctx, ledger.FewIDs)
+	if err != nil {
+		return nil, err
+	}
+
+	add := func(count int, noun string) {
+		if count > 0 {
+			open = append(open, english.Plural(count, noun, ""))
+		}
+	}
+
+	add(int(undelivered), "undelivered event")
+	add(int(deadLetters), "open dead letter")
+	add(len(incidents), "open incident")
+
+	return open, nil
+}
+
+// stopForwarders returns once nothing reads the slot, and nothing can create it.
+func (u *uninstaller) stopForwarders(ctx context.Context) error {
+	if u.DryRun {
+		return nil
+	}
+
+	if err := definition.SetRemoving(ctx, u.conn, u.outbox, true); err != nil {
+		return err
+	}
+	u.outbox.Phase = definition.Removing
+
+	if err := reconcile.LockSlot(ctx, u.conn, u.outbox.Slot); err != nil {
+		return err
+	}
+
+	return u.waitForRelease(ctx)
+}
+
+// reportLateEvents counts what producers have committed since refuseLoss. Those events share the fate of all later
+// ones: a refusal at this point would leave a slot that retains WAL, and no forwarder to read it.
+func (u *uninstaller) reportLateEvents(ctx context.Context) error {
+	mayHaveLateEvents := !u.Accept && !u.DryRun && u.hasSlot()
+	if !mayHaveLateEvents {
+		return nil
+	}
+
+	late, err := reconcile.CountUndelivered(ctx, u.conn, u.stream, u.outbox)
+	if late > 0 {
+		reason := fmt.Sprintf("producers are still writing: %s and all later ones will not be published", english.Plural(int(late), "event", ""))
+		u.keep(PartEvents, "in "+u.outbox.Table.String(), reason, "")
+	}
+
+	return err
+}
+
+// waitForRelease also reads the slot again, which a recovery may have created in the meantime.
+func (u *uninstaller) waitForRelease(ctx context.Context) error {
+	errInUse := fault.NewTransient("slot "+u.outbox.Slot+" is still in use", "stop the program that reads it", nil)
+	startedAt := time.Now()
+
+	attempt := func() (_ struct{}, err error) {
+		if u.inst.Slot, err = slot.Read(ctx, u.conn, u.outbox.Slot); err != nil {
+			return struct{}{}, backoff.Permanent(err)
+		}
+
+		if !u.hasSlot() || !u.inst.Slot.Active {
+			return struct{}{}, nil
+		}
+
+		if time.Since(startedAt) > leaderStopTimeout {
+			err = slot.Disconnect(ctx, u.conn, u.outbox.Slot)
+		}
+
+		return struct{}{}, errors.Join(errInUse, err)
+	}
+
+	_, err := backoff.Retry(ctx, attempt,
+		backoff.WithBackOff(backoff.NewConstantBackOff(releasePollInterval)), backoff.WithMaxElapsedTime(2*leaderStopTimeout))
+
+	return err
+}
+
 func (u *uninstaller) dropSlot(ctx context.Context) error {
 	name := u.outbox.Slot
 
@@ -238,6 +370,94 @@ func (u *uninstaller) dropPublication(ctx context.Context) error {
 	}
 
 	u.report(PartPublication, name, ResultDropped)
+
+	return nil
+}
+
+// deleteDefinition drops the schema in the same transaction, because a repeated call would not find it.
+func (u *uninstaller) deleteDefinition(ctx context.Context) error {
+	var reason string
+
+	err := pgx.BeginFunc(ctx, u.conn, func(tx pgx.Tx) (err error) {
+		if u.DryRun {
+			reason, err = u.reasonToKeepSchema(ctx)
+
+			return err
+		}
+
+		// No other outbox can be defined until the schema is gone. The wait is limited, because the forwarders
+		// of other outboxes queue behind it.
+		lock := "SET LOCAL lock_timeout = '3s'; LOCK TABLE " + u.outbox.DefinitionTable().Sanitize()
+		if _, err := tx.Exec(ctx, lock); err != nil {
+			return fmt.Errorf("lock definitions: %w", err)
+		}
+
+		if err := definition.Delete(ctx, u.conn, u.outbox); err != nil {
+			return err
+		}
+
+		if reason, err = u.reasonToKeepSchema(ctx); err != nil || reason != "" {
+			return err
+		}
+
+		err = pgx.BeginFunc(ctx, tx, func(savepoint pgx.Tx) error { return u.dropSchema(ctx, savepoint) })
+		if pg.SQLState(err) == pgerrcode.DependentObjectsStillExist {
+			reason = "other objects depend on its tables"
+
+			return nil
+		}
+
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	u.report(PartDefinition, u.outbox.Slot, ResultDropped)
+
+	if reason != "" {
+		u.keep(PartSchema, u.outbox.StateSchema, reason, "")
+	} else {
+		u.report(PartSchema, u.outbox.StateSchema, ResultDropped)
+	}
+
+	return nil
+}
+
+// reasonToKeepSchema returns "" if there is none.
+func (u *uninstaller) reasonToKeepSchema(ctx context.Context) (reason string, err error) {
+	// Another outbox may have been defined since the inspection.
+	defined, err := definition.List(ctx, u.conn, u.outbox.StateSchema)
+	if err != nil {
+		return "", err
+	}
+
+	for _, other := range defined {
+		if other.Slot != u.outbox.Slot {
+			return "outbox " + other.Slot + " uses it", nil
+		}
+	}
+
+	isDisposable, err := catalog.IsStateSchemaDisposable(ctx, u.conn, u.outbox)
+	if err != nil || isDisposable {
+		return "", err
+	}
+
+	return "setup did not create it, or it contains other objects", nil
+}
+
+func (u *uninstaller) dropSchema(ctx context.Context, tx pgx.Tx) error {
+	tables := stateschema.Outbox(u.outbox.StateSchema).Tables()
+	for i, name := range tables {
+		tables[i] = u.outbox.StateTable(name).Sanitize()
+	}
+
+	const dropSQL = `DROP TABLE IF EXISTS %s; DROP FUNCTION IF EXISTS %[2]s.outbox_advance_sequence(); DROP SCHEMA %[2]s`
+
+	script := fmt.Sprintf(dropSQL, strings.Join(tables, ", "), pg.QuoteIdentifier(u.outbox.StateSchema))
+	if _, err := tx.Exec(ctx, script); err != nil {
+		return fmt.Errorf("drop schema %s: %w", u.outbox.StateSchema, err)
+	}
 
 	return nil
 }
