@@ -141,7 +141,7 @@ func (w *window) continueAfter(position decode.Position) {
 
 // finish allows the slot to pass the n oldest unfinished events.
 func (w *window) finish(n int) {
-	w.tracker.Settle(n)
+	w.tracker.Finish(n)
 }
 
 // holdSlot keeps the slot in place until it can advance to lsn or beyond.

@@ -276,7 +276,7 @@ func (e *evidence) catchingUp() *Verdict {
 }
 
 func (e *evidence) auditing() *Verdict {
-	if !e.mayHaveMissed() {
+	if !e.mayHaveMissedRows() {
 		return nil
 	}
 

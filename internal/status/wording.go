@@ -64,7 +64,7 @@ func (e *evidence) describeBacklog() string {
 		return "the leader has yet to republish " + e.describeDebt()
 	case e.flow.WaitingEvents == nil:
 		return ""
-	case count == 0 && e.mayHaveMissed():
+	case count == 0 && e.mayHaveMissedRows():
 		return "the slot may have missed rows"
 	case count == 0:
 		return "nothing is waiting"

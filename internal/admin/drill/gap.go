@@ -26,10 +26,10 @@ const (
 	advanceSlotSQL = `SELECT pg_replication_slot_advance($1, $2::text::pg_lsn)`
 )
 
-// causeGap moves the slot past undelivered events, as a failover manager might. Then it does
+// missEvents moves the slot past undelivered events, as a failover manager might. Then it does
 // what an operator would do: it waits for the alert and runs recover once. The forwarders run
 // with --recover=false, because recovery would also repair the losses that other faults are meant to expose.
-func causeGap(ctx context.Context, d *drill) (string, error) {
+func missEvents(ctx context.Context, d *drill) (string, error) {
 	// An interrupted drill must finish the repair, or it would report its own fault as a loss.
 	ctx = context.WithoutCancel(ctx)
 	before := d.recorder.progress()

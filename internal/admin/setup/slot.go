@@ -74,7 +74,7 @@ func (p *Plan) planSlot(inst *catalog.Installation) *Action {
 
 	action := &Action{Part: PartSlot, Name: p.opts.Slot, Result: ResultMissing, create: p.createSlot}
 
-	// A slot that is created by SQL would skip the existing rows.
+	// A slot that is created by SQL would miss the existing rows.
 	if p.hasRows || p.phase == ledger.PhaseReady {
 		action.SQL = "-- Only outbox-cdc can create a slot that begins with the undelivered rows.\n"
 
@@ -96,7 +96,7 @@ func (p *Plan) createSlot(ctx context.Context) error {
 	var reader reconcile.Stream
 
 	if p.nats != nil && p.phase == ledger.PhaseReady {
-		if status, err := p.nats.StreamStatus(ctx, p.opts.Stream); err == nil && status.Exists {
+		if info, err := p.nats.StreamStatus(ctx, p.opts.Stream); err == nil && info.Exists {
 			reader = p.nats.Reader(p.opts.Stream)
 		}
 	}
