@@ -42,9 +42,9 @@ func (b *batcher) setDuplicateWindow(window time.Duration) {
 	b.recent.duplicateWindow = window
 }
 
-// next returns the events to publish from entries[:covered]. The other entries in that range need
-// no message: they are omitted, or repeat an earlier UUID.
-func (b *batcher) next(entries []*entry, maxSize int) (batch []*entry, covered int) {
+// next returns the events to publish from entries[:end]. The other entries in that range need no
+// message: they are omitted, or repeat an earlier UUID. delivery_phase_publishing.go has an example.
+func (b *batcher) next(entries []*entry, maxSize int) (batch []*entry, end int) {
 	limit := min(len(entries), b.limiter.Burst(), maxSize)
 	if b.needsSingle {
 		limit = 1
@@ -82,7 +82,8 @@ func (b *batcher) applyResult(batch []*entry, ack sink.Ack, err error) {
 		b.recent.remove(e)
 	}
 
-	// Duplicates tend to come in runs, and each one would fail a batch.
+	// After an error, a single message shows whether that message is to blame. After a duplicate,
+	// more tend to follow, and each one would fail a batch.
 	b.needsSingle = err != nil || ack.Duplicate
 }
 
@@ -100,7 +101,8 @@ const (
 	// recentGeneration is the number of event IDs after which recentIDs begins to forget the oldest.
 	recentGeneration = 1 << 14
 
-	// maxRecentAge ensures that the original's receipt still exists when a duplicate is dropped.
+	// maxRecentAge limits for how long an ID is remembered. A duplicate that is dropped here gets no
+	// receipt, so that of the original must still exist.
 	maxRecentAge = 10 * time.Minute
 )
 
@@ -136,7 +138,9 @@ func (r *recentIDs) rotate() {
 
 // add records an event and returns true, unless the stream would discard it as a duplicate.
 func (r *recentIDs) add(e *entry, now time.Time) bool {
-	// The message ID of a replay or backfill, or of an event ID that is not a UUID, includes the position.
+	// The message ID is usually the bare UUID. That of a replay or backfill, or of an event ID that
+	// is not a UUID, includes the position, as in "orders/42~1:0/16B3748:0", so a repetition is no
+	// duplicate.
 	if e.event.Republished != "" || e.event.Kind(decode.FieldEventID) != decode.KindUUID {
 		return true
 	}

@@ -62,11 +62,12 @@ func (m *highWaterMark) raiseToMessage(sequence uint64, messageID, serverID stri
 	}
 }
 
-// reviseServer updates which server could still lose the mark's message, given its fate in a check that has
-// found no loss. It reports whether that has changed.
+// reviseServer updates which NATS process could still lose the mark's message, given the fate of that
+// message in a check that has found no loss. It reports whether that has changed.
 //
-// A message that is gone counts as lost if the server process that the mark names has been replaced; see
-// [ledger.Vanished]. So the mark names:
+// NATS acknowledges a message before it is on disk. If the message is gone later, either a power
+// failure has destroyed it, or an operator has purged it. It counts as lost if the process that the
+// mark names has been replaced since; see [ledger.Vanished]. So the mark names:
 //
 //   - the current process, if the message is there and too recent to be on disk;
 //   - none, if the message is old enough, or has been seen to be removed on purpose.

@@ -10,15 +10,30 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
+// In phase publishing, each step sends one batch from the head of the window. Not every entry needs a
+// message of its own:
+//
+//	entry  what it is                              in the batch
+//	A      an event from the slot                  yes
+//	B      a poison event that has a dead letter   no: it is omitted
+//	C      an event with the same UUID as A        no: it is a duplicate
+//	D      an owed event, read from the table      yes
+//	E      an owed event whose row is gone         no: it is omitted
+//	F      a poison event without a dead letter    no: the batch ends before it
+//
+// The batch is A and D. Once the stream has acknowledged both, A to E are finished: they leave the
+// window, and the slot may pass them. If it acknowledges only A, then A to C are finished, and D is
+// the new head.
+
 // publishBatch publishes a batch from the head of the window. Even if it fails, it finishes the
 // events that the stream has acknowledged.
 func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 	maxSize := p.stream.MaxBatch(p.end.expectedSequence())
 
-	// The batch is a subset of the first covered entries. The others among those need no message.
-	batch, covered := p.batcher.next(p.window.entries, maxSize)
+	// In the example, batchEnd is the index of F.
+	batch, batchEnd := p.batcher.next(p.window.entries, maxSize)
 	if len(batch) == 0 {
-		p.finish(covered, 0)
+		p.finish(batchEnd, 0)
 		return nil
 	}
 
@@ -28,13 +43,16 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 		return err
 	}
 
-	// Should the server restart meanwhile, the messages must not be ascribed to the new process.
+	// The mark names the NATS process that has stored its message; see [highWaterMark.reviseServer].
+	// That is noted before sending, so that a message is never ascribed to a process that started
+	// later.
 	serverID := p.server.id
 	sentAt := p.server.now()
 
 	ack, err := p.send(drainCtx, batch)
 
-	// Only the first message of a batch is ever rejected as poison. The next step handles it.
+	// Only the first message of a batch is ever rejected as poison. It becomes the head of the
+	// window, so the next call of [publisher.stepPublishing] stores its dead letter.
 	if poison, ok := errors.AsType[*sink.Poison](err); ok {
 		batch[0].poison = poison
 		err = nil
@@ -51,10 +69,10 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
 
 	// Everything from the first unacknowledged event on stays in the window.
 	if ack.Stored < len(batch) {
-		covered = slices.Index(p.window.entries, batch[ack.Stored])
+		batchEnd = slices.Index(p.window.entries, batch[ack.Stored])
 	}
 
-	p.finish(covered, ack.Stored)
+	p.finish(batchEnd, ack.Stored)
 
 	return err
 }
@@ -119,8 +137,8 @@ func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack
 	p.observer.acknowledged(ctx, stored, ack)
 }
 
-// finish removes the first n events from the window and allows the slot to pass them. Those that
-// were not acknowledged are either omitted or duplicates.
+// finish removes the first n entries from the window and allows the slot to pass them. acknowledged
+// is how many of them the stream has acknowledged. The others are omitted or duplicates.
 func (p *publisher) finish(n, acknowledged int) {
 	if n == 0 {
 		return
@@ -145,9 +163,9 @@ func (p *publisher) finish(n, acknowledged int) {
 	p.reportProgress()
 }
 
-// advancePast moves the high-water mark past an owed event that is not published, as when its row is gone,
-// and records the new mark in a receipt. If it is the last one, it would otherwise remain owed until the
-// next event happens to arrive.
+// advancePast moves the high-water mark past an owed event that is not published, such as E above,
+// and records the new mark in a receipt. An event stays owed until a recorded mark has passed it, so
+// on an idle outbox E would otherwise remain owed until the next event happens to arrive.
 func (p *publisher) advancePast(position decode.Position) {
 	p.mark.raiseToEvent(p.origin.SystemID, ledger.Event{Position: position})
 	p.receipts.Add(p.mark.Mark)

@@ -89,8 +89,8 @@ type storedMessage struct {
 	systemID string
 	event    ledger.Event
 
-	// followsHole means that earlier messages after the mark have been removed, as by a consumer of a
-	// work queue.
+	// followsHole means that a message between the mark and this one has been removed, as by a
+	// consumer of a work queue.
 	followsHole bool
 
 	// isOrphaned is set by [orphanFinder.record].
@@ -148,7 +148,8 @@ func (p *publisher) recordStored(ctx context.Context, page []storedMessage) erro
 	}
 
 	for _, m := range page {
-		// The removed messages may have been ours. If so, only the slot or an owed receipt can name them.
+		// The removed messages may have been ours, and cannot be read back. Their events are
+		// identified when the slot or the restorer supplies them again; see [inference].
 		if m.followsHole && p.arrivesAgain(m) {
 			p.passed.inferReceiptsAfter(p.mark.localPosition())
 		}
@@ -171,8 +172,10 @@ func (p *publisher) recordStored(ctx context.Context, page []storedMessage) erro
 	return p.receipts.WaitForCapacity(ctx)
 }
 
-// arrivesAgain reports whether the event of a message is yet to pass through the window. If not, as when
-// the slot has been recreated beyond it, neither will the events before it, and nothing can be inferred.
+// arrivesAgain reports whether the event of a message has yet to pass through the window, from the
+// slot or as an owed event. Say that the message is at 200, and that the slot has been recreated at
+// 300. Neither its event nor those before it will arrive, so an inference would have nothing to
+// collect.
 func (p *publisher) arrivesAgain(m storedMessage) bool {
 	position := m.event.Position
 	isOwed := p.mark.precedes(position) && position.Compare(p.lastOwed) <= 0

@@ -64,8 +64,8 @@ type publisher struct {
 	batcher *batcher
 	retry   *retryPolicy
 
-	// The remaining fields do not change during a session. lastOwed is the last position at which an event
-	// was owed at its start.
+	// The remaining fields do not change during a session. lastOwed is the position of the last event
+	// that was owed when the session started, or zero if none was.
 	lastOwed    decode.Position
 	origin      origin
 	stream      streamConn
@@ -126,7 +126,8 @@ func (p *publisher) run(ctx, drainCtx context.Context) error {
 	return nil
 }
 
-// hasReachedReadError reports whether the reader has failed, and no step is left to take before that.
+// hasReachedReadError reports whether the reader has failed, and the publisher has dealt with every
+// event that came before the failure.
 func (p *publisher) hasReachedReadError() bool {
 	return p.window.readErr != nil && p.window.isEmpty() && p.phase != synchronizing && !p.canEndFastForwarding()
 }
@@ -136,8 +137,9 @@ func (p *publisher) canEndFastForwarding() bool {
 	return p.phase == fastForwarding && p.hasPassedOwedMark()
 }
 
-// finishAtReadError waits for the receipts, and returns the reader's error. If they cannot be stored, it returns
-// another one, because the reader's may cause the slot to be replaced.
+// finishAtReadError waits for the receipts, and returns the reader's error. That error may cause the
+// slot to be replaced, and rows without a receipt would then be published again. So it returns
+// errReceiptsPending instead if the receipts cannot be stored.
 func (p *publisher) finishAtReadError(ctx context.Context) error {
 	p.reportProgress()
 
@@ -273,8 +275,9 @@ func (p *publisher) checkIdleStream(ctx context.Context) error {
 	return nil
 }
 
-// endsInLateMessage reports whether a former leader has stored a message since the mark was read. The next publish
-// would reveal it, but until then it has no receipt and, after a failover, no incident.
+// endsInLateMessage reports whether a former leader has stored a message since the mark was read, as
+// when it was frozen in the middle of a publish. The next publish would reveal the message. On an
+// idle outbox, it would be left without a receipt and, after a failover, without an incident.
 func (p *publisher) endsInLateMessage(ctx context.Context, status sink.StreamStatus) (bool, error) {
 	if status.LastSequence <= p.end.sequence {
 		return false, nil

@@ -6,10 +6,6 @@ import (
 
 	"github.com/jackc/pglogrepl"
 	"golang.org/x/sync/semaphore"
-
-	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 const (
@@ -19,7 +15,8 @@ const (
 	maxRecycledBytes = 8 << 10
 )
 
-// change is what the reader passes to the publisher. At most one field is set.
+// change is what the reader passes to the publisher: an event, the end of a transaction or a
+// keepalive, or an error. At most one field is set.
 type change struct {
 	entry *entry
 
@@ -28,55 +25,6 @@ type change struct {
 
 	// readErr is why the reader has stopped. It is the last change of a session.
 	readErr error
-}
-
-// entry is an event between the reader and the stream.
-type entry struct {
-	id    string
-	event *decode.Event
-
-	// message is nil if the event is lost or cannot be encoded.
-	message *sink.Message
-
-	// poison is the reason why the event can never be published, once that is known.
-	poison *sink.Poison
-
-	// reservedBytes is the entry's share of the queue's memory limit.
-	reservedBytes int64
-
-	// sent means that the message has been sent at least once.
-	sent bool
-
-	// owed means that an owed receipt names the event. restored means that it does so because the stream has
-	// lost the message.
-	owed     bool
-	restored bool
-
-	// isLastOwed means that no later event was owed when this one was queued.
-	isLastOwed bool
-
-	// lost means that the event is owed but has no row, or that there is no event. Only its position is known.
-	lost bool
-
-	// deadLetter is the number of the dead letter that the event retries, or zero.
-	deadLetter int64
-
-	// hasDeadLetter means that the event is already stored as a dead letter.
-	hasDeadLetter bool
-}
-
-// isOmitted reports whether the event needs neither a message nor a new dead letter.
-func (e *entry) isOmitted() bool {
-	return e.lost || e.hasDeadLetter
-}
-
-func (e *entry) receiptEvent() ledger.Event {
-	return ledger.Event{
-		ID:          e.id,
-		Position:    e.event.Position,
-		Republished: e.event.Republished,
-		DeadLetter:  e.deadLetter,
-	}
 }
 
 // queue carries changes from the reader to the publisher. It limits the memory of all events that

@@ -28,14 +28,16 @@ type reader struct {
 	silence  silenceDetector
 	log      *slog.Logger
 
-	// checkFirstEvent is nil once it has been called.
+	// checkFirstEvent is called with the first event of the session, and then set to nil.
 	checkFirstEvent func(*decode.Event)
 
 	// onRelation, if not nil, is called when PostgreSQL describes a table. It does so before the next row after
 	// any change of the table or the publication.
 	onRelation func(oid uint32, name decode.TableName) error
 
-	// formerTableLSN, unless zero, is where reading ends; see [ledger.Resumption].
+	// formerTableLSN is zero unless the outbox table has been replaced by a new one. The reader then
+	// stops at this LSN, after which the slot has no events of the former table; see
+	// [errFormerTableEnded].
 	formerTableLSN pglogrepl.LSN
 
 	// lastNotice was logged at lastNoticeAt.
@@ -123,8 +125,8 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 	return nil
 }
 
-// passIdleWAL advances the feedback up to the first event or endLSN, whichever comes first. It
-// returns that event, or nil if there is none.
+// passIdleWAL lets the slot pass WAL that has no events, while NATS is unreachable. It advances the
+// feedback up to the first event or endLSN, whichever comes first, and returns that event, or nil.
 func (r *reader) passIdleWAL(ctx context.Context, endLSN pglogrepl.LSN) (*entry, error) {
 	for ctx.Err() == nil && r.feedback.confirmableLSN() < endLSN {
 		c, err := r.receive()
@@ -201,7 +203,8 @@ func (r *reader) handleKeepalive(frame replication.Frame) change {
 		r.feedback.requestSend()
 	}
 
-	// The remaining events of the transaction may precede the keepalive's LSN.
+	// A keepalive can arrive in the middle of a transaction. To confirm its LSN could pass events of
+	// that transaction which have yet to arrive.
 	if r.decoder.InTransaction() {
 		return change{}
 	}

@@ -14,8 +14,11 @@ const (
 	receiptInterval = time.Second
 	receiptTimeout  = 10 * time.Second
 
-	// While it has nothing to write, the leader reads the end of the ledger at the first interval if the WAL has
-	// grown, and otherwise at the second: a commit that waits for a standby server becomes visible later.
+	// The head is the end of the ledger, where the leader finds the requests of commands such as
+	// replay. It is read after each write. With nothing to write, it is read every headInterval if
+	// the WAL has grown, as it does with a request. Otherwise it is read every idleHeadInterval,
+	// because a commit that waits for a standby server becomes visible only after its WAL has
+	// arrived.
 	headInterval     = 2 * time.Second
 	idleHeadInterval = 5 * time.Second
 )
@@ -35,7 +38,8 @@ type receiptWriter struct {
 	headReadAt time.Time
 	headLSN    pglogrepl.LSN
 
-	// login is needed here because the replication connection outlives a change of password.
+	// login ends the process if the password has been changed. The replication connection stays open
+	// then, so the session would go on publishing without ever storing a receipt.
 	login loginWatch
 }
 
@@ -88,7 +92,7 @@ func (w *receiptWriter) flush(ctx context.Context) (written int, err error) {
 }
 
 func (w *receiptWriter) isHeadDue() bool {
-	// The ticks are not exact.
+	// A tick that comes after 1.999 seconds must count as the second one.
 	elapsed := time.Since(w.headReadAt).Round(receiptInterval)
 	hasWALGrown := w.feedback.confirmableLSN() != w.headLSN
 

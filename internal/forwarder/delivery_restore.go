@@ -90,14 +90,6 @@ func (e owedEvent) isStandIn() bool {
 	return e.ID == "" && e.DeadLetter == 0
 }
 
-// noteRequest makes the restorer place the requests that a head of the ledger shows. The receipt writer
-// calls it whenever it has read the head.
-func (r *restorer) noteRequest(head ledger.Head) {
-	if head.RequestLSN != 0 {
-		r.requestLSN.Store(uint64(head.RequestLSN))
-	}
-}
-
 // start queues the events that are owed before the slot's position, such as the rows that a lost slot has
 // missed. They must not wait for the slot to send something.
 func (r *restorer) start(ctx context.Context) error {
@@ -106,20 +98,6 @@ func (r *restorer) start(ctx context.Context) error {
 	}
 
 	return r.precede(ctx, change{endLSN: r.origin.ConfirmedLSN})
-}
-
-// readRequests replaces requestLSN by what the ledger says now.
-func (r *restorer) readRequests(ctx context.Context) error {
-	r.requestLSN.Store(0)
-
-	head, err := r.ledger.Head(ctx)
-	if err != nil {
-		return err
-	}
-
-	r.noteRequest(head)
-
-	return nil
 }
 
 // precede queues the owed events that come before a change of the slot.
@@ -209,69 +187,6 @@ func (r *restorer) isDone() bool {
 	return len(r.page) == 0 && r.loaded.Compare(r.lastOwed) >= 0
 }
 
-// place gives the requests that are due positions from first on. If that is not possible yet, they
-// remain due, and the next boundary is tried.
-func (r *restorer) place(ctx context.Context, first decode.Position) error {
-	first, isFree := r.firstFreePosition(first)
-	if !isFree {
-		return nil
-	}
-
-	if err := r.waitForReceipts(ctx, first); err != nil {
-		return err
-	}
-
-	last, err := r.ledger.Place(ctx, r.origin.session(), first)
-	if err != nil {
-		return err
-	}
-
-	// It is zero if none of the events needed publishing any more.
-	if last != (decode.Position{}) {
-		r.lastOwed = last
-	}
-
-	return r.readRequests(ctx)
-}
-
-// firstFreePosition returns the first position at the LSN of first that follows everything that is
-// published or owed. It reports false if there is none.
-func (r *restorer) firstFreePosition(first decode.Position) (_ decode.Position, isFree bool) {
-	for _, taken := range []decode.Position{r.markAtStart, r.lastOwed} {
-		// Two requests can be placed at the same boundary. If the first has ended at 299:4, the second
-		// begins at 299:5.
-		if taken.Timeline == first.Timeline && taken.CommitLSN == first.CommitLSN {
-			first.Ordinal = max(first.Ordinal, taken.Ordinal+1)
-		}
-
-		// The slot is resending 200, say, while the mark is at 300. An event at 199 would be taken for
-		// one that is already stored.
-		if first.Compare(taken) <= 0 {
-			return decode.Position{}, false
-		}
-	}
-
-	return first, true
-}
-
-// waitForReceipts blocks until every event that has been queued is finished, and its receipt stored.
-// next must follow those events and the mark.
-//
-// Recover may have requested a row whose event is still in the queue. The ledger drops it from the
-// request, but only if it can see the receipt.
-func (r *restorer) waitForReceipts(ctx context.Context, next decode.Position) error {
-	// A publisher that is fast-forwarding may hold receipts back until an entry after the mark arrives,
-	// and the reader is blocked here. This entry has only a position, and is not published.
-	marker := &entry{event: &decode.Event{Position: next}, lost: true}
-	r.queue.put(ctx, change{entry: marker})
-
-	if err := r.queue.waitUntilEmpty(ctx); err != nil {
-		return err
-	}
-
-	return r.receipts.Sync(ctx)
-}
-
 // queueBefore queues the owed events that precede a position.
 func (r *restorer) queueBefore(ctx context.Context, end decode.Position) error {
 	for !r.isDone() {
@@ -325,7 +240,8 @@ func eventsAfter(receipts []ledger.Receipt, after decode.Position) []owedEvent {
 	var events []owedEvent
 
 	for _, r := range receipts {
-		// Only a receipt that was once stored has a number. A request has none.
+		// A receipt has a number if its events were once in the stream. One that stems from a request
+		// has none.
 		isRestored := r.Number > 0
 
 		for _, event := range r.Events {

@@ -11,8 +11,9 @@ const (
 	// receiveTick is the longest that a blocking receive delays cancellation.
 	receiveTick = 100 * time.Millisecond
 
-	// An idle WAL sender responds to each status update. After suspiciousSilence without a response, the server is
-	// asked why, once per askInterval. The session ends if there is no reason by the end of senderTimeout.
+	// An idle WAL sender responds to each status update, so silence is unusual. After
+	// suspiciousSilence, the server is asked for the reason, once per askInterval. If it gives none,
+	// the session ends when the silence has lasted for senderTimeout.
 	suspiciousSilence = senderTimeout / 2
 	askInterval       = time.Second
 )
@@ -44,7 +45,8 @@ func (d *silenceDetector) recordActivity() {
 
 // nextTick starts a new tick. It returns an error if the silence has lasted too long without a reason.
 func (d *silenceDetector) nextTick() error {
-	// Time that the reader has spent elsewhere is not silence.
+	// If the tick ended long ago, the reader has not been listening, as while the queue was full.
+	// That time does not count as silence.
 	if d.active || time.Since(d.tickEnd) > time.Second {
 		d.lastActiveAt = time.Now()
 	}

@@ -12,8 +12,9 @@ import (
 
 // window contains the next events in commit order, and tracks how far the slot may advance.
 //
-// An event leaves in two steps: remove frees its memory, and finish allows the slot to pass it.
-// They are separate because any number of events may be passed before the first can be finished.
+// An event leaves in two steps: remove frees its memory, and finish allows the slot to pass it. They
+// are separate for fast-forwarding, which may have to remove many windows full of events before it
+// reaches the high-water mark and can finish the first.
 type window struct {
 	// entries are ordered by position. None precedes nextPosition.
 	entries      []*entry
@@ -46,8 +47,10 @@ func newWindow(queue *queue, capacity int, start decode.Position) *window {
 	}
 }
 
-// omitDeadLetters declares the events whose dead letters were committed before storedLSN. The slot is
-// held as in the session that stored them; see [publisher.storeDeadLetters].
+// omitDeadLetters names the events that an earlier session has stored as dead letters, so that they
+// are omitted when the slot resends them. storedLSN is at or after the commit of those dead letters.
+// The slot is held until it can advance that far, for the reason given in
+// [publisher.storeDeadLetters].
 func (w *window) omitDeadLetters(positions map[decode.Position]bool, storedLSN pglogrepl.LSN) {
 	if len(positions) > 0 {
 		w.deadLetters = positions

@@ -2,17 +2,16 @@ package forwarder
 
 import (
 	"context"
-	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// senderWatchTimeout is short, because a server that has gone silent may well be unreachable.
-const senderWatchTimeout = 2 * time.Second
+// Say that an operator removes the outbox table from the publication. The slot keeps working, but
+// passes new rows without sending them. So a forwarder checks the setup before it stands by or
+// acquires the slot, and a new leader checks that the database is the one that has filled the stream.
 
 // sqlSetupChecker is the setupChecker that queries PostgreSQL.
 type sqlSetupChecker struct {
@@ -33,6 +32,11 @@ func (c *sqlSetupChecker) readDefinition(ctx context.Context) (current definitio
 	return current, err
 }
 
+// checkSetup applies package rules to the definition that the session uses. It first makes sure that
+// this is still the stored one: after setup --update, the rules would report on an obsolete
+// definition.
+//
+// The rules take many statements, so they get more time than the sqlTimeout of a single one.
 func (c *sqlSetupChecker) checkSetup(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
@@ -56,35 +60,9 @@ func (c *sqlSetupChecker) checkSetup(ctx context.Context) error {
 	})
 }
 
+// checkIdentity has no timeout of its own. It is a step of resuming, which resumeTimeout limits.
 func (c *sqlSetupChecker) checkIdentity(ctx context.Context, stream streamReader, opts reconcile.IdentityOptions) error {
 	return c.db.Shared(ctx, func(conn *pg.Conn) error {
 		return reconcile.CheckIdentity(ctx, conn, stream, *c.outbox, opts)
 	})
-}
-
-func (c *sqlSetupChecker) readSlotHealth(ctx context.Context) (health slot.Health, err error) {
-	err = c.db.Shared(ctx, func(conn *pg.Conn) error {
-		info, err := slot.Read(ctx, conn, c.outbox.Slot)
-		health = info.Health()
-
-		return err
-	})
-
-	return health, err
-}
-
-func (c *sqlSetupChecker) isSenderWorking(ctx context.Context, pid uint32) bool {
-	ctx, cancel := context.WithTimeout(ctx, senderWatchTimeout)
-	defer cancel()
-
-	var sender slot.Sender
-
-	err := c.db.Shared(ctx, func(conn *pg.Conn) (err error) {
-		sender, err = slot.WatchSender(ctx, conn, c.outbox.Slot, pid)
-
-		return err
-	})
-
-	// A new WAL sender would have to wait for the same lock, and then to decode the same WAL again.
-	return err == nil && (sender.State == slot.SenderDecoding || sender.State == slot.SenderAwaitsLock)
 }

@@ -16,7 +16,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
+// This file connects a session to the outbox table and the table of dead letters. It only chooses a
+// connection and a timeout for each call. The SQL is in the packages that own the tables.
+
 const (
+	// auditTimeout is long because an audit, or the adoption of a table, may read every row.
 	auditTimeout = 6 * time.Hour
 
 	// minWriteBytesPerSecond extends the timeout for storing large dead letters.

@@ -10,6 +10,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
+// Say that an operator advances the slot, or takes the table out of the publication for a minute. The
+// slot then misses rows, and nothing in the replication stream shows it. The leader therefore keeps
+// comparing the table with the receipts. Package reconcile makes the comparison; this file decides
+// when, and reports the result.
+
 const (
 	// maxBacklogWait is the longest that the first audit of a session waits for a backlog to drain.
 	maxBacklogWait      = 10 * time.Second
@@ -34,7 +39,9 @@ type auditor struct {
 	caughtUp func() bool
 }
 
-// recoverRecent closes the gap among the recent rows. If that fails, the first audit finds the gap.
+// recoverRecent runs after an interruption, before the slot is read, so that missed rows are
+// published ahead of newer events. To be quick, it searches only the recent rows: those after the
+// point that earlier audits have reached. If it fails, the first audit finds the gap.
 func (a *auditor) recoverRecent(ctx context.Context) {
 	if !a.syncReceipts(ctx) {
 		return
@@ -93,7 +100,8 @@ func (a *auditor) run(ctx context.Context) {
 	}
 }
 
-// waitForBacklog keeps the first audit cheap: every row of a backlog would be a candidate.
+// waitForBacklog keeps the first audit cheap. No row of a backlog has a receipt yet, so the audit
+// would have to examine each as a possible gap.
 func (a *auditor) waitForBacklog(ctx context.Context) {
 	deadline := time.Now().Add(maxBacklogWait)
 
@@ -132,7 +140,7 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 		reconcile.LogUnnamedLoss(a.log, a.hints.command("status"))
 	}
 
-	// The drill recognizes a gap by the code.
+	// The drill command recognizes this log line by its code.
 	if result.GapEvents > 0 {
 		a.log.Error("gap found", "code", fault.CodeGap, "events", result.GapEvents,
 			"reason", "these rows have no receipt, and the slot will not deliver them", "hint", a.hints.command("recover"))

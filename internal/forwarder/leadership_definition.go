@@ -16,7 +16,8 @@ import (
 // errRedefined ends a session whose definition is no longer the stored one.
 var errRedefined = fault.NewTransient("the definition of the outbox has changed", "", nil)
 
-// define must not be called while a session is running.
+// define makes outbox the definition of the next sessions. It must not be called while one is
+// running.
 func (f *Forwarder) define(outbox definition.Outbox) error {
 	template, err := sink.ParseTemplate(outbox.Subject, outbox.Columns)
 	if err != nil {
@@ -60,7 +61,9 @@ func (f *Forwarder) forward(ctx context.Context) error {
 	}
 }
 
-// isPostgresOutage reports whether reading the definition would only delay the next attempt.
+// isPostgresOutage reports whether a session has ended in a transient failure that is not one of
+// NATS. PostgreSQL is then probably unreachable, and reading the definition would only delay the next
+// attempt.
 func isPostgresOutage(err error) bool {
 	if !fault.IsTransient(err) || errors.Is(err, errRedefined) {
 		return false

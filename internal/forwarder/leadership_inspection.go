@@ -10,8 +10,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// Inspection is the setup of the outbox in PostgreSQL at one time. A forwarder checks the setup itself only
-// before it stands by or acquires the slot. From then on it relies on [Forwarder.Review].
+// Inspection is the setup of the outbox in PostgreSQL at one time.
+//
+// The setup can break while a forwarder runs, as when an operator drops the publication. A forwarder
+// checks it only before it stands by or acquires the slot. From then on, it relies on its caller to
+// pass it inspections through [Forwarder.Review].
 type Inspection struct {
 	// At is when the inspection began.
 	At time.Time
@@ -54,7 +57,8 @@ func (i Inspection) fault(used definition.Outbox) error {
 		return i.Findings.Fault()
 	}
 
-	// PostgreSQL refuses ordinary connections first, and then waits for the WAL sender.
+	// A server that shuts down refuses ordinary connections first, and then waits for its WAL sender.
+	// The session ends, so that it does not hold the shutdown up.
 	if i.IsShuttingDown {
 		return errShuttingDown
 	}
@@ -80,7 +84,8 @@ func (s *session) watchSetup(ctx context.Context) error {
 				continue
 			}
 
-			// Delivery continues without receipts, and their writer reports the problem.
+			// A missing privilege on the receipts does not end the session: events are still
+			// published, and the receipt writer reports the problem.
 			if err := inspection.fault(s.cfg.Outbox); err != nil && !fault.Is(err, fault.CodeReceiptPrivileges) {
 				return err
 			}
@@ -92,7 +97,8 @@ func (s *session) watchSetup(ctx context.Context) error {
 	}
 }
 
-// faultSince is [Inspection.fault] for the pending inspection, unless there is none or it began before a time.
+// faultSince returns the fault of the pending inspection. It returns nil if none is pending, or if
+// that one began before the given time and is thus older than the caller's own check.
 func (c inspections) faultSince(at time.Time, used definition.Outbox) error {
 	select {
 	case inspection := <-c:

@@ -76,7 +76,8 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 	}, nil
 }
 
-// resumeLedger checks the identity of the database, and only then records the start of the session.
+// resumeLedger records the start of the session in the ledger. It first checks the identity of the
+// database, because the record overwrites the evidence that the database was restored from a backup.
 func (s *session) resumeLedger(ctx context.Context) (err error) {
 	identity := reconcile.IdentityOptions{RefuseNewCluster: !s.cfg.AcceptNewCluster}
 	if err := s.setup.checkIdentity(ctx, s.stream, identity); err != nil {

@@ -50,7 +50,8 @@ type session struct {
 	queue    *queue
 	feedback *feedback
 
-	// fingerprint is as of the start. A change ends the session, and the next one looks for a gap.
+	// fingerprint describes the table and its publication as of the start. If they change, the slot
+	// may miss rows, so the session ends, and the next one looks for a gap.
 	fingerprint outboxtable.Fingerprint
 
 	// isRecorded means that the ledger knows of the session. It and resumption are set before the reader starts.
@@ -217,7 +218,7 @@ func (s *session) startReader(ctx context.Context, restorer *restorer) {
 		log:      s.log,
 	}
 
-	s.reader.silence.isServerWorking = func() bool { return s.setup.isSenderWorking(ctx, s.origin.WalsenderPID) }
+	s.reader.silence.isServerWorking = func() bool { return s.slotWatcher.isSenderWorking(ctx, s.origin.WalsenderPID) }
 	s.reader.onRelation = func(oid uint32, name decode.TableName) error { return s.checkRelation(ctx, oid, name) }
 	s.reader.formerTableLSN = s.resumption.FormerTableLSN
 
@@ -265,10 +266,15 @@ func isConnectionLoss(err error) bool {
 	return errors.Is(err, replication.ErrStreamEnded) || classify(err).Code == fault.CodePostgresUnreachable
 }
 
-// checkRelation keeps the events after a change of the publication from overtaking the rows that it has
-// made the slot miss. If it cannot tell, delivery continues, and the setup watcher notices the change.
+// checkRelation is called when the slot describes a table, which it does before the first row after
+// any change of the table or the publication.
+//
+// Say that the table was out of the publication while A was inserted, and is back when B is. Ending
+// the session before B lets the next one find A and publish it first. If the fingerprint cannot be
+// read, delivery continues, and the setup watcher notices the change.
 func (s *session) checkRelation(ctx context.Context, oid uint32, name decode.TableName) error {
-	// Under another name, the new table was still being filled while the former one was in use.
+	// If the table has been replaced, the first row of the new one ends the events of the former one.
+	// Rows from before its rename do not count: the former table was still in use then.
 	isNewTable := oid == s.fingerprint.TableOID && name == s.cfg.Table
 	if isNewTable && s.resumption.FormerTableLSN != 0 {
 		return errFormerTableEnded
@@ -333,21 +339,6 @@ func (f *Forwarder) startStateReporter(ctx context.Context) (stop func()) {
 	return func() {
 		close(stopping)
 		sleep(ctx, lastReportTimeout)
-		cancel()
-	}
-}
-
-// withGracePeriod returns a context that is canceled the given period after its parent.
-func withGracePeriod(parent context.Context, period time.Duration) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithCancel(context.WithoutCancel(parent))
-
-	stop := context.AfterFunc(parent, func() {
-		sleep(ctx, period)
-		cancel()
-	})
-
-	return ctx, func() {
-		stop()
 		cancel()
 	}
 }

@@ -14,8 +14,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// slotOutcome tells what a failover has done to the slot. One that is beyond the switch point has been
-// advanced or created on the new primary, so it no longer shows whether it had survived.
+// A failover needs no handling of its own here: the next session resumes as after any other failure.
+// This file only tells the operator. It logs "failover detected" when a session finds a promoted
+// server, and "failover complete", with what became of the events, once the backlog has been
+// delivered.
+
+// slotOutcome tells what a failover has done to the slot. If the new timeline begins at 250, a usable
+// slot at 200 has survived. One at 300 has been advanced or created on the new primary, so it no
+// longer shows whether it had.
 func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) ledger.SlotOutcome {
 	switch {
 	case health != slot.Usable:
@@ -106,6 +112,8 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 	f.primary = ledger.Primary{Address: server.Address, SystemID: server.SystemID, Timeline: server.Timeline}
 	f.report.board.setPrimary(f.primary)
 
+	// The history lists the ancestors of the current timeline, so it has the previous one only after a
+	// promotion.
 	index := slices.IndexFunc(timelines.Switches, func(s decode.TimelineSwitch) bool {
 		return s.Timeline == previous.Timeline
 	})
@@ -113,7 +121,7 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 		return nil
 	}
 
-	health, err := f.setup.readSlotHealth(ctx)
+	health, err := f.slotWatcher.readSlotHealth(ctx)
 	if err != nil {
 		// The next attempt has to detect the failover again.
 		f.primary = previous

@@ -2,17 +2,18 @@ package forwarder
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
-	"os"
-	"strings"
 	"time"
 
 	"github.com/jackc/pglogrepl"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
+
+// The status command may run on any machine, and has no connection to the leader. So the leader keeps
+// its state in PostgreSQL. A goroutine of its own writes it, so that delivery never waits for a
+// report.
 
 // reportRetryInterval is how often a failed state report is retried.
 const reportRetryInterval = 2 * time.Second
@@ -23,8 +24,9 @@ type confirmation struct {
 	lsn     pglogrepl.LSN
 }
 
-// confirmations carries them to the state reporter, so that the end of a session does not wait for PostgreSQL.
-// If one is not recorded, the next session merely suspects an interruption.
+// confirmations carries them to the state reporter, so that the end of a session does not wait for
+// PostgreSQL. The record tells the next session that a forwarder has advanced the slot, rather than
+// an operator. If one is dropped, that session merely suspects an interruption.
 type confirmations chan confirmation
 
 func (c confirmations) report(o origin, confirmedLSN pglogrepl.LSN) {
@@ -91,7 +93,9 @@ func (r *stateReporter) report(ctx context.Context) {
 	if err := r.reportFailover(ctx, status.Failover); err != nil {
 		r.log.Debug("cannot record the failover", "error", err.Error())
 
-		// The new state would hide the failover from a later process.
+		// A later process detects a failover by comparing its server with the primary in the last
+		// report. A report that names the new primary must therefore wait until the failover is
+		// recorded.
 		return
 	}
 
@@ -133,15 +137,58 @@ func (r *stateReporter) reportLeader(ctx context.Context, status Status) error {
 	return nil
 }
 
-// ApplicationName returns the application_name by which the status finds the connections of this process.
-func ApplicationName(slot string) string {
-	host, _ := os.Hostname() // The name is only displayed.
+// Report returns the status in the form in which a leader stores it.
+func (s Status) Report(host, slot string) ledger.LeaderReport {
+	// Say that the server fails to decode a huge row. Each new session streams for a few seconds
+	// until it gets there again. The failure is reported throughout, or the status would look healthy
+	// meanwhile.
+	if s.isRetryingUndecodable() {
+		s.Change = s.previousChange()
+	}
 
-	return replication.ApplicationName(slot, fmt.Sprintf("%s[%d]", host, os.Getpid()))
+	// Stopping a forwarder does not fix what it has failed at.
+	if previous := s.previousChange(); previous.State == Failed && (s.State == Draining || s.State == Stopped) {
+		s.Fault = previous.Fault
+	}
+
+	report := ledger.LeaderReport{
+		Host:         host,
+		Slot:         slot,
+		State:        string(s.State),
+		Since:        s.Since,
+		Primary:      s.Primary,
+		Mode:         string(s.Mode),
+		ReceiptError: s.ReceiptError,
+		AuditError:   s.AuditError,
+		AuditHint:    s.AuditHint,
+		Progress:     s.Progress,
+	}
+
+	if s.Fault != nil {
+		report.Code = s.Fault.Code
+		report.Reason = s.Fault.Error()
+		report.Hint = s.Fault.Hint
+	}
+
+	return report
 }
 
-// processName returns the name of this process as "host[pid]", shortened as it is in the
-// application_name, so that logs and status agree.
-func processName(slot string) string {
-	return strings.TrimPrefix(ApplicationName(slot), replication.ApplicationName(slot, ""))
+// previousChange returns the change before the current state, or before the shutdown. It is zero if there is none.
+func (s Status) previousChange() Change {
+	for _, change := range s.Earlier {
+		if change.State != Draining {
+			return change
+		}
+	}
+
+	return Change{}
+}
+
+// isRetryingUndecodable reports whether the forwarder streams after a failure to decode the slot, and has confirmed
+// nothing since. Each attempt streams until the server fails again, which takes seconds for a huge row.
+func (s Status) isRetryingUndecodable() bool {
+	previous := s.previousChange()
+	wasUndecodable := previous.Fault != nil && previous.Fault.Code == fault.CodeSlotUndecodable
+
+	return s.State == Streaming && wasUndecodable && s.ConfirmedLSN <= previous.failedAtLSN
 }

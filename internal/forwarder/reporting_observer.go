@@ -4,7 +4,6 @@ import (
 	"context"
 	"log/slog"
 	"maps"
-	"strings"
 	"time"
 
 	"go.opentelemetry.io/otel/attribute"
@@ -108,15 +107,4 @@ func (o *publishObserver) deadLetterStored(e *entry) {
 		"reason_code", e.poison.Code,
 		"reason", e.poison.Reason,
 		"hint", hint)
-}
-
-// displayID returns the event ID for messages. That of a poison event can have any length.
-func (e *entry) displayID() string {
-	const maxBytes = 256
-
-	if len(e.id) <= maxBytes {
-		return e.id
-	}
-
-	return strings.ToValidUTF8(e.id[:maxBytes], "") + "..."
 }

@@ -8,8 +8,9 @@ import (
 // reasonRefill is the reason of the events that the stream has lost, whether in a rollback or by being recreated.
 const reasonRefill = "refill"
 
-// republishingLog logs each run of owed events that have the same reason. A run ends with the last owed event, or
-// with the session. It is used only by the publisher's goroutine.
+// republishingLog logs a replay of a million events in two lines: "publishing from the table" at the
+// first, and "published from the table", with their number, at the last. Such a run consists of owed
+// events with the same reason. It also ends with the session. Only the publisher's goroutine uses it.
 type republishingLog struct {
 	// reason is empty between runs.
 	reason    string
@@ -17,8 +18,8 @@ type republishingLog struct {
 	startedAt time.Time
 }
 
-// countFinished counts those of the entries that this session has published. An event whose acknowledgement was lost
-// is among those that are already stored.
+// countFinished counts the owed events among the entries that this session has sent. Fast-forwarding
+// calls it too, because that is where an event is finished whose acknowledgement was lost.
 func (r *republishingLog) countFinished(log *slog.Logger, entries []*entry) {
 	for _, e := range entries {
 		if e.owed && e.sent && !e.isOmitted() {
@@ -40,7 +41,8 @@ func (r *republishingLog) add(log *slog.Logger, e *entry) {
 		effect = "the events that the stream has lost return in their original order"
 	}
 
-	// The slot itself has sent an event at a position that an owed receipt only marks.
+	// This is an ordinary event from the slot. It counts as owed only because the mark of an owed
+	// receipt is at its position; see [eventsAfter].
 	if reason == "" {
 		return
 	}

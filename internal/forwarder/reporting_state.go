@@ -177,6 +177,7 @@ func (m *stateMachine) enterStreamingUnlessFailed(mode sink.Mode, alreadyStored 
 func (m *stateMachine) enterFailure(cause *fault.Error) {
 	m.beginOutage(time.Now())
 
+	// If the server has worked before, the hint must not suggest that its address is wrong.
 	if m.hasUsedServerOf(cause) {
 		cause = cause.AsOutage()
 	}
@@ -238,6 +239,7 @@ func (m *stateMachine) enter(next Change, logAttrs ...any) {
 		return
 	}
 
+	// At is renewed, and the history grows, only if the state or its cause is new.
 	isFirst := current.Since.IsZero()
 
 	switch {
@@ -255,6 +257,7 @@ func (m *stateMachine) enter(next Change, logAttrs ...any) {
 		m.board.status.Earlier = append([]Change{current}, older...)
 	}
 
+	// A new state and a reminder are announced and logged. The other cases return early.
 	switch {
 	case isFirst || next.State != current.State:
 		next.Since = next.At
@@ -299,7 +302,8 @@ func (m *stateMachine) setConfirmedLSN(lsn pglogrepl.LSN) {
 
 	m.board.status.ConfirmedLSN = lsn
 
-	// logChange withholds this line until an attempt on an undecodable slot makes progress.
+	// After a failure to decode the slot, logChange does not log Streaming until the slot has
+	// advanced; see [Status.isRetryingUndecodable]. That may be now.
 	if m.board.status.State == Streaming && m.log.logged.State != Streaming {
 		m.logChange(m.board.status.Change, nil)
 	}

@@ -1,13 +1,10 @@
 package forwarder
 
 import (
-	"maps"
-	"sync"
 	"time"
 
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -43,71 +40,18 @@ type Status struct {
 	// ReceiptError explains why receipts cannot be written. It is empty if they can.
 	ReceiptError string
 
-	// AuditError explains why the audit keeps failing. It is empty if it does not.
+	// AuditError explains why the audit keeps failing, and AuditHint what to do about it. Both are
+	// empty while it works.
 	AuditError string
 	AuditHint  string
 
 	// Progress is the last value passed to [Forwarder.SetProgress].
 	Progress ledger.Progress
 
-	// Primary is the PostgreSQL server that this process has last connected to, and Failover the last one
-	// that it has noticed. Either may be zero.
+	// Primary is the PostgreSQL server that this process has last connected to, and Failover the last
+	// failover that it has noticed. Either may be zero.
 	Primary  ledger.Primary
 	Failover ledger.Failover
-}
-
-// Report returns the status in the form in which a leader stores it.
-func (s Status) Report(host, slot string) ledger.LeaderReport {
-	// The verdict must not turn green for the few seconds that each attempt takes.
-	if s.isRetryingUndecodable() {
-		s.Change = s.previousChange()
-	}
-
-	// Stopping a forwarder does not fix what it has failed at.
-	if previous := s.previousChange(); previous.State == Failed && (s.State == Draining || s.State == Stopped) {
-		s.Fault = previous.Fault
-	}
-
-	report := ledger.LeaderReport{
-		Host:         host,
-		Slot:         slot,
-		State:        string(s.State),
-		Since:        s.Since,
-		Primary:      s.Primary,
-		Mode:         string(s.Mode),
-		ReceiptError: s.ReceiptError,
-		AuditError:   s.AuditError,
-		AuditHint:    s.AuditHint,
-		Progress:     s.Progress,
-	}
-
-	if s.Fault != nil {
-		report.Code = s.Fault.Code
-		report.Reason = s.Fault.Error()
-		report.Hint = s.Fault.Hint
-	}
-
-	return report
-}
-
-// previousChange returns the change before the current state, or before the shutdown. It is zero if there is none.
-func (s Status) previousChange() Change {
-	for _, change := range s.Earlier {
-		if change.State != Draining {
-			return change
-		}
-	}
-
-	return Change{}
-}
-
-// isRetryingUndecodable reports whether the forwarder streams after a failure to decode the slot, and has confirmed
-// nothing since. Each attempt streams until the server fails again, which takes seconds for a huge row.
-func (s Status) isRetryingUndecodable() bool {
-	previous := s.previousChange()
-	wasUndecodable := previous.Fault != nil && previous.Fault.Code == fault.CodeSlotUndecodable
-
-	return s.State == Streaming && wasUndecodable && s.ConfirmedLSN <= previous.failedAtLSN
 }
 
 // DelayBounds are the upper bounds of the buckets in [Counters.Delays], in seconds. They range from
@@ -129,11 +73,14 @@ type Counters struct {
 	// Duplicates counts the events that were deduplicated by their ID.
 	Duplicates int
 
-	// Restored counts the events that were republished after the stream lost their messages, and
-	// Lost those that had to be published from rows that were deleted.
+	// Restored counts the events that were republished after the stream lost their messages.
 	Restored int
-	Lost     int
 
+	// Lost counts the events that can no longer be published: the stream does not have their
+	// messages, and their rows have been deleted.
+	Lost int
+
+	// These count the connections that were made after the first.
 	PostgresReconnects int
 	NATSReconnects     int
 
@@ -153,68 +100,4 @@ type Event struct {
 	StoredAt     time.Time `json:"stored_at"`
 	Bytes        int       `json:"bytes"`
 	DelaySeconds float64   `json:"delay_seconds"`
-}
-
-// statusBoard holds the Status, and signals its changes. It has setters for the values that are
-// merely displayed. The other parts of [reporting] maintain the rest.
-type statusBoard struct {
-	// announce signals both channels: one for the state reporter, and one for [Forwarder.Changed].
-	unreported chan struct{}
-	changed    chan struct{}
-
-	// mu also guards the fields of the other parts, so that a snapshot never shows half a change.
-	mu     sync.Mutex
-	status Status
-}
-
-func newStatusBoard() *statusBoard {
-	return &statusBoard{
-		unreported: make(chan struct{}, 1),
-		changed:    make(chan struct{}, 1),
-		status: Status{
-			Change:   Change{State: Connecting},
-			Counters: Counters{DeadLetters: map[string]int{}},
-		},
-	}
-}
-
-func (b *statusBoard) snapshot() Status {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-
-	status := b.status
-	status.DeadLetters = maps.Clone(status.DeadLetters)
-
-	return status
-}
-
-// update modifies the status under the lock. Only the parts of [reporting] call it.
-func (b *statusBoard) update(modify func(*Status)) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-
-	modify(&b.status)
-}
-
-func (b *statusBoard) setOldest(commitTime time.Time) {
-	b.update(func(s *Status) { s.Oldest = commitTime })
-}
-
-func (b *statusBoard) setPrimary(primary ledger.Primary) {
-	b.update(func(s *Status) { s.Primary = primary })
-}
-
-func (b *statusBoard) setProgress(progress ledger.Progress) {
-	b.update(func(s *Status) { s.Progress = progress })
-	notify(b.unreported)
-}
-
-// announce makes it known that the forwarder has changed its state, or something in PostgreSQL.
-func (b *statusBoard) announce() {
-	notify(b.unreported)
-	notify(b.changed)
-}
-
-func (b *statusBoard) setWalsenderPID(pid uint32) {
-	b.update(func(s *Status) { s.WalsenderPID = pid })
 }

@@ -31,3 +31,18 @@ func notify(c chan<- struct{}) {
 	default:
 	}
 }
+
+// withGracePeriod returns a context that is canceled the given period after its parent.
+func withGracePeriod(parent context.Context, period time.Duration) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(context.WithoutCancel(parent))
+
+	stop := context.AfterFunc(parent, func() {
+		sleep(ctx, period)
+		cancel()
+	})
+
+	return ctx, func() {
+		stop()
+		cancel()
+	}
+}
