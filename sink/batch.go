@@ -160,7 +160,12 @@ func (p *Publisher) leaderChanged(ctx context.Context) bool {
 
 func (p *Publisher) send(b batch, batchID string) error {
 	reply := p.inbox + "." + batchID
-	fastPrefix := fmt.Sprintf("%s.%d.fail.", reply, min(maxFlow, max(minSample, len(b.messages)/8)))
+
+	// In a fast batch, flow is the number of messages between two progress reports, each of which
+	// restarts the timeout. The gap mode "fail" makes the server abandon the batch at a missing
+	// message.
+	flow := min(maxFlow, max(minSample, len(b.messages)/8))
+	fastPrefix := fmt.Sprintf("%s.%d.fail.", reply, flow)
 
 	header := headerBuffer{header: nats.Header{}}
 

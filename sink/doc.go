@@ -26,3 +26,11 @@
 // outbox-cdc's own forwarder, and is public for those who build a similar one and pin a version.
 // To forward an outbox from a Go program, use package relay.
 package sink
+
+// The files, in reading order:
+//
+//	encoding    encode.go, then template.go, envelope.go, headers.go and messageid.go
+//	publishing  publisher.go, publish.go, batch.go and outcome.go; mode.go and tuner.go choose the batch
+//	the stream  stream.go, subjects.go and serverid.go
+//	connecting  config.go, dial.go and client.go
+//	failures    poison.go and errors.go; fault*.go adds codes and hints

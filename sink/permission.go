@@ -5,6 +5,9 @@ import (
 	"regexp"
 )
 
+// If NATS denies a subject, the hint names the permission to add. For a reply subject such as
+// "_INBOX.<random>.1", that has to be "_INBOX.>", because the next one will differ.
+
 // violationPattern matches the server's report of a denied subject, which nats.go passes on only as text.
 var violationPattern = regexp.MustCompile(`(Publish|Subscription) to "([^"]+)"`)
 

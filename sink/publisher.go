@@ -3,7 +3,6 @@ package sink
 import (
 	"cmp"
 	"context"
-	"regexp"
 	"time"
 
 	"github.com/nats-io/nats.go"
@@ -11,9 +10,6 @@ import (
 
 // DefaultAckTimeout is the default of [PublisherConfig.AckTimeout].
 const DefaultAckTimeout = 5 * time.Second
-
-// impossibleStream is not a valid name, so every stream rejects a message that expects it.
-const impossibleStream = "."
 
 // PublisherConfig configures a [Publisher].
 type PublisherConfig struct {
@@ -146,7 +142,7 @@ func (p *Publisher) signalChange() {
 }
 
 // Changed returns a channel that receives a value after a disconnect or reconnect. Unless the
-// caller receives that value, the next Publish or Probe fails with errUnreachable.
+// caller receives that value, the next Publish or Probe fails as if NATS were unreachable.
 func (p *Publisher) Changed() <-chan struct{} {
 	return p.changed
 }
@@ -191,36 +187,4 @@ func (p *Publisher) reportNoBatches() {
 		p.reportedNoBatches = true
 		p.cfg.OnNoBatches(p.status)
 	}
-}
-
-// Probe publishes a message that the stream must reject, because it expects another stream. The
-// rejection proves that the user may publish, that a stream listens, and that its responses arrive.
-// Probe blocks for up to AckTimeout. The error is an *[Error].
-func (p *Publisher) Probe(ctx context.Context) error {
-	probe := batch{
-		mode:     ModeSingle,
-		messages: []*Message{{Subject: p.probeSubject()}},
-		stream:   impossibleStream,
-		lastSeq:  AnySequence,
-	}
-
-	startedAt := time.Now()
-	if _, err := p.exchange(ctx, probe); err != nil {
-		return err
-	}
-	p.tuner.observeRoundTrip(time.Since(startedAt))
-
-	return nil
-}
-
-var wildcardPattern = regexp.MustCompile(`[*>]`)
-
-// probeSubject returns a subject of the stream, preferably one that the template can produce.
-func (p *Publisher) probeSubject() string {
-	subject := placeholderPattern.ReplaceAllString(p.cfg.Subject, "probe")
-	if p.status.covers(subject) {
-		return subject
-	}
-
-	return wildcardPattern.ReplaceAllString(p.status.Subjects[0], "probe")
 }

@@ -15,6 +15,13 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 )
 
+// A stream on a single server can lose acknowledged messages in a power failure. To tell that from a
+// purge, the caller needs to know whether the server has restarted, and its ID shows that.
+//
+// NATS tells a client only the ID of the server that it is connected to. If the stream is on another
+// one, the client sends a traced message toward the stream. Each server on the way reports what it
+// did with the message, and gives its own ID.
+
 const (
 	opIdentify = "identify the stream's server"
 
@@ -233,6 +240,8 @@ type traceReport struct {
 	Events []traceEvent `json:"events"`
 }
 
+// traceEvent is one step within a server. Its Type is "js" if the message reached a stream, and "si"
+// if it was passed to another account through a service import.
 type traceEvent struct {
 	Type   string `json:"type"`
 	Kind   int    `json:"kind"`

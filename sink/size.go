@@ -2,6 +2,9 @@ package sink
 
 import "github.com/outbox-cdc/outbox-cdc/decode"
 
+// This file rejects an event that is too large to be encoded at all. The limits of the server and the
+// stream apply to the encoded message; see [Publisher.Validate].
+
 // maxAttributeBytes limits the total size of the values other than the payload. Each of them may be
 // escaped into the subject, several headers and the envelope.
 const maxAttributeBytes = 1 << 20

@@ -11,6 +11,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
+// This file turns a row into a subject. With the default template, the event "placed" of an "order"
+// gets the subject "outbox.order.placed". If its type were "on hold", it would get
+// "outbox.order.on%20hold".
+
 // defaultTemplate is the subject template of a configuration that specifies none.
 const defaultTemplate = "outbox.{aggregate_type}.{event_type}"
 
@@ -68,6 +72,7 @@ func ParseTemplate(text string, mapping decode.Mapping) (Template, error) {
 
 // CheckTemplateSyntax is the part of [ParseTemplate] that does not depend on a mapping.
 func CheckTemplateSyntax(text string) error {
+	// Values are escaped, so the subject is valid for every row if it is valid for a sample value.
 	sample := placeholderPattern.ReplaceAllString(text, "x")
 
 	if strings.ContainsAny(sample, "{}") {
@@ -95,46 +100,6 @@ func newPlaceholder(prefix, name string, mapping decode.Mapping) (placeholder, e
 
 	return placeholder{}, fmt.Errorf("{%s} is not a mapped column", name)
 }
-
-// SubjectsFor returns filters that match every subject that a template can produce. Values may
-// contain dots, so everything from the first placeholder on is open: "outbox.{event_type}" yields
-// "outbox.>".
-func SubjectsFor(template string) []string {
-	prefix, _, hasPlaceholder := strings.Cut(template, "{")
-	if !hasPlaceholder {
-		return []string{template}
-	}
-
-	completeTokens := prefix[:strings.LastIndexByte(prefix, '.')+1]
-
-	return []string{completeTokens + ">"}
-}
-
-// ParseSubjects parses a comma-separated list of subjects for a stream. They may contain wildcards,
-// but must not overlap or begin with a wildcard, which would capture the JetStream API.
-func ParseSubjects(text string) ([]string, error) {
-	var subjects []string
-
-	for subject := range strings.SplitSeq(text, ",") {
-		subject = strings.TrimSpace(subject)
-
-		if !streamSubjectPattern.MatchString(subject) || wire.ReservedSubject(subject) {
-			return nil, fmt.Errorf("%q is not a subject that begins with a literal token, such as order.>", subject)
-		}
-
-		for _, earlier := range subjects {
-			if wire.SubjectsOverlap(earlier, subject) {
-				return nil, fmt.Errorf("subjects %q and %q overlap", earlier, subject)
-			}
-		}
-
-		subjects = append(subjects, subject)
-	}
-
-	return subjects, nil
-}
-
-var streamSubjectPattern = regexp.MustCompile(`^[^\s.*>]+(\.([^\s.*>]+|\*))*(\.>)?$`)
 
 // Fields returns the fields that the template uses.
 func (t Template) Fields() []decode.Field {
@@ -180,7 +145,7 @@ func appendToken(b, value []byte) []byte {
 
 		switch c := value[i]; {
 		case c == '.':
-			// Only a dot that would create an empty token is escaped.
+			// Only a dot that would create an empty token is escaped, as in ".a", "a." and "a..b".
 			escape = i == 0 || i == len(value)-1 || value[i-1] == '.'
 
 		case c <= ' ', c == 0x7f, c == '*', c == '>':
