@@ -37,16 +37,20 @@ type Mapping struct {
 	// Time has no effect on an occurred_at column of type timestamptz.
 	Time TimeFormat
 
-	// TableColumns has the name and number of each column that the table had when the mapping was made. Unless
-	// it is empty, a field that has not been set requires its default column if that is among them, and
-	// otherwise has none. The event ID and the payload always have one.
+	// TableColumns has the name and number of each column that the table had when the mapping was
+	// made. It decides about the fields that have not been set. If it lists "topic", every row must
+	// have that column. If it does not, the field has no column, even if the table gains one of that
+	// name later. The event ID and the payload always have a column.
+	//
+	// If it is empty, each such field is read from its default column, in the rows that have it.
 	TableColumns map[string]int
 
 	// FormerColumns lists, by the name of a field or an extra column, what its column was called before, oldest
 	// first. A row without the column is read by the newest former name that it has.
 	FormerColumns map[string][]string
 
-	// overrides is nil for a field that has its default column.
+	// overrides has the columns that were passed to Set. It is nil for a field that has its default
+	// column.
 	overrides [NumFields]*string
 	extra     []ExtraColumn
 }

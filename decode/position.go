@@ -62,7 +62,8 @@ func (p Position) Compare(q Position) int {
 }
 
 // IsBetweenCommits reports whether the position is one that no transaction has, and that a slot
-// therefore never sends. WAL records are aligned, so no commit starts at an odd LSN.
+// therefore never sends. WAL records are aligned, so no commit starts at an odd LSN. That leaves the
+// odd LSNs for events that are published from the table, as by a replay.
 func (p Position) IsBetweenCommits() bool {
 	return p.CommitLSN%2 == 1
 }

@@ -73,6 +73,7 @@ func (t Timelines) At(lsn pglogrepl.LSN) uint32 {
 // Before returns the first position between the commits that start before lsn and all others. See
 // [Position.IsBetweenCommits].
 func (t Timelines) Before(lsn pglogrepl.LSN) Position {
+	// This is the highest odd LSN below an even lsn, such as 299 for 300. An odd lsn is kept.
 	between := (lsn - 1) | 1
 
 	return Position{Timeline: t.At(between), CommitLSN: between}

@@ -10,9 +10,10 @@ import (
 	"github.com/nats-io/nats.go"
 )
 
-// An ack names a stream, a consumer and a sequence. If the stream has been recreated since the delivery, the same
-// ack settles another event, which may then never be handled. So a late one first checks that the JetStream
-// consumer is still the same.
+// An ack names a stream, a consumer and a sequence. Say that a handler is working on message 5 while
+// the stream is deleted and recreated. Its ack would settle the new message 5, which may then never
+// be handled. So an ack that comes more than sourceTrustPeriod after the pull request first checks
+// that the source, the JetStream consumer, still has the same creation time.
 
 // sourceTrustPeriod is how long the JetStream consumer is assumed to stay the same. A busy process checks it
 // about that often.

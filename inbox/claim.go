@@ -9,9 +9,13 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// A transaction claims its events by inserting their inbox rows. With Config.Ordered it also takes a shared
-// advisory lock on their aggregates, which the retry of a dead letter takes exclusively. A retry is no message, so
-// neither the pin nor the queue would keep it away from the other events of its aggregate.
+// A transaction claims its events by inserting their inbox rows. An event whose row exists is a
+// duplicate.
+//
+// With Config.Ordered, there is one more thing to exclude. Say that an operator retries a dead letter
+// of order 7 while a newer event of order 7 is being handled. The retry is read from the table, by
+// any process, so neither the pin nor the queue keeps the two apart. A claim therefore takes a shared
+// advisory lock on its aggregates, and the retry takes that lock exclusively.
 
 // aggregateLocks is the number of advisory locks that the aggregates of a consumer share. It bounds the entries in
 // PostgreSQL's lock table, whatever Config.Batch is.
@@ -26,6 +30,7 @@ func (c *Consumer) aggregateLock(event *Event) (key int64, isNeeded bool) {
 	consumer := hashOf(c.cfg.Table.schema(), c.cfg.Name)
 	aggregate := hashOf(event.AggregateType, event.AggregateID) % aggregateLocks
 
+	// The high bits keep the locks of different consumers apart.
 	return int64(consumer)<<31 | int64(aggregate), true
 }
 
@@ -37,7 +42,11 @@ func hashOf(first, second string) uint32 {
 }
 
 const (
-	// claimSQL also returns the xmin of the new rows.
+	// claimSQL claims the events $2 for consumer $1, and tries the advisory locks $3. It returns:
+	//
+	//   - the IDs whose rows are new;
+	//   - the ID of the transaction, which is the xmin of those rows; see unclaimIfCommitted;
+	//   - whether it got every lock, which is true if there are none.
 	claimSQL = `
 WITH inserted AS (
     INSERT INTO {schema}.inbox (consumer, event_id)
@@ -49,7 +58,9 @@ SELECT ARRAY(TABLE inserted),
        pg_current_xact_id()::xid::text,
        (SELECT bool_and(pg_try_advisory_xact_lock_shared(key)) FROM unnest($3::bigint[]) AS key) IS NOT FALSE`
 
-	// claimOneSQL is cheaper for PostgreSQL. Its lock is NULL if the event needs none.
+	// claimOneSQL is claimSQL for one event, and cheaper for PostgreSQL. It returns no row for a
+	// duplicate, and otherwise whether it got the lock $3. That is NULL if the event needs none,
+	// which counts as success.
 	claimOneSQL = `
 INSERT INTO {schema}.inbox (consumer, event_id)
 VALUES ($1, $2)

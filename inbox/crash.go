@@ -9,20 +9,38 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// A crashed process cannot record anything, so a crash is counted before the handler runs, and withdrawn if the
-// process survives. That is done only for redelivered events: the first crash that an event causes is free.
+// An event can kill the process, as when its handler runs out of memory. JetStream then redelivers
+// it, and it would kill the next process too.
 //
-// An event that is left with a count was running when a process died, possibly along with the one that was to
-// blame. It is a suspect, and runs alone from then on.
+// A crashed process cannot record anything, so a crash is counted before the handler runs, and
+// withdrawn if the process survives. That is done only for redelivered events: the first crash that
+// an event causes is free.
+//
+// An event that is left with a count was running when a process died, possibly along with the one
+// that was to blame. It is a suspect, and runs alone from then on. For an event that crashes every
+// time:
+//
+//	delivery  count before  what happens
+//	1         0             it runs, and nothing is counted
+//	2         0             it runs alongside others, with a count of 1
+//	3 and 4   1 and 2       errCrashSuspect: it runs alone, with a count of 2 and then 3
+//	5         3             errCrash: it becomes a dead letter without running
 
 // maxCrashes is the number of counted crashes after which an event becomes a dead letter.
 const maxCrashes = 3
 
 var (
-	errCrash        = errors.New("the process crashed while the event was being handled")
+	// errCrash means "give up": the event has reached maxCrashes. It becomes the reason of the dead
+	// letter.
+	errCrash = errors.New("the process crashed while the event was being handled")
+
+	// errCrashSuspect means "run it alone". It only sends the worker to attemptInQuarantine, and is
+	// never logged or stored.
 	errCrashSuspect = errors.New("a process has died while the event was being handled")
 )
 
+// countFirstCrashSQL sets the count of the events $2 to 1, and returns their IDs. It leaves out the
+// suspects, which have a count already.
 const countFirstCrashSQL = `
 INSERT INTO {schema}.inbox_attempt AS a (consumer, event_id, crashes)
 SELECT $1, unnest($2::text[]), 1
@@ -64,7 +82,9 @@ func (c *Consumer) watchForCrash(ctx context.Context, jobs []*job, handle func()
 		err = handle()
 	}
 
-	// This call must not be deferred, because runtime.Goexit counts as a crash.
+	// This call must not be deferred. A handler may end its goroutine with runtime.Goexit, as
+	// t.FailNow does in a test. That stops the consumer and has to count as a crash, but it would run
+	// a deferred call.
 	c.withdrawCrashes(ctx, counted)
 
 	return err
@@ -98,12 +118,13 @@ func (c *Consumer) attemptInQuarantine(ctx context.Context, j *job) error {
 
 	err := c.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, []*job{j}) })
 
-	// This call must not be deferred either.
+	// As in watchForCrash, this call must not be deferred.
 	c.withdrawCrashes(ctx, []string{j.event.ID})
 
 	return err
 }
 
+// countCrashSQL affects no row once the count has reached $3.
 const countCrashSQL = `
 INSERT INTO {schema}.inbox_attempt AS a (consumer, event_id, crashes)
 VALUES ($1, $2, 1)
@@ -128,7 +149,8 @@ func (c *Consumer) countCrash(ctx context.Context, j *job) error {
 	return nil
 }
 
-// withdrawCrashesSQL keeps a row only if it counts failures of the handler.
+// withdrawCrashesSQL resets the count of the events $2. It deletes their rows, except for those that
+// also count failures of the handler.
 const withdrawCrashesSQL = `
 WITH deleted AS (
     DELETE FROM {schema}.inbox_attempt

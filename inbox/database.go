@@ -13,6 +13,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// This file runs the consumer's transactions, and decides whose fault a failure is. A restart of
+// PostgreSQL or a deadlock is retried here, so that it does not use up the attempts of an event.
+
 const (
 	// statementTimeout bounds this package's own statements, because a connection may be half-open
 	// or a frozen process may hold a row lock.

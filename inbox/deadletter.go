@@ -12,6 +12,10 @@ import (
 	"github.com/nats-io/nats.go"
 )
 
+// An event that is given up is stored in inbox_dead_letter, and its message is acknowledged. An
+// operator has it handled again by setting retry_requested_at. Every process polls for such requests,
+// and rebuilds the event from the row.
+
 const deadLetterPollInterval = time.Second
 
 // deadLetter is the part of an inbox_dead_letter row from which its event can be rebuilt.
@@ -135,8 +139,12 @@ func (c *Consumer) serveRetryRequests(ctx, handlerCtx context.Context) {
 	}
 }
 
-// claimDeadLetterSQL passes over a dead letter while an earlier one of its aggregate waits for its retry or is
-// being retried, in whichever process. $2 is whether that applies, and $3 how long a retry can take.
+// claimDeadLetterSQL takes the oldest retry request of consumer $1 that no other process is taking.
+//
+// The NOT (...) condition keeps the retries of an aggregate in order, if $2 (Config.Ordered) is true.
+// Say that the dead letters 5 and 8 are both of order 7. Then 8 is passed over while 5 is requested
+// too, or is being retried in whichever process. A retry that began more than $3 ago no longer
+// counts.
 const claimDeadLetterSQL = `
 UPDATE {schema}.inbox_dead_letter
 SET retry_requested_at = NULL,
@@ -162,7 +170,8 @@ func (c *Consumer) claimDeadLetter(ctx context.Context) (*deadLetter, error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	// After that, the process has died. A retry waits for its aggregate for as long as its handler may run.
+	// A retry may wait HandlerTimeout for the lock on its aggregate, run for as long again, and
+	// overrun that by ShutdownTimeout. If it has not ended by then, its process has died.
 	maxDuration := 2*c.cfg.HandlerTimeout + c.cfg.ShutdownTimeout
 
 	rows, err := c.pool.Query(ctx, c.sql(claimDeadLetterSQL), unprepared, c.cfg.Name, c.cfg.Ordered, maxDuration)

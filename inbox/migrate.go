@@ -27,8 +27,9 @@ func (t Table) Migrate(ctx context.Context, db DB) error {
 	return nil
 }
 
-// A stricter isolation level would hide what the previous holder of the lock has committed. The lock
-// timeout keeps a migration that waits for a table from blocking its other users.
+// lockMigrationsSQL makes concurrent migrations wait for each other. A stricter isolation level would
+// hide what the previous holder of the lock has committed. The lock timeout keeps a migration that
+// waits for a table from blocking its other users.
 const lockMigrationsSQL = `
 SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
 SELECT pg_advisory_xact_lock(%d);

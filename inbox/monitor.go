@@ -12,8 +12,8 @@ import (
 
 const monitorInterval = 30 * time.Second
 
-// monitor reports the conditions under which JetStream delivers nothing, or not everything, and
-// returns no error either.
+// monitor reports the problems for which JetStream returns no error: the consumer is paused, it has
+// reached max_ack_pending, or the stream's retention has removed messages before they were delivered.
 type monitor struct {
 	*Consumer
 	previous *jetstream.ConsumerInfo
@@ -59,12 +59,15 @@ func (m *monitor) inspect(ctx context.Context) error {
 func (m *monitor) warnIfRemoved(ctx context.Context, stream jetstream.Stream, info *jetstream.ConsumerInfo) error {
 	first := stream.CachedInfo().State.FirstSeq
 
-	// The other policies routinely remove what does not match this consumer's filter.
+	// The consumer is behind if it has been delivered up to 100, say, and the stream begins at 150.
+	// That means something only with the limits policy: the others routinely remove what does not
+	// match this consumer's filter.
 	keepsAll := stream.CachedInfo().Config.Retention == jetstream.LimitsPolicy
 	behind := keepsAll && first > info.Delivered.Stream+1
 
-	// A pull or a purge moves the consumer past the gap. What remains is a backlog that has shrunk
-	// by more than was delivered.
+	// A pull or a purge moves the consumer past the removed messages, so that it no longer looks
+	// behind. But the sum of delivered and pending messages, which otherwise only grows, has then
+	// shrunk.
 	previous := m.previous
 	shrunk := previous != nil && info.Delivered.Consumer+info.NumPending < previous.Delivered.Consumer+previous.NumPending
 	hasMissed := false

@@ -12,6 +12,13 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 )
 
+// With Config.Ordered, JetStream pins one process, and delivers messages only to it. The pin moves to
+// another process if the first stops pulling.
+//
+// Say that the first process dies while it holds message 10 of an aggregate. Its successor receives
+// 11 at once, but 10 only when its ack wait has passed. So the successor pauses its workers until it
+// holds every message that JetStream counts as unacknowledged. That is a takeover.
+
 const (
 	// pinIDHeader changes its value whenever JetStream pins a client.
 	pinIDHeader = "Nats-Pin-Id"
@@ -216,11 +223,13 @@ func (p *orderedPuller) unpin(ctx context.Context) error {
 	return nil
 }
 
-// countMissing returns how many of the messages that await an ack are not in the queue, or a lower bound of that.
+// countMissing returns how many of the messages that await an ack are not in the queue, or a lower
+// bound of that.
 //
-// JetStream reports only how many there are, so a queued message that is no longer pending would
-// mask a missing one. The previous process may just have acknowledged any message that it has seen, if
-// the event has an inbox row; these are therefore acknowledged here instead of being counted.
+// JetStream reports only their number. Say that it counts two, 10 and 12, and that the queue holds 11
+// and 12, because the previous process acknowledged 11 just after its redelivery. The numbers agree
+// although 10 is missing. That can happen to any message that the previous process has seen and whose
+// event has an inbox row. Such messages are therefore acknowledged here instead of being counted.
 func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
 	info, err := p.sourceInfo(ctx)
 	if err != nil {
@@ -241,8 +250,10 @@ func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
 	missing := info.NumAckPending
 
 	for _, j := range held {
-		// No other process can acknowledge a message that only this one has seen, even if it is a duplicate. If that
-		// did not count, each request for a redelivery would return the next duplicate of a replay, and never be the last.
+		// A message that only this process has seen is counted even if its event has an inbox row,
+		// because no other can acknowledge it. During a replay, every new message is such a
+		// duplicate. If they were left out, each request for a redelivery would return the next one,
+		// and the takeover would not end.
 		mayBeAcknowledged := handled[j.event.ID] && j.firstPinID != p.pinID
 
 		switch {

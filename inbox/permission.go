@@ -21,6 +21,8 @@ type permissionWatch struct {
 }
 
 func newPermissionWatch(conn *nats.Conn, stream, durable string) *permissionWatch {
+	// For the stream OUTBOX and the consumer billing, this matches a subject that ends in ".OUTBOX",
+	// one that contains ".OUTBOX.billing", and a subscription to a reply subject.
 	const pattern = `\.%s("|\.%s[."])|Subscription to "%s`
 
 	inboxPrefix := nats.InboxPrefix

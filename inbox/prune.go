@@ -12,8 +12,13 @@ const (
 )
 
 // pruneSQL deletes up to $3 inbox rows of consumer $1 that are older than $2, and returns their
-// number. It also deletes the failure counts of that age. PostgreSQL runs both DELETE statements
-// although the final SELECT does not refer to them.
+// number:
+//
+//   - expired selects and locks them, except for those of unresolved dead letters;
+//   - deleted_attempts deletes the failure counts of that age;
+//   - deleted_rows deletes the expired rows.
+//
+// PostgreSQL runs both DELETE statements although the final SELECT does not refer to them.
 const pruneSQL = `
 WITH expired AS MATERIALIZED (
     SELECT event_id

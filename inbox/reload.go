@@ -8,6 +8,10 @@ import (
 	"github.com/nats-io/nats.go"
 )
 
+// With Config.Ordered, a process has to keep pulling even if its buffer is full, or it would lose the
+// pin. The queue then evicts the content of a new message, and keeps only its place in line. A worker
+// reads the content from the stream again when it is that message's turn.
+
 // reload reads the bodies that the queue has evicted back from the stream. It returns false if the
 // jobs cannot be handled now.
 func (c *Consumer) reload(ctx context.Context, jobs []*job) bool {

@@ -12,6 +12,10 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 )
 
+// The source is the durable JetStream consumer from which a Consumer pulls. This file creates it if
+// it is missing, and otherwise checks that its settings, which an operator may have chosen, keep the
+// guarantees.
+
 const (
 	ackWait       = 30 * time.Second
 	maxAckPending = 10_000

@@ -5,6 +5,9 @@ import (
 	"time"
 )
 
+// A consumer can hold events and get nowhere without any error, as when a frozen process has locked
+// their inbox rows. This file detects that, and names the reason in the log and in a metric.
+
 const (
 	stallCheckInterval = time.Second
 

@@ -16,7 +16,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// This file only parses text. Defaults and the remaining checks are shared with the command line.
+// This file converts a Config to the options of package app, which the command line uses too. It only
+// parses text: the defaults and the remaining checks are in the shared code.
 
 // withApp runs an operation, and turns its error into an [*Error].
 func (c Config) withApp(operation func(*app.App) error) error {

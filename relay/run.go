@@ -53,6 +53,8 @@ type exposure struct {
 	registerer prometheus.Registerer
 }
 
+// begin attaches the handler, and registers the metrics if Config.Slot is set. Otherwise the name of
+// the slot is known only once the definition has been loaded, when Run calls register.
 func (e *exposure) begin(monitor *status.Monitor) (withdraw func(), err error) {
 	detach, err := e.cfg.Handler.attach(monitor)
 	if err != nil {
