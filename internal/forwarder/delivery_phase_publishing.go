@@ -22,7 +22,7 @@ import (
 //	F      a poison event without a dead letter    no: the batch ends before it
 //
 // The batch is A and D. Once the stream has acknowledged both, A to E are finished: they leave the
-// window, and the slot may pass them. If it acknowledges only A, then A to C are finished, and D is
+// window, and the slot can pass them. If it acknowledges only A, then A to C are finished, and D is
 // the new head.
 
 // publishBatch publishes a batch from the head of the window. Even if it fails, it finishes the
