@@ -72,6 +72,29 @@ func TestShutdownPreservesARetryRequest(t *testing.T) {
 	f.eventually("retried", "SELECT resolution FROM inbox_dead_letter")
 }
 
+func TestGoexitInARetryStopsTheConsumer(t *testing.T) {
+	t.Parallel()
+
+	f := newFixture(t)
+	f.publishRange(1, 1)
+	failing := f.run(failOn(1), Config{MaxAttempts: 1})
+	f.expectAcked()
+	failing.stop()
+
+	exit := func(context.Context, pgx.Tx, Event) error {
+		runtime.Goexit()
+
+		return nil
+	}
+
+	exiting := f.run(exit, Config{})
+	f.exec(requestRetrySQL)
+
+	if err := exiting.wait(); !errors.Is(err, errGoexit) {
+		t.Errorf("Run returned %v, want %v", err, errGoexit)
+	}
+}
+
 func TestRepeatedlyCrashingEventBecomesADeadLetter(t *testing.T) {
 	t.Parallel()
 
