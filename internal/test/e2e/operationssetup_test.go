@@ -229,6 +229,12 @@ var limits = [][]string{
 	// "A renamed table is followed only until it is replaced."
 	{"rename the table", "rebuild the table"},
 	{"rename the table", "recreate the table"},
+
+	// "Two kinds of damage need the steps of both." These can take more than five.
+	{"delete the stream", "rebuild the table"},
+	{"delete the stream", "recreate the table"},
+	{"rebuild the table", "delete the stream"},
+	{"recreate the table", "delete the stream"},
 }
 
 func (r round) isLimit() bool {
