@@ -1,6 +1,18 @@
-// Package check implements the check command, which finds what would stop, delay or lose events.
+// Package check implements the check command, which finds what would stop, delay or lose events. It
+// changes neither server, and does not acquire the slot.
 //
-// [All] applies the rules of package rules, and adds the receipts, the standby servers, and advice
-// about future risks. It also rehearses the statements of start and recover in a transaction that it rolls
-// back. It changes neither server, and does not acquire the slot.
+// A rule that another operation needs too, such as whether the publication has the table, is in
+// package rules. This package applies those, and has the ones that only the check command reports:
+// advice about future risks, and whatever takes an experiment or a look at past deliveries.
+//
+// # Reading order
+//
+//	all.go         [All], which lists the stages
+//	inspect.go     the connections, and what the stages go by
+//	postgres.go    the stage for PostgreSQL; then table.go, privileges.go and server.go
+//	failover.go    whether the slot would survive the promotion of a standby server
+//	rehearse.go    the statements of start and recover, in a transaction that is rolled back
+//	stream.go      the two stages for NATS
+//	slot.go        the stage for the slot
+//	delivery.go    the stage for past deliveries; then deployment.go, partition.go and leader.go
 package check

@@ -14,6 +14,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
+// The promotion of a standby server keeps the slot only if that server has a copy of it. PostgreSQL
+// 17 can synchronize one; before that, a program such as Patroni has to. This file connects to each
+// host of --database-url, and reports what a failover to it would do.
+
 const (
 	fixKeepRecovery = "avoid --recover=false, so that the forwarder replaces the slot after a failover"
 	fixListHosts    = "list every host in --database-url, as in postgres://app@db1,db2/app"
@@ -96,7 +100,7 @@ func (c *fullCheck) readHost(ctx context.Context, address string) (standby, erro
 	return host, err
 }
 
-// checkTopology performs no I/O.
+// checkTopology turns what checkFailover has read into findings. It performs no I/O.
 func (fs *report) checkTopology(t topology) {
 	for _, host := range t.standbys {
 		fs.checkStandby(t, host)
@@ -193,7 +197,8 @@ func (host standby) synchronizationFix(t topology) string {
 		", whose primary_conninfo also needs a dbname"
 }
 
-// predatesPromotion reports whether a slot has confirmed nothing of the current timeline.
+// predatesPromotion reports whether a slot has confirmed nothing of the current timeline. The
+// confirmed LSN is an end, so the last byte that it covers is the one before.
 func (t topology) predatesPromotion(info *slot.Info) bool {
 	lsn := info.ConfirmedLSN()
 

@@ -9,39 +9,18 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// This file finds what only an attempt to deliver reveals.
+// Some failures show only in an attempt to deliver, such as a message that the stream rejects. The
+// leader records its last failure in the ledger, and this file repeats it.
 
 const (
-	// decodingTimeout is generous, because the server needs many seconds to fail at a huge row.
-	decodingTimeout = time.Minute
-
 	// retryPatience is the time within which a running forwarder retries, and reports the result.
 	retryPatience      = 10 * time.Second
 	reportPollInterval = 250 * time.Millisecond
 )
-
-// checkDecoding reports a slot that the server cannot decode, which the catalog does not show.
-func (fs *report) checkDecoding(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) {
-	if inst.Publication == nil || inst.Slot.Health() != slot.Usable {
-		return
-	}
-
-	ctx, cancel := context.WithTimeout(ctx, decodingTimeout)
-	defer cancel()
-
-	switch err := slot.TryDecoding(ctx, conn, inst.Outbox); {
-	case slot.IsUnreadable(err):
-		fs.AddError(err)
-	case fault.IsTransient(err):
-		fs.Warn(fault.CodeSlotUnchecked, inst.Outbox.Command("status")+" # shows whether a leader can decode it",
-			"whether the server can decode slot %s is unknown: %v", inst.Outbox.Slot, err)
-	}
-}
 
 // checkLastFailure repeats the leader's last failure if that needs an operator. It is for an outbox in which the
 // other checks have found no failure.
@@ -104,7 +83,9 @@ func (fs *report) repeatFinalFailure(last ledger.LeaderReport, outbox definition
 	fs.Fail(cmp.Or(last.Code, fault.CodePostgres), fix, "the last leader, on %s, has failed: %s", last.Host, last.Reason)
 }
 
-// cannotRuleOut reports whether a failure may persist although no other check has found it.
+// cannotRuleOut reports whether a failure may persist although no other check has found it. A missing
+// stream would have been found again, so a report of that is outdated. Only a forwarder tries to
+// publish the waiting events, so a report of a poison event stands.
 func (fs *report) cannotRuleOut(code fault.Code) bool {
 	switch code {
 	case "", fault.CodePoison, fault.CodePostgres, fault.CodeColumnMissing, fault.CodeReceiptConflict,

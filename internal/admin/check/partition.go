@@ -12,8 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// defaultPartitionSQL selects the name and the constraint of the default partition of a table that is partitioned by
-// range. That of a list is an ordinary partition.
+// defaultPartitionSQL selects the name and the constraint of the default partition of a table that is
+// partitioned by range. With partitioning by list, the default partition is an ordinary place for
+// rows.
 const defaultPartitionSQL = `
 	SELECT partdefid::regclass::text, coalesce(pg_get_partition_constraintdef(partdefid), 'true')
 	FROM pg_partitioned_table

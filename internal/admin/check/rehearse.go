@@ -29,7 +29,8 @@ var rehearsals = []rehearsal{
 	{command: "recover", run: reconcile.Rehearse},
 }
 
-// rehearse finds what the catalog does not show, such as a trigger or a constraint.
+// rehearse finds what the rules on the catalog overlook, such as a trigger or a constraint that
+// rejects a statement of ours.
 func (c *fullCheck) rehearse(ctx context.Context) {
 	for _, r := range rehearsals {
 		if err := c.runAndRollBack(ctx, r); err != nil {

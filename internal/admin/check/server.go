@@ -2,7 +2,6 @@ package check
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -55,29 +54,5 @@ func (fs *report) checkClock(code fault.Code, server string, skew time.Duration)
 	if skew.Abs() > maxClockSkew {
 		fs.Warn(code, "timedatectl set-ntp true",
 			"the clock of %s differs from the local clock by %s", server, skew.Round(time.Second))
-	}
-}
-
-// checkSlotHeadroom warns once the slot has used half of max_slot_wal_keep_size. By the time it is
-// unreserved, the next checkpoint may already invalidate it.
-func (fs *report) checkSlotHeadroom(inst *catalog.Installation) {
-	info := inst.Slot
-
-	isLimited := info != nil && info.SafeWALSize != nil && info.RetainedBytes != nil
-	if !isLimited || info.Unreserved() {
-		return
-	}
-
-	const megabyte = 1 << 20
-
-	retainedMB := *info.RetainedBytes / megabyte
-	remainingMB := *info.SafeWALSize / megabyte
-
-	if remainingMB < retainedMB {
-		fix := inst.Server.SettingHint("max_slot_wal_keep_size", fmt.Sprintf("'%dMB'", 4*retainedMB))
-
-		fs.Warn(fault.CodeSlotHeadroom, fix,
-			"slot %s retains %d MB of WAL, and may be lost after another %d MB unless it advances",
-			info.Name, retainedMB, remainingMB)
 	}
 }

@@ -17,8 +17,53 @@ const minDuplicateWindow = 30 * time.Second
 // maxAgeFlag is the limit that the fixes recommend.
 const maxAgeFlag = "--max-age 30d"
 
+// checkStream is the stage for whether NATS is reachable, and has a stream that fits the outbox.
+func (c *fullCheck) checkStream(ctx context.Context) {
+	c.findings.Append(c.natsFailure...)
+
+	if c.stream.Name == "" {
+		return
+	}
+
+	findings, err := rules.Stream(ctx, c.nats, c.stream, stream.Spec{Name: c.Outbox.Stream}, c.Outbox)
+	c.findings.Append(findings...)
+	c.addError(err, fixJetStream)
+}
+
+// checkPublishing is the stage for what can go wrong when a forwarder uses a stream that exists.
+func (c *fullCheck) checkPublishing(ctx context.Context) {
+	if !c.stream.Exists {
+		return
+	}
+
+	c.checkPublisher(ctx)
+	c.findings.checkStreamRisks(ctx, c.nats, c.stream)
+	c.findings.checkClock(fault.CodeStreamClock, "NATS", c.natsSkew)
+}
+
+// checkPublisher opens a forwarder's publisher, which verifies its permissions without storing a
+// message.
+func (c *fullCheck) checkPublisher(ctx context.Context) {
+	if c.findings.About(fault.ComponentStream).Fault() != nil {
+		return
+	}
+
+	publisher, err := sink.NewPublisher(ctx, sink.PublisherConfig{
+		Client:  c.NATS,
+		Stream:  c.Outbox.Stream,
+		Subject: c.Outbox.Subject,
+	})
+	if err != nil {
+		c.addError(err, fixJetStream)
+		return
+	}
+
+	publisher.Close()
+}
+
 // checkStreamRisks warns about settings that make a stream reject events, or lose them unread.
 func (fs *report) checkStreamRisks(ctx context.Context, nats *stream.Client, info sink.StreamStatus) {
+	// The fixes lift the size limit with this flag.
 	maxBytesFlag := "--max-bytes=-1"
 
 	if info.MaxBytes > 0 {

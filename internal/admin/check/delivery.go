@@ -11,6 +11,35 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
+// checkDelivery is the last stage, for an outbox that can work. It looks at how delivery has gone so
+// far, and at how the outbox is operated.
+func (c *fullCheck) checkDelivery(ctx context.Context) {
+	if !c.canCompareServers() {
+		return
+	}
+
+	c.addError(c.checkPastDeliveries(ctx), fixPostgres)
+
+	_, warnings := rules.NewestRow(ctx, c.conn, c.inst, c.stream.Subjects)
+	c.findings.Append(warnings...)
+
+	c.addError(c.findings.checkDeployment(ctx, c.conn, c.inst), fixPostgres)
+	c.addError(c.findings.checkDefaultPartition(ctx, c.conn, c.Outbox), fixPostgres)
+	c.addError(c.findings.checkLastFailure(ctx, c.conn, c.Outbox, c.AcceptNewCluster), fixPostgres)
+}
+
+// checkPastDeliveries verifies that earlier events were delivered.
+func (c *fullCheck) checkPastDeliveries(ctx context.Context) error {
+	reader := c.nats.Reader(c.Outbox.Stream)
+
+	continuity, err := ledger.CheckContinuity(ctx, ledger.New(c.conn, c.Outbox).Log, reader)
+	if err != nil {
+		return err
+	}
+
+	return c.findings.checkReceipts(ctx, c.conn, c.Outbox, continuity)
+}
+
 // checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
 func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, continuity ledger.Continuity) error {
 	receipts := ledger.New(conn, outbox)

@@ -1,0 +1,73 @@
+package check
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+// checkPostgres is the stage for everything in PostgreSQL but the state of the slot.
+func (c *fullCheck) checkPostgres(ctx context.Context) {
+	if c.inst == nil {
+		return
+	}
+
+	c.findings.Append(rules.WithoutSlot(c.inst)...)
+	c.findings.Append(rules.Surprises(ctx, c.conn, c.inst)...)
+	c.findings.Append(rules.OccurredAt(c.inst)...)
+	c.findings.checkExistingRows(ctx, c.conn, c.inst)
+
+	c.addError(c.checkPostgresRisks(ctx), fixPostgres)
+	c.checkReplicationConnection(ctx)
+	c.addError(c.checkFailover(ctx), fixPostgres)
+
+	// A rehearsal would only repeat a failure. The slot's findings come later, and most of them do
+	// not disturb a rehearsal. But recover refuses a foreign slot, such as that of another database.
+	if !c.hasFailure() && c.inst.Slot.Health() != slot.Foreign {
+		c.rehearse(ctx)
+	}
+}
+
+// checkPostgresRisks reports the privileges and settings that a forwarder does not check when it starts.
+func (c *fullCheck) checkPostgresRisks(ctx context.Context) error {
+	if err := c.findings.listWriters(ctx, c.conn, c.Outbox.Table); err != nil {
+		return err
+	}
+	if err := c.findings.checkExposure(ctx, c.conn, c.Outbox); err != nil {
+		return err
+	}
+
+	c.findings.checkRecoveryPrivileges(c.inst)
+
+	if err := c.findings.checkReplicationLimits(ctx, c.conn, c.inst); err != nil {
+		return err
+	}
+
+	c.findings.checkClock(fault.CodeServerClock, "PostgreSQL", c.postgresSkew)
+	others, err := definition.Others(ctx, c.conn, c.Outbox)
+	if err != nil {
+		return err
+	}
+
+	c.findings.checkRowFilters(c.inst, others)
+	c.findings.checkSequenceID(c.inst)
+
+	return c.findings.checkReplicaIdentity(ctx, c.conn, c.Outbox.Table)
+}
+
+// checkReplicationConnection opens the connection from which a forwarder streams.
+func (c *fullCheck) checkReplicationConnection(ctx context.Context) {
+	if c.findings.Has(fault.CodeServerRole) || c.findings.Has(fault.CodeServerWALLevel) {
+		return // The attempt would fail with a less precise fix.
+	}
+
+	var err error
+	if c.replication, err = replication.Connect(ctx, replication.Config(c.Postgres), applicationName); err != nil {
+		c.addError(fmt.Errorf("open replication connection: %w", err), fixPostgres)
+	}
+}

@@ -1,0 +1,77 @@
+package check
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+)
+
+// checkSlot is the stage for whether the slot can deliver.
+func (c *fullCheck) checkSlot(ctx context.Context) {
+	if c.inst == nil {
+		return
+	}
+
+	// A database that was restored from a backup usually has no slot. The operator has to learn that
+	// it is older than the stream before being told to replace the slot.
+	if c.canCompareServers() {
+		identity := reconcile.IdentityOptions{RefuseNewCluster: !c.AcceptNewCluster}
+		c.addError(reconcile.CheckIdentity(ctx, c.conn, c.nats.Reader(c.Outbox.Stream), c.Outbox, identity), fixJetStream)
+	}
+
+	c.findings.Append(rules.Slot(c.inst)...)
+	c.findings.checkDecoding(ctx, c.conn, c.inst)
+	c.findings.checkSlotHeadroom(c.inst)
+}
+
+// decodingTimeout is generous, because the server needs many seconds to fail at a huge row.
+const decodingTimeout = time.Minute
+
+// checkDecoding reports a slot that the server cannot decode, which the catalog does not show.
+func (fs *report) checkDecoding(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) {
+	if inst.Publication == nil || inst.Slot.Health() != slot.Usable {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, decodingTimeout)
+	defer cancel()
+
+	switch err := slot.TryDecoding(ctx, conn, inst.Outbox); {
+	case slot.IsUnreadable(err):
+		fs.AddError(err)
+	case fault.IsTransient(err):
+		fs.Warn(fault.CodeSlotUnchecked, inst.Outbox.Command("status")+" # shows whether a leader can decode it",
+			"whether the server can decode slot %s is unknown: %v", inst.Outbox.Slot, err)
+	}
+}
+
+// checkSlotHeadroom warns once the slot has used half of max_slot_wal_keep_size. By the time it is
+// unreserved, the next checkpoint may already invalidate it.
+func (fs *report) checkSlotHeadroom(inst *catalog.Installation) {
+	info := inst.Slot
+
+	isLimited := info != nil && info.SafeWALSize != nil && info.RetainedBytes != nil
+	if !isLimited || info.Unreserved() {
+		return
+	}
+
+	const megabyte = 1 << 20
+
+	retainedMB := *info.RetainedBytes / megabyte
+	remainingMB := *info.SafeWALSize / megabyte
+
+	if remainingMB < retainedMB {
+		fix := inst.Server.SettingHint("max_slot_wal_keep_size", fmt.Sprintf("'%dMB'", 4*retainedMB))
+
+		fs.Warn(fault.CodeSlotHeadroom, fix,
+			"slot %s retains %d MB of WAL, and may be lost after another %d MB unless it advances",
+			info.Name, retainedMB, remainingMB)
+	}
+}
