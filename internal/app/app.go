@@ -1,7 +1,6 @@
 package app
 
 import (
-	"context"
 	"log/slog"
 	"slices"
 	"sync/atomic"
@@ -9,7 +8,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -31,7 +29,8 @@ type App struct {
 	// matters, so that a running process follows an update and ignores a second outbox.
 	selected atomic.Pointer[definition.Outbox]
 
-	// defined is nil until an outbox has been selected. It has all that the state schema had at that time.
+	// defined is nil until an outbox has been selected. It lists the outboxes that the state schema
+	// had at that time.
 	defined atomic.Pointer[[]definition.Outbox]
 }
 
@@ -64,7 +63,8 @@ func (a *App) Outbox() definition.Outbox {
 	return a.cfg.Request.Propose()
 }
 
-// Uncovered returns the outboxes that the operations so far have left out because the request names none.
+// Uncovered returns the other outboxes of the state schema if the request names none. A command
+// without --slot works on the default outbox only, which the user may not expect.
 func (a *App) Uncovered() []definition.Outbox {
 	defined := a.defined.Load()
 	if defined == nil || a.cfg.Request.Slot != "" {
@@ -84,98 +84,4 @@ func (a *App) Describe(err error) (message, hint string) {
 // applicationName identifies our connections to both servers.
 func (a *App) applicationName() string {
 	return "outbox-cdc " + a.Outbox().Slot
-}
-
-// loader determines the definition that an operation works with.
-type loader func(context.Context, *pg.Conn) (definition.Outbox, error)
-
-// loadStored requires an outbox that is set up, and that is not being removed.
-func (a *App) loadStored(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	if selected := a.selected.Load(); selected != nil {
-		return definition.Reload(ctx, conn, *selected)
-	}
-
-	outbox, err := a.selectOutbox(ctx, conn, a.cfg.Request)
-	if err != nil {
-		return outbox, err
-	}
-
-	return outbox, definition.RefuseUnusable(outbox)
-}
-
-// selectOutbox also returns an outbox that is being removed.
-func (a *App) selectOutbox(ctx context.Context, conn *pg.Conn, request definition.Request) (definition.Outbox, error) {
-	outboxes, err := definition.List(ctx, conn, request.Schema())
-	if err != nil {
-		return definition.Outbox{}, err
-	}
-
-	outbox, err := definition.Select(outboxes, request)
-	if err != nil {
-		return definition.Outbox{}, err
-	}
-
-	a.selected.CompareAndSwap(nil, &outbox)
-	a.defined.Store(&outboxes)
-
-	return outbox, nil
-}
-
-// loadOrPropose works from the request if no outbox is defined at all.
-func (a *App) loadOrPropose(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	outbox, err := a.loadStored(ctx, conn)
-	if fault.Is(err, fault.CodeNotSetUp) {
-		return a.propose(ctx, conn)
-	}
-
-	return outbox, err
-}
-
-// loadIfDefined is for work that needs no outbox. A name that the request gives must still be right.
-func (a *App) loadIfDefined(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	outbox, err := a.loadOrPropose(ctx, conn)
-	if fault.Is(err, fault.CodeOutboxUnknown) && a.cfg.Request.Slot == "" {
-		return a.propose(ctx, conn)
-	}
-
-	return outbox, err
-}
-
-// loadForSetup also proposes an outbox whose name is new.
-func (a *App) loadForSetup(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	if err := a.checkStateOwner(ctx, conn); err != nil {
-		return definition.Outbox{}, err
-	}
-
-	outbox, err := a.loadOrPropose(ctx, conn)
-	if fault.Is(err, fault.CodeOutboxUnknown) {
-		return a.propose(ctx, conn)
-	}
-
-	return outbox, err
-}
-
-// propose returns the definition that setup would store.
-func (a *App) propose(ctx context.Context, conn *pg.Conn) (outbox definition.Outbox, err error) {
-	outbox = a.cfg.Request.Propose()
-	if err := outbox.Validate(); err != nil {
-		return outbox, err
-	}
-
-	if outbox.Table, err = catalog.ResolveTable(ctx, conn, outbox.Table); err != nil {
-		return outbox, err
-	}
-
-	return outbox, catalog.CheckStateOwner(ctx, conn, outbox)
-}
-
-// checkStateOwner must precede a command that typically runs with an administrator's privileges. It does
-// not go by a stored definition, because a planted one could name a table of the planter's.
-func (a *App) checkStateOwner(ctx context.Context, conn *pg.Conn) (err error) {
-	outbox := a.cfg.Request.Propose()
-	if outbox.Table, err = catalog.ResolveTable(ctx, conn, outbox.Table); err != nil {
-		return err
-	}
-
-	return catalog.CheckStateOwner(ctx, conn, outbox)
 }

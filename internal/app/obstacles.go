@@ -20,6 +20,8 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 
 	var failures rules.Findings
 
+	// Before the first setup, what matters is whether a setup would succeed. Without a function to
+	// report to, SetUp only plans.
 	if fault.Is(cause, fault.CodeNotSetUp) {
 		if plan, _ := a.SetUp(ctx, setup.Options{}, nil); plan != nil {
 			failures = plan.EarlierFailures()

@@ -1,25 +1,18 @@
 package app
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
-	"github.com/outbox-cdc/outbox-cdc/internal/admin/show"
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
-	"github.com/outbox-cdc/outbox-cdc/internal/rules"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// The operations in this file supply the logger of their options.
+// This file has the operations on past deliveries and on dead letters. Each picks a loader and its
+// connections, supplies the logger of its options, and leaves the work to another package.
 
 // Verify is [reconcile.Verify].
 func (a *App) Verify(ctx context.Context, opts reconcile.VerifyOptions) (reconcile.VerifyResult, error) {
@@ -88,47 +81,6 @@ func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, erro
 
 		return prune.Run(ctx, s.conn, streams, s.outbox, opts)
 	})
-}
-
-// Show is [show.Find]. If NATS fails or the stream is missing, it returns that error together with what
-// PostgreSQL knows.
-func (a *App) Show(ctx context.Context, opts show.Options) ([]*show.Event, error) {
-	find := func(s *session) ([]*show.Event, error) {
-		return show.Find(ctx, s.conn, s.nats, s.outbox, opts)
-	}
-
-	events, natsErr := onLedger(ctx, a, a.loadMigrated, withNATS, find)
-	if _, isNATS := errors.AsType[*sink.Error](natsErr); !isNATS && !fault.Is(natsErr, fault.CodeStreamMissing) {
-		return events, natsErr
-	}
-
-	events, err := onLedger(ctx, a, a.loadMigrated, withoutNATS, find)
-
-	// The stream may know more: only its messages tell the aggregate of an orphaned event.
-	if fault.Is(err, fault.CodeEventUnknown) {
-		failure := *fault.Classify(natsErr)
-		failure.What = err.Error() + "; " + failure.Error()
-		failure.Err = nil
-
-		return nil, &failure
-	}
-
-	return events, cmp.Or(err, natsErr)
-}
-
-// loadMigrated is for the operations that do not evaluate the rules themselves.
-func (a *App) loadMigrated(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	outbox, err := a.loadStored(ctx, conn)
-	if err != nil {
-		return outbox, err
-	}
-
-	schema, err := catalog.ReadOutboxSchema(ctx, conn, outbox)
-	if err != nil {
-		return outbox, err
-	}
-
-	return outbox, rules.Schema(schema, outbox.Command("migrate up")).Fault()
 }
 
 // DeadLetters returns all open dead letters, oldest first.

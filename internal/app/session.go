@@ -51,7 +51,8 @@ func (s *session) optionalStream(ctx context.Context) reconcile.Stream {
 	return s.stream()
 }
 
-// checkIdentity fails if the database is an older copy. A new cluster is for a forwarder to refuse or accept.
+// checkIdentity fails if the database is an older copy of the one that has filled the stream, as
+// after a restore. A new cluster is for a forwarder to refuse or accept.
 func (s *session) checkIdentity(ctx context.Context) error {
 	err := reconcile.CheckIdentity(ctx, s.conn, s.optionalStream(ctx), s.outbox, reconcile.IdentityOptions{})
 	if err == nil {

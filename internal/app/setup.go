@@ -109,22 +109,6 @@ func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, err
 	})
 }
 
-// loadForRemoval requires a name if there are several outboxes: whoever forgets it may mean another.
-func (a *App) loadForRemoval(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	request := a.cfg.Request
-
-	outboxes, err := definition.List(ctx, conn, request.Schema())
-	if err != nil {
-		return definition.Outbox{}, err
-	}
-
-	if len(outboxes) > 1 && request.Slot == "" {
-		return definition.Outbox{}, definition.AmbiguityError(outboxes)
-	}
-
-	return a.selectOutbox(ctx, conn, request)
-}
-
 // Uninstall is [setup.Uninstall].
 func (a *App) Uninstall(ctx context.Context, opts setup.UninstallOptions) ([]setup.Removal, error) {
 	return inSession(ctx, a, a.loadForRemoval, withNATSIfReachable, func(s *session) ([]setup.Removal, error) {

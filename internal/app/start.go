@@ -7,7 +7,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/admin/check"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -15,9 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
-	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // StartOptions configure [App.Start].
@@ -96,6 +93,7 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 	attrs := []any{"forwarder", fwd.Name(), "version", opts.Version, "postgres", a.cfg.Postgres, "nats", a.cfg.NATS}
 	a.cfg.Log.Info("starting", append(attrs, opts.LogAttrs...)...)
 
+	// isPrepared tells a failure of prepare from a later one of the forwarder.
 	var isPrepared atomic.Bool
 
 	err = fwd.Run(ctx, func(ctx context.Context) (definition.Outbox, error) {
@@ -184,35 +182,4 @@ func (a *App) replaceSlot(ctx context.Context, opts StartOptions) error {
 
 		return nil
 	})
-}
-
-// Tail is [forwarder.Tail].
-func (a *App) Tail(ctx context.Context, show func(*sink.Message) (more bool)) error {
-	outbox, err := a.loadOnce(ctx, a.loadStored)
-	if err != nil {
-		return err
-	}
-
-	db, err := pg.NewPool(ctx, a.cfg.Postgres, a.applicationName)
-	if err != nil {
-		return err
-	}
-	defer db.Close()
-
-	return forwarder.Tail(ctx, forwarder.Config{Outbox: outbox, DB: db}, a.cfg.Log, show)
-}
-
-// Check is [check.All]. It works from the request if no outbox is defined.
-func (a *App) Check(ctx context.Context, acceptNewCluster bool) (rules.Findings, error) {
-	return check.All(ctx, check.Config{
-		Postgres:         a.cfg.Postgres,
-		NATS:             a.cfg.NATS,
-		Load:             a.loadOrPropose,
-		AcceptNewCluster: acceptNewCluster,
-	})
-}
-
-// Definition returns the stored definition or, if there is none, the one that setup would store.
-func (a *App) Definition(ctx context.Context) (definition.Outbox, error) {
-	return a.loadOnce(ctx, a.loadIfDefined)
 }
