@@ -1,18 +1,11 @@
 package status
 
 import (
-	"cmp"
-	"context"
 	"slices"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
-)
-
-const (
-	sampleInterval = 2 * time.Second
-	maxSamples     = int(15 * time.Minute / sampleInterval)
 )
 
 // Activity contains the data for the plots and lists of the status page.
@@ -25,21 +18,6 @@ type Activity struct {
 	Events  []forwarder.Event `json:"events"`
 
 	OldestDeadLetters []deadletter.Record `json:"oldest_dead_letters"`
-}
-
-// Sample is one point in each of the plots.
-type Sample struct {
-	// Time is in Unix seconds.
-	Time int64 `json:"time"`
-
-	EventsPerSecond *float64 `json:"events_per_second"`
-
-	// DelayP50 and DelayP99 are quantiles of the latency from commit to acknowledgement. While nothing
-	// is acknowledged, DelayP99 is the age of the oldest waiting event.
-	DelayP50 *float64 `json:"delay_p50_seconds"`
-	DelayP99 *float64 `json:"delay_p99_seconds"`
-
-	RetainedBytes *int64 `json:"retained_bytes"`
 }
 
 // StateChange records that the forwarder entered a state, or remained in it for another cause.
@@ -68,6 +46,7 @@ func (m *Monitor) DocumentWithActivity(after int64) Document {
 	return d
 }
 
+// stateChanges lists the forwarder's current state, and then its earlier ones.
 func stateChanges(local forwarder.Status) []StateChange {
 	var changes []StateChange
 
@@ -92,81 +71,4 @@ func levelOf(state forwarder.State) Level {
 	default:
 		return levelNeutral
 	}
-}
-
-func (m *Monitor) historyAfter(after int64) []Sample {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-
-	samples := []Sample{}
-	for _, sample := range m.history {
-		if sample.Time > after {
-			samples = append(samples, sample)
-		}
-	}
-
-	return samples
-}
-
-func (m *Monitor) recordHistory(ctx context.Context) {
-	ticker := time.NewTicker(sampleInterval)
-	defer ticker.Stop()
-
-	var previous forwarder.Counters
-
-	for {
-		select {
-		case <-ticker.C:
-		case <-ctx.Done():
-			return
-		}
-
-		d := m.Document()
-		current := d.Process.Forwarder.Counters
-
-		// The stream's rate is an average over several seconds, and would extend into an outage.
-		rate := d.EventsPerSecond
-		if d.Process.Leads || !d.Delivering {
-			rate = new(float64(current.Published-previous.Published) / sampleInterval.Seconds())
-		}
-
-		m.appendSample(Sample{
-			Time:            d.At.Unix(),
-			EventsPerSecond: rate,
-			DelayP50:        latencyQuantile(0.5, previous, current),
-			DelayP99:        cmp.Or(latencyQuantile(0.99, previous, current), d.OldestSeconds),
-			RetainedBytes:   d.Slot.RetainedBytes,
-		})
-		previous = current
-	}
-}
-
-func (m *Monitor) appendSample(sample Sample) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-
-	m.history = append(m.history, sample)
-	if len(m.history) > maxSamples {
-		m.history = m.history[1:]
-	}
-}
-
-// latencyQuantile estimates a latency quantile of the events published between two snapshots. Like
-// Prometheus's histogram_quantile, it interpolates within a bucket. It returns nil if there were no
-// events or if the quantile exceeds the highest bound.
-func latencyQuantile(quantile float64, previous, current forwarder.Counters) *float64 {
-	rank := quantile * float64(current.Published-previous.Published)
-	lowerBound := 0.0
-
-	for i, upperBound := range forwarder.DelayBounds {
-		count := float64(current.Delays[i] - previous.Delays[i])
-		if count > 0 && rank <= count {
-			return new(lowerBound + (upperBound-lowerBound)*rank/count)
-		}
-
-		rank -= count
-		lowerBound = upperBound
-	}
-
-	return nil
 }

@@ -68,16 +68,36 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 	d.fault = exitError(d.Verdict, failure)
 
 	if process != nil {
-		isStalledLeader := e.own.Leads && (d.IsStalled() || e.report.Code == fault.CodeSlotUndecodable)
-
 		d.Process = &e.own
-		d.Process.Ready = e.isHealthy() && !isStalledLeader && !s.Findings.Has(fault.CodeSlotUnreserved)
+		d.Process.Ready = e.isReady(d.IsStalled())
 	}
 
 	return d
 }
 
-// exitError returns the result of [Document.Fault]. The failure may be nil.
+// isReady decides what /readyz answers: whether this forwarder is delivering, or could take over.
+func (e *evidence) isReady(isStalled bool) bool {
+	switch {
+	case !e.isHealthy():
+		return false
+
+	case e.Findings.Has(fault.CodeSlotUnreserved):
+		// The next checkpoint may invalidate the slot, whichever forwarder holds it.
+		return false
+
+	case e.own.Leads:
+		// A leader can be in the state streaming although no event gets through.
+		return !isStalled && e.report.Code != fault.CodeSlotUndecodable
+
+	default:
+		// A standby is ready even while the leader is stalled.
+		return true
+	}
+}
+
+// exitError returns the result of [Document.Fault], which gives the status command its exit code: 0
+// while events are delivered, 1 for what may end without an operator, and otherwise 3. The failure
+// may be nil.
 func exitError(v Verdict, failure *fault.Error) error {
 	if failure != nil && failure.Class == fault.Usage {
 		return failure
@@ -94,7 +114,9 @@ func exitError(v Verdict, failure *fault.Error) error {
 		err.Class = fault.Transient
 		err.What = "not delivering: " + v.reason
 	default:
-		// Every other verdict needs an operator.
+		// The rest, such as gap or slot-lost, need an operator. The neutral verdicts, such as
+		// standby, also end up here, but only a forwarder has them, and it does not ask for this
+		// error.
 	}
 
 	return err

@@ -94,6 +94,8 @@ func (o *Observer) compareReceipts(ctx context.Context, s *Snapshot) (err error)
 		return err
 	}
 
+	// The oldest message without a receipt follows the last one that has one. If it is gone, or from
+	// another source in a shared stream, our newest message stands in for it.
 	s.Unreceipted, err = reader.Message(ctx, receiptedSeq+1)
 	if s.Unreceipted == nil || s.Unreceipted.Source != s.LastEvent.Source {
 		s.Unreceipted = s.LastEvent

@@ -120,7 +120,8 @@ func (o *Observer) readSetup(ctx context.Context, conn *pg.Conn, s *Snapshot, au
 	return nil
 }
 
-// refreshSetup inspects the catalog unless nothing has changed.
+// refreshSetup inspects the catalog. A monitor would do that every few seconds, so without a viewer
+// it first reads the revision, which is cheap, and keeps the last inspection if that is unchanged.
 func (o *Observer) refreshSetup(ctx context.Context, conn *pg.Conn, audience Audience) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()

@@ -13,6 +13,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
+// This file has the clauses from which the verdicts and the pipeline are put together.
+
 func (e *evidence) describeThroughput() string {
 	rate := orZero(e.EventsPerSecond)
 	if rate == 0 {

@@ -11,7 +11,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// Each rule returns nil if it does not apply. Their order is in diagnose.go.
+// This file has one method for each verdict, which returns nil if that does not apply. They are tried
+// in the order of verdictRules in diagnose.go, and rely on it: those after unknown use the ledger and
+// the stream without a check for nil.
 
 const (
 	nextStepText  = "Next step:"
@@ -35,6 +37,7 @@ func (e *evidence) neutralVerdict(headline string) *Verdict {
 	return &Verdict{Code: string(local.State), Level: levelNeutral, Headline: headline, Since: &local.Since, Detail: sentences(local.Effect)}
 }
 
+// failing applies if an error prevents delivery. The common ones get a wording of their own.
 func (e *evidence) failing() *Verdict {
 	failure := e.failure()
 	if failure == nil {
@@ -100,8 +103,10 @@ func (e *evidence) failing() *Verdict {
 	return v
 }
 
-// awaitsFirstAttempt reports whether no forwarder is running, the last one did not fail with a code, and a new one
-// would get as far as the slot. With a recreated stream it would not, until recover has allowed the refill.
+// awaitsFirstAttempt reports whether the next step for a slot that cannot be decoded is to start a
+// forwarder, which publishes the events before the failure. It is not if one is running, or if the
+// last one has failed with that code already. Nor is it with a recreated stream, where a forwarder
+// does not get as far as the slot until recover has allowed the refill.
 func (e *evidence) awaitsFirstAttempt(code fault.Code) bool {
 	hasFailed := orZero(e.Ledger).Leader.Code == code
 
@@ -135,6 +140,7 @@ func (e *evidence) stalled() *Verdict {
 	}
 }
 
+// atRisk applies if an operator has to act although events may still be delivered.
 func (e *evidence) atRisk() *Verdict {
 	risk := e.risk()
 	if risk == nil {
@@ -250,6 +256,8 @@ func (e *evidence) unknown() *Verdict {
 	}
 }
 
+// restoring applies while events are owed: the leader has to publish them from the table, as after a
+// replay or a loss in the stream.
 func (e *evidence) restoring() *Verdict {
 	if e.owedEvents() == 0 {
 		return nil

@@ -1,0 +1,165 @@
+package status
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+)
+
+// This file picks the one error to report: a failure, which prevents delivery, or a risk, which needs
+// an operator although delivery may continue.
+
+// receiptOverdue is how long a message may be without a receipt while a leader is running.
+const receiptOverdue = 15 * time.Second
+
+// failure returns the error that prevents delivery, or nil.
+func (e *evidence) failure() *fault.Error {
+	// An observation can fail although delivery does not: a healthy forwarder has connections that
+	// work, a standby's trouble with NATS need not be the leader's, and a command may have the wrong
+	// password.
+	postgresErr := e.PostgresErr
+	natsErr := e.NATSErr
+	if e.isHealthy() || e.isOwnProblem(postgresErr) {
+		postgresErr = nil
+	}
+	if e.isHealthy() || e.isFailingStandby() || e.isOwnProblem(natsErr) {
+		natsErr = nil
+	}
+
+	var streamErr error
+	if e.Stream != nil {
+		streamErr = e.Outbox.CompleteHint(e.Stream.Validate(e.Outbox.Subject))
+	}
+
+	// If both the slot and the stream are gone, the stream is reported: a slot cannot be replaced
+	// without it.
+	setupErr := e.Findings.For(e.operation()).Fault()
+	if fault.NeedsNewSlot(setupErr) && streamErr != nil {
+		setupErr = nil
+	}
+
+	byPriority := []error{
+		postgresErr,
+		setupErr,
+		streamErr,
+		e.reportedFailure(forwarder.Failed),
+		e.BacklogErr,
+		natsErr,
+		e.Continuity.Err(e.Outbox),
+		e.reportedFailure(forwarder.Retrying),
+	}
+
+	if err := cmp.Or(byPriority...); err != nil {
+		return fault.Classify(err)
+	}
+
+	return nil
+}
+
+// isOwnProblem reports whether an error keeps a command from reading a server, but says nothing about the
+// forwarders: they may have the right password, for instance.
+func (e *evidence) isOwnProblem(err error) bool {
+	if isForwarder := e.own.Forwarder.State != ""; err == nil || isForwarder {
+		return false
+	}
+
+	cause := fault.Classify(err)
+	if cause.Class == fault.Usage || cause.Code.IsUnreachable() {
+		return false
+	}
+
+	switch cause.Code {
+	case fault.CodePostgres, fault.CodePostgresLogin, fault.CodePooler, fault.CodeSchemaPrivileges:
+		return true
+	default:
+		return cause.Class == fault.Transient || cause.Code.Component() == fault.ComponentNATS
+	}
+}
+
+// operation returns what has to work for events to be delivered.
+func (e *evidence) operation() rules.Operations {
+	if e.leader != "" {
+		return rules.Publish
+	}
+
+	return rules.Start
+}
+
+// reportedFailure returns the error in the report if that has the given state.
+func (e *evidence) reportedFailure(state forwarder.State) error {
+	report := e.report
+
+	switch {
+	case report.State != string(state):
+		return nil
+	case state == forwarder.Failed:
+		return fault.NewOperator(report.Code, "the forwarder on "+report.Host+" has stopped delivering: "+report.Reason, report.Hint, nil)
+	}
+
+	failure := &fault.Error{Class: fault.Transient, Code: report.Code, Hint: report.Hint}
+	failure.What = "the forwarder on " + report.Host + " is retrying: " + report.Reason
+
+	// Whatever else keeps a forwarder retrying is one condition.
+	hasOwnVerdict := report.Code.IsUnreachable() || report.Code.NeedsNewSlot() ||
+		report.Code == fault.CodeSlotUndecodable || report.Code == fault.CodeStreamRolledBack
+	if !hasOwnVerdict {
+		failure.Code = fault.CodeStalled
+	}
+
+	return failure
+}
+
+// risk returns a condition that requires an operator although delivery may continue, or nil.
+func (e *evidence) risk() *fault.Error {
+	summary := orZero(e.Ledger)
+	check := e.Outbox.Command("check")
+
+	for _, finding := range e.Findings {
+		if finding.Code == fault.CodeSlotUnreserved {
+			return fault.Classify(finding.Fault())
+		}
+		if finding.Code == fault.CodeReceiptPrivileges && e.leader != "" {
+			return fault.NewOperator(fault.CodeReceiptsFailing, finding.Message, finding.Fix, nil)
+		}
+	}
+
+	// Whatever stalls delivery, such as a lock, usually holds up the audit too.
+	isAuditFailing := e.leader != "" && e.report.AuditError != "" && e.progress().Stall == ""
+
+	switch {
+	case summary.GapEvents > 0:
+		return fault.Classify(ledger.GapError(e.Outbox, summary.GapEvents))
+	case e.receiptFailure() != "":
+		return fault.NewOperator(fault.CodeReceiptsFailing, "receipts cannot be written: "+e.receiptFailure(), check, nil)
+	case isAuditFailing:
+		return fault.NewOperator(fault.CodeAuditFailing, "the audit keeps failing: "+e.report.AuditError, cmp.Or(e.report.AuditHint, check), nil)
+	case len(summary.Incidents) > 0:
+		// This comes last, because it may stay open for days and has a metric of its own.
+		return fault.Classify(summary.Incidents.Err(e.Outbox))
+	default:
+		return nil
+	}
+}
+
+// receiptFailure says why the leader cannot write receipts. It is empty if it can, or if there is no
+// leader.
+func (e *evidence) receiptFailure() string {
+	switch {
+	case e.leader == "":
+		return ""
+	case e.report.ReceiptError != "":
+		return e.report.ReceiptError
+	}
+
+	// A leader that cannot write to PostgreSQL at all cannot report that either.
+	if age := e.messageAge(e.Unreceipted); e.Unreceipted != nil && min(age, e.leaderAge()) > receiptOverdue {
+		return fmt.Sprintf("message %d has had no receipt for more than %s", e.Unreceipted.Sequence, receiptOverdue)
+	}
+
+	return ""
+}

@@ -1,0 +1,119 @@
+package status
+
+import (
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+)
+
+// A leader can hold the slot, report no error, and still deliver nothing, as when its WAL sender
+// waits for a lock. This file tells such a stall from a backlog that is being worked off.
+
+const (
+	// backlogAge is the age above which an undelivered event counts as waiting rather than in transit.
+	backlogAge = 2 * time.Second
+
+	// stallAfter is how long events may wait without any sign of progress. A WAL sender that is decoding gets longer,
+	// because some of its work shows no such sign.
+	stallAfter         = 20 * time.Second
+	decodingStallAfter = 40 * time.Second
+
+	// newLeaderGrace is how long a leader is not blamed for the time before it had the slot.
+	newLeaderGrace = 5 * time.Second
+)
+
+// progress returns what the snapshot shows of a leader's progress, or else what that leader has reported.
+func (e *evidence) progress() ledger.Progress {
+	if e.leader == "" {
+		return ledger.Progress{}
+	}
+
+	isDecoding := e.Sender.State == slot.SenderDecoding
+	if e.Sender.State == slot.SenderUnknown {
+		isDecoding = e.report.Progress.IsDecoding
+	}
+
+	limit := stallAfter
+	if isDecoding {
+		limit = decodingStallAfter
+	}
+
+	// Only the leader can tell whether a WAL sender that this role cannot see is making progress.
+	isHidden := isDecoding && e.Sender.State == slot.SenderUnknown
+
+	switch {
+	case !e.mayHaveBacklog():
+		return ledger.Progress{}
+	case e.isStillFor(limit) && !isHidden:
+		return ledger.Progress{Stall: e.describeStall()}
+	default:
+		return ledger.Progress{IsDecoding: isDecoding, Stall: e.report.Progress.Stall}
+	}
+}
+
+// isStillFor reports whether the leader has shown no sign of progress for a duration.
+func (e *evidence) isStillFor(duration time.Duration) bool {
+	if e.PostgresErr == nil {
+		return e.StillFor >= duration && (e.leaderAge() >= newLeaderGrace || e.IsRestarting)
+	}
+
+	// The leader is this process. It cannot see whether events wait, so only publishing them shows that none do.
+	local := e.own.Forwarder
+
+	return min(e.StillFor, e.now.Sub(local.Since), e.now.Sub(local.Events[0].StoredAt)) >= duration
+}
+
+func (e *evidence) describeStall() string {
+	switch {
+	case e.PostgresErr != nil:
+		return "no events reach the stream, and the leader cannot query PostgreSQL: " + e.PostgresErr.Error()
+	case e.Sender.State == slot.SenderAwaitsStandby:
+		return "PostgreSQL holds events back until the standby servers in synchronized_standby_slots have them"
+	case e.Sender.State == slot.SenderAwaitsLock:
+		return "the WAL sender waits for a lock on a system catalog"
+	case e.IsRestarting:
+		return "one session after another ends before any event reaches the stream"
+	case e.Sender.State == slot.SenderDecoding:
+		return "the WAL sender is not waiting for anything, but shows no sign of progress"
+	case e.receiptFailure() != "":
+		return "receipts cannot be written: " + e.receiptFailure()
+	case e.owedEvents() > 0:
+		return "the leader holds the slot, but the owed events do not reach the stream"
+	default:
+		return "the leader holds the slot, but no events reach the stream"
+	}
+}
+
+// mayHaveBacklog reports whether events are owed or have waited too long, or whether that cannot be ruled out.
+func (e *evidence) mayHaveBacklog() bool {
+	return e.owedEvents() > 0 || e.flow.WaitingEvents == nil || orZero(e.flow.OldestSeconds) > backlogAge.Seconds()
+}
+
+// measureFlow combines the count of the backlog with what this process knows of it.
+func (e *evidence) measureFlow() Flow {
+	flow := Flow{EventsPerSecond: e.EventsPerSecond}
+
+	if backlog := e.Backlog; backlog != nil {
+		flow.WaitingEvents = &backlog.Events
+		flow.WaitingMore = backlog.More
+		flow.OldestSeconds = backlog.OldestSeconds
+
+		if drainRate := orZero(e.EventsPerSecond) - backlog.PerSecond; drainRate > 0 && backlog.Events > 0 && !backlog.More {
+			flow.CatchUpSeconds = new(float64(backlog.Events) / drainRate)
+		}
+	}
+
+	// A forwarder knows of an event as soon as it has received it.
+	if local := e.own.Forwarder; !local.Oldest.IsZero() {
+		flow.OldestSeconds = new(max(0, e.now.Sub(local.Oldest).Seconds()))
+
+		// The snapshot is older than that event, and its count of zero no longer holds.
+		if flow.WaitingEvents != nil && *flow.WaitingEvents == 0 {
+			flow.WaitingEvents = new(max(1, int64(local.InFlight)))
+			flow.WaitingMore = *flow.OldestSeconds > backlogAge.Seconds()
+		}
+	}
+
+	return flow
+}

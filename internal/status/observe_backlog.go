@@ -1,0 +1,96 @@
+package status
+
+import (
+	"context"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+)
+
+// Counting the events in a slot makes PostgreSQL decode its WAL a second time. This file decides when
+// that is worth it, and reuses the result.
+
+// countReuseFactor is how long a count is reused, as a multiple of the time it took. It limits
+// counting to about a fifth of one PostgreSQL backend's time.
+const countReuseFactor = 4
+
+// examineBacklog finds out what the slot is behind with.
+func (o *Observer) examineBacklog(ctx context.Context, s *Snapshot, audience Audience, hasMoved bool) {
+	hasLeader := s.Activity.Leader() != nil
+
+	if hasLeader {
+		_ = o.query(ctx, func(ctx context.Context, conn *pg.Conn) (err error) {
+			s.Sender, err = slot.WatchSender(ctx, conn, o.Outbox.Slot, uint32(orZero(s.Activity.Slot.ActivePID)))
+
+			return err
+		})
+	}
+
+	// Counting would decode the same unrelated WAL a second time, and take just as long.
+	isInUnrelatedWAL := s.Sender.State == slot.SenderDecoding && s.messageAge(s.LastEvent) > rateWindow
+	maybeStalled := hasLeader && !hasMoved
+	isCountNeeded := audience == Viewer || maybeStalled
+
+	// The count finds the table by its name, so after a rename it would pass over the events in the slot.
+	isCountable := s.Publication != nil && !s.Findings.Has(fault.CodeTableMissing) && !s.Findings.Has(fault.CodePublicationTable)
+
+	if !isCountable || isInUnrelatedWAL || !isCountNeeded {
+		return
+	}
+
+	if o.count.isStale(s.Activity.Slot) {
+		o.count = o.countBacklog(ctx, s)
+	}
+
+	switch backlog, err := o.count.backlog, o.count.err; {
+	case slot.IsUnreadable(err):
+		s.BacklogErr = err
+	case err == nil && (backlog.Events > 0 || !backlog.More):
+		s.Backlog = &backlog
+	}
+}
+
+// backlogCount is the cached result of counting the undelivered events.
+type backlogCount struct {
+	backlog   slot.Backlog
+	err       error
+	expiresAt time.Time
+
+	// lagBytes is the replication lag at the time of the count.
+	lagBytes int64
+}
+
+// isStale reports whether the count has expired or the replication lag has halved since.
+func (c backlogCount) isStale(info *slot.Info) bool {
+	return time.Now().After(c.expiresAt) || orZero(info.LagBytes) < c.lagBytes/2
+}
+
+func (o *Observer) countBacklog(ctx context.Context, s *Snapshot) backlogCount {
+	// Without a valid position, every unconfirmed event counts as undelivered.
+	lastDelivered, _ := decode.ParsePosition(orZero(s.LastEvent).Position)
+
+	// The stream may have removed the last event once it was consumed.
+	if mark := s.Continuity.Valid.Mark; s.LastEvent == nil && mark.SystemID == s.Server.SystemIdentifier {
+		lastDelivered = mark.Position
+	}
+
+	// LSNs of different timelines are not comparable.
+	if lastDelivered.Timeline != s.Server.Timeline {
+		lastDelivered = decode.Position{}
+	}
+
+	count := backlogCount{lagBytes: orZero(s.Activity.Slot.LagBytes)}
+	startedAt := time.Now()
+
+	count.err = o.query(ctx, func(ctx context.Context, conn *pg.Conn) (err error) {
+		count.backlog, err = slot.ReadBacklog(ctx, conn, o.Outbox, lastDelivered, s.Activity.Now)
+
+		return err
+	})
+	count.expiresAt = time.Now().Add(countReuseFactor * time.Since(startedAt))
+
+	return count
+}
