@@ -17,7 +17,8 @@ type age struct {
 	column outboxtable.Column
 	cutoff string
 
-	// These are SQL conditions on row o.
+	// These are SQL conditions on row o. A row is due if it is old or has no time, in which case only
+	// the age of its receipt counts.
 	hasTime, isOld, isDue string
 }
 

@@ -100,7 +100,8 @@ func (s receiptSet) add(receipts []receiptRef) {
 	}
 }
 
-// markPruned must commit together with the deletion, or the ledgers would blame it on the application.
+// markPruned must commit together with the deletion. A row that is gone although its receipt has no
+// such mark looks as if the application had deleted it.
 func (p *pruner) markPruned(ctx context.Context, tx pgx.Tx, receipts receiptSet) error {
 	for r, set := range receipts {
 		ids := slices.Sorted(maps.Keys(set))

@@ -1,8 +1,8 @@
 // Package prune deletes or archives old rows of the outbox table, once or periodically.
 //
 // A row is the only copy from which a lost event can be recovered, so it is deleted only if
-// the ledger of each outbox that would publish it can prove that it is safe to delete. fateOf decides that for
-// one outbox.
+// the ledger of each outbox that would publish it can prove that it is safe to delete. fateOf in fate.go
+// decides that for one outbox.
 //
 // A run walks the receipts from the oldest on. For each page of them, it
 //  1. finds the rows that they name, and that are due: older than the retention period, or without a time;
@@ -15,15 +15,16 @@
 //
 // # Reading order
 //
+//	fate.go            which rows may be deleted
 //	prune.go           the walk
-//	age.go, rows.go    step 1, and the fates of a row
+//	age.go, rows.go    step 1
 //	route.go           step 2: what the ledger of one outbox says about a row
 //	others.go          step 3
 //	delete.go          step 4, row by row, and archive.go
 //	part.go            the states of a time partition
 //	partition_list.go  step 1 for time partitions
 //	partition_drop.go  step 4 for time partitions
-//	kept.go            the count of the rows that had to stay
+//	keptcount.go       the count of the rows that had to stay
 //	obsolete.go        the receipts whose rows are gone
 //	schedule.go        the runs of start --retention
 package prune

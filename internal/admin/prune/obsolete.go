@@ -3,12 +3,16 @@ package prune
 import (
 	"context"
 	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// This file tells the ledger which rows are left, so that it can delete the receipts of the others.
+// A receipt is obsolete once all of its rows are gone. At the end of a run, the ledger deletes those,
+// and this file tells it which rows are left.
 
 const noteDeletedSQL = `UPDATE pg_temp.outbox_listed SET is_deleted = true WHERE event_id = ANY ($1::text[]) AND partition = $2`
 
+// noteDeleted records deletions from a partitioned table, for findRemaining.
 func (p *pruner) noteDeleted(ctx context.Context, part *part, eventIDs []string) error {
 	if !p.hasTimePartitions() {
 		return nil
@@ -47,4 +51,24 @@ func (p *pruner) findRemaining(ctx context.Context, eventIDs []string) (map[stri
 	}
 
 	return p.own.table.Existing(ctx, p.conn, eventIDs)
+}
+
+// deleteObsoleteReceipts does nothing while the stream has lost messages: only the receipts can tell
+// which events those were.
+func (p *pruner) deleteObsoleteReceipts(ctx context.Context) error {
+	p.progress.Begin("deleting obsolete receipts", 0)
+
+	continuity, err := ledger.CheckContinuity(ctx, p.own.ledger.Log, p.own.stream)
+	if err != nil || continuity.Outcome != ledger.Intact {
+		return err
+	}
+
+	// DeleteObsolete stops at a page without an obsolete receipt, such as one of kept rows. This run
+	// may have deleted rows beyond that, so it goes on up to the newest receipt that it has marked.
+	for afterID := int64(0); ; {
+		afterID, err = p.own.ledger.Pruning.DeleteObsolete(ctx, p.findRemaining, afterID, p.Retention)
+		if err != nil || afterID == 0 || afterID >= p.own.lastPrunedID {
+			return err
+		}
+	}
 }

@@ -15,6 +15,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
+// A table can have several outboxes, say one per stream. A row that the pruned outbox has delivered
+// may still wait in another, whose forwarders are down. This file asks their ledgers before a row is
+// deleted.
+
 // consultOthers lets each other outbox that would publish some of the rows veto their deletion.
 func (p *pruner) consultOthers(ctx context.Context, part *part, rows []*row) error {
 	if len(rows) == 0 {
@@ -59,7 +63,9 @@ func (p *pruner) otherRoutes(ctx context.Context) ([]*route, error) {
 			continue
 		}
 
-		// Setup refuses such an outbox, so anyone may have planted it, and its ledger could run their code.
+		// Setup refuses such an outbox, so its definition was written by hand, by any role that can
+		// create a schema. If its ledger is a view that calls a function, reading it would run that
+		// role's code with our privileges.
 		if other.StateSchema != p.own.outbox.StateSchema {
 			message := fmt.Sprintf("schema %s defines an outbox %s for the same rows, but the outboxes of one table share their state schema",
 				other.StateSchema, other.Slot)
@@ -141,7 +147,9 @@ func (p *pruner) consult(ctx context.Context, other *route, part *part, rows []*
 	return nil
 }
 
-// translateSQL runs on the table of the other outbox. The planner cannot turn the subquery into a scan.
+// translateSQL finds rows by the pruned outbox's event IDs $1, and returns each with its event ID in
+// the other outbox, which may use another column. OFFSET 0 keeps the planner from turning the lookups
+// into a scan.
 const translateSQL = `
 	SELECT wanted.id, {event_id}
 	FROM unnest($1::text[]) wanted (id),

@@ -10,10 +10,12 @@ type part struct {
 
 	state partState
 
-	// listed is the number of its rows in outbox_listed, and proven how many of those may be deleted so far.
+	// listed is the number of its due rows in pg_temp.outbox_listed (see partition_list.go), and
+	// proven how many of those may be deleted so far.
 	listed, proven int64
 
-	// hasKeptRow reports that a partition that is not dropped is worth a warning.
+	// hasKeptRow means that one of its rows has the fate keep. Unless the partition is dropped after
+	// all, its rows then count as kept.
 	hasKeptRow bool
 
 	// receipts name the proven rows of a partition that has yet to be dropped.

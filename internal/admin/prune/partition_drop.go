@@ -12,6 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// A time partition whose range has ended is not pruned row by row. Its proven rows are counted, and
+// it is dropped once that is all of them. One row that has to stay pins the whole partition.
+
 // tally notes the fate of some rows of an ended partition, and pins it if one of them is sure to stay. isFinal
 // means that no later receipt can improve a fate, as that of a repair would.
 func (p *part) tally(rows []*row, isFinal bool) {
@@ -85,7 +88,8 @@ func (p *pruner) pinNeeded(ctx context.Context) error {
 }
 
 const (
-	// Dropping a partition locks its parent, and producers wait behind a lock request.
+	// lockPartitionSQL keeps new rows out. Its timeout also covers the DROP, which locks the parent:
+	// while that waits for its lock, every producer waits behind it.
 	lockPartitionSQL = `
 		SET LOCAL lock_timeout = '50ms';
 		LOCK TABLE {partition} IN SHARE MODE`

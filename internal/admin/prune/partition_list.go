@@ -11,8 +11,12 @@ import (
 // A lookup by event ID would probe every partition of a table that is partitioned by time. A run therefore first
 // lists the due rows of the few partitions that it can prune in pg_temp.outbox_listed, and looks there instead.
 
-// partitionsSQL returns the partitions of table $1, and whether their range of column $2 has ended before $3.
-// That is NULL for one that has no such end. The table may itself be a partition, which must not be dropped.
+// partitionsSQL returns a partitionInfo for each partition of table $1, given the time column $2 and
+// the cutoff $3. The table may itself be a partition, which must not be dropped, so level 0 is left
+// out.
+//
+// The catalog has the end of a range only as text. From FOR VALUES FROM ('2026-01-01') TO
+// ('2026-02-01'), the pattern extracts 2026-02-01.
 const partitionsSQL = `
 	SELECT c.oid, relid::text, coalesce(pg_get_partition_constraintdef(relid), 'true'),
 	       pg_relation_size(relid) / current_setting('block_size')::bigint,
@@ -26,10 +30,13 @@ const partitionsSQL = `
 	ORDER BY c.oid`
 
 type partitionInfo struct {
-	OID      uint32
-	Name     string
-	Bounds   string
-	Blocks   int64
+	OID    uint32
+	Name   string
+	Bounds string
+	Blocks int64
+
+	// HasEnded is whether the range has ended by the cutoff. It is nil without such an end: for the
+	// default partition, for MAXVALUE, and for partitioning by anything but a range of the time.
 	HasEnded *bool
 }
 
@@ -84,8 +91,9 @@ const (
 	// Without statistics, the planner would read the whole partition through its index for each range of blocks.
 	scanBlocksSQL = `SET LOCAL enable_indexscan = off`
 
-	// listRowsSQL counts the listed rows, and those that the outbox does not publish. It reads through the
-	// outbox table, because privileges on that do not extend to its partitions.
+	// listRowsSQL lists the due rows of partition $1 that lie in the blocks from $2 up to $3. It
+	// returns their number, and that of the due rows which the outbox does not publish. It reads
+	// through the outbox table, because privileges on that do not extend to its partitions.
 	listRowsSQL = `
 		WITH due AS (
 			SELECT {event_id} AS event_id, {has_time} AS has_time, {row_filter} IS TRUE AS is_published
@@ -110,14 +118,14 @@ func (p *pruner) listRows(ctx context.Context, info partitionInfo) (*part, error
 	startOf := func(block int64) string { return fmt.Sprintf("(%d,0)", block) }
 
 	for block := int64(0); block < info.Blocks; block += blocksPerStatement {
-		var listed, foreign int64
+		var listed, unpublished int64
 
 		err := pgx.BeginFunc(ctx, p.conn, func(tx pgx.Tx) error {
 			if _, err := tx.Exec(ctx, scanBlocksSQL); err != nil {
 				return err
 			}
 
-			return tx.QueryRow(ctx, statement, info.OID, startOf(block), startOf(block+blocksPerStatement)).Scan(&listed, &foreign)
+			return tx.QueryRow(ctx, statement, info.OID, startOf(block), startOf(block+blocksPerStatement)).Scan(&listed, &unpublished)
 		})
 		if err != nil {
 			return nil, err
@@ -125,8 +133,9 @@ func (p *pruner) listRows(ctx context.Context, info partitionInfo) (*part, error
 
 		part.listed += listed
 
-		// Each shard deletes its own rows, and the last one drops the partition.
-		if foreign > 0 {
+		// The partition also has rows of another shard, an outbox with another row filter. Each shard
+		// deletes its own rows, and the last one drops the partition.
+		if unpublished > 0 {
 			part.state = rowByRow
 		}
 	}

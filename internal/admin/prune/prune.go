@@ -107,8 +107,12 @@ type pruner struct {
 	archiveColumns string
 }
 
-// If a failover loses a deletion, the next run repeats it. The temporary tables have no statistics, so the planner
-// would expect many rows from each lookup. It might then scan a table, build a bitmap or compile the statement.
+// prepareSessionSQL configures the connection of a run:
+//   - A commit does not wait for standby servers. If a failover loses a deletion, the next run
+//     repeats it.
+//   - The temporary tables have no statistics, so the planner would expect many rows from each
+//     lookup. It must not scan a table, build a bitmap or compile the statement for that.
+//   - outbox_kept has the events that [Result.Kept] counts.
 const prepareSessionSQL = `
 	SET synchronous_commit = local;
 	SET enable_seqscan = off;
@@ -268,22 +272,4 @@ func (p *pruner) prunePart(ctx context.Context, part *part, rows []*row, isFinal
 	part.proven += int64(len(rows))
 
 	return p.deleteRows(ctx, part, rows)
-}
-
-// deleteObsoleteReceipts leaves them alone while the stream has lost messages, which they have yet to name.
-func (p *pruner) deleteObsoleteReceipts(ctx context.Context) error {
-	p.progress.Begin("deleting obsolete receipts", 0)
-
-	continuity, err := ledger.CheckContinuity(ctx, p.own.ledger.Log, p.own.stream)
-	if err != nil || continuity.Outcome != ledger.Intact {
-		return err
-	}
-
-	// The receipts of kept rows must not shield those of the rows that were deleted after them.
-	for afterID := int64(0); ; {
-		afterID, err = p.own.ledger.Pruning.DeleteObsolete(ctx, p.findRemaining, afterID, p.Retention)
-		if err != nil || afterID == 0 || afterID >= p.own.lastPrunedID {
-			return err
-		}
-	}
 }

@@ -178,7 +178,8 @@ func (r *route) copyClaims(ctx context.Context, cursor *ledger.Cursor) error {
 	}
 }
 
-// evidenceSQL returns one row for each event ID, in order.
+// evidenceSQL returns one row for each event ID, in order: the best verdict (0, Unnamed, if there is
+// none), the receipts that name the event, and whether it is needed.
 const evidenceSQL = `
 	SELECT coalesce(claim.verdict, 0::smallint), claim.receipt_ids,
 	       (SELECT true FROM {needed} n WHERE n.event_id = wanted.id LIMIT 1) IS NOT NULL

@@ -21,44 +21,17 @@ type row struct {
 	hasTime bool
 	part    *part
 
-	// [route.evaluate] sets the remaining fields. verdict is the best one among the receipts.
+	// [route.evaluate] sets the remaining fields. verdict is the best one among the receipts that
+	// name the row. isNeeded means that its event is owed, in a gap or a dead letter.
 	verdict  ledger.Verdict
 	isNeeded bool
 	fate     fate
 	receipts []receiptRef
 }
 
-func (r *row) isProven() bool {
-	return r.verdict == ledger.Proven || r.verdict == ledger.ProvenIfDated && r.hasTime
-}
-
-// fate is what becomes of a row in this run. Among several outboxes, the lowest prevails.
-type fate uint8
-
-const (
-	// keep means that the row is needed or unproven, which is worth a warning.
-	keep fate = iota
-
-	// wait means that a receipt is not old enough yet.
-	wait
-
-	remove
-)
-
-func fateOf(r *row) fate {
-	switch {
-	case r.isNeeded:
-		return keep
-	case r.isProven():
-		return remove
-	case r.verdict >= ledger.TooYoung:
-		return wait
-	default:
-		return keep
-	}
-}
-
-// Both statements use a lateral join, which the planner cannot turn into a scan.
+// Both statements return the event ID, the partition and whether the row has a time, for the due rows
+// among the events $1. OFFSET 0 keeps the planner from turning the lateral join, one lookup per
+// event, into a scan.
 const (
 	findInTableSQL = `
 		SELECT wanted.id, 0::oid, {has_time}

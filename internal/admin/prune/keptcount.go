@@ -5,7 +5,10 @@ import (
 	"fmt"
 )
 
-// countKeptSQL adds the events $1 to the kept ones, removes the events $2, and returns the difference.
+// This file only computes [Result.Kept]. Which rows are kept is decided in fate.go.
+
+// countKeptSQL adds the events $1 to the kept ones, removes the events $2, and returns by how much
+// their number has changed.
 const countKeptSQL = `
 	WITH added AS (
 		INSERT INTO pg_temp.outbox_kept SELECT unnest($1::text[]) ON CONFLICT DO NOTHING RETURNING true
