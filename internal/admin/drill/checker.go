@@ -4,6 +4,10 @@ import "fmt"
 
 // Checker verifies that a stream contains the event numbers 1, 2, 3 and so on. It is not safe for
 // concurrent use.
+//
+// After 1, 2, 5, the events 3 and 4 count as lost. If 3 arrives later, it is out of order instead.
+// The exception is the scenario that makes the slot miss events: those are expected to arrive late,
+// and count as repaired.
 type Checker struct {
 	// highest is the highest number that has arrived, and missing the lower ones that have not.
 	highest int64

@@ -10,7 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// slotCaveat is part of every report with a failover. Failover managers treat slots by name.
+// slotCaveat is part of every report with a failover. A failover manager such as Patroni preserves
+// the slots that its configuration names, so the drill's slot and the user's can fare differently.
 const slotCaveat = "This says nothing about the slot of your outbox, which may be configured differently: " +
 	"run outbox-cdc check for that."
 

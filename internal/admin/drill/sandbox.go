@@ -26,7 +26,8 @@ const (
 
 const deleteTimeout = 5 * time.Second
 
-// duplicateWindow is so short that only the forwarder itself can prevent duplicates.
+// duplicateWindow is so short that JetStream's deduplication cannot hide an event that a forwarder
+// publishes twice.
 const duplicateWindow = 100 * time.Millisecond
 
 const (

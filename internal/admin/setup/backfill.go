@@ -55,7 +55,8 @@ func (p *Plan) readPhase(ctx context.Context) (ledger.Phase, error) {
 
 // readProgress reads whether the table has rows, and how far earlier setups have got.
 func (p *Plan) readProgress(ctx context.Context, inst *catalog.Installation) (err error) {
-	// The phase is read afterwards: rows are not old if a concurrent setup finished before they were written.
+	// The rows are read first. If a concurrent setup finishes and a producer inserts a row in
+	// between, the opposite order would see a new outbox with rows, and demand a backfill.
 	if inst.Table != nil {
 		if p.hasRows, err = p.readHasRows(ctx); err != nil {
 			return err

@@ -12,6 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
+// A database can have several outboxes, even on one table. This file has the combinations that setup
+// refuses.
+
 // refuseConflicts fails if a new outbox could damage another of the database, or be damaged by it.
 func refuseConflicts(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, others []definition.Outbox) error {
 	proposed := inst.Outbox
@@ -73,7 +76,8 @@ func refuseSharedRows(ctx context.Context, conn *pg.Conn, inst *catalog.Installa
 		return err
 	}
 
-	// Shards have no rows in common, which their owner has to ensure.
+	// Outboxes with different row filters are shards, which may share a stream. Their owner has to
+	// ensure that no row matches both filters.
 	ours := rowFilter(inst.Publication, proposed.Table)
 	theirs := rowFilter(publication, other.Table)
 

@@ -9,5 +9,8 @@
 // the plan reports that instead of changing it. An [Update] changes a definition, and [Uninstall] removes
 // what a plan has created, except for the outbox table and the stream.
 //
-// To read a setup, begin with [NewPlan] in plan.go, and then apply.go. Each part is planned in the file of its name.
+// To read a setup, begin with [NewPlan] in plan.go, and then apply.go.
+// Each part is planned in the file of its name, and the tables in migrate.go. For a table that
+// exists, see review.go and suggestion.go; for other outboxes, conflict.go and sharing.go. An update
+// is in update.go and rename.go.
 package setup

@@ -40,7 +40,8 @@ type Plan struct {
 	// steps are what Apply runs: the Actions, and the backfill of an empty table, which is not worth reporting.
 	steps []*Action
 
-	// phase is how far earlier setups have got. It is empty if there is a failure.
+	// phase is how far earlier setups have got, and hasRows whether the outbox table has any. Both
+	// are zero if a failure has kept the tables from being read.
 	phase   ledger.Phase
 	hasRows bool
 }
@@ -112,8 +113,8 @@ func (p *Plan) findObstacles(ctx context.Context, inst *catalog.Installation) (r
 	return slices.Concat(installed, privileges, p.stream.findings).For(rules.Setup), nil
 }
 
-// planParts plans nothing, and suggests another command instead, if the options do not suffice for an existing
-// table.
+// planParts adds an action for each part. If the options do not suffice for an existing table, it
+// plans nothing, and suggests another command instead.
 func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation) error {
 	if !mayReadTables(inst) {
 		return nil
@@ -128,7 +129,7 @@ func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation) error 
 			return p.suggestCommand(ctx, inst, *problem)
 		}
 
-		p.describeTable(ctx, inst)
+		p.reviewTable(ctx, inst)
 	}
 
 	p.add(planTables(p.conn, inst)...)

@@ -41,7 +41,9 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 		return fs, nil
 	}
 
-	// Whoever may create a schema owns it afterwards.
+	// The CREATE privilege on the database is needed for a publication, and for a schema that does
+	// not exist, whose mayCreate is nil. Whoever creates a schema owns it, and needs no further
+	// grant.
 	needsDatabase := inst.Publication == nil
 
 	for _, schema := range []struct {
@@ -88,8 +90,9 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 	return append(fs, slotFindings...), err
 }
 
-// ownerHint returns the fix for a step of setup that needs a statement of the owner's. A role that cannot be a
-// forwarder's may be an application's, whose privileges no hint widens.
+// ownerHint returns the fix for a step of setup that needs a statement of the owner's. A role without
+// REPLICATION is no forwarder's, and may be the application's. For that, the hint leads with having
+// the owner run setup, rather than with a grant.
 func ownerHint(server catalog.Server, statement string) string {
 	if server.CanReplicate {
 		return statement + "; -- as the owner, who can also run setup instead"

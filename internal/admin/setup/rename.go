@@ -13,6 +13,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
+// After ALTER TABLE ... RENAME, an update gives the definition the new name. This file makes sure
+// that a table is still the same one, and records the former names of columns: rows that were written
+// before the rename are still in the slot under those.
+
 // followRenames completes an updated definition with the schema of its table and the former names of its columns.
 // It fails if the table is another one.
 func followRenames(ctx context.Context, conn *pg.Conn, stored, updated definition.Outbox) (_ definition.Outbox, err error) {
@@ -87,7 +91,8 @@ func formerColumns(stored, updated decode.Mapping, table *catalog.Table) map[str
 		oldName := stored.Columns()[i].Column
 		olderNames := stored.FormerColumns[after.Name]
 
-		// The number is unknown for a column that was added after setup. Only the event ID requires that proof.
+		// A rename is proven by the column's number, which is unknown for a column that was added
+		// after setup. So it also counts if the old column is gone, except for the event ID.
 		isRenamed := table.RenamedColumn(stored, after.Name) == after.Column
 		isSuperseded := table.Column(oldName) == nil && after.Name != decode.FieldEventID.String()
 

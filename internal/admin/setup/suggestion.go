@@ -12,6 +12,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
+// The first setup of an existing table often fails: its columns have other names, or it has rows and
+// no --backfill was given. This file recognizes that, and has package suggest work out the command
+// that would succeed.
+
 // findInsufficiency returns the first reason why an existing table needs other options, or nil.
 func (p *Plan) findInsufficiency(ctx context.Context, inst *catalog.Installation) *rules.Finding {
 	var problems rules.Findings

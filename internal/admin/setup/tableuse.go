@@ -6,8 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
@@ -32,33 +31,19 @@ func (u TableUse) Lines() []string {
 	}
 }
 
-// describeTable previews the newest row, reports what may surprise the owner of the table, and sets p.Table unless
-// a finding explains why the table cannot be described.
-func (p *Plan) describeTable(ctx context.Context, inst *catalog.Installation) {
-	preview, warnings := rules.NewestRow(ctx, p.conn, inst, p.stream.subjects)
-	p.Preview = preview
-
-	p.report(warnings)
-	p.report(rules.Surprises(ctx, p.conn, inst))
-
-	if p.opts.Phase == definition.Proposed {
-		p.report(rules.OccurredAt(inst))
-	}
-
-	table, err := outboxtable.Describe(ctx, p.conn, inst.Outbox)
+// describeTableUse returns nil if the table cannot be described. That happens if it has no column for
+// the event ID, which [rules.Columns] has reported already. A plan can do without the description, so
+// other errors are dropped too.
+func describeTableUse(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) *TableUse {
+	table, err := outboxtable.Describe(ctx, conn, inst.Outbox)
 	if err != nil {
-		return
+		return nil
 	}
 
-	p.Table = &TableUse{Unpublished: rules.UnpublishedColumns(inst), Order: []string{}}
+	use := &TableUse{Unpublished: rules.UnpublishedColumns(inst), Order: []string{}}
 	for _, key := range table.Keys() {
-		p.Table.Order = append(p.Table.Order, key.Identifier)
+		use.Order = append(use.Order, key.Identifier)
 	}
 
-	if len(p.Table.Order) == 0 {
-		fix := rules.AsOwner("ALTER TABLE %s ADD COLUMN inserted_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(p.opts.Table))
-
-		p.Findings.Warn(fault.CodeTableNoOrder, fix,
-			"no column of %s shows the order of its rows: in a backfill or a recovery, a row that was updated follows newer ones", p.opts.Table)
-	}
+	return use
 }

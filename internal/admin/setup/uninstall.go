@@ -160,8 +160,9 @@ func (u *uninstaller) inspect(ctx context.Context) (err error) {
 	return nil
 }
 
-// refuseLoss fails if anything has yet to be delivered or decided. It then also withdraws the mark of
-// removal, so that a forwarder can deliver it.
+// refuseLoss fails if anything has yet to be delivered or decided. If an interrupted uninstall has
+// marked the outbox as being removed, it then withdraws that mark, so that a forwarder can start and
+// deliver. Once the slot is gone too, there is no way back, and nothing to refuse.
 func (u *uninstaller) refuseLoss(ctx context.Context) error {
 	isIrreversible := u.outbox.Phase == definition.Removing && !u.hasSlot()
 	if u.Accept || isIrreversible {

@@ -44,11 +44,11 @@ func PlanUpdate(
 		return Update{}, err
 	}
 
-	if d, found := definition.FixedDifference(stored, updated); found {
-		message := fmt.Sprintf("the %s of outbox %s cannot be changed from %s to %s", d.Setting, stored.Slot, d.Old, d.New)
+	if change, found := definition.FixedDifference(stored, updated); found {
+		message := fmt.Sprintf("the %s of outbox %s cannot be changed from %s to %s", change.Setting, stored.Slot, change.Old, change.New)
 
 		hint := hintAnotherOutbox
-		if d.Setting == definition.SettingEventID {
+		if change.Setting == definition.SettingEventID {
 			hint = "--columns replaces the whole mapping, so include event_id=" + stored.Columns.Column(decode.FieldEventID) + "; " + hint
 		}
 
@@ -195,6 +195,7 @@ func (u Update) Apply(ctx context.Context, conn *pg.Conn) error {
 		return nil
 	}
 
-	// That failure was under the former mapping, and its hint would go on to suggest dropping the slot.
+	// If the last leader has failed at a missing column, that was under the former mapping. Its
+	// report would go on to suggest dropping the slot.
 	return ledger.New(conn, u.after).Reports.RetractFailure(ctx, fault.CodeColumnMissing)
 }

@@ -90,7 +90,8 @@ func (e *Event) hasRow() bool {
 	return e.xid != 0
 }
 
-// insertion must be called while OccurredAt is that of the row.
+// insertion tells the ledger where to look for the receipt. It must be called before OccurredAt is
+// filled in from anything but the row.
 func (e *Event) insertion() ledger.Insertion {
 	insertion := ledger.Insertion{XID: e.xid}
 

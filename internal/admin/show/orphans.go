@@ -26,7 +26,7 @@ func (s *search) addOrphans(ctx context.Context, selection outboxtable.Selection
 
 	for _, group := range slices.Backward(groups) {
 		if len(selection.EventIDs) > 0 {
-			group = slices.DeleteFunc(group, func(m ledger.Mention) bool { return !slices.Contains(selection.EventIDs, m.ID) })
+			group = slices.DeleteFunc(group, func(mention ledger.Mention) bool { return !slices.Contains(selection.EventIDs, mention.ID) })
 		}
 
 		group = group[max(0, len(group)-remaining):]
@@ -54,7 +54,9 @@ func (e *Event) belongsTo(aggregate outboxtable.Selection) bool {
 
 // insertOrphan places an orphan before the first event that occurred later. Times in RFC 3339 sort as text.
 func (s *search) insertOrphan(orphan *Event) {
-	s.events = slices.DeleteFunc(s.events, func(e *Event) bool { return e.EventID == orphan.EventID && !e.hasRow() && e.State == "" })
+	// selectEvents has listed each requested ID that has no row. The orphan takes the place of that entry.
+	isPlaceholder := func(e *Event) bool { return e.EventID == orphan.EventID && !e.hasRow() && e.State == "" }
+	s.events = slices.DeleteFunc(s.events, isPlaceholder)
 
 	i := slices.IndexFunc(s.events, func(e *Event) bool {
 		return e.OccurredAt == nil || orphan.OccurredAt == nil || *e.OccurredAt >= *orphan.OccurredAt
@@ -75,10 +77,10 @@ func (s *search) readOrphans(ctx context.Context, group []ledger.Mention) ([]*Ev
 	events := make([]*Event, len(group))
 	byPosition := map[string]*Event{}
 
-	for i, m := range group {
-		events[i] = &Event{EventID: m.ID, Position: new(m.Position.String())}
-		s.explainUnstored(events[i], m)
-		byPosition[m.Position.String()] = events[i]
+	for i, mention := range group {
+		events[i] = &Event{EventID: mention.ID, Position: new(mention.Position.String())}
+		s.explainUnstored(events[i], mention)
+		byPosition[mention.Position.String()] = events[i]
 	}
 
 	if !s.hasStream {

@@ -2,31 +2,16 @@ package show
 
 import (
 	"context"
-	"fmt"
-	"maps"
 	"slices"
 	"strings"
-	"time"
-
-	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
-)
-
-const (
-	// peekTimeout limits the search of the slot. Without its result, the whole ledger is searched instead.
-	peekTimeout = 2 * time.Second
-
-	// rowlessPeekTimeout applies if none of the events has a row. Most such events have been pruned, or never existed.
-	rowlessPeekTimeout = 300 * time.Millisecond
 )
 
 // Options select events by event ID or by aggregate.
@@ -51,6 +36,7 @@ type search struct {
 	// events are ordered oldest first. Their state is empty until it is known.
 	events []*Event
 
+	// gatherEvidence sets the remaining fields. The maps are by event ID.
 	mentions    ledger.Mentions
 	deadLetters map[string]deadletter.Record
 	inGap       map[string]bool
@@ -111,51 +97,6 @@ func Find(ctx context.Context, conn *pg.Conn, client *stream.Client, outbox defi
 	}
 
 	return events, nil
-}
-
-// namesAggregate reports whether an event ID has the form TYPE/ID, and the table has rows of that aggregate.
-func (s *search) namesAggregate(ctx context.Context, eventID string) bool {
-	aggregateType, aggregateID, _ := strings.Cut(eventID, "/")
-	if aggregateType == "" || aggregateID == "" {
-		return false
-	}
-
-	// The table may have no such columns.
-	rows, err := s.table.Newest(ctx, s.conn, outboxtable.Selection{AggregateType: aggregateType, AggregateID: aggregateID}, 1)
-
-	return err == nil && len(rows) > 0
-}
-
-func (s *search) noMatch(ctx context.Context, selection outboxtable.Selection) error {
-	if ids := selection.EventIDs; len(ids) == 1 && s.namesAggregate(ctx, ids[0]) {
-		message := fmt.Sprintf("found no event with the ID %s, but table %s has an aggregate of that name", ids[0], s.outbox.Table)
-
-		return fault.NewOperator(fault.CodeEventUnknown, message, s.outbox.Command("show --aggregate "+definition.QuoteShell(ids[0])), nil)
-	}
-
-	if len(selection.EventIDs) > 0 && s.inSlot == nil {
-		message := fmt.Sprintf("found no such event in table %s or the receipts, and the slot could not be searched for it", s.outbox.Table)
-
-		return fault.NewOperator(fault.CodeEventUnknown, message, s.outbox.Command("wait")+" # then try again", nil)
-	}
-
-	if len(s.partlySearched) > 0 {
-		message := fmt.Sprintf("neither table %s nor the oldest and newest receipts have such an event", s.outbox.Table)
-		hint := s.ledger.Search.OperatorSQL(s.partlySearched) + " -- searches the others, in case its row was deleted"
-
-		return fault.NewOperator(fault.CodeEventUnknown, message, hint, nil)
-	}
-
-	if len(selection.EventIDs) > 0 {
-		message := fmt.Sprintf("neither table %s nor the receipts have such an event", s.outbox.Table)
-
-		return fault.NewOperator(fault.CodeEventUnknown, message, "check the event ID, and that the producer's transaction has committed", nil)
-	}
-
-	message := fmt.Sprintf("table %s has no event of aggregate %s/%s", s.outbox.Table, selection.AggregateType, selection.AggregateID)
-	hint := s.outbox.Command("show --event-id ID") + " # also finds an event whose row has been pruned"
-
-	return fault.NewOperator(fault.CodeEventUnknown, message, hint, nil)
 }
 
 // selectEvents lists the candidates: first those without a row, which are usually older, and then the rows.
@@ -222,156 +163,4 @@ func (s *search) rowlessEventsOf(ctx context.Context, table outboxtable.Table, a
 	hasRow, err := table.Existing(ctx, s.conn, ids)
 
 	return slices.DeleteFunc(ids, func(id string) bool { return hasRow[id] }), err
-}
-
-// gatherEvidence reads everything that bears on the events whose state is not known yet. An event moves from the
-// slot to the ledger, and between the ledger and the dead letters, so the order of the steps matters.
-func (s *search) gatherEvidence(ctx context.Context) (err error) {
-	var ids []string
-
-	rows := map[string]ledger.Insertion{}
-
-	for _, event := range s.events {
-		if event.State == "" {
-			ids = append(ids, event.EventID)
-			rows[event.EventID] = event.insertion()
-		}
-	}
-
-	if s.mentions, err = s.ledger.Search.FindSince(ctx, ids, rows); err != nil {
-		return err
-	}
-	if err := s.readDeadLetters(ctx, ids); err != nil {
-		return err
-	}
-
-	ids = slices.DeleteFunc(ids, s.isAccountedFor)
-	if len(ids) > 0 {
-		if err := s.explainAbsence(ctx, ids, rows); err != nil {
-			return err
-		}
-	}
-
-	if s.hasStream {
-		s.continuity, err = ledger.CheckContinuity(ctx, s.ledger.Log, s.stream)
-	}
-
-	return err
-}
-
-// explainAbsence looks further for events that have no receipt where one was to be expected.
-func (s *search) explainAbsence(ctx context.Context, ids []string, rows map[string]ledger.Insertion) error {
-	// The slot also has the events whose rows were deleted at once.
-	timeout := rowlessPeekTimeout
-	if slices.ContainsFunc(ids, func(id string) bool { return rows[id].XID != 0 }) {
-		timeout = peekTimeout
-	}
-
-	s.peekSlot(ctx, ids, timeout)
-
-	ids = slices.DeleteFunc(ids, s.isAccountedFor)
-
-	isComplete, err := s.ledger.Search.FindAnywhere(ctx, s.mentions, ids, rows)
-	if err != nil {
-		return err
-	}
-
-	if !isComplete {
-		s.partlySearched = ids
-	}
-
-	if err := s.readDeadLetters(ctx, ids); err != nil {
-		return err
-	}
-
-	if s.inGap, err = s.ledger.Events.Among(ctx, ids, s.ledger.Events.Gap()); err != nil {
-		return err
-	}
-
-	isUnexplained := func(id string) bool { return rows[id].XID != 0 && !s.isAccountedFor(id) && !s.inGap[id] }
-	if s.inSlot == nil || !slices.ContainsFunc(ids, isUnexplained) {
-		return nil
-	}
-
-	return s.lookAgain(ctx, ids, rows)
-}
-
-// lookAgain rules out that a row is missing from the slot only because its commit has not been flushed yet.
-func (s *search) lookAgain(ctx context.Context, ids []string, rows map[string]ledger.Insertion) error {
-	if err := slot.WaitForAsyncCommits(ctx, s.conn); err != nil {
-		return err
-	}
-
-	s.peekSlot(ctx, ids, peekTimeout)
-
-	found, err := s.ledger.Search.FindSince(ctx, ids, rows)
-	if err != nil {
-		return err
-	}
-
-	maps.Copy(s.mentions, found)
-
-	return s.readDeadLetters(ctx, ids)
-}
-
-func (s *search) isAccountedFor(id string) bool {
-	_, isMentioned := s.mention(id)
-	_, isDeadLetter := s.deadLetters[id]
-
-	return isMentioned || isDeadLetter || s.inSlot[id]
-}
-
-// mention ignores an incident if the table has a row with that ID, which a sequence may have issued again.
-func (s *search) mention(id string) (ledger.Mention, bool) {
-	m, isMentioned := s.mentions[id]
-	hasRow := slices.ContainsFunc(s.events, func(e *Event) bool { return e.EventID == id && e.hasRow() })
-	isIncident := m.State == ledger.Lost || m.State == ledger.Orphaned
-	isAnotherEvent := isIncident && hasRow
-
-	return m, isMentioned && !isAnotherEvent
-}
-
-// readDeadLetters adds the open ones.
-func (s *search) readDeadLetters(ctx context.Context, ids []string) error {
-	records, err := deadletter.OfEvents(ctx, s.conn, s.outbox, ids)
-
-	if s.deadLetters == nil {
-		s.deadLetters = map[string]deadletter.Record{}
-	}
-
-	for _, record := range records {
-		s.deadLetters[*record.EventID] = record
-	}
-
-	return err
-}
-
-// holdsNothing reports whether a slot needs replacement, or has reached the end of the WAL.
-func holdsNothing(info *slot.Info) bool {
-	return info.Health() != slot.Usable || (info.LagBytes != nil && *info.LagBytes <= 0)
-}
-
-// peekSlot adds to inSlot if the slot can be read in time, and otherwise sets it to nil.
-func (s *search) peekSlot(ctx context.Context, ids []string, timeout time.Duration) {
-	if info, err := slot.Read(ctx, s.conn, s.outbox.Slot); err == nil && holdsNothing(info) {
-		s.inSlot = map[string]bool{}
-
-		return
-	}
-
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-
-	inSlot := map[string]bool{}
-	maps.Copy(inSlot, s.inSlot)
-	s.inSlot = nil
-
-	err := slot.PeekCopy(ctx, s.conn, s.outbox, func(id string, _ pglogrepl.LSN) {
-		if slices.Contains(ids, id) {
-			inSlot[id] = true
-		}
-	})
-	if err == nil {
-		s.inSlot = inSlot
-	}
 }

@@ -12,11 +12,11 @@ import (
 
 // determineState sets the state of an event, unless it has one or nothing is known of the event.
 func (s *search) determineState(ctx context.Context, e *Event) error {
-	m, isMentioned := s.mention(e.EventID)
+	mention, isMentioned := s.mention(e.EventID)
 	record, isDeadLetter := s.deadLetters[e.EventID]
 
-	if isMentioned && m.Position != (decode.Position{}) && e.State == "" {
-		e.Position = new(m.Position.String())
+	if isMentioned && mention.Position != (decode.Position{}) && e.State == "" {
+		e.Position = new(mention.Position.String())
 	}
 
 	switch {
@@ -27,15 +27,15 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 		e.addDeadLetter(record)
 		e.set(DeadLetter, record.ReasonCode+": "+record.Reason, record.RetryCommand(s.outbox)+" # first "+record.Fix)
 
-	case isMentioned && m.State == ledger.Stored && !s.hasStream:
+	case isMentioned && mention.State == ledger.Stored && !s.hasStream:
 		e.set(Delivered, "it has a receipt; the stream could not be searched for its message", "")
-		e.addReceipt(m)
+		e.addReceipt(mention)
 
-	case isMentioned && m.State == ledger.Stored:
-		return s.explainStored(ctx, e, m)
+	case isMentioned && mention.State == ledger.Stored:
+		return s.explainStored(ctx, e, mention)
 
 	case isMentioned:
-		s.explainUnstored(e, m)
+		s.explainUnstored(e, mention)
 
 	case s.inSlot[e.EventID]:
 		e.set(Waiting, "it is in the slot", s.outbox.Command("status"))
@@ -55,31 +55,34 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 	return nil
 }
 
-func (s *search) explainUnstored(e *Event, m ledger.Mention) {
+// explainUnstored sets the state of an event whose receipt is not that of a delivery.
+func (s *search) explainUnstored(e *Event, mention ledger.Mention) {
 	accept := s.outbox.Command("accept incidents --yes") + " # once you have dealt with the consequences"
 
-	e.AcceptedAt = m.AcceptedAt
-	e.AcceptedBy = m.AcceptedBy
+	e.AcceptedAt = mention.AcceptedAt
+	e.AcceptedBy = mention.AcceptedBy
 
 	switch {
-	case m.State == ledger.Owed:
+	case mention.State == ledger.Owed:
 		e.set(Waiting, "the leader has yet to publish it from the table", s.outbox.Command("status"))
 		e.mayBePublished = true
-	case m.State == ledger.Skipped && m.AcceptedAt != nil:
+	case mention.State == ledger.Skipped && mention.AcceptedAt != nil:
 		e.set(Skipped, "it was in a gap or missing from the stream, and an operator has given it up", s.replayHint(e))
-	case m.State == ledger.Skipped:
+	case mention.State == ledger.Skipped:
 		e.set(Skipped, "it was left out by the backfill, or an operator has discarded it", s.replayHint(e))
-	case m.AcceptedAt != nil:
-		e.set(Skipped, "it was "+string(m.State)+", and an operator has accepted that", "")
-	case m.State == ledger.Lost:
+	case mention.AcceptedAt != nil:
+		e.set(Skipped, "it was "+string(mention.State)+", and an operator has accepted that", "")
+	case mention.State == ledger.Lost:
 		e.set(Lost, "neither its message nor its row is left", accept)
 	default:
 		e.set(Orphaned, "it was published, but PostgreSQL has lost its transaction in a failover", accept)
 	}
 }
 
-func (s *search) explainStored(ctx context.Context, e *Event, m ledger.Mention) error {
-	switch isConfirmed := m.IsConfirmedBy(s.continuity); {
+// explainStored sets the state of an event that was delivered according to its receipt, by whether
+// the stream still has its message.
+func (s *search) explainStored(ctx context.Context, e *Event, mention ledger.Mention) error {
+	switch isConfirmed := mention.IsConfirmedBy(s.continuity); {
 	case !isConfirmed && s.continuity.Outcome == ledger.Recreated:
 		e.set(Missing, "the stream was recreated", s.outbox.Command("recover"))
 
@@ -92,7 +95,7 @@ func (s *search) explainStored(ctx context.Context, e *Event, m ledger.Mention) 
 		return nil
 	}
 
-	message, err := s.findMessage(ctx, m)
+	message, err := s.findMessage(ctx, mention)
 	if err != nil {
 		return err
 	}
@@ -103,22 +106,23 @@ func (s *search) explainStored(ctx context.Context, e *Event, m ledger.Mention) 
 		return s.addMessage(ctx, e, message)
 	}
 
-	e.addReceipt(m)
+	e.addReceipt(mention)
 	e.isRemoved = true
 
-	return s.explainRemoval(ctx, e, m)
+	return s.explainRemoval(ctx, e, mention)
 }
 
-func (s *search) explainRemoval(ctx context.Context, e *Event, m ledger.Mention) (err error) {
+// explainRemoval tells a message that the stream's retention has removed from one that was deleted.
+func (s *search) explainRemoval(ctx context.Context, e *Event, mention ledger.Mention) (err error) {
 	// Retention may have removed the message since the stream's status was read.
-	if !m.IsExcusedBy(s.continuity) {
+	if !mention.IsExcusedBy(s.continuity) {
 		if s.continuity, err = ledger.CheckContinuity(ctx, s.ledger.Log, s.stream); err != nil {
 			return err
 		}
 	}
 
 	switch {
-	case !m.IsExcusedBy(s.continuity):
+	case !mention.IsExcusedBy(s.continuity):
 		e.set(Missing, "its message was deleted from the stream", s.replayHint(e))
 	case s.continuity.Stream.Retention != "limits":
 		e.set(Delivered, "the stream keeps a message only until it has been consumed", "")
@@ -141,18 +145,18 @@ func (s *search) replayHint(e *Event) string {
 var errFound = errors.New("found")
 
 // findMessage returns the message of a stored event, or nil.
-func (s *search) findMessage(ctx context.Context, m ledger.Mention) (found *stream.MessageInfo, err error) {
+func (s *search) findMessage(ctx context.Context, mention ledger.Mention) (found *stream.MessageInfo, err error) {
 	// The stream may have deduplicated the event against the message of another outbox.
 	isEvent := func(message *stream.MessageInfo) bool {
-		return ledger.NormalizeID(message.EventID) == m.ID && (message.HasUUID() || message.SourceName() == s.outbox.Source)
+		return ledger.NormalizeID(message.EventID) == mention.ID && (message.HasUUID() || message.SourceName() == s.outbox.Source)
 	}
 
-	found, err = s.stream.Message(ctx, m.Sequence)
+	found, err = s.stream.Message(ctx, mention.Sequence)
 	if err != nil || (found != nil && isEvent(found)) {
 		return found, err
 	}
 
-	err = s.stream.Scan(ctx, m.FirstSequence, m.LastSequence, func(message *stream.MessageInfo) error {
+	err = s.stream.Scan(ctx, mention.FirstSequence, mention.LastSequence, func(message *stream.MessageInfo) error {
 		if isEvent(message) {
 			found = message
 

@@ -12,6 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
+// A table that a poller has served usually has a column such as sent_at or status. This file turns
+// that into a --backfill-where which selects the rows that the poller has not sent yet.
+
 // unknownCondition stands for a condition that only the user can write. It is not valid SQL for any
 // table, so the command fails unless it is replaced.
 const unknownCondition = "<CONDITION>"

@@ -27,7 +27,8 @@ var commonNames = [decode.NumFields][]string{
 	decode.FieldOccurredAt:       definition.CreationTimeNames,
 }
 
-// chooseColumns maps the fields. chooseSubject may still change them, and sets the flag.
+// chooseColumns maps the fields. chooseSubject may still change the mapping, so it is the one to add
+// --columns to the command.
 func (s *suggester) chooseColumns(ctx context.Context) error {
 	given := s.request.Outbox.Columns
 	s.Outbox.Columns = decode.Mapping{PayloadType: given.PayloadType, Time: given.Time}

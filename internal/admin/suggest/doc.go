@@ -3,4 +3,7 @@
 //
 // A suggestion is only printed. Nothing else depends on these guesses, so they can improve without
 // changing how an installation behaves.
+//
+// [Setup] in suggest.go lists the steps, which are in columns.go, subject.go, contents.go and
+// backfill.go.
 package suggest

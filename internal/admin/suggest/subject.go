@@ -12,6 +12,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
+// A message's subject comes from the row's topic column if that is set, and otherwise from the
+// template. This file chooses a template that the table can fill, and stream subjects that capture
+// both kinds.
+
 const topicTemplate = "{topic}"
 
 // chooseSubject sets --columns, --subject and --stream-subjects, which depend on each other.
