@@ -10,25 +10,35 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// CreationPrivileges say which parts of an outbox the current role may create.
+// CreationPrivileges say which parts of an outbox the current role may create. Setup reads them
+// first, so that it can name a missing privilege before it changes anything.
+//
+// A table that does not exist yet is no obstacle: the role will own it once it has created it.
 type CreationPrivileges struct {
-	// InDatabase allows for a schema or a publication.
+	// InDatabase reports whether the role may create a schema or a publication.
 	InDatabase bool
 
-	// These are nil if the schema does not exist.
+	// InTableSchema and InStateSchema report whether the role may create a table in the schema of
+	// the outbox table, and in the state schema. They are nil if that schema does not exist.
 	InTableSchema *bool
 	InStateSchema *bool
 
-	// OwnsTable is true if the outbox table does not exist.
+	// OwnsTable reports whether the role has the privileges of the outbox table's owner, which
+	// CREATE PUBLICATION requires. It is also true if the table does not exist.
 	OwnsTable bool
 
-	// Define allows for storing a definition. It is true if the table of definitions does not exist.
+	// Define reports whether the role may insert into outbox_definition. It is also true if that
+	// table does not exist.
 	Define bool
 
-	// StateOwner owns the table of definitions. It is empty if there is none, or the current role can act as that.
+	// StateOwner is the other role that owns outbox_definition, and that therefore has to run the
+	// migrations. It is empty if the current role is the owner or inherits the owner's privileges,
+	// and if the table does not exist.
 	StateOwner string
 }
 
+// creationPrivilegesSQL asks whether a table exists on which the privilege is missing, so that a
+// table that does not exist passes. pg_has_role with USAGE tests for a role's privileges.
 const creationPrivilegesSQL = `
 	SELECT in_database,
 	       has_schema_privilege(to_regnamespace(quote_ident(@table_schema)), 'CREATE') AS in_table_schema,
@@ -44,7 +54,7 @@ const creationPrivilegesSQL = `
 	                   AND NOT pg_has_role(relowner, 'USAGE')), '') AS state_owner
 	FROM has_database_privilege(current_database(), 'CREATE') in_database`
 
-// ReadCreationPrivileges returns those of the role of conn.
+// ReadCreationPrivileges returns what the role of conn may create for an outbox.
 func ReadCreationPrivileges(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (CreationPrivileges, error) {
 	privileges, err := queryOptional[CreationPrivileges](ctx, conn, creationPrivilegesSQL, pgx.StrictNamedArgs{
 		"table_schema": outbox.Table.Schema,

@@ -8,7 +8,8 @@ import (
 )
 
 // FailoverState is what one server reveals about physical replication to a role without the
-// privileges of pg_monitor.
+// privileges of pg_monitor. The check command reads it from each host, to tell whether the slot
+// would survive a failover.
 type FailoverState struct {
 	InRecovery bool
 

@@ -3,8 +3,12 @@ package catalog
 import (
 	"fmt"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
+
+// This file words the fixes that depend on the kind of server. ALTER SYSTEM needs a superuser, so
+// a customer of Amazon RDS, for example, has to be sent to the parameter group instead.
 
 // Provider is a managed PostgreSQL service, whose customers have no superuser. It is empty for any
 // other server.
@@ -91,14 +95,16 @@ func (s Server) RaiseSendersHint() string {
 	return s.SettingHint("max_wal_senders", fmt.Sprint(s.MaxSenders+replicationHeadroom))
 }
 
-// replicationHeadroom is by how much a hint raises a limit. A fixed value could lower it.
+// replicationHeadroom is by how much a hint raises a limit. Suggesting a fixed value, such as 20,
+// would lower the limit of a server that has 50.
 const replicationHeadroom = 10
 
 // ForwarderRole is the name that is suggested for the forwarder's own role.
 const ForwarderRole = "outbox_cdc"
 
-// ReplicationHint is for a role that may not use replication slots. That privilege reveals every change in the
-// cluster, and the role may be an application's, so only [ForwarderRole] is told to get it.
+// ReplicationHint returns the fix for a role that may not use replication slots. That privilege
+// reveals every change in the cluster, and the current role may be an application's. So the hint
+// grants it only to [ForwarderRole], and tells any other role to run the forwarder as that one.
 func (s Server) ReplicationHint() string {
 	admin := "a superuser"
 	if terms, isManaged := providers[s.Provider]; isManaged {
@@ -123,4 +129,9 @@ func (s Server) ReplicationHint() string {
 	default:
 		return fmt.Sprintf("%s%s; -- as %s, with a password; then %s", create, pg.ReadableIdentifier(s.Role), admin, useIt)
 	}
+}
+
+// SQLName returns a qualified table name for a statement that is suggested to an operator.
+func SQLName(table decode.TableName) string {
+	return pg.ReadableIdentifier(table.Schema, table.Name)
 }

@@ -33,8 +33,9 @@ type Installation struct {
 	Alternatives Alternatives
 }
 
-// IsMigrated reports whether the state schema has a version, and the table is not new to us: it is
-// that of a stored outbox, or the standard table.
+// IsMigrated reports whether migrations have been applied for this outbox's table. A version in the
+// state schema does not prove that, because it may stem from another outbox. The outbox must also
+// be stored, or have the standard table, which only a migration creates.
 func (inst *Installation) IsMigrated() bool {
 	isKnown := inst.Outbox.Phase != definition.Proposed || inst.Schema.HasAppendFunction
 
@@ -115,8 +116,10 @@ func Inspect(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (*Ins
 	return inst, nil
 }
 
-// alternativesSQL takes the schema ($1) and name ($2) of the outbox table, and the name of the setting
-// that preserves the user's search_path ($3).
+// alternativesSQL takes the schema ($1) and name ($2) of the outbox table, and the name of the
+// setting that preserves the user's search_path ($3). A table shadows the outbox if both schemas
+// are in that path: with "app, public", an INSERT INTO outbox goes to app.outbox, and an outbox on
+// public.outbox never sees it.
 const alternativesSQL = `
 	WITH user_path AS (
 		SELECT regexp_split_to_array(replace(current_setting($3), '$user', current_user), '[", ]+') AS schemas

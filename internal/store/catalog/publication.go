@@ -10,8 +10,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// PublicationComment marks a publication that setup has created. Unlike a row in the state schema, a comment can
-// precede the definition, and does not outlive the publication to vouch for another of the same name.
+// PublicationComment marks a publication that setup has created, and that uninstall may drop.
+//
+// A row in the state schema would not do. It would outlive the publication, and then vouch for one
+// that a user has created under the same name. A comment can also precede the definition.
 const PublicationComment = "Created by outbox-cdc. Remove this comment to make uninstall keep the publication."
 
 // Publication describes a publication and the tables that it includes.
@@ -88,6 +90,8 @@ func ReadPublication(ctx context.Context, conn *pg.Conn, name string) (*Publicat
 	return publication, nil
 }
 
+// blockingPublicationSQL takes the schema ($1) and name ($2) of a table. That has no replica
+// identity if it is set to NOTHING (n), or to DEFAULT (d) without a primary key.
 const blockingPublicationSQL = `
 	SELECT coalesce(min(pubname), '')
 	FROM pg_publication

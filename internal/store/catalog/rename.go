@@ -11,15 +11,22 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// A definition names its table and columns, but ALTER TABLE can rename them. This file finds their
+// present names by what a rename leaves unchanged: the table's OID, which the ledger records, and
+// the column numbers, which the definition records.
+
 // RenamedTable is an outbox's table under a name that its definition does not have.
 type RenamedTable struct {
 	Name  decode.TableName
 	Table *Table
 
-	// IsNameTaken means that the former name is now that of a table which another outbox of the state schema has recorded.
+	// IsNameTaken means that another table has the former name now, and that another outbox of the
+	// state schema has recorded that table as its own.
 	IsNameTaken bool
 }
 
+// recordedTableSQL takes the table outbox_source (%s), a source ($1), and the name that the table
+// has in the definition ($2).
 const recordedTableSQL = `
 	SELECT nspname::text AS schema, relname::text AS name,
 	       EXISTS (SELECT FROM %[1]s other WHERE other.table_class::oid = to_regclass($2::text)::oid) AS is_name_taken
@@ -46,7 +53,7 @@ func ReadRenamedTable(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 
 	switch state := pg.SQLState(err); {
 	case state == pgerrcode.UndefinedTable, state == pgerrcode.InsufficientPrivilege:
-		return nil, nil // Those are findings of their own.
+		return nil, nil // Package rules reports a missing table or privilege separately.
 	case err != nil:
 		return nil, fmt.Errorf("look up the recorded table: %w", err)
 	case recorded == nil || recorded.TableName == outbox.Table:
@@ -67,7 +74,8 @@ func (t *Table) RenamedColumn(mapping decode.Mapping, name string) string {
 	number := mapping.TableColumns[mapping.OriginalColumn(name)]
 
 	for _, column := range t.Columns {
-		// A restore renumbers the columns that follow a dropped one, so the number may now be a neighbor's.
+		// A restore renumbers the columns that follow a dropped one. If column 3 was dropped, the
+		// former column 4 comes back as number 3, and must not pass for the renamed column 3.
 		formerNumber, existed := mapping.TableColumns[column.Name]
 		isNeighbor := existed && formerNumber != number
 

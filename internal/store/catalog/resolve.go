@@ -10,6 +10,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// Our sessions have only pg_catalog in their search_path; package pg sets the user's aside. This
+// file consults the user's path for what the user has written: an unqualified table name, and the
+// names in an SQL condition.
+
+// resolveSchemaSQL takes the schemas of the search_path ($1) and the name of a table ($2).
 const resolveSchemaSQL = `
 	SELECT coalesce(
 		(SELECT nspname::text
@@ -41,8 +46,13 @@ func ResolveTable(ctx context.Context, conn *pg.Conn, table decode.TableName) (d
 	return table, nil
 }
 
-// trustedPathSQL keeps those schemas of $1 in which no other role can create an object, or owns
-// one. Superusers and members of the current role do not count: they have its privileges already.
+// trustedPathSQL returns a search_path with those schemas of $1 that no other role controls.
+//   - other has the roles to beware of. Superusers and members of the current role are not among
+//     them: they have its privileges already.
+//   - owned has the schema and the owner of each function, operator and type.
+//
+// The three conditions drop a schema if everyone can create objects in it, if another role owns an
+// object in it, or if another role is a member of one that owns it or can create objects in it.
 const trustedPathSQL = `
 	WITH other AS (
 		SELECT oid FROM pg_roles WHERE NOT pg_has_role(oid, current_user, 'MEMBER')

@@ -10,8 +10,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
-// revisionSQL takes the schema and name of the outbox table, the state schema and the publication. Every change of
-// a row gives it a new xmin. Unlike pg_partition_tree, pg_inherits can be read without locking the tables.
+// revisionSQL hashes the xmin of the catalog rows that describe an outbox. Every change of a row,
+// as by ALTER TABLE or GRANT, gives it a new xmin. It takes the schema ($1) and name ($2) of the
+// outbox table, the state schema ($3), the publication ($4), and the names of our tables ($5).
+//   - namespace has the two schemas.
+//   - relation has the outbox table, our tables, and their partitions. Unlike pg_partition_tree,
+//     pg_inherits can be read without locking the tables.
+//   - version has the xmin of these objects and their parts, of the role memberships, and of the
+//     definitions.
 const revisionSQL = `
 	WITH RECURSIVE namespace AS (
 		SELECT oid, nspname, xmin FROM pg_namespace WHERE nspname IN ($1, $3)
@@ -36,8 +42,9 @@ const revisionSQL = `
 	SELECT concat_ws(' ', pg_postmaster_start_time(), pg_is_in_recovery(), md5(string_agg(xmin::text, ' ' ORDER BY xmin::text)))
 	FROM version`
 
-// ReadRevision returns a value that changes with the server, the definitions, and the tables, privileges and
-// publication that [Inspect] reads. It takes one cheap statement, and fails if the state schema is missing.
+// ReadRevision returns a value that changes with the server, the definitions, and the tables,
+// privileges and publication that [Inspect] reads. A caller that polls can thus repeat Inspect only
+// after a change. It takes one cheap statement, and fails if the state schema is missing.
 func ReadRevision(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (revision string, err error) {
 	statement := strings.Replace(revisionSQL, "{definitions}", outbox.DefinitionTable().Sanitize(), 1)
 

@@ -11,6 +11,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
+// This file reads which migrations have been applied. An outbox has either the standard table, which
+// the first migration creates together with a function such as outbox_append, or a table of the
+// user's. That function is what tells the two apart in the catalog.
+
 // Migrations returns the migrations of an outbox. A column mapping describes a user's table, so
 // the standard table is then omitted.
 func Migrations(outbox definition.Outbox) stateschema.Set {
@@ -79,7 +83,8 @@ func (s Schema) Pending() []stateschema.Migration {
 func ReadOutboxSchema(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (Schema, error) {
 	schema, err := ReadSchema(ctx, conn, Migrations(outbox))
 
-	// The table may only have been renamed, and an empty one in its place would hide that.
+	// A stored outbox has had a table, so no migration may create one. It may only have been
+	// renamed, and an empty table under the former name would hide that.
 	if outbox.Phase != definition.Proposed && !schema.TableExists {
 		schema.IsTableDropped = true
 		schema.Set = schema.Set.WithoutStandardTable()
@@ -161,43 +166,4 @@ func (s *Schema) readVersion(ctx context.Context, conn *pg.Conn) error {
 	}
 
 	return nil
-}
-
-// DefaultGrant is a role whose privileges on some of our tables match default privileges, as they do after
-// a dump has been restored. Both fields are written as in SQL.
-type DefaultGrant struct {
-	Grantee string
-	Tables  string
-}
-
-func readDefaultGrants(ctx context.Context, conn *pg.Conn, state stateschema.Schema) ([]DefaultGrant, error) {
-	grants, err := queryAll[DefaultGrant](ctx, conn, state.DefaultGrantsSQL())
-	if err != nil {
-		return nil, fmt.Errorf("read privileges in schema %s: %w", state.Name, err)
-	}
-
-	return grants, nil
-}
-
-const inboxSchemasSQL = `SELECT ARRAY(SELECT schemaname::text FROM pg_tables WHERE tablename = $1 ORDER BY 1)`
-
-// ReadInboxDefaultGrants returns those on the tables of all inboxes in the database.
-func ReadInboxDefaultGrants(ctx context.Context, conn *pg.Conn) ([]DefaultGrant, error) {
-	var schemas []string
-	if err := conn.QueryRow(ctx, inboxSchemasSQL, stateschema.InboxHistory).Scan(&schemas); err != nil {
-		return nil, fmt.Errorf("list inboxes: %w", err)
-	}
-
-	var all []DefaultGrant
-
-	for _, name := range schemas {
-		grants, err := readDefaultGrants(ctx, conn, stateschema.Schema{Name: name, History: stateschema.InboxHistory})
-		if err != nil {
-			return nil, err
-		}
-
-		all = append(all, grants...)
-	}
-
-	return all, nil
 }

@@ -43,67 +43,6 @@ type Table struct {
 	Columns []Column
 }
 
-// Column is a column of a [Table].
-type Column struct {
-	Name string
-
-	// Number is pg_attribute.attnum, which a rename does not change.
-	Number int
-
-	// Type is written as in SQL, and Category is its pg_type.typcategory.
-	Type     string
-	Category string
-
-	// BaseType is Type without modifiers, or the type that a domain is based on.
-	BaseType string
-
-	NotNull bool
-
-	// IsUnique reports whether the column is the first key of a valid unique index on all rows, whose
-	// other keys, if any, are partition keys.
-	IsUnique bool
-
-	// HasSequence reports whether this is an identity column, or its default uses a sequence.
-	HasSequence bool
-
-	// Generated is pg_attribute.attgenerated, which is empty for an ordinary column.
-	Generated string
-}
-
-// IsTimestamp reports whether the column is a timestamp, with or without a time zone.
-func (c Column) IsTimestamp() bool {
-	return c.BaseType == TypeTimestamp || c.BaseType == TypeTimestampTZ
-}
-
-// Values of Column.Category. PostgreSQL files json, jsonb and bytea under "user-defined".
-const (
-	CategoryBoolean     = "B"
-	CategoryDateTime    = "D"
-	CategoryString      = "S"
-	CategoryUserDefined = "U"
-)
-
-// Values of Column.BaseType.
-const (
-	TypeSmallint    = "smallint"
-	TypeInteger     = "integer"
-	TypeBigint      = "bigint"
-	TypeUUID        = "uuid"
-	TypeTimestamp   = "timestamp without time zone"
-	TypeTimestampTZ = "timestamp with time zone"
-)
-
-// IsNumber reports whether a base type is an integer or another number.
-func IsNumber(baseType string) bool {
-	return slices.Contains([]string{TypeInteger, TypeBigint, "numeric", "double precision"}, baseType)
-}
-
-// Values of Column.Generated.
-const (
-	GeneratedStored  = "s"
-	GeneratedVirtual = "v"
-)
-
 // Allows reports whether the current role has all of the privileges.
 func (t *Table) Allows(privileges []string) bool {
 	for _, privilege := range privileges {
@@ -126,8 +65,12 @@ func (t *Table) Column(name string) *Column {
 	return nil
 }
 
-// tableSQL identifies partition keys by name, because column numbers can differ between partitions.
-// In partattrs and indkey, which are indexed from 0, an expression has the column number 0.
+// tableSQL returns the [Table] with schema $1 and name $2. Each output column is a field of Table,
+// and each key of a JSON object a field of [Column] or of a table name. Read the FROM clause first:
+// its three lateral subqueries compute the arrays that the output columns refer to.
+//
+// Partition keys are identified by name, because column numbers can differ between partitions. In
+// partattrs and indkey, which are indexed from 0, an expression has the column number 0.
 const tableSQL = `
 	SELECT t.relkind IN ('r', 'p') AS is_table,
 	       t.relkind = 'p' AS is_partitioned,
@@ -163,6 +106,8 @@ const tableSQL = `
 	        JOIN pg_type ON pg_type.oid = atttypid
 	        WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped) AS columns
 	FROM pg_class t,
+
+	     -- partitioning.keys: the names of the partition keys of all levels, empty for an expression.
 	     LATERAL (SELECT ARRAY(
 	         SELECT DISTINCT coalesce(a.attname::text, '')
 	         FROM pg_partition_tree(t.oid)
@@ -170,6 +115,8 @@ const tableSQL = `
 	         CROSS JOIN unnest(partattrs::int2[]) key
 	         LEFT JOIN pg_attribute a ON a.attrelid = relid AND a.attnum = key
 	         ORDER BY 1) AS keys) partitioning,
+
+	     -- indexed.unique_columns: the first key of each unique index whose other keys are partition keys.
 	     LATERAL (SELECT ARRAY(
 	         SELECT indkey[0]
 	         FROM pg_index
@@ -178,6 +125,8 @@ const tableSQL = `
 	               SELECT a.attname::text
 	               FROM generate_series(1, indnkeyatts - 1) n
 	               JOIN pg_attribute a ON a.attrelid = indrelid AND a.attnum = indkey[n])) AS unique_columns) indexed,
+
+	     -- defaults.sequence_columns: the columns whose default uses a sequence, as with bigserial.
 	     LATERAL (SELECT ARRAY(
 	         SELECT adnum
 	         FROM pg_attrdef d
@@ -196,11 +145,7 @@ func ReadTable(ctx context.Context, conn *pg.Conn, name decode.TableName) (*Tabl
 	return table, nil
 }
 
-// SQLName returns a qualified table name for a statement that is suggested to an operator.
-func SQLName(table decode.TableName) string {
-	return pg.ReadableIdentifier(table.Schema, table.Name)
-}
-
+// relativesSQL takes the schema ($1) and name ($2) of the table.
 const relativesSQL = `
 	WITH target AS (
 		SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = $2

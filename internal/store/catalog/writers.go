@@ -10,7 +10,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Writer is a role that has been granted a privilege to change a table or some of its columns.
+// Writer is a role that has been granted a privilege to change a table or some of its columns. The
+// check command warns about one that may change our tables without any of the three reasons below:
+// by forging a receipt, it could have prune delete an undelivered row.
 type Writer struct {
 	// Grantee is written as in SQL: a quoted role name, or PUBLIC.
 	Grantee string
@@ -26,9 +28,11 @@ type Writer struct {
 }
 
 // writersSQL returns a [Writer] for each role that is granted a privilege on the target table.
+//   - target is the table in question, and outbox the table that it is compared with.
 //   - writer has the grantees, of the table or of a column. PUBLIC is among them, but not in pg_roles.
-//   - forwarder has the roles that may use replication. A superuser is a member of every role, and would make each
-//     writer pass for a forwarder's. So those that can act as the owner, and need no grant, are left out.
+//   - forwarder has the roles that may use replication, except those that have the privileges of the
+//     target's owner. Otherwise it would include a superuser, who counts as a member of every role,
+//     and every writer would pass for a forwarder's role.
 const writersSQL = `
 	WITH target AS (
 		SELECT oid, relowner, coalesce(relacl, acldefault('r', relowner)) AS acl

@@ -71,15 +71,17 @@ const OpenEventIDsSQL = `
 	FROM {schema}.outbox_dead_letter
 	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text AND event_id IS NOT NULL`
 
-// recordColumnsSQL takes the names of the columns of the event type and the aggregate in $2 to $4. Any of their
-// values may be the reason for the dead letter, and huge.
+// recordColumnsSQL takes the names of the columns of the event type ($2), the aggregate type ($3) and
+// the aggregate ID ($4). It truncates their values, because a huge one may be the very reason for
+// the dead letter.
 const recordColumnsSQL = `
 	id, event_id, subject, position, reason_code, reason, dead_at,
 	left(event->>$2::text, 256) AS event_type,
 	left(event->>$3::text, 256) AS aggregate_type,
 	left(event->>$4::text, 256) AS aggregate_id`
 
-// queryRecords runs a statement that selects recordColumnsSQL. Its own arguments start at $5.
+// queryRecords runs a statement that selects recordColumnsSQL. It passes the source as $1 and those
+// column names as $2 to $4, so args start at $5.
 func queryRecords(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, statement string, args ...any) ([]Record, error) {
 	shared := []any{
 		outbox.Source,

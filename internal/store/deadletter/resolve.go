@@ -40,6 +40,8 @@ type Resolved struct {
 	EventID string
 }
 
+// resolveSQL updates the open dead letters that are selected by number, or all of them, and the
+// newest open one of each event ID.
 const resolveSQL = `
 	WITH open AS (
 		SELECT id, event_id

@@ -17,15 +17,26 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// A retry uses the current row of an event. The copy in its dead letter serves if the row is gone, or if
-// its payload has been cleared.
+// A retry uses the current row of an event, which an operator may have corrected. The copy in its
+// dead letter serves if the row is gone, or if its payload has been cleared.
+//
+// In the statements below, d is a dead letter, o is a row of the outbox table, and $2 lists the
+// mapped columns. {payload_column} is a column as an identifier, and {payload_key} is its name as a
+// key of d.event.
 
-// hasCompleteCopySQL is false if the payload of dead letter d was too large to copy. It is also false if
-// d has no payload, but has columns other than the mapped ones, $2: it was made under another mapping.
+// hasCompleteCopySQL reports whether the event can be published from its copy. With the mapped
+// columns id and payload:
+//
+//	{"id": "1", "payload": "x"}    true
+//	{"id": "1"}                    true: the payload was NULL
+//	{"id": "1", "payload": null}   false: the payload was too large to copy
+//	{"id": "1", "body": "x"}       false: made under another mapping, so body may be the payload
 const hasCompleteCopySQL = `
 	(d.event->>{payload_key} IS NOT NULL OR coalesce(NOT d.event ? {payload_key} AND d.event - $2::text[] = '{}', true))`
 
 const (
+	// unretryableSQL selects those of the dead letters $1 that have neither a complete copy nor a
+	// usable row. A row is of no use if the event had a payload, and the row no longer does.
 	unretryableSQL = `
 		SELECT array_agg(d.id ORDER BY d.id)
 		FROM {dead_letters} d
@@ -37,6 +48,7 @@ const (
 			WHERE o.{id_column} = (d.event->>{id_key})::{id_type}
 			  AND (o.{payload_column} IS NOT NULL OR NOT d.event ? {payload_key}))`
 
+	// readCopySQL selects the copy in dead letter $1 as if it were a row of the outbox table.
 	readCopySQL = `
 		SELECT d.ctid, {columns}
 		FROM {dead_letters} d
@@ -51,8 +63,8 @@ func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, ta
 	}
 
 	numbers := make([]int64, len(deadLetters))
-	for i, d := range deadLetters {
-		numbers[i] = d.Number
+	for i, deadLetter := range deadLetters {
+		numbers[i] = deadLetter.Number
 	}
 
 	var unretryable []int64
@@ -116,11 +128,13 @@ func retrySQL(statement string, outbox definition.Outbox, table outboxtable.Tabl
 	), nil
 }
 
+// withPresentNamesSQL takes a JSON object from former to present names, and the table of dead letters.
 const withPresentNamesSQL = `(
 	SELECT ctid, id, (SELECT jsonb_object_agg(coalesce(%s::jsonb->>key, key), value) FROM jsonb_each(event)) AS event
 	FROM %s)`
 
-// withPresentNames returns the dead letters as a subquery. A copy has the column names of the time it was made.
+// withPresentNames returns the dead letters as a subquery whose copies have today's column names. If
+// body has been renamed to payload since, it turns {"body": "x"} into {"payload": "x"}.
 func withPresentNames(outbox definition.Outbox) string {
 	presentNames := map[string]string{}
 
@@ -137,6 +151,7 @@ func withPresentNames(outbox definition.Outbox) string {
 	return fmt.Sprintf(withPresentNamesSQL, pg.QuoteLiteral(string(encoded)), outbox.DeadLetterTable().Sanitize())
 }
 
+// copiedValue returns the expression that reads a column from the copy, with its type in the table.
 func copiedValue(column outboxtable.Column) string {
 	return fmt.Sprintf("(d.event->>%s)::%s AS %s", column.Literal, column.Type, column.Identifier)
 }

@@ -43,13 +43,19 @@ type Entry struct {
 	Reason     string
 }
 
-// storeSQL is a single statement, so that a frozen process leaves no transaction open.
+// storeSQL inserts a batch. It is a single statement, so that a frozen process leaves no transaction
+// open.
+//   - entry has one row per position, and n is its place in the batch.
+//   - copied assembles the column event of each. Values travel as bytea because those of an SQL_ASCII
+//     database need not be valid UTF-8.
+//   - The CASE computes attempts: how often the event has become a dead letter, in this batch and at
+//     other positions before it.
+//   - WHERE EXISTS lets only the leader insert; see Batch.WalsenderPID.
 //
-// The commit waits for the disk, but not for a synchronous standby, which may be down. The leader
-// holds the slot back instead, so that a promoted standby has either the dead letter or its event.
-// A conflict updates the row so that a repeated call waits in the same way.
-//
-// Values travel as bytea because those of an SQL_ASCII database need not be valid UTF-8.
+// set_config makes the commit wait for the disk, but not for a synchronous standby, which may be
+// down. The leader holds the slot back instead, so that a promoted standby has either the dead
+// letter or its event. ON CONFLICT rewrites the row unchanged, so that a repeated call also writes
+// WAL and waits in the same way.
 const storeSQL = `
 	WITH entry AS (
 		SELECT DISTINCT ON (position) *
@@ -115,7 +121,7 @@ func storeArgs(outbox definition.Outbox, batch Batch) pgx.NamedArgs {
 	var (
 		positions, eventIDs, subjects, codes, reasons []string
 
-		// These have one element per value.
+		// These have one element per copied value. numbers says which entry it belongs to, from 1.
 		numbers []int
 		columns []string
 		values  [][]byte
@@ -179,6 +185,7 @@ func toValidUTF8(text string) string {
 	return strings.ToValidUTF8(text, "?")
 }
 
+// positionsSQL compares the commit LSN, which is the middle part of a position such as 1:0/16B3748:0.
 const positionsSQL = `
 	SELECT position
 	FROM {dead_letters}

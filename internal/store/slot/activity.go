@@ -31,7 +31,8 @@ type Connection struct {
 	Forwarder string
 	Role      string
 
-	// IsReplication marks a replication connection. A standby keeps one only while it could take over.
+	// IsReplication marks a replication connection. A standby forwarder keeps one only while it
+	// could take over.
 	IsReplication bool `json:"is_replication"`
 	HoldsSlot     bool `json:"holds_slot"`
 
@@ -39,7 +40,8 @@ type Connection struct {
 	Since *time.Time
 }
 
-// activitySQL takes the name of the slot, and the prefix that the application_name of its forwarders has.
+// activitySQL takes the name of the slot ($1) and a prefix ($2). A forwarder's application_name is
+// that prefix followed by its own name, which is how its connections are found.
 const activitySQL = `
 	WITH connection AS (
 		SELECT substr(application_name, length($2::text) + 1) AS forwarder,
@@ -59,20 +61,20 @@ const activitySQL = `
 // ReadActivity reads the activity of a slot in one statement.
 func ReadActivity(ctx context.Context, conn *pg.Conn, name string) (Activity, error) {
 	var (
-		a        Activity
+		activity Activity
 		database string
 	)
 
 	row := conn.QueryRow(ctx, activitySQL, name, replication.ApplicationName(name, ""))
-	if err := row.Scan(&a.Slot, &database, &a.FlushedLSN, &a.Now, &a.Connections); err != nil {
+	if err := row.Scan(&activity.Slot, &database, &activity.FlushedLSN, &activity.Now, &activity.Connections); err != nil {
 		return Activity{}, fmt.Errorf("read slot %q: %w", name, err)
 	}
 
-	if a.Slot != nil {
-		a.Slot.checkOwner(database)
+	if activity.Slot != nil {
+		activity.Slot.checkOwner(database)
 	}
 
-	return a, nil
+	return activity, nil
 }
 
 // Leader returns the connection that holds the slot, or nil if no forwarder does.
@@ -119,20 +121,4 @@ func (a Activity) NotReady() []string {
 // IsConnected reports whether a forwarder has any connection to the server.
 func (a Activity) IsConnected(forwarder string) bool {
 	return slices.ContainsFunc(a.Connections, func(c Connection) bool { return c.Forwarder == forwarder })
-}
-
-// An asynchronous commit is flushed within three times wal_writer_delay; see "Asynchronous Commit" in the manual.
-const waitForAsyncCommitsSQL = `
-	SELECT pg_sleep(3 * setting::float8 / 1000)
-	FROM pg_settings
-	WHERE name = 'wal_writer_delay' AND pg_current_wal_flush_lsn() < pg_current_wal_insert_lsn()`
-
-// WaitForAsyncCommits blocks until a slot can see every transaction that has committed so far. With the default
-// settings, that takes at most 600 ms.
-func WaitForAsyncCommits(ctx context.Context, conn *pg.Conn) error {
-	if _, err := conn.Exec(ctx, waitForAsyncCommitsSQL); err != nil {
-		return fmt.Errorf("wait for the WAL writer: %w", err)
-	}
-
-	return nil
 }

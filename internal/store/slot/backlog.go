@@ -31,12 +31,15 @@ type Backlog struct {
 	OldestSeconds *float64
 }
 
-// backlogSQL reads three fixed-width pgoutput fields on the server instead of using package decode.
-// The decoder needs complete messages, so every status request would transfer the payloads of the
-// whole backlog. This query returns a single row.
+// backlogSQL counts the events on the server instead of using package decode. The decoder needs
+// complete messages, so every status request would transfer the payloads of the whole backlog.
+//   - message has the type byte of each pgoutput message, and the 16 bytes after it.
+//   - transaction reads those of a Begin message (B): the commit LSN (8 bytes) and the commit time
+//     (8 bytes, in microseconds since 2000).
+//   - event has the Insert messages (I) whose first 4 bytes are the OID of the outbox table or of a
+//     partition, each with its position and its age in seconds.
 //
-// After the type byte, a Begin message has the commit LSN (8 bytes) and the commit time (8 bytes,
-// in microseconds since 2000). An Insert message has the OID of its table (4 bytes).
+// The casts through hex and bit(n) read bytes as a big-endian integer.
 const backlogSQL = `
 	WITH message AS MATERIALIZED (
 		SELECT n, xid, get_byte(data, 0) AS kind, substr(data, 2, 16) AS fields

@@ -13,8 +13,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Draft is a slot that does not have its name yet. No forwarder can start from it, and it leaves
-// nothing behind if its process dies.
+// Draft is a slot that does not have its name yet: a temporary slot, which [Draft.Persist] copies to
+// the permanent one. In between, the caller accounts for the rows that are older than the slot. No
+// forwarder can start from a draft, and it leaves nothing behind if its process dies.
 type Draft struct {
 	// StartLSN separates the transactions that the slot will deliver from those that it will not.
 	StartLSN pglogrepl.LSN
@@ -24,6 +25,7 @@ type Draft struct {
 	outbox  definition.Outbox
 }
 
+// createTemporarySQL takes the name of the slot ($1), and the lock_timeout to set first ($2).
 const createTemporarySQL = `
 	SELECT (pg_create_logical_replication_slot($1::text::name, 'pgoutput', true)).lsn::text
 	FROM set_config('lock_timeout', $2::text, false)`
@@ -76,41 +78,4 @@ func (d *Draft) Persist(ctx context.Context) (bool, error) {
 // Close discards the draft. A slot that has been persisted remains.
 func (d *Draft) Close(ctx context.Context) {
 	d.session.Release(ctx)
-}
-
-// Drop drops the slot of an outbox, and with it the events that it has not delivered. It reports whether
-// there was one. It fails if the slot is foreign, and with SQLSTATE object_in_use if it is being read.
-func Drop(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (existed bool, err error) {
-	info, err := Read(ctx, conn, outbox.Slot)
-	if err != nil || info == nil {
-		return false, err
-	}
-
-	if info.Health() == Foreign {
-		return true, info.Fault(outbox)
-	}
-
-	_, err = conn.Exec(ctx, "SELECT pg_drop_replication_slot($1)", outbox.Slot)
-	if pg.SQLState(err) == pgerrcode.UndefinedObject {
-		return false, nil
-	}
-	if err != nil {
-		return true, fmt.Errorf("drop slot %s: %w", outbox.Slot, err)
-	}
-
-	return true, nil
-}
-
-const terminateWalsenderSQL = `
-	SELECT pg_terminate_backend(active_pid)
-	FROM pg_replication_slots
-	WHERE slot_name = $1`
-
-// Disconnect ends the session that reads a slot, if there is one. It does not wait for that.
-func Disconnect(ctx context.Context, conn *pg.Conn, name string) error {
-	if _, err := conn.Exec(ctx, terminateWalsenderSQL, name); err != nil {
-		return fmt.Errorf("disconnect the reader of slot %s: %w", name, err)
-	}
-
-	return nil
 }

@@ -7,118 +7,14 @@ import (
 
 	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// outboxRelationsSQL selects the OIDs of the table @outbox and of its partitions.
-const outboxRelationsSQL = `
-	SELECT to_regclass(@outbox::text)::oid
-	UNION
-	SELECT relid::oid FROM pg_partition_tree(to_regclass(@outbox::text))`
-
-const isOutboxRelationSQL = `
-	SELECT to_regclass(@outbox::text) IS NOT NULL,
-	       coalesce(@relation::oid IN (` + outboxRelationsSQL + `), false)`
-
-// IsOutboxRelation reports whether a relation in the WAL contains rows of the outbox table: as one
-// of its partitions, or as the table itself under a former name.
-func IsOutboxRelation(ctx context.Context, conn *pg.Conn, table decode.TableName, relation decode.Relation) (bool, error) {
-	var tableExists, matches bool
-
-	args := pgx.StrictNamedArgs{"outbox": table.Sanitize(), "relation": relation.OID}
-	if err := conn.QueryRow(ctx, isOutboxRelationSQL, args).Scan(&tableExists, &matches); err != nil {
-		return false, fmt.Errorf("look up relation %s: %w", relation.Table(), err)
-	}
-
-	// The relation may be the renamed outbox, so its rows must not be ignored.
-	if !tableExists {
-		message := fmt.Sprintf("table %s does not exist, and the publication includes %s", table, relation.Table())
-
-		return false, fault.NewOperator(fault.CodeTableMissing, message, "", nil)
-	}
-
-	return matches, nil
-}
-
-// session is an additional connection that decodes a slot. PostgreSQL drops a temporary slot when
-// its session ends, and at any error in it.
-type session struct {
-	*pg.Conn
-
-	// hasIgnoredPublication is set by the warning with which PostgreSQL 18 omits the rows of a publication
-	// that it cannot find. Earlier versions fail.
-	hasIgnoredPublication bool
-}
-
-// openSession connects to the same server as conn. The caller must release the session.
-func openSession(ctx context.Context, conn *pg.Conn) (*session, error) {
-	s := &session{}
-
-	// Such a database may contain invalid UTF-8, which the server would refuse to decode for a UTF-8 client.
-	keepEncoding := func(connConfig *pgx.ConnConfig) error {
-		if conn.PgConn().ParameterStatus("server_encoding") == "SQL_ASCII" {
-			connConfig.RuntimeParams["client_encoding"] = "SQL_ASCII"
-		}
-
-		return nil
-	}
-
-	var err error
-	if s.Conn, err = conn.Another(ctx, s.configure, keepEncoding); err != nil {
-		return nil, err
-	}
-
-	return s, nil
-}
-
-func (s *session) configure(connConfig *pgx.ConnConfig) error {
-	connConfig.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
-		warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
-		if warning.SkipsPublication() {
-			s.hasIgnoredPublication = true
-		}
-	}
-
-	// The planner expects a handful of messages. A nested loop over a real backlog takes minutes.
-	connConfig.RuntimeParams["enable_nestloop"] = "off"
-	connConfig.RuntimeParams["jit"] = "off"
-
-	return nil
-}
-
-// temporaryName returns a slot name that no other session uses.
-func (s *session) temporaryName() string {
-	return fmt.Sprintf("outbox_cdc_%d", s.PgConn().PID())
-}
-
-const copySQL = `SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, $3::boolean)`
-
-// copyTemporarily makes a copy of a slot that lasts as long as the session, and returns its name.
-func (s *session) copyTemporarily(ctx context.Context, name string) (string, error) {
-	if _, err := s.Exec(ctx, copySQL, name, s.temporaryName(), true); err != nil {
-		return "", fmt.Errorf("copy slot %s: %w", name, err)
-	}
-
-	return s.temporaryName(), nil
-}
-
-// decodingResult explains the result of a statement that has decoded a slot.
-func (s *session) decodingResult(outbox definition.Outbox, err error) error {
-	if s.hasIgnoredPublication {
-		return tooOldError(outbox, nil)
-	}
-	if err != nil {
-		return fmt.Errorf("read slot %s: %w", outbox.Slot, classifyPeekError(outbox, err))
-	}
-
-	return nil
-}
+// This file lists the events that are waiting in a slot, without consuming them. That tells a row
+// which is about to be delivered from one that the slot has missed.
 
 // Visitor receives the ID of an event, and the LSN of its commit.
 type Visitor func(eventID string, commitLSN pglogrepl.LSN)
@@ -163,6 +59,7 @@ func PeekCopyUpTo(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 	return s.peek(ctx, conn, outbox, name, lsn, visit)
 }
 
+// peekSQL takes the slot ($1), the publication ($2), and the LSN at which to stop ($3).
 const peekSQL = `
 	SELECT data
 	FROM pg_logical_slot_peek_binary_changes($1::text::name, $3::text::pg_lsn, NULL, 'proto_version', '1', 'publication_names', $2)`
@@ -203,4 +100,21 @@ func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox definition.Out
 	})
 
 	return s.decodingResult(outbox, err)
+}
+
+// An asynchronous commit is flushed within three times wal_writer_delay; see "Asynchronous Commit" in the manual.
+const waitForAsyncCommitsSQL = `
+	SELECT pg_sleep(3 * setting::float8 / 1000)
+	FROM pg_settings
+	WHERE name = 'wal_writer_delay' AND pg_current_wal_flush_lsn() < pg_current_wal_insert_lsn()`
+
+// WaitForAsyncCommits blocks until a slot can see every transaction that has committed so far. A
+// slot reads only flushed WAL, whereas a row that was committed with synchronous_commit = off is
+// visible in the table before that. With the default settings, the wait is at most 600 ms.
+func WaitForAsyncCommits(ctx context.Context, conn *pg.Conn) error {
+	if _, err := conn.Exec(ctx, waitForAsyncCommitsSQL); err != nil {
+		return fmt.Errorf("wait for the WAL writer: %w", err)
+	}
+
+	return nil
 }

@@ -11,6 +11,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
+// The remnant of a slot is what it can still deliver although the server cannot decode all of it. If
+// the third of five waiting transactions is undecodable, the remnant is the events of the first two.
+
 // receiveTick is the longest that a silent WAL sender delays cancellation.
 const receiveTick = 100 * time.Millisecond
 
@@ -70,7 +73,7 @@ func ReadRemnant(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, v
 			}
 
 		case replication.FrameNone, replication.FramePartial:
-			// The reply says how far the server has got. It ignores an LSN of zero.
+			// Ask for a keepalive, which says how far the server has got. An LSN of zero confirms nothing.
 			if err := stream.SendStatus(0, true); err != nil {
 				return err
 			}

@@ -9,6 +9,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// A WAL sender that sends nothing may be idle, busy with a large transaction, blocked or frozen. Its
+// client cannot tell these apart, so this file samples what the process waits for.
+
 // SenderState is what a WAL sender spends its time on.
 type SenderState uint8
 

@@ -189,7 +189,7 @@ func Read(ctx context.Context, conn *pg.Conn, name string) (*Info, error) {
 	return &info, nil
 }
 
-// checkOwner determines whether the slot can be that of an outbox in the database.
+// checkOwner sets isForeign, given the database of the outbox.
 func (s *Info) checkOwner(database string) {
 	s.isForeign = s.Temporary || !hasValue(s.Plugin, OutputPlugin) || !hasValue(s.Database, database)
 }

@@ -15,14 +15,23 @@ import (
 )
 
 // A slot can look intact in pg_replication_slots although the server can never decode it. Only an
-// attempt to do so reveals that. The same SQLSTATEs mean something else in any other statement.
+// attempt to do so reveals that. This file classifies the errors of such attempts, whose SQLSTATEs
+// mean something else in any other statement:
+//   - CodeSlotTooOld: the publication was created after some of the slot's WAL, as when it has been
+//     dropped and created again. The server looks it up as of each change, and does not find it.
+//   - CodeSlotUnreadable: the slot, or WAL that it needs, is gone.
+//   - CodeSlotUndecodable: any other error that the contents of the slot may have caused.
+//
+// A forwarder replaces the slot automatically in the first two cases, but not in the third.
 
 // These source files of PostgreSQL tell errors with the same SQLSTATE apart.
 const (
-	// walReaderFile reports a missing WAL segment. A missing output plugin is no reason to give up the slot.
+	// walReaderFile raises undefined_file for a missing WAL segment. A missing output plugin has
+	// that SQLSTATE too, but is no reason to give up the slot.
 	walReaderFile = "xlogutils.c"
 
-	// temporaryFileWriter reports that the result of a statement does not fit on the disk. A leader needs none.
+	// temporaryFileWriter fails if the result of a peek does not fit on the disk. That says nothing
+	// about the slot: a leader streams the same changes without such a file.
 	temporaryFileWriter = "buffile.c"
 )
 
@@ -64,8 +73,8 @@ func ClassifyStreamError(outbox definition.Outbox, err error) error {
 		return tooOldError(outbox, err)
 	}
 
-	if known := ClassifyStartError(outbox, err); IsUnreadable(known) {
-		return known
+	if classified := ClassifyStartError(outbox, err); IsUnreadable(classified) {
+		return classified
 	}
 
 	return classifyDecodingFailure(outbox, err)

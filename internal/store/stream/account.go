@@ -31,7 +31,8 @@ func (c *Client) StorageLimits(ctx context.Context, replicas int) StorageLimits 
 		return limits
 	}
 
-	// A tier counts a stream once, whereas an account without tiers counts every replica.
+	// An account may have separate limits, called tiers, for each number of replicas. Tier R3 counts
+	// a stream of 1 GB as 1 GB, whereas an account without tiers counts its three replicas as 3 GB.
 	copies := int64(1)
 	tier, tiered := account.Tiers[fmt.Sprintf("R%d", replicas)]
 	if !tiered {
@@ -53,7 +54,8 @@ func (c *Client) StorageLimits(ctx context.Context, replicas int) StorageLimits 
 }
 
 // JetStreamVersion returns the oldest release series with the features of the server that creates
-// streams. Behind a leaf node that is not the connected server, whose version is only the fallback.
+// streams. That need not be the connected server: a leaf node can forward requests to a hub of
+// another version. The connected server's version is therefore only the fallback.
 func (c *Client) JetStreamVersion(ctx context.Context) sink.ServerVersion {
 	account, err := c.AccountInfo(ctx)
 	if err != nil {

@@ -3,6 +3,7 @@ package stream
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -60,9 +61,12 @@ func (c Consumer) Matches(subject string) bool {
 	return slices.ContainsFunc(filters, func(filter string) bool { return wire.SubjectMatches(filter, subject) })
 }
 
-// HasAcknowledged reports whether the consumer has acknowledged a message that matches its filter. It returns nil
-// if that cannot be told: the server reports only the sequence below which nothing is pending, and the highest
-// one that it has delivered.
+// HasAcknowledged reports whether the consumer has acknowledged a message that matches its filter,
+// or returns nil if that cannot be told.
+//
+// The server reports only the acknowledgement floor, up to which nothing is pending, the highest
+// sequence that it has delivered, and the number of pending messages. With a floor of 10, 15
+// delivered and 2 pending, 10 is acknowledged, 11 and 16 are not, and 12 to 15 may be either.
 func (c Consumer) HasAcknowledged(sequence uint64, storedAt time.Time) *bool {
 	info := c.info
 
@@ -98,4 +102,48 @@ func (c Consumer) mayStartAfter(sequence uint64, storedAt time.Time) bool {
 	default:
 		return storedAt.Before(c.info.Created)
 	}
+}
+
+// LaggingConsumer is a consumer that had not acknowledged messages which the stream has dropped.
+type LaggingConsumer struct {
+	Name string
+
+	// Dropped is the number of dropped messages above the consumer's acknowledgement floor.
+	Dropped uint64
+
+	// Filtered reports whether the consumer has a subject filter. The server cannot tell how many
+	// of the dropped messages matched it.
+	Filtered bool
+}
+
+// ConsumersBehind returns the consumers that had not acknowledged all messages before firstSeq.
+func (c *Client) ConsumersBehind(ctx context.Context, streamName string, firstSeq uint64) ([]LaggingConsumer, error) {
+	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
+	defer cancel()
+
+	stream, err := c.JetStream().Stream(ctx, streamName)
+	if err != nil {
+		return nil, c.WrapError(fmt.Sprintf("read stream %q", streamName), err)
+	}
+
+	var lagging []LaggingConsumer
+
+	lister := stream.ListConsumers(ctx)
+	for consumer := range lister.Info() {
+		firstUnacked := consumer.AckFloor.Stream + 1
+		if firstUnacked >= firstSeq || consumer.Config.AckPolicy == jetstream.AckNonePolicy {
+			continue
+		}
+
+		lagging = append(lagging, LaggingConsumer{
+			Name:     consumer.Name,
+			Dropped:  firstSeq - firstUnacked,
+			Filtered: consumer.Config.FilterSubject != "" || len(consumer.Config.FilterSubjects) > 0,
+		})
+	}
+	if err := lister.Err(); err != nil {
+		return nil, c.WrapError(fmt.Sprintf("list consumers of stream %q", streamName), err)
+	}
+
+	return lagging, nil
 }

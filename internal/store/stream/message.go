@@ -1,8 +1,6 @@
 package stream
 
 import (
-	"context"
-	"encoding/json"
 	"net/url"
 	"strings"
 	"time"
@@ -10,20 +8,33 @@ import (
 	"github.com/nats-io/nats.go"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
+
+// This file takes apart the headers that package sink has written. For the outbox "orders":
+//
+//	Outbox-Source    7301234567890123456/orders             <system identifier>/<source>
+//	Outbox-Position  1:0/16B3748:0                          <timeline>:<commit LSN>:<ordinal>
+//	Nats-Msg-Id      0198c5f2-7b1e-7c3a-9d4e-5f6a7b8c9d0e   if the event ID is a UUID
+//	Nats-Msg-Id      orders/42~1:0/16B3748:0                otherwise: <source>/<event ID>~<position>
+//
+// A UUID is followed by ~<position> too in a backfill, replay, retry or repair. Within a message ID,
+// the event ID is percent-encoded, so it contains neither "/" nor "~".
 
 // MessageInfo describes a stored message. A field is empty if the message does not have its header.
 type MessageInfo struct {
-	Sequence    uint64    `json:"sequence"`
-	Subject     string    `json:"subject"`
-	StoredAt    time.Time `json:"stored_at"`
-	Position    string    `json:"position"`
-	EventID     string    `json:"event_id"`
-	MessageID   string    `json:"-"`
-	Source      string    `json:"-"`
-	AggregateID string    `json:"-"`
-	Republished string    `json:"-"`
+	Sequence uint64    `json:"sequence"`
+	Subject  string    `json:"subject"`
+	StoredAt time.Time `json:"stored_at"`
+
+	Position    string `json:"position"`
+	EventID     string `json:"event_id"`
+	MessageID   string `json:"-"`
+	Source      string `json:"-"`
+	AggregateID string `json:"-"`
+
+	// Republished is why the event was published from its row, such as [wire.ReasonRecover]. It is
+	// empty for an event that came through the slot.
+	Republished string `json:"-"`
 }
 
 func newMessageInfo(sequence uint64, subject string, storedAt time.Time, header nats.Header) *MessageInfo {
@@ -40,19 +51,20 @@ func newMessageInfo(sequence uint64, subject string, storedAt time.Time, header 
 	}
 }
 
-// eventIDOf returns the event ID as it is in the row. A percent sign in Outbox-Event-Id may or may
-// not begin an escape, whereas the encoding in Nats-Msg-Id is reversible.
+// eventIDOf returns the event ID as it is in the row. Outbox-Event-Id escapes a newline but not a
+// percent sign, so "a%0Ab" there may be the ID itself, or stand for one with a newline. The message
+// ID has "a%250Ab" in the first case, so an ID with a percent sign is decoded from that instead.
 func eventIDOf(header nats.Header) string {
 	id := header.Get(wire.HeaderEventID)
 	if !strings.Contains(id, "%") {
 		return id
 	}
 
-	_, encoded, found := strings.Cut(header.Get(wire.HeaderMsgID), "/")
-	encoded, _, _ = strings.Cut(encoded, "~")
+	_, afterSource, hasSource := strings.Cut(header.Get(wire.HeaderMsgID), "/")
+	encoded, _, _ := strings.Cut(afterSource, "~")
 
 	decoded, err := url.PathUnescape(encoded)
-	if !found || err != nil {
+	if !hasSource || err != nil {
 		return id
 	}
 
@@ -82,37 +94,8 @@ func (m *MessageInfo) SourceName() string {
 // HasUUID reports whether the event ID is a UUID. Any other ID identifies an event only together with
 // its position, because a sequence can issue it again.
 func (m *MessageInfo) HasUUID() bool {
-	// Other IDs are prefixed with the source and a slash, and positions have a slash too.
-	id, _, _ := strings.Cut(m.MessageID, "~")
+	// Only other IDs begin with "<source>/". The position is cut off first, because it has a slash too.
+	beforePosition, _, _ := strings.Cut(m.MessageID, "~")
 
-	return !strings.Contains(id, "/")
-}
-
-// Attributes describe the event of a message. A field is empty if the event has no such value.
-type Attributes struct {
-	EventType     string `json:"eventType"`
-	AggregateType string `json:"aggregateType"`
-	AggregateID   string `json:"aggregateId"`
-	OccurredAt    string `json:"occurredAt"`
-}
-
-// Attributes reads them from the headers or the envelope of a message. They are empty if there is no such message.
-func (r Reader) Attributes(ctx context.Context, sequence uint64) (Attributes, error) {
-	m, err := r.client.LeaderMessage(ctx, r.stream, sink.MessageQuery{Sequence: sequence, WithBody: true})
-	if err != nil || m == nil {
-		return Attributes{}, err
-	}
-
-	attributes := Attributes{
-		EventType:     m.Header.Get(wire.HeaderEventType),
-		AggregateType: m.Header.Get(wire.HeaderAggregateType),
-		AggregateID:   m.Header.Get(wire.HeaderAggregateID),
-		OccurredAt:    m.Header.Get(wire.HeaderOccurredAt),
-	}
-
-	if attributes == (Attributes{}) {
-		_ = json.Unmarshal(m.Data, &attributes) // A body that is no envelope has none.
-	}
-
-	return attributes, nil
+	return !strings.Contains(beforePosition, "/")
 }

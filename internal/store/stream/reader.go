@@ -2,11 +2,13 @@ package stream
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"time"
 
 	"github.com/nats-io/nats.go"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -80,6 +82,8 @@ func (r Reader) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*
 		return visit(m)
 	}
 
+	// Each round requests one message, which shows whether any are left, and then lets a consumer
+	// read as many of the others as it can.
 	useConsumer := true
 	for nextSeq <= lastSeq {
 		m, err := r.FirstFrom(ctx, nextSeq)
@@ -183,4 +187,34 @@ func (r Reader) get(ctx context.Context, query sink.MessageQuery) (*MessageInfo,
 	}
 
 	return newMessageInfo(m.Sequence, m.Subject, m.Time, m.Header), nil
+}
+
+// Attributes describe the event of a message. A field is empty if the event has no such value.
+type Attributes struct {
+	EventType     string `json:"eventType"`
+	AggregateType string `json:"aggregateType"`
+	AggregateID   string `json:"aggregateId"`
+	OccurredAt    string `json:"occurredAt"`
+}
+
+// Attributes reads the attributes of an event from the headers of its message, or else from its
+// envelope. They are empty if there is no such message.
+func (r Reader) Attributes(ctx context.Context, sequence uint64) (Attributes, error) {
+	m, err := r.client.LeaderMessage(ctx, r.stream, sink.MessageQuery{Sequence: sequence, WithBody: true})
+	if err != nil || m == nil {
+		return Attributes{}, err
+	}
+
+	attributes := Attributes{
+		EventType:     m.Header.Get(wire.HeaderEventType),
+		AggregateType: m.Header.Get(wire.HeaderAggregateType),
+		AggregateID:   m.Header.Get(wire.HeaderAggregateID),
+		OccurredAt:    m.Header.Get(wire.HeaderOccurredAt),
+	}
+
+	if attributes == (Attributes{}) {
+		_ = json.Unmarshal(m.Data, &attributes) // A body that is no envelope has none.
+	}
+
+	return attributes, nil
 }
