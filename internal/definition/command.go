@@ -4,7 +4,12 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
+
+// A hint has to work as printed. For the outbox billing, "outbox-cdc recover" would act on another
+// outbox, so this file adds the flags that select the right one, and quotes them for a shell.
 
 // Command is a command line for a hint.
 type Command struct {
@@ -54,4 +59,67 @@ func QuoteShell(text string) string {
 	}
 
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
+}
+
+// Command returns the command line that applies a command, such as "recover", to this outbox. It is
+// the same for every user who has the two URLs in the environment.
+func (o Outbox) Command(command string) string {
+	return o.CommandLine(command).String()
+}
+
+// CommandLine is like [Outbox.Command], but the result can be extended. A stored outbox needs only its
+// name. A proposed one also needs each setting that differs from the default.
+func (o Outbox) CommandLine(command string) Command {
+	line := Command{Name: "outbox-cdc " + command}
+
+	if o.Slot != DefaultSlot && o.Slot != "" {
+		line = line.With("slot", o.Slot)
+	}
+	if o.StateSchema != DefaultStateSchema && o.StateSchema != "" {
+		line = line.With("state-schema", o.StateSchema)
+	}
+
+	if o.Phase != Proposed {
+		return line
+	}
+
+	for _, difference := range Differences(Request{Slot: o.Slot}.Propose(), o) {
+		line = line.With(difference.Setting, difference.New)
+	}
+
+	// --columns is kept even if it repeats the defaults: any mapping means that the table is the user's.
+	if !o.Columns.IsZero() {
+		line = line.With(SettingColumns, FormatMapping(o.Columns))
+	}
+
+	return line
+}
+
+// ChangeCommand returns the beginning of a hint that changes settings, to which the caller adds
+// their flags. That is "outbox-cdc setup --update" for a stored outbox. A proposed one has nothing to
+// update yet, so its hint reads "repeat the command with".
+func (o Outbox) ChangeCommand() Command {
+	if o.Phase == Proposed {
+		return Command{Name: "repeat the command with"}
+	}
+
+	return o.CommandLine("setup --update")
+}
+
+// FixCommand returns how to change one setting.
+func (o Outbox) FixCommand(setting, value string) string {
+	return o.ChangeCommand().With(setting, value).String()
+}
+
+// CompleteHint gives the error for a missing stream its hint, which package sink cannot, because it does not know
+// the outbox. It returns any other error unchanged.
+func (o Outbox) CompleteHint(err error) error {
+	if !fault.Is(err, fault.CodeStreamMissing) {
+		return err
+	}
+
+	failure := *fault.Classify(err)
+	failure.Hint = o.Command("setup") + " # creates the stream; first check that --nats-url leads to the right account and JetStream domain"
+
+	return &failure
 }

@@ -1,8 +1,10 @@
 package definition
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"regexp"
 	"slices"
 	"strings"
@@ -70,11 +72,12 @@ func FormatMapping(mapping decode.Mapping) string {
 		pairs = append(pairs, extra.Name+"="+extra.Column)
 	}
 
-	// The preset's last pair names a default column, so it is not among the pairs.
-	renamed := debeziumPreset[:len(debeziumPreset)-1]
-	rest := slices.DeleteFunc(slices.Clone(pairs), func(pair string) bool { return slices.Contains(renamed, pair) })
+	// Abbreviate the pairs of the preset to "debezium" if all are present. Its last one,
+	// payload=payload, names a default column and was therefore omitted above.
+	presetPairs := debeziumPreset[:len(debeziumPreset)-1]
+	rest := slices.DeleteFunc(slices.Clone(pairs), func(pair string) bool { return slices.Contains(presetPairs, pair) })
 
-	matchesPreset := len(pairs)-len(rest) == len(renamed)
+	matchesPreset := len(pairs)-len(rest) == len(presetPairs)
 	if matchesPreset {
 		pairs = slices.Insert(rest, 0, "debezium")
 	}
@@ -109,4 +112,40 @@ func fieldList() string {
 	}
 
 	return strings.Join(names, ", ")
+}
+
+// encodeMapping returns a mapping as outbox_definition stores it: a JSON object with the columns
+// that it names, such as {"event_id":"id","payload":"body"}.
+func encodeMapping(mapping decode.Mapping) string {
+	columns := map[string]string{}
+
+	for field := range decode.Field(decode.NumFields) {
+		if mapping.IsSet(field) {
+			columns[field.String()] = mapping.Column(field)
+		}
+	}
+
+	for _, extra := range mapping.Extra() {
+		columns[extra.Name] = extra.Column
+	}
+
+	encoded, _ := json.Marshal(columns) // A map of strings is always valid.
+
+	return string(encoded)
+}
+
+// decodeMapping is the inverse of encodeMapping.
+func decodeMapping(encoded string) (mapping decode.Mapping, err error) {
+	var columns map[string]string
+	if err := json.Unmarshal([]byte(encoded), &columns); err != nil {
+		return mapping, err
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(columns)) {
+		if err := mapping.Set(name, columns[name]); err != nil {
+			return mapping, err
+		}
+	}
+
+	return mapping, nil
 }

@@ -5,7 +5,6 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -90,67 +89,6 @@ func (o Outbox) Requires(field decode.Field) bool {
 // SubjectUses reports whether the subject template refers to a field or an extra column.
 func (o Outbox) SubjectUses(name string) bool {
 	return strings.Contains(o.Subject, "{"+name+"}")
-}
-
-// Command returns the command line that applies a command, such as "recover", to this outbox. It is
-// the same for every user who has the two URLs in the environment.
-func (o Outbox) Command(command string) string {
-	return o.CommandLine(command).String()
-}
-
-// CommandLine is like [Outbox.Command], but the result can be extended. A stored outbox needs only its
-// name. A proposed one also needs each setting that differs from the default.
-func (o Outbox) CommandLine(command string) Command {
-	line := Command{Name: "outbox-cdc " + command}
-
-	if o.Slot != DefaultSlot && o.Slot != "" {
-		line = line.With("slot", o.Slot)
-	}
-	if o.StateSchema != DefaultStateSchema && o.StateSchema != "" {
-		line = line.With("state-schema", o.StateSchema)
-	}
-
-	if o.Phase != Proposed {
-		return line
-	}
-
-	// Any mapping, even that of the standard table, means that the table is the user's.
-	for _, difference := range Differences(Request{Slot: o.Slot}.Propose(), o) {
-		line = line.With(difference.Setting, difference.New)
-	}
-	if !o.Columns.IsZero() {
-		line = line.With(SettingColumns, FormatMapping(o.Columns))
-	}
-
-	return line
-}
-
-// ChangeCommand returns what changed settings are added to: an update of a stored definition, or else the words
-// that ask for them in the command that has failed.
-func (o Outbox) ChangeCommand() Command {
-	if o.Phase == Proposed {
-		return Command{Name: "repeat the command with"}
-	}
-
-	return o.CommandLine("setup --update")
-}
-
-// FixCommand returns how to change one setting.
-func (o Outbox) FixCommand(setting, value string) string {
-	return o.ChangeCommand().With(setting, value).String()
-}
-
-// CompleteHint gives the error for a missing stream its hint, which package sink cannot, because it does not know
-// the outbox. It returns any other error unchanged.
-func (o Outbox) CompleteHint(err error) error {
-	if !fault.Is(err, fault.CodeStreamMissing) {
-		return err
-	}
-
-	failure := *fault.Classify(err)
-	failure.Hint = o.Command("setup") + " # creates the stream; first check that --nats-url leads to the right account and JetStream domain"
-
-	return &failure
 }
 
 // StandIn returns the outbox under a source and slot name that no other process uses. The rows and

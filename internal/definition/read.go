@@ -7,11 +7,9 @@ import (
 	"encoding/csv"
 	"encoding/json"
 	"fmt"
-	"maps"
 	"slices"
 
 	"github.com/jackc/pgerrcode"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -140,92 +138,4 @@ func parseRecord(schema string, record []string) (Outbox, error) {
 	outbox.Format, err = sink.ParseFormat(record[columnFormat])
 
 	return outbox, err
-}
-
-// encodeMapping returns a JSON object with the columns that a mapping names.
-func encodeMapping(mapping decode.Mapping) string {
-	columns := map[string]string{}
-
-	for field := range decode.Field(decode.NumFields) {
-		if mapping.IsSet(field) {
-			columns[field.String()] = mapping.Column(field)
-		}
-	}
-
-	for _, extra := range mapping.Extra() {
-		columns[extra.Name] = extra.Column
-	}
-
-	encoded, _ := json.Marshal(columns) // A map of strings is always valid.
-
-	return string(encoded)
-}
-
-func decodeMapping(encoded string) (mapping decode.Mapping, err error) {
-	var columns map[string]string
-	if err := json.Unmarshal([]byte(encoded), &columns); err != nil {
-		return mapping, err
-	}
-
-	for _, name := range slices.Sorted(maps.Keys(columns)) {
-		if err := mapping.Set(name, columns[name]); err != nil {
-			return mapping, err
-		}
-	}
-
-	return mapping, nil
-}
-
-const otherSchemasSQL = `
-	SELECT nspname::text
-	FROM pg_class c
-	JOIN pg_namespace n ON n.oid = relnamespace
-	WHERE relname = 'outbox_definition' AND relkind = 'r' AND relpersistence = 'p' AND nspname <> $1
-	  AND (has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')) = $2
-	ORDER BY 1`
-
-func listOtherSchemas(ctx context.Context, conn *pg.Conn, outbox Outbox, readable bool) ([]string, error) {
-	rows, _ := conn.Query(ctx, otherSchemasSQL, outbox.StateSchema, readable) // CollectRows returns the error.
-
-	schemas, err := pgx.CollectRows(rows, pgx.RowTo[string])
-	if err != nil {
-		return nil, fmt.Errorf("list state schemas: %w", err)
-	}
-
-	return schemas, nil
-}
-
-// UnreadableSchemas returns the other state schemas, whose outboxes [Others] cannot list.
-func UnreadableSchemas(ctx context.Context, conn *pg.Conn, outbox Outbox) ([]string, error) {
-	return listOtherSchemas(ctx, conn, outbox, false)
-}
-
-// Others returns all other outboxes of the database: those of the same state schema, and those of any
-// other that the current role can read.
-//
-// Any role may have created such a schema. Its definitions are a reason for caution, but no statement may
-// be run on the objects that they name.
-func Others(ctx context.Context, conn *pg.Conn, outbox Outbox) ([]Outbox, error) {
-	others, err := List(ctx, conn, outbox.StateSchema)
-	if err != nil {
-		return nil, err
-	}
-	others = slices.DeleteFunc(others, func(other Outbox) bool { return other.Slot == outbox.Slot })
-
-	schemas, err := listOtherSchemas(ctx, conn, outbox, true)
-	if err != nil {
-		return nil, err
-	}
-
-	for _, schema := range schemas {
-		outboxes, err := List(ctx, conn, schema)
-		if fault.IsTransient(err) {
-			return nil, err
-		}
-
-		// After any other error, the table merely has the same name as ours.
-		others = append(others, outboxes...)
-	}
-
-	return others, nil
 }

@@ -13,7 +13,7 @@ import (
 
 // Request is what a caller says about an outbox, in flags or in a relay.Config. A zero field says
 // nothing. Slot and StateSchema select an outbox. The other fields define a new one, or are
-// assertions about one that is stored.
+// assertions about one that is stored: a command fails if it is given another stream than setup was.
 type Request struct {
 	Slot        string
 	StateSchema string
@@ -57,7 +57,7 @@ func (r Request) Propose() Outbox {
 
 // Apply returns the outbox with the settings that the request has. It keeps the others.
 func (r Request) Apply(o Outbox) Outbox {
-	// An unqualified name says nothing about the schema of a stored table.
+	// An unqualified name says nothing about the schema: --table outbox matches a stored billing.outbox.
 	namesSameTable := o.Phase != Proposed && r.Table == decode.TableName{Name: o.Table.Name}
 	if !namesSameTable {
 		o.Table = cmp.Or(r.Table, o.Table)
@@ -66,6 +66,7 @@ func (r Request) Apply(o Outbox) Outbox {
 	payloadType := cmp.Or(r.PayloadType, o.Columns.PayloadType)
 	timeFormat := decode.TimeFormat{Zone: cmp.Or(r.Time.Zone, o.Columns.Time.Zone), Unit: cmp.Or(r.Time.Unit, o.Columns.Time.Unit)}
 
+	// A new mapping replaces the stored one, but keeps what setup has recorded about the table.
 	if !r.Columns.IsZero() {
 		r.Columns.TableColumns = o.Columns.TableColumns
 		r.Columns.FormerColumns = o.Columns.FormerColumns

@@ -78,6 +78,7 @@ func Reload(ctx context.Context, conn *pg.Conn, earlier Outbox) (Outbox, error) 
 		return earlier, current.Unreadable
 	}
 
+	// If a fixed setting differs, the outbox was uninstalled and another was set up under its name.
 	if _, isAnother := FixedDifference(earlier, current); !found || isAnother {
 		message := fmt.Sprintf("outbox %s has been uninstalled", earlier.Slot)
 		list := Outbox{StateSchema: earlier.StateSchema, Phase: Stored}.Command("status")

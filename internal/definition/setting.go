@@ -20,7 +20,8 @@ const (
 	SettingSource      = "source"
 )
 
-// SettingEventID is the part of SettingColumns that can change only by a rename.
+// SettingEventID names the column of the event ID in a [Difference]. It has no flag of its own, but
+// is a part of --columns that may change only to follow a renamed column.
 const SettingEventID = "event ID column"
 
 // Setting is a part of a definition. Its value is written as for its flag, and is empty if it has none.
@@ -66,8 +67,9 @@ func Differences(before, after Outbox) []Difference {
 	return differences
 }
 
-// FixedDifference returns a difference that makes two definitions those of different outboxes. Receipts
-// name the IDs of one column and the sequences of one stream, and a slot is tied to its publication.
+// FixedDifference returns a difference in a setting that is fixed for the life of an outbox: the
+// publication, the stream, the source or the column of the event ID. Receipts name the IDs of one
+// column and the sequences of one stream, and a slot is tied to its publication.
 func FixedDifference(before, after Outbox) (Difference, bool) {
 	for _, d := range Differences(before, after) {
 		switch d.Setting {

@@ -13,7 +13,8 @@ import (
 
 // The statements of setup have no parameters, because a dry run prints them.
 const (
-	// insertSQL reads the columns itself, because the table may not exist yet when a script is printed.
+	// insertSQL stores a definition. It reads table_columns, the name and number of each column,
+	// from the catalog itself, because the table may not exist yet when a script is printed.
 	insertSQL = `INSERT INTO %s (slot, source, publication, stream, table_columns,
   ` + changeableColumns + `)
 SELECT %s, %s, %s, %s, coalesce(pg_catalog.jsonb_object_agg(attname, attnum), '{}'),
@@ -22,14 +23,17 @@ FROM pg_catalog.pg_attribute
 WHERE attrelid = pg_catalog.to_regclass(%s)::oid AND attnum > 0::int2 AND NOT attisdropped;
 `
 
+	// updateSQL takes the new values and then the former ones. It matches no row if another process
+	// has changed the definition since it was read.
 	updateSQL = `UPDATE %s
 SET (` + changeableColumns + `) = (%s)
 WHERE slot = %s AND NOT removing
   AND (` + changeableColumns + `) = (%s);
 `
 
-	// renameOthersSQL keeps the outboxes of a table together. It goes by the table that their ledgers have recorded,
-	// because another table may have taken the former name.
+	// renameOthersSQL gives the new name of a table to its other outboxes too, such as its shards. It
+	// finds them by the OID that their ledgers have recorded, because another table may have taken
+	// the former name.
 	renameOthersSQL = `UPDATE %s
 SET (table_schema, table_name) = (%s)
 WHERE slot <> %s AND source IN (SELECT source FROM %s WHERE table_class::oid = pg_catalog.to_regclass(%s)::oid);

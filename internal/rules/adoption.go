@@ -13,9 +13,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// This file has the warnings about what a table of another program may rely on, but the forwarder does not honor.
+// An outbox can adopt a table that was designed for another program, such as a poller. This file
+// warns where that design assumes something that the forwarder does not do. A poller may hold a row
+// back until its send_at, for example, whereas the forwarder publishes it at its commit.
 
-// futureSlack allows for the clock of a producer.
+// futureSlack is how far a producer's clock may be ahead before a time counts as being in the future.
 const futureSlack = time.Minute
 
 // OccurredAt warns if an existing table has no column for occurred_at.
@@ -42,7 +44,8 @@ func OccurredAt(inst *catalog.Installation) Findings {
 	return fs
 }
 
-// asStored is for the fix of a warning. That does not stop a setup, so the definition is stored when it is read.
+// asStored returns the outbox as it will be after setup, for the fix of a warning. A warning does not
+// stop setup, so by the time that the user reads the fix, it has to say "setup --update".
 func asStored(outbox definition.Outbox) definition.Outbox {
 	outbox.Phase = definition.Stored
 
@@ -51,7 +54,9 @@ func asStored(outbox definition.Outbox) definition.Outbox {
 
 // IsCreationTime reports whether the name and the type of a column suggest that it is when the row was written.
 func IsCreationTime(column catalog.Column) bool {
-	return slices.Contains(definition.CreationTimeNames, definition.NormalizeName(column.Name)) && (column.IsTimestamp() || catalog.IsNumber(column.BaseType))
+	hasFittingName := slices.Contains(definition.CreationTimeNames, definition.NormalizeName(column.Name))
+
+	return hasFittingName && (column.IsTimestamp() || catalog.IsNumber(column.BaseType))
 }
 
 // UnpublishedColumns returns the columns of the table that no message contains, quoted where SQL requires it.
@@ -98,7 +103,9 @@ func TimeUnit(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (f
 	return fs
 }
 
-// checkPartitionKeys trusts the fields of the event not to change. An extra column may be anything.
+// checkPartitionKeys warns about a partition key that the application may update. If the table is
+// partitioned by status, setting that to "sent" moves the row, which the WAL records as an insert.
+// The fields of an event, an ID and a creation time are trusted not to change.
 func (fs *Findings) checkPartitionKeys(inst *catalog.Installation) {
 	var mapped []string
 	for field := range decode.Field(decode.NumFields) {

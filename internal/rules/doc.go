@@ -1,6 +1,19 @@
 // Package rules has the rules by which every operation tells whether an outbox can work. Each finding
-// comes with a fix, and says which operations it blocks. An operation asks for its view with [Findings.For].
+// comes with a fix, and says which operations it blocks. An operation asks for its view with
+// [Findings.For]. Nothing here changes either server.
 //
-// [Installation] applies them to a snapshot of the PostgreSQL catalog, and is cheap enough to be repeated
-// while a forwarder runs. [Stream] does the same for the stream. Nothing here changes either server.
+// A rule belongs here if setup, a forwarder or a repair applies it: wal_level is not logical, a
+// column is missing, the stream has other subjects. A rule that only the check command reports
+// belongs in package admin/check: clock skew, event IDs from a sequence, a stream without limits.
+// That is why both packages have a server.go, a table.go and a stream.go.
+//
+// Read findings.go first, and then installation.go. [Installation] applies the rules to a snapshot
+// of the PostgreSQL catalog, and is cheap enough to be repeated while a forwarder runs. The rules
+// are in one file per subject:
+//   - server.go, schema.go, privileges.go and slot.go;
+//   - table.go, with columns.go and eventid.go;
+//   - publication.go, whose fixes are in publicationfix.go;
+//   - stream.go, where [Stream] is the counterpart of Installation for NATS;
+//   - adoption.go and newestrow.go, which also read rows of the table, and are not part of
+//     Installation. preview.go renders such a row as a message.
 package rules

@@ -18,7 +18,8 @@ func UniqueID(inst *catalog.Installation) Findings {
 		return nil
 	}
 
-	// No index makes that layout work, and a hypertable would reject the statement.
+	// checkTable rejects a table with child tables, and no index would change that. A hypertable of
+	// TimescaleDB would even reject the suggested statement.
 	if inst.Table.HasChildren {
 		return nil
 	}

@@ -34,7 +34,8 @@ const (
 	// Repair stands for the commands that compare the table with the ledger, such as recover and prune.
 	Repair
 
-	// Forwarding is blocked by a fault that leaves the table and the ledger fit for comparison.
+	// Forwarding is everything but a repair. A fault such as a lost slot stops delivery, but the
+	// table can still be compared with the ledger.
 	Forwarding = Start | Publish | Setup
 
 	// Everything is what [Findings.Fail] blocks.
@@ -83,8 +84,9 @@ func (f Finding) Fault() error {
 // Findings are listed in the order in which they should be fixed.
 type Findings []Finding
 
-// For returns the findings as they bear on some operations: one that blocks any of them is a failure, and any
-// other problem is a warning. For setup, a part that it creates is no problem.
+// For returns the findings as they bear on some operations: one that blocks any of them is a failure,
+// and any other problem is a warning. A missing slot, for example, is a failure for Start and a
+// warning for Repair, which creates one. For Setup, a part that it creates is left out altogether.
 func (fs Findings) For(operations Operations) Findings {
 	view := Findings{}
 
@@ -213,6 +215,7 @@ func (fs *Findings) Add(level Level, code fault.Code, fix, format string, args .
 	fs.Append(Finding{Level: level, Code: code, Message: fmt.Sprintf(format, args...), Fix: fix})
 }
 
+// levelOf returns the level of a finding for a forwarder's start; see Finding.Level.
 func levelOf(blocks Operations) Level {
 	if blocks&Start != 0 {
 		return LevelFail
@@ -226,7 +229,7 @@ func AsOwner(format string, args ...any) string {
 	return fmt.Sprintf(format, args...) + "; -- as the owner"
 }
 
-// AsSuperuser is like AsOwner.
+// AsSuperuser is like [AsOwner], for a statement that needs a superuser.
 func AsSuperuser(format string, args ...any) string {
 	return fmt.Sprintf(format, args...) + "; -- as a superuser"
 }

@@ -108,9 +108,10 @@ func HasUndeclaredJSON(event *decode.Event, mapping decode.Mapping) bool {
 
 // PayloadTypeHint returns the fix for an event for which [HasUndeclaredJSON] is true.
 func PayloadTypeHint(outbox definition.Outbox) string {
-	// The definition may well be stored by the time that this is read.
+	// A warning does not stop setup, so the definition may be stored by the time that the user acts.
 	if outbox.Phase == definition.Proposed {
 		return "give setup --payload-type json, or text to keep it a string; add --update once the outbox is set up"
 	}
+
 	return outbox.FixCommand(definition.SettingPayloadType, string(decode.PayloadJSON)) + " # or text, to keep it a string"
 }

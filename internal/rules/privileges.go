@@ -5,8 +5,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
-// ForForwarder returns a fix that gives the current role a privilege of the forwarder, unless that role cannot be
-// a forwarder's. It may then be an application's, which must not be able to forge a receipt or delete an event.
+// ForForwarder returns fix, which grants the current role a privilege that a forwarder needs, if that
+// role may use replication. Any other role may be an application's, which must not become able to
+// forge a receipt or delete an event. It is told to use the forwarder's role instead.
 func ForForwarder(inst *catalog.Installation, fix string) string {
 	if inst.Server.CanReplicate {
 		return fix
@@ -24,7 +25,8 @@ func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
 	}
 }
 
-// checkReceiptPrivileges does not block a running leader, which publishes for a while without receipts.
+// checkReceiptPrivileges reports a role that cannot write receipts. That does not block a running
+// leader, which publishes for a while without them.
 func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
 	for _, grant := range inst.MissingReceiptGrants {
 		fs.Deny(Start|Setup, fault.CodeReceiptPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),

@@ -2,11 +2,9 @@ package rules
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -16,12 +14,15 @@ import (
 // generatedColumnsVersion is the first version of PostgreSQL that can publish generated columns.
 const generatedColumnsVersion = 18
 
+// checkPublication reports a publication that would keep inserts into the outbox table, or some of
+// their columns, from the slot. The server omits those silently.
 func (fs *Findings) checkPublication(inst *catalog.Installation) {
 	outbox := inst.Outbox
 	publication := inst.Publication
 
 	if publication == nil {
-		// Otherwise setup would object again to a stream that the user has chosen to keep, such as a work queue.
+		// Without --no-stream, setup would object again to a stream that the user has chosen to keep,
+		// such as a work queue.
 		fix := outbox.Command("setup --no-stream")
 		if outbox.Phase == definition.Proposed {
 			fix = outbox.Command("setup")
@@ -44,8 +45,8 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 		return
 	}
 
-	// Otherwise the WAL names only the partition. Once that has been detached or dropped, nothing shows that
-	// its rows were events.
+	// Without publish_via_partition_root, the slot names only the partition of a row. Once that has
+	// been detached or dropped, nothing shows that its rows were events.
 	if inst.Table.IsPartitioned && !publication.ViaPartitionRoot {
 		fs.Fail(fault.CodePublicationRoot, alterPublication(inst, "SET (publish_via_partition_root = true)"),
 			"publication %s publishes the partitions of %s; expected publish_via_partition_root = true",
@@ -74,39 +75,7 @@ func (fs *Findings) checkColumnsPublished(inst *catalog.Installation) {
 	}
 }
 
-// publishTableHint returns the fix for a table that is not in the publication. After a swap, the publication has
-// followed the former table to its new name.
-func publishTableHint(inst *catalog.Installation) string {
-	renamed := inst.Renamed
-	if renamed == nil {
-		return alterPublication(inst, "ADD TABLE "+catalog.SQLName(inst.Outbox.Table))
-	}
-
-	action := "ADD TABLE "
-	if mayAlterPublication(inst) {
-		action = "SET TABLE "
-	}
-
-	publish := alterPublication(inst, action+withRowFilter(inst.Outbox.Table, inst.Publication.Find(renamed.Name)))
-	if !renamed.IsNameTaken {
-		return publish
-	}
-
-	// The other outbox is either a shard that has followed the same swap, or that of another service.
-	return fmt.Sprintf("another outbox delivers %s, so decide which table belongs to this one: for %s, run %s; for %[1]s: %[4]s",
-		inst.Outbox.Table, renamed.Name, followRenameHint(inst.Outbox, renamed), publish)
-}
-
-// withRowFilter returns a table for ALTER PUBLICATION, with the row filter of an entry, which may be nil. Without
-// its filter, each shard would publish every row.
-func withRowFilter(table decode.TableName, entry *catalog.PublishedTable) string {
-	if entry == nil || entry.RowFilter == nil {
-		return catalog.SQLName(table)
-	}
-
-	return fmt.Sprintf("%s WHERE (%s)", catalog.SQLName(table), *entry.RowFilter)
-}
-
+// describeSwap returns the part of a message that names the former table; see publishTableHint.
 func describeSwap(inst *catalog.Installation) string {
 	if inst.Renamed == nil {
 		return ""
@@ -115,6 +84,8 @@ func describeSwap(inst *catalog.Installation) string {
 	return ", whose predecessor is now " + inst.Renamed.Name.String()
 }
 
+// checkPublishedOperations fails if inserts are not published, and warns if other operations are
+// too. Only inserts are events, so the others are decoded in vain.
 func (fs *Findings) checkPublishedOperations(inst *catalog.Installation) {
 	operations := inst.Publication.Publish
 	if slices.Equal(operations, []string{"insert"}) {
@@ -169,76 +140,4 @@ func (fs *Findings) checkColumnPublished(inst *catalog.Installation, entry *cata
 
 	fs.Fail(fault.CodePublicationColumns, fix,
 		"publication %s omits column %s, which is required for %s", outbox.Publication, column.Name, required.field)
-}
-
-// ReplaceEntry returns the fix that replaces the column list and the row filter of the outbox's table. The entry
-// is written as in ALTER PUBLICATION.
-func ReplaceEntry(inst *catalog.Installation, entry string) string {
-	if !PublishesOtherTables(inst) {
-		return alterPublication(inst, "SET TABLE "+entry)
-	}
-
-	// SET TABLE would take the other tables away from their subscribers.
-	return alterPublication(inst, fmt.Sprintf("DROP TABLE %s; ALTER PUBLICATION %s ADD TABLE %s",
-		catalog.SQLName(inst.Outbox.Table), pg.ReadableIdentifier(inst.Outbox.Publication), entry))
-}
-
-// alterPublication returns the statement that changes the publication, unless that could affect another
-// subscriber. A new outbox then gets a publication of its own. A slot cannot move to a newer one, so for a stored
-// outbox the decision is the operator's.
-func alterPublication(inst *catalog.Installation, action string) string {
-	statement := fmt.Sprintf("ALTER PUBLICATION %s %s", pg.ReadableIdentifier(inst.Outbox.Publication), action)
-
-	switch {
-	case mayAlterPublication(inst):
-		return AsOwner("%s", statement)
-	case inst.Outbox.Phase == definition.Proposed:
-		return ownPublicationHint(inst)
-	default:
-		return "others may use the publication, so decide with them whether its owner can run: " + statement
-	}
-}
-
-func ownPublicationHint(inst *catalog.Installation) string {
-	if inst.Slot != nil {
-		return "give this outbox a --slot and a --publication of its own: others may use the present ones"
-	}
-
-	return inst.Outbox.FixCommand(definition.SettingPublication, OwnPublication(inst)) + " # others may use the present one"
-}
-
-// OwnPublication returns another name for the publication of a proposed outbox, or "" if the present one can be
-// changed instead, or a slot depends on it.
-func OwnPublication(inst *catalog.Installation) string {
-	outbox := inst.Outbox
-
-	switch {
-	case inst.Publication == nil, inst.Slot != nil, mayAlterPublication(inst):
-		return ""
-	case outbox.Publication == outbox.Slot:
-		return fmt.Sprintf("%.56s_events", outbox.Slot)
-	default:
-		return outbox.Slot
-	}
-}
-
-// mayAlterPublication reports whether the publication is this outbox's alone. PostgreSQL does not record which
-// slots read a publication, so one that setup has not created may always have another subscriber.
-func mayAlterPublication(inst *catalog.Installation) bool {
-	return inst.Publication.IsOurs && !PublishesOtherTables(inst)
-}
-
-// PublishesOtherTables reports whether the publication includes a table that neither is nor was the outbox's.
-func PublishesOtherTables(inst *catalog.Installation) bool {
-	ownTables := []decode.TableName{inst.Outbox.Table}
-	if inst.Table != nil {
-		ownTables = append(ownTables, inst.Table.Partitions...)
-	}
-	if inst.Renamed != nil {
-		ownTables = append(ownTables, inst.Renamed.Name)
-	}
-
-	return slices.ContainsFunc(inst.Publication.Tables, func(entry catalog.PublishedTable) bool {
-		return !slices.Contains(ownTables, decode.TableName{Schema: entry.Schema, Name: entry.Table})
-	})
 }

@@ -3,7 +3,6 @@ package rules
 import (
 	"fmt"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
@@ -60,19 +59,6 @@ func DefaultGrants(grants []catalog.DefaultGrant) Findings {
 
 		fs.Warn(fault.CodeSchemaExposed, fix, "the grants to %s on %s match default privileges", grant.Grantee, grant.Tables)
 	}
-
-	return fs
-}
-
-// DroppedTable reports that the table of a stored outbox does not exist.
-func DroppedTable(outbox definition.Outbox) Findings {
-	var fs Findings
-
-	fix := fmt.Sprintf("restore the table, or give its name to the one that has replaced it; if it was only renamed, run %s; "+
-		"to start over, run %s",
-		outbox.FixCommand("table", "NEW_NAME"), outbox.CommandLine("uninstall").With("slot", outbox.Slot))
-
-	fs.Fail(fault.CodeTableMissing, fix, "table %s of outbox %s no longer exists", outbox.Table, outbox.Slot)
 
 	return fs
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
+// checkServer reports the settings that prevent logical decoding, or make commits wait for it.
 func (fs *Findings) checkServer(server catalog.Server) {
 	if server.WALLevel != "logical" {
 		fs.Fail(fault.CodeServerWALLevel, server.SettingHint("wal_level", "'logical'"),
@@ -39,6 +40,7 @@ func FreeSlots(inst *catalog.Installation, limits catalog.ReplicationLimits) Fin
 		return nil
 	}
 
+	// Replacing the outbox's slot frees that one first. If that makes enough room, this is a warning.
 	blocks := Setup | Repair
 	if inst.Slot != nil && limits.FreeSlots+1 >= slot.NeededToCreate {
 		blocks = 0

@@ -40,7 +40,7 @@ func Slot(inst *catalog.Installation) Findings {
 	return fs
 }
 
-// missingSlot does not block a repair, because that creates a slot too.
+// missingSlot returns a finding that blocks neither setup nor a repair, because both create the slot.
 func missingSlot(inst *catalog.Installation) Finding {
 	fix := inst.Outbox.Command("recover")
 	if inst.Outbox.Phase == definition.Proposed {

@@ -87,6 +87,7 @@ func StreamFeatures(info sink.StreamStatus) Findings {
 	return fs
 }
 
+// overlappingStreams reports each wanted subject that belongs to another stream.
 func overlappingStreams(ctx context.Context, nats *stream.Client, want stream.Spec, outbox definition.Outbox) (Findings, error) {
 	var fs Findings
 
@@ -115,9 +116,11 @@ func ownSubjectHint(outbox definition.Outbox) string {
 	return "give the outbox a --subject that no other stream has"
 }
 
-// OwnSubject returns a template that is named after the stream of a proposed outbox, or "" if there is no
-// such alternative. Joining the stream that has the present subjects would work too, but would weaken the
-// guarantees of the outbox that is there.
+// OwnSubject returns another template for a proposed outbox whose subjects belong to another stream,
+// or "" if there is none. It begins with the name of the outbox's stream: for BILLING,
+// outbox.{event_type} becomes billing.{event_type}.
+//
+// Joining the other stream would work too, but would weaken the guarantees of the outbox that is there.
 func OwnSubject(outbox definition.Outbox) string {
 	prefix := strings.ToLower(outbox.Stream)
 	first, rest, _ := strings.Cut(outbox.Subject, ".")

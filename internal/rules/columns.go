@@ -1,0 +1,145 @@
+package rules
+
+import (
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+)
+
+// This file compares the columns of the table with the mapping, which says what column holds each
+// field of an event. If a column has been renamed, the fix is a mapping with its present name.
+
+// Columns reports where the mapping and the subject template do not fit the table, which must exist.
+func Columns(inst *catalog.Installation) Findings {
+	var fs Findings
+
+	fs.checkContentType(inst, decode.FieldPayload)
+	fs.checkContentType(inst, decode.FieldHeaders)
+
+	if column := inst.Column(decode.FieldOccurredAt); column != nil {
+		fs.BlockWith(Forwarding, outboxtable.CheckTimeColumn(inst.Outbox, column.Name, column.BaseType))
+	}
+
+	for _, required := range requiredColumns(inst.Outbox) {
+		fs.checkColumnExists(inst, required)
+	}
+
+	return fs
+}
+
+// checkContentType requires the column of a field, if there is one, to be text, JSON or bytea.
+func (fs *Findings) checkContentType(inst *catalog.Installation, field decode.Field) {
+	column := inst.Column(field)
+	if column == nil {
+		return
+	}
+	if column.Category == catalog.CategoryString || column.Category == catalog.CategoryUserDefined {
+		return
+	}
+
+	name := pg.ReadableIdentifier(column.Name)
+
+	var conversion string
+	if isLargeObject := column.Type == "oid"; isLargeObject {
+		conversion = fmt.Sprintf(" USING convert_from(lo_get(%s), 'UTF8')", name)
+	}
+
+	fix := AsOwner("ALTER TABLE %s ALTER COLUMN %s TYPE text%s", catalog.SQLName(inst.Outbox.Table), name, conversion)
+	fs.Block(Forwarding, fault.CodeTableColumnType, fix, "column %s has type %s, which cannot store the %s", name, column.Type, field)
+}
+
+func (fs *Findings) checkColumnExists(inst *catalog.Installation, required requiredColumn) {
+	column := inst.Table.Column(required.name)
+	if column == nil {
+		var available []string
+		for _, other := range inst.Table.Columns {
+			available = append(available, other.Name)
+		}
+
+		fs.Block(Forwarding, fault.CodeTableColumn, required.missingHint(inst),
+			"column %q not found in table %s (required for %s)%s",
+			required.name, inst.Outbox.Table, required.field, listAlternatives("available columns", available))
+	}
+}
+
+// requiredColumn is a column without which the forwarder rejects the table.
+type requiredColumn struct {
+	name string
+
+	// field is the key of the column in --columns: a field of the event, or the name of a header.
+	field string
+}
+
+// missingHint returns the fix for a column that the table does not have.
+func (c requiredColumn) missingHint(inst *catalog.Installation) string {
+	outbox := inst.Outbox
+	if outbox.Phase == definition.Proposed {
+		return c.remapHint(outbox)
+	}
+
+	field, isField := decode.ParseField(c.field)
+	isOptional := isField && !outbox.Requires(field) && !outbox.SubjectUses(c.field)
+	mapping := followColumns(outbox.Columns, inst.Table)
+
+	switch {
+	case inst.Table.RenamedColumn(outbox.Columns, c.field) != "":
+		return outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(mapping))
+
+	case isField && field == decode.FieldEventID:
+		return "restore the column, or set up another outbox: receipts name its values, so no other column can take its place"
+
+	case isOptional:
+		return c.remapHint(outbox) + " # or " + c.field + "= to publish events without it"
+
+	default:
+		return c.remapHint(outbox)
+	}
+}
+
+// followColumns returns the mapping with the present name of each column that has been renamed.
+func followColumns(mapping decode.Mapping, table *catalog.Table) decode.Mapping {
+	followed := mapping
+
+	for _, mapped := range mapping.Columns() {
+		if name := table.RenamedColumn(mapping, mapped.Name); name != "" && table.Column(mapped.Column) == nil {
+			_ = followed.Set(mapped.Name, name) // The mapping has this name already, so it has room for it.
+		}
+	}
+
+	return followed
+}
+
+// remapHint returns the command that maps the field to another column, for the user to fill in.
+func (c requiredColumn) remapHint(outbox definition.Outbox) string {
+	mapping := outbox.Columns
+	_ = mapping.Set(c.field, "COLUMN") // The mapping has this name already, so it has room for it.
+
+	return outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(mapping))
+}
+
+// requiredColumns returns the columns that the table must have: those without which there is no
+// message, and those that the user has named in --columns or --subject.
+func requiredColumns(outbox definition.Outbox) []requiredColumn {
+	var columns []requiredColumn
+
+	for i := range decode.NumFields {
+		field := decode.Field(i)
+
+		isEssential := outbox.Requires(field)
+		isNamedByUser := outbox.Columns.Explicit(field) || outbox.SubjectUses(field.String())
+		if isEssential || isNamedByUser {
+			columns = append(columns, requiredColumn{name: outbox.Columns.Column(field), field: field.String()})
+		}
+	}
+
+	for _, extra := range outbox.Columns.Extra() {
+		columns = append(columns, requiredColumn{name: extra.Column, field: extra.Name})
+	}
+
+	return columns
+}
