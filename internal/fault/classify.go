@@ -28,8 +28,9 @@ func Classify(err error) *Error {
 	return NewTransient("", "", err)
 }
 
-// classifySQLState must not guess what a statement was for. It names a cause only for a rejected
-// login, which a pool reports through whichever statement needed a new connection.
+// classifySQLState does not know what a statement was for, so it gives no hint: undefined_object,
+// for example, may be about a slot, a publication or a role. The exception is a rejected login,
+// which a pool reports through whichever statement needed a new connection.
 func classifySQLState(state string, err error) *Error {
 	switch {
 	case state == pgerrcode.InvalidPassword:
@@ -58,6 +59,7 @@ func isTransientSQLState(state string) bool {
 		pgerrcode.LockNotAvailable:
 		return true
 
+	// The other system errors are transient, but a retry does not bring back a missing file.
 	case pgerrcode.UndefinedFile:
 		return false
 	}

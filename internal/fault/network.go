@@ -9,6 +9,8 @@ import (
 	"syscall"
 )
 
+// This file recognizes a server that is unreachable, and words that for an operator.
+
 // NetworkCause says in a few words, such as "connection refused", how the network has failed. It returns ""
 // for any other error.
 func NetworkCause(err error) string {

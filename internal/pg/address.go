@@ -11,8 +11,8 @@ import (
 const serverAddressSQL = `SELECT host(inet_server_addr()), inet_server_port()`
 
 // ServerAddress returns the host:port on which the server accepted a connection. Unlike the address
-// that was dialed, it identifies the server behind a proxy. Only if the server was reached through
-// a Unix socket, it returns the dialed address.
+// that was dialed, it identifies the server behind a proxy. A server that was reached through a
+// Unix socket has no such address, so the dialed one is returned.
 func ServerAddress(ctx context.Context, conn *pgconn.PgConn) (string, error) {
 	results, err := conn.Exec(ctx, serverAddressSQL).ReadAll()
 	if err != nil {

@@ -134,7 +134,8 @@ func safeParseError(err error) error {
 }
 
 // filterOptions removes the options that pgx does not know and would send to the server as settings.
-// Most belong to another program that shares the URL, such as Prisma's "schema".
+// Most belong to another program that shares the URL, such as Prisma's "schema". It fails for one
+// that must not be dropped silently, such as sslcrl.
 func filterOptions(options map[string]string) error {
 	if os.Getenv("PGHOSTADDR") != "" {
 		return fmt.Errorf("%w hostaddr (set by PGHOSTADDR)", ErrUnsupportedOption)

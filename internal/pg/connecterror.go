@@ -14,6 +14,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
+// pgx reports a failed connection with one error for each attempt. A host with two addresses, each
+// tried with and without TLS, can yield four. This file reduces them to one cause per host.
+
 // ConnectError reports that no host accepted the connection.
 type ConnectError struct {
 	// Err joins the errors of all attempts.
@@ -24,7 +27,6 @@ type ConnectError struct {
 func (e *ConnectError) Error() string {
 	var hosts []attempt
 
-	// pgx tries each address of a host, and each of them with and without TLS.
 	for _, err := range leaves(e.Err) {
 		next := describeAttempt(err)
 
@@ -72,12 +74,17 @@ type progress uint8
 const (
 	// declinedTLS is no cause unless it is the only one, because the next attempt goes without TLS.
 	declinedTLS progress = iota
+
+	// notReached is a network failure, such as a refused connection.
 	notReached
+
+	// reached is any other failure, such as a rejected password.
 	reached
 )
 
-// pgx exports neither the host of an attempt nor the errors for these two causes, so they are taken from its
-// text. That affects only the wording.
+// pgx exports neither the host of an attempt nor the errors for the two causes below, so they are
+// taken from its text, such as "10.0.0.5:5432 (db1): server refused TLS connection". That affects
+// only the wording.
 var attemptPattern = regexp.MustCompile(`(?s)^(\S+) \(([^)]*)\): (.*)$`)
 
 const (

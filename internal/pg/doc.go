@@ -5,4 +5,7 @@
 // pooler shares sessions between clients, so it is rejected before any setting is changed.
 //
 // Errors never repeat the connection string, and a [Config] prints without its credentials.
+//
+// Start with connect.go, which uses config.go, pooler.go and session.go. errors.go classifies a
+// failure, and connecterror.go words it. The other files are independent helpers.
 package pg

@@ -13,6 +13,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
+// This file gives the failures of a connection their class, code and hint: a server that is
+// unreachable is retried, whereas a database that does not exist needs an operator.
+
 var (
 	// ErrInvalidURL means that the connection string is malformed or names an unreadable file.
 	ErrInvalidURL = errors.New("not a valid connection string")
@@ -79,7 +82,8 @@ func newConnectError(err error) error {
 	return fault.NewOperator(fault.CodePostgres, "", hint, err)
 }
 
-// explainMissingURL says so if a connection has failed because the defaults were used for lack of any setting.
+// explainMissingURL rewords the failure of a connection for which nothing was configured. pgx then
+// tries a local server, and its error would not tell the user that DATABASE_URL is unset.
 func (c Config) explainMissingURL(err error) error {
 	isSet := func(variable string) bool { return os.Getenv(variable) != "" }
 
@@ -151,8 +155,9 @@ func PoolerError(err error) error {
 	return fault.NewOperator(fault.CodePooler, "this looks like a connection pooler", hint, err)
 }
 
-// invalidURLError wraps [ErrInvalidURL] or [ErrUnsupportedOption]. Only its classification names the flag,
-// because package replication also returns it to other programs.
+// invalidURLError wraps [ErrInvalidURL] or [ErrUnsupportedOption]. Its text does not mention
+// --database-url, because package replication also returns it to programs that have no such flag.
+// Our commands get the flag and a hint when fault.Classify calls As.
 type invalidURLError struct{ error }
 
 func (e invalidURLError) Unwrap() error { return e.error }

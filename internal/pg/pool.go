@@ -81,8 +81,8 @@ func (p *Pool) Close() {
 	}
 }
 
-// Shared runs work on a pooled connection, whose session state it must not change. If none can be opened, it
-// fails like [Connect].
+// Shared runs work on a pooled connection, whose session state it must not change. If none can be
+// opened, it fails like [Connect].
 func (p *Pool) Shared(ctx context.Context, work func(*Conn) error) error {
 	conn, err := p.Acquire(ctx)
 	if err != nil {

@@ -52,41 +52,6 @@ const (
 	HeaderDescription = "Description"
 )
 
-// The reasons for publishing an event from its row that yield an original. [HeaderRepublished] is
-// ReasonRecover for both; a backfill differs only by the position in its message ID.
-const (
-	ReasonRecover  = "recover"
-	ReasonBackfill = "backfill"
-)
-
-// IsRequestedCopy reports whether the reason for republishing denotes an additional copy of an event.
-// A recovery or backfill does not: it publishes only events that the stream is missing.
-func IsRequestedCopy(reason string) bool {
-	return reason != "" && reason != ReasonRecover && reason != ReasonBackfill
-}
-
-// RepublishedHeader returns the value of [HeaderRepublished] for a reason.
-func RepublishedHeader(reason string) string {
-	if reason == ReasonBackfill {
-		return ReasonRecover
-	}
-
-	return reason
-}
-
-// RepublishedReason is the inverse of [RepublishedHeader], given the message ID as well. It matters only
-// for a UUID: any other ID, which begins with the source and a slash, always has a position.
-func RepublishedReason(header, messageID string) string {
-	id, _, hasPosition := strings.Cut(messageID, "~")
-	isUUID := !strings.Contains(id, "/")
-
-	if header == ReasonRecover && isUUID && hasPosition {
-		return ReasonBackfill
-	}
-
-	return header
-}
-
 // MaxHeaderBytes is JetStream's limit on the total size of a message's headers.
 const MaxHeaderBytes = 65535
 
