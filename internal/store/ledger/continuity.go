@@ -12,6 +12,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
+// JetStream acknowledges a message before it is on disk, so a power failure can take messages that
+// have receipts. Such a loss is always the end of the stream. It therefore suffices to look for the
+// message of the newest receipt, and if that is lost, to bisect the receipts for the last one that
+// holds.
+
 // history is the part of [Log] that CheckContinuity reads.
 type history interface {
 	Latest(ctx context.Context, maxNumber int64) (Receipt, error)
@@ -114,16 +119,18 @@ func CheckContinuityFrom(ctx context.Context, newest Receipt, receipts history, 
 		return c, err
 	}
 
+	search := lossSearch{receipts: receipts, reader: reader, status: status}
+
 	// One power failure can cause both kinds of loss. If the stream had reached sequence 100, its index on
 	// disk 90 and its messages 80, then the marks after 90 are revoked, and those from 81 to 90 have vanished.
 	if fate == Revoked {
-		if c.Valid, fate, err = lastUnrevoked(ctx, receipts, reader, c); err != nil {
+		if c.Valid, fate, err = search.lastUnrevoked(ctx, newest); err != nil {
 			return Continuity{}, err
 		}
 	}
 
 	if fate == Vanished {
-		if c.Valid, fate, err = lastSurviving(ctx, receipts, reader, c); err != nil {
+		if c.Valid, fate, err = search.lastSurviving(ctx, c.Valid, newest); err != nil {
 			return Continuity{}, err
 		}
 	}
@@ -137,60 +144,57 @@ func CheckContinuityFrom(ctx context.Context, newest Receipt, receipts history, 
 	return c, nil
 }
 
-// lastUnrevoked returns the newest receipt whose sequence still means the same, and the fate of its mark.
-func lastUnrevoked(ctx context.Context, receipts history, reader streamReader, c Continuity) (Receipt, Fate, error) {
-	valid, err := bisect(ctx, receipts, Receipt{}, c.Newest.Number, func(mark Mark) (bool, error) {
-		fate, err := FateOf(ctx, reader, c.Stream, mark)
+// lossSearch looks for the receipt after which a stream has lost its messages. Its methods return that
+// receipt, and the fate of its mark.
+type lossSearch struct {
+	receipts history
+	reader   streamReader
+	status   sink.StreamStatus
+}
+
+// lastUnrevoked finds the newest receipt whose sequence the stream has not released for reuse.
+func (s lossSearch) lastUnrevoked(ctx context.Context, revoked Receipt) (Receipt, Fate, error) {
+	return s.bisect(ctx, Receipt{}, revoked.Number, func(mark Mark) (bool, error) {
+		fate, err := FateOf(ctx, s.reader, s.status, mark)
 
 		return fate != Revoked, err
 	})
-	if err != nil {
-		return Receipt{}, 0, err
-	}
-
-	fate, err := FateOf(ctx, reader, c.Stream, valid.Mark)
-
-	return valid, fate, err
 }
 
-// lastSurviving returns the newest receipt that has outlived the power failure in which the message of
-// c.Valid vanished, and the fate of its mark. Such a failure takes only the end of the stream, and only what was
-// recent at the time. That time is the newest receipt's, because the outage may have been long.
-func lastSurviving(ctx context.Context, receipts history, reader streamReader, c Continuity) (Receipt, Fate, error) {
-	onDisk, err := receipts.LatestOnDisk(ctx, c.Valid.Number-1, c.Newest.Mark.MessageAt.Add(-SyncPeriod))
+// lastSurviving finds the newest receipt that has outlived the power failure in which the message of
+// another has vanished. Such a failure takes only what was not on disk yet. Its time is taken from the
+// newest receipt, because the outage may have been long.
+func (s lossSearch) lastSurviving(ctx context.Context, vanished, newest Receipt) (Receipt, Fate, error) {
+	onDisk, err := s.receipts.LatestOnDisk(ctx, vanished.Number-1, newest.Mark.MessageAt.Add(-SyncPeriod))
 	if err != nil {
 		return Receipt{}, 0, err
 	}
 
-	valid, err := bisect(ctx, receipts, onDisk, c.Valid.Number, func(mark Mark) (bool, error) {
-		if hasExpired(c.Stream, mark) {
+	return s.bisect(ctx, onDisk, vanished.Number, func(mark Mark) (bool, error) {
+		if hasExpired(s.status, mark) {
 			return true, nil
 		}
 
-		survivor, err := reader.FirstFrom(ctx, mark.Sequence)
+		// The failure takes only the end of the stream. If message 75 is left, then 70 has survived
+		// it too, even if an operator has deleted that one.
+		survivor, err := s.reader.FirstFrom(ctx, mark.Sequence)
 
-		return survivor != nil && survivor.Sequence <= c.Valid.Mark.Sequence, err
+		return survivor != nil && survivor.Sequence <= vanished.Mark.Sequence, err
 	})
-	if err != nil {
-		return Receipt{}, 0, err
-	}
-
-	fate, err := FateOf(ctx, reader, c.Stream, valid.Mark)
-
-	return valid, fate, err
 }
 
-// bisect returns the newest receipt whose mark holds, given one that does and the number of a later one
+// bisect finds the newest receipt whose mark holds, given one that does and the number of a later one
 // that does not. The numbers in between need not all exist.
-func bisect(ctx context.Context, receipts history, good Receipt, bad int64, holds func(Mark) (bool, error)) (Receipt, error) {
+func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, holds func(Mark) (bool, error)) (Receipt, Fate, error) {
 	for low := good.Number; low+1 < bad; {
 		middle := low + (bad-low)/2
 
-		r, err := receipts.Latest(ctx, middle)
+		r, err := s.receipts.Latest(ctx, middle)
 		if err != nil {
-			return Receipt{}, err
+			return Receipt{}, 0, err
 		}
 
+		// No stored receipt has a number after low and up to middle.
 		if r.Number <= low {
 			low = middle
 			continue
@@ -198,7 +202,7 @@ func bisect(ctx context.Context, receipts history, good Receipt, bad int64, hold
 
 		isGood, err := holds(r.Mark)
 		if err != nil {
-			return Receipt{}, err
+			return Receipt{}, 0, err
 		}
 
 		if isGood {
@@ -209,7 +213,9 @@ func bisect(ctx context.Context, receipts history, good Receipt, bad int64, hold
 		}
 	}
 
-	return good, nil
+	fate, err := FateOf(ctx, s.reader, s.status, good.Mark)
+
+	return good, fate, err
 }
 
 // isDifferentStream reports whether the creation time suggests another stream than the mark's.

@@ -15,6 +15,13 @@ type Pruning struct{ store }
 
 // Cursors divide the ledger as prune needs it. A receipt is old if it has outlived the retention period, and
 // young otherwise.
+//
+// With a retention of a week:
+//
+//	          a week ago             an hour ago        now
+//	stored    Old     | Young                            |
+//	stored    Copies                      | Recent       |
+//	skipped   Old     | YoungSkipped                     |
 type Cursors struct {
 	// Old reads the old receipts that are stored or skipped, and YoungSkipped the other skipped ones. Only these
 	// can prove anything.
@@ -23,9 +30,10 @@ type Cursors struct {
 	// Young reads the stored receipts that follow the old ones.
 	Young *Cursor
 
-	// Recent reads the stored receipts of the last hour, and Copies the earlier ones with republished events.
-	// They may name a row that another receipt proves, and then have to be marked as pruned too. Both omit
-	// old receipts that are marked already.
+	// Recent reads the stored receipts of the last hour, and Copies the earlier ones with republished
+	// events. Say that row 7 is deleted on the strength of last month's receipt, but was replayed
+	// today. Today's receipt has to be marked as pruned too, or the absence of the row would look
+	// like a loss. Both cursors omit old receipts that are marked already.
 	Recent, Copies *Cursor
 }
 
@@ -35,32 +43,9 @@ type Cursor struct {
 	where   filter
 	afterID int64
 
+	// These are fixed when the cursors are created, and determine the fields of each [Page].
 	cutoff          time.Time
 	lastExceptionID int64
-}
-
-// Page is a series of receipts with about 10,000 events.
-type Page struct {
-	// IsFinal reports that no later receipt repairs or skips any event.
-	IsFinal bool
-
-	receipts []record
-	cutoff   time.Time
-}
-
-// IsEmpty reports whether the cursor has reached the end.
-func (p Page) IsEmpty() bool {
-	return len(p.receipts) == 0
-}
-
-// EventIDs returns the events that the receipts name. One may occur several times.
-func (p Page) EventIDs() []string {
-	var ids []string
-	for _, r := range p.receipts {
-		ids = append(ids, r.EventIDs...)
-	}
-
-	return ids
 }
 
 // Next returns the next page. After an empty one, it returns the receipts that have been written since.
@@ -129,8 +114,9 @@ const lastOldSQL = `
 	SELECT coalesce(max(id) FILTER (WHERE stored_at < $3), $2)
 	FROM (SELECT id, stored_at FROM {schema}.outbox_receipt WHERE source = $1 AND id > $2 ORDER BY id LIMIT 1000) next`
 
-// lastOldID spares a run the young receipts, which are most of the ledger. It does not stop at the first of them,
-// because the server's clock may have been set back.
+// lastOldID returns the ID of the last receipt from before the cutoff, which spares a run the young
+// ones. It stops only after 1,000 young receipts in a row: if the server's clock has been set back,
+// an old one may follow a young one.
 func (p Pruning) lastOldID(ctx context.Context, cutoff time.Time) (int64, error) {
 	for lastID := int64(0); ; {
 		var nextID int64

@@ -12,6 +12,9 @@ import (
 
 // Decisions records what becomes of rows that are not going to be published, for now or forever. Rows that
 // are to be published go to the [OwedQueue] instead.
+//
+// The gap is the rows that the slot has missed and that no receipt names. Once an audit has reported
+// it, it is listed in outbox_gap until an operator has it published or gives it up.
 type Decisions struct{ store }
 
 // Skip records that events are not to be published.

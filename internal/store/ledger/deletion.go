@@ -72,7 +72,9 @@ func (d Deletions) RecentlyDelivered(ctx context.Context) ([]DeliveredRow, error
 		}
 
 		for _, event := range events {
-			// The row of a copy may have been pruned on the strength of an older receipt.
+			// The absence of a row proves nothing up to the LSN of [Deletions.IgnoreUpTo]. Nor does
+			// it for a copy: prune may delete a row on the strength of last month's receipt, just
+			// after its replay.
 			if event.Position.CommitLSN > r.AfterLSN && !wire.IsRequestedCopy(event.Republished) {
 				rows = append(rows, DeliveredRow{EventID: event.ID, receiptID: r.ID})
 			}
@@ -131,8 +133,9 @@ const (
 	ignoreDeletionsSQL = `UPDATE {schema}.outbox_source SET deletions_lsn = $2::text::pg_lsn WHERE source = $1`
 )
 
-// Forget clears the fact that others delete rows, provided that the newest delivered rows still exist.
-// The deletions so far no longer count then, or the next audit would find them again.
+// Forget clears the fact that others delete rows, provided that the rows of the newest receipt still
+// exist, as when the operator has stopped the job that deleted them. The deletions so far no longer
+// count then, or the next audit would find them again.
 func (d Deletions) Forget(ctx context.Context, findRows RowFinder) error {
 	var (
 		eventIDs []string

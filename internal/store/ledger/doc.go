@@ -16,11 +16,26 @@
 //
 // A [Ledger] consists of parts, each with one job. The leader extends the [Log] through a [Recorder].
 //
+// # Conventions
+//
+// A source is the name of an outbox in messages and receipts. Each has its own receipts, and one row in
+// outbox_source.
+//
+// Every receipt has an ID, in the order of writing. The leader's also have a number, which counts them
+// from 1. If a command writes a receipt between the leader's first two, IDs 1, 2 and 3 have the numbers
+// 1, NULL and 2.
+//
+// A request is an owed receipt that a command has written. Its column last_position is empty until the
+// leader has placed it, that is, chosen where in the order of events to publish it.
+//
+// A copy is an additional message for an event, as from a replay, retry or repair. A recovery or backfill
+// also publishes from the table, but yields the original.
+//
 // # Reading order
 //
 // What a receipt is, and how the leader writes one:
 //
-//	receipt.go       [Receipt], [Mark] and their encoding
+//	receipt.go       [Receipt], [Mark] and [State]; encoding.go turns them into columns
 //	log.go           [Log], the leader's numbered receipts
 //	recorder.go      [Recorder], which holds an LSN back until its events have a receipt
 //
@@ -33,22 +48,27 @@
 //
 // What becomes of the other events:
 //
-//	owed.go          [OwedQueue], through which an event is published again; then place.go and served.go
+//	owed.go          [OwedQueue], and how a command requests an event
+//	place.go         how the leader gives a request a position; served.go drops the pointless ones
+//	placed.go        how it reads the owed events back, in order to publish them
 //	decision.go      [Decisions]: skipped rows, and the gap that waits for an operator
 //	incident.go      [IncidentLog]: lost and orphaned events
 //
 // Questions to the receipts:
 //
 //	evidence.go      [EventSets], with the definitions of settled and present; then excused.go and ids.go
-//	search.go        [Search], for single events; then mention.go
-//	cursor.go        [Pruning]; then prove.go and obsolete.go
+//	search.go        [Search], for single events; then mention.go and orphans.go
+//	cursor.go        [Pruning], and which receipts prune reads; page.go reads them
+//	prove.go         [Verdict]: whether a row is safe to delete
+//	obsolete.go      when a receipt itself is deleted
 //
 // The source as a whole:
 //
-//	source.go        [Source]: the phase of setup, and the state of the audit; then table.go
+//	source.go        [SourceState]; phase.go, table.go and audit.go each explain a part of it
 //	interruption.go  [Sessions]: whether the slot may have missed rows
 //	deletion.go      [Deletions]: whether others delete rows
-//	report.go        [Reports]: what forwarders report about themselves and about failovers
+//	report.go        [Reports]: what forwarders report about themselves; then failover.go
+//	summary.go       [Summary]: all that the status polls
 //
 // No other package interprets the tables outbox_receipt, outbox_gap and outbox_source. Statements
 // that run periodically read a bounded page, however long the history is. For a comparison with the

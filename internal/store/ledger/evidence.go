@@ -9,6 +9,8 @@ import (
 //	settled         no command has to look after it any more: the audit, wait and recover ask this
 //	present         the stream has its message, or is not expected to: verify asks this
 //	safe to delete  it is present, and the row will not be needed again: prune asks this
+//
+// The first is [EventSets.Settled]. The second is completed in excused.go, and the third in prove.go.
 
 // EventSets builds the queries for those answers. Apart from [EventSets.Among], it runs none of them.
 type EventSets struct{ store }

@@ -110,7 +110,9 @@ func (is Incidents) Err(outbox definition.Outbox) error {
 	return fault.NewOperator(fault.CodeIncident, strings.Join(clauses, "; "), hint, nil)
 }
 
-// incidentsSQL unpacks only the receipts that hold the first $2 events of each kind.
+// incidentsSQL returns the fields of an [Incident] for each kind. A receipt without events stands for
+// an unnamed loss, and adds 1 to the count. The ARRAY lists the first $2 events, and unpacks only the
+// receipts that hold them.
 const incidentsSQL = `
 	WITH open AS (
 		SELECT id, state, events, event_ids, stored_at,
@@ -232,8 +234,9 @@ const recordUnnamedLossSQL = `
 	  AND NOT EXISTS (SELECT FROM {schema}.outbox_receipt
 	                  WHERE source = $1 AND state = 'lost' AND events = 0 AND accepted_at IS NULL)`
 
-// RecordUnnamedLoss opens an incident without IDs if others delete rows, and reports whether it has. It is for
-// the transaction that closes a certain interruption: the slot was the only trace of a row that is gone.
+// RecordUnnamedLoss opens an incident without IDs if others delete rows, unless one is open, and
+// reports whether it has. It is for the transaction that closes a certain interruption: if the slot
+// has missed row 7 and the application has deleted it since, no comparison can find it.
 func (l IncidentLog) RecordUnnamedLoss(ctx context.Context) (bool, error) {
 	result, err := l.db.Exec(ctx, l.sql(recordUnnamedLossSQL), l.source)
 	if err != nil {

@@ -11,6 +11,15 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
+// A slot does not tell who has advanced it. So each leader records how far it has confirmed the slot,
+// and the next one compares that with what it finds:
+//
+//	leader A       confirms LSN 100, records that, and stops
+//	other program  advances the slot to 200, past the commit of row 7
+//	leader B       finds the slot at 200 instead of 100, and stores an interruption
+//
+// The interruption makes B compare the table with the receipts, and publish row 7.
+
 // Interruption is anything that may have made the slot miss rows. It is stored until the whole table has been
 // compared with the receipts. Only a gap that it explains is closed without an operator.
 type Interruption int16
@@ -28,8 +37,7 @@ const (
 	Certain
 )
 
-// Sessions records where each leader finds the slot, and where it leaves it. A slot that is found further on
-// than it was left has been moved by another program, which is an [Interruption].
+// Sessions records where each leader finds the slot, and where it leaves it.
 type Sessions struct{ store }
 
 // Session identifies a leader's hold on the slot.
@@ -44,7 +52,9 @@ type Session struct {
 	StartTimeline uint32
 }
 
-// recordedLSNSQL is how far a leader is known to have confirmed the slot of source s.
+// recordedLSNSQL is how far a leader is known to have confirmed the slot of source s. A session
+// writes confirmed_lsn only as it starts and stops. In between, its newest receipt has the LSN, which
+// counts unless it is that of another cluster.
 const recordedLSNSQL = `
 	greatest(s.confirmed_lsn, (
 		SELECT CASE WHEN system_id = ` + systemIDSQL + ` THEN released_lsn END
@@ -53,14 +63,20 @@ const recordedLSNSQL = `
 		ORDER BY number DESC
 		LIMIT 1))`
 
-// acquireSQL and resumeSQL write an [Interruption] as a number: 1 is suspected, and 2 is certain.
+// acquireSQL and resumeSQL write an [Interruption] as a number: 0 is none, 1 is suspected, and 2 is
+// certain. In the CASE, the columns still describe the previous session.
 const acquireSQL = `
 	UPDATE {schema}.outbox_source s
 	SET interruption = greatest(interruption, CASE
+	        -- The slot is no further than a leader has confirmed it.
 	        WHEN @lsn::text::pg_lsn <= ` + recordedLSNSQL + ` THEN 0
-	        WHEN timeline = 0 THEN 1                       -- The slot was created by SQL, and is new.
-	        WHEN walsender_pid IS NULL THEN 2              -- It has advanced since a leader stopped cleanly.
-	        WHEN @start_timeline::bigint > timeline THEN 2 -- It is beyond the switch point of a failover.
+	        -- Nothing is recorded yet, because the slot was created by SQL.
+	        WHEN timeline = 0 THEN 1
+	        -- It has advanced since a leader stopped cleanly.
+	        WHEN walsender_pid IS NULL THEN 2
+	        -- It is beyond the switch point of a failover, on a timeline that no leader has read.
+	        WHEN @start_timeline::bigint > timeline THEN 2
+	        -- The last leader has crashed, and may have confirmed more than it recorded.
 	        ELSE 1
 	    END),
 	    confirmed_lsn = greatest(@lsn::text::pg_lsn, ` + recordedLSNSQL + `),
@@ -105,11 +121,17 @@ func (s Sessions) Release(ctx context.Context, session Session, confirmedLSN pgl
 	return s.exec(ctx, "record the confirmed LSN", releaseSQL, s.source, confirmedLSN.String(), session.WalsenderPID, session.Timeline)
 }
 
-// resumeSQL forgets the recorded LSN if the publication differs, as it does in another cluster.
+// resumeSQL compares the fingerprint with that of the previous session. The column publication is a
+// version, not a name, and is empty until a session or a new slot has been recorded.
+//
+// The version also differs in another cluster, where the recorded LSN means nothing. So if it
+// differs, that LSN is replaced by the slot's.
 const resumeSQL = `
 	UPDATE {schema}.outbox_source
 	SET interruption = greatest(interruption, CASE
+	        -- The publication has been altered, and may have left out rows for a while.
 	        WHEN publication NOT IN ('', @publication) THEN 2
+	        -- There is no version to compare with, or the event ID column or the row filter has changed.
 	        WHEN publication = '' OR row_identity <> @row_identity THEN 1
 	        ELSE 0
 	    END),
@@ -119,15 +141,6 @@ const resumeSQL = `
 	    audit_revision = audit_revision + 1
 	WHERE source = @source AND @timeline::bigint = ` + timelineSQL + `
 	RETURNING pg_current_wal_flush_lsn()::text`
-
-// postponeCopiesSQL makes the requested copies follow every event that a former leader may still be sending.
-// Such a message would raise the high-water mark past them. A recovery takes that risk in order to go first,
-// because the audit finds its rows again.
-const postponeCopiesSQL = `
-	UPDATE {schema}.outbox_receipt
-	SET not_before = pg_current_wal_lsn()
-	WHERE source = $1 AND state = 'owed' AND last_position = '' AND reason NOT IN ('recover', 'backfill')
-	  AND not_before < pg_current_wal_lsn()`
 
 // Resumption is how a session has to begin.
 type Resumption struct {
@@ -139,9 +152,11 @@ type Resumption struct {
 	FormerTableLSN pglogrepl.LSN
 }
 
-// Resume continues after [Sessions.Acquire], for a session that is going to publish. It stores an interruption if
-// the fingerprint has changed. That overwrites the evidence of a restore, so the identity of the database must
-// have been checked.
+// Resume continues after [Sessions.Acquire], for a session that is going to publish. It stores an
+// interruption if the fingerprint has changed.
+//
+// The caller must have checked the identity of the database. Resume records the table's current OID,
+// after which [RecordedTable.IsRestoredIn] no longer recognizes a restored dump.
 func (s Sessions) Resume(ctx context.Context, session Session, current outboxtable.Fingerprint) (Resumption, error) {
 	var endLSN pglogrepl.LSN
 
@@ -159,7 +174,7 @@ func (s Sessions) Resume(ctx context.Context, session Session, current outboxtab
 		return Resumption{}, fmt.Errorf("record the start of the session: %w", err)
 	}
 
-	if err := s.exec(ctx, "postpone requests", postponeCopiesSQL, s.source); err != nil {
+	if err := s.ledger().Owed.postponeCopies(ctx); err != nil {
 		return Resumption{}, err
 	}
 
@@ -173,4 +188,20 @@ func (s Sessions) Resume(ctx context.Context, session Session, current outboxtab
 	}
 
 	return Resumption{IsInterrupted: state.Interruption != Uninterrupted}, s.ledger().Source.RecordTable(ctx, current)
+}
+
+const recordSlotSQL = `
+	UPDATE {schema}.outbox_source
+	SET confirmed_lsn = $2::text::pg_lsn, walsender_pid = NULL, timeline = ` + timelineSQL + `,
+	    publication = $3, interruption = $4
+	WHERE source = $1`
+
+// RecordSlot records where a new slot starts. The interruption is [Uninterrupted] if every row before that is
+// settled or in the reported gap, and [Certain] if only the recent rows have been compared.
+func (s Source) RecordSlot(ctx context.Context, startLSN pglogrepl.LSN, current outboxtable.Fingerprint, remaining Interruption) error {
+	if err := s.exec(ctx, "record the slot", recordSlotSQL, s.source, startLSN.String(), current.Publication, remaining); err != nil {
+		return err
+	}
+
+	return s.RecordTable(ctx, current)
 }

@@ -2,11 +2,9 @@ package ledger
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
 // ErrConflict reports that the ledger has changed since the caller read it, or that the caller is no
@@ -61,53 +59,6 @@ func (s store) ledger() Ledger {
 		Deletions: Deletions{s},
 		Reports:   Reports{s},
 	}
-}
-
-// Summary is what the status needs to know about a source.
-type Summary struct {
-	// Leader is zero if no leader has reported yet, and Failover is nil if there has been none.
-	Leader   LeaderReport
-	Failover *Failover
-
-	// IsInterrupted means that an [Interruption] is stored.
-	IsInterrupted bool
-
-	// GapEvents is as in [SourceState], and Publication is as in its fingerprint.
-	GapEvents   int64
-	Publication string
-
-	Debt        Debt
-	HasIncident bool
-
-	// DeadLetters counts the open ones.
-	DeadLetters int64
-
-	// NewestNumber is that of the leader's newest receipt.
-	NewestNumber int64
-}
-
-const summarySQL = `
-	SELECT coalesce(leader, '{}'), failover, (interruption > 0) IS TRUE, coalesce(publication, ''),
-	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1),
-	       debt.requested, debt.restored,
-	       EXISTS (SELECT FROM {schema}.outbox_receipt
-	               WHERE source = $1 AND state IN ('lost', 'orphaned') AND accepted_at IS NULL),
-	       (` + deadletter.CountSQL + `),
-	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $1)
-	FROM (` + debtSQL + `) debt (requested, restored)
-	LEFT JOIN {schema}.outbox_source s ON source = $1`
-
-// Summary takes one statement, which is cheap enough to be polled.
-func (l Ledger) Summary(ctx context.Context) (Summary, error) {
-	var s Summary
-
-	err := l.db.QueryRow(ctx, l.sql(summarySQL), l.source, 0, 0).Scan(&s.Leader, &s.Failover, &s.IsInterrupted, &s.Publication,
-		&s.GapEvents, &s.Debt.Requested, &s.Debt.Restored, &s.HasIncident, &s.DeadLetters, &s.NewestNumber)
-	if err != nil {
-		return Summary{}, fmt.Errorf("read receipts: %w", err)
-	}
-
-	return s, nil
 }
 
 const eraseSQL = `

@@ -34,6 +34,9 @@ type Head struct {
 	RequestLSN pglogrepl.LSN
 }
 
+// headSQL has one subquery for each field of [Head]. The last reads the requests that are not placed
+// yet. It turns a not_before of zero, which means at once, into 0/1, because zero stands for no
+// request.
 const headSQL = `
 	SELECT (SELECT coalesce(max(id), 0) FROM {schema}.outbox_receipt WHERE source = $1),
 	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $1),
@@ -75,8 +78,8 @@ func (l Log) Latest(ctx context.Context, maxNumber int64) (Receipt, error) {
 	return l.readReceipt(ctx, latestSQL, l.source, maxNumber)
 }
 
-// LatestOnDisk is like [Log.Latest], but considers only receipts whose mark has no ServerID, or
-// whose last message was stored before syncedAt.
+// LatestOnDisk is like [Log.Latest], but considers only receipts that a power failure cannot have
+// taken: the mark has no ServerID, or its message was stored before syncedAt.
 func (l Log) LatestOnDisk(ctx context.Context, maxNumber int64, syncedAt time.Time) (Receipt, error) {
 	return l.readReceipt(ctx, latestOnDiskSQL, l.source, maxNumber, syncedAt)
 }
@@ -103,8 +106,12 @@ func (l Log) readReceipt(ctx context.Context, statement string, args ...any) (Re
 	return r, nil
 }
 
-// appendSQL also deletes the owed receipts that the new one supersedes. Should one of their events not
-// have been republished, it is left without a receipt and the audit reports it.
+// appendSQL inserts a receipt if its number is the next one, and the timeline is right or not given.
+// It returns a row only then.
+//
+// It also deletes the owed receipts that the new one supersedes: those that are placed, and end at or
+// before its mark. Should one of their events not have been republished, it is left without a receipt
+// and the audit reports it.
 const appendSQL = `
 	WITH appended AS (
 		INSERT INTO {schema}.outbox_receipt (
@@ -210,7 +217,8 @@ func (l Log) RaiseMark(ctx context.Context, newest Receipt, to Mark) error {
 	next.Mark.Position = to.Position
 	next.Mark.EventID = ""
 
-	// The leader writes receipts for those messages too, and their rows may be long gone.
+	// The leader writes receipts for the messages up to the new mark too. Their rows may have been
+	// lost with the restore, which must not look as if the application had deleted them.
 	if err := l.ledger().Deletions.IgnoreUpTo(ctx, to.Position.CommitLSN); err != nil {
 		return err
 	}

@@ -89,7 +89,8 @@ func (ms Mentions) unsettled(eventIDs []string) []string {
 	})
 }
 
-// writerSQL is the transaction that wrote a receipt. Those of a former cluster precede all of this one's.
+// writerSQL is the ID of the transaction that wrote a receipt. It is zero for a receipt of a former
+// cluster, which precedes every transaction of this one.
 const writerSQL = `CASE WHEN system_id IN ('', ` + systemIDSQL + `) THEN stored_by::text::numeric ELSE 0 END`
 
 // mentionsSQL returns the receipts with IDs from $2 to $3 that name one of the events $4.
@@ -169,44 +170,4 @@ func (s Search) addMentions(ctx context.Context, found Mentions, where filter, f
 	}
 
 	return err
-}
-
-// orphansSQL has the columns of mentionsSQL. An orphaned receipt has no sequences, but the stream is ordered by
-// position, so its messages follow those of the last stored receipt at an earlier position. The substr is the
-// position of its first event. The condition on state repeats that of the partial index, so that it is used.
-const orphansSQL = `
-	SELECT id, 0, state, accepted_at, accepted_by,
-	       1 + coalesce((SELECT last_seq
-	                     FROM {schema}.outbox_receipt earlier
-	                     WHERE source = $1 AND id < orphaned.id AND state = 'stored'
-	                       AND last_position < substr(orphaned.positions, 1, length(orphaned.last_position))
-	                     ORDER BY id DESC
-	                     LIMIT 1), 0),
-	       0, stored_at, event_ids, positions, 0
-	FROM {schema}.outbox_receipt orphaned
-	WHERE source = $1 AND state IN ('lost', 'orphaned') AND state = 'orphaned'`
-
-// Orphans returns the orphaned events, accepted or not, in groups whose messages follow one another.
-// Only FirstSequence is set, from which a search for them can start.
-func (s Search) Orphans(ctx context.Context) (groups [][]Mention, err error) {
-	receipts, err := collect[foundReceipt](ctx, s.store, orphansSQL, s.source)
-	if err != nil {
-		return nil, err
-	}
-
-	for _, r := range receipts {
-		events, err := unpackEvents(r.EventIDs, r.Positions)
-		if err != nil {
-			return nil, err
-		}
-
-		group := make([]Mention, len(events))
-		for i := range events {
-			group[i] = r.mentionAt(i, events)
-		}
-
-		groups = append(groups, group)
-	}
-
-	return groups, nil
 }

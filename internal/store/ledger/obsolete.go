@@ -6,22 +6,28 @@ import (
 	"time"
 )
 
+// A receipt is obsolete once all its rows are gone. Deleting it keeps the ledger from growing
+// forever. Deleting it any earlier would make the remaining rows look undelivered.
+
 // ObsoleteAge is the age at which a receipt is deleted at the latest, if none of its rows remain.
 const ObsoleteAge = time.Hour
 
 // RowFinder returns those of the event IDs that have a row in the outbox table.
 type RowFinder func(ctx context.Context, eventIDs []string) (map[string]bool, error)
 
-// oldReceiptsSQL returns the next receipts of source $1 after ID $2, and whether each may be deleted
-// if its rows are gone. It must be older than $3 seconds, and so must the successor of a stored
-// receipt, which leaves one to fall back to in a rollback.
+// oldReceiptsSQL returns the next 500 receipts of source $1 after ID $2: the ID, the last event, and
+// whether the receipt may be deleted if its rows are gone. That has four conditions:
 //
-// The rows of a transaction are published at its commit, but stay invisible while it waits for a
-// synchronous standby. So the transactions older than the receipt must have ended too. A transaction
-// ID from the future stems from a dump of another cluster.
+//  1. It is stored or skipped.
+//  2. It is older than $3 seconds.
+//  3. If it is the leader's, the next stored receipt is that old too. That leaves one to fall back
+//     to in a rollback.
+//  4. The transactions that are older than the receipt have ended. Rows are published at their
+//     commit, but stay invisible while it waits for a synchronous standby, and so seem to be gone.
+//     A transaction ID from the future stems from a dump of another cluster, and passes.
 //
-// The successors come from reading one page ahead. A lookup for each receipt would take quadratic time
-// while the table has no statistics, as after an upgrade.
+// The successors come from reading one page ahead. A lookup for each receipt would take quadratic
+// time while the table has no statistics, as after an upgrade.
 const oldReceiptsSQL = `
 	WITH ahead AS (
 		SELECT id, state, number, event_ids, events, stored_at, stored_by

@@ -6,28 +6,54 @@ import (
 	"time"
 )
 
+// A ledger may name millions of events, so prune reads it one page at a time, through a [Cursor].
+
+// Page is a series of receipts with about 10,000 events.
+type Page struct {
+	// IsFinal reports that no later receipt repairs or skips any event: the page ends at or after the
+	// last of the [exceptions].
+	IsFinal bool
+
+	receipts []record
+
+	// cutoff is the time before which a receipt has outlived the retention period.
+	cutoff time.Time
+}
+
+// IsEmpty reports whether the cursor has reached the end.
+func (p Page) IsEmpty() bool {
+	return len(p.receipts) == 0
+}
+
+// EventIDs returns the events that the receipts name. One may occur several times.
+func (p Page) EventIDs() []string {
+	var ids []string
+	for _, r := range p.receipts {
+		ids = append(ids, r.EventIDs...)
+	}
+
+	return ids
+}
+
 // record is a row of outbox_receipt, as far as it is evidence about single events.
 type record struct {
-	ID       int64
-	State    State
-	Number   int64
+	// ID orders all receipts, whoever has written them.
+	ID    int64
+	State State
+
+	// Number is [Receipt.Number] if the leader has written the receipt, and zero for that of a command.
+	Number int64
+
+	// The messages of a stored receipt lie between these stream sequences.
 	FirstSeq uint64
 	LastSeq  uint64
+
 	EventIDs []string
 	StoredAt time.Time
 }
 
-// filter is an SQL condition that selects receipts.
-type filter string
-
-const (
-	allReceipts filter = `true`
-
-	// exceptions are the receipts that can name an event for a second time. They have a partial index.
-	exceptions filter = `(state <> 'stored' OR has_copies)`
-)
-
-// pageSQL returns the next receipts of source $1 after ID $2, up to about 10,000 events.
+// pageSQL returns the next receipts of source $1 after ID $2. It takes up to 1,000, and keeps those
+// that begin within the first 10,000 events, so a receipt is never split.
 const pageSQL = `
 	WITH next AS (
 		SELECT id, state, number, first_seq, last_seq, event_ids, stored_at,

@@ -9,6 +9,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
+// This file decides whether a row is safe to delete. A receipt alone does not suffice, because an
+// operator may have deleted the message since, which leaves the row as the only copy. So the message
+// is read back, unless the stream's retention explains its absence; see excused.go.
+//
+// Each receipt gives a [Verdict] on each of its events. Prune takes the highest for a row, and keeps
+// the rows that are [EventSets.Needed] regardless.
+
 // maxUnreadSequences is how many unneeded messages are read rather than starting another scan.
 const maxUnreadSequences = 1000
 

@@ -1,9 +1,6 @@
 package ledger
 
 import (
-	"encoding/binary"
-	"errors"
-	"strings"
 	"time"
 
 	"github.com/jackc/pglogrepl"
@@ -36,8 +33,9 @@ type Mark struct {
 	Position decode.Position
 	EventID  string
 
-	// Sequence and MessageID identify the last message. It belongs to an earlier event if the
-	// stream deduplicated the last one.
+	// Sequence and MessageID identify the last message, which need not be that of the last event. Say
+	// that event A is stored at sequence 10, and the stream then rejects B as a duplicate of a
+	// message that it has at 4. The mark has the position of B, but still the message of A.
 	Sequence  uint64
 	MessageID string
 
@@ -52,9 +50,10 @@ type Mark struct {
 	ServerID string
 }
 
-// Receipt names events that the stream has acknowledged.
+// Receipt is a receipt in the state [Stored], as the leader writes it: it names events that the
+// stream has acknowledged. Only [OwedQueue.OwedAfter] uses the type for another state.
 type Receipt struct {
-	// Number counts the receipts of a source from 1.
+	// Number counts the leader's receipts for a source from 1.
 	Number int64
 
 	// Events are in stream order. Their messages lie between FirstSequence and Mark.Sequence.
@@ -62,7 +61,8 @@ type Receipt struct {
 	FirstSequence uint64
 	Mark          Mark
 
-	// IdleAt, if set, is a time at which the source had published nothing after Mark.
+	// IdleAt, if set, is a time at which the source had published nothing after Mark. In a shared
+	// stream, it spares the next leader the messages of others up to then; see [ScanStart].
 	IdleAt time.Time
 
 	// ReleasedLSN is the LSN to which the slot may advance once the receipt is stored, or zero.
@@ -98,93 +98,3 @@ const (
 	// Orphaned means that they were published, but that a failover has destroyed their transactions.
 	Orphaned State = "orphaned"
 )
-
-// NormalizeID returns an event ID as receipts store it. It changes only IDs that PostgreSQL would
-// reject as text.
-func NormalizeID(id string) string {
-	return strings.ReplaceAll(strings.ToValidUTF8(id, "?"), "\x00", "?")
-}
-
-const positionSize = 4 + 8 + 8
-
-// appendPosition appends an encoding that sorts bytewise in the order of positions.
-func appendPosition(b []byte, p decode.Position) []byte {
-	b = binary.BigEndian.AppendUint32(b, p.Timeline)
-	b = binary.BigEndian.AppendUint64(b, uint64(p.CommitLSN))
-
-	return binary.BigEndian.AppendUint64(b, p.Ordinal)
-}
-
-// parsePosition is the inverse of appendPosition. An empty value is the zero position.
-func parsePosition(b []byte) decode.Position {
-	if len(b) < positionSize {
-		return decode.Position{}
-	}
-
-	return decode.Position{
-		Timeline:  binary.BigEndian.Uint32(b),
-		CommitLSN: pglogrepl.LSN(binary.BigEndian.Uint64(b[4:])),
-		Ordinal:   binary.BigEndian.Uint64(b[12:]),
-	}
-}
-
-// packedEvents are the columns event_ids and positions.
-type packedEvents struct {
-	IDs       []string
-	Positions []byte
-}
-
-// packEvents returns the columns event_ids and positions. For each event, the latter contains the
-// position, the length-prefixed Republished value and, for a retry, the number of the dead letter.
-func packEvents(events []Event) (ids []string, positions []byte) {
-	ids = make([]string, len(events))
-	positions = make([]byte, 0, len(events)*(positionSize+1))
-
-	for i, event := range events {
-		ids[i] = NormalizeID(event.ID)
-
-		positions = appendPosition(positions, event.Position)
-		positions = binary.AppendUvarint(positions, uint64(len(event.Republished)))
-		positions = append(positions, event.Republished...)
-
-		if Reason(event.Republished) == ReasonRetry {
-			positions = binary.AppendUvarint(positions, uint64(event.DeadLetter))
-		}
-	}
-
-	return ids, positions
-}
-
-var errCorrupt = errors.New("receipt has fewer positions than event IDs")
-
-// unpackEvents is the inverse of packEvents.
-func unpackEvents(ids []string, positions []byte) ([]Event, error) {
-	events := make([]Event, len(ids))
-
-	for i, id := range ids {
-		if len(positions) <= positionSize {
-			return nil, errCorrupt
-		}
-
-		length, prefixSize := binary.Uvarint(positions[positionSize:])
-		rest := positions[positionSize+max(prefixSize, 0):]
-		if prefixSize <= 0 || length > uint64(len(rest)) {
-			return nil, errCorrupt
-		}
-
-		events[i] = Event{ID: id, Position: parsePosition(positions), Republished: string(rest[:length])}
-		positions = rest[length:]
-
-		if Reason(events[i].Republished) == ReasonRetry {
-			number, size := binary.Uvarint(positions)
-			if size <= 0 {
-				return nil, errCorrupt
-			}
-
-			events[i].DeadLetter = int64(number)
-			positions = positions[size:]
-		}
-	}
-
-	return events, nil
-}

@@ -26,6 +26,10 @@ type appender interface {
 // Recorder collects acknowledged events into receipts, and holds back each LSN until the events
 // before it have a stored receipt. One goroutine may call Flush while another calls the other
 // methods, so that publishing does not wait for PostgreSQL.
+//
+//	Add(mark, A, B)  the stream has acknowledged A and B
+//	Release(200)     their transaction ends at LSN 200, which is not confirmed yet
+//	Flush            stores the receipt for A and B, and then confirms 200
 type Recorder struct {
 	timeline uint32
 	confirm  func(pglogrepl.LSN)
@@ -104,8 +108,10 @@ func (r *Recorder) AddDuplicate(mark Mark, event Event, sequence uint64) {
 	open.FirstSequence = min(open.FirstSequence, sequence)
 }
 
-// PassSequences records that the events added from now on have messages after a sequence. The events of
-// a receipt would otherwise seem older than they are, and aged out too early.
+// PassSequences records that the events added from now on have messages after a sequence. Say that
+// the mark is at 10, and other publishers have filled the stream up to 500. The next receipt must
+// begin at 501. If it began at 11, its events would count as aged out as soon as retention removes
+// those messages.
 func (r *Recorder) PassSequences(last uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -44,8 +44,13 @@ type Insertion struct {
 	Time time.Time
 }
 
-// FindSince searches the exceptions, and the receipts that were written after the events' rows. A row that has
-// been updated may have an earlier receipt; see [Search.FindAnywhere].
+// FindSince searches the receipts that can be those of the events' rows, from the cheapest step on:
+//
+//  1. the [exceptions], which have an index;
+//  2. the ordinary receipts just after the time of each row;
+//  3. all ordinary receipts that were written after the row's transaction began.
+//
+// A row that has been updated may have an earlier receipt; see [Search.FindAnywhere].
 func (s Search) FindSince(ctx context.Context, eventIDs []string, rows map[string]Insertion) (Mentions, error) {
 	found := Mentions{}
 

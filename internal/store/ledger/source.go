@@ -5,71 +5,45 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// Source keeps what is known about a source as a whole: how far its setup has got, which table and slot its
-// receipts refer to, and where the audit stands.
+// Source keeps the facts that concern an outbox as a whole rather than single events. They are in one
+// row of outbox_source, whose key is the source: the name of the outbox in messages and receipts.
 type Source struct{ store }
-
-// Phase is how far the setup of a source has got.
-type Phase string
-
-const (
-	// PhaseNew means that no command has decided about the rows that predate the outbox. A row without a
-	// receipt may be one that another program has published long ago.
-	PhaseNew Phase = "new"
-
-	// PhaseBackfillChosen means that every row without a receipt is to be published.
-	PhaseBackfillChosen Phase = "backfill-chosen"
-
-	// PhaseReady means that the source has also had a slot.
-	PhaseReady Phase = "ready"
-)
-
-// RequireBackfill fails if the table has rows, and no backfill has decided about those that predate setup.
-func (p Phase) RequireBackfill(outbox definition.Outbox, hasRows bool) error {
-	if p != PhaseNew || !hasRows {
-		return nil
-	}
-
-	message := fmt.Sprintf("table %s already has rows: choose which of them to publish "+
-		"with --backfill all, --backfill none or --backfill-where SQL", outbox.Table)
-
-	// Without a choice, setup changes nothing, and suggests one.
-	return fault.NewOperator(fault.CodeBackfillMissing, message, outbox.Command("setup"), nil)
-}
 
 // SourceState is what the ledger knows about a source as a whole.
 type SourceState struct {
+	// Phase is how far setup has got.
 	Phase Phase
 
-	// Leader is nil if no leader has reported yet.
+	// Leader is what the last leader has reported about itself, or nil if none has yet.
 	Leader *LeaderReport
 
-	// GapEvents is the size of the reported gap.
+	// GapEvents counts the rows that the slot has missed, and that wait for an operator.
 	GapEvents int64
 
 	// Table is the one whose rows the receipts name.
 	Table RecordedTable
 
-	// Publication is the version in the fingerprint as of the last session. RowIdentity is as of the last
-	// comparison of the whole table. Either is empty before the first.
+	// Publication is the version of the publication as of the last session, or empty before the
+	// first. If the current one differs, the slot may have missed rows in between.
 	Publication string
+
+	// RowIdentity is the event ID column, its type and the row filter as of the last comparison of the
+	// whole table with the receipts. It is empty before the first.
 	RowIdentity string
 
-	// Interruption is the most certain one since that comparison.
+	// Interruption says whether the slot may have missed rows since that comparison.
 	Interruption Interruption
 
-	// OthersDeleteRows is the fact that [Deletions.Record] stores.
+	// OthersDeleteRows means that something other than prune has deleted a row soon after its
+	// delivery. A row that the slot misses may then vanish without a trace.
 	OthersDeleteRows bool
 
-	// AuditCursor is nil if the next audit has to check the whole table.
+	// AuditCursor is where the next audit begins, or nil if it has to check the whole table.
 	AuditCursor *AuditCursor
 
 	// AuditRevision changes whenever the result of an audit in progress becomes stale.
@@ -80,16 +54,6 @@ type SourceState struct {
 // the event ID or the row filter, a row without a receipt may well have been delivered.
 func (s SourceState) Identifies(current outboxtable.Fingerprint) bool {
 	return s.RowIdentity == "" || s.RowIdentity == current.RowIdentity
-}
-
-// AuditCursor separates the rows that an audit has found to be delivered from newer ones.
-type AuditCursor struct {
-	// Key is the highest audited value of Column, as text.
-	Column string `json:"column"`
-	Key    string `json:"key"`
-
-	// AfterID is a receipt after which the newer rows are expected to get theirs.
-	AfterID int64 `json:"after_id"`
 }
 
 const sourceStateSQL = `
@@ -116,61 +80,7 @@ func (s Source) State(ctx context.Context) (SourceState, error) {
 
 const createSourceSQL = `INSERT INTO {schema}.outbox_source (source) VALUES ($1) ON CONFLICT DO NOTHING`
 
+// create adds the row of the source unless it exists.
 func (s Source) create(ctx context.Context) error {
 	return s.exec(ctx, "register source "+s.source, createSourceSQL, s.source)
-}
-
-const saveAuditSQL = `
-	UPDATE {schema}.outbox_source
-	SET phase = $3, row_identity = $4, interruption = $5, audit_cursor = $6, audit_revision = audit_revision + 1
-	WHERE source = $1 AND audit_revision = $2`
-
-// SaveAudit stores the phase, the row identity, the interruption and the cursor. It returns [ErrConflict]
-// if the state has changed since it was read, so that a slow audit cannot reopen a gap that has been closed.
-func (s Source) SaveAudit(ctx context.Context, state SourceState) error {
-	if err := s.create(ctx); err != nil {
-		return err
-	}
-
-	result, err := s.db.Exec(ctx, s.sql(saveAuditSQL), binaryMode,
-		s.source, state.AuditRevision, state.Phase, state.RowIdentity, state.Interruption, state.AuditCursor)
-	if err != nil {
-		return fmt.Errorf("save audit result: %w", err)
-	}
-	if result.RowsAffected() == 0 {
-		return ErrConflict
-	}
-
-	return nil
-}
-
-const saveDecisionSQL = `
-	UPDATE {schema}.outbox_source
-	SET phase = $2, row_identity = $3, audit_revision = audit_revision + 1
-	WHERE source = $1`
-
-// SaveDecision records that a command has settled rows under a row identity, and the phase that this
-// leaves the source in. An audit in progress becomes stale.
-func (s Source) SaveDecision(ctx context.Context, phase Phase, rowIdentity string) error {
-	if err := s.create(ctx); err != nil {
-		return err
-	}
-
-	return s.exec(ctx, "save the state of source "+s.source, saveDecisionSQL, s.source, phase, rowIdentity)
-}
-
-const recordSlotSQL = `
-	UPDATE {schema}.outbox_source
-	SET confirmed_lsn = $2::text::pg_lsn, walsender_pid = NULL, timeline = ` + timelineSQL + `,
-	    publication = $3, interruption = $4
-	WHERE source = $1`
-
-// RecordSlot records where a new slot starts. The interruption is [Uninterrupted] if every row before that is
-// settled or in the reported gap, and [Certain] if only the recent rows have been compared.
-func (s Source) RecordSlot(ctx context.Context, startLSN pglogrepl.LSN, current outboxtable.Fingerprint, remaining Interruption) error {
-	if err := s.exec(ctx, "record the slot", recordSlotSQL, s.source, startLSN.String(), current.Publication, remaining); err != nil {
-		return err
-	}
-
-	return s.RecordTable(ctx, current)
 }

@@ -41,6 +41,20 @@ const (
 	amongIDsSQL = `id = ANY ($2::bigint[]) AND id BETWEEN ($2::bigint[])[1] AND ($2::bigint[])[cardinality($2::bigint[])]`
 )
 
+// filter is an SQL condition that selects receipts.
+type filter string
+
+const (
+	allReceipts filter = `true`
+
+	// exceptions are the few receipts that can name an event for a second time. They have a partial
+	// index. If event 7 is delivered and later replayed, its first receipt is an ordinary one. The
+	// request for the replay is an exception because it is owed, and the receipt for the second
+	// message because of has_copies. Despite its name, that column is set for any [Reason], even for
+	// a recovery.
+	exceptions filter = `(state <> 'stored' OR has_copies)`
+)
+
 // sql substitutes {schema} in a statement.
 func (s store) sql(statement string) string {
 	return strings.ReplaceAll(statement, "{schema}", pgx.Identifier{s.schema}.Sanitize())
