@@ -7,10 +7,11 @@
 //
 //	table.go        [Table], and the placeholders of its statements
 //	key.go          the columns that put rows in order
-//	rows.go         reading rows by event ID; size.go keeps oversized values on the server
+//	rows.go         reading rows by event ID
+//	events.go       decoding them; size.go keeps oversized values on the server
 //	selection.go    the rows that an operator names; newest.go lists them
 //	condition.go    the rows that match an operator's SQL
-//	time.go         the column of occurred_at
+//	time.go         the column of occurred_at; timeunit.go guesses the unit of a numeric one
 //	fingerprint.go  what determines which rows the slot delivers
 //	writers.go      the transactions whose rows may not be visible yet
 package outboxtable

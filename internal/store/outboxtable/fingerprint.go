@@ -21,7 +21,8 @@ type Fingerprint struct {
 	// changed back. It also differs between clusters and between tables.
 	Publication string
 
-	// RowIdentity consists of the original name of the event ID column, its type, and the row filter.
+	// RowIdentity consists of the original name of the event ID column, its type, and the row filter,
+	// as in "id bigint (true)". Receipts that were written under another one may not match the rows.
 	RowIdentity string
 }
 
@@ -32,13 +33,17 @@ const rowFilterSQL = `
 	FROM pg_publication_tables t
 	WHERE pubname = $1 AND schemaname = $2 AND tablename = $3`
 
+// fingerprintSQL takes the publication ($1), the schema and name of the table ($2, $3), and the
+// current and original names of the event ID column ($4, $5).
 const fingerprintSQL = `
 	WITH outbox AS (
 		SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace(quote_ident($2)) AND relname = $3
 	)
 	SELECT coalesce((SELECT oid FROM outbox), 0),
+	       -- HasUUIDs, also for a domain over uuid.
 	       EXISTS (SELECT FROM outbox, pg_attribute JOIN pg_type t ON t.oid = atttypid
 	               WHERE attrelid = outbox.oid AND attname = $4 AND 'uuid'::regtype IN (atttypid, typbasetype)),
+	       -- Publication. The xmin of a catalog row changes whenever it is written.
 	       concat_ws(' ',
 	           (SELECT system_identifier FROM pg_control_system()),
 	           (SELECT oid FROM outbox),
@@ -47,6 +52,7 @@ const fingerprintSQL = `
 	                                           WHERE prpubid = p.oid AND prrelid = outbox.oid))
 	            FROM pg_publication p
 	            WHERE pubname = $1)),
+	       -- RowIdentity.
 	       concat_ws(' ',
 	           (SELECT format('%I %s', $5::text, format_type(atttypid, NULL))
 	            FROM pg_attribute, outbox

@@ -14,7 +14,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
-// Key is a column whose value grows with time.
+// Key is a column whose value grows with time, such as a serial id or created_at. The table does not
+// record the order of commits, so keys stand in for it when rows are published from the table.
 type Key struct {
 	Name string
 
@@ -26,13 +27,21 @@ type Key struct {
 	IsIndexed bool
 	IsNotNull bool
 
-	// IsOrderOnly marks a time that orders rows, but cannot be compared with the server's clock.
+	// IsOrderOnly marks a time that orders rows, but cannot be compared with the server's clock, such
+	// as a timestamp without a time zone.
 	IsOrderOnly bool
 }
 
-// keysSQL selects the integer columns that are named id or filled by a sequence, and then the times: the column
-// of occurred_at ($2), those that are named like a creation time ($3), and those that default to the current time.
-// A time that every row has precedes one that may be NULL, and a nullable sent_time is a poller's mark.
+// keysSQL returns the fields of each [Key] of table $1. It first classifies the columns:
+//
+//	is_sequence      an integer that is named id, or filled by a sequence
+//	is_mapped        the column of occurred_at, whose name is $2
+//	name_rank        its place among the usual names of a creation time ($3), so 1 for occurred_at;
+//	                 a nullable sent_time has none, because a poller sets it after publishing
+//	defaults_to_now  a timestamp that defaults to the current time
+//
+// Any of these makes a key, if the type is a timestamp or a number. Sequences come first, then the
+// mapped or well-named times that every row has, and then the others.
 const keysSQL = `
 	WITH attribute AS (
 		SELECT attrelid, attnum, attname, attnotnull, base_type,
@@ -50,10 +59,12 @@ const keysSQL = `
 		WHERE attrelid = $1::text::regclass AND attnum > 0
 	)
 	SELECT attname::text, quote_ident(attname), base_type, NOT is_sequence,
+	       -- IsIndexed: the column leads a complete index that can return rows in order.
 	       EXISTS (SELECT FROM pg_index
 	               WHERE indrelid = attrelid AND indkey[0] = attnum AND indisvalid AND indpred IS NULL
 	                 AND pg_index_column_has_property(indexrelid, 1, 'orderable')),
 	       attnotnull,
+	       -- IsOrderOnly: any time but a timestamptz that is mapped or defaults to now.
 	       NOT is_sequence AND NOT (base_type = 'timestamp with time zone' AND (is_mapped OR defaults_to_now))
 	FROM attribute
 	WHERE is_sequence OR defaults_to_now

@@ -3,7 +3,6 @@ package outboxtable
 import (
 	"context"
 	"fmt"
-	"strings"
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
@@ -13,10 +12,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// maxPageBytes is the size after which ReadRows returns no further rows.
-const maxPageBytes = 8 << 20
-
-// readRowsSQL returns exactly one row per ID. The first column is NULL only if the table has none.
+// readRowsSQL returns exactly one row per ID, in their order. Every stored row has a ctid, so that
+// column is NULL only for an ID without a row.
 const readRowsSQL = `
 	SELECT o.*
 	FROM unnest($1::text[]) WITH ORDINALITY wanted (id, n)
@@ -132,75 +129,4 @@ func ReadNewestRow(ctx context.Context, conn *pg.Conn, outbox definition.Outbox)
 	}
 
 	return events[0], nil
-}
-
-// QueryEvents runs a query for a column named ctid followed by the mapped columns, and decodes its first
-// rows, up to about 8 MiB. The event is nil where ctid is NULL.
-func (t Table) QueryEvents(ctx context.Context, conn *pg.Conn, query string, args ...any) ([]*decode.Event, error) {
-	// This mode returns every value in text format, as pgoutput does.
-	rows, err := conn.Query(ctx, query, append([]any{pgx.QueryExecModeExec}, args...)...)
-	if err != nil {
-		return nil, fmt.Errorf("read rows of %s: %w", t.outbox.Table, err)
-	}
-
-	events, err := decodeRows(t.outbox, rows)
-	if err != nil {
-		return nil, fmt.Errorf("read rows of %s: %w", t.outbox.Table, err)
-	}
-
-	return events, nil
-}
-
-func decodeRows(outbox definition.Outbox, rows pgx.Rows) (events []*decode.Event, err error) {
-	defer rows.Close()
-
-	var decoder *decode.RowDecoder
-
-	for bytes := 0; bytes < maxPageBytes && rows.Next(); {
-		// The description of the columns is reliable only once a row has arrived.
-		if decoder == nil {
-			if decoder, err = newRowDecoder(outbox, rows); err != nil {
-				return nil, err
-			}
-		}
-
-		var event *decode.Event
-
-		values := rows.RawValues()
-		if ctid := values[0]; ctid != nil {
-			event = decoder.Decode(values)
-			bytes += event.Size()
-
-			markOversized(event, rows)
-		}
-
-		events = append(events, event)
-	}
-
-	rows.Close()
-
-	return events, rows.Err()
-}
-
-func newRowDecoder(outbox definition.Outbox, rows pgx.Rows) (*decode.RowDecoder, error) {
-	var columns []decode.Column
-	for _, field := range rows.FieldDescriptions() {
-		columns = append(columns, decode.Column{Name: field.Name, TypeOID: field.DataTypeOID})
-	}
-
-	return decode.NewRowDecoder(outbox.Table, outbox.Columns, columns)
-}
-
-// ColumnList returns one SQL expression per mapped column, separated by commas.
-func (t Table) ColumnList(expression func(Column) string) string {
-	expressions := make([]string, len(t.columns))
-	for i, column := range t.columns {
-		expressions[i] = expression(column)
-	}
-
-	return strings.Join(expressions, ", ")
-}
-
-func qualifiedName(column Column) string {
-	return "o." + column.Identifier
 }

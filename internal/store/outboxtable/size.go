@@ -24,7 +24,9 @@ const (
 	oversizedColumn = "outbox_cdc_oversized_bytes"
 )
 
-// withinLimitSQL measures each row once: OFFSET keeps the planner from copying the sum into every column.
+// withinLimitSQL wraps the query {rows}. oversized_bytes is the size of a row if that exceeds the
+// limit, and NULL otherwise. Each row is measured once: OFFSET keeps the planner from copying the sum
+// into every column.
 const withinLimitSQL = `
 	SELECT o.ctid, {columns}, size.oversized_bytes AS ` + oversizedColumn + `
 	FROM ({rows}) o,

@@ -157,3 +157,17 @@ func (t Table) SQL(statement string, pairs ...string) string {
 
 	return strings.NewReplacer(pairs...).Replace(statement)
 }
+
+// ColumnList returns one SQL expression per mapped column, separated by commas.
+func (t Table) ColumnList(expression func(Column) string) string {
+	expressions := make([]string, len(t.columns))
+	for i, column := range t.columns {
+		expressions[i] = expression(column)
+	}
+
+	return strings.Join(expressions, ", ")
+}
+
+func qualifiedName(column Column) string {
+	return "o." + column.Identifier
+}

@@ -8,6 +8,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// writersSQL lists the other transactions that hold the lock which an INSERT takes, on table $1 or
+// one of its partitions. They keep it until they have ended.
 const writersSQL = `
 	SELECT coalesce(array_agg(virtualtransaction), '{}')
 	FROM pg_locks
