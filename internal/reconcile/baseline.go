@@ -32,19 +32,19 @@ func beginComparison(ctx context.Context, conn *pg.Conn, outbox definition.Outbo
 
 // readBaseline begins another comparison. The candidates of an earlier one must no longer be used, because the
 // connection has only one table for them.
-func readBaseline(ctx context.Context, w *workspace) (b baseline, err error) {
-	b.workspace = w
+func readBaseline(ctx context.Context, w *workspace) (base baseline, err error) {
+	base.workspace = w
 
-	if b.state, err = w.ledger.Source.State(ctx); err != nil {
+	if base.state, err = w.ledger.Source.State(ctx); err != nil {
 		return baseline{}, err
 	}
-	if b.head, err = w.ledger.Log.Head(ctx); err != nil {
+	if base.head, err = w.ledger.Log.Head(ctx); err != nil {
 		return baseline{}, err
 	}
 
-	b.fingerprint, err = outboxtable.ReadFingerprint(ctx, w.conn, w.outbox)
+	base.fingerprint, err = outboxtable.ReadFingerprint(ctx, w.conn, w.outbox)
 
-	return b, err
+	return base, err
 }
 
 // hasFormerTable reports whether the ledger has yet to adopt the table; see replaced.go.

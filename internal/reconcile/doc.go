@@ -26,6 +26,16 @@
 // A comparison leaves temporary tables, settings and an advisory lock in its session, so each call
 // needs a connection of its own.
 //
+// # Terms
+//
+// The recent rows are those after the audit's cursor, which no audit has cleared yet: with the cursor at ID
+// 5000, the rows from 5001 on. Without a cursor, every row is recent.
+//
+// The reported gap is the one that an earlier comparison has stored, and that waits for an operator.
+//
+// A barrier is an empty message that a comparison writes to the WAL. Once the slot has passed it, the slot has
+// delivered whatever it is going to deliver of the earlier commits.
+//
 // # Reading order
 //
 // The steps of a comparison:
@@ -38,7 +48,7 @@
 // Their users, from the simplest on:
 //
 //	recover.go     closes a gap; accept.go gives it up, and backfill.go decides about the first one
-//	create.go      creates a slot; remnant.go says when the former one may go
+//	create.go      creates a slot; remnant.go says when the former one may go, and sloterror.go why it fails
 //	audit.go       with pass.go, cursor.go and deletion.go; recent.go runs as a session starts
 //	wait.go        uses a pass too; undelivered.go only counts
 //	verify.go      with verification.go and order.go, which search the whole stream
@@ -46,8 +56,10 @@
 //
 // When the receipts may be those of other rows:
 //
-//	identity.go    recognizes a restored database, which restored.go puts back into service
+//	identity.go    recognizes a restored database from what evidence.go has read
+//	restored.go    puts it back into service; doubt.go covers the restores that go unrecognized
 //	replaced.go    adopts a table that has replaced the former one
 //
-// Requests in replay.go and request.go need no comparison. join.go runs the statements that may take minutes.
+// replay.go and retry.go need no comparison, and write through request.go. join.go runs the statements that
+// may take minutes.
 package reconcile

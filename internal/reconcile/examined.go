@@ -24,7 +24,7 @@ func (s selection) waitForSlot(ctx context.Context, access slotAccess) (examined
 }
 
 // examineSlot is waitForSlot, except that it reports a slot that has to be replaced. That one delivers nothing.
-func (s selection) examineSlot(ctx context.Context) (e examined, needsReplacement bool, err error) {
+func (s selection) examineSlot(ctx context.Context) (examinedRows examined, needsReplacement bool, err error) {
 	pending, needsReplacement, err := s.slot.examine(ctx)
 
 	return examined{selection: s, pending: pending}, needsReplacement, err
@@ -65,13 +65,15 @@ func (e examined) narrowToGap(ctx context.Context, stream Stream) (finding, erro
 		return gap, err
 	}
 
-	// Only the receipts after the cursor's have been searched, which is a guess: a row whose time lies in the
-	// future stays after the cursor, while its receipt falls behind. Few candidates are left, usually none.
+	// So far, only the receipts after scope.afterID have been searched. That is a guess: a row that
+	// is dated next year stays after the audit's cursor, while its receipt falls behind. So the
+	// candidates that are left, usually none, are checked against all receipts.
 	_, err = e.candidates.ruleOut(ctx, e.ledger.Events.Settled(0), found, deleted)
 
 	return gap, err
 }
 
+// markDeletedSQL marks the rows of the reported gap that the table no longer has.
 const markDeletedSQL = `
 		UPDATE pg_temp.outbox_candidate c
 		SET kind = 'deleted'
@@ -106,12 +108,12 @@ func (b baseline) findGap(ctx context.Context, rows scope, stream Stream) (gap f
 		return finding{}, false, err
 	}
 
-	e, needsSlot, err := selected.examineSlot(ctx)
+	examinedRows, needsSlot, err := selected.examineSlot(ctx)
 	if err != nil {
 		return finding{}, false, err
 	}
 
-	gap, err = e.narrowToGap(ctx, stream)
+	gap, err = examinedRows.narrowToGap(ctx, stream)
 
 	return gap, needsSlot, err
 }

@@ -28,30 +28,31 @@ func (b baseline) noGap(rows scope) finding {
 
 // outcome counts the events of a decision.
 type outcome struct {
+	// gap counts the rows that are left to an operator.
 	owed, skipped, gap, lost int64
 }
 
 // outcomeOf returns what recording a decision would do.
-func (f finding) outcomeOf(d decision) outcome {
+func (f finding) outcomeOf(decided decision) outcome {
 	return outcome{
-		owed:    f.candidates.count(d.owe...),
-		skipped: f.candidates.count(d.skip...) + f.candidates.count(d.accept...),
-		gap:     f.candidates.count(d.report...),
+		owed:    f.candidates.count(decided.owe...),
+		skipped: f.candidates.count(decided.skip...) + f.candidates.count(decided.accept...),
+		gap:     f.candidates.count(decided.report...),
 		lost:    f.candidates.count(deleted),
 	}
 }
 
 // changesLedger reports whether recording a decision would make a difference. It does not if an audit
 // finds the gap that it has reported a minute ago.
-func (f finding) changesLedger(d decision) bool {
+func (f finding) changesLedger(decided decision) bool {
 	hasNewRows := f.candidates.count(found, older) > 0 || f.base.hasFormerTable()
-	reportsSameGap := f.outcomeOf(d) == outcome{gap: f.base.state.GapEvents}
+	reportsSameGap := f.outcomeOf(decided) == outcome{gap: f.base.state.GapEvents}
 
 	return hasNewRows || !reportsSameGap
 }
 
 // commit records a decision, and runs finish in the same transaction.
-func (f finding) commit(ctx context.Context, d decision, finish func() error) (outcome, error) {
+func (f finding) commit(ctx context.Context, decided decision, finish func() error) (outcome, error) {
 	// The transaction covers every use of the connection.
 	err := pgx.BeginFunc(ctx, f.conn, func(pgx.Tx) error {
 		// Adoption empties the skipped receipts, so it has to precede those that the decision writes.
@@ -61,7 +62,7 @@ func (f finding) commit(ctx context.Context, d decision, finish func() error) (o
 			}
 		}
 
-		if err := f.record(ctx, d); err != nil {
+		if err := f.record(ctx, decided); err != nil {
 			return err
 		}
 
@@ -71,30 +72,30 @@ func (f finding) commit(ctx context.Context, d decision, finish func() error) (o
 		return outcome{}, explainJoinError(f.conn, err)
 	}
 
-	return f.outcomeOf(d), nil
+	return f.outcomeOf(decided), nil
 }
 
 // commitExclusive is commit after [beginExclusiveComparison], for a decision that leaves the source in a phase.
-func (f finding) commitExclusive(ctx context.Context, d decision, phase ledger.Phase) (outcome, error) {
+func (f finding) commitExclusive(ctx context.Context, decided decision, phase ledger.Phase) (outcome, error) {
 	// A gap that is kept still has the IDs of the row identity under which it was reported.
 	rowIdentity := f.base.fingerprint.RowIdentity
-	if d.keepsGap {
+	if decided.keepsGap {
 		rowIdentity = f.base.state.RowIdentity
 	}
 
-	return f.commit(ctx, d, func() error { return f.ledger.Source.SaveDecision(ctx, phase, rowIdentity) })
+	return f.commit(ctx, decided, func() error { return f.ledger.Source.SaveDecision(ctx, phase, rowIdentity) })
 }
 
 // record writes the receipts and the gap of a decision, within a transaction of the caller.
-func (f finding) record(ctx context.Context, d decision) error {
-	if !f.changesLedger(d) {
+func (f finding) record(ctx context.Context, decided decision) error {
+	if !f.changesLedger(decided) {
 		return nil
 	}
 
 	f.progress.Begin("recording event IDs", 0)
 
-	if !d.keepsGap {
-		if err := f.ledger.Decisions.SetGap(ctx, f.candidates.ids(d.report...)); err != nil {
+	if !decided.keepsGap {
+		if err := f.ledger.Decisions.SetGap(ctx, f.candidates.ids(decided.report...)); err != nil {
 			return err
 		}
 	}
@@ -102,29 +103,29 @@ func (f finding) record(ctx context.Context, d decision) error {
 	if err := f.ledger.Incidents.Lose(ctx, f.candidates.ids(deleted)); err != nil {
 		return err
 	}
-	if err := f.ledger.Decisions.Skip(ctx, f.candidates.ids(d.skip...)); err != nil {
+	if err := f.ledger.Decisions.Skip(ctx, f.candidates.ids(decided.skip...)); err != nil {
 		return err
 	}
-	if err := f.ledger.Decisions.Accept(ctx, f.candidates.ids(d.accept...)); err != nil {
+	if err := f.ledger.Decisions.Accept(ctx, f.candidates.ids(decided.accept...)); err != nil {
 		return err
 	}
 
 	// Until the source has had a slot, the rows without a receipt are its backfill, whichever command or
 	// leader finds them.
-	if f.base.state.Phase != ledger.PhaseReady && d.request.Reason == ledger.ReasonRecover {
-		d.request.Reason = ledger.ReasonBackfill
+	if f.base.state.Phase != ledger.PhaseReady && decided.request.Reason == ledger.ReasonRecover {
+		decided.request.Reason = ledger.ReasonBackfill
 	}
 
 	// The leader does not publish an event again that has got a receipt since the baseline.
-	d.request.AfterID = f.base.head.ID
-	d.request.IsAfterCursor = f.scope.isPartial
-	_, err := f.ledger.Owed.Owe(ctx, d.request, f.candidates.ids(d.owe...))
+	decided.request.AfterID = f.base.head.ID
+	decided.request.IsAfterCursor = f.scope.isPartial
+	_, err := f.ledger.Owed.Owe(ctx, decided.request, f.candidates.ids(decided.owe...))
 
 	return err
 }
 
 // closeGap records an operator's decision to publish rows through the existing slot.
-func (f finding) closeGap(ctx context.Context, d decision) (outcome, error) {
+func (f finding) closeGap(ctx context.Context, decided decision) (outcome, error) {
 	if err := f.base.state.Phase.RequireBackfill(f.outbox, !f.candidates.isEmpty()); err != nil {
 		return outcome{}, err
 	}
@@ -134,5 +135,5 @@ func (f finding) closeGap(ctx context.Context, d decision) (outcome, error) {
 		return outcome{}, err
 	}
 
-	return f.commitExclusive(ctx, d, f.base.state.Phase)
+	return f.commitExclusive(ctx, decided, f.base.state.Phase)
 }

@@ -27,7 +27,7 @@ const (
 
 // beginExclusiveComparison is [beginComparison] for a caller that is going to record a decision.
 func beginExclusiveComparison(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (baseline, error) {
-	b, err := beginComparison(ctx, conn, outbox, reporter)
+	base, err := beginComparison(ctx, conn, outbox, reporter)
 	if err != nil {
 		return baseline{}, err
 	}
@@ -46,7 +46,7 @@ func beginExclusiveComparison(ctx context.Context, conn *pg.Conn, outbox definit
 	}
 
 	// Whoever has held the lock may have recorded a decision.
-	return readBaseline(ctx, b.workspace)
+	return readBaseline(ctx, base.workspace)
 }
 
 // compareExclusively runs work on an additional connection, which leaves the session of conn as it is.
@@ -62,12 +62,12 @@ func compareExclusively(
 	}
 	defer conn.Release(ctx)
 
-	b, err := beginExclusiveComparison(ctx, conn, outbox, reporter)
+	base, err := beginExclusiveComparison(ctx, conn, outbox, reporter)
 	if err != nil {
 		return err
 	}
 
-	return work(b)
+	return work(base)
 }
 
 // LockSlot keeps recoveries and repairs away from a slot until conn is closed. It waits up to 30 seconds

@@ -14,7 +14,8 @@ type Inversion struct {
 	Sequences []uint64 `json:"sequences"`
 }
 
-// orderChecker finds inversions while the stream is read.
+// orderChecker finds inversions while the stream is read. The positions of a source must rise from
+// message to message: in 104, 120, 112, the last is an inversion.
 type orderChecker struct {
 	// highest is the message with the highest position so far, by source.
 	highest map[string]ledger.Mark

@@ -22,44 +22,44 @@ type pass struct {
 	waited time.Duration
 }
 
-func runPass(ctx context.Context, b baseline, access slotAccess) (p pass, err error) {
+func runPass(ctx context.Context, base baseline, access slotAccess) (p pass, err error) {
 	rows := wholeTable()
-	if !b.isInterrupted() {
-		if rows, err = b.recentRows(ctx); err != nil {
+	if !base.isInterrupted() {
+		if rows, err = base.recentRows(ctx); err != nil {
 			return pass{}, err
 		}
 	}
 
 	var isSettled bool
-	if p.rows, isSettled, err = probe(ctx, b, rows); err != nil {
+	if p.rows, isSettled, err = probe(ctx, base, rows); err != nil {
 		return pass{}, err
 	}
 
 	if isSettled {
-		p.gap = b.noGap(rows)
+		p.gap = base.noGap(rows)
 
 		return p, nil
 	}
 
-	selected, err := b.selectUnsettled(ctx, rows)
+	selected, err := base.selectUnsettled(ctx, rows)
 	if err != nil {
 		return pass{}, err
 	}
 
 	// The rows of the reported gap stay in it until they are settled, whatever the slot holds. If there are no
 	// others, the barrier would only write WAL on an idle server.
-	e := selected.withoutSlot()
+	examinedRows := selected.withoutSlot()
 
 	if selected.candidates.count(found) > 0 {
 		waitingSince := time.Now()
-		if e, err = selected.waitForSlot(ctx, access); err != nil {
+		if examinedRows, err = selected.waitForSlot(ctx, access); err != nil {
 			return pass{}, err
 		}
 
 		p.waited = time.Since(waitingSince)
 	}
 
-	p.gap, err = e.narrowToGap(ctx, nil)
+	p.gap, err = examinedRows.narrowToGap(ctx, nil)
 
 	return p, err
 }
@@ -71,23 +71,23 @@ const (
 
 // probe counts the rows of a scope, and reports whether they are known to be settled. Selecting candidates
 // would create a temporary table, and so write WAL on an idle server.
-func probe(ctx context.Context, b baseline, rows scope) (count int64, isSettled bool, err error) {
-	if err := rows.enter(ctx, b.conn); err != nil {
+func probe(ctx context.Context, base baseline, rows scope) (count int64, isSettled bool, err error) {
+	if err := rows.enter(ctx, base.conn); err != nil {
 		return 0, false, err
 	}
 
-	if _, err := join(ctx, b.conn, b.table.SQL(countRowsSQL, "{scope}", rows.condition), rows.args, &count); err != nil {
-		return 0, false, fmt.Errorf("count rows of %s: %w", b.outbox.Table, err)
+	if _, err := join(ctx, base.conn, base.table.SQL(countRowsSQL, "{scope}", rows.condition), rows.args, &count); err != nil {
+		return 0, false, fmt.Errorf("count rows of %s: %w", base.outbox.Table, err)
 	}
 
 	// The result is going to be written anyway.
-	if b.isInterrupted() || b.state.GapEvents > 0 {
+	if base.isInterrupted() || base.state.GapEvents > 0 {
 		return count, false, nil
 	}
 
-	statement := b.table.SQL(anyRowSQL, "{scope}", rows.condition, "{excluded}", string(b.ledger.Events.Settled(rows.afterID)))
+	statement := base.table.SQL(anyRowSQL, "{scope}", rows.condition, "{excluded}", string(base.ledger.Events.Settled(rows.afterID)))
 
-	unsettled, err := join(ctx, b.conn, statement, rows.args)
+	unsettled, err := join(ctx, base.conn, statement, rows.args)
 	if err != nil {
 		return 0, false, fmt.Errorf("compare event IDs: %w", err)
 	}
@@ -97,20 +97,20 @@ func probe(ctx context.Context, b baseline, rows scope) (count int64, isSettled 
 
 // commit records a decision and the state that it leaves the source in, and reports whether it has opened an
 // incident without IDs. It returns [ledger.ErrConflict] if the result may be stale.
-func (p pass) commit(ctx context.Context, d decision, after ledger.SourceState) (hasUnnamedLoss bool, err error) {
-	b := p.gap.base
+func (p pass) commit(ctx context.Context, decided decision, after ledger.SourceState) (hasUnnamedLoss bool, err error) {
+	base := p.gap.base
 
-	if after == b.state && !p.gap.changesLedger(d) {
+	if after == base.state && !p.gap.changesLedger(decided) {
 		return false, nil
 	}
 
-	_, err = p.gap.commit(ctx, d, func() error {
+	_, err = p.gap.commit(ctx, decided, func() error {
 		var locked bool
-		if err := b.conn.QueryRow(ctx, tryTransactionLockSQL, b.outbox.Slot).Scan(&locked); err != nil {
-			return fmt.Errorf("lock slot %s: %w", b.outbox.Slot, err)
+		if err := base.conn.QueryRow(ctx, tryTransactionLockSQL, base.outbox.Slot).Scan(&locked); err != nil {
+			return fmt.Errorf("lock slot %s: %w", base.outbox.Slot, err)
 		}
 
-		current, err := outboxtable.ReadFingerprint(ctx, b.conn, b.outbox)
+		current, err := outboxtable.ReadFingerprint(ctx, base.conn, base.outbox)
 		if err != nil {
 			return err
 		}
@@ -126,13 +126,14 @@ func (p pass) commit(ctx context.Context, d decision, after ledger.SourceState) 
 			return ledger.ErrConflict
 		}
 
-		if b.state.Interruption == ledger.Certain && after.Interruption == ledger.Uninterrupted {
-			if hasUnnamedLoss, err = b.ledger.Incidents.RecordUnnamedLoss(ctx); err != nil {
+		// The pass has found the missed rows that still exist. It cannot find any that were deleted.
+		if base.state.Interruption == ledger.Certain && after.Interruption == ledger.Uninterrupted {
+			if hasUnnamedLoss, err = base.ledger.Incidents.RecordUnnamedLoss(ctx); err != nil {
 				return err
 			}
 		}
 
-		return b.ledger.Source.SaveAudit(ctx, after)
+		return base.ledger.Source.SaveAudit(ctx, after)
 	})
 
 	return hasUnnamedLoss, err

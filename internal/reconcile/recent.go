@@ -13,6 +13,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
+// Say that the slot has missed rows 4 to 6 while no forwarder ran. The audit would find them, but by
+// then the new leader would have published row 7. So a leader that starts after an interruption first
+// makes a quick comparison of the recent rows: those after the audit's cursor, which no audit has
+// cleared yet.
+
 // recentGapTimeout is how long delivery waits for the search for a gap among the recent rows.
 const recentGapTimeout = 5 * time.Second
 
@@ -27,7 +32,7 @@ func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox defin
 	searchCtx, cancel := context.WithTimeout(ctx, recentGapTimeout)
 	defer cancel()
 
-	e, notBefore, err := searchRecentRows(searchCtx, conn, outbox)
+	examinedRows, notBefore, err := searchRecentRows(searchCtx, conn, outbox)
 
 	// The search has taken too long, or the server has no free slot for a copy.
 	isPostponed := searchCtx.Err() != nil || pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded
@@ -38,42 +43,43 @@ func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox defin
 		return 0, err
 	}
 
-	gap, err := e.narrowToGap(ctx, nil)
+	gap, err := examinedRows.narrowToGap(ctx, nil)
 	if err != nil {
 		return 0, err
 	}
 
-	d := closeInterruption(gap.base)
-	d.request.NotBefore = notBefore
+	decided := closeInterruption(gap.base)
+	decided.request.NotBefore = notBefore
 
-	if gap.outcomeOf(d).owed == 0 {
+	// Anything but publishing, such as reporting a gap, is left to the audit.
+	if gap.outcomeOf(decided).owed == 0 {
 		return 0, nil
 	}
 
-	o, err := gap.commitExclusive(ctx, d, gap.base.state.Phase)
+	counts, err := gap.commitExclusive(ctx, decided, gap.base.state.Phase)
 
-	return o.owed, err
+	return counts.owed, err
 }
 
 // searchRecentRows is the part of [Auditor.RecoverRecent] that has a time limit. It also returns the LSN that the
 // missed rows have to follow.
 func searchRecentRows(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (examined, pglogrepl.LSN, error) {
-	b, err := beginExclusiveComparison(ctx, conn, outbox, new(progress.Reporter))
+	base, err := beginExclusiveComparison(ctx, conn, outbox, new(progress.Reporter))
 	if err != nil {
 		return examined{}, 0, err
 	}
 
 	// Delivery need not wait for rows that would not be published anyway.
-	if len(closeInterruption(b).owe) == 0 || b.hasFormerTable() {
-		return b.selectNothing(scope{}).withoutSlot(), 0, nil
+	if len(closeInterruption(base).owe) == 0 || base.hasFormerTable() {
+		return base.selectNothing(scope{}).withoutSlot(), 0, nil
 	}
 
-	recent, err := b.recentRows(ctx)
+	recent, err := base.recentRows(ctx)
 	if err != nil {
 		return examined{}, 0, err
 	}
 
-	selected, err := b.selectUnsettled(ctx, recent)
+	selected, err := base.selectUnsettled(ctx, recent)
 	if err != nil {
 		return examined{}, 0, err
 	}
@@ -83,20 +89,31 @@ func searchRecentRows(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 	}
 
 	// The caller holds the slot, so only a copy can be read.
-	e, err := selected.peekSlot(ctx, slot.PeekCopy)
+	examinedRows, err := selected.peekSlot(ctx, slot.PeekCopy)
 	if err != nil {
 		return examined{}, 0, err
 	}
 
-	notBefore, err := endOfOlderEvents(ctx, e)
+	notBefore, err := endOfOlderEvents(ctx, examinedRows)
 
-	return e, notBefore, err
+	return examinedRows, notBefore, err
 }
 
-// endOfOlderEventsSQL finds the first missed row, and then the first event in the slot that follows it.
+// endOfOlderEventsSQL joins the candidates c, whose n is their place in the table, with the slot's
+// events p, whose n is their place in the slot. For the example of [endOfOlderEvents], missed is 4,
+// the first candidate that the slot does not hold, and event has:
 //
-// An event that is no candidate either has a receipt already, as after a crash, or was committed just now. It says
-// nothing about the order. One without a row is taken to be from a table that this one has replaced.
+//	row         1     2     3     7      8      9
+//	commit_lsn  104   112   120   200    208    216
+//	is_older    true  true  true  false  false  false
+//
+// bool_and keeps is_older false from the first newer row on, even if an older one was committed
+// later. The result is 121: a request follows the commits before its LSN, and that has to include
+// 120.
+//
+// An event that has a row but is no candidate is left out. It either has a receipt already, as after
+// a crash, or was committed just now, and says nothing about the order. One without a row counts as
+// older, because it is taken to be from a table that this one has replaced.
 const endOfOlderEventsSQL = `
 	WITH missed AS (
 		SELECT min(n) AS n
@@ -114,13 +131,13 @@ const endOfOlderEventsSQL = `
 // endOfOlderEvents returns the LSN up to which the slot holds only rows that precede the gap in the table, or
 // zero. If a publication is changed and changed back while no forwarder runs, the slot may hold rows 1 to 3 and
 // 7 to 9. Rows 4 to 6 then have to be published in between, and not ahead of the whole backlog.
-func endOfOlderEvents(ctx context.Context, e examined) (pglogrepl.LSN, error) {
-	if e.pending.count == 0 {
+func endOfOlderEvents(ctx context.Context, examinedRows examined) (pglogrepl.LSN, error) {
+	if examinedRows.pending.count == 0 {
 		return 0, nil
 	}
 
 	var end int64
-	_, err := join(ctx, e.conn, e.table.SQL(endOfOlderEventsSQL), nil, &end)
+	_, err := join(ctx, examinedRows.conn, examinedRows.table.SQL(endOfOlderEventsSQL), nil, &end)
 
 	return pglogrepl.LSN(end), err
 }

@@ -14,7 +14,7 @@ type scope struct {
 	condition string
 	args      []any
 
-	// afterID is the receipt after which those of the rows are expected.
+	// afterID spares a search the older receipts: those of the rows are expected to have higher IDs.
 	afterID int64
 
 	// isPartial means that there may be rows outside the scope.
@@ -68,7 +68,8 @@ func (b baseline) recentRows(ctx context.Context) (scope, error) {
 		return scope{}, fmt.Errorf("read %s: %w", b.outbox.Table, err)
 	}
 
-	// An application that deletes its rows at once has many receipts, and no use for them.
+	// If the table is empty, any row that appears gets its receipt after the head. That spares an
+	// application which deletes its rows at once a search of its many receipts.
 	s := wholeTable()
 	if !hasRows {
 		s.afterID = b.head.ID

@@ -33,7 +33,8 @@ const (
 		INSERT INTO pg_temp.outbox_candidate
 		SELECT row_number() OVER (ORDER BY {order}), 'found', {event_id}` + rowsSQL
 
-	// selectGapSQL also adds the rows that are outside the scope, or gone.
+	// selectGapSQL merges the reported gap into the candidates. Those that are in it change their
+	// kind. Its other rows, which are outside the scope or gone, are appended.
 	selectGapSQL = `
 		WITH gap AS (
 			SELECT row_number() OVER () AS n, event_id FROM ({gap}) gap

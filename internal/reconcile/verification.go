@@ -47,11 +47,11 @@ const (
 )
 
 // searchStream reads the whole stream into pg_temp.outbox_message, and rules out the candidates that are present.
-func searchStream(ctx context.Context, e examined, stream Stream) (verification, error) {
-	counts := VerifyResult{Checked: e.candidates.count(found, reported)}
+func searchStream(ctx context.Context, rows examined, stream Stream) (verification, error) {
+	counts := VerifyResult{Checked: rows.candidates.count(found, reported)}
 
 	order := newOrderChecker()
-	if err := copyMessages(ctx, e.workspace, stream, order.observe); err != nil {
+	if err := copyMessages(ctx, rows.workspace, stream, order.observe); err != nil {
 		return verification{}, err
 	}
 
@@ -59,50 +59,51 @@ func searchStream(ctx context.Context, e examined, stream Stream) (verification,
 	counts.InversionCount = order.count
 
 	// This follows the search, so that it excuses a message which has aged out just before the search got there.
-	continuity, err := ledger.CheckContinuity(ctx, e.ledger.Log, stream)
+	continuity, err := ledger.CheckContinuity(ctx, rows.ledger.Log, stream)
 	if err != nil {
 		return verification{}, err
 	}
 
-	e.progress.Begin("comparing event IDs", 0)
+	rows.progress.Begin("comparing event IDs", 0)
 
-	if counts.InStream, err = e.candidates.modify(ctx, ruleOutInStreamSQL); err != nil {
+	if counts.InStream, err = rows.candidates.modify(ctx, ruleOutInStreamSQL); err != nil {
 		return verification{}, err
 	}
-	if counts.SkippedCount, err = e.candidates.ruleOut(ctx, e.ledger.Events.Skipped(), found); err != nil {
+	if counts.SkippedCount, err = rows.candidates.ruleOut(ctx, rows.ledger.Events.Skipped(), found); err != nil {
 		return verification{}, err
 	}
-	if counts.AgedOutCount, err = e.candidates.ruleOut(ctx, e.ledger.Events.Excused(continuity), found); err != nil {
+	if counts.AgedOutCount, err = rows.candidates.ruleOut(ctx, rows.ledger.Events.Excused(continuity), found); err != nil {
 		return verification{}, err
 	}
-	if err := ruleOutUnderway(ctx, e); err != nil {
+	if err := ruleOutUnderway(ctx, rows); err != nil {
 		return verification{}, err
 	}
 
-	counts.MissingCount = e.candidates.count(found, reported)
+	counts.MissingCount = rows.candidates.count(found, reported)
 
-	return verification{workspace: e.workspace, missing: e, continuity: continuity, counts: counts}, nil
+	return verification{workspace: rows.workspace, missing: rows, continuity: continuity, counts: counts}, nil
 }
 
 // ruleOutUnderway removes the candidates that are in the slot, requested, or dead letters.
-func ruleOutUnderway(ctx context.Context, e examined) error {
-	events := e.ledger.Events
+func ruleOutUnderway(ctx context.Context, rows examined) error {
+	events := rows.ledger.Events
 
-	if err := e.candidates.ruleOutListed(ctx, e.pending); err != nil {
+	if err := rows.candidates.ruleOutListed(ctx, rows.pending); err != nil {
 		return err
 	}
 
-	if _, err := e.candidates.ruleOut(ctx, ledger.Union(events.Requested(), events.DeadLetters()), found); err != nil {
+	if _, err := rows.candidates.ruleOut(ctx, ledger.Union(events.Requested(), events.DeadLetters()), found); err != nil {
 		return err
 	}
 
 	// The gap is as of the last audit. Some of its rows may have been settled since.
-	_, err := e.candidates.ruleOut(ctx, events.Settled(0), reported)
+	_, err := rows.candidates.ruleOut(ctx, events.Settled(0), reported)
 
 	return err
 }
 
-// describe adds the lists and the remaining counts to the result.
+// describe completes the result: it lists the missing and duplicate events, and adds the remaining
+// counts.
 func (v verification) describe(ctx context.Context) (result VerifyResult, err error) {
 	result = v.counts
 
@@ -151,10 +152,10 @@ func (v verification) repair(ctx context.Context, isWholeTable bool) error {
 	}
 
 	// A repair of some period has not looked at the reported gap.
-	d := oweAll(ledger.ReasonRepair)
-	d.keepsGap = !isWholeTable
+	decided := oweAll(ledger.ReasonRepair)
+	decided.keepsGap = !isWholeTable
 
-	_, err = missing.closeGap(ctx, d)
+	_, err = missing.closeGap(ctx, decided)
 
 	return err
 }
