@@ -124,7 +124,8 @@ func (m *stateMachine) enterConnecting() {
 	m.enter(Change{State: Connecting, Effect: "events wait in PostgreSQL until both servers are reachable"})
 }
 
-// enterStandby takes the state of a slot that is in use, and the name of this process.
+// enterStandby takes the state of a slot that is in use, and the name of this process. It enters Retrying
+// instead if the slot is held by this process's own former session.
 func (m *stateMachine) enterStandby(slot replication.SlotState, name string) {
 	m.wasReady.Store(true)
 
@@ -203,6 +204,7 @@ func (m *stateMachine) hasUsedServerOf(cause *fault.Error) bool {
 		return m.hasUsedNATS.Load()
 	}
 
+	// The definition comes from PostgreSQL, so having it proves a connection.
 	return m.hints.hasStoredDefinition()
 }
 
@@ -239,23 +241,8 @@ func (m *stateMachine) enter(next Change, logAttrs ...any) {
 		return
 	}
 
-	// At is renewed, and the history grows, only if the state or its cause is new.
 	isFirst := current.Since.IsZero()
-
-	switch {
-	case isFirst:
-		next.At = time.Now()
-
-	case next.continues(current):
-		next.At = current.At
-
-	default:
-		next.At = time.Now()
-
-		// Snapshots share the old slice, so it must not be modified.
-		older := m.board.status.Earlier[:min(len(m.board.status.Earlier), maxOlderChanges)]
-		m.board.status.Earlier = append([]Change{current}, older...)
-	}
+	next.At = m.recordCause(next, current)
 
 	// A new state and a reminder are announced and logged. The other cases return early.
 	switch {
@@ -287,6 +274,27 @@ func (m *stateMachine) enter(next Change, logAttrs ...any) {
 	}
 }
 
+// recordCause returns since when the cause of a change has lasted. If the state or its cause is new, that
+// is now, and the current one becomes history. The caller must hold the board's lock.
+//
+// For example, a forwarder retries from 16:01 because PostgreSQL is down, and from 16:02 because the slot
+// is missing. The state is then Retrying since 16:01, its cause dates from 16:02, and the history has both.
+func (m *stateMachine) recordCause(next, current Change) time.Time {
+	if isFirst := current.Since.IsZero(); isFirst {
+		return time.Now()
+	}
+
+	if next.continues(current) {
+		return current.At
+	}
+
+	// Snapshots share the old slice, so it must not be modified.
+	older := m.board.status.Earlier[:min(len(m.board.status.Earlier), maxOlderChanges)]
+	m.board.status.Earlier = append([]Change{current}, older...)
+
+	return time.Now()
+}
+
 // beginOutage dates an outage from before the state changes, as when a session takes seconds to end.
 func (m *stateMachine) beginOutage(at time.Time) {
 	m.board.mu.Lock()
@@ -316,6 +324,8 @@ func (m *stateMachine) logChange(change Change, extraAttrs []any) {
 		return
 	}
 
+	// With a slot that the server cannot decode, each session begins to stream, and fails at the same
+	// position. The log would otherwise alternate between the two every few seconds.
 	if m.board.status.isRetryingUndecodable() {
 		return
 	}

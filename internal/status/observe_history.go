@@ -12,16 +12,19 @@ import (
 
 // history is what earlier observations have shown.
 type history struct {
-	// walEnds has those of the last unattendedLag, oldest first.
+	// walEnds has the end of the WAL at each observation of the last 8 seconds (unattendedLag), oldest first.
+	// On a busy server the slot is always behind the present end, but it keeps up if it has reached one of these.
 	walEnds []walEnd
 
 	position position
 
 	// senderPID is the last WAL sender that held the slot. restarts counts its changes since delivery last moved.
+	// One that keeps dying in the same large transaction looks busy in every observation, yet gets nowhere.
 	senderPID int32
 	restarts  int
 
 	// movedAt is the last observation that showed progress, or nothing to do. Until there is one, it is an estimate.
+	// [Observer.measureMotion] maintains it.
 	movedAt time.Time
 }
 
@@ -32,12 +35,17 @@ type walEnd struct {
 
 // position has everything that changes while delivery makes progress.
 type position struct {
+	// confirmedLSN usually suffices, but stands still within a large transaction.
 	confirmedLSN pglogrepl.LSN
-	owedEvents   int64
 
-	// A stream that removes consumed messages may never show a last one, and receipts may be failing.
+	// owedEvents falls while events are published from the table rather than from the slot.
+	owedEvents int64
+
+	// lastSequence rises even while receipts cannot be written.
 	lastSequence uint64
-	lastReceipt  int64
+
+	// lastReceipt rises even on a work queue, whose messages may be consumed before an observation sees them.
+	lastReceipt int64
 }
 
 // record adds an observation, and reports whether the position has changed since the previous one.
@@ -80,8 +88,9 @@ func (h *history) recordSender(s *Snapshot, isMoving bool) (restarts int) {
 	return h.restarts
 }
 
-// timeSinceProgress is for an observation that could not read the slot. If none could, it counts from the first.
-func (h *history) timeSinceProgress(now time.Time) time.Duration {
+// recordFailure adds an observation that could not read the slot, and returns the time since the last
+// progress. If none has read the slot yet, that counts from the first.
+func (h *history) recordFailure(now time.Time) time.Duration {
 	if h.movedAt.IsZero() {
 		h.movedAt = now
 	}

@@ -15,7 +15,7 @@ import (
 // Part is something that setup creates.
 type Part string
 
-// The parts, in the order in which they are created.
+// The parts, in the order in which they are reported. The stream is created first; see apply.go.
 const (
 	PartOutboxTable Part = "table"
 	PartTables      Part = "tables"
