@@ -15,6 +15,13 @@ import (
 
 const requestTimeout = 20 * time.Second
 
+// Anyone who can reach the port can leave requests unfinished. Together, these limits bound the
+// memory that such requests hold.
+const (
+	maxHeaderBytes = 16 << 10
+	maxConnections = 64
+)
+
 // contentSecurityPolicy restricts the page to its own files and forbids inline scripts and styles.
 const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; " +
 	"img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -43,10 +50,14 @@ func ServeNotRunning(w http.ResponseWriter, r *http.Request) {
 
 // Serve handles requests until ctx is canceled, and then returns nil. It closes the listener.
 func Serve(ctx context.Context, listener net.Listener, handler http.Handler) error {
+	connections := &connectionLimit{limit: maxConnections}
+
 	server := &http.Server{
-		Handler:      restrictHosts(listener.Addr(), handler),
-		ReadTimeout:  requestTimeout,
-		WriteTimeout: requestTimeout,
+		Handler:        restrictHosts(listener.Addr(), handler),
+		ReadTimeout:    requestTimeout,
+		WriteTimeout:   requestTimeout,
+		MaxHeaderBytes: maxHeaderBytes,
+		ConnState:      connections.track,
 	}
 
 	stop := context.AfterFunc(ctx, func() { _ = server.Close() })

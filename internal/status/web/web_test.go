@@ -1,10 +1,15 @@
 package web
 
 import (
+	"context"
+	"errors"
+	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
@@ -57,4 +62,86 @@ func TestLoopbackListenerRejectsForeignHostNames(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestOversizedHeadersAreRefused(t *testing.T) {
+	address := serve(t)
+
+	if code := probe(t, address, strings.Repeat("a", 8<<10)); code != http.StatusOK {
+		t.Errorf("with a cookie of 8 KiB: got %d, want 200", code)
+	}
+	if code := probe(t, address, strings.Repeat("a", 32<<10)); code != http.StatusRequestHeaderFieldsTooLarge {
+		t.Errorf("with a cookie of 32 KiB: got %d, want 431", code)
+	}
+}
+
+func TestIdleConnectionsGiveWayToProbes(t *testing.T) {
+	address := serve(t)
+
+	idle := make([]net.Conn, maxConnections)
+	for i := range idle {
+		conn, err := net.Dial("tcp", address)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = conn.Close() })
+
+		idle[i] = conn
+	}
+
+	if code := probe(t, address, ""); code != http.StatusOK {
+		t.Errorf("got %d, want 200", code)
+	}
+
+	// After requestTimeout, the server would close the connection anyway.
+	if err := idle[0].SetReadDeadline(time.Now().Add(requestTimeout / 2)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := idle[0].Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
+		t.Errorf("read from the oldest connection: got %v, want EOF", err)
+	}
+}
+
+// serve runs a server until the test ends, and returns its address.
+func serve(t *testing.T) string {
+	t.Helper()
+
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	result := make(chan error, 1)
+	go func() { result <- Serve(t.Context(), listener, NewHandler(readyMonitor{})) }()
+
+	t.Cleanup(func() {
+		if err := <-result; err != nil {
+			t.Error(err)
+		}
+	})
+
+	return listener.Addr().String()
+}
+
+// probe requests /livez over a new connection, and returns the status code.
+func probe(t *testing.T, address, cookie string) int {
+	t.Helper()
+
+	ctx, cancel := context.WithTimeout(t.Context(), requestTimeout/2)
+	defer cancel()
+
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/livez", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	request.Header.Set("Cookie", cookie)
+	request.Close = true
+
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer response.Body.Close()
+
+	return response.StatusCode
 }

@@ -1,0 +1,78 @@
+package e2e
+
+import (
+	"fmt"
+	"net"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+//test:slow
+func TestUnfinishedRequestsCannotExhaustMemory(t *testing.T) {
+	t.Parallel()
+
+	const (
+		requests    = 600
+		maxMemoryKB = 100 << 10
+	)
+
+	// These fit the size limit, and take far more memory once they are parsed.
+	var tinyHeaders strings.Builder
+	for i := 0; tinyHeaders.Len() < 16<<10; i++ {
+		fmt.Fprintf(&tinyHeaders, "%x:\n", i)
+	}
+
+	attacks := map[string]string{
+		"1 MB of headers":   "Cookie: " + strings.Repeat("a", 1_000_000),
+		"many tiny headers": tinyHeaders.String(),
+		"no headers":        "",
+	}
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startStreaming()
+	f.waitReady()
+
+	for name, headers := range attacks {
+		request := []byte("GET /status HTTP/1.1\r\nHost: localhost\r\n" + headers)
+		for range requests {
+			f.beginRequest(request)
+		}
+
+		for _, path := range []string{"/livez", "/readyz"} {
+			if code, body := f.get(path); code != http.StatusOK {
+				t.Errorf("GET %s after requests with %s: %d %s", path, name, code, body)
+			}
+		}
+
+		o.insert("a", 5)
+		o.expectAll()
+
+		peak := f.peakMemoryKB()
+		t.Logf("peak memory after requests with %s: %d KiB", name, peak)
+
+		if peak >= maxMemoryKB {
+			t.Fatalf("the forwarder has used %d KiB, want less than %d", peak, maxMemoryKB)
+		}
+	}
+}
+
+// beginRequest sends the start of a request, and keeps the connection open until the test ends.
+func (f *forwarder) beginRequest(request []byte) {
+	f.tb.Helper()
+
+	conn, err := net.DialTimeout("tcp", strings.TrimPrefix(f.url, "http://"), testenv.Timeout)
+	if err != nil {
+		f.tb.Fatal(err)
+	}
+	f.tb.Cleanup(func() { _ = conn.Close() })
+
+	if err := conn.SetWriteDeadline(time.Now().Add(testenv.Timeout)); err != nil {
+		f.tb.Fatal(err)
+	}
+
+	_, _ = conn.Write(request) // The forwarder may hang up before the end.
+}
