@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -59,7 +60,7 @@ func (c *serverConnector) openStream(ctx context.Context) (streamConn, error) {
 		Stream:      c.cfg.Stream,
 		Subject:     c.cfg.Subject,
 		AckTimeout:  c.cfg.AckTimeout,
-		OnReconnect: c.report.counter.countNATSReconnect,
+		OnReconnect: func() { c.report.state.noteLostConnection(fault.CodeNATSUnreachable) },
 		OnNoBatches: c.warnNoBatches,
 	})
 	if err != nil {

@@ -42,19 +42,11 @@ func (f *Forwarder) runSession(ctx context.Context) error {
 	}
 	defer stream.Close()
 
-	if f.report.state.hasBeenReady() {
-		f.report.counter.countNATSReconnect()
-	}
-
 	conn, err := f.connector.openReplication(ctx)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-
-	if f.report.state.hasBeenReady() {
-		f.report.counter.countPostgresReconnect()
-	}
 
 	if err := f.detectFailover(ctx, conn); err != nil {
 		return err

@@ -78,11 +78,3 @@ func (c *counter) countLost(events int) {
 func (c *counter) countDeadLetter(reasonCode string) {
 	c.board.update(func(s *Status) { s.DeadLetters[reasonCode]++ })
 }
-
-func (c *counter) countPostgresReconnect() {
-	c.board.update(func(s *Status) { s.PostgresReconnects++ })
-}
-
-func (c *counter) countNATSReconnect() {
-	c.board.update(func(s *Status) { s.NATSReconnects++ })
-}

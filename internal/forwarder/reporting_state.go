@@ -112,6 +112,7 @@ type stateMachine struct {
 
 	// These are guarded by the board's lock.
 	outage outageClock
+	lost   lostConnections
 	log    stateLog
 }
 
@@ -176,6 +177,7 @@ func (m *stateMachine) enterStreamingUnlessFailed(mode sink.Mode, alreadyStored 
 // enterFailure enters Retrying if the cause is transient, and Failed otherwise.
 func (m *stateMachine) enterFailure(cause *fault.Error) {
 	m.beginOutage(time.Now())
+	m.noteLostConnection(cause.Code)
 
 	if m.hasUsedServerOf(cause) {
 		cause = cause.AsOutage()
@@ -238,6 +240,10 @@ func (m *stateMachine) enter(next Change, logAttrs ...any) {
 		return
 	}
 
+	if next.State.isReady() {
+		m.lost.countAsReconnects(&m.board.status.Counters)
+	}
+
 	isFirst := current.Since.IsZero()
 
 	switch {
@@ -292,6 +298,19 @@ func (m *stateMachine) beginOutage(at time.Time) {
 	m.outage.begin(at)
 }
 
+// noteLostConnection remembers which server a failure has made unreachable, if any. A forwarder that
+// is started before its servers has lost nothing.
+func (m *stateMachine) noteLostConnection(code fault.Code) {
+	if !m.hasBeenReady() {
+		return
+	}
+
+	m.board.mu.Lock()
+	defer m.board.mu.Unlock()
+
+	m.lost.add(code)
+}
+
 // setConfirmedLSN records the progress of the slot.
 func (m *stateMachine) setConfirmedLSN(lsn pglogrepl.LSN) {
 	m.board.mu.Lock()
@@ -323,6 +342,35 @@ func (m *stateMachine) logChange(change Change, extraAttrs []any) {
 	}
 
 	m.log.write(change, current, extraAttrs)
+}
+
+// lostConnections has the servers that a forwarder has lost since it was last ready. Counting new
+// connections instead would blame NATS for an outage of PostgreSQL, because each attempt opens both.
+type lostConnections struct {
+	postgres bool
+	nats     bool
+}
+
+func (l *lostConnections) add(code fault.Code) {
+	switch code {
+	case fault.CodePostgresUnreachable:
+		l.postgres = true
+	case fault.CodeNATSUnreachable:
+		l.nats = true
+	default:
+	}
+}
+
+// countAsReconnects adds one reconnection for each lost server, and forgets them.
+func (l *lostConnections) countAsReconnects(counters *Counters) {
+	if l.postgres {
+		counters.PostgresReconnects++
+	}
+	if l.nats {
+		counters.NATSReconnects++
+	}
+
+	*l = lostConnections{}
 }
 
 // outageClock measures the time since a forwarder was last in Streaming or Standby.

@@ -40,6 +40,36 @@ func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 	}
 }
 
+func TestOutageCountsOneReconnectionForItsServer(t *testing.T) {
+	const postgres, nats = fault.CodePostgresUnreachable, fault.CodeNATSUnreachable
+
+	machine := newReporting(simConfig.Outbox, slog.New(slog.DiscardHandler)).state
+
+	for _, step := range []struct {
+		name         string
+		failures     []fault.Code
+		wantPostgres int
+		wantNATS     int
+	}{
+		{"a start before the servers", []fault.Code{nats, postgres}, 0, 0},
+		{"an outage of PostgreSQL", []fault.Code{postgres, postgres, postgres}, 1, 0},
+		{"an outage of NATS", []fault.Code{nats, nats, nats}, 1, 1},
+		{"another failure", []fault.Code{fault.CodeStreamRolledBack}, 1, 1},
+		{"an outage of both", []fault.Code{nats, postgres, nats}, 2, 2},
+	} {
+		for _, code := range step.failures {
+			machine.enterFailure(&fault.Error{Class: fault.Transient, Code: code})
+		}
+		machine.enterStreaming("", 0)
+
+		got := machine.board.snapshot()
+		if got.PostgresReconnects != step.wantPostgres || got.NATSReconnects != step.wantNATS {
+			t.Fatalf("after %s: %d reconnections to PostgreSQL and %d to NATS, want %d and %d",
+				step.name, got.PostgresReconnects, got.NATSReconnects, step.wantPostgres, step.wantNATS)
+		}
+	}
+}
+
 func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder

@@ -134,6 +134,8 @@ type Counters struct {
 	Restored int
 	Lost     int
 
+	// PostgresReconnects and NATSReconnects count how often the forwarder has become ready again after
+	// losing that server. An outage counts once, however many attempts it takes.
 	PostgresReconnects int
 	NATSReconnects     int
 

@@ -15,6 +15,16 @@ import (
 
 const maxConcurrentScrapes = 4
 
+// deadLetterReasons are the codes of package sink's poison events. Each is exported from the start,
+// because increase() does not see the first dead letter of a series that begins at 1.
+var deadLetterReasons = []string{
+	"row-too-large", "message-too-large", "rejected",
+	"event-id-null", "event-id-empty", "event-type-missing",
+	"subject-invalid", "subject-reserved", "subject-too-long", "subject-not-in-stream",
+	"headers-invalid", "headers-too-large",
+	"not-utf8", "not-json", "not-a-number", "bytea-invalid",
+}
+
 func metricsHandler(document func() status.Document) http.Handler {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(
@@ -36,7 +46,6 @@ func (Collector) Describe(descs chan<- *prometheus.Desc) {
 
 	complete := status.Document{Process: &status.Process{}}
 	complete.Process.Forwarder.ConfirmedLSN = 1
-	complete.Process.Forwarder.Counters.DeadLetters = map[string]int{"": 0}
 	complete.GapEvents = known
 	complete.DeadLetters = known
 	complete.Incidents = ledger.Incidents{}
@@ -70,13 +79,13 @@ func (out scrape) collectCounters(c forwarder.Counters) {
 	out.counter(describe("events_already_stored_total", "Events that the slot sent again and that the stream already had."), c.AlreadyStored)
 	out.counter(describe("events_deduplicated_total", "Events that were discarded because they repeat the ID of a recent one."), c.Duplicates)
 
-	reconnects := describe("reconnects_total", "Reconnections after a connection was lost.", "side")
+	reconnects := describe("reconnects_total", "Recoveries from a lost connection, one per outage of that server.", "side")
 	out.counter(reconnects, c.PostgresReconnects, "postgres")
 	out.counter(reconnects, c.NATSReconnects, "nats")
 
 	deadLetters := describe("dead_letters_total", "Events stored as dead letters.", "reason")
-	for reason, count := range c.DeadLetters {
-		out.counter(deadLetters, count, reason)
+	for _, reason := range deadLetterReasons {
+		out.counter(deadLetters, c.DeadLetters[reason], reason)
 	}
 }
 

@@ -53,7 +53,7 @@ func fullDocument() status.Document {
 			Duplicates:         4,
 			PostgresReconnects: 9,
 			NATSReconnects:     10,
-			DeadLetters:        map[string]int{"refused": 11},
+			DeadLetters:        map[string]int{"rejected": 11},
 			Delays:             [19]int{16: 1, 17: 1, 18: 1},
 			DelaySumSeconds:    12,
 		},
@@ -78,7 +78,7 @@ commit_to_ack_seconds_sum 12
 commit_to_ack_seconds_count 3
 confirmed_lsn 7
 dead_letters 2
-dead_letters_total{reason="refused"} 11
+dead_letters_total{reason="rejected"} 11
 events_already_stored_total 8
 events_deduplicated_total 4
 events_lost_total 17
@@ -126,6 +126,26 @@ func TestNoIncidentIsExportedAsZero(t *testing.T) {
 
 	for _, want := range []string{`outbox_cdc_incident_events{kind="lost"} 0`, `outbox_cdc_incident_events{kind="orphaned"} 0`} {
 		if !slices.Contains(series, want) {
+			t.Errorf("%s is not exported", want)
+		}
+	}
+}
+
+func TestEveryDeadLetterReasonStartsAtZero(t *testing.T) {
+	source, err := os.ReadFile("../../../sink/poison.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	constants := regexp.MustCompile(`(?m)^\t[Pp]oison\w+ += ("[^"]+")`).FindAllStringSubmatch(string(source), -1)
+	if len(constants) != len(deadLetterReasons) {
+		t.Errorf("package sink has %d poison codes, but %d reasons are exported", len(constants), len(deadLetterReasons))
+	}
+
+	series := strings.Split(scrapeOf(status.Document{Process: &status.Process{}}), "\n")
+
+	for _, constant := range constants {
+		if want := "outbox_cdc_dead_letters_total{reason=" + constant[1] + "} 0"; !slices.Contains(series, want) {
 			t.Errorf("%s is not exported", want)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	tracepb "go.opentelemetry.io/proto/otlp/trace/v1"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -116,6 +117,47 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 
 	addressInUse := strings.TrimPrefix(f.url, "http://")
 	expectError(t, o.run("start", "--http", addressInUse), exitOperator, "address|listen", "--http")
+}
+
+//test:slow
+func TestOutageLeavesTheOtherServersReconnectsUnchanged(t *testing.T) {
+	t.Parallel()
+
+	const (
+		postgresReconnects = `outbox_cdc_reconnects_total{side="postgres"}`
+		natsReconnects     = `outbox_cdc_reconnects_total{side="nats"}`
+	)
+
+	postgres := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	nats := testenv.NATS(t)
+	o := newOutboxOn(t, postgres, nats.URL())
+	forwarders := []*forwarder{o.startStreaming(), o.startStandby()}
+
+	outage := func(begin, end func()) {
+		begin()
+		for _, f := range forwarders {
+			f.waitMetric(`outbox_cdc_state{state="retrying"}`, 1)
+		}
+
+		end()
+		o.insert("a", 5)
+		o.expectAll()
+	}
+
+	outage(func() { stopServer(t, postgres, devstack.StopFast) }, func() { startServer(t, postgres) })
+
+	for _, f := range forwarders {
+		f.waitMetric(postgresReconnects, 1)
+		f.waitMetric(natsReconnects, 0)
+	}
+
+	outage(nats.Stop, nats.Start)
+
+	for _, f := range forwarders {
+		// The callback of nats.go is asynchronous, and counts again if delivery has resumed before it runs.
+		f.waitMetricBetween(natsReconnects, 1, 2)
+		f.waitMetric(postgresReconnects, 1)
+	}
 }
 
 //test:slow
