@@ -2,6 +2,7 @@
 #
 #   docker compose up --build --detach
 #   docker compose logs -f forwarder
+#   docker compose exec forwarder outbox-cdc status
 #   psql postgres://outbox:outbox@127.0.0.1:5432/app
 #   curl http://127.0.0.1:9477/readyz
 #
@@ -49,6 +50,7 @@ services:
   setup:
     image: outbox-cdc:local
     build: .
+    pull_policy: never # No registry has this image.
     command: ["setup"]
     environment: &connection
       OUTBOX_CDC_DATABASE_URL: postgres://outbox:outbox@postgres:5432/app?sslmode=disable
@@ -62,6 +64,7 @@ services:
 
   forwarder:
     image: outbox-cdc:local
+    pull_policy: never
     command: ["start"]
     environment:
       <<: *connection
@@ -77,7 +80,9 @@ services:
         condition: service_healthy
     # Must exceed --shutdown-timeout, which defaults to 10s.
     stop_grace_period: 15s
-    restart: on-failure
+    # It exits with 0 when the host shuts down. With on-failure, only the servers would come back,
+    # and the slot would retain WAL without limit.
+    restart: unless-stopped
 
 volumes:
   postgres:

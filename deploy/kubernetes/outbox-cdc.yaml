@@ -1,14 +1,16 @@
-# An example Deployment of a leader and a standby forwarder on different nodes. To install it:
+# An example Deployment of a leader and a standby forwarder. Set the image in kustomization.yaml and
+# the two URLs below, and run in this directory:
 #
 #   echo '*:*:app:outbox_cdc:PASSWORD' >pgpass
 #   kubectl create secret generic outbox-cdc --from-file=pgpass --from-file=nats.creds
-#   kubectl apply -f outbox-cdc.yaml
+#   kubectl apply -k .
+#   kubectl exec deployment/outbox-cdc -- outbox-cdc status
 #
 # Run `outbox-cdc setup` once beforehand, with a role that may create schemas and slots; the
 # forwarder itself needs fewer privileges (`outbox-cdc setup --dry-run` prints its grants).
 #
 # The label `outbox` identifies this outbox in selectors and in the alerting rules. Prometheus must
-# copy it to the target, with a labelmap of the pod's labels or a PodMonitor's podTargetLabels.
+# copy it to the target, with a labelmap of the pod's labels or with pod-monitor.yaml.
 # For another outbox, change that label, --slot and the names of the objects.
 #
 # Exit codes 2 and 3 require operator action. Kubernetes restarts the pod regardless
@@ -29,7 +31,8 @@ spec:
   strategy:
     type: RollingUpdate
     rollingUpdate:
-      # One forwarder delivers while the other is replaced. A surge pod would need a third node.
+      # One forwarder delivers while the other is replaced. On two nodes, a surge pod would share
+      # a node with a pod that stays.
       maxSurge: 0
       maxUnavailable: 1
   template:
@@ -42,14 +45,18 @@ spec:
         prometheus.io/port: "9477"
         prometheus.io/path: /metrics
     spec:
+      # The forwarders belong on different nodes. If that were required, an update would never finish
+      # on a single node, or while one of two is down.
       affinity:
         podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  app.kubernetes.io/name: outbox-cdc
-                  outbox: orders
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: outbox-cdc
+                    outbox: orders
       automountServiceAccountToken: false
       # This must exceed --shutdown-timeout (default 10s).
       terminationGracePeriodSeconds: 20
@@ -62,7 +69,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: outbox-cdc
-          image: outbox-cdc:local # Use your registry and a pinned version.
+          image: outbox-cdc:local # kustomization.yaml replaces this.
           # The table, stream, subject and format come from the definition that setup has stored.
           args: ["start", "--slot", "outbox"]
           env:
@@ -88,6 +95,9 @@ spec:
             - name: credentials
               mountPath: /etc/outbox-cdc
               readOnly: true
+            # `outbox-cdc drill` creates its sockets here.
+            - name: tmp
+              mountPath: /tmp
           ports:
             - name: http
               containerPort: 9477
@@ -120,6 +130,8 @@ spec:
           secret:
             secretName: outbox-cdc
             defaultMode: 0440
+        - name: tmp
+          emptyDir: {sizeLimit: 16Mi}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -1,9 +1,14 @@
 # A patch for outbox-cdc.yaml that logs in to Amazon RDS with IAM tokens. It has NOT been tested on
 # any provider. It requires Kubernetes 1.29, and a service account that may call rds-db:connect.
+# Enable it in kustomization.yaml, or run:
 #
 #   kubectl patch deployment outbox-cdc --patch-file token-sidecar.yaml
 #
 # For another provider, change the image and the command that prints the token.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: outbox-cdc
 spec:
   template:
     spec:

@@ -125,3 +125,119 @@ tests:
             exp_annotations:
               summary: Consumer billing has 2 open dead letters
               description: "To list them, run: SELECT * FROM inbox_dead_letter WHERE resolved_at IS NULL"
+
+  - name: consumers are told apart, and their alerts need a minute and end with the cause
+    interval: 1m
+    input_series:
+      # One of billing's two processes is stalled. Its dead letter is resolved after five minutes.
+      - {series: 'outbox_cdc_inbox_stalled{job="shop", consumer="billing", instance="a", reason="locked"}', values: 1x5 0x5}
+      - {series: 'outbox_cdc_inbox_stalled{job="shop", consumer="billing", instance="b", reason="locked"}', values: 0x11}
+      - {series: 'outbox_cdc_inbox_dead_letters{job="shop", consumer="billing", instance="a"}', values: 1x5 0x5}
+      - {series: 'outbox_cdc_inbox_dead_letters{job="shop", consumer="billing", instance="b"}', values: 1x5 0x5}
+      - {series: 'outbox_cdc_inbox_stalled{job="shop", consumer="shipping", instance="c", reason="locked"}', values: 0x11}
+      - {series: 'outbox_cdc_inbox_dead_letters{job="shop", consumer="shipping", instance="c"}', values: 0x11}
+    promql_expr_test:
+      - expr: &consumers count by (alertname, consumer) (ALERTS{alertname=~"OutboxCDCConsumer.*", alertstate="firing"})
+        eval_time: 0m
+        exp_samples: []
+      - expr: *consumers
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="OutboxCDCConsumerStalled", consumer="billing"}', value: 1}
+          - {labels: '{alertname="OutboxCDCConsumerDeadLetters", consumer="billing"}', value: 1}
+      - expr: *consumers
+        eval_time: 6m
+        exp_samples: []
+
+  - name: an outage of PostgreSQL resolves no alert, and a repair resolves all although the pod was replaced
+    interval: 1m
+    input_series:
+      # PostgreSQL is unreachable from minute 11 to 40. Pod b then finds that all is well.
+      - {series: 'outbox_cdc_dead_letters{job="orders", instance="a"}', values: 1x10 stale}
+      - {series: 'outbox_cdc_incident_events{job="orders", instance="a", kind="lost"}', values: 3x10 stale}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="orders", instance="a"}', values: 45e9x10 stale}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="orders", instance="a"}', values: 5e9x10 stale}
+      - {series: 'outbox_cdc_dead_letters{job="orders", instance="b"}', values: _x41 0x5}
+      - {series: 'outbox_cdc_incident_events{job="orders", instance="b", kind="lost"}', values: _x41 0x5}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="orders", instance="b"}', values: _x41 1e6x5}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="orders", instance="b"}', values: _x41 50e9x5}
+    promql_expr_test:
+      - expr: &orders group by (alertname) (ALERTS{job="orders", alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="OutboxCDCDeadLetters"}', value: 1}
+          - {labels: '{alertname="OutboxCDCIncident"}', value: 1}
+          - {labels: '{alertname="OutboxCDCSlotLostSoon"}', value: 1}
+          - {labels: '{alertname="OutboxCDCSlotRetained"}', value: 1}
+      - expr: *orders
+        eval_time: 41m
+        exp_samples: []
+
+  - name: a slot is in danger by its share of the limit, whatever that is
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_slot_retained_bytes{job="small-and-healthy"}', values: 1e6x30}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="small-and-healthy"}', values: 255e6x30}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="small-and-full"}', values: 200e6x30}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="small-and-full"}', values: 56e6x30}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="half-full"}', values: 5e9x30}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="half-full"}', values: 5e9x30}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="filling"}', values: 0+200e6x30}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="filling"}', values: 10e9-200e6x30}
+      # The trend of a few minutes says little about an hour.
+      - {series: 'outbox_cdc_slot_retained_bytes{job="just-started"}', values: _x16 0+8e6x4}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="just-started"}', values: _x16 256e6-8e6x4}
+      - {series: 'outbox_cdc_slot_retained_bytes{job="limit-removed"}', values: 200e6x30}
+      - {series: 'outbox_cdc_slot_safe_bytes{job="limit-removed"}', values: 56e6x10 stale}
+    promql_expr_test:
+      - expr: group by (job) (ALERTS{alertname="OutboxCDCSlotLostSoon", alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{job="small-and-full"}', value: 1}
+          - {labels: '{job="filling"}', value: 1}
+
+  - name: a rollback alerts for an hour, even if the pod republishes before its first scrape
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_events_restored_total{job="running"}', values: 0x129 50x70}
+      - {series: 'outbox_cdc_events_restored_total{job="replaced"}', values: _x130 50x70}
+      - {series: 'outbox_cdc_events_restored_total{job="long-ago"}', values: 50x200}
+      - {series: 'outbox_cdc_events_restored_total{job="new-and-healthy"}', values: _x130 0x70}
+    promql_expr_test:
+      - expr: &rollbacks group by (job) (ALERTS{alertname="OutboxCDCStreamRolledBack", alertstate="firing"})
+        eval_time: 135m
+        exp_samples:
+          - {labels: '{job="running"}', value: 1}
+          - {labels: '{job="replaced"}', value: 1}
+      - expr: *rollbacks
+        eval_time: 195m
+        exp_samples: []
+
+  - name: a flapping connection alerts for its server, and a single outage does not
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_reconnects_total{job="orders", side="nats"}', values: 0+1x20}
+      - {series: 'outbox_cdc_reconnects_total{job="orders", side="postgres"}', values: 0x10 1x10}
+    alert_rule_test:
+      - alertname: OutboxCDCReconnecting
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {job: orders, side: nats, severity: warning}
+            exp_annotations:
+              summary: orders is reconnecting frequently to nats
+
+  - name: slow delivery alerts, and so does a Prometheus that scrapes no build_info
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="slow", le="5"}', values: 0+90x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="slow", le="10"}', values: 0+100x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="slow", le="+Inf"}', values: 0+100x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="fast", le="5"}', values: 0+100x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="fast", le="10"}', values: 0+100x20}
+      - {series: 'outbox_cdc_commit_to_ack_seconds_bucket{job="fast", le="+Inf"}', values: 0+100x20}
+    promql_expr_test:
+      - expr: group by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="OutboxCDCSlow", job="slow"}', value: 1}
+          - {labels: '{alertname="OutboxCDCAbsent"}', value: 1}

@@ -6,6 +6,10 @@
 #
 # The thresholds assume that PostgreSQL has about 100 GiB of disk. Only a running forwarder exports
 # slot metrics, so also monitor pg_replication_slots directly.
+#
+# A forwarder omits the gauges that it reads from PostgreSQL while it cannot read them. So that an
+# outage does not resolve their alerts, last_over_time keeps the outbox's last value for an hour. It is
+# applied after the aggregation, or the value of a pod that has been replaced would outlast the repair.
 groups:
   - name: outbox-cdc
     rules:
@@ -63,10 +67,16 @@ groups:
         annotations:
           summary: "The p99 commit-to-ack latency of {{ or $labels.outbox $labels.job }} is {{ $value | humanizeDuration }}"
 
+      # The slot has used three quarters of max_slot_wal_keep_size, or one quarter and will have used the
+      # rest within an hour. The last term is 0 for any other slot, including one without a limit.
       - alert: OutboxCDCSlotLostSoon
         expr: >-
-          min by (job, namespace, outbox) (outbox_cdc_slot_safe_bytes) < 1073741824
-          or min by (job, namespace, outbox) (predict_linear(outbox_cdc_slot_safe_bytes[30m], 3600)) < 0
+          last_over_time(max by (job, namespace, outbox) (
+          outbox_cdc_slot_retained_bytes > outbox_cdc_slot_safe_bytes * 3
+          or (outbox_cdc_slot_retained_bytes > outbox_cdc_slot_safe_bytes / 3
+          and predict_linear(outbox_cdc_slot_safe_bytes[30m], 3600) < 0)
+          or outbox_cdc_slot_retained_bytes * 0
+          )[1h:30s]) > 0
         for: 2m
         labels:
           severity: critical
@@ -75,7 +85,7 @@ groups:
           description: "Restore delivery or raise max_slot_wal_keep_size. If the slot is already lost, run: outbox-cdc recover"
 
       - alert: OutboxCDCSlotRetained
-        expr: max by (job, namespace, outbox) (outbox_cdc_slot_retained_bytes) > 10737418240
+        expr: last_over_time(max by (job, namespace, outbox) (outbox_cdc_slot_retained_bytes)[1h:30s]) > 10737418240
         for: 5m
         labels:
           severity: warning
@@ -85,15 +95,21 @@ groups:
 
       # An incident is stored in PostgreSQL, so this alert outlasts restarts until an operator accepts it.
       - alert: OutboxCDCIncident
-        expr: max by (job, namespace, outbox, kind) (outbox_cdc_incident_events) > 0
+        expr: last_over_time(max by (job, namespace, outbox, kind) (outbox_cdc_incident_events)[1h:30s]) > 0
         labels:
           severity: critical
         annotations:
           summary: "{{ or $labels.outbox $labels.job }} has {{ $labels.kind }} events"
           description: "To list them, run: outbox-cdc status"
 
+      # After a power failure of the whole node, a new pod republishes before its first scrape. Its counter
+      # never increases, so the second term covers a series that is less than an hour old.
       - alert: OutboxCDCStreamRolledBack
-        expr: sum by (job, namespace, outbox) (increase(outbox_cdc_events_restored_total[1h])) > 0
+        expr: >-
+          sum by (job, namespace, outbox) (
+          increase(outbox_cdc_events_restored_total[1h]) > 0
+          or (outbox_cdc_events_restored_total > 0 unless last_over_time(outbox_cdc_events_restored_total[1h] offset 1h))
+          )
         labels:
           severity: warning
         annotations:
@@ -101,7 +117,7 @@ groups:
           description: "Find out why nats-server lost them. Run: outbox-cdc verify"
 
       - alert: OutboxCDCDeadLetters
-        expr: max by (job, namespace, outbox) (outbox_cdc_dead_letters) > 0
+        expr: last_over_time(max by (job, namespace, outbox) (outbox_cdc_dead_letters)[1h:30s]) > 0
         for: 1m
         labels:
           severity: warning
@@ -128,6 +144,7 @@ groups:
           summary: "Consumer {{ $labels.consumer }} has {{ $value }} open dead letters"
           description: "To list them, run: SELECT * FROM inbox_dead_letter WHERE resolved_at IS NULL"
 
+      # Each forwarder counts an outage once, however long it lasts, so this means that a connection flaps.
       - alert: OutboxCDCReconnecting
         expr: sum by (job, namespace, outbox, side) (increase(outbox_cdc_reconnects_total[10m])) > 5
         for: 5m

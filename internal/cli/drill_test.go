@@ -103,3 +103,17 @@ func TestDrillNamesAMissingPrivilege(t *testing.T) {
 	_, stderr = env.run(t, 3, "drill")
 	expectContains(t, stderr, "CREATE")
 }
+
+//test:slow
+func TestDrillWithoutTemporaryDirectoryNamesTMPDIR(t *testing.T) {
+	t.Parallel()
+
+	env := environment{
+		"DATABASE_URL": testenv.Postgres(t).NewDatabase(t),
+		"NATS_URL":     testenv.SharedNATS(t),
+		"TMPDIR":       "/nonexistent",
+	}
+
+	_, stderr := env.run(t, 3, "drill")
+	expectContains(t, stderr, "hint: set TMPDIR")
+}

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"sync/atomic"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 )
 
@@ -26,7 +27,9 @@ type pair struct {
 func startPair(newCommand func() *exec.Cmd, failovers *failoverLog, log *slog.Logger) (*pair, error) {
 	socketDir, err := os.MkdirTemp("", "outbox-cdc-drill-")
 	if err != nil {
-		return nil, err
+		const hint = "set TMPDIR to a writable directory; in a container with a read-only root, mount one at /tmp"
+
+		return nil, fault.NewOperator("", "create a temporary directory", hint, err)
 	}
 
 	p := &pair{socketDir: socketDir, newCommand: newCommand, failovers: failovers, log: log}
