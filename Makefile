@@ -23,8 +23,12 @@ GOVULNCHECK_VERSION := v1.9.0
 GORELEASER_VERSION  := v2.11.2
 GOLANGCI    := .bin/golangci-lint-$(GOLANGCI_VERSION)
 GOVULNCHECK := .bin/govulncheck-$(GOVULNCHECK_VERSION)
+# The programs from conda-forge that test-deploy uses. They are not put on the PATH, where their etcd
+# would replace the one that test-ha installs.
+DEPLOY_TOOLS := .bin/deploy-tools
+DEPLOY_TOOLS_STAMP := $(DEPLOY_TOOLS)/installed-with-goreleaser-$(GORELEASER_VERSION)
 # GoReleaser takes minutes to compile, so prefer one that is already installed.
-GORELEASER  := $(or $(shell command -v goreleaser),.bin/goreleaser-$(GORELEASER_VERSION))
+GORELEASER  := $(or $(if $(wildcard $(DEPLOY_TOOLS_STAMP)),$(DEPLOY_TOOLS)/bin/goreleaser),$(shell command -v goreleaser),.bin/goreleaser-$(GORELEASER_VERSION))
 
 FUZZTIME ?= 10m
 SOAK     ?= 10
@@ -99,6 +103,16 @@ test-ha: ## test failovers with Patroni, etcd and PgBouncer, and upgrades with p
 	@.ci/need patroni
 	@.ci/need pgbouncer
 	@TEST_FLAGS='-tags ha -run TestPatroni|PgUpgrade $(TEST_FLAGS)' TEST_PACKAGES=./internal/test/e2e .ci/test
+
+.PHONY: test-deploy
+test-deploy: $(DEPLOY_TOOLS_STAMP) ## check the alerts, dashboard, manifests, unit, workflows and scripts with their real tools (needs micromamba)
+	@.ci/need prometheus
+	@.ci/need systemd
+	@TEST_FLAGS='-tags deploy $(TEST_FLAGS)' TEST_PACKAGES=./internal/test/deploy .ci/test
+
+.PHONY: test-compose
+test-compose: ## build the image, and deliver an event through the Compose stack (needs Docker)
+	@.ci/compose
 
 .PHONY: test-power
 test-power: ## simulate POWER_FAILURES=50 each for one NATS server and for a cluster, under load
@@ -224,6 +238,14 @@ $(GOLANGCI):
 $(GOVULNCHECK):
 	@GOBIN=$(CURDIR)/.bin go install golang.org/x/vuln/cmd/govulncheck@$(GOVULNCHECK_VERSION)
 	@mv .bin/govulncheck $@
+
+$(DEPLOY_TOOLS_STAMP):
+	@command -v micromamba >/dev/null || { printf 'micromamba is missing\nhint: install it, and put it on PATH\n' >&2; exit 1; }
+	@echo "installing the tools of test-deploy from conda-forge into $(DEPLOY_TOOLS)"
+	@rm -rf $(DEPLOY_TOOLS)
+	@micromamba create -q -y -p $(CURDIR)/$(DEPLOY_TOOLS) -c conda-forge actionlint shellcheck docker-compose \
+		etcd kubernetes-server kubernetes-client goreleaser=$(GORELEASER_VERSION:v%=%)
+	@touch $@
 
 .bin/goreleaser-$(GORELEASER_VERSION):
 	@echo "building goreleaser $(GORELEASER_VERSION); this takes a few minutes the first time"

@@ -29,6 +29,7 @@ jobs:
           - build test-quick
           - release
           - test test-slow
+          - test-deploy
           - test-examples
           - test-race
           - test-matrix POSTGRES=14 NATS=
@@ -46,12 +47,27 @@ jobs:
           check-latest: true
 
       - uses: mamba-org/setup-micromamba@v2
-        if: startsWith(matrix.target, 'test-matrix')
+        if: startsWith(matrix.target, 'test-matrix') || matrix.target == 'test-deploy'
 
       - run: sudo apt-get update && sudo apt-get install -y pgbouncer
         if: startsWith(matrix.target, 'test')
 
+      - run: sudo apt-get install -y prometheus
+        if: matrix.target == 'test-deploy'
+
       - run: make ${{ matrix.target }}
+
+  compose:
+    name: make test-compose
+    # This image includes a Docker engine.
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - run: make test-compose
 
   ha:
     name: make test-ha
