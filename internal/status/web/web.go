@@ -18,7 +18,9 @@ const requestTimeout = 20 * time.Second
 // Anyone who can reach the port can leave requests unfinished. Together, these limits bound the
 // memory that such requests hold.
 const (
-	maxHeaderBytes = 16 << 10
+	// net/http adds 4 KiB. Thousands of tiny headers take about 25 times their size once they are parsed.
+	maxHeaderBytes = 8 << 10
+
 	maxConnections = 64
 )
 

@@ -22,7 +22,7 @@ func TestUnfinishedRequestsCannotExhaustMemory(t *testing.T) {
 
 	// These fit the size limit, and take far more memory once they are parsed.
 	var tinyHeaders strings.Builder
-	for i := 0; tinyHeaders.Len() < 16<<10; i++ {
+	for i := 0; tinyHeaders.Len() < 11<<10; i++ {
 		fmt.Fprintf(&tinyHeaders, "%x:\n", i)
 	}
 
@@ -48,7 +48,7 @@ func TestUnfinishedRequestsCannotExhaustMemory(t *testing.T) {
 			}
 		}
 
-		o.insert("a", 5)
+		o.insert(testenv.UniqueName("a"), 5)
 		o.expectAll()
 
 		peak := f.peakMemoryKB()

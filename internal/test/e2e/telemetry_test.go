@@ -140,7 +140,7 @@ func TestOutageLeavesTheOtherServersReconnectsUnchanged(t *testing.T) {
 		}
 
 		end()
-		o.insert("a", 5)
+		o.insert(testenv.UniqueName("a"), 5)
 		o.expectAll()
 	}
 
