@@ -80,7 +80,8 @@ type Counters struct {
 	// messages, and their rows have been deleted.
 	Lost int
 
-	// These count the connections that were made after the first.
+	// PostgresReconnects and NATSReconnects count how often the forwarder has become ready again after
+	// losing that server. An outage counts once, however many attempts it takes.
 	PostgresReconnects int
 	NATSReconnects     int
 
