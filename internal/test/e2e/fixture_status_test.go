@@ -154,6 +154,10 @@ func (f *forwarder) expectInChromium(name string, patterns []string, args ...str
 	}
 
 	visible, _, _ := strings.Cut(browser.Stdout(), `<script type="application/json"`)
+
+	// Each word of a command is an element.
+	visible = regexp.MustCompile(`<span>([^<\s]*)</span>`).ReplaceAllString(visible, "$1")
+
 	for _, pattern := range patterns {
 		if !regexp.MustCompile(pattern).MatchString(visible) {
 			f.tb.Errorf("%s: the page does not match %s", name, pattern)

@@ -8,6 +8,22 @@ export function setText(node, text) {
   if (node.textContent !== text) node.textContent = text;
 }
 
+// setCommand gives each word an element, because a browser would otherwise break a line after the hyphens of a flag.
+function setCommand(node, command) {
+  const isCurrent = node.textContent === command && node.childElementCount > 0;
+  if (isCurrent) return;
+
+  const parts = command.split(/( )/).map((part) => {
+    if (part === " ") return part;
+
+    const word = document.createElement("span");
+    word.textContent = part;
+    return word;
+  });
+
+  node.replaceChildren(...parts);
+}
+
 // fill copies each field into the descendants that name it, such as <p data-field="note">.
 export function fill(node, fields) {
   if (fields.level) {
@@ -25,6 +41,8 @@ export function fill(node, fields) {
     if (element.tagName === "TIME") {
       element.dateTime = value;
       setText(element, formatTime(value));
+    } else if (element.dataset.field === "command") {
+      setCommand(element, value);
     } else {
       setText(element, value);
     }
