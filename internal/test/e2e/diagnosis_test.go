@@ -56,11 +56,11 @@ func TestMovingDefaultPartitionRowsPublishesNothing(t *testing.T) {
 
 	const warning = "the default partition public.outbox_rest has rows"
 
-	o, _ := newDocumentedOutbox(t, func(o *outbox) {
-		table := o.runbook("SCALING", "Partitions")
-		table.next()
-		table.blocks = nil // The daily maintenance has been missed.
-	})
+	o := newProductionServers(t, testenv.CopyPostgres(t, nil))
+	table := o.runbook("SCALING", "Partitions")
+	table.next()
+	table.blocks = nil // The daily maintenance has been missed.
+	o.install()
 
 	o.deliverAndStop("delivered", 3)
 	o.insert("waiting", 2)

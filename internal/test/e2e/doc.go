@@ -34,6 +34,7 @@
 //	patroni    a Patroni cluster
 //	faults     crashes, freezes and broken connections
 //	runbook    running the code blocks of the documentation
+//	production servers with the least-privilege roles of docs/PRODUCTION.md, which a runbook needs
 //
 // # Build tags
 //

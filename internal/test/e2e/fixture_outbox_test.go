@@ -63,11 +63,11 @@ func newOutboxOn(tb testing.TB, cluster *testenv.Cluster, natsURL string, option
 	return o
 }
 
-func newDocumentedOutbox(t *testing.T, options ...func(*outbox)) (*outbox, *testenv.Cluster) {
+func newDocumentedOutbox(t *testing.T) *outbox {
 	t.Helper()
 
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
-	return newOutboxOn(t, server, testenv.NATS(t).URL(), append(options, asDocumented)...), server
+	return newOutboxOn(t, server, testenv.NATS(t).URL(), asDocumented)
 }
 
 // newUninstalledOutbox returns an empty database with the default names. It requires a dedicated server.

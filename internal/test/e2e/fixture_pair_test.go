@@ -24,6 +24,13 @@ type pair struct {
 func newPair(t *testing.T, natsURL string, options ...func(*outbox)) *pair {
 	t.Helper()
 
+	return newPairWith(t, func(primary *testenv.Cluster) *outbox { return newOutboxOn(t, primary, natsURL, options...) })
+}
+
+// newPairWith creates the outbox with a function of the caller's.
+func newPairWith(t *testing.T, create func(primary *testenv.Cluster) *outbox) *pair {
+	t.Helper()
+
 	settings := map[string]string{
 		"hot_standby_feedback":         "on",
 		"wal_receiver_status_interval": "1s",
@@ -35,7 +42,7 @@ func newPair(t *testing.T, natsURL string, options ...func(*outbox)) *pair {
 		standby: testenv.CopyPostgres(t, settings),
 	}
 
-	p.outbox = newOutboxOn(t, p.primary, natsURL, options...)
+	p.outbox = create(p.primary)
 	p.updateStream(shortWindow)
 
 	primaryAddress := testenv.AddressOf(t, p.databaseURL)

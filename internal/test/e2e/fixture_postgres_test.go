@@ -114,7 +114,7 @@ func startServer(tb testing.TB, server *testenv.Cluster) {
 	}
 }
 
-// requireLogin puts a rule for the role fwd at the top of pg_hba.conf.
+// requireLogin puts a rule at the top of pg_hba.conf.
 func requireLogin(t *testing.T, cluster *testenv.Cluster, rule string) {
 	t.Helper()
 

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"os"
@@ -16,7 +17,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// This file runs the code blocks of the documentation, including those for the nats CLI.
+// This file runs the code blocks of the documentation, including those for the nats CLI. They need
+// servers that have the roles of docs/PRODUCTION.md; see newProductionServers.
 
 // runbook is a section of the documentation. A test must run all of its code blocks, in order.
 type runbook struct {
@@ -27,18 +29,22 @@ type runbook struct {
 }
 
 var (
-	fencedCode      = regexp.MustCompile("(?s)```(sh|sql|nats-conf)\n(.*?)```")
+	fencedCode      = regexp.MustCompile("(?s)```(sh|sql|nats-conf|pg-hba)\n(.*?)```")
 	exitCodeComment = regexp.MustCompile(`# exit code (\d).*`)
+
+	// sqlLogin matches the comment in which a block of SQL says who runs it.
+	sqlLogin = regexp.MustCompile(`-- As the .*: psql ("\$\w+")`)
 )
 
 type codeBlock struct{ language, code string }
 
 // script converts the block for bash -e. Each command must exit with 0, or with the code given in
-// its "# exit code N" comment.
+// its "# exit code N" comment. SQL runs as the forwarder, unless its comment names another login.
 func (b codeBlock) script() string {
 	script := b.code
 	if b.language == "sql" {
-		script = "psql -X -v ON_ERROR_STOP=1 \"$DATABASE_URL\" <<'END'\n" + script + "\nEND"
+		url := cmp.Or(submatch(sqlLogin, script), `"$DATABASE_URL"`)
+		script = "psql -X -v ON_ERROR_STOP=1 " + url + " <<'END'\n" + script + "\nEND"
 	}
 	script = exitCodeComment.ReplaceAllString(script, `&& exit 9 || [ $$? = $1 ]`)
 
@@ -92,10 +98,8 @@ func (r *runbook) begin(env ...string) *testenv.Program {
 	return testenv.RunCommand(r.tb, testenv.Command{
 		Path: "bash",
 		Args: []string{"-euxc", block.script()},
-		Env: append(slices.Concat(r.env, env),
+		Env: append(slices.Concat(documentedURLs(r.tb, r.databaseURL, r.natsURL), r.env, env),
 			"PATH="+filepath.Dir(testenv.Binary(r.tb))+":"+os.Getenv("PATH"),
-			"DATABASE_URL="+r.databaseURL,
-			"NATS_URL="+r.natsURL,
 			"OUTBOX_CDC_HTTP=off",
 		),
 	})
@@ -107,8 +111,17 @@ func (r *runbook) next(env ...string) {
 	r.begin(env...).WaitExit(0, 4*testenv.Timeout)
 }
 
-// printingNATS replaces the nats CLI with a shell function that prints its arguments.
-const printingNATS = `nats() { local IFS=$'\t'; echo "$*"; }` + "\n"
+// rest runs all remaining blocks.
+func (r *runbook) rest(env ...string) {
+	r.tb.Helper()
+
+	for len(r.blocks) > 0 {
+		r.next(env...)
+	}
+}
+
+// printingNATS replaces the nats CLI with a shell function that prints its URL and its arguments.
+const printingNATS = `nats() { local IFS=$'\t'; echo "$NATS_URL$IFS$*"; }` + "\n"
 
 // nextNATS runs a block of nats CLI commands. The tests do not require that program, so the shell
 // only expands each command, which is then applied with nats.go.
@@ -120,8 +133,13 @@ func (r *runbook) nextNATS() {
 	shell.WaitExit(0, testenv.Timeout)
 
 	for line := range strings.Lines(shell.Stdout()) {
-		args := strings.Split(strings.TrimSuffix(line, "\n"), "\t")
-		if err := r.applyNATS(args); err != nil {
+		fields := strings.Split(strings.TrimSuffix(line, "\n"), "\t")
+		args := fields[1:]
+
+		user := *r.outbox
+		user.natsURL = fields[0]
+
+		if err := user.applyNATS(args); err != nil {
 			r.tb.Fatalf("nats %q: %v", args, err)
 		}
 	}

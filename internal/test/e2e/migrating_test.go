@@ -7,7 +7,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -47,9 +46,9 @@ func TestRunbooksForPollerAndUninstallingWork(t *testing.T) {
 
 	const sent, pending = 200, 20
 
-	o := newUninstalledOutbox(t, testenv.NewPostgres(t, devstack.PostgresOptions{}))
+	o := newProductionServers(t, testenv.CopyPostgres(t, nil))
 	o.flags = []string{"--columns", "event_id=id,occurred_at=created_at"}
-	o.exec(createPollerTableSQL, fmt.Sprintf(insertSentSQL, sent))
+	o.exec(asOwnerSQL, createPollerTableSQL, fmt.Sprintf(insertSentSQL, sent))
 	o.insertTx("pending", pending)
 
 	writers := o.startLoad(2)
@@ -59,6 +58,7 @@ func TestRunbooksForPollerAndUninstallingWork(t *testing.T) {
 	cutOver.keepExports()
 	cutOver.next()
 	cutOver.next()
+	o.grantAsDocumented()
 	o.updateStream(shortWindow)
 	f := cutOver.begin()
 	f.WaitLine("streaming", testenv.Timeout)
@@ -117,18 +117,17 @@ const (
 func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
 	t.Parallel()
 
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
-
 	for _, tables := range []string{"TABLE outboxevent", "ALL TABLES"} {
 		t.Run(tables, func(t *testing.T) {
-			o := newUninstalledOutbox(t, server)
+			o := newProductionServers(t, testenv.CopyPostgres(t, nil))
+			o.renameStream("DEBEZIUM")
 			o.slot = "debezium"
-			o.stream = "DEBEZIUM"
 			o.table = "public.outboxevent"
 			o.flags = []string{"--columns", "debezium", "--publication", "dbz_publication"}
 
 			// The connector has passed the first row. The others wait in its slot.
-			o.exec(createDebeziumTableSQL, "CREATE PUBLICATION dbz_publication FOR "+tables, insertDebeziumRowSQL)
+			o.exec(asOwnerSQL, createDebeziumTableSQL)
+			o.exec("CREATE PUBLICATION dbz_publication FOR "+tables, insertDebeziumRowSQL)
 			o.exec("SELECT pg_create_logical_replication_slot('debezium', 'pgoutput')")
 			kept := o.value(insertDebeziumRowSQL)
 			deleted := o.value(insertDebeziumRowSQL)
@@ -136,25 +135,26 @@ func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
 
 			takeover := o.runbook("MIGRATING", "From Debezium")
 			takeover.keepExports()
-			f := takeover.begin()
-			f.WaitLine("streaming", testenv.Timeout)
+			takeover.next()
+			o.grantAsDocumented()
+			takeover.begin().WaitLine("streaming", testenv.Timeout)
 
 			o.expectStored(kept, deleted, o.value(insertDebeziumRowSQL))
 			o.expectRecover(recovered{}, "--no-failover")
-
-			f.Kill()
-			o.dropSlot()
 		})
 	}
 
 	t.Run("migration tools", func(t *testing.T) {
-		o := newUninstalledOutbox(t, server)
+		o := newProductionServers(t, testenv.CopyPostgres(t, nil))
 		dir := t.TempDir()
 
 		tools := o.runbook("MIGRATING", "goose and Flyway")
 		for i := range tools.blocks {
 			tools.blocks[i].code = "cd " + dir + "\n" + tools.blocks[i].code
 		}
+
+		owner := *o.outbox
+		owner.forwarderDatabaseURL = documentedURL(t, "OWNER_URL", o.databaseURL)
 
 		// Both tools run a file in one transaction.
 		for _, file := range []string{"00042_outbox_cdc.sql", "V42__outbox_cdc.sql"} {
@@ -164,11 +164,14 @@ func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			o.exec(strings.Join([]string{"BEGIN;", string(script), "COMMIT"}, "\n"))
-			o.run("migrate", "status").WaitExit(0, testenv.Timeout)
+			o.exec(asOwnerSQL, strings.Join([]string{"BEGIN;", string(script), "COMMIT"}, "\n"))
+			owner.succeed("migrate", "status")
 		}
 
 		tools.next()
-		o.run("slot", "show").WaitExit(0, testenv.Timeout)
+		o.grantAsDocumented()
+		o.succeed("slot", "create")
+		o.deliverAndStop("a", 3)
+		o.expectAll()
 	})
 }

@@ -14,18 +14,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// newRecipeOutbox creates an outbox with the default stream and subject. It requires a dedicated
-// NATS server.
-func newRecipeOutbox(t *testing.T, natsURL string) *outbox {
-	t.Helper()
-
-	return newOutbox(t, natsURL, func(o *outbox) {
-		o.stream = "OUTBOX"
-		o.env = []string{"OUTBOX_CDC_SLOT=" + o.slot} // The server is shared, so the name cannot be the default.
-		o.definition = []string{"--subject", "outbox.{aggregate_type}.{event_type}"}
-	})
-}
-
 //test:slow
 func TestRecipeForParallelConsumersKeepsOrder(t *testing.T) {
 	t.Parallel()
@@ -34,7 +22,7 @@ func TestRecipeForParallelConsumersKeepsOrder(t *testing.T) {
 		SELECT count(outbox_append('order', a::text, 'placed', '{}', v))
 		FROM (SELECT v, a FROM generate_series(%d, %d) v, generate_series(1, 20) a ORDER BY v) events`
 
-	o := newRecipeOutbox(t, testenv.NATS(t).URL())
+	o := newProductionOutbox(t)
 	o.updateStream(shortWindow)
 
 	recipe := o.runbook("RECIPES", "Parallel consumers")
@@ -63,7 +51,7 @@ func TestRecipeForParallelConsumersKeepsOrder(t *testing.T) {
 
 	o.expectBare("status")
 	o.expectBare("check")
-	if report := documentOf[verification](o, exitOK, "verify"); report.InStream != len(handled) {
+	if report := documentOf[verification](o.outbox, exitOK, "verify"); report.InStream != len(handled) {
 		t.Errorf("verify found %d events, want %d", report.InStream, len(handled))
 	}
 
@@ -123,7 +111,7 @@ func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
 
 	const advanceOneHourSQL = "UPDATE outbox_delayed SET due_at = due_at - interval '1 hour'"
 
-	o := newRecipeOutbox(t, testenv.NATS(t).URL())
+	o := newProductionOutbox(t)
 	o.startStreaming()
 
 	recipe := o.runbook("RECIPES", "Delayed events")
@@ -151,7 +139,7 @@ func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
 func TestRecipeForTenantsSeparatesTheirEvents(t *testing.T) {
 	t.Parallel()
 
-	o := newRecipeOutbox(t, testenv.NATS(t).URL())
+	o := newProductionOutbox(t)
 	f := o.startStreaming()
 	o.insert("before", 1)
 
@@ -194,24 +182,24 @@ func TestRecipeForOversizedPayloadsDeliversThem(t *testing.T) {
 	// The quotes of the JSON string count toward its size.
 	const appendSQL = "SELECT outbox_append('order', '42', 'placed', to_jsonb(repeat('x', %d - 2)))"
 
-	server := testenv.NATS(t)
-	o := newRecipeOutbox(t, server.URL())
+	o := newProductionOutbox(t)
 	o.startStreaming()
 
 	o.exec(fmt.Sprintf(appendSQL, 3_000_000))
 	o.expectDeadLetters(o.rows()...)
 
 	recipe := o.runbook("RECIPES", "Oversized payloads")
-	server.Reload(recipe.nextNATSConfig())
+	o.nats.Reload(o.natsConfig, recipe.nextNATSConfig())
 
 	// A reload does not announce the new limit to connected clients.
-	server.Stop()
-	server.Start()
+	o.nats.Stop()
+	o.nats.Start()
 
 	recipe.next()
 	o.expectSubjects("outbox.order.placed")
 
-	// The largest payload that the constraint allows is delivered.
+	// The recipe raises the usual constraint. The largest payload that it then allows is delivered.
+	o.runbook("PRODUCTION", "7. Reject oversized events").rest()
 	recipe.next()
 	o.exec(fmt.Sprintf(appendSQL, 8_000_000))
 	o.expectCheckViolation(fmt.Sprintf(appendSQL, 8_000_001))
@@ -251,7 +239,7 @@ func (o *outbox) expectBillingReceivesAll() {
 func TestRecipeForChangingTheSubjectLosesNothing(t *testing.T) {
 	t.Parallel()
 
-	o := newRecipeOutbox(t, testenv.NATS(t).URL())
+	o := newProductionOutbox(t)
 	o.updateStream(shortWindow)
 	o.createBilling()
 	o.startStreaming()
@@ -259,6 +247,7 @@ func TestRecipeForChangingTheSubjectLosesNothing(t *testing.T) {
 	o.expectAll()
 
 	recipe := o.runbook("RECIPES", "Changing the subject")
+	o.replaceForwarderSubjects(recipe.nextNATSConfig())
 	recipe.nextNATS()
 	recipe.next()
 
@@ -281,10 +270,7 @@ func TestRecipeForChangingTheSubjectLosesNothing(t *testing.T) {
 func TestRecipeForPausingHoldsEventsBack(t *testing.T) {
 	t.Parallel()
 
-	const userConfig = "authorization { users: [{user: app, password: pw\n%s}] }"
-
-	server := testenv.NATS(t, fmt.Sprintf(userConfig, ""))
-	o := newRecipeOutbox(t, testenv.WithUser(t, server.URL(), "app", "pw"))
+	o := newProductionOutbox(t)
 	billing := o.createBilling()
 	f := o.startStreaming()
 	recipe := o.runbook("RECIPES", "Pausing delivery")
@@ -304,7 +290,7 @@ func TestRecipeForPausingHoldsEventsBack(t *testing.T) {
 	o.expectBillingReceivesAll()
 
 	// Without the permission, events wait in the WAL.
-	server.Reload(fmt.Sprintf(userConfig, recipe.nextNATSConfig()))
+	o.replaceForwarderSubjects(recipe.nextNATSConfig())
 	o.insert("denied", 1)
 	firstDeniedLSN := parseLSN(t, o.value(emitMarkerSQL))
 	o.insert("also denied", 2)
@@ -318,7 +304,7 @@ func TestRecipeForPausingHoldsEventsBack(t *testing.T) {
 		t.Errorf("the slot has confirmed %s, want less than %s", confirmedLSN, firstDeniedLSN)
 	}
 
-	server.Reload(fmt.Sprintf(userConfig, ""))
+	o.nats.Reload(o.natsConfig)
 	recipe.next()
 	o.expectAll()
 	f.waitReady()

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -15,7 +16,7 @@ import (
 func TestRunbooksForASingleServerWork(t *testing.T) {
 	t.Parallel()
 
-	o, _ := newDocumentedOutbox(t)
+	o := newProductionOutbox(t)
 	f := o.startStreaming("--recover=false")
 
 	o.dropSlot()
@@ -44,6 +45,7 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 	poison := o.runbook("OPERATING", "Dead letters")
 	o.expectDeadLetters(o.insertEvent("a", "1", "returns.eu"), o.insertEvent("a", "2", "not valid"))
 	poison.next()
+	o.replaceForwarderSubjects(forwarderSubjects + `, "returns.>"`)
 	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Subjects = append(cfg.Subjects, "returns.>") })
 	poison.next()
 	o.waitConfirmed()
@@ -56,7 +58,14 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 func TestRunbooksForPromotionsWork(t *testing.T) {
 	t.Parallel()
 
-	p := newPair(t, testenv.NATS(t).URL(), asDocumented)
+	p := newPairWith(t, func(primary *testenv.Cluster) *outbox {
+		servers := newProductionServers(t, primary)
+		servers.install()
+
+		return servers.outbox
+	})
+	p.logInAsForwarder()
+
 	p.startStreaming()
 	p.insert("first", 3)
 	p.waitStandby()
@@ -83,7 +92,8 @@ func TestRunbooksForPromotionsWork(t *testing.T) {
 func TestRunbookRecoversAfterARestore(t *testing.T) {
 	t.Parallel()
 
-	o, server := newDocumentedOutbox(t)
+	o := newProductionOutbox(t)
+	server := o.postgres
 	o.insert("in the backup", 3)
 	backup := testenv.NewPostgres(t, devstack.PostgresOptions{})
 	baseBackup(t, server, backup)
@@ -112,21 +122,20 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
 	t.Parallel()
 
-	o, server := newDocumentedOutbox(t)
+	o := newProductionOutbox(t)
+	server := o.postgres
 	f := o.startStreaming()
 	o.insert("production", 3)
 
-	clone := testenv.NewPostgres(t, devstack.PostgresOptions{})
-	baseBackup(t, server, clone)
-	startServer(t, clone)
-
-	staging := *o
-	staging.databaseURL = clone.URL(testenv.DatabaseName(t, o.databaseURL))
-	staging.stream = "STAGING"
-	staging.natsURL = testenv.NATS(t).URL()
+	staging := newProductionServers(t, testenv.CopyPostgres(t, nil))
+	staging.renameStream("STAGING")
+	baseBackup(t, server, staging.postgres)
+	startServer(t, staging.postgres)
 
 	cloning := staging.runbook("OPERATING", "Clone to staging")
 	cloning.next()
+	cloning.next()
+	staging.grantAsDocumented()
 	cloning.begin().WaitLine("streaming", testenv.Timeout)
 	staging.expectStored(staging.insertEvent("staging", "1"))
 
@@ -136,7 +145,7 @@ func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
 	f.stop()
 
 	// A dump and restore produces a cluster with a new system identifier and no slot.
-	newURL := testenv.NewPostgres(t, devstack.PostgresOptions{}).URL("postgres")
+	newURL := prepareProductionPostgres(t, testenv.NewPostgres(t, devstack.PostgresOptions{}))
 	command(t, "bash", "-c", `"$0" "$1" | psql -X "$2"`, server.Command(t.Context(), "pg_dump").Path, o.databaseURL, newURL)
 	o.databaseURL = newURL
 
@@ -149,15 +158,15 @@ func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
 func TestRecipeForPartitionsWorks(t *testing.T) {
 	t.Parallel()
 
-	var recipe *runbook
-	o, _ := newDocumentedOutbox(t, func(o *outbox) {
-		recipe = o.runbook("SCALING", "Partitions")
-		recipe.next()
-		recipe.next()
-	})
+	o := newProductionServers(t, testenv.CopyPostgres(t, nil))
+	recipe := o.runbook("SCALING", "Partitions")
+	recipe.next()
+	recipe.next()
+	o.install()
 
 	o.startStreaming()
-	o.exec("CREATE TABLE ended PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO ('2020-01-02')",
+	o.exec(asOwnerSQL,
+		"CREATE TABLE ended PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO ('2020-01-02')",
 		"INSERT INTO outbox (aggregate_type, aggregate_id, event_type, occurred_at) VALUES ('a', '1', 'x', '2020-01-01')")
 	o.insert("today", 3)
 	o.expectAll()
@@ -181,11 +190,18 @@ func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 			END LOOP;
 		END $$`
 
-	o := &outbox{tb: t, natsURL: newNATSCluster(t, shortWindow).natsURL, table: "outbox"}
-	o.databaseURL = testenv.NewPostgres(t, devstack.PostgresOptions{}).URL("postgres")
-	o.bypassProxies()
+	// Each permission that names the stream is repeated for each shard.
+	_, users := documentedNATSConfig(t)
+	users = regexp.MustCompile(`("\S+\.OUTBOX)(\S*")`).ReplaceAllString(users, "${1}_0$2, ${1}_1$2, ${1}_2$2, ${1}_3$2")
+
+	// The cluster's own readiness probe connects without credentials.
+	o := &outbox{tb: t, natsURL: clusterURL(t, "", 3, users+"no_auth_user: admin"), table: "public.outbox"}
+	o.databaseURL = prepareProductionPostgres(t, testenv.CopyPostgres(t, nil))
+	o.logInAsForwarder()
+
 	recipe := o.runbook("SCALING", "Shards")
 	recipe.next()
+	o.grantAsDocumented()
 
 	// The remaining block is run once per shard.
 	remaining := recipe.blocks

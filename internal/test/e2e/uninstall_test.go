@@ -226,7 +226,7 @@ func TestUninstallFinishesOnceItHasStoppedForwarders(t *testing.T) {
 func TestRepeatedUninstallNeverSelectsAnotherOutbox(t *testing.T) {
 	t.Parallel()
 
-	o, _ := newDocumentedOutbox(t)
+	o := newDocumentedOutbox(t)
 	other := o.sibling(inTable("other"))
 
 	expectError(t, o.runBare("uninstall", "--yes"), exitUsage, "several outboxes", "--slot")

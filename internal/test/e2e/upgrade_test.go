@@ -44,7 +44,8 @@ func pgUpgrade(tb testing.TB, from, to *testenv.Cluster) {
 func TestUpgradeRunbookWorksWithPgUpgrade(t *testing.T) {
 	t.Parallel()
 
-	o, oldServer := newDocumentedOutbox(t)
+	o := newProductionOutbox(t)
+	oldServer := o.postgres
 	o.updateStream(shortWindow)
 	f := o.startStreaming()
 	o.insert("before", 100)
@@ -64,7 +65,7 @@ func TestUpgradeRunbookWorksWithPgUpgrade(t *testing.T) {
 	startServer(t, newServer)
 
 	o.databaseURL = newServer.URL(testenv.DatabaseName(t, o.databaseURL))
-	o.bypassProxies()
+	o.logInAsForwarder()
 
 	hasSlot := o.value("SELECT EXISTS (SELECT FROM pg_replication_slots)") == "t"
 	if want := oldServer.Major() >= 17; hasSlot != want {
@@ -77,6 +78,6 @@ func TestUpgradeRunbookWorksWithPgUpgrade(t *testing.T) {
 	o.deliverAll()
 	o.expectAll()
 
-	report := documentOf[verification](o, exitOK, "verify")
+	report := documentOf[verification](o.outbox, exitOK, "verify")
 	t.Logf("upgraded PostgreSQL %d to %d, verify: %+v", oldServer.Major(), newServer.Major(), report)
 }

@@ -1,0 +1,268 @@
+package e2e
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/inbox"
+	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+//test:slow
+func TestProductionProcedureEndsWithoutWarnings(t *testing.T) {
+	t.Parallel()
+
+	p := newProductionServers(t, testenv.CopyPostgres(t, nil))
+
+	// The test's server has this setting on its command line, which would hide a mistake in the text.
+	p.expectValue("logical", "SELECT max(setting) FROM pg_file_settings WHERE name = 'wal_level'")
+
+	p.runbook("PRODUCTION", "5. Create the outbox").rest()
+	p.runbook("PRODUCTION", "6. Grant the privileges").rest()
+	p.runbook("PRODUCTION", "7. Reject oversized events").rest()
+
+	start := p.runbook("PRODUCTION", "8. Start two forwarders")
+	start.next()
+	start.startTwoForwarders()
+
+	p.runbook("PRODUCTION", "9. Check").rest()
+	p.expectNoWarning()
+
+	p.runbook("PRODUCTION", "10. Send an event").rest()
+	p.expectSubjects("outbox.smoke.SmokeTested")
+	p.expectSizeLimits("outbox_append")
+
+	p.runbook("PRODUCTION", "11. Add a consumer").rest()
+
+	billing := *p.outbox
+	billing.databaseURL = testenv.WithUser(t, p.databaseURL, "billing", "change-me-billing")
+	billing.natsURL = testenv.WithUser(t, p.natsURL, "billing", "change-me-nats-billing")
+	billing.runInbox(inbox.Config{Name: "billing", Ordered: true}, func(context.Context, pgx.Tx, inbox.Event) error { return nil })
+
+	p.expectValue(fmt.Sprint(len(p.rows())), "SELECT count(*) FROM inbox")
+	p.expectNoWarning()
+}
+
+//test:slow
+func TestProductionRolesCannotDoEachOthersWork(t *testing.T) {
+	t.Parallel()
+
+	p := newProductionOutbox(t)
+
+	const readSlotSQL = "SELECT pg_logical_slot_peek_binary_changes('outbox', NULL, 1)"
+
+	denied := map[string][]string{
+		"APP_URL":      {readSlotSQL, "DELETE FROM outbox", "DELETE FROM outbox_cdc.outbox_receipt"},
+		"OWNER_URL":    {readSlotSQL},
+		"DATABASE_URL": {"SELECT outbox_append('order', '1', 'forged')", "DELETE FROM outbox_cdc.outbox_definition"},
+	}
+
+	for login, statements := range denied {
+		for _, sql := range statements {
+			_, err := testenv.TryQuery(t.Context(), documentedURL(t, login, p.databaseURL), sql)
+			if pgErr, ok := errors.AsType[*pgconn.PgError](err); !ok || pgErr.Code != pgerrcode.InsufficientPrivilege {
+				t.Errorf("%s as %s: got %v, want insufficient privileges", sql, login, err)
+			}
+		}
+	}
+
+	forwarder := testenv.ConnectNATS(t, p.forwarderNATSURL)
+	if err := errors.Join(forwarder.Publish("$JS.API.STREAM.DELETE.OUTBOX", nil), forwarder.Flush()); err != nil {
+		t.Fatal(err)
+	}
+	if forwarder.LastError() == nil {
+		t.Error("the forwarder's NATS user may delete the stream")
+	}
+}
+
+// startTwoForwarders runs the next block twice, and waits for a leader and a standby.
+func (r *runbook) startTwoForwarders() {
+	r.tb.Helper()
+
+	remaining := r.blocks
+
+	for _, state := range []string{"streaming", "standby"} {
+		r.blocks = remaining
+		r.begin().WaitLine(`"msg":"`+state+`"`, 2*testenv.Timeout)
+	}
+}
+
+// expectNoWarning checks that every finding of check is ok.
+func (o *outbox) expectNoWarning() {
+	o.tb.Helper()
+
+	findings := documentOf[struct{ Findings rules.Findings }](o, exitOK, "check").Findings
+	if len(findings) == 0 {
+		o.tb.Error("check has no findings at all")
+	}
+
+	for _, finding := range findings {
+		if finding.Level != rules.LevelOK {
+			o.tb.Errorf("check reports %s: %s", finding.Code, finding.Message)
+		}
+	}
+}
+
+// expectSizeLimits checks that the application's largest event is delivered, and that a larger one is rejected.
+func (o *outbox) expectSizeLimits(function string) {
+	o.tb.Helper()
+
+	// A control character takes the most room in a message. The quotes of the JSON string count toward its size.
+	const appendSQL = "SELECT %s('a', repeat(chr(1), %d - 2), 'b', to_jsonb(repeat('x', %d - 2)))"
+
+	app := *o
+	app.databaseURL = documentedURL(o.tb, "APP_URL", o.databaseURL)
+
+	app.expectCheckViolation(fmt.Sprintf(appendSQL, function, 4000, 1_000_001))
+	app.expectCheckViolation(fmt.Sprintf(appendSQL, function, 4001, 1_000_000))
+	app.exec(fmt.Sprintf(appendSQL, function, 4000, 1_000_000))
+
+	o.deliverAll()
+	o.expectDeadLetters()
+	o.expectAll()
+}
+
+//test:slow
+func TestSecondOutboxWorksWithLeastPrivilege(t *testing.T) {
+	t.Parallel()
+
+	p := newProductionOutbox(t)
+	p.startStreaming()
+	p.insert("before", 3)
+
+	refunds := *p.outbox
+	refunds.slot = "refunds"
+	refunds.stream = "REFUNDS"
+	refunds.table = "public.refunds"
+
+	permissions := p.runbook("SECOND_OUTBOX", "1. Allow the new stream")
+	p.replaceForwarderSubjects(forwarderSubjects + "\n" + permissions.nextNATSConfig())
+
+	p.runbook("SECOND_OUTBOX", "2. Create the outbox").rest()
+	p.runbook("SECOND_OUTBOX", "3. Grant the privileges, and limit the size").rest()
+
+	// The two forwarders share a machine here, so they cannot both have the documented port.
+	start := p.runbook("SECOND_OUTBOX", "4. Start two more forwarders")
+	start.next()
+	start.blocks[0].code = strings.Replace(start.blocks[0].code, "127.0.0.1:9478", "off", 1)
+	start.startTwoForwarders()
+
+	p.runbook("SECOND_OUTBOX", "5. Send an event, and check").rest()
+	refunds.expectSubjects("refunds.smoke.SmokeTested")
+	refunds.expectSizeLimits("refunds_append")
+	refunds.expectNoWarning()
+	refunds.succeed("verify")
+
+	p.insert("after", 3)
+	p.expectAll()
+}
+
+//test:slow
+func TestUpgradeByLogicalReplicationRepeatsNothing(t *testing.T) {
+	t.Parallel()
+
+	p := newProductionOutbox(t)
+	p.updateStream(shortWindow)
+	f := p.startStreaming()
+	p.insert("copied", 3)
+
+	newDatabaseURL := prepareProductionPostgres(t, testenv.NewPostgres(t, devstack.PostgresOptions{}))
+	step := func(title string) {
+		p.runbook("LOGICAL_UPGRADE", title).rest("NEW_ADMIN_URL=" + newDatabaseURL)
+	}
+
+	step("1. Prepare the new server")
+	step("2. Start replicating")
+	p.insert("while copying", 3)
+	step("3. Wait for the first copy")
+	p.insert("replicated", 3)
+
+	step("4. Stop the producers, and then the forwarders")
+	f.stop()
+	want := p.rows()
+
+	step("5. Let the new server catch up")
+	step("6. Copy the sequences")
+	stopServer(t, p.postgres, devstack.StopFast)
+
+	p.databaseURL = newDatabaseURL
+	p.logInAsForwarder()
+
+	leader := p.runbook("LOGICAL_UPGRADE", "7. Switch to the new server").begin()
+	leader.WaitLine(`"msg":"streaming"`, 2*testenv.Timeout)
+
+	const appendSQL = "SELECT outbox_append('order', 'upgraded', 'placed')::text"
+	want = append(want, testenv.Query(t, documentedURL(t, "APP_URL", newDatabaseURL), appendSQL)...)
+
+	step("8. Confirm")
+	p.expectStored(want...)
+
+	// The flag is no longer needed.
+	leader.Kill()
+	p.startStreaming()
+	p.insert("without the flag", 3)
+	p.expectAll()
+}
+
+//test:slow
+func TestEachWayToPublishAgainWorks(t *testing.T) {
+	t.Parallel()
+
+	p := newProductionOutbox(t)
+	p.startStreaming("--recover=false")
+	p.insert("42", 3)
+	ids := p.idsOf("42")
+
+	poison := p.insertEvent("poison", "1", "not valid")
+	p.expectDeadLetters(poison)
+
+	retry := p.runbook("REPUBLISHING", "An event could not be published")
+	retry.next()
+	p.exec("UPDATE outbox SET topic = NULL")
+	retry.next()
+	expectIDs(t, p.republished("retry"), []string{poison})
+
+	p.dropSlot()
+	missed := p.insertEvent("missed", "1")
+	p.runbook("REPUBLISHING", "Delivery has missed events").rest()
+	expectIDs(t, p.republished("recover"), []string{missed})
+
+	if err := p.openStream().DeleteMsg(t.Context(), 2); err != nil {
+		t.Fatal(err)
+	}
+	p.runbook("REPUBLISHING", "Messages were deleted").rest()
+	expectIDs(t, p.republished("repair"), ids[1:2])
+
+	p.runbook("REPUBLISHING", "A consumer needs events again").rest()
+	expectIDs(t, p.republished("replay"), ids)
+
+	// The forwarder's login also suffices to refill a stream.
+	p.recreateStream(func(*jetstream.StreamConfig) {})
+	p.runbook("REPUBLISHING", "Delivery has missed events").rest()
+	p.succeed("verify")
+}
+
+//test:slow
+func TestRunbookForSetupByADBAWorks(t *testing.T) {
+	t.Parallel()
+
+	p := newProductionServers(t, testenv.CopyPostgres(t, nil))
+
+	dba := p.runbook("OPERATING", "Setup by a DBA")
+	dba.blocks[0].code = "cd " + t.TempDir() + "\n" + dba.blocks[0].code
+	dba.next()
+
+	p.startStreaming()
+	p.insert("a", 3)
+	p.expectAll()
+}
