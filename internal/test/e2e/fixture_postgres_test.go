@@ -15,6 +15,9 @@ import (
 
 // This file runs SQL in the outbox's database, and stops, reconfigures and backs up PostgreSQL servers.
 
+// newBinDirEnv selects the binaries to upgrade to. By default, an upgrade keeps the same version.
+const newBinDirEnv = "OUTBOX_CDC_TEST_PG_NEW_BINDIR"
+
 // exec runs statements.
 func (o *outbox) exec(statements ...string) {
 	o.tb.Helper()

@@ -95,13 +95,12 @@ func (r *runbook) begin(env ...string) *testenv.Program {
 	block := r.blocks[0]
 	r.blocks = r.blocks[1:]
 
+	defaults := []string{"PATH=" + filepath.Dir(testenv.Binary(r.tb)) + ":" + os.Getenv("PATH"), "OUTBOX_CDC_HTTP=off"}
+
 	return testenv.RunCommand(r.tb, testenv.Command{
 		Path: "bash",
 		Args: []string{"-euxc", block.script()},
-		Env: append(slices.Concat(documentedURLs(r.tb, r.databaseURL, r.natsURL), r.env, env),
-			"PATH="+filepath.Dir(testenv.Binary(r.tb))+":"+os.Getenv("PATH"),
-			"OUTBOX_CDC_HTTP=off",
-		),
+		Env:  slices.Concat(documentedURLs(r.tb, r.databaseURL, r.natsURL), defaults, r.env, env),
 	})
 }
 

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -176,9 +178,15 @@ func TestUpgradeByLogicalReplicationRepeatsNothing(t *testing.T) {
 	f := p.startStreaming()
 	p.insert("copied", 3)
 
-	newDatabaseURL := prepareProductionPostgres(t, testenv.NewPostgres(t, devstack.PostgresOptions{}))
+	newServer := testenv.NewPostgres(t, devstack.PostgresOptions{BinDir: os.Getenv(newBinDirEnv)})
+	newDatabaseURL := prepareProductionPostgres(t, newServer)
+
+	// The procedure needs the pg_dump of the new version.
+	newBinDir := filepath.Dir(newServer.Command(t.Context(), "pg_dump").Path)
+	path := strings.Join([]string{filepath.Dir(testenv.Binary(t)), newBinDir, os.Getenv("PATH")}, ":")
+
 	step := func(title string) {
-		p.runbook("LOGICAL_UPGRADE", title).rest("NEW_ADMIN_URL=" + newDatabaseURL)
+		p.runbook("LOGICAL_UPGRADE", title).rest("NEW_ADMIN_URL="+newDatabaseURL, "PATH="+path)
 	}
 
 	step("1. Prepare the new server")

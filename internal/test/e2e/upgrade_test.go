@@ -11,9 +11,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// newBinDirEnv selects the binaries to upgrade to. By default, pg_upgrade keeps the same version.
-const newBinDirEnv = "OUTBOX_CDC_TEST_PG_NEW_BINDIR"
-
 // runTool runs a program of a server's installation.
 func runTool(tb testing.TB, server *testenv.Cluster, name string, args ...string) {
 	tb.Helper()
