@@ -61,7 +61,7 @@ func (p *Plan) inspectStream(ctx context.Context) (plan streamPlan, err error) {
 	}
 
 	// The other fixes would have the user edit the stream of another service.
-	if sharing.Fault() != nil {
+	if len(sharing.Failures()) > 0 {
 		return streamPlan{findings: sharing}, nil
 	}
 
