@@ -265,6 +265,11 @@ func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
 
 		case p.isFromCurrentSource(p.queue.deliveryOf(j)):
 			missing--
+
+		default:
+			// The JetStream consumer has been recreated, perhaps during an outage and before this message
+			// was requested. Only another delivery tells whether the message belongs to the new one.
+			_ = p.queue.deliveryOf(j).nak()
 		}
 	}
 

@@ -213,6 +213,57 @@ func TestFrozenBatchHoldsUpOnlyItsAggregates(t *testing.T) {
 	f.expectOnce(locked + 10)
 }
 
+//test:slow
+func TestLockedBacklogDoesNotStarveOtherAggregates(t *testing.T) {
+	t.Parallel()
+
+	// One attempt at each of them takes longer than lockedRetryDelay, so some are always due.
+	const locked = 150
+
+	f := newOrderedFixture(t)
+	f.publishVersions(locked, 1, 1)
+
+	frozen := f.begin()
+	for aggregate, msg := range f.fetchElsewhere(locked) {
+		_, err := Once(f.ctx(), frozen, "billing", eventID(aggregate*1000+1))
+		must(t, err)
+		must(t, msg.Nak())
+	}
+
+	// More events wait behind the locked ones than the process prefetches.
+	f.publishVersions(locked, 2, 3*orderedPrefetch/locked)
+	f.publishRange(900001, 900010)
+
+	f.run(writeEffect, Config{Workers: 1, Batch: locked})
+	f.eventually("10", "SELECT count(*) FROM effect")
+}
+
+func TestTakeoverEndsAfterRecreationDuringAnOutage(t *testing.T) {
+	t.Parallel()
+
+	// Nothing but the takeover notices that the consumer is a new one.
+	f := newOrderedFixture(t)
+	f.monitorInterval = time.Hour
+	f.sourceConfig.AckWait = time.Hour
+
+	proxied, proxy := f.proxyNATS()
+	f.publishVersions(2, 1, 2)
+	r := proxied.run(writeEffect, Config{})
+	f.expectAcked()
+
+	proxy.Cut()
+	r.waitLogged("cannot be fetched")
+
+	testenv.DeleteStream(t, f.js, f.stream)
+	f.createStream()
+	f.ensureSource()
+	f.publishVersions(2, 3, 6)
+	proxy.Heal()
+
+	f.expectOnce(12)
+	f.expectOrder()
+}
+
 func TestRetriesRunAloneAndInOrder(t *testing.T) {
 	t.Parallel()
 
