@@ -139,6 +139,11 @@ func TestInvalidEventLeavesTheTransactionUsable(t *testing.T) {
 		"invalid character":           func(e *outbox.Event) { e.Payload = json.RawMessage("{]") },
 		"contains a NUL":              func(e *outbox.Event) { e.AggregateID = "a\x00" },
 		"NUL character":               func(e *outbox.Event) { e.Payload = json.RawMessage(`{"a": "\\\u0000"}`) },
+		"payload is not UTF-8":        func(e *outbox.Event) { e.Payload = []byte("\"\xff\"") },
+		`header "a" is not UTF-8`:     func(e *outbox.Event) { e.Headers = map[string]string{"a": "\xff"} },
+		`surrogate \ud83d`:            func(e *outbox.Event) { e.Payload = json.RawMessage(`"\ud83d"`) },
+		`surrogate \ud83e`:            func(e *outbox.Event) { e.Payload = json.RawMessage(`{"\uD83E\\ude00": 1}`) },
+		`surrogate \ude00`:            func(e *outbox.Event) { e.Payload = json.RawMessage(`"\ude00\ud83d"`) },
 		"unsupported type":            func(e *outbox.Event) { e.Payload = make(chan int) },
 	}
 
@@ -153,7 +158,11 @@ func TestInvalidEventLeavesTheTransactionUsable(t *testing.T) {
 		expectEventError(t, err, 1, mention)
 	}
 
-	_, err = outbox.Append(t.Context(), tx, placed(1))
+	// A surrogate pair is valid, and so is text that only looks like an escape sequence.
+	valid := placed(1)
+	valid.Payload = json.RawMessage(`"\ud83d\uDE00 \\ud83d \ufffd \\"`)
+
+	_, err = outbox.Append(t.Context(), tx, valid)
 	must(t, err)
 }
 

@@ -10,7 +10,8 @@ import (
 
 // ErrInvalidEvent indicates that an event was rejected before anything was sent to PostgreSQL: a
 // required field is missing, the ID is not a UUID, the topic or a header could never be published,
-// the payload cannot be encoded as JSON, or any field contains a NUL character. Test for it with [errors.Is].
+// the payload cannot be encoded as JSON, or it has text that PostgreSQL cannot store: a NUL character,
+// invalid UTF-8 or an unpaired surrogate. Test for it with [errors.Is].
 var ErrInvalidEvent = errors.New("invalid event")
 
 // eventError attributes err to the event at the given index.

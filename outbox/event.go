@@ -5,7 +5,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"strconv"
 	"time"
+	"unicode/utf16"
 	"unicode/utf8"
 
 	"github.com/google/uuid"
@@ -40,7 +42,8 @@ type Event struct {
 	Topic string `json:"topic,omitzero"`
 
 	// Payload is marshaled with encoding/json, except that a []byte must already contain JSON.
-	// JSON null is stored as SQL NULL.
+	// JSON null is stored as SQL NULL. A number beyond the range of PostgreSQL's numeric type, such
+	// as 1e999999, is rejected only by the server, which aborts the transaction.
 	Payload any `json:"payload"`
 
 	// Headers are added to the NATS message. Names that NATS or the forwarder reserves, such as
@@ -80,23 +83,63 @@ func (e Event) marshal() ([]byte, error) {
 	}
 
 	row, err := json.Marshal(e)
-	if err == nil && hasNUL(row) {
-		return nil, errors.New("it contains a NUL character, which PostgreSQL cannot store")
+	if err != nil {
+		return nil, err
 	}
 
-	return row, err
+	if err := validateStorable(row); err != nil {
+		return nil, err
+	}
+
+	return row, nil
 }
 
-// hasNUL reports whether a string in a JSON document contains U+0000. JSON allows only one way to write that.
-func hasNUL(document []byte) bool {
-	const escapedNUL = `\u0000`
-
-	if !bytes.Contains(document, []byte(escapedNUL)) {
-		return false
+// validateStorable rejects the text that encoding/json accepts in a document, but jsonb does not.
+func validateStorable(document []byte) error {
+	if !utf8.Valid(document) {
+		return errors.New("the payload is not UTF-8")
 	}
 
-	// The backslash may be the second one of an escaped backslash.
-	return bytes.Contains(bytes.ReplaceAll(document, []byte(`\\`), []byte("_")), []byte(escapedNUL))
+	for rest := document; ; {
+		start := bytes.IndexByte(rest, '\\')
+		if start < 0 {
+			return nil
+		}
+
+		var char rune
+		char, rest = cutEscape(rest[start:])
+
+		if char == 0 {
+			return errors.New("it contains a NUL character, which PostgreSQL cannot store")
+		}
+
+		if utf16.IsSurrogate(char) {
+			var low rune
+			low, rest = cutEscape(rest)
+
+			if utf16.DecodeRune(char, low) == utf8.RuneError {
+				return fmt.Errorf(`the payload contains the unpaired surrogate \u%04x, which PostgreSQL cannot store`, char)
+			}
+		}
+	}
+}
+
+// cutEscape removes the escape sequence at the start of text, which is the rest of a string in a valid JSON
+// document. It returns the code unit of a \uXXXX, and utf8.RuneError for anything else.
+func cutEscape(text []byte) (char rune, rest []byte) {
+	const shortLength, unicodeLength = len(`\n`), len(`\u0000`)
+
+	if text[0] != '\\' {
+		return utf8.RuneError, text
+	}
+	if text[1] != 'u' {
+		return utf8.RuneError, text[shortLength:]
+	}
+
+	// encoding/json has checked the four digits.
+	unit, _ := strconv.ParseUint(string(text[shortLength:unicodeLength]), 16, 16)
+
+	return rune(unit), text[unicodeLength:]
 }
 
 // validate rejects an event that could never be published, while the producer can still react.
@@ -140,12 +183,15 @@ func validateTopic(topic string) error {
 }
 
 func validateHeaders(headers map[string]string) error {
-	for name := range headers {
+	for name, value := range headers {
 		if !wire.ValidHeaderName(name) {
 			return fmt.Errorf("header %.80q is not a valid name", name)
 		}
 		if wire.ReservedHeader(name) {
 			return fmt.Errorf("header %.80q is reserved by NATS or the forwarder", name)
+		}
+		if !utf8.ValidString(value) {
+			return fmt.Errorf("header %.80q is not UTF-8", name)
 		}
 	}
 
