@@ -117,3 +117,20 @@ func TestProducerTraceReachesHandlerAndLog(t *testing.T) {
 	}
 	r.waitLogged("event_id=" + eventID(1) + " aggregate_id=1 trace_id=" + traceID)
 }
+
+func TestFailedRegistrationLeavesTheRegistryUnchanged(t *testing.T) {
+	t.Parallel()
+
+	registry := prometheus.NewRegistry()
+	labeled := prometheus.WrapRegistererWith(prometheus.Labels{"consumer": "billing"}, registry)
+	must(t, labeled.Register(newMetrics(newQueue(false, 1)).deadLetters))
+
+	if _, err := newMetrics(newQueue(false, 1)).register("billing", registry); err == nil {
+		t.Fatal("a metric was registered twice")
+	}
+
+	want := map[string]float64{"unresolved": 0}
+	if got := gather(t, registry, "billing"); !maps.Equal(got, want) {
+		t.Errorf("the registry has %v, want %v", got, want)
+	}
+}
