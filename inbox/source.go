@@ -10,6 +10,8 @@ import (
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 // The source is the durable JetStream consumer from which a Consumer pulls. This file creates it if
@@ -181,18 +183,25 @@ func (c *Config) validateSource(source *jetstream.ConsumerConfig) error {
 	}
 }
 
-// filterSubjects returns a consumer's subjects, from whichever field holds them.
+// filterSubjects returns a consumer's subjects, from whichever field holds them. Without a filter, it has all.
 func filterSubjects(source *jetstream.ConsumerConfig) []string {
-	if source.FilterSubject != "" {
+	switch {
+	case source.FilterSubject != "":
 		return []string{source.FilterSubject}
+	case len(source.FilterSubjects) > 0:
+		return source.FilterSubjects
+	default:
+		return []string{">"}
 	}
-
-	return source.FilterSubjects
 }
 
-// difference returns the subjects that are not among the others.
-func difference(subjects, others []string) []string {
-	return slices.DeleteFunc(slices.Clone(subjects), func(subject string) bool { return slices.Contains(others, subject) })
+// difference returns the subjects that none of the filters covers. For example, "a.>" covers "a.b" and "a.*".
+func difference(subjects, filters []string) []string {
+	isCovered := func(subject string) bool {
+		return slices.ContainsFunc(filters, func(filter string) bool { return wire.SubjectMatches(filter, subject) })
+	}
+
+	return slices.DeleteFunc(slices.Clone(subjects), isCovered)
 }
 
 // isRefusal reports whether a JetStream request failed for a reason that waiting cannot fix.
