@@ -38,11 +38,11 @@ func main() {
 }
 
 func run(ctx context.Context) error {
+	// The pool stays open until the program exits. After inbox.ErrHandlerStuck, Close would wait for the handler.
 	pool, err := pgxpool.New(ctx, os.Getenv("DATABASE_URL"))
 	if err != nil {
 		return err
 	}
-	defer pool.Close()
 
 	if err := inbox.Migrate(ctx, pool); err != nil {
 		return err

@@ -64,11 +64,11 @@ const recordSQL = `
 	VALUES ($1, $2, $3)`
 
 func consume(ctx context.Context, databaseURL string, js jetstream.JetStream, config inbox.Config) error {
+	// The pool stays open until the program exits. After inbox.ErrHandlerStuck, Close would wait for the handler.
 	pool, err := pgxpool.New(ctx, databaseURL)
 	if err != nil {
 		return err
 	}
-	defer pool.Close()
 
 	record := func(ctx context.Context, tx pgx.Tx, event inbox.Event) error {
 		_, err := tx.Exec(ctx, recordSQL, config.Name, event.ID, event.Header.Get("Outbox-Republished") != "")

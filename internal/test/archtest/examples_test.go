@@ -1,0 +1,32 @@
+package archtest
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// Closing a pool waits for its connections, and after inbox.ErrHandlerStuck, one of them never comes back.
+func TestExampleConsumersExitWithoutClosingTheirPool(t *testing.T) {
+	t.Parallel()
+
+	for _, pattern := range []string{"examples/*/*.go", "inbox/example_test.go", "inbox/doc.go", "docs/*.md"} {
+		paths, err := filepath.Glob(filepath.Join("..", "..", "..", pattern))
+		if err != nil || len(paths) == 0 {
+			t.Fatalf("found no file for %s: %v", pattern, err)
+		}
+
+		for _, path := range paths {
+			content, err := os.ReadFile(path)
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			text := string(content)
+			if strings.Contains(text, "inbox.New(") && strings.Contains(text, "defer pool.Close()") {
+				t.Errorf("%s defers pool.Close, which hangs after inbox.ErrHandlerStuck", path)
+			}
+		}
+	}
+}
