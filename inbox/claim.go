@@ -5,6 +5,8 @@ import (
 	"errors"
 	"hash/fnv"
 	"slices"
+	"strconv"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 )
@@ -87,7 +89,7 @@ func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed [
 	}
 
 	if slices.ContainsFunc(jobs, (*job).mayBeLocked) {
-		err = withoutWaiting(ctx, tx, insert)
+		err = withLockTimeout(ctx, tx, probeLockTimeout, insert)
 	} else {
 		err = insert()
 	}
@@ -153,15 +155,27 @@ func (c *Consumer) claimMany(ctx context.Context, tx pgx.Tx, jobs []*job) (inser
 }
 
 const (
-	shortenLockTimeoutSQL = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', '20ms', true)"
+	// probeLockTimeout is for rows that may be locked. A frozen process may hold the rows of whole batches, and
+	// waiting for each of them in turn would occupy the workers for minutes.
+	probeLockTimeout = 20 * time.Millisecond
+
+	// aggregateLockTimeout is how long a retry waits for the running event of its aggregate, before it is
+	// postponed. The retries of other aggregates wait meanwhile. No newer event of the aggregate can start, so
+	// even a busy one gives way.
+	aggregateLockTimeout = time.Second
+)
+
+const (
+	shortenLockTimeoutSQL = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', $1, true)"
 	restoreLockTimeoutSQL = "SELECT set_config('lock_timeout', $1, true)"
 )
 
-// withoutWaiting makes the statements of a function fail rather than wait for a lock. A frozen process may hold
-// the rows of whole batches, and waiting for each of them in turn would occupy the workers for minutes.
-func withoutWaiting(ctx context.Context, tx pgx.Tx, statements func() error) error {
+// withLockTimeout makes the statements of a function fail rather than wait longer than timeout for a lock.
+func withLockTimeout(ctx context.Context, tx pgx.Tx, timeout time.Duration, statements func() error) error {
+	milliseconds := strconv.FormatInt(timeout.Milliseconds(), 10)
+
 	var usual string
-	if err := tx.QueryRow(ctx, shortenLockTimeoutSQL).Scan(&usual, nil); err != nil {
+	if err := tx.QueryRow(ctx, shortenLockTimeoutSQL, milliseconds).Scan(&usual, nil); err != nil {
 		return err
 	}
 
@@ -178,16 +192,20 @@ func withoutWaiting(ctx context.Context, tx pgx.Tx, statements func() error) err
 const lockAggregateSQL = "SELECT pg_advisory_xact_lock($1::bigint)"
 
 // lockAggregate waits until no other event of the aggregate is running, and keeps it so until tx ends.
+// It returns errLocked after aggregateLockTimeout.
 func (c *Consumer) lockAggregate(ctx context.Context, tx pgx.Tx, event *Event) error {
 	key, isNeeded := c.aggregateLock(event)
 	if !isNeeded {
 		return nil
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.HandlerTimeout)
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	_, err := tx.Exec(ctx, lockAggregateSQL, key)
+	err := withLockTimeout(ctx, tx, aggregateLockTimeout, func() error {
+		_, err := tx.Exec(ctx, lockAggregateSQL, key)
+		return err
+	})
 
 	return timeoutAsLocked(err)
 }

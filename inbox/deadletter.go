@@ -10,13 +10,22 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/nats-io/nats.go"
+	"golang.org/x/time/rate"
 )
 
 // An event that is given up is stored in inbox_dead_letter, and its message is acknowledged. An
 // operator has it handled again by setting retry_requested_at. Every process polls for such requests,
 // and rebuilds the event from the row.
+//
+// A retry is unfinished from the moment it is claimed, which sets retry_started_at, until its outcome is
+// stored. If its process dies, it stays so until an operator requests it again or resolves it.
 
-const deadLetterPollInterval = time.Second
+const (
+	deadLetterPollInterval = time.Second
+
+	// unfinishedLogInterval limits the warnings about unfinished retries.
+	unfinishedLogInterval = time.Minute
+)
 
 // deadLetter is the part of an inbox_dead_letter row from which its event can be rebuilt.
 type deadLetter struct {
@@ -96,24 +105,55 @@ func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, c
 	return nil
 }
 
-const countDeadLettersSQL = "SELECT count(*) FROM {schema}.inbox_dead_letter WHERE consumer = $1 AND resolved_at IS NULL"
-
-// pollDeadLetters serves retry requests and updates the dead letter gauge until ctx is done.
+// pollDeadLetters serves retry requests and reports on the dead letters until ctx is done.
 func (c *Consumer) pollDeadLetters(ctx, handlerCtx context.Context) {
+	unfinishedLog := &rate.Sometimes{Interval: unfinishedLogInterval}
+
 	for sleepWithJitter(ctx, deadLetterPollInterval) && c.waitForDatabase(ctx) {
 		c.serveRetryRequests(ctx, handlerCtx)
-
-		var unresolved float64
-		if err := c.pool.QueryRow(ctx, c.sql(countDeadLettersSQL), unprepared, c.cfg.Name).Scan(&unresolved); err == nil {
-			c.metrics.deadLetters.Set(unresolved)
-		}
+		c.reportDeadLetters(ctx, unfinishedLog)
 	}
 }
 
-// serveRetryRequests retries each dead letter whose retry_requested_at is set.
+// summarizeDeadLettersSQL counts the unresolved dead letters of consumer $1, and lists those whose retry has been
+// unfinished for longer than $2.
+const summarizeDeadLettersSQL = `
+SELECT count(*),
+       array_agg(id ORDER BY id) FILTER (WHERE retry_started_at < now() - $2::interval)
+FROM {schema}.inbox_dead_letter
+WHERE consumer = $1 AND resolved_at IS NULL`
+
+// reportDeadLetters updates the dead letter gauge, and warns of retries that should have finished by now.
+func (c *Consumer) reportDeadLetters(ctx context.Context, unfinishedLog *rate.Sometimes) {
+	var (
+		unresolved float64
+		unfinished []int64
+	)
+
+	overdueAfter := aggregateLockTimeout + c.cfg.HandlerTimeout + c.cfg.ShutdownTimeout
+
+	row := c.pool.QueryRow(ctx, c.sql(summarizeDeadLettersSQL), unprepared, c.cfg.Name, overdueAfter)
+	if err := row.Scan(&unresolved, &unfinished); err != nil {
+		return // The next poll reports an outage.
+	}
+
+	c.metrics.deadLetters.Set(unresolved)
+
+	if len(unfinished) > 0 {
+		unfinishedLog.Do(func() {
+			c.cfg.Logger.Warn("the retry of a dead letter is unfinished: if its process has died, set retry_requested_at again",
+				"ids", unfinished, "blocks_later_retries", c.cfg.Ordered)
+		})
+	}
+}
+
+// serveRetryRequests makes one pass over the dead letters whose retry_requested_at is set. One that is
+// postponed waits for the next pass, so that a locked aggregate does not keep the others from their turn.
 func (c *Consumer) serveRetryRequests(ctx, handlerCtx context.Context) {
+	var lastID int64
+
 	for ctx.Err() == nil {
-		dead, err := c.claimDeadLetter(ctx)
+		dead, err := c.claimDeadLetter(ctx, lastID)
 		if errors.Is(err, pgx.ErrNoRows) {
 			return
 		}
@@ -121,60 +161,57 @@ func (c *Consumer) serveRetryRequests(ctx, handlerCtx context.Context) {
 			c.cfg.Logger.Warn("cannot read retry requests", "error", err)
 			return
 		}
+		lastID = dead.ID
 
 		err = c.retryDeadLetter(ctx, handlerCtx, dead)
-		if err == nil {
-			continue
-		}
-
-		// The handler has not had its turn, so the request stands.
-		isPostponed := ctx.Err() != nil || errors.Is(err, errLocked)
-
-		recordErr := c.recordFailedRetry(ctx, dead.ID, err, isPostponed)
-		c.cfg.Logger.Warn("the retry of a dead letter failed", "id", dead.ID, "error", errors.Join(err, recordErr))
-
-		if isPostponed {
-			return
+		switch {
+		case err == nil:
+			// The transaction of the handler has stored the outcome.
+		case errors.Is(err, errLocked):
+			c.lockedLog.Do(func() { c.cfg.Logger.Warn(errLocked.Error(), "id", dead.ID) })
+			c.finishRetry(ctx, postponeRetrySQL, dead.ID)
+		case ctx.Err() != nil:
+			c.finishRetry(ctx, postponeRetrySQL, dead.ID)
+		default:
+			c.metrics.count(resultFailed)
+			c.cfg.Logger.Warn("the retry of a dead letter failed", "id", dead.ID, "error", err)
+			c.finishRetry(ctx, failRetrySQL, dead.ID, sanitize(err.Error()))
 		}
 	}
 }
 
-// claimDeadLetterSQL takes the oldest retry request of consumer $1 that no other process is taking.
+// claimDeadLetterSQL takes the first retry request of consumer $1 after ID $3 that no other process is taking.
 //
 // The NOT (...) condition keeps the retries of an aggregate in order, if $2 (Config.Ordered) is true.
 // Say that the dead letters 5 and 8 are both of order 7. Then 8 is passed over while 5 is requested
-// too, or is being retried in whichever process. A retry that began more than $3 ago no longer
-// counts.
+// too, or its retry is unfinished. That does not expire: a process that has lost its database
+// continues with 5 when the outage ends, however long it was.
 const claimDeadLetterSQL = `
 UPDATE {schema}.inbox_dead_letter
 SET retry_requested_at = NULL,
-    retry_started_at = now(),
-    attempts = attempts + 1
+    retry_started_at = now()
 WHERE id = (
     SELECT id
     FROM {schema}.inbox_dead_letter d
-    WHERE consumer = $1 AND resolved_at IS NULL AND retry_requested_at IS NOT NULL
+    WHERE consumer = $1 AND id > $3 AND resolved_at IS NULL AND retry_requested_at IS NOT NULL
       AND NOT ($2 AND aggregate_id <> '' AND EXISTS (
           SELECT FROM {schema}.inbox_dead_letter earlier
           WHERE earlier.consumer = $1 AND earlier.resolved_at IS NULL AND earlier.id < d.id
             AND earlier.aggregate_type = d.aggregate_type AND earlier.aggregate_id = d.aggregate_id
-            AND (earlier.retry_requested_at IS NOT NULL OR earlier.retry_started_at > now() - $3::interval)))
+            AND (earlier.retry_requested_at IS NOT NULL OR earlier.retry_started_at IS NOT NULL)))
     ORDER BY id
     LIMIT 1
     FOR UPDATE SKIP LOCKED)
 RETURNING id, event_id, stream, stream_sequence, subject, headers, payload`
 
-// claimDeadLetter returns the oldest dead letter with a retry request, or pgx.ErrNoRows. It clears
+// claimDeadLetter returns the first dead letter after afterID with a retry request, or pgx.ErrNoRows. It clears
 // the request before the handler runs, so that a retry cannot cause a crash loop.
-func (c *Consumer) claimDeadLetter(ctx context.Context) (*deadLetter, error) {
-	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+func (c *Consumer) claimDeadLetter(ctx context.Context, afterID int64) (*deadLetter, error) {
+	// If a shutdown canceled the statement, it might still commit, and leave the retry unfinished.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
 	defer cancel()
 
-	// A retry may wait HandlerTimeout for the lock on its aggregate, run for as long again, and
-	// overrun that by ShutdownTimeout. If it has not ended by then, its process has died.
-	maxDuration := 2*c.cfg.HandlerTimeout + c.cfg.ShutdownTimeout
-
-	rows, err := c.pool.Query(ctx, c.sql(claimDeadLetterSQL), unprepared, c.cfg.Name, c.cfg.Ordered, maxDuration)
+	rows, err := c.pool.Query(ctx, c.sql(claimDeadLetterSQL), unprepared, c.cfg.Name, c.cfg.Ordered, afterID)
 	if err != nil {
 		return nil, err
 	}
@@ -202,7 +239,6 @@ func (c *Consumer) retryDeadLetter(ctx, handlerCtx context.Context, dead *deadLe
 		return err
 	})
 	if err != nil {
-		c.metrics.count(resultFailed)
 		return err
 	}
 
@@ -215,7 +251,8 @@ func (c *Consumer) retryDeadLetter(ctx, handlerCtx context.Context, dead *deadLe
 const resolveDeadLetterSQL = `
 UPDATE {schema}.inbox_dead_letter
 SET resolved_at = now(),
-    resolution = 'retried'
+    resolution = 'retried',
+    attempts = attempts + 1
 WHERE id = $1 AND resolved_at IS NULL`
 
 const markDeadLetterStaleSQL = "UPDATE {schema}.inbox_dead_letter SET resolution = 'stale' WHERE id = $1"
@@ -252,20 +289,28 @@ func (c *Consumer) resolveAndHandle(ctx context.Context, tx pgx.Tx, id int64, ev
 	return outcome, nil
 }
 
-const recordFailedRetrySQL = `
+const failRetrySQL = `
 UPDATE {schema}.inbox_dead_letter
 SET reason = $2,
+    attempts = attempts + 1,
     dead_at = now(),
-    retry_started_at = NULL,
-    retry_requested_at = CASE WHEN $3 THEN now() END
+    retry_started_at = NULL
 WHERE id = $1 AND resolved_at IS NULL`
 
-// recordFailedRetry stores why a retry failed, and restores the request if it is only postponed.
-func (c *Consumer) recordFailedRetry(ctx context.Context, id int64, cause error, isPostponed bool) error {
+// postponeRetrySQL restores the request of a retry whose handler has not had its turn.
+const postponeRetrySQL = `
+UPDATE {schema}.inbox_dead_letter
+SET retry_requested_at = now(),
+    retry_started_at = NULL
+WHERE id = $1 AND resolved_at IS NULL`
+
+// finishRetry stores the outcome of a retry that has not resolved its dead letter, even during a shutdown.
+func (c *Consumer) finishRetry(ctx context.Context, statement string, id int64, args ...any) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
 
-	_, err := c.pool.Exec(ctx, c.sql(recordFailedRetrySQL), unprepared, id, sanitize(cause.Error()), isPostponed)
-
-	return err
+	args = append([]any{unprepared, id}, args...)
+	if _, err := c.pool.Exec(ctx, c.sql(statement), args...); err != nil {
+		c.cfg.Logger.Warn("cannot store the outcome of a retry", "id", id, "error", err)
+	}
 }
