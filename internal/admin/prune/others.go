@@ -140,11 +140,18 @@ func (p *pruner) consult(ctx context.Context, other *route, part *part, rows []*
 		r.receipts = append(r.receipts, alias.receipts...)
 
 		if alias.fate == keep {
-			p.result.Hint = other.outbox.Command("verify") + " # that outbox publishes the same rows"
+			p.referTo(other)
 		}
 	}
 
 	return nil
+}
+
+// referTo makes the hint name the outbox that has kept a row. It names the pruned one by default.
+func (p *pruner) referTo(keeper *route) {
+	if keeper != p.own {
+		p.result.Hint = keeper.outbox.Command("verify") + " # that outbox publishes the same rows"
+	}
 }
 
 // translateSQL finds rows by the pruned outbox's event IDs $1, and returns each with its event ID in

@@ -43,14 +43,6 @@ func (p *pruner) dropProven(ctx context.Context) error {
 			continue
 		}
 
-		// Since its first rows were proven, a replay may have asked for one.
-		if err := p.pinNeeded(ctx); err != nil {
-			return err
-		}
-		if !part.isDroppable() {
-			continue
-		}
-
 		if err := p.dropPartition(ctx, part); err != nil {
 			return err
 		}
@@ -102,6 +94,12 @@ const (
 			SELECT partition FROM pg_temp.outbox_listed l WHERE l.event_id = {event_id} COLLATE "C" AND l.partition = $1 LIMIT 1
 		) listed ON true`
 
+	// hasNeededRowSQL starts from the rows, because a needed event ID may not be valid for the column's type.
+	hasNeededRowSQL = `
+		SELECT EXISTS (
+			SELECT FROM {partition} o,
+			     LATERAL (SELECT FROM {needed} n WHERE n.event_id = {event_id} COLLATE "C" LIMIT 1) needed)`
+
 	archivePartitionSQL = `
 		INSERT INTO {archive} ({columns}) OVERRIDING SYSTEM VALUE
 		SELECT {columns} FROM {partition}`
@@ -109,8 +107,8 @@ const (
 	dropPartitionSQL = `DROP TABLE {partition}`
 )
 
-// dropPartition drops a partition whose listed rows are all proven. If it has received another row since, it
-// stays until the next run.
+// dropPartition drops a partition whose listed rows are all proven. If it has received another row since, or
+// one of its rows has become needed, it stays until the next run.
 func (p *pruner) dropPartition(ctx context.Context, part *part) error {
 	if p.DryRun {
 		p.countDeleted(part.listed)
@@ -135,6 +133,11 @@ func (p *pruner) dropPartition(ctx context.Context, part *part) error {
 			return err
 		}
 
+		part.hasKeptRow, err = p.hasNeededRow(ctx, part)
+		if err != nil || part.hasKeptRow {
+			return err
+		}
+
 		if p.Archive != nil {
 			if _, err := tx.Exec(ctx, p.archiveSQL(archivePartitionSQL, "{partition}", part.name)); err != nil {
 				return err
@@ -154,12 +157,44 @@ func (p *pruner) dropPartition(ctx context.Context, part *part) error {
 	part.receipts = nil
 	part.state = pinned
 
-	if isUnchanged {
+	if isUnchanged && !part.hasKeptRow {
 		p.countDeleted(part.listed)
 		part.state = dropped
 	}
 
 	return nil
+}
+
+// hasNeededRow reports whether any outbox needs a row of a partition now. Proving all of them can take
+// minutes, during which a replay may have asked for one of the first.
+func (p *pruner) hasNeededRow(ctx context.Context, part *part) (bool, error) {
+	for _, r := range p.routes {
+		// An outbox that publishes none of the proven rows, such as another shard, has not been opened.
+		if r.cursors == nil {
+			continue
+		}
+
+		if err := r.copyNeeded(ctx); err != nil {
+			return false, err
+		}
+		if r.neededEvents == 0 {
+			continue
+		}
+
+		var found bool
+
+		statement := r.table.SQL(r.tables.Replace(hasNeededRowSQL), "{partition}", part.name)
+		if err := p.conn.QueryRow(ctx, statement).Scan(&found); err != nil {
+			return false, fmt.Errorf("look up needed events: %w", err)
+		}
+
+		if found {
+			p.referTo(r)
+			return true, nil
+		}
+	}
+
+	return false, nil
 }
 
 // execPatiently repeats a statement for some seconds while it runs into lock_timeout.

@@ -425,6 +425,34 @@ func TestLateRowSavesItsPartition(t *testing.T) {
 	l.ExpectRows(markedSQL)
 }
 
+func TestLateReplayOfAnyOutboxSavesItsPartition(t *testing.T) {
+	t.Parallel()
+
+	for _, source := range []string{"shop", "other"} {
+		t.Run(source, func(t *testing.T) {
+			t.Parallel()
+
+			l := newLedgerTest(t, partitionedSQL)
+			l.addOutbox("other")
+			l.insert(1, 2, inFirst)
+			l.insert(3, 3, inSecond)
+			l.store("shop", old, 1, 3)
+			l.store("other", old, 1, 3)
+
+			got, err := l.run(l.Context(), outboxtest.Hooks{Before: func(sql string) {
+				if strings.Contains(sql, "LOCK TABLE public.first") {
+					l.record(source, "owed", young, 1, 1)
+				}
+			}}, false)
+			if err != nil || got.Deleted != 1 || got.Kept != 2 {
+				t.Fatalf("got %+v, %v, want 1 deleted and 2 kept", got, err)
+			}
+
+			l.ExpectRows(remainingSQL, "1", "2")
+		})
+	}
+}
+
 func TestDryRunDoesNotWaitForWriters(t *testing.T) {
 	t.Parallel()
 
