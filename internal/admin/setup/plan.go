@@ -129,7 +129,9 @@ func (p *Plan) planParts(ctx context.Context, inst *catalog.Installation) error 
 			return p.suggestCommand(ctx, inst, *problem)
 		}
 
-		p.reviewTable(ctx, inst)
+		if err := p.reviewTable(ctx, inst); err != nil {
+			return err
+		}
 	}
 
 	p.add(planTables(p.conn, inst)...)

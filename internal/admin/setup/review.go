@@ -13,15 +13,22 @@ import (
 // owner what the outbox is going to make of it, and warns of what may be a surprise.
 
 // reviewTable sets p.Preview and p.Table, and adds the findings about an existing table.
-func (p *Plan) reviewTable(ctx context.Context, inst *catalog.Installation) {
+func (p *Plan) reviewTable(ctx context.Context, inst *catalog.Installation) error {
 	preview, warnings := rules.NewestRow(ctx, p.conn, inst, p.stream.subjects)
 	p.Preview = preview
 	p.report(warnings)
 
 	p.reportSurprises(ctx, inst)
 
-	p.Table = describeTableUse(ctx, p.conn, inst)
+	use, err := describeTableUse(ctx, p.conn, inst)
+	if err != nil {
+		return err
+	}
+
+	p.Table = use
 	p.checkOrder()
+
+	return nil
 }
 
 func (p *Plan) reportSurprises(ctx context.Context, inst *catalog.Installation) {

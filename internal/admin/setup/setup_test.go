@@ -8,12 +8,16 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgerrcode"
+
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 	"github.com/outbox-cdc/outbox-cdc/migrations"
@@ -29,6 +33,31 @@ func TestWhatSetupCreatesHasNoFindings(t *testing.T) {
 	}
 	if err := o.Setup(); err != nil {
 		t.Errorf("second setup: %v", err)
+	}
+}
+
+func TestPlanFailsIfTheTableIsUnreadable(t *testing.T) {
+	f := outboxtest.New(t, outboxtest.Options{})
+
+	// The table is gone only for the statement that describes its columns.
+	const marker = "AS is_padded"
+
+	conn := f.ConnectWith(outboxtest.Hooks{
+		Before: func(sql string) {
+			if strings.Contains(sql, marker) {
+				f.Exec("ALTER TABLE outbox RENAME TO hidden")
+			}
+		},
+		After: func(sql string, _ int64) {
+			if strings.Contains(sql, marker) {
+				f.Exec("ALTER TABLE hidden RENAME TO outbox")
+			}
+		},
+	})
+
+	_, err := setup.NewPlan(f.Context(), conn, nil, setup.Options{Outbox: f.Outbox, NoStream: true, NoSlot: true})
+	if pg.SQLState(err) != pgerrcode.UndefinedTable {
+		t.Errorf("got %v, want undefined_table", err)
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
@@ -31,13 +32,15 @@ func (u TableUse) Lines() []string {
 	}
 }
 
-// describeTableUse returns nil if the table cannot be described. That happens if it has no column for
-// the event ID, which [rules.Columns] has reported already. A plan can do without the description, so
-// other errors are dropped too.
-func describeTableUse(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) *TableUse {
+// describeTableUse returns nil if the table has no column for the event ID, which [rules.Columns] has
+// reported already.
+func describeTableUse(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (*TableUse, error) {
 	table, err := outboxtable.Describe(ctx, conn, inst.Outbox)
+	if fault.Is(err, fault.CodeColumnMissing) {
+		return nil, nil
+	}
 	if err != nil {
-		return nil
+		return nil, err
 	}
 
 	use := &TableUse{Unpublished: rules.UnpublishedColumns(inst), Order: []string{}}
@@ -45,5 +48,5 @@ func describeTableUse(ctx context.Context, conn *pg.Conn, inst *catalog.Installa
 		use.Order = append(use.Order, key.Identifier)
 	}
 
-	return use
+	return use, nil
 }
