@@ -46,3 +46,18 @@ func TestNumericEventIDIsNotANumber(t *testing.T) {
 	env.run(t, 0, "dead-letter", "discard", "--number", "1", "--number", "3", "--yes")
 	expectOpen("3")
 }
+
+//test:slow
+func TestDeadLetterMayBeNamedTwice(t *testing.T) {
+	t.Parallel()
+
+	env := newEnvironment(t)
+	env["OUTBOX_CDC_SOURCE"] = "shop"
+	env.run(t, 0, "setup")
+	env.exec(t, crossedDeadLettersSQL)
+
+	env.run(t, 3, "dead-letter", "discard", "1", "1", "9", "--yes")
+
+	stdout, _ := env.run(t, 0, "dead-letter", "discard", "1", "1", "--number", "2", "--number", "2", "--yes")
+	expectContains(t, stdout, "discarded 1 dead letter")
+}

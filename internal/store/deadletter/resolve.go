@@ -32,6 +32,32 @@ func (s Selection) Len() int {
 	return len(s.Numbers) + len(s.EventIDs)
 }
 
+// countUnmatched returns how many names select none of the resolved dead letters. Several names can select
+// the same one, such as its number and its event ID.
+func (s Selection) countUnmatched(resolved []Resolved) (unmatched int) {
+	hasNumber := map[int64]bool{}
+	hasEventID := map[string]bool{}
+
+	for _, deadLetter := range resolved {
+		hasNumber[deadLetter.Number] = true
+		hasEventID[deadLetter.EventID] = true
+	}
+
+	for _, number := range s.Numbers {
+		if !hasNumber[number] {
+			unmatched++
+		}
+	}
+
+	for _, id := range s.EventIDs {
+		if !hasEventID[id] {
+			unmatched++
+		}
+	}
+
+	return unmatched
+}
+
 // Resolved is a dead letter that has just been resolved.
 type Resolved struct {
 	Number int64
@@ -75,7 +101,7 @@ func Resolve(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, selection
 		return nil, fmt.Errorf("resolve dead letters: %w", err)
 	}
 
-	if unmatched := selection.Len() - len(resolved); unmatched > 0 {
+	if unmatched := selection.countUnmatched(resolved); unmatched > 0 {
 		message := fmt.Sprintf("%d of the %d dead letters are not open; nothing was changed", unmatched, selection.Len())
 
 		return nil, fault.NewOperator(fault.CodeDeadLetterMissing, message, outbox.Command("dead-letter list"), nil)
