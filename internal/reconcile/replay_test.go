@@ -50,3 +50,36 @@ func TestSelectedEventsAreFoundByIndex(t *testing.T) {
 		}
 	}
 }
+
+func TestReplayCountsTheRowsThatItQueues(t *testing.T) {
+	t.Parallel()
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Insert(2)
+
+	got, err := Replay(f.Context(), f.Connect(), f.Outbox, ReplayOptions{
+		Selection: outboxtable.Selection{Since: time.Unix(0, 0)},
+		Confirm: func(int64) error {
+			f.Insert(1)
+			return nil
+		},
+	})
+	if want := (ReplayResult{Queued: 3, Selected: 3}); err != nil || got != want {
+		t.Errorf("got %+v, %v, want %+v", got, err, want)
+	}
+}
+
+func TestReplayAcceptsARepeatedEventID(t *testing.T) {
+	t.Parallel()
+
+	const id = "00000000-0000-4000-8000-000000000001"
+
+	f := outboxtest.New(t, outboxtest.Options{})
+	f.Insert(1)
+	f.Exec("UPDATE outbox SET event_id = '" + id + "'")
+
+	got, err := Replay(f.Context(), f.Connect(), f.Outbox, ReplayOptions{Selection: outboxtable.Selection{EventIDs: []string{id, id}}})
+	if want := (ReplayResult{Queued: 1, Selected: 1}); err != nil || got != want {
+		t.Errorf("got %+v, %v, want %+v", got, err, want)
+	}
+}
