@@ -84,7 +84,7 @@ func (c Config) request() (definition.Request, error) {
 		parseField(&request.Columns, "Columns", c.Columns, definition.ParseMapping),
 		parseField(&request.PayloadType, "PayloadType", string(c.PayloadType), definition.ParsePayloadType),
 		parseField(&request.Time.Zone, "TimeZone", c.TimeZone, definition.ParseTimeZone),
-		parseField(&request.Publication, "Publication", c.Publication, definition.PublicationPattern.Parse),
+		parseField(&request.Publication, "Publication", c.Publication, definition.ParsePublicationName),
 		parseField(&request.Stream, "Stream", c.Stream, definition.StreamPattern.Parse),
 		parseField(&request.Format, "Format", string(c.Format), sink.ParseFormat),
 		parseField(&request.Source, "Source", c.Source, definition.SourcePattern.Parse),

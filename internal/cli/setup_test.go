@@ -115,3 +115,12 @@ func TestSlotAndPublicationCanBeReplaced(t *testing.T) {
 	stdout, _ := env.run(t, 1, "status", "--json")
 	expectContains(t, stdout, `"code": "no-forwarder"`)
 }
+
+func TestPublicationNameIsLimitedInBytes(t *testing.T) {
+	t.Parallel()
+
+	longest := strings.Repeat("é", 31) + "s"
+
+	environment{}.run(t, 0, "migrate", "sql", "--publication", longest)
+	environment{}.run(t, 2, "migrate", "sql", "--publication", longest+"s")
+}

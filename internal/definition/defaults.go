@@ -30,11 +30,10 @@ type NamePattern string
 
 // The valid names of each kind.
 const (
-	SlotPattern        NamePattern = `[a-z0-9_]{1,63}`
-	SchemaPattern      NamePattern = `[a-z_][a-z0-9_]{0,62}`
-	PublicationPattern NamePattern = `.{1,63}`
-	StreamPattern      NamePattern = `[^\s.*>/\\]+`
-	SourcePattern      NamePattern = `[A-Za-z0-9._:-]{1,128}`
+	SlotPattern   NamePattern = `[a-z0-9_]{1,63}`
+	SchemaPattern NamePattern = `[a-z_][a-z0-9_]{0,62}`
+	StreamPattern NamePattern = `[^\s.*>/\\]+`
+	SourcePattern NamePattern = `[A-Za-z0-9._:-]{1,128}`
 )
 
 // Parse returns the name if it is valid. The error does not quote it.
@@ -44,4 +43,14 @@ func (p NamePattern) Parse(name string) (string, error) {
 	}
 
 	return name, nil
+}
+
+// ParsePublicationName returns the name if it is valid. The error does not quote it. Unlike the other names
+// in PostgreSQL, this one may have multibyte characters, so a pattern cannot limit its length.
+func ParsePublicationName(name string) (string, error) {
+	if len(name) > maxIdentifierBytes {
+		return "", fmt.Errorf("must have at most %d bytes", maxIdentifierBytes)
+	}
+
+	return NamePattern(`.+`).Parse(name)
 }
