@@ -102,11 +102,18 @@ const countDeadLettersSQL = "SELECT count(*) FROM {schema}.inbox_dead_letter WHE
 func (c *Consumer) pollDeadLetters(ctx, handlerCtx context.Context) {
 	for sleepWithJitter(ctx, deadLetterPollInterval) && c.waitForDatabase(ctx) {
 		c.serveRetryRequests(ctx, handlerCtx)
+		c.updateDeadLetterGauge(ctx)
+	}
+}
 
-		var unresolved float64
-		if err := c.pool.QueryRow(ctx, c.sql(countDeadLettersSQL), unprepared, c.cfg.Name).Scan(&unresolved); err == nil {
-			c.metrics.deadLetters.Set(unresolved)
-		}
+// updateDeadLetterGauge leaves the gauge as it is after a failure, until the next poll.
+func (c *Consumer) updateDeadLetterGauge(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+
+	var unresolved float64
+	if err := c.pool.QueryRow(ctx, c.sql(countDeadLettersSQL), unprepared, c.cfg.Name).Scan(&unresolved); err == nil {
+		c.metrics.deadLetters.Set(unresolved)
 	}
 }
 

@@ -156,3 +156,20 @@ func TestReadOnlyConnectionsAreReplaced(t *testing.T) {
 	f.publishRange(11, 20)
 	f.expectOnce(20)
 }
+
+//test:slow
+func TestBlockedSchemaCheckIsReportedAndRetried(t *testing.T) {
+	t.Parallel()
+
+	f := newFixture(t)
+	f.publishRange(1, 1)
+
+	tx := f.begin()
+	_, err := tx.Exec(f.ctx(), "LOCK TABLE inbox_migration")
+	must(t, err)
+
+	f.run(writeEffect, Config{}).waitLogged("cannot read the schema version")
+
+	must(t, tx.Rollback(f.ctx()))
+	f.expectOnce(1)
+}

@@ -54,6 +54,9 @@ func (c *Consumer) checkSchema(ctx context.Context) error {
 
 // readSchemaVersion returns the recorded version, provided that all tables are usable.
 func (c *Consumer) readSchemaVersion(ctx context.Context) (version int, err error) {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+
 	if _, err := c.pool.Exec(ctx, c.sql(probeTablesSQL)); err != nil {
 		return 0, err
 	}
