@@ -2,6 +2,7 @@ package cli_test
 
 import (
 	"maps"
+	"regexp"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -68,4 +69,19 @@ func TestPruneWaitsForAnOutboxToFollowARename(t *testing.T) {
 
 	_, stderr := other.run(t, 3, "prune", "--retention", "1h")
 	expectContains(t, stderr, "has been renamed")
+}
+
+//test:slow
+func TestDocumentedStatementsRepairTheAppendFunction(t *testing.T) {
+	t.Parallel()
+
+	block := regexp.MustCompile("(?s)A rename breaks.*?```sql\n(.*?)```")
+
+	env := newEnvironment(t)
+	env.run(t, 0, "setup")
+	env.exec(t, "ALTER TABLE outbox RENAME TO events", "ALTER TABLE events RENAME payload TO body")
+	env.exec(t, submatches(block, readFile(t, "../../docs/OPERATING.md"))...)
+
+	env.exec(t, "SELECT outbox_append('order', '1', 'Placed', payload => '[7]')")
+	expectContains(t, env.query(t, "SELECT body::text FROM events")[0], "[7]")
 }
