@@ -11,7 +11,8 @@ import (
 )
 
 const migrateSQLDescription = `The SQL is idempotent, records the schema version and has no transaction control.
-With --columns it does not create the outbox table.`
+It does not read the stored definition, so --slot has no effect: the table comes from --table, and the
+state schema from --state-schema. With --columns it does not create the outbox table.`
 
 type migrateCommand struct {
 	inbox bool
