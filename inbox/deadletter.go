@@ -130,6 +130,9 @@ func (c *Consumer) reportDeadLetters(ctx context.Context, unfinishedLog *rate.So
 		unfinished []int64
 	)
 
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+
 	overdueAfter := aggregateLockTimeout + c.cfg.HandlerTimeout + c.cfg.ShutdownTimeout
 
 	row := c.pool.QueryRow(ctx, c.sql(summarizeDeadLettersSQL), unprepared, c.cfg.Name, overdueAfter)
