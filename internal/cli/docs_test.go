@@ -118,6 +118,9 @@ func newHelpIndex(page string) helpIndex {
 func (index helpIndex) checkCommandLines(t *testing.T, file, text string) {
 	t.Helper()
 
+	// An account and a Deployment have the name of the program too.
+	text = strings.NewReplacer("sudo -u outbox-cdc", "", "deployment/outbox-cdc", "").Replace(text)
+
 	for _, arguments := range submatches(commandLine, text) {
 		command := "outbox-cdc"
 
