@@ -220,7 +220,11 @@ func (c *chain) waitFlowing() {
 		SELECT format('%s: %s', consumer, count(*))
 		FROM handled
 		WHERE handled_at > $1::text::timestamptz
-		GROUP BY consumer`
+		GROUP BY consumer
+		UNION ALL
+		SELECT format('of %s produced', count(*))
+		FROM produced
+		WHERE produced_at > $1::text::timestamptz`
 
 	since := c.value("SELECT now()::text")
 
@@ -239,6 +243,9 @@ func (c *chain) waitFlowing() {
 		}
 
 		if active := c.query(activeConsumersSQL, since); !slices.Equal(active, consumerNames) {
+			// The query is expensive, and must not take the processor from a consumer that is catching up.
+			pause(c.tb.Context(), time.Second)
+
 			return fmt.Errorf("new events were handled by %v, want %v", active, consumerNames)
 		}
 		return nil
