@@ -38,9 +38,23 @@ func (l *connectionLimit) track(conn net.Conn, state http.ConnState) {
 	}
 
 	if len(l.open) == l.limit {
-		_ = l.open[0].Close() // The client may have disconnected.
+		abort(l.open[0])
 		l.open = slices.Delete(l.open, 0, 1)
 	}
 
 	l.open = append(l.open, conn)
+
+	if tcp, ok := conn.(*net.TCPConn); ok && state == http.StateNew {
+		_ = tcp.SetWriteBuffer(writeBufferBytes) // The client may have disconnected.
+	}
+}
+
+// abort closes a connection, and discards what it has not sent. The kernel would otherwise keep that for a
+// client that does not read. Both calls fail only if the client has disconnected.
+func abort(conn net.Conn) {
+	if tcp, ok := conn.(*net.TCPConn); ok {
+		_ = tcp.SetLinger(0)
+	}
+
+	_ = conn.Close()
 }

@@ -13,8 +13,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-const maxConcurrentScrapes = 4
-
 // deadLetterReasons are the codes of package sink's poison events. Each is exported from the start,
 // because increase() does not see the first dead letter of a series that begins at 1.
 var deadLetterReasons = []string{
@@ -33,7 +31,9 @@ func metricsHandler(document func() status.Document) http.Handler {
 		Collector(document),
 	)
 
-	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxConcurrentScrapes})
+	// A limit on concurrent scrapes would let a few slow clients keep Prometheus out. Without one, each of
+	// them would hold a compressor that is far larger than the response.
+	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{DisableCompression: true})
 }
 
 // Collector is a [prometheus.Collector] for the metrics in the document that it returns.

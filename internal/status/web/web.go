@@ -22,6 +22,9 @@ const (
 	maxHeaderBytes = 8 << 10
 
 	maxConnections = 64
+
+	// The kernel would buffer megabytes for a client that does not read, and they count toward a container's limit.
+	writeBufferBytes = 32 << 10
 )
 
 // contentSecurityPolicy restricts the page to its own files and forbids inline scripts and styles.

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -23,6 +24,18 @@ func (readyMonitor) Document() status.Document {
 }
 
 func (m readyMonitor) DocumentWithActivity(int64) status.Document { return m.Document() }
+
+// announcingMonitor reports each request for its document.
+type announcingMonitor struct {
+	readyMonitor
+	asked chan struct{}
+}
+
+func (m announcingMonitor) Document() status.Document {
+	m.asked <- struct{}{}
+
+	return m.readyMonitor.Document()
+}
 
 func TestLoopbackListenerRejectsForeignHostNames(t *testing.T) {
 	tests := []struct {
@@ -97,13 +110,48 @@ func TestIdleConnectionsGiveWayToProbes(t *testing.T) {
 	if err := idle[0].SetReadDeadline(time.Now().Add(requestTimeout / 2)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := idle[0].Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
-		t.Errorf("read from the oldest connection: got %v, want EOF", err)
+	if _, err := idle[0].Read(make([]byte, 1)); !errors.Is(err, syscall.ECONNRESET) {
+		t.Errorf("read from the oldest connection: got %v, want a reset", err)
+	}
+}
+
+func TestUnfinishedScrapesDoNotKeepOthersOut(t *testing.T) {
+	const (
+		request = "GET /metrics HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\n"
+		clients = maxConnections / 2
+	)
+
+	monitor := announcingMonitor{asked: make(chan struct{}, clients)}
+	address := serveMonitor(t, monitor)
+
+	// net/http waits for each body before it sends the response.
+	for range clients {
+		conn, err := net.Dial("tcp", address)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = conn.Close() })
+
+		if _, err := io.WriteString(conn, request); err != nil {
+			t.Fatal(err)
+		}
+
+		select {
+		case <-monitor.asked:
+		case <-time.After(requestTimeout / 2):
+			t.Fatal("a scrape was refused")
+		}
 	}
 }
 
 // serve runs a server until the test ends, and returns its address.
 func serve(t *testing.T) string {
+	t.Helper()
+
+	return serveMonitor(t, readyMonitor{})
+}
+
+func serveMonitor(t *testing.T, monitor monitor) string {
 	t.Helper()
 
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -112,7 +160,7 @@ func serve(t *testing.T) string {
 	}
 
 	result := make(chan error, 1)
-	go func() { result <- Serve(t.Context(), listener, NewHandler(readyMonitor{})) }()
+	go func() { result <- Serve(t.Context(), listener, NewHandler(monitor)) }()
 
 	t.Cleanup(func() {
 		if err := <-result; err != nil {
