@@ -267,7 +267,7 @@ func unknownFlag(c *urfave.Context, name string) error {
 	case nearest != "":
 		return fault.NewUsage(message, "did you mean --"+nearest+"?")
 	case len(c.Command.Subcommands) > 0:
-		return fault.NewUsage(message, "put flags after the command name")
+		return fault.NewUsage(message, "put flags after the whole command, as listed by: "+c.Command.HelpName+" --help")
 	default:
 		return commandUsageError(c, message)
 	}

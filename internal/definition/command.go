@@ -119,7 +119,8 @@ func (o Outbox) CompleteHint(err error) error {
 	}
 
 	failure := *fault.Classify(err)
-	failure.Hint = o.Command("setup") + " # creates the stream; first check that --nats-url leads to the right account and JetStream domain"
+	failure.Hint = o.Command("setup") + " # creates the stream, so repeat any --max-age, --max-bytes and --replicas; " +
+		"first check that --nats-url leads to the right account and JetStream domain"
 
 	return &failure
 }
