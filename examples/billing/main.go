@@ -28,6 +28,23 @@ CREATE TABLE IF NOT EXISTS invoices (
 	customer text   NOT NULL,
 	cents    bigint NOT NULL)`
 
+// createTables looks first, because even CREATE TABLE IF NOT EXISTS needs a privilege that the
+// role of a service lacks in production.
+func createTables(ctx context.Context, pool *pgxpool.Pool) error {
+	if err := inbox.Migrate(ctx, pool); err != nil {
+		return err
+	}
+
+	var exists bool
+	if err := pool.QueryRow(ctx, "SELECT to_regclass('invoices') IS NOT NULL").Scan(&exists); err != nil || exists {
+		return err
+	}
+
+	_, err := pool.Exec(ctx, createTableSQL)
+
+	return err
+}
+
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -44,11 +61,8 @@ func run(ctx context.Context) error {
 		return err
 	}
 
-	if err := inbox.Migrate(ctx, pool); err != nil {
-		return err
-	}
-	if _, err := pool.Exec(ctx, createTableSQL); err != nil {
-		return fmt.Errorf("create table: %w", err)
+	if err := createTables(ctx, pool); err != nil {
+		return fmt.Errorf("create tables: %w", err)
 	}
 
 	nc, err := nats.Connect(os.Getenv("NATS_URL"), nats.MaxReconnects(-1))

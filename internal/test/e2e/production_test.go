@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/jackc/pgerrcode"
@@ -44,11 +45,20 @@ func TestProductionProcedureEndsWithoutWarnings(t *testing.T) {
 	p.expectSubjects("outbox.smoke.SmokeTested")
 	p.expectSizeLimits("outbox_append")
 
-	p.runbook("PRODUCTION", "11. Add a consumer").rest()
+	consumer := p.runbook("PRODUCTION", "11. Add a consumer")
+	for len(consumer.blocks) > 1 {
+		consumer.next()
+	}
+	consumer.bookInvoice()
+
+	// An ordered consumer needs more of the permissions than the example does.
+	if err := p.openStream().DeleteConsumer(t.Context(), "billing"); err != nil {
+		t.Fatal(err)
+	}
 
 	billing := *p.outbox
-	billing.databaseURL = testenv.WithUser(t, p.databaseURL, "billing", "change-me-billing")
-	billing.natsURL = testenv.WithUser(t, p.natsURL, "billing", "change-me-nats-billing")
+	billing.databaseURL = documentedURL(t, "BILLING_URL", p.databaseURL)
+	billing.natsURL = documentedURL(t, "BILLING_NATS_URL", p.natsURL)
 	billing.runInbox(inbox.Config{Name: "billing", Ordered: true}, func(context.Context, pgx.Tx, inbox.Event) error { return nil })
 
 	p.expectValue(fmt.Sprint(len(p.rows())), "SELECT count(*) FROM inbox")
@@ -85,6 +95,27 @@ func TestProductionRolesCannotDoEachOthersWork(t *testing.T) {
 	if forwarder.LastError() == nil {
 		t.Error("the forwarder's NATS user may delete the stream")
 	}
+}
+
+// bookInvoice runs the next block, which starts examples/billing, until that has handled an order.
+func (r *runbook) bookInvoice() {
+	r.tb.Helper()
+
+	// Unlike go run, the program itself stops on a signal.
+	path := filepath.Join(r.tb.TempDir(), "billing")
+	if out, err := testenv.Go("build", "-o", path, "../../../examples/billing").CombinedOutput(); err != nil {
+		r.tb.Fatalf("build the example: %v\n%s", err, out)
+	}
+	r.blocks[0].code = strings.Replace(r.blocks[0].code, "go run ./examples/billing", "exec "+path, 1)
+
+	billing := r.begin()
+	billing.WaitLine("handling events", testenv.Timeout)
+
+	r.exec(`SELECT outbox_append('order', '1', 'OrderPlaced', '{"order": 1, "customer": "ada", "cents": 450}')`)
+	r.expectValue("450", "SELECT coalesce(sum(cents), 0) FROM invoices")
+
+	billing.Signal(syscall.SIGTERM)
+	billing.WaitExit(exitOK, testenv.Timeout)
 }
 
 // startTwoForwarders runs the next block twice, and waits for a leader and a standby.
