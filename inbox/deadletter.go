@@ -171,7 +171,7 @@ func (c *Consumer) serveRetryRequests(ctx, handlerCtx context.Context) {
 		case err == nil:
 			// The transaction of the handler has stored the outcome.
 		case errors.Is(err, errLocked):
-			c.lockedLog.Do(func() { c.cfg.Logger.Warn(errLocked.Error(), "id", dead.ID) })
+			c.lockedLog.Do(func() { c.cfg.Logger.Warn("a retry is postponed: its aggregate is locked", "id", dead.ID) })
 			c.finishRetry(ctx, postponeRetrySQL, dead.ID)
 		case ctx.Err() != nil:
 			c.finishRetry(ctx, postponeRetrySQL, dead.ID)
