@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -31,10 +32,10 @@ const (
 func (s *site) followHints(p *pipeline) {
 	s.t.Helper()
 
-	var previous, beforePrevious observation
+	var followed []observation
 
-	for hints := 0; ; hints++ {
-		current, isDelivered := p.observe(previous)
+	for {
+		current, isDelivered := p.observe(followed)
 		if isDelivered {
 			p.startForwarders()
 			return
@@ -43,10 +44,10 @@ func (s *site) followHints(p *pipeline) {
 		verdict := current.document.Verdict
 		s.note("  %s: %s: %s", p.slot, verdict.Code, current.document.Reason)
 
-		if hints == maxHints {
+		if len(followed) == maxHints {
 			s.failf("outbox %s is not green after %d hints", p.slot, maxHints)
 		}
-		if current.repeats(previous) && current.repeats(beforePrevious) {
+		if n := len(followed); n >= 2 && current.repeats(followed[n-1]) && current.repeats(followed[n-2]) {
 			s.failf("the hint for outbox %s has been followed twice without effect", p.slot)
 		}
 		if verdict.Next == nil {
@@ -54,9 +55,7 @@ func (s *site) followHints(p *pipeline) {
 		}
 
 		p.follow(verdict.Next.Command)
-
-		beforePrevious = previous
-		previous = current
+		followed = append(followed, current)
 	}
 }
 
@@ -75,8 +74,9 @@ func (o observation) repeats(previous observation) bool {
 }
 
 // observe runs status until the oracle has confirmed a green one, or there is something to do. That is so if the
-// verdict needs an operator and is not the one that has just been acted on, or if it has outlasted the patience.
-func (p *pipeline) observe(previous observation) (current observation, isDelivered bool) {
+// verdict needs an operator and has not been acted on, or if it has outlasted the patience. One that has been acted on
+// may be the report of a forwarder that has yet to try again.
+func (p *pipeline) observe(followed []observation) (current observation, isDelivered bool) {
 	p.tb.Helper()
 
 	const interval = time.Second
@@ -90,7 +90,7 @@ func (p *pipeline) observe(previous observation) (current observation, isDeliver
 			}
 		}
 
-		needsOperator := current.exitCode == exitOperator && !current.repeats(previous)
+		needsOperator := current.exitCode == exitOperator && !slices.ContainsFunc(followed, current.repeats)
 		needsForwarder := current.document.Verdict.Code == "no-forwarder" && !p.isForwarderRunning()
 
 		if needsOperator || needsForwarder || time.Now().After(deadline) {
