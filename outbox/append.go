@@ -84,8 +84,7 @@ func (t Table) insert(ctx context.Context, events []Event, exec func(statement, 
 	return ids, nil
 }
 
-// encodeRows fills in the defaults of events and encodes them as a JSON array. Each event gets its
-// own line, which lets findRejected map the line number in an error back to the event.
+// encodeRows fills in the defaults of events and encodes them as a JSON array.
 func encodeRows(ctx context.Context, events []Event) (string, []string, error) {
 	traceContext := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(ctx, traceContext)
@@ -113,7 +112,7 @@ func encodeRows(ctx context.Context, events []Event) (string, []string, error) {
 		}
 
 		if i > 0 {
-			rows.WriteString(",\n")
+			rows.WriteString(",")
 		}
 		rows.Write(row)
 	}

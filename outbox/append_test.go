@@ -175,9 +175,9 @@ func TestPostgresErrorsNameTheEvent(t *testing.T) {
 	sameID := placed(8)
 	sameID.ID = existing.ID
 
-	// Go accepts half of a surrogate pair, but PostgreSQL does not.
-	unpaired := placed(9)
-	unpaired.Payload = json.RawMessage(`"\udc00"`)
+	// Go accepts this number, but PostgreSQL does not.
+	huge := placed(9)
+	huge.Payload = json.RawMessage("1e999999")
 
 	url := newDatabase(t, defaultTable)
 	for driver, appendTo := range drivers(t, url) {
@@ -192,29 +192,15 @@ func TestPostgresErrorsNameTheEvent(t *testing.T) {
 			_, err = appendTo(defaultTable, placed(1), placed(2), placed(7), placed(3))
 			expectEventError(t, err, 2, "_aggregate_version_event__key")
 
-			_, err = appendTo(defaultTable, unpaired)
-			expectEventError(t, err, 0, "invalid input syntax")
+			_, err = appendTo(defaultTable, huge)
+			expectEventError(t, err, 0, "overflows numeric")
 
-			// With lib/pq, the line number that identifies one of several events is unavailable.
-			if driver != libPQ {
-				_, err = appendTo(defaultTable, placed(1), placed(2), unpaired, placed(3))
-				expectEventError(t, err, 2, "invalid input syntax")
+			// PostgreSQL does not say which of several events has it.
+			_, err = appendTo(defaultTable, placed(1), huge)
+			if err == nil || !strings.HasPrefix(err.Error(), "append 2 events") {
+				t.Errorf("got %v, want an error that names no event", err)
 			}
 		})
-	}
-}
-
-func TestUnrelatedJSONErrorDoesNotPanic(t *testing.T) {
-	t.Parallel()
-
-	// The constraint fails on line 10 of a document that is not the array of events.
-	url := newDatabase(t, defaultTable)
-	testenv.Exec(t, url, `ALTER TABLE outbox ADD CHECK ((repeat(E'\n', 9) || event_type)::jsonb IS NOT NULL)`)
-
-	appendTo := withPgx(t, url)
-	_, err := appendTo(defaultTable, placed(1), placed(2))
-	if err == nil || !strings.HasPrefix(err.Error(), "append 2 events") {
-		t.Errorf("got %v, want an error that names no event", err)
 	}
 }
 

@@ -36,13 +36,7 @@ func findRejected(err error, events []Event, ids []string) (index int, found boo
 		return 0, true
 	}
 
-	where, detail := errorFields(err)
-
-	// A JSON error names its line. That may be out of range if a trigger was parsing other JSON.
-	var line int
-	if _, err := fmt.Sscanf(where, "JSON data, line %d:", &line); err == nil {
-		return line - 1, 1 <= line && line <= len(events)
-	}
+	detail := errorDetail(err)
 
 	// A unique violation quotes the key, which is either the event ID or the aggregate version.
 	for i, event := range events {
@@ -57,18 +51,18 @@ func findRejected(err error, events []Event, ids []string) (index int, found boo
 	return 0, false
 }
 
-// errorFields returns the context and detail of a PostgreSQL error, as far as the driver exposes them.
-func errorFields(err error) (where, detail string) {
+// errorDetail returns the detail of a PostgreSQL error, as far as the driver exposes it.
+func errorDetail(err error) string {
 	var pgxErr *pgconn.PgError
 	if errors.As(err, &pgxErr) {
-		return pgxErr.Where, pgxErr.Detail
+		return pgxErr.Detail
 	}
 
 	// Matching lib/pq's error by its method avoids importing, and thereby registering, the driver.
 	var pqErr interface{ ErrorWithDetail() string }
 	if errors.As(err, &pqErr) {
-		return "", pqErr.ErrorWithDetail()
+		return pqErr.ErrorWithDetail()
 	}
 
-	return "", ""
+	return ""
 }

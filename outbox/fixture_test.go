@@ -52,8 +52,6 @@ func placed(version int64) outbox.Event {
 // appendFunc appends events in a new transaction and commits it.
 type appendFunc func(table outbox.Table, events ...outbox.Event) ([]string, error)
 
-const libPQ = "database/sql with lib/pq"
-
 // drivers returns an appendFunc for each supported driver and query mode, by name.
 func drivers(t *testing.T, url string) map[string]appendFunc {
 	t.Helper()
@@ -65,8 +63,8 @@ func drivers(t *testing.T, url string) map[string]appendFunc {
 	must(t, err)
 
 	all := map[string]appendFunc{
-		"database/sql with pgx": withSQL(t, stdlib.OpenDB(*pgxConfig)),
-		libPQ:                   withSQL(t, sql.OpenDB(pqConnector)),
+		"database/sql with pgx":    withSQL(t, stdlib.OpenDB(*pgxConfig)),
+		"database/sql with lib/pq": withSQL(t, sql.OpenDB(pqConnector)),
 	}
 	for _, mode := range []string{"cache_statement", "cache_describe", "describe_exec", "exec", "simple_protocol"} {
 		all["pgx with "+mode] = withPgx(t, url+"&default_query_exec_mode="+mode)
