@@ -3,6 +3,7 @@ package inbox
 import (
 	"context"
 	"fmt"
+	"strconv"
 	"sync/atomic"
 	"testing"
 
@@ -116,12 +117,23 @@ func testConcurrentDeliveries(f *fixture, isolation string, firstCall Handler) {
 func TestSerializationFailuresDoNotCountAsAttempts(t *testing.T) {
 	t.Parallel()
 
-	var conflicts atomic.Int32
+	// Each conflict means that another event has committed, so none of them can run out of tries.
+	const events = maxTransientTries - 2
+
+	var reads, conflicts atomic.Int32
+	twoHaveRead := make(chan struct{})
+
 	increment := func(ctx context.Context, tx pgx.Tx, event Event) error {
 		var n int
 		if err := tx.QueryRow(ctx, "SELECT n FROM total").Scan(&n); err != nil {
 			return err
 		}
+
+		if reads.Add(1) == 2 {
+			close(twoHaveRead)
+		}
+		<-twoHaveRead
+
 		if _, err := tx.Exec(ctx, "UPDATE total SET n = $1", n+1); err != nil {
 			conflicts.Add(1)
 			return err
@@ -131,13 +143,13 @@ func TestSerializationFailuresDoNotCountAsAttempts(t *testing.T) {
 
 	f := newFixture(t)
 	f.exec("CREATE TABLE total (n int NOT NULL)", "INSERT INTO total VALUES (0)")
-	f.publishRange(1, 60)
+	f.publishRange(1, events)
 
 	pool := f.pool("default_transaction_isolation=serializable")
 	r := f.runOn(pool, increment, Config{Workers: 4, MaxAttempts: 1})
 
-	f.expectOnce(60)
-	f.expectQuery("60", "SELECT n FROM total")
+	f.expectOnce(events)
+	f.expectQuery(strconv.Itoa(events), "SELECT n FROM total")
 	r.expectNotLogged("handling failed")
 	if conflicts.Load() == 0 {
 		t.Error("the test provoked no conflict")
