@@ -29,7 +29,7 @@ CREATE TABLE IF NOT EXISTS invoices (
 	cents    bigint NOT NULL)`
 
 // createTables looks first, because even CREATE TABLE IF NOT EXISTS needs a privilege that the
-// role of a service lacks in production.
+// role of a service does not have in production.
 func createTables(ctx context.Context, pool *pgxpool.Pool) error {
 	if err := inbox.Migrate(ctx, pool); err != nil {
 		return err
