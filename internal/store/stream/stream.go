@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"time"
 
@@ -72,8 +73,21 @@ func (s Spec) JSON() ([]byte, error) {
 	return bytes.TrimSpace(text.Bytes()), nil
 }
 
-// CreateStream creates a stream. It also succeeds if an identical stream exists.
+// CreateStream creates a stream. It also succeeds if an identical stream exists. It blocks for up to
+// twice [sink.RequestTimeout].
 func (c *Client) CreateStream(ctx context.Context, spec Spec) error {
+	err := c.requestStream(ctx, spec)
+
+	// A cluster that has just formed sometimes creates the stream, but loses the response. That has
+	// been observed with nats-server 2.12.
+	if errors.Is(err, context.DeadlineExceeded) {
+		err = c.requestStream(ctx, spec)
+	}
+
+	return err
+}
+
+func (c *Client) requestStream(ctx context.Context, spec Spec) error {
 	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
 	defer cancel()
 
