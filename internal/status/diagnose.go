@@ -61,10 +61,12 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 	failure := e.failure()
 
 	d.progress = e.progress()
-	d.Delivering = e.leader != "" && failure == nil && d.progress.Stall == ""
-	d.HasBacklog = !d.Delivering || e.mayHaveBacklog()
+	isUnhindered := e.leader != "" && failure == nil && d.progress.Stall == ""
+
+	d.Delivering = isUnhindered && d.Verdict.Code != codeUnknown
+	d.HasBacklog = !isUnhindered || e.mayHaveBacklog()
 	d.Reason = d.Verdict.reason
-	d.Pipeline = e.describePipeline(d.Delivering, failure)
+	d.Pipeline = e.describePipeline(isUnhindered, failure)
 	d.fault = exitError(d.Verdict, failure)
 
 	if process != nil {
