@@ -253,7 +253,6 @@ func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
 	f := o.startStreaming()
 	o.waitConfirmed()
 
-	cause := "synchronized_standby_slots have them"
 	release := func() {
 		o.exec("ALTER SYSTEM RESET synchronized_standby_slots")
 		server.Reload(t)
@@ -263,6 +262,7 @@ func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
 		o.exec("SELECT pg_create_physical_replication_slot('absent', true)", "ALTER SYSTEM SET synchronized_standby_slots = 'absent'")
 		server.Reload(t)
 		o.insert("a", 3)
+		o.expectStall(f, "synchronized_standby_slots have them")
 	} else {
 		// The WAL sender reads the publication when it decodes its first row.
 		producer := o.connect()
@@ -270,11 +270,19 @@ func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
 		lock := o.begin("LOCK TABLE pg_publication_rel")
 		execInSession(t, producer, "COMMIT")
 
-		cause = "waits for a lock"
 		release = func() { execInSession(t, lock.Conn(), "ROLLBACK") }
-	}
 
-	o.expectStall(f, cause)
+		f.waitStalled("waits for a lock")
+
+		// A session's first UPDATE of a table reads that catalog too. So whether the leader can store its
+		// report depends on the connection that it gets from its pool. Without the report, the command cannot tell.
+		command := o.run("status", "--json")
+		code := command.Wait(testenv.Timeout)
+
+		if verdict := verdictIn(command.Stdout()); code != exitFailed || (verdict != "stalled" && verdict != "unknown") {
+			t.Errorf("status says %s and exits with %d, want stalled or unknown, and %d: %s", verdict, code, exitFailed, command.Stdout())
+		}
+	}
 
 	if notices := strings.Count(f.Stderr(), "notice from PostgreSQL"); notices > 2 {
 		t.Errorf("the notice was logged %d times", notices)
