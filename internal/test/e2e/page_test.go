@@ -54,10 +54,9 @@ func TestPageExplainsEachState(t *testing.T) {
 
 	// Counting the backlog has a time limit, which the WAL of other tests on a shared server would use up.
 	o := newOrderService(t, devstack.PostgresOptions{})
-	postgres, nats := o.useProxies()
-	f := o.startStreaming("--rate", "250")
+	f := o.startStreaming()
 
-	// The standby forwarder has its own proxies, so that it can be disconnected separately.
+	// Only the standby forwarder connects through these proxies.
 	_, standbyNATS := o.useProxies()
 	standby := o.startStandby()
 	o.bypassProxies()
@@ -80,6 +79,12 @@ func TestPageExplainsEachState(t *testing.T) {
 	f.expectPage("dead-letters", ready, `Delivering.* 1 event could not be published\.`,
 		"returns.eu", "outbox-cdc dead-letter retry --number 1")
 	o.run("dead-letter", "discard", "--number", "1", "--yes").WaitExit(0, testenv.Timeout)
+
+	// The rate limit makes the backlog last. Any earlier, it would show in the plot of the latency.
+	f.stop()
+	postgres, nats := o.useProxies()
+	f = o.startStreaming("--rate", "250")
+	o.bypassProxies()
 
 	postgres.Cut()
 	f.expectPage("postgres-unreachable", notReady, "PostgreSQL is unreachable", "Delivery resumes", "pg_isready")
