@@ -38,6 +38,9 @@ type arrival struct {
 
 	// isDestroyed means that the stream has since lost the message, so that its event may be published again.
 	isDestroyed bool
+
+	// isPurged means that an operator has since removed the message, perhaps before it had a receipt.
+	isPurged bool
 }
 
 // recorder is a durable consumer that remembers what it has received.
@@ -192,4 +195,17 @@ func (r *recorder) drain() (lastSequence uint64) {
 	})
 
 	return lastSequence
+}
+
+// markPurged notes that the messages up to a sequence have been purged.
+func (r *recorder) markPurged(lastSequence uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	for key, received := range r.arrivals {
+		if received.sequence <= lastSequence {
+			received.isPurged = true
+			r.arrivals[key] = received
+		}
+	}
 }

@@ -103,7 +103,8 @@ func (p *pipeline) expectDelivered(entries []*journalEntry) {
 	}
 }
 
-// expectOnce allows the duplicates that docs/GUARANTEES.md lists: a replay, and the repair of a stream.
+// expectOnce allows the duplicates that docs/GUARANTEES.md lists: a replay, the repair of a stream, and the
+// recovery of an event whose message was purged before it had a receipt.
 func (p *pipeline) expectOnce(arrivals []arrival, journal []*journalEntry) {
 	p.tb.Helper()
 
@@ -114,7 +115,10 @@ func (p *pipeline) expectOnce(arrivals []arrival, journal []*journalEntry) {
 			continue
 		}
 
-		if earlier, isRepeated := previous[received.number]; isRepeated && !earlier.isDestroyed {
+		earlier, isRepeated := previous[received.number]
+		isAllowed := earlier.isDestroyed || (earlier.isPurged && received.republished == "recover")
+
+		if isRepeated && !isAllowed {
 			p.site.failf("outbox %s has published event %v twice, as messages %d and %d (%q)",
 				p.slot, journal[received.number], earlier.sequence, received.sequence, received.republished)
 		}
