@@ -1,6 +1,7 @@
 package devstack
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -10,7 +11,8 @@ import (
 	"time"
 )
 
-// pipeTimeout is how long the children of an exited process may keep its output pipes open.
+// pipeTimeout is how long the children of an exited process may keep its output pipes open, unless
+// the command has a WaitDelay.
 const pipeTimeout = 5 * time.Second
 
 // Process is a child process in its own process group, so that Ctrl-C does not reach it. On Linux
@@ -28,7 +30,7 @@ func StartProcess(cmd *exec.Cmd) (*Process, error) {
 
 	cmd.SysProcAttr.Setpgid = true
 	killWithParent(cmd.SysProcAttr)
-	cmd.WaitDelay = pipeTimeout
+	cmd.WaitDelay = cmp.Or(cmd.WaitDelay, pipeTimeout)
 
 	p := &Process{cmd: cmd, done: make(chan struct{})}
 	started := make(chan error)

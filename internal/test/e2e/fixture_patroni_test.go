@@ -268,6 +268,9 @@ func (n *patroniNode) start() {
 		Args:  []string{filepath.Join(n.dir, "patroni.yml")},
 		Env:   []string{"HOME=" + n.dir, "LC_ALL=C"},
 		RunAs: n.runAs,
+
+		// The server inherits Patroni's output, so the program ends only when both have exited.
+		WaitDelay: failoverTimeout,
 	})
 	n.patroni = patroni
 
@@ -279,28 +282,37 @@ func (n *patroniNode) start() {
 	})
 }
 
-// kill kills Patroni and its helpers, sends the signal to the postmaster, and waits for it to exit.
-// Patroni detaches the postmaster, which would otherwise outlive the test.
+// kill kills Patroni, sends the signal to the postmaster, and waits until all of the node's
+// processes have exited.
+//
+// Patroni detaches the postmaster, which therefore outlives it. If Patroni is killed during a
+// restart of the server, the postmaster may not even have started yet.
 func (n *patroniNode) kill(signal syscall.Signal) {
 	n.tb.Helper()
 
 	_ = syscall.Kill(-n.patroni.PID(), syscall.SIGKILL) // Patroni may have exited already.
 
-	pidFile, _ := os.ReadFile(filepath.Join(n.dir, "data", "postmaster.pid"))
-	firstLine, _, _ := strings.Cut(string(pidFile), "\n")
+	testenv.Eventually(n.tb, testenv.Timeout, func() error {
+		if n.patroni.Exited() {
+			return nil
+		}
 
-	// There is no file while the server is stopped, and the PID is negative in single-user mode.
-	if pid, _ := strconv.Atoi(firstLine); pid > 0 {
-		testenv.Eventually(n.tb, testenv.Timeout, func() error {
-			if errors.Is(syscall.Kill(pid, signal), syscall.ESRCH) {
-				return nil
-			}
+		if pid := n.postmasterPID(); pid > 0 {
+			_ = syscall.Kill(pid, signal) // It may have exited already.
+		}
 
-			return fmt.Errorf("the postmaster of %s is still running", n.name)
-		})
-	}
+		return fmt.Errorf("the server of %s is still running", n.name)
+	})
+}
 
-	n.patroni.Kill()
+// postmasterPID returns the PID in postmaster.pid. It is zero while there is no such file, and
+// negative in single-user mode.
+func (n *patroniNode) postmasterPID() int {
+	content, _ := os.ReadFile(filepath.Join(n.dir, "data", "postmaster.pid"))
+	firstLine, _, _ := strings.Cut(string(content), "\n")
+	pid, _ := strconv.Atoi(firstLine)
+
+	return pid
 }
 
 // startPooler starts a PgBouncer in front of this node, and returns its host:port.

@@ -23,6 +23,10 @@ type Command struct {
 
 	// RunAs is the user that runs the program. Defaults to the current user.
 	RunAs *syscall.Credential
+
+	// WaitDelay is how long the program still counts as running after its exit, while its descendants
+	// keep its output open. Defaults to a few seconds.
+	WaitDelay time.Duration
 }
 
 // Program is a process whose output is collected. Any goroutine may read the output.
@@ -78,6 +82,7 @@ func startProgram(tb testing.TB, command Command) (p *Program) {
 	cmd := exec.Command(command.Path, command.Args...)
 	cmd.Env = append(CleanEnv(), command.Env...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: command.RunAs}
+	cmd.WaitDelay = command.WaitDelay
 	cmd.Stdout = &devstack.LineWriter{Each: func(text string) { p.add(line{text: text, source: stdout}) }}
 	cmd.Stderr = &devstack.LineWriter{Each: func(text string) { p.add(line{text: text, source: stderr}) }}
 
