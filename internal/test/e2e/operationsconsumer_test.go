@@ -39,8 +39,8 @@ type arrival struct {
 	// isDestroyed means that the stream has since lost the message, so that its event may be published again.
 	isDestroyed bool
 
-	// isPurged means that an operator has since removed the message, perhaps before it had a receipt.
-	isPurged bool
+	// isPurgedEarly means that an operator has removed the message without waiting for its receipt.
+	isPurgedEarly bool
 }
 
 // recorder is a durable consumer that remembers what it has received.
@@ -197,14 +197,14 @@ func (r *recorder) drain() (lastSequence uint64) {
 	return lastSequence
 }
 
-// markPurged notes that the messages up to a sequence have been purged.
-func (r *recorder) markPurged(lastSequence uint64) {
+// notePurged marks the messages up to a sequence whose events have not been awaited.
+func (r *recorder) notePurged(lastSequence uint64, journal []*journalEntry) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	for key, received := range r.arrivals {
-		if received.sequence <= lastSequence {
-			received.isPurged = true
+		if received.sequence <= lastSequence && received.number >= 0 && !journal[received.number].isAwaited {
+			received.isPurgedEarly = true
 			r.arrivals[key] = received
 		}
 	}

@@ -88,6 +88,10 @@ func (p *pipeline) expectDelivered(entries []*journalEntry) {
 		p.site.failf("outbox %s is green, but %d committed events have not arrived: %v", p.slot, len(missing), missing[:min(len(missing), 10)])
 	}
 
+	for _, entry := range entries {
+		entry.isAwaited = entry.fate == committed
+	}
+
 	arrivals := p.consumer.inStreamOrder()
 	journal := p.entries()
 
@@ -104,7 +108,7 @@ func (p *pipeline) expectDelivered(entries []*journalEntry) {
 }
 
 // expectOnce allows the duplicates that docs/GUARANTEES.md lists: a replay, the repair of a stream, and the
-// recovery of an event whose message was purged before it had a receipt.
+// recovery of an event whose message was purged before wait had succeeded.
 func (p *pipeline) expectOnce(arrivals []arrival, journal []*journalEntry) {
 	p.tb.Helper()
 
@@ -116,7 +120,7 @@ func (p *pipeline) expectOnce(arrivals []arrival, journal []*journalEntry) {
 		}
 
 		earlier, isRepeated := previous[received.number]
-		isAllowed := earlier.isDestroyed || (earlier.isPurged && received.republished == "recover")
+		isAllowed := earlier.isDestroyed || (earlier.isPurgedEarly && received.republished == "recover")
 
 		if isRepeated && !isAllowed {
 			p.site.failf("outbox %s has published event %v twice, as messages %d and %d (%q)",

@@ -48,6 +48,9 @@ type journalEntry struct {
 	// isRowDeleted means that the producer or a migration has deleted its row.
 	isRowDeleted bool
 
+	// isAwaited means that wait has succeeded since its commit, so that it must have a receipt.
+	isAwaited bool
+
 	// coveredBy names the report that accounts for an event that is not delivered.
 	coveredBy string
 }

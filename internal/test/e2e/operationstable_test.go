@@ -450,7 +450,7 @@ func (s *site) purgeStream() {
 		// The sequence 1 would purge everything.
 		if consumed > 0 {
 			s.purge(jetstream.WithPurgeSequence(consumed + 1))
-			s.orders.consumer.markPurged(consumed)
+			s.orders.consumer.notePurged(consumed, s.orders.journal)
 		}
 	})
 }
