@@ -4,6 +4,8 @@ import (
 	"errors"
 	"testing"
 	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 func TestShutdownFinishesRunningHandlersOnly(t *testing.T) {
@@ -59,6 +61,34 @@ func TestShutdownAbandonsAStuckHandler(t *testing.T) {
 
 	if err := r.wait(); !errors.Is(err, ErrHandlerStuck) {
 		t.Errorf("Run = %v, want ErrHandlerStuck", err)
+	}
+}
+
+func TestShutdownWaitsUntilItsNaksHaveArrived(t *testing.T) {
+	t.Parallel()
+
+	// With this ack wait, the nak is the only acknowledgement of any kind.
+	f := newFixture(t)
+	f.sourceConfig.AckWait = time.Hour
+	f.publishRange(1, 1)
+	acknowledgements := f.countRequests("$JS.ACK.>")
+
+	distant := *f
+	distant.js = testenv.JetStream(t, testenv.DelayProxy(t, f.natsURL, 200*time.Millisecond))
+
+	gate := newGate()
+	defer gate.open()
+
+	r := distant.run(gate.passThenWrite, Config{ShutdownTimeout: 10 * time.Millisecond})
+	<-gate.entered
+	r.cancel()
+
+	if err := r.wait(); !errors.Is(err, ErrHandlerStuck) {
+		t.Fatalf("Run = %v, want ErrHandlerStuck", err)
+	}
+
+	if n := acknowledgements(); n != 1 {
+		t.Errorf("the server has received %d naks, want 1", n)
 	}
 }
 
