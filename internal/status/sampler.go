@@ -68,7 +68,7 @@ func sampleRate(d Document, previous, current forwarder.Counters) *float64 {
 		// The leader has counted exactly the events of this interval.
 		return &ownRate
 
-	case d.Delivering:
+	case d.Delivering, d.Verdict.Code == codeUnknown:
 		// A standby sees the leader's work only in the growth of the stream.
 		return d.EventsPerSecond
 
