@@ -63,6 +63,69 @@ func TestCertainInterruptionsAreIncidentsIfRowsAreDeleted(t *testing.T) {
 	}
 }
 
+// The adoption of the new table erases the evidence, so it cannot leave the question to a later audit.
+//
+//test:slow
+func TestOpenTransactionHidesNoDeletionFromAnAdoption(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
+	o.deliverAndStop("former", 3)
+
+	o.exec("DROP TABLE outbox", createSerialTableSQL)
+	o.insert("lost", 2)
+	o.exec("DELETE FROM outbox")
+	o.publishTable()
+
+	writer := o.begin("LOCK TABLE outbox IN ROW EXCLUSIVE MODE")
+	o.start().waitLog("table replaced")
+
+	if err := writer.Rollback(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	o.waitVerdict("incident", exitOperator)
+}
+
+// The server has restarted, which may have been a restore, so the absence of these rows proves nothing afterward.
+//
+//test:slow
+func TestOpenTransactionHidesNoDeletionFromRecover(t *testing.T) {
+	t.Parallel()
+
+	const lockTableSQL = "LOCK TABLE outbox IN ROW EXCLUSIVE MODE"
+
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+	o.deliverAndStop("delivered", 3)
+
+	stopServer(t, server, devstack.StopFast)
+	startServer(t, server)
+	o.dropSlot()
+	o.exec(insertAndDeleteSQL)
+
+	// The two locks hold recover back, so that a writer begins after it has waited for the earlier ones.
+	earlierWriter := o.begin(lockTableSQL)
+	recovery := o.run("recover")
+	o.expectValue("1", "SELECT count(confirmed_flush_lsn)::text FROM pg_replication_slots WHERE temporary")
+
+	receiptsLock := o.begin("LOCK TABLE outbox_cdc.outbox_receipt")
+	if err := earlierWriter.Rollback(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	o.expectValue("1", "SELECT count(*)::text FROM pg_locks WHERE NOT granted")
+	o.begin(lockTableSQL)
+
+	if err := receiptsLock.Rollback(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	recovery.WaitExit(exitOK, testenv.Timeout)
+	o.startStreaming()
+	o.waitVerdict("incident", exitOperator)
+}
+
 // The leader has not stopped cleanly, so only the switch point shows that the slot is a new one.
 //
 //test:slow
