@@ -9,57 +9,52 @@ import (
 )
 
 // lookForDeletions stores the fact that others delete rows, if recently delivered ones are gone. It returns false
-// if that cannot be told yet.
+// if that cannot be told yet, because a producer's transaction is still open.
+//
+// The question is then left to the next audit. A caller that is about to erase the evidence cannot do that, so it
+// uses recentlyDelivered and recordDeletions itself.
 func (b baseline) lookForDeletions(ctx context.Context) (isConclusive bool, err error) {
-	if b.hasFormerTable() {
-		return true, b.recordEarlierDeletions(ctx)
+	delivered, err := b.recentlyDelivered(ctx)
+	if err != nil {
+		return false, err
 	}
 
-	absent, err := b.findAbsentRows(ctx)
+	absent, err := ledger.Absent(ctx, b.findRows, delivered)
 	if err != nil || len(absent) == 0 {
 		return true, err
 	}
 
 	// A commit that waits for a synchronous standby is published, but its rows are invisible until it has ended.
-	hasEnded, err := b.waitForCurrentWriters(ctx, writerPatience)
-	if err != nil || !hasEnded {
-		return false, err
+	// No such commit is left in a former table, whose receipts are about to forget its rows.
+	if !b.hasFormerTable() {
+		hasEnded, err := b.waitForCurrentWriters(ctx, writerPatience)
+		if err != nil || !hasEnded {
+			return false, err
+		}
 	}
 
-	deleted, err := ledger.Absent(ctx, b.findRows, absent)
-	if err != nil || len(deleted) == 0 {
-		return true, err
-	}
-
-	return true, b.ledger.Deletions.Record(ctx, deleted)
+	return true, b.recordDeletions(ctx, absent)
 }
 
-// recordEarlierDeletions is [baseline.lookForDeletions] for receipts that cannot name a row of an open transaction:
-// those of a former table, a former slot or an older copy of the database. It is always conclusive. That matters
-// because its callers are about to erase this evidence, and cannot leave the question to the next audit.
-func (b baseline) recordEarlierDeletions(ctx context.Context) error {
-	deleted, err := b.findAbsentRows(ctx)
-	if err != nil || len(deleted) == 0 {
-		return err
-	}
-
-	return b.ledger.Deletions.Record(ctx, deleted)
-}
-
-// findAbsentRows returns recently delivered rows that the table does not have. It returns none if deletions are
-// already known.
-func (b baseline) findAbsentRows(ctx context.Context) ([]ledger.DeliveredRow, error) {
+// recentlyDelivered returns the rows whose absence would be new evidence of deletions.
+func (b baseline) recentlyDelivered(ctx context.Context) ([]ledger.DeliveredRow, error) {
 	// After a change of the event ID's type, no receipt may match a row.
 	if b.state.OthersDeleteRows || !b.hasSameRowIdentity() {
 		return nil, nil
 	}
 
-	delivered, err := b.ledger.Deletions.RecentlyDelivered(ctx)
-	if err != nil {
-		return nil, err
+	return b.ledger.Deletions.RecentlyDelivered(ctx)
+}
+
+// recordDeletions stores the fact that others delete rows, if some of these are absent. The transactions that
+// have inserted them must have ended.
+func (b baseline) recordDeletions(ctx context.Context, delivered []ledger.DeliveredRow) error {
+	deleted, err := ledger.Absent(ctx, b.findRows, delivered)
+	if err != nil || len(deleted) == 0 {
+		return err
 	}
 
-	return ledger.Absent(ctx, b.findRows, delivered)
+	return b.ledger.Deletions.Record(ctx, deleted)
 }
 
 // LogUnnamedLoss logs that an incident without IDs has been opened.

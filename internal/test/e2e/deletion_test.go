@@ -8,7 +8,31 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-const insertAndDeleteSQL = "SELECT outbox_append('order', '1', 'placed', '{}'); DELETE FROM outbox"
+const (
+	insertAndDeleteSQL = "SELECT outbox_append('order', '1', 'placed', '{}'); DELETE FROM outbox"
+	beginWritingSQL    = "LOCK TABLE outbox IN ROW EXCLUSIVE MODE"
+)
+
+// holdRecover starts recover for a missing slot, and keeps it waiting for a writer until release is called.
+func (o *outbox) holdRecover() (recovery *testenv.Program, release func()) {
+	o.tb.Helper()
+
+	const isListingWritersSQL = `
+		SELECT (count(*) > 0)::text
+		FROM pg_stat_activity
+		WHERE query LIKE '%virtualtransaction%' AND pid <> pg_backend_pid()
+		  AND state = 'idle' AND EXISTS (SELECT FROM pg_replication_slots WHERE temporary)`
+
+	writer := o.begin(beginWritingSQL)
+	recovery = o.run("recover")
+	o.expectValue("true", isListingWritersSQL)
+
+	return recovery, func() {
+		if err := writer.Rollback(o.tb.Context()); err != nil {
+			o.tb.Fatal(err)
+		}
+	}
+}
 
 // deleteRowsAndIdle delivers an event whose row is deleted at once, and then leaves the ledger as it is after an
 // idle hour: no receipt names an event any more.
@@ -77,7 +101,7 @@ func TestOpenTransactionHidesNoDeletionFromAnAdoption(t *testing.T) {
 	o.exec("DELETE FROM outbox")
 	o.publishTable()
 
-	writer := o.begin("LOCK TABLE outbox IN ROW EXCLUSIVE MODE")
+	writer := o.begin(beginWritingSQL)
 	o.start().waitLog("table replaced")
 
 	if err := writer.Rollback(t.Context()); err != nil {
@@ -93,8 +117,6 @@ func TestOpenTransactionHidesNoDeletionFromAnAdoption(t *testing.T) {
 func TestOpenTransactionHidesNoDeletionFromRecover(t *testing.T) {
 	t.Parallel()
 
-	const lockTableSQL = "LOCK TABLE outbox IN ROW EXCLUSIVE MODE"
-
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
 	o := newOutboxOn(t, server, testenv.SharedNATS(t))
 	o.deliverAndStop("delivered", 3)
@@ -104,18 +126,13 @@ func TestOpenTransactionHidesNoDeletionFromRecover(t *testing.T) {
 	o.dropSlot()
 	o.exec(insertAndDeleteSQL)
 
-	// The two locks hold recover back, so that a writer begins after it has waited for the earlier ones.
-	earlierWriter := o.begin(lockTableSQL)
-	recovery := o.run("recover")
-	o.expectValue("1", "SELECT count(confirmed_flush_lsn)::text FROM pg_replication_slots WHERE temporary")
-
+	// The lock holds recover back, so that a writer begins after it has waited for the earlier ones.
+	recovery, release := o.holdRecover()
 	receiptsLock := o.begin("LOCK TABLE outbox_cdc.outbox_receipt")
-	if err := earlierWriter.Rollback(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	release()
 
 	o.expectValue("1", "SELECT count(*)::text FROM pg_locks WHERE NOT granted")
-	o.begin(lockTableSQL)
+	o.begin(beginWritingSQL)
 
 	if err := receiptsLock.Rollback(t.Context()); err != nil {
 		t.Fatal(err)
@@ -124,6 +141,42 @@ func TestOpenTransactionHidesNoDeletionFromRecover(t *testing.T) {
 	recovery.WaitExit(exitOK, testenv.Timeout)
 	o.startStreaming()
 	o.waitVerdict("incident", exitOperator)
+}
+
+// Another program creates the slot while recover is running. Its leader publishes a commit that waits for a
+// synchronous standby, so that a receipt names a row that is not visible yet.
+//
+//test:slow
+func TestInvisibleRowIsNoDeletionDuringRecover(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
+	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+	o.deliverAndStop("delivered", 3)
+
+	o.exec("ALTER SYSTEM SET synchronous_standby_names = 'unreachable'", "ALTER SYSTEM SET synchronous_commit = local")
+	server.Reload(t)
+	o.dropSlot()
+
+	recovery, release := o.holdRecover()
+	o.createSlot()
+	o.startStreaming()
+
+	producer := o.begin("SET synchronous_commit = on; SELECT outbox_append('order', '1', 'placed', '{}')")
+	committed := make(chan error, 1)
+	go func() { committed <- producer.Commit(t.Context()) }()
+
+	o.expectValue("4", "SELECT sum(events)::text FROM outbox_cdc.outbox_receipt WHERE state = 'stored'")
+	release()
+	recovery.WaitExit(exitOK, testenv.Timeout)
+
+	o.exec("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+	if err := <-committed; err != nil {
+		t.Fatal(err)
+	}
+
+	o.deliverAll()
+	o.waitVerdict("delivering", exitOK)
 }
 
 // The leader has not stopped cleanly, so only the switch point shows that the slot is a new one.
