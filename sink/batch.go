@@ -97,6 +97,14 @@ func (p *Publisher) receive(m *nats.Msg) {
 
 // exchange sends a batch and returns the final response.
 func (p *Publisher) exchange(ctx context.Context, b batch) (response, error) {
+	// The caller may have waited since it last looked at Changed, as for a rate limit. If the server has lost
+	// messages in a restart meanwhile, but not its last sequence, this batch would be stored and hide the loss.
+	select {
+	case <-p.changed:
+		return response{}, unreachable("publish", errConnectionLost)
+	default:
+	}
+
 	// Batch IDs must be unique among all publishers of the stream.
 	batchID := nuid.Next()
 

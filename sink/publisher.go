@@ -142,7 +142,8 @@ func (p *Publisher) signalChange() {
 }
 
 // Changed returns a channel that receives a value after a disconnect or reconnect. Unless the
-// caller receives that value, the next Publish or Probe fails as if NATS were unreachable.
+// caller receives that value, the next Publish or Probe sends nothing, and fails as if NATS were
+// unreachable.
 func (p *Publisher) Changed() <-chan struct{} {
 	return p.changed
 }

@@ -135,6 +135,23 @@ func TestPublisherWorksWithoutOptionalFields(t *testing.T) {
 	}
 }
 
+func TestNothingIsSentAfterAnUnnoticedReconnect(t *testing.T) {
+	publisher, _ := openStream(t, testenv.NATS(t).URL(), jetstream.StreamConfig{})
+
+	conn := publisher.Client().JetStream().Conn()
+	conn.ReconnectHandler()(conn)
+	sentBefore := conn.Stats().OutMsgs
+
+	if _, err := publisher.Publish(t.Context(), messages(t, "e1"), 0); !errors.Is(err, errConnectionLost) {
+		t.Errorf("got %v, want errConnectionLost", err)
+	}
+	if sent := conn.Stats().OutMsgs - sentBefore; sent > 0 {
+		t.Errorf("%d messages were sent", sent)
+	}
+
+	expectAck(t, publisher, messages(t, "e1"), 0, firstOnly)
+}
+
 func TestDialUsesTheConfiguredFunction(t *testing.T) {
 	errBlocked := errors.New("blocked")
 

@@ -45,6 +45,27 @@ func (o *outbox) waitNoticed(change func()) {
 	o.expectValue("true", fmt.Sprintf("SELECT (count(*) > %s)::text FROM outbox_cdc.outbox_receipt", before))
 }
 
+// The stream keeps its last sequence, so it would accept the waiting event, which would then hide the loss.
+//
+//test:slow
+func TestWaitingBatchDoesNotHideALostTail(t *testing.T) {
+	t.Parallel()
+
+	server := testenv.NATS(t)
+	o := newOutbox(t, server.URL())
+	o.updateStream(shortWindow)
+	snapshot := testenv.SnapshotStores(t, server)
+
+	// The second event waits for the rate limit while the server restarts.
+	o.startStreaming("--rate", "0.3")
+	o.insertTx("a", 2)
+	o.waitStored(1)
+	snapshot.CutMessages(testenv.NewerIndex)
+
+	o.waitConfirmed()
+	o.expectAll()
+}
+
 //test:slow
 func TestLostTailIsRepublishedOnceInOrder(t *testing.T) {
 	t.Parallel()
