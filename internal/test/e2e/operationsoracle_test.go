@@ -194,8 +194,13 @@ func (p *pipeline) readGap(rows int) {
 	entries := p.entries()
 	inDoubtEntries := slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool { return e.fate != inDoubt })
 
-	if undelivered := len(p.undelivered(entries)) + len(inDoubtEntries); p.setup.isStandard() && rows > undelivered {
-		p.site.failf("outbox %s reports a gap of %d rows, but only %d events have not arrived", p.slot, rows, undelivered)
+	// docs/GUARANTEES.md allows a gap for an event whose message was purged before it had a receipt.
+	purged := slices.DeleteFunc(p.consumer.inStreamOrder(), func(a arrival) bool {
+		return !a.isPurgedEarly || entries[a.number].isAwaited
+	})
+
+	if unproven := len(p.undelivered(entries)) + len(inDoubtEntries) + len(purged); p.setup.isStandard() && rows > unproven {
+		p.site.failf("outbox %s reports a gap of %d rows, but only %d events may lack a receipt", p.slot, rows, unproven)
 	}
 }
 
