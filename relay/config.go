@@ -154,6 +154,11 @@ type Config struct {
 	// changed publication has missed, before newer ones.
 	DisableRecovery bool // --recover=false
 
+	// DisableStandbyWait publishes an event without waiting for the synchronous standby servers to have its
+	// commit, so a failover can orphan it. Delivery then stops while synchronous_standby_names matches the
+	// forwarder, as '*' does. By default, [Run] waits, which needs the privileges of pg_read_all_stats.
+	DisableStandbyWait bool // --wait-for-standby=false
+
 	// AcceptNewCluster allows a stream that was filled under another system identifier. Set it after
 	// a major upgrade of PostgreSQL.
 	AcceptNewCluster bool // --accept-new-cluster

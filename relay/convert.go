@@ -96,13 +96,14 @@ func (c Config) request() (definition.Request, error) {
 func (c Config) startOptions() (opts app.StartOptions, err error) {
 	opts = app.StartOptions{
 		Options: forwarder.Options{
-			AcceptNewCluster: c.AcceptNewCluster,
-			MaxInFlight:      c.MaxInFlight,
-			MaxInFlightBytes: c.MaxInFlightBytes,
-			MaxRate:          c.MaxRate,
-			AckTimeout:       c.AckTimeout,
-			ShutdownTimeout:  c.ShutdownTimeout,
-			TracerProvider:   c.TracerProvider,
+			AcceptNewCluster:   c.AcceptNewCluster,
+			MaxInFlight:        c.MaxInFlight,
+			MaxInFlightBytes:   c.MaxInFlightBytes,
+			MaxRate:            c.MaxRate,
+			AckTimeout:         c.AckTimeout,
+			DisableStandbyWait: c.DisableStandbyWait,
+			ShutdownTimeout:    c.ShutdownTimeout,
+			TracerProvider:     c.TracerProvider,
 		},
 		AutoSetup:       c.AutoSetup,
 		DisableRecovery: c.DisableRecovery,

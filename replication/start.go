@@ -32,6 +32,12 @@ type Server struct {
 	// one that was dialed if there is a proxy in between. For a Unix socket, it is the dialed one.
 	Address string
 
+	// DialedAddress is the remote address of the connection.
+	DialedAddress string
+
+	// StartedAt is pg_postmaster_start_time(). It shows whether another connection has reached the same server.
+	StartedAt time.Time
+
 	// SystemID identifies the cluster. A primary and its physical standbys share it.
 	SystemID string
 
@@ -109,13 +115,20 @@ func (c *Conn) Identify(ctx context.Context, slot string) (Server, error) {
 		return Server{}, err
 	}
 
+	startedAt, err := c.readStartTime(ctx)
+	if err != nil {
+		return Server{}, fmt.Errorf("read the server's start time: %w", err)
+	}
+
 	server := Server{
-		Address:      address,
-		SystemID:     system.SystemID,
-		Timeline:     uint32(system.Timeline),
-		WALEndLSN:    system.XLogPos,
-		ConfirmedLSN: state.ConfirmedLSN,
-		WalsenderPID: walsenderPID,
+		Address:       address,
+		DialedAddress: c.pgConn.Conn().RemoteAddr().String(),
+		StartedAt:     startedAt,
+		SystemID:      system.SystemID,
+		Timeline:      uint32(system.Timeline),
+		WALEndLSN:     system.XLogPos,
+		ConfirmedLSN:  state.ConfirmedLSN,
+		WalsenderPID:  walsenderPID,
 	}
 
 	if system.Timeline > 1 {
@@ -128,6 +141,15 @@ func (c *Conn) Identify(ctx context.Context, slot string) (Server, error) {
 	}
 
 	return server, nil
+}
+
+func (c *Conn) readStartTime(ctx context.Context) (time.Time, error) {
+	results, err := c.pgConn.Exec(ctx, "SELECT pg_postmaster_start_time()").ReadAll()
+	if err != nil {
+		return time.Time{}, err
+	}
+
+	return time.Parse(time.DateTime+"-07", string(results[0].Rows[0][0]))
 }
 
 func (c *Conn) configureSender(ctx context.Context, timeout time.Duration) error {

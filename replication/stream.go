@@ -2,7 +2,6 @@ package replication
 
 import (
 	"bufio"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"net"
@@ -10,12 +9,9 @@ import (
 	"runtime/debug"
 	"time"
 
-	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgproto3"
 )
-
-const statusWriteTimeout = 10 * time.Second
 
 // Stream is a running replication stream. One goroutine may call [Stream.Receive] while another
 // calls [Stream.SendStatus] or [Stream.Close].
@@ -117,38 +113,6 @@ func (s *Stream) releaseHugeFrame() {
 	s.frameBytes = 0
 }
 
-// SendStatus confirms an LSN, which allows the server to discard every transaction that committed
-// before it. If replyRequested is true, the server responds with a keepalive.
-//
-// It blocks until the message is written to the socket, for at most 10 seconds. After an error the
-// stream must be closed. It must not be called after [Stream.Finish].
-func (s *Stream) SendStatus(confirmedLSN pglogrepl.LSN, replyRequested bool) error {
-	status := &pgproto3.CopyData{Data: encodeStatus(confirmedLSN, replyRequested)}
-	if err := s.send(status, statusWriteTimeout); err != nil {
-		return fmt.Errorf("send status: %w", err)
-	}
-
-	return nil
-}
-
-// encodeStatus returns a standby status update. pglogrepl.SendStandbyStatusUpdate is not an option,
-// because it needs the PgConn, which cannot be shared with a goroutine that is receiving.
-func encodeStatus(confirmedLSN pglogrepl.LSN, replyRequested bool) []byte {
-	postgresEpoch := time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC)
-
-	body := []byte{pglogrepl.StandbyStatusUpdateByteID}
-	body = binary.BigEndian.AppendUint64(body, uint64(confirmedLSN)) // written
-	body = binary.BigEndian.AppendUint64(body, uint64(confirmedLSN)) // flushed
-	body = binary.BigEndian.AppendUint64(body, uint64(confirmedLSN)) // applied
-	body = binary.BigEndian.AppendUint64(body, uint64(time.Since(postgresEpoch).Microseconds()))
-
-	if replyRequested {
-		return append(body, 1)
-	}
-
-	return append(body, 0)
-}
-
 // Finish stops the stream gracefully. It blocks, for at most the timeout, until the server has
 // processed the last status, and discards frames that arrive in the meantime. It must not run
 // concurrently with [Stream.Receive], and the stream must still be closed.
@@ -166,7 +130,7 @@ func (s *Stream) endCopy(timeout time.Duration) error {
 		return err
 	}
 
-	if err := s.send(&pgproto3.CopyDone{}, timeout); err != nil {
+	if err := s.send(timeout, &pgproto3.CopyDone{}); err != nil {
 		return err
 	}
 
@@ -188,16 +152,19 @@ func (s *Stream) endCopy(timeout time.Duration) error {
 // Close closes the connection, blocking for at most 2 seconds. A pending [Stream.Receive] fails.
 func (s *Stream) Close() {
 	// The server may already be unreachable, and the connection is discarded either way.
-	_ = s.send(&pgproto3.Terminate{}, closeTimeout)
+	_ = s.send(closeTimeout, &pgproto3.Terminate{})
 	_ = s.conn.Close()
 }
 
 // send bypasses the frontend, which belongs to the receiving goroutine. It issues a single write,
 // so that concurrent messages cannot interleave.
-func (s *Stream) send(msg pgproto3.FrontendMessage, timeout time.Duration) error {
-	encoded, err := msg.Encode(nil)
-	if err != nil {
-		return err
+func (s *Stream) send(timeout time.Duration, messages ...pgproto3.FrontendMessage) (err error) {
+	var encoded []byte
+
+	for _, message := range messages {
+		if encoded, err = message.Encode(encoded); err != nil {
+			return err
+		}
 	}
 
 	if err := s.conn.SetWriteDeadline(time.Now().Add(timeout)); err != nil {

@@ -93,17 +93,15 @@ func TestStatusCanBeSentWhileReceiving(t *testing.T) {
 		received <- frame
 	}()
 
-	const requestReply, noReply = true, false
-
 	for len(received) == 0 {
-		if err := stream.SendStatus(stream.Server().ConfirmedLSN, requestReply); err != nil {
+		if err := stream.SendStatus(replication.Status{ReplyRequested: true}); err != nil {
 			t.Error(err)
 			break
 		}
 	}
 
 	keepalive := <-received
-	if err := stream.SendStatus(keepalive.SentLSN, noReply); err != nil {
+	if err := stream.SendStatus(replication.Status{ConfirmedLSN: keepalive.SentLSN}); err != nil {
 		t.Fatal(err)
 	}
 	if err := stream.Finish(testenv.Timeout); err != nil {

@@ -2,6 +2,7 @@ package app
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
@@ -32,7 +33,7 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 		}
 	} else {
 		findings, _ := a.Check(ctx, opts.AcceptNewCluster) // They are empty after an error.
-		failures = findings.Failures()
+		failures = slices.DeleteFunc(findings.Failures(), func(f rules.Finding) bool { return !preventsStart(f, opts) })
 	}
 
 	// The caller reports the cause afterwards.
@@ -41,6 +42,21 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 	}
 
 	a.logObstacles(failures)
+}
+
+// preventsStart reports whether a failure of check applies to a forwarder with these options. Check goes by
+// those of the last leader.
+func preventsStart(failure rules.Finding, opts StartOptions) bool {
+	switch failure.Code {
+	case fault.CodeStandbyMissing:
+		return false
+	case fault.CodeStandbyPrivileges:
+		return !opts.DisableStandbyWait
+	case fault.CodeStandbyMatchesForwarder:
+		return opts.DisableStandbyWait
+	default:
+		return true
+	}
 }
 
 func (a *App) logObstacles(failures rules.Findings) {

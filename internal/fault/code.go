@@ -69,6 +69,14 @@ const (
 	CodeSlotUnchecked   Code = "slot-unchecked"
 )
 
+// Stable codes that concern synchronous replication.
+const (
+	CodeWaitingForStandby       Code = "waiting-for-standby"
+	CodeStandbyMissing          Code = "synchronous-standby-missing"
+	CodeStandbyPrivileges       Code = "synchronous-privileges"
+	CodeStandbyMatchesForwarder Code = "synchronous-matches-forwarder"
+)
+
 // Stable codes that concern a failover.
 const (
 	CodeFailoverOneForwarder Code = "failover-one-forwarder"

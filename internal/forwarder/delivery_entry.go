@@ -23,6 +23,9 @@ type entry struct {
 	// reservedBytes is the entry's share of the queue's memory limit.
 	reservedBytes int64
 
+	// wait is nil unless the event has had to wait for a synchronous standby server.
+	wait *standbyWait
+
 	// sent means that the message has been sent at least once.
 	sent bool
 

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 const (
@@ -23,34 +25,43 @@ const (
 // feedback sends the standby status updates that advance the slot. It is independent of the queue,
 // so that backpressure never causes PostgreSQL to time out the connection.
 //
-// Any goroutine may call advance, confirmableLSN and requestSend. Only one may send.
+// Any goroutine may call advance, processedLSN and requestSend. Only one may send.
 type feedback struct {
-	slot slotStream
+	slot     slotStream
+	standbys *standbyWatcher
 
-	// onSent is called with the LSN of each update.
+	// onSent is called after each update, with the LSN that the slot has been confirmed to.
 	onSent func(pglogrepl.LSN)
 
 	lsn       atomic.Uint64
 	requested chan struct{}
+
+	// These belong to the sender. reportedLSN is the processed LSN of the last update. pendingLSN is an earlier
+	// one that is to be confirmed as soon as the standby servers have it.
+	reportedLSN  pglogrepl.LSN
+	pendingLSN   pglogrepl.LSN
+	confirmedLSN pglogrepl.LSN
 }
 
-func newFeedback(slot slotStream, onSent func(pglogrepl.LSN)) *feedback {
+func newFeedback(slot slotStream, standbys *standbyWatcher, onSent func(pglogrepl.LSN)) *feedback {
 	f := &feedback{
-		slot:      slot,
-		onSent:    onSent,
-		requested: make(chan struct{}, 1),
+		confirmedLSN: slot.Server().ConfirmedLSN,
+		standbys:     standbys,
+		slot:         slot,
+		onSent:       onSent,
+		requested:    make(chan struct{}, 1),
 	}
 	f.advance(slot.Server().ConfirmedLSN)
 
 	return f
 }
 
-// advance sets the LSN that the next update confirms.
+// advance sets the LSN before which every event is finished. It is confirmed once it is replicated.
 func (f *feedback) advance(lsn pglogrepl.LSN) {
 	f.lsn.Store(uint64(lsn))
 }
 
-func (f *feedback) confirmableLSN() pglogrepl.LSN {
+func (f *feedback) processedLSN() pglogrepl.LSN {
 	return pglogrepl.LSN(f.lsn.Load())
 }
 
@@ -68,7 +79,7 @@ func (f *feedback) run(ctx context.Context, done <-chan struct{}, drainTimeout t
 	defer ticker.Stop()
 
 	for {
-		requestReply := false
+		kind := requestedUpdate
 
 		select {
 		case <-done:
@@ -78,31 +89,73 @@ func (f *feedback) run(ctx context.Context, done <-chan struct{}, drainTimeout t
 		case <-f.requested:
 			sleep(ctx, replyDelay)
 		case <-ticker.C:
-			// The reply shows the reader that an idle server is still alive.
-			requestReply = true
+			kind = periodicUpdate
 		}
 
-		if err := f.send(requestReply); err != nil {
+		if err := f.send(drainCtx, kind); err != nil {
+			return err
+		}
+		if err := f.standbys.fault(); err != nil {
 			return err
 		}
 	}
 }
 
-func (f *feedback) send(requestReply bool) error {
-	lsn := f.confirmableLSN()
-	if err := f.slot.SendStatus(lsn, requestReply); err != nil {
+// updateKind is the occasion of a status update.
+type updateKind uint8
+
+const (
+	// requestedUpdate queries the server only if there is progress to confirm.
+	requestedUpdate updateKind = iota
+
+	// periodicUpdate always does, in order to notice a change of synchronous_standby_names. It also requests a
+	// reply, which shows the reader that an idle server is still alive.
+	periodicUpdate
+)
+
+func (f *feedback) send(ctx context.Context, kind updateKind) error {
+	status := replication.Status{ProcessedLSN: f.processedLSN(), ReplyRequested: kind == periodicUpdate}
+
+	if kind == periodicUpdate || status.ProcessedLSN != f.reportedLSN {
+		limit := f.standbys.readConfirmationLimit(ctx)
+
+		if lsn := f.chooseConfirmation(status.ProcessedLSN, limit); lsn > f.confirmedLSN {
+			status.ConfirmedLSN = lsn
+		}
+	}
+
+	if err := f.slot.SendStatus(status); err != nil {
 		return err
 	}
 
-	f.onSent(lsn)
+	f.reportedLSN = status.ProcessedLSN
+	f.confirmedLSN = max(f.confirmedLSN, status.ConfirmedLSN)
+	f.onSent(f.confirmedLSN)
 
 	return nil
 }
 
+// chooseConfirmation returns processedLSN or an earlier value of it that is within the limit, or else zero.
+// The limit itself will not do: it may lie between an event and the commit of its dead letter.
+func (f *feedback) chooseConfirmation(processedLSN, limit pglogrepl.LSN) pglogrepl.LSN {
+	if processedLSN <= limit {
+		return processedLSN
+	}
+
+	// On a busy server the newest LSN is never replicated, so the slot follows one step behind.
+	if earlierLSN := f.pendingLSN; earlierLSN <= limit {
+		f.pendingLSN = processedLSN
+
+		return earlierLSN
+	}
+
+	return 0
+}
+
 // finish sends a last update and ends replication. The reader must have returned. Errors are
 // ignored: if PostgreSQL misses the update, the next session fast-forwards past a few more events.
-func (f *feedback) finish() {
-	if err := f.send(false); err == nil {
+func (f *feedback) finish(ctx context.Context) {
+	if err := f.send(context.WithoutCancel(ctx), requestedUpdate); err == nil {
 		_ = f.slot.Finish(finishTimeout)
 	}
 }

@@ -25,13 +25,13 @@ import (
 // window, and the slot can pass them. If it acknowledges only A, then A to C are finished, and D is
 // the new head.
 
-// publishBatch publishes a batch from the head of the window. Even if it fails, it finishes the
-// events that the stream has acknowledged.
-func (p *publisher) publishBatch(ctx, drainCtx context.Context) error {
+// publishBatch publishes a batch of the admitted entries, which are at the head of the window. Even if it
+// fails, it finishes the events that the stream has acknowledged.
+func (p *publisher) publishBatch(ctx, drainCtx context.Context, admitted []*entry) error {
 	maxSize := p.stream.MaxBatch(p.end.expectedSequence())
 
 	// In the example, batchEnd is the index of F.
-	batch, batchEnd := p.batcher.next(p.window.entries, maxSize)
+	batch, batchEnd := p.batcher.next(admitted, maxSize)
 	if len(batch) == 0 {
 		p.finish(batchEnd, 0)
 		return nil

@@ -61,6 +61,7 @@ type publisher struct {
 	server  streamServer
 	passed  passedEvents
 	orphans orphanFinder
+	gate    *replicationGate
 	batcher *batcher
 	retry   *retryPolicy
 
@@ -97,6 +98,7 @@ func (p *publisher) becomePublishing() {
 // stored receipt.
 func (p *publisher) run(ctx, drainCtx context.Context) error {
 	defer p.logAlreadyStored()
+	defer p.gate.endWait("the session has ended, and the events are left to the next one")
 
 	p.end.nextCheckAt = time.Now().Add(firstEventDelay)
 
@@ -221,16 +223,37 @@ func (p *publisher) stepFastForwarding(ctx context.Context) error {
 }
 
 func (p *publisher) stepPublishing(ctx, drainCtx context.Context) error {
+	admitted := p.gate.admitted(p.window.entries)
+	if len(admitted) == 0 {
+		return p.waitForStandbys(ctx)
+	}
+
+	p.gate.reportAdmitted(admitted, p.window.entries)
+
 	head := p.window.head()
 	if head.poison != nil && !head.isOmitted() {
-		return p.storeDeadLetters(drainCtx, p.window.entries)
+		return p.storeDeadLetters(drainCtx, admitted)
 	}
 
 	if err := p.receipts.WaitForCapacity(ctx); err != nil {
 		return err
 	}
 
-	return p.publishBatch(ctx, drainCtx)
+	return p.publishBatch(ctx, drainCtx, admitted)
+}
+
+// waitForStandbys takes one step of the wait for the head of the window to be replicated.
+func (p *publisher) waitForStandbys(ctx context.Context) error {
+	p.gate.reportWaiting(p.window.head())
+
+	if time.Now().After(p.end.nextCheckAt) {
+		return p.checkIdleStream(ctx)
+	}
+
+	p.gate.pause(ctx, p.window.head())
+	p.window.fill()
+
+	return p.gate.refresh(ctx, p.window.entries)
 }
 
 // waitForEvents blocks until the reader queues a change or the stream needs attention.

@@ -128,7 +128,7 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 // passIdleWAL lets the slot pass WAL that has no events, while NATS is unreachable. It advances the
 // feedback up to the first event or endLSN, whichever comes first, and returns that event, or nil.
 func (r *reader) passIdleWAL(ctx context.Context, endLSN pglogrepl.LSN) (*entry, error) {
-	for ctx.Err() == nil && r.feedback.confirmableLSN() < endLSN {
+	for ctx.Err() == nil && r.feedback.processedLSN() < endLSN {
 		c, err := r.receive()
 		if err != nil {
 			return c.entry, err
@@ -137,7 +137,7 @@ func (r *reader) passIdleWAL(ctx context.Context, endLSN pglogrepl.LSN) (*entry,
 			return c.entry, nil
 		}
 
-		r.feedback.advance(max(r.feedback.confirmableLSN(), c.endLSN))
+		r.feedback.advance(max(r.feedback.processedLSN(), c.endLSN))
 	}
 
 	return nil, nil

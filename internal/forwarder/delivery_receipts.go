@@ -94,7 +94,7 @@ func (w *receiptWriter) flush(ctx context.Context) (written int, err error) {
 func (w *receiptWriter) isHeadDue() bool {
 	// A tick that comes after 1.999 seconds must count as the second one.
 	elapsed := time.Since(w.headReadAt).Round(receiptInterval)
-	hasWALGrown := w.feedback.confirmableLSN() != w.headLSN
+	hasWALGrown := w.feedback.processedLSN() != w.headLSN
 
 	return elapsed >= idleHeadInterval || (hasWALGrown && elapsed >= headInterval)
 }
@@ -106,7 +106,7 @@ func (w *receiptWriter) readHead(ctx context.Context) error {
 	defer cancel()
 
 	readAt := time.Now()
-	lsn := w.feedback.confirmableLSN()
+	lsn := w.feedback.processedLSN()
 
 	head, err := w.ledger.Head(ctx)
 	if err != nil {

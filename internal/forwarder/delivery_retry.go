@@ -42,8 +42,10 @@ func newRetryPolicy() *retryPolicy {
 // the session has to end.
 func (r *retryPolicy) nextDelay(failure error, startedAt time.Time) (time.Duration, error) {
 	// A rollback is transient, but only a new session restores the lost messages.
+	needsNewSession := errors.Is(failure, ledger.ErrRolledBack) || errors.Is(failure, errStandbysUnknown)
+
 	cause := classify(failure)
-	if cause.Class != fault.Transient || errors.Is(failure, ledger.ErrRolledBack) {
+	if cause.Class != fault.Transient || needsNewSession {
 		return 0, cause
 	}
 

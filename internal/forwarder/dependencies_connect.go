@@ -27,6 +27,7 @@ func newDependencies(cfg *Config, report reporting, log *slog.Logger) dependenci
 		connector:   &serverConnector{db: db, cfg: cfg, report: report, log: log},
 		setup:       &sqlSetupChecker{db: db, outbox: &cfg.Outbox},
 		slotWatcher: &sqlSlotWatcher{db: db, outbox: &cfg.Outbox},
+		standbys:    sqlStandbyReader{db: db},
 		table:       &sqlOutboxTable{db: db, outbox: &cfg.Outbox, auditor: auditor, log: log},
 		deadLetters: &sqlDeadLetterStore{db: db, outbox: &cfg.Outbox},
 		ledger:      newSQLLedger(ledger.New(db, cfg.Outbox)),

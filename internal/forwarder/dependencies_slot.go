@@ -5,8 +5,10 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 // senderWatchTimeout limits a query that takes a tenth of a second. It is shorter than sqlTimeout,
@@ -47,4 +49,49 @@ func (w *sqlSlotWatcher) isSenderWorking(ctx context.Context, pid uint32) bool {
 	})
 
 	return err == nil && (sender.State == slot.SenderDecoding || sender.State == slot.SenderAwaitsLock)
+}
+
+var errOtherServer = &fault.Error{
+	Class: fault.Transient,
+	Code:  fault.CodePostgresUnreachable,
+	What:  "PostgreSQL: queries reach another server than the replication connection",
+}
+
+// sqlStandbyReader is the standbyReader that queries PostgreSQL.
+type sqlStandbyReader struct {
+	db *pg.Pool
+}
+
+func (r sqlStandbyReader) readStandbys(ctx context.Context, primary replication.Server) (standbys slot.Standbys, err error) {
+	var isStale bool
+
+	read := func(conn *pg.Conn) error {
+		if standbys, err = slot.ReadStandbys(ctx, conn); err != nil {
+			isStale = conn.IsClosed()
+
+			return err
+		}
+
+		if !standbys.PrimaryStartedAt.Equal(primary.StartedAt) {
+			isStale = true
+
+			return errOtherServer
+		}
+
+		return nil
+	}
+
+	err = r.db.Shared(ctx, read)
+
+	// An administrator may have terminated the idle connections, which is no reason to end the session.
+	if isStale {
+		r.db.Reset()
+		err = r.db.Shared(ctx, read)
+	}
+
+	return standbys, err
+}
+
+func (r sqlStandbyReader) isShuttingDown(ctx context.Context, primary replication.Server) bool {
+	return r.db.IsShuttingDown(ctx, primary.DialedAddress)
 }

@@ -48,11 +48,16 @@ func (f *Forwarder) runSession(ctx context.Context) error {
 	}
 	defer conn.Close()
 
-	if err := f.detectFailover(ctx, conn); err != nil {
+	server, err := identifyPrimary(ctx, conn, f.cfg.Slot)
+	if err != nil {
 		return err
 	}
 
-	slot, err := f.waitForSlot(ctx, conn, stream)
+	if err := f.detectFailover(ctx, server); err != nil {
+		return err
+	}
+
+	slot, err := f.waitForSlot(ctx, conn, server, stream)
 	if err != nil {
 		return err
 	}
@@ -68,9 +73,32 @@ func (f *Forwarder) openStream(ctx context.Context) (streamConn, error) {
 	return f.connector.openStream(ctx)
 }
 
+// identifyPrimary describes the server, and fails if that is a standby server.
+func identifyPrimary(ctx context.Context, conn replicationConn, slot string) (replication.Server, error) {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+
+	state, err := conn.SlotState(ctx, slot)
+	if err != nil {
+		return replication.Server{}, err
+	}
+	if state.InRecovery {
+		return replication.Server{}, errInRecovery
+	}
+
+	return conn.Identify(ctx, slot)
+}
+
 // waitForSlot stands by until this process has acquired the slot.
-func (f *Forwarder) waitForSlot(ctx context.Context, conn replicationConn, stream streamHealth) (slotStream, error) {
+func (f *Forwarder) waitForSlot(
+	ctx context.Context, conn replicationConn, server replication.Server, stream streamHealth,
+) (slotStream, error) {
 	for {
+		// A forwarder that may not deliver must neither look ready, nor take the slot for a moment.
+		if _, err := f.watchStandbys(ctx, server); err != nil {
+			return nil, err
+		}
+
 		if err := f.standBy(ctx, conn, stream); err != nil {
 			return nil, err
 		}
@@ -212,8 +240,18 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		return
 	}
 
+	server, err := conn.Identify(ctx, f.cfg.Slot)
+	if err != nil {
+		return
+	}
+
+	standbys, err := f.watchStandbys(ctx, server)
+	if err != nil {
+		return
+	}
+
 	// Advancing the slot would destroy the evidence that it has survived a failover.
-	if err := f.detectFailover(ctx, conn); err != nil {
+	if err := f.detectFailover(ctx, server); err != nil {
 		return
 	}
 
@@ -233,7 +271,7 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		return
 	}
 
-	feedback := newFeedback(slot, f.recordConfirmed)
+	feedback := newFeedback(slot, standbys, f.recordConfirmed)
 	reader := f.newReader(slot, decode.Timelines{}, feedback)
 
 	first, err := reader.passIdleWAL(ctx, slot.Server().WALEndLSN)
@@ -244,6 +282,6 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		f.report.board.setOldest(first.event.CommitTime)
 	}
 
-	f.confirmations.report(origin, feedback.confirmableLSN())
-	feedback.finish()
+	f.confirmations.report(origin, feedback.processedLSN())
+	feedback.finish(ctx)
 }

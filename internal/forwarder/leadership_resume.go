@@ -48,6 +48,7 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 			localSystemID: s.origin.SystemID,
 		},
 		end:      streamEnd{idleAt: newest.IdleAt},
+		gate:     &replicationGate{standbys: s.feedback.standbys, board: s.report.board, hints: s.report.hints, log: s.log},
 		batcher:  newBatcher(s.cfg.MaxInFlight, s.cfg.MaxRate),
 		retry:    newRetryPolicy(),
 		lastOwed: lastOwed,

@@ -87,7 +87,12 @@ func (f *Forwarder) newSession(ctx context.Context, slot slotStream, stream stre
 		return nil, err
 	}
 
-	feedback := newFeedback(slot, f.recordConfirmed)
+	standbys, err := f.watchStandbys(ctx, slot.Server())
+	if err != nil {
+		return nil, err
+	}
+
+	feedback := newFeedback(slot, standbys, f.recordConfirmed)
 	reader := f.newReader(slot, origin.timelines, feedback)
 
 	return &session{
@@ -135,10 +140,10 @@ func (s *session) run(ctx context.Context) error {
 	s.goroutines.Wait()
 
 	if s.isRecorded {
-		s.confirmations.report(s.origin, s.feedback.confirmableLSN())
+		s.confirmations.report(s.origin, s.feedback.processedLSN())
 	}
 
-	s.feedback.finish()
+	s.feedback.finish(ctx)
 
 	return context.Cause(ctx)
 }
@@ -210,7 +215,7 @@ func (s *session) startReader(ctx context.Context, restorer *restorer) {
 	auditor := &auditor{
 		table:    s.table,
 		receipts: restorer.receipts,
-		caughtUp: func() bool { return s.feedback.confirmableLSN() >= s.origin.WALEndLSN },
+		caughtUp: func() bool { return s.feedback.processedLSN() >= s.origin.WALEndLSN },
 		board:    s.report.board,
 		counter:  s.report.counter,
 		tasks:    s.report.tasks,
@@ -318,10 +323,14 @@ func (s *session) fail(err error) {
 // waiting for at most lastReportTimeout.
 func (f *Forwarder) startStateReporter(ctx context.Context) (stop func()) {
 	reporter := &stateReporter{
-		ledger:        f.ledger,
-		host:          f.name,
-		slot:          f.cfg.Slot,
-		prunes:        f.cfg.Retention > 0,
+		ledger: f.ledger,
+		host:   f.name,
+		slot:   f.cfg.Slot,
+		options: ledger.LeaderOptions{
+			Prunes:             f.cfg.Retention > 0,
+			DisableRecovery:    f.cfg.ReplaceSlot == nil,
+			DisableStandbyWait: f.cfg.DisableStandbyWait,
+		},
 		board:         f.report.board,
 		confirmations: f.confirmations,
 		log:           f.log,

@@ -27,6 +27,9 @@ type Options struct {
 	// major upgrade.
 	AcceptNewCluster bool
 
+	// DisableStandbyWait publishes events without waiting for the synchronous standby servers.
+	DisableStandbyWait bool
+
 	// HaltOnPoison stops delivery at an event that can never be published, instead of storing a
 	// dead letter.
 	HaltOnPoison bool

@@ -72,3 +72,8 @@ func (b *statusBoard) setProgress(progress ledger.Progress) {
 func (b *statusBoard) setWalsenderPID(pid uint32) {
 	b.update(func(s *Status) { s.WalsenderPID = pid })
 }
+
+func (b *statusBoard) setWaitingForStandby(since time.Time) {
+	b.update(func(s *Status) { s.WaitingForStandbySince = since })
+	b.announce()
+}

@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 // A failover needs no handling of its own here: the next session resumes as after any other failure.
@@ -81,22 +82,9 @@ func (f *failover) record() ledger.Failover {
 
 // detectFailover reports a failover if the server's timeline descends from that of the previous
 // primary. Addresses prove nothing, because a proxy or a virtual IP address may hide the change.
-func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) error {
+func (f *Forwarder) detectFailover(ctx context.Context, server replication.Server) error {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
-
-	state, err := conn.SlotState(ctx, f.cfg.Slot)
-	if err != nil {
-		return err
-	}
-	if state.InRecovery {
-		return errInRecovery
-	}
-
-	server, err := conn.Identify(ctx, f.cfg.Slot)
-	if err != nil {
-		return err
-	}
 
 	timelines, err := decode.ParseTimelineHistory(server.History, server.Timeline)
 	if err != nil {
@@ -135,7 +123,7 @@ func (f *Forwarder) detectFailover(ctx context.Context, conn replicationConn) er
 		from:      previous,
 		to:        f.primary,
 		switchLSN: switchLSN,
-		slot:      slotOutcome(health, state.ConfirmedLSN, switchLSN),
+		slot:      slotOutcome(health, server.ConfirmedLSN, switchLSN),
 	})
 
 	return nil

@@ -43,7 +43,7 @@ type stateReporter struct {
 	confirmations confirmations
 	host          string
 	slot          string
-	prunes        bool
+	options       ledger.LeaderOptions
 	board         *statusBoard
 	log           *slog.Logger
 
@@ -121,7 +121,7 @@ func (r *stateReporter) reportFailover(ctx context.Context, failover ledger.Fail
 
 func (r *stateReporter) reportLeader(ctx context.Context, status Status) error {
 	report := status.Report(r.host, r.slot)
-	report.Prunes = r.prunes
+	report.LeaderOptions = r.options
 
 	wasLastLeader := status.WalsenderPID != 0
 	if !wasLastLeader || report == r.reported {
@@ -162,6 +162,8 @@ func (s Status) Report(host, slot string) ledger.LeaderReport {
 		AuditError:   s.AuditError,
 		AuditHint:    s.AuditHint,
 		Progress:     s.Progress,
+
+		WaitingForStandbySince: s.WaitingForStandbySince,
 	}
 
 	if s.Fault != nil {

@@ -30,6 +30,9 @@ type Status struct {
 	// Oldest is the commit time of the oldest unfinished event, or zero if there is none.
 	Oldest time.Time
 
+	// WaitingForStandbySince is zero unless events have waited 5 seconds for a synchronous standby server.
+	WaitingForStandbySince time.Time
+
 	// ConfirmedLSN is the last LSN that this process has confirmed to PostgreSQL.
 	ConfirmedLSN pglogrepl.LSN
 

@@ -15,11 +15,13 @@ import (
 type invariant string
 
 const (
-	onceInOrder         invariant = "events are stored once and in order"
-	confirmOnlyFinished invariant = "the slot passes only finished events"
-	noLoss              invariant = "no event is lost silently"
-	exactIncidents      invariant = "incidents name exactly the lost and orphaned events"
-	convergence         invariant = "delivery catches up after the last fault"
+	onceInOrder           invariant = "events are stored once and in order"
+	confirmOnlyFinished   invariant = "the slot passes only finished events"
+	publishOnlyReplicated invariant = "only replicated events are published"
+	confirmOnlyReplicated invariant = "only replicated LSNs are confirmed"
+	noLoss                invariant = "no event is lost silently"
+	exactIncidents        invariant = "incidents name exactly the lost and orphaned events"
+	convergence           invariant = "delivery catches up after the last fault"
 )
 
 type violation struct {

@@ -47,6 +47,9 @@ type simPostgres struct {
 	wal    []simTransaction
 	endLSN pglogrepl.LSN
 
+	// standby is nil unless replication is synchronous.
+	standby *simStandby
+
 	timeline        uint32
 	timelineHistory string
 
@@ -185,11 +188,12 @@ func (db *simPostgres) isLost(position decode.Position) bool {
 
 func (db *simPostgres) identify() replication.Server {
 	return replication.Server{
-		Address:   fmt.Sprintf("db%d:5432", db.timeline),
-		SystemID:  simSystemID,
-		Timeline:  db.timeline,
-		History:   []byte(db.timelineHistory),
-		WALEndLSN: db.endLSN,
+		Address:      fmt.Sprintf("db%d:5432", db.timeline),
+		SystemID:     simSystemID,
+		Timeline:     db.timeline,
+		History:      []byte(db.timelineHistory),
+		WALEndLSN:    db.endLSN,
+		ConfirmedLSN: db.confirmedLSN,
 	}
 }
 
@@ -278,6 +282,10 @@ func (db *simPostgres) promoteAt(replicatedLSN pglogrepl.LSN) {
 		db.wal = db.wal[:len(db.wal)-1]
 	}
 
+	if db.standby != nil {
+		db.standby.commitEndLSN = replicatedLSN
+	}
+
 	db.endLSN = replicatedLSN
 	db.persistedLSN = db.confirmedLSN
 	db.discardLostCommits()
@@ -329,6 +337,9 @@ func (db *simPostgres) discardLostCommits() {
 // least the WAL before its copy of the slot.
 func (db *simPostgres) randomReplicatedLSN() pglogrepl.LSN {
 	minLSN := max(db.confirmedLSN, db.switchLSNs[db.timeline-1])
+	if db.standby != nil {
+		minLSN = max(minLSN, db.standby.commitEndLSN)
+	}
 
 	for _, tx := range slices.Backward(db.wal) {
 		if tx.endLSN <= minLSN || db.world.oneIn(3) {
@@ -410,7 +421,6 @@ func (s *simWalsender) acquireSlot() error {
 
 	s.lastStatusAt = time.Now()
 	s.server = db.identify()
-	s.server.ConfirmedLSN = db.confirmedLSN
 	s.server.WalsenderPID = db.slotAcquisitions
 
 	for s.nextTransaction < len(db.wal) && db.wal[s.nextTransaction].commitLSN < db.confirmedLSN {
@@ -498,20 +508,21 @@ func (s *simWalsender) encode(tx simTransaction) [][]byte {
 	return append(messages, decodetest.Commit(tx.commitLSN, tx.endLSN, tx.commitTime))
 }
 
-func (s *simWalsender) SendStatus(lsn pglogrepl.LSN, replyRequested bool) error {
+func (s *simWalsender) SendStatus(status replication.Status) error {
 	return s.process.request(func() error {
 		if s.postgres.slotHolder != s || s.connectionError() != nil {
 			return errConnectionLost
 		}
 
 		s.lastStatusAt = time.Now()
-		if replyRequested {
+		if status.ReplyRequested {
 			// This makes nextFrame repeat the keepalive.
 			s.keepaliveLSN = 0
 		}
 
-		s.world.checkConfirmOnlyFinished(lsn)
-		s.postgres.confirmedLSN = max(s.postgres.confirmedLSN, lsn)
+		s.world.checkConfirmOnlyFinished(max(status.ProcessedLSN, status.ConfirmedLSN))
+		s.world.checkConfirmOnlyReplicated(status.ConfirmedLSN)
+		s.postgres.confirmedLSN = max(s.postgres.confirmedLSN, status.ConfirmedLSN)
 
 		return nil
 	})

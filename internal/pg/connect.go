@@ -97,6 +97,13 @@ func Replication(buildFrontend pgconn.BuildFrontendFunc) Option {
 	}
 }
 
+// AsProducer leaves synchronous_commit as the server has it, so that commits are as durable as an application's.
+func AsProducer(connConfig *pgx.ConnConfig) error {
+	delete(connConfig.RuntimeParams, "synchronous_commit")
+
+	return nil
+}
+
 // Host selects one of [Config.Addresses], even if that server does not accept writes.
 func Host(address string) Option {
 	return func(connConfig *pgx.ConnConfig) error {

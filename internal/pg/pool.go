@@ -9,15 +9,15 @@ import (
 )
 
 const (
-	maxPoolConns    = 4
+	// maxPoolConns leaves one for reading the standby servers while the other users wait for locks.
+	maxPoolConns    = 5
 	poolIdleTimeout = 10 * time.Second
 
 	// pingAfter exceeds the intervals at which an idle forwarder uses its connection, so that it sends no pings.
 	pingAfter = 8 * time.Second
 )
 
-// Pool is a small pool for a forwarder's bookkeeping and for the status, which connects on demand. Its commits do
-// not wait for synchronous standby servers, so that delivery continues without them.
+// Pool is a small pool for a forwarder's bookkeeping and for the status, which connects on demand.
 type Pool struct {
 	*pgxpool.Pool
 
@@ -50,7 +50,6 @@ func NewPool(ctx context.Context, cfg Config, applicationName func() string) (*P
 		}
 
 		*connConfig = *fresh
-		connConfig.RuntimeParams["synchronous_commit"] = "local"
 
 		// A frozen process must not keep the next leader waiting for its locks.
 		connConfig.RuntimeParams["idle_in_transaction_session_timeout"] = "10s"

@@ -28,6 +28,10 @@ var startupSettings = map[string]string{
 	// Each statement of a transaction must see what has been committed before it.
 	"default_transaction_isolation": "read committed",
 
+	// A commit waits for the disk, but not for a synchronous standby server, which may be down. Even
+	// creating a temporary table would hang otherwise.
+	"synchronous_commit": "local",
+
 	// A row-level security policy must raise an error instead of hiding rows.
 	"row_security": "off",
 

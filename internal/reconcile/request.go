@@ -46,16 +46,18 @@ func request(
 	defer cancel()
 
 	// A canceled wait for the standby counts as a successful commit.
-	_, err = conn.Exec(standbyCtx, barrierSQL)
+	_, err = conn.Exec(standbyCtx, replicatedBarrierSQL)
 	if err = cmp.Or(err, standbyCtx.Err()); err != nil && log != nil {
 		log.Warn("no synchronous standby has confirmed the request", "error", err.Error(),
-			"effect", "the events are published, unless a failover comes first")
+			"effect", "the request is stored, but a failover would lose it")
 	}
 
 	return nil
 }
 
+// replicatedBarrierSQL returns once the synchronous standby servers have every earlier commit.
+const replicatedBarrierSQL = barrierSQL + ` FROM set_config('synchronous_commit', 'on', true)`
+
 const beginRequestSQL = `
 	SELECT pg_current_wal_insert_lsn()::text
-	FROM set_config('synchronous_commit', 'local', true) local_commit,
-	     set_config('idle_in_transaction_session_timeout', '10s', true) idle_timeout`
+	FROM set_config('idle_in_transaction_session_timeout', '10s', true)`

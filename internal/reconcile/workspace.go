@@ -37,12 +37,9 @@ type workspace struct {
 	progress *progress.Reporter
 }
 
-// comparisonSettingsSQL keeps commits from waiting for synchronous standbys. If a failover loses what a comparison
-// has written, the next one finds the rows again.
 const comparisonSettingsSQL = `
 	SET jit = off;
 	SET work_mem = '64MB';
-	SET synchronous_commit = local;
 	SET idle_in_transaction_session_timeout = '10s'`
 
 func newWorkspace(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (*workspace, error) {

@@ -16,10 +16,12 @@ func (fs *Findings) checkServer(server catalog.Server) {
 			"wal_level is %s, not logical; changing it requires a restart of PostgreSQL", server.WALLevel)
 	}
 
-	// A wildcard matches the forwarder's replication connection too.
+	// A wildcard matches every replication connection. A forwarder releases no commit, but the server ignores a
+	// standby server's reply that arrives in the moment in which a forwarder confirms.
 	if strings.Contains(server.SyncStandbyNames, "*") {
 		fs.Warn(fault.CodeServerSynchronousStandby, "replace * in synchronous_standby_names with the names of the standby servers",
-			"synchronous_standby_names is '%s': commits may wait for the forwarder", server.SyncStandbyNames)
+			"synchronous_standby_names is '%s', which also matches logical replication clients: "+
+				"a forwarder can delay a commit briefly, and any other client can stand in for a standby server", server.SyncStandbyNames)
 	}
 }
 

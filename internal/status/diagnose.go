@@ -27,6 +27,7 @@ var verdictRules = []func(*evidence) *Verdict{
 
 	// Nothing is being delivered.
 	(*evidence).failing,
+	(*evidence).waitingForStandby,
 	(*evidence).stalled,
 
 	// An operator has to act.
@@ -61,7 +62,8 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 	failure := e.failure()
 
 	d.progress = e.progress()
-	isUnhindered := e.leader != "" && failure == nil && d.progress.Stall == ""
+	isBlocked := d.progress.Stall != "" || e.isWaitingForStandby()
+	isUnhindered := e.leader != "" && failure == nil && !isBlocked
 
 	d.Delivering = isUnhindered && d.Verdict.Code != codeUnknown
 	d.HasBacklog = !isUnhindered || e.mayHaveBacklog()
@@ -71,14 +73,14 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 
 	if process != nil {
 		d.Process = &e.own
-		d.Process.Ready = e.isReady(d.IsStalled())
+		d.Process.Ready = e.isReady(d.IsStalled() || e.isWaitingForStandby())
 	}
 
 	return d
 }
 
 // isReady decides what /readyz answers: whether this forwarder is delivering, or could take over.
-func (e *evidence) isReady(isStalled bool) bool {
+func (e *evidence) isReady(isBlocked bool) bool {
 	switch {
 	case !e.isHealthy():
 		return false
@@ -89,7 +91,7 @@ func (e *evidence) isReady(isStalled bool) bool {
 
 	case e.own.Leads:
 		// A leader can be in the state streaming although no event gets through.
-		return !isStalled && e.report.Code != fault.CodeSlotUndecodable
+		return !isBlocked && e.report.Code != fault.CodeSlotUndecodable
 
 	default:
 		// A standby is ready even while the leader is stalled.
@@ -112,7 +114,8 @@ func exitError(v Verdict, failure *fault.Error) error {
 		return nil
 	case codeUnknown:
 		err.Class = fault.Transient
-	case codeNoForwarder, fault.CodePostgresUnreachable, fault.CodeNATSUnreachable, fault.CodeStalled, fault.CodeStreamRolledBack:
+	case codeNoForwarder, fault.CodePostgresUnreachable, fault.CodeNATSUnreachable,
+		fault.CodeWaitingForStandby, fault.CodeStalled, fault.CodeStreamRolledBack:
 		err.Class = fault.Transient
 		err.What = "not delivering: " + v.reason
 	default:

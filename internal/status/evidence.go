@@ -75,6 +75,9 @@ func (e *evidence) isCurrent(report ledger.LeaderReport) bool {
 	case report.Code == fault.CodeSlotUndecodable:
 		// A count of the backlog may give up before it reaches the failure.
 		return e.Activity.IsConnected(report.Host)
+	case report.Code == fault.CodeStandbyPrivileges, report.Code == fault.CodeStandbyMatchesForwarder:
+		// These depend on the options of that process.
+		return e.Activity.IsConnected(report.Host)
 	case report.State == string(forwarder.Failed):
 		// It remains after the process has exited, and after the cause has been fixed.
 		return !isObservable(report.Code)

@@ -23,9 +23,14 @@ const (
 	newLeaderGrace = 5 * time.Second
 )
 
+// isWaitingForStandby reports whether the leader has held events back for too long, because they are not replicated.
+func (e *evidence) isWaitingForStandby() bool {
+	return e.leader != "" && !e.report.WaitingForStandbySince.IsZero()
+}
+
 // progress returns what the snapshot shows of a leader's progress, or else what that leader has reported.
 func (e *evidence) progress() ledger.Progress {
-	if e.leader == "" {
+	if e.leader == "" || e.isWaitingForStandby() {
 		return ledger.Progress{}
 	}
 

@@ -35,8 +35,8 @@ type walEnd struct {
 
 // position has everything that changes while delivery makes progress.
 type position struct {
-	// confirmedLSN usually suffices, but stands still within a large transaction.
-	confirmedLSN pglogrepl.LSN
+	// processedLSN usually suffices, but stands still within a large transaction.
+	processedLSN pglogrepl.LSN
 
 	// owedEvents falls while events are published from the table rather than from the slot.
 	owedEvents int64
@@ -54,7 +54,7 @@ func (h *history) record(s *Snapshot) (hasMoved bool) {
 	h.walEnds = append(h.walEnds, walEnd{lsn: s.Activity.FlushedLSN, at: s.At})
 
 	previous := h.position
-	h.position.confirmedLSN = s.Activity.Slot.ConfirmedLSN()
+	h.position.processedLSN = s.Activity.Slot.ProcessedLSN()
 
 	if s.LastEvent != nil {
 		h.position.lastSequence = s.LastEvent.Sequence
@@ -68,7 +68,7 @@ func (h *history) record(s *Snapshot) (hasMoved bool) {
 	// equal.
 	previous.owedEvents = max(previous.owedEvents, h.position.owedEvents)
 
-	return previous.confirmedLSN != 0 && previous != h.position
+	return previous.processedLSN != 0 && previous != h.position
 }
 
 // recordSender adds the WAL sender of an observation, and returns the restarts since delivery last moved.
@@ -98,9 +98,9 @@ func (h *history) recordFailure(now time.Time) time.Duration {
 	return now.Sub(h.movedAt)
 }
 
-// hasConfirmedSince reports whether the slot has reached an end that the WAL had at or after a time.
-func (h *history) hasConfirmedSince(at time.Time) bool {
+// hasProcessedSince reports whether the slot has reached an end that the WAL had at or after a time.
+func (h *history) hasProcessedSince(at time.Time) bool {
 	return slices.ContainsFunc(h.walEnds, func(end walEnd) bool {
-		return !end.at.Before(at) && end.lsn <= h.position.confirmedLSN
+		return !end.at.Before(at) && end.lsn <= h.position.processedLSN
 	})
 }

@@ -54,8 +54,11 @@ func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audi
 	isBusy := isDecoding && s.Sender.IsAlive
 	isWorking := isBusy && !s.IsRestarting
 
+	// The wait for a standby server must not count toward a stall once it is over.
+	isHeldBack := !s.storedReport().WaitingForStandbySince.IsZero()
+
 	switch {
-	case isMoving, isWorking:
+	case isMoving, isWorking, isHeldBack:
 		o.history.movedAt = s.At
 	case isFirst && !isKeepingUp && !isDecoding:
 		o.history.movedAt = s.At.Add(-o.estimateTimeSinceProgress(ctx, s))
@@ -83,7 +86,7 @@ func (o *Observer) isKeepingUp(s *Snapshot, audience Audience) bool {
 		lag = 0
 	}
 
-	return o.history.hasConfirmedSince(s.At.Add(-lag))
+	return o.history.hasProcessedSince(s.At.Add(-lag))
 }
 
 // estimateTimeSinceProgress stands in for the history of a slot that is behind. The status command
@@ -104,40 +107,40 @@ func (o *Observer) estimateTimeSinceProgress(ctx context.Context, s *Snapshot) t
 	}
 
 	// The leader may be fast-forwarding past events that the stream already has, or the server may have no slot to count with.
-	confirmedLSN := o.waitForSlot(ctx, s.Activity.FlushedLSN)
-	if confirmedLSN >= s.Activity.FlushedLSN {
+	processedLSN := o.waitForSlot(ctx, s.Activity.FlushedLSN)
+	if processedLSN >= s.Activity.FlushedLSN {
 		s.Backlog = &slot.Backlog{}
 	}
 
-	if confirmedLSN != s.Activity.Slot.ConfirmedLSN() {
+	if processedLSN != s.Activity.Slot.ProcessedLSN() {
 		return 0
 	}
 
 	return stillFor
 }
 
-// waitForSlot returns the slot's confirmed LSN once it has reached lsn, or after firstMoveTimeout.
+// waitForSlot returns the slot's processed LSN once it has reached lsn, or after firstMoveTimeout.
 func (o *Observer) waitForSlot(ctx context.Context, lsn pglogrepl.LSN) pglogrepl.LSN {
-	confirmedLSN := o.history.position.confirmedLSN
+	processedLSN := o.history.position.processedLSN
 
-	for deadline := time.Now().Add(firstMoveTimeout); confirmedLSN < lsn && time.Now().Before(deadline); {
+	for deadline := time.Now().Add(firstMoveTimeout); processedLSN < lsn && time.Now().Before(deadline); {
 		select {
 		case <-time.After(firstMoveInterval):
 		case <-ctx.Done():
-			return confirmedLSN
+			return processedLSN
 		}
 
 		_ = o.query(ctx, func(ctx context.Context, conn *pg.Conn) error {
 			info, err := slot.Read(ctx, conn, o.Outbox.Slot)
 			if info != nil {
-				confirmedLSN = info.ConfirmedLSN()
+				processedLSN = info.ProcessedLSN()
 			}
 
 			return err
 		})
 	}
 
-	return confirmedLSN
+	return processedLSN
 }
 
 func (o *Observer) query(ctx context.Context, work func(context.Context, *pg.Conn) error) error {

@@ -78,6 +78,10 @@ func (e *evidence) describePostgres(delivering bool) Stage {
 		stage.Level = levelWarning
 	}
 
+	if e.isWaitingForStandby() {
+		stage.set(levelCritical, "Waiting for a synchronous standby server")
+	}
+
 	return stage
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
@@ -121,6 +122,24 @@ func probe(command string, failure *fault.Error) *NextStep {
 	}
 
 	return &NextStep{Text: probeText, Command: command}
+}
+
+func (e *evidence) waitingForStandby() *Verdict {
+	if !e.isWaitingForStandby() {
+		return nil
+	}
+
+	const reason = "events are waiting for a synchronous standby server"
+
+	return &Verdict{
+		Code:     string(fault.CodeWaitingForStandby),
+		Level:    levelCritical,
+		Headline: sentences("Not delivering", reason),
+		Since:    &e.report.WaitingForStandbySince,
+		Detail:   "A failover could still destroy their transactions. Delivery resumes, in order, once they are replicated. " + e.describeRetention(),
+		Next:     &NextStep{Text: "See which standby servers are connected:", Command: rules.RestoreStandbyHint},
+		reason:   reason,
+	}
 }
 
 func (e *evidence) stalled() *Verdict {

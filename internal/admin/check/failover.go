@@ -11,6 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -19,7 +20,7 @@ import (
 // host of --database-url, and reports what a failover to it would do.
 
 const (
-	fixKeepRecovery = "avoid --recover=false, so that the forwarder replaces the slot after a failover"
+	fixKeepRecovery = "start the forwarders without --recover=false, so that they replace the slot after a failover"
 	fixListHosts    = "list every host in --database-url, as in postgres://app@db1,db2/app"
 )
 
@@ -28,6 +29,10 @@ type topology struct {
 	primary   catalog.FailoverState
 	slot      *slot.Info
 	timelines decode.Timelines
+
+	// leader has the options of the last leader, and isSynchronous means that synchronous_standby_names is set.
+	leader        ledger.LeaderOptions
+	isSynchronous bool
 
 	// standbys includes the hosts that could not be read.
 	standbys []standby
@@ -45,7 +50,7 @@ type standby struct {
 }
 
 // checkFailover reports whether the slot would survive the promotion of a standby server.
-func (c *fullCheck) checkFailover(ctx context.Context) error {
+func (c *fullCheck) checkFailover(ctx context.Context, leader ledger.LeaderReport) error {
 	if c.inst.Slot.Health() != slot.Usable || c.replication == nil {
 		return nil
 	}
@@ -55,7 +60,7 @@ func (c *fullCheck) checkFailover(ctx context.Context) error {
 		return err
 	}
 
-	found := topology{slot: c.inst.Slot}
+	found := topology{slot: c.inst.Slot, leader: leader.LeaderOptions, isSynchronous: c.inst.Server.SyncStandbyNames != ""}
 
 	if found.timelines, err = decode.ParseTimelineHistory(server.History, server.Timeline); err != nil {
 		return fmt.Errorf("read timelines: %w", err)
@@ -140,8 +145,12 @@ func (fs *report) checkStandby(t topology, host standby) {
 		fs.Warn(fault.CodeFailoverUnknown, "make sure that "+host.address+" is running, or remove it from --database-url",
 			"it is unknown whether slot %s would survive a failover to %s: %s", name, host.address, host.err)
 
+	case host.slot == nil && !t.isFailoverSlot():
+		fs.reportReplacement(t, fault.CodeFailoverLosesSlot,
+			"slot %s would not survive a failover to %s, which has no copy of it", name, host.address)
+
 	case host.slot == nil:
-		fs.Warn(fault.CodeFailoverLosesSlot, host.synchronizationFix(t),
+		fs.Warn(fault.CodeFailoverLosesSlot, host.synchronizationFix(),
 			"slot %s would not survive a failover to %s, which has no copy of it", name, host.address)
 
 	case host.slot.Temporary:
@@ -153,7 +162,7 @@ func (fs *report) checkStandby(t topology, host standby) {
 			"standby server %s has a slot %s of its own, which retains WAL and prevents synchronization", host.address, name)
 
 	case host.slot.Health() == slot.Lost:
-		fs.Warn(fault.CodeFailoverLosesSlot, fixKeepRecovery,
+		fs.reportReplacement(t, fault.CodeFailoverLosesSlot,
 			"slot %s would not survive a failover to %s, where its copy has been invalidated", name, host.address)
 
 	case isSynchronizing:
@@ -170,12 +179,20 @@ func (fs *report) checkStandby(t topology, host standby) {
 	}
 }
 
-// synchronizationFix names every requirement of slot synchronization that the host is missing.
-func (host standby) synchronizationFix(t topology) string {
-	if !t.isFailoverSlot() {
-		return fixKeepRecovery
+// reportReplacement reports a loss of the slot that no setting of PostgreSQL prevents. That is a warning only if the
+// forwarders would not replace the slot.
+func (fs *report) reportReplacement(t topology, code fault.Code, format string, args ...any) {
+	if t.leader.DisableRecovery {
+		fs.Warn(code, fixKeepRecovery, format, args...)
+
+		return
 	}
 
+	fs.Add(rules.LevelOK, code, "", format+"; a forwarder replaces a lost slot, and publishes the undelivered rows", args...)
+}
+
+// synchronizationFix names every requirement of slot synchronization that the host is missing.
+func (host standby) synchronizationFix() string {
 	var statements []string
 
 	if !host.SyncReplicationSlots {
@@ -224,7 +241,7 @@ func (fs *report) checkUnlistedStandbys(t topology) {
 			observed+": slot %s survives a failover only to one with sync_replication_slots", t.slot.Name)
 
 	default:
-		fs.Warn(fault.CodeFailoverUnknown, fixKeepRecovery,
+		fs.reportReplacement(t, fault.CodeFailoverUnknown,
 			observed+": PostgreSQL does not synchronize slot %s, so it survives a failover only if a program such as Patroni copies it", t.slot.Name)
 	}
 }
@@ -238,7 +255,10 @@ func (fs *report) checkSynchronizedStandbySlots(t topology) {
 	active := t.primary.ActivePhysicalSlots
 	fix := rules.AsSuperuser("ALTER SYSTEM SET synchronized_standby_slots = %s", pg.QuoteLiteral(strings.Join(active, ", ")))
 
-	if len(t.primary.SynchronizedStandbySlots) == 0 && len(active) > 0 {
+	forwarderWaits := t.isSynchronous && !t.leader.DisableStandbyWait
+	eventsWait := forwarderWaits || len(t.primary.SynchronizedStandbySlots) > 0
+
+	if !eventsWait && len(active) > 0 {
 		fs.Warn(fault.CodeFailoverAhead, fix,
 			"synchronized_standby_slots is not set: a failover can lose rows whose events are already published; "+
 				"if it is set, delivery waits for those standby servers")

@@ -97,14 +97,21 @@ func TestCheckSaysWhetherTheSlotSurvivesFailover(t *testing.T) {
 			changes: []change{func(t *topology) { t.primary.SynchronizedStandbySlots = nil }},
 			want:    []fault.Code{fault.CodeFailoverOK, fault.CodeFailoverAhead},
 		},
+		"forwarder waits instead": {
+			changes: []change{
+				func(t *topology) { t.primary.SynchronizedStandbySlots = nil },
+				func(t *topology) { t.isSynchronous = true },
+			},
+			want: []fault.Code{fault.CodeFailoverOK},
+		},
 		"slot waits for a stopped standby": {
 			changes: []change{func(t *topology) { t.primary.ActivePhysicalSlots = nil }},
 			want:    []fault.Code{fault.CodeFailoverOK, fault.CodeFailoverBlocked},
 		},
 		"default Patroni": {
-			changes: []change{before17, patroni, noCopy},
+			changes: []change{before17, patroni, noCopy, func(t *topology) { t.leader.DisableRecovery = true }},
 			want:    []fault.Code{fault.CodeFailoverLosesSlot, fault.CodeFailoverPatroni},
-			fix:     "avoid --recover=false",
+			fix:     "without --recover=false",
 		},
 		"Patroni behind HAProxy": {
 			changes: []change{before17, patroni, unlisted},

@@ -7,6 +7,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
@@ -24,13 +25,49 @@ func (c *fullCheck) checkPostgres(ctx context.Context) {
 
 	c.addError(c.checkPostgresRisks(ctx), fixPostgres)
 	c.checkReplicationConnection(ctx)
-	c.addError(c.checkFailover(ctx), fixPostgres)
+
+	leader := c.readLastLeader(ctx)
+	c.addError(c.checkStandbys(ctx, leader), fixPostgres)
+	c.addError(c.checkFailover(ctx, leader), fixPostgres)
 
 	// A rehearsal would only repeat a failure. The slot's findings come later, and most of them do
 	// not disturb a rehearsal. But recover refuses a foreign slot, such as that of another database.
 	if !c.hasFailure() && c.inst.Slot.Health() != slot.Foreign {
 		c.rehearse(ctx)
 	}
+}
+
+// readLastLeader returns the report of the last leader. Without one, the default options are checked.
+func (c *fullCheck) readLastLeader(ctx context.Context) ledger.LeaderReport {
+	// Other checks report why the ledger cannot be read.
+	state, err := ledger.New(c.conn, c.Outbox).Source.State(ctx)
+	if err != nil || state.Leader == nil {
+		return ledger.LeaderReport{}
+	}
+
+	return *state.Leader
+}
+
+// checkStandbys reports what stops delivery under synchronous replication.
+func (c *fullCheck) checkStandbys(ctx context.Context, leader ledger.LeaderReport) error {
+	if c.inst.Server.InRecovery {
+		return nil
+	}
+
+	standbys, err := slot.ReadStandbys(ctx, c.conn)
+	if err != nil {
+		return err
+	}
+
+	if leader.DisableStandbyWait {
+		c.findings.Append(rules.NotAStandby(standbys, replication.ApplicationName(c.Outbox.Slot, leader.Host))...)
+	} else {
+		c.findings.Append(rules.StandbysVisible(standbys)...)
+	}
+
+	c.findings.Append(rules.StandbysConnected(standbys)...)
+
+	return nil
 }
 
 // checkPostgresRisks reports the privileges and settings that a forwarder does not check when it starts.

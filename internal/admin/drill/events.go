@@ -51,7 +51,7 @@ func (d *drill) writeEvents(ctx context.Context) {
 }
 
 func (d *drill) writeSession(ctx context.Context) error {
-	conn, err := d.sandbox.connect(ctx)
+	conn, err := d.sandbox.connect(ctx, pg.AsProducer)
 	if err != nil {
 		return err
 	}

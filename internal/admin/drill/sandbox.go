@@ -85,8 +85,8 @@ func (s *sandbox) outbox() definition.Outbox {
 	}
 }
 
-func (s *sandbox) connect(ctx context.Context) (*pg.Conn, error) {
-	return pg.Connect(ctx, s.postgres, s.name)
+func (s *sandbox) connect(ctx context.Context, options ...pg.Option) (*pg.Conn, error) {
+	return pg.Connect(ctx, s.postgres, s.name, options...)
 }
 
 // sql substitutes the sandbox's name into a statement.

@@ -108,13 +108,10 @@ type pruner struct {
 }
 
 // prepareSessionSQL configures the connection of a run:
-//   - A commit does not wait for standby servers. If a failover loses a deletion, the next run
-//     repeats it.
 //   - The temporary tables have no statistics, so the planner would expect many rows from each
 //     lookup. It must not scan a table, build a bitmap or compile the statement for that.
 //   - outbox_kept has the events that [Result.Kept] counts.
 const prepareSessionSQL = `
-	SET synchronous_commit = local;
 	SET enable_seqscan = off;
 	SET enable_bitmapscan = off;
 	SET jit = off;

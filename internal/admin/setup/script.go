@@ -95,6 +95,10 @@ func RoleSQL(outbox definition.Outbox, server catalog.Server) []string {
 		fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s;", pg.ReadableIdentifier(outbox.StateSchema), role),
 	}
 
+	if server.SyncStandbyNames != "" {
+		statements = append(statements, fmt.Sprintf("GRANT pg_read_all_stats TO %s; -- for synchronous replication", role))
+	}
+
 	grants := catalog.RequiredGrants(outbox)
 	for _, grant := range grants.Internal() {
 		statements = append(statements, grant.SQL(role)+";")

@@ -39,7 +39,8 @@ const revisionSQL = `
 		UNION ALL SELECT xmin FROM pg_auth_members
 		UNION ALL SELECT xmin FROM {definitions}
 	)
-	SELECT concat_ws(' ', pg_postmaster_start_time(), pg_is_in_recovery(), md5(string_agg(xmin::text, ' ' ORDER BY xmin::text)))
+	SELECT concat_ws(' ', pg_postmaster_start_time(), pg_is_in_recovery(), current_setting('synchronous_standby_names'),
+	                 md5(string_agg(xmin::text, ' ' ORDER BY xmin::text)))
 	FROM version`
 
 // ReadRevision returns a value that changes with the server, the definitions, and the tables,

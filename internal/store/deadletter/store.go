@@ -52,7 +52,7 @@ type Entry struct {
 //     other positions before it.
 //   - WHERE EXISTS lets only the leader insert; see Batch.WalsenderPID.
 //
-// set_config makes the commit wait for the disk, but not for a synchronous standby, which may be
+// The commit waits for the disk, but not for a synchronous standby, which may be
 // down. The leader holds the slot back instead, so that a promoted standby has either the dead
 // letter or its event. ON CONFLICT rewrites the row unchanged, so that a repeated call also writes
 // WAL and waits in the same way.
@@ -77,7 +77,6 @@ const storeSQL = `
 		END
 	FROM entry e
 	LEFT JOIN copied USING (n)
-	CROSS JOIN set_config('synchronous_commit', 'local', true)
 	WHERE EXISTS (
 		SELECT FROM pg_replication_slots
 		WHERE slot_name = @slot::text

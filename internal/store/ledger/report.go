@@ -26,8 +26,7 @@ type LeaderReport struct {
 	// Mode is the publishing mode.
 	Mode string `json:"mode,omitempty"`
 
-	// Prunes means that it runs with --retention.
-	Prunes bool `json:"prunes,omitempty"`
+	LeaderOptions
 
 	// Code, Reason and Hint describe the error that keeps the leader from delivering, if any. They remain
 	// after a shutdown if the error needs an operator.
@@ -43,6 +42,19 @@ type LeaderReport struct {
 	AuditHint  string `json:"audit_hint,omitempty"`
 
 	Progress Progress `json:"progress,omitzero"`
+
+	// WaitingForStandbySince is zero unless events have waited too long for a synchronous standby server.
+	WaitingForStandbySince time.Time `json:"waiting_for_standby_since,omitzero"`
+}
+
+// LeaderOptions are the options of a leader on which the findings of the check command depend.
+type LeaderOptions struct {
+	// Prunes means that it runs with --retention.
+	Prunes bool `json:"prunes,omitempty"`
+
+	// DisableRecovery means --recover=false, and DisableStandbyWait means --wait-for-standby=false.
+	DisableRecovery    bool `json:"disable_recovery,omitempty"`
+	DisableStandbyWait bool `json:"disable_standby_wait,omitempty"`
 }
 
 // Progress is what a leader has learned by watching the slot over time, which a single look cannot show.

@@ -51,8 +51,10 @@ const activitySQL = `
 		       query_start AS since
 		FROM pg_stat_activity
 		WHERE starts_with(application_name, $2::text)
+	), slot (info, database, write_lsn) AS (` + slotSQL + `
 	)
-	SELECT (SELECT info FROM (` + slotSQL + `) slot (info)),
+	SELECT (SELECT info FROM slot),
+	       coalesce((SELECT write_lsn FROM slot), '0/0'),
 	       current_database()::text,
 	       (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END)::text,
 	       clock_timestamp(),
@@ -62,15 +64,17 @@ const activitySQL = `
 func ReadActivity(ctx context.Context, conn *pg.Conn, name string) (Activity, error) {
 	var (
 		activity Activity
+		writeLSN pglogrepl.LSN
 		database string
 	)
 
 	row := conn.QueryRow(ctx, activitySQL, name, replication.ApplicationName(name, ""))
-	if err := row.Scan(&activity.Slot, &database, &activity.FlushedLSN, &activity.Now, &activity.Connections); err != nil {
+	if err := row.Scan(&activity.Slot, &writeLSN, &database, &activity.FlushedLSN, &activity.Now, &activity.Connections); err != nil {
 		return Activity{}, fmt.Errorf("read slot %q: %w", name, err)
 	}
 
 	if activity.Slot != nil {
+		activity.Slot.writeLSN = writeLSN
 		activity.Slot.checkOwner(database)
 	}
 

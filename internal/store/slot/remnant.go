@@ -73,8 +73,8 @@ func ReadRemnant(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, v
 			}
 
 		case replication.FrameNone, replication.FramePartial:
-			// Ask for a keepalive, which says how far the server has got. An LSN of zero confirms nothing.
-			if err := stream.SendStatus(0, true); err != nil {
+			// Ask for a keepalive, which says how far the server has got.
+			if err := stream.SendStatus(replication.Status{ReplyRequested: true}); err != nil {
 				return err
 			}
 		}

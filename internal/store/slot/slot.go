@@ -49,6 +49,9 @@ type Info struct {
 
 	// isForeign means that the slot is not of the kind that an outbox in this database uses.
 	isForeign bool
+
+	// writeLSN is what the forwarder that holds the slot has processed, or zero if that is unknown.
+	writeLSN pglogrepl.LSN
 }
 
 // Health says whether a forwarder can stream from a slot. A slot that looks usable may still turn out
@@ -141,6 +144,13 @@ func (s *Info) ConfirmedLSN() pglogrepl.LSN {
 	return lsn
 }
 
+// ProcessedLSN returns an LSN before which the slot has nothing left to deliver. It is ahead of the confirmed
+// one while a synchronous standby server is behind, provided that the role has the privileges of
+// pg_read_all_stats.
+func (s *Info) ProcessedLSN() pglogrepl.LSN {
+	return max(s.ConfirmedLSN(), s.writeLSN)
+}
+
 // Unreserved reports whether the next checkpoint may remove WAL that the slot needs.
 func (s *Info) Unreserved() bool {
 	return hasValue(s.WALStatus, "unreserved")
@@ -155,7 +165,8 @@ func hasValue[T comparable](nullable *T, value T) bool {
 	return nullable != nil && *nullable == value
 }
 
-// slotSQL returns JSON because the columns of the view depend on the server's version.
+// slotSQL returns JSON because the columns of the view depend on the server's version. Unlike other
+// clients, a forwarder has a write position without a flush position; see [replication.Stream.SendStatus].
 const slotSQL = `
 	WITH wal AS (
 		SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END AS end_lsn
@@ -165,7 +176,8 @@ const slotSQL = `
 		'exists', true,
 		'lag_bytes', pg_wal_lsn_diff(end_lsn, confirmed_flush_lsn)::bigint,
 		'retained_bytes', pg_wal_lsn_diff(end_lsn, restart_lsn)::bigint),
-		current_database()::text
+		current_database()::text,
+		coalesce((SELECT write_lsn FROM pg_stat_get_wal_senders() WHERE pid = active_pid AND flush_lsn IS NULL), '0/0')::text
 	FROM pg_replication_slots slot, wal
 	WHERE slot_name = $1`
 
@@ -176,7 +188,7 @@ func Read(ctx context.Context, conn *pg.Conn, name string) (*Info, error) {
 		database string
 	)
 
-	err := conn.QueryRow(ctx, slotSQL, name).Scan(&info, &database)
+	err := conn.QueryRow(ctx, slotSQL, name).Scan(&info, &database, &info.writeLSN)
 	if errors.Is(err, pgx.ErrNoRows) {
 		return nil, nil
 	}

@@ -160,7 +160,7 @@ func TestInvisibleRowIsNoDeletionDuringRecover(t *testing.T) {
 
 	recovery, release := o.holdRecover()
 	o.createSlot()
-	o.startStreaming()
+	o.startStreaming("--wait-for-standby=false")
 
 	producer := o.begin("SET synchronous_commit = on; SELECT outbox_append('order', '1', 'placed', '{}')")
 	committed := make(chan error, 1)

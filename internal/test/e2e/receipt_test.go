@@ -58,37 +58,6 @@ func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
 }
 
 //test:slow
-func TestUnreachableSynchronousStandbyBlocksNothing(t *testing.T) {
-	t.Parallel()
-
-	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
-	o := newOutboxOn(t, server, testenv.SharedNATS(t))
-
-	// Only the test's own writes opt out of waiting for the standby.
-	o.exec("CREATE ROLE writer LOGIN SUPERUSER PASSWORD 'writer'", "ALTER ROLE writer SET synchronous_commit = local")
-	o.databaseURL = testenv.WithUser(t, o.databaseURL, "writer", "writer")
-	o.exec("ALTER SYSTEM SET synchronous_standby_names = 'unreachable'", "ALTER SYSTEM SET synchronous_commit = on")
-	server.Reload(t)
-
-	for _, end := range []func(*forwarder){(*forwarder).Kill, (*forwarder).stop} {
-		f := o.startStreaming()
-		o.insert(testenv.UniqueName("order"), 3)
-		o.deliverAll()
-		o.expectAll()
-		end(f)
-	}
-
-	delivered := o.rows()
-
-	o.startStreaming()
-	o.insertEvent("poison", "1", "elsewhere")
-	o.expectStored(append(delivered, o.insertEvent("after", "1"))...)
-	o.expectValue("1", "SELECT count(*) FROM outbox_cdc.outbox_dead_letter")
-
-	o.expectValue("0", "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
-}
-
-//test:slow
 func TestStatusShowsWhyTheLeaderStopped(t *testing.T) {
 	t.Parallel()
 

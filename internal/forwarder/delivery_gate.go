@@ -1,0 +1,153 @@
+package forwarder
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+)
+
+const (
+	// standbyPatience is how long an event waits for a standby server before that is reported.
+	standbyPatience = 5 * time.Second
+
+	// minWaitSpacing is the time from the start of one wait to the next. Under load, it makes one read serve
+	// many commits.
+	minWaitSpacing = 2 * time.Millisecond
+
+	// The pause between the reads of one wait is a fraction of its length so far, within these limits.
+	standbyPauseDivisor = 8
+	minStandbyPause     = 200 * time.Microsecond
+	maxStandbyPause     = 200 * time.Millisecond
+)
+
+// errStandbysUnknown ends the session. A server that shuts down answers no query, and waits for the replication
+// connection, so the events have to be left to the next primary.
+var errStandbysUnknown = errors.New("cannot tell whether the next event is replicated")
+
+// replicationGate keeps the publisher from the events that a failover could destroy; see
+// delivery_standbys.go. Only the publisher's goroutine uses it.
+type replicationGate struct {
+	standbys *standbyWatcher
+	board    *statusBoard
+	hints    *hinter
+	log      *slog.Logger
+
+	// lastWaitAt is when an event last began to wait at the head of the window.
+	lastWaitAt time.Time
+
+	// reportedSince is the start of a wait that has been reported and is not over, or zero.
+	reportedSince time.Time
+}
+
+// standbyWait is shared by the entries that began to wait together.
+type standbyWait struct {
+	since time.Time
+
+	// flushedLSN is where the primary's WAL ended then, which is after their commits.
+	flushedLSN pglogrepl.LSN
+}
+
+// admitted returns the leading entries that may be published, as of the latest reading.
+func (g *replicationGate) admitted(entries []*entry) []*entry {
+	standbys := g.standbys.latest.Load()
+	if !g.standbys.waits || !standbys.Names.IsSet() {
+		return entries
+	}
+
+	for i, e := range entries {
+		if !e.isOmitted() && !e.isReplicated(standbys) {
+			return entries[:i]
+		}
+	}
+
+	return entries
+}
+
+func (e *entry) isReplicated(standbys *standbyReading) bool {
+	if e.wait != nil && e.wait.flushedLSN <= standbys.ReplicatedLSN {
+		return true
+	}
+
+	// The position of an owed event says nothing about the commit of its row. Nor does it help that the row
+	// is visible, because that is also true of a commit whose wait was canceled.
+	return !e.owed && standbys.HaveRecordAt(e.event.Position.CommitLSN)
+}
+
+// pause blocks until the next read is due for an entry that is not admitted.
+func (g *replicationGate) pause(ctx context.Context, head *entry) {
+	if head.wait != nil {
+		fraction := time.Since(head.wait.since) / standbyPauseDivisor
+		sleep(ctx, min(max(fraction, minStandbyPause), maxStandbyPause))
+
+		return
+	}
+
+	sleep(ctx, minWaitSpacing-time.Since(g.lastWaitAt))
+	g.lastWaitAt = time.Now()
+}
+
+// refresh reads the standby servers on behalf of the waiting entries.
+func (g *replicationGate) refresh(ctx context.Context, entries []*entry) error {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+
+	standbys, err := g.standbys.read(ctx)
+	if err != nil {
+		return fmt.Errorf("%w: %w", errStandbysUnknown, err)
+	}
+
+	wait := &standbyWait{since: time.Now(), flushedLSN: standbys.FlushedLSN}
+	for _, e := range entries {
+		if e.wait == nil {
+			e.wait = wait
+		}
+	}
+
+	return nil
+}
+
+// reportWaiting reports the wait of an entry that is not admitted, once it has lasted for standbyPatience.
+func (g *replicationGate) reportWaiting(head *entry) {
+	if !head.hasWaitedTooLong() || !g.reportedSince.IsZero() {
+		return
+	}
+
+	g.reportedSince = head.wait.since
+	g.board.setWaitingForStandby(g.reportedSince)
+
+	g.log.Warn("waiting for a synchronous standby",
+		"synchronous_standby_names", string(g.standbys.latest.Load().Names),
+		"effect", "events wait in PostgreSQL until a failover would keep them",
+		"hint", g.hints.command("status"),
+		"code", fault.CodeWaitingForStandby)
+}
+
+// reportAdmitted ends a reported wait once nothing is left behind the gate, or the first admitted event
+// has got through in time. A server that always lags by a minute thus causes one wait, and not one per event.
+func (g *replicationGate) reportAdmitted(admitted, all []*entry) {
+	if len(admitted) == len(all) || !admitted[0].hasWaitedTooLong() {
+		g.endWait("delivery resumes")
+	}
+}
+
+func (e *entry) hasWaitedTooLong() bool {
+	return e.wait != nil && time.Since(e.wait.since) >= standbyPatience
+}
+
+// endWait logs the end of the wait that has been reported, if any.
+func (g *replicationGate) endWait(effect string) {
+	if g.reportedSince.IsZero() {
+		return
+	}
+
+	g.log.Info("the wait for a synchronous standby is over", "effect", effect, "waited", formatDuration(time.Since(g.reportedSince)))
+
+	g.reportedSince = time.Time{}
+	g.board.setWaitingForStandby(time.Time{})
+}

@@ -1,0 +1,58 @@
+package rules
+
+import (
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+)
+
+// These rules concern synchronous replication. Which of them apply depends on --wait-for-standby, an option
+// of each forwarder, so they are not part of [Installation].
+
+// RestoreStandbyHint is the next step while events wait for a synchronous standby server.
+const RestoreStandbyHint = "SELECT application_name, state, sync_state, flush_lsn FROM pg_stat_replication; " +
+	"-- then the PostgreSQL administrator restores the standby server that is missing or behind"
+
+// StandbysVisible reports a role that cannot tell which commits are replicated.
+func StandbysVisible(standbys slot.Standbys) Findings {
+	var fs Findings
+
+	if standbys.Names.IsSet() && !standbys.IsVisible {
+		fix := "GRANT pg_read_all_stats TO " + pg.ReadableIdentifier(standbys.Role) +
+			"; -- as the PostgreSQL administrator; if that is impossible, start with --wait-for-standby=false, and risk orphaned events"
+
+		fs.Deny(Start, fault.CodeStandbyPrivileges, fix,
+			"synchronous_standby_names is '%s', and role %s needs pg_read_all_stats to see which commits the standby servers have",
+			standbys.Names, standbys.Role)
+	}
+
+	return fs
+}
+
+// NotAStandby reports a setting under which the confirmations of a forwarder that does not wait would
+// release commits.
+func NotAStandby(standbys slot.Standbys, applicationName string) Findings {
+	var fs Findings
+
+	if standbys.Names.Matches(applicationName) {
+		fs.Block(Start, fault.CodeStandbyMatchesForwarder,
+			"have the PostgreSQL administrator list only the standby servers in synchronous_standby_names, or start without --wait-for-standby=false",
+			"synchronous_standby_names is '%s', which matches the forwarder: with --wait-for-standby=false, "+
+				"it would acknowledge commits that no standby server has", standbys.Names)
+	}
+
+	return fs
+}
+
+// StandbysConnected reports that too few synchronous standby servers are connected, if the role can see that.
+func StandbysConnected(standbys slot.Standbys) Findings {
+	var fs Findings
+
+	if required := standbys.Names.Required(); standbys.IsVisible && standbys.Connected < required {
+		fs.Fail(fault.CodeStandbyMissing, RestoreStandbyHint,
+			"too few standby servers are connected for synchronous_standby_names '%s': %d of %d, so commits wait",
+			standbys.Names, standbys.Connected, required)
+	}
+
+	return fs
+}

@@ -1,0 +1,94 @@
+package slot
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+// Standbys is how far the synchronous standby servers of a primary have got.
+type Standbys struct {
+	Names StandbyNames
+
+	// IsVisible means that Role has the privileges of pg_read_all_stats. It sees no standby server otherwise.
+	Role      string
+	IsVisible bool
+
+	// Connected counts the servers that Names matches and that are streaming. Forwarders do not count.
+	Connected int
+
+	// FlushedLSN is the end of the primary's WAL on disk.
+	FlushedLSN pglogrepl.LSN
+
+	// ReplicatedLSN is how much of that the required number of standby servers have flushed. It is
+	// zero if too few are connected, and FlushedLSN if none is required.
+	ReplicatedLSN pglogrepl.LSN
+
+	// PrimaryStartedAt tells the primary from any other server, and from itself after a restart.
+	PrimaryStartedAt time.Time
+}
+
+// standbysSQL lists the flush positions of the candidates in the order of their priority. Source:
+// SyncRepGetCandidateStandbys in src/backend/replication/syncrep.c.
+//
+// A forwarder is a candidate for a moment whenever it confirms an LSN, and a real standby server may be
+// only "potential" meanwhile. So sync_state just breaks ties, and forwarders are recognized by their
+// apply position, $1.
+const standbysSQL = `
+	SELECT current_setting('synchronous_standby_names'),
+	       current_user::text,
+	       pg_has_role('pg_read_all_stats', 'USAGE'),
+	       pg_postmaster_start_time(),
+	       pg_current_wal_flush_lsn()::text,
+	       ARRAY(SELECT flush_lsn::text
+	             FROM pg_stat_get_wal_senders()
+	             WHERE sync_priority > 0 AND state IN ('streaming', 'stopping') AND flush_lsn IS NOT NULL
+	               AND replay_lsn IS DISTINCT FROM $1::text::pg_lsn
+	             ORDER BY sync_priority, sync_state <> 'sync')`
+
+// ReadStandbys takes one cheap statement, which reads no table. It fails on a standby server.
+func ReadStandbys(ctx context.Context, conn *pg.Conn) (Standbys, error) {
+	var (
+		s         Standbys
+		flushLSNs []pglogrepl.LSN
+	)
+
+	row := conn.QueryRow(ctx, standbysSQL, pgx.QueryExecModeCacheStatement, replication.NothingApplied.String())
+	if err := row.Scan(&s.Names, &s.Role, &s.IsVisible, &s.PrimaryStartedAt, &s.FlushedLSN, &flushLSNs); err != nil {
+		return Standbys{}, fmt.Errorf("read the progress of the standby servers: %w", err)
+	}
+
+	s.Connected = len(flushLSNs)
+
+	switch required := s.Names.Required(); {
+	case required == 0:
+		s.ReplicatedLSN = s.FlushedLSN
+	case s.Connected < required:
+		s.ReplicatedLSN = 0
+	case s.Names.isQuorum():
+		slices.Sort(flushLSNs)
+		s.ReplicatedLSN = flushLSNs[s.Connected-required]
+	default:
+		s.ReplicatedLSN = slices.Min(flushLSNs[:required])
+	}
+
+	return s, nil
+}
+
+// HaveRecordAt reports whether the whole WAL record that starts at an LSN is known to be replicated.
+//
+// WAL is sent up to the end of a record or of a page; see XLogSendPhysical in
+// src/backend/replication/walsender.c. At the end of a page, a server may have half of a record.
+func (s Standbys) HaveRecordAt(startLSN pglogrepl.LSN) bool {
+	// This divides every possible wal_block_size.
+	const minPageBytes = 1024
+
+	return startLSN < s.ReplicatedLSN && s.ReplicatedLSN%minPageBytes != 0
+}
