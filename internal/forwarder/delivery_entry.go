@@ -2,6 +2,7 @@ package forwarder
 
 import (
 	"strings"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -34,6 +35,9 @@ type entry struct {
 	owed     bool
 	restored bool
 
+	// readAt is when the restorer queued the event. It is zero unless the event is owed.
+	readAt time.Time
+
 	// isLastOwed means that no later event was owed when this one was queued.
 	isLastOwed bool
 
@@ -47,11 +51,14 @@ type entry struct {
 
 	// hasDeadLetter means that the event is already stored as a dead letter.
 	hasDeadLetter bool
+
+	// isSettled means that a stale slot has sent the event, after another slot had passed it.
+	isSettled bool
 }
 
 // isOmitted reports whether the event needs neither a message nor a new dead letter.
 func (e *entry) isOmitted() bool {
-	return e.lost || e.hasDeadLetter
+	return e.lost || e.hasDeadLetter || e.isSettled
 }
 
 func (e *entry) receiptEvent() ledger.Event {
@@ -63,13 +70,32 @@ func (e *entry) receiptEvent() ledger.Event {
 	}
 }
 
-// displayID returns the event ID for messages. That of a poison event can have any length.
+// displayID returns the event ID for messages.
 func (e *entry) displayID() string {
-	const maxBytes = 256
+	return abbreviate(e.id)
+}
 
-	if len(e.id) <= maxBytes {
-		return e.id
+// displayAggregate returns the aggregate of the event for messages.
+func (e *entry) displayAggregate() string {
+	return formatAggregate(string(e.event.Value(decode.FieldAggregateType)), string(e.event.Value(decode.FieldAggregateID)))
+}
+
+// formatAggregate returns an aggregate as --aggregate takes it, or "" if there is none.
+func formatAggregate(aggregateType, id string) string {
+	if id == "" {
+		return ""
 	}
 
-	return strings.ToValidUTF8(e.id[:maxBytes], "") + "..."
+	return abbreviate(aggregateType + "/" + id)
+}
+
+// abbreviate shortens a value of a poison event, which can have any length.
+func abbreviate(text string) string {
+	const maxBytes = 256
+
+	if len(text) <= maxBytes {
+		return text
+	}
+
+	return strings.ToValidUTF8(text[:maxBytes], "") + "..."
 }

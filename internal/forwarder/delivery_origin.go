@@ -68,10 +68,16 @@ func (o *origin) slotPosition() decode.Position {
 	}
 }
 
-// lostInFailover reports whether a position lies on an earlier timeline beyond its switch point. If
-// timeline 2 begins at 250, then LSN 200 of timeline 1 has survived, and LSN 300 of timeline 1 has not.
+// slotPredatesPromotion reports whether the slot has confirmed nothing of the current timeline.
+func (o *origin) slotPredatesPromotion() bool {
+	return o.session().StartTimeline < o.Timeline
+}
+
+// lostInFailover reports whether a position lies on a branch that this server's history has left. If
+// timeline 2 begins at 250, then LSN 200 of timeline 1 has survived, and LSN 300 of timeline 1 has not. Nor has
+// LSN 200 of timeline 2, which must be another timeline with the same number.
 func (o *origin) lostInFailover(position decode.Position) bool {
-	return position.Timeline < o.timelines.Current && o.timelines.At(position.CommitLSN) != position.Timeline
+	return position.Timeline <= o.timelines.Current && o.timelines.At(position.CommitLSN) != position.Timeline
 }
 
 // validateMessage returns the position of a message with this source's name, or an error if the

@@ -15,16 +15,32 @@ import (
 // such message back, and needs no search of its own.
 type orphanFinder struct {
 	origin    origin
+	stream    streamReader
 	table     outboxTable
 	incidents incidentLog
 
 	// count, first and last summarize the orphans that have yet to be logged.
 	count       int
 	first, last ledger.Event
+
+	// sequences are those of the first of them, whose aggregates are logged.
+	sequences []uint64
 }
 
 // record flags the orphans in a page, and opens an incident for them.
 func (f *orphanFinder) record(ctx context.Context, page []storedMessage) error {
+	const maxLoggedAggregates = 20
+
+	if len(page) == 0 {
+		return nil
+	}
+
+	// After a restore, recover has found orphans whose positions look like those of this server.
+	isKnownOrphan, err := f.incidents.OrphanPositions(ctx)
+	if err != nil {
+		return err
+	}
+
 	hasRow, err := f.findSurvivingRows(ctx, page)
 	if err != nil {
 		return err
@@ -33,9 +49,17 @@ func (f *orphanFinder) record(ctx context.Context, page []storedMessage) error {
 	var orphans []ledger.Event
 
 	for i, m := range page {
-		if f.isFromLostWAL(m) && !hasRow[m.EventID] {
-			page[i].isOrphaned = true
-			orphans = append(orphans, m.event)
+		isKnown := m.systemID == f.origin.SystemID && isKnownOrphan[m.event.Position]
+		isLost := f.isFromLostWAL(m) && !hasRow[m.EventID]
+		if !isKnown && !isLost {
+			continue
+		}
+
+		page[i].isOrphaned = true
+		orphans = append(orphans, m.event)
+
+		if len(f.sequences) < maxLoggedAggregates {
+			f.sequences = append(f.sequences, m.Sequence)
 		}
 	}
 
@@ -84,7 +108,7 @@ func (f *orphanFinder) findSurvivingRows(ctx context.Context, page []storedMessa
 }
 
 // report logs the orphans that have been recorded since the last call.
-func (f *orphanFinder) report(observer *publishObserver) {
+func (f *orphanFinder) report(ctx context.Context, observer *publishObserver) {
 	if f.count == 0 {
 		return
 	}
@@ -96,9 +120,27 @@ func (f *orphanFinder) report(observer *publishObserver) {
 		"first_position", f.first.Position.String(),
 		"last_event_id", f.last.ID,
 		"last_position", f.last.Position.String(),
+		"aggregates", f.readAggregates(ctx),
 		"effect", "consumers receive events whose transactions no longer exist, and a sequence may issue their IDs again",
 		"hint", observer.hints.command("status"))
 
-	observer.failover.countOrphaned(f.count)
 	f.count = 0
+	f.sequences = nil
+}
+
+// readAggregates returns the aggregates of the first orphans, as far as the stream tells. The rows are gone.
+func (f *orphanFinder) readAggregates(ctx context.Context) (aggregates []string) {
+	for _, sequence := range f.sequences {
+		attributes, err := f.stream.Attributes(ctx, sequence)
+		if err != nil {
+			break
+		}
+
+		aggregate := formatAggregate(attributes.AggregateType, attributes.AggregateID)
+		if aggregate != "" && !slices.Contains(aggregates, aggregate) {
+			aggregates = append(aggregates, aggregate)
+		}
+	}
+
+	return aggregates
 }

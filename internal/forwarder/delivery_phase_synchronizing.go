@@ -36,7 +36,7 @@ func (p *publisher) refreshMark(ctx context.Context) error {
 	}
 
 	p.end.applyStatus(status, p.mark.Sequence, endsInHole)
-	p.orphans.report(p.observer)
+	p.orphans.report(ctx, p.observer)
 
 	// The next receipt begins after the end of the stream, unless it is to name inferred events, whose
 	// messages were earlier.

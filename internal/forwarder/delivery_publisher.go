@@ -163,7 +163,7 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 	// After a failover, the mark may never be reached, so the end of the backlog has to log the totals.
 	if caughtUp := p.window.confirmableLSN() >= p.origin.WALEndLSN; caughtUp {
 		p.logAlreadyStored()
-		p.observer.failover.complete()
+		p.observer.failover.noteCaughtUp()
 	}
 
 	select {

@@ -143,6 +143,7 @@ func (r *restorer) precedeEvent(ctx context.Context, e *entry) error {
 	// The slot's version is preferred, because the row may have changed or be gone.
 	if len(r.page) > 0 && r.page[0].Position == position {
 		e.owed = true
+		e.readAt = time.Now()
 		e.isLastOwed = position == r.lastOwed
 		e.restored = !r.page[0].isStandIn()
 		r.page = r.page[1:]

@@ -2,6 +2,7 @@ package forwarder
 
 import (
 	"context"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -170,6 +171,7 @@ func (r *restorer) newEntry(event owedEvent, row *decode.Event) *entry {
 		event:      row,
 		deadLetter: event.DeadLetter,
 		owed:       true,
+		readAt:     time.Now(),
 		isLastOwed: event.Position == r.lastOwed,
 		restored:   event.isRestored,
 		lost:       row == nil,

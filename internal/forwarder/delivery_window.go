@@ -32,6 +32,9 @@ type window struct {
 	// deadLetters contains the events that became dead letters in an earlier session.
 	deadLetters map[decode.Position]bool
 
+	// settledLSN is zero unless the slot is stale; see omitSettled.
+	settledLSN pglogrepl.LSN
+
 	capacity int
 	queue    *queue
 	tracker  *checkpoint.Tracker
@@ -56,6 +59,14 @@ func (w *window) omitDeadLetters(positions map[decode.Position]bool, storedLSN p
 		w.deadLetters = positions
 		w.holdSlot(storedLSN)
 	}
+}
+
+// omitSettled is for a slot that a promoted server has kept from earlier times. Say that it is at 100, and that
+// another slot has begun at 300 since. The row that committed at 200 has then been placed at 299, or given up.
+// The ledger has the say on all events before recordedLSN, so only those that it owes at their own positions, as
+// after a rollback, are taken from the slot.
+func (w *window) omitSettled(recordedLSN pglogrepl.LSN) {
+	w.settledLSN = recordedLSN
 }
 
 func (w *window) isEmpty() bool {
@@ -118,6 +129,7 @@ func (w *window) add(c change) {
 	}
 
 	e.hasDeadLetter = w.deadLetters[e.event.Position]
+	e.isSettled = !e.owed && e.event.Position.CommitLSN < w.settledLSN
 
 	w.tracker.Event()
 	w.entries = append(w.entries, e)

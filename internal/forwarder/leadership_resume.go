@@ -40,6 +40,10 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 	window := newWindow(s.queue, s.cfg.MaxInFlight, s.origin.slotPosition())
 	window.omitDeadLetters(deadLetters, storedLSN)
 
+	if s.origin.slotPredatesPromotion() {
+		window.omitSettled(s.resumption.RecordedLSN)
+	}
+
 	return &publisher{
 		phase:  synchronizing,
 		window: window,
@@ -52,7 +56,7 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		batcher:  newBatcher(s.cfg.MaxInFlight, s.cfg.MaxRate),
 		retry:    newRetryPolicy(),
 		lastOwed: lastOwed,
-		orphans:  orphanFinder{origin: s.origin, table: s.table, incidents: s.ledger},
+		orphans:  orphanFinder{origin: s.origin, stream: s.stream, table: s.table, incidents: s.ledger},
 		origin:   s.origin,
 		stream:   s.stream,
 		receipts: ledger.NewRecorder(newest, s.origin.Timeline, s.feedback.advance),

@@ -332,6 +332,7 @@ func (f *Forwarder) startStateReporter(ctx context.Context) (stop func()) {
 			DisableStandbyWait: f.cfg.DisableStandbyWait,
 		},
 		board:         f.report.board,
+		failover:      f.report.failover,
 		confirmations: f.confirmations,
 		log:           f.log,
 	}

@@ -22,7 +22,7 @@ func newReporting(outbox definition.Outbox, log *slog.Logger) reporting {
 	hints.setOutbox(outbox)
 
 	board := newStatusBoard()
-	failover := &failoverSummary{board: board, log: log}
+	failover := &failoverSummary{board: board, hints: hints, log: log}
 
 	return reporting{
 		board: board,

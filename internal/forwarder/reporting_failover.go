@@ -5,8 +5,10 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -17,8 +19,8 @@ import (
 
 // A failover needs no handling of its own here: the next session resumes as after any other failure.
 // This file only tells the operator. It logs "failover detected" when a session finds a promoted
-// server, and "failover complete", with what became of the events, once the backlog has been
-// delivered.
+// server. The forwarders then combine their findings in the ledger, and each logs "failover complete" once
+// that shows whether anything was lost.
 
 // slotOutcome tells what a failover has done to the slot. If the new timeline begins at 250, a usable
 // slot at 200 has survived. One at 300 has been advanced or created on the new primary, so it no
@@ -37,47 +39,52 @@ func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) ledg
 
 // failover is a promotion that this process has noticed, and what it has meant for events so far.
 type failover struct {
-	from, to ledger.Primary
+	ledger.Failover
 
 	// switchLSN is where the new primary's history leaves the old primary's timeline.
 	switchLSN pglogrepl.LSN
-	slot      ledger.SlotOutcome
 
-	// alreadyStored counts the events that the slot resent, recovered those that recover queued, and
-	// orphaned those in the stream whose transactions are missing from the new primary.
-	alreadyStored int
-	recovered     int
-	orphaned      int
-
-	// outage is the time until this process was streaming again.
+	// outage is the time until this process was streaming or standing by again.
 	outage time.Duration
 }
 
 func (f *failover) effect() string {
-	switch f.slot {
+	switch f.Slot {
 	case ledger.SlotSurvived:
 		return "the slot survived, and delivery resumes from it"
 	case ledger.SlotLost:
 		return "the slot did not survive; its replacement begins with the undelivered rows"
 	default:
-		return "the slot has been advanced or recreated since the promotion; the leader's audit finds any gap"
+		return "the slot has been advanced or recreated since the promotion; the result follows once the leader has caught up"
 	}
 }
 
 func (f *failover) logAttrs() []any {
 	return []any{
-		"old_primary", f.from.Address,
-		"new_primary", f.to.Address,
-		"old_timeline", f.from.Timeline,
-		"timeline", f.to.Timeline,
+		"old_primary", f.From.Address,
+		"new_primary", f.To.Address,
+		"old_timeline", f.From.Timeline,
+		"timeline", f.To.Timeline,
 		"switch_lsn", f.switchLSN.String(),
-		"slot_outcome", string(f.slot),
+		"slot_outcome", string(f.Slot),
 	}
 }
 
-// record returns what is stored about the failover.
-func (f *failover) record() ledger.Failover {
-	return ledger.Failover{From: f.from, To: f.to, Slot: f.slot, Recovered: int64(f.recovered), Orphaned: int64(f.orphaned)}
+// describeLoss returns what the failover has done to events, or "" if it has done no harm.
+func (f *failover) describeLoss() string {
+	var clauses []string
+
+	if f.Lost > 0 {
+		clauses = append(clauses, "at least "+english.Plural(int(f.Lost), "event", "")+" may be lost: neither message nor row is left")
+	}
+	if f.Orphaned > 0 {
+		clauses = append(clauses, english.Plural(int(f.Orphaned), "event is", "events are")+" orphaned: published, but lost by PostgreSQL")
+	}
+	if f.Missing > 0 {
+		clauses = append(clauses, english.Plural(int(f.Missing), "event is", "events are")+" missing from the stream, but can be recovered")
+	}
+
+	return strings.Join(clauses, "; ")
 }
 
 // detectFailover reports a failover if the server's timeline descends from that of the previous
@@ -120,19 +127,18 @@ func (f *Forwarder) detectFailover(ctx context.Context, server replication.Serve
 	switchLSN := timelines.Switches[index].EndLSN
 
 	f.report.failover.begin(&failover{
-		from:      previous,
-		to:        f.primary,
+		Failover:  ledger.Failover{From: previous, To: f.primary, Slot: slotOutcome(health, server.ConfirmedLSN, switchLSN)},
 		switchLSN: switchLSN,
-		slot:      slotOutcome(health, server.ConfirmedLSN, switchLSN),
 	})
 
 	return nil
 }
 
-// failoverSummary collects the consequences of a failover, from its detection until the backlog has
-// been delivered. At other times, it ignores what it is told.
+// failoverSummary collects the consequences of a failover, from its detection until its result is
+// known. At other times, it ignores what it is told.
 type failoverSummary struct {
 	board *statusBoard
+	hints *hinter
 	log   *slog.Logger
 
 	// pending is nil unless this process has yet to log a summary. The board's lock guards it.
@@ -145,7 +151,6 @@ func (s *failoverSummary) begin(f *failover) {
 	defer s.board.mu.Unlock()
 
 	s.pending = f
-	s.board.status.Failover = f.record()
 	s.board.announce()
 
 	s.log.Warn("failover detected", append(f.logAttrs(), "effect", f.effect())...)
@@ -158,24 +163,18 @@ func (s *failoverSummary) update(modify func(*failover)) {
 
 	if s.pending != nil {
 		modify(s.pending)
-		s.board.status.Failover = s.pending.record()
 	}
 }
 
 // endOutage is called on entering Streaming or Standby. The caller must hold the board's lock.
-func (s *failoverSummary) endOutage(state State, outage time.Duration) {
-	if state == Standby {
-		// The leader logs the summary.
-		s.pending = nil
-	}
-
+func (s *failoverSummary) endOutage(outage time.Duration) {
 	if s.pending != nil {
 		s.pending.outage += outage
 	}
 }
 
 func (s *failoverSummary) countAlreadyStored(events int) {
-	s.update(func(f *failover) { f.alreadyStored += events })
+	s.update(func(f *failover) { f.AlreadyStored += int64(events) })
 }
 
 // countRecovered counts the acknowledged events that recover has queued.
@@ -183,35 +182,62 @@ func (s *failoverSummary) countRecovered(stored []*entry) {
 	s.update(func(f *failover) {
 		for _, e := range stored {
 			if e.event.Republished == string(ledger.ReasonRecover) {
-				f.recovered++
+				f.Recovered++
 			}
 		}
 	})
 }
 
-// countOrphaned records the result of reading back the stream. A later session may find the same
-// events again, so results are not added up.
-func (s *failoverSummary) countOrphaned(events int) {
-	s.update(func(f *failover) { f.orphaned = max(f.orphaned, events) })
+// noteCaughtUp is called by a leader that has delivered the backlog.
+func (s *failoverSummary) noteCaughtUp() {
+	s.update(func(f *failover) {
+		if !f.HasCaughtUp && s.board.status.State == Streaming {
+			f.HasCaughtUp = true
+			s.board.announce()
+		}
+	})
 }
 
-// complete logs the summary of a failover in progress. The leader calls it when it has
-// delivered the backlog.
-func (s *failoverSummary) complete() {
-	s.board.mu.Lock()
-	defer s.board.mu.Unlock()
+// findings returns what this process knows about the failover in progress.
+func (s *failoverSummary) findings() (own ledger.Failover, isPending bool) {
+	s.update(func(f *failover) {
+		own = f.Failover
+		isPending = true
+	})
 
-	f := s.pending
-	if f == nil || s.board.status.State != Streaming {
+	return own, isPending
+}
+
+// conclude logs the result of the failover in progress, if the findings of all forwarders have it.
+func (s *failoverSummary) conclude(combined ledger.Failover) {
+	s.update(func(f *failover) {
+		hasResult := combined.IsComplete && combined.To.Timeline == f.To.Timeline
+		if !hasResult || !s.board.status.State.isReady() {
+			return
+		}
+
+		f.Failover = combined
+		s.pending = nil
+		s.logResult(f)
+	})
+}
+
+func (s *failoverSummary) logResult(f *failover) {
+	const noLoss = "nothing was lost: no event of the new primary is missing, and none is orphaned"
+
+	loss := f.describeLoss()
+
+	attrs := append(f.logAttrs(),
+		"events_already_stored", f.AlreadyStored,
+		"events_recovered", f.Recovered,
+		"events_orphaned", f.Orphaned,
+		"outage", formatDuration(f.outage))
+
+	if loss == "" {
+		s.log.With("result", noLoss).Info("failover complete", attrs...)
+
 		return
 	}
 
-	s.pending = nil
-	s.board.announce()
-
-	s.log.Info("failover complete", append(f.logAttrs(),
-		"events_already_stored", f.alreadyStored,
-		"events_recovered", f.recovered,
-		"events_orphaned", f.orphaned,
-		"outage", formatDuration(f.outage))...)
+	s.log.With("result", loss).Warn("failover complete", append(attrs, "hint", s.hints.command("status"))...)
 }

@@ -45,11 +45,11 @@ type stateReporter struct {
 	slot          string
 	options       ledger.LeaderOptions
 	board         *statusBoard
+	failover      *failoverSummary
 	log           *slog.Logger
 
-	// These are the last values that were stored.
+	// reported is the last report that was stored.
 	reported ledger.LeaderReport
-	failover ledger.Failover
 }
 
 // run reports each change of state, and a last time once done is closed.
@@ -90,7 +90,7 @@ func (r *stateReporter) report(ctx context.Context) {
 	status := r.board.snapshot()
 
 	// The session already reports problems with PostgreSQL.
-	if err := r.reportFailover(ctx, status.Failover); err != nil {
+	if err := r.reportFailover(ctx); err != nil {
 		r.log.Debug("cannot record the failover", "error", err.Error())
 
 		// A later process detects a failover by comparing its server with the primary in the last
@@ -104,16 +104,19 @@ func (r *stateReporter) report(ctx context.Context) {
 	}
 }
 
-func (r *stateReporter) reportFailover(ctx context.Context, failover ledger.Failover) error {
-	if failover == r.failover {
+// reportFailover adds what this process knows to the record of a failover in progress, and learns the rest.
+func (r *stateReporter) reportFailover(ctx context.Context) error {
+	own, isPending := r.failover.findings()
+	if !isPending {
 		return nil
 	}
 
-	if err := r.ledger.RecordFailover(ctx, failover); err != nil {
+	combined, err := r.ledger.RecordFailover(ctx, own)
+	if err != nil {
 		return err
 	}
 
-	r.failover = failover
+	r.failover.conclude(combined)
 	notify(r.board.changed)
 
 	return nil

@@ -103,6 +103,7 @@ func (o *publishObserver) deadLetterStored(e *entry) {
 
 	o.log.Warn("dead letter: the event was not published",
 		"event_id", e.displayID(),
+		"aggregate", e.displayAggregate(),
 		"position", e.event.Position.String(),
 		"reason_code", e.poison.Code,
 		"reason", e.poison.Reason,

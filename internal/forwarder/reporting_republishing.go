@@ -34,7 +34,7 @@ func (r *republishingLog) countFinished(log *slog.Logger, entries []*entry) {
 
 func (r *republishingLog) add(log *slog.Logger, e *entry) {
 	reason := e.event.Republished
-	effect := "they are not in commit order"
+	effect := "these rows go out in table order, and the events of the slot follow"
 
 	if e.restored {
 		reason = reasonRefill
@@ -51,7 +51,7 @@ func (r *republishingLog) add(log *slog.Logger, e *entry) {
 		r.finish(log)
 		log.Info("publishing from the table", "reason", reason, "effect", effect)
 
-		*r = republishingLog{reason: reason, startedAt: time.Now()}
+		*r = republishingLog{reason: reason, startedAt: e.readAt}
 	}
 
 	r.events++
@@ -75,5 +75,5 @@ func (r *republishingLog) end(log *slog.Logger) *slog.Logger {
 	run := *r
 	*r = republishingLog{}
 
-	return log.With("reason", run.reason, "events", run.events, "duration_seconds", time.Since(run.startedAt).Seconds())
+	return log.With("reason", run.reason, "events", run.events, "duration_seconds", time.Since(run.startedAt).Round(time.Microsecond).Seconds())
 }

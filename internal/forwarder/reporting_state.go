@@ -159,9 +159,9 @@ func (m *stateMachine) enterStreaming(mode sink.Mode, alreadyStored int) {
 	m.wasReady.Store(true)
 	m.board.update(func(s *Status) { s.Mode = mode })
 
-	effect := "events are published in commit order"
+	effect := "this process delivers the events"
 	if alreadyStored > 0 {
-		effect = fmt.Sprintf("%d events were already stored; newer ones are published in commit order", alreadyStored)
+		effect = fmt.Sprintf("%d events were already stored; this process delivers the newer ones", alreadyStored)
 	}
 
 	m.enter(Change{State: Streaming, Effect: effect})
@@ -275,7 +275,7 @@ func (m *stateMachine) enter(next Change, logAttrs ...any) {
 	m.logChange(next, logAttrs)
 
 	if next.State.isReady() {
-		m.failover.endOutage(next.State, m.outage.duration())
+		m.failover.endOutage(m.outage.duration())
 		m.outage.end()
 	}
 }

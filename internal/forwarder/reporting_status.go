@@ -51,10 +51,8 @@ type Status struct {
 	// Progress is the last value passed to [Forwarder.SetProgress].
 	Progress ledger.Progress
 
-	// Primary is the PostgreSQL server that this process has last connected to, and Failover the last
-	// failover that it has noticed. Either may be zero.
-	Primary  ledger.Primary
-	Failover ledger.Failover
+	// Primary is the PostgreSQL server that this process has last connected to, or zero.
+	Primary ledger.Primary
 }
 
 // DelayBounds are the upper bounds of the buckets in [Counters.Delays], in seconds. They range from

@@ -182,6 +182,7 @@ func (t simTables) Resume(
 		}
 
 		resumption.IsInterrupted = l.interrupted
+		resumption.RecordedLSN = l.recordedLSN
 
 		for i, r := range l.receipts {
 			if r.isRequest() && r.request.Reason != ledger.ReasonRecover {
@@ -390,8 +391,24 @@ func (simTables) ReportLeader(context.Context, ledger.LeaderReport, uint32) erro
 	return nil
 }
 
-func (simTables) RecordFailover(context.Context, ledger.Failover) error {
-	return nil
+func (t simTables) OrphanPositions(context.Context) (map[decode.Position]bool, error) {
+	positions := map[decode.Position]bool{}
+
+	return positions, t.readLedger(func(l *simLedger) {
+		for _, event := range l.events(ledger.Orphaned) {
+			positions[event.Position] = true
+		}
+	})
+}
+
+// RecordFailover does not combine the findings of several forwarders.
+func (t simTables) RecordFailover(_ context.Context, f ledger.Failover) (ledger.Failover, error) {
+	err := t.readLedger(func(l *simLedger) {
+		f.Orphaned = int64(len(l.events(ledger.Orphaned)))
+		f.IsComplete = f.HasCaughtUp
+	})
+
+	return f, err
 }
 
 func (simTables) LastPrimary(context.Context) (ledger.Primary, error) {

@@ -60,6 +60,9 @@ type simPostgres struct {
 	confirmedLSN pglogrepl.LSN
 	persistedLSN pglogrepl.LSN
 
+	// staleLSN, unless zero, is the position of the slot that a former primary has kept.
+	staleLSN pglogrepl.LSN
+
 	// stallLSN, unless zero, is how far the walsender decodes.
 	stallLSN pglogrepl.LSN
 
@@ -256,6 +259,7 @@ func (db *simPostgres) restart() {
 // recreateSlot moves the slot to the end of the WAL.
 func (db *simPostgres) recreateSlot() {
 	db.terminateWalsender()
+	db.staleLSN = db.confirmedLSN
 	db.confirmedLSN = db.endLSN
 	db.persistedLSN = db.endLSN
 	db.world.recordGap(ledger.Stored, ledger.Owed)
@@ -264,6 +268,16 @@ func (db *simPostgres) recreateSlot() {
 // promote fails over to a standby server that may be missing the last transactions.
 func (db *simPostgres) promote() {
 	db.promoteAt(db.randomReplicatedLSN())
+}
+
+// promoteWithStaleSlot switches back to a former primary. That has all the WAL, but its slot is where it was
+// when the server was last the primary, or before the slot was replaced.
+func (db *simPostgres) promoteWithStaleSlot() {
+	staleLSN := cmp.Or(db.staleLSN, db.confirmedLSN)
+
+	db.promoteAt(db.endLSN)
+	db.confirmedLSN = staleLSN
+	db.persistedLSN = staleLSN
 }
 
 // promoteAt fails over to a standby server that has the WAL up to an LSN.
@@ -287,6 +301,7 @@ func (db *simPostgres) promoteAt(replicatedLSN pglogrepl.LSN) {
 	}
 
 	db.endLSN = replicatedLSN
+	db.staleLSN = db.confirmedLSN
 	db.persistedLSN = db.confirmedLSN
 	db.discardLostCommits()
 

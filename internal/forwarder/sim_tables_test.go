@@ -178,6 +178,12 @@ func (w *world) recoverGap() int64 {
 		}
 	}
 
+	// A command that replaces the slot records where the new one starts.
+	if l := db.ledger(); len(gap) > 0 && l.recordedLSN < db.confirmedLSN {
+		l.recordedLSN = db.confirmedLSN
+		db.commitLedger(l)
+	}
+
 	db.owe(ledger.Request{Reason: ledger.ReasonRecover}, gap)
 
 	return int64(len(gap))

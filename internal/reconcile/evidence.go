@@ -59,6 +59,7 @@ func readIdentity(ctx context.Context, conn *pg.Conn, reader Stream, outbox defi
 
 	id.isRestored = state.Table.IsRestoredIn(id.server.SystemIdentifier)
 	id.isFromOtherCluster = state.Table.SystemID != "" && state.Table.SystemID != id.server.SystemIdentifier
+	id.recordedTimeline = state.Timeline
 	id.hasSlot = info.Health() == slot.Usable
 
 	if reader == nil {
@@ -110,6 +111,7 @@ func readEndOfWAL(ctx context.Context, conn *pg.Conn) (lsn pglogrepl.LSN, err er
 // readUnreceipted examines the newest valid receipt, and the messages after it.
 func (id *identity) readUnreceipted(ctx context.Context, reader Stream, c ledger.Continuity) error {
 	id.hasReadStream = true
+	id.continuity = c
 
 	localSystemID := id.server.SystemIdentifier
 	mark := c.Valid.Mark
@@ -118,42 +120,62 @@ func (id *identity) readUnreceipted(ctx context.Context, reader Stream, c ledger
 		id.otherSystemID = mark.SystemID
 	}
 
-	// This is when PostgreSQL was started, on the clock of NATS, which has stamped the messages.
-	startedAt := c.Stream.ServerTime.Add(-id.server.Now.Sub(id.server.StartedAt))
-	firstSequence := ledger.ScanStart(ctx, reader, c.Stream, mark.Sequence, c.Valid.IdleAt)
-
-	return reader.Scan(ctx, firstSequence, c.Stream.LastSequence, func(m *stream.MessageInfo) error {
-		if m.SourceName() != id.outbox.Source {
-			return nil
-		}
-
+	return scanUnreceipted(ctx, reader, id.outbox, c, func(m *stream.MessageInfo) error {
 		if m.SystemID() != localSystemID {
 			id.otherSystemID = m.SystemID()
 			return nil
 		}
 
-		// An invalid position is zero, which is on no timeline.
-		position, _ := decode.ParsePosition(m.Position)
-
-		// The mark has been raised past the messages that recover or setup has dealt with.
-		isDecided := mark.SystemID == localSystemID && position.Compare(mark.Position) <= 0
-		if isDecided || position.Timeline == 0 {
+		event, isUndecided := id.undecidedEvent(m)
+		if !isUndecided {
 			return nil
 		}
 
-		event := ledger.Event{ID: m.EventID, Position: position}
-		if position.Compare(id.newest.Position) > 0 {
+		if event.Position.Compare(id.newest.Position) > 0 {
 			id.newest = event
 		}
 
 		// The messages of an earlier timeline are left to the leader, which reports them as orphans.
-		isFromSlot := position.Timeline == id.server.Timeline && !position.IsBetweenCommits()
-		if isFromSlot && m.StoredAt.Before(startedAt) {
+		isFromSlot := event.Position.Timeline == id.server.Timeline && !event.Position.IsBetweenCommits()
+		if isFromSlot && id.predatesStart(m) {
 			id.beforeStart = event
 		}
 
 		return nil
 	})
+}
+
+// scanUnreceipted visits the messages of an outbox that follow its newest valid receipt.
+func scanUnreceipted(ctx context.Context, reader Stream, outbox definition.Outbox, c ledger.Continuity, visit func(*stream.MessageInfo) error) error {
+	firstSequence := ledger.ScanStart(ctx, reader, c.Stream, c.Valid.Mark.Sequence, c.Valid.IdleAt)
+
+	return reader.Scan(ctx, firstSequence, c.Stream.LastSequence, func(m *stream.MessageInfo) error {
+		if m.SourceName() != outbox.Source {
+			return nil
+		}
+
+		return visit(m)
+	})
+}
+
+// undecidedEvent returns the event of a message, and whether it is one of this cluster that follows the mark. The
+// mark has been raised past the messages that recover or setup has dealt with.
+func (id *identity) undecidedEvent(m *stream.MessageInfo) (_ ledger.Event, isUndecided bool) {
+	position, err := decode.ParsePosition(m.Position)
+	if err != nil || m.SystemID() != id.server.SystemIdentifier {
+		return ledger.Event{}, false
+	}
+
+	mark := id.continuity.Valid.Mark
+	isDecided := mark.SystemID == m.SystemID() && position.Compare(mark.Position) <= 0
+
+	return ledger.Event{ID: m.EventID, Position: position}, !isDecided
+}
+
+// predatesStart reports whether a message was stored before PostgreSQL was started. The clocks of the two
+// servers may differ, so it compares ages.
+func (id *identity) predatesStart(m *stream.MessageInfo) bool {
+	return id.continuity.Stream.ServerTime.Sub(m.StoredAt) > id.server.Now.Sub(id.server.StartedAt)
 }
 
 // slotSearchTimeout is how long a session waits for the server to decode the WAL up to an event.

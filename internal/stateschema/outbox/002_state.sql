@@ -100,6 +100,8 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_receipt (
   -- if an operator has given up its events.
   accepted_at       timestamptz,
   accepted_by       text,
+  -- For an incident, this tells which failover it has followed.
+  opened_on_timeline bigint,
   PRIMARY KEY (source, id),
   UNIQUE (source, number)
 );

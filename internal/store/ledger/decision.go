@@ -17,9 +17,11 @@ import (
 // it, it is listed in outbox_gap until an operator has it published or gives it up.
 type Decisions struct{ store }
 
+const skipSQL = `INSERT INTO {schema}.outbox_receipt (source, state, event_ids) SELECT $1, 'skipped', event_ids`
+
 // Skip records that events are not to be published.
 func (d Decisions) Skip(ctx context.Context, ids IDs) error {
-	_, err := d.insertChunks(ctx, "record skipped events", ids, insertUnplacedSQL, d.source, Skipped)
+	_, err := d.insertChunks(ctx, "record skipped events", ids, skipSQL, d.source)
 
 	return err
 }

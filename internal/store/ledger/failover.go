@@ -34,12 +34,21 @@ type Failover struct {
 	To   Primary     `json:"to"`
 	Slot SlotOutcome `json:"slot_outcome"`
 
-	// Recovered counts the events that were published from the table.
-	Recovered int64 `json:"events_recovered"`
+	// AlreadyStored counts the events that the slot sent again, and Recovered those that were published from the table.
+	AlreadyStored int64 `json:"events_already_stored"`
+	Recovered     int64 `json:"events_recovered"`
 
 	// Orphaned and Lost count the events of its incidents, whether or not they have been accepted since.
 	Orphaned int64 `json:"events_orphaned"`
 	Lost     int64 `json:"events_lost"`
+
+	// Missing counts the rows of a gap that was left to an operator.
+	Missing int64 `json:"events_missing"`
+
+	// HasCaughtUp means that a leader has delivered the backlog. IsComplete means that it has also looked for
+	// rows that the slot has missed, and published them. The record does not change after that.
+	HasCaughtUp bool `json:"caught_up"`
+	IsComplete  bool `json:"complete"`
 }
 
 const (
@@ -48,12 +57,9 @@ const (
 )
 
 // RecordFailover stores a failover. Each forwarder may call it repeatedly: what they have found about the same
-// promotion is combined. It sets At and Lost itself.
-func (r Reports) RecordFailover(ctx context.Context, f Failover) error {
-	// The slot may be replaced a moment before the failover is recorded.
-	const incidentSlack = time.Minute
-
-	return r.inTx(ctx, func(tx Ledger) error {
+// promotion is combined, and returned. It sets At, Orphaned, Lost, Missing and IsComplete itself.
+func (r Reports) RecordFailover(ctx context.Context, f Failover) (Failover, error) {
+	err := r.inTx(ctx, func(tx Ledger) error {
 		if err := tx.Source.create(ctx); err != nil {
 			return err
 		}
@@ -67,24 +73,52 @@ func (r Reports) RecordFailover(ctx context.Context, f Failover) error {
 			f = stored.combine(f)
 		}
 
-		incidents, err := tx.Incidents.Open(ctx, 0)
-		if err != nil {
-			return err
+		if f.IsComplete {
+			return nil
 		}
 
-		for _, incident := range incidents {
-			if incident.Kind == Lost && incident.Since.After(f.At.Add(-incidentSlack)) {
-				f.Lost = max(f.Lost, incident.Events)
-			}
+		if err := tx.Reports.assess(ctx, &f); err != nil {
+			return err
 		}
 
 		return tx.exec(ctx, "record the failover", recordFailoverSQL, r.source, f)
 	})
+
+	return f, err
+}
+
+// failoverIncidentsSQL counts the events of the incidents that were opened after timeline $2. A loss without
+// IDs counts as one. So does an earlier such loss that is still open, because no second one is opened then.
+const failoverIncidentsSQL = `
+	SELECT coalesce(sum(events) FILTER (WHERE state = 'orphaned'), 0),
+	       coalesce(sum(greatest(events, 1)) FILTER (WHERE state = 'lost'), 0)
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND state IN ('lost', 'orphaned') AND system_id = ` + systemIDSQL + `
+	  AND (opened_on_timeline > $2::bigint OR events = 0 AND accepted_at IS NULL)`
+
+// assess adds what the ledger shows of a failover.
+func (r Reports) assess(ctx context.Context, f *Failover) error {
+	// This is read first, because an incident is opened before the work that has found it is recorded as done.
+	summary, err := r.ledger().Summary(ctx)
+	if err != nil {
+		return err
+	}
+
+	isSettled := !summary.IsInterrupted && summary.Debt.Events() == 0
+
+	f.IsComplete = f.HasCaughtUp && isSettled
+	f.Missing = summary.GapEvents
+
+	if err := r.db.QueryRow(ctx, r.sql(failoverIncidentsSQL), r.source, f.From.Timeline).Scan(&f.Orphaned, &f.Lost); err != nil {
+		return fmt.Errorf("read the incidents of the failover: %w", err)
+	}
+
+	return nil
 }
 
 // combine adds what another forwarder has found. One that reports an earlier promotion is ignored.
 func (f Failover) combine(later Failover) Failover {
-	if later.To.Timeline != f.To.Timeline {
+	if later.To.Timeline != f.To.Timeline || f.IsComplete {
 		return f
 	}
 
@@ -93,7 +127,8 @@ func (f Failover) combine(later Failover) Failover {
 	}
 
 	f.Recovered = max(f.Recovered, later.Recovered)
-	f.Orphaned = max(f.Orphaned, later.Orphaned)
+	f.AlreadyStored = max(f.AlreadyStored, later.AlreadyStored)
+	f.HasCaughtUp = f.HasCaughtUp || later.HasCaughtUp
 
 	return f
 }

@@ -67,7 +67,7 @@ func (i Incident) Describe(maxIDs int) string {
 
 	cause := "neither message nor row is left"
 	if i.Kind == Orphaned {
-		cause = "published, but lost by PostgreSQL in a failover"
+		cause = "published, but lost by PostgreSQL in a failover or restore"
 	}
 
 	text := fmt.Sprintf("%s %s (%s): %s", english.Plural(int(named), "event", ""), i.Kind, cause, list)
@@ -158,8 +158,8 @@ const (
 		  AND system_id = ` + systemIDSQL
 
 	insertIncidentSQL = `
-		INSERT INTO {schema}.outbox_receipt (source, state, event_ids, positions, last_position, system_id)
-		VALUES ($1, $2, $3, $4, $5, ` + systemIDSQL + `)`
+		INSERT INTO {schema}.outbox_receipt (source, state, event_ids, positions, last_position, system_id, opened_on_timeline)
+		VALUES ($1, $2, $3, $4, $5, ` + systemIDSQL + `, ` + timelineSQL + `)`
 )
 
 // RecordIncident records events, which are ordered by position, as [Lost] or [Orphaned]. It omits those
@@ -217,18 +217,20 @@ func (l IncidentLog) positions(ctx context.Context, kind State, from decode.Posi
 	return positions, nil
 }
 
-const insertUnplacedSQL = `INSERT INTO {schema}.outbox_receipt (source, state, event_ids) SELECT $1, $2, event_ids`
+const loseSQL = `
+	INSERT INTO {schema}.outbox_receipt (source, state, system_id, opened_on_timeline, event_ids)
+	SELECT $1, 'lost', ` + systemIDSQL + `, ` + timelineSQL + `, event_ids`
 
 // Lose records events as lost that never had a position.
 func (l IncidentLog) Lose(ctx context.Context, ids IDs) error {
-	_, err := l.insertChunks(ctx, "record lost events", ids, insertUnplacedSQL, l.source, Lost)
+	_, err := l.insertChunks(ctx, "record lost events", ids, loseSQL, l.source)
 
 	return err
 }
 
 const recordUnnamedLossSQL = `
-	INSERT INTO {schema}.outbox_receipt (source, state)
-	SELECT source, 'lost'
+	INSERT INTO {schema}.outbox_receipt (source, state, system_id, opened_on_timeline)
+	SELECT source, 'lost', ` + systemIDSQL + `, ` + timelineSQL + `
 	FROM {schema}.outbox_source
 	WHERE source = $1 AND others_delete_rows
 	  AND NOT EXISTS (SELECT FROM {schema}.outbox_receipt

@@ -127,7 +127,7 @@ func (s Sessions) Release(ctx context.Context, session Session, confirmedLSN pgl
 // The version also differs in another cluster, where the recorded LSN means nothing. So if it
 // differs, that LSN is replaced by the slot's.
 const resumeSQL = `
-	UPDATE {schema}.outbox_source
+	UPDATE {schema}.outbox_source s
 	SET interruption = greatest(interruption, CASE
 	        -- The publication has been altered, and may have left out rows for a while.
 	        WHEN publication NOT IN ('', @publication) THEN 2
@@ -140,7 +140,7 @@ const resumeSQL = `
 	    row_identity = coalesce(nullif(row_identity, ''), @row_identity),
 	    audit_revision = audit_revision + 1
 	WHERE source = @source AND @timeline::bigint = ` + timelineSQL + `
-	RETURNING pg_current_wal_flush_lsn()::text`
+	RETURNING pg_current_wal_flush_lsn()::text, ` + recordedLSNSQL + `::text`
 
 // Resumption is how a session has to begin.
 type Resumption struct {
@@ -150,6 +150,10 @@ type Resumption struct {
 	// FormerTableLSN is zero unless the receipts name the rows of a former table. The slot then has no events of
 	// that table after this LSN.
 	FormerTableLSN pglogrepl.LSN
+
+	// RecordedLSN is how far any slot of this outbox is known to have got. The ledger has settled the events before
+	// it, or has an interruption or a gap for them.
+	RecordedLSN pglogrepl.LSN
 }
 
 // Resume continues after [Sessions.Acquire], for a session that is going to publish. It stores an
@@ -158,7 +162,7 @@ type Resumption struct {
 // The caller must have checked the identity of the database. Resume records the table's current OID,
 // after which [RecordedTable.IsRestoredIn] no longer recognizes a restored dump.
 func (s Sessions) Resume(ctx context.Context, session Session, current outboxtable.Fingerprint) (Resumption, error) {
-	var endLSN pglogrepl.LSN
+	var endLSN, recordedLSN pglogrepl.LSN
 
 	err := s.db.QueryRow(ctx, s.sql(resumeSQL), binaryMode, pgx.StrictNamedArgs{
 		"source":       s.source,
@@ -166,7 +170,7 @@ func (s Sessions) Resume(ctx context.Context, session Session, current outboxtab
 		"publication":  current.Publication,
 		"row_identity": current.RowIdentity,
 		"timeline":     session.Timeline,
-	}).Scan(&endLSN)
+	}).Scan(&endLSN, &recordedLSN)
 	if errors.Is(err, pgx.ErrNoRows) {
 		return Resumption{}, ErrConflict
 	}
@@ -184,10 +188,12 @@ func (s Sessions) Resume(ctx context.Context, session Session, current outboxtab
 	}
 
 	if state.NamesFormerTable(current) {
-		return Resumption{IsInterrupted: true, FormerTableLSN: endLSN}, nil
+		return Resumption{IsInterrupted: true, FormerTableLSN: endLSN, RecordedLSN: recordedLSN}, nil
 	}
 
-	return Resumption{IsInterrupted: state.Interruption != Uninterrupted}, s.ledger().Source.RecordTable(ctx, current)
+	resumption := Resumption{IsInterrupted: state.Interruption != Uninterrupted, RecordedLSN: recordedLSN}
+
+	return resumption, s.ledger().Source.RecordTable(ctx, current)
 }
 
 const recordSlotSQL = `

@@ -105,12 +105,17 @@ func (r Reports) RetractFailure(ctx context.Context, code fault.Code) error {
 	return nil
 }
 
-// LastPrimary returns the server that the last leader was connected to, or the zero value.
+// LastPrimary returns the server that the last leader was connected to, or the zero value. Until a
+// failover is complete, that is the old primary, so that a new process takes part in it.
 func (r Reports) LastPrimary(ctx context.Context) (Primary, error) {
-	state, err := r.ledger().Source.State(ctx)
-	if err != nil || state.Leader == nil {
+	summary, err := r.ledger().Summary(ctx)
+	if err != nil {
 		return Primary{}, err
 	}
 
-	return state.Leader.Primary, nil
+	if failover := summary.Failover; failover != nil && !failover.IsComplete {
+		return failover.From, nil
+	}
+
+	return summary.Leader.Primary, nil
 }

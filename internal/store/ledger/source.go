@@ -32,6 +32,9 @@ type SourceState struct {
 	// first. If the current one differs, the slot may have missed rows in between.
 	Publication string
 
+	// Timeline is that of the last session or new slot, or zero before the first.
+	Timeline uint32
+
 	// RowIdentity is the event ID column, its type and the row filter as of the last comparison of the
 	// whole table with the receipts. It is empty before the first.
 	RowIdentity string
@@ -58,7 +61,7 @@ func (s SourceState) Identifies(current outboxtable.Fingerprint) bool {
 
 const sourceStateSQL = `
 	SELECT phase, leader, system_id, coalesce(table_class::oid, 0), table_oid, database_oid <> ` + databaseOIDSQL + `,
-	       publication, row_identity, interruption, others_delete_rows, audit_cursor, audit_revision,
+	       publication, timeline, row_identity, interruption, others_delete_rows, audit_cursor, audit_revision,
 	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1)
 	FROM {schema}.outbox_source
 	WHERE source = $1`
@@ -69,7 +72,7 @@ func (s Source) State(ctx context.Context) (SourceState, error) {
 
 	err := s.db.QueryRow(ctx, s.sql(sourceStateSQL), s.source).Scan(
 		&state.Phase, &state.Leader, &state.Table.SystemID, &state.Table.OID, &state.Table.OriginalOID, &state.Table.IsInOtherDatabase,
-		&state.Publication, &state.RowIdentity, &state.Interruption, &state.OthersDeleteRows,
+		&state.Publication, &state.Timeline, &state.RowIdentity, &state.Interruption, &state.OthersDeleteRows,
 		&state.AuditCursor, &state.AuditRevision, &state.GapEvents)
 	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
 		return SourceState{Phase: PhaseNew}, fmt.Errorf("read state of source %q: %w", s.source, err)

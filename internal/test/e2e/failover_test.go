@@ -24,7 +24,6 @@ func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotS
 		testenv.AddressOf(p.tb, p.primary.URL("postgres")),
 		timeline-1, timeline)
 
-	// Only the first forwarder to connect is certain to see what became of the slot.
 	outcome := `"slot_outcome":"lost"`
 	if slotSurvives {
 		outcome = `"slot_outcome":"survived"`
@@ -32,31 +31,22 @@ func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotS
 
 	for _, f := range forwarders {
 		f.WaitLine(`"failover detected".*`+change, 2*testenv.Timeout)
+		f.WaitLine(`"failover complete".*"result":"(nothing was lost|\d+ events? \w+ orphaned).*`+change+".*"+outcome, 2*testenv.Timeout)
 	}
 
-	var logs string
-	testenv.Eventually(p.tb, 2*testenv.Timeout, func() error {
-		logs = forwarders[0].Stderr() + forwarders[1].Stderr()
-		if !regexp.MustCompile(`"failover complete".*` + change).MatchString(logs) {
-			return errors.New("no forwarder has logged the summary")
-		}
+	logs := forwarders[0].Stderr() + forwarders[1].Stderr()
+	queued := sumOfAttribute(logs, "recovered", "queued")
 
-		queued := sumOfAttribute(logs, "recovered", "queued")
-		if recovered := sumOfAttribute(logs, "failover complete", "events_recovered"); recovered != queued {
-			return fmt.Errorf("recover has queued %d events, but the summaries report %d", queued, recovered)
+	for _, f := range forwarders {
+		if recovered := sumOfAttribute(f.Stderr(), "failover complete", "events_recovered"); recovered != queued {
+			p.tb.Errorf("recover has queued %d events, but the summaries report %d", queued, recovered)
 		}
-
-		return nil
-	})
+	}
 
 	for _, f := range forwarders {
 		if log := f.Stderr(); strings.Count(log, `"msg":"recovered"`) > strings.Count(log, `"msg":"slot replaced"`) {
 			p.tb.Error("a forwarder has logged a recovery without replacing the slot")
 		}
-	}
-
-	if !regexp.MustCompile(change + ".*" + outcome).MatchString(logs) {
-		p.tb.Errorf("no forwarder has logged %s", outcome)
 	}
 
 	if noise := regexp.MustCompile(`.*(tls error|ValidateConnect|dial error).*`).FindString(logs); noise != "" {
@@ -148,9 +138,10 @@ func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
 	p.acceptOrphans(orphans)
 	report := documentOf[verification](p.outbox, exitOK, "verify")
 
-	logs := forwarders[0].Stderr() + forwarders[1].Stderr()
-	if orphaned := sumOfAttribute(logs, "failover complete", "events_orphaned"); orphaned != len(orphans) {
-		t.Errorf("the logs report %d orphaned events, but %d messages have no row", orphaned, len(orphans))
+	for _, f := range forwarders {
+		if orphaned := sumOfAttribute(f.Stderr(), "failover complete", "events_orphaned"); orphaned != len(orphans) {
+			t.Errorf("the log reports %d orphaned events, but %d messages have no row", orphaned, len(orphans))
+		}
 	}
 
 	t.Logf("%d promotions on PostgreSQL %d, verify: %+v", rounds, p.primary.Major(), report)
