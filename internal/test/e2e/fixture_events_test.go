@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -111,6 +112,9 @@ type load struct {
 	group   sync.WaitGroup
 	written atomic.Int64 // The number of events in acknowledged commits.
 	burst   int          // The maximum number of events per transaction.
+
+	mu           sync.Mutex
+	acknowledged []string // The IDs of the events in acknowledged commits.
 }
 
 func (o *outbox) startLoad(writers int) *load {
@@ -166,11 +170,13 @@ func (l *load) write(ctx context.Context, aggregate string) {
 
 const lastVersionSQL = "SELECT coalesce(max(aggregate_version), 0) FROM %s WHERE aggregate_id = $1"
 
+// loadTransactionSQL returns the event IDs, or NULLs if the table has no column named event_id.
 const loadTransactionSQL = `
 	BEGIN;
-	INSERT INTO %s (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
+	INSERT INTO %s AS inserted (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
 	SELECT 'order', '%s', %d + i, 'changed', jsonb_build_object('n', i, 'text', repeat('x', %d))
-	FROM generate_series(1, %d) i;
+	FROM generate_series(1, %d) i
+	RETURNING to_jsonb(inserted) ->> 'event_id';
 	%s`
 
 // session writes transactions on one connection until it fails or ctx is canceled.
@@ -193,17 +199,31 @@ func (l *load) session(ctx context.Context, conn *pgx.Conn, aggregate string) er
 
 		// A canceled statement could still commit after the test has read the table.
 		sql := fmt.Sprintf(loadTransactionSQL, l.outbox.table, aggregate, version, rand.IntN(400), events, end)
-		if _, err := conn.Exec(context.WithoutCancel(ctx), sql); err != nil {
+		results, err := conn.PgConn().Exec(context.WithoutCancel(ctx), sql).ReadAll()
+		if err != nil {
 			return err
 		}
 		if end == "COMMIT" {
 			version += events
+			l.recordAcknowledged(results)
 			l.written.Add(events)
 		}
 
 		pause(ctx, rand.N(100*time.Millisecond))
 	}
 	return nil
+}
+
+// recordAcknowledged keeps the event IDs that a committed transaction has returned.
+func (l *load) recordAcknowledged(results []*pgconn.Result) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	for _, result := range results {
+		for _, row := range result.Rows {
+			l.acknowledged = append(l.acknowledged, string(row[0]))
+		}
+	}
 }
 
 // pause paces a load or a fault; no assertion depends on how long it takes.

@@ -15,6 +15,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 
@@ -141,6 +142,96 @@ func (c *patroniCluster) waitReplica() {
 	c.replica.waitHealthy("/replica")
 }
 
+// waitSynchronous waits until commits depend on the replica, and Patroni would promote it.
+func (c *patroniCluster) waitSynchronous() {
+	c.tb.Helper()
+
+	c.primary.waitUntil("SELECT current_setting('synchronous_standby_names') = $1", c.replica.name)
+	c.replica.waitHealthy("/synchronous")
+}
+
+// waitStatusUpdates waits until the primary has received several status updates from the forwarder.
+func (c *patroniCluster) waitStatusUpdates() {
+	c.tb.Helper()
+
+	// Messages that are sent in quick succession count as one update.
+	const repliedSQL = `
+		SELECT reply_time > $1::text::timestamptz + interval '500 milliseconds'
+		FROM pg_stat_replication
+		JOIN pg_replication_slots ON active_pid = pid
+		WHERE slot_name = $2`
+
+	for range 3 {
+		c.primary.waitUntil(repliedSQL, c.value("SELECT now()"), c.slot)
+	}
+}
+
+// pendingCommit is a transaction whose commit is expected to wait for a synchronous standby.
+type pendingCommit struct {
+	tb   testing.TB
+	sql  string
+	done chan struct{}
+	err  error // Valid once done is closed.
+}
+
+// startPendingCommit runs a transaction, and returns once its commit is in the primary's WAL.
+func (c *patroniCluster) startPendingCommit(sql string) *pendingCommit {
+	c.tb.Helper()
+
+	const waitEventSQL = "SELECT wait_event FROM pg_stat_activity WHERE pid = $1"
+
+	conn := c.connect()
+	pid := conn.PgConn().PID()
+	commit := &pendingCommit{tb: c.tb, sql: sql, done: make(chan struct{})}
+
+	// The end of the test cancels the statement, and the cleanup waits for the goroutine.
+	go func() {
+		defer close(commit.done)
+
+		_, commit.err = conn.Exec(c.tb.Context(), sql)
+	}()
+	c.tb.Cleanup(func() { <-commit.done })
+
+	testenv.Eventually(c.tb, testenv.Timeout, func() error {
+		if commit.returned() || c.value(waitEventSQL, pid) == "SyncRep" {
+			return nil
+		}
+
+		return fmt.Errorf("%s has not reached its commit", sql)
+	})
+
+	return commit
+}
+
+func (p *pendingCommit) returned() bool {
+	select {
+	case <-p.done:
+		return true
+	default:
+		return false
+	}
+}
+
+func (p *pendingCommit) expectWaiting() {
+	p.tb.Helper()
+
+	if p.returned() {
+		p.tb.Errorf("%s returned before a standby had its commit (error: %v)", p.sql, p.err)
+	}
+}
+
+func (p *pendingCommit) waitAcknowledged() {
+	p.tb.Helper()
+
+	testenv.Eventually(p.tb, testenv.Timeout, func() error {
+		if !p.returned() {
+			return fmt.Errorf("%s is still waiting", p.sql)
+		}
+
+		return p.err
+	})
+}
+
 // waitSlotCopied waits until Patroni has advanced the replica's slot to where the primary's is now.
 func (c *patroniCluster) waitSlotCopied() {
 	c.tb.Helper()
@@ -174,6 +265,13 @@ func (c *patroniCluster) crash() {
 	c.tb.Helper()
 
 	c.primary.kill(syscall.SIGKILL)
+	c.failOver()
+}
+
+// failOver waits until the replica has replaced a killed primary, which then rejoins as a replica.
+func (c *patroniCluster) failOver() {
+	c.tb.Helper()
+
 	c.primary, c.replica = c.replica, c.primary
 	c.primary.waitPromoted()
 
@@ -313,6 +411,35 @@ func (n *patroniNode) postmasterPID() int {
 	pid, _ := strconv.Atoi(firstLine)
 
 	return pid
+}
+
+// freezeWALReceiver suspends the node's WAL receiver, and returns the function that kills it. If it
+// were resumed instead, it would flush the WAL that has accumulated in its socket buffer.
+func (n *patroniNode) freezeWALReceiver() (kill func()) {
+	n.tb.Helper()
+
+	pids := testenv.Query(n.tb, n.url("postgres"), "SELECT pid FROM pg_stat_wal_receiver")
+	if len(pids) == 0 {
+		n.tb.Fatalf("%s has no WAL receiver", n.name)
+	}
+
+	pid, err := strconv.Atoi(pids[0])
+	if err != nil {
+		n.tb.Fatal(err)
+	}
+
+	if err := syscall.Kill(pid, syscall.SIGSTOP); err != nil {
+		n.tb.Fatal(err)
+	}
+
+	kill = sync.OnceFunc(func() {
+		if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
+			n.tb.Errorf("kill the WAL receiver: %v", err)
+		}
+	})
+	n.tb.Cleanup(kill)
+
+	return kill
 }
 
 // startPooler starts a PgBouncer in front of this node, and returns its host:port.

@@ -3,8 +3,10 @@
 package e2e
 
 import (
+	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 )
@@ -102,6 +104,124 @@ func TestPatroniFailoversBreakNoGuarantee(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestPatroniStrictModeLosesAndOrphansNothing(t *testing.T) {
+	t.Parallel()
+
+	for name, permanent := range map[string]bool{"permanent slot": true, "ignored slot": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			c := newPatroniCluster(t)
+			forwarders := []*forwarder{c.startStreaming(), c.startStandby()}
+
+			if permanent {
+				c.configure("Permanent slot")
+				c.waitSlotCopied()
+			}
+
+			c.primary.mustRequest(http.MethodPatch, "/config", map[string]any{"synchronous_mode": true, "synchronous_mode_strict": true})
+			c.waitSynchronous()
+			c.expectNoCommitWithoutStandby()
+
+			l := c.startPooledLoad()
+
+			// If the test fails while there is no standby, the writers would wait for one forever.
+			t.Cleanup(func() { c.primary.kill(syscall.SIGQUIT) })
+
+			c.waitDelivering(l)
+			c.crashWithFrozenReceiver()
+			c.waitDelivering(l)
+			l.end()
+
+			if kept := keepOnly(l.acknowledged, c.rows()); len(kept) != len(l.acknowledged) {
+				t.Errorf("only %d of %d acknowledged events have a row", len(kept), len(l.acknowledged))
+			}
+
+			if orphaned := c.expectOnceInOrder(); orphaned > 0 {
+				t.Fatalf("the failover orphaned %d events", orphaned)
+			}
+
+			for _, f := range forwarders {
+				result, _ := f.waitLog("failover complete")["result"].(string)
+				if !strings.HasPrefix(result, "nothing was lost") {
+					t.Errorf("the result of the failover is %q, want that nothing was lost", result)
+				}
+
+				f.waitReady()
+			}
+		})
+	}
+}
+
+// expectNoCommitWithoutStandby disconnects the replica, and checks that commits wait until it is
+// back. Meanwhile, strict mode sets synchronous_standby_names to *, which matches the forwarder.
+func (c *patroniCluster) expectNoCommitWithoutStandby() {
+	c.tb.Helper()
+
+	c.exec("CREATE TABLE unrelated (n int)")
+
+	c.primary.link.Cut()
+	c.primary.waitUntil("SELECT current_setting('synchronous_standby_names') = '*'")
+
+	// The event comes last, so that the forwarder has no reason to stop before the other commits.
+	commits := []*pendingCommit{
+		c.startPendingCommit("SET synchronous_commit = remote_write; INSERT INTO unrelated VALUES (1)"),
+		c.startPendingCommit("SET synchronous_commit = on; INSERT INTO unrelated VALUES (2)"),
+		c.startPendingCommit("SET synchronous_commit = remote_apply; INSERT INTO unrelated VALUES (3)"),
+	}
+	c.waitStatusUpdates()
+
+	commits = append(commits, c.startPendingCommit(insertFirstVersionSQL("delayed")))
+	c.waitStatusUpdates()
+
+	for _, commit := range commits {
+		commit.expectWaiting()
+	}
+
+	if published := c.publishedIDs(); len(published) > 0 {
+		c.tb.Errorf("%s were published without a standby", summary(published))
+	}
+
+	c.primary.link.Heal()
+	c.waitSynchronous()
+
+	for _, commit := range commits {
+		commit.waitAcknowledged()
+	}
+
+	c.expectAll()
+}
+
+// crashWithFrozenReceiver kills the primary after the forwarder has had time to publish commits that
+// the synchronous standby will never have.
+func (c *patroniCluster) crashWithFrozenReceiver() {
+	c.tb.Helper()
+
+	killReceiver := c.replica.freezeWALReceiver()
+
+	commit := c.startPendingCommit(insertFirstVersionSQL("unreplicated"))
+	c.waitStatusUpdates()
+	commit.expectWaiting()
+
+	// The primary goes first, because a new WAL receiver would catch up with it.
+	c.primary.kill(syscall.SIGKILL)
+	killReceiver()
+	c.failOver()
+
+	if len(c.idsOf("unreplicated")) > 0 {
+		c.tb.Error("the replica has a commit that was written while its WAL receiver was frozen")
+	}
+}
+
+// insertFirstVersionSQL returns a statement that inserts the first event of an aggregate.
+func insertFirstVersionSQL(aggregate string) string {
+	const insertSQL = `
+		INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
+		VALUES ('order', '%s', 1, 'placed', '{}')`
+
+	return fmt.Sprintf(insertSQL, aggregate)
 }
 
 // The new primary's sequence reissues the IDs of events that only the former primary had.
