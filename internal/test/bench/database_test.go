@@ -130,9 +130,10 @@ func newDatabase(tb testing.TB, binary string) *database {
 // offerTLS lets clients choose TLS, and then requires SCRAM authentication, as in production.
 func (db *database) offerTLS(tb testing.TB) {
 	const rules = `
-		local     all all     trust
-		hostnossl all all all trust
-		hostssl   all all all scram-sha-256`
+		local     all         all     trust
+		hostnossl all         all all trust
+		hostnossl replication all all trust
+		hostssl   all         all all scram-sha-256`
 
 	writeCertificate(tb, db.server.DataDir())
 	must(tb, os.WriteFile(filepath.Join(db.server.DataDir(), "pg_hba.conf"), []byte(rules), 0o600))
@@ -140,6 +141,27 @@ func (db *database) offerTLS(tb testing.TB) {
 	db.exec(tb, "ALTER ROLE postgres PASSWORD 'benchmark'")
 	db.exec(tb, "ALTER SYSTEM SET ssl = on")
 	db.server.Reload(tb)
+}
+
+// addSynchronousStandby starts a physical standby, and waits until commits depend on it.
+func (db *database) addSynchronousStandby(tb testing.TB) {
+	const isSynchronousSQL = `SELECT EXISTS (SELECT FROM pg_stat_replication WHERE sync_state = 'sync')`
+
+	ctx := testenv.Context(tb, stepTimeout)
+
+	standby := testenv.CopyPostgres(tb, nil)
+	must(tb, standby.Stop(ctx, devstack.StopImmediate))
+	must(tb, os.RemoveAll(standby.DataDir()))
+
+	output(tb, standby.Command(ctx, "pg_basebackup",
+		"--dbname", db.server.URL("postgres")+"&application_name=standby",
+		"--pgdata", standby.DataDir(),
+		"--write-recovery-conf", "--no-sync", "--checkpoint=fast"))
+	must(tb, standby.Start(ctx))
+
+	db.exec(tb, "ALTER SYSTEM SET synchronous_standby_names = 'standby'")
+	db.server.Reload(tb)
+	db.waitUntil(tb, isSynchronousSQL)
 }
 
 func (db *database) url(c condition) string {
@@ -273,25 +295,31 @@ type backlogs struct {
 }
 
 type backlogKey struct {
-	binary   string
-	workload workload
+	binary      string
+	workload    workload
+	synchronous bool
 }
 
 func newBacklogs(owner testing.TB) *backlogs {
 	return &backlogs{owner: owner, databases: map[backlogKey]*database{}}
 }
 
-func (b *backlogs) get(p program, w workload) *database {
-	key := backlogKey{binary: p.outboxBinary(b.owner), workload: w}
+func (b *backlogs) get(p program, c condition) *database {
+	key := backlogKey{binary: p.outboxBinary(b.owner), workload: c.workload, synchronous: c.synchronous}
 	if db, ok := b.databases[key]; ok {
 		return db
 	}
 
 	db := newDatabase(b.owner, key.binary)
-	if w.rows > 0 {
-		db.fill(b.owner, w)
+	if c.workload.rows > 0 {
+		db.fill(b.owner, c.workload)
 		db.exec(b.owner, "VACUUM ANALYZE") // Stands in for autovacuum.
 	}
+
+	if c.synchronous {
+		db.addSynchronousStandby(b.owner)
+	}
+
 	b.databases[key] = db
 	return db
 }

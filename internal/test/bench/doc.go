@@ -9,7 +9,8 @@
 //	make bench-forwarder BENCH=Receipts/idle
 //
 // To see what a change costs, name another build as the baseline. It gets a column of its own in the
-// results for throughput, latency and recover, and must have the same command line and state tables:
+// results for throughput, latency, idle statements and recover, and must have the same command line
+// and state tables:
 //
 //	make bench-forwarder BENCH=Conditions BENCH_BASELINE=main
 //

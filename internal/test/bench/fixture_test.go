@@ -24,6 +24,9 @@ type condition struct {
 	// unixSocket connects to PostgreSQL through a Unix-domain socket instead of TCP.
 	unixSocket bool
 
+	// synchronous gives PostgreSQL a synchronous standby.
+	synchronous bool
+
 	// tls applies to the connections to both servers.
 	tls bool
 
@@ -96,7 +99,7 @@ func (f *fixture) newRun(p program) *run {
 	r := &run{
 		fixture:    f,
 		program:    p,
-		db:         f.backlogs.get(p, f.workload),
+		db:         f.backlogs.get(p, f.condition),
 		natsURL:    f.nats.clientURLs[firstServer],
 		streamName: "OUTBOX", // The definition outlives the run.
 	}
