@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// standbyPatience is how long an event waits for a standby server before that is reported.
-	standbyPatience = 5 * time.Second
+	// StandbyPatience is how long an event waits for a standby server before that is reported.
+	StandbyPatience = 5 * time.Second
 
 	// minWaitSpacing is the time from the start of one wait to the next. Under load, it makes one read serve
 	// many commits.
@@ -112,7 +112,7 @@ func (g *replicationGate) refresh(ctx context.Context, entries []*entry) error {
 	return nil
 }
 
-// reportWaiting reports the wait of an entry that is not admitted, once it has lasted for standbyPatience.
+// reportWaiting reports the wait of an entry that is not admitted, once it has lasted for StandbyPatience.
 func (g *replicationGate) reportWaiting(head *entry) {
 	if !head.hasWaitedTooLong() || !g.reportedSince.IsZero() {
 		return
@@ -137,7 +137,7 @@ func (g *replicationGate) reportAdmitted(admitted, all []*entry) {
 }
 
 func (e *entry) hasWaitedTooLong() bool {
-	return e.wait != nil && time.Since(e.wait.since) >= standbyPatience
+	return e.wait != nil && time.Since(e.wait.since) >= StandbyPatience
 }
 
 // endWait logs the end of the wait that has been reported, if any.

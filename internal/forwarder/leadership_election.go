@@ -266,7 +266,12 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		return
 	}
 
-	// The identity of the database cannot be checked without the stream. This leaves the evidence as it is.
+	// The identity of the database cannot be checked without the stream, so the evidence has to stay as it is. That
+	// no session has been recorded on a new timeline is part of it.
+	if origin.slotPredatesPromotion() {
+		return
+	}
+
 	if err := f.ledger.Acquire(ctx, origin.session()); err != nil {
 		return
 	}

@@ -123,7 +123,7 @@ func TestWaitForStandbyIsLoggedTwice(t *testing.T) {
 		w.wait(2 * time.Second)
 
 		w.postgres.commit("e")
-		w.wait(standbyPatience - time.Second)
+		w.wait(StandbyPatience - time.Second)
 
 		if !p.forwarder.Status().WaitingForStandbySince.IsZero() {
 			w.t.Error("the wait is reported too early")

@@ -3,6 +3,7 @@ package status
 import (
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
@@ -23,9 +24,33 @@ const (
 	newLeaderGrace = 5 * time.Second
 )
 
-// isWaitingForStandby reports whether the leader has held events back for too long, because they are not replicated.
+// isWaitingForStandby reports whether events have waited too long for a synchronous standby server.
 func (e *evidence) isWaitingForStandby() bool {
-	return e.leader != "" && !e.report.WaitingForStandbySince.IsZero()
+	if e.leader == "" {
+		return e.isSlotWaitingForStandby()
+	}
+
+	if !e.report.WaitingForStandbySince.IsZero() {
+		return true
+	}
+
+	// With synchronized_standby_slots, the events do not get as far as the leader.
+	isHeldBySender := e.Server.SyncStandbyNames != "" && e.Sender.State == slot.SenderAwaitsStandby
+
+	waited := e.StillFor
+	if e.flow.WaitingEvents != nil {
+		waited = seconds(orZero(e.flow.OldestSeconds))
+	}
+
+	return isHeldBySender && waited >= forwarder.StandbyPatience
+}
+
+// isSlotWaitingForStandby reports whether a forwarder would replace the slot, if only a synchronous standby server
+// were connected. A new slot has to wait for the commits that wait for that server, as after a failover.
+func (e *evidence) isSlotWaitingForStandby() bool {
+	isBeingReplaced := len(e.Activity.Connections) > 0 && !e.storedReport().DisableRecovery
+
+	return e.IsStandbyMissing && isBeingReplaced
 }
 
 // progress returns what the snapshot shows of a leader's progress, or else what that leader has reported.

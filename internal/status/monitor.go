@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -56,8 +57,9 @@ type Monitor struct {
 	refreshRequests chan chan struct{}
 
 	// Only Run uses these. stallLoggedAt is zero unless a stall has been logged, and lasts.
-	loggedWarnings rules.Findings
-	stallLoggedAt  time.Time
+	loggedWarnings       rules.Findings
+	stallLoggedAt        time.Time
+	hasLoggedStandbyWait bool
 
 	mu          sync.Mutex
 	snapshot    Snapshot
@@ -129,6 +131,7 @@ func (m *Monitor) observe(ctx context.Context) {
 
 	m.logWarnings(snapshot)
 	m.logStall(d, snapshot)
+	m.logStandbyWait(d, snapshot)
 }
 
 func (m *Monitor) audience() Audience {
@@ -170,6 +173,24 @@ func (m *Monitor) logStall(d Document, s Snapshot) {
 	case d.Delivering && s.StillFor < stallAfter && !m.stallLoggedAt.IsZero():
 		m.stallLoggedAt = time.Time{}
 		m.log.Info("the stall is over")
+	}
+}
+
+// logStandbyWait logs a wait for a standby server that the forwarder is not aware of, because PostgreSQL holds
+// back the events or the new slot.
+func (m *Monitor) logStandbyWait(d Document, s Snapshot) {
+	isWaiting := d.Verdict.Code == string(fault.CodeWaitingForStandby)
+	isUnaware := s.Activity.Slot == nil || (d.Process.Leads && d.Process.Forwarder.WaitingForStandbySince.IsZero())
+
+	switch {
+	case isWaiting && isUnaware && !m.hasLoggedStandbyWait:
+		m.hasLoggedStandbyWait = true
+		m.log.Warn("waiting for a synchronous standby", "effect", "new events wait in PostgreSQL",
+			"hint", s.Outbox.Command("status"), "code", d.Verdict.Code)
+
+	case d.Delivering && m.hasLoggedStandbyWait:
+		m.hasLoggedStandbyWait = false
+		m.log.Info("the wait for a synchronous standby is over", "effect", "delivery resumes")
 	}
 }
 

@@ -117,6 +117,16 @@ func (o *Observer) readSetup(ctx context.Context, conn *pg.Conn, s *Snapshot, au
 	s.Server = installation.Server
 	s.Publication = installation.Publication
 
+	isSynchronousPrimary := s.Server.SyncStandbyNames != "" && !s.Server.InRecovery
+	if isSynchronousPrimary && s.Activity.Slot == nil {
+		standbys, err := slot.ReadStandbys(ctx, conn)
+		if err != nil {
+			return err
+		}
+
+		s.IsStandbyMissing = rules.StandbysConnected(standbys).Fault() != nil
+	}
+
 	return nil
 }
 

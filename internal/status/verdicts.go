@@ -45,6 +45,10 @@ func (e *evidence) failing() *Verdict {
 		return nil
 	}
 
+	if failure.Code.NeedsNewSlot() && e.isSlotWaitingForStandby() {
+		return nil
+	}
+
 	v := &Verdict{
 		Code:     string(cmp.Or(failure.Code, fault.CodePostgres)),
 		Level:    levelCritical,
@@ -131,12 +135,22 @@ func (e *evidence) waitingForStandby() *Verdict {
 
 	const reason = "events are waiting for a synchronous standby server"
 
+	since := e.outageSince()
+	if !e.report.WaitingForStandbySince.IsZero() {
+		since = &e.report.WaitingForStandbySince
+	}
+
+	retention := e.describeRetention()
+	if e.Activity.Slot == nil {
+		retention = "The slot is missing, and a forwarder replaces it then."
+	}
+
 	return &Verdict{
 		Code:     string(fault.CodeWaitingForStandby),
 		Level:    levelCritical,
 		Headline: sentences("Not delivering", reason),
-		Since:    &e.report.WaitingForStandbySince,
-		Detail:   "A failover could still destroy their transactions. Delivery resumes, in order, once they are replicated. " + e.describeRetention(),
+		Since:    since,
+		Detail:   "Delivery resumes once that server shows that a failover would keep them. " + retention,
 		Next:     &NextStep{Text: "See which standby servers are connected:", Command: rules.RestoreStandbyHint},
 		reason:   reason,
 	}

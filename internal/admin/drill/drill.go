@@ -1,6 +1,7 @@
 package drill
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -13,6 +14,8 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -85,6 +88,15 @@ func Run(ctx context.Context, cfg Config) (Report, error) {
 		return Report{}, err
 	}
 	defer func() { _ = conn.Close(ctx) }()
+
+	// Events that wait for a synchronous standby server would be reported as lost.
+	standbys, err := slot.ReadStandbys(ctx, conn)
+	if err != nil {
+		return Report{}, err
+	}
+	if err := cmp.Or(rules.StandbysVisible(standbys).Fault(), rules.StandbysConnected(standbys).Fault()); err != nil {
+		return Report{}, err
+	}
 
 	name, err := lockSandboxName(ctx, conn)
 	if err != nil {

@@ -69,8 +69,13 @@ func (r Reports) RecordFailover(ctx context.Context, f Failover) (Failover, erro
 			return fmt.Errorf("read the last failover: %w", err)
 		}
 
-		if stored != nil && stored.To.SystemID == f.To.SystemID && stored.To.Timeline >= f.To.Timeline {
+		switch {
+		case stored == nil || stored.To.SystemID != f.To.SystemID:
+		case stored.To.Timeline >= f.To.Timeline:
 			f = stored.combine(f)
+		case !stored.IsComplete:
+			// The earlier failover gets no result of its own, so this one has to cover it.
+			f.From = stored.From
 		}
 
 		if f.IsComplete {

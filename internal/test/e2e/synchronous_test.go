@@ -253,6 +253,30 @@ func TestRecoveredRowWaitsForTheSynchronousStandby(t *testing.T) {
 	s.expectAll()
 }
 
+// A new slot waits for the open commits, so no leader gets to see their events.
+//
+//test:slow
+func TestNewSlotWaitsForTheSynchronousStandby(t *testing.T) {
+	t.Parallel()
+
+	s := newSynchronous(t)
+	s.dropSlot()
+	s.require("absent")
+
+	waitForCommit := s.beginCommit("on", appendPaymentSQL)
+	s.expectValue("1", waitingCommitsSQL)
+
+	f := s.start()
+	f.waitLog("waiting for a synchronous standby")
+	s.waitVerdict("waiting-for-standby", 1)
+	expectError(t, s.run("drill"), exitOperator, "too few standby servers", "pg_stat_replication")
+
+	s.require("")
+	waitForCommit()
+	f.waitLog("the wait for a synchronous standby is over")
+	s.expectAll()
+}
+
 //test:slow
 func TestNoCommandWaitsForASynchronousStandby(t *testing.T) {
 	t.Parallel()
@@ -341,5 +365,33 @@ func TestIgnoringTheSynchronousStandbyReleasesNoCommit(t *testing.T) {
 	s.require("")
 	waitForCommit()
 	s.insert("after", 1)
+	s.expectAll()
+}
+
+// From PostgreSQL 17, the WAL sender of a failover slot can hold the event back itself.
+//
+//test:slow
+func TestFailoverSlotWaitsForTheSynchronousStandby(t *testing.T) {
+	t.Parallel()
+
+	s := newSynchronous(t)
+	f := s.startStreaming()
+
+	if s.primary.Major() >= 17 {
+		s.exec("SELECT pg_create_physical_replication_slot('absent', true)", "ALTER SYSTEM SET synchronized_standby_slots = 'absent'")
+	}
+
+	s.require("absent")
+	s.waitStatusUpdates(3)
+	s.insert("waiting", 1)
+
+	f.waitLog("waiting for a synchronous standby")
+	s.waitVerdict("waiting-for-standby", 1)
+
+	if s.primary.Major() >= 17 {
+		s.exec("ALTER SYSTEM RESET synchronized_standby_slots")
+	}
+
+	s.require("")
 	s.expectAll()
 }
