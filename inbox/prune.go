@@ -16,9 +16,10 @@ const (
 //
 //   - expired selects and locks them, except for those of unresolved dead letters;
 //   - deleted_attempts deletes the failure counts of that age;
+//   - removed_payloads empties the dead letters that have been resolved for that long;
 //   - deleted_rows deletes the expired rows.
 //
-// PostgreSQL runs both DELETE statements although the final SELECT does not refer to them.
+// PostgreSQL runs the last three although the final SELECT does not refer to them.
 const pruneSQL = `
 WITH expired AS MATERIALIZED (
     SELECT event_id
@@ -34,6 +35,10 @@ WITH expired AS MATERIALIZED (
 ), deleted_attempts AS (
     DELETE FROM {schema}.inbox_attempt
     WHERE consumer = $1 AND last_failed_at < now() - $2::interval
+), removed_payloads AS (
+    UPDATE {schema}.inbox_dead_letter
+    SET payload = NULL
+    WHERE consumer = $1 AND resolved_at < now() - $2::interval AND payload IS NOT NULL
 ), deleted_rows AS (
     DELETE FROM {schema}.inbox i
     USING expired
@@ -45,6 +50,9 @@ SELECT count(*) FROM expired`
 // dead letters, and returns how many it deleted. A pruned event is handled again if it is
 // redelivered, so retention must exceed the stream's max_age plus the period in which operators may
 // replay events.
+//
+// It also removes the payloads of the dead letters that have been resolved for longer than
+// retention, which requires the UPDATE privilege on inbox_dead_letter. Their rows remain.
 //
 // Prune deletes 5,000 rows per statement to keep transactions short, so db should be a
 // *pgxpool.Pool or a *pgx.Conn rather than a transaction. It returns [ErrInvalidConfig] if consumer

@@ -43,3 +43,27 @@ func TestPruneDeletesOldRowsOfOneConsumer(t *testing.T) {
 	f.run(writeEffect, Config{Name: "mail", Retention: time.Hour})
 	f.eventually("0", "SELECT count(*) FROM inbox WHERE consumer = 'mail'")
 }
+
+func TestPruneRemovesPayloadsResolvedForTheRetention(t *testing.T) {
+	t.Parallel()
+
+	const seedSQL = `
+		INSERT INTO inbox_dead_letter (
+			consumer, event_id, resolved_at, dead_at, payload, event_type, aggregate_type, aggregate_id,
+			stream, stream_sequence, subject, headers, reason_code, reason, attempts)
+		SELECT consumer, event_id, now() - age::interval, now() - interval '1 day', 'body', '', '', '',
+			'', 1, '', '{}', '', '', 1
+		FROM (VALUES ('billing', 'expired', '61 minutes'),
+		             ('billing', 'recent', '59 minutes'),
+		             ('billing', 'open', NULL),
+		             ('mail', 'foreign', '61 minutes')) AS letters (consumer, event_id, age)`
+
+	f := newFixture(t)
+	f.exec(seedSQL)
+
+	_, err := Prune(t.Context(), f.pool(), "billing", time.Hour)
+	must(t, err)
+
+	f.expectQuery("expired", "SELECT event_id FROM inbox_dead_letter WHERE payload IS NULL")
+	f.expectQuery("foreign open recent", "SELECT event_id FROM inbox_dead_letter WHERE payload = 'body' ORDER BY 1")
+}

@@ -32,17 +32,6 @@ const (
 	PayloadJSON PayloadType = "json"
 )
 
-// PoisonPolicy is what happens at an event that can never be published.
-type PoisonPolicy string
-
-const (
-	// PoisonDeadLetter stores the event as a dead letter, and continues.
-	PoisonDeadLetter PoisonPolicy = "dead-letter"
-
-	// PoisonHalt stops delivery before the event.
-	PoisonHalt PoisonPolicy = "halt"
-)
-
 // Backfill says which of a table's existing rows the first setup publishes.
 type Backfill string
 
@@ -122,9 +111,6 @@ type Config struct {
 
 	// Source is the name of this outbox in the stream. Defaults to Slot.
 	Source string // --source
-
-	// OnPoison defaults to [PoisonDeadLetter].
-	OnPoison PoisonPolicy // --on-poison
 
 	// MaxRate limits the events per second. Defaults to no limit.
 	MaxRate float64 // --rate

@@ -112,10 +112,6 @@ func (c Config) startOptions() (opts app.StartOptions, err error) {
 		Revision:        "unknown",
 	}
 
-	if err := parseField(&opts.HaltOnPoison, "OnPoison", string(c.OnPoison), forwarder.ParseHaltOnPoison); err != nil {
-		return opts, err
-	}
-
 	opts.Setup, err = c.Setup.options()
 
 	return opts, err

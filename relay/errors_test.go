@@ -39,7 +39,6 @@ func TestInvalidConfigNamesTheFieldOrItsFlag(t *testing.T) {
 		"Stream":                  func(c *relay.Config) { c.Stream = "a.b" },
 		"--subject":               func(c *relay.Config) { c.Subject = "outbox.{unbalanced" },
 		"Format":                  func(c *relay.Config) { c.Format = "avro" },
-		"OnPoison":                func(c *relay.Config) { c.OnPoison = "skip" },
 		"--max-in-flight":         func(c *relay.Config) { c.MaxInFlight = 1 << 20 },
 		"--retention":             func(c *relay.Config) { c.Retention = -1 },
 		"--backfill":              func(c *relay.Config) { c.Setup = relay.SetupConfig{Backfill: "all", BackfillWhere: "sent"} },

@@ -183,6 +183,38 @@ func (p *Publisher) Check(ctx context.Context) (StreamStatus, error) {
 	return status, nil
 }
 
+// RefreshMaxPayload reconnects if the server's max_payload has changed, which a server that reloads its
+// configuration tells only new connections. It opens one to find out, and blocks for at most AckTimeout.
+func (p *Publisher) RefreshMaxPayload(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, p.cfg.AckTimeout)
+	defer cancel()
+
+	fresh, err := Dial(ctx, p.cfg.Client)
+	if err != nil {
+		return err
+	}
+	defer fresh.Close()
+
+	conn := p.client.nc
+	if fresh.nc.MaxPayload() == conn.MaxPayload() {
+		return nil
+	}
+
+	connected := conn.StatusChanged(nats.CONNECTED)
+	defer conn.RemoveStatusListener(connected)
+
+	if err := conn.ForceReconnect(); err != nil {
+		return unreachable("reconnect", err)
+	}
+
+	select {
+	case <-connected:
+		return nil
+	case <-ctx.Done():
+		return unreachable("reconnect", ctx.Err())
+	}
+}
+
 func (p *Publisher) reportNoBatches() {
 	if p.cfg.OnNoBatches != nil && !p.reportedNoBatches {
 		p.reportedNoBatches = true

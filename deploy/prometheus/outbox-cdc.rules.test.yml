@@ -78,6 +78,36 @@ tests:
         eval_time: 2m
         exp_samples: [{value: 1}]
 
+  - name: a leader that waits for a standby server is not delivering
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="waiting-for-standby"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 1x10}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="OutboxCDCNotDelivering", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{value: 1}]
+
+  - name: held events alert once until they are released
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_held_events{job="orders", instance="a"}', values: 7x10 0x5}
+      - {series: 'outbox_cdc_held_events{job="orders", instance="b"}', values: 7x10 0x5}
+    alert_rule_test:
+      - alertname: OutboxCDCHeldEvents
+        eval_time: 4m
+        exp_alerts: []
+      - alertname: OutboxCDCHeldEvents
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: orders, severity: critical}
+            exp_annotations:
+              summary: 7 events of orders are held behind dead letters
+              description: "For the causes to correct before a retry, run: outbox-cdc dead-letter list"
+      - alertname: OutboxCDCHeldEvents
+        eval_time: 11m
+        exp_alerts: []
+
   - name: an incident alerts once until it is accepted
     interval: 1m
     input_series:

@@ -14,7 +14,7 @@ groups:
   - name: outbox-cdc
     rules:
       # It fires for a stall, an outage, a lost slot, a gap and a failing audit alike: whenever no leader has a
-      # verdict that needs no operator. Incidents have a rule of their own.
+      # verdict that needs no operator. Incidents and dead letters have rules of their own.
       - alert: OutboxCDCNotDelivering
         expr: >-
           group by (job, namespace, outbox) (outbox_cdc_verdict)
@@ -123,7 +123,17 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} events of {{ or $labels.outbox $labels.job }} could not be delivered"
-          description: "Run: outbox-cdc dead-letter list"
+          description: "They hold back the later events of their aggregates. Run: outbox-cdc dead-letter list"
+
+      # The delay leaves time for a release to finish.
+      - alert: OutboxCDCHeldEvents
+        expr: last_over_time(max by (job, namespace, outbox) (outbox_cdc_held_events)[1h:30s]) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} events of {{ or $labels.outbox $labels.job }} are held behind dead letters"
+          description: "For the causes to correct before a retry, run: outbox-cdc dead-letter list"
 
       # These two use the metrics of package inbox, which the consuming service exports.
       - alert: OutboxCDCConsumerStalled

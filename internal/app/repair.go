@@ -83,12 +83,12 @@ func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, erro
 	})
 }
 
-// DeadLetters returns all open dead letters, oldest first.
-func (a *App) DeadLetters(ctx context.Context) ([]deadletter.Record, error) {
+// DeadLetters returns the open dead letters of a selection, oldest first.
+func (a *App) DeadLetters(ctx context.Context, selection deadletter.Selection) ([]deadletter.Record, error) {
 	const noLimit = 0
 
 	return inSession(ctx, a, a.loadMigrated, withoutNATS, func(s *session) ([]deadletter.Record, error) {
-		return deadletter.List(ctx, s.conn, s.outbox, noLimit)
+		return deadletter.List(ctx, s.conn, s.outbox, selection, noLimit)
 	})
 }
 
@@ -100,15 +100,17 @@ func (a *App) DeadLetter(ctx context.Context, selection deadletter.Selection) (d
 }
 
 // RetryDeadLetters is [reconcile.Retry].
-func (a *App) RetryDeadLetters(ctx context.Context, selection deadletter.Selection) (int64, error) {
-	return onLedger(ctx, a, a.loadMigrated, withNATSIfReachable, func(s *session) (int64, error) {
-		return reconcile.Retry(ctx, s.conn, s.outbox, selection, a.cfg.Log)
+func (a *App) RetryDeadLetters(ctx context.Context, opts reconcile.RetryOptions) (reconcile.RetryResult, error) {
+	opts.Log = a.cfg.Log
+
+	return onLedger(ctx, a, a.loadMigrated, withNATSIfReachable, func(s *session) (reconcile.RetryResult, error) {
+		return reconcile.Retry(ctx, s.conn, s.outbox, opts)
 	})
 }
 
 // DiscardDeadLetters is [reconcile.Discard].
-func (a *App) DiscardDeadLetters(ctx context.Context, selection deadletter.Selection) (int64, error) {
-	return onLedger(ctx, a, a.loadMigrated, withNATSIfReachable, func(s *session) (int64, error) {
-		return reconcile.Discard(ctx, s.conn, s.outbox, selection)
+func (a *App) DiscardDeadLetters(ctx context.Context, selection deadletter.Selection) (int, error) {
+	return onLedger(ctx, a, a.loadMigrated, withNATSIfReachable, func(s *session) (int, error) {
+		return reconcile.Discard(ctx, s.conn, s.outbox, selection, a.cfg.Log)
 	})
 }

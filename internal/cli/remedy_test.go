@@ -79,15 +79,6 @@ var remedies = map[string]remedy{
 		sql:   []string{insertSQL, "UPDATE outbox_cdc.outbox_definition SET removing = true"},
 		steps: []step{{"uninstall --yes", "outbox-cdc start.*"}},
 	},
-	"halted at an event": {
-		sql: []string{insertPoisonSQL, insertSQL},
-		provoke: func(t *testing.T, env environment) {
-			forwarder := env.start(t, "start", "--http", "off", "--on-poison", "halt")
-			forwarder.WaitLine("can never be published", testenv.Timeout)
-			stop(forwarder)
-		},
-		steps: []step{{"check", "outbox-cdc start --on-poison.*"}},
-	},
 	"incident": {
 		sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
 		steps: []step{{"check", "outbox-cdc accept incidents.*"}},
@@ -615,7 +606,7 @@ func correctDeadLetter(t *testing.T, env environment) {
 
 	env.startStreaming(t)
 	env.exec(t, strings.Replace(insertPoisonSQL, "withheld", "1", 1))
-	env.run(t, 0, "wait")
+	env.run(t, 3, "wait")
 	env.exec(t, "UPDATE outbox SET headers = NULL")
 }
 

@@ -12,7 +12,7 @@ import (
 const defaultShowLimit = 20
 
 const showDescription = `Prints the newest matching events, oldest first, without their payloads. The state is one of
-waiting, delivered, missing, dead-letter, gap, lost, orphaned and skipped. Exits with 3 if nothing matches.
+waiting, delivered, missing, dead-letter, held, gap, lost, orphaned and skipped. Exits with 3 if nothing matches.
 An event whose row has been pruned is found only by its ID. If NATS is unreachable, it prints what
 PostgreSQL knows, and exits with 1. If the stream is missing, it does the same, but exits with 3.
 "acknowledged" does not mean that the handler succeeded: a consumer also acknowledges an event that it has

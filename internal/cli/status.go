@@ -191,6 +191,7 @@ func addServerFields(fields *fieldList, doc status.Document) {
 	}
 
 	fields.add("dead letters", textOr(doc.DeadLetters, "unknown"))
+	fields.add("held events", textOr(doc.HeldEvents, "unknown"))
 
 	if failover := doc.LastFailover; failover != nil {
 		fields.addf("last failover", "%s, %s", formatTime(failover.At), failover.Text)

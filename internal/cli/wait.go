@@ -7,8 +7,8 @@ import (
 	urfave "github.com/urfave/cli/v2"
 )
 
-const waitDescription = `A row counts as delivered when it has a receipt or a dead letter.
-Exits with 1 after --timeout, giving the cause that status reports, and with 3 if there is a gap.`
+const waitDescription = `A row counts as delivered when it has a receipt. Exits with 1 after --timeout, giving the cause that
+status reports. Exits with 3 if there is a gap or, once everything else is delivered, an open dead letter.`
 
 type waitCommand struct {
 	timeout time.Duration
@@ -36,5 +36,5 @@ func (c *waitCommand) run(ctx context.Context, inv *invocation) error {
 		return err
 	}
 
-	return inv.out.printRaw("all events committed so far are delivered, or are dead letters\n")
+	return inv.out.printRaw("all events committed so far are delivered\n")
 }

@@ -12,7 +12,7 @@ const (
 	CodePostgresUnreachable Code = "postgres-unreachable"
 	CodeNATSUnreachable     Code = "nats-unreachable"
 	CodeStalled             Code = "stalled"
-	CodePoison              Code = "poison"
+	CodeDeadLetters         Code = "dead-letters"
 	CodeGap                 Code = "gap"
 	CodeIncident            Code = "incident"
 	CodeReceiptsFailing     Code = "receipts-failing"

@@ -44,9 +44,9 @@ func (b *batcher) setDuplicateWindow(window time.Duration) {
 // next returns the events to publish from entries[:end]. The other entries in that range need no
 // message: they are omitted, or repeat an earlier UUID. delivery_phase_publishing.go has an example.
 //
-// The range ends when the batch is full, or before a poison event: that has to become a dead letter
+// The range ends when the batch is full, or before an unpublishable event: that has to be stored
 // before anything newer is published.
-func (b *batcher) next(entries []*entry, maxSize int) (batch []*entry, end int) {
+func (b *batcher) next(entries []*entry, maxSize int, isUnpublishable func(*entry) bool) (batch []*entry, end int) {
 	limit := min(len(entries), b.limiter.Burst(), maxSize)
 	if b.needsSingle {
 		limit = 1
@@ -61,7 +61,7 @@ func (b *batcher) next(entries []*entry, maxSize int) (batch []*entry, end int) 
 		if e.isOmitted() {
 			continue
 		}
-		if e.poison != nil || len(batch) == limit {
+		if isUnpublishable(e) || len(batch) == limit {
 			return batch, i
 		}
 

@@ -49,7 +49,7 @@ type entry struct {
 	// deadLetter is the number of the dead letter that the event retries, or zero.
 	deadLetter int64
 
-	// hasDeadLetter means that the event is already stored as a dead letter.
+	// hasDeadLetter means that the event is already stored as a dead letter, or as held.
 	hasDeadLetter bool
 
 	// isSettled means that a stale slot has sent the event, after another slot had passed it.
@@ -59,6 +59,11 @@ type entry struct {
 // isOmitted reports whether the event needs neither a message nor a new dead letter.
 func (e *entry) isOmitted() bool {
 	return e.lost || e.hasDeadLetter || e.isSettled
+}
+
+// isReleased reports whether the event has been a dead letter, or held by one, and is now tried again.
+func (e *entry) isReleased() bool {
+	return ledger.Reason(e.event.Republished) == ledger.ReasonRetry
 }
 
 func (e *entry) receiptEvent() ledger.Event {

@@ -55,7 +55,8 @@ func (p *publisher) kindOfMark() markKind {
 func (p *publisher) fastForward(ctx context.Context) (reachedMark bool, err error) {
 	beforeMark := p.window.before(p.mark.Position)
 
-	if err := p.restoreDeadLetters(ctx, beforeMark); err != nil {
+	hasAllReceipts := p.passed.inference == nil
+	if err := p.deadLetters.restoreLost(ctx, beforeMark, hasAllReceipts); err != nil {
 		return false, err
 	}
 
@@ -141,6 +142,7 @@ func (p *publisher) hasReadBeyondMark() bool {
 
 // passHead removes the first event from the window, but does not yet allow the slot to pass it.
 func (p *publisher) passHead() {
+	p.window.holds.omitIfStillHeld(p.window.head())
 	p.passed.add(p.window.head())
 	p.observer.republishing.countFinished(p.log, p.window.entries[:1])
 	p.window.remove(1)

@@ -19,7 +19,7 @@ import (
 //	C      an event with the same UUID as A        no: it is a duplicate
 //	D      an owed event, read from the table      yes
 //	E      an owed event whose row is gone         no: it is omitted
-//	F      a poison event without a dead letter    no: the batch ends before it
+//	F      a new poison event, or a held one       no: the batch ends before it
 //
 // The batch is A and D. Once the stream has acknowledged both, A to E are finished: they leave the
 // window, and the slot can pass them. If it acknowledges only A, then A to C are finished, and D is
@@ -31,7 +31,7 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context, admitted []*entr
 	maxSize := p.stream.MaxBatch(p.end.expectedSequence())
 
 	// In the example, batchEnd is the index of F.
-	batch, batchEnd := p.batcher.next(admitted, maxSize)
+	batch, batchEnd := p.batcher.next(admitted, maxSize, p.window.isUnpublishable)
 	if len(batch) == 0 {
 		p.finish(batchEnd, 0)
 		return nil
@@ -89,6 +89,10 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 	retries := markSent(batch[:ack.Sent])
 	p.observer.counter.endPublish(retries)
 
+	if ack.Sent > 0 {
+		p.raiseOwnPosition(batch[ack.Sent-1].event.Position)
+	}
+
 	// In a shared stream, no expected sequence guards against a rollback. If the mark is at sequence 50, a
 	// batch of 10 should end at 60 or later. If it ends at 55, the stream has either lost messages or
 	// discarded duplicates, and only a check can tell which.
@@ -100,6 +104,12 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 	}
 
 	return ack, err
+}
+
+func (p *publisher) raiseOwnPosition(position decode.Position) {
+	if position.Compare(p.ownPosition) > 0 {
+		p.ownPosition = position
+	}
 }
 
 // markSent marks the entries as sent, and returns how many of them had been sent before.
@@ -167,6 +177,7 @@ func (p *publisher) finish(n, acknowledged int) {
 // and records the new mark in a receipt. An event stays owed until a recorded mark has passed it, so
 // on an idle outbox E would otherwise remain owed until the next event happens to arrive.
 func (p *publisher) advancePast(position decode.Position) {
+	p.raiseOwnPosition(position)
 	p.mark.raiseToEvent(p.origin.SystemID, ledger.Event{Position: position})
 	p.receipts.Add(p.mark.Mark)
 }

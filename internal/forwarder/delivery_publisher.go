@@ -26,6 +26,10 @@ var errReceiptsPending = &fault.Error{
 	What:  "the slot cannot be read any further, and the last receipts could not be stored",
 }
 
+// errOvertaken ends a session in which another leader has published too. If that is its successor, it may have
+// stored dead letters, and this session would publish the events that they hold.
+var errOvertaken = fault.NewTransient("another leader has published events during this session", "", nil)
+
 // phase describes how the next event relates to the high-water mark. It changes only through the
 // publisher's become methods:
 //
@@ -56,6 +60,10 @@ type publisher struct {
 	// publishing, the mark precedes every event in the window.
 	window *window
 	mark   highWaterMark
+
+	// ownPosition is as far as the mark can be without another leader: where it was at the start of the session,
+	// or at the last event that this session has sent or passed.
+	ownPosition decode.Position
 
 	end     streamEnd
 	server  streamServer
@@ -190,9 +198,25 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 	}
 }
 
+// start takes the first step of the session, which finds out how far earlier leaders have got.
+func (p *publisher) start(ctx context.Context) error {
+	if err := p.refreshMark(ctx); err != nil {
+		return err
+	}
+
+	p.ownPosition = p.mark.localPosition()
+	p.resumeFromMark()
+
+	return nil
+}
+
 func (p *publisher) stepSynchronizing(ctx context.Context) error {
 	if err := p.refreshMark(ctx); err != nil {
 		return err
+	}
+
+	if p.mark.localPosition().Compare(p.ownPosition) > 0 {
+		return errOvertaken
 	}
 
 	p.resumeFromMark()
@@ -231,8 +255,19 @@ func (p *publisher) stepPublishing(ctx, drainCtx context.Context) error {
 	p.gate.reportAdmitted(admitted, p.window.entries)
 
 	head := p.window.head()
-	if head.poison != nil && !head.isOmitted() {
-		return p.storeDeadLetters(drainCtx, admitted)
+
+	if hasRefreshed := p.deadLetters.refreshLimits(ctx, head); hasRefreshed {
+		p.becomeSynchronizing()
+
+		return nil
+	}
+
+	if p.window.isUnpublishable(head) {
+		if err := p.deadLetters.storeUnpublishable(drainCtx, admitted); err != nil {
+			return err
+		}
+
+		p.reportHealthy()
 	}
 
 	if err := p.receipts.WaitForCapacity(ctx); err != nil {
@@ -342,6 +377,7 @@ func (p *publisher) reportHealthy() {
 
 // reportProgress allows the slot to pass the finished events once their receipts are stored.
 func (p *publisher) reportProgress() {
+	p.window.releaseSlot(p.gate.standbys.durableLSN())
 	p.receipts.Release(p.window.confirmableLSN())
 	p.observer.board.setOldest(p.window.oldestCommitTime())
 }

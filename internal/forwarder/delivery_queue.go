@@ -16,12 +16,15 @@ const (
 )
 
 // change is what the reader passes to the publisher: an event, the end of a transaction or a
-// keepalive, or an error. At most one field is set.
+// keepalive, new holds, or an error. At most one field is set.
 type change struct {
 	entry *entry
 
 	// endLSN is an LSN before which the slot has no further events.
 	endLSN pglogrepl.LSN
+
+	// holds replace those of the window, which is empty.
+	holds *holds
 
 	// readErr is why the reader has stopped. It is the last change of a session.
 	readErr error

@@ -93,6 +93,10 @@ func (e owedEvent) isStandIn() bool {
 // start queues the events that are owed before the slot's position, such as the rows that a lost slot has
 // missed. They must not wait for the slot to send something.
 func (r *restorer) start(ctx context.Context) error {
+	if err := r.resumeHolds(ctx); err != nil {
+		return err
+	}
+
 	if err := r.readRequests(ctx); err != nil {
 		return err
 	}

@@ -57,6 +57,10 @@ func (r *restorer) place(ctx context.Context, first decode.Position) error {
 		r.lastOwed = last
 	}
 
+	if err := r.reloadHolds(ctx); err != nil {
+		return err
+	}
+
 	return r.readRequests(ctx)
 }
 

@@ -13,9 +13,6 @@ const (
 	// The number of rows that the restorer reads at a time adapts to their size.
 	initialRowsPerRead = 16
 	maxRowsPerRead     = 2000
-
-	// maxCopiedBytes limits the copies of dead letters that the restorer holds at a time.
-	maxCopiedBytes = 8 << 20
 )
 
 // queueRows queues as many of the events as one read returns, and returns their number. The query has
@@ -76,29 +73,35 @@ func (r *restorer) readRows(ctx context.Context, events []owedEvent) ([]*decode.
 // is gone. The row is preferred, because an operator may have corrected it. Like readRows, it may
 // return only the first rows.
 func (r *restorer) substituteCopies(ctx context.Context, events []owedEvent, rows []*decode.Event) ([]*decode.Event, error) {
-	copiedBytes := 0
+	var (
+		indexes []int
+		numbers []int64
+	)
 
 	for i, row := range rows {
-		if events[i].DeadLetter == 0 || hasPayload(row) {
-			continue
+		if events[i].DeadLetter != 0 && !hasPayload(row) {
+			indexes = append(indexes, i)
+			numbers = append(numbers, events[i].DeadLetter)
 		}
+	}
 
-		copied, err := r.deadLetters.readCopy(ctx, events[i].DeadLetter)
-		if err != nil {
-			return nil, err
+	if len(numbers) == 0 {
+		return rows, nil
+	}
+
+	copies, err := r.deadLetters.readCopies(ctx, numbers)
+	if err != nil {
+		return nil, err
+	}
+
+	for n, copied := range copies {
+		if i := indexes[n]; rows[i] == nil || hasPayload(copied) {
+			rows[i] = copied
 		}
+	}
 
-		isBetter := hasPayload(copied) || (copied != nil && row == nil)
-		if !isBetter {
-			continue
-		}
-
-		rows[i] = copied
-
-		copiedBytes += copied.Size()
-		if copiedBytes > maxCopiedBytes {
-			return rows[:i+1], nil
-		}
+	if len(copies) < len(indexes) {
+		return rows[:indexes[len(copies)]], nil
 	}
 
 	return rows, nil

@@ -42,7 +42,7 @@ func newRetryPolicy() *retryPolicy {
 // the session has to end.
 func (r *retryPolicy) nextDelay(failure error, startedAt time.Time) (time.Duration, error) {
 	// A rollback is transient, but only a new session restores the lost messages.
-	needsNewSession := errors.Is(failure, ledger.ErrRolledBack) || errors.Is(failure, errStandbysUnknown)
+	needsNewSession := errors.Is(failure, ledger.ErrRolledBack) || errors.Is(failure, errStandbysUnknown) || errors.Is(failure, errOvertaken)
 
 	cause := classify(failure)
 	if cause.Class != fault.Transient || needsNewSession {

@@ -86,6 +86,16 @@ func (w *standbyWatcher) fault() error {
 	return rules.NotAStandby(standbys, w.applicationName).Fault()
 }
 
+// durableLSN returns how much WAL survives a failover that keeps the slot, as of the latest reading.
+func (w *standbyWatcher) durableLSN() pglogrepl.LSN {
+	standbys := w.latest.Load()
+	if w.waits && standbys.Names.IsSet() {
+		return standbys.ReplicatedLSN
+	}
+
+	return standbys.StreamedLSN
+}
+
 // readConfirmationLimit returns the highest LSN that may be confirmed, of those that were received before
 // the call. It is zero if the server does not tell in time, because the setting may have changed.
 func (w *standbyWatcher) readConfirmationLimit(ctx context.Context) pglogrepl.LSN {

@@ -32,6 +32,8 @@ type window struct {
 	// deadLetters contains the events that became dead letters in an earlier session.
 	deadLetters map[decode.Position]bool
 
+	holds *holds
+
 	// settledLSN is zero unless the slot is stale; see omitSettled.
 	settledLSN pglogrepl.LSN
 
@@ -44,6 +46,7 @@ type window struct {
 func newWindow(queue *queue, capacity int, start decode.Position) *window {
 	return &window{
 		nextPosition: start,
+		holds:        newHolds(nil),
 		capacity:     capacity,
 		queue:        queue,
 		tracker:      checkpoint.New(start.CommitLSN),
@@ -53,7 +56,7 @@ func newWindow(queue *queue, capacity int, start decode.Position) *window {
 // omitDeadLetters names the events that an earlier session has stored as dead letters, so that they
 // are omitted when the slot resends them. storedLSN is at or after the commit of those dead letters.
 // The slot is held until it can advance that far, for the reason given in
-// [publisher.storeDeadLetters].
+// [deadLetterWriter.write].
 func (w *window) omitDeadLetters(positions map[decode.Position]bool, storedLSN pglogrepl.LSN) {
 	if len(positions) > 0 {
 		w.deadLetters = positions
@@ -114,6 +117,12 @@ func (w *window) add(c change) {
 		return
 	}
 
+	if c.holds != nil {
+		w.holds = c.holds
+
+		return
+	}
+
 	e := c.entry
 	if e == nil {
 		w.endLSN = max(w.endLSN, c.endLSN)
@@ -130,6 +139,11 @@ func (w *window) add(c change) {
 
 	e.hasDeadLetter = w.deadLetters[e.event.Position]
 	e.isSettled = !e.owed && e.event.Position.CommitLSN < w.settledLSN
+
+	// An earlier session has found that this release fails here.
+	if e.hasDeadLetter && e.isReleased() {
+		w.holds.add(e)
+	}
 
 	w.tracker.Event()
 	w.entries = append(w.entries, e)
@@ -159,9 +173,19 @@ func (w *window) finish(n int) {
 	w.tracker.Finish(n)
 }
 
-// holdSlot keeps the slot in place until it can advance to lsn or beyond.
+// holdSlot keeps the slot in place until it can advance to lsn or beyond, or the standby servers have lsn.
 func (w *window) holdSlot(lsn pglogrepl.LSN) {
 	w.tracker.Hold(lsn)
+}
+
+// releaseSlot lifts the calls of holdSlot up to an LSN that a failover would keep.
+func (w *window) releaseSlot(durableLSN pglogrepl.LSN) {
+	w.tracker.Replicated(durableLSN)
+}
+
+// isUnpublishable reports whether an entry is known to be poison or held, and has yet to be stored as such.
+func (w *window) isUnpublishable(e *entry) bool {
+	return !e.isOmitted() && (e.poison != nil || w.holds.blocks(e))
 }
 
 // confirmableLSN returns an LSN before which all events are finished.

@@ -159,14 +159,24 @@ func (s *sqlDeadLetterStore) loadDeadLetters(
 	return positions, storedLSN, err
 }
 
-func (s *sqlDeadLetterStore) readCopy(ctx context.Context, number int64) (event *decode.Event, err error) {
-	err = withTable(ctx, s.db, *s.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
-		event, err = deadletter.ReadCopy(ctx, conn, *s.outbox, table, number)
+func (s *sqlDeadLetterStore) readHolds(ctx context.Context, source string, released []int64) (holds []deadletter.Hold, err error) {
+	err = s.db.Shared(ctx, func(conn *pg.Conn) error {
+		holds, err = deadletter.ReadHolds(ctx, conn, *s.outbox, source, released)
 
 		return err
 	})
 
-	return event, err
+	return holds, err
+}
+
+func (s *sqlDeadLetterStore) readCopies(ctx context.Context, numbers []int64) (events []*decode.Event, err error) {
+	err = withTable(ctx, s.db, *s.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
+		events, err = deadletter.ReadCopies(ctx, conn, *s.outbox, table, numbers)
+
+		return err
+	})
+
+	return events, err
 }
 
 func (s *sqlDeadLetterStore) storeDeadLetters(

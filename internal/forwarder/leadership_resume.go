@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
@@ -22,11 +23,6 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		return nil, err
 	}
 
-	deadLetters, storedLSN, err := s.deadLetters.loadDeadLetters(ctx, s.origin.source(), s.origin.ConfirmedLSN)
-	if err != nil {
-		return nil, fmt.Errorf("read dead letters: %w", err)
-	}
-
 	newest, err := s.reconcileReceipts(ctx)
 	if err != nil {
 		return nil, err
@@ -37,11 +33,22 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		return nil, err
 	}
 
-	window := newWindow(s.queue, s.cfg.MaxInFlight, s.origin.slotPosition())
-	window.omitDeadLetters(deadLetters, storedLSN)
+	window, err := s.resumeWindow(ctx, newest.Mark, lastOwed)
+	if err != nil {
+		return nil, err
+	}
 
-	if s.origin.slotPredatesPromotion() {
-		window.omitSettled(s.resumption.RecordedLSN)
+	receipts := ledger.NewRecorder(newest, s.origin.Timeline, s.feedback.advance)
+
+	observer := &publishObserver{
+		board:      s.report.board,
+		state:      s.report.state,
+		counter:    s.report.counter,
+		failover:   s.report.failover,
+		hints:      s.report.hints,
+		log:        s.log,
+		tracer:     s.cfg.tracer(),
+		streamName: s.cfg.Stream,
 	}
 
 	return &publisher{
@@ -59,26 +66,44 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		orphans:  orphanFinder{origin: s.origin, stream: s.stream, table: s.table, incidents: s.ledger},
 		origin:   s.origin,
 		stream:   s.stream,
-		receipts: ledger.NewRecorder(newest, s.origin.Timeline, s.feedback.advance),
+		receipts: receipts,
 		deadLetters: &deadLetterWriter{
-			outbox:       s.cfg.Outbox,
-			store:        s.deadLetters,
-			halt:         s.cfg.HaltOnPoison,
-			source:       s.origin.source(),
-			walsenderPID: s.origin.WalsenderPID,
+			store:    s.deadLetters,
+			ledger:   s.ledger,
+			receipts: receipts,
+			stream:   s.stream,
+			window:   window,
+			origin:   s.origin,
+			observer: observer,
 		},
-		observer: &publishObserver{
-			board:      s.report.board,
-			state:      s.report.state,
-			counter:    s.report.counter,
-			failover:   s.report.failover,
-			hints:      s.report.hints,
-			log:        s.log,
-			tracer:     s.cfg.tracer(),
-			streamName: s.cfg.Stream,
-		},
-		log: s.log,
+		observer: observer,
+		log:      s.log,
 	}, nil
+}
+
+// resumeWindow returns a window that omits the events which earlier sessions have dealt with.
+func (s *session) resumeWindow(ctx context.Context, mark ledger.Mark, lastOwed decode.Position) (*window, error) {
+	// Owed events follow the mark, but may precede the slot. All events follow the mark of a former cluster.
+	fromLSN := s.origin.ConfirmedLSN
+
+	if lastOwed != (decode.Position{}) {
+		local := highWaterMark{Mark: mark, localSystemID: s.origin.SystemID}
+		fromLSN = min(fromLSN, local.localPosition().CommitLSN, lastOwed.CommitLSN)
+	}
+
+	deadLetters, storedLSN, err := s.deadLetters.loadDeadLetters(ctx, s.origin.source(), fromLSN)
+	if err != nil {
+		return nil, fmt.Errorf("read dead letters: %w", err)
+	}
+
+	window := newWindow(s.queue, s.cfg.MaxInFlight, s.origin.slotPosition())
+	window.omitDeadLetters(deadLetters, storedLSN)
+
+	if s.origin.slotPredatesPromotion() {
+		window.omitSettled(s.resumption.RecordedLSN)
+	}
+
+	return window, nil
 }
 
 // resumeLedger records the start of the session in the ledger. It first checks the identity of the

@@ -160,7 +160,7 @@ func (s *session) deliver(ctx, drainCtx context.Context) error {
 	// Synchronizing may read back more events than the recorder can buffer.
 	s.startReceiptWriter(drainCtx, publisher.receipts, restorer)
 
-	if err := publisher.stepSynchronizing(ctx); err != nil {
+	if err := publisher.start(ctx); err != nil {
 		return err
 	}
 

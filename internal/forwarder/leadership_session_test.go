@@ -206,21 +206,6 @@ func TestMessagesAfterAHoleAreNotRecovered(t *testing.T) {
 	})
 }
 
-func TestHaltedForwarderStaysInStateFailed(t *testing.T) {
-	log := runScenario(t, func(w *world, p *process) {
-		w.postgres.restart()
-		p.forwarder.cfg.HaltOnPoison = true
-
-		// Every session passes the first event and then fails at the second.
-		w.postgres.commit("stored", "large")
-	})
-
-	_, afterFailure, failed := strings.Cut(log, "msg=failed")
-	if !failed || strings.Contains(afterFailure, "msg=streaming") {
-		t.Errorf("want the state to remain failed:\n%s", log)
-	}
-}
-
 func TestFailoverIsLoggedWithItsConsequences(t *testing.T) {
 	log := runScenario(t, func(w *world, p *process) {
 		db := w.postgres

@@ -2,7 +2,6 @@ package forwarder
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"time"
 
@@ -30,10 +29,6 @@ type Options struct {
 	// DisableStandbyWait publishes events without waiting for the synchronous standby servers.
 	DisableStandbyWait bool
 
-	// HaltOnPoison stops delivery at an event that can never be published, instead of storing a
-	// dead letter.
-	HaltOnPoison bool
-
 	// MaxInFlight limits the number of events that are published but not yet acknowledged.
 	MaxInFlight int
 
@@ -51,15 +46,6 @@ type Options struct {
 
 	// TracerProvider, if not nil, records a span for each published event.
 	TracerProvider trace.TracerProvider
-}
-
-// ParseHaltOnPoison parses the value of --on-poison.
-func ParseHaltOnPoison(text string) (bool, error) {
-	if text != "dead-letter" && text != "halt" {
-		return false, errors.New("must be one of dead-letter, halt")
-	}
-
-	return text == "halt", nil
 }
 
 // tracer returns nil if tracing is disabled.

@@ -6,6 +6,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
 // hinter words errors and commands for the current definition of the outbox, which may change
@@ -21,6 +22,11 @@ func (h *hinter) setOutbox(outbox definition.Outbox) {
 // command is [definition.Outbox.Command].
 func (h *hinter) command(command string) string {
 	return h.outbox.Load().Command(command)
+}
+
+// retry returns the command that retries a dead letter, and what has to be corrected before.
+func (h *hinter) retry(selector, reasonCode string) string {
+	return h.command("dead-letter retry "+selector) + " # first " + deadletter.FixFor(reasonCode, *h.outbox.Load())
 }
 
 // describe is [fault.Describe].

@@ -12,6 +12,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -94,11 +95,22 @@ func (o *publishObserver) addSpan(ctx context.Context, e *entry, ackedAt time.Ti
 }
 
 func (o *publishObserver) deadLetterStored(e *entry) {
+	if e.poison == held {
+		o.log.Debug("held", "event_id", e.displayID(), "aggregate", e.displayAggregate(), "position", e.event.Position.String())
+
+		return
+	}
+
 	o.counter.countDeadLetter(e.poison.Code)
 
-	hint := o.hints.command("dead-letter show " + definition.QuoteShell(e.id))
-	if e.displayID() != e.id {
-		hint = o.hints.command("dead-letter list")
+	selector := "--event-id " + definition.QuoteShell(e.id)
+	if e.id == "" || e.displayID() != e.id {
+		selector = "--all"
+	}
+
+	effect := "the later events of its aggregate are held"
+	if deadletter.KeyOf(e.event) == 0 {
+		effect = "it has no aggregate ID, so it holds no other event"
 	}
 
 	o.log.Warn("dead letter: the event was not published",
@@ -107,5 +119,6 @@ func (o *publishObserver) deadLetterStored(e *entry) {
 		"position", e.event.Position.String(),
 		"reason_code", e.poison.Code,
 		"reason", e.poison.Reason,
-		"hint", hint)
+		"effect", effect,
+		"hint", o.hints.retry(selector, e.poison.Code))
 }

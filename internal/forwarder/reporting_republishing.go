@@ -36,6 +36,10 @@ func (r *republishingLog) add(log *slog.Logger, e *entry) {
 	reason := e.event.Republished
 	effect := "these rows go out in table order, and the events of the slot follow"
 
+	if e.isReleased() {
+		effect = "dead letters and held events go out in their original order"
+	}
+
 	if e.restored {
 		reason = reasonRefill
 		effect = "the events that the stream has lost return in their original order"

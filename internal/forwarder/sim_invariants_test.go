@@ -9,13 +9,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
-	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 type invariant string
 
 const (
 	onceInOrder           invariant = "events are stored once and in order"
+	aggregateOrder        invariant = "no event overtakes one of its aggregate"
 	confirmOnlyFinished   invariant = "the slot passes only finished events"
 	publishOnlyReplicated invariant = "only replicated events are published"
 	confirmOnlyReplicated invariant = "only replicated LSNs are confirmed"
@@ -43,7 +43,7 @@ type delivery struct {
 }
 
 func deliveryOf(m stream.MessageInfo) delivery {
-	return delivery{row: strings.TrimPrefix(m.Subject, simSubjectPrefix), isCopy: wire.IsRequestedCopy(m.Republished)}
+	return delivery{row: strings.TrimPrefix(m.Subject, simSubjectPrefix), isCopy: ledger.Reason(m.Republished) == ledger.ReasonReplay}
 }
 
 // checkOnceInOrder is called for each event that the stream stores, and adds it to its index.
@@ -68,6 +68,8 @@ func (s *simStream) checkOnceInOrder(m stream.MessageInfo) {
 	if s.shared && s.isLate[position] {
 		return
 	}
+
+	w.checkAggregateOrder(d.row)
 
 	// A message from lost WAL proves nothing about a row unless its ID is a UUID, so the row is sent again.
 	isAmbiguous := w.postgres.ids != uuids && w.postgres.isLost(earlier)
@@ -104,8 +106,8 @@ func (w *world) checkConfirmOnlyFinished(lsn pglogrepl.LSN) {
 			continue
 		}
 
-		deadLetter, found := w.postgres.deadLetters[e.position]
-		hasDeadLetter := found && deadLetter.storedLSN <= lsn
+		deadLetter := w.postgres.deadLetterAt(e.position)
+		hasDeadLetter := deadLetter != nil && deadLetter.storedLSN <= max(lsn, w.postgres.durableLSN())
 
 		if !hasReceipt[e.id] && !hasDeadLetter {
 			w.violate(confirmOnlyFinished, "confirmed %s, but row %s at %s is not finished", lsn, e.name, e.position)
@@ -140,6 +142,7 @@ func (w *world) firstUndelivered() (delivery, bool) {
 	db := w.postgres
 	hasReceipt := db.ledger().eventIDs(ledger.Stored)
 	isLost := db.ledger().eventIDs(ledger.Lost)
+	isDiscarded := db.ledger().eventIDs(ledger.Skipped)
 
 	for e := range db.events {
 		original := delivery{row: e.name}
@@ -152,7 +155,7 @@ func (w *world) firstUndelivered() (delivery, bool) {
 		// Nothing is left of a row that is deleted while it is in a gap.
 		isGone := db.isDeleted(e) && (isLost[e.id] || w.inGap[e.name] && !hasReceipt[e.id])
 
-		if !isDelivered && !isGone && !db.hasDeadLetter(e) {
+		if !isDelivered && !isGone && !isDiscarded[e.id] {
 			return original, true
 		}
 
@@ -205,13 +208,15 @@ func (w *world) recordGap(states ...ledger.State) {
 	// A replay settles a row too, but does not report that it has been deleted.
 	hasReceipt := map[string]bool{}
 	for _, event := range w.postgres.ledger().events(states...) {
-		if !wire.IsRequestedCopy(event.Republished) {
+		if ledger.Reason(event.Republished) != ledger.ReasonReplay {
 			hasReceipt[event.ID] = true
 		}
 	}
 
 	for e := range w.postgres.events {
-		if e.position.CommitLSN < w.postgres.confirmedLSN && !hasReceipt[e.id] {
+		isSettled := hasReceipt[e.id] || w.postgres.hasOpenDeadLetter(e)
+		if e.position.CommitLSN < w.postgres.confirmedLSN && !isSettled {
+			w.hasLostItsTurn[e.name] = true
 			w.inGap[e.name] = true
 			w.abandoned[e.position] = true
 		}

@@ -14,6 +14,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
+// maxLedgerVersions is far more than any run needs.
+const maxLedgerVersions = 1000
+
 // simLedger is the state of the ledger as of a commit. A failover returns to an earlier one.
 type simLedger struct {
 	endLSN   pglogrepl.LSN
@@ -23,6 +26,9 @@ type simLedger struct {
 	recordedLSN  pglogrepl.LSN
 	interrupted  bool
 	walsenderPID uint32
+
+	// finished has the events whose dead letters the transaction in progress resolves.
+	finished []ledger.Event
 }
 
 // simReceipt is a row of outbox_receipt. Versions of the ledger share its Events.
@@ -49,6 +55,9 @@ func (db *simPostgres) ledger() *simLedger {
 
 func (db *simPostgres) commitLedger(l *simLedger) {
 	db.commit()
+
+	db.resolveDeadLetters(l.finished)
+	l.finished = nil
 
 	l.endLSN = db.endLSN
 	db.ledgerVersions = append(db.ledgerVersions, *l)
@@ -138,6 +147,14 @@ func (t simTables) writeLedger(modify func(*simLedger) error) error {
 			return errConnectionLost
 		}
 
+		// A loop in which no time passes would otherwise exhaust the memory.
+		if len(t.postgres.ledgerVersions) > maxLedgerVersions {
+			t.world.violate(convergence, "the ledger is written to without end")
+			t.process.kill()
+
+			return errKilled
+		}
+
 		l := t.postgres.ledger()
 		if err := modify(l); err != nil {
 			return err
@@ -223,6 +240,7 @@ func (t simTables) append(l *simLedger, r ledger.Receipt) error {
 	}
 
 	l.insert(simReceipt{Receipt: r, state: ledger.Stored})
+	l.finished = r.Events
 	l.recordedLSN = max(l.recordedLSN, r.ReleasedLSN)
 
 	l.receipts = slices.DeleteFunc(l.receipts, func(old simReceipt) bool {
@@ -270,6 +288,12 @@ func (t simTables) latest(maxNumber int64, matches func(ledger.Mark) bool) (late
 	return latest, err
 }
 
+func (t simTables) Recorded(context.Context, decode.Position, []string) (ids map[string]bool, err error) {
+	err = t.readLedger(func(l *simLedger) { ids = l.eventIDs(ledger.Stored, ledger.Skipped, ledger.Lost) })
+
+	return ids, err
+}
+
 func (t simTables) LastOwed(context.Context) (last decode.Position, err error) {
 	err = t.readLedger(func(l *simLedger) {
 		for _, r := range l.placed() {
@@ -305,10 +329,15 @@ func (t simTables) Place(_ context.Context, session ledger.Session, first decode
 		return !r.isRequest() || r.request.NotBefore > first.CommitLSN+1
 	})
 
+	others := slices.DeleteFunc(slices.Clone(due), simReceipt.isRelease)
+	if len(due) > 0 && len(others) == 0 {
+		return t.placeRelease(session, due, first)
+	}
+
 	next := first
 
-	for _, request := range due {
-		events := before.unserved(request, due[0].request.AfterID, session.Timeline)
+	for _, request := range others {
+		events := before.unserved(request, others[0].request.AfterID, session.Timeline)
 		for i := range events {
 			events[i].Position = next
 			last = next
@@ -373,6 +402,15 @@ func (t simTables) RecordIncident(_ context.Context, kind ledger.State, events [
 
 	return t.writeLedger(func(l *simLedger) error {
 		l.insert(simReceipt{Receipt: ledger.Receipt{Events: events}, state: kind})
+
+		if kind == ledger.Lost {
+			l.finished = events
+
+			for _, event := range events {
+				t.world.wasLost[event.ID] = true
+			}
+		}
+
 		return nil
 	})
 }

@@ -72,7 +72,13 @@ type simPostgres struct {
 	slotHolder       *simWalsender
 	slotAcquisitions uint32
 
-	deadLetters map[decode.Position]simDeadLetter
+	// physicalSlotLSN is what the standby server that a failover would promote is known to have.
+	physicalSlotLSN pglogrepl.LSN
+
+	// deadLetterDelay is how long it takes to store dead letters.
+	deadLetters        []*simDeadLetter
+	deadLetterSequence int64
+	deadLetterDelay    time.Duration
 
 	// deletions and replays map the name of a row to the end of the commit that deleted or requested it.
 	deletions map[string]pglogrepl.LSN
@@ -95,30 +101,39 @@ type simTransaction struct {
 // simEvent is an outbox row. Unlike its ID, its name is never used again. It is also the event type, and
 // therefore part of the subject.
 type simEvent struct {
-	name     string
-	id       string
-	position decode.Position
+	name        string
+	id          string
+	aggregateID string
+	position    decode.Position
+
+	// isCorrected means that an operator has updated the row of a poison event.
+	isCorrected bool
 }
 
 func (e simEvent) values() [][]byte {
-	return [][]byte{[]byte(e.id), []byte("order"), []byte(e.name), []byte("{}")}
+	payload := "{}"
+	if e.isCorrected {
+		payload = correctedPayload
+	}
+
+	return [][]byte{[]byte(e.id), []byte("order"), []byte(e.aggregateID), []byte(e.name), []byte(payload)}
 }
 
 func newSimPostgres(w *world) *simPostgres {
 	const initialLSN = 1 << 20
 
 	return &simPostgres{
-		world:          w,
-		endLSN:         initialLSN,
-		timeline:       1,
-		switchLSNs:     map[uint32]pglogrepl.LSN{},
-		confirmedLSN:   initialLSN,
-		persistedLSN:   initialLSN,
-		deadLetters:    map[decode.Position]simDeadLetter{},
-		deletions:      map[string]pglogrepl.LSN{},
-		replays:        map[string]pglogrepl.LSN{},
-		wasReplayed:    map[string]bool{},
-		ledgerVersions: []simLedger{{recordedLSN: initialLSN}},
+		world:           w,
+		endLSN:          initialLSN,
+		timeline:        1,
+		switchLSNs:      map[uint32]pglogrepl.LSN{},
+		confirmedLSN:    initialLSN,
+		persistedLSN:    initialLSN,
+		physicalSlotLSN: initialLSN,
+		deletions:       map[string]pglogrepl.LSN{},
+		replays:         map[string]pglogrepl.LSN{},
+		wasReplayed:     map[string]bool{},
+		ledgerVersions:  []simLedger{{recordedLSN: initialLSN}},
 	}
 }
 
@@ -131,6 +146,7 @@ func (db *simPostgres) columns() []decode.Column {
 	return []decode.Column{
 		{Name: "event_id", TypeOID: idType},
 		{Name: "aggregate_type", TypeOID: pgtype.TextOID},
+		{Name: "aggregate_id", TypeOID: pgtype.TextOID},
 		{Name: "event_type", TypeOID: pgtype.TextOID},
 		{Name: "payload", TypeOID: pgtype.JSONBOID},
 	}
@@ -168,14 +184,13 @@ func (db *simPostgres) isDeleted(e simEvent) bool {
 	return found
 }
 
-func (db *simPostgres) hasDeadLetter(e simEvent) bool {
-	for _, deadLetter := range db.deadLetters {
-		if deadLetter.row == e.name {
-			return true
-		}
+// durableLSN returns how much WAL every failover keeps.
+func (db *simPostgres) durableLSN() pglogrepl.LSN {
+	if db.standby != nil {
+		return max(db.confirmedLSN, db.standby.commitEndLSN)
 	}
 
-	return false
+	return max(db.confirmedLSN, db.physicalSlotLSN)
 }
 
 func (db *simPostgres) isHeldBy(walsenderPID uint32) bool {
@@ -211,7 +226,7 @@ func (db *simPostgres) commit(names ...string) {
 	tx := simTransaction{commitLSN: commitLSN, endLSN: db.endLSN, commitTime: time.Now()}
 	for i, name := range names {
 		position := decode.Position{Timeline: db.timeline, CommitLSN: commitLSN, Ordinal: uint64(i)}
-		tx.events = append(tx.events, simEvent{name: name, id: db.issueID(name), position: position})
+		tx.events = append(tx.events, simEvent{name: name, id: db.issueID(name), aggregateID: db.world.aggregateIDs[name], position: position})
 	}
 
 	db.wal = append(db.wal, tx)
@@ -232,10 +247,15 @@ func (db *simPostgres) events(yield func(simEvent) bool) {
 	}
 }
 
-// runBackgroundTasks enforces wal_sender_timeout, and occasionally persists the slot.
+// runBackgroundTasks enforces wal_sender_timeout, and occasionally persists the slot or lets the standby
+// server catch up.
 func (db *simPostgres) runBackgroundTasks() {
 	if db.slotHolder != nil && time.Since(db.slotHolder.lastStatusAt) > senderTimeout {
 		db.terminateWalsender()
+	}
+
+	if db.world.oneIn(10) {
+		db.physicalSlotLSN = db.endLSN
 	}
 
 	if db.world.oneIn(5) {
@@ -301,6 +321,7 @@ func (db *simPostgres) promoteAt(replicatedLSN pglogrepl.LSN) {
 	}
 
 	db.endLSN = replicatedLSN
+	db.physicalSlotLSN = replicatedLSN
 	db.staleLSN = db.confirmedLSN
 	db.persistedLSN = db.confirmedLSN
 	db.discardLostCommits()
@@ -320,7 +341,7 @@ func (db *simPostgres) discardLostCommits() {
 
 	maps.DeleteFunc(db.deletions, isLost)
 	maps.DeleteFunc(db.replays, isLost)
-	maps.DeleteFunc(db.deadLetters, func(_ decode.Position, d simDeadLetter) bool { return d.storedLSN > db.endLSN })
+	db.discardLostDeadLetters()
 
 	versions := db.ledgerVersions
 	kept := slices.DeleteFunc(slices.Clone(versions), func(l simLedger) bool { return l.endLSN > db.endLSN })
@@ -342,6 +363,7 @@ func (db *simPostgres) discardLostCommits() {
 		for e := range db.events {
 			if isReported[e.id] {
 				db.world.inGap[e.name] = true
+				db.world.hasLostItsTurn[e.name] = true
 				db.world.abandoned[e.position] = true
 			}
 		}
@@ -351,10 +373,7 @@ func (db *simPostgres) discardLostCommits() {
 // randomReplicatedLSN omits a random number of transactions from the end. A standby server has at
 // least the WAL before its copy of the slot.
 func (db *simPostgres) randomReplicatedLSN() pglogrepl.LSN {
-	minLSN := max(db.confirmedLSN, db.switchLSNs[db.timeline-1])
-	if db.standby != nil {
-		minLSN = max(minLSN, db.standby.commitEndLSN)
-	}
+	minLSN := max(db.durableLSN(), db.switchLSNs[db.timeline-1])
 
 	for _, tx := range slices.Backward(db.wal) {
 		if tx.endLSN <= minLSN || db.world.oneIn(3) {

@@ -61,7 +61,7 @@ func (p *process) readStandbys(_ context.Context, server replication.Server) (st
 			return errConnectionLost
 		}
 
-		standbys = slot.Standbys{IsVisible: true, FlushedLSN: db.endLSN, ReplicatedLSN: db.endLSN}
+		standbys = slot.Standbys{IsVisible: true, FlushedLSN: db.endLSN, ReplicatedLSN: db.endLSN, StreamedLSN: db.physicalSlotLSN}
 
 		if db.standby != nil && !p.world.withoutStandbyReports {
 			standbys.Names = "*"

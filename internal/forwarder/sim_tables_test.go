@@ -5,11 +5,8 @@ import (
 	"errors"
 	"time"
 
-	"github.com/jackc/pglogrepl"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
@@ -19,57 +16,6 @@ type simTables struct {
 	process  *process
 	world    *world
 	postgres *simPostgres
-}
-
-// simDeadLetter names a row, and the end of the commit that stored its dead letter.
-type simDeadLetter struct {
-	row       string
-	storedLSN pglogrepl.LSN
-}
-
-func (t simTables) loadDeadLetters(
-	_ context.Context, _ string, from pglogrepl.LSN,
-) (positions map[decode.Position]bool, storedLSN pglogrepl.LSN, err error) {
-	positions = map[decode.Position]bool{}
-
-	err = t.process.request(func() error {
-		for position := range t.postgres.deadLetters {
-			if position.CommitLSN >= from {
-				positions[position] = true
-			}
-		}
-		storedLSN = t.postgres.endLSN
-
-		return nil
-	})
-
-	return positions, storedLSN, err
-}
-
-func (t simTables) storeDeadLetters(_ context.Context, batch deadletter.Batch) (storedLSN pglogrepl.LSN, err error) {
-	err = t.process.postgresRequest(func() error {
-		if !t.postgres.isHeldBy(batch.WalsenderPID) || t.world.failsOneIn(3) {
-			return errConnectionLost
-		}
-
-		t.postgres.commit()
-		storedLSN = t.postgres.endLSN
-
-		for _, e := range batch.Entries {
-			if _, found := t.postgres.deadLetters[e.Event.Position]; !found {
-				row := string(e.Event.Value(decode.FieldEventType))
-				t.postgres.deadLetters[e.Event.Position] = simDeadLetter{row: row, storedLSN: storedLSN}
-			}
-		}
-
-		return nil
-	})
-
-	return storedLSN, err
-}
-
-func (simTables) readCopy(context.Context, int64) (*decode.Event, error) {
-	return nil, errors.ErrUnsupported
 }
 
 func (simTables) acceptRelation(decode.Relation) (bool, error) {
@@ -98,6 +44,7 @@ func (t simTables) readRows(_ context.Context, eventIDs []string) ([]*decode.Eve
 
 		for i := range events {
 			if row, found := rows[eventIDs[i]]; found {
+				row.isCorrected = t.world.isCorrected[row.name]
 				events[i] = decoder.Decode(row.values())
 			}
 		}
@@ -162,13 +109,13 @@ func (t simTables) audit(context.Context) (reconcile.AuditResult, error) {
 // It ignores those that no fault explains, so that it cannot make up for a bug.
 func (w *world) recoverGap() int64 {
 	db := w.postgres
-	hasReceipt := db.ledger().eventIDs(ledger.Stored, ledger.Owed)
+	hasReceipt := db.ledger().eventIDs(ledger.Stored, ledger.Owed, ledger.Skipped)
 
 	var gap []simEvent
 
 	for e := range db.events {
 		isPassed := e.position.CommitLSN < db.confirmedLSN
-		isSettled := hasReceipt[e.id] || db.hasDeadLetter(e)
+		isSettled := hasReceipt[e.id] || db.hasOpenDeadLetter(e)
 
 		if w.inGap[e.name] && isPassed && !isSettled && !db.isDeleted(e) {
 			gap = append(gap, e)
@@ -189,14 +136,16 @@ func (w *world) recoverGap() int64 {
 	return int64(len(gap))
 }
 
-// replay requests some rows that have not been replayed yet.
+// replay requests some rows that have not been replayed yet. It leaves out those of aggregates: a copy that is
+// held and released could not be told from a duplicate.
 func (w *world) replay() {
 	db := w.postgres
 
 	var rows []simEvent
 
 	for e := range db.events {
-		if !db.wasReplayed[e.name] && !isPoisonRow(e.name) && w.oneIn(5) {
+		isEligible := !db.wasReplayed[e.name] && !isPoisonRow(e.name) && e.aggregateID == ""
+		if isEligible && w.oneIn(5) {
 			rows = append(rows, e)
 		}
 	}

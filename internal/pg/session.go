@@ -52,11 +52,15 @@ const restrictSearchPathSQL = `
 	SELECT pg_catalog.set_config('outbox_cdc.search_path', pg_catalog.current_setting('search_path'), false),
 	       pg_catalog.set_config('search_path', 'pg_catalog', false);`
 
+// disableJITSQL is needed because compiling a statement can take a second. The planner overestimates ours, whose
+// subqueries seldom run and whose tables often have no statistics.
+const disableJITSQL = `SET jit = off;`
+
 const disableTransactionTimeoutSQL = `SET transaction_timeout = 0;`
 
 // configureSession applies, in one round trip, the settings that cannot be in the startup packet.
 func configureSession(ctx context.Context, conn *pgconn.PgConn) error {
-	script := restrictSearchPathSQL
+	script := restrictSearchPathSQL + disableJITSQL
 	if supportsTransactionTimeout(conn) {
 		script += disableTransactionTimeoutSQL
 	}

@@ -18,25 +18,37 @@ import (
 const standbyTimeout = 5 * time.Second
 
 // request commits the receipts that write adds, for events that are to follow every commit so far.
-//
-// A commit that waits for a synchronous standby is invisible to the leader. So the request is committed
-// locally first, and then given some time to reach the standby. The logger may be nil.
 func request(
 	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reason ledger.Reason, log *slog.Logger,
 	write func(pgx.Tx, ledger.Request) error,
 ) error {
-	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
+	return commitRequest(ctx, conn, log, func(tx pgx.Tx) error {
 		head, err := ledger.New(tx, outbox).Log.Head(ctx)
 		if err != nil {
 			return err
 		}
 
 		r := ledger.Request{Reason: reason, AfterID: head.ID}
-		if err := tx.QueryRow(ctx, beginRequestSQL).Scan(&r.NotBefore); err != nil {
+		if err := tx.QueryRow(ctx, "SELECT pg_current_wal_insert_lsn()::text").Scan(&r.NotBefore); err != nil {
 			return fmt.Errorf("read the end of the WAL: %w", err)
 		}
 
 		return write(tx, r)
+	})
+}
+
+// commitRequest runs a transaction that gives the leader something to do.
+//
+// A commit that waits for a synchronous standby is invisible to the leader. So the request is committed
+// locally first, and then given some time to reach the standby. The logger may be nil.
+func commitRequest(ctx context.Context, conn *pg.Conn, log *slog.Logger, write func(pgx.Tx) error) error {
+	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
+		// A frozen command must not keep the leader waiting for its locks.
+		if err := exec(ctx, tx, "configure transaction", "SET LOCAL idle_in_transaction_session_timeout = '10s'"); err != nil {
+			return err
+		}
+
+		return write(tx)
 	})
 	if err != nil {
 		return err
@@ -57,7 +69,3 @@ func request(
 
 // replicatedBarrierSQL returns once the synchronous standby servers have every earlier commit.
 const replicatedBarrierSQL = barrierSQL + ` FROM set_config('synchronous_commit', 'on', true)`
-
-const beginRequestSQL = `
-	SELECT pg_current_wal_insert_lsn()::text
-	FROM set_config('idle_in_transaction_session_timeout', '10s', true)`

@@ -3,6 +3,7 @@ package reconcile
 import (
 	"context"
 	"log/slog"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -14,70 +15,138 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// An operator resolves a dead letter in one of two ways: by having its event published, or by giving
-// it up.
+// An operator deals with a dead letter in one of two ways: by having its event published, or by giving
+// it up. Either way, the leader then releases the events that it has held.
 
-// Retry has the leader publish the events of open dead letters, and returns their number. The logger may
-// be nil.
+// RetryOptions configure [Retry].
+type RetryOptions struct {
+	Selection deadletter.Selection
+
+	// Timeout limits the wait for the leader.
+	Timeout time.Duration
+
+	// Log may be nil.
+	Log *slog.Logger
+}
+
+// RetryResult is what has become of the dead letters that [Retry] has queued.
+type RetryResult struct {
+	Queued    int `json:"queued"`
+	Delivered int `json:"delivered"`
+
+	// Failed has the new dead letters of the events that have failed again.
+	Failed []deadletter.Record `json:"failed"`
+
+	// Waiting counts those that are still queued. IsBlocked means that they wait for earlier dead letters of their
+	// aggregates, rather than for the leader.
+	Waiting   int  `json:"waiting"`
+	IsBlocked bool `json:"-"`
+}
+
+// Retry has the leader publish the events of open dead letters, and waits for the outcome. Reaching the timeout
+// is no error, and leaves them queued.
 //
 // The leader uses an event's current row if there is one, and otherwise the copy in the dead letter. Retry
 // fails and changes nothing if neither has the payload, or if the slot is not usable. An event that still
 // cannot be published becomes a new dead letter.
-func Retry(
-	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection deadletter.Selection, log *slog.Logger,
-) (queued int64, err error) {
+func Retry(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, opts RetryOptions) (RetryResult, error) {
 	if err := rules.Deliverable(ctx, conn, outbox); err != nil {
-		return 0, err
+		return RetryResult{}, err
 	}
 
 	table, err := outboxtable.Describe(ctx, conn, outbox)
 	if err != nil {
-		return 0, err
+		return RetryResult{}, err
 	}
 
-	err = request(ctx, conn, outbox, ledger.ReasonRetry, log, func(tx pgx.Tx, r ledger.Request) error {
-		resolved, err := deadletter.Resolve(ctx, tx, outbox, selection, deadletter.Retried)
-		if err != nil || len(resolved) == 0 {
+	var queued []deadletter.Decided
+
+	err = commitRequest(ctx, conn, opts.Log, func(tx pgx.Tx) (err error) {
+		if queued, err = deadletter.Queue(ctx, tx, outbox, opts.Selection); err != nil || len(queued) == 0 {
 			return err
 		}
-		if err := deadletter.CheckRetryable(ctx, tx, outbox, table, resolved); err != nil {
+		if err := deadletter.CheckRetryable(ctx, tx, outbox, table, queued); err != nil {
 			return err
 		}
 
-		queued = int64(len(resolved))
-
-		return ledger.New(tx, outbox).Owed.OweRetries(ctx, r, resolved)
+		return ledger.New(tx, outbox).Owed.RequestRelease(ctx)
 	})
 	if err != nil {
-		return 0, err
+		return RetryResult{}, err
 	}
 
-	return queued, nil
+	return awaitRetries(ctx, conn, outbox, queued, opts.Timeout)
 }
 
-// Discard resolves open dead letters without publishing their events, and returns their number.
-func Discard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection deadletter.Selection) (discarded int64, err error) {
-	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		resolved, err := deadletter.Resolve(ctx, tx, outbox, selection, deadletter.Discarded)
-		if err != nil {
+func awaitRetries(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, queued []deadletter.Decided, timeout time.Duration) (RetryResult, error) {
+	const noLimit = 0
+
+	result := RetryResult{Queued: len(queued), Failed: []deadletter.Record{}}
+	if len(queued) == 0 {
+		return result, nil
+	}
+
+	isLeaderDone, err := poll(ctx, timeout, slotPollInterval, func() (bool, error) {
+		head, err := ledger.New(conn, outbox).Log.Head(ctx)
+
+		return !head.IsOwing, err
+	})
+	if err != nil {
+		return RetryResult{}, err
+	}
+
+	var retried deadletter.Selection
+	for _, row := range queued {
+		retried.Numbers = append(retried.Numbers, row.FirstNumber)
+	}
+
+	open, err := deadletter.List(ctx, conn, outbox, retried, noLimit)
+	if err != nil {
+		return RetryResult{}, err
+	}
+
+	for _, record := range open {
+		if record.IsQueued {
+			result.Waiting++
+		} else {
+			result.Failed = append(result.Failed, record)
+		}
+	}
+
+	result.Delivered = len(queued) - len(open)
+	result.IsBlocked = isLeaderDone && result.Waiting > 0
+
+	return result, nil
+}
+
+// Discard resolves open dead letters without publishing their events, and returns their number. The logger may
+// be nil.
+func Discard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection deadletter.Selection, log *slog.Logger) (int, error) {
+	var discarded []deadletter.Decided
+
+	err := commitRequest(ctx, conn, log, func(tx pgx.Tx) (err error) {
+		if discarded, err = deadletter.Discard(ctx, tx, outbox, selection); err != nil || len(discarded) == 0 {
 			return err
 		}
 
 		var ids []string
 
-		for _, decided := range resolved {
-			if decided.EventID != "" {
-				ids = append(ids, decided.EventID)
+		for _, row := range discarded {
+			if row.EventID != "" {
+				ids = append(ids, row.EventID)
 			}
 		}
 
-		discarded = int64(len(resolved))
+		receipts := ledger.New(tx, outbox)
+		if err := receipts.Decisions.Skip(ctx, ledger.Listed(ids)); err != nil {
+			return err
+		}
 
-		return ledger.New(tx, outbox).Decisions.Skip(ctx, ledger.Listed(ids))
+		return receipts.Owed.RequestRelease(ctx)
 	})
 	if err != nil {
 		return 0, err
 	}
 
-	return discarded, nil
+	return len(discarded), nil
 }

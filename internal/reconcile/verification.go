@@ -120,7 +120,7 @@ func (v verification) describe(ctx context.Context) (result VerifyResult, err er
 		}
 	}
 
-	if result.DeadLetters, err = deadletter.Count(ctx, v.conn, v.outbox); err != nil {
+	if result.Counts, err = deadletter.Count(ctx, v.conn, v.outbox); err != nil {
 		return result, err
 	}
 

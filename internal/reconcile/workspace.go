@@ -38,7 +38,6 @@ type workspace struct {
 }
 
 const comparisonSettingsSQL = `
-	SET jit = off;
 	SET work_mem = '64MB';
 	SET idle_in_transaction_session_timeout = '10s'`
 

@@ -15,7 +15,6 @@ const (
 	codeCatchingUp      = "catching-up"
 	codeAuditing        = "auditing"
 	codeNoConsumer      = "no-consumer"
-	codeDeadLetters     = "dead-letters"
 	codeDelivering      = "delivering"
 )
 
@@ -37,11 +36,11 @@ var verdictRules = []func(*evidence) *Verdict{
 
 	// Delivery is not known to be complete.
 	(*evidence).unknown,
+	(*evidence).noConsumer,
+	(*evidence).deadLetters,
 	(*evidence).restoring,
 	(*evidence).catchingUp,
 	(*evidence).auditing,
-	(*evidence).noConsumer,
-	(*evidence).deadLetters,
 
 	(*evidence).standingBy,
 	(*evidence).delivering,
@@ -110,7 +109,7 @@ func exitError(v Verdict, failure *fault.Error) error {
 	err := &fault.Error{Class: fault.Operator, Code: fault.Code(v.Code), What: v.reason, Hint: orZero(v.Next).Command}
 
 	switch err.Code {
-	case codeDelivering, codeRestoring, codeCatchingUp, codeAuditing, codeDeadLetters:
+	case codeDelivering, codeRestoring, codeCatchingUp, codeAuditing:
 		return nil
 	case codeUnknown:
 		err.Class = fault.Transient

@@ -35,7 +35,7 @@ func stageOf(failure *fault.Error) int {
 	switch {
 	case component == fault.ComponentNATS, component == fault.ComponentStream:
 		return stageStream
-	case failure.Code == fault.CodePoison, failure.Code == fault.CodeStalled:
+	case failure.Code == fault.CodeStalled:
 		return stageForwarder
 	default:
 		return stagePostgres
@@ -68,6 +68,8 @@ func (e *evidence) describePostgres(delivering bool) Stage {
 	switch {
 	case e.Activity.Slot == nil:
 		stage.set(levelNeutral, "Unknown")
+	case delivering && !e.mayHaveBacklog() && orZero(e.Ledger).HeldEvents > 0:
+		stage.set(levelWarning, formatEvents(e.Ledger.HeldEvents)+" held")
 	case delivering && !e.mayHaveBacklog():
 		stage.set(levelOK, "Nothing is waiting")
 	default:

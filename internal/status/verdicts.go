@@ -5,6 +5,8 @@ import (
 	"net"
 	"time"
 
+	"github.com/dustin/go-humanize"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
@@ -292,11 +294,16 @@ func (e *evidence) unknown() *Verdict {
 // restoring applies while events are owed: the leader has to publish them from the table, as after a
 // replay or a loss in the stream.
 func (e *evidence) restoring() *Verdict {
-	if e.owedEvents() == 0 {
+	detail := sentences(e.describeThroughput(), "Newer events follow afterwards")
+
+	switch {
+	case e.owedEvents() > 0:
+		return warning(codeRestoring, "Republishing "+e.describeDebt()+".", detail)
+	case e.Ledger.HeldEvents > 0:
+		return warning(codeRestoring, "Releasing "+formatEvents(e.Ledger.HeldEvents)+" that a dead letter has held.", detail)
+	default:
 		return nil
 	}
-
-	return warning(codeRestoring, "Republishing "+e.describeDebt()+".", sentences(e.describeThroughput(), "Newer events follow afterwards"))
 }
 
 func (e *evidence) catchingUp() *Verdict {
@@ -342,9 +349,17 @@ func (e *evidence) deadLetters() *Verdict {
 		return nil
 	}
 
-	v := warning(codeDeadLetters, sentences(e.describeThroughput(), formatEvents(e.Ledger.DeadLetters)+" could not be published"),
-		"Such events are kept as dead letters and block nothing; "+e.Outbox.Command("dead-letter list")+" shows the reasons.")
-	v.Next = &NextStep{Text: "After fixing the causes, retry them:", Command: e.Outbox.Command("dead-letter retry --all")}
+	cause := fault.Classify(e.Ledger.Err(e.Outbox))
+
+	headline := formatEvents(e.Ledger.DeadLetters) + " could not be published"
+	if held := e.Ledger.HeldEvents; held > 0 {
+		headline += ", which holds back " + humanize.Comma(held) + " more"
+	}
+
+	v := warning(string(cause.Code), sentences(headline),
+		"A dead letter holds back the later events of its own aggregate, and no others. "+e.describeOldestDeadLetter())
+	v.Next = &NextStep{Text: "After correcting the causes, retry them:", Command: e.Outbox.Command("dead-letter retry --all")}
+	v.reason = cause.Error()
 
 	return v
 }

@@ -68,6 +68,8 @@ func (e *evidence) describeBacklog() string {
 		return ""
 	case count == 0 && e.mayHaveMissedRows():
 		return "the slot may have missed rows"
+	case count == 0 && orZero(e.Ledger).HeldEvents > 0:
+		return "only held events are waiting"
 	case count == 0:
 		return "nothing is waiting"
 	case e.flow.WaitingMore:
@@ -84,6 +86,18 @@ func (e *evidence) describeDebt() string {
 	}
 
 	return formatEvents(e.owedEvents()) + " that the stream has lost"
+}
+
+// describeOldestDeadLetter says what has to be corrected first, and where to find the rest.
+func (e *evidence) describeOldestDeadLetter() string {
+	list := "To list them: " + e.Outbox.Command("dead-letter list")
+	if len(e.Ledger.OldestDeadLetters) == 0 {
+		return list
+	}
+
+	oldest := e.Ledger.OldestDeadLetters[0]
+
+	return fmt.Sprintf("The oldest has the reason %s: %s. %s", oldest.ReasonCode, oldest.Fix, list)
 }
 
 // describeRetention tells the operator whether undelivered events are safe.

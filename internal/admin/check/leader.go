@@ -85,10 +85,10 @@ func (fs *report) repeatFinalFailure(last ledger.LeaderReport, outbox definition
 
 // cannotRuleOut reports whether a failure may persist although no other check has found it. A missing
 // stream would have been found again, so a report of that is outdated. Only a forwarder tries to
-// publish the waiting events, so a report of a poison event stands.
+// publish the waiting events, so a report that the stream rejects them stands.
 func (fs *report) cannotRuleOut(code fault.Code) bool {
 	switch code {
-	case "", fault.CodePoison, fault.CodePostgres, fault.CodeColumnMissing, fault.CodeReceiptConflict,
+	case "", fault.CodePostgres, fault.CodeColumnMissing, fault.CodeReceiptConflict,
 		fault.CodePositionConflict, fault.CodePositionInvalid, fault.CodeStreamError, fault.CodeStreamRejected:
 		return true
 	case fault.CodeSlotUndecodable, fault.CodeSlotUnreadable, fault.CodeSlotTooOld:

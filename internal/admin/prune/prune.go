@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -109,12 +110,11 @@ type pruner struct {
 
 // prepareSessionSQL configures the connection of a run:
 //   - The temporary tables have no statistics, so the planner would expect many rows from each
-//     lookup. It must not scan a table, build a bitmap or compile the statement for that.
+//     lookup. It must not scan a table or build a bitmap for that.
 //   - outbox_kept has the events that [Result.Kept] counts.
 const prepareSessionSQL = `
 	SET enable_seqscan = off;
 	SET enable_bitmapscan = off;
-	SET jit = off;
 	CREATE TABLE pg_temp.outbox_kept (event_id text COLLATE "C" PRIMARY KEY)`
 
 func (p *pruner) run(ctx context.Context) (err error) {
@@ -152,6 +152,12 @@ func (p *pruner) run(ctx context.Context) (err error) {
 
 	if p.DryRun {
 		return nil
+	}
+
+	// After a rollback, the copy in a resolved dead letter stands in for a row that is gone.
+	owed := p.own.ledger.Events.Owed(ledger.Continuity{})
+	if err := deadletter.Prune(ctx, p.conn, p.own.outbox, p.Retention, string(owed)); err != nil {
+		return err
 	}
 
 	return p.deleteObsoleteReceipts(ctx)

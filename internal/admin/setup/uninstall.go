@@ -203,7 +203,7 @@ func (u *uninstaller) listOpen(ctx context.Context) (open []string, err error) {
 		return nil, err
 	}
 
-	deadLetters, err := deadletter.Count(ctx, u.conn, u.outbox)
+	counts, err := deadletter.Count(ctx, u.conn, u.outbox)
 	if err != nil {
 		return nil, err
 	}
@@ -220,7 +220,8 @@ func (u *uninstaller) listOpen(ctx context.Context) (open []string, err error) {
 	}
 
 	add(int(undelivered), "undelivered event")
-	add(int(deadLetters), "open dead letter")
+	add(int(counts.DeadLetters), "open dead letter")
+	add(int(counts.HeldEvents), "held event")
 	add(len(incidents), "open incident")
 
 	return open, nil

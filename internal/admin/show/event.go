@@ -28,6 +28,9 @@ const (
 	// DeadLetter means that it cannot be published as it is.
 	DeadLetter State = "dead-letter"
 
+	// Held means that it waits for an earlier dead letter of its aggregate.
+	Held State = "held"
+
 	// Gap means that it has no receipt, and that the slot will not deliver it.
 	Gap State = "gap"
 
@@ -166,7 +169,7 @@ func (e *Event) addConsumers(consumers []stream.Consumer) {
 			// Its sequence is unknown.
 		case e.Sequence != nil && e.StoredAt != nil:
 			acknowledged = consumer.HasAcknowledged(*e.Sequence, *e.StoredAt)
-		case e.State == Waiting, e.State == DeadLetter, e.State == Gap:
+		case e.State == Waiting, e.State == DeadLetter, e.State == Held, e.State == Gap:
 			acknowledged = new(false)
 		}
 

@@ -136,7 +136,11 @@ func (s *search) mention(id string) (ledger.Mention, bool) {
 
 // readDeadLetters adds the open dead letters of some events to s.deadLetters.
 func (s *search) readDeadLetters(ctx context.Context, ids []string) error {
-	records, err := deadletter.OfEvents(ctx, s.conn, s.outbox, ids)
+	if len(ids) == 0 {
+		return nil
+	}
+
+	records, err := deadletter.List(ctx, s.conn, s.outbox, deadletter.Selection{EventIDs: ids}, len(ids))
 
 	if s.deadLetters == nil {
 		s.deadLetters = map[string]deadletter.Record{}

@@ -23,9 +23,13 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 	case e.State != "":
 		// It is an orphan.
 
+	case isDeadLetter && record.IsHeld():
+		e.addDeadLetter(record)
+		e.set(Held, record.Reason, record.Hint(s.outbox))
+
 	case isDeadLetter:
 		e.addDeadLetter(record)
-		e.set(DeadLetter, record.ReasonCode+": "+record.Reason, record.RetryCommand(s.outbox)+" # first "+record.Fix)
+		e.set(DeadLetter, record.ReasonCode+": "+record.Reason, record.Hint(s.outbox))
 
 	case isMentioned && mention.State == ledger.Stored && !s.hasStream:
 		e.set(Delivered, "it has a receipt; the stream could not be searched for its message", "")

@@ -23,7 +23,8 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_definition (
   former_columns jsonb NOT NULL DEFAULT '{}'
 );
 
--- Events that can never be published as they are.
+-- Events that cannot be published as they are, and the later events of their aggregates, whose
+-- reason_code is 'held'.
 CREATE TABLE IF NOT EXISTS {schema}.outbox_dead_letter (
   id          bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   source      text        NOT NULL, -- <system identifier>/<source name>
@@ -37,10 +38,21 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_dead_letter (
   dead_at     timestamptz NOT NULL DEFAULT now(),
   resolved_at timestamptz,
   resolution  text,
+  -- A hash of the aggregate's type and ID, or NULL if the event has no aggregate ID.
+  aggregate_key bigint,
+  -- An event that fails again gets a new row, but keeps the turn of its first one in its aggregate.
+  first_id    bigint,
+  turn        bigint      GENERATED ALWAYS AS (coalesce(first_id, id)) STORED,
+  -- Whether the leader publishes the event when its turn has come, or an operator has to act first.
+  is_queued   boolean     NOT NULL DEFAULT false,
   UNIQUE (source, position)
 );
 
-CREATE INDEX IF NOT EXISTS outbox_dead_letter_open ON {schema}.outbox_dead_letter (source) WHERE resolved_at IS NULL;
+CREATE INDEX IF NOT EXISTS outbox_dead_letter_open
+  ON {schema}.outbox_dead_letter (aggregate_key, turn) WHERE resolved_at IS NULL;
+
+CREATE INDEX IF NOT EXISTS outbox_dead_letter_poison
+  ON {schema}.outbox_dead_letter (aggregate_key, turn) WHERE resolved_at IS NULL AND reason_code <> 'held';
 
 -- Unlike a B-tree, a hash index accepts an event ID of any length.
 CREATE INDEX IF NOT EXISTS outbox_dead_letter_event ON {schema}.outbox_dead_letter USING hash (event_id);

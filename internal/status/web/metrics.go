@@ -48,6 +48,7 @@ func (Collector) Describe(descs chan<- *prometheus.Desc) {
 	complete.Process.Forwarder.ConfirmedLSN = 1
 	complete.GapEvents = known
 	complete.DeadLetters = known
+	complete.HeldEvents = known
 	complete.Incidents = ledger.Incidents{}
 	complete.Slot.LagBytes = known
 	complete.Slot.RetainedBytes = known
@@ -141,6 +142,7 @@ func (out scrape) collectServers(s status.Servers) {
 	}{
 		{"gap_events", "Rows that the slot has missed and that have no receipt, as of the last audit.", s.GapEvents},
 		{"dead_letters", "Unresolved dead letters.", s.DeadLetters},
+		{"held_events", "Events that wait for an earlier dead letter of their aggregate.", s.HeldEvents},
 		{"slot_lag_bytes", "Replication lag: bytes of WAL that the slot has not confirmed.", s.Slot.LagBytes},
 		{"slot_retained_bytes", "Bytes of WAL that the server retains for the slot.", s.Slot.RetainedBytes},
 		{"slot_safe_bytes", "Bytes of WAL that can be written before the slot risks invalidation.", s.Slot.SafeWALSize},

@@ -60,6 +60,7 @@ func fullDocument() status.Document {
 	}
 
 	d.DeadLetters = new(int64(2))
+	d.HeldEvents = new(int64(21))
 	d.GapEvents = new(int64(18))
 	d.Incidents = ledger.Incidents{{Kind: ledger.Lost, Events: 19}, {Kind: ledger.Orphaned, Events: 20}}
 	d.Slot.LagBytes = new(int64(13))
@@ -85,6 +86,7 @@ events_lost_total 17
 events_published_total 3
 events_restored_total 16
 gap_events 18
+held_events 21
 in_flight_events 5
 incident_events{kind="lost"} 19
 incident_events{kind="orphaned"} 20
@@ -113,7 +115,7 @@ func TestUnknownValuesAreAbsent(t *testing.T) {
 		t.Fatal("no metrics are exported")
 	}
 
-	if regexp.MustCompile(`outbox_cdc_(slot|confirmed|incident|dead_letters )`).MatchString(series) {
+	if regexp.MustCompile(`outbox_cdc_(slot|confirmed|incident|held|dead_letters )`).MatchString(series) {
 		t.Errorf("unknown values are exported:\n%s", series)
 	}
 }

@@ -107,7 +107,7 @@ func TestCountIgnoresOtherSources(t *testing.T) {
 		outbox := f.Outbox
 		outbox.Source = source
 
-		if got, err := deadletter.Count(f.Context(), f.Conn, outbox); err != nil || got != want {
+		if got, err := deadletter.Count(f.Context(), f.Conn, outbox); err != nil || got.DeadLetters != want {
 			t.Errorf("source %q: got %d, %v, want %d", source, got, err, want)
 		}
 	}
@@ -159,13 +159,13 @@ func TestRowAndCopyEqualTheOriginal(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		copied, err := deadletter.ReadCopy(f.Context(), f.Conn, f.Outbox, table, int64(i+1))
+		copied, err := deadletter.ReadCopies(f.Context(), f.Conn, f.Outbox, table, []int64{int64(i + 1)})
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		expectSameValues(t, original, rows[0])
-		expectSameValues(t, original, copied)
+		expectSameValues(t, original, copied[0])
 	}
 }
 

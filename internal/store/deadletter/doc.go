@@ -1,9 +1,13 @@
-// Package deadletter owns the table of events that cannot be published.
+// Package deadletter owns the table of events that cannot be published, and of the events that these
+// hold back.
 //
-// The leader stores a dead letter before it confirms the event's LSN (store.go). The dead letter is
-// then open (read.go) until an operator resolves it (resolve.go), by discarding it or by having it
-// published after all (retry.go). From then on, the ledger says what has become of the event, so
-// resolved dead letters can be deleted.
+// The leader stores a dead letter before it confirms the event's LSN (store.go). While that is open
+// (read.go), the later events of its aggregate are stored in the same way, as held (hold.go). An operator
+// discards the dead letter or queues it for a retry (resolve.go). The leader then releases the whole
+// aggregate (release.go), from the rows or from their copies (retry.go).
+//
+// A row stays open until its event has a receipt, a new dead letter or an incident, or is discarded. From
+// then on, the ledger says what has become of the event, and retention removes the copy (prune.go).
 //
 // All outboxes of a schema share the table, and each function sees only the rows of one source. The
 // column source has the form "<system identifier>/<name>". Most statements compare only the name,

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -15,7 +16,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// Record is a stored dead letter.
+// Record is a stored dead letter or held event.
 type Record struct {
 	ID         int64     `json:"id"`
 	EventID    *string   `json:"event_id"`
@@ -29,6 +30,12 @@ type Record struct {
 	EventType     *string `json:"event_type"`
 	AggregateType *string `json:"aggregate_type"`
 	AggregateID   *string `json:"aggregate_id"`
+
+	// IsQueued means that the event needs no command of its own: it is tried when its turn has come.
+	IsQueued bool `json:"queued"`
+
+	// Held counts the held events between an open dead letter and the next one of its aggregate.
+	Held int64 `json:"held"`
 
 	// Fix is what has to be done before a retry can succeed.
 	Fix string `json:"fix" db:"-"`
@@ -46,23 +53,45 @@ type Record struct {
 	PayloadTable string `json:"payload_table,omitempty"`
 }
 
-// CountSQL counts the open dead letters of source $1 in the state schema, for which {schema} stands. The ledger
+// Counts are the numbers of open rows.
+type Counts struct {
+	DeadLetters int64 `json:"dead_letters"`
+	HeldEvents  int64 `json:"held_events"`
+}
+
+// Err returns an error that requires an operator, or nil if there is no dead letter.
+func (c Counts) Err(outbox definition.Outbox) error {
+	if c.DeadLetters == 0 {
+		return nil
+	}
+
+	message := english.Plural(int(c.DeadLetters), "event is a dead letter", "events are dead letters") + ", which cannot be published"
+	if c.HeldEvents > 0 {
+		message += "; " + english.Plural(int(c.HeldEvents), "later event is", "later events are") + " held"
+	}
+
+	hint := outbox.Command("dead-letter retry --all") + " # first correct the causes, which this shows: " + outbox.Command("dead-letter list")
+
+	return fault.NewOperator(fault.CodeDeadLetters, message, hint, nil)
+}
+
+// CountSQL selects the [Counts] of source $1 in the state schema, for which {schema} stands. The ledger
 // makes it part of its summary.
 const CountSQL = `
-	SELECT count(*)
+	SELECT count(*) FILTER (WHERE reason_code <> 'held'), count(*) FILTER (WHERE reason_code = 'held')
 	FROM {schema}.outbox_dead_letter
 	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text`
 
-// Count returns the number of open dead letters.
-func Count(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (int64, error) {
+// Count counts the open dead letters and the held events.
+func Count(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (Counts, error) {
 	query := strings.Replace(CountSQL, "{schema}", pg.QuoteIdentifier(outbox.StateSchema), 1)
 
-	var count int64
-	if err := conn.QueryRow(ctx, query, outbox.Source).Scan(&count); err != nil {
-		return 0, fmt.Errorf("count dead letters: %w", err)
+	var counts Counts
+	if err := conn.QueryRow(ctx, query, outbox.Source).Scan(&counts.DeadLetters, &counts.HeldEvents); err != nil {
+		return Counts{}, fmt.Errorf("count dead letters: %w", err)
 	}
 
-	return count, nil
+	return counts, nil
 }
 
 // OpenEventIDsSQL is like [CountSQL], but selects the event IDs.
@@ -71,26 +100,37 @@ const OpenEventIDsSQL = `
 	FROM {schema}.outbox_dead_letter
 	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text AND event_id IS NOT NULL`
 
-// recordColumnsSQL takes the names of the columns of the event type ($2), the aggregate type ($3) and
-// the aggregate ID ($4). It truncates their values, because a huge one may be the very reason for
-// the dead letter.
+// recordColumnsSQL describes the row d. It truncates the event's attributes, because a huge one may be the very
+// reason for the dead letter.
 const recordColumnsSQL = `
-	id, event_id, subject, position, reason_code, reason, dead_at,
-	left(event->>$2::text, 256) AS event_type,
-	left(event->>$3::text, 256) AS aggregate_type,
-	left(event->>$4::text, 256) AS aggregate_id`
+	id, event_id, subject, position, reason_code, reason, dead_at, is_queued,
+	left(event->>@event_type_column::text, 256) AS event_type,
+	left(event->>@aggregate_type_column::text, 256) AS aggregate_type,
+	left(event->>@aggregate_id_column::text, 256) AS aggregate_id,
+	CASE WHEN resolved_at IS NULL AND reason_code <> 'held' THEN (` + countHeldSQL + `) ELSE 0 END AS held`
 
-// queryRecords runs a statement that selects recordColumnsSQL. It passes the source as $1 and those
-// column names as $2 to $4, so args start at $5.
-func queryRecords(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, statement string, args ...any) ([]Record, error) {
-	shared := []any{
-		outbox.Source,
-		outbox.Columns.Column(decode.FieldEventType),
-		outbox.Columns.Column(decode.FieldAggregateType),
-		outbox.Columns.Column(decode.FieldAggregateID),
-	}
+// countHeldSQL counts the open rows of the aggregate of d that follow it, up to the next dead letter.
+const countHeldSQL = `
+	SELECT count(*)
+	FROM {dead_letters}
+	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text AND aggregate_key = d.aggregate_key
+	  AND turn > d.turn
+	  AND turn < coalesce((
+		SELECT turn
+		FROM {dead_letters}
+		WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text AND aggregate_key = d.aggregate_key
+		  AND turn > d.turn AND reason_code <> 'held'
+		ORDER BY turn
+		LIMIT 1), 9223372036854775807)`
 
-	rows, _ := conn.Query(ctx, withTable(statement, outbox), append(shared, args...)...) // CollectRows returns the error.
+// queryRecords runs a statement that selects recordColumnsSQL, whose arguments it adds to args.
+func queryRecords(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, statement string, args pgx.NamedArgs) ([]Record, error) {
+	args["source"] = outbox.Source
+	args["event_type_column"] = outbox.Columns.Column(decode.FieldEventType)
+	args["aggregate_type_column"] = outbox.Columns.Column(decode.FieldAggregateType)
+	args["aggregate_id_column"] = outbox.Columns.Column(decode.FieldAggregateID)
+
+	rows, _ := conn.Query(ctx, withTable(statement, outbox), args) // CollectRows returns the error.
 
 	records, err := pgx.CollectRows(rows, pgx.RowToStructByNameLax[Record])
 	if err != nil {
@@ -98,29 +138,32 @@ func queryRecords(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 	}
 
 	for i := range records {
-		records[i].Fix = fixFor(records[i].ReasonCode, outbox)
+		records[i].Fix = FixFor(records[i].ReasonCode, outbox)
 	}
 
 	return records, nil
 }
 
-func fixFor(reasonCode string, outbox definition.Outbox) string {
+// FixFor says what has to be done before a retry can succeed, and by whom.
+func FixFor(reasonCode string, outbox definition.Outbox) string {
 	switch reasonCode {
+	case ReasonHeld:
+		return "retry or discard the dead letter of its aggregate"
 	case sink.PoisonTooLarge:
-		return "raise the server's max_payload or the stream's max_msg_size"
+		return "have the owner shrink the event's row, or the NATS administrator raise the server's max_payload or the stream's max_msg_size"
 	case sink.PoisonSubjectNotInStream:
-		return "add the subject to the stream"
+		return "have the owner correct the event's row, or the NATS administrator add the subject to the stream"
 	case sink.PoisonHeadersInvalid:
 		// A producer that writes something else into that column does so in every row.
 		columns := outbox.Columns
 		_ = columns.Set(decode.FieldHeaders.String(), "") // That field is optional.
 
-		return "correct the event's row, or publish all events without that column: " +
+		return "have the owner correct the event's row, or publish all events without that column: " +
 			outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(columns))
 	case sink.PoisonRejected:
-		return "change the setting of the stream or the server that the reason names"
+		return "have the NATS administrator change the setting of the stream or the server that the reason names"
 	default:
-		return "correct the event's row in the outbox table"
+		return "have the owner correct the event's row in the outbox table"
 	}
 }
 
@@ -136,59 +179,63 @@ func (r Record) Aggregate() string {
 	}
 }
 
-// RetryCommand returns the command that retries the dead letter.
-func (r Record) RetryCommand(outbox definition.Outbox) string {
-	return outbox.Command(fmt.Sprintf("dead-letter retry --number %d", r.ID))
+// IsHeld reports whether the event only waits for an earlier dead letter.
+func (r Record) IsHeld() bool {
+	return r.ReasonCode == ReasonHeld
+}
+
+// Hint returns the next step for an open row.
+func (r Record) Hint(outbox definition.Outbox) string {
+	switch {
+	case !r.IsHeld():
+		return outbox.Command(fmt.Sprintf("dead-letter retry --number %d", r.ID)) + " # first " + r.Fix
+	case r.AggregateType != nil && r.AggregateID != nil:
+		return outbox.Command("dead-letter list --aggregate " + definition.QuoteShell(r.Aggregate()))
+	default:
+		return outbox.Command("dead-letter list")
+	}
 }
 
 const listSQL = `
 	SELECT ` + recordColumnsSQL + `
-	FROM {dead_letters}
-	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text
-	ORDER BY id
-	LIMIT nullif($5::int, 0)`
+	FROM {dead_letters} d
+	WHERE id = ANY (ARRAY(` + selectedSQL + ` ORDER BY id LIMIT nullif(@limit::int, 0)))
+	ORDER BY turn`
 
-// List returns the open dead letters, oldest first. A limit of zero returns all of them.
-func List(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, limit int) ([]Record, error) {
-	return queryRecords(ctx, conn, outbox, listSQL, limit)
+// List returns the open rows of a selection, oldest first. A limit of zero returns all of them.
+func List(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection Selection, limit int) ([]Record, error) {
+	args := selection.args(outbox)
+	args["limit"] = limit
+
+	return queryRecords(ctx, conn, outbox, listSQL, args)
 }
 
-const (
-	ofEventsSQL = `
-		SELECT ` + recordColumnsSQL + `
-		FROM {dead_letters}
-		WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text AND event_id = ANY ($5::text[])
-		ORDER BY id`
+const ofAggregateSQL = `
+	SELECT ` + recordColumnsSQL + `
+	FROM {dead_letters} d
+	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text AND aggregate_key = @key::bigint
+	ORDER BY turn`
 
-	ofAggregateSQL = `
-		SELECT ` + recordColumnsSQL + `
-		FROM {dead_letters}
-		WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text
-		  AND event->>$3::text = $5::text AND event->>$4::text = $6::text
-		ORDER BY id`
-)
-
-// OfEvents returns the open dead letters of some events, oldest first.
-func OfEvents(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, eventIDs []string) ([]Record, error) {
-	return queryRecords(ctx, conn, outbox, ofEventsSQL, eventIDs)
-}
-
-// OfAggregate returns the open dead letters of an aggregate, oldest first.
+// OfAggregate returns the open dead letters and the held events of an aggregate, oldest first.
 func OfAggregate(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, aggregateType, aggregateID string) ([]Record, error) {
-	return queryRecords(ctx, conn, outbox, ofAggregateSQL, aggregateType, aggregateID)
+	selection := Selection{AggregateType: aggregateType, AggregateID: aggregateID}
+
+	return queryRecords(ctx, conn, outbox, ofAggregateSQL, selection.args(outbox))
 }
 
 const getSQL = `
-	SELECT ` + recordColumnsSQL + `, attempts, resolved_at, resolution, event, event->>$5::text AS payload
-	FROM {dead_letters}
-	WHERE split_part(source, '/', 2) = $1::text AND (id = ANY ($6::bigint[]) OR event_id = ANY ($7::text[]))
+	SELECT ` + recordColumnsSQL + `, attempts, resolved_at, resolution, event, event->>@payload_column::text AS payload
+	FROM {dead_letters} d
+	WHERE split_part(source, '/', 2) = @source::text AND (id = ANY (@numbers::bigint[]) OR event_id = ANY (@event_ids::text[]))
 	ORDER BY id DESC
 	LIMIT 1`
 
-// Get returns the newest dead letter that the selection names, whether open or resolved.
+// Get returns the newest row that the selection names by number or event ID, whether open or resolved.
 func Get(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection Selection) (Record, error) {
-	records, err := queryRecords(ctx, conn, outbox, getSQL,
-		outbox.Columns.Column(decode.FieldPayload), selection.Numbers, selection.EventIDs)
+	args := selection.args(outbox)
+	args["payload_column"] = outbox.Columns.Column(decode.FieldPayload)
+
+	records, err := queryRecords(ctx, conn, outbox, getSQL, args)
 	if err != nil {
 		return Record{}, err
 	}

@@ -11,37 +11,88 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Resolution is how an operator has closed a dead letter.
+// Resolution is why a row is no longer open.
 type Resolution string
 
 // The values of the column resolution.
 const (
+	// Discarded means that an operator has given the event up.
 	Discarded Resolution = "discarded"
-	Retried   Resolution = "retried"
+
+	// Retried means that the event has been delivered, or has become a new dead letter.
+	Retried Resolution = "retried"
+
+	// Lost means that neither the row nor the copy was usable, which an incident reports.
+	Lost Resolution = "lost"
 )
 
-// Selection names dead letters. An event ID stands for the newest dead letter of that event. The zero
-// value selects all.
+// Selection names dead letters. The zero value selects all. A held event is selected only by its number or its
+// event ID.
 type Selection struct {
-	Numbers  []int64
+	// An event that has failed again can still be selected by its first number.
+	Numbers []int64
+
+	// An event ID stands for the oldest open row of that event.
 	EventIDs []string
+
+	AggregateType string
+	AggregateID   string
 }
 
-// Len returns how many dead letters are named.
+// Len returns how many dead letters are named one by one.
 func (s Selection) Len() int {
 	return len(s.Numbers) + len(s.EventIDs)
 }
 
-// countUnmatched returns how many names select none of the resolved dead letters. Several names can select
+// selectedSQL selects the IDs of the open rows of a [Selection], given its args.
+const selectedSQL = `
+	SELECT id
+	FROM {dead_letters}
+	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text
+	  AND NOT @is_named::boolean AND reason_code <> 'held' AND @key::bigint IN (0, aggregate_key)
+	UNION
+	SELECT id
+	FROM {dead_letters}
+	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text
+	  AND @is_named::boolean AND (id = ANY (@numbers::bigint[]) OR turn = ANY (@numbers::bigint[]))
+	UNION
+	SELECT (array_agg(id ORDER BY turn))[1]
+	FROM {dead_letters}
+	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text
+	  AND @is_named::boolean AND event_id = ANY (@event_ids::text[])
+	GROUP BY event_id`
+
+func (s Selection) args(outbox definition.Outbox) pgx.NamedArgs {
+	return pgx.NamedArgs{
+		"source":    outbox.Source,
+		"is_named":  s.Len() > 0,
+		"key":       int64(keyOf([]byte(s.AggregateType), []byte(s.AggregateID))),
+		"numbers":   s.Numbers,
+		"event_ids": s.EventIDs,
+	}
+}
+
+// Decided is a row that an operator has just queued or discarded.
+type Decided struct {
+	Ref
+
+	// FirstNumber selects the event even after it has failed again.
+	FirstNumber int64
+}
+
+// requireMatches fails unless the aggregate, and each name, has selected one of the rows. Several names can select
 // the same one, such as its number and its event ID.
-func (s Selection) countUnmatched(resolved []Resolved) (unmatched int) {
+func (s Selection) requireMatches(outbox definition.Outbox, rows []Decided) error {
 	hasNumber := map[int64]bool{}
 	hasEventID := map[string]bool{}
 
-	for _, deadLetter := range resolved {
-		hasNumber[deadLetter.Number] = true
-		hasEventID[deadLetter.EventID] = true
+	for _, row := range rows {
+		hasNumber[row.Number] = true
+		hasNumber[row.FirstNumber] = true
+		hasEventID[row.EventID] = true
 	}
+
+	unmatched := 0
 
 	for _, number := range s.Numbers {
 		if !hasNumber[number] {
@@ -55,59 +106,54 @@ func (s Selection) countUnmatched(resolved []Resolved) (unmatched int) {
 		}
 	}
 
-	return unmatched
+	var message string
+
+	switch {
+	case unmatched > 0:
+		message = fmt.Sprintf("%d of the %d dead letters are not open; nothing was changed", unmatched, s.Len())
+	case s.AggregateID != "" && len(rows) == 0:
+		message = fmt.Sprintf("aggregate %s/%s has no open dead letter", s.AggregateType, s.AggregateID)
+	default:
+		return nil
+	}
+
+	return fault.NewOperator(fault.CodeDeadLetterMissing, message, outbox.Command("dead-letter list"), nil)
 }
 
-// Resolved is a dead letter that has just been resolved.
-type Resolved struct {
-	Number int64
-
-	// EventID is empty if the event has none.
-	EventID string
-}
-
-// resolveSQL updates the open dead letters that are selected by number, or all of them, and the
-// newest open one of each event ID.
-const resolveSQL = `
-	WITH open AS (
-		SELECT id, event_id
-		FROM {dead_letters}
-		WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text
-	), resolved AS (
+const (
+	queueSQL = `
 		UPDATE {dead_letters}
-		SET resolved_at = now(), resolution = @resolution::text
-		WHERE resolved_at IS NULL AND id IN (
-			SELECT id FROM open WHERE @all::boolean OR id = ANY (@numbers::bigint[])
-			UNION
-			SELECT max(id) FROM open WHERE event_id = ANY (@event_ids::text[]) GROUP BY event_id)
-		RETURNING id, event_id
-	)
-	SELECT id, coalesce(event_id, '') FROM resolved ORDER BY id`
+		SET is_queued = true
+		WHERE resolved_at IS NULL AND id = ANY (ARRAY(` + selectedSQL + `))
+		RETURNING id, coalesce(event_id, ''), turn`
 
-// Resolve resolves open dead letters and returns them, oldest first. It fails unless each that the
+	discardSQL = `
+		UPDATE {dead_letters}
+		SET resolved_at = now(), resolution = 'discarded'
+		WHERE resolved_at IS NULL AND id = ANY (ARRAY(` + selectedSQL + `))
+		RETURNING id, coalesce(event_id, ''), turn`
+)
+
+// Queue lets the leader's next release retry open dead letters, and returns them. It fails unless each that the
 // selection names is open; the caller must then roll tx back.
-func Resolve(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, selection Selection, resolution Resolution) ([]Resolved, error) {
-	// CollectRows returns the error.
-	rows, _ := tx.Query(ctx, withTable(resolveSQL, outbox), pgx.StrictNamedArgs{
-		"source":     outbox.Source,
-		"resolution": string(resolution),
-		"all":        selection.Len() == 0,
-		"numbers":    selection.Numbers,
-		"event_ids":  selection.EventIDs,
-	})
+func Queue(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, selection Selection) ([]Decided, error) {
+	return decide(ctx, tx, outbox, selection, queueSQL)
+}
 
-	resolved, err := pgx.CollectRows(rows, pgx.RowToStructByPos[Resolved])
+// Discard is like [Queue], but resolves the dead letters without publishing them.
+func Discard(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, selection Selection) ([]Decided, error) {
+	return decide(ctx, tx, outbox, selection, discardSQL)
+}
+
+func decide(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, selection Selection, statement string) ([]Decided, error) {
+	rows, _ := tx.Query(ctx, withTable(statement, outbox), selection.args(outbox)) // CollectRows returns the error.
+
+	decided, err := pgx.CollectRows(rows, pgx.RowToStructByPos[Decided])
 	if err != nil {
-		return nil, fmt.Errorf("resolve dead letters: %w", err)
+		return nil, fmt.Errorf("update dead letters: %w", err)
 	}
 
-	if unmatched := selection.countUnmatched(resolved); unmatched > 0 {
-		message := fmt.Sprintf("%d of the %d dead letters are not open; nothing was changed", unmatched, selection.Len())
-
-		return nil, fault.NewOperator(fault.CodeDeadLetterMissing, message, outbox.Command("dead-letter list"), nil)
-	}
-
-	return resolved, nil
+	return decided, selection.requireMatches(outbox, decided)
 }
 
 const eraseSQL = `DELETE FROM {dead_letters} WHERE split_part(source, '/', 2) = $1::text`

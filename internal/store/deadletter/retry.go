@@ -48,15 +48,22 @@ const (
 			WHERE o.{id_column} = (d.event->>{id_key})::{id_type}
 			  AND (o.{payload_column} IS NOT NULL OR NOT d.event ? {payload_key}))`
 
-	// readCopySQL selects the copy in dead letter $1 as if it were a row of the outbox table.
-	readCopySQL = `
-		SELECT d.ctid, {columns}
-		FROM {dead_letters} d
-		WHERE d.id = $1 AND ` + hasCompleteCopySQL
+	// readCopiesSQL selects the copy in each of the dead letters $1 as if it were a row of the outbox table. The
+	// ctid is NULL if there is none, as after retention has removed it.
+	readCopiesSQL = `
+		SELECT copied.*
+		FROM unnest($1::bigint[]) WITH ORDINALITY wanted (id, n)
+		LEFT JOIN LATERAL (
+			SELECT d.ctid, {columns}
+			FROM {dead_letters} d
+			WHERE d.id = wanted.id AND (d.event IS NOT NULL OR d.resolved_at IS NULL) AND ` + hasCompleteCopySQL + `
+			LIMIT 1
+		) copied ON true
+		ORDER BY wanted.n`
 )
 
 // CheckRetryable returns an error if neither the row nor the copy of a dead letter has its payload.
-func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, table outboxtable.Table, deadLetters []Resolved) error {
+func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, table outboxtable.Table, deadLetters []Decided) error {
 	query, err := retrySQL(unretryableSQL, outbox, table)
 	if err != nil {
 		return err
@@ -88,23 +95,26 @@ func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, ta
 	return fault.NewOperator(fault.CodeDeadLetterPayloadMissing, message, hint, nil)
 }
 
-// ReadCopy returns the event that a dead letter has copied, without a position. It returns nil if there is
-// no such dead letter, or if its copy is incomplete or no longer fits the table.
-func ReadCopy(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, table outboxtable.Table, number int64) (*decode.Event, error) {
-	query, err := retrySQL(readCopySQL, outbox, table)
+// ReadCopies returns the events that the first of some dead letters have copied, without positions: at least one,
+// and about 8 MiB at most. An event is nil if there is no such dead letter, or if its copy is incomplete or no
+// longer fits the table.
+func ReadCopies(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, table outboxtable.Table, numbers []int64) ([]*decode.Event, error) {
+	query, err := retrySQL(readCopiesSQL, outbox, table)
 	if err != nil {
 		return nil, err
 	}
 
-	events, err := table.QueryEvents(ctx, conn, query, number, outbox.MappedColumns())
-	if outboxtable.IsInvalidValue(err) {
-		return nil, nil
-	}
-	if err != nil || len(events) == 0 {
-		return nil, err
-	}
+	events, err := table.QueryEvents(ctx, conn, query, numbers, outbox.MappedColumns())
 
-	return events[0], nil
+	// One copy that does not fit fails the statement. Halve the list until it is left out, or is the only one.
+	switch {
+	case !outboxtable.IsInvalidValue(err):
+		return events, err
+	case len(numbers) == 1:
+		return []*decode.Event{nil}, nil
+	default:
+		return ReadCopies(ctx, conn, outbox, table, numbers[:len(numbers)/2])
+	}
 }
 
 // retrySQL substitutes the placeholders of the statements above.
@@ -130,7 +140,7 @@ func retrySQL(statement string, outbox definition.Outbox, table outboxtable.Tabl
 
 // withPresentNamesSQL takes a JSON object from former to present names, and the table of dead letters.
 const withPresentNamesSQL = `(
-	SELECT ctid, id, (SELECT jsonb_object_agg(coalesce(%s::jsonb->>key, key), value) FROM jsonb_each(event)) AS event
+	SELECT ctid, id, resolved_at, (SELECT jsonb_object_agg(coalesce(%s::jsonb->>key, key), value) FROM jsonb_each(event)) AS event
 	FROM %s)`
 
 // withPresentNames returns the dead letters as a subquery whose copies have today's column names. If
@@ -144,6 +154,10 @@ func withPresentNames(outbox definition.Outbox) string {
 				presentNames[former] = mapped.Column
 			}
 		}
+	}
+
+	if len(presentNames) == 0 {
+		return outbox.DeadLetterTable().Sanitize()
 	}
 
 	encoded, _ := json.Marshal(presentNames) // A map of strings is always valid.

@@ -41,6 +41,12 @@ type Entry struct {
 	// ReasonCode and Reason describe what is wrong with the event. They never contain its payload.
 	ReasonCode string
 	Reason     string
+
+	// IsQueued means that the event follows a dead letter, and is tried as soon as that is resolved.
+	IsQueued bool
+
+	// Retried is the number of the row from which the event was released, or zero.
+	Retried int64
 }
 
 // storeSQL inserts a batch. It is a single statement, so that a frozen process leaves no transaction
@@ -50,7 +56,8 @@ type Entry struct {
 //     database need not be valid UTF-8.
 //   - The CASE computes attempts: how often the event has become a dead letter, in this batch and at
 //     other positions before it.
-//   - WHERE EXISTS lets only the leader insert; see Batch.WalsenderPID.
+//   - WHERE EXISTS leaves no entry unless the caller is the leader; see Batch.WalsenderPID.
+//   - retried resolves the rows of the events that have failed again.
 //
 // The commit waits for the disk, but not for a synchronous standby, which may be
 // down. The leader holds the slot back instead, so that a promoted standby has either the dead
@@ -59,28 +66,36 @@ type Entry struct {
 const storeSQL = `
 	WITH entry AS (
 		SELECT DISTINCT ON (position) *
-		FROM unnest(@positions::text[], @event_ids::text[], @subjects::text[], @codes::text[], @reasons::text[])
-			WITH ORDINALITY e (position, event_id, subject, reason_code, reason, n)
+		FROM unnest(@positions::text[], @event_ids::text[], @subjects::text[], @codes::text[], @reasons::text[],
+		            @keys::bigint[], @queued::boolean[], @retried::bigint[])
+			WITH ORDINALITY e (position, event_id, subject, reason_code, reason, aggregate_key, is_queued, retried_id, n)
+		WHERE EXISTS (
+			SELECT FROM pg_replication_slots
+			WHERE slot_name = @slot::text
+			  AND (active_pid = @pid::bigint OR active_pid IS NULL AND @pid::bigint IN (SELECT pid FROM pg_stat_get_wal_senders())))
 		ORDER BY position, n
 	), copied AS (
 		SELECT n, jsonb_object_agg(name, convert_from(value, @encoding::name)) AS event
 		FROM unnest(@numbers::bigint[], @columns::text[], @values::bytea[]) v (n, name, value)
 		GROUP BY n
+	), retried AS (
+		UPDATE {dead_letters}
+		SET resolved_at = coalesce(resolved_at, now()), resolution = coalesce(resolution, 'retried')
+		WHERE id = ANY (ARRAY(SELECT retried_id FROM entry WHERE retried_id > 0))
 	)
-	INSERT INTO {dead_letters} AS d (source, position, event_id, subject, event, reason_code, reason, attempts)
+	INSERT INTO {dead_letters} AS d (
+		source, position, event_id, subject, event, reason_code, reason, aggregate_key, is_queued, first_id, attempts)
 	SELECT @source::text, e.position, nullif(e.event_id, ''), nullif(e.subject, ''), copied.event, e.reason_code, e.reason,
-		CASE WHEN e.event_id = '' THEN 1 ELSE
+		nullif(e.aggregate_key, 0), e.is_queued,
+		CASE WHEN e.retried_id > 0 THEN (SELECT turn FROM {dead_letters} WHERE id = e.retried_id) END,
+		CASE WHEN e.reason_code = 'held' THEN 0 WHEN e.event_id = '' THEN 1 ELSE
 			row_number() OVER (PARTITION BY e.event_id ORDER BY n) + (
-				SELECT count(*) FILTER (WHERE earlier.position NOT IN (SELECT position FROM entry))
+				SELECT count(*) FILTER (WHERE earlier.reason_code <> 'held' AND earlier.position NOT IN (SELECT position FROM entry))
 				FROM {dead_letters} earlier
 				WHERE earlier.event_id = e.event_id AND split_part(earlier.source, '/', 2) = split_part(@source::text, '/', 2))
 		END
 	FROM entry e
 	LEFT JOIN copied USING (n)
-	WHERE EXISTS (
-		SELECT FROM pg_replication_slots
-		WHERE slot_name = @slot::text
-		  AND (active_pid = @pid::bigint OR active_pid IS NULL AND @pid::bigint IN (SELECT pid FROM pg_stat_get_wal_senders())))
 	ORDER BY n
 	ON CONFLICT (source, position) DO UPDATE SET reason_code = d.reason_code`
 
@@ -119,6 +134,8 @@ func Store(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, batch B
 func storeArgs(outbox definition.Outbox, batch Batch) pgx.NamedArgs {
 	var (
 		positions, eventIDs, subjects, codes, reasons []string
+		keys, retried                                 []int64
+		queued                                        []bool
 
 		// These have one element per copied value. numbers says which entry it belongs to, from 1.
 		numbers []int
@@ -134,6 +151,9 @@ func storeArgs(outbox definition.Outbox, batch Batch) pgx.NamedArgs {
 		subjects = append(subjects, toValidUTF8(entry.Subject))
 		codes = append(codes, entry.ReasonCode)
 		reasons = append(reasons, toValidUTF8(entry.Reason))
+		keys = append(keys, int64(KeyOf(event)))
+		queued = append(queued, entry.IsQueued)
+		retried = append(retried, entry.Retried)
 
 		for column, value := range copiedValues(outbox.Columns, event) {
 			numbers = append(numbers, i+1)
@@ -151,6 +171,9 @@ func storeArgs(outbox definition.Outbox, batch Batch) pgx.NamedArgs {
 		"subjects":  subjects,
 		"codes":     codes,
 		"reasons":   reasons,
+		"keys":      keys,
+		"queued":    queued,
+		"retried":   retried,
 		"numbers":   numbers,
 		"columns":   columns,
 		"values":    values,

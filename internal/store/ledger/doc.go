@@ -50,6 +50,7 @@
 //
 //	owed.go          [OwedQueue], and how a command requests an event
 //	place.go         how the leader gives a request a position; served.go drops the pointless ones
+//	release.go       how it places dead letters and held events
 //	placed.go        how it reads the owed events back, in order to publish them
 //	decision.go      [Decisions]: skipped rows, and the gap that waits for an operator
 //	incident.go      [IncidentLog]: lost and orphaned events

@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
 // IncidentLog has the [Lost] and [Orphaned] events, which nothing can repair. They are reported until an
@@ -185,7 +186,16 @@ func (l IncidentLog) RecordIncident(ctx context.Context, kind State, events []Ev
 	ids, positions := packEvents(events)
 	last := appendPosition(nil, events[len(events)-1].Position)
 
-	return l.exec(ctx, "record "+string(kind)+" events", insertIncidentSQL, l.source, kind, ids, positions, last)
+	insert := func(tx Ledger) error {
+		return tx.exec(ctx, "record "+string(kind)+" events", insertIncidentSQL, l.source, kind, ids, positions, last)
+	}
+
+	// An orphaned message says nothing about a dead letter with the same ID.
+	if kind == Orphaned {
+		return insert(l.ledger())
+	}
+
+	return l.withDeadLettersResolved(ctx, events, deadletter.Lost, insert)
 }
 
 // OrphanPositions returns the positions of the orphaned messages, accepted or not. Such a message proves

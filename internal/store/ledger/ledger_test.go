@@ -12,7 +12,6 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
@@ -116,11 +115,10 @@ func TestRequestsArePlacedInOrderWhenDue(t *testing.T) {
 
 	l.owe(ledger.ReasonReplay, 208, "late")
 	l.owe(ledger.ReasonRecover, 0, "b", "a")
-	l.must(l.Ledger.Owed.OweRetries(l.Context(),
-		ledger.Request{Reason: ledger.ReasonRetry, NotBefore: 104}, []deadletter.Resolved{{Number: 7, EventID: "c"}}))
+	l.owe(ledger.ReasonReplay, 104, "c")
 
 	l.expectPlaced(session, 103,
-		copyOf("b", ledger.ReasonRecover), copyOf("a", ledger.ReasonRecover), ledger.Event{ID: "c", Republished: "retry", DeadLetter: 7})
+		copyOf("b", ledger.ReasonRecover), copyOf("a", ledger.ReasonRecover), copyOf("c", ledger.ReasonReplay))
 	l.expectPlaced(session, 199)
 
 	if head := l.head(); head.RequestLSN != 208 {

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgtype/zeronull"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
 // Log is the leader's numbered series of receipts. Each ends in a [Mark], from which the next leader
@@ -135,6 +136,10 @@ const appendSQL = `
 // Append stores a receipt. It returns [ErrConflict] unless r.Number directly follows the number of
 // the newest receipt, and the server is on r.Timeline.
 func (l Log) Append(ctx context.Context, r Receipt) error {
+	return l.withDeadLettersResolved(ctx, r.Events, deadletter.Retried, func(tx Ledger) error { return tx.Log.insert(ctx, r) })
+}
+
+func (l Log) insert(ctx context.Context, r Receipt) error {
 	ids, positions := packEvents(r.Events)
 
 	result, err := l.db.Exec(ctx, l.sql(appendSQL), binaryMode, pgx.StrictNamedArgs{
@@ -164,6 +169,26 @@ func (l Log) Append(ctx context.Context, r Receipt) error {
 	}
 
 	return nil
+}
+
+const lastIDBeforeSQL = `
+	SELECT id
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND state = 'stored' AND last_position < $2
+	ORDER BY id DESC
+	LIMIT 1`
+
+// Recorded returns those of some events that have been stored, skipped or lost. None of them may precede the
+// position from, so only the newest receipts have to be read.
+func (l Log) Recorded(ctx context.Context, from decode.Position, eventIDs []string) (map[string]bool, error) {
+	var afterID int64
+	if err := l.scanFirst(ctx, lastIDBeforeSQL, []any{l.source, appendPosition(nil, from)}, &afterID); err != nil {
+		return nil, err
+	}
+
+	events := l.ledger().Events
+
+	return events.Among(ctx, eventIDs, events.named(`id > %d AND state IN ('stored', 'skipped', 'lost')`, afterID))
 }
 
 // isRewrittenSQL compares the transaction that wrote the row with the one that wrote the receipt.

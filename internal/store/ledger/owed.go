@@ -3,11 +3,9 @@ package ledger
 import (
 	"context"
 	"fmt"
-	"slices"
 
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
@@ -33,6 +31,9 @@ const (
 	ReasonRepair   Reason = "repair"
 	ReasonReplay   Reason = "replay"
 	ReasonRetry    Reason = "retry"
+
+	// ReasonRelease is that of a request without events; see release.go. They are published as retries.
+	ReasonRelease Reason = "release"
 )
 
 // Request specifies when and why the leader publishes events.
@@ -53,8 +54,8 @@ type Request struct {
 
 const (
 	oweSQL = `
-		INSERT INTO {schema}.outbox_receipt (source, state, system_id, reason, not_before, after_id, dead_letters, event_ids)
-		SELECT $1, 'owed', ` + systemIDSQL + `, $2, $3::text::pg_lsn, $4, $5, event_ids`
+		INSERT INTO {schema}.outbox_receipt (source, state, system_id, reason, not_before, after_id, event_ids)
+		SELECT $1, 'owed', ` + systemIDSQL + `, $2, $3::text::pg_lsn, $4, event_ids`
 
 	forgetCursorSQL = `UPDATE {schema}.outbox_source SET audit_cursor = NULL WHERE source = $1 AND audit_cursor IS NOT NULL`
 )
@@ -62,35 +63,12 @@ const (
 // Owe has the leader publish the rows of events in the given order, and returns their number. DB should
 // be a transaction that is about to end.
 func (q OwedQueue) Owe(ctx context.Context, request Request, ids IDs) (int64, error) {
-	count, err := q.insertRequest(ctx, request, ids, nil)
+	count, err := q.insertChunks(ctx, "record owed events", ids, oweSQL, q.source, request.Reason, request.NotBefore.String(), request.AfterID)
 	if err != nil || count == 0 {
 		return count, err
 	}
 
 	return count, q.auditAgain(ctx, request)
-}
-
-// OweRetries is like [OwedQueue.Owe] for dead letters, whose copies serve if the rows are gone.
-func (q OwedQueue) OweRetries(ctx context.Context, request Request, deadLetters []deadletter.Resolved) error {
-	for chunk := range slices.Chunk(deadLetters, chunkSize) {
-		ids := make([]string, len(chunk))
-		numbers := make([]int64, len(chunk))
-
-		for i, deadLetter := range chunk {
-			ids[i] = deadLetter.EventID
-			numbers[i] = deadLetter.Number
-		}
-
-		if _, err := q.insertRequest(ctx, request, Listed(ids), numbers); err != nil {
-			return err
-		}
-	}
-
-	return q.auditAgain(ctx, request)
-}
-
-func (q OwedQueue) insertRequest(ctx context.Context, r Request, ids IDs, deadLetters []int64) (int64, error) {
-	return q.insertChunks(ctx, "record owed events", ids, oweSQL, q.source, r.Reason, r.NotBefore.String(), r.AfterID, deadLetters)
 }
 
 // auditAgain clears the audit's cursor, so that the next audit checks the whole table. It then finds

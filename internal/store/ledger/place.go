@@ -47,6 +47,31 @@ func (q OwedQueue) Place(ctx context.Context, session Session, first decode.Posi
 		return last, err
 	}
 
+	// A release waits until the other requests have been published. Some of their events may be held, or may be
+	// those of an earlier release, whose dead letters are still open.
+	others := slices.DeleteFunc(slices.Clone(requests), func(r dueRequest) bool { return r.Reason == ReasonRelease })
+	if len(others) > 0 {
+		return q.placeRequests(ctx, session, others, first)
+	}
+
+	err = q.inTx(ctx, func(tx Ledger) (err error) {
+		if err := tx.Owed.fence(ctx, session); err != nil {
+			return err
+		}
+
+		last, err = tx.Owed.placeRelease(ctx, requests, first)
+
+		return err
+	})
+	if err != nil {
+		return decode.Position{}, fmt.Errorf("release held events: %w", err)
+	}
+
+	return last, nil
+}
+
+// placeRequests uses one transaction for each request.
+func (q OwedQueue) placeRequests(ctx context.Context, session Session, requests []dueRequest, first decode.Position) (last decode.Position, err error) {
 	served, err := q.readServed(ctx, session, requests)
 	if err != nil {
 		return last, err

@@ -23,8 +23,7 @@ type Summary struct {
 	Debt        Debt
 	HasIncident bool
 
-	// DeadLetters counts the open ones.
-	DeadLetters int64
+	deadletter.Counts
 
 	// NewestNumber is that of the leader's newest receipt.
 	NewestNumber int64
@@ -38,9 +37,10 @@ const summarySQL = `
 	       debt.requested, debt.restored,
 	       EXISTS (SELECT FROM {schema}.outbox_receipt
 	               WHERE source = $1 AND state IN ('lost', 'orphaned') AND accepted_at IS NULL),
-	       (` + deadletter.CountSQL + `),
+	       open.dead_letters, open.held_events,
 	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $1)
 	FROM (` + debtSQL + `) debt (requested, restored)
+	CROSS JOIN (` + deadletter.CountSQL + `) open (dead_letters, held_events)
 	LEFT JOIN {schema}.outbox_source s ON source = $1`
 
 // Summary takes one statement, which is cheap enough to be polled.
@@ -48,7 +48,7 @@ func (l Ledger) Summary(ctx context.Context) (Summary, error) {
 	var s Summary
 
 	err := l.db.QueryRow(ctx, l.sql(summarySQL), l.source, 0, 0).Scan(&s.Leader, &s.Failover, &s.IsInterrupted, &s.Publication,
-		&s.GapEvents, &s.Debt.Requested, &s.Debt.Restored, &s.HasIncident, &s.DeadLetters, &s.NewestNumber)
+		&s.GapEvents, &s.Debt.Requested, &s.Debt.Restored, &s.HasIncident, &s.DeadLetters, &s.HeldEvents, &s.NewestNumber)
 	if err != nil {
 		return Summary{}, fmt.Errorf("read receipts: %w", err)
 	}

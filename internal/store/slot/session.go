@@ -54,7 +54,6 @@ func (s *session) configure(connConfig *pgx.ConnConfig) error {
 
 	// The planner expects a handful of messages. A nested loop over a real backlog takes minutes.
 	connConfig.RuntimeParams["enable_nestloop"] = "off"
-	connConfig.RuntimeParams["jit"] = "off"
 
 	return nil
 }

@@ -31,6 +31,10 @@ type Standbys struct {
 	// zero if too few are connected, and FlushedLSN if none is required.
 	ReplicatedLSN pglogrepl.LSN
 
+	// StreamedLSN is what all standby servers that are streaming from replication slots have flushed, synchronous or
+	// not, or FlushedLSN if there are none. Only such a server can synchronize a logical slot. Any role can see it.
+	StreamedLSN pglogrepl.LSN
+
 	// PrimaryStartedAt tells the primary from any other server, and from itself after a restart.
 	PrimaryStartedAt time.Time
 }
@@ -51,7 +55,10 @@ const standbysSQL = `
 	             FROM pg_stat_get_wal_senders()
 	             WHERE sync_priority > 0 AND state IN ('streaming', 'stopping') AND flush_lsn IS NOT NULL
 	               AND replay_lsn IS DISTINCT FROM $1::text::pg_lsn
-	             ORDER BY sync_priority, sync_state <> 'sync')`
+	             ORDER BY sync_priority, sync_state <> 'sync'),
+	       (SELECT coalesce(min(restart_lsn), pg_current_wal_flush_lsn())::text
+	        FROM pg_get_replication_slots()
+	        WHERE slot_type = 'physical' AND active)`
 
 // ReadStandbys takes one cheap statement, which reads no table. It fails on a standby server.
 func ReadStandbys(ctx context.Context, conn *pg.Conn) (Standbys, error) {
@@ -61,7 +68,7 @@ func ReadStandbys(ctx context.Context, conn *pg.Conn) (Standbys, error) {
 	)
 
 	row := conn.QueryRow(ctx, standbysSQL, pgx.QueryExecModeCacheStatement, replication.NothingApplied.String())
-	if err := row.Scan(&s.Names, &s.Role, &s.IsVisible, &s.PrimaryStartedAt, &s.FlushedLSN, &flushLSNs); err != nil {
+	if err := row.Scan(&s.Names, &s.Role, &s.IsVisible, &s.PrimaryStartedAt, &s.FlushedLSN, &flushLSNs, &s.StreamedLSN); err != nil {
 		return Standbys{}, fmt.Errorf("read the progress of the standby servers: %w", err)
 	}
 

@@ -22,14 +22,23 @@ type workload struct {
 	defect        defect
 }
 
-// A defect keeps one row in a hundred out of the stream.
+// A defect turns some rows into poison events.
 type defect string
 
-const poisonEvent defect = "poison"
+const (
+	// poisonEvent affects every hundredth row. Each has an aggregate of its own, so it holds nothing.
+	poisonEvent defect = "poison"
+
+	// blockedAggregates is like poisonEvent, but those rows come first, before the measurement begins.
+	blockedAggregates defect = "blocked"
+
+	// heldAggregate affects the first row, which holds all the others until it is retried.
+	heldAggregate defect = "held"
+)
 
 // messages returns how many of the rows reach the stream.
 func (w workload) messages() int {
-	if w.defect != "" {
+	if w.defect == poisonEvent || w.defect == blockedAggregates {
 		return w.rows - w.rows/100
 	}
 	return w.rows
@@ -45,12 +54,23 @@ const createFillSQL = `
 	BEGIN
 		FOR low IN existing + 1 .. existing + row_count BY per_commit LOOP
 			INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload, event_id, topic)
-			SELECT 'order', 'order-' || low / per_commit % 1000, n, 'placed',
+			SELECT 'order',
+				CASE
+					WHEN defect = 'held' THEN 'held'
+					WHEN is_poison THEN 'poison-' || n
+					ELSE 'order-' || low / per_commit % 1000
+				END,
+				n, 'placed',
 				jsonb_build_object('n', n, 'customer', 'customer-' || n % 77, 'currency', 'EUR',
 					'total', 1234.56, 'note', note),
 				md5(n::text)::uuid,
-				CASE WHEN defect = 'poison' AND n % 100 = 50 THEN 'outside.the.stream' END
-			FROM generate_series(low, low + per_commit - 1) n;
+				CASE WHEN is_poison THEN 'outside.the.stream' END
+			FROM generate_series(low, low + per_commit - 1) n,
+				LATERAL (SELECT CASE defect
+					WHEN 'poison' THEN n % 100 = 50
+					WHEN 'blocked' THEN n <= row_count / 100
+					WHEN 'held' THEN n = 1
+				END) AS defects (is_poison);
 			COMMIT;
 		END LOOP;
 	END $$`

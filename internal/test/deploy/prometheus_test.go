@@ -24,7 +24,7 @@ const (
 	ruleTestsPath = "deploy/prometheus/outbox-cdc.rules.test.yml"
 
 	appendEventSQL  = "SELECT outbox_append('order', '42', 'placed', '{}')"
-	appendPoisonSQL = "SELECT outbox_append('order', '42', 'placed', '{}', topic => 'not a subject')"
+	appendPoisonSQL = "SELECT outbox_append('order', '43', 'placed', '{}', topic => 'not a subject')"
 )
 
 func TestAlertingRulesPassPromtool(t *testing.T) {

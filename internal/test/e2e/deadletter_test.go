@@ -39,7 +39,7 @@ func TestPoisonBecomesADeadLetter(t *testing.T) {
 
 			first := o.insertEvent("a", "1")
 			bad := o.insertEvent("a", payload, topic(o))
-			last := o.insertEvent("a", "3")
+			last := o.insertEvent("b", "3")
 
 			o.expectDeadLetters(bad)
 			o.expectStored(first, last)
@@ -63,7 +63,7 @@ func TestCrashesNeverDuplicateADeadLetter(t *testing.T) {
 	var good, bad []string
 	for i := range 60 {
 		if i%5 == 0 {
-			bad = append(bad, o.insertEvent("a", jsonString(3000)))
+			bad = append(bad, o.insertEvent(fmt.Sprint("large", i), jsonString(3000)))
 		} else {
 			good = append(good, o.insertEvent("a", "1"))
 		}
@@ -100,25 +100,4 @@ func TestCrashesNeverDuplicateADeadLetter(t *testing.T) {
 			t.Errorf("message %d: %v, want a retry of %s", m.Sequence, m.Header, bad[i])
 		}
 	}
-}
-
-//test:slow
-func TestHaltPolicyStopsBeforeThePoisonEvent(t *testing.T) {
-	t.Parallel()
-
-	o := newOutbox(t, testenv.SharedNATS(t))
-	first := o.insertEvent("a", "1")
-	bad := o.insertEvent("a", "2", "elsewhere."+o.stream)
-	last := o.insertEvent("a", "3")
-
-	f := o.start("--on-poison", "halt")
-	f.waitFailed()
-	o.expectStored(first)
-	o.expectDeadLetters()
-	f.stop()
-
-	// The default policy dead-letters the event and continues.
-	o.startStreaming()
-	o.expectStored(first, last)
-	o.expectDeadLetters(bad)
 }

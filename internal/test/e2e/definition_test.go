@@ -42,12 +42,13 @@ func TestOnCallCommandsNeedOnlyTheURLs(t *testing.T) {
 	o.runBare("start", "--http", "off").WaitLine(`"state":"streaming"`, testenv.Timeout)
 	second := insert("")
 	poison := insert("elsewhere")
-	o.expectBare("wait")
+	expectError(t, o.runBare("wait"), exitOperator, "dead letter", "dead-letter retry")
+	expectError(t, o.runBare("status"), exitOperator, "dead letter", "dead-letter retry")
+	expectContains(t, o.expectBare("dead-letter", "list"), poison, "1 open")
+	o.expectBare("dead-letter", "discard", poison, "--yes")
 
-	expectContains(t, o.expectBare("status"), "1 event could not be published")
 	expectContains(t, o.expectBare("status", "--json"), "payload=body", "invoices")
 	expectContains(t, o.expectBare("check"), "payload=body", "invoices")
-	expectContains(t, o.expectBare("dead-letter", "list"), poison, "1 open")
 	expectContains(t, o.expectBare("publication", "show"), "chosen")
 
 	for _, command := range []string{"verify", "setup", "migrate status", "slot show", "prune --retention 7d --dry-run"} {

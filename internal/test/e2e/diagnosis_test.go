@@ -34,18 +34,20 @@ func TestCheckRepeatsTheLeadersLastFailure(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	f := o.startStreaming("--on-poison", "halt")
+	f := o.startStreaming()
+	undo := o.rejectDeadLetters()
 
-	poison := o.insertEvent("a", "1", "elsewhere")
-	o.waitVerdict("poison", exitOperator)
-	expectError(t, o.run("check"), exitOperator, poison, ".")
+	o.insertEvent("a", "1", "elsewhere")
+	f.waitFailed()
+	expectError(t, o.run("check"), exitOperator, "obstacle", ".")
 
 	f.stop()
-	expectError(t, o.run("check"), exitOperator, poison, "outbox-cdc start")
+	expectError(t, o.run("check"), exitOperator, "obstacle", "outbox-cdc start")
 
+	undo()
 	o.startStreaming()
-	later := o.insertEvent("a", "2")
-	o.deliverAll()
+	later := o.insertEvent("b", "2")
+	o.deliverAllButDeadLetters()
 	o.expectStored(later)
 	o.run("check").WaitExit(exitOK, 2*testenv.Timeout)
 }
@@ -95,16 +97,15 @@ func TestHintForInvalidHeadersLeadsToDelivery(t *testing.T) {
 	invalid := o.value(insertSQL, `{"X-Stamp-App\\Bus": "1"}`)
 
 	f := o.startStreaming()
-	o.deliverAll()
+	o.deliverAllButDeadLetters()
 	o.expectStored(empty)
 	f.stop()
 
 	_, fix, _ := strings.Cut(o.expectBare("dead-letter", "show", invalid), "without that column: outbox-cdc ")
-	for command := range strings.SplitSeq(fix, ", then: outbox-cdc ") {
-		o.expectBare(strings.Fields(strings.ReplaceAll(command, "'", ""))...)
-	}
+	o.expectBare(strings.Fields(strings.ReplaceAll(fix, "'", ""))...)
 
 	o.startStreaming()
+	o.succeed("dead-letter", "retry", invalid)
 	o.deliverAll()
 	o.waitMessageCount(2)
 }

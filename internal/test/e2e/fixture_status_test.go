@@ -28,6 +28,8 @@ type statusReport struct {
 	Leader        *string
 	Standbys      []string
 	GapEvents     int                        `json:"gap_events"`
+	DeadLetters   int                        `json:"dead_letters"`
+	HeldEvents    int                        `json:"held_events"`
 	WaitingEvents *int64                     `json:"waiting_events"`
 	OldestSeconds *float64                   `json:"oldest_undelivered_seconds"`
 	LastEvent     *struct{ Sequence uint64 } `json:"last_event"`
@@ -231,7 +233,7 @@ const deadLetterTable = "outbox_cdc.outbox_dead_letter"
 const unresolvedDeadLettersSQL = `
 	SELECT coalesce(event_id::text, '')
 	FROM outbox_cdc.outbox_dead_letter
-	WHERE resolved_at IS NULL
+	WHERE resolved_at IS NULL AND reason_code <> 'held'
 	ORDER BY id`
 
 // expectDeadLetters waits until exactly these events are unresolved dead letters.
@@ -252,6 +254,7 @@ type deadLetters struct {
 		ID         int
 		EventID    string `json:"event_id"`
 		ReasonCode string `json:"reason_code"`
+		Held       int
 	} `json:"dead_letters"`
 	Open int
 }
@@ -279,6 +282,23 @@ func (o *outbox) expectListedDeadLetters(want ...string) {
 func (o *outbox) deliverAll() {
 	o.tb.Helper()
 	o.run("wait").WaitExit(0, 4*testenv.Timeout)
+}
+
+// deliverAllButDeadLetters waits until only dead letters and the events that they hold are undelivered.
+func (o *outbox) deliverAllButDeadLetters() {
+	o.tb.Helper()
+
+	p := o.run("wait")
+	p.WaitExit(exitOperator, 4*testenv.Timeout)
+	expectContains(o.tb, p.Stderr(), "dead-letter retry")
+}
+
+// rejectDeadLetters makes a leader fail at an event with a wrong subject, which no check can foresee.
+func (o *outbox) rejectDeadLetters() (undo func()) {
+	o.tb.Helper()
+	o.exec("ALTER TABLE " + deadLetterTable + " ADD CONSTRAINT obstacle CHECK (reason_code NOT LIKE 'subject%')")
+
+	return func() { o.exec("ALTER TABLE " + deadLetterTable + " DROP CONSTRAINT obstacle") }
 }
 
 // verification is the JSON output of verify.

@@ -60,7 +60,7 @@ func TestEveryCommandQuotesKeywords(t *testing.T) {
 	o.expectRecover(recovered{})
 
 	f := o.startStreaming()
-	o.deliverAll()
+	o.deliverAllButDeadLetters()
 	succeed("dead-letter", "list")
 	succeed("dead-letter", "show", poison)
 

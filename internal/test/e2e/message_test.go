@@ -245,10 +245,11 @@ func TestDatabaseSettingsDoNotAffectDelivery(t *testing.T) {
 
 	f = o.startStreaming()
 	execInSession(t, writer, insertWithTopic, nil)
-	execInSession(t, writer, insertWithTopic, "elsewhere")
 	execInSession(t, writer, insertBacklog)
 	execInSession(t, writer, insertWithTopic, nil)
+	execInSession(t, writer, insertWithTopic, "elsewhere")
 	o.waitStored(5003)
+	o.deliverAllButDeadLetters()
 
 	var count int
 	err := writer.QueryRow(t.Context(), "SELECT count(*) FROM outbox_cdc.outbox_dead_letter").Scan(&count)
@@ -350,7 +351,7 @@ func TestEventsAcceptedByAppendArePublished(t *testing.T) {
 	}
 
 	o.update("--format", "payload")
-	o.startStreaming("--on-poison", "halt")
+	o.startStreaming()
 	o.expectAll()
 
 	for _, m := range o.published()[1:] {

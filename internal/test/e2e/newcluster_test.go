@@ -111,7 +111,7 @@ func TestUpgradeNeedsNoSequencesOfTheStateSchema(t *testing.T) {
 	o.insert("upgraded", 3)
 	o.startStreaming("--accept-new-cluster")
 	o.insertEvent("poison", "2", "elsewhere")
-	o.deliverAll()
+	o.deliverAllButDeadLetters()
 
 	expectIDs(t, o.publishedIDs(), slices.Concat(o.idsOf("first"), o.idsOf("second"), o.idsOf("upgraded")))
 	o.expectValue("2", "SELECT count(*) FILTER (WHERE id >= 1000) FROM outbox_cdc.outbox_dead_letter")

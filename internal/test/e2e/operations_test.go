@@ -78,6 +78,13 @@ func drawPlan(seed uint64) (outboxSetup, []round) {
 		}
 	}
 
+	// Every seed has a hold, which meets another operation if one has a round to itself.
+	if i := slices.IndexFunc(rounds, func(r round) bool { return len(r) == 1 }); i >= 0 {
+		rounds[i] = round{poisonOperation, rounds[i][0]}
+	} else {
+		rounds = append(rounds, round{poisonOperation})
+	}
+
 	return setup, rounds
 }
 

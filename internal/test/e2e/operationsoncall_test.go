@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -54,8 +55,35 @@ func (s *site) followHints(p *pipeline) {
 			s.failf("outbox %s is not delivering, and status has no next step", p.slot)
 		}
 
+		if verdict.Code == "dead-letters" {
+			p.correctPoison()
+		}
+
 		p.follow(verdict.Next.Command)
 		followed = append(followed, current)
+	}
+}
+
+// correctPoison shrinks the rows that are too large, and discards the dead letters that have no row to correct.
+func (p *pipeline) correctPoison() {
+	p.tb.Helper()
+
+	const shrinkSQL = `UPDATE %s SET %s = %[2]s - 'padding' WHERE %[2]s ->> 'padding' <> ''`
+
+	p.exec(fmt.Sprintf(shrinkSQL, p.table, p.payloadColumn))
+
+	var listed deadLetters
+	p.parse(p.shell("outbox-cdc dead-letter list --json --slot "+p.slot), &listed)
+
+	for _, letter := range listed.DeadLetters {
+		for _, entry := range p.entries() {
+			isBeyondRepair := entry.isPoison && entry.isRowDeleted
+
+			if entry.id == letter.EventID && isBeyondRepair {
+				p.try("outbox-cdc dead-letter discard --yes --event-id " + entry.id + " --slot " + p.slot)
+				entry.coveredBy = "a discard"
+			}
+		}
 	}
 }
 

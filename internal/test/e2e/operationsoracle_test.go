@@ -120,7 +120,11 @@ func (p *pipeline) expectOnce(arrivals []arrival, journal []*journalEntry) {
 		}
 
 		earlier, isRepeated := previous[received.number]
-		isAllowed := earlier.isDestroyed || (earlier.isPurgedEarly && received.republished == "recover")
+
+		// The replay of a held aggregate is held too, and is released like its other events.
+		isReplayed := p.hasBeenReplayed && journal[received.number].aggregateID() == replayedAggregate
+		isHeldReplay := isReplayed && received.republished == "retry"
+		isAllowed := isHeldReplay || earlier.isDestroyed || (earlier.isPurgedEarly && received.republished == "recover")
 
 		if isRepeated && !isAllowed {
 			p.site.failf("outbox %s has published event %v twice, as messages %d and %d (%q)",
@@ -131,37 +135,50 @@ func (p *pipeline) expectOnce(arrivals []arrival, journal []*journalEntry) {
 	}
 }
 
-// expectInOrder allows the exceptions to commit order that docs/GUARANTEES.md lists.
+// expectInOrder allows the exceptions to commit order that docs/GUARANTEES.md lists. A released event may
+// follow newer events of other aggregates, but none of its own.
 func (p *pipeline) expectInOrder(arrivals []arrival, journal []*journalEntry) {
 	p.tb.Helper()
 
 	hasArrived := map[int]bool{}
 	newest := &journalEntry{}
+	newestOfAggregate := map[string]*journalEntry{}
 
 	for _, received := range arrivals {
 		entry := journal[received.number]
 
 		isFromTable := received.republished == "recover"
-		isRequested := received.republished != "" && !isFromTable
+		isReleased := received.republished == "retry"
+		isRequested := received.republished == "replay" || received.republished == "repair"
 
 		// A row from the table is in table order, and follows newer events if its gap has waited for recover.
-		mayBeLate := isFromTable && entry.mayBeLate
+		// If it is then held, it keeps that place.
+		mayBeLate := (isFromTable || isReleased) && entry.mayBeLate
 
 		if isRequested || mayBeLate || hasArrived[entry.number] {
 			continue
 		}
 
-		if entry.commitRank < newest.commitRank {
+		predecessor := newest
+		if isReleased {
+			predecessor = newestOfAggregate[entry.aggregateID()]
+		}
+
+		if predecessor != nil && entry.commitRank < predecessor.commitRank {
 			p.site.failf("outbox %s has published event %v, as message %d (%q), after event %v, which was committed later",
-				p.slot, entry, received.sequence, received.republished, newest)
+				p.slot, entry, received.sequence, received.republished, predecessor)
 		}
 
 		hasArrived[entry.number] = true
-		newest = entry
+		newestOfAggregate[entry.aggregateID()] = entry
+
+		if entry.commitRank > newest.commitRank {
+			newest = entry
+		}
 	}
 }
 
-// readReports notes the events that an incident or a dead letter covers. In the standard setup, it checks that
+// readReports notes the events that an incident covers. In the standard setup, it checks that
 // what status reports has really happened.
 func (p *pipeline) readReports(document status.Document) {
 	p.tb.Helper()
@@ -172,8 +189,6 @@ func (p *pipeline) readReports(document status.Document) {
 		p.noteWaitingForRecover()
 	case "stream-recreated":
 		p.noteWaitingForRecover()
-	case "dead-letters":
-		p.readDeadLetters()
 	}
 
 	for _, incident := range document.Incidents {
@@ -235,21 +250,6 @@ func (p *pipeline) readAccepted(output string) {
 	for _, entry := range p.entries() {
 		if entry.isRowDeleted && slices.Contains(words, entry.id) {
 			entry.coveredBy = "accept"
-		}
-	}
-}
-
-func (p *pipeline) readDeadLetters() {
-	p.tb.Helper()
-
-	var listed deadLetters
-	p.parse(p.shell("outbox-cdc dead-letter list --json --slot "+p.slot), &listed)
-
-	for _, letter := range listed.DeadLetters {
-		for _, entry := range p.entries() {
-			if entry.id == letter.EventID && entry.isPoison {
-				entry.coveredBy = "a dead letter"
-			}
 		}
 	}
 }

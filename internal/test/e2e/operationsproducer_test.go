@@ -5,6 +5,7 @@ package e2e
 import (
 	"context"
 	"fmt"
+	"strconv"
 	"sync"
 	"testing"
 	"time"
@@ -42,7 +43,7 @@ type journalEntry struct {
 	// stayed open while others committed, or it has waited for recover.
 	mayBeLate bool
 
-	// isPoison means that it is too large to be published.
+	// isPoison means that it was written too large to be published.
 	isPoison bool
 
 	// isRowDeleted means that the producer or a migration has deleted its row.
@@ -56,6 +57,9 @@ type journalEntry struct {
 }
 
 func (e *journalEntry) String() string { return fmt.Sprintf("%d (%s)", e.number, e.id) }
+
+// aggregateID spreads the events over a few aggregates, so that some flow while one is held.
+func (e *journalEntry) aggregateID() string { return strconv.Itoa(e.number % 3) }
 
 // steadyProducer writes to each outbox in turn, one transaction at a time, so that it knows the commit order.
 type steadyProducer struct {
@@ -180,7 +184,7 @@ func (p *pipeline) beginEvent(ctx context.Context, conn *pgx.Conn, paddingBytes 
 	const (
 		insertSQL = `
 			INSERT INTO %s (aggregate_type, aggregate_id, event_type, %s)
-			VALUES ($1, '1', 'placed', jsonb_build_object('number', $2::int, 'padding', repeat('x', $3::int)))
+			VALUES ($1, $4, 'placed', jsonb_build_object('number', $2::int, 'padding', repeat('x', $3::int)))
 			RETURNING %s::text`
 
 		deleteSQL = `DELETE FROM %s WHERE %s = $1`
@@ -196,7 +200,7 @@ func (p *pipeline) beginEvent(ctx context.Context, conn *pgx.Conn, paddingBytes 
 
 	// A prepared statement would not survive the changes of the table.
 	insert := fmt.Sprintf(insertSQL, p.table, p.payloadColumn, p.idColumn)
-	err = tx.QueryRow(ctx, insert, pgx.QueryExecModeExec, p.aggregateType, entry.number, paddingBytes).Scan(&entry.id)
+	err = tx.QueryRow(ctx, insert, pgx.QueryExecModeExec, p.aggregateType, entry.number, paddingBytes, entry.aggregateID()).Scan(&entry.id)
 
 	if err == nil && p.setup.areRowsDeleted {
 		_, err = tx.Exec(ctx, fmt.Sprintf(deleteSQL, p.table, p.idColumn), pgx.QueryExecModeExec, entry.id)

@@ -31,6 +31,8 @@ var (
 	needsForwarders = []outageKind{forwardersDown}
 )
 
+var poisonOperation = operation{"write a poison event", (*site).writePoison, nil}
+
 // Adding an operation changes what each seed draws.
 var operations = []operation{
 	{"restart the forwarders in turn", (*site).restartForwarders, needsForwarders},
@@ -68,7 +70,7 @@ var operations = []operation{
 	{"recreate the stream", (*site).replaceStream, needsNATS},
 	{"delete the stream", (*site).deleteStream, needsNATS},
 
-	{"write a poison event", (*site).writePoison, nil},
+	poisonOperation,
 	{"keep a transaction open", (*site).keepTransactionOpen, nil},
 
 	{"prune", (*site).prune, needsLocks},
@@ -496,9 +498,11 @@ func (s *site) prune() {
 	s.orders.try("outbox-cdc prune --retention 1s")
 }
 
+const replayedAggregate = "1"
+
 func (s *site) replay() {
 	s.orders.hasBeenReplayed = true
-	s.orders.try("outbox-cdc replay --aggregate order/1 --yes")
+	s.orders.try("outbox-cdc replay --aggregate order/" + replayedAggregate + " --yes")
 }
 
 func (s *site) updateSubject() {

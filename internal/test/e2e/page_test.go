@@ -76,7 +76,7 @@ func TestPageExplainsEachState(t *testing.T) {
 	standby.Kill()
 
 	o.insertEvent("a", `"private"`, "returns.eu")
-	f.expectPage("dead-letters", ready, `Delivering.* 1 event could not be published\.`,
+	f.expectPage("dead-letters", ready, `1 event could not be published\.`,
 		"returns.eu", "outbox-cdc dead-letter retry --number 1")
 	o.run("dead-letter", "discard", "--number", "1", "--yes").WaitExit(0, testenv.Timeout)
 

@@ -64,21 +64,23 @@ func TestStatusShowsWhyTheLeaderStopped(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t))
 
 	// Without HTTP, status can learn the reason only from the database, as on another machine.
-	leader := o.run("start", "--http", "off", "--on-poison", "halt")
+	leader := o.run("start", "--http", "off")
 	leader.WaitLine(`"msg":"streaming"`, testenv.Timeout)
-	poison := o.insertEvent("a", "1", "elsewhere."+o.stream)
+	undo := o.rejectDeadLetters()
+	o.insertEvent("a", "1", "elsewhere."+o.stream)
 	leader.WaitLine(`"msg":"failed"`, testenv.Timeout)
 
 	testenv.Eventually(t, testenv.Timeout, func() error {
 		p := o.run("status")
-		if code := p.Wait(testenv.Timeout); code != 3 || !strings.Contains(p.Stdout(), poison) {
-			return fmt.Errorf("status exited with %d, want 3 and event %s: %s", code, poison, p.Stdout())
+		if code := p.Wait(testenv.Timeout); code != 3 || !strings.Contains(p.Stdout(), "obstacle") {
+			return fmt.Errorf("status exited with %d, want 3 and the constraint: %s", code, p.Stdout())
 		}
 		return nil
 	})
 
 	// The reason does not outlive its cause.
 	leader.Kill()
+	undo()
 	o.startStreaming()
 	o.waitConfirmed()
 	o.run("dead-letter", "discard", "--all", "--yes").WaitExit(0, testenv.Timeout)

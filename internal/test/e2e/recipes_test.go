@@ -191,10 +191,6 @@ func TestRecipeForOversizedPayloadsDeliversThem(t *testing.T) {
 	recipe := o.runbook("RECIPES", "Oversized payloads")
 	o.nats.Reload(o.natsConfig, recipe.nextNATSConfig())
 
-	// A reload does not announce the new limit to connected clients.
-	o.nats.Stop()
-	o.nats.Start()
-
 	recipe.next()
 	o.expectSubjects("outbox.order.placed")
 

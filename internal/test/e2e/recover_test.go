@@ -26,7 +26,7 @@ func TestRecoverPublishesMissingEvents(t *testing.T) {
 	f := o.startStreaming()
 	o.insert("a", 3)
 	o.exec(insertPoison)
-	o.deliverAll()
+	o.deliverAllButDeadLetters()
 	f.Kill()
 
 	rows := o.rows()
@@ -35,7 +35,7 @@ func TestRecoverPublishesMissingEvents(t *testing.T) {
 
 	// Two events are lost with the slot, and two more are written without one. The retry outlives the slot.
 	o.insert("b", 2)
-	o.succeed("dead-letter", "retry", retried)
+	o.run("dead-letter", "retry", retried, "--timeout", "100ms").WaitExit(exitFailed, testenv.Timeout)
 	o.dropSlot()
 	o.insert("c", 2)
 
@@ -44,10 +44,10 @@ func TestRecoverPublishesMissingEvents(t *testing.T) {
 	o.expectRecover(recovered{})
 
 	o.startStreaming()
-	o.deliverAll()
+	o.deliverAllButDeadLetters()
 
 	// The retried event is still poison.
-	o.expectListedDeadLetters(dead, retried)
+	o.expectListedDeadLetters(retried, dead)
 
 	want := slices.Delete(o.rows(), 3, 5)
 	if got := testenv.MessageIDs(o.stored()); !slices.Equal(got, want) {

@@ -61,12 +61,12 @@ func TestDeadLettersAreListedRetriedAndDiscarded(t *testing.T) {
 	const payload = `{"n": 1}`
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	f := o.startStreaming()
+	o.startStreaming()
 	elsewhere := o.stream + "_elsewhere"
 	fixable := o.insertEvent("1", payload, elsewhere)
-	unfixable := o.insertEvent("1", payload, "$SYS.x")
+	unfixable := o.insertEvent("2", payload, "$SYS.x")
 	o.insert("a", 1)
-	o.deliverAll()
+	o.deliverAllButDeadLetters()
 	o.expectListedDeadLetters(fixable, unfixable)
 
 	shown := documentOf[map[string]any](o, exitOK, "dead-letter", "show", "--json", fixable)
@@ -77,25 +77,22 @@ func TestDeadLettersAreListedRetriedAndDiscarded(t *testing.T) {
 	}
 
 	// A retry fails as long as the stream does not include the subject.
-	if got := documentOf[map[string]int](o, exitOK, "dead-letter", "retry", "--json", fixable); got["queued"] != 1 {
+	if got := documentOf[map[string]any](o, exitOperator, "dead-letter", "retry", "--json", fixable); got["queued"] != 1.0 {
 		t.Errorf("retry: %v, want 1 queued", got)
 	}
-	o.deliverAll()
+	o.deliverAllButDeadLetters()
 
 	shown = documentOf[map[string]any](o, exitOK, "dead-letter", "show", "--json", fixable)
 	if shown["attempts"] != 2.0 || shown["resolved_at"] != nil {
 		t.Errorf("show: %v, want an unresolved dead letter with 2 attempts", shown)
 	}
 
-	// The restart makes the forwarder read the new subjects.
 	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Subjects = append(cfg.Subjects, elsewhere) })
-	f.Kill()
-	o.startStreaming()
 
 	// One unknown ID fails the whole command, so the event is retried only once.
 	o.run("dead-letter", "retry", fixable, "4711").WaitExit(3, testenv.Timeout)
 	o.run("dead-letter", "retry", fixable).WaitExit(0, testenv.Timeout)
-	o.deliverAll()
+	o.deliverAllButDeadLetters()
 	if got := o.republished("retry"); !slices.Equal(got, []string{fixable}) {
 		t.Errorf("republished %v, want %s", got, fixable)
 	}

@@ -76,7 +76,7 @@ func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 	}
 
 	o.exec("UPDATE outbox SET event_id = 'big', payload = 'smaller'")
-	o.expectOutput("queued 1", "dead-letter", "retry", "big")
+	o.expectOutput("1 delivered", "dead-letter", "retry", "big")
 	o.waitStored(1)
 
 	if got := string(o.stored()[0].Data); got != "smaller" {
@@ -116,7 +116,9 @@ func TestVerifyHandlesEncodedAndNullIDs(t *testing.T) {
 	o.expectDeadLetters("")
 	o.waitConfirmed()
 
-	o.expectOutput(`"in_stream": 3`, "verify", "--json")
+	if got := documentOf[verification](o, exitOperator, "verify"); got.InStream != 3 || len(got.Missing) > 0 {
+		t.Errorf("verify: %+v, want 3 events in the stream and none missing", got)
+	}
 }
 
 //test:slow
@@ -135,7 +137,7 @@ func TestInvalidHeaderNameIsPoisonOverTLS(t *testing.T) {
 
 	first := o.insertEvent("a", "1")
 	bad := o.value(`SELECT outbox_append('order', 'a', 'placed', '{}', headers => '{"app/tenant": "a"}')::text`)
-	last := o.insertEvent("a", "3")
+	last := o.insertEvent("b", "3")
 
 	o.startStreaming("--nats-ca", certFile)
 	o.expectDeadLetters(bad)

@@ -43,7 +43,7 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 	o.expectAll()
 
 	poison := o.runbook("OPERATING", "Dead letters")
-	o.expectDeadLetters(o.insertEvent("a", "1", "returns.eu"), o.insertEvent("a", "2", "not valid"))
+	o.expectDeadLetters(o.insertEvent("a", "1", "returns.eu"), o.insertEvent("b", "2", "not valid"))
 	poison.next()
 	o.replaceForwarderSubjects(forwarderSubjects + `, "returns.>"`)
 	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Subjects = append(cfg.Subjects, "returns.>") })

@@ -260,6 +260,7 @@ func TestPrintedRoleSufficesWithAClientCertificate(t *testing.T) {
 	poison := o.insertEvent("a", "2", "elsewhere")
 	o.expectDeadLetters(poison)
 	o.expectStored(first)
+	o.succeed("dead-letter", "discard", poison, "--yes")
 
 	o.run("replay", "--event-id", first).WaitExit(0, testenv.Timeout)
 	o.waitStored(2)

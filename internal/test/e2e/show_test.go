@@ -247,7 +247,7 @@ func TestMistakenEventIDGetsAWorkingHint(t *testing.T) {
 	o := newOutbox(t, testenv.SharedNATS(t))
 	id := o.insertEvent("42", "{}", "elsewhere")
 	o.startStreaming()
-	o.deliverAll()
+	o.deliverAllButDeadLetters()
 
 	for _, args := range [][]string{{"show", "order/42"}, {"dead-letter", "show", "1"}, {"dead-letter", "discard", "1", "--yes"}} {
 		if output := o.runHint(args...); !strings.Contains(output, id) {

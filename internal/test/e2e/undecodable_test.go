@@ -96,16 +96,17 @@ func TestRecoverRefusesWhileTheSlotCanDeliver(t *testing.T) {
 	deleted := o.insertAndDelete(2, 10)
 	poison := o.insertEvent("a", "{}", "not a subject")
 	o.recreatePublication()
-	later := o.insertEvent("a", "{}")
+	later := o.insertEvent("b", "{}")
 
 	expectError(t, o.run("recover", "--dry-run"), exitOperator, "can still deliver 21 events", "outbox-cdc start")
 	expectError(t, o.run("recover"), exitOperator, "can still deliver 21 events", "outbox-cdc start")
 
-	halted := o.start("--recover=false", "--on-poison", "halt")
-	halted.WaitLine(`"msg":"failed".*"code":"poison"`, 2*testenv.Timeout)
-	o.waitVerdict("poison", exitOperator)
+	undo := o.rejectDeadLetters()
+	failed := o.start("--recover=false")
+	failed.WaitLine(`"msg":"failed".*obstacle`, 2*testenv.Timeout)
 	expectError(t, o.run("recover"), exitOperator, "can still deliver 1 event,", "outbox-cdc start")
-	halted.stop()
+	failed.stop()
+	undo()
 
 	f := o.start("--recover=false")
 	f.WaitLine(`"hint":"outbox-cdc recover`, 2*testenv.Timeout)

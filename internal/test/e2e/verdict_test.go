@@ -88,7 +88,7 @@ func TestAllOutputsAgreeOnEachVerdict(t *testing.T) {
 	o.expectEverywhere(f, "delivering", exitOK, ready)
 
 	poison := o.insertEvent("poison", "{}", "elsewhere")
-	o.expectEverywhere(f, "dead-letters", exitOK, ready)
+	o.expectEverywhere(f, "dead-letters", exitOperator, ready)
 	o.succeed("dead-letter", "discard", poison, "--yes")
 
 	snapshot := testenv.SnapshotStores(t, server)

@@ -168,15 +168,21 @@ function renderFailover(failover) {
   fill(byId("failover"), { when: `${formatTime(failover.at)}, ${formatAge(failover.at)} ago`, text });
 }
 
-function renderDeadLetters({ dead_letters: count, oldest_dead_letters: deadLetters }) {
+function describeHeld(count) {
+  return `${formatCount(count)} later ${count === 1 ? "event" : "events"}`;
+}
+
+function renderDeadLetters({ dead_letters: count, held_events: held, oldest_dead_letters: deadLetters }) {
   let countText = "unknown";
   if (count === 0) countText = "none";
   if (count > 0) countText = formatCount(count);
+  if (held > 0) countText += `, with ${describeHeld(held)} held`;
   setText(byId("dead-letters-count"), countText);
 
   const rows = deadLetters.map((deadLetter) => ({
     ...deadLetter,
     aggregate: [deadLetter.aggregate_type, deadLetter.aggregate_id].filter(Boolean).join("/"),
+    held: deadLetter.held > 0 ? `It holds back ${describeHeld(deadLetter.held)} of its aggregate.` : "",
     fix: `To fix it, ${deadLetter.fix}. Then:`,
     command: command(`dead-letter retry --number ${deadLetter.id}`),
   }));

@@ -1,0 +1,121 @@
+package ledger
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+)
+
+// A command cannot list the events that a dead letter holds, because more of them arrive until its request is
+// placed. So a request for a release names none. The leader lists them when it places the request, while no
+// event is on its way.
+//
+// A release that has placed events is followed by another, until one finds nothing left to publish. Each
+// has an LSN of its own.
+
+// requestReleaseSQL adds a request that follows every commit so far.
+const requestReleaseSQL = `
+	INSERT INTO {schema}.outbox_receipt (source, state, system_id, reason, not_before)
+	SELECT $1::text, 'owed', ` + systemIDSQL + `, 'release', pg_current_wal_insert_lsn() + 1`
+
+// RequestRelease has the leader publish the dead letters and held events that need not wait any longer.
+func (q OwedQueue) RequestRelease(ctx context.Context) error {
+	return q.exec(ctx, "request a release", requestReleaseSQL, q.source)
+}
+
+const resumeReleaseSQL = `
+	WITH open (dead_letters, held_events) AS (` + deadletter.CountSQL + `
+	), requested AS (` + requestReleaseSQL + `
+		FROM open
+		WHERE dead_letters + held_events > 0
+		  AND NOT EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1 AND state = 'owed' AND reason = 'release')
+	)
+	SELECT dead_letters + held_events > 0 FROM open`
+
+// ResumeRelease reports whether any dead letter or held event is open, and if so, makes sure that a release is
+// requested. It is for the leader, because a failover may have lost the request.
+func (q OwedQueue) ResumeRelease(ctx context.Context) (hasOpen bool, err error) {
+	if err := q.db.QueryRow(ctx, q.sql(resumeReleaseSQL), q.source).Scan(&hasOpen); err != nil {
+		return false, fmt.Errorf("request a release: %w", err)
+	}
+
+	return hasOpen, nil
+}
+
+const placeReleasedSQL = `
+	INSERT INTO {schema}.outbox_receipt (source, state, system_id, reason, event_ids, dead_letters, last_position)
+	VALUES ($1, 'owed', ` + systemIDSQL + `, 'retry', $2, $3, $4)`
+
+// placeRelease replaces requests for a release by the events that are free to go, and returns the last position,
+// or zero if there are none. DB must be a fenced transaction.
+func (q OwedQueue) placeRelease(ctx context.Context, requests []dueRequest, first decode.Position) (last decode.Position, err error) {
+	for _, request := range requests {
+		if err := q.exec(ctx, "delete request", deleteRequestSQL, q.source, request.ID); err != nil {
+			return last, err
+		}
+	}
+
+	rows, _ := q.db.Query(ctx, q.sql(deadletter.ReleasableSQL), binaryMode, q.source) // CollectRows returns the error.
+
+	released, err := pgx.CollectRows(rows, pgx.RowToStructByPos[deadletter.Ref])
+	if err != nil || len(released) == 0 {
+		return last, err
+	}
+
+	next := first
+
+	for chunk := range slices.Chunk(released, chunkSize) {
+		ids := make([]string, len(chunk))
+		numbers := make([]int64, len(chunk))
+
+		for i, row := range chunk {
+			ids[i] = row.EventID
+			numbers[i] = row.Number
+
+			last = next
+			next.Ordinal++
+		}
+
+		if err := q.exec(ctx, "record released events", placeReleasedSQL, q.source, ids, numbers, appendPosition(nil, last)); err != nil {
+			return last, err
+		}
+	}
+
+	return last, q.RequestRelease(ctx)
+}
+
+// withDeadLettersResolved runs write, which records what has become of some events. If any of them were released,
+// it resolves their dead letters in the same transaction.
+func (s store) withDeadLettersResolved(ctx context.Context, events []Event, resolution deadletter.Resolution, write func(Ledger) error) error {
+	var (
+		numbers []int64
+		ids     []string
+	)
+
+	for _, event := range events {
+		switch {
+		case event.DeadLetter != 0:
+			numbers = append(numbers, event.DeadLetter)
+		case Reason(event.Republished) == ReasonRetry:
+			// A message that has been read back does not have the number.
+			ids = append(ids, NormalizeID(event.ID))
+		}
+	}
+
+	if len(numbers)+len(ids) == 0 {
+		return write(s.ledger())
+	}
+
+	return s.inTx(ctx, func(tx Ledger) error {
+		if err := write(tx); err != nil {
+			return err
+		}
+
+		return tx.exec(ctx, "resolve dead letters", deadletter.FinishSQL, s.source, resolution, numbers, ids)
+	})
+}
