@@ -38,6 +38,9 @@ type simReceipt struct {
 	id      int64
 	state   ledger.State
 	request ledger.Request
+
+	// placedBy is the walsender of the session that has placed the request.
+	placedBy uint32
 }
 
 // isRequest reports whether a command has written the receipt, and it has yet to be placed.
@@ -246,7 +249,12 @@ func (t simTables) append(l *simLedger, r ledger.Receipt) error {
 	l.receipts = slices.DeleteFunc(l.receipts, func(old simReceipt) bool {
 		isPlaced := old.state == ledger.Owed && !old.isRequest()
 
-		return isPlaced && old.Mark.Position.Compare(r.Mark.Position) <= 0
+		isPassed := isPlaced && old.Mark.Position.Compare(r.Mark.Position) <= 0
+		if isPassed {
+			t.world.recordOvertaken(old)
+		}
+
+		return isPassed
 	})
 
 	t.world.log.Debug("receipt", "number", r.Number, "events", len(r.Events),
@@ -382,6 +390,7 @@ func (t simTables) storePlacement(l *simLedger, session ledger.Session, id int64
 	}
 
 	l.receipts[i].Events = events
+	l.receipts[i].placedBy = session.WalsenderPID
 	l.receipts[i].Mark.Position = events[len(events)-1].Position
 
 	t.world.log.Debug("placed", "first", events[0].Position, "events", len(events), "end_lsn", t.postgres.endLSN)

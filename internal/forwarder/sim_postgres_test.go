@@ -456,6 +456,7 @@ func (s *simWalsender) acquireSlot() error {
 	s.lastStatusAt = time.Now()
 	s.server = db.identify()
 	s.server.WalsenderPID = db.slotAcquisitions
+	s.process.walsenderPID = db.slotAcquisitions
 
 	for s.nextTransaction < len(db.wal) && db.wal[s.nextTransaction].commitLSN < db.confirmedLSN {
 		s.nextTransaction++

@@ -119,9 +119,7 @@ func (w *world) recoverGap() int64 {
 
 		if w.inGap[e.name] && isPassed && !isSettled && !db.isDeleted(e) {
 			gap = append(gap, e)
-
-			// In a shared stream, a late message can raise the high-water mark past the request.
-			w.inGap[e.name] = w.stream.shared
+			delete(w.inGap, e.name)
 		}
 	}
 

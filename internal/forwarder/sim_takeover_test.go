@@ -1,0 +1,79 @@
+package forwarder
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+)
+
+// lateMessage is one that the stream has stored after a later session had acquired the slot. Sessions are
+// numbered by their walsenders.
+type lateMessage struct {
+	position     decode.Position
+	sentBy       uint32
+	storedDuring uint32
+}
+
+// noteIfLate is called for each event that the stream stores.
+func (w *world) noteIfLate(m simMessage) {
+	position, err := decode.ParsePosition(m.Position)
+
+	if current := w.postgres.slotAcquisitions; err == nil && m.sentBy < current {
+		w.lateMessages = append(w.lateMessages, lateMessage{position: position, sentBy: m.sentBy, storedDuring: current})
+	}
+}
+
+// recordOvertaken is called with each placed receipt that the high-water mark has passed.
+//
+// This is a documented limit. A recovery is placed ahead of the slot's events, which a former leader may still be
+// sending. If one of those arrives first, the rows are a gap again, and the audit reports them.
+func (w *world) recordOvertaken(r simReceipt) {
+	isOvertaken := slices.ContainsFunc(w.lateMessages, func(m lateMessage) bool {
+		wasUnforeseen := m.sentBy < r.placedBy && r.placedBy <= m.storedDuring
+
+		return wasUnforeseen && m.position.Compare(r.Mark.Position) > 0
+	})
+	if !isOvertaken || r.request.Reason != ledger.ReasonRecover {
+		return
+	}
+
+	for e := range w.postgres.events {
+		if slices.ContainsFunc(r.Events, func(owed ledger.Event) bool { return owed.ID == e.id }) {
+			w.inGap[e.name] = true
+		}
+	}
+}
+
+func TestOvertakenRecoveryIsAGapAgain(t *testing.T) {
+	runScenario(t, func(w *world, former *process) {
+		db := w.postgres
+
+		// The slot misses a row without an interruption, so the gap waits for recover.
+		db.commit("missed")
+		db.recreateSlot()
+		db.ledgerVersions[len(db.ledgerVersions)-1].recordedLSN = db.confirmedLSN
+
+		// Both leaders wait for the standby server, which gets the commit of the newer event first.
+		db.addSynchronousStandby(2 * time.Second)
+		db.commit("newer")
+		w.wait(time.Second)
+
+		former.nats.latency = 2 * time.Second
+		w.wait(1500 * time.Millisecond)
+
+		db.terminateWalsender()
+		w.recoverGap()
+		w.startProcess()
+		w.wait(time.Minute)
+
+		if rows := w.recoverGap(); rows != 1 {
+			w.t.Errorf("the gap has %d rows, want 1", rows)
+		}
+
+		w.wait(time.Minute)
+		w.checkConvergence()
+	})
+}
