@@ -23,6 +23,9 @@ const (
 	natsOutageTimeout = 10 * time.Second
 )
 
+// backoffJitter is the fraction by which a delay varies. The simulator turns it off, because it cannot seed it.
+var backoffJitter = 0.3
+
 // retryPolicy decides whether and when the publisher retries within its session.
 type retryPolicy struct {
 	backoff *backoff.ExponentialBackOff
@@ -100,7 +103,7 @@ func newBackoff() *backoff.ExponentialBackOff {
 		InitialInterval:     initialBackoff,
 		MaxInterval:         maxBackoff,
 		Multiplier:          2,
-		RandomizationFactor: 0.3,
+		RandomizationFactor: backoffJitter,
 	}
 	b.Reset()
 
