@@ -128,9 +128,9 @@ func (w *deadLetterWriter) write(ctx context.Context, rejected []*entry) error {
 // restoreLost stores the dead letters and held events again that a failover has lost. The entries precede the
 // high-water mark, so each of an earlier timeline was either published or stored here.
 //
-// The receipts tell which, unless messages were removed before they could be read back. The events are then
-// examined as if they were new.
-func (w *deadLetterWriter) restoreLost(ctx context.Context, entries []*entry, hasAllReceipts bool) (err error) {
+// The receipts tell which, unless messages were removed before they could be read back. inferred is then not nil,
+// and the events that may have had those messages are examined as if they were new.
+func (w *deadLetterWriter) restoreLost(ctx context.Context, entries []*entry, inferred *inference) (err error) {
 	var lost []*entry
 
 	for _, e := range entries {
@@ -139,16 +139,24 @@ func (w *deadLetterWriter) restoreLost(ctx context.Context, entries []*entry, ha
 		}
 	}
 
-	if len(lost) > 0 && hasAllReceipts {
-		if lost, err = w.withoutReceipt(ctx, lost); err != nil {
-			return err
-		}
+	if len(lost) == 0 {
+		return nil
+	}
+
+	if lost, err = w.withoutReceipt(ctx, lost); err != nil {
+		return err
+	}
+
+	if inferred != nil {
+		lost = inferred.withoutMessage(lost)
+	}
+
+	for _, e := range lost {
+		mayBePublished := inferred != nil && inferred.covers(e)
 
 		// If the cause is gone, or only the server knows it, the next release tries the event again.
-		for _, e := range lost {
-			if e.poison == nil {
-				e.poison = cmp.Or(w.stream.Validate(e.message), held)
-			}
+		if e.poison == nil && !mayBePublished {
+			e.poison = cmp.Or(w.stream.Validate(e.message), held)
 		}
 	}
 

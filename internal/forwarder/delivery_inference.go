@@ -37,9 +37,24 @@ type inference struct {
 
 // add collects an event that the publisher has passed, if it must have had a message.
 func (i *inference) add(e *entry) {
-	if e.event.Position.Compare(i.after) > 0 && e.mustHaveHadMessage() {
+	if i.covers(e) && e.mustHaveHadMessage() {
 		i.events = append(i.events, e.receiptEvent())
 	}
+}
+
+// covers reports whether an event follows those whose messages are all accounted for.
+func (i *inference) covers(e *entry) bool {
+	return e.event.Position.Compare(i.after) > 0
+}
+
+// withoutMessage removes the entries whose messages have been read back, and are waiting for their receipt.
+func (i *inference) withoutMessage(entries []*entry) []*entry {
+	hasMessage := make(map[string]bool, len(i.readBack))
+	for _, event := range i.readBack {
+		hasMessage[ledger.NormalizeID(event.ID)] = true
+	}
+
+	return slices.DeleteFunc(entries, func(e *entry) bool { return hasMessage[ledger.NormalizeID(e.id)] })
 }
 
 // mustHaveHadMessage reports whether a leader that has published a later event has published this one.

@@ -55,8 +55,7 @@ func (p *publisher) kindOfMark() markKind {
 func (p *publisher) fastForward(ctx context.Context) (reachedMark bool, err error) {
 	beforeMark := p.window.before(p.mark.Position)
 
-	hasAllReceipts := p.passed.inference == nil
-	if err := p.deadLetters.restoreLost(ctx, beforeMark, hasAllReceipts); err != nil {
+	if err := p.deadLetters.restoreLost(ctx, beforeMark, p.passed.inference); err != nil {
 		return false, err
 	}
 
