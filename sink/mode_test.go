@@ -70,6 +70,37 @@ func TestTunerFollowsTheSpeedOfTheDisk(t *testing.T) {
 	})
 }
 
+func TestOnlySuspectMessagesAvoidFastBatches(t *testing.T) {
+	stream := StreamStatus{AllowBatched: true, AllowAtomic: true, Replicas: 3}
+	tuner := newTuner()
+
+	expectAtomic := func(want int) {
+		t.Helper()
+
+		const waiting = 64
+
+		atomic := 0
+
+		for range 2 * maxFastBatch / waiting {
+			mode, size := tuner.choose(stream, unshared, waiting)
+			tuner.observe(stream, batchResult{mode: mode, messages: size, stored: true})
+
+			if mode == ModeAtomicBatch {
+				atomic += size
+			}
+		}
+
+		if atomic != want {
+			t.Errorf("%d messages were atomic, want %d", atomic, want)
+		}
+	}
+
+	expectAtomic(maxFastBatch)
+
+	tuner.observe(stream, batchResult{mode: ModeFastBatch, messages: minFastBatch})
+	expectAtomic(minFastBatch)
+}
+
 func TestSingleMessageDoesNotUndoHalving(t *testing.T) {
 	stream := StreamStatus{AllowAtomic: true, Replicas: 1}
 	tuner := newTuner()

@@ -30,7 +30,7 @@ type Ack struct {
 const maxAtomicBytes = 8 << 20
 
 // Mode returns the mode in which [Publisher.Publish] would send a backlog if it were called with
-// lastSeq.
+// lastSeq. On a replicated stream, the first few batches and those after a failure may be atomic regardless.
 func (p *Publisher) Mode(lastSeq uint64) Mode {
 	if p.tuner.diskIsSlow(p.status) {
 		return ModeAtomicBatch

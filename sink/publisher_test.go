@@ -73,6 +73,29 @@ func TestPublishStoresOnlyAfterTheExpectedSequence(t *testing.T) {
 	}
 }
 
+// A deleted message stands in for one that was never stored, which takes a race within the server.
+//
+//test:slow
+func TestForeignMessageCannotHideADroppedOne(t *testing.T) {
+	_, url := testenv.NATSCluster(t, "", 3, "")
+	publisher, stream := openStream(t, url, jetstream.StreamConfig{Replicas: 3, AllowBatchPublish: true, AllowAtomicPublish: true})
+
+	expectAck(t, publisher, messages(t, "e1"), 0, firstOnly)
+
+	if err := stream.DeleteMsg(t.Context(), 1); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := publisher.Client().JetStream().Publish(t.Context(), "outbox.foreign", nil); err != nil {
+		t.Fatal(err)
+	}
+
+	expectAck(t, publisher, messages(t, "e1", "e2"), 1, Ack{Sent: 2})
+
+	if status, err := publisher.Check(t.Context()); err != nil || status.LastSequence != 2 {
+		t.Errorf("the stream ends at %d, want 2; error: %v", status.LastSequence, err)
+	}
+}
+
 func TestWithoutBatchesMessagesArePublishedSingly(t *testing.T) {
 	publisher, _ := openStream(t, testenv.NATS(t).URL(), jetstream.StreamConfig{})
 
