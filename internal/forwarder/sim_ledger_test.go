@@ -238,12 +238,14 @@ func (t simTables) append(l *simLedger, r ledger.Receipt) error {
 		return ledger.ErrConflict
 	}
 
+	// Dead letters are resolved even without receipts, or else they would be retried without end.
+	l.finished = r.Events
+
 	if t.world.withoutReceipts {
 		r = ledger.Receipt{Number: r.Number}
 	}
 
 	l.insert(simReceipt{Receipt: r, state: ledger.Stored})
-	l.finished = r.Events
 	l.recordedLSN = max(l.recordedLSN, r.ReleasedLSN)
 
 	l.receipts = slices.DeleteFunc(l.receipts, func(old simReceipt) bool {
