@@ -89,10 +89,6 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 	retries := markSent(batch[:ack.Sent])
 	p.observer.counter.endPublish(retries)
 
-	if ack.Sent > 0 {
-		p.raiseOwnPosition(batch[ack.Sent-1].event.Position)
-	}
-
 	// In a shared stream, no expected sequence guards against a rollback. If the mark is at sequence 50, a
 	// batch of 10 should end at 60 or later. If it ends at 55, the stream has either lost messages or
 	// discarded duplicates, and only a check can tell which.
@@ -104,12 +100,6 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 	}
 
 	return ack, err
-}
-
-func (p *publisher) raiseOwnPosition(position decode.Position) {
-	if position.Compare(p.ownPosition) > 0 {
-		p.ownPosition = position
-	}
 }
 
 // markSent marks the entries as sent, and returns how many of them had been sent before.
@@ -177,7 +167,6 @@ func (p *publisher) finish(n, acknowledged int) {
 // and records the new mark in a receipt. An event stays owed until a recorded mark has passed it, so
 // on an idle outbox E would otherwise remain owed until the next event happens to arrive.
 func (p *publisher) advancePast(position decode.Position) {
-	p.raiseOwnPosition(position)
 	p.mark.raiseToEvent(p.origin.SystemID, ledger.Event{Position: position})
 	p.receipts.Add(p.mark.Mark)
 }

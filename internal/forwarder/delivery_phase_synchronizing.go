@@ -159,6 +159,11 @@ func (p *publisher) recordStored(ctx context.Context, page []storedMessage) erro
 			proven = append(proven, m.event)
 		}
 
+		// The position need not be beyond this session's. A successor may have placed the same row at an earlier one.
+		if position := m.event.Position; p.mark.precedes(position) && !p.window.hasSent(position) {
+			p.isOvertaken = true
+		}
+
 		p.mark.raiseToEvent(m.systemID, m.event)
 		p.mark.raiseToMessage(m.Sequence, m.MessageID, p.server.id, m.StoredAt)
 

@@ -61,9 +61,8 @@ type publisher struct {
 	window *window
 	mark   highWaterMark
 
-	// ownPosition is as far as the mark can be without another leader: where it was at the start of the session,
-	// or at the last event that this session has sent or passed.
-	ownPosition decode.Position
+	// isOvertaken means that a message which this session has not sent has raised the mark since its start.
+	isOvertaken bool
 
 	end     streamEnd
 	server  streamServer
@@ -204,7 +203,8 @@ func (p *publisher) start(ctx context.Context) error {
 		return err
 	}
 
-	p.ownPosition = p.mark.localPosition()
+	// What has been read back so far is the work of earlier sessions.
+	p.isOvertaken = false
 	p.resumeFromMark()
 
 	return nil
@@ -215,7 +215,7 @@ func (p *publisher) stepSynchronizing(ctx context.Context) error {
 		return err
 	}
 
-	if p.mark.localPosition().Compare(p.ownPosition) > 0 {
+	if p.isOvertaken {
 		return errOvertaken
 	}
 

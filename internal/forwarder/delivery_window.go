@@ -89,6 +89,13 @@ func (w *window) before(position decode.Position) []*entry {
 	return w.entries[:n]
 }
 
+// hasSent reports whether the window has an event at a position, and its message has been sent.
+func (w *window) hasSent(position decode.Position) bool {
+	rest := w.entries[len(w.before(position)):]
+
+	return len(rest) > 0 && rest[0].event.Position == position && rest[0].sent
+}
+
 // oldestCommitTime returns the zero time if the window is empty.
 func (w *window) oldestCommitTime() time.Time {
 	if w.isEmpty() {

@@ -77,3 +77,26 @@ func TestOvertakenRecoveryIsAGapAgain(t *testing.T) {
 		w.checkConvergence()
 	})
 }
+
+// The successor publishes the event at a position before the one at which the former leader has sent it.
+func TestFormerLeaderYieldsToAnEarlierPosition(t *testing.T) {
+	runScenario(t, func(w *world, former *process) {
+		db := w.postgres
+
+		// The former leader's publish is rejected before it notices that it has lost the slot.
+		w.wait(feedbackInterval / 10)
+		former.nats.latency = feedbackInterval / 4
+		db.commit("e")
+		w.wait(feedbackInterval / 10)
+
+		db.slotHolder = nil
+
+		db.recreateSlot()
+		w.recoverGap()
+		db.promoteWithStaleSlot()
+
+		w.startProcess()
+		w.wait(time.Minute)
+		w.checkConvergence()
+	})
+}
