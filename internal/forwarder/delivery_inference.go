@@ -42,7 +42,7 @@ func (i *inference) add(e *entry) {
 	}
 }
 
-// covers reports whether an event follows those whose messages are all accounted for.
+// covers reports whether an event may have had one of the missing messages.
 func (i *inference) covers(e *entry) bool {
 	return e.event.Position.Compare(i.after) > 0
 }
