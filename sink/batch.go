@@ -127,7 +127,9 @@ func (p *Publisher) exchange(ctx context.Context, b batch) (response, error) {
 			case r.Type == "ack":
 				timeout.Reset(p.cfg.AckTimeout)
 			case r.noResponders:
-				return response{}, unreachable("publish", fmt.Errorf("no stream responds on subject %q", b.messages[0].Subject))
+				err := fmt.Errorf("stream %q does not listen on subject %q", p.cfg.Stream, b.messages[0].Subject)
+
+				return response{}, p.client.explainSilence(ctx, "publish", p.cfg.Stream, err)
 			default:
 				return r, nil
 			}
@@ -140,7 +142,7 @@ func (p *Publisher) exchange(ctx context.Context, b batch) (response, error) {
 		case <-timeout.C:
 			err := fmt.Errorf("stream %q did not respond within %s", p.cfg.Stream, p.cfg.AckTimeout)
 
-			return response{}, p.client.WrapError("publish", err)
+			return response{}, p.client.explainSilence(ctx, "publish", p.cfg.Stream, err)
 
 		case <-p.changed:
 			return response{}, unreachable("publish", errConnectionLost)

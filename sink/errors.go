@@ -23,6 +23,14 @@ var (
 	// errUnreachable means that the server or JetStream did not respond.
 	errUnreachable = errors.New("NATS is unreachable")
 
+	// errNoLeader is the case of errUnreachable in which the connection works, but the cluster or the
+	// stream appears to have no leader.
+	errNoLeader = fmt.Errorf("%w: JetStream has no leader", errUnreachable)
+
+	// errSilentStream means that a stream did not respond although its leader is reachable. The cause
+	// is a *silenceError.
+	errSilentStream = errors.New("the stream does not respond")
+
 	// errHandshake means that the server accepted the connection but then closed it or stayed
 	// silent, as it does when it requires [ClientConfig.TLSFirst].
 	errHandshake = errors.New("the server did not complete the handshake")

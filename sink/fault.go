@@ -41,6 +41,11 @@ func setFault[E error](target any, err E, classify func(E) *fault.Error) bool {
 
 // natsFailures is keyed by the kind of an [Error].
 var natsFailures = map[error]fault.Error{
+	errNoLeader: {
+		Class: fault.Transient,
+		Code:  fault.CodeNATSUnreachable,
+		Hint:  fault.HintElection,
+	},
 	errHandshake: {
 		Class: fault.Transient,
 		Code:  fault.CodeNATSUnreachable,
@@ -71,6 +76,10 @@ var natsFailures = map[error]fault.Error{
 func classifyNATSRequest(err *Error) *fault.Error {
 	if errors.Is(err.kind, errPermission) {
 		return fault.NewOperator(fault.CodeNATSPermission, "", permissionHint(err), err)
+	}
+
+	if silence, ok := errors.AsType[*silenceError](err); ok {
+		return &fault.Error{Class: fault.Transient, Code: fault.CodeStalled, Hint: silence.hint(), Err: err}
 	}
 
 	if failure, ok := natsFailures[err.kind]; ok {

@@ -47,12 +47,12 @@ var jetStreamPolicies = map[jetstream.ErrorCode]jetStreamPolicy{
 		meaning: "the account's storage is exhausted",
 		hint:    hintAccountLimits,
 	},
-	10005: {
+	errorCodeNoPeers: {
 		class:   fault.Operator,
 		meaning: "the cluster has too few servers for the replicas",
 		hint:    "repeat the setup with --replicas 1",
 	},
-	10008: {
+	errorCodeClusterUnavailable: {
 		class:   fault.Transient,
 		meaning: "JetStream is temporarily unavailable",
 	},
@@ -123,7 +123,7 @@ var jetStreamPolicies = map[jetstream.ErrorCode]jetStreamPolicy{
 		meaning: "the account requires a size limit on streams",
 		hint:    "repeat the setup with --max-bytes BYTES",
 	},
-	10118: {
+	errorCodeStreamOffline: {
 		class:   fault.Transient,
 		meaning: "the stream is offline",
 	},

@@ -4,18 +4,27 @@ import (
 	"log/slog"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
+
+// DefaultNATSRetryTimeout is the [Config.NATSRetryTimeout] of a command that has no timeout of its own.
+const DefaultNATSRetryTimeout = stream.DefaultRetryTimeout
 
 // Config specifies the two servers, and which outbox is meant.
 type Config struct {
 	Postgres pg.Config
 	NATS     sink.ClientConfig
 	Request  definition.Request
+
+	// NATSRetryTimeout is how long an operation waits for the end of an election or an outage of NATS. Status and
+	// Check never do. It should be zero for Start, which has retries of its own.
+	NATSRetryTimeout time.Duration
 
 	// Log is required.
 	Log *slog.Logger

@@ -3,6 +3,7 @@ package app
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
@@ -63,10 +64,10 @@ func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
 			reader = new(s.nats.Reader(s.outbox.Stream))
 		}
 
-		return reconcile.Wait(ctx, s.conn, reader, s.outbox, timeout)
+		return reconcile.Wait(ctx, s.conn, reader, s.outbox, s.timeLeft(timeout))
 	})
 	if errors.Is(err, reconcile.ErrNotDelivered) {
-		return a.explainTimeout(ctx, err)
+		return a.explainTimeout(ctx, fmt.Errorf("%w within %s", err, timeout))
 	}
 
 	return err
@@ -104,6 +105,8 @@ func (a *App) RetryDeadLetters(ctx context.Context, opts reconcile.RetryOptions)
 	opts.Log = a.cfg.Log
 
 	return onLedger(ctx, a, a.loadMigrated, withNATSIfReachable, func(s *session) (reconcile.RetryResult, error) {
+		opts.Timeout = s.timeLeft(opts.Timeout)
+
 		return reconcile.Retry(ctx, s.conn, s.outbox, opts)
 	})
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-// optionalDialTimeout bounds the attempt to reach NATS for an operation that can do without it.
-const optionalDialTimeout = 2 * time.Second
+// minTimeLeft lets an operation go by the receipts after NATS has used up its timeout.
+const minTimeLeft = 2 * time.Second
 
 // natsUse is whether an operation connects to NATS.
 type natsUse uint8
@@ -21,6 +21,8 @@ type natsUse uint8
 const (
 	withoutNATS natsUse = iota
 	withNATS
+
+	// withNATSIfReachable does without NATS if the retries have not helped.
 	withNATSIfReachable
 )
 
@@ -31,6 +33,13 @@ type session struct {
 
 	// nats is nil if the operation does without it.
 	nats *stream.Client
+
+	startedAt time.Time
+}
+
+// timeLeft returns what connecting, and any retries so far, have left of the operation's timeout.
+func (s *session) timeLeft(timeout time.Duration) time.Duration {
+	return max(timeout-time.Since(s.startedAt), min(timeout, minTimeLeft))
 }
 
 // stream returns the reader of the outbox's stream.
@@ -80,7 +89,7 @@ func onLedger[T any](ctx context.Context, a *App, load loader, use natsUse, work
 
 // inSession connects, loads the definition, and runs work.
 func inSession[T any](ctx context.Context, a *App, load loader, use natsUse, work func(*session) (T, error)) (result T, err error) {
-	s := &session{}
+	s := &session{startedAt: time.Now()}
 
 	if s.conn, err = a.connect(ctx); err != nil {
 		return result, err
@@ -118,15 +127,14 @@ func (a *App) connect(ctx context.Context) (*pg.Conn, error) {
 }
 
 func (a *App) dial(ctx context.Context, use natsUse) (*stream.Client, error) {
+	policy := stream.RetryPolicy{Timeout: a.cfg.NATSRetryTimeout, Log: a.cfg.Log}
+
 	switch use {
 	case withNATS:
-		return stream.Dial(ctx, a.cfg.NATS)
+		return stream.DialWithRetry(ctx, a.cfg.NATS, policy)
 
 	case withNATSIfReachable:
-		ctx, cancel := context.WithTimeout(ctx, optionalDialTimeout)
-		defer cancel()
-
-		client, _ := stream.Dial(ctx, a.cfg.NATS) // The client is nil after an error.
+		client, _ := stream.DialWithRetry(ctx, a.cfg.NATS, policy) // The client is nil after an error.
 
 		return client, nil
 

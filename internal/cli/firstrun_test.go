@@ -69,7 +69,11 @@ func TestUnreachableNATSHidesNoOtherObstacle(t *testing.T) {
 	env["DATABASE_URL"] = testenv.WithUser(t, env["DATABASE_URL"], role, "")
 	env["NATS_URL"] = "nats://127.0.0.1:1"
 
-	_, stderr := env.run(t, 3, "setup")
+	// It first retries for 30 seconds.
+	setup := env.start(t, "setup")
+	setup.WaitExit(3, 2*testenv.Timeout)
+
+	stderr := setup.Stderr()
 	expectContains(t, stderr, "REPLICATION")
 	expectContains(t, stderr, "127.0.0.1:1")
 }

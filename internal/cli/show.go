@@ -36,6 +36,8 @@ func newShowCommand() command {
 		acceptsJSON: true,
 		run:         c.run,
 		flags:       append(c.events.flags(), limitFlag),
+
+		natsRetryTimeout: noNATSRetry,
 	}
 }
 

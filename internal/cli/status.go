@@ -186,6 +186,10 @@ func addServerFields(fields *fieldList, doc status.Document) {
 		fields.addf("publishing", "%s mode", textOr(stream.Mode, "unknown"))
 	}
 
+	for _, consumer := range doc.Consumers {
+		fields.addf("consumer", "%s: backlog of %s", consumer.Name, english.Plural(int(consumer.Backlog), "message", ""))
+	}
+
 	if event := doc.LastEvent; event != nil {
 		fields.addf("last event", "%s on %s, at %s", event.EventID, event.Subject, formatTime(event.StoredAt))
 	}

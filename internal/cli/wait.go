@@ -22,7 +22,8 @@ func newWaitCommand() command {
 		summary:     "wait until all events committed so far are delivered",
 		description: waitDescription,
 
-		namesUncovered: true,
+		namesUncovered:   true,
+		natsRetryTimeout: &c.timeout,
 
 		run: c.run,
 		flags: []urfave.Flag{

@@ -76,6 +76,7 @@ func (r *retryPolicy) nextDelay(failure error, startedAt time.Time) (time.Durati
 			Class: cause.Class,
 			Code:  cause.Code,
 			What:  fmt.Sprintf("released the slot after %s without NATS", natsOutageTimeout),
+			Hint:  cause.Hint,
 			Err:   cause,
 		}
 	}

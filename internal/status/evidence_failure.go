@@ -69,7 +69,7 @@ func (e *evidence) isOwnProblem(err error) bool {
 	}
 
 	cause := fault.Classify(err)
-	if cause.Class == fault.Usage || cause.Code.IsUnreachable() {
+	if cause.Class == fault.Usage || cause.Code.IsUnreachable() || cause.Code == fault.CodeStalled {
 		return false
 	}
 

@@ -71,6 +71,10 @@ func (e *evidence) failing() *Verdict {
 		v.Headline = notDelivering + " The stream was recreated."
 		v.Next.Text = "To refill the stream from the table:"
 
+	case failure.IsElection():
+		v.Headline = sentences("JetStream is unavailable", e.describeBacklog())
+		v.Detail += " " + e.describeRetention() + " Delivery resumes, in order, when the stream has a leader."
+
 	case code == fault.CodeNATSUnreachable:
 		v.Headline = sentences("NATS is unreachable", e.describeBacklog())
 		v.Detail += " " + e.describeRetention() + " Delivery resumes, in order, when NATS is reachable again."

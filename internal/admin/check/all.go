@@ -27,6 +27,7 @@ const (
 	fixPostgres           = "look up the error in the PostgreSQL server's log"
 	fixNATSConnection     = "nats server check connection"
 	fixJetStream          = "make sure that nats-server runs with JetStream enabled (-js), and that its cluster has a leader"
+	fixPublishing         = "repeat the check; if this persists, see the log of nats-server"
 )
 
 // Config specifies what [All] checks.

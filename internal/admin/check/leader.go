@@ -36,7 +36,10 @@ func (fs *report) checkLastFailure(ctx context.Context, conn *pg.Conn, outbox de
 
 		last := summary.Leader
 
-		needsOperator := last.Reason != "" && last.State != string(forwarder.Retrying)
+		// A forwarder keeps retrying a silent stream, but that may take a restart of the stream's leader.
+		isTransient := last.State == string(forwarder.Retrying) && last.Code != fault.CodeStalled
+
+		needsOperator := last.Reason != "" && !isTransient
 		isAccepted := last.Code == fault.CodeOtherSystem && acceptNewCluster
 		if !needsOperator || isAccepted {
 			return nil

@@ -54,7 +54,7 @@ func (c *fullCheck) checkPublisher(ctx context.Context) {
 		Subject: c.Outbox.Subject,
 	})
 	if err != nil {
-		c.addError(err, fixJetStream)
+		c.addError(err, fixPublishing)
 		return
 	}
 

@@ -23,7 +23,7 @@ import (
 const (
 	// waitTimeout bounds every wait for the forwarders or for an event.
 	waitTimeout    = time.Minute
-	cleanupTimeout = 30 * time.Second
+	cleanupTimeout = stream.DefaultRetryTimeout + 30*time.Second
 	pollInterval   = 10 * time.Millisecond
 )
 
@@ -50,7 +50,7 @@ type Config struct {
 	// Output receives the timeline as it unfolds, and then the summary.
 	Output io.Writer
 
-	// Log receives the log records of the forwarders, if its debug level is enabled.
+	// Log receives warnings and, if its debug level is enabled, the log records of the forwarders.
 	Log *slog.Logger
 }
 
@@ -77,7 +77,7 @@ func Run(ctx context.Context, cfg Config) (Report, error) {
 		return Report{}, fmt.Errorf("find executable: %w", err)
 	}
 
-	nats, err := stream.Dial(ctx, cfg.NATS)
+	nats, err := stream.DialWithRetry(ctx, cfg.NATS, stream.RetryPolicy{Timeout: stream.DefaultRetryTimeout, Log: cfg.Log})
 	if err != nil {
 		return Report{}, err
 	}

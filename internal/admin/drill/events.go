@@ -108,9 +108,15 @@ func (d *drill) timeToWrite(events int64) time.Duration {
 // consumeEvents passes the stream to the recorder until the caller stops it. An ordered consumer
 // recreates itself after an outage.
 func (d *drill) consumeEvents(ctx context.Context) (jetstream.ConsumeContext, error) {
-	consumer, err := d.sandbox.nats.JetStream().OrderedConsumer(ctx, d.sandbox.name, jetstream.OrderedConsumerConfig{})
+	var consumer jetstream.Consumer
+
+	err := d.sandbox.nats.Do(ctx, "read stream "+d.sandbox.name, func(ctx context.Context, js jetstream.JetStream) (err error) {
+		consumer, err = js.OrderedConsumer(ctx, d.sandbox.name, jetstream.OrderedConsumerConfig{})
+
+		return err
+	})
 	if err != nil {
-		return nil, d.sandbox.nats.WrapError("read stream "+d.sandbox.name, err)
+		return nil, err
 	}
 
 	record := func(message jetstream.Msg) {

@@ -24,8 +24,6 @@ const (
 	maxStreamBytes = 256 << 20
 )
 
-const deleteTimeout = 5 * time.Second
-
 // duplicateWindow is so short that JetStream's deduplication cannot hide an event that a forwarder
 // publishes twice.
 const duplicateWindow = 100 * time.Millisecond
@@ -146,13 +144,15 @@ func (s *sandbox) streamSize(ctx context.Context, replicas int) (int64, error) {
 
 // remove deletes whichever parts of the sandbox exist.
 func (s *sandbox) remove(ctx context.Context) error {
-	// A request that the user has no permission for is never answered.
-	requestCtx, cancel := context.WithTimeout(ctx, deleteTimeout)
-	defer cancel()
+	err := s.nats.Do(ctx, "delete stream "+s.name, func(ctx context.Context, js jetstream.JetStream) error {
+		if err := js.DeleteStream(ctx, s.name); !errors.Is(err, jetstream.ErrStreamNotFound) {
+			return err
+		}
 
-	err := s.nats.JetStream().DeleteStream(requestCtx, s.name)
-	if err != nil && !errors.Is(err, jetstream.ErrStreamNotFound) {
-		return s.nats.WrapError("delete stream "+s.name, err)
+		return nil
+	})
+	if err != nil {
+		return err
 	}
 
 	// The drill's first connection may not have survived the operator's faults.

@@ -3,14 +3,12 @@ package stream
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
 	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Consumer is a durable consumer of a stream.
@@ -20,25 +18,17 @@ type Consumer struct {
 
 // Consumers lists the durable consumers of a stream by name.
 func (c *Client) Consumers(ctx context.Context, name string) ([]Consumer, error) {
-	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
-	defer cancel()
-
-	stream, err := c.JetStream().Stream(ctx, name)
+	infos, err := c.listConsumers(ctx, name)
 	if err != nil {
-		return nil, c.WrapError("read stream "+name, err)
+		return nil, err
 	}
 
 	var consumers []Consumer
 
-	list := stream.ListConsumers(ctx)
-	for info := range list.Info() {
+	for _, info := range infos {
 		if info.Config.Durable != "" {
 			consumers = append(consumers, Consumer{info})
 		}
-	}
-
-	if err := list.Err(); err != nil {
-		return nil, c.WrapError("list the consumers of stream "+name, err)
 	}
 
 	slices.SortFunc(consumers, func(a, b Consumer) int { return cmp.Compare(a.Name(), b.Name()) })
@@ -46,9 +36,18 @@ func (c *Client) Consumers(ctx context.Context, name string) ([]Consumer, error)
 	return consumers, nil
 }
 
+func (c *Client) listConsumers(ctx context.Context, name string) ([]*jetstream.ConsumerInfo, error) {
+	return retry(ctx, c.retrier, func() ([]*jetstream.ConsumerInfo, error) { return c.ListConsumers(ctx, name) })
+}
+
 // Name returns the durable name.
 func (c Consumer) Name() string {
 	return c.info.Name
+}
+
+// Backlog returns the number of matching messages that the consumer has yet to receive or to acknowledge.
+func (c Consumer) Backlog() uint64 {
+	return c.info.NumPending + uint64(c.info.NumAckPending)
 }
 
 // Matches reports whether the consumer's filter includes a subject.
@@ -118,18 +117,14 @@ type LaggingConsumer struct {
 
 // ConsumersBehind returns the consumers that had not acknowledged all messages before firstSeq.
 func (c *Client) ConsumersBehind(ctx context.Context, streamName string, firstSeq uint64) ([]LaggingConsumer, error) {
-	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
-	defer cancel()
-
-	stream, err := c.JetStream().Stream(ctx, streamName)
+	consumers, err := c.listConsumers(ctx, streamName)
 	if err != nil {
-		return nil, c.WrapError(fmt.Sprintf("read stream %q", streamName), err)
+		return nil, err
 	}
 
 	var lagging []LaggingConsumer
 
-	lister := stream.ListConsumers(ctx)
-	for consumer := range lister.Info() {
+	for _, consumer := range consumers {
 		firstUnacked := consumer.AckFloor.Stream + 1
 		if firstUnacked >= firstSeq || consumer.Config.AckPolicy == jetstream.AckNonePolicy {
 			continue
@@ -140,9 +135,6 @@ func (c *Client) ConsumersBehind(ctx context.Context, streamName string, firstSe
 			Dropped:  firstSeq - firstUnacked,
 			Filtered: consumer.Config.FilterSubject != "" || len(consumer.Config.FilterSubjects) > 0,
 		})
-	}
-	if err := lister.Err(); err != nil {
-		return nil, c.WrapError(fmt.Sprintf("list consumers of stream %q", streamName), err)
 	}
 
 	return lagging, nil

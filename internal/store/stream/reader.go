@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -14,29 +15,42 @@ import (
 
 // Reader reads a stream without consuming its messages. It is safe for concurrent use.
 type Reader struct {
-	client *sink.Client
-	stream string
+	client  *sink.Client
+	retrier *retrier
+	stream  string
 }
 
-// NewReader returns a reader of the named stream.
+// NewReader returns a reader of the named stream that retries nothing.
 func NewReader(client *sink.Client, stream string) Reader {
-	return Reader{client: client, stream: stream}
+	return Reader{client: client, retrier: &retrier{}, stream: stream}
 }
 
-// Reader returns a reader of the named stream that uses this connection.
+// Reader returns a reader of the named stream that uses this connection and its [RetryPolicy].
 func (c *Client) Reader(stream string) Reader {
-	return NewReader(c.Client, stream)
+	return Reader{client: c.Client, retrier: c.retrier, stream: stream}
 }
 
 // Status returns the state of the stream. It fails if the stream does not exist or has no leader.
 func (r Reader) Status(ctx context.Context) (sink.StreamStatus, error) {
-	return r.client.LeaderStatus(ctx, r.stream)
+	return retry(ctx, r.retrier, func() (sink.StreamStatus, error) { return r.client.LeaderStatus(ctx, r.stream) })
 }
 
 // ServerID returns the current ID of the server that holds an unreplicated stream, or "" if it
 // cannot be determined. See [sink.Client.StreamServerID].
 func (r Reader) ServerID(ctx context.Context, stream sink.StreamStatus) (string, error) {
-	return r.client.StreamServerID(ctx, stream)
+	isRepeated := false
+
+	return retry(ctx, r.retrier, func() (_ string, err error) {
+		// The outage may have given the stream another leader.
+		if isRepeated {
+			if stream, err = r.client.LeaderStatus(ctx, r.stream); err != nil {
+				return "", err
+			}
+		}
+		isRepeated = true
+
+		return r.client.StreamServerID(ctx, stream)
+	})
 }
 
 // Message returns the message with the given sequence, or nil if there is none.
@@ -116,31 +130,19 @@ func (r Reader) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*
 // silent consumer does not reveal whether the messages are gone or the server is, but Scan's next
 // request does.
 func (r Reader) consume(ctx context.Context, firstSeq, lastSeq uint64, visit func(*MessageInfo) error) error {
-	js := r.client.JetStream()
-
-	// The legacy API's ordered consumer never mistakes a message's header for a server status.
-	legacy, err := js.Conn().JetStream(nats.APIPrefix(js.Options().APIPrefix))
-	if err != nil {
-		return r.client.WrapError("read stream "+r.stream, err)
-	}
-
-	sub, err := legacy.SubscribeSync(">",
-		nats.BindStream(r.stream), nats.OrderedConsumer(), nats.HeadersOnly(), nats.StartSequence(firstSeq))
-	if _, rejected := errors.AsType[*nats.APIError](err); rejected {
+	sub, err := retry(ctx, r.retrier, func() (*nats.Subscription, error) { return r.subscribe(firstSeq) })
+	if _, rejected := errors.AsType[*jetstream.APIError](err); rejected {
 		return errConsumerRejected
 	}
 	if err != nil {
-		return r.client.WrapError("read stream "+r.stream, err)
+		return err
 	}
 	defer sub.Unsubscribe() //nolint:errcheck // The server also deletes an inactive consumer.
 
 	for ctx.Err() == nil {
 		msg, err := sub.NextMsg(consumerIdleTimeout)
-		if errors.Is(err, nats.ErrTimeout) {
-			return nil
-		}
 		if err != nil {
-			return r.client.WrapError("read stream "+r.stream, err)
+			return nil //nolint:nilerr // The consumer is silent, or has not survived an outage.
 		}
 
 		meta, err := msg.Metadata()
@@ -157,6 +159,34 @@ func (r Reader) consume(ctx context.Context, firstSeq, lastSeq uint64, visit fun
 	}
 
 	return ctx.Err()
+}
+
+// subscribe creates a temporary consumer of the headers from firstSeq on.
+func (r Reader) subscribe(firstSeq uint64) (*nats.Subscription, error) {
+	js := r.client.JetStream()
+
+	// The legacy API's ordered consumer never mistakes a message's header for a server status.
+	legacy, err := js.Conn().JetStream(nats.APIPrefix(js.Options().APIPrefix))
+	if err != nil {
+		return nil, r.client.WrapError("read stream "+r.stream, err)
+	}
+
+	sub, err := legacy.SubscribeSync(">",
+		nats.BindStream(r.stream), nats.OrderedConsumer(), nats.HeadersOnly(), nats.StartSequence(firstSeq))
+
+	// The legacy API has an error type of its own.
+	if apiErr, ok := errors.AsType[*nats.APIError](err); ok {
+		if apiErr.Code != statusUnavailable {
+			return nil, errConsumerRejected
+		}
+
+		err = &jetstream.APIError{Code: apiErr.Code, ErrorCode: jetstream.ErrorCode(apiErr.ErrorCode), Description: apiErr.Description}
+	}
+	if err != nil {
+		return nil, r.client.WrapError("read stream "+r.stream, err)
+	}
+
+	return sub, nil
 }
 
 // LastEvent returns the newest message of a source ("<system identifier>/<name>"), or nil. It
@@ -178,7 +208,7 @@ func (c *Client) LastEvent(ctx context.Context, stream, source, template string)
 }
 
 func (r Reader) get(ctx context.Context, query sink.MessageQuery) (*MessageInfo, error) {
-	m, err := r.client.LeaderMessage(ctx, r.stream, query)
+	m, err := r.rawMessage(ctx, query)
 	if err != nil {
 		return nil, err
 	}
@@ -187,6 +217,10 @@ func (r Reader) get(ctx context.Context, query sink.MessageQuery) (*MessageInfo,
 	}
 
 	return newMessageInfo(m.Sequence, m.Subject, m.Time, m.Header), nil
+}
+
+func (r Reader) rawMessage(ctx context.Context, query sink.MessageQuery) (*jetstream.RawStreamMsg, error) {
+	return retry(ctx, r.retrier, func() (*jetstream.RawStreamMsg, error) { return r.client.LeaderMessage(ctx, r.stream, query) })
 }
 
 // Attributes describe the event of a message. A field is empty if the event has no such value.
@@ -200,7 +234,7 @@ type Attributes struct {
 // Attributes reads the attributes of an event from the headers of its message, or else from its
 // envelope. They are empty if there is no such message.
 func (r Reader) Attributes(ctx context.Context, sequence uint64) (Attributes, error) {
-	m, err := r.client.LeaderMessage(ctx, r.stream, sink.MessageQuery{Sequence: sequence, WithBody: true})
+	m, err := r.rawMessage(ctx, sink.MessageQuery{Sequence: sequence, WithBody: true})
 	if err != nil || m == nil {
 		return Attributes{}, err
 	}

@@ -73,8 +73,7 @@ func (s Spec) JSON() ([]byte, error) {
 	return bytes.TrimSpace(text.Bytes()), nil
 }
 
-// CreateStream creates a stream. It also succeeds if an identical stream exists. It blocks for up to
-// twice [sink.RequestTimeout].
+// CreateStream creates a stream. It also succeeds if an identical stream exists.
 func (c *Client) CreateStream(ctx context.Context, spec Spec) error {
 	err := c.requestStream(ctx, spec)
 
@@ -88,18 +87,19 @@ func (c *Client) CreateStream(ctx context.Context, spec Spec) error {
 }
 
 func (c *Client) requestStream(ctx context.Context, spec Spec) error {
-	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
-	defer cancel()
+	return c.Do(ctx, fmt.Sprintf("create stream %q", spec.Name), func(ctx context.Context, js jetstream.JetStream) error {
+		_, err := js.CreateStream(ctx, spec.config())
 
-	if _, err := c.JetStream().CreateStream(ctx, spec.config()); err != nil {
-		return c.WrapError(fmt.Sprintf("create stream %q", spec.Name), err)
-	}
-
-	return nil
+		return err
+	})
 }
 
 // StreamsCovering returns the names of the streams whose subjects overlap a filter.
 func (c *Client) StreamsCovering(ctx context.Context, filter string) ([]string, error) {
+	return retry(ctx, c.retrier, func() ([]string, error) { return c.listStreams(ctx, filter) })
+}
+
+func (c *Client) listStreams(ctx context.Context, filter string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
 	defer cancel()
 

@@ -53,6 +53,7 @@ function render() {
   renderDeadLetters(status);
   renderEvents(status.events);
   renderForwarders(status);
+  renderConsumers(status.consumers ?? []);
   fillList(byId("changes"), "change-row", status.changes.slice(0, maxStateChanges));
   renderDetails();
 
@@ -237,6 +238,16 @@ function renderForwarders({ leader, standbys, process }) {
   ownRow.role += ", serves this page";
 
   fillList(byId("hosts"), "host-row", rows);
+}
+
+function renderConsumers(consumers) {
+  byId("consumers").hidden = !consumers.length;
+
+  const rows = consumers.map(({ name, backlog }) => ({
+    name,
+    backlog: `${formatCount(backlog)} ${backlog === 1 ? "message" : "messages"}`,
+  }));
+  fillList(byId("consumers-list"), "consumer-row", rows);
 }
 
 function renderDetails() {
