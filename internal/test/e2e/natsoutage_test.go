@@ -137,6 +137,9 @@ func TestSilentStreamNamesItsLeader(t *testing.T) {
 		expectNoOutput(t, p, connectionHints)
 	}
 
+	// A reload alone does not remove a mapping.
 	server.Reload(name)
+	server.Stop()
+	server.Start()
 	o.expectAll()
 }
