@@ -21,7 +21,8 @@ import (
 //   - cfg is invalid, or contradicts the stored definition: [ErrInvalidConfig].
 //   - The outbox is not set up, or has been uninstalled: [ErrOperatorAction].
 //   - A problem requires an operator, and Run has not yet led or stood by: [ErrOperatorAction]. Later,
-//     such a problem is logged and fails the readiness check, and Run retries until it is fixed.
+//     such a problem is logged and fails the readiness check, and Run retries until it is fixed. A missing
+//     or recreated stream is treated in that way from the start.
 //   - A server has rejected the login for a minute. Call Run again with valid credentials.
 //
 // Run closes its connections and stops its goroutines before it returns. Only a connection to an

@@ -24,15 +24,6 @@ func (a *App) Verify(ctx context.Context, opts reconcile.VerifyOptions) (reconci
 	})
 }
 
-// Recover is [reconcile.Recover].
-func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (reconcile.RecoverResult, error) {
-	opts.Log = a.cfg.Log
-
-	return inSession(ctx, a, a.loadStored, withNATS, func(s *session) (reconcile.RecoverResult, error) {
-		return reconcile.Recover(ctx, s.conn, s.stream(), s.outbox, opts)
-	})
-}
-
 // Accept is [reconcile.Accept].
 func (a *App) Accept(ctx context.Context, opts reconcile.AcceptOptions) (reconcile.AcceptResult, error) {
 	opts.Log = a.cfg.Log

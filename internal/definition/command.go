@@ -119,8 +119,16 @@ func (o Outbox) CompleteHint(err error) error {
 	}
 
 	failure := *fault.Classify(err)
-	failure.Hint = o.Command("setup") + " # creates the stream, so repeat any --max-age, --max-bytes and --replicas; " +
-		"first check that --nats-url leads to the right account and JetStream domain"
+	failure.Hint = o.MissingStreamHint()
 
 	return &failure
+}
+
+// MissingStreamHint returns the command that creates the outbox's stream.
+func (o Outbox) MissingStreamHint() string {
+	if o.Phase == Proposed {
+		return o.Command("setup")
+	}
+
+	return o.Command("recover") + " # creates the stream, so first check that --nats-url leads to the right account and JetStream domain"
 }

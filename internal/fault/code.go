@@ -90,6 +90,7 @@ const (
 
 // Stable codes that concern the stream.
 const (
+	CodeStreamMissing      Code = "stream-missing"
 	CodeStreamRecreated    Code = "stream-recreated"
 	CodeStreamRolledBack   Code = "stream-rolled-back"
 	CodeStreamShared       Code = "stream-shared"

@@ -97,7 +97,6 @@ const (
 	CodeStreamError        Code = "stream-error"
 	CodeStreamMaybeDropped Code = "stream-maybe-dropped"
 	CodeStreamMessageSize  Code = "stream-message-size"
-	CodeStreamMissing      Code = "stream-missing"
 	CodeStreamOverlap      Code = "stream-overlap"
 	CodeStreamRejected     Code = "stream-rejected"
 	CodeStreamResync       Code = "stream-resync"

@@ -18,6 +18,9 @@ const (
 
 	// firstEventDelay is how long a new session waits for an event before it considers itself idle.
 	firstEventDelay = 100 * time.Millisecond
+
+	// failureCheckInterval takes the place of streamCheckInterval while a failure may lie ahead.
+	failureCheckInterval = 300 * time.Millisecond
 )
 
 var errReceiptsPending = &fault.Error{
@@ -328,9 +331,30 @@ func (p *publisher) checkIdleStream(ctx context.Context) error {
 		p.recordIdle(status)
 	}
 
+	if p.mayFailAgain() {
+		p.end.nextCheckAt = time.Now().Add(failureCheckInterval)
+
+		return nil
+	}
+
 	p.reportHealthy()
 
 	return nil
+}
+
+// mayFailAgain reports whether an idle publisher may merely not have got to an earlier failure yet, as when the
+// server takes seconds to fail at a huge row.
+func (p *publisher) mayFailAgain() bool {
+	status := p.observer.board.snapshot()
+
+	// A long wait for a standby server has a verdict of its own, which the earlier failure must not hide.
+	if !status.facesFailure() || !status.WaitingForStandbySince.IsZero() {
+		return false
+	}
+
+	readLSN := max(p.window.endLSN, p.origin.ConfirmedLSN)
+
+	return !p.window.isEmpty() || readLSN < p.origin.WALEndLSN
 }
 
 // endsInLateMessage reports whether a former leader has stored a message since the mark was read, as

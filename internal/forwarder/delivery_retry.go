@@ -19,6 +19,9 @@ const (
 	// maxNATSBackoff lets delivery resume within a second after NATS returns. An attempt costs it little.
 	maxNATSBackoff = 300 * time.Millisecond
 
+	// maxLostStreamBackoff lets delivery resume soon after recover or accept.
+	maxLostStreamBackoff = time.Second
+
 	// natsOutageTimeout is how long a leader that cannot reach NATS keeps the slot.
 	natsOutageTimeout = 10 * time.Second
 )
@@ -90,13 +93,16 @@ func (r *retryPolicy) reset() {
 	r.unreachableSince = time.Time{}
 }
 
-// limitDelay shortens the delay before the next attempt if the last one could not reach NATS.
+// limitDelay shortens the delay before the next attempt if the last one could not reach NATS, or the stream is lost.
 func limitDelay(delay time.Duration, cause *fault.Error) time.Duration {
-	if cause.Code == fault.CodeNATSUnreachable {
+	switch {
+	case cause.Code == fault.CodeNATSUnreachable:
 		return min(delay, maxNATSBackoff)
+	case isStreamLost(cause):
+		return min(delay, maxLostStreamBackoff)
+	default:
+		return delay
 	}
-
-	return delay
 }
 
 func newBackoff() *backoff.ExponentialBackOff {

@@ -54,6 +54,9 @@ type serverConnector struct {
 	cfg    *Config
 	report reporting
 	log    *slog.Logger
+
+	// hasWarned keeps the warning about batches from being repeated by each session.
+	hasWarned bool
 }
 
 func (c *serverConnector) openStream(ctx context.Context) (streamConn, error) {
@@ -77,6 +80,11 @@ func (c *serverConnector) openStream(ctx context.Context) (streamConn, error) {
 }
 
 func (c *serverConnector) warnNoBatches(status sink.StreamStatus) {
+	if c.hasWarned {
+		return
+	}
+	c.hasWarned = true
+
 	c.log.Warn("the stream allows no batches, so events are published one at a time, which is slow",
 		"stream", status.Name,
 		"server_version", status.ServerVersion,

@@ -152,7 +152,9 @@ func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream st
 			streamCheckedAt = time.Now()
 		}
 
-		f.report.state.enterStandby(slot, f.name)
+		if !f.sharesFailure(ctx) {
+			f.report.state.enterStandby(slot, f.name)
+		}
 
 		if !sleepOrWake(ctx, slotPollInterval, stream.Changed()) {
 			return ctx.Err()
@@ -207,7 +209,7 @@ func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream streamConn
 
 func (f *Forwarder) recordConfirmed(lsn pglogrepl.LSN) {
 	f.confirmedAt = time.Now()
-	f.report.state.setConfirmedLSN(lsn)
+	f.report.board.setConfirmedLSN(lsn)
 }
 
 // confirmIdleWAL briefly acquires the slot and confirms the WAL up to the first event. Otherwise a

@@ -169,6 +169,8 @@ func (s *session) deliver(ctx, drainCtx context.Context) error {
 	restorer.lastOwed = publisher.lastOwed
 	restorer.loaded = publisher.planRestore()
 
+	s.report.board.setPredecessor(s.lastReport(ctx))
+
 	s.startReader(ctx, restorer)
 	defer publisher.observer.republishing.suspend(s.log)
 

@@ -51,5 +51,5 @@ func rehearseReceipts(ctx context.Context, tx pgx.Tx, outbox definition.Outbox) 
 		return err
 	}
 
-	return receipts.Reports.ReportLeader(ctx, ledger.LeaderReport{}, 0)
+	return receipts.Reports.ReportLeader(ctx, ledger.LeaderReport{})
 }

@@ -5,6 +5,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/jackc/pglogrepl"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -56,6 +58,10 @@ func (b *statusBoard) announce() {
 	notify(b.changed)
 }
 
+func (b *statusBoard) setConfirmedLSN(lsn pglogrepl.LSN) {
+	b.update(func(s *Status) { s.ConfirmedLSN = lsn })
+}
+
 func (b *statusBoard) setOldest(commitTime time.Time) {
 	b.update(func(s *Status) { s.Oldest = commitTime })
 }
@@ -76,4 +82,8 @@ func (b *statusBoard) setWalsenderPID(pid uint32) {
 func (b *statusBoard) setWaitingForStandby(since time.Time) {
 	b.update(func(s *Status) { s.WaitingForStandbySince = since })
 	b.announce()
+}
+
+func (b *statusBoard) setPredecessor(report ledger.LeaderReport) {
+	b.update(func(s *Status) { s.hasInheritedFailure = InheritedReport(report).Reason != "" })
 }

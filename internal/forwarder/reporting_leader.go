@@ -7,7 +7,6 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -131,7 +130,13 @@ func (r *stateReporter) reportLeader(ctx context.Context, status Status) error {
 		return nil
 	}
 
-	if err := r.ledger.ReportLeader(ctx, report, status.WalsenderPID); err != nil {
+	// The report of the former leader stands until this one has something to say.
+	hasNews := status.Progress != ledger.Progress{} && !status.facesFailure()
+	if status.IsUntried() && !hasNews {
+		return nil
+	}
+
+	if err := r.ledger.ReportLeader(ctx, report); err != nil {
 		return err
 	}
 
@@ -142,13 +147,6 @@ func (r *stateReporter) reportLeader(ctx context.Context, status Status) error {
 
 // Report returns the status in the form in which a leader stores it.
 func (s Status) Report(host, slot string) ledger.LeaderReport {
-	// Say that the server fails to decode a huge row. Each new session streams for a few seconds
-	// until it gets there again. The failure is reported throughout, or the status would look healthy
-	// meanwhile.
-	if s.isRetryingUndecodable() {
-		s.Change = s.previousChange()
-	}
-
 	// Stopping a forwarder does not fix what it has failed at.
 	if previous := s.previousChange(); previous.State == Failed && (s.State == Draining || s.State == Stopped) {
 		s.Fault = previous.Fault
@@ -159,6 +157,7 @@ func (s Status) Report(host, slot string) ledger.LeaderReport {
 		Slot:         slot,
 		State:        string(s.State),
 		Since:        s.Since,
+		WalsenderPID: s.WalsenderPID,
 		Primary:      s.Primary,
 		Mode:         string(s.Mode),
 		ReceiptError: s.ReceiptError,
@@ -187,13 +186,4 @@ func (s Status) previousChange() Change {
 	}
 
 	return Change{}
-}
-
-// isRetryingUndecodable reports whether the forwarder streams after a failure to decode the slot, and has confirmed
-// nothing since. Each attempt streams until the server fails again, which takes seconds for a huge row.
-func (s Status) isRetryingUndecodable() bool {
-	previous := s.previousChange()
-	wasUndecodable := previous.Fault != nil && previous.Fault.Code == fault.CodeSlotUndecodable
-
-	return s.State == Streaming && wasUndecodable && s.ConfirmedLSN <= previous.failedAtLSN
 }

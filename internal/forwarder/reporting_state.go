@@ -5,8 +5,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/jackc/pglogrepl"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -82,9 +80,6 @@ type Change struct {
 
 	// Fault is the cause of Retrying or Failed, and nil in other states.
 	Fault *fault.Error
-
-	// failedAtLSN is what had been confirmed when Fault last occurred.
-	failedAtLSN pglogrepl.LSN
 }
 
 // continues reports whether a change has the same state and the same kind of cause as an earlier one.
@@ -106,6 +101,9 @@ type stateMachine struct {
 	failover *failoverSummary
 
 	wasReady atomic.Bool
+
+	// hasLostStream is set once the stream has been missing or recreated.
+	hasLostStream atomic.Bool
 
 	// hasUsedNATS is set by the first connection that works.
 	hasUsedNATS atomic.Bool
@@ -167,10 +165,10 @@ func (m *stateMachine) enterStreaming(mode sink.Mode, alreadyStored int) {
 	m.enter(Change{State: Streaming, Effect: effect})
 }
 
-// enterStreamingUnlessFailed is like enterStreaming, but does not leave Failed. Fast-forwarding does not
+// enterStreamingUnlessFailed is like enterStreaming, unless a failure may lie ahead. Fast-forwarding does not
 // show that the cause is gone, which may well be the next event.
 func (m *stateMachine) enterStreamingUnlessFailed(mode sink.Mode, alreadyStored int) {
-	if m.board.snapshot().State != Failed {
+	if !m.board.snapshot().facesFailure() {
 		m.enterStreaming(mode, alreadyStored)
 	}
 }
@@ -180,12 +178,17 @@ func (m *stateMachine) enterFailure(cause *fault.Error) {
 	m.beginOutage(time.Now())
 	m.noteLostConnection(cause.Code)
 
+	if isStreamLost(cause) {
+		m.hasLostStream.Store(true)
+		cause = fault.Classify(m.hints.outbox.Load().CompleteHint(cause))
+	}
+
 	// If the server has worked before, the hint must not suggest that its address is wrong.
 	if m.hasUsedServerOf(cause) {
 		cause = cause.AsOutage()
 	}
 
-	next := Change{State: Retrying, Reason: cause.Error(), Fault: cause, failedAtLSN: m.board.snapshot().ConfirmedLSN}
+	next := Change{State: Retrying, Reason: cause.Error(), Fault: cause}
 
 	switch {
 	case cause.Class != fault.Transient:
@@ -211,13 +214,16 @@ func (m *stateMachine) hasUsedServerOf(cause *fault.Error) bool {
 }
 
 // isFatal reports whether a failure ends the forwarder instead of being retried. A process that is
-// started with a wrong setup exits at once. One that has worked waits for the cause to be fixed.
+// started with a wrong setup exits at once. One that has worked waits for the cause to be fixed. So does one
+// whose stream is lost, because recover only queues the events, and needs a forwarder to publish them.
 func (m *stateMachine) isFatal(cause *fault.Error) bool {
 	if cause.Code == fault.CodeOutboxRemoved {
 		return true
 	}
 
-	return cause.Class != fault.Transient && !m.hasBeenReady()
+	waitsForOperator := m.hasBeenReady() || m.hasLostStream.Load()
+
+	return cause.Class != fault.Transient && !waitsForOperator
 }
 
 func (m *stateMachine) enterDraining() {
@@ -322,30 +328,10 @@ func (m *stateMachine) noteLostConnection(code fault.Code) {
 	m.lost.add(code)
 }
 
-// setConfirmedLSN records the progress of the slot.
-func (m *stateMachine) setConfirmedLSN(lsn pglogrepl.LSN) {
-	m.board.mu.Lock()
-	defer m.board.mu.Unlock()
-
-	m.board.status.ConfirmedLSN = lsn
-
-	// After a failure to decode the slot, logChange does not log Streaming until the slot has
-	// advanced; see [Status.isRetryingUndecodable]. That may be now.
-	if m.board.status.State == Streaming && m.log.logged.State != Streaming {
-		m.logChange(m.board.status.Change, nil)
-	}
-}
-
 // logChange logs a state, unless that would mislead. The caller must hold the board's lock.
 func (m *stateMachine) logChange(change Change, extraAttrs []any) {
 	// Run returns a fatal error, and its caller reports it.
 	if change.Fault != nil && m.isFatal(change.Fault) {
-		return
-	}
-
-	// With a slot that the server cannot decode, each session begins to stream, and fails at the same
-	// position. The log would otherwise alternate between the two every few seconds.
-	if m.board.status.isRetryingUndecodable() {
 		return
 	}
 

@@ -9,8 +9,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/jackc/pglogrepl"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
@@ -78,7 +76,7 @@ func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 
 		var loggedAt []int
 		for second := range 230 {
-			reason := fmt.Sprintf("read from port %d: connection reset", 40000+second)
+			reason := fmt.Sprintf("read from port %d at 0/%X: connection reset", 40000+second, second)
 			if second >= 160 {
 				reason = "connection refused"
 			}
@@ -117,25 +115,6 @@ func TestEachCauseKeepsItsOwnTime(t *testing.T) {
 			t.Errorf("the history is %+v, want only the crash", status.Earlier)
 		}
 	})
-}
-
-func TestUndecodableSlotIsNotLoggedAsStreaming(t *testing.T) {
-	var log strings.Builder
-	machine := newReporting(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil))).state
-	machine.setConfirmedLSN(100)
-	machine.enterFailure(fault.NewOperator(fault.CodeSlotUndecodable, "failure", "", nil))
-	machine.enterStreaming("", 0)
-
-	for _, step := range []struct {
-		confirmedLSN pglogrepl.LSN
-		wantLines    int
-	}{{100, 0}, {101, 1}, {102, 1}} {
-		machine.setConfirmedLSN(step.confirmedLSN)
-
-		if lines := strings.Count(log.String(), "state=streaming"); lines != step.wantLines {
-			t.Fatalf("after %+v, the log is:\n%s", step, &log)
-		}
-	}
 }
 
 func TestFatalErrorIsLeftToTheCaller(t *testing.T) {

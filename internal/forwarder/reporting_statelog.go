@@ -2,6 +2,7 @@ package forwarder
 
 import (
 	"log/slog"
+	"slices"
 	"strings"
 	"time"
 	"unicode"
@@ -46,7 +47,7 @@ func (l *stateLog) needsReminder(next Change, outageStartedAt time.Time) bool {
 	switch {
 	case next.State == Failed && next.Fault.Code != l.logged.Fault.Code:
 		return true
-	case withoutDigits(next.Reason) != withoutDigits(l.logged.Reason):
+	case withoutNumbers(next.Reason) != withoutNumbers(l.logged.Reason):
 		return elapsed >= minLogInterval
 	default:
 		interval := max(briefFailure, l.loggedAt.Sub(outageStartedAt))
@@ -121,9 +122,12 @@ func levelOf(state State, c circumstances) slog.Level {
 	}
 }
 
-// withoutDigits removes what differs between occurrences of the same cause, such as the client's port.
-func withoutDigits(reason string) string {
-	return strings.Join(strings.FieldsFunc(reason, unicode.IsDigit), "")
+// withoutNumbers removes what differs between occurrences of the same cause: the words that contain a digit, such as
+// the client's address or an LSN.
+func withoutNumbers(reason string) string {
+	hasDigit := func(word string) bool { return strings.ContainsFunc(word, unicode.IsDigit) }
+
+	return strings.Join(slices.DeleteFunc(strings.Fields(reason), hasDigit), " ")
 }
 
 func formatDuration(d time.Duration) string {

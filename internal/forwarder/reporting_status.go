@@ -53,6 +53,9 @@ type Status struct {
 
 	// Primary is the PostgreSQL server that this process has last connected to, or zero.
 	Primary ledger.Primary
+
+	// hasInheritedFailure means that the last session began after a failure; see [InheritedReport].
+	hasInheritedFailure bool
 }
 
 // DelayBounds are the upper bounds of the buckets in [Counters.Delays], in seconds. They range from

@@ -436,8 +436,12 @@ func countAt(events []ledger.Event, position decode.Position) (count int) {
 	return count
 }
 
-func (simTables) ReportLeader(context.Context, ledger.LeaderReport, uint32) error {
+func (simTables) ReportLeader(context.Context, ledger.LeaderReport) error {
 	return nil
+}
+
+func (simTables) LastReport(context.Context) (ledger.LeaderReport, error) {
+	return ledger.LeaderReport{}, nil
 }
 
 func (t simTables) OrphanPositions(context.Context) (map[decode.Position]bool, error) {

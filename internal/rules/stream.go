@@ -23,14 +23,21 @@ const hintNewStream = "set up the outbox with another --stream and --subject"
 const orKeepStream = " # or keep the stream as it is, and give setup --no-stream"
 
 // Stream compares a stream with the wanted configuration and the subject template. If the stream
-// does not exist, it reports the streams that would prevent its creation. The wanted subjects
-// default to [DefaultSubjects].
+// of a proposed outbox does not exist, it reports the streams that would prevent its creation. The wanted
+// subjects default to [DefaultSubjects].
 func Stream(
 	ctx context.Context, nats *stream.Client, info sink.StreamStatus, want stream.Spec, outbox definition.Outbox,
 ) (Findings, error) {
 	template := outbox.Subject
 	if len(want.Subjects) == 0 {
 		want.Subjects = DefaultSubjects(template)
+	}
+
+	if !info.Exists && outbox.Phase != definition.Proposed {
+		var fs Findings
+		fs.Missing(fault.CodeStreamMissing, outbox.MissingStreamHint(), "stream %s does not exist", info.Name)
+
+		return fs, nil
 	}
 
 	if !info.Exists {

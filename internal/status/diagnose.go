@@ -90,7 +90,7 @@ func (e *evidence) isReady(isBlocked bool) bool {
 
 	case e.own.Leads:
 		// A leader can be in the state streaming although no event gets through.
-		return !isBlocked && e.report.Code != fault.CodeSlotUndecodable
+		return !isBlocked && e.report.Reason == ""
 
 	default:
 		// A standby is ready even while the leader is stalled.

@@ -1,6 +1,7 @@
 package status
 
 import (
+	"cmp"
 	"fmt"
 	"time"
 
@@ -53,6 +54,12 @@ func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 		e.report = stored
 	}
 
+	// A new leader has yet to get past the failure of the former one.
+	isUntried := e.report.State == "" || (e.own.Leads && local.IsUntried())
+	if e.leader != "" && isUntried {
+		e.report = cmp.Or(forwarder.InheritedReport(s.storedReport()), e.report)
+	}
+
 	// What this role may not do says nothing about a leader that has another one.
 	if leader := s.Activity.Leader(); leader != nil && leader.Role != s.Server.Role {
 		e.Findings = s.Findings.ForAnotherRole()
@@ -79,8 +86,8 @@ func (e *evidence) isCurrent(report ledger.LeaderReport) bool {
 		// These depend on the options of that process.
 		return e.Activity.IsConnected(report.Host)
 	case report.State == string(forwarder.Failed):
-		// It remains after the process has exited, and after the cause has been fixed.
-		return !isObservable(report.Code)
+		// It remains after the process has exited, and after the cause has been fixed. A running one keeps it up to date.
+		return e.Activity.IsConnected(report.Host) || !isObservable(report.Code)
 	default:
 		return report.State == string(forwarder.Retrying) && e.Activity.IsConnected(report.Host)
 	}

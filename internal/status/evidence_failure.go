@@ -97,6 +97,9 @@ func (e *evidence) reportedFailure(state forwarder.State) error {
 	switch {
 	case report.State != string(state):
 		return nil
+	case report.Code.Component() == fault.ComponentStream && e.Continuity.Outcome == ledger.Recreated:
+		// The snapshot shows that too, and is more recent.
+		return nil
 	case state == forwarder.Failed:
 		return fault.NewOperator(report.Code, "the forwarder on "+report.Host+" has stopped delivering: "+report.Reason, report.Hint, nil)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
 const (
@@ -36,6 +37,7 @@ const (
 // observer is implemented by [Observer].
 type observer interface {
 	Observe(ctx context.Context, audience Audience) Snapshot
+	recordStream(ctx context.Context, recorded stream.Config) (stream.Config, error)
 }
 
 // monitored is implemented by [forwarder.Forwarder].
@@ -60,6 +62,7 @@ type Monitor struct {
 	loggedWarnings       rules.Findings
 	stallLoggedAt        time.Time
 	hasLoggedStandbyWait bool
+	recordedStream       stream.Config
 
 	mu          sync.Mutex
 	snapshot    Snapshot
@@ -132,6 +135,8 @@ func (m *Monitor) observe(ctx context.Context) {
 	m.logWarnings(snapshot)
 	m.logStall(d, snapshot)
 	m.logStandbyWait(d, snapshot)
+
+	m.recordStream(ctx, d, snapshot)
 }
 
 func (m *Monitor) audience() Audience {

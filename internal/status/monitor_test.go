@@ -14,6 +14,8 @@ import (
 
 // fakeServers is both the observer and the forwarder of a monitor.
 type fakeServers struct {
+	observer
+
 	observations atomic.Int64
 }
 

@@ -22,7 +22,11 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 		return err
 	}
 
-	return outcome.Findings.Fault()
+	if err := outcome.Findings.Fault(); err != nil || p.stream.action == nil {
+		return err
+	}
+
+	return RecordStream(ctx, p.conn, p.nats, p.opts.Outbox)
 }
 
 func (p *Plan) applySteps(ctx context.Context, report func(Action)) error {

@@ -24,7 +24,7 @@ type Options struct {
 	NoSlot   bool
 
 	// NoReplacement leaves the slot of an outbox that has had one to a forwarder, which first makes sure that
-	// this database is the one that has filled the stream.
+	// this database is the one that has filled the stream. It also leaves a stream that has been deleted to recover.
 	NoReplacement bool
 
 	// Backfill applies only to the first setup of a source.

@@ -75,7 +75,7 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Optio
 		others:  others,
 	}
 
-	plan.stream = plan.planStream(ctx)
+	plan.stream = plan.planStream(ctx, inst)
 
 	obstacles, err := plan.findObstacles(ctx, inst)
 	if err != nil {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -21,19 +22,19 @@ type streamPlan struct {
 }
 
 // planStream turns an error into a finding, so that an unreachable NATS does not hide what is wrong in PostgreSQL.
-func (p *Plan) planStream(ctx context.Context) streamPlan {
+func (p *Plan) planStream(ctx context.Context, inst *catalog.Installation) streamPlan {
 	if p.opts.NoStream {
 		return streamPlan{}
 	}
 
-	plan, err := p.inspectStream(ctx)
+	plan, err := p.inspectStream(ctx, inst)
 	plan.findings.AddError(err)
 
 	return plan
 }
 
 // inspectStream returns what it has found so far together with an error.
-func (p *Plan) inspectStream(ctx context.Context) (plan streamPlan, err error) {
+func (p *Plan) inspectStream(ctx context.Context, inst *catalog.Installation) (plan streamPlan, err error) {
 	if p.opts.NATSErr != nil {
 		return plan, p.opts.NATSErr
 	}
@@ -41,6 +42,16 @@ func (p *Plan) inspectStream(ctx context.Context) (plan streamPlan, err error) {
 	info, err := p.nats.StreamStatus(ctx, p.opts.StreamSpec.Name)
 	if err != nil {
 		return plan, err
+	}
+
+	if !info.Exists {
+		former, err := p.readFormerStream(ctx, inst)
+		if err != nil {
+			return plan, err
+		}
+		if former != nil {
+			return p.planReplacement(former)
+		}
 	}
 
 	// The definition does not store --stream-subjects. A repeated setup without that flag must not object to

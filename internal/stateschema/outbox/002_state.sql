@@ -149,6 +149,8 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_source (
   leader             jsonb,
   -- The last failover that a forwarder has noticed.
   failover           jsonb,
+  -- The configuration of the stream as last seen, with which "recover" creates a missing one.
+  stream_config      jsonb,
 
   -- The table whose rows the receipts name, its database and its cluster. A dump stores a regclass
   -- by name, so table_class follows the table through a restore, whereas table_oid does not.

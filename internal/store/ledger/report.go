@@ -20,6 +20,9 @@ type LeaderReport struct {
 	State string    `json:"state"`
 	Since time.Time `json:"since"`
 
+	// WalsenderPID identifies its last hold on the slot.
+	WalsenderPID uint32 `json:"walsender_pid,omitempty"`
+
 	// Primary is the server that it was connected to.
 	Primary Primary `json:"primary"`
 
@@ -74,20 +77,34 @@ type Primary struct {
 }
 
 const reportLeaderSQL = `
-	INSERT INTO {schema}.outbox_source (source, leader)
-	SELECT $1, $2
-	WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $3 AND active_pid <> $4)
-	ON CONFLICT (source) DO UPDATE SET leader = excluded.leader`
+	INSERT INTO {schema}.outbox_source AS s (source, leader)
+	VALUES ($1, $2)
+	ON CONFLICT (source) DO UPDATE SET leader = excluded.leader
+	WHERE s.leader -> 'walsender_pid' = excluded.leader -> 'walsender_pid'
+	   OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $3 AND active_pid <> $4)`
 
-// ReportLeader stores a report, unless a process other than walsenderPID now holds the slot.
-func (r Reports) ReportLeader(ctx context.Context, report LeaderReport, walsenderPID uint32) error {
+// ReportLeader stores a report. If another process holds the slot by now, it only replaces one from the same hold
+// on the slot: a leader can still say why it has given up, but never overwrites the report of its successor.
+func (r Reports) ReportLeader(ctx context.Context, report LeaderReport) error {
 	_, err := r.db.Exec(ctx, r.sql(reportLeaderSQL), pgx.QueryExecModeDescribeExec,
-		r.source, report, report.Slot, walsenderPID)
+		r.source, report, report.Slot, report.WalsenderPID)
 	if err != nil {
 		return fmt.Errorf("report leader state: %w", err)
 	}
 
 	return nil
+}
+
+const lastReportSQL = `SELECT coalesce((SELECT leader FROM {schema}.outbox_source WHERE source = $1), '{}')`
+
+// LastReport returns the stored report, or the zero value.
+func (r Reports) LastReport(ctx context.Context) (LeaderReport, error) {
+	var report LeaderReport
+	if err := r.db.QueryRow(ctx, r.sql(lastReportSQL), r.source).Scan(&report); err != nil {
+		return LeaderReport{}, fmt.Errorf("read the leader's report: %w", err)
+	}
+
+	return report, nil
 }
 
 const retractFailureSQL = `

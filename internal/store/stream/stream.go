@@ -1,10 +1,8 @@
 package stream
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"time"
@@ -60,17 +58,7 @@ func (s Spec) config() jetstream.StreamConfig {
 
 // JSON returns the indented configuration in the format of the JetStream API.
 func (s Spec) JSON() ([]byte, error) {
-	var text bytes.Buffer
-
-	encoder := json.NewEncoder(&text)
-	encoder.SetEscapeHTML(false) // Subjects contain ">".
-	encoder.SetIndent("", "  ")
-
-	if err := encoder.Encode(s.config()); err != nil {
-		return nil, fmt.Errorf("encode configuration of stream %q: %w", s.Name, err)
-	}
-
-	return bytes.TrimSpace(text.Bytes()), nil
+	return encode(s.config())
 }
 
 // CreateStream creates a stream. It also succeeds if an identical stream exists.

@@ -1,0 +1,106 @@
+package setup
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+)
+
+// The configuration of a stream is deleted together with it. So the ledger has a copy, from which recover and setup
+// create a replacement.
+
+// RecordStream stores the configuration of the outbox's stream, unless that is missing or accepts no events.
+func RecordStream(ctx context.Context, conn *pg.Conn, nats *stream.Client, outbox definition.Outbox) error {
+	info, err := nats.StreamStatus(ctx, outbox.Stream)
+	if err != nil {
+		return err
+	}
+
+	if isUsable := info.Validate(outbox.Subject) == nil; !isUsable {
+		return nil
+	}
+
+	config, err := nats.ReadConfig(ctx, outbox.Stream)
+	if err != nil {
+		return err
+	}
+
+	return ledger.New(conn, outbox).Source.RecordStreamConfig(ctx, config)
+}
+
+// ReplaceStream creates the missing stream of a stored outbox. If the server refuses, the hint of the error says
+// who can create the stream, or how.
+func ReplaceStream(ctx context.Context, nats *stream.Client, outbox definition.Outbox, config stream.Config) error {
+	err := nats.CreateFromConfig(ctx, outbox.Stream, config)
+	recoverCommand := outbox.Command("recover")
+
+	switch {
+	case fault.Is(err, fault.CodeNATSPermission):
+		message := fmt.Sprintf("stream %q does not exist, and this NATS user may not create it", outbox.Stream)
+		hint := "repeat the command with the login of the NATS administrator in --nats-url"
+
+		return fault.NewOperator(fault.CodeNATSPermission, message, hint, nil)
+
+	case stream.HasTooFewServers(err) && config.Replicas() > 1:
+		message := fmt.Sprintf("NATS has too few servers for the %d replicas of the stream", config.Replicas())
+		hint := outbox.Command("setup --no-slot --replicas 1") +
+			" # or as many as it has, unless a server is only down; the other settings are kept. Then: " + recoverCommand
+
+		return fault.NewOperator(fault.CodeStreamError, message, hint, err)
+
+	case stream.IsRejection(err):
+		hint := fmt.Sprintf("decide which setting to change in the configuration that %s prints; "+
+			"as the NATS administrator, create the stream with nats stream add --config FILE; then run %s",
+			outbox.Command("recover --dry-run"), recoverCommand)
+
+		return fault.NewOperator(fault.CodeStreamError, "", hint, err)
+
+	default:
+		return err
+	}
+}
+
+// readFormerStream returns the recorded configuration of a missing stream, or nil if there is none.
+func (p *Plan) readFormerStream(ctx context.Context, inst *catalog.Installation) (stream.Config, error) {
+	hasLedger := rules.Schema(inst.Schema, "").Fault() == nil
+	if p.opts.Phase == definition.Proposed || !hasLedger {
+		return nil, nil
+	}
+
+	return ledger.New(p.conn, p.opts.Outbox).Source.StreamConfig(ctx)
+}
+
+// planReplacement plans a stream that differs from the former one only in the settings that the options have.
+func (p *Plan) planReplacement(former stream.Config) (streamPlan, error) {
+	if p.opts.NoReplacement {
+		return streamPlan{}, nil
+	}
+
+	config := former.Replacement(p.opts.StreamSpec)
+
+	encoded, err := config.JSON()
+	if err != nil {
+		return streamPlan{}, err
+	}
+
+	action := &Action{
+		Part:   PartStream,
+		Name:   p.opts.Stream,
+		Result: ResultMissing,
+		Stream: encoded,
+		create: func(ctx context.Context) error { return ReplaceStream(ctx, p.nats, p.opts.Outbox, config) },
+	}
+
+	findings := rules.NewStreamSubjects(config.Subjects(), p.opts.Subject)
+	findings.Warn(fault.CodeStreamRecreated, p.opts.Command("recover"),
+		"the new stream %s gets the settings of the former one, whose messages, sources and consumers are gone", p.opts.Stream)
+
+	return streamPlan{action: action, findings: findings, subjects: config.Subjects(), isNew: true}, nil
+}

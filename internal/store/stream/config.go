@@ -1,0 +1,169 @@
+package stream
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"strings"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// Config is the whole configuration of a stream, in the format of the JetStream API. Unlike
+// [jetstream.StreamConfig], it keeps the settings of servers that are newer than nats.go.
+type Config map[string]json.RawMessage
+
+// Subjects returns the subjects of the stream.
+func (c Config) Subjects() (subjects []string) {
+	_ = json.Unmarshal(c["subjects"], &subjects) // An absent setting leaves the zero value.
+
+	return subjects
+}
+
+// Replicas returns the number of replicas.
+func (c Config) Replicas() (replicas int) {
+	_ = json.Unmarshal(c["num_replicas"], &replicas) // An absent setting leaves the zero value.
+
+	return replicas
+}
+
+// HasSources reports whether the stream copies the messages of other streams.
+func (c Config) HasSources() bool {
+	return c["sources"] != nil
+}
+
+// Replacement returns the configuration of a stream that takes the place of this one. The subjects, replicas and
+// limits of changes apply unless they are zero. It has no sources, whose messages would get mixed into the refill.
+func (c Config) Replacement(changes Spec) Config {
+	c = maps.Clone(c)
+	delete(c, "sources")
+
+	if len(changes.Subjects) > 0 {
+		c.set("subjects", changes.Subjects)
+	}
+	if changes.Replicas != 0 {
+		c.set("num_replicas", changes.Replicas)
+	}
+	if changes.MaxBytes != 0 {
+		c.set("max_bytes", changes.MaxBytes)
+	}
+
+	if changes.MaxAge != 0 {
+		c.set("max_age", changes.MaxAge)
+
+		// The server rejects a duplicate window that exceeds the age.
+		var window int64
+		if err := json.Unmarshal(c["duplicate_window"], &window); err == nil {
+			c.set("duplicate_window", min(window, changes.MaxAge.Nanoseconds()))
+		}
+	}
+
+	return c
+}
+
+func (c Config) set(name string, value any) {
+	c[name], _ = encode(value) // The values consist of strings and integers.
+}
+
+// JSON returns the indented configuration.
+func (c Config) JSON() ([]byte, error) {
+	return encode(c)
+}
+
+func encode(value any) ([]byte, error) {
+	var text bytes.Buffer
+
+	encoder := json.NewEncoder(&text)
+	encoder.SetEscapeHTML(false) // Subjects contain ">".
+	encoder.SetIndent("", "  ")
+
+	if err := encoder.Encode(value); err != nil {
+		return nil, fmt.Errorf("encode stream configuration: %w", err)
+	}
+
+	return bytes.TrimSpace(text.Bytes()), nil
+}
+
+// ReadConfig returns the configuration of an existing stream, without the metadata that the server maintains.
+func (c *Client) ReadConfig(ctx context.Context, name string) (Config, error) {
+	config, err := c.requestConfig(ctx, "STREAM.INFO."+name, nil)
+	if err != nil {
+		return nil, c.WrapError(fmt.Sprintf("read stream %q", name), err)
+	}
+
+	var metadata map[string]string
+	if err := json.Unmarshal(config["metadata"], &metadata); err == nil {
+		maps.DeleteFunc(metadata, func(key, _ string) bool { return strings.HasPrefix(key, "_nats.") })
+		config.set("metadata", metadata)
+	}
+
+	return config, nil
+}
+
+// CreateFromConfig is like [Client.CreateStream] for a whole configuration.
+func (c *Client) CreateFromConfig(ctx context.Context, name string, config Config) error {
+	request, err := config.JSON()
+	if err != nil {
+		return err
+	}
+
+	if _, err := c.requestConfig(ctx, "STREAM.CREATE."+name, request); err != nil {
+		return c.WrapError(fmt.Sprintf("create stream %q", name), err)
+	}
+
+	return nil
+}
+
+// requestConfig sends a request to which the JetStream API responds with a stream.
+func (c *Client) requestConfig(ctx context.Context, endpoint string, request []byte) (Config, error) {
+	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
+	defer cancel()
+
+	js := c.JetStream()
+
+	reply, err := js.Conn().RequestWithContext(ctx, js.Options().APIPrefix+endpoint, request)
+	if err != nil {
+		return nil, err
+	}
+
+	var response struct {
+		Error  *jetstream.APIError `json:"error"`
+		Config Config              `json:"config"`
+	}
+
+	if err := json.Unmarshal(reply.Data, &response); err != nil {
+		return nil, err
+	}
+	if response.Error != nil {
+		return nil, response.Error
+	}
+
+	return response.Config, nil
+}
+
+// These codes are from nats-server's server/errors.json.
+const (
+	errorCodeNoPeers      jetstream.ErrorCode = 10005
+	errorCodeNoResources  jetstream.ErrorCode = 10023
+	errorCodeNotClustered jetstream.ErrorCode = 10074
+)
+
+// HasTooFewServers reports whether a stream was rejected because its replicas cannot be placed.
+func HasTooFewServers(err error) bool {
+	apiErr, ok := errors.AsType[*jetstream.APIError](err)
+	if !ok {
+		return false
+	}
+
+	switch apiErr.ErrorCode {
+	case errorCodeNoPeers, errorCodeNoResources, errorCodeNotClustered:
+		return true
+	default:
+		return false
+	}
+}

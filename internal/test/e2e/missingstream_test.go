@@ -1,0 +1,171 @@
+package e2e
+
+import (
+	"fmt"
+	"reflect"
+	"regexp"
+	"testing"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// deleteStream deletes the stream, and returns the configuration that it had.
+func (o *outbox) deleteStream() jetstream.StreamConfig {
+	o.tb.Helper()
+
+	js := testenv.JetStream(o.tb, o.natsURL)
+	cfg := o.streamConfig(js)
+	testenv.DeleteStream(o.tb, js, o.stream)
+
+	return cfg
+}
+
+func (o *outbox) expectStreamConfig(want jetstream.StreamConfig) {
+	o.tb.Helper()
+
+	if got := o.streamConfig(testenv.JetStream(o.tb, o.natsURL)); !reflect.DeepEqual(got, want) {
+		o.tb.Errorf("the stream has the configuration\n%+v, want\n%+v", got, want)
+	}
+}
+
+//test:slow
+func TestRecoverCreatesTheStreamAsLastSeen(t *testing.T) {
+	t.Parallel()
+
+	for _, witness := range []string{"setup", "recover", "leader"} {
+		t.Run(witness, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			f := o.startStreaming()
+			o.insert("a", 5)
+			o.deliverAll()
+
+			if witness != "leader" {
+				f.stop()
+			}
+
+			o.updateStream(func(cfg *jetstream.StreamConfig) {
+				cfg.Description = "edited"
+				cfg.MaxAge = 400*24*time.Hour + 1
+				cfg.Compression = jetstream.S2Compression
+				cfg.Metadata["team"] = "payments"
+				cfg.Sources = []*jetstream.StreamSource{{Name: "OTHER"}}
+			})
+
+			if witness == "leader" {
+				testenv.Eventually(t, testenv.Timeout, func() error {
+					if got := o.value("SELECT concat(stream_config ->> 'description') FROM outbox_cdc.outbox_source"); got != "edited" {
+						return fmt.Errorf("the recorded description is %q", got)
+					}
+
+					return nil
+				})
+				f.stop()
+			} else {
+				o.succeed(witness)
+			}
+
+			want := o.deleteStream()
+			want.Sources = nil
+
+			o.expectRecover(recovered{Refill: 5}, "--dry-run")
+			o.waitVerdict("stream-missing", exitOperator)
+
+			expectContains(t, o.expectBare("recover", "--slot", o.slot), "consumers are gone", "sources", "no forwarder is running")
+			o.expectStreamConfig(want)
+
+			o.start()
+			o.expectAll()
+		})
+	}
+}
+
+//test:slow
+func TestRunbookMissingStream(t *testing.T) {
+	t.Parallel()
+
+	p := newProductionOutbox(t)
+	p.startStreaming()
+	p.startStandby()
+	p.insert("a", 5)
+	p.deliverAll()
+
+	want := p.deleteStream()
+	p.insert("b", 5)
+
+	for _, args := range [][]string{{"status"}, {"check"}, {"verify"}, {"wait", "--timeout", "1s"}} {
+		run := p.run(args...)
+		expectError(t, run, exitOperator, "does not exist", "outbox-cdc recover")
+		expectNoOutput(t, run, regexp.MustCompile("outbox-cdc setup|allow this user"))
+	}
+
+	expectError(t, p.run("recover"), exitOperator, "may not create", "NATS administrator")
+
+	p.runbook("OPERATING", "Missing stream").rest()
+	p.expectStreamConfig(want)
+	p.expectAll()
+}
+
+//test:slow
+func TestStreamMovesToASmallerCluster(t *testing.T) {
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxAge = time.Hour })
+	o.succeed("setup")
+	o.deliverAndStop("a", 5)
+
+	want := o.deleteStream()
+
+	// A setting that neither nats.go nor this server knows.
+	o.exec(`UPDATE outbox_cdc.outbox_source SET stream_config = stream_config || '{"future": true}'`)
+	expectError(t, o.run("recover"), exitOperator, "create stream", "nats stream add")
+	o.expectOutput(`"future": true`, "recover", "--dry-run")
+
+	o.exec(`UPDATE outbox_cdc.outbox_source SET stream_config = stream_config - 'future' || '{"num_replicas": 3}'`)
+	expectError(t, o.run("recover"), exitOperator, "replicas", "outbox-cdc setup .*--replicas 1")
+
+	o.succeed("setup", "--no-slot", "--replicas", "1")
+	o.expectStreamConfig(want)
+	o.expectRecover(recovered{Refill: 5})
+}
+
+//test:slow
+func TestForwarderStartedOnALostStreamWaits(t *testing.T) {
+	t.Parallel()
+
+	remove := func(o *outbox) { o.deleteStream() }
+	recreate := func(o *outbox) { o.recreateStream(shortWindow) }
+
+	for name, c := range map[string]struct {
+		damage func(*outbox)
+		flags  []string
+	}{
+		"missing":            {damage: remove},
+		"missing with setup": {damage: remove, flags: []string{"--setup"}},
+		"recreated":          {damage: recreate},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			o.deliverAndStop("old", 5)
+			c.damage(o)
+			o.insert("new", 5)
+
+			f := o.start(c.flags...)
+			f.WaitLine(`"msg":"failed".*"hint":"outbox-cdc recover`, testenv.Timeout)
+
+			repair := o.run("recover")
+			repair.WaitExit(exitOK, testenv.Timeout)
+			expectNoOutput(t, repair, regexp.MustCompile("no forwarder"))
+
+			o.succeed("status")
+			o.expectAll()
+		})
+	}
+}

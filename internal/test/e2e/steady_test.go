@@ -1,0 +1,141 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// steadyOutbox has a NATS server and logins of its own, so that their permissions can be revoked.
+type steadyOutbox struct {
+	*outbox
+	nats *testenv.NATSServer
+	role string
+}
+
+func newSteadyOutbox(t *testing.T) steadyOutbox {
+	t.Helper()
+
+	server := testenv.NATS(t, natsUsers("{user: fwd, password: fwd}"))
+	o := newOutbox(t, testenv.WithUser(t, server.URL(), "admin", "admin"), inEncoding("WIN1252"))
+
+	role := testenv.UniqueName("forwarder")
+	o.exec("CREATE ROLE "+role+" LOGIN REPLICATION", grantAllSQL(role))
+	o.forwarderDatabaseURL = testenv.WithUser(t, o.databaseURL, role, "")
+	o.forwarderNATSURL = testenv.WithUser(t, server.URL(), "fwd", "fwd")
+
+	return steadyOutbox{outbox: o, nats: server, role: role}
+}
+
+func (o steadyOutbox) denyPublish(subject string) {
+	o.nats.Reload(natsUsers(fmt.Sprintf("{user: fwd, password: fwd, permissions: {publish: {deny: [%q]}}}", subject)))
+}
+
+var lastingFailures = map[string]struct {
+	verdict string
+	cause   func(steadyOutbox)
+}{
+	"full stream": {"stalled", func(o steadyOutbox) { o.updateStream(rejectAfter(1)) }},
+	"sealed stream": {"stream-unusable", func(o steadyOutbox) {
+		o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Sealed = true })
+	}},
+	"subject removed": {"stream-unusable", func(o steadyOutbox) {
+		o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Subjects = []string{"other"} })
+	}},
+	"recreated stream": {"stream-recreated", func(o steadyOutbox) {
+		o.recreateStream(func(cfg *jetstream.StreamConfig) {
+			cfg.AllowBatchPublish = false
+			cfg.AllowAtomicPublish = false
+		})
+	}},
+	"all subjects denied": {"nats-permission", func(o steadyOutbox) { o.denyPublish(o.stream + ".>") }},
+	"one subject denied":  {"nats-permission", func(o steadyOutbox) { o.denyPublish(o.stream + ".order.>") }},
+	"undecodable row":     {"slot-undecodable", func(o steadyOutbox) { o.insertUnconvertible() }},
+	"receipts denied": {"receipts-failing", func(o steadyOutbox) {
+		o.exec("REVOKE INSERT ON outbox_cdc.outbox_receipt FROM " + o.role)
+	}},
+	"dead letters denied": {"dead-letter-privileges", func(o steadyOutbox) {
+		o.exec("REVOKE INSERT ON " + deadLetterTable + " FROM " + o.role)
+		o.insertEvent("a", "{}", "not a subject")
+	}},
+	"dead letters rejected": {"postgres", func(o steadyOutbox) {
+		o.rejectDeadLetters()
+		o.insertEvent("a", "{}", "not a subject")
+	}},
+}
+
+//test:slow
+func TestLastingFailureKeepsVerdictAndLogSteady(t *testing.T) {
+	t.Parallel()
+
+	for name, failure := range lastingFailures {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newSteadyOutbox(t)
+			forwarders := []*forwarder{o.startStreaming("--ack-timeout", "1s"), o.startStandby("--ack-timeout", "1s")}
+			o.insert("before", 1)
+			o.deliverAll()
+
+			failure.cause(o)
+			o.insert("after", 1)
+
+			// The administrators' logins do not run into the failure themselves.
+			o.bypassProxies()
+			o.expectSteadyVerdict(failure.verdict)
+
+			for _, f := range forwarders {
+				f.expectSteadyLog()
+			}
+		})
+	}
+}
+
+// expectSteadyVerdict waits for a verdict, and then samples the status during several attempts to deliver.
+func (o *outbox) expectSteadyVerdict(verdict string) {
+	o.tb.Helper()
+
+	exitCode := exitOperator
+	if verdict == "stalled" {
+		exitCode = 1
+	}
+
+	o.waitVerdict(verdict, exitCode)
+
+	for sampling := testenv.Context(o.tb, 6*time.Second); sampling.Err() == nil; {
+		if got := documentOf[statusReport](o, exitCode, "status").Verdict.Code; got != verdict {
+			o.tb.Fatalf("the verdict has changed from %s to %s", verdict, got)
+		}
+	}
+}
+
+// expectSteadyLog checks that a forwarder has not been ready since it failed, and does not log each attempt.
+func (f *forwarder) expectSteadyLog() {
+	f.tb.Helper()
+
+	const maxRepetitions = 3
+
+	hasFailed := false
+	counts := map[string]int{}
+
+	for _, line := range f.Lines() {
+		var record struct{ Msg, State string }
+		if err := json.Unmarshal([]byte(line), &record); err != nil {
+			f.tb.Fatal(err)
+		}
+
+		hasFailed = hasFailed || record.State == "failed" || record.State == "retrying"
+		isReady := record.State == "streaming" || record.State == "standby"
+		counts[record.Msg]++
+
+		if hasFailed && (isReady || counts[record.Msg] > maxRepetitions) {
+			f.tb.Fatalf("the log is not steady at %q:\n%s", record.Msg, strings.Join(f.Lines(), "\n"))
+		}
+	}
+}
