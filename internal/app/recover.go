@@ -22,7 +22,7 @@ const (
 	resumeTimeout      = 8 * time.Second
 	resumePollInterval = 50 * time.Millisecond
 
-	// reconnectTimeout is how long a running forwarder may have no connection, between two attempts.
+	// reconnectTimeout is how long a running forwarder may have no connection, as after an error.
 	reconnectTimeout = 500 * time.Millisecond
 )
 

@@ -98,11 +98,11 @@ var remedies = map[string]remedy{
 	},
 	"deleted stream and accept": {
 		provoke: deleteStream,
-		steps:   []step{{"accept missing --yes", "outbox-cdc setup.*"}, {"wait --timeout 100ms", "outbox-cdc recover.*"}},
+		steps:   []step{{"accept missing --yes", "outbox-cdc recover.*"}},
 	},
 	"deleted stream and status": {
 		provoke: deleteStream,
-		steps:   []step{{"status", "outbox-cdc setup.*"}, {"check", "outbox-cdc recover.*"}},
+		steps:   []step{{"status", "outbox-cdc recover.*"}},
 	},
 	"deleted message and verify": {
 		provoke: deleteMessage,
@@ -148,7 +148,7 @@ var remedies = map[string]remedy{
 			deleteStream(t, env)
 			env.exec(t, insertSQL, "SELECT pg_drop_replication_slot('"+env["OUTBOX_CDC_SLOT"]+"')")
 		},
-		steps: []step{{"status", "outbox-cdc setup.*"}, {"status", "outbox-cdc recover.*"}},
+		steps: []step{{"status", "outbox-cdc recover.*"}},
 	},
 	"stream deleted and publication dropped": {
 		provoke: func(t *testing.T, env environment) {
@@ -157,7 +157,6 @@ var remedies = map[string]remedy{
 		},
 		steps: []step{
 			{"status", "outbox-cdc setup --no-stream.*"},
-			{"status", "outbox-cdc setup.*"},
 			{"status", "outbox-cdc recover.*"},
 			{"status", "outbox-cdc start.*"},
 		},

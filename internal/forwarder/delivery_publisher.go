@@ -332,6 +332,7 @@ func (p *publisher) checkIdleStream(ctx context.Context) error {
 	}
 
 	if p.mayFailAgain() {
+		p.observer.state.keepRunning()
 		p.end.nextCheckAt = time.Now().Add(failureCheckInterval)
 
 		return nil

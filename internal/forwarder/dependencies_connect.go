@@ -92,11 +92,13 @@ func (c *serverConnector) warnNoBatches(status sink.StreamStatus) {
 }
 
 func (c *serverConnector) openReplication(ctx context.Context) (replicationConn, error) {
-	// After a failover, pooled connections may still lead to the former primary.
+	conn, err := replication.Connect(ctx, replication.Config(c.db.Target), ApplicationName(c.cfg.Slot))
+
+	// After a failover, pooled connections may still lead to the former primary. They are closed only now, because
+	// the status takes a forwarder without any connection for one that has exited.
 	c.db.Reset()
 	c.report.board.announce()
 
-	conn, err := replication.Connect(ctx, replication.Config(c.db.Target), ApplicationName(c.cfg.Slot))
 	if err != nil {
 		return nil, err
 	}

@@ -102,8 +102,8 @@ type stateMachine struct {
 
 	wasReady atomic.Bool
 
-	// hasLostStream is set once the stream has been missing or recreated.
-	hasLostStream atomic.Bool
+	// isPatient is set by [stateMachine.keepRunning].
+	isPatient atomic.Bool
 
 	// hasUsedNATS is set by the first connection that works.
 	hasUsedNATS atomic.Bool
@@ -117,6 +117,11 @@ type stateMachine struct {
 // hasBeenReady reports whether the forwarder has ever been in Streaming or Standby.
 func (m *stateMachine) hasBeenReady() bool {
 	return m.wasReady.Load()
+}
+
+// keepRunning makes the forwarder wait for an operator from now on, as if it had been ready.
+func (m *stateMachine) keepRunning() {
+	m.isPatient.Store(true)
 }
 
 func (m *stateMachine) enterConnecting() {
@@ -168,6 +173,8 @@ func (m *stateMachine) enterStreaming(mode sink.Mode, alreadyStored int) {
 // enterStreamingUnlessFailed is like enterStreaming, unless a failure may lie ahead. Fast-forwarding does not
 // show that the cause is gone, which may well be the next event.
 func (m *stateMachine) enterStreamingUnlessFailed(mode sink.Mode, alreadyStored int) {
+	m.keepRunning()
+
 	if !m.board.snapshot().facesFailure() {
 		m.enterStreaming(mode, alreadyStored)
 	}
@@ -179,7 +186,7 @@ func (m *stateMachine) enterFailure(cause *fault.Error) {
 	m.noteLostConnection(cause.Code)
 
 	if isStreamLost(cause) {
-		m.hasLostStream.Store(true)
+		m.keepRunning()
 		cause = fault.Classify(m.hints.outbox.Load().CompleteHint(cause))
 	}
 
@@ -221,7 +228,7 @@ func (m *stateMachine) isFatal(cause *fault.Error) bool {
 		return true
 	}
 
-	waitsForOperator := m.hasBeenReady() || m.hasLostStream.Load()
+	waitsForOperator := m.hasBeenReady() || m.isPatient.Load()
 
 	return cause.Class != fault.Transient && !waitsForOperator
 }

@@ -23,8 +23,8 @@ const hintNewStream = "set up the outbox with another --stream and --subject"
 const orKeepStream = " # or keep the stream as it is, and give setup --no-stream"
 
 // Stream compares a stream with the wanted configuration and the subject template. If the stream
-// of a proposed outbox does not exist, it reports the streams that would prevent its creation. The wanted
-// subjects default to [DefaultSubjects].
+// does not exist, it reports the streams that would prevent its creation. The wanted subjects
+// default to [DefaultSubjects].
 func Stream(
 	ctx context.Context, nats *stream.Client, info sink.StreamStatus, want stream.Spec, outbox definition.Outbox,
 ) (Findings, error) {
@@ -33,16 +33,14 @@ func Stream(
 		want.Subjects = DefaultSubjects(template)
 	}
 
-	if !info.Exists && outbox.Phase != definition.Proposed {
-		var fs Findings
-		fs.Missing(fault.CodeStreamMissing, outbox.MissingStreamHint(), "stream %s does not exist", info.Name)
-
-		return fs, nil
-	}
-
 	if !info.Exists {
 		fs, err := overlappingStreams(ctx, nats, want, outbox)
-		fs.Missing(fault.CodeStreamMissing, outbox.Command("setup"), "stream %s does not exist", info.Name)
+		fs.Missing(fault.CodeStreamMissing, outbox.MissingStreamHint(), "stream %s does not exist", info.Name)
+
+		// The forwarder's user may not list streams, and has no need to.
+		if outbox.Phase != definition.Proposed && fault.Is(err, fault.CodeNATSPermission) {
+			return fs, nil
+		}
 
 		return fs, err
 	}

@@ -3,6 +3,7 @@ package e2e
 import (
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
@@ -33,6 +34,15 @@ func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 	command(t, "mv", data+".older", data)
 	startServer(t, cluster)
 	f.waitFailed()
+
+	// The reason names the end of the WAL, which keeps moving.
+	writes := o.startLoad(1)
+	o.expectSteadyVerdict("older-copy")
+	writes.end()
+
+	if n := strings.Count(f.Stderr(), `"msg":"failed"`); n > maxRepetitions {
+		t.Errorf("the failure was logged %d times", n)
+	}
 
 	f.Kill()
 	o.start().expectFailed("older copy", "")

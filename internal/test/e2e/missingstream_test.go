@@ -108,6 +108,12 @@ func TestRunbookMissingStream(t *testing.T) {
 	p.runbook("OPERATING", "Missing stream").rest()
 	p.expectStreamConfig(want)
 	p.expectAll()
+
+	// The alternatives of the runbook begin with a setup, for which the same logins suffice.
+	p.deleteStream()
+	p.forwarderNATSURL = p.natsURL
+	p.expectBare("setup", "--no-slot", "--replicas", "1")
+	p.expectStreamConfig(want)
 }
 
 //test:slow

@@ -91,11 +91,6 @@ var misconfigurations = map[string]struct {
 		wantError: "elsewhere",
 		wantHint:  "nats stream edit|--subject",
 	},
-	"missing stream": {
-		sql:       "UPDATE outbox_cdc.outbox_definition SET stream = 'NOWHERE'",
-		wantError: "NOWHERE",
-		wantHint:  "outbox-cdc setup",
-	},
 }
 
 //test:slow

@@ -12,6 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
+// maxRepetitions allows for the reminders of a failure, but not for a log line per attempt.
+const maxRepetitions = 3
+
 // steadyOutbox has a NATS server and logins of its own, so that their permissions can be revoked.
 type steadyOutbox struct {
 	*outbox
@@ -57,6 +60,12 @@ var lastingFailures = map[string]struct {
 	"all subjects denied": {"nats-permission", func(o steadyOutbox) { o.denyPublish(o.stream + ".>") }},
 	"one subject denied":  {"nats-permission", func(o steadyOutbox) { o.denyPublish(o.stream + ".order.>") }},
 	"undecodable row":     {"slot-undecodable", func(o steadyOutbox) { o.insertUnconvertible() }},
+	"undecodable row after a long silence": {"slot-undecodable", func(o steadyOutbox) {
+		o.exec("ALTER TABLE outbox ADD COLUMN note text", `
+			CREATE TABLE filler AS SELECT generate_series(1, 300000);
+			INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, note)
+			VALUES ('order', 'a', 'placed', '{}', convert_from('\x81', 'WIN1252'))`)
+	}},
 	"receipts denied": {"receipts-failing", func(o steadyOutbox) {
 		o.exec("REVOKE INSERT ON outbox_cdc.outbox_receipt FROM " + o.role)
 	}},
@@ -118,8 +127,6 @@ func (o *outbox) expectSteadyVerdict(verdict string) {
 // expectSteadyLog checks that a forwarder has not been ready since it failed, and does not log each attempt.
 func (f *forwarder) expectSteadyLog() {
 	f.tb.Helper()
-
-	const maxRepetitions = 3
 
 	hasFailed := false
 	counts := map[string]int{}

@@ -19,7 +19,7 @@ func TestWaitReportsAMissingOrRecreatedStream(t *testing.T) {
 	expectError(t, o.run("wait", "--timeout", "3s"), exitOperator, "recreated", "recover")
 
 	testenv.DeleteStream(t, testenv.JetStream(t, o.natsURL), o.stream)
-	expectError(t, o.run("wait", "--timeout", "3s"), exitOperator, "does not exist", "setup")
+	expectError(t, o.run("wait", "--timeout", "3s"), exitOperator, "does not exist", "recover")
 }
 
 //test:slow
