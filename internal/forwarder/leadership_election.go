@@ -152,7 +152,7 @@ func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream st
 			streamCheckedAt = time.Now()
 		}
 
-		if !f.sharesFailure(ctx) {
+		if !f.sharesFailure(ctx, slot.ActivePID) {
 			f.report.state.enterStandby(slot, f.name)
 		}
 

@@ -64,16 +64,21 @@ func (d dependencies) lastReport(ctx context.Context) ledger.LeaderReport {
 	return report
 }
 
-// sharesFailure reports whether this process has failed at something that no leader has got past since.
-func (f *Forwarder) sharesFailure(ctx context.Context) bool {
+// sharesFailure reports whether this process has failed at something that the holder of the slot has yet to get past.
+func (f *Forwarder) sharesFailure(ctx context.Context, holderPID uint32) bool {
 	own := f.Status()
-	if own.State != Failed {
+
+	hasFailed := own.Fault != nil && own.facesFailure()
+	if !hasFailed || holderPID == own.WalsenderPID {
 		return false
 	}
 
 	last := f.lastReport(ctx)
 
-	return last.Reason != "" && last.Code == own.Fault.Code
+	isOwnReport := own.WalsenderPID != 0 && last.WalsenderPID == own.WalsenderPID
+	hasSameCause := last.Reason != "" && last.Code == own.Fault.Code
+
+	return isOwnReport || hasSameCause || last.State == string(Failed)
 }
 
 // isStreamLost reports whether a failure lasts until recover or accept has dealt with the stream.
