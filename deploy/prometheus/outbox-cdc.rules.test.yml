@@ -53,6 +53,16 @@ tests:
               summary: Events of orders are not being delivered
               description: "For the cause and the next step, run: outbox-cdc status"
 
+  - name: missing events alert although the leader is streaming
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_verdict{job="orders", instance="a", verdict="missing"}', values: 1x10}
+      - {series: 'outbox_cdc_state{job="orders", instance="a", state="streaming"}', values: 1x10}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="OutboxCDCNotDelivering", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{value: 1}]
+
   - name: an incident does not hide that there is no leader
     interval: 1m
     input_series:

@@ -13,8 +13,8 @@
 groups:
   - name: outbox-cdc
     rules:
-      # It fires for a stall, an outage, a lost slot, a gap and a failing audit alike: whenever no leader has a
-      # verdict that needs no operator. Incidents and dead letters have rules of their own.
+      # It fires for a stall, an outage, a lost slot, missing events and a failing audit alike: whenever no leader
+      # has a verdict that needs no operator. Incidents and dead letters have rules of their own.
       - alert: OutboxCDCNotDelivering
         expr: >-
           group by (job, namespace, outbox) (outbox_cdc_verdict)
@@ -93,7 +93,7 @@ groups:
           summary: "The slot of {{ or $labels.outbox $labels.job }} retains {{ $value | humanize1024 }}B of WAL"
           description: "Delivery is lagging, or a long-running transaction is open. Run: outbox-cdc slot show"
 
-      # An incident is stored in PostgreSQL, so this alert outlasts restarts until an operator accepts it.
+      # An incident is read from the servers, so this alert outlasts restarts until an operator accepts it.
       - alert: OutboxCDCIncident
         expr: last_over_time(max by (job, namespace, outbox, kind) (outbox_cdc_incident_events)[1h:30s]) > 0
         labels:

@@ -9,7 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // This file has the operations on past deliveries and on dead letters. Each picks a loader and its
@@ -24,13 +24,27 @@ func (a *App) Verify(ctx context.Context, opts reconcile.VerifyOptions) (reconci
 	})
 }
 
-// Accept is [reconcile.Accept].
-func (a *App) Accept(ctx context.Context, opts reconcile.AcceptOptions) (reconcile.AcceptResult, error) {
-	opts.Log = a.cfg.Log
-
-	return onLedger(ctx, a, a.loadStored, withNATS, func(s *session) (reconcile.AcceptResult, error) {
-		return reconcile.Accept(ctx, s.conn, s.stream(), s.outbox, opts)
+// Damage is [reconcile.ListDamage].
+func (a *App) Damage(ctx context.Context) (ledger.Damage, error) {
+	return onLedger(ctx, a, a.loadStored, withNATS, func(s *session) (ledger.Damage, error) {
+		return reconcile.ListDamage(ctx, s.conn, s.stream(), s.outbox)
 	})
+}
+
+// Accept is [reconcile.Accept]. A former stream has stopped the forwarders, so it then waits as [App.Recover] does.
+func (a *App) Accept(ctx context.Context, id string) (reconcile.AcceptResult, error) {
+	result, err := onLedger(ctx, a, a.loadStored, withNATS, func(s *session) (reconcile.AcceptResult, error) {
+		return reconcile.Accept(ctx, s.conn, s.stream(), s.outbox, id, a.cfg.Log)
+	})
+	if err != nil || result.Accepted.Cause != ledger.CauseFormerStream {
+		return result, err
+	}
+
+	_, err = inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (bool, error) {
+		return s.waitForForwarder(ctx, false)
+	})
+
+	return result, err
 }
 
 // Replay is [reconcile.Replay].
@@ -50,9 +64,9 @@ func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
 			return err
 		}
 
-		var reader *stream.Reader
+		var reader reconcile.Stream
 		if s.nats != nil {
-			reader = new(s.nats.Reader(s.outbox.Stream))
+			reader = s.stream()
 		}
 
 		return reconcile.Wait(ctx, s.conn, reader, s.outbox, s.timeLeft(timeout))

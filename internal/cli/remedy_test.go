@@ -81,7 +81,7 @@ var remedies = map[string]remedy{
 	},
 	"incident": {
 		sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
-		steps: []step{{"check", "outbox-cdc accept incidents.*"}},
+		steps: []step{{"check", "outbox-cdc accept [0-9a-f]{8}.*"}},
 	},
 	"dropped slot": {
 		sql:   []string{insertSQL, "SELECT pg_drop_replication_slot('{name}')"},
@@ -98,7 +98,7 @@ var remedies = map[string]remedy{
 	},
 	"deleted stream and accept": {
 		provoke: deleteStream,
-		steps:   []step{{"accept missing --yes", "outbox-cdc recover.*"}},
+		steps:   []step{{"accept", "outbox-cdc recover.*"}},
 	},
 	"deleted stream and status": {
 		provoke: deleteStream,
@@ -106,11 +106,11 @@ var remedies = map[string]remedy{
 	},
 	"deleted message and verify": {
 		provoke: deleteMessage,
-		steps:   []step{{"verify", "outbox-cdc verify --repair.*"}},
+		steps:   []step{{"verify", "outbox-cdc recover.*"}},
 	},
 	"deleted message and show": {
 		provoke: deleteMessage,
-		steps:   []step{{"show --aggregate order/1", "outbox-cdc replay.*"}},
+		steps:   []step{{"show --aggregate order/1", "outbox-cdc recover.*"}},
 	},
 	"dead letter and status": {
 		provoke: correctDeadLetter,
@@ -124,8 +124,12 @@ var remedies = map[string]remedy{
 		provoke: func(t *testing.T, env environment) {
 			env.reportGap(t)
 			env.exec(t, "ALTER TABLE outbox ALTER event_id TYPE text")
+
+			// The gap can no longer be accepted as it was reported.
+			accept := env.findHint(t, step{"accept", "accept [0-9a-f]{8}"})
+			env.findHint(t, step{accept, "outbox-cdc start"})
 		},
-		steps: []step{{"accept gap --yes", "outbox-cdc start.*"}, {"status", "outbox-cdc recover.*"}},
+		steps: []step{{"status", "outbox-cdc recover.*"}},
 	},
 	"column renamed and publication dropped": {
 		sql:   []string{"DROP PUBLICATION {name}", "ALTER TABLE outbox RENAME payload TO body", insertSQL},

@@ -127,7 +127,7 @@ func formatStatus(doc status.Document) string {
 	addProgressFields(fields, doc)
 	addServerFields(fields, doc)
 
-	return printableLines(summary.String()) + "\n" + fields.String() + formatIncidents(doc.Incidents)
+	return printableLines(summary.String()) + "\n" + fields.String() + formatDamage(doc.Damage)
 }
 
 func addProgressFields(fields *fieldList, doc status.Document) {

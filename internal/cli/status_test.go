@@ -32,7 +32,7 @@ func TestStatusReportsAnIncidentUntilAccepted(t *testing.T) {
 		t.Errorf("the incident names %v", got)
 	}
 
-	env.run(t, 0, "accept", "incidents", "--yes")
+	env.run(t, 0, "accept", document.Incidents[0].ID)
 
 	// No forwarder is running.
 	stdout, _ = env.run(t, 1, "status", "--json")

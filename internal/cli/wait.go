@@ -8,7 +8,8 @@ import (
 )
 
 const waitDescription = `A row counts as delivered when it has a receipt. Exits with 1 after --timeout, giving the cause that
-status reports. Exits with 3 if there is a gap or, once everything else is delivered, an open dead letter.`
+status reports. Exits with 3 if events are missing or lost or, once everything else is delivered, if a dead
+letter is open.`
 
 type waitCommand struct {
 	timeout time.Duration

@@ -13,7 +13,7 @@ const (
 	CodeNATSUnreachable     Code = "nats-unreachable"
 	CodeStalled             Code = "stalled"
 	CodeDeadLetters         Code = "dead-letters"
-	CodeGap                 Code = "gap"
+	CodeMissing             Code = "missing"
 	CodeIncident            Code = "incident"
 	CodeReceiptsFailing     Code = "receipts-failing"
 	CodeAuditFailing        Code = "audit-failing"

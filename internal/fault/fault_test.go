@@ -48,7 +48,7 @@ func TestRecoveryDependsOnTheCodeAlone(t *testing.T) {
 		}
 	}
 
-	if NeedsNewSlot(NewOperator(CodeGap, "gap", "outbox-cdc recover", nil)) {
+	if NeedsNewSlot(NewOperator(CodeMissing, "gap", "outbox-cdc recover", nil)) {
 		t.Error("the hint triggered recovery")
 	}
 }

@@ -28,8 +28,6 @@ func (p *publisher) refreshMark(ctx context.Context) error {
 		return err
 	}
 
-	p.mark.StreamCreatedAt = status.CreatedAt
-
 	endsInHole, err := p.readBack(ctx, status)
 	if err != nil {
 		return err
@@ -72,10 +70,15 @@ func (p *publisher) checkStream(ctx context.Context) (sink.StreamStatus, error) 
 
 	p.server = server
 
+	// A restore gives the stream a new creation time. Unless a receipt records that, a later purge would make it look
+	// like one that has never had the message.
+	isRestored := p.mark.Sequence > 0 && !p.mark.IsOfStream(status)
+	p.mark.StreamCreatedAt = status.CreatedAt
+
 	// Say that an operator has purged the mark's message. An empty receipt records that this check has seen
 	// it gone, or else a later restart of the server would make that look like a power failure. During an
 	// inference, no receipt may record the mark yet.
-	if p.passed.inference == nil && p.mark.reviseServer(fate, server) {
+	if p.passed.inference == nil && (p.mark.reviseServer(fate, server) || isRestored) {
 		p.receipts.Add(p.mark.Mark)
 	}
 
@@ -93,6 +96,9 @@ type storedMessage struct {
 	// consumer of a work queue.
 	followsHole bool
 
+	// endsHole means that the message just before this one has been removed.
+	endsHole bool
+
 	// isOrphaned is set by [orphanFinder.record].
 	isOrphaned bool
 }
@@ -106,7 +112,8 @@ func (p *publisher) readBack(ctx context.Context, status sink.StreamStatus) (end
 	var page []storedMessage
 
 	err = p.stream.Scan(ctx, nextSequence, status.LastSequence, func(m *stream.MessageInfo) error {
-		sawHole = sawHole || m.Sequence != nextSequence
+		endsHole := m.Sequence != nextSequence
+		sawHole = sawHole || endsHole
 		nextSequence = m.Sequence + 1
 
 		// In a shared stream, the message may be another publisher's.
@@ -121,7 +128,7 @@ func (p *publisher) readBack(ctx context.Context, status sink.StreamStatus) (end
 		}
 
 		event := ledger.Event{ID: m.EventID, Position: position, Republished: m.Republished}
-		page = append(page, storedMessage{MessageInfo: m, systemID: systemID, event: event, followsHole: sawHole})
+		page = append(page, storedMessage{MessageInfo: m, systemID: systemID, event: event, followsHole: sawHole, endsHole: endsHole})
 
 		if len(page) < readBackPageSize {
 			return nil
@@ -169,9 +176,15 @@ func (p *publisher) recordStored(ctx context.Context, page []storedMessage) erro
 
 		if inferred := p.passed.inference; inferred != nil {
 			inferred.readBack = append(inferred.readBack, proven...)
-		} else {
-			p.receipts.Add(p.mark.Mark, proven...)
+			continue
 		}
+
+		// The range of a receipt tells the sequences of its events, so it must not include a hole.
+		if m.endsHole {
+			p.receipts.PassSequences(m.Sequence - 1)
+		}
+
+		p.receipts.Add(p.mark.Mark, proven...)
 	}
 
 	return p.receipts.WaitForCapacity(ctx)

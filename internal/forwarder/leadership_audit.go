@@ -66,7 +66,7 @@ func (a *auditor) syncReceipts(ctx context.Context) bool {
 
 func (a *auditor) logRecovered(events int64, effect string) {
 	if events > 0 {
-		a.log.Warn("gap found", "code", fault.CodeGap, "events", events,
+		a.log.Warn("gap found", "code", fault.CodeMissing, "events", events,
 			"reason", "the slot has missed these rows while it was moved or the publication was changed", "effect", effect)
 	}
 }
@@ -142,7 +142,7 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 
 	// The drill command recognizes this log line by its code.
 	if result.GapEvents > 0 {
-		a.log.Error("gap found", "code", fault.CodeGap, "events", result.GapEvents,
+		a.log.Error("gap found", "code", fault.CodeMissing, "events", result.GapEvents,
 			"reason", "these rows have no receipt, and the slot will not deliver them", "hint", a.hints.command("recover"))
 	}
 

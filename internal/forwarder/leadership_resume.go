@@ -132,8 +132,12 @@ func (s *session) reconcileReceipts(ctx context.Context) (ledger.Receipt, error)
 		return ledger.Receipt{}, err
 	}
 
-	if continuity.Outcome != ledger.RolledBack {
-		return continuity.Newest, continuity.Err(s.cfg.Outbox)
+	if continuity.Outcome == ledger.Recreated {
+		return ledger.Receipt{}, continuity.Err(s.cfg.Outbox)
+	}
+
+	if continuity.Outcome == ledger.Intact {
+		return s.adoptStream(ctx, continuity.Newest, continuity.Stream)
 	}
 
 	if err := s.ledger.Rewind(ctx, continuity, ledger.Owed); err != nil {
@@ -146,5 +150,5 @@ func (s *session) reconcileReceipts(ctx context.Context) (ledger.Receipt, error)
 		"last_sequence", continuity.Stream.LastSequence,
 		"effect", "the missing events are republished from the table before newer ones")
 
-	return continuity.Rewound(ledger.Owed), nil
+	return s.adoptStream(ctx, continuity.Rewound(ledger.Owed), continuity.Stream)
 }

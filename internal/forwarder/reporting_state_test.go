@@ -25,7 +25,7 @@ func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 	}{
 		{fault.CodeSlotMissing, "first", 1},
 		{fault.CodeSlotMissing, "second", 1},
-		{fault.CodeGap, "second", 2},
+		{fault.CodeMissing, "second", 2},
 	} {
 		machine.enterFailure(fault.NewOperator(step.code, "failure", step.hint, nil))
 

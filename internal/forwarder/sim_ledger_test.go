@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // maxLedgerVersions is far more than any run needs.
@@ -263,6 +264,10 @@ func (t simTables) append(l *simLedger, r ledger.Receipt) error {
 		"mark", r.Mark.Position, "sequence", r.Mark.Sequence, "end_lsn", t.postgres.endLSN)
 
 	return nil
+}
+
+func (t simTables) AdoptStream(context.Context, ledger.Receipt, sink.StreamStatus, ledger.OldestEvent) (ledger.Receipt, error) {
+	panic("the simulated stream is never replaced")
 }
 
 func (t simTables) Rewind(_ context.Context, c ledger.Continuity, state ledger.State) error {

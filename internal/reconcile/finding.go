@@ -8,8 +8,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// finding is the last step of a comparison: the candidates that no evidence has ruled out. They are a gap, or
-// rows whose messages verify has not found. Only a finding can commit a [decision].
+// finding is the last step of a comparison: the candidates that no evidence has ruled out. They are a gap.
+// Only a finding can commit a [decision].
 type finding struct {
 	*workspace
 
@@ -77,13 +77,7 @@ func (f finding) commit(ctx context.Context, decided decision, finish func() err
 
 // commitExclusive is commit after [beginExclusiveComparison], for a decision that leaves the source in a phase.
 func (f finding) commitExclusive(ctx context.Context, decided decision, phase ledger.Phase) (outcome, error) {
-	// A gap that is kept still has the IDs of the row identity under which it was reported.
-	rowIdentity := f.base.fingerprint.RowIdentity
-	if decided.keepsGap {
-		rowIdentity = f.base.state.RowIdentity
-	}
-
-	return f.commit(ctx, decided, func() error { return f.ledger.Source.SaveDecision(ctx, phase, rowIdentity) })
+	return f.commit(ctx, decided, func() error { return f.ledger.Source.SaveDecision(ctx, phase, f.base.fingerprint.RowIdentity) })
 }
 
 // record writes the receipts and the gap of a decision, within a transaction of the caller.
@@ -94,10 +88,8 @@ func (f finding) record(ctx context.Context, decided decision) error {
 
 	f.progress.Begin("recording event IDs", 0)
 
-	if !decided.keepsGap {
-		if err := f.ledger.Decisions.SetGap(ctx, f.candidates.ids(decided.report...)); err != nil {
-			return err
-		}
+	if err := f.ledger.Decisions.SetGap(ctx, f.candidates.ids(decided.report...)); err != nil {
+		return err
 	}
 
 	if err := f.ledger.Incidents.Lose(ctx, f.candidates.ids(deleted)); err != nil {

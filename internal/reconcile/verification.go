@@ -2,18 +2,16 @@ package reconcile
 
 import (
 	"context"
+	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// verification is a step that only verify and accept take, between [examined] and [finding]: the whole stream
+// verification is a step that only verify takes, after [examined]: the whole stream
 // has been read. Its candidates are the rows that are neither present nor on their way.
 type verification struct {
 	*workspace
-
-	missing    examined
-	continuity ledger.Continuity
 
 	// counts is the part of the result that searchStream finds.
 	counts VerifyResult
@@ -59,32 +57,54 @@ func searchStream(ctx context.Context, rows examined, stream Stream) (verificati
 	counts.InversionCount = order.count
 
 	// This follows the search, so that it excuses a message which has aged out just before the search got there.
-	continuity, err := ledger.CheckContinuity(ctx, rows.ledger.Log, stream)
+	damage, continuity, err := rows.readDamage(ctx, stream)
 	if err != nil {
 		return verification{}, err
 	}
 
+	counts.IsRolledBack = continuity.Outcome == ledger.RolledBack
+	counts.Damage = damage
+	counts.Incidents = damage.Incidents()
+
 	rows.progress.Begin("comparing event IDs", 0)
 
-	if counts.InStream, err = rows.candidates.modify(ctx, ruleOutInStreamSQL); err != nil {
-		return verification{}, err
-	}
-	if counts.SkippedCount, err = rows.candidates.ruleOut(ctx, rows.ledger.Events.Skipped(), found); err != nil {
-		return verification{}, err
-	}
-	if counts.AgedOutCount, err = rows.candidates.ruleOut(ctx, rows.ledger.Events.Excused(continuity), found); err != nil {
+	if err := ruleOutPresent(ctx, rows, continuity, &counts); err != nil {
 		return verification{}, err
 	}
 	if err := ruleOutUnderway(ctx, rows); err != nil {
 		return verification{}, err
 	}
 
-	counts.MissingCount = rows.candidates.count(found, reported)
+	counts.MissingCount = rows.candidates.count(found, reported, inHole)
 
-	return verification{workspace: rows.workspace, missing: rows, continuity: continuity, counts: counts}, nil
+	return verification{workspace: rows.workspace, counts: counts}, nil
 }
 
-// ruleOutUnderway removes the candidates that are in the slot, requested, or dead letters.
+// ruleOutPresent removes the candidates that have a message or need none, and counts each kind.
+func ruleOutPresent(ctx context.Context, rows examined, c ledger.Continuity, counts *VerifyResult) (err error) {
+	events := rows.ledger.Events
+
+	// If a purged event was replayed and that copy is deleted, its first receipt must not excuse it.
+	if err := rows.candidates.mark(ctx, counts.Damage.MissingInHoles(), inHole); err != nil {
+		return err
+	}
+
+	if counts.InStream, err = rows.candidates.modify(ctx, ruleOutInStreamSQL); err != nil {
+		return err
+	}
+	if counts.SkippedCount, err = rows.candidates.ruleOut(ctx, events.Skipped(), found); err != nil {
+		return err
+	}
+	if counts.PurgedCount, err = rows.candidates.ruleOut(ctx, events.Purged(c), found); err != nil {
+		return err
+	}
+
+	counts.AgedOutCount, err = rows.candidates.ruleOut(ctx, events.Excused(c), found)
+
+	return err
+}
+
+// ruleOutUnderway removes the candidates that are in the slot, owed, or dead letters.
 func ruleOutUnderway(ctx context.Context, rows examined) error {
 	events := rows.ledger.Events
 
@@ -92,7 +112,7 @@ func ruleOutUnderway(ctx context.Context, rows examined) error {
 		return err
 	}
 
-	if _, err := rows.candidates.ruleOut(ctx, ledger.Union(events.Requested(), events.DeadLetters()), found); err != nil {
+	if _, err := rows.candidates.ruleOut(ctx, ledger.Union(events.Owed(ledger.Continuity{}), events.DeadLetters()), found); err != nil {
 		return err
 	}
 
@@ -114,6 +134,10 @@ func (v verification) describe(ctx context.Context) (result VerifyResult, err er
 		return result, err
 	}
 
+	if result.Discarded, err = v.listDiscarded(ctx, result); err != nil {
+		return result, err
+	}
+
 	if len(result.Duplicates) > 0 {
 		if err := v.conn.QueryRow(ctx, countDuplicatesSQL).Scan(&result.DuplicateCount); err != nil {
 			return result, err
@@ -129,33 +153,18 @@ func (v verification) describe(ctx context.Context) (result VerifyResult, err er
 	return result, err
 }
 
-// narrowToUnowed removes the candidates that the leader is going to publish anyway. After a rollback, it restores
-// them in their original order, and a repair would add a second copy of each.
-func (v verification) narrowToUnowed(ctx context.Context) (finding, error) {
-	if _, err := v.missing.candidates.ruleOut(ctx, v.ledger.Events.Owed(v.continuity), found, reported); err != nil {
-		return finding{}, err
+// listDiscarded returns the listed events that are missing although they have valid receipts, and have left no hole.
+func (v verification) listDiscarded(ctx context.Context, result VerifyResult) ([]string, error) {
+	if len(result.Damage.OfKind(ledger.Missing)) > 0 || result.IsRolledBack {
+		return nil, nil
 	}
 
-	// Any other receipt that has been written meanwhile stems from the leader, or from a retry.
-	return v.missing.conclude(ctx)
-}
-
-// repair has the missing events published.
-func (v verification) repair(ctx context.Context, isWholeTable bool) error {
-	if err := allowRefill(ctx, v.ledger.Log, v.continuity); err != nil {
-		return err
+	ids := make([]string, len(result.Missing))
+	for i, event := range result.Missing {
+		ids[i] = event.EventID
 	}
 
-	missing, err := v.narrowToUnowed(ctx)
-	if err != nil {
-		return err
-	}
+	isStored, err := v.ledger.Events.Among(ctx, ids, v.ledger.Events.Stored())
 
-	// A repair of some period has not looked at the reported gap.
-	decided := oweAll(ledger.ReasonRepair)
-	decided.keepsGap = !isWholeTable
-
-	_, err = missing.closeGap(ctx, decided)
-
-	return err
+	return slices.DeleteFunc(ids, func(id string) bool { return !isStored[id] }), err
 }

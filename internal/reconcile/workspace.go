@@ -20,6 +20,7 @@ type Stream interface {
 	Message(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
 	FirstFrom(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
 	FirstSince(ctx context.Context, at time.Time) (*stream.MessageInfo, error)
+	Holes(ctx context.Context) ([]uint64, error)
 	Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*stream.MessageInfo) error) error
 }
 
@@ -66,6 +67,20 @@ func newWorkspace(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 // findRows is the [ledger.RowFinder] of the table.
 func (w *workspace) findRows(ctx context.Context, eventIDs []string) (map[string]bool, error) {
 	return w.table.Existing(ctx, w.conn, eventIDs)
+}
+
+// readDamage returns the damage, and the continuity on which it is based. The stream may be nil, and only
+// the recorded damage is returned then.
+func (w *workspace) readDamage(ctx context.Context, stream Stream) (damage ledger.Damage, c ledger.Continuity, err error) {
+	if stream != nil {
+		if c, err = ledger.CheckContinuity(ctx, w.ledger.Log, stream); err != nil {
+			return nil, c, err
+		}
+	}
+
+	damage, err = w.ledger.Damage(ctx, stream, c, w.findRows)
+
+	return damage, c, err
 }
 
 // waitForCurrentWriters reports whether the transactions that are writing to the table now have ended within

@@ -119,7 +119,7 @@ func (e *evidence) reportedFailure(state forwarder.State) error {
 
 // risk returns a condition that requires an operator although delivery may continue, or nil.
 func (e *evidence) risk() *fault.Error {
-	summary := orZero(e.Ledger)
+	damage := e.damage()
 	check := e.Outbox.Command("check")
 
 	for _, finding := range e.Findings {
@@ -135,15 +135,15 @@ func (e *evidence) risk() *fault.Error {
 	isAuditFailing := e.leader != "" && e.report.AuditError != "" && e.progress().Stall == ""
 
 	switch {
-	case summary.GapEvents > 0:
-		return fault.Classify(ledger.GapError(e.Outbox, summary.GapEvents))
+	case len(damage.OfKind(ledger.Missing)) > 0:
+		return fault.Classify(damage.Err(e.Outbox))
 	case e.receiptFailure() != "":
 		return fault.NewOperator(fault.CodeReceiptsFailing, "receipts cannot be written: "+e.receiptFailure(), check, nil)
 	case isAuditFailing:
 		return fault.NewOperator(fault.CodeAuditFailing, "the audit keeps failing: "+e.report.AuditError, cmp.Or(e.report.AuditHint, check), nil)
-	case len(summary.Incidents) > 0:
+	case len(damage) > 0:
 		// This comes last, because it may stay open for days and has a metric of its own.
-		return fault.Classify(summary.Incidents.Err(e.Outbox))
+		return fault.Classify(damage.Err(e.Outbox))
 	default:
 		return nil
 	}

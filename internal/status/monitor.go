@@ -37,6 +37,7 @@ const (
 // observer is implemented by [Observer].
 type observer interface {
 	Observe(ctx context.Context, audience Audience) Snapshot
+	reportHoles(ctx context.Context, item ledger.DamageItem) error
 	recordStream(ctx context.Context, recorded stream.Config) (stream.Config, error)
 }
 
@@ -60,6 +61,7 @@ type Monitor struct {
 
 	// Only Run uses these. stallLoggedAt is zero unless a stall has been logged, and lasts.
 	loggedWarnings       rules.Findings
+	loggedDamage         ledger.Damage
 	stallLoggedAt        time.Time
 	hasLoggedStandbyWait bool
 	recordedStream       stream.Config
@@ -133,6 +135,7 @@ func (m *Monitor) observe(ctx context.Context) {
 	m.forwarder.SetProgress(d.progress)
 
 	m.logWarnings(snapshot)
+	m.reportHoles(ctx, d, snapshot)
 	m.logStall(d, snapshot)
 	m.logStandbyWait(d, snapshot)
 
@@ -163,6 +166,30 @@ func (m *Monitor) logWarnings(s Snapshot) {
 	}
 
 	m.loggedWarnings = s.Findings
+}
+
+// reportHoles has the leader log and record holes when they appear. The forwarder logs all other damage itself.
+func (m *Monitor) reportHoles(ctx context.Context, d Document, s Snapshot) {
+	if s.StreamDamage == nil || !d.Process.Leads {
+		return
+	}
+
+	for _, item := range s.StreamDamage {
+		isLogged := slices.ContainsFunc(m.loggedDamage, func(logged ledger.DamageItem) bool { return logged.ID == item.ID })
+		if isLogged || item.Cause != ledger.CauseHole {
+			continue
+		}
+
+		cause := fault.Classify(ledger.Damage{item}.Err(s.Outbox))
+		m.log.Error("hole found", "code", cause.Code, "events", item.Events, "event_ids", item.EventIDs,
+			"reason", item.Reason, "hint", cause.Hint)
+
+		if err := m.observer.reportHoles(ctx, item); err != nil {
+			m.log.Debug("cannot record the holes", "error", err.Error())
+		}
+	}
+
+	m.loggedDamage = s.StreamDamage
 }
 
 // logStall logs a stall that the forwarder is not aware of. The forwarder logs its own failures.

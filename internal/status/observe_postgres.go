@@ -1,7 +1,6 @@
 package status
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -221,7 +220,7 @@ func (o *Observer) readReport(ctx context.Context, conn *pg.Conn) ledger.LeaderR
 
 func (o *Observer) queryLedger(ctx context.Context, conn *pg.Conn) (_ *Ledger, err error) {
 	receipts := ledger.New(conn, o.Outbox)
-	summary := &Ledger{Incidents: ledger.Incidents{}}
+	summary := &Ledger{}
 
 	if summary.Summary, err = receipts.Summary(ctx); err != nil {
 		return nil, err
@@ -234,8 +233,8 @@ func (o *Observer) queryLedger(ctx context.Context, conn *pg.Conn) (_ *Ledger, e
 	}
 	summary.newest = o.newest
 
-	if summary.HasIncident {
-		if summary.Incidents, err = receipts.Incidents.Open(ctx, cmp.Or(o.MaxIncidentIDs, ledger.FewIDs)); err != nil {
+	if summary.HasIncident || summary.GapEvents > 0 {
+		if summary.RecordedDamage, err = receipts.RecordedDamage(ctx, o.maxEventIDs()); err != nil {
 			return nil, err
 		}
 	}

@@ -197,12 +197,15 @@ func (e *evidence) atRisk() *Verdict {
 	switch risk.Code {
 	case fault.CodeSlotUnreserved:
 		v.Headline = "The slot is about to be lost."
-	case fault.CodeGap:
-		v.Headline = "Some rows have not been delivered."
+	case fault.CodeMissing:
+		v.Headline = "Events are missing from the stream."
+		v.Next.Text = "To publish them from the table:"
 	case fault.CodeIncident:
+		incident := e.damage().Incidents()[0]
+
 		v.Headline = "Events have been lost or orphaned."
-		v.Since = &e.Ledger.Incidents[0].Since
-		v.Next = &NextStep{Text: "Once you have dealt with the consequences:", Command: e.Outbox.Command("accept incidents --yes")}
+		v.Since = incident.Since
+		v.Next = &NextStep{Text: "Once you have dealt with the consequences:", Command: e.Outbox.Command("accept " + incident.ID)}
 	case fault.CodeAuditFailing:
 		v.Headline = "A gap would not be detected."
 	default:

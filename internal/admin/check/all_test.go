@@ -159,7 +159,7 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
 			level: rules.LevelFail,
 			code:  fault.CodeIncident,
-			fix:   "outbox-cdc accept incidents --yes",
+			fix:   "outbox-cdc accept ",
 		},
 		{
 			name:  "shared publication of all operations",

@@ -32,9 +32,20 @@ func (c *fullCheck) checkDelivery(ctx context.Context) {
 func (c *fullCheck) checkPastDeliveries(ctx context.Context) error {
 	reader := c.nats.Reader(c.Outbox.Stream)
 
-	continuity, err := ledger.CheckContinuity(ctx, ledger.New(c.conn, c.Outbox).Log, reader)
+	receipts := ledger.New(c.conn, c.Outbox)
+
+	continuity, err := ledger.CheckContinuity(ctx, receipts.Log, reader)
 	if err != nil {
 		return err
+	}
+
+	damage, err := receipts.Damage(ctx, reader, continuity, outboxtable.Finder(c.conn, c.Outbox))
+	if err != nil {
+		return err
+	}
+
+	for _, item := range damage {
+		c.findings.AddError(ledger.Damage{item}.Err(c.Outbox))
 	}
 
 	return c.findings.checkReceipts(ctx, c.conn, c.Outbox, continuity)
@@ -49,21 +60,8 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox defin
 		return err
 	}
 
-	if state.GapEvents > 0 {
-		fs.AddError(ledger.GapError(outbox, state.GapEvents))
-	}
-
-	incidents, err := receipts.Incidents.Open(ctx, ledger.FewIDs)
-	if err != nil {
-		return err
-	}
-
-	fs.AddError(incidents.Err(outbox))
-
 	if continuity.Outcome == ledger.RolledBack {
 		fs.Warn(fault.CodeStreamRolledBack, outbox.Command("start"), "%s; a running forwarder republishes them", continuity.Err(outbox))
-	} else {
-		fs.AddError(continuity.Err(outbox))
 	}
 
 	createIndex, err := outboxtable.SuggestAuditIndex(ctx, conn, outbox)
@@ -92,21 +90,12 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox defin
 
 // areRowsDeleted reports whether rows that were delivered recently are gone, which the next audit has yet to record.
 func areRowsDeleted(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (bool, error) {
-	table, err := outboxtable.Describe(ctx, conn, outbox)
-	if err != nil {
-		return false, err
-	}
-
 	delivered, err := ledger.New(conn, outbox).Deletions.RecentlyDelivered(ctx)
 	if err != nil {
 		return false, err
 	}
 
-	findRows := func(ctx context.Context, eventIDs []string) (map[string]bool, error) {
-		return table.Existing(ctx, conn, eventIDs)
-	}
-
-	absent, err := ledger.Absent(ctx, findRows, delivered)
+	absent, err := ledger.Absent(ctx, outboxtable.Finder(conn, outbox), delivered)
 
 	return len(absent) > 0, err
 }

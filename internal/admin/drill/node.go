@@ -88,7 +88,7 @@ func (n *node) readLogLine(line string) {
 	if record.SlotOutcome != "" {
 		n.pair.failovers.add(record.Failover, record.SlotOutcome)
 	}
-	if record.Code == fault.CodeGap {
+	if record.Code == fault.CodeMissing {
 		n.pair.gapFound.Store(true)
 	}
 	if record.State == forwarder.Streaming {

@@ -253,7 +253,7 @@ func (p *pruner) openOther(ctx context.Context, other *route) error {
 		return err
 	}
 
-	return other.open(ctx, p.Retention)
+	return other.open(ctx, p.Options)
 }
 
 // proveAll proves a page for all rows that it names, because a later page of the pruned outbox may ask for them.

@@ -126,7 +126,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 		return fmt.Errorf("configure session: %w", err)
 	}
 
-	if err := p.own.open(ctx, p.Retention); err != nil {
+	if err := p.own.open(ctx, p.Options); err != nil {
 		return err
 	}
 

@@ -34,6 +34,9 @@ type route struct {
 	// cursors is nil until the route is opened.
 	cursors *ledger.Cursors
 
+	// missing has the events that holes had made missing when the route was opened.
+	missing ledger.IDs
+
 	// neededEvents is the size of {needed}, and evaluatedSince the number of rows evaluated since it was filled.
 	neededEvents, evaluatedSince int64
 
@@ -70,10 +73,10 @@ const createEvidenceSQL = `
 	CREATE INDEX ON {needed} (event_id)`
 
 // open prepares the route for reading its ledger.
-func (r *route) open(ctx context.Context, retention time.Duration) error {
+func (r *route) open(ctx context.Context, opts Options) error {
 	// The leader writes receipts with a short delay, so a prune with a tiny retention would leave the rows that
 	// were delivered just before it. Waiting only lets them go now instead of next time.
-	if retention < time.Minute {
+	if opts.Retention < time.Minute {
 		if err := reconcile.WaitForReceipts(ctx, r.conn, r.outbox); err != nil {
 			return err
 		}
@@ -83,10 +86,32 @@ func (r *route) open(ctx context.Context, retention time.Duration) error {
 		return fmt.Errorf("create temporary tables: %w", err)
 	}
 
-	cursors, err := r.ledger.Pruning.Cursors(ctx, retention)
+	if err := r.examineHoles(ctx, opts.DryRun); err != nil {
+		return err
+	}
+
+	cursors, err := r.ledger.Pruning.Cursors(ctx, opts.Retention)
 	r.cursors = &cursors
 
 	return err
+}
+
+// examineHoles finds the missing events. It also closes the harmless holes, because the receipts that show them to be
+// harmless are deleted along with their rows.
+func (r *route) examineHoles(ctx context.Context, dryRun bool) error {
+	continuity, err := ledger.CheckContinuity(ctx, r.ledger.Log, r.stream)
+	if err != nil {
+		return err
+	}
+
+	report, err := r.ledger.Holes.Examine(ctx, r.stream, continuity, outboxtable.Finder(r.conn, r.outbox))
+
+	r.missing = report.Damage.MissingInHoles()
+	if err != nil || dryRun {
+		return err
+	}
+
+	return r.ledger.Holes.Close(ctx, continuity, report.Harmless)
 }
 
 // prove checks what the receipts of a page say about some of their events, and remembers it.
@@ -154,7 +179,7 @@ func (r *route) copyNeeded(ctx context.Context) error {
 		}
 	}
 
-	result, err := r.conn.Exec(ctx, r.tables.Replace(copyNeededSQL)+string(r.ledger.Events.Needed()))
+	result, err := r.conn.Exec(ctx, r.tables.Replace(copyNeededSQL)+string(ledger.Union(r.ledger.Events.Needed(), r.missing)))
 	if err != nil {
 		return fmt.Errorf("list needed events: %w", err)
 	}

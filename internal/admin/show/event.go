@@ -22,7 +22,7 @@ const (
 	// Delivered means that it has a receipt, and that its message is in the stream or has aged out.
 	Delivered State = "delivered"
 
-	// Missing means that it has a receipt, but that its message was removed while older ones remain.
+	// Missing means that it has a row but no message, because of a gap, a hole or a recreated stream.
 	Missing State = "missing"
 
 	// DeadLetter means that it cannot be published as it is.
@@ -30,9 +30,6 @@ const (
 
 	// Held means that it waits for an earlier dead letter of its aggregate.
 	Held State = "held"
-
-	// Gap means that it has no receipt, and that the slot will not deliver it.
-	Gap State = "gap"
 
 	// Lost means that neither its message nor its row is left, and that the incident is open.
 	Lost State = "lost"
@@ -169,7 +166,7 @@ func (e *Event) addConsumers(consumers []stream.Consumer) {
 			// Its sequence is unknown.
 		case e.Sequence != nil && e.StoredAt != nil:
 			acknowledged = consumer.HasAcknowledged(*e.Sequence, *e.StoredAt)
-		case e.State == Waiting, e.State == DeadLetter, e.State == Held, e.State == Gap:
+		case e.State == Waiting, e.State == DeadLetter, e.State == Held, e.State == Missing && e.Position == nil:
 			acknowledged = new(false)
 		}
 

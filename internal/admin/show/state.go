@@ -49,7 +49,7 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 		// There is no trace of it.
 
 	case s.inGap[e.EventID], s.inSlot != nil:
-		e.set(Gap, "its row has no receipt, and the slot will not deliver it", s.outbox.Command("recover"))
+		e.set(Missing, "it is in a gap: its row has no receipt, and the slot will not deliver it", s.outbox.Command("recover"))
 
 	default:
 		e.set(Waiting, "it has no receipt yet; the slot could not be searched for it", s.outbox.Command("status"))
@@ -61,8 +61,6 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 
 // explainUnstored sets the state of an event whose receipt is not that of a delivery.
 func (s *search) explainUnstored(e *Event, mention ledger.Mention) {
-	accept := s.outbox.Command("accept incidents --yes") + " # once you have dealt with the consequences"
-
 	e.AcceptedAt = mention.AcceptedAt
 	e.AcceptedBy = mention.AcceptedBy
 
@@ -70,16 +68,19 @@ func (s *search) explainUnstored(e *Event, mention ledger.Mention) {
 	case mention.State == ledger.Owed:
 		e.set(Waiting, "the leader has yet to publish it from the table", s.outbox.Command("status"))
 		e.mayBePublished = true
+	case mention.HasAgedOut:
+		e.set(Delivered, "its message had aged out when the stream was copied or backed up", "")
+		e.isRemoved = true
 	case mention.State == ledger.Skipped && mention.AcceptedAt != nil:
-		e.set(Skipped, "it was in a gap or missing from the stream, and an operator has given it up", s.replayHint(e))
+		e.set(Skipped, "it was missing from the stream, and an operator has given it up", s.replayHint(e))
 	case mention.State == ledger.Skipped:
 		e.set(Skipped, "it was left out by the backfill, or an operator has discarded it", s.replayHint(e))
 	case mention.AcceptedAt != nil:
 		e.set(Skipped, "it was "+string(mention.State)+", and an operator has accepted that", "")
 	case mention.State == ledger.Lost:
-		e.set(Lost, "neither its message nor its row is left", accept)
+		e.set(Lost, "neither its message nor its row is left", s.acceptHint())
 	default:
-		e.set(Orphaned, "it was published, but PostgreSQL has lost its transaction in a failover", accept)
+		e.set(Orphaned, "it was published, but PostgreSQL has lost its transaction in a failover", s.acceptHint())
 	}
 }
 
@@ -126,8 +127,10 @@ func (s *search) explainRemoval(ctx context.Context, e *Event, mention ledger.Me
 	}
 
 	switch {
+	case !mention.IsExcusedBy(s.continuity) && e.hasRow():
+		e.set(Missing, "its message was deleted from the stream", s.outbox.Command("recover"))
 	case !mention.IsExcusedBy(s.continuity):
-		e.set(Missing, "its message was deleted from the stream", s.replayHint(e))
+		e.set(Lost, "its message was deleted from the stream, and its row is gone", s.acceptHint())
 	case s.continuity.Stream.Retention != "limits":
 		e.set(Delivered, "the stream keeps a message only until it has been consumed", "")
 	default:
@@ -135,6 +138,10 @@ func (s *search) explainRemoval(ctx context.Context, e *Event, mention ledger.Me
 	}
 
 	return nil
+}
+
+func (s *search) acceptHint() string {
+	return s.outbox.Command("accept") + " # lists the incident with its ID"
 }
 
 func (s *search) replayHint(e *Event) string {

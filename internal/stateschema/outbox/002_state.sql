@@ -176,6 +176,15 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_source (
   -- Incremented by whatever makes the result of an audit in progress stale.
   audit_revision     bigint   NOT NULL DEFAULT 0,
 
+  -- The stream sequences whose messages are gone, but whose events need no attention any more.
+  closed_holes       int8multirange NOT NULL DEFAULT '{}',
+  -- For each kind of damage, the ID and the holes that a leader has last reported.
+  reported_holes     jsonb    NOT NULL DEFAULT '{}',
+  -- How often the stream has been rolled back or recreated, which gives its sequences another meaning.
+  rewinds            bigint   NOT NULL DEFAULT 0,
+  -- The sequences of the receipts that were deleted once their rows were gone.
+  rowless_sequences  int8multirange NOT NULL DEFAULT '{}',
+
   -- Whether something other than prune has deleted a row within an hour of its delivery. Only the
   -- events after deletions_lsn are examined for that.
   others_delete_rows boolean  NOT NULL DEFAULT false,

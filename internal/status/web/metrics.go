@@ -46,10 +46,11 @@ func (Collector) Describe(descs chan<- *prometheus.Desc) {
 
 	complete := status.Document{Process: &status.Process{}}
 	complete.Process.Forwarder.ConfirmedLSN = 1
+	complete.MissingEvents = known
 	complete.GapEvents = known
 	complete.DeadLetters = known
 	complete.HeldEvents = known
-	complete.Incidents = ledger.Incidents{}
+	complete.Incidents = ledger.Damage{}
 	complete.Slot.LagBytes = known
 	complete.Slot.RetainedBytes = known
 	complete.Slot.SafeWALSize = known
@@ -140,6 +141,7 @@ func (out scrape) collectServers(s status.Servers) {
 		help  string
 		value *int64
 	}{
+		{"missing_events", "Events that have a row but no message, and that wait for recover or accept.", s.MissingEvents},
 		{"gap_events", "Rows that the slot has missed and that have no receipt, as of the last audit.", s.GapEvents},
 		{"dead_letters", "Unresolved dead letters.", s.DeadLetters},
 		{"held_events", "Events that wait for an earlier dead letter of their aggregate.", s.HeldEvents},

@@ -61,8 +61,9 @@ func fullDocument() status.Document {
 
 	d.DeadLetters = new(int64(2))
 	d.HeldEvents = new(int64(21))
+	d.MissingEvents = new(int64(22))
 	d.GapEvents = new(int64(18))
-	d.Incidents = ledger.Incidents{{Kind: ledger.Lost, Events: 19}, {Kind: ledger.Orphaned, Events: 20}}
+	d.Incidents = ledger.Damage{{Kind: ledger.Lost, Events: 19}, {Kind: ledger.Orphaned, Events: 20}}
 	d.Slot.LagBytes = new(int64(13))
 	d.Slot.RetainedBytes = new(int64(14))
 	d.Slot.SafeWALSize = new(int64(15))
@@ -90,6 +91,7 @@ held_events 21
 in_flight_events 5
 incident_events{kind="lost"} 19
 incident_events{kind="orphaned"} 20
+missing_events 22
 oldest_unacked_seconds 60
 publish_retries_total 6
 reconnects_total{side="nats"} 10
@@ -115,14 +117,14 @@ func TestUnknownValuesAreAbsent(t *testing.T) {
 		t.Fatal("no metrics are exported")
 	}
 
-	if regexp.MustCompile(`outbox_cdc_(slot|confirmed|incident|held|dead_letters )`).MatchString(series) {
+	if regexp.MustCompile(`outbox_cdc_(slot|confirmed|incident|missing|held|dead_letters )`).MatchString(series) {
 		t.Errorf("unknown values are exported:\n%s", series)
 	}
 }
 
 func TestNoIncidentIsExportedAsZero(t *testing.T) {
 	d := fullDocument()
-	d.Incidents = ledger.Incidents{}
+	d.Incidents = ledger.Damage{}
 
 	series := strings.Split(scrapeOf(d), "\n")
 

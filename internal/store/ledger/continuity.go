@@ -2,7 +2,6 @@ package ledger
 
 import (
 	"context"
-	"fmt"
 	"math"
 	"time"
 
@@ -35,6 +34,7 @@ type streamReader interface {
 // scanner also reads ranges of messages.
 type scanner interface {
 	streamReader
+	Holes(ctx context.Context) ([]uint64, error)
 	Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*stream.MessageInfo) error) error
 }
 
@@ -48,7 +48,7 @@ const (
 	// RolledBack means that the stream has lost its newest messages, as in a power failure.
 	RolledBack
 
-	// Recreated means that this is a different stream, which has none of the messages. That may be
+	// Recreated means that this is a different stream, which agrees with no receipt. That may be
 	// intentional, so an operator decides whether it is refilled.
 	Recreated
 )
@@ -83,10 +83,7 @@ func (c Continuity) Err(outbox definition.Outbox) error {
 	case RolledBack:
 		return ErrRolledBack
 	case Recreated:
-		message := fmt.Sprintf("stream %q was recreated and has none of the delivered events; "+
-			"recover refills it, and %s continues without them", c.Stream.Name, outbox.Command("accept missing --yes"))
-
-		return fault.NewOperator(fault.CodeStreamRecreated, message, outbox.Command("recover"), nil)
+		return Damage{c.formerStream()}.Err(outbox)
 	default:
 		return nil
 	}
@@ -222,11 +219,9 @@ func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, holds f
 // That alone proves nothing: nats-server 2.12 resets the time if a stream is updated between two
 // restarts.
 func isDifferentStream(status sink.StreamStatus, mark Mark) bool {
-	// PostgreSQL stores only microseconds.
-	sameCreationTime := status.CreatedAt.Sub(mark.StreamCreatedAt).Abs() < time.Millisecond
 	restoredFromBackup := status.Messages > 0 && status.FirstTime.Before(status.CreatedAt)
 
-	return !sameCreationTime && !restoredFromBackup
+	return !mark.IsOfStream(status) && !restoredFromBackup
 }
 
 // beganAfter reports whether the stream was recreated with a first_seq beyond the mark's

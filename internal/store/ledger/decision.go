@@ -2,12 +2,6 @@ package ledger
 
 import (
 	"context"
-	"fmt"
-
-	"github.com/dustin/go-humanize/english"
-
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 // Decisions records what becomes of rows that are not going to be published, for now or forever. Rows that
@@ -37,12 +31,30 @@ func (d Decisions) Accept(ctx context.Context, ids IDs) error {
 	return err
 }
 
-// GapError describes rows that have no receipt and that the slot will not deliver.
-func GapError(outbox definition.Outbox, rows int64) error {
-	missed := english.Plural(int(rows), "row", "")
-	message := fmt.Sprintf("there is a gap: the slot has missed %s for which there is no receipt", missed)
+// GapReason explains [CauseGap].
+const GapReason = "a gap: no receipt names these rows, and the slot will not deliver them"
 
-	return fault.NewOperator(fault.CodeGap, message, outbox.Command("recover"), nil)
+// reportedGapSQL returns the size of the gap, its first $2 events, and the ID of its last row, which is new
+// whenever the gap changes. It returns no row if there is no gap.
+const reportedGapSQL = `
+	SELECT sum(events), ARRAY(` + gapSQL + ` LIMIT $2::bigint), max(id)
+	FROM {schema}.outbox_gap
+	WHERE source = $1
+	HAVING count(*) > 0`
+
+func (d Decisions) reportedGap(ctx context.Context, maxIDs int) (Damage, error) {
+	var lastID int64
+
+	item := DamageItem{Kind: Missing, Cause: CauseGap, Reason: GapReason}
+
+	err := d.scanFirst(ctx, reportedGapSQL, []any{d.source, maxIDs}, &item.Events, &item.EventIDs, &lastID)
+	if err != nil || item.Events == 0 {
+		return nil, err
+	}
+
+	item.ID = damageID(CauseGap, lastID, item.Events, item.EventIDs[0])
+
+	return Damage{item}, nil
 }
 
 const (

@@ -128,15 +128,15 @@ const (
 	forgetDeletionsSQL = `
 		UPDATE {schema}.outbox_source
 		SET others_delete_rows = false, deletions_lsn = $2::text::pg_lsn
-		WHERE source = $1 AND others_delete_rows`
+		WHERE source = $1`
 
 	ignoreDeletionsSQL = `UPDATE {schema}.outbox_source SET deletions_lsn = $2::text::pg_lsn WHERE source = $1`
 )
 
 // Forget clears the fact that others delete rows, provided that the rows of the newest receipt still
 // exist, as when the operator has stopped the job that deleted them. The deletions so far no longer
-// count then, or the next audit would find them again.
-func (d Deletions) Forget(ctx context.Context, findRows RowFinder) error {
+// count then, or the next audit would find them again. The rows of erased events need not exist.
+func (d Deletions) Forget(ctx context.Context, findRows RowFinder, erased []string) error {
 	var (
 		eventIDs []string
 		position []byte
@@ -149,6 +149,10 @@ func (d Deletions) Forget(ctx context.Context, findRows RowFinder) error {
 	hasRow, err := findRows(ctx, eventIDs)
 	if err != nil {
 		return err
+	}
+
+	for _, id := range erased {
+		hasRow[id] = true
 	}
 
 	// Without such a receipt, nothing shows that rows are kept now.

@@ -43,7 +43,8 @@
 //
 //	fate.go          what has become of one message
 //	continuity.go    [Continuity], the newest receipt that the stream agrees with
-//	rewind.go        how the log continues after a loss
+//	rewind.go        how the log continues after a loss; adoption.go, in a restored or copied stream
+//	holes.go         [Holes], the messages that are gone from the middle; then holedecision.go
 //	unreceipted.go   the messages after the newest receipt
 //
 // What becomes of the other events:
@@ -54,6 +55,7 @@
 //	placed.go        how it reads the owed events back, in order to publish them
 //	decision.go      [Decisions]: skipped rows, and the gap that waits for an operator
 //	incident.go      [IncidentLog]: lost and orphaned events
+//	damage.go        [Damage]: all that waits for an operator
 //
 // Questions to the receipts:
 //

@@ -31,7 +31,12 @@ func (e EventSets) Stored() IDs {
 
 // Skipped returns the events that a backfill has left out, or that an operator has given up.
 func (e EventSets) Skipped() IDs {
-	return e.named(`state = 'skipped'`)
+	return e.named(`state = 'skipped' AND reason <> 'aged-out'`)
+}
+
+// Accepted returns the events of the gaps and holes that an operator has given up.
+func (e EventSets) Accepted() IDs {
+	return e.named(`state = 'skipped' AND accepted_at IS NOT NULL AND number IS NULL`)
 }
 
 // DeadLetters returns the events that have an open dead letter.

@@ -2,6 +2,9 @@ package ledger
 
 import (
 	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // An event is excused if it counts as present although the stream has no message for it: it was skipped, or
@@ -56,4 +59,41 @@ const excusedSQL = `
 // Excused returns the events that are present even if the stream has no message for them.
 func (e EventSets) Excused(c Continuity) IDs {
 	return e.selectIDs(fmt.Sprintf(excusedSQL, c.Stream.RemovesOnlyOldest(), c.Stream.FirstSequence, c.Valid.Number))
+}
+
+// purgedSQL returns the stored events up to number %[3]d with sequences from %[1]d to before %[2]d, unless their
+// receipt has ended before time %[4]s.
+const purgedSQL = `
+	SELECT unnest(event_ids[greatest(%[1]d - first_seq + 1, 1):least(%[2]d - first_seq, events)]) AS event_id
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND state = 'stored' AND number <= %[3]d
+	  AND last_seq >= %[1]d AND first_seq < %[2]d AND last_message_at > %[4]s`
+
+// Purged returns the excused events whose messages the present limits of the stream would have kept.
+func (e EventSets) Purged(c Continuity) IDs {
+	// A receipt has only the time of its last message, which follows the first by about a second.
+	const receiptSpan = 2 * time.Second
+
+	status := c.Stream
+	evicts := status.Discard == "old"
+
+	// The sizes of the removed messages are unknown, so a stream that is half full may have had to remove any.
+	isFull := status.MaxBytes > 0 && int64(status.Bytes) >= status.MaxBytes/2
+	if !status.RemovesOnlyOldest() || evicts && isFull {
+		return None
+	}
+
+	var firstKept int64
+	if evicts && status.MaxMsgs > 0 {
+		firstKept = max(0, int64(status.LastSequence)-status.MaxMsgs+1)
+	}
+
+	var expiredAt time.Time
+	if status.MaxAge > 0 {
+		expiredAt = status.ServerTime.Add(receiptSpan - status.MaxAge)
+	}
+
+	cutoff := pg.QuoteLiteral(expiredAt.UTC().Format(time.RFC3339Nano))
+
+	return e.selectIDs(fmt.Sprintf(purgedSQL, firstKept, status.FirstSequence, c.Valid.Number, cutoff))
 }

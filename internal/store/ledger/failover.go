@@ -93,13 +93,13 @@ func (r Reports) RecordFailover(ctx context.Context, f Failover) (Failover, erro
 }
 
 // failoverIncidentsSQL counts the events of the incidents that were opened after timeline $2. A loss without
-// IDs counts as one. So does an earlier such loss that is still open, because no second one is opened then.
+// IDs counts as one.
 const failoverIncidentsSQL = `
 	SELECT coalesce(sum(events) FILTER (WHERE state = 'orphaned'), 0),
 	       coalesce(sum(greatest(events, 1)) FILTER (WHERE state = 'lost'), 0)
 	FROM {schema}.outbox_receipt
 	WHERE source = $1 AND state IN ('lost', 'orphaned') AND system_id = ` + systemIDSQL + `
-	  AND (opened_on_timeline > $2::bigint OR events = 0 AND accepted_at IS NULL)`
+	  AND opened_on_timeline > $2::bigint`
 
 // assess adds what the ledger shows of a failover.
 func (r Reports) assess(ctx context.Context, f *Failover) error {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -19,7 +20,8 @@ const (
 	Kept
 
 	// Revoked means that the stream has released the message's sequence for reuse. A removal never does
-	// that; a restore does, and usually a power failure.
+	// that; a restore does, and usually a power failure. It also means that this is another stream, which
+	// has never had the message.
 	Revoked
 
 	// Vanished means that the message is gone, and that its server has restarted since the leader last saw
@@ -49,7 +51,11 @@ func FateOf(ctx context.Context, stream streamReader, status sink.StreamStatus, 
 		return Kept, nil
 	case message != nil, mark.Sequence > status.LastSequence, beganAfter(status, mark):
 		return Revoked, nil
-	case mark.ServerID == "", hasExpired(status, mark):
+	case hasExpired(status, mark):
+		return Removed, nil
+	case status.RemovesOnlyOldest() && !hasStored(status, mark):
+		return fateInAnotherStream(ctx, stream, mark)
+	case mark.ServerID == "":
 		return Removed, nil
 	}
 
@@ -65,6 +71,39 @@ func FateOf(ctx context.Context, stream streamReader, status sink.StreamStatus, 
 	}
 
 	return Vanished, nil
+}
+
+// hasStored reports whether this is the stream that has stored the message of a mark. A restore may change the
+// creation time, and so may a restart of nats-server 2.12. But even an empty stream knows when it has stored
+// its last message.
+func hasStored(status sink.StreamStatus, mark Mark) bool {
+	delay := status.LastTime.Sub(mark.MessageAt)
+	endsAtMark := status.LastSequence == mark.Sequence && delay >= 0 && delay < time.Second
+
+	return mark.IsOfStream(status) || endsAtMark
+}
+
+// fateInAnotherStream is for a mark whose sequence has no message in a restored or copied stream. Say that a
+// stream is deleted, and that its successor is refilled up to sequence 150. A backup of the first is then
+// restored, which begins at 1001. That does not mean that the event at 150 has aged out. It has only if the
+// stream continues with a newer event.
+func fateInAnotherStream(ctx context.Context, stream streamReader, mark Mark) (Fate, error) {
+	next, err := stream.FirstFrom(ctx, mark.Sequence)
+	if err != nil || next == nil {
+		return Revoked, err
+	}
+
+	// A copy gives its messages new times, so those count only where positions cannot be compared.
+	isNewer := next.StoredAt.After(mark.MessageAt)
+	if position, err := decode.ParsePosition(next.Position); err == nil && next.SystemID() == mark.SystemID {
+		isNewer = position.Compare(mark.Position) > 0
+	}
+
+	if isNewer {
+		return Removed, nil
+	}
+
+	return Revoked, nil
 }
 
 // unknownServer stands for a server whose ID is not available. It is assumed to have restarted.

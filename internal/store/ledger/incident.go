@@ -4,14 +4,9 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
-	"github.com/dustin/go-humanize/english"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
@@ -19,99 +14,7 @@ import (
 // operator accepts them.
 type IncidentLog struct{ store }
 
-// Limits for [IncidentLog.Open].
-const (
-	// FewIDs suits a document that is refreshed every few seconds.
-	FewIDs = 100
-
-	// ManyIDs suits a command.
-	ManyIDs = 100_000
-)
-
-// Incident summarizes the events of one kind that no operator has accepted yet.
-type Incident struct {
-	// Kind is [Lost] or [Orphaned].
-	Kind State `json:"kind"`
-
-	// Events counts the events. A loss whose events cannot be named counts as 1.
-	Events int64 `json:"events"`
-
-	// EventIDs lists the first of them.
-	EventIDs []string `json:"event_ids"`
-
-	// Unnamed reports whether the slot was interrupted while rows were being deleted, which may have lost
-	// any number of events.
-	Unnamed bool `json:"unnamed"`
-
-	Since time.Time `json:"since"`
-}
-
-// Describe returns one clause that says what has happened, and names up to maxIDs events.
-func (i Incident) Describe(maxIDs int) string {
-	const unnamed = "events may be lost: the slot was interrupted, and rows are deleted by something other than prune"
-
-	named := i.Events
-	if i.Unnamed {
-		named--
-	}
-
-	if named == 0 {
-		return unnamed
-	}
-
-	listed := i.EventIDs[:min(len(i.EventIDs), maxIDs)]
-
-	list := strings.Join(listed, ", ")
-	if more := named - int64(len(listed)); more > 0 {
-		list += fmt.Sprintf(" and %d more", more)
-	}
-
-	cause := "neither message nor row is left"
-	if i.Kind == Orphaned {
-		cause = "published, but lost by PostgreSQL in a failover or restore"
-	}
-
-	text := fmt.Sprintf("%s %s (%s): %s", english.Plural(int(named), "event", ""), i.Kind, cause, list)
-	if i.Unnamed {
-		text += "; further " + unnamed
-	}
-
-	return text
-}
-
-// Incidents are the open incidents of a source, at most one of each kind.
-type Incidents []Incident
-
-// Events returns the number of events of a kind.
-func (is Incidents) Events(kind State) int64 {
-	for _, incident := range is {
-		if incident.Kind == kind {
-			return incident.Events
-		}
-	}
-
-	return 0
-}
-
-// Err returns the incidents as an error that requires an operator, or nil if there are none.
-func (is Incidents) Err(outbox definition.Outbox) error {
-	const maxIDs = 3
-
-	if len(is) == 0 {
-		return nil
-	}
-
-	clauses := make([]string, len(is))
-	for i, incident := range is {
-		clauses[i] = incident.Describe(maxIDs)
-	}
-
-	hint := outbox.Command("accept incidents --yes") + " # once you have dealt with the consequences"
-
-	return fault.NewOperator(fault.CodeIncident, strings.Join(clauses, "; "), hint, nil)
-}
-
-// incidentsSQL returns the fields of an [Incident] for each kind. A receipt without events stands for
+// incidentsSQL returns one row for each kind of incident. A receipt without events stands for
 // an unnamed loss, and adds 1 to the count. The ARRAY lists the first $2 events, and unpacks only the
 // receipts that hold them.
 const incidentsSQL = `
@@ -129,26 +32,54 @@ const incidentsSQL = `
 	             ORDER BY id, n
 	             LIMIT $2::bigint),
 	       bool_or(events = 0),
-	       min(stored_at)
+	       min(stored_at), max(stored_at), max(id)
 	FROM open
 	GROUP BY state
 	ORDER BY state`
 
-// Open returns the open incidents, with up to maxIDs event IDs each. The result is not nil.
-func (l IncidentLog) Open(ctx context.Context, maxIDs int) (Incidents, error) {
-	incidents, err := collect[Incident](ctx, l.store, incidentsSQL, l.source, maxIDs)
+// Open returns at most one item for each kind, with up to maxIDs event IDs.
+func (l IncidentLog) Open(ctx context.Context, maxIDs int) (Damage, error) {
+	type incident struct {
+		Kind         State
+		Events       int64
+		EventIDs     []string
+		Unnamed      bool
+		Since, Until time.Time
+		LastID       int64
+	}
 
-	return append(Incidents{}, incidents...), err
+	reasons := map[State]string{
+		Lost:     "neither message nor row is left",
+		Orphaned: "published, but lost by PostgreSQL in a failover or restore",
+	}
+
+	incidents, err := collect[incident](ctx, l.store, incidentsSQL, l.source, maxIDs)
+
+	damage := make(Damage, len(incidents))
+	for i, found := range incidents {
+		damage[i] = DamageItem{
+			ID:            damageID(found.Kind, found.LastID, found.Until.UnixMicro(), found.Events),
+			Kind:          found.Kind,
+			Reason:        reasons[found.Kind],
+			Events:        found.Events,
+			EventIDs:      found.EventIDs,
+			Unnamed:       found.Unnamed,
+			Since:         &found.Since,
+			lastReceiptID: found.LastID,
+		}
+	}
+
+	return damage, err
 }
 
 const acceptIncidentsSQL = `
 	UPDATE {schema}.outbox_receipt
 	SET accepted_at = now(), accepted_by = session_user
-	WHERE source = $1 AND state IN ('lost', 'orphaned') AND accepted_at IS NULL AND id <= $2`
+	WHERE source = $1 AND state IN ('lost', 'orphaned') AND accepted_at IS NULL AND state = $2 AND id <= $3`
 
-// Accept closes the incidents up to a receipt ID. The events keep their state.
-func (l IncidentLog) Accept(ctx context.Context, maxID int64) error {
-	return l.exec(ctx, "accept incidents", acceptIncidentsSQL, l.source, maxID)
+// Accept closes an incident that [IncidentLog.Open] has returned. The events keep their state.
+func (l IncidentLog) Accept(ctx context.Context, incident DamageItem) error {
+	return l.exec(ctx, "accept the incident", acceptIncidentsSQL, l.source, incident.Kind, incident.lastReceiptID)
 }
 
 const (
@@ -243,10 +174,9 @@ const recordUnnamedLossSQL = `
 	SELECT source, 'lost', ` + systemIDSQL + `, ` + timelineSQL + `
 	FROM {schema}.outbox_source
 	WHERE source = $1 AND others_delete_rows
-	  AND NOT EXISTS (SELECT FROM {schema}.outbox_receipt
-	                  WHERE source = $1 AND state = 'lost' AND events = 0 AND accepted_at IS NULL)`
+`
 
-// RecordUnnamedLoss opens an incident without IDs if others delete rows, unless one is open, and
+// RecordUnnamedLoss opens an incident without IDs if others delete rows, or adds to the open one, and
 // reports whether it has. It is for the transaction that closes a certain interruption: if the slot
 // has missed row 7 and the application has deleted it since, no comparison can find it.
 func (l IncidentLog) RecordUnnamedLoss(ctx context.Context) (bool, error) {

@@ -30,6 +30,7 @@ type Ledger struct {
 	Events  EventSets
 	Search  Search
 	Pruning Pruning
+	Holes   Holes
 
 	// These keep the source's row in outbox_source, which names no event.
 	Source    Source
@@ -54,6 +55,7 @@ func (s store) ledger() Ledger {
 		Events:    EventSets{s},
 		Search:    Search{s},
 		Pruning:   Pruning{s},
+		Holes:     Holes{s},
 		Source:    Source{s},
 		Sessions:  Sessions{s},
 		Deletions: Deletions{s},

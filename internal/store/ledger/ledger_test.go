@@ -339,11 +339,19 @@ func TestSessionsOfAnotherTimelineAreRefused(t *testing.T) {
 	}
 }
 
-func (l leader) expectIncident(kind ledger.State, want ...string) {
+func (l leader) openIncidents() ledger.Damage {
 	l.t.Helper()
 
 	incidents, err := l.Ledger.Incidents.Open(l.Context(), ledger.FewIDs)
 	l.must(err)
+
+	return incidents
+}
+
+func (l leader) expectIncident(kind ledger.State, want ...string) {
+	l.t.Helper()
+
+	incidents := l.openIncidents()
 
 	var got []string
 	for _, incident := range incidents {
@@ -370,9 +378,9 @@ func TestIncidentIsRecordedOncePerPosition(t *testing.T) {
 		l.expectIncident(kind, "a", "b", "a")
 
 		// An accepted incident stays closed, and one that the operator has not seen stays open.
-		seenID := l.head().ID
+		seen := l.openIncidents()[0]
 		l.must(l.Ledger.Incidents.RecordIncident(l.Context(), kind, []ledger.Event{{ID: "c", Position: at(24, 0)}}))
-		l.must(l.Ledger.Incidents.Accept(l.Context(), seenID))
+		l.must(l.Ledger.Incidents.Accept(l.Context(), seen))
 		l.must(l.Ledger.Incidents.RecordIncident(l.Context(), kind, events))
 		l.expectIncident(kind, "c")
 	}
@@ -387,8 +395,11 @@ func TestIncidentNeverSettlesItsID(t *testing.T) {
 
 		l.must(l.Ledger.Incidents.RecordIncident(l.Context(), kind, []ledger.Event{{ID: "1", Position: at(8, 0)}}))
 
-		for _, acceptedID := range []int64{0, l.head().ID} {
-			l.must(l.Ledger.Incidents.Accept(l.Context(), acceptedID))
+		for _, isAccepted := range []bool{false, true} {
+			if isAccepted {
+				l.must(l.Ledger.Incidents.Accept(l.Context(), l.openIncidents()[0]))
+			}
+
 			l.ExpectIDs(l.Ledger.Events.Settled(0))
 			l.ExpectIDs(l.Ledger.Events.Excused(ledger.Continuity{}))
 

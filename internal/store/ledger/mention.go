@@ -3,9 +3,12 @@ package ledger
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/jackc/pgx/v5"
 )
 
 // Mention is what one receipt says about one event. Several receipts may name the same event, for example
@@ -13,6 +16,9 @@ import (
 type Mention struct {
 	Event
 	State State
+
+	// HasAgedOut means that the event is [Skipped] only because it precedes a restored or copied stream.
+	HasAgedOut bool
 
 	// AcceptedAt is when an operator accepted the incident or gave up the event, and AcceptedBy is the role.
 	// Both are nil otherwise.
@@ -59,7 +65,7 @@ func (m Mention) rank() int {
 
 	// An operator accepts an event after its message has been deleted, and may replay it after that. So
 	// neither of these overrides the other.
-	case m.State == Stored, m.State == Skipped && m.AcceptedAt != nil:
+	case m.State == Stored, m.State != Orphaned && m.AcceptedAt != nil:
 		return 1
 
 	// A row that a backfill has skipped may have been replayed. After an incident, another row may have been
@@ -96,7 +102,7 @@ const writerSQL = `CASE WHEN system_id IN ('', ` + systemIDSQL + `) THEN stored_
 // mentionsSQL returns the receipts with IDs from $2 to $3 that name one of the events $4.
 const mentionsSQL = `
 	SELECT id, coalesce(number, 0), state, accepted_at, accepted_by, first_seq, last_seq, stored_at, event_ids, positions,
-	       ` + writerSQL + `
+       ` + writerSQL + `, reason = 'aged-out'
 	FROM {schema}.outbox_receipt
 	WHERE source = $1 AND id BETWEEN $2 AND $3 AND {filter} AND {names_event}
 	ORDER BY id`
@@ -119,6 +125,13 @@ type foundReceipt struct {
 	EventIDs          []string
 	Positions         []byte
 	Writer            uint64
+	HasAgedOut        bool
+}
+
+// hasExactSequences reports whether the sequence of each event is certain. In a shared stream, three events may lie
+// anywhere in sequences 10 to 19. In 10 to 12, they cannot.
+func (r foundReceipt) hasExactSequences() bool {
+	return r.FirstSeq+uint64(len(r.EventIDs)) == r.LastSeq+1
 }
 
 // mentionAt returns what the receipt says about its ith event. events are its unpacked events, or nil.
@@ -126,6 +139,7 @@ func (r foundReceipt) mentionAt(i int, events []Event) Mention {
 	m := Mention{
 		Event:         Event{ID: r.EventIDs[i]},
 		State:         r.State,
+		HasAgedOut:    r.HasAgedOut,
 		AcceptedAt:    r.AcceptedAt,
 		AcceptedBy:    r.AcceptedBy,
 		FirstSequence: r.FirstSeq,
@@ -137,8 +151,7 @@ func (r foundReceipt) mentionAt(i int, events []Event) Mention {
 		writer:        r.Writer,
 	}
 
-	// In a shared stream, three events may lie anywhere in sequences 10 to 19. In 10 to 12, they cannot.
-	m.HasExactSequence = r.FirstSeq+uint64(len(r.EventIDs)) == r.LastSeq+1
+	m.HasExactSequence = r.hasExactSequences()
 
 	if events != nil {
 		m.Event = events[i]
@@ -170,4 +183,42 @@ func (s Search) addMentions(ctx context.Context, found Mentions, where filter, f
 	}
 
 	return err
+}
+
+// namesAnyEvent selects the receipts that name one of the events $2.
+const namesAnyEvent filter = `EXISTS (SELECT FROM (SELECT unnest(event_ids)) event (id) WHERE event.id = ANY ($2::text[]))`
+
+const visitReceiptsSQL = `
+	SELECT id, coalesce(number, 0), state, accepted_at, accepted_by, first_seq, last_seq, stored_at, event_ids, positions,
+	       0, reason = 'aged-out'
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND {filter}
+	ORDER BY id`
+
+// visitReceipts reads receipts one at a time, oldest first, and in one snapshot. The arguments of the filter begin at
+// $2. The events are nil for a receipt without positions, such as a request. visit must not use the connection.
+func (s store) visitReceipts(ctx context.Context, where filter, args []any, visit func(foundReceipt, []Event) error) error {
+	statement := strings.Replace(s.sql(visitReceiptsSQL), "{filter}", string(where), 1)
+
+	rows, _ := s.db.Query(ctx, statement, append([]any{binaryMode, s.source}, args...)...) // Err returns the error.
+	defer rows.Close()
+
+	for rows.Next() {
+		r, err := pgx.RowToStructByPos[foundReceipt](rows)
+		if err != nil {
+			return fmt.Errorf("read receipts: %w", err)
+		}
+
+		events, _ := unpackEvents(r.EventIDs, r.Positions)
+
+		if err := visit(r, events); err != nil {
+			return err
+		}
+	}
+
+	if err := rows.Err(); err != nil {
+		return fmt.Errorf("read receipts: %w", err)
+	}
+
+	return nil
 }

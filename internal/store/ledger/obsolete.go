@@ -75,10 +75,25 @@ const (
 		WHERE preceding_events < 10000
 		ORDER BY id`
 
-	// A receipt may have become owed since it was read.
+	// deleteReceiptsSQL checks the state, because a receipt may have become owed since it was read. It remembers
+	// the sequences that are certain to be ours, so that a hole among them is still noticed. In a stream of its
+	// own they form a single range. In a shared one, the newest 1,000 ranges are kept.
 	deleteReceiptsSQL = `
-		DELETE FROM {schema}.outbox_receipt
-		WHERE source = $1 AND ` + amongIDsSQL + ` AND state IN ('stored', 'skipped')`
+		WITH deleted AS (
+			DELETE FROM {schema}.outbox_receipt
+			WHERE source = $1 AND ` + amongIDsSQL + ` AND state IN ('stored', 'skipped')
+			RETURNING state, first_seq, last_seq, events
+		), own AS (
+			SELECT range_agg(int8range(first_seq, last_seq + 1)) AS sequences
+			FROM deleted
+			WHERE state = 'stored' AND events > 0 AND first_seq + events = last_seq + 1
+		)
+		UPDATE {schema}.outbox_source
+		SET rowless_sequences = (
+			SELECT range_agg(part)
+			FROM (SELECT unnest(rowless_sequences + own.sequences) AS part ORDER BY part DESC LIMIT 1000) newest)
+		FROM own
+		WHERE source = $1 AND own.sequences IS NOT NULL`
 )
 
 // DeleteObsolete deletes receipts after an ID that are older than minAge and whose rows are all gone.

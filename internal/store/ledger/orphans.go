@@ -20,7 +20,7 @@ const orphansSQL = `
 	                       AND last_position < substr(orphaned.positions, 1, length(orphaned.last_position))
 	                     ORDER BY id DESC
 	                     LIMIT 1), 0),
-	       0, stored_at, event_ids, positions, 0
+	       0, stored_at, event_ids, positions, 0, false
 	FROM {schema}.outbox_receipt orphaned
 	WHERE source = $1 AND state IN ('lost', 'orphaned') AND state = 'orphaned'`
 

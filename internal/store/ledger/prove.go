@@ -160,12 +160,20 @@ func (p Pruning) readMessages(ctx context.Context, reader scanner, page []record
 		return nil, err
 	}
 
+	// A follower may still have a message that the leader is missing, until it catches up from a snapshot.
+	holes, err := ReadHoles(ctx, reader, status)
+	if err != nil {
+		return nil, err
+	}
+
 	sequences := map[string][]uint64{}
 	visit := func(m *stream.MessageInfo) error {
 		// An invalid position is zero, which no event has.
 		position, _ := decode.ParsePosition(m.Position)
 
-		if id := NormalizeID(m.EventID); m.SourceName() == p.source && !orphans[position] {
+		isProof := m.SourceName() == p.source && !orphans[position] && !holes.Contains(m.Sequence)
+		if isProof {
+			id := NormalizeID(m.EventID)
 			sequences[id] = append(sequences[id], m.Sequence)
 		}
 

@@ -6,6 +6,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // SyncPeriod is how long after its acknowledgement a message is assumed to be on disk. By default,
@@ -48,6 +49,12 @@ type Mark struct {
 	// ServerID identifies the nats-server process that may have the last message only in memory. It is
 	// empty once the message is on disk or has been removed on purpose. See [ServerAtRisk].
 	ServerID string
+}
+
+// IsOfStream reports whether a stream has the creation time of the one that the mark refers to.
+func (m Mark) IsOfStream(status sink.StreamStatus) bool {
+	// PostgreSQL stores only microseconds.
+	return status.CreatedAt.Sub(m.StreamCreatedAt).Abs() < time.Millisecond
 }
 
 // Receipt is a receipt in the state [Stored], as the leader writes it: it names events that the

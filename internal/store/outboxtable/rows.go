@@ -64,6 +64,18 @@ func (t Table) Existing(ctx context.Context, conn *pg.Conn, eventIDs []string) (
 	return existing, t.addExisting(ctx, conn, eventIDs, existing)
 }
 
+// Finder returns a function that is like [Table.Existing], for a caller that has not described the table.
+func Finder(conn *pg.Conn, outbox definition.Outbox) func(context.Context, []string) (map[string]bool, error) {
+	return func(ctx context.Context, eventIDs []string) (map[string]bool, error) {
+		table, err := Describe(ctx, conn, outbox)
+		if err != nil {
+			return nil, err
+		}
+
+		return table.Existing(ctx, conn, eventIDs)
+	}
+}
+
 // addExisting bisects the list around an ID that the column cannot hold.
 func (t Table) addExisting(ctx context.Context, conn *pg.Conn, eventIDs []string, existing map[string]bool) error {
 	if len(eventIDs) == 0 {

@@ -10,8 +10,6 @@ import (
 	"strings"
 
 	"github.com/nats-io/nats.go/jetstream"
-
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Config is the whole configuration of a stream, in the format of the JetStream API. Unlike
@@ -91,9 +89,15 @@ func encode(value any) ([]byte, error) {
 
 // ReadConfig returns the configuration of an existing stream, without the metadata that the server maintains.
 func (c *Client) ReadConfig(ctx context.Context, name string) (Config, error) {
-	config, err := c.requestConfig(ctx, "STREAM.INFO."+name, nil)
+	var config Config
+
+	err := c.Do(ctx, fmt.Sprintf("read stream %q", name), func(ctx context.Context, js jetstream.JetStream) (err error) {
+		config, err = requestConfig(ctx, js, "STREAM.INFO."+name, nil)
+
+		return err
+	})
 	if err != nil {
-		return nil, c.WrapError(fmt.Sprintf("read stream %q", name), err)
+		return nil, err
 	}
 
 	var metadata map[string]string
@@ -112,20 +116,15 @@ func (c *Client) CreateFromConfig(ctx context.Context, name string, config Confi
 		return err
 	}
 
-	if _, err := c.requestConfig(ctx, "STREAM.CREATE."+name, request); err != nil {
-		return c.WrapError(fmt.Sprintf("create stream %q", name), err)
-	}
+	return c.Do(ctx, fmt.Sprintf("create stream %q", name), func(ctx context.Context, js jetstream.JetStream) error {
+		_, err := requestConfig(ctx, js, "STREAM.CREATE."+name, request)
 
-	return nil
+		return err
+	})
 }
 
 // requestConfig sends a request to which the JetStream API responds with a stream.
-func (c *Client) requestConfig(ctx context.Context, endpoint string, request []byte) (Config, error) {
-	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
-	defer cancel()
-
-	js := c.JetStream()
-
+func requestConfig(ctx context.Context, js jetstream.JetStream, endpoint string, request []byte) (Config, error) {
 	reply, err := js.Conn().RequestWithContext(ctx, js.Options().APIPrefix+endpoint, request)
 	if err != nil {
 		return nil, err

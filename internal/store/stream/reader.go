@@ -85,6 +85,9 @@ var errConsumerRejected = errors.New("the server rejected the consumer")
 //
 // Scan uses a temporary consumer. Where the server rejects that, as on a work queue or at an
 // account's consumer limit, it requests the messages one at a time.
+//
+// The consumer may read any replica. Scan gets the messages that this one is missing from the leader, but
+// it may also visit some that the leader is missing; see [Reader.Holes].
 func (r Reader) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*MessageInfo) error) error {
 	nextSeq := max(firstSeq, 1)
 	advance := func(m *MessageInfo) error {
@@ -139,7 +142,7 @@ func (r Reader) consume(ctx context.Context, firstSeq, lastSeq uint64, visit fun
 	}
 	defer sub.Unsubscribe() //nolint:errcheck // The server also deletes an inactive consumer.
 
-	for ctx.Err() == nil {
+	for nextSeq := firstSeq; ctx.Err() == nil; {
 		msg, err := sub.NextMsg(consumerIdleTimeout)
 		if err != nil {
 			return nil //nolint:nilerr // The consumer is silent, or has not survived an outage.
@@ -149,9 +152,15 @@ func (r Reader) consume(ctx context.Context, firstSeq, lastSeq uint64, visit fun
 		if err != nil {
 			return r.client.WrapError("read stream "+r.stream, err)
 		}
+
+		if err := r.requestEach(ctx, nextSeq, min(meta.Sequence.Stream-1, lastSeq), visit); err != nil {
+			return err
+		}
 		if err := visit(newMessageInfo(meta.Sequence.Stream, msg.Subject, meta.Timestamp, msg.Header)); err != nil {
 			return err
 		}
+
+		nextSeq = meta.Sequence.Stream + 1
 
 		if meta.Sequence.Stream >= lastSeq || meta.NumPending == 0 {
 			return nil
@@ -159,6 +168,24 @@ func (r Reader) consume(ctx context.Context, firstSeq, lastSeq uint64, visit fun
 	}
 
 	return ctx.Err()
+}
+
+// requestEach visits the messages of a range that the stream's leader has.
+func (r Reader) requestEach(ctx context.Context, firstSeq, lastSeq uint64, visit func(*MessageInfo) error) error {
+	for nextSeq := firstSeq; nextSeq <= lastSeq; {
+		m, err := r.FirstFrom(ctx, nextSeq)
+		if err != nil || m == nil || m.Sequence > lastSeq {
+			return err
+		}
+
+		if err := visit(m); err != nil {
+			return err
+		}
+
+		nextSeq = m.Sequence + 1
+	}
+
+	return nil
 }
 
 // subscribe creates a temporary consumer of the headers from firstSeq on.

@@ -15,7 +15,7 @@ var (
 	// listedCode captures the first cell of a table's row.
 	listedCode = regexp.MustCompile("(?m)^\\| `([^`]+)` \\|")
 
-	// declaredCode captures the value of a constant such as CodeGap, codeAuditing or PoisonTooLarge.
+	// declaredCode captures the value of a constant such as CodeMissing, codeAuditing or PoisonTooLarge.
 	declaredCode = regexp.MustCompile(`(?m)^(?:\t|const )(?:[Cc]ode|[Pp]oison)\w+ +(?:Code )?= "([^"]+)"`)
 
 	// publicFiles matches the paths of what a user relies on.

@@ -53,6 +53,8 @@ func BenchmarkConditions(b *testing.B) {
 			name: "sync-always", workload: standard, syncAlways: true,
 			references: bare, targets: []target{rate(250)},
 		},
+		{name: "R3,disk", workload: standard, replicas: 3, onDisk: true, references: bare},
+		{name: "R3,disk,sync-always", workload: standard, replicas: 3, syncAlways: true, references: bare},
 		{name: "10KB", workload: medium, references: bare, targets: []target{rate(70), memory}},
 		{name: "200KB", workload: large, references: bare, targets: []target{rate(70), memory}},
 		{name: "poison", workload: poison},
@@ -74,5 +76,12 @@ func BenchmarkLatency(b *testing.B) {
 		conditions[i].references = []program{barePlain}
 		conditions[i].targets = []target{{latencyP50, above, atMost, 1000 * allowance.Seconds()}}
 	}
+
+	// These have no target, because they depend on the disk.
+	conditions = append(conditions,
+		condition{name: "R3,disk", replicas: 3, onDisk: true, references: []program{barePlain}},
+		condition{name: "R3,disk,sync-always", replicas: 3, syncAlways: true, references: []program{barePlain}},
+	)
+
 	runConditions(b, (*fixture).follow, conditions)
 }

@@ -37,7 +37,8 @@ type condition struct {
 	natsVersion string
 	replicas    int
 
-	// syncAlways puts the stream on a disk, with sync_interval: always.
+	// onDisk puts the stream on a disk. So does syncAlways, which also sets sync_interval: always.
+	onDisk     bool
 	syncAlways bool
 
 	// foreignMessages are in the stream before the program starts, which makes it a shared stream.

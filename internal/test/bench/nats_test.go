@@ -42,8 +42,12 @@ func startNATS(tb testing.TB, c condition) *natsCluster {
 	for i, routeConfig := range routeConfigs(tb, c.replicas) {
 		name := fmt.Sprintf("n%d", i)
 		config := []string{"server_name: " + name, routeConfig, tlsConfig}
-		if c.syncAlways {
-			// This block replaces testenv's, because the last definition of a key wins.
+
+		// These blocks replace testenv's, because the last definition of a key wins.
+		switch {
+		case c.onDisk:
+			config = append(config, fmt.Sprintf("jetstream { store_dir: %q }", diskDir(tb)))
+		case c.syncAlways:
 			config = append(config, fmt.Sprintf("jetstream { store_dir: %q, sync_interval: always }", diskDir(tb)))
 		}
 

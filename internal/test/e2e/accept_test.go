@@ -16,8 +16,10 @@ func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 
 	for name, c := range map[string]struct {
 		// damage leaves no forwarder running.
-		damage  func(*outbox)
-		command []string
+		damage func(*outbox)
+
+		// item is the kind or cause to accept. Without one, the dead letters are discarded.
+		item    string
 		output  string
 		skipped int
 	}{
@@ -25,8 +27,8 @@ func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 			damage: func(o *outbox) {
 				o.exec("INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) SELECT source, 'lost', '{a}' FROM outbox_cdc.outbox_source")
 			},
-			command: []string{"accept", "incidents", "--yes"},
-			output:  "incident accepted",
+			item:   "lost",
+			output: "1 event lost",
 		},
 		"gap": {
 			damage: func(o *outbox) {
@@ -36,8 +38,8 @@ func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 				f.waitLog("gap found")
 				f.stop()
 			},
-			command: []string{"accept", "gap", "--yes"},
-			output:  "3 events will never be published",
+			item:    "gap",
+			output:  "3 events missing",
 			skipped: gapSize,
 		},
 		"deleted message": {
@@ -46,14 +48,14 @@ func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 					o.tb.Fatal(err)
 				}
 			},
-			command: []string{"accept", "missing", "--yes"},
-			output:  "1 event will never be published",
+			item:    "hole",
+			output:  "1 event missing",
 			skipped: 1,
 		},
 		"recreated stream": {
 			damage:  func(o *outbox) { o.recreateStream(func(*jetstream.StreamConfig) {}) },
-			command: []string{"accept", "missing", "--yes"},
-			output:  "4 events will never be published",
+			item:    "former-stream",
+			output:  "4 events missing",
 			skipped: 4,
 		},
 		"dead letter": {
@@ -61,7 +63,6 @@ func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 				o.insertEvent("dead", "{}", "elsewhere")
 				o.deliverAndStop("newer", 1)
 			},
-			command: []string{"dead-letter", "discard", "--all", "--yes"},
 			output:  "discarded 1 dead letter",
 			skipped: 1,
 		},
@@ -73,15 +74,23 @@ func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 			o.deliverAndStop("old", 4)
 			c.damage(o)
 
+			command := []string{"dead-letter", "discard", "--all", "--yes"}
+			exitRepeated := exitOK
+
+			if c.item != "" {
+				command = []string{"accept", o.damageOf(c.item).ID}
+				exitRepeated = exitUsage
+			}
+
 			// The damage is also accepted while rows are waiting for a lost slot.
 			o.insert("earlier", 2)
 			o.dropSlot()
-			o.expectOutput(c.output, c.command...)
+			o.expectOutput(c.output, command...)
 
 			o.insert("waiting", 5)
 
 			ledger := o.value(ledgerSQL)
-			o.succeed(c.command...)
+			o.run(command...).WaitExit(exitRepeated, testenv.Timeout)
 			o.expectValue(ledger, ledgerSQL)
 
 			if slots := o.query("SELECT slot_name::text FROM pg_replication_slots WHERE slot_name = $1", o.slot); len(slots) > 0 {
@@ -119,10 +128,9 @@ func TestEachAcceptLeavesTheOtherDamage(t *testing.T) {
 
 	o.startStreaming("--recover=false").waitLog("gap found")
 
-	o.expectAccept("incidents", 0)
-	o.expectAccept("missing", 1)
+	o.expectAccept("hole", 1)
 	o.expectAcceptedBy(o.idsOf("old")[1])
-	o.waitVerdict("gap", exitOperator)
+	o.waitVerdict("missing", exitOperator)
 
 	o.expectAccept("gap", gapSize)
 	o.expectAcceptedBy(o.idsOf("skipped")[0])

@@ -62,7 +62,7 @@ func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
 	o.dropSlot()
 	o.succeed("setup", "--backfill", "all")
 	o.expectRecover(recovered{})
-	o.succeed("verify", "--repair")
+	o.succeed("verify")
 
 	o.recreateStream(func(*jetstream.StreamConfig) {})
 	o.succeed("recover")
@@ -87,7 +87,7 @@ func TestBackfillFollowsPartialInstallations(t *testing.T) {
 			o.createSlot()
 			o.createStream()
 
-			for _, command := range []string{"slot create", "recover", "verify --repair"} {
+			for _, command := range []string{"slot create", "recover", "verify"} {
 				expectError(t, o.run(strings.Fields(command)...), exitOperator, "no outbox is defined", "outbox-cdc setup")
 			}
 		},

@@ -74,7 +74,7 @@ func TestCertainInterruptionsAreIncidentsIfRowsAreDeleted(t *testing.T) {
 
 			f := o.start()
 			f.waitLog("events may be lost")
-			o.deliverAll()
+			o.deliverAllButLost()
 			o.waitVerdict("incident", exitOperator)
 
 			// One interruption is one incident.

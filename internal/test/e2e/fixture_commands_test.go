@@ -26,7 +26,7 @@ func (o *outbox) run(args ...string) *testenv.Program {
 	o.tb.Helper()
 
 	words := 1
-	if slices.Contains([]string{"accept", "dead-letter", "publication", "slot", "migrate"}, args[0]) {
+	if slices.Contains([]string{"dead-letter", "publication", "slot", "migrate"}, args[0]) {
 		words = 2
 	}
 
@@ -161,8 +161,8 @@ func submatch(pattern *regexp.Regexp, text string) string {
 
 // recovered is the JSON output of recover.
 type recovered struct {
-	Queued, Refill int
-	Slot           string
+	Queued int
+	Slot   string
 }
 
 // expectRecover runs recover and checks its report.
@@ -178,12 +178,47 @@ func (o *outbox) expectRecover(want recovered, flags ...string) {
 // replayed is the JSON output of replay.
 type replayed struct{ Selected, Queued int }
 
-// expectAccept accepts one kind of damage, and checks how many events that has given up.
-func (o *outbox) expectAccept(damage string, want int) {
+// damageItem is an item of damage in the JSON output of accept, status and verify.
+type damageItem struct {
+	ID, Kind, Cause string
+	Events          int
+	EventIDs        []string `json:"event_ids"`
+}
+
+// damage returns what accept lists.
+func (o *outbox) damage() []damageItem {
+	o.tb.Helper()
+	return documentOf[struct{ Damage []damageItem }](o, exitOK, "accept").Damage
+}
+
+// damageOf returns the only item that has a kind, such as "lost", or a cause, such as "gap".
+func (o *outbox) damageOf(kindOrCause string) damageItem {
 	o.tb.Helper()
 
-	if got := documentOf[struct{ Accepted int }](o, exitOK, "accept", damage, "--yes").Accepted; got != want {
-		o.tb.Fatalf("accept %s has given up %d events, want %d", damage, got, want)
+	damage := o.damage()
+
+	matches := slices.DeleteFunc(slices.Clone(damage), func(item damageItem) bool {
+		return item.Kind != kindOrCause && item.Cause != kindOrCause
+	})
+	if len(matches) != 1 {
+		o.tb.Fatalf("accept lists %+v, want one item for %q", damage, kindOrCause)
+	}
+
+	return matches[0]
+}
+
+// accept gives up the only item of a kind or cause, and returns it.
+func (o *outbox) accept(kindOrCause string) damageItem {
+	o.tb.Helper()
+	return documentOf[struct{ Accepted damageItem }](o, exitOK, "accept", o.damageOf(kindOrCause).ID).Accepted
+}
+
+// expectAccept is accept, and checks how many events that has given up.
+func (o *outbox) expectAccept(kindOrCause string, want int) {
+	o.tb.Helper()
+
+	if got := o.accept(kindOrCause); got.Events != want {
+		o.tb.Fatalf("accept has given up %+v, want %d events", got, want)
 	}
 }
 
@@ -191,7 +226,7 @@ func (o *outbox) expectAccept(damage string, want int) {
 func (o *outbox) acceptIncident(f *forwarder, kind string) {
 	o.tb.Helper()
 
-	o.expectOutput("incident accepted", "accept", "incidents", "--yes")
+	o.accept(kind)
 	f.waitMetric(`outbox_cdc_incident_events{kind="`+kind+`"}`, 0)
 	o.waitVerdict("delivering", exitOK)
 	o.run("verify").WaitExit(exitOK, testenv.Timeout)
@@ -210,7 +245,7 @@ func (o *outbox) acceptOrphans(ids []string) {
 			o.tb.Fatalf("the incident names %s, want %s", summary(got[0].EventIDs), summary(ids))
 		}
 
-		o.succeed("accept", "incidents", "--yes")
+		o.succeed("accept", got[0].ID)
 	}
 
 	o.waitVerdict("delivering", exitOK)

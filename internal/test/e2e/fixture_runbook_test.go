@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -124,11 +125,11 @@ const printingNATS = `nats() { local IFS=$'\t'; echo "$NATS_URL$IFS$*"; }` + "\n
 
 // nextNATS runs a block of nats CLI commands. The tests do not require that program, so the shell
 // only expands each command, which is then applied with nats.go.
-func (r *runbook) nextNATS() {
+func (r *runbook) nextNATS(env ...string) {
 	r.tb.Helper()
 
 	r.blocks[0].code = printingNATS + r.blocks[0].code
-	shell := r.begin()
+	shell := r.begin(env...)
 	shell.WaitExit(0, testenv.Timeout)
 
 	for line := range strings.Lines(shell.Stdout()) {
@@ -207,6 +208,14 @@ func (o *outbox) applyNATS(args []string) error {
 	case "stream edit":
 		o.updateStream(c.editStream)
 		return nil
+
+	case "stream rmm":
+		sequence, err := strconv.ParseUint(c.words[3], 10, 64)
+		if err != nil {
+			return err
+		}
+
+		return stream.SecureDeleteMsg(ctx, sequence)
 
 	case "consumer add":
 		cfg := jetstream.ConsumerConfig{Durable: c.words[3], FilterSubjects: c.filters, MaxAckPending: c.maxPending}

@@ -27,6 +27,7 @@ type statusReport struct {
 	Verdict       struct{ Code string }
 	Leader        *string
 	Standbys      []string
+	MissingEvents int                        `json:"missing_events"`
 	GapEvents     int                        `json:"gap_events"`
 	DeadLetters   int                        `json:"dead_letters"`
 	HeldEvents    int                        `json:"held_events"`
@@ -172,7 +173,8 @@ func (o *outbox) expectGap(f *forwarder) {
 	o.tb.Helper()
 
 	f.waitMetric("outbox_cdc_gap_events", gapSize)
-	if got := o.waitVerdict("gap", 3); got.GapEvents != gapSize {
+	f.waitMetric("outbox_cdc_missing_events", gapSize)
+	if got := o.waitVerdict("missing", 3); got.GapEvents != gapSize {
 		o.tb.Errorf("status reports a gap of %d events, want %d", got.GapEvents, gapSize)
 	}
 	expectError(o.tb, o.run("wait"), exitOperator, ".", "outbox-cdc recover")
@@ -189,6 +191,7 @@ func (o *outbox) expectGapClosed(f *forwarder) {
 	o.deliverAll()
 	o.waitVerdict("delivering", 0)
 	f.waitMetric("outbox_cdc_gap_events", 0)
+	f.waitMetric("outbox_cdc_missing_events", 0)
 
 	got := slices.Sorted(slices.Values(testenv.MessageIDs(o.stored())))
 	want := slices.Sorted(slices.Values(o.rows()))
@@ -199,11 +202,7 @@ func (o *outbox) expectGapClosed(f *forwarder) {
 
 // incidentReport is the part of the JSON output of status and verify that lists incidents.
 type incidentReport struct {
-	Incidents []struct {
-		Kind     string
-		Events   int
-		EventIDs []string `json:"event_ids"`
-	}
+	Incidents []damageItem
 }
 
 // expectIncident checks that status, verify and the metric report exactly these events.
@@ -282,6 +281,12 @@ func (o *outbox) expectListedDeadLetters(want ...string) {
 func (o *outbox) deliverAll() {
 	o.tb.Helper()
 	o.run("wait").WaitExit(0, 4*testenv.Timeout)
+}
+
+// deliverAllButLost waits until only the lost events of an open incident are undelivered.
+func (o *outbox) deliverAllButLost() {
+	o.tb.Helper()
+	expectError(o.tb, o.run("wait"), exitOperator, "lost", "^(hint: )?outbox-cdc accept")
 }
 
 // deliverAllButDeadLetters waits until only dead letters and the events that they hold are undelivered.

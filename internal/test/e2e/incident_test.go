@@ -134,7 +134,7 @@ func TestLostEventsAreAnIncidentUntilAccepted(t *testing.T) {
 			lost := o.query("SELECT event_id::text FROM outbox WHERE aggregate_id = 'skipped' ORDER BY id")
 
 			f := o.startStreaming("--recover=false")
-			o.waitVerdict("gap", exitOperator)
+			o.waitVerdict("missing", exitOperator)
 			f.stop()
 			o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")
 
@@ -154,7 +154,7 @@ func TestLostEventsAreAnIncidentUntilAccepted(t *testing.T) {
 
 			// Delivery continues.
 			id := o.insertEvent("after", "{}")
-			o.deliverAll()
+			o.deliverAllButLost()
 
 			if published := o.publishedIDs(); published[len(published)-1] != id {
 				t.Errorf("stream holds %s, want it to end with %s", summary(published), id)
@@ -182,7 +182,7 @@ func TestRefillMissesOnlyRowsThatWereNotPruned(t *testing.T) {
 	o.succeed("recover")
 
 	f := o.startStreaming()
-	o.deliverAll()
+	o.deliverAllButLost()
 	o.expectAll()
 	o.expectIncident(f, "lost", deleted)
 }
@@ -209,12 +209,13 @@ func TestAcceptNeverGivesUpOwedOrUnseenRows(t *testing.T) {
 	// No audit has reported these rows, so the operator cannot have meant them.
 	skipByAdvancingSlot(o)
 
-	for _, damage := range []string{"incidents", "gap", "missing"} {
-		o.expectAccept(damage, 0)
+	o.accept("lost")
+	if damage := o.damage(); len(damage) > 0 {
+		t.Fatalf("accept lists %+v, want nothing", damage)
 	}
 
 	o.startStreaming()
-	o.deliverAll()
+	o.deliverAllButLost()
 	o.expectStored(slices.Concat(delivered, o.idsOf("owed"), o.idsOf("skipped"))...)
 
 	// The moved slot is another interruption.

@@ -119,7 +119,7 @@ func TestOtherGapsWaitEvenForANewSlot(t *testing.T) {
 
 			o.exec("DELETE FROM outbox_cdc.outbox_receipt WHERE number < (SELECT max(number) FROM outbox_cdc.outbox_receipt)")
 			o.exec("UPDATE outbox_cdc.outbox_receipt SET event_ids = '{}', positions = ''")
-			expectError(o.tb, o.run("wait"), exitOperator, "gap", "outbox-cdc recover")
+			expectError(o.tb, o.run("wait"), exitOperator, "missing", "outbox-cdc recover")
 			f.stop()
 		},
 		"the type of the ID has changed": func(o *outbox) {
@@ -143,7 +143,7 @@ func TestOtherGapsWaitEvenForANewSlot(t *testing.T) {
 			id := o.insertEvent("after", "{}")
 			o.waitStored(gapSize + 1)
 			f.waitMetric("outbox_cdc_gap_events", gapSize)
-			o.waitVerdict("gap", exitOperator)
+			o.waitVerdict("missing", exitOperator)
 
 			o.expectAccept("gap", gapSize)
 			o.deliverAll()

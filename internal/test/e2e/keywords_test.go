@@ -76,7 +76,7 @@ func TestEveryCommandQuotesKeywords(t *testing.T) {
 	o.startStreaming()
 	o.deliverAll()
 	succeed("verify")
-	succeed("verify", "--repair", "--since", "2019-01-01T00:00:00Z")
+	succeed("verify", "--since", "2019-01-01T00:00:00Z")
 	o.waitVerdict("delivering", 0)
 
 	succeed("replay", "--event-id", first)

@@ -72,7 +72,7 @@ func TestRecoverCreatesTheStreamAsLastSeen(t *testing.T) {
 			want := o.deleteStream()
 			want.Sources = nil
 
-			o.expectRecover(recovered{Refill: 5}, "--dry-run")
+			o.expectRecover(recovered{Queued: 5}, "--dry-run")
 			o.waitVerdict("stream-missing", exitOperator)
 
 			expectContains(t, o.expectBare("recover", "--slot", o.slot), "consumers are gone", "sources", "no forwarder is running")
@@ -137,7 +137,7 @@ func TestStreamMovesToASmallerCluster(t *testing.T) {
 
 	o.succeed("setup", "--no-slot", "--replicas", "1")
 	o.expectStreamConfig(want)
-	o.expectRecover(recovered{Refill: 5})
+	o.expectRecover(recovered{Queued: 5})
 }
 
 //test:slow

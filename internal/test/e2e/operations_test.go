@@ -13,12 +13,15 @@ import (
 	"testing"
 	"time"
 
+	"github.com/nats-io/nats.go/jetstream"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 // The files operations*_test.go are one test. A seed chooses a setup (operationssetup) and a sequence of
-// operations (operationstable). After each round, someone on call follows the hints (operationsoncall), and the
-// oracle (operationsoracle) compares what the producer has committed with what a consumer has received.
+// operations (operationstable, operationsnats). After each round, someone on call follows the hints
+// (operationsoncall), and the oracle compares what the producer has committed with what a consumer has received
+// (operationsoracle), and with what the stream still has (operationsstored).
 
 const operationsPerSeed = 10
 
@@ -36,6 +39,8 @@ func TestRandomOperationsEndInDelivery(t *testing.T) {
 			for _, round := range rounds {
 				s.play(round)
 			}
+
+			s.expectRowsPruned()
 		})
 	}
 }
@@ -60,8 +65,12 @@ func drawPlan(seed uint64) (outboxSetup, []round) {
 	random := rand.New(rand.NewPCG(seed, 0))
 
 	setup := standardSetup
-	if random.IntN(2) == 0 {
+
+	switch {
+	case seed%2 == 0:
 		setup = otherSetups[random.IntN(len(otherSetups))]
+	case seed%4 == 1:
+		setup.isReplicated = true
 	}
 
 	var rounds []round
@@ -85,15 +94,21 @@ func drawPlan(seed uint64) (outboxSetup, []round) {
 		rounds = append(rounds, round{poisonOperation})
 	}
 
-	return setup, rounds
+	// Consecutive seeds take these in turn, so that a few seeds cover them all.
+	loss := messageLosses[seed%uint64(len(messageLosses))]
+
+	return setup, slices.Insert(rounds, random.IntN(len(rounds)+1), round{loss})
 }
 
 // site is what one seed runs: the servers, the outbox under test, and the bystanders.
 type site struct {
 	*pair
 
-	t    *testing.T
-	nats *testenv.NATSServer
+	t *testing.T
+
+	// nats has one server or three, by name.
+	nats map[string]*testenv.NATSServer
+	js   jetstream.JetStream
 
 	// random decides when someone looks at the status.
 	random *rand.Rand
@@ -113,6 +128,9 @@ type site struct {
 	// addedSlots name the outboxes that an operation has added.
 	addedSlots []string
 
+	// hasSharedTable means that an outbox without a forwarder has kept the rows from being pruned.
+	hasSharedTable bool
+
 	history []string
 }
 
@@ -123,10 +141,11 @@ func newSite(t *testing.T, seed uint64, setup outboxSetup) *site {
 
 	// The first cleanup runs last, so its report follows the logs of the processes.
 	t.Cleanup(func() { s.report(seed) })
-	s.note("setup: %s", setup.name)
+	s.note("setup: %s, replicated: %t", setup.name, setup.isReplicated)
 
-	s.nats = testenv.NATS(t)
-	s.pair = newPair(t, s.nats.URL(), setup.prepare)
+	natsURL := s.setUpNATS(setup)
+	s.js = testenv.JetStream(t, natsURL)
+	s.pair = newPair(t, natsURL, setup.prepare)
 	s.orders = s.newPipeline(s.outbox, setup, "order")
 	s.refunds = s.newPipeline(s.setUpRefunds(setup), setup.ofBystander(), "refund")
 	s.subscriber = newSubscriber(s.outbox)
@@ -162,14 +181,22 @@ func (s *site) play(operations round) {
 		}
 	}
 
-	s.endOutages(forwardersDown, natsDown, transactionOpen)
+	s.endOutages(needsEverything...)
 	s.produce()
+
+	// Retention does not wait until someone has repaired the damage.
+	s.orders.try("outbox-cdc prune --retention " + rowRetention)
+	s.getToGreen()
+
+	s.subscriber.expectEveryRow()
+}
+
+func (s *site) getToGreen() {
+	s.t.Helper()
 
 	for _, p := range s.pipelines() {
 		s.followHints(p)
 	}
-
-	s.subscriber.expectEveryRow()
 }
 
 // produce commits a few events to each outbox.

@@ -43,6 +43,19 @@ type arrival struct {
 	isPurgedEarly bool
 }
 
+func newArrival(message testenv.Message) arrival {
+	number, err := strconv.Atoi(submatch(numberInPayload, string(message.Data)))
+	if err != nil {
+		number = -1
+	}
+
+	return arrival{
+		messageKey:  messageKey{storedAt: message.StoredAt.UnixNano(), sequence: message.Sequence},
+		number:      number,
+		republished: message.Header.Get("Outbox-Republished"),
+	}
+}
+
 // recorder is a durable consumer that remembers what it has received.
 type recorder struct {
 	tb     testing.TB
@@ -129,14 +142,12 @@ func (r *recorder) record(message jetstream.Msg) error {
 		return err
 	}
 
-	received := arrival{
-		messageKey:  messageKey{storedAt: metadata.Timestamp.UnixNano(), sequence: metadata.Sequence.Stream},
-		republished: message.Headers().Get("Outbox-Republished"),
-	}
-
-	if received.number, err = strconv.Atoi(submatch(numberInPayload, string(message.Data()))); err != nil {
-		received.number = -1
-	}
+	received := newArrival(testenv.Message{
+		Header:   message.Headers(),
+		Data:     message.Data(),
+		Sequence: metadata.Sequence.Stream,
+		StoredAt: metadata.Timestamp,
+	})
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -159,17 +170,17 @@ func (r *recorder) inStreamOrder() []arrival {
 }
 
 // noteDestroyed marks the messages that are no longer among those of the stream.
-func (r *recorder) noteDestroyed(remaining []testenv.Message) {
+func (r *recorder) noteDestroyed(remaining []arrival) {
 	exists := map[messageKey]bool{}
 	for _, message := range remaining {
-		exists[messageKey{storedAt: message.StoredAt.UnixNano(), sequence: message.Sequence}] = true
+		exists[message.messageKey] = true
 	}
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	for key, received := range r.arrivals {
-		received.isDestroyed = !exists[key]
+		received.isDestroyed = received.isDestroyed || !exists[key]
 		r.arrivals[key] = received
 	}
 }

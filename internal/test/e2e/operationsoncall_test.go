@@ -17,6 +17,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -59,9 +60,28 @@ func (s *site) followHints(p *pipeline) {
 			p.correctPoison()
 		}
 
-		p.follow(verdict.Next.Command)
+		p.follow(p.chooseStep(current.document))
 		followed = append(followed, current)
 	}
+}
+
+var alternativeToRecover = regexp.MustCompile(`# or, .*: (outbox-cdc accept .*)`)
+
+// chooseStep returns the next step, or its alternative for a hole that is to be given up.
+func (p *pipeline) chooseStep(document status.Document) string {
+	step := document.Verdict.Next.Command
+
+	for _, item := range document.Damage.OfKind(ledger.Missing) {
+		isOffered := item.Cause == ledger.CauseHole && strings.Contains(step, item.ID)
+
+		if isOffered && p.givesUpHoles {
+			p.givesUpHoles = false
+
+			return submatch(alternativeToRecover, step)
+		}
+	}
+
+	return step
 }
 
 // correctPoison shrinks the rows that are too large, and discards the dead letters that have no row to correct.
@@ -270,7 +290,7 @@ func (p *pipeline) try(commandLine string) shellResult {
 	result := p.shell(commandLine)
 	p.site.note("    $ %s: exit %d: %s", commandLine, result.exitCode, result.summary())
 
-	if strings.HasPrefix(commandLine, "outbox-cdc accept incidents") {
+	if strings.HasPrefix(commandLine, "outbox-cdc accept ") {
 		p.readAccepted(result.stdout)
 	}
 

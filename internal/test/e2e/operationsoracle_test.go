@@ -4,17 +4,12 @@ package e2e
 
 import (
 	"cmp"
-	"errors"
 	"slices"
 	"strings"
-	"time"
 	"unicode"
-
-	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 // pipeline is an outbox with its forwarders, the producer's record of its events, and a consumer. The oracle
@@ -36,6 +31,9 @@ type pipeline struct {
 	// These facts excuse what would otherwise be a fault of the standard setup.
 	hasLostRows     bool
 	hasBeenReplayed bool
+
+	// givesUpHoles makes whoever is on call accept the next hole, instead of running recover.
+	givesUpHoles bool
 }
 
 func (s *site) newPipeline(o *outbox, setup outboxSetup, aggregateType string) *pipeline {
@@ -52,9 +50,14 @@ func (s *site) newPipeline(o *outbox, setup outboxSetup, aggregateType string) *
 
 // startForwarders starts those that are not running, as a supervisor does.
 func (p *pipeline) startForwarders() {
+	var flags []string
+	if p == p.site.orders {
+		flags = []string{"--retention", rowRetention}
+	}
+
 	for i, f := range p.forwarders {
 		if f == nil || f.Exited() {
-			p.forwarders[i] = p.start()
+			p.forwarders[i] = p.start(flags...)
 		}
 	}
 }
@@ -100,6 +103,8 @@ func (p *pipeline) expectDelivered(entries []*journalEntry) {
 			p.site.failf("outbox %s has published message %d, which is none of the producer's events", p.slot, received.sequence)
 		}
 	}
+
+	p.expectStored(entries)
 
 	if p.setup.isStandard() {
 		p.expectOnce(arrivals, journal)
@@ -184,11 +189,21 @@ func (p *pipeline) readReports(document status.Document) {
 	p.tb.Helper()
 
 	switch document.Verdict.Code {
-	case "gap":
-		p.readGap(int(*document.GapEvents))
+	case "stream-recreated", "stream-missing":
 		p.noteWaitingForRecover()
-	case "stream-recreated":
-		p.noteWaitingForRecover()
+	}
+
+	for _, item := range document.Damage {
+		switch item.Cause {
+		case ledger.CauseGap:
+			if document.Verdict.Code == "missing" {
+				p.readGap(int(item.Events))
+				p.noteWaitingForRecover()
+			}
+		case ledger.CauseHole:
+			p.readHole(item)
+		default:
+		}
 	}
 
 	for _, incident := range document.Incidents {
@@ -203,15 +218,37 @@ func (p *pipeline) noteWaitingForRecover() {
 	}
 }
 
+// readHole checks that a hole is no false alarm.
+func (p *pipeline) readHole(item ledger.DamageItem) {
+	p.tb.Helper()
+
+	deleted := slices.DeleteFunc(p.entries(), func(e *journalEntry) bool { return !e.isInHole })
+
+	for _, id := range item.EventIDs {
+		if !slices.ContainsFunc(deleted, func(e *journalEntry) bool { return e.id == id }) {
+			p.site.failf("outbox %s reports a hole, but no one has deleted the message of %s: %s", p.slot, id, item.Describe(10))
+		}
+	}
+
+	// If a seed takes more than 5 minutes, receipts are deleted, and an incident has only the sequences.
+	for _, entry := range deleted {
+		if item.Events > int64(len(item.EventIDs)) && entry.hasNoRow() {
+			entry.coveredBy = "an incident"
+		}
+	}
+}
+
 func (p *pipeline) readGap(rows int) {
 	p.tb.Helper()
 
 	entries := p.entries()
 	inDoubtEntries := slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool { return e.fate != inDoubt })
 
-	// docs/GUARANTEES.md allows a gap for an event whose message was purged before it had a receipt.
+	// docs/GUARANTEES.md allows a gap for an event whose message was removed before it had a receipt.
 	purged := slices.DeleteFunc(p.consumer.inStreamOrder(), func(a arrival) bool {
-		return !a.isPurgedEarly || entries[a.number].isAwaited
+		isRemoved := a.isPurgedEarly || a.isDestroyed
+
+		return !isRemoved || entries[a.number].isAwaited
 	})
 
 	if unproven := len(p.undelivered(entries)) + len(inDoubtEntries) + len(purged); p.setup.isStandard() && rows > unproven {
@@ -219,7 +256,7 @@ func (p *pipeline) readGap(rows int) {
 	}
 }
 
-func (p *pipeline) readIncident(incident ledger.Incident) {
+func (p *pipeline) readIncident(incident ledger.DamageItem) {
 	p.tb.Helper()
 
 	if incident.Unnamed && p.setup.isStandard() && !p.hasLostRows {
@@ -228,13 +265,14 @@ func (p *pipeline) readIncident(incident ledger.Incident) {
 
 	for _, entry := range p.entries() {
 		isNamed := slices.Contains(incident.EventIDs, entry.id)
+		isCovered := (isNamed && entry.hasNoRow()) || (incident.Unnamed && entry.isRowDeleted)
 
 		switch {
-		case incident.Kind == ledger.Lost && isNamed && entry.fate == committed && !entry.isRowDeleted && p.setup.isStandard():
-			p.site.failf("outbox %s reports event %v as lost, but no one has deleted its row", p.slot, entry)
+		case incident.Kind == ledger.Lost && isNamed && entry.fate == committed && !entry.hasNoRow() && p.setup.isStandard():
+			p.site.failf("outbox %s reports event %v as lost, but it had a row when its message was destroyed", p.slot, entry)
 
 		// An event that still has its row has to arrive, whatever is reported.
-		case incident.Kind == ledger.Lost && entry.isRowDeleted && (isNamed || incident.Unnamed):
+		case incident.Kind == ledger.Lost && isCovered:
 			entry.coveredBy = "an incident"
 
 		case incident.Kind == ledger.Orphaned && isNamed && entry.fate == committed && p.setup.isStandard():
@@ -243,46 +281,13 @@ func (p *pipeline) readIncident(incident ledger.Incident) {
 	}
 }
 
-// readAccepted notes the events that accept has printed. An incident can grow after status has shown it.
+// readAccepted notes the events that accept has printed. It lists more of them than status does.
 func (p *pipeline) readAccepted(output string) {
 	words := strings.FieldsFunc(output, func(r rune) bool { return r == ',' || unicode.IsSpace(r) })
 
 	for _, entry := range p.entries() {
-		if entry.isRowDeleted && slices.Contains(words, entry.id) {
+		if mayBeGivenUp := entry.hasNoRow() || entry.isInHole; mayBeGivenUp && slices.Contains(words, entry.id) {
 			entry.coveredBy = "accept"
 		}
 	}
-}
-
-// noteDestroyedMessages lets the events be published again whose messages an operation has destroyed.
-func (p *pipeline) noteDestroyedMessages() {
-	if !p.setup.isStandard() {
-		return
-	}
-
-	var remaining []testenv.Message
-	if p.hasStream() {
-		remaining = testenv.DumpHeaders(p.tb, p.natsURL, p.stream)
-	}
-
-	p.consumer.noteDestroyed(remaining)
-}
-
-// hasStream reports false after an operation has deleted the stream, until a hint has created another.
-func (p *pipeline) hasStream() bool {
-	p.tb.Helper()
-
-	js := testenv.JetStream(p.tb, p.natsURL)
-
-	var err error
-
-	testenv.Eventually(p.tb, testenv.Timeout, func() error {
-		if _, err = js.Stream(testenv.Context(p.tb, 2*time.Second), p.stream); errors.Is(err, jetstream.ErrStreamNotFound) {
-			return nil
-		}
-
-		return err
-	})
-
-	return err == nil
 }

@@ -49,6 +49,13 @@ type journalEntry struct {
 	// isRowDeleted means that the producer or a migration has deleted its row.
 	isRowDeleted bool
 
+	// isPruned means that retention had deleted its row before the latest loss of messages.
+	isPruned bool
+
+	// isPurged and isInHole mean that an operator has purged or deleted a message of it.
+	isPurged bool
+	isInHole bool
+
 	// isAwaited means that wait has succeeded since its commit, so that it must have a receipt.
 	isAwaited bool
 
@@ -57,6 +64,9 @@ type journalEntry struct {
 }
 
 func (e *journalEntry) String() string { return fmt.Sprintf("%d (%s)", e.number, e.id) }
+
+// hasNoRow reports whether the row is known to be gone, for a good reason.
+func (e *journalEntry) hasNoRow() bool { return e.isRowDeleted || e.isPruned }
 
 // aggregateID spreads the events over a few aggregates, so that some flow while one is held.
 func (e *journalEntry) aggregateID() string { return strconv.Itoa(e.number % 3) }

@@ -11,8 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// outboxSetup is a way to run an outbox. Each departs from the standard setup in one respect. A single
-// nats-server stands in for its replicas: only the operation that rolls it back loses what it has acknowledged.
+// outboxSetup is a way to run an outbox. Each departs from the standard setup in one respect. Unless it is
+// replicated, a single nats-server stands in for three: it loses what it has acknowledged only by an operation.
 type outboxSetup struct {
 	name string
 
@@ -29,6 +29,7 @@ type outboxSetup struct {
 	// sequenceColumn is the identity column, if there is one.
 	sequenceColumn string
 
+	isReplicated   bool
 	isPartitioned  bool
 	areRowsDeleted bool
 	isStreamShared bool

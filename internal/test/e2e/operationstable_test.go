@@ -9,8 +9,6 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/nats-io/nats.go/jetstream"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -29,12 +27,22 @@ var (
 	needsLocks      = []outageKind{transactionOpen}
 	needsBoth       = []outageKind{natsDown, transactionOpen}
 	needsForwarders = []outageKind{forwardersDown}
+	needsEverything = []outageKind{forwardersDown, natsDown, transactionOpen}
 )
 
 var poisonOperation = operation{"write a poison event", (*site).writePoison, nil}
 
+// messageLosses are the operations of which every seed has at least one.
+var messageLosses = []operation{
+	{"delete messages", (*site).deleteSomeMessages, needsNATS},
+	{"restore a backup of a former stream", (*site).restoreFormerStream, needsEverything},
+	{"restore a backup of the stream", (*site).restoreEarlierStream, needsBoth},
+	{"erase an event", (*site).eraseSomeEvent, needsNATS},
+	{"delete messages and give them up", (*site).giveUpSomeMessages, needsNATS},
+}
+
 // Adding an operation changes what each seed draws.
-var operations = []operation{
+var operations = slices.Concat(messageLosses, []operation{
 	{"restart the forwarders in turn", (*site).restartForwarders, needsForwarders},
 	{"kill the leader", (*site).killLeader, needsForwarders},
 	{"kill the forwarders", func(s *site) { s.endForwarders(syscall.SIGKILL) }, needsForwarders},
@@ -65,6 +73,7 @@ var operations = []operation{
 
 	{"stop NATS", (*site).stopNATS, needsNATS},
 	{"kill NATS", (*site).killNATS, needsNATS},
+	{"restart the NATS servers in turn", (*site).restartNATS, needsNATS},
 	{"roll back the streams", (*site).rollBackStreams, needsNATS},
 	{"purge the stream", (*site).purgeStream, needsNATS},
 	{"recreate the stream", (*site).replaceStream, needsNATS},
@@ -73,13 +82,13 @@ var operations = []operation{
 	poisonOperation,
 	{"keep a transaction open", (*site).keepTransactionOpen, nil},
 
-	{"prune", (*site).prune, needsLocks},
+	{"prune", (*site).prune, needsBoth},
 	{"replay", (*site).replay, nil},
 	{"update the subject", (*site).updateSubject, nil},
 	{"add an outbox on the same table", (*site).addOutboxOnSameTable, needsBoth},
 	{"add an outbox on the other program's publication", (*site).addOutboxOnPublication, needsBoth},
 	{"uninstall an outbox", (*site).uninstallOutbox, needsBoth},
-}
+})
 
 func (s *site) restartForwarders() {
 	for _, f := range s.orders.forwarders {
@@ -108,6 +117,16 @@ func (s *site) endForwarders(signal syscall.Signal) {
 	}
 
 	s.beginOutage(forwardersDown, s.orders.startForwarders)
+}
+
+// stopAllForwarders includes the bystander's.
+func (s *site) stopAllForwarders() {
+	for _, p := range s.pipelines() {
+		for _, f := range p.forwarders {
+			f.Signal(syscall.SIGTERM)
+			f.Wait(2 * testenv.Timeout)
+		}
+	}
 }
 
 func (s *site) signalForwarders(signal syscall.Signal) {
@@ -189,12 +208,7 @@ func (s *site) restoreDump() {
 
 	// The application is down during a restore, and so are its forwarders.
 	s.producer.paused(func() {
-		for _, p := range s.pipelines() {
-			for _, f := range p.forwarders {
-				f.Signal(syscall.SIGTERM)
-				f.Wait(2 * testenv.Timeout)
-			}
-		}
+		s.stopAllForwarders()
 
 		// pg_restore cannot drop the constraints that a partition has inherited.
 		if s.orders.setup.isPartitioned {
@@ -337,6 +351,7 @@ func (s *site) rebuildTable() {
 // recreateTable starts over with an empty table and a new sequence.
 func (s *site) recreateTable() {
 	s.orders.hasLostRows = true
+	s.orders.notePrunedRows()
 
 	s.producer.paused(func() {
 		s.replaceTable("")
@@ -374,86 +389,6 @@ func (s *site) renameColumn() {
 	s.producer.paused(func() {
 		s.exec("ALTER TABLE " + s.table + " RENAME " + s.orders.payloadColumn + " TO " + name)
 		s.orders.payloadColumn = name
-	})
-}
-
-func (s *site) stopNATS() {
-	s.nats.Stop()
-	s.beginOutage(natsDown, s.nats.Start)
-}
-
-func (s *site) killNATS() {
-	s.nats.Kill()
-	s.nats.Start()
-}
-
-// unconsumed has a few events published that no consumer receives, and then runs a function that destroys them.
-func (s *site) unconsumed(before, destroy func()) {
-	s.orders.consumer.paused(func() {
-		s.refunds.consumer.paused(func() {
-			before()
-			s.produce()
-
-			// After another operation, the events may not be published in time, which is a case too.
-			s.orders.shell("outbox-cdc wait --timeout 2s")
-			destroy()
-
-			for _, p := range s.pipelines() {
-				p.noteDestroyedMessages()
-			}
-		})
-	})
-}
-
-func (s *site) rollBackStreams() {
-	var snapshot *testenv.StoreSnapshot
-
-	s.unconsumed(
-		func() { snapshot = testenv.SnapshotStores(s.t, s.nats) },
-		func() { snapshot.PowerFailure() },
-	)
-}
-
-func (s *site) replaceStream() {
-	if !s.orders.hasStream() {
-		return
-	}
-
-	s.unconsumed(
-		func() {},
-		func() { s.recreateStream(func(*jetstream.StreamConfig) {}) },
-	)
-}
-
-// deleteStream leaves it to the hints to create another one.
-func (s *site) deleteStream() {
-	if !s.orders.hasStream() {
-		return
-	}
-
-	s.unconsumed(
-		func() {},
-		func() { testenv.DeleteStream(s.t, testenv.JetStream(s.t, s.natsURL), s.stream) },
-	)
-}
-
-// purgeStream removes what has been consumed. That includes the newest message, unless the forwarders are behind.
-func (s *site) purgeStream() {
-	if !s.orders.hasStream() {
-		return
-	}
-
-	s.producer.paused(func() {
-		consumed := s.orders.consumer.drain()
-		if s.orders.setup.isStreamShared {
-			consumed = min(consumed, s.refunds.consumer.drain())
-		}
-
-		// The sequence 1 would purge everything.
-		if consumed > 0 {
-			s.purge(jetstream.WithPurgeSequence(consumed + 1))
-			s.orders.consumer.notePurged(consumed, s.orders.journal)
-		}
 	})
 }
 
@@ -513,6 +448,7 @@ func (s *site) updateSubject() {
 func (s *site) addOutboxOnSameTable() {
 	columns := fmt.Sprintf("event_id=%s,payload=%s", s.orders.idColumn, s.orders.payloadColumn)
 
+	s.hasSharedTable = true
 	s.addOutbox(testenv.UniqueName("copy"), "--table "+s.table+" --columns "+columns)
 }
 

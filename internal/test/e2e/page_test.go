@@ -116,10 +116,10 @@ func TestPageExplainsAStallAndAnIncident(t *testing.T) {
 	o.deliverAll()
 
 	missByChangingPublication(o)
-	o.waitVerdict("gap", exitOperator)
+	o.waitVerdict("missing", exitOperator)
 	o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")
 	o.succeed("recover")
-	f.expectPage("incident", http.StatusOK, "Events have been lost or orphaned", "accept incidents --yes")
+	f.expectPage("incident", http.StatusOK, "Events have been lost or orphaned", "accept "+o.damageOf("lost").ID)
 }
 
 //test:slow

@@ -237,7 +237,7 @@ func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
 	recovery.WaitExit(0, testenv.Timeout)
 
 	f := o.startStreaming()
-	o.deliverAll()
+	o.deliverAllButLost()
 	o.waitVerdict("incident", exitOperator)
 	f.waitMetric(`outbox_cdc_incident_events{kind="lost"}`, 1)
 	f.stop()

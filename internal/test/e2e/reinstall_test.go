@@ -51,7 +51,7 @@ func TestBackfillOutlastsAnEarlierDuplicateWindow(t *testing.T) {
 			o.createSlot()
 
 			f := o.startStreaming("--recover=false")
-			o.waitVerdict("gap", exitOperator)
+			o.waitVerdict("missing", exitOperator)
 			f.stop()
 
 			o.succeed("recover")

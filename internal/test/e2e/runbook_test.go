@@ -55,6 +55,45 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 }
 
 //test:slow
+func TestRunbookErasesAnEvent(t *testing.T) {
+	t.Parallel()
+
+	o := newProductionOutbox(t)
+	f := o.startStreaming()
+	o.insert("before", 2)
+
+	// A retried dead letter leaves a copy of its payload.
+	erased := o.insertEvent("erased", `"private"`, "not valid")
+	o.expectDeadLetters(erased)
+	o.exec("UPDATE outbox SET topic = NULL")
+	o.succeed("dead-letter", "retry", "--all")
+	o.insert("after", 2)
+	o.deliverAll()
+
+	erasure := o.runbook("OPERATING", "Erasing an event")
+	erasure.next("EVENT_ID=" + erased)
+	sequence := o.expectStates([]string{"delivered"}, "--event-id", erased)[0].Sequence
+
+	erasure.next("EVENT_ID=" + erased)
+	erasure.nextNATS(fmt.Sprint("SEQUENCE=", sequence))
+	o.expectIncident(f, "lost", []string{erased})
+
+	erasure.next()
+	erasure.next("DAMAGE_ID=" + o.damageOf("lost").ID)
+
+	o.deliverAll()
+	o.waitVerdict("delivering", exitOK)
+	o.expectRecover(recovered{})
+	o.expectAll()
+	o.expectValue("0", "SELECT count(*)::text FROM "+deadLetterTable)
+
+	// An erasure is no sign that the application deletes its rows.
+	check := o.run("check", "--json")
+	check.WaitExit(exitOK, testenv.Timeout)
+	expectNoOutput(t, check, regexp.MustCompile("table-rows-deleted"))
+}
+
+//test:slow
 func TestRunbooksForPromotionsWork(t *testing.T) {
 	t.Parallel()
 
@@ -115,6 +154,7 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 	o.insert("restored", 3)
 	f.WaitLine(`"failed".*"hint":"outbox-cdc recover`, testenv.Timeout)
 	restore.next()
+	restore.next("DAMAGE_ID=" + o.damageOf("orphaned").ID)
 	o.expectStored(append(before, o.rows()[3:]...)...)
 }
 

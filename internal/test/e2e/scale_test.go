@@ -118,7 +118,7 @@ func TestRestartReportsAReattachedPartition(t *testing.T) {
 	stopServer(t, server, devstack.StopFast)
 	startServer(t, server)
 
-	if report := o.waitVerdict("gap", exitOperator); report.GapEvents != 100 {
+	if report := o.waitVerdict("missing", exitOperator); report.GapEvents != 100 {
 		t.Errorf("the gap has %d rows, want 100", report.GapEvents)
 	}
 

@@ -56,15 +56,15 @@ func TestShowFollowsEventsThroughEachState(t *testing.T) {
 
 	skipByAdvancingSlot(o)
 	gap := o.idsOf("skipped")
-	o.expectStates([]string{"gap", "gap", "gap"}, "--aggregate", "order/skipped")
+	o.expectStates([]string{"missing", "missing", "missing"}, "--aggregate", "order/skipped")
 
 	o.startStreaming("--recover=false")
-	o.waitVerdict("gap", exitOperator)
+	o.waitVerdict("missing", exitOperator)
 	o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")
 	o.succeed("recover")
 	o.expectStates([]string{"lost"}, gap[0])
 
-	o.succeed("accept", "incidents", "--yes")
+	o.accept("lost")
 	o.expectAcceptedBy(gap[0])
 
 	expectError(t, o.run("show", "--aggregate", "order/none"), exitOperator, "no event", "--event-id")

@@ -108,7 +108,7 @@ func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
 			if _, err := js.CreateStream(testenv.Context(t, testenv.Timeout), cfg); err != nil {
 				t.Fatal(err)
 			}
-			o.expectRecover(recovered{Refill: 5})
+			o.expectRecover(recovered{Queued: 5})
 			o.expectAll()
 			o.waitConfirmed()
 			f.waitReady()

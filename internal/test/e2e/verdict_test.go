@@ -121,12 +121,12 @@ func TestAllOutputsAgreeOnEachVerdict(t *testing.T) {
 	o.deliverAll()
 
 	missByChangingPublication(o)
-	o.expectEverywhere(f, "gap", exitOperator, ready)
+	o.expectEverywhere(f, "missing", exitOperator, ready)
 
 	o.exec("DELETE FROM outbox WHERE aggregate_id = 'skipped'")
 	o.succeed("recover")
 	o.expectEverywhere(f, "incident", exitOperator, ready)
-	o.succeed("accept", "incidents", "--yes")
+	o.accept("lost")
 
 	o.dropSlot()
 	o.expectEverywhere(f, "slot-missing", exitOperator, notReady)
@@ -393,7 +393,7 @@ func TestLastFailoverOutlastsTheForwarder(t *testing.T) {
 		return nil
 	})
 
-	p.succeed("accept", "incidents", "--yes")
+	p.accept("orphaned")
 	f.stop()
 
 	p.run("status").WaitLine(`last failover +\d{4}-.*, `+want, testenv.Timeout)

@@ -42,11 +42,7 @@ func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
 		t.Errorf("verify: %+v, want no duplicates or inversions", report)
 	}
 
-	report = documentOf[verification](o, exitOK, "verify", "--repair")
-	if !report.OK || len(report.Missing) != 1 {
-		t.Errorf("verify --repair: %+v, want 1 event repaired", report)
-	}
-
+	o.expectRecover(recovered{Queued: 1})
 	o.deliverAll()
 	if got := o.republished("repair"); !slices.Equal(got, rows[1:2]) {
 		t.Errorf("republished %v, want %s", got, rows[1])

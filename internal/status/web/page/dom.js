@@ -40,7 +40,7 @@ export function fill(node, fields) {
 
     if (element.tagName === "TIME") {
       element.dateTime = value;
-      setText(element, formatTime(value));
+      setText(element, value ? formatTime(value) : "");
     } else if (element.dataset.field === "command") {
       setCommand(element, value);
     } else {

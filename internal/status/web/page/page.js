@@ -24,13 +24,7 @@ const faviconShapes = {
   neutral: "<circle cx='8' cy='8' r='4' fill='%23808080'/>",
 };
 
-// The keys are kinds of incident.
-const incidentCauses = {
-  lost: "Neither their messages nor their rows are left.",
-  orphaned: "They were published, but PostgreSQL lost their transactions in a failover.",
-};
-
-const unnamedLossCause = "The slot was replaced, and rows are deleted by something other than prune.";
+const unnamedLossReason = "The slot was interrupted, and rows are deleted by something other than prune.";
 
 // This is the most recent status document. The first one is embedded in the page.
 let status = JSON.parse(byId("initial-status").textContent);
@@ -47,7 +41,7 @@ function render() {
   renderVerdict(status.verdict);
   renderPipeline(status.pipeline);
   updatePlots(status, isStandby() ? "Only the leader measures this" : "No events in this period");
-  renderIncidents(status.incidents ?? []);
+  renderDamage(status.damage ?? []);
   renderOwed(status.owed_events ?? 0);
   renderFailover(status.last_failover);
   renderDeadLetters(status);
@@ -125,35 +119,45 @@ function renderPipeline(stages) {
   stages.forEach((stage, i) => fill(byId("pipeline").children[i], stage));
 }
 
-function renderIncidents(incidents) {
-  byId("incidents").hidden = !incidents.length;
-  fillList(byId("incidents-list"), "incident-row", incidents.map(describeIncident));
+function renderDamage(damage) {
+  byId("damage").hidden = !damage.length;
+  fillList(byId("damage-list"), "damage-row", damage.map(describeDamage));
 }
 
-function describeIncident({ kind, events, event_ids: ids, unnamed, since }) {
-  const row = { level: "critical", since };
+function describeDamage({ id, kind, cause, reason, events, event_ids: ids, unnamed, since }) {
+  const row = { level: "critical", id: `ID ${id}`, since, reason: `${reason[0].toUpperCase()}${reason.slice(1)}.` };
+
+  // The count of a former stream includes the events whose rows are gone.
+  if (cause === "former-stream") {
+    return { ...row, title: events > 0 ? `Up to ${countEvents(events)} missing` : "The stream was recreated" };
+  }
 
   // A loss without IDs counts as one event.
   const named = unnamed ? events - 1 : events;
   if (named === 0) {
-    return { ...row, title: "Events may be lost", cause: unnamedLossCause };
+    return { ...row, title: "Events may be lost", reason: unnamedLossReason };
   }
 
   const notes = [];
-  if (named > ids.length) {
+  if (ids.length === 0) {
+    notes.push("The event IDs are unknown.");
+  } else if (named > ids.length) {
     notes.push(`${formatCount(named - ids.length)} more are not shown; see ${command("status --json")}.`);
   }
   if (unnamed) {
-    notes.push("Further events may be lost.", unnamedLossCause);
+    notes.push("Further events may be lost.", unnamedLossReason);
   }
 
   return {
     ...row,
-    title: `${formatCount(named)} ${named === 1 ? "event" : "events"} ${kind}`,
-    cause: incidentCauses[kind],
+    title: `${countEvents(named)} ${kind}`,
     ids: ids.join("\n"),
     more: notes.join(" "),
   };
+}
+
+function countEvents(count) {
+  return `${formatCount(count)} ${count === 1 ? "event" : "events"}`;
 }
 
 function renderOwed(count) {

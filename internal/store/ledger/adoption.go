@@ -1,0 +1,153 @@
+package ledger
+
+import (
+	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// A stream that is restored or copied already contains messages, and the leader reads them back in order to write
+// their receipts anew. It cannot do that for the events that had already aged out:
+//
+//	owed after the rewind   A   B   C   D   E
+//	in the stream                   C   D
+//
+// C and D get their receipts, and E is published. A and B must neither follow D, nor be left without a
+// receipt, which would make them a gap. They become skipped, with the reason "aged-out".
+
+// OldestEvent is the first event of this source in a stream. It is zero if none is near the beginning.
+type OldestEvent struct {
+	// sequence is where the stream begins, which may be with the message of another publisher.
+	sequence uint64
+
+	systemID string
+	position decode.Position
+}
+
+// Position returns the position of the event.
+func (e OldestEvent) Position() decode.Position {
+	return e.position
+}
+
+// ReadOldestEvent reads the first messages of a stream.
+func ReadOldestEvent(ctx context.Context, reader streamReader, source string) (OldestEvent, error) {
+	const maxForeignMessages = 1000
+
+	first, err := reader.FirstFrom(ctx, 1)
+	if err != nil || first == nil {
+		return OldestEvent{}, err
+	}
+
+	// Nothing has aged out of a shared stream that still begins at 1, so that is not searched.
+	m := first
+	for range maxForeignMessages {
+		if m.SourceName() == source || first.Sequence == 1 {
+			break
+		}
+
+		if m, err = reader.FirstFrom(ctx, m.Sequence+1); err != nil || m == nil {
+			return OldestEvent{}, err
+		}
+	}
+
+	if m.SourceName() != source {
+		return OldestEvent{}, nil
+	}
+
+	// An invalid position is zero, which no event precedes.
+	position, _ := decode.ParsePosition(m.Position)
+
+	return OldestEvent{sequence: first.Sequence, systemID: m.SystemID(), position: position}, nil
+}
+
+// receiptAtSQL returns the first of the leader's receipts in state $2 that reaches position $4 of cluster $3.
+const receiptAtSQL = `
+	SELECT number, event_ids, positions
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND state = $2 AND number IS NOT NULL AND system_id = $3 AND last_position >= $4
+	ORDER BY last_position
+	LIMIT 1`
+
+// receiptAt returns the number of the receipt within which the stream begins, or zero, and its earlier events.
+func (s store) receiptAt(ctx context.Context, state State, oldest OldestEvent) (number int64, earlier []string, err error) {
+	var packed packedEvents
+
+	args := []any{s.source, string(state), oldest.systemID, appendPosition(nil, oldest.position)}
+	if err := s.scanFirst(ctx, receiptAtSQL, args, &number, &packed.IDs, &packed.Positions); err != nil {
+		return 0, nil, err
+	}
+
+	events, err := unpackEvents(packed.IDs, packed.Positions)
+
+	for _, event := range events {
+		if event.Position.Compare(oldest.position) < 0 {
+			earlier = append(earlier, event.ID)
+		}
+	}
+
+	return number, earlier, err
+}
+
+const (
+	// ageOutReceiptsSQL selects the receipts before position $3 of cluster $2. In a former cluster, only the
+	// number $4 can tell.
+	ageOutReceiptsSQL = `
+		UPDATE {schema}.outbox_receipt
+		SET state = 'skipped', reason = 'aged-out'
+		WHERE source = $1 AND state = 'owed' AND number IS NOT NULL
+		  AND CASE WHEN system_id = $2 THEN last_position < $3 ELSE number < $4 END`
+
+	ageOutEventsSQL = `
+		INSERT INTO {schema}.outbox_receipt (source, state, reason, event_ids)
+		SELECT $1, 'skipped', 'aged-out', event_ids`
+
+	// The rows of the messages may have been pruned, which their new receipts do not show.
+	ignorePastDeletionsSQL = `UPDATE {schema}.outbox_source SET deletions_lsn = pg_current_wal_lsn() WHERE source = $1`
+)
+
+// AdoptStream settles the owed events that precede the oldest message of a restored or copied stream. It returns
+// the receipt from which the leader continues, which is newest unless the stream begins among those events.
+func (l Log) AdoptStream(ctx context.Context, newest Receipt, status sink.StreamStatus, oldest OldestEvent) (Receipt, error) {
+	if oldest.sequence <= newest.Mark.Sequence {
+		return newest, nil
+	}
+
+	number, agedOut, err := l.receiptAt(ctx, Owed, oldest)
+	if err != nil || number == 0 {
+		return newest, err
+	}
+
+	// The mark moves to just before the first message, so the leader does not take the sequences in between for
+	// messages that were consumed.
+	next := Receipt{Number: newest.Number + 1, Mark: newest.Mark}
+	next.Mark.Sequence = oldest.sequence - 1
+	next.Mark.StreamCreatedAt = status.CreatedAt
+	next.Mark.MessageAt = status.FirstTime
+	next.Mark.ServerID = ""
+
+	return next, l.inTx(ctx, func(tx Ledger) error {
+		const action = "record the events that have aged out"
+
+		if err := tx.exec(ctx, action, ageOutReceiptsSQL, l.source, oldest.systemID, appendPosition(nil, oldest.position), number); err != nil {
+			return err
+		}
+		if _, err := tx.insertChunks(ctx, action, Listed(agedOut), ageOutEventsSQL, l.source); err != nil {
+			return err
+		}
+		if err := tx.exec(ctx, action, ignorePastDeletionsSQL, l.source); err != nil {
+			return err
+		}
+
+		return tx.Log.Append(ctx, next)
+	})
+}
+
+// Unconfirmed returns the stored events that the stream disagrees with, except for those that precede its
+// oldest message.
+func (e EventSets) Unconfirmed(ctx context.Context, c Continuity, oldest OldestEvent) (IDs, error) {
+	number, agedOut, err := e.receiptAt(ctx, Stored, oldest)
+	events := e.named(`state = 'stored' AND number BETWEEN %d AND %d`, max(number, c.Valid.Number+1), c.Newest.Number)
+
+	return "SELECT event_id FROM (" + events + ") event WHERE event_id NOT IN (" + Listed(agedOut) + ")", err
+}

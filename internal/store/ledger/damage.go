@@ -1,0 +1,278 @@
+package ledger
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+)
+
+// Damage is what has gone wrong with events and waits for an operator. Every command that reports, repairs or accepts
+// damage uses this value, so they cannot disagree.
+type Damage []DamageItem
+
+// Missing is the kind of damage that recover repairs: the events have rows, but no messages. Unlike [Lost] and
+// [Orphaned], which are incidents, it is not the state of any receipt.
+const Missing State = "missing"
+
+// Cause is how some damage has come about.
+type Cause string
+
+const (
+	// CauseGap means that the slot has missed the rows.
+	CauseGap Cause = "gap"
+
+	// CauseHole means that the messages are gone from the middle of the stream.
+	CauseHole Cause = "hole"
+
+	// CauseFormerStream means that the messages were in a stream that another one has replaced.
+	CauseFormerStream Cause = "former-stream"
+)
+
+// Limits on the event IDs that a [DamageItem] lists.
+const (
+	// FewIDs suits a document that is refreshed every few seconds.
+	FewIDs = 100
+
+	// ManyIDs suits a command.
+	ManyIDs = 100_000
+)
+
+// DamageItem is the damage of one kind and cause.
+type DamageItem struct {
+	// ID has 8 hexadecimal digits. It changes if further events suffer the same damage.
+	ID string `json:"id"`
+
+	// Kind is [Missing], [Lost] or [Orphaned]. Cause is empty for an incident that a receipt records.
+	Kind  State `json:"kind"`
+	Cause Cause `json:"cause,omitempty"`
+
+	// Reason is a clause that explains the cause.
+	Reason string `json:"reason"`
+
+	// Events counts the events. An Unnamed loss counts as 1. Of a former stream, it counts all that have receipts.
+	Events int64 `json:"events"`
+
+	// EventIDs lists the first of them, as far as they are known. It is not nil.
+	EventIDs []string `json:"event_ids"`
+
+	// Unnamed reports whether the slot was interrupted while rows were being deleted, which may have lost
+	// any number of events.
+	Unnamed bool `json:"unnamed"`
+
+	// Since is when an incident was recorded, or nil.
+	Since *time.Time `json:"since"`
+
+	// lastReceiptID is the newest receipt of a recorded incident.
+	lastReceiptID int64
+
+	// For CauseHole, these are all the holes, and all their events that still have receipts.
+	holes  Sequences
+	absent []Mention
+}
+
+// damageID derives an ID from values that no other occurrence of damage has.
+func damageID(values ...any) string {
+	sum := sha256.Sum256(fmt.Appendln(nil, values...))
+
+	return hex.EncodeToString(sum[:4])
+}
+
+// Describe returns one clause that says what has happened, and names up to maxIDs events.
+func (i DamageItem) Describe(maxIDs int) string {
+	const unnamed = "events may be lost: the slot was interrupted, and rows are deleted by something other than prune"
+
+	count := i.Events
+	if i.Unnamed {
+		count--
+	}
+
+	switch {
+	case i.Cause == CauseFormerStream && count == 0:
+		return i.Reason
+	case i.Cause == CauseFormerStream:
+		return fmt.Sprintf("up to %s missing (%s)", english.Plural(int(count), "event", ""), i.Reason)
+	case count == 0:
+		return unnamed
+	}
+
+	text := fmt.Sprintf("%s %s (%s)", english.Plural(int(count), "event", ""), i.Kind, i.Reason)
+
+	if listed := i.EventIDs[:min(len(i.EventIDs), maxIDs)]; len(listed) > 0 {
+		text += ": " + strings.Join(listed, ", ")
+
+		if more := count - int64(len(listed)); more > 0 {
+			text += fmt.Sprintf(" and %d more", more)
+		}
+	}
+
+	if i.Unnamed {
+		text += "; further " + unnamed
+	}
+
+	return text
+}
+
+// Hint returns the next step.
+func (i DamageItem) Hint(outbox definition.Outbox) string {
+	accept := outbox.Command("accept " + i.ID)
+
+	if i.Kind == Missing {
+		return outbox.Command("recover") + " # or, to give these events up: " + accept
+	}
+
+	return accept + " # once you have dealt with the consequences"
+}
+
+// OfKind returns the items of some kinds. The result is not nil.
+func (d Damage) OfKind(kinds ...State) Damage {
+	selected := Damage{}
+
+	for _, item := range d {
+		if slices.Contains(kinds, item.Kind) {
+			selected = append(selected, item)
+		}
+	}
+
+	return selected
+}
+
+// Incidents returns the items that no command can repair. The result is not nil.
+func (d Damage) Incidents() Damage {
+	return d.OfKind(Lost, Orphaned)
+}
+
+// Events returns the number of events of a kind.
+func (d Damage) Events(kind State) (count int64) {
+	for _, item := range d.OfKind(kind) {
+		count += item.Events
+	}
+
+	return count
+}
+
+// MissingInHoles returns all the events that holes have made [Missing], in the order of the stream.
+func (d Damage) MissingInHoles() IDs {
+	for _, item := range d.OfKind(Missing) {
+		if item.Cause == CauseHole {
+			return Listed(eventIDsOf(item.absent))
+		}
+	}
+
+	return None
+}
+
+// Err returns the item to deal with first as an error that requires an operator, or nil if there is no damage.
+// Missing events precede incidents, because they can still be saved.
+func (d Damage) Err(outbox definition.Outbox) error {
+	const maxIDs = 3
+
+	if len(d) == 0 {
+		return nil
+	}
+
+	first := slices.Concat(d.OfKind(Missing), d.Incidents())[0]
+
+	code := fault.CodeIncident
+
+	switch {
+	case first.Cause == CauseFormerStream:
+		code = fault.CodeStreamRecreated
+	case first.Kind == Missing:
+		code = fault.CodeMissing
+	}
+
+	return fault.NewOperator(code, first.Describe(maxIDs), first.Hint(outbox), nil)
+}
+
+// formerStream describes the outcome [Recreated], without counting its events.
+func (c Continuity) formerStream() DamageItem {
+	return DamageItem{
+		ID:       damageID(CauseFormerStream, c.Stream.CreatedAt.UnixMilli(), c.Newest.Number, c.Newest.Mark.MessageID),
+		Kind:     Missing,
+		Cause:    CauseFormerStream,
+		Reason:   fmt.Sprintf("stream %q was recreated, and is not the one to which the events were delivered", c.Stream.Name),
+		EventIDs: []string{},
+	}
+}
+
+// holeDamage describes absent events, and further holes whose receipts are gone. It is empty if there are neither.
+func (c Continuity) holeDamage(kind State, absent []Mention, unnamed Sequences) Damage {
+	holes := slices.Concat(sequencesOf(absent), unnamed)
+	if len(holes) == 0 {
+		return nil
+	}
+
+	slices.Sort(holes)
+
+	item := DamageItem{
+		Kind:     kind,
+		Cause:    CauseHole,
+		Reason:   fmt.Sprintf("stream %q has a hole at %s", c.Stream.Name, holes),
+		EventIDs: eventIDsOf(absent),
+		holes:    holes,
+		absent:   absent,
+	}
+	item.Events = int64(len(item.EventIDs) + len(unnamed))
+
+	if kind == Lost {
+		item.Reason += ", and no row is left"
+	}
+
+	return Damage{item}
+}
+
+// RecordedDamage returns the damage that the ledger shows without the stream: the reported gap, and the
+// incidents. Each item lists up to maxIDs events.
+func (l Ledger) RecordedDamage(ctx context.Context, maxIDs int) (Damage, error) {
+	gap, err := l.Decisions.reportedGap(ctx, maxIDs)
+	if err != nil {
+		return nil, err
+	}
+
+	incidents, err := l.Incidents.Open(ctx, maxIDs)
+
+	return append(gap, incidents...), err
+}
+
+// StreamDamage returns the rest: a former stream, or holes. If the continuity shows neither, it makes no request to
+// either server.
+func (l Ledger) StreamDamage(ctx context.Context, reader scanner, c Continuity, findRows RowFinder, maxIDs int) (Damage, error) {
+	if c.Outcome == Recreated {
+		debt, err := l.Owed.Debt(ctx, c)
+
+		item := c.formerStream()
+		item.Events = debt.Restored
+
+		return Damage{item}, err
+	}
+
+	report, err := l.Holes.Examine(ctx, reader, c, findRows)
+
+	for i, item := range report.Damage {
+		report.Damage[i].EventIDs = item.EventIDs[:min(len(item.EventIDs), maxIDs)]
+	}
+
+	return report.Damage, err
+}
+
+// Damage returns [Ledger.StreamDamage] and [Ledger.RecordedDamage], with up to [ManyIDs] events each. The result is
+// not nil. The reader may be nil if the continuity is zero.
+func (l Ledger) Damage(ctx context.Context, reader scanner, c Continuity, findRows RowFinder) (Damage, error) {
+	inStream, err := l.StreamDamage(ctx, reader, c, findRows, ManyIDs)
+	if err != nil {
+		return nil, err
+	}
+
+	recorded, err := l.RecordedDamage(ctx, ManyIDs)
+
+	return append(append(Damage{}, inStream...), recorded...), err
+}

@@ -1,0 +1,90 @@
+package e2e
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"testing"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// backupResponse has the fields of the responses to STREAM.SNAPSHOT and STREAM.RESTORE.
+type backupResponse struct {
+	Error          *jetstream.APIError
+	Config, State  json.RawMessage
+	DeliverSubject string `json:"deliver_subject"`
+}
+
+// backUpStream does what "nats stream backup" does. The function that it returns deletes the stream, and restores
+// the backup in its place.
+func (o *outbox) backUpStream() (restore func()) {
+	o.tb.Helper()
+
+	js := testenv.JetStream(o.tb, o.natsURL)
+
+	request := func(subject string, body []byte) (response backupResponse) {
+		var (
+			reply *nats.Msg
+			err   error
+		)
+
+		// In a cluster, the subject for the chunks may not be known to this server yet.
+		testenv.Eventually(o.tb, testenv.Timeout, func() error {
+			if reply, err = js.Conn().Request(subject, body, testenv.Timeout); errors.Is(err, nats.ErrNoResponders) {
+				return err
+			}
+
+			return nil
+		})
+
+		if err == nil && len(reply.Data) > 0 {
+			err = json.Unmarshal(reply.Data, &response)
+		}
+		if err != nil || response.Error != nil {
+			o.tb.Fatalf("%s: %v, %v", subject, err, response.Error)
+		}
+
+		return response
+	}
+
+	sub, err := js.Conn().SubscribeSync(nats.NewInbox())
+	if err != nil {
+		o.tb.Fatal(err)
+	}
+
+	backup := request("$JS.API.STREAM.SNAPSHOT."+o.stream, fmt.Appendf(nil, `{"deliver_subject": %q}`, sub.Subject))
+	chunks := receiveChunks(o.tb, sub)
+
+	return func() {
+		testenv.DeleteStream(o.tb, js, o.stream)
+
+		target := request("$JS.API.STREAM.RESTORE."+o.stream, fmt.Appendf(nil, `{"config": %s, "state": %s}`, backup.Config, backup.State))
+		for _, chunk := range chunks {
+			request(target.DeliverSubject, chunk)
+		}
+	}
+}
+
+// receiveChunks returns the chunks of a backup, including the empty one that ends it.
+func receiveChunks(tb testing.TB, sub *nats.Subscription) (chunks [][]byte) {
+	tb.Helper()
+
+	for {
+		chunk, err := sub.NextMsg(testenv.Timeout)
+		if err == nil && chunk.Reply != "" {
+			err = chunk.Respond(nil)
+		}
+		if err != nil {
+			tb.Fatal(err)
+		}
+
+		chunks = append(chunks, chunk.Data)
+		if len(chunk.Data) == 0 {
+			return chunks
+		}
+	}
+}

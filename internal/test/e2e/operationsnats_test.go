@@ -1,0 +1,343 @@
+//go:build soak
+
+package e2e
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// setUpNATS starts the servers, and returns their URLs.
+func (s *site) setUpNATS(setup outboxSetup) (url string) {
+	if setup.isReplicated {
+		s.nats, url = testenv.NATSCluster(s.t, "", 3, "")
+
+		return url
+	}
+
+	server := testenv.NATS(s.t)
+	s.nats = map[string]*testenv.NATSServer{"n1": server}
+
+	return server.URL()
+}
+
+// waitForNATS waits until a cluster can place a replica on each server, and each stream has a leader.
+func (s *site) waitForNATS() {
+	s.t.Helper()
+
+	if !s.orders.setup.isReplicated {
+		return
+	}
+
+	testenv.Eventually(s.t, 4*testenv.Timeout, func() error {
+		probe := jetstream.StreamConfig{Name: testenv.UniqueName("PROBE"), Replicas: len(s.nats)}
+		ctx := testenv.Context(s.t, 5*time.Second)
+
+		if _, err := s.js.CreateStream(ctx, probe); err != nil {
+			return err
+		}
+
+		return s.js.DeleteStream(ctx, probe.Name)
+	})
+
+	for _, p := range s.pipelines() {
+		p.readStreamInfo()
+	}
+}
+
+// readStreamInfo waits for the stream's leader. It returns nil if there is no stream.
+func (p *pipeline) readStreamInfo() (info *jetstream.StreamInfo) {
+	p.tb.Helper()
+
+	testenv.Eventually(p.tb, 4*testenv.Timeout, func() error {
+		stream, err := p.site.js.Stream(testenv.Context(p.tb, 2*time.Second), p.stream)
+
+		switch {
+		case errors.Is(err, jetstream.ErrStreamNotFound):
+			return nil
+		case err != nil:
+			return err
+		case len(p.site.nats) > 1 && stream.CachedInfo().Cluster.Leader == "":
+			return errors.New("the stream has no leader")
+		}
+
+		info = stream.CachedInfo()
+
+		return nil
+	})
+
+	return info
+}
+
+// hasStream reports false after an operation has deleted the stream, until a hint has created another.
+func (p *pipeline) hasStream() bool { return p.readStreamInfo() != nil }
+
+func (s *site) stopNATS() {
+	for _, server := range s.nats {
+		server.Stop()
+	}
+
+	s.beginOutage(natsDown, func() {
+		for _, server := range s.nats {
+			server.Start()
+		}
+
+		s.waitForNATS()
+	})
+}
+
+// killNATS kills the stream's leader.
+func (s *site) killNATS() {
+	server := s.nats["n1"]
+	if info := s.orders.readStreamInfo(); info != nil && s.orders.setup.isReplicated {
+		server = s.nats[info.Cluster.Leader]
+	}
+
+	server.Kill()
+	server.Start()
+	s.waitForNATS()
+}
+
+func (s *site) restartNATS() {
+	for _, server := range s.nats {
+		server.Stop()
+		s.produce()
+		server.Start()
+		s.waitForNATS()
+	}
+}
+
+// unconsumed has a few events published that no consumer receives, and then runs a function that destroys them.
+func (s *site) unconsumed(before, destroy func()) {
+	s.orders.consumer.paused(func() {
+		s.refunds.consumer.paused(func() {
+			before()
+			s.produce()
+
+			// After another operation, the events may not be published in time, which is a case too.
+			s.orders.shell("outbox-cdc wait --timeout 2s")
+			destroy()
+
+			for _, p := range s.pipelines() {
+				p.noteDestroyedMessages()
+			}
+		})
+	})
+}
+
+func (s *site) rollBackStreams() {
+	var snapshot *testenv.StoreSnapshot
+
+	s.unconsumed(
+		func() { snapshot = testenv.SnapshotStores(s.t, slices.Collect(maps.Values(s.nats))...) },
+		func() {
+			snapshot.PowerFailure()
+			s.waitForNATS()
+		},
+	)
+}
+
+func (s *site) replaceStream() {
+	if !s.orders.hasStream() {
+		return
+	}
+
+	s.unconsumed(
+		func() {},
+		func() { s.recreateStream(func(*jetstream.StreamConfig) {}) },
+	)
+	s.excusePrunedEvents()
+}
+
+// deleteStream leaves it to the hints to create another one.
+func (s *site) deleteStream() {
+	if !s.orders.hasStream() {
+		return
+	}
+
+	s.unconsumed(func() {}, s.removeStream)
+	s.excusePrunedEvents()
+}
+
+// purgeStream removes what has been consumed. That includes the newest message, unless the forwarders are behind.
+func (s *site) purgeStream() {
+	if !s.orders.hasStream() {
+		return
+	}
+
+	s.producer.paused(func() {
+		consumed := s.orders.consumer.drain()
+		if s.orders.setup.isStreamShared {
+			consumed = min(consumed, s.refunds.consumer.drain())
+		}
+
+		// The sequence 1 would purge everything.
+		if consumed > 0 {
+			s.excusePurgedEvents(consumed)
+			s.purge(jetstream.WithPurgeSequence(consumed + 1))
+			s.orders.consumer.notePurged(consumed, s.orders.journal)
+		}
+	})
+}
+
+// consumedMessages returns the messages whose deletion leaves a hole. The consumer has received them, so only the
+// stream is missing them afterward.
+func (s *site) consumedMessages() []arrival {
+	if !s.orders.hasStream() {
+		return nil
+	}
+
+	consumed := s.orders.consumer.drain()
+	stored := slices.DeleteFunc(s.orders.readStored(), func(a arrival) bool { return a.sequence > consumed })
+
+	// In a shared stream, a hole within the receipt of the oldest message can pass for retention.
+	if s.orders.setup.isStreamShared && len(stored) > 0 {
+		const receiptSpan = 5 * time.Second
+
+		oldest := stored[0]
+
+		return slices.DeleteFunc(stored, func(a arrival) bool { return time.Duration(a.storedAt-oldest.storedAt) < receiptSpan })
+	}
+
+	// To delete the oldest message is to purge it.
+	return stored[min(1, len(stored)):]
+}
+
+// deleteSomeMessages takes an old message, whose row is usually pruned, a recent one, and any other.
+func (s *site) deleteSomeMessages() {
+	messages := s.consumedMessages()
+	if len(messages) == 0 {
+		return
+	}
+
+	recent := max(0, len(messages)-1-s.random.IntN(3))
+	s.makeHoles(messages[0], messages[recent], messages[s.random.IntN(len(messages))])
+}
+
+func (s *site) giveUpSomeMessages() {
+	s.orders.givesUpHoles = true
+	s.deleteSomeMessages()
+}
+
+// eraseSomeEvent deletes a row, and then its message.
+func (s *site) eraseSomeEvent() {
+	const deleteSQL = `DELETE FROM %s WHERE (%s ->> 'number')::int = %d`
+
+	messages := s.consumedMessages()
+	if len(messages) == 0 {
+		return
+	}
+
+	message := messages[max(0, len(messages)-1-s.random.IntN(10))]
+
+	s.orders.notePrunedRows()
+	s.orders.hasLostRows = true
+	s.orders.entries()[message.number].isRowDeleted = true
+
+	s.exec(fmt.Sprintf(deleteSQL, s.table, s.orders.payloadColumn, message.number))
+	s.makeHoles(message)
+}
+
+func (s *site) makeHoles(messages ...arrival) {
+	stream := s.openStream()
+	journal := s.orders.entries()
+
+	for i, message := range messages {
+		if slices.Contains(messages[:i], message) {
+			continue
+		}
+
+		s.note("  deleting message %d of event %v", message.sequence, journal[message.number])
+		journal[message.number].isInHole = true
+
+		if err := stream.DeleteMsg(testenv.Context(s.t, testenv.Timeout), message.sequence); err != nil {
+			s.t.Fatal(err)
+		}
+	}
+
+	s.orders.noteDestroyedMessages()
+}
+
+// restoreEarlierStream goes back to a backup, after retention has relied on newer messages.
+func (s *site) restoreEarlierStream() {
+	if !s.orders.hasStream() {
+		return
+	}
+
+	restore := s.takeStreamBackup()
+
+	s.produce()
+	s.pruneDelivered()
+	restore()
+}
+
+// restoreFormerStream deletes a stream that has been in use for longer than its messages and their rows are kept.
+// Its backup is restored only after the hints have led to another stream, which has lower sequences.
+func (s *site) restoreFormerStream() {
+	const agedOutEvents = 300
+
+	// docs/GUARANTEES.md has this as a limit.
+	if s.orders.setup.isWorkQueue {
+		return
+	}
+
+	s.producer.commit(agedOutEvents)
+	s.getToGreen()
+	s.pruneDelivered()
+	s.purgeStream()
+
+	s.produce()
+	s.getToGreen()
+	restore := s.takeStreamBackup()
+
+	s.deleteStream()
+	s.produce()
+	s.getToGreen()
+
+	restore()
+}
+
+// pruneDelivered lets the receipts so far become old enough for prune.
+func (s *site) pruneDelivered() {
+	s.orders.shell("outbox-cdc wait --timeout 2s")
+	pause(s.t.Context(), time.Second)
+	s.prune()
+}
+
+// takeStreamBackup returns a function that restores the backup, once its messages have been consumed.
+func (s *site) takeStreamBackup() func() {
+	restore := s.backUpStream()
+	s.orders.consumer.drain()
+
+	replace := func() {
+		// docs/GUARANTEES.md requires that for a stream that others publish to.
+		if s.orders.setup.isStreamShared {
+			s.stopAllForwarders()
+
+			defer s.orders.startForwarders()
+			defer s.refunds.startForwarders()
+		}
+
+		replaced := s.orders.readStreamInfo().State
+
+		restore()
+		s.waitForNATS()
+
+		restored := s.orders.readStreamInfo().State
+		s.note("  restoring sequences from %d over a stream that ended at %d", restored.FirstSeq, replaced.LastSeq)
+	}
+
+	return func() { s.unconsumed(func() {}, replace) }
+}
+
+func (s *site) removeStream() {
+	testenv.DeleteStream(s.t, s.js, s.stream)
+	s.waitForNATS()
+}

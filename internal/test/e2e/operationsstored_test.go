@@ -1,0 +1,153 @@
+//go:build soak
+
+package e2e
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
+// This part of the oracle looks at the stream and the table. While an outbox is damaged, an event needs a message or
+// a row. Once it is green, a row does not suffice: the event needs a message, or one of these excuses:
+//
+//   - An operator has purged it.
+//   - An incident covers it, and its row was gone when the message was destroyed.
+//   - An operator has accepted or discarded it.
+//   - Its row had been pruned when its stream was deleted.
+
+// rowRetention is short enough for most rows to be gone by the next round.
+const rowRetention = "3s"
+
+// readStored returns the outbox's messages that the stream has now. A work queue has none to speak of.
+func (p *pipeline) readStored() (stored []arrival) {
+	p.tb.Helper()
+
+	if p.setup.isWorkQueue || !p.hasStream() {
+		return nil
+	}
+
+	for _, m := range testenv.DumpStream(p.tb, p.natsURL, p.stream) {
+		if strings.HasPrefix(m.Subject, p.stream+"."+p.aggregateType+".") {
+			stored = append(stored, newArrival(m))
+		}
+	}
+
+	return stored
+}
+
+// expectStored checks the stream of a green outbox.
+func (p *pipeline) expectStored(entries []*journalEntry) {
+	p.tb.Helper()
+
+	if p.setup.isWorkQueue {
+		return
+	}
+
+	stored := p.readStored()
+
+	hasMessage := map[int]bool{}
+	for _, message := range stored {
+		hasMessage[message.number] = true
+	}
+
+	absent := slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool {
+		return e.fate != committed || hasMessage[e.number] || e.isPurged || e.coveredBy != ""
+	})
+	if len(absent) > 0 {
+		p.site.failf("outbox %s is green, but %d events have no message, and %d of them no row: %v",
+			p.slot, len(absent), len(p.withoutRows(absent)), absent[:min(len(absent), 10)])
+	}
+
+	if p.setup.isStandard() {
+		p.expectOnce(stored, p.entries())
+	}
+}
+
+// withoutRows returns the committed events among these that the table does not have.
+func (p *pipeline) withoutRows(entries []*journalEntry) []*journalEntry {
+	p.tb.Helper()
+
+	const numbersSQL = `SELECT coalesce(%s ->> 'number', '') FROM %s`
+
+	hasRow := map[string]bool{}
+	for _, number := range p.query(fmt.Sprintf(numbersSQL, p.payloadColumn, p.table)) {
+		hasRow[number] = true
+	}
+
+	return slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool {
+		return e.fate != committed || hasRow[strconv.Itoa(e.number)]
+	})
+}
+
+// notePrunedRows is called only when something is destroyed. So a row that is pruned after its message has been
+// destroyed is not marked, and no incident can excuse that.
+func (p *pipeline) notePrunedRows() {
+	for _, entry := range p.withoutRows(p.entries()) {
+		if !entry.isRowDeleted {
+			entry.isPruned = true
+		}
+	}
+}
+
+// noteDestroyedMessages lets the events be published again whose messages an operation has destroyed.
+func (p *pipeline) noteDestroyedMessages() {
+	p.notePrunedRows()
+
+	if p.setup.isStandard() {
+		p.consumer.noteDestroyed(p.readStored())
+	}
+}
+
+// pipelinesOfStream returns those that the operations on the stream affect.
+func (s *site) pipelinesOfStream() []*pipeline {
+	return slices.DeleteFunc(s.pipelines(), func(p *pipeline) bool { return p.stream != s.stream })
+}
+
+// excusePurgedEvents precedes a purge up to a sequence, which also removes the holes. It requires the producer's lock.
+func (s *site) excusePurgedEvents(lastSequence uint64) {
+	for _, p := range s.pipelinesOfStream() {
+		for _, message := range p.readStored() {
+			if message.sequence <= lastSequence {
+				p.journal[message.number].isPurged = true
+			}
+		}
+
+		for _, entry := range p.journal {
+			entry.isPurged = entry.isPurged || entry.isInHole
+		}
+	}
+}
+
+// excusePrunedEvents follows the deletion of the stream. Its successor gets only the rows that remain, and no
+// incident names the others.
+func (s *site) excusePrunedEvents() {
+	excused := 0
+
+	for _, entry := range s.orders.entries() {
+		if entry.isPruned && entry.coveredBy == "" && !entry.isPurged {
+			entry.coveredBy = "the deletion of its stream"
+			excused++
+		}
+	}
+
+	s.note("  %d pruned events are gone with the stream", excused)
+}
+
+// expectRowsPruned checks that the seed has put retention to the test.
+func (s *site) expectRowsPruned() {
+	s.t.Helper()
+
+	s.orders.notePrunedRows()
+
+	entries := s.orders.entries()
+	pruned := slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool { return !e.isPruned })
+	s.note("retention has deleted %d of %d rows", len(pruned), len(entries))
+
+	if canPrune := !s.orders.setup.areRowsDeleted && !s.hasSharedTable; canPrune && len(pruned) == 0 {
+		s.failf("retention has deleted no row")
+	}
+}
