@@ -62,7 +62,8 @@ type Config struct {
 	DatabasePassword func(ctx context.Context) (string, error)
 
 	// NATSURL is a comma-separated list of NATS servers. It may contain a token, or a user and a
-	// password. Required.
+	// password. If neither it nor NATS gives a login, the environment variables NATS_USER,
+	// NATS_PASSWORD, NATS_TOKEN, NATS_CREDS and NATS_NKEY do. Required.
 	NATSURL string // --nats-url
 
 	// NATS has further settings for the connection to NATS.
@@ -177,7 +178,7 @@ type NATSConfig struct {
 	CredsFile string // --nats-creds
 
 	// NKeyFile is the path of a file with an NKey seed.
-	NKeyFile string // nkey in a --nats-context
+	NKeyFile string // --nats-nkey
 
 	// CAFile is the path of a PEM file with the trusted root certificates. Defaults to the system's.
 	CAFile string // --nats-ca

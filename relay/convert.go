@@ -51,7 +51,7 @@ func (c Config) newApp() (*app.App, error) {
 		return nil, err
 	}
 
-	return app.New(app.Config{
+	cfg := app.Config{
 		Postgres: pg.Config{URL: c.DatabaseURL, Password: c.DatabasePassword},
 		NATS: sink.ClientConfig{
 			URL:         c.NATSURL,
@@ -66,7 +66,10 @@ func (c Config) newApp() (*app.App, error) {
 		},
 		Request: request,
 		Log:     cmp.Or(c.Logger, slog.Default()),
-	})
+	}
+	stream.ApplyLoginVariables(&cfg.NATS)
+
+	return app.New(cfg)
 }
 
 func (c Config) request() (definition.Request, error) {

@@ -10,12 +10,14 @@ import (
 	"net"
 	"net/url"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/envtext"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
@@ -68,8 +70,8 @@ func (cfg ClientConfig) Validate() error {
 
 // String returns the URLs of the servers without credentials.
 func (cfg ClientConfig) String() string {
-	servers, ok := cfg.servers()
-	if !ok {
+	servers, err := cfg.servers()
+	if err != nil {
 		return "(invalid URL)"
 	}
 
@@ -81,37 +83,64 @@ func (cfg ClientConfig) LogValue() slog.Value {
 	return slog.StringValue(cfg.String())
 }
 
+var (
+	errMalformedURL = errors.New("expected nats://, tls://, ws:// or wss:// and a host, with commas between servers")
+
+	hostPattern = regexp.MustCompile(`^[\w.:%-]+$`)
+)
+
+// urls returns the URL of each server as it was given.
+func (cfg ClientConfig) urls() (urls []string) {
+	for entry := range strings.SplitSeq(cmp.Or(cfg.URL, nats.DefaultURL), ",") {
+		urls = append(urls, envtext.Trim(entry))
+	}
+
+	return urls
+}
+
 // servers returns the scheme and address of each server. It rejects URLs in which an unescaped
 // delimiter may have turned a part of a password into an address, because errors quote addresses.
-func (cfg ClientConfig) servers() (servers []string, ok bool) {
-	entries := strings.Split(cmp.Or(cfg.URL, nats.DefaultURL), ",")
+func (cfg ClientConfig) servers() (servers []string, err error) {
+	if err := envtext.CheckURL(cfg.URL); err != nil {
+		return nil, err
+	}
+
+	entries := cfg.urls()
 
 	for _, entry := range entries {
 		// This is what remains of "nats://to,ken@host" after the comma.
 		if startsWithCredentials(entry) && !startsWithCredentials(entries[0]) {
-			return nil, false
+			return nil, errMalformedURL
 		}
 
-		entry = strings.TrimSpace(entry)
 		if !strings.Contains(entry, "://") {
 			entry = "nats://" + entry
 		}
 
 		u, err := url.Parse(entry)
-		if err != nil || u.Host == "" {
-			return nil, false
+		if err != nil || !hostPattern.MatchString(u.Hostname()) {
+			return nil, errMalformedURL
 		}
 
 		isKnownScheme := slices.Contains([]string{"nats", "tls", "ws", "wss"}, u.Scheme)
 		hasSplitPassword := strings.Contains(u.EscapedPath()+u.RawQuery+u.Fragment, "@")
 		if !isKnownScheme || hasSplitPassword {
-			return nil, false
+			return nil, errMalformedURL
+		}
+
+		// nats.go would ignore "?tls=true" or "?token=x". A WebSocket proxy may need a path.
+		hasSuffix := strings.TrimPrefix(u.Path, "/")+u.RawQuery+u.Fragment != ""
+		if hasSuffix && !strings.HasPrefix(u.Scheme, "ws") {
+			return nil, errors.New("it has a path or parameters; for TLS, write tls://")
+		}
+		if u.User != nil && u.User.Username() == "" {
+			return nil, errors.New("its user or token is empty")
 		}
 
 		servers = append(servers, u.Scheme+"://"+u.Host)
 	}
 
-	return servers, true
+	return servers, nil
 }
 
 func startsWithCredentials(server string) bool {
@@ -130,17 +159,17 @@ func (cfg ClientConfig) apiPrefix() string {
 func (cfg ClientConfig) options() (nats.Options, error) {
 	options := nats.GetDefaultOptions()
 
-	if _, ok := cfg.servers(); !ok {
-		return options, invalidField(fieldURL, "not a valid URL")
+	if _, err := cfg.servers(); err != nil {
+		return options, &configError{Field: fieldURL, Err: err}
+	}
+	if err := cfg.checkLogin(); err != nil {
+		return options, err
 	}
 	if cfg.Domain != "" && !isSubjectToken(cfg.Domain) {
 		return options, invalidField(fieldDomain, "%q is not a valid name", cfg.Domain)
 	}
 
-	for server := range strings.SplitSeq(cmp.Or(cfg.URL, nats.DefaultURL), ",") {
-		options.Servers = append(options.Servers, strings.TrimSpace(server))
-	}
-
+	options.Servers = cfg.urls()
 	options.Name = cfg.Name
 	options.User = cfg.User
 	options.Password = cfg.Password
@@ -166,9 +195,13 @@ func isSubjectToken(name string) bool {
 // loadFiles applies the options that name files. nats.go reads each file to check it, and again
 // whenever it connects.
 func (cfg ClientConfig) loadFiles(options *nats.Options) error {
+	for _, path := range []*string{&cfg.CredsFile, &cfg.NKeyFile, &cfg.CAFile, &cfg.CertFile, &cfg.KeyFile} {
+		*path = envtext.Path(*path)
+	}
+
 	if cfg.CredsFile != "" {
-		if err := nats.UserCredentials(cfg.CredsFile)(options); err != nil {
-			return fileError(fieldCredsFile, err, cfg.CredsFile)
+		if err := loadCredentials(cfg.CredsFile, options); err != nil {
+			return err
 		}
 	}
 
@@ -215,12 +248,12 @@ func fileError(field configField, cause error, paths ...string) error {
 	return &configError{Field: field, Err: err}
 }
 
-// mayBeSecret reports whether a supposed path could be a JWT, a seed or a PEM block, possibly in
-// base64. None of those starts with a slash or ends in a short extension.
+// mayBeSecret reports whether a supposed path could be a URL, or else a JWT, a seed or a PEM block,
+// possibly in base64. None of the latter starts with a slash or ends in a short extension.
 func mayBeSecret(path string) bool {
 	extension := filepath.Ext(path)
 	hasExtension := extension != "" && len(extension) <= len(".creds")
 	looksLikePath := filepath.IsAbs(path) || hasExtension
 
-	return !looksLikePath || strings.Contains(path, "\n")
+	return !looksLikePath || strings.Contains(path, "\n") || strings.Contains(path, "://")
 }

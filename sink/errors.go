@@ -148,9 +148,10 @@ func (e *streamError) describeProblem() string {
 // configField names a field of [ClientConfig] or [PublisherConfig].
 type configField string
 
-// The fields that can be invalid. fieldCertFile includes KeyFile.
+// The fields that can be invalid. fieldCertFile includes KeyFile, and fieldLogin all credentials.
 const (
 	fieldURL         configField = "URL"
+	fieldLogin       configField = "login"
 	fieldCredsFile   configField = "CredsFile"
 	fieldNKeyFile    configField = "NKeyFile"
 	fieldCAFile      configField = "CAFile"

@@ -59,7 +59,7 @@ var natsFailures = map[error]fault.Error{
 	errAuthorization: {
 		Class: fault.Operator,
 		Code:  fault.CodeNATSAuthorization,
-		Hint:  "check the user and password in --nats-url, or --nats-creds",
+		Hint:  "check the user and password in --nats-url, or --nats-creds or --nats-nkey; without those, " + loginVariables,
 	},
 	errServerCertificate: {
 		Class: fault.Operator,
@@ -145,10 +145,11 @@ func classifyStream(err *streamError) *fault.Error {
 //
 //nolint:gosec // These are names, not credentials.
 var natsSettings = map[configField]string{
+	fieldLogin:       "NATS login",
 	fieldCredsFile:   "--nats-creds",
 	fieldCAFile:      "--nats-ca",
 	fieldCertFile:    "--nats-cert, --nats-key",
-	fieldNKeyFile:    "--nats-context: nkey",
+	fieldNKeyFile:    "--nats-nkey",
 	fieldInboxPrefix: "--nats-context: inbox_prefix",
 	fieldDomain:      "--nats-context: jetstream_domain",
 	fieldStream:      "--stream",
@@ -156,15 +157,24 @@ var natsSettings = map[configField]string{
 	fieldAckTimeout:  "--ack-timeout",
 }
 
+const loginVariables = "NATS_USER and NATS_PASSWORD, NATS_TOKEN, NATS_CREDS or NATS_NKEY"
+
+//nolint:gosec // These are hints, not credentials.
+var natsSettingHints = map[configField]string{
+	fieldLogin:     "give one login: in --nats-url, --nats-creds, --nats-nkey or --nats-context, or else in " + loginVariables,
+	fieldCredsFile: "set --nats-creds or NATS_CREDS to the path of a credentials file; for a file with only a seed, use --nats-nkey",
+	fieldNKeyFile:  "set --nats-nkey or NATS_NKEY to the path of a file with a user's seed, which begins with SU",
+}
+
 func classifyNATSConfig(err *configError) *fault.Error {
 	if err.Field == fieldURL {
-		return fault.NewUsage("--nats-url is not a valid URL",
+		return fault.NewUsage("--nats-url is not a valid URL: "+err.Err.Error(),
 			"write nats://user:password@host:4222, with special characters of the password percent-encoded")
 	}
 
 	setting := cmp.Or(natsSettings[err.Field], string(err.Field))
 
-	return &fault.Error{Class: fault.Usage, What: setting, Err: err.Err}
+	return &fault.Error{Class: fault.Usage, What: setting, Hint: natsSettingHints[err.Field], Err: err.Err}
 }
 
 // AddSubjectsCommand returns the command of the nats CLI that adds subjects. It retains those of other

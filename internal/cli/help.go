@@ -26,6 +26,8 @@ Every flag has an environment variable (--max-in-flight: OUTBOX_CDC_MAX_IN_FLIGH
 same name in the --config file. Flags override the environment, which overrides the file.
 The exceptions are --yes, --all, --number, --accept, --update and --dry-run, which are only allowed on
 the command line.
+Unless these settings give a login for NATS, NATS_USER and NATS_PASSWORD, NATS_TOKEN, NATS_CREDS
+or NATS_NKEY does.
 Durations accept days: 7d, 1d12h.
 
 Exit codes:

@@ -29,7 +29,7 @@ func Main() int {
 
 	err := runUntilSignal(func(ctx context.Context) error {
 		program := newProgram(out, commands())
-		args := isolateHelp(program, translateHelp(os.Args))
+		args := isolateHelp(program, translateHelp(allowCompletion(os.Args)))
 
 		return program.RunContext(ctx, moveCommonFlags(program, args))
 	})

@@ -26,10 +26,11 @@ func (b buildInfo) String() string {
 
 func newVersionCommand() command {
 	return command{
-		name:        "version",
-		summary:     "print the version",
-		acceptsJSON: true,
-		run:         runVersion,
+		name:           "version",
+		summary:        "print the version",
+		ignoresServers: true,
+		acceptsJSON:    true,
+		run:            runVersion,
 	}
 }
 

@@ -1,18 +1,21 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
 	"net"
-	"os"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/envtext"
 )
 
 // Config specifies how to reach a database. It is convertible to replication.Config.
@@ -74,11 +77,13 @@ func addresses(parsed *pgx.ConnConfig) []string {
 // parse parses and validates the connection string. Hosts, users and database names appear in error
 // messages, so it rejects a string whose password seems to have spilled into one of them.
 func (c Config) parse() (*pgx.ConnConfig, error) {
-	if hasStrayAtSign(c.URL) {
-		return nil, invalidURLError{ErrInvalidURL}
+	connString := envtext.Trim(c.URL)
+
+	if err := cmp.Or(envtext.CheckURL(c.URL), checkSyntax(connString)); err != nil {
+		return nil, invalidURLError{fmt.Errorf("%w: %w", ErrInvalidURL, err)}
 	}
 
-	parsed, err := pgx.ParseConfig(c.URL)
+	parsed, err := pgx.ParseConfig(connString)
 	if err != nil {
 		return nil, invalidURLError{safeParseError(err)}
 	}
@@ -88,15 +93,49 @@ func (c Config) parse() (*pgx.ConnConfig, error) {
 		visible = append(visible, option)
 	}
 
-	if slices.ContainsFunc(visible, mayContainSecret) {
+	// A wrong delimiter, as in "host=a,port=1" or "/shop&sslmode=require", makes an option part of a name.
+	hasMisplacedOption := strings.Contains(strings.Join(addresses(parsed), ",")+parsed.Database, "=")
+
+	if hasMisplacedOption || slices.ContainsFunc(visible, mayContainSecret) {
 		return nil, invalidURLError{ErrInvalidURL}
 	}
 
-	if err := filterOptions(parsed.RuntimeParams); err != nil {
+	if err := filterOptions(connString, parsed.RuntimeParams); err != nil {
 		return nil, invalidURLError{err}
 	}
 
 	return parsed, nil
+}
+
+var (
+	urlScheme        = regexp.MustCompile(`^postgres(ql)?://`)
+	leadingKeyword   = regexp.MustCompile(`^[a-z_]+\s*=`)
+	quotedValue      = regexp.MustCompile(`=\s*'(\\.|[^'\\])*'`)
+	foreignDelimiter = regexp.MustCompile(`;(\s|$|\w+\s*=)|,\s`)
+
+	// In "password= dbname=shop", the second pair becomes the password.
+	missingValue = regexp.MustCompile(`(^|\s)(\w+=\s+\w+=|(host|port|dbname|user)=$)`)
+)
+
+// checkSyntax rejects the strings that pgx would accept with another meaning. It takes whatever is
+// not a URL for keyword/value pairs, so "Host=a;Database=shop" would be one unknown option.
+func checkSyntax(connString string) error {
+	unquoted := quotedValue.ReplaceAllString(connString, "=''")
+
+	switch {
+	case hasStrayAtSign(connString):
+		return errors.New("it contains an unescaped @ or /")
+	case connString == "", urlScheme.MatchString(connString):
+		return nil
+	case foreignDelimiter.MatchString(unquoted):
+		return errors.New("its settings are separated by semicolons or commas, as for .NET, ODBC or PDO")
+	case !leadingKeyword.MatchString(connString):
+		return errors.New("it begins with neither postgres:// nor a libpq keyword")
+	case missingValue.MatchString(unquoted):
+		return errors.New("a keyword has no value")
+	default:
+		return nil
+	}
 }
 
 // hasStrayAtSign reports whether a URL has an unescaped @ in its host or path. That is the result
@@ -114,11 +153,11 @@ func hasStrayAtSign(url string) bool {
 }
 
 // mayContainSecret reports whether a parsed value contains a password option, a whole URL or PEM
-// data. For example, "user= password=x" names the user "password=x".
+// data, possibly in base64. For example, "user= password=x" names the user "password=x".
 func mayContainSecret(value string) bool {
 	value = strings.ToLower(value)
 
-	return slices.ContainsFunc([]string{"password=", "://", "-----begin"}, func(marker string) bool {
+	return slices.ContainsFunc([]string{"password=", "://", "-----begin", "ls0tls1crudjt"}, func(marker string) bool {
 		return strings.Contains(value, marker)
 	})
 }
@@ -131,39 +170,4 @@ func safeParseError(err error) error {
 	}
 
 	return ErrInvalidURL
-}
-
-// filterOptions removes the options that pgx does not know and would send to the server as settings.
-// Most belong to another program that shares the URL, such as Prisma's "schema". It fails for one
-// that must not be dropped silently, such as sslcrl.
-func filterOptions(options map[string]string) error {
-	if os.Getenv("PGHOSTADDR") != "" {
-		return fmt.Errorf("%w hostaddr (set by PGHOSTADDR)", ErrUnsupportedOption)
-	}
-
-	for name, value := range options {
-		if isUnsafeToIgnore(name, value) {
-			return fmt.Errorf("%w %s", ErrUnsupportedOption, name)
-		}
-
-		if name != "options" && name != "search_path" {
-			delete(options, name)
-		}
-	}
-
-	return nil
-}
-
-// isUnsafeToIgnore reports whether a libpq option selects the server or secures the connection.
-func isUnsafeToIgnore(name, value string) bool {
-	if name == "hostaddr" {
-		return value != ""
-	}
-
-	isSecurityOption := strings.HasPrefix(name, "ssl") ||
-		strings.HasPrefix(name, "gss") ||
-		strings.HasPrefix(name, "require")
-	isOptional := value == "0" || value == "disable" || value == "prefer"
-
-	return isSecurityOption && !isOptional
 }

@@ -58,6 +58,11 @@ func TestHostaddrInTheEnvironmentIsRejected(t *testing.T) {
 func TestConfigPrintsHostsAndDatabase(t *testing.T) {
 	for url, want := range map[string]string{
 		"postgres://user:p%40ss@a:1,[::1]:2/shop":       "a:1,[::1]:2/shop",
+		"\uFEFFpostgres://a:1/shop\r\n":                 "a:1/shop",
+		"postgres://a:1/shop?ssl=true&pgbouncer=true":   "a:1/shop",
+		"host = a port = 1 password='a;b=' dbname=x":    "a:1/x",
+		"host=a password=YQ== port=1 dbname=x":          "a:1/x",
+		"host=a port=1 dbname=x TimeZone=UTC":           "a:1/x",
 		"postgres://a:1/x%40y?user=me@corp&password=p@": "a:1/x@y",
 		"host=a port=1 dbname=shop password='p://@/@'":  "a:1/shop",
 	} {
@@ -105,6 +110,65 @@ func TestErrorsAndLogsNeverContainThePassword(t *testing.T) {
 
 		if strings.Contains(output.String(), "s3cret") {
 			t.Errorf("%s: the output contains the password:\n%s", name, &output)
+		}
+	}
+}
+
+func TestForeignConnectionStringsAreRejected(t *testing.T) {
+	for _, url := range []string{
+		"Host=a;Port=1;Database=shop;Password=s3cret",
+		"Server = a; Database = shop; User Id = bob; Pwd = s3cret;",
+		"host=a;database=shop;pwd=s3cret",
+		"host=a; database=shop",
+		"password=s3cret;host=a",
+		"Host=a Database=shop",
+		"host=a db=shop",
+		"host=a,dbname=shop",
+		"host=a, dbname=shop",
+		"Driver={PostgreSQL};Server=a;Pwd=s3cret",
+		"pgsql:host=a;dbname=shop",
+		"jdbc:postgresql://a/shop?password=s3cret",
+		"jdbc:postgresql:shop?user=bob",
+		"r2dbc:postgresql://bob:s3cret@a/shop",
+		"postgresql+psycopg://bob:s3cret@a/shop",
+		"ecto://bob:s3cret@a/shop?ssl=true",
+		"bob:s3cret@a/shop?sslmode=require",
+		"DATABASE_URL=postgres://bob:s3cret@a/shop",
+		"cG9zs3cretZ3Jlcw==",
+		"/run/secrets/url",
+		`"host=a dbname=shop"`,
+		"\n",
+		"postgres://bob:$(PASSWORD)@a/shop",
+		"postgres://bob:s3cret@${HOST}/shop",
+		"host=a password= dbname=shop",
+		"host=a dbname=",
+		"host=a password=x s3cret=y",
+		"postgres://bob:1/x?s3cret=y@a/shop",
+		"postgres://a/shop;pwd=s3cret",
+		"postgres://a/shop?username=bob",
+		"postgres://a/shop?SSLMode=require",
+		"postgres:///shop?socket=/cloudsql/a",
+		"postgres://a/shop?sslcert=x&sslkey=LS0tLS1CRUdJTs3cret",
+	} {
+		if err := (pg.Config{URL: url}).Validate(); err == nil || strings.Contains(err.Error(), "s3cret") {
+			t.Errorf("%q: got %v, want an error without the password", url, err)
+		}
+	}
+}
+
+func TestSchemaOfOtherDriversIsTheSearchPath(t *testing.T) {
+	url := testenv.Postgres(t).URL("postgres")
+
+	for option, want := range map[string]string{"schema=Shop": `"Shop"`, "currentSchema=a,b": "a,b"} {
+		pool, err := pg.NewPool(t.Context(), pg.Config{URL: " " + url + "&" + option + "\n"}, func() string { return "test" })
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(pool.Close)
+
+		var got string
+		if err := pool.QueryRow(t.Context(), "SHOW "+pg.UserSearchPath).Scan(&got); err != nil || got != want {
+			t.Errorf("%s: got %q, %v, want %q", option, got, err, want)
 		}
 	}
 }

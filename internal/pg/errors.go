@@ -20,7 +20,7 @@ var (
 	// ErrInvalidURL means that the connection string is malformed or names an unreadable file.
 	ErrInvalidURL = errors.New("not a valid connection string")
 
-	// ErrUnsupportedOption means that pgx does not implement an option that is unsafe to ignore.
+	// ErrUnsupportedOption means that pgx does not implement an option that may be unsafe to ignore.
 	ErrUnsupportedOption = errors.New("unsupported connection option")
 
 	// ErrPooler means that a connection pooler, such as PgBouncer, has accepted the connection.
@@ -172,7 +172,7 @@ func (e invalidURLError) As(target any) bool {
 	//nolint:gosec // The password is a placeholder.
 	hint := "write postgres://user:password@host:5432/database, with special characters percent-encoded"
 	if errors.Is(e.error, ErrUnsupportedOption) {
-		hint = "remove the option"
+		hint = "remove the option, or use its libpq form, as in postgres://user@host:5432/database?sslmode=require"
 	}
 
 	*classified = &fault.Error{Class: fault.Usage, What: "--database-url", Hint: hint, Err: e.error}

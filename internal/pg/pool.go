@@ -6,6 +6,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/envtext"
 )
 
 const (
@@ -28,7 +30,7 @@ type Pool struct {
 // NewPool returns a pool whose connections are configured like those of [Connect]. It calls applicationName
 // for each of them, possibly concurrently.
 func NewPool(ctx context.Context, cfg Config, applicationName func() string) (*Pool, error) {
-	poolConfig, err := pgxpool.ParseConfig(cfg.URL)
+	poolConfig, err := pgxpool.ParseConfig(envtext.Trim(cfg.URL))
 	if err != nil {
 		return nil, invalidURLError{safeParseError(err)}
 	}

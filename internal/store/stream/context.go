@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/envtext"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -35,30 +36,31 @@ type cliContext struct {
 var unsupportedContextKeys = []string{"nsc", "socks_proxy", "user_jwt", "jetstream_api_prefix", "windows_cert_store"}
 
 // ApplyContext fills the empty fields of cfg from a context of the nats CLI, given by its name or
-// by an absolute path. It does nothing if the name is empty.
+// by its path. A login in cfg replaces that of the context. It does nothing if the name is empty.
 func ApplyContext(cfg *sink.ClientConfig, name string) error {
 	if name == "" {
 		return nil
 	}
 
-	stored, err := readContext(name)
+	stored, err := readContext(envtext.Path(name))
 	if err != nil {
 		return err
 	}
 
+	for _, path := range []*string{&stored.CredsFile, &stored.NKeyFile, &stored.CAFile, &stored.CertFile, &stored.KeyFile} {
+		*path = os.ExpandEnv(*path)
+	}
+
+	applyLogin(cfg, *stored)
+
 	cfg.URL = cmp.Or(cfg.URL, stored.URL)
-	cfg.User = cmp.Or(cfg.User, stored.User)
-	cfg.Password = cmp.Or(cfg.Password, stored.Password)
-	cfg.Token = cmp.Or(cfg.Token, stored.Token)
 	cfg.InboxPrefix = cmp.Or(cfg.InboxPrefix, stored.InboxPrefix)
 	cfg.Domain = cmp.Or(cfg.Domain, stored.Domain)
 	cfg.TLSFirst = cfg.TLSFirst || stored.TLSFirst
 
-	cfg.CredsFile = resolvePath(cfg.CredsFile, stored.CredsFile)
-	cfg.NKeyFile = resolvePath(cfg.NKeyFile, stored.NKeyFile)
-	cfg.CAFile = resolvePath(cfg.CAFile, stored.CAFile)
-	cfg.CertFile = resolvePath(cfg.CertFile, stored.CertFile)
-	cfg.KeyFile = resolvePath(cfg.KeyFile, stored.KeyFile)
+	cfg.CAFile = cmp.Or(cfg.CAFile, stored.CAFile)
+	cfg.CertFile = cmp.Or(cfg.CertFile, stored.CertFile)
+	cfg.KeyFile = cmp.Or(cfg.KeyFile, stored.KeyFile)
 
 	return nil
 }
@@ -68,7 +70,7 @@ func readContext(name string) (*cliContext, error) {
 
 	// The errors below quote the name. JSON or a URL given in its place may contain a password.
 	if strings.Contains(name, `"`) || strings.Contains(name, "://") {
-		return nil, fault.NewUsage("--nats-context: expected the name or absolute path of a context", listHint)
+		return nil, fault.NewUsage("--nats-context: expected the name or path of a context", listHint)
 	}
 
 	path := contextPath(name)
@@ -98,27 +100,11 @@ func readContext(name string) (*cliContext, error) {
 }
 
 func contextPath(name string) string {
-	if filepath.IsAbs(name) {
+	if strings.ContainsRune(name, filepath.Separator) || filepath.Ext(name) == ".json" {
 		return name
 	}
 
-	configDir := cmp.Or(os.Getenv("XDG_CONFIG_HOME"), expandHome("~/.config"))
+	configDir := cmp.Or(os.Getenv("XDG_CONFIG_HOME"), envtext.Path("~/.config"))
 
 	return filepath.Join(configDir, "nats", "context", name+".json")
-}
-
-func resolvePath(override, stored string) string {
-	return expandHome(cmp.Or(override, os.ExpandEnv(stored)))
-}
-
-// expandHome replaces a leading tilde with the home directory, if there is one.
-func expandHome(path string) string {
-	rest, hasTilde := strings.CutPrefix(path, "~")
-
-	home, err := os.UserHomeDir()
-	if !hasTilde || err != nil {
-		return path
-	}
-
-	return home + rest
 }

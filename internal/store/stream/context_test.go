@@ -24,14 +24,14 @@ func writeContext(t *testing.T, content string) string {
 
 func TestContextFillsOnlyEmptyFields(t *testing.T) {
 	t.Setenv("HOME", "/home/bob")
-	path := writeContext(t, `{"url": "stored", "creds": "stored.creds", "ca": "~/ca.pem", "nkey": "$HOME/seed"}`)
+	path := writeContext(t, `{"url": "stored", "creds": "stored.creds", "ca": "$HOME/ca.pem", "nkey": "$HOME/seed"}`)
 
 	cfg := sink.ClientConfig{URL: "given", CredsFile: "given.creds"}
 	if err := stream.ApplyContext(&cfg, path); err != nil {
 		t.Fatal(err)
 	}
 
-	want := sink.ClientConfig{URL: "given", CredsFile: "given.creds", CAFile: "/home/bob/ca.pem", NKeyFile: "/home/bob/seed"}
+	want := sink.ClientConfig{URL: "given", CredsFile: "given.creds", CAFile: "/home/bob/ca.pem"}
 	if !reflect.DeepEqual(cfg, want) {
 		t.Errorf("got %#v, want %#v", cfg, want)
 	}

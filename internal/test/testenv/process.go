@@ -94,7 +94,7 @@ func startProgram(tb testing.TB, command Command) (p *Program) {
 	return p
 }
 
-var configVariable = regexp.MustCompile(`^(DATABASE_URL=|NATS_URL=|PG|OUTBOX_CDC_)`)
+var configVariable = regexp.MustCompile(`^(DATABASE_URL=|NATS_|PG|OUTBOX_CDC_)`)
 
 // CleanEnv returns the environment without the variables that configure outbox-cdc or its clients.
 func CleanEnv() []string {
