@@ -14,8 +14,8 @@ import (
 )
 
 // An event that is given up is stored in inbox_dead_letter, and its message is acknowledged. An
-// operator has it handled again by setting retry_requested_at. Every process polls for such requests,
-// and rebuilds the event from the row.
+// operator has it handled again by setting retry_requested_at. Every process polls for the requests
+// of its stream, and rebuilds the event from the row.
 //
 // A retry is unfinished from the moment it is claimed, which sets retry_started_at, until its outcome is
 // stored. If its process dies, it stays so until an operator requests it again or resolves it.
@@ -115,13 +115,13 @@ func (c *Consumer) pollDeadLetters(ctx, handlerCtx context.Context) {
 	}
 }
 
-// summarizeDeadLettersSQL counts the unresolved dead letters of consumer $1, and lists those whose retry has been
-// unfinished for longer than $2.
+// summarizeDeadLettersSQL counts the unresolved dead letters of consumer $1 and stream $3, and lists those whose
+// retry has been unfinished for longer than $2.
 const summarizeDeadLettersSQL = `
 SELECT count(*),
        array_agg(id ORDER BY id) FILTER (WHERE retry_started_at < now() - $2::interval)
 FROM {schema}.inbox_dead_letter
-WHERE consumer = $1 AND resolved_at IS NULL`
+WHERE consumer = $1 AND stream = $3 AND resolved_at IS NULL`
 
 // reportDeadLetters updates the dead letter gauge, and warns of retries that should have finished by now.
 func (c *Consumer) reportDeadLetters(ctx context.Context, unfinishedLog *rate.Sometimes) {
@@ -135,7 +135,7 @@ func (c *Consumer) reportDeadLetters(ctx context.Context, unfinishedLog *rate.So
 
 	overdueAfter := aggregateLockTimeout + c.cfg.HandlerTimeout + c.cfg.ShutdownTimeout
 
-	row := c.pool.QueryRow(ctx, c.sql(summarizeDeadLettersSQL), unprepared, c.cfg.Name, overdueAfter)
+	row := c.pool.QueryRow(ctx, c.sql(summarizeDeadLettersSQL), unprepared, c.cfg.Name, overdueAfter, c.cfg.Stream)
 	if err := row.Scan(&unresolved, &unfinished); err != nil {
 		return // The next poll reports an outage.
 	}
@@ -183,7 +183,8 @@ func (c *Consumer) serveRetryRequests(ctx, handlerCtx context.Context) {
 	}
 }
 
-// claimDeadLetterSQL takes the first retry request of consumer $1 after ID $3 that no other process is taking.
+// claimDeadLetterSQL takes the first retry request of consumer $1 and stream $4 after ID $3 that no other process
+// is taking. On another stream, the same name may have another handler.
 //
 // The NOT (...) condition keeps the retries of an aggregate in order, if $2 (Config.Ordered) is true.
 // Say that the dead letters 5 and 8 are both of order 7. Then 8 is passed over while 5 is requested
@@ -196,10 +197,10 @@ SET retry_requested_at = NULL,
 WHERE id = (
     SELECT id
     FROM {schema}.inbox_dead_letter d
-    WHERE consumer = $1 AND id > $3 AND resolved_at IS NULL AND retry_requested_at IS NOT NULL
+    WHERE consumer = $1 AND stream = $4 AND id > $3 AND resolved_at IS NULL AND retry_requested_at IS NOT NULL
       AND NOT ($2 AND aggregate_id <> '' AND EXISTS (
           SELECT FROM {schema}.inbox_dead_letter earlier
-          WHERE earlier.consumer = $1 AND earlier.resolved_at IS NULL AND earlier.id < d.id
+          WHERE earlier.consumer = $1 AND earlier.stream = $4 AND earlier.resolved_at IS NULL AND earlier.id < d.id
             AND earlier.aggregate_type = d.aggregate_type AND earlier.aggregate_id = d.aggregate_id
             AND (earlier.retry_requested_at IS NOT NULL OR earlier.retry_started_at IS NOT NULL)))
     ORDER BY id
@@ -214,7 +215,7 @@ func (c *Consumer) claimDeadLetter(ctx context.Context, afterID int64) (*deadLet
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
 	defer cancel()
 
-	rows, err := c.pool.Query(ctx, c.sql(claimDeadLetterSQL), unprepared, c.cfg.Name, c.cfg.Ordered, afterID)
+	rows, err := c.pool.Query(ctx, c.sql(claimDeadLetterSQL), unprepared, c.cfg.Name, c.cfg.Ordered, afterID, c.cfg.Stream)
 	if err != nil {
 		return nil, err
 	}

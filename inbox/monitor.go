@@ -85,7 +85,7 @@ func (m *monitor) warnIfRemoved(ctx context.Context, stream jetstream.Stream, in
 
 	if behind || hasMissed {
 		m.cfg.Logger.Warn("the stream's retention may have removed unread events: replay them, and raise its limits",
-			"stream", m.cfg.Stream, "first_sequence", first)
+			"first_sequence", first)
 	}
 
 	return nil

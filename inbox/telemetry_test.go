@@ -78,7 +78,7 @@ func TestHeldMessagesAreCountedAtEachScrape(t *testing.T) {
 
 	q := newQueue(true, 1)
 	registry := prometheus.NewRegistry()
-	_, err := newMetrics(q).register("billing", registry)
+	_, err := newMetrics(q).register("billing", "OUTBOX", registry)
 	must(t, err)
 
 	q.add(&job{})
@@ -125,7 +125,7 @@ func TestFailedRegistrationLeavesTheRegistryUnchanged(t *testing.T) {
 	labeled := prometheus.WrapRegistererWith(prometheus.Labels{"consumer": "billing"}, registry)
 	must(t, labeled.Register(newMetrics(newQueue(false, 1)).deadLetters))
 
-	if _, err := newMetrics(newQueue(false, 1)).register("billing", registry); err == nil {
+	if _, err := newMetrics(newQueue(false, 1)).register("billing", "OUTBOX", registry); err == nil {
 		t.Fatal("a metric was registered twice")
 	}
 

@@ -34,6 +34,8 @@ func TestOnlyForwarderAndServerHeadersAreReserved(t *testing.T) {
 		jetstream.ExpectedLastSeqHeader,
 		wire.HeaderPosition,
 		wire.HeaderSource,
+		wire.HeaderStream,
+		wire.HeaderFormat,
 		wire.HeaderEventID,
 		wire.HeaderRepublished,
 		wire.HeaderPayloadNull,
@@ -76,6 +78,7 @@ Nats-Msg-Id: `+testID+`
 Outbox-Position: 1:0/16B3748:0
 Outbox-Source: 7000/outbox
 Outbox-Event-Id: `+testID+`
+Outbox-Format: envelope
 ok: a%0D%0ANats-Msg-Id: y
 traceparent: t
 Content-Type: z

@@ -12,7 +12,8 @@ import (
 //	<UUID>~<position>             a copy that was requested, as by replay, or a backfill
 //	<source>/<ID>~<position>      any other event ID, as in "orders/42~1:0/16B3748:0"
 //
-// Consumers deduplicate by the part before the "~", which all copies of an event share.
+// Consumers deduplicate by the part before the "~", which all copies of an event share. Unless that
+// is a UUID, they qualify it with Outbox-Stream.
 
 // appendMessageID appends the ID by which the stream deduplicates the event.
 func (e *Encoder) appendMessageID(b []byte, event *decode.Event) []byte {

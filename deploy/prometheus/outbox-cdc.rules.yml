@@ -146,7 +146,7 @@ groups:
           description: "The reason is in its log, and in the label reason of outbox_cdc_inbox_stalled."
 
       - alert: OutboxCDCConsumerDeadLetters
-        expr: max by (job, namespace, consumer) (outbox_cdc_inbox_dead_letters) > 0
+        expr: sum without (stream) (max by (job, namespace, consumer, stream) (outbox_cdc_inbox_dead_letters)) > 0
         for: 1m
         labels:
           severity: warning

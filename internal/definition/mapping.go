@@ -5,11 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 // debeziumPreset maps the columns of Debezium's outbox event router.
@@ -22,8 +22,6 @@ var debeziumPreset = []string{
 	"event_type=type",
 	"payload=payload",
 }
-
-var mappingKey = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_-]*$`)
 
 // ParseMapping parses the value of --columns: comma-separated key=column pairs, optionally preceded
 // by the preset "debezium", which also sets the payload type to JSON.
@@ -62,7 +60,11 @@ func FormatMapping(mapping decode.Mapping) string {
 		column := mapping.Column(field)
 		isImplied := !mapping.IsSet(field) || (column != "" && column == mapping.DefaultColumn(field))
 
-		if !isImplied || field == decode.FieldEventID {
+		// Without this pair, such a header would be taken for a typing error.
+		_, isResembled := resemblingHeader(mapping.Extra(), field, column)
+		isNeeded := field == decode.FieldEventID || (isResembled && mapping.IsSet(field))
+
+		if !isImplied || isNeeded {
 			pairs = append(pairs, field.String()+"="+column)
 		}
 	}
@@ -89,7 +91,7 @@ func addPair(mapping *decode.Mapping, pair string) error {
 	key, column, found := strings.Cut(pair, "=")
 
 	key = strings.TrimSpace(key)
-	if !found || !mappingKey.MatchString(key) {
+	if !found || !wire.ValidHeaderName(key) {
 		return fmt.Errorf("expected field=column; the fields are %s", fieldList())
 	}
 

@@ -65,7 +65,7 @@ func TestInvalidMappingsAreRejected(t *testing.T) {
 	for problem, mappings := range map[string][]string{
 		"not a pair":       {"event_id", "event_id=a,payload", "event_id=a,"},
 		"preset not first": {"payload=a,debezium"},
-		"invalid key":      {"=a", "a.b=c", "1a=c"},
+		"invalid key":      {"=a", "a b=c", "a:b=c"},
 		"invalid column":   {"tenant=", "topic=" + strings.Repeat("x", 64)},
 		"too many columns": {"a=a,b=b,c=c,d=d,e=e,f=f,g=g,h=h,i=i"},
 	} {
@@ -73,6 +73,31 @@ func TestInvalidMappingsAreRejected(t *testing.T) {
 			if _, err := definition.ParseMapping(text); err == nil {
 				t.Errorf("%s: %q was accepted", problem, text)
 			}
+		}
+	}
+}
+
+func TestHeaderMayResembleOnlyAMappedField(t *testing.T) {
+	for text, wantValid := range map[string]bool{
+		"eventType=type":                       false,
+		"debezium,occuredAt=at":                false,
+		"debezium,eventType=type":              true,
+		"eventType=event_type":                 true,
+		"eventType=kind,event_type=event_type": true,
+		"Topic=kind,topic=":                    true,
+	} {
+		// The second round reads the mapping as a hint would print it.
+		for range 2 {
+			mapping, err := definition.ParseMapping(text)
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			if err := (definition.Request{Columns: mapping}).Propose().Validate(); (err == nil) != wantValid {
+				t.Errorf("%s: got %v, want valid: %t", text, err, wantValid)
+			}
+
+			text = definition.FormatMapping(mapping)
 		}
 	}
 }

@@ -55,6 +55,16 @@ func (r Request) Propose() Outbox {
 	})
 }
 
+// HasDefaultSubject reports whether the subject template is the one that the outbox has without --subject.
+func (o Outbox) HasDefaultSubject() bool {
+	return o.Subject == Request{Slot: o.Slot}.Propose().Subject
+}
+
+// HasDefaultStream reports whether the stream is the one that the outbox has without --stream.
+func (o Outbox) HasDefaultStream() bool {
+	return o.Stream == Request{Slot: o.Slot}.Propose().Stream
+}
+
 // Apply returns the outbox with the settings that the request has. It keeps the others.
 func (r Request) Apply(o Outbox) Outbox {
 	// An unqualified name says nothing about the schema: --table outbox matches a stored billing.outbox.
@@ -129,7 +139,10 @@ func (o Outbox) Validate() error {
 	}
 
 	if extra, field, found := o.misspelledField(); found {
-		return fault.NewUsage("--columns: unknown field "+extra.Name, fmt.Sprintf("did you mean %s=%s?", field, extra.Column))
+		hint := fmt.Sprintf("did you mean %s=%s? For a header named %s, also map %[1]s to its column, or to none with %[1]s=",
+			field, extra.Column, extra.Name)
+
+		return fault.NewUsage("--columns: unknown field "+extra.Name, hint)
 	}
 
 	for i, extra := range o.Columns.Extra() {
@@ -138,7 +151,7 @@ func (o Outbox) Validate() error {
 			return fault.NewUsage("--columns: the header "+extra.Name+" differs from another only in case", "rename one of the two")
 		}
 
-		if !sink.IsColumnHeader(extra.Name) && !o.SubjectUses(extra.Name) {
+		if !o.Format.IsColumnHeader(extra.Name) && !o.SubjectUses(extra.Name) {
 			return fault.NewUsage("--columns: the header "+extra.Name+" is reserved", fmt.Sprintf("use another name, such as X-%s=%s", extra.Name, extra.Column))
 		}
 	}

@@ -2,6 +2,7 @@ package definition
 
 import (
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/xrash/smetrics"
@@ -36,16 +37,28 @@ func IsNearMiss(a, b string) bool {
 	return smetrics.WagnerFischer(NormalizeName(a), NormalizeName(b), insertion, deletion, substitution) <= maxCost
 }
 
-// misspelledField returns an extra column of the mapping whose name is a near miss of a field, and
-// that field. An extra column may have any name, so those that the subject template uses are exempt.
+// misspelledField returns an extra column whose name is a near miss of a field that the mapping does
+// not set, and that field. Names that the subject template uses are deliberate.
 func (o Outbox) misspelledField() (extra decode.ExtraColumn, field decode.Field, found bool) {
-	for _, extra := range o.Columns.Extra() {
-		for field := range decode.Field(decode.NumFields) {
-			if IsNearMiss(extra.Name, field.String()) && !o.SubjectUses(extra.Name) {
-				return extra, field, true
-			}
+	isInSubject := func(extra decode.ExtraColumn) bool { return o.SubjectUses(extra.Name) }
+	headers := slices.DeleteFunc(slices.Clone(o.Columns.Extra()), isInSubject)
+
+	for field := range decode.Field(decode.NumFields) {
+		if extra, found := resemblingHeader(headers, field, o.Columns.Column(field)); found && !o.Columns.IsSet(field) {
+			return extra, field, true
 		}
 	}
 
 	return decode.ExtraColumn{}, 0, false
+}
+
+// resemblingHeader returns a header whose name is a near miss of a field, but that has another column.
+func resemblingHeader(headers []decode.ExtraColumn, field decode.Field, column string) (decode.ExtraColumn, bool) {
+	for _, header := range headers {
+		if header.Column != column && IsNearMiss(header.Name, field.String()) {
+			return header, true
+		}
+	}
+
+	return decode.ExtraColumn{}, false
 }

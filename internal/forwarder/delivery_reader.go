@@ -64,6 +64,7 @@ func (f *Forwarder) newReader(slot slotStream, timelines decode.Timelines, feedb
 		Format:        f.cfg.Format,
 		SystemID:      slot.Server().SystemID,
 		Source:        f.cfg.Source,
+		Stream:        f.cfg.Stream,
 		HeaderIgnored: warnOncePerHeader(f.log),
 	})
 

@@ -24,6 +24,7 @@ func newPreviewEncoder(outbox definition.Outbox, template sink.Template) *sink.E
 		Format:   outbox.Format,
 		SystemID: "<system identifier>",
 		Source:   outbox.Source,
+		Stream:   outbox.Stream,
 	})
 }
 

@@ -55,6 +55,7 @@ func Stream(
 			info.Name, strings.Join(info.Subjects, ","), strings.Join(want.Subjects, ","))
 	}
 
+	fs.checkFixedSettings(info, outbox)
 	fs.checkSettings(info, want)
 
 	return append(fs, StreamFeatures(info)...), nil
@@ -105,12 +106,27 @@ func overlappingStreams(ctx context.Context, nats *stream.Client, want stream.Sp
 		// A concurrent setup may have just created the wanted stream.
 		others = slices.DeleteFunc(others, func(name string) bool { return name == want.Name })
 		if len(others) > 0 {
-			fs.Fail(fault.CodeStreamOverlap, ownSubjectHint(outbox),
+			fs.Fail(fault.CodeStreamOverlap, overlapHint(outbox, want.Subjects, others[0]),
 				"stream %s already has subject %s, and a subject can belong to only one stream", others[0], subject)
 		}
 	}
 
 	return fs, nil
+}
+
+// overlapHint returns the fix for subjects that belong to another stream. If the user has chosen the
+// subjects but no stream, consumers probably rely on them, so it is the stream that gives way.
+func overlapHint(outbox definition.Outbox, subjects []string, other string) string {
+	hasChosenSubjects := !outbox.HasDefaultSubject() || !slices.Equal(subjects, DefaultSubjects(outbox.Subject))
+
+	switch {
+	case outbox.Phase != definition.Proposed:
+		return ownSubjectHint(outbox)
+	case hasChosenSubjects && outbox.HasDefaultStream():
+		return outbox.FixCommand(definition.SettingStream, other) + " # or, for a stream of its own, with another --subject"
+	default:
+		return ownSubjectHint(outbox) + " # or, to serve the consumers of that stream, use --stream " + other + " and their --subject"
+	}
 }
 
 func ownSubjectHint(outbox definition.Outbox) string {
@@ -140,19 +156,29 @@ func OwnSubject(outbox definition.Outbox) string {
 	return prefix + "." + rest
 }
 
-// checkSettings reports settings that setup would not have chosen. A zero value in want
+// checkFixedSettings reports settings that setup would not have chosen, and that no edit can change.
+func (fs *Findings) checkFixedSettings(info sink.StreamStatus, outbox definition.Outbox) {
+	fix := hintNewStream + orKeepStream
+	if outbox.Phase == definition.Proposed && !outbox.HasDefaultStream() {
+		fix = "repeat the command with --no-stream # to accept that and keep the stream; or " + hintNewStream
+	}
+
+	if info.Retention != "limits" {
+		fs.Block(Setup, fault.CodeStreamDiffers, fix,
+			"stream %s: retention is %s, not limits: events may be dropped unread or stored twice", info.Name, info.Retention)
+	}
+
+	if info.Storage != "file" {
+		fs.Block(Setup, fault.CodeStreamDiffers, fix,
+			"stream %s: storage is %s, not file: a restart of NATS loses events", info.Name, info.Storage)
+	}
+}
+
+// checkSettings reports the other settings that setup would not have chosen. A zero value in want
 // matches any setting.
 func (fs *Findings) checkSettings(info sink.StreamStatus, want stream.Spec) {
 	differs := func(fix, format string, args ...any) {
 		fs.Block(Setup, fault.CodeStreamDiffers, fix+orKeepStream, "stream %s: %s", info.Name, fmt.Sprintf(format, args...))
-	}
-
-	if info.Retention != "limits" {
-		differs(hintNewStream, "retention is %s, not limits: events may be dropped unread or stored twice", info.Retention)
-	}
-
-	if info.Storage != "file" {
-		differs(hintNewStream, "storage is %s, not file: a restart of NATS loses events", info.Storage)
 	}
 
 	if want.Replicas != 0 && info.Replicas != want.Replicas {

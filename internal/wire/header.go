@@ -11,9 +11,16 @@ const (
 	HeaderMsgID       = "Nats-Msg-Id"
 	HeaderPosition    = "Outbox-Position"
 	HeaderSource      = "Outbox-Source"
+	HeaderStream      = "Outbox-Stream"
 	HeaderEventID     = "Outbox-Event-Id"
 	HeaderRepublished = "Outbox-Republished"
 )
+
+// HeaderFormat names the format of a message. With [FormatEnvelope], the body has the attributes of the event.
+const HeaderFormat = "Outbox-Format"
+
+// FormatEnvelope is the value of [HeaderFormat] for the default format.
+const FormatEnvelope = "envelope"
 
 // Headers that carry an event's attributes in the formats without an envelope.
 const (
@@ -58,6 +65,8 @@ const MaxHeaderBytes = 65535
 var reservedHeaders = []string{
 	HeaderPosition,
 	HeaderSource,
+	HeaderStream,
+	HeaderFormat,
 	HeaderEventID,
 	HeaderRepublished,
 	HeaderEventType,

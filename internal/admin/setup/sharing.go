@@ -22,7 +22,7 @@ func (p *Plan) checkSharing(ctx context.Context, info sink.StreamStatus) (fs rul
 	switch {
 	case err != nil || sharing == "":
 	case p.opts.IsStreamNamed:
-		fs.Warn(fault.CodeStreamShared, "prefer a --stream and a --subject of its own for each outbox",
+		fs.Warn(fault.CodeStreamShared, "stop the other publisher if this outbox replaces it; otherwise prefer a --stream and a --subject of its own",
 			"stream %s %s: each outbox in it needs rows and a --source of its own, "+
 				"and only the duplicate window keeps a late duplicate out of a shared stream", info.Name, sharing)
 	default:

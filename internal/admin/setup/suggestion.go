@@ -73,9 +73,12 @@ func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, p
 		return err
 	}
 
+	// If neither the template nor the stream's subjects change, a mismatch between them remains.
+	keepsSubjects := !p.mayChooseSubjects() && suggestion.Outbox.Subject == p.opts.Subject
+
 	// The suggestion has notes on the columns and subjects that it could not choose.
 	obstacles = slices.DeleteFunc(obstacles.Failures(), func(f rules.Finding) bool {
-		return f.Code == fault.CodeTableColumn || f.Code == fault.CodeStreamSubjects
+		return f.Code == fault.CodeTableColumn || (f.Code == fault.CodeStreamSubjects && !keepsSubjects)
 	})
 
 	// A schedule bears on the choice of the backfill. Other warnings can wait until the options are complete.
@@ -83,6 +86,12 @@ func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, p
 
 	// No option helps a column that has to be altered.
 	if slices.ContainsFunc(obstacles, func(f rules.Finding) bool { return f.Message == problem.Message }) {
+		return nil
+	}
+
+	// The suggestion would only repeat the command, and an obstacle says how to add the subjects.
+	isStreamToBlame := keepsSubjects && problem.Code == fault.CodeStreamSubjects
+	if isStreamToBlame && len(obstacles) > 0 {
 		return nil
 	}
 

@@ -56,7 +56,7 @@ func (s *suggester) mapField(field decode.Field) error {
 	case name == "":
 		return s.setColumn(field, "")
 	case given.Explicit(field):
-		return s.setColumn(field, s.correctSpelling(name))
+		return s.Outbox.Columns.Set(field.String(), s.correctSpelling(name))
 	}
 
 	if column := s.guessColumn(field); column != nil {

@@ -18,6 +18,9 @@ import (
 
 const topicTemplate = "{topic}"
 
+// unknownSubjects stands for subjects that only the user can name. Setup rejects it.
+const unknownSubjects = "<SUBJECTS>"
+
 // chooseSubject sets --columns, --subject and --stream-subjects, which depend on each other.
 func (s *suggester) chooseSubject(ctx context.Context) error {
 	topics, err := s.readTopics(ctx)
@@ -25,7 +28,7 @@ func (s *suggester) chooseSubject(ctx context.Context) error {
 		return err
 	}
 
-	if !s.templateFits(topics) {
+	if !s.templateFits() {
 		if err := s.replaceTemplate(topics); err != nil {
 			return err
 		}
@@ -38,11 +41,25 @@ func (s *suggester) chooseSubject(ctx context.Context) error {
 		s.Command = s.Command.With("subject", s.Outbox.Subject)
 	}
 
+	s.noteEffectOnConsumers()
+
 	if s.request.ChooseSubjects {
-		s.chooseStreamSubjects(topics)
+		return s.chooseStreamSubjects(ctx, topics)
 	}
 
 	return nil
+}
+
+// noteEffectOnConsumers names the flags that existing consumers may need, but that the command lacks.
+func (s *suggester) noteEffectOnConsumers() {
+	if given := s.request.Outbox; s.Outbox.Subject != given.Subject && !given.HasDefaultSubject() {
+		s.note("to keep the subject %s, map each of its fields with --columns", given.Subject)
+	}
+
+	isDebezium := strings.HasPrefix(definition.FormatMapping(s.Outbox.Columns), "debezium")
+	if _, hasID := s.Outbox.Columns.ExtraIndex("id"); isDebezium && !hasID {
+		s.note("existing consumers of Debezium need --format payload, id=id in --columns, and their --subject and --stream")
+	}
 }
 
 // topics summarizes the topic column. The zero value means that there is no such column or no row.
@@ -83,15 +100,16 @@ func (s *suggester) readTopics(ctx context.Context) (topics, error) {
 }
 
 // templateFits reports whether the table has the template's columns and a stream can store its subjects.
-func (s *suggester) templateFits(topics topics) bool {
+// If the user has chosen the template, it is the stream that has to adapt.
+func (s *suggester) templateFits() bool {
 	for field := range decode.Field(decode.NumFields) {
 		if s.Outbox.SubjectUses(field.String()) && s.column(field) == nil {
 			return false
 		}
 	}
 
-	if s.request.ChooseSubjects {
-		return len(rules.DefaultSubjects(s.Outbox.Subject)) > 0 || len(topics.filters) > 0
+	if s.request.ChooseSubjects || !s.Outbox.HasDefaultSubject() {
+		return true
 	}
 
 	stream := sink.StreamStatus{Subjects: s.request.StreamSubjects}
@@ -153,17 +171,64 @@ func (s *suggester) buildTemplate() string {
 }
 
 // chooseStreamSubjects adds the topics to the subjects of the template.
-func (s *suggester) chooseStreamSubjects(topics topics) {
+func (s *suggester) chooseStreamSubjects(ctx context.Context, topics topics) error {
 	defaults := rules.DefaultSubjects(s.Outbox.Subject)
+	subjects := slices.Clone(defaults)
+
+	if len(subjects) == 0 && s.Outbox.Subject != topicTemplate {
+		var err error
+		if subjects, err = s.readSubjects(ctx); err != nil {
+			return err
+		}
+	}
 
 	// The filter of a topic is at least as wide as any subject that it overlaps.
-	subjects := slices.DeleteFunc(slices.Clone(defaults), func(subject string) bool {
+	subjects = slices.DeleteFunc(subjects, func(subject string) bool {
 		return slices.ContainsFunc(topics.filters, func(filter string) bool { return wire.SubjectsOverlap(filter, subject) })
 	})
 	subjects = append(subjects, topics.filters...)
 
-	if !slices.Equal(subjects, defaults) {
+	switch {
+	case len(subjects) == 0:
+		s.Command = s.Command.With("stream-subjects", unknownSubjects)
+		s.note("replace %s with the subjects of the events, separated by commas", unknownSubjects)
+
+	case !slices.Equal(subjects, defaults):
 		s.Command = s.Command.With("stream-subjects", strings.Join(subjects, ","))
 		s.note("--stream-subjects covers the topics of the existing rows, and other topics become dead letters")
 	}
+
+	return nil
+}
+
+const (
+	maxSubjects = 100
+
+	// prefixValuesSQL returns one value more than maxSubjects.
+	prefixValuesSQL = `SELECT DISTINCT {column}::text FROM {table} WHERE {column} IS NOT NULL ORDER BY 1 LIMIT 101`
+)
+
+// readSubjects fills the template's first placeholder with the values of the existing rows, so that
+// {aggregate_type}.events yields order.events. It returns none unless a stream can have them all.
+func (s *suggester) readSubjects(ctx context.Context) (subjects []string, err error) {
+	before, rest, _ := strings.Cut(s.Outbox.Subject, "{")
+	name, after, _ := strings.Cut(rest, "}")
+
+	column := s.request.Table.Column(s.Outbox.Columns.OriginalColumn(name))
+	if column == nil {
+		return nil, nil
+	}
+
+	values, err := s.sample(ctx, prefixValuesSQL, column)
+	if err != nil || len(values) > maxSubjects {
+		return nil, err
+	}
+
+	for _, value := range values {
+		subjects = append(subjects, sink.SubjectsFor(before+value+after)...)
+	}
+
+	subjects, _ = sink.ParseSubjects(strings.Join(subjects, ",")) // An invalid list yields none.
+
+	return subjects, nil
 }

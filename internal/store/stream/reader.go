@@ -258,7 +258,7 @@ type Attributes struct {
 	OccurredAt    string `json:"occurredAt"`
 }
 
-// Attributes reads the attributes of an event from the headers of its message, or else from its
+// Attributes reads the attributes of an event from the headers of its message, or from its
 // envelope. They are empty if there is no such message.
 func (r Reader) Attributes(ctx context.Context, sequence uint64) (Attributes, error) {
 	m, err := r.rawMessage(ctx, sink.MessageQuery{Sequence: sequence, WithBody: true})
@@ -273,8 +273,8 @@ func (r Reader) Attributes(ctx context.Context, sequence uint64) (Attributes, er
 		OccurredAt:    m.Header.Get(wire.HeaderOccurredAt),
 	}
 
-	if attributes == (Attributes{}) {
-		_ = json.Unmarshal(m.Data, &attributes) // A body that is no envelope has none.
+	if m.Header.Get(wire.HeaderFormat) == wire.FormatEnvelope {
+		_ = json.Unmarshal(m.Data, &attributes) // A malformed envelope has none.
 	}
 
 	return attributes, nil

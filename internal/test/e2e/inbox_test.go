@@ -48,3 +48,44 @@ func TestInboxDropsNothingFromAReplicatedConsumer(t *testing.T) {
 		})
 	}
 }
+
+//test:slow
+func TestInboxTellsEqualSerialIDsApart(t *testing.T) {
+	t.Parallel()
+
+	natsURL := testenv.NATS(t).URL()
+	orders := newOutbox(t, natsURL, withTable(createSerialTableSQL), definedWith("--source", "outbox"))
+	refunds := newOutbox(t, natsURL, withTable(createSerialTableSQL), definedWith("--source", "outbox"))
+	orders.succeed("migrate", "up", "--inbox")
+
+	for _, o := range []*outbox{orders, refunds} {
+		o.startStreaming()
+		o.insert("a", 3)
+		o.waitMessageCount(3)
+	}
+
+	// Neither a replay nor another stream with the same messages adds an event.
+	orders.succeed("replay", "--event-id", "1")
+
+	js := testenv.JetStream(t, natsURL)
+	sources := []*jetstream.StreamSource{{Name: orders.stream}, {Name: refunds.stream}}
+	if _, err := js.CreateStream(t.Context(), jetstream.StreamConfig{Name: "BOTH", Sources: sources}); err != nil {
+		t.Fatal(err)
+	}
+
+	for stream, messages := range map[string]uint64{orders.stream: 4, refunds.stream: 3, "BOTH": 7} {
+		billing := *orders
+		billing.stream = stream
+		billing.runInbox(inbox.Config{Name: "billing"}, inbox.Ignore)
+
+		testenv.Eventually(t, testenv.Timeout, func() error {
+			consumer, err := js.Consumer(t.Context(), stream, "billing")
+			if err == nil && consumer.CachedInfo().AckFloor.Stream < messages {
+				return fmt.Errorf("stream %s has unacknowledged messages", stream)
+			}
+			return err
+		})
+	}
+
+	orders.expectValue("6", "SELECT count(*) FROM inbox")
+}

@@ -69,6 +69,7 @@ func TestMessageIsByteExactInEachFormat(t *testing.T) {
 			headers := map[string]string{
 				"Nats-Msg-Id":     goldenID,
 				"Outbox-Event-Id": goldenID,
+				"Outbox-Format":   format,
 				"Outbox-Source":   o.value("SELECT system_identifier::text FROM pg_control_system()") + "/shop",
 				"Content-Type":    "application/json",
 				"traceparent":     goldenTrace,
