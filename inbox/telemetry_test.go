@@ -122,7 +122,7 @@ func TestFailedRegistrationLeavesTheRegistryUnchanged(t *testing.T) {
 	t.Parallel()
 
 	registry := prometheus.NewRegistry()
-	labeled := prometheus.WrapRegistererWith(prometheus.Labels{"consumer": "billing"}, registry)
+	labeled := prometheus.WrapRegistererWith(prometheus.Labels{"consumer": "billing", "stream": "OUTBOX"}, registry)
 	must(t, labeled.Register(newMetrics(newQueue(false, 1)).deadLetters))
 
 	if _, err := newMetrics(newQueue(false, 1)).register("billing", "OUTBOX", registry); err == nil {

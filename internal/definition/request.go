@@ -151,7 +151,8 @@ func (o Outbox) Validate() error {
 			return fault.NewUsage("--columns: the header "+extra.Name+" differs from another only in case", "rename one of the two")
 		}
 
-		if !o.Format.IsColumnHeader(extra.Name) && !o.SubjectUses(extra.Name) {
+		isReserved := !sink.IsColumnHeader(extra.Name) || o.Format.HasAttribute(extra.Name)
+		if isReserved && !o.SubjectUses(extra.Name) {
 			return fault.NewUsage("--columns: the header "+extra.Name+" is reserved", fmt.Sprintf("use another name, such as X-%s=%s", extra.Name, extra.Column))
 		}
 	}

@@ -50,7 +50,7 @@ func (s *suggester) chooseSubject(ctx context.Context) error {
 	return nil
 }
 
-// noteEffectOnConsumers names the flags that existing consumers may need, but that the command lacks.
+// noteEffectOnConsumers names the flags that existing consumers may need, but that the command omits.
 func (s *suggester) noteEffectOnConsumers() {
 	if given := s.request.Outbox; s.Outbox.Subject != given.Subject && !given.HasDefaultSubject() {
 		s.note("to keep the subject %s, map each of its fields with --columns", given.Subject)
