@@ -25,7 +25,10 @@ var variableSubjects = []*regexp.Regexp{
 	regexp.MustCompile(`^([^$].*?\.)[^.]*probe`),
 }
 
-// permissionHint names the one permission whose absence a violation reports.
+// creationSubjects match the requests that only the creator of a stream makes. A forwarder is not meant to have them.
+var creationSubjects = regexp.MustCompile(`\.STREAM\.(NAMES$|CREATE\.)`)
+
+// permissionHint names the one permission whose absence a violation reports, or the user who has it.
 func permissionHint(violation error) string {
 	match := violationPattern.FindStringSubmatch(violation.Error())
 	if match == nil {
@@ -38,6 +41,9 @@ func permissionHint(violation error) string {
 	}
 
 	denied := match[2]
+	if creationSubjects.MatchString(denied) {
+		return "repeat the command with the login of the NATS administrator"
+	}
 
 	for _, pattern := range variableSubjects {
 		if constant := pattern.FindStringSubmatch(denied); constant != nil {

@@ -31,6 +31,11 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 				failures.AddError(err)
 			}
 		}
+
+		// Setup is the job of other logins, which the hint of the cause names.
+		failures = slices.DeleteFunc(failures, func(f rules.Finding) bool {
+			return f.Code == fault.CodeServerPrivileges || f.Code == fault.CodeNATSPermission
+		})
 	} else {
 		findings, _ := a.Check(ctx, opts.AcceptNewCluster) // They are empty after an error.
 		failures = slices.DeleteFunc(findings.Failures(), func(f rules.Finding) bool { return !preventsStart(f, opts) })
@@ -48,7 +53,7 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 // those of the last leader.
 func preventsStart(failure rules.Finding, opts StartOptions) bool {
 	switch failure.Code {
-	case fault.CodeStandbyMissing:
+	case fault.CodeStandbyMissing, fault.CodeAppendFunction:
 		return false
 	case fault.CodeStandbyPrivileges:
 		return !opts.DisableStandbyWait

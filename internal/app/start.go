@@ -158,11 +158,23 @@ func (a *App) prepare(ctx context.Context, opts StartOptions) (definition.Outbox
 	}
 	a.cfg.Log.Info("definition loaded", attrs...)
 
+	if !opts.DisableRecovery {
+		a.createFirstSlot(ctx, opts)
+	}
+
 	if opts.OnLoad != nil {
 		err = opts.OnLoad(outbox)
 	}
 
 	return outbox, err
+}
+
+// createFirstSlot creates the slot that setup has left to the forwarder, which would otherwise report it as lost.
+func (a *App) createFirstSlot(ctx context.Context, opts StartOptions) {
+	// If this fails, the forwarder finds the slot missing, tries again, and reports the cause.
+	_ = a.run(ctx, a.loadStored, withoutNATS, func(s *session) error {
+		return setup.CreateFirstSlot(ctx, s.conn, setup.Options{Outbox: s.outbox, NoFailover: opts.Setup.NoFailover, Log: a.cfg.Log})
+	})
 }
 
 func (a *App) replaceSlot(ctx context.Context, opts StartOptions) error {

@@ -171,6 +171,7 @@ func TestExistingTablesWorkAtTheSecondTry(t *testing.T) {
 			}
 
 			flags := env.suggestedFlags(t, "--table", shape.table)
+			flags = strings.Replace(flags, "<all|none>", "none", 1)
 			env.shell(t, "setup "+flags).WaitExit(0, testenv.Timeout)
 
 			env.exec(t, shape.insertSQL("new"))

@@ -24,7 +24,7 @@ func TestFirstRunReportsEveryObstacleAtOnce(t *testing.T) {
 	for _, command := range []string{"setup", "start --http off", "start --http off --setup"} {
 		_, stderr := env.run(t, 3, strings.Fields(command)...)
 
-		for _, want := range []string{"wal_level", "GRANT CREATE ON DATABASE", "CREATE ROLE outbox_cdc LOGIN REPLICATION"} {
+		for _, want := range []string{"wal_level", "as the owner", "CREATE ROLE outbox_cdc LOGIN REPLICATION"} {
 			expectContains(t, stderr, want)
 		}
 	}
@@ -35,7 +35,8 @@ func TestFirstRunReportsEveryObstacleAtOnce(t *testing.T) {
 
 	// One request to the administrator is enough. Whether the application may create things is their decision.
 	_, stderr := env.run(t, 3, "setup")
-	expectHidden(t, stderr, "hint: GRANT")
+	expectHidden(t, stderr, "GRANT")
+	testenv.Exec(t, superuserURL, "ALTER DATABASE postgres OWNER TO app")
 
 	for _, hint := range regexp.MustCompile(`: ((ALTER|GRANT|CREATE) .*)`).FindAllStringSubmatch(stderr, -1) {
 		testenv.Exec(t, superuserURL, hint[1])
@@ -155,7 +156,7 @@ func TestSetupNeedsToStoreItsDefinition(t *testing.T) {
 }
 
 //test:slow
-func TestHintsLetAnotherRoleAdoptATable(t *testing.T) {
+func TestHintsLetItsOwnerAdoptATable(t *testing.T) {
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -163,7 +164,7 @@ func TestHintsLetAnotherRoleAdoptATable(t *testing.T) {
 	role := testenv.UniqueName("app")
 
 	env.exec(t, "CREATE ROLE "+role+" LOGIN REPLICATION", "CREATE SCHEMA shop", "CREATE SCHEMA outbox_cdc", "GRANT USAGE ON SCHEMA outbox_cdc TO "+role,
-		"CREATE TABLE shop.outbox (id bigserial PRIMARY KEY, body text)",
+		"CREATE TABLE shop.outbox (id bigserial PRIMARY KEY, body text)", "ALTER TABLE shop.outbox OWNER TO "+role,
 		"REVOKE TEMPORARY ON DATABASE "+testenv.DatabaseName(t, env["DATABASE_URL"])+" FROM PUBLIC")
 	env["DATABASE_URL"] = testenv.WithUser(t, env["DATABASE_URL"], role, "")
 

@@ -29,7 +29,7 @@ func newPublicationCommand() command {
 			{
 				name:        "drop",
 				summary:     "drop the publication",
-				description: "Slots that use the publication break, even if it is recreated. Drop the slot first.",
+				description: "Slots that use the publication break, even if it is recreated. Drop the slot first.\nIt is refused while a leader is running.",
 				synopsis:    "--yes",
 				flags:       []urfave.Flag{yesFlag(&c.yes)},
 				acceptsJSON: true,

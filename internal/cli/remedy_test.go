@@ -133,7 +133,7 @@ var remedies = map[string]remedy{
 	},
 	"column renamed and publication dropped": {
 		sql:   []string{"DROP PUBLICATION {name}", "ALTER TABLE outbox RENAME payload TO body", insertSQL},
-		steps: []step{{"status", "outbox-cdc setup --update.*"}, {"status", "outbox-cdc setup.*"}, {"status", "outbox-cdc start.*"}},
+		steps: []step{{"status", "outbox-cdc setup --update.*"}, {"status", "outbox-cdc publication create.*"}, {"status", "outbox-cdc start.*"}},
 	},
 	"publication dropped during a backlog": {
 		sql:   []string{insertSQL, "DROP PUBLICATION {name}", insertSQL, "CREATE PUBLICATION {name} FOR TABLE outbox WITH (publish = 'insert')"},
@@ -160,7 +160,7 @@ var remedies = map[string]remedy{
 			env.exec(t, insertSQL, "DROP PUBLICATION "+env["OUTBOX_CDC_SLOT"], insertSQL)
 		},
 		steps: []step{
-			{"status", "outbox-cdc setup --no-stream.*"},
+			{"status", "outbox-cdc publication create.*"},
 			{"status", "outbox-cdc recover.*"},
 			{"status", "outbox-cdc start.*"},
 		},

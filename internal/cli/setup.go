@@ -20,6 +20,8 @@ exits with 3. Another --slot sets up another outbox.
 The first setup of a table that has rows requires --backfill or --backfill-where. The chosen rows are
 published before newer ones, and the others count as delivered. Later runs keep that choice.
 For an existing table that needs more flags, it prints a complete command to review and run.
+--grant gives an existing role the privileges of a forwarder, and prints those that you may not grant.
+If you may not create the slot, it leaves that to the forwarder.
 --dry-run prints SQL for psql, the stream configuration, the grants for a least-privilege role, and the
 message that the newest row would become.
 --update changes the given --columns, --payload-type, --time-zone, --time-unit, --subject or --format, and
@@ -28,19 +30,21 @@ ID column. Running forwarders follow within 15 seconds, from one event to the ne
 
 type setupCommand struct {
 	setup  setupFlags
+	grant  string
 	update bool
 	dryRun bool
 }
 
 func newSetupCommand() command {
 	c := &setupCommand{}
+	grantFlag := valueFlag(&c.grant, "grant", "", nonEmptyText, "grant the privileges of a forwarder to `ROLE`")
 	updateFlag := boolFlag(&c.update, "update", "change the stored definition")
 
 	return command{
 		name:             "setup",
 		summary:          "define an outbox, and create its tables, publication, stream and slot",
 		description:      setupDescription,
-		flags:            append(c.setup.flags(), updateFlag, dryRunFlag(&c.dryRun)),
+		flags:            append(c.setup.flags(), grantFlag, updateFlag, dryRunFlag(&c.dryRun)),
 		shownCommonFlags: definitionFlags(),
 		acceptsJSON:      true,
 		run:              c.run,
@@ -53,6 +57,7 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 		return err
 	}
 	options.DryRun = c.dryRun
+	options.Grant = c.grant
 
 	if c.update {
 		return c.runUpdate(ctx, inv, options)
@@ -80,12 +85,19 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 	// The actions are printed even after a failure, to show which of them were completed.
 	document := map[string]any{
 		"actions":  plan.Actions,
-		"roles":    setup.RoleSQL(plan.Outbox(), plan.Server),
+		"roles":    plan.RoleSQL(),
 		"findings": plan.Findings,
 		"preview":  plan.Preview,
 		"table":    plan.Table,
 		"ok":       failure == nil,
 	}
+
+	isApplied := failure == nil && !c.dryRun
+	if isApplied {
+		document["remaining_grants"] = plan.RemainingGrants
+		document["next"] = plan.NextStep()
+	}
+
 	if err := inv.out.printResult(document, text.String()); err != nil {
 		return err
 	}
@@ -95,9 +107,24 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 		for _, finding := range slices.Concat(plan.Findings.Warnings(), plan.EarlierFailures()) {
 			inv.out.printProblem(string(finding.Level), finding.Message, finding.Fix)
 		}
+
+		if isApplied {
+			return inv.out.printResult(nil, c.describeGrants(plan)+"next: "+plan.NextStep()+"\n")
+		}
 	}
 
 	return failure
+}
+
+func (c *setupCommand) describeGrants(plan *setup.Plan) string {
+	switch {
+	case c.grant == "":
+		return ""
+	case len(plan.RemainingGrants) == 0:
+		return "privileges of " + c.grant + ": granted\n"
+	default:
+		return "privileges of " + c.grant + ": these remain to be granted\n  " + strings.Join(plan.RemainingGrants, "\n  ") + "\n"
+	}
 }
 
 func (c *setupCommand) runUpdate(ctx context.Context, inv *invocation, options setup.Options) error {
@@ -106,6 +133,8 @@ func (c *setupCommand) runUpdate(ctx context.Context, inv *invocation, options s
 		switch name := flag.Name; name {
 		case "replicas", "max-age", "max-bytes":
 			return fault.NewUsage("--update changes only the definition, not --"+name, "nats stream edit STREAM")
+		case "grant":
+			return fault.NewUsage("--update changes only the definition, not privileges", "run setup --grant without --update")
 		case "backfill", "backfill-where":
 			return fault.NewUsage("--"+name+" applies only to the first setup, not to --update", "outbox-cdc replay --help")
 		}
@@ -177,7 +206,7 @@ func (s *setupFlags) options(inv *invocation) (options setup.Options, err error)
 	setupOnly := new(setupFlags).flags()
 
 	for _, flag := range inv.typedFlags {
-		if findFlag(setupOnly, flag.Name) != nil || flag.Name == "dry-run" || flag.Name == definition.SettingStream {
+		if findFlag(setupOnly, flag.Name) != nil || slices.Contains([]string{"dry-run", "grant", definition.SettingStream}, flag.Name) {
 			options.TypedFlags = append(options.TypedFlags, flag)
 		}
 	}

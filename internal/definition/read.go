@@ -37,7 +37,7 @@ func List(ctx context.Context, conn *pg.Conn, schema string) ([]Outbox, error) {
 	case state == pgerrcode.UndefinedTable, state == pgerrcode.InvalidSchemaName:
 		return nil, nil
 	case state == pgerrcode.InsufficientPrivilege:
-		return nil, privilegeError(conn, table, err)
+		return nil, privilegeError(ctx, conn, table, err)
 	case err != nil:
 		return nil, fmt.Errorf("read %s: %w", table, err)
 	}
@@ -62,10 +62,22 @@ func List(ctx context.Context, conn *pg.Conn, schema string) ([]Outbox, error) {
 	return outboxes, nil
 }
 
-func privilegeError(conn *pg.Conn, table decode.TableName, err error) error {
-	role := conn.Config().User
+const canReplicateSQL = `
+	SELECT (rolreplication OR pg_has_role(to_regrole('rds_replication'), 'USAGE')) IS TRUE
+	FROM pg_roles
+	WHERE rolname = current_user`
 
-	return fault.NewOperator(fault.CodeSchemaPrivileges, fmt.Sprintf("role %s cannot read %s", role, table), GrantSQL(table, role), err)
+// privilegeError suggests a grant only to a role that could be the forwarder's.
+func privilegeError(ctx context.Context, conn *pg.Conn, table decode.TableName, err error) error {
+	role := conn.Config().User
+	hint := "repeat the command as the forwarder's role, or as the owner of schema " + pg.ReadableIdentifier(table.Schema)
+
+	var canReplicate bool
+	if conn.QueryRow(ctx, canReplicateSQL).Scan(&canReplicate) == nil && canReplicate {
+		hint = GrantSQL(table, role) + ", who can grant all privileges at once by repeating setup with --grant " + QuoteShell(role)
+	}
+
+	return fault.NewOperator(fault.CodeSchemaPrivileges, fmt.Sprintf("role %s cannot read %s", role, table), hint, err)
 }
 
 // GrantSQL returns the statements that let a role read a table of definitions.

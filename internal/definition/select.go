@@ -25,8 +25,9 @@ func Select(outboxes []Outbox, request Request) (Outbox, error) {
 		}
 
 		message := fmt.Sprintf("no outbox is defined in schema %s of this database", request.Schema())
+		hint := request.Propose().Command("setup") + " # as the owner, with the login of the NATS administrator"
 
-		return Outbox{}, fault.NewOperator(fault.CodeNotSetUp, message, request.Propose().Command("setup"), nil)
+		return Outbox{}, fault.NewOperator(fault.CodeNotSetUp, message, hint, nil)
 	}
 
 	name := cmp.Or(request.Slot, DefaultSlot)

@@ -53,6 +53,8 @@ const (
 	CodeTableAuditIndex       Code = "table-audit-index"
 	CodeTableUnpruned         Code = "table-unpruned"
 	CodeTableRowsDeleted      Code = "table-rows-deleted"
+	CodeTablePendingIndex     Code = "table-pending-index"
+	CodeAppendFunction        Code = "append-function"
 	CodeTablePartitionKey     Code = "table-partition-key"
 	CodeTableDefaultPartition Code = "table-default-partition"
 	CodePublicationRoot       Code = "publication-root"

@@ -13,6 +13,7 @@ const (
 // Codes that concern the configuration of the PostgreSQL server.
 const (
 	CodeServerClock              Code = "server-clock"
+	CodeServerOutputPlugin       Code = "server-output-plugin"
 	CodeServerPrivileges         Code = "server-privileges"
 	CodeServerSynchronousStandby Code = "server-synchronous-standby"
 	CodeServerTemporary          Code = "server-temporary"
@@ -123,6 +124,7 @@ const (
 	CodeHTTPListen      Code = "http-listen"
 	CodeNoPostgres      Code = "no-postgres"
 	CodeRehearsalOK     Code = "rehearsal-ok"
+	CodeSlotHeld        Code = "slot-held"
 	CodeSlotsUsed       Code = "slots-used"
 	CodeUndelivered     Code = "undelivered"
 	CodeVerify          Code = "verify"

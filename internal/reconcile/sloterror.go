@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
 // Creating a slot needs two free slots and the REPLICATION attribute, and waits for every open
@@ -28,6 +29,10 @@ func explainSlotError(ctx context.Context, w *workspace, err error, timeout time
 	case pgerrcode.ConfigurationLimitExceeded:
 		return fault.NewOperator(fault.CodeSlotsUsed, "creating a slot needs two free replication slots", server.RaiseSlotsHint(), err)
 	case pgerrcode.InsufficientPrivilege:
+		if server.CanReplicate {
+			return slot.ExplainPluginError(err)
+		}
+
 		return fault.NewOperator(fault.CodeServerRole, "", server.ReplicationHint(), err)
 	case pgerrcode.LockNotAvailable:
 		return slotTimeoutError(ctx, w, timeout)

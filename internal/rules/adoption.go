@@ -2,7 +2,9 @@ package rules
 
 import (
 	"context"
+	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -73,7 +75,7 @@ func UnpublishedColumns(inst *catalog.Installation) []string {
 	return names
 }
 
-// Surprises reports a wrong time unit, a schedule in the table, and a way in which it can repeat an insert. It is
+// Surprises reports a wrong time unit, a schedule in the table, and a way in which it can repeat or omit an insert. It is
 // best-effort: a table that cannot be read at the moment yields no finding.
 func Surprises(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) Findings {
 	if inst.Table == nil || Columns(inst).Fault() != nil {
@@ -82,6 +84,7 @@ func Surprises(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) F
 
 	fs := TimeUnit(ctx, conn, inst)
 	fs.checkPartitionKeys(inst)
+	fs.checkPendingIndexes(ctx, conn, inst)
 
 	return append(fs, FutureTimes(ctx, conn, inst)...)
 }
@@ -128,6 +131,62 @@ func (fs *Findings) checkPartitionKeys(inst *catalog.Installation) {
 		fs.Warn(fault.CodeTablePartitionKey, "never update "+key+", or partition the table by its creation time",
 			"table %s is partitioned by %s: an UPDATE that moves a row to another partition is an insert in the WAL, "+
 				"and publishes the event again", inst.Outbox.Table, key)
+	}
+}
+
+// checkPendingIndexes warns about a unique index on the rows that a poller has yet to send. Without the
+// poller, no row ever leaves that index.
+func (fs *Findings) checkPendingIndexes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) {
+	ctx, cancel := context.WithTimeout(ctx, newestRowTimeout)
+	defer cancel()
+
+	indexes, err := catalog.ReadPartialIndexes(ctx, conn, inst.Outbox.Table)
+	if err != nil {
+		return
+	}
+
+	for _, index := range indexes {
+		var testsState, hasUniqueKey bool
+
+		for _, column := range inst.Table.Columns {
+			if slices.Contains(index.Tested, column.Name) && mayBePollerState(inst.Outbox, column, index.Predicate) {
+				testsState = true
+			}
+			if slices.Contains(index.Keys, column.Name) && column.IsUnique {
+				hasUniqueKey = true
+			}
+		}
+
+		// With a key that is unique anyway, such as the event ID, the index causes no further conflicts.
+		if !testsState || hasUniqueKey {
+			continue
+		}
+
+		fs.Warn(fault.CodeTablePendingIndex, AsOwner("DROP INDEX %s", index.Name)+", after removing the producers' ON CONFLICT for it",
+			"unique index %s covers the rows where %s, which the forwarder never changes: "+
+				"a later event with the same key is rejected, or its upsert becomes an update, which is never published",
+			index.Name, index.Predicate)
+	}
+}
+
+// isStateName matches the normalized names of columns in which pollers keep their state.
+var isStateName = regexp.MustCompile(`status|state|stage|phase|pending|sent|published|processed|dispatched|delivered|attempt|retr[iy]`).MatchString
+
+// mayBePollerState reports whether a column that a predicate tests looks like one that changes after the insert.
+func mayBePollerState(outbox definition.Outbox, column catalog.Column, predicate string) bool {
+	hasTest := func(test string) bool {
+		return strings.Contains(predicate, "("+pg.ReadableIdentifier(column.Name)+" "+test+")")
+	}
+
+	switch {
+	case hasTest("IS NOT NULL") && !column.HasDefault:
+		return false // It is an optional key, or a new row is not in the index.
+	case isStateName(definition.NormalizeName(column.Name)):
+		return true
+	case slices.Contains(outbox.MappedColumns(), column.Name), column.HasSequence, IsCreationTime(column):
+		return false
+	default:
+		return column.HasDefault || column.Category == catalog.CategoryBoolean || hasTest("IS NULL")
 	}
 }
 

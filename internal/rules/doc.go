@@ -11,7 +11,7 @@
 // of the PostgreSQL catalog, and is cheap enough to be repeated while a forwarder runs. The rules
 // are in one file per subject:
 //   - server.go, schema.go, privileges.go and slot.go;
-//   - table.go, with columns.go and eventid.go;
+//   - table.go, with columns.go, eventid.go and appendfunction.go;
 //   - publication.go, whose fixes are in publicationfix.go;
 //   - stream.go, where [Stream] is the counterpart of Installation for NATS;
 //   - adoption.go and newestrow.go, which also read rows of the table, and are not part of

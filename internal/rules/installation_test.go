@@ -92,7 +92,7 @@ func TestEachFindingNamesItsFix(t *testing.T) {
 			name: "dropped publication",
 			sql:  []string{"DROP PUBLICATION {name}"},
 			code: fault.CodePublicationMissing,
-			fix:  "outbox-cdc setup",
+			fix:  "outbox-cdc publication create",
 		},
 		{
 			name: "unpublished outbox",

@@ -21,9 +21,7 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 	publication := inst.Publication
 
 	if publication == nil {
-		// Without --no-stream, setup would object again to a stream that the user has chosen to keep,
-		// such as a work queue.
-		fix := outbox.Command("setup --no-stream")
+		fix := outbox.Command("publication create") + " # as the owner"
 		if outbox.Phase == definition.Proposed {
 			fix = outbox.Command("setup")
 		}

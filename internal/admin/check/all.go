@@ -62,6 +62,7 @@ func All(ctx context.Context, cfg Config) (rules.Findings, error) {
 	c.checkDefined()
 	c.checkPublishing(ctx)
 	c.checkDelivery(ctx)
+	c.checkAppendFunction(ctx)
 
 	return c.findings.For(checked), ctx.Err()
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// checkDelivery is the last stage, for an outbox that can work. It looks at how delivery has gone so
+// checkDelivery is the stage for an outbox that can work. It looks at how delivery has gone so
 // far, and at how the outbox is operated.
 func (c *fullCheck) checkDelivery(ctx context.Context) {
 	if !c.canCompareServers() {

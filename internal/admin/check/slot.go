@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/jackc/pgerrcode"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
@@ -29,6 +31,36 @@ func (c *fullCheck) checkSlot(ctx context.Context) {
 	c.findings.Append(rules.Slot(c.inst)...)
 	c.findings.checkDecoding(ctx, c.conn, c.inst)
 	c.findings.checkSlotHeadroom(c.inst)
+	c.addError(c.checkSlotHolder(ctx), fixPostgres)
+}
+
+// checkSlotHolder reports another program that is reading the slot, such as the connector that had it before.
+func (c *fullCheck) checkSlotHolder(ctx context.Context) error {
+	if c.replication == nil || c.inst.Slot.Health() != slot.Usable {
+		return nil
+	}
+
+	activity, err := slot.ReadActivity(ctx, c.conn, c.Outbox.Slot)
+	if err != nil {
+		return err
+	}
+
+	if isHeld := activity.Slot != nil && activity.Slot.ActivePID != nil; !isHeld || activity.Leader() != nil {
+		return nil
+	}
+
+	state, err := c.replication.SlotState(ctx, c.Outbox.Slot)
+	if err != nil {
+		return err
+	}
+
+	// One of our commands holds the slot only briefly, and through SQL, which leaves Holder empty.
+	if state.Holder != "" && state.ActivePID == uint32(*activity.Slot.ActivePID) {
+		c.findings.Fail(fault.CodeSlotHeld, "stop that program, but do not let it drop the slot",
+			"no forwarder can acquire slot %s: process %d of application %q is reading it", c.Outbox.Slot, state.ActivePID, state.Holder)
+	}
+
+	return nil
 }
 
 // decodingTimeout is generous, because the server needs many seconds to fail at a huge row.
@@ -49,6 +81,10 @@ func (fs *report) checkDecoding(ctx context.Context, conn *pg.Conn, inst *catalo
 	case fault.IsTransient(err):
 		fs.Warn(fault.CodeSlotUnchecked, inst.Outbox.Command("status")+" # shows whether a leader can decode it",
 			"whether the server can decode slot %s is unknown: %v", inst.Outbox.Slot, err)
+	case pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded:
+		// A leader needs neither the free slot nor the temporary file of this attempt.
+	case err != nil && fs.For(checked).Fault() == nil:
+		fs.Append(failure(slot.ExplainPluginError(err), fixPostgres))
 	}
 }
 

@@ -51,6 +51,17 @@ func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *ca
 	fs.AddError(state.Phase.RequireBackfill(inst.Outbox, isFilled))
 }
 
+// checkAppendFunction follows the other stages, which would stop at its failure although delivery works.
+func (c *fullCheck) checkAppendFunction(ctx context.Context) {
+	if c.inst == nil {
+		return
+	}
+
+	findings, err := rules.AppendFunction(ctx, c.conn, c.inst)
+	c.findings.Append(findings...)
+	c.addError(err, fixPostgres)
+}
+
 // checkSequenceID warns about event IDs that come from a sequence. An integer probably does, even if
 // it is the producer that calls nextval.
 func (fs *report) checkSequenceID(inst *catalog.Installation) {

@@ -16,6 +16,10 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 		return err
 	}
 
+	if err := p.applyGrants(ctx); err != nil {
+		return err
+	}
+
 	// Some checks need all parts to exist, and a concurrent setup may have used other options.
 	outcome, err := NewPlan(ctx, p.conn, p.nats, p.opts)
 	if err != nil {

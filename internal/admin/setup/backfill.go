@@ -40,7 +40,8 @@ func ParseBackfill(rows, condition string) (Backfill, error) {
 	case rows == "none":
 		return BackfillNone, nil
 	default:
-		return "", fault.NewUsage("--backfill must be all or none", "to choose rows by a condition, use --backfill-where")
+		return "", fault.NewUsage("--backfill must be all or none",
+			"decide whether to publish the existing rows (all) or to skip them (none); to choose rows by a condition, use --backfill-where")
 	}
 }
 

@@ -34,6 +34,9 @@ type Options struct {
 	// PostgreSQL 17.
 	NoFailover bool
 
+	// Grant is the exact name of a role that receives the privileges of a forwarder. It may be empty.
+	Grant string
+
 	// NATSErr is why no client could be passed to [NewPlan], although the plan needs one.
 	NATSErr error
 

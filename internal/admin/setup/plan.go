@@ -28,6 +28,15 @@ type Plan struct {
 	// Preview is the message that the newest row would become. It may be nil.
 	Preview *rules.Preview
 
+	// RemainingGrants are the statements for Options.Grant that Apply was not permitted to run.
+	RemainingGrants []string
+
+	// isGranteeMissing means that a script has to create the forwarder's role.
+	isGranteeMissing bool
+
+	// isSlotInUse means that a forwarder seems to be running already.
+	isSlotInUse bool
+
 	conn *pg.Conn
 	nats *stream.Client
 	opts Options
@@ -73,6 +82,17 @@ func NewPlan(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Optio
 		nats:    nats,
 		opts:    opts,
 		others:  others,
+
+		RemainingGrants: []string{},
+		isSlotInUse:     inst.Slot != nil && inst.Slot.ActivePID != nil,
+	}
+
+	if err := plan.refuseCaseVariant(ctx, inst); err != nil {
+		return nil, err
+	}
+
+	if err := plan.planGrants(ctx); err != nil {
+		return nil, err
 	}
 
 	plan.stream = plan.planStream(ctx, inst)
@@ -178,9 +198,28 @@ func (p *Plan) add(actions ...*Action) {
 	p.steps = append(p.steps, actions...)
 }
 
-// Outbox returns the definition that the plan is for.
-func (p *Plan) Outbox() definition.Outbox {
-	return p.opts.Outbox
+// NextStep returns the command that follows a successful [Plan.Apply].
+func (p *Plan) NextStep() string {
+	stored := p.opts.Outbox
+	stored.Phase = definition.Stored
+
+	command := stored.Command("start")
+
+	switch {
+	case p.Findings.Has(fault.CodeStreamRecreated):
+		command = stored.Command("recover")
+	case p.isSlotInUse:
+		command = stored.Command("check")
+	}
+
+	switch {
+	case p.opts.Grant != "":
+		return command + " # as role " + pg.ReadableIdentifier(p.opts.Grant)
+	case !p.Server.CanReplicate:
+		return command + " # as the forwarder's role, which gets its privileges from " + stored.Command("setup --grant ROLE")
+	default:
+		return command
+	}
 }
 
 // Fault returns the last of the reasons why the plan cannot be applied, or nil. The caller prints

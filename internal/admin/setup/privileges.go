@@ -27,7 +27,7 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 	database := pg.ReadableIdentifier(inst.Server.Database)
 
 	deny := func(statement, purpose string) {
-		fs.Fail(fault.CodeServerPrivileges, ownerHint(inst.Server, statement), "role %s may not %s", role, purpose)
+		fs.Fail(fault.CodeServerPrivileges, ownerHint(inst, may, statement), "role %s may not %s", role, purpose)
 	}
 
 	// Only their owner changes the state tables, so any grant would be in vain.
@@ -90,15 +90,19 @@ func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) 
 	return append(fs, slotFindings...), err
 }
 
-// ownerHint returns the fix for a step of setup that needs a statement of the owner's. A role without
-// REPLICATION is no forwarder's, and may be the application's. For that, the hint leads with having
-// the owner run setup, rather than with a grant.
-func ownerHint(server catalog.Server, statement string) string {
-	if server.CanReplicate {
-		return statement + "; -- as the owner, who can also run setup instead"
+// ownerHint returns the fix for a step of setup that the statement would permit. Only the table's owner is
+// told to ask for that. Any other role may be the forwarder's or the application's, which must not gain privileges.
+func ownerHint(inst *catalog.Installation, may catalog.CreationPrivileges, statement string) string {
+	if inst.Table != nil && may.OwnsTable {
+		return statement + "; -- as the PostgreSQL administrator"
 	}
 
-	return "have the owner run setup, unless you decide that this role may do more than it can now: " + rules.AsOwner("%s", statement)
+	hint := "run setup as the owner of the database and its tables, or as the PostgreSQL administrator"
+	if inst.Server.CanReplicate {
+		hint += ", with --grant " + definition.QuoteShell(inst.Server.Role)
+	}
+
+	return hint
 }
 
 // checkSlotCreation reports what would keep the plan from creating a slot, if it has to.

@@ -9,6 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
 const (
@@ -51,7 +52,7 @@ func ReadPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbo
 }
 
 // DropPublication drops a publication. Slots that use it stay broken even if it is recreated, so it
-// refuses one that another outbox has too.
+// refuses one that another outbox has too, or whose slot is being read.
 func DropPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	name := outbox.Publication
 
@@ -70,6 +71,17 @@ func DropPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbo
 
 	if _, err := ReadPublication(ctx, conn, outbox); err != nil {
 		return err
+	}
+
+	info, err := slot.Read(ctx, conn, outbox.Slot)
+	if err != nil {
+		return err
+	}
+
+	if info.Health() == slot.Usable && info.ActivePID != nil {
+		message := fmt.Sprintf("publication %s is in use: process %d is reading slot %s", name, *info.ActivePID, outbox.Slot)
+
+		return fault.NewTransient(message, "stop its forwarders first, or remove the outbox with uninstall", nil)
 	}
 
 	if _, err := conn.Exec(ctx, fmt.Sprintf(dropPublicationSQL, pg.QuoteIdentifier(name))); err != nil {

@@ -42,7 +42,7 @@ func (p *Plan) Script() string {
 	}
 
 	script.WriteString(roleNotes)
-	for _, statement := range RoleSQL(p.opts.Outbox, p.Server) {
+	for _, statement := range p.RoleSQL() {
 		fmt.Fprintln(&script, statement)
 	}
 
@@ -68,43 +68,6 @@ func previewNotes(preview *rules.Preview) string {
 	fmt.Fprintf(&notes, "--   %s\n", preview.Body)
 
 	return notes.String()
-}
-
-// RoleSQL returns the statements that create a least-privilege role for the forwarder. They are
-// only printed, never run.
-func RoleSQL(outbox definition.Outbox, server catalog.Server) []string {
-	const role = catalog.ForwarderRole
-
-	var defineRole string
-
-	switch isRDS := server.Provider == catalog.ProviderRDS; {
-	case server.HasForwarderRole && isRDS:
-		defineRole = "GRANT rds_replication TO %s;"
-	case server.HasForwarderRole:
-		defineRole = "ALTER ROLE %s REPLICATION;"
-	case isRDS:
-		defineRole = "CREATE ROLE %s LOGIN IN ROLE rds_replication;"
-	default:
-		defineRole = "CREATE ROLE %s LOGIN REPLICATION;"
-	}
-
-	statements := []string{
-		fmt.Sprintf(defineRole, role),
-		fmt.Sprintf("GRANT CONNECT, TEMPORARY ON DATABASE %s TO %s;", pg.ReadableIdentifier(server.Database), role),
-		fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s;", pg.ReadableIdentifier(outbox.Table.Schema), role),
-		fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s;", pg.ReadableIdentifier(outbox.StateSchema), role),
-	}
-
-	if server.SyncStandbyNames != "" {
-		statements = append(statements, fmt.Sprintf("GRANT pg_read_all_stats TO %s; -- for synchronous replication", role))
-	}
-
-	grants := catalog.RequiredGrants(outbox)
-	for _, grant := range grants.Internal() {
-		statements = append(statements, grant.SQL(role)+";")
-	}
-
-	return append(statements, grants.Outbox.SQL(role)+"; -- for replay, verify, recover and prune")
 }
 
 const roleNotes = `

@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -65,6 +66,22 @@ func CreateSlot(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 	}
 
 	return action.Result, nil
+}
+
+// CreateFirstSlot is like [CreateSlot], but does nothing if the outbox has ever had a slot.
+func CreateFirstSlot(ctx context.Context, conn *pg.Conn, opts Options) error {
+	if info, err := slot.Read(ctx, conn, opts.Slot); err != nil || info != nil {
+		return err
+	}
+
+	state, err := ledger.New(conn, opts.Outbox).Source.State(ctx)
+	if err != nil || state.Phase == ledger.PhaseReady {
+		return err
+	}
+
+	_, err = CreateSlot(ctx, conn, nil, opts)
+
+	return err
 }
 
 func (p *Plan) planSlot(inst *catalog.Installation) *Action {

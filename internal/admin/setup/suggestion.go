@@ -3,6 +3,7 @@ package setup
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/suggest"
@@ -144,4 +145,22 @@ func (p *Plan) command(inst *catalog.Installation) definition.Command {
 	}
 
 	return command
+}
+
+// refuseCaseVariant keeps setup from creating outboxevent beside "OutboxEvent", whose quotes a shell has removed.
+func (p *Plan) refuseCaseVariant(ctx context.Context, inst *catalog.Installation) error {
+	if inst.Table != nil || p.opts.Phase != definition.Proposed {
+		return nil
+	}
+
+	variant, err := catalog.FindCaseVariant(ctx, p.conn, p.opts.Table)
+	if err != nil || variant == nil {
+		return err
+	}
+
+	name := catalog.SQLName(*variant)
+	message := fmt.Sprintf("table %s does not exist, and differs only in case from %s: "+
+		"capital letters need double quotes, inside single quotes for the shell", catalog.SQLName(p.opts.Table), name)
+
+	return fault.NewUsage(message, p.command(inst).With(definition.SettingTable, name).String())
 }

@@ -27,7 +27,7 @@ type Update struct {
 	// Changes is empty if the definition is as requested already.
 	Changes []definition.Difference
 
-	// Warnings lists what could not be verified.
+	// Warnings lists what could not be verified, and what remains to be repaired.
 	Warnings rules.Findings
 
 	before, after definition.Outbox
@@ -87,6 +87,13 @@ func PlanUpdate(
 	if definition.FormatMapping(updated.Columns) != definition.FormatMapping(stored.Columns) {
 		update.Warnings = slices.Concat(checkDroppedColumns(stored, updated, inst.Table), checkBacklog(ctx, conn, stored, updated))
 	}
+
+	broken, err := rules.AppendFunction(ctx, conn, inst)
+	if err != nil {
+		return Update{}, err
+	}
+
+	update.Warnings.Append(broken.For(rules.Setup)...)
 
 	return update, update.Warnings.Fault()
 }

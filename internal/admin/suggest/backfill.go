@@ -19,6 +19,9 @@ import (
 // table, so the command fails unless it is replaced.
 const unknownCondition = "<CONDITION>"
 
+// unknownBackfill likewise stands for a choice that only the user can make.
+const unknownBackfill = "<all|none>"
+
 var (
 	// sentWords describe a row that a poller has published. They occur in column names and as statuses.
 	sentWords = []string{
@@ -34,60 +37,79 @@ var (
 
 const hasRowsSQL = `SELECT '' FROM {table} LIMIT 1`
 
-// chooseBackfill selects the rows that a poller has not sent yet. It never chooses all rows.
+// chooseBackfill selects the rows that a poller has not sent yet. It skips a row only if every column
+// that shows its state says that it was sent.
 func (s *suggester) chooseBackfill(ctx context.Context) error {
 	rows, err := s.sample(ctx, hasRowsSQL, &catalog.Column{})
 	if err != nil || len(rows) == 0 {
 		return err
 	}
 
-	column := s.findStateColumn()
-	if column == nil {
-		s.Command = s.Command.With("backfill", "none")
-		s.note("no column shows which rows were sent, so --backfill none skips all existing rows: " +
-			"use --backfill all to publish them")
+	columns := s.findStateColumns(isEvidentState)
+	if len(columns) == 0 {
+		columns = s.findStateColumns(mentionsSending)
+	}
+
+	if len(columns) == 0 {
+		s.Command = s.Command.With("backfill", unknownBackfill)
+		s.note("no column shows which rows were sent, so the choice is yours: " +
+			"--backfill all publishes the existing rows, and --backfill none skips them")
 
 		return nil
 	}
 
-	condition, err := s.pendingCondition(ctx, column)
-	if err != nil {
-		return err
+	var conditions []string
+
+	for _, column := range columns {
+		condition, err := s.pendingCondition(ctx, &column)
+		if err != nil {
+			return err
+		}
+
+		if condition == unknownCondition {
+			s.Command = s.Command.With("backfill-where", condition)
+			s.note("replace %s with the condition on column %s that selects the unsent rows, or with true for all rows",
+				condition, pg.ReadableIdentifier(column.Name))
+
+			return nil
+		}
+
+		conditions = append(conditions, condition)
 	}
+
+	condition := strings.Join(conditions, " OR ")
 
 	s.Command = s.Command.With("backfill-where", condition)
-
-	if condition == unknownCondition {
-		s.note("replace %s with the condition on column %s that selects the unsent rows", condition, pg.ReadableIdentifier(column.Name))
-	} else {
-		s.note("the suggested command publishes the existing rows where %s, and skips the others", condition)
-	}
+	s.note("the suggested command publishes the existing rows where %s, and skips the others", condition)
 
 	return nil
 }
 
-// findStateColumn returns the column in which a poller may record that it has sent a row, or nil.
-func (s *suggester) findStateColumn() *catalog.Column {
-	for _, matches := range []func(name string) bool{isSentMarker, isStatus, mentionsSending} {
-		for _, column := range s.request.Table.Columns {
-			// A time that every row has cannot tell them apart.
-			isCreationTime := column.Category == catalog.CategoryDateTime && column.NotNull
+// findStateColumns returns the columns with a matching name in which a poller may record that it has sent a row.
+func (s *suggester) findStateColumns(matches func(name string) bool) (columns []catalog.Column) {
+	for _, column := range s.request.Table.Columns {
+		// A time that every row has from its insert cannot tell them apart.
+		isCreationTime := column.Category == catalog.CategoryDateTime && (column.NotNull || column.HasDefault)
 
-			if matches(definition.NormalizeName(column.Name)) && !isCreationTime {
-				return &column
-			}
+		if matches(definition.NormalizeName(column.Name)) && !isCreationTime {
+			columns = append(columns, column)
 		}
 	}
 
-	return nil
+	return columns
+}
+
+func isEvidentState(name string) bool {
+	return isSentMarker(name) || isStatus(name)
 }
 
 var (
 	sentPattern = strings.Join(sentWords, "|")
 
-	// These match normalized column names. Only a marker, such as sent_at, has an evident meaning.
+	// These match normalized column names. Only the first two have an evident meaning: an order_status
+	// of "delivered" says nothing about the event.
 	isSentMarker    = regexp.MustCompile(`^(is)?(` + sentPattern + `)(at|on|date|time)?(utc)?$`).MatchString
-	isStatus        = regexp.MustCompile(`status(name)?$|^state$`).MatchString
+	isStatus        = regexp.MustCompile(`^(outbox|message|event|publish|processing|dispatch|send|relay)?(status|state)(name)?$`).MatchString
 	mentionsSending = regexp.MustCompile(sentPattern + `|pending|status|state$`).MatchString
 )
 
@@ -99,6 +121,8 @@ func (s *suggester) pendingCondition(ctx context.Context, column *catalog.Column
 	isMarker := isSentMarker(definition.NormalizeName(column.Name))
 
 	switch {
+	case !isEvidentState(definition.NormalizeName(column.Name)):
+		return unknownCondition, nil
 	case isMarker && column.Category == catalog.CategoryDateTime:
 		return name + " IS NULL", nil
 	case isMarker && column.Category == catalog.CategoryBoolean:
@@ -121,21 +145,20 @@ func (s *suggester) pendingCondition(ctx context.Context, column *catalog.Column
 // statusCondition excludes the statuses that mean sent. Whether rows with a status such as "failed"
 // or 2 should be published is for the user to decide.
 func statusCondition(column string, statuses []string) string {
-	var sent, pending []string
+	var sent []string
 
 	for _, status := range statuses {
 		switch word := definition.NormalizeName(status); {
 		case slices.Contains(sentWords, word):
 			sent = append(sent, pg.QuoteLiteral(status))
-		case slices.Contains(pendingWords, word):
-			pending = append(pending, pg.QuoteLiteral(status))
-		default:
+		case !slices.Contains(pendingWords, word):
 			return unknownCondition
 		}
 	}
 
+	// A list of the pending statuses would skip a row that has become "failed" by the time of the setup.
 	if len(sent) == 0 {
-		return fmt.Sprintf("%s IN (%s)", column, strings.Join(pending, ", "))
+		return "true"
 	}
 
 	return fmt.Sprintf("%s NOT IN (%s)", column, strings.Join(sent, ", "))

@@ -18,6 +18,9 @@ type Column struct {
 
 	NotNull bool
 
+	// HasDefault reports whether the column gets a value if an INSERT omits it.
+	HasDefault bool
+
 	// IsUnique reports whether the column is the first key of a valid unique index on all rows. Any
 	// other keys must be partition keys, which PostgreSQL requires in such an index: a table that is
 	// partitioned by created_at can have UNIQUE (id, created_at), but not UNIQUE (id).

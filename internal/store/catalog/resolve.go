@@ -113,3 +113,35 @@ func readUserSchemas(ctx context.Context, conn *pg.Conn) ([]string, error) {
 
 	return schemas, err
 }
+
+// caseVariantSQL takes the schema ($1) and name ($2) of a table, and the schemas of the search_path ($3).
+// It prefers a table that exists to a new one in a schema that exists.
+const caseVariantSQL = `
+	SELECT nspname::text AS schema, coalesce(relname::text, $2::text) AS name
+	FROM pg_namespace n
+	LEFT JOIN pg_class c ON relnamespace = n.oid AND lower(relname) = lower($2::text) AND relkind IN ('r', 'p')
+	WHERE (lower(nspname) = lower($1::text) AND (c.oid IS NOT NULL OR to_regnamespace(quote_ident($1::text)) IS NULL))
+	   OR (nspname = ANY ($3::text[]) AND relname <> $2::text)
+	ORDER BY c.oid IS NULL, nspname <> $1::text, 1, 2
+	LIMIT 1`
+
+// FindCaseVariant returns the name that the user has probably meant by that of a missing table, because an
+// existing table or schema differs from it only in case. It returns nil if there is none.
+func FindCaseVariant(ctx context.Context, conn *pg.Conn, table decode.TableName) (*decode.TableName, error) {
+	schemas, err := readUserSchemas(ctx, conn)
+	if err != nil {
+		return nil, fmt.Errorf("read search_path: %w", err)
+	}
+
+	variant, err := queryOptional[decode.TableName](ctx, conn, caseVariantSQL, table.Schema, table.Name, schemas)
+	if err != nil {
+		return nil, fmt.Errorf("list similar tables: %w", err)
+	}
+
+	// A concurrent setup may have just created the table itself.
+	if variant != nil && *variant == table {
+		return nil, nil
+	}
+
+	return variant, nil
+}

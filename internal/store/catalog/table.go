@@ -99,6 +99,7 @@ const tableSQL = `
 	                   'category', typcategory,
 	                   'basetype', format_type(coalesce(nullif(typbasetype, 0), atttypid), NULL),
 	                   'notnull', attnotnull,
+	                   'hasdefault', atthasdef OR attidentity <> '' OR typdefault IS NOT NULL,
 	                   'isunique', attnum = ANY (indexed.unique_columns),
 	                   'hassequence', attidentity <> '' OR attnum = ANY (defaults.sequence_columns),
 	                   'generated', attgenerated) ORDER BY attnum)

@@ -30,6 +30,9 @@ const (
 	// that SQLSTATE too, but is no reason to give up the slot.
 	walReaderFile = "xlogutils.c"
 
+	// pluginLoaderFile raises insufficient_privilege for a plugin that output_plugin_libraries does not list.
+	pluginLoaderFile = "logical.c"
+
 	// temporaryFileWriter fails if the result of a peek does not fit on the disk. That says nothing
 	// about the slot: a leader streams the same changes without such a file.
 	temporaryFileWriter = "buffile.c"
@@ -40,6 +43,19 @@ func tooOldError(outbox definition.Outbox, cause error) error {
 	const message = "the slot is older than its publication: the server cannot read it"
 
 	return fault.NewOperator(fault.CodeSlotTooOld, message, outbox.Command("recover"), cause)
+}
+
+// ExplainPluginError classifies the server's refusal to load the output plugin, which no other slot or role
+// would change. It returns any other error unchanged.
+func ExplainPluginError(err error) error {
+	serverErr, ok := errors.AsType[*pgconn.PgError](err)
+	if isRefusal := ok && serverErr.Code == pgerrcode.InsufficientPrivilege && serverErr.File == pluginLoaderFile; !isRefusal {
+		return err
+	}
+
+	const hint = "have the PostgreSQL administrator add " + OutputPlugin + " to output_plugin_libraries, and reload PostgreSQL"
+
+	return fault.NewOperator(fault.CodeServerOutputPlugin, "", hint, err)
 }
 
 // classifyPeekError classifies an error from decoding a slot through SQL.
@@ -130,7 +146,7 @@ func ClassifyStartError(outbox definition.Outbox, err error) error {
 		return fault.NewOperator(fault.CodeSlotUnreadable, "the server cannot read the slot", outbox.Command("recover"), err)
 
 	default:
-		return err
+		return ExplainPluginError(err)
 	}
 }
 

@@ -107,7 +107,7 @@ func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
 	empty.bypassProxies()
 
 	for _, command := range []string{"status", "start --http off", "verify", "recover", "dead-letter list", "slot show"} {
-		expectError(t, empty.runBare(strings.Fields(command)...), exitOperator, "no outbox is defined", "outbox-cdc setup$")
+		expectError(t, empty.runBare(strings.Fields(command)...), exitOperator, "no outbox is defined", "outbox-cdc setup # as the owner")
 	}
 
 	a := empty.sibling(inTable("orders"))

@@ -83,10 +83,7 @@ func (p *production) install() {
 
 	p.runbook("PRODUCTION", "5. Create the outbox").rest()
 	p.grantAsDocumented()
-
-	start := p.runbook("PRODUCTION", "8. Start two forwarders")
-	start.next()
-	start.blocks = nil // The test starts its own forwarders.
+	p.succeed("slot", "create")
 }
 
 // grantAsDocumented grants the privileges of the forwarder and the application, for this outbox's table.
@@ -96,6 +93,7 @@ func (o *outbox) grantAsDocumented() {
 	grants := o.runbook("PRODUCTION", "6. Grant the privileges")
 	for i := range grants.blocks {
 		grants.blocks[i].code = strings.ReplaceAll(grants.blocks[i].code, "public.outbox ", o.table+" ")
+		grants.blocks[i].code = strings.ReplaceAll(grants.blocks[i].code, "--grant", "--slot "+o.slot+" --grant")
 	}
 
 	grants.rest()

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"syscall"
 	"testing"
@@ -34,9 +35,7 @@ func TestProductionProcedureEndsWithoutWarnings(t *testing.T) {
 	p.runbook("PRODUCTION", "6. Grant the privileges").rest()
 	p.runbook("PRODUCTION", "7. Reject oversized events").rest()
 
-	start := p.runbook("PRODUCTION", "8. Start two forwarders")
-	start.next()
-	start.startTwoForwarders()
+	p.runbook("PRODUCTION", "8. Start two forwarders").startTwoForwarders()
 
 	p.runbook("PRODUCTION", "9. Check").rest()
 	p.expectNoWarning()
@@ -44,6 +43,12 @@ func TestProductionProcedureEndsWithoutWarnings(t *testing.T) {
 	p.runbook("PRODUCTION", "10. Send an event").rest()
 	p.expectSubjects("outbox.smoke.SmokeTested")
 	p.expectSizeLimits("outbox_append")
+
+	// Correcting the row of a dead letter is an update, which is no reason for a warning.
+	p.expectDeadLetters(p.insertEvent("poison", "1", "not valid"))
+	p.exec("UPDATE outbox SET topic = NULL WHERE topic IS NOT NULL")
+	p.succeed("dead-letter", "retry", "--all")
+	p.expectNoWarning()
 
 	consumer := p.runbook("PRODUCTION", "11. Add a consumer")
 	for len(consumer.blocks) > 1 {
@@ -95,6 +100,26 @@ func TestProductionRolesCannotDoEachOthersWork(t *testing.T) {
 	if forwarder.LastError() == nil {
 		t.Error("the forwarder's NATS user may delete the stream")
 	}
+}
+
+//test:slow
+func TestHintsNameTheRoleInsteadOfAGrant(t *testing.T) {
+	t.Parallel()
+
+	p := newProductionServers(t, testenv.CopyPostgres(t, nil))
+	grant := regexp.MustCompile("GRANT|allow this user")
+
+	for _, command := range []string{"start --http off", "setup"} {
+		run := p.run(strings.Fields(command)...)
+		run.WaitExit(exitOperator, testenv.Timeout)
+
+		expectContains(t, run.Stderr(), "as the owner", "NATS administrator")
+		expectNoOutput(t, run, grant)
+	}
+
+	p.install()
+	p.forwarderDatabaseURL = documentedURL(t, "APP_URL", p.databaseURL)
+	expectError(t, p.run("verify"), exitOperator, "cannot read", "as the forwarder's role")
 }
 
 // bookInvoice runs the next block, which starts examples/billing, until that has handled an order.

@@ -241,7 +241,10 @@ func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 
 	recipe := o.runbook("SCALING", "Shards")
 	recipe.next()
-	o.grantAsDocumented()
+
+	first := *o
+	first.slot = "outbox_0"
+	first.grantAsDocumented()
 
 	// The remaining block is run once per shard.
 	remaining := recipe.blocks

@@ -1,0 +1,120 @@
+package rules
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+)
+
+// replaceInsertSQL takes the signature of a function, and its new INSERT, as string constants.
+const replaceInsertSQL = `DO $$ BEGIN EXECUTE regexp_replace(pg_get_functiondef(%s::regprocedure), 'INSERT INTO[^;]*', %s); END $$`
+
+// argumentPattern finds the argument in a value such as "payload" or "coalesce(event_version, 1)".
+var argumentPattern = regexp.MustCompile(`^(?:\w+\()*(\w*)`)
+
+// AppendFunction reports that a change of the table has broken outbox_append. That stops producers rather
+// than delivery, so it is not part of [Installation].
+func AppendFunction(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (fs Findings, err error) {
+	// The repair goes by the definition, so that has to follow a rename first.
+	if isMapped := inst.Table != nil && inst.Table.IsSchemaUsable && len(Columns(inst)) == 0; !isMapped {
+		return nil, nil
+	}
+
+	function, err := catalog.ReadAppendFunction(ctx, conn, inst.Outbox.Table)
+	if err != nil || function == nil {
+		return nil, err
+	}
+
+	table := catalog.SQLName(inst.Outbox.Table)
+	columns, values, problems := adaptInsert(ctx, conn, inst, function)
+
+	if function.IsTableStale {
+		problems = append(problems, "the table has been renamed to "+table)
+	}
+
+	if len(problems) > 0 {
+		insert := fmt.Sprintf("INSERT INTO %s (%s) VALUES (%s)",
+			inst.Outbox.Table.Sanitize(), strings.Join(columns, ", "), strings.Join(values, ", "))
+
+		fs.Block(Start, fault.CodeAppendFunction, AsOwner(replaceInsertSQL, pg.QuoteLiteral(function.Signature), pg.QuoteLiteral(insert)),
+			"every call of function %s fails: %s", function.Name, strings.Join(problems, "; "))
+	}
+
+	for _, column := range inst.Table.Columns {
+		name := pg.ReadableIdentifier(column.Name)
+
+		isFilled := column.HasDefault || function.HasTrigger || slices.Contains(columns, name)
+		if column.NotNull && !isFilled {
+			fix := AsOwner("ALTER TABLE %s ALTER COLUMN %s DROP NOT NULL", table, name) +
+				"; or give the column a default, or drop the function if no producer calls it"
+
+			fs.Block(Start, fault.CodeAppendFunction, fix, "every call of function %s fails: it has no value for column %s", function.Name, name)
+		}
+	}
+
+	return fs, nil
+}
+
+// adaptInsert returns the lists of the function's INSERT as the table needs them now, and why they differ.
+func adaptInsert(
+	ctx context.Context, conn *pg.Conn, inst *catalog.Installation, function *catalog.AppendFunction,
+) (columns, values, problems []string) {
+	for i, name := range function.Columns {
+		value := function.Values[i]
+		argument := argumentPattern.FindStringSubmatch(value)[1]
+
+		column := cmp.Or(inst.Table.Column(strings.Trim(name, `"`)), inst.Table.Column(strings.ToLower(name)))
+		if column == nil {
+			problems = append(problems, "column "+name+" has been renamed or dropped")
+
+			if column = successorColumn(inst, function, argument); column == nil {
+				continue
+			}
+		}
+
+		valueType, isArgument := function.ArgumentTypes[argument]
+
+		isUnconverted := isArgument && valueType != column.BaseType && !strings.Contains(value, "::")
+		if isUnconverted && catalog.NeedsCast(ctx, conn, inst.Outbox.Table, column.Name, valueType) {
+			problems = append(problems, fmt.Sprintf("column %s has type %s, not %s", name, column.Type, valueType))
+			value = convertSQL(value, column.BaseType)
+		}
+
+		columns = append(columns, pg.ReadableIdentifier(column.Name))
+		values = append(values, value)
+	}
+
+	return columns, values, problems
+}
+
+// successorColumn returns the column that has taken over the values of an argument, or nil.
+func successorColumn(inst *catalog.Installation, function *catalog.AppendFunction, argument string) *catalog.Column {
+	field, isField := decode.ParseField(argument)
+	if !isField {
+		return nil
+	}
+
+	column := inst.Column(field)
+	if column == nil || slices.Contains(function.Columns, pg.ReadableIdentifier(column.Name)) {
+		return nil
+	}
+
+	return column
+}
+
+func convertSQL(value, columnType string) string {
+	// A cast would interpret the backslashes of JSON.
+	if columnType == "bytea" {
+		return "convert_to(" + value + "::text, 'UTF8')"
+	}
+
+	return value + "::text::" + columnType
+}
