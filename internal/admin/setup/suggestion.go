@@ -147,7 +147,7 @@ func (p *Plan) command(inst *catalog.Installation) definition.Command {
 	return command
 }
 
-// refuseCaseVariant keeps setup from creating outboxevent beside "OutboxEvent", whose quotes a shell has removed.
+// refuseCaseVariant keeps setup from creating outboxevent when a shell has removed the quotes of "OutboxEvent".
 func (p *Plan) refuseCaseVariant(ctx context.Context, inst *catalog.Installation) error {
 	if inst.Table != nil || p.opts.Phase != definition.Proposed {
 		return nil
