@@ -133,6 +133,10 @@ type Config struct {
 	// default, no row is deleted.
 	Retention time.Duration // --retention
 
+	// ArchiveTo is a table, in SQL syntax, that receives a copy of each row that Retention deletes. Its schema
+	// defaults to that of Table. It is created if it does not exist. By default, no copy is kept.
+	ArchiveTo string // --archive-to
+
 	// AutoSetup makes [Run] begin with [Setup], and retry it while a server is unreachable.
 	AutoSetup bool // --setup
 

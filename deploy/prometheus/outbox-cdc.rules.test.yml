@@ -253,6 +253,17 @@ tests:
         eval_time: 195m
         exp_samples: []
 
+  - name: a retention that keeps failing alerts, and one that recovers does not
+    interval: 1m
+    input_series:
+      - {series: 'outbox_cdc_retention_failing{job="orders"}', values: 1x20}
+      - {series: 'outbox_cdc_retention_failing{job="billing"}', values: 1x5 0x15}
+    promql_expr_test:
+      - expr: group by (job) (ALERTS{alertname="OutboxCDCRetentionFailing", alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{job="orders"}', value: 1}
+
   - name: a flapping connection alerts for its server, and a single outage does not
     interval: 1m
     input_series:

@@ -135,6 +135,15 @@ groups:
           summary: "{{ $value }} events of {{ or $labels.outbox $labels.job }} are held behind dead letters"
           description: "For the causes to correct before a retry, run: outbox-cdc dead-letter list"
 
+      - alert: OutboxCDCRetentionFailing
+        expr: max by (job, namespace, outbox) (outbox_cdc_retention_failing) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The retention of {{ or $labels.outbox $labels.job }} is failing, so its table keeps growing"
+          description: "For the cause, run: outbox-cdc status"
+
       # These two use the metrics of package inbox, which the consuming service exports.
       - alert: OutboxCDCConsumerStalled
         expr: max by (job, namespace, consumer) (outbox_cdc_inbox_stalled) > 0

@@ -8,6 +8,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
@@ -83,9 +84,14 @@ func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, erro
 	opts.Log = a.cfg.Log
 
 	return onLedger(ctx, a, a.loadStored, withNATS, func(s *session) (prune.Result, error) {
-		streams := func(name string) reconcile.Stream { return s.nats.Reader(name) }
+		return prune.Run(ctx, s.conn, s.stream(), s.outbox, opts)
+	})
+}
 
-		return prune.Run(ctx, s.conn, streams, s.outbox, opts)
+// ForeignKeys is [rules.ForeignKeys] for the outbox table.
+func (a *App) ForeignKeys(ctx context.Context) (rules.Findings, error) {
+	return inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (rules.Findings, error) {
+		return rules.ForeignKeys(ctx, s.conn, s.outbox.Table)
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -31,6 +32,9 @@ type StartOptions struct {
 
 	// Retention, if not zero, makes the leader periodically delete delivered rows that are older.
 	Retention time.Duration
+
+	// Archive, if not nil, receives a copy of each row that Retention deletes. See [prune.Options].
+	Archive *decode.TableName
 
 	// Expose, if not nil, is called before the first connection. It makes the monitor available until
 	// withdraw is called.
@@ -83,7 +87,10 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 	if opts.Retention > 0 {
 		isStreaming := func() bool { return fwd.Status().State == forwarder.Streaming }
 		run := func(ctx context.Context) (prune.Result, error) {
-			return a.Prune(ctx, prune.Options{Retention: opts.Retention})
+			result, err := a.Prune(ctx, prune.Options{Retention: opts.Retention, Archive: opts.Archive})
+			fwd.ReportRetention(err)
+
+			return result, err
 		}
 
 		tasks.Go(func() { prune.Periodically(tasksCtx, a.cfg.Log, opts.Retention, isStreaming, run) })
@@ -123,6 +130,10 @@ func (a *App) newForwarder(db *pg.Pool, opts StartOptions) (*forwarder.Forwarder
 		return nil, fault.NewUsage("--retention must not be negative", "outbox-cdc start --help")
 	}
 
+	if opts.Archive != nil && opts.Retention == 0 {
+		return nil, fault.NewUsage("--archive-to requires --retention", "add one, such as --retention 7d")
+	}
+
 	if err := opts.Setup.Validate(); err != nil {
 		return nil, err
 	}
@@ -150,6 +161,15 @@ func (a *App) prepare(ctx context.Context, opts StartOptions) (definition.Outbox
 	outbox, err := a.loadOnce(ctx, a.loadStored)
 	if err != nil {
 		return outbox, err
+	}
+
+	if opts.Archive != nil {
+		_, err := inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (decode.TableName, error) {
+			return prune.ResolveArchive(ctx, s.conn, s.outbox, *opts.Archive)
+		})
+		if err != nil {
+			return outbox, err
+		}
 	}
 
 	attrs := []any{"slot", outbox.Slot}

@@ -19,7 +19,22 @@ const envPrefix = "OUTBOX_CDC_"
 
 // commandLineOnly lists the flags that express a decision about one invocation. In the environment
 // or a configuration file they would silently apply to every later one.
-var commandLineOnly = []string{"yes", "all", "number", "accept", "dry-run", "update", drill.PostgresProxyFlag, drill.NATSProxyFlag}
+var commandLineOnly = []string{
+	"yes", "accept", "dry-run", "update",
+	"all", "number", "event-id", "aggregate", "since", "until", "limit",
+	drill.PostgresProxyFlag, drill.NATSProxyFlag,
+}
+
+// isHomonym reports whether a command's flag only shares its name with a setting, and must not take its value. The
+// setting rate is the limit of a forwarder, whereas drill --rate is the load that it puts on the servers.
+func isHomonym(command, flag string) bool {
+	return command == "drill" && flag == "rate"
+}
+
+// takesSetting reports whether a flag of the command is still open to the environment or the file.
+func takesSetting(c *urfave.Context, name string) bool {
+	return findFlag(c.Command.Flags, name) != nil && !c.IsSet(name) && !isHomonym(c.Command.Name, name)
+}
 
 // conventionalVariables maps a flag to the variable that applies if its own is not set.
 var conventionalVariables = map[string]string{
@@ -48,7 +63,7 @@ func readEnvironment(c *urfave.Context) error {
 		name := flagName(flag)
 
 		variable, text := lookupVariable(name)
-		if text == "" || c.IsSet(name) {
+		if text == "" || !takesSetting(c, name) {
 			continue
 		}
 
@@ -136,12 +151,15 @@ func applyConfigKey(c *urfave.Context, location, name string, node yaml.Node) er
 		message := fmt.Sprintf("%s: --%s is only allowed on the command line", location, name)
 		return fault.NewUsage(message, "remove the key "+name)
 	}
+	if name == "config" {
+		return fault.NewUsage(location+": a configuration file cannot include another", "remove the key config")
+	}
 	if !anyCommandHasFlag(c.App.Commands, name) {
 		return fault.NewUsage(fmt.Sprintf("%s: unknown key %s", location, displayName(name)), "use flag names as keys")
 	}
 
 	// All commands share one file, so it may contain flags that this one does not have.
-	if findFlag(c.Command.Flags, name) == nil || c.IsSet(name) {
+	if !takesSetting(c, name) {
 		return nil
 	}
 

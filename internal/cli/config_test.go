@@ -68,7 +68,7 @@ func TestEverySourceOfSettingsCanDisableRecovery(t *testing.T) {
 func TestConfirmationsCannotComeFromEnvironmentOrFile(t *testing.T) {
 	t.Parallel()
 
-	for _, flag := range []string{"dry-run", "yes", "all", "number", "accept"} {
+	for _, flag := range []string{"dry-run", "yes", "all", "number", "accept", "event-id", "aggregate", "since", "until", "limit"} {
 		variable := "OUTBOX_CDC_" + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 		_, stderr := environment{variable: "true"}.run(t, 2, "slot", "drop")
 		expectContains(t, stderr, variable)
@@ -97,4 +97,18 @@ func TestNoCommandIgnoresDryRun(t *testing.T) {
 			expectContains(t, stderr, "unknown flag --dry-run")
 		}
 	})
+}
+
+func TestDrillIgnoresTheRateOfForwarders(t *testing.T) {
+	t.Parallel()
+
+	// As its own rate, drill would reject this value before it has found the server unreachable.
+	env := environment{"OUTBOX_CDC_RATE": "none", "OUTBOX_CDC_CONFIG": tempFile(t, "rate: none")}
+	env.run(t, 1, "drill", "--database-url", "postgres://127.0.0.1:1/app")
+}
+
+func TestConfigurationFileCannotIncludeAnother(t *testing.T) {
+	t.Parallel()
+
+	environment{"OUTBOX_CDC_CONFIG": tempFile(t, "config: other.yaml")}.run(t, 2, "migrate", "sql")
 }

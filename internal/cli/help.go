@@ -24,8 +24,8 @@ differs from what is stored.
 
 Every flag has an environment variable (--max-in-flight: OUTBOX_CDC_MAX_IN_FLIGHT) and a key of the
 same name in the --config file. Flags override the environment, which overrides the file.
-The exceptions are --yes, --all, --number, --accept, --update and --dry-run, which are only allowed on
-the command line.
+Decisions and selections are only allowed on the command line: --yes, --accept, --update, --dry-run, --all,
+--number, --event-id, --aggregate, --since, --until and --limit. The key rate is that of start, not of drill.
 Unless these settings give a login for NATS, NATS_USER and NATS_PASSWORD, NATS_TOKEN, NATS_CREDS
 or NATS_NKEY does.
 Durations accept days: 7d, 1d12h.

@@ -331,8 +331,8 @@ func TestHintsCoverTheOtherOutboxes(t *testing.T) {
 	named := newEnvironment(t)
 	unnamed := named.unnamed()
 
-	for _, env := range []environment{named, unnamed} {
-		env.run(t, 0, "setup")
+	for table, env := range map[string]environment{"outbox": named, "other": unnamed} {
+		env.run(t, 0, "setup", "--table", table)
 		env.startStreaming(t)
 	}
 

@@ -56,22 +56,6 @@ func TestRenameSparesTheOutboxOfASuccessor(t *testing.T) {
 }
 
 //test:slow
-func TestPruneWaitsForAnOutboxToFollowARename(t *testing.T) {
-	t.Parallel()
-
-	env := newEnvironment(t)
-	env.run(t, 0, "setup")
-	env.exec(t, "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, occurred_at) VALUES ('order', '1', 'Placed', '2001-01-01')",
-		"ALTER TABLE outbox RENAME TO events")
-
-	other := env.another()
-	other.run(t, 0, "setup", "--table", "events", "--backfill", "none")
-
-	_, stderr := other.run(t, 3, "prune", "--retention", "1h")
-	expectContains(t, stderr, "has been renamed")
-}
-
-//test:slow
 func TestDocumentedStatementsRepairTheAppendFunction(t *testing.T) {
 	t.Parallel()
 

@@ -163,10 +163,11 @@ func TestUnreadableDefinitionAffectsOnlyItsOutbox(t *testing.T) {
 	env.run(t, 0, "setup")
 
 	unrelated := env.addOutbox(t, "refunds")
-	sharing := env.addOutbox(t, "outbox")
+	sharing := env.addOutbox(t, "payments")
 	env.exec(t,
 		"UPDATE outbox_cdc.outbox_definition SET format = 'future' WHERE slot = '"+unrelated+"'",
-		"UPDATE outbox_cdc.outbox_definition SET columns = '[]' WHERE slot = '"+sharing+"'")
+		"UPDATE outbox_cdc.outbox_definition SET columns = '[]', table_name = 'outbox' WHERE slot = '"+sharing+"'",
+		"DROP TABLE payments")
 
 	env.expectDelivery(t, "outbox")
 

@@ -197,6 +197,11 @@ func addServerFields(fields *fieldList, doc status.Document) {
 	fields.add("dead letters", textOr(doc.DeadLetters, "unknown"))
 	fields.add("held events", textOr(doc.HeldEvents, "unknown"))
 
+	if failure := doc.RetentionFailure; failure != nil {
+		fields.addf("retention", "failing: %s", failure.Reason)
+		fields.add("", failure.Hint)
+	}
+
 	if failover := doc.LastFailover; failover != nil {
 		fields.addf("last failover", "%s, %s", formatTime(failover.At), failover.Text)
 	}

@@ -31,7 +31,7 @@ WHERE slot = %s AND NOT removing
   AND (` + changeableColumns + `) = (%s);
 `
 
-	// renameOthersSQL gives the new name of a table to its other outboxes too, such as its shards. It
+	// renameOthersSQL gives the new name of a table to its other shards too. It
 	// finds them by the OID that their ledgers have recorded, because another table may have taken
 	// the former name.
 	renameOthersSQL = `UPDATE %s

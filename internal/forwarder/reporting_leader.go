@@ -7,6 +7,7 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -145,6 +146,16 @@ func (r *stateReporter) reportLeader(ctx context.Context, status Status) error {
 	return nil
 }
 
+// ReportRetention adds the outcome of an attempt to prune to the leader's report. It does not affect delivery.
+func (f *Forwarder) ReportRetention(err error) {
+	var failure ledger.RetentionFailure
+	if err != nil {
+		failure.Reason, failure.Hint = fault.Describe(err, "remove the cause; the leader then resumes pruning automatically")
+	}
+
+	f.report.board.update(func(s *Status) { s.RetentionFailure = failure })
+}
+
 // Report returns the status in the form in which a leader stores it.
 func (s Status) Report(host, slot string) ledger.LeaderReport {
 	// Stopping a forwarder does not fix what it has failed at.
@@ -165,6 +176,7 @@ func (s Status) Report(host, slot string) ledger.LeaderReport {
 		AuditHint:    s.AuditHint,
 		Progress:     s.Progress,
 
+		RetentionFailure:       s.RetentionFailure,
 		WaitingForStandbySince: s.WaitingForStandbySince,
 	}
 

@@ -43,6 +43,9 @@ type Status struct {
 	// ReceiptError explains why receipts cannot be written. It is empty if they can.
 	ReceiptError string
 
+	// RetentionFailure is set by [Forwarder.ReportRetention].
+	RetentionFailure ledger.RetentionFailure
+
 	// AuditError explains why the audit keeps failing, and AuditHint what to do about it. Both are
 	// empty while it works.
 	AuditError string

@@ -107,6 +107,11 @@ func publishTableHint(inst *catalog.Installation) string {
 		return publish
 	}
 
+	// Only shards may share a table.
+	if entry := inst.Publication.Find(renamed.Name); entry == nil || entry.RowFilter == nil {
+		return followRenameHint(inst.Outbox, renamed)
+	}
+
 	// The other outbox is either a shard that has followed the same swap, or that of another service.
 	return fmt.Sprintf("another outbox delivers %s, so decide which table belongs to this one: for %s, run %s; for %[1]s: %[4]s",
 		inst.Outbox.Table, renamed.Name, followRenameHint(inst.Outbox, renamed), publish)

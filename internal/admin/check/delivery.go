@@ -24,6 +24,7 @@ func (c *fullCheck) checkDelivery(ctx context.Context) {
 	c.findings.Append(warnings...)
 
 	c.addError(c.findings.checkDeployment(ctx, c.conn, c.inst), fixPostgres)
+	c.addError(c.findings.checkTableUsers(ctx, c.conn, c.Outbox), fixPostgres)
 	c.addError(c.findings.checkDefaultPartition(ctx, c.conn, c.Outbox), fixPostgres)
 	c.addError(c.findings.checkLastFailure(ctx, c.conn, c.Outbox, c.AcceptNewCluster), fixPostgres)
 }

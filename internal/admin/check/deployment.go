@@ -3,8 +3,10 @@ package check
 import (
 	"context"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
@@ -29,6 +31,10 @@ func (fs *report) checkDeployment(ctx context.Context, conn *pg.Conn, inst *cata
 		return err
 	}
 
+	if failure := summary.Leader.RetentionFailure; failure.Reason != "" && activity.Leader() != nil {
+		fs.Warn(fault.CodeRetentionFailing, failure.Hint, "the leader's retention is failing, so %s keeps growing: %s", outbox.Table, failure.Reason)
+	}
+
 	hasDeletions, err := catalog.HasDeletions(ctx, conn, outbox.Table)
 	if err != nil {
 		return err
@@ -38,6 +44,36 @@ func (fs *report) checkDeployment(ctx context.Context, conn *pg.Conn, inst *cata
 	if !inst.Table.IsPartitioned && !summary.Leader.Prunes && !hasDeletions {
 		fs.Warn(fault.CodeTableUnpruned, outbox.Command("start --retention 7d")+" # or run prune periodically",
 			"nothing has deleted rows of %s, and no leader has --retention: the table grows without limit", outbox.Table)
+	}
+
+	return nil
+}
+
+// checkTableUsers warns of foreign keys to the table, and of other outboxes that have come to publish its rows, as
+// when a shard has lost its row filter.
+func (fs *report) checkTableUsers(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
+	keys, err := rules.ForeignKeys(ctx, conn, outbox.Table)
+	if err != nil {
+		return err
+	}
+
+	fs.Append(keys...)
+
+	others, err := catalog.ReadOtherOutboxesOf(ctx, conn, outbox.Table, outbox)
+	if err != nil {
+		return err
+	}
+
+	for _, other := range others {
+		areShards, err := catalog.AreShards(ctx, conn, outbox, other)
+		if err != nil {
+			return err
+		}
+
+		if !areShards {
+			fs.Warn(fault.CodeTableShared, "give both publications row filters that do not overlap, or uninstall one of the outboxes",
+				"outbox %s also publishes rows of %s: they are delivered twice, and never pruned", other.Slot, outbox.Table)
+		}
 	}
 
 	return nil

@@ -42,10 +42,6 @@ func (p *pruner) deleteRows(ctx context.Context, part *part, rows []*row) error 
 		return nil
 	}
 
-	if err := p.prepareArchive(ctx); err != nil {
-		return err
-	}
-
 	pairs := []string{"{bounds}", part.bounds, "{is_due}", p.age.isDue}
 
 	statement := p.own.table.SQL(deleteRowsSQL, pairs...)
@@ -81,38 +77,26 @@ func (p *pruner) deleteRows(ctx context.Context, part *part, rows []*row) error 
 	return p.noteDeleted(ctx, part, deleted)
 }
 
-// receiptRef identifies a receipt of any outbox.
-type receiptRef struct {
-	route *route
-	id    int64
-}
+// receiptSet has the IDs of some receipts.
+type receiptSet map[int64]bool
 
-// receiptSet has the IDs of some receipts of each outbox.
-type receiptSet map[*route]map[int64]bool
-
-func (s receiptSet) add(receipts []receiptRef) {
-	for _, r := range receipts {
-		if s[r.route] == nil {
-			s[r.route] = map[int64]bool{}
-		}
-
-		s[r.route][r.id] = true
+func (s receiptSet) add(ids []int64) {
+	for _, id := range ids {
+		s[id] = true
 	}
 }
 
 // markPruned must commit together with the deletion. A row that is gone although its receipt has no
 // such mark looks as if the application had deleted it.
 func (p *pruner) markPruned(ctx context.Context, tx pgx.Tx, receipts receiptSet) error {
-	for r, set := range receipts {
-		ids := slices.Sorted(maps.Keys(set))
-		r.lastPrunedID = max(r.lastPrunedID, ids[len(ids)-1])
-
-		if err := ledger.New(tx, r.outbox).Pruning.MarkPruned(ctx, ids); err != nil {
-			return err
-		}
+	if len(receipts) == 0 {
+		return nil
 	}
 
-	return nil
+	ids := slices.Sorted(maps.Keys(receipts))
+	p.own.lastPrunedID = max(p.own.lastPrunedID, ids[len(ids)-1])
+
+	return ledger.New(tx, p.own.outbox).Pruning.MarkPruned(ctx, ids)
 }
 
 func (p *pruner) countDeleted(rows int64) {
@@ -124,11 +108,14 @@ func (p *pruner) countDeleted(rows int64) {
 	p.progress.SetDone(p.result.Deleted)
 }
 
-// explainDeleteError classifies the refusal of a DELETE that a publication would have to replicate.
+// explainDeleteError classifies a deletion that a publication or a foreign key prevents.
 func (p *pruner) explainDeleteError(err error) error {
-	if pg.SQLState(err) != pgerrcode.ObjectNotInPrerequisiteState {
+	switch pg.SQLState(err) {
+	case pgerrcode.ObjectNotInPrerequisiteState:
+		return fault.NewOperator(fault.CodeTableIdentity, "", rules.ReplicaIdentityFix(p.own.outbox.Table), err)
+	case pgerrcode.ForeignKeyViolation, pgerrcode.RestrictViolation:
+		return fault.NewOperator(fault.CodeTableForeignKey, "", "delete the referencing rows first, or have the owner drop that foreign key", err)
+	default:
 		return err
 	}
-
-	return fault.NewOperator(fault.CodeTableIdentity, "", rules.ReplicaIdentityFix(p.own.outbox.Table), err)
 }

@@ -3,10 +3,10 @@ package prune
 import "github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 
 // This file decides which rows prune may delete. A row has to be due, proven delivered, and not
-// needed, in every outbox that would publish it. The ledger gives the verdict on each receipt: see
+// needed. The ledger gives the verdict on each receipt: see
 // [ledger.Verdict].
 
-// fate is what becomes of a row in this run. Among several outboxes, the lowest prevails.
+// fate is what becomes of a row in this run.
 type fate uint8
 
 const (
@@ -20,7 +20,7 @@ const (
 	remove
 )
 
-// fateOf returns the fate of a due row according to one outbox.
+// fateOf returns the fate of a due row.
 func fateOf(r *row) fate {
 	switch {
 	case r.isNeeded:

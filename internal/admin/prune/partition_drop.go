@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -28,7 +29,7 @@ func (p *part) tally(rows []*row, isFinal bool) {
 
 		p.hasKeptRow = p.hasKeptRow || r.fate == keep
 
-		// A row whose delivery is proven can still be needed by a replay, or vetoed by another outbox. Later
+		// A row whose delivery is proven can still be needed by a replay, or shared with another outbox. Later
 		// pages leave out proven rows, so that is final too.
 		if isFinal || r.isProven() {
 			p.state = pinned
@@ -53,7 +54,7 @@ func (p *pruner) dropProven(ctx context.Context) error {
 
 const neededPartitionsSQL = `
 	SELECT DISTINCT partition
-	FROM {needed} n,
+	FROM pg_temp.outbox_needed n,
 	     LATERAL (SELECT partition FROM pg_temp.outbox_listed l WHERE l.event_id = n.event_id OFFSET 0) l`
 
 // pinNeeded pins the partitions that have a needed row, such as that of a dead letter.
@@ -62,7 +63,7 @@ func (p *pruner) pinNeeded(ctx context.Context) error {
 		return err
 	}
 
-	rows, _ := p.conn.Query(ctx, p.own.tables.Replace(neededPartitionsSQL)) // CollectRows returns the error.
+	rows, _ := p.conn.Query(ctx, neededPartitionsSQL) // CollectRows returns the error.
 
 	oids, err := pgx.CollectRows(rows, pgx.RowTo[uint32])
 	if err != nil {
@@ -98,7 +99,7 @@ const (
 	hasNeededRowSQL = `
 		SELECT EXISTS (
 			SELECT FROM {partition} o,
-			     LATERAL (SELECT FROM {needed} n WHERE n.event_id = {event_id} COLLATE "C" LIMIT 1) needed)`
+			     LATERAL (SELECT FROM pg_temp.outbox_needed n WHERE n.event_id = {event_id} COLLATE "C" LIMIT 1) needed)`
 
 	archivePartitionSQL = `
 		INSERT INTO {archive} ({columns}) OVERRIDING SYSTEM VALUE
@@ -115,10 +116,6 @@ func (p *pruner) dropPartition(ctx context.Context, part *part) error {
 		part.state = dropped
 
 		return nil
-	}
-
-	if err := p.prepareArchive(ctx); err != nil {
-		return err
 	}
 
 	var isUnchanged bool
@@ -151,7 +148,12 @@ func (p *pruner) dropPartition(ctx context.Context, part *part) error {
 		return execPatiently(ctx, tx, p.own.table.SQL(dropPartitionSQL, "{partition}", part.name))
 	})
 	if err != nil {
-		return fmt.Errorf("drop partition %s: %w", part.name, err)
+		err = fmt.Errorf("drop partition %s: %w", part.name, err)
+		if pg.SQLState(err) == pgerrcode.InsufficientPrivilege {
+			return fault.NewOperator(fault.CodeTablePrivileges, "", "run prune as the owner of the partitions, and start without --retention", err)
+		}
+
+		return err
 	}
 
 	part.receipts = nil
@@ -165,36 +167,19 @@ func (p *pruner) dropPartition(ctx context.Context, part *part) error {
 	return nil
 }
 
-// hasNeededRow reports whether any outbox needs a row of a partition now. Proving all of them can take
+// hasNeededRow reports whether the outbox needs a row of a partition now. Proving all of them can take
 // minutes, during which a replay may have asked for one of the first.
 func (p *pruner) hasNeededRow(ctx context.Context, part *part) (bool, error) {
-	for _, r := range p.routes {
-		// An outbox that publishes none of the proven rows, such as another shard, has not been opened.
-		if r.cursors == nil {
-			continue
-		}
-
-		if err := r.copyNeeded(ctx); err != nil {
-			return false, err
-		}
-		if r.neededEvents == 0 {
-			continue
-		}
-
-		var found bool
-
-		statement := r.table.SQL(r.tables.Replace(hasNeededRowSQL), "{partition}", part.name)
-		if err := p.conn.QueryRow(ctx, statement).Scan(&found); err != nil {
-			return false, fmt.Errorf("look up needed events: %w", err)
-		}
-
-		if found {
-			p.referTo(r)
-			return true, nil
-		}
+	if err := p.own.copyNeeded(ctx); err != nil || p.own.neededEvents == 0 {
+		return false, err
 	}
 
-	return false, nil
+	var found bool
+	if err := p.conn.QueryRow(ctx, p.own.table.SQL(hasNeededRowSQL, "{partition}", part.name)).Scan(&found); err != nil {
+		return false, fmt.Errorf("look up needed events: %w", err)
+	}
+
+	return found, nil
 }
 
 // execPatiently repeats a statement for some seconds while it runs into lock_timeout.

@@ -14,6 +14,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
 // KeptReason explains [Result.Kept] to an operator.
@@ -45,40 +46,41 @@ type Result struct {
 	// that stays because of a kept or needed row counts in full.
 	Kept int64 `json:"kept"`
 
-	// Hint is the command that explains why rows were kept.
+	// Hint says what to do about the kept rows.
 	Hint string `json:"-"`
 }
 
-// Streams returns the reader of a stream, given its name.
-type Streams func(name string) reconcile.Stream
-
-// Run deletes the outbox's old rows that every outbox which would publish them has delivered or skipped.
+// Run deletes the outbox's old rows that it has delivered or skipped.
 // It uses short transactions, so an interrupted run keeps its progress. A time partition is dropped whole
 // once its range has ended. Each call needs a connection of its own.
-func Run(ctx context.Context, conn *pg.Conn, streams Streams, outbox definition.Outbox, opts Options) (Result, error) {
+func Run(ctx context.Context, conn *pg.Conn, stream reconcile.Stream, outbox definition.Outbox, opts Options) (Result, error) {
 	if err := rules.Recoverable(ctx, conn, outbox); err != nil {
 		return Result{}, err
 	}
 
-	if opts.Archive != nil && opts.Archive.Schema == "" {
-		opts.Archive = &decode.TableName{Schema: outbox.Table.Schema, Name: opts.Archive.Name}
+	if opts.Archive != nil {
+		archive, err := ResolveArchive(ctx, conn, outbox, *opts.Archive)
+		if err != nil {
+			return Result{}, err
+		}
+
+		opts.Archive = &archive
+	}
+
+	table, err := outboxtable.Describe(ctx, conn, outbox)
+	if err != nil {
+		return Result{}, err
 	}
 
 	p := &pruner{
 		Options:    opts,
 		conn:       conn,
-		streams:    streams,
-		routes:     map[string]*route{},
+		own:        &route{conn: conn, outbox: outbox, table: table, ledger: ledger.New(conn, outbox), stream: stream},
 		wholeTable: &part{bounds: "true"},
 		progress:   progress.Start(opts.Log),
 		result:     Result{Hint: outbox.Command("verify")},
 	}
 	defer p.progress.Stop()
-
-	var err error
-	if p.own, err = p.addRoute(ctx, outbox); err != nil {
-		return Result{}, err
-	}
 
 	err = p.run(ctx)
 
@@ -89,12 +91,8 @@ func Run(ctx context.Context, conn *pg.Conn, streams Streams, outbox definition.
 type pruner struct {
 	Options
 
-	// own is the pruned outbox. routes has it and the others, by source.
-	own    *route
-	routes map[string]*route
-
+	own      *route
 	conn     *pg.Conn
-	streams  Streams
 	age      age
 	progress *progress.Reporter
 	result   Result
@@ -119,6 +117,10 @@ const prepareSessionSQL = `
 
 func (p *pruner) run(ctx context.Context) (err error) {
 	if p.age, err = p.readAge(ctx); err != nil {
+		return err
+	}
+
+	if err := p.prepareArchive(ctx); err != nil {
 		return err
 	}
 
@@ -250,11 +252,11 @@ func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
 	return p.dropProven(ctx)
 }
 
-// prunePart takes steps 3 and 4 for rows that the pruned outbox has evaluated. See [part.tally] for isFinal.
+// prunePart takes steps 3 and 4 for rows that have been evaluated. See [part.tally] for isFinal.
 func (p *pruner) prunePart(ctx context.Context, part *part, rows []*row, isFinal bool) error {
 	isRemovable := func(r *row) bool { return r.fate == remove }
 
-	if err := p.consultOthers(ctx, part, filter(rows, isRemovable)); err != nil {
+	if err := p.keepShared(ctx, part, filter(rows, isRemovable)); err != nil {
 		return err
 	}
 

@@ -61,7 +61,7 @@ func TestReceiptsFollowTheRetentionWithinBounds(t *testing.T) {
 		{retention: 20 * time.Minute, wantOldest: "5"},
 		{retention: time.Second, wantOldest: "7"},
 	} {
-		if _, err := Run(f.Context(), f.Connect(), only(stored), f.Outbox, Options{Retention: step.retention}); err != nil {
+		if _, err := Run(f.Context(), f.Connect(), stored, f.Outbox, Options{Retention: step.retention}); err != nil {
 			t.Fatal(err)
 		}
 
@@ -75,7 +75,7 @@ func TestPruneRequiresThePublication(t *testing.T) {
 	f := outboxtest.New(t, outboxtest.Options{})
 	f.Exec("DROP PUBLICATION " + f.Outbox.Publication)
 
-	_, err := Run(f.Context(), f.Conn, only(outboxtest.Stream{}), f.Outbox, Options{Retention: time.Hour})
+	_, err := Run(f.Context(), f.Conn, outboxtest.Stream{}, f.Outbox, Options{Retention: time.Hour})
 	if err == nil || fault.Classify(err).Code != fault.CodePublicationMissing {
 		t.Errorf("got %v, want code %s", err, fault.CodePublicationMissing)
 	}
@@ -86,14 +86,10 @@ const (
 	ageReceiptsSQL = `UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '61 minutes'`
 )
 
-func only(reader reconcile.Stream) Streams {
-	return func(string) reconcile.Stream { return reader }
-}
-
 func expectPruned(t *testing.T, f *outboxtest.Fixture, conn *pg.Conn, reader reconcile.Stream, want Result) {
 	t.Helper()
 
-	got, err := Run(f.Context(), conn, only(reader), f.Outbox, Options{Retention: time.Hour})
+	got, err := Run(f.Context(), conn, reader, f.Outbox, Options{Retention: time.Hour})
 	want.Hint = f.Outbox.Command("verify")
 
 	if err != nil || got != want {

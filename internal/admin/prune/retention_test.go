@@ -43,7 +43,7 @@ const (
 	pageSize = 10_000
 )
 
-// ledgerTest is an outbox "shop", and possibly others on the same table. All publish to one stream.
+// ledgerTest is an outbox "shop", and possibly other shards of the same table. All publish to one stream.
 type ledgerTest struct {
 	*outboxtest.Fixture
 
@@ -121,7 +121,7 @@ func (l *ledgerTest) addDeadLetter(id int) {
 func (l *ledgerTest) run(ctx context.Context, hooks outboxtest.Hooks, isDryRun bool) (Result, error) {
 	conn := l.ConnectWith(hooks) //nolint:contextcheck // The connection lasts as long as the fixture.
 
-	return Run(ctx, conn, only(&l.stream), l.Outbox, Options{Retention: l.retention, DryRun: isDryRun})
+	return Run(ctx, conn, &l.stream, l.Outbox, Options{Retention: l.retention, DryRun: isDryRun})
 }
 
 // expect checks that a dry run and then a real one have the same result.
@@ -203,7 +203,7 @@ func TestUnusableTimeColumnIsRefused(t *testing.T) {
 		})
 		f.Exec("ALTER TABLE outbox " + change)
 
-		_, err := Run(f.Context(), f.Conn, only(outboxtest.Stream{}), f.Outbox, Options{Retention: time.Hour})
+		_, err := Run(f.Context(), f.Conn, outboxtest.Stream{}, f.Outbox, Options{Retention: time.Hour})
 		if !fault.Is(err, want) {
 			t.Errorf("%s: got %v, want code %s", change, err, want)
 		}
@@ -299,44 +299,20 @@ func TestEveryReceiptOfADeletedRowIsMarked(t *testing.T) {
 			t.Parallel()
 
 			l := newLedgerTest(t, c.createTable)
-			l.addOutbox("other")
 			l.insert(1, 2, c.at)
-			l.insert(3, 4, inSecond)
+			l.insert(3, 4, "now()")
 
-			// Row 1 was recovered once more, and row 2 is an accepted hole. The other outbox is missing rows 3 and 4.
+			// Row 1 was recovered once more, and row 2 is an accepted hole. Rows 3 and 4 are not due.
 			l.store("shop", old, 3, 4)
 			l.store("shop", old, 1, 1)
 			l.store("shop", young, 2, 2, 2)
 			l.record("shop", "skipped", young, 2, 2)
 			l.republish("shop", young, 1, 1)
 
-			l.store("other", old, 1, 2)
-			l.store("other", old, 9, 9)
-			l.republish("other", young, 2, 2)
-
-			l.expect(2, 2)
-			l.ExpectRows(markedSQL, "other 1", "other 2", "shop 1", "shop 2", "shop 2", "shop 1")
+			l.expect(2, 0)
+			l.ExpectRows(markedSQL, "shop 1", "shop 2", "shop 2", "shop 1")
 		})
 	}
-}
-
-func TestOtherOutboxNeedsAnOldReceiptToo(t *testing.T) {
-	t.Parallel()
-
-	forEachLayout(t, func(l *ledgerTest) {
-		l.addOutbox("other")
-		l.insert(1, 6, inRest)
-		l.store("shop", old, 1, 6)
-
-		// Only the hole and the owed row are worth a warning.
-		l.store("other", old, 1, 3, 2)
-		l.store("other", "59 minutes", 4, 4)
-		l.record("other", "skipped", young, 5, 6)
-		l.record("other", "owed", young, 3, 3)
-
-		l.expect(3, 2)
-		l.ExpectRows(remainingSQL, "2", "3", "4")
-	})
 }
 
 func TestKeptRowHoldsUpOnlyItsPartition(t *testing.T) {
@@ -425,34 +401,6 @@ func TestLateRowSavesItsPartition(t *testing.T) {
 	l.ExpectRows(markedSQL)
 }
 
-func TestLateReplayOfAnyOutboxSavesItsPartition(t *testing.T) {
-	t.Parallel()
-
-	for _, source := range []string{"shop", "other"} {
-		t.Run(source, func(t *testing.T) {
-			t.Parallel()
-
-			l := newLedgerTest(t, partitionedSQL)
-			l.addOutbox("other")
-			l.insert(1, 2, inFirst)
-			l.insert(3, 3, inSecond)
-			l.store("shop", old, 1, 3)
-			l.store("other", old, 1, 3)
-
-			got, err := l.run(l.Context(), outboxtest.Hooks{Before: func(sql string) {
-				if strings.Contains(sql, "LOCK TABLE public.first") {
-					l.record(source, "owed", young, 1, 1)
-				}
-			}}, false)
-			if err != nil || got.Deleted != 1 || got.Kept != 2 {
-				t.Fatalf("got %+v, %v, want 1 deleted and 2 kept", got, err)
-			}
-
-			l.ExpectRows(remainingSQL, "1", "2")
-		})
-	}
-}
-
 func TestDryRunDoesNotWaitForWriters(t *testing.T) {
 	t.Parallel()
 
@@ -503,7 +451,7 @@ func (l *ledgerTest) rowsRead(relations string, wantDeleted int64) int64 {
 	before := l.readStatistics(l.Connect(), relations)
 	conn := l.Connect()
 
-	got, err := Run(l.Context(), conn, only(&l.stream), l.Outbox, Options{Retention: l.retention, DryRun: true})
+	got, err := Run(l.Context(), conn, &l.stream, l.Outbox, Options{Retention: l.retention, DryRun: true})
 	if err != nil || got.Deleted != wantDeleted {
 		l.t.Fatalf("got %+v, %v, want %d deleted", got, err, wantDeleted)
 	}
@@ -541,13 +489,10 @@ func TestEachReceiptAndMessageIsReadOnce(t *testing.T) {
 	const pages = 4
 
 	l := newLedgerTest(t, plainTableSQL)
-	l.addOutbox("other")
 	l.insert(1, pages*pageSize, inRest)
 
-	for _, source := range []string{"shop", "other"} {
-		for first := 1; first < pages*pageSize; first += pageSize {
-			l.store(source, old, first, first+pageSize-1)
-		}
+	for first := 1; first < pages*pageSize; first += pageSize {
+		l.store("shop", old, first, first+pageSize-1)
 	}
 
 	// A large gap must not be read for each page.
@@ -564,7 +509,7 @@ func TestEachReceiptAndMessageIsReadOnce(t *testing.T) {
 		t.Fatalf("got %+v, %v, want all rows deleted", got, err)
 	}
 
-	if l.stream.messages != 2*pages*pageSize || gapReads != 1 {
+	if l.stream.messages != pages*pageSize || gapReads != 1 {
 		t.Errorf("read %d messages and the gap %d times, want each once", l.stream.messages, gapReads)
 	}
 }
@@ -612,12 +557,10 @@ func TestOpenPartitionsAreNeverProbed(t *testing.T) {
 	t.Parallel()
 
 	l := newLedgerTest(t, partitionedSQL)
-	l.addOutbox("other")
 	l.insert(1, 50, inFirst)
 	l.insert(51, 100, inRest)
 	l.insert(101, 150, inOpen)
 	l.store("shop", old, 1, 150)
-	l.store("other", old, 1, 150)
 
 	if rows := l.rowsRead("^open", 100); rows != 0 {
 		t.Errorf("%d reads of the open partition", rows)
@@ -670,25 +613,39 @@ func TestRollbackDuringARunKeepsItsRows(t *testing.T) {
 	l.ExpectRows(remainingSQL, fmt.Sprint(pageSize+1))
 }
 
-func TestReceiptsOfAFormerTableProveNothing(t *testing.T) {
+func TestLateReplaySavesItsPartition(t *testing.T) {
 	t.Parallel()
 
-	const replacedSQL = `
-		INSERT INTO outbox_cdc.outbox_source (source, table_class, table_oid)
-		VALUES ('other', 'pg_class', 'pg_class'::regclass)
-		ON CONFLICT (source) DO UPDATE SET table_class = excluded.table_class, table_oid = excluded.table_oid`
+	l := newLedgerTest(t, partitionedSQL)
+	l.insert(1, 2, inFirst)
+	l.insert(3, 3, inSecond)
+	l.store("shop", old, 1, 3)
+
+	got, err := l.run(l.Context(), outboxtest.Hooks{Before: func(sql string) {
+		if strings.Contains(sql, "LOCK TABLE public.first") {
+			l.record("shop", "owed", young, 1, 1)
+		}
+	}}, false)
+	if err != nil || got.Deleted != 1 || got.Kept != 2 {
+		t.Fatalf("got %+v, %v, want 1 deleted and 2 kept", got, err)
+	}
+
+	l.ExpectRows(remainingSQL, "1", "2")
+}
+
+func TestRowsThatAnotherOutboxPublishesStay(t *testing.T) {
+	t.Parallel()
 
 	forEachLayout(t, func(l *ledgerTest) {
-		l.addOutbox("other")
-		l.insert(1, 3, inRest)
-		l.store("shop", old, 1, 3)
-		l.store("other", old, 1, 3)
-		l.Exec(replacedSQL)
+		other := l.addOutbox("other")
+		l.insert(1, 2, inFirst)
+		l.insert(3, 5, inSecond)
+		l.store("shop", old, 1, 5)
+		l.expect(0, 5)
 
-		if _, err := l.run(l.Context(), outboxtest.Hooks{}, false); !fault.Is(err, fault.CodeTableReplaced) {
-			l.t.Errorf("got %v, want code %s", err, fault.CodeTableReplaced)
+		if hasRowFilters := testenv.Postgres(l.t).Major() >= 15; hasRowFilters {
+			l.Exec("ALTER PUBLICATION " + other.Publication + " SET TABLE outbox WHERE (event_id > 2)")
+			l.expect(2, 3)
 		}
-
-		l.ExpectRows(remainingSQL, "1", "2", "3")
 	})
 }

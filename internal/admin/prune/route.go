@@ -3,7 +3,7 @@ package prune
 import (
 	"context"
 	"fmt"
-	"strings"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -15,12 +15,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// route is an outbox that publishes rows of the pruned table. A row may be deleted only if every route
-// that would publish it has proof of its delivery.
+// route is the pruned outbox, from its table to its stream, with the evidence of what it has delivered.
 //
 // The ledger has no index on event IDs, so a route copies what it reads of it to two temporary tables that do:
-//   - {claims} has what each receipt that was read says about each of its events;
-//   - {needed} has the events whose rows must stay whatever their receipts say, such as owed ones.
+//   - pg_temp.outbox_claim has what each receipt that was read says about each of its events;
+//   - pg_temp.outbox_needed has the events whose rows must stay whatever their receipts say, such as owed ones.
 type route struct {
 	conn   *pg.Conn
 	outbox definition.Outbox
@@ -28,49 +27,25 @@ type route struct {
 	ledger ledger.Ledger
 	stream reconcile.Stream
 
-	// tables substitutes the names of the temporary tables for {claims} and {needed}.
-	tables *strings.Replacer
-
 	// cursors is nil until the route is opened.
 	cursors *ledger.Cursors
 
 	// missing has the events that holes had made missing when the route was opened.
 	missing ledger.IDs
 
-	// neededEvents is the size of {needed}, and evaluatedSince the number of rows evaluated since it was filled.
+	// neededEvents is the size of pg_temp.outbox_needed, and evaluatedSince the number of rows evaluated since it was filled.
 	neededEvents, evaluatedSince int64
 
 	// lastPrunedID is the newest receipt that this run has marked.
 	lastPrunedID int64
 }
 
-func (p *pruner) addRoute(ctx context.Context, outbox definition.Outbox) (*route, error) {
-	table, err := outboxtable.Describe(ctx, p.conn, outbox)
-	if err != nil {
-		return nil, err
-	}
-
-	r := &route{
-		conn:   p.conn,
-		outbox: outbox,
-		table:  table,
-		ledger: ledger.New(p.conn, outbox),
-		stream: p.streams(outbox.Stream),
-		tables: strings.NewReplacer(
-			"{claims}", fmt.Sprintf("pg_temp.outbox_claim_%d", len(p.routes)),
-			"{needed}", fmt.Sprintf("pg_temp.outbox_needed_%d", len(p.routes))),
-	}
-	p.routes[outbox.Source] = r
-
-	return r, nil
-}
-
 const createEvidenceSQL = `
-	CREATE TABLE {claims} (event_id text COLLATE "C", receipt_id bigint, verdict smallint);
-	CREATE INDEX ON {claims} (event_id);
+	CREATE TABLE pg_temp.outbox_claim (event_id text COLLATE "C", receipt_id bigint, verdict smallint);
+	CREATE INDEX ON pg_temp.outbox_claim (event_id);
 
-	CREATE TABLE {needed} (event_id text COLLATE "C");
-	CREATE INDEX ON {needed} (event_id)`
+	CREATE TABLE pg_temp.outbox_needed (event_id text COLLATE "C");
+	CREATE INDEX ON pg_temp.outbox_needed (event_id)`
 
 // open prepares the route for reading its ledger.
 func (r *route) open(ctx context.Context, opts Options) error {
@@ -82,7 +57,7 @@ func (r *route) open(ctx context.Context, opts Options) error {
 		}
 	}
 
-	if _, err := r.conn.Exec(ctx, r.tables.Replace(createEvidenceSQL)); err != nil {
+	if _, err := r.conn.Exec(ctx, createEvidenceSQL); err != nil {
 		return fmt.Errorf("create temporary tables: %w", err)
 	}
 
@@ -124,7 +99,7 @@ func (r *route) prove(ctx context.Context, page ledger.Page, isWanted map[string
 	return r.addClaims(ctx, claims)
 }
 
-const addClaimsSQL = `INSERT INTO {claims} SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::smallint[])`
+const addClaimsSQL = `INSERT INTO pg_temp.outbox_claim SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::smallint[])`
 
 func (r *route) addClaims(ctx context.Context, claims []ledger.Claim) error {
 	eventIDs := make([]string, len(claims))
@@ -137,7 +112,7 @@ func (r *route) addClaims(ctx context.Context, claims []ledger.Claim) error {
 		verdicts[i] = int16(claim.Verdict)
 	}
 
-	if _, err := r.conn.Exec(ctx, r.tables.Replace(addClaimsSQL), binaryMode, eventIDs, receiptIDs, verdicts); err != nil {
+	if _, err := r.conn.Exec(ctx, addClaimsSQL, binaryMode, eventIDs, receiptIDs, verdicts); err != nil {
 		return fmt.Errorf("list receipts: %w", err)
 	}
 
@@ -168,18 +143,18 @@ func (r *route) refresh(ctx context.Context, rows int) error {
 }
 
 const (
-	clearNeededSQL = `TRUNCATE {needed}`
-	copyNeededSQL  = `INSERT INTO {needed} (event_id) `
+	clearNeededSQL = `TRUNCATE pg_temp.outbox_needed`
+	copyNeededSQL  = `INSERT INTO pg_temp.outbox_needed (event_id) `
 )
 
 func (r *route) copyNeeded(ctx context.Context) error {
 	if r.neededEvents > 0 {
-		if _, err := r.conn.Exec(ctx, r.tables.Replace(clearNeededSQL)); err != nil {
+		if _, err := r.conn.Exec(ctx, clearNeededSQL); err != nil {
 			return fmt.Errorf("list needed events: %w", err)
 		}
 	}
 
-	result, err := r.conn.Exec(ctx, r.tables.Replace(copyNeededSQL)+string(ledger.Union(r.ledger.Events.Needed(), r.missing)))
+	result, err := r.conn.Exec(ctx, copyNeededSQL+string(ledger.Union(r.ledger.Events.Needed(), r.missing)))
 	if err != nil {
 		return fmt.Errorf("list needed events: %w", err)
 	}
@@ -207,10 +182,10 @@ func (r *route) copyClaims(ctx context.Context, cursor *ledger.Cursor) error {
 // none), the receipts that name the event, and whether it is needed.
 const evidenceSQL = `
 	SELECT coalesce(claim.verdict, 0::smallint), claim.receipt_ids,
-	       (SELECT true FROM {needed} n WHERE n.event_id = wanted.id LIMIT 1) IS NOT NULL
+	       (SELECT true FROM pg_temp.outbox_needed n WHERE n.event_id = wanted.id LIMIT 1) IS NOT NULL
 	FROM unnest($1::text[]) WITH ORDINALITY wanted (id, n),
 	     LATERAL (SELECT max(verdict) AS verdict, array_agg(receipt_id) AS receipt_ids
-	              FROM {claims} c
+	              FROM pg_temp.outbox_claim c
 	              WHERE c.event_id = wanted.id) claim
 	ORDER BY wanted.n`
 
@@ -227,7 +202,7 @@ func (r *route) evaluate(ctx context.Context, rows []*row) error {
 		next       int
 	)
 
-	result, _ := r.conn.Query(ctx, r.tables.Replace(evidenceSQL), binaryMode, eventIDsOf(rows)) // ForEachRow returns the error.
+	result, _ := r.conn.Query(ctx, evidenceSQL, binaryMode, eventIDsOf(rows)) // ForEachRow returns the error.
 	_, err := pgx.ForEachRow(result, []any{&verdict, &receiptIDs, &isNeeded}, func() error {
 		row := rows[next]
 		next++
@@ -235,11 +210,7 @@ func (r *route) evaluate(ctx context.Context, rows []*row) error {
 		row.verdict = ledger.Verdict(verdict)
 		row.isNeeded = isNeeded
 		row.fate = fateOf(row)
-
-		row.receipts = nil
-		for _, id := range receiptIDs {
-			row.receipts = append(row.receipts, receiptRef{route: r, id: id})
-		}
+		row.receipts = slices.Clone(receiptIDs)
 
 		return nil
 	})

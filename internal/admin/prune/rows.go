@@ -26,7 +26,7 @@ type row struct {
 	verdict  ledger.Verdict
 	isNeeded bool
 	fate     fate
-	receipts []receiptRef
+	receipts []int64
 }
 
 // Both statements return the event ID, the partition and whether the row has a time, for the due rows

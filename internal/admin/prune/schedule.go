@@ -4,6 +4,8 @@ import (
 	"context"
 	"log/slog"
 	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 const (
@@ -12,13 +14,18 @@ const (
 	minRunInterval = time.Minute
 	maxRunInterval = time.Hour
 
+	// A failed run is repeated sooner, so that its report does not outlast the cause by an hour. The pause is
+	// a multiple of the time that the run has taken, which bounds the load.
+	minRetryInterval = 5 * time.Second
+	retryPauseFactor = 20
+
 	// leaderPollInterval is how soon a new leader prunes for the first time.
 	leaderPollInterval = time.Second
 )
 
 // Periodically calls run as soon as isStreaming reports true, and then repeatedly while it does:
-// once per retention period, but at least hourly and at most once per minute. It logs the results,
-// and blocks until ctx is canceled.
+// once per retention period, but at least hourly and at most once per minute. It retries a failed run
+// sooner, logs the results, and blocks until ctx is canceled.
 func Periodically(
 	ctx context.Context, log *slog.Logger, retention time.Duration,
 	isStreaming func() bool, run func(context.Context) (Result, error),
@@ -28,7 +35,10 @@ func Periodically(
 	ticker := time.NewTicker(leaderPollInterval)
 	defer ticker.Stop()
 
-	var lastRunAt time.Time
+	var (
+		nextRunAt   time.Time
+		lastFailure string
+	)
 
 	for {
 		select {
@@ -37,16 +47,29 @@ func Periodically(
 			return
 		}
 
-		if !isStreaming() || time.Since(lastRunAt) < runInterval {
+		if !isStreaming() || time.Now().Before(nextRunAt) {
 			continue
 		}
 
-		lastRunAt = time.Now()
+		startedAt := time.Now()
+
 		result, err := run(ctx)
+		if err != nil && ctx.Err() == nil {
+			pause := max(minRetryInterval, retryPauseFactor*time.Since(startedAt))
+			nextRunAt = startedAt.Add(min(pause, runInterval))
+
+			if err.Error() != lastFailure {
+				lastFailure = err.Error()
+				log.Warn("prune", "error", lastFailure, "hint", fault.Classify(err).Hint)
+			}
+
+			continue
+		}
+
+		nextRunAt = startedAt.Add(runInterval)
+		lastFailure = ""
 
 		switch {
-		case err != nil && ctx.Err() == nil:
-			log.Warn("prune", "error", err.Error())
 		case result.Kept > 0:
 			log.Warn("prune", "deleted", result.Deleted, "kept", result.Kept,
 				"reason", KeptReason, "hint", result.Hint)

@@ -29,6 +29,8 @@ func newOutboxWithRows(t *testing.T) setuptest.Outbox {
 func expectChosen(t *testing.T, o setuptest.Outbox, backfill setup.Backfill, chosen int64) {
 	t.Helper()
 
+	o.Exec("DELETE FROM outbox_cdc.outbox_definition") // The table can have only one outbox.
+
 	o.Slot = testenv.UniqueName("source")
 	o.Source = o.Slot
 	o.Stream = o.Slot

@@ -12,8 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
-// A database can have several outboxes, even on one table. This file has the combinations that setup
-// refuses.
+// A database can have several outboxes. This file has the combinations that setup refuses.
 
 // refuseConflicts fails if a new outbox could damage another of the database, or be damaged by it.
 func refuseConflicts(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, others []definition.Outbox) error {
@@ -29,12 +28,10 @@ func refuseConflicts(ctx context.Context, conn *pg.Conn, inst *catalog.Installat
 		if err := refuseSameName(proposed, other); err != nil {
 			return err
 		}
+	}
 
-		if slices.Contains(relatives, other.Table) {
-			if err := refuseSharedRows(ctx, conn, inst, other); err != nil {
-				return err
-			}
-		}
+	if err := refuseSharedRows(ctx, conn, proposed); err != nil {
+		return err
 	}
 
 	return refuseUnknownOutboxes(ctx, conn, inst, relatives, others)
@@ -55,54 +52,43 @@ func refuseSameName(proposed, other definition.Outbox) error {
 	}
 }
 
-// refuseSharedRows applies to an outbox whose table has rows in common with the new one's.
-func refuseSharedRows(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, other definition.Outbox) error {
-	proposed := inst.Outbox
-
-	// Prune needs the ledger of every outbox that would publish a row.
-	if other.StateSchema != proposed.StateSchema {
-		message := fmt.Sprintf("table %s has an outbox %s in schema %s, and the outboxes of one table share their state schema",
-			other.Table, other.Slot, other.StateSchema)
-
-		return fault.NewUsage(message, "repeat the command with --state-schema "+definition.QuoteShell(other.StateSchema))
-	}
-
-	if other.Stream != proposed.Stream {
-		return nil
-	}
-
-	publication, err := catalog.ReadPublication(ctx, conn, other.Publication)
+// refuseSharedRows fails if another outbox has the rows of this one's table, unless both are shards.
+func refuseSharedRows(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
+	others, err := catalog.ReadOtherOutboxesOf(ctx, conn, outbox.Table, outbox)
 	if err != nil {
 		return err
 	}
 
-	// Outboxes with different row filters are shards, which may share a stream. Their owner has to
-	// ensure that no row matches both filters.
-	ours := rowFilter(inst.Publication, proposed.Table)
-	theirs := rowFilter(publication, other.Table)
+	for _, other := range others {
+		areShards, err := catalog.AreShards(ctx, conn, outbox, other)
+		if err != nil {
+			return err
+		}
 
-	if areShards := ours != "" && theirs != "" && ours != theirs; areShards {
-		return nil
+		if !areShards {
+			message := fmt.Sprintf("outbox %s already publishes the rows of %s, and a row belongs to one outbox", other.Slot, other.Table)
+			hint := "check --slot, or give this outbox a --table of its own; " +
+				"for a second stream with the same events, use a JetStream mirror or source; " + replacementHint(other)
+
+			return fault.NewUsage(message, hint)
+		}
+
+		// Prune evaluates the row filters of the other shards, so it has to trust their definitions.
+		if other.StateSchema != outbox.StateSchema {
+			message := fmt.Sprintf("table %s has a shard %s in schema %s, and the shards of one table share their state schema",
+				other.Table, other.Slot, other.StateSchema)
+
+			return fault.NewUsage(message, "repeat the command with --state-schema "+definition.QuoteShell(other.StateSchema))
+		}
 	}
 
-	// The message ID of an event is its UUID, whichever outbox publishes it.
-	message := fmt.Sprintf("outbox %s already publishes the rows of %s to stream %s, which would discard a second copy as a duplicate",
-		other.Slot, other.Table, other.Stream)
-
-	return fault.NewUsage(message, "give this outbox a --stream and a --subject of its own")
+	return nil
 }
 
-// rowFilter returns "" if the publication is missing, or has no filter for the table.
-func rowFilter(publication *catalog.Publication, table decode.TableName) string {
-	if publication == nil {
-		return ""
-	}
-
-	if entry := publication.Find(table); entry != nil && entry.RowFilter != nil {
-		return *entry.RowFilter
-	}
-
-	return ""
+// replacementHint says how to replace an outbox without losing or repeating an event.
+func replacementHint(outbox definition.Outbox) string {
+	return fmt.Sprintf("to replace outbox %s: stop the producers, run %s, uninstall it, run setup --backfill none with the new settings, "+
+		"and resume (docs/OPERATING.md#replacing-an-outbox)", outbox.Slot, outbox.Command("wait"))
 }
 
 // refuseUnknownOutboxes fails if the slot, or a publication of the table, may belong to an outbox whose

@@ -24,6 +24,10 @@ func followRenames(ctx context.Context, conn *pg.Conn, stored, updated definitio
 		if updated.Table, err = resolveRenamedTable(ctx, conn, stored, updated.Table); err != nil {
 			return updated, err
 		}
+
+		if err := refuseSharedRows(ctx, conn, updated); err != nil {
+			return updated, err
+		}
 	}
 
 	table, err := catalog.ReadTable(ctx, conn, updated.Table)
@@ -75,7 +79,7 @@ func resolveRenamedTable(ctx context.Context, conn *pg.Conn, stored definition.O
 		}
 	}
 
-	return requested, fault.NewUsage(message, hintAnotherOutbox)
+	return requested, fault.NewUsage(message, replacementHint(stored))
 }
 
 // formerColumns returns the names under which the slot may hold the columns of an updated mapping.

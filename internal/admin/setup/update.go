@@ -20,8 +20,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-const hintAnotherOutbox = "to change it, set up another outbox with its own --slot, and then uninstall this one"
-
 // Update is a change of a stored definition.
 type Update struct {
 	// Changes is empty if the definition is as requested already.
@@ -47,7 +45,7 @@ func PlanUpdate(
 	if change, found := definition.FixedDifference(stored, updated); found {
 		message := fmt.Sprintf("the %s of outbox %s cannot be changed from %s to %s", change.Setting, stored.Slot, change.Old, change.New)
 
-		hint := hintAnotherOutbox
+		hint := replacementHint(stored)
 		if change.Setting == definition.SettingEventID {
 			hint = "--columns replaces the whole mapping, so include event_id=" + stored.Columns.Column(decode.FieldEventID) + "; " + hint
 		}

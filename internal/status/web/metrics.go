@@ -161,6 +161,12 @@ func (out scrape) collectServers(s status.Servers) {
 		return
 	}
 
+	var isRetentionFailing float64
+	if s.RetentionFailure != nil {
+		isRetentionFailing = 1
+	}
+	out.gauge(describe("retention_failing", "1 if the leader's last attempt to prune has failed, otherwise 0."), isRetentionFailing)
+
 	incidents := describe("incident_events", "Lost or orphaned events that no operator has accepted.", "kind")
 	for _, kind := range []ledger.State{ledger.Lost, ledger.Orphaned} {
 		out.gauge(incidents, float64(s.Incidents.Events(kind)), string(kind))

@@ -61,6 +61,7 @@ func fullDocument() status.Document {
 
 	d.DeadLetters = new(int64(2))
 	d.HeldEvents = new(int64(21))
+	d.RetentionFailure = &ledger.RetentionFailure{}
 	d.MissingEvents = new(int64(22))
 	d.GapEvents = new(int64(18))
 	d.Incidents = ledger.Damage{{Kind: ledger.Lost, Events: 19}, {Kind: ledger.Orphaned, Events: 20}}
@@ -96,6 +97,7 @@ oldest_unacked_seconds 60
 publish_retries_total 6
 reconnects_total{side="nats"} 10
 reconnects_total{side="postgres"} 9
+retention_failing 1
 slot_lag_bytes 13
 slot_retained_bytes 14
 slot_safe_bytes 15

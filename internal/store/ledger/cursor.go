@@ -19,16 +19,13 @@ type Pruning struct{ store }
 // With a retention of a week:
 //
 //	          a week ago             an hour ago        now
-//	stored    Old     | Young                            |
+//	stored    Old     |                                  |
 //	stored    Copies                      | Recent       |
 //	skipped   Old     | YoungSkipped                     |
 type Cursors struct {
 	// Old reads the old receipts that are stored or skipped, and YoungSkipped the other skipped ones. Only these
 	// can prove anything.
 	Old, YoungSkipped *Cursor
-
-	// Young reads the stored receipts that follow the old ones.
-	Young *Cursor
 
 	// Recent reads the stored receipts of the last hour, and Copies the earlier ones with republished
 	// events. Say that row 7 is deleted on the strength of last month's receipt, but was replayed
@@ -103,7 +100,6 @@ func (p Pruning) Cursors(ctx context.Context, retention time.Duration) (Cursors,
 	return Cursors{
 		Old:          cursor(0, `state IN ('stored', 'skipped') AND %s`, isOld),
 		YoungSkipped: cursor(0, `%s AND state = 'skipped' AND NOT %s`, exceptions, isOld),
-		Young:        cursor(lastOldID, `state = 'stored'`),
 		Recent:       cursor(beforeRecentID, `state = 'stored' AND NOT (pruned AND %s)`, isOld),
 		Copies:       cursor(0, `%s AND state = 'stored' AND id <= %d AND NOT (pruned AND %s)`, exceptions, beforeRecentID, isOld),
 	}, nil

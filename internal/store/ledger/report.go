@@ -44,10 +44,19 @@ type LeaderReport struct {
 	AuditError string `json:"audit_error,omitempty"`
 	AuditHint  string `json:"audit_hint,omitempty"`
 
+	// RetentionFailure is zero unless the leader's last attempt to prune has failed.
+	RetentionFailure RetentionFailure `json:"retention_failure,omitzero"`
+
 	Progress Progress `json:"progress,omitzero"`
 
 	// WaitingForStandbySince is zero unless events have waited too long for a synchronous standby server.
 	WaitingForStandbySince time.Time `json:"waiting_for_standby_since,omitzero"`
+}
+
+// RetentionFailure says why a leader cannot prune, and what to do about it.
+type RetentionFailure struct {
+	Reason string `json:"reason"`
+	Hint   string `json:"hint"`
 }
 
 // LeaderOptions are the options of a leader on which the findings of the check command depend.

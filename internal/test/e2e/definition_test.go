@@ -193,7 +193,7 @@ func TestUpdateRefusesWhatWouldBeAnotherOutbox(t *testing.T) {
 	before := o.value(definitionSQL)
 
 	for _, change := range []string{"--table other", "--columns event_id=id", "--source other", "--stream OTHER", "--publication other"} {
-		expectError(t, o.runBare(strings.Fields("setup --update "+change)...), exitUsage, "cannot be changed", "another outbox")
+		expectError(t, o.runBare(strings.Fields("setup --update "+change)...), exitUsage, "cannot be changed", "to replace outbox")
 	}
 
 	expectError(t, o.runBare("setup", "--update", "--subject", "other.{event_type}"), exitOperator, "does not cover", "nats stream edit")

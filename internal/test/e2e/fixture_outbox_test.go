@@ -81,7 +81,7 @@ func newUninstalledOutbox(t *testing.T, server *testenv.Cluster) *outbox {
 	return o
 }
 
-// sibling sets up another outbox in the same database. It has the same table unless an option changes that.
+// sibling sets up another outbox in the same database. An option must give it another table, or make it a shard.
 func (o *outbox) sibling(options ...func(*outbox)) *outbox {
 	o.tb.Helper()
 

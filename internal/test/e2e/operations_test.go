@@ -128,9 +128,6 @@ type site struct {
 	// addedSlots name the outboxes that an operation has added.
 	addedSlots []string
 
-	// hasSharedTable means that an outbox without a forwarder has kept the rows from being pruned.
-	hasSharedTable bool
-
 	history []string
 }
 

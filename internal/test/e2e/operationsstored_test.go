@@ -147,7 +147,7 @@ func (s *site) expectRowsPruned() {
 	pruned := slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool { return !e.isPruned })
 	s.note("retention has deleted %d of %d rows", len(pruned), len(entries))
 
-	if canPrune := !s.orders.setup.areRowsDeleted && !s.hasSharedTable; canPrune && len(pruned) == 0 {
+	if !s.orders.setup.areRowsDeleted && len(pruned) == 0 {
 		s.failf("retention has deleted no row")
 	}
 }

@@ -444,11 +444,10 @@ func (s *site) updateSubject() {
 	s.orders.try(fmt.Sprintf("outbox-cdc setup --update --subject '%s.{aggregate_type}.%s'", s.stream, testenv.UniqueName("v")))
 }
 
-// addOutboxOnSameTable adds an outbox that no forwarder serves, so prune has to keep its rows.
+// addOutboxOnSameTable attempts what setup refuses, which must leave the first outbox unharmed.
 func (s *site) addOutboxOnSameTable() {
 	columns := fmt.Sprintf("event_id=%s,payload=%s", s.orders.idColumn, s.orders.payloadColumn)
 
-	s.hasSharedTable = true
 	s.addOutbox(testenv.UniqueName("copy"), "--table "+s.table+" --columns "+columns)
 }
 

@@ -85,7 +85,6 @@ func TestUpdateTellsARenameFromAReplacement(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.sibling()
 	o.insert("waiting", 2)
 
 	o.exec("CREATE TABLE other (LIKE outbox INCLUDING ALL)", "ALTER TABLE outbox RENAME TO events")
@@ -97,10 +96,10 @@ func TestUpdateTellsARenameFromAReplacement(t *testing.T) {
 	expectError(t, o.run("setup", "--update", "--table", "other"), exitUsage, "another table", "--table public.events$")
 
 	o.update("--table", "events")
-	o.expectValue("events events", "SELECT string_agg(table_name, ' ') FROM outbox_cdc.outbox_definition")
+	o.expectValue("events", "SELECT string_agg(table_name, ' ') FROM outbox_cdc.outbox_definition")
 
 	o.exec("ALTER TABLE events DROP event_id, ADD uid uuid UNIQUE")
-	expectError(t, o.run("setup", "--update", "--columns", "event_id=uid"), exitUsage, "cannot be changed", "another outbox")
+	expectError(t, o.run("setup", "--update", "--columns", "event_id=uid"), exitUsage, "cannot be changed", "to replace outbox")
 }
 
 //test:slow

@@ -16,35 +16,11 @@ func (o *outbox) unnamed() *outbox {
 	return &other
 }
 
-func TestPruneNeedsProofFromEveryOutbox(t *testing.T) {
-	t.Parallel()
-
-	// The second outbox knows the rows by other IDs, and the third has a table of its own.
-	first := newOutbox(t, testenv.SharedNATS(t))
-	second := first.sibling(definedWith("--columns", "event_id=id"))
-	first.sibling(inTable("unrelated"))
-
-	second.deliverAndStop("by both", 3)
-	first.deliverAndStop("by the first", 4)
-
-	first.expectPrune(pruned{Deleted: 3, Kept: 4})
-	first.expectValue("by the first", "SELECT DISTINCT aggregate_id FROM outbox")
-
-	// The rows were still there for a recovery, and the deletions of another outbox's prune are no incident.
-	second.dropSlot()
-	second.startStreaming()
-	second.deliverAll()
-	second.waitMessageCount(7)
-	second.run("status").WaitExit(exitOK, testenv.Timeout)
-
-	first.expectPrune(pruned{Deleted: 4})
-}
-
 //test:slow
-func TestPruneNeedsProofFromOutboxesOfPartitions(t *testing.T) {
+func TestARowBelongsToOneOutbox(t *testing.T) {
 	t.Parallel()
 
-	whole := newOutbox(t, testenv.SharedNATS(t), withTable(
+	o := newOutbox(t, testenv.SharedNATS(t), inTable("special"), withTable(
 		`CREATE TABLE outbox (
 			id bigserial, event_id uuid DEFAULT gen_random_uuid(), aggregate_type text, aggregate_id text, aggregate_version bigint,
 			event_type text, payload jsonb, occurred_at timestamptz DEFAULT now(), UNIQUE (event_id, aggregate_id)
@@ -53,12 +29,71 @@ func TestPruneNeedsProofFromOutboxesOfPartitions(t *testing.T) {
 		"CREATE TABLE others PARTITION OF outbox DEFAULT",
 		"CREATE UNIQUE INDEX ON special (event_id)",
 	))
-	whole.sibling(inTable("special"))
 
-	whole.insert("special", 2)
-	whole.deliverAndStop("ordinary", 3)
+	expectRefusal := func(table string, args ...string) {
+		t.Helper()
+		expectError(t, o.plannedSibling(inTable(table)).run(args...), exitUsage, "belongs to one outbox", "--table.*--backfill none")
+	}
 
-	whole.expectPrune(pruned{Deleted: 3, Kept: 2})
+	expectRefusal("special", "setup")
+	expectRefusal("special", "setup", "--no-slot", "--backfill", "none", "--state-schema", "team")
+	expectRefusal("special", "start", "--setup", "--http", "off")
+	expectRefusal("outbox", "setup", "--dry-run")
+
+	o.exec("ALTER TABLE special RENAME TO renamed")
+	expectRefusal("renamed", "setup")
+	o.expectValue("1", "SELECT count(*)::text FROM pg_publication")
+}
+
+//test:slow
+func TestOnlyShardsShareATable(t *testing.T) {
+	t.Parallel()
+
+	if testenv.Postgres(t).Major() < 15 {
+		t.Skip("row filters require PostgreSQL 15")
+	}
+
+	first := newOutbox(t, testenv.SharedNATS(t))
+	second := first.plannedSibling()
+
+	first.exec("CREATE PUBLICATION " + second.slot + " FOR TABLE outbox WHERE (id > 5) WITH (publish = 'insert')")
+	expectError(t, second.run("setup"), exitUsage, "belongs to one outbox", "--table")
+
+	first.exec("ALTER PUBLICATION " + first.slot + " SET TABLE outbox WHERE (id <= 5)")
+	expectError(t, second.run("setup", "--state-schema", "team"), exitUsage, "share their state schema", "--state-schema outbox_cdc")
+	second.succeed("setup")
+
+	first.exec("ALTER TABLE outbox RENAME TO events", "DROP FUNCTION outbox_append")
+	first.update("--table", "events")
+	first.expectValue("events events", "SELECT string_agg(table_name, ' ') FROM outbox_cdc.outbox_definition")
+
+	first.exec("ALTER PUBLICATION " + first.slot + " SET TABLE events")
+	second.waitCheckReports("table-shared", true)
+
+	first.exec("ALTER PUBLICATION " + first.slot + " SET TABLE events WHERE (id <= 5)")
+	second.waitCheckReports("table-shared", false)
+}
+
+//test:slow
+func TestRunbookReplacesAnOutbox(t *testing.T) {
+	t.Parallel()
+
+	o := newProductionOutbox(t)
+	f := o.startStreaming()
+	o.insert("before", 3)
+
+	replacement := o.runbook("OPERATING", "Replacing an outbox")
+	replacement.next()
+	f.WaitExit(exitOperator, testenv.Timeout)
+
+	replacement.next()
+	o.grantAsDocumented()
+	o.startStreaming()
+
+	o.insert("after", 2)
+	replacement.next()
+	o.expectAll()
+	o.waitVerdict("delivering", exitOK)
 }
 
 //test:slow
@@ -76,12 +111,14 @@ func TestPruneNamesAMissingReplicaIdentity(t *testing.T) {
 func TestSecondOutboxLeavesTheFirstAlone(t *testing.T) {
 	t.Parallel()
 
-	first := newOutbox(t, testenv.SharedNATS(t))
+	first := newOutbox(t, testenv.SharedNATS(t), func(o *outbox) {
+		o.exec("CREATE PUBLICATION " + o.slot + " FOR ALL TABLES WITH (publish = 'insert')")
+	})
 	f := first.startStreaming()
 	first.insert("old", 5)
 	first.expectAll()
 
-	second := first.sibling(definedWith("--backfill", "all", "--publication", first.slot))
+	second := first.sibling(inTable("other"), definedWith("--publication", first.slot))
 	second.startStreaming()
 	second.insert("new", 2)
 	second.expectAll()
@@ -92,7 +129,10 @@ func TestSecondOutboxLeavesTheFirstAlone(t *testing.T) {
 	first.insert("newest", 2)
 	first.expectAll()
 	first.run("verify").WaitExit(exitOK, testenv.Timeout)
-	f.expectQuietLog()
+	f.stop()
+
+	// The publication includes the archive too, but no outbox has that as its table.
+	first.expectPrune(pruned{Deleted: 7, Archived: 7}, "--archive-to", "history")
 }
 
 //test:slow
@@ -103,12 +143,6 @@ func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
 
 	sameSource := o.plannedSibling(inTable("other"), definedWith("--source", o.slot))
 	expectError(t, sameSource.run("setup"), exitUsage, "already has the source", "--source")
-
-	sameStream := o.plannedSibling(func(other *outbox) { other.stream = o.stream })
-	expectError(t, sameStream.run("setup"), exitUsage, "discard a second copy", "--stream")
-
-	sameTable := o.plannedSibling(definedWith("--state-schema", "team"))
-	expectError(t, sameTable.run("setup"), exitUsage, "share their state schema", "--state-schema outbox_cdc")
 
 	sameSlot := o.plannedSibling(inTable("other"), definedWith("--state-schema", "team"))
 	sameSlot.slot = o.slot
@@ -188,7 +222,8 @@ func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
 	intruder := admin.plannedSibling(as("b"), inTable("a.orders"), definedWith("--publication", first.slot))
 	expectError(t, intruder.run("setup"), exitOperator, "may belong to an outbox in schema state_a", "GRANT USAGE")
 
-	admin.sibling(as("b"), inTable("b.payments"))
+	second := admin.sibling(as("b"), inTable("b.payments"))
+	expectError(t, second.run("prune", "--retention", "1h", "--archive-to", "a.orders"), exitUsage, "an event again", "--archive-to")
 
 	// Neither team owns the database, so a superuser has to say whose schema it trusts.
 	update := []string{"setup", "--update", "--format", "payload", "--state-schema", "state_a", "--slot", first.slot}
