@@ -145,7 +145,7 @@ func (r Reader) consume(ctx context.Context, firstSeq, lastSeq uint64, visit fun
 	for nextSeq := firstSeq; ctx.Err() == nil; {
 		msg, err := sub.NextMsg(consumerIdleTimeout)
 		if err != nil {
-			return nil //nolint:nilerr // The consumer is silent, or has not survived an outage.
+			return nil // The consumer is silent, or has not survived an outage.
 		}
 
 		meta, err := msg.Metadata()
