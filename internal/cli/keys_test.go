@@ -41,6 +41,9 @@ func TestCommandsWithOneJobShareItsKeys(t *testing.T) {
 
 	keys := keysOf("", commands())
 
+	// start --setup runs as the forwarder, which then owns what it creates.
+	delete(keys["setup"], "grant")
+
 	for job, others := range alsoDoneBy {
 		for _, other := range others {
 			for key := range keys[job] {

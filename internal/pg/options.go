@@ -14,7 +14,7 @@ import (
 // tuningOption matches the options with which another program that shares the URL tunes its own
 // connections. None of them selects a server, a database or a login, or secures the connection.
 var tuningOption = regexp.MustCompile(`(?i)` + strings.Join([]string{
-	`pool|pgbouncer|connection_limit|(max|min)_?(conn|idle|open|overflow)|reaping|reconnect|load_?balance`,
+	`pool|pgbouncer|^supa$|connection_limit|(max|min)_?(conn|idle|open|overflow)|reaping|reconnect|load_?balance`,
 	`timeout|lifetime|keepalive`,
 	`prepare|cache|batch|fetch|binary|exec_mode|stringtype`,
 	`application_?name|encoding|charset|timezone|datestyle|server_?version|^replication$|^synchronous_commit$`,
@@ -55,7 +55,7 @@ func filterOptions(connString string, options map[string]string) error {
 
 func isSafeToIgnore(name, value string) bool {
 	if securityOption.MatchString(name) {
-		return slices.Contains([]string{"0", "disable", "prefer"}, value)
+		return slices.Contains([]string{"0", "false", "disable", "prefer"}, value)
 	}
 
 	return tuningOption.MatchString(name)

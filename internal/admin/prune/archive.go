@@ -92,8 +92,17 @@ type archiveColumn struct {
 
 // prepareArchive runs even if no row is due, so that a mistake does not take a retention period to show.
 func (p *pruner) prepareArchive(ctx context.Context) error {
-	if p.Archive == nil || p.DryRun {
+	if p.Archive == nil {
 		return nil
+	}
+
+	// A dry run finds out whether the archive would work by taking the same steps, and undoing them.
+	if p.DryRun {
+		tx, err := p.conn.Begin(ctx)
+		if err != nil {
+			return fmt.Errorf("begin transaction: %w", err)
+		}
+		defer tx.Rollback(ctx) //nolint:errcheck // A failed rollback closes the connection.
 	}
 
 	if err := p.ensureArchive(ctx); err != nil {
@@ -145,6 +154,17 @@ func (p *pruner) ensureArchive(ctx context.Context) error {
 		message := fmt.Sprintf("role %s may not insert into archive %s", server.Role, p.Archive)
 
 		return fault.NewOperator(fault.CodeTableArchive, message, rules.AsOwner("%s", grant), nil)
+	}
+
+	variant, err := catalog.FindCaseVariant(ctx, p.conn, *p.Archive)
+	if err != nil {
+		return err
+	}
+
+	if variant != nil {
+		message := fmt.Sprintf("archive %s does not exist, but differs from %s only in case", p.Archive, catalog.SQLName(*variant))
+
+		return fault.NewUsage(message, "repeat the command with --archive-to "+definition.QuoteShell(catalog.SQLName(*variant)))
 	}
 
 	create := p.archiveSQL(createArchiveSQL)

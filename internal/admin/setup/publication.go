@@ -97,6 +97,19 @@ func publicationSQL(outbox definition.Outbox) string {
 		pg.QuoteIdentifier(outbox.Publication), outbox.Table.Sanitize(), pg.QuoteLiteral(catalog.PublicationComment))
 }
 
+// refuseUnfilteredShard keeps a shard whose publication was dropped from getting one with the rows of all shards.
+func refuseUnfilteredShard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
+	others, err := catalog.ReadOtherOutboxesOf(ctx, conn, outbox.Table, outbox)
+	if err != nil || len(others) == 0 {
+		return err
+	}
+
+	message := fmt.Sprintf("publication %s needs a row filter, because outbox %s publishes rows of %s too",
+		outbox.Publication, others[0].Slot, outbox.Table)
+
+	return fault.NewUsage(message, "as the owner of the table, create it again with its former filter (docs/SCALING.md#shards)")
+}
+
 func planPublication(conn *pg.Conn, inst *catalog.Installation) *Action {
 	name := inst.Outbox.Publication
 	if inst.Publication != nil {
@@ -111,6 +124,10 @@ func planPublication(conn *pg.Conn, inst *catalog.Installation) *Action {
 		Result: ResultMissing,
 		SQL:    sql + ";\n",
 		create: func(ctx context.Context) error {
+			if err := refuseUnfilteredShard(ctx, conn, inst.Outbox); err != nil {
+				return err
+			}
+
 			// The error quotes the statement so that a role with more privileges can run it.
 			if _, err := conn.Exec(ctx, sql); err != nil {
 				return explainDenial(fmt.Errorf("%s: %w", sql, err))

@@ -44,7 +44,7 @@ func ReplaceStream(ctx context.Context, nats *stream.Client, outbox definition.O
 	switch {
 	case fault.Is(err, fault.CodeNATSPermission):
 		message := fmt.Sprintf("stream %q does not exist, and this NATS user may not create it", outbox.Stream)
-		hint := "repeat the command with the login of the NATS administrator in --nats-url"
+		hint := "repeat the command with the login of the NATS administrator, for example in NATS_URL"
 
 		return fault.NewOperator(fault.CodeNATSPermission, message, hint, nil)
 

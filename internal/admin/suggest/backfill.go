@@ -46,8 +46,15 @@ func (s *suggester) chooseBackfill(ctx context.Context) error {
 	}
 
 	columns := s.findStateColumns(isEvidentState)
-	if len(columns) == 0 {
-		columns = s.findStateColumns(mentionsSending)
+
+	// A flag such as sent_to_broker may contradict an evident column such as delivered_at.
+	possible := s.findStateColumns(mentionsSending)
+	isObscureFlag := func(column catalog.Column) bool {
+		return column.Category == catalog.CategoryBoolean && !isEvidentState(definition.NormalizeName(column.Name))
+	}
+
+	if len(columns) == 0 || slices.ContainsFunc(possible, isObscureFlag) {
+		columns = possible
 	}
 
 	if len(columns) == 0 {
@@ -109,7 +116,7 @@ var (
 	// These match normalized column names. Only the first two have an evident meaning: an order_status
 	// of "delivered" says nothing about the event.
 	isSentMarker    = regexp.MustCompile(`^(is)?(` + sentPattern + `)(at|on|date|time)?(utc)?$`).MatchString
-	isStatus        = regexp.MustCompile(`^(outbox|message|event|publish|processing|dispatch|send|relay)?(status|state)(name)?$`).MatchString
+	isStatus        = regexp.MustCompile(`^(outbox|message|event|publish|processing|dispatch|delivery|send|relay)?(status|state)(name)?$`).MatchString
 	mentionsSending = regexp.MustCompile(sentPattern + `|pending|status|state$`).MatchString
 )
 
@@ -124,7 +131,7 @@ func (s *suggester) pendingCondition(ctx context.Context, column *catalog.Column
 	case !isEvidentState(definition.NormalizeName(column.Name)):
 		return unknownCondition, nil
 	case isMarker && column.Category == catalog.CategoryDateTime:
-		return name + " IS NULL", nil
+		return s.timeCondition(ctx, column)
 	case isMarker && column.Category == catalog.CategoryBoolean:
 		return name + " IS NOT TRUE", nil
 	}
@@ -140,6 +147,31 @@ func (s *suggester) pendingCondition(ctx context.Context, column *catalog.Column
 	}
 
 	return statusCondition(name, statuses), nil
+}
+
+const (
+	// placeholderTimesSQL finds the zero times of Go, .NET and Unix, which stand for NULL.
+	placeholderTimesSQL = `SELECT '' FROM {table} WHERE {column}::text < '1971' LIMIT 1`
+
+	failedRowsSQL = `SELECT '' FROM {table} WHERE {column} IS NOT NULL AND %s::text <> '' LIMIT 1`
+)
+
+var isErrorText = regexp.MustCompile(`^(last)?(error|exception)(message|text)?$`).MatchString
+
+// timeCondition is pendingCondition for a column such as sent_at. Some pollers also set it when they give up.
+func (s *suggester) timeCondition(ctx context.Context, column *catalog.Column) (string, error) {
+	doubts := []string{placeholderTimesSQL}
+	for _, failure := range s.findStateColumns(isErrorText) {
+		doubts = append(doubts, fmt.Sprintf(failedRowsSQL, pg.QuoteIdentifier(failure.Name)))
+	}
+
+	for _, query := range doubts {
+		if rows, err := s.sample(ctx, query, column); err != nil || len(rows) > 0 {
+			return unknownCondition, err
+		}
+	}
+
+	return pg.ReadableIdentifier(column.Name) + " IS NULL", nil
 }
 
 // statusCondition excludes the statuses that mean sent. Whether rows with a status such as "failed"

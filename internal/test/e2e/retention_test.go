@@ -31,7 +31,9 @@ func TestFailingRetentionShowsUntilItsHintIsFollowed(t *testing.T) {
 	// The forwarder's role cannot create the archive.
 	o := newProductionOutbox(t)
 	o.env = append(o.env, "OUTBOX_CDC_RETENTION=1ms", "OUTBOX_CDC_ARCHIVE_TO=audit.history")
-	o.exec("CREATE SCHEMA audit")
+	o.exec("CREATE SCHEMA audit", `CREATE TABLE "History" (LIKE outbox)`)
+	expectError(t, o.run("prune", "--dry-run"), exitOperator, "create archive", "CREATE TABLE")
+	expectError(t, o.run("prune", "--archive-to", "History"), exitUsage, "only in case", `"History"`)
 	o.deliverAndStop("a", 3)
 
 	f := o.startStreaming()

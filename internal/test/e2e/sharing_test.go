@@ -72,6 +72,9 @@ func TestOnlyShardsShareATable(t *testing.T) {
 
 	first.exec("ALTER PUBLICATION " + first.slot + " SET TABLE events WHERE (id <= 5)")
 	second.waitCheckReports("table-shared", false)
+
+	second.succeed("publication", "drop", "--yes")
+	expectError(t, second.run("publication", "create"), exitUsage, "needs a row filter", "former filter")
 }
 
 //test:slow
