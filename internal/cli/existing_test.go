@@ -626,8 +626,8 @@ func TestSetupCreatesTheTableThatItIsTold(t *testing.T) {
 	env := newEnvironment(t)
 	env.exec(t, "CREATE TABLE cart_outbox (id bigserial PRIMARY KEY, payload jsonb)")
 
-	_, stderr := env.run(t, 2, "setup", "--columns", "occurredAt=occurred_at")
-	expectContains(t, stderr, "occurred_at=occurred_at")
+	_, stderr := env.run(t, 2, "setup", "--columns", "occurredAt=created")
+	expectContains(t, stderr, "occurred_at=created")
 
 	env.run(t, 0, "setup", "--table", "card_outbox")
 	env.start(t, "start", "--http", "off")

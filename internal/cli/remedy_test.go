@@ -224,7 +224,7 @@ var remedies = map[string]remedy{
 	},
 	"dropped publication": {
 		sql:   []string{"DROP PUBLICATION {name}", insertSQL},
-		steps: []step{{"check", "outbox-cdc setup.*"}, {"check", "outbox-cdc recover.*"}},
+		steps: []step{{"check", "outbox-cdc publication create.*"}, {"check", "outbox-cdc recover.*"}},
 	},
 	"unpublished inserts": {
 		sql:   []string{"ALTER PUBLICATION {name} SET (publish = 'delete')", insertSQL},

@@ -119,7 +119,14 @@ func (s *sandbox) create(ctx context.Context, conn *pg.Conn, userStream string) 
 		return err
 	}
 
-	return plan.Apply(ctx, func(setup.Action) {})
+	err = plan.Apply(ctx, func(setup.Action) {})
+	if fault.Is(err, fault.CodeServerPrivileges) {
+		const hint = "run the drill as the PostgreSQL administrator, or as a role with REPLICATION and with CREATE on the database"
+
+		return fault.NewOperator(fault.CodeServerPrivileges, err.Error(), hint, nil)
+	}
+
+	return err
 }
 
 // streamSize returns the max_bytes of the drill's stream, or 0 if the account requires none.

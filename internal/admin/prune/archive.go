@@ -161,7 +161,7 @@ func (p *pruner) ensureArchive(ctx context.Context) error {
 		return err
 	}
 
-	if variant != nil {
+	if variant != nil && strings.EqualFold(variant.Schema, p.Archive.Schema) {
 		message := fmt.Sprintf("archive %s does not exist, but differs from %s only in case", p.Archive, catalog.SQLName(*variant))
 
 		return fault.NewUsage(message, "repeat the command with --archive-to "+definition.QuoteShell(catalog.SQLName(*variant)))

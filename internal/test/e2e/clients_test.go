@@ -103,6 +103,17 @@ func TestDocumentedHeadersAreTheStoredOnes(t *testing.T) {
 		}
 	}
 
+	// Some headers appear only without a UUID.
+	serial := newOutbox(t, testenv.SharedNATS(t),
+		withTable("CREATE TABLE outbox (event_id bigserial PRIMARY KEY, aggregate_type text, event_type text, payload jsonb)"))
+	serial.exec("INSERT INTO outbox (aggregate_type, event_type, payload) VALUES ('order', 'placed', '{}')")
+	serial.startStreaming()
+	serial.waitStored(1)
+
+	for name := range serial.stored()[0].Header {
+		stored[name] = true
+	}
+
 	// This one is the row's own.
 	delete(stored, "tracestate")
 

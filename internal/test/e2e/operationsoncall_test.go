@@ -22,8 +22,8 @@ import (
 )
 
 const (
-	// maxHints is how many steps it may take to get from any round to green.
-	maxHints = 5
+	// maxHints is how many steps it may take to get from any round to green. Lost and orphaned events take one each.
+	maxHints = 6
 
 	// patience is how long someone on call waits for a step to take effect, or for a transient failure to pass.
 	patience = 30 * time.Second

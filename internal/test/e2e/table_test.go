@@ -122,7 +122,8 @@ func TestTableRebuiltInTwoStepsRepeatsNothing(t *testing.T) {
 	want := o.rows()
 	o.exec("DROP TABLE outbox", "ALTER TABLE rebuilt RENAME TO outbox")
 
+	// Its rows were not copied, so they look deleted.
 	o.startStreaming()
-	o.deliverAll()
+	expectError(t, o.run("wait"), exitOperator, "events may be lost", "accept")
 	expectIDs(t, o.publishedIDs(), want)
 }
