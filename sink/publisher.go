@@ -174,7 +174,6 @@ func (p *Publisher) Check(ctx context.Context) (StreamStatus, error) {
 	}
 
 	p.status = status
-	p.client.trace.subject.Store(new(p.probeSubject()))
 
 	if !status.AllowBatched && !status.AllowAtomic {
 		p.reportNoBatches()

@@ -21,9 +21,6 @@ func (v ServerVersion) SupportsFastBatches() bool { return v.atLeast(2, 14) }
 // acknowledge a message as a duplicate although they never stored it.
 func (v ServerVersion) SupportsReplicas() bool { return v.atLeast(2, 12) }
 
-// supportsTraces reports whether the server understands Nats-Trace-Dest and Nats-Trace-Only.
-func (v ServerVersion) supportsTraces() bool { return v.atLeast(2, 11) }
-
 // CheckReplicas returns an error if a stream with that many replicas is unsupported.
 func (v ServerVersion) CheckReplicas(stream string, replicas int) error {
 	if replicas <= 1 || v.SupportsReplicas() {

@@ -82,7 +82,11 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 		defer withdraw()
 	}
 
-	tasks.Go(func() { monitor.Run(tasksCtx) })
+	loop := &observationLoop{observer: observer, monitor: monitor, forwarder: fwd, log: a.cfg.Log.With("forwarder", fwd.Name())}
+	tasks.Go(func() { loop.run(tasksCtx) })
+
+	// The history has its own goroutine so that it continues while a server is unresponsive.
+	tasks.Go(func() { monitor.RecordHistory(tasksCtx) })
 
 	if opts.Retention > 0 {
 		isStreaming := func() bool { return fwd.Status().State == forwarder.Streaming }
@@ -119,7 +123,7 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 	return err
 }
 
-// newForwarderPool returns the pool that a forwarder shares with its monitor. The name of the slot may not be
+// newForwarderPool returns the pool that a forwarder shares with its observer. The name of the slot may not be
 // known until the definition has been loaded.
 func (a *App) newForwarderPool(ctx context.Context) (*pg.Pool, error) {
 	return pg.NewPool(ctx, a.cfg.Postgres, func() string { return forwarder.ApplicationName(a.Outbox().Slot) })

@@ -13,8 +13,8 @@ import (
 
 const checkDescription = `Prints the definition, and each finding as ok, warn or fail, followed by what fixes it.
 Decodes a temporary copy of the slot, and repeats the last failure of the leader.
-Opens the connections of start, and rehearses the statements of start and recover in a transaction
-that it rolls back. Changes nothing, and exits with 3 if a check fails. Run it as the forwarder's role.`
+Opens the connections of start, and checks the privileges that start and recover need.
+Changes nothing, and exits with 3 if a check fails. Run it as the forwarder's role.`
 
 type checkCommand struct {
 	acceptNewCluster bool

@@ -1,7 +1,6 @@
 package definition
 
 import (
-	"crypto/rand"
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -89,16 +88,4 @@ func (o Outbox) Requires(field decode.Field) bool {
 // SubjectUses reports whether the subject template refers to a field or an extra column.
 func (o Outbox) SubjectUses(name string) bool {
 	return strings.Contains(o.Subject, "{"+name+"}")
-}
-
-// StandIn returns the outbox under a source and slot name that no other process uses. The rows and
-// locks of a rehearsal then never conflict with those of a running leader.
-func (o Outbox) StandIn() Outbox {
-	name := "check-" + rand.Text()
-
-	o.Source = name
-	o.Slot = name
-	o.Phase = Proposed
-
-	return o
 }

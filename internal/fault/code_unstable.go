@@ -123,7 +123,6 @@ const (
 	CodeEventUnknown    Code = "event-unknown"
 	CodeHTTPListen      Code = "http-listen"
 	CodeNoPostgres      Code = "no-postgres"
-	CodeRehearsalOK     Code = "rehearsal-ok"
 	CodeSlotHeld        Code = "slot-held"
 	CodeSlotsUsed       Code = "slots-used"
 	CodeUndelivered     Code = "undelivered"

@@ -42,7 +42,7 @@ func (b *batcher) setDuplicateWindow(window time.Duration) {
 }
 
 // next returns the events to publish from entries[:end]. The other entries in that range need no
-// message: they are omitted, or repeat an earlier UUID. delivery_phase_publishing.go has an example.
+// message: they are omitted, or repeat an earlier UUID. delivery_publisher_batch.go has an example.
 //
 // The range ends when the batch is full, or before an unpublishable event: that has to be stored
 // before anything newer is published.

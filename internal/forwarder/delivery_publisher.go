@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -33,20 +32,20 @@ var errReceiptsPending = &fault.Error{
 // stored dead letters, and this session would publish the events that they hold.
 var errOvertaken = fault.NewTransient("another leader has published events during this session", "", nil)
 
-// phase describes how the next event relates to the high-water mark. It changes only through the
-// publisher's become methods:
+// publisherState describes how the next event relates to the high-water mark. It changes only through
+// the publisher's become methods:
 //
 //	from             to               when
 //	synchronizing    publishing       the mark is before the next event
 //	synchronizing    fast-forwarding  the mark is at or after the next event
 //	fast-forwarding  publishing       the slot has reached the mark
 //	any              synchronizing    a step has failed, or the NATS connection has changed
-type phase uint8
+type publisherState uint8
 
 const (
 	// synchronizing means that the mark may be stale and has to be read from the stream. Every
-	// session starts in this phase.
-	synchronizing phase = iota
+	// session starts in this state.
+	synchronizing publisherState = iota
 
 	// fastForwarding means that the slot is resending events that are already stored.
 	fastForwarding
@@ -57,27 +56,19 @@ const (
 
 // publisher publishes the events of one session in order. It is not safe for concurrent use.
 type publisher struct {
-	phase phase
+	state publisherState
 
-	// window is the publisher's place in the log of events, and mark is the stream's. In phase
+	// window is the publisher's place in the log of events, and view.mark is the stream's. In the state
 	// publishing, the mark precedes every event in the window.
 	window *window
-	mark   highWaterMark
+	view   *streamView
 
-	// isOvertaken means that a message which this session has not sent has raised the mark since its start.
-	isOvertaken bool
-
-	end     streamEnd
-	server  streamServer
 	passed  passedEvents
-	orphans orphanFinder
 	gate    *replicationGate
 	batcher *batcher
 	retry   *retryPolicy
 
-	// The remaining fields do not change during a session. lastOwed is the position of the last event
-	// that was owed when the session started, or zero if none was.
-	lastOwed    decode.Position
+	// The remaining fields do not change during a session.
 	origin      origin
 	stream      streamConn
 	receipts    *ledger.Recorder
@@ -89,18 +80,18 @@ type publisher struct {
 // becomeSynchronizing stops trusting the mark. A failed publish may have stored part of its batch,
 // and a server that has restarted may have lost messages.
 func (p *publisher) becomeSynchronizing() {
-	p.phase = synchronizing
+	p.state = synchronizing
 }
 
 // becomeFastForwarding starts to discard the events up to the mark, which must be up to date.
 func (p *publisher) becomeFastForwarding() {
-	p.phase = fastForwarding
+	p.state = fastForwarding
 }
 
 // becomePublishing starts to publish from the head of the window. The mark must be up to date and
 // precede the next event.
 func (p *publisher) becomePublishing() {
-	p.phase = publishing
+	p.state = publishing
 }
 
 // run publishes queued events until ctx is canceled. A publish in progress is aborted only by
@@ -110,7 +101,7 @@ func (p *publisher) run(ctx, drainCtx context.Context) error {
 	defer p.logAlreadyStored()
 	defer p.gate.endWait("the session has ended, and the events are left to the next one")
 
-	p.end.nextCheckAt = time.Now().Add(firstEventDelay)
+	p.view.end.nextCheckAt = time.Now().Add(firstEventDelay)
 
 	for ctx.Err() == nil {
 		if p.hasReachedReadError() {
@@ -141,12 +132,12 @@ func (p *publisher) run(ctx, drainCtx context.Context) error {
 // hasReachedReadError reports whether the reader has failed, and the publisher has dealt with every
 // event that came before the failure.
 func (p *publisher) hasReachedReadError() bool {
-	return p.window.readErr != nil && p.window.isEmpty() && p.phase != synchronizing && !p.canEndFastForwarding()
+	return p.window.readErr != nil && p.window.isEmpty() && p.state != synchronizing && !p.canEndFastForwarding()
 }
 
 // canEndFastForwarding reports whether the passed events can be finished without waiting for another.
 func (p *publisher) canEndFastForwarding() bool {
-	return p.phase == fastForwarding && p.hasPassedOwedMark()
+	return p.state == fastForwarding && p.hasPassedOwedMark()
 }
 
 // finishAtReadError waits for the receipts, and returns the reader's error. That error may cause the
@@ -165,7 +156,7 @@ func (p *publisher) finishAtReadError(ctx context.Context) error {
 	return p.window.readErr
 }
 
-// step performs the next action of the current phase, and the transition that results from it.
+// step performs the next action of the current state, and the transition that results from it.
 func (p *publisher) step(ctx, drainCtx context.Context) error {
 	p.window.fill()
 	p.reportProgress()
@@ -183,17 +174,17 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 	}
 
 	switch {
-	case p.phase == synchronizing:
+	case p.state == synchronizing:
 		return p.stepSynchronizing(drainCtx)
 	case p.canEndFastForwarding():
 		return p.stepFastForwarding(drainCtx)
 	case p.hasReachedReadError():
 		return nil
 	case p.isEventAtMarkAbsent():
-		return p.origin.missingEventError(p.mark.Mark)
+		return p.origin.missingEventError(p.view.mark.Mark)
 	case p.window.isEmpty():
 		return p.waitForEvents(ctx)
-	case p.phase == fastForwarding:
+	case p.state == fastForwarding:
 		return p.stepFastForwarding(drainCtx)
 	default:
 		return p.stepPublishing(ctx, drainCtx)
@@ -202,23 +193,23 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 
 // start takes the first step of the session, which finds out how far earlier leaders have got.
 func (p *publisher) start(ctx context.Context) error {
-	if err := p.refreshMark(ctx); err != nil {
+	if err := p.view.refreshMark(ctx); err != nil {
 		return err
 	}
 
 	// What has been read back so far is the work of earlier sessions.
-	p.isOvertaken = false
+	p.view.isOvertaken = false
 	p.resumeFromMark()
 
 	return nil
 }
 
 func (p *publisher) stepSynchronizing(ctx context.Context) error {
-	if err := p.refreshMark(ctx); err != nil {
+	if err := p.view.refreshMark(ctx); err != nil {
 		return err
 	}
 
-	if p.isOvertaken {
+	if p.view.isOvertaken {
 		return errOvertaken
 	}
 
@@ -227,9 +218,9 @@ func (p *publisher) stepSynchronizing(ctx context.Context) error {
 	return nil
 }
 
-// resumeFromMark enters the phase that the mark calls for, which must be up to date.
+// resumeFromMark enters the state that the mark calls for, which must be up to date.
 func (p *publisher) resumeFromMark() {
-	if p.mark.precedes(p.window.nextPosition) {
+	if p.view.mark.precedes(p.window.nextPosition) {
 		p.becomePublishing()
 	} else {
 		p.becomeFastForwarding()
@@ -284,7 +275,7 @@ func (p *publisher) stepPublishing(ctx, drainCtx context.Context) error {
 func (p *publisher) waitForStandbys(ctx context.Context) error {
 	p.gate.reportWaiting(p.window.head())
 
-	if time.Now().After(p.end.nextCheckAt) {
+	if time.Now().After(p.view.end.nextCheckAt) {
 		return p.checkIdleStream(ctx)
 	}
 
@@ -296,7 +287,7 @@ func (p *publisher) waitForStandbys(ctx context.Context) error {
 
 // waitForEvents blocks until the reader queues a change or the stream needs attention.
 func (p *publisher) waitForEvents(ctx context.Context) error {
-	checkDue := time.NewTimer(time.Until(p.end.nextCheckAt))
+	checkDue := time.NewTimer(time.Until(p.view.end.nextCheckAt))
 	defer checkDue.Stop()
 
 	select {
@@ -314,26 +305,26 @@ func (p *publisher) waitForEvents(ctx context.Context) error {
 
 // checkIdleStream detects an outage or a rollback while no publish would reveal it.
 func (p *publisher) checkIdleStream(ctx context.Context) error {
-	p.end.nextCheckAt = time.Now().Add(streamCheckInterval)
+	p.view.end.nextCheckAt = time.Now().Add(streamCheckInterval)
 
-	status, err := p.checkStream(ctx)
+	status, err := p.view.checkStream(ctx)
 	if err != nil {
 		return err
 	}
 
-	if isLate, err := p.endsInLateMessage(ctx, status); err != nil || isLate {
+	if isLate, err := p.view.endsInLateMessage(ctx, status); err != nil || isLate {
 		p.becomeSynchronizing()
 
 		return err
 	}
 
-	if p.phase == publishing {
-		p.recordIdle(status)
+	if p.state == publishing {
+		p.view.recordIdle(status)
 	}
 
 	if p.mayFailAgain() {
 		p.observer.state.keepRunning()
-		p.end.nextCheckAt = time.Now().Add(failureCheckInterval)
+		p.view.end.nextCheckAt = time.Now().Add(failureCheckInterval)
 
 		return nil
 	}
@@ -358,23 +349,10 @@ func (p *publisher) mayFailAgain() bool {
 	return !p.window.isEmpty() || readLSN < p.origin.WALEndLSN
 }
 
-// endsInLateMessage reports whether a former leader has stored a message since the mark was read, as
-// when it was frozen in the middle of a publish. The next publish would reveal the message. On an
-// idle outbox, it would be left without a receipt and, after a failover, without an incident.
-func (p *publisher) endsInLateMessage(ctx context.Context, status sink.StreamStatus) (bool, error) {
-	if status.LastSequence <= p.end.sequence {
-		return false, nil
-	}
-
-	last, err := p.stream.Message(ctx, status.LastSequence)
-
-	return last != nil && last.Source == p.origin.source(), err
-}
-
 // backOff pauses after a failed step. It returns an error if the session cannot continue.
 func (p *publisher) backOff(ctx context.Context, failure error, startedAt time.Time) error {
 	// If no event is waiting, only a check can show that the failure is over.
-	p.end.nextCheckAt = time.Now()
+	p.view.end.nextCheckAt = time.Now()
 
 	delay, err := p.retry.nextDelay(failure, startedAt)
 	if err != nil {
@@ -397,7 +375,7 @@ func (p *publisher) backOff(ctx context.Context, failure error, startedAt time.T
 // reportHealthy records that events are being delivered, or that none are waiting.
 func (p *publisher) reportHealthy() {
 	p.retry.reset()
-	p.observer.state.enterStreaming(p.stream.Mode(p.end.expectedSequence()), 0)
+	p.observer.state.enterStreaming(p.stream.Mode(p.view.end.expectedSequence()), 0)
 }
 
 // reportProgress allows the slot to pass the finished events once their receipts are stored.

@@ -273,22 +273,22 @@ func eventsAfter(receipts []ledger.Receipt, after decode.Position) []owedEvent {
 // planRestore returns the position after which the restorer supplies owed events, and prepares the
 // publisher for them. The high-water mark must be up to date.
 func (p *publisher) planRestore() (after decode.Position) {
-	after = p.mark.localPosition()
+	after = p.view.mark.localPosition()
 
 	// Messages that were consumed before their receipt was written need their events again.
-	if inferred := p.passed.inference; inferred != nil {
+	if inferred := p.view.inference; inferred != nil {
 		after = inferred.after
 	}
 
 	switch {
-	case p.lastOwed == decode.Position{}:
+	case p.view.lastOwed == decode.Position{}:
 		// Nothing is owed, except perhaps for requests that have yet to be placed.
 
-	case after.Compare(p.lastOwed) >= 0:
+	case after.Compare(p.view.lastOwed) >= 0:
 		// The mark has passed everything that is owed. Any new receipt deletes the owed ones, and an
 		// inference writes its own.
-		if p.passed.inference == nil {
-			p.receipts.Add(p.mark.Mark)
+		if p.view.inference == nil {
+			p.receipts.Add(p.view.mark.Mark)
 		}
 
 	case after.Compare(p.window.nextPosition) < 0:

@@ -24,7 +24,7 @@ type streamEnd struct {
 
 	// idleAt is a time at which this source had published nothing after sequence, or zero.
 	// idleSequence is the stream's last sequence when such a time was last recorded in a receipt.
-	// Both shorten the reading back of a shared stream; see [publisher.recordIdle].
+	// Both shorten the reading back of a shared stream; see [streamView.recordIdle].
 	idleAt       time.Time
 	idleSequence uint64
 

@@ -38,7 +38,13 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		return nil, err
 	}
 
+	return s.newPublisher(window, newest, lastOwed), nil
+}
+
+// newPublisher returns a publisher whose high-water mark is that of the newest receipt.
+func (s *session) newPublisher(window *window, newest ledger.Receipt, lastOwed decode.Position) *publisher {
 	receipts := ledger.NewRecorder(newest, s.origin.Timeline, s.feedback.advance)
+	batcher := newBatcher(s.cfg.MaxInFlight, s.cfg.MaxRate)
 
 	observer := &publishObserver{
 		board:      s.report.board,
@@ -51,19 +57,26 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		streamName: s.cfg.Stream,
 	}
 
-	return &publisher{
-		phase:  synchronizing,
-		window: window,
-		mark: highWaterMark{
-			Mark:          newest.Mark,
-			localSystemID: s.origin.SystemID,
-		},
+	view := &streamView{
+		mark:     highWaterMark{Mark: newest.Mark, localSystemID: s.origin.SystemID},
 		end:      streamEnd{idleAt: newest.IdleAt},
-		gate:     &replicationGate{standbys: s.feedback.standbys, board: s.report.board, hints: s.report.hints, log: s.log},
-		batcher:  newBatcher(s.cfg.MaxInFlight, s.cfg.MaxRate),
-		retry:    newRetryPolicy(),
-		lastOwed: lastOwed,
 		orphans:  orphanFinder{origin: s.origin, stream: s.stream, table: s.table, incidents: s.ledger},
+		lastOwed: lastOwed,
+		origin:   s.origin,
+		stream:   s.stream,
+		window:   window,
+		batcher:  batcher,
+		receipts: receipts,
+		observer: observer,
+	}
+
+	return &publisher{
+		state:    synchronizing,
+		window:   window,
+		view:     view,
+		gate:     &replicationGate{standbys: s.feedback.standbys, board: s.report.board, hints: s.report.hints, log: s.log},
+		batcher:  batcher,
+		retry:    newRetryPolicy(),
 		origin:   s.origin,
 		stream:   s.stream,
 		receipts: receipts,
@@ -78,7 +91,7 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 		},
 		observer: observer,
 		log:      s.log,
-	}, nil
+	}
 }
 
 // resumeWindow returns a window that omits the events which earlier sessions have dealt with.

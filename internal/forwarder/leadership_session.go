@@ -165,8 +165,8 @@ func (s *session) deliver(ctx, drainCtx context.Context) error {
 	}
 
 	// Only now is it known which of the owed events an earlier leader has published.
-	restorer.markAtStart = publisher.mark.localPosition()
-	restorer.lastOwed = publisher.lastOwed
+	restorer.markAtStart = publisher.view.mark.localPosition()
+	restorer.lastOwed = publisher.view.lastOwed
 	restorer.loaded = publisher.planRestore()
 
 	s.report.board.setPredecessor(s.lastReport(ctx))

@@ -52,7 +52,6 @@
 //	audit.go       with pass.go, cursor.go and deletion.go; recent.go runs as a session starts
 //	wait.go        uses a pass too; undelivered.go only counts
 //	verify.go      with verification.go and order.go, which search the whole stream
-//	rehearse.go    tries the statements out
 //
 // When the receipts may be those of other rows:
 //

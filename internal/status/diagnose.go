@@ -22,34 +22,34 @@ const (
 // reached only if everything before it has been ruled out.
 var verdictRules = []func(*evidence) *Verdict{
 	// This process has nothing to say yet, or any more.
-	(*evidence).inTransition,
+	inTransitionVerdict,
 
 	// Nothing is being delivered.
-	(*evidence).failing,
-	(*evidence).waitingForStandby,
-	(*evidence).stalled,
+	failingVerdict,
+	waitingForStandbyVerdict,
+	stalledVerdict,
 
 	// An operator has to act.
-	(*evidence).atRisk,
-	(*evidence).noForwarder,
-	(*evidence).standbyNotReady,
+	atRiskVerdict,
+	noForwarderVerdict,
+	standbyNotReadyVerdict,
 
 	// Delivery is not known to be complete.
-	(*evidence).unknown,
-	(*evidence).noConsumer,
-	(*evidence).deadLetters,
-	(*evidence).restoring,
-	(*evidence).catchingUp,
-	(*evidence).auditing,
+	unknownVerdict,
+	noConsumerVerdict,
+	deadLettersVerdict,
+	restoringVerdict,
+	catchingUpVerdict,
+	auditingVerdict,
 
-	(*evidence).standingBy,
-	(*evidence).delivering,
+	standingByVerdict,
+	deliveringVerdict,
 }
 
 // Diagnose determines how things stand at a time. The process is nil outside a forwarder. It performs no I/O.
 func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 	e := newEvidence(now, s, process)
-	d := e.newDocument()
+	d := newDocument(e)
 
 	for _, rule := range verdictRules {
 		if verdict := rule(e); verdict != nil {
@@ -60,14 +60,14 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 
 	failure := e.failure()
 
-	d.progress = e.progress()
-	isBlocked := d.progress.Stall != "" || e.isWaitingForStandby()
+	d.Progress = e.progress()
+	isBlocked := d.Progress.Stall != "" || e.isWaitingForStandby()
 	isUnhindered := e.leader != "" && failure == nil && !isBlocked
 
 	d.Delivering = isUnhindered && d.Verdict.Code != codeUnknown
 	d.HasBacklog = !isUnhindered || e.mayHaveBacklog()
 	d.Reason = d.Verdict.reason
-	d.Pipeline = e.describePipeline(isUnhindered, failure)
+	d.Pipeline = describePipeline(e, isUnhindered, failure)
 	d.fault = exitError(d.Verdict, failure)
 
 	if process != nil {

@@ -4,7 +4,7 @@
 //	Observer.Observe  reads PostgreSQL and NATS into a Snapshot     snapshot.go, observe*.go
 //	Diagnose          turns a Snapshot into a verdict, without I/O  diagnose.go, evidence*.go, verdicts.go
 //
-// Neither needs a running forwarder. Inside one, a [Monitor] repeats them, adds the forwarder's own
-// state, and passes each snapshot on to the forwarder, which does not poll the catalog itself. It
-// also supplies the lists and plots of the status page: see activity.go and sampler.go.
+// Neither writes to a server, or needs a running forwarder. Inside one, package app passes each snapshot
+// to a [Monitor], which adds the forwarder's own state; see leadership.go. The monitor also supplies the
+// lists and plots of the status page: see activity.go and sampler.go.
 package status

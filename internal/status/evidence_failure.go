@@ -7,7 +7,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
-	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -59,35 +58,6 @@ func (e *evidence) failure() *fault.Error {
 	}
 
 	return nil
-}
-
-// isOwnProblem reports whether an error keeps a command from reading a server, but says nothing about the
-// forwarders: they may have the right password, for instance.
-func (e *evidence) isOwnProblem(err error) bool {
-	if isForwarder := e.own.Forwarder.State != ""; err == nil || isForwarder {
-		return false
-	}
-
-	cause := fault.Classify(err)
-	if cause.Class == fault.Usage || cause.Code.IsUnreachable() || cause.Code == fault.CodeStalled {
-		return false
-	}
-
-	switch cause.Code {
-	case fault.CodePostgres, fault.CodePostgresLogin, fault.CodePooler, fault.CodeSchemaPrivileges:
-		return true
-	default:
-		return cause.Class == fault.Transient || cause.Code.Component() == fault.ComponentNATS
-	}
-}
-
-// operation returns what has to work for events to be delivered.
-func (e *evidence) operation() rules.Operations {
-	if e.leader != "" {
-		return rules.Publish
-	}
-
-	return rules.Start
 }
 
 // reportedFailure returns the error in the report if that has the given state.
@@ -165,4 +135,26 @@ func (e *evidence) receiptFailure() string {
 	}
 
 	return ""
+}
+
+// awaitsFirstAttempt reports whether the next step for a slot that cannot be decoded is to start a
+// forwarder, which publishes the events before the failure. It is not if one is running, or if the
+// last one has failed with that code already. Nor is it with a recreated stream, where a forwarder
+// does not get as far as the slot until recover has allowed the refill.
+func (e *evidence) awaitsFirstAttempt(code fault.Code) bool {
+	hasFailed := orZero(e.Ledger).Leader.Code == code
+
+	return len(e.Activity.Connections) == 0 && !hasFailed && e.Continuity.Outcome != ledger.Recreated
+}
+
+// outageSince returns the best estimate of when delivery stopped, or nil.
+func (e *evidence) outageSince() *time.Time {
+	switch {
+	case e.report.Reason != "":
+		return &e.report.Since
+	case e.flow.OldestSeconds != nil:
+		return new(e.now.Add(-seconds(*e.flow.OldestSeconds)))
+	default:
+		return nil
+	}
 }

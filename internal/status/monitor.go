@@ -1,7 +1,6 @@
 package status
 
 import (
-	"context"
 	"log/slog"
 	"slices"
 	"sync"
@@ -10,17 +9,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
 const (
-	// pollInterval is the time between observations if nothing requests one.
-	pollInterval = 5 * time.Second
-
-	// minPollInterval limits the observations that a forwarder causes by changing its state.
-	minPollInterval = 100 * time.Millisecond
-
 	// minRefreshInterval limits the load that unauthenticated HTTP clients can put on the servers.
 	minRefreshInterval = time.Second
 
@@ -34,37 +25,24 @@ const (
 	stallReminderInterval = time.Minute
 )
 
-// observer is implemented by [Observer].
-type observer interface {
-	Observe(ctx context.Context, audience Audience) Snapshot
-	reportHoles(ctx context.Context, item ledger.DamageItem) error
-	recordStream(ctx context.Context, recorded stream.Config) (stream.Config, error)
-}
-
 // monitored is implemented by [forwarder.Forwarder].
 type monitored interface {
 	Status() forwarder.Status
-	Changed() <-chan struct{}
-	Review(inspection forwarder.Inspection)
-	SetProgress(progress ledger.Progress)
 }
 
-// Monitor observes the servers on behalf of a running forwarder. It is safe for concurrent use.
+// Monitor keeps the status of a running forwarder, from the snapshots that it is given. It changes neither
+// the forwarder nor the servers, and is safe for concurrent use.
 type Monitor struct {
-	observer  observer
 	forwarder monitored
 	process   Process
 	log       *slog.Logger
 
-	// refreshRequests carries channels that Run closes after its next observation.
 	refreshRequests chan chan struct{}
 
-	// Only Run uses these. stallLoggedAt is zero unless a stall has been logged, and lasts.
+	// Only Update uses these. stallLoggedAt is zero unless a stall has been logged, and lasts.
 	loggedWarnings       rules.Findings
-	loggedDamage         ledger.Damage
 	stallLoggedAt        time.Time
 	hasLoggedStandbyWait bool
-	recordedStream       stream.Config
 
 	mu          sync.Mutex
 	snapshot    Snapshot
@@ -72,10 +50,9 @@ type Monitor struct {
 	history     []Sample
 }
 
-// NewMonitor returns a monitor for f. Only the monitor may use the observer until Run has returned.
+// NewMonitor returns a monitor for f. Until the first update, it shows the observer's outbox and addresses.
 func NewMonitor(o *Observer, f *forwarder.Forwarder, version, revision string, log *slog.Logger) *Monitor {
 	return &Monitor{
-		observer:        o,
 		forwarder:       f,
 		process:         Process{Host: f.Name(), Version: version, Revision: revision, StartedAt: time.Now()},
 		log:             log.With("forwarder", f.Name()),
@@ -84,65 +61,29 @@ func NewMonitor(o *Observer, f *forwarder.Forwarder, version, revision string, l
 	}
 }
 
-// Run observes the servers and records the history until ctx is canceled.
-func (m *Monitor) Run(ctx context.Context) {
-	// The history has its own goroutine so that it continues while a server is unresponsive.
-	var recorder sync.WaitGroup
-	recorder.Go(func() { m.recordHistory(ctx) })
-	defer recorder.Wait()
-
-	due := time.NewTimer(pollInterval)
-	defer due.Stop()
-
-	for ctx.Err() == nil {
-		var done chan struct{}
-
-		select {
-		case done = <-m.refreshRequests:
-		case <-m.forwarder.Changed():
-		case <-due.C:
-		case <-ctx.Done():
-			return
-		}
-
-		due.Reset(pollInterval)
-		m.observe(ctx)
-
-		if done != nil {
-			close(done)
-		}
-
-		select {
-		case <-time.After(minPollInterval):
-		case <-ctx.Done():
-		}
-	}
-}
-
-func (m *Monitor) observe(ctx context.Context) {
-	snapshot := m.observer.Observe(ctx, m.audience())
-	if ctx.Err() != nil {
-		return
-	}
-
+// Update replaces the snapshot, logs what is new in it, and returns its diagnosis. Only one goroutine may call it.
+func (m *Monitor) Update(snapshot Snapshot) Document {
 	m.mu.Lock()
 	m.snapshot = snapshot
 	m.mu.Unlock()
 
 	d := m.Document()
 
-	m.forwarder.Review(snapshot.Inspection())
-	m.forwarder.SetProgress(d.progress)
-
 	m.logWarnings(snapshot)
-	m.reportHoles(ctx, d, snapshot)
 	m.logStall(d, snapshot)
 	m.logStandbyWait(d, snapshot)
 
-	m.recordStream(ctx, d, snapshot)
+	return d
 }
 
-func (m *Monitor) audience() Audience {
+// RefreshRequests carries a channel for each waiting [Monitor.Refresh]. The receiver closes it after the
+// next [Monitor.Update].
+func (m *Monitor) RefreshRequests() <-chan chan struct{} {
+	return m.refreshRequests
+}
+
+// Audience returns who the next snapshot is for.
+func (m *Monitor) Audience() Audience {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -166,30 +107,6 @@ func (m *Monitor) logWarnings(s Snapshot) {
 	}
 
 	m.loggedWarnings = s.Findings
-}
-
-// reportHoles has the leader log and record holes when they appear. The forwarder logs all other damage itself.
-func (m *Monitor) reportHoles(ctx context.Context, d Document, s Snapshot) {
-	if s.StreamDamage == nil || !d.Process.Leads {
-		return
-	}
-
-	for _, item := range s.StreamDamage {
-		isLogged := slices.ContainsFunc(m.loggedDamage, func(logged ledger.DamageItem) bool { return logged.ID == item.ID })
-		if isLogged || item.Cause != ledger.CauseHole {
-			continue
-		}
-
-		cause := fault.Classify(ledger.Damage{item}.Err(s.Outbox))
-		m.log.Error("hole found", "code", cause.Code, "events", item.Events, "event_ids", item.EventIDs,
-			"reason", item.Reason, "hint", cause.Hint)
-
-		if err := m.observer.reportHoles(ctx, item); err != nil {
-			m.log.Debug("cannot record the holes", "error", err.Error())
-		}
-	}
-
-	m.loggedDamage = s.StreamDamage
 }
 
 // logStall logs a stall that the forwarder is not aware of. The forwarder logs its own failures.
@@ -226,7 +143,7 @@ func (m *Monitor) logStandbyWait(d Document, s Snapshot) {
 	}
 }
 
-// Refresh observes the servers anew and waits up to two seconds for the result. It does nothing if the
+// Refresh requests a new snapshot and waits up to two seconds for the result. It does nothing if the
 // previous refresh began less than a second ago.
 func (m *Monitor) Refresh() {
 	if !m.allowRefresh() {

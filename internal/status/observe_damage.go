@@ -64,10 +64,3 @@ func (o *Observer) findRows(ctx context.Context, eventIDs []string) (hasRow map[
 
 	return hasRow, err
 }
-
-func (o *Observer) reportHoles(ctx context.Context, item ledger.DamageItem) error {
-	ctx, cancel := context.WithTimeout(ctx, recordTimeout)
-	defer cancel()
-
-	return ledger.New(o.DB, o.Outbox).Holes.Report(ctx, item)
-}

@@ -43,10 +43,10 @@ func stageOf(failure *fault.Error) int {
 }
 
 // describePipeline says what is known about each stage. The failure may be nil.
-func (e *evidence) describePipeline(delivering bool, failure *fault.Error) [3]Stage {
+func describePipeline(e *evidence, delivering bool, failure *fault.Error) [3]Stage {
 	pipeline := [...]Stage{
-		stagePostgres:  e.describePostgres(delivering),
-		stageForwarder: e.describeForwarders(delivering, failure),
+		stagePostgres:  describePostgres(e, delivering),
+		stageForwarder: describeForwarders(e, delivering, failure),
 		stageStream:    {Name: "JetStream", Address: e.NATSAddress, Level: levelNeutral, Note: "Unknown."},
 	}
 
@@ -62,7 +62,7 @@ func (e *evidence) describePipeline(delivering bool, failure *fault.Error) [3]St
 	return pipeline
 }
 
-func (e *evidence) describePostgres(delivering bool) Stage {
+func describePostgres(e *evidence, delivering bool) Stage {
 	stage := Stage{Name: "PostgreSQL", Address: e.PostgresAddress}
 
 	switch {
@@ -73,7 +73,7 @@ func (e *evidence) describePostgres(delivering bool) Stage {
 	case delivering && !e.mayHaveBacklog():
 		stage.set(levelOK, "Nothing is waiting")
 	default:
-		stage.set(levelOK, cmp.Or(e.describeBacklog(), e.describeWALLeft()))
+		stage.set(levelOK, cmp.Or(describeBacklog(e), describeWALLeft(e)))
 	}
 
 	if e.risk() != nil || e.progress().Stall != "" {
@@ -87,7 +87,7 @@ func (e *evidence) describePostgres(delivering bool) Stage {
 	return stage
 }
 
-func (e *evidence) describeForwarders(delivering bool, failure *fault.Error) Stage {
+func describeForwarders(e *evidence, delivering bool, failure *fault.Error) Stage {
 	stage := Stage{Name: "outbox-cdc", Address: cmp.Or(e.leader, e.own.Host)}
 	standbys := len(e.Activity.Standbys())
 

@@ -31,8 +31,8 @@ type Sample struct {
 	RetainedBytes *int64 `json:"retained_bytes"`
 }
 
-// recordHistory takes a sample every sampleInterval until ctx is canceled.
-func (m *Monitor) recordHistory(ctx context.Context) {
+// RecordHistory takes a sample every sampleInterval until ctx is canceled.
+func (m *Monitor) RecordHistory(ctx context.Context) {
 	ticker := time.NewTicker(sampleInterval)
 	defer ticker.Stop()
 

@@ -3,20 +3,18 @@ package status
 import (
 	"cmp"
 	"net"
-	"time"
 
 	"github.com/dustin/go-humanize"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// This file has one method for each verdict, which returns nil if that does not apply. They are tried
-// in the order of verdictRules in diagnose.go, and rely on it: those after unknown use the ledger and
-// the stream without a check for nil.
+// This file has one function for each verdict, which returns nil if that does not apply. They are tried
+// in the order of verdictRules in diagnose.go, and rely on it: those after unknownVerdict use the
+// ledger and the stream without a check for nil.
 
 const (
 	nextStepText  = "Next step:"
@@ -24,24 +22,24 @@ const (
 	notDelivering = "Not delivering."
 )
 
-func (e *evidence) inTransition() *Verdict {
+func inTransitionVerdict(e *evidence) *Verdict {
 	switch local := e.own.Forwarder; local.State {
 	case forwarder.Connecting, forwarder.Draining, forwarder.Stopped:
-		return e.neutralVerdict(sentences(string(local.State)))
+		return neutralVerdict(e, sentences(string(local.State)))
 	default:
 		return nil
 	}
 }
 
 // neutralVerdict describes a forwarder that is healthy but not streaming.
-func (e *evidence) neutralVerdict(headline string) *Verdict {
+func neutralVerdict(e *evidence, headline string) *Verdict {
 	local := e.own.Forwarder
 
 	return &Verdict{Code: string(local.State), Level: levelNeutral, Headline: headline, Since: &local.Since, Detail: sentences(local.Effect)}
 }
 
-// failing applies if an error prevents delivery. The common ones get a wording of their own.
-func (e *evidence) failing() *Verdict {
+// failingVerdict applies if an error prevents delivery. The common ones get a wording of their own.
+func failingVerdict(e *evidence) *Verdict {
 	failure := e.failure()
 	if failure == nil {
 		return nil
@@ -54,7 +52,7 @@ func (e *evidence) failing() *Verdict {
 	v := &Verdict{
 		Code:     string(cmp.Or(failure.Code, fault.CodePostgres)),
 		Level:    levelCritical,
-		Headline: sentences("Not delivering", e.describeBacklog()),
+		Headline: sentences("Not delivering", describeBacklog(e)),
 		Since:    e.outageSince(),
 		Detail:   sentences(failure.Error()),
 		Next:     &NextStep{Text: nextStepText, Command: cmp.Or(failure.Hint, e.Outbox.Command("check"))},
@@ -72,12 +70,12 @@ func (e *evidence) failing() *Verdict {
 		v.Next.Text = "To refill the stream from the table:"
 
 	case failure.IsElection():
-		v.Headline = sentences("JetStream is unavailable", e.describeBacklog())
-		v.Detail += " " + e.describeRetention() + " Delivery resumes, in order, when the stream has a leader."
+		v.Headline = sentences("JetStream is unavailable", describeBacklog(e))
+		v.Detail += " " + describeRetention(e) + " Delivery resumes, in order, when the stream has a leader."
 
 	case code == fault.CodeNATSUnreachable:
-		v.Headline = sentences("NATS is unreachable", e.describeBacklog())
-		v.Detail += " " + e.describeRetention() + " Delivery resumes, in order, when NATS is reachable again."
+		v.Headline = sentences("NATS is unreachable", describeBacklog(e))
+		v.Detail += " " + describeRetention(e) + " Delivery resumes, in order, when NATS is reachable again."
 		v.Next = probe("nats server check connection --server "+e.NATSAddress, failure)
 
 	case code == fault.CodePostgresUnreachable:
@@ -114,16 +112,6 @@ func (e *evidence) failing() *Verdict {
 	return v
 }
 
-// awaitsFirstAttempt reports whether the next step for a slot that cannot be decoded is to start a
-// forwarder, which publishes the events before the failure. It is not if one is running, or if the
-// last one has failed with that code already. Nor is it with a recreated stream, where a forwarder
-// does not get as far as the slot until recover has allowed the refill.
-func (e *evidence) awaitsFirstAttempt(code fault.Code) bool {
-	hasFailed := orZero(e.Ledger).Leader.Code == code
-
-	return len(e.Activity.Connections) == 0 && !hasFailed && e.Continuity.Outcome != ledger.Recreated
-}
-
 // probe returns the next step for an unreachable server. The failure's hint is only a possible cause: behind a
 // proxy, an outage also looks like a failed handshake.
 func probe(command string, failure *fault.Error) *NextStep {
@@ -134,7 +122,7 @@ func probe(command string, failure *fault.Error) *NextStep {
 	return &NextStep{Text: probeText, Command: command}
 }
 
-func (e *evidence) waitingForStandby() *Verdict {
+func waitingForStandbyVerdict(e *evidence) *Verdict {
 	if !e.isWaitingForStandby() {
 		return nil
 	}
@@ -146,7 +134,7 @@ func (e *evidence) waitingForStandby() *Verdict {
 		since = &e.report.WaitingForStandbySince
 	}
 
-	retention := e.describeRetention()
+	retention := describeRetention(e)
 	if e.Activity.Slot == nil {
 		retention = "The slot is missing, and a forwarder replaces it then."
 	}
@@ -162,7 +150,7 @@ func (e *evidence) waitingForStandby() *Verdict {
 	}
 }
 
-func (e *evidence) stalled() *Verdict {
+func stalledVerdict(e *evidence) *Verdict {
 	cause := e.progress().Stall
 	if cause == "" {
 		return nil
@@ -171,16 +159,16 @@ func (e *evidence) stalled() *Verdict {
 	return &Verdict{
 		Code:     string(fault.CodeStalled),
 		Level:    levelCritical,
-		Headline: sentences("Not delivering", e.describeBacklog()),
+		Headline: sentences("Not delivering", describeBacklog(e)),
 		Since:    new(e.At.Add(-max(e.StillFor, stallAfter))),
-		Detail:   sentences(cause) + " " + e.describeRetention(),
+		Detail:   sentences(cause) + " " + describeRetention(e),
 		Next:     &NextStep{Text: "See the leader's log, and check both servers:", Command: e.Outbox.Command("check")},
 		reason:   cause,
 	}
 }
 
-// atRisk applies if an operator has to act although events may still be delivered.
-func (e *evidence) atRisk() *Verdict {
+// atRiskVerdict applies if an operator has to act although events may still be delivered.
+func atRiskVerdict(e *evidence) *Verdict {
 	risk := e.risk()
 	if risk == nil {
 		return nil
@@ -215,7 +203,7 @@ func (e *evidence) atRisk() *Verdict {
 	return v
 }
 
-func (e *evidence) noForwarder() *Verdict {
+func noForwarderVerdict(e *evidence) *Verdict {
 	// A standby forwarder may have seen a leader since the snapshot.
 	isOutdated := e.isHealthy() && (e.PostgresErr != nil || e.At.Before(e.own.Forwarder.Since))
 	if e.leader != "" || isOutdated || e.isOwnProblem(e.PostgresErr) {
@@ -225,7 +213,7 @@ func (e *evidence) noForwarder() *Verdict {
 	const reason = "no forwarder holds the slot"
 
 	// A forwarder that is started with the same settings would fail in the same way.
-	detail := e.describeRetention()
+	detail := describeRetention(e)
 	if e.isOwnProblem(e.NATSErr) {
 		detail += " " + sentences("The stream cannot be read: "+e.NATSErr.Error())
 	}
@@ -233,7 +221,7 @@ func (e *evidence) noForwarder() *Verdict {
 	return &Verdict{
 		Code:     codeNoForwarder,
 		Level:    levelCritical,
-		Headline: sentences(reason, e.describeBacklog()),
+		Headline: sentences(reason, describeBacklog(e)),
 		Since:    e.outageSince(),
 		Detail:   detail,
 		Next:     &NextStep{Text: "If a forwarder is running, check its log. Otherwise, start one:", Command: e.Outbox.Command("start")},
@@ -241,19 +229,7 @@ func (e *evidence) noForwarder() *Verdict {
 	}
 }
 
-// outageSince returns the best estimate of when delivery stopped, or nil.
-func (e *evidence) outageSince() *time.Time {
-	switch {
-	case e.report.Reason != "":
-		return &e.report.Since
-	case e.flow.OldestSeconds != nil:
-		return new(e.now.Add(-seconds(*e.flow.OldestSeconds)))
-	default:
-		return nil
-	}
-}
-
-func (e *evidence) standbyNotReady() *Verdict {
+func standbyNotReadyVerdict(e *evidence) *Verdict {
 	if !e.isFailingStandby() {
 		return nil
 	}
@@ -271,8 +247,8 @@ func (e *evidence) standbyNotReady() *Verdict {
 	}
 }
 
-// unknown applies if a server cannot be read, although it is not known to be down.
-func (e *evidence) unknown() *Verdict {
+// unknownVerdict applies if a server cannot be read, although it is not known to be down.
+func unknownVerdict(e *evidence) *Verdict {
 	hasReadPostgres := e.Ledger != nil && e.SetupErr == nil && e.LedgerErr == nil
 	hasReadNATS := e.Stream != nil && e.NATSErr == nil
 
@@ -298,14 +274,14 @@ func (e *evidence) unknown() *Verdict {
 	}
 }
 
-// restoring applies while events are owed: the leader has to publish them from the table, as after a
+// restoringVerdict applies while events are owed: the leader has to publish them from the table, as after a
 // replay or a loss in the stream.
-func (e *evidence) restoring() *Verdict {
-	detail := sentences(e.describeThroughput(), "Newer events follow afterwards")
+func restoringVerdict(e *evidence) *Verdict {
+	detail := sentences(describeThroughput(e), "Newer events follow afterwards")
 
 	switch {
 	case e.owedEvents() > 0:
-		return warning(codeRestoring, "Republishing "+e.describeDebt()+".", detail)
+		return warning(codeRestoring, "Republishing "+describeDebt(e)+".", detail)
 	case e.Ledger.HeldEvents > 0:
 		return warning(codeRestoring, "Releasing "+formatEvents(e.Ledger.HeldEvents)+" that a dead letter has held.", detail)
 	default:
@@ -313,12 +289,12 @@ func (e *evidence) restoring() *Verdict {
 	}
 }
 
-func (e *evidence) catchingUp() *Verdict {
+func catchingUpVerdict(e *evidence) *Verdict {
 	if !e.mayHaveBacklog() {
 		return nil
 	}
 
-	detail := sentences(e.describeThroughput())
+	detail := sentences(describeThroughput(e))
 	if orZero(e.EventsPerSecond) == 0 {
 		detail = "No event has reached the stream in the last few seconds."
 
@@ -327,31 +303,31 @@ func (e *evidence) catchingUp() *Verdict {
 		}
 	}
 
-	return warning(codeCatchingUp, e.describeCatchUp(), detail)
+	return warning(codeCatchingUp, describeCatchUp(e), detail)
 }
 
-func (e *evidence) auditing() *Verdict {
+func auditingVerdict(e *evidence) *Verdict {
 	if !e.mayHaveMissedRows() {
 		return nil
 	}
 
-	return warning(codeAuditing, sentences(e.describeThroughput(), "Looking for rows that the slot may have missed"),
+	return warning(codeAuditing, sentences(describeThroughput(e), "Looking for rows that the slot may have missed"),
 		"After a crash, or a change of the slot or the publication, the leader compares the whole table with the receipts once.")
 }
 
-func (e *evidence) noConsumer() *Verdict {
+func noConsumerVerdict(e *evidence) *Verdict {
 	if e.Stream.Retention != "interest" || e.Stream.Consumers > 0 {
 		return nil
 	}
 
-	v := warning(codeNoConsumer, e.describeThroughput()+", but the stream discards every event.", "It has interest retention and no consumer.")
+	v := warning(codeNoConsumer, describeThroughput(e)+", but the stream discards every event.", "It has interest retention and no consumer.")
 	v.Next = &NextStep{Text: "Create a consumer:", Command: "nats consumer add " + e.Outbox.Stream}
 	v.reason = "stream " + e.Outbox.Stream + " discards every event: it has interest retention and no consumer"
 
 	return v
 }
 
-func (e *evidence) deadLetters() *Verdict {
+func deadLettersVerdict(e *evidence) *Verdict {
 	if e.Ledger.DeadLetters == 0 {
 		return nil
 	}
@@ -364,7 +340,7 @@ func (e *evidence) deadLetters() *Verdict {
 	}
 
 	v := warning(string(cause.Code), sentences(headline),
-		"A dead letter holds back the later events of its own aggregate, and no others. "+e.describeOldestDeadLetter())
+		"A dead letter holds back the later events of its own aggregate, and no others. "+describeOldestDeadLetter(e))
 	v.Next = &NextStep{Text: "After correcting the causes, retry them:", Command: e.Outbox.Command("dead-letter retry --all")}
 	v.reason = cause.Error()
 
@@ -376,19 +352,19 @@ func warning(code, headline, detail string) *Verdict {
 	return &Verdict{Code: code, Level: levelWarning, Headline: headline, Detail: detail}
 }
 
-func (e *evidence) standingBy() *Verdict {
+func standingByVerdict(e *evidence) *Verdict {
 	if e.own.Forwarder.State != forwarder.Standby {
 		return nil
 	}
 
-	return e.neutralVerdict("Standing by. " + e.leader + " is delivering.")
+	return neutralVerdict(e, "Standing by. "+e.leader+" is delivering.")
 }
 
-func (e *evidence) delivering() *Verdict {
+func deliveringVerdict(e *evidence) *Verdict {
 	v := &Verdict{
 		Code:     codeDelivering,
 		Level:    levelOK,
-		Headline: sentences(e.describeThroughput(), "Nothing is waiting"),
+		Headline: sentences(describeThroughput(e), "Nothing is waiting"),
 		Since:    orZero(e.Activity.Leader()).Since,
 		Detail:   "PostgreSQL and NATS are reachable, and new events are published immediately.",
 	}

@@ -15,7 +15,7 @@ import (
 
 // This file has the clauses from which the verdicts and the pipeline are put together.
 
-func (e *evidence) describeThroughput() string {
+func describeThroughput(e *evidence) string {
 	rate := orZero(e.EventsPerSecond)
 	if rate == 0 {
 		return "Delivering"
@@ -29,11 +29,11 @@ func (e *evidence) describeThroughput() string {
 	return text
 }
 
-func (e *evidence) describeCatchUp() string {
+func describeCatchUp(e *evidence) string {
 	// The estimate is rough, so it is rounded up.
 	const stepSeconds = 10
 
-	text := "Catching up: " + cmp.Or(e.describeBacklog(), e.describeWALLeft())
+	text := "Catching up: " + cmp.Or(describeBacklog(e), describeWALLeft(e))
 	if e.flow.CatchUpSeconds != nil {
 		text += ", done in about " + FormatSeconds(math.Ceil(*e.flow.CatchUpSeconds/stepSeconds)*stepSeconds)
 	}
@@ -41,7 +41,7 @@ func (e *evidence) describeCatchUp() string {
 	return text + "."
 }
 
-func (e *evidence) describeWALLeft() string {
+func describeWALLeft(e *evidence) string {
 	// A WAL sender reads a transaction up to its commit, and only then decodes it. Little WAL may follow that.
 	const littleBytes = 1 << 20
 
@@ -57,13 +57,13 @@ func (e *evidence) describeWALLeft() string {
 }
 
 // describeBacklog returns a clause such as "3 events are waiting", or "" if the number is unknown.
-func (e *evidence) describeBacklog() string {
+func describeBacklog(e *evidence) string {
 	count := orZero(e.flow.WaitingEvents)
 	clause := formatEvents(count) + english.PluralWord(int(count), " is", " are") + " waiting"
 
 	switch {
 	case e.owedEvents() > 0:
-		return "the leader has yet to republish " + e.describeDebt()
+		return "the leader has yet to republish " + describeDebt(e)
 	case e.flow.WaitingEvents == nil:
 		return ""
 	case count == 0 && e.mayHaveMissedRows():
@@ -80,7 +80,7 @@ func (e *evidence) describeBacklog() string {
 }
 
 // describeDebt names the owed events.
-func (e *evidence) describeDebt() string {
+func describeDebt(e *evidence) string {
 	if e.Ledger.Debt.Requested > 0 {
 		return formatEvents(e.owedEvents()) + " from the table"
 	}
@@ -89,7 +89,7 @@ func (e *evidence) describeDebt() string {
 }
 
 // describeOldestDeadLetter says what has to be corrected first, and where to find the rest.
-func (e *evidence) describeOldestDeadLetter() string {
+func describeOldestDeadLetter(e *evidence) string {
 	list := "To list them: " + e.Outbox.Command("dead-letter list")
 	if len(e.Ledger.OldestDeadLetters) == 0 {
 		return list
@@ -101,7 +101,7 @@ func (e *evidence) describeOldestDeadLetter() string {
 }
 
 // describeRetention tells the operator whether undelivered events are safe.
-func (e *evidence) describeRetention() string {
+func describeRetention(e *evidence) string {
 	if risk := e.risk(); risk != nil && risk.Code != fault.CodeReceiptsFailing {
 		return sentences(risk.Error())
 	}

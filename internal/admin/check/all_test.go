@@ -22,6 +22,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
+const appendEventSQL = "SELECT outbox_append('order', '1', 'OrderPlaced')"
+
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
 const dropSlotSQL = "SELECT pg_drop_replication_slot('{name}')"
@@ -384,4 +386,63 @@ func TestCheckFindsMissingNATSPermissions(t *testing.T) {
 
 	expectFinding(t, findings, rules.LevelWarn, fault.CodeStreamConsumers, "nats consumer report")
 	expectFinding(t, findings, rules.LevelFail, fault.CodeNATSPermission, "allow this user")
+}
+
+//test:slow
+func TestCheckReportsOnBothServers(t *testing.T) {
+	const noInbox = `authorization { users: [{user: u, password: pw, permissions: {subscribe: {deny: ["_INBOX.>"]}}}] }`
+
+	const noJetStream = `accounts {
+		WITH { jetstream: enabled, users: [{user: with, password: pw}] }
+		WITHOUT { users: [{user: without, password: pw}] }
+	}`
+
+	t.Parallel()
+
+	o := setuptest.New(t)
+	accounts := testenv.NATS(t, noJetStream).URL()
+	workingNATS := testenv.WithUser(t, accounts, "with", "pw")
+	createStream(t, testenv.JetStream(t, workingNATS), o.Stream, nil)
+
+	for name, test := range map[string]struct {
+		postgres, nats string
+		want           []fault.Code
+	}{
+		"both unreachable": {
+			testenv.WithAddress(t, o.URL, "127.0.0.1:1"), unreachableNATS,
+			[]fault.Code{fault.CodePostgresUnreachable, fault.CodeNATSUnreachable},
+		},
+		"unknown database": {
+			testenv.Postgres(t).URL("unknown"), workingNATS,
+			[]fault.Code{fault.CodePostgres},
+		},
+		"pooler": {
+			testenv.PgBouncer(t, o.URL), workingNATS,
+			[]fault.Code{fault.CodePooler},
+		},
+		"no JetStream": {
+			o.URL, testenv.WithUser(t, accounts, "without", "pw"),
+			[]fault.Code{fault.CodeSlotOK, fault.CodeStreamError},
+		},
+		"no inbox": {
+			o.URL, testenv.WithUser(t, testenv.NATS(t, noInbox).URL(), "u", "pw"),
+			[]fault.Code{fault.CodeSlotOK, fault.CodeNATSPermission},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			broken := o
+			broken.URL = test.postgres
+
+			findings := checkAll(t, broken, test.nats)
+			for _, code := range test.want {
+				if !findings.Has(code) {
+					t.Errorf("no %s in %v", code, findings)
+				}
+			}
+
+			if findings.Fault() == nil {
+				t.Errorf("the check passed: %v", findings)
+			}
+		})
+	}
 }

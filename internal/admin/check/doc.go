@@ -11,7 +11,6 @@
 //	inspect.go     the connections, and what the stages go by
 //	postgres.go    the stage for PostgreSQL; then table.go, privileges.go and server.go
 //	failover.go    whether the slot would survive the promotion of a standby server
-//	rehearse.go    the statements of start and recover, in a transaction that is rolled back
 //	stream.go      the two stages for NATS
 //	slot.go        the stage for the slot
 //	delivery.go    the stage for past deliveries; then deployment.go, partition.go and leader.go

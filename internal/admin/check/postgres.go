@@ -29,12 +29,6 @@ func (c *fullCheck) checkPostgres(ctx context.Context) {
 	leader := c.readLastLeader(ctx)
 	c.addError(c.checkStandbys(ctx, leader), fixPostgres)
 	c.addError(c.checkFailover(ctx, leader), fixPostgres)
-
-	// A rehearsal would only repeat a failure. The slot's findings come later, and most of them do
-	// not disturb a rehearsal. But recover refuses a foreign slot, such as that of another database.
-	if !c.hasFailure() && c.inst.Slot.Health() != slot.Foreign {
-		c.rehearse(ctx)
-	}
 }
 
 // readLastLeader returns the report of the last leader. Without one, the default options are checked.
@@ -81,6 +75,9 @@ func (c *fullCheck) checkPostgresRisks(ctx context.Context) error {
 
 	c.findings.checkRecoveryPrivileges(c.inst)
 
+	if err := c.findings.checkRestrictions(ctx, c.conn, c.inst); err != nil {
+		return err
+	}
 	if err := c.findings.checkReplicationLimits(ctx, c.conn, c.inst); err != nil {
 		return err
 	}

@@ -33,6 +33,28 @@ func (fs *report) checkRecoveryPrivileges(inst *catalog.Installation) {
 	fs.Append(rules.TemporaryTables(inst.Server)...)
 }
 
+// checkRestrictions reports what a hardened database denies to a role that has all the grants on the tables.
+func (fs *report) checkRestrictions(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) error {
+	restricted, err := catalog.ReadRestrictions(ctx, conn, inst.Outbox)
+	if err != nil {
+		return err
+	}
+
+	role := pg.ReadableIdentifier(inst.Server.Role)
+
+	if functions := strings.Join(restricted.Functions, ", "); functions != "" {
+		fs.Fail(fault.CodePostgres, rules.AsSuperuser("GRANT EXECUTE ON FUNCTION %s TO %s", functions, role),
+			"role %s may not execute %s", role, functions)
+	}
+
+	for _, table := range restricted.Tables {
+		fs.Fail(fault.CodePostgres, rules.AsOwner("ALTER TABLE %s DISABLE ROW LEVEL SECURITY", table),
+			"table %s has row-level security, which role %s cannot bypass", table, role)
+	}
+
+	return nil
+}
+
 // listWriters names the roles that can publish events by inserting into the outbox.
 func (fs *report) listWriters(ctx context.Context, conn *pg.Conn, outbox decode.TableName) error {
 	writers, err := catalog.ReadWriters(ctx, conn, outbox, outbox, "INSERT")

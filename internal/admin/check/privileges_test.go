@@ -5,9 +5,11 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -120,5 +122,45 @@ func TestNoFixWidensAnApplicationsRole(t *testing.T) {
 		if strings.Contains(finding.Fix, "TO "+role) || strings.Contains(finding.Fix, "ALTER ROLE "+role) {
 			t.Errorf("%s: %s", finding.Code, finding.Fix)
 		}
+	}
+}
+
+// expectOnlyNATSFails is for the findings of a check with unreachableNATS.
+func expectOnlyNATSFails(t *testing.T, findings rules.Findings) {
+	t.Helper()
+
+	for _, finding := range findings {
+		if finding.Level == rules.LevelFail && finding.Code != fault.CodeNATSUnreachable {
+			t.Errorf("unexpected failure: %v", finding)
+		}
+	}
+}
+
+func TestPrintedGrantsSufficeWithoutPublicPrivileges(t *testing.T) {
+	o := setuptest.New(t)
+	database := testenv.DatabaseName(t, o.URL)
+	role := testenv.UniqueName("role")
+
+	o.Exec(appendEventSQL, "REVOKE ALL ON DATABASE "+database+" FROM PUBLIC")
+	for _, statement := range setup.RoleSQL(o.Outbox, catalog.Server{Database: database}) {
+		o.Exec(strings.NewReplacer("ROLE outbox_cdc", "ROLE "+role, "TO outbox_cdc", "TO "+role).Replace(statement))
+	}
+	expectOnlyNATSFails(t, checkAll(t, o.As(role), unreachableNATS))
+
+	for _, test := range []struct {
+		sql  string
+		code fault.Code
+		fix  string
+	}{
+		{"REVOKE TEMPORARY ON DATABASE " + database + " FROM " + role, fault.CodeServerTemporary, "GRANT TEMPORARY"},
+		{"REVOKE EXECUTE ON FUNCTION pg_try_advisory_lock(int, int) FROM PUBLIC", fault.CodePostgres, "GRANT EXECUTE"},
+		{"ALTER TABLE outbox_cdc.outbox_gap ENABLE ROW LEVEL SECURITY", fault.CodePostgres, "DISABLE ROW LEVEL SECURITY"},
+	} {
+		o.Exec(test.sql)
+		findings := checkAll(t, o.As(role), unreachableNATS)
+		expectFinding(t, findings, rules.LevelFail, test.code, test.fix)
+
+		applyFixes(o, findings, test.fix)
+		expectOnlyNATSFails(t, checkAll(t, o.As(role), unreachableNATS))
 	}
 }

@@ -97,8 +97,6 @@ func natsNotes(stream string, subjects []string) string {
 	const notes = `-- The forwarder's NATS user needs to subscribe to _INBOX.> and to publish to {subjects},
 -- $JS.API.INFO, $JS.API.STREAM.INFO.{stream}, $JS.API.STREAM.MSG.GET.{stream} and, to read the stream,
 -- $JS.API.CONSUMER.CREATE.{stream}.>, $JS.API.CONSUMER.DELETE.{stream}.*, $JS.API.CONSUMER.LIST.{stream} and $JS.FC.>
--- Optional: to detect messages lost in a power failure when an unreplicated stream is on another
--- server than the connected one, it also needs to publish to _INBOX.*.trace
 `
 
 	return strings.NewReplacer("{stream}", stream, "{subjects}", strings.Join(subjects, ", ")).Replace(notes)

@@ -10,7 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// In phase publishing, each step sends one batch from the head of the window. Not every entry needs a
+// In the state publishing, each step sends one batch from the head of the window. Not every entry needs a
 // message of its own:
 //
 //	entry  what it is                              in the batch
@@ -28,7 +28,7 @@ import (
 // publishBatch publishes a batch of the admitted entries, which are at the head of the window. Even if it
 // fails, it finishes the events that the stream has acknowledged.
 func (p *publisher) publishBatch(ctx, drainCtx context.Context, admitted []*entry) error {
-	maxSize := p.stream.MaxBatch(p.end.expectedSequence())
+	maxSize := p.stream.MaxBatch(p.view.end.expectedSequence())
 
 	// In the example, batchEnd is the index of F.
 	batch, batchEnd := p.batcher.next(admitted, maxSize, p.window.isUnpublishable)
@@ -46,8 +46,8 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context, admitted []*entr
 	// The mark names the NATS process that has stored its message; see [highWaterMark.reviseServer].
 	// That is noted before sending, so that a message is never ascribed to a process that started
 	// later.
-	serverID := p.server.id
-	sentAt := p.server.now()
+	serverID := p.view.server.id
+	sentAt := p.view.server.now()
 
 	ack, err := p.send(drainCtx, batch)
 
@@ -59,11 +59,11 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context, admitted []*entr
 	}
 
 	p.batcher.applyResult(batch, ack, err)
-	p.end.applyAck(ack)
+	p.view.end.applyAck(ack)
 
 	if ack.Stored > 0 {
 		p.reportHealthy()
-		p.mark.raiseToMessage(ack.Sequence, ack.MessageID, serverID, sentAt)
+		p.view.mark.raiseToMessage(ack.Sequence, ack.MessageID, serverID, sentAt)
 		p.recordAck(drainCtx, batch[:ack.Stored], ack)
 	}
 
@@ -85,7 +85,7 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 	}
 
 	p.observer.counter.beginPublish(len(batch))
-	ack, err := p.stream.Publish(ctx, messages, p.end.expectedSequence())
+	ack, err := p.stream.Publish(ctx, messages, p.view.end.expectedSequence())
 	retries := markSent(batch[:ack.Sent])
 	p.observer.counter.endPublish(retries)
 
@@ -93,8 +93,8 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 	// batch of 10 should end at 60 or later. If it ends at 55, the stream has either lost messages or
 	// discarded duplicates, and only a check can tell which.
 	storedNewMessages := ack.Stored > 0 && !ack.Duplicate
-	if storedNewMessages && ack.Sequence < p.mark.Sequence+uint64(ack.Stored) {
-		if _, err := p.checkStream(ctx); err != nil {
+	if storedNewMessages && ack.Sequence < p.view.mark.Sequence+uint64(ack.Stored) {
+		if _, err := p.view.checkStream(ctx); err != nil {
 			return sink.Ack{Sent: ack.Sent}, err
 		}
 	}
@@ -119,11 +119,11 @@ func markSent(entries []*entry) (retries int) {
 func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack) {
 	events := p.batcher.receiptEvents(stored)
 
-	p.mark.raiseToEvent(p.origin.SystemID, events[len(events)-1])
+	p.view.mark.raiseToEvent(p.origin.SystemID, events[len(events)-1])
 	if ack.Duplicate {
-		p.receipts.AddDuplicate(p.mark.Mark, events[0], ack.Sequence)
+		p.receipts.AddDuplicate(p.view.mark.Mark, events[0], ack.Sequence)
 	} else {
-		p.receipts.Add(p.mark.Mark, events...)
+		p.receipts.Add(p.view.mark.Mark, events...)
 	}
 
 	restored := 0
@@ -150,7 +150,7 @@ func (p *publisher) finish(n, acknowledged int) {
 			omitted++
 		}
 
-		if position := e.event.Position; e.owed && p.mark.precedes(position) {
+		if position := e.event.Position; e.owed && p.view.mark.precedes(position) {
 			p.advancePast(position)
 		}
 	}
@@ -167,6 +167,6 @@ func (p *publisher) finish(n, acknowledged int) {
 // and records the new mark in a receipt. An event stays owed until a recorded mark has passed it, so
 // on an idle outbox E would otherwise remain owed until the next event happens to arrive.
 func (p *publisher) advancePast(position decode.Position) {
-	p.mark.raiseToEvent(p.origin.SystemID, ledger.Event{Position: position})
-	p.receipts.Add(p.mark.Mark)
+	p.view.mark.raiseToEvent(p.origin.SystemID, ledger.Event{Position: position})
+	p.receipts.Add(p.view.mark.Mark)
 }

@@ -2,8 +2,6 @@ package forwarder
 
 import (
 	"context"
-
-	"github.com/outbox-cdc/outbox-cdc/decode"
 )
 
 // The slot resends every event after its confirmed LSN, which lags behind the stream. Suppose that a
@@ -35,15 +33,15 @@ const (
 
 	// markLostInFailover means that the event was committed at 300, say, but the promoted server has
 	// the old primary's WAL only up to 250. There is no proof to wait for. The events up to 250 are
-	// finished as they arrive, and the first event of the new timeline ends the phase.
+	// finished as they arrive, and the first event of the new timeline ends the state.
 	markLostInFailover
 )
 
 func (p *publisher) kindOfMark() markKind {
 	switch {
-	case p.origin.lostInFailover(p.mark.Position):
+	case p.origin.lostInFailover(p.view.mark.Position):
 		return markLostInFailover
-	case p.mark.Position.IsBetweenCommits(), p.mark.precedes(p.origin.slotPosition()):
+	case p.view.mark.Position.IsBetweenCommits(), p.view.mark.precedes(p.origin.slotPosition()):
 		return markOwed
 	default:
 		return markInSlot
@@ -53,9 +51,9 @@ func (p *publisher) kindOfMark() markKind {
 // fastForward removes the events up to the high-water mark from the window, and reports whether it has
 // reached the mark. That can take many calls, because the slot may resend more than a window holds.
 func (p *publisher) fastForward(ctx context.Context) (reachedMark bool, err error) {
-	beforeMark := p.window.before(p.mark.Position)
+	beforeMark := p.window.before(p.view.mark.Position)
 
-	if err := p.deadLetters.restoreLost(ctx, beforeMark, p.passed.inference); err != nil {
+	if err := p.deadLetters.restoreLost(ctx, beforeMark, p.view.inference); err != nil {
 		return false, err
 	}
 
@@ -80,12 +78,12 @@ func (p *publisher) fastForward(ctx context.Context) (reachedMark bool, err erro
 	alreadyStored := 0
 	if reachedMark {
 		alreadyStored = p.passed.unlogged
-		p.passed.inference = nil
+		p.view.inference = nil
 		p.logAlreadyStored()
 	}
 
 	p.retry.reset()
-	p.observer.state.enterStreamingUnlessFailed(p.stream.Mode(p.end.expectedSequence()), alreadyStored)
+	p.observer.state.enterStreamingUnlessFailed(p.stream.Mode(p.view.end.expectedSequence()), alreadyStored)
 
 	return reachedMark, nil
 }
@@ -101,14 +99,14 @@ func (p *publisher) passMark() (reachedMark bool, err error) {
 
 	switch p.kindOfMark() {
 	case markInSlot:
-		if err := p.origin.validateEventAtMark(head, p.mark.Mark); err != nil {
+		if err := p.origin.validateEventAtMark(head, p.view.mark.Mark); err != nil {
 			return false, err
 		}
 
 		p.passHead()
 
 	case markOwed:
-		if head.event.Position == p.mark.Position {
+		if head.event.Position == p.view.mark.Position {
 			p.passHead()
 		}
 
@@ -121,7 +119,7 @@ func (p *publisher) passMark() (reachedMark bool, err error) {
 
 // hasPassedOwedMark reports whether the reader is beyond a mark whose event need not arrive. Say that a
 // replay at 299 was the last message, and that the outbox is idle. Only a keepalive at 300 can end the
-// phase then.
+// state then.
 func (p *publisher) hasPassedOwedMark() bool {
 	return p.kindOfMark() == markOwed && p.hasReadBeyondMark()
 }
@@ -129,20 +127,25 @@ func (p *publisher) hasPassedOwedMark() bool {
 // isEventAtMarkAbsent reports whether the slot is beyond the mark, and has not sent the event that should
 // be there. Another database has then filled the stream. To wait for the next event would look healthy.
 func (p *publisher) isEventAtMarkAbsent() bool {
-	isWaitingForEvent := p.phase == fastForwarding && p.kindOfMark() == markInSlot
+	isWaitingForEvent := p.state == fastForwarding && p.kindOfMark() == markInSlot
 
 	return isWaitingForEvent && p.window.isEmpty() && p.hasReadBeyondMark()
 }
 
 // hasReadBeyondMark reports whether every event up to the mark has been added to the window.
 func (p *publisher) hasReadBeyondMark() bool {
-	return p.window.endLSN > p.mark.Position.CommitLSN
+	return p.window.endLSN > p.view.mark.Position.CommitLSN
 }
 
 // passHead removes the first event from the window, but does not yet allow the slot to pass it.
 func (p *publisher) passHead() {
 	p.window.holds.omitIfStillHeld(p.window.head())
 	p.passed.add(p.window.head())
+
+	if inferred := p.view.inference; inferred != nil {
+		inferred.add(p.window.head())
+	}
+
 	p.observer.republishing.countFinished(p.log, p.window.entries[:1])
 	p.window.remove(1)
 }
@@ -151,12 +154,12 @@ func (p *publisher) passHead() {
 // one since an earlier session, or since their messages were read back.
 func (p *publisher) recordPassed() {
 	switch {
-	case p.passed.inference != nil:
-		p.receipts.Add(p.mark.Mark, p.passed.inference.take()...)
+	case p.view.inference != nil:
+		p.receipts.Add(p.view.mark.Mark, p.view.inference.take()...)
 
 	case p.passed.hasOwed:
 		// An owed receipt is deleted by any new receipt whose mark has passed it, even an empty one.
-		p.receipts.Add(p.mark.Mark)
+		p.receipts.Add(p.view.mark.Mark)
 	}
 }
 
@@ -194,23 +197,9 @@ type passedEvents struct {
 
 	// unlogged is the number of finished events that logAlreadyStored has yet to report.
 	unlogged int
-
-	// inference is nil unless some of the events need a receipt.
-	inference *inference
 }
 
 func (s *passedEvents) add(e *entry) {
 	s.count++
 	s.hasOwed = s.hasOwed || e.owed
-
-	if s.inference != nil {
-		s.inference.add(e)
-	}
-}
-
-// inferReceiptsAfter starts an inference, unless one is in progress.
-func (s *passedEvents) inferReceiptsAfter(position decode.Position) {
-	if s.inference == nil {
-		s.inference = &inference{after: position}
-	}
 }

@@ -1,0 +1,150 @@
+package app
+
+import (
+	"context"
+	"log/slog"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+)
+
+const (
+	// observationInterval is the time between observations if nothing requests one.
+	observationInterval = 5 * time.Second
+
+	// minObservationInterval limits the observations that a forwarder causes by changing its state.
+	minObservationInterval = 100 * time.Millisecond
+
+	// recordTimeout keeps a locked table from delaying the next observation.
+	recordTimeout = time.Second
+)
+
+// observationLoop reads both servers on behalf of a running forwarder. Each snapshot goes to the monitor,
+// which shows it, and to the forwarder, which gives up the slot if the setup is broken. In the leader,
+// the loop also records the holes and the configuration of the stream.
+type observationLoop struct {
+	observer  *status.Observer
+	monitor   *status.Monitor
+	forwarder *forwarder.Forwarder
+	log       *slog.Logger
+
+	// These keep the same thing from being logged or recorded after every observation.
+	loggedDamage   ledger.Damage
+	recordedStream stream.Config
+}
+
+// run observes until ctx is canceled. Nothing else may use the observer meanwhile.
+func (l *observationLoop) run(ctx context.Context) {
+	due := time.NewTimer(observationInterval)
+	defer due.Stop()
+
+	for ctx.Err() == nil {
+		var done chan struct{}
+
+		select {
+		case done = <-l.monitor.RefreshRequests():
+		case <-l.forwarder.Changed():
+		case <-due.C:
+		case <-ctx.Done():
+			return
+		}
+
+		due.Reset(observationInterval)
+		l.observe(ctx)
+
+		if done != nil {
+			close(done)
+		}
+
+		select {
+		case <-time.After(minObservationInterval):
+		case <-ctx.Done():
+		}
+	}
+}
+
+func (l *observationLoop) observe(ctx context.Context) {
+	snapshot := l.observer.Observe(ctx, l.monitor.Audience())
+	if ctx.Err() != nil {
+		return
+	}
+
+	document := l.monitor.Update(snapshot)
+
+	l.forwarder.Review(snapshot.Inspection())
+	l.forwarder.SetProgress(document.Progress)
+
+	l.reportHoles(ctx, document.Process, snapshot)
+
+	if err := l.recordStream(ctx, document.Process, snapshot); err != nil {
+		l.log.Debug("cannot record the configuration of the stream", "error", err.Error())
+	}
+}
+
+// reportHoles has the leader log and record holes when they appear. The forwarder logs all other damage itself.
+func (l *observationLoop) reportHoles(ctx context.Context, process *status.Process, s status.Snapshot) {
+	if s.StreamDamage == nil || !process.Leads {
+		return
+	}
+
+	for _, item := range s.StreamDamage {
+		isLogged := slices.ContainsFunc(l.loggedDamage, func(logged ledger.DamageItem) bool { return logged.ID == item.ID })
+		if isLogged || item.Cause != ledger.CauseHole {
+			continue
+		}
+
+		cause := fault.Classify(ledger.Damage{item}.Err(s.Outbox))
+		l.log.Error("hole found", "code", cause.Code, "events", item.Events, "event_ids", item.EventIDs,
+			"reason", item.Reason, "hint", cause.Hint)
+
+		recordCtx, cancel := context.WithTimeout(ctx, recordTimeout)
+		err := ledger.New(l.observer.DB, s.Outbox).Holes.Report(recordCtx, item)
+		cancel()
+
+		if err != nil {
+			l.log.Debug("cannot record the holes", "error", err.Error())
+		}
+	}
+
+	l.loggedDamage = s.StreamDamage
+}
+
+// recordStream keeps the ledger's copy of the stream's configuration up to date while this process leads. The
+// forwarder itself does not look at the stream as long as it is busy.
+func (l *observationLoop) recordStream(ctx context.Context, process *status.Process, s status.Snapshot) error {
+	isLeader := process.Leads && process.Forwarder.State != forwarder.Failed
+	isReadable := s.PostgresErr == nil && s.NATSErr == nil && s.Stream != nil
+	isUsable := isReadable && s.Stream.Validate(s.Outbox.Subject) == nil
+
+	if !isLeader || !isUsable {
+		// Another process may record something else meanwhile.
+		l.recordedStream = nil
+
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, recordTimeout)
+	defer cancel()
+
+	config, err := l.observer.StreamConfig(ctx)
+	if err != nil || reflect.DeepEqual(config, l.recordedStream) {
+		return err
+	}
+
+	if err := ledger.New(l.observer.DB, s.Outbox).Source.RecordStreamConfig(ctx, config); err != nil {
+		// The write may have taken effect nevertheless.
+		l.recordedStream = nil
+
+		return err
+	}
+
+	l.recordedStream = config
+
+	return nil
+}

@@ -1,0 +1,127 @@
+package status
+
+import (
+	"cmp"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+)
+
+// leadership says which forwarder leads, and how it is doing. That is either this process, whose state is
+// at hand, or another, which is known by the report that it stores in the ledger.
+type leadership struct {
+	// own is the zero value outside a forwarder.
+	own Process
+
+	// leader is the name of the forwarder that holds the slot, or "".
+	leader string
+
+	// report comes from the leader or, if there is none, from a forwarder that has failed. It may be zero.
+	report ledger.LeaderReport
+}
+
+func newLeadership(s Snapshot, process *Process) leadership {
+	l := leadership{own: orZero(process), leader: orZero(s.Activity.Leader()).Forwarder}
+	local := l.own.Forwarder
+
+	holdsSlot := l.leader != "" && uint32(orZero(s.Activity.Slot.ActivePID)) == local.WalsenderPID
+	l.own.Leads = holdsSlot || local.State == forwarder.Streaming
+
+	if l.own.Leads {
+		l.leader = l.own.Host
+	}
+
+	if l.own.Leads || (l.leader == "" && local.Fault != nil) {
+		l.report = local.Report(l.own.Host, s.Outbox.Slot)
+
+		// The monitor has derived the forwarder's progress from an earlier snapshot. As evidence, it
+		// would keep a stall alive that is over.
+		l.report.Progress = ledger.Progress{}
+	} else if stored := s.storedReport(); l.isCurrent(stored, s.Activity) {
+		l.report = stored
+	}
+
+	// A new leader has yet to get past the failure of the former one.
+	isUntried := l.report.State == "" || (l.own.Leads && local.IsUntried())
+	if l.leader != "" && isUntried {
+		l.report = cmp.Or(forwarder.InheritedReport(s.storedReport()), l.report)
+	}
+
+	return l
+}
+
+// isCurrent reports whether a stored report still applies.
+func (l *leadership) isCurrent(report ledger.LeaderReport, activity slot.Activity) bool {
+	switch {
+	case l.leader != "":
+		return report.Host == l.leader
+	case report.Code == fault.CodeSlotUndecodable:
+		// A count of the backlog may give up before it reaches the failure.
+		return activity.IsConnected(report.Host)
+	case report.Code == fault.CodeStandbyPrivileges, report.Code == fault.CodeStandbyMatchesForwarder:
+		// These depend on the options of that process.
+		return activity.IsConnected(report.Host)
+	case report.State == string(forwarder.Failed):
+		// It remains after the process has exited, and after the cause has been fixed. A running one keeps it up to date.
+		return activity.IsConnected(report.Host) || !isObservable(report.Code)
+	default:
+		return report.State == string(forwarder.Retrying) && activity.IsConnected(report.Host)
+	}
+}
+
+// isObservable reports whether a snapshot shows failures of this kind without a report. A missing
+// stream is one: if the snapshot has the stream, the report of the forwarder that failed at it is
+// outdated.
+func isObservable(code fault.Code) bool {
+	switch code.Component() {
+	case fault.ComponentNone, fault.ComponentNATS:
+		return false
+	case fault.ComponentStream:
+		return code == fault.CodeStreamMissing || code == fault.CodeStreamUnusable || code == fault.CodeStreamRecreated
+	default:
+		// A slot that cannot be decoded shows only in a count, and is repaired without a new report.
+		return true
+	}
+}
+
+// isHealthy reports whether this process is streaming or could take over.
+func (l *leadership) isHealthy() bool {
+	return l.own.Forwarder.State == forwarder.Streaming || l.own.Forwarder.State == forwarder.Standby
+}
+
+// isFailingStandby reports whether this process has a problem while another one holds the slot.
+func (l *leadership) isFailingStandby() bool {
+	return l.own.Forwarder.Fault != nil && l.leader != "" && !l.own.Leads
+}
+
+// isOwnProblem reports whether an error keeps a command from reading a server, but says nothing about the
+// forwarders: they may have the right password, for instance.
+func (l *leadership) isOwnProblem(err error) bool {
+	if isForwarder := l.own.Forwarder.State != ""; err == nil || isForwarder {
+		return false
+	}
+
+	cause := fault.Classify(err)
+	if cause.Class == fault.Usage || cause.Code.IsUnreachable() || cause.Code == fault.CodeStalled {
+		return false
+	}
+
+	switch cause.Code {
+	case fault.CodePostgres, fault.CodePostgresLogin, fault.CodePooler, fault.CodeSchemaPrivileges:
+		return true
+	default:
+		return cause.Class == fault.Transient || cause.Code.Component() == fault.ComponentNATS
+	}
+}
+
+// operation returns what has to work for events to be delivered.
+func (l *leadership) operation() rules.Operations {
+	if l.leader != "" {
+		return rules.Publish
+	}
+
+	return rules.Start
+}
