@@ -45,12 +45,6 @@ LANGUAGES ?= node python
 BENCH ?= .
 BENCH_EVENTS ?= 20000
 
-# A test is slow if the line above its function is //test:slow. `make test` runs all others.
-SLOW_TESTS = $(shell grep -rhx -A1 --include='*_test.go' //test:slow . | sed -n 's/^func \(Test[[:alnum:]_]*\).*/\1/p')
-
-# any_of turns a list of test names into a regular expression for -run or -skip.
-any_of = ^($(shell echo $(1) | tr ' ' '|'))$$
-
 .PHONY: help
 help: ## show this list
 	@awk 'BEGIN { FS = ":.*## " } /^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -77,18 +71,18 @@ test-quick: ## test the packages that need no servers, in seconds
 
 .PHONY: test
 test: ## run the essential tests against real servers, in 4 minutes; select any with TEST_FLAGS='-run TestName'
-	@TEST_FLAGS=$${TEST_FLAGS:-'-skip $(call any_of,$(SLOW_TESTS))'} .ci/test
+	@TEST_FLAGS=$${TEST_FLAGS:--short} .ci/test
 
 .PHONY: test-slow
-test-slow: ## run the tests marked //test:slow: most that start the binary, the runbooks, the recipes and the examples
+test-slow: ## like test, but also the slow ones: most that start the binary, the runbooks, the recipes and the examples
 	@.ci/need pgbouncer
-	@TEST_TIMEOUT=40m TEST_FLAGS='-run $(call any_of,$(filter-out TestHuge%,$(SLOW_TESTS)))' .ci/test
+	@TEST_TIMEOUT=40m TEST_FLAGS='-skip ^TestHuge' .ci/test
 	@# These take so much memory that tests beside them time out.
-	@TEST_FLAGS='-run $(call any_of,$(filter TestHuge%,$(SLOW_TESTS)))' TEST_PACKAGES=./internal/test/e2e .ci/test
+	@TEST_FLAGS='-run ^TestHuge' TEST_PACKAGES=./internal/test/e2e .ci/test
 
 # The race detector inflates the memory use that TestHugeRows measures.
 .PHONY: test-race
-test-race: ## like test and test-slow, but with the race detector, which takes about twice as long
+test-race: ## like test-slow, but with the race detector, which takes about twice as long
 	@.ci/need cc
 	@.ci/need pgbouncer
 	@TEST_RACE=true TEST_FLAGS='-skip TestHugeRows $(TEST_FLAGS)' .ci/test

@@ -1,6 +1,6 @@
 # Summarizes `go test -v`: one line per passing package, the output of failing packages, the last
 # message of each failed test, and totals. A skipped test fails the run, so that a missing server
-# cannot pass for success.
+# cannot pass for success. The exception is a slow test under -short; see testenv.Slow.
 { held[n++] = $0 }
 
 # The output of parallel tests is interleaved. After a failure, testenv appends the ends of the logs.
@@ -10,6 +10,7 @@
 
 /^--- PASS/ { passed++ }
 /^--- FAIL/ { failed++; failedHere = 1 }
+/^--- SKIP/ && lastMessage[$3] ~ /: slow test$/ { slow++; next }
 /^[ ]*--- SKIP/ { skipped++; print "skipped, which fails the run: " $3 }
 /^(ok  |\?   )\t/ || /^\t[^ \t]+\t\tcoverage: 0.0% of statements$/ { print; fflush(); n = 0; failedHere = 0 }
 /^FAIL\t/ {
@@ -22,6 +23,9 @@
 END {
   for (i = 0; i < n; i++) if (held[i] != "FAIL") print held[i]
   printf "%s", recap
-  printf "tests: %d passed, %d failed, %d skipped\n", passed, failed, skipped
+  printf "tests: %d passed, %d failed", passed, failed
+  if (skipped) printf ", %d skipped", skipped
+  if (slow) printf "; make test-slow adds %d", slow
+  printf "\n"
   exit failed + skipped > 0 || passed == 0
 }

@@ -82,8 +82,9 @@ func (d devServers) expectSampleBookedAfterInvalidEvents(billing *testenv.Progra
 	})
 }
 
-//test:slow
 func TestBillingSetsAsideInvalidEvents(t *testing.T) {
+	testenv.Slow(t)
+
 	binary := filepath.Join(t.TempDir(), "billing")
 	if out, err := testenv.Go("build", "-ldflags=-w", "-o", binary, "./billing").CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, out)

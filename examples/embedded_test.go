@@ -18,8 +18,9 @@ LEFT JOIN shop_invoices ON order_id = id
 GROUP BY id
 HAVING count(order_id) > 1 OR (count(order_id) = 0 AND id <= $1::text::bigint)`
 
-//test:slow
 func TestEmbeddedSurvivesAKilledLeader(t *testing.T) {
+	testenv.Slow(t)
+
 	binary := filepath.Join(t.TempDir(), "embedded")
 	if out, err := testenv.Go("build", "-ldflags=-w", "-o", binary, "./embedded").CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, out)

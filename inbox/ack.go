@@ -49,29 +49,29 @@ type sourceCheck struct {
 
 // acknowledge sends an ack, unless that might settle another message. If it fails, the event is either redelivered
 // as a duplicate, or was in a stream that no longer exists.
-func (c *Consumer) acknowledge(ctx context.Context, msg delivery) error {
+func (s *source) acknowledge(ctx context.Context, msg delivery) error {
 	if time.Since(msg.requestedAt) < sourceTrustPeriod {
 		return msg.ack()
 	}
 
-	if err := c.refreshSource(ctx); err != nil {
+	if err := s.refresh(ctx); err != nil {
 		return err
 	}
 
-	if !c.isFromCurrentSource(msg) {
+	if !s.hasDelivered(msg) {
 		return errSourceReplaced
 	}
 
 	return msg.ack()
 }
 
-func (c *Consumer) isFromCurrentSource(msg delivery) bool {
-	return msg.sourceCreatedAt.Equal(c.source.CachedInfo().Created)
+func (s *source) hasDelivered(msg delivery) bool {
+	return msg.sourceCreatedAt.Equal(s.consumer.CachedInfo().Created)
 }
 
-// refreshSource makes sure that the cached information about the JetStream consumer is recent.
-func (c *Consumer) refreshSource(ctx context.Context) error {
-	check := &c.sourceCheck
+// refresh makes sure that the cached information about the JetStream consumer is recent.
+func (s *source) refresh(ctx context.Context) error {
+	check := &s.lastCheck
 
 	check.mu.Lock()
 	defer check.mu.Unlock()
@@ -83,7 +83,7 @@ func (c *Consumer) refreshSource(ctx context.Context) error {
 	check.expiresAt = time.Now().Add(sourceTrustPeriod)
 
 	// Handlers that finish during a shutdown still acknowledge their events.
-	_, check.err = c.sourceInfo(context.WithoutCancel(ctx))
+	_, check.err = s.info(context.WithoutCancel(ctx))
 
 	// During an outage, not every event of a batch should wait for a timeout of its own.
 	if check.err != nil {

@@ -24,12 +24,12 @@ import (
 const aggregateLocks = 1024
 
 // aggregateLock returns the key of the event's advisory lock, if it needs one.
-func (c *Consumer) aggregateLock(event *Event) (key int64, isNeeded bool) {
-	if !c.cfg.Ordered || event.AggregateID == "" {
+func (s *store) aggregateLock(event *Event) (key int64, isNeeded bool) {
+	if !s.cfg.Ordered || event.AggregateID == "" {
 		return 0, false
 	}
 
-	consumer := hashOf(c.cfg.Table.schema(), c.cfg.Name)
+	consumer := hashOf(s.cfg.Table.schema(), s.cfg.Name)
 	aggregate := hashOf(event.AggregateType, event.AggregateID) % aggregateLocks
 
 	// The high bits keep the locks of different consumers apart.
@@ -72,7 +72,7 @@ RETURNING pg_try_advisory_xact_lock_shared($3::bigint) IS NOT FALSE`
 
 // claim returns the jobs whose inbox row is new, and marks the others as duplicates. If there is more than one
 // job, xid is the xmin of those rows. It returns errLocked if another transaction is in the way.
-func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed []*job, xid string, err error) {
+func (s *store) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed []*job, xid string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
@@ -80,9 +80,9 @@ func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed [
 
 	insert := func() (err error) {
 		if len(jobs) == 1 {
-			inserted, err = c.claimOne(ctx, tx, &jobs[0].event)
+			inserted, err = s.claimOne(ctx, tx, &jobs[0].event)
 		} else {
-			inserted, xid, err = c.claimMany(ctx, tx, jobs)
+			inserted, xid, err = s.claimMany(ctx, tx, jobs)
 		}
 
 		return err
@@ -114,15 +114,15 @@ func (c *Consumer) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed [
 	return claimed, xid, nil
 }
 
-func (c *Consumer) claimOne(ctx context.Context, tx pgx.Tx, event *Event) (inserted []string, err error) {
+func (s *store) claimOne(ctx context.Context, tx pgx.Tx, event *Event) (inserted []string, err error) {
 	var lock *int64
-	if key, isNeeded := c.aggregateLock(event); isNeeded {
+	if key, isNeeded := s.aggregateLock(event); isNeeded {
 		lock = &key
 	}
 
 	var hasLock bool
 
-	err = tx.QueryRow(ctx, c.sql(claimOneSQL), c.cfg.Name, event.ID, lock).Scan(&hasLock)
+	err = tx.QueryRow(ctx, s.sql(claimOneSQL), s.cfg.Name, event.ID, lock).Scan(&hasLock)
 	switch {
 	case errors.Is(err, pgx.ErrNoRows):
 		return nil, nil
@@ -135,18 +135,18 @@ func (c *Consumer) claimOne(ctx context.Context, tx pgx.Tx, event *Event) (inser
 	}
 }
 
-func (c *Consumer) claimMany(ctx context.Context, tx pgx.Tx, jobs []*job) (inserted []string, xid string, err error) {
+func (s *store) claimMany(ctx context.Context, tx pgx.Tx, jobs []*job) (inserted []string, xid string, err error) {
 	var locks []int64
 
 	for _, j := range jobs {
-		if key, isNeeded := c.aggregateLock(&j.event); isNeeded {
+		if key, isNeeded := s.aggregateLock(&j.event); isNeeded {
 			locks = append(locks, key)
 		}
 	}
 
 	var hasLocks bool
 
-	err = tx.QueryRow(ctx, c.sql(claimSQL), c.cfg.Name, eventIDs(jobs), locks).Scan(&inserted, &xid, &hasLocks)
+	err = tx.QueryRow(ctx, s.sql(claimSQL), s.cfg.Name, eventIDs(jobs), locks).Scan(&inserted, &xid, &hasLocks)
 	if err == nil && !hasLocks {
 		err = errLocked
 	}
@@ -193,8 +193,8 @@ const lockAggregateSQL = "SELECT pg_advisory_xact_lock($1::bigint)"
 
 // lockAggregate waits until no other event of the aggregate is running, and keeps it so until tx ends.
 // It returns errLocked after aggregateLockTimeout.
-func (c *Consumer) lockAggregate(ctx context.Context, tx pgx.Tx, event *Event) error {
-	key, isNeeded := c.aggregateLock(event)
+func (s *store) lockAggregate(ctx context.Context, tx pgx.Tx, event *Event) error {
+	key, isNeeded := s.aggregateLock(event)
 	if !isNeeded {
 		return nil
 	}

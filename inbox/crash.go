@@ -50,7 +50,7 @@ WHERE a.crashes = 0
 RETURNING event_id`
 
 // watchForCrash calls handle, unless one of the jobs is a suspect. It then returns errCrashSuspect.
-func (c *Consumer) watchForCrash(ctx context.Context, jobs []*job, handle func() error) error {
+func (s *store) watchForCrash(ctx context.Context, jobs []*job, handle func() error) error {
 	var redelivered []string
 
 	for _, j := range jobs {
@@ -69,8 +69,8 @@ func (c *Consumer) watchForCrash(ctx context.Context, jobs []*job, handle func()
 
 	var counted []string
 
-	err := c.retryTransient(ctx, func() (err error) {
-		counted, err = c.countFirstCrash(ctx, redelivered)
+	err := s.retryTransient(ctx, func() (err error) {
+		counted, err = s.countFirstCrash(ctx, redelivered)
 		return err
 	})
 	if err != nil {
@@ -85,18 +85,18 @@ func (c *Consumer) watchForCrash(ctx context.Context, jobs []*job, handle func()
 	// This call must not be deferred. A handler may end its goroutine with runtime.Goexit, as
 	// t.FailNow does in a test. That stops the consumer and has to count as a crash, but it would run
 	// a deferred call.
-	c.withdrawCrashes(ctx, counted)
+	s.withdrawCrashes(ctx, counted)
 
 	return err
 }
 
 // countFirstCrash counts a crash for those of the events that have none, and returns their IDs.
-func (c *Consumer) countFirstCrash(ctx context.Context, eventIDs []string) ([]string, error) {
+func (s *store) countFirstCrash(ctx context.Context, eventIDs []string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
 	// CollectRows returns the error of Query too.
-	rows, _ := c.pool.Query(ctx, c.sql(countFirstCrashSQL), unprepared, c.cfg.Name, eventIDs)
+	rows, _ := s.pool.Query(ctx, s.sql(countFirstCrashSQL), unprepared, s.cfg.Name, eventIDs)
 
 	counted, err := pgx.CollectRows(rows, pgx.RowTo[string])
 	if err != nil {
@@ -109,17 +109,17 @@ func (c *Consumer) countFirstCrash(ctx context.Context, eventIDs []string) ([]st
 // attemptInQuarantine handles a suspect while no other handler runs, so that a crash is attributed to the right
 // event.
 func (c *Consumer) attemptInQuarantine(ctx context.Context, j *job) error {
-	c.quarantine.Lock()
-	defer c.quarantine.Unlock()
+	c.invoker.quarantine.Lock()
+	defer c.invoker.quarantine.Unlock()
 
-	if err := c.retryTransient(ctx, func() error { return c.countCrash(ctx, j) }); err != nil {
+	if err := c.store.retryTransient(ctx, func() error { return c.store.countCrash(ctx, j) }); err != nil {
 		return err
 	}
 
-	err := c.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, []*job{j}) })
+	err := c.store.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, []*job{j}) })
 
 	// As in watchForCrash, this call must not be deferred.
-	c.withdrawCrashes(ctx, []string{j.event.ID})
+	c.store.withdrawCrashes(ctx, []string{j.event.ID})
 
 	return err
 }
@@ -134,11 +134,11 @@ SET crashes = a.crashes + 1,
 WHERE a.crashes < $3`
 
 // countCrash increments an event's crash count, or returns errCrash if it has reached maxCrashes.
-func (c *Consumer) countCrash(ctx context.Context, j *job) error {
+func (s *store) countCrash(ctx context.Context, j *job) error {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	tag, err := c.pool.Exec(ctx, c.sql(countCrashSQL), unprepared, c.cfg.Name, j.event.ID, maxCrashes)
+	tag, err := s.pool.Exec(ctx, s.sql(countCrashSQL), unprepared, s.cfg.Name, j.event.ID, maxCrashes)
 	if err != nil {
 		return fmt.Errorf("%w: count crash: %w", errDatabaseDown, err)
 	}
@@ -160,7 +160,7 @@ UPDATE {schema}.inbox_attempt
 SET crashes = 0
 WHERE consumer = $1 AND event_id = ANY ($2) AND attempts > 0`
 
-func (c *Consumer) withdrawCrashes(ctx context.Context, eventIDs []string) {
+func (s *store) withdrawCrashes(ctx context.Context, eventIDs []string) {
 	if len(eventIDs) == 0 {
 		return
 	}
@@ -168,7 +168,7 @@ func (c *Consumer) withdrawCrashes(ctx context.Context, eventIDs []string) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
 
-	if _, err := c.pool.Exec(ctx, c.sql(withdrawCrashesSQL), unprepared, c.cfg.Name, eventIDs); err != nil {
-		c.cfg.Logger.Warn("cannot reset the crash count", "event_id", eventIDs[0], "events", len(eventIDs), "error", err)
+	if _, err := s.pool.Exec(ctx, s.sql(withdrawCrashesSQL), unprepared, s.cfg.Name, eventIDs); err != nil {
+		s.cfg.Logger.Warn("cannot reset the crash count", "event_id", eventIDs[0], "events", len(eventIDs), "error", err)
 	}
 }

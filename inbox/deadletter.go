@@ -61,7 +61,7 @@ VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)`
 
 // storeDeadLetter stores a dead letter together with its inbox row, and sets j.result. If the inbox
 // row exists, another process has handled the event in the meantime and nothing is stored.
-func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, cause error, attempts int) error {
+func (s *store) storeDeadLetter(ctx context.Context, j *job, reason string, cause error, attempts int) error {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
@@ -72,8 +72,8 @@ func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, c
 	}
 
 	var first bool
-	err = c.inTx(ctx, func(tx pgx.Tx) (err error) {
-		first, err = c.cfg.Table.insertRow(ctx, tx, c.cfg.Name, event.ID)
+	err = s.inTx(ctx, func(tx pgx.Tx) (err error) {
+		first, err = s.cfg.Table.insertRow(ctx, tx, s.cfg.Name, event.ID)
 		if err != nil {
 			return err
 		}
@@ -81,8 +81,8 @@ func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, c
 			return nil // The event is already recorded.
 		}
 
-		_, err = tx.Exec(ctx, c.sql(insertDeadLetterSQL),
-			c.cfg.Name, event.ID, sanitize(event.Type), sanitize(event.AggregateType), sanitize(event.AggregateID),
+		_, err = tx.Exec(ctx, s.sql(insertDeadLetterSQL),
+			s.cfg.Name, event.ID, sanitize(event.Type), sanitize(event.AggregateType), sanitize(event.AggregateID),
 			event.Stream, int64(event.StreamSequence), sanitize(event.Subject), string(headers), event.body,
 			reason, sanitize(cause.Error()), attempts)
 		return err
@@ -97,7 +97,7 @@ func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, c
 	}
 
 	j.result = resultDead
-	c.logEvent(ctx, slog.LevelError, "dead letter", event,
+	s.cfg.logEvent(ctx, slog.LevelError, "dead letter", event,
 		slog.String("reason", reason),
 		slog.Any("error", cause),
 		slog.Int("attempts", attempts))
@@ -105,13 +105,22 @@ func (c *Consumer) storeDeadLetter(ctx context.Context, j *job, reason string, c
 	return nil
 }
 
+// retrier handles dead letters again at an operator's request.
+type retrier struct {
+	cfg       *Config
+	store     *store
+	invoker   *invoker
+	metrics   *metrics
+	lockedLog *rate.Sometimes // shared with the workers
+}
+
 // pollDeadLetters serves retry requests and reports on the dead letters until ctx is done.
-func (c *Consumer) pollDeadLetters(ctx, handlerCtx context.Context) {
+func (r *retrier) pollDeadLetters(ctx, handlerCtx context.Context) {
 	unfinishedLog := &rate.Sometimes{Interval: unfinishedLogInterval}
 
-	for sleepWithJitter(ctx, deadLetterPollInterval) && c.waitForDatabase(ctx) {
-		c.serveRetryRequests(ctx, handlerCtx)
-		c.reportDeadLetters(ctx, unfinishedLog)
+	for sleepWithJitter(ctx, deadLetterPollInterval) && r.store.waitForDatabase(ctx) {
+		r.serveRetryRequests(ctx, handlerCtx)
+		r.reportDeadLetters(ctx, unfinishedLog)
 	}
 }
 
@@ -124,7 +133,7 @@ FROM {schema}.inbox_dead_letter
 WHERE consumer = $1 AND stream = $3 AND resolved_at IS NULL`
 
 // reportDeadLetters updates the dead letter gauge, and warns of retries that should have finished by now.
-func (c *Consumer) reportDeadLetters(ctx context.Context, unfinishedLog *rate.Sometimes) {
+func (r *retrier) reportDeadLetters(ctx context.Context, unfinishedLog *rate.Sometimes) {
 	var (
 		unresolved float64
 		unfinished []int64
@@ -133,52 +142,52 @@ func (c *Consumer) reportDeadLetters(ctx context.Context, unfinishedLog *rate.So
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	overdueAfter := aggregateLockTimeout + c.cfg.HandlerTimeout + c.cfg.ShutdownTimeout
+	overdueAfter := aggregateLockTimeout + r.cfg.HandlerTimeout + r.cfg.ShutdownTimeout
 
-	row := c.pool.QueryRow(ctx, c.sql(summarizeDeadLettersSQL), unprepared, c.cfg.Name, overdueAfter, c.cfg.Stream)
+	row := r.store.pool.QueryRow(ctx, r.store.sql(summarizeDeadLettersSQL), unprepared, r.cfg.Name, overdueAfter, r.cfg.Stream)
 	if err := row.Scan(&unresolved, &unfinished); err != nil {
 		return // The next poll reports an outage.
 	}
 
-	c.metrics.deadLetters.Set(unresolved)
+	r.metrics.deadLetters.Set(unresolved)
 
 	if len(unfinished) > 0 {
 		unfinishedLog.Do(func() {
-			c.cfg.Logger.Warn("the retry of a dead letter is unfinished: if its process has died, set retry_requested_at again",
-				"ids", unfinished, "blocks_later_retries", c.cfg.Ordered)
+			r.cfg.Logger.Warn("the retry of a dead letter is unfinished: if its process has died, set retry_requested_at again",
+				"ids", unfinished, "blocks_later_retries", r.cfg.Ordered)
 		})
 	}
 }
 
 // serveRetryRequests makes one pass over the dead letters whose retry_requested_at is set. One that is
 // postponed waits for the next pass, so that a locked aggregate does not keep the others from their turn.
-func (c *Consumer) serveRetryRequests(ctx, handlerCtx context.Context) {
+func (r *retrier) serveRetryRequests(ctx, handlerCtx context.Context) {
 	var lastID int64
 
 	for ctx.Err() == nil {
-		dead, err := c.claimDeadLetter(ctx, lastID)
+		dead, err := r.claimDeadLetter(ctx, lastID)
 		if errors.Is(err, pgx.ErrNoRows) {
 			return
 		}
 		if err != nil {
-			c.cfg.Logger.Warn("cannot read retry requests", "error", err)
+			r.cfg.Logger.Warn("cannot read retry requests", "error", err)
 			return
 		}
 		lastID = dead.ID
 
-		err = c.retryDeadLetter(ctx, handlerCtx, dead)
+		err = r.retryDeadLetter(ctx, handlerCtx, dead)
 		switch {
 		case err == nil:
 			// The transaction of the handler has stored the outcome.
 		case errors.Is(err, errLocked):
-			c.lockedLog.Do(func() { c.cfg.Logger.Warn("a retry is postponed: its aggregate is locked", "id", dead.ID) })
-			c.finishRetry(ctx, postponeRetrySQL, dead.ID)
+			r.lockedLog.Do(func() { r.cfg.Logger.Warn("a retry is postponed: its aggregate is locked", "id", dead.ID) })
+			r.finishRetry(ctx, postponeRetrySQL, dead.ID)
 		case ctx.Err() != nil:
-			c.finishRetry(ctx, postponeRetrySQL, dead.ID)
+			r.finishRetry(ctx, postponeRetrySQL, dead.ID)
 		default:
-			c.metrics.count(resultFailed)
-			c.cfg.Logger.Warn("the retry of a dead letter failed", "id", dead.ID, "error", err)
-			c.finishRetry(ctx, failRetrySQL, dead.ID, sanitize(err.Error()))
+			r.metrics.count(resultFailed)
+			r.cfg.Logger.Warn("the retry of a dead letter failed", "id", dead.ID, "error", err)
+			r.finishRetry(ctx, failRetrySQL, dead.ID, sanitize(err.Error()))
 		}
 	}
 }
@@ -210,12 +219,12 @@ RETURNING id, event_id, stream, stream_sequence, subject, headers, payload`
 
 // claimDeadLetter returns the first dead letter after afterID with a retry request, or pgx.ErrNoRows. It clears
 // the request before the handler runs, so that a retry cannot cause a crash loop.
-func (c *Consumer) claimDeadLetter(ctx context.Context, afterID int64) (*deadLetter, error) {
+func (r *retrier) claimDeadLetter(ctx context.Context, afterID int64) (*deadLetter, error) {
 	// If a shutdown canceled the statement, it might still commit, and leave the retry unfinished.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
 	defer cancel()
 
-	rows, err := c.pool.Query(ctx, c.sql(claimDeadLetterSQL), unprepared, c.cfg.Name, c.cfg.Ordered, afterID, c.cfg.Stream)
+	rows, err := r.store.pool.Query(ctx, r.store.sql(claimDeadLetterSQL), unprepared, r.cfg.Name, r.cfg.Ordered, afterID, r.cfg.Stream)
 	if err != nil {
 		return nil, err
 	}
@@ -224,8 +233,8 @@ func (c *Consumer) claimDeadLetter(ctx context.Context, afterID int64) (*deadLet
 }
 
 // retryDeadLetter makes one attempt at a claimed dead letter.
-func (c *Consumer) retryDeadLetter(ctx, handlerCtx context.Context, dead *deadLetter) error {
-	if !c.waitForRateLimit(ctx, 1) {
+func (r *retrier) retryDeadLetter(ctx, handlerCtx context.Context, dead *deadLetter) error {
+	if !r.invoker.waitForRateLimit(ctx, 1) {
 		return ctx.Err()
 	}
 
@@ -234,20 +243,20 @@ func (c *Consumer) retryDeadLetter(ctx, handlerCtx context.Context, dead *deadLe
 		return err
 	}
 
-	c.quarantine.RLock()
-	defer c.quarantine.RUnlock()
+	r.invoker.quarantine.RLock()
+	defer r.invoker.quarantine.RUnlock()
 
 	var outcome result
-	err = c.inRetriedTx(handlerCtx, func(tx pgx.Tx) (err error) {
-		outcome, err = c.resolveAndHandle(handlerCtx, tx, dead.ID, event)
+	err = r.store.inRetriedTx(handlerCtx, func(tx pgx.Tx) (err error) {
+		outcome, err = r.resolveAndHandle(handlerCtx, tx, dead.ID, event)
 		return err
 	})
 	if err != nil {
 		return err
 	}
 
-	c.metrics.count(outcome)
-	c.logEvent(handlerCtx, slog.LevelInfo, "dead letter handled", &event)
+	r.metrics.count(outcome)
+	r.cfg.logEvent(handlerCtx, slog.LevelInfo, "dead letter handled", &event)
 
 	return nil
 }
@@ -263,15 +272,15 @@ const markDeadLetterStaleSQL = "UPDATE {schema}.inbox_dead_letter SET resolution
 
 // resolveAndHandle resolves a dead letter and handles its event in tx. The inbox row already exists,
 // so it is the update of the dead letter that deduplicates concurrent retries.
-func (c *Consumer) resolveAndHandle(ctx context.Context, tx pgx.Tx, id int64, event Event) (result, error) {
-	if err := c.lockAggregate(ctx, tx, &event); err != nil {
+func (r *retrier) resolveAndHandle(ctx context.Context, tx pgx.Tx, id int64, event Event) (result, error) {
+	if err := r.store.lockAggregate(ctx, tx, &event); err != nil {
 		return resultFailed, err
 	}
 
 	resolveCtx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	tag, err := tx.Exec(resolveCtx, c.sql(resolveDeadLetterSQL), id)
+	tag, err := tx.Exec(resolveCtx, r.store.sql(resolveDeadLetterSQL), id)
 	if err != nil {
 		return resultFailed, timeoutAsLocked(err)
 	}
@@ -279,13 +288,13 @@ func (c *Consumer) resolveAndHandle(ctx context.Context, tx pgx.Tx, id int64, ev
 		return resultDuplicate, nil
 	}
 
-	outcome, err := c.handleEvent(ctx, tx, event)
+	outcome, err := r.invoker.handleEvent(ctx, tx, event)
 	if err != nil {
 		return resultFailed, err
 	}
 
 	if outcome == resultStale {
-		if _, err := tx.Exec(ctx, c.sql(markDeadLetterStaleSQL), id); err != nil {
+		if _, err := tx.Exec(ctx, r.store.sql(markDeadLetterStaleSQL), id); err != nil {
 			return resultFailed, err
 		}
 	}
@@ -309,12 +318,12 @@ SET retry_requested_at = now(),
 WHERE id = $1 AND resolved_at IS NULL`
 
 // finishRetry stores the outcome of a retry that has not resolved its dead letter, even during a shutdown.
-func (c *Consumer) finishRetry(ctx context.Context, statement string, id int64, args ...any) {
+func (r *retrier) finishRetry(ctx context.Context, statement string, id int64, args ...any) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
 
 	args = append([]any{unprepared, id}, args...)
-	if _, err := c.pool.Exec(ctx, c.sql(statement), args...); err != nil {
-		c.cfg.Logger.Warn("cannot store the outcome of a retry", "id", id, "error", err)
+	if _, err := r.store.pool.Exec(ctx, r.store.sql(statement), args...); err != nil {
+		r.cfg.Logger.Warn("cannot store the outcome of a retry", "id", id, "error", err)
 	}
 }

@@ -103,7 +103,7 @@ func TestLockedAggregatePostponesOnlyItsOwnRetries(t *testing.T) {
 
 	f := newRetryFixture(t)
 
-	billing := &Consumer{cfg: Config{Name: "billing", Ordered: true}}
+	billing := &store{cfg: &Config{Name: "billing", Ordered: true}}
 	key, _ := billing.aggregateLock(&Event{AggregateType: "order", AggregateID: "a0"})
 
 	frozen := f.begin()

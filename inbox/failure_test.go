@@ -139,7 +139,7 @@ func TestEventHandledElsewhereIsNotADeadLetter(t *testing.T) {
 	r := f.run(writeEffect, Config{})
 	r.waitLogged("handling events")
 	r.queue.setPaused(true)
-	j := &job{event: Decode(msg), msg: delivery{conn: r.js.Conn(), reply: msg.Reply(), requestedAt: time.Now(), sourceCreatedAt: r.source.CachedInfo().Created}}
+	j := &job{event: Decode(msg), msg: delivery{conn: r.source.js.Conn(), reply: msg.Reply(), requestedAt: time.Now(), sourceCreatedAt: r.source.consumer.CachedInfo().Created}}
 	r.queue.add(j)
 
 	settled := r.fail(t.Context(), j, Permanent(errInjected))

@@ -19,7 +19,9 @@ const (
 
 // fetcher makes pull requests within the limits of the JetStream consumer and of the buffer.
 type fetcher struct {
-	*Consumer
+	cfg    *Config
+	source *source
+	queue  *queue
 
 	// pinID is the ID under which this process was last pinned, with Config.Ordered.
 	pinID string
@@ -31,10 +33,10 @@ type fetcher struct {
 // fetch requests up to n messages and passes each to enqueue. It cannot be canceled, because
 // messages abandoned in flight would be redelivered only after their ack wait.
 func (f *fetcher) fetch(n int, enqueue func(*nats.Msg, *job)) error {
-	origin := delivery{conn: f.js.Conn(), sourceCreatedAt: f.source.CachedInfo().Created, requestedAt: time.Now()}
+	origin := delivery{conn: f.source.js.Conn(), sourceCreatedAt: f.source.consumer.CachedInfo().Created, requestedAt: time.Now()}
 	received := 0
 
-	err := f.send(f.request(n), func(msg *nats.Msg) error {
+	err := f.source.send(f.request(n), func(msg *nats.Msg) error {
 		if isStripped(msg) {
 			return fmt.Errorf("%w: %w", ErrInvalidConfig, errHeadersOnly)
 		}
@@ -55,12 +57,12 @@ func (f *fetcher) fetch(n int, enqueue func(*nats.Msg, *job)) error {
 
 // request returns a request for up to n messages.
 func (f *fetcher) request(n int) pullRequest {
-	limits := &f.source.CachedInfo().Config
+	limits := &f.source.consumer.CachedInfo().Config
 
 	request := pullRequest{
 		Batch:    withinLimit(n, limits.MaxRequestBatch),
 		MaxBytes: withinLimit(max(f.cfg.MaxBufferedBytes/4, 1), limits.MaxRequestMaxBytes),
-		Expires:  f.requestTimeout(),
+		Expires:  f.source.requestTimeout(),
 		PinID:    f.pinID,
 	}
 	if len(limits.PriorityGroups) > 0 {
@@ -77,9 +79,9 @@ func (f *fetcher) request(n int) pullRequest {
 }
 
 // requestTimeout is short enough that an idle process keeps its pin.
-func (c *Consumer) requestTimeout() time.Duration {
-	limits := &c.source.CachedInfo().Config
-	timeout := withinLimit(c.fetchTimeout, limits.MaxRequestExpires)
+func (s *source) requestTimeout() time.Duration {
+	limits := &s.consumer.CachedInfo().Config
+	timeout := withinLimit(s.fetchTimeout, limits.MaxRequestExpires)
 
 	return withinLimit(timeout, limits.PinnedTTL/2)
 }

@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"log/slog"
 	"runtime/debug"
+	"sync"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"golang.org/x/time/rate"
 )
 
 // Handler handles one event in tx, the transaction that records the event as handled. If it returns
@@ -20,21 +22,37 @@ import (
 // the workers. It must return once ctx is done; see [ErrHandlerStuck].
 type Handler func(ctx context.Context, tx pgx.Tx, event Event) error
 
+// invoker calls the Handler for the workers and the retrier, within the limits that they share.
+type invoker struct {
+	cfg     *Config
+	handler Handler
+	store   *store
+	metrics *metrics
+	limiter *rate.Limiter // nil without Config.MaxRate
+
+	// stop makes Run shut down and return the given error.
+	stop context.CancelCauseFunc
+
+	// quarantine is write-locked while an event suspected of crashing the process is handled, and
+	// read-locked for every other event.
+	quarantine sync.RWMutex
+}
+
 // handleEvent calls the handler unless the version guard ignores the event.
-func (c *Consumer) handleEvent(ctx context.Context, tx pgx.Tx, event Event) (result, error) {
+func (inv *invoker) handleEvent(ctx context.Context, tx pgx.Tx, event Event) (result, error) {
 	versioned := event.AggregateID != "" && event.AggregateVersion != 0
-	if c.cfg.VersionGuard && versioned {
-		advanced, err := c.advanceVersion(ctx, tx, &event)
+	if inv.cfg.VersionGuard && versioned {
+		advanced, err := inv.store.advanceVersion(ctx, tx, &event)
 		if err != nil {
 			return resultFailed, err
 		}
 		if !advanced {
-			c.logEvent(ctx, slog.LevelInfo, "ignored: this version or a later one was already handled", &event)
+			inv.cfg.logEvent(ctx, slog.LevelInfo, "ignored: this version or a later one was already handled", &event)
 			return resultStale, nil
 		}
 	}
 
-	if err := c.callHandler(ctx, tx, event); err != nil {
+	if err := inv.callHandler(ctx, tx, event); err != nil {
 		return resultFailed, err
 	}
 
@@ -50,12 +68,12 @@ WHERE v.version < excluded.version`
 
 // advanceVersion records the event's aggregate version if it is the highest so far, and reports
 // whether it was.
-func (c *Consumer) advanceVersion(ctx context.Context, tx pgx.Tx, event *Event) (bool, error) {
+func (s *store) advanceVersion(ctx context.Context, tx pgx.Tx, event *Event) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	tag, err := tx.Exec(ctx, c.sql(advanceVersionSQL),
-		c.cfg.Name, sanitize(event.AggregateType), sanitize(event.AggregateID), event.AggregateVersion)
+	tag, err := tx.Exec(ctx, s.sql(advanceVersionSQL),
+		s.cfg.Name, sanitize(event.AggregateType), sanitize(event.AggregateID), event.AggregateVersion)
 	if err != nil {
 		return false, timeoutAsLocked(err)
 	}
@@ -64,23 +82,23 @@ func (c *Consumer) advanceVersion(ctx context.Context, tx pgx.Tx, event *Event) 
 }
 
 // callHandler calls the handler with a span and a timeout, and checks that it left tx usable.
-func (c *Consumer) callHandler(ctx context.Context, tx pgx.Tx, event Event) error {
+func (inv *invoker) callHandler(ctx context.Context, tx pgx.Tx, event Event) error {
 	ctx, span := startSpan(ctx, event)
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.HandlerTimeout)
+	ctx, cancel := context.WithTimeout(ctx, inv.cfg.HandlerTimeout)
 	defer cancel()
 
-	defer c.watchHandler(ctx, tx, &event)()
+	defer inv.watchHandler(ctx, tx, &event)()
 
 	guarded := &guardedTx{Tx: tx}
 	start := time.Now()
-	err := callWithRecover(ctx, c.handler, guarded, event)
-	c.metrics.handlerDuration.Observe(time.Since(start).Seconds())
+	err := callWithRecover(ctx, inv.handler, guarded, event)
+	inv.metrics.handlerDuration.Observe(time.Since(start).Seconds())
 
 	if err == nil {
 		err = guarded.checkCommittable()
 	}
 	if err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-		err = fmt.Errorf("the handler took longer than %s: %w", c.cfg.HandlerTimeout, errors.Join(err, ctx.Err()))
+		err = fmt.Errorf("the handler took longer than %s: %w", inv.cfg.HandlerTimeout, errors.Join(err, ctx.Err()))
 	}
 
 	endSpan(span, err)
@@ -89,21 +107,21 @@ func (c *Consumer) callHandler(ctx context.Context, tx pgx.Tx, event Event) erro
 }
 
 // watchHandler stops Run if a handler ignores its timeout. The caller must call done when the handler has returned.
-func (c *Consumer) watchHandler(ctx context.Context, tx pgx.Tx, event *Event) (done func()) {
+func (inv *invoker) watchHandler(ctx context.Context, tx pgx.Tx, event *Event) (done func()) {
 	returned := make(chan struct{})
 	socket := tx.Conn().PgConn().Conn()
 
 	// The second period begins only when the first is seen to end, so that a process which was frozen for longer
 	// than both still gives its handlers time to return.
-	timeout := time.AfterFunc(c.cfg.HandlerTimeout, func() {
+	timeout := time.AfterFunc(inv.cfg.HandlerTimeout, func() {
 		select {
 		case <-returned:
 			return
-		case <-time.After(c.cfg.ShutdownTimeout):
+		case <-time.After(inv.cfg.ShutdownTimeout):
 		}
 
-		c.logEvent(ctx, slog.LevelError, "the handler ignores its timeout: shutting down", event)
-		c.stop(ErrHandlerStuck)
+		inv.cfg.logEvent(ctx, slog.LevelError, "the handler ignores its timeout: shutting down", event)
+		inv.stop(ErrHandlerStuck)
 
 		// This ends the transaction, whose locks would hold up the next process. Unlike a pgx.Conn, the socket is
 		// safe for concurrent use.
@@ -158,4 +176,21 @@ func (tx *guardedTx) checkCommittable() error {
 	default:
 		return nil
 	}
+}
+
+// waitForRateLimit blocks until Config.MaxRate allows n more events. It returns false if ctx does
+// not last that long.
+func (inv *invoker) waitForRateLimit(ctx context.Context, n int) bool {
+	if inv.limiter == nil {
+		return true
+	}
+
+	// WaitN would reject any n above the limiter's burst of 1.
+	for range n {
+		if err := inv.limiter.Wait(ctx); err != nil {
+			return false
+		}
+	}
+
+	return true
 }

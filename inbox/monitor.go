@@ -15,16 +15,18 @@ const monitorInterval = 30 * time.Second
 // monitor reports the problems for which JetStream returns no error: the consumer is paused, it has
 // reached max_ack_pending, or the stream's retention has removed messages before they were delivered.
 type monitor struct {
-	*Consumer
+	cfg      *Config
+	source   *source
+	interval time.Duration
 	previous *jetstream.ConsumerInfo
 }
 
 // run inspects the JetStream consumer until ctx is done, and stops Run if it has become unusable.
-func (m *monitor) run(ctx context.Context) {
-	for sleepWithJitter(ctx, m.monitorInterval) {
+func (m *monitor) run(ctx context.Context, stop context.CancelCauseFunc) {
+	for sleepWithJitter(ctx, m.interval) {
 		// The puller reports outages.
 		if err := m.inspect(ctx); isFatal(err) {
-			m.stop(err)
+			stop(err)
 		}
 	}
 }
@@ -34,12 +36,12 @@ func (m *monitor) inspect(ctx context.Context) error {
 	defer cancel()
 
 	// In the opposite order, messages that are read and removed in between would appear unread.
-	stream, err := m.js.Stream(ctx, m.cfg.Stream)
+	stream, err := m.source.js.Stream(ctx, m.cfg.Stream)
 	if err != nil {
 		return fmt.Errorf("read stream %s: %w", m.cfg.Stream, err)
 	}
 
-	info, err := m.sourceInfo(ctx)
+	info, err := m.source.info(ctx)
 	if err != nil {
 		return err
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -58,7 +59,11 @@ const (
 // which causes the next takeover. So while it needs no messages, it requests one at a time.
 type orderedPuller struct {
 	fetcher
+	store *store
 	state pinState
+
+	// standby tells the goroutine that extends ack waits whether state is pinStandby.
+	standby *atomic.Bool
 
 	// lastDelivery is the consumer sequence of the most recent message.
 	lastDelivery uint64
@@ -103,7 +108,7 @@ func (p *orderedPuller) waitForDemand(ctx context.Context) int {
 		return p.waitForRedeliveries(ctx)
 	}
 
-	timeout := time.After(p.requestTimeout() / 2)
+	timeout := time.After(p.source.requestTimeout() / 2)
 
 	for p.workersAreSupplied() {
 		select {
@@ -126,7 +131,7 @@ func (p *orderedPuller) waitForRedeliveries(ctx context.Context) int {
 		return min(2*p.redeliveries, max(p.missing, 1), maxFetchMessages)
 	}
 
-	sleepWithJitter(ctx, min(takeoverPollInterval, p.requestTimeout()/2))
+	sleepWithJitter(ctx, min(takeoverPollInterval, p.source.requestTimeout()/2))
 
 	return 1
 }
@@ -198,17 +203,17 @@ func (p *orderedPuller) resign(ctx context.Context) {
 	defer cancel()
 
 	if err := p.unpin(ctx); err != nil {
-		p.cfg.Logger.Warn("cannot unpin: a standby process takes over only after the ack wait", "error", cmp.Or(p.permissions.check(), err))
+		p.cfg.Logger.Warn("cannot unpin: a standby process takes over only after the ack wait", "error", cmp.Or(p.source.permissions.check(), err))
 	}
 }
 
 func (p *orderedPuller) unpin(ctx context.Context) error {
-	stream, err := p.js.Stream(ctx, p.cfg.Stream)
+	stream, err := p.source.js.Stream(ctx, p.cfg.Stream)
 	if err != nil {
 		return err
 	}
 
-	info, err := p.source.Info(ctx)
+	info, err := p.source.consumer.Info(ctx)
 	if err != nil {
 		return err
 	}
@@ -216,7 +221,7 @@ func (p *orderedPuller) unpin(ctx context.Context) error {
 	// The request removes any pin, and another process may have taken over already.
 	for _, group := range info.PriorityGroups {
 		if group.PinnedClientID == p.pinID {
-			return stream.UnpinConsumer(ctx, p.durable, group.Group)
+			return stream.UnpinConsumer(ctx, p.source.durable, group.Group)
 		}
 	}
 
@@ -231,7 +236,7 @@ func (p *orderedPuller) unpin(ctx context.Context) error {
 // although 10 is missing. That can happen to any message that the previous process has seen and whose
 // event has an inbox row. Such messages are therefore acknowledged here instead of being counted.
 func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
-	info, err := p.sourceInfo(ctx)
+	info, err := p.source.info(ctx)
 	if err != nil {
 		return 0, err
 	}
@@ -242,7 +247,7 @@ func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
 		return info.NumAckPending - len(held), nil
 	}
 
-	handled, err := p.findHandled(ctx, eventIDs(held))
+	handled, err := p.store.findHandled(ctx, eventIDs(held))
 	if err != nil {
 		return 0, fmt.Errorf("find handled events: %w", err)
 	}
@@ -258,12 +263,12 @@ func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
 
 		switch {
 		case mayBeAcknowledged:
-			_ = p.acknowledge(ctx, p.queue.remove(j)) // At worst, the message is redelivered and deduplicated.
+			_ = p.source.acknowledge(ctx, p.queue.remove(j)) // At worst, the message is redelivered and deduplicated.
 
 		case j.event.StreamSequence <= info.AckFloor.Stream:
 			// It has been deleted from the stream.
 
-		case p.isFromCurrentSource(p.queue.deliveryOf(j)):
+		case p.source.hasDelivered(p.queue.deliveryOf(j)):
 			missing--
 
 		default:
@@ -279,11 +284,11 @@ func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
 const findHandledSQL = "SELECT event_id FROM {schema}.inbox WHERE consumer = $1 AND event_id = ANY ($2)"
 
 // findHandled returns the subset of ids that have an inbox row.
-func (c *Consumer) findHandled(ctx context.Context, ids []string) (map[string]bool, error) {
+func (s *store) findHandled(ctx context.Context, ids []string) (map[string]bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	rows, err := c.pool.Query(ctx, c.sql(findHandledSQL), unprepared, c.cfg.Name, ids)
+	rows, err := s.pool.Query(ctx, s.sql(findHandledSQL), unprepared, s.cfg.Name, ids)
 	if err != nil {
 		return nil, err
 	}

@@ -147,7 +147,7 @@ func TestReadOnlyConnectionsAreReplaced(t *testing.T) {
 
 	alterDatabase := "ALTER DATABASE " + testenv.DatabaseName(t, f.databaseURL)
 	exec(alterDatabase + " SET default_transaction_read_only = on")
-	r.pool.Reset()
+	r.store.pool.Reset()
 
 	f.publishRange(1, 10)
 	r.waitLogged("read-only")
@@ -157,8 +157,8 @@ func TestReadOnlyConnectionsAreReplaced(t *testing.T) {
 	f.expectOnce(20)
 }
 
-//test:slow
 func TestBlockedSchemaCheckIsReportedAndRetried(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	f := newFixture(t)

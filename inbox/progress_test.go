@@ -213,8 +213,8 @@ func TestFrozenBatchHoldsUpOnlyItsAggregates(t *testing.T) {
 	f.expectOnce(locked + 10)
 }
 
-//test:slow
 func TestLockedBacklogDoesNotStarveOtherAggregates(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// One attempt at each of them takes longer than lockedRetryDelay, so some are always due.

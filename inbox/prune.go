@@ -82,11 +82,11 @@ func (t Table) Prune(ctx context.Context, db DB, consumer string, retention time
 }
 
 // prunePeriodically enforces Config.Retention until ctx is done.
-func (c *Consumer) prunePeriodically(ctx context.Context) {
+func (s *store) prunePeriodically(ctx context.Context) {
 	for {
-		_, err := c.cfg.Table.Prune(ctx, c.pool, c.cfg.Name, c.cfg.Retention)
+		_, err := s.cfg.Table.Prune(ctx, s.pool, s.cfg.Name, s.cfg.Retention)
 		if err != nil && ctx.Err() == nil {
-			c.cfg.Logger.Warn("cannot prune the inbox", "error", err)
+			s.cfg.Logger.Warn("cannot prune the inbox", "error", err)
 		}
 
 		if !sleepWithJitter(ctx, pruneInterval) {

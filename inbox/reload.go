@@ -20,17 +20,17 @@ func (c *Consumer) reload(ctx context.Context, jobs []*job) bool {
 			continue
 		}
 
-		err := c.reloadOne(ctx, j)
+		err := c.source.reloadOne(ctx, j)
 		switch {
 		case err == nil:
 			continue
 
 		case errors.Is(err, nats.ErrMsgNotFound):
-			c.logEvent(ctx, slog.LevelWarn, "the stream has removed an event before it was handled", &j.event)
+			c.cfg.logEvent(ctx, slog.LevelWarn, "the stream has removed an event before it was handled", &j.event)
 			c.queue.remove(j)
 
 		case ctx.Err() == nil:
-			c.logEvent(ctx, slog.LevelWarn, "cannot read the event from the stream", &j.event, slog.Any("error", err))
+			c.cfg.logEvent(ctx, slog.LevelWarn, "cannot read the event from the stream", &j.event, slog.Any("error", err))
 			c.queue.postpone(j, fetchRetryInterval, stallNATS)
 		}
 
@@ -40,8 +40,8 @@ func (c *Consumer) reload(ctx context.Context, jobs []*job) bool {
 	return true
 }
 
-func (c *Consumer) reloadOne(ctx context.Context, j *job) error {
-	msg, err := c.getMessage(ctx, j.event.StreamSequence)
+func (s *source) reloadOne(ctx context.Context, j *job) error {
+	msg, err := s.getMessage(ctx, j.event.StreamSequence)
 	if err != nil {
 		return err
 	}
@@ -61,15 +61,15 @@ func (c *Consumer) reloadOne(ctx context.Context, j *job) error {
 
 // getMessage reads a message from the stream's leader. Package jetstream would prefer a direct get,
 // which a replica that is lagging may answer with "not found".
-func (c *Consumer) getMessage(ctx context.Context, sequence uint64) (*nats.RawStreamMsg, error) {
+func (s *source) getMessage(ctx context.Context, sequence uint64) (*nats.RawStreamMsg, error) {
 	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
 	defer cancel()
 
-	options := c.js.Options()
-	js, err := c.js.Conn().JetStream(nats.APIPrefix(options.APIPrefix), nats.Domain(options.Domain))
+	options := s.js.Options()
+	js, err := s.js.Conn().JetStream(nats.APIPrefix(options.APIPrefix), nats.Domain(options.Domain))
 	if err != nil {
 		return nil, err
 	}
 
-	return js.GetMsg(c.cfg.Stream, sequence, nats.Context(ctx))
+	return js.GetMsg(s.cfg.Stream, sequence, nats.Context(ctx))
 }

@@ -72,8 +72,8 @@ func (f *fixture) behindPgBouncer(table Table, settings ...string) *fixture {
 	return &pooled
 }
 
-//test:slow
 func TestEachQueryModeWorksBehindPgBouncer(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, mode := range []string{"cache_describe", "describe_exec", "exec", "simple_protocol"} {
@@ -92,8 +92,8 @@ func TestEachQueryModeWorksBehindPgBouncer(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestLostPreparedStatementsStopRun(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// The reset query discards prepared statements after every transaction.
@@ -127,7 +127,7 @@ func TestNewConsumerAdaptsToLimits(t *testing.T) {
 		f := newFixtureOn(t, testenv.Postgres(t), server.URL())
 		r := f.runCoreScenario(f, Config{})
 
-		if got := r.source.CachedInfo().Config; got.MaxAckPending != 5 || got.MaxRequestBatch != 2 {
+		if got := r.source.consumer.CachedInfo().Config; got.MaxAckPending != 5 || got.MaxRequestBatch != 2 {
 			t.Errorf("got max_ack_pending %d and max_batch %d, want 5 and 2", got.MaxAckPending, got.MaxRequestBatch)
 		}
 	})

@@ -106,10 +106,10 @@ func (f *fixture) start(pool *pgxpool.Pool, handler Handler, cfg Config) *runnin
 
 	consumer, err := New(pool, f.js, handler, cfg)
 	must(f.tb, err)
-	consumer.durable = f.sourceConfig.Durable
+	consumer.source.durable = f.sourceConfig.Durable
 	consumer.monitorInterval = f.monitorInterval
 	consumer.stallCheckInterval = f.stallCheckInterval
-	consumer.fetchTimeout = 100 * time.Millisecond // This speeds up shutdown.
+	consumer.source.fetchTimeout = 100 * time.Millisecond // This speeds up shutdown.
 
 	ctx, cancel := context.WithCancel(context.Background())
 	r := &runningConsumer{

@@ -1,11 +1,15 @@
 package inbox
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/jackc/pgerrcode"
+	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
@@ -31,11 +35,11 @@ UPDATE {schema}.inbox_dead_letter SET attempts = 0 WHERE false`
 
 // checkSchema returns an error if the schema is too old, incomplete or inaccessible. It retries
 // after any other failure, and returns nil if ctx is done first.
-func (c *Consumer) checkSchema(ctx context.Context) error {
-	for c.waitForDatabase(ctx) {
-		version, err := c.readSchemaVersion(ctx)
+func (s *store) checkSchema(ctx context.Context) error {
+	for s.waitForDatabase(ctx) {
+		version, err := s.readSchemaVersion(ctx)
 		if err == nil {
-			return c.checkSchemaVersion(version)
+			return s.checkSchemaVersion(version)
 		}
 
 		switch pg.SQLState(err) {
@@ -45,7 +49,7 @@ func (c *Consumer) checkSchema(ctx context.Context) error {
 			return fmt.Errorf("%w: %s", err, grantsHint)
 		}
 
-		c.cfg.Logger.Warn("cannot read the schema version, retrying", "error", err)
+		s.cfg.Logger.Warn("cannot read the schema version, retrying", "error", err)
 		sleepWithJitter(ctx, time.Second)
 	}
 
@@ -53,28 +57,90 @@ func (c *Consumer) checkSchema(ctx context.Context) error {
 }
 
 // readSchemaVersion returns the recorded version, provided that all tables are usable.
-func (c *Consumer) readSchemaVersion(ctx context.Context) (version int, err error) {
+func (s *store) readSchemaVersion(ctx context.Context) (version int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	if _, err := c.pool.Exec(ctx, c.sql(probeTablesSQL)); err != nil {
+	if _, err := s.pool.Exec(ctx, s.sql(probeTablesSQL)); err != nil {
 		return 0, err
 	}
 
-	err = c.pool.QueryRow(ctx, c.sql(schemaVersionSQL), unprepared).Scan(&version)
+	err = s.pool.QueryRow(ctx, s.sql(schemaVersionSQL), unprepared).Scan(&version)
 
 	return version, err
 }
 
-func (c *Consumer) checkSchemaVersion(version int) error {
+func (s *store) checkSchemaVersion(version int) error {
 	latest := stateschema.InboxMigrations("").Latest()
 	if version < latest {
 		return fmt.Errorf("%w: version %d, need %d: %s", ErrSchemaOutdated, version, latest, migrateHint)
 	}
 
 	if version > latest {
-		c.cfg.Logger.Warn("the inbox schema is newer than this release", "version", version, "supported", latest)
+		s.cfg.Logger.Warn("the inbox schema is newer than this release", "version", version, "supported", latest)
 	}
 
 	return nil
+}
+
+// Migrate creates or upgrades the inbox tables in the schema public, in one transaction. Every
+// replica of a service may call it at startup: concurrent calls wait for each other, and for
+// "outbox-cdc migrate up --inbox". If the tables are up to date, it needs no privilege to create any.
+func Migrate(ctx context.Context, db DB) error {
+	return Table{}.Migrate(ctx, db)
+}
+
+// Migrate is like the function [Migrate], but for t. It creates the schema if necessary.
+func (t Table) Migrate(ctx context.Context, db DB) error {
+	if err := stateschema.Apply(ctx, db, t.pendingScript); err != nil {
+		return fmt.Errorf("migrate inbox in schema %s: %w", t.schema(), err)
+	}
+
+	return nil
+}
+
+const findHistorySQL = `
+SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1),
+       EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'inbox_migration')`
+
+func (t Table) pendingScript(ctx context.Context, tx pgx.Tx) (string, error) {
+	var hasSchema, hasHistory bool
+	if err := tx.QueryRow(ctx, findHistorySQL, unprepared, t.schema()).Scan(&hasSchema, &hasHistory); err != nil {
+		return "", err
+	}
+
+	var version int
+	if hasHistory {
+		if err := tx.QueryRow(ctx, t.qualify(schemaVersionSQL), unprepared).Scan(&version); err != nil {
+			return "", err
+		}
+	}
+
+	set := stateschema.InboxMigrations(t.schema())
+	pending := slices.DeleteFunc(set.Migrations, func(m stateschema.Migration) bool { return m.Version <= version })
+
+	return set.PendingScript(pending, hasSchema), nil
+}
+
+// Table identifies an inbox table and the tables that accompany it, such as inbox_dead_letter. The
+// zero value is public.inbox.
+type Table struct {
+	// Schema is case-sensitive and must not be quoted. It defaults to "public". The search_path is
+	// not consulted.
+	Schema string
+}
+
+func (t Table) schema() string {
+	return cmp.Or(t.Schema, "public")
+}
+
+// qualify substitutes the schema in a statement.
+func (t Table) qualify(statement string) string {
+	return strings.ReplaceAll(statement, "{schema}", pg.QuoteIdentifier(t.schema()))
+}
+
+// DB is implemented by *pgxpool.Pool and *pgx.Conn.
+type DB interface {
+	Begin(ctx context.Context) (pgx.Tx, error)
+	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
 }

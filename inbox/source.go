@@ -14,10 +14,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-// The source is the durable JetStream consumer from which a Consumer pulls. This file creates it if
-// it is missing, and otherwise checks that its settings, which an operator may have chosen, keep the
-// guarantees.
-
 const (
 	ackWait       = 30 * time.Second
 	maxAckPending = 10_000
@@ -31,33 +27,51 @@ const (
 	errCodeMaxAckPending jetstream.ErrorCode = 10121
 )
 
-// openSource sets c.source, waiting out an outage of NATS. It returns nil if ctx is done first.
-func (c *Consumer) openSource(ctx context.Context, monitor *monitor) error {
+// source is the durable JetStream consumer from which a Consumer pulls. It is created if it is
+// missing. Otherwise its settings, which an operator may have chosen, must keep the guarantees.
+type source struct {
+	cfg          *Config
+	js           jetstream.JetStream
+	durable      string // the name of the JetStream consumer
+	fetchTimeout time.Duration
+
+	// These are set by open.
+	consumer    jetstream.Consumer
+	permissions *permissionWatch
+
+	lastCheck sourceCheck
+}
+
+// open finds or creates the JetStream consumer, waiting out an outage of NATS. It returns nil
+// if ctx is done first.
+func (s *source) open(ctx context.Context, monitor *monitor) error {
+	s.permissions = newPermissionWatch(s.js.Conn(), s.cfg.Stream, s.durable)
+
 	for warned := false; ; warned = true {
-		err := c.tryOpenSource(ctx, monitor)
+		err := s.tryOpen(ctx, monitor)
 		if err == nil || ctx.Err() != nil {
 			return nil //nolint:nilerr // A shutdown is not a failure.
 		}
 		if isRefusal(err) {
 			return err
 		}
-		if err := c.permissions.check(); err != nil {
+		if err := s.permissions.check(); err != nil {
 			return err
 		}
 
 		if !warned {
-			c.cfg.Logger.Warn("the JetStream consumer cannot be opened: waiting for NATS", "error", err)
+			s.cfg.Logger.Warn("the JetStream consumer cannot be opened: waiting for NATS", "error", err)
 		}
 		sleepWithJitter(ctx, fetchRetryInterval)
 	}
 }
 
-func (c *Consumer) tryOpenSource(ctx context.Context, monitor *monitor) error {
-	source, err := c.findOrCreateSource(ctx)
+func (s *source) tryOpen(ctx context.Context, monitor *monitor) error {
+	consumer, err := s.findOrCreate(ctx)
 	if err != nil {
-		return fmt.Errorf("open JetStream consumer on stream %s: %w", c.cfg.Stream, err)
+		return fmt.Errorf("open JetStream consumer on stream %s: %w", s.cfg.Stream, err)
 	}
-	c.source = source
+	s.consumer = consumer
 
 	// The first pull would move the consumer past any messages that the stream has removed.
 	if err := monitor.inspect(ctx); err != nil {
@@ -65,55 +79,55 @@ func (c *Consumer) tryOpenSource(ctx context.Context, monitor *monitor) error {
 	}
 
 	// A missing permission should surface now, rather than when the buffer overflows.
-	if c.cfg.Ordered {
-		if _, err := c.getMessage(ctx, 1); err != nil && !errors.Is(err, nats.ErrMsgNotFound) {
-			return fmt.Errorf("read a message of stream %s: %w", c.cfg.Stream, err)
+	if s.cfg.Ordered {
+		if _, err := s.getMessage(ctx, 1); err != nil && !errors.Is(err, nats.ErrMsgNotFound) {
+			return fmt.Errorf("read a message of stream %s: %w", s.cfg.Stream, err)
 		}
 	}
 
 	// An operator adds a subject before the outbox changes to it.
-	if extra := difference(filterSubjects(&source.CachedInfo().Config), c.cfg.Subjects); len(c.cfg.Subjects) > 0 && len(extra) > 0 {
-		c.cfg.Logger.Info("the JetStream consumer has subjects in addition to Config.Subjects: their events are handled too",
+	if extra := difference(filterSubjects(&consumer.CachedInfo().Config), s.cfg.Subjects); len(s.cfg.Subjects) > 0 && len(extra) > 0 {
+		s.cfg.Logger.Info("the JetStream consumer has subjects in addition to Config.Subjects: their events are handled too",
 			"subjects", extra)
 	}
 
-	if threshold := source.CachedInfo().Config.InactiveThreshold; threshold > 0 {
-		c.cfg.Logger.Warn("inactive_threshold is set: NATS deletes the consumer if no process pulls for that long",
+	if threshold := consumer.CachedInfo().Config.InactiveThreshold; threshold > 0 {
+		s.cfg.Logger.Warn("inactive_threshold is set: NATS deletes the consumer if no process pulls for that long",
 			"threshold", threshold)
 	}
 
 	return nil
 }
 
-func (c *Consumer) findOrCreateSource(ctx context.Context) (jetstream.Consumer, error) {
+func (s *source) findOrCreate(ctx context.Context) (jetstream.Consumer, error) {
 	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
 	defer cancel()
 
-	source, err := c.js.Consumer(ctx, c.cfg.Stream, c.durable)
+	consumer, err := s.js.Consumer(ctx, s.cfg.Stream, s.durable)
 	if errors.Is(err, jetstream.ErrConsumerNotFound) {
-		return c.createSource(ctx)
+		return s.create(ctx)
 	}
 
-	return source, err
+	return consumer, err
 }
 
-// createSource creates the JetStream consumer. It never updates one that exists.
-func (c *Consumer) createSource(ctx context.Context) (jetstream.Consumer, error) {
-	config := c.cfg.sourceConfig()
+// create creates the JetStream consumer. It never updates one that exists.
+func (s *source) create(ctx context.Context) (jetstream.Consumer, error) {
+	config := s.cfg.sourceConfig()
 
-	source, err := c.js.CreateConsumer(ctx, c.cfg.Stream, config)
+	consumer, err := s.js.CreateConsumer(ctx, s.cfg.Stream, config)
 	if apiErr, ok := errors.AsType[*jetstream.APIError](err); ok && apiErr.ErrorCode == errCodeMaxAckPending {
 		// The server's default respects the limits of the server, the account and the stream.
 		config.MaxAckPending = 0
-		source, err = c.js.CreateConsumer(ctx, c.cfg.Stream, config)
+		consumer, err = s.js.CreateConsumer(ctx, s.cfg.Stream, config)
 	}
 
 	// Another replica, with other settings, may have been faster.
 	if errors.Is(err, jetstream.ErrConsumerExists) {
-		return c.js.Consumer(ctx, c.cfg.Stream, c.durable)
+		return s.js.Consumer(ctx, s.cfg.Stream, s.durable)
 	}
 
-	return source, err
+	return consumer, err
 }
 
 func (c *Config) sourceConfig() jetstream.ConsumerConfig {
@@ -138,15 +152,15 @@ func (c *Config) sourceConfig() jetstream.ConsumerConfig {
 	return config
 }
 
-// sourceInfo refreshes the cached limits of the JetStream consumer. It returns ErrInvalidConfig if the
+// info refreshes the cached limits of the JetStream consumer. It returns ErrInvalidConfig if the
 // package's guarantees would not hold with its settings, which an operator can change at any time.
-func (c *Consumer) sourceInfo(ctx context.Context) (*jetstream.ConsumerInfo, error) {
+func (s *source) info(ctx context.Context) (*jetstream.ConsumerInfo, error) {
 	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
 	defer cancel()
 
-	threshold := c.source.CachedInfo().Config.InactiveThreshold
+	threshold := s.consumer.CachedInfo().Config.InactiveThreshold
 
-	info, err := c.source.Info(ctx)
+	info, err := s.consumer.Info(ctx)
 	if errors.Is(err, jetstream.ErrConsumerNotFound) && threshold > 0 {
 		return nil, fmt.Errorf("%w: it had an inactive_threshold of %s", err, threshold)
 	}
@@ -154,7 +168,7 @@ func (c *Consumer) sourceInfo(ctx context.Context) (*jetstream.ConsumerInfo, err
 		return nil, err
 	}
 
-	if err := c.cfg.validateSource(&info.Config); err != nil {
+	if err := s.cfg.validateSource(&info.Config); err != nil {
 		return nil, fmt.Errorf("%w: JetStream consumer on stream %s: %w: edit or delete the consumer",
 			ErrInvalidConfig, info.Stream, err)
 	}

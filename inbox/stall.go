@@ -49,7 +49,7 @@ func (c *Consumer) reportStalls(ctx context.Context) {
 
 	for sleepWithJitter(ctx, c.stallCheckInterval) {
 		reason := c.queue.obstacle(c.stallCheckInterval)
-		if reason != notStalled && c.databaseDown.Load() {
+		if reason != notStalled && c.store.databaseDown.Load() {
 			reason = stallDatabase
 		}
 

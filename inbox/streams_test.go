@@ -17,8 +17,8 @@ func (f *fixture) secondStream() *fixture {
 	return &other
 }
 
-//test:slow
 func TestRetryStaysWithItsStream(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	inBothModes(t, func(_ *testing.T, orders *fixture) {

@@ -21,28 +21,11 @@ func (c *Consumer) work(ctx, handlerCtx context.Context) {
 			return
 		}
 
-		if c.waitForRateLimit(ctx, len(jobs)) && c.reload(ctx, jobs) {
+		if c.invoker.waitForRateLimit(ctx, len(jobs)) && c.reload(ctx, jobs) {
 			c.process(handlerCtx, jobs)
 		}
 		c.queue.release(jobs)
 	}
-}
-
-// waitForRateLimit blocks until Config.MaxRate allows n more events. It returns false if ctx does
-// not last that long.
-func (c *Consumer) waitForRateLimit(ctx context.Context, n int) bool {
-	if c.limiter == nil {
-		return true
-	}
-
-	// WaitN would reject any n above the limiter's burst of 1.
-	for range n {
-		if err := c.limiter.Wait(ctx); err != nil {
-			return false
-		}
-	}
-
-	return true
 }
 
 // process handles jobs in one transaction if it can. Otherwise it handles them individually, so
@@ -87,7 +70,7 @@ func (c *Consumer) processOne(ctx context.Context, j *job) (settled bool) {
 		return false
 
 	case errors.Is(err, errLocked):
-		c.lockedLog.Do(func() { c.logEvent(ctx, slog.LevelWarn, errLocked.Error(), &j.event) })
+		c.lockedLog.Do(func() { c.cfg.logEvent(ctx, slog.LevelWarn, errLocked.Error(), &j.event) })
 		c.retryLater(ctx, j, lockedRetryDelay, stallLocked)
 		return false
 
@@ -98,11 +81,11 @@ func (c *Consumer) processOne(ctx context.Context, j *job) (settled bool) {
 
 // attempt handles jobs in one transaction, concurrently with other workers.
 func (c *Consumer) attempt(ctx context.Context, jobs ...*job) error {
-	c.quarantine.RLock()
-	defer c.quarantine.RUnlock()
+	c.invoker.quarantine.RLock()
+	defer c.invoker.quarantine.RUnlock()
 
-	err := c.watchForCrash(ctx, jobs, func() error {
-		return c.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, jobs) })
+	err := c.store.watchForCrash(ctx, jobs, func() error {
+		return c.store.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, jobs) })
 	})
 
 	if errors.Is(err, errLocked) {
@@ -116,15 +99,15 @@ func (c *Consumer) attempt(ctx context.Context, jobs ...*job) error {
 
 // handleInTx handles the jobs that are not duplicates, and sets the result of every job.
 func (c *Consumer) handleInTx(ctx context.Context, tx pgx.Tx, jobs []*job) error {
-	claimed, xid, err := c.claim(ctx, tx, jobs)
+	claimed, xid, err := c.store.claim(ctx, tx, jobs)
 	if err != nil {
 		return err
 	}
 
 	for i, j := range claimed {
-		j.result, err = c.handleEvent(ctx, tx, j.event)
+		j.result, err = c.invoker.handleEvent(ctx, tx, j.event)
 		if err != nil {
-			c.unclaimIfCommitted(ctx, tx.Conn(), xid, claimed[i+1:])
+			c.store.unclaimIfCommitted(ctx, tx.Conn(), xid, claimed[i+1:])
 			return err
 		}
 	}
@@ -140,7 +123,7 @@ const deleteInboxRowSQL = "DELETE FROM {schema}.inbox WHERE consumer = $1 AND ev
 //
 // The connection looks the same after a ROLLBACK statement, when another process may have handled
 // those events since. So only rows that transaction xid inserted are deleted.
-func (c *Consumer) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, xid string, unhandled []*job) {
+func (s *store) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, xid string, unhandled []*job) {
 	if conn.PgConn().TxStatus() != txStatusIdle {
 		return
 	}
@@ -149,8 +132,8 @@ func (c *Consumer) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, xid s
 	defer cancel()
 
 	for _, j := range unhandled {
-		if _, err := conn.Exec(ctx, c.sql(deleteInboxRowSQL), c.cfg.Name, j.event.ID, xid); err != nil {
-			c.logEvent(ctx, slog.LevelError, "the event is lost: an earlier handler committed its inbox row", &j.event,
+		if _, err := conn.Exec(ctx, s.sql(deleteInboxRowSQL), s.cfg.Name, j.event.ID, xid); err != nil {
+			s.cfg.logEvent(ctx, slog.LevelError, "the event is lost: an earlier handler committed its inbox row", &j.event,
 				slog.Any("error", err))
 		}
 	}
@@ -161,11 +144,11 @@ func (c *Consumer) ack(ctx context.Context, j *job) {
 	c.metrics.count(j.result)
 	c.settled.Add(1)
 
-	if err := c.acknowledge(ctx, c.queue.remove(j)); err != nil {
-		c.logEvent(ctx, slog.LevelWarn, "ack failed: the event will be redelivered as a duplicate", &j.event,
+	if err := c.source.acknowledge(ctx, c.queue.remove(j)); err != nil {
+		c.cfg.logEvent(ctx, slog.LevelWarn, "ack failed: the event will be redelivered as a duplicate", &j.event,
 			slog.Any("error", err))
 		return
 	}
 
-	c.logEvent(ctx, slog.LevelDebug, "done", &j.event, slog.String("result", string(j.result)))
+	c.cfg.logEvent(ctx, slog.LevelDebug, "done", &j.event, slog.String("result", string(j.result)))
 }

@@ -74,9 +74,9 @@ func TestPublishStoresOnlyAfterTheExpectedSequence(t *testing.T) {
 }
 
 // A deleted message stands in for one that was never stored, which takes a race within the server.
-//
-//test:slow
 func TestForeignMessageCannotHideADroppedOne(t *testing.T) {
+	testenv.Slow(t)
+
 	_, url := testenv.NATSCluster(t, "", 3, "")
 	publisher, stream := openStream(t, url, jetstream.StreamConfig{Replicas: 3, AllowBatchPublish: true, AllowAtomicPublish: true})
 

@@ -33,7 +33,6 @@ func (v ServerVersion) CheckReplicas(stream string, replicas int) error {
 	}
 }
 
-//nolint:unparam // A version is easier to read with its major number.
 func (v ServerVersion) atLeast(wantMajor, wantMinor int) bool {
 	var major, minor int
 	if _, err := fmt.Sscanf(string(v), "%d.%d", &major, &minor); err != nil {

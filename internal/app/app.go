@@ -3,12 +3,12 @@ package app
 import (
 	"log/slog"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -32,15 +32,8 @@ type Config struct {
 
 // App operates on one outbox. It holds no connection between calls, and is safe for concurrent use.
 type App struct {
-	cfg Config
-
-	// selected is nil until a stored definition has been loaded. From then on the request no longer
-	// matters, so that a running process follows an update and ignores a second outbox.
-	selected atomic.Pointer[definition.Outbox]
-
-	// defined is nil until an outbox has been selected. It lists the outboxes that the state schema
-	// had at that time.
-	defined atomic.Pointer[[]definition.Outbox]
+	cfg      Config
+	selector *selector
 }
 
 // New validates what can be validated without connecting.
@@ -57,7 +50,7 @@ func New(cfg Config) (*App, error) {
 		return nil, err
 	}
 
-	a := &App{cfg: cfg}
+	a := &App{cfg: cfg, selector: &selector{request: cfg.Request}}
 	a.cfg.NATS.Name = a.applicationName()
 
 	return a, nil
@@ -65,7 +58,7 @@ func New(cfg Config) (*App, error) {
 
 // Outbox returns the definition that was loaded first, or else the one that the request proposes.
 func (a *App) Outbox() definition.Outbox {
-	if selected := a.selected.Load(); selected != nil {
+	if selected := a.selector.selected.Load(); selected != nil {
 		return *selected
 	}
 
@@ -75,7 +68,7 @@ func (a *App) Outbox() definition.Outbox {
 // Uncovered returns the other outboxes of the state schema if the request names none. A command
 // without --slot works on the default outbox only, which the user may not expect.
 func (a *App) Uncovered() []definition.Outbox {
-	defined := a.defined.Load()
+	defined := a.selector.defined.Load()
 	if defined == nil || a.cfg.Request.Slot != "" {
 		return nil
 	}
@@ -87,7 +80,7 @@ func (a *App) Uncovered() []definition.Outbox {
 
 // Describe is [fault.Describe] for the errors of the operations.
 func (a *App) Describe(err error) (message, hint string) {
-	return fault.Describe(a.Outbox().CompleteHint(err), a.Outbox().Command("check"))
+	return fault.Describe(a.Outbox().CompleteHint(rules.Classify(err)), a.Outbox().Command("check"))
 }
 
 // applicationName identifies our connections to both servers.

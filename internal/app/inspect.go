@@ -19,7 +19,7 @@ import (
 
 // Definition returns the stored definition or, if there is none, the one that setup would store.
 func (a *App) Definition(ctx context.Context) (definition.Outbox, error) {
-	return a.loadOnce(ctx, a.loadIfDefined)
+	return a.loadOnce(ctx, a.selector.loadIfDefined)
 }
 
 // Check is [check.All]. It works from the request if no outbox is defined.
@@ -27,14 +27,14 @@ func (a *App) Check(ctx context.Context, acceptNewCluster bool) (rules.Findings,
 	return check.All(ctx, check.Config{
 		Postgres:         a.cfg.Postgres,
 		NATS:             a.cfg.NATS,
-		Load:             a.loadOrPropose,
+		Load:             a.selector.loadOrPropose,
 		AcceptNewCluster: acceptNewCluster,
 	})
 }
 
 // Tail is [forwarder.Tail].
 func (a *App) Tail(ctx context.Context, show func(*sink.Message) (more bool)) error {
-	outbox, err := a.loadOnce(ctx, a.loadStored)
+	outbox, err := a.loadOnce(ctx, a.selector.loadStored)
 	if err != nil {
 		return err
 	}
@@ -51,16 +51,16 @@ func (a *App) Tail(ctx context.Context, show func(*sink.Message) (more bool)) er
 // Show is [show.Find]. If NATS fails or the stream is missing, it returns that error together with what
 // PostgreSQL knows.
 func (a *App) Show(ctx context.Context, opts show.Options) ([]*show.Event, error) {
-	find := func(s *session) ([]*show.Event, error) {
-		return show.Find(ctx, s.conn, s.nats, s.outbox, opts)
+	find := func(op *Operation) ([]*show.Event, error) {
+		return show.Find(ctx, op.Conn, op.nats, op.Outbox, opts)
 	}
 
-	events, natsErr := onLedger(ctx, a, a.loadMigrated, withNATS, find)
+	events, natsErr := onLedger(ctx, a, a.selector.loadMigrated, withNATS, find)
 	if _, isNATS := errors.AsType[*sink.Error](natsErr); !isNATS && !fault.Is(natsErr, fault.CodeStreamMissing) {
 		return events, natsErr
 	}
 
-	events, err := onLedger(ctx, a, a.loadMigrated, withoutNATS, find)
+	events, err := onLedger(ctx, a, a.selector.loadMigrated, withoutNATS, find)
 
 	// Without NATS, "no such event" is not final: only its message tells the aggregate of an orphaned
 	// event. So the error remains that of NATS, with both messages.

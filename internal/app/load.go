@@ -2,6 +2,7 @@ package app
 
 import (
 	"context"
+	"sync/atomic"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -27,13 +28,26 @@ import (
 // loader determines the definition that an operation works with.
 type loader func(context.Context, *pg.Conn) (definition.Outbox, error)
 
+// selector has the loaders, and remembers which outbox they have found.
+type selector struct {
+	request definition.Request
+
+	// selected is nil until a stored definition has been loaded. From then on the request no longer
+	// matters, so that a running process follows an update and ignores a second outbox.
+	selected atomic.Pointer[definition.Outbox]
+
+	// defined is nil until an outbox has been selected. It lists the outboxes that the state schema
+	// had at that time.
+	defined atomic.Pointer[[]definition.Outbox]
+}
+
 // loadStored requires an outbox that is set up, and that is not being removed.
-func (a *App) loadStored(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	if selected := a.selected.Load(); selected != nil {
+func (s *selector) loadStored(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
+	if selected := s.selected.Load(); selected != nil {
 		return definition.Reload(ctx, conn, *selected)
 	}
 
-	outbox, err := a.selectOutbox(ctx, conn, a.cfg.Request)
+	outbox, err := s.selectOutbox(ctx, conn, s.request)
 	if err != nil {
 		return outbox, err
 	}
@@ -43,8 +57,8 @@ func (a *App) loadStored(ctx context.Context, conn *pg.Conn) (definition.Outbox,
 
 // loadMigrated also requires a state schema of the current version. It is for the operations that do
 // not evaluate the rules themselves, and would otherwise fail at a missing table or column.
-func (a *App) loadMigrated(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	outbox, err := a.loadStored(ctx, conn)
+func (s *selector) loadMigrated(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
+	outbox, err := s.loadStored(ctx, conn)
 	if err != nil {
 		return outbox, err
 	}
@@ -58,10 +72,10 @@ func (a *App) loadMigrated(ctx context.Context, conn *pg.Conn) (definition.Outbo
 }
 
 // loadOrPropose is for work that also makes sense before the first setup.
-func (a *App) loadOrPropose(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	outbox, err := a.loadStored(ctx, conn)
+func (s *selector) loadOrPropose(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
+	outbox, err := s.loadStored(ctx, conn)
 	if fault.Is(err, fault.CodeNotSetUp) {
-		return a.propose(ctx, conn)
+		return s.propose(ctx, conn)
 	}
 
 	return outbox, err
@@ -69,24 +83,24 @@ func (a *App) loadOrPropose(ctx context.Context, conn *pg.Conn) (definition.Outb
 
 // loadIfDefined is for work that needs no outbox, such as migrating the state schema. A name that the
 // request gives must still be right.
-func (a *App) loadIfDefined(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	outbox, err := a.loadOrPropose(ctx, conn)
-	if fault.Is(err, fault.CodeOutboxUnknown) && a.cfg.Request.Slot == "" {
-		return a.propose(ctx, conn)
+func (s *selector) loadIfDefined(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
+	outbox, err := s.loadOrPropose(ctx, conn)
+	if fault.Is(err, fault.CodeOutboxUnknown) && s.request.Slot == "" {
+		return s.propose(ctx, conn)
 	}
 
 	return outbox, err
 }
 
 // loadForSetup also proposes an outbox whose name is new, which is how a second one is added.
-func (a *App) loadForSetup(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	if err := a.checkStateOwner(ctx, conn); err != nil {
+func (s *selector) loadForSetup(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
+	if err := s.checkStateOwner(ctx, conn); err != nil {
 		return definition.Outbox{}, err
 	}
 
-	outbox, err := a.loadOrPropose(ctx, conn)
+	outbox, err := s.loadOrPropose(ctx, conn)
 	if fault.Is(err, fault.CodeOutboxUnknown) {
-		return a.propose(ctx, conn)
+		return s.propose(ctx, conn)
 	}
 
 	return outbox, err
@@ -94,8 +108,8 @@ func (a *App) loadForSetup(ctx context.Context, conn *pg.Conn) (definition.Outbo
 
 // loadForRemoval also accepts an outbox whose uninstall was interrupted. With several outboxes it
 // requires a name: whoever forgets --slot may not mean the default one.
-func (a *App) loadForRemoval(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-	request := a.cfg.Request
+func (s *selector) loadForRemoval(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
+	request := s.request
 
 	outboxes, err := definition.List(ctx, conn, request.Schema())
 	if err != nil {
@@ -106,12 +120,12 @@ func (a *App) loadForRemoval(ctx context.Context, conn *pg.Conn) (definition.Out
 		return definition.Outbox{}, definition.AmbiguityError(outboxes)
 	}
 
-	return a.selectOutbox(ctx, conn, request)
+	return s.selectOutbox(ctx, conn, request)
 }
 
 // selectOutbox returns the stored outbox that a request means, even if that is being removed, and
 // remembers it for later operations.
-func (a *App) selectOutbox(ctx context.Context, conn *pg.Conn, request definition.Request) (definition.Outbox, error) {
+func (s *selector) selectOutbox(ctx context.Context, conn *pg.Conn, request definition.Request) (definition.Outbox, error) {
 	outboxes, err := definition.List(ctx, conn, request.Schema())
 	if err != nil {
 		return definition.Outbox{}, err
@@ -122,15 +136,15 @@ func (a *App) selectOutbox(ctx context.Context, conn *pg.Conn, request definitio
 		return definition.Outbox{}, err
 	}
 
-	a.selected.CompareAndSwap(nil, &outbox)
-	a.defined.Store(&outboxes)
+	s.selected.CompareAndSwap(nil, &outbox)
+	s.defined.Store(&outboxes)
 
 	return outbox, nil
 }
 
 // propose returns the definition that setup would store.
-func (a *App) propose(ctx context.Context, conn *pg.Conn) (outbox definition.Outbox, err error) {
-	outbox = a.cfg.Request.Propose()
+func (s *selector) propose(ctx context.Context, conn *pg.Conn) (outbox definition.Outbox, err error) {
+	outbox = s.request.Propose()
 	if err := outbox.Validate(); err != nil {
 		return outbox, err
 	}
@@ -148,8 +162,8 @@ func (a *App) propose(ctx context.Context, conn *pg.Conn) (outbox definition.Out
 //
 // The owner of the outbox table is trusted, so that table has to come from the request. A stored
 // definition could be the attacker's too, and name a table that the attacker owns.
-func (a *App) checkStateOwner(ctx context.Context, conn *pg.Conn) (err error) {
-	outbox := a.cfg.Request.Propose()
+func (s *selector) checkStateOwner(ctx context.Context, conn *pg.Conn) (err error) {
+	outbox := s.request.Propose()
 	if outbox.Table, err = catalog.ResolveTable(ctx, conn, outbox.Table); err != nil {
 		return err
 	}

@@ -45,49 +45,49 @@ func (a *App) Migrate(ctx context.Context, opts MigrateOptions) (SchemaState, er
 		}
 
 		if opts.Apply {
-			if err := a.checkStateOwner(ctx, conn); err != nil {
+			if err := a.selector.checkStateOwner(ctx, conn); err != nil {
 				return outbox, err
 			}
 		}
 
-		return a.loadIfDefined(ctx, conn)
+		return a.selector.loadIfDefined(ctx, conn)
 	}
 
-	return inSession(ctx, a, load, withoutNATS, func(s *session) (SchemaState, error) {
-		before, err := readSchemaState(ctx, s, opts.Inbox)
+	return operate(ctx, a, load, withoutNATS, func(op *Operation) (SchemaState, error) {
+		before, err := readSchemaState(ctx, op, opts.Inbox)
 		if err != nil || !opts.Apply || !before.Findings.Has(fault.CodeSchemaOutdated) {
 			return before, err
 		}
 
-		if err := setup.Migrate(ctx, s.conn, before.Set); err != nil {
+		if err := setup.Migrate(ctx, op.Conn, before.Set); err != nil {
 			return before, err
 		}
 
-		after, err := readSchemaState(ctx, s, opts.Inbox)
+		after, err := readSchemaState(ctx, op, opts.Inbox)
 		after.JustApplied = before.Pending()
 
 		return after, err
 	})
 }
 
-func readSchemaState(ctx context.Context, s *session, inbox bool) (state SchemaState, err error) {
+func readSchemaState(ctx context.Context, op *Operation, inbox bool) (state SchemaState, err error) {
 	command := "migrate up"
 
 	if inbox {
 		command += " --inbox"
-		state.Schema, err = catalog.ReadSchema(ctx, s.conn, stateschema.InboxMigrations(s.outbox.Table.Schema))
+		state.Schema, err = catalog.ReadSchema(ctx, op.Conn, stateschema.InboxMigrations(op.Outbox.Table.Schema))
 	} else {
-		state.Schema, err = catalog.ReadOutboxSchema(ctx, s.conn, s.outbox)
+		state.Schema, err = catalog.ReadOutboxSchema(ctx, op.Conn, op.Outbox)
 	}
 	if err != nil {
 		return state, err
 	}
 
 	// An empty list must be encoded as [], not as null.
-	state.Findings = append(rules.Findings{}, rules.Schema(state.Schema, s.outbox.Command(command))...)
+	state.Findings = append(rules.Findings{}, rules.Schema(state.Schema, op.Outbox.Command(command))...)
 
 	if state.IsTableDropped {
-		state.Findings.Append(rules.DroppedTable(s.outbox)...)
+		state.Findings.Append(rules.DroppedTable(op.Outbox)...)
 	}
 
 	return state, nil

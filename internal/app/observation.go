@@ -9,6 +9,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
@@ -99,7 +100,7 @@ func (l *observationLoop) reportHoles(ctx context.Context, process *status.Proce
 			continue
 		}
 
-		cause := fault.Classify(ledger.Damage{item}.Err(s.Outbox))
+		cause := fault.Classify(rules.DamageError(s.Outbox, ledger.Damage{item}))
 		l.log.Error("hole found", "code", cause.Code, "events", item.Events, "event_ids", item.EventIDs,
 			"reason", item.Reason, "hint", cause.Hint)
 

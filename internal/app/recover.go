@@ -53,13 +53,13 @@ func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (Recov
 
 	var result RecoverResult
 
-	err := a.run(ctx, a.loadStored, withNATS, func(s *session) error {
-		created, err := s.ensureStream(ctx, opts.DryRun)
+	err := a.run(ctx, a.selector.loadStored, withNATS, func(op *Operation) error {
+		created, err := op.ensureStream(ctx, opts.DryRun)
 		if err != nil {
 			return err
 		}
 
-		reader := s.stream()
+		reader := op.Stream()
 
 		if created != nil {
 			result.NewStream = created
@@ -69,15 +69,15 @@ func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (Recov
 			}
 		}
 
-		result.RecoverResult, err = reconcile.Recover(ctx, s.conn, reader, s.outbox, opts)
+		result.RecoverResult, err = reconcile.Recover(ctx, op.Conn, reader, op.Outbox, opts)
 
 		return err
 	})
 
 	// This takes another connection, because a forwarder may need the lock that the first one has held.
 	if err == nil {
-		result.NoForwarder, err = inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (bool, error) {
-			return s.waitForForwarder(ctx, opts.DryRun)
+		result.NoForwarder, err = operate(ctx, a, a.selector.loadStored, withoutNATS, func(op *Operation) (bool, error) {
+			return op.waitForForwarder(ctx, opts.DryRun)
 		})
 	}
 
@@ -91,34 +91,34 @@ func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (Recov
 }
 
 // ensureStream creates a missing stream. If the stream exists, it records its configuration, and returns nil.
-func (s *session) ensureStream(ctx context.Context, dryRun bool) (*NewStream, error) {
-	if err := rules.Recoverable(ctx, s.conn, s.outbox); err != nil {
+func (op *Operation) ensureStream(ctx context.Context, dryRun bool) (*NewStream, error) {
+	if err := rules.Recoverable(ctx, op.Conn, op.Outbox); err != nil {
 		return nil, err
 	}
 
-	info, err := s.nats.StreamStatus(ctx, s.outbox.Stream)
+	info, err := op.nats.StreamStatus(ctx, op.Outbox.Stream)
 
 	switch {
 	case err != nil:
 		return nil, err
 	case !info.Exists:
-		return s.replaceStream(ctx, dryRun)
+		return op.replaceStream(ctx, dryRun)
 	case dryRun:
 		return nil, nil
 	default:
-		return nil, setup.RecordStream(ctx, s.conn, s.nats, s.outbox)
+		return nil, setup.RecordStream(ctx, op.Conn, op.nats, op.Outbox)
 	}
 }
 
-func (s *session) replaceStream(ctx context.Context, dryRun bool) (*NewStream, error) {
-	former, err := ledger.New(s.conn, s.outbox).Source.StreamConfig(ctx)
+func (op *Operation) replaceStream(ctx context.Context, dryRun bool) (*NewStream, error) {
+	former, err := ledger.New(op.Conn, op.Outbox).Source.StreamConfig(ctx)
 	if err != nil {
 		return nil, err
 	}
 
 	if former == nil {
-		message := fmt.Sprintf("stream %q does not exist, and no configuration has been recorded for it", s.outbox.Stream)
-		hint := s.outbox.Command("setup") + " # with the login of the NATS administrator; choose its limits with --max-age and --max-bytes"
+		message := fmt.Sprintf("stream %q does not exist, and no configuration has been recorded for it", op.Outbox.Stream)
+		hint := op.Outbox.Command("setup") + " # with the login of the NATS administrator; choose its limits with --max-age and --max-bytes"
 
 		return nil, fault.NewOperator(fault.CodeStreamError, message, hint, nil)
 	}
@@ -131,17 +131,17 @@ func (s *session) replaceStream(ctx context.Context, dryRun bool) (*NewStream, e
 	}
 
 	if !dryRun {
-		if err := setup.ReplaceStream(ctx, s.nats, s.outbox, config); err != nil {
+		if err := setup.ReplaceStream(ctx, op.nats, op.Outbox, config); err != nil {
 			return nil, err
 		}
 	}
 
-	return &NewStream{Name: s.outbox.Stream, Config: encoded, OmitsSources: former.HasSources()}, nil
+	return &NewStream{Name: op.Outbox.Stream, Config: encoded, OmitsSources: former.HasSources()}, nil
 }
 
 // plannedStream stands for the empty stream that a dry run has not created.
 type plannedStream struct {
-	reconcile.Stream
+	ledger.Stream
 
 	name string
 }
@@ -166,17 +166,17 @@ func (plannedStream) FirstSince(context.Context, time.Time) (*stream.MessageInfo
 
 // waitForForwarder reports whether no forwarder is running. Otherwise it waits until one is streaming, for at most
 // resumeTimeout, and not at all in a dry run.
-func (s *session) waitForForwarder(ctx context.Context, dryRun bool) (isAbsent bool, err error) {
+func (op *Operation) waitForForwarder(ctx context.Context, dryRun bool) (isAbsent bool, err error) {
 	isAbsent = true
 	timeout := reconnectTimeout
 
 	for startedAt := time.Now(); time.Since(startedAt) < timeout; {
-		activity, err := slot.ReadActivity(ctx, s.conn, s.outbox.Slot)
+		activity, err := slot.ReadActivity(ctx, op.Conn, op.Outbox.Slot)
 		if err != nil {
 			return false, err
 		}
 
-		report, err := ledger.New(s.conn, s.outbox).Reports.LastReport(ctx)
+		report, err := ledger.New(op.Conn, op.Outbox).Reports.LastReport(ctx)
 		if err != nil {
 			return false, err
 		}

@@ -21,27 +21,27 @@ func (a *App) SetUp(ctx context.Context, opts setup.Options, report func(setup.A
 		return nil, err
 	}
 
-	return inSession(ctx, a, a.loadForSetup, withoutNATS, func(s *session) (*setup.Plan, error) {
+	return operate(ctx, a, a.selector.loadForSetup, withoutNATS, func(op *Operation) (*setup.Plan, error) {
 		if !opts.NoStream {
-			if s.nats, opts.NATSErr = a.dial(ctx, withNATS); opts.NATSErr == nil {
-				defer s.nats.Close()
+			if op.nats, opts.NATSErr = a.dial(ctx, withNATS); opts.NATSErr == nil {
+				defer op.nats.Close()
 			}
 		}
 
-		opts.Outbox = s.outbox
+		opts.Outbox = op.Outbox
 		opts.IsStreamNamed = a.cfg.Request.Stream != ""
 		opts.Log = a.cfg.Log
 
-		plan, err := setup.NewPlan(ctx, s.conn, s.nats, opts)
+		planner, err := setup.NewPlanner(ctx, op.Conn, op.nats, opts)
 		if err != nil {
 			return nil, err
 		}
 
 		if opts.DryRun || report == nil {
-			return plan, plan.Fault()
+			return planner.Plan, planner.Fault()
 		}
 
-		return plan, plan.Apply(ctx, report)
+		return planner.Plan, planner.Apply(ctx, report)
 	})
 }
 
@@ -81,11 +81,11 @@ func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, err
 	request := a.cfg.Request
 
 	load := func(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-		if err := a.checkStateOwner(ctx, conn); err != nil {
+		if err := a.selector.checkStateOwner(ctx, conn); err != nil {
 			return definition.Outbox{}, err
 		}
 
-		outbox, err := a.selectOutbox(ctx, conn, definition.Request{Slot: request.Slot, StateSchema: request.StateSchema})
+		outbox, err := a.selector.selectOutbox(ctx, conn, definition.Request{Slot: request.Slot, StateSchema: request.StateSchema})
 		if err != nil {
 			return outbox, err
 		}
@@ -99,45 +99,45 @@ func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, err
 		use = withNATS
 	}
 
-	return inSession(ctx, a, load, use, func(s *session) (setup.Update, error) {
-		update, err := setup.PlanUpdate(ctx, s.conn, s.nats, s.outbox, request, opts)
+	return operate(ctx, a, load, use, func(op *Operation) (setup.Update, error) {
+		update, err := setup.PlanUpdate(ctx, op.Conn, op.nats, op.Outbox, request, opts)
 		if err != nil || opts.DryRun {
 			return update, err
 		}
 
-		return update, update.Apply(ctx, s.conn)
+		return update, update.Apply(ctx, op.Conn)
 	})
 }
 
 // Uninstall is [setup.Uninstall].
 func (a *App) Uninstall(ctx context.Context, opts setup.UninstallOptions) ([]setup.Removal, error) {
-	return inSession(ctx, a, a.loadForRemoval, withNATSIfReachable, func(s *session) ([]setup.Removal, error) {
+	return operate(ctx, a, a.selector.loadForRemoval, withNATSIfReachable, func(op *Operation) ([]setup.Removal, error) {
 		// The stream, or NATS, may well have been removed first.
-		if s.nats == nil {
+		if op.nats == nil {
 			a.cfg.Log.Warn("NATS is unreachable", "effect", "events that the stream has lost do not count as undelivered")
 		}
 
-		return setup.Uninstall(ctx, s.conn, s.optionalStream(ctx), s.outbox, opts)
+		return setup.Uninstall(ctx, op.Conn, op.optionalStream(ctx), op.Outbox, opts)
 	})
 }
 
 // CreateSlot is [setup.CreateSlot].
 func (a *App) CreateSlot(ctx context.Context, noFailover bool) (string, error) {
-	return inSession(ctx, a, a.loadStored, withNATSIfReachable, func(s *session) (string, error) {
-		return setup.CreateSlot(ctx, s.conn, s.nats, setup.Options{Outbox: s.outbox, NoFailover: noFailover, Log: a.cfg.Log})
+	return operate(ctx, a, a.selector.loadStored, withNATSIfReachable, func(op *Operation) (string, error) {
+		return setup.CreateSlot(ctx, op.Conn, op.nats, setup.Options{Outbox: op.Outbox, NoFailover: noFailover, Log: a.cfg.Log})
 	})
 }
 
 // DropSlot drops the slot, and fails if it does not exist or is in use.
 func (a *App) DropSlot(ctx context.Context) error {
-	return a.run(ctx, a.loadStored, withoutNATS, func(s *session) error {
-		existed, err := slot.Drop(ctx, s.conn, s.outbox)
+	return a.run(ctx, a.selector.loadStored, withoutNATS, func(op *Operation) error {
+		existed, err := slot.Drop(ctx, op.Conn, op.Outbox)
 
 		switch {
 		case pg.SQLState(err) == pgerrcode.ObjectInUse:
 			return fault.NewTransient("", "stop its forwarders first, or remove the outbox with uninstall", err)
 		case err == nil && !existed:
-			return missingSlotError(s.outbox)
+			return missingSlotError(op.Outbox)
 		default:
 			return err
 		}
@@ -146,10 +146,10 @@ func (a *App) DropSlot(ctx context.Context) error {
 
 // Slot describes the slot, and fails if it does not exist.
 func (a *App) Slot(ctx context.Context) (*slot.Info, error) {
-	return inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (*slot.Info, error) {
-		info, err := slot.Read(ctx, s.conn, s.outbox.Slot)
+	return operate(ctx, a, a.selector.loadStored, withoutNATS, func(op *Operation) (*slot.Info, error) {
+		info, err := slot.Read(ctx, op.Conn, op.Outbox.Slot)
 		if err == nil && info == nil {
-			return nil, missingSlotError(s.outbox)
+			return nil, missingSlotError(op.Outbox)
 		}
 
 		return info, err
@@ -162,21 +162,21 @@ func missingSlotError(outbox definition.Outbox) error {
 
 // CreatePublication is [setup.CreatePublication].
 func (a *App) CreatePublication(ctx context.Context) (string, error) {
-	return inSession(ctx, a, a.loadOrPropose, withoutNATS, func(s *session) (string, error) {
-		return setup.CreatePublication(ctx, s.conn, s.outbox)
+	return operate(ctx, a, a.selector.loadOrPropose, withoutNATS, func(op *Operation) (string, error) {
+		return setup.CreatePublication(ctx, op.Conn, op.Outbox)
 	})
 }
 
 // DropPublication is [setup.DropPublication].
 func (a *App) DropPublication(ctx context.Context) error {
-	return a.run(ctx, a.loadOrPropose, withoutNATS, func(s *session) error {
-		return setup.DropPublication(ctx, s.conn, s.outbox)
+	return a.run(ctx, a.selector.loadOrPropose, withoutNATS, func(op *Operation) error {
+		return setup.DropPublication(ctx, op.Conn, op.Outbox)
 	})
 }
 
 // Publication is [setup.ReadPublication].
 func (a *App) Publication(ctx context.Context) (*catalog.Publication, error) {
-	return inSession(ctx, a, a.loadOrPropose, withoutNATS, func(s *session) (*catalog.Publication, error) {
-		return setup.ReadPublication(ctx, s.conn, s.outbox)
+	return operate(ctx, a, a.selector.loadOrPropose, withoutNATS, func(op *Operation) (*catalog.Publication, error) {
+		return setup.ReadPublication(ctx, op.Conn, op.Outbox)
 	})
 }

@@ -62,7 +62,7 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 		return err
 	}
 
-	observer := a.newObserver(db, a.loadStored)
+	observer := a.newObserver(db, a.selector.loadStored)
 	defer observer.Close()
 
 	// Background tasks outlive ctx, so that health checks work while the forwarder drains.
@@ -162,14 +162,14 @@ func (a *App) prepare(ctx context.Context, opts StartOptions) (definition.Outbox
 		}
 	}
 
-	outbox, err := a.loadOnce(ctx, a.loadStored)
+	outbox, err := a.loadOnce(ctx, a.selector.loadStored)
 	if err != nil {
 		return outbox, err
 	}
 
 	if opts.Archive != nil {
-		_, err := inSession(ctx, a, a.loadStored, withoutNATS, func(s *session) (decode.TableName, error) {
-			return prune.ResolveArchive(ctx, s.conn, s.outbox, *opts.Archive)
+		_, err := operate(ctx, a, a.selector.loadStored, withoutNATS, func(op *Operation) (decode.TableName, error) {
+			return prune.ResolveArchive(ctx, op.Conn, op.Outbox, *opts.Archive)
 		})
 		if err != nil {
 			return outbox, err
@@ -196,14 +196,14 @@ func (a *App) prepare(ctx context.Context, opts StartOptions) (definition.Outbox
 // createFirstSlot creates the slot that setup has left to the forwarder, which would otherwise report it as lost.
 func (a *App) createFirstSlot(ctx context.Context, opts StartOptions) {
 	// If this fails, the forwarder finds the slot missing, tries again, and reports the cause.
-	_ = a.run(ctx, a.loadStored, withoutNATS, func(s *session) error {
-		return setup.CreateFirstSlot(ctx, s.conn, setup.Options{Outbox: s.outbox, NoFailover: opts.Setup.NoFailover, Log: a.cfg.Log})
+	_ = a.run(ctx, a.selector.loadStored, withoutNATS, func(op *Operation) error {
+		return setup.CreateFirstSlot(ctx, op.Conn, setup.Options{Outbox: op.Outbox, NoFailover: opts.Setup.NoFailover, Log: a.cfg.Log})
 	})
 }
 
 func (a *App) replaceSlot(ctx context.Context, opts StartOptions) error {
-	return a.run(ctx, a.loadStored, withNATS, func(s *session) error {
-		result, err := reconcile.CreateSlot(ctx, s.conn, s.stream(), s.outbox, reconcile.SlotOptions{
+	return a.run(ctx, a.selector.loadStored, withNATS, func(op *Operation) error {
+		result, err := reconcile.CreateSlot(ctx, op.Conn, op.Stream(), op.Outbox, reconcile.SlotOptions{
 			NoFailover: opts.Setup.NoFailover,
 			Identity:   reconcile.IdentityOptions{RefuseNewCluster: !opts.AcceptNewCluster},
 			Log:        a.cfg.Log,

@@ -8,8 +8,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestFlagBeatsEnvironmentBeatsFile(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := environment{
@@ -30,8 +30,8 @@ func TestFlagBeatsEnvironmentBeatsFile(t *testing.T) {
 	expectContains(t, sql, "before_command")
 }
 
-//test:slow
 func TestEverySourceOfSettingsCanDisableRecovery(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -64,8 +64,8 @@ func TestEverySourceOfSettingsCanDisableRecovery(t *testing.T) {
 	})
 }
 
-//test:slow
 func TestConfirmationsCannotComeFromEnvironmentOrFile(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, flag := range []string{"dry-run", "yes", "all", "number", "accept", "event-id", "aggregate", "since", "until", "limit"} {
@@ -78,8 +78,8 @@ func TestConfirmationsCannotComeFromEnvironmentOrFile(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestNoCommandIgnoresDryRun(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	walkHelp(t, "", func(command, help string) {

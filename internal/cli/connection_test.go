@@ -12,8 +12,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestUnusableConnectionSettingsAreRefused(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	_, seed := newKey(t, nkeys.CreateUser)
@@ -57,8 +57,8 @@ func TestUnusableConnectionSettingsAreRefused(t *testing.T) {
 	environment{"DATABASE_URL": "", "NATS_CREDS": "/no/such"}.run(t, 0, "version")
 }
 
-//test:slow
 func TestEverySourceOfALoginWorks(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	user, seed := newKey(t, nkeys.CreateUser)
@@ -96,8 +96,8 @@ func TestEverySourceOfALoginWorks(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestDrillPassesTheNKeyToItsForwarders(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	user, seed := newKey(t, nkeys.CreateUser)
@@ -109,8 +109,8 @@ func TestDrillPassesTheNKeyToItsForwarders(t *testing.T) {
 	env.run(t, 0, "drill", "--observe", "--duration", "1s", "--nats-nkey", tempFile(t, seed))
 }
 
-//test:slow
 func TestTwoDashesCompleteToFlags(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, typed := range []string{"start --", "start --setup --", "dead-letter retry 7 --"} {

@@ -38,8 +38,8 @@ const (
 // natsContext is a context of the nats CLI.
 type natsContext map[string]string
 
-//test:slow
 func TestContextSupportsEachKindOfCredentials(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	user, seed := newKey(t, nkeys.CreateUser)
@@ -71,9 +71,8 @@ func TestContextSupportsEachKindOfCredentials(t *testing.T) {
 }
 
 // The forwarder connects to a leaf node that has its own JetStream, as a user with private inboxes.
-//
-//test:slow
 func TestContextSelectsAnotherDomain(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	port, err := devstack.FreePort(t.Context())

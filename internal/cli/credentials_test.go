@@ -10,8 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestNoPasswordIsShown(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, password := range []string{"Hush-Secr3t", "Hush@Secr3t", "Hush#Secr3t", "Hush/Secr3t?", "Hush%40Secr3t"} {
@@ -50,8 +50,8 @@ func TestNoPasswordIsShown(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestCredentialsGivenAsFileNameAreNotEchoed(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	_, creds := operatorServer(t)
@@ -66,8 +66,8 @@ func TestCredentialsGivenAsFileNameAreNotEchoed(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestLogsDoNotDependOnThePassword(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := environment{
@@ -89,8 +89,8 @@ func TestLogsDoNotDependOnThePassword(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestInvalidCollectorURLIsNotEchoed(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := environment{

@@ -3,6 +3,8 @@ package cli_test
 import (
 	"slices"
 	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 // crossedDeadLettersSQL stores dead letter 1 for event 2, 2 for event 1, 3 for event 4 and 4 for event 3.
@@ -11,8 +13,8 @@ const crossedDeadLettersSQL = `
 	SELECT '1/shop', '1:0/8:' || number, event_id, 'refused', '', 1
 	FROM unnest(ARRAY['2', '1', '4', '3']) WITH ORDINALITY AS letter (event_id, number)`
 
-//test:slow
 func TestNumericEventIDIsNotANumber(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -47,8 +49,8 @@ func TestNumericEventIDIsNotANumber(t *testing.T) {
 	expectOpen("3")
 }
 
-//test:slow
 func TestDeadLetterMayBeNamedTwice(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)

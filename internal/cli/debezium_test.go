@@ -19,8 +19,8 @@ const createRouterTableSQL = `
 		content_type  text,
 		headers       jsonb)`
 
-//test:slow
 func TestColumnsSupplyAnyUnreservedHeader(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -49,8 +49,8 @@ func TestColumnsSupplyAnyUnreservedHeader(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestSuggestionKeepsTheChosenSubject(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -69,8 +69,8 @@ func TestSuggestionKeepsTheChosenSubject(t *testing.T) {
 	expectContains(t, env.waitMessage(t, 1).Subject, aggregate+".events")
 }
 
-//test:slow
 func TestHintsKeepTheConsumersOfDebeziumServer(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)

@@ -10,8 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestDevDeliversAndLeavesNothingBehind(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	temp := testenv.ReachableDir(t)

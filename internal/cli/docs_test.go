@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 var update = flag.Bool("update", false, "write docs/FLAGS.md")
@@ -47,8 +49,8 @@ func TestGoldenFlagsPageIsTheHelp(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestDocumentationLinksResolve(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, page := range documentationPages(t) {
@@ -60,8 +62,8 @@ func TestDocumentationLinksResolve(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestDocumentationNamesOnlyWhatExists(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	reference := readFile(t, flagsPage)
@@ -83,8 +85,8 @@ func TestDocumentationNamesOnlyWhatExists(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestHintsNameOnlyWhatExists(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	index := newHelpIndex(readFile(t, flagsPage))

@@ -15,8 +15,8 @@ const objectNamesSQL = `
 	UNION
 	SELECT pubname::text FROM pg_publication`
 
-//test:slow
 func TestDrillFindsNothingAndLeavesNothingBehind(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -43,8 +43,8 @@ func TestDrillFindsNothingAndLeavesNothingBehind(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestObservingDrillReportsAnOutage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NATS(t)
@@ -66,9 +66,8 @@ func TestObservingDrillReportsAnOutage(t *testing.T) {
 }
 
 // If the forwarders bypassed their proxies, the drill would pass without injecting network faults.
-//
-//test:slow
 func TestOnlyFlagsSelectTheDrillsProxies(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -84,8 +83,8 @@ func TestOnlyFlagsSelectTheDrillsProxies(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestDrillNamesAMissingPrivilege(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NATS(t, `authorization {
@@ -104,8 +103,8 @@ func TestDrillNamesAMissingPrivilege(t *testing.T) {
 	expectContains(t, stderr, "CREATE")
 }
 
-//test:slow
 func TestDrillWithoutTemporaryDirectoryNamesTMPDIR(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := environment{

@@ -153,8 +153,8 @@ func (s tableShape) insertSQL(name string) string {
 // setupOnlyFlags matches the flags of a suggested command that other commands do not take.
 var setupOnlyFlags = regexp.MustCompile(` --(stream-subjects|backfill|backfill-where) ('[^']*'|\\'|[^' ])+`)
 
-//test:slow
 func TestExistingTablesWorkAtTheSecondTry(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, shape := range tableShapes {
@@ -259,8 +259,8 @@ func (env environment) waitMessage(t *testing.T, sequence int) (message *jetstre
 	return message
 }
 
-//test:slow
 func TestSuggestionKeepsFlagsButNotCredentials(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -285,8 +285,8 @@ func TestSuggestionKeepsFlagsButNotCredentials(t *testing.T) {
 	env.shell(t, "setup "+strings.Replace(flags, "<CONDITION>", "status = 0", 1)).WaitExit(0, testenv.Timeout)
 }
 
-//test:slow
 func TestSuggestionPrefersAUniqueEventID(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -295,8 +295,8 @@ func TestSuggestionPrefersAUniqueEventID(t *testing.T) {
 	expectContains(t, env.suggestedFlags(t), "event_id=id,")
 }
 
-//test:slow
 func TestSuggestionIncludesTheMissingUniqueIndex(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -314,8 +314,8 @@ func TestSuggestionIncludesTheMissingUniqueIndex(t *testing.T) {
 	env.shell(t, hints[2]).WaitExit(0, testenv.Timeout)
 }
 
-//test:slow
 func TestUnclearPollerStateIsLeftToTheUser(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -327,8 +327,8 @@ func TestUnclearPollerStateIsLeftToTheUser(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestTopicsNeedOnlyStreamSubjects(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -358,8 +358,8 @@ func TestTopicsNeedOnlyStreamSubjects(t *testing.T) {
 	env.start(t, "start", "--http", "off").WaitLine("--payload-type json", testenv.Timeout)
 }
 
-//test:slow
 func TestTimeWithoutZoneOrUnitIsNeverGuessed(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -379,8 +379,8 @@ func TestTimeWithoutZoneOrUnitIsNeverGuessed(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestUpdateReportsWhatItDropsOrIgnores(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -417,8 +417,8 @@ func (env environment) followHint(t *testing.T, output string) {
 	env.shell(t, hints[len(hints)-1][1]).WaitExit(0, testenv.Timeout)
 }
 
-//test:slow
 func TestPruneHonorsTimeZoneAndUnit(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// Read as UTC, the rows of the first zone would all be old, and those of the second all new.
@@ -449,8 +449,8 @@ func TestPruneHonorsTimeZoneAndUnit(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestWrongTimeUnitIsRefused(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -467,8 +467,8 @@ func TestWrongTimeUnitIsRefused(t *testing.T) {
 	env.run(t, 0, "prune", "--retention", "7d")
 }
 
-//test:slow
 func TestHintOfSinceMapsTheCreationTime(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -483,8 +483,8 @@ func TestHintOfSinceMapsTheCreationTime(t *testing.T) {
 	env.run(t, 0, "verify", "--since", "1h")
 }
 
-//test:slow
 func TestSetupAccountsForEveryColumn(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -525,8 +525,8 @@ func TestSetupAccountsForEveryColumn(t *testing.T) {
 	expectContains(t, stderr, "is reserved")
 }
 
-//test:slow
 func TestChangeablePartitionKeyIsReported(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for key, wantWarning := range map[string]bool{"status": true, "occurred_at": false} {
@@ -545,8 +545,8 @@ func TestChangeablePartitionKeyIsReported(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestBackfillKeepsTheOrderOfUpdatedRows(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -573,8 +573,8 @@ func TestBackfillKeepsTheOrderOfUpdatedRows(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestUnquotedColumnInAConditionIsExplained(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -589,8 +589,8 @@ func TestUnquotedColumnInAConditionIsExplained(t *testing.T) {
 	env.shell(t, "setup "+strings.Replace(flags, "<CONDITION>", `"StatusName" IS NULL`, 1)).WaitExit(0, testenv.Timeout)
 }
 
-//test:slow
 func TestDryRunPreviewsTheNewestRowWithoutItsPayload(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -619,8 +619,8 @@ func TestDryRunPreviewsTheNewestRowWithoutItsPayload(t *testing.T) {
 	expectContains(t, stdout, "table public.outbox: exists\n")
 }
 
-//test:slow
 func TestSetupCreatesTheTableThatItIsTold(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -635,8 +635,8 @@ func TestSetupCreatesTheTableThatItIsTold(t *testing.T) {
 	env.waitMessage(t, 1)
 }
 
-//test:slow
 func TestStreamIsSharedOnlyOnRequest(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -660,8 +660,8 @@ func TestStreamIsSharedOnlyOnRequest(t *testing.T) {
 	env.waitMessage(t, 2)
 }
 
-//test:slow
 func TestOwnEarlierMessagesAreNoSharing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)

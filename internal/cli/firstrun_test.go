@@ -59,8 +59,8 @@ func TestFirstRunReportsEveryObstacleAtOnce(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestUnreachableNATSHidesNoOtherObstacle(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -79,8 +79,8 @@ func TestUnreachableNATSHidesNoOtherObstacle(t *testing.T) {
 	expectContains(t, stderr, "127.0.0.1:1")
 }
 
-//test:slow
 func TestUnmappedTableHidesNoOtherObstacle(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -91,8 +91,8 @@ func TestUnmappedTableHidesNoOtherObstacle(t *testing.T) {
 	expectContains(t, stderr, "payload=body")
 }
 
-//test:slow
 func TestSuggestionKeepsTheFlagsThatWereGiven(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -109,8 +109,8 @@ func TestSuggestionKeepsTheFlagsThatWereGiven(t *testing.T) {
 	env.followHint(t, stderr)
 }
 
-//test:slow
 func TestBackfillIsAskedForWithOtherObstacles(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -125,8 +125,8 @@ func TestBackfillIsAskedForWithOtherObstacles(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestRejectedStreamLeavesNothingInPostgres(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -137,8 +137,8 @@ func TestRejectedStreamLeavesNothingInPostgres(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestSetupNeedsToStoreItsDefinition(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -155,8 +155,8 @@ func TestSetupNeedsToStoreItsDefinition(t *testing.T) {
 	expectHidden(t, stdout, "created")
 }
 
-//test:slow
 func TestHintsLetItsOwnerAdoptATable(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -184,8 +184,8 @@ func TestHintsLetItsOwnerAdoptATable(t *testing.T) {
 	env.waitMessage(t, 1)
 }
 
-//test:slow
 func TestFirstStartWithSetupLogsNoLoss(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -216,8 +216,8 @@ func TestHelpIsPrintedHoweverItIsAsked(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestOnlyACloseMisspellingGetsASuggestion(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for typed, hint := range map[string]string{
@@ -236,8 +236,8 @@ func TestOnlyACloseMisspellingGetsASuggestion(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestSecondStartOnAHostBecomesAStandby(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// If the port cannot be bound, another process has taken it, which serves as well.

@@ -54,9 +54,8 @@ func (env environment) follow(t *testing.T, hint string, admin environment) {
 }
 
 // The environment has only the two URLs, so a hinted command has to name the outbox.
-//
-//test:slow
 func TestFollowingAHintResolvesTheFailure(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const (
@@ -171,8 +170,8 @@ func (env environment) as(t *testing.T, role string) environment {
 	return other
 }
 
-//test:slow
 func TestCheckNeverSuggestsItself(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	database := testenv.Postgres(t).NewDatabase(t)
@@ -197,9 +196,8 @@ func TestCheckNeverSuggestsItself(t *testing.T) {
 }
 
 // Roles belong to the whole server, so this test has its own.
-//
-//test:slow
 func TestHintsOnAmazonRDSNeedNoSuperuser(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{Settings: map[string]string{"wal_level": "replica"}})
@@ -236,8 +234,8 @@ func TestHintsOnAmazonRDSNeedNoSuperuser(t *testing.T) {
 	master.exec(t, "CREATE ROLE"+createRole)
 }
 
-//test:slow
 func TestSetupFailsIfTheStreamDiffers(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)

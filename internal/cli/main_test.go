@@ -12,8 +12,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestWrongInputIsNamedBeforeAnyConnection(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	tests := []struct {
@@ -74,8 +74,8 @@ func TestWrongInputIsNamedBeforeAnyConnection(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestHelpAnywhereOnlyPrintsHelp(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	commands := map[string]string{
@@ -98,8 +98,8 @@ func TestHelpAnywhereOnlyPrintsHelp(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestShellCompletesCommandsAndFlags(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const pressTab = `
@@ -128,8 +128,8 @@ func TestShellCompletesCommandsAndFlags(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestErrorsStayJSONAfterJSONLogs(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -153,8 +153,8 @@ func TestErrorsStayJSONAfterJSONLogs(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestUsageErrorsHonorLogFormatVariable(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := environment{"OUTBOX_CDC_LOG_FORMAT": "json", "OUTBOX_CDC_RATE": "fast"}

@@ -3,10 +3,12 @@ package cli_test
 import (
 	"strings"
 	"testing"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -26,8 +28,8 @@ func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestPrintedMigrationsRunInTheCallersTransaction(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -47,8 +49,8 @@ func TestPrintedMigrationsRunInTheCallersTransaction(t *testing.T) {
 	env.run(t, 0, "migrate", "status")
 }
 
-//test:slow
 func TestMigrationsLeaveUserTablesAlone(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)

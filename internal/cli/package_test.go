@@ -16,8 +16,8 @@ var (
 	commentedKey = regexp.MustCompile(`(?m)^#([a-z-]+): `)
 )
 
-//test:slow
 func TestPackagedUnitStartsWithThePackagedSample(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	binDir, sources := packagedFiles(t)
@@ -43,8 +43,8 @@ func TestPackagedUnitStartsWithThePackagedSample(t *testing.T) {
 	env.start(t, args...).WaitLine("streaming", testenv.Timeout)
 }
 
-//test:slow
 func TestSampleConfigurationSuggestsOnlyFlagsOfStart(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	keys := submatches(commentedKey, readFile(t, "../../deploy/systemd/config.yaml"))

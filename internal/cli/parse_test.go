@@ -3,10 +3,13 @@ package cli
 import (
 	"testing"
 	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestDurationsAcceptDays(t *testing.T) {
+	testenv.Slow(t)
+
 	valid := map[string]time.Duration{
 		"7d":    168 * time.Hour,
 		"1d12h": 36 * time.Hour,

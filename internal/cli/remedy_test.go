@@ -269,8 +269,8 @@ var remedies = map[string]remedy{
 	},
 }
 
-//test:slow
 func TestHintsLeadToDelivery(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, test := range remedies {
@@ -324,8 +324,8 @@ func TestHintsLeadToDelivery(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestHintsCoverTheOtherOutboxes(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	named := newEnvironment(t)
@@ -345,8 +345,8 @@ func TestHintsCoverTheOtherOutboxes(t *testing.T) {
 	named.expectAllRows(t, "outbox")
 }
 
-//test:slow
 func TestHintsOfUnknownLeadToAVerdict(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	admin := newEnvironment(t)
@@ -369,8 +369,8 @@ func TestHintsOfUnknownLeadToAVerdict(t *testing.T) {
 	admin.expectAllRows(t, "outbox")
 }
 
-//test:slow
 func TestHintReopensAClosedDatabase(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -384,8 +384,8 @@ func TestHintReopensAClosedDatabase(t *testing.T) {
 	env.expectAllRows(t, "outbox")
 }
 
-//test:slow
 func TestHintsOfCheckConfigureTheServer(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	dir := testenv.ReachableDir(t)

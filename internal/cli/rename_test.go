@@ -16,8 +16,8 @@ func (env environment) another() environment {
 	return other
 }
 
-//test:slow
 func TestNewTableNeverTakesOverAnAppendFunction(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const followSQL = `
@@ -38,8 +38,8 @@ func TestNewTableNeverTakesOverAnAppendFunction(t *testing.T) {
 	env.waitMessage(t, 1)
 }
 
-//test:slow
 func TestRenameSparesTheOutboxOfASuccessor(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	former := newEnvironment(t)
@@ -55,8 +55,8 @@ func TestRenameSparesTheOutboxOfASuccessor(t *testing.T) {
 	successor.waitMessage(t, 1)
 }
 
-//test:slow
 func TestDocumentedStatementsRepairTheAppendFunction(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	block := regexp.MustCompile("(?s)A rename breaks.*?```sql\n(.*?)```")

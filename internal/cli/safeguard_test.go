@@ -25,8 +25,8 @@ func (env environment) fixesOf(t *testing.T, wantExit int, code string) (fixes [
 	return fixes
 }
 
-//test:slow
 func TestSetupRefusesANameInAnotherCase(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -45,8 +45,8 @@ func TestSetupRefusesANameInAnotherCase(t *testing.T) {
 	expectContains(t, env.query(t, "SELECT tablename::text FROM pg_publication_tables")[0], "OutboxEvent")
 }
 
-//test:slow
 func TestSuggestionSkipsNoRowOnAGuess(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -65,8 +65,8 @@ func TestSuggestionSkipsNoRowOnAGuess(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestSuggestionDoubtsAMisleadingTime(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -78,8 +78,8 @@ func TestSuggestionDoubtsAMisleadingTime(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestOnlyIndexesOnPendingRowsAreReported(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -106,8 +106,8 @@ func TestOnlyIndexesOnPendingRowsAreReported(t *testing.T) {
 	expectHidden(t, stderr, "pending_")
 }
 
-//test:slow
 func TestHintOfCheckRepairsTheAppendFunction(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -134,8 +134,8 @@ func TestHintOfCheckRepairsTheAppendFunction(t *testing.T) {
 	expectContains(t, env.query(t, `SELECT count(*) FROM events WHERE "Body" = '[7]'`)[0], "5")
 }
 
-//test:slow
 func TestCheckFailsIfTheServerRefusesToDecode(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -163,8 +163,8 @@ func TestCheckFailsIfTheServerRefusesToDecode(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestCheckFailsWhileAnotherProgramStreams(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -183,8 +183,8 @@ func TestCheckFailsWhileAnotherProgramStreams(t *testing.T) {
 	expectContains(t, stdout, `"connector"`)
 }
 
-//test:slow
 func TestGrantPrintsWhatTheOwnerMayNot(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -220,8 +220,8 @@ func TestGrantPrintsWhatTheOwnerMayNot(t *testing.T) {
 	expectContains(t, stdout, ": granted\nnext: outbox-cdc check")
 }
 
-//test:slow
 func TestPublicationOfALeaderIsNotDropped(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -231,8 +231,8 @@ func TestPublicationOfALeaderIsNotDropped(t *testing.T) {
 	env.run(t, 0, "publication", "show")
 }
 
-//test:slow
 func TestStatusWithoutADatabaseClaimsNoOutage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	_, stdout, _ := environment{}.try(t, "status")

@@ -27,8 +27,8 @@ func (env environment) addOutbox(t *testing.T, table string) string {
 	return name
 }
 
-//test:slow
 func TestAddingAnOutboxLeavesTheStateTablesAlone(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// Every lock that a leader could wait for conflicts with this one. It takes no transaction ID, for
@@ -62,8 +62,8 @@ func TestAddingAnOutboxLeavesTheStateTablesAlone(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestDroppedOutboxTableIsNotRecreated(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -80,8 +80,8 @@ func TestDroppedOutboxTableIsNotRecreated(t *testing.T) {
 	env.expectDelivery(t, "outbox")
 }
 
-//test:slow
 func TestDroppedStateTableHasAWayOut(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -103,8 +103,8 @@ func TestDroppedStateTableHasAWayOut(t *testing.T) {
 	env.expectDelivery(t, "outbox")
 }
 
-//test:slow
 func TestCheckFindsADamagedStateTable(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -120,8 +120,8 @@ func TestCheckFindsADamagedStateTable(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestGrantsThatMatchDefaultPrivilegesAreReported(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -155,8 +155,8 @@ func TestGrantsThatMatchDefaultPrivilegesAreReported(t *testing.T) {
 	env.expectDelivery(t, "outbox")
 }
 
-//test:slow
 func TestUnreadableDefinitionAffectsOnlyItsOutbox(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)

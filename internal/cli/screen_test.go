@@ -1,9 +1,14 @@
 package cli
 
-import "testing"
+import (
+	"testing"
 
-//test:slow
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+)
+
 func TestSmallScreenKeepsTheHeadline(t *testing.T) {
+	testenv.Slow(t)
+
 	const width, height = 12, 3
 
 	got := renderScreen("Nothing is waiting.\n0123456789abcdef\nstate\n", width, height)

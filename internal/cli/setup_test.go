@@ -9,8 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestSetupIsSafeToRepeat(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -25,8 +25,8 @@ func TestSetupIsSafeToRepeat(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestDryRunPrintsSQLThatPsqlRuns(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -55,8 +55,8 @@ func TestDryRunPrintsSQLThatPsqlRuns(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestSetupChangesNothingThatDiffers(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -70,8 +70,8 @@ func TestSetupChangesNothingThatDiffers(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestPlainPublicationOfTheTableIsEnough(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)
@@ -91,8 +91,8 @@ func TestPlainPublicationOfTheTableIsEnough(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestSlotAndPublicationCanBeReplaced(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	env := newEnvironment(t)

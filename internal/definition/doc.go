@@ -7,7 +7,7 @@
 //
 //   - outbox.go has the definition itself. Read it first.
 //   - request.go turns flags into a new one, with defaults.go, or checks them against a stored one.
-//   - table.go, mapping.go and time.go parse single settings, and similar.go detects typing errors.
+//   - table.go, mapping.go and time.go parse single settings.
 //   - setting.go compares definitions, and command.go writes the command lines that refer to one.
 //   - read.go, select.go, others.go and write.go are the only files that query PostgreSQL.
 package definition

@@ -30,18 +30,18 @@ type Outbox struct {
 	// Source is the name of the outbox in the stream, without the system identifier.
 	Source string
 
-	Phase Phase
+	Phase Lifecycle
 
 	// Unreadable is why a stored definition could not be read in full, or nil. Columns and Format are then unreliable.
 	Unreadable error
 }
 
-// Phase is whether a definition is stored.
-type Phase uint8
+// Lifecycle is whether a definition is stored.
+type Lifecycle uint8
 
 const (
 	// Proposed means that the definition consists of flags and defaults, which setup has yet to store.
-	Proposed Phase = iota
+	Proposed Lifecycle = iota
 
 	// Stored means that the definition has been read from the database.
 	Stored

@@ -16,8 +16,9 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
-//test:slow
 func TestPostgresKeepsItsDataAcrossRestarts(t *testing.T) {
+	testenv.Slow(t)
+
 	opts := devstack.PostgresOptions{
 		Dir:      filepath.Join(testenv.ReachableDir(t), "postgres"),
 		Settings: map[string]string{"work_mem": "5MB"},
@@ -35,8 +36,9 @@ func TestPostgresKeepsItsDataAcrossRestarts(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestPostgresRequiresAPrivatePassword(t *testing.T) {
+	testenv.Slow(t)
+
 	server := startPostgres(t, devstack.PostgresOptions{})
 
 	guessed := testenv.WithUser(t, server.URL("postgres"), "postgres", "postgres")

@@ -14,9 +14,9 @@ import (
 //	event      A     B      C      X     B       C       D
 //	           sent  dead   held   sent  sent    sent    sent
 //
-// After a retry, the restorer releases B and C: it places them at 499 like any owed events, and replaces the
-// holds by those that remain. If B fails again, it becomes a new dead letter. C is then merely omitted, because
-// its row stays open until it has a receipt.
+// After a retry, B and C are released: they get the new position 499, and are published from the table. If B fails
+// again, it becomes a new dead letter. C need not be stored again, because its row in outbox_dead_letter stays
+// open, that is, unresolved, until C has been delivered.
 
 // holds has the aggregates whose events must not be published. There is no limit, because a leader that stopped
 // could not release any of them.
@@ -25,8 +25,8 @@ type holds struct {
 	// restored after a rollback.
 	since map[deadletter.Key]decode.Position
 
-	// failedAt has the position at which the release of an aggregate has failed. It is zero if an earlier session
-	// has got past that.
+	// failedAt has the position at which the release of an aggregate has failed. The zero position means
+	// that the failure was in an earlier session, and so precedes every released event that is still to come.
 	failedAt map[deadletter.Key]decode.Position
 }
 
@@ -60,7 +60,7 @@ func (h *holds) blocks(e *entry) bool {
 	if e.isReleased() {
 		failedAt, hasFailed := h.failedAt[key]
 
-		// What a rollback has taken was published before an earlier session's failure.
+		// An event that is restored after a rollback has been published once, so it preceded that failure.
 		precedesFailure := e.restored && failedAt == decode.Position{}
 
 		return hasFailed && !precedesFailure && failedAt.Compare(position) < 0

@@ -71,7 +71,7 @@ func (m *highWaterMark) raiseToMessage(sequence uint64, messageID, serverID stri
 //
 //   - the current process, if the message is there and too recent to be on disk;
 //   - none, if the message is old enough, or has been seen to be removed on purpose.
-func (m *highWaterMark) reviseServer(fate ledger.Fate, server streamServer) bool {
+func (m *highWaterMark) reviseServer(fate ledger.MessageState, server streamServer) bool {
 	previous := m.ServerID
 
 	wasAtRisk := previous != ""

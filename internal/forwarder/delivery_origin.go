@@ -48,8 +48,8 @@ func (o *origin) source() string {
 }
 
 // session identifies this hold on the slot to the ledger.
-func (o *origin) session() ledger.Session {
-	return ledger.Session{
+func (o *origin) session() ledger.SlotHold {
+	return ledger.SlotHold{
 		Slot:         o.outbox.Slot,
 		WalsenderPID: o.WalsenderPID,
 		Timeline:     o.Timeline,

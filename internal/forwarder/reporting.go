@@ -1,9 +1,18 @@
 package forwarder
 
 import (
+	"fmt"
 	"log/slog"
+	"os"
+	"strings"
+	"sync/atomic"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 // reporting is how a forwarder tells what it is doing. Its parts outlive sessions, and are safe for
@@ -37,4 +46,102 @@ func newReporting(outbox definition.Outbox, log *slog.Logger) reporting {
 		tasks:    &taskErrors{board: board, hints: hints, log: log},
 		hints:    hints,
 	}
+}
+
+// ApplicationName returns the application_name by which the status finds the connections of this process.
+func ApplicationName(slot string) string {
+	host, _ := os.Hostname() // The name is only displayed.
+
+	return replication.ApplicationName(slot, fmt.Sprintf("%s[%d]", host, os.Getpid()))
+}
+
+// processName returns the name of this process as "host[pid]", shortened as it is in the
+// application_name, so that logs and status agree.
+func processName(slot string) string {
+	return strings.TrimPrefix(ApplicationName(slot), replication.ApplicationName(slot, ""))
+}
+
+// hinter words errors and commands for the current definition of the outbox, which may change
+// between sessions.
+type hinter struct {
+	outbox atomic.Pointer[definition.Outbox]
+}
+
+func (h *hinter) setOutbox(outbox definition.Outbox) {
+	h.outbox.Store(&outbox)
+}
+
+// command is [definition.Outbox.Command].
+func (h *hinter) command(command string) string {
+	return h.outbox.Load().Command(command)
+}
+
+// retry returns the command that retries a dead letter, and what has to be corrected before.
+func (h *hinter) retry(selector, reasonCode string) string {
+	return h.command("dead-letter retry "+selector) + " # first " + rules.DeadLetterFix(*h.outbox.Load(), reasonCode)
+}
+
+// describe is [fault.Describe].
+func (h *hinter) describe(err error) (message, hint string) {
+	return fault.Describe(h.outbox.Load().CompleteHint(rules.Classify(pg.Explain(err))), h.command("check"))
+}
+
+// failureAttrs describes the failure of a background task, which is retried. It includes the hint
+// only if operator action is required.
+func (h *hinter) failureAttrs(err error, effect string) []any {
+	reason, hint := h.describe(err)
+
+	attrs := []any{"reason", reason, "effect", effect}
+	if fault.Classify(err).Class != fault.Transient {
+		attrs = append(attrs, "hint", hint)
+	}
+
+	return attrs
+}
+
+// hasStoredDefinition reports whether the definition has been read from PostgreSQL.
+func (h *hinter) hasStoredDefinition() bool {
+	return h.outbox.Load().Phase == definition.Stored
+}
+
+// taskErrors records the failures of the receipt writer and the auditor. They do not change the
+// state, because events are still published.
+type taskErrors struct {
+	board *statusBoard
+	hints *hinter
+	log   *slog.Logger
+
+	// receiptErrorLoggedAt is guarded by the board's lock.
+	receiptErrorLoggedAt time.Time
+}
+
+// setReceiptError records the result of writing receipts. It logs failures once per minute.
+func (e *taskErrors) setReceiptError(err error) {
+	e.board.mu.Lock()
+	defer e.board.mu.Unlock()
+
+	if err == nil {
+		e.board.status.ReceiptError = ""
+		return
+	}
+
+	e.board.status.ReceiptError, _ = e.hints.describe(err)
+
+	if time.Since(e.receiptErrorLoggedAt) >= reminderInterval {
+		e.receiptErrorLoggedAt = time.Now()
+		e.log.Warn("cannot write receipts", e.hints.failureAttrs(err, "the slot does not advance, so it retains WAL")...)
+	}
+}
+
+// setAuditError records why the audit keeps failing, or nil if it has succeeded.
+func (e *taskErrors) setAuditError(err error) {
+	var reason, hint string
+	if err != nil {
+		reason, hint = e.hints.describe(err)
+	}
+
+	e.board.update(func(s *Status) {
+		s.AuditError = reason
+		s.AuditHint = hint
+	})
 }

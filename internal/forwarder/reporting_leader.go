@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -20,7 +21,7 @@ const reportRetryInterval = 2 * time.Second
 
 // confirmation is how far one hold on the slot has advanced it.
 type confirmation struct {
-	session ledger.Session
+	session ledger.SlotHold
 	lsn     pglogrepl.LSN
 }
 
@@ -150,7 +151,7 @@ func (r *stateReporter) reportLeader(ctx context.Context, status Status) error {
 func (f *Forwarder) ReportRetention(err error) {
 	var failure ledger.RetentionFailure
 	if err != nil {
-		failure.Reason, failure.Hint = fault.Describe(err, "remove the cause; the leader then resumes pruning automatically")
+		failure.Reason, failure.Hint = fault.Describe(rules.Classify(err), "remove the cause; the leader then resumes pruning automatically")
 	}
 
 	f.report.board.update(func(s *Status) { s.RetentionFailure = failure })

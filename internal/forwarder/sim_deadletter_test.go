@@ -263,7 +263,7 @@ func (t simTables) ResumeRelease(ctx context.Context) (hasOpen bool, err error) 
 }
 
 // placeRelease occasionally places only the first rows, as it would if there were too many.
-func (t simTables) placeRelease(session ledger.Session, requests []simReceipt, first decode.Position) (last decode.Position, err error) {
+func (t simTables) placeRelease(session ledger.SlotHold, requests []simReceipt, first decode.Position) (last decode.Position, err error) {
 	db := t.postgres
 
 	err = t.writeLedger(func(l *simLedger) error {

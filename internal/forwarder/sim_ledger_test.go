@@ -180,7 +180,7 @@ func (t simTables) Head(context.Context) (head ledger.Head, err error) {
 	return head, err
 }
 
-func (t simTables) Acquire(_ context.Context, session ledger.Session) error {
+func (t simTables) Acquire(_ context.Context, session ledger.SlotHold) error {
 	return t.writeLedger(func(l *simLedger) error {
 		if session.Timeline != t.postgres.timeline {
 			return ledger.ErrConflict
@@ -195,7 +195,7 @@ func (t simTables) Acquire(_ context.Context, session ledger.Session) error {
 }
 
 func (t simTables) Resume(
-	_ context.Context, session ledger.Session, _ outboxtable.Fingerprint,
+	_ context.Context, session ledger.SlotHold, _ outboxtable.Fingerprint,
 ) (resumption ledger.Resumption, err error) {
 	err = t.writeLedger(func(l *simLedger) error {
 		if session.Timeline != t.postgres.timeline {
@@ -217,7 +217,7 @@ func (t simTables) Resume(
 	return resumption, err
 }
 
-func (t simTables) Release(_ context.Context, session ledger.Session, confirmedLSN pglogrepl.LSN) error {
+func (t simTables) Release(_ context.Context, session ledger.SlotHold, confirmedLSN pglogrepl.LSN) error {
 	return t.writeLedger(func(l *simLedger) error {
 		if session.WalsenderPID != l.walsenderPID || session.Timeline != t.postgres.timeline {
 			return ledger.ErrConflict
@@ -334,7 +334,7 @@ func (t simTables) OwedAfter(_ context.Context, after decode.Position) (page []l
 }
 
 // Place reads the ledger once, and then uses one transaction per request.
-func (t simTables) Place(_ context.Context, session ledger.Session, first decode.Position) (last decode.Position, err error) {
+func (t simTables) Place(_ context.Context, session ledger.SlotHold, first decode.Position) (last decode.Position, err error) {
 	var before *simLedger
 	if err := t.readLedger(func(l *simLedger) { before = l }); err != nil {
 		return last, err
@@ -384,7 +384,7 @@ func (l *simLedger) unserved(request simReceipt, afterID int64, timeline uint32)
 	return slices.DeleteFunc(slices.Clone(request.Events), func(e ledger.Event) bool { return served[e.ID] })
 }
 
-func (t simTables) storePlacement(l *simLedger, session ledger.Session, id int64, events []ledger.Event) error {
+func (t simTables) storePlacement(l *simLedger, session ledger.SlotHold, id int64, events []ledger.Event) error {
 	if !t.postgres.isHeldBy(session.WalsenderPID) || session.Timeline != t.postgres.timeline {
 		return ledger.ErrConflict
 	}

@@ -19,8 +19,9 @@ const ignoreStartupParameters = "ignore_startup_parameters = " +
 	"row_security, statement_timeout, lock_timeout, idle_in_transaction_session_timeout, idle_session_timeout, " +
 	"tcp_keepalives_idle, tcp_keepalives_interval, tcp_keepalives_count, synchronous_commit, replication"
 
-//test:slow
 func TestPoolerIsRejectedBeforeAnySettingChanges(t *testing.T) {
+	testenv.Slow(t)
+
 	for name, settings := range map[string][]string{
 		"rejects parameters": {"pool_mode = transaction"},
 		"transaction mode":   {"pool_mode = transaction", ignoreStartupParameters},

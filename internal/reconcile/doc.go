@@ -17,7 +17,7 @@
 //	baseline    the state of the ledger, before any row is read
 //	selection   the rows that might be missing
 //	examined    the same, after the slot has passed them or has been read
-//	finding     the rows that no evidence has ruled out; it commits a decision about them
+//	missingRows the rows that no evidence has ruled out; it commits a decision about them
 //
 // The candidates are in one temporary table, which each step narrows. A step is therefore used up once the
 // next one has been taken. Placeholders in the statements, such as {outbox}, are described at
@@ -40,23 +40,23 @@
 //
 // The steps of a comparison:
 //
-//	baseline.go    with workspace.go, which all steps share, and lock.go
-//	selection.go   with scope.go, the part of the table, and candidates.go
+//	workspace.go   what all steps share, and the baseline; with lock.go
+//	selection.go   with candidates.go
 //	examined.go    with slot.go and readback.go, which read the slot and the stream
-//	finding.go     with decision.go
+//	missingrows.go with the decisions about them
 //
 // Their users, from the simplest on:
 //
 //	recover.go     closes a gap; accept.go gives it up, and backfill.go decides about the first one
-//	create.go      creates a slot; remnant.go says when the former one may go, and sloterror.go why it fails
-//	audit.go       with pass.go, cursor.go and deletion.go; recent.go runs as a session starts
+//	create.go      creates a slot; undecodable.go says when the former one may go
+//	audit.go       with pass.go and deletion.go; recent.go runs as a session starts
 //	wait.go        uses a pass too; undelivered.go only counts
-//	verify.go      with verification.go and order.go, which search the whole stream
+//	verify.go      searches the whole stream, with order.go
 //
 // When the receipts may be those of other rows:
 //
-//	identity.go    recognizes a restored database from what evidence.go has read
-//	restored.go    puts it back into service; doubt.go covers the restores that go unrecognized
+//	identity.go    recognizes a restored database
+//	restored.go    puts it back into service; reusedids.go covers the restores that go unrecognized
 //	replaced.go    adopts a table that has replaced the former one
 //
 // replay.go and retry.go need no comparison, and write through request.go. join.go runs the statements that

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/jackc/pglogrepl"
+	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -24,7 +25,7 @@ const createEventListSQL = `
 
 // listEvents replaces a temporary table with the events that read visits. After an error the list is empty.
 func listEvents(ctx context.Context, conn *pg.Conn, table string, read func(slot.Visitor) error) (eventList, error) {
-	if err := exec(ctx, conn, "create temporary table", fmt.Sprintf(createEventListSQL, table)); err != nil {
+	if err := pg.Exec(ctx, conn, "create temporary table", fmt.Sprintf(createEventListSQL, table)); err != nil {
 		return eventList{}, err
 	}
 
@@ -63,4 +64,35 @@ func (l eventList) ids() ledger.IDs {
 	}
 
 	return ledger.IDs("SELECT event_id FROM pg_temp." + l.table)
+}
+
+// copyBatchSize is the number of rows that a copier holds in memory.
+const copyBatchSize = 10_000
+
+// copier fills a temporary table in batches. Its errors are prefixed with the action.
+type copier struct {
+	conn    *pg.Conn
+	action  string
+	table   string
+	columns []string
+	rows    [][]any
+}
+
+func (c *copier) add(ctx context.Context, values ...any) error {
+	c.rows = append(c.rows, values)
+	if len(c.rows) < copyBatchSize {
+		return nil
+	}
+
+	return c.flush(ctx)
+}
+
+func (c *copier) flush(ctx context.Context) error {
+	if _, err := c.conn.CopyFrom(ctx, pgx.Identifier{"pg_temp", c.table}, c.columns, pgx.CopyFromRows(c.rows)); err != nil {
+		return fmt.Errorf("%s: %w", c.action, err)
+	}
+
+	c.rows = c.rows[:0]
+
+	return nil
 }

@@ -2,6 +2,8 @@ package reconcile
 
 import (
 	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // examined is the third step of a comparison: a selection after which the slot has been examined. Each
@@ -49,15 +51,15 @@ func (s selection) withoutSlot() examined {
 
 // narrowToGap removes the candidates that have been delivered or are going to be. What remains is a gap. If the
 // stream is not nil, a message counts even without its receipt.
-func (e examined) narrowToGap(ctx context.Context, stream Stream) (finding, error) {
+func (e examined) narrowToGap(ctx context.Context, stream ledger.Stream) (missingRows, error) {
 	if err := e.ruleOutUnreceipted(ctx, stream); err != nil {
-		return finding{}, err
+		return missingRows{}, err
 	}
 
 	e.progress.Begin("comparing event IDs", 0)
 
 	if err := e.candidates.ruleOutListed(ctx, e.pending); err != nil {
-		return finding{}, err
+		return missingRows{}, err
 	}
 
 	gap, err := e.conclude(ctx)
@@ -81,18 +83,18 @@ const markDeletedSQL = `
 
 // conclude takes a last look at the ledger, for the receipts that the leader has written while the slot was
 // examined. It also tells which rows of the reported gap have been deleted since.
-func (e examined) conclude(ctx context.Context) (finding, error) {
+func (e examined) conclude(ctx context.Context) (missingRows, error) {
 	if err := e.ruleOutSettledSince(ctx); err != nil {
-		return finding{}, err
+		return missingRows{}, err
 	}
 
 	if e.candidates.count(reported) > 0 {
 		if _, err := e.candidates.modify(ctx, e.table.SQL(markDeletedSQL)); err != nil {
-			return finding{}, err
+			return missingRows{}, err
 		}
 	}
 
-	return finding{
+	return missingRows{
 		workspace:  e.workspace,
 		base:       e.base,
 		scope:      e.scope,
@@ -102,15 +104,15 @@ func (e examined) conclude(ctx context.Context) (finding, error) {
 }
 
 // findGap takes all the steps from a baseline to a gap, for a command that also copes with an unusable slot.
-func (b baseline) findGap(ctx context.Context, rows scope, stream Stream) (gap finding, needsSlot bool, err error) {
+func (b baseline) findGap(ctx context.Context, rows scope, stream ledger.Stream) (gap missingRows, needsSlot bool, err error) {
 	selected, err := b.selectUnsettled(ctx, rows)
 	if err != nil {
-		return finding{}, false, err
+		return missingRows{}, false, err
 	}
 
 	examinedRows, needsSlot, err := selected.examineSlot(ctx)
 	if err != nil {
-		return finding{}, false, err
+		return missingRows{}, false, err
 	}
 
 	gap, err = examinedRows.narrowToGap(ctx, stream)

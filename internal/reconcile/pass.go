@@ -13,7 +13,7 @@ import (
 // On an idle outbox it writes nothing, not even WAL.
 type pass struct {
 	// gap has the recent rows that the slot has missed, or all such rows after an interruption.
-	gap finding
+	gap missingRows
 
 	// rows is the number of rows checked.
 	rows int64

@@ -52,7 +52,7 @@ func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox defin
 	decided.request.NotBefore = notBefore
 
 	// Anything but publishing, such as reporting a gap, is left to the audit.
-	if gap.outcomeOf(decided).owed == 0 {
+	if gap.countEvents(decided).owed == 0 {
 		return 0, nil
 	}
 

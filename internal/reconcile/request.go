@@ -44,7 +44,7 @@ func request(
 func commitRequest(ctx context.Context, conn *pg.Conn, log *slog.Logger, write func(pgx.Tx) error) error {
 	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		// A frozen command must not keep the leader waiting for its locks.
-		if err := exec(ctx, tx, "configure transaction", "SET LOCAL idle_in_transaction_session_timeout = '10s'"); err != nil {
+		if err := pg.Exec(ctx, tx, "configure transaction", "SET LOCAL idle_in_transaction_session_timeout = '10s'"); err != nil {
 			return err
 		}
 

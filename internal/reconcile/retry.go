@@ -100,7 +100,7 @@ func awaitRetries(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 		retried.Numbers = append(retried.Numbers, row.FirstNumber)
 	}
 
-	open, err := deadletter.List(ctx, conn, outbox, retried, noLimit)
+	open, err := rules.DeadLettersWithFixes(ctx, conn, outbox, retried, noLimit)
 	if err != nil {
 		return RetryResult{}, err
 	}

@@ -9,20 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
-
-// Stream is the part of [stream.Reader] that this package uses.
-type Stream interface {
-	Status(ctx context.Context) (sink.StreamStatus, error)
-	ServerID(ctx context.Context, status sink.StreamStatus) (string, error)
-	Message(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
-	FirstFrom(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
-	FirstSince(ctx context.Context, at time.Time) (*stream.MessageInfo, error)
-	Holes(ctx context.Context) ([]uint64, error)
-	Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*stream.MessageInfo) error) error
-}
 
 // stallTimeout is how long a step that should take moments may make no progress.
 var stallTimeout = 30 * time.Second
@@ -48,7 +35,7 @@ func newWorkspace(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 		return nil, err
 	}
 
-	if err := exec(ctx, conn, "configure session", comparisonSettingsSQL); err != nil {
+	if err := pg.Exec(ctx, conn, "configure session", comparisonSettingsSQL); err != nil {
 		return nil, err
 	}
 
@@ -71,7 +58,7 @@ func (w *workspace) findRows(ctx context.Context, eventIDs []string) (map[string
 
 // readDamage returns the damage, and the continuity on which it is based. The stream may be nil, and only
 // the recorded damage is returned then.
-func (w *workspace) readDamage(ctx context.Context, stream Stream) (damage ledger.Damage, c ledger.Continuity, err error) {
+func (w *workspace) readDamage(ctx context.Context, stream ledger.Stream) (damage ledger.Damage, c ledger.Continuity, err error) {
 	if stream != nil {
 		if c, err = ledger.CheckContinuity(ctx, w.ledger.Log, stream); err != nil {
 			return nil, c, err
@@ -105,4 +92,57 @@ func (w *workspace) waitForWriters(ctx context.Context, writers outboxtable.Writ
 
 		return writers.HaveEnded(now), err
 	})
+}
+
+// baseline is the first step of a comparison: the state of the ledger and of the publication before any row is
+// selected. A decision is based on it, and whatever a leader writes after its head has happened meanwhile.
+type baseline struct {
+	*workspace
+
+	state       ledger.SourceState
+	head        ledger.Head
+	fingerprint outboxtable.Fingerprint
+}
+
+// beginComparison prepares conn for a comparison, and reads the baseline. It writes nothing.
+func beginComparison(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (baseline, error) {
+	w, err := newWorkspace(ctx, conn, outbox, reporter)
+	if err != nil {
+		return baseline{}, err
+	}
+
+	return readBaseline(ctx, w)
+}
+
+// readBaseline begins another comparison. The candidates of an earlier one must no longer be used, because the
+// connection has only one table for them.
+func readBaseline(ctx context.Context, w *workspace) (base baseline, err error) {
+	base.workspace = w
+
+	if base.state, err = w.ledger.Source.State(ctx); err != nil {
+		return baseline{}, err
+	}
+	if base.head, err = w.ledger.Log.Head(ctx); err != nil {
+		return baseline{}, err
+	}
+
+	base.fingerprint, err = outboxtable.ReadFingerprint(ctx, w.conn, w.outbox)
+
+	return base, err
+}
+
+// hasFormerTable reports whether the ledger has yet to adopt the table; see replaced.go.
+func (b baseline) hasFormerTable() bool {
+	return b.state.NamesFormerTable(b.fingerprint)
+}
+
+// hasSameRowIdentity reports whether the event ID column and the row filter are those that the receipts and
+// the reported gap refer to.
+func (b baseline) hasSameRowIdentity() bool {
+	return b.state.Identifies(b.fingerprint)
+}
+
+// isInterrupted reports whether an interruption is stored.
+func (b baseline) isInterrupted() bool {
+	return b.state.Interruption != ledger.Uninterrupted
 }

@@ -2,6 +2,7 @@ package rules
 
 import (
 	"context"
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -12,6 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
@@ -33,10 +35,10 @@ func OccurredAt(inst *catalog.Installation) Findings {
 
 	// A column that is added after setup is not used until the definition names it.
 	fix := AsOwner("ALTER TABLE %s ADD COLUMN occurred_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(inst.Outbox.Table)) +
-		", then run: " + outboxtable.TimeColumnCommand(asStored(inst.Outbox), "occurred_at", catalog.TypeTimestampTZ)
+		", then run: " + timeColumnCommand(asStored(inst.Outbox), "occurred_at", catalog.TypeTimestampTZ)
 
 	if i := slices.IndexFunc(inst.Table.Columns, IsCreationTime); i >= 0 {
-		fix = outboxtable.TimeColumnCommand(asStored(inst.Outbox), inst.Table.Columns[i].Name, inst.Table.Columns[i].BaseType)
+		fix = timeColumnCommand(asStored(inst.Outbox), inst.Table.Columns[i].Name, inst.Table.Columns[i].BaseType)
 	}
 
 	var fs Findings
@@ -99,7 +101,7 @@ func TimeUnit(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (f
 	ctx, cancel := context.WithTimeout(ctx, newestRowTimeout)
 	defer cancel()
 
-	if err := outboxtable.CheckTimeUnit(ctx, conn, inst.Outbox, column.Name, column.BaseType); fault.Is(err, fault.CodeTableColumnType) {
+	if err := CheckTimeUnit(ctx, conn, inst.Outbox, column.Name, column.BaseType); fault.Is(err, fault.CodeTableColumnType) {
 		fs.AddError(err)
 	}
 
@@ -221,4 +223,17 @@ func FutureTimes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation)
 	}
 
 	return fs
+}
+
+// RequireBackfill fails if the table has rows, and no backfill has decided about those that predate setup.
+func RequireBackfill(outbox definition.Outbox, phase ledger.SetupStage, hasRows bool) error {
+	if phase != ledger.PhaseNew || !hasRows {
+		return nil
+	}
+
+	message := fmt.Sprintf("table %s already has rows: choose which of them to publish "+
+		"with --backfill all, --backfill none or --backfill-where SQL", outbox.Table)
+
+	// Without a choice, setup changes nothing, and suggests one.
+	return fault.NewOperator(fault.CodeBackfillMissing, message, outbox.Command("setup"), nil)
 }

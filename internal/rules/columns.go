@@ -1,7 +1,10 @@
 package rules
 
 import (
+	"context"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -142,4 +145,96 @@ func requiredColumns(outbox definition.Outbox) []requiredColumn {
 	}
 
 	return columns
+}
+
+// UniqueID reports an event ID column without a unique index. Receipts and consumers identify an
+// event by its ID, so one event would pass for all rows that share it.
+func UniqueID(inst *catalog.Installation) Findings {
+	column := inst.Column(decode.FieldEventID)
+	if column == nil || column.IsUnique {
+		return nil
+	}
+
+	// checkTable rejects a table with child tables, and no index would change that. A hypertable of
+	// TimescaleDB would even reject the suggested statement.
+	if inst.Table.HasChildren {
+		return nil
+	}
+
+	var fs Findings
+	fs.Block(Forwarding, fault.CodeTableUniqueID, uniqueIndexFix(inst, column.Name),
+		"event ID column %s of table %s has no unique index: events that share an ID would be lost; "+
+			"if its values repeat, choose another column with --columns",
+		column.Name, inst.Outbox.Table)
+
+	return fs
+}
+
+// uniqueIndexFix returns the statement that creates a unique index on a column, if PostgreSQL
+// allows one.
+func uniqueIndexFix(inst *catalog.Installation, column string) string {
+	if slices.Contains(inst.Table.PartitionKeys, "") {
+		return "partition the table by columns: PostgreSQL allows no unique index if a partition key is an expression"
+	}
+
+	keys := []string{pg.ReadableIdentifier(column)}
+	for _, key := range inst.Table.PartitionKeys {
+		if key != column {
+			keys = append(keys, pg.ReadableIdentifier(key))
+		}
+	}
+
+	// PostgreSQL cannot build the index of a partitioned table concurrently.
+	command := "CREATE UNIQUE INDEX CONCURRENTLY"
+	if inst.Table.IsPartitioned {
+		command = "CREATE UNIQUE INDEX"
+	}
+
+	return AsOwner("%s ON %s (%s)", command, catalog.SQLName(inst.Outbox.Table), strings.Join(keys, ", "))
+}
+
+// The column of occurred_at may be a timestamptz, a timestamp in the producer's time zone, or a
+// number in the producer's unit. The following code words the commands that tell an outbox which it is.
+
+// CheckTimeUnit returns an error with [fault.CodeTableColumnType] if the values of a numeric occurred_at column
+// contradict the outbox's unit. With one that is too small, every row would seem to be from 1970.
+func CheckTimeUnit(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, column, baseType string) error {
+	if !catalog.IsNumber(baseType) {
+		return nil
+	}
+
+	unit, err := outboxtable.GuessTimeUnit(ctx, conn, outbox.Table, column)
+	if err != nil || unit == 0 || unit == outbox.Columns.Time.Unit {
+		return err
+	}
+
+	message := fmt.Sprintf("the values of column %s of %s are not in --time-unit %s",
+		pg.ReadableIdentifier(column), outbox.Table, definition.FormatTimeUnit(outbox.Columns.Time.Unit))
+	hint := mappingCommand(outbox, column).With(definition.SettingTimeUnit, definition.FormatTimeUnit(unit)).String()
+
+	return fault.NewOperator(fault.CodeTableColumnType, message, hint, nil)
+}
+
+// timeColumnCommand returns the command that maps occurred_at to a timestamp or a number.
+func timeColumnCommand(outbox definition.Outbox, column, baseType string) string {
+	command := mappingCommand(outbox, column)
+
+	switch format := outbox.Columns.Time; {
+	case baseType == catalog.TypeTimestamp && format.Zone == nil:
+		return command.With(definition.SettingTimeZone, "UTC").String() + " # or the time zone in which the producer writes it"
+	case baseType == catalog.TypeInteger:
+		return command.With(definition.SettingTimeUnit, "s").String()
+	case catalog.IsNumber(baseType) && format.Unit == 0:
+		return command.With(definition.SettingTimeUnit, "ms").String() + " # or s or us, as the producer writes it"
+	default:
+		return command.String()
+	}
+}
+
+// mappingCommand returns the command that maps occurred_at to a column, or to none if that is "".
+func mappingCommand(outbox definition.Outbox, occurredAt string) definition.Command {
+	mapping := outbox.Columns
+	_ = mapping.Set(decode.FieldOccurredAt.String(), occurredAt) // Only an extra column can be rejected.
+
+	return outbox.ChangeCommand().With(definition.SettingColumns, definition.FormatMapping(mapping))
 }

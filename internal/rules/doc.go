@@ -10,10 +10,14 @@
 // Read findings.go first, and then installation.go. [Installation] applies the rules to a snapshot
 // of the PostgreSQL catalog, and is cheap enough to be repeated while a forwarder runs. The rules
 // are in one file per subject:
-//   - server.go, schema.go, privileges.go and slot.go;
-//   - table.go, with columns.go, eventid.go and appendfunction.go;
-//   - publication.go, whose fixes are in publicationfix.go;
+//   - server.go;
+//   - schema.go, privileges.go and slot.go;
+//   - table.go, with columns.go and appendfunction.go;
+//   - publication.go, with tableswap.go;
 //   - stream.go, where [Stream] is the counterpart of Installation for NATS;
 //   - adoption.go and newestrow.go, which also read rows of the table, and are not part of
 //     Installation. preview.go renders such a row as a message.
+//
+// The stores know nothing of the command line, so their hints are worded here too. [Classify], in
+// hint.go, adds the hint to their errors. damage.go and deadletter.go word the values that they return.
 package rules

@@ -165,8 +165,8 @@ func (fs *Findings) BlockWith(operations Operations, err error) {
 		return
 	}
 
-	cause := fault.Classify(err)
-	message, hint := fault.Describe(err, "")
+	cause := Classify(err)
+	message, hint := fault.Describe(cause, "")
 
 	fs.Append(Finding{Level: levelOf(operations), Code: cause.Code, Message: message, Fix: hint, Blocks: operations, Class: cause.Class})
 }

@@ -19,8 +19,9 @@ const dropSlotSQL = "SELECT pg_drop_replication_slot('{name}')"
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
-//test:slow
 func TestEachFindingNamesItsFix(t *testing.T) {
+	testenv.Slow(t)
+
 	tests := []struct {
 		name       string
 		minVersion int

@@ -2,6 +2,7 @@ package rules
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -29,7 +30,7 @@ func Slot(inst *catalog.Installation) Findings {
 		fs.BlockWith(Forwarding, info.Fault(inst.Outbox))
 
 	case info.Unreserved():
-		fs.Warn(fault.CodeSlotUnreserved, inst.Server.SettingHint("max_slot_wal_keep_size", "-1"),
+		fs.Warn(fault.CodeSlotUnreserved, SettingHint(inst.Server, "max_slot_wal_keep_size", "-1"),
 			"slot %s is about to be lost: it needs more WAL than max_slot_wal_keep_size allows", name)
 
 	case info.FailoverDisabled():
@@ -72,4 +73,11 @@ func SlotDecodes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation)
 	}
 
 	return fs
+}
+
+// MissingColumnHint returns the advice for rows in the slot that do not fit the mapping.
+func MissingColumnHint(outbox definition.Outbox) string {
+	return fmt.Sprintf("follow a renamed column, or leave out a new one until those rows are delivered, with %s; "+
+		"failing that, decide whether to give up the waiting events whose rows have been deleted, with: %s && %s",
+		outbox.FixCommand(definition.SettingColumns, "MAPPING"), outbox.Command("slot drop --yes"), outbox.Command("recover"))
 }

@@ -1,6 +1,6 @@
 // Package stateschema has the numbered SQL migrations, the names of the tables that they create, and
 // the catalog queries about those that both the migration scripts and the commands run. Package
-// migrations offers the scripts to applications.
+// migrations offers the scripts to applications, and [Apply] runs them.
 //
 // Applied migrations are recorded in outbox_migration and inbox_migration. The highest recorded number
 // is the version of the schema, however many outboxes share it. The standard outbox table is not recorded.

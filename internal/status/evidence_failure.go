@@ -7,6 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -49,12 +50,12 @@ func (e *evidence) failure() *fault.Error {
 		e.reportedFailure(forwarder.Failed),
 		e.BacklogErr,
 		natsErr,
-		e.Continuity.Err(e.Outbox),
+		rules.ContinuityError(e.Outbox, e.Continuity),
 		e.reportedFailure(forwarder.Retrying),
 	}
 
 	if err := cmp.Or(byPriority...); err != nil {
-		return fault.Classify(err)
+		return rules.Classify(err)
 	}
 
 	return nil
@@ -106,14 +107,14 @@ func (e *evidence) risk() *fault.Error {
 
 	switch {
 	case len(damage.OfKind(ledger.Missing)) > 0:
-		return fault.Classify(damage.Err(e.Outbox))
+		return fault.Classify(rules.DamageError(e.Outbox, damage))
 	case e.receiptFailure() != "":
 		return fault.NewOperator(fault.CodeReceiptsFailing, "receipts cannot be written: "+e.receiptFailure(), check, nil)
 	case isAuditFailing:
 		return fault.NewOperator(fault.CodeAuditFailing, "the audit keeps failing: "+e.report.AuditError, cmp.Or(e.report.AuditHint, check), nil)
 	case len(damage) > 0:
 		// This comes last, because it may stay open for days and has a metric of its own.
-		return fault.Classify(damage.Err(e.Outbox))
+		return fault.Classify(rules.DamageError(e.Outbox, damage))
 	default:
 		return nil
 	}

@@ -240,7 +240,7 @@ func (o *Observer) queryLedger(ctx context.Context, conn *pg.Conn) (_ *Ledger, e
 	}
 
 	if summary.DeadLetters > 0 {
-		summary.OldestDeadLetters, err = deadletter.List(ctx, conn, o.Outbox, deadletter.Selection{}, maxListedDeadLetters)
+		summary.OldestDeadLetters, err = rules.DeadLettersWithFixes(ctx, conn, o.Outbox, deadletter.Selection{}, maxListedDeadLetters)
 	}
 
 	return summary, err

@@ -261,7 +261,7 @@ func unknownVerdict(e *evidence) *Verdict {
 
 	if err := cmp.Or(e.PostgresErr, e.SetupErr, e.NATSErr, e.LedgerErr, e.ownPrivilegeErr); err != nil {
 		reason = err.Error()
-		next = cmp.Or(fault.Classify(err).Hint, next)
+		next = cmp.Or(rules.Classify(err).Hint, next)
 	}
 
 	return &Verdict{
@@ -332,7 +332,7 @@ func deadLettersVerdict(e *evidence) *Verdict {
 		return nil
 	}
 
-	cause := fault.Classify(e.Ledger.Err(e.Outbox))
+	cause := fault.Classify(rules.DeadLettersError(e.Outbox, e.Ledger.Counts))
 
 	headline := formatEvents(e.Ledger.DeadLetters) + " could not be published"
 	if held := e.Ledger.HeldEvents; held > 0 {

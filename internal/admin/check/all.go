@@ -120,7 +120,7 @@ func (c *fullCheck) addError(err error, defaultFix string) {
 
 // failure turns an error into a finding whose fix does not lead back to the check command.
 func failure(err error, defaultFix string) rules.Finding {
-	cause := fault.Classify(err)
+	cause := rules.Classify(err)
 
 	fix := cmp.Or(cause.Hint, defaultFix)
 

@@ -90,8 +90,9 @@ func createStream(t *testing.T, js jetstream.JetStream, name string, change func
 	return stream
 }
 
-//test:slow
 func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
+	testenv.Slow(t)
+
 	tests := []struct {
 		name       string
 		minVersion int
@@ -388,8 +389,9 @@ func TestCheckFindsMissingNATSPermissions(t *testing.T) {
 	expectFinding(t, findings, rules.LevelFail, fault.CodeNATSPermission, "allow this user")
 }
 
-//test:slow
 func TestCheckReportsOnBothServers(t *testing.T) {
+	testenv.Slow(t)
+
 	const noInbox = `authorization { users: [{user: u, password: pw, permissions: {subscribe: {deny: ["_INBOX.>"]}}}] }`
 
 	const noJetStream = `accounts {

@@ -46,13 +46,13 @@ func (c *fullCheck) checkPastDeliveries(ctx context.Context) error {
 	}
 
 	for _, item := range damage {
-		c.findings.AddError(ledger.Damage{item}.Err(c.Outbox))
+		c.findings.AddError(rules.DamageError(c.Outbox, ledger.Damage{item}))
 	}
 
 	return c.findings.checkReceipts(ctx, c.conn, c.Outbox, continuity)
 }
 
-// checkReceipts reports what the receipts reveal about delivery, and what would weaken them.
+// checkReceipts reports a rollback, and what keeps a gap from being found or repaired: a missing index, and deleted rows.
 func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, continuity ledger.Continuity) error {
 	receipts := ledger.New(conn, outbox)
 
@@ -62,7 +62,7 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox defin
 	}
 
 	if continuity.Outcome == ledger.RolledBack {
-		fs.Warn(fault.CodeStreamRolledBack, outbox.Command("start"), "%s; a running forwarder republishes them", continuity.Err(outbox))
+		fs.Warn(fault.CodeStreamRolledBack, outbox.Command("start"), "%s; a running forwarder republishes them", rules.ContinuityError(outbox, continuity))
 	}
 
 	createIndex, err := outboxtable.SuggestAuditIndex(ctx, conn, outbox)

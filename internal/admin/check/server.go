@@ -29,17 +29,17 @@ func (fs *report) checkReplicationLimits(ctx context.Context, conn *pg.Conn, ins
 	fs.Append(rules.FreeSlots(inst, limits)...)
 
 	if limits.FreeSenders < minFreeSenders {
-		fs.Warn(fault.CodeServerSenders, server.RaiseSendersHint(),
+		fs.Warn(fault.CodeServerSenders, rules.RaiseSendersHint(server),
 			"%d WAL senders are free: a restarted forwarder may have to wait", limits.FreeSenders)
 	}
 
 	if !limits.LimitsSlotWAL {
-		fs.Warn(fault.CodeServerWALLimit, server.SettingHint("max_slot_wal_keep_size", "'50GB'"),
+		fs.Warn(fault.CodeServerWALLimit, rules.SettingHint(server, "max_slot_wal_keep_size", "'50GB'"),
 			"max_slot_wal_keep_size is not set: a long outage of NATS or the forwarder fills PostgreSQL's disk")
 	}
 
 	if limits.IdleSlotTimeout != "" {
-		fs.Warn(fault.CodeServerIdleTimeout, server.SettingHint("idle_replication_slot_timeout", "0"),
+		fs.Warn(fault.CodeServerIdleTimeout, rules.SettingHint(server, "idle_replication_slot_timeout", "0"),
 			"idle_replication_slot_timeout is %s: the slot is lost if no forwarder runs for that long",
 			limits.IdleSlotTimeout)
 	}

@@ -104,7 +104,7 @@ func (fs *report) checkSlotHeadroom(inst *catalog.Installation) {
 	remainingMB := *info.SafeWALSize / megabyte
 
 	if remainingMB < retainedMB {
-		fix := inst.Server.SettingHint("max_slot_wal_keep_size", fmt.Sprintf("'%dMB'", 4*retainedMB))
+		fix := rules.SettingHint(inst.Server, "max_slot_wal_keep_size", fmt.Sprintf("'%dMB'", 4*retainedMB))
 
 		fs.Warn(fault.CodeSlotHeadroom, fix,
 			"slot %s retains %d MB of WAL, and may be lost after another %d MB unless it advances",

@@ -48,7 +48,7 @@ func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *ca
 		return
 	}
 
-	fs.AddError(state.Phase.RequireBackfill(inst.Outbox, isFilled))
+	fs.AddError(rules.RequireBackfill(inst.Outbox, state.Phase, isFilled))
 }
 
 // checkAppendFunction follows the other stages, which would stop at its failure although delivery works.

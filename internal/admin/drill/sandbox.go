@@ -105,7 +105,7 @@ func (s *sandbox) create(ctx context.Context, conn *pg.Conn, userStream string) 
 		return err
 	}
 
-	plan, err := setup.NewPlan(ctx, conn, s.nats, setup.Options{
+	plan, err := setup.NewPlanner(ctx, conn, s.nats, setup.Options{
 		Outbox: s.outbox(),
 
 		StreamSpec: stream.Spec{

@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
@@ -24,19 +25,19 @@ type age struct {
 
 // readAge fails if a time column is mapped, but unusable. Ignoring it would delete rows that it protects.
 func (p *pruner) readAge(ctx context.Context) (age, error) {
-	column, err := p.own.table.Column(decode.FieldOccurredAt)
-	if fault.Is(err, fault.CodeColumnMissing) && !p.own.outbox.Columns.Explicit(decode.FieldOccurredAt) {
+	column, err := p.table.Column(decode.FieldOccurredAt)
+	if fault.Is(err, fault.CodeColumnMissing) && !p.outbox.Columns.Explicit(decode.FieldOccurredAt) {
 		return age{hasTime: "false", isOld: "false", isDue: "true"}, nil
 	}
 	if err != nil {
 		return age{}, err
 	}
 
-	if err := outboxtable.CheckTimeUnit(ctx, p.conn, p.own.outbox, column.Name, column.BaseType); err != nil {
+	if err := rules.CheckTimeUnit(ctx, p.conn, p.outbox, column.Name, column.BaseType); err != nil {
 		return age{}, err
 	}
 
-	cutoff := p.own.table.TimeBound(column, time.Now().Add(-p.Retention)).String
+	cutoff := p.table.TimeBound(column, time.Now().Add(-p.Retention)).String
 	isOld := fmt.Sprintf("(o.%s < %s)", column.Identifier, pg.QuoteLiteral(cutoff))
 
 	return age{
@@ -52,8 +53,8 @@ const hasOldRowSQL = `SELECT EXISTS (SELECT FROM {outbox} o WHERE {is_old} AND {
 
 // hasOldRow scans the table unless its time has an index. That is still far cheaper than looking up each row.
 func (p *pruner) hasOldRow(ctx context.Context) (found bool, err error) {
-	if err := p.conn.QueryRow(ctx, p.own.table.SQL(hasOldRowSQL, "{is_old}", p.age.isOld)).Scan(&found); err != nil {
-		return false, fmt.Errorf("read %s: %w", p.own.outbox.Table, err)
+	if err := p.conn.QueryRow(ctx, p.table.SQL(hasOldRowSQL, "{is_old}", p.age.isOld)).Scan(&found); err != nil {
+		return false, fmt.Errorf("read %s: %w", p.outbox.Table, err)
 	}
 
 	return found, nil

@@ -109,7 +109,7 @@ func (p *pruner) prepareArchive(ctx context.Context) error {
 		return err
 	}
 
-	rows, _ := p.conn.Query(ctx, archiveColumnsSQL, p.own.outbox.Table.Sanitize(), p.Archive.Sanitize()) // CollectRows returns the error.
+	rows, _ := p.conn.Query(ctx, archiveColumnsSQL, p.outbox.Table.Sanitize(), p.Archive.Sanitize()) // CollectRows returns the error.
 
 	columns, err := pgx.CollectRows(rows, pgx.RowToStructByPos[archiveColumn])
 	if err != nil {
@@ -203,7 +203,7 @@ func (p *pruner) extendArchive(ctx context.Context, columns []archiveColumn) ([]
 	hint := rules.AsOwner("%s", alter)
 
 	// Such a table cannot hold the events, and may not be meant as their archive at all.
-	for _, name := range p.own.outbox.MappedColumns() {
+	for _, name := range p.outbox.MappedColumns() {
 		if slices.Contains(missing, name) {
 			message := fmt.Sprintf("archive %s has no column %s, which is part of each event", p.Archive, name)
 
@@ -229,5 +229,5 @@ func (p *pruner) extendArchive(ctx context.Context, columns []archiveColumn) ([]
 // archiveSQL is [outboxtable.Table.SQL] with the additional placeholders {archive} and {columns}.
 // Statements name every column, because an existing archive may order them differently.
 func (p *pruner) archiveSQL(statement string, pairs ...string) string {
-	return p.own.table.SQL(statement, append(pairs, "{archive}", p.Archive.Sanitize(), "{columns}", p.archiveColumns)...)
+	return p.table.SQL(statement, append(pairs, "{archive}", p.Archive.Sanitize(), "{columns}", p.archiveColumns)...)
 }

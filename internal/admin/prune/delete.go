@@ -44,7 +44,7 @@ func (p *pruner) deleteRows(ctx context.Context, part *part, rows []*row) error 
 
 	pairs := []string{"{bounds}", part.bounds, "{is_due}", p.age.isDue}
 
-	statement := p.own.table.SQL(deleteRowsSQL, pairs...)
+	statement := p.table.SQL(deleteRowsSQL, pairs...)
 	if p.Archive != nil {
 		statement = p.archiveSQL(archiveRowsSQL, pairs...)
 	}
@@ -69,7 +69,7 @@ func (p *pruner) deleteRows(ctx context.Context, part *part, rows []*row) error 
 		return p.markPruned(ctx, tx, receipts)
 	})
 	if err != nil {
-		return p.explainDeleteError(fmt.Errorf("delete rows of %s: %w", p.own.outbox.Table, err))
+		return p.explainDeleteError(fmt.Errorf("delete rows of %s: %w", p.outbox.Table, err))
 	}
 
 	p.countDeleted(int64(len(deleted)))
@@ -94,9 +94,9 @@ func (p *pruner) markPruned(ctx context.Context, tx pgx.Tx, receipts receiptSet)
 	}
 
 	ids := slices.Sorted(maps.Keys(receipts))
-	p.own.lastPrunedID = max(p.own.lastPrunedID, ids[len(ids)-1])
+	p.lastPrunedID = max(p.lastPrunedID, ids[len(ids)-1])
 
-	return ledger.New(tx, p.own.outbox).Pruning.MarkPruned(ctx, ids)
+	return ledger.New(tx, p.outbox).Pruning.MarkPruned(ctx, ids)
 }
 
 func (p *pruner) countDeleted(rows int64) {
@@ -112,7 +112,7 @@ func (p *pruner) countDeleted(rows int64) {
 func (p *pruner) explainDeleteError(err error) error {
 	switch pg.SQLState(err) {
 	case pgerrcode.ObjectNotInPrerequisiteState:
-		return fault.NewOperator(fault.CodeTableIdentity, "", rules.ReplicaIdentityFix(p.own.outbox.Table), err)
+		return fault.NewOperator(fault.CodeTableIdentity, "", rules.ReplicaIdentityFix(p.outbox.Table), err)
 	case pgerrcode.ForeignKeyViolation, pgerrcode.RestrictViolation:
 		return fault.NewOperator(fault.CodeTableForeignKey, "", "delete the referencing rows first, or have the owner drop that foreign key", err)
 	default:

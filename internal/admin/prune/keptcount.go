@@ -5,7 +5,7 @@ import (
 	"fmt"
 )
 
-// This file only computes [Result.Kept]. Which rows are kept is decided in fate.go.
+// This file only computes [Result.Kept]. Which rows are kept is decided in rows.go.
 
 // countKeptSQL adds the events $1 to the kept ones, removes the events $2, and returns by how much
 // their number has changed.
@@ -19,12 +19,12 @@ const countKeptSQL = `
 
 // countKept counts a row once, however many receipts name it, and not at all if a later one has repaired it.
 func (p *pruner) countKept(ctx context.Context, rows []*row) error {
-	kept := eventIDsOf(filter(rows, func(r *row) bool { return r.fate == keep }))
+	kept := eventIDsOf(filter(rows, func(r *row) bool { return r.action == keep }))
 	if len(kept) == 0 && p.result.Kept == 0 {
 		return nil
 	}
 
-	others := eventIDsOf(filter(rows, func(r *row) bool { return r.fate != keep }))
+	others := eventIDsOf(filter(rows, func(r *row) bool { return r.action != keep }))
 
 	var difference int64
 	if err := p.conn.QueryRow(ctx, countKeptSQL, binaryMode, kept, others).Scan(&difference); err != nil {

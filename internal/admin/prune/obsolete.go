@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -18,11 +19,7 @@ func (p *pruner) noteDeleted(ctx context.Context, part *part, eventIDs []string)
 		return nil
 	}
 
-	if _, err := p.conn.Exec(ctx, noteDeletedSQL, binaryMode, eventIDs, part.oid); err != nil {
-		return fmt.Errorf("list deleted rows: %w", err)
-	}
-
-	return nil
+	return pg.Exec(ctx, p.conn, "list deleted rows", noteDeletedSQL, binaryMode, eventIDs, part.oid)
 }
 
 // notDeletedSQL returns the events that this run has neither deleted nor dropped with one of the partitions $2.
@@ -50,7 +47,7 @@ func (p *pruner) findRemaining(ctx context.Context, eventIDs []string) (map[stri
 		}
 	}
 
-	return p.own.table.Existing(ctx, p.conn, eventIDs)
+	return p.table.Existing(ctx, p.conn, eventIDs)
 }
 
 // deleteObsoleteReceipts does nothing while the stream has lost messages: only the receipts can tell
@@ -58,7 +55,7 @@ func (p *pruner) findRemaining(ctx context.Context, eventIDs []string) (map[stri
 func (p *pruner) deleteObsoleteReceipts(ctx context.Context) error {
 	p.progress.Begin("deleting obsolete receipts", 0)
 
-	continuity, err := ledger.CheckContinuity(ctx, p.own.ledger.Log, p.own.stream)
+	continuity, err := ledger.CheckContinuity(ctx, p.ledger.Log, p.stream)
 	if err != nil || continuity.Outcome != ledger.Intact {
 		return err
 	}
@@ -66,8 +63,8 @@ func (p *pruner) deleteObsoleteReceipts(ctx context.Context) error {
 	// DeleteObsolete stops at a page without an obsolete receipt, such as one of kept rows. This run
 	// may have deleted rows beyond that, so it goes on up to the newest receipt that it has marked.
 	for afterID := int64(0); ; {
-		afterID, err = p.own.ledger.Pruning.DeleteObsolete(ctx, p.findRemaining, afterID, p.Retention)
-		if err != nil || afterID == 0 || afterID >= p.own.lastPrunedID {
+		afterID, err = p.ledger.Pruning.DeleteObsolete(ctx, p.findRemaining, afterID, p.Retention)
+		if err != nil || afterID == 0 || afterID >= p.lastPrunedID {
 			return err
 		}
 	}

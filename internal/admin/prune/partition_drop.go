@@ -16,18 +16,18 @@ import (
 // A time partition whose range has ended is not pruned row by row. Its proven rows are counted, and
 // it is dropped once that is all of them. One row that has to stay pins the whole partition.
 
-// tally notes the fate of some rows of an ended partition, and pins it if one of them is sure to stay. isFinal
-// means that no later receipt can improve a fate, as that of a repair would.
+// tally notes the action of some rows of an ended partition, and pins it if one of them is sure to stay. isFinal
+// means that no later receipt can change an action, as that of a repair would.
 func (p *part) tally(rows []*row, isFinal bool) {
 	for _, r := range rows {
-		if r.fate == remove {
+		if r.action == remove {
 			p.proven++
 			p.receipts.add(r.receipts)
 
 			continue
 		}
 
-		p.hasKeptRow = p.hasKeptRow || r.fate == keep
+		p.hasKeptRow = p.hasKeptRow || r.action == keep
 
 		// A row whose delivery is proven can still be needed by a replay, or shared with another outbox. Later
 		// pages leave out proven rows, so that is final too.
@@ -59,7 +59,7 @@ const neededPartitionsSQL = `
 
 // pinNeeded pins the partitions that have a needed row, such as that of a dead letter.
 func (p *pruner) pinNeeded(ctx context.Context) error {
-	if err := p.own.copyNeeded(ctx); err != nil {
+	if err := p.evidence.copyNeeded(ctx); err != nil {
 		return err
 	}
 
@@ -121,11 +121,11 @@ func (p *pruner) dropPartition(ctx context.Context, part *part) error {
 	var isUnchanged bool
 
 	err := pgx.BeginFunc(ctx, p.conn, func(tx pgx.Tx) error {
-		if err := execPatiently(ctx, tx, p.own.table.SQL(lockPartitionSQL, "{partition}", part.name)); err != nil {
+		if err := execPatiently(ctx, tx, p.table.SQL(lockPartitionSQL, "{partition}", part.name)); err != nil {
 			return err
 		}
 
-		err := tx.QueryRow(ctx, p.own.table.SQL(isUnchangedSQL, "{partition}", part.name), part.oid, part.listed).Scan(&isUnchanged)
+		err := tx.QueryRow(ctx, p.table.SQL(isUnchangedSQL, "{partition}", part.name), part.oid, part.listed).Scan(&isUnchanged)
 		if err != nil || !isUnchanged {
 			return err
 		}
@@ -145,7 +145,7 @@ func (p *pruner) dropPartition(ctx context.Context, part *part) error {
 			return err
 		}
 
-		return execPatiently(ctx, tx, p.own.table.SQL(dropPartitionSQL, "{partition}", part.name))
+		return execPatiently(ctx, tx, p.table.SQL(dropPartitionSQL, "{partition}", part.name))
 	})
 	if err != nil {
 		err = fmt.Errorf("drop partition %s: %w", part.name, err)
@@ -170,12 +170,12 @@ func (p *pruner) dropPartition(ctx context.Context, part *part) error {
 // hasNeededRow reports whether the outbox needs a row of a partition now. Proving all of them can take
 // minutes, during which a replay may have asked for one of the first.
 func (p *pruner) hasNeededRow(ctx context.Context, part *part) (bool, error) {
-	if err := p.own.copyNeeded(ctx); err != nil || p.own.neededEvents == 0 {
+	if err := p.evidence.copyNeeded(ctx); err != nil || p.evidence.neededEvents == 0 {
 		return false, err
 	}
 
 	var found bool
-	if err := p.conn.QueryRow(ctx, p.own.table.SQL(hasNeededRowSQL, "{partition}", part.name)).Scan(&found); err != nil {
+	if err := p.conn.QueryRow(ctx, p.table.SQL(hasNeededRowSQL, "{partition}", part.name)).Scan(&found); err != nil {
 		return false, fmt.Errorf("look up needed events: %w", err)
 	}
 

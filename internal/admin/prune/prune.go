@@ -10,7 +10,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
-	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -53,7 +52,7 @@ type Result struct {
 // Run deletes the outbox's old rows that it has delivered or skipped.
 // It uses short transactions, so an interrupted run keeps its progress. A time partition is dropped whole
 // once its range has ended. Each call needs a connection of its own.
-func Run(ctx context.Context, conn *pg.Conn, stream reconcile.Stream, outbox definition.Outbox, opts Options) (Result, error) {
+func Run(ctx context.Context, conn *pg.Conn, stream ledger.Stream, outbox definition.Outbox, opts Options) (Result, error) {
 	if err := rules.Recoverable(ctx, conn, outbox); err != nil {
 		return Result{}, err
 	}
@@ -75,7 +74,11 @@ func Run(ctx context.Context, conn *pg.Conn, stream reconcile.Stream, outbox def
 	p := &pruner{
 		Options:    opts,
 		conn:       conn,
-		own:        &route{conn: conn, outbox: outbox, table: table, ledger: ledger.New(conn, outbox), stream: stream},
+		outbox:     outbox,
+		table:      table,
+		ledger:     ledger.New(conn, outbox),
+		stream:     stream,
+		evidence:   &evidence{conn: conn, outbox: outbox, ledger: ledger.New(conn, outbox), stream: stream},
 		wholeTable: &part{bounds: "true"},
 		progress:   progress.Start(opts.Log),
 		result:     Result{Hint: outbox.Command("verify")},
@@ -91,8 +94,13 @@ func Run(ctx context.Context, conn *pg.Conn, stream reconcile.Stream, outbox def
 type pruner struct {
 	Options
 
-	own      *route
-	conn     *pg.Conn
+	conn   *pg.Conn
+	outbox definition.Outbox
+	table  outboxtable.Table
+	ledger ledger.Ledger
+	stream ledger.Stream
+
+	evidence *evidence
 	age      age
 	progress *progress.Reporter
 	result   Result
@@ -104,6 +112,9 @@ type pruner struct {
 
 	// archiveColumns is the column list that is copied to the archive.
 	archiveColumns string
+
+	// lastPrunedID is the newest receipt that this run has marked.
+	lastPrunedID int64
 }
 
 // prepareSessionSQL configures the connection of a run:
@@ -128,7 +139,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 		return fmt.Errorf("configure session: %w", err)
 	}
 
-	if err := p.own.open(ctx, p.Options); err != nil {
+	if err := p.evidence.open(ctx, p.Options); err != nil {
 		return err
 	}
 
@@ -143,7 +154,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 		return err
 	}
 
-	if err := p.walk(ctx, p.own.cursors.Old); err != nil {
+	if err := p.walk(ctx, p.evidence.cursors.Old); err != nil {
 		return err
 	}
 	if err := p.walkYoungSkipped(ctx); err != nil {
@@ -157,8 +168,8 @@ func (p *pruner) run(ctx context.Context) (err error) {
 	}
 
 	// After a rollback, the copy in a resolved dead letter stands in for a row that is gone.
-	owed := p.own.ledger.Events.Owed(ledger.Continuity{})
-	if err := deadletter.Prune(ctx, p.conn, p.own.outbox, p.Retention, string(owed)); err != nil {
+	owed := p.ledger.Events.Owed(ledger.Continuity{})
+	if err := deadletter.Prune(ctx, p.conn, p.outbox, p.Retention, string(owed)); err != nil {
 		return err
 	}
 
@@ -188,7 +199,7 @@ func (p *pruner) walkYoungSkipped(ctx context.Context) error {
 		return nil
 	}
 
-	page, err := p.own.cursors.YoungSkipped.Next(ctx)
+	page, err := p.evidence.cursors.YoungSkipped.Next(ctx)
 	if err != nil || page.IsEmpty() {
 		return err
 	}
@@ -205,7 +216,7 @@ func (p *pruner) walkYoungSkipped(ctx context.Context) error {
 		return err
 	}
 
-	return p.walk(ctx, p.own.cursors.YoungSkipped)
+	return p.walk(ctx, p.evidence.cursors.YoungSkipped)
 }
 
 // prunePage takes the rows that a page of receipts names through the four steps.
@@ -217,7 +228,7 @@ func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
 
 	// A replayed event has two receipts. If the first has proven its row, that is still there in a dry run, or
 	// in a partition that has yet to be dropped, and must not be counted again.
-	if err := p.own.evaluate(ctx, rows); err != nil {
+	if err := p.evidence.evaluate(ctx, rows); err != nil {
 		return err
 	}
 
@@ -226,15 +237,15 @@ func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
 		return nil
 	}
 
-	if err := p.own.prove(ctx, page, setOf(eventIDsOf(rows))); err != nil {
+	if err := p.evidence.prove(ctx, page, setOf(eventIDsOf(rows))); err != nil {
 		return err
 	}
 
 	// While the messages were read, a replay may have asked for one of these rows.
-	if err := p.own.refresh(ctx, len(rows)); err != nil {
+	if err := p.evidence.refresh(ctx, len(rows)); err != nil {
 		return err
 	}
-	if err := p.own.evaluate(ctx, rows); err != nil {
+	if err := p.evidence.evaluate(ctx, rows); err != nil {
 		return err
 	}
 
@@ -254,7 +265,7 @@ func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
 
 // prunePart takes steps 3 and 4 for rows that have been evaluated. See [part.tally] for isFinal.
 func (p *pruner) prunePart(ctx context.Context, part *part, rows []*row, isFinal bool) error {
-	isRemovable := func(r *row) bool { return r.fate == remove }
+	isRemovable := func(r *row) bool { return r.action == remove }
 
 	if err := p.keepShared(ctx, part, filter(rows, isRemovable)); err != nil {
 		return err

@@ -86,7 +86,7 @@ const (
 	ageReceiptsSQL = `UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '61 minutes'`
 )
 
-func expectPruned(t *testing.T, f *outboxtest.Fixture, conn *pg.Conn, reader reconcile.Stream, want Result) {
+func expectPruned(t *testing.T, f *outboxtest.Fixture, conn *pg.Conn, reader ledger.Stream, want Result) {
 	t.Helper()
 
 	got, err := Run(f.Context(), conn, reader, f.Outbox, Options{Retention: time.Hour})

@@ -21,11 +21,11 @@ type row struct {
 	hasTime bool
 	part    *part
 
-	// [route.evaluate] sets the remaining fields. verdict is the best one among the receipts that
+	// [evidence.evaluate] sets the remaining fields. verdict is the best one among the receipts that
 	// name the row. isNeeded means that its event is owed, in a gap or a dead letter.
-	verdict  ledger.Verdict
+	verdict  ledger.Proof
 	isNeeded bool
-	fate     fate
+	action   action
 	receipts []int64
 }
 
@@ -55,7 +55,7 @@ func (p *pruner) findRows(ctx context.Context, eventIDs []string) ([]*row, error
 		return p.queryRows(ctx, findInListSQL, eventIDs)
 	}
 
-	statement := p.own.table.SQL(findInTableSQL, "{has_time}", p.age.hasTime, "{is_due}", p.age.isDue)
+	statement := p.table.SQL(findInTableSQL, "{has_time}", p.age.hasTime, "{is_due}", p.age.isDue)
 
 	rows, err := p.queryRows(ctx, statement, eventIDs)
 	if !outboxtable.IsInvalidValue(err) {
@@ -63,7 +63,7 @@ func (p *pruner) findRows(ctx context.Context, eventIDs []string) ([]*row, error
 	}
 
 	// Some of the IDs date from before the column's type was changed.
-	hasRow, err := p.own.table.Existing(ctx, p.conn, eventIDs)
+	hasRow, err := p.table.Existing(ctx, p.conn, eventIDs)
 	if err != nil {
 		return nil, err
 	}
@@ -88,7 +88,7 @@ func (p *pruner) queryRows(ctx context.Context, statement string, eventIDs []str
 		return nil
 	})
 	if err != nil {
-		return nil, fmt.Errorf("look up rows of %s: %w", p.own.outbox.Table, err)
+		return nil, fmt.Errorf("look up rows of %s: %w", p.outbox.Table, err)
 	}
 
 	return rows, nil
@@ -114,4 +114,44 @@ func setOf(ids []string) map[string]bool {
 	}
 
 	return set
+}
+
+// The following code decides which rows prune may delete. A row has to be due, proven delivered, and not
+// needed. The ledger gives the verdict on each receipt: see
+// [ledger.Proof].
+
+// action is what becomes of a row in this run.
+type action uint8
+
+const (
+	// keep means that the row is needed or unproven, which is worth a warning.
+	keep action = iota
+
+	// wait means that a receipt is not old enough yet.
+	wait
+
+	// remove means that the row may be deleted.
+	remove
+)
+
+// actionFor returns the action of a due row.
+func actionFor(r *row) action {
+	switch {
+	case r.isNeeded:
+		// A replay, for instance, reads the row again although it has been delivered before.
+		return keep
+	case r.isProven():
+		return remove
+	case r.verdict >= ledger.TooYoung:
+		return wait
+	default:
+		// The row may be the only copy of its event.
+		return keep
+	}
+}
+
+// isProven reports whether the receipts allow the deletion. A row that a backfill has skipped today
+// has a young receipt, but can go if its own time shows that it is old.
+func (r *row) isProven() bool {
+	return r.verdict == ledger.Proven || r.verdict == ledger.ProvenIfDated && r.hasTime
 }

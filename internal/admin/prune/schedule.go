@@ -5,7 +5,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
 
 const (
@@ -60,7 +60,7 @@ func Periodically(
 
 			if err.Error() != lastFailure {
 				lastFailure = err.Error()
-				log.Warn("prune", "error", lastFailure, "hint", fault.Classify(err).Hint)
+				log.Warn("prune", "error", lastFailure, "hint", rules.Classify(err).Hint)
 			}
 
 			continue

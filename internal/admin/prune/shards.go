@@ -13,16 +13,16 @@ import (
 )
 
 // A row belongs to one outbox, but setup cannot tell whether the row filters of shards overlap, and they can be
-// altered later. Our receipts say nothing about another outbox, so a row that one also publishes is never deleted.
+// altered later. Our receipts say nothing about another outbox, so a row that two outboxes publish is never deleted.
 
-// keepShared keeps those of some rows that another outbox publishes too. It reads the definitions anew for each page,
+// keepShared keeps the rows that another outbox publishes too. It reads the definitions anew for each page,
 // because a shard may be set up during a run.
 func (p *pruner) keepShared(ctx context.Context, part *part, rows []*row) error {
 	if len(rows) == 0 {
 		return nil
 	}
 
-	others, err := catalog.ReadOtherOutboxesOf(ctx, p.conn, p.own.outbox.Table, p.own.outbox)
+	others, err := catalog.ReadOtherOutboxesOf(ctx, p.conn, p.outbox.Table, p.outbox)
 	if err != nil {
 		return err
 	}
@@ -35,7 +35,7 @@ func (p *pruner) keepShared(ctx context.Context, part *part, rows []*row) error 
 
 		for _, r := range rows {
 			if isShared[r.eventID] {
-				r.fate = keep
+				r.action = keep
 			}
 		}
 
@@ -57,8 +57,9 @@ const sharedSQL = `
 	     ) o`
 
 func (p *pruner) findShared(ctx context.Context, other definition.Outbox, part *part, eventIDs []string) (map[string]bool, error) {
-	// Setup refuses such an outbox, so any role that can create a schema may have written its definition.
-	if other.StateSchema != p.own.outbox.StateSchema {
+	// Setup never puts a shard into another state schema. Any role that can create a schema could have written
+	// this definition, in order to have its SQL run with our privileges.
+	if other.StateSchema != p.outbox.StateSchema {
 		message := fmt.Sprintf("schema %s defines an outbox %s for the same rows", other.StateSchema, other.Slot)
 
 		return nil, fault.NewOperator(fault.CodeDefinitionInvalid, message, "have the owner of that schema remove the outbox", nil)
@@ -74,7 +75,7 @@ func (p *pruner) findShared(ctx context.Context, other definition.Outbox, part *
 	}
 
 	statement := table.SQL(sharedSQL,
-		"{pruned_column}", p.own.table.SQL("{id_column}"), "{pruned_type}", p.own.table.SQL("{id_type}"), "{bounds}", part.bounds)
+		"{pruned_column}", p.table.SQL("{id_column}"), "{pruned_type}", p.table.SQL("{id_type}"), "{bounds}", part.bounds)
 	rows, _ := p.conn.Query(ctx, statement, eventIDs) // CollectRows returns the error.
 
 	shared, err := pgx.CollectRows(rows, pgx.RowTo[string])

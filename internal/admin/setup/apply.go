@@ -7,7 +7,7 @@ import (
 
 // Apply creates the missing parts, and calls report for each of the actions in order. It changes nothing if
 // [Plan.Fault] returns an error.
-func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
+func (p *Planner) Apply(ctx context.Context, report func(Action)) error {
 	if err := p.Fault(); err != nil {
 		return err
 	}
@@ -21,7 +21,7 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 	}
 
 	// Some checks need all parts to exist, and a concurrent setup may have used other options.
-	outcome, err := NewPlan(ctx, p.conn, p.nats, p.opts)
+	outcome, err := NewPlanner(ctx, p.conn, p.nats, p.opts)
 	if err != nil {
 		return err
 	}
@@ -33,7 +33,7 @@ func (p *Plan) Apply(ctx context.Context, report func(Action)) error {
 	return RecordStream(ctx, p.conn, p.nats, p.opts.Outbox)
 }
 
-func (p *Plan) applySteps(ctx context.Context, report func(Action)) error {
+func (p *Planner) applySteps(ctx context.Context, report func(Action)) error {
 	// Only an attempt shows whether NATS accepts the stream, as when the account requires --max-bytes. It goes
 	// first, so that a rejection leaves nothing behind in PostgreSQL. The loop then only reports it.
 	streamStep := slices.Index(p.steps, p.stream.action)

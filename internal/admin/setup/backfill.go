@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
@@ -45,8 +46,8 @@ func ParseBackfill(rows, condition string) (Backfill, error) {
 	}
 }
 
-func (p *Plan) readPhase(ctx context.Context) (ledger.Phase, error) {
-	state, err := ledger.New(p.conn, p.opts.Outbox).Source.State(ctx)
+func readPhase(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (ledger.SetupStage, error) {
+	state, err := ledger.New(conn, outbox).Source.State(ctx)
 	if pg.SQLState(err) == pgerrcode.UndefinedTable {
 		return ledger.PhaseNew, nil
 	}
@@ -55,7 +56,7 @@ func (p *Plan) readPhase(ctx context.Context) (ledger.Phase, error) {
 }
 
 // readProgress reads whether the table has rows, and how far earlier setups have got.
-func (p *Plan) readProgress(ctx context.Context, inst *catalog.Installation) (err error) {
+func (p *Planner) readProgress(ctx context.Context, inst *catalog.Installation) (err error) {
 	// The rows are read first. If a concurrent setup finishes and a producer inserts a row in
 	// between, the opposite order would see a new outbox with rows, and demand a backfill.
 	if inst.Table != nil {
@@ -64,13 +65,13 @@ func (p *Plan) readProgress(ctx context.Context, inst *catalog.Installation) (er
 		}
 	}
 
-	p.phase, err = p.readPhase(ctx)
+	p.phase, err = readPhase(ctx, p.conn, p.opts.Outbox)
 
 	return err
 }
 
 // planBackfill plans the decision about existing rows, unless an earlier setup has made it.
-func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) error {
+func (p *Planner) planBackfill(ctx context.Context, inst *catalog.Installation) error {
 	if p.phase == ledger.PhaseNew {
 		return p.planFirstBackfill(ctx, inst)
 	}
@@ -84,7 +85,7 @@ func (p *Plan) planBackfill(ctx context.Context, inst *catalog.Installation) err
 
 const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`
 
-func (p *Plan) readHasRows(ctx context.Context) (exists bool, err error) {
+func (p *Planner) readHasRows(ctx context.Context) (exists bool, err error) {
 	if err := p.conn.QueryRow(ctx, fmt.Sprintf(hasRowsSQL, p.opts.Table.Sanitize())).Scan(&exists); err != nil {
 		return false, fmt.Errorf("read %s: %w", p.opts.Table, err)
 	}
@@ -92,7 +93,7 @@ func (p *Plan) readHasRows(ctx context.Context) (exists bool, err error) {
 	return exists, nil
 }
 
-func (p *Plan) planFirstBackfill(ctx context.Context, inst *catalog.Installation) error {
+func (p *Planner) planFirstBackfill(ctx context.Context, inst *catalog.Installation) error {
 	if inst.Table == nil {
 		p.planEmptyBackfill()
 		return nil
@@ -128,11 +129,11 @@ func (p *Plan) planFirstBackfill(ctx context.Context, inst *catalog.Installation
 
 // planEmptyBackfill plans a step that is not worth reporting. Rows that arrive in the meantime
 // are new, so all of them are published.
-func (p *Plan) planEmptyBackfill() {
+func (p *Planner) planEmptyBackfill() {
 	p.steps = append(p.steps, p.backfillAction(BackfillAll))
 }
 
-func (p *Plan) backfillAction(backfill Backfill) *Action {
+func (p *Planner) backfillAction(backfill Backfill) *Action {
 	action := &Action{Part: PartBackfill, Name: p.opts.Table.String(), Result: ResultMissing}
 
 	action.create = func(ctx context.Context) error {

@@ -97,7 +97,7 @@ func TestBadConditionIsAUsageError(t *testing.T) {
 		"nextval('public.outbox_id_seq') > 0",
 		"true); COMMIT; DELETE FROM public.outbox WHERE (true",
 	} {
-		_, err := setup.NewPlan(o.Context(), conn, nil, o.Options)
+		_, err := setup.NewPlanner(o.Context(), conn, nil, o.Options)
 		if fault.ExitCode(err) != fault.ExitUsage {
 			t.Errorf("%s: got %v, want a usage error", o.Backfill, err)
 		}

@@ -49,7 +49,7 @@ func TestRowsWrittenAfterAConcurrentSetupNeedNoBackfill(t *testing.T) {
 	}
 	defer conn.Close(o.Context())
 
-	plan, err := setup.NewPlan(o.Context(), conn, nil, o.Options)
+	plan, err := setup.NewPlanner(o.Context(), conn, nil, o.Options)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-func (p *Plan) planDefinition() *Action {
+func (p *Planner) planDefinition() *Action {
 	if p.opts.Phase != definition.Proposed {
 		return existing(PartDefinition, p.opts.Slot)
 	}
@@ -22,7 +22,7 @@ func (p *Plan) planDefinition() *Action {
 	}
 }
 
-func (p *Plan) storeDefinition(ctx context.Context) error {
+func (p *Planner) storeDefinition(ctx context.Context) error {
 	proposed := p.opts.Outbox
 
 	_, err := p.conn.Exec(ctx, definition.InsertSQL(proposed))

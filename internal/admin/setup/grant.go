@@ -118,7 +118,7 @@ func createRoleSQL(server catalog.Server, role string) string {
 const roleMatchesSQL = `SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1::text AND %s)`
 
 // planGrants fails if the grantee does not exist, unless a script is going to create it.
-func (p *Plan) planGrants(ctx context.Context) error {
+func (p *Planner) planGrants(ctx context.Context) error {
 	role := p.opts.Grant
 	if role == "" {
 		return nil
@@ -152,7 +152,7 @@ func (p *Plan) planGrants(ctx context.Context) error {
 const lockGrantsSQL = `SELECT pg_advisory_xact_lock(%d); `
 
 // applyGrants grants what the current role may, and notes the rest in p.RemainingGrants.
-func (p *Plan) applyGrants(ctx context.Context) error {
+func (p *Planner) applyGrants(ctx context.Context) error {
 	role := p.opts.Grant
 	if role == "" {
 		return nil

@@ -17,17 +17,13 @@ import (
 
 // Migrate applies the pending migrations in one transaction. Concurrent calls wait for each other.
 func Migrate(ctx context.Context, conn *pg.Conn, set stateschema.Set) error {
-	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
-		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock($1::bigint)", pg.MigrationLock); err != nil {
-			return err
+	err := stateschema.Apply(ctx, conn, func(ctx context.Context, _ pgx.Tx) (string, error) {
+		schema, err := catalog.ReadSchema(ctx, conn, set)
+		if err != nil {
+			return "", err
 		}
 
-		// Waiting for a table lock would block all other users of that table.
-		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '3s'"); err != nil {
-			return err
-		}
-
-		return applyPending(ctx, conn, set)
+		return pendingSQL(schema), nil
 	})
 
 	// The migration has left an existing table alone, and has then failed to index it.
@@ -46,30 +42,9 @@ func Migrate(ctx context.Context, conn *pg.Conn, set stateschema.Set) error {
 	return nil
 }
 
-func applyPending(ctx context.Context, conn *pg.Conn, set stateschema.Set) error {
-	schema, err := catalog.ReadSchema(ctx, conn, set)
-	if err != nil {
-		return err
-	}
-
-	_, err = conn.PgConn().Exec(ctx, pendingSQL(schema)).ReadAll()
-
-	return err
-}
-
 // pendingSQL returns the script that applies the pending migrations. It is empty if there are none.
 func pendingSQL(schema catalog.Schema) string {
-	pending := schema.Set
-	pending.Migrations = schema.Pending()
-
-	switch {
-	case len(pending.Migrations) == 0:
-		return ""
-	case schema.Exists:
-		return pending.Script()
-	default:
-		return fmt.Sprintf("CREATE SCHEMA %s;\n%s", pg.QuoteIdentifier(pending.Schema), pending.Script())
-	}
+	return schema.Set.PendingScript(schema.Pending(), schema.Exists)
 }
 
 // planTables returns one action for the outbox table and the forwarder's tables, or one for each if

@@ -37,7 +37,7 @@ type Options struct {
 	// Grant is the exact name of a role that receives the privileges of a forwarder. It may be empty.
 	Grant string
 
-	// NATSErr is why no client could be passed to [NewPlan], although the plan needs one.
+	// NATSErr is why no client could be passed to [NewPlanner], although the plan needs one.
 	NATSErr error
 
 	// DryRun means that the plan is only going to be printed.

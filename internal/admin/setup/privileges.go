@@ -13,7 +13,7 @@ import (
 
 // checkPrivileges reports everything that would make the plan fail halfway. A dry run is exempt, because
 // another role applies its script.
-func (p *Plan) checkPrivileges(ctx context.Context, inst *catalog.Installation) (fs rules.Findings, err error) {
+func (p *Planner) checkPrivileges(ctx context.Context, inst *catalog.Installation) (fs rules.Findings, err error) {
 	if p.opts.DryRun {
 		return nil, nil
 	}
@@ -106,7 +106,7 @@ func ownerHint(inst *catalog.Installation, may catalog.CreationPrivileges, state
 }
 
 // checkSlotCreation reports what would keep the plan from creating a slot, if it has to.
-func (p *Plan) checkSlotCreation(ctx context.Context, inst *catalog.Installation) (rules.Findings, error) {
+func (p *Planner) checkSlotCreation(ctx context.Context, inst *catalog.Installation) (rules.Findings, error) {
 	isLeftToForwarder := p.opts.NoReplacement && p.opts.Phase != definition.Proposed
 	if createsSlot := inst.Slot == nil && !p.opts.NoSlot && !isLeftToForwarder; !createsSlot {
 		return nil, nil

@@ -68,7 +68,7 @@ func ReplaceStream(ctx context.Context, nats *stream.Client, outbox definition.O
 }
 
 // readFormerStream returns the recorded configuration of a missing stream, or nil if there is none.
-func (p *Plan) readFormerStream(ctx context.Context, inst *catalog.Installation) (stream.Config, error) {
+func (p *Planner) readFormerStream(ctx context.Context, inst *catalog.Installation) (stream.Config, error) {
 	hasLedger := rules.Schema(inst.Schema, "").Fault() == nil
 	if p.opts.Phase == definition.Proposed || !hasLedger {
 		return nil, nil
@@ -78,7 +78,7 @@ func (p *Plan) readFormerStream(ctx context.Context, inst *catalog.Installation)
 }
 
 // planReplacement plans a stream that differs from the former one only in the settings that the options have.
-func (p *Plan) planReplacement(former stream.Config) (streamPlan, error) {
+func (p *Planner) planReplacement(former stream.Config) (streamPlan, error) {
 	if p.opts.NoReplacement {
 		return streamPlan{}, nil
 	}

@@ -13,7 +13,7 @@ import (
 // owner what the outbox is going to make of it, and warns of what may be a surprise.
 
 // reviewTable sets p.Preview and p.Table, and adds the findings about an existing table.
-func (p *Plan) reviewTable(ctx context.Context, inst *catalog.Installation) error {
+func (p *Planner) reviewTable(ctx context.Context, inst *catalog.Installation) error {
 	preview, warnings := rules.NewestRow(ctx, p.conn, inst, p.stream.subjects)
 	p.Preview = preview
 	p.report(warnings)
@@ -31,7 +31,7 @@ func (p *Plan) reviewTable(ctx context.Context, inst *catalog.Installation) erro
 	return nil
 }
 
-func (p *Plan) reportSurprises(ctx context.Context, inst *catalog.Installation) {
+func (p *Planner) reportSurprises(ctx context.Context, inst *catalog.Installation) {
 	p.report(rules.Surprises(ctx, p.conn, inst))
 
 	if p.opts.Phase == definition.Proposed {
@@ -40,7 +40,7 @@ func (p *Plan) reportSurprises(ctx context.Context, inst *catalog.Installation) 
 }
 
 // checkOrder warns if rows that are published from the table can be sorted only by their last write.
-func (p *Plan) checkOrder() {
+func (p *Planner) checkOrder() {
 	if p.Table == nil || len(p.Table.Order) > 0 {
 		return
 	}

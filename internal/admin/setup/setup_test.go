@@ -55,7 +55,7 @@ func TestPlanFailsIfTheTableIsUnreadable(t *testing.T) {
 		},
 	})
 
-	_, err := setup.NewPlan(f.Context(), conn, nil, setup.Options{Outbox: f.Outbox, NoStream: true, NoSlot: true})
+	_, err := setup.NewPlanner(f.Context(), conn, nil, setup.Options{Outbox: f.Outbox, NoStream: true, NoSlot: true})
 	if pg.SQLState(err) != pgerrcode.UndefinedTable {
 		t.Errorf("got %v, want undefined_table", err)
 	}

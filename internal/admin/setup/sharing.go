@@ -12,7 +12,7 @@ import (
 )
 
 // checkSharing lets a new outbox join the stream of another publisher only if the user has named that stream.
-func (p *Plan) checkSharing(ctx context.Context, info sink.StreamStatus) (fs rules.Findings, err error) {
+func (p *Planner) checkSharing(ctx context.Context, info sink.StreamStatus) (fs rules.Findings, err error) {
 	if p.opts.Phase != definition.Proposed {
 		return nil, nil
 	}
@@ -38,7 +38,7 @@ const sharingSample = 1000
 
 // describeSharing says who else uses a stream, as in "belongs to outbox billing", or returns "". The messages of
 // an earlier installation of this outbox do not count.
-func (p *Plan) describeSharing(ctx context.Context, info sink.StreamStatus) (sharing string, err error) {
+func (p *Planner) describeSharing(ctx context.Context, info sink.StreamStatus) (sharing string, err error) {
 	if i := slices.IndexFunc(p.others, func(other definition.Outbox) bool { return other.Stream == info.Name }); i >= 0 {
 		return "belongs to outbox " + p.others[i].Slot, nil
 	}

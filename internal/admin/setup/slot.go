@@ -55,12 +55,12 @@ func CreateSlot(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 		return "", err
 	}
 
-	plan := &Plan{conn: conn, nats: nats, opts: opts}
-	if plan.phase, err = plan.readPhase(ctx); err != nil {
+	phase, err := readPhase(ctx, conn, opts.Outbox)
+	if err != nil {
 		return "", err
 	}
 
-	action := plan.planSlot(inst)
+	action := missingSlot(conn, nats, opts, phase)
 	if err := action.apply(ctx); err != nil {
 		return "", err
 	}
@@ -84,12 +84,12 @@ func CreateFirstSlot(ctx context.Context, conn *pg.Conn, opts Options) error {
 	return err
 }
 
-func (p *Plan) planSlot(inst *catalog.Installation) *Action {
+func (p *Planner) planSlot(inst *catalog.Installation) *Action {
 	if inst.Slot != nil {
 		return existing(PartSlot, p.opts.Slot)
 	}
 
-	action := &Action{Part: PartSlot, Name: p.opts.Slot, Result: ResultMissing, create: p.createSlot}
+	action := missingSlot(p.conn, p.nats, p.opts, p.phase)
 
 	// A slot that is created by SQL would miss the existing rows.
 	if p.hasRows || p.phase == ledger.PhaseReady {
@@ -108,20 +108,27 @@ func (p *Plan) planSlot(inst *catalog.Installation) *Action {
 	return action
 }
 
-func (p *Plan) createSlot(ctx context.Context) error {
-	// The stream reveals an older copy of the database. A new outbox has no history to compare with it.
-	var reader reconcile.Stream
+// missingSlot returns the action that creates the slot.
+func missingSlot(conn *pg.Conn, nats *stream.Client, opts Options, phase ledger.SetupStage) *Action {
+	create := func(ctx context.Context) error { return createSlot(ctx, conn, nats, opts, phase) }
 
-	if p.nats != nil && p.phase == ledger.PhaseReady {
-		if info, err := p.nats.StreamStatus(ctx, p.opts.Stream); err == nil && info.Exists {
-			reader = p.nats.Reader(p.opts.Stream)
+	return &Action{Part: PartSlot, Name: opts.Slot, Result: ResultMissing, create: create}
+}
+
+func createSlot(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Options, phase ledger.SetupStage) error {
+	// The stream reveals an older copy of the database. A new outbox has no history to compare with it.
+	var reader ledger.Stream
+
+	if nats != nil && phase == ledger.PhaseReady {
+		if info, err := nats.StreamStatus(ctx, opts.Stream); err == nil && info.Exists {
+			reader = nats.Reader(opts.Stream)
 		}
 	}
 
-	result, err := reconcile.CreateSlot(ctx, p.conn, reader, p.opts.Outbox, reconcile.SlotOptions{
-		Timeout:    cmp.Or(p.opts.SlotTimeout, defaultSlotTimeout),
-		NoFailover: p.opts.NoFailover,
-		Log:        p.opts.Log,
+	result, err := reconcile.CreateSlot(ctx, conn, reader, opts.Outbox, reconcile.SlotOptions{
+		Timeout:    cmp.Or(opts.SlotTimeout, defaultSlotTimeout),
+		NoFailover: opts.NoFailover,
+		Log:        opts.Log,
 	})
 	if err == nil && !result.Replaced {
 		return errExists

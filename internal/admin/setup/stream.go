@@ -22,7 +22,7 @@ type streamPlan struct {
 }
 
 // planStream turns an error into a finding, so that an unreachable NATS does not hide what is wrong in PostgreSQL.
-func (p *Plan) planStream(ctx context.Context, inst *catalog.Installation) streamPlan {
+func (p *Planner) planStream(ctx context.Context, inst *catalog.Installation) streamPlan {
 	if p.opts.NoStream {
 		return streamPlan{}
 	}
@@ -34,7 +34,7 @@ func (p *Plan) planStream(ctx context.Context, inst *catalog.Installation) strea
 }
 
 // inspectStream returns what it has found so far together with an error.
-func (p *Plan) inspectStream(ctx context.Context, inst *catalog.Installation) (plan streamPlan, err error) {
+func (p *Planner) inspectStream(ctx context.Context, inst *catalog.Installation) (plan streamPlan, err error) {
 	if p.opts.NATSErr != nil {
 		return plan, p.opts.NATSErr
 	}
@@ -103,7 +103,7 @@ func (o Options) streamSubjects() []string {
 }
 
 // planNewStream plans a stream with every feature that the server offers.
-func (p *Plan) planNewStream(ctx context.Context, subjects []string) (*Action, error) {
+func (p *Planner) planNewStream(ctx context.Context, subjects []string) (*Action, error) {
 	version := p.nats.JetStreamVersion(ctx)
 
 	spec := p.opts.StreamSpec
@@ -137,7 +137,7 @@ func (p *Plan) planNewStream(ctx context.Context, subjects []string) (*Action, e
 }
 
 // createStream creates the stream and records its final configuration in action.
-func (p *Plan) createStream(ctx context.Context, spec stream.Spec, action *Action) error {
+func (p *Planner) createStream(ctx context.Context, spec stream.Spec, action *Action) error {
 	err := p.nats.CreateStream(ctx, spec)
 
 	// A cluster of two servers rejects three replicas, and a client cannot tell its size beforehand. A number that

@@ -18,7 +18,7 @@ import (
 // that would succeed.
 
 // findInsufficiency returns the first reason why an existing table needs other options, or nil.
-func (p *Plan) findInsufficiency(ctx context.Context, inst *catalog.Installation) *rules.Finding {
+func (p *Planner) findInsufficiency(ctx context.Context, inst *catalog.Installation) *rules.Finding {
 	var problems rules.Findings
 
 	// Other settings could only contradict a stored definition.
@@ -26,7 +26,7 @@ func (p *Plan) findInsufficiency(ctx context.Context, inst *catalog.Installation
 		problems = p.findMismatches(ctx, inst)
 	}
 
-	if err := p.phase.RequireBackfill(p.opts.Outbox, p.hasRows); err != nil && p.opts.Backfill == "" {
+	if err := rules.RequireBackfill(p.opts.Outbox, p.phase, p.hasRows); err != nil && p.opts.Backfill == "" {
 		// Here the choice is a flag that the user has left out.
 		cause := fault.Classify(err)
 		problems.Append(rules.Finding{Code: cause.Code, Message: cause.What, Class: fault.Usage})
@@ -40,7 +40,7 @@ func (p *Plan) findInsufficiency(ctx context.Context, inst *catalog.Installation
 }
 
 // findMismatches reports where the columns and the subjects do not fit the table.
-func (p *Plan) findMismatches(ctx context.Context, inst *catalog.Installation) rules.Findings {
+func (p *Planner) findMismatches(ctx context.Context, inst *catalog.Installation) rules.Findings {
 	mismatches := rules.Columns(inst)
 
 	if p.stream.isNew || len(p.stream.subjects) > 0 {
@@ -60,7 +60,7 @@ func (p *Plan) findMismatches(ctx context.Context, inst *catalog.Installation) r
 }
 
 // suggestCommand reports a problem with a complete command as its fix, after whatever would still block that command.
-func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, problem rules.Finding) error {
+func (p *Planner) suggestCommand(ctx context.Context, inst *catalog.Installation, problem rules.Finding) error {
 	suggestion, err := suggest.Setup(ctx, p.conn, p.newRequest(inst, problem))
 	if err != nil {
 		return err
@@ -106,7 +106,7 @@ func (p *Plan) suggestCommand(ctx context.Context, inst *catalog.Installation, p
 	return nil
 }
 
-func (p *Plan) newRequest(inst *catalog.Installation, problem rules.Finding) suggest.Request {
+func (p *Planner) newRequest(inst *catalog.Installation, problem rules.Finding) suggest.Request {
 	isMappingChosen := inst.IsMigrated() || p.opts.Phase != definition.Proposed
 	isAboutBackfill := problem.Code == fault.CodeBackfillMissing
 
@@ -126,12 +126,12 @@ func (p *Plan) newRequest(inst *catalog.Installation, problem rules.Finding) sug
 }
 
 // mayChooseSubjects reports whether the plan creates a stream whose subjects the user has left open.
-func (p *Plan) mayChooseSubjects() bool {
+func (p *Planner) mayChooseSubjects() bool {
 	return p.stream.isNew && len(p.opts.StreamSpec.Subjects) == 0
 }
 
 // command returns the user's setup, with a publication of its own if the present one is unsuitable and not ours.
-func (p *Plan) command(inst *catalog.Installation) definition.Command {
+func (p *Planner) command(inst *catalog.Installation) definition.Command {
 	command := p.opts.CommandLine("setup")
 
 	for _, flag := range p.opts.TypedFlags {
@@ -148,7 +148,7 @@ func (p *Plan) command(inst *catalog.Installation) definition.Command {
 }
 
 // refuseCaseVariant keeps setup from creating outboxevent when a shell has removed the quotes of "OutboxEvent".
-func (p *Plan) refuseCaseVariant(ctx context.Context, inst *catalog.Installation) error {
+func (p *Planner) refuseCaseVariant(ctx context.Context, inst *catalog.Installation) error {
 	if inst.Table != nil || p.opts.Phase != definition.Proposed {
 		return nil
 	}

@@ -70,7 +70,7 @@ type Removal struct {
 //
 // The stream may be nil. Events that it has lost then do not count as undelivered.
 func Uninstall(
-	ctx context.Context, conn *pg.Conn, stream reconcile.Stream, outbox definition.Outbox, opts UninstallOptions,
+	ctx context.Context, conn *pg.Conn, stream ledger.Stream, outbox definition.Outbox, opts UninstallOptions,
 ) ([]Removal, error) {
 	u := &uninstaller{UninstallOptions: opts, conn: conn, stream: stream, outbox: outbox, removals: []Removal{}}
 
@@ -107,7 +107,7 @@ type uninstaller struct {
 	UninstallOptions
 
 	conn   *pg.Conn
-	stream reconcile.Stream
+	stream ledger.Stream
 	outbox definition.Outbox
 
 	inst     *catalog.Installation

@@ -136,7 +136,7 @@ func checkBacklog(ctx context.Context, conn *pg.Conn, stored, outbox definition.
 
 		// After a rename, the stored definition cannot deliver those rows either.
 		if storedErr := slot.PeekCopy(ctx, conn, stored, func(string, pglogrepl.LSN) {}); storedErr != nil {
-			fix = slot.MissingColumnHint(stored)
+			fix = rules.MissingColumnHint(stored)
 		}
 
 		findings.Fail(fault.CodeColumnMissing, fix, "the slot still holds rows that were written without column %s", missing.Column)

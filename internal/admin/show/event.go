@@ -90,19 +90,6 @@ func (e *Event) hasRow() bool {
 	return e.xid != 0
 }
 
-// insertion tells the ledger where to look for the receipt. It must be called before OccurredAt is
-// filled in from anything but the row.
-func (e *Event) insertion() ledger.Insertion {
-	insertion := ledger.Insertion{XID: e.xid}
-
-	if e.hasRow() && e.OccurredAt != nil {
-		// A value that is no time yields zero.
-		insertion.Time, _ = time.Parse(time.RFC3339, *e.OccurredAt)
-	}
-
-	return insertion
-}
-
 func (e *Event) set(state State, reason, hint string) {
 	e.State = state
 	e.Reason = reason

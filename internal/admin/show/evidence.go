@@ -13,12 +13,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// This file looks for traces of the selected events. The cheap places come first: the receipts that
-// were written after an event's row, and the dead letters. Only for an event that is in neither does
-// it decode the slot and search the rest of the ledger.
+// This file looks for traces of the selected events. It reads the receipts and the dead letters,
+// and decodes the slot only for an event that is in neither.
 
 const (
-	// peekTimeout limits the search of the slot. Without its result, the whole ledger is searched instead.
+	// peekTimeout limits the search of the slot.
 	peekTimeout = 2 * time.Second
 
 	// rowlessPeekTimeout applies if none of the events has a row. Most such events have been pruned, or never existed.
@@ -30,25 +29,25 @@ const (
 func (s *search) gatherEvidence(ctx context.Context) (err error) {
 	var ids []string
 
-	rows := map[string]ledger.Insertion{}
+	// xids has the transaction that wrote the row of each event, or zero.
+	xids := map[string]uint64{}
 
 	for _, event := range s.events {
 		if event.State == "" {
 			ids = append(ids, event.EventID)
-			rows[event.EventID] = event.insertion()
+			xids[event.EventID] = event.xid
 		}
 	}
 
-	if s.mentions, err = s.ledger.Search.FindSince(ctx, ids, rows); err != nil {
-		return err
-	}
-	if err := s.readDeadLetters(ctx, ids); err != nil {
+	if err := s.readRecords(ctx, ids); err != nil {
 		return err
 	}
 
-	ids = slices.DeleteFunc(ids, s.isLocated)
+	// A receipt that predates its row is inconclusive. The row may have been updated since, but after
+	// TRUNCATE ... RESTART IDENTITY, the receipt for ID 7 is that of an earlier row 7.
+	ids = slices.DeleteFunc(ids, func(id string) bool { return s.isLocated(id) && !s.mentions[id].IsStoredBefore(xids[id]) })
 	if len(ids) > 0 {
-		if err := s.explainAbsence(ctx, ids, rows); err != nil {
+		if err := s.explainAbsence(ctx, ids, xids); err != nil {
 			return err
 		}
 	}
@@ -61,27 +60,21 @@ func (s *search) gatherEvidence(ctx context.Context) (err error) {
 }
 
 // explainAbsence looks further for events that have no receipt where one was to be expected.
-func (s *search) explainAbsence(ctx context.Context, ids []string, rows map[string]ledger.Insertion) error {
+func (s *search) explainAbsence(ctx context.Context, ids []string, xids map[string]uint64) error {
 	// The slot also has the events whose rows were deleted at once.
 	timeout := rowlessPeekTimeout
-	if slices.ContainsFunc(ids, func(id string) bool { return rows[id].XID != 0 }) {
+	if slices.ContainsFunc(ids, func(id string) bool { return xids[id] != 0 }) {
 		timeout = peekTimeout
 	}
 
 	s.peekSlot(ctx, ids, timeout)
 
-	ids = slices.DeleteFunc(ids, s.isLocated)
+	// If the slot has the event, any receipt found so far belongs to an earlier row.
+	maps.DeleteFunc(s.mentions, func(id string, _ ledger.Mention) bool { return s.inSlot[id] })
+	ids = slices.DeleteFunc(ids, func(id string) bool { return s.inSlot[id] })
 
-	isComplete, err := s.ledger.Search.FindAnywhere(ctx, s.mentions, ids, rows)
+	err := s.readRecords(ctx, ids)
 	if err != nil {
-		return err
-	}
-
-	if !isComplete {
-		s.partlySearched = ids
-	}
-
-	if err := s.readDeadLetters(ctx, ids); err != nil {
 		return err
 	}
 
@@ -89,28 +82,37 @@ func (s *search) explainAbsence(ctx context.Context, ids []string, rows map[stri
 		return err
 	}
 
-	isUnexplained := func(id string) bool { return rows[id].XID != 0 && !s.isLocated(id) && !s.inGap[id] }
+	isUnexplained := func(id string) bool { return xids[id] != 0 && !s.isLocated(id) && !s.inGap[id] }
 	if s.inSlot == nil || !slices.ContainsFunc(ids, isUnexplained) {
 		return nil
 	}
 
-	return s.lookAgain(ctx, ids, rows)
+	return s.lookAgain(ctx, ids)
 }
 
 // lookAgain rules out that a row is missing from the slot only because its commit has not been flushed yet.
-func (s *search) lookAgain(ctx context.Context, ids []string, rows map[string]ledger.Insertion) error {
+func (s *search) lookAgain(ctx context.Context, ids []string) error {
 	if err := slot.WaitForAsyncCommits(ctx, s.conn); err != nil {
 		return err
 	}
 
 	s.peekSlot(ctx, ids, peekTimeout)
 
-	found, err := s.ledger.Search.FindSince(ctx, ids, rows)
+	return s.readRecords(ctx, ids)
+}
+
+// readRecords reads the receipts that have not been searched yet, and then the dead letters.
+func (s *search) readRecords(ctx context.Context, ids []string) error {
+	head, err := s.ledger.Log.Head(ctx)
 	if err != nil {
 		return err
 	}
 
-	maps.Copy(s.mentions, found)
+	if err := s.ledger.Search.Find(ctx, s.mentions, ids, s.scannedID); err != nil {
+		return err
+	}
+
+	s.scannedID = head.ID
 
 	return s.readDeadLetters(ctx, ids)
 }

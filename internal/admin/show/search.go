@@ -2,10 +2,12 @@ package show
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -45,8 +47,8 @@ type search struct {
 	// inSlot is nil if the slot has not been read.
 	inSlot map[string]bool
 
-	// partlySearched are the events without a row that the middle of the ledger may still name.
-	partlySearched []string
+	// scannedID is the receipt up to which the ledger has been searched.
+	scannedID int64
 }
 
 // Find returns the newest matching events, oldest first. It fails with [fault.CodeEventUnknown] if there are none.
@@ -56,7 +58,7 @@ type search struct {
 //
 // The client may be nil. A receipt then counts as a delivery, and the consumers are unknown.
 func Find(ctx context.Context, conn *pg.Conn, client *stream.Client, outbox definition.Outbox, opts Options) ([]*Event, error) {
-	s := &search{conn: conn, outbox: outbox, ledger: ledger.New(conn, outbox)}
+	s := &search{conn: conn, outbox: outbox, ledger: ledger.New(conn, outbox), mentions: ledger.Mentions{}}
 
 	if client != nil {
 		s.stream = client.Reader(outbox.Stream)
@@ -163,4 +165,44 @@ func (s *search) rowlessEventsOf(ctx context.Context, table outboxtable.Table, a
 	hasRow, err := table.Existing(ctx, s.conn, ids)
 
 	return slices.DeleteFunc(ids, func(id string) bool { return hasRow[id] }), err
+}
+
+// noMatch returns the error of a search that has found no event. It claims only as much as was
+// searched, and its hint says how to search the rest.
+func (s *search) noMatch(ctx context.Context, selection outboxtable.Selection) error {
+	if ids := selection.EventIDs; len(ids) == 1 && s.namesAggregate(ctx, ids[0]) {
+		message := fmt.Sprintf("found no event with the ID %s, but table %s has an aggregate of that name", ids[0], s.outbox.Table)
+
+		return fault.NewOperator(fault.CodeEventUnknown, message, s.outbox.Command("show --aggregate "+definition.QuoteShell(ids[0])), nil)
+	}
+
+	if len(selection.EventIDs) > 0 && s.inSlot == nil {
+		message := fmt.Sprintf("found no such event in table %s or the receipts, and the slot could not be searched for it", s.outbox.Table)
+
+		return fault.NewOperator(fault.CodeEventUnknown, message, s.outbox.Command("wait")+" # then try again", nil)
+	}
+
+	if len(selection.EventIDs) > 0 {
+		message := fmt.Sprintf("neither table %s nor the receipts have such an event", s.outbox.Table)
+
+		return fault.NewOperator(fault.CodeEventUnknown, message, "check the event ID, and that the producer's transaction has committed", nil)
+	}
+
+	message := fmt.Sprintf("table %s has no event of aggregate %s/%s", s.outbox.Table, selection.AggregateType, selection.AggregateID)
+	hint := s.outbox.Command("show --event-id ID") + " # also finds an event whose row has been pruned"
+
+	return fault.NewOperator(fault.CodeEventUnknown, message, hint, nil)
+}
+
+// namesAggregate reports whether an event ID has the form TYPE/ID, and the table has rows of that aggregate.
+func (s *search) namesAggregate(ctx context.Context, eventID string) bool {
+	aggregateType, aggregateID, _ := strings.Cut(eventID, "/")
+	if aggregateType == "" || aggregateID == "" {
+		return false
+	}
+
+	// The table may have no such columns.
+	rows, err := s.table.Newest(ctx, s.conn, outboxtable.Selection{AggregateType: aggregateType, AggregateID: aggregateID}, 1)
+
+	return err == nil && len(rows) > 0
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
@@ -25,11 +26,11 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 
 	case isDeadLetter && record.IsHeld():
 		e.addDeadLetter(record)
-		e.set(Held, record.Reason, record.Hint(s.outbox))
+		e.set(Held, record.Reason, rules.DeadLetterHint(s.outbox, record))
 
 	case isDeadLetter:
 		e.addDeadLetter(record)
-		e.set(DeadLetter, record.ReasonCode+": "+record.Reason, record.Hint(s.outbox))
+		e.set(DeadLetter, record.ReasonCode+": "+record.Reason, rules.DeadLetterHint(s.outbox, record))
 
 	case isMentioned && mention.State == ledger.Stored && !s.hasStream:
 		e.set(Delivered, "it has a receipt; the stream could not be searched for its message", "")

@@ -82,3 +82,83 @@ func missingGrants(ctx context.Context, conn *pg.Conn, grants ...Grant) ([]Grant
 
 	return missing, nil
 }
+
+// Restrictions are what an administrator has taken from the current role, although every role has it by default.
+type Restrictions struct {
+	// Functions are the signatures of the system functions that the role needs, and may not execute.
+	Functions []string
+
+	// Tables are the state tables in which row-level security applies to the role.
+	Tables []string
+}
+
+const restrictionsSQL = `
+	SELECT ARRAY(SELECT oid::regprocedure::text
+	             FROM pg_proc
+	             WHERE pronamespace = 'pg_catalog'::regnamespace
+	               AND proname IN ('pg_logical_emit_message', 'pg_try_advisory_lock', 'pg_try_advisory_xact_lock',
+	                               'pg_current_snapshot', 'pg_current_wal_flush_lsn', 'pg_current_wal_insert_lsn')
+	               AND NOT has_function_privilege(oid, 'EXECUTE')
+	             ORDER BY 1),
+	       ARRAY(SELECT oid::regclass::text
+	             FROM pg_class
+	             WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = ANY ($2) AND row_security_active(oid)
+	             ORDER BY 1)`
+
+// ReadRestrictions returns the restrictions that would make a forwarder or a recovery fail.
+func ReadRestrictions(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (Restrictions, error) {
+	var tables []string
+	for _, grant := range RequiredGrants(outbox).Internal() {
+		tables = append(tables, grant.Table.Name)
+	}
+
+	var r Restrictions
+	if err := conn.QueryRow(ctx, restrictionsSQL, outbox.StateSchema, tables).Scan(&r.Functions, &r.Tables); err != nil {
+		return r, fmt.Errorf("read restrictions of the role: %w", err)
+	}
+
+	return r, nil
+}
+
+// ALTER DEFAULT PRIVILEGES can give an application's role access to every new table, and thus let it
+// forge a receipt. The migrations revoke such grants from the tables that they create, but restoring
+// a dump creates the tables again. The following code finds the grants that have come back that way.
+
+// DefaultGrant is a role whose privileges on some of our tables match default privileges. Both
+// fields are written as in SQL.
+type DefaultGrant struct {
+	Grantee string
+	Tables  string
+}
+
+func readDefaultGrants(ctx context.Context, conn *pg.Conn, state stateschema.Schema) ([]DefaultGrant, error) {
+	grants, err := queryAll[DefaultGrant](ctx, conn, state.DefaultGrantsSQL())
+	if err != nil {
+		return nil, fmt.Errorf("read privileges in schema %s: %w", state.Name, err)
+	}
+
+	return grants, nil
+}
+
+const inboxSchemasSQL = `SELECT ARRAY(SELECT schemaname::text FROM pg_tables WHERE tablename = $1 ORDER BY 1)`
+
+// ReadInboxDefaultGrants returns such grants on the tables of all inboxes in the database.
+func ReadInboxDefaultGrants(ctx context.Context, conn *pg.Conn) ([]DefaultGrant, error) {
+	var schemas []string
+	if err := conn.QueryRow(ctx, inboxSchemasSQL, stateschema.InboxHistory).Scan(&schemas); err != nil {
+		return nil, fmt.Errorf("list inboxes: %w", err)
+	}
+
+	var all []DefaultGrant
+
+	for _, name := range schemas {
+		grants, err := readDefaultGrants(ctx, conn, stateschema.Schema{Name: name, History: stateschema.InboxHistory})
+		if err != nil {
+			return nil, err
+		}
+
+		all = append(all, grants...)
+	}
+
+	return all, nil
+}

@@ -10,6 +10,22 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// Provider is a managed PostgreSQL service, whose customers have no superuser. It is empty for any
+// other server.
+type Provider string
+
+// The providers that serverSQL recognizes by their administrative roles.
+const (
+	ProviderRDS      Provider = "rds"
+	ProviderCloudSQL Provider = "cloudsql"
+	ProviderAzure    Provider = "azure"
+	ProviderSupabase Provider = "supabase"
+	ProviderNeon     Provider = "neon"
+)
+
+// ForwarderRole is the name that is suggested for the forwarder's own role.
+const ForwarderRole = "outbox_cdc"
+
 // Server describes the PostgreSQL server and the current session.
 type Server struct {
 	// Version is the full version, such as "15.18 (Debian)", and MajorVersion its first number.

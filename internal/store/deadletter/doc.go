@@ -4,7 +4,7 @@
 // The leader stores a dead letter before it confirms the event's LSN (store.go). While that is open
 // (read.go), the later events of its aggregate are stored in the same way, as held (hold.go). An operator
 // discards the dead letter or queues it for a retry (resolve.go). The leader then releases the whole
-// aggregate (release.go), from the rows or from their copies (retry.go).
+// aggregate, from the rows or from their copies (retry.go).
 //
 // A row stays open until its event has a receipt, a new dead letter or an incident, or is discarded. From
 // then on, the ledger says what has become of the event, and retention removes the copy (prune.go).

@@ -2,7 +2,6 @@ package deadletter
 
 import (
 	"context"
-	"fmt"
 	"strings"
 	"time"
 
@@ -31,9 +30,5 @@ const pruneSQL = `
 func Prune(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, retention time.Duration, neededSQL string) error {
 	statement := strings.Replace(withTable(pruneSQL, outbox), "{needed}", neededSQL, 1)
 
-	if _, err := conn.Exec(ctx, statement, outbox.Source, retention.Seconds()); err != nil {
-		return fmt.Errorf("remove the payloads of resolved dead letters: %w", err)
-	}
-
-	return nil
+	return pg.Exec(ctx, conn, "remove the payloads of resolved dead letters", statement, outbox.Source, retention.Seconds())
 }

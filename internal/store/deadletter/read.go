@@ -6,14 +6,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/dustin/go-humanize/english"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Record is a stored dead letter or held event.
@@ -37,7 +34,7 @@ type Record struct {
 	// Held counts the held events between an open dead letter and the next one of its aggregate.
 	Held int64 `json:"held"`
 
-	// Fix is what has to be done before a retry can succeed.
+	// Fix is what has to be done before a retry can succeed. Package rules supplies it.
 	Fix string `json:"fix" db:"-"`
 
 	// List does not set the remaining fields.
@@ -57,22 +54,6 @@ type Record struct {
 type Counts struct {
 	DeadLetters int64 `json:"dead_letters"`
 	HeldEvents  int64 `json:"held_events"`
-}
-
-// Err returns an error that requires an operator, or nil if there is no dead letter.
-func (c Counts) Err(outbox definition.Outbox) error {
-	if c.DeadLetters == 0 {
-		return nil
-	}
-
-	message := english.Plural(int(c.DeadLetters), "event is a dead letter", "events are dead letters") + ", which cannot be published"
-	if c.HeldEvents > 0 {
-		message += "; " + english.Plural(int(c.HeldEvents), "later event is", "later events are") + " held"
-	}
-
-	hint := outbox.Command("dead-letter retry --all") + " # first correct the causes, which this shows: " + outbox.Command("dead-letter list")
-
-	return fault.NewOperator(fault.CodeDeadLetters, message, hint, nil)
 }
 
 // CountSQL selects the [Counts] of source $1 in the state schema, for which {schema} stands. The ledger
@@ -137,34 +118,7 @@ func queryRecords(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 		return nil, fmt.Errorf("read dead letters: %w", err)
 	}
 
-	for i := range records {
-		records[i].Fix = FixFor(records[i].ReasonCode, outbox)
-	}
-
 	return records, nil
-}
-
-// FixFor says what has to be done before a retry can succeed, and by whom.
-func FixFor(reasonCode string, outbox definition.Outbox) string {
-	switch reasonCode {
-	case ReasonHeld:
-		return "retry or discard the dead letter of its aggregate"
-	case sink.PoisonTooLarge:
-		return "have the owner shrink the event's row, or the NATS administrator raise the server's max_payload or the stream's max_msg_size"
-	case sink.PoisonSubjectNotInStream:
-		return "have the owner correct the event's row, or the NATS administrator add the subject to the stream"
-	case sink.PoisonHeadersInvalid:
-		// A producer that writes something else into that column does so in every row.
-		columns := outbox.Columns
-		_ = columns.Set(decode.FieldHeaders.String(), "") // That field is optional.
-
-		return "have the owner correct the event's row, or publish all events without that column: " +
-			outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(columns))
-	case sink.PoisonRejected:
-		return "have the NATS administrator change the setting of the stream or the server that the reason names"
-	default:
-		return "have the owner correct the event's row in the outbox table"
-	}
 }
 
 // Aggregate returns "TYPE/ID", as the flag --aggregate takes it, or "" if the event has no aggregate.
@@ -182,18 +136,6 @@ func (r Record) Aggregate() string {
 // IsHeld reports whether the event only waits for an earlier dead letter.
 func (r Record) IsHeld() bool {
 	return r.ReasonCode == ReasonHeld
-}
-
-// Hint returns the next step for an open row.
-func (r Record) Hint(outbox definition.Outbox) string {
-	switch {
-	case !r.IsHeld():
-		return outbox.Command(fmt.Sprintf("dead-letter retry --number %d", r.ID)) + " # first " + r.Fix
-	case r.AggregateType != nil && r.AggregateID != nil:
-		return outbox.Command("dead-letter list --aggregate " + definition.QuoteShell(r.Aggregate()))
-	default:
-		return outbox.Command("dead-letter list")
-	}
 }
 
 const listSQL = `
@@ -241,7 +183,7 @@ func Get(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection
 	}
 
 	if len(records) == 0 {
-		return Record{}, fault.NewOperator(fault.CodeDeadLetterMissing, "there is no such dead letter", outbox.Command("dead-letter list"), nil)
+		return Record{}, notFoundError(outbox, "there is no such dead letter")
 	}
 
 	record := records[0]

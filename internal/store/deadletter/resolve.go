@@ -44,6 +44,23 @@ func (s Selection) Len() int {
 	return len(s.Numbers) + len(s.EventIDs)
 }
 
+// SelectionError is the cause of a [fault.Error] about dead letters that do not exist, or cannot be retried.
+type SelectionError struct {
+	Outbox definition.Outbox
+
+	// Unretryable lists the numbers of those that [CheckRetryable] has rejected.
+	Unretryable []string
+
+	message string
+}
+
+// Error says what is wrong with the selection.
+func (e *SelectionError) Error() string { return e.message }
+
+func notFoundError(outbox definition.Outbox, message string) error {
+	return fault.NewOperator(fault.CodeDeadLetterMissing, "", "", &SelectionError{Outbox: outbox, message: message})
+}
+
 // selectedSQL selects the IDs of the open rows of a [Selection], given its args.
 const selectedSQL = `
 	SELECT id
@@ -117,7 +134,7 @@ func (s Selection) requireMatches(outbox definition.Outbox, rows []Decided) erro
 		return nil
 	}
 
-	return fault.NewOperator(fault.CodeDeadLetterMissing, message, outbox.Command("dead-letter list"), nil)
+	return notFoundError(outbox, message)
 }
 
 const (
@@ -160,9 +177,5 @@ const eraseSQL = `DELETE FROM {dead_letters} WHERE split_part(source, '/', 2) = 
 
 // Erase deletes the dead letters of an outbox, whether open or resolved.
 func Erase(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
-	if _, err := conn.Exec(ctx, withTable(eraseSQL, outbox), outbox.Source); err != nil {
-		return fmt.Errorf("delete dead letters: %w", err)
-	}
-
-	return nil
+	return pg.Exec(ctx, conn, "delete dead letters", withTable(eraseSQL, outbox), outbox.Source)
 }

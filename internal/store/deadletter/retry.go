@@ -90,9 +90,9 @@ func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, ta
 
 	message := fmt.Sprintf("nothing was retried: dead letter %s has no copy of column %s, and no row of %s has the value",
 		strings.Join(list, ", "), outbox.Columns.Column(decode.FieldPayload), outbox.Table)
-	hint := outbox.Command("dead-letter discard --number " + strings.Join(list, " --number "))
+	cause := &SelectionError{Outbox: outbox, Unretryable: list, message: message}
 
-	return fault.NewOperator(fault.CodeDeadLetterPayloadMissing, message, hint, nil)
+	return fault.NewOperator(fault.CodeDeadLetterPayloadMissing, "", "", cause)
 }
 
 // ReadCopies returns the events that the first of some dead letters have copied, without positions: at least one,

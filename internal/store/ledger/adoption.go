@@ -31,7 +31,7 @@ func (e OldestEvent) Position() decode.Position {
 }
 
 // ReadOldestEvent reads the first messages of a stream.
-func ReadOldestEvent(ctx context.Context, reader streamReader, source string) (OldestEvent, error) {
+func ReadOldestEvent(ctx context.Context, reader Stream, source string) (OldestEvent, error) {
 	const maxForeignMessages = 1000
 
 	first, err := reader.FirstFrom(ctx, 1)

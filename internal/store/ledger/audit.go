@@ -53,7 +53,7 @@ const saveDecisionSQL = `
 
 // SaveDecision records that a command has settled rows under a row identity, and the phase that this
 // leaves the source in. An audit in progress becomes stale.
-func (s Source) SaveDecision(ctx context.Context, phase Phase, rowIdentity string) error {
+func (s Source) SaveDecision(ctx context.Context, phase SetupStage, rowIdentity string) error {
 	if err := s.create(ctx); err != nil {
 		return err
 	}

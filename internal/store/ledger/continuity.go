@@ -5,7 +5,6 @@ import (
 	"math"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -22,28 +21,23 @@ type history interface {
 	LatestOnDisk(ctx context.Context, maxNumber int64, syncedAt time.Time) (Receipt, error)
 }
 
-// streamReader is the part of [stream.Reader] that looks at single messages.
-type streamReader interface {
+// Stream is the part of [stream.Reader] that is needed to compare a stream with the receipts.
+type Stream interface {
 	Status(ctx context.Context) (sink.StreamStatus, error)
 	ServerID(ctx context.Context, status sink.StreamStatus) (string, error)
 	Message(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
 	FirstFrom(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
 	FirstSince(ctx context.Context, at time.Time) (*stream.MessageInfo, error)
-}
-
-// scanner also reads ranges of messages.
-type scanner interface {
-	streamReader
 	Holes(ctx context.Context) ([]uint64, error)
 	Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*stream.MessageInfo) error) error
 }
 
-// Outcome describes how a stream relates to the receipts.
-type Outcome int
+// StreamHistory describes how a stream relates to the receipts.
+type StreamHistory int
 
 const (
 	// Intact means that the stream agrees with the newest receipt.
-	Intact Outcome = iota
+	Intact StreamHistory = iota
 
 	// RolledBack means that the stream has lost its newest messages, as in a power failure.
 	RolledBack
@@ -64,7 +58,7 @@ var ErrRolledBack error = &fault.Error{
 // Continuity says whether the stream still has what it has acknowledged; see [CheckContinuity]. Its receipts
 // have no Events, and are zero where no such receipt exists.
 type Continuity struct {
-	Outcome Outcome
+	Outcome StreamHistory
 	Stream  sink.StreamStatus
 
 	// Newest is the newest receipt.
@@ -77,21 +71,9 @@ type Continuity struct {
 	isValidKept bool
 }
 
-// Err returns the outcome as an error, or nil if the stream is intact.
-func (c Continuity) Err(outbox definition.Outbox) error {
-	switch c.Outcome {
-	case RolledBack:
-		return ErrRolledBack
-	case Recreated:
-		return Damage{c.formerStream()}.Err(outbox)
-	default:
-		return nil
-	}
-}
-
 // CheckContinuity finds the newest receipt that the stream agrees with. It changes nothing, and is safe
 // while a leader is publishing. The number of requests is logarithmic in the number of receipts.
-func CheckContinuity(ctx context.Context, receipts history, reader streamReader) (Continuity, error) {
+func CheckContinuity(ctx context.Context, receipts history, reader Stream) (Continuity, error) {
 	// Read the receipt first. One written after the stream's status would look like a rollback.
 	newest, err := receipts.Latest(ctx, math.MaxInt64)
 	if err != nil {
@@ -103,7 +85,7 @@ func CheckContinuity(ctx context.Context, receipts history, reader streamReader)
 
 // CheckContinuityFrom is [CheckContinuity] for a caller that has read the newest receipt. It queries
 // PostgreSQL only after a loss.
-func CheckContinuityFrom(ctx context.Context, newest Receipt, receipts history, reader streamReader) (Continuity, error) {
+func CheckContinuityFrom(ctx context.Context, newest Receipt, receipts history, reader Stream) (Continuity, error) {
 	status, err := reader.Status(ctx)
 	if err != nil {
 		return Continuity{}, err
@@ -111,7 +93,7 @@ func CheckContinuityFrom(ctx context.Context, newest Receipt, receipts history, 
 
 	c := Continuity{Stream: status, Newest: newest, Valid: newest}
 
-	fate, err := FateOf(ctx, reader, status, newest.Mark)
+	fate, err := MessageStateOf(ctx, reader, status, newest.Mark)
 	if err != nil || !fate.IsLoss() {
 		return c, err
 	}
@@ -145,14 +127,14 @@ func CheckContinuityFrom(ctx context.Context, newest Receipt, receipts history, 
 // receipt, and the fate of its mark.
 type lossSearch struct {
 	receipts history
-	reader   streamReader
+	reader   Stream
 	status   sink.StreamStatus
 }
 
 // lastUnrevoked finds the newest receipt whose sequence the stream has not released for reuse.
-func (s lossSearch) lastUnrevoked(ctx context.Context, revoked Receipt) (Receipt, Fate, error) {
+func (s lossSearch) lastUnrevoked(ctx context.Context, revoked Receipt) (Receipt, MessageState, error) {
 	return s.bisect(ctx, Receipt{}, revoked.Number, func(mark Mark) (bool, error) {
-		fate, err := FateOf(ctx, s.reader, s.status, mark)
+		fate, err := MessageStateOf(ctx, s.reader, s.status, mark)
 
 		return fate != Revoked, err
 	})
@@ -161,7 +143,7 @@ func (s lossSearch) lastUnrevoked(ctx context.Context, revoked Receipt) (Receipt
 // lastSurviving finds the newest receipt that has outlived the power failure in which the message of
 // another has vanished. Such a failure takes only what was not on disk yet. Its time is taken from the
 // newest receipt, because the outage may have been long.
-func (s lossSearch) lastSurviving(ctx context.Context, vanished, newest Receipt) (Receipt, Fate, error) {
+func (s lossSearch) lastSurviving(ctx context.Context, vanished, newest Receipt) (Receipt, MessageState, error) {
 	onDisk, err := s.receipts.LatestOnDisk(ctx, vanished.Number-1, newest.Mark.MessageAt.Add(-SyncPeriod))
 	if err != nil {
 		return Receipt{}, 0, err
@@ -182,7 +164,7 @@ func (s lossSearch) lastSurviving(ctx context.Context, vanished, newest Receipt)
 
 // bisect finds the newest receipt whose mark holds, given one that does and the number of a later one
 // that does not. The numbers in between need not all exist.
-func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, holds func(Mark) (bool, error)) (Receipt, Fate, error) {
+func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, holds func(Mark) (bool, error)) (Receipt, MessageState, error) {
 	for low := good.Number; low+1 < bad; {
 		middle := low + (bad-low)/2
 
@@ -210,7 +192,7 @@ func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, holds f
 		}
 	}
 
-	fate, err := FateOf(ctx, s.reader, s.status, good.Mark)
+	fate, err := MessageStateOf(ctx, s.reader, s.status, good.Mark)
 
 	return good, fate, err
 }

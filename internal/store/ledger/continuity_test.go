@@ -15,7 +15,7 @@ import (
 
 // emptyStream has a status, but no messages.
 type emptyStream struct {
-	streamReader
+	Stream
 
 	status sink.StreamStatus
 }
@@ -39,7 +39,7 @@ func TestContinuityTellsRecreatedFromPurgedStreams(t *testing.T) {
 		createdAt time.Time
 		firstSeq  uint64
 		lastSeq   uint64
-		want      Outcome
+		want      StreamHistory
 	}{
 		{name: "purged", createdAt: original, lastSeq: 20, want: Intact},
 		{name: "purged, and creation time reset", createdAt: later, firstSeq: 5, lastSeq: 20, want: Intact},
@@ -60,7 +60,7 @@ func TestContinuityTellsRecreatedFromPurgedStreams(t *testing.T) {
 // requestCounter counts the requests to a ledger and a stream.
 type requestCounter struct {
 	history
-	streamReader
+	Stream
 
 	requests int
 }
@@ -74,13 +74,13 @@ func (c *requestCounter) Latest(ctx context.Context, maxNumber int64) (Receipt, 
 func (c *requestCounter) Message(ctx context.Context, sequence uint64) (*stream.MessageInfo, error) {
 	c.requests++
 
-	return c.streamReader.Message(ctx, sequence)
+	return c.Stream.Message(ctx, sequence)
 }
 
 func (c *requestCounter) FirstFrom(ctx context.Context, sequence uint64) (*stream.MessageInfo, error) {
 	c.requests++
 
-	return c.streamReader.FirstFrom(ctx, sequence)
+	return c.Stream.FirstFrom(ctx, sequence)
 }
 
 // newStream returns a stream that has assigned the sequences up to last, and has the messages up to kept.
@@ -144,7 +144,7 @@ func TestContinuityNeedsLogarithmicallyManyRequests(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			ledger, _ := newLedger(t)
-			counter := &requestCounter{history: ledger.Log, streamReader: newStream(t, tc.kept, tc.last)}
+			counter := &requestCounter{history: ledger.Log, Stream: newStream(t, tc.kept, tc.last)}
 
 			status, err := counter.Status(t.Context())
 			must(t, err)

@@ -10,9 +10,6 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize/english"
-
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 // Damage is what has gone wrong with events and waits for an operator. Every command that reports, repairs or accepts
@@ -121,17 +118,6 @@ func (i DamageItem) Describe(maxIDs int) string {
 	return text
 }
 
-// Hint returns the next step.
-func (i DamageItem) Hint(outbox definition.Outbox) string {
-	accept := outbox.Command("accept " + i.ID)
-
-	if i.Kind == Missing {
-		return outbox.Command("recover") + " # or, to give these events up: " + accept
-	}
-
-	return accept + " # once you have dealt with the consequences"
-}
-
 // OfKind returns the items of some kinds. The result is not nil.
 func (d Damage) OfKind(kinds ...State) Damage {
 	selected := Damage{}
@@ -170,31 +156,8 @@ func (d Damage) MissingInHoles() IDs {
 	return None
 }
 
-// Err returns the item to deal with first as an error that requires an operator, or nil if there is no damage.
-// Missing events precede incidents, because they can still be saved.
-func (d Damage) Err(outbox definition.Outbox) error {
-	const maxIDs = 3
-
-	if len(d) == 0 {
-		return nil
-	}
-
-	first := slices.Concat(d.OfKind(Missing), d.Incidents())[0]
-
-	code := fault.CodeIncident
-
-	switch {
-	case first.Cause == CauseFormerStream:
-		code = fault.CodeStreamRecreated
-	case first.Kind == Missing:
-		code = fault.CodeMissing
-	}
-
-	return fault.NewOperator(code, first.Describe(maxIDs), first.Hint(outbox), nil)
-}
-
-// formerStream describes the outcome [Recreated], without counting its events.
-func (c Continuity) formerStream() DamageItem {
+// FormerStream describes the outcome [Recreated], without counting its events.
+func (c Continuity) FormerStream() DamageItem {
 	return DamageItem{
 		ID:       damageID(CauseFormerStream, c.Stream.CreatedAt.UnixMilli(), c.Newest.Number, c.Newest.Mark.MessageID),
 		Kind:     Missing,
@@ -245,11 +208,11 @@ func (l Ledger) RecordedDamage(ctx context.Context, maxIDs int) (Damage, error) 
 
 // StreamDamage returns the rest: a former stream, or holes. If the continuity shows neither, it makes no request to
 // either server.
-func (l Ledger) StreamDamage(ctx context.Context, reader scanner, c Continuity, findRows RowFinder, maxIDs int) (Damage, error) {
+func (l Ledger) StreamDamage(ctx context.Context, reader Stream, c Continuity, findRows RowFinder, maxIDs int) (Damage, error) {
 	if c.Outcome == Recreated {
 		debt, err := l.Owed.Debt(ctx, c)
 
-		item := c.formerStream()
+		item := c.FormerStream()
 		item.Events = debt.Restored
 
 		return Damage{item}, err
@@ -266,7 +229,7 @@ func (l Ledger) StreamDamage(ctx context.Context, reader scanner, c Continuity, 
 
 // Damage returns [Ledger.StreamDamage] and [Ledger.RecordedDamage], with up to [ManyIDs] events each. The result is
 // not nil. The reader may be nil if the continuity is zero.
-func (l Ledger) Damage(ctx context.Context, reader scanner, c Continuity, findRows RowFinder) (Damage, error) {
+func (l Ledger) Damage(ctx context.Context, reader Stream, c Continuity, findRows RowFinder) (Damage, error) {
 	inStream, err := l.StreamDamage(ctx, reader, c, findRows, ManyIDs)
 	if err != nil {
 		return nil, err

@@ -41,7 +41,7 @@
 //
 // Whether the stream still has what it acknowledged:
 //
-//	fate.go          what has become of one message
+//	message_state.go  what has become of one message
 //	continuity.go    [Continuity], the newest receipt that the stream agrees with
 //	rewind.go        how the log continues after a loss; adoption.go, in a restored or copied stream
 //	holes.go         [Holes], the messages that are gone from the middle; then holedecision.go
@@ -50,7 +50,7 @@
 // What becomes of the other events:
 //
 //	owed.go          [OwedQueue], and how a command requests an event
-//	place.go         how the leader gives a request a position; served.go drops the pointless ones
+//	place.go         how the leader gives a request a position, and drops the pointless ones
 //	release.go       how it places dead letters and held events
 //	placed.go        how it reads the owed events back, in order to publish them
 //	decision.go      [Decisions]: skipped rows, and the gap that waits for an operator
@@ -59,16 +59,16 @@
 //
 // Questions to the receipts:
 //
-//	evidence.go      [EventSets], with the definitions of settled and present; then excused.go and ids.go
-//	search.go        [Search], for single events; then mention.go and orphans.go
-//	cursor.go        [Pruning], and which receipts prune reads; page.go reads them
-//	prove.go         [Verdict]: whether a row is safe to delete
+//	evidence.go      [EventSets], with the definitions of settled and present; then retention.go
+//	search.go        [Search], for single events
+//	cursor.go        [Pruning], and which receipts prune reads
+//	prove.go         [Proof]: whether a row is safe to delete
 //	obsolete.go      when a receipt itself is deleted
 //
 // The source as a whole:
 //
-//	source.go        [SourceState]; phase.go, table.go and audit.go each explain a part of it
-//	interruption.go  [Sessions]: whether the slot may have missed rows
+//	source.go        [SourceState]; audit.go explains a part of it
+//	interruption.go  [SlotHolds]: whether the slot may have missed rows
 //	deletion.go      [Deletions]: whether others delete rows
 //	report.go        [Reports]: what forwarders report about themselves; then failover.go
 //	summary.go       [Summary]: all that the status polls

@@ -25,7 +25,7 @@ import (
 type Holes struct{ store }
 
 // ReadHoles returns the holes of the stream's leader. It makes no request unless the status shows that there are any.
-func ReadHoles(ctx context.Context, reader scanner, status sink.StreamStatus) (Sequences, error) {
+func ReadHoles(ctx context.Context, reader Stream, status sink.StreamStatus) (Sequences, error) {
 	if !status.RemovesOnlyOldest() || status.Holes() == 0 {
 		return nil, nil
 	}
@@ -58,7 +58,7 @@ const (
 
 // Examine finds out what the holes that are not closed mean. It changes nothing, and is safe while a leader is
 // publishing. Only in a shared stream does it read messages.
-func (h Holes) Examine(ctx context.Context, reader scanner, c Continuity, findRows RowFinder) (HoleReport, error) {
+func (h Holes) Examine(ctx context.Context, reader Stream, c Continuity, findRows RowFinder) (HoleReport, error) {
 	holes, err := ReadHoles(ctx, reader, c.Stream)
 	if err != nil {
 		return HoleReport{}, err
@@ -151,7 +151,7 @@ func (h Holes) Close(ctx context.Context, c Continuity, holes Sequences) error {
 type holeSearch struct {
 	store
 
-	reader     scanner
+	reader     Stream
 	continuity Continuity
 
 	// holes include the closed ones.

@@ -37,11 +37,11 @@ const (
 	Certain
 )
 
-// Sessions records where each leader finds the slot, and where it leaves it.
-type Sessions struct{ store }
+// SlotHolds records where each leader finds the slot, and where it leaves it.
+type SlotHolds struct{ store }
 
-// Session identifies a leader's hold on the slot.
-type Session struct {
+// SlotHold identifies a leader's hold on the slot.
+type SlotHold struct {
 	Slot         string
 	WalsenderPID uint32
 	Timeline     uint32
@@ -88,7 +88,7 @@ const acquireSQL = `
 // Acquire records that a session holds the slot, and stores an interruption if the slot has moved. It must
 // precede the session's first confirmation, which would otherwise be taken for such a move. It returns
 // [ErrConflict] if the server is no longer on the session's timeline.
-func (s Sessions) Acquire(ctx context.Context, session Session) error {
+func (s SlotHolds) Acquire(ctx context.Context, session SlotHold) error {
 	if err := s.ledger().Source.create(ctx); err != nil {
 		return err
 	}
@@ -116,8 +116,8 @@ const releaseSQL = `
 	WHERE source = $1 AND walsender_pid = $3::bigint AND $4::bigint = ` + timelineSQL
 
 // Release records that a session has stopped cleanly, and how far it has confirmed the slot. It does nothing if
-// another session has called [Sessions.Acquire] since, because that one may be advancing the slot.
-func (s Sessions) Release(ctx context.Context, session Session, confirmedLSN pglogrepl.LSN) error {
+// another session has called [SlotHolds.Acquire] since, because that one may be advancing the slot.
+func (s SlotHolds) Release(ctx context.Context, session SlotHold, confirmedLSN pglogrepl.LSN) error {
 	return s.exec(ctx, "record the confirmed LSN", releaseSQL, s.source, confirmedLSN.String(), session.WalsenderPID, session.Timeline)
 }
 
@@ -156,12 +156,12 @@ type Resumption struct {
 	RecordedLSN pglogrepl.LSN
 }
 
-// Resume continues after [Sessions.Acquire], for a session that is going to publish. It stores an
+// Resume continues after [SlotHolds.Acquire], for a session that is going to publish. It stores an
 // interruption if the fingerprint has changed.
 //
 // The caller must have checked the identity of the database. Resume records the table's current OID,
 // after which [RecordedTable.IsRestoredIn] no longer recognizes a restored dump.
-func (s Sessions) Resume(ctx context.Context, session Session, current outboxtable.Fingerprint) (Resumption, error) {
+func (s SlotHolds) Resume(ctx context.Context, session SlotHold, current outboxtable.Fingerprint) (Resumption, error) {
 	var endLSN, recordedLSN pglogrepl.LSN
 
 	err := s.db.QueryRow(ctx, s.sql(resumeSQL), binaryMode, pgx.StrictNamedArgs{

@@ -34,7 +34,7 @@ type Ledger struct {
 
 	// These keep the source's row in outbox_source, which names no event.
 	Source    Source
-	Sessions  Sessions
+	Sessions  SlotHolds
 	Deletions Deletions
 	Reports   Reports
 }
@@ -57,7 +57,7 @@ func (s store) ledger() Ledger {
 		Pruning:   Pruning{s},
 		Holes:     Holes{s},
 		Source:    Source{s},
-		Sessions:  Sessions{s},
+		Sessions:  SlotHolds{s},
 		Deletions: Deletions{s},
 		Reports:   Reports{s},
 	}

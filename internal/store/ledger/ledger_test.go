@@ -59,10 +59,10 @@ func (l leader) store(r ledger.Receipt) {
 	l.must(l.Ledger.Log.Append(l.Context(), r))
 }
 
-func (l leader) holdSlot() ledger.Session {
+func (l leader) holdSlot() ledger.SlotHold {
 	l.t.Helper()
 
-	return ledger.Session{Slot: l.Outbox.Slot, WalsenderPID: l.HoldSlot(), Timeline: 1}
+	return ledger.SlotHold{Slot: l.Outbox.Slot, WalsenderPID: l.HoldSlot(), Timeline: 1}
 }
 
 func (l leader) owe(reason ledger.Reason, notBefore pglogrepl.LSN, ids ...string) {
@@ -78,7 +78,7 @@ func at(lsn pglogrepl.LSN, ordinal uint64) decode.Position {
 }
 
 // expectPlaced places the due requests from an LSN on, and checks the events that are then owed there.
-func (l leader) expectPlaced(session ledger.Session, lsn pglogrepl.LSN, want ...ledger.Event) {
+func (l leader) expectPlaced(session ledger.SlotHold, lsn pglogrepl.LSN, want ...ledger.Event) {
 	l.t.Helper()
 
 	var wantLast decode.Position
@@ -229,7 +229,7 @@ func TestOnlyTheSlotHolderPlacesRequests(t *testing.T) {
 	session := l.holdSlot()
 	l.owe(ledger.ReasonReplay, 0, "a")
 
-	for _, stale := range []ledger.Session{
+	for _, stale := range []ledger.SlotHold{
 		{Slot: session.Slot, WalsenderPID: session.WalsenderPID + 1, Timeline: 1},
 		{Slot: session.Slot, WalsenderPID: session.WalsenderPID, Timeline: 2},
 	} {
@@ -247,16 +247,16 @@ func TestInterruptionsAreCertainSuspectedOrNone(t *testing.T) {
 	// A first session starts at an LSN, and the next one finds the slot 800 bytes further on.
 	const advance = 800
 
-	type preparation func(l leader, first ledger.Session)
+	type preparation func(l leader, first ledger.SlotHold)
 
-	crash := func(leader, ledger.Session) {}
+	crash := func(leader, ledger.SlotHold) {}
 	stopAt := func(bytes pglogrepl.LSN) preparation {
-		return func(l leader, first ledger.Session) {
+		return func(l leader, first ledger.SlotHold) {
 			l.must(l.Ledger.Sessions.Release(l.Context(), first, first.StartLSN+bytes))
 		}
 	}
 	stopAnd := func(sql string) preparation {
-		return func(l leader, first ledger.Session) {
+		return func(l leader, first ledger.SlotHold) {
 			stopAt(advance)(l, first)
 			l.Exec(strings.ReplaceAll(sql, "{publication}", l.Outbox.Publication))
 		}
@@ -273,23 +273,23 @@ func TestInterruptionsAreCertainSuspectedOrNone(t *testing.T) {
 		{name: "confirmed by the leader", prepare: stopAt(advance)},
 		{name: "unrelated column added", prepare: stopAnd("ALTER TABLE outbox ADD note text")},
 		{name: "table rewritten", prepare: stopAnd("VACUUM FULL outbox")},
-		{name: "released further by a receipt", prepare: func(l leader, first ledger.Session) {
+		{name: "released further by a receipt", prepare: func(l leader, first ledger.SlotHold) {
 			l.store(ledger.Receipt{ReleasedLSN: first.StartLSN + 2*advance})
 		}},
 
 		{name: "crashed", want: ledger.Suspected, prepare: crash},
-		{name: "stopped on another timeline", want: ledger.Suspected, prepare: func(l leader, first ledger.Session) {
+		{name: "stopped on another timeline", want: ledger.Suspected, prepare: func(l leader, first ledger.SlotHold) {
 			first.Timeline++
 			stopAt(advance)(l, first)
 		}},
-		{name: "stopped after a crashed successor began", want: ledger.Suspected, prepare: func(l leader, first ledger.Session) {
+		{name: "stopped after a crashed successor began", want: ledger.Suspected, prepare: func(l leader, first ledger.SlotHold) {
 			successor := first
 			successor.WalsenderPID++
 			l.must(l.Ledger.Sessions.Acquire(l.Context(), successor))
 
 			stopAt(0)(l, first)
 		}},
-		{name: "released in another cluster", want: ledger.Suspected, prepare: func(l leader, first ledger.Session) {
+		{name: "released in another cluster", want: ledger.Suspected, prepare: func(l leader, first ledger.SlotHold) {
 			l.store(ledger.Receipt{ReleasedLSN: first.StartLSN + advance, Mark: ledger.Mark{SystemID: "7"}})
 		}},
 		{name: "ID type changed", want: ledger.Suspected, prepare: stopAnd("ALTER TABLE outbox ALTER event_id TYPE text")},
@@ -304,11 +304,11 @@ func TestInterruptionsAreCertainSuspectedOrNone(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			l := newLeader(t)
 
-			first := ledger.Session{WalsenderPID: 10, Timeline: 1, StartLSN: l.SlotLSN(), StartTimeline: 1}
+			first := ledger.SlotHold{WalsenderPID: 10, Timeline: 1, StartLSN: l.SlotLSN(), StartTimeline: 1}
 			l.must(l.Ledger.Sessions.Acquire(l.Context(), first))
 			tc.prepare(l, first)
 
-			next := ledger.Session{WalsenderPID: 20, Timeline: 1, StartLSN: first.StartLSN + advance, StartTimeline: max(1, tc.startTimeline)}
+			next := ledger.SlotHold{WalsenderPID: 20, Timeline: 1, StartLSN: first.StartLSN + advance, StartTimeline: max(1, tc.startTimeline)}
 
 			// The second session shows that the first has not erased the evidence.
 			for range 2 {
@@ -329,7 +329,7 @@ func TestSessionsOfAnotherTimelineAreRefused(t *testing.T) {
 	t.Parallel()
 
 	l := newLeader(t)
-	session := ledger.Session{Timeline: 2, StartLSN: l.SlotLSN()}
+	session := ledger.SlotHold{Timeline: 2, StartLSN: l.SlotLSN()}
 
 	if err := l.Ledger.Sessions.Acquire(l.Context(), session); !errors.Is(err, ledger.ErrConflict) {
 		t.Errorf("Acquire: got %v, want a conflict", err)

@@ -11,21 +11,21 @@ import (
 
 // This file decides whether a row is safe to delete. A receipt alone does not suffice, because an
 // operator may have deleted the message since, which leaves the row as the only copy. So the message
-// is read back, unless the stream's retention explains its absence; see excused.go.
+// is read back, unless the stream's retention explains its absence; see retention.go.
 //
-// Each receipt gives a [Verdict] on each of its events. Prune takes the highest for a row, and keeps
+// Each receipt gives a [Proof] on each of its events. Prune takes the highest for a row, and keeps
 // the rows that are [EventSets.Needed] regardless.
 
 // maxUnreadSequences is how many unneeded messages are read rather than starting another scan.
 const maxUnreadSequences = 1000
 
-// Verdict is what one receipt says about deleting the row of an event. A higher one overrides a lower one.
+// Proof is what one receipt says about deleting the row of an event. A higher one overrides a lower one.
 // None of them applies to an event that is [EventSets.Needed].
-type Verdict int16
+type Proof int16
 
 const (
 	// Unnamed means that no receipt has been seen for the event.
-	Unnamed Verdict = iota
+	Unnamed Proof = iota
 
 	// Unproven means that the row may be the only copy of the event.
 	Unproven
@@ -45,7 +45,7 @@ const (
 type Claim struct {
 	EventID   string
 	ReceiptID int64
-	Verdict   Verdict
+	Proof     Proof
 }
 
 // Claims returns what the receipts say about their events without the stream, which proves no stored one.
@@ -54,7 +54,7 @@ func (p Page) Claims() []Claim {
 
 	for _, r := range p.receipts {
 		for _, id := range r.EventIDs {
-			claims = append(claims, Claim{EventID: id, ReceiptID: r.ID, Verdict: p.verdict(r, false)})
+			claims = append(claims, Claim{EventID: id, ReceiptID: r.ID, Proof: p.verdict(r, false)})
 		}
 	}
 
@@ -62,7 +62,7 @@ func (p Page) Claims() []Claim {
 }
 
 // verdict is what a receipt says about one of its events, given whether that is present.
-func (p Page) verdict(r record, isPresent bool) Verdict {
+func (p Page) verdict(r record, isPresent bool) Proof {
 	isOld := r.StoredAt.Before(p.cutoff)
 
 	switch {
@@ -81,7 +81,7 @@ func (p Page) verdict(r record, isPresent bool) Verdict {
 
 // Prove returns what the receipts of a page say about some of their events. A stored event is present if its
 // message can be read back or has aged out. Only the messages of the receipts that name these events are read.
-func (p Pruning) Prove(ctx context.Context, reader scanner, page Page, isWanted map[string]bool) ([]Claim, error) {
+func (p Pruning) Prove(ctx context.Context, reader Stream, page Page, isWanted map[string]bool) ([]Claim, error) {
 	receipts := slices.DeleteFunc(slices.Clone(page.receipts), func(r record) bool {
 		return !slices.ContainsFunc(r.EventIDs, func(id string) bool { return isWanted[id] })
 	})
@@ -121,7 +121,7 @@ func (p Pruning) Prove(ctx context.Context, reader scanner, page Page, isWanted 
 			}
 
 			hasMessage := i < excused || slices.ContainsFunc(sequences[id], isInRange)
-			claims = append(claims, Claim{EventID: id, ReceiptID: r.ID, Verdict: page.verdict(r, isConfirmed && hasMessage)})
+			claims = append(claims, Claim{EventID: id, ReceiptID: r.ID, Proof: page.verdict(r, isConfirmed && hasMessage)})
 		}
 	}
 
@@ -149,7 +149,7 @@ func (p Pruning) stillStored(ctx context.Context, receipts []record) (stored []i
 
 // readMessages returns the sequences of the messages within the ranges of the receipts. Only reading a
 // message reveals that it is corrupted.
-func (p Pruning) readMessages(ctx context.Context, reader scanner, page []record) (map[string][]uint64, error) {
+func (p Pruning) readMessages(ctx context.Context, reader Stream, page []record) (map[string][]uint64, error) {
 	status, err := reader.Status(ctx)
 	if err != nil || !status.RemovesOnlyOldest() {
 		return nil, err

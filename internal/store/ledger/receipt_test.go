@@ -176,7 +176,7 @@ func TestUnwrittenReceiptsHoldBackLSNAndPublisher(t *testing.T) {
 }
 
 // secondlyStream has stored message n at n seconds after the Unix epoch.
-type secondlyStream struct{ streamReader }
+type secondlyStream struct{ Stream }
 
 func (secondlyStream) FirstSince(_ context.Context, at time.Time) (*stream.MessageInfo, error) {
 	return &stream.MessageInfo{Sequence: uint64(at.Unix())}, nil

@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Reports has what forwarders store about themselves, so that the status is the same on every machine.
@@ -124,11 +125,7 @@ const retractFailureSQL = `
 // RetractFailure removes a failure of one kind from the leader's report, once a command has resolved it. A
 // forwarder that has exited over it cannot do that itself.
 func (r Reports) RetractFailure(ctx context.Context, code fault.Code) error {
-	if _, err := r.db.Exec(ctx, r.sql(retractFailureSQL), r.source, string(code)); err != nil {
-		return fmt.Errorf("update the leader's report: %w", err)
-	}
-
-	return nil
+	return pg.Exec(ctx, r.db, "update the leader's report", r.sql(retractFailureSQL), r.source, string(code))
 }
 
 // LastPrimary returns the server that the last leader was connected to, or the zero value. Until a

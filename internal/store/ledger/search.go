@@ -1,274 +1,238 @@
 package ledger
 
 import (
-	"cmp"
 	"context"
 	"fmt"
-	"maps"
-	"math"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/jackc/pgx/v5"
 )
 
-// Search finds what the receipts say about single events.
-//
-// The ledger has no index of event IDs, but it is ordered by time, and a receipt usually follows its rows closely.
-// A search for a row begins there, and reads the whole ledger only as a last resort. An event without a row gives
-// no such clue, so only the two ends of the ledger are searched for it.
+// Search finds what the receipts say about single events. The ledger has no index of event IDs, so
+// a search scans the receipts.
 type Search struct{ store }
 
-const (
-	// searchPageSize is the number of receipt IDs that one statement of an unbounded search covers.
-	searchPageSize = 5000
+// Mentions has the mention that gives the current state of each event, by event ID.
+type Mentions map[string]Mention
 
-	// These bound a search by its cost; see windowEndSQL. A million take about 200 milliseconds.
-	nearbyCost = 50_000
-	endCost    = 500_000
+// Find updates found with what the receipts after an ID say about the events; see [Head.ID].
+func (s Search) Find(ctx context.Context, found Mentions, eventIDs []string, afterID int64) error {
+	if len(eventIDs) == 0 {
+		return nil
+	}
 
-	// maxWindows limits the searches by time. For more scattered rows, one pass over the ledger is cheaper.
-	maxWindows = 20
+	return s.visitReceipts(ctx, `id > $3 AND `+namesAnyEvent, []any{eventIDs, afterID}, func(r foundReceipt, events []Event) error {
+		for i, id := range r.EventIDs {
+			if !slices.Contains(eventIDs, id) {
+				continue
+			}
 
-	// rowClockSkew allows for a producer whose clock is ahead of PostgreSQL's.
-	rowClockSkew = time.Second
-)
+			if mention := r.mentionAt(i, events); mention.supersedes(found[id]) {
+				found[id] = mention
+			}
+		}
 
-// Insertion says when an outbox row was written. It is zero if there is no row.
-type Insertion struct {
-	// XID is the transaction that wrote the row last. An update or a restore changes it.
-	XID uint64
-
-	// Time is what the row says, or zero. The producer may have chosen it freely.
-	Time time.Time
+		return nil
+	})
 }
 
-// FindSince searches the receipts that can be those of the events' rows, from the cheapest step on:
-//
-//  1. the [exceptions], which have an index;
-//  2. the ordinary receipts just after the time of each row;
-//  3. all ordinary receipts that were written after the row's transaction began.
-//
-// A row that has been updated may have an earlier receipt; see [Search.FindAnywhere].
-func (s Search) FindSince(ctx context.Context, eventIDs []string, rows map[string]Insertion) (Mentions, error) {
-	found := Mentions{}
-
-	head, err := s.ledger().Log.Head(ctx)
-	if err != nil {
-		return nil, err
+// supersedes reports whether a mention replaces that of an earlier receipt.
+func (m Mention) supersedes(earlier Mention) bool {
+	// An event that is owed has yet to be published, whatever else has happened to it.
+	if m.State == Owed || earlier.State == Owed {
+		return m.State == Owed
 	}
 
-	if err := s.addMentions(ctx, found, exceptions, 0, head.ID, eventIDs); err != nil {
-		return nil, err
-	}
-
-	wanted := slices.DeleteFunc(found.unsettled(eventIDs), func(id string) bool { return rows[id].XID == 0 })
-	slices.SortFunc(wanted, func(a, b string) int { return cmp.Compare(rows[a].XID, rows[b].XID) })
-
-	ordinary := Mentions{}
-	if err := s.findByTime(ctx, ordinary, wanted, rows, head.ID); err != nil {
-		return nil, err
-	}
-
-	wanted = ordinary.unsettled(wanted)
-
-	// After TRUNCATE ... RESTART IDENTITY, a receipt for ID 7 may be that of an earlier row 7. Only one that was
-	// written after the row can be its own.
-	precedesRow := func(id string, m Mention) bool { return m.State == Stored && m.writer < rows[id].XID }
-	maps.DeleteFunc(ordinary, precedesRow)
-
-	// The time of a row may be missing or wrong. Its transaction ID is not: read on from the first receipt
-	// that was written after the oldest of the remaining rows.
-	for nextID := int64(0); len(wanted) > 0 && nextID <= head.ID; nextID += searchPageSize {
-		followsRow := func(xid uint64, _ time.Time) bool { return xid >= rows[wanted[0]].XID }
-
-		if nextID, err = s.firstWritten(ctx, followsRow, nextID, head.ID); err != nil {
-			return nil, err
-		}
-
-		if err := s.addMentions(ctx, ordinary, allReceipts, nextID, nextID+searchPageSize-1, wanted); err != nil {
-			return nil, err
-		}
-
-		maps.DeleteFunc(ordinary, precedesRow)
-		wanted = ordinary.unsettled(wanted)
-	}
-
-	for _, m := range ordinary {
-		found.add(m)
-	}
-
-	return found, nil
+	// An operator may give up a delivered event whose message was deleted, and replay it after that.
+	// Neither a backfill nor an incident undoes either.
+	return m.isDeliveredOrGivenUp() || !earlier.isDeliveredOrGivenUp()
 }
 
-// findByTime looks for each event that is not settled yet among the first receipts after the time of its row.
-func (s Search) findByTime(ctx context.Context, found Mentions, eventIDs []string, rows map[string]Insertion, headID int64) error {
-	dated := slices.DeleteFunc(found.unsettled(eventIDs), func(id string) bool { return rows[id].Time.IsZero() })
-	slices.SortFunc(dated, func(a, b string) int { return rows[a].Time.Compare(rows[b].Time) })
+func (m Mention) isDeliveredOrGivenUp() bool {
+	return m.State == Stored || m.State != Orphaned && m.AcceptedAt != nil
+}
 
-	nextID := int64(0)
+// Mention is what one receipt says about one event. Several receipts may name the same event, for example
+// that of its delivery and that of a replay. A [Search] collects them in [Mentions].
+type Mention struct {
+	Event
+	State State
 
-	for range maxWindows {
-		if len(dated) == 0 || nextID > headID {
-			break
-		}
+	// HasAgedOut means that the event is [Skipped] only because it precedes a restored or copied stream.
+	HasAgedOut bool
 
-		since := rows[dated[0]].Time.Add(-rowClockSkew)
-		followsRow := func(_ uint64, at time.Time) bool { return !at.Before(since) }
+	// AcceptedAt is when an operator accepted the incident or gave up the event, and AcceptedBy is the role.
+	// Both are nil otherwise.
+	AcceptedAt *time.Time
+	AcceptedBy *string
 
-		firstID, err := s.firstWritten(ctx, followsRow, nextID, headID)
+	// The message of a stored event lies between these sequences, most likely at Sequence.
+	FirstSequence uint64
+	LastSequence  uint64
+	Sequence      uint64
+
+	// HasExactSequence means that the receipt's range has no other messages, so Sequence is certain.
+	HasExactSequence bool
+
+	// StoredAt is when the receipt was written.
+	StoredAt time.Time
+
+	// These describe the receipt. writer is the transaction that wrote it; see writerSQL.
+	receiptID int64
+	number    int64
+	writer    uint64
+}
+
+// IsConfirmedBy reports whether the event is stored, and the stream has not been rolled back over its receipt.
+func (m Mention) IsConfirmedBy(c Continuity) bool {
+	return c.confirms(record{State: m.State, Number: m.number})
+}
+
+// IsExcusedBy reports whether the event counts as present without a message, as it does for verify and prune.
+// The continuity must be more recent than the search for the message.
+func (m Mention) IsExcusedBy(c Continuity) bool {
+	// This is the part of the receipt that begins with the event.
+	r := record{State: m.State, Number: m.number, FirstSeq: m.Sequence, LastSeq: m.LastSequence, EventIDs: []string{m.ID}}
+
+	return c.excusedEvents(r) > 0
+}
+
+// IsStoredBefore reports whether the event was delivered before a transaction began.
+func (m Mention) IsStoredBefore(xid uint64) bool {
+	return m.State == Stored && m.writer < xid
+}
+
+// writerSQL is the ID of the transaction that wrote a receipt. It is zero for a receipt of a former
+// cluster, which precedes every transaction of this one.
+const writerSQL = `CASE WHEN system_id IN ('', ` + systemIDSQL + `) THEN stored_by::text::numeric ELSE 0 END`
+
+// foundReceipt is a row of visitReceiptsSQL or orphansSQL.
+type foundReceipt struct {
+	ID, Number        int64
+	State             State
+	AcceptedAt        *time.Time
+	AcceptedBy        *string
+	FirstSeq, LastSeq uint64
+	StoredAt          time.Time
+	EventIDs          []string
+	Positions         []byte
+	Writer            uint64
+	HasAgedOut        bool
+}
+
+// hasExactSequences reports whether the sequence of each event is certain. In a shared stream, three events may lie
+// anywhere in sequences 10 to 19. In 10 to 12, they cannot.
+func (r foundReceipt) hasExactSequences() bool {
+	return r.FirstSeq+uint64(len(r.EventIDs)) == r.LastSeq+1
+}
+
+// mentionAt returns what the receipt says about its ith event. events are its unpacked events, or nil.
+func (r foundReceipt) mentionAt(i int, events []Event) Mention {
+	m := Mention{
+		Event:         Event{ID: r.EventIDs[i]},
+		State:         r.State,
+		HasAgedOut:    r.HasAgedOut,
+		AcceptedAt:    r.AcceptedAt,
+		AcceptedBy:    r.AcceptedBy,
+		FirstSequence: r.FirstSeq,
+		LastSequence:  r.LastSeq,
+		Sequence:      r.FirstSeq + uint64(i),
+		StoredAt:      r.StoredAt,
+		receiptID:     r.ID,
+		number:        r.Number,
+		writer:        r.Writer,
+	}
+
+	m.HasExactSequence = r.hasExactSequences()
+
+	if events != nil {
+		m.Event = events[i]
+	}
+
+	return m
+}
+
+// namesAnyEvent selects the receipts that name one of the events $2.
+const namesAnyEvent filter = `EXISTS (SELECT FROM (SELECT unnest(event_ids)) event (id) WHERE event.id = ANY ($2::text[]))`
+
+const visitReceiptsSQL = `
+	SELECT id, coalesce(number, 0), state, accepted_at, accepted_by, first_seq, last_seq, stored_at, event_ids, positions,
+	       ` + writerSQL + `, reason = 'aged-out'
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND {filter}
+	ORDER BY id`
+
+// visitReceipts reads receipts one at a time, oldest first, and in one snapshot. The arguments of the filter begin at
+// $2. The events are nil for a receipt without positions, such as a request. visit must not use the connection.
+func (s store) visitReceipts(ctx context.Context, where filter, args []any, visit func(foundReceipt, []Event) error) error {
+	statement := strings.Replace(s.sql(visitReceiptsSQL), "{filter}", string(where), 1)
+
+	rows, _ := s.db.Query(ctx, statement, append([]any{binaryMode, s.source}, args...)...) // Err returns the error.
+	defer rows.Close()
+
+	for rows.Next() {
+		r, err := pgx.RowToStructByPos[foundReceipt](rows)
 		if err != nil {
-			return err
+			return fmt.Errorf("read receipts: %w", err)
 		}
 
-		lastID := headID
-		if err := s.scanFirst(ctx, windowEndSQL, []any{s.source, firstID, nearbyCost}, &lastID); err != nil {
+		events, _ := unpackEvents(r.EventIDs, r.Positions)
+
+		if err := visit(r, events); err != nil {
 			return err
 		}
+	}
 
-		if err := s.addMentions(ctx, found, allReceipts, firstID, lastID, dated); err != nil {
-			return err
-		}
-
-		dated = found.unsettled(dated[1:])
-		nextID = lastID + 1
+	if err := rows.Err(); err != nil {
+		return fmt.Errorf("read receipts: %w", err)
 	}
 
 	return nil
 }
 
-// windowEndSQL returns the receipt at which those from ID $2 on exceed the cost $3, if they do, and
-// windowStartSQL does the same backwards. Reading a receipt costs as much as comparing ten event IDs.
-const (
-	windowEndSQL = `
-		SELECT id
-		FROM (SELECT id, sum(events + 10) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS cost
-		      FROM {schema}.outbox_receipt
-		      WHERE source = $1 AND id >= $2) receipt
-		WHERE cost > $3
-		ORDER BY id
-		LIMIT 1`
+// An orphaned event has a message but no row, because a failover has destroyed its transaction. Its
+// receipt has only positions, so the following code works out where in the stream to look for the message.
 
-	windowStartSQL = `
-		SELECT id
-		FROM (SELECT id, sum(events + 10) OVER (ORDER BY id DESC ROWS UNBOUNDED PRECEDING) AS cost
-		      FROM {schema}.outbox_receipt
-		      WHERE source = $1 AND id <= $2) receipt
-		WHERE cost > $3
-		ORDER BY id DESC
-		LIMIT 1`
-)
+// orphansSQL has the columns of visitReceiptsSQL, and computes first_seq. The stream is ordered by
+// position, so the orphaned messages follow those of the last stored receipt at an earlier position.
+// The substr is the position of the first orphaned event.
+//
+// The condition on state repeats that of the partial index, so that it is used.
+const orphansSQL = `
+	SELECT id, 0, state, accepted_at, accepted_by,
+	       1 + coalesce((SELECT last_seq
+	                     FROM {schema}.outbox_receipt earlier
+	                     WHERE source = $1 AND id < orphaned.id AND state = 'stored'
+	                       AND last_position < substr(orphaned.positions, 1, length(orphaned.last_position))
+	                     ORDER BY id DESC
+	                     LIMIT 1), 0),
+	       0, stored_at, event_ids, positions, 0, false
+	FROM {schema}.outbox_receipt orphaned
+	WHERE source = $1 AND state IN ('lost', 'orphaned') AND state = 'orphaned'`
 
-// nextWriterSQL omits the receipts of commands, whose transactions may have begun long before.
-const nextWriterSQL = `
-	SELECT id, ` + writerSQL + `, stored_at
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND id >= $2 AND state = 'stored'
-	ORDER BY id
-	LIMIT 1`
-
-// firstWritten bisects the IDs from low to high. It returns one that is at or just before the first stored
-// receipt that was written late enough.
-func (s Search) firstWritten(ctx context.Context, isLateEnough func(xid uint64, at time.Time) bool, low, high int64) (int64, error) {
-	for high-low > 1 {
-		middle := low + (high-low)/2
-
-		var (
-			id, writer uint64
-			storedAt   time.Time
-		)
-
-		if err := s.scanFirst(ctx, nextWriterSQL, []any{s.source, middle}, &id, &writer, &storedAt); err != nil {
-			return 0, err
-		}
-
-		if id != 0 && !isLateEnough(writer, storedAt) {
-			low = middle
-		} else {
-			high = middle
-		}
-	}
-
-	return low, nil
-}
-
-// FindAnywhere adds what any receipt says about those of the events that are not known to be settled. It reports
-// whether the search was complete: for events without a row, it omits the middle of a large ledger. Their receipts
-// are the oldest if prune has deleted the rows, and the newest if the application has.
-func (s Search) FindAnywhere(
-	ctx context.Context, found Mentions, eventIDs []string, rows map[string]Insertion,
-) (isComplete bool, err error) {
-	if len(found.unsettled(eventIDs)) == 0 {
-		return true, nil
-	}
-
-	head, err := s.ledger().Log.Head(ctx)
+// Orphans returns the orphaned events, accepted or not, in groups whose messages follow one another.
+// Only FirstSequence is set, from which a search for them can start.
+func (s Search) Orphans(ctx context.Context) (groups [][]Mention, err error) {
+	receipts, err := collect[foundReceipt](ctx, s.store, orphansSQL, s.source)
 	if err != nil {
-		return false, err
+		return nil, err
 	}
 
-	if err := s.findByTime(ctx, found, eventIDs, rows, head.ID); err != nil {
-		return false, err
-	}
-	if len(found.unsettled(eventIDs)) == 0 {
-		return true, nil
-	}
-
-	afterID, beforeID, err := s.searchEnds(ctx, found, eventIDs, head.ID)
-	if err != nil {
-		return false, err
-	}
-
-	// The middle is read, newest first, only for events that have a row.
-	hasNoRow := func(id string) bool { return rows[id].XID == 0 }
-	wanted := slices.DeleteFunc(found.unsettled(eventIDs), hasNoRow)
-
-	for lastID := beforeID - 1; lastID > afterID && len(wanted) > 0; lastID -= searchPageSize {
-		if err := s.addMentions(ctx, found, allReceipts, lastID-searchPageSize+1, lastID, wanted); err != nil {
-			return false, err
+	for _, r := range receipts {
+		events, err := unpackEvents(r.EventIDs, r.Positions)
+		if err != nil {
+			return nil, err
 		}
 
-		wanted = found.unsettled(wanted)
+		group := make([]Mention, len(events))
+		for i := range events {
+			group[i] = r.mentionAt(i, events)
+		}
+
+		groups = append(groups, group)
 	}
 
-	hasMiddle := afterID+1 < beforeID
-
-	return !hasMiddle || !slices.ContainsFunc(found.unsettled(eventIDs), hasNoRow), nil
-}
-
-// searchEnds searches the newest and the oldest receipts. Those between the IDs that it returns remain.
-func (s Search) searchEnds(ctx context.Context, found Mentions, eventIDs []string, headID int64) (afterID, beforeID int64, err error) {
-	if err := s.scanFirst(ctx, windowStartSQL, []any{s.source, headID, endCost}, &beforeID); err != nil {
-		return 0, 0, err
-	}
-	if err := s.addMentions(ctx, found, allReceipts, beforeID, math.MaxInt64, found.unsettled(eventIDs)); err != nil {
-		return 0, 0, err
-	}
-
-	wanted := found.unsettled(eventIDs)
-	if beforeID == 0 || len(wanted) == 0 {
-		return 0, 0, nil
-	}
-
-	afterID = beforeID
-	if err := s.scanFirst(ctx, windowEndSQL, []any{s.source, 0, endCost}, &afterID); err != nil {
-		return 0, 0, err
-	}
-
-	return afterID, beforeID, s.addMentions(ctx, found, allReceipts, 0, min(afterID, beforeID-1), wanted)
-}
-
-// OperatorSQL returns a statement with which an operator can search the whole ledger for events.
-func (s Search) OperatorSQL(eventIDs []string) string {
-	const searchSQL = `SELECT state, stored_at FROM %s WHERE source = %s AND event_ids && ARRAY[%s];`
-
-	literals := make([]string, len(eventIDs))
-	for i, id := range eventIDs {
-		literals[i] = pg.QuoteLiteral(id)
-	}
-
-	table := pg.ReadableIdentifier(s.schema, "outbox_receipt")
-
-	return fmt.Sprintf(searchSQL, table, pg.QuoteLiteral(s.source), strings.Join(literals, ", "))
+	return groups, nil
 }

@@ -62,11 +62,7 @@ func (s store) sql(statement string) string {
 
 // exec runs a statement, and prefixes an error with the action.
 func (s store) exec(ctx context.Context, action, statement string, args ...any) error {
-	if _, err := s.db.Exec(ctx, s.sql(statement), append([]any{binaryMode}, args...)...); err != nil {
-		return fmt.Errorf("%s: %w", action, err)
-	}
-
-	return nil
+	return pg.Exec(ctx, s.db, action, s.sql(statement), append([]any{binaryMode}, args...)...)
 }
 
 // inTx calls work with a ledger whose parts all use the same transaction.

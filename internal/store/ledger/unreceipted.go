@@ -23,7 +23,7 @@ const (
 // ScanStart returns the sequence from which to search for messages that have no receipt. Normally
 // that is afterSeq+1. If other publishers have since added more than CheapScan messages, those
 // stored before idleAt are left out; see [Receipt.IdleAt].
-func ScanStart(ctx context.Context, reader streamReader, status sink.StreamStatus, afterSeq uint64, idleAt time.Time) uint64 {
+func ScanStart(ctx context.Context, reader Stream, status sink.StreamStatus, afterSeq uint64, idleAt time.Time) uint64 {
 	if idleAt.IsZero() || status.LastSequence <= afterSeq+CheapScan {
 		return afterSeq + 1
 	}

@@ -11,7 +11,7 @@
 //	events.go       decoding them; size.go keeps oversized values on the server
 //	selection.go    the rows that an operator names; newest.go lists them
 //	condition.go    the rows that match an operator's SQL
-//	time.go         the column of occurred_at; timeunit.go guesses the unit of a numeric one
+//	time.go         the column of occurred_at, and the unit of a numeric one
 //	fingerprint.go  what determines which rows the slot delivers
 //	writers.go      the transactions whose rows may not be visible yet
 package outboxtable

@@ -99,6 +99,22 @@ func (t Table) HasUUIDs() bool {
 	return err == nil && column.BaseType == "uuid"
 }
 
+// ColumnError is the cause of a [fault.Error] about a field whose column is missing or unusable.
+type ColumnError struct {
+	Outbox definition.Outbox
+	Field  decode.Field
+
+	// Candidate and BaseType describe a column for occurred_at: the one that was rejected or, if
+	// there is none, a time column of the table. They may be empty.
+	Candidate string
+	BaseType  string
+
+	message string
+}
+
+// Error says what is wrong with the column.
+func (e *ColumnError) Error() string { return e.message }
+
 // Column returns the column that a field is mapped to. It fails if the table has no such column,
 // or if [CheckTimeColumn] rejects that of occurred_at.
 func (t Table) Column(field decode.Field) (Column, error) {
@@ -115,16 +131,14 @@ func (t Table) Column(field decode.Field) (Column, error) {
 	}
 
 	message := fmt.Sprintf("table %s has no column for %s", t.outbox.Table, field)
-
-	mapping := t.outbox.Columns
-	_ = mapping.Set(field.String(), "COLUMN") // Every mapping has room for a field.
-	hint := t.outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(mapping))
+	cause := &ColumnError{Outbox: t.outbox, Field: field, message: message}
 
 	if i := slices.IndexFunc(t.keys, func(key Key) bool { return key.IsTime }); field == decode.FieldOccurredAt && i >= 0 {
-		hint = TimeColumnCommand(t.outbox, t.keys[i].Name, t.keys[i].BaseType)
+		cause.Candidate = t.keys[i].Name
+		cause.BaseType = t.keys[i].BaseType
 	}
 
-	return Column{}, fault.NewOperator(fault.CodeColumnMissing, message, hint, nil)
+	return Column{}, fault.NewOperator(fault.CodeColumnMissing, "", "", cause)
 }
 
 // SQL substitutes these placeholders in a statement, and others given as pairs of name and value:

@@ -25,53 +25,28 @@ func CheckTimeColumn(outbox definition.Outbox, column, baseType string) error {
 	format := outbox.Columns.Time
 	observed := fmt.Sprintf("column %s of %s has type %s", pg.ReadableIdentifier(column), outbox.Table, baseType)
 
-	var message, hint string
+	var message string
 
 	switch isNumber := catalog.IsNumber(baseType); {
 	case baseType == catalog.TypeInteger && format.Unit != time.Second:
 		message = observed + ", so occurred_at requires --time-unit s"
-		hint = TimeColumnCommand(outbox, column, baseType)
 
 	case baseType == catalog.TypeTimestampTZ, baseType == catalog.TypeTimestamp && format.Zone != nil, isNumber && format.Unit != 0:
 		return nil
 
 	case baseType == catalog.TypeTimestamp:
 		message = observed + ", so occurred_at requires --time-zone"
-		hint = TimeColumnCommand(outbox, column, baseType)
 
 	case isNumber:
 		message = observed + ", so occurred_at requires --time-unit"
-		hint = TimeColumnCommand(outbox, column, baseType)
 
 	default:
 		message = observed + ", but occurred_at must be a timestamp or a number"
-		hint = mappingCommand(outbox, "").String() + " # events then have no time"
 	}
 
-	return fault.NewOperator(fault.CodeTableColumnType, message, hint, nil)
-}
+	cause := &ColumnError{Outbox: outbox, Field: decode.FieldOccurredAt, Candidate: column, BaseType: baseType, message: message}
 
-// TimeColumnCommand returns the command that maps occurred_at to a timestamp or a number.
-func TimeColumnCommand(outbox definition.Outbox, column, baseType string) string {
-	command := mappingCommand(outbox, column)
-
-	switch format := outbox.Columns.Time; {
-	case baseType == catalog.TypeTimestamp && format.Zone == nil:
-		return command.With(definition.SettingTimeZone, "UTC").String() + " # or the time zone in which the producer writes it"
-	case baseType == catalog.TypeInteger:
-		return command.With(definition.SettingTimeUnit, "s").String()
-	case catalog.IsNumber(baseType) && format.Unit == 0:
-		return command.With(definition.SettingTimeUnit, "ms").String() + " # or s or us, as the producer writes it"
-	default:
-		return command.String()
-	}
-}
-
-func mappingCommand(outbox definition.Outbox, occurredAt string) definition.Command {
-	mapping := outbox.Columns
-	_ = mapping.Set(decode.FieldOccurredAt.String(), occurredAt) // Only an extra column can be rejected.
-
-	return outbox.ChangeCommand().With(definition.SettingColumns, definition.FormatMapping(mapping))
+	return fault.NewOperator(fault.CodeTableColumnType, "", "", cause)
 }
 
 // TimeBound returns the argument for comparing a time column with a time, or NULL for the zero time. It is text,
@@ -113,4 +88,33 @@ func (t Table) HasFutureValue(ctx context.Context, conn *pg.Conn, column catalog
 	}
 
 	return found, nil
+}
+
+// A numeric time column does not say whether it counts seconds, milliseconds or microseconds. Its
+// values do: the same day in 2023 is about 1.7e9, 1.7e12 or 1.7e15.
+
+// sampleMedianSQL is not misled by a stray value, such as NaN.
+const sampleMedianSQL = `
+	SELECT (percentile_disc(0.5) WITHIN GROUP (ORDER BY value))::float8
+	FROM (SELECT %s AS value FROM %s LIMIT 1000) sample`
+
+// GuessTimeUnit returns the unit in which a sample of a numeric column is in this era, from 1973 to 5138. It
+// returns zero if there are no values.
+func GuessTimeUnit(ctx context.Context, conn *pg.Conn, table decode.TableName, column string) (time.Duration, error) {
+	var median *float64
+
+	if err := conn.QueryRow(ctx, fmt.Sprintf(sampleMedianSQL, pg.QuoteIdentifier(column), table.Sanitize())).Scan(&median); err != nil {
+		return 0, fmt.Errorf("read %s: %w", table, err)
+	}
+
+	switch {
+	case median == nil:
+		return 0, nil
+	case *median < 1e11:
+		return time.Second, nil
+	case *median < 1e14:
+		return time.Millisecond, nil
+	default:
+		return time.Microsecond, nil
+	}
 }

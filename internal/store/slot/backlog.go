@@ -90,20 +90,20 @@ func TryDecoding(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) e
 }
 
 func readBacklog(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, after decode.Position, now time.Time) (Backlog, error) {
-	s, err := openSession(ctx, conn)
+	dc, err := openDecodingConn(ctx, conn)
 	if err != nil {
 		return Backlog{}, err
 	}
-	defer s.Release(ctx)
+	defer dc.Release(ctx)
 
-	name, err := s.copyTemporarily(ctx, outbox.Slot)
+	name, err := dc.copyTemporarily(ctx, outbox.Slot)
 	if err != nil {
 		return Backlog{}, err
 	}
 
 	var backlog Backlog
 
-	err = s.QueryRow(ctx, backlogSQL, pgx.StrictNamedArgs{
+	err = dc.QueryRow(ctx, backlogSQL, pgx.StrictNamedArgs{
 		"slot":          name,
 		"max_messages":  maxBacklogMessages,
 		"publication":   pg.QuoteIdentifier(outbox.Publication),
@@ -113,5 +113,5 @@ func readBacklog(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, a
 		"after_ordinal": int64(after.Ordinal),
 	}).Scan(&backlog.Events, &backlog.More, &backlog.PerSecond, &backlog.OldestSeconds)
 
-	return backlog, s.decodingResult(outbox, err)
+	return backlog, dc.decodingResult(outbox, err)
 }

@@ -11,18 +11,18 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 // Draft is a slot that does not have its name yet: a temporary slot, which [Draft.Persist] copies to
 // the permanent one. In between, the caller accounts for the rows that are older than the slot. No
 // forwarder can start from a draft, and it leaves nothing behind if its process dies.
 type Draft struct {
-	// StartLSN separates the transactions that the slot will deliver from those that it will not.
 	StartLSN pglogrepl.LSN
 
-	conn    *pg.Conn
-	session *session
-	outbox  definition.Outbox
+	conn     *pg.Conn
+	decoding *decodingConn
+	outbox   definition.Outbox
 }
 
 // createTemporarySQL takes the name of the slot ($1), and the lock_timeout to set first ($2).
@@ -36,16 +36,16 @@ const createTemporarySQL = `
 // PostgreSQL first waits for the transactions that have written, in any database. If one outlasts
 // the timeout, the error has SQLSTATE lock_not_available.
 func NewDraft(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, timeout time.Duration) (*Draft, error) {
-	s, err := openSession(ctx, conn)
+	dc, err := openDecodingConn(ctx, conn)
 	if err != nil {
 		return nil, err
 	}
 
-	draft := &Draft{conn: conn, session: s, outbox: outbox}
+	draft := &Draft{conn: conn, decoding: dc, outbox: outbox}
 	milliseconds := strconv.FormatInt(timeout.Milliseconds(), 10)
 
-	if err := s.QueryRow(ctx, createTemporarySQL, s.temporaryName(), milliseconds).Scan(&draft.StartLSN); err != nil {
-		s.Release(ctx)
+	if err := dc.QueryRow(ctx, createTemporarySQL, dc.temporaryName(), milliseconds).Scan(&draft.StartLSN); err != nil {
+		dc.Release(ctx)
 
 		return nil, fmt.Errorf("create slot %s: %w", outbox.Slot, err)
 	}
@@ -55,7 +55,7 @@ func NewDraft(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, time
 
 // Peek is like the function [Peek].
 func (d *Draft) Peek(ctx context.Context, visit Visitor) error {
-	return d.session.peek(ctx, d.conn, d.outbox, d.session.temporaryName(), endOfWAL, visit)
+	return d.decoding.peek(ctx, d.conn, d.outbox, d.decoding.temporaryName(), endOfWAL, visit)
 }
 
 // NeededToCreate is the number of free slots that it takes to create one; see [Draft.Persist].
@@ -64,7 +64,7 @@ const NeededToCreate = 2
 // Persist creates the permanent slot, which takes a second free slot for a moment. It returns false
 // if another program has created one of that name in the meantime.
 func (d *Draft) Persist(ctx context.Context) (bool, error) {
-	_, err := d.session.Exec(ctx, copySQL, d.session.temporaryName(), d.outbox.Slot, false)
+	_, err := d.decoding.Exec(ctx, copySQL, d.decoding.temporaryName(), d.outbox.Slot, false)
 	if pg.SQLState(err) == pgerrcode.DuplicateObject {
 		return false, nil
 	}
@@ -77,5 +77,38 @@ func (d *Draft) Persist(ctx context.Context) (bool, error) {
 
 // Close discards the draft. A slot that has been persisted remains.
 func (d *Draft) Close(ctx context.Context) {
-	d.session.Release(ctx)
+	d.decoding.Release(ctx)
+}
+
+// failoverTimeout is needed because the server waits indefinitely if a forwarder reacquires the slot.
+const failoverTimeout = 5 * time.Second
+
+// EnableFailover has standby servers synchronize the slot, if the server supports that. A slot that
+// comes from a [Draft] is a copy, and a copy never has the failover option. A running leader is
+// disconnected, unless the option is enabled already.
+func EnableFailover(ctx context.Context, conn *pg.Conn, name string) error {
+	info, err := Read(ctx, conn, name)
+	if err != nil {
+		return err
+	}
+
+	if info == nil || !info.FailoverDisabled() {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, failoverTimeout)
+	defer cancel()
+
+	replicationConn, err := replication.Connect(ctx, replication.Config(conn.Target), conn.ApplicationName)
+	if err != nil {
+		return err
+	}
+	defer replicationConn.Close()
+
+	// Only an inactive slot can be altered. The leader reconnects automatically.
+	if err := Disconnect(ctx, conn, name); err != nil {
+		return err
+	}
+
+	return replicationConn.SetFailover(ctx, name)
 }

@@ -1,10 +1,10 @@
 // Package slot owns the replication slot of an outbox, except for streaming from it.
 //
 //   - slot.go reads the slot. [Info.Health] is the one judgment of whether it is usable, and
-//     unreadable.go covers the faults that only decoding reveals.
-//   - create.go has [Draft], the one way to create it. failover.go completes it; drop.go removes it.
-//   - peek.go, backlog.go and remnant.go look at its events without consuming them, with the help of
-//     session.go and relation.go.
+//     unreadable.go covers the faults that only decoding reveals. Both report an [Error].
+//   - create.go has [Draft], the one way to create it. drop.go removes it.
+//   - peek.go, backlog.go and deliverable.go look at its events without consuming them, with the help of
+//     decodingconn.go.
 //   - activity.go and sender.go say who reads it, and what its WAL sender is doing.
 //
 // A new slot does not deliver older rows. Package reconcile, the only user of Draft, accounts for

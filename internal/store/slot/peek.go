@@ -10,6 +10,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
@@ -25,13 +26,13 @@ type Visitor func(eventID string, commitLSN pglogrepl.LSN)
 // The slot must not be in use, or the error has SQLSTATE object_in_use. No forwarder can start
 // until Peek returns.
 func Peek(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit Visitor) error {
-	s, err := openSession(ctx, conn)
+	dc, err := openDecodingConn(ctx, conn)
 	if err != nil {
 		return err
 	}
-	defer s.Release(ctx)
+	defer dc.Release(ctx)
 
-	return s.peek(ctx, conn, outbox, outbox.Slot, endOfWAL, visit)
+	return dc.peek(ctx, conn, outbox, outbox.Slot, endOfWAL, visit)
 }
 
 // PeekCopy is like [Peek], but reads a temporary copy, so it does not disturb a running forwarder.
@@ -45,18 +46,18 @@ const endOfWAL pglogrepl.LSN = math.MaxInt64
 
 // PeekCopyUpTo is like [PeekCopy], but stops after the commit that begins at or spans an LSN.
 func PeekCopyUpTo(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, lsn pglogrepl.LSN, visit Visitor) error {
-	s, err := openSession(ctx, conn)
+	dc, err := openDecodingConn(ctx, conn)
 	if err != nil {
 		return err
 	}
-	defer s.Release(ctx)
+	defer dc.Release(ctx)
 
-	name, err := s.copyTemporarily(ctx, outbox.Slot)
+	name, err := dc.copyTemporarily(ctx, outbox.Slot)
 	if err != nil {
 		return err
 	}
 
-	return s.peek(ctx, conn, outbox, name, lsn, visit)
+	return dc.peek(ctx, conn, outbox, name, lsn, visit)
 }
 
 // peekSQL takes the slot ($1), the publication ($2), and the LSN at which to stop ($3).
@@ -77,13 +78,13 @@ func newIDDecoder(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 	})
 }
 
-// peek decodes the named slot. The session is busy meanwhile, so relations are looked up on conn.
-func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, name string, upTo pglogrepl.LSN, visit Visitor) error {
+// peek decodes the named slot. This connection is busy meanwhile, so relations are looked up on conn.
+func (dc *decodingConn) peek(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, name string, upTo pglogrepl.LSN, visit Visitor) error {
 	decoder := newIDDecoder(ctx, conn, outbox, decode.Timelines{})
 
-	rows, err := s.Query(ctx, peekSQL, name, pg.QuoteIdentifier(outbox.Publication), (upTo + 1).String())
+	rows, err := dc.Query(ctx, peekSQL, name, pg.QuoteIdentifier(outbox.Publication), (upTo + 1).String())
 	if err != nil {
-		return s.decodingResult(outbox, err)
+		return dc.decodingResult(outbox, err)
 	}
 
 	var data []byte
@@ -99,7 +100,7 @@ func (s *session) peek(ctx context.Context, conn *pg.Conn, outbox definition.Out
 		return nil
 	})
 
-	return s.decodingResult(outbox, err)
+	return dc.decodingResult(outbox, err)
 }
 
 // An asynchronous commit is flushed within three times wal_writer_delay; see "Asynchronous Commit" in the manual.
@@ -112,9 +113,36 @@ const waitForAsyncCommitsSQL = `
 // slot reads only flushed WAL, whereas a row that was committed with synchronous_commit = off is
 // visible in the table before that. With the default settings, the wait is at most 600 ms.
 func WaitForAsyncCommits(ctx context.Context, conn *pg.Conn) error {
-	if _, err := conn.Exec(ctx, waitForAsyncCommitsSQL); err != nil {
-		return fmt.Errorf("wait for the WAL writer: %w", err)
+	return pg.Exec(ctx, conn, "wait for the WAL writer", waitForAsyncCommitsSQL)
+}
+
+// outboxRelationsSQL selects the OIDs of the table @outbox and of its partitions.
+const outboxRelationsSQL = `
+	SELECT to_regclass(@outbox::text)::oid
+	UNION
+	SELECT relid::oid FROM pg_partition_tree(to_regclass(@outbox::text))`
+
+const isOutboxRelationSQL = `
+	SELECT to_regclass(@outbox::text) IS NOT NULL,
+	       coalesce(@relation::oid IN (` + outboxRelationsSQL + `), false)`
+
+// IsOutboxRelation reports whether a relation in the WAL contains rows of the outbox table: as one
+// of its partitions, or as the table itself under a former name.
+func IsOutboxRelation(ctx context.Context, conn *pg.Conn, table decode.TableName, relation decode.Relation) (bool, error) {
+	var tableExists, matches bool
+
+	args := pgx.StrictNamedArgs{"outbox": table.Sanitize(), "relation": relation.OID}
+	if err := conn.QueryRow(ctx, isOutboxRelationSQL, args).Scan(&tableExists, &matches); err != nil {
+		return false, fmt.Errorf("look up relation %s: %w", relation.Table(), err)
 	}
 
-	return nil
+	// After ALTER TABLE outbox RENAME TO events, nothing matches. Answering false would have the
+	// caller ignore the rows of the renamed outbox.
+	if !tableExists {
+		message := fmt.Sprintf("table %s does not exist, and the publication includes %s", table, relation.Table())
+
+		return false, fault.NewOperator(fault.CodeTableMissing, message, "", nil)
+	}
+
+	return matches, nil
 }

@@ -105,18 +105,18 @@ func (s *Info) isInvalidated() bool {
 // Fault returns the health of an outbox's slot as an error, or nil if it is usable.
 func (s *Info) Fault(outbox definition.Outbox) error {
 	name := outbox.Slot
-	hintRecover := outbox.Command("recover")
+
 	switch s.Health() {
 	case Missing:
-		return fault.NewOperator(fault.CodeSlotMissing, "slot "+name+" does not exist", hintRecover, nil)
+		return newError(outbox, fault.CodeSlotMissing, "slot "+name+" does not exist", nil)
 
 	case Foreign:
-		return fault.NewOperator(fault.CodeSlotForeign, s.describeForeign(), "set up the outbox with another --slot, or drop that slot if it is unused", nil)
+		return fault.NewOperator(fault.CodeSlotForeign, s.describeForeign(), "", nil)
 
 	case TwoPhase:
 		message := "slot " + name + " has two_phase enabled, which the forwarder does not support"
 
-		return fault.NewOperator(fault.CodeSlotTwoPhase, message, hintRecover, nil)
+		return newError(outbox, fault.CodeSlotTwoPhase, message, nil)
 
 	case Lost:
 		reason := "wal_removed"
@@ -126,7 +126,7 @@ func (s *Info) Fault(outbox definition.Outbox) error {
 
 		message := fmt.Sprintf("slot %s is lost (%s): the server no longer retains its WAL", name, reason)
 
-		return fault.NewOperator(fault.CodeSlotLost, message, hintRecover, nil)
+		return newError(outbox, fault.CodeSlotLost, message, nil)
 
 	default:
 		return nil
@@ -218,4 +218,25 @@ func (s *Info) describeForeign() string {
 	default:
 		return fmt.Sprintf("slot %s belongs to database %s: all databases of a server share slot names", s.Name, *s.Database)
 	}
+}
+
+// Error is the cause of a [fault.Error] about a slot that cannot deliver the events of its outbox.
+type Error struct {
+	Outbox definition.Outbox
+	Err    error
+}
+
+// Error returns the message of Err.
+func (e *Error) Error() string { return e.Err.Error() }
+
+// Unwrap returns Err.
+func (e *Error) Unwrap() error { return e.Err }
+
+// newError returns an error that requires an operator. The message may be empty, or the cause nil.
+func newError(outbox definition.Outbox, code fault.Code, message string, cause error) *fault.Error {
+	if cause == nil {
+		cause = errors.New(message)
+	}
+
+	return fault.NewOperator(code, message, "", &Error{Outbox: outbox, Err: cause})
 }

@@ -2,7 +2,6 @@ package slot
 
 import (
 	"errors"
-	"fmt"
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -42,7 +41,7 @@ const (
 func tooOldError(outbox definition.Outbox, cause error) error {
 	const message = "the slot is older than its publication: the server cannot read it"
 
-	return fault.NewOperator(fault.CodeSlotTooOld, message, outbox.Command("recover"), cause)
+	return newError(outbox, fault.CodeSlotTooOld, message, cause)
 }
 
 // ExplainPluginError classifies the server's refusal to load the output plugin, which no other slot or role
@@ -53,9 +52,7 @@ func ExplainPluginError(err error) error {
 		return err
 	}
 
-	const hint = "have the PostgreSQL administrator add " + OutputPlugin + " to output_plugin_libraries, and reload PostgreSQL"
-
-	return fault.NewOperator(fault.CodeServerOutputPlugin, "", hint, err)
+	return fault.NewOperator(fault.CodeServerOutputPlugin, "", "", err)
 }
 
 // classifyPeekError classifies an error from decoding a slot through SQL.
@@ -73,7 +70,7 @@ func classifyPeekError(outbox definition.Outbox, err error) error {
 	case serverErr.Code == pgerrcode.UndefinedFile && serverErr.File == walReaderFile:
 		const message = "the slot needs WAL that the server does not have: the server cannot read it"
 
-		return fault.NewOperator(fault.CodeSlotUnreadable, message, outbox.Command("recover"), nil)
+		return newError(outbox, fault.CodeSlotUnreadable, message, nil)
 
 	case serverErr.Code == pgerrcode.UndefinedFile, serverErr.File == temporaryFileWriter:
 		return err
@@ -105,13 +102,10 @@ func classifyDecodingFailure(outbox definition.Outbox, err error) error {
 		return err
 	}
 
-	return &fault.Error{
-		Class: fault.Classify(serverErr).Class,
-		Code:  fault.CodeSlotUndecodable,
-		What:  "the server cannot decode the slot",
-		Hint:  outbox.Command("recover"),
-		Err:   err,
-	}
+	failure := newError(outbox, fault.CodeSlotUndecodable, "the server cannot decode the slot", err)
+	failure.Class = fault.Classify(serverErr).Class
+
+	return failure
 }
 
 // concernsWAL reports whether an error may be due to what the slot contains, rather than to the connection,
@@ -139,28 +133,21 @@ func ClassifyStartError(outbox definition.Outbox, err error) error {
 	case pgerrcode.UndefinedObject:
 		const message = "the slot is missing, or older than its publication"
 
-		return fault.NewOperator(fault.CodeSlotUnreadable, message, outbox.Command("recover"), err)
+		return newError(outbox, fault.CodeSlotUnreadable, message, err)
 
 	case pgerrcode.ObjectNotInPrerequisiteState, // The slot was invalidated.
 		pgerrcode.UndefinedFile: // The WAL was removed.
-		return fault.NewOperator(fault.CodeSlotUnreadable, "the server cannot read the slot", outbox.Command("recover"), err)
+		return newError(outbox, fault.CodeSlotUnreadable, "the server cannot read the slot", err)
 
 	default:
 		return ExplainPluginError(err)
 	}
 }
 
-// MissingColumnHint returns the advice for rows in the slot that do not fit the mapping.
-func MissingColumnHint(outbox definition.Outbox) string {
-	return fmt.Sprintf("follow a renamed column, or leave out a new one until those rows are delivered, with %s; "+
-		"failing that, decide whether to give up the waiting events whose rows have been deleted, with: %s && %s",
-		outbox.FixCommand(definition.SettingColumns, "MAPPING"), outbox.Command("slot drop --yes"), outbox.Command("recover"))
-}
-
 // ClassifyDecoderError classifies an error from decoding the messages of a slot.
 func ClassifyDecoderError(outbox definition.Outbox, err error) error {
 	if _, ok := errors.AsType[*decode.MissingColumnError](err); ok {
-		return fault.NewOperator(fault.CodeColumnMissing, "", MissingColumnHint(outbox), err)
+		return newError(outbox, fault.CodeColumnMissing, "", err)
 	}
 
 	if errors.Is(err, decode.ErrInvalidMessage) {
@@ -171,7 +158,7 @@ func ClassifyDecoderError(outbox definition.Outbox, err error) error {
 }
 
 // IsUnreadable reports whether err shows that the server has failed to decode a slot. The slot may still deliver
-// the events before the failure; see [ReadRemnant].
+// the events before the failure; see [ReadDeliverable].
 func IsUnreadable(err error) bool {
 	return fault.Is(err, fault.CodeSlotTooOld) || fault.Is(err, fault.CodeSlotUnreadable) || fault.Is(err, fault.CodeSlotUndecodable)
 }

@@ -10,7 +10,7 @@ import (
 
 // ApplyLoginVariables takes the login from the environment variables of the nats CLI, unless cfg has one.
 func ApplyLoginVariables(cfg *sink.ClientConfig) {
-	applyLogin(cfg, cliContext{
+	ApplyLogin(cfg, sink.ClientConfig{
 		User:      envtext.Trim(os.Getenv("NATS_USER")),
 		Password:  strings.TrimRight(os.Getenv("NATS_PASSWORD"), "\r\n"),
 		Token:     envtext.Trim(os.Getenv("NATS_TOKEN")),
@@ -19,8 +19,8 @@ func ApplyLoginVariables(cfg *sink.ClientConfig) {
 	})
 }
 
-// applyLogin copies a login as a whole, unless cfg has one. Two sources are never combined.
-func applyLogin(cfg *sink.ClientConfig, source cliContext) {
+// ApplyLogin copies a login as a whole, unless cfg has one. Two sources are never combined.
+func ApplyLogin(cfg *sink.ClientConfig, source sink.ClientConfig) {
 	if cfg.HasLogin() {
 		return
 	}

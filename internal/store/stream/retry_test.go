@@ -39,8 +39,9 @@ func dialWithRetry(t *testing.T, server *testenv.NATSServer, timeout time.Durati
 	return client
 }
 
-//test:slow
 func TestScanOutlastsARestart(t *testing.T) {
+	testenv.Slow(t)
+
 	// There are more messages than flow control lets the server send ahead.
 	const messages = 50_000
 
@@ -76,8 +77,9 @@ func TestScanOutlastsARestart(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestRequestsShareTheRetryTimeout(t *testing.T) {
+	testenv.Slow(t)
+
 	var outages int
 
 	server := testenv.NATS(t)

@@ -14,8 +14,9 @@ const stepTimeout = 10 * time.Minute
 
 func TestMain(m *testing.M) { os.Exit(testenv.Main(m)) }
 
-//test:slow
 func TestAllProgramsDrainTheSameBacklog(t *testing.T) {
+	testenv.Slow(t)
+
 	c := condition{workload: workload{rows: 2000, rowsPerCommit: 10, payloadBytes: 300}}
 	f := newFixture(t, newBacklogs(t), c)
 

@@ -10,8 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, c := range map[string]struct {
@@ -114,8 +114,8 @@ func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestEachAcceptLeavesTheOtherDamage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -137,8 +137,8 @@ func TestEachAcceptLeavesTheOtherDamage(t *testing.T) {
 	o.waitVerdict("delivering", exitOK)
 }
 
-//test:slow
 func TestLogTellsWhatIsPublishedFromTheTable(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// Each function leaves 5 events to be published from the table.

@@ -40,8 +40,8 @@ func newOutboxWithHistory(t *testing.T, server *testenv.Cluster) *outbox {
 	return o
 }
 
-//test:slow
 func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutboxWithHistory(t, testenv.Postgres(t))
@@ -73,8 +73,8 @@ func TestNoCommandPublishesTheSkippedHistory(t *testing.T) {
 	o.expectPrune(pruned{Deleted: 6})
 }
 
-//test:slow
 func TestBackfillFollowsPartialInstallations(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	tests := map[string]func(*testing.T, *outbox){
@@ -115,8 +115,8 @@ func TestBackfillFollowsPartialInstallations(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestBackfillIsRememberedUntilTheSlotIsCreated(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutboxWithHistory(t, testenv.Postgres(t))
@@ -142,9 +142,8 @@ func (o *outbox) createStream() {
 
 // The subtests share a dedicated server and run in sequence, because an open transaction keeps
 // every database from creating a slot.
-//
-//test:slow
 func TestBackfillSurvivesWritersAndKills(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})

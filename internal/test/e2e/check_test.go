@@ -27,8 +27,8 @@ func (o *outbox) waitFinding(code string) (finding rules.Finding) {
 	return finding
 }
 
-//test:slow
 func TestCheckFollowsTheSlotThroughASwitchover(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newPair(t, testenv.SharedNATS(t))
@@ -77,8 +77,8 @@ func TestCheckFollowsTheSlotThroughASwitchover(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestWidenedColumnNeedsNoMigration(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(`

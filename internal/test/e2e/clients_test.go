@@ -19,8 +19,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-//test:slow
 func TestCloudEventsSDKReadsTheMessage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), definedWith("--format", "cloudevents", "--source", "shop"))
@@ -76,8 +76,8 @@ func documentedHeaders(t *testing.T) map[string]bool {
 	return names
 }
 
-//test:slow
 func TestDocumentedHeadersAreTheStoredOnes(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	stored := map[string]bool{}
@@ -123,8 +123,8 @@ func TestDocumentedHeadersAreTheStoredOnes(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestCheckWarnsAboutRepublishingIntoAStream(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NATS(t)

@@ -4,13 +4,14 @@ import (
 	"testing"
 
 	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
 // A former leader may remember message IDs that it never stored, so a long duplicate window is
 // tested as well as a short one.
-//
-//test:slow
 func TestLeaderChangesPreserveExactlyOnceOrder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, tt := range map[string]struct {
@@ -37,8 +38,8 @@ func TestLeaderChangesPreserveExactlyOnceOrder(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestDeliveryResumesWhenClusterRegainsMajority(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	c := newNATSCluster(t, shortWindow)

@@ -39,8 +39,8 @@ func (o *outbox) addConsumerAt(durable string, sequence int) {
 	}
 }
 
-//test:slow
 func TestStatusShowsTheTenLargestConsumerBacklogs(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -70,8 +70,8 @@ func TestStatusShowsTheTenLargestConsumerBacklogs(t *testing.T) {
 	f.expectPage("delivering", http.StatusOK, "Delivering", "billing-12", "12 messages")
 }
 
-//test:slow
 func TestListingConsumersIsAnOptionalPermission(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NATS(t, natsUsers(`{user: fwd, password: fwd, permissions: {publish: {deny: "$JS.API.CONSUMER.LIST.>"}}}`))

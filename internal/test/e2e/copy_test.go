@@ -11,9 +11,8 @@ import (
 )
 
 // The data directory is restored from a copy that predates the stream's last event.
-//
-//test:slow
 func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
@@ -54,9 +53,8 @@ func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 
 // The promoted standby has the slot, but is missing the last transactions, which were already published.
 // It reuses their LSNs for new transactions.
-//
-//test:slow
 func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const (
@@ -119,9 +117,8 @@ func TestPromotionLosesAndDuplicatesNothing(t *testing.T) {
 
 // The standby was cloned after the slot's restart LSN, so its copy of the slot looks intact but
 // cannot be read.
-//
-//test:slow
 func TestSlotCopiedWithoutItsWALIsRecovered(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newPair(t, testenv.SharedNATS(t))

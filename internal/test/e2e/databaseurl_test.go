@@ -7,9 +7,8 @@ import (
 )
 
 // Ignoring hostaddr would connect to another server than psql does with the same string.
-//
-//test:slow
 func TestHostaddrIsAUsageError(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, command := range []string{"start", "status", "setup"} {

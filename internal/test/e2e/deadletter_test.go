@@ -14,8 +14,8 @@ import (
 // jsonString returns a JSON string of n characters.
 func jsonString(n int) string { return `"` + strings.Repeat("x", n) + `"` }
 
-//test:slow
 func TestPoisonBecomesADeadLetter(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, topic := range map[string]func(o *outbox) string{

@@ -10,8 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -44,8 +44,8 @@ func TestSetupEnablesWhatTheServerOffers(t *testing.T) {
 	expectWarning(t, o.findings("setup"), "stream-batches", o.stream+flags)
 }
 
-//test:slow
 func TestSetupReplicatesWhereTheAccountAllows(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	o := newOutbox(t, clusterURL(t, "", 3, hostedAccount), withMaxBytes("10MB"))
 	if replicas := o.streamConfig(testenv.JetStream(t, o.natsURL)).Replicas; replicas != 3 {
@@ -60,15 +60,15 @@ func TestSetupReplicatesWhereTheAccountAllows(t *testing.T) {
 	expectWarning(t, o.findings("setup", "--max-bytes", "50MB"), "stream-replicas", "--replicas 3")
 }
 
-//test:slow
 func TestSmallClusterGetsOneReplicaAndWarning(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	o := newOutbox(t, clusterURL(t, "", 2, ""))
 	expectWarning(t, o.findings("check"), "stream-replicas", "--replicas 3")
 }
 
-//test:slow
 func TestCheckWarnsOnlyAboutUnreplicatedWorkQueues(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const code = "stream-power-failure"

@@ -13,8 +13,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
-//test:slow
 func TestOnCallCommandsNeedOnlyTheURLs(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), inTable("billing.events"), func(o *outbox) {
@@ -71,8 +71,8 @@ func TestOnCallCommandsNeedOnlyTheURLs(t *testing.T) {
 	o.expectValue("1", "SELECT count(*)::text FROM pg_replication_slots WHERE database = current_database() AND NOT temporary")
 }
 
-//test:slow
 func TestDifferingFlagIsRefusedWithBothValues(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), definedWith("--format", "payload"))
@@ -99,8 +99,8 @@ func TestDifferingFlagIsRefusedWithBothValues(t *testing.T) {
 	o.expectBare("verify", "--table", "outbox", "--format", "payload", "--columns", "event_id=event_id", "--payload-type", "text")
 }
 
-//test:slow
 func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	empty := &outbox{tb: t, databaseURL: testenv.Postgres(t).NewDatabase(t), natsURL: testenv.SharedNATS(t)}
@@ -142,8 +142,8 @@ func TestSlotSelectsAmongSeveralOutboxes(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestSubjectChangesExactlyOnceUnderLoad(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -183,8 +183,8 @@ func TestSubjectChangesExactlyOnceUnderLoad(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestUpdateRefusesWhatWouldBeAnotherOutbox(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), definedWith("--format", "payload"))
@@ -212,8 +212,8 @@ func TestUpdateRefusesWhatWouldBeAnotherOutbox(t *testing.T) {
 	o.expectBare("check", "--subject", o.stream+".all", "--format", "payload")
 }
 
-//test:slow
 func TestAdministratorsObjectsAreAdopted(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := &outbox{tb: t, databaseURL: testenv.Postgres(t).NewDatabase(t), natsURL: testenv.SharedNATS(t), table: "public.outbox"}
@@ -240,8 +240,8 @@ func TestAdministratorsObjectsAreAdopted(t *testing.T) {
 	o.expectAll()
 }
 
-//test:slow
 func TestPlantedSchemaRunsNoCode(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})

@@ -48,8 +48,8 @@ func (o *outbox) deleteRowsAndIdle() {
 	o.exec("UPDATE outbox_cdc.outbox_receipt SET event_ids = '{}', positions = ''")
 }
 
-//test:slow
 func TestCertainInterruptionsAreIncidentsIfRowsAreDeleted(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, interrupt := range map[string]func(*outbox){
@@ -88,9 +88,8 @@ func TestCertainInterruptionsAreIncidentsIfRowsAreDeleted(t *testing.T) {
 }
 
 // The adoption of the new table erases the evidence, so it cannot leave the question to a later audit.
-//
-//test:slow
 func TestOpenTransactionHidesNoDeletionFromAnAdoption(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
@@ -112,9 +111,8 @@ func TestOpenTransactionHidesNoDeletionFromAnAdoption(t *testing.T) {
 }
 
 // The server has restarted, which may have been a restore, so the absence of these rows proves nothing afterward.
-//
-//test:slow
 func TestOpenTransactionHidesNoDeletionFromRecover(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
@@ -145,9 +143,8 @@ func TestOpenTransactionHidesNoDeletionFromRecover(t *testing.T) {
 
 // Another program creates the slot while recover is running. Its leader publishes a commit that waits for a
 // synchronous standby, so that a receipt names a row that is not visible yet.
-//
-//test:slow
 func TestInvisibleRowIsNoDeletionDuringRecover(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
@@ -180,9 +177,8 @@ func TestInvisibleRowIsNoDeletionDuringRecover(t *testing.T) {
 }
 
 // The leader has not stopped cleanly, so only the switch point shows that the slot is a new one.
-//
-//test:slow
 func TestSlotRecreatedAfterAFailoverIsAnIncident(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newPair(t, testenv.SharedNATS(t))
@@ -202,8 +198,8 @@ func TestSlotRecreatedAfterAFailoverIsAnIncident(t *testing.T) {
 	p.waitVerdict("incident", exitOperator)
 }
 
-//test:slow
 func TestCrashesAndOutagesAreNoIncidentIfRowsAreDeleted(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})

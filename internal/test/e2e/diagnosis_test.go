@@ -7,8 +7,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestStatusWithoutPrivilegesDoesNotBlameTheLeader(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -29,8 +29,8 @@ func TestStatusWithoutPrivilegesDoesNotBlameTheLeader(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestCheckRepeatsTheLeadersLastFailure(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -52,8 +52,8 @@ func TestCheckRepeatsTheLeadersLastFailure(t *testing.T) {
 	o.run("check").WaitExit(exitOK, 2*testenv.Timeout)
 }
 
-//test:slow
 func TestMovingDefaultPartitionRowsPublishesNothing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const warning = "the default partition public.outbox_rest has rows"
@@ -83,8 +83,8 @@ func TestMovingDefaultPartitionRowsPublishesNothing(t *testing.T) {
 	o.expectAll()
 }
 
-//test:slow
 func TestHintForInvalidHeadersLeadsToDelivery(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const insertSQL = `

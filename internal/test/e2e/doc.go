@@ -1,8 +1,8 @@
 // Package e2e tests the outbox-cdc binary against real servers. It contains only tests. A new test
 // goes into the file for its subject, and looks like this:
 //
-//	//test:slow
 //	func TestBacklogIsDeliveredAfterStart(t *testing.T) {
+//		testenv.Slow(t)
 //		t.Parallel()
 //
 //		o := newOutbox(t, testenv.SharedNATS(t))
@@ -11,7 +11,7 @@
 //		o.expectAll()
 //	}
 //
-// The marker moves the test from make test to make test-slow. All but the main tests of each
+// The first line leaves the test out of make test. All but the main tests of each
 // guarantee have it.
 //
 // Tests run in parallel and share one PostgreSQL server and one nats-server. A test starts a

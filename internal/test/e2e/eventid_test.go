@@ -6,8 +6,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestEventsArriveAfterRestartIdentity(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
@@ -20,8 +20,8 @@ func TestEventsArriveAfterRestartIdentity(t *testing.T) {
 	o.expectSerialIDs(1, 2, 3, 1, 2, 3, 4)
 }
 
-//test:slow
 func TestEventsOfARecreatedDatabaseArrive(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
@@ -41,8 +41,8 @@ func TestEventsOfARecreatedDatabaseArrive(t *testing.T) {
 	o.expectSerialIDs(1, 2, 3, 4, 5, 1, 2, 3, 4, 5, 6, 7)
 }
 
-//test:slow
 func TestForwardingRequiresAUniqueEventID(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const createIndex = "CREATE UNIQUE INDEX CONCURRENTLY ON public.outbox (event_id)"

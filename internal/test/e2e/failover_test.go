@@ -77,9 +77,8 @@ func sumOfAttribute(logs, message, name string) (sum int) {
 // The servers swap roles under load while the forwarders keep running. Rounds alternate between a
 // clean switchover and a crash with replication lag. On PostgreSQL 17 and later the slot fails
 // over; on older versions the forwarders recreate it.
-//
-//test:slow
 func TestPromotionsUnderLoadBreakNoGuarantee(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newPair(t, testenv.SharedNATS(t))
@@ -158,8 +157,8 @@ func waitUntilNoneStreams(tb testing.TB, forwarders []*forwarder) {
 	})
 }
 
-//test:slow
 func TestObservingDrillRemovesOrNamesItsSlots(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const drillSlotsSQL = "SELECT count(*)::text FROM pg_replication_slots WHERE slot_name LIKE 'outbox_cdc_drill%'"

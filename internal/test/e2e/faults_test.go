@@ -8,8 +8,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-//test:slow
 func TestNoFaultLosesDuplicatesOrReordersEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	s := newSystem(t)
@@ -32,9 +32,8 @@ func TestNoFaultLosesDuplicatesOrReordersEvents(t *testing.T) {
 
 // This covers the other publishing modes, and a shared stream, where only deduplication by message
 // ID rejects late duplicates.
-//
-//test:slow
 func TestOtherStreamConfigurationsSurviveFaults(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, arrange := range map[string]func(*system){

@@ -32,9 +32,8 @@ func (o *outbox) moveTo(natsURL string) {
 }
 
 // The sequences of the interim stream all precede those of the backup, as if their messages had aged out.
-//
-//test:slow
 func TestReturningBackupGetsInterimEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, create := range map[string]func(*testing.T) *outbox{
@@ -69,8 +68,8 @@ func TestReturningBackupGetsInterimEvents(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestReturningBackupMayBeginWithForeignMessage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -101,8 +100,8 @@ func TestReturningBackupMayBeginWithForeignMessage(t *testing.T) {
 	expectIDs(t, o.expectHole("missing", 1).EventIDs, o.rows()[4:5])
 }
 
-//test:slow
 func TestMoveBackWaitsForRecover(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, remaining := range map[string]int{"with messages": 10, "empty": 0} {
@@ -157,8 +156,8 @@ func (o *outbox) copyStreamInPlace() {
 	}
 }
 
-//test:slow
 func TestCopiedStreamInventsNoGap(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -182,8 +181,8 @@ func TestCopiedStreamInventsNoGap(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestPurgeOfRestoredStreamIsNoDamage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -196,8 +195,8 @@ func TestPurgeOfRestoredStreamIsNoDamage(t *testing.T) {
 	o.expectUndamaged()
 }
 
-//test:slow
 func TestCopyOfStreamHidesNoLoss(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -212,8 +211,8 @@ func TestCopyOfStreamHidesNoLoss(t *testing.T) {
 	o.expectIncident(o.startStreaming(), "lost", lost)
 }
 
-//test:slow
 func TestMoveBackNamesPrunedInterimEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	formerURL := testenv.SharedNATS(t)

@@ -72,8 +72,8 @@ func TestDeadLetterHoldsOnlyItsAggregate(t *testing.T) {
 	o.succeed("verify")
 }
 
-//test:slow
 func TestDeadLettersAreNeverGreen(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -97,8 +97,8 @@ func TestDeadLettersAreNeverGreen(t *testing.T) {
 	f.waitReady()
 }
 
-//test:slow
 func TestRetryReportsItsOutcome(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NATS(t, "max_payload: 64KB")
@@ -129,8 +129,8 @@ func TestRetryReportsItsOutcome(t *testing.T) {
 	expectIDs(t, o.publishedIDs(), o.rows())
 }
 
-//test:slow
 func TestSelectorsSpareHeldEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -164,8 +164,8 @@ func TestSelectorsSpareHeldEvents(t *testing.T) {
 	expectIDs(t, o.publishedIDs(), slices.DeleteFunc(o.rows(), func(id string) bool { return slices.Contains(poison[2:], id) }))
 }
 
-//test:slow
 func TestHeldEventsOutliveTheirRows(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), definedWith("--format", "payload"))
@@ -184,8 +184,8 @@ func TestHeldEventsOutliveTheirRows(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestPruneRemovesOnlyResolvedPayloads(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const copiesSQL = "SELECT count(event) FROM " + deadLetterTable
@@ -216,9 +216,8 @@ func TestPruneRemovesOnlyResolvedPayloads(t *testing.T) {
 
 // The standby server has the rows of some held events, but not the record that they are held. From
 // PostgreSQL 17, it also has a synchronized slot.
-//
-//test:slow
 func TestPromotionKeepsHeldEventsInOrder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newPair(t, testenv.SharedNATS(t))

@@ -125,8 +125,8 @@ func TestRecoverFillsHolesOnce(t *testing.T) {
 	o.expectHole("missing", 1)
 }
 
-//test:slow
 func TestAcceptTakesNoUnseenDamage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -154,8 +154,8 @@ func TestAcceptTakesNoUnseenDamage(t *testing.T) {
 	o.expectUndamaged()
 }
 
-//test:slow
 func TestHoleWithoutRowIsIncident(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutboxOn(t, testenv.CopyPostgres(t, nil), testenv.SharedNATS(t))
@@ -181,8 +181,8 @@ func TestHoleWithoutRowIsIncident(t *testing.T) {
 	o.expectUndamaged()
 }
 
-//test:slow
 func TestHoleIsHarmlessWithAnotherMessage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutboxOn(t, testenv.CopyPostgres(t, nil), testenv.SharedNATS(t))
@@ -205,8 +205,8 @@ func TestHoleIsHarmlessWithAnotherMessage(t *testing.T) {
 	o.expectUndamaged()
 }
 
-//test:slow
 func TestPurgeDoesNotExcuseDeletedReplay(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -221,8 +221,8 @@ func TestPurgeDoesNotExcuseDeletedReplay(t *testing.T) {
 	o.expectPrune(pruned{Deleted: 9, Kept: 1})
 }
 
-//test:slow
 func TestRemovalOfOldestMessagesIsNoDamage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, limit := range map[string]func(*jetstream.StreamConfig){
@@ -283,8 +283,8 @@ func (c *natsCluster) makeLeader(name string) {
 	})
 }
 
-//test:slow
 func TestHoleOfLeadingReplicaKeepsItsRows(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// A block has 8 MB.
@@ -327,8 +327,8 @@ func TestHoleOfLeadingReplicaKeepsItsRows(t *testing.T) {
 	c.expectUndamaged()
 }
 
-//test:slow
 func TestMaintenanceOfReplicasIsNoDamage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	c := newNATSCluster(t, shortWindow)
@@ -357,8 +357,8 @@ func TestMaintenanceOfReplicasIsNoDamage(t *testing.T) {
 	c.expectStored(c.rows()[30:]...)
 }
 
-//test:slow
 func TestHolesKeepTheirIDWhileTheyExpire(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -383,8 +383,8 @@ func TestHolesKeepTheirIDWhileTheyExpire(t *testing.T) {
 	o.expectUndamaged()
 }
 
-//test:slow
 func TestRefillLeavesOutAcceptedEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

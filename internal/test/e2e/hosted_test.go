@@ -31,15 +31,15 @@ func (o *outbox) addFilteredConsumers(names ...string) {
 	}
 }
 
-//test:slow
 func TestHostedAccountCanRunADrill(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	o := newHostedOutbox(t, "10MB")
 	o.run("drill", "--duration", "1s").WaitExit(0, 6*testenv.Timeout)
 }
 
-//test:slow
 func TestHostedAccountReportsAFullyReservedQuota(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	o := newHostedOutbox(t, "100MiB")
 
@@ -47,8 +47,8 @@ func TestHostedAccountReportsAFullyReservedQuota(t *testing.T) {
 	expectError(t, o.run("drill"), exitOperator, "allows 0 bytes", "nats account info")
 }
 
-//test:slow
 func TestHostedAccountWarnsAboutFilteredConsumers(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	o := newHostedOutbox(t, "100KB")
 	o.addFilteredConsumers("billing")
@@ -63,8 +63,8 @@ func TestHostedAccountWarnsAboutFilteredConsumers(t *testing.T) {
 	expectWarning(t, findings, "stream-maybe-dropped", "--max-bytes BYTES")
 }
 
-//test:slow
 func TestHostedAccountRecoversWithoutASpareConsumer(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	o := newHostedOutbox(t, "10MB")
 	o.addFilteredConsumers("billing", "shipping")
@@ -86,8 +86,8 @@ func TestHostedAccountRecoversWithoutASpareConsumer(t *testing.T) {
 	o.run("verify").WaitExit(0, testenv.Timeout)
 }
 
-//test:slow
 func TestHostedAccountNamesItsConnectionLimit(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.forwarderNATSURL = testenv.NATS(t, hostedAccount).URL()
@@ -100,8 +100,8 @@ func TestHostedAccountNamesItsConnectionLimit(t *testing.T) {
 	o.start().WaitLine("connections exceeded", testenv.Timeout)
 }
 
-//test:slow
 func TestHintForTLSFirstServerWorks(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 	write := func(content []byte) string {
 		path := filepath.Join(t.TempDir(), "file")

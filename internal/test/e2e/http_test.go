@@ -11,8 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestUnfinishedRequestsCannotExhaustMemory(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const (

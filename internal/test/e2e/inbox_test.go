@@ -16,9 +16,8 @@ import (
 
 // A replicated consumer can end a response before it has sent the messages. If any were dropped,
 // they would be redelivered only after the ack wait, long after this test has timed out.
-//
-//test:slow
 func TestInboxDropsNothingFromAReplicatedConsumer(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const events = 2000
@@ -49,8 +48,8 @@ func TestInboxDropsNothingFromAReplicatedConsumer(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestInboxTellsEqualSerialIDsApart(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	natsURL := testenv.NATS(t).URL()

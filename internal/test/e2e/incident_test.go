@@ -8,8 +8,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestOrphansAreAnIncidentAndHideNoRow(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	serial := []func(*outbox){withTable(createSerialTableSQL)}
@@ -73,9 +73,8 @@ func TestOrphansAreAnIncidentAndHideNoRow(t *testing.T) {
 }
 
 // A leader whose receipt is delayed must not store it on the new primary, which does not have the rows.
-//
-//test:slow
 func TestLateReceiptCannotCoverReissuedIDs(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newPair(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
@@ -102,8 +101,8 @@ func TestLateReceiptCannotCoverReissuedIDs(t *testing.T) {
 	p.expectIncident(f, "orphaned", orphans)
 }
 
-//test:slow
 func TestLostEventsAreAnIncidentUntilAccepted(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// Each case leaves no forwarder running, and returns the events that have neither a message nor a row.
@@ -165,8 +164,8 @@ func TestLostEventsAreAnIncidentUntilAccepted(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestRefillMissesOnlyRowsThatWereNotPruned(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -187,8 +186,8 @@ func TestRefillMissesOnlyRowsThatWereNotPruned(t *testing.T) {
 	o.expectIncident(f, "lost", deleted)
 }
 
-//test:slow
 func TestAcceptNeverGivesUpOwedOrUnseenRows(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

@@ -6,8 +6,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestMissedRowsArriveBeforeNewerOnes(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// thenRun has a command create the slot.
@@ -62,8 +62,8 @@ func TestMissedRowsArriveBeforeNewerOnes(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestBacklogOfADroppedTableArrivesFirst(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -95,8 +95,8 @@ func TestRunningLeaderKeepsOrderAcrossPublicationChange(t *testing.T) {
 	o.expectAll()
 }
 
-//test:slow
 func TestOtherGapsWaitEvenForANewSlot(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const createTableSQL = `

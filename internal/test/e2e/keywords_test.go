@@ -35,8 +35,8 @@ func withKeywordNames(o *outbox) {
 	o.flags = append(o.flags, "--publication", "all")
 }
 
-//test:slow
 func TestEveryCommandQuotesKeywords(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), withKeywordNames, func(o *outbox) {
@@ -94,8 +94,8 @@ func TestEveryCommandQuotesKeywords(t *testing.T) {
 	o.expectValue("t", `SELECT to_regclass('"user"."end"') IS NULL`)
 }
 
-//test:slow
 func TestSuggestedFixesQuoteKeywords(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), withKeywordNames)

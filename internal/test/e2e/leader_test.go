@@ -14,8 +14,8 @@ import (
 // maxTakeoverTime is how long a standby may take to deliver after its leader has lost NATS.
 const maxTakeoverTime = 20 * time.Second
 
-//test:slow
 func TestStandbyTakesOverWhenLeaderLosesNATS(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, lose := range map[string]func(*testenv.Proxy){
@@ -145,9 +145,8 @@ func TestStandbyReplacesOnlyADeadLeader(t *testing.T) {
 
 // After a network partition, PostgreSQL still considers the old connection alive. The forwarder
 // must regain the slot over a new connection.
-//
-//test:slow
 func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -169,8 +168,8 @@ func TestHalfOpenConnectionLosesTheSlot(t *testing.T) {
 	f.expectQuietLog()
 }
 
-//test:slow
 func TestFrozenLeaderResumesWithoutDuplicates(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

@@ -46,9 +46,8 @@ func (o *outbox) waitNoticed(change func()) {
 }
 
 // The stream keeps its last sequence, so it would accept the waiting event, which would then hide the loss.
-//
-//test:slow
 func TestWaitingBatchDoesNotHideALostTail(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NATS(t)
@@ -66,8 +65,8 @@ func TestWaitingBatchDoesNotHideALostTail(t *testing.T) {
 	o.expectAll()
 }
 
-//test:slow
 func TestLostTailIsRepublishedOnceInOrder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, c := range map[string]struct {
@@ -112,8 +111,8 @@ func TestLostTailIsRepublishedOnceInOrder(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestForeignMessagesDoNotHideALostTail(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, kept := range []int{0, 5} {
@@ -164,9 +163,8 @@ func TestRepublishedTailSurvivesASecondLoss(t *testing.T) {
 }
 
 // The forwarder's connection survives, and the restart usually falls between two stream checks.
-//
-//test:slow
 func TestTailLostOnAnotherServerIsRepublished(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	servers, url := testenv.NATSCluster(t, "", 3, "")
@@ -190,8 +188,8 @@ func TestTailLostOnAnotherServerIsRepublished(t *testing.T) {
 	o.expectRestored()
 }
 
-//test:slow
 func TestRestartsDoNotBringBackRemovedMessages(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	restart := func(server *testenv.NATSServer) {

@@ -136,8 +136,8 @@ const insertPayloadSQL = `
 	INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
 	VALUES ('order', 'a', 'placed', %s)`
 
-//test:slow
 func TestPayloadBytesArePreserved(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const rawJSON = ` {"b" : 1e400,  "a":1.0, "a":  12345678901234567890.10,"u":"\u00e5å" } `
@@ -205,8 +205,8 @@ var applicationSettings = map[string]string{
 	"idle_session_timeout":                "100ms",
 }
 
-//test:slow
 func TestDatabaseSettingsDoNotAffectDelivery(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const createTable = `
@@ -273,8 +273,8 @@ func TestDatabaseSettingsDoNotAffectDelivery(t *testing.T) {
 	f.expectQuietLog()
 }
 
-//test:slow
 func TestOtherEncodingsAreConvertedToUTF8(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	forward := func(t *testing.T, serverEncoding, clientEncoding, literal string) *outbox {
@@ -312,9 +312,8 @@ func TestOtherEncodingsAreConvertedToUTF8(t *testing.T) {
 }
 
 // The events are at the limits of what package outbox accepts. None may be treated as poison.
-//
-//test:slow
 func TestEventsAcceptedByAppendArePublished(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const appendEvent = `

@@ -40,8 +40,8 @@ func (r *runbook) keepExports() {
 	}
 }
 
-//test:slow
 func TestRunbooksForPollerAndUninstallingWork(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const sent, pending = 200, 20
@@ -113,8 +113,8 @@ const (
 	insertDebeziumRowSQL = `INSERT INTO outboxevent DEFAULT VALUES RETURNING id::text`
 )
 
-//test:slow
 func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, tables := range []string{"TABLE outboxevent", "ALL TABLES"} {

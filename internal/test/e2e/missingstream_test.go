@@ -31,8 +31,8 @@ func (o *outbox) expectStreamConfig(want jetstream.StreamConfig) {
 	}
 }
 
-//test:slow
 func TestRecoverCreatesTheStreamAsLastSeen(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, witness := range []string{"setup", "recover", "leader"} {
@@ -84,8 +84,8 @@ func TestRecoverCreatesTheStreamAsLastSeen(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestRunbookMissingStream(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newProductionOutbox(t)
@@ -116,8 +116,8 @@ func TestRunbookMissingStream(t *testing.T) {
 	p.expectStreamConfig(want)
 }
 
-//test:slow
 func TestStreamMovesToASmallerCluster(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -140,8 +140,8 @@ func TestStreamMovesToASmallerCluster(t *testing.T) {
 	o.expectRecover(recovered{Queued: 5})
 }
 
-//test:slow
 func TestForwarderStartedOnALostStreamWaits(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	remove := func(o *outbox) { o.deleteStream() }

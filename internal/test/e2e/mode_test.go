@@ -12,9 +12,8 @@ import (
 
 // Poison events and repeated IDs must not interrupt batches: nothing is sent twice, and the dead
 // letters share a few transactions. Another subscriber's replies must not disturb them either.
-//
-//test:slow
 func TestBatchesSpanPoisonAndRepeatedIDs(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// Every tenth event reuses the ID of a row that has just been deleted.
@@ -53,9 +52,8 @@ func TestBatchesSpanPoisonAndRepeatedIDs(t *testing.T) {
 }
 
 // Another publisher has used some of the message IDs, so only the stream knows the duplicates.
-//
-//test:slow
 func TestDuplicatesOfAnotherPublisherGetReceipts(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, mode := range []sink.Mode{sink.ModeFastBatch, sink.ModeAtomicBatch} {

@@ -36,8 +36,8 @@ func (o *outbox) expectCommandsToOutlast(endOutage func(), commands ...[]string)
 	}
 }
 
-//test:slow
 func TestCommandsOutlastAnElection(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	c := newNATSCluster(t, func(*jetstream.StreamConfig) {})
@@ -82,8 +82,8 @@ func TestCommandsOutlastAnElection(t *testing.T) {
 	c.expectAll()
 }
 
-//test:slow
 func TestCommandsOutlastARestartOfNATS(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NATS(t)
@@ -113,9 +113,8 @@ func TestCommandsOutlastARestartOfNATS(t *testing.T) {
 
 // On nats-server 2.14.0 to 2.15.2, a stream is like this after it has been restored, and then scaled to one
 // replica and back. Here, a subject mapping diverts the messages to a subscriber that never responds.
-//
-//test:slow
 func TestSilentStreamNamesItsLeader(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const name = "server_name: n7"

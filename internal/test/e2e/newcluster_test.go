@@ -38,8 +38,8 @@ func (o *outbox) upgradeAndDeliver(aggregate string, n int) {
 	f.stop()
 }
 
-//test:slow
 func TestRefillAfterUpgradesIsInOrder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -60,8 +60,8 @@ func TestRefillAfterUpgradesIsInOrder(t *testing.T) {
 	o.succeed("verify")
 }
 
-//test:slow
 func TestRollbackAcrossAnUpgradeIsInOrder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NATS(t)
@@ -82,9 +82,8 @@ func TestRollbackAcrossAnUpgradeIsInOrder(t *testing.T) {
 }
 
 // Logical replication leaves the sequences at their start, and copies the other cluster's transaction IDs.
-//
-//test:slow
 func TestUpgradeNeedsNoSequencesOfTheStateSchema(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

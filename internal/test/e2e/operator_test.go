@@ -93,8 +93,8 @@ var misconfigurations = map[string]struct {
 	},
 }
 
-//test:slow
 func TestMisconfiguredStartExitsWith3AndAHint(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, c := range misconfigurations {
@@ -119,9 +119,8 @@ func TestMisconfiguredStartExitsWith3AndAHint(t *testing.T) {
 }
 
 // A forwarder that has already streamed does not exit. It is not ready until the cause is fixed.
-//
-//test:slow
 func TestRunningForwarderWaitsForOperatorAction(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const insertInto = `

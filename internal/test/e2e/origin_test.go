@@ -9,8 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestWrongDatabaseNeverGetsASlot(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// Each case copies the database to another server, without its slot, and returns the copy's URL.
@@ -69,9 +69,8 @@ func TestWrongDatabaseNeverGetsASlot(t *testing.T) {
 }
 
 // Each case replaces the database with one that is behind the stream, and whose WAL is not.
-//
-//test:slow
 func TestRestoredDatabaseDeliversReissuedIDs(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	fromDump := func(sameCluster bool) func(o *outbox, original *testenv.Cluster) func() string {
@@ -143,8 +142,8 @@ func TestRestoredDatabaseDeliversReissuedIDs(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestEarlierInstallationHidesNoBackfill(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))

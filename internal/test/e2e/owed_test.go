@@ -9,8 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestRecoveryFitsTheWALLimitThatLostTheSlot(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const (
@@ -72,9 +72,8 @@ func TestKilledLeadersPublishOwedEventsOnce(t *testing.T) {
 }
 
 // The standby has the request, but not the position at which the leader has published its events.
-//
-//test:slow
 func TestFailoverWhileOwedPublishesNothingTwice(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newPair(t, testenv.SharedNATS(t))
@@ -103,8 +102,8 @@ func TestFailoverWhileOwedPublishesNothingTwice(t *testing.T) {
 	expectIDs(t, p.publishedIDs(), slices.Concat(p.rows(), replayed))
 }
 
-//test:slow
 func TestOwedEventsHoldNoLockUnderBackpressure(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

@@ -43,8 +43,8 @@ func newOrderService(t *testing.T, opts devstack.PostgresOptions) *outbox {
 	})
 }
 
-//test:slow
 func TestPageExplainsEachState(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const (
@@ -101,8 +101,8 @@ func TestPageExplainsEachState(t *testing.T) {
 	f.expectPage("catching-up", ready, `Catching up: [\d,]+ events are waiting, done in about \d+`, "retrying")
 }
 
-//test:slow
 func TestPageExplainsAStallAndAnIncident(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOrderService(t, devstack.PostgresOptions{})
@@ -122,8 +122,8 @@ func TestPageExplainsAStallAndAnIncident(t *testing.T) {
 	f.expectPage("incident", http.StatusOK, "Events have been lost or orphaned", "accept "+o.damageOf("lost").ID)
 }
 
-//test:slow
 func TestPageWarnsBeforeAndAfterSlotIsLost(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOrderService(t, devstack.PostgresOptions{Settings: map[string]string{"max_slot_wal_keep_size": "1MB"}})

@@ -118,8 +118,8 @@ func TestAllKindsOfTransactionsArriveInCommitOrder(t *testing.T) {
 	o.waitConfirmed()
 }
 
-//test:slow
 func TestHugeTransactionIsNeverHeldInMemory(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const (
@@ -155,9 +155,8 @@ func TestHugeTransactionIsNeverHeldInMemory(t *testing.T) {
 
 // After a crash the slot redelivers events that the stream has already evicted. Republishing them
 // would evict newer ones.
-//
-//test:slow
 func TestRestartDoesNotEvictNewerMessages(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	limits := map[string]func(*jetstream.StreamConfig){
@@ -188,9 +187,8 @@ func TestRestartDoesNotEvictNewerMessages(t *testing.T) {
 }
 
 // CloudEvents requires a type, so this event would be poison if it were not already stored.
-//
-//test:slow
 func TestStoredEventIsRecognizedAfterAFormatChange(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -206,9 +204,8 @@ func TestStoredEventIsRecognizedAfterAFormatChange(t *testing.T) {
 }
 
 // No process streams from the slot during the outage, so the WAL of other tables would accumulate.
-//
-//test:slow
 func TestIdleSlotReleasesWALWhileNATSIsUnreachable(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

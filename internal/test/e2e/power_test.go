@@ -18,8 +18,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestPowerFailuresLoseDuplicateAndReorderNothing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	failures, err := strconv.Atoi(cmp.Or(os.Getenv("OUTBOX_CDC_POWER_FAILURES"), "3"))

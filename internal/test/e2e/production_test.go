@@ -22,8 +22,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestProductionProcedureEndsWithoutWarnings(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newProductionServers(t, testenv.CopyPostgres(t, nil))
@@ -70,8 +70,8 @@ func TestProductionProcedureEndsWithoutWarnings(t *testing.T) {
 	p.expectNoWarning()
 }
 
-//test:slow
 func TestProductionRolesCannotDoEachOthersWork(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newProductionOutbox(t)
@@ -102,8 +102,8 @@ func TestProductionRolesCannotDoEachOthersWork(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestHintsNameTheRoleInsteadOfAGrant(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newProductionServers(t, testenv.CopyPostgres(t, nil))
@@ -190,8 +190,8 @@ func (o *outbox) expectSizeLimits(function string) {
 	o.expectAll()
 }
 
-//test:slow
 func TestSecondOutboxWorksWithLeastPrivilege(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newProductionOutbox(t)
@@ -225,8 +225,8 @@ func TestSecondOutboxWorksWithLeastPrivilege(t *testing.T) {
 	p.expectAll()
 }
 
-//test:slow
 func TestUpgradeByLogicalReplicationRepeatsNothing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newProductionOutbox(t)
@@ -278,8 +278,8 @@ func TestUpgradeByLogicalReplicationRepeatsNothing(t *testing.T) {
 	p.expectAll()
 }
 
-//test:slow
 func TestEachWayToPublishAgainWorks(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newProductionOutbox(t)
@@ -316,8 +316,8 @@ func TestEachWayToPublishAgainWorks(t *testing.T) {
 	p.succeed("verify")
 }
 
-//test:slow
 func TestRunbookForSetupByADBAWorks(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newProductionServers(t, testenv.CopyPostgres(t, nil))

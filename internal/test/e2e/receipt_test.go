@@ -9,8 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, block := range map[string]func(*outbox) (unblock func()){
@@ -57,8 +57,8 @@ func TestFailingReceiptsHoldTheSlotNotDelivery(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestStatusShowsWhyTheLeaderStopped(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

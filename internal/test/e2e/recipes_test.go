@@ -14,8 +14,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestRecipeForParallelConsumersKeepsOrder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const appendVersionsSQL = `
@@ -105,8 +105,8 @@ func (o *outbox) handleWithRedelivery(name string) (handled []testenv.Message) {
 	return handled
 }
 
-//test:slow
 func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const advanceOneHourSQL = "UPDATE outbox_delayed SET due_at = due_at - interval '1 hour'"
@@ -135,8 +135,8 @@ func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
 	expectContains(t, string(o.stored()[1].Data), `"aggregateId":"43"`)
 }
 
-//test:slow
 func TestRecipeForTenantsSeparatesTheirEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newProductionOutbox(t)
@@ -175,8 +175,8 @@ func (o *outbox) expectCheckViolation(sql string) {
 	}
 }
 
-//test:slow
 func TestRecipeForOversizedPayloadsDeliversThem(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// The quotes of the JSON string count toward its size.
@@ -231,8 +231,8 @@ func (o *outbox) expectBillingReceivesAll() {
 	}
 }
 
-//test:slow
 func TestRecipeForChangingTheSubjectLosesNothing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newProductionOutbox(t)
@@ -262,8 +262,8 @@ func TestRecipeForChangingTheSubjectLosesNothing(t *testing.T) {
 	o.expectBare("verify")
 }
 
-//test:slow
 func TestRecipeForPausingHoldsEventsBack(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newProductionOutbox(t)

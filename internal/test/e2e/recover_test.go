@@ -55,8 +55,8 @@ func TestRecoverPublishesMissingEvents(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestKilledRecoverLosesAndDuplicatesNothing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// With recovery enabled, the forwarders compete with the command.
@@ -117,8 +117,8 @@ func killRecoverUnderLoad(t *testing.T, recoverFlag string) {
 	o.expectValue("true", fmt.Sprintf(selectFailover, o.slot))
 }
 
-//test:slow
 func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -136,9 +136,8 @@ func TestAllCommandsAgreeOnAnOldSlot(t *testing.T) {
 
 // With no forwarder running, PostgreSQL 18 invalidates the slot for being idle, and older versions
 // for retaining too much WAL.
-//
-//test:slow
 func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NewPostgres(t, devstack.PostgresOptions{})
@@ -175,8 +174,8 @@ func TestRecoverReplacesASlotLostWhileIdle(t *testing.T) {
 	o.expectAll()
 }
 
-//test:slow
 func TestStartRecoverLeavesAHealthyOutboxAlone(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -202,8 +201,8 @@ func TestStartRecoverLeavesAHealthyOutboxAlone(t *testing.T) {
 	o.expectStored(o.rows()[3:]...)
 }
 
-//test:slow
 func TestUpdatedRowsDoNotMisleadRecover(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -219,8 +218,8 @@ func TestUpdatedRowsDoNotMisleadRecover(t *testing.T) {
 	o.expectStored(o.rows()[1:]...)
 }
 
-//test:slow
 func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const appendAndDeleteSQL = "SELECT outbox_append('order', '1', 'placed', '{}'); DELETE FROM outbox"
@@ -248,9 +247,8 @@ func TestReplacingASlotWarnsAboutDeletedRows(t *testing.T) {
 }
 
 // PostgreSQL reports a missing plugin with the same SQLSTATE as missing WAL.
-//
-//test:slow
 func TestRecoverKeepsASlotWhosePluginIsMissing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

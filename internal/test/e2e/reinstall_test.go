@@ -25,8 +25,8 @@ func (o *outbox) expectBackfill() {
 	o.succeed("verify")
 }
 
-//test:slow
 func TestBackfillOutlastsAnEarlierDuplicateWindow(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, setUpAgain := range map[string]func(*outbox){
@@ -76,8 +76,8 @@ func TestBackfillOutlastsAnEarlierDuplicateWindow(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestBackfillRepeatsOnlyRemovedMessages(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -94,8 +94,8 @@ func TestBackfillRepeatsOnlyRemovedMessages(t *testing.T) {
 	o.succeed("verify")
 }
 
-//test:slow
 func TestEarlierSerialIDsHideNoDeferredBackfill(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
@@ -115,9 +115,8 @@ func TestEarlierSerialIDsHideNoDeferredBackfill(t *testing.T) {
 }
 
 // The receipts are written by the next leader, from the messages, and then have to restore them.
-//
-//test:slow
 func TestBackfillKeepsItsIDsThroughTakeoverAndRollback(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NATS(t)
@@ -143,8 +142,8 @@ func TestBackfillKeepsItsIDsThroughTakeoverAndRollback(t *testing.T) {
 	o.expectBackfill()
 }
 
-//test:slow
 func TestRecoveryAfterLostSlotKeepsMessageIDs(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

@@ -27,8 +27,8 @@ func (o *outbox) followRenameHint() {
 	o.expectBare(strings.Fields(command)...)
 }
 
-//test:slow
 func TestUpdateFollowsARenameWithABacklog(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// The values are positional, so that the statement holds under any column names.
@@ -80,8 +80,8 @@ func TestUpdateFollowsARenameWithABacklog(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestUpdateTellsARenameFromAReplacement(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -102,8 +102,8 @@ func TestUpdateTellsARenameFromAReplacement(t *testing.T) {
 	expectError(t, o.run("setup", "--update", "--columns", "event_id=uid"), exitUsage, "cannot be changed", "to replace outbox")
 }
 
-//test:slow
 func TestDeadLetterIsRetriedAfterARename(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), definedWith("--format", "payload"))
@@ -123,8 +123,8 @@ func TestDeadLetterIsRetriedAfterARename(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestSwappedTableIsPublishedByItsHint(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -144,8 +144,8 @@ func TestSwappedTableIsPublishedByItsHint(t *testing.T) {
 	o.expectStored(append(want, o.rows()...)...)
 }
 
-//test:slow
 func TestOnlyTheColumnsFoundBySetupAreUsed(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(`

@@ -9,8 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestReplayRepublishesSelectedEventsInOrder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -54,8 +54,8 @@ func TestReplayRepublishesSelectedEventsInOrder(t *testing.T) {
 	o.run("replay", "--since", "1h", "--aggregate", "order/a").WaitExit(2, testenv.Timeout)
 }
 
-//test:slow
 func TestDeadLettersAreListedRetriedAndDiscarded(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const payload = `{"n": 1}`

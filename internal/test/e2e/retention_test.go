@@ -24,8 +24,8 @@ func (o *outbox) waitCheckReports(code string, isWanted bool) (finding rules.Fin
 	return finding
 }
 
-//test:slow
 func TestFailingRetentionShowsUntilItsHintIsFollowed(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// The forwarder's role cannot create the archive.
@@ -48,8 +48,8 @@ func TestFailingRetentionShowsUntilItsHintIsFollowed(t *testing.T) {
 	o.waitCheckReports("retention-failing", false)
 }
 
-//test:slow
 func TestArchiveSurvivesANewColumn(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newProductionOutbox(t)
@@ -69,8 +69,8 @@ func TestArchiveSurvivesANewColumn(t *testing.T) {
 	expectError(t, o.run("prune", "--retention", "1ms", "--archive-to", "history"), exitOperator, "no column payload", "ADD COLUMN")
 }
 
-//test:slow
 func TestPublishedArchiveIsRefused(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -84,8 +84,8 @@ func TestPublishedArchiveIsRefused(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestForeignKeysAreNamedBeforePruning(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

@@ -9,8 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestRotatedPasswordIsReadFromThePasswordFile(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})

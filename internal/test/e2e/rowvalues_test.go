@@ -22,8 +22,8 @@ func binaryHasRaceDetector(tb testing.TB) bool {
 	return slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
 }
 
-//test:slow
 func TestHugeRowsFitTheShippedMemoryLimit(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, c := range map[string]struct{ payloadType, payload, copied string }{
@@ -58,8 +58,8 @@ func TestHugeRowsFitTheShippedMemoryLimit(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"), definedWith("--format", "payload"))
@@ -84,8 +84,8 @@ func TestOversizedEventIsRetriedOnlyWithAPayload(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestRowValuesCannotControlTheTerminal(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
@@ -105,8 +105,8 @@ func TestRowValuesCannotControlTheTerminal(t *testing.T) {
 	o.expectOutput(`\u009b2J`, "status")
 }
 
-//test:slow
 func TestVerifyHandlesEncodedAndNullIDs(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), looseTable("text"))
@@ -121,8 +121,8 @@ func TestVerifyHandlesEncodedAndNullIDs(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestInvalidHeaderNameIsPoisonOverTLS(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	certFile := filepath.Join(t.TempDir(), "cert.pem")

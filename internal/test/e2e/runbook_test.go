@@ -12,8 +12,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestRunbooksForASingleServerWork(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newProductionOutbox(t)
@@ -54,8 +54,8 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestRunbookErasesAnEvent(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newProductionOutbox(t)
@@ -93,8 +93,8 @@ func TestRunbookErasesAnEvent(t *testing.T) {
 	expectNoOutput(t, check, regexp.MustCompile("table-rows-deleted"))
 }
 
-//test:slow
 func TestRunbooksForPromotionsWork(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newPairWith(t, func(primary *testenv.Cluster) *outbox {
@@ -127,8 +127,8 @@ func TestRunbooksForPromotionsWork(t *testing.T) {
 	p.expectAll()
 }
 
-//test:slow
 func TestRunbookRecoversAfterARestore(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newProductionOutbox(t)
@@ -158,8 +158,8 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 	o.expectStored(append(before, o.rows()[3:]...)...)
 }
 
-//test:slow
 func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newProductionOutbox(t)
@@ -194,8 +194,8 @@ func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
 	o.expectAll()
 }
 
-//test:slow
 func TestRecipeForPartitionsWorks(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newProductionServers(t, testenv.CopyPostgres(t, nil))
@@ -218,8 +218,8 @@ func TestRecipeForPartitionsWorks(t *testing.T) {
 	o.expectValue("3 rows, t", "SELECT format('%s rows, %s', count(*), to_regclass('ended') IS NULL) FROM outbox")
 }
 
-//test:slow
 func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const appendVersions = `

@@ -22,9 +22,8 @@ func (o *outbox) waitAuditCursor(f *forwarder) *forwarder {
 }
 
 // The largest internal pages have 10,000 events, or 1,000 receipts.
-//
-//test:slow
 func TestAuditPruneAndLostSlotRaiseNoIncident(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const (
@@ -84,9 +83,8 @@ func TestAuditPruneAndLostSlotRaiseNoIncident(t *testing.T) {
 }
 
 // A partition is detached until its receipts have been deleted, and then attached again.
-//
-//test:slow
 func TestRestartReportsAReattachedPartition(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const createTableSQL = `

@@ -39,8 +39,8 @@ func installCertificate(t *testing.T, cluster *testenv.Cluster) []byte {
 	return cert
 }
 
-//test:slow
 func TestCertificatesAreVerifiedOnEveryConnection(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// Both servers use the same certificate files.
@@ -125,8 +125,8 @@ func expectNoSecret(tb testing.TB, where, text string) {
 	}
 }
 
-//test:slow
 func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
@@ -186,8 +186,8 @@ func TestNoPartOfAPasswordIsEverShown(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestCommandsRejectAConnectionPooler(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -226,9 +226,8 @@ func (o *outbox) requireCertificate(t *testing.T, cluster *testenv.Cluster) stri
 }
 
 // The role that setup --dry-run prints has every privilege that the forwarder needs.
-//
-//test:slow
 func TestPrintedRoleSufficesWithAClientCertificate(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
@@ -270,8 +269,8 @@ func TestPrintedRoleSufficesWithAClientCertificate(t *testing.T) {
 	f.waitReady()
 }
 
-//test:slow
 func TestRowLevelSecurityNeverHidesRowsSilently(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

@@ -8,8 +8,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestDefaultOutboxNeverDependsOnTheOthers(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newUninstalledOutbox(t, testenv.NewPostgres(t, devstack.PostgresOptions{}))
@@ -43,8 +43,8 @@ func TestDefaultOutboxNeverDependsOnTheOthers(t *testing.T) {
 	refunds.expectSubjects("refunds.order.placed")
 }
 
-//test:slow
 func TestHelpAfterAnIDChangesNothing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

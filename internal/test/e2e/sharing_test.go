@@ -16,8 +16,8 @@ func (o *outbox) unnamed() *outbox {
 	return &other
 }
 
-//test:slow
 func TestARowBelongsToOneOutbox(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), inTable("special"), withTable(
@@ -45,13 +45,9 @@ func TestARowBelongsToOneOutbox(t *testing.T) {
 	o.expectValue("1", "SELECT count(*)::text FROM pg_publication")
 }
 
-//test:slow
 func TestOnlyShardsShareATable(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
-
-	if testenv.Postgres(t).Major() < 15 {
-		t.Skip("row filters require PostgreSQL 15")
-	}
 
 	first := newOutbox(t, testenv.SharedNATS(t))
 	second := first.plannedSibling()
@@ -77,8 +73,8 @@ func TestOnlyShardsShareATable(t *testing.T) {
 	expectError(t, second.run("publication", "create"), exitUsage, "needs a row filter", "former filter")
 }
 
-//test:slow
 func TestRunbookReplacesAnOutbox(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newProductionOutbox(t)
@@ -99,8 +95,8 @@ func TestRunbookReplacesAnOutbox(t *testing.T) {
 	o.waitVerdict("delivering", exitOK)
 }
 
-//test:slow
 func TestPruneNamesAMissingReplicaIdentity(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -110,8 +106,8 @@ func TestPruneNamesAMissingReplicaIdentity(t *testing.T) {
 	expectError(t, o.run("prune", "--retention", "1ms"), exitOperator, "replica identity", "REPLICA IDENTITY FULL")
 }
 
-//test:slow
 func TestSecondOutboxLeavesTheFirstAlone(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	first := newOutbox(t, testenv.SharedNATS(t), func(o *outbox) {
@@ -138,8 +134,8 @@ func TestSecondOutboxLeavesTheFirstAlone(t *testing.T) {
 	first.expectPrune(pruned{Deleted: 7, Archived: 7}, "--archive-to", "history")
 }
 
-//test:slow
 func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -158,8 +154,8 @@ func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
 	expectError(t, o.unnamed().runBare("status"), exitFailed, "no forwarder", "start --slot "+o.slot+"$")
 }
 
-//test:slow
 func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	natsURL := testenv.NATS(t).URL()
@@ -203,8 +199,8 @@ func TestHintsForASecondServiceHarmNoOtherOutbox(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	admin := &outbox{tb: t, natsURL: testenv.SharedNATS(t)}
@@ -240,8 +236,8 @@ func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
 	expectContains(t, p.Stderr(), "could not be checked")
 }
 
-//test:slow
 func TestPruneRunsNoCodeOfAnotherStateSchema(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

@@ -11,8 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestShowFollowsEventsThroughEachState(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -71,8 +71,8 @@ func TestShowFollowsEventsThroughEachState(t *testing.T) {
 	expectError(t, o.run("show"), exitUsage, "either", "--help")
 }
 
-//test:slow
 func TestShowTellsWhichConsumersHaveAcknowledged(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -112,8 +112,8 @@ func TestShowTellsWhichConsumersHaveAcknowledged(t *testing.T) {
 	o.expectStates([]string{"delivered", "delivered"}, "--aggregate", "order/42")
 }
 
-//test:slow
 func TestShowTellsRemovedMessagesFromConsumedOnes(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -159,8 +159,8 @@ func TestShowTellsRemovedMessagesFromConsumedOnes(t *testing.T) {
 	o.succeed("verify")
 }
 
-//test:slow
 func TestShowDistinguishesRowsWithTheSameID(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const insert = "INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '42', 'placed')"
@@ -180,8 +180,8 @@ func TestShowDistinguishesRowsWithTheSameID(t *testing.T) {
 	o.expectStates([]string{"waiting"}, "--event-id", "1")
 }
 
-//test:slow
 func TestShowTakesNoAsynchronousCommitForAGap(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	settings := map[string]string{"synchronous_commit": "off", "wal_writer_delay": "3s"}
@@ -193,8 +193,8 @@ func TestShowTakesNoAsynchronousCommitForAGap(t *testing.T) {
 	o.expectStates([]string{"waiting"}, "--aggregate", "order/42")
 }
 
-//test:slow
 func TestShowFindsAWaitingEventWithoutARow(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -205,8 +205,8 @@ func TestShowFindsAWaitingEventWithoutARow(t *testing.T) {
 	o.expectStates([]string{"waiting"}, "--event-id", id)
 }
 
-//test:slow
 func TestShowCreditsNoConsumerWithARemovedMessage(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -240,8 +240,8 @@ func (o *outbox) runHint(args ...string) string {
 	return hinted.Stdout()
 }
 
-//test:slow
 func TestMistakenEventIDGetsAWorkingHint(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -260,8 +260,8 @@ func TestMistakenEventIDGetsAWorkingHint(t *testing.T) {
 	o.waitStored(1)
 }
 
-//test:slow
 func TestShowWithoutNATSPrintsWhatPostgreSQLKnows(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	server := testenv.NATS(t)

@@ -12,8 +12,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestStatusWorksAsAHealthProbe(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const insertBackdated = `
@@ -78,8 +78,8 @@ func TestStatusWorksAsAHealthProbe(t *testing.T) {
 	o.waitVerdict("table-missing", 3)
 }
 
-//test:slow
 func TestStatusNamesAForwarderThatAwaitsNATS(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -99,8 +99,8 @@ func TestStatusNamesAForwarderThatAwaitsNATS(t *testing.T) {
 	})
 }
 
-//test:slow
 func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -121,8 +121,8 @@ func TestStatusWatchFollowsABacklogToItsEnd(t *testing.T) {
 	watch.WaitExit(0, testenv.Timeout)
 }
 
-//test:slow
 func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -132,8 +132,8 @@ func TestStatusWarnsOfInterestStreamWithoutConsumer(t *testing.T) {
 	o.waitVerdict("no-consumer", 3)
 }
 
-//test:slow
 func TestLongCommandsLogTheirProgress(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, command := range [][]string{{"verify"}, {"recover"}} {

@@ -79,8 +79,8 @@ var lastingFailures = map[string]struct {
 	}},
 }
 
-//test:slow
 func TestLastingFailureKeepsVerdictAndLogSteady(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, failure := range lastingFailures {

@@ -10,8 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestGracefulShutdownConfirmsAcknowledgedEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -36,8 +36,8 @@ func TestGracefulShutdownConfirmsAcknowledgedEvents(t *testing.T) {
 	o.expectAll()
 }
 
-//test:slow
 func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	cases := map[string]struct {
@@ -85,8 +85,8 @@ func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestSignalStopsAConnectingForwarder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -116,9 +116,8 @@ func TestSignalStopsAConnectingForwarder(t *testing.T) {
 }
 
 // The fault tests cover a shutdown while NATS is unreachable.
-//
-//test:slow
 func TestForwarderDoesNotDelayPostgresShutdown(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})
@@ -155,8 +154,8 @@ func TestForwarderDoesNotDelayPostgresShutdown(t *testing.T) {
 	f.waitReady()
 }
 
-//test:slow
 func TestOnlyThePrimarysShutdownEndsTheSession(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	cluster := testenv.NewPostgres(t, devstack.PostgresOptions{})

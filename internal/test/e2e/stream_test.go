@@ -13,8 +13,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestFullStreamStaysInOrder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const capacity = 10
@@ -73,8 +73,8 @@ func takeMessage(t *testing.T, stream jetstream.Stream, sequence uint64) string 
 	return m.Header.Get(nats.MsgIdHdr)
 }
 
-//test:slow
 func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	replies := map[string][]byte{
@@ -118,9 +118,8 @@ func TestOnlyTheStreamCanAcknowledgeEvents(t *testing.T) {
 
 // A stream briefly rejects messages during a leader election. To simulate that, a subject mapping
 // diverts the events to a subscriber that replies with the same errors.
-//
-//test:slow
 func TestTransientRejectionsAreRetried(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const rejection = `{"error":{"code":503,"err_code":%d,"description":"simulated"},"stream":%q,"seq":0}`
@@ -168,8 +167,8 @@ func TestTransientRejectionsAreRetried(t *testing.T) {
 	f.expectQuietLog()
 }
 
-//test:slow
 func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const validUser = "{user: fwd, password: right}"
@@ -217,8 +216,8 @@ func TestDeliveryResumesWhenNATSAccessIsRestored(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestTwoOutboxesInOneStreamDoNotCollide(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	first := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
@@ -273,8 +272,8 @@ func TestForeignMessagesDoNotHideStoredEvents(t *testing.T) {
 	o.expectAll()
 }
 
-//test:slow
 func TestNewClusterMustBeAcceptedExplicitly(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for _, shared := range []bool{false, true} {

@@ -8,9 +8,8 @@ import (
 )
 
 // The rows are placed on the second primary, but a full stream takes none of them. The first one has kept its slot.
-//
-//test:slow
 func TestPromotionWithAStaleSlotRepeatsNothing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const placedSQL = "SELECT sum(events)::text FROM outbox_cdc.outbox_receipt WHERE state = 'owed' AND last_position <> ''"
@@ -48,9 +47,8 @@ func (p *pair) switchOver() {
 }
 
 // The former primary has never followed the new one, so its promotion begins timeline 2 once more.
-//
-//test:slow
 func TestPromotionToAReusedTimelineListsOrphans(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, hasPassedTheStream := range map[string]bool{"behind the stream": false, "past the stream": true} {

@@ -141,8 +141,8 @@ func TestEventWaitsForTheSynchronousStandby(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestForwarderIsNeverASynchronousStandby(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	s := newSynchronous(t)
@@ -174,9 +174,8 @@ func TestForwarderIsNeverASynchronousStandby(t *testing.T) {
 }
 
 // Both servers have flushed the commit, so the forwarder confirms it. But only one has applied it.
-//
-//test:slow
 func TestForwarderAppliesNothingAsASynchronousStandby(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	s := newSynchronous(t, "a", "b")
@@ -193,8 +192,8 @@ func TestForwarderAppliesNothingAsASynchronousStandby(t *testing.T) {
 	waitForCommit()
 }
 
-//test:slow
 func TestEventNeedsTheSynchronousStandbysOfItsCommit(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	s := newSynchronous(t, "a", "b")
@@ -230,9 +229,8 @@ func TestEventNeedsTheSynchronousStandbysOfItsCommit(t *testing.T) {
 }
 
 // A commit whose wait is canceled is visible, although no standby server has it.
-//
-//test:slow
 func TestRecoveredRowWaitsForTheSynchronousStandby(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	s := newSynchronous(t, "a")
@@ -254,9 +252,8 @@ func TestRecoveredRowWaitsForTheSynchronousStandby(t *testing.T) {
 }
 
 // A new slot waits for the open commits, so no leader gets to see their events.
-//
-//test:slow
 func TestNewSlotWaitsForTheSynchronousStandby(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	s := newSynchronous(t)
@@ -277,8 +274,8 @@ func TestNewSlotWaitsForTheSynchronousStandby(t *testing.T) {
 	s.expectAll()
 }
 
-//test:slow
 func TestNoCommandWaitsForASynchronousStandby(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	s := newSynchronous(t)
@@ -291,8 +288,8 @@ func TestNoCommandWaitsForASynchronousStandby(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestShutdownNeedsNoSynchronousStandby(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	s := newSynchronous(t)
@@ -312,8 +309,8 @@ func TestShutdownNeedsNoSynchronousStandby(t *testing.T) {
 	expectIDs(t, s.publishedIDs(), nil)
 }
 
-//test:slow
 func TestOnlySynchronousStandbysNeedAPrivilege(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const grant = "GRANT pg_read_all_stats TO outbox_cdc"
@@ -342,8 +339,8 @@ func TestOnlySynchronousStandbysNeedAPrivilege(t *testing.T) {
 	s.expectAll()
 }
 
-//test:slow
 func TestIgnoringTheSynchronousStandbyReleasesNoCommit(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	s := newSynchronous(t)
@@ -369,9 +366,8 @@ func TestIgnoringTheSynchronousStandbyReleasesNoCommit(t *testing.T) {
 }
 
 // From PostgreSQL 17, the WAL sender of a failover slot can hold the event back itself.
-//
-//test:slow
 func TestFailoverSlotWaitsForTheSynchronousStandby(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	s := newSynchronous(t)

@@ -8,8 +8,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestIdentifiersAreNeitherFoldedNorSplit(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const createTables = `
@@ -40,8 +40,8 @@ func TestIdentifiersAreNeitherFoldedNorSplit(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestUnqualifiedTableIsResolvedThroughSearchPath(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), func(o *outbox) {
@@ -55,8 +55,8 @@ func TestUnqualifiedTableIsResolvedThroughSearchPath(t *testing.T) {
 	o.expectStored(o.query("SELECT event_id::text FROM tenant.outbox")...)
 }
 
-//test:slow
 func TestPartitionsAreForwardedAsOneOutbox(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const createTable = `
@@ -101,9 +101,8 @@ func TestPartitionsAreForwardedAsOneOutbox(t *testing.T) {
 }
 
 // This is the procedure that the documentation gives for a publication of all tables.
-//
-//test:slow
 func TestTableRebuiltInTwoStepsRepeatsNothing(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t),

@@ -16,8 +16,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestPublishedEventJoinsTheProducersTrace(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	requests := make(chan []byte, 10)
@@ -52,8 +52,8 @@ func TestPublishedEventJoinsTheProducersTrace(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -119,8 +119,8 @@ func TestHTTPServerShowsHealthStatusAndMetrics(t *testing.T) {
 	expectError(t, o.run("start", "--http", addressInUse), exitOperator, "address|listen", "--http")
 }
 
-//test:slow
 func TestOutageLeavesTheOtherServersReconnectsUnchanged(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const (
@@ -160,8 +160,8 @@ func TestOutageLeavesTheOtherServersReconnectsUnchanged(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestDebugLogIdentifiesEventsWithoutPayload(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

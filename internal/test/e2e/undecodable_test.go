@@ -61,8 +61,8 @@ func (o *outbox) expectUndecodable(f *forwarder) {
 	}
 }
 
-//test:slow
 func TestReplacementWaitsForTheReadableEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	for name, forwarders := range map[string]int{"alone": 1, "with a standby": 2} {
@@ -86,8 +86,8 @@ func TestReplacementWaitsForTheReadableEvents(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestRecoverRefusesWhileTheSlotCanDeliver(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -119,8 +119,8 @@ func TestRecoverRefusesWhileTheSlotCanDeliver(t *testing.T) {
 	o.expectDeadLetters(poison)
 }
 
-//test:slow
 func TestOwedEventsDoNotBlockTheReadableOnes(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -137,8 +137,8 @@ func TestOwedEventsDoNotBlockTheReadableOnes(t *testing.T) {
 	o.expectAll()
 }
 
-//test:slow
 func TestOnlyRecoverReplacesAnUndecodableSlot(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), inEncoding("WIN1252"))
@@ -159,9 +159,8 @@ func TestOnlyRecoverReplacesAnUndecodableSlot(t *testing.T) {
 }
 
 // The leader receives the bytes of such a database as they are, and so must every command.
-//
-//test:slow
 func TestInvalidUTF8DoesNotMakeASlotUndecodable(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), inEncoding("SQL_ASCII"))
@@ -172,9 +171,8 @@ func TestInvalidUTF8DoesNotMakeASlotUndecodable(t *testing.T) {
 }
 
 // From PostgreSQL 16, the standby server invalidates the slot. Earlier versions fail to decode it.
-//
-//test:slow
 func TestRecoverReplacesAStaleSlotAfterFailback(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	opts := devstack.PostgresOptions{Settings: map[string]string{"wal_keep_size": "128MB", "wal_retrieve_retry_interval": "100ms"}}
@@ -226,9 +224,9 @@ func TestRecoverReplacesAStaleSlotAfterFailback(t *testing.T) {
 }
 
 // PostgreSQL stores these payloads, but their text would exceed 1 GB.
-//
-//test:slow
 func TestHugeUnprintableRowBecomesADeadLetter(t *testing.T) {
+	testenv.Slow(t)
+
 	for payloadType, payload := range map[string]string{
 		"bytea": "convert_to(repeat(repeat('a', 1000), 540000), 'UTF8')",
 		"jsonb": "(SELECT jsonb_agg(1e131071) FROM generate_series(1, 8300))",

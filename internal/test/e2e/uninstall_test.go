@@ -14,8 +14,8 @@ const remainsSQL = `
 		(SELECT 'publication' FROM pg_publication),
 		(SELECT 'schema' FROM pg_namespace WHERE nspname = 'outbox_cdc'))`
 
-//test:slow
 func TestUninstallLeavesOnlyTableAndStream(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t), inTable("domain_events"))
@@ -47,8 +47,8 @@ func TestUninstallLeavesOnlyTableAndStream(t *testing.T) {
 	o.expectAll()
 }
 
-//test:slow
 func TestUninstallRefusesToGiveUpEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	tests := map[string]struct {
@@ -123,8 +123,8 @@ func TestUninstallRefusesToGiveUpEvents(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestInterruptedUninstallBlocksRecoveryAndResumes(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -154,8 +154,8 @@ func TestInterruptedUninstallBlocksRecoveryAndResumes(t *testing.T) {
 	o.expectValue("", remainsSQL)
 }
 
-//test:slow
 func TestUninstallKeepsWhatOthersMayUse(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -166,8 +166,8 @@ func TestUninstallKeepsWhatOthersMayUse(t *testing.T) {
 	o.expectValue("0", "SELECT count(*)::text FROM outbox_cdc.outbox_receipt")
 }
 
-//test:slow
 func TestUninstallDropsOnlyAPublicationOfOurs(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	tests := map[string]struct {
@@ -206,8 +206,8 @@ func TestUninstallDropsOnlyAPublicationOfOurs(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestUninstallFinishesOnceItHasStoppedForwarders(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -222,8 +222,8 @@ func TestUninstallFinishesOnceItHasStoppedForwarders(t *testing.T) {
 	o.expectValue("", remainsSQL)
 }
 
-//test:slow
 func TestRepeatedUninstallNeverSelectsAnotherOutbox(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newDocumentedOutbox(t)

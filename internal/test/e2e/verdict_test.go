@@ -170,8 +170,8 @@ func (o *outbox) signalWALSender(signal syscall.Signal) {
 	}
 }
 
-//test:slow
 func TestStallShowsWithNoOneWatching(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	t.Run("frozen WAL sender", func(t *testing.T) {
@@ -241,9 +241,8 @@ func TestStallShowsWithNoOneWatching(t *testing.T) {
 }
 
 // Before PostgreSQL 17 the setting does not exist, and a locked catalog holds the WAL sender up instead.
-//
-//test:slow
 func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// Analyzing a catalog invalidates pg_internal.init. A new connection then opens every catalog to rebuild that
@@ -293,8 +292,8 @@ func TestAbsentSynchronousStandbyIsAStall(t *testing.T) {
 	f.waitLog("the stall is over")
 }
 
-//test:slow
 func TestUnrelatedWALIsCatchingUp(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	// Each commit of a small catalog change costs the WAL sender far more than it costs the server.
@@ -333,8 +332,8 @@ func TestUnrelatedWALIsCatchingUp(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestTerminatedIdleSessionsLeaveTheWALSender(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const terminateOthersSQL = `
@@ -360,8 +359,8 @@ func TestTerminatedIdleSessionsLeaveTheWALSender(t *testing.T) {
 	}
 }
 
-//test:slow
 func TestLastFailoverOutlastsTheForwarder(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	p := newPair(t, testenv.SharedNATS(t))
@@ -399,8 +398,8 @@ func TestLastFailoverOutlastsTheForwarder(t *testing.T) {
 	p.run("status").WaitLine(`last failover +\d{4}-.*, `+want, testenv.Timeout)
 }
 
-//test:slow
 func TestUsedServerGetsNoConfigurationHint(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

@@ -11,8 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -69,9 +69,8 @@ func TestVerifyFindsMissingDuplicateAndReorderedEvents(t *testing.T) {
 }
 
 // Logical replication sends char(n) values with their trailing spaces.
-//
-//test:slow
 func TestVerifyIgnoresThePaddingOfIDs(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	const createTable = `

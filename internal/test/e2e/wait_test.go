@@ -6,8 +6,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-//test:slow
 func TestWaitReportsAMissingOrRecreatedStream(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
@@ -22,8 +22,8 @@ func TestWaitReportsAMissingOrRecreatedStream(t *testing.T) {
 	expectError(t, o.run("wait", "--timeout", "3s"), exitOperator, "does not exist", "recover")
 }
 
-//test:slow
 func TestWaitGivesTheCauseOfTheVerdict(t *testing.T) {
+	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))

@@ -139,7 +139,7 @@ func (f *Fixture) DropSlot() {
 func (f *Fixture) Resume() bool {
 	f.tb.Helper()
 
-	session := ledger.Session{WalsenderPID: 1, Timeline: 1, StartLSN: f.SlotLSN(), StartTimeline: 1}
+	session := ledger.SlotHold{WalsenderPID: 1, Timeline: 1, StartLSN: f.SlotLSN(), StartTimeline: 1}
 	f.must(f.Ledger.Sessions.Acquire(f.Context(), session))
 
 	resumption, err := f.Ledger.Sessions.Resume(f.Context(), session, f.Fingerprint())

@@ -113,12 +113,12 @@ func (o Outbox) Definition() definition.Outbox {
 }
 
 // Plan returns what setup would do.
-func (o Outbox) Plan() *setup.Plan {
+func (o Outbox) Plan() *setup.Planner {
 	o.t.Helper()
 
 	o.Outbox = o.Definition()
 
-	plan, err := setup.NewPlan(o.Context(), o.Connect(), nil, o.Options)
+	plan, err := setup.NewPlanner(o.Context(), o.Connect(), nil, o.Options)
 	if err != nil {
 		o.t.Fatal(err)
 	}

@@ -45,6 +45,16 @@ func Main(m *testing.M) int {
 	return code
 }
 
+// Slow skips a test under go test -short, which moves it from make test to make test-slow. It is the only skip
+// that .ci/summary.awk allows, and is recognized there by its message.
+func Slow(t *testing.T) {
+	t.Helper()
+
+	if testing.Short() {
+		t.Skip("slow test")
+	}
+}
+
 // afterAll registers a function for Main to call after the package's tests.
 func afterAll(cleanup func() error) {
 	shared.cleanupsMu.Lock()

@@ -1,0 +1,57 @@
+package rules
+
+import (
+	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+)
+
+// This file words the damage that the ledger has found: events that are missing, lost or orphaned.
+
+// DamageError returns the item to deal with first as an error that requires an operator, or nil if
+// there is no damage. Missing events precede incidents, because they can still be saved.
+func DamageError(outbox definition.Outbox, damage ledger.Damage) error {
+	const maxIDs = 3
+
+	if len(damage) == 0 {
+		return nil
+	}
+
+	first := slices.Concat(damage.OfKind(ledger.Missing), damage.Incidents())[0]
+
+	code := fault.CodeIncident
+
+	switch {
+	case first.Cause == ledger.CauseFormerStream:
+		code = fault.CodeStreamRecreated
+	case first.Kind == ledger.Missing:
+		code = fault.CodeMissing
+	}
+
+	return fault.NewOperator(code, first.Describe(maxIDs), DamageHint(outbox, first), nil)
+}
+
+// DamageHint returns the command that repairs or accepts an item.
+func DamageHint(outbox definition.Outbox, item ledger.DamageItem) string {
+	accept := outbox.Command("accept " + item.ID)
+
+	if item.Kind == ledger.Missing {
+		return outbox.Command("recover") + " # or, to give these events up: " + accept
+	}
+
+	return accept + " # once you have dealt with the consequences"
+}
+
+// ContinuityError returns an error unless the stream still has what it has acknowledged.
+func ContinuityError(outbox definition.Outbox, continuity ledger.Continuity) error {
+	switch continuity.Outcome {
+	case ledger.RolledBack:
+		return ledger.ErrRolledBack
+	case ledger.Recreated:
+		return DamageError(outbox, ledger.Damage{continuity.FormerStream()})
+	default:
+		return nil
+	}
+}

@@ -1,0 +1,90 @@
+package rules
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// This file words what an operator can do about dead letters.
+
+// DeadLettersError returns an error that requires an operator, or nil if there is no dead letter.
+func DeadLettersError(outbox definition.Outbox, open deadletter.Counts) error {
+	if open.DeadLetters == 0 {
+		return nil
+	}
+
+	message := english.Plural(int(open.DeadLetters), "event is a dead letter", "events are dead letters") + ", which cannot be published"
+	if open.HeldEvents > 0 {
+		message += "; " + english.Plural(int(open.HeldEvents), "later event is", "later events are") + " held"
+	}
+
+	hint := outbox.Command("dead-letter retry --all") + " # first correct the causes, which this shows: " + outbox.Command("dead-letter list")
+
+	return fault.NewOperator(fault.CodeDeadLetters, message, hint, nil)
+}
+
+// DeadLetterHint returns the next step for an open dead letter or a held event.
+func DeadLetterHint(outbox definition.Outbox, record deadletter.Record) string {
+	switch {
+	case !record.IsHeld():
+		return outbox.Command(fmt.Sprintf("dead-letter retry --number %d", record.ID)) + " # first " + DeadLetterFix(outbox, record.ReasonCode)
+	case record.AggregateType != nil && record.AggregateID != nil:
+		return outbox.Command("dead-letter list --aggregate " + definition.QuoteShell(record.Aggregate()))
+	default:
+		return outbox.Command("dead-letter list")
+	}
+}
+
+// DeadLetterFix says what has to be done before a retry can succeed, and by whom.
+func DeadLetterFix(outbox definition.Outbox, reasonCode string) string {
+	switch reasonCode {
+	case deadletter.ReasonHeld:
+		return "retry or discard the dead letter of its aggregate"
+	case sink.PoisonTooLarge:
+		return "have the owner shrink the event's row, or the NATS administrator raise the server's max_payload or the stream's max_msg_size"
+	case sink.PoisonSubjectNotInStream:
+		return "have the owner correct the event's row, or the NATS administrator add the subject to the stream"
+	case sink.PoisonHeadersInvalid:
+		// A producer that writes something else into that column does so in every row.
+		columns := outbox.Columns
+		_ = columns.Set(decode.FieldHeaders.String(), "") // That field is optional.
+
+		return "have the owner correct the event's row, or publish all events without that column: " +
+			outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(columns))
+	case sink.PoisonRejected:
+		return "have the NATS administrator change the setting of the stream or the server that the reason names"
+	default:
+		return "have the owner correct the event's row in the outbox table"
+	}
+}
+
+// DeadLettersWithFixes is like [deadletter.List], but also sets the Fix of each record.
+func DeadLettersWithFixes(
+	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection deadletter.Selection, limit int,
+) ([]deadletter.Record, error) {
+	records, err := deadletter.List(ctx, conn, outbox, selection, limit)
+
+	for i, record := range records {
+		records[i].Fix = DeadLetterFix(outbox, record.ReasonCode)
+	}
+
+	return records, err
+}
+
+func selectionHint(err *deadletter.SelectionError) string {
+	if len(err.Unretryable) == 0 {
+		return err.Outbox.Command("dead-letter list")
+	}
+
+	return err.Outbox.Command("dead-letter discard --number " + strings.Join(err.Unretryable, " --number "))
+}

@@ -1,0 +1,137 @@
+package ledger
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// MessageState is what has become of the message that a [Mark] names.
+type MessageState uint8
+
+const (
+	// Removed means that retention or an operator has removed the message, or that the mark names none.
+	Removed MessageState = iota
+
+	// Kept means that the stream has the message.
+	Kept
+
+	// Revoked means that the stream has released the message's sequence for reuse. A removal never does
+	// that; a restore does, and usually a power failure. It also means that this is another stream, which
+	// has never had the message.
+	Revoked
+
+	// Vanished means that the message is gone, and that its server has restarted since the leader last saw
+	// it. If nats-server's index reaches the disk before the messages do, a power failure keeps their
+	// sequences. The stream's state then looks exactly like that after a purge, so the restart is the
+	// only evidence, and a purge that no leader has seen before a restart is taken for a loss too.
+	Vanished
+)
+
+// IsLoss reports whether the message has to be republished.
+func (f MessageState) IsLoss() bool {
+	return f == Revoked || f == Vanished
+}
+
+// MessageStateOf looks for the message of a mark. The status must be more recent than the mark.
+func MessageStateOf(ctx context.Context, stream Stream, status sink.StreamStatus, mark Mark) (MessageState, error) {
+	if mark.Sequence == 0 {
+		return Removed, nil
+	}
+
+	message, err := stream.Message(ctx, mark.Sequence)
+
+	switch {
+	case err != nil:
+		return 0, err
+	case message != nil && message.MessageID == mark.MessageID:
+		return Kept, nil
+	case message != nil, mark.Sequence > status.LastSequence, beganAfter(status, mark):
+		return Revoked, nil
+	case hasExpired(status, mark):
+		return Removed, nil
+	case status.RemovesOnlyOldest() && !hasStored(status, mark):
+		return stateInAnotherStream(ctx, stream, mark)
+	case mark.ServerID == "":
+		return Removed, nil
+	}
+
+	// The ID is read only now. Otherwise a restart just before the message was requested would go unnoticed.
+	serverID, err := ServerAtRisk(ctx, stream, status)
+	if err != nil {
+		return 0, err
+	}
+
+	isSameProcess := serverID == mark.ServerID && serverID != unknownServer
+	if serverID == "" || isSameProcess {
+		return Removed, nil
+	}
+
+	return Vanished, nil
+}
+
+// hasStored reports whether this is the stream that has stored the message of a mark. A restore may change the
+// creation time, and so may a restart of nats-server 2.12. But even an empty stream knows when it has stored
+// its last message.
+func hasStored(status sink.StreamStatus, mark Mark) bool {
+	delay := status.LastTime.Sub(mark.MessageAt)
+	endsAtMark := status.LastSequence == mark.Sequence && delay >= 0 && delay < time.Second
+
+	return mark.IsOfStream(status) || endsAtMark
+}
+
+// stateInAnotherStream is for a mark whose sequence has no message in a restored or copied stream. Say that a
+// stream is deleted, and that its successor is refilled up to sequence 150. A backup of the first is then
+// restored, which begins at 1001. That does not mean that the event at 150 has aged out. It has only if the
+// stream continues with a newer event.
+func stateInAnotherStream(ctx context.Context, stream Stream, mark Mark) (MessageState, error) {
+	next, err := stream.FirstFrom(ctx, mark.Sequence)
+	if err != nil || next == nil {
+		return Revoked, err
+	}
+
+	// A copy gives its messages new times, so those count only where positions cannot be compared.
+	isNewer := next.StoredAt.After(mark.MessageAt)
+	if position, err := decode.ParsePosition(next.Position); err == nil && next.SystemID() == mark.SystemID {
+		isNewer = position.Compare(mark.Position) > 0
+	}
+
+	if isNewer {
+		return Removed, nil
+	}
+
+	return Revoked, nil
+}
+
+// unknownServer stands for a server whose ID is not available. It is assumed to have restarted.
+const unknownServer = "unknown"
+
+// ServerAtRisk returns the ID of the nats-server process whose power failure could make messages vanish.
+// The ID is new after each start.
+//
+// It is empty for a replicated stream, which never keeps the sequences of messages that it has lost. It
+// is also empty for a work-queue or interest stream, where consumers remove the newest message all the
+// time. Limits on count and size are no such excuse, because they never remove the newest message.
+func ServerAtRisk(ctx context.Context, stream Stream, status sink.StreamStatus) (string, error) {
+	if status.Replicas > 1 || status.Retention != "limits" {
+		return "", nil
+	}
+
+	id, err := stream.ServerID(ctx, status)
+	if err != nil {
+		return "", err
+	}
+
+	return cmp.Or(id, unknownServer), nil
+}
+
+// hasExpired reports whether max_age explains the absence of a mark's message.
+func hasExpired(status sink.StreamStatus, mark Mark) bool {
+	// The message is requested a moment after the status.
+	const slack = 250 * time.Millisecond
+
+	return status.MaxAge > 0 && status.ServerTime.Sub(mark.MessageAt) >= status.MaxAge-slack
+}

@@ -1,0 +1,84 @@
+package slot
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+// A slot can deliver some events although the server cannot decode all of it. If the third of five
+// waiting transactions is undecodable, the events of the first two are still deliverable.
+
+// receiveTick is the longest that a silent WAL sender delays cancellation.
+const receiveTick = 100 * time.Millisecond
+
+// ReadDeliverable calls visit with the position of each event that the outbox's slot can still deliver, and
+// returns the error that a leader would meet after them. That is nil if the server decodes all the WAL that it
+// has flushed, and [IsUnreadable] is true of it if the server cannot. Nothing is confirmed.
+//
+// Unlike [Peek], it uses a replication connection, because a statement that fails returns no rows. The slot must
+// not be in use, or the error has SQLSTATE object_in_use.
+func ReadDeliverable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit func(decode.Position)) error {
+	sender, err := replication.Connect(ctx, replication.Config(conn.Target), "outbox-cdc")
+	if err != nil {
+		return err
+	}
+	defer sender.Close()
+
+	stream, err := sender.Start(ctx, replication.StartOptions{Slot: outbox.Slot, Publication: outbox.Publication})
+	if err != nil {
+		return ClassifyStartError(outbox, err)
+	}
+	defer stream.Close()
+
+	server := stream.Server()
+
+	timelines, err := decode.ParseTimelineHistory(server.History, server.Timeline)
+	if err != nil {
+		return fmt.Errorf("read history of timeline %d: %w", server.Timeline, err)
+	}
+
+	decoder := newIDDecoder(ctx, conn, outbox, timelines)
+
+	for ctx.Err() == nil {
+		frame, err := stream.Receive(time.Now().Add(receiveTick))
+		if err != nil {
+			return ClassifyStreamError(outbox, err)
+		}
+
+		switch frame.Kind {
+		case replication.FrameData:
+			change, err := decoder.Decode(frame.Data)
+			if err != nil {
+				return ClassifyDecoderError(outbox, fmt.Errorf("decode WAL: %w", err))
+			}
+
+			if change.Kind == decode.ChangeEvent {
+				visit(change.Event.Position)
+			}
+
+		case replication.FrameNotice:
+			if frame.Notice.SkipsPublication() {
+				return ClassifyStreamError(outbox, frame.Notice)
+			}
+
+		case replication.FrameKeepalive:
+			if frame.SentLSN >= server.WALEndLSN && !decoder.InTransaction() {
+				return nil
+			}
+
+		case replication.FrameNone, replication.FramePartial:
+			// Ask for a keepalive, which says how far the server has got.
+			if err := stream.SendStatus(replication.Status{ReplyRequested: true}); err != nil {
+				return err
+			}
+		}
+	}
+
+	return ctx.Err()
+}
