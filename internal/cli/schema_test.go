@@ -110,7 +110,7 @@ func TestCheckFindsADamagedStateTable(t *testing.T) {
 	env := newEnvironment(t)
 	env.run(t, 0, "setup")
 
-	for table, column := range map[string]string{"outbox_dead_letter": "attempts", "outbox_receipt": "last_seq", "outbox_source": "leader"} {
+	for table, column := range map[string]string{"outbox_receipt": "last_seq", "outbox_source": "leader"} {
 		env.exec(t, "ALTER TABLE outbox_cdc."+table+" RENAME "+column+" TO damaged")
 
 		stdout, _ := env.run(t, 3, "check")

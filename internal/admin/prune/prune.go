@@ -21,8 +21,8 @@ const KeptReason = "they, or other rows of their partition, are not proven deliv
 
 // Options configure [Run].
 type Options struct {
-	// Retention is the age that the receipt of a row must have, and so must its time, if it has one. For a
-	// skipped row that has a time, only that counts.
+	// Retention is how old both a row's receipt and its occurred_at, if it has one, must be. For a skipped row
+	// with an occurred_at, the age of the receipt does not matter.
 	Retention time.Duration
 
 	// Archive, if not nil, receives a copy of each row. It is created if it does not exist. Its
@@ -105,8 +105,8 @@ type pruner struct {
 	progress *progress.Reporter
 	result   Result
 
-	// partitions has those that this run may prune, by OID. It is nil unless the table has time partitions,
-	// and all rows then belong to wholeTable.
+	// partitions has those that this run may prune, by OID. If the table has no time partitions, it is nil,
+	// and all rows belong to wholeTable.
 	partitions map[uint32]*part
 	wholeTable *part
 
@@ -219,7 +219,7 @@ func (p *pruner) walkYoungSkipped(ctx context.Context) error {
 	return p.walk(ctx, p.evidence.cursors.YoungSkipped)
 }
 
-// prunePage takes the rows that a page of receipts names through the four steps.
+// prunePage finds the due rows that a page of receipts names, checks that their messages exist, and prunes them.
 func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
 	rows, err := p.findRows(ctx, page.EventIDs())
 	if err != nil {
@@ -263,7 +263,8 @@ func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
 	return p.dropProven(ctx)
 }
 
-// prunePart takes steps 3 and 4 for rows that have been evaluated. See [part.tally] for isFinal.
+// prunePart deletes the proven rows that no other outbox publishes, or counts them toward dropping their partition.
+// See [part.tally] for isFinal.
 func (p *pruner) prunePart(ctx context.Context, part *part, rows []*row, isFinal bool) error {
 	isRemovable := func(r *row) bool { return r.action == remove }
 

@@ -88,7 +88,7 @@ type Restrictions struct {
 	// Functions are the signatures of the system functions that the role needs, and may not execute.
 	Functions []string
 
-	// Tables are the state tables in which row-level security applies to the role.
+	// Tables are the state tables in which row-level security applies to the role, without any policy.
 	Tables []string
 }
 
@@ -103,6 +103,7 @@ const restrictionsSQL = `
 	       ARRAY(SELECT oid::regclass::text
 	             FROM pg_class
 	             WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = ANY ($2) AND row_security_active(oid)
+	               AND NOT EXISTS (SELECT FROM pg_policy WHERE polrelid = pg_class.oid)
 	             ORDER BY 1)`
 
 // ReadRestrictions returns the restrictions that would make a forwarder or a recovery fail.

@@ -45,6 +45,11 @@ func (m Mention) supersedes(earlier Mention) bool {
 		return m.State == Owed
 	}
 
+	// The delivery may have been that of an earlier row with the same ID.
+	if m.State == Skipped && earlier.State == Stored && earlier.Republished == "" {
+		return true
+	}
+
 	// An operator may give up a delivered event whose message was deleted, and replay it after that.
 	// Neither a backfill nor an incident undoes either.
 	return m.isDeliveredOrGivenUp() || !earlier.isDeliveredOrGivenUp()

@@ -34,3 +34,16 @@ func TestSearchReadsTheWholeLedger(t *testing.T) {
 		t.Errorf("found %+v, want receipts 1, 150 and 300", found)
 	}
 }
+
+func TestSkippedRowIsNotTakenForEarlierOne(t *testing.T) {
+	ledger, _ := newLedger(t)
+	must(t, ledger.Log.Append(t.Context(), Receipt{Number: 1, Events: []Event{{ID: "7"}}}))
+	must(t, ledger.Decisions.Skip(t.Context(), Listed([]string{"7"})))
+
+	found := Mentions{}
+	must(t, ledger.Search.Find(t.Context(), found, []string{"7"}, 0))
+
+	if got := found["7"].State; got != Skipped {
+		t.Errorf("event 7 is %s, want %s", got, Skipped)
+	}
+}
