@@ -205,7 +205,7 @@ func (h *history) slowestShow() (millis float64) {
 		millis = max(millis, 1000*elapsed.Seconds())
 	}
 
-	h.db.exec(h.tb, "DELETE FROM outbox WHERE aggregate_type = 'order' AND aggregate_id = 'waiting'")
+	h.db.exec(h.tb, "UPDATE outbox SET aggregate_id = id WHERE aggregate_type = 'order' AND aggregate_id = 'waiting'")
 
 	return millis
 }
