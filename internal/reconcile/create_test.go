@@ -19,7 +19,7 @@ import (
 func expectEachRowOnce(t *testing.T, f *outboxtest.Fixture) {
 	t.Helper()
 
-	got := f.Collect(f.Ledger.Events.Requested())
+	got := f.Collect(outboxtest.Requested)
 	for _, event := range f.PendingEvents() {
 		got = append(got, string(event.Value(decode.FieldEventID)))
 	}
@@ -173,6 +173,6 @@ func TestCommitThatAwaitsAStandbyIsNotMissed(t *testing.T) {
 	must(t, <-inserted)
 
 	// The row is requested, so it has indeed preceded the slot.
-	f.ExpectIDs(f.Ledger.Events.Requested(), f.EventIDs("true")...)
+	f.ExpectIDs(outboxtest.Requested, f.EventIDs("true")...)
 	expectEachRowOnce(t, f)
 }

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pgx/v5"
 
@@ -14,6 +16,22 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
+
+// deleter deletes rows and drops partitions. In the same transaction, it copies the rows to the archive and
+// marks their receipts as pruned. Without that mark, a missing row looks as if the application had deleted it.
+type deleter struct {
+	table    *table
+	isDryRun bool
+
+	// archive is nil if rows are not archived.
+	archive *archive
+
+	// count is the number of rows that were deleted, or that a dry run would have deleted.
+	count int64
+
+	// lastReceiptID is the newest receipt that was marked.
+	lastReceiptID int64
+}
 
 // These statements find rows by the ID that was proven, which unlike a row's location survives a rewrite of
 // the table.
@@ -35,87 +53,154 @@ const (
 		SELECT {event_id} FROM deleted o`
 )
 
-// deleteRows deletes proven rows of one part, and marks their receipts in the same transaction.
-func (p *pruner) deleteRows(ctx context.Context, part *part, rows []*row) error {
-	if p.DryRun {
-		p.countDeleted(int64(len(rows)))
-		return nil
+// deleteRows deletes rows that are still due, and returns their event IDs. bounds is an SQL condition that
+// selects their partition.
+func (d *deleter) deleteRows(ctx context.Context, bounds string, rows []*ledger.Row) ([]string, error) {
+	if d.isDryRun || len(rows) == 0 {
+		d.count += int64(len(rows))
+		return nil, nil
 	}
 
-	pairs := []string{"{bounds}", part.bounds, "{is_due}", p.age.isDue}
-
-	statement := p.table.SQL(deleteRowsSQL, pairs...)
-	if p.Archive != nil {
-		statement = p.archiveSQL(archiveRowsSQL, pairs...)
+	statement := d.table.sql(deleteRowsSQL, "{bounds}", bounds)
+	if d.archive != nil {
+		statement = d.archive.sql(archiveRowsSQL, "{bounds}", bounds)
 	}
 
-	var deleted []string
-
-	err := pgx.BeginFunc(ctx, p.conn, func(tx pgx.Tx) (err error) {
-		result, _ := tx.Query(ctx, statement, eventIDsOf(rows)) // CollectRows returns the error.
-		if deleted, err = pgx.CollectRows(result, pgx.RowTo[string]); err != nil {
+	err := pgx.BeginFunc(ctx, d.table.conn, func(tx pgx.Tx) error {
+		isDeleted, err := querySet(ctx, tx, statement, ledger.EventIDsOf(rows))
+		if err != nil {
 			return err
 		}
 
-		isDeleted := setOf(deleted)
+		rows = slices.DeleteFunc(rows, func(row *ledger.Row) bool { return !isDeleted[row.EventID] })
+
 		receipts := receiptSet{}
+		receipts.add(rows)
 
-		for _, r := range rows {
-			if isDeleted[r.eventID] {
-				receipts.add(r.receipts)
-			}
-		}
-
-		return p.markPruned(ctx, tx, receipts)
+		return d.markPruned(ctx, tx, receipts)
 	})
 	if err != nil {
-		return p.explainDeleteError(fmt.Errorf("delete rows of %s: %w", p.outbox.Table, err))
+		return nil, d.explainDeleteError(fmt.Errorf("delete rows of %s: %w", d.table.outbox.Table, err))
 	}
 
-	p.countDeleted(int64(len(deleted)))
+	d.count += int64(len(rows))
 
-	return p.noteDeleted(ctx, part, deleted)
+	return ledger.EventIDsOf(rows), nil
 }
 
-// receiptSet has the IDs of some receipts.
+// receiptSet has the IDs of the receipts that name some rows.
 type receiptSet map[int64]bool
 
-func (s receiptSet) add(ids []int64) {
-	for _, id := range ids {
-		s[id] = true
+func (s receiptSet) add(rows []*ledger.Row) {
+	for _, row := range rows {
+		for _, id := range row.ReceiptIDs {
+			s[id] = true
+		}
 	}
 }
 
-// markPruned must commit together with the deletion. A row that is gone although its receipt has no
-// such mark looks as if the application had deleted it.
-func (p *pruner) markPruned(ctx context.Context, tx pgx.Tx, receipts receiptSet) error {
+func (d *deleter) markPruned(ctx context.Context, tx pgx.Tx, receipts receiptSet) error {
 	if len(receipts) == 0 {
 		return nil
 	}
 
 	ids := slices.Sorted(maps.Keys(receipts))
-	p.lastPrunedID = max(p.lastPrunedID, ids[len(ids)-1])
+	d.lastReceiptID = max(d.lastReceiptID, ids[len(ids)-1])
 
-	return ledger.New(tx, p.outbox).Pruning.MarkPruned(ctx, ids)
-}
-
-func (p *pruner) countDeleted(rows int64) {
-	p.result.Deleted += rows
-	if p.Archive != nil && !p.DryRun {
-		p.result.Archived += rows
-	}
-
-	p.progress.SetDone(p.result.Deleted)
+	return ledger.New(tx, d.table.outbox).Cleanup.MarkPruned(ctx, ids)
 }
 
 // explainDeleteError classifies a deletion that a publication or a foreign key prevents.
-func (p *pruner) explainDeleteError(err error) error {
+func (d *deleter) explainDeleteError(err error) error {
 	switch pg.SQLState(err) {
 	case pgerrcode.ObjectNotInPrerequisiteState:
-		return fault.NewOperator(fault.CodeTableIdentity, "", rules.ReplicaIdentityFix(p.outbox.Table), err)
+		return fault.NewOperator(fault.CodeTableIdentity, "", rules.ReplicaIdentityFix(d.table.outbox.Table), err)
 	case pgerrcode.ForeignKeyViolation, pgerrcode.RestrictViolation:
 		return fault.NewOperator(fault.CodeTableForeignKey, "", "delete the referencing rows first, or have the owner drop that foreign key", err)
 	default:
 		return err
 	}
+}
+
+const (
+	// lockPartitionSQL keeps new rows out. Its timeout also covers the DROP, which locks the parent table:
+	// while the DROP waits for its lock, every producer waits behind it.
+	lockPartitionSQL = `
+		SET LOCAL lock_timeout = '50ms';
+		LOCK TABLE {partition} IN SHARE MODE`
+
+	archivePartitionSQL = `
+		INSERT INTO {archive} ({columns}) OVERRIDING SYSTEM VALUE
+		SELECT {columns} FROM {partition}`
+
+	dropPartitionSQL = `DROP TABLE {partition}`
+)
+
+// dropPartition locks a partition, and drops it if isStillDroppable then agrees. It reports whether it has.
+func (d *deleter) dropPartition(ctx context.Context, part *partition, isStillDroppable func() (bool, error)) (isDropped bool, err error) {
+	if d.isDryRun {
+		d.count += part.listed
+		return true, nil
+	}
+
+	err = pgx.BeginFunc(ctx, d.table.conn, func(tx pgx.Tx) (err error) {
+		if err := execPatiently(ctx, tx, d.table.sql(lockPartitionSQL, "{partition}", part.Name)); err != nil {
+			return err
+		}
+
+		if isDropped, err = isStillDroppable(); err != nil || !isDropped {
+			return err
+		}
+
+		if d.archive != nil {
+			if _, err := tx.Exec(ctx, d.archive.sql(archivePartitionSQL, "{partition}", part.Name)); err != nil {
+				return err
+			}
+		}
+
+		if err := d.markPruned(ctx, tx, part.receipts); err != nil {
+			return err
+		}
+
+		return execPatiently(ctx, tx, d.table.sql(dropPartitionSQL, "{partition}", part.Name))
+	})
+	if err != nil {
+		err = fmt.Errorf("drop partition %s: %w", part.Name, err)
+		if pg.SQLState(err) == pgerrcode.InsufficientPrivilege {
+			err = fault.NewOperator(fault.CodeTablePrivileges, "", "run prune as the owner of the partitions, and start without --retention", err)
+		}
+
+		return false, err
+	}
+
+	if isDropped {
+		d.count += part.listed
+	}
+
+	return isDropped, nil
+}
+
+// execPatiently repeats a statement for some seconds while it runs into lock_timeout.
+func execPatiently(ctx context.Context, tx pgx.Tx, statement string) error {
+	const (
+		pause   = 200 * time.Millisecond
+		timeout = 5 * time.Second
+	)
+
+	attempt := func() (struct{}, error) {
+		err := pgx.BeginFunc(ctx, tx, func(savepoint pgx.Tx) error {
+			_, err := savepoint.Exec(ctx, statement)
+
+			return err
+		})
+		if err != nil && pg.SQLState(err) != pgerrcode.LockNotAvailable {
+			err = backoff.Permanent(err)
+		}
+
+		return struct{}{}, err
+	}
+
+	_, err := backoff.Retry(ctx, attempt, backoff.WithBackOff(backoff.NewConstantBackOff(pause)), backoff.WithMaxElapsedTime(timeout))
+
+	return err
 }

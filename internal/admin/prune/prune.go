@@ -2,18 +2,18 @@ package prune
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
 // KeptReason explains [Result.Kept] to an operator.
@@ -57,236 +57,296 @@ func Run(ctx context.Context, conn *pg.Conn, stream ledger.Stream, outbox defini
 		return Result{}, err
 	}
 
-	if opts.Archive != nil {
-		archive, err := ResolveArchive(ctx, conn, outbox, *opts.Archive)
-		if err != nil {
-			return Result{}, err
-		}
-
-		opts.Archive = &archive
-	}
-
-	table, err := outboxtable.Describe(ctx, conn, outbox)
+	table, err := describeTable(ctx, conn, outbox, opts.Retention)
 	if err != nil {
 		return Result{}, err
 	}
 
 	p := &pruner{
-		Options:    opts,
-		conn:       conn,
-		outbox:     outbox,
-		table:      table,
-		ledger:     ledger.New(conn, outbox),
-		stream:     stream,
-		evidence:   &evidence{conn: conn, outbox: outbox, ledger: ledger.New(conn, outbox), stream: stream},
-		wholeTable: &part{bounds: "true"},
-		progress:   progress.Start(opts.Log),
-		result:     Result{Hint: outbox.Command("verify")},
+		Options:  opts,
+		conn:     conn,
+		outbox:   outbox,
+		ledger:   ledger.New(conn, outbox),
+		stream:   stream,
+		table:    table,
+		deleter:  &deleter{table: table, isDryRun: opts.DryRun},
+		kept:     &keptCounter{conn: conn},
+		keptHint: outbox.Command("verify"),
+		progress: progress.Start(opts.Log),
 	}
 	defer p.progress.Stop()
 
 	err = p.run(ctx)
 
-	return p.result, err
+	result := Result{Deleted: p.deleter.count, Kept: p.kept.count, Hint: p.keptHint}
+	if opts.Archive != nil && !opts.DryRun {
+		result.Archived = result.Deleted
+	}
+	if p.partitions != nil {
+		result.Kept += p.partitions.countKept()
+	}
+
+	return result, err
 }
 
-// pruner is the state of one Run.
+// pruner is the state of one Run. It reads the receipts, which record the delivery of each event, from the
+// oldest on, and prunes the rows that they name.
 type pruner struct {
 	Options
 
 	conn   *pg.Conn
 	outbox definition.Outbox
-	table  outboxtable.Table
 	ledger ledger.Ledger
 	stream ledger.Stream
 
-	evidence *evidence
-	age      age
+	table    *table
+	prover   *ledger.Prover
+	deleter  *deleter
+	kept     *keptCounter
+	keptHint string
 	progress *progress.Reporter
-	result   Result
 
-	// partitions has those that this run may prune, by OID. If the table has no time partitions, it is nil,
-	// and all rows belong to wholeTable.
-	partitions map[uint32]*part
-	wholeTable *part
-
-	// archiveColumns is the column list that is copied to the archive.
-	archiveColumns string
-
-	// lastPrunedID is the newest receipt that this run has marked.
-	lastPrunedID int64
+	// partitions is nil unless the table is partitioned by time.
+	partitions *partitions
 }
 
-// prepareSessionSQL configures the connection of a run:
-//   - The temporary tables have no statistics, so the planner would expect many rows from each
-//     lookup. It must not scan a table or build a bitmap for that.
-//   - outbox_kept has the events that [Result.Kept] counts.
-const prepareSessionSQL = `
+// forceLookupsSQL is needed because the temporary tables of a run have no statistics. The planner would expect many
+// rows from each lookup, and scan the table or build a bitmap instead.
+const forceLookupsSQL = `
 	SET enable_seqscan = off;
-	SET enable_bitmapscan = off;
-	CREATE TABLE pg_temp.outbox_kept (event_id text COLLATE "C" PRIMARY KEY)`
+	SET enable_bitmapscan = off;`
 
 func (p *pruner) run(ctx context.Context) (err error) {
-	if p.age, err = p.readAge(ctx); err != nil {
+	if p.Archive != nil {
+		p.deleter.archive = &archive{name: *p.Archive, table: p.table, log: p.Log}
+		if err := p.deleter.archive.prepare(ctx, p.DryRun); err != nil {
+			return err
+		}
+	}
+
+	if err := pg.Exec(ctx, p.conn, "configure session", forceLookupsSQL+createKeptSQL); err != nil {
 		return err
 	}
 
-	if err := p.prepareArchive(ctx); err != nil {
+	if p.prover, err = p.newProver(ctx); err != nil {
 		return err
 	}
 
-	if _, err := p.conn.Exec(ctx, prepareSessionSQL); err != nil {
-		return fmt.Errorf("configure session: %w", err)
-	}
+	p.progress.Begin("reading partitions", 0)
 
-	if err := p.evidence.open(ctx, p.Options); err != nil {
-		return err
-	}
-
-	if err := p.listPartitions(ctx); err != nil {
+	if p.partitions, err = listPartitions(ctx, p.table, p.prover.Needed); err != nil {
 		return err
 	}
 
 	p.progress.Begin("deleting rows", 0)
 
+	if p.partitions != nil {
+		return p.prunePartitions(ctx)
+	}
+
+	return p.pruneTable(ctx)
+}
+
+// newProver first looks for holes, which are messages that are gone from the middle of the stream. The rows of
+// their events must stay.
+func (p *pruner) newProver(ctx context.Context) (*ledger.Prover, error) {
+	// The leader writes receipts with a short delay. With a tiny retention period, the rows that were delivered
+	// just now would otherwise stay until the next run.
+	if p.Retention < time.Minute {
+		if err := reconcile.WaitForReceipts(ctx, p.conn, p.outbox); err != nil {
+			return nil, err
+		}
+	}
+
+	continuity, err := ledger.CheckContinuity(ctx, p.ledger.Log, p.stream)
+	if err != nil {
+		return nil, err
+	}
+
+	holes, err := p.ledger.Holes.Examine(ctx, p.stream, continuity, p.table.findExisting)
+	if err != nil {
+		return nil, err
+	}
+
+	// A hole is harmless if its event has another message. The receipts that show this are about to be deleted.
+	if !p.DryRun {
+		if err := p.ledger.Holes.Close(ctx, continuity, holes.Harmless); err != nil {
+			return nil, err
+		}
+	}
+
+	return p.ledger.NewProver(ctx, p.stream, p.Retention, holes.Damage.MissingInHoles())
+}
+
+// pruneTable prunes a table that is not partitioned by time.
+func (p *pruner) pruneTable(ctx context.Context) error {
+	if err := p.walk(ctx, p.prover.Old, p.pruneTablePage); err != nil {
+		return err
+	}
+
+	// A backfill may have skipped millions of rows just now, of which none is old enough. One query can spare
+	// looking up each of them. It cannot if rows were kept: an operator may have given those up since.
+	page, err := p.prover.YoungSkipped.Peek(ctx)
+	if err != nil {
+		return err
+	}
+
+	isWorthwhile := len(page) > 0
+	if isWorthwhile && p.kept.count == 0 {
+		if isWorthwhile, err = p.table.hasOldRow(ctx); err != nil {
+			return err
+		}
+	}
+
+	if isWorthwhile {
+		if err := p.walk(ctx, p.prover.YoungSkipped, p.pruneTablePage); err != nil {
+			return err
+		}
+	}
+
+	return p.cleanUp(ctx, p.table.findExisting)
+}
+
+func (p *pruner) pruneTablePage(ctx context.Context, page ledger.Page) error {
+	const wholeTable = "true"
+
+	rows, err := p.table.findDue(ctx, page.EventIDs())
+	if err != nil {
+		return err
+	}
+
+	if rows, err = p.prover.Decide(ctx, page, rows); err != nil {
+		return err
+	}
+	if err := p.keepShared(ctx, wholeTable, withAction(rows, ledger.Delete)); err != nil {
+		return err
+	}
+	if err := p.kept.update(ctx, rows); err != nil {
+		return err
+	}
+
+	_, err = p.deleter.deleteRows(ctx, wholeTable, withAction(rows, ledger.Delete))
+
+	return err
+}
+
+// prunePartitions prunes a table that is partitioned by time.
+func (p *pruner) prunePartitions(ctx context.Context) error {
 	// An empty partition needs no receipt.
-	if err := p.dropProven(ctx); err != nil {
+	if err := p.partitions.dropDeletable(ctx, p.deleter); err != nil {
 		return err
 	}
 
-	if err := p.walk(ctx, p.evidence.cursors.Old); err != nil {
-		return err
+	for _, cursor := range []*ledger.Cursor{p.prover.Old, p.prover.YoungSkipped} {
+		if err := p.walk(ctx, cursor, p.prunePartitionsPage); err != nil {
+			return err
+		}
 	}
-	if err := p.walkYoungSkipped(ctx); err != nil {
+
+	return p.cleanUp(ctx, p.partitions.findExisting)
+}
+
+func (p *pruner) prunePartitionsPage(ctx context.Context, page ledger.Page) error {
+	rows, err := p.partitions.findDue(ctx, page.EventIDs())
+	if err != nil {
 		return err
 	}
 
-	p.result.Kept += p.heldRows()
+	if rows, err = p.prover.Decide(ctx, page, rows); err != nil {
+		return err
+	}
 
-	if p.DryRun {
+	byOID := map[uint32][]*ledger.Row{}
+	for _, row := range rows {
+		byOID[row.Partition] = append(byOID[row.Partition], row)
+	}
+
+	for oid, rows := range byOID {
+		if err := p.prunePartition(ctx, p.partitions.byOID[oid], rows); err != nil {
+			return err
+		}
+	}
+
+	return p.partitions.dropDeletable(ctx, p.deleter)
+}
+
+// prunePartition deletes decided rows of one partition, or counts them toward dropping it.
+func (p *pruner) prunePartition(ctx context.Context, part *partition, rows []*ledger.Row) error {
+	if err := p.keepShared(ctx, part.Bounds, withAction(rows, ledger.Delete)); err != nil {
+		return err
+	}
+
+	deletable := withAction(rows, ledger.Delete)
+	part.deletable += int64(len(deletable))
+
+	if part.state == ended {
+		part.receipts.add(deletable)
+		part.hasKeptRow = part.hasKeptRow || len(withAction(rows, ledger.Keep)) > 0
+
 		return nil
 	}
 
-	// After a rollback, the copy in a resolved dead letter stands in for a row that is gone.
-	owed := p.ledger.Events.Owed(ledger.Continuity{})
-	if err := deadletter.Prune(ctx, p.conn, p.outbox, p.Retention, string(owed)); err != nil {
+	if err := p.kept.update(ctx, rows); err != nil {
 		return err
 	}
 
-	return p.deleteObsoleteReceipts(ctx)
+	deleted, err := p.deleter.deleteRows(ctx, part.Bounds, deletable)
+	if err != nil {
+		return err
+	}
+
+	return p.partitions.noteDeleted(ctx, part, deleted)
 }
 
-// walk prunes page after page, until the cursor ends or every listed row of the time partitions is dealt with.
-func (p *pruner) walk(ctx context.Context, cursor *ledger.Cursor) error {
-	for !p.isFinished() {
+// walk calls prunePage until the cursor ends, or until no partition has anything left to delete.
+func (p *pruner) walk(ctx context.Context, cursor *ledger.Cursor, prunePage func(context.Context, ledger.Page) error) error {
+	for p.partitions == nil || !p.partitions.isFinished() {
 		page, err := cursor.Next(ctx)
-		if err != nil || page.IsEmpty() {
+		if err != nil || len(page) == 0 {
 			return err
 		}
 
-		if err := p.prunePage(ctx, page); err != nil {
+		if err := prunePage(ctx, page); err != nil {
 			return err
 		}
+
+		p.progress.SetDone(p.deleter.count)
 	}
 
 	return nil
 }
 
-// walkYoungSkipped prunes adopted history: rows that a backfill has skipped just now, but whose own time may be
-// old enough.
-func (p *pruner) walkYoungSkipped(ctx context.Context) error {
-	if p.isFinished() {
+// cleanUp deletes the resolved dead letters that are old enough, and the receipts whose rows are all gone.
+func (p *pruner) cleanUp(ctx context.Context, findRows ledger.RowFinder) error {
+	if p.DryRun {
 		return nil
 	}
 
-	page, err := p.evidence.cursors.YoungSkipped.Next(ctx)
-	if err != nil || page.IsEmpty() {
+	// If an event has to be published again and its row is gone, the copy in its dead letter is used.
+	owed := p.ledger.Events.Owed(ledger.Continuity{})
+	if err := deadletter.Prune(ctx, p.conn, p.outbox, p.Retention, string(owed)); err != nil {
 		return err
 	}
 
-	// Those can be millions of rows of which none is old enough, so one query tries to spare the walk. It is
-	// needed anyway if rows were kept: one of them may turn out to have been accepted, and then only has to wait.
-	if p.result.Kept == 0 && !p.hasTimePartitions() {
-		if found, err := p.hasOldRow(ctx); err != nil || !found {
+	p.progress.Begin("deleting obsolete receipts", 0)
+
+	// While the stream is missing its newest messages, only the receipts can tell which events those were.
+	continuity, err := ledger.CheckContinuity(ctx, p.ledger.Log, p.stream)
+	if err != nil || continuity.Outcome != ledger.Intact {
+		return err
+	}
+
+	// DeleteObsolete stops at a page without an obsolete receipt, such as one of kept rows. This run may have
+	// deleted rows beyond that page, so the search goes on up to the newest receipt that was marked.
+	for afterID := int64(0); ; {
+		afterID, err = p.ledger.Cleanup.DeleteObsolete(ctx, findRows, afterID, p.Retention)
+		if err != nil || afterID == 0 || afterID >= p.deleter.lastReceiptID {
 			return err
 		}
 	}
-
-	if err := p.prunePage(ctx, page); err != nil {
-		return err
-	}
-
-	return p.walk(ctx, p.evidence.cursors.YoungSkipped)
 }
 
-// prunePage finds the due rows that a page of receipts names, checks that their messages exist, and prunes them.
-func (p *pruner) prunePage(ctx context.Context, page ledger.Page) error {
-	rows, err := p.findRows(ctx, page.EventIDs())
-	if err != nil {
-		return err
-	}
-
-	// A replayed event has two receipts. If the first has proven its row, that is still there in a dry run, or
-	// in a partition that has yet to be dropped, and must not be counted again.
-	if err := p.evidence.evaluate(ctx, rows); err != nil {
-		return err
-	}
-
-	rows = filter(rows, func(r *row) bool { return !r.isProven() })
-	if len(rows) == 0 {
-		return nil
-	}
-
-	if err := p.evidence.prove(ctx, page, setOf(eventIDsOf(rows))); err != nil {
-		return err
-	}
-
-	// While the messages were read, a replay may have asked for one of these rows.
-	if err := p.evidence.refresh(ctx, len(rows)); err != nil {
-		return err
-	}
-	if err := p.evidence.evaluate(ctx, rows); err != nil {
-		return err
-	}
-
-	byPart := map[*part][]*row{}
-	for _, r := range rows {
-		byPart[r.part] = append(byPart[r.part], r)
-	}
-
-	for part, rows := range byPart {
-		if err := p.prunePart(ctx, part, rows, page.IsFinal); err != nil {
-			return err
-		}
-	}
-
-	return p.dropProven(ctx)
-}
-
-// prunePart deletes the proven rows that no other outbox publishes, or counts them toward dropping their partition.
-// See [part.tally] for isFinal.
-func (p *pruner) prunePart(ctx context.Context, part *part, rows []*row, isFinal bool) error {
-	isRemovable := func(r *row) bool { return r.action == remove }
-
-	if err := p.keepShared(ctx, part, filter(rows, isRemovable)); err != nil {
-		return err
-	}
-
-	if part.state == ended {
-		part.tally(rows, isFinal)
-		return nil
-	}
-
-	if err := p.countKept(ctx, rows); err != nil {
-		return err
-	}
-
-	rows = filter(rows, isRemovable)
-	if len(rows) == 0 {
-		return nil
-	}
-
-	part.proven += int64(len(rows))
-
-	return p.deleteRows(ctx, part, rows)
+// withAction returns the rows that have one of the actions.
+func withAction(rows []*ledger.Row, actions ...ledger.Action) []*ledger.Row {
+	return slices.DeleteFunc(slices.Clone(rows), func(row *ledger.Row) bool { return !slices.Contains(actions, row.Action) })
 }

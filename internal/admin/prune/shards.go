@@ -4,20 +4,20 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// A row belongs to one outbox, but setup cannot tell whether the row filters of shards overlap, and they can be
-// altered later. Our receipts say nothing about another outbox, so a row that two outboxes publish is never deleted.
-
-// keepShared keeps the rows that another outbox publishes too. It reads the definitions anew for each page,
-// because a shard may be set up during a run.
-func (p *pruner) keepShared(ctx context.Context, part *part, rows []*row) error {
+// keepShared changes the action to Keep for the rows that another outbox publishes too. bounds is an SQL condition
+// that selects their partition.
+//
+// Shards are outboxes that divide one table among them by row filters. Setup cannot tell whether those filters
+// overlap, and our receipts do not show whether the other outbox has delivered a row. The definitions are read
+// anew for each call, because a shard may be set up during a run.
+func (p *pruner) keepShared(ctx context.Context, bounds string, rows []*ledger.Row) error {
 	if len(rows) == 0 {
 		return nil
 	}
@@ -28,19 +28,19 @@ func (p *pruner) keepShared(ctx context.Context, part *part, rows []*row) error 
 	}
 
 	for _, other := range others {
-		isShared, err := p.findShared(ctx, other, part, eventIDsOf(rows))
+		isShared, err := p.findShared(ctx, other, bounds, ledger.EventIDsOf(rows))
 		if err != nil {
 			return err
 		}
 
-		for _, r := range rows {
-			if isShared[r.eventID] {
-				r.action = keep
+		for _, row := range rows {
+			if isShared[row.EventID] {
+				row.Action = ledger.Keep
 			}
 		}
 
 		if len(isShared) > 0 {
-			p.result.Hint = "outbox " + other.Slot + " publishes the same rows: give both row filters that do not overlap, or uninstall one"
+			p.keptHint = "outbox " + other.Slot + " publishes the same rows: give both row filters that do not overlap, or uninstall one"
 		}
 	}
 
@@ -56,7 +56,8 @@ const sharedSQL = `
 			SELECT FROM {outbox} o WHERE o.{pruned_column} = wanted.id::{pruned_type} AND {bounds} AND {row_filter} OFFSET 0
 	     ) o`
 
-func (p *pruner) findShared(ctx context.Context, other definition.Outbox, part *part, eventIDs []string) (map[string]bool, error) {
+// findShared returns those of the events whose rows match the row filter of another outbox.
+func (p *pruner) findShared(ctx context.Context, other definition.Outbox, bounds string, eventIDs []string) (map[string]bool, error) {
 	// Setup never puts a shard into another state schema. Any role that can create a schema could have written
 	// this definition, in order to have its SQL run with our privileges.
 	if other.StateSchema != p.outbox.StateSchema {
@@ -75,13 +76,12 @@ func (p *pruner) findShared(ctx context.Context, other definition.Outbox, part *
 	}
 
 	statement := table.SQL(sharedSQL,
-		"{pruned_column}", p.table.SQL("{id_column}"), "{pruned_type}", p.table.SQL("{id_type}"), "{bounds}", part.bounds)
-	rows, _ := p.conn.Query(ctx, statement, eventIDs) // CollectRows returns the error.
+		"{pruned_column}", p.table.SQL("{id_column}"), "{pruned_type}", p.table.SQL("{id_type}"), "{bounds}", bounds)
 
-	shared, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	isShared, err := querySet(ctx, p.conn, statement, eventIDs)
 	if err != nil {
 		return nil, fmt.Errorf("look up rows of outbox %s: %w", other.Slot, err)
 	}
 
-	return setOf(shared), nil
+	return isShared, nil
 }

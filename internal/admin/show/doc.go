@@ -1,6 +1,6 @@
 // Package show answers "where is this event?". It combines the outbox table, the ledger, the dead
 // letters, the slot and the stream, and changes none of them.
 //
-// [Find] takes three steps: it selects the events (search.go and orphans.go), looks for their traces
-// (evidence.go), and concludes the state of each (state.go). The result is in event.go.
+// [Find] takes three steps: it selects the events (search.go and orphans.go), looks where each one is
+// (locate.go), and concludes the state of each (state.go). The result is in event.go.
 package show

@@ -14,8 +14,9 @@ import (
 // maxOrphans is how many of the newest orphaned messages are read in order to learn their aggregates.
 const maxOrphans = 2000
 
-// addOrphans adds the selected events that a failover has orphaned. They have no row, and a row with the same ID
-// is another event. Only their messages say what they were.
+// addOrphans adds the selected events that are orphaned: they were published, and a failover to a lagging standby
+// server has then destroyed their transactions. They have no row, and a row with the same ID is another event.
+// The ledger records only their IDs and positions, so their aggregates are read from their messages.
 func (s *search) addOrphans(ctx context.Context, selection outboxtable.Selection) error {
 	groups, err := s.ledger.Search.Orphans(ctx)
 	if err != nil {

@@ -38,7 +38,7 @@ type search struct {
 	// events are ordered oldest first. Their state is empty until it is known.
 	events []*Event
 
-	// gatherEvidence sets the remaining fields. The maps are by event ID.
+	// locateEvents sets the remaining fields. The maps are by event ID.
 	mentions    ledger.Mentions
 	deadLetters map[string]deadletter.Record
 	inGap       map[string]bool
@@ -69,7 +69,7 @@ func Find(ctx context.Context, conn *pg.Conn, client *stream.Client, outbox defi
 		return nil, err
 	}
 
-	if err := s.gatherEvidence(ctx); err != nil {
+	if err := s.locateEvents(ctx); err != nil {
 		return nil, err
 	}
 

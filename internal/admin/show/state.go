@@ -11,7 +11,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-// determineState sets the state of an event, unless it has one or nothing is known of the event.
+// determineState concludes the state of an event from where locateEvents has found it. An open dead letter takes
+// precedence, then the receipt that records what became of the event, and then the slot. The state stays empty
+// if nothing is known of the event.
 func (s *search) determineState(ctx context.Context, e *Event) error {
 	mention, isMentioned := s.mention(e.EventID)
 	record, isDeadLetter := s.deadLetters[e.EventID]
@@ -22,7 +24,7 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 
 	switch {
 	case e.State != "":
-		// It is an orphan.
+		// addOrphans has set the state already.
 
 	case isDeadLetter && record.IsHeld():
 		e.addDeadLetter(record)
@@ -49,6 +51,7 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 	case !e.hasRow():
 		// There is no trace of it.
 
+	// Either the leader has reported the row as missed, or the slot was read and does not have it.
 	case s.inGap[e.EventID], s.inSlot != nil:
 		e.set(Missing, "it is in a gap: its row has no receipt, and the slot will not deliver it", s.outbox.Command("recover"))
 

@@ -61,7 +61,7 @@
 //
 //	evidence.go      [EventSets], with the definitions of settled and present; then retention.go
 //	search.go        [Search], for single events
-//	cursor.go        [Pruning], and which receipts prune reads
+//	cursor.go        [Cleanup], and which receipts prune reads
 //	prove.go         [Proof]: whether a row is safe to delete
 //	obsolete.go      when a receipt itself is deleted
 //

@@ -29,7 +29,7 @@ type Ledger struct {
 	// These ask the receipts about events.
 	Events  EventSets
 	Search  Search
-	Pruning Pruning
+	Cleanup Cleanup
 	Holes   Holes
 
 	// These keep the source's row in outbox_source, which names no event.
@@ -54,7 +54,7 @@ func (s store) ledger() Ledger {
 		Incidents: IncidentLog{s},
 		Events:    EventSets{s},
 		Search:    Search{s},
-		Pruning:   Pruning{s},
+		Cleanup:   Cleanup{s},
 		Holes:     Holes{s},
 		Source:    Source{s},
 		Sessions:  SlotHolds{s},

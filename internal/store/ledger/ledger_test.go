@@ -129,7 +129,7 @@ func TestRequestsArePlacedInOrderWhenDue(t *testing.T) {
 
 	// A receipt supersedes only the requests that it has passed entirely.
 	l.store(ledger.Receipt{Mark: ledger.Mark{Position: at(103, 1)}})
-	l.ExpectIDs(l.Ledger.Events.Requested(), "late", "c")
+	l.ExpectIDs(outboxtest.Requested, "late", "c")
 }
 
 func TestCopiesFollowWhatAFormerLeaderMaySend(t *testing.T) {
@@ -401,17 +401,15 @@ func TestIncidentNeverSettlesItsID(t *testing.T) {
 			}
 
 			l.ExpectIDs(l.Ledger.Events.Settled(0))
-			l.ExpectIDs(l.Ledger.Events.Excused(ledger.Continuity{}))
+			l.must(l.Ledger.Search.VisitExcused(l.Context(), ledger.Continuity{}, func(id string) {
+				t.Errorf("%s: event %s is excused", kind, id)
+			}))
 
-			cursors, err := l.Ledger.Pruning.Cursors(l.Context(), 0)
+			prover, err := ledger.New(l.Connect(), l.Outbox).NewProver(l.Context(), stream, 0, ledger.None)
 			l.must(err)
 
-			page, err := cursors.Old.Next(l.Context())
-			l.must(err)
-
-			claims, err := l.Ledger.Pruning.Prove(l.Context(), stream, page, map[string]bool{"1": true})
-			if err != nil || len(claims) > 0 {
-				t.Errorf("%s: got %+v, %v, want no claim", kind, claims, err)
+			if page, err := prover.Old.Next(l.Context()); err != nil || len(page.EventIDs()) > 0 {
+				t.Errorf("%s: got %v, %v, want no event to prune", kind, page.EventIDs(), err)
 			}
 		}
 	}
@@ -431,7 +429,7 @@ func TestReceiptOutlivesOlderTransactions(t *testing.T) {
 	l.store(ledger.Receipt{})
 	l.Exec("UPDATE outbox_cdc.outbox_receipt SET stored_at = now() - interval '1 day'")
 
-	_, err := l.Ledger.Pruning.DeleteObsolete(l.Context(), noRows, 0, 0)
+	_, err := l.Ledger.Cleanup.DeleteObsolete(l.Context(), noRows, 0, 0)
 	l.must(err)
 	l.ExpectRows(countSQL, "1")
 
@@ -439,7 +437,7 @@ func TestReceiptOutlivesOlderTransactions(t *testing.T) {
 
 	// The transactions of other tests count too.
 	testenv.Eventually(t, testenv.Timeout, func() error {
-		_, err := l.Ledger.Pruning.DeleteObsolete(l.Context(), noRows, 0, 0)
+		_, err := l.Ledger.Cleanup.DeleteObsolete(l.Context(), noRows, 0, 0)
 		l.must(err)
 
 		if count := testenv.Query(t, l.URL, countSQL)[0]; count != "0" {

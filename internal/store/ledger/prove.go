@@ -4,232 +4,346 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// This file decides whether a row is safe to delete. A receipt alone does not suffice, because an
-// operator may have deleted the message since, which leaves the row as the only copy. So the message
-// is read back, unless the stream's retention explains its absence; see retention.go.
+// Prover decides which rows of the outbox table may be deleted. A row is the only source from which its event
+// can be published again, so it may go only if a receipt has outlived the retention period, the stream bears
+// that receipt out, and nothing still needs the row.
 //
-// Each receipt gives a [Proof] on each of its events. Prune takes the highest for a row, and keeps
-// the rows that are [EventSets.Needed] regardless.
+// The caller reads pages of receipts from the two cursors, looks up the rows that they name, and passes those
+// to [Prover.Decide].
+//
+// Several receipts can name one event, as after a replay, and the ledger has no index of event IDs. A Prover
+// therefore remembers what it has read in indexed temporary tables, and needs a connection of its own.
+type Prover struct {
+	store
 
-// maxUnreadSequences is how many unneeded messages are read rather than starting another scan.
-const maxUnreadSequences = 1000
+	// Old reads the receipts that have outlived the retention period. YoungSkipped reads the newer receipts
+	// of events that are never to be published, whose rows may be much older than the receipt.
+	Old, YoungSkipped *Cursor
 
-// Proof is what one receipt says about deleting the row of an event. A higher one overrides a lower one.
-// None of them applies to an event that is [EventSets.Needed].
-type Proof int16
+	// Needed has the events whose rows must stay whatever their receipts say, such as open dead letters.
+	Needed IDs
+
+	stream Stream
+
+	// cutoff is the time before which a receipt has outlived the retention period.
+	cutoff time.Time
+
+	// later read the receipts that may name an event of Old again. Say that row 7 is deleted on the strength
+	// of last month's receipt, but was replayed today. Today's receipt has to be marked as pruned too, or the
+	// absence of the row would look like a loss.
+	later []*Cursor
+
+	// neededCount is the size of pg_temp.outbox_needed, and decidedSince is the number of rows that were
+	// decided since that table was filled.
+	neededCount, decidedSince int64
+}
+
+// Row is a row of the outbox table whose time is older than the retention period, or that has no time.
+type Row struct {
+	EventID string
+	HasTime bool
+
+	// Partition is the OID of the row's partition, or zero. The ledger does not use it.
+	Partition uint32
+
+	// [Prover.Decide] sets the remaining fields. ReceiptIDs are for [Cleanup.MarkPruned].
+	Action     Action
+	ReceiptIDs []int64
+
+	isProven bool
+}
+
+// Action is what to do with a [Row].
+type Action uint8
 
 const (
-	// Unnamed means that no receipt has been seen for the event.
-	Unnamed Proof = iota
+	// Keep means that the row is still needed, or may be the only copy of its event.
+	Keep Action = iota
 
-	// Unproven means that the row may be the only copy of the event.
-	Unproven
+	// Wait means that the row's receipt is not old enough yet.
+	Wait
 
-	// TooYoung means that the receipt is younger than the retention period.
-	TooYoung
-
-	// ProvenIfDated means that the event was skipped within the retention period. If its row has a time,
-	// only that counts.
-	ProvenIfDated
-
-	// Proven means that the receipt is old enough, and that its event is present.
-	Proven
+	// Delete means that the row may be deleted.
+	Delete
 )
 
-// Claim is the verdict of one receipt on one event.
-type Claim struct {
-	EventID   string
-	ReceiptID int64
-	Proof     Proof
-}
+// proof is what one receipt says about deleting a row. Among several receipts, the highest counts.
+type proof = int16
 
-// Claims returns what the receipts say about their events without the stream, which proves no stored one.
-func (p Page) Claims() []Claim {
-	var claims []Claim
+const (
+	// unproven: the receipt is old enough, but its message is gone without an explanation.
+	unproven proof = iota
 
-	for _, r := range p.receipts {
-		for _, id := range r.EventIDs {
-			claims = append(claims, Claim{EventID: id, ReceiptID: r.ID, Proof: p.verdict(r, false)})
-		}
-	}
+	// tooYoung: the receipt is younger than the retention period.
+	tooYoung
 
-	return claims
-}
+	// provenIfDated: the event was skipped recently, so only the row's own time can show that it is old.
+	provenIfDated
 
-// verdict is what a receipt says about one of its events, given whether that is present.
-func (p Page) verdict(r record, isPresent bool) Proof {
-	isOld := r.StoredAt.Before(p.cutoff)
+	// proven: the receipt is old enough, and its event was skipped or is present in the stream.
+	proven
+)
+
+func (p *Prover) proofOf(event presence) proof {
+	isOld := event.mention.StoredAt.Before(p.cutoff)
+	isSkipped := event.mention.State == Skipped
 
 	switch {
-	case r.State == Skipped && isOld:
-		return Proven
-	case r.State == Skipped:
-		return ProvenIfDated
+	case isOld && (isSkipped || event.isPresent):
+		return proven
+	case isSkipped:
+		return provenIfDated
 	case !isOld:
-		return TooYoung
-	case isPresent:
-		return Proven
+		return tooYoung
 	default:
-		return Unproven
+		return unproven
 	}
 }
 
-// Prove returns what the receipts of a page say about some of their events. A stored event is present if its
-// message can be read back or has aged out. Only the messages of the receipts that name these events are read.
-func (p Pruning) Prove(ctx context.Context, reader Stream, page Page, isWanted map[string]bool) ([]Claim, error) {
-	receipts := slices.DeleteFunc(slices.Clone(page.receipts), func(r record) bool {
-		return !slices.ContainsFunc(r.EventIDs, func(id string) bool { return isWanted[id] })
-	})
-	if len(receipts) == 0 {
+// Decide sets the action of rows that a page names, and returns them. It reads their messages from the stream.
+//
+// It leaves out the rows that an earlier page has proven. Those still exist in a dry run, or in a partition
+// that has yet to be dropped, and must not be counted twice.
+func (p *Prover) Decide(ctx context.Context, page Page, rows []*Row) ([]*Row, error) {
+	if err := p.setActions(ctx, rows); err != nil {
+		return nil, err
+	}
+
+	rows = slices.DeleteFunc(rows, func(row *Row) bool { return row.isProven })
+	if len(rows) == 0 {
 		return nil, nil
 	}
 
-	sequences, err := p.readMessages(ctx, reader, receipts)
+	isWanted := make(map[string]bool, len(rows))
+	for _, row := range rows {
+		isWanted[row.EventID] = true
+	}
+
+	events, err := p.checkPresence(ctx, p.stream, page, isWanted)
 	if err != nil {
 		return nil, err
 	}
 
-	continuity, err := CheckContinuity(ctx, p.ledger().Log, reader)
-	if err != nil {
+	if err := p.addProofs(ctx, events); err != nil {
 		return nil, err
 	}
 
-	// This comes last. If a leader has noticed a rollback in the meantime, the stream looks intact again,
-	// and only the state of the receipts shows that they have become owed.
-	stillStored, err := p.stillStored(ctx, receipts)
-	if err != nil {
+	// While the messages were read, a replay may have asked for one of these rows. If that replay has even
+	// finished, the row is no longer needed but has a new receipt, so the receipts are read second.
+	if err := p.refreshNeeded(ctx, len(rows)); err != nil {
 		return nil, err
 	}
 
-	var claims []Claim
-
-	for _, r := range receipts {
-		// A message outside the receipt's range may belong to another row with the same ID.
-		isInRange := func(sequence uint64) bool { return r.FirstSeq <= sequence && sequence <= r.LastSeq }
-		isConfirmed := continuity.confirms(r) && slices.Contains(stillStored, r.ID)
-		excused := continuity.excusedEvents(r)
-
-		for i, id := range r.EventIDs {
-			// An empty ID stands for NULL, and identifies no row.
-			if id == "" || !isWanted[id] {
-				continue
-			}
-
-			hasMessage := i < excused || slices.ContainsFunc(sequences[id], isInRange)
-			claims = append(claims, Claim{EventID: id, ReceiptID: r.ID, Proof: page.verdict(r, isConfirmed && hasMessage)})
-		}
-	}
-
-	return claims, nil
-}
-
-const stillStoredSQL = `
-	SELECT array_agg(id)
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND ` + amongIDsSQL + ` AND state = 'stored'`
-
-// stillStored returns the IDs of those receipts that are still [Stored].
-func (p Pruning) stillStored(ctx context.Context, receipts []record) (stored []int64, err error) {
-	ids := make([]int64, len(receipts))
-	for i, r := range receipts {
-		ids[i] = r.ID
-	}
-
-	if err := p.db.QueryRow(ctx, p.sql(stillStoredSQL), binaryMode, p.source, ids).Scan(&stored); err != nil {
-		return nil, fmt.Errorf("read receipts: %w", err)
-	}
-
-	return stored, nil
-}
-
-// readMessages returns the sequences of the messages within the ranges of the receipts. Only reading a
-// message reveals that it is corrupted.
-func (p Pruning) readMessages(ctx context.Context, reader Stream, page []record) (map[string][]uint64, error) {
-	status, err := reader.Status(ctx)
-	if err != nil || !status.RemovesOnlyOldest() {
-		return nil, err
-	}
-
-	orphans, err := p.ledger().Incidents.OrphanPositions(ctx)
-	if err != nil {
-		return nil, err
-	}
-
-	// A follower may still have a message that the leader is missing, until it catches up from a snapshot.
-	holes, err := ReadHoles(ctx, reader, status)
-	if err != nil {
-		return nil, err
-	}
-
-	sequences := map[string][]uint64{}
-	visit := func(m *stream.MessageInfo) error {
-		// An invalid position is zero, which no event has.
-		position, _ := decode.ParsePosition(m.Position)
-
-		isProof := m.SourceName() == p.source && !orphans[position] && !holes.Contains(m.Sequence)
-		if isProof {
-			id := NormalizeID(m.EventID)
-			sequences[id] = append(sequences[id], m.Sequence)
-		}
-
-		return nil
-	}
-
-	for _, r := range sequenceRanges(page) {
-		if err := reader.Scan(ctx, r.first, r.last, visit); err != nil {
+	for _, cursor := range p.later {
+		if err := p.addReceipts(ctx, cursor); err != nil {
 			return nil, err
 		}
 	}
 
-	return sequences, nil
+	return rows, p.setActions(ctx, rows)
 }
 
-type sequenceRange struct {
-	first, last uint64
-}
+const addProofsSQL = `INSERT INTO pg_temp.outbox_proof SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::smallint[])`
 
-// sequenceRanges returns the ranges of the stored receipts, joining those that are close together.
-func sequenceRanges(page []record) []sequenceRange {
-	var ranges []sequenceRange
+func (p *Prover) addProofs(ctx context.Context, events []presence) error {
+	eventIDs := make([]string, len(events))
+	receiptIDs := make([]int64, len(events))
+	proofs := make([]proof, len(events))
 
-	for _, r := range page {
-		if r.State != Stored {
-			continue
-		}
-
-		if len(ranges) == 0 || r.FirstSeq > ranges[len(ranges)-1].last+maxUnreadSequences {
-			ranges = append(ranges, sequenceRange{first: r.FirstSeq, last: r.LastSeq})
-			continue
-		}
-
-		previous := &ranges[len(ranges)-1]
-		previous.first = min(previous.first, r.FirstSeq)
-		previous.last = max(previous.last, r.LastSeq)
+	for i, event := range events {
+		eventIDs[i] = event.mention.ID
+		receiptIDs[i] = event.mention.receiptID
+		proofs[i] = p.proofOf(event)
 	}
 
-	return ranges
+	return p.exec(ctx, "list receipts", addProofsSQL, eventIDs, receiptIDs, proofs)
 }
 
-const markPrunedSQL = `
-	UPDATE {schema}.outbox_receipt
-	SET pruned = true
-	WHERE source = $1 AND ` + amongIDsSQL + ` AND state <> 'owed' AND NOT pruned`
+// addReceipts remembers the remaining receipts of a cursor, without reading their messages.
+func (p *Prover) addReceipts(ctx context.Context, cursor *Cursor) error {
+	for {
+		page, err := cursor.Next(ctx)
+		if err != nil || len(page) == 0 {
+			return err
+		}
 
-// MarkPruned records that rows of some receipts are deleted, so that their absence is not mistaken for a loss.
-// The IDs must be ascending. DB should be the transaction that deletes the rows.
-func (p Pruning) MarkPruned(ctx context.Context, receiptIDs []int64) error {
-	const receiptsPerStatement = 5000
+		var events []presence
+		for m := range page.mentions() {
+			events = append(events, presence{mention: m})
+		}
 
-	for ids := range slices.Chunk(receiptIDs, receiptsPerStatement) {
-		if err := p.exec(ctx, "mark receipts as pruned", markPrunedSQL, p.source, ids); err != nil {
+		if err := p.addProofs(ctx, events); err != nil {
+			return err
+		}
+	}
+}
+
+const (
+	clearNeededSQL = `TRUNCATE pg_temp.outbox_needed`
+	copyNeededSQL  = `INSERT INTO pg_temp.outbox_needed (event_id) `
+)
+
+// refreshNeeded renews the copy of [Prover.Needed] before a number of rows is decided.
+func (p *Prover) refreshNeeded(ctx context.Context, rows int) error {
+	// A backfill can need millions of rows. Copying their IDs for each page would take quadratic time, so
+	// the copy is renewed only once as many rows have been decided as it holds.
+	p.decidedSince += int64(rows)
+	if p.decidedSince < p.neededCount {
+		return nil
+	}
+
+	if p.neededCount > 0 {
+		if err := pg.Exec(ctx, p.db, "list needed events", clearNeededSQL); err != nil {
 			return err
 		}
 	}
 
+	result, err := p.db.Exec(ctx, copyNeededSQL+string(p.Needed))
+	if err != nil {
+		return fmt.Errorf("list needed events: %w", err)
+	}
+
+	p.neededCount = result.RowsAffected()
+	p.decidedSince = 0
+
 	return nil
+}
+
+// lookUpProofsSQL returns for each of the events $1 its index in $1, its highest proof, the receipts that name
+// it, and whether its row is needed.
+const lookUpProofsSQL = `
+	SELECT wanted.n - 1, coalesce(known.proof, 0::smallint), known.receipt_ids,
+	       (SELECT true FROM pg_temp.outbox_needed n WHERE n.event_id = wanted.id LIMIT 1) IS NOT NULL
+	FROM unnest($1::text[]) WITH ORDINALITY wanted (id, n),
+	     LATERAL (SELECT max(proof) AS proof, array_agg(receipt_id) AS receipt_ids
+	              FROM pg_temp.outbox_proof p
+	              WHERE p.event_id = wanted.id) known`
+
+// setActions decides rows by the receipts that have been read so far.
+func (p *Prover) setActions(ctx context.Context, rows []*Row) error {
+	var (
+		index      int
+		highest    proof
+		receiptIDs []int64
+		isNeeded   bool
+	)
+
+	result, _ := p.db.Query(ctx, lookUpProofsSQL, binaryMode, EventIDsOf(rows)) // ForEachRow returns the error.
+	_, err := pgx.ForEachRow(result, []any{&index, &highest, &receiptIDs, &isNeeded}, func() error {
+		row := rows[index]
+		row.ReceiptIDs = slices.Clone(receiptIDs)
+		row.isProven = highest == proven || (highest == provenIfDated && row.HasTime)
+
+		switch {
+		case isNeeded || highest == unproven:
+			row.Action = Keep
+		case row.isProven:
+			row.Action = Delete
+		default:
+			row.Action = Wait
+		}
+
+		return nil
+	})
+	if err != nil {
+		return fmt.Errorf("look up receipts: %w", err)
+	}
+
+	return nil
+}
+
+// EventIDsOf returns the event ID of each row.
+func EventIDsOf(rows []*Row) []string {
+	ids := make([]string, len(rows))
+	for i, row := range rows {
+		ids[i] = row.EventID
+	}
+
+	return ids
+}
+
+const (
+	createProverTablesSQL = `
+		CREATE TABLE pg_temp.outbox_proof (event_id text COLLATE "C", receipt_id bigint, proof smallint);
+		CREATE INDEX ON pg_temp.outbox_proof (event_id);
+
+		CREATE TABLE pg_temp.outbox_needed (event_id text COLLATE "C");
+		CREATE INDEX ON pg_temp.outbox_needed (event_id)`
+
+	// cutoffSQL returns the time of $2 seconds ago, and the ID of the last receipt from before the last $3 seconds.
+	cutoffSQL = `
+		SELECT now() - make_interval(secs => $2),
+		       coalesce((SELECT id
+		                 FROM {schema}.outbox_receipt
+		                 WHERE source = $1 AND stored_at < now() - make_interval(secs => $3)
+		                 ORDER BY id DESC
+		                 LIMIT 1), 0)`
+)
+
+// NewProver returns a Prover for a retention period that ends now, on the clock of PostgreSQL. missing has the
+// events whose messages are known to be deleted. It fails if the connection has had another Prover.
+func (l Ledger) NewProver(ctx context.Context, reader Stream, retention time.Duration, missing IDs) (*Prover, error) {
+	if err := pg.Exec(ctx, l.db, "create temporary tables", createProverTablesSQL); err != nil {
+		return nil, err
+	}
+
+	p := &Prover{store: l.store, stream: reader, Needed: Union(l.Events.needed(), missing)}
+
+	var hourAgoID int64
+
+	args := []any{p.source, retention.Seconds(), ObsoleteAge.Seconds()}
+	if err := p.scanFirst(ctx, cutoffSQL, args, &p.cutoff, &hourAgoID); err != nil {
+		return nil, err
+	}
+
+	lastOldID, err := p.lastOldID(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	isOld := fmt.Sprintf(`(id <= %d AND stored_at < %s)`, lastOldID, pg.QuoteLiteral(p.cutoff.UTC().Format(time.RFC3339Nano)))
+	cursor := func(afterID int64, condition string, args ...any) *Cursor {
+		return &Cursor{store: p.store, where: filter(fmt.Sprintf(condition, args...)), afterID: afterID}
+	}
+
+	p.Old = cursor(0, `state IN ('stored', 'skipped') AND %s`, isOld)
+	p.YoungSkipped = cursor(0, `%s AND state = 'skipped' AND NOT %s`, exceptions, isOld)
+
+	// These are the receipts of republished events up to an hour ago, and all receipts since.
+	p.later = []*Cursor{
+		cursor(0, `%s AND state = 'stored' AND id <= %d AND NOT (pruned AND %s)`, exceptions, hourAgoID, isOld),
+		cursor(hourAgoID, `state = 'stored' AND NOT (pruned AND %s)`, isOld),
+	}
+
+	return p, nil
+}
+
+// lastOldSQL returns the last receipt from before $3 among the next 1,000 after ID $2, or else $2.
+const lastOldSQL = `
+	SELECT coalesce(max(id) FILTER (WHERE stored_at < $3), $2)
+	FROM (SELECT id, stored_at FROM {schema}.outbox_receipt WHERE source = $1 AND id > $2 ORDER BY id LIMIT 1000) next`
+
+// lastOldID returns the ID of the last receipt from before the cutoff, so that the later ones need not be read.
+// It stops only after 1,000 young receipts in a row, because an old receipt can follow a young one if the
+// server's clock has been set back.
+func (p *Prover) lastOldID(ctx context.Context) (int64, error) {
+	for lastID := int64(0); ; {
+		var nextID int64
+		if err := p.scanFirst(ctx, lastOldSQL, []any{p.source, lastID, p.cutoff}, &nextID); err != nil {
+			return 0, err
+		}
+
+		if nextID == lastID {
+			return lastID, nil
+		}
+
+		lastID = nextID
+	}
 }

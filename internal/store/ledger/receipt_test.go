@@ -221,7 +221,7 @@ func TestSearchForObsoleteReceiptsIsNotQuadratic(t *testing.T) {
 		_, err := tx.db.Exec(t.Context(), insertSQL, receipts)
 		must(t, err)
 
-		_, err = tx.Pruning.DeleteObsolete(t.Context(), noRows, 0, 0)
+		_, err = tx.Cleanup.DeleteObsolete(t.Context(), noRows, 0, 0)
 		must(t, err)
 
 		return tx.db.QueryRow(t.Context(), fetchedSQL).Scan(&fetched)

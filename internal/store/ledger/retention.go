@@ -1,71 +1,61 @@
 package ledger
 
 import (
+	"context"
 	"fmt"
-	"math"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// An event is excused if it counts as present although the stream has no message for it: it was skipped, or
-// the stream's retention may have removed the message. [Continuity.firstRetained] draws that line.
+// IsExcusedBy reports whether the stream is not expected to have a message for the event, because the event was
+// skipped or the stream's retention may have removed the message. Any other absent message is damage.
+// This one rule serves verify, show, prune and the search for holes.
 //
-// The [Continuity] must be more recent than the search for the messages. Otherwise a message that retention
-// removes in between would be neither found nor excused.
-
-// firstRetained returns the first sequence whose message retention cannot have removed.
-func (c Continuity) firstRetained() uint64 {
-	// The consumers of a work queue, for example, remove messages anywhere, so no absence means anything.
-	if !c.Stream.RemovesOnlyOldest() {
-		return math.MaxInt64
-	}
-
-	return c.Stream.FirstSequence
-}
-
-// excusedEvents returns how many events of a receipt are excused. They are its first ones.
-func (c Continuity) excusedEvents(r record) int {
-	all := len(r.EventIDs)
-	firstRetained := c.firstRetained()
-
+// The continuity must be read after the search for the message. Otherwise a message that expires in between
+// would be neither found nor excused.
+func (m Mention) IsExcusedBy(c Continuity) bool {
 	switch {
-	case r.State == Skipped:
-		return all
+	case m.State == Skipped:
+		return true
 
-	// A message that a rollback has taken was not removed by retention.
-	case !c.confirms(r):
-		return 0
+	// The stream has lost the message in a power failure or a restore, which is not retention.
+	case !m.IsConfirmedBy(c):
+		return false
 
-	case r.LastSeq < firstRetained:
-		return all
+	// The consumers of a work queue, for example, remove messages anywhere.
+	case !c.Stream.RemovesOnlyOldest():
+		return true
 
-	// The stream begins within the receipt. If that has sequences 10 to 19 and the stream begins at 13, three
-	// events have aged out. In a shared stream it may be fewer, because other messages lie in between, and the
-	// receipt does not say where.
-	case r.FirstSeq < firstRetained:
-		return int(min(firstRetained-r.FirstSeq, uint64(all)))
-
+	// If a receipt has the sequences 10 to 19 and the stream begins at 13, its first three events have aged
+	// out. In a shared stream it may be fewer, but the receipt does not say where the others' messages were.
 	default:
-		return 0
+		return min(m.Sequence, m.LastSequence) < c.Stream.FirstSequence
 	}
 }
 
-// confirms reports whether a receipt is stored, and the stream has not been rolled back over it.
-func (c Continuity) confirms(r record) bool {
-	return r.State == Stored && r.Number <= c.Valid.Number
+// IsConfirmedBy reports whether the event is stored, and the stream has not been rolled back over its receipt.
+func (m Mention) IsConfirmedBy(c Continuity) bool {
+	return m.State == Stored && m.number <= c.Valid.Number
 }
 
-// excusedSQL is [Continuity.excusedEvents] for all receipts.
-const excusedSQL = `
-	SELECT unnest(CASE WHEN state = 'skipped' OR last_seq < %[1]d THEN event_ids
-	                   WHEN first_seq < %[1]d THEN event_ids[:least(%[1]d - first_seq, events)] END) AS event_id
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND (state = 'skipped' OR state = 'stored' AND number <= %[2]d)`
+// VisitExcused calls visit with each event for which [Mention.IsExcusedBy] holds. It reads all receipts, a page
+// at a time. visit may use the connection.
+func (s Search) VisitExcused(ctx context.Context, c Continuity, visit func(eventID string)) error {
+	cursor := Cursor{store: s.store, where: allReceipts}
 
-// Excused returns the events that are present even if the stream has no message for them.
-func (e EventSets) Excused(c Continuity) IDs {
-	return e.selectIDs(fmt.Sprintf(excusedSQL, c.firstRetained(), c.Valid.Number))
+	for {
+		page, err := cursor.Next(ctx)
+		if err != nil || len(page) == 0 {
+			return err
+		}
+
+		for m := range page.mentions() {
+			if m.IsExcusedBy(c) {
+				visit(m.ID)
+			}
+		}
+	}
 }
 
 // purgedSQL returns the stored events up to number %[3]d with sequences from %[1]d to before %[2]d, unless their
@@ -76,7 +66,8 @@ const purgedSQL = `
 	WHERE source = $1 AND state = 'stored' AND number <= %[3]d
 	  AND last_seq >= %[1]d AND first_seq < %[2]d AND last_message_at > %[4]s`
 
-// Purged returns the excused events whose messages the present limits of the stream would have kept.
+// Purged returns the events whose messages are gone from the beginning of the stream, although its present limits
+// would have kept them. They are excused, because a purge is an operator's decision, but verify reports them.
 func (e EventSets) Purged(c Continuity) IDs {
 	// A receipt has only the time of its last message, which follows the first by about a second.
 	const receiptSpan = 2 * time.Second

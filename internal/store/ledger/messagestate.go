@@ -9,7 +9,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// MessageState is what has become of the message that a [Mark] names.
+// MessageState is what has become of a message that JetStream has acknowledged, as identified by a [Mark]. An
+// acknowledgement precedes the fsync, so a message that is gone was either removed on purpose or lost in a power
+// failure or a restore. Only a lost message has to be published again.
 type MessageState uint8
 
 const (
@@ -19,9 +21,9 @@ const (
 	// Kept means that the stream has the message.
 	Kept
 
-	// Revoked means that the stream has released the message's sequence for reuse. A removal never does
-	// that; a restore does, and usually a power failure. It also means that this is another stream, which
-	// has never had the message.
+	// Revoked means that the stream ends before the message's sequence, or has another message there. A removal
+	// never causes that, but a restore does, and usually a power failure. The state also applies to a
+	// recreated stream, which has never had the message.
 	Revoked
 
 	// Vanished means that the message is gone, and that its server has restarted since the leader last saw
@@ -32,8 +34,8 @@ const (
 )
 
 // IsLoss reports whether the message has to be republished.
-func (f MessageState) IsLoss() bool {
-	return f == Revoked || f == Vanished
+func (s MessageState) IsLoss() bool {
+	return s == Revoked || s == Vanished
 }
 
 // MessageStateOf looks for the message of a mark. The status must be more recent than the mark.

@@ -9,19 +9,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
-// This file defines the three answers to "is this row delivered?":
-//
-//	settled         no command has to look after it any more: the audit, wait and recover ask this
-//	present         the stream has its message, or is not expected to: verify asks this
-//	safe to delete  it is present, and the row will not be needed again: prune asks this
-//
-// The first is [EventSets.Settled]. The second is completed in retention.go, and the third in prove.go.
-
-// EventSets builds the queries for those answers. Apart from [EventSets.Among], it runs none of them.
+// EventSets builds SQL queries that list event IDs by what the receipts say about them. Other packages embed the
+// queries in their own statements, and can so compare the outbox table with the ledger without knowing its
+// tables. Only [EventSets.Among] runs a query.
 type EventSets struct{ store }
 
-// Settled returns the settled events: those that are stored, owed or skipped, and the open dead
-// letters. Only receipts after an ID count; see [Head.ID].
+// Settled returns the events that need no repair: stored in the stream, queued to be published from the
+// table, skipped on purpose, or open dead letters. Only the receipts after afterID count.
 //
 // Lost and orphaned events are not settled. If a failover destroys row 7 after it was published, the new
 // primary may issue ID 7 again, and that row has yet to be delivered.
@@ -49,11 +43,6 @@ func (e EventSets) DeadLetters() IDs {
 	return e.selectIDs(deadletter.OpenEventIDsSQL)
 }
 
-// Requested returns the events that a command has asked the leader to publish, in that order.
-func (e EventSets) Requested() IDs {
-	return e.named(`state = 'owed' AND number IS NULL`) + " ORDER BY id"
-}
-
 // Owed returns the events that the leader has yet to publish from the table. That includes those of a
 // rollback that it has not noticed yet.
 func (e EventSets) Owed(c Continuity) IDs {
@@ -71,8 +60,8 @@ func (e EventSets) Gap() IDs {
 	return e.selectIDs(gapSQL)
 }
 
-// Needed returns the events whose rows must stay whatever their receipts say.
-func (e EventSets) Needed() IDs {
+// needed returns the events whose rows must stay whatever their receipts say.
+func (e EventSets) needed() IDs {
 	return Union(e.Owed(Continuity{}), Union(e.Gap(), e.DeadLetters()))
 }
 

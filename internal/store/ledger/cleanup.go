@@ -6,8 +6,10 @@ import (
 	"time"
 )
 
-// A receipt is obsolete once all its rows are gone. Deleting it keeps the ledger from growing
-// forever. Deleting it any earlier would make the remaining rows look undelivered.
+// Cleanup keeps the ledger from growing forever. A receipt records the delivery of some rows of the outbox
+// table, and is obsolete once all of those are gone. Deleting it any earlier would make the remaining rows look
+// undelivered.
+type Cleanup struct{ store }
 
 // ObsoleteAge is the age at which a receipt is deleted at the latest, if none of its rows remain.
 const ObsoleteAge = time.Hour
@@ -102,30 +104,30 @@ const (
 //
 // However small minAge is, a receipt stays until its messages are on disk, so that the events lost in
 // a power failure can be named.
-func (p Pruning) DeleteObsolete(ctx context.Context, findRows RowFinder, afterID int64, minAge time.Duration) (int64, error) {
+func (c Cleanup) DeleteObsolete(ctx context.Context, findRows RowFinder, afterID int64, minAge time.Duration) (int64, error) {
 	minAge = min(max(minAge, SyncPeriod), ObsoleteAge)
 
 	for {
-		page, err := collect[oldReceipt](ctx, p.store, oldReceiptsSQL, p.source, afterID, minAge.Seconds())
+		page, err := collect[oldReceipt](ctx, c.store, oldReceiptsSQL, c.source, afterID, minAge.Seconds())
 		if err != nil || len(page) == 0 {
 			return 0, err
 		}
 
 		afterID = page[len(page)-1].ID
 
-		obsolete, err := p.findObsolete(ctx, findRows, slices.DeleteFunc(page, func(r oldReceipt) bool { return !r.IsOld }))
+		obsolete, err := c.findObsolete(ctx, findRows, slices.DeleteFunc(page, func(r oldReceipt) bool { return !r.IsOld }))
 		if err != nil || len(obsolete) == 0 {
 			return afterID, err
 		}
 
-		if err := p.exec(ctx, "delete obsolete receipts", deleteReceiptsSQL, p.source, obsolete); err != nil {
+		if err := c.exec(ctx, "delete obsolete receipts", deleteReceiptsSQL, c.source, obsolete); err != nil {
 			return 0, err
 		}
 	}
 }
 
 // findObsolete returns the IDs of those receipts of which no row is left.
-func (p Pruning) findObsolete(ctx context.Context, findRows RowFinder, receipts []oldReceipt) ([]int64, error) {
+func (c Cleanup) findObsolete(ctx context.Context, findRows RowFinder, receipts []oldReceipt) ([]int64, error) {
 	// Rows are usually deleted oldest first, so one lookup shows that a receipt is still in use.
 	lastIDs := make([]string, len(receipts))
 	for i, r := range receipts {
@@ -150,7 +152,7 @@ func (p Pruning) findObsolete(ctx context.Context, findRows RowFinder, receipts 
 	var obsolete []int64
 
 	for len(suspects) > 0 {
-		page, err := collect[namedEvents](ctx, p.store, eventIDsSQL, p.source, suspects)
+		page, err := collect[namedEvents](ctx, c.store, eventIDsSQL, c.source, suspects)
 		if err != nil || len(page) == 0 {
 			return obsolete, err
 		}
@@ -176,4 +178,23 @@ func (p Pruning) findObsolete(ctx context.Context, findRows RowFinder, receipts 
 	}
 
 	return obsolete, nil
+}
+
+const markPrunedSQL = `
+	UPDATE {schema}.outbox_receipt
+	SET pruned = true
+	WHERE source = $1 AND ` + amongIDsSQL + ` AND state <> 'owed' AND NOT pruned`
+
+// MarkPruned records that rows of some receipts are deleted, so that their absence is not mistaken for a loss.
+// The IDs must be ascending. DB should be the transaction that deletes the rows.
+func (c Cleanup) MarkPruned(ctx context.Context, receiptIDs []int64) error {
+	const receiptsPerStatement = 5000
+
+	for ids := range slices.Chunk(receiptIDs, receiptsPerStatement) {
+		if err := c.exec(ctx, "mark receipts as pruned", markPrunedSQL, c.source, ids); err != nil {
+			return err
+		}
+	}
+
+	return nil
 }

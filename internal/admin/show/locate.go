@@ -13,9 +13,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// This file looks for traces of the selected events. It reads the receipts and the dead letters,
-// and decodes the slot only for an event that is in neither.
-
 const (
 	// peekTimeout limits the search of the slot.
 	peekTimeout = 2 * time.Second
@@ -24,9 +21,12 @@ const (
 	rowlessPeekTimeout = 300 * time.Millisecond
 )
 
-// gatherEvidence reads everything that bears on the events whose state is not known yet. An event moves from the
-// slot to the ledger, and between the ledger and the dead letters, so the order of the steps matters.
-func (s *search) gatherEvidence(ctx context.Context) (err error) {
+// locateEvents finds out where the selected events are. An event starts in the replication slot. The leader then
+// publishes it and writes a receipt, or stores it as a dead letter.
+//
+// Reading the slot is expensive, so the receipts and the dead letters come first. An event can leave the slot
+// during the search, so they are read again after each look into the slot.
+func (s *search) locateEvents(ctx context.Context) (err error) {
 	var ids []string
 
 	// xids has the transaction that wrote the row of each event, or zero.
@@ -47,7 +47,7 @@ func (s *search) gatherEvidence(ctx context.Context) (err error) {
 	// TRUNCATE ... RESTART IDENTITY, the receipt for ID 7 is that of an earlier row 7.
 	ids = slices.DeleteFunc(ids, func(id string) bool { return s.isLocated(id) && !s.mentions[id].IsStoredBefore(xids[id]) })
 	if len(ids) > 0 {
-		if err := s.explainAbsence(ctx, ids, xids); err != nil {
+		if err := s.searchSlotAndGap(ctx, ids, xids); err != nil {
 			return err
 		}
 	}
@@ -59,8 +59,9 @@ func (s *search) gatherEvidence(ctx context.Context) (err error) {
 	return err
 }
 
-// explainAbsence looks further for events that have no receipt where one was to be expected.
-func (s *search) explainAbsence(ctx context.Context, ids []string, xids map[string]uint64) error {
+// searchSlotAndGap is for the events without a conclusive receipt. They are either still in the slot, or in
+// the gap: the rows that the slot has passed without delivering them.
+func (s *search) searchSlotAndGap(ctx context.Context, ids []string, xids map[string]uint64) error {
 	// The slot also has the events whose rows were deleted at once.
 	timeout := rowlessPeekTimeout
 	if slices.ContainsFunc(ids, func(id string) bool { return xids[id] != 0 }) {
@@ -87,11 +88,11 @@ func (s *search) explainAbsence(ctx context.Context, ids []string, xids map[stri
 		return nil
 	}
 
-	return s.lookAgain(ctx, ids)
+	return s.searchAfterFlush(ctx, ids)
 }
 
-// lookAgain rules out that a row is missing from the slot only because its commit has not been flushed yet.
-func (s *search) lookAgain(ctx context.Context, ids []string) error {
+// searchAfterFlush rules out that a row is missing from the slot only because its commit has not been flushed yet.
+func (s *search) searchAfterFlush(ctx context.Context, ids []string) error {
 	if err := slot.WaitForAsyncCommits(ctx, s.conn); err != nil {
 		return err
 	}
