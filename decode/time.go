@@ -11,8 +11,8 @@ type TimeFormat struct {
 	// Zone is the time zone of a timestamp column. If it is nil, such a column is read as UTC.
 	Zone *time.Location
 
-	// Unit is that of a number, which counts from the Unix epoch: a second, a millisecond or a microsecond. If it
-	// is zero, a number is not a time.
+	// Unit is what a numeric column counts since the Unix epoch: seconds, milliseconds or microseconds.
+	// If it is zero, numbers are not converted to times.
 	Unit time.Duration
 }
 
@@ -49,7 +49,8 @@ func (e *Event) OccurredAt() (value []byte, isTime bool) {
 	return value, false
 }
 
-// parseNumber accepts the years 1970 to 9999. A float64 has their microseconds exactly until 2255.
+// parseNumber converts a count of f.Unit since the Unix epoch to a time in the years 1970 to 9999. It
+// computes with a float64, which represents every microsecond up to the year 2255.
 func (f TimeFormat) parseNumber(text string) (at time.Time, isValid bool) {
 	const endMicros = 253_402_300_800e6
 

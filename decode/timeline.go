@@ -13,7 +13,8 @@ type TimelineSwitch struct {
 	EndLSN   pglogrepl.LSN
 }
 
-// Timelines is the history of a server's current timeline.
+// Timelines is the history of a server's current timeline. PostgreSQL starts a new timeline, a branch
+// of the WAL, at each promotion or point-in-time recovery.
 type Timelines struct {
 	// Switches lists the ancestors of Current, oldest first.
 	Switches []TimelineSwitch
@@ -70,8 +71,8 @@ func (t Timelines) At(lsn pglogrepl.LSN) uint32 {
 	return t.Current
 }
 
-// Before returns the first position between the commits that start before lsn and all others. See
-// [Position.IsBetweenCommits].
+// Before returns a position that follows every commit that starts before lsn, and precedes all other
+// commits. It is for events that are published from the table; see [Position.IsBetweenCommits].
 func (t Timelines) Before(lsn pglogrepl.LSN) Position {
 	// This is the highest odd LSN below an even lsn, such as 299 for 300. An odd lsn is kept.
 	between := (lsn - 1) | 1

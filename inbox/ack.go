@@ -10,18 +10,8 @@ import (
 	"github.com/nats-io/nats.go"
 )
 
-// An ack names a stream, a consumer and a sequence. Say that a handler is working on message 5 while
-// the stream is deleted and recreated. Its ack would settle the new message 5, which may then never
-// be handled. So an ack that comes more than sourceTrustPeriod after the pull request first checks
-// that the source, the JetStream consumer, still has the same creation time.
-
-// sourceTrustPeriod is how long the JetStream consumer is assumed to stay the same. A busy process checks it
-// about that often.
-const sourceTrustPeriod = 250 * time.Millisecond
-
-var errSourceReplaced = errors.New("the JetStream consumer has been recreated since the delivery")
-
-// delivery acknowledges a message. Unlike a nats.Msg, it does not keep the body in memory.
+// delivery is what it takes to answer JetStream about one delivery of a message: ack it, nak it, or
+// extend its ack wait. Unlike a nats.Msg, it does not keep the body in memory.
 type delivery struct {
 	conn  *nats.Conn
 	reply string
@@ -30,6 +20,12 @@ type delivery struct {
 	sourceCreatedAt time.Time
 	requestedAt     time.Time
 }
+
+// sourceTrustPeriod is how long the JetStream consumer (the source) is assumed not to have been
+// recreated. A busy process checks its creation time about that often.
+const sourceTrustPeriod = 250 * time.Millisecond
+
+var errSourceReplaced = errors.New("the JetStream consumer has been recreated since the delivery")
 
 func (d delivery) ack() error        { return d.conn.Publish(d.reply, []byte("+ACK")) }
 func (d delivery) nak() error        { return d.conn.Publish(d.reply, []byte("-NAK")) }
@@ -41,14 +37,19 @@ func (d delivery) nakWithDelay(delay time.Duration) error {
 
 // sourceCheck is the most recent attempt to read the creation time of the JetStream consumer.
 type sourceCheck struct {
-	// mu is held during the request, so that the workers share one.
+	// mu is held during the request, so that concurrent workers share its result.
 	mu        sync.Mutex
 	expiresAt time.Time
 	err       error
 }
 
-// acknowledge sends an ack, unless that might settle another message. If it fails, the event is either redelivered
-// as a duplicate, or was in a stream that no longer exists.
+// acknowledge sends an ack, unless JetStream might apply it to another message.
+//
+// An ack names only a stream, a consumer and a sequence. Say that the stream is deleted and recreated
+// while a handler works on message 5. The ack would apply to the new message 5, which may then never
+// be handled. So a late ack is sent only if the JetStream consumer still has the same creation time.
+//
+// After an error, the event is either redelivered as a duplicate, or its stream no longer exists.
 func (s *source) acknowledge(ctx context.Context, msg delivery) error {
 	if time.Since(msg.requestedAt) < sourceTrustPeriod {
 		return msg.ack()
@@ -65,6 +66,8 @@ func (s *source) acknowledge(ctx context.Context, msg delivery) error {
 	return msg.ack()
 }
 
+// hasDelivered reports whether msg came from the current JetStream consumer, and not from an earlier
+// one of the same name.
 func (s *source) hasDelivered(msg delivery) bool {
 	return msg.sourceCreatedAt.Equal(s.consumer.CachedInfo().Created)
 }
@@ -91,4 +94,40 @@ func (s *source) refresh(ctx context.Context) error {
 	}
 
 	return check.err
+}
+
+// nakAll asks JetStream to redeliver messages immediately. If the stream has been recreated, that at worst causes
+// a duplicate.
+func nakAll(messages []delivery) {
+	for _, msg := range messages {
+		_ = msg.nak() // At worst, the message is redelivered after its ack wait.
+	}
+}
+
+// extendAckWaits keeps JetStream from redelivering held messages, until ctx is done. Each message
+// is extended by the time that about half of its ack wait has passed.
+func (c *Consumer) extendAckWaits(ctx context.Context) {
+	for sleepWithJitter(ctx, min(c.source.ackWait()/6, time.Second)) {
+		// A process that is standing by or has no database cannot handle its messages. Their ack wait
+		// should expire, so that another process gets them.
+		if c.standby.Load() || c.store.databaseDown.Load() {
+			continue
+		}
+
+		for _, msg := range c.queue.markExtended(c.source.ackWait() / 3) {
+			_ = msg.inProgress() // At worst, the message is redelivered and deduplicated.
+		}
+	}
+}
+
+// ackWait returns the shortest ack wait of any delivery. A backoff list sets one for each.
+func (s *source) ackWait() time.Duration {
+	config := &s.consumer.CachedInfo().Config
+
+	shortest := config.AckWait
+	for _, wait := range config.BackOff {
+		shortest = withinLimit(shortest, wait)
+	}
+
+	return shortest
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"hash/fnv"
+	"log/slog"
 	"slices"
 	"strconv"
 	"time"
@@ -11,36 +12,14 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// A transaction claims its events by inserting their inbox rows. An event whose row exists is a
-// duplicate.
-//
-// With Config.Ordered, there is one more thing to exclude. Say that an operator retries a dead letter
-// of order 7 while a newer event of order 7 is being handled. The retry is read from the table, by
-// any process, so neither the pin nor the queue keeps the two apart. A claim therefore takes a shared
-// advisory lock on its aggregates, and the retry takes that lock exclusively.
+// claim is the result of inserting the inbox rows of a batch. The transaction that inserts an event's
+// row has claimed the event, and calls the handler. A later delivery finds the row, and is a duplicate.
+type claim struct {
+	// jobs are the messages whose inbox rows are new.
+	jobs []*job
 
-// aggregateLocks is the number of advisory locks that the aggregates of a consumer share. It bounds the entries in
-// PostgreSQL's lock table, whatever Config.Batch is.
-const aggregateLocks = 1024
-
-// aggregateLock returns the key of the event's advisory lock, if it needs one.
-func (s *store) aggregateLock(event *Event) (key int64, isNeeded bool) {
-	if !s.cfg.Ordered || event.AggregateID == "" {
-		return 0, false
-	}
-
-	consumer := hashOf(s.cfg.Table.schema(), s.cfg.Name)
-	aggregate := hashOf(event.AggregateType, event.AggregateID) % aggregateLocks
-
-	// The high bits keep the locks of different consumers apart.
-	return int64(consumer)<<31 | int64(aggregate), true
-}
-
-func hashOf(first, second string) uint32 {
-	hash := fnv.New32a()
-	hash.Write([]byte(first + "\x00" + second))
-
-	return hash.Sum32()
+	// xid is the ID of the transaction, and thus the xmin of those rows. It is empty for a batch of one.
+	xid string
 }
 
 const (
@@ -70,9 +49,9 @@ ON CONFLICT DO NOTHING
 RETURNING pg_try_advisory_xact_lock_shared($3::bigint) IS NOT FALSE`
 )
 
-// claim returns the jobs whose inbox row is new, and marks the others as duplicates. If there is more than one
-// job, xid is the xmin of those rows. It returns errLocked if another transaction is in the way.
-func (s *store) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed []*job, xid string, err error) {
+// claim inserts the inbox rows of jobs, and sets the result of each duplicate. It returns errLocked
+// if another transaction has locked one of the rows or aggregates.
+func (s *store) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed claim, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
@@ -82,7 +61,7 @@ func (s *store) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed []*j
 		if len(jobs) == 1 {
 			inserted, err = s.claimOne(ctx, tx, &jobs[0].event)
 		} else {
-			inserted, xid, err = s.claimMany(ctx, tx, jobs)
+			inserted, claimed.xid, err = s.claimMany(ctx, tx, jobs)
 		}
 
 		return err
@@ -95,10 +74,10 @@ func (s *store) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed []*j
 	}
 
 	if err != nil {
-		return nil, "", timeoutAsLocked(err)
+		return claim{}, timeoutAsLocked(err)
 	}
 
-	claimed = make([]*job, 0, len(inserted))
+	claimed.jobs = make([]*job, 0, len(inserted))
 	for _, j := range jobs {
 		i := slices.Index(inserted, j.event.ID)
 		if i < 0 {
@@ -108,10 +87,10 @@ func (s *store) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed []*j
 
 		// A batch can contain an event twice. Only the first occurrence gets the row.
 		inserted = slices.Delete(inserted, i, i+1)
-		claimed = append(claimed, j)
+		claimed.jobs = append(claimed.jobs, j)
 	}
 
-	return claimed, xid, nil
+	return claimed, nil
 }
 
 func (s *store) claimOne(ctx context.Context, tx pgx.Tx, event *Event) (inserted []string, err error) {
@@ -160,8 +139,8 @@ const (
 	probeLockTimeout = 20 * time.Millisecond
 
 	// aggregateLockTimeout is how long a retry waits for the running event of its aggregate, before it is
-	// postponed. The retries of other aggregates wait meanwhile. No newer event of the aggregate can start, so
-	// even a busy one gives way.
+	// postponed. The retries of other aggregates wait meanwhile. While the retry waits, no newer event of its
+	// aggregate gets the lock, so a steady flow of events cannot starve the retry.
 	aggregateLockTimeout = time.Second
 )
 
@@ -187,6 +166,59 @@ func withLockTimeout(ctx context.Context, tx pgx.Tx, timeout time.Duration, stat
 	_, err := tx.Exec(ctx, restoreLockTimeoutSQL, usual)
 
 	return err
+}
+
+const deleteInboxRowSQL = "DELETE FROM {schema}.inbox WHERE consumer = $1 AND event_id = $2 AND xmin = $3::text::xid"
+
+// unclaimIfCommitted cleans up after a handler that bypassed guardedTx with a COMMIT statement.
+// That also commits the inbox rows of the rest of the batch, whose events would then be mistaken for
+// duplicates.
+//
+// The connection looks the same after a ROLLBACK statement, when another process may have handled
+// those events since. So only rows that transaction xid inserted are deleted.
+func (s *store) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, xid string, unhandled []*job) {
+	if conn.PgConn().TxStatus() != txStatusIdle {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
+	defer cancel()
+
+	for _, j := range unhandled {
+		if _, err := conn.Exec(ctx, s.sql(deleteInboxRowSQL), s.cfg.Name, j.event.ID, xid); err != nil {
+			s.cfg.logEvent(ctx, slog.LevelError, "the event is lost: an earlier handler committed its inbox row", &j.event,
+				slog.Any("error", err))
+		}
+	}
+}
+
+// aggregateLocks is the number of advisory locks that the aggregates of a consumer share. It bounds the entries in
+// PostgreSQL's lock table, whatever Config.Batch is.
+const aggregateLocks = 1024
+
+// aggregateLock returns the key of the advisory lock for the event's aggregate, if it needs one.
+//
+// With Config.Ordered, two events of an aggregate must not run at once. Say that an operator retries
+// a dead letter of order 7 while a newer event of order 7 is being handled. Any process may read that
+// retry from the table, so only PostgreSQL can keep the two apart: a worker takes this lock in shared
+// mode, and a retry takes it exclusively.
+func (s *store) aggregateLock(event *Event) (key int64, isNeeded bool) {
+	if !s.cfg.Ordered || event.AggregateID == "" {
+		return 0, false
+	}
+
+	consumer := hashOf(s.cfg.Table.schema(), s.cfg.Name)
+	aggregate := hashOf(event.AggregateType, event.AggregateID) % aggregateLocks
+
+	// The high bits keep the locks of different consumers apart.
+	return int64(consumer)<<31 | int64(aggregate), true
+}
+
+func hashOf(first, second string) uint32 {
+	hash := fnv.New32a()
+	hash.Write([]byte(first + "\x00" + second))
+
+	return hash.Sum32()
 }
 
 const lockAggregateSQL = "SELECT pg_advisory_xact_lock($1::bigint)"

@@ -49,7 +49,8 @@ SET crashes = 1
 WHERE a.crashes = 0
 RETURNING event_id`
 
-// watchForCrash calls handle, unless one of the jobs is a suspect. It then returns errCrashSuspect.
+// watchForCrash counts a crash for each redelivered job, calls handle, and withdraws the counts. If a
+// job has a count already, it returns errCrashSuspect without calling handle.
 func (s *store) watchForCrash(ctx context.Context, jobs []*job, handle func() error) error {
 	var redelivered []string
 
@@ -160,6 +161,7 @@ UPDATE {schema}.inbox_attempt
 SET crashes = 0
 WHERE consumer = $1 AND event_id = ANY ($2) AND attempts > 0`
 
+// withdrawCrashes records that the process has survived the events, even during a shutdown.
 func (s *store) withdrawCrashes(ctx context.Context, eventIDs []string) {
 	if len(eventIDs) == 0 {
 		return

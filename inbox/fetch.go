@@ -17,13 +17,15 @@ const (
 	headersOnlyHeader = "Nats-Msg-Size"
 )
 
-// fetcher makes pull requests within the limits of the JetStream consumer and of the buffer.
+// fetcher pulls messages from the JetStream consumer (the source), and decodes each into a job for the
+// workers. It sizes each request to fit the consumer's limits and Config.MaxBufferedBytes.
 type fetcher struct {
 	cfg    *Config
 	source *source
 	queue  *queue
 
-	// pinID is the ID under which this process was last pinned, with Config.Ordered.
+	// With Config.Ordered, JetStream delivers to only one process, the pinned client. pinID is the ID
+	// that it has given this process for that purpose, and has to accompany each request.
 	pinID string
 
 	// wasEmpty means that the previous response had no messages.
@@ -69,7 +71,8 @@ func (f *fetcher) request(n int) pullRequest {
 		request.Group = limits.PriorityGroups[0]
 	}
 
-	// A message larger than MaxBytes causes an empty response. One message needs no limit.
+	// A message larger than MaxBytes causes an empty response. In case that was the reason, ask for a
+	// single message of any size.
 	if f.wasEmpty {
 		request.Batch = 1
 		request.MaxBytes = 0
@@ -78,7 +81,8 @@ func (f *fetcher) request(n int) pullRequest {
 	return request
 }
 
-// requestTimeout is short enough that an idle process keeps its pin.
+// requestTimeout returns how long a pull request may wait for messages. JetStream unpins a client that
+// sends no request for PinnedTTL, so the timeout is at most half of that.
 func (s *source) requestTimeout() time.Duration {
 	limits := &s.consumer.CachedInfo().Config
 	timeout := withinLimit(s.fetchTimeout, limits.MaxRequestExpires)
@@ -97,13 +101,14 @@ func withinLimit[T int | time.Duration](value, limit T) T {
 
 var errHeadersOnly = errors.New("headers_only is set, so events would have no payload")
 
-// isStripped detects headers_only if it has been set since the consumer was last inspected.
+// isStripped reports whether JetStream has removed the body of a message, because an operator has set
+// headers_only since the consumer's settings were last checked.
 func isStripped(msg *nats.Msg) bool {
 	size := msg.Header.Get(headersOnlyHeader)
 	return len(msg.Data) == 0 && size != "" && size != "0"
 }
 
-// newJob completes origin, which describes the request, with the message's reply subject.
+// newJob decodes a message. origin describes the pull request, and is missing only the reply subject.
 func newJob(msg *nats.Msg, origin delivery) *job {
 	event := decode(msg.Subject, msg.Header, msg.Data)
 	if meta, err := msg.Metadata(); err == nil {

@@ -87,7 +87,8 @@ func (inv *invoker) callHandler(ctx context.Context, tx pgx.Tx, event Event) err
 	ctx, cancel := context.WithTimeout(ctx, inv.cfg.HandlerTimeout)
 	defer cancel()
 
-	defer inv.watchHandler(ctx, tx, &event)()
+	stopWatching := inv.watchHandler(ctx, tx, &event)
+	defer stopWatching()
 
 	guarded := &guardedTx{Tx: tx}
 	start := time.Now()
@@ -111,8 +112,8 @@ func (inv *invoker) watchHandler(ctx context.Context, tx pgx.Tx, event *Event) (
 	returned := make(chan struct{})
 	socket := tx.Conn().PgConn().Conn()
 
-	// The second period begins only when the first is seen to end, so that a process which was frozen for longer
-	// than both still gives its handlers time to return.
+	// ShutdownTimeout has a timer of its own. With a single timer for the sum, a process that was frozen
+	// for longer than that would give up on its handlers the moment it resumes.
 	timeout := time.AfterFunc(inv.cfg.HandlerTimeout, func() {
 		select {
 		case <-returned:

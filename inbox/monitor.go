@@ -2,11 +2,9 @@ package inbox
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
-	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 )
 
@@ -18,13 +16,13 @@ type monitor struct {
 	cfg      *Config
 	source   *source
 	interval time.Duration
-	previous *jetstream.ConsumerInfo
+	previous *jetstream.ConsumerInfo // from the last successful inspection, or nil
 }
 
 // run inspects the JetStream consumer until ctx is done, and stops Run if it has become unusable.
 func (m *monitor) run(ctx context.Context, stop context.CancelCauseFunc) {
 	for sleepWithJitter(ctx, m.interval) {
-		// The puller reports outages.
+		// Other errors are outages, which the loop that fetches messages logs already.
 		if err := m.inspect(ctx); isFatal(err) {
 			stop(err)
 		}
@@ -35,7 +33,8 @@ func (m *monitor) inspect(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
 	defer cancel()
 
-	// In the opposite order, messages that are read and removed in between would appear unread.
+	// The stream is read before the consumer. In the opposite order, messages that are delivered and
+	// removed in between would appear unread.
 	stream, err := m.source.js.Stream(ctx, m.cfg.Stream)
 	if err != nil {
 		return fmt.Errorf("read stream %s: %w", m.cfg.Stream, err)
@@ -75,7 +74,7 @@ func (m *monitor) warnIfRemoved(ctx context.Context, stream jetstream.Stream, in
 	hasMissed := false
 
 	if shrunk {
-		// That may have happened after the stream was read.
+		// The messages may have been removed after the stream was read.
 		current, err := stream.Info(ctx)
 		if err != nil {
 			return fmt.Errorf("read stream %s: %w", m.cfg.Stream, err)
@@ -105,13 +104,4 @@ func (m *monitor) warnIfStalled(info *jetstream.ConsumerInfo) {
 	if full && stuck {
 		m.cfg.Logger.Warn("max_ack_pending is reached: new events wait until earlier ones are settled", "limit", limit)
 	}
-}
-
-// isFatal reports whether a running consumer must stop. It is narrower than isRefusal, because a
-// server that is restarting can return all kinds of errors.
-func isFatal(err error) bool {
-	return errors.Is(err, ErrInvalidConfig) ||
-		errors.Is(err, jetstream.ErrConsumerNotFound) ||
-		errors.Is(err, jetstream.ErrStreamNotFound) ||
-		errors.Is(err, nats.ErrConnectionClosed)
 }

@@ -13,12 +13,34 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 )
 
-// With Config.Ordered, JetStream pins one process, and delivers messages only to it. The pin moves to
-// another process if the first stops pulling.
+// orderedPuller fetches messages under Config.Ordered. JetStream then pins one process, and delivers
+// only to that process. The pin moves to another process if the first stops pulling.
 //
 // Say that the first process dies while it holds message 10 of an aggregate. Its successor receives
-// 11 at once, but 10 only when its ack wait has passed. So the successor pauses its workers until it
-// holds every message that JetStream counts as unacknowledged. That is a takeover.
+// 11 at once, but 10 only when the ack wait has passed. So the successor pauses its workers until it
+// holds every message that JetStream counts as unacknowledged. That pause is called a takeover.
+//
+// The puller cannot stop pulling when it has enough, because the pin would expire. Nor may it pull all that
+// JetStream allows: each held message needs its ack wait extended, and is redelivered in a
+// takeover. On an overloaded machine that traffic delays the pull requests until the pin is lost,
+// which causes the next takeover. So while it needs no messages, it requests one at a time.
+type orderedPuller struct {
+	fetcher
+	store *store
+	state pinState
+
+	// standby tells the goroutine that extends ack waits whether state is pinStandby.
+	standby *atomic.Bool
+
+	// lastDelivery is the consumer sequence of the most recent message.
+	lastDelivery uint64
+
+	// redeliveries is the number of redelivered messages in the most recent response.
+	redeliveries int
+
+	// missing is the number of unacknowledged messages that a takeover was last seen to be waiting for.
+	missing int
+}
 
 const (
 	// pinIDHeader changes its value whenever JetStream pins a client.
@@ -50,30 +72,6 @@ const (
 	// pinActive means that this process holds every unacknowledged message and is handling events.
 	pinActive pinState = "active"
 )
-
-// orderedPuller receives all messages while this process is pinned, and none otherwise.
-//
-// It cannot stop pulling when it has enough, because the pin would expire. Nor may it pull all that
-// JetStream allows: each held message needs its ack wait extended, and is redelivered in a
-// takeover. On an overloaded machine that traffic delays the pull requests until the pin is lost,
-// which causes the next takeover. So while it needs no messages, it requests one at a time.
-type orderedPuller struct {
-	fetcher
-	store *store
-	state pinState
-
-	// standby tells the goroutine that extends ack waits whether state is pinStandby.
-	standby *atomic.Bool
-
-	// lastDelivery is the consumer sequence of the most recent message.
-	lastDelivery uint64
-
-	// redeliveries is the number of redelivered messages in the most recent response.
-	redeliveries int
-
-	// missing is the number of unacknowledged messages that a takeover was last seen to be waiting for.
-	missing int
-}
 
 func (p *orderedPuller) next(ctx context.Context) error {
 	n := p.waitForDemand(ctx)
@@ -145,6 +143,7 @@ func (p *orderedPuller) workersAreSupplied() bool {
 	return hasReserve && p.queue.hasReady()
 }
 
+// enqueue adds a message to the queue, and begins a takeover if earlier messages may be outstanding.
 func (p *orderedPuller) enqueue(msg *nats.Msg, j *job) {
 	var sequence uint64
 	if meta, err := msg.Metadata(); err == nil {
@@ -266,7 +265,7 @@ func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
 			_ = p.source.acknowledge(ctx, p.queue.remove(j)) // At worst, the message is redelivered and deduplicated.
 
 		case j.event.StreamSequence <= info.AckFloor.Stream:
-			// It has been deleted from the stream.
+			// JetStream no longer counts the message, because it has been deleted from the stream.
 
 		case p.source.hasDelivered(p.queue.deliveryOf(j)):
 			missing--
@@ -288,14 +287,12 @@ func (s *store) findHandled(ctx context.Context, ids []string) (map[string]bool,
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	rows, err := s.pool.Query(ctx, s.sql(findHandledSQL), unprepared, s.cfg.Name, ids)
-	if err != nil {
-		return nil, err
-	}
+	// ForEachRow returns the error of Query too.
+	rows, _ := s.pool.Query(ctx, s.sql(findHandledSQL), unprepared, s.cfg.Name, ids)
 
 	var id string
 	handled := map[string]bool{}
-	_, err = pgx.ForEachRow(rows, []any{&id}, func() error {
+	_, err := pgx.ForEachRow(rows, []any{&id}, func() error {
 		handled[id] = true
 		return nil
 	})

@@ -1,6 +1,7 @@
 package inbox
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"regexp"
@@ -25,10 +26,7 @@ func newPermissionWatch(conn *nats.Conn, stream, durable string) *permissionWatc
 	// one that contains ".OUTBOX.billing", and a subscription to a reply subject.
 	const pattern = `\.%s("|\.%s[."])|Subscription to "%s`
 
-	inboxPrefix := nats.InboxPrefix
-	if conn.Opts.InboxPrefix != "" {
-		inboxPrefix = conn.Opts.InboxPrefix
-	}
+	inboxPrefix := cmp.Or(conn.Opts.InboxPrefix, nats.InboxPrefix)
 	ours := fmt.Sprintf(pattern, regexp.QuoteMeta(stream), regexp.QuoteMeta(durable), regexp.QuoteMeta(inboxPrefix))
 
 	return &permissionWatch{conn: conn, earlier: conn.LastError(), ours: regexp.MustCompile(ours)}

@@ -8,12 +8,14 @@ import (
 	"github.com/nats-io/nats.go"
 )
 
-// With Config.Ordered, a process has to keep pulling even if its buffer is full, or it would lose the
-// pin. The queue then evicts the content of a new message, and keeps only its place in line. A worker
-// reads the content from the stream again when it is that message's turn.
-
-// reload reads the bodies that the queue has evicted back from the stream. It returns false if the
-// jobs cannot be handled now.
+// reload reads the content of evicted jobs back from the stream.
+//
+// With Config.Ordered, a process has to keep pulling even if its buffer is full, or JetStream would
+// switch to another process. The queue then evicts the header and body of a new message, and keeps
+// only its place in line. The worker calls reload when it is that message's turn.
+//
+// If a message cannot be read, reload removes or postpones its job and returns false. The caller must
+// then return the batch to the queue unhandled.
 func (c *Consumer) reload(ctx context.Context, jobs []*job) bool {
 	for _, j := range jobs {
 		if !j.evicted {
@@ -40,6 +42,7 @@ func (c *Consumer) reload(ctx context.Context, jobs []*job) bool {
 	return true
 }
 
+// reloadOne restores the content of j.event, or returns nats.ErrMsgNotFound if the stream no longer has it.
 func (s *source) reloadOne(ctx context.Context, j *job) error {
 	msg, err := s.getMessage(ctx, j.event.StreamSequence)
 	if err != nil {

@@ -15,6 +15,29 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
+// Table identifies an inbox table and the tables that accompany it, such as inbox_dead_letter. The
+// zero value is public.inbox.
+type Table struct {
+	// Schema is case-sensitive and must not be quoted. It defaults to "public". The search_path is
+	// not consulted.
+	Schema string
+}
+
+func (t Table) schema() string {
+	return cmp.Or(t.Schema, "public")
+}
+
+// qualify substitutes the schema in a statement.
+func (t Table) qualify(statement string) string {
+	return strings.ReplaceAll(statement, "{schema}", pg.QuoteIdentifier(t.schema()))
+}
+
+// DB is implemented by *pgxpool.Pool and *pgx.Conn.
+type DB interface {
+	Begin(ctx context.Context) (pgx.Tx, error)
+	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
+}
+
 const (
 	schemaVersionSQL = "SELECT coalesce(max(version), 0) FROM {schema}.inbox_migration"
 
@@ -23,6 +46,46 @@ const (
 	droppedHint = "if a table has been dropped, restore it, or delete the rows of inbox_migration before that"
 	grantsHint  = "the consumer's role needs full access to the inbox tables, and SELECT on inbox_migration"
 )
+
+// Migrate creates or upgrades the inbox tables in the schema public, in one transaction. Every
+// replica of a service may call it at startup: concurrent calls wait for each other, and for
+// "outbox-cdc migrate up --inbox". If the tables are up to date, it needs no privilege to create any.
+func Migrate(ctx context.Context, db DB) error {
+	return Table{}.Migrate(ctx, db)
+}
+
+// Migrate is like the function [Migrate], but for t. It creates the schema if necessary.
+func (t Table) Migrate(ctx context.Context, db DB) error {
+	if err := stateschema.Apply(ctx, db, t.pendingScript); err != nil {
+		return fmt.Errorf("migrate inbox in schema %s: %w", t.schema(), err)
+	}
+
+	return nil
+}
+
+const findHistorySQL = `
+SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1),
+       EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'inbox_migration')`
+
+// pendingScript returns the SQL of the migrations that have not been applied, or "" if there are none.
+func (t Table) pendingScript(ctx context.Context, tx pgx.Tx) (string, error) {
+	var hasSchema, hasHistory bool
+	if err := tx.QueryRow(ctx, findHistorySQL, unprepared, t.schema()).Scan(&hasSchema, &hasHistory); err != nil {
+		return "", err
+	}
+
+	var version int
+	if hasHistory {
+		if err := tx.QueryRow(ctx, t.qualify(schemaVersionSQL), unprepared).Scan(&version); err != nil {
+			return "", err
+		}
+	}
+
+	set := stateschema.InboxMigrations(t.schema())
+	pending := slices.DeleteFunc(set.Migrations, func(m stateschema.Migration) bool { return m.Version <= version })
+
+	return set.PendingScript(pending, hasSchema), nil
+}
 
 // probeTablesSQL changes nothing, but needs the privileges for handling an event and its failure.
 const probeTablesSQL = `
@@ -81,66 +144,4 @@ func (s *store) checkSchemaVersion(version int) error {
 	}
 
 	return nil
-}
-
-// Migrate creates or upgrades the inbox tables in the schema public, in one transaction. Every
-// replica of a service may call it at startup: concurrent calls wait for each other, and for
-// "outbox-cdc migrate up --inbox". If the tables are up to date, it needs no privilege to create any.
-func Migrate(ctx context.Context, db DB) error {
-	return Table{}.Migrate(ctx, db)
-}
-
-// Migrate is like the function [Migrate], but for t. It creates the schema if necessary.
-func (t Table) Migrate(ctx context.Context, db DB) error {
-	if err := stateschema.Apply(ctx, db, t.pendingScript); err != nil {
-		return fmt.Errorf("migrate inbox in schema %s: %w", t.schema(), err)
-	}
-
-	return nil
-}
-
-const findHistorySQL = `
-SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1),
-       EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'inbox_migration')`
-
-func (t Table) pendingScript(ctx context.Context, tx pgx.Tx) (string, error) {
-	var hasSchema, hasHistory bool
-	if err := tx.QueryRow(ctx, findHistorySQL, unprepared, t.schema()).Scan(&hasSchema, &hasHistory); err != nil {
-		return "", err
-	}
-
-	var version int
-	if hasHistory {
-		if err := tx.QueryRow(ctx, t.qualify(schemaVersionSQL), unprepared).Scan(&version); err != nil {
-			return "", err
-		}
-	}
-
-	set := stateschema.InboxMigrations(t.schema())
-	pending := slices.DeleteFunc(set.Migrations, func(m stateschema.Migration) bool { return m.Version <= version })
-
-	return set.PendingScript(pending, hasSchema), nil
-}
-
-// Table identifies an inbox table and the tables that accompany it, such as inbox_dead_letter. The
-// zero value is public.inbox.
-type Table struct {
-	// Schema is case-sensitive and must not be quoted. It defaults to "public". The search_path is
-	// not consulted.
-	Schema string
-}
-
-func (t Table) schema() string {
-	return cmp.Or(t.Schema, "public")
-}
-
-// qualify substitutes the schema in a statement.
-func (t Table) qualify(statement string) string {
-	return strings.ReplaceAll(statement, "{schema}", pg.QuoteIdentifier(t.schema()))
-}
-
-// DB is implemented by *pgxpool.Pool and *pgx.Conn.
-type DB interface {
-	Begin(ctx context.Context) (pgx.Tx, error)
-	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
 }

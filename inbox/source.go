@@ -14,21 +14,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-const (
-	ackWait       = 30 * time.Second
-	maxAckPending = 10_000
-
-	// orderedAckWait is shorter because all events wait this long after the active process is killed.
-	orderedAckWait = 10 * time.Second
-
-	pinnedGroup = "inbox"
-
-	// errCodeMaxAckPending is JSConsumerMaxPendingAckExcessErrF of nats-server.
-	errCodeMaxAckPending jetstream.ErrorCode = 10121
-)
-
 // source is the durable JetStream consumer from which a Consumer pulls. It is created if it is
-// missing. Otherwise its settings, which an operator may have chosen, must keep the guarantees.
+// missing. An existing one is never changed, but is rejected if its settings could lose or reorder
+// events: with max_deliver, for example, JetStream would drop an event that keeps failing.
 type source struct {
 	cfg          *Config
 	js           jetstream.JetStream
@@ -42,6 +30,19 @@ type source struct {
 	lastCheck sourceCheck
 }
 
+const (
+	ackWait       = 30 * time.Second
+	maxAckPending = 10_000
+
+	// orderedAckWait is shorter because all events wait this long after the active process is killed.
+	orderedAckWait = 10 * time.Second
+
+	pinnedGroup = "inbox"
+
+	// errCodeMaxAckPending is JSConsumerMaxPendingAckExcessErrF of nats-server.
+	errCodeMaxAckPending jetstream.ErrorCode = 10121
+)
+
 // open finds or creates the JetStream consumer, waiting out an outage of NATS. It returns nil
 // if ctx is done first.
 func (s *source) open(ctx context.Context, monitor *monitor) error {
@@ -52,7 +53,7 @@ func (s *source) open(ctx context.Context, monitor *monitor) error {
 		if err == nil || ctx.Err() != nil {
 			return nil //nolint:nilerr // A shutdown is not a failure.
 		}
-		if isRefusal(err) {
+		if isFatalAtStart(err) {
 			return err
 		}
 		if err := s.permissions.check(); err != nil {
@@ -73,20 +74,22 @@ func (s *source) tryOpen(ctx context.Context, monitor *monitor) error {
 	}
 	s.consumer = consumer
 
-	// The first pull would move the consumer past any messages that the stream has removed.
+	// Look for messages that the stream has removed unread, before the first pull moves the consumer past them.
 	if err := monitor.inspect(ctx); err != nil {
 		return err
 	}
 
-	// A missing permission should surface now, rather than when the buffer overflows.
+	// An ordered consumer reads messages by sequence once its buffer overflows. If the NATS user may not
+	// do that, fail now rather than under load.
 	if s.cfg.Ordered {
 		if _, err := s.getMessage(ctx, 1); err != nil && !errors.Is(err, nats.ErrMsgNotFound) {
 			return fmt.Errorf("read a message of stream %s: %w", s.cfg.Stream, err)
 		}
 	}
 
-	// An operator adds a subject before the outbox changes to it.
-	if extra := difference(filterSubjects(&consumer.CachedInfo().Config), s.cfg.Subjects); len(s.cfg.Subjects) > 0 && len(extra) > 0 {
+	// Extra subjects are no error: to change the outbox's subject, an operator first adds the new one here.
+	extra := uncoveredSubjects(filterSubjects(&consumer.CachedInfo().Config), s.cfg.Subjects)
+	if len(s.cfg.Subjects) > 0 && len(extra) > 0 {
 		s.cfg.Logger.Info("the JetStream consumer has subjects in addition to Config.Subjects: their events are handled too",
 			"subjects", extra)
 	}
@@ -144,8 +147,9 @@ func (c *Config) sourceConfig() jetstream.ConsumerConfig {
 		config.PriorityPolicy = jetstream.PriorityPolicyPinned
 		config.PriorityGroups = []string{pinnedGroup}
 
-		// A successor has to wait for the ack wait of the held messages in any case. With a shorter pin, a brief stall
-		// would cause a takeover, whose load would cause the next.
+		// JetStream switches to another process if the pinned one does not pull for PinnedTTL. A shorter TTL
+		// would gain nothing, because the successor needs the redeliveries that follow the ack wait. It would
+		// only let a brief pause cause a switch, whose redeliveries add the load that causes the next.
 		config.PinnedTTL = c.AckWait
 	}
 
@@ -190,8 +194,8 @@ func (c *Config) validateSource(source *jetstream.ConsumerConfig) error {
 		return errors.New("Config.Ordered requires the pinned priority policy of nats-server 2.11")
 	case !c.Ordered && source.PriorityPolicy != jetstream.PriorityPolicyNone:
 		return errors.New("a priority policy is set but Config.Ordered is not")
-	case len(difference(c.Subjects, filter)) > 0:
-		return fmt.Errorf("the filter subjects are %q, which omits %q of Config.Subjects", filter, difference(c.Subjects, filter))
+	case len(uncoveredSubjects(c.Subjects, filter)) > 0:
+		return fmt.Errorf("the filter subjects are %q, which omits %q of Config.Subjects", filter, uncoveredSubjects(c.Subjects, filter))
 	default:
 		return nil
 	}
@@ -209,8 +213,8 @@ func filterSubjects(source *jetstream.ConsumerConfig) []string {
 	}
 }
 
-// difference returns the subjects that none of the filters covers. For example, "a.>" covers "a.b" and "a.*".
-func difference(subjects, filters []string) []string {
+// uncoveredSubjects returns the subjects that none of the filters covers. For example, "a.>" covers "a.b" and "a.*".
+func uncoveredSubjects(subjects, filters []string) []string {
 	isCovered := func(subject string) bool {
 		return slices.ContainsFunc(filters, func(filter string) bool { return wire.SubjectMatches(filter, subject) })
 	}
@@ -218,8 +222,8 @@ func difference(subjects, filters []string) []string {
 	return slices.DeleteFunc(slices.Clone(subjects), isCovered)
 }
 
-// isRefusal reports whether a JetStream request failed for a reason that waiting cannot fix.
-func isRefusal(err error) bool {
+// isFatalAtStart reports whether a JetStream request failed for a reason that waiting cannot fix.
+func isFatalAtStart(err error) bool {
 	if isFatal(err) {
 		return true
 	}
@@ -236,4 +240,13 @@ func isRefusal(err error) bool {
 	}
 
 	return apiErr.Code != http.StatusServiceUnavailable && apiErr.Code != http.StatusTooManyRequests
+}
+
+// isFatal reports whether a running consumer must stop. It is narrower than isFatalAtStart, because a
+// server that is restarting can return all kinds of errors.
+func isFatal(err error) bool {
+	return errors.Is(err, ErrInvalidConfig) ||
+		errors.Is(err, jetstream.ErrConsumerNotFound) ||
+		errors.Is(err, jetstream.ErrStreamNotFound) ||
+		errors.Is(err, nats.ErrConnectionClosed)
 }

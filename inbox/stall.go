@@ -5,18 +5,8 @@ import (
 	"time"
 )
 
-// A consumer can hold events and get nowhere without any error, as when a frozen process has locked
-// their inbox rows. This file detects that, and names the reason in the log and in a metric.
-
-const (
-	stallCheckInterval = time.Second
-
-	// stallChecks is the number of consecutive checks without progress that make a stall. That takes longer than a
-	// takeover from a killed process. Counting them keeps a frozen process from reporting one when it resumes.
-	stallChecks = 15
-)
-
-// stallReason is why a process settles none of the events that it holds. Its values appear in metrics and logs.
+// stallReason is why a process finishes none of the events that it has fetched. That can happen without
+// any error, as when a frozen process has locked their inbox rows. The values appear in metrics and logs.
 type stallReason string
 
 const (
@@ -39,23 +29,32 @@ var stallCauses = map[stallReason]string{
 	stallBackoff:  "the next events have failed, and wait for another attempt",
 }
 
-// reportStalls keeps the log and the metric up to date until ctx is done.
+const (
+	stallCheckInterval = time.Second
+
+	// stallChecks is the number of consecutive checks without progress that make a stall. Together they last
+	// longer than an ordered consumer takes to replace a killed process. Checks are counted, rather than time
+	// measured, so that a process that was frozen does not report a stall the moment it resumes.
+	stallChecks = 15
+)
+
+// reportStalls logs when a stall begins, changes its reason or ends, and updates the metric, until ctx is done.
 func (c *Consumer) reportStalls(ctx context.Context) {
 	var (
-		reported    stallReason
-		lastSettled int64
-		idleChecks  int
+		reported     stallReason
+		lastFinished int64
+		idleChecks   int
 	)
 
 	for sleepWithJitter(ctx, c.stallCheckInterval) {
-		reason := c.queue.obstacle(c.stallCheckInterval)
+		reason := c.queue.waitingFor(c.stallCheckInterval)
 		if reason != notStalled && c.store.databaseDown.Load() {
 			reason = stallDatabase
 		}
 
 		idleChecks++
-		if settled := c.settled.Load(); settled != lastSettled || reason == notStalled {
-			lastSettled = settled
+		if finished := c.finished.Load(); finished != lastFinished || reason == notStalled {
+			lastFinished = finished
 			idleChecks = 0
 		}
 

@@ -16,6 +16,21 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// store runs a consumer's transactions, and tells failures of the database from those of a handler.
+// After a restart of PostgreSQL or a deadlock, it repeats the transaction, so that the event does not
+// use up Config.MaxAttempts and become a dead letter.
+type store struct {
+	cfg  *Config
+	pool *pgxpool.Pool
+
+	// stop makes Run shut down and return the given error.
+	stop context.CancelCauseFunc
+
+	// databaseDown is set while PostgreSQL is unavailable. The process then neither fetches
+	// messages nor extends their ack wait, because another process may still reach the database.
+	databaseDown atomic.Bool
+}
+
 const (
 	// statementTimeout bounds this package's own statements, because a connection may be half-open
 	// or a frozen process may hold a row lock.
@@ -55,20 +70,6 @@ var (
 		"add default_query_exec_mode=cache_describe to the database URL", ErrInvalidConfig)
 )
 
-// store runs a consumer's transactions, and decides whose fault a failure is. It retries after a
-// restart of PostgreSQL or a deadlock, so that those do not use up the attempts of an event.
-type store struct {
-	cfg  *Config
-	pool *pgxpool.Pool
-
-	// stop makes Run shut down and return the given error.
-	stop context.CancelCauseFunc
-
-	// databaseDown is set while PostgreSQL is unavailable. The process then neither fetches
-	// messages nor extends their ack wait, because another process may still reach the database.
-	databaseDown atomic.Bool
-}
-
 // sql substitutes the consumer's schema in a statement.
 func (s *store) sql(statement string) string {
 	return s.cfg.Table.qualify(statement)
@@ -106,7 +107,8 @@ func retry(ctx context.Context, delay time.Duration, maxTries uint, fn func() er
 }
 
 // probeDatabase returns an error unless the pool leads to a writable database. A session stays
-// read-only, or connected to a demoted primary, after a failover. Only a new one can recover.
+// read-only, or connected to a demoted primary, after a failover. The probe then resets
+// the pool, because only a new connection can reach the new primary.
 func (s *store) probeDatabase(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
@@ -170,7 +172,7 @@ func (s *store) inTx(ctx context.Context, fn func(pgx.Tx) error) error {
 	defer rollback(ctx, tx)
 
 	if err := fn(tx); err != nil {
-		return s.diagnose(ctx, conn.Conn(), err)
+		return s.handleSessionError(ctx, conn.Conn(), err)
 	}
 
 	// The commit runs deferred triggers and constraints, which are part of the handler's work.
@@ -178,7 +180,7 @@ func (s *store) inTx(ctx context.Context, fn func(pgx.Tx) error) error {
 	defer cancel()
 
 	if err := tx.Commit(commitCtx); err != nil {
-		return s.diagnose(ctx, conn.Conn(), fmt.Errorf("commit transaction: %w", err))
+		return s.handleSessionError(ctx, conn.Conn(), fmt.Errorf("commit transaction: %w", err))
 	}
 
 	return nil
@@ -193,8 +195,10 @@ func rollback(ctx context.Context, tx pgx.Tx) {
 	_ = tx.Rollback(ctx)
 }
 
-// diagnose acts on a failure that is due to the session rather than to the event.
-func (s *store) diagnose(ctx context.Context, conn *pgx.Conn, err error) error {
+// handleSessionError reacts to a failure that is due to the session rather than to the event. It closes
+// a read-only connection, and stops Run if a pooler loses prepared statements. It returns err, wrapped
+// in errConnectionLost if the connection is closed and err does not explain why.
+func (s *store) handleSessionError(ctx context.Context, conn *pgx.Conn, err error) error {
 	switch pg.SQLState(err) {
 	case pgerrcode.ReadOnlySQLTransaction:
 		// The pool discards a closed connection, whatever Close returns.
@@ -208,11 +212,6 @@ func (s *store) diagnose(ctx context.Context, conn *pgx.Conn, err error) error {
 		}
 	}
 
-	return markConnectionLost(conn, err)
-}
-
-// markConnectionLost wraps err in errConnectionLost if conn is closed and err does not explain why.
-func markConnectionLost(conn *pgx.Conn, err error) error {
 	// pgx itself closes a connection when the context of a statement expires.
 	timedOut := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, errLocked)
 	explained := timedOut || pg.SQLState(err) != ""

@@ -12,8 +12,11 @@ import (
 // lockedRetryDelay is the pause before another attempt at an event that another transaction has locked.
 const lockedRetryDelay = 2 * time.Second
 
-// work handles queued events until the queue is closed, which happens when ctx is done. Handlers
-// run under handlerCtx so that they can finish during shutdown.
+// work is the loop of one worker. It takes a batch of fetched messages (jobs) from the queue, handles
+// their events in a transaction, and acknowledges them after the commit.
+//
+// It returns when the queue is closed, which happens when ctx is done. Handlers run under handlerCtx
+// so that they can finish during shutdown.
 func (c *Consumer) work(ctx, handlerCtx context.Context) {
 	for {
 		jobs := c.queue.take(c.cfg.Batch)
@@ -40,21 +43,22 @@ func (c *Consumer) process(ctx context.Context, jobs []*job) {
 		}
 	}
 
-	// An unsettled event blocks the later ones in its partition, which directly follow it in jobs.
+	// An event that needs another attempt blocks the later events of its aggregate (its partition),
+	// which directly follow it in jobs.
 	var blocked *partition
 	for _, j := range jobs {
 		if j.partition == blocked {
 			continue
 		}
-		if settled := c.processOne(ctx, j); !settled {
+		if finished := c.processOne(ctx, j); !finished {
 			blocked = j.partition
 		}
 	}
 }
 
-// processOne handles a job in its own transaction. It reports whether the event is settled, meaning
-// that it needs no further attempt.
-func (c *Consumer) processOne(ctx context.Context, j *job) (settled bool) {
+// processOne handles a job in its own transaction. It reports whether the event is finished:
+// handled, ignored, or stored as a dead letter.
+func (c *Consumer) processOne(ctx context.Context, j *job) (finished bool) {
 	err := c.attempt(ctx, j)
 	if errors.Is(err, errCrashSuspect) {
 		err = c.attemptInQuarantine(ctx, j)
@@ -99,15 +103,15 @@ func (c *Consumer) attempt(ctx context.Context, jobs ...*job) error {
 
 // handleInTx handles the jobs that are not duplicates, and sets the result of every job.
 func (c *Consumer) handleInTx(ctx context.Context, tx pgx.Tx, jobs []*job) error {
-	claimed, xid, err := c.store.claim(ctx, tx, jobs)
+	claimed, err := c.store.claim(ctx, tx, jobs)
 	if err != nil {
 		return err
 	}
 
-	for i, j := range claimed {
+	for i, j := range claimed.jobs {
 		j.result, err = c.invoker.handleEvent(ctx, tx, j.event)
 		if err != nil {
-			c.store.unclaimIfCommitted(ctx, tx.Conn(), xid, claimed[i+1:])
+			c.store.unclaimIfCommitted(ctx, tx.Conn(), claimed.xid, claimed.jobs[i+1:])
 			return err
 		}
 	}
@@ -115,34 +119,10 @@ func (c *Consumer) handleInTx(ctx context.Context, tx pgx.Tx, jobs []*job) error
 	return nil
 }
 
-const deleteInboxRowSQL = "DELETE FROM {schema}.inbox WHERE consumer = $1 AND event_id = $2 AND xmin = $3::text::xid"
-
-// unclaimIfCommitted cleans up after a handler that bypassed guardedTx with a COMMIT statement.
-// That also commits the inbox rows of the rest of the batch, whose events would then be mistaken for
-// duplicates.
-//
-// The connection looks the same after a ROLLBACK statement, when another process may have handled
-// those events since. So only rows that transaction xid inserted are deleted.
-func (s *store) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, xid string, unhandled []*job) {
-	if conn.PgConn().TxStatus() != txStatusIdle {
-		return
-	}
-
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
-	defer cancel()
-
-	for _, j := range unhandled {
-		if _, err := conn.Exec(ctx, s.sql(deleteInboxRowSQL), s.cfg.Name, j.event.ID, xid); err != nil {
-			s.cfg.logEvent(ctx, slog.LevelError, "the event is lost: an earlier handler committed its inbox row", &j.event,
-				slog.Any("error", err))
-		}
-	}
-}
-
-// ack removes a settled job from the queue and acknowledges its message.
+// ack removes a finished job from the queue and acknowledges its message.
 func (c *Consumer) ack(ctx context.Context, j *job) {
 	c.metrics.count(j.result)
-	c.settled.Add(1)
+	c.finished.Add(1)
 
 	if err := c.source.acknowledge(ctx, c.queue.remove(j)); err != nil {
 		c.cfg.logEvent(ctx, slog.LevelWarn, "ack failed: the event will be redelivered as a duplicate", &j.event,

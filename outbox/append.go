@@ -84,7 +84,7 @@ func (t Table) insert(ctx context.Context, events []Event, exec func(statement, 
 	return ids, nil
 }
 
-// encodeRows fills in the defaults of events and encodes them as a JSON array.
+// encodeRows fills in the defaults of events and encodes them as a JSON array. It also returns their IDs.
 func encodeRows(ctx context.Context, events []Event) (string, []string, error) {
 	traceContext := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(ctx, traceContext)
@@ -101,9 +101,7 @@ func encodeRows(ctx context.Context, events []Event) (string, []string, error) {
 		}
 		event.ID = id
 
-		if event.Traceparent == "" {
-			event.Traceparent = traceContext.Get("traceparent")
-		}
+		event.Traceparent = cmp.Or(event.Traceparent, traceContext.Get("traceparent"))
 		ids[i] = event.ID
 
 		row, err := event.marshal()

@@ -6,14 +6,8 @@ import (
 	"github.com/jackc/pgerrcode"
 )
 
-var (
-	// errNotReplicationConnection means that the server treats the connection as an ordinary one,
-	// usually because a connection pooler dropped the replication parameter.
-	errNotReplicationConnection = errors.New("not a replication connection")
-
-	// ErrStreamEnded means that the server stopped streaming without an error, as it does at shutdown.
-	ErrStreamEnded = errors.New("the server ended the replication stream")
-)
+// ErrStreamEnded means that the server stopped streaming without an error, as it does at shutdown.
+var ErrStreamEnded = errors.New("the server ended the replication stream")
 
 // NoticeError is a warning that the server sent within the stream. [Stream.Receive] returns it in
 // a [Frame], and the caller decides whether it is fatal.

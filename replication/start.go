@@ -99,7 +99,9 @@ func (c *Conn) Identify(ctx context.Context, slot string) (Server, error) {
 
 	system, err := pglogrepl.IdentifySystem(ctx, c.pgConn)
 	if pg.SQLState(err) == pgerrcode.SyntaxError {
-		return Server{}, pg.PoolerError(fmt.Errorf("identify system: %w: %w", errNotReplicationConnection, err))
+		// The server has parsed the command as SQL, usually because a connection pooler has dropped the
+		// replication parameter.
+		return Server{}, pg.PoolerError(fmt.Errorf("identify system: not a replication connection: %w", err))
 	}
 	if err != nil {
 		return Server{}, fmt.Errorf("identify system: %w", err)

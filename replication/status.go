@@ -33,9 +33,11 @@ type Status struct {
 	ReplyRequested bool
 }
 
-// SendStatus sends a status in one write, whose last update has no flush position. The server does not take
-// such a connection for a synchronous standby, so no commit waits for it; see SyncRepGetCandidateStandbys
-// in src/backend/replication/syncrep.c.
+// SendStatus reports the client's progress to the server.
+//
+// A confirmation has to be sent as a flush position, but a connection with a flush position can be chosen
+// as a synchronous standby, and commits would then wait for it. A second update in the same write
+// therefore clears the position; see SyncRepGetCandidateStandbys in src/backend/replication/syncrep.c.
 //
 // It blocks until the status is written to the socket, for at most 10 seconds. After an error the
 // stream must be closed. It must not be called after [Stream.Finish].

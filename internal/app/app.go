@@ -78,7 +78,8 @@ func (a *App) Uncovered() []definition.Outbox {
 	return slices.DeleteFunc(slices.Clone(*defined), isCovered)
 }
 
-// Describe is [fault.Describe] for the errors of the operations.
+// Describe returns the message and the hint to show for the error of an operation. An error without a
+// hint of its own refers the user to the check command.
 func (a *App) Describe(err error) (message, hint string) {
 	return fault.Describe(a.Outbox().CompleteHint(rules.Classify(err)), a.Outbox().Command("check"))
 }

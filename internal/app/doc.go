@@ -1,10 +1,10 @@
-// Package app is the core under both front ends, the command line and package relay. It loads the
-// definition of an outbox, opens the connections, and hands them to the caller of [Run].
-// Operations that take more than that are methods of [App].
+// Package app is the core that the command line and package relay share. It determines which outbox
+// the caller means, opens the connections, and calls the packages that do the work.
 //
-// It knows nothing of flags or printing. Its errors are those of package fault, whose messages and
-// hints are the same for every caller.
+// A one-off operation, such as verify or prune, gets its definition and connections from [Run].
+// Operations that have several steps, or that both front ends offer, are methods of [App].
+// [App.Start] runs a forwarder together with its monitoring and retention.
 //
-// Begin with app.go, load.go (which outbox is meant) and operation.go (the connections of one
-// operation). The other files have the operations.
+// The package neither parses flags nor prints. Its errors are those of package fault, whose messages
+// and hints are the same for every caller.
 package app

@@ -15,26 +15,28 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// The operations in this file change nothing. Status has a file of its own.
-
 // Definition returns the stored definition or, if there is none, the one that setup would store.
 func (a *App) Definition(ctx context.Context) (definition.Outbox, error) {
-	return a.loadOnce(ctx, a.selector.loadIfDefined)
+	needs := Needs{load: a.selector.loadOrPropose(ifUnnamed)}
+
+	return Run(ctx, a, needs, func(op *Operation) (definition.Outbox, error) { return op.Outbox, nil })
 }
 
-// Check is [check.All]. It works from the request if no outbox is defined.
+// Check looks for problems that would stop, delay or lose events. Before the first setup, it checks
+// the outbox that setup would create.
 func (a *App) Check(ctx context.Context, acceptNewCluster bool) (rules.Findings, error) {
 	return check.All(ctx, check.Config{
 		Postgres:         a.cfg.Postgres,
 		NATS:             a.cfg.NATS,
-		Load:             a.selector.loadOrPropose,
+		Load:             a.selector.loadOrPropose(ifNoOutbox),
 		AcceptNewCluster: acceptNewCluster,
 	})
 }
 
-// Tail is [forwarder.Tail].
+// Tail calls show with the message of each newly committed event, until show returns false. It
+// publishes nothing.
 func (a *App) Tail(ctx context.Context, show func(*sink.Message) (more bool)) error {
-	outbox, err := a.loadOnce(ctx, a.selector.loadStored)
+	outbox, err := Run(ctx, a, Needs{}, func(op *Operation) (definition.Outbox, error) { return op.Outbox, nil })
 	if err != nil {
 		return err
 	}
@@ -48,22 +50,22 @@ func (a *App) Tail(ctx context.Context, show func(*sink.Message) (more bool)) er
 	return forwarder.Tail(ctx, forwarder.Config{Outbox: outbox, DB: db}, a.cfg.Log, show)
 }
 
-// Show is [show.Find]. If NATS fails or the stream is missing, it returns that error together with what
-// PostgreSQL knows.
+// Show returns the delivery state of the selected events. If NATS fails or the stream is missing, it
+// returns that error together with what PostgreSQL alone knows about the events.
 func (a *App) Show(ctx context.Context, opts show.Options) ([]*show.Event, error) {
 	find := func(op *Operation) ([]*show.Event, error) {
 		return show.Find(ctx, op.Conn, op.nats, op.Outbox, opts)
 	}
 
-	events, natsErr := onLedger(ctx, a, a.selector.loadMigrated, withNATS, find)
+	events, natsErr := Run(ctx, a, Needs{Schema: true, Ledger: true, NATS: NATSRequired}, find)
 	if _, isNATS := errors.AsType[*sink.Error](natsErr); !isNATS && !fault.Is(natsErr, fault.CodeStreamMissing) {
 		return events, natsErr
 	}
 
-	events, err := onLedger(ctx, a, a.selector.loadMigrated, withoutNATS, find)
+	events, err := Run(ctx, a, Needs{Schema: true, Ledger: true}, find)
 
-	// Without NATS, "no such event" is not final: only its message tells the aggregate of an orphaned
-	// event. So the error remains that of NATS, with both messages.
+	// Without NATS, "no such event" is not final: an event whose row was lost in a failover can be
+	// found by aggregate only in the stream. So return the NATS error, and mention both problems.
 	if fault.Is(err, fault.CodeEventUnknown) {
 		failure := *fault.Classify(natsErr)
 		failure.What = err.Error() + "; " + failure.Error()

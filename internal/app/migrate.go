@@ -36,24 +36,14 @@ type SchemaState struct {
 
 // Migrate returns the state of the migrations, after applying them if opts.Apply is set.
 func (a *App) Migrate(ctx context.Context, opts MigrateOptions) (SchemaState, error) {
-	load := func(ctx context.Context, conn *pg.Conn) (outbox definition.Outbox, err error) {
-		if opts.Inbox {
-			outbox = a.cfg.Request.Propose()
-			outbox.Table, err = catalog.ResolveTable(ctx, conn, outbox.Table)
+	needs := Needs{load: a.selector.loadOrPropose(ifUnnamed), trustedOwner: opts.Apply}
 
-			return outbox, err
-		}
-
-		if opts.Apply {
-			if err := a.selector.checkStateOwner(ctx, conn); err != nil {
-				return outbox, err
-			}
-		}
-
-		return a.selector.loadIfDefined(ctx, conn)
+	if opts.Inbox {
+		// A consumer's database has no stored definition. Only the schema of the table matters.
+		needs = Needs{load: a.selector.resolveRequest}
 	}
 
-	return operate(ctx, a, load, withoutNATS, func(op *Operation) (SchemaState, error) {
+	return Run(ctx, a, needs, func(op *Operation) (SchemaState, error) {
 		before, err := readSchemaState(ctx, op, opts.Inbox)
 		if err != nil || !opts.Apply || !before.Findings.Has(fault.CodeSchemaOutdated) {
 			return before, err

@@ -28,7 +28,7 @@ const (
 
 // observationLoop reads both servers on behalf of a running forwarder. Each snapshot goes to the monitor,
 // which shows it, and to the forwarder, which gives up the slot if the setup is broken. In the leader,
-// the loop also records the holes and the configuration of the stream.
+// the loop also records in PostgreSQL which messages were deleted, and how the stream is configured.
 type observationLoop struct {
 	observer  *status.Observer
 	monitor   *status.Monitor
@@ -88,7 +88,8 @@ func (l *observationLoop) observe(ctx context.Context) {
 	}
 }
 
-// reportHoles has the leader log and record holes when they appear. The forwarder logs all other damage itself.
+// reportHoles logs and records each new hole, if this process leads. A hole is left by messages that were
+// deleted from the middle of the stream. The forwarder logs all other kinds of damage itself.
 func (l *observationLoop) reportHoles(ctx context.Context, process *status.Process, s status.Snapshot) {
 	if s.StreamDamage == nil || !process.Leads {
 		return
@@ -116,8 +117,8 @@ func (l *observationLoop) reportHoles(ctx context.Context, process *status.Proce
 	l.loggedDamage = s.StreamDamage
 }
 
-// recordStream keeps the ledger's copy of the stream's configuration up to date while this process leads. The
-// forwarder itself does not look at the stream as long as it is busy.
+// recordStream copies the stream's configuration to PostgreSQL while this process leads, so that recover
+// can recreate a deleted stream. The forwarder itself does not inspect the stream as long as it is busy.
 func (l *observationLoop) recordStream(ctx context.Context, process *status.Process, s status.Snapshot) error {
 	isLeader := process.Leads && process.Forwarder.State != forwarder.Failed
 	isReadable := s.PostgresErr == nil && s.NATSErr == nil && s.Stream != nil

@@ -32,7 +32,7 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 			}
 		}
 
-		// Setup is the job of other logins, which the hint of the cause names.
+		// The forwarder's logins need not be allowed to run setup. The hint of cause says who should run it.
 		failures = slices.DeleteFunc(failures, func(f rules.Finding) bool {
 			return f.Code == fault.CodeServerPrivileges || f.Code == fault.CodeNATSPermission
 		})
@@ -49,8 +49,8 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 	a.logObstacles(failures)
 }
 
-// preventsStart reports whether a failure of check applies to a forwarder with these options. Check goes by
-// those of the last leader.
+// preventsStart reports whether a failure of check applies to a forwarder with these options. Check
+// assumes the options of the last leader, which may have been different.
 func preventsStart(failure rules.Finding, opts StartOptions) bool {
 	switch failure.Code {
 	case fault.CodeStandbyMissing, fault.CodeAppendFunction:

@@ -3,45 +3,134 @@ package app
 import (
 	"cmp"
 	"context"
-	"log/slog"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-// minTimeLeft lets an operation go by the receipts after NATS has used up its timeout.
-const minTimeLeft = 2 * time.Second
+// Run carries out a one-off operation, such as verify or prune. It connects to PostgreSQL, loads the
+// definition of the outbox, checks the preconditions in needs, and calls work. The connections are
+// closed when work returns.
+func Run[T any](ctx context.Context, a *App, needs Needs, work func(*Operation) (T, error)) (result T, err error) {
+	op := &Operation{startedAt: time.Now()}
 
-// natsUse is whether an operation connects to NATS.
-type natsUse uint8
+	if op.Conn, err = pg.Connect(ctx, a.cfg.Postgres, a.applicationName()); err != nil {
+		return result, err
+	}
+	defer op.Conn.Release(ctx)
+
+	if op.Outbox, err = a.loadDefinition(ctx, op.Conn, needs); err != nil {
+		return result, err
+	}
+
+	if needs.NATS != NATSUnused {
+		if op.nats, err = a.dialNATS(ctx); err == nil {
+			defer op.nats.Close()
+		} else if needs.NATS == NATSRequired {
+			return result, err
+		}
+	}
+
+	if needs.Ledger {
+		if err := op.checkIdentity(ctx); err != nil {
+			return result, err
+		}
+
+		if err := reconcile.WaitForAdoption(ctx, op.Conn, op.Outbox); err != nil {
+			return result, err
+		}
+	}
+
+	return work(op)
+}
+
+// Needs lists the preconditions of an operation. The zero value requires only PostgreSQL, and an
+// outbox that has been set up.
+type Needs struct {
+	// Schema requires that all migrations have been applied. The user is then told to migrate, instead
+	// of seeing a query fail at a missing column.
+	Schema bool
+
+	// Ledger requires that the ledger, which records the delivered events, describes this database and
+	// this table. It may not after a restore from a backup, or after the table has been replaced.
+	Ledger bool
+
+	// NATS says whether to connect to NATS.
+	NATS NATSUse
+
+	// trustedOwner requires that the state schema belongs to a trusted role. It protects the operations
+	// that an administrator runs; see [selector.checkStateOwner].
+	trustedOwner bool
+
+	// load finds the definition. Defaults to [selector.loadStored].
+	load loader
+}
+
+// NATSUse says whether an operation connects to NATS.
+type NATSUse uint8
 
 const (
-	withoutNATS natsUse = iota
-	withNATS
+	// NATSUnused does not connect.
+	NATSUnused NATSUse = iota
 
-	// withNATSIfReachable does without NATS if the retries have not helped.
-	withNATSIfReachable
+	// NATSOptional tries to connect, and continues without NATS if that fails.
+	NATSOptional
+
+	// NATSRequired fails the operation if it cannot connect.
+	NATSRequired
 )
 
-// Operation is the definition and the connections of one operation.
+// loadDefinition loads the definition, and checks the preconditions that concern the state schema.
+func (a *App) loadDefinition(ctx context.Context, conn *pg.Conn, needs Needs) (definition.Outbox, error) {
+	if needs.trustedOwner {
+		if err := a.selector.checkStateOwner(ctx, conn); err != nil {
+			return definition.Outbox{}, err
+		}
+	}
+
+	if needs.load == nil {
+		needs.load = a.selector.loadStored
+	}
+
+	outbox, err := needs.load(ctx, conn)
+	if err != nil || !needs.Schema {
+		return outbox, err
+	}
+
+	schema, err := catalog.ReadOutboxSchema(ctx, conn, outbox)
+	if err != nil {
+		return outbox, err
+	}
+
+	return outbox, rules.Schema(schema, outbox.Command("migrate up")).Fault()
+}
+
+func (a *App) dialNATS(ctx context.Context) (*stream.Client, error) {
+	return stream.DialWithRetry(ctx, a.cfg.NATS, stream.RetryPolicy{Timeout: a.cfg.NATSRetryTimeout, Log: a.cfg.Log})
+}
+
+// Operation holds the definition and the connections that [Run] passes to its work function.
 type Operation struct {
 	Outbox definition.Outbox
 	Conn   *pg.Conn
-	Log    *slog.Logger
 
-	// nats is nil if the operation does without it.
+	// nats is nil with NATSUnused, and with NATSOptional if connecting has failed.
 	nats *stream.Client
 
 	startedAt time.Time
 }
 
-// TimeLeft returns what connecting, and any retries so far, have left of the operation's timeout.
+// TimeLeft returns how much of timeout remains since [Run] was called. Even if the attempts to reach
+// NATS have used all of it, a short time remains, so that the operation can still ask PostgreSQL.
 func (op *Operation) TimeLeft(timeout time.Duration) time.Duration {
+	const minTimeLeft = 2 * time.Second
+
 	return max(timeout-time.Since(op.startedAt), min(timeout, minTimeLeft))
 }
 
@@ -64,118 +153,13 @@ func (op *Operation) optionalStream(ctx context.Context) ledger.Stream {
 }
 
 // checkIdentity fails if the database is an older copy of the one that has filled the stream, as
-// after a restore. A new cluster is for a forwarder to refuse or accept.
+// after a restore. It tolerates a new system identifier, as after pg_upgrade: only a forwarder refuses that.
 func (op *Operation) checkIdentity(ctx context.Context) error {
 	err := reconcile.CheckIdentity(ctx, op.Conn, op.optionalStream(ctx), op.Outbox, reconcile.IdentityOptions{})
 	if err == nil {
 		return nil
 	}
 
-	// A missing table or privilege has a better explanation, and would stop recover too.
+	// If a table or a privilege is missing, report that instead: it has to be fixed first.
 	return cmp.Or(rules.Recoverable(ctx, op.Conn, op.Outbox), err)
-}
-
-// Needs is what an operation requires besides a stored outbox.
-type Needs struct {
-	// Schema requires a state schema of the current version.
-	Schema bool
-
-	// Ledger requires a ledger that describes this database and this table. If NATS is reachable, the
-	// stream is consulted too.
-	Ledger bool
-
-	// Stream requires a connection to NATS.
-	Stream bool
-}
-
-// Run connects, loads the stored definition, and runs work. It then closes the connections.
-func Run[T any](ctx context.Context, a *App, needs Needs, work func(*Operation) (T, error)) (T, error) {
-	load := a.selector.loadStored
-	if needs.Schema {
-		load = a.selector.loadMigrated
-	}
-
-	use := withoutNATS
-	if needs.Stream {
-		use = withNATS
-	} else if needs.Ledger {
-		use = withNATSIfReachable
-	}
-
-	if needs.Ledger {
-		return onLedger(ctx, a, load, use, work)
-	}
-
-	return operate(ctx, a, load, use, work)
-}
-
-// onLedger is like operate, but for work that relies on the ledger or writes to it. It fails unless the ledger describes
-// this database and this table.
-func onLedger[T any](ctx context.Context, a *App, load loader, use natsUse, work func(*Operation) (T, error)) (T, error) {
-	return operate(ctx, a, load, use, func(op *Operation) (result T, err error) {
-		if err := op.checkIdentity(ctx); err != nil {
-			return result, err
-		}
-		if err := reconcile.WaitForAdoption(ctx, op.Conn, op.Outbox); err != nil {
-			return result, err
-		}
-
-		return work(op)
-	})
-}
-
-// operate connects, loads the definition, and runs work.
-func operate[T any](ctx context.Context, a *App, load loader, use natsUse, work func(*Operation) (T, error)) (result T, err error) {
-	op := &Operation{Log: a.cfg.Log, startedAt: time.Now()}
-
-	if op.Conn, err = a.connect(ctx); err != nil {
-		return result, err
-	}
-	defer op.Conn.Release(ctx)
-
-	if op.Outbox, err = load(ctx, op.Conn); err != nil {
-		return result, err
-	}
-
-	if op.nats, err = a.dial(ctx, use); err != nil {
-		return result, err
-	}
-	if op.nats != nil {
-		defer op.nats.Close()
-	}
-
-	return work(op)
-}
-
-// run is like operate, but for work that has no result.
-func (a *App) run(ctx context.Context, load loader, use natsUse, work func(*Operation) error) error {
-	_, err := operate(ctx, a, load, use, func(op *Operation) (struct{}, error) { return struct{}{}, work(op) })
-
-	return err
-}
-
-// loadOnce returns a definition without keeping a connection.
-func (a *App) loadOnce(ctx context.Context, load loader) (definition.Outbox, error) {
-	return operate(ctx, a, load, withoutNATS, func(op *Operation) (definition.Outbox, error) { return op.Outbox, nil })
-}
-
-func (a *App) connect(ctx context.Context) (*pg.Conn, error) {
-	return pg.Connect(ctx, a.cfg.Postgres, a.applicationName())
-}
-
-func (a *App) dial(ctx context.Context, use natsUse) (*stream.Client, error) {
-	policy := stream.RetryPolicy{Timeout: a.cfg.NATSRetryTimeout, Log: a.cfg.Log}
-
-	switch use {
-	case withNATS:
-		return stream.DialWithRetry(ctx, a.cfg.NATS, policy)
-
-	case withNATSIfReachable:
-		client, _ := stream.DialWithRetry(ctx, a.cfg.NATS, policy) // The client is nil after an error.
-
-		return client, nil
-
-	default:
-		return nil, nil
-	}
 }

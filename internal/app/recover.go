@@ -46,42 +46,36 @@ type NewStream struct {
 	OmitsSources bool `json:"omits_sources,omitempty"`
 }
 
-// Recover creates the stream if it is missing, and calls [reconcile.Recover]. If a forwarder is running, it then
-// waits a few seconds for that to resume, so that the status no longer shows what has been repaired.
+// Recover repairs an outbox that has lost its slot, its stream or some messages. It creates the stream
+// if that is missing, and has [reconcile.Recover] queue the missing events for the forwarder. It then
+// gives a running forwarder a few seconds to resume, so that the status no longer shows the problem.
 func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (RecoverResult, error) {
 	opts.Log = a.cfg.Log
 
-	var result RecoverResult
-
-	err := a.run(ctx, a.selector.loadStored, withNATS, func(op *Operation) error {
-		created, err := op.ensureStream(ctx, opts.DryRun)
-		if err != nil {
-			return err
+	result, err := Run(ctx, a, Needs{NATS: NATSRequired}, func(op *Operation) (result RecoverResult, err error) {
+		if result.NewStream, err = op.ensureStream(ctx, opts.DryRun); err != nil {
+			return result, err
 		}
 
 		reader := op.Stream()
-
-		if created != nil {
-			result.NewStream = created
-
-			if opts.DryRun {
-				reader = plannedStream{Stream: reader, name: created.Name}
-			}
+		if result.NewStream != nil && opts.DryRun {
+			reader = plannedStream{Stream: reader, name: result.NewStream.Name}
 		}
 
 		result.RecoverResult, err = reconcile.Recover(ctx, op.Conn, reader, op.Outbox, opts)
 
-		return err
+		return result, err
 	})
 
-	// This takes another connection, because a forwarder may need the lock that the first one has held.
+	// Wait on a new connection: closing the first one has released a lock that the forwarder may need.
 	if err == nil {
-		result.NoForwarder, err = operate(ctx, a, a.selector.loadStored, withoutNATS, func(op *Operation) (bool, error) {
+		result.NoForwarder, err = Run(ctx, a, Needs{}, func(op *Operation) (bool, error) {
 			return op.waitForForwarder(ctx, opts.DryRun)
 		})
 	}
 
-	// A repeated command finds the stream, and could not tell the user this.
+	// After an error the result is not printed, and a second attempt would find that the stream exists.
+	// This is the only chance to tell the user that it is a new one.
 	hasCreatedStream := result.NewStream != nil && !opts.DryRun
 	if err != nil && hasCreatedStream {
 		a.cfg.Log.Warn("stream created", "stream", result.NewStream.Name, "effect", "the consumers of the former stream are gone")
@@ -110,6 +104,7 @@ func (op *Operation) ensureStream(ctx context.Context, dryRun bool) (*NewStream,
 	}
 }
 
+// replaceStream creates the stream from the copy of its configuration that is kept in PostgreSQL.
 func (op *Operation) replaceStream(ctx context.Context, dryRun bool) (*NewStream, error) {
 	former, err := ledger.New(op.Conn, op.Outbox).Source.StreamConfig(ctx)
 	if err != nil {
@@ -199,4 +194,22 @@ func (op *Operation) waitForForwarder(ctx context.Context, dryRun bool) (isAbsen
 	}
 
 	return isAbsent, nil
+}
+
+// Accept gives up the missing events, or closes the incident, that has the given ID. If the events were
+// lost because the stream was recreated, the forwarders have been waiting for this decision, and Accept
+// gives them a few seconds to resume.
+func (a *App) Accept(ctx context.Context, id string) (reconcile.AcceptResult, error) {
+	result, err := Run(ctx, a, Needs{Ledger: true, NATS: NATSRequired}, func(op *Operation) (reconcile.AcceptResult, error) {
+		return reconcile.Accept(ctx, op.Conn, op.Stream(), op.Outbox, id, a.cfg.Log)
+	})
+	if err != nil || result.Accepted.Cause != ledger.CauseFormerStream {
+		return result, err
+	}
+
+	_, err = Run(ctx, a, Needs{}, func(op *Operation) (bool, error) {
+		return op.waitForForwarder(ctx, false)
+	})
+
+	return result, err
 }

@@ -10,7 +10,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -21,9 +20,12 @@ func (a *App) SetUp(ctx context.Context, opts setup.Options, report func(setup.A
 		return nil, err
 	}
 
-	return operate(ctx, a, a.selector.loadForSetup, withoutNATS, func(op *Operation) (*setup.Plan, error) {
+	needs := Needs{load: a.selector.loadOrPropose(ifMissing), trustedOwner: true}
+
+	return Run(ctx, a, needs, func(op *Operation) (*setup.Plan, error) {
+		// A failure to connect becomes a finding of the plan, so that it does not hide those about PostgreSQL.
 		if !opts.NoStream {
-			if op.nats, opts.NATSErr = a.dial(ctx, withNATS); opts.NATSErr == nil {
+			if op.nats, opts.NATSErr = a.dialNATS(ctx); opts.NATSErr == nil {
 				defer op.nats.Close()
 			}
 		}
@@ -38,7 +40,7 @@ func (a *App) SetUp(ctx context.Context, opts setup.Options, report func(setup.A
 		}
 
 		if opts.DryRun || report == nil {
-			return planner.Plan, planner.Fault()
+			return planner.Plan, planner.Plan.Fault()
 		}
 
 		return planner.Plan, planner.Apply(ctx, report)
@@ -63,7 +65,7 @@ func (a *App) SetUpAndLog(ctx context.Context, opts setup.Options) error {
 		return err
 	}
 
-	// At a later start, the forwarder logs the warnings that concern it.
+	// If everything existed, this is an ordinary restart, and the forwarder logs its own warnings.
 	if !slices.ContainsFunc(plan.Actions, func(action *setup.Action) bool { return action.Result == setup.ResultCreated }) {
 		return nil
 	}
@@ -80,11 +82,8 @@ func (a *App) SetUpAndLog(ctx context.Context, opts setup.Options) error {
 func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, error) {
 	request := a.cfg.Request
 
+	// Select by name only. The other settings are meant to differ from the stored ones.
 	load := func(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-		if err := a.selector.checkStateOwner(ctx, conn); err != nil {
-			return definition.Outbox{}, err
-		}
-
 		outbox, err := a.selector.selectOutbox(ctx, conn, definition.Request{Slot: request.Slot, StateSchema: request.StateSchema})
 		if err != nil {
 			return outbox, err
@@ -93,13 +92,14 @@ func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, err
 		return outbox, definition.RefuseUnusable(outbox)
 	}
 
+	needs := Needs{load: load, trustedOwner: true}
+
 	// Only a new subject has to be compared with the stream.
-	use := withoutNATS
 	if request.Subject != "" {
-		use = withNATS
+		needs.NATS = NATSRequired
 	}
 
-	return operate(ctx, a, load, use, func(op *Operation) (setup.Update, error) {
+	return Run(ctx, a, needs, func(op *Operation) (setup.Update, error) {
 		update, err := setup.PlanUpdate(ctx, op.Conn, op.nats, op.Outbox, request, opts)
 		if err != nil || opts.DryRun {
 			return update, err
@@ -109,9 +109,26 @@ func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, err
 	})
 }
 
-// Uninstall is [setup.Uninstall].
+// Uninstall removes the outbox, except for its table and its stream. If there are several outboxes, it
+// requires a name: a user who forgets --slot may not mean the default one.
 func (a *App) Uninstall(ctx context.Context, opts setup.UninstallOptions) ([]setup.Removal, error) {
-	return operate(ctx, a, a.selector.loadForRemoval, withNATSIfReachable, func(op *Operation) ([]setup.Removal, error) {
+	request := a.cfg.Request
+
+	// Unlike the usual loader, this accepts an outbox whose uninstall was interrupted.
+	load := func(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
+		outboxes, err := definition.List(ctx, conn, request.Schema())
+		if err != nil {
+			return definition.Outbox{}, err
+		}
+
+		if len(outboxes) > 1 && request.Slot == "" {
+			return definition.Outbox{}, definition.AmbiguityError(outboxes)
+		}
+
+		return a.selector.selectOutbox(ctx, conn, request)
+	}
+
+	return Run(ctx, a, Needs{load: load, NATS: NATSOptional}, func(op *Operation) ([]setup.Removal, error) {
 		// The stream, or NATS, may well have been removed first.
 		if op.nats == nil {
 			a.cfg.Log.Warn("NATS is unreachable", "effect", "events that the stream has lost do not count as undelivered")
@@ -121,32 +138,32 @@ func (a *App) Uninstall(ctx context.Context, opts setup.UninstallOptions) ([]set
 	})
 }
 
-// CreateSlot is [setup.CreateSlot].
+// CreateSlot creates the slot, and returns [setup.ResultCreated] or [setup.ResultExists].
 func (a *App) CreateSlot(ctx context.Context, noFailover bool) (string, error) {
-	return operate(ctx, a, a.selector.loadStored, withNATSIfReachable, func(op *Operation) (string, error) {
+	return Run(ctx, a, Needs{NATS: NATSOptional}, func(op *Operation) (string, error) {
 		return setup.CreateSlot(ctx, op.Conn, op.nats, setup.Options{Outbox: op.Outbox, NoFailover: noFailover, Log: a.cfg.Log})
 	})
 }
 
-// DropSlot drops the slot, and fails if it does not exist or is in use.
-func (a *App) DropSlot(ctx context.Context) error {
-	return a.run(ctx, a.selector.loadStored, withoutNATS, func(op *Operation) error {
+// DropSlot drops the slot, and returns [setup.ResultDropped]. It fails if the slot is missing or in use.
+func (a *App) DropSlot(ctx context.Context) (string, error) {
+	return Run(ctx, a, Needs{}, func(op *Operation) (string, error) {
 		existed, err := slot.Drop(ctx, op.Conn, op.Outbox)
 
 		switch {
 		case pg.SQLState(err) == pgerrcode.ObjectInUse:
-			return fault.NewTransient("", "stop its forwarders first, or remove the outbox with uninstall", err)
+			return "", fault.NewTransient("", "stop its forwarders first, or remove the outbox with uninstall", err)
 		case err == nil && !existed:
-			return missingSlotError(op.Outbox)
+			return "", missingSlotError(op.Outbox)
 		default:
-			return err
+			return setup.ResultDropped, err
 		}
 	})
 }
 
 // Slot describes the slot, and fails if it does not exist.
 func (a *App) Slot(ctx context.Context) (*slot.Info, error) {
-	return operate(ctx, a, a.selector.loadStored, withoutNATS, func(op *Operation) (*slot.Info, error) {
+	return Run(ctx, a, Needs{}, func(op *Operation) (*slot.Info, error) {
 		info, err := slot.Read(ctx, op.Conn, op.Outbox.Slot)
 		if err == nil && info == nil {
 			return nil, missingSlotError(op.Outbox)
@@ -158,25 +175,4 @@ func (a *App) Slot(ctx context.Context) (*slot.Info, error) {
 
 func missingSlotError(outbox definition.Outbox) error {
 	return fault.NewOperator(fault.CodeSlotMissing, "slot "+outbox.Slot+" does not exist", outbox.Command("status"), nil)
-}
-
-// CreatePublication is [setup.CreatePublication].
-func (a *App) CreatePublication(ctx context.Context) (string, error) {
-	return operate(ctx, a, a.selector.loadOrPropose, withoutNATS, func(op *Operation) (string, error) {
-		return setup.CreatePublication(ctx, op.Conn, op.Outbox)
-	})
-}
-
-// DropPublication is [setup.DropPublication].
-func (a *App) DropPublication(ctx context.Context) error {
-	return a.run(ctx, a.selector.loadOrPropose, withoutNATS, func(op *Operation) error {
-		return setup.DropPublication(ctx, op.Conn, op.Outbox)
-	})
-}
-
-// Publication is [setup.ReadPublication].
-func (a *App) Publication(ctx context.Context) (*catalog.Publication, error) {
-	return operate(ctx, a, a.selector.loadOrPropose, withoutNATS, func(op *Operation) (*catalog.Publication, error) {
-		return setup.ReadPublication(ctx, op.Conn, op.Outbox)
-	})
 }

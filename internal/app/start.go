@@ -27,7 +27,8 @@ type StartOptions struct {
 	AutoSetup bool
 	Setup     setup.Options
 
-	// DisableRecovery leaves a lost slot and every gap to an operator.
+	// DisableRecovery leaves it to an operator to replace a lost slot, and to publish the rows that the
+	// slot has missed.
 	DisableRecovery bool
 
 	// Retention, if not zero, makes the leader periodically delete delivered rows that are older.
@@ -51,7 +52,8 @@ type StartOptions struct {
 
 // Start forwards events, or stands by, until ctx is canceled. See [forwarder.Forwarder.Run].
 func (a *App) Start(ctx context.Context, opts StartOptions) error {
-	db, err := a.newForwarderPool(ctx)
+	// The name is a function because the slot may not be known until the definition has been loaded.
+	db, err := pg.NewPool(ctx, a.cfg.Postgres, func() string { return forwarder.ApplicationName(a.Outbox().Slot) })
 	if err != nil {
 		return err
 	}
@@ -89,15 +91,7 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 	tasks.Go(func() { monitor.RecordHistory(tasksCtx) })
 
 	if opts.Retention > 0 {
-		isStreaming := func() bool { return fwd.Status().State == forwarder.Streaming }
-		run := func(ctx context.Context) (prune.Result, error) {
-			result, err := a.Prune(ctx, prune.Options{Retention: opts.Retention, Archive: opts.Archive})
-			fwd.ReportRetention(err)
-
-			return result, err
-		}
-
-		tasks.Go(func() { prune.Periodically(tasksCtx, a.cfg.Log, opts.Retention, isStreaming, run) })
+		tasks.Go(func() { a.pruneWhileLeading(tasksCtx, fwd, opts) })
 	}
 
 	// Both connection configurations implement slog.LogValuer and omit their credentials.
@@ -123,12 +117,6 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 	return err
 }
 
-// newForwarderPool returns the pool that a forwarder shares with its observer. The name of the slot may not be
-// known until the definition has been loaded.
-func (a *App) newForwarderPool(ctx context.Context) (*pg.Pool, error) {
-	return pg.NewPool(ctx, a.cfg.Postgres, func() string { return forwarder.ApplicationName(a.Outbox().Slot) })
-}
-
 func (a *App) newForwarder(db *pg.Pool, opts StartOptions) (*forwarder.Forwarder, error) {
 	if opts.Retention < 0 {
 		return nil, fault.NewUsage("--retention must not be negative", "outbox-cdc start --help")
@@ -151,7 +139,7 @@ func (a *App) newForwarder(db *pg.Pool, opts StartOptions) (*forwarder.Forwarder
 	return forwarder.New(cfg, a.cfg.Log)
 }
 
-// prepare returns the definition with which a forwarder begins.
+// prepare runs the setup if that was requested, and returns the definition with which the forwarder begins.
 func (a *App) prepare(ctx context.Context, opts StartOptions) (definition.Outbox, error) {
 	if opts.AutoSetup {
 		// Whether a lost slot is replaced is up to the forwarder.
@@ -162,18 +150,16 @@ func (a *App) prepare(ctx context.Context, opts StartOptions) (definition.Outbox
 		}
 	}
 
-	outbox, err := a.loadOnce(ctx, a.selector.loadStored)
+	outbox, err := Run(ctx, a, Needs{}, func(op *Operation) (_ definition.Outbox, err error) {
+		// Reject an unsuitable archive table now, rather than when rows are first pruned.
+		if opts.Archive != nil {
+			_, err = prune.ResolveArchive(ctx, op.Conn, op.Outbox, *opts.Archive)
+		}
+
+		return op.Outbox, err
+	})
 	if err != nil {
 		return outbox, err
-	}
-
-	if opts.Archive != nil {
-		_, err := operate(ctx, a, a.selector.loadStored, withoutNATS, func(op *Operation) (decode.TableName, error) {
-			return prune.ResolveArchive(ctx, op.Conn, op.Outbox, *opts.Archive)
-		})
-		if err != nil {
-			return outbox, err
-		}
 	}
 
 	attrs := []any{"slot", outbox.Slot}
@@ -196,26 +182,26 @@ func (a *App) prepare(ctx context.Context, opts StartOptions) (definition.Outbox
 // createFirstSlot creates the slot that setup has left to the forwarder, which would otherwise report it as lost.
 func (a *App) createFirstSlot(ctx context.Context, opts StartOptions) {
 	// If this fails, the forwarder finds the slot missing, tries again, and reports the cause.
-	_ = a.run(ctx, a.selector.loadStored, withoutNATS, func(op *Operation) error {
-		return setup.CreateFirstSlot(ctx, op.Conn, setup.Options{Outbox: op.Outbox, NoFailover: opts.Setup.NoFailover, Log: a.cfg.Log})
+	_, _ = Run(ctx, a, Needs{}, func(op *Operation) (any, error) {
+		return nil, setup.CreateFirstSlot(ctx, op.Conn, setup.Options{Outbox: op.Outbox, NoFailover: opts.Setup.NoFailover, Log: a.cfg.Log})
 	})
 }
 
+// replaceSlot is called by a forwarder whose slot is lost. It creates a new slot, and queues the
+// undelivered rows, which that slot will never see.
 func (a *App) replaceSlot(ctx context.Context, opts StartOptions) error {
-	return a.run(ctx, a.selector.loadStored, withNATS, func(op *Operation) error {
-		result, err := reconcile.CreateSlot(ctx, op.Conn, op.Stream(), op.Outbox, reconcile.SlotOptions{
+	result, err := Run(ctx, a, Needs{NATS: NATSRequired}, func(op *Operation) (reconcile.RecoverResult, error) {
+		return reconcile.CreateSlot(ctx, op.Conn, op.Stream(), op.Outbox, reconcile.SlotOptions{
 			NoFailover: opts.Setup.NoFailover,
 			Identity:   reconcile.IdentityOptions{RefuseNewCluster: !opts.AcceptNewCluster},
 			Log:        a.cfg.Log,
 		})
-
-		// Another forwarder may have been quicker.
-		if err != nil || !result.Replaced {
-			return err
-		}
-
-		a.cfg.Log.Info("recovered", "queued", result.Queued)
-
-		return nil
 	})
+
+	// Replaced is false if another forwarder was quicker.
+	if err == nil && result.Replaced {
+		a.cfg.Log.Info("recovered", "queued", result.Queued)
+	}
+
+	return err
 }

@@ -15,6 +15,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
+// envPrefix begins the environment variable of each flag. A flag takes its value from the command line,
+// or else from that variable, or else from the key of the same name in the --config file.
 const envPrefix = "OUTBOX_CDC_"
 
 // commandLineOnly lists the flags that express a decision about one invocation. In the environment
@@ -75,6 +77,7 @@ func readEnvironment(c *urfave.Context) error {
 	return nil
 }
 
+// lookupVariable returns the environment variable that applies to a flag, and its value.
 func lookupVariable(flag string) (variable, value string) {
 	variable = envName(flag)
 	if _, isSet := os.LookupEnv(variable); !isSet {

@@ -26,7 +26,8 @@ type console struct {
 	logFormat string
 	logLevel  string
 
-	// isExplained means that the report on standard output has the error and its hint, and that the user sees it.
+	// isExplained keeps printFatal from repeating an error. It is set once a report that contains the
+	// error has gone to the same terminal or file as standard error.
 	isExplained bool
 
 	// loggedJSON is set by the first JSON log line. Standard error then stays JSON to the end.
@@ -112,7 +113,7 @@ func (c *console) printFatal(err error) {
 		return
 	}
 
-	// Every state has a "reason", and every failed command an "error".
+	// The message appears twice: log queries expect "reason" in a change of state, and "error" in a failure.
 	attrs := []any{"reason", message, "error", message, "hint", hint}
 
 	if code := fault.Classify(err).Code; code != "" {

@@ -59,11 +59,12 @@ func (c *publicationCommand) drop(ctx context.Context, inv *invocation) error {
 		return confirmationRequired("slots that use the publication would break")
 	}
 
-	if err := inv.app.DropPublication(ctx); err != nil {
+	result, err := inv.app.DropPublication(ctx)
+	if err != nil {
 		return err
 	}
 
-	return inv.out.printOutcome("publication", inv.app.Outbox().Publication, "dropped")
+	return inv.out.printOutcome("publication", inv.app.Outbox().Publication, result)
 }
 
 func (c *publicationCommand) show(ctx context.Context, inv *invocation) error {

@@ -77,7 +77,12 @@ func watchStatus(ctx context.Context, reader *app.StatusReader, out *console) er
 			return err
 		}
 
-		if err := printStatusUpdate(out, result); err != nil {
+		if document, text := renderStatus(result); out.json {
+			err = out.printJSONLine(document)
+		} else {
+			err = out.printFrame(text)
+		}
+		if err != nil {
 			return err
 		}
 
@@ -89,15 +94,7 @@ func watchStatus(ctx context.Context, reader *app.StatusReader, out *console) er
 	}
 }
 
-func printStatusUpdate(out *console, result app.Status) error {
-	document, text := renderStatus(result)
-	if out.json {
-		return out.printJSONLine(document)
-	}
-
-	return out.printFrame(text)
-}
-
+// renderStatus returns the status in both forms: the document for --json, and the text.
 func renderStatus(result app.Status) (document any, text string) {
 	if !result.IsList {
 		return result.Documents[0], formatStatus(result.Documents[0])

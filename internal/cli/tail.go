@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"encoding/base64"
 	"encoding/json"
@@ -44,11 +45,8 @@ func (c *tailCommand) run(ctx context.Context, inv *invocation) error {
 
 		return printErr == nil && printed != c.limit
 	})
-	if printErr != nil {
-		return printErr
-	}
 
-	return err
+	return cmp.Or(printErr, err)
 }
 
 type tailLine struct {

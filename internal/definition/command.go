@@ -8,10 +8,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// A hint has to work as printed. For the outbox billing, "outbox-cdc recover" would act on another
-// outbox, so this file adds the flags that select the right one, and quotes them for a shell.
-
-// Command is a command line for a hint.
+// Command is a command line that an error message suggests as a hint. A hint has to work as printed:
+// for the outbox billing, a plain "outbox-cdc recover" would act on the wrong outbox.
+// [Outbox.CommandLine] therefore adds the flags that select the outbox, quoted for a shell.
 type Command struct {
 	// Name is the program and its command, such as "outbox-cdc setup".
 	Name string
@@ -67,8 +66,9 @@ func (o Outbox) Command(command string) string {
 	return o.CommandLine(command).String()
 }
 
-// CommandLine is like [Outbox.Command], but the result can be extended. A stored outbox needs only its
-// name. A proposed one also needs each setting that differs from the default.
+// CommandLine is like [Outbox.Command], but the result can be extended. An outbox that setup has
+// stored needs only its name. A [Proposed] outbox exists only as flags, so the command repeats each
+// setting that differs from the default.
 func (o Outbox) CommandLine(command string) Command {
 	line := Command{Name: "outbox-cdc " + command}
 
@@ -79,7 +79,7 @@ func (o Outbox) CommandLine(command string) Command {
 		line = line.With("state-schema", o.StateSchema)
 	}
 
-	if o.Phase != Proposed {
+	if o.Lifecycle != Proposed {
 		return line
 	}
 
@@ -99,7 +99,7 @@ func (o Outbox) CommandLine(command string) Command {
 // their flags. That is "outbox-cdc setup --update" for a stored outbox. A proposed one has nothing to
 // update yet, so its hint reads "repeat the command with".
 func (o Outbox) ChangeCommand() Command {
-	if o.Phase == Proposed {
+	if o.Lifecycle == Proposed {
 		return Command{Name: "repeat the command with"}
 	}
 
@@ -126,7 +126,7 @@ func (o Outbox) CompleteHint(err error) error {
 
 // MissingStreamHint returns the command that creates the outbox's stream.
 func (o Outbox) MissingStreamHint() string {
-	if o.Phase == Proposed {
+	if o.Lifecycle == Proposed {
 		return o.Command("setup")
 	}
 

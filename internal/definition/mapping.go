@@ -60,7 +60,8 @@ func FormatMapping(mapping decode.Mapping) string {
 		column := mapping.Column(field)
 		isImplied := !mapping.IsSet(field) || (column != "" && column == mapping.DefaultColumn(field))
 
-		// Without this pair, such a header would be taken for a typing error.
+		// A header named eventtype is rejected as a misspelling unless the field event_type is mapped too,
+		// so that pair has to stay even if it names the default column.
 		_, isResembled := resemblingHeader(mapping.Extra(), field, column)
 		isNeeded := field == decode.FieldEventID || (isResembled && mapping.IsSet(field))
 

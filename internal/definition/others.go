@@ -11,40 +11,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// This file finds the other outboxes of a database, including those of other state schemas. They may
-// use the same table or publication, which a command must not change without regard for them.
-
-// otherSchemasSQL lists the state schemas except $1: those that the current role can read if $2 is
-// true, and otherwise the rest.
-const otherSchemasSQL = `
-	SELECT nspname::text
-	FROM pg_class c
-	JOIN pg_namespace n ON n.oid = relnamespace
-	WHERE relname = 'outbox_definition' AND relkind = 'r' AND relpersistence = 'p' AND nspname <> $1
-	  AND (has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')) = $2
-	ORDER BY 1`
-
-func listOtherSchemas(ctx context.Context, conn *pg.Conn, outbox Outbox, readable bool) ([]string, error) {
-	rows, _ := conn.Query(ctx, otherSchemasSQL, outbox.StateSchema, readable) // CollectRows returns the error.
-
-	schemas, err := pgx.CollectRows(rows, pgx.RowTo[string])
-	if err != nil {
-		return nil, fmt.Errorf("list state schemas: %w", err)
-	}
-
-	return schemas, nil
-}
-
-// UnreadableSchemas returns the other state schemas, whose outboxes [Others] cannot list.
-func UnreadableSchemas(ctx context.Context, conn *pg.Conn, outbox Outbox) ([]string, error) {
-	return listOtherSchemas(ctx, conn, outbox, false)
-}
-
-// Others returns all other outboxes of the database: those of the same state schema, and those of any
-// other that the current role can read.
+// Others returns the other outboxes of the database, so that a command can tell whether they use a
+// table or publication that it is about to change. It searches every state schema, that is, every
+// schema with a table outbox_definition, that the current role can read.
 //
-// Any role may have created such a schema. Its definitions are a reason for caution, but no statement may
-// be run on the objects that they name.
+// Any role may have created such a schema. The caller must not run statements on the objects that a
+// definition from another schema names, because that could execute an untrusted role's code.
 func Others(ctx context.Context, conn *pg.Conn, outbox Outbox) ([]Outbox, error) {
 	others, err := List(ctx, conn, outbox.StateSchema)
 	if err != nil {
@@ -68,4 +40,30 @@ func Others(ctx context.Context, conn *pg.Conn, outbox Outbox) ([]Outbox, error)
 	}
 
 	return others, nil
+}
+
+// UnreadableSchemas returns the state schemas that [Others] leaves out for lack of privileges.
+func UnreadableSchemas(ctx context.Context, conn *pg.Conn, outbox Outbox) ([]string, error) {
+	return listOtherSchemas(ctx, conn, outbox, false)
+}
+
+// otherSchemasSQL lists the state schemas except $1: those that the current role can read if $2 is
+// true, and otherwise the rest.
+const otherSchemasSQL = `
+	SELECT nspname::text
+	FROM pg_class c
+	JOIN pg_namespace n ON n.oid = relnamespace
+	WHERE relname = 'outbox_definition' AND relkind = 'r' AND relpersistence = 'p' AND nspname <> $1
+	  AND (has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')) = $2
+	ORDER BY 1`
+
+func listOtherSchemas(ctx context.Context, conn *pg.Conn, outbox Outbox, readable bool) ([]string, error) {
+	rows, _ := conn.Query(ctx, otherSchemasSQL, outbox.StateSchema, readable) // CollectRows returns the error.
+
+	schemas, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	if err != nil {
+		return nil, fmt.Errorf("list state schemas: %w", err)
+	}
+
+	return schemas, nil
 }

@@ -30,7 +30,8 @@ type Outbox struct {
 	// Source is the name of the outbox in the stream, without the system identifier.
 	Source string
 
-	Phase Lifecycle
+	// Lifecycle says whether setup has stored this definition.
+	Lifecycle Lifecycle
 
 	// Unreadable is why a stored definition could not be read in full, or nil. Columns and Format are then unreliable.
 	Unreadable error

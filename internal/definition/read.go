@@ -115,11 +115,11 @@ func parseRecord(schema string, record []string) (Outbox, error) {
 		Stream:      record[columnStream],
 		Subject:     record[columnSubject],
 		Source:      record[columnSource],
-		Phase:       Stored,
+		Lifecycle:   Stored,
 	}
 
 	if record[columnRemoving] == "t" {
-		outbox.Phase = Removing
+		outbox.Lifecycle = Removing
 	}
 
 	var err error

@@ -68,7 +68,7 @@ func (o Outbox) HasDefaultStream() bool {
 // Apply returns the outbox with the settings that the request has. It keeps the others.
 func (r Request) Apply(o Outbox) Outbox {
 	// An unqualified name says nothing about the schema: --table outbox matches a stored billing.outbox.
-	namesSameTable := o.Phase != Proposed && r.Table == decode.TableName{Name: o.Table.Name}
+	namesSameTable := o.Lifecycle != Proposed && r.Table == decode.TableName{Name: o.Table.Name}
 	if !namesSameTable {
 		o.Table = cmp.Or(r.Table, o.Table)
 	}

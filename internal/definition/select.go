@@ -4,20 +4,16 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 
-	"github.com/xrash/smetrics"
-
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Select returns the outbox that a request names, or else the one with the default name. What else is installed
-// must not matter, or a restarted forwarder could switch to another service's outbox. Select fails if the request
-// contradicts that outbox.
+// Select returns the outbox that a request names, or else the one with the default name. It fails if
+// the request contradicts that outbox. It never falls back to the only outbox that happens to exist,
+// because a restarted forwarder could then switch to another service's outbox.
 //
 // If no outbox is defined at all, the error has the code [fault.CodeNotSetUp]. If only others are, it
 // has the code [fault.CodeOutboxUnknown].
@@ -86,7 +82,7 @@ func Reload(ctx context.Context, conn *pg.Conn, earlier Outbox) (Outbox, error) 
 	// If a fixed setting differs, the outbox was uninstalled and another was set up under its name.
 	if _, isAnother := FixedDifference(earlier, current); !found || isAnother {
 		message := fmt.Sprintf("outbox %s has been uninstalled", earlier.Slot)
-		hint := Outbox{StateSchema: earlier.StateSchema, Phase: Stored}.Command("status")
+		hint := Outbox{StateSchema: earlier.StateSchema, Lifecycle: Stored}.Command("status")
 
 		return earlier, fault.NewOperator(fault.CodeOutboxRemoved, message, hint, nil)
 	}
@@ -97,7 +93,7 @@ func Reload(ctx context.Context, conn *pg.Conn, earlier Outbox) (Outbox, error) 
 // RefuseUnusable returns an error with the code [fault.CodeOutboxRemoved] if the outbox is being removed,
 // and otherwise why its definition is unreadable, if it is.
 func RefuseUnusable(outbox Outbox) error {
-	if outbox.Phase != Removing {
+	if outbox.Lifecycle != Removing {
 		return outbox.Unreadable
 	}
 
@@ -107,57 +103,4 @@ func RefuseUnusable(outbox Outbox) error {
 	finish := outbox.CommandLine("uninstall --yes").With("slot", outbox.Slot)
 
 	return fault.NewOperator(fault.CodeOutboxRemoved, message, finish.String()+" # only if that was interrupted", nil)
-}
-
-// variantSuffix matches what tells deliberate siblings apart, as in outbox2, outbox_v2 and outbox_eu.
-var variantSuffix = regexp.MustCompile(`(_?v?\d+|_[a-z]{1,2})$`)
-
-// NormalizeName removes the differences between naming conventions, such as those between
-// created_at and CreatedAt.
-func NormalizeName(name string) string {
-	return strings.ToLower(strings.NewReplacer("_", "", "-", "").Replace(name))
-}
-
-// IsNearMiss reports whether one name is probably meant to be the other: they differ at most in
-// naming convention and by one typing error or a plural ending.
-func IsNearMiss(a, b string) bool {
-	if NormalizeName(a) == NormalizeName(b) {
-		return true
-	}
-
-	areSiblings := variantSuffix.ReplaceAllString(a, "") == variantSuffix.ReplaceAllString(b, "")
-	if areSiblings {
-		return false
-	}
-
-	// These costs allow one wrong letter, one transposition, or two letters more or less.
-	const insertion, deletion, substitution, maxCost = 1, 1, 2, 2
-
-	return smetrics.WagnerFischer(NormalizeName(a), NormalizeName(b), insertion, deletion, substitution) <= maxCost
-}
-
-// misspelledField returns an extra column whose name is a near miss of a field that the mapping does
-// not set, and that field. Names that the subject template uses are deliberate.
-func (o Outbox) misspelledField() (extra decode.ExtraColumn, field decode.Field, found bool) {
-	isInSubject := func(extra decode.ExtraColumn) bool { return o.SubjectUses(extra.Name) }
-	headers := slices.DeleteFunc(slices.Clone(o.Columns.Extra()), isInSubject)
-
-	for field := range decode.Field(decode.NumFields) {
-		if extra, found := resemblingHeader(headers, field, o.Columns.Column(field)); found && !o.Columns.IsSet(field) {
-			return extra, field, true
-		}
-	}
-
-	return decode.ExtraColumn{}, 0, false
-}
-
-// resemblingHeader returns a header whose name is a near miss of a field, but that has another column.
-func resemblingHeader(headers []decode.ExtraColumn, field decode.Field, column string) (decode.ExtraColumn, bool) {
-	for _, header := range headers {
-		if header.Column != column && IsNearMiss(header.Name, field.String()) {
-			return header, true
-		}
-	}
-
-	return decode.ExtraColumn{}, false
 }

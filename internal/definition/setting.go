@@ -68,8 +68,8 @@ func Differences(before, after Outbox) []Difference {
 }
 
 // FixedDifference returns a difference in a setting that is fixed for the life of an outbox: the
-// publication, the stream, the source or the column of the event ID. Receipts name the IDs of one
-// column and the sequences of one stream, and a slot is tied to its publication.
+// publication, the stream, the source or the column of the event ID. A slot is tied to its
+// publication, and the records of past deliveries refer to the other three.
 func FixedDifference(before, after Outbox) (Difference, bool) {
 	for _, d := range Differences(before, after) {
 		switch d.Setting {

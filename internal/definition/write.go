@@ -11,7 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// The statements of setup have no parameters, because a dry run prints them.
+// These statements write outbox_definition, which stores each [Outbox] as one row. They take quoted
+// literals instead of parameters, because a dry run of setup prints them as a script.
 const (
 	// insertSQL stores a definition. It reads table_columns, the name and number of each column,
 	// from the catalog itself, because the table may not exist yet when a script is printed.
@@ -31,9 +32,8 @@ WHERE slot = %s AND NOT removing
   AND (` + changeableColumns + `) = (%s);
 `
 
-	// renameOthersSQL gives the new name of a table to its other shards too. It
-	// finds them by the OID that their ledgers have recorded, because another table may have taken
-	// the former name.
+	// renameOthersSQL gives the new name of a table to the other outboxes on that table. It finds them
+	// by the OID in outbox_source, because another table may have taken the former name.
 	renameOthersSQL = `UPDATE %s
 SET (table_schema, table_name) = (%s)
 WHERE slot <> %s AND source IN (SELECT source FROM %s WHERE table_class::oid = pg_catalog.to_regclass(%s)::oid);
@@ -112,18 +112,14 @@ const (
 
 // SetRemoving marks an outbox as being removed, which stops its forwarders, or withdraws the mark.
 func SetRemoving(ctx context.Context, conn *pg.Conn, outbox Outbox, removing bool) error {
-	if _, err := conn.Exec(ctx, fmt.Sprintf(setRemovingSQL, outbox.DefinitionTable().Sanitize()), outbox.Slot, removing); err != nil {
-		return fmt.Errorf("mark outbox %s: %w", outbox.Slot, err)
-	}
+	statement := fmt.Sprintf(setRemovingSQL, outbox.DefinitionTable().Sanitize())
 
-	return nil
+	return pg.Exec(ctx, conn, "mark outbox "+outbox.Slot, statement, outbox.Slot, removing)
 }
 
 // Delete deletes a definition.
 func Delete(ctx context.Context, conn *pg.Conn, outbox Outbox) error {
-	if _, err := conn.Exec(ctx, fmt.Sprintf(deleteSQL, outbox.DefinitionTable().Sanitize()), outbox.Slot); err != nil {
-		return fmt.Errorf("delete the definition of outbox %s: %w", outbox.Slot, err)
-	}
+	statement := fmt.Sprintf(deleteSQL, outbox.DefinitionTable().Sanitize())
 
-	return nil
+	return pg.Exec(ctx, conn, "delete the definition of outbox "+outbox.Slot, statement, outbox.Slot)
 }

@@ -14,7 +14,7 @@ import (
 )
 
 // initialize prepares the server's directory, and runs initdb unless it already contains a cluster.
-func (p *Postgres) initialize(ctx context.Context, trust bool) error {
+func (p *Postgres) initialize(ctx context.Context) error {
 	if err := p.chown("."); err != nil {
 		return err
 	}
@@ -22,20 +22,20 @@ func (p *Postgres) initialize(ctx context.Context, trust bool) error {
 	_, err := p.dir.root.Stat(dataDirName)
 	switch {
 	case errors.Is(err, os.ErrNotExist):
-		return p.initdb(ctx, trust)
+		return p.initdb(ctx)
 	case err != nil:
 		return err
-	case trust:
+	case p.trustAuth:
 		return nil
 	default:
 		return p.readPassword()
 	}
 }
 
-func (p *Postgres) initdb(ctx context.Context, trust bool) error {
+func (p *Postgres) initdb(ctx context.Context) error {
 	args := []string{"--pgdata", p.DataDir(), "--username", superuser, "--encoding=UTF8", "--locale=C", "--no-sync"}
 
-	if trust {
+	if p.trustAuth {
 		args = append(args, "--auth=trust")
 	} else {
 		if err := p.createPassword(); err != nil {

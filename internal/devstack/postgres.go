@@ -63,19 +63,20 @@ const (
 type Postgres struct {
 	installation
 
-	dir      *directory
-	port     int
-	settings map[string]string
-	password string // empty with trust authentication
-	runAs    *syscall.Credential
-	process  *Process // nil before the first start
+	dir       *directory
+	port      int
+	settings  map[string]string
+	trustAuth bool
+	password  string // empty with trust authentication
+	runAs     *syscall.Credential
+	process   *Process // nil before the first start
 }
 
 // StartPostgres creates a cluster if there is none, starts it, and blocks until it accepts
 // connections. It returns [ErrNoPostgres] if PostgreSQL is not installed. The caller must close the
 // server.
 func StartPostgres(ctx context.Context, opts PostgresOptions) (p *Postgres, err error) {
-	p = &Postgres{}
+	p = &Postgres{trustAuth: opts.TrustAuth}
 
 	if p.installation, err = findPostgres(ctx, opts.BinDir); err != nil {
 		return nil, err
@@ -93,7 +94,7 @@ func StartPostgres(ctx context.Context, opts PostgresOptions) (p *Postgres, err 
 	p.settings = p.defaultSettings()
 	maps.Copy(p.settings, opts.Settings)
 
-	if err := p.initialize(ctx, opts.TrustAuth); err != nil {
+	if err := p.initialize(ctx); err != nil {
 		return nil, errors.Join(err, p.Close())
 	}
 	if err := p.Start(ctx); err != nil {

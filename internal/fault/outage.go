@@ -1,7 +1,5 @@
 package fault
 
-// An outage is the failure of a server that is configured correctly, but does not respond.
-
 // IsUnreachable reports whether the code means that a server does not respond, or is starting or stopping.
 func (c Code) IsUnreachable() bool {
 	return c == CodePostgresUnreachable || c == CodeNATSUnreachable
@@ -10,13 +8,15 @@ func (c Code) IsUnreachable() bool {
 // HintElection accompanies [CodeNATSUnreachable] if the connection works, but JetStream appears to have no leader.
 const HintElection = "JetStream may be electing a leader; if this persists, start the servers of the NATS cluster that are down"
 
-// IsElection reports whether the failure has [HintElection], which a leader's stored report also preserves.
+// IsElection reports whether JetStream appears to be electing a leader. It goes by the hint, because the
+// status command rebuilds a forwarder's failure from text that the forwarder has stored in PostgreSQL.
 func (e *Error) IsElection() bool {
 	return e.Hint == HintElection
 }
 
-// AsOutage returns the failure of a server that this process has used before. Its configuration is known to
-// work, so a hint about that would send the operator the wrong way. Other failures are returned unchanged.
+// AsOutage rewords the failure to reach a server that this process has used before. If NATS goes down
+// after an hour, "check --nats-url" would mislead the operator, so the result points to the server's log
+// instead. Other failures keep their hints, and e is not modified.
 func (e *Error) AsOutage() *Error {
 	if e.IsElection() {
 		return e

@@ -14,7 +14,9 @@ import (
 // burstsPerSecond is the number of batches over which a rate limit spreads one second's events.
 const burstsPerSecond = 20
 
-// batcher decides which events are published together, and how fast.
+// batcher decides which of the waiting events are published together, and applies the rate limit. It
+// keeps a repeated UUID out of a batch, and falls back to single messages after a failure. Only the
+// publisher's goroutine uses it.
 type batcher struct {
 	limiter *rate.Limiter
 	recent  recentIDs
@@ -35,18 +37,17 @@ func newBatcher(maxInFlight int, maxRate float64) *batcher {
 		limiter = rate.NewLimiter(rate.Limit(maxRate), burst)
 	}
 
-	return &batcher{limiter: limiter, recent: newRecentIDs()}
+	recent := recentIDs{current: map[string]time.Time{}, previous: map[string]time.Time{}}
+
+	return &batcher{limiter: limiter, recent: recent}
 }
 
-func (b *batcher) setDuplicateWindow(window time.Duration) {
-	b.recent.duplicateWindow = window
-}
-
-// next returns the events to publish from entries[:end]. The other entries in that range need no
-// message: they are omitted, or repeat an earlier UUID. delivery_publisher_batch.go has an example.
+// next returns the next batch, which is taken from entries[:end]. The other entries in that range
+// need no message: they are already dealt with (see [entry.isOmitted]), or repeat a recent UUID. The
+// IDs of the batch count as published until applyResult says otherwise.
 //
-// The range ends when the batch is full, or before an unpublishable event: that has to be stored
-// before anything newer is published.
+// The range ends when the batch is full, or before an unpublishable event, whose dead letter has to
+// be stored before anything newer is published.
 func (b *batcher) next(entries []*entry, maxSize int, isUnpublishable func(*entry) bool) (batch []*entry, end int) {
 	limit := min(len(entries), b.limiter.Burst(), maxSize)
 	if b.needsSingle {
@@ -79,7 +80,8 @@ func (b *batcher) throttle(ctx context.Context, batch []*entry) error {
 	return b.limiter.WaitN(ctx, len(batch))
 }
 
-// applyResult must be called with the result of publishing each batch.
+// applyResult forgets the IDs of the events that were not acknowledged, and decides whether the next
+// message goes alone. It must be called with the result of publishing each batch.
 func (b *batcher) applyResult(batch []*entry, ack sink.Ack, err error) {
 	for _, e := range batch[ack.Stored:] {
 		b.recent.remove(e)
@@ -90,7 +92,8 @@ func (b *batcher) applyResult(batch []*entry, ack sink.Ack, err error) {
 	b.needsSingle = err != nil || ack.Duplicate
 }
 
-// receiptEvents converts entries for a receipt. The result is valid until the next call.
+// receiptEvents converts entries for a receipt, the record in PostgreSQL that the stream has stored
+// them. The result is valid until the next call.
 func (b *batcher) receiptEvents(entries []*entry) []ledger.Event {
 	b.eventBuffer = b.eventBuffer[:0]
 	for _, e := range entries {
@@ -120,13 +123,6 @@ type recentIDs struct {
 	previous map[string]time.Time
 
 	duplicateWindow time.Duration
-}
-
-func newRecentIDs() recentIDs {
-	return recentIDs{
-		current:  map[string]time.Time{},
-		previous: map[string]time.Time{},
-	}
 }
 
 // rotate forgets the oldest IDs if there are many. It must be called between batches.

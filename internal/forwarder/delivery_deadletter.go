@@ -12,11 +12,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// held stands in for the poison of an event that has none of its own; see delivery_holds.go.
-var held = &sink.Poison{Code: deadletter.ReasonHeld, Reason: "an earlier event of its aggregate is a dead letter"}
-
-// deadLetterWriter stores the poison events and the held events of one session. Only the publisher's
-// goroutine uses it.
+// deadLetterWriter stores events in the table outbox_dead_letter instead of publishing them, so that
+// one bad event does not stop the outbox. It stores two kinds:
+//
+//   - A poison event can never be published as it is, for example because it is too large.
+//   - A held event is valid, but must not overtake a dead letter of the same aggregate; see [holds].
+//
+// When an operator retries a dead letter, both kinds are released: they are queued for the publisher
+// again. Only the publisher's goroutine uses a deadLetterWriter.
 type deadLetterWriter struct {
 	store    deadLetterStore
 	ledger   releaseLog
@@ -26,9 +29,12 @@ type deadLetterWriter struct {
 	origin   origin
 	observer *publishObserver
 
-	// refreshedAtLSN is that of the last release for which the server's limits were read anew.
+	// refreshedAtLSN is the LSN of the released events for which refreshLimits last asked the server.
 	refreshedAtLSN pglogrepl.LSN
 }
+
+// heldPoison is the reason that is stored for a held event. It is compared by identity.
+var heldPoison = &sink.Poison{Code: deadletter.ReasonHeld, Reason: "an earlier event of its aggregate is a dead letter"}
 
 // storeUnpublishable stores those of the next entries that are poison or held, in one statement. Publishing can
 // then omit all of them without splitting a batch.
@@ -39,8 +45,9 @@ func (w *deadLetterWriter) storeUnpublishable(ctx context.Context, entries []*en
 		return err
 	}
 
-	// A dead letter waits for the earlier events of its aggregate, which the server may yet reject. That keeps
-	// the rows in the order of the events.
+	// Say that A and B belong to one aggregate, and that only B is known to be poison. The server may
+	// yet reject A. B is therefore left for a later call, so that the rows are in the order of the
+	// events.
 	hasUnpublished := map[deadletter.Key]bool{}
 
 	var rejected []*entry
@@ -51,7 +58,7 @@ func (w *deadLetterWriter) storeUnpublishable(ctx context.Context, entries []*en
 			continue
 		}
 
-		if w.reject(e) {
+		if w.rejectIfUnpublishable(e) {
 			rejected = append(rejected, e)
 		} else if !e.isOmitted() && key != 0 {
 			hasUnpublished[key] = true
@@ -61,8 +68,9 @@ func (w *deadLetterWriter) storeUnpublishable(ctx context.Context, entries []*en
 	return w.write(ctx, rejected)
 }
 
-// reject reports whether an event needs a new row. If so, it sets its poison, and holds its aggregate.
-func (w *deadLetterWriter) reject(e *entry) bool {
+// rejectIfUnpublishable reports whether e is poison or held, and has yet to be stored. If so, it sets
+// e.poison to the reason, and makes e hold back the later events of its aggregate.
+func (w *deadLetterWriter) rejectIfUnpublishable(e *entry) bool {
 	holds := w.window.holds
 
 	holds.omitIfStillHeld(e)
@@ -74,7 +82,7 @@ func (w *deadLetterWriter) reject(e *entry) bool {
 		e.poison = w.stream.Validate(e.message)
 	}
 	if e.poison == nil && holds.blocks(e) {
-		e.poison = held
+		e.poison = heldPoison
 	}
 	if e.poison == nil {
 		return false
@@ -85,6 +93,7 @@ func (w *deadLetterWriter) reject(e *entry) bool {
 	return true
 }
 
+// write stores the rejected entries, and flags them so that the publisher skips them.
 func (w *deadLetterWriter) write(ctx context.Context, rejected []*entry) error {
 	if len(rejected) == 0 {
 		return nil
@@ -98,10 +107,10 @@ func (w *deadLetterWriter) write(ctx context.Context, rejected []*entry) error {
 			Subject:    e.poison.Subject,
 			ReasonCode: e.poison.Code,
 			Reason:     e.poison.Reason,
-			IsQueued:   e.poison == held || w.window.holds.blocks(e),
+			IsQueued:   e.poison == heldPoison || w.window.holds.blocks(e),
 			Retried:    e.deadLetter,
 		}
-		if e.poison == held {
+		if e.poison == heldPoison {
 			row.Subject = e.message.Subject
 		}
 
@@ -115,7 +124,7 @@ func (w *deadLetterWriter) write(ctx context.Context, rejected []*entry) error {
 
 	// Say that the event is at 100, and that its dead letter commits at 400. A standby server that is
 	// promoted at 300 is missing the dead letter, so its copy of the slot must not have passed the event.
-	w.window.holdSlot(storedLSN)
+	w.window.tracker.Hold(storedLSN)
 
 	for _, e := range rejected {
 		e.hasDeadLetter = true
@@ -125,12 +134,17 @@ func (w *deadLetterWriter) write(ctx context.Context, rejected []*entry) error {
 	return nil
 }
 
-// restoreLost stores the dead letters and held events again that a failover has lost. The entries precede the
-// high-water mark, so each of an earlier timeline was either published or stored here.
+// storeAgainAfterFailover replaces the dead letters and held events that a PostgreSQL failover has
+// lost. Say that the event at LSN 100 became a dead letter at 400, and that the promoted server has
+// the WAL only up to 300. The stream has newer events, so the publisher would skip this one as
+// published.
 //
-// The receipts tell which, unless messages were removed before they could be read back. inferred is then not nil,
-// and the events that may have had those messages are examined as if they were new.
-func (w *deadLetterWriter) restoreLost(ctx context.Context, entries []*entry, inferred *inference) (err error) {
+// The entries must precede the stream's newest event. Each entry from before the failover has then
+// been either published, and has a receipt in PostgreSQL, or stored as a dead letter.
+//
+// inferred is not nil if messages were removed from the stream before they got a receipt. A missing
+// receipt proves nothing for the events that it covers, so they are validated as if they were new.
+func (w *deadLetterWriter) storeAgainAfterFailover(ctx context.Context, entries []*entry, inferred *inference) (err error) {
 	var lost []*entry
 
 	for _, e := range entries {
@@ -154,13 +168,14 @@ func (w *deadLetterWriter) restoreLost(ctx context.Context, entries []*entry, in
 	for _, e := range lost {
 		mayBePublished := inferred != nil && inferred.covers(e)
 
-		// If the cause is gone, or only the server knows it, the next release tries the event again.
+		// The event may look valid now, because the cause is gone or only the server can detect it. It is
+		// then stored as held, and the release that is requested below tries it again.
 		if e.poison == nil && !mayBePublished {
-			e.poison = cmp.Or(w.stream.Validate(e.message), held)
+			e.poison = cmp.Or(w.stream.Validate(e.message), heldPoison)
 		}
 	}
 
-	lost = slices.DeleteFunc(lost, func(e *entry) bool { return !w.reject(e) })
+	lost = slices.DeleteFunc(lost, func(e *entry) bool { return !w.rejectIfUnpublishable(e) })
 	if len(lost) == 0 {
 		return nil
 	}
@@ -194,8 +209,9 @@ func (w *deadLetterWriter) withoutReceipt(ctx context.Context, entries []*entry)
 	return slices.DeleteFunc(entries, func(e *entry) bool { return hasReceipt[ledger.NormalizeID(e.id)] }), nil
 }
 
-// refreshLimits makes a release use the present limits of the server. It reports whether it has read them, in
-// which case the connection may have changed.
+// refreshLimits rereads the server's max_payload if head is the first event of a release, because the
+// operator may have raised that limit before retrying. It reports whether it has asked the server, in
+// which case the NATS connection may have changed.
 func (w *deadLetterWriter) refreshLimits(ctx context.Context, head *entry) bool {
 	lsn := head.event.Position.CommitLSN
 	if !head.isReleased() || head.restored || lsn == w.refreshedAtLSN {

@@ -9,13 +9,16 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// entry is an event on its way to the stream. The reader makes one for each row that the slot sends,
-// and the restorer for each owed event, which it reads from the table; see delivery_restore.go.
+// entry is an event on its way to the stream, together with its delivery state.
+//
+// Most entries come from the replication slot. The others are owed: the ledger in PostgreSQL lists
+// them as still to be published, because the stream has lost their messages or a command such as
+// replay has requested them. The [restorer] reads those from the outbox table.
 type entry struct {
 	id    string
 	event *decode.Event
 
-	// message is the encoded event. It is nil if the event is lost or cannot be encoded.
+	// message is the encoded event. It is nil for a placeholder, and if the event cannot be encoded.
 	message *sink.Message
 
 	// poison is the reason why the event can never be published, once that is known.
@@ -30,8 +33,8 @@ type entry struct {
 	// sent means that the message has been sent at least once.
 	sent bool
 
-	// owed means that an owed receipt names the event. restored means that it does so because the stream has
-	// lost the message.
+	// owed means that the ledger lists the event as still to be published. restored means that it is
+	// owed because the stream has lost its message, rather than at the request of a command.
 	owed     bool
 	restored bool
 
@@ -41,10 +44,9 @@ type entry struct {
 	// isLastOwed means that no later event was owed when this one was queued.
 	isLastOwed bool
 
-	// lost means that there is nothing to publish, only a position for the high-water mark to pass.
-	// Either the event is owed and its row has been deleted, or the restorer has queued a mere
-	// position.
-	lost bool
+	// isPlaceholder means that there is nothing to publish, as when the row of an owed event has been
+	// deleted. The entry only moves the publisher past its position in the log.
+	isPlaceholder bool
 
 	// deadLetter is the number of the dead letter that the event retries, or zero.
 	deadLetter int64
@@ -52,13 +54,14 @@ type entry struct {
 	// hasDeadLetter means that the event is already stored as a dead letter, or as held.
 	hasDeadLetter bool
 
-	// isSettled means that a stale slot has sent the event, after another slot had passed it.
-	isSettled bool
+	// isSuperseded means that an outdated slot has sent the event after a failover, although the ledger
+	// has already dealt with it; see window.supersededLSN.
+	isSuperseded bool
 }
 
 // isOmitted reports whether the event needs neither a message nor a new dead letter.
 func (e *entry) isOmitted() bool {
-	return e.lost || e.hasDeadLetter || e.isSettled
+	return e.isPlaceholder || e.hasDeadLetter || e.isSuperseded
 }
 
 // isReleased reports whether the event has been a dead letter, or held by one, and is now tried again.
@@ -66,6 +69,7 @@ func (e *entry) isReleased() bool {
 	return ledger.Reason(e.event.Republished) == ledger.ReasonRetry
 }
 
+// receiptEvent returns the form in which the ledger records the delivery of the event.
 func (e *entry) receiptEvent() ledger.Event {
 	return ledger.Event{
 		ID:          e.id,
@@ -75,12 +79,12 @@ func (e *entry) receiptEvent() ledger.Event {
 	}
 }
 
-// displayID returns the event ID for messages.
+// displayID returns the event ID for log lines.
 func (e *entry) displayID() string {
 	return abbreviate(e.id)
 }
 
-// displayAggregate returns the aggregate of the event for messages.
+// displayAggregate returns the aggregate of the event for log lines.
 func (e *entry) displayAggregate() string {
 	return formatAggregate(string(e.event.Value(decode.FieldAggregateType)), string(e.event.Value(decode.FieldAggregateID)))
 }

@@ -10,20 +10,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-const (
-	// feedbackInterval is how often a status update is sent to PostgreSQL.
-	feedbackInterval = time.Second
-
-	// replyDelay prevents a busy loop: a server that is shutting down responds to each status
-	// update by requesting another.
-	replyDelay = 10 * time.Millisecond
-
-	// finishTimeout is how long PostgreSQL gets for each of the last writes of a session.
-	finishTimeout = 2 * time.Second
-)
-
-// feedback sends the standby status updates that advance the slot. It is independent of the queue,
-// so that backpressure never causes PostgreSQL to time out the connection.
+// feedback sends the standby status updates that advance the replication slot. It is independent of
+// the event queue, so that backpressure never causes PostgreSQL to time out the connection.
+//
+// An update has two LSNs. Every event before the processed LSN has been published or stored as a dead
+// letter. The confirmed LSN lets PostgreSQL discard WAL, and follows the processed LSN only as far as
+// the synchronous standby servers have got; see [standbyWatcher].
 //
 // Any goroutine may call advance, processedLSN and requestSend. Only one may send.
 type feedback struct {
@@ -36,12 +28,25 @@ type feedback struct {
 	lsn       atomic.Uint64
 	requested chan struct{}
 
-	// These belong to the sender. reportedLSN is the processed LSN of the last update. pendingLSN is an earlier
-	// one that is to be confirmed as soon as the standby servers have it.
+	// The remaining fields belong to the sending goroutine. reportedLSN is the processed LSN of the
+	// last update. pendingLSN is an earlier processed LSN that is confirmed once the standby servers
+	// have it.
 	reportedLSN  pglogrepl.LSN
 	pendingLSN   pglogrepl.LSN
 	confirmedLSN pglogrepl.LSN
 }
+
+const (
+	// feedbackInterval is how often a status update is sent to PostgreSQL.
+	feedbackInterval = time.Second
+
+	// replyDelay prevents a busy loop: a server that is shutting down responds to each status
+	// update by requesting another.
+	replyDelay = 10 * time.Millisecond
+
+	// finishTimeout is how long PostgreSQL gets for each of the last writes of a session.
+	finishTimeout = 2 * time.Second
+)
 
 func newFeedback(slot slotStream, standbys *standbyWatcher, onSent func(pglogrepl.LSN)) *feedback {
 	f := &feedback{
@@ -56,7 +61,7 @@ func newFeedback(slot slotStream, standbys *standbyWatcher, onSent func(pglogrep
 	return f
 }
 
-// advance sets the LSN before which every event is finished. It is confirmed once it is replicated.
+// advance sets the processed LSN.
 func (f *feedback) advance(lsn pglogrepl.LSN) {
 	f.lsn.Store(uint64(lsn))
 }
@@ -113,6 +118,7 @@ const (
 	periodicUpdate
 )
 
+// send sends one status update, which confirms as much as the standby servers allow.
 func (f *feedback) send(ctx context.Context, kind updateKind) error {
 	status := replication.Status{ProcessedLSN: f.processedLSN(), ReplyRequested: kind == periodicUpdate}
 
@@ -142,7 +148,8 @@ func (f *feedback) chooseConfirmation(processedLSN, limit pglogrepl.LSN) pglogre
 		return processedLSN
 	}
 
-	// On a busy server the newest LSN is never replicated, so the slot follows one step behind.
+	// On a busy server, the standby servers are always behind the newest processed LSN. Remembering one
+	// value until they reach it lets the slot advance nevertheless.
 	if earlierLSN := f.pendingLSN; earlierLSN <= limit {
 		f.pendingLSN = processedLSN
 

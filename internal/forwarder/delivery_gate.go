@@ -12,26 +12,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-const (
-	// StandbyPatience is how long an event waits for a standby server before that is reported.
-	StandbyPatience = 5 * time.Second
-
-	// minWaitSpacing is the time from the start of one wait to the next. Under load, it makes one read serve
-	// many commits.
-	minWaitSpacing = 2 * time.Millisecond
-
-	// The pause between the reads of one wait is a fraction of its length so far, within these limits.
-	standbyPauseDivisor = 8
-	minStandbyPause     = 200 * time.Microsecond
-	maxStandbyPause     = 200 * time.Millisecond
-)
-
-// errStandbysUnknown ends the session. A server that shuts down answers no query, and waits for the replication
-// connection, so the events have to be left to the next primary.
-var errStandbysUnknown = errors.New("cannot tell whether the next event is replicated")
-
-// replicationGate keeps the publisher from the events that a failover could destroy; see
-// delivery_standbys.go. Only the publisher's goroutine uses it.
+// replicationGate delays an event until PostgreSQL's synchronous standby servers have its
+// transaction. The slot sends a commit as soon as the primary has flushed it. If the event were
+// published at once, a failover could destroy the transaction after consumers had seen it.
+//
+// The publisher calls admitted to learn which events may go. While there are none, it alternates
+// between pause and refresh. Only the publisher's goroutine uses the gate.
 type replicationGate struct {
 	standbys *standbyWatcher
 	board    *statusBoard
@@ -44,6 +30,24 @@ type replicationGate struct {
 	// reportedSince is the start of a wait that has been reported and is not over, or zero.
 	reportedSince time.Time
 }
+
+const (
+	// StandbyPatience is how long an event waits for a standby server before that is reported.
+	StandbyPatience = 5 * time.Second
+
+	// minWaitSpacing is the least time from the start of one wait to the next. Under load, it makes one
+	// query of the standby servers serve many commits.
+	minWaitSpacing = 2 * time.Millisecond
+
+	// The pause between the reads of one wait is a fraction of its length so far, within these limits.
+	standbyPauseDivisor = 8
+	minStandbyPause     = 200 * time.Microsecond
+	maxStandbyPause     = 200 * time.Millisecond
+)
+
+// errStandbysUnknown ends the session. A server that shuts down answers no query, and waits for the replication
+// connection, so the events have to be left to the next primary.
+var errStandbysUnknown = errors.New("cannot tell whether the next event is replicated")
 
 // standbyWait is shared by the entries that began to wait together.
 type standbyWait struct {
@@ -74,8 +78,9 @@ func (e *entry) isReplicated(standbys *standbyReading) bool {
 		return true
 	}
 
-	// The position of an owed event says nothing about the commit of its row. Nor does it help that the row
-	// is visible, because that is also true of a commit whose wait was canceled.
+	// An owed event is published from the table, as by a replay, so its position need not be the LSN of
+	// its commit. Nor does the visibility of its row prove replication: a commit also becomes visible
+	// if its wait for the standby servers is canceled. Only the check above can admit such an event.
 	return !e.owed && standbys.HaveRecordAt(e.event.Position.CommitLSN)
 }
 
@@ -92,7 +97,8 @@ func (g *replicationGate) pause(ctx context.Context, head *entry) {
 	g.lastWaitAt = time.Now()
 }
 
-// refresh reads the standby servers on behalf of the waiting entries.
+// refresh queries the progress of the standby servers, and starts the wait of each entry that has
+// none.
 func (g *replicationGate) refresh(ctx context.Context, entries []*entry) error {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()

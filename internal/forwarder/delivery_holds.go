@@ -1,46 +1,51 @@
 package forwarder
 
 import (
-	"context"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
-// A dead letter holds back the later events of its aggregate. They are stored as dead letters are, so the slot
-// can pass them. Here, B cannot be published, and X belongs to another aggregate:
+// holds keeps the events of an aggregate, such as one order, in sequence when one of them cannot be
+// published. That event is stored as a dead letter, and the later events of its aggregate are held:
+// they too go to the table outbox_dead_letter instead of the stream. Other aggregates are not
+// delayed.
 //
-//	position   100   200    300    400   499:0   499:1   500
-//	event      A     B      C      X     B       C       D
-//	           sent  dead   held   sent  sent    sent    sent
+// Here, A to D belong to one aggregate and X to another. B is too large, until an operator raises the
+// limit and retries it. A position is an event's place in commit order:
 //
-// After a retry, B and C are released: they get the new position 499, and are published from the table. If B fails
-// again, it becomes a new dead letter. C need not be stored again, because its row in outbox_dead_letter stays
-// open, that is, unresolved, until C has been delivered.
-
-// holds has the aggregates whose events must not be published. There is no limit, because a leader that stopped
-// could not release any of them.
+//	position   100   200          300   400   499:0  499:1  500
+//	event      A     B            C     X     B      C      D
+//	result     sent  dead letter  held  sent  sent   sent   sent
+//
+// The retry releases B and C: they get new positions at the current end of the log, and reach the
+// publisher a second time. If B fails again, C has to go on waiting.
+//
+// The number of aggregates is not limited, because a leader that stopped at a limit could not carry
+// out the retries that reduce it. A holds value is not safe for concurrent use.
 type holds struct {
-	// since has the position of each aggregate's oldest open row. Earlier events are not held, so that they can be
-	// restored after a rollback.
-	since map[deadletter.Key]decode.Position
+	// heldAfter maps an aggregate to the position of its oldest unresolved dead letter or held event:
+	// 200 in the example. Only later events are held, so A can be published again if the stream loses
+	// it.
+	heldAfter map[deadletter.Key]decode.Position
 
-	// failedAt has the position at which the release of an aggregate has failed. The zero position means
-	// that the failure was in an earlier session, and so precedes every released event that is still to come.
-	failedAt map[deadletter.Key]decode.Position
+	// retryFailedAt maps an aggregate to the position at which a released event has failed again: 499:0
+	// if B does. For a failure that was loaded from PostgreSQL, the position is zero, which precedes
+	// every released event that is still to come.
+	retryFailedAt map[deadletter.Key]decode.Position
 }
 
+// newHolds returns the holds that the unresolved rows of outbox_dead_letter impose.
 func newHolds(stored []deadletter.Hold) *holds {
 	h := &holds{
-		since:    make(map[deadletter.Key]decode.Position, len(stored)),
-		failedAt: map[deadletter.Key]decode.Position{},
+		heldAfter:     make(map[deadletter.Key]decode.Position, len(stored)),
+		retryFailedAt: map[deadletter.Key]decode.Position{},
 	}
 
 	for _, hold := range stored {
-		h.since[hold.Key] = hold.Since
+		h.heldAfter[hold.Key] = hold.Since
 
 		if hold.PrecedesReleased {
-			h.failedAt[hold.Key] = decode.Position{}
+			h.retryFailedAt[hold.Key] = decode.Position{}
 		}
 	}
 
@@ -49,29 +54,33 @@ func newHolds(stored []deadletter.Hold) *holds {
 
 // blocks reports whether an event has to wait for an earlier one of its aggregate.
 func (h *holds) blocks(e *entry) bool {
-	if len(h.since) == 0 {
+	if len(h.heldAfter) == 0 {
 		return false
 	}
 
 	key := deadletter.KeyOf(e.event)
 	position := e.event.Position
 
-	// A released event is older than the rows that were left out of its release, in spite of its position.
+	// heldAfter does not apply to a released event, whose new position makes it look newer than events
+	// that it originally preceded. Only a failed retry before it holds it back.
 	if e.isReleased() {
-		failedAt, hasFailed := h.failedAt[key]
+		retryFailedAt, hasFailed := h.retryFailedAt[key]
 
-		// An event that is restored after a rollback has been published once, so it preceded that failure.
-		precedesFailure := e.restored && failedAt == decode.Position{}
+		// A restored event was in the stream until the stream lost it. The event could not have been
+		// published after a stored failure, so it came first, and may be published again.
+		isStoredFailure := retryFailedAt == decode.Position{}
+		precedesFailure := e.restored && isStoredFailure
 
-		return hasFailed && !precedesFailure && failedAt.Compare(position) < 0
+		return hasFailed && !precedesFailure && retryFailedAt.Compare(position) < 0
 	}
 
-	since, isHeld := h.since[key]
+	heldAfter, isHeld := h.heldAfter[key]
 
-	return isHeld && since.Compare(position) < 0
+	return isHeld && heldAfter.Compare(position) < 0
 }
 
-// add makes an event hold the later ones of its aggregate.
+// add records that e cannot be published, so that the later events of its aggregate are held. It does
+// nothing if e is itself held, or has no aggregate ID, for which the key is zero.
 func (h *holds) add(e *entry) {
 	key := deadletter.KeyOf(e.event)
 	if key == 0 || h.blocks(e) {
@@ -81,67 +90,19 @@ func (h *holds) add(e *entry) {
 	position := e.event.Position
 
 	if e.isReleased() {
-		h.failedAt[key] = position
+		h.retryFailedAt[key] = position
 	}
 
-	if since, isHeld := h.since[key]; !isHeld || position.Compare(since) < 0 {
-		h.since[key] = position
+	if heldAfter, isHeld := h.heldAfter[key]; !isHeld || position.Compare(heldAfter) < 0 {
+		h.heldAfter[key] = position
 	}
 }
 
-// omitIfStillHeld omits a released event that follows a failure, and whose row is still open.
+// omitIfStillHeld sets e.hasDeadLetter if e has been released but is blocked again, like C after a
+// second failure of B. The row that was stored for C remains unresolved until C is delivered, so the
+// publisher can skip C without storing it twice.
 func (h *holds) omitIfStillHeld(e *entry) {
 	if e.isReleased() && !e.restored && h.blocks(e) {
 		e.hasDeadLetter = true
-	}
-}
-
-// resumeHolds gives the publisher the holds of earlier sessions. Nothing may have been queued yet.
-func (r *restorer) resumeHolds(ctx context.Context) error {
-	hasOpen, err := r.ledger.ResumeRelease(ctx)
-	if err != nil || !hasOpen {
-		return err
-	}
-
-	// The receipts of the messages that have been read back resolve their dead letters.
-	if err := r.receipts.Sync(ctx); err != nil {
-		return err
-	}
-
-	return r.reloadHolds(ctx)
-}
-
-// reloadHolds replaces the publisher's holds by those in PostgreSQL. The queue and the page must be empty.
-func (r *restorer) reloadHolds(ctx context.Context) error {
-	released, err := r.readReleased(ctx)
-	if err != nil {
-		return err
-	}
-
-	stored, err := r.deadLetters.readHolds(ctx, r.origin.source(), released)
-	if err != nil {
-		return err
-	}
-
-	r.queue.put(ctx, change{holds: newHolds(stored)})
-
-	return ctx.Err()
-}
-
-// readReleased returns the numbers of the dead letters and held events that are placed, and have yet to be queued.
-func (r *restorer) readReleased(ctx context.Context) (numbers []int64, err error) {
-	for after := r.loaded; ; {
-		receipts, err := r.ledger.OwedAfter(ctx, after)
-		if err != nil || len(receipts) == 0 {
-			return numbers, err
-		}
-
-		for _, event := range eventsAfter(receipts, after) {
-			if event.DeadLetter != 0 {
-				numbers = append(numbers, event.DeadLetter)
-			}
-		}
-
-		after = receipts[len(receipts)-1].Mark.Position
 	}
 }

@@ -7,7 +7,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// inference collects events that are known to have been stored although they cannot be read back.
+// inference reconstructs receipts for messages that are no longer in the stream. A receipt is the
+// record in PostgreSQL that the stream has stored an event. After a crash, the next leader normally
+// writes the missing receipts by reading the newest messages back, but some may have been removed.
 //
 // Say that a leader publishes B and C to a work queue, and crashes before it writes their receipt. A
 // consumer then removes B:
@@ -17,11 +19,11 @@ import (
 //	message    removed  removed  present
 //
 // The next leader reads C back. The stream is filled in order, so B was stored too, but its ID is
-// unknown until the reader supplies it again. Without a receipt, the audit would report B as a gap,
-// and recover would publish it a second time.
+// unknown until the slot sends it again. Without a receipt, B would be reported as undelivered, and
+// the recover command would publish it a second time.
 //
-// This is the only case in which fast-forwarding past an event yields a receipt: in general, an event
-// before the high-water mark may be part of a gap.
+// In no other case does an event get a receipt merely because the stream has a later one: the slot
+// may have missed the earlier event.
 type inference struct {
 	// after is the position of the last event before the missing messages: A.
 	after decode.Position
@@ -29,9 +31,9 @@ type inference struct {
 	// events are those that the reader has supplied since: B and C.
 	events []ledger.Event
 
-	// readBack contains the events whose messages follow the missing ones: C. Their receipt has to
-	// wait, because it would move the recorded mark past B. They are kept because the reader need not
-	// supply them again: the slot may be past them, or their rows deleted.
+	// readBack contains the events whose messages follow the missing ones: C. The receipt of C has to
+	// wait for that of B, because a leader resumes after the newest receipt. The events are kept here
+	// because the reader need not supply them again: the slot may be past them, or their rows deleted.
 	readBack []ledger.Event
 }
 
@@ -59,8 +61,9 @@ func (i *inference) withoutMessage(entries []*entry) []*entry {
 
 // mustHaveHadMessage reports whether a leader that has published a later event has published this one.
 func (e *entry) mustHaveHadMessage() bool {
-	// Say that an earlier leader restored its neighbors from the table, found its row deleted, and left
-	// it out. After a failover, the slot may send it again, and the incident that names it may be lost.
+	// A restored event is one whose message the stream has lost. An earlier leader may have found its
+	// row deleted, and republished only its neighbors. After a failover, the slot may send the event
+	// again while the record of that loss is gone, so later messages prove nothing about it.
 	if e.restored {
 		return false
 	}

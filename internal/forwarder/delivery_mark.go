@@ -7,12 +7,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// highWaterMark identifies the newest event of this source in the stream. It never moves back:
-// if the stream does, the session ends.
+// highWaterMark identifies the newest event of this outbox in the stream. Events are published in
+// order, so after a failure the publisher skips the events up to the mark, and resumes with the next.
+// The mark never moves back: if the stream loses messages, the session ends.
 //
-// It has two halves. The position says where to resume in the log of events, and the sequence says which
-// message to look for when checking the stream's continuity. They usually move together. If the stream
-// discards an event as a duplicate, only the position does.
+// The mark has two halves. The position is the event's place in PostgreSQL's commit order, and says
+// where to resume. The sequence is JetStream's number of the message, and says where to look when
+// checking that the stream still has it. They usually move together. If the stream discards an event
+// as a duplicate, only the position moves.
 type highWaterMark struct {
 	ledger.Mark
 
@@ -62,7 +64,7 @@ func (m *highWaterMark) raiseToMessage(sequence uint64, messageID, serverID stri
 	}
 }
 
-// reviseServer updates which NATS process could still lose the mark's message, given the fate of that
+// reviseServer updates which NATS process could still lose the mark's message, given the state of that
 // message in a check that has found no loss. It reports whether that has changed.
 //
 // NATS acknowledges a message before it is on disk. If the message is gone later, either a power
@@ -71,13 +73,13 @@ func (m *highWaterMark) raiseToMessage(sequence uint64, messageID, serverID stri
 //
 //   - the current process, if the message is there and too recent to be on disk;
 //   - none, if the message is old enough, or has been seen to be removed on purpose.
-func (m *highWaterMark) reviseServer(fate ledger.MessageState, server streamServer) bool {
+func (m *highWaterMark) reviseServer(messageState ledger.MessageState, server streamServer) bool {
 	previous := m.ServerID
 
 	wasAtRisk := previous != ""
 	mayBeUnsynced := server.now().Sub(m.MessageAt) <= ledger.SyncPeriod
 
-	isAtRisk := wasAtRisk && fate == ledger.Kept && mayBeUnsynced
+	isAtRisk := wasAtRisk && messageState == ledger.Kept && mayBeUnsynced
 	if isAtRisk {
 		m.ServerID = server.id
 	} else {

@@ -14,9 +14,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// origin is the database that a session reads, as of the moment it acquired the slot. Positions are
-// meaningless in any other database, so the publisher trusts the high-water mark only after origin
-// has validated that the stream was filled from here.
+// origin is the database that a session reads, as of the moment it acquired the slot. Its methods
+// verify that the messages in the stream have come from this database.
+//
+// Each message carries the position of its event: the timeline and LSN of the commit, and an ordinal.
+// The publisher skips all events up to the position of the newest message, the high-water mark. But a
+// position is meaningless in any other database.
 //
 // Say that the stream's newest event is at 900, and that the database is a backup whose WAL ends at 500.
 // Without these checks, the publisher would take all new events up to 900 for already stored.
@@ -47,8 +50,8 @@ func (o *origin) source() string {
 	return o.SystemID + "/" + o.outbox.Source
 }
 
-// session identifies this hold on the slot to the ledger.
-func (o *origin) session() ledger.SlotHold {
+// slotHold returns the record by which the ledger identifies this acquisition of the slot.
+func (o *origin) slotHold() ledger.SlotHold {
 	return ledger.SlotHold{
 		Slot:         o.outbox.Slot,
 		WalsenderPID: o.WalsenderPID,
@@ -70,7 +73,7 @@ func (o *origin) slotPosition() decode.Position {
 
 // slotPredatesPromotion reports whether the slot has confirmed nothing of the current timeline.
 func (o *origin) slotPredatesPromotion() bool {
-	return o.session().StartTimeline < o.Timeline
+	return o.slotHold().StartTimeline < o.Timeline
 }
 
 // lostInFailover reports whether a position lies on a branch that this server's history has left. If
@@ -121,7 +124,8 @@ func (o *origin) isInFuture(position decode.Position, receivedLSN pglogrepl.LSN)
 		return true
 	}
 
-	// The old primary may well have been further than this server. Its events are orphans.
+	// The old primary may have published events beyond the point at which this server was promoted.
+	// That is no sign of a backup; [orphanFinder] reports those events.
 	if o.lostInFailover(position) {
 		return false
 	}
@@ -133,8 +137,9 @@ func (o *origin) isInFuture(position decode.Position, receivedLSN pglogrepl.LSN)
 // validateEventAtMark verifies that the first event at or after the mark is the one that the mark
 // names. A clone of the database has the same system identifier, but different events.
 func (o *origin) validateEventAtMark(e *entry, mark ledger.Mark) error {
-	// The mark has no ID if it has passed an event without publishing it, and a lost entry may have none.
-	idIsUnknown := mark.EventID == "" || e.lost
+	// The mark has no ID if it has passed an event without publishing it, and a placeholder may have
+	// none.
+	idIsUnknown := mark.EventID == "" || e.isPlaceholder
 	idMatches := idIsUnknown || ledger.NormalizeID(e.id) == ledger.NormalizeID(mark.EventID)
 
 	if e.event.Position == mark.Position && idMatches {

@@ -8,11 +8,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// orphanFinder opens an incident for the messages whose transactions a failover has destroyed.
+// orphanFinder detects orphans: messages whose transactions a PostgreSQL failover has destroyed.
+// Consumers may have acted on them, so it records an incident, which an operator has to acknowledge.
 //
-// Say that the event at 300 was published, and that the promoted server has the WAL only up to 250.
-// The event's receipt was committed after 300, and is lost too. The new leader therefore reads every
-// such message back, and needs no search of its own.
+// Say that the event at LSN 300 was published, and that the promoted server has the WAL only up to
+// 250. The receipt, which records the delivery in PostgreSQL, was committed after 300 and is lost
+// too. A new leader reads back all messages after the newest receipt, so the finder only has to
+// examine those.
 type orphanFinder struct {
 	origin    origin
 	stream    streamReader
@@ -23,11 +25,11 @@ type orphanFinder struct {
 	count       int
 	first, last ledger.Event
 
-	// sequences are those of the first of them, whose aggregates are logged.
+	// sequences are the stream sequences of the first few orphans, whose aggregates are logged.
 	sequences []uint64
 }
 
-// record flags the orphans in a page, and opens an incident for them.
+// record sets isOrphaned on the orphans in a page of messages, and opens an incident for them.
 func (f *orphanFinder) record(ctx context.Context, page []storedMessage) error {
 	const maxLoggedAggregates = 20
 
@@ -35,7 +37,8 @@ func (f *orphanFinder) record(ctx context.Context, page []storedMessage) error {
 		return nil
 	}
 
-	// After a restore, recover has found orphans whose positions look like those of this server.
+	// If the database was restored from a backup, the positions of its orphans can look valid. The
+	// recover command has identified and stored those.
 	isKnownOrphan, err := f.incidents.OrphanPositions(ctx)
 	if err != nil {
 		return err
@@ -87,10 +90,11 @@ func (f *orphanFinder) isFromLostWAL(m storedMessage) bool {
 	return m.systemID == f.origin.SystemID && f.origin.lostInFailover(m.event.Position)
 }
 
-// findSurvivingRows returns the IDs of the messages from lost WAL whose rows exist. A replay that was
-// placed at 299, for example, is a copy of an older row, and no orphan.
+// findSurvivingRows returns the event IDs of the messages from lost WAL whose rows still exist. They
+// are not orphans: a replay, for example, publishes an old row under a recent position.
 //
-// Only a UUID shows that. A sequence may have issued the ID of an orphan to a new row.
+// Only UUIDs are looked up, because the new primary may have given an orphan's serial ID to another
+// row.
 func (f *orphanFinder) findSurvivingRows(ctx context.Context, page []storedMessage) (hasRow map[string]bool, err error) {
 	var uuids []string
 

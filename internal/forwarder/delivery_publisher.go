@@ -11,6 +11,35 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
+// publisher publishes the events of one session in commit order, without repeating those that the
+// stream already has. It is not safe for concurrent use.
+//
+// It is a state machine that compares two places in the log of events: the head of the window, which
+// is the next event to publish, and the high-water mark, which is the newest event in the stream.
+// Each acknowledged event is added to a receipt, a record of its delivery in PostgreSQL. The
+// replication slot advances past the event only once that receipt is stored.
+type publisher struct {
+	state publisherState
+
+	// window is the publisher's place in the log of events, and view.mark is the stream's. In the state
+	// publishing, the mark precedes every event in the window.
+	window *window
+	view   *streamView
+
+	passed  passedEvents
+	gate    *replicationGate
+	batcher *batcher
+	retry   *retryPolicy
+
+	// The remaining fields do not change during a session.
+	origin      origin
+	stream      streamConn
+	receipts    *ledger.Recorder
+	deadLetters *deadLetterWriter
+	observer    *publishObserver
+	log         *slog.Logger
+}
+
 const (
 	// streamCheckInterval is how often the stream is checked while nothing is being published.
 	streamCheckInterval = 3 * time.Second
@@ -18,7 +47,8 @@ const (
 	// firstEventDelay is how long a new session waits for an event before it considers itself idle.
 	firstEventDelay = 100 * time.Millisecond
 
-	// failureCheckInterval takes the place of streamCheckInterval while a failure may lie ahead.
+	// failureCheckInterval replaces streamCheckInterval until an earlier failure is known to be
+	// resolved.
 	failureCheckInterval = 300 * time.Millisecond
 )
 
@@ -28,8 +58,9 @@ var errReceiptsPending = &fault.Error{
 	What:  "the slot cannot be read any further, and the last receipts could not be stored",
 }
 
-// errOvertaken ends a session in which another leader has published too. If that is its successor, it may have
-// stored dead letters, and this session would publish the events that they hold.
+// errOvertaken ends a session during which another leader has published, as when this process was
+// frozen. That leader may have stored dead letters which this session does not know of, so to
+// continue could publish events that have to wait for them.
 var errOvertaken = fault.NewTransient("another leader has published events during this session", "", nil)
 
 // publisherState describes how the next event relates to the high-water mark. It changes only through
@@ -54,29 +85,6 @@ const (
 	publishing
 )
 
-// publisher publishes the events of one session in order. It is not safe for concurrent use.
-type publisher struct {
-	state publisherState
-
-	// window is the publisher's place in the log of events, and view.mark is the stream's. In the state
-	// publishing, the mark precedes every event in the window.
-	window *window
-	view   *streamView
-
-	passed  passedEvents
-	gate    *replicationGate
-	batcher *batcher
-	retry   *retryPolicy
-
-	// The remaining fields do not change during a session.
-	origin      origin
-	stream      streamConn
-	receipts    *ledger.Recorder
-	deadLetters *deadLetterWriter
-	observer    *publishObserver
-	log         *slog.Logger
-}
-
 // becomeSynchronizing stops trusting the mark. A failed publish may have stored part of its batch,
 // and a server that has restarted may have lost messages.
 func (p *publisher) becomeSynchronizing() {
@@ -95,8 +103,8 @@ func (p *publisher) becomePublishing() {
 }
 
 // run publishes queued events until ctx is canceled. A publish in progress is aborted only by
-// drainCtx. An error ends the session. The reader's is returned only once every event before it has a
-// stored receipt.
+// drainCtx. An error ends the session. If the reader fails, run first delivers the events before the
+// failure.
 func (p *publisher) run(ctx, drainCtx context.Context) error {
 	defer p.logAlreadyStored()
 	defer p.gate.endWait("the session has ended, and the events are left to the next one")
@@ -135,7 +143,7 @@ func (p *publisher) hasReachedReadError() bool {
 	return p.window.readErr != nil && p.window.isEmpty() && p.state != synchronizing && !p.canEndFastForwarding()
 }
 
-// canEndFastForwarding reports whether the passed events can be finished without waiting for another.
+// canEndFastForwarding reports whether fast-forwarding is complete even if no further event arrives.
 func (p *publisher) canEndFastForwarding() bool {
 	return p.state == fastForwarding && p.hasPassedOwedMark()
 }
@@ -162,7 +170,7 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 	p.reportProgress()
 
 	// After a failover, the mark may never be reached, so the end of the backlog has to log the totals.
-	if caughtUp := p.window.confirmableLSN() >= p.origin.WALEndLSN; caughtUp {
+	if caughtUp := p.window.tracker.ConfirmableLSN() >= p.origin.WALEndLSN; caughtUp {
 		p.logAlreadyStored()
 		p.observer.failover.noteCaughtUp()
 	}
@@ -227,19 +235,6 @@ func (p *publisher) resumeFromMark() {
 	}
 }
 
-func (p *publisher) stepFastForwarding(ctx context.Context) error {
-	reachedMark, err := p.fastForward(ctx)
-	if err != nil {
-		return err
-	}
-
-	if reachedMark {
-		p.becomePublishing()
-	}
-
-	return nil
-}
-
 func (p *publisher) stepPublishing(ctx, drainCtx context.Context) error {
 	admitted := p.gate.admitted(p.window.entries)
 	if len(admitted) == 0 {
@@ -291,7 +286,7 @@ func (p *publisher) waitForEvents(ctx context.Context) error {
 	defer checkDue.Stop()
 
 	select {
-	case c := <-p.window.incoming():
+	case c := <-p.window.queue.changes:
 		p.window.add(c)
 	case <-p.stream.Changed():
 		p.becomeSynchronizing()
@@ -334,13 +329,14 @@ func (p *publisher) checkIdleStream(ctx context.Context) error {
 	return nil
 }
 
-// mayFailAgain reports whether an idle publisher may merely not have got to an earlier failure yet, as when the
-// server takes seconds to fail at a huge row.
+// mayFailAgain reports whether it is too early to declare an earlier failure resolved. Say that the
+// last session failed at a huge row. This one looks idle for the seconds that PostgreSQL takes to get
+// there.
 func (p *publisher) mayFailAgain() bool {
 	status := p.observer.board.snapshot()
 
-	// A long wait for a standby server has a verdict of its own, which the earlier failure must not hide.
-	if !status.facesFailure() || !status.WaitingForStandbySince.IsZero() {
+	// The status reports a long wait for a standby server, and the earlier failure must not hide that.
+	if !status.hasUnresolvedFailure() || !status.WaitingForStandbySince.IsZero() {
 		return false
 	}
 
@@ -380,7 +376,7 @@ func (p *publisher) reportHealthy() {
 
 // reportProgress allows the slot to pass the finished events once their receipts are stored.
 func (p *publisher) reportProgress() {
-	p.window.releaseSlot(p.gate.standbys.durableLSN())
-	p.receipts.Release(p.window.confirmableLSN())
+	p.window.tracker.Replicated(p.gate.standbys.durableLSN())
+	p.receipts.Release(p.window.tracker.ConfirmableLSN())
 	p.observer.board.setOldest(p.window.oldestCommitTime())
 }

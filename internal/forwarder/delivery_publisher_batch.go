@@ -10,23 +10,23 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// In the state publishing, each step sends one batch from the head of the window. Not every entry needs a
-// message of its own:
+// publishBatch publishes one batch from admitted, the leading entries of the window that are ready to
+// be sent. It then finishes the entries that are dealt with: they leave the window, and the
+// replication slot may advance past them. Not every entry needs a message of its own:
 //
-//	entry  what it is                              in the batch
-//	A      an event from the slot                  yes
-//	B      a poison event that has a dead letter   no: it is omitted
-//	C      an event with the same UUID as A        no: it is a duplicate
-//	D      an owed event, read from the table      yes
-//	E      an owed event whose row is gone         no: it is omitted
-//	F      a new poison event, or a held one       no: the batch ends before it
+//	entry  what it is                                in the batch
+//	A      an event from the slot                    yes
+//	B      an event that is stored as a dead letter  no: it is omitted
+//	C      an event with the same UUID as A          no: it is a duplicate
+//	D      an owed event, as from a replay           yes
+//	E      an owed event whose row is gone           no: it is omitted
+//	F      an event that must become a dead letter   no: the batch ends before it
 //
-// The batch is A and D. Once the stream has acknowledged both, A to E are finished: they leave the
-// window, and the slot can pass them. If it acknowledges only A, then A to C are finished, and D is
-// the new head.
-
-// publishBatch publishes a batch of the admitted entries, which are at the head of the window. Even if it
-// fails, it finishes the events that the stream has acknowledged.
+// An owed event is one that the ledger in PostgreSQL lists as still to be published from the table.
+//
+// The batch is A and D. Once the stream has acknowledged both, A to E are finished. If it
+// acknowledges only A, then A to C are finished in spite of the error, and D is the new head of the
+// window.
 func (p *publisher) publishBatch(ctx, drainCtx context.Context, admitted []*entry) error {
 	maxSize := p.stream.MaxBatch(p.view.end.expectedSequence())
 
@@ -43,9 +43,9 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context, admitted []*entr
 		return err
 	}
 
-	// The mark names the NATS process that has stored its message; see [highWaterMark.reviseServer].
-	// That is noted before sending, so that a message is never ascribed to a process that started
-	// later.
+	// The high-water mark, which identifies our newest message, also names the NATS process that has
+	// stored it; see [highWaterMark.reviseServer]. The process is noted before sending, so that a
+	// message is never ascribed to one that started later.
 	serverID := p.view.server.id
 	sentAt := p.view.server.now()
 
@@ -115,7 +115,8 @@ func markSent(entries []*entry) (retries int) {
 	return retries
 }
 
-// recordAck raises the high-water mark to the acknowledged events, and adds them to the next receipt.
+// recordAck raises the high-water mark to the acknowledged events, and adds them to the next receipt,
+// which records their delivery in the ledger.
 func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack) {
 	events := p.batcher.receiptEvents(stored)
 
@@ -158,7 +159,7 @@ func (p *publisher) finish(n, acknowledged int) {
 	p.observer.counter.countDuplicates(n - acknowledged - omitted)
 	p.observer.republishing.countFinished(p.log, p.window.entries[:n])
 
-	p.window.finish(n)
+	p.window.tracker.Finish(n)
 	p.window.remove(n)
 	p.reportProgress()
 }

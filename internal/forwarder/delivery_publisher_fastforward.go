@@ -4,6 +4,10 @@ import (
 	"context"
 )
 
+// stepFastForwarding skips the events that the stream already has: those up to its newest event, the
+// high-water mark. At the mark, it enters the state publishing. That can take many calls, because the
+// slot may resend more events than the window holds.
+//
 // The slot resends every event after its confirmed LSN, which lags behind the stream. Suppose that a
 // leader has published the events at 100, 200 and 300, and has crashed with only the first confirmed:
 //
@@ -16,6 +20,44 @@ import (
 // It does not let the slot pass 200 until 300 has arrived with the ID that the mark names. If the
 // forwarder of a cloned database had filled the stream, this database's event at 200 would never have
 // been published, and to confirm it would lose it.
+func (p *publisher) stepFastForwarding(ctx context.Context) error {
+	beforeMark := p.window.before(p.view.mark.Position)
+
+	if err := p.deadLetters.storeAgainAfterFailover(ctx, beforeMark, p.view.inference); err != nil {
+		return err
+	}
+
+	for range beforeMark {
+		p.passHead()
+	}
+
+	reachedMark, err := p.passMark()
+	if err != nil {
+		return err
+	}
+
+	mustWaitForMark := !reachedMark && p.kindOfMark() != markLostInFailover
+	if mustWaitForMark {
+		return nil
+	}
+
+	p.recordPassed()
+	p.finishPassed()
+
+	// The total is known only at the mark.
+	alreadyStored := 0
+	if reachedMark {
+		alreadyStored = p.passed.unlogged
+		p.view.inference = nil
+		p.logAlreadyStored()
+		p.becomePublishing()
+	}
+
+	p.retry.reset()
+	p.observer.state.enterStreamingUnlessFailed(p.stream.Mode(p.view.end.expectedSequence()), alreadyStored)
+
+	return nil
+}
 
 // markKind says whether the slot sends the event at the high-water mark, and thereby what ends
 // fast-forwarding.
@@ -26,9 +68,9 @@ const (
 	// the stream.
 	markInSlot markKind = iota
 
-	// markOwed means that the slot does not send the event: it was placed between two commits, as by a
-	// replay, or it precedes the slot and was restored after a rollback. It comes from the table if it
-	// is still owed, and otherwise not at all. It is enough that the reader gets past its position.
+	// markOwed means that the event was owed: it was published from the table, as by a replay or after
+	// the stream had lost it. The slot does not send such an event, so it is enough that the reader
+	// gets past its position.
 	markOwed
 
 	// markLostInFailover means that the event was committed at 300, say, but the promoted server has
@@ -46,46 +88,6 @@ func (p *publisher) kindOfMark() markKind {
 	default:
 		return markInSlot
 	}
-}
-
-// fastForward removes the events up to the high-water mark from the window, and reports whether it has
-// reached the mark. That can take many calls, because the slot may resend more than a window holds.
-func (p *publisher) fastForward(ctx context.Context) (reachedMark bool, err error) {
-	beforeMark := p.window.before(p.view.mark.Position)
-
-	if err := p.deadLetters.restoreLost(ctx, beforeMark, p.view.inference); err != nil {
-		return false, err
-	}
-
-	for range beforeMark {
-		p.passHead()
-	}
-
-	reachedMark, err = p.passMark()
-	if err != nil {
-		return false, err
-	}
-
-	mustWaitForMark := !reachedMark && p.kindOfMark() != markLostInFailover
-	if mustWaitForMark {
-		return false, nil
-	}
-
-	p.recordPassed()
-	p.finishPassed()
-
-	// The total is known only at the mark.
-	alreadyStored := 0
-	if reachedMark {
-		alreadyStored = p.passed.unlogged
-		p.view.inference = nil
-		p.logAlreadyStored()
-	}
-
-	p.retry.reset()
-	p.observer.state.enterStreamingUnlessFailed(p.stream.Mode(p.view.end.expectedSequence()), alreadyStored)
-
-	return reachedMark, nil
 }
 
 // passMark reports whether the reader has reached the mark, and passes the event there if it has
@@ -139,26 +141,29 @@ func (p *publisher) hasReadBeyondMark() bool {
 
 // passHead removes the first event from the window, but does not yet allow the slot to pass it.
 func (p *publisher) passHead() {
-	p.window.holds.omitIfStillHeld(p.window.head())
-	p.passed.add(p.window.head())
+	head := p.window.head()
+	p.window.holds.omitIfStillHeld(head)
+
+	p.passed.count++
+	p.passed.hasOwed = p.passed.hasOwed || head.owed
 
 	if inferred := p.view.inference; inferred != nil {
-		inferred.add(p.window.head())
+		inferred.add(head)
 	}
 
 	p.observer.republishing.countFinished(p.log, p.window.entries[:1])
 	p.window.remove(1)
 }
 
-// recordPassed adds the receipt that the passed events need, if any. Most need none: they have had
-// one since an earlier session, or since their messages were read back.
+// recordPassed adds a receipt, the record of a delivery in PostgreSQL, if the skipped events need
+// one. Most have had theirs since an earlier session, or since their messages were read back.
 func (p *publisher) recordPassed() {
 	switch {
 	case p.view.inference != nil:
 		p.receipts.Add(p.view.mark.Mark, p.view.inference.take()...)
 
 	case p.passed.hasOwed:
-		// An owed receipt is deleted by any new receipt whose mark has passed it, even an empty one.
+		// An event stays owed until a receipt records a mark at or after it. An empty receipt will do.
 		p.receipts.Add(p.view.mark.Mark)
 	}
 }
@@ -171,9 +176,10 @@ func (p *publisher) finishPassed() {
 	}
 
 	p.passed.unlogged += count
-	p.observer.countAlreadyStored(count)
+	p.observer.counter.countAlreadyStored(count)
+	p.observer.failover.countAlreadyStored(count)
 
-	p.window.finish(count)
+	p.window.tracker.Finish(count)
 	p.passed.count = 0
 	p.passed.hasOwed = false
 	p.reportProgress()
@@ -192,14 +198,9 @@ func (p *publisher) logAlreadyStored() {
 type passedEvents struct {
 	count int
 
-	// hasOwed means that an owed receipt names at least one of them.
+	// hasOwed means that the ledger still lists at least one of the events as to be published.
 	hasOwed bool
 
 	// unlogged is the number of finished events that logAlreadyStored has yet to report.
 	unlogged int
-}
-
-func (s *passedEvents) add(e *entry) {
-	s.count++
-	s.hasOwed = s.hasOwed || e.owed
 }

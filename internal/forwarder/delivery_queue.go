@@ -8,6 +8,17 @@ import (
 	"golang.org/x/sync/semaphore"
 )
 
+// queue carries changes from the reader to the publisher. It limits the memory of all events that
+// have been put and not yet released, which includes those in the publisher's window.
+type queue struct {
+	changes  chan change
+	maxBytes int64
+	memory   *semaphore.Weighted
+
+	// recycled contains released entries, whose buffers the reader reuses. That saves about 2 µs per event.
+	recycled *sync.Pool
+}
+
 const (
 	maxQueuedChanges = 4096
 
@@ -23,22 +34,12 @@ type change struct {
 	// endLSN is an LSN before which the slot has no further events.
 	endLSN pglogrepl.LSN
 
-	// holds replace those of the window, which is empty.
+	// holds is a new set of the aggregates that dead letters block. It is sent only when no event is
+	// waiting.
 	holds *holds
 
 	// readErr is why the reader has stopped. It is the last change of a session.
 	readErr error
-}
-
-// queue carries changes from the reader to the publisher. It limits the memory of all events that
-// have been put and not yet released, which includes those in the publisher's window.
-type queue struct {
-	changes  chan change
-	maxBytes int64
-	memory   *semaphore.Weighted
-
-	// recycled contains released entries, whose buffers the reader reuses. That saves about 2 µs per event.
-	recycled *sync.Pool
 }
 
 func newQueue(maxBytes int64, recycled *sync.Pool) *queue {

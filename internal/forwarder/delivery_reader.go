@@ -101,7 +101,8 @@ func warnOncePerHeader(log *slog.Logger) func(name string) {
 	}
 }
 
-// run queues changes until ctx is canceled, each after the owed events that precede it.
+// run queues the changes of the slot until ctx is canceled. Before each one, it lets the restorer
+// queue the earlier events that have to be published from the table, such as those of a replay.
 func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) error {
 	for ctx.Err() == nil {
 		c, err := r.receive()
@@ -109,7 +110,7 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 			return err
 		}
 
-		if err := restorer.precede(ctx, c); err != nil {
+		if err := restorer.queueAheadOf(ctx, c); err != nil {
 			return fmt.Errorf("publish owed events: %w", err)
 		}
 
@@ -124,24 +125,6 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 	}
 
 	return nil
-}
-
-// passIdleWAL lets the slot pass WAL that has no events, while NATS is unreachable. It advances the
-// feedback up to the first event or endLSN, whichever comes first, and returns that event, or nil.
-func (r *reader) passIdleWAL(ctx context.Context, endLSN pglogrepl.LSN) (*entry, error) {
-	for ctx.Err() == nil && r.feedback.processedLSN() < endLSN {
-		c, err := r.receive()
-		if err != nil {
-			return c.entry, err
-		}
-		if c.entry != nil {
-			return c.entry, nil
-		}
-
-		r.feedback.advance(max(r.feedback.processedLSN(), c.endLSN))
-	}
-
-	return nil, nil
 }
 
 // receive processes one frame. It returns the zero change if the frame yields none, or if no frame
@@ -229,6 +212,7 @@ func (r *reader) handleNotice(frame replication.Frame) error {
 	return nil
 }
 
+// newEntry encodes an event. If that is impossible, the entry has the reason instead of a message.
 func (r *reader) newEntry(event *decode.Event) *entry {
 	if r.checkFirstEvent != nil {
 		r.checkFirstEvent(event)

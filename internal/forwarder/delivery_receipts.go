@@ -10,21 +10,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-const (
-	receiptInterval = time.Second
-	receiptTimeout  = 10 * time.Second
-
-	// The head is the end of the ledger, where the leader finds the requests of commands such as
-	// replay. It is read after each write. With nothing to write, it is read every headInterval if
-	// the WAL has grown, as it does with a request. Otherwise it is read every idleHeadInterval,
-	// because a commit that waits for a standby server becomes visible only after its WAL has
-	// arrived.
-	headInterval     = 2 * time.Second
-	idleHeadInterval = 5 * time.Second
-)
-
-// receiptWriter stores the receipts that the publisher records, so that publishing does not wait
-// for PostgreSQL.
+// receiptWriter stores receipts in the background, so that publishing does not wait for PostgreSQL. A
+// receipt is a row of the ledger which records that the stream has stored some events. The publisher
+// adds events to the recorder, and the replication slot passes them once the writer has flushed it.
+//
+// The writer also polls the head of the ledger, which has the newest receipt and shows whether a
+// command such as replay has requested something.
 type receiptWriter struct {
 	recorder *ledger.Recorder
 	ledger   receiptLog
@@ -42,6 +33,18 @@ type receiptWriter struct {
 	// then, so the session would go on publishing without ever storing a receipt.
 	login loginWatch
 }
+
+const (
+	receiptInterval = time.Second
+	receiptTimeout  = 10 * time.Second
+
+	// The head is read after each write. With nothing to write, it is read every headInterval if the
+	// WAL has grown, as it does with a request. Otherwise it is read every idleHeadInterval, because a
+	// request whose commit waits for a standby server becomes visible some time after its WAL has
+	// arrived.
+	headInterval     = 2 * time.Second
+	idleHeadInterval = 5 * time.Second
+)
 
 // run flushes the recorder periodically, and a last time once done is closed. A failed write is
 // retried: in the meantime events are still published, but the slot does not advance.
@@ -65,7 +68,7 @@ func (w *receiptWriter) run(ctx context.Context, done <-chan struct{}) error {
 			w.feedback.requestSend()
 		}
 
-		if err == nil && written == 0 && !w.isHeadDue() {
+		if err == nil && written == 0 && !w.isHeadReadDue() {
 			continue
 		}
 
@@ -91,7 +94,7 @@ func (w *receiptWriter) flush(ctx context.Context) (written int, err error) {
 	return w.recorder.Flush(ctx, w.ledger)
 }
 
-func (w *receiptWriter) isHeadDue() bool {
+func (w *receiptWriter) isHeadReadDue() bool {
 	// A tick that comes after 1.999 seconds must count as the second one.
 	elapsed := time.Since(w.headReadAt).Round(receiptInterval)
 	hasWALGrown := w.feedback.processedLSN() != w.headLSN
@@ -99,8 +102,8 @@ func (w *receiptWriter) isHeadDue() bool {
 	return elapsed >= idleHeadInterval || (hasWALGrown && elapsed >= headInterval)
 }
 
-// readHead notices requests. It also detects a former leader's last receipt, which may be committed after this
-// session has checked the continuity of the stream.
+// readHead passes the head of the ledger to onHead. It returns [ledger.ErrConflict] if the head is
+// not what this session expects, as when a former leader's last receipt has committed late.
 func (w *receiptWriter) readHead(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
 	defer cancel()

@@ -15,28 +15,30 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// An owed event is one that the leader has to publish from the table. It gets its position in one of
+// restorer merges owed events into those of the replication slot, so that the publisher sees one
+// ordered log. An event is owed if the ledger, the record of deliveries in PostgreSQL, lists it as
+// still to be published. The restorer reads such an event from the outbox table.
+//
+// The log is ordered by position: a commit LSN and an ordinal. An owed event gets one in either of
 // two ways:
 //
-//   - After a rollback, the receipts of the lost messages become owed, and keep their positions.
-//   - A command such as replay writes a request, which has none. The restorer places it between two
-//     commits, at an odd LSN, which no commit has.
+//   - In a rollback, the stream loses its newest messages. Their receipts, the rows of the ledger
+//     that name them, become owed, and the events keep their positions.
+//   - A command such as replay writes a request. The restorer places the request: it gives the events
+//     positions between two commits, at an odd LSN, which no commit has.
 //
-// The restorer then merges the owed events into those of the slot, so the publisher sees one ordered
-// log. Here, the stream has lost the events at 100 and 200, the slot has been confirmed up to 150, and
-// a replay of two events is due at 300:
+// Here, the stream has lost the events at 100 and 200, the slot has been confirmed up to 150, and a
+// replay of two events is due at 300:
 //
 //	owed        100   200   299:0   299:1
 //	slot              200                   300
 //	published   100   200   299:0   299:1   300
 //	from        table slot  table   table   slot
-
-// restorer merges the events that the leader owes into those of the slot, by position. It reads them from
-// the outbox table, and queues them as if the slot had sent them. It runs on the reader's goroutine; only
-// noteRequest may be called from another.
 //
 // After a rollback, the order matters beyond the guarantee itself: consumers on nats-server 2.12 ignore
 // sequences that they have already seen, so each sequence must get the same event again.
+//
+// The restorer runs on the reader's goroutine; only noteRequest may be called from another.
 type restorer struct {
 	ledger      owedLog
 	table       outboxTable
@@ -49,7 +51,8 @@ type restorer struct {
 	hints       *hinter
 	log         *slog.Logger
 
-	// markAtStart is the high-water mark at the start of the session.
+	// markAtStart is the position of the stream's newest event, the high-water mark, when the session
+	// began.
 	markAtStart decode.Position
 
 	// The owed events are loaded from the ledger one page at a time:
@@ -101,16 +104,16 @@ func (r *restorer) start(ctx context.Context) error {
 		return err
 	}
 
-	return r.precede(ctx, change{endLSN: r.origin.ConfirmedLSN})
+	return r.queueAheadOf(ctx, change{endLSN: r.origin.ConfirmedLSN})
 }
 
-// precede queues the owed events that come before a change of the slot.
+// queueAheadOf queues the owed events that come before a change of the slot.
 //
 // The change is the zero value if the slot has sent nothing for a moment. That lets a request be placed
 // at the last boundary while the outbox is idle.
-func (r *restorer) precede(ctx context.Context, c change) error {
+func (r *restorer) queueAheadOf(ctx context.Context, c change) error {
 	if c.entry != nil {
-		return r.precedeEvent(ctx, c.entry)
+		return r.queueAheadOfEvent(ctx, c.entry)
 	}
 
 	if c.endLSN != 0 {
@@ -123,18 +126,18 @@ func (r *restorer) precede(ctx context.Context, c change) error {
 		return nil
 	}
 
-	return r.reach(ctx, r.boundary)
+	return r.advanceTo(ctx, r.boundary)
 }
 
-// precedeEvent queues the owed events before an event of the slot, and flags that one if it is owed too.
-func (r *restorer) precedeEvent(ctx context.Context, e *entry) error {
+// queueAheadOfEvent queues the owed events before an event of the slot, and flags that one if it is owed too.
+func (r *restorer) queueAheadOfEvent(ctx context.Context, e *entry) error {
 	position := e.event.Position
 
 	// Just before the first event of a transaction is the last chance to place a request ahead of it.
 	if !r.inTransaction {
 		r.inTransaction = true
 
-		if err := r.reach(ctx, position.CommitLSN); err != nil {
+		if err := r.advanceTo(ctx, position.CommitLSN); err != nil {
 			return err
 		}
 	}
@@ -156,9 +159,9 @@ func (r *restorer) precedeEvent(ctx context.Context, e *entry) error {
 	return nil
 }
 
-// reach queues the owed events before an LSN, and places the requests that are due there. Every
+// advanceTo queues the owed events before an LSN, and places the requests that are due there. Every
 // transaction that committed before the LSN must have been queued, and no other.
-func (r *restorer) reach(ctx context.Context, lsn pglogrepl.LSN) error {
+func (r *restorer) advanceTo(ctx context.Context, lsn pglogrepl.LSN) error {
 	requestLSN := pglogrepl.LSN(r.requestLSN.Load())
 	isRequestDue := requestLSN != 0 && requestLSN <= lsn
 
@@ -179,7 +182,7 @@ func (r *restorer) reach(ctx context.Context, lsn pglogrepl.LSN) error {
 		return nil
 	}
 
-	if err := r.place(ctx, first); err != nil {
+	if err := r.placeRequests(ctx, first); err != nil {
 		return err
 	}
 
@@ -268,35 +271,4 @@ func eventsAfter(receipts []ledger.Receipt, after decode.Position) []owedEvent {
 	slices.SortStableFunc(events, func(a, b owedEvent) int { return a.Position.Compare(b.Position) })
 
 	return slices.CompactFunc(events, func(a, b owedEvent) bool { return a.Position == b.Position })
-}
-
-// planRestore returns the position after which the restorer supplies owed events, and prepares the
-// publisher for them. The high-water mark must be up to date.
-func (p *publisher) planRestore() (after decode.Position) {
-	after = p.view.mark.localPosition()
-
-	// Messages that were consumed before their receipt was written need their events again.
-	if inferred := p.view.inference; inferred != nil {
-		after = inferred.after
-	}
-
-	switch {
-	case p.view.lastOwed == decode.Position{}:
-		// Nothing is owed, except perhaps for requests that have yet to be placed.
-
-	case after.Compare(p.view.lastOwed) >= 0:
-		// The mark has passed everything that is owed. Any new receipt deletes the owed ones, and an
-		// inference writes its own.
-		if p.view.inference == nil {
-			p.receipts.Add(p.view.mark.Mark)
-		}
-
-	case after.Compare(p.window.nextPosition) < 0:
-		// The stream has been rolled back to 100, say, and the slot is at 300. The window expects the
-		// slot's first event, but the owed one at 200 will arrive before it.
-		p.window.continueAfter(after)
-		p.resumeFromMark()
-	}
-
-	return after
 }

@@ -7,11 +7,43 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// A command such as replay does not publish. It writes a request to the ledger, which names events
-// but gives them no positions. The restorer places the request when the slot is between two
-// transactions: before the commit at 300, two events become 299:0 and 299:1. No commit has an odd
-// LSN, so these positions never collide with those of the slot. From then on, the events are owed
-// like any others.
+// placeRequests schedules the events that commands have asked the leader to publish.
+//
+// A command such as replay does not publish. It writes a request to the ledger in PostgreSQL, which
+// names events but gives them no position in the ordered log. To place the request is to assign those
+// positions, from first on, while the slot is between two transactions: before the commit at LSN 300,
+// two events become 299:0 and 299:1. No commit has an odd LSN, so they never collide with the slot's
+// events. The events are then owed, which means that the restorer reads them from the table and
+// queues them.
+//
+// If no position is free yet, the requests remain due, and are tried again between the next
+// transactions.
+func (r *restorer) placeRequests(ctx context.Context, first decode.Position) error {
+	first, isFree := r.firstFreePosition(first)
+	if !isFree {
+		return nil
+	}
+
+	if err := r.waitForReceipts(ctx, first); err != nil {
+		return err
+	}
+
+	last, err := r.ledger.Place(ctx, r.origin.slotHold(), first)
+	if err != nil {
+		return err
+	}
+
+	// last is zero if none of the events needed publishing any more.
+	if last != (decode.Position{}) {
+		r.lastOwed = last
+	}
+
+	if err := r.reloadHolds(ctx); err != nil {
+		return err
+	}
+
+	return r.readRequests(ctx)
+}
 
 // noteRequest makes the restorer place the requests that a head of the ledger shows. The receipt writer
 // calls it whenever it has read the head.
@@ -35,35 +67,6 @@ func (r *restorer) readRequests(ctx context.Context) error {
 	return nil
 }
 
-// place gives the requests that are due positions from first on. If that is not possible yet, they
-// remain due, and the next boundary is tried.
-func (r *restorer) place(ctx context.Context, first decode.Position) error {
-	first, isFree := r.firstFreePosition(first)
-	if !isFree {
-		return nil
-	}
-
-	if err := r.waitForReceipts(ctx, first); err != nil {
-		return err
-	}
-
-	last, err := r.ledger.Place(ctx, r.origin.session(), first)
-	if err != nil {
-		return err
-	}
-
-	// It is zero if none of the events needed publishing any more.
-	if last != (decode.Position{}) {
-		r.lastOwed = last
-	}
-
-	if err := r.reloadHolds(ctx); err != nil {
-		return err
-	}
-
-	return r.readRequests(ctx)
-}
-
 // firstFreePosition returns the first position at the LSN of first that follows everything that is
 // published or owed. It reports false if there is none.
 func (r *restorer) firstFreePosition(first decode.Position) (_ decode.Position, isFree bool) {
@@ -84,15 +87,15 @@ func (r *restorer) firstFreePosition(first decode.Position) (_ decode.Position, 
 	return first, true
 }
 
-// waitForReceipts blocks until every event that has been queued is finished, and its receipt stored.
-// next must follow those events and the mark.
+// waitForReceipts blocks until the publisher has dealt with every queued event, and the ledger has
+// the receipts that record their delivery. next must follow those events and the stream's newest one.
 //
-// Recover may have requested a row whose event is still in the queue. The ledger drops it from the
-// request, but only if it can see the receipt.
+// The recover command may have requested a row whose event is still in the queue. The ledger drops
+// that row from the request, but only if it can see the receipt.
 func (r *restorer) waitForReceipts(ctx context.Context, next decode.Position) error {
 	// A publisher that is fast-forwarding may hold receipts back until an entry after the mark arrives,
 	// and the reader is blocked here. This entry has only a position, and is not published.
-	marker := &entry{event: &decode.Event{Position: next}, lost: true}
+	marker := &entry{event: &decode.Event{Position: next}, isPlaceholder: true}
 	r.queue.put(ctx, change{entry: marker})
 
 	if err := r.queue.waitUntilEmpty(ctx); err != nil {
@@ -100,4 +103,57 @@ func (r *restorer) waitForReceipts(ctx context.Context, next decode.Position) er
 	}
 
 	return r.receipts.Sync(ctx)
+}
+
+// resumeHolds tells the publisher which aggregates are blocked by the dead letters of earlier
+// sessions; see [holds]. It must be called before any event is queued.
+func (r *restorer) resumeHolds(ctx context.Context) error {
+	hasOpen, err := r.ledger.ResumeRelease(ctx)
+	if err != nil || !hasOpen {
+		return err
+	}
+
+	// The receipts of the messages that have been read back resolve their dead letters.
+	if err := r.receipts.Sync(ctx); err != nil {
+		return err
+	}
+
+	return r.reloadHolds(ctx)
+}
+
+// reloadHolds reads the blocked aggregates from PostgreSQL, and sends them to the publisher. A
+// request to retry a dead letter changes them. The queue and r.page must be empty.
+func (r *restorer) reloadHolds(ctx context.Context) error {
+	released, err := r.pendingReleases(ctx)
+	if err != nil {
+		return err
+	}
+
+	stored, err := r.deadLetters.readHolds(ctx, r.origin.source(), released)
+	if err != nil {
+		return err
+	}
+
+	r.queue.put(ctx, change{holds: newHolds(stored)})
+
+	return ctx.Err()
+}
+
+// pendingReleases returns the row numbers of the dead letters and held events that have been placed
+// for another attempt, and have yet to be queued. They no longer block their aggregates.
+func (r *restorer) pendingReleases(ctx context.Context) (numbers []int64, err error) {
+	for after := r.loaded; ; {
+		receipts, err := r.ledger.OwedAfter(ctx, after)
+		if err != nil || len(receipts) == 0 {
+			return numbers, err
+		}
+
+		for _, event := range eventsAfter(receipts, after) {
+			if event.DeadLetter != 0 {
+				numbers = append(numbers, event.DeadLetter)
+			}
+		}
+
+		after = receipts[len(receipts)-1].Mark.Position
+	}
 }

@@ -9,14 +9,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-const (
-	// The number of rows that the restorer reads at a time adapts to their size.
-	initialRowsPerRead = 16
-	maxRowsPerRead     = 2000
-)
-
-// queueRows queues as many of the events as one read returns, and returns their number. The query has
-// ended by then, so backpressure holds neither a snapshot nor a lock on the table.
+// queueRows reads the rows of owed events from the outbox table, and queues them for the publisher.
+// An event is owed if the stream has lost its message, or if a command such as replay has requested
+// it. The ledger in PostgreSQL has only its ID, so its content has to come from the table.
+//
+// It handles as many of the events as one query returns, and returns their number. The query ends
+// before any is queued, so backpressure holds neither a snapshot nor a lock on the table.
 func (r *restorer) queueRows(ctx context.Context, events []owedEvent) (int, error) {
 	rows, err := r.readRows(ctx, events)
 	if err != nil {
@@ -41,6 +39,12 @@ func (r *restorer) queueRows(ctx context.Context, events []owedEvent) (int, erro
 
 	return len(rows), nil
 }
+
+const (
+	// The number of rows that the restorer reads at a time adapts to their size.
+	initialRowsPerRead = 16
+	maxRowsPerRead     = 2000
+)
 
 // adaptRowsPerRead asks for fewer rows after a read that their size has cut short, and for twice as many
 // after a full one.
@@ -100,6 +104,7 @@ func (r *restorer) substituteCopies(ctx context.Context, events []owedEvent, row
 		}
 	}
 
+	// Large copies have cut the read short, so stop before the first event whose copy is missing.
 	if len(copies) < len(indexes) {
 		return rows[:indexes[len(copies)]], nil
 	}
@@ -111,7 +116,8 @@ func hasPayload(row *decode.Event) bool {
 	return row != nil && row.Value(decode.FieldPayload) != nil
 }
 
-// recordLost opens an incident for the events that have neither a message nor a row.
+// recordLost reports the events that can no longer be published because their rows are gone. It
+// stores them as an incident, which an operator has to acknowledge. rows[i] belongs to events[i].
 func (r *restorer) recordLost(ctx context.Context, events []owedEvent, rows []*decode.Event) error {
 	const maxLoggedIDs = 100
 
@@ -161,7 +167,8 @@ func (r *restorer) recordLost(ctx context.Context, events []owedEvent, rows []*d
 
 // needsRow reports whether the absence of an event's row has to be reported.
 func (r *restorer) needsRow(event owedEvent) bool {
-	// An earlier leader has dealt with such an event. It is supplied again only for an inference.
+	// The stream was already past such an event when the session began, so an earlier leader has dealt
+	// with it. It is queued again only so that its delivery can be recorded; see [inference].
 	isBeforeMark := event.Position.Compare(r.markAtStart) <= 0
 
 	return !event.isStandIn() && !event.isPruned && !isBeforeMark
@@ -170,18 +177,19 @@ func (r *restorer) needsRow(event owedEvent) bool {
 // newEntry combines an owed event with its row, which is nil if it has been deleted.
 func (r *restorer) newEntry(event owedEvent, row *decode.Event) *entry {
 	e := &entry{
-		id:         event.ID,
-		event:      row,
-		deadLetter: event.DeadLetter,
-		owed:       true,
-		readAt:     time.Now(),
-		isLastOwed: event.Position == r.lastOwed,
-		restored:   event.isRestored,
-		lost:       row == nil,
+		id:            event.ID,
+		event:         row,
+		deadLetter:    event.DeadLetter,
+		owed:          true,
+		readAt:        time.Now(),
+		isLastOwed:    event.Position == r.lastOwed,
+		restored:      event.isRestored,
+		isPlaceholder: row == nil,
 	}
 
-	// An event without a row is queued nevertheless, so that the high-water mark passes its position.
-	if e.lost {
+	// An event without a row is queued nevertheless, because it stays owed until the publisher has
+	// passed it.
+	if e.isPlaceholder {
 		e.event = new(decode.Event)
 	}
 
@@ -189,7 +197,7 @@ func (r *restorer) newEntry(event owedEvent, row *decode.Event) *entry {
 	e.event.Republished = event.Republished
 	e.event.CommitTime = event.storedAt
 
-	if !e.lost {
+	if !e.isPlaceholder {
 		e.message, e.poison = r.encoder.Encode(e.event)
 	}
 

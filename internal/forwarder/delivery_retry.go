@@ -12,24 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-const (
-	initialBackoff = 100 * time.Millisecond
-	maxBackoff     = 5 * time.Second
-
-	// maxNATSBackoff lets delivery resume within a second after NATS returns. An attempt costs it little.
-	maxNATSBackoff = 300 * time.Millisecond
-
-	// maxLostStreamBackoff lets delivery resume soon after recover or accept.
-	maxLostStreamBackoff = time.Second
-
-	// natsOutageTimeout is how long a leader that cannot reach NATS keeps the slot.
-	natsOutageTimeout = 10 * time.Second
-)
-
-// backoffJitter is the fraction by which a delay varies. The simulator turns it off, because it cannot seed it.
-var backoffJitter = 0.3
-
-// retryPolicy decides whether and when the publisher retries within its session.
+// retryPolicy decides whether and when the publisher retries a failed step. Retrying within the
+// session keeps the replication slot, so a short outage of NATS causes no change of leader. A long
+// outage, or a failure that needs an operator, ends the session and releases the slot.
 type retryPolicy struct {
 	backoff *backoff.ExponentialBackOff
 
@@ -40,14 +25,28 @@ type retryPolicy struct {
 	unreachableSince time.Time
 }
 
-func newRetryPolicy() *retryPolicy {
-	return &retryPolicy{backoff: newBackoff()}
-}
+const (
+	initialBackoff = 100 * time.Millisecond
+	maxBackoff     = 5 * time.Second
+
+	// maxNATSBackoff lets delivery resume within a second after NATS returns. An attempt costs it little.
+	maxNATSBackoff = 300 * time.Millisecond
+
+	// maxLostStreamBackoff lets delivery resume soon after an operator has dealt with a deleted stream.
+	maxLostStreamBackoff = time.Second
+
+	// natsOutageTimeout is how long a leader that cannot reach NATS keeps the slot.
+	natsOutageTimeout = 10 * time.Second
+)
+
+// backoffJitter is the fraction by which a delay varies. The simulator turns it off, because it cannot seed it.
+var backoffJitter = 0.3
 
 // nextDelay returns the delay after the failure of a step that began at startedAt, or an error if
 // the session has to end.
 func (r *retryPolicy) nextDelay(failure error, startedAt time.Time) (time.Duration, error) {
-	// A rollback is transient, but only a new session restores the lost messages.
+	// These failures are transient, but a retry cannot resolve them. If the stream has lost messages,
+	// for example, only the start of a session arranges for them to be published again.
 	needsNewSession := errors.Is(failure, ledger.ErrRolledBack) || errors.Is(failure, errStandbysUnknown) || errors.Is(failure, errOvertaken)
 
 	cause := classify(failure)
@@ -55,7 +54,8 @@ func (r *retryPolicy) nextDelay(failure error, startedAt time.Time) (time.Durati
 		return 0, cause
 	}
 
-	// A first resynchronization is routine. Back off only if it did not help.
+	// ErrResync asks the publisher to read the end of the stream again, which is routine. Back off only
+	// if that did not help.
 	r.failures++
 	if r.failures == 1 && errors.Is(failure, sink.ErrResync) {
 		return 0, nil
@@ -115,4 +115,10 @@ func newBackoff() *backoff.ExponentialBackOff {
 	b.Reset()
 
 	return b
+}
+
+// isStreamLost reports whether the stream has been deleted or recreated. That failure lasts until an
+// operator runs the recover or accept command.
+func isStreamLost(cause *fault.Error) bool {
+	return cause.Code == fault.CodeStreamMissing || cause.Code == fault.CodeStreamRecreated
 }

@@ -7,19 +7,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-const (
-	// receiveTick is the longest that a blocking receive delays cancellation.
-	receiveTick = 100 * time.Millisecond
-
-	// An idle WAL sender responds to each status update, so silence is unusual. After
-	// suspiciousSilence, the server is asked for the reason, once per askInterval. If it gives none,
-	// the session ends when the silence has lasted for senderTimeout.
-	suspiciousSilence = senderTimeout / 2
-	askInterval       = time.Second
-)
-
-// silenceDetector notices a server that has stopped sending. It reads the clock once per tick
-// rather than once per frame.
+// silenceDetector notices that PostgreSQL has stopped sending on the replication connection, as in a
+// network partition, where a read would block without an error.
+//
+// To avoid reading the clock for each frame, it divides time into ticks. The reader uses tickEnd as
+// its read deadline, calls recordActivity for each frame, and calls nextTick when the deadline has
+// passed.
 type silenceDetector struct {
 	// isServerWorking, if not nil, asks over another connection. Hanging up on a WAL sender that is busy with a
 	// large transaction would only make the next one start over.
@@ -34,6 +27,17 @@ type silenceDetector struct {
 	// lastActiveAt is the end of the last tick in which data arrived, or the server was found to be working.
 	lastActiveAt time.Time
 }
+
+const (
+	// receiveTick is the longest that a blocking receive delays cancellation.
+	receiveTick = 100 * time.Millisecond
+
+	// An idle WAL sender responds to each status update, so silence is unusual. After
+	// suspiciousSilence, the server is asked for the reason, once per askInterval. If it gives none,
+	// the session ends when the silence has lasted for senderTimeout.
+	suspiciousSilence = senderTimeout / 2
+	askInterval       = time.Second
+)
 
 func newSilenceDetector() silenceDetector {
 	return silenceDetector{tickEnd: time.Now().Add(receiveTick), active: true}

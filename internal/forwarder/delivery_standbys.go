@@ -13,6 +13,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
+// standbyWatcher reads how far the synchronous standby servers of one primary have got. It is safe for
+// concurrent use.
+//
 // The slot sends a transaction as soon as the primary has flushed it, while its commit may still be
 // waiting for a synchronous standby server. Until that server has it, a forwarder must do neither of two
 // things:
@@ -23,9 +26,6 @@ import (
 //
 // One number bounds both: the replicated LSN. The feedback reads it every second and before it confirms
 // anything, and the publisher whenever the next event is beyond it; see delivery_gate.go.
-
-// standbyWatcher reads how far the synchronous standby servers of one primary have got. It is safe for
-// concurrent use.
 type standbyWatcher struct {
 	reader standbyReader
 	server replication.Server
@@ -96,8 +96,9 @@ func (w *standbyWatcher) durableLSN() pglogrepl.LSN {
 	return standbys.StreamedLSN
 }
 
-// readConfirmationLimit returns the highest LSN that may be confirmed, of those that were received before
-// the call. It is zero if the server does not tell in time, because the setting may have changed.
+// readConfirmationLimit returns the highest LSN that may be confirmed. The limit applies only to WAL
+// that was received before the call. It is zero if the server does not answer in time, because
+// synchronous_standby_names may have changed since the last reading.
 func (w *standbyWatcher) readConfirmationLimit(ctx context.Context) pglogrepl.LSN {
 	const (
 		// The status update waits for the answer, and must be sent well within senderTimeout.
@@ -121,6 +122,8 @@ func (w *standbyWatcher) readConfirmationLimit(ctx context.Context) pglogrepl.LS
 	}
 }
 
+// limitsConfirmations reports whether confirmations must stay behind the standby servers. Even a
+// forwarder that does not wait for them must not be mistaken for one.
 func (w *standbyWatcher) limitsConfirmations(standbys slot.Standbys) bool {
 	if w.waits {
 		return standbys.Names.IsSet()

@@ -11,24 +11,25 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// readBackPageSize is the number of messages that are examined together.
-const readBackPageSize = 1000
-
-// streamView is what the publisher knows about the stream. It is not safe for concurrent use.
+// streamView keeps the publisher's knowledge of the stream in step with the stream itself. It is not
+// safe for concurrent use.
 //
-// It reaches only up to the last acknowledgement or, at the start of a session, up to the newest
-// receipt. The stream can differ from that in both directions. With the mark at sequence 50:
+// The view has a high-water mark: the newest message of this outbox that it knows of. The mark comes
+// from the last acknowledgement or, at the start of a session, from the newest receipt, which is the
+// record of a delivery in PostgreSQL. The stream can differ in both directions. With the mark at
+// sequence 50:
 //
 //   - If the stream ends at 53, an acknowledgement or a receipt was lost. The view reads 51 to 53
 //     back, records receipts for them, and raises the mark.
-//   - If it ends at 47, it has been rolled back. The session ends, and the next one restores 48 to 50.
+//   - If the stream ends at 47, it has been rolled back, as by a power failure. The session ends. The
+//     events of 48 to 50 are then owed: the next session publishes them again from the table.
 type streamView struct {
 	mark    highWaterMark
 	end     streamEnd
 	server  streamServer
 	orphans orphanFinder
 
-	// isOvertaken means that a message which this session has not sent has raised the mark since its start.
+	// isOvertaken means that another leader has published during this session.
 	isOvertaken bool
 
 	// inference is nil unless events up to the mark need a receipt, and their messages are gone.
@@ -41,10 +42,13 @@ type streamView struct {
 	origin   origin
 	stream   streamConn
 	window   *window
-	batcher  *batcher
+	recent   *recentIDs
 	receipts *ledger.Recorder
 	observer *publishObserver
 }
+
+// readBackPageSize is the number of messages that are examined together.
+const readBackPageSize = 1000
 
 // refreshMark updates the high-water mark by reading back the messages whose
 // acknowledgement or receipt was lost.
@@ -78,7 +82,7 @@ func (v *streamView) checkStream(ctx context.Context) (sink.StreamStatus, error)
 		return status, err
 	}
 
-	v.batcher.setDuplicateWindow(status.DuplicateWindow)
+	v.recent.duplicateWindow = status.DuplicateWindow
 
 	// The ID is read before the message, so a message is never ascribed to a later process than its own.
 	server := streamServer{time: status.ServerTime, checkedAt: time.Now()}
@@ -86,25 +90,26 @@ func (v *streamView) checkStream(ctx context.Context) (sink.StreamStatus, error)
 		return status, err
 	}
 
-	fate, err := ledger.MessageStateOf(ctx, v.stream, status, v.mark.Mark)
+	messageState, err := ledger.MessageStateOf(ctx, v.stream, status, v.mark.Mark)
 	if err != nil {
 		return status, err
 	}
-	if fate.IsLoss() {
+	if messageState.IsLoss() {
 		return status, ledger.ErrRolledBack
 	}
 
 	v.server = server
 
-	// A restore gives the stream a new creation time. Unless a receipt records that, a later purge would make it look
-	// like one that has never had the message.
+	// A stream that is restored from a backup has a new creation time, which a receipt has to record.
+	// After a later purge, the stream would otherwise look like a new one that never had the mark's
+	// message.
 	isRestored := v.mark.Sequence > 0 && !v.mark.IsOfStream(status)
 	v.mark.StreamCreatedAt = status.CreatedAt
 
 	// Say that an operator has purged the mark's message. An empty receipt records that this check has seen
 	// it gone, or else a later restart of the server would make that look like a power failure. During an
 	// inference, no receipt may record the mark yet.
-	if v.inference == nil && (v.mark.reviseServer(fate, server) || isRestored) {
+	if v.inference == nil && (v.mark.reviseServer(messageState, server) || isRestored) {
 		v.receipts.Add(v.mark.Mark)
 	}
 
@@ -183,8 +188,8 @@ func (v *streamView) recordStored(ctx context.Context, page []storedMessage) err
 	for _, m := range page {
 		// The removed messages may have been ours, and cannot be read back. Their events are
 		// identified when the slot or the restorer supplies them again; see [inference].
-		if m.followsHole && v.arrivesAgain(m) {
-			v.inferReceiptsAfter(v.mark.localPosition())
+		if v.inference == nil && m.followsHole && v.arrivesAgain(m) {
+			v.inference = &inference{after: v.mark.localPosition()}
 		}
 
 		var proven []ledger.Event
@@ -192,7 +197,9 @@ func (v *streamView) recordStored(ctx context.Context, page []storedMessage) err
 			proven = append(proven, m.event)
 		}
 
-		// The position need not be beyond this session's. A successor may have placed the same row at an earlier one.
+		// A new message that this session has not sent is another leader's. That is true even if this
+		// session has sent later positions, because the other leader may have given a replayed row an
+		// earlier one.
 		if position := m.event.Position; v.mark.precedes(position) && !v.window.hasSent(position) {
 			v.isOvertaken = true
 		}
@@ -250,13 +257,6 @@ func (v *streamView) recordIdle(status sink.StreamStatus) {
 	}
 }
 
-// inferReceiptsAfter starts an inference, unless one is in progress.
-func (v *streamView) inferReceiptsAfter(position decode.Position) {
-	if v.inference == nil {
-		v.inference = &inference{after: position}
-	}
-}
-
 // endsInLateMessage reports whether a former leader has stored a message since the mark was read, as
 // when it was frozen in the middle of a publish. The next publish would reveal the message. On an
 // idle outbox, it would be left without a receipt and, after a failover, without an incident.
@@ -268,74 +268,4 @@ func (v *streamView) endsInLateMessage(ctx context.Context, status sink.StreamSt
 	last, err := v.stream.Message(ctx, status.LastSequence)
 
 	return last != nil && last.Source == v.origin.source(), err
-}
-
-// sharedPeriod is how long a stream counts as shared after a message of another publisher.
-const sharedPeriod = time.Minute
-
-// streamEnd is what the publisher knows about the end of the stream. The end is after the
-// high-water mark if other publishers share the stream.
-//
-// In a stream of its own, each publish states the sequence that it expects at the end, so the stream
-// rejects a frozen leader that resumes. In a shared stream, that expectation would fail all the time.
-// Nothing is configured: a stream counts as shared while other publishers' messages keep appearing.
-type streamEnd struct {
-	// sequence is the last one whose message has been acknowledged or read back.
-	sequence uint64
-
-	// foreignAt is when a message of another publisher was last seen.
-	foreignAt time.Time
-
-	// idleAt is a time at which this source had published nothing after sequence, or zero.
-	// idleSequence is the stream's last sequence when such a time was last recorded in a receipt.
-	// Both shorten the reading back of a shared stream; see [streamView.recordIdle].
-	idleAt       time.Time
-	idleSequence uint64
-
-	// nextCheckAt is when an idle publisher checks the stream again.
-	nextCheckAt time.Time
-}
-
-func (e *streamEnd) isShared() bool {
-	return time.Since(e.foreignAt) < sharedPeriod
-}
-
-// expectedSequence returns the last sequence that the stream must have to accept the next message.
-func (e *streamEnd) expectedSequence() uint64 {
-	if e.isShared() {
-		return sink.AnySequence
-	}
-
-	return e.sequence
-}
-
-// applyAck moves the end past the messages that a publish has stored.
-func (e *streamEnd) applyAck(ack sink.Ack) {
-	// The sequence of a duplicate is that of the original message.
-	if ack.Stored == 0 || ack.Duplicate {
-		return
-	}
-
-	// If the end was at 50, a batch of 10 ends at 60, unless someone else has published in between.
-	if ack.Sequence != e.sequence+uint64(ack.Stored) {
-		e.foreignAt = time.Now()
-	}
-
-	e.sequence = ack.Sequence
-}
-
-// applyStatus adopts the end that the stream reports. markSequence must be up to date.
-func (e *streamEnd) applyStatus(status sink.StreamStatus, markSequence uint64, endsInHole bool) {
-	// Every message of this source has been read back, so a later one is another publisher's.
-	endsWithUnknownMessage := status.LastSequence != max(e.sequence, markSequence)
-
-	// A power failure can destroy the messages 48 to 50 and keep 50 as the last sequence. That is no sign
-	// of another publisher. On a work queue it may be, because consumers remove messages.
-	isOwnHole := endsInHole && status.Retention == "limits"
-
-	if status.Messages > 0 && endsWithUnknownMessage && !isOwnHole {
-		e.foreignAt = time.Now()
-	}
-
-	e.sequence = status.LastSequence
 }

@@ -10,11 +10,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 )
 
-// window contains the next events in commit order, and tracks how far the slot may advance.
+// window buffers the events that the publisher has taken from the queue, and has yet to deal with.
+// They are ordered by position, an event's place in commit order. Its tracker computes how far the
+// replication slot may advance. Only the publisher's goroutine uses it.
 //
-// An event leaves in two steps: remove frees its memory, and finish allows the slot to pass it. They
-// are separate for fast-forwarding, which may have to remove many windows full of events before it
-// reaches the high-water mark and can finish the first.
+// An event leaves in two steps: remove frees its memory, and tracker.Finish allows the slot to pass
+// it. The steps are separate because the slot resends published events after a restart. The publisher
+// may have to remove many windows full of them before it can verify that the stream has them.
 type window struct {
 	// entries are ordered by position. None precedes nextPosition.
 	entries      []*entry
@@ -32,10 +34,15 @@ type window struct {
 	// deadLetters contains the events that became dead letters in an earlier session.
 	deadLetters map[decode.Position]bool
 
+	// holds has the aggregates that dead letters block.
 	holds *holds
 
-	// settledLSN is zero unless the slot is stale; see omitSettled.
-	settledLSN pglogrepl.LSN
+	// supersededLSN is zero unless the slot predates a failover, and may be outdated. Say that a
+	// promoted server has kept a slot at 100, although a replacement began at 300. The row that
+	// committed at 200 has then been published from the table, or given up. Events before supersededLSN
+	// are therefore skipped unless they are owed, that is, listed in PostgreSQL as still to be
+	// published.
+	supersededLSN pglogrepl.LSN
 
 	capacity int
 	queue    *queue
@@ -60,16 +67,8 @@ func newWindow(queue *queue, capacity int, start decode.Position) *window {
 func (w *window) omitDeadLetters(positions map[decode.Position]bool, storedLSN pglogrepl.LSN) {
 	if len(positions) > 0 {
 		w.deadLetters = positions
-		w.holdSlot(storedLSN)
+		w.tracker.Hold(storedLSN)
 	}
-}
-
-// omitSettled is for a slot that a promoted server has kept from earlier times. Say that it is at 100, and that
-// another slot has begun at 300 since. The row that committed at 200 has then been placed at 299, or given up.
-// The ledger has the say on all events before recordedLSN, so only those that it owes at their own positions, as
-// after a rollback, are taken from the slot.
-func (w *window) omitSettled(recordedLSN pglogrepl.LSN) {
-	w.settledLSN = recordedLSN
 }
 
 func (w *window) isEmpty() bool {
@@ -105,18 +104,14 @@ func (w *window) oldestCommitTime() time.Time {
 	return w.head().event.CommitTime
 }
 
-// incoming returns the queued changes. Each one received must be passed to add.
-func (w *window) incoming() <-chan change {
-	return w.queue.changes
-}
-
 // fill adds queued changes until the window is full. It does not block.
 func (w *window) fill() {
-	for len(w.incoming()) > 0 && len(w.entries) < w.capacity {
-		w.add(<-w.incoming())
+	for len(w.queue.changes) > 0 && len(w.entries) < w.capacity {
+		w.add(<-w.queue.changes)
 	}
 }
 
+// add applies one change from the queue. It flags an event that an earlier session has dealt with.
 func (w *window) add(c change) {
 	if c.readErr != nil {
 		w.readErr = c.readErr
@@ -138,16 +133,17 @@ func (w *window) add(c change) {
 		return
 	}
 
-	// If the slot starts at 300, a request can be placed at 299. Should its acknowledgement be lost, the
-	// mark at 299 must not seem to precede the window, or the event would be published again.
+	// If the slot starts at 300, a replayed event can have position 299. The window has to begin there.
+	// Otherwise, after a lost acknowledgement, the stream's newest event would seem to precede the
+	// window, and the publisher would send it again.
 	if e.owed && e.event.Position.Compare(w.nextPosition) < 0 {
 		w.nextPosition = e.event.Position
 	}
 
 	e.hasDeadLetter = w.deadLetters[e.event.Position]
-	e.isSettled = !e.owed && e.event.Position.CommitLSN < w.settledLSN
+	e.isSuperseded = !e.owed && e.event.Position.CommitLSN < w.supersededLSN
 
-	// An earlier session has found that this release fails here.
+	// An earlier session has retried this dead letter and failed, so its aggregate stays blocked.
 	if e.hasDeadLetter && e.isReleased() {
 		w.holds.add(e)
 	}
@@ -175,27 +171,8 @@ func (w *window) continueAfter(position decode.Position) {
 	w.nextPosition.Ordinal++
 }
 
-// finish allows the slot to pass the n oldest unfinished events.
-func (w *window) finish(n int) {
-	w.tracker.Finish(n)
-}
-
-// holdSlot keeps the slot in place until it can advance to lsn or beyond, or the standby servers have lsn.
-func (w *window) holdSlot(lsn pglogrepl.LSN) {
-	w.tracker.Hold(lsn)
-}
-
-// releaseSlot lifts the calls of holdSlot up to an LSN that a failover would keep.
-func (w *window) releaseSlot(durableLSN pglogrepl.LSN) {
-	w.tracker.Replicated(durableLSN)
-}
-
-// isUnpublishable reports whether an entry is known to be poison or held, and has yet to be stored as such.
+// isUnpublishable reports whether an entry has yet to be stored as a dead letter, because it is known
+// to be invalid or has to wait for an earlier dead letter of its aggregate.
 func (w *window) isUnpublishable(e *entry) bool {
 	return !e.isOmitted() && (e.poison != nil || w.holds.blocks(e))
-}
-
-// confirmableLSN returns an LSN before which all events are finished.
-func (w *window) confirmableLSN() pglogrepl.LSN {
-	return w.tracker.ConfirmableLSN()
 }

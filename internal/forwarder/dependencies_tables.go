@@ -16,8 +16,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// This file connects a session to the outbox table and the table of dead letters. It only chooses a
-// connection and a timeout for each call. The SQL is in the packages that own the tables.
+// sqlOutboxTable implements [outboxTable] for a real server. Like [sqlDeadLetterStore], it only
+// chooses a connection and a timeout for each call. The SQL is in the packages that own the tables.
+type sqlOutboxTable struct {
+	db      *pg.Pool
+	outbox  *definition.Outbox
+	auditor reconcile.Auditor
+	log     *slog.Logger
+}
 
 const (
 	// auditTimeout is long because an audit, or the adoption of a table, may read every row.
@@ -27,14 +33,6 @@ const (
 	minWriteBytesPerSecond = 1 << 20
 )
 
-// sqlOutboxTable is the outboxTable that queries PostgreSQL.
-type sqlOutboxTable struct {
-	db      *pg.Pool
-	outbox  *definition.Outbox
-	auditor reconcile.Auditor
-	log     *slog.Logger
-}
-
 // acceptRelation accepts partitions of the table, and the table itself under a former name.
 func (t *sqlOutboxTable) acceptRelation(relation decode.Relation) (bool, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), sqlTimeout)
@@ -42,12 +40,8 @@ func (t *sqlOutboxTable) acceptRelation(relation decode.Relation) (bool, error) 
 
 	table := t.outbox.Table
 
-	var matches bool
-
-	err := t.db.Dedicated(ctx, func(conn *pg.Conn) (err error) {
-		matches, err = slot.IsOutboxRelation(ctx, conn, table, relation)
-
-		return err
+	matches, err := query(ctx, t.db.Dedicated, func(conn *pg.Conn) (bool, error) {
+		return slot.IsOutboxRelation(ctx, conn, table, relation)
 	})
 	if err != nil {
 		return false, err
@@ -62,49 +56,25 @@ func (t *sqlOutboxTable) acceptRelation(relation decode.Relation) (bool, error) 
 	return matches, nil
 }
 
-func (t *sqlOutboxTable) readFingerprint(ctx context.Context) (fingerprint outboxtable.Fingerprint, err error) {
+func (t *sqlOutboxTable) readFingerprint(ctx context.Context) (outboxtable.Fingerprint, error) {
 	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
 	defer cancel()
 
-	err = t.db.Shared(ctx, func(conn *pg.Conn) error {
-		fingerprint, err = outboxtable.ReadFingerprint(ctx, conn, *t.outbox)
-
-		return err
-	})
-
-	return fingerprint, err
-}
-
-// withTable runs work on a shared connection, with the columns that the outbox table has now.
-func withTable(ctx context.Context, db *pg.Pool, outbox definition.Outbox, work func(*pg.Conn, outboxtable.Table) error) error {
-	return db.Shared(ctx, func(conn *pg.Conn) error {
-		table, err := outboxtable.Describe(ctx, conn, outbox)
-		if err != nil {
-			return err
-		}
-
-		return work(conn, table)
+	return query(ctx, t.db.Shared, func(conn *pg.Conn) (outboxtable.Fingerprint, error) {
+		return outboxtable.ReadFingerprint(ctx, conn, *t.outbox)
 	})
 }
 
-func (t *sqlOutboxTable) readRows(ctx context.Context, eventIDs []string) (rows []*decode.Event, err error) {
-	err = withTable(ctx, t.db, *t.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
-		rows, err = table.ReadRows(ctx, conn, eventIDs)
-
-		return err
+func (t *sqlOutboxTable) readRows(ctx context.Context, eventIDs []string) ([]*decode.Event, error) {
+	return queryTable(ctx, t.db, *t.outbox, func(conn *pg.Conn, table outboxtable.Table) ([]*decode.Event, error) {
+		return table.ReadRows(ctx, conn, eventIDs)
 	})
-
-	return rows, err
 }
 
-func (t *sqlOutboxTable) findRows(ctx context.Context, eventIDs []string) (hasRow map[string]bool, err error) {
-	err = withTable(ctx, t.db, *t.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
-		hasRow, err = table.Existing(ctx, conn, eventIDs)
-
-		return err
+func (t *sqlOutboxTable) findRows(ctx context.Context, eventIDs []string) (map[string]bool, error) {
+	return queryTable(ctx, t.db, *t.outbox, func(conn *pg.Conn, table outboxtable.Table) (map[string]bool, error) {
+		return table.Existing(ctx, conn, eventIDs)
 	})
-
-	return hasRow, err
 }
 
 func (t *sqlOutboxTable) adopt(ctx context.Context) error {
@@ -116,27 +86,20 @@ func (t *sqlOutboxTable) adopt(ctx context.Context) error {
 	})
 }
 
-func (t *sqlOutboxTable) recoverRecent(ctx context.Context) (recovered int64, err error) {
-	err = t.db.Dedicated(ctx, func(conn *pg.Conn) error {
-		recovered, err = t.auditor.RecoverRecent(ctx, conn, *t.outbox)
-
-		return err
+func (t *sqlOutboxTable) recoverRecent(ctx context.Context) (int64, error) {
+	return query(ctx, t.db.Dedicated, func(conn *pg.Conn) (int64, error) {
+		return t.auditor.RecoverRecent(ctx, conn, *t.outbox)
 	})
-
-	return recovered, err
 }
 
-func (t *sqlOutboxTable) audit(ctx context.Context) (result reconcile.AuditResult, err error) {
+func (t *sqlOutboxTable) audit(ctx context.Context) (reconcile.AuditResult, error) {
 	ctx, cancel := context.WithTimeout(ctx, auditTimeout)
 	defer cancel()
 
 	// The audit creates temporary tables and changes settings, so it cannot use the pool.
-	err = t.db.Dedicated(ctx, func(conn *pg.Conn) error {
-		result, err = t.auditor.Run(ctx, conn, *t.outbox)
-		return err
+	return query(ctx, t.db.Dedicated, func(conn *pg.Conn) (reconcile.AuditResult, error) {
+		return t.auditor.Run(ctx, conn, *t.outbox)
 	})
-
-	return result, err
 }
 
 // sqlDeadLetterStore is the deadLetterStore that uses the table outbox_dead_letter.
@@ -159,29 +122,21 @@ func (s *sqlDeadLetterStore) loadDeadLetters(
 	return positions, storedLSN, err
 }
 
-func (s *sqlDeadLetterStore) readHolds(ctx context.Context, source string, released []int64) (holds []deadletter.Hold, err error) {
-	err = s.db.Shared(ctx, func(conn *pg.Conn) error {
-		holds, err = deadletter.ReadHolds(ctx, conn, *s.outbox, source, released)
-
-		return err
+func (s *sqlDeadLetterStore) readHolds(ctx context.Context, source string, released []int64) ([]deadletter.Hold, error) {
+	return query(ctx, s.db.Shared, func(conn *pg.Conn) ([]deadletter.Hold, error) {
+		return deadletter.ReadHolds(ctx, conn, *s.outbox, source, released)
 	})
-
-	return holds, err
 }
 
-func (s *sqlDeadLetterStore) readCopies(ctx context.Context, numbers []int64) (events []*decode.Event, err error) {
-	err = withTable(ctx, s.db, *s.outbox, func(conn *pg.Conn, table outboxtable.Table) error {
-		events, err = deadletter.ReadCopies(ctx, conn, *s.outbox, table, numbers)
-
-		return err
+func (s *sqlDeadLetterStore) readCopies(ctx context.Context, numbers []int64) ([]*decode.Event, error) {
+	return queryTable(ctx, s.db, *s.outbox, func(conn *pg.Conn, table outboxtable.Table) ([]*decode.Event, error) {
+		return deadletter.ReadCopies(ctx, conn, *s.outbox, table, numbers)
 	})
-
-	return events, err
 }
 
 func (s *sqlDeadLetterStore) storeDeadLetters(
 	ctx context.Context, batch deadletter.Batch,
-) (storedLSN pglogrepl.LSN, err error) {
+) (pglogrepl.LSN, error) {
 	totalBytes := 0
 	for _, e := range batch.Entries {
 		totalBytes += e.Event.Size()
@@ -192,10 +147,35 @@ func (s *sqlDeadLetterStore) storeDeadLetters(
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout+transferTime)
 	defer cancel()
 
-	err = s.db.Shared(ctx, func(conn *pg.Conn) error {
-		storedLSN, err = deadletter.Store(ctx, conn, *s.outbox, batch)
+	return query(ctx, s.db.Shared, func(conn *pg.Conn) (pglogrepl.LSN, error) {
+		return deadletter.Store(ctx, conn, *s.outbox, batch)
+	})
+}
+
+// connSource lends a connection to a function. It is [pg.Pool.Shared] or [pg.Pool.Dedicated].
+type connSource func(context.Context, func(*pg.Conn) error) error
+
+// query runs work on a connection from withConn, and returns its result.
+func query[T any](ctx context.Context, withConn connSource, work func(*pg.Conn) (T, error)) (result T, err error) {
+	err = withConn(ctx, func(conn *pg.Conn) error {
+		result, err = work(conn)
+
 		return err
 	})
 
-	return storedLSN, err
+	return result, err
+}
+
+// queryTable runs work on a pooled connection, with the columns that the outbox table has now.
+func queryTable[T any](
+	ctx context.Context, db *pg.Pool, outbox definition.Outbox, work func(*pg.Conn, outboxtable.Table) (T, error),
+) (T, error) {
+	return query(ctx, db.Shared, func(conn *pg.Conn) (zero T, _ error) {
+		table, err := outboxtable.Describe(ctx, conn, outbox)
+		if err != nil {
+			return zero, err
+		}
+
+		return work(conn, table)
+	})
 }

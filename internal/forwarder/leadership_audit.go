@@ -10,10 +10,22 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
+// auditor periodically searches for gaps: rows that the replication slot has passed without
+// delivering them.
+//
 // Say that an operator advances the slot, or takes the table out of the publication for a minute. The
 // slot then misses rows, and nothing in the replication stream shows it. The leader therefore keeps
-// comparing the table with the receipts. Package reconcile makes the comparison; this file decides
-// when, and reports the result.
+// comparing the table with the receipts, which record each delivered event in PostgreSQL. Package
+// reconcile makes the comparison; the auditor schedules it and reports the result.
+type auditor struct {
+	reporting
+	table    outboxTable
+	receipts *ledger.Recorder
+	log      *slog.Logger
+
+	// caughtUp reports whether the session's initial backlog has been delivered.
+	caughtUp func() bool
+}
 
 const (
 	// maxBacklogWait is the longest that the first audit of a session waits for a backlog to drain.
@@ -25,23 +37,9 @@ const (
 	maxAuditRetryDelay = time.Minute
 )
 
-// auditor periodically searches for gaps: rows that the slot has passed but no receipt names.
-type auditor struct {
-	table    outboxTable
-	receipts *ledger.Recorder
-	board    *statusBoard
-	counter  *counter
-	tasks    *taskErrors
-	hints    *hinter
-	log      *slog.Logger
-
-	// caughtUp reports whether the session's initial backlog has been delivered.
-	caughtUp func() bool
-}
-
-// recoverRecent runs after an interruption, before the slot is read, so that missed rows are
-// published ahead of newer events. To be quick, it searches only the recent rows: those after the
-// point that earlier audits have reached. If it fails, the first audit finds the gap.
+// recoverRecent runs at the start of a session if the slot may have missed rows, so that they are
+// published ahead of newer events. To be quick, it searches only the rows after the point that
+// earlier audits have reached. If it fails, the first audit finds the gap.
 func (a *auditor) recoverRecent(ctx context.Context) {
 	if !a.syncReceipts(ctx) {
 		return

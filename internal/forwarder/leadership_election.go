@@ -7,29 +7,11 @@ import (
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
-
-const (
-	connectTimeout = 20 * time.Second
-
-	// slotPollInterval is how often a standby forwarder looks whether the slot is free.
-	slotPollInterval = 350 * time.Millisecond
-
-	// senderTimeout is the wal_sender_timeout of the replication connection. After it,
-	// PostgreSQL drops a frozen or disconnected leader and thereby frees the slot.
-	senderTimeout = 10 * time.Second
-
-	// idleWALInterval is how often the slot is advanced while NATS is unreachable.
-	idleWALInterval = 10 * time.Second
-	idleWALTimeout  = 5 * time.Second
-)
-
-var errInRecovery = &fault.Error{Class: fault.Transient, Code: fault.CodePostgresUnreachable, What: "PostgreSQL: the server is a standby (in recovery)"}
 
 // runSession connects to NATS, waits for the slot, and forwards until something fails or ctx is
 // canceled. PostgreSQL allows one reader per slot, so the slot elects the leader. NATS comes
@@ -65,6 +47,19 @@ func (f *Forwarder) runSession(ctx context.Context) error {
 
 	return f.lead(ctx, slot, stream)
 }
+
+const (
+	connectTimeout = 20 * time.Second
+
+	// slotPollInterval is how often a standby forwarder looks whether the slot is free.
+	slotPollInterval = 350 * time.Millisecond
+
+	// senderTimeout is the wal_sender_timeout of the replication connection. After it,
+	// PostgreSQL drops a frozen or disconnected leader and thereby frees the slot.
+	senderTimeout = 10 * time.Second
+)
+
+var errInRecovery = &fault.Error{Class: fault.Transient, Code: fault.CodePostgresUnreachable, What: "PostgreSQL: the server is a standby (in recovery)"}
 
 func (f *Forwarder) openStream(ctx context.Context) (streamConn, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
@@ -132,7 +127,7 @@ func (f *Forwarder) standBy(ctx context.Context, conn replicationConn, stream st
 			return nil
 		}
 
-		// The first check is this process's own. The inspections that follow cost it no query.
+		// Query the setup once. After that, rely on the results that are passed to [Forwarder.Review].
 		if setupCheckedAt.IsZero() {
 			setupCheckedAt = time.Now()
 			err = f.setup.checkSetup(ctx)
@@ -210,85 +205,4 @@ func (f *Forwarder) lead(ctx context.Context, slot slotStream, stream streamConn
 func (f *Forwarder) recordConfirmed(lsn pglogrepl.LSN) {
 	f.confirmedAt = time.Now()
 	f.report.board.setConfirmedLSN(lsn)
-}
-
-// confirmIdleWAL briefly acquires the slot and confirms the WAL up to the first event. Otherwise a
-// long NATS outage would retain the WAL of all other tables, and PostgreSQL 18 might invalidate the
-// slot as idle. Errors are left for the next session to report.
-func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
-	if time.Since(f.confirmedAt) < idleWALInterval {
-		return
-	}
-	f.confirmedAt = time.Now()
-
-	ctx, cancel := context.WithTimeout(ctx, idleWALTimeout)
-	defer cancel()
-
-	conn, err := f.connector.openReplication(ctx)
-	if err != nil {
-		return
-	}
-	defer conn.Close()
-
-	state, err := conn.SlotState(ctx, f.cfg.Slot)
-	switch {
-	case err != nil:
-		return
-	case state.Active:
-		// Another process is the leader, and reports the backlog.
-		f.report.board.setOldest(time.Time{})
-		return
-	case state.InRecovery:
-		return
-	}
-
-	server, err := conn.Identify(ctx, f.cfg.Slot)
-	if err != nil {
-		return
-	}
-
-	standbys, err := f.watchStandbys(ctx, server)
-	if err != nil {
-		return
-	}
-
-	// Advancing the slot would destroy the evidence that it has survived a failover.
-	if err := f.detectFailover(ctx, server); err != nil {
-		return
-	}
-
-	slot, err := f.acquireSlot(ctx, conn)
-	if err != nil {
-		return
-	}
-	defer slot.Close()
-
-	origin, err := newOrigin(&f.cfg, slot.Server())
-	if err != nil {
-		return
-	}
-
-	// The identity of the database cannot be checked without the stream, so the evidence has to stay as it is. That
-	// no session has been recorded on a new timeline is part of it.
-	if origin.slotPredatesPromotion() {
-		return
-	}
-
-	if err := f.ledger.Acquire(ctx, origin.session()); err != nil {
-		return
-	}
-
-	feedback := newFeedback(slot, standbys, f.recordConfirmed)
-	reader := f.newReader(slot, decode.Timelines{}, feedback)
-
-	first, err := reader.passIdleWAL(ctx, slot.Server().WALEndLSN)
-	if err != nil {
-		return
-	}
-	if first != nil {
-		f.report.board.setOldest(first.event.CommitTime)
-	}
-
-	f.confirmations.report(origin, feedback.processedLSN())
-	feedback.finish(ctx)
 }

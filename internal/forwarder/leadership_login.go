@@ -8,6 +8,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
+// loginWatch measures for how long a server has rejected consecutive logins. The zero value is ready to
+// use. It is not safe for concurrent use.
+type loginWatch struct {
+	// rejectedSince is zero unless the last attempt was rejected.
+	rejectedSince time.Time
+}
+
 // rejectedLoginTimeout is how long a forwarder retries a login, which leaves time to replace a
 // password file or certificate.
 const rejectedLoginTimeout = time.Minute
@@ -15,13 +22,6 @@ const rejectedLoginTimeout = time.Minute
 // errStaleCredentials ends [Forwarder.Run], so that a supervisor restarts the process with the current
 // environment and configuration file.
 var errStaleCredentials = errors.New("the login has been rejected for a minute")
-
-// loginWatch measures for how long a server has rejected consecutive logins. The zero value is ready to
-// use. It is not safe for concurrent use.
-type loginWatch struct {
-	// rejectedSince is zero unless the last attempt was rejected.
-	rejectedSince time.Time
-}
 
 // observe records the result of an attempt. After rejectedLoginTimeout it returns a transient error
 // that wraps errStaleCredentials.

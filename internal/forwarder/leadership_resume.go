@@ -6,19 +6,18 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// resumeTimeout is generous because rewinding the receipts of a large stream takes a while.
-const resumeTimeout = 2 * time.Minute
-
-// resumePublisher returns a publisher that continues from the dead letters and receipts that
-// earlier sessions have stored in PostgreSQL.
+// resumePublisher returns a publisher that continues where earlier sessions have stopped.
+//
+// The slot alone cannot tell where that is: it resends events that are already published, and does
+// not know if the stream has lost some. The ledger in PostgreSQL can. Each of its receipts names
+// delivered events and the high-water mark, which is the stream's newest event at that time. The
+// ledger also lists the owed events, which have to be published from the table, as after a loss or
+// for a replay.
 func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 	ctx, cancel := context.WithTimeout(ctx, resumeTimeout)
 	defer cancel()
@@ -45,17 +44,16 @@ func (s *session) resumePublisher(ctx context.Context) (*publisher, error) {
 	return s.newPublisher(window, newest, lastOwed), nil
 }
 
+// resumeTimeout is generous because rewinding the receipts of a large stream takes a while.
+const resumeTimeout = 2 * time.Minute
+
 // newPublisher returns a publisher whose high-water mark is that of the newest receipt.
 func (s *session) newPublisher(window *window, newest ledger.Receipt, lastOwed decode.Position) *publisher {
 	receipts := ledger.NewRecorder(newest, s.origin.Timeline, s.feedback.advance)
 	batcher := newBatcher(s.cfg.MaxInFlight, s.cfg.MaxRate)
 
 	observer := &publishObserver{
-		board:      s.report.board,
-		state:      s.report.state,
-		counter:    s.report.counter,
-		failover:   s.report.failover,
-		hints:      s.report.hints,
+		reporting:  s.report,
 		log:        s.log,
 		tracer:     s.cfg.tracer(),
 		streamName: s.cfg.Stream,
@@ -69,7 +67,7 @@ func (s *session) newPublisher(window *window, newest ledger.Receipt, lastOwed d
 		origin:   s.origin,
 		stream:   s.stream,
 		window:   window,
-		batcher:  batcher,
+		recent:   &batcher.recent,
 		receipts: receipts,
 		observer: observer,
 	}
@@ -80,7 +78,7 @@ func (s *session) newPublisher(window *window, newest ledger.Receipt, lastOwed d
 		view:     view,
 		gate:     &replicationGate{standbys: s.feedback.standbys, board: s.report.board, hints: s.report.hints, log: s.log},
 		batcher:  batcher,
-		retry:    newRetryPolicy(),
+		retry:    &retryPolicy{backoff: newBackoff()},
 		origin:   s.origin,
 		stream:   s.stream,
 		receipts: receipts,
@@ -100,7 +98,9 @@ func (s *session) newPublisher(window *window, newest ledger.Receipt, lastOwed d
 
 // resumeWindow returns a window that omits the events which earlier sessions have dealt with.
 func (s *session) resumeWindow(ctx context.Context, mark ledger.Mark, lastOwed decode.Position) (*window, error) {
-	// Owed events follow the mark, but may precede the slot. All events follow the mark of a former cluster.
+	// Load the dead letters of all events that may arrive. Owed events can precede the slot, but not
+	// the mark. If the mark is from a former cluster, its local position is zero, and all dead letters
+	// are loaded.
 	fromLSN := s.origin.ConfirmedLSN
 
 	if lastOwed != (decode.Position{}) {
@@ -117,7 +117,7 @@ func (s *session) resumeWindow(ctx context.Context, mark ledger.Mark, lastOwed d
 	window.omitDeadLetters(deadLetters, storedLSN)
 
 	if s.origin.slotPredatesPromotion() {
-		window.omitSettled(s.resumption.RecordedLSN)
+		window.supersededLSN = s.resumption.RecordedLSN
 	}
 
 	return window, nil
@@ -131,12 +131,12 @@ func (s *session) resumeLedger(ctx context.Context) (err error) {
 		return err
 	}
 
-	if err := s.ledger.Acquire(ctx, s.origin.session()); err != nil {
+	if err := s.ledger.Acquire(ctx, s.origin.slotHold()); err != nil {
 		return err
 	}
 
 	s.isRecorded = true
-	s.resumption, err = s.ledger.Resume(ctx, s.origin.session(), s.fingerprint)
+	s.resumption, err = s.ledger.Resume(ctx, s.origin.slotHold(), s.fingerprint)
 
 	return err
 }
@@ -170,100 +170,33 @@ func (s *session) reconcileReceipts(ctx context.Context) (ledger.Receipt, error)
 	return s.adoptStream(ctx, continuity.Rewound(ledger.Owed), continuity.Stream)
 }
 
-// The leader passes every owed event that precedes the newest message of a restored or copied stream. That stream may
-// have had a hole, which a copy does not even show. If the event has a row, the audit finds it without a receipt. If it
-// has none, this is the last chance to notice.
+// planRestore returns the position after which the restorer supplies owed events, and prepares the
+// publisher for them. The high-water mark must be up to date.
+func (p *publisher) planRestore() (after decode.Position) {
+	after = p.view.mark.localPosition()
 
-// adoptStream returns the receipt from which to continue in a stream that may have been restored or copied.
-func (s *session) adoptStream(ctx context.Context, newest ledger.Receipt, status sink.StreamStatus) (ledger.Receipt, error) {
-	if newest.Mark.IsOfStream(status) || !status.RemovesOnlyOldest() {
-		return newest, nil
+	// Messages that were consumed before their receipt was written need their events again.
+	if inferred := p.view.inference; inferred != nil {
+		after = inferred.after
 	}
 
-	oldest, err := ledger.ReadOldestEvent(ctx, s.stream, s.cfg.Source)
-	if err != nil || oldest == (ledger.OldestEvent{}) {
-		return newest, err
-	}
+	switch {
+	case p.view.lastOwed == decode.Position{}:
+		// Nothing is owed, except perhaps for requests that have yet to be placed.
 
-	absent, err := s.findAbsent(ctx, oldest.Position(), newest.Mark.Sequence+1, status.LastSequence)
-	if err != nil {
-		return ledger.Receipt{}, err
-	}
-
-	if err := s.recordRowless(ctx, absent); err != nil {
-		return ledger.Receipt{}, err
-	}
-
-	return s.ledger.AdoptStream(ctx, newest, status, oldest)
-}
-
-// findAbsent returns the once stored events after a position that should be among some messages, but are not.
-func (s *session) findAbsent(ctx context.Context, after decode.Position, firstSequence, lastSequence uint64) ([]ledger.Event, error) {
-	page, err := s.ledger.OwedAfter(ctx, after)
-	if err != nil || len(page) == 0 {
-		return nil, err
-	}
-
-	var (
-		present ledger.IDSet
-		last    decode.Position
-		absent  []ledger.Event
-	)
-
-	err = s.stream.Scan(ctx, firstSequence, lastSequence, func(m *stream.MessageInfo) error {
-		present.Add(m.EventID)
-
-		if m.Source == s.origin.source() {
-			last, _ = decode.ParsePosition(m.Position) // The session fails later if it is invalid.
+	case after.Compare(p.view.lastOwed) >= 0:
+		// The mark has passed everything that is owed. Any new receipt deletes the owed ones, and an
+		// inference writes its own.
+		if p.view.inference == nil {
+			p.receipts.Add(p.view.mark.Mark)
 		}
 
-		return nil
-	})
-
-	for err == nil && len(page) > 0 && after.Compare(last) < 0 {
-		for _, event := range eventsAfter(page, after) {
-			isPassed := event.isRestored && event.Position.Compare(last) < 0
-			if isPassed && !present.Contains(event.ID) {
-				absent = append(absent, event.Event)
-			}
-		}
-
-		after = page[len(page)-1].Mark.Position
-		page, err = s.ledger.OwedAfter(ctx, after)
+	case after.Compare(p.window.nextPosition) < 0:
+		// The stream has been rolled back to 100, say, and the slot is at 300. The window expects the
+		// slot's first event, but the owed one at 200 will arrive before it.
+		p.window.continueAfter(after)
+		p.resumeFromMark()
 	}
 
-	return absent, err
-}
-
-// recordRowless opens an incident for those of the events whose rows are gone. A replay only repeats an event.
-func (s *session) recordRowless(ctx context.Context, events []ledger.Event) error {
-	var lost []ledger.Event
-
-	for len(events) > 0 {
-		ids := make([]string, min(len(events), maxRowsPerRead))
-		for i := range ids {
-			ids[i] = events[i].ID
-		}
-
-		rows, err := s.table.readRows(ctx, ids)
-		if err != nil {
-			return err
-		}
-
-		for i, row := range rows {
-			if row == nil && ledger.Reason(events[i].Republished) != ledger.ReasonReplay {
-				lost = append(lost, events[i])
-			}
-		}
-
-		events = events[len(rows):]
-	}
-
-	if len(lost) > 0 {
-		s.log.Error("events lost", "code", fault.CodeIncident, "events", len(lost),
-			"reason", "the restored or copied stream does not have their messages, and their rows have been deleted",
-			"hint", s.report.hints.command("status"))
-	}
-
-	return s.ledger.RecordIncident(ctx, ledger.Lost, lost)
+	return after
 }

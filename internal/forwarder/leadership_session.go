@@ -18,6 +18,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
+// session runs the stages that deliver events while this process holds the replication slot. If one
+// stage fails, all of them stop.
+//
+// The reader queues the events of the slot, merged with the owed ones, which have to be published
+// from the table, as for a replay. The publisher sends them to the stream. The receipt writer records
+// each delivery in the ledger in PostgreSQL, and only then does the feedback let the slot advance.
+// The auditor searches the table for gaps: rows that the slot has missed.
+//
 // This file starts every goroutine of the package:
 //
 //	goroutine       owns                           ends when                       awaited by
@@ -28,11 +36,6 @@ import (
 //	setup watcher   receiving inspections          the session stops               session.run
 //	auditor         an SQL connection per audit    the session stops               session.run
 //	state reporter  the leader's stored state      the forwarder has stopped       Forwarder.run
-
-// lastReportTimeout is how long a stopped forwarder waits for an unresponsive PostgreSQL.
-const lastReportTimeout = time.Second
-
-// session connects the stages that run while this process holds the slot.
 type session struct {
 	dependencies
 	cfg           *Config
@@ -66,6 +69,9 @@ type session struct {
 	// publisherDone is closed when the publisher has returned.
 	publisherDone chan struct{}
 }
+
+// lastReportTimeout is how long a stopped forwarder waits for an unresponsive PostgreSQL.
+const lastReportTimeout = time.Second
 
 // errPublicationChanged ends a session whose slot may be missing rows.
 var errPublicationChanged = fault.NewTransient("the publication or the type of the event ID has changed", "", nil)
@@ -158,7 +164,7 @@ func (s *session) deliver(ctx, drainCtx context.Context) error {
 	restorer := s.newRestorer(publisher.receipts)
 
 	// Synchronizing may read back more events than the recorder can buffer.
-	s.startReceiptWriter(drainCtx, publisher.receipts, restorer)
+	s.startReceiptWriter(drainCtx, restorer)
 
 	if err := publisher.start(ctx); err != nil {
 		return err
@@ -177,9 +183,9 @@ func (s *session) deliver(ctx, drainCtx context.Context) error {
 	return publisher.run(ctx, drainCtx)
 }
 
-func (s *session) startReceiptWriter(drainCtx context.Context, recorder *ledger.Recorder, restorer *restorer) {
+func (s *session) startReceiptWriter(drainCtx context.Context, restorer *restorer) {
 	writer := &receiptWriter{
-		recorder: recorder,
+		recorder: restorer.receipts,
 		ledger:   s.ledger,
 		feedback: s.feedback,
 		tasks:    s.report.tasks,
@@ -211,18 +217,16 @@ func (s *session) newRestorer(receipts *ledger.Recorder) *restorer {
 	}
 }
 
-// startReader looks for a gap if the slot was interrupted, so that its rows go first. It then starts the
-// auditor, and queues the owed events and those of the slot.
+// startReader starts the goroutine that queues events, which in turn starts the auditor. If the slot
+// may have missed rows since the last session, it searches for them first, so that they precede newer
+// events.
 func (s *session) startReader(ctx context.Context, restorer *restorer) {
 	auditor := &auditor{
-		table:    s.table,
-		receipts: restorer.receipts,
-		caughtUp: func() bool { return s.feedback.processedLSN() >= s.origin.WALEndLSN },
-		board:    s.report.board,
-		counter:  s.report.counter,
-		tasks:    s.report.tasks,
-		hints:    s.report.hints,
-		log:      s.log,
+		reporting: s.report,
+		table:     s.table,
+		receipts:  restorer.receipts,
+		caughtUp:  func() bool { return s.feedback.processedLSN() >= s.origin.WALEndLSN },
+		log:       s.log,
 	}
 
 	s.reader.silence.isServerWorking = func() bool { return s.slotWatcher.isSenderWorking(ctx, s.origin.WalsenderPID) }

@@ -15,8 +15,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// reporting is how a forwarder tells what it is doing. Its parts outlive sessions, and are safe for
-// concurrent use. Each stage receives those that it uses.
+// reporting bundles what a forwarder uses to maintain its [Status] and to write its log. The parts
+// outlive sessions, and are safe for concurrent use.
 type reporting struct {
 	board    *statusBoard
 	state    *stateMachine
@@ -71,7 +71,7 @@ func (h *hinter) setOutbox(outbox definition.Outbox) {
 	h.outbox.Store(&outbox)
 }
 
-// command is [definition.Outbox.Command].
+// command returns the command line that runs a subcommand, such as "status", for this outbox.
 func (h *hinter) command(command string) string {
 	return h.outbox.Load().Command(command)
 }
@@ -81,7 +81,7 @@ func (h *hinter) retry(selector, reasonCode string) string {
 	return h.command("dead-letter retry "+selector) + " # first " + rules.DeadLetterFix(*h.outbox.Load(), reasonCode)
 }
 
-// describe is [fault.Describe].
+// describe returns the message of an error, and a hint that tells the operator what to do.
 func (h *hinter) describe(err error) (message, hint string) {
 	return fault.Describe(h.outbox.Load().CompleteHint(rules.Classify(pg.Explain(err))), h.command("check"))
 }
@@ -99,13 +99,9 @@ func (h *hinter) failureAttrs(err error, effect string) []any {
 	return attrs
 }
 
-// hasStoredDefinition reports whether the definition has been read from PostgreSQL.
-func (h *hinter) hasStoredDefinition() bool {
-	return h.outbox.Load().Phase == definition.Stored
-}
-
-// taskErrors records the failures of the receipt writer and the auditor. They do not change the
-// state, because events are still published.
+// taskErrors records the failures of two background tasks: writing receipts, which record deliveries
+// in PostgreSQL, and auditing the table for undelivered rows. Such a failure does not change the
+// forwarder's state, because events are still published.
 type taskErrors struct {
 	board *statusBoard
 	hints *hinter

@@ -17,10 +17,56 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// A failover needs no handling of its own here: the next session resumes as after any other failure.
-// This file only tells the operator. It logs "failover detected" when a session finds a promoted
-// server. The forwarders then combine their findings in the ledger, and each logs "failover complete" once
-// that shows whether anything was lost.
+// detectFailover reports a failover if the server's timeline descends from that of the previous
+// primary. Addresses prove nothing, because a proxy or a virtual IP address may hide the change.
+//
+// The detection only informs the operator: delivery resumes as after any other failure. Each
+// forwarder logs "failover detected", and adds what it observes to a shared record in PostgreSQL. It
+// logs "failover complete" once that record shows whether anything was lost; see [failoverSummary].
+func (f *Forwarder) detectFailover(ctx context.Context, server replication.Server) error {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+
+	timelines, err := decode.ParseTimelineHistory(server.History, server.Timeline)
+	if err != nil {
+		return fmt.Errorf("read timelines: %w", err)
+	}
+
+	previous := f.primary
+	if previous == (ledger.Primary{}) {
+		// This process may have been started after the failover. Any problem with the ledger is reported later.
+		previous, _ = f.ledger.LastPrimary(ctx)
+	}
+
+	f.primary = ledger.Primary{Address: server.Address, SystemID: server.SystemID, Timeline: server.Timeline}
+	f.report.board.setPrimary(f.primary)
+
+	// The history lists the ancestors of the current timeline, so it has the previous one only after a
+	// promotion.
+	index := slices.IndexFunc(timelines.Switches, func(s decode.TimelineSwitch) bool {
+		return s.Timeline == previous.Timeline
+	})
+	if index < 0 || server.SystemID != previous.SystemID {
+		return nil
+	}
+
+	health, err := f.slotWatcher.readSlotHealth(ctx)
+	if err != nil {
+		// The next attempt has to detect the failover again.
+		f.primary = previous
+
+		return err
+	}
+
+	switchLSN := timelines.Switches[index].EndLSN
+
+	f.report.failover.begin(&failover{
+		Failover:  ledger.Failover{From: previous, To: f.primary, Slot: slotOutcome(health, server.ConfirmedLSN, switchLSN)},
+		switchLSN: switchLSN,
+	})
+
+	return nil
+}
 
 // slotOutcome tells what a failover has done to the slot. If the new timeline begins at 250, a usable
 // slot at 200 has survived. One at 300 has been advanced or created on the new primary, so it no
@@ -85,53 +131,6 @@ func (f *failover) describeLoss() string {
 	}
 
 	return strings.Join(clauses, "; ")
-}
-
-// detectFailover reports a failover if the server's timeline descends from that of the previous
-// primary. Addresses prove nothing, because a proxy or a virtual IP address may hide the change.
-func (f *Forwarder) detectFailover(ctx context.Context, server replication.Server) error {
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
-	defer cancel()
-
-	timelines, err := decode.ParseTimelineHistory(server.History, server.Timeline)
-	if err != nil {
-		return fmt.Errorf("read timelines: %w", err)
-	}
-
-	previous := f.primary
-	if previous == (ledger.Primary{}) {
-		// This process may have been started after the failover. Any problem with the ledger is reported later.
-		previous, _ = f.ledger.LastPrimary(ctx)
-	}
-
-	f.primary = ledger.Primary{Address: server.Address, SystemID: server.SystemID, Timeline: server.Timeline}
-	f.report.board.setPrimary(f.primary)
-
-	// The history lists the ancestors of the current timeline, so it has the previous one only after a
-	// promotion.
-	index := slices.IndexFunc(timelines.Switches, func(s decode.TimelineSwitch) bool {
-		return s.Timeline == previous.Timeline
-	})
-	if index < 0 || server.SystemID != previous.SystemID {
-		return nil
-	}
-
-	health, err := f.slotWatcher.readSlotHealth(ctx)
-	if err != nil {
-		// The next attempt has to detect the failover again.
-		f.primary = previous
-
-		return err
-	}
-
-	switchLSN := timelines.Switches[index].EndLSN
-
-	f.report.failover.begin(&failover{
-		Failover:  ledger.Failover{From: previous, To: f.primary, Slot: slotOutcome(health, server.ConfirmedLSN, switchLSN)},
-		switchLSN: switchLSN,
-	})
-
-	return nil
 }
 
 // failoverSummary collects the consequences of a failover, from its detection until its result is
@@ -208,7 +207,8 @@ func (s *failoverSummary) findings() (own ledger.Failover, isPending bool) {
 	return own, isPending
 }
 
-// conclude logs the result of the failover in progress, if the findings of all forwarders have it.
+// conclude logs the result of the pending failover and forgets it, provided that the combined record
+// of all forwarders is complete, and that this process is streaming or standing by again.
 func (s *failoverSummary) conclude(combined ledger.Failover) {
 	s.update(func(f *failover) {
 		hasResult := combined.IsComplete && combined.To.Timeline == f.To.Timeline

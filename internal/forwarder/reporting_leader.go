@@ -7,38 +7,12 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// The status command may run on any machine, and has no connection to the leader. So the leader keeps
-// its state in PostgreSQL. A goroutine of its own writes it, so that delivery never waits for a
-// report.
-
-// reportRetryInterval is how often a failed state report is retried.
-const reportRetryInterval = 2 * time.Second
-
-// confirmation is how far one hold on the slot has advanced it.
-type confirmation struct {
-	session ledger.SlotHold
-	lsn     pglogrepl.LSN
-}
-
-// confirmations carries them to the state reporter, so that the end of a session does not wait for
-// PostgreSQL. The record tells the next session that a forwarder has advanced the slot, rather than
-// an operator. If one is dropped, that session merely suspects an interruption.
-type confirmations chan confirmation
-
-func (c confirmations) report(o origin, confirmedLSN pglogrepl.LSN) {
-	select {
-	case c <- confirmation{session: o.session(), lsn: confirmedLSN}:
-	default:
-	}
-}
-
-// stateReporter stores the leader's state in PostgreSQL, where the status command can read it from
-// any machine.
+// stateReporter stores the leader's state in PostgreSQL, because the status command may run on any
+// machine, and has no connection to the leader. It has a goroutine of its own, so that delivery never
+// waits for a report.
 type stateReporter struct {
 	ledger        leaderLog
 	confirmations confirmations
@@ -51,6 +25,28 @@ type stateReporter struct {
 
 	// reported is the last report that was stored.
 	reported ledger.LeaderReport
+}
+
+// reportRetryInterval is how often a failed state report is retried.
+const reportRetryInterval = 2 * time.Second
+
+// confirmation is the LSN to which a session had advanced the replication slot when it ended. Once
+// stored, it tells the next session that a forwarder has moved the slot, rather than an operator.
+type confirmation struct {
+	session ledger.SlotHold
+	lsn     pglogrepl.LSN
+}
+
+// confirmations carries each confirmation to the state reporter, so that the end of a session does
+// not wait for PostgreSQL. Dropping one is safe: the next session merely checks whether the slot has
+// missed rows.
+type confirmations chan confirmation
+
+func (c confirmations) report(o origin, confirmedLSN pglogrepl.LSN) {
+	select {
+	case c <- confirmation{session: o.slotHold(), lsn: confirmedLSN}:
+	default:
+	}
 }
 
 // run reports each change of state, and a last time once done is closed.
@@ -132,8 +128,10 @@ func (r *stateReporter) reportLeader(ctx context.Context, status Status) error {
 		return nil
 	}
 
-	// The report of the former leader stands until this one has something to say.
-	hasNews := status.Progress != ledger.Progress{} && !status.facesFailure()
+	// A new leader that has neither delivered nor failed yet keeps its predecessor's report, which may
+	// name a failure. It overwrites the report only to show progress, and only if no failure is
+	// unresolved.
+	hasNews := status.Progress != ledger.Progress{} && !status.hasUnresolvedFailure()
 	if status.IsUntried() && !hasNews {
 		return nil
 	}
@@ -145,58 +143,4 @@ func (r *stateReporter) reportLeader(ctx context.Context, status Status) error {
 	r.reported = report
 
 	return nil
-}
-
-// ReportRetention adds the outcome of an attempt to prune to the leader's report. It does not affect delivery.
-func (f *Forwarder) ReportRetention(err error) {
-	var failure ledger.RetentionFailure
-	if err != nil {
-		failure.Reason, failure.Hint = fault.Describe(rules.Classify(err), "remove the cause; the leader then resumes pruning automatically")
-	}
-
-	f.report.board.update(func(s *Status) { s.RetentionFailure = failure })
-}
-
-// Report returns the status in the form in which a leader stores it.
-func (s Status) Report(host, slot string) ledger.LeaderReport {
-	// Stopping a forwarder does not fix what it has failed at.
-	if previous := s.previousChange(); previous.State == Failed && (s.State == Draining || s.State == Stopped) {
-		s.Fault = previous.Fault
-	}
-
-	report := ledger.LeaderReport{
-		Host:         host,
-		Slot:         slot,
-		State:        string(s.State),
-		Since:        s.Since,
-		WalsenderPID: s.WalsenderPID,
-		Primary:      s.Primary,
-		Mode:         string(s.Mode),
-		ReceiptError: s.ReceiptError,
-		AuditError:   s.AuditError,
-		AuditHint:    s.AuditHint,
-		Progress:     s.Progress,
-
-		RetentionFailure:       s.RetentionFailure,
-		WaitingForStandbySince: s.WaitingForStandbySince,
-	}
-
-	if s.Fault != nil {
-		report.Code = s.Fault.Code
-		report.Reason = s.Fault.Error()
-		report.Hint = s.Fault.Hint
-	}
-
-	return report
-}
-
-// previousChange returns the change before the current state, or before the shutdown. It is zero if there is none.
-func (s Status) previousChange() Change {
-	for _, change := range s.Earlier {
-		if change.State != Draining {
-			return change
-		}
-	}
-
-	return Change{}
 }

@@ -16,15 +16,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// publishObserver turns the publisher's progress into status, log lines and spans. The publisher
-// only writes to it.
+// publishObserver turns the publisher's progress into counters, log lines and trace spans. Only the
+// publisher's goroutine uses it.
 type publishObserver struct {
-	board    *statusBoard
-	state    *stateMachine
-	counter  *counter
-	failover *failoverSummary
-	hints    *hinter
-	log      *slog.Logger
+	reporting
+	log *slog.Logger
 
 	// tracer is nil if tracing is disabled.
 	tracer     trace.Tracer
@@ -58,12 +54,6 @@ func (o *publishObserver) acknowledged(ctx context.Context, stored []*entry, ack
 	}
 }
 
-// countAlreadyStored counts events that the publisher has fast-forwarded past.
-func (o *publishObserver) countAlreadyStored(events int) {
-	o.counter.countAlreadyStored(events)
-	o.failover.countAlreadyStored(events)
-}
-
 func (o *publishObserver) logPublished(e *entry, sequence uint64) {
 	o.log.Debug("published",
 		"event_id", e.message.EventID,
@@ -94,8 +84,10 @@ func (o *publishObserver) addSpan(ctx context.Context, e *entry, ackedAt time.Ti
 	span.End(trace.WithTimestamp(ackedAt))
 }
 
+// deadLetterStored counts and logs an event that was stored in PostgreSQL instead of being published.
+// An event that is merely held behind a dead letter of its aggregate gets only a debug line.
 func (o *publishObserver) deadLetterStored(e *entry) {
-	if e.poison == held {
+	if e.poison == heldPoison {
 		o.log.Debug("held", "event_id", e.displayID(), "aggregate", e.displayAggregate(), "position", e.event.Position.String())
 
 		return

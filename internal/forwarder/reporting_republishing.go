@@ -5,12 +5,12 @@ import (
 	"time"
 )
 
-// reasonRefill is the reason of the events that the stream has lost, whether in a rollback or by being recreated.
-const reasonRefill = "refill"
-
-// republishingLog logs a replay of a million events in two lines: "publishing from the table" at the
-// first, and "published from the table", with their number, at the last. Such a run consists of owed
-// events with the same reason. It also ends with the session. Only the publisher's goroutine uses it.
+// republishingLog logs the progress of owed events: those that are published from the table rather
+// than the WAL, as for a replay or after the stream has lost them.
+//
+// Consecutive owed events with the same reason form a run. Even a run of a million events takes only
+// two lines: "publishing from the table" at the first, and "published from the table", with their
+// number, at the last. Only the publisher's goroutine uses a republishingLog.
 type republishingLog struct {
 	// reason is empty between runs.
 	reason    string
@@ -18,8 +18,11 @@ type republishingLog struct {
 	startedAt time.Time
 }
 
-// countFinished counts the owed events among the entries that this session has sent. Fast-forwarding
-// calls it too, because that is where an event is finished whose acknowledgement was lost.
+// reasonRefill is the reason of the events that the stream has lost, whether in a rollback or by being recreated.
+const reasonRefill = "refill"
+
+// countFinished takes entries that the publisher is done with, and adds the owed events that this
+// session has sent to the run. It ends the run at the last owed event.
 func (r *republishingLog) countFinished(log *slog.Logger, entries []*entry) {
 	for _, e := range entries {
 		if e.owed && e.sent && !e.isOmitted() {
@@ -45,8 +48,8 @@ func (r *republishingLog) add(log *slog.Logger, e *entry) {
 		effect = "the events that the stream has lost return in their original order"
 	}
 
-	// This is an ordinary event from the slot. It counts as owed only because the mark of an owed
-	// receipt is at its position; see [eventsAfter].
+	// An ordinary event from the slot is flagged as owed if a range of owed events ends at its
+	// position; see [eventsAfter]. It is not part of a run.
 	if reason == "" {
 		return
 	}

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -100,10 +101,12 @@ type stateMachine struct {
 	hints    *hinter
 	failover *failoverSummary
 
+	// wasReady means that the forwarder has been in Streaming or Standby at some time.
 	wasReady atomic.Bool
 
-	// isPatient is set by [stateMachine.keepRunning].
-	isPatient atomic.Bool
+	// keepsRunning means that a failure which needs an operator no longer ends the process; see
+	// isFatal.
+	keepsRunning atomic.Bool
 
 	// hasUsedNATS is set by the first connection that works.
 	hasUsedNATS atomic.Bool
@@ -114,14 +117,9 @@ type stateMachine struct {
 	log    stateLog
 }
 
-// hasBeenReady reports whether the forwarder has ever been in Streaming or Standby.
-func (m *stateMachine) hasBeenReady() bool {
-	return m.wasReady.Load()
-}
-
 // keepRunning makes the forwarder wait for an operator from now on, as if it had been ready.
 func (m *stateMachine) keepRunning() {
-	m.isPatient.Store(true)
+	m.keepsRunning.Store(true)
 }
 
 func (m *stateMachine) enterConnecting() {
@@ -157,7 +155,8 @@ func (m *stateMachine) enterStandby(slot replication.SlotState, name string) {
 	})
 }
 
-// enterStreaming takes the final number of events that were already stored, or zero if it is not known.
+// enterStreaming enters Streaming. alreadyStored is the number of events that the publisher has
+// skipped because the stream had them, or zero if that is not known.
 func (m *stateMachine) enterStreaming(mode sink.Mode, alreadyStored int) {
 	m.wasReady.Store(true)
 	m.board.update(func(s *Status) { s.Mode = mode })
@@ -170,12 +169,13 @@ func (m *stateMachine) enterStreaming(mode sink.Mode, alreadyStored int) {
 	m.enter(Change{State: Streaming, Effect: effect})
 }
 
-// enterStreamingUnlessFailed is like enterStreaming, unless a failure may lie ahead. Fast-forwarding does not
-// show that the cause is gone, which may well be the next event.
+// enterStreamingUnlessFailed is like enterStreaming, but keeps the state of an unresolved failure. It
+// is for a publisher that has only skipped stored events so far, and may fail again at the first new
+// one.
 func (m *stateMachine) enterStreamingUnlessFailed(mode sink.Mode, alreadyStored int) {
 	m.keepRunning()
 
-	if !m.board.snapshot().facesFailure() {
+	if !m.board.snapshot().hasUnresolvedFailure() {
 		m.enterStreaming(mode, alreadyStored)
 	}
 }
@@ -217,7 +217,7 @@ func (m *stateMachine) hasUsedServerOf(cause *fault.Error) bool {
 	}
 
 	// The definition comes from PostgreSQL, so having it proves a connection.
-	return m.hints.hasStoredDefinition()
+	return m.hints.outbox.Load().Lifecycle == definition.Stored
 }
 
 // isFatal reports whether a failure ends the forwarder instead of being retried. A process that is
@@ -228,7 +228,7 @@ func (m *stateMachine) isFatal(cause *fault.Error) bool {
 		return true
 	}
 
-	waitsForOperator := m.hasBeenReady() || m.isPatient.Load()
+	waitsForOperator := m.wasReady.Load() || m.keepsRunning.Load()
 
 	return cause.Class != fault.Transient && !waitsForOperator
 }
@@ -325,7 +325,7 @@ func (m *stateMachine) beginOutage(at time.Time) {
 // noteLostConnection remembers which server a failure has made unreachable, if any. A forwarder that
 // is started before its servers has lost nothing.
 func (m *stateMachine) noteLostConnection(code fault.Code) {
-	if !m.hasBeenReady() {
+	if !m.wasReady.Load() {
 		return
 	}
 
@@ -342,10 +342,10 @@ func (m *stateMachine) logChange(change Change, extraAttrs []any) {
 		return
 	}
 
-	current := circumstances{
+	current := logContext{
 		primaryAddress: m.board.status.Primary.Address,
 		outage:         m.outage.duration(),
-		hasBeenReady:   m.hasBeenReady(),
+		hasBeenReady:   m.wasReady.Load(),
 	}
 
 	m.log.write(change, current, extraAttrs)

@@ -8,16 +8,6 @@ import (
 	"unicode"
 )
 
-const (
-	// briefFailure is how long a transient failure is no cause for concern. A failure that lasts
-	// longer is logged again, at intervals that double up to reminderInterval.
-	briefFailure     = 10 * time.Second
-	reminderInterval = time.Minute
-
-	// minLogInterval limits how often a cause that keeps changing is logged.
-	minLogInterval = time.Second
-)
-
 // stateLog decides when a state is worth a log line, and words that line. The board's lock guards it.
 type stateLog struct {
 	log   *slog.Logger
@@ -28,8 +18,18 @@ type stateLog struct {
 	loggedAt time.Time
 }
 
-// circumstances are what the log line of a state depends on, apart from the change itself.
-type circumstances struct {
+const (
+	// briefFailure is how long a transient failure is no cause for concern. A failure that lasts
+	// longer is logged again, at intervals that double up to reminderInterval.
+	briefFailure     = 10 * time.Second
+	reminderInterval = time.Minute
+
+	// minLogInterval limits how often a cause that keeps changing is logged.
+	minLogInterval = time.Second
+)
+
+// logContext is what the log line of a state depends on, apart from the change itself.
+type logContext struct {
 	primaryAddress string
 	outage         time.Duration
 	hasBeenReady   bool
@@ -58,7 +58,7 @@ func (l *stateLog) needsReminder(next Change, outageStartedAt time.Time) bool {
 
 // write logs a state. Programs such as the drill read the attributes "state" and "code", not the
 // message.
-func (l *stateLog) write(change Change, c circumstances, extraAttrs []any) {
+func (l *stateLog) write(change Change, c logContext, extraAttrs []any) {
 	var attrs []any
 	if change.Reason != "" {
 		attrs = append(attrs, "reason", change.Reason)
@@ -109,7 +109,7 @@ func (l *stateLog) write(change Change, c circumstances, extraAttrs []any) {
 
 // levelOf returns the log level of a state. A transient failure deserves attention if it lasts, or
 // if the configuration has never worked.
-func levelOf(state State, c circumstances) slog.Level {
+func levelOf(state State, c logContext) slog.Level {
 	isSuspicious := c.outage >= briefFailure || !c.hasBeenReady
 
 	switch {

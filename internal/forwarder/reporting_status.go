@@ -40,14 +40,14 @@ type Status struct {
 	// if the process has been a standby since.
 	WalsenderPID uint32
 
-	// ReceiptError explains why receipts cannot be written. It is empty if they can.
+	// ReceiptError explains why deliveries cannot be recorded in PostgreSQL. It is empty if they can.
 	ReceiptError string
 
 	// RetentionFailure is set by [Forwarder.ReportRetention].
 	RetentionFailure ledger.RetentionFailure
 
-	// AuditError explains why the audit keeps failing, and AuditHint what to do about it. Both are
-	// empty while it works.
+	// AuditError explains why the periodic search for undelivered rows keeps failing, and AuditHint
+	// what to do about it. Both are empty while the search works.
 	AuditError string
 	AuditHint  string
 
@@ -73,8 +73,8 @@ type Counters struct {
 	// Retries counts the messages that were resent after a failure.
 	Retries int
 
-	// AlreadyStored counts the events that were not published again, because they were at or before the
-	// high-water mark.
+	// AlreadyStored counts the events that were not published again, because the stream already had
+	// them.
 	AlreadyStored int
 
 	// Duplicates counts the events that were deduplicated by their ID.
@@ -108,4 +108,48 @@ type Event struct {
 	StoredAt     time.Time `json:"stored_at"`
 	Bytes        int       `json:"bytes"`
 	DelaySeconds float64   `json:"delay_seconds"`
+}
+
+// Report returns the status in the form in which a leader stores it.
+func (s Status) Report(host, slot string) ledger.LeaderReport {
+	// Stopping a forwarder does not fix what it has failed at.
+	if previous := s.previousChange(); previous.State == Failed && (s.State == Draining || s.State == Stopped) {
+		s.Fault = previous.Fault
+	}
+
+	report := ledger.LeaderReport{
+		Host:         host,
+		Slot:         slot,
+		State:        string(s.State),
+		Since:        s.Since,
+		WalsenderPID: s.WalsenderPID,
+		Primary:      s.Primary,
+		Mode:         string(s.Mode),
+		ReceiptError: s.ReceiptError,
+		AuditError:   s.AuditError,
+		AuditHint:    s.AuditHint,
+		Progress:     s.Progress,
+
+		RetentionFailure:       s.RetentionFailure,
+		WaitingForStandbySince: s.WaitingForStandbySince,
+	}
+
+	if s.Fault != nil {
+		report.Code = s.Fault.Code
+		report.Reason = s.Fault.Error()
+		report.Hint = s.Fault.Hint
+	}
+
+	return report
+}
+
+// previousChange returns the change before the current state, or before the shutdown. It is zero if there is none.
+func (s Status) previousChange() Change {
+	for _, change := range s.Earlier {
+		if change.State != Draining {
+			return change
+		}
+	}
+
+	return Change{}
 }

@@ -157,9 +157,10 @@ func hasStrayAtSign(url string) bool {
 func mayContainSecret(value string) bool {
 	value = strings.ToLower(value)
 
-	return slices.ContainsFunc([]string{"password=", "://", "-----begin", "ls0tls1crudjt"}, func(marker string) bool {
-		return strings.Contains(value, marker)
-	})
+	// The last marker is "-----BEGIN" in base64, in lower case.
+	markers := []string{"password=", "://", "-----begin", "ls0tls1crudjt"}
+
+	return slices.ContainsFunc(markers, func(marker string) bool { return strings.Contains(value, marker) })
 }
 
 // safeParseError replaces pgx's error, which may quote the password. Only a file error is retained.

@@ -14,10 +14,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// pgx reports a failed connection with one error for each attempt. A host with two addresses, each
-// tried with and without TLS, can yield four. This file reduces them to one cause per host.
-
 // ConnectError reports that no host accepted the connection.
+//
+// pgx returns one error for each attempt. A host with two addresses, each tried with and without TLS,
+// can yield four. ConnectError reduces them to one cause per host.
 type ConnectError struct {
 	// Err joins the errors of all attempts.
 	Err error
@@ -68,11 +68,11 @@ type attempt struct {
 	progress progress
 }
 
-// progress is how far an attempt has got. The cause of the one that got furthest is that of its host.
+// progress is how far an attempt has got. For each host, the attempt that got furthest is reported.
 type progress uint8
 
 const (
-	// declinedTLS is no cause unless it is the only one, because the next attempt goes without TLS.
+	// declinedTLS ranks lowest, because with sslmode=prefer pgx then tries again without TLS.
 	declinedTLS progress = iota
 
 	// notReached is a network failure, such as a refused connection.

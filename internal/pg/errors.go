@@ -13,9 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// This file gives the failures of a connection their class, code and hint: a server that is
-// unreachable is retried, whereas a database that does not exist needs an operator.
-
+// The errors of [Connect] that callers can test for with [errors.Is].
 var (
 	// ErrInvalidURL means that the connection string is malformed or names an unreadable file.
 	ErrInvalidURL = errors.New("not a valid connection string")
@@ -37,8 +35,9 @@ func SQLState(err error) string {
 	return ""
 }
 
-// newConnectError discards pgx's own wrapper, which holds the whole configuration. It classifies the
-// SQLSTATEs that have a special meaning while connecting.
+// newConnectError gives a failure to connect its class, code and hint: an unreachable server is retried,
+// whereas a database that does not exist needs an operator. It discards pgx's own wrapper, which holds
+// the whole configuration, including the password.
 func newConnectError(err error) error {
 	database := "DATABASE"
 

@@ -24,7 +24,9 @@ var tuningOption = regexp.MustCompile(`(?i)` + strings.Join([]string{
 var securityOption = regexp.MustCompile(`^(ssl|gss|require)[a-z_]*$`)
 
 // filterOptions handles the options that pgx does not know and would send to the server as settings.
-// It rejects any that is not known to be harmless: "db=shop" must not lead to the default database.
+// One DATABASE_URL is often shared with an application that uses JDBC or Prisma. filterOptions edits
+// options in place: it translates their names for search_path, and deletes harmless options such as
+// pool sizes. It rejects the rest, because ignoring "db=shop" would lead to the default database.
 func filterOptions(connString string, options map[string]string) error {
 	if os.Getenv("PGHOSTADDR") != "" {
 		return fmt.Errorf("%w hostaddr (set by PGHOSTADDR)", ErrUnsupportedOption)
@@ -41,6 +43,7 @@ func filterOptions(connString string, options map[string]string) error {
 		case name == "schema" && options["search_path"] == "": // Prisma
 			options["search_path"] = pgx.Identifier{value}.Sanitize()
 		case isSafeToIgnore(name, value):
+			// The option is only deleted.
 		case mayBePartOfPassword(connString, name):
 			return fmt.Errorf("%w after the password, or an unescaped character in the password", ErrUnsupportedOption)
 		default:

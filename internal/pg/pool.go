@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// maxPoolConns leaves one for reading the standby servers while the other users wait for locks.
+	// maxPoolConns leaves a connection for polling pg_stat_replication while the pool's other users wait for locks.
 	maxPoolConns    = 5
 	poolIdleTimeout = 10 * time.Second
 
@@ -67,7 +67,8 @@ func NewPool(ctx context.Context, cfg Config, applicationName func() string) (*P
 	return &Pool{Pool: pool, Target: cfg, applicationName: applicationName}, nil
 }
 
-// Close closes the connections. It waits for at most a second, because one to an unresponsive server takes long.
+// Close closes the connections. It waits for at most a second, because pgx takes much longer to close
+// a connection to an unresponsive server.
 func (p *Pool) Close() {
 	closed := make(chan struct{})
 

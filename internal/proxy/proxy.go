@@ -29,7 +29,7 @@ type Proxy struct {
 	changed *sync.Cond
 	links   map[*link]bool
 
-	// cut and held apply to new connections.
+	// New connections are rejected while cut is set, and begin stalled in each Direction that is held.
 	cut  bool
 	held [2]bool
 }

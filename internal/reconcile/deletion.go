@@ -8,12 +8,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// lookForDeletions stores the fact that others delete rows, if recently delivered ones are gone. It returns false
-// if that cannot be told yet, because a producer's transaction is still open.
+// detectDeletions finds out whether something other than prune deletes rows of the outbox table, and
+// if so records that in the ledger. It matters when a slot is lost: undelivered events are then
+// recovered from the table, which is impossible for deleted rows, so the operator has to be warned.
 //
-// The question is then left to the next audit. A caller that is about to erase the evidence cannot do that, so it
-// uses recentlyDelivered and recordDeletions itself.
-func (b baseline) lookForDeletions(ctx context.Context) (isConclusive bool, err error) {
+// The evidence is a recently delivered event whose row is gone. The result is inconclusive if an open
+// transaction may still be hiding that row. A caller that cannot leave the question to the next audit
+// uses recentlyDelivered and recordDeletions directly.
+func (b baseline) detectDeletions(ctx context.Context) (isConclusive bool, err error) {
 	delivered, err := b.recentlyDelivered(ctx)
 	if err != nil {
 		return false, err
@@ -27,7 +29,7 @@ func (b baseline) lookForDeletions(ctx context.Context) (isConclusive bool, err 
 	// A commit that waits for a synchronous standby is published, but its rows are invisible until it has ended.
 	// No such commit is left in a former table, whose receipts are about to forget its rows.
 	if !b.hasFormerTable() {
-		hasEnded, err := b.waitForCurrentWriters(ctx, writerPatience)
+		hasEnded, err := b.waitForCurrentWriters(ctx, writerTimeout)
 		if err != nil || !hasEnded {
 			return false, err
 		}
@@ -36,7 +38,8 @@ func (b baseline) lookForDeletions(ctx context.Context) (isConclusive bool, err 
 	return true, b.recordDeletions(ctx, absent)
 }
 
-// recentlyDelivered returns the rows whose absence would be new evidence of deletions.
+// recentlyDelivered returns a sample of recently delivered rows to look for, or none if deletions are
+// already on record.
 func (b baseline) recentlyDelivered(ctx context.Context) ([]ledger.DeliveredRow, error) {
 	// After a change of the event ID's type, no receipt may match a row.
 	if b.state.OthersDeleteRows || !b.hasSameRowIdentity() {
@@ -57,7 +60,8 @@ func (b baseline) recordDeletions(ctx context.Context, delivered []ledger.Delive
 	return b.ledger.Deletions.Record(ctx, deleted)
 }
 
-// LogUnnamedLoss logs that an incident without IDs has been opened.
+// LogUnnamedLoss logs that events may be lost whose IDs are unknown, because neither a slot nor a row
+// is left to name them.
 func LogUnnamedLoss(log *slog.Logger, hint string) {
 	log.Error("events may be lost", "code", fault.CodeIncident,
 		"reason", "the slot was interrupted, and rows are deleted by something other than prune", "hint", hint)

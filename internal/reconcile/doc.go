@@ -41,15 +41,15 @@
 // The steps of a comparison:
 //
 //	workspace.go   what all steps share, and the baseline; with lock.go
-//	selection.go   with candidates.go
+//	selection.go   with scope.go and candidates.go
 //	examined.go    with slot.go and readback.go, which read the slot and the stream
-//	missingrows.go with the decisions about them
+//	missingrows.go with decision.go
 //
 // Their users, from the simplest on:
 //
 //	recover.go     closes a gap; accept.go gives it up, and backfill.go decides about the first one
 //	create.go      creates a slot; undecodable.go says when the former one may go
-//	audit.go       with pass.go and deletion.go; recent.go runs as a session starts
+//	audit.go       with pass.go, auditcursor.go and deletion.go; recent.go runs as a session starts
 //	wait.go        uses a pass too; undelivered.go only counts
 //	verify.go      searches the whole stream, with order.go
 //

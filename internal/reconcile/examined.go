@@ -6,16 +6,21 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// examined is the third step of a comparison: a selection after which the slot has been examined. Each
-// candidate that the slot delivers has been settled since, or is pending.
+// examined is the third step in the search for undelivered rows. The previous step has selected
+// candidates: rows without a receipt, the record of a delivery. Most are merely still in the
+// replication slot. By this step, the leader has either delivered those, or the slot has been read and
+// they are listed in pending. The other candidates are the gap: rows that the slot has missed.
 //
-// The slot has to come after the table. A row that is committed between a look at the slot and a later one
-// at the table would have no receipt and not be pending, and so seem to be missed.
+// The slot must be examined after the table. Otherwise a row that is committed in between would have
+// no receipt and not be pending, and so seem to be missed.
 type examined struct {
 	selection
 
 	// pending has the events that the slot was seen to hold. It is empty if a leader has passed them all.
 	pending eventList
+
+	// needsSlot means that examineSlot has found the slot missing or unusable.
+	needsSlot bool
 }
 
 // waitForSlot returns once the leader has passed the candidates, or the slot has been read instead.
@@ -25,15 +30,15 @@ func (s selection) waitForSlot(ctx context.Context, access slotAccess) (examined
 	return examined{selection: s, pending: pending}, err
 }
 
-// examineSlot is waitForSlot, except that it reports a slot that has to be replaced. That one delivers nothing.
-func (s selection) examineSlot(ctx context.Context) (examinedRows examined, needsReplacement bool, err error) {
-	pending, needsReplacement, err := s.slot.examine(ctx)
+// examineSlot is like waitForSlot, but a missing or unusable slot is no error: it sets needsSlot.
+func (s selection) examineSlot(ctx context.Context) (examined, error) {
+	pending, needsSlot, err := s.slot.examine(ctx)
 
-	return examined{selection: s, pending: pending}, needsReplacement, err
+	return examined{selection: s, pending: pending, needsSlot: needsSlot}, err
 }
 
-// peekSlot reads the slot at once. It is for a caller that the leader is waiting for, such as the leader
-// itself. The barrier flushes the WAL, because a slot delivers no commit before that.
+// peekSlot reads the slot without waiting for the leader, which may be the caller or be waiting for
+// it. It first flushes the WAL by writing a barrier, because a slot shows only flushed commits.
 func (s selection) peekSlot(ctx context.Context, peek peekFunc) (examined, error) {
 	if _, err := s.slot.writeBarrier(ctx); err != nil {
 		return examined{}, err
@@ -44,7 +49,8 @@ func (s selection) peekSlot(ctx context.Context, peek peekFunc) (examined, error
 	return examined{selection: s, pending: pending}, err
 }
 
-// withoutSlot is for candidates of which none can be in the slot. Its caller has to say why.
+// withoutSlot skips the examination. The caller must know that the slot's contents cannot affect the
+// result.
 func (s selection) withoutSlot() examined {
 	return examined{selection: s}
 }
@@ -100,22 +106,21 @@ func (e examined) conclude(ctx context.Context) (missingRows, error) {
 		scope:      e.scope,
 		candidates: e.candidates,
 		hasPending: e.pending.count > 0,
+		needsSlot:  e.needsSlot,
 	}, nil
 }
 
 // findGap takes all the steps from a baseline to a gap, for a command that also copes with an unusable slot.
-func (b baseline) findGap(ctx context.Context, rows scope, stream ledger.Stream) (gap missingRows, needsSlot bool, err error) {
+func (b baseline) findGap(ctx context.Context, rows scope, stream ledger.Stream) (missingRows, error) {
 	selected, err := b.selectUnsettled(ctx, rows)
 	if err != nil {
-		return missingRows{}, false, err
+		return missingRows{}, err
 	}
 
-	examinedRows, needsSlot, err := selected.examineSlot(ctx)
+	examinedRows, err := selected.examineSlot(ctx)
 	if err != nil {
-		return missingRows{}, false, err
+		return missingRows{}, err
 	}
 
-	gap, err = examinedRows.narrowToGap(ctx, stream)
-
-	return gap, needsSlot, err
+	return examinedRows.narrowToGap(ctx, stream)
 }

@@ -12,20 +12,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 )
 
-// Two comparisons that find the same gap would each have its rows published. One that is going to record a
-// decision therefore takes an advisory lock before it reads its baseline. Only the audit and wait do not:
-// they take the lock as they commit, and discard their result if it is stale.
-
-const (
-	// tryLockSQL also makes the server notice a killed client soon, and release its lock.
-	tryLockSQL = `
-		SELECT pg_try_advisory_lock(hashtext('outbox-cdc recover'), hashtext($1::text))
-		FROM set_config('client_connection_check_interval', '200ms', false)`
-
-	tryTransactionLockSQL = `SELECT pg_try_advisory_xact_lock(hashtext('outbox-cdc recover'), hashtext($1::text))`
-)
-
-// beginExclusiveComparison is [beginComparison] for a caller that is going to record a decision.
+// beginExclusiveComparison is [beginComparison] under an advisory lock, which is held until conn is
+// closed. If two commands compared the table with the ledger at once, both would find the same
+// undelivered rows and have them published. So a caller that is going to act on its result takes the
+// lock first.
+//
+// The audit and the wait command are the exceptions: they take the lock only as they commit, and
+// discard their result if it is stale.
 func beginExclusiveComparison(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reporter *progress.Reporter) (baseline, error) {
 	base, err := beginComparison(ctx, conn, outbox, reporter)
 	if err != nil {
@@ -39,7 +32,7 @@ func beginExclusiveComparison(ctx context.Context, conn *pg.Conn, outbox definit
 	}
 
 	// The lock may have been held by uninstall. A slot that is created after that would retain WAL forever.
-	if outbox.Phase != definition.Proposed {
+	if outbox.Lifecycle != definition.Proposed {
 		if _, err := definition.Reload(ctx, conn, outbox); err != nil {
 			return baseline{}, err
 		}
@@ -48,6 +41,15 @@ func beginExclusiveComparison(ctx context.Context, conn *pg.Conn, outbox definit
 	// Whoever has held the lock may have recorded a decision.
 	return readBaseline(ctx, base.workspace)
 }
+
+const (
+	// tryLockSQL also makes the server notice a killed client soon, and release its lock.
+	tryLockSQL = `
+		SELECT pg_try_advisory_lock(hashtext('outbox-cdc recover'), hashtext($1::text))
+		FROM set_config('client_connection_check_interval', '200ms', false)`
+
+	tryTransactionLockSQL = `SELECT pg_try_advisory_xact_lock(hashtext('outbox-cdc recover'), hashtext($1::text))`
+)
 
 // compareExclusively runs work on an additional connection, which leaves the session of conn as it is.
 func compareExclusively(

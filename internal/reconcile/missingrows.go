@@ -9,8 +9,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// missingRows is the last step of a comparison: the candidates that no evidence has ruled out. They are a gap.
-// Only this step can commit a [decision].
+// missingRows is the result of comparing the outbox table with the ledger: the rows that have no
+// receipt (no record of their delivery), and that the slot will not deliver either. Together they are
+// called the gap. The methods write a [decision] about these rows to the ledger, where the leader
+// finds those that it is to publish.
 type missingRows struct {
 	*workspace
 
@@ -20,23 +22,28 @@ type missingRows struct {
 
 	// hasPending means that the slot was seen to hold events, which have no receipts yet.
 	hasPending bool
+
+	// needsSlot means that the slot has to be created or replaced before any row can be published.
+	needsSlot bool
 }
 
-// noGap is the result for a scope whose rows are all known to be settled.
+// noGap returns the empty result, for a part of the table that is known to have no undelivered rows.
 func (b baseline) noGap(rows scope) missingRows {
 	return missingRows{workspace: b.workspace, base: b, scope: rows, candidates: newCandidates(b.conn)}
 }
 
 // eventCounts counts the events of a decision.
 type eventCounts struct {
-	// gap counts the rows that are left to an operator.
-	owed, skipped, gap, lost int64
+	owed    int64 // queued for the leader to publish
+	skipped int64 // never to be published
+	gap     int64 // left to an operator
+	lost    int64 // deleted from the table without having been published
 }
 
 // countEvents returns what recording a decision would do.
 func (m missingRows) countEvents(decided decision) eventCounts {
 	return eventCounts{
-		owed:    m.candidates.count(decided.owe...),
+		owed:    m.candidates.count(decided.publish...),
 		skipped: m.candidates.count(decided.skip...) + m.candidates.count(decided.accept...),
 		gap:     m.candidates.count(decided.report...),
 		lost:    m.candidates.count(deleted),
@@ -76,9 +83,10 @@ func (m missingRows) commit(ctx context.Context, decided decision, finish func()
 	return m.countEvents(decided), nil
 }
 
-// commitExclusive is commit after [beginExclusiveComparison], for a decision that leaves the source in a phase.
-func (m missingRows) commitExclusive(ctx context.Context, decided decision, phase ledger.SetupStage) (eventCounts, error) {
-	return m.commit(ctx, decided, func() error { return m.ledger.Source.SaveDecision(ctx, phase, m.base.fingerprint.RowIdentity) })
+// commitExclusive commits a decision together with the stage that setup has reached. The caller must
+// hold the lock of [beginExclusiveComparison].
+func (m missingRows) commitExclusive(ctx context.Context, decided decision, stage ledger.SetupStage) (eventCounts, error) {
+	return m.commit(ctx, decided, func() error { return m.ledger.Source.SaveDecision(ctx, stage, m.base.fingerprint.RowIdentity) })
 }
 
 // record writes the receipts and the gap of a decision, within a transaction of the caller.
@@ -105,83 +113,28 @@ func (m missingRows) record(ctx context.Context, decided decision) error {
 
 	// Until the source has had a slot, the rows without a receipt are its backfill, whichever command or
 	// leader finds them.
-	if m.base.state.Phase != ledger.PhaseReady && decided.request.Reason == ledger.ReasonRecover {
+	if m.base.state.Stage != ledger.StageReady && decided.request.Reason == ledger.ReasonRecover {
 		decided.request.Reason = ledger.ReasonBackfill
 	}
 
 	// The leader does not publish an event again that has got a receipt since the baseline.
 	decided.request.AfterID = m.base.head.ID
 	decided.request.IsAfterCursor = m.scope.isPartial
-	_, err := m.ledger.Owed.Owe(ctx, decided.request, m.candidates.ids(decided.owe...))
+	_, err := m.ledger.Owed.Owe(ctx, decided.request, m.candidates.ids(decided.publish...))
 
 	return err
 }
 
 // closeGap records an operator's decision to publish rows through the existing slot.
 func (m missingRows) closeGap(ctx context.Context, decided decision) (eventCounts, error) {
-	if err := rules.RequireBackfill(m.outbox, m.base.state.Phase, !m.candidates.isEmpty()); err != nil {
+	if err := rules.RequireBackfill(m.outbox, m.base.state.Stage, !m.candidates.isEmpty()); err != nil {
 		return eventCounts{}, err
 	}
 
 	// The receipts may be about to forget which rows a former table had.
-	if _, err := m.base.lookForDeletions(ctx); err != nil {
+	if _, err := m.base.detectDeletions(ctx); err != nil {
 		return eventCounts{}, err
 	}
 
-	return m.commitExclusive(ctx, decided, m.base.state.Phase)
-}
-
-// decision says what becomes of each [kind] of candidate in [missingRows]. It is plain data, so a dry run can ask
-// for its outcome without committing it.
-//
-// Deleted candidates are always lost. The others that it does not mention stay without a receipt, and the
-// next comparison finds them again.
-type decision struct {
-	// owe are published, as request specifies.
-	owe     []kind
-	request ledger.Request
-
-	// skip and accept are never published. The ledger records who has accepted an event.
-	skip   []kind
-	accept []kind
-
-	// report replace the reported gap.
-	report []kind
-
-	// isRecentFirst lets a new slot begin once the recent rows are decided. The audit checks the others.
-	isRecentFirst bool
-}
-
-// oweAll is an operator's decision to publish the gap.
-func oweAll() decision {
-	return decision{owe: []kind{found, reported}, request: ledger.Request{Reason: ledger.ReasonRecover}}
-}
-
-// reportAll leaves the gap to an operator.
-func reportAll() decision {
-	return decision{report: []kind{found, older, reported}}
-}
-
-// closeInterruption is the decision about a gap that was found after an interruption of the slot.
-//
-// Republishing is not harmless, because the rows may have been delivered in a way that the ledger does
-// not show. So it happens only to rows that the interruption explains. Those that an earlier audit has
-// reported were missing before it, and keep waiting for an operator.
-func closeInterruption(base baseline) decision {
-	// No backfill has been chosen, so a poller may have published the rows long ago.
-	if base.state.Phase == ledger.PhaseNew {
-		return reportAll()
-	}
-
-	// With another event ID column, every delivered row seems to have no receipt.
-	if !base.hasSameRowIdentity() {
-		return reportAll()
-	}
-
-	return decision{
-		owe:           []kind{found},
-		request:       ledger.Request{Reason: ledger.ReasonRecover},
-		report:        []kind{older, reported},
-		isRecentFirst: true,
-	}
+	return m.commitExclusive(ctx, decided, m.base.state.Stage)
 }

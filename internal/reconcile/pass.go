@@ -9,8 +9,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// pass is a comparison that runs alongside the leader and without the lock, as those of the audit and of wait do.
-// On an idle outbox it writes nothing, not even WAL.
+// pass is one search for rows that the slot has missed, as the audit and the wait command make it. It
+// runs alongside the leader and takes no lock until it commits. On an idle outbox it writes nothing,
+// not even WAL.
 type pass struct {
 	// gap has the recent rows that the slot has missed, or all such rows after an interruption.
 	gap missingRows
@@ -22,6 +23,8 @@ type pass struct {
 	waited time.Duration
 }
 
+// runPass searches the rows that no audit has checked yet. If the ledger has recorded an interruption,
+// such as the loss of the slot, it searches the whole table.
 func runPass(ctx context.Context, base baseline, access slotAccess) (p pass, err error) {
 	rows := wholeTable()
 	if !base.isInterrupted() {
@@ -69,10 +72,11 @@ const (
 	anyRowSQL    = `SELECT` + rowsSQL + ` LIMIT 1`
 )
 
-// probe counts the rows of a scope, and reports whether they are known to be settled. Selecting candidates
-// would create a temporary table, and so write WAL on an idle server.
+// probe counts the rows of a scope, and reports whether they are all known to be settled: recorded in
+// the ledger or among the dead letters. It is a read-only shortcut. The full comparison creates a
+// temporary table, and so writes WAL on an idle server.
 func probe(ctx context.Context, base baseline, rows scope) (count int64, isSettled bool, err error) {
-	if err := rows.enter(ctx, base.conn); err != nil {
+	if err := rows.configurePlanner(ctx, base.conn); err != nil {
 		return 0, false, err
 	}
 
@@ -95,8 +99,9 @@ func probe(ctx context.Context, base baseline, rows scope) (count int64, isSettl
 	return count, unsettled == 0, nil
 }
 
-// commit records a decision and the state that it leaves the source in, and reports whether it has opened an
-// incident without IDs. It returns [ledger.ErrConflict] if the result may be stale.
+// commit records a decision and the new state of the outbox. hasUnnamedLoss reports that it has opened
+// an incident for missed rows that may have been deleted, and whose IDs are therefore unknown. It
+// returns [ledger.ErrConflict] if the result of the pass may be stale.
 func (p pass) commit(ctx context.Context, decided decision, after ledger.SourceState) (hasUnnamedLoss bool, err error) {
 	base := p.gap.base
 
@@ -139,7 +144,8 @@ func (p pass) commit(ctx context.Context, decided decision, after ledger.SourceS
 	return hasUnnamedLoss, err
 }
 
-// hasChangedPublication reports an interruption that is not stored yet.
+// hasChangedPublication reports whether the publication differs from the one that the ledger has
+// recorded.
 func hasChangedPublication(state ledger.SourceState, current outboxtable.Fingerprint) bool {
 	return state.Publication != "" && state.Publication != current.Publication
 }

@@ -2,8 +2,11 @@ package reconcile
 
 import (
 	"context"
+	"errors"
 	"math"
 	"time"
+
+	"github.com/cenkalti/backoff/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -11,34 +14,32 @@ import (
 // noTimeout leaves it to the context or the attempt to stop a poll.
 const noTimeout time.Duration = math.MaxInt64
 
-// poll repeats an attempt until it is done or fails. After the timeout it returns false and no error.
-func poll(ctx context.Context, timeout, interval time.Duration, attempt func() (done bool, err error)) (bool, error) {
+var errNotDone = errors.New("not done yet")
+
+// poll calls attempt, with a pause of interval between calls, until attempt is done or fails. Once the
+// timeout has passed, poll returns false and no error. Even with a timeout of zero it makes one attempt.
+func poll(ctx context.Context, timeout, interval time.Duration, attempt func() (done bool, err error)) (done bool, err error) {
 	startedAt := time.Now()
 
-	ticker := time.NewTicker(interval)
-	defer ticker.Stop()
-
-	for {
-		done, err := attempt()
-		if err != nil {
-			return done, err
-		}
-		if done {
-			return true, nil
-		}
-		if time.Since(startedAt) >= timeout {
-			return false, nil
+	// The time limit of package backoff is not used: it ends one interval early, and takes zero for no limit.
+	operation := func() (struct{}, error) {
+		done, err = attempt()
+		if !done && err == nil && time.Since(startedAt) < timeout {
+			return struct{}{}, errNotDone
 		}
 
-		select {
-		case <-ticker.C:
-		case <-ctx.Done():
-			return false, ctx.Err()
-		}
+		return struct{}{}, nil
 	}
+
+	pauses := backoff.NewConstantBackOff(interval)
+	if _, cause := backoff.Retry(ctx, operation, backoff.WithBackOff(pauses), backoff.WithMaxElapsedTime(0)); cause != nil {
+		return false, ctx.Err()
+	}
+
+	return done, err
 }
 
-// retryOn turns an error into the result of an attempt, so that poll retries only this SQLSTATE.
+// retryOn converts err into the result of an attempt, such that [poll] retries only if err has the SQLSTATE.
 func retryOn(err error, sqlState string) (bool, error) {
 	if pg.SQLState(err) == sqlState {
 		return false, nil

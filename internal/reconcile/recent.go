@@ -13,17 +13,15 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// Say that the slot has missed rows 4 to 6 while no forwarder ran. The audit would find them, but by
-// then the new leader would have published row 7. So a leader that starts after an interruption first
-// makes a quick comparison of the recent rows: those after the audit's cursor, which no audit has
-// cleared yet.
-
-// recentGapTimeout is how long delivery waits for the search for a gap among the recent rows.
-const recentGapTimeout = 5 * time.Second
-
-// RecoverRecent closes the gap that an interruption has left among the recent rows, so that they can be
-// published before newer ones. The leader calls it before it reads the slot. If the search takes more than
-// five seconds, or cannot be made now, it leaves the gap to [Auditor.Run].
+// RecoverRecent queues the rows that the replication slot has recently missed, so that they are
+// published before newer ones, and returns their number. A new leader calls it before it reads the
+// slot.
+//
+// Say that the table was removed from the publication for a while, and the slot has missed rows 4 to
+// 6. The periodic audit would find this gap, but only after the leader has published row 7.
+//
+// Delivery waits for RecoverRecent, so it searches only the recent rows, which no audit has checked
+// yet. If that takes more than five seconds, or is impossible now, the gap is left to [Auditor.Run].
 func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (recovered int64, err error) {
 	if !a.Recovers {
 		return 0, nil
@@ -48,7 +46,7 @@ func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox defin
 		return 0, err
 	}
 
-	decided := closeInterruption(gap.base)
+	decided := decideAfterInterruption(gap.base)
 	decided.request.NotBefore = notBefore
 
 	// Anything but publishing, such as reporting a gap, is left to the audit.
@@ -56,21 +54,24 @@ func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox defin
 		return 0, nil
 	}
 
-	counts, err := gap.commitExclusive(ctx, decided, gap.base.state.Phase)
+	counts, err := gap.commitExclusive(ctx, decided, gap.base.state.Stage)
 
 	return counts.owed, err
 }
 
-// searchRecentRows is the part of [Auditor.RecoverRecent] that has a time limit. It also returns the LSN that the
-// missed rows have to follow.
+// recentGapTimeout limits how long [Auditor.RecoverRecent] searches.
+const recentGapTimeout = 5 * time.Second
+
+// searchRecentRows selects the recent rows whose delivery is not on record, and reads which of them
+// the slot still holds. It also returns the LSN at which the others belong; see [endOfOlderEvents].
 func searchRecentRows(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (examined, pglogrepl.LSN, error) {
 	base, err := beginExclusiveComparison(ctx, conn, outbox, new(progress.Reporter))
 	if err != nil {
 		return examined{}, 0, err
 	}
 
-	// Delivery need not wait for rows that would not be published anyway.
-	if len(closeInterruption(base).owe) == 0 || base.hasFormerTable() {
+	// Do not delay delivery for a search if whatever it finds would be left to an operator.
+	if len(decideAfterInterruption(base).publish) == 0 || base.hasFormerTable() {
 		return base.selectNothing(scope{}).withoutSlot(), 0, nil
 	}
 
@@ -97,6 +98,20 @@ func searchRecentRows(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 	notBefore, err := endOfOlderEvents(ctx, examinedRows)
 
 	return examinedRows, notBefore, err
+}
+
+// endOfOlderEvents returns the LSN at which the missed rows fit into the slot's backlog, or zero if
+// they come first. If the slot holds rows 1 to 3 and 7 to 9, rows 4 to 6 belong just after the commit
+// of row 3.
+func endOfOlderEvents(ctx context.Context, examinedRows examined) (pglogrepl.LSN, error) {
+	if examinedRows.pending.count == 0 {
+		return 0, nil
+	}
+
+	var end int64
+	_, err := join(ctx, examinedRows.conn, examinedRows.table.SQL(endOfOlderEventsSQL), nil, &end)
+
+	return pglogrepl.LSN(end), err
 }
 
 // endOfOlderEventsSQL joins the candidates c, whose n is their place in the table, with the slot's
@@ -127,17 +142,3 @@ const endOfOlderEventsSQL = `
 		   OR (SELECT true FROM {outbox} o WHERE o.{id_column} = nullif(p.event_id, '')::{id_type} LIMIT 1) IS NULL
 	)
 	SELECT coalesce(max(commit_lsn) + 1, 0) FROM event WHERE is_older`
-
-// endOfOlderEvents returns the LSN up to which the slot holds only rows that precede the gap in the table, or
-// zero. If a publication is changed and changed back while no forwarder runs, the slot may hold rows 1 to 3 and
-// 7 to 9. Rows 4 to 6 then have to be published in between, and not ahead of the whole backlog.
-func endOfOlderEvents(ctx context.Context, examinedRows examined) (pglogrepl.LSN, error) {
-	if examinedRows.pending.count == 0 {
-		return 0, nil
-	}
-
-	var end int64
-	_, err := join(ctx, examinedRows.conn, examinedRows.table.SQL(endOfOlderEventsSQL), nil, &end)
-
-	return pglogrepl.LSN(end), err
-}

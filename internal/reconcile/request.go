@@ -3,44 +3,23 @@ package reconcile
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"log/slog"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
 // standbyTimeout is how long a command waits for a synchronous standby to receive its request.
 const standbyTimeout = 5 * time.Second
 
-// request commits the receipts that write adds, for events that are to follow every commit so far.
-func request(
-	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, reason ledger.Reason, log *slog.Logger,
-	write func(pgx.Tx, ledger.Request) error,
-) error {
-	return commitRequest(ctx, conn, log, func(tx pgx.Tx) error {
-		head, err := ledger.New(tx, outbox).Log.Head(ctx)
-		if err != nil {
-			return err
-		}
-
-		r := ledger.Request{Reason: reason, AfterID: head.ID}
-		if err := tx.QueryRow(ctx, "SELECT pg_current_wal_insert_lsn()::text").Scan(&r.NotBefore); err != nil {
-			return fmt.Errorf("read the end of the WAL: %w", err)
-		}
-
-		return write(tx, r)
-	})
-}
-
-// commitRequest runs a transaction that gives the leader something to do.
+// commitRequest runs write in a transaction. It is for commands such as replay, which store a request
+// in the database for the leader to carry out.
 //
-// A commit that waits for a synchronous standby is invisible to the leader. So the request is committed
-// locally first, and then given some time to reach the standby. The logger may be nil.
+// A commit that waits for a synchronous standby server is invisible to the leader. So the request is
+// committed locally first, and then given some time to reach the standby. If it does not, that is only
+// logged. The logger may be nil.
 func commitRequest(ctx context.Context, conn *pg.Conn, log *slog.Logger, write func(pgx.Tx) error) error {
 	err := pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		// A frozen command must not keep the leader waiting for its locks.

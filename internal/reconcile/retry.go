@@ -15,40 +15,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// An operator deals with a dead letter in one of two ways: by having its event published, or by giving
-// it up. Either way, the leader then releases the events that it has held.
-
-// RetryOptions configure [Retry].
-type RetryOptions struct {
-	Selection deadletter.Selection
-
-	// Timeout limits the wait for the leader.
-	Timeout time.Duration
-
-	// Log may be nil.
-	Log *slog.Logger
-}
-
-// RetryResult is what has become of the dead letters that [Retry] has queued.
-type RetryResult struct {
-	Queued    int `json:"queued"`
-	Delivered int `json:"delivered"`
-
-	// Failed has the new dead letters of the events that have failed again.
-	Failed []deadletter.Record `json:"failed"`
-
-	// Waiting counts those that are still queued. IsBlocked means that they wait for earlier dead letters of their
-	// aggregates, rather than for the leader.
-	Waiting   int  `json:"waiting"`
-	IsBlocked bool `json:"-"`
-}
-
-// Retry has the leader publish the events of open dead letters, and waits for the outcome. Reaching the timeout
-// is no error, and leaves them queued.
+// Retry has the leader attempt dead letters again, and waits for the outcome. A dead letter is an
+// event that could not be published, for example because it was too large. Later events of its
+// aggregate are held back until it is delivered, or given up with [Discard]. Reaching the timeout is
+// no error, and leaves the events queued.
 //
-// The leader uses an event's current row if there is one, and otherwise the copy in the dead letter. Retry
-// fails and changes nothing if neither has the payload, or if the slot is not usable. An event that still
-// cannot be published becomes a new dead letter.
+// The leader uses an event's current row if there is one, and otherwise the copy in the dead letter.
+// Retry fails and changes nothing if neither has the payload, or if the slot is not usable. An event
+// that still cannot be published becomes a new dead letter.
 func Retry(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, opts RetryOptions) (RetryResult, error) {
 	if err := rules.Deliverable(ctx, conn, outbox); err != nil {
 		return RetryResult{}, err
@@ -78,6 +52,33 @@ func Retry(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, opts Re
 	return awaitRetries(ctx, conn, outbox, queued, opts.Timeout)
 }
 
+// RetryOptions configure [Retry].
+type RetryOptions struct {
+	Selection deadletter.Selection
+
+	// Timeout limits the wait for the leader.
+	Timeout time.Duration
+
+	// Log may be nil.
+	Log *slog.Logger
+}
+
+// RetryResult is what has become of the dead letters that [Retry] has queued.
+type RetryResult struct {
+	Queued    int `json:"queued"`
+	Delivered int `json:"delivered"`
+
+	// Failed has the new dead letters of the events that have failed again.
+	Failed []deadletter.Record `json:"failed"`
+
+	// Waiting counts those that are still queued. IsBlocked means that they wait for earlier dead letters of their
+	// aggregates, rather than for the leader.
+	Waiting   int  `json:"waiting"`
+	IsBlocked bool `json:"-"`
+}
+
+// awaitRetries waits until the leader has nothing queued or the timeout passes, and reads what has
+// become of the dead letters.
 func awaitRetries(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, queued []deadletter.Decided, timeout time.Duration) (RetryResult, error) {
 	const noLimit = 0
 

@@ -9,32 +9,19 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// A leader normally takes a message after the newest receipt for proof that its row was delivered.
-// After a restore, that is wrong: the stream has event 7 from after the backup, the sequence issues
-// ID 7 again, and the new row would never be published. [CheckIdentity] cannot always recognize a
-// restore once the slot is gone, so the messages before a new slot are doubted whenever there may
-// have been one.
+// guardAgainstReusedIDs keeps old messages from being mistaken for deliveries of new rows with the
+// same event IDs. lsn is where the slot begins.
 //
-// To doubt them is to raise the high-water mark past them. Below the mark, only a UUID proves a
-// delivery.
-
-// doubtEarlierMessages keeps the messages before an LSN from counting for rows that may have reused
-// their IDs.
+// The leader records each delivery in PostgreSQL, as a receipt. If it finds a message without a
+// receipt, it assumes that it has crashed in between, and does not publish that row again. After a
+// restore from a backup, that is wrong: the stream has event 7 from after the backup, the sequence
+// issues ID 7 again, and the new row would never be published.
 //
-//	what may have happened             evidence                            action
-//	a new installation                 the leader has no receipt           raise the mark
-//	a move to another cluster          the receipt has another system ID   none is needed
-//	a restore into existing tables     the receipt has been rewritten      raise the mark (*)
-//	the table was replaced             it has another OID                  raise the mark (*)
-//	a restore of the whole server      it has started after the receipt    raise the mark (*)
-//	only the slot was lost             none of these                       none
-//
-// (*) UUIDs are never reissued, so the mark stays. But a restore may have taken the rows of those
-// messages, and that must not look as if the application had deleted them.
-func doubtEarlierMessages(ctx context.Context, base baseline, lsn pglogrepl.LSN) error {
+// [CheckIdentity] cannot always recognize a restore once the slot is gone. So whenever there may have
+// been one, this function calls [raiseMark], which prefers a duplicate to a loss.
+func guardAgainstReusedIDs(ctx context.Context, base baseline, lsn pglogrepl.LSN) error {
 	server, err := catalog.ReadServer(ctx, base.conn)
 	if err != nil {
 		return err
@@ -45,7 +32,7 @@ func doubtEarlierMessages(ctx context.Context, base baseline, lsn pglogrepl.LSN)
 		return err
 	}
 
-	// Any message is from an earlier installation.
+	// This installation has recorded no delivery, so any message is from an earlier one.
 	if newest.Number == 0 {
 		return raiseMark(ctx, base.workspace, lsn)
 	}
@@ -60,44 +47,24 @@ func doubtEarlierMessages(ctx context.Context, base baseline, lsn pglogrepl.LSN)
 		return err
 	}
 
+	// Loading a dump rewrites the receipts or replaces the table, and restoring a server restarts it.
 	mayBeRestored := isRewritten || base.hasFormerTable() || newest.StoredAt.Before(server.StartedAt)
 
 	switch {
 	case !mayBeRestored:
 		return nil
 	case base.fingerprint.HasUUIDs:
+		// UUIDs are never reissued. But the restore may have removed published rows, which must not
+		// be mistaken for deletions by the application.
 		return base.ledger.Deletions.IgnoreUpTo(ctx, lsn)
 	default:
 		return raiseMark(ctx, base.workspace, lsn)
 	}
 }
 
-// doubtEarlierInstallation keeps the messages of an earlier installation from standing in for other rows with
-// the same IDs. That cannot wait for [CreateSlot]: the slot may have outlived that installation, or another
-// program may create it.
-func doubtEarlierInstallation(ctx context.Context, base baseline, needsSlot bool) error {
-	if base.head.Number > 0 {
-		return nil
-	}
-
-	if needsSlot {
-		endLSN, err := base.slot.writeBarrier(ctx)
-		if err != nil {
-			return err
-		}
-
-		return doubtEarlierMessages(ctx, base, endLSN)
-	}
-
-	info, err := slot.Read(ctx, base.conn, base.outbox.Slot)
-	if err != nil {
-		return err
-	}
-
-	return doubtEarlierMessages(ctx, base, info.ConfirmedLSN())
-}
-
-// raiseMark raises the high-water mark to just before an LSN; see [ledger.Log.RaiseMark].
+// raiseMark moves the high-water mark, the WAL position up to which the ledger accounts for the
+// stream, to just before lsn. A message below the mark that has no receipt counts as the delivery of a
+// row only if its event ID is a UUID.
 func raiseMark(ctx context.Context, w *workspace, lsn pglogrepl.LSN) error {
 	server, err := catalog.ReadServer(ctx, w.conn)
 	if err != nil {

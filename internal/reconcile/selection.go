@@ -2,15 +2,17 @@ package reconcile
 
 import (
 	"context"
-	"fmt"
-	"strconv"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// selection is the second step of a comparison: the rows that might be missing. On a busy outbox, most of them
-// are merely on their way, so nothing can be decided before the slot has been [examined].
+// selection is the second step in the search for undelivered rows. Its candidates are usually the rows
+// that are not settled: they have no receipt in the ledger, and are neither dead letters nor held
+// behind one. The rows that an earlier search has left to an operator, the reported gap, are
+// candidates again.
+//
+// On a busy outbox, most candidates are merely still in the replication slot, so nothing can be
+// decided before the slot has been [examined].
 type selection struct {
 	*workspace
 
@@ -54,7 +56,7 @@ const (
 func (b baseline) selectRows(ctx context.Context, rows scope, excluded ledger.IDs) (selection, error) {
 	b.progress.Begin("reading the table", 0)
 
-	if err := rows.enter(ctx, b.conn); err != nil {
+	if err := rows.configurePlanner(ctx, b.conn); err != nil {
 		return selection{}, err
 	}
 
@@ -120,80 +122,4 @@ func (s selection) ruleOutUnreceipted(ctx context.Context, stream ledger.Stream)
 	}
 
 	return s.candidates.ruleOutListed(ctx, published)
-}
-
-// scope is a part of the table, together with the part of the ledger that should name its rows.
-type scope struct {
-	// condition selects rows of the table o.
-	condition string
-	args      []any
-
-	// afterID spares a search the older receipts: those of the rows are expected to have higher IDs.
-	afterID int64
-
-	// isPartial means that there may be rows outside the scope.
-	isPartial bool
-
-	// ignoresGap leaves out the reported gap, which is otherwise included wherever its rows are.
-	ignoresGap bool
-}
-
-func wholeTable() scope {
-	return scope{condition: "true"}
-}
-
-// wholeTableIgnoringGap treats the rows of the reported gap like any others.
-func wholeTableIgnoringGap() scope {
-	return scope{condition: "true", ignoresGap: true}
-}
-
-// onlyGap has no rows other than those of the reported gap.
-func onlyGap() scope {
-	return scope{condition: "false"}
-}
-
-const (
-	// reachesCursorSQL is false if the table ends before the cursor, as after RESTART IDENTITY.
-	reachesCursorSQL = `SELECT coalesce(max(o.{key}) >= $1, false) FROM {outbox} o`
-
-	hasRowsSQL = `SELECT EXISTS (SELECT FROM {outbox})`
-)
-
-// recentRows returns the rows after the stored cursor, or the whole table if there is none that applies.
-func (b baseline) recentRows(ctx context.Context) (scope, error) {
-	key := b.table.AuditKey()
-	cursor := b.state.AuditCursor
-
-	if cursor != nil && key != nil && cursor.Column == key.Identifier {
-		var reachesCursor bool
-
-		query := b.table.SQL(reachesCursorSQL, "{key}", key.Identifier)
-		if err := b.conn.QueryRow(ctx, query, cursor.Key).Scan(&reachesCursor); err != nil {
-			return scope{}, fmt.Errorf("read the end of %s: %w", b.outbox.Table, err)
-		}
-
-		if reachesCursor {
-			return scope{condition: "o." + key.Identifier + " > $1", args: []any{cursor.Key}, afterID: cursor.AfterID, isPartial: true}, nil
-		}
-	}
-
-	var hasRows bool
-	if err := b.conn.QueryRow(ctx, b.table.SQL(hasRowsSQL)).Scan(&hasRows); err != nil {
-		return scope{}, fmt.Errorf("read %s: %w", b.outbox.Table, err)
-	}
-
-	// If the table is empty, any row that appears gets its receipt after the head. That spares an
-	// application which deletes its rows at once a search of its many receipts.
-	s := wholeTable()
-	if !hasRows {
-		s.afterID = b.head.ID
-	}
-
-	return s, nil
-}
-
-// enter prepares the statements that read a scope. Without statistics, the planner expects a third of the
-// rows to follow the audit's cursor, and would scan the whole table and ledger every minute.
-func (s scope) enter(ctx context.Context, conn *pg.Conn) error {
-	return pg.Exec(ctx, conn, "configure session", `SELECT set_config('enable_seqscan', $1, false)`, strconv.FormatBool(!s.isPartial))
 }

@@ -17,41 +17,15 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// A slot that the server fails to decode still delivers the events before the failure. Those whose
-// rows were deleted exist nowhere else, so a leader has to publish them before the slot is replaced. The slot's
-// position does not show whether that has happened, because nothing can be confirmed after the failure.
-
-// initiator is who wants a slot replaced.
-type initiator uint8
-
-const (
-	// byOperator replaces a slot whatever the server's error is.
-	byOperator initiator = iota
-
-	// automatically replaces it only for a cause that is known to be permanent.
-	automatically
-)
-
-// decodablePart is the result of reading a slot up to its failure.
-type decodablePart struct {
-	// failure is nil if the server has decoded the whole slot.
-	failure error
-
-	// last is the position of the last event before the failure, or zero.
-	last decode.Position
-
-	// unpublished counts the events that a leader would still publish.
-	unpublished int
-}
-
-// repeats reports whether the server has failed in the same way, and at the same position, as before.
-func (r decodablePart) repeats(earlier decodablePart) bool {
-	return r.failure != nil && r.last == earlier.last && pg.SQLState(r.failure) == pg.SQLState(earlier.failure)
-}
-
-// approveReplacement fails unless a slot that [slotReader.examine] has given up on can deliver nothing more. It is
-// called before replaceSlot, except where no leader may publish from the slot. The stream may be nil.
-func approveReplacement(ctx context.Context, w *workspace, stream ledger.Stream, by initiator) error {
+// checkSlotIsDrained returns nil if a broken replication slot can be dropped without losing events
+// that it could still deliver. A slot that is missing or invalidated passes at once. The stream may be
+// nil.
+//
+// Say that the slot holds events 1 to 9, and that PostgreSQL fails to decode event 6. The slot still
+// delivers 1 to 5. If their rows were deleted, those events exist nowhere else, so a leader has to
+// publish them first. The slot's confirmed LSN does not show whether it has, because the failure can end
+// the connection before the leader can confirm. So the slot is read up to the failure.
+func checkSlotIsDrained(ctx context.Context, w *workspace, stream ledger.Stream, by initiator) error {
 	info, err := slot.Read(ctx, w.conn, w.outbox.Slot)
 	if err != nil || info.Health() != slot.Usable {
 		return err
@@ -87,8 +61,37 @@ func approveReplacement(ctx context.Context, w *workspace, stream ledger.Stream,
 	return nil
 }
 
-// readDecodablePart waits for the slot, which a failing forwarder holds during each of its attempts.
-func readDecodablePart(ctx context.Context, w *workspace, stream ledger.Stream) (r decodablePart, err error) {
+// initiator is who wants a slot replaced.
+type initiator uint8
+
+const (
+	// byOperator is the recover command, which gives up a slot after any error that is reproducible.
+	byOperator initiator = iota
+
+	// automatically is a forwarder or setup, which gives up a slot only after an error that is known to be permanent.
+	automatically
+)
+
+// decodablePart is the result of reading a slot up to its failure.
+type decodablePart struct {
+	// failure is nil if the server has decoded the whole slot.
+	failure error
+
+	// last is the position of the last event before the failure, or zero.
+	last decode.Position
+
+	// unpublished counts the events that a leader would still publish.
+	unpublished int
+}
+
+// repeats reports whether the server has failed in the same way, and at the same position, as before.
+func (part decodablePart) repeats(earlier decodablePart) bool {
+	return part.failure != nil && part.last == earlier.last && pg.SQLState(part.failure) == pg.SQLState(earlier.failure)
+}
+
+// readDecodablePart reads the slot as soon as it is free. A forwarder that keeps failing on the slot
+// holds it during each of its attempts.
+func readDecodablePart(ctx context.Context, w *workspace, stream ledger.Stream) (part decodablePart, err error) {
 	wasFree, err := poll(ctx, stallTimeout, slotPollInterval, func() (bool, error) {
 		info, err := slot.Read(ctx, w.conn, w.outbox.Slot)
 		if err != nil {
@@ -99,72 +102,64 @@ func readDecodablePart(ctx context.Context, w *workspace, stream ledger.Stream) 
 		}
 
 		// A forwarder may have acquired the slot just now.
-		r, err = readFreeSlot(ctx, w, stream, info)
+		part, err = readFreeSlot(ctx, w, stream, info)
 
 		return retryOn(err, pgerrcode.ObjectInUse)
 	})
 	if err != nil || wasFree {
-		return r, err
+		return part, err
 	}
 
 	message := fmt.Sprintf("slot %s is not replaced yet: a leader is still publishing the events that it can deliver", w.outbox.Slot)
 
-	return r, fault.NewTransient(message, "repeat this command once the leader logs that the server cannot read the slot", nil)
+	return part, fault.NewTransient(message, "repeat this command once the leader logs that the server cannot read the slot", nil)
 }
 
-func readFreeSlot(ctx context.Context, w *workspace, stream ledger.Stream, info *slot.Info) (r decodablePart, err error) {
-	isPublished, err := readPublished(ctx, w, stream, info)
-	if err != nil {
-		return r, err
-	}
-
-	err = slot.ReadDeliverable(ctx, w.conn, w.outbox, func(position decode.Position) {
-		r.last = position
-
-		if !isPublished(position) {
-			r.unpublished++
-		}
-	})
-	if !slot.IsUnreadable(err) {
-		return r, err
-	}
-
-	r.failure = err
-
-	return r, nil
-}
-
-// readPublished returns a function that reports whether a leader would pass over the event at a position: it is
-// at or before the high-water mark, or has a dead letter. Event IDs would not do, because the receipts of deleted
-// rows expire, and a leader does not write them again.
-func readPublished(ctx context.Context, w *workspace, stream ledger.Stream, info *slot.Info) (func(decode.Position) bool, error) {
+// readFreeSlot reads the slot up to its failure, and counts the events that are neither published nor
+// dead letters. It goes by WAL positions rather than event IDs, because the ledger eventually forgets
+// the IDs of deleted rows.
+func readFreeSlot(ctx context.Context, w *workspace, stream ledger.Stream, info *slot.Info) (part decodablePart, err error) {
 	server, err := catalog.ReadServer(ctx, w.conn)
 	if err != nil {
-		return nil, err
+		return part, err
 	}
 
 	newest, err := newestValidReceipt(ctx, w.ledger.Log, stream)
 	if err != nil {
-		return nil, err
+		return part, err
 	}
 
-	// The positions of another cluster say nothing about this one.
-	var mark decode.Position
+	// The LSNs of another PostgreSQL cluster cannot be compared with those of this slot.
+	var lastPublished decode.Position
 	if newest.Mark.SystemID == server.SystemIdentifier {
-		mark = newest.Mark.Position
+		lastPublished = newest.Mark.Position
 	}
 
 	source := server.SystemIdentifier + "/" + w.outbox.Source
 
-	deadLetters, _, err := deadletter.PositionsFrom(ctx, w.conn, w.outbox, source, info.ConfirmedLSN())
+	isDeadLetter, _, err := deadletter.PositionsFrom(ctx, w.conn, w.outbox, source, info.ConfirmedLSN())
 	if err != nil {
-		return nil, err
+		return part, err
 	}
 
-	return func(position decode.Position) bool { return position.Compare(mark) <= 0 || deadLetters[position] }, nil
+	err = slot.ReadDeliverable(ctx, w.conn, w.outbox, func(position decode.Position) {
+		part.last = position
+
+		if position.Compare(lastPublished) > 0 && !isDeadLetter[position] {
+			part.unpublished++
+		}
+	})
+	if !slot.IsUnreadable(err) {
+		return part, err
+	}
+
+	part.failure = err
+
+	return part, nil
 }
 
-// newestValidReceipt leaves out the receipts whose messages the stream has lost, unless the stream is nil.
+// newestValidReceipt returns the ledger's newest record of a delivery. If stream is not nil, it passes
+// over deliveries whose messages the stream has lost since.
 func newestValidReceipt(ctx context.Context, log ledger.Log, stream ledger.Stream) (ledger.Receipt, error) {
 	if stream != nil {
 		continuity, err := ledger.CheckContinuity(ctx, log, stream)
@@ -180,9 +175,9 @@ func newestValidReceipt(ctx context.Context, log ledger.Log, stream ledger.Strea
 	return log.Latest(ctx, head.Number)
 }
 
-func unpublishedError(outbox definition.Outbox, r decodablePart, by initiator) error {
+func unpublishedError(outbox definition.Outbox, part decodablePart, by initiator) error {
 	message := fmt.Sprintf("slot %s is not replaced yet: it can still deliver %s, which a leader has to publish first",
-		outbox.Slot, english.Plural(r.unpublished, "event", ""))
+		outbox.Slot, english.Plural(part.unpublished, "event", ""))
 
 	// The forwarder's next session publishes them, or that of another forwarder is doing so.
 	if by == automatically {

@@ -32,7 +32,7 @@ func TestSlotThatDecodesAgainIsKept(t *testing.T) {
 	f := outboxtest.New(t, outboxtest.Options{})
 
 	err := compareExclusively(f.Context(), f.Conn, f.Outbox, nil, func(b baseline) error {
-		return approveReplacement(f.Context(), b.workspace, nil, byOperator)
+		return checkSlotIsDrained(f.Context(), b.workspace, nil, byOperator)
 	})
 	if !fault.IsTransient(err) {
 		t.Errorf("got %v, want a transient error", err)

@@ -11,11 +11,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// stallTimeout is how long a step that should take moments may make no progress.
-var stallTimeout = 30 * time.Second
-
-// workspace is a connection that is prepared for comparing one outbox. Every step of a comparison embeds it.
-// Its fields never change: what a step finds out is in the value that the step returns.
+// workspace is a connection that is prepared for a comparison: a search for rows of the outbox table
+// whose delivery the ledger has not recorded. Every step of a comparison, beginning with [baseline],
+// embeds the workspace. Its fields never change: what a step finds out is in the value that the step
+// returns.
 type workspace struct {
 	outbox   definition.Outbox
 	table    outboxtable.Table
@@ -24,6 +23,9 @@ type workspace struct {
 	slot     slotReader
 	progress *progress.Reporter
 }
+
+// stallTimeout is how long a step that should take moments may make no progress.
+var stallTimeout = 30 * time.Second
 
 const comparisonSettingsSQL = `
 	SET work_mem = '64MB';
@@ -56,8 +58,8 @@ func (w *workspace) findRows(ctx context.Context, eventIDs []string) (map[string
 	return w.table.Existing(ctx, w.conn, eventIDs)
 }
 
-// readDamage returns the damage, and the continuity on which it is based. The stream may be nil, and only
-// the recorded damage is returned then.
+// readDamage returns the missing, lost and orphaned events, and whether the stream still has what it
+// has acknowledged. If stream is nil, it returns only the damage that the ledger has recorded.
 func (w *workspace) readDamage(ctx context.Context, stream ledger.Stream) (damage ledger.Damage, c ledger.Continuity, err error) {
 	if stream != nil {
 		if c, err = ledger.CheckContinuity(ctx, w.ledger.Log, stream); err != nil {
@@ -94,8 +96,9 @@ func (w *workspace) waitForWriters(ctx context.Context, writers outboxtable.Writ
 	})
 }
 
-// baseline is the first step of a comparison: the state of the ledger and of the publication before any row is
-// selected. A decision is based on it, and whatever a leader writes after its head has happened meanwhile.
+// baseline is the first step of a comparison: the state of the ledger, the table and the publication
+// before any row is read. head is the end of the ledger at that time, so later steps can tell which
+// deliveries a running leader has recorded since.
 type baseline struct {
 	*workspace
 
@@ -131,7 +134,8 @@ func readBaseline(ctx context.Context, w *workspace) (base baseline, err error) 
 	return base, err
 }
 
-// hasFormerTable reports whether the ledger has yet to adopt the table; see replaced.go.
+// hasFormerTable reports whether the table has been replaced, while the ledger still describes the
+// rows of the former one; see [AdoptTable].
 func (b baseline) hasFormerTable() bool {
 	return b.state.NamesFormerTable(b.fingerprint)
 }
@@ -142,7 +146,8 @@ func (b baseline) hasSameRowIdentity() bool {
 	return b.state.Identifies(b.fingerprint)
 }
 
-// isInterrupted reports whether an interruption is stored.
+// isInterrupted reports whether something has happened that may have made the slot miss rows, such as
+// a failover, and the whole table has not been compared since.
 func (b baseline) isInterrupted() bool {
 	return b.state.Interruption != ledger.Uninterrupted
 }

@@ -14,16 +14,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
-// replaceInsertSQL takes the signature of a function, and its new INSERT, as string constants.
-const replaceInsertSQL = `DO $$ BEGIN EXECUTE regexp_replace(pg_get_functiondef(%s::regprocedure), 'INSERT INTO[^;]*', %s); END $$`
-
-// argumentPattern finds the argument in a value such as "payload" or "coalesce(event_version, 1)".
-var argumentPattern = regexp.MustCompile(`^(?:\w+\()*(\w*)`)
-
-// AppendFunction reports that a change of the table has broken outbox_append. That stops producers rather
-// than delivery, so it is not part of [Installation].
+// AppendFunction reports a change of the table that has broken outbox_append, the SQL function with
+// which producers insert events. PostgreSQL does not update a function's body when a column is
+// renamed, for example, so every call then fails. The fix rewrites the function's INSERT.
+//
+// This stops producers rather than delivery, so it is not part of [Installation].
 func AppendFunction(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (fs Findings, err error) {
-	// The repair goes by the definition, so that has to follow a rename first.
+	// The fix is derived from the column mapping, so any problem with the mapping has to be fixed first.
 	if isMapped := inst.Table != nil && inst.Table.IsSchemaUsable && len(Columns(inst)) == 0; !isMapped {
 		return nil, nil
 	}
@@ -63,7 +60,15 @@ func AppendFunction(ctx context.Context, conn *pg.Conn, inst *catalog.Installati
 	return fs, nil
 }
 
-// adaptInsert returns the lists of the function's INSERT as the table needs them now, and why they differ.
+// replaceInsertSQL recreates a function with another INSERT statement. Its arguments are the
+// function's signature and the new statement, both as string literals.
+const replaceInsertSQL = `DO $$ BEGIN EXECUTE regexp_replace(pg_get_functiondef(%s::regprocedure), 'INSERT INTO[^;]*', %s); END $$`
+
+// argumentPattern finds the argument in a value such as "payload" or "coalesce(event_version, 1)".
+var argumentPattern = regexp.MustCompile(`^(?:\w+\()*(\w*)`)
+
+// adaptInsert returns the column list and the VALUES list that the function's INSERT needs for the
+// present table. problems describes each difference from the function's own lists.
 func adaptInsert(
 	ctx context.Context, conn *pg.Conn, inst *catalog.Installation, function *catalog.AppendFunction,
 ) (columns, values, problems []string) {
@@ -95,7 +100,9 @@ func adaptInsert(
 	return columns, values, problems
 }
 
-// successorColumn returns the column that has taken over the values of an argument, or nil.
+// successorColumn finds the new name of a renamed column. Arguments are named after the fields of an
+// event, so it returns the column to which that field is mapped, or nil if there is none or the INSERT
+// already fills it.
 func successorColumn(inst *catalog.Installation, function *catalog.AppendFunction, argument string) *catalog.Column {
 	field, isField := decode.ParseField(argument)
 	if !isField {
@@ -110,6 +117,7 @@ func successorColumn(inst *catalog.Installation, function *catalog.AppendFunctio
 	return column
 }
 
+// convertSQL returns an expression that converts value to the type of a column.
 func convertSQL(value, columnType string) string {
 	// A cast would interpret the backslashes of JSON.
 	if columnType == "bytea" {

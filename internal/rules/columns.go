@@ -1,7 +1,6 @@
 package rules
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -14,10 +13,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// This file compares the columns of the table with the mapping, which says what column holds each
-// field of an event. If a column has been renamed, the fix is a mapping with its present name.
-
-// Columns reports where the mapping and the subject template do not fit the table, which must exist.
+// Columns compares the table, which must exist, with the outbox's mapping and subject template. The
+// mapping (--columns) says which column holds each field of an event, as in "payload=body". A column
+// that is missing or has an unusable type is a failure. If it was renamed, the fix is a mapping with
+// its new name.
 func Columns(inst *catalog.Installation) Findings {
 	var fs Findings
 
@@ -81,13 +80,13 @@ type requiredColumn struct {
 // missingHint returns the fix for a column that the table does not have.
 func (c requiredColumn) missingHint(inst *catalog.Installation) string {
 	outbox := inst.Outbox
-	if outbox.Phase == definition.Proposed {
+	if outbox.Lifecycle == definition.Proposed {
 		return c.remapHint(outbox)
 	}
 
 	field, isField := decode.ParseField(c.field)
 	isOptional := isField && !outbox.Requires(field) && !outbox.SubjectUses(c.field)
-	mapping := followColumns(outbox.Columns, inst.Table)
+	mapping := withRenamedColumns(outbox.Columns, inst.Table)
 
 	switch {
 	case inst.Table.RenamedColumn(outbox.Columns, c.field) != "":
@@ -104,8 +103,8 @@ func (c requiredColumn) missingHint(inst *catalog.Installation) string {
 	}
 }
 
-// followColumns returns the mapping with the present name of each column that has been renamed.
-func followColumns(mapping decode.Mapping, table *catalog.Table) decode.Mapping {
+// withRenamedColumns returns the mapping with the present name of each column that has been renamed.
+func withRenamedColumns(mapping decode.Mapping, table *catalog.Table) decode.Mapping {
 	followed := mapping
 
 	for _, mapped := range mapping.Columns() {
@@ -119,10 +118,15 @@ func followColumns(mapping decode.Mapping, table *catalog.Table) decode.Mapping 
 
 // remapHint returns the command that maps the field to another column, for the user to fill in.
 func (c requiredColumn) remapHint(outbox definition.Outbox) string {
-	mapping := outbox.Columns
-	_ = mapping.Set(c.field, "COLUMN") // The mapping has this name already, so it has room for it.
+	return remapCommand(outbox, c.field, "COLUMN").String()
+}
 
-	return outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(mapping))
+// remapCommand returns the command that maps a field to a column, or to none if column is "".
+func remapCommand(outbox definition.Outbox, field, column string) definition.Command {
+	mapping := outbox.Columns
+	_ = mapping.Set(field, column) // Callers add no new header, and unmap only optional fields.
+
+	return outbox.ChangeCommand().With(definition.SettingColumns, definition.FormatMapping(mapping))
 }
 
 // requiredColumns returns the columns that the table must have: those without which there is no
@@ -130,9 +134,7 @@ func (c requiredColumn) remapHint(outbox definition.Outbox) string {
 func requiredColumns(outbox definition.Outbox) []requiredColumn {
 	var columns []requiredColumn
 
-	for i := range decode.NumFields {
-		field := decode.Field(i)
-
+	for field := range decode.Field(decode.NumFields) {
 		isEssential := outbox.Requires(field)
 		isNamedByUser := outbox.Columns.Explicit(field) || outbox.SubjectUses(field.String())
 		if isEssential || isNamedByUser {
@@ -147,27 +149,24 @@ func requiredColumns(outbox definition.Outbox) []requiredColumn {
 	return columns
 }
 
-// UniqueID reports an event ID column without a unique index. Receipts and consumers identify an
+// checkUniqueID reports an event ID column without a unique index. Receipts and consumers identify an
 // event by its ID, so one event would pass for all rows that share it.
-func UniqueID(inst *catalog.Installation) Findings {
+func (fs *Findings) checkUniqueID(inst *catalog.Installation) {
 	column := inst.Column(decode.FieldEventID)
 	if column == nil || column.IsUnique {
-		return nil
+		return
 	}
 
 	// checkTable rejects a table with child tables, and no index would change that. A hypertable of
 	// TimescaleDB would even reject the suggested statement.
 	if inst.Table.HasChildren {
-		return nil
+		return
 	}
 
-	var fs Findings
 	fs.Block(Forwarding, fault.CodeTableUniqueID, uniqueIndexFix(inst, column.Name),
 		"event ID column %s of table %s has no unique index: events that share an ID would be lost; "+
 			"if its values repeat, choose another column with --columns",
 		column.Name, inst.Outbox.Table)
-
-	return fs
 }
 
 // uniqueIndexFix returns the statement that creates a unique index on a column, if PostgreSQL
@@ -193,48 +192,16 @@ func uniqueIndexFix(inst *catalog.Installation, column string) string {
 	return AsOwner("%s ON %s (%s)", command, catalog.SQLName(inst.Outbox.Table), strings.Join(keys, ", "))
 }
 
-// The column of occurred_at may be a timestamptz, a timestamp in the producer's time zone, or a
-// number in the producer's unit. The following code words the commands that tell an outbox which it is.
+// UnpublishedColumns returns the columns of the table that no message contains, quoted where SQL requires it.
+func UnpublishedColumns(inst *catalog.Installation) []string {
+	mapped := inst.Outbox.MappedColumns()
+	names := []string{}
 
-// CheckTimeUnit returns an error with [fault.CodeTableColumnType] if the values of a numeric occurred_at column
-// contradict the outbox's unit. With one that is too small, every row would seem to be from 1970.
-func CheckTimeUnit(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, column, baseType string) error {
-	if !catalog.IsNumber(baseType) {
-		return nil
+	for _, column := range inst.Table.Columns {
+		if !slices.Contains(mapped, column.Name) {
+			names = append(names, pg.ReadableIdentifier(column.Name))
+		}
 	}
 
-	unit, err := outboxtable.GuessTimeUnit(ctx, conn, outbox.Table, column)
-	if err != nil || unit == 0 || unit == outbox.Columns.Time.Unit {
-		return err
-	}
-
-	message := fmt.Sprintf("the values of column %s of %s are not in --time-unit %s",
-		pg.ReadableIdentifier(column), outbox.Table, definition.FormatTimeUnit(outbox.Columns.Time.Unit))
-	hint := mappingCommand(outbox, column).With(definition.SettingTimeUnit, definition.FormatTimeUnit(unit)).String()
-
-	return fault.NewOperator(fault.CodeTableColumnType, message, hint, nil)
-}
-
-// timeColumnCommand returns the command that maps occurred_at to a timestamp or a number.
-func timeColumnCommand(outbox definition.Outbox, column, baseType string) string {
-	command := mappingCommand(outbox, column)
-
-	switch format := outbox.Columns.Time; {
-	case baseType == catalog.TypeTimestamp && format.Zone == nil:
-		return command.With(definition.SettingTimeZone, "UTC").String() + " # or the time zone in which the producer writes it"
-	case baseType == catalog.TypeInteger:
-		return command.With(definition.SettingTimeUnit, "s").String()
-	case catalog.IsNumber(baseType) && format.Unit == 0:
-		return command.With(definition.SettingTimeUnit, "ms").String() + " # or s or us, as the producer writes it"
-	default:
-		return command.String()
-	}
-}
-
-// mappingCommand returns the command that maps occurred_at to a column, or to none if that is "".
-func mappingCommand(outbox definition.Outbox, occurredAt string) definition.Command {
-	mapping := outbox.Columns
-	_ = mapping.Set(decode.FieldOccurredAt.String(), occurredAt) // Only an extra column can be rejected.
-
-	return outbox.ChangeCommand().With(definition.SettingColumns, definition.FormatMapping(mapping))
+	return names
 }

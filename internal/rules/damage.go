@@ -8,10 +8,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// This file words the damage that the ledger has found: events that are missing, lost or orphaned.
-
-// DamageError returns the item to deal with first as an error that requires an operator, or nil if
-// there is no damage. Missing events precede incidents, because they can still be saved.
+// DamageError returns the most urgent item of damage as an error for the operator, or nil if there is
+// none.
+//
+// Missing events come first, because they still have rows from which recover can publish them. The
+// other items are incidents, which can only be acknowledged: events that have neither a row nor a
+// message, or that were published although a failover or restore has undone their transaction.
 func DamageError(outbox definition.Outbox, damage ledger.Damage) error {
 	const maxIDs = 3
 
@@ -44,7 +46,8 @@ func DamageHint(outbox definition.Outbox, item ledger.DamageItem) string {
 	return accept + " # once you have dealt with the consequences"
 }
 
-// ContinuityError returns an error unless the stream still has what it has acknowledged.
+// ContinuityError returns an error if the stream has lost its newest messages, or has been deleted and
+// recreated.
 func ContinuityError(outbox definition.Outbox, continuity ledger.Continuity) error {
 	switch continuity.Outcome {
 	case ledger.RolledBack:

@@ -15,9 +15,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// This file words what an operator can do about dead letters.
-
-// DeadLettersError returns an error that requires an operator, or nil if there is no dead letter.
+// DeadLettersError returns an error for the operator if there are dead letters, and nil otherwise. A
+// dead letter is an event that cannot be published as it is, for example because it is too large. To
+// preserve their order, later events of the same aggregate are held until it is retried or discarded.
 func DeadLettersError(outbox definition.Outbox, open deadletter.Counts) error {
 	if open.DeadLetters == 0 {
 		return nil
@@ -56,11 +56,8 @@ func DeadLetterFix(outbox definition.Outbox, reasonCode string) string {
 		return "have the owner correct the event's row, or the NATS administrator add the subject to the stream"
 	case sink.PoisonHeadersInvalid:
 		// A producer that writes something else into that column does so in every row.
-		columns := outbox.Columns
-		_ = columns.Set(decode.FieldHeaders.String(), "") // That field is optional.
-
 		return "have the owner correct the event's row, or publish all events without that column: " +
-			outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(columns))
+			remapCommand(outbox, decode.FieldHeaders.String(), "").String()
 	case sink.PoisonRejected:
 		return "have the NATS administrator change the setting of the stream or the server that the reason names"
 	default:
@@ -81,6 +78,8 @@ func DeadLettersWithFixes(
 	return records, err
 }
 
+// selectionHint returns the next step after a command has named dead letters that it cannot find or
+// retry.
 func selectionHint(err *deadletter.SelectionError) string {
 	if len(err.Unretryable) == 0 {
 		return err.Outbox.Command("dead-letter list")

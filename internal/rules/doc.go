@@ -10,12 +10,12 @@
 // Read findings.go first, and then installation.go. [Installation] applies the rules to a snapshot
 // of the PostgreSQL catalog, and is cheap enough to be repeated while a forwarder runs. The rules
 // are in one file per subject:
-//   - server.go;
+//   - server.go, with serverhints.go, and standbys.go;
 //   - schema.go, privileges.go and slot.go;
-//   - table.go, with columns.go and appendfunction.go;
-//   - publication.go, with tableswap.go;
+//   - table.go, with columns.go, occurredat.go and appendfunction.go;
+//   - publication.go, with publicationhints.go;
 //   - stream.go, where [Stream] is the counterpart of Installation for NATS;
-//   - adoption.go and newestrow.go, which also read rows of the table, and are not part of
+//   - pollertable.go and newestrow.go, which also read rows of the table, and are not part of
 //     Installation. preview.go renders such a row as a message.
 //
 // The stores know nothing of the command line, so their hints are worded here too. [Classify], in

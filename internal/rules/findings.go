@@ -8,6 +8,32 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
+// Finding is what a rule has observed about an outbox, such as "wal_level is replica, not logical",
+// together with its fix. All commands apply the same rules, but a problem need not stop all of them,
+// so each finding says which operations it blocks.
+type Finding struct {
+	// Level is what the finding means for a forwarder's start. [Findings.For] gives it for other operations.
+	Level Level `json:"level"`
+
+	Code    fault.Code `json:"code"`
+	Message string     `json:"message"`
+
+	// Fix is a command, a statement or a sentence that resolves the finding. It may be empty.
+	Fix string `json:"fix"`
+
+	// Blocks is empty for a mere warning.
+	Blocks Operations `json:"-"`
+
+	// IsMissingPart means that setup resolves the finding by creating something.
+	IsMissingPart bool `json:"-"`
+
+	// IsMissingPrivilege means that the finding applies only to the role that has inspected the catalog.
+	IsMissingPrivilege bool `json:"-"`
+
+	// Class determines the exit code. The zero value means that an operator is required.
+	Class fault.Class `json:"-"`
+}
+
 // Level is the severity of a finding.
 type Level string
 
@@ -41,30 +67,6 @@ const (
 	// Everything is what [Findings.Fail] blocks.
 	Everything = Forwarding | Repair
 )
-
-// Finding is the result of one rule. Only that rule sets its fields.
-type Finding struct {
-	// Level is what the finding means for a forwarder's start. [Findings.For] gives it for other operations.
-	Level Level `json:"level"`
-
-	Code    fault.Code `json:"code"`
-	Message string     `json:"message"`
-
-	// Fix is a command, a statement or a sentence that resolves the finding. It may be empty.
-	Fix string `json:"fix"`
-
-	// Blocks is empty for a mere warning.
-	Blocks Operations `json:"-"`
-
-	// IsMissingPart means that setup resolves the finding by creating something.
-	IsMissingPart bool `json:"-"`
-
-	// IsMissingPrivilege means that the finding applies only to the role that has inspected the catalog.
-	IsMissingPrivilege bool `json:"-"`
-
-	// Class determines the exit code. The zero value means that an operator is required.
-	Class fault.Class `json:"-"`
-}
 
 // String returns one line for the message, and another for the fix if there is one.
 func (f Finding) String() string {

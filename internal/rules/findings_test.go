@@ -25,7 +25,7 @@ type observed struct {
 // newObserved describes an outbox with which no rule finds fault.
 func newObserved() *observed {
 	outbox := definition.Request{}.Propose()
-	outbox.Phase = definition.Stored
+	outbox.Lifecycle = definition.Stored
 
 	table := &catalog.Table{IsTable: true}
 	for _, name := range outbox.MappedColumns() {

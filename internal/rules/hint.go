@@ -3,6 +3,7 @@ package rules
 import (
 	"errors"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
@@ -10,8 +11,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// Classify is like [fault.Classify], but adds the hint to an error of a store, which says only what
-// has failed and for which outbox. Any code that shows or records the hint of an error must use it.
+// Classify is like [fault.Classify], but also supplies the hint for errors of the packages under
+// internal/store. Those know nothing of the command line: package slot reports that a slot is lost,
+// and Classify adds "outbox-cdc recover". Any code that shows or records the hint of an error must use
+// it.
 func Classify(err error) *fault.Error {
 	failure := fault.Classify(err)
 
@@ -72,6 +75,6 @@ func unusableColumnHint(err *outboxtable.ColumnError) string {
 		return timeColumnCommand(err.Outbox, err.Candidate, err.BaseType)
 
 	default:
-		return mappingCommand(err.Outbox, "").String() + " # events then have no time"
+		return remapCommand(err.Outbox, decode.FieldOccurredAt.String(), "").String() + " # events then have no time"
 	}
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// newestRowTimeout keeps a locked or very large table from delaying a command for a sample.
-const newestRowTimeout = 3 * time.Second
+// sampleTimeout keeps a locked or very large table from delaying a command for a sample.
+const sampleTimeout = 3 * time.Second
 
 // NewestRow encodes the newest row of the table, and warns if the result is probably not what the
 // user wants. subjects are those of the stream, or empty if they are unknown.
@@ -36,7 +36,7 @@ func NewestRow(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, s
 		return nil, nil
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, newestRowTimeout)
+	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
 	defer cancel()
 
 	// Forwarding does not depend on reading the table, and other checks report missing privileges.
@@ -87,10 +87,7 @@ func (fs *Findings) checkTraceparent(outbox definition.Outbox, event *decode.Eve
 		return
 	}
 
-	unmapped := outbox.Columns
-	_ = unmapped.Set(decode.FieldTraceparent.String(), "") // Only an extra column can be rejected.
-
-	fs.Warn(fault.CodeTableNewestRow, asStored(outbox).FixCommand(definition.SettingColumns, definition.FormatMapping(unmapped)),
+	fs.Warn(fault.CodeTableNewestRow, remapCommand(asStored(outbox), decode.FieldTraceparent.String(), "").String(),
 		"column %s of the newest row of %s is not a W3C traceparent: consumers cannot continue its trace",
 		pg.ReadableIdentifier(outbox.Columns.Column(decode.FieldTraceparent)), outbox.Table)
 }
@@ -109,7 +106,7 @@ func HasUndeclaredJSON(event *decode.Event, mapping decode.Mapping) bool {
 // PayloadTypeHint returns the fix for an event for which [HasUndeclaredJSON] is true.
 func PayloadTypeHint(outbox definition.Outbox) string {
 	// A warning does not stop setup, so the definition may be stored by the time that the user acts.
-	if outbox.Phase == definition.Proposed {
+	if outbox.Lifecycle == definition.Proposed {
 		return "give setup --payload-type json, or text to keep it a string; add --update once the outbox is set up"
 	}
 

@@ -5,9 +5,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
-// ForForwarder returns fix, which grants the current role a privilege that a forwarder needs, if that
-// role may use replication. Any other role may be an application's, which must not become able to
-// forge a receipt or delete an event. It is told to use the forwarder's role instead.
+// ForForwarder chooses the hint for a role that is missing a privilege which forwarders need. If the
+// role may use replication, it is taken to be the forwarder's, and the hint is fix, the statement that
+// grants the privilege. Any other role may be an application's, which must not become able to forge
+// delivery records or delete events. The hint is then to use the forwarder's role instead.
 func ForForwarder(inst *catalog.Installation, fix string) string {
 	if inst.Server.CanReplicate {
 		return fix
@@ -16,6 +17,7 @@ func ForForwarder(inst *catalog.Installation, fix string) string {
 	return "repeat the command as the forwarder's role; " + inst.Outbox.Command("setup --dry-run") + " prints the statements that create one"
 }
 
+// checkDeadLetterTable reports a role that cannot store the events that fail to be published.
 func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
 	grant := catalog.RequiredGrants(inst.Outbox).DeadLetters
 
@@ -25,8 +27,8 @@ func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
 	}
 }
 
-// checkReceiptPrivileges reports a role that cannot write receipts. That does not block a running
-// leader, which publishes for a while without them.
+// checkReceiptPrivileges reports a role that cannot write receipts, the records of what has been
+// delivered. That does not block a running leader, which publishes for a while without them.
 func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
 	for _, grant := range inst.MissingReceiptGrants {
 		fs.Deny(Start|Setup, fault.CodeReceiptPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),

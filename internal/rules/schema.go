@@ -8,8 +8,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
-// Schema reports how a schema differs from what this release needs. migrate is the command that
-// applies the migrations. That resolves a finding with the code [fault.CodeSchemaOutdated], and no other.
+// Schema reports how the tables that outbox-cdc keeps in the database differ from what this release
+// needs. migrate is the command that applies the migrations, for use in fixes. Migrating resolves only
+// findings with the code [fault.CodeSchemaOutdated].
 func Schema(schema catalog.Schema, migrate string) Findings {
 	var fs Findings
 
@@ -50,7 +51,8 @@ func Schema(schema catalog.Schema, migrate string) Findings {
 	return append(fs, DefaultGrants(schema.DefaultGrants)...)
 }
 
-// DefaultGrants warns about each grant. Nothing shows whether it is deliberate, so none is revoked.
+// DefaultGrants warns about grants on our tables that probably stem from ALTER DEFAULT PRIVILEGES.
+// They may be deliberate, so revoking them is left to the user.
 func DefaultGrants(grants []catalog.DefaultGrant) Findings {
 	var fs Findings
 

@@ -44,7 +44,7 @@ func Slot(inst *catalog.Installation) Findings {
 // missingSlot returns a finding that blocks neither setup nor a repair, because both create the slot.
 func missingSlot(inst *catalog.Installation) Finding {
 	fix := inst.Outbox.Command("recover")
-	if inst.Outbox.Phase == definition.Proposed {
+	if inst.Outbox.Lifecycle == definition.Proposed {
 		fix = inst.Outbox.Command("setup")
 	}
 

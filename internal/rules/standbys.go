@@ -6,14 +6,16 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// These rules concern synchronous replication. Which of them apply depends on --wait-for-standby, an option
-// of each forwarder, so they are not part of [Installation].
-
 // RestoreStandbyHint is the next step while events wait for a synchronous standby server.
 const RestoreStandbyHint = "SELECT application_name, state, sync_state, flush_lsn FROM pg_stat_replication; " +
 	"-- then the PostgreSQL administrator restores the standby server that is missing or behind"
 
-// StandbysVisible reports a role that cannot tell which commits are replicated.
+// StandbysVisible reports a role that cannot tell which commits are replicated. Under synchronous
+// replication, a forwarder publishes an event only once the standby servers have its commit, because a
+// failover could otherwise undo a published event. It reads their progress from pg_stat_replication.
+//
+// Each forwarder can switch that off with --wait-for-standby=false, so the rules about standby servers
+// are not part of [Installation].
 func StandbysVisible(standbys slot.Standbys) Findings {
 	var fs Findings
 
@@ -29,8 +31,9 @@ func StandbysVisible(standbys slot.Standbys) Findings {
 	return fs
 }
 
-// NotAStandby reports a setting under which the confirmations of a forwarder that does not wait would
-// release commits.
+// NotAStandby applies to a forwarder with --wait-for-standby=false, and fails if
+// synchronous_standby_names matches its application name. PostgreSQL would take the forwarder's
+// confirmations for those of a standby server, and report commits as replicated that are not.
 func NotAStandby(standbys slot.Standbys, applicationName string) Findings {
 	var fs Findings
 

@@ -38,7 +38,7 @@ func Stream(
 		fs.Missing(fault.CodeStreamMissing, outbox.MissingStreamHint(), "stream %s does not exist", info.Name)
 
 		// The forwarder's user may not list streams, and has no need to.
-		if outbox.Phase != definition.Proposed && fault.Is(err, fault.CodeNATSPermission) {
+		if outbox.Lifecycle != definition.Proposed && fault.Is(err, fault.CodeNATSPermission) {
 			return fs, nil
 		}
 
@@ -115,12 +115,13 @@ func overlappingStreams(ctx context.Context, nats *stream.Client, want stream.Sp
 }
 
 // overlapHint returns the fix for subjects that belong to another stream. If the user has chosen the
-// subjects but no stream, consumers probably rely on them, so it is the stream that gives way.
+// subjects but no stream, consumers probably rely on those subjects, so the fix is to use the other
+// stream. Otherwise it is to choose other subjects.
 func overlapHint(outbox definition.Outbox, subjects []string, other string) string {
 	hasChosenSubjects := !outbox.HasDefaultSubject() || !slices.Equal(subjects, DefaultSubjects(outbox.Subject))
 
 	switch {
-	case outbox.Phase != definition.Proposed:
+	case outbox.Lifecycle != definition.Proposed:
 		return ownSubjectHint(outbox)
 	case hasChosenSubjects && outbox.HasDefaultStream():
 		return outbox.FixCommand(definition.SettingStream, other) + " # or, for a stream of its own, with another --subject"
@@ -130,24 +131,24 @@ func overlapHint(outbox definition.Outbox, subjects []string, other string) stri
 }
 
 func ownSubjectHint(outbox definition.Outbox) string {
-	if subject := OwnSubject(outbox); subject != "" {
+	if subject := alternativeSubject(outbox); subject != "" {
 		return outbox.FixCommand(definition.SettingSubject, subject)
 	}
 
 	return "give the outbox a --subject that no other stream has"
 }
 
-// OwnSubject returns another template for a proposed outbox whose subjects belong to another stream,
+// alternativeSubject returns another template for a proposed outbox whose subjects belong to another stream,
 // or "" if there is none. It begins with the name of the outbox's stream: for BILLING,
 // outbox.{event_type} becomes billing.{event_type}.
 //
 // Joining the other stream would work too, but would weaken the guarantees of the outbox that is there.
-func OwnSubject(outbox definition.Outbox) string {
+func alternativeSubject(outbox definition.Outbox) string {
 	prefix := strings.ToLower(outbox.Stream)
 	first, rest, _ := strings.Cut(outbox.Subject, ".")
 
 	switch {
-	case outbox.Phase != definition.Proposed, first == prefix:
+	case outbox.Lifecycle != definition.Proposed, first == prefix:
 		return ""
 	case rest == "", strings.Contains(first, "{"):
 		rest = outbox.Subject
@@ -159,7 +160,7 @@ func OwnSubject(outbox definition.Outbox) string {
 // checkFixedSettings reports settings that setup would not have chosen, and that no edit can change.
 func (fs *Findings) checkFixedSettings(info sink.StreamStatus, outbox definition.Outbox) {
 	fix := hintNewStream + orKeepStream
-	if outbox.Phase == definition.Proposed && !outbox.HasDefaultStream() {
+	if outbox.Lifecycle == definition.Proposed && !outbox.HasDefaultStream() {
 		fix = "repeat the command with --no-stream # to accept that and keep the stream; or " + hintNewStream
 	}
 

@@ -1,6 +1,7 @@
 package rules
 
 import (
+	"context"
 	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -64,8 +65,8 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 			"table %s has row-level security: commands that read it fail", name)
 	}
 
-	*fs = append(*fs, Columns(inst)...)
-	*fs = append(*fs, UniqueID(inst)...)
+	fs.Append(Columns(inst)...)
+	fs.checkUniqueID(inst)
 }
 
 // ReplicaIdentityFix returns the statement that lets any publication replicate deletions from a table.
@@ -77,7 +78,7 @@ func ReplicaIdentityFix(table decode.TableName) string {
 func followRenameHint(outbox definition.Outbox, renamed *catalog.RenamedTable) string {
 	command := outbox.CommandLine("setup --update").With(definition.SettingTable, renamed.Name.String())
 
-	if columns := definition.FormatMapping(followColumns(outbox.Columns, renamed.Table)); columns != definition.FormatMapping(outbox.Columns) {
+	if columns := definition.FormatMapping(withRenamedColumns(outbox.Columns, renamed.Table)); columns != definition.FormatMapping(outbox.Columns) {
 		command = command.With(definition.SettingColumns, columns)
 	}
 
@@ -95,4 +96,30 @@ func DroppedTable(outbox definition.Outbox) Findings {
 	fs.Fail(fault.CodeTableMissing, fix, "table %s of outbox %s no longer exists", outbox.Table, outbox.Slot)
 
 	return fs
+}
+
+// ForeignKeys warns of each foreign key that refers to a table, and says what pruning does to it.
+func ForeignKeys(ctx context.Context, conn *pg.Conn, table decode.TableName) (Findings, error) {
+	keys, err := catalog.ReadForeignKeys(ctx, conn, table)
+	if err != nil {
+		return nil, err
+	}
+
+	var fs Findings
+
+	for _, key := range keys {
+		effect := "pruning fails at a row that is still referenced"
+
+		switch key.OnDelete {
+		case "CASCADE":
+			effect = "pruning also deletes the referencing rows, and does not archive them"
+		case "SET NULL", "SET DEFAULT":
+			effect = "pruning overwrites the references"
+		}
+
+		fs.Warn(fault.CodeTableForeignKey, AsOwner("ALTER TABLE %s DROP CONSTRAINT %s", key.Table, key.Name),
+			"foreign key %s of %s refers to %s with ON DELETE %s: %s", key.Name, key.Table, table, key.OnDelete, effect)
+	}
+
+	return fs, nil
 }

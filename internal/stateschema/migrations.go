@@ -3,13 +3,29 @@ package stateschema
 import (
 	"embed"
 	"fmt"
-	"io/fs"
 	"path"
 	"slices"
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
+
+// Set is the ordered migrations of one outbox or inbox. Users choose the names of the schemas and of
+// the outbox table, so the embedded SQL files have placeholders, which a Set fills in.
+type Set struct {
+	// Schema and Table name the outbox or inbox table.
+	Schema string
+	Table  string
+
+	// StateSchema contains all other tables of the set. For an inbox, it is the same as Schema.
+	StateSchema string
+
+	// History is the table in StateSchema that records the applied migrations.
+	History string
+
+	// Migrations is in ascending order of version.
+	Migrations []Migration
+}
 
 //go:embed apply.sql schema.sql outbox/*.sql inbox/*.sql
 var files embed.FS
@@ -36,22 +52,6 @@ type Migration struct {
 	// Optional marks the standard outbox table and its function, which a user's table can replace. They
 	// belong to one outbox, so this migration is not recorded.
 	Optional bool
-}
-
-// Set is the ordered migrations of one outbox or inbox.
-type Set struct {
-	// Schema and Table name the outbox or inbox table.
-	Schema string
-	Table  string
-
-	// StateSchema contains all other tables of the set. For an inbox, it is the same as Schema.
-	StateSchema string
-
-	// History is the table in StateSchema that records the applied migrations.
-	History string
-
-	// Migrations is in ascending order of version.
-	Migrations []Migration
 }
 
 // OutboxMigrations returns the migrations for an outbox table. All names are exact and unquoted.
@@ -91,9 +91,9 @@ func (s Set) Latest() int {
 // Script returns SQL that applies and records the migrations. It is idempotent, and should be run in
 // one transaction. Schema must exist. The state schema of an outbox is created if necessary.
 //
-// The script omits the migrations that are recorded, so that of a further outbox does not disturb the
-// forwarders of the others. The tables that it creates, except for the outbox table, lose their default
-// privileges. It raises a warning if the grants on an older table match those privileges.
+// The script passes over migrations that are already recorded, so setting up a second outbox does not
+// disturb the forwarders of the first. On the tables that it creates, except for the outbox table, it
+// revokes what ALTER DEFAULT PRIVILEGES has granted. It only warns of such grants on an existing table.
 func (s Set) Script() string {
 	var script, recorded strings.Builder
 
@@ -141,7 +141,11 @@ func (s Set) render(elements ...string) string {
 
 // load reads a directory of migrations.
 func (s Set) load(dir string) []Migration {
-	entries := readDir(dir)
+	entries, err := files.ReadDir(dir)
+	if err != nil {
+		panic(err) // The directory is embedded.
+	}
+
 	list := make([]Migration, len(entries))
 
 	for i, entry := range entries {
@@ -160,17 +164,7 @@ func (s Set) load(dir string) []Migration {
 	return list
 }
 
-// The files are embedded, so a failure to read one is a programming error.
-
-func readDir(dir string) []fs.DirEntry {
-	entries, err := files.ReadDir(dir)
-	if err != nil {
-		panic(err)
-	}
-
-	return entries
-}
-
+// readFile returns an embedded file. A failure to read one is a programming error.
 func readFile(elements ...string) string {
 	content, err := files.ReadFile(path.Join(elements...))
 	if err != nil {

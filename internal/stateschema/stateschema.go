@@ -24,11 +24,14 @@ var (
 	defaultGrantsSQL string
 )
 
-// Schema is a schema that contains the forwarder's tables, or those of an inbox.
+// Schema is a PostgreSQL schema with the bookkeeping tables of the forwarder, or those of an inbox. It
+// builds the queries that check who controls those tables. Both the migration scripts and the commands
+// run these queries, so that they reach the same result.
 type Schema struct {
 	Name string
 
-	// History is [OutboxHistory] or [InboxHistory].
+	// History is the table that records the applied migrations, [OutboxHistory] or [InboxHistory]. An
+	// outbox and an inbox can share a schema, so it also selects whose tables are meant.
 	History string
 }
 

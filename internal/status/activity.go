@@ -75,9 +75,7 @@ func levelOf(state forwarder.State) Level {
 	}
 }
 
-// The status page plots the last 15 minutes. The following code takes the samples, from the monitor's last
-// snapshot and the forwarder's counters, so it puts no load on the servers.
-
+// The status page plots the last 15 minutes.
 const (
 	sampleInterval = 2 * time.Second
 	maxSamples     = int(15 * time.Minute / sampleInterval)
@@ -98,7 +96,8 @@ type Sample struct {
 	RetainedBytes *int64 `json:"retained_bytes"`
 }
 
-// RecordHistory takes a sample every sampleInterval until ctx is canceled.
+// RecordHistory takes a sample every sampleInterval until ctx is canceled. It reads only the monitor's
+// last snapshot and the forwarder's counters, so it puts no load on the servers.
 func (m *Monitor) RecordHistory(ctx context.Context) {
 	ticker := time.NewTicker(sampleInterval)
 	defer ticker.Stop()

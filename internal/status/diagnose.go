@@ -18,10 +18,11 @@ const (
 	codeDelivering      = "delivering"
 )
 
-// verdictRules are tried in order, and the first that applies gives the verdict. Only the last is green, so it is
-// reached only if everything before it has been ruled out.
+// verdictRules select the verdict, the one-line answer to "are events being delivered?". Several conditions
+// can hold at once, such as an unreachable NATS and a backlog, so the first rule that applies wins. Only
+// the last one reports that all is well.
 var verdictRules = []func(*evidence) *Verdict{
-	// This process has nothing to say yet, or any more.
+	// This process is starting or stopping.
 	inTransitionVerdict,
 
 	// Nothing is being delivered.
@@ -46,7 +47,8 @@ var verdictRules = []func(*evidence) *Verdict{
 	deliveringVerdict,
 }
 
-// Diagnose determines how things stand at a time. The process is nil outside a forwarder. It performs no I/O.
+// Diagnose turns a snapshot of the servers into a status document, without any I/O. process describes the
+// calling forwarder, and is nil for a command such as status.
 func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 	e := newEvidence(now, s, process)
 	d := newDocument(e)
@@ -72,14 +74,14 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 
 	if process != nil {
 		d.Process = &e.own
-		d.Process.Ready = e.isReady(d.IsStalled() || e.isWaitingForStandby())
+		d.Process.Ready = e.isReady(&d)
 	}
 
 	return d
 }
 
 // isReady decides what /readyz answers: whether this forwarder is delivering, or could take over.
-func (e *evidence) isReady(isBlocked bool) bool {
+func (e *evidence) isReady(d *Document) bool {
 	switch {
 	case !e.isHealthy():
 		return false
@@ -90,6 +92,8 @@ func (e *evidence) isReady(isBlocked bool) bool {
 
 	case e.own.Leads:
 		// A leader can be in the state streaming although no event gets through.
+		isBlocked := d.IsStalled() || e.isWaitingForStandby()
+
 		return !isBlocked && e.report.Reason == ""
 
 	default:

@@ -7,24 +7,27 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// evidence is what the verdicts are decided on: a snapshot, and what follows from it. Its methods
-// establish facts, which verdicts.go and pipeline.go put into words.
+// evidence is the input of a diagnosis: a snapshot of both servers, and the state of the leader, which is
+// the forwarder that holds the slot. Its methods answer questions such as "is delivery stalled?", and
+// verdicts.go and pipeline.go put the answers into words.
 type evidence struct {
 	Snapshot
 	leadership
 
 	now time.Time
 
-	// ownPrivilegeErr is set if this role cannot read the state schema, and the leader has another.
+	// ownPrivilegeErr is set if this role cannot read the state schema, and the leader uses another role.
 	ownPrivilegeErr error
 
+	// flow is the backlog and the throughput.
 	flow Flow
 }
 
 func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 	e := &evidence{Snapshot: s, leadership: newLeadership(s, process), now: now}
 
-	// What this role may not do says nothing about a leader that has another one.
+	// An operator may run status as a monitoring role. The privileges that this role is missing must not be
+	// reported as problems of a leader that logs in as another role.
 	if leader := s.Activity.Leader(); leader != nil && leader.Role != s.Server.Role {
 		e.Findings = s.Findings.ForAnotherRole()
 
@@ -38,7 +41,9 @@ func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 	return e
 }
 
-// mayHaveMissedRows reports whether the slot may have missed rows, even if no leader has noticed that yet.
+// mayHaveMissedRows reports whether rows may have been committed that the slot will never send, as while
+// the table was not in the publication. Either a leader has recorded that possibility, or the publication
+// has changed since a leader last recorded it.
 func (e *evidence) mayHaveMissedRows() bool {
 	summary := orZero(e.Ledger)
 

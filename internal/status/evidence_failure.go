@@ -11,13 +11,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// This file picks the one error to report: a failure, which prevents delivery, or a risk, which needs
-// an operator although delivery may continue.
-
-// receiptOverdue is how long a message may be without a receipt while a leader is running.
+// receiptOverdue is how long a message may be without a receipt while a leader is running. A receipt is
+// the row in PostgreSQL in which the leader records that the stream has stored some events. The slot
+// cannot advance past those events without it.
 const receiptOverdue = 15 * time.Second
 
-// failure returns the error that prevents delivery, or nil.
+// failure returns the error that prevents delivery, or nil. One cause often yields several errors: if the
+// stream is deleted, the snapshot shows that, and the leader (the forwarder that holds the slot) also reports
+// that it cannot publish. failure picks the error that the operator should deal with first.
 func (e *evidence) failure() *fault.Error {
 	// An observation can fail although delivery does not: a healthy forwarder has connections that
 	// work, a standby's trouble with NATS need not be the leader's, and a command may have the wrong
@@ -61,7 +62,7 @@ func (e *evidence) failure() *fault.Error {
 	return nil
 }
 
-// reportedFailure returns the error in the report if that has the given state.
+// reportedFailure returns the error that a forwarder has reported about itself, if it is in the given state.
 func (e *evidence) reportedFailure(state forwarder.State) error {
 	report := e.report
 
@@ -69,7 +70,7 @@ func (e *evidence) reportedFailure(state forwarder.State) error {
 	case report.State != string(state):
 		return nil
 	case report.Code.Component() == fault.ComponentStream && e.Continuity.Outcome == ledger.Recreated:
-		// The snapshot shows that too, and is more recent.
+		// The snapshot shows that the stream was recreated, and is more recent than the report.
 		return nil
 	case state == forwarder.Failed:
 		return fault.NewOperator(report.Code, "the forwarder on "+report.Host+" has stopped delivering: "+report.Reason, report.Hint, nil)
@@ -78,7 +79,7 @@ func (e *evidence) reportedFailure(state forwarder.State) error {
 	failure := &fault.Error{Class: fault.Transient, Code: report.Code, Hint: report.Hint}
 	failure.What = "the forwarder on " + report.Host + " is retrying: " + report.Reason
 
-	// Whatever else keeps a forwarder retrying is one condition.
+	// Any cause of retries that has no verdict of its own is reported as a stall.
 	hasOwnVerdict := report.Code.IsUnreachable() || report.Code.NeedsNewSlot() ||
 		report.Code == fault.CodeSlotUndecodable || report.Code == fault.CodeStreamRolledBack
 	if !hasOwnVerdict {
@@ -102,7 +103,8 @@ func (e *evidence) risk() *fault.Error {
 		}
 	}
 
-	// Whatever stalls delivery, such as a lock, usually holds up the audit too.
+	// Whatever stalls delivery, such as a lock, usually also holds up the audit, the leader's search for
+	// rows without a receipt. The stall is then the better explanation.
 	isAuditFailing := e.leader != "" && e.report.AuditError != "" && e.progress().Stall == ""
 
 	switch {
@@ -113,7 +115,7 @@ func (e *evidence) risk() *fault.Error {
 	case isAuditFailing:
 		return fault.NewOperator(fault.CodeAuditFailing, "the audit keeps failing: "+e.report.AuditError, cmp.Or(e.report.AuditHint, check), nil)
 	case len(damage) > 0:
-		// This comes last, because it may stay open for days and has a metric of its own.
+		// Lost or orphaned events come last: they may be reported for days, and would hide the other risks.
 		return fault.Classify(rules.DamageError(e.Outbox, damage))
 	default:
 		return nil

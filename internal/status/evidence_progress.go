@@ -8,9 +8,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// A leader can hold the slot, report no error, and still deliver nothing, as when its WAL sender
-// waits for a lock. This file tells such a stall from a backlog that is being worked off.
-
+// The leader, which is the forwarder that holds the slot, can report no error and still deliver nothing,
+// as when its WAL sender waits for a lock. These limits tell such a stall from a backlog that is shrinking.
 const (
 	// backlogAge is the age above which an undelivered event counts as waiting rather than in transit.
 	backlogAge = 2 * time.Second
@@ -20,7 +19,7 @@ const (
 	stallAfter         = 20 * time.Second
 	decodingStallAfter = 40 * time.Second
 
-	// newLeaderGrace is how long a leader is not blamed for the time before it had the slot.
+	// newLeaderGrace is how long a new leader has to make progress before an older stall counts as its own.
 	newLeaderGrace = 5 * time.Second
 )
 
@@ -53,7 +52,8 @@ func (e *evidence) isSlotWaitingForStandby() bool {
 	return e.IsStandbyMissing && isBeingReplaced
 }
 
-// progress returns what the snapshot shows of a leader's progress, or else what that leader has reported.
+// progress says whether delivery is stalled, and why. If the snapshot shows a backlog but no stall, a stall
+// that the leader has reported still counts, because the leader may have been watching for longer.
 func (e *evidence) progress() ledger.Progress {
 	if e.leader == "" || e.isWaitingForStandby() {
 		return ledger.Progress{}
@@ -88,7 +88,8 @@ func (e *evidence) isStillFor(duration time.Duration) bool {
 		return e.StillFor >= duration && (e.leaderAge() >= newLeaderGrace || e.IsRestarting)
 	}
 
-	// The leader is this process. It cannot see whether events wait, so only publishing them shows that none do.
+	// This process leads, but cannot query PostgreSQL to see whether events are waiting. A recent change of
+	// its state, or a recently stored event, counts as progress.
 	local := e.own.Forwarder
 
 	return min(e.StillFor, e.now.Sub(local.Since), e.now.Sub(local.Events[0].StoredAt)) >= duration
@@ -115,7 +116,8 @@ func (e *evidence) describeStall() string {
 	}
 }
 
-// mayHaveBacklog reports whether events are owed or have waited too long, or whether that cannot be ruled out.
+// mayHaveBacklog reports whether events have yet to be republished from the table (they are owed), have
+// waited in the slot for longer than backlogAge, or have not been counted.
 func (e *evidence) mayHaveBacklog() bool {
 	return e.owedEvents() > 0 || e.flow.WaitingEvents == nil || orZero(e.flow.OldestSeconds) > backlogAge.Seconds()
 }

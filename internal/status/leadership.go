@@ -10,10 +10,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// leadership says which forwarder leads, and how it is doing. That is either this process, whose state is
-// at hand, or another, which is known by the report that it stores in the ledger.
+// leadership says which forwarder holds the replication slot (the leader), and how it is doing.
+//
+// If this process leads, its state is in memory. Any other leader is known only by its report: the state
+// and last error that it stores in PostgreSQL. A report outlives its process, so it may describe a failure
+// that was fixed long ago; isCurrent decides whether to believe it.
 type leadership struct {
-	// own is the zero value outside a forwarder.
+	// own is this forwarder. It is the zero value in a command such as status.
 	own Process
 
 	// leader is the name of the forwarder that holds the slot, or "".
@@ -44,7 +47,7 @@ func newLeadership(s Snapshot, process *Process) leadership {
 		l.report = stored
 	}
 
-	// A new leader has yet to get past the failure of the former one.
+	// A new leader may be about to fail as the former one did. Until it has tried, the former failure stands.
 	isUntried := l.report.State == "" || (l.own.Leads && local.IsUntried())
 	if l.leader != "" && isUntried {
 		l.report = cmp.Or(forwarder.InheritedReport(s.storedReport()), l.report)
@@ -59,13 +62,14 @@ func (l *leadership) isCurrent(report ledger.LeaderReport, activity slot.Activit
 	case l.leader != "":
 		return report.Host == l.leader
 	case report.Code == fault.CodeSlotUndecodable:
-		// A count of the backlog may give up before it reaches the failure.
+		// The snapshot may miss this failure, because counting the backlog can stop before the undecodable WAL.
 		return activity.IsConnected(report.Host)
 	case report.Code == fault.CodeStandbyPrivileges, report.Code == fault.CodeStandbyMatchesForwarder:
-		// These depend on the options of that process.
+		// These failures depend on how the reporting process was started, so they end with it.
 		return activity.IsConnected(report.Host)
 	case report.State == string(forwarder.Failed):
-		// It remains after the process has exited, and after the cause has been fixed. A running one keeps it up to date.
+		// A running forwarder keeps its report up to date. Once it has exited, the report is used only if the
+		// snapshot cannot show whether the cause persists.
 		return activity.IsConnected(report.Host) || !isObservable(report.Code)
 	default:
 		return report.State == string(forwarder.Retrying) && activity.IsConnected(report.Host)
@@ -82,7 +86,7 @@ func isObservable(code fault.Code) bool {
 	case fault.ComponentStream:
 		return code == fault.CodeStreamMissing || code == fault.CodeStreamUnusable || code == fault.CodeStreamRecreated
 	default:
-		// A slot that cannot be decoded shows only in a count, and is repaired without a new report.
+		// The other components are in PostgreSQL, where each observation inspects them.
 		return true
 	}
 }
@@ -117,7 +121,8 @@ func (l *leadership) isOwnProblem(err error) bool {
 	}
 }
 
-// operation returns what has to work for events to be delivered.
+// operation returns what has to work for events to be delivered: a leader only has to keep publishing,
+// but without one, a forwarder has to be able to start.
 func (l *leadership) operation() rules.Operations {
 	if l.leader != "" {
 		return rules.Publish

@@ -30,8 +30,12 @@ type monitored interface {
 	Status() forwarder.Status
 }
 
-// Monitor keeps the status of a running forwarder, from the snapshots that it is given. It changes neither
-// the forwarder nor the servers, and is safe for concurrent use.
+// Monitor answers status requests inside a running forwarder. Its owner reads the servers periodically and
+// passes each snapshot to [Monitor.Update]. HTTP handlers call [Monitor.Document], after [Monitor.Refresh]
+// if they want recent figures. The monitor also logs problems that the forwarder cannot see itself, such
+// as a stall: events are waiting, but none is delivered and nothing fails.
+//
+// It changes neither the forwarder nor the servers, and is safe for concurrent use.
 type Monitor struct {
 	forwarder monitored
 	process   Process
@@ -39,7 +43,7 @@ type Monitor struct {
 
 	refreshRequests chan chan struct{}
 
-	// Only Update uses these. stallLoggedAt is zero unless a stall has been logged, and lasts.
+	// Only Update uses these fields, to avoid repeating itself. stallLoggedAt is reset when the stall ends.
 	loggedWarnings       rules.Findings
 	stallLoggedAt        time.Time
 	hasLoggedStandbyWait bool
@@ -82,7 +86,8 @@ func (m *Monitor) RefreshRequests() <-chan chan struct{} {
 	return m.refreshRequests
 }
 
-// Audience returns who the next snapshot is for.
+// Audience returns [Viewer] if someone has requested a refresh recently, so that the next snapshot should
+// include the costly figures.
 func (m *Monitor) Audience() Audience {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -10,18 +10,21 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// Counting the events in a slot makes PostgreSQL decode its WAL a second time. This file decides when
-// that is worth it, and reuses the result.
-
 // countReuseFactor is how long a count is reused, as a multiple of the time it took. It limits
 // counting to about a fifth of one PostgreSQL backend's time.
 const countReuseFactor = 4
 
-// examineBacklog finds out what the slot is behind with.
+// examineBacklog sets s.Sender and s.Backlog or s.BacklogErr for a slot that lags. The lag alone says
+// little: a gigabyte of WAL may contain a million events, or only writes to other tables.
+//
+// Counting the events makes PostgreSQL decode that WAL a second time. So they are counted only if an
+// operator is watching, or if a forwarder holds the slot but delivery has not advanced since the
+// previous observation (hasMoved is false).
 func (o *Observer) examineBacklog(ctx context.Context, s *Snapshot, audience Audience, hasMoved bool) {
 	hasLeader := s.Activity.Leader() != nil
 
 	if hasLeader {
+		// What the WAL sender is doing only refines the diagnosis, so an error is ignored.
 		_ = o.query(ctx, func(ctx context.Context, conn *pg.Conn) (err error) {
 			s.Sender, err = slot.WatchSender(ctx, conn, o.Outbox.Slot, uint32(orZero(s.Activity.Slot.ActivePID)))
 
@@ -69,10 +72,12 @@ func (c backlogCount) isStale(info *slot.Info) bool {
 }
 
 func (o *Observer) countBacklog(ctx context.Context, s *Snapshot) backlogCount {
-	// Without a valid position, every unconfirmed event counts as undelivered.
+	// The slot may still contain events that the stream has stored. The WAL position in the stream's last
+	// message excludes them. Without a valid position, every unconfirmed event counts as undelivered.
 	lastDelivered, _ := decode.ParsePosition(orZero(s.LastEvent).Position)
 
-	// The stream may have removed the last event once it was consumed.
+	// The stream may have removed the last event once it was consumed. The forwarder has recorded its
+	// position in PostgreSQL too.
 	if mark := s.Continuity.Valid.Mark; s.LastEvent == nil && mark.SystemID == s.Server.SystemIdentifier {
 		lastDelivered = mark.Position
 	}

@@ -11,10 +11,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// damageTimeout allows for a stream with millions of holes.
+// damageTimeout allows for a stream from which millions of messages have been deleted.
 const damageTimeout = 30 * time.Second
 
-// damageSearch is the cached result of examining the holes of the stream.
+// damageSearch is the cached result of looking for damage: events that were published, but whose messages
+// the stream has lost. If an operator deletes message 7 of 10, for example, the sequence has a hole. The
+// search looks up which event that was, and whether its row still exists so that it can be republished.
 type damageSearch struct {
 	damage    ledger.Damage
 	err       error
@@ -25,8 +27,9 @@ func (o *Observer) maxEventIDs() int {
 	return cmp.Or(o.MaxEventIDs, ledger.FewIDs)
 }
 
-// examineStream sets s.StreamDamage, provided that the continuity has been checked. An intact stream without holes
-// costs no request. A costly result is reused, as a count of the backlog is.
+// examineStream sets s.StreamDamage, or s.LedgerErr if the search fails. It does nothing unless readNATS has
+// set s.Continuity. An intact stream without holes costs no request. The longer a search takes, the longer
+// its result is reused.
 func (o *Observer) examineStream(ctx context.Context, s *Snapshot) {
 	if s.NATSErr != nil || !s.Continuity.Stream.Exists {
 		return
@@ -55,6 +58,7 @@ func (o *Observer) searchDamage(ctx context.Context, c ledger.Continuity) damage
 	return damageSearch{damage: damage, err: err, expiresAt: time.Now().Add(countReuseFactor * time.Since(startedAt))}
 }
 
+// findRows reports which of the events still have a row in the outbox table.
 func (o *Observer) findRows(ctx context.Context, eventIDs []string) (hasRow map[string]bool, err error) {
 	err = o.query(ctx, func(ctx context.Context, conn *pg.Conn) (err error) {
 		hasRow, err = outboxtable.Finder(conn, o.Outbox)(ctx, eventIDs)

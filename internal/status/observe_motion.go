@@ -12,14 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// Progress is measured against the server, not against what a forwarder has received: each
-// observation notes where the WAL ends, and later ones show whether the slot has got there. If the
-// WAL ended at 0/500 five seconds ago and the slot has confirmed 0/500 by now, it keeps up, however
-// much has been written since.
-
 const (
 	// A slot keeps up if it has reached the end that the WAL had this long ago. unattendedLag exceeds
-	// pollInterval, so that a monitor's previous observation is still within it.
+	// the interval between a forwarder's observations, so that the previous one is still within it.
 	unattendedLag = 8 * time.Second
 	viewerLag     = 3 * time.Second
 
@@ -34,7 +29,12 @@ const (
 	stableSenderAge = decodingStallAfter
 )
 
-// measureMotion sets s.Motion. What cannot be read remains unknown.
+// measureMotion sets s.Motion: whether the slot keeps up with the WAL and, if not, for how long delivery
+// has made no progress. Values that cannot be read remain unknown.
+//
+// On a busy server, the slot is always behind the end of the WAL. So each observation notes where the WAL
+// ends, and later ones check whether the slot has got there. If the WAL ended at 0/500 two seconds ago and
+// the slot has reached 0/500 by now, it keeps up, however much has been written since.
 func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audience) {
 	isFirst := o.history.movedAt.IsZero()
 	hasMoved := o.history.record(s)
@@ -46,6 +46,7 @@ func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audi
 		o.examineBacklog(ctx, s, audience, hasMoved)
 	}
 
+	// Owed events are republished from the table, so they can be stuck although the slot keeps up.
 	isMoving := hasMoved || (isKeepingUp && s.owedEvents() == 0)
 	restarts := o.history.recordSender(s, isMoving)
 	s.IsRestarting = restarts > maxRestarts && s.leaderAge() < stableSenderAge
@@ -91,8 +92,9 @@ func (o *Observer) isKeepingUp(s *Snapshot, audience Audience) bool {
 }
 
 // estimateTimeSinceProgress stands in for the history of a slot that is behind. The status command
-// observes only once, and still has to recognize a stall. That cannot be older than the oldest
-// waiting event, the newest receipt, the last message or the leader.
+// observes only once, and still has to recognize a stall. A stall cannot be older than the oldest
+// waiting event, the last message, the leader's session, or its newest receipt (the record in
+// PostgreSQL of what the stream has stored).
 func (o *Observer) estimateTimeSinceProgress(ctx context.Context, s *Snapshot) time.Duration {
 	if s.Activity.Leader() == nil {
 		return 0
@@ -102,12 +104,12 @@ func (o *Observer) estimateTimeSinceProgress(ctx context.Context, s *Snapshot) t
 	newestReceipt := s.Activity.Now.Sub(orZero(s.Ledger).newest.StoredAt)
 	stillFor := min(oldestEvent, newestReceipt, s.messageAge(s.LastEvent), s.leaderAge())
 
-	isInDoubt := s.Backlog == nil || stillFor >= stallAfter
-	if !isInDoubt {
+	if s.Backlog != nil && stillFor < stallAfter {
 		return stillFor
 	}
 
-	// The leader may be fast-forwarding past events that the stream already has, or the server may have no slot to count with.
+	// Watch the slot briefly before reporting a stall. The leader may be fast-forwarding past events that the
+	// stream already has, or the backlog may be unknown because the server has no free slot to count with.
 	processedLSN := o.waitForSlot(ctx, s.Activity.FlushedLSN)
 	if processedLSN >= s.Activity.FlushedLSN {
 		s.Backlog = &slot.Backlog{}
@@ -122,7 +124,7 @@ func (o *Observer) estimateTimeSinceProgress(ctx context.Context, s *Snapshot) t
 
 // waitForSlot returns the slot's processed LSN once it has reached lsn, or after firstMoveTimeout.
 func (o *Observer) waitForSlot(ctx context.Context, lsn pglogrepl.LSN) pglogrepl.LSN {
-	processedLSN := o.history.position.processedLSN
+	processedLSN := o.history.counters.processedLSN
 
 	for deadline := time.Now().Add(firstMoveTimeout); processedLSN < lsn && time.Now().Before(deadline); {
 		select {
@@ -151,16 +153,14 @@ func (o *Observer) query(ctx context.Context, work func(context.Context, *pg.Con
 	return o.DB.Shared(ctx, func(conn *pg.Conn) error { return work(ctx, conn) })
 }
 
-// One observation cannot tell a slow slot from one that stands still. The following code has what an
-// [Observer] remembers from one to the next.
-
-// history is what earlier observations have shown.
+// history is what an [Observer] remembers of earlier observations, because a single one cannot tell a
+// slow slot from one that stands still.
 type history struct {
 	// walEnds has the end of the WAL at each observation of the last 8 seconds (unattendedLag), oldest first.
 	// On a busy server the slot is always behind the present end, but it keeps up if it has reached one of these.
 	walEnds []walEnd
 
-	position position
+	counters progressCounters
 
 	// senderPID is the last WAL sender that held the slot. restarts counts its changes since delivery last moved.
 	// One that keeps dying in the same large transaction looks busy in every observation, yet gets nowhere.
@@ -177,8 +177,8 @@ type walEnd struct {
 	at  time.Time
 }
 
-// position has everything that changes while delivery makes progress.
-type position struct {
+// progressCounters are the values that change while delivery makes progress. No single one always does.
+type progressCounters struct {
 	// processedLSN usually suffices, but stands still within a large transaction.
 	processedLSN pglogrepl.LSN
 
@@ -192,27 +192,27 @@ type position struct {
 	lastReceipt int64
 }
 
-// record adds an observation, and reports whether the position has changed since the previous one.
+// record adds an observation, and reports whether delivery has made progress since the previous one.
 func (h *history) record(s *Snapshot) (hasMoved bool) {
 	h.walEnds = slices.DeleteFunc(h.walEnds, func(end walEnd) bool { return s.At.Sub(end.at) > unattendedLag })
 	h.walEnds = append(h.walEnds, walEnd{lsn: s.Activity.FlushedLSN, at: s.At})
 
-	previous := h.position
-	h.position.processedLSN = s.Activity.Slot.ProcessedLSN()
+	previous := h.counters
+	h.counters.processedLSN = s.Activity.Slot.ProcessedLSN()
 
 	if s.LastEvent != nil {
-		h.position.lastSequence = s.LastEvent.Sequence
+		h.counters.lastSequence = s.LastEvent.Sequence
 	}
 	if s.Ledger != nil {
-		h.position.owedEvents = s.owedEvents()
-		h.position.lastReceipt = s.Ledger.NewestNumber
+		h.counters.owedEvents = s.owedEvents()
+		h.counters.lastReceipt = s.Ledger.NewestNumber
 	}
 
 	// Only a fall in the owed events is progress. A rise, as from a new replay, must compare as
 	// equal.
-	previous.owedEvents = max(previous.owedEvents, h.position.owedEvents)
+	previous.owedEvents = max(previous.owedEvents, h.counters.owedEvents)
 
-	return previous.processedLSN != 0 && previous != h.position
+	return previous.processedLSN != 0 && previous != h.counters
 }
 
 // recordSender adds the WAL sender of an observation, and returns the restarts since delivery last moved.
@@ -245,6 +245,6 @@ func (h *history) recordFailure(now time.Time) time.Duration {
 // hasProcessedSince reports whether the slot has reached an end that the WAL had at or after a time.
 func (h *history) hasProcessedSince(at time.Time) bool {
 	return slices.ContainsFunc(h.walEnds, func(end walEnd) bool {
-		return !end.at.Before(at) && end.lsn <= h.position.processedLSN
+		return !end.at.Before(at) && end.lsn <= h.counters.processedLSN
 	})
 }

@@ -17,7 +17,9 @@ import (
 // rateWindow is the period over which throughput is averaged.
 const rateWindow = 5 * time.Second
 
-// readNATS must run after readPostgres, which identifies the source and its newest receipt.
+// readNATS fills in the part of a snapshot that comes from JetStream: the state of the stream, this outbox's
+// last message, and the throughput. It must run after readPostgres, which supplies the outbox's definition
+// and its newest receipt. A receipt is a row in which the forwarder records what the stream has stored.
 func (o *Observer) readNATS(ctx context.Context, s *Snapshot) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
@@ -32,7 +34,7 @@ func (o *Observer) readNATS(ctx context.Context, s *Snapshot) (err error) {
 	}
 
 	// Without a definition, the name of the stream would be a guess.
-	if o.Outbox.Phase == definition.Proposed {
+	if o.Outbox.Lifecycle == definition.Proposed {
 		return nil
 	}
 
@@ -80,7 +82,9 @@ func (o *Observer) measureRate(ctx context.Context, status sink.StreamStatus, la
 	return new(stored / rateWindow.Seconds())
 }
 
-// compareReceipts checks the stream against the receipts, as a leader would.
+// compareReceipts sets s.Continuity and s.Unreceipted. Say that the receipts end at sequence 100. If the
+// stream ends at 90, it has lost messages. If it ends at 110, message 101 is the oldest without a receipt.
+// Only errors of NATS are returned; an error of PostgreSQL is stored in s.LedgerErr.
 func (o *Observer) compareReceipts(ctx context.Context, s *Snapshot) (err error) {
 	reader := o.client.Reader(o.Outbox.Stream)
 

@@ -24,7 +24,7 @@ const (
 	// connectTimeout leaves time to try each of several hosts.
 	connectTimeout = 15 * time.Second
 
-	// ledgerTimeout is short, because a locked table is a finding and no reason to hang.
+	// ledgerTimeout is short, so that a locked table is reported instead of making the status hang.
 	ledgerTimeout = 2 * time.Second
 
 	// maxSetupAge covers the rare changes that [catalog.ReadRevision] does not reflect, such as that of a role.
@@ -38,11 +38,14 @@ type setup struct {
 	installation *catalog.Installation
 	fingerprint  outboxtable.Fingerprint
 
-	// revision is empty unless it was read before the inspection.
+	// revision is the result of [catalog.ReadRevision] just before the inspection, or "" if it was not read.
 	revision string
 	at       time.Time
 }
 
+// readPostgres fills in the part of a snapshot that comes from PostgreSQL: the setup (table, publication,
+// slot and privileges) and the ledger, the tables in which forwarders record what they have delivered.
+// If either is merely locked, the snapshot says so in SetupErr or LedgerErr, and the rest is still read.
 func (o *Observer) readPostgres(ctx context.Context, s *Snapshot, audience Audience) error {
 	err := o.tryPostgres(ctx, s, audience)
 
@@ -89,8 +92,8 @@ func (o *Observer) tryPostgres(ctx context.Context, s *Snapshot, audience Audien
 func (o *Observer) readSetup(ctx context.Context, conn *pg.Conn, s *Snapshot, audience Audience) error {
 	err := o.refreshSetup(ctx, conn, audience)
 
-	// A lock on the catalog may hold up the WAL sender too, so the slot has to be watched all the more.
-	isLocked := pg.SQLState(err) == pgerrcode.QueryCanceled && o.Outbox.Phase == definition.Stored
+	// A lock on the catalog may hold up the WAL sender too, so the slot is read in spite of the timeout.
+	isLocked := pg.SQLState(err) == pgerrcode.QueryCanceled && o.Outbox.Lifecycle == definition.Stored
 	if err != nil && !isLocked {
 		return err
 	}
@@ -140,7 +143,7 @@ func (o *Observer) refreshSetup(ctx context.Context, conn *pg.Conn, audience Aud
 	if o.setup.installation != nil && audience == Unattended {
 		revision, err = catalog.ReadRevision(ctx, conn, o.Outbox)
 
-		// The inspection explains any other error.
+		// After any other error, the full inspection below gives a better explanation.
 		if isFinal := ctx.Err() != nil || conn.IsClosed(); err != nil && isFinal {
 			return err
 		}
@@ -159,6 +162,7 @@ func (o *Observer) refreshSetup(ctx context.Context, conn *pg.Conn, audience Aud
 	return nil
 }
 
+// inspect reloads o.Outbox, discards the receipt that was cached for the old definition, and reads the catalog.
 func (o *Observer) inspect(ctx context.Context, conn *pg.Conn) (setup, error) {
 	outbox, err := o.Load(ctx, conn)
 	if err != nil {
@@ -178,7 +182,7 @@ func (o *Observer) inspect(ctx context.Context, conn *pg.Conn) (setup, error) {
 	return setup{installation: installation, fingerprint: fingerprint, at: time.Now()}, err
 }
 
-// readLedger returns an error only if the connection has failed.
+// readLedger sets s.Ledger or s.LedgerErr. It returns an error only if the connection has failed.
 func (o *Observer) readLedger(ctx context.Context, conn *pg.Conn, s *Snapshot) error {
 	if s.Findings.About(fault.ComponentSchema).Fault() != nil {
 		return nil // The finding explains why the tables cannot be read.
@@ -207,8 +211,8 @@ func (o *Observer) readLedger(ctx context.Context, conn *pg.Conn, s *Snapshot) e
 	return nil
 }
 
-// readReport returns the leader's report, or the zero value. While the receipts are locked, only the leader can
-// tell whether that holds it up too.
+// readReport returns the state that the active forwarder has stored, or the zero value. If another table of
+// the ledger is locked, only this report tells whether the lock also blocks delivery.
 func (o *Observer) readReport(ctx context.Context, conn *pg.Conn) ledger.LeaderReport {
 	ctx, cancel := context.WithTimeout(ctx, ledgerTimeout)
 	defer cancel()

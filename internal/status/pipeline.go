@@ -8,7 +8,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// Stage describes one system that an event passes through.
+// Stage describes one system that an event passes through: PostgreSQL, the forwarder or JetStream. The
+// status page shows all three, so that an operator sees where events are stuck. If NATS is down, for
+// example, JetStream is critical and PostgreSQL shows how many events are waiting.
 type Stage struct {
 	Name    string `json:"name"`
 	Address string `json:"address"`

@@ -12,9 +12,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// This file has one function for each verdict, which returns nil if that does not apply. They are tried
-// in the order of verdictRules in diagnose.go, and rely on it: those after unknownVerdict use the
-// ledger and the stream without a check for nil.
+// A verdict is the summary that an operator reads first: a headline such as "NATS is unreachable", the
+// consequences, and a command to run next. Each rule below returns nil if its condition does not hold.
+// [Diagnose] tries them in the order of verdictRules. The rules that follow unknownVerdict there can rely
+// on e.Ledger and e.Stream being set, and on there being a leader: a forwarder that holds the slot.
 
 const (
 	nextStepText  = "Next step:"
@@ -45,6 +46,7 @@ func failingVerdict(e *evidence) *Verdict {
 		return nil
 	}
 
+	// The slot cannot be replaced until a standby server connects, which waitingForStandbyVerdict explains.
 	if failure.Code.NeedsNewSlot() && e.isSlotWaitingForStandby() {
 		return nil
 	}
@@ -306,6 +308,7 @@ func catchingUpVerdict(e *evidence) *Verdict {
 	return warning(codeCatchingUp, describeCatchUp(e), detail)
 }
 
+// auditingVerdict applies until the leader has searched the table for rows that the slot may not have sent.
 func auditingVerdict(e *evidence) *Verdict {
 	if !e.mayHaveMissedRows() {
 		return nil

@@ -13,8 +13,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// This file has the clauses from which the verdicts and the pipeline are put together.
-
+// describeThroughput returns the start of a headline, such as "Delivering 1,200 events/s with 3 ms lag".
+// Only the forwarder that is publishing knows the lag.
 func describeThroughput(e *evidence) string {
 	rate := orZero(e.EventsPerSecond)
 	if rate == 0 {
@@ -41,6 +41,7 @@ func describeCatchUp(e *evidence) string {
 	return text + "."
 }
 
+// describeWALLeft gives the backlog in bytes of WAL, for when its events have not been counted.
 func describeWALLeft(e *evidence) string {
 	// A WAL sender reads a transaction up to its commit, and only then decodes it. Little WAL may follow that.
 	const littleBytes = 1 << 20
@@ -79,7 +80,8 @@ func describeBacklog(e *evidence) string {
 	}
 }
 
-// describeDebt names the owed events.
+// describeDebt describes the events that have yet to be republished from the table (the owed events),
+// because that was requested or because the stream has lost them.
 func describeDebt(e *evidence) string {
 	if e.Ledger.Debt.Requested > 0 {
 		return formatEvents(e.owedEvents()) + " from the table"

@@ -2,12 +2,12 @@ package wire
 
 import "strings"
 
-// An event usually comes through the slot. One that is published from its row instead has a reason,
-// which the header Outbox-Republished carries. A recovery or a backfill yields the original message
-// of an event that the stream does not have. Any other reason, such as a replay, yields a copy.
-
-// The reasons that yield an original. [HeaderRepublished] is ReasonRecover for both; a backfill
-// differs only by the position in its message ID.
+// The forwarder usually reads an event from the replication slot. If it publishes an event from the
+// outbox table instead, [HeaderRepublished] gives the reason. These two reasons supply an event that
+// the stream does not have. Any other, such as a replay, adds a copy at an operator's request.
+//
+// The header says "recover" for both. A backfill differs only in that its message ID ends with
+// "~<position>", where the position is the message's place in the order of the WAL.
 const (
 	ReasonRecover  = "recover"
 	ReasonBackfill = "backfill"

@@ -5,9 +5,6 @@ import (
 	"unicode/utf8"
 )
 
-// This file validates finished subjects, and matches them against filters such as "order.>". The
-// subject of an event is built from its template in sink/template.go.
-
 // MaxSubjectBytes keeps a subject well below the server's limit on a protocol line.
 const MaxSubjectBytes = 1024
 

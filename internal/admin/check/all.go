@@ -3,6 +3,7 @@ package check
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -18,8 +19,8 @@ import (
 // applicationName differs from a forwarder's, so that status does not list a check as a standby.
 const applicationName = "outbox-cdc-check"
 
-// checked are the operations that have to work. A finding that blocks neither is only a warning.
-const checked = rules.Start | rules.Repair
+// requiredOperations are the operations that have to work. A finding that blocks neither is only a warning.
+const requiredOperations = rules.Start | rules.Repair
 
 // These fixes apply to an error that has no hint of its own.
 const (
@@ -38,7 +39,7 @@ type Config struct {
 	// Load returns the definition of the outbox, which may be a proposed one.
 	Load func(context.Context, *pg.Conn) (definition.Outbox, error)
 
-	// AcceptNewCluster is that of the forwarder whose start is checked.
+	// AcceptNewCluster checks whether a forwarder could start with --accept-new-cluster.
 	AcceptNewCluster bool
 }
 
@@ -54,7 +55,7 @@ func All(ctx context.Context, cfg Config) (rules.Findings, error) {
 	}
 
 	// Findings are listed in the order in which they should be fixed, which is that of these stages.
-	// Each stage begins with what it needs, and does nothing without that.
+	// A stage does nothing if a server that it needs could not be inspected.
 	c.checkPostgres(ctx)
 	c.checkStream(ctx)
 	c.checkSlot(ctx)
@@ -64,7 +65,7 @@ func All(ctx context.Context, cfg Config) (rules.Findings, error) {
 	c.checkDelivery(ctx)
 	c.checkAppendFunction(ctx)
 
-	return c.findings.For(checked), ctx.Err()
+	return c.findings.For(requiredOperations), ctx.Err()
 }
 
 // fullCheck holds the state of one call of All.
@@ -102,7 +103,7 @@ type report struct {
 
 // hasFailure reports whether a check has failed so far.
 func (c *fullCheck) hasFailure() bool {
-	return c.findings.For(checked).Fault() != nil
+	return c.findings.For(requiredOperations).Fault() != nil
 }
 
 // canCompareServers reports whether a check that reads both servers can run, and would not merely
@@ -118,7 +119,8 @@ func (c *fullCheck) addError(err error, defaultFix string) {
 	}
 }
 
-// failure turns an error into a finding whose fix does not lead back to the check command.
+// failure turns an error into a finding that blocks everything. defaultFix applies if the error has no
+// hint.
 func failure(err error, defaultFix string) rules.Finding {
 	cause := rules.Classify(err)
 
@@ -154,7 +156,82 @@ func (c *fullCheck) reportWorking(ok fault.Code, name string) {
 // checkDefined is for an outbox whose parts an administrator has created by hand. They pass every
 // other check, but no forwarder starts until setup has stored a definition.
 func (c *fullCheck) checkDefined() {
-	if c.inst != nil && c.Outbox.Phase == definition.Proposed && !c.hasFailure() {
+	if c.inst != nil && c.Outbox.Lifecycle == definition.Proposed && !c.hasFailure() {
 		c.findings.Fail(fault.CodeNotSetUp, c.Outbox.Command("setup"), "outbox %s is not defined yet", c.Outbox.Slot)
+	}
+}
+
+// inspectServers opens the connections, and reads the PostgreSQL catalog and the status of the stream,
+// which most checks need. It returns only a usage error, such as a --slot that names no outbox. Any
+// other error becomes a finding.
+func (c *fullCheck) inspectServers(ctx context.Context) error {
+	err := c.inspectPostgres(ctx)
+	if fault.ExitCode(err) == fault.ExitUsage {
+		return err
+	}
+
+	c.addError(err, fixPostgresConnection)
+	c.inspectNATS(ctx)
+
+	return nil
+}
+
+func (c *fullCheck) inspectPostgres(ctx context.Context) error {
+	var err error
+	if c.conn, err = pg.Connect(ctx, c.Postgres, applicationName); err != nil {
+		return err
+	}
+
+	// A locked table is a finding, not a reason to hang.
+	if _, err := c.conn.Exec(ctx, "SET lock_timeout = '3s'"); err != nil {
+		return fmt.Errorf("set lock_timeout: %w", err)
+	}
+
+	outbox, err := c.Load(ctx, c.conn)
+	if err != nil {
+		return err
+	}
+	c.Outbox = outbox
+
+	startedAt := time.Now()
+	if c.inst, err = catalog.Inspect(ctx, c.conn, c.Outbox); err != nil {
+		return err
+	}
+	c.postgresSkew = c.inst.Server.Now.Sub(startedAt)
+
+	return nil
+}
+
+func (c *fullCheck) inspectNATS(ctx context.Context) {
+	var err error
+	if c.nats, err = stream.Dial(ctx, c.NATS); err != nil {
+		c.natsFailure = rules.Findings{failure(err, fixNATSConnection)}
+		return
+	}
+
+	// Without a definition, the name of the stream would be a guess.
+	if c.Outbox.Stream == "" {
+		return
+	}
+
+	info, err := c.nats.StreamStatus(ctx, c.Outbox.Stream)
+	if err != nil {
+		c.natsFailure = rules.Findings{failure(err, fixJetStream)}
+		return
+	}
+
+	c.stream = info
+	c.natsSkew = time.Until(info.ServerTime)
+}
+
+func (c *fullCheck) close(ctx context.Context) {
+	if c.conn != nil {
+		_ = c.conn.Close(context.WithoutCancel(ctx)) // There is nothing to commit.
+	}
+	if c.replication != nil {
+		c.replication.Close()
+	}
+	if c.nats != nil {
+		c.nats.Close()
 	}
 }

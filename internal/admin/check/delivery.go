@@ -11,8 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// checkDelivery is the stage for an outbox that can work. It looks at how delivery has gone so
-// far, and at how the outbox is operated.
+// checkDelivery reports how delivery has gone so far, and risks in how the outbox is operated. It is
+// skipped if an earlier check has failed.
 func (c *fullCheck) checkDelivery(ctx context.Context) {
 	if !c.canCompareServers() {
 		return
@@ -29,7 +29,8 @@ func (c *fullCheck) checkDelivery(ctx context.Context) {
 	c.addError(c.findings.checkLastFailure(ctx, c.conn, c.Outbox, c.AcceptNewCluster), fixPostgres)
 }
 
-// checkPastDeliveries verifies that earlier events were delivered.
+// checkPastDeliveries compares the receipts, which record each delivery in PostgreSQL, with the
+// stream. Events that are missing, lost, or published without a surviving transaction are failures.
 func (c *fullCheck) checkPastDeliveries(ctx context.Context) error {
 	reader := c.nats.Reader(c.Outbox.Stream)
 
@@ -52,7 +53,9 @@ func (c *fullCheck) checkPastDeliveries(ctx context.Context) error {
 	return c.findings.checkReceipts(ctx, c.conn, c.Outbox, continuity)
 }
 
-// checkReceipts reports a rollback, and what keeps a gap from being found or repaired: a missing index, and deleted rows.
+// checkReceipts warns if the stream has lost its newest messages. It also warns about two obstacles to
+// recovering rows that the slot has missed: without a suitable index they are found late, and if the
+// application deletes rows they are not found at all.
 func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, continuity ledger.Continuity) error {
 	receipts := ledger.New(conn, outbox)
 
@@ -89,7 +92,8 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox defin
 	return nil
 }
 
-// areRowsDeleted reports whether rows that were delivered recently are gone, which the next audit has yet to record.
+// areRowsDeleted reports whether recently delivered rows are gone. The leader's periodic audit records
+// the same fact as OthersDeleteRows, but may not have run since.
 func areRowsDeleted(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (bool, error) {
 	delivered, err := ledger.New(conn, outbox).Deletions.RecentlyDelivered(ctx)
 	if err != nil {

@@ -12,7 +12,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// checkDeployment warns if the leader runs without a standby, or if nothing prunes the table.
+// checkDeployment warns if no second forwarder is ready to take over from the active one (the leader),
+// or if old rows are not being deleted.
 func (fs *report) checkDeployment(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) error {
 	outbox := inst.Outbox
 
@@ -49,8 +50,8 @@ func (fs *report) checkDeployment(ctx context.Context, conn *pg.Conn, inst *cata
 	return nil
 }
 
-// checkTableUsers warns of foreign keys to the table, and of other outboxes that have come to publish its rows, as
-// when a shard has lost its row filter.
+// checkTableUsers warns about foreign keys to the table, and about other outboxes that publish the
+// same rows. Outboxes may share a table only as shards, whose publications have disjoint row filters.
 func (fs *report) checkTableUsers(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	keys, err := rules.ForeignKeys(ctx, conn, outbox.Table)
 	if err != nil {
@@ -59,18 +60,13 @@ func (fs *report) checkTableUsers(ctx context.Context, conn *pg.Conn, outbox def
 
 	fs.Append(keys...)
 
-	others, err := catalog.ReadOtherOutboxesOf(ctx, conn, outbox.Table, outbox)
+	others, err := catalog.ReadTablePeers(ctx, conn, outbox)
 	if err != nil {
 		return err
 	}
 
 	for _, other := range others {
-		areShards, err := catalog.AreShards(ctx, conn, outbox, other)
-		if err != nil {
-			return err
-		}
-
-		if !areShards {
+		if !other.IsShard {
 			fs.Warn(fault.CodeTableShared, "give both publications row filters that do not overlap, or uninstall one of the outboxes",
 				"outbox %s also publishes rows of %s: they are delivered twice, and never pruned", other.Slot, outbox.Table)
 		}

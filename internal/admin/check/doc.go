@@ -7,11 +7,10 @@
 //
 // # Reading order
 //
-//	all.go         [All], which lists the stages
-//	inspect.go     the connections, and what the stages go by
+//	all.go         [All], which connects to the servers and runs the stages
 //	postgres.go    the stage for PostgreSQL; then table.go, privileges.go and server.go
 //	failover.go    whether the slot would survive the promotion of a standby server
 //	stream.go      the two stages for NATS
 //	slot.go        the stage for the slot
-//	delivery.go    the stage for past deliveries; then deployment.go, partition.go and leader.go
+//	delivery.go    the stage for past deliveries; then deployment.go and leader.go
 package check

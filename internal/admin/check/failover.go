@@ -15,41 +15,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// The promotion of a standby server keeps the slot only if that server has a copy of it. PostgreSQL
-// 17 can synchronize one; before that, a program such as Patroni has to. This file connects to each
-// host of --database-url, and reports what a failover to it would do.
-
-const (
-	fixKeepRecovery = "start the forwarders without --recover=false, so that they replace the slot after a failover"
-	fixListHosts    = "list every host in --database-url, as in postgres://app@db1,db2/app"
-)
-
-// topology is the primary and the other hosts of the URL, as far as they concern one slot.
-type topology struct {
-	primary   catalog.FailoverState
-	slot      *slot.Info
-	timelines decode.Timelines
-
-	// leader has the options of the last leader, and isSynchronous means that synchronous_standby_names is set.
-	leader        ledger.LeaderOptions
-	isSynchronous bool
-
-	// standbys includes the hosts that could not be read.
-	standbys []standby
-}
-
-type standby struct {
-	catalog.FailoverState
-	address string
-
-	// slot is nil if the server has none of that name.
-	slot *slot.Info
-
-	// err is why the server could not be read. Only address is set then.
-	err error
-}
-
 // checkFailover reports whether the slot would survive the promotion of a standby server.
+//
+// The slot survives only if that server has a copy of it. PostgreSQL 17 can synchronize one; before
+// that, a program such as Patroni has to. So checkFailover connects to each host of --database-url.
 func (c *fullCheck) checkFailover(ctx context.Context, leader ledger.LeaderReport) error {
 	if c.inst.Slot.Health() != slot.Usable || c.replication == nil {
 		return nil
@@ -85,6 +54,37 @@ func (c *fullCheck) checkFailover(ctx context.Context, leader ledger.LeaderRepor
 	c.findings.checkTopology(found)
 
 	return nil
+}
+
+const (
+	fixKeepRecovery = "start the forwarders without --recover=false, so that they replace the slot after a failover"
+	fixListHosts    = "list every host in --database-url, as in postgres://app@db1,db2/app"
+)
+
+// topology is the primary and the other hosts of the URL, as far as they concern one slot.
+type topology struct {
+	primary   catalog.FailoverState
+	slot      *slot.Info
+	timelines decode.Timelines
+
+	// leader has the options of the last leader, and isSynchronous means that synchronous_standby_names is set.
+	leader        ledger.LeaderOptions
+	isSynchronous bool
+
+	// standbys includes the hosts that could not be read.
+	standbys []standby
+}
+
+// standby is a host of --database-url that is in recovery, or could not be read.
+type standby struct {
+	catalog.FailoverState
+	address string
+
+	// slot is nil if the server has none of that name.
+	slot *slot.Info
+
+	// err is why the server could not be read. Only address is set then.
+	err error
 }
 
 func (c *fullCheck) readHost(ctx context.Context, address string) (standby, error) {

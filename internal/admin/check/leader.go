@@ -13,20 +13,21 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// Some failures show only in an attempt to deliver, such as a message that the stream rejects. The
-// leader records its last failure in the ledger, and this file repeats it.
-
 const (
-	// retryPatience is the time within which a running forwarder retries, and reports the result.
-	retryPatience      = 10 * time.Second
+	// retryTimeout is the time within which a running forwarder retries, and reports the result.
+	retryTimeout       = 10 * time.Second
 	reportPollInterval = 250 * time.Millisecond
 )
 
-// checkLastFailure repeats the leader's last failure if that needs an operator. It is for an outbox in which the
-// other checks have found no failure.
+// checkLastFailure reports the last failure of the active forwarder (the leader), if it needs an
+// operator. Some problems, such as a message that the stream rejects, show only in an attempt to
+// deliver, which check never makes. The leader stores its last failure in PostgreSQL, so that it can
+// be reported here.
+//
+// It assumes that the checks of the configuration have passed, and may wait for up to retryTimeout.
 func (fs *report) checkLastFailure(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, acceptNewCluster bool) error {
 	// The operator may have just fixed the cause, which a running forwarder notices at its next attempt.
-	deadline := time.Now().Add(retryPatience)
+	deadline := time.Now().Add(retryTimeout)
 
 	for {
 		summary, err := ledger.New(conn, outbox).Summary(ctx)
@@ -51,7 +52,7 @@ func (fs *report) checkLastFailure(ctx context.Context, conn *pg.Conn, outbox de
 		}
 
 		if !activity.IsConnected(last.Host) {
-			fs.repeatFinalFailure(last, outbox)
+			fs.reportExitedLeader(last, outbox)
 
 			return nil
 		}
@@ -71,9 +72,9 @@ func (fs *report) checkLastFailure(ctx context.Context, conn *pg.Conn, outbox de
 	}
 }
 
-// repeatFinalFailure reports the failure of a forwarder that has exited, unless the other checks have ruled it out.
-func (fs *report) repeatFinalFailure(last ledger.LeaderReport, outbox definition.Outbox) {
-	if !fs.cannotRuleOut(last.Code) {
+// reportExitedLeader reports the failure of a forwarder that has exited, unless the other checks have ruled it out.
+func (fs *report) reportExitedLeader(last ledger.LeaderReport, outbox definition.Outbox) {
+	if !fs.mayPersist(last.Code) {
 		return
 	}
 
@@ -86,10 +87,10 @@ func (fs *report) repeatFinalFailure(last ledger.LeaderReport, outbox definition
 	fs.Fail(cmp.Or(last.Code, fault.CodePostgres), fix, "the last leader, on %s, has failed: %s", last.Host, last.Reason)
 }
 
-// cannotRuleOut reports whether a failure may persist although no other check has found it. A missing
+// mayPersist reports whether a failure may persist although no other check has found it. A missing
 // stream would have been found again, so a report of that is outdated. Only a forwarder tries to
 // publish the waiting events, so a report that the stream rejects them stands.
-func (fs *report) cannotRuleOut(code fault.Code) bool {
+func (fs *report) mayPersist(code fault.Code) bool {
 	switch code {
 	case "", fault.CodePostgres, fault.CodeColumnMissing, fault.CodeReceiptConflict,
 		fault.CodePositionConflict, fault.CodePositionInvalid, fault.CodeStreamError, fault.CodeStreamRejected:

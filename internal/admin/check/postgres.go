@@ -12,7 +12,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// checkPostgres is the stage for everything in PostgreSQL but the state of the slot.
+// checkPostgres checks the server's settings, the table, the publication, the role's privileges and
+// the standby servers. The state of the slot is left to checkSlot.
 func (c *fullCheck) checkPostgres(ctx context.Context) {
 	if c.inst == nil {
 		return
@@ -31,7 +32,8 @@ func (c *fullCheck) checkPostgres(ctx context.Context) {
 	c.addError(c.checkFailover(ctx, leader), fixPostgres)
 }
 
-// readLastLeader returns the report of the last leader. Without one, the default options are checked.
+// readLastLeader returns what the most recently active forwarder has stored about itself, including
+// its options. If there is no such report, the zero value stands for the default options.
 func (c *fullCheck) readLastLeader(ctx context.Context) ledger.LeaderReport {
 	// Other checks report why the ledger cannot be read.
 	state, err := ledger.New(c.conn, c.Outbox).Source.State(ctx)

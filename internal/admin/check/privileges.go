@@ -74,9 +74,10 @@ func (fs *report) listWriters(ctx context.Context, conn *pg.Conn, outbox decode.
 	return nil
 }
 
-// checkExposure warns if one of the forwarder's tables is more open than the outbox. A forged
-// receipt lets prune delete an undelivered row, or has the leader publish a forged dead letter. A
-// deleted receipt makes recover publish its rows again.
+// checkExposure warns if a role can write to the forwarder's own tables, but not to the outbox table.
+// Those tables hold the receipts, which record what has been delivered. A forged receipt lets prune
+// delete an undelivered row, or has the leader publish a forged dead letter. A deleted receipt makes
+// recover publish its rows again.
 func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	for _, grant := range catalog.RequiredGrants(outbox).Internal() {
 		exposed, err := readExposure(ctx, conn, grant.Table, outbox.Table)

@@ -15,7 +15,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// checkSlot is the stage for whether the slot can deliver.
+// checkSlot reports whether the replication slot can deliver events: it must exist, be decodable, keep
+// its WAL, and not be held by another program.
 func (c *fullCheck) checkSlot(ctx context.Context) {
 	if c.inst == nil {
 		return
@@ -83,7 +84,7 @@ func (fs *report) checkDecoding(ctx context.Context, conn *pg.Conn, inst *catalo
 			"whether the server can decode slot %s is unknown: %v", inst.Outbox.Slot, err)
 	case pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded:
 		// A leader needs neither the free slot nor the temporary file of this attempt.
-	case err != nil && fs.For(checked).Fault() == nil:
+	case err != nil && fs.For(requiredOperations).Fault() == nil:
 		fs.Append(failure(slot.ExplainPluginError(err), fixPostgres))
 	}
 }

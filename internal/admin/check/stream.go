@@ -17,7 +17,7 @@ const minDuplicateWindow = 30 * time.Second
 // maxAgeFlag is the limit that the fixes recommend.
 const maxAgeFlag = "--max-age 30d"
 
-// checkStream is the stage for whether NATS is reachable, and has a stream that fits the outbox.
+// checkStream reports whether NATS is reachable, and has a stream that fits the outbox.
 func (c *fullCheck) checkStream(ctx context.Context) {
 	c.findings.Append(c.natsFailure...)
 
@@ -30,7 +30,8 @@ func (c *fullCheck) checkStream(ctx context.Context) {
 	c.addError(err, fixJetStream)
 }
 
-// checkPublishing is the stage for what can go wrong when a forwarder uses a stream that exists.
+// checkPublishing checks the permissions to publish to an existing stream, and the settings that put
+// its events at risk.
 func (c *fullCheck) checkPublishing(ctx context.Context) {
 	if !c.stream.Exists {
 		return
@@ -126,6 +127,8 @@ func (fs *report) checkUndetectableLoss(info sink.StreamStatus) {
 			"a power failure can lose messages without a trace", info.Name, info.Retention)
 }
 
+// checkStreamLimits warns about limits that drop or reject events, and about the absence of any limit.
+// maxBytesFlag is the flag of the nats CLI that lifts the size limit.
 func (fs *report) checkStreamLimits(info sink.StreamStatus, maxBytesFlag string) {
 	if info.MaxMsgs > 0 || info.MaxBytes > 0 {
 		effect := "it drops its oldest events, read or not"

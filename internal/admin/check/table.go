@@ -2,9 +2,12 @@ package check
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -31,7 +34,8 @@ func hasRows(ctx context.Context, conn *pg.Conn, table decode.TableName) bool {
 	return err == nil && exists
 }
 
-// checkExistingRows reports a table whose rows wait for the choice of a backfill.
+// checkExistingRows fails if the table has rows from before setup, and the user has not chosen which
+// of them to publish.
 func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) {
 	if inst.Table == nil {
 		return
@@ -44,14 +48,15 @@ func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *ca
 
 	// Before the first setup, the ledger's tables do not exist. Later, other rules say why they cannot be read.
 	state, err := ledger.New(conn, inst.Outbox).Source.State(ctx)
-	if err != nil && inst.Outbox.Phase != definition.Proposed {
+	if err != nil && inst.Outbox.Lifecycle != definition.Proposed {
 		return
 	}
 
-	fs.AddError(rules.RequireBackfill(inst.Outbox, state.Phase, isFilled))
+	fs.AddError(rules.RequireBackfill(inst.Outbox, state.Stage, isFilled))
 }
 
-// checkAppendFunction follows the other stages, which would stop at its failure although delivery works.
+// checkAppendFunction checks outbox_append, the SQL function that producers call. It must run last:
+// several checks are skipped after a failure, and a broken function is no reason to skip them.
 func (c *fullCheck) checkAppendFunction(ctx context.Context) {
 	if c.inst == nil {
 		return
@@ -113,6 +118,44 @@ func (fs *report) checkReplicaIdentity(ctx context.Context, conn *pg.Conn, table
 		fs.Fail(fault.CodeTableIdentity, rules.ReplicaIdentityFix(table),
 			"publication %s publishes updates or deletes of %s, which has no replica identity: UPDATE and DELETE fail",
 			publication, table)
+	}
+
+	return nil
+}
+
+// defaultPartitionSQL selects the name and the constraint of the default partition of a table that is
+// partitioned by range. With partitioning by list, the default partition is an ordinary place for
+// rows.
+const defaultPartitionSQL = `
+	SELECT partdefid::regclass::text, coalesce(pg_get_partition_constraintdef(partdefid), 'true')
+	FROM pg_partitioned_table
+	WHERE partrelid = to_regclass($1) AND partstrat = 'r' AND partdefid <> 0`
+
+// partitionHasRowsSQL reads a partition through its parent, because the role may have no privilege on the partition itself.
+const partitionHasRowsSQL = `SELECT EXISTS (SELECT FROM %s WHERE %s)`
+
+// checkDefaultPartition warns if the default partition has rows. The usual way to move them to a
+// proper partition is to insert them into the table again, which would publish their events twice.
+func (fs *report) checkDefaultPartition(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
+	var name, constraint string
+
+	err := conn.QueryRow(ctx, defaultPartitionSQL, outbox.Table.Sanitize()).Scan(&name, &constraint)
+	if errors.Is(err, pgx.ErrNoRows) {
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("look up the default partition of %s: %w", outbox.Table, err)
+	}
+
+	var hasRows bool
+	if err := conn.QueryRow(ctx, fmt.Sprintf(partitionHasRowsSQL, outbox.Table.Sanitize(), constraint)).Scan(&hasRows); err != nil {
+		return fmt.Errorf("read partition %s: %w", name, err)
+	}
+
+	if hasRows {
+		fs.Warn(fault.CodeTableDefaultPartition,
+			"move them to a standalone table, and then attach that: see \"Rows in the default partition\" in docs/SCALING.md",
+			"the default partition %s has rows: moving them to an attached partition, as pg_partman does, publishes them again", name)
 	}
 
 	return nil

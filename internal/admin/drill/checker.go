@@ -18,7 +18,8 @@ type Checker struct {
 	// highestBeforeGap is the value of highest when the drill last made the slot miss events.
 	highestBeforeGap int64
 
-	// missed are the events that may still arrive late, and repaired counts those that did.
+	// missed are the events that the drill made the slot miss and that have yet to arrive. repaired
+	// counts the missed events that the recover command has since published.
 	missed   span
 	repaired int64
 }

@@ -30,7 +30,9 @@ func (l Leftover) String() string {
 		l.Server, l.Statement)
 }
 
-// cleanUp removes the sandbox, and returns the former primaries from which it could not.
+// cleanUp removes the drill's temporary outbox (the sandbox). After a failover, the former primary may
+// still have the drill's slot, which would retain WAL until its disk is full. cleanUp therefore tries
+// every host, and returns the former primaries on which the operator has to drop the slot.
 func (d *drill) cleanUp(ctx context.Context) []Leftover {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()

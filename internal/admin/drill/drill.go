@@ -54,7 +54,8 @@ type Config struct {
 	Log *slog.Logger
 }
 
-// drill is the state of one run.
+// drill is the state of one run. It writes numbered events to a temporary outbox (the sandbox), injects
+// faults into the two forwarders that deliver them (the nodes), and records what reaches the stream.
 type drill struct {
 	cfg        Config
 	executable string
@@ -110,7 +111,8 @@ func Run(ctx context.Context, cfg Config) (Report, error) {
 		timeline:   &timeline{out: cfg.Output},
 	}
 
-	// A drill that was killed leaves its sandbox. This also shows that the new one can be removed.
+	// Remove what a killed drill may have left, before anything is created. A user who may not delete the
+	// stream finds out now rather than during the cleanup.
 	if err := d.sandbox.remove(ctx); err != nil {
 		return Report{}, d.sandbox.explain(err)
 	}

@@ -11,6 +11,15 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// event is the payload that the drill writes to its temporary outbox and reads back from the stream.
+// Events are numbered from 1, so the reader can tell whether any is lost, repeated or out of order.
+type event struct {
+	Number int64 `json:"number"`
+
+	// WrittenAt is in Unix microseconds, by the clock of this process.
+	WrittenAt int64 `json:"written_at"`
+}
+
 const (
 	reconnectInterval = 300 * time.Millisecond
 	insertTimeout     = 5 * time.Second
@@ -30,14 +39,6 @@ const (
 	highestEventSQL = `SELECT coalesce(max(aggregate_version), 0) FROM %s.outbox`
 )
 
-// event is the payload of the drill's events.
-type event struct {
-	Number int64 `json:"number"`
-
-	// WrittenAt is in Unix microseconds, by the clock of this process.
-	WrittenAt int64 `json:"written_at"`
-}
-
 // writeEvents commits numbered events until ctx is canceled, and reconnects after every error.
 func (d *drill) writeEvents(ctx context.Context) {
 	for {
@@ -50,6 +51,8 @@ func (d *drill) writeEvents(ctx context.Context) {
 	}
 }
 
+// writeSession writes events on one connection, continuing after the highest number that was committed.
+// It returns nil if ctx is canceled between two transactions.
 func (d *drill) writeSession(ctx context.Context) error {
 	conn, err := d.sandbox.connect(ctx, pg.AsProducer)
 	if err != nil {

@@ -42,8 +42,8 @@ type failoverLog struct {
 	byTimeline map[uint32]Failover
 }
 
-// add records one forwarder's view. The first to reconnect sees a surviving slot before either has
-// advanced it, so the slot has survived exactly if one of them says so.
+// add records what one forwarder has logged. The two can disagree: the first to reconnect finds the slot
+// intact and advances it, so the second finds it moved. The slot has survived if either says so.
 func (l *failoverLog) add(f Failover, outcome ledger.SlotOutcome) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

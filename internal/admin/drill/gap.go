@@ -26,9 +26,13 @@ const (
 	advanceSlotSQL = `SELECT pg_replication_slot_advance($1, $2::text::pg_lsn)`
 )
 
-// missEvents moves the slot past undelivered events, as a failover manager might. Then it does
-// what an operator would do: it waits for the alert and runs recover once. The forwarders run
-// with --recover=false, because recovery would also repair the losses that other faults are meant to expose.
+// missEvents is the scenario in which the replication slot is moved past undelivered events, as a
+// failover manager might do. Those events form a gap: they are in the table, but the slot will never
+// send them. Like an operator, it waits until a forwarder reports the gap, and then runs the recover
+// command once. It returns a description of the effect for the timeline.
+//
+// The forwarders run with --recover=false, because automatic recovery would also repair the losses
+// that the other scenarios are meant to expose.
 func missEvents(ctx context.Context, d *drill) (string, error) {
 	// An interrupted drill must finish the repair, or it would report its own fault as a loss.
 	ctx = context.WithoutCancel(ctx)

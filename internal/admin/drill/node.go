@@ -27,7 +27,9 @@ const (
 // killed is the state of a node whose process the drill has killed.
 const killed forwarder.State = "killed"
 
-// node is a forwarder process and the proxies through which it reaches the servers.
+// node is one of the drill's two forwarder processes, with the proxies through which it reaches the
+// servers. The drill injects faults by signaling the process or by cutting its proxies, so the user's
+// servers are not disturbed. It learns the state of the process from its JSON log.
 type node struct {
 	name     string
 	pair     *pair
@@ -69,7 +71,8 @@ func (n *node) start() (err error) {
 	return err
 }
 
-// readLogLine follows the forwarder by the attributes of its log records. Messages are for people.
+// readLogLine updates the node and its pair from one log record. It relies only on the attributes,
+// because the wording of a message may change.
 func (n *node) readLogLine(line string) {
 	n.relayLogLine(line)
 

@@ -11,7 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 )
 
-// pair is the two forwarders that compete for the drill's slot.
+// pair is the two forwarder processes that compete for the drill's replication slot. The one that holds
+// the slot is the leader. The other is the standby, which takes over when a fault stops the leader.
 type pair struct {
 	nodes      []*node
 	socketDir  string
@@ -20,7 +21,7 @@ type pair struct {
 
 	// The nodes set these fields from their logs.
 	lastLeader atomic.Pointer[node]
-	gapFound   atomic.Bool
+	gapFound   atomic.Bool // a forwarder has reported that events are missing from the stream
 	failovers  *failoverLog
 }
 
@@ -69,6 +70,7 @@ func (p *pair) ready() bool {
 	return p.leader().state() == forwarder.Streaming && p.standby().state() == forwarder.Standby
 }
 
+// repair undoes all injected faults, and restarts any process that has exited.
 func (p *pair) repair() error {
 	for _, n := range p.nodes {
 		if err := n.repair(); err != nil {

@@ -8,7 +8,9 @@ import (
 
 const maxLatencySamples = 1_000_000
 
-// recorder collects the events that arrive in the stream. It is safe for concurrent use.
+// recorder checks the order of the drill's events as they arrive in the stream, and measures their
+// latency. The stream's consumer adds events while the scenarios poll the progress, so it is safe for
+// concurrent use.
 type recorder struct {
 	mu           sync.Mutex
 	checker      *Checker
@@ -22,10 +24,10 @@ type recorder struct {
 
 // progress is a snapshot of a recorder and its Checker.
 type progress struct {
-	highest  int64
+	highest  int64 // the highest event number that has arrived
 	findings Findings
-	missed   span
-	repaired int64
+	missed   span  // the events that the drill made the slot miss and that have yet to arrive
+	repaired int64 // the number of missed events that have arrived
 
 	// newestEvent is when the event that arrived last was written.
 	newestEvent time.Time
@@ -51,6 +53,7 @@ func (r *recorder) add(e event) {
 	}
 }
 
+// beginFault suspends the sampling of latencies until endFault, so that the percentiles describe normal delivery.
 func (r *recorder) beginFault() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -65,6 +68,7 @@ func (r *recorder) endFault() {
 	r.healthySince = time.Now()
 }
 
+// allowLate announces that the outstanding events up to number last will arrive after newer ones.
 func (r *recorder) allowLate(last int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -18,6 +18,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
+// sandbox is the drill's temporary outbox: a schema, publication, slot and stream of the same name.
+type sandbox struct {
+	name     string
+	postgres pg.Config
+	nats     *stream.Client
+}
+
 // Bounds on the max_bytes of the drill's stream, in an account that requires one.
 const (
 	minStreamBytes = 4 << 20
@@ -46,13 +53,6 @@ const (
 	dropPublicationSQL = `DROP PUBLICATION IF EXISTS %s`
 	dropSchemaSQL      = `DROP SCHEMA IF EXISTS %s CASCADE`
 )
-
-// sandbox is the drill's temporary outbox: a schema, publication, slot and stream of the same name.
-type sandbox struct {
-	name     string
-	postgres pg.Config
-	nats     *stream.Client
-}
 
 // lockSandboxName returns the name of the sandbox, and locks it until conn is closed. The name is
 // derived from the database, so that a drill finds what a killed one has left.
@@ -178,11 +178,8 @@ func (s *sandbox) remove(ctx context.Context) error {
 	if _, err := conn.Exec(ctx, s.sql(dropPublicationSQL)); err != nil {
 		return fmt.Errorf("drop publication %s: %w", s.name, err)
 	}
-	if _, err := conn.Exec(ctx, s.sql(dropSchemaSQL)); err != nil {
-		return fmt.Errorf("drop schema %s: %w", s.name, err)
-	}
 
-	return nil
+	return pg.Exec(ctx, conn, "drop schema "+s.name, s.sql(dropSchemaSQL))
 }
 
 // explain adds to the error for a missing privilege that a drill needs more of them than a forwarder.

@@ -1,7 +1,6 @@
 package setup
 
 import (
-	"context"
 	"encoding/json"
 	"errors"
 
@@ -47,35 +46,26 @@ type Action struct {
 
 	// Rows is the outcome of a backfill that has been created.
 	Rows *reconcile.BackfillResult `json:"rows,omitempty"`
-
-	create func(context.Context) error
 }
 
-// errExists is returned by an action that finds its part created by a concurrent setup.
+// errExists means that a concurrent setup has created a part since it was found missing.
 var errExists = errors.New("created concurrently")
 
 func existing(part Part, name string) *Action {
 	return &Action{Part: part, Name: name, Result: ResultExists}
 }
 
-// apply creates the part if it is missing, and updates Result.
-func (a *Action) apply(ctx context.Context) error {
-	if a.Result != ResultMissing {
-		return nil
-	}
-
-	err := a.create(ctx)
-
+// creationResult converts the error of an attempt to create a part into an Action.Result. Losing the
+// race against a concurrent setup is not an error.
+func creationResult(err error) (string, error) {
 	switch {
 	case err == nil:
-		a.Result = ResultCreated
+		return ResultCreated, nil
 	case errors.Is(err, errExists), isDuplicate(err):
-		a.Result = ResultExists
+		return ResultExists, nil
 	default:
-		return err
+		return ResultMissing, err
 	}
-
-	return nil
 }
 
 // isDuplicate reports whether a concurrent setup created the object first. If its transaction was

@@ -2,13 +2,14 @@ package setup
 
 import (
 	"context"
+	"fmt"
 	"slices"
 )
 
 // Apply creates the missing parts, and calls report for each of the actions in order. It changes nothing if
 // [Plan.Fault] returns an error.
 func (p *Planner) Apply(ctx context.Context, report func(Action)) error {
-	if err := p.Fault(); err != nil {
+	if err := p.Plan.Fault(); err != nil {
 		return err
 	}
 
@@ -20,13 +21,14 @@ func (p *Planner) Apply(ctx context.Context, report func(Action)) error {
 		return err
 	}
 
-	// Some checks need all parts to exist, and a concurrent setup may have used other options.
-	outcome, err := NewPlanner(ctx, p.conn, p.nats, p.opts)
+	// Inspect the result by planning again: some checks need all parts to exist, and a concurrent setup
+	// may have used other options.
+	after, err := NewPlanner(ctx, p.conn, p.nats, p.opts)
 	if err != nil {
 		return err
 	}
 
-	if err := outcome.Findings.Fault(); err != nil || p.stream.action == nil {
+	if err := after.Plan.Findings.Fault(); err != nil || p.stream.action == nil {
 		return err
 	}
 
@@ -38,13 +40,13 @@ func (p *Planner) applySteps(ctx context.Context, report func(Action)) error {
 	// first, so that a rejection leaves nothing behind in PostgreSQL. The loop then only reports it.
 	streamStep := slices.Index(p.steps, p.stream.action)
 	if streamStep >= 0 {
-		if err := p.stream.action.apply(ctx); err != nil {
+		if err := p.applyAction(ctx, p.stream.action); err != nil {
 			return err
 		}
 	}
 
 	for i, action := range p.steps {
-		if err := action.apply(ctx); err != nil {
+		if err := p.applyAction(ctx, action); err != nil {
 			// If a migration fails, the user still has to learn that the stream exists by now.
 			if i < streamStep {
 				report(*p.stream.action)
@@ -53,10 +55,39 @@ func (p *Planner) applySteps(ctx context.Context, report func(Action)) error {
 			return err
 		}
 
-		if slices.Contains(p.Actions, action) {
+		if slices.Contains(p.Plan.Actions, action) {
 			report(*action)
 		}
 	}
 
 	return nil
+}
+
+// applyAction creates the part if it is missing, and updates action.Result.
+func (p *Planner) applyAction(ctx context.Context, action *Action) (err error) {
+	if action.Result != ResultMissing {
+		return nil
+	}
+
+	switch action.Part {
+	case PartTables:
+		err = Migrate(ctx, p.conn, p.migrations)
+	case PartPublication:
+		err = createPublication(ctx, p.conn, p.opts.Outbox)
+	case PartStream:
+		err = p.createStream(ctx, action)
+	case PartDefinition:
+		err = p.storeDefinition(ctx)
+	case PartBackfill:
+		action.Rows, err = p.recordBackfill(ctx)
+	case PartSlot:
+		// Like the stage, the options are those from before this setup stored anything.
+		err = createSlot(ctx, p.conn, p.nats, p.Plan.opts, p.stage)
+	default:
+		err = fmt.Errorf("setup cannot create a part of kind %s", action.Part)
+	}
+
+	action.Result, err = creationResult(err)
+
+	return err
 }

@@ -46,13 +46,13 @@ func ParseBackfill(rows, condition string) (Backfill, error) {
 	}
 }
 
-func readPhase(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (ledger.SetupStage, error) {
+func readStage(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (ledger.SetupStage, error) {
 	state, err := ledger.New(conn, outbox).Source.State(ctx)
 	if pg.SQLState(err) == pgerrcode.UndefinedTable {
-		return ledger.PhaseNew, nil
+		return ledger.StageNew, nil
 	}
 
-	return state.Phase, err
+	return state.Stage, err
 }
 
 // readProgress reads whether the table has rows, and how far earlier setups have got.
@@ -65,14 +65,14 @@ func (p *Planner) readProgress(ctx context.Context, inst *catalog.Installation) 
 		}
 	}
 
-	p.phase, err = readPhase(ctx, p.conn, p.opts.Outbox)
+	p.stage, err = readStage(ctx, p.conn, p.opts.Outbox)
 
 	return err
 }
 
 // planBackfill plans the decision about existing rows, unless an earlier setup has made it.
 func (p *Planner) planBackfill(ctx context.Context, inst *catalog.Installation) error {
-	if p.phase == ledger.PhaseNew {
+	if p.stage == ledger.StageNew {
 		return p.planFirstBackfill(ctx, inst)
 	}
 
@@ -94,8 +94,10 @@ func (p *Planner) readHasRows(ctx context.Context) (exists bool, err error) {
 }
 
 func (p *Planner) planFirstBackfill(ctx context.Context, inst *catalog.Installation) error {
+	action := &Action{Part: PartBackfill, Name: p.opts.Table.String(), Result: ResultMissing}
+	p.steps = append(p.steps, action)
+
 	if inst.Table == nil {
-		p.planEmptyBackfill()
 		return nil
 	}
 
@@ -115,47 +117,40 @@ func (p *Planner) planFirstBackfill(ctx context.Context, inst *catalog.Installat
 		return explainConditionError(err)
 	}
 
+	// The backfill of an empty table is recorded too, but is not shown to the user.
 	if !p.hasRows {
-		p.planEmptyBackfill()
 		return nil
 	}
 
-	action := p.backfillAction(p.opts.Backfill)
 	action.SQL = fmt.Sprintf("-- Rows that match the backfill: %d. Only outbox-cdc setup can record it.\n", matching)
-	p.add(action)
+	p.Plan.Actions = append(p.Plan.Actions, action)
 
 	return nil
 }
 
-// planEmptyBackfill plans a step that is not worth reporting. Rows that arrive in the meantime
-// are new, so all of them are published.
-func (p *Planner) planEmptyBackfill() {
-	p.steps = append(p.steps, p.backfillAction(BackfillAll))
-}
+// recordBackfill stores which of the existing rows the forwarder is to publish.
+func (p *Planner) recordBackfill(ctx context.Context) (*reconcile.BackfillResult, error) {
+	backfill := p.opts.Backfill
 
-func (p *Planner) backfillAction(backfill Backfill) *Action {
-	action := &Action{Part: PartBackfill, Name: p.opts.Table.String(), Result: ResultMissing}
-
-	action.create = func(ctx context.Context) error {
-		chosen, err := outboxtable.NewCondition(ctx, p.conn, string(backfill))
-		if err != nil {
-			return err
-		}
-
-		rows, err := reconcile.Backfill(ctx, p.conn, p.opts.Outbox, chosen, p.opts.Log)
-		if err != nil {
-			return err
-		}
-		if rows == nil {
-			return errExists
-		}
-
-		action.Rows = rows
-
-		return nil
+	// If the table was empty when the plan was made, any row in it now is new, and must be published.
+	if !p.hasRows {
+		backfill = BackfillAll
 	}
 
-	return action
+	chosen, err := outboxtable.NewCondition(ctx, p.conn, string(backfill))
+	if err != nil {
+		return nil, err
+	}
+
+	rows, err := reconcile.Backfill(ctx, p.conn, p.opts.Outbox, chosen, p.opts.Log)
+	if err != nil {
+		return nil, err
+	}
+	if rows == nil {
+		return nil, errExists
+	}
+
+	return rows, nil
 }
 
 // explainConditionError blames the condition for any error of the server that a retry would not fix.

@@ -12,9 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
-// A database can have several outboxes. This file has the combinations that setup refuses.
-
-// refuseConflicts fails if a new outbox could damage another of the database, or be damaged by it.
+// refuseConflicts fails if a new outbox clashes with another outbox of the database. Two outboxes must
+// not share a name or a source. Nor may they publish the same rows, because one could prune a row that
+// the other has yet to deliver.
 func refuseConflicts(ctx context.Context, conn *pg.Conn, inst *catalog.Installation, others []definition.Outbox) error {
 	proposed := inst.Outbox
 
@@ -52,23 +52,19 @@ func refuseSameName(proposed, other definition.Outbox) error {
 	}
 }
 
-// refuseSharedRows fails if another outbox has the rows of this one's table, unless both are shards.
+// refuseSharedRows fails if another outbox publishes the same table, unless both are shards: outboxes
+// whose publications divide the rows with row filters.
 func refuseSharedRows(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
-	others, err := catalog.ReadOtherOutboxesOf(ctx, conn, outbox.Table, outbox)
+	others, err := catalog.ReadTablePeers(ctx, conn, outbox)
 	if err != nil {
 		return err
 	}
 
 	for _, other := range others {
-		areShards, err := catalog.AreShards(ctx, conn, outbox, other)
-		if err != nil {
-			return err
-		}
-
-		if !areShards {
+		if !other.IsShard {
 			message := fmt.Sprintf("outbox %s already publishes the rows of %s, and a row belongs to one outbox", other.Slot, other.Table)
 			hint := "check --slot, or give this outbox a --table of its own; " +
-				"for a second stream with the same events, use a JetStream mirror or source; " + replacementHint(other)
+				"for a second stream with the same events, use a JetStream mirror or source; " + replacementHint(other.Outbox)
 
 			return fault.NewUsage(message, hint)
 		}

@@ -8,8 +8,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
+// planDefinition plans to store the definition: the row with the outbox's table, stream and other
+// settings, which all later commands read. Until it is stored, a definition is only proposed.
 func (p *Planner) planDefinition() *Action {
-	if p.opts.Phase != definition.Proposed {
+	if p.opts.Lifecycle != definition.Proposed {
 		return existing(PartDefinition, p.opts.Slot)
 	}
 
@@ -18,10 +20,11 @@ func (p *Planner) planDefinition() *Action {
 		Name:   p.opts.Slot,
 		Result: ResultMissing,
 		SQL:    definition.InsertSQL(p.opts.Outbox),
-		create: p.storeDefinition,
 	}
 }
 
+// storeDefinition inserts the definition, and marks p.opts as stored for the steps that follow. It
+// returns errExists if a concurrent setup has inserted an identical one.
 func (p *Planner) storeDefinition(ctx context.Context) error {
 	proposed := p.opts.Outbox
 
@@ -43,7 +46,7 @@ func (p *Planner) storeDefinition(ctx context.Context) error {
 		err = errExists
 	}
 
-	p.opts.Phase = definition.Stored
+	p.opts.Lifecycle = definition.Stored
 
 	return err
 }

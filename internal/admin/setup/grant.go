@@ -129,7 +129,7 @@ func (p *Planner) planGrants(ctx context.Context) error {
 		return fmt.Errorf("look up role %s: %w", role, err)
 	}
 
-	p.isGranteeMissing = !exists
+	p.Plan.isGranteeMissing = !exists
 
 	if p.opts.DryRun {
 		return nil
@@ -137,11 +137,11 @@ func (p *Planner) planGrants(ctx context.Context) error {
 
 	if !exists {
 		return fault.NewUsage(fmt.Sprintf("--grant: role %q does not exist", role),
-			"correct the name, or have the PostgreSQL administrator create the role, with a password: "+createRoleSQL(p.Server, role))
+			"correct the name, or have the PostgreSQL administrator create the role, with a password: "+createRoleSQL(p.Plan.Server, role))
 	}
 
 	// The grantee's forwarder creates the slot that this role may not.
-	if !p.Server.CanReplicate {
+	if !p.Plan.Server.CanReplicate {
 		p.opts.NoSlot = true
 	}
 
@@ -151,14 +151,14 @@ func (p *Planner) planGrants(ctx context.Context) error {
 // lockGrantsSQL precedes a grant in its transaction, because concurrent grants on one object fail.
 const lockGrantsSQL = `SELECT pg_advisory_xact_lock(%d); `
 
-// applyGrants grants what the current role may, and notes the rest in p.RemainingGrants.
+// applyGrants grants what the current role may, and notes the rest in p.Plan.RemainingGrants.
 func (p *Planner) applyGrants(ctx context.Context) error {
 	role := p.opts.Grant
 	if role == "" {
 		return nil
 	}
 
-	for _, grant := range forwarderGrants(p.opts.Outbox, p.Server, role) {
+	for _, grant := range forwarderGrants(p.opts.Outbox, p.Plan.Server, role) {
 		_, err := p.conn.Exec(ctx, fmt.Sprintf(lockGrantsSQL, pg.MigrationLock)+grant.sql)
 		if err != nil && pg.SQLState(err) != pgerrcode.InsufficientPrivilege {
 			return fmt.Errorf("grant privileges to %s: %w", role, err)
@@ -173,7 +173,7 @@ func (p *Planner) applyGrants(ctx context.Context) error {
 		}
 
 		if !isGranted {
-			p.RemainingGrants = append(p.RemainingGrants, grant.sql+" -- as "+grant.grantor)
+			p.Plan.RemainingGrants = append(p.Plan.RemainingGrants, grant.sql+" -- as "+grant.grantor)
 		}
 	}
 

@@ -49,7 +49,7 @@ func pendingSQL(schema catalog.Schema) string {
 
 // planTables returns one action for the outbox table and the forwarder's tables, or one for each if
 // only the former exists.
-func planTables(conn *pg.Conn, inst *catalog.Installation) []*Action {
+func planTables(inst *catalog.Installation) []*Action {
 	name := inst.Outbox.Table.String()
 
 	sql := pendingSQL(inst.Schema)
@@ -62,7 +62,6 @@ func planTables(conn *pg.Conn, inst *catalog.Installation) []*Action {
 		Name:   name,
 		Result: ResultMissing,
 		SQL:    sql,
-		create: func(ctx context.Context) error { return Migrate(ctx, conn, inst.Schema.Set) },
 	}
 	if inst.Table == nil {
 		return []*Action{migrate}

@@ -13,7 +13,7 @@ type Plan struct {
 	Server  catalog.Server
 	Actions []*Action
 
-	// Findings are as they bear on setup, in an order in which their fixes can be applied.
+	// Findings are the warnings and the failures that prevent the setup, in an order in which their fixes can be applied.
 	Findings rules.Findings
 
 	// Table is nil unless the outbox table existed before.
@@ -31,14 +31,17 @@ type Plan struct {
 	// isSlotInUse means that a forwarder seems to be running already.
 	isSlotInUse bool
 
-	opts   Options
-	stream streamPlan
+	// opts are the options for which the plan was made.
+	opts Options
+
+	// streamSubjects are the subjects that the stream has or will have.
+	streamSubjects []string
 }
 
 // NextStep returns the command that follows a successful [Planner.Apply].
 func (p *Plan) NextStep() string {
 	stored := p.opts.Outbox
-	stored.Phase = definition.Stored
+	stored.Lifecycle = definition.Stored
 
 	command := stored.Command("start")
 
@@ -77,7 +80,7 @@ func (p *Plan) Fault() error {
 	return last.Fault()
 }
 
-// EarlierFailures returns those that have to be fixed before the one that [Plan.Fault] returns.
+// EarlierFailures returns the failures that have to be fixed before the one that [Plan.Fault] returns.
 func (p *Plan) EarlierFailures() rules.Findings {
 	failures := p.Findings.Failures()
 

@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
@@ -15,7 +16,15 @@ import (
 
 // Planner makes a [Plan] and applies it. It keeps using the connections that were passed to [NewPlanner].
 type Planner struct {
-	*Plan
+	// Plan is complete when NewPlanner returns. Apply updates it with the results.
+	Plan *Plan
+
+	// opts begin as the caller's options. Planning may set NoSlot, and Apply marks the outbox as stored.
+	opts Options
+
+	// stream and migrations are what Apply needs to create the stream and the tables.
+	stream     streamPlan
+	migrations stateschema.Set
 
 	conn *pg.Conn
 	nats *stream.Client
@@ -26,9 +35,9 @@ type Planner struct {
 	// steps are what Apply runs: the Actions, and the backfill of an empty table, which is not worth reporting.
 	steps []*Action
 
-	// phase is how far earlier setups have got, and hasRows whether the outbox table has any. Both
+	// stage is how far earlier setups have got, and hasRows whether the outbox table has any. Both
 	// are zero if a failure has kept the tables from being read.
-	phase   ledger.SetupStage
+	stage   ledger.SetupStage
 	hasRows bool
 }
 
@@ -46,7 +55,7 @@ func NewPlanner(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 		return nil, err
 	}
 
-	if opts.Phase == definition.Proposed {
+	if opts.Lifecycle == definition.Proposed {
 		if err := refuseConflicts(ctx, conn, inst, others); err != nil {
 			return nil, err
 		}
@@ -60,7 +69,7 @@ func NewPlanner(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 		RemainingGrants: []string{},
 		isSlotInUse:     inst.Slot != nil && inst.Slot.ActivePID != nil,
 	}
-	p := &Planner{Plan: plan, conn: conn, nats: nats, others: others}
+	p := &Planner{Plan: plan, opts: opts, migrations: inst.Schema.Set, conn: conn, nats: nats, others: others}
 
 	if err := p.refuseCaseVariant(ctx, inst); err != nil {
 		return nil, err
@@ -71,13 +80,14 @@ func NewPlanner(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 	}
 
 	p.stream = p.planStream(ctx, inst)
+	p.Plan.streamSubjects = p.stream.subjects
 
 	obstacles, err := p.findObstacles(ctx, inst)
 	if err != nil {
 		return nil, err
 	}
 
-	p.Findings = obstacles
+	p.Plan.Findings = obstacles
 
 	// Planning goes on despite obstacles, so that the user learns of all problems at once. If it fails, say for
 	// lack of SELECT on the table, an obstacle explains that better than the error does.
@@ -88,7 +98,8 @@ func NewPlanner(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 	return p, nil
 }
 
-// findObstacles returns the findings that need no row to be read.
+// findObstacles returns the problems that the system catalogs and NATS reveal, such as a missing
+// privilege. It does not query the outbox table.
 func (p *Planner) findObstacles(ctx context.Context, inst *catalog.Installation) (rules.Findings, error) {
 	privileges, err := p.checkPrivileges(ctx, inst)
 	if err != nil {
@@ -120,7 +131,7 @@ func (p *Planner) planParts(ctx context.Context, inst *catalog.Installation) err
 	}
 
 	if inst.Table != nil {
-		if problem := p.findInsufficiency(ctx, inst); problem != nil {
+		if problem := p.findOptionProblem(ctx, inst); problem != nil {
 			return p.suggestCommand(ctx, inst, *problem)
 		}
 
@@ -129,8 +140,8 @@ func (p *Planner) planParts(ctx context.Context, inst *catalog.Installation) err
 		}
 	}
 
-	p.add(planTables(p.conn, inst)...)
-	p.add(planPublication(p.conn, inst))
+	p.add(planTables(inst)...)
+	p.add(planPublication(inst))
 
 	if p.stream.action != nil {
 		p.add(p.stream.action)
@@ -142,15 +153,15 @@ func (p *Planner) planParts(ctx context.Context, inst *catalog.Installation) err
 		return err
 	}
 
-	isSlotOmitted := p.opts.NoSlot || (p.opts.NoReplacement && p.phase == ledger.PhaseReady)
+	isSlotOmitted := p.opts.NoSlot || (p.opts.NoReplacement && p.stage == ledger.StageReady)
 	if !isSlotOmitted {
 		p.add(p.planSlot(inst))
 	}
 
-	// Only recover can replace a slot that the server cannot decode, and it needs the stream. So this must not
-	// keep a setup from creating that.
+	// If the slot cannot be decoded and the stream is missing too, setup must still create the stream,
+	// because recover needs a stream to replace the slot. So the slot is not checked in that case.
 	if !isSlotOmitted && !p.stream.isNew {
-		p.report(rules.SlotDecodes(ctx, p.conn, inst))
+		p.addFindings(rules.SlotDecodes(ctx, p.conn, inst))
 	}
 
 	return nil
@@ -163,12 +174,12 @@ func mayReadTables(inst *catalog.Installation) bool {
 	return !isOtherRelation && rules.Schema(inst.Schema, "").For(rules.Setup).Fault() == nil
 }
 
-// report adds findings as they bear on setup.
-func (p *Planner) report(findings rules.Findings) {
-	p.Findings = append(p.Findings, findings.For(rules.Setup)...)
+// addFindings adds findings to the plan, with the severity that they have during a setup.
+func (p *Planner) addFindings(findings rules.Findings) {
+	p.Plan.Findings = append(p.Plan.Findings, findings.For(rules.Setup)...)
 }
 
 func (p *Planner) add(actions ...*Action) {
-	p.Actions = append(p.Actions, actions...)
+	p.Plan.Actions = append(p.Plan.Actions, actions...)
 	p.steps = append(p.steps, actions...)
 }

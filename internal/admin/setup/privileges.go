@@ -31,7 +31,7 @@ func (p *Planner) checkPrivileges(ctx context.Context, inst *catalog.Installatio
 	}
 
 	// Only their owner changes the state tables, so any grant would be in vain.
-	changesState := len(inst.Schema.Pending()) > 0 || (p.opts.Phase == definition.Proposed && !may.Define)
+	changesState := len(inst.Schema.Pending()) > 0 || (p.opts.Lifecycle == definition.Proposed && !may.Define)
 	if changesState && may.StateOwner != "" {
 		owner := pg.ReadableIdentifier(may.StateOwner)
 
@@ -68,7 +68,7 @@ func (p *Planner) checkPrivileges(ctx context.Context, inst *catalog.Installatio
 	}
 
 	// The first setup of a table decides about its rows.
-	if inst.Table != nil && p.opts.Phase == definition.Proposed {
+	if inst.Table != nil && p.opts.Lifecycle == definition.Proposed {
 		if !inst.Table.IsSchemaUsable {
 			deny(fmt.Sprintf("GRANT USAGE ON SCHEMA %s TO %s", pg.ReadableIdentifier(p.opts.Table.Schema), role), "use the schema of the table")
 		}
@@ -77,7 +77,7 @@ func (p *Planner) checkPrivileges(ctx context.Context, inst *catalog.Installatio
 		}
 	}
 
-	if p.opts.Phase == definition.Proposed {
+	if p.opts.Lifecycle == definition.Proposed {
 		fs.Append(rules.TemporaryTables(inst.Server)...)
 	}
 
@@ -107,7 +107,7 @@ func ownerHint(inst *catalog.Installation, may catalog.CreationPrivileges, state
 
 // checkSlotCreation reports what would keep the plan from creating a slot, if it has to.
 func (p *Planner) checkSlotCreation(ctx context.Context, inst *catalog.Installation) (rules.Findings, error) {
-	isLeftToForwarder := p.opts.NoReplacement && p.opts.Phase != definition.Proposed
+	isLeftToForwarder := p.opts.NoReplacement && p.opts.Lifecycle != definition.Proposed
 	if createsSlot := inst.Slot == nil && !p.opts.NoSlot && !isLeftToForwarder; !createsSlot {
 		return nil, nil
 	}

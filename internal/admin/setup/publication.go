@@ -31,12 +31,7 @@ func CreatePublication(ctx context.Context, conn *pg.Conn, outbox definition.Out
 		return ResultExists, rules.Installation(inst).About(fault.ComponentPublication).Fault()
 	}
 
-	action := planPublication(conn, inst)
-	if err := action.apply(ctx); err != nil {
-		return "", err
-	}
-
-	return action.Result, nil
+	return creationResult(createPublication(ctx, conn, inst.Outbox))
 }
 
 // ReadPublication describes the outbox's publication, and fails if it does not exist.
@@ -97,7 +92,8 @@ func publicationSQL(outbox definition.Outbox) string {
 		pg.QuoteIdentifier(outbox.Publication), outbox.Table.Sanitize(), pg.QuoteLiteral(catalog.PublicationComment))
 }
 
-// refuseUnfilteredShard keeps a shard whose publication was dropped from getting one with the rows of all shards.
+// refuseUnfilteredShard fails if other outboxes publish the same table. Such shards divide the rows by
+// the row filters of their publications. Setup knows no filter, so its publication would repeat their rows.
 func refuseUnfilteredShard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	others, err := catalog.ReadOtherOutboxesOf(ctx, conn, outbox.Table, outbox)
 	if err != nil || len(others) == 0 {
@@ -110,30 +106,25 @@ func refuseUnfilteredShard(ctx context.Context, conn *pg.Conn, outbox definition
 	return fault.NewUsage(message, "as the owner of the table, create it again with its former filter (docs/SCALING.md#shards)")
 }
 
-func planPublication(conn *pg.Conn, inst *catalog.Installation) *Action {
+func planPublication(inst *catalog.Installation) *Action {
 	name := inst.Outbox.Publication
 	if inst.Publication != nil {
 		return existing(PartPublication, name)
 	}
 
-	sql := publicationSQL(inst.Outbox)
+	return &Action{Part: PartPublication, Name: name, Result: ResultMissing, SQL: publicationSQL(inst.Outbox) + ";\n"}
+}
 
-	return &Action{
-		Part:   PartPublication,
-		Name:   name,
-		Result: ResultMissing,
-		SQL:    sql + ";\n",
-		create: func(ctx context.Context) error {
-			if err := refuseUnfilteredShard(ctx, conn, inst.Outbox); err != nil {
-				return err
-			}
-
-			// The error quotes the statement so that a role with more privileges can run it.
-			if _, err := conn.Exec(ctx, sql); err != nil {
-				return explainDenial(fmt.Errorf("%s: %w", sql, err))
-			}
-
-			return nil
-		},
+func createPublication(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
+	if err := refuseUnfilteredShard(ctx, conn, outbox); err != nil {
+		return err
 	}
+
+	// The error quotes the statement so that a role with more privileges can run it.
+	sql := publicationSQL(outbox)
+	if _, err := conn.Exec(ctx, sql); err != nil {
+		return explainDenial(fmt.Errorf("%s: %w", sql, err))
+	}
+
+	return nil
 }

@@ -38,8 +38,8 @@ func followRenames(ctx context.Context, conn *pg.Conn, stored, updated definitio
 	return updated, err
 }
 
-// resolveRenamedTable returns the qualified name of the requested table, which must be the one that the receipts
-// are about.
+// resolveRenamedTable returns the qualified name of the requested table, which must be the outbox's own table
+// under a new name: the record of delivered events would not be valid for any other.
 func resolveRenamedTable(ctx context.Context, conn *pg.Conn, stored definition.Outbox, requested decode.TableName) (decode.TableName, error) {
 	state, err := ledger.New(conn, stored).Source.State(ctx)
 	if err != nil {
@@ -66,8 +66,8 @@ func resolveRenamedTable(ctx context.Context, conn *pg.Conn, stored definition.O
 		return requested, err
 	}
 
-	// After the script of a dry run, no table is recorded until the first session. Only the publication then shows
-	// which one it is.
+	// If the outbox was set up with the SQL of setup --dry-run, the table's OID is not recorded until a
+	// forwarder has run. The publication follows a rename, so it identifies the table instead.
 	if former == nil && state.Table.OID == 0 {
 		if requested, err = catalog.ResolveTable(ctx, conn, requested); err != nil {
 			return requested, err

@@ -13,10 +13,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-// The configuration of a stream is deleted together with it. So the ledger has a copy, from which recover and setup
-// create a replacement.
-
-// RecordStream stores the configuration of the outbox's stream, unless that is missing or accepts no events.
+// RecordStream copies the configuration of the outbox's stream to PostgreSQL. If someone deletes the
+// stream, NATS forgets its limits and replicas, and recover or setup recreates it from this copy.
+// Nothing is recorded if the stream is missing or would not accept the outbox's events.
 func RecordStream(ctx context.Context, conn *pg.Conn, nats *stream.Client, outbox definition.Outbox) error {
 	info, err := nats.StreamStatus(ctx, outbox.Stream)
 	if err != nil {
@@ -70,7 +69,7 @@ func ReplaceStream(ctx context.Context, nats *stream.Client, outbox definition.O
 // readFormerStream returns the recorded configuration of a missing stream, or nil if there is none.
 func (p *Planner) readFormerStream(ctx context.Context, inst *catalog.Installation) (stream.Config, error) {
 	hasLedger := rules.Schema(inst.Schema, "").Fault() == nil
-	if p.opts.Phase == definition.Proposed || !hasLedger {
+	if p.opts.Lifecycle == definition.Proposed || !hasLedger {
 		return nil, nil
 	}
 
@@ -95,12 +94,11 @@ func (p *Planner) planReplacement(former stream.Config) (streamPlan, error) {
 		Name:   p.opts.Stream,
 		Result: ResultMissing,
 		Stream: encoded,
-		create: func(ctx context.Context) error { return ReplaceStream(ctx, p.nats, p.opts.Outbox, config) },
 	}
 
 	findings := rules.NewStreamSubjects(config.Subjects(), p.opts.Subject)
 	findings.Warn(fault.CodeStreamRecreated, p.opts.Command("recover"),
 		"the new stream %s gets the settings of the former one, whose messages, sources and consumers are gone", p.opts.Stream)
 
-	return streamPlan{action: action, findings: findings, subjects: config.Subjects(), isNew: true}, nil
+	return streamPlan{action: action, findings: findings, subjects: config.Subjects(), isNew: true, replacement: config}, nil
 }

@@ -50,7 +50,7 @@ func (p *Plan) Script() string {
 	script.WriteString(ConsumerNotes(p.opts.Table.Schema))
 
 	if !p.opts.NoStream {
-		script.WriteString(natsNotes(p.opts.StreamSpec.Name, p.stream.subjects))
+		script.WriteString(natsNotes(p.opts.StreamSpec.Name, p.streamSubjects))
 	}
 
 	return script.String()

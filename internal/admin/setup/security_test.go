@@ -44,7 +44,7 @@ func expectAccess(t *testing.T, o setuptest.Outbox, tables ...string) {
 
 // runPrintedSQL runs what setup --dry-run prints for each missing part.
 func runPrintedSQL(o setuptest.Outbox) {
-	for _, action := range o.Plan().Actions {
+	for _, action := range o.Plan().Plan.Actions {
 		o.Exec(action.SQL)
 	}
 }

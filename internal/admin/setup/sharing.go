@@ -13,7 +13,7 @@ import (
 
 // checkSharing lets a new outbox join the stream of another publisher only if the user has named that stream.
 func (p *Planner) checkSharing(ctx context.Context, info sink.StreamStatus) (fs rules.Findings, err error) {
-	if p.opts.Phase != definition.Proposed {
+	if p.opts.Lifecycle != definition.Proposed {
 		return nil, nil
 	}
 
@@ -51,7 +51,7 @@ func (p *Planner) describeSharing(ctx context.Context, info sink.StreamStatus) (
 	}
 
 	visit := func(m *stream.MessageInfo) error {
-		if m.Source != p.Server.SystemIdentifier+"/"+p.opts.Source {
+		if m.Source != p.Plan.Server.SystemIdentifier+"/"+p.opts.Source {
 			sharing = "holds the messages of another publisher"
 		}
 

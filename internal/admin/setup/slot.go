@@ -29,9 +29,9 @@ const (
 	createFailoverSlotSQL = `SELECT pg_catalog.pg_create_logical_replication_slot(%s, 'pgoutput', failover => true)`
 )
 
-// CreateSlot creates the outbox's slot, and returns [ResultCreated] or [ResultExists]. Like every way of
-// creating it, that is a recovery: see [reconcile.CreateSlot]. A missing publication is an error, and so is
-// an existing slot that cannot deliver events.
+// CreateSlot creates the outbox's slot, and returns [ResultCreated] or [ResultExists]. A new slot does not
+// see earlier commits, so the undelivered rows are queued too: see [reconcile.CreateSlot]. A missing
+// publication is an error, and so is an existing slot that cannot deliver events.
 //
 // PostgreSQL first waits for all transactions that have written, in any database. After
 // opts.SlotTimeout, CreateSlot returns a transient error that names one of them. nats may be nil.
@@ -55,17 +55,12 @@ func CreateSlot(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 		return "", err
 	}
 
-	phase, err := readPhase(ctx, conn, opts.Outbox)
+	stage, err := readStage(ctx, conn, opts.Outbox)
 	if err != nil {
 		return "", err
 	}
 
-	action := missingSlot(conn, nats, opts, phase)
-	if err := action.apply(ctx); err != nil {
-		return "", err
-	}
-
-	return action.Result, nil
+	return creationResult(createSlot(ctx, conn, nats, opts, stage))
 }
 
 // CreateFirstSlot is like [CreateSlot], but does nothing if the outbox has ever had a slot.
@@ -75,7 +70,7 @@ func CreateFirstSlot(ctx context.Context, conn *pg.Conn, opts Options) error {
 	}
 
 	state, err := ledger.New(conn, opts.Outbox).Source.State(ctx)
-	if err != nil || state.Phase == ledger.PhaseReady {
+	if err != nil || state.Stage == ledger.StageReady {
 		return err
 	}
 
@@ -89,10 +84,10 @@ func (p *Planner) planSlot(inst *catalog.Installation) *Action {
 		return existing(PartSlot, p.opts.Slot)
 	}
 
-	action := missingSlot(p.conn, p.nats, p.opts, p.phase)
+	action := &Action{Part: PartSlot, Name: p.opts.Slot, Result: ResultMissing}
 
 	// A slot that is created by SQL would miss the existing rows.
-	if p.hasRows || p.phase == ledger.PhaseReady {
+	if p.hasRows || p.stage == ledger.StageReady {
 		action.SQL = "-- Only outbox-cdc can create a slot that begins with the undelivered rows.\n"
 
 		return action
@@ -108,18 +103,13 @@ func (p *Planner) planSlot(inst *catalog.Installation) *Action {
 	return action
 }
 
-// missingSlot returns the action that creates the slot.
-func missingSlot(conn *pg.Conn, nats *stream.Client, opts Options, phase ledger.SetupStage) *Action {
-	create := func(ctx context.Context) error { return createSlot(ctx, conn, nats, opts, phase) }
-
-	return &Action{Part: PartSlot, Name: opts.Slot, Result: ResultMissing, create: create}
-}
-
-func createSlot(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Options, phase ledger.SetupStage) error {
-	// The stream reveals an older copy of the database. A new outbox has no history to compare with it.
+// createSlot returns errExists if another process has created the slot first.
+func createSlot(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Options, stage ledger.SetupStage) error {
+	// If the outbox has had a slot before, this database may have been restored from a backup, which a
+	// comparison with the stream reveals. A new outbox has no history to compare.
 	var reader ledger.Stream
 
-	if nats != nil && phase == ledger.PhaseReady {
+	if nats != nil && stage == ledger.StageReady {
 		if info, err := nats.StreamStatus(ctx, opts.Stream); err == nil && info.Exists {
 			reader = nats.Reader(opts.Stream)
 		}

@@ -19,6 +19,10 @@ type streamPlan struct {
 	// subjects are those that the stream has or, if it is new, will have.
 	subjects []string
 	isNew    bool
+
+	// A new stream is created from replacement if it takes the place of a deleted one, and otherwise from spec.
+	replacement stream.Config
+	spec        stream.Spec
 }
 
 // planStream turns an error into a finding, so that an unreachable NATS does not hide what is wrong in PostgreSQL.
@@ -57,7 +61,7 @@ func (p *Planner) inspectStream(ctx context.Context, inst *catalog.Installation)
 	// The definition does not store --stream-subjects. A repeated setup without that flag must not object to
 	// the subjects that the first one was given.
 	want := p.opts.StreamSpec
-	if p.opts.Phase != definition.Proposed && len(want.Subjects) == 0 {
+	if p.opts.Lifecycle != definition.Proposed && len(want.Subjects) == 0 {
 		want.Subjects = info.Subjects
 	}
 
@@ -71,7 +75,8 @@ func (p *Planner) inspectStream(ctx context.Context, inst *catalog.Installation)
 		return streamPlan{findings: findings}, err
 	}
 
-	// The other fixes would have the user edit the stream of another service.
+	// If the stream belongs to another service, report only that. The hints of the other findings would
+	// tell the user to edit that service's stream.
 	if len(sharing.Failures()) > 0 {
 		return streamPlan{findings: sharing}, nil
 	}
@@ -88,9 +93,19 @@ func (p *Planner) inspectStream(ctx context.Context, inst *catalog.Installation)
 	plan.isNew = true
 	plan.subjects = p.opts.streamSubjects()
 	plan.findings.Append(rules.NewStreamSubjects(plan.subjects, p.opts.Subject)...)
-	plan.action, err = p.planNewStream(ctx, plan.subjects)
 
-	return plan, err
+	if plan.spec, err = p.newStreamSpec(ctx, plan.subjects); err != nil {
+		return plan, err
+	}
+
+	encoded, err := plan.spec.JSON()
+	if err != nil {
+		return plan, err
+	}
+
+	plan.action = &Action{Part: PartStream, Name: plan.spec.Name, Result: ResultMissing, Stream: encoded}
+
+	return plan, nil
 }
 
 // streamSubjects returns the subjects of a new stream, or none if the options do not determine them.
@@ -102,8 +117,8 @@ func (o Options) streamSubjects() []string {
 	return rules.DefaultSubjects(o.Subject)
 }
 
-// planNewStream plans a stream with every feature that the server offers.
-func (p *Planner) planNewStream(ctx context.Context, subjects []string) (*Action, error) {
+// newStreamSpec returns the settings of a new stream, with every feature that the server offers.
+func (p *Planner) newStreamSpec(ctx context.Context, subjects []string) (stream.Spec, error) {
 	version := p.nats.JetStreamVersion(ctx)
 
 	spec := p.opts.StreamSpec
@@ -116,28 +131,16 @@ func (p *Planner) planNewStream(ctx context.Context, subjects []string) (*Action
 		spec.Replicas = rules.RecommendedReplicas
 	}
 
-	if err := version.CheckReplicas(spec.Name, spec.Replicas); err != nil {
-		return nil, err
-	}
-
-	encoded, err := spec.JSON()
-	if err != nil {
-		return nil, err
-	}
-
-	action := &Action{
-		Part:   PartStream,
-		Name:   spec.Name,
-		Result: ResultMissing,
-		Stream: encoded,
-	}
-	action.create = func(ctx context.Context) error { return p.createStream(ctx, spec, action) }
-
-	return action, nil
+	return spec, version.CheckReplicas(spec.Name, spec.Replicas)
 }
 
 // createStream creates the stream and records its final configuration in action.
-func (p *Planner) createStream(ctx context.Context, spec stream.Spec, action *Action) error {
+func (p *Planner) createStream(ctx context.Context, action *Action) error {
+	if p.stream.replacement != nil {
+		return ReplaceStream(ctx, p.nats, p.opts.Outbox, p.stream.replacement)
+	}
+
+	spec := p.stream.spec
 	err := p.nats.CreateStream(ctx, spec)
 
 	// A cluster of two servers rejects three replicas, and a client cannot tell its size beforehand. A number that
@@ -156,7 +159,7 @@ func (p *Planner) createStream(ctx context.Context, spec stream.Spec, action *Ac
 		return err
 	}
 	if created.Exists {
-		p.report(rules.StreamFeatures(created))
+		p.addFindings(rules.StreamFeatures(created))
 	}
 
 	action.Stream, err = spec.JSON()

@@ -17,16 +17,16 @@ import (
 // no --backfill was given. This file recognizes that, and has package suggest work out the command
 // that would succeed.
 
-// findInsufficiency returns the first reason why an existing table needs other options, or nil.
-func (p *Planner) findInsufficiency(ctx context.Context, inst *catalog.Installation) *rules.Finding {
+// findOptionProblem returns the first reason why an existing table needs other options, or nil.
+func (p *Planner) findOptionProblem(ctx context.Context, inst *catalog.Installation) *rules.Finding {
 	var problems rules.Findings
 
-	// Other settings could only contradict a stored definition.
-	if p.opts.Phase == definition.Proposed {
+	// Once the definition is stored, other --columns or another --subject would be rejected.
+	if p.opts.Lifecycle == definition.Proposed {
 		problems = p.findMismatches(ctx, inst)
 	}
 
-	if err := rules.RequireBackfill(p.opts.Outbox, p.phase, p.hasRows); err != nil && p.opts.Backfill == "" {
+	if err := rules.RequireBackfill(p.opts.Outbox, p.stage, p.hasRows); err != nil && p.opts.Backfill == "" {
 		// Here the choice is a flag that the user has left out.
 		cause := fault.Classify(err)
 		problems.Append(rules.Finding{Code: cause.Code, Message: cause.What, Class: fault.Usage})
@@ -47,7 +47,8 @@ func (p *Planner) findMismatches(ctx context.Context, inst *catalog.Installation
 		mismatches.Append(rules.NewStreamSubjects(p.stream.subjects, p.opts.Subject)...)
 	}
 
-	// Subjects that the user has not chosen should not doom the first events.
+	// If the default subjects of a new stream would not capture the newest row, later events would
+	// probably become dead letters. Treat that warning as a failure, so that subjects are suggested.
 	if p.mayChooseSubjects() && !inst.IsMigrated() {
 		_, warnings := rules.NewestRow(ctx, p.conn, inst, p.stream.subjects)
 
@@ -82,10 +83,11 @@ func (p *Planner) suggestCommand(ctx context.Context, inst *catalog.Installation
 		return f.Code == fault.CodeTableColumn || (f.Code == fault.CodeStreamSubjects && !keepsSubjects)
 	})
 
-	// A schedule bears on the choice of the backfill. Other warnings can wait until the options are complete.
-	p.Findings = slices.Concat(obstacles, rules.FutureTimes(ctx, p.conn, &suggested), rules.TimeUnit(ctx, p.conn, &suggested))
+	// Rows with a time in the future may be scheduled events, which matters for the choice of the
+	// backfill. Other warnings can wait until the options are complete.
+	p.Plan.Findings = slices.Concat(obstacles, rules.FutureTimes(ctx, p.conn, &suggested), rules.TimeUnit(ctx, p.conn, &suggested))
 
-	// No option helps a column that has to be altered.
+	// The problem persists with the suggested options, as when a column has to be altered.
 	if slices.ContainsFunc(obstacles, func(f rules.Finding) bool { return f.Message == problem.Message }) {
 		return nil
 	}
@@ -96,7 +98,7 @@ func (p *Planner) suggestCommand(ctx context.Context, inst *catalog.Installation
 		return nil
 	}
 
-	p.Findings.AddError(&fault.Error{
+	p.Plan.Findings.AddError(&fault.Error{
 		Class: cmp.Or(problem.Class, fault.Operator),
 		Code:  problem.Code,
 		What:  suggestion.Explain(problem.Message),
@@ -107,7 +109,7 @@ func (p *Planner) suggestCommand(ctx context.Context, inst *catalog.Installation
 }
 
 func (p *Planner) newRequest(inst *catalog.Installation, problem rules.Finding) suggest.Request {
-	isMappingChosen := inst.IsMigrated() || p.opts.Phase != definition.Proposed
+	isMappingChosen := inst.IsMigrated() || p.opts.Lifecycle != definition.Proposed
 	isAboutBackfill := problem.Code == fault.CodeBackfillMissing
 
 	request := suggest.Request{
@@ -140,7 +142,7 @@ func (p *Planner) command(inst *catalog.Installation) definition.Command {
 		}
 	}
 
-	if name := rules.OwnPublication(inst); name != "" && p.Findings.About(fault.ComponentPublication).Fault() != nil {
+	if name := rules.OwnPublication(inst); name != "" && p.Plan.Findings.About(fault.ComponentPublication).Fault() != nil {
 		return command.With(definition.SettingPublication, name)
 	}
 
@@ -149,7 +151,7 @@ func (p *Planner) command(inst *catalog.Installation) definition.Command {
 
 // refuseCaseVariant keeps setup from creating outboxevent when a shell has removed the quotes of "OutboxEvent".
 func (p *Planner) refuseCaseVariant(ctx context.Context, inst *catalog.Installation) error {
-	if inst.Table != nil || p.opts.Phase != definition.Proposed {
+	if inst.Table != nil || p.opts.Lifecycle != definition.Proposed {
 		return nil
 	}
 

@@ -164,7 +164,7 @@ func (u *uninstaller) inspect(ctx context.Context) (err error) {
 // marked the outbox as being removed, it then withdraws that mark, so that a forwarder can start and
 // deliver. Once the slot is gone too, there is no way back, and nothing to refuse.
 func (u *uninstaller) refuseLoss(ctx context.Context) error {
-	isIrreversible := u.outbox.Phase == definition.Removing && !u.hasSlot()
+	isIrreversible := u.outbox.Lifecycle == definition.Removing && !u.hasSlot()
 	if u.Accept || isIrreversible {
 		return nil
 	}
@@ -178,7 +178,7 @@ func (u *uninstaller) refuseLoss(ctx context.Context) error {
 
 	hint := u.outbox.Command("status") + " # resolve that with the producers stopped, or give it up with uninstall --accept"
 
-	if u.outbox.Phase == definition.Removing && !u.DryRun {
+	if u.outbox.Lifecycle == definition.Removing && !u.DryRun {
 		if err := definition.SetRemoving(ctx, u.conn, u.outbox, false); err != nil {
 			return err
 		}
@@ -236,7 +236,7 @@ func (u *uninstaller) stopForwarders(ctx context.Context) error {
 	if err := definition.SetRemoving(ctx, u.conn, u.outbox, true); err != nil {
 		return err
 	}
-	u.outbox.Phase = definition.Removing
+	u.outbox.Lifecycle = definition.Removing
 
 	if err := reconcile.LockSlot(ctx, u.conn, u.outbox.Slot); err != nil {
 		return err
@@ -245,8 +245,8 @@ func (u *uninstaller) stopForwarders(ctx context.Context) error {
 	return u.waitForRelease(ctx)
 }
 
-// reportLateEvents counts what producers have committed since refuseLoss. Those events share the fate of all later
-// ones: a refusal at this point would leave a slot that retains WAL, and no forwarder to read it.
+// reportLateEvents counts what producers have committed since refuseLoss. Like all later events, these
+// are never published. Refusing at this point would leave a slot that retains WAL, and no forwarder to read it.
 func (u *uninstaller) reportLateEvents(ctx context.Context) error {
 	mayHaveLateEvents := !u.Accept && !u.DryRun && u.hasSlot()
 	if !mayHaveLateEvents {
@@ -262,7 +262,8 @@ func (u *uninstaller) reportLateEvents(ctx context.Context) error {
 	return err
 }
 
-// waitForRelease also reads the slot again, which a recovery may have created in the meantime.
+// waitForRelease waits until nothing reads the slot, and disconnects a reader after leaderStopTimeout.
+// It also refreshes u.inst.Slot, because a recovery may have created the slot since the inspection.
 func (u *uninstaller) waitForRelease(ctx context.Context) error {
 	errInUse := fault.NewTransient("slot "+u.outbox.Slot+" is still in use", "stop the program that reads it", nil)
 	startedAt := time.Now()
@@ -376,7 +377,8 @@ func (u *uninstaller) dropPublication(ctx context.Context) error {
 	return nil
 }
 
-// deleteDefinition drops the schema in the same transaction, because a repeated call would not find it.
+// deleteDefinition deletes the definition and, if nothing else uses it, the state schema. Both go in one
+// transaction, because without the definition a repeated uninstall could not finish the job.
 func (u *uninstaller) deleteDefinition(ctx context.Context) error {
 	var reason string
 
@@ -426,7 +428,7 @@ func (u *uninstaller) deleteDefinition(ctx context.Context) error {
 	return nil
 }
 
-// reasonToKeepSchema returns "" if there is none.
+// reasonToKeepSchema says why the state schema must stay, or returns "" if it can be dropped.
 func (u *uninstaller) reasonToKeepSchema(ctx context.Context) (reason string, err error) {
 	// Another outbox may have been defined since the inspection.
 	defined, err := definition.List(ctx, u.conn, u.outbox.StateSchema)

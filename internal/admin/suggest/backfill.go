@@ -12,48 +12,25 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
-// A table that a poller has served usually has a column such as sent_at or status. This file turns
-// that into a --backfill-where which selects the rows that the poller has not sent yet.
-
-// unknownCondition stands for a condition that only the user can write. It is not valid SQL for any
-// table, so the command fails unless it is replaced.
-const unknownCondition = "<CONDITION>"
-
-// unknownBackfill likewise stands for a choice that only the user can make.
-const unknownBackfill = "<all|none>"
-
-var (
-	// sentWords describe a row that a poller has published. They occur in column names and as statuses.
-	sentWords = []string{
-		"sent", "published", "processed", "dispatched", "delivered", "relayed",
-		"completed", "completion", "succeeded", "success", "done",
-	}
-
-	pendingWords = []string{
-		"pending", "new", "created", "scheduled", "queued", "ready", "waiting", "unsent", "unpublished",
-		"processing", "sending", "publishing", "inprogress", "retry", "retrying",
-	}
-)
-
-const hasRowsSQL = `SELECT '' FROM {table} LIMIT 1`
-
-// chooseBackfill selects the rows that a poller has not sent yet. It skips a row only if every column
-// that shows its state says that it was sent.
+// chooseBackfill adds the flag that says which existing rows setup publishes. A table that a poller
+// has served usually has a column such as sent_at or status, which becomes --backfill-where 'sent_at
+// IS NULL'. A row is skipped only if every such column says that it was sent. If the meaning of a
+// column is unclear, the command gets a placeholder for the user to replace.
 func (s *suggester) chooseBackfill(ctx context.Context) error {
 	rows, err := s.sample(ctx, hasRowsSQL, &catalog.Column{})
 	if err != nil || len(rows) == 0 {
 		return err
 	}
 
-	columns := s.findStateColumns(isEvidentState)
+	columns := s.findStateColumns(isClearlyState)
 
-	// A flag such as sent_to_broker may contradict an evident column such as delivered_at.
+	// A flag such as sent_to_broker may contradict an unambiguous column such as delivered_at.
 	possible := s.findStateColumns(mentionsSending)
-	isObscureFlag := func(column catalog.Column) bool {
-		return column.Category == catalog.CategoryBoolean && !isEvidentState(definition.NormalizeName(column.Name))
+	isAmbiguousFlag := func(column catalog.Column) bool {
+		return column.Category == catalog.CategoryBoolean && !isClearlyState(definition.NormalizeName(column.Name))
 	}
 
-	if len(columns) == 0 || slices.ContainsFunc(possible, isObscureFlag) {
+	if len(columns) == 0 || slices.ContainsFunc(possible, isAmbiguousFlag) {
 		columns = possible
 	}
 
@@ -92,10 +69,32 @@ func (s *suggester) chooseBackfill(ctx context.Context) error {
 	return nil
 }
 
+// unknownCondition stands for a condition that only the user can write. It is not valid SQL for any
+// table, so the command fails unless it is replaced.
+const unknownCondition = "<CONDITION>"
+
+// unknownBackfill likewise stands for a choice that only the user can make.
+const unknownBackfill = "<all|none>"
+
+var (
+	// sentWords describe a row that a poller has published. They occur in column names and as statuses.
+	sentWords = []string{
+		"sent", "published", "processed", "dispatched", "delivered", "relayed",
+		"completed", "completion", "succeeded", "success", "done",
+	}
+
+	pendingWords = []string{
+		"pending", "new", "created", "scheduled", "queued", "ready", "waiting", "unsent", "unpublished",
+		"processing", "sending", "publishing", "inprogress", "retry", "retrying",
+	}
+)
+
+const hasRowsSQL = `SELECT '' FROM {table} LIMIT 1`
+
 // findStateColumns returns the columns with a matching name in which a poller may record that it has sent a row.
 func (s *suggester) findStateColumns(matches func(name string) bool) (columns []catalog.Column) {
 	for _, column := range s.request.Table.Columns {
-		// A time that every row has from its insert cannot tell them apart.
+		// A time that every row has from its insert cannot tell sent rows from unsent ones.
 		isCreationTime := column.Category == catalog.CategoryDateTime && (column.NotNull || column.HasDefault)
 
 		if matches(definition.NormalizeName(column.Name)) && !isCreationTime {
@@ -106,14 +105,14 @@ func (s *suggester) findStateColumns(matches func(name string) bool) (columns []
 	return columns
 }
 
-func isEvidentState(name string) bool {
+func isClearlyState(name string) bool {
 	return isSentMarker(name) || isStatus(name)
 }
 
 var (
 	sentPattern = strings.Join(sentWords, "|")
 
-	// These match normalized column names. Only the first two have an evident meaning: an order_status
+	// These match normalized column names. Only the first two have a clear meaning: an order_status
 	// of "delivered" says nothing about the event.
 	isSentMarker    = regexp.MustCompile(`^(is)?(` + sentPattern + `)(at|on|date|time)?(utc)?$`).MatchString
 	isStatus        = regexp.MustCompile(`^(outbox|message|event|publish|processing|dispatch|delivery|send|relay)?(status|state)(name)?$`).MatchString
@@ -128,7 +127,7 @@ func (s *suggester) pendingCondition(ctx context.Context, column *catalog.Column
 	isMarker := isSentMarker(definition.NormalizeName(column.Name))
 
 	switch {
-	case !isEvidentState(definition.NormalizeName(column.Name)):
+	case !isClearlyState(definition.NormalizeName(column.Name)):
 		return unknownCondition, nil
 	case isMarker && column.Category == catalog.CategoryDateTime:
 		return s.timeCondition(ctx, column)
@@ -158,14 +157,16 @@ const (
 
 var isErrorText = regexp.MustCompile(`^(last)?(error|exception)(message|text)?$`).MatchString
 
-// timeCondition is pendingCondition for a column such as sent_at. Some pollers also set it when they give up.
+// timeCondition is pendingCondition for a column such as sent_at, where NULL normally means unsent. It
+// returns unknownCondition if a row has a value without having been sent: a zero time, or a time
+// together with an error message, as written by pollers that also set the column when they give up.
 func (s *suggester) timeCondition(ctx context.Context, column *catalog.Column) (string, error) {
-	doubts := []string{placeholderTimesSQL}
+	counterexamples := []string{placeholderTimesSQL}
 	for _, failure := range s.findStateColumns(isErrorText) {
-		doubts = append(doubts, fmt.Sprintf(failedRowsSQL, pg.QuoteIdentifier(failure.Name)))
+		counterexamples = append(counterexamples, fmt.Sprintf(failedRowsSQL, pg.QuoteIdentifier(failure.Name)))
 	}
 
-	for _, query := range doubts {
+	for _, query := range counterexamples {
 		if rows, err := s.sample(ctx, query, column); err != nil || len(rows) > 0 {
 			return unknownCondition, err
 		}

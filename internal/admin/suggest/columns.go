@@ -27,8 +27,9 @@ var commonNames = [decode.NumFields][]string{
 	decode.FieldOccurredAt:       definition.CreationTimeNames,
 }
 
-// chooseColumns maps the fields. chooseSubject may still change the mapping, so it is the one to add
-// --columns to the command.
+// chooseColumns guesses which column holds each field of an event, from the names and types of the
+// columns: a jsonb column named body is probably the payload. It does not add --columns to the
+// command, because chooseSubject may still change the mapping.
 func (s *suggester) chooseColumns(ctx context.Context) error {
 	given := s.request.Outbox.Columns
 	s.Outbox.Columns = decode.Mapping{PayloadType: given.PayloadType, Time: given.Time}
@@ -64,12 +65,12 @@ func (s *suggester) mapField(field decode.Field) error {
 	}
 
 	isRequired := s.Outbox.Requires(field)
-	isDefaultUnsuitable := s.request.Table.Column(field.String()) != nil
+	hasUnsuitableNamesake := s.request.Table.Column(field.String()) != nil
 
 	switch {
-	case isRequired && !isDefaultUnsuitable:
+	case isRequired && !hasUnsuitableNamesake:
 		return s.setColumn(field, s.askForColumn(field.String()))
-	case !isRequired && isDefaultUnsuitable:
+	case !isRequired && hasUnsuitableNamesake:
 		// An integer column that is named headers would be used unless it is unmapped.
 		return s.setColumn(field, "")
 	default:
@@ -112,11 +113,11 @@ func canStore(column catalog.Column, field decode.Field) bool {
 	switch field {
 	case decode.FieldOccurredAt:
 		// A sent_time that can be NULL is set by a poller when it sends the row, not by the producer.
-		isMark := definition.NormalizeName(column.Name) == "senttime" && !column.NotNull
+		isSetByPoller := definition.NormalizeName(column.Name) == "senttime" && !column.NotNull
 
-		return !isMark && (column.IsTimestamp() || catalog.IsNumber(column.BaseType))
+		return !isSetByPoller && (column.IsTimestamp() || catalog.IsNumber(column.BaseType))
 	case decode.FieldEventType, decode.FieldAggregateType:
-		// A JSON column that is named event or entity has the thing itself.
+		// A JSON column that is named event or entity holds the event or entity, not the name of its type.
 		return column.Category != catalog.CategoryUserDefined
 	case decode.FieldPayload, decode.FieldHeaders:
 		return column.Category == catalog.CategoryString || column.Category == catalog.CategoryUserDefined

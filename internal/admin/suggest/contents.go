@@ -15,8 +15,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-// This file has the choices that depend on what the rows contain, rather than on the names of the columns.
-
+// sampleValuesSQL reads a few values of a column, for the guesses that its name and type do not
+// settle, such as whether a text column holds JSON.
 const sampleValuesSQL = `SELECT {column}::text FROM {table} WHERE {column} IS NOT NULL LIMIT 20`
 
 // dropUnusableHeaders unmaps a guessed headers column unless there is evidence that it has headers. A wrong guess
@@ -88,7 +88,8 @@ func (s *suggester) choosePayloadType(ctx context.Context) error {
 	return nil
 }
 
-// chooseTimeFormat proposes what only the producer knows, and says so.
+// chooseTimeFormat adds --time-zone if occurred_at is a timestamp without a zone, or --time-unit if it
+// is a number. Only the producer knows the right value, so a note asks the user to verify the guess.
 func (s *suggester) chooseTimeFormat(ctx context.Context) error {
 	column := s.column(decode.FieldOccurredAt)
 	format := &s.Outbox.Columns.Time

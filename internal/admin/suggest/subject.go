@@ -12,16 +12,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// A message's subject comes from the row's topic column if that is set, and otherwise from the
-// template. This file chooses a template that the table can fill, and stream subjects that capture
-// both kinds.
-
-const topicTemplate = "{topic}"
-
-// unknownSubjects stands for subjects that only the user can name. Setup rejects it.
-const unknownSubjects = "<SUBJECTS>"
-
-// chooseSubject sets --columns, --subject and --stream-subjects, which depend on each other.
+// chooseSubject adds --columns, --subject and --stream-subjects to the command, which depend on each
+// other.
+//
+// A message's subject comes from the row's topic column if that is set, and otherwise from a template
+// such as outbox.{event_type}. The template must use only columns that the table has, and the stream's
+// subjects must cover both the template and the topics.
 func (s *suggester) chooseSubject(ctx context.Context) error {
 	topics, err := s.readTopics(ctx)
 	if err != nil {
@@ -49,6 +45,11 @@ func (s *suggester) chooseSubject(ctx context.Context) error {
 
 	return nil
 }
+
+const topicTemplate = "{topic}"
+
+// unknownSubjects stands for subjects that only the user can name. Setup rejects it.
+const unknownSubjects = "<SUBJECTS>"
 
 // noteEffectOnConsumers names the flags that existing consumers may need, but that the command omits.
 func (s *suggester) noteEffectOnConsumers() {

@@ -12,6 +12,8 @@ import (
 //go:embed page
 var pageFiles embed.FS
 
+// handlers serve the status of a forwarder. The page and /status ask the monitor to read the servers
+// again. The probes and the metrics do not, so they respond at once even if a server hangs.
 type handlers struct {
 	monitor  monitor
 	template *template.Template
@@ -69,6 +71,7 @@ func (h handlers) readiness(w http.ResponseWriter, _ *http.Request) {
 	})
 }
 
+// status serves the status document. With ?after=<Unix time>, it adds the page's lists and the newer samples.
 func (h handlers) status(w http.ResponseWriter, r *http.Request) {
 	h.monitor.Refresh()
 

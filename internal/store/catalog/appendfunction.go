@@ -10,11 +10,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// PostgreSQL does not track what the body of a PL/pgSQL function refers to, so ALTER TABLE can break
-// outbox_append unnoticed. This file reads the function's INSERT. Calling it would need a producer's
-// privileges, and would fire triggers.
-
-// AppendFunction is the function that a migration has created together with the standard table.
+// AppendFunction describes the INSERT within outbox_append, the PL/pgSQL function that setup creates
+// for applications to write events with.
+//
+// PostgreSQL does not track what the body of such a function refers to, so renaming a column can
+// break it unnoticed. A trial call would need an application's privileges and would fire triggers, so
+// the INSERT is parsed from the function's source instead, to be compared with the table.
 type AppendFunction struct {
 	// Name and Signature are written as in SQL.
 	Name      string
@@ -34,9 +35,11 @@ type AppendFunction struct {
 	HasTrigger bool
 }
 
-// appendFunctionSQL takes a table ($1). A function is ours if it has our arguments, and a single INSERT of
-// our form. If the target of that no longer exists, an index shows whether it was this table: like the
-// function, the index keeps the name under which the table was created.
+// appendFunctionSQL finds the function of table $1. It recognizes the function by the names of its
+// arguments, and by a body with a single INSERT into that table.
+//
+// After a rename of the table, the INSERT's target no longer exists. The table's index then provides
+// the link, because both keep their original names: outbox_append belongs to outbox_event_id_key.
 const appendFunctionSQL = `
 	SELECT p.oid::regproc::text AS name,
 	       p.oid::regprocedure::text AS signature,
@@ -51,7 +54,9 @@ const appendFunctionSQL = `
 	JOIN pg_proc p ON pg_has_role(proowner, t.relowner, 'MEMBER')
 	              AND proargnames = '{aggregate_type, aggregate_id, event_type, payload, aggregate_version,
 	                                  event_version, headers, topic, traceparent, event_id, occurred_at}'
+	-- part has the target, the column list and the value list of the INSERT.
 	CROSS JOIN regexp_match(prosrc, 'INSERT INTO ((?:"[^"]+"|\w+)\.(?:"[^"]+"|\w+)) \(([^;]*)\) VALUES \(([^;]*)\);') part
+	-- Split both lists at their commas, except for the commas within a function call.
 	CROSS JOIN LATERAL (SELECT regexp_split_to_array(btrim(part[2], E' \r\n'), ',\s*') AS columns,
 	                           regexp_split_to_array(btrim(part[3], E' \r\n'), ',(?![^(]*(?:\(\))?\))\s*') AS values) lists
 	LEFT JOIN pg_class target ON target.relnamespace = to_regnamespace(quote_ident((parse_ident(part[1]))[1]))
@@ -67,12 +72,7 @@ const appendFunctionSQL = `
 
 // ReadAppendFunction returns the function of a table, or nil if it has none or the user has rewritten it.
 func ReadAppendFunction(ctx context.Context, conn *pg.Conn, table decode.TableName) (*AppendFunction, error) {
-	function, err := queryOptional[AppendFunction](ctx, conn, appendFunctionSQL, table.Sanitize())
-	if err != nil {
-		return nil, fmt.Errorf("read the append function of %s: %w", table, err)
-	}
-
-	return function, nil
+	return queryOptional[AppendFunction](ctx, conn, "read the append function of "+table.String(), appendFunctionSQL, table.Sanitize())
 }
 
 // assignSQL takes a table, a column and a type. It is only parsed, which needs no privilege on the table.

@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/jackc/pgx/v5"
 
@@ -56,15 +55,10 @@ const creationPrivilegesSQL = `
 
 // ReadCreationPrivileges returns what the role of conn may create for an outbox.
 func ReadCreationPrivileges(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (CreationPrivileges, error) {
-	privileges, err := queryOptional[CreationPrivileges](ctx, conn, creationPrivilegesSQL, pgx.StrictNamedArgs{
+	return queryOne[CreationPrivileges](ctx, conn, "read privileges", creationPrivilegesSQL, pgx.StrictNamedArgs{
 		"table_schema": outbox.Table.Schema,
 		"table_name":   outbox.Table.Name,
 		"state_schema": outbox.StateSchema,
 		"definitions":  outbox.DefinitionTable().Name,
 	})
-	if err != nil {
-		return CreationPrivileges{}, fmt.Errorf("read privileges: %w", err)
-	}
-
-	return *privileges, nil
 }

@@ -9,6 +9,19 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
+// IsStateSchemaDisposable reports whether uninstall may drop the state schema, which holds
+// outbox-cdc's own tables and must exist. It may if the migrations have created the schema, and the
+// schema contains only their objects. A schema that existed before setup, or to which a user has
+// added a view, has to stay.
+func IsStateSchemaDisposable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (isDisposable bool, err error) {
+	row := conn.QueryRow(ctx, isDisposableSQL, outbox.StateSchema, stateschema.Outbox(outbox.StateSchema).Tables(), stateschema.Comment)
+	if err := row.Scan(&isDisposable); err != nil {
+		return false, fmt.Errorf("read schema %s: %w", outbox.StateSchema, err)
+	}
+
+	return isDisposable, nil
+}
+
 // isDisposableSQL is true if schema $1 has the comment $3, which marks it as ours, and contains
 // nothing but our tables, $2, and our function.
 //
@@ -32,15 +45,3 @@ const isDisposableSQL = `
 	       )
 	FROM pg_namespace n
 	WHERE nspname = $1`
-
-// IsStateSchemaDisposable reports whether uninstall may drop the state schema, which must exist.
-// It may if the migrations have created the schema, and it contains only their objects. A schema
-// that existed before setup, or to which a user has added a view, has to stay.
-func IsStateSchemaDisposable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (isDisposable bool, err error) {
-	row := conn.QueryRow(ctx, isDisposableSQL, outbox.StateSchema, stateschema.Outbox(outbox.StateSchema).Tables(), stateschema.Comment)
-	if err := row.Scan(&isDisposable); err != nil {
-		return false, fmt.Errorf("read schema %s: %w", outbox.StateSchema, err)
-	}
-
-	return isDisposable, nil
-}

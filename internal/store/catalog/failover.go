@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -54,10 +53,5 @@ const failoverStateSQL = `
 
 // ReadFailoverState describes the server that conn is connected to, whether primary or standby.
 func ReadFailoverState(ctx context.Context, conn *pg.Conn) (FailoverState, error) {
-	state, err := queryOptional[FailoverState](ctx, conn, failoverStateSQL)
-	if err != nil {
-		return FailoverState{}, fmt.Errorf("read standby servers: %w", err)
-	}
-
-	return *state, nil
+	return queryOne[FailoverState](ctx, conn, "read standby servers", failoverStateSQL)
 }

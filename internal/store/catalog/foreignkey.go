@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -37,10 +36,5 @@ const foreignKeysSQL = `
 
 // ReadForeignKeys returns the foreign keys that can refer to the rows of a table.
 func ReadForeignKeys(ctx context.Context, conn *pg.Conn, table decode.TableName) ([]ForeignKey, error) {
-	keys, err := queryAll[ForeignKey](ctx, conn, foreignKeysSQL, table.Sanitize())
-	if err != nil {
-		return nil, fmt.Errorf("read foreign keys to %s: %w", table, err)
-	}
-
-	return keys, nil
+	return queryAll[ForeignKey](ctx, conn, "read foreign keys to "+table.String(), foreignKeysSQL, table.Sanitize())
 }

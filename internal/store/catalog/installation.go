@@ -3,14 +3,11 @@ package catalog
 import (
 	"context"
 	"errors"
-	"fmt"
-	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -36,11 +33,11 @@ type Installation struct {
 	Alternatives Alternatives
 }
 
-// IsMigrated reports whether migrations have been applied for this outbox's table. A version in the
-// state schema does not prove that, because it may stem from another outbox. The outbox must also
-// be stored, or have the standard table, which only a migration creates.
+// IsMigrated reports whether setup has applied the migrations for this outbox. Outboxes share the
+// schema version, so a version alone may stem from another outbox. This outbox must also have a
+// stored definition, or the append function that only a migration creates.
 func (inst *Installation) IsMigrated() bool {
-	isKnown := inst.Outbox.Phase != definition.Proposed || inst.Schema.HasAppendFunction
+	isKnown := inst.Outbox.Lifecycle != definition.Proposed || inst.Schema.HasAppendFunction
 
 	return inst.Schema.Version > 0 && isKnown
 }
@@ -110,7 +107,9 @@ func Inspect(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (*Ins
 		}
 	}
 
-	if inst.Alternatives, err = readAlternatives(ctx, conn, outbox.Table); err != nil {
+	inst.Alternatives, err = queryOne[Alternatives](ctx, conn, "list similar tables", alternativesSQL,
+		outbox.Table.Schema, outbox.Table.Name, pg.UserSearchPath)
+	if err != nil {
 		return nil, err
 	}
 
@@ -132,62 +131,3 @@ const alternativesSQL = `
 	       ARRAY(SELECT oid::regclass::text
 	             FROM pg_class
 	             WHERE lower(relname) = lower($2) AND relkind IN ('r', 'p')) AS tables`
-
-func readAlternatives(ctx context.Context, conn *pg.Conn, table decode.TableName) (Alternatives, error) {
-	var found Alternatives
-
-	row := conn.QueryRow(ctx, alternativesSQL, table.Schema, table.Name, pg.UserSearchPath)
-	if err := row.Scan(&found.ShadowingTable, &found.Tables); err != nil {
-		return found, fmt.Errorf("list similar tables: %w", err)
-	}
-
-	return found, nil
-}
-
-// revisionSQL hashes the xmin of the catalog rows that describe an outbox. Every change of a row,
-// as by ALTER TABLE or GRANT, gives it a new xmin. It takes the schema ($1) and name ($2) of the
-// outbox table, the state schema ($3), the publication ($4), and the names of our tables ($5).
-//   - namespace has the two schemas.
-//   - relation has the outbox table, our tables, and their partitions. Unlike pg_partition_tree,
-//     pg_inherits can be read without locking the tables.
-//   - version has the xmin of these objects and their parts, of the role memberships, and of the
-//     definitions.
-const revisionSQL = `
-	WITH RECURSIVE namespace AS (
-		SELECT oid, nspname, xmin FROM pg_namespace WHERE nspname IN ($1, $3)
-	), relation AS (
-		SELECT c.oid
-		FROM namespace n
-		JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = ANY (ARRAY[$2::name] || $5::name[])
-		UNION
-		SELECT inhrelid FROM pg_inherits JOIN relation ON inhparent = relation.oid
-	), publication AS (
-		SELECT oid, xmin FROM pg_publication WHERE pubname = $4
-	), version AS (
-		SELECT xmin FROM namespace
-		UNION ALL SELECT xmin FROM pg_class WHERE oid = ANY (ARRAY(SELECT oid FROM relation))
-		UNION ALL SELECT xmin FROM pg_attribute WHERE attrelid = ANY (ARRAY(SELECT oid FROM relation)) AND attnum > 0
-		UNION ALL SELECT xmin FROM pg_index WHERE indrelid = ANY (ARRAY(SELECT oid FROM relation))
-		UNION ALL SELECT xmin FROM publication
-		UNION ALL SELECT xmin FROM pg_publication_rel WHERE prpubid IN (SELECT oid FROM publication)
-		UNION ALL SELECT xmin FROM pg_auth_members
-		UNION ALL SELECT xmin FROM {definitions}
-	)
-	SELECT concat_ws(' ', pg_postmaster_start_time(), pg_is_in_recovery(), current_setting('synchronous_standby_names'),
-	                 md5(string_agg(xmin::text, ' ' ORDER BY xmin::text)))
-	FROM version`
-
-// ReadRevision returns a value that changes with the server, the definitions, and the tables,
-// privileges and publication that [Inspect] reads. A caller that polls can thus repeat Inspect only
-// after a change. It takes one cheap statement, and fails if the state schema is missing.
-func ReadRevision(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (revision string, err error) {
-	statement := strings.Replace(revisionSQL, "{definitions}", outbox.DefinitionTable().Sanitize(), 1)
-
-	row := conn.QueryRow(ctx, statement,
-		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema, outbox.Publication, stateschema.Outbox(outbox.StateSchema).Tables())
-	if err := row.Scan(&revision); err != nil {
-		return "", fmt.Errorf("read the catalog: %w", err)
-	}
-
-	return revision, nil
-}

@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -36,10 +35,5 @@ const partialIndexesSQL = `
 
 // ReadPartialIndexes returns the partial unique indexes of a table and of its partitions.
 func ReadPartialIndexes(ctx context.Context, conn *pg.Conn, table decode.TableName) ([]PartialIndex, error) {
-	indexes, err := queryAll[PartialIndex](ctx, conn, partialIndexesSQL, table.Sanitize())
-	if err != nil {
-		return nil, fmt.Errorf("list indexes of %s: %w", table, err)
-	}
-
-	return indexes, nil
+	return queryAll[PartialIndex](ctx, conn, "list indexes of "+table.String(), partialIndexesSQL, table.Sanitize())
 }

@@ -121,29 +121,24 @@ func ReadRestrictions(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 	return r, nil
 }
 
-// ALTER DEFAULT PRIVILEGES can give an application's role access to every new table, and thus let it
-// forge a receipt. The migrations revoke such grants from the tables that they create, but restoring
-// a dump creates the tables again. The following code finds the grants that have come back that way.
-
-// DefaultGrant is a role whose privileges on some of our tables match default privileges. Both
+// DefaultGrant is a role whose privileges on outbox-cdc's own tables match default privileges. Both
 // fields are written as in SQL.
+//
+// ALTER DEFAULT PRIVILEGES can give an application's role access to every new table, and thus let it
+// forge the record of a delivery. The migrations revoke such grants, but restoring a dump creates the
+// tables again and restores the grants.
 type DefaultGrant struct {
 	Grantee string
 	Tables  string
 }
 
 func readDefaultGrants(ctx context.Context, conn *pg.Conn, state stateschema.Schema) ([]DefaultGrant, error) {
-	grants, err := queryAll[DefaultGrant](ctx, conn, state.DefaultGrantsSQL())
-	if err != nil {
-		return nil, fmt.Errorf("read privileges in schema %s: %w", state.Name, err)
-	}
-
-	return grants, nil
+	return queryAll[DefaultGrant](ctx, conn, "read privileges in schema "+state.Name, state.DefaultGrantsSQL())
 }
 
 const inboxSchemasSQL = `SELECT ARRAY(SELECT schemaname::text FROM pg_tables WHERE tablename = $1 ORDER BY 1)`
 
-// ReadInboxDefaultGrants returns such grants on the tables of all inboxes in the database.
+// ReadInboxDefaultGrants returns each [DefaultGrant] on the tables of any inbox in the database.
 func ReadInboxDefaultGrants(ctx context.Context, conn *pg.Conn) ([]DefaultGrant, error) {
 	var schemas []string
 	if err := conn.QueryRow(ctx, inboxSchemasSQL, stateschema.InboxHistory).Scan(&schemas); err != nil {

@@ -12,8 +12,8 @@ import (
 
 // PublicationComment marks a publication that setup has created, and that uninstall may drop.
 //
-// A row in the state schema would not do. It would outlive the publication, and then vouch for one
-// that a user has created under the same name. A comment can also precede the definition.
+// The mark is a comment because a comment is dropped with its publication. A row in a table would
+// remain, and uninstall would then drop a publication that a user has created under the same name.
 const PublicationComment = "Created by outbox-cdc. Remove this comment to make uninstall keep the publication."
 
 // Publication describes a publication and the tables that it includes.
@@ -82,16 +82,11 @@ const publicationSQL = `
 
 // ReadPublication returns a publication, or nil if it does not exist.
 func ReadPublication(ctx context.Context, conn *pg.Conn, name string) (*Publication, error) {
-	publication, err := queryOptional[Publication](ctx, conn, publicationSQL, name, PublicationComment)
-	if err != nil {
-		return nil, fmt.Errorf("read publication %q: %w", name, err)
-	}
-
-	return publication, nil
+	return queryOptional[Publication](ctx, conn, fmt.Sprintf("read publication %q", name), publicationSQL, name, PublicationComment)
 }
 
-// blockingPublicationSQL takes the schema ($1) and name ($2) of a table. That has no replica
-// identity if it is set to NOTHING (n), or to DEFAULT (d) without a primary key.
+// blockingPublicationSQL takes the schema ($1) and name ($2) of a table. The table has no replica
+// identity if relreplident is NOTHING (n), or DEFAULT (d) without a primary key.
 const blockingPublicationSQL = `
 	SELECT coalesce(min(pubname), '')
 	FROM pg_publication

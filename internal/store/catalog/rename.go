@@ -11,11 +11,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// A definition names its table and columns, but ALTER TABLE can rename them. This file finds their
-// present names by what a rename leaves unchanged: the table's OID, which the ledger records, and
-// the column numbers, which the definition records.
-
-// RenamedTable is an outbox's table under a name that its definition does not have.
+// RenamedTable is an outbox table that has been renamed since setup. After ALTER TABLE outbox RENAME
+// TO events, the stored definition still says outbox. The new name can be found through the table's
+// OID, which a rename leaves unchanged and which is recorded in outbox_source.
 type RenamedTable struct {
 	Name  decode.TableName
 	Table *Table
@@ -35,10 +33,10 @@ const recordedTableSQL = `
 	JOIN pg_namespace n ON n.oid = c.relnamespace
 	WHERE s.source = $1`
 
-// ReadRenamedTable returns the table whose OID the ledger has recorded. It returns nil if that still has its
-// name or has been dropped, and if the ledger has none or cannot be read.
+// ReadRenamedTable returns the outbox's table under its new name. It returns nil if the table has not
+// been renamed or has been dropped, and if its OID is not recorded or cannot be read.
 func ReadRenamedTable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (*RenamedTable, error) {
-	if outbox.Phase == definition.Proposed {
+	if outbox.Lifecycle == definition.Proposed {
 		return nil, nil
 	}
 
@@ -49,13 +47,13 @@ func ReadRenamedTable(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 	}
 
 	query := fmt.Sprintf(recordedTableSQL, outbox.StateTable("outbox_source").Sanitize())
-	recorded, err := queryOptional[recordedTable](ctx, conn, query, outbox.Source, outbox.Table.Sanitize())
+	recorded, err := queryOptional[recordedTable](ctx, conn, "look up the recorded table", query, outbox.Source, outbox.Table.Sanitize())
 
 	switch state := pg.SQLState(err); {
 	case state == pgerrcode.UndefinedTable, state == pgerrcode.InsufficientPrivilege:
 		return nil, nil // Package rules reports a missing table or privilege separately.
 	case err != nil:
-		return nil, fmt.Errorf("look up the recorded table: %w", err)
+		return nil, err
 	case recorded == nil || recorded.TableName == outbox.Table:
 		return nil, nil
 	}
@@ -68,8 +66,9 @@ func ReadRenamedTable(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 	return &RenamedTable{Name: recorded.TableName, Table: table, IsNameTaken: recorded.IsNameTaken}, nil
 }
 
-// RenamedColumn returns the present name of the column that setup found for a field or an extra column, or ""
-// if that is not known.
+// RenamedColumn returns the current name of the column that setup found for a field or an extra
+// column, or "" if it is unknown. It relies on the column numbers in the mapping, which a rename
+// leaves unchanged.
 func (t *Table) RenamedColumn(mapping decode.Mapping, name string) string {
 	number := mapping.TableColumns[mapping.OriginalColumn(name)]
 

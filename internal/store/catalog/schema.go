@@ -16,22 +16,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 )
 
-// This file reads which migrations have been applied. An outbox has either the standard table, which
-// the first migration creates together with a function such as outbox_append, or a table of the
-// user's. That function is what tells the two apart in the catalog.
-
-// Migrations returns the migrations of an outbox. A column mapping describes a user's table, so
-// the standard table is then omitted.
-func Migrations(outbox definition.Outbox) stateschema.Set {
-	set := stateschema.OutboxMigrations(outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
-	if !outbox.Columns.IsZero() {
-		return set.WithoutStandardTable()
-	}
-
-	return set
-}
-
-// Schema is the state of a migration set in a database.
+// Schema says which migrations of a set have been applied to a database.
+//
+// The migrations create outbox-cdc's own tables in the state schema. Unless the user has an outbox
+// table of their own, they also create the standard table, together with a function such as
+// outbox_append. That function is what tells the standard table from a user's table in the catalog.
 type Schema struct {
 	// Set omits the standard table if the user has a table of their own, or if it has been dropped.
 	Set stateschema.Set
@@ -59,6 +48,17 @@ type Schema struct {
 	MissingTables []string
 
 	DefaultGrants []DefaultGrant
+}
+
+// Migrations returns the migrations of an outbox. A column mapping describes a user's table, so
+// the standard table is then omitted.
+func Migrations(outbox definition.Outbox) stateschema.Set {
+	set := stateschema.OutboxMigrations(outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
+	if !outbox.Columns.IsZero() {
+		return set.WithoutStandardTable()
+	}
+
+	return set
 }
 
 // Table returns the name of the outbox or inbox table.
@@ -90,7 +90,7 @@ func ReadOutboxSchema(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 
 	// A stored outbox has had a table, so no migration may create one. It may only have been
 	// renamed, and an empty table under the former name would hide that.
-	if outbox.Phase != definition.Proposed && !schema.TableExists {
+	if outbox.Lifecycle != definition.Proposed && !schema.TableExists {
 		schema.IsTableDropped = true
 		schema.Set = schema.Set.WithoutStandardTable()
 	}

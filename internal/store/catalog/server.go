@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/jackc/pglogrepl"
@@ -101,12 +100,7 @@ const serverSQL = `
 
 // ReadServer describes the server that conn is connected to.
 func ReadServer(ctx context.Context, conn *pg.Conn) (Server, error) {
-	server, err := queryOptional[Server](ctx, conn, serverSQL)
-	if err != nil {
-		return Server{}, fmt.Errorf("read server settings: %w", err)
-	}
-
-	return *server, nil
+	return queryOne[Server](ctx, conn, "read server settings", serverSQL)
 }
 
 // ReplicationLimits are the settings that restrict replication.
@@ -129,10 +123,5 @@ const replicationLimitsSQL = `
 
 // ReadReplicationLimits returns the limits of the server.
 func ReadReplicationLimits(ctx context.Context, conn *pg.Conn) (ReplicationLimits, error) {
-	limits, err := queryOptional[ReplicationLimits](ctx, conn, replicationLimitsSQL)
-	if err != nil {
-		return ReplicationLimits{}, fmt.Errorf("read replication settings: %w", err)
-	}
-
-	return *limits, nil
+	return queryOne[ReplicationLimits](ctx, conn, "read replication settings", replicationLimitsSQL)
 }

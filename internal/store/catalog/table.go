@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -138,38 +136,7 @@ const tableSQL = `
 
 // ReadTable returns the relation with a schema-qualified name, or nil if it does not exist.
 func ReadTable(ctx context.Context, conn *pg.Conn, name decode.TableName) (*Table, error) {
-	table, err := queryOptional[Table](ctx, conn, tableSQL, name.Schema, name.Name)
-	if err != nil {
-		return nil, fmt.Errorf("read table %s: %w", name, err)
-	}
-
-	return table, nil
-}
-
-// relativesSQL takes the schema ($1) and name ($2) of the table.
-const relativesSQL = `
-	WITH target AS (
-		SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = $2
-	)
-	SELECT nspname::text, relname::text
-	FROM target,
-	     LATERAL (SELECT target.oid
-	              UNION SELECT relid FROM pg_partition_tree(target.oid)
-	              UNION SELECT pg_partition_ancestors(target.oid)) relative (oid)
-	JOIN pg_class c ON c.oid = relative.oid
-	JOIN pg_namespace n ON n.oid = relnamespace`
-
-// ReadRelatives returns the tables that have rows in common with a table: itself, its partitions, and
-// the tables of which it is a partition.
-func ReadRelatives(ctx context.Context, conn *pg.Conn, table decode.TableName) ([]decode.TableName, error) {
-	rows, _ := conn.Query(ctx, relativesSQL, table.Schema, table.Name) // CollectRows returns the error.
-
-	relatives, err := pgx.CollectRows(rows, pgx.RowToStructByPos[decode.TableName])
-	if err != nil {
-		return nil, fmt.Errorf("list partitions of %s: %w", table, err)
-	}
-
-	return relatives, nil
+	return queryOptional[Table](ctx, conn, "read table "+name.String(), tableSQL, name.Schema, name.Name)
 }
 
 const hasDeletionsSQL = `SELECT pg_stat_get_tuples_deleted($1::text::regclass) > 0`

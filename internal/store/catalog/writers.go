@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/jackc/pgx/v5"
 
@@ -10,9 +9,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Writer is a role that has been granted a privilege to change a table or some of its columns. The
-// check command warns about one that may change our tables without any of the three reasons below:
-// by forging a receipt, it could have prune delete an undelivered row.
+// Writer is a role that has been granted a privilege to change a table or some of its columns.
+//
+// A role that can write to outbox-cdc's own tables could forge the record of a delivery, and thus
+// have an undelivered row deleted. The check command warns about such a role unless IsOwner,
+// IsForwarder or CanWriteOutbox shows that it is trusted anyway.
 type Writer struct {
 	// Grantee is written as in SQL: a quoted role name, or PUBLIC.
 	Grantee string
@@ -68,16 +69,11 @@ const writersSQL = `
 // ReadWriters returns the roles with a privilege, such as INSERT, on a table.
 // The result is empty if that table or the outbox does not exist.
 func ReadWriters(ctx context.Context, conn *pg.Conn, table, outbox decode.TableName, privilege string) ([]Writer, error) {
-	writers, err := queryAll[Writer](ctx, conn, writersSQL, pgx.StrictNamedArgs{
+	return queryAll[Writer](ctx, conn, "read privileges on "+table.String(), writersSQL, pgx.StrictNamedArgs{
 		"privilege":     privilege,
 		"target_schema": table.Schema,
 		"target_table":  table.Name,
 		"outbox_schema": outbox.Schema,
 		"outbox_table":  outbox.Name,
 	})
-	if err != nil {
-		return nil, fmt.Errorf("read privileges on %s: %w", table, err)
-	}
-
-	return writers, nil
 }

@@ -12,6 +12,23 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// Hold is an aggregate whose new events must not be published yet.
+//
+// If an event of order 42 becomes a dead letter, the later events of that order must not overtake it.
+// They are held: stored in the table of dead letters too, where the column turn keeps their order.
+// Once an operator has retried or discarded the dead letter, the leader releases the rows, that is,
+// schedules them for publishing. Any row that is neither resolved nor released blocks its aggregate.
+type Hold struct {
+	Key Key
+
+	// Since is the position of the oldest blocking row, or zero if that row is from a former cluster.
+	Since decode.Position
+
+	// PrecedesReleased means that a blocking row comes before the aggregate's released rows, as when
+	// the first event of a retry has failed again.
+	PrecedesReleased bool
+}
+
 // ReasonHeld is the reason code of an event that only waits for an earlier dead letter of its aggregate.
 const ReasonHeld = "held"
 
@@ -40,17 +57,6 @@ func keyOf(aggregateType, id []byte) Key {
 	return max(1, Key(hash.Sum64()>>1))
 }
 
-// Hold is an aggregate that has open rows which the leader is not about to publish.
-type Hold struct {
-	Key Key
-
-	// Since is the position of the oldest of them. It is zero if that is from a former cluster.
-	Since decode.Position
-
-	// PrecedesReleased means that one of them comes before those that the leader is about to publish.
-	PrecedesReleased bool
-}
-
 // holdsSQL takes the source with ($1) and without ($2) its system identifier, and the released rows ($3).
 const holdsSQL = `
 	WITH open AS MATERIALIZED (
@@ -70,8 +76,8 @@ const holdsSQL = `
 	FROM aggregate
 	WHERE oldest_id IS NOT NULL`
 
-// ReadHolds returns the holds of a source, which is as in [Batch]. The rows with the released numbers have
-// been placed, and hold nothing.
+// ReadHolds returns the blocked aggregates of an outbox. source has the form "<system
+// identifier>/<name>", and released lists the IDs of the rows that the leader is about to publish.
 func ReadHolds(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, source string, released []int64) ([]Hold, error) {
 	// CollectRows returns the error.
 	rows, _ := conn.Query(ctx, withTable(holdsSQL, outbox), pgx.QueryExecModeCacheDescribe, source, outbox.Source, released)
@@ -93,9 +99,6 @@ func ReadHolds(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, sou
 	return holds, nil
 }
 
-// The ledger runs the statements of the following code in its own transactions, so that a row is resolved together with
-// the receipt that takes its place. {schema} stands for the state schema, and $1 is the name of the source.
-
 // Ref names the row of a dead letter or of a held event.
 type Ref struct {
 	Number int64
@@ -104,8 +107,12 @@ type Ref struct {
 	EventID string
 }
 
-// ReleasableSQL selects a [Ref] for each open row that is queued, as are all before it in its aggregate. They
-// are in the order in which they have to be published. The limit bounds the leader's memory.
+// ReleasableSQL selects a [Ref] for each row that can be released, in the order of publishing. Such a
+// row is queued, and so are all earlier unresolved rows of its aggregate. The limit bounds the
+// leader's memory.
+//
+// The statement is exported because package ledger runs it within a transaction of its own. {schema}
+// stands for the table's schema, and $1 is the outbox's source name.
 const ReleasableSQL = `
 	WITH open AS (
 		SELECT id, event_id, turn,
@@ -119,8 +126,9 @@ const ReleasableSQL = `
 	ORDER BY turn
 	LIMIT 200000`
 
-// FinishSQL resolves released rows, with the resolution $2. They are named by their numbers ($3) or, if only
-// their messages are known, by their event IDs ($4).
+// FinishSQL gives released rows the [Resolution] $2. They are named by their IDs ($3) or, if only
+// their messages are known, by their event IDs ($4). Package ledger runs it like [ReleasableSQL], in
+// the transaction that records the delivery or loss of the events.
 const FinishSQL = `
 	UPDATE {schema}.outbox_dead_letter
 	SET resolved_at = coalesce(resolved_at, now()), resolution = coalesce(resolution, $2::text)

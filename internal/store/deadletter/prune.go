@@ -9,8 +9,20 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// pruneSQL takes the retention in seconds as $2. The rows of one event have the same turn, and keep their copies
-// until the last of them has been resolved for that long. {needed} selects event IDs.
+// Prune applies the retention period to dead letters. Each contains a copy of its outbox row, whose
+// payload would otherwise be kept forever. Prune removes the copies of the events that were resolved
+// longer ago than retention. The dead letters themselves stay, as a record of what has happened.
+//
+// neededSQL is a query for the IDs of events whose copies must be kept regardless.
+func Prune(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, retention time.Duration, neededSQL string) error {
+	statement := strings.Replace(withTable(pruneSQL, outbox), "{needed}", neededSQL, 1)
+
+	return pg.Exec(ctx, conn, "remove the payloads of resolved dead letters", statement, outbox.Source, retention.Seconds())
+}
+
+// pruneSQL takes the outbox's source name ($1) and the retention in seconds ($2). The column event is
+// the copy. An event that has failed repeatedly has several rows with the same value of turn, and all
+// of them keep their copies until the last one has expired.
 const pruneSQL = `
 	WITH expired AS (
 		SELECT unnest(array_agg(id)) AS id
@@ -24,11 +36,3 @@ const pruneSQL = `
 	UPDATE {dead_letters}
 	SET event = NULL
 	WHERE id = ANY (ARRAY(SELECT id FROM expired))`
-
-// Prune removes the copies of the events that have been delivered or discarded for the retention period. It keeps
-// those whose event IDs the query neededSQL selects. The rows stay, as a record of what has happened.
-func Prune(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, retention time.Duration, neededSQL string) error {
-	statement := strings.Replace(withTable(pruneSQL, outbox), "{needed}", neededSQL, 1)
-
-	return pg.Exec(ctx, conn, "remove the payloads of resolved dead letters", statement, outbox.Source, retention.Seconds())
-}

@@ -13,7 +13,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Record is a stored dead letter or held event.
+// Record is a row of the table of dead letters. It is either a dead letter, an event that cannot be
+// published as it is, or a held event, which waits behind a dead letter of the same aggregate so as
+// not to overtake it. A row is open until it is resolved, as by a retry or a discard. The column turn
+// orders the rows of an aggregate.
 type Record struct {
 	ID         int64     `json:"id"`
 	EventID    *string   `json:"event_id"`
@@ -28,7 +31,7 @@ type Record struct {
 	AggregateType *string `json:"aggregate_type"`
 	AggregateID   *string `json:"aggregate_id"`
 
-	// IsQueued means that the event needs no command of its own: it is tried when its turn has come.
+	// IsQueued means that the event is retried automatically once no earlier dead letter blocks it.
 	IsQueued bool `json:"queued"`
 
 	// Held counts the held events between an open dead letter and the next one of its aggregate.
@@ -56,8 +59,9 @@ type Counts struct {
 	HeldEvents  int64 `json:"held_events"`
 }
 
-// CountSQL selects the [Counts] of source $1 in the state schema, for which {schema} stands. The ledger
-// makes it part of its summary.
+// CountSQL selects the [Counts] of the outbox with the source name $1. The column source has the form
+// "<system identifier>/<name>", and {schema} stands for the table's schema. The statement is exported
+// so that package ledger can embed it in its own.
 const CountSQL = `
 	SELECT count(*) FILTER (WHERE reason_code <> 'held'), count(*) FILTER (WHERE reason_code = 'held')
 	FROM {schema}.outbox_dead_letter

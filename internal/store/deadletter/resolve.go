@@ -11,25 +11,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Resolution is why a row is no longer open.
-type Resolution string
-
-// The values of the column resolution.
-const (
-	// Discarded means that an operator has given the event up.
-	Discarded Resolution = "discarded"
-
-	// Retried means that the event has been delivered, or has become a new dead letter.
-	Retried Resolution = "retried"
-
-	// Lost means that neither the row nor the copy was usable, which an incident reports.
-	Lost Resolution = "lost"
-)
-
-// Selection names dead letters. The zero value selects all. A held event is selected only by its number or its
-// event ID.
+// Selection names the dead letters that an operator wants to list, retry or discard. The zero value
+// selects all that are open, that is, unresolved. A held event, which merely waits behind a dead
+// letter of its aggregate, is selected only by its number or its event ID.
 type Selection struct {
-	// An event that has failed again can still be selected by its first number.
+	// Numbers are row IDs. An event that fails again gets a new row, but keeps the ID of its first row
+	// in the column turn, and can be selected by either.
 	Numbers []int64
 
 	// An event ID stands for the oldest open row of that event.
@@ -43,6 +30,21 @@ type Selection struct {
 func (s Selection) Len() int {
 	return len(s.Numbers) + len(s.EventIDs)
 }
+
+// Resolution is why a row is no longer open.
+type Resolution string
+
+// The values of the column resolution.
+const (
+	// Discarded means that an operator has given the event up.
+	Discarded Resolution = "discarded"
+
+	// Retried means that the event has been delivered, or has become a new dead letter.
+	Retried Resolution = "retried"
+
+	// Lost means that neither the outbox row nor the dead letter's copy of it could be published.
+	Lost Resolution = "lost"
+)
 
 // SelectionError is the cause of a [fault.Error] about dead letters that do not exist, or cannot be retried.
 type SelectionError struct {
@@ -61,7 +63,8 @@ func notFoundError(outbox definition.Outbox, message string) error {
 	return fault.NewOperator(fault.CodeDeadLetterMissing, "", "", &SelectionError{Outbox: outbox, message: message})
 }
 
-// selectedSQL selects the IDs of the open rows of a [Selection], given its args.
+// selectedSQL selects the IDs of the open rows of a [Selection], given its args. The three branches
+// select by aggregate (or all, if @key is zero), by number, and by event ID.
 const selectedSQL = `
 	SELECT id
 	FROM {dead_letters}
@@ -97,8 +100,8 @@ type Decided struct {
 	FirstNumber int64
 }
 
-// requireMatches fails unless the aggregate, and each name, has selected one of the rows. Several names can select
-// the same one, such as its number and its event ID.
+// requireMatches fails unless each number, event ID and aggregate in the selection matches one of the
+// rows. Comparing counts would not do, because a number and an event ID can select the same row.
 func (s Selection) requireMatches(outbox definition.Outbox, rows []Decided) error {
 	hasNumber := map[int64]bool{}
 	hasEventID := map[string]bool{}
@@ -123,18 +126,14 @@ func (s Selection) requireMatches(outbox definition.Outbox, rows []Decided) erro
 		}
 	}
 
-	var message string
-
 	switch {
 	case unmatched > 0:
-		message = fmt.Sprintf("%d of the %d dead letters are not open; nothing was changed", unmatched, s.Len())
+		return notFoundError(outbox, fmt.Sprintf("%d of the %d dead letters are not open; nothing was changed", unmatched, s.Len()))
 	case s.AggregateID != "" && len(rows) == 0:
-		message = fmt.Sprintf("aggregate %s/%s has no open dead letter", s.AggregateType, s.AggregateID)
+		return notFoundError(outbox, fmt.Sprintf("aggregate %s/%s has no open dead letter", s.AggregateType, s.AggregateID))
 	default:
 		return nil
 	}
-
-	return notFoundError(outbox, message)
 }
 
 const (
@@ -151,8 +150,8 @@ const (
 		RETURNING id, coalesce(event_id, ''), turn`
 )
 
-// Queue lets the leader's next release retry open dead letters, and returns them. It fails unless each that the
-// selection names is open; the caller must then roll tx back.
+// Queue marks dead letters for a retry by the leader, and returns them. It fails if the selection
+// names a dead letter that is not open; the caller must then roll tx back.
 func Queue(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, selection Selection) ([]Decided, error) {
 	return decide(ctx, tx, outbox, selection, queueSQL)
 }

@@ -17,12 +17,88 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// A retry uses the current row of an event, which an operator may have corrected. The copy in its
-// dead letter serves if the row is gone, or if its payload has been cleared.
+// CheckRetryable returns an error if any of the dead letters has no payload left to publish.
 //
-// In the statements below, d is a dead letter, o is a row of the outbox table, and $2 lists the
-// mapped columns. {payload_column} is a column as an identifier, and {payload_key} is its name as a
-// key of d.event.
+// A retry prefers the event's current outbox row, which an operator may have corrected. If that row
+// is gone or its payload has been cleared, the retry uses the copy of the row that the dead letter
+// keeps as JSON in its column event. A copy can be incomplete; see hasCompleteCopySQL.
+func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, table outboxtable.Table, deadLetters []Decided) error {
+	query, err := retrySQL(unretryableSQL, outbox, table)
+	if err != nil {
+		return err
+	}
+
+	numbers := make([]int64, len(deadLetters))
+	for i, deadLetter := range deadLetters {
+		numbers[i] = deadLetter.Number
+	}
+
+	var unretryable []int64
+	if err := tx.QueryRow(ctx, query, numbers, outbox.MappedColumns()).Scan(&unretryable); err != nil {
+		return fmt.Errorf("find the rows of dead letters: %w", err)
+	}
+
+	if len(unretryable) == 0 {
+		return nil
+	}
+
+	list := make([]string, len(unretryable))
+	for i, number := range unretryable {
+		list[i] = strconv.FormatInt(number, 10)
+	}
+
+	message := fmt.Sprintf("nothing was retried: dead letter %s has no copy of column %s, and no row of %s has the value",
+		strings.Join(list, ", "), outbox.Columns.Column(decode.FieldPayload), outbox.Table)
+	cause := &SelectionError{Outbox: outbox, Unretryable: list, message: message}
+
+	return fault.NewOperator(fault.CodeDeadLetterPayloadMissing, "", "", cause)
+}
+
+// ReadCopies decodes the copies in the dead letters with the given numbers. The result corresponds to
+// a prefix of numbers: at least one, and about 8 MiB at most. The events have no positions. An event
+// is nil if there is no such dead letter, or if its copy is incomplete or no longer fits the column
+// types.
+func ReadCopies(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, table outboxtable.Table, numbers []int64) ([]*decode.Event, error) {
+	query, err := retrySQL(readCopiesSQL, outbox, table)
+	if err != nil {
+		return nil, err
+	}
+
+	events, err := table.QueryEvents(ctx, conn, query, numbers, outbox.MappedColumns())
+
+	// One copy that does not fit fails the statement. Halve the list until it is left out, or is the only one.
+	switch {
+	case !outboxtable.IsInvalidValue(err):
+		return events, err
+	case len(numbers) == 1:
+		return []*decode.Event{nil}, nil
+	default:
+		return ReadCopies(ctx, conn, outbox, table, numbers[:len(numbers)/2])
+	}
+}
+
+// retrySQL substitutes the placeholders of unretryableSQL or readCopiesSQL. In both, d is a dead
+// letter and $2 lists the mapped columns. {payload_column} is an identifier, whereas {payload_key}
+// and {id_key} are column names as keys of d.event.
+func retrySQL(statement string, outbox definition.Outbox, table outboxtable.Table) (string, error) {
+	id, err := table.Column(decode.FieldEventID)
+	if err != nil {
+		return "", err
+	}
+
+	payload, err := table.Column(decode.FieldPayload)
+	if err != nil {
+		return "", err
+	}
+
+	return table.SQL(statement,
+		"{dead_letters}", withCurrentNames(outbox),
+		"{columns}", table.ColumnList(copiedValue),
+		"{id_key}", id.Literal,
+		"{payload_column}", payload.Identifier,
+		"{payload_key}", payload.Literal,
+	), nil
+}
 
 // hasCompleteCopySQL reports whether the event can be published from its copy. With the mapped
 // columns id and payload:
@@ -62,107 +138,31 @@ const (
 		ORDER BY wanted.n`
 )
 
-// CheckRetryable returns an error if neither the row nor the copy of a dead letter has its payload.
-func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, table outboxtable.Table, deadLetters []Decided) error {
-	query, err := retrySQL(unretryableSQL, outbox, table)
-	if err != nil {
-		return err
-	}
-
-	numbers := make([]int64, len(deadLetters))
-	for i, deadLetter := range deadLetters {
-		numbers[i] = deadLetter.Number
-	}
-
-	var unretryable []int64
-	if err := tx.QueryRow(ctx, query, numbers, outbox.MappedColumns()).Scan(&unretryable); err != nil {
-		return fmt.Errorf("find the rows of dead letters: %w", err)
-	}
-
-	if len(unretryable) == 0 {
-		return nil
-	}
-
-	list := make([]string, len(unretryable))
-	for i, number := range unretryable {
-		list[i] = strconv.FormatInt(number, 10)
-	}
-
-	message := fmt.Sprintf("nothing was retried: dead letter %s has no copy of column %s, and no row of %s has the value",
-		strings.Join(list, ", "), outbox.Columns.Column(decode.FieldPayload), outbox.Table)
-	cause := &SelectionError{Outbox: outbox, Unretryable: list, message: message}
-
-	return fault.NewOperator(fault.CodeDeadLetterPayloadMissing, "", "", cause)
-}
-
-// ReadCopies returns the events that the first of some dead letters have copied, without positions: at least one,
-// and about 8 MiB at most. An event is nil if there is no such dead letter, or if its copy is incomplete or no
-// longer fits the table.
-func ReadCopies(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, table outboxtable.Table, numbers []int64) ([]*decode.Event, error) {
-	query, err := retrySQL(readCopiesSQL, outbox, table)
-	if err != nil {
-		return nil, err
-	}
-
-	events, err := table.QueryEvents(ctx, conn, query, numbers, outbox.MappedColumns())
-
-	// One copy that does not fit fails the statement. Halve the list until it is left out, or is the only one.
-	switch {
-	case !outboxtable.IsInvalidValue(err):
-		return events, err
-	case len(numbers) == 1:
-		return []*decode.Event{nil}, nil
-	default:
-		return ReadCopies(ctx, conn, outbox, table, numbers[:len(numbers)/2])
-	}
-}
-
-// retrySQL substitutes the placeholders of the statements above.
-func retrySQL(statement string, outbox definition.Outbox, table outboxtable.Table) (string, error) {
-	id, err := table.Column(decode.FieldEventID)
-	if err != nil {
-		return "", err
-	}
-
-	payload, err := table.Column(decode.FieldPayload)
-	if err != nil {
-		return "", err
-	}
-
-	return table.SQL(statement,
-		"{dead_letters}", withPresentNames(outbox),
-		"{columns}", table.ColumnList(copiedValue),
-		"{id_key}", id.Literal,
-		"{payload_column}", payload.Identifier,
-		"{payload_key}", payload.Literal,
-	), nil
-}
-
-// withPresentNamesSQL takes a JSON object from former to present names, and the table of dead letters.
-const withPresentNamesSQL = `(
+// withCurrentNamesSQL takes a JSON object from former to current names, and the table of dead letters.
+const withCurrentNamesSQL = `(
 	SELECT ctid, id, resolved_at, (SELECT jsonb_object_agg(coalesce(%s::jsonb->>key, key), value) FROM jsonb_each(event)) AS event
 	FROM %s)`
 
-// withPresentNames returns the dead letters as a subquery whose copies have today's column names. If
+// withCurrentNames returns the dead letters as a subquery whose copies have today's column names. If
 // body has been renamed to payload since, it turns {"body": "x"} into {"payload": "x"}.
-func withPresentNames(outbox definition.Outbox) string {
-	presentNames := map[string]string{}
+func withCurrentNames(outbox definition.Outbox) string {
+	currentNames := map[string]string{}
 
 	for _, mapped := range outbox.Columns.Columns() {
 		for _, former := range outbox.Columns.FormerColumns[mapped.Name] {
 			if !slices.Contains(outbox.MappedColumns(), former) {
-				presentNames[former] = mapped.Column
+				currentNames[former] = mapped.Column
 			}
 		}
 	}
 
-	if len(presentNames) == 0 {
+	if len(currentNames) == 0 {
 		return outbox.DeadLetterTable().Sanitize()
 	}
 
-	encoded, _ := json.Marshal(presentNames) // A map of strings is always valid.
+	encoded, _ := json.Marshal(currentNames) // A map of strings is always valid.
 
-	return fmt.Sprintf(withPresentNamesSQL, pg.QuoteLiteral(string(encoded)), outbox.DeadLetterTable().Sanitize())
+	return fmt.Sprintf(withCurrentNamesSQL, pg.QuoteLiteral(string(encoded)), outbox.DeadLetterTable().Sanitize())
 }
 
 // copiedValue returns the expression that reads a column from the copy, with its type in the table.

@@ -16,10 +16,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// ErrNotLeader means that the caller no longer holds the slot.
-var ErrNotLeader = errors.New("another process reads the slot")
-
-// Batch is a sequence of dead letters that one leader stores together.
+// Batch is a series of events that the leader stores in the table of dead letters instead of
+// publishing them. Each event either cannot be published as it is, or is held behind an earlier dead
+// letter of its aggregate. A stored row includes a copy of the event, so that a retry works without
+// the outbox row.
 type Batch struct {
 	// Source has the form "<system identifier>/<name>".
 	Source string
@@ -45,9 +45,12 @@ type Entry struct {
 	// IsQueued means that the event follows a dead letter, and is tried as soon as that is resolved.
 	IsQueued bool
 
-	// Retried is the number of the row from which the event was released, or zero.
+	// Retried is the ID of the event's previous row if it is stored again after a retry, or else zero.
 	Retried int64
 }
+
+// ErrNotLeader means that the caller no longer holds the slot.
+var ErrNotLeader = errors.New("another process reads the slot")
 
 // storeSQL inserts a batch. It is a single statement, so that a frozen process leaves no transaction
 // open.
@@ -214,13 +217,26 @@ const positionsSQL = `
 	WHERE source = $1::text AND split_part(position, ':', 2)::pg_lsn >= $2::text::pg_lsn`
 
 // PositionsFrom returns the positions of the dead letters whose events were committed at or after
-// fromLSN. The source is as in [Batch], and storedLSN is as the result of [Store].
+// fromLSN. source has the form of [Batch.Source]. A standby server that has replayed up to storedLSN
+// has all of these dead letters.
 func PositionsFrom(
 	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, source string, fromLSN pglogrepl.LSN,
 ) (positions map[decode.Position]bool, storedLSN pglogrepl.LSN, err error) {
-	rows, _ := conn.Query(ctx, withTable(positionsSQL, outbox), source, fromLSN.String()) // collectPositions returns the error.
+	rows, _ := conn.Query(ctx, withTable(positionsSQL, outbox), source, fromLSN.String()) // ForEachRow returns the error.
+	positions = map[decode.Position]bool{}
 
-	positions, err = collectPositions(rows)
+	var text string
+
+	_, err = pgx.ForEachRow(rows, []any{&text}, func() error {
+		position, err := decode.ParsePosition(text)
+		if err != nil {
+			return err
+		}
+
+		positions[position] = true
+
+		return nil
+	})
 	if err != nil {
 		return nil, 0, fmt.Errorf("read dead letters from %s: %w", fromLSN, err)
 	}
@@ -228,23 +244,6 @@ func PositionsFrom(
 	storedLSN, err = flushedLSN(ctx, conn)
 
 	return positions, storedLSN, err
-}
-
-func collectPositions(rows pgx.Rows) (map[decode.Position]bool, error) {
-	positions := map[decode.Position]bool{}
-
-	var text string
-	_, err := pgx.ForEachRow(rows, []any{&text}, func() error {
-		position, err := decode.ParsePosition(text)
-		if err != nil {
-			return err
-		}
-		positions[position] = true
-
-		return nil
-	})
-
-	return positions, err
 }
 
 // flushedLSN returns an LSN at or after every flushed commit.

@@ -7,16 +7,75 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// A stream that is restored or copied already contains messages, and the leader reads them back in order to write
-// their receipts anew. It cannot do that for the events that had already aged out:
+// AdoptStream lets the leader continue in a stream that was restored or copied, and whose oldest
+// messages have aged out.
 //
-//	owed after the rewind   A   B   C   D   E
-//	in the stream                   C   D
+// Such a stream does not match the receipts, which record earlier deliveries, so [Log.Rewind] has
+// made their events owed, that is, queued them for publishing:
 //
-// C and D get their receipts, and E is published. A and B must neither follow D, nor be left without a
-// receipt, which would make them a gap. They become skipped, with the reason "aged-out".
+//	owed            A   B   C   D   E
+//	in the stream           C   D
+//
+// The leader writes new receipts for C and D from their messages, and publishes E. Publishing A and B
+// would break the order, and forgetting them would make their rows look undelivered. AdoptStream
+// therefore records them as skipped, with the reason "aged-out".
+//
+// It returns the receipt from which the leader continues, which is newest if nothing had to be
+// recorded.
+func (l Log) AdoptStream(ctx context.Context, newest Receipt, status sink.StreamStatus, oldest OldestEvent) (Receipt, error) {
+	if oldest.sequence <= newest.Mark.Sequence {
+		return newest, nil
+	}
 
-// OldestEvent is the first event of this source in a stream. It is zero if none is near the beginning.
+	number, agedOut, err := l.receiptAt(ctx, Owed, oldest)
+	if err != nil || number == 0 {
+		return newest, err
+	}
+
+	// The mark moves to just before the first message, so the leader does not take the sequences in between for
+	// messages that were consumed.
+	next := Receipt{Number: newest.Number + 1, Mark: newest.Mark}
+	next.Mark.Sequence = oldest.sequence - 1
+	next.Mark.StreamCreatedAt = status.CreatedAt
+	next.Mark.MessageAt = status.FirstTime
+	next.Mark.ServerID = ""
+
+	return next, l.inTx(ctx, func(tx Ledger) error {
+		const action = "record the events that have aged out"
+
+		if err := tx.exec(ctx, action, ageOutReceiptsSQL, l.source, oldest.systemID, appendPosition(nil, oldest.position), number); err != nil {
+			return err
+		}
+		if _, err := tx.insertChunks(ctx, action, Listed(agedOut), ageOutEventsSQL, l.source); err != nil {
+			return err
+		}
+		if err := tx.exec(ctx, action, ignorePastDeletionsSQL, l.source); err != nil {
+			return err
+		}
+
+		return tx.Log.Append(ctx, next)
+	})
+}
+
+const (
+	// ageOutReceiptsSQL skips the receipts that end before position $3 of PostgreSQL cluster $2. Positions
+	// of other clusters are not comparable, so their receipts are skipped if they precede number $4.
+	ageOutReceiptsSQL = `
+		UPDATE {schema}.outbox_receipt
+		SET state = 'skipped', reason = 'aged-out'
+		WHERE source = $1 AND state = 'owed' AND number IS NOT NULL
+		  AND CASE WHEN system_id = $2 THEN last_position < $3 ELSE number < $4 END`
+
+	ageOutEventsSQL = `
+		INSERT INTO {schema}.outbox_receipt (source, state, reason, event_ids)
+		SELECT $1, 'skipped', 'aged-out', event_ids`
+
+	// ignorePastDeletionsSQL is needed because the new receipts do not show which rows prune has deleted.
+	// The absence of those rows must not be blamed on the application; see [Deletions].
+	ignorePastDeletionsSQL = `UPDATE {schema}.outbox_source SET deletions_lsn = pg_current_wal_lsn() WHERE source = $1`
+)
+
+// OldestEvent is the first event of an outbox in a stream: C in the example of [Log.AdoptStream].
 type OldestEvent struct {
 	// sequence is where the stream begins, which may be with the message of another publisher.
 	sequence uint64
@@ -30,7 +89,8 @@ func (e OldestEvent) Position() decode.Position {
 	return e.position
 }
 
-// ReadOldestEvent reads the first messages of a stream.
+// ReadOldestEvent finds the first message of the outbox named source. It returns the zero value if
+// there is none near the beginning of the stream.
 func ReadOldestEvent(ctx context.Context, reader Stream, source string) (OldestEvent, error) {
 	const maxForeignMessages = 1000
 
@@ -69,7 +129,8 @@ const receiptAtSQL = `
 	ORDER BY last_position
 	LIMIT 1`
 
-// receiptAt returns the number of the receipt within which the stream begins, or zero, and its earlier events.
+// receiptAt finds the first receipt in a state that ends at or after the oldest event. It returns the
+// number of the receipt, or zero, and the IDs of its events that precede the oldest event.
 func (s store) receiptAt(ctx context.Context, state State, oldest OldestEvent) (number int64, earlier []string, err error) {
 	var packed packedEvents
 
@@ -89,62 +150,8 @@ func (s store) receiptAt(ctx context.Context, state State, oldest OldestEvent) (
 	return number, earlier, err
 }
 
-const (
-	// ageOutReceiptsSQL selects the receipts before position $3 of cluster $2. In a former cluster, only the
-	// number $4 can tell.
-	ageOutReceiptsSQL = `
-		UPDATE {schema}.outbox_receipt
-		SET state = 'skipped', reason = 'aged-out'
-		WHERE source = $1 AND state = 'owed' AND number IS NOT NULL
-		  AND CASE WHEN system_id = $2 THEN last_position < $3 ELSE number < $4 END`
-
-	ageOutEventsSQL = `
-		INSERT INTO {schema}.outbox_receipt (source, state, reason, event_ids)
-		SELECT $1, 'skipped', 'aged-out', event_ids`
-
-	// The rows of the messages may have been pruned, which their new receipts do not show.
-	ignorePastDeletionsSQL = `UPDATE {schema}.outbox_source SET deletions_lsn = pg_current_wal_lsn() WHERE source = $1`
-)
-
-// AdoptStream settles the owed events that precede the oldest message of a restored or copied stream. It returns
-// the receipt from which the leader continues, which is newest unless the stream begins among those events.
-func (l Log) AdoptStream(ctx context.Context, newest Receipt, status sink.StreamStatus, oldest OldestEvent) (Receipt, error) {
-	if oldest.sequence <= newest.Mark.Sequence {
-		return newest, nil
-	}
-
-	number, agedOut, err := l.receiptAt(ctx, Owed, oldest)
-	if err != nil || number == 0 {
-		return newest, err
-	}
-
-	// The mark moves to just before the first message, so the leader does not take the sequences in between for
-	// messages that were consumed.
-	next := Receipt{Number: newest.Number + 1, Mark: newest.Mark}
-	next.Mark.Sequence = oldest.sequence - 1
-	next.Mark.StreamCreatedAt = status.CreatedAt
-	next.Mark.MessageAt = status.FirstTime
-	next.Mark.ServerID = ""
-
-	return next, l.inTx(ctx, func(tx Ledger) error {
-		const action = "record the events that have aged out"
-
-		if err := tx.exec(ctx, action, ageOutReceiptsSQL, l.source, oldest.systemID, appendPosition(nil, oldest.position), number); err != nil {
-			return err
-		}
-		if _, err := tx.insertChunks(ctx, action, Listed(agedOut), ageOutEventsSQL, l.source); err != nil {
-			return err
-		}
-		if err := tx.exec(ctx, action, ignorePastDeletionsSQL, l.source); err != nil {
-			return err
-		}
-
-		return tx.Log.Append(ctx, next)
-	})
-}
-
-// Unconfirmed returns the stored events that the stream disagrees with, except for those that precede its
-// oldest message.
+// Unconfirmed returns the events whose receipts do not match the stream. It leaves out the events
+// that [Log.AdoptStream] would record as aged out.
 func (e EventSets) Unconfirmed(ctx context.Context, c Continuity, oldest OldestEvent) (IDs, error) {
 	number, agedOut, err := e.receiptAt(ctx, Stored, oldest)
 	events := e.named(`state = 'stored' AND number BETWEEN %d AND %d`, max(number, c.Valid.Number+1), c.Newest.Number)

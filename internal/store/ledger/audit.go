@@ -2,24 +2,24 @@ package ledger
 
 import (
 	"context"
-	"fmt"
 )
 
-// The audit is the leader's periodic comparison of the table with the receipts; see package
-// reconcile. It holds no lock while it reads, so its result may be stale by the time it is saved:
+// SaveAudit stores the result of an audit, which is the leader's periodic search of the outbox table
+// for undelivered rows. It saves the fields Stage, RowIdentity, Interruption and AuditCursor.
 //
-//	audit    reads revision 5, and finds that row 7 has no receipt
-//	recover  requests row 7, and raises the revision to 6
-//	audit    tries to report row 7 as a gap under revision 5, and gets [ErrConflict]
+// An audit holds no lock while it reads, so SaveAudit uses state.AuditRevision for optimistic
+// locking, and returns [ErrConflict] if the result is stale:
+//
+//	audit    reads revision 5, and finds that row 7 is undelivered
+//	recover  queues row 7 for publishing, and raises the revision to 6
+//	audit    tries to report row 7 under revision 5, and gets ErrConflict
+func (s Source) SaveAudit(ctx context.Context, state SourceState) error {
+	if err := s.create(ctx); err != nil {
+		return err
+	}
 
-// AuditCursor separates the rows that an audit has found to be delivered from newer ones.
-type AuditCursor struct {
-	// Column grows with time, as a serial ID does. Key is its highest audited value, as text.
-	Column string `json:"column"`
-	Key    string `json:"key"`
-
-	// AfterID is a receipt after which the newer rows are expected to get theirs.
-	AfterID int64 `json:"after_id"`
+	return s.execOrConflict(ctx, "save audit result", saveAuditSQL,
+		s.source, state.AuditRevision, state.Stage, state.RowIdentity, state.Interruption, state.AuditCursor)
 }
 
 const saveAuditSQL = `
@@ -27,23 +27,14 @@ const saveAuditSQL = `
 	SET phase = $3, row_identity = $4, interruption = $5, audit_cursor = $6, audit_revision = audit_revision + 1
 	WHERE source = $1 AND audit_revision = $2`
 
-// SaveAudit stores the phase, the row identity, the interruption and the cursor. It returns [ErrConflict]
-// if the state has changed since it was read, so that a slow audit cannot reopen a gap that has been closed.
-func (s Source) SaveAudit(ctx context.Context, state SourceState) error {
-	if err := s.create(ctx); err != nil {
-		return err
-	}
+// AuditCursor is where an audit has stopped, so that the next audit has to check only newer rows.
+type AuditCursor struct {
+	// Column grows with time, as a serial ID does. Key is its highest audited value, as text.
+	Column string `json:"column"`
+	Key    string `json:"key"`
 
-	result, err := s.db.Exec(ctx, s.sql(saveAuditSQL), binaryMode,
-		s.source, state.AuditRevision, state.Phase, state.RowIdentity, state.Interruption, state.AuditCursor)
-	if err != nil {
-		return fmt.Errorf("save audit result: %w", err)
-	}
-	if result.RowsAffected() == 0 {
-		return ErrConflict
-	}
-
-	return nil
+	// AfterID is a receipt ID. The deliveries of the newer rows are expected in later receipts.
+	AfterID int64 `json:"after_id"`
 }
 
 const saveDecisionSQL = `
@@ -51,12 +42,13 @@ const saveDecisionSQL = `
 	SET phase = $2, row_identity = $3, audit_revision = audit_revision + 1
 	WHERE source = $1`
 
-// SaveDecision records that a command has settled rows under a row identity, and the phase that this
-// leaves the source in. An audit in progress becomes stale.
-func (s Source) SaveDecision(ctx context.Context, phase SetupStage, rowIdentity string) error {
+// SaveDecision records that a command has queued or skipped undelivered rows, which makes the result
+// of any audit in progress stale. The arguments become [SourceState.Stage] and
+// [SourceState.RowIdentity].
+func (s Source) SaveDecision(ctx context.Context, stage SetupStage, rowIdentity string) error {
 	if err := s.create(ctx); err != nil {
 		return err
 	}
 
-	return s.exec(ctx, "save the state of source "+s.source, saveDecisionSQL, s.source, phase, rowIdentity)
+	return s.exec(ctx, "save the state of source "+s.source, saveDecisionSQL, s.source, stage, rowIdentity)
 }

@@ -5,31 +5,33 @@ import (
 	"math"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// JetStream acknowledges a message before it is on disk, so a power failure can take messages that
-// have receipts. Such a loss is always the end of the stream. It therefore suffices to look for the
-// message of the newest receipt, and if that is lost, to bisect the receipts for the last one that
-// holds.
+// Continuity says whether the stream still has the messages that it has acknowledged.
+//
+// The leader records acknowledgements in numbered receipts. Each receipt has a [Mark], which
+// identifies its last message. JetStream acknowledges a message before it is on disk, so a power
+// failure can destroy messages that have receipts, but only at the end of the stream.
+// [CheckContinuity] therefore looks for the last message of the newest receipt. If that message is
+// lost, a binary search finds the last receipt from before the loss.
+//
+// Newest and Valid have no Events, and are zero if no such receipt exists.
+type Continuity struct {
+	Outcome StreamHistory
+	Stream  sink.StreamStatus
 
-// history is the part of [Log] that CheckContinuity reads.
-type history interface {
-	Latest(ctx context.Context, maxNumber int64) (Receipt, error)
-	LatestOnDisk(ctx context.Context, maxNumber int64, syncedAt time.Time) (Receipt, error)
-}
+	// Newest is the newest receipt.
+	Newest Receipt
 
-// Stream is the part of [stream.Reader] that is needed to compare a stream with the receipts.
-type Stream interface {
-	Status(ctx context.Context) (sink.StreamStatus, error)
-	ServerID(ctx context.Context, status sink.StreamStatus) (string, error)
-	Message(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
-	FirstFrom(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
-	FirstSince(ctx context.Context, at time.Time) (*stream.MessageInfo, error)
-	Holes(ctx context.Context) ([]uint64, error)
-	Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*stream.MessageInfo) error) error
+	// Valid is the newest receipt that the stream agrees with.
+	Valid Receipt
+
+	// isValidKept is set after a loss if the stream has the message of Valid's mark.
+	isValidKept bool
 }
 
 // StreamHistory describes how a stream relates to the receipts.
@@ -55,20 +57,21 @@ var ErrRolledBack error = &fault.Error{
 	What:  "the stream has lost acknowledged messages",
 }
 
-// Continuity says whether the stream still has what it has acknowledged; see [CheckContinuity]. Its receipts
-// have no Events, and are zero where no such receipt exists.
-type Continuity struct {
-	Outcome StreamHistory
-	Stream  sink.StreamStatus
+// history is the part of [Log] that CheckContinuity reads.
+type history interface {
+	Latest(ctx context.Context, maxNumber int64) (Receipt, error)
+	LatestOnDisk(ctx context.Context, maxNumber int64, syncedAt time.Time) (Receipt, error)
+}
 
-	// Newest is the newest receipt.
-	Newest Receipt
-
-	// Valid is the newest receipt that the stream agrees with.
-	Valid Receipt
-
-	// isValidKept is set after a loss if the stream has the message of Valid's mark.
-	isValidKept bool
+// Stream is the part of [stream.Reader] that is needed to compare a stream with the receipts.
+type Stream interface {
+	Status(ctx context.Context) (sink.StreamStatus, error)
+	ServerID(ctx context.Context, status sink.StreamStatus) (string, error)
+	Message(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
+	FirstFrom(ctx context.Context, sequence uint64) (*stream.MessageInfo, error)
+	FirstSince(ctx context.Context, at time.Time) (*stream.MessageInfo, error)
+	Holes(ctx context.Context) ([]uint64, error)
+	Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*stream.MessageInfo) error) error
 }
 
 // CheckContinuity finds the newest receipt that the stream agrees with. It changes nothing, and is safe
@@ -93,28 +96,29 @@ func CheckContinuityFrom(ctx context.Context, newest Receipt, receipts history, 
 
 	c := Continuity{Stream: status, Newest: newest, Valid: newest}
 
-	fate, err := MessageStateOf(ctx, reader, status, newest.Mark)
-	if err != nil || !fate.IsLoss() {
+	state, err := MessageStateOf(ctx, reader, status, newest.Mark)
+	if err != nil || !state.IsLoss() {
 		return c, err
 	}
 
 	search := lossSearch{receipts: receipts, reader: reader, status: status}
 
-	// One power failure can cause both kinds of loss. If the stream had reached sequence 100, its index on
-	// disk 90 and its messages 80, then the marks after 90 are revoked, and those from 81 to 90 have vanished.
-	if fate == Revoked {
-		if c.Valid, fate, err = search.lastUnrevoked(ctx, newest); err != nil {
+	// One power failure can cause two kinds of loss. Suppose that the stream had reached sequence 100,
+	// its index on disk 90, and its messages on disk 80. Sequences 91 to 100 are then Revoked: the stream
+	// will use them again. Messages 81 to 90 have Vanished: their sequences stay taken, but are empty.
+	if state == Revoked {
+		if c.Valid, state, err = search.lastUnrevoked(ctx, newest); err != nil {
 			return Continuity{}, err
 		}
 	}
 
-	if fate == Vanished {
-		if c.Valid, fate, err = search.lastSurviving(ctx, c.Valid, newest); err != nil {
+	if state == Vanished {
+		if c.Valid, state, err = search.lastSurviving(ctx, c.Valid, newest); err != nil {
 			return Continuity{}, err
 		}
 	}
 
-	c.isValidKept = fate == Kept
+	c.isValidKept = state == Kept
 	c.Outcome = RolledBack
 	if c.Valid.Mark.Sequence == 0 && isDifferentStream(status, newest.Mark) {
 		c.Outcome = Recreated
@@ -123,8 +127,8 @@ func CheckContinuityFrom(ctx context.Context, newest Receipt, receipts history, 
 	return c, nil
 }
 
-// lossSearch looks for the receipt after which a stream has lost its messages. Its methods return that
-// receipt, and the fate of its mark.
+// lossSearch looks for the last receipt from before a loss. Its methods return that receipt, and the
+// state of the receipt's last message.
 type lossSearch struct {
 	receipts history
 	reader   Stream
@@ -134,15 +138,16 @@ type lossSearch struct {
 // lastUnrevoked finds the newest receipt whose sequence the stream has not released for reuse.
 func (s lossSearch) lastUnrevoked(ctx context.Context, revoked Receipt) (Receipt, MessageState, error) {
 	return s.bisect(ctx, Receipt{}, revoked.Number, func(mark Mark) (bool, error) {
-		fate, err := MessageStateOf(ctx, s.reader, s.status, mark)
+		state, err := MessageStateOf(ctx, s.reader, s.status, mark)
 
-		return fate != Revoked, err
+		return state != Revoked, err
 	})
 }
 
-// lastSurviving finds the newest receipt that has outlived the power failure in which the message of
-// another has vanished. Such a failure takes only what was not on disk yet. Its time is taken from the
-// newest receipt, because the outage may have been long.
+// lastSurviving finds the newest receipt before vanished whose messages have survived the power
+// failure. The search starts at the last receipt that was on disk when the power failed. That time is
+// estimated from the newest receipt rather than from the clock, because the outage may have been
+// long.
 func (s lossSearch) lastSurviving(ctx context.Context, vanished, newest Receipt) (Receipt, MessageState, error) {
 	onDisk, err := s.receipts.LatestOnDisk(ctx, vanished.Number-1, newest.Mark.MessageAt.Add(-SyncPeriod))
 	if err != nil {
@@ -162,9 +167,9 @@ func (s lossSearch) lastSurviving(ctx context.Context, vanished, newest Receipt)
 	})
 }
 
-// bisect finds the newest receipt whose mark holds, given one that does and the number of a later one
-// that does not. The numbers in between need not all exist.
-func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, holds func(Mark) (bool, error)) (Receipt, MessageState, error) {
+// bisect finds the newest receipt whose mark has survived. good is a receipt that has survived, and
+// bad is the number of a later receipt that has not. The numbers in between need not all exist.
+func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, survived func(Mark) (bool, error)) (Receipt, MessageState, error) {
 	for low := good.Number; low+1 < bad; {
 		middle := low + (bad-low)/2
 
@@ -179,7 +184,7 @@ func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, holds f
 			continue
 		}
 
-		isGood, err := holds(r.Mark)
+		isGood, err := survived(r.Mark)
 		if err != nil {
 			return Receipt{}, 0, err
 		}
@@ -192,9 +197,9 @@ func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, holds f
 		}
 	}
 
-	fate, err := MessageStateOf(ctx, s.reader, s.status, good.Mark)
+	state, err := MessageStateOf(ctx, s.reader, s.status, good.Mark)
 
-	return good, fate, err
+	return good, state, err
 }
 
 // isDifferentStream reports whether the creation time suggests another stream than the mark's.
@@ -210,4 +215,21 @@ func isDifferentStream(status sink.StreamStatus, mark Mark) bool {
 // sequence. Raising first_seq on the same stream is merely a purge.
 func beganAfter(status sink.StreamStatus, mark Mark) bool {
 	return status.InitialSequence > mark.Sequence && isDifferentStream(status, mark)
+}
+
+// WillGetReceipt reports whether the next leader is certain to write a receipt for m, a message that
+// follows the mark of c.Valid. The system ID and timeline are those of the current primary.
+//
+// An ID other than a UUID can be issued again. If m stems from an earlier timeline, cluster or
+// installation, its ID may belong to a different row by now, which only the leader can tell.
+func (c Continuity) WillGetReceipt(m *stream.MessageInfo, systemID string, timeline uint32) bool {
+	if m.HasUUID() {
+		return true
+	}
+
+	position, err := decode.ParsePosition(m.Position)
+
+	isOnTimeline := err == nil && m.SystemID() == systemID && position.Timeline == timeline
+
+	return isOnTimeline && position.Compare(c.Valid.Mark.Position) > 0
 }

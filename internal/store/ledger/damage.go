@@ -12,12 +12,17 @@ import (
 	"github.com/dustin/go-humanize/english"
 )
 
-// Damage is what has gone wrong with events and waits for an operator. Every command that reports, repairs or accepts
-// damage uses this value, so they cannot disagree.
+// Damage lists the problems with events that need an operator. There are three kinds:
+//   - [Missing] events have outbox rows but no messages. The recover command publishes them.
+//   - [Lost] events have neither rows nor messages.
+//   - [Orphaned] events have messages, but a failover has destroyed their rows.
+//
+// The last two are called incidents: nothing can repair them, and the operator can only accept them.
+// Every command that reports, repairs or accepts damage uses this value, so the commands cannot
+// disagree.
 type Damage []DamageItem
 
-// Missing is the kind of damage that recover repairs: the events have rows, but no messages. Unlike [Lost] and
-// [Orphaned], which are incidents, it is not the state of any receipt.
+// Missing is a kind of [Damage]. Unlike the other values of [State], it is never stored in a receipt.
 const Missing State = "missing"
 
 // Cause is how some damage has come about.
@@ -55,7 +60,8 @@ type DamageItem struct {
 	// Reason is a clause that explains the cause.
 	Reason string `json:"reason"`
 
-	// Events counts the events. An Unnamed loss counts as 1. Of a former stream, it counts all that have receipts.
+	// Events counts the events. An Unnamed loss counts as 1. For CauseFormerStream, it is an upper
+	// bound: the number of recorded deliveries to that stream.
 	Events int64 `json:"events"`
 
 	// EventIDs lists the first of them, as far as they are known. It is not nil.
@@ -156,7 +162,7 @@ func (d Damage) MissingInHoles() IDs {
 	return None
 }
 
-// FormerStream describes the outcome [Recreated], without counting its events.
+// FormerStream returns the item for a stream that was [Recreated]. It leaves Events zero.
 func (c Continuity) FormerStream() DamageItem {
 	return DamageItem{
 		ID:       damageID(CauseFormerStream, c.Stream.CreatedAt.UnixMilli(), c.Newest.Number, c.Newest.Mark.MessageID),
@@ -167,7 +173,8 @@ func (c Continuity) FormerStream() DamageItem {
 	}
 }
 
-// holeDamage describes absent events, and further holes whose receipts are gone. It is empty if there are neither.
+// holeDamage returns one item for the absent events and for the unnamed holes, whose event IDs are no
+// longer known. It returns nil if there are neither.
 func (c Continuity) holeDamage(kind State, absent []Mention, unnamed Sequences) Damage {
 	holes := slices.Concat(sequencesOf(absent), unnamed)
 	if len(holes) == 0 {
@@ -193,8 +200,8 @@ func (c Continuity) holeDamage(kind State, absent []Mention, unnamed Sequences) 
 	return Damage{item}
 }
 
-// RecordedDamage returns the damage that the ledger shows without the stream: the reported gap, and the
-// incidents. Each item lists up to maxIDs events.
+// RecordedDamage returns the damage that is recorded in PostgreSQL: the rows that the slot has
+// missed, and the incidents. Each item lists up to maxIDs events.
 func (l Ledger) RecordedDamage(ctx context.Context, maxIDs int) (Damage, error) {
 	gap, err := l.Decisions.reportedGap(ctx, maxIDs)
 	if err != nil {
@@ -206,8 +213,8 @@ func (l Ledger) RecordedDamage(ctx context.Context, maxIDs int) (Damage, error) 
 	return append(gap, incidents...), err
 }
 
-// StreamDamage returns the rest: a former stream, or holes. If the continuity shows neither, it makes no request to
-// either server.
+// StreamDamage returns the damage that only the stream reveals: [CauseFormerStream] or [CauseHole].
+// If c shows neither, it makes no request to PostgreSQL or NATS.
 func (l Ledger) StreamDamage(ctx context.Context, reader Stream, c Continuity, findRows RowFinder, maxIDs int) (Damage, error) {
 	if c.Outcome == Recreated {
 		debt, err := l.Owed.Debt(ctx, c)

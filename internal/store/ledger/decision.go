@@ -4,11 +4,14 @@ import (
 	"context"
 )
 
-// Decisions records what becomes of rows that are not going to be published, for now or forever. Rows that
-// are to be published go to the [OwedQueue] instead.
+// Decisions records the outbox rows that are not going to be published, for now or forever:
+//   - Skipped rows are left out on purpose, as when they predate the outbox. They are listed in
+//     outbox_receipt, like delivered rows, so that no later check reports them.
+//   - The gap is the set of rows that the replication slot has passed without their being delivered.
+//     It is listed in outbox_gap until an operator has the rows published or gives them up.
 //
-// The gap is the rows that the slot has missed and that no receipt names. Once an audit has reported
-// it, it is listed in outbox_gap until an operator has it published or gives it up.
+// Rows that are to be published go to the [OwedQueue] instead. The INSERT statements here have no
+// FROM clause: insertChunks adds one that supplies event_ids.
 type Decisions struct{ store }
 
 const skipSQL = `INSERT INTO {schema}.outbox_receipt (source, state, event_ids) SELECT $1, 'skipped', event_ids`
@@ -24,7 +27,8 @@ const acceptSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, state, accepted_at, accepted_by, event_ids)
 	SELECT $1, 'skipped', now(), session_user, event_ids`
 
-// Accept is like [Decisions.Skip], but also records the role and the time.
+// Accept records that an operator has given events up. It is like [Decisions.Skip], but also stores
+// the role and the time.
 func (d Decisions) Accept(ctx context.Context, ids IDs) error {
 	_, err := d.insertChunks(ctx, "record accepted events", ids, acceptSQL, d.source)
 
@@ -42,6 +46,7 @@ const reportedGapSQL = `
 	WHERE source = $1
 	HAVING count(*) > 0`
 
+// reportedGap returns the gap as one item with up to maxIDs event IDs, or nil if there is no gap.
 func (d Decisions) reportedGap(ctx context.Context, maxIDs int) (Damage, error) {
 	var lastID int64
 
@@ -62,7 +67,7 @@ const (
 	extendGapSQL = `INSERT INTO {schema}.outbox_gap (source, event_ids) SELECT $1, event_ids`
 )
 
-// SetGap replaces the reported gap. DB should be a transaction.
+// SetGap replaces the gap. It takes two statements, so the ledger should be on a transaction.
 func (d Decisions) SetGap(ctx context.Context, ids IDs) error {
 	if err := d.exec(ctx, "clear the gap", clearGapSQL, d.source); err != nil {
 		return err

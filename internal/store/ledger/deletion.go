@@ -10,19 +10,22 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-// Deletions keeps track of whether anything other than prune deletes rows.
+// Deletions detects whether anything other than the prune command deletes outbox rows.
 //
-// If the slot misses a row, and the application deletes it, nothing shows that the event has existed. The only
-// warning is that the application deletes delivered rows too. That evidence expires with their receipts, so it is
-// stored as a fact of the source as soon as it is seen.
+// If the replication slot misses a row and the application then deletes it, nothing shows that the
+// event ever existed. The operator can only be warned that such a loss is possible. The sign is that
+// delivered rows disappear too, which is detectable because receipts list their IDs.
+//
+// The caller takes a sample with [Deletions.RecentlyDelivered], looks the rows up with [Absent], and
+// passes the result to [Deletions.Record]. That sets a flag which outlasts the receipts.
 type Deletions struct{ store }
 
 // deletionWindow is how long after its delivery a row is expected to exist, unless prune deletes it.
 const deletionWindow = time.Hour
 
-// sampledReceiptsSQL returns the oldest and the newest of the receipts after ID $2, with at least 2,500 events
-// at each end. A job that deletes by age begins with the former, and a producer that deletes at once leaves none
-// of the latter.
+// sampledReceiptsSQL returns the oldest and the newest of the receipts after ID $2, with at least
+// 2,500 events at each end. The oldest reveal a job that deletes rows by age, and the newest reveal a
+// producer that deletes them at once.
 const sampledReceiptsSQL = `
 	WITH recent AS (
 		SELECT id,
@@ -106,8 +109,8 @@ const recordDeletionSQL = `
 	WHERE source = $1
 	  AND EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1 AND id = ANY ($2::bigint[]) AND NOT pruned)`
 
-// Record stores the fact that others delete rows, given some that are absent although their
-// transactions have ended.
+// Record sets [SourceState.OthersDeleteRows], unless prune may have deleted all the absent rows. The
+// transactions that inserted the rows must have ended, or the rows might merely be invisible.
 func (d Deletions) Record(ctx context.Context, absent []DeliveredRow) error {
 	receiptIDs := make([]int64, len(absent))
 	for i, row := range absent {
@@ -133,9 +136,10 @@ const (
 	ignoreDeletionsSQL = `UPDATE {schema}.outbox_source SET deletions_lsn = $2::text::pg_lsn WHERE source = $1`
 )
 
-// Forget clears the fact that others delete rows, provided that the rows of the newest receipt still
-// exist, as when the operator has stopped the job that deleted them. The deletions so far no longer
-// count then, or the next audit would find them again. The rows of erased events need not exist.
+// Forget clears [SourceState.OthersDeleteRows] if the most recently delivered rows still exist, as
+// they do once the operator has stopped the job that deleted rows. Earlier deletions are ignored from
+// then on, or the next sample would set the flag again. erased lists event IDs whose rows need not
+// exist.
 func (d Deletions) Forget(ctx context.Context, findRows RowFinder, erased []string) error {
 	var (
 		eventIDs []string

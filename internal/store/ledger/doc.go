@@ -41,29 +41,29 @@
 //
 // Whether the stream still has what it acknowledged:
 //
-//	message_state.go  what has become of one message
+//	messagestate.go  what has become of one message
 //	continuity.go    [Continuity], the newest receipt that the stream agrees with
 //	rewind.go        how the log continues after a loss; adoption.go, in a restored or copied stream
-//	holes.go         [Holes], the messages that are gone from the middle; then holedecision.go
-//	unreceipted.go   the messages after the newest receipt
+//	holes.go         [Holes], the messages that are gone from the middle; then holes_*.go
+//	scanstart.go     where to look for the messages after the newest receipt
 //
 // What becomes of the other events:
 //
 //	owed.go          [OwedQueue], and how a command requests an event
-//	place.go         how the leader gives a request a position, and drops the pointless ones
-//	release.go       how it places dead letters and held events
-//	placed.go        how it reads the owed events back, in order to publish them
+//	owed_place.go    how the leader gives a request a position; then owed_dedup.go
+//	owed_release.go  how it places dead letters and held events
+//	owed_read.go     how it reads the owed events back, in order to publish them
 //	decision.go      [Decisions]: skipped rows, and the gap that waits for an operator
 //	incident.go      [IncidentLog]: lost and orphaned events
 //	damage.go        [Damage]: all that waits for an operator
 //
 // Questions to the receipts:
 //
-//	evidence.go      [EventSets], with the definitions of settled and present; then retention.go
-//	search.go        [Search], for single events
-//	cursor.go        [Cleanup], and which receipts prune reads
-//	prove.go         [Proof]: whether a row is safe to delete
-//	obsolete.go      when a receipt itself is deleted
+//	eventsets.go     [EventSets], for joins with the outbox table
+//	mention.go       [Mention], what a receipt says about one event; search.go and cursor.go find those
+//	retention.go     whether its message may be absent; presence.go reads the messages back
+//	prove.go         [Prover]: whether a row may be deleted
+//	cleanup.go       [Cleanup]: when a receipt itself is deleted
 //
 // The source as a whole:
 //

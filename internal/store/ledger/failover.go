@@ -6,9 +6,34 @@ import (
 	"time"
 )
 
-// The status shows the last failover of PostgreSQL, and what it has meant for events. Several
-// forwarders may notice the same one, and each knows only a part of it, so their findings are
-// combined in one record.
+// Failover is the last promotion of a PostgreSQL standby server and its effect on events, as the
+// status shows it. Several forwarders may notice the same promotion, and each sees only a part of
+// what follows, so [Reports.RecordFailover] merges their observations into one record.
+type Failover struct {
+	// At is when a forwarder first connected to the new primary, on the clock of that server.
+	At time.Time `json:"at"`
+
+	From Primary     `json:"from"`
+	To   Primary     `json:"to"`
+	Slot SlotOutcome `json:"slot_outcome"`
+
+	// AlreadyStored counts the events that the slot sent again, and Recovered those that were published from the table.
+	AlreadyStored int64 `json:"events_already_stored"`
+	Recovered     int64 `json:"events_recovered"`
+
+	// Orphaned counts the published events whose rows the failover has destroyed, and Lost the events
+	// that have neither a row nor a message. Both include those that an operator has accepted since.
+	Orphaned int64 `json:"events_orphaned"`
+	Lost     int64 `json:"events_lost"`
+
+	// Missing counts the rows that the slot has missed, and that wait for an operator.
+	Missing int64 `json:"events_missing"`
+
+	// HasCaughtUp means that a leader has delivered the backlog. IsComplete means that it has also looked for
+	// rows that the slot has missed, and published them. The record does not change after that.
+	HasCaughtUp bool `json:"caught_up"`
+	IsComplete  bool `json:"complete"`
+}
 
 // SlotOutcome is what a failover did to the slot, as far as a forwarder can tell.
 type SlotOutcome string
@@ -24,32 +49,6 @@ const (
 	// Another one may have advanced it, or it may have been recreated.
 	SlotUnknown SlotOutcome = "unknown"
 )
-
-// Failover is a promotion of a standby server, and what it has meant for events.
-type Failover struct {
-	// At is when a forwarder first connected to the new primary, on the clock of that server.
-	At time.Time `json:"at"`
-
-	From Primary     `json:"from"`
-	To   Primary     `json:"to"`
-	Slot SlotOutcome `json:"slot_outcome"`
-
-	// AlreadyStored counts the events that the slot sent again, and Recovered those that were published from the table.
-	AlreadyStored int64 `json:"events_already_stored"`
-	Recovered     int64 `json:"events_recovered"`
-
-	// Orphaned and Lost count the events of its incidents, whether or not they have been accepted since.
-	Orphaned int64 `json:"events_orphaned"`
-	Lost     int64 `json:"events_lost"`
-
-	// Missing counts the rows of a gap that was left to an operator.
-	Missing int64 `json:"events_missing"`
-
-	// HasCaughtUp means that a leader has delivered the backlog. IsComplete means that it has also looked for
-	// rows that the slot has missed, and published them. The record does not change after that.
-	HasCaughtUp bool `json:"caught_up"`
-	IsComplete  bool `json:"complete"`
-}
 
 const (
 	lockFailoverSQL   = `SELECT failover, now() FROM {schema}.outbox_source WHERE source = $1 FOR UPDATE`
@@ -71,6 +70,7 @@ func (r Reports) RecordFailover(ctx context.Context, f Failover) (Failover, erro
 
 		switch {
 		case stored == nil || stored.To.SystemID != f.To.SystemID:
+			// This is the first failover of this cluster, so there is nothing to merge.
 		case stored.To.Timeline >= f.To.Timeline:
 			f = stored.combine(f)
 		case !stored.IsComplete:
@@ -82,7 +82,7 @@ func (r Reports) RecordFailover(ctx context.Context, f Failover) (Failover, erro
 			return nil
 		}
 
-		if err := tx.Reports.assess(ctx, &f); err != nil {
+		if err := tx.Reports.addLedgerState(ctx, &f); err != nil {
 			return err
 		}
 
@@ -101,17 +101,19 @@ const failoverIncidentsSQL = `
 	WHERE source = $1 AND state IN ('lost', 'orphaned') AND system_id = ` + systemIDSQL + `
 	  AND opened_on_timeline > $2::bigint`
 
-// assess adds what the ledger shows of a failover.
-func (r Reports) assess(ctx context.Context, f *Failover) error {
-	// This is read first, because an incident is opened before the work that has found it is recorded as done.
+// addLedgerState sets the fields of f that come from the ledger: IsComplete, Missing, Orphaned and
+// Lost.
+func (r Reports) addLedgerState(ctx context.Context, f *Failover) error {
+	// The leader records lost and orphaned events before it marks its work as done. Reading in the
+	// opposite order ensures that a complete failover includes all of them.
 	summary, err := r.ledger().Summary(ctx)
 	if err != nil {
 		return err
 	}
 
-	isSettled := !summary.IsInterrupted && summary.Debt.Events() == 0
+	hasNoWorkLeft := !summary.IsInterrupted && summary.Debt.Events() == 0
 
-	f.IsComplete = f.HasCaughtUp && isSettled
+	f.IsComplete = f.HasCaughtUp && hasNoWorkLeft
 	f.Missing = summary.GapEvents
 
 	if err := r.db.QueryRow(ctx, r.sql(failoverIncidentsSQL), r.source, f.From.Timeline).Scan(&f.Orphaned, &f.Lost); err != nil {
@@ -121,7 +123,8 @@ func (r Reports) assess(ctx context.Context, f *Failover) error {
 	return nil
 }
 
-// combine adds what another forwarder has found. One that reports an earlier promotion is ignored.
+// combine merges a later observation of the same promotion into f. It returns f unchanged if f is
+// complete, or if the observation concerns another promotion.
 func (f Failover) combine(later Failover) Failover {
 	if later.To.Timeline != f.To.Timeline || f.IsComplete {
 		return f

@@ -10,13 +10,17 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
-// IncidentLog has the [Lost] and [Orphaned] events, which nothing can repair. They are reported until an
-// operator accepts them.
+// IncidentLog records the damage that nothing can repair. An event is [Lost] if neither its message
+// nor its outbox row is left. It is [Orphaned] if it was published, but a failover has destroyed its
+// row.
+//
+// Such events are listed in receipts (rows of outbox_receipt) with that state. All receipts of one
+// kind form an incident, which stays open, and is reported, until an operator accepts it.
 type IncidentLog struct{ store }
 
-// incidentsSQL returns one row for each kind of incident. A receipt without events stands for
-// an unnamed loss, and adds 1 to the count. The ARRAY lists the first $2 events, and unpacks only the
-// receipts that hold them.
+// incidentsSQL returns one row for each kind of open incident. Receipts without events come from
+// RecordUnnamedLoss, and together add 1 to the count. The ARRAY lists the first $2 events, and
+// unpacks only the receipts that contain them.
 const incidentsSQL = `
 	WITH open AS (
 		SELECT id, state, events, event_ids, stored_at,
@@ -37,7 +41,7 @@ const incidentsSQL = `
 	GROUP BY state
 	ORDER BY state`
 
-// Open returns at most one item for each kind, with up to maxIDs event IDs.
+// Open returns the open incidents: at most one item for each kind, with up to maxIDs event IDs.
 func (l IncidentLog) Open(ctx context.Context, maxIDs int) (Damage, error) {
 	type incident struct {
 		Kind         State
@@ -162,7 +166,7 @@ const loseSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, state, system_id, opened_on_timeline, event_ids)
 	SELECT $1, 'lost', ` + systemIDSQL + `, ` + timelineSQL + `, event_ids`
 
-// Lose records events as lost that never had a position.
+// Lose records events as [Lost] whose positions in commit order are unknown.
 func (l IncidentLog) Lose(ctx context.Context, ids IDs) error {
 	_, err := l.insertChunks(ctx, "record lost events", ids, loseSQL, l.source)
 
@@ -176,9 +180,11 @@ const recordUnnamedLossSQL = `
 	WHERE source = $1 AND others_delete_rows
 `
 
-// RecordUnnamedLoss opens an incident without IDs if others delete rows, or adds to the open one, and
-// reports whether it has. It is for the transaction that closes a certain interruption: if the slot
-// has missed row 7 and the application has deleted it since, no comparison can find it.
+// RecordUnnamedLoss records that unknown events may be lost, provided that the application is known
+// to delete outbox rows. It reports whether it has recorded that.
+//
+// Call it in the transaction that clears a [Certain] interruption of the slot. If the slot has missed
+// row 7 and the application has deleted the row since, no search of the table can find it.
 func (l IncidentLog) RecordUnnamedLoss(ctx context.Context) (bool, error) {
 	result, err := l.db.Exec(ctx, l.sql(recordUnnamedLossSQL), l.source)
 	if err != nil {

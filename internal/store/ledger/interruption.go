@@ -11,17 +11,33 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// A slot does not tell who has advanced it. So each leader records how far it has confirmed the slot,
-// and the next one compares that with what it finds:
+// SlotHolds detects that the replication slot may have skipped rows between two leaders. PostgreSQL
+// does not tell who has advanced a slot. So each leader records how far it has confirmed the slot,
+// and the next leader compares that record with what it finds:
 //
 //	leader A       confirms LSN 100, records that, and stops
 //	other program  advances the slot to 200, past the commit of row 7
-//	leader B       finds the slot at 200 instead of 100, and stores an interruption
+//	leader B       finds the slot at 200 instead of 100, and stores an Interruption
 //
-// The interruption makes B compare the table with the receipts, and publish row 7.
+// The [Interruption] makes B compare the outbox table with the receipts, which list the delivered
+// events, and publish row 7. A leader calls Acquire, then Resume, and finally Release.
+type SlotHolds struct{ store }
 
-// Interruption is anything that may have made the slot miss rows. It is stored until the whole table has been
-// compared with the receipts. Only a gap that it explains is closed without an operator.
+// SlotHold identifies a session: the period for which one leader holds the slot.
+type SlotHold struct {
+	Slot         string
+	WalsenderPID uint32
+	Timeline     uint32
+
+	// StartLSN is where the slot was when the session acquired it. StartTimeline is the timeline of the WAL
+	// just before that.
+	StartLSN      pglogrepl.LSN
+	StartTimeline uint32
+}
+
+// Interruption says how likely it is that the slot has skipped rows. It stays stored until the whole
+// table has been compared with the receipts. Undelivered rows are published automatically only if an
+// interruption explains them; otherwise, an operator decides.
 type Interruption int16
 
 // The values are stored, and a higher one overrides a lower one.
@@ -37,24 +53,9 @@ const (
 	Certain
 )
 
-// SlotHolds records where each leader finds the slot, and where it leaves it.
-type SlotHolds struct{ store }
-
-// SlotHold identifies a leader's hold on the slot.
-type SlotHold struct {
-	Slot         string
-	WalsenderPID uint32
-	Timeline     uint32
-
-	// StartLSN is where the slot was when the session acquired it. StartTimeline is the timeline of the WAL
-	// just before that.
-	StartLSN      pglogrepl.LSN
-	StartTimeline uint32
-}
-
-// recordedLSNSQL is how far a leader is known to have confirmed the slot of source s. A session
-// writes confirmed_lsn only as it starts and stops. In between, its newest receipt has the LSN, which
-// counts unless it is that of another cluster.
+// recordedLSNSQL is how far a leader is known to have confirmed the slot, given the row s of
+// outbox_source. A session writes confirmed_lsn only as it starts and stops. In between, the LSN is
+// in its newest receipt. A receipt from another cluster is ignored.
 const recordedLSNSQL = `
 	greatest(s.confirmed_lsn, (
 		SELECT CASE WHEN system_id = ` + systemIDSQL + ` THEN released_lsn END
@@ -93,21 +94,13 @@ func (s SlotHolds) Acquire(ctx context.Context, session SlotHold) error {
 		return err
 	}
 
-	result, err := s.db.Exec(ctx, s.sql(acquireSQL), binaryMode, pgx.StrictNamedArgs{
+	return s.execOrConflict(ctx, "record the start of the session", acquireSQL, pgx.StrictNamedArgs{
 		"source":         s.source,
 		"lsn":            session.StartLSN.String(),
 		"start_timeline": session.StartTimeline,
 		"pid":            session.WalsenderPID,
 		"timeline":       session.Timeline,
 	})
-	if err != nil {
-		return fmt.Errorf("record the start of the session: %w", err)
-	}
-	if result.RowsAffected() == 0 {
-		return ErrConflict
-	}
-
-	return nil
 }
 
 const releaseSQL = `
@@ -142,17 +135,17 @@ const resumeSQL = `
 	WHERE source = @source AND @timeline::bigint = ` + timelineSQL + `
 	RETURNING pg_current_wal_flush_lsn()::text, ` + recordedLSNSQL + `::text`
 
-// Resumption is how a session has to begin.
+// Resumption tells a new leader whether it has to look for rows that the slot has skipped.
 type Resumption struct {
 	// IsInterrupted means that an interruption is stored.
 	IsInterrupted bool
 
-	// FormerTableLSN is zero unless the receipts name the rows of a former table. The slot then has no events of
-	// that table after this LSN.
+	// FormerTableLSN is zero unless the outbox table has been replaced by one that may reuse its IDs.
+	// The slot then has no events of the former table after this LSN.
 	FormerTableLSN pglogrepl.LSN
 
-	// RecordedLSN is how far any slot of this outbox is known to have got. The ledger has settled the events before
-	// it, or has an interruption or a gap for them.
+	// RecordedLSN is how far any slot of this outbox is known to have got. Each earlier event is
+	// either recorded in the ledger, or covered by the stored interruption.
 	RecordedLSN pglogrepl.LSN
 }
 
@@ -202,8 +195,9 @@ const recordSlotSQL = `
 	    publication = $3, interruption = $4
 	WHERE source = $1`
 
-// RecordSlot records where a new slot starts. The interruption is [Uninterrupted] if every row before that is
-// settled or in the reported gap, and [Certain] if only the recent rows have been compared.
+// RecordSlot records where a new slot starts. remaining is [Uninterrupted] if the caller has
+// dealt with all older rows, and [Certain] if it has compared only the recent rows with the
+// receipts.
 func (s Source) RecordSlot(ctx context.Context, startLSN pglogrepl.LSN, current outboxtable.Fingerprint, remaining Interruption) error {
 	if err := s.exec(ctx, "record the slot", recordSlotSQL, s.source, startLSN.String(), current.Publication, remaining); err != nil {
 		return err

@@ -7,16 +7,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// ErrConflict reports that the ledger has changed since the caller read it, or that the caller is no
-// longer the leader.
-var ErrConflict error = &fault.Error{
-	Class: fault.Transient,
-	Code:  fault.CodeReceiptConflict,
-	What:  "the receipts of this source were changed concurrently",
-}
-
-// Ledger is the records of one source, in parts that each have one job. The parts use the same [DB], and
-// are safe for concurrent use if it is.
+// Ledger is the record in PostgreSQL of what has become of the events of one outbox. Most of it
+// consists of receipts: rows that list some event IDs together with a [State], such as "stored by the
+// stream" or "skipped".
+//
+// The operations are grouped by job, as in l.Log.Append. All groups use the same [DB], and are safe
+// for concurrent use if the DB is.
 type Ledger struct {
 	store
 
@@ -34,9 +30,17 @@ type Ledger struct {
 
 	// These keep the source's row in outbox_source, which names no event.
 	Source    Source
-	Sessions  SlotHolds
+	SlotHolds SlotHolds
 	Deletions Deletions
 	Reports   Reports
+}
+
+// ErrConflict reports that the ledger has changed since the caller read it, or that the caller is no
+// longer the leader.
+var ErrConflict error = &fault.Error{
+	Class: fault.Transient,
+	Code:  fault.CodeReceiptConflict,
+	What:  "the receipts of this source were changed concurrently",
 }
 
 // New returns the ledger of an outbox.
@@ -44,7 +48,7 @@ func New(db DB, outbox definition.Outbox) Ledger {
 	return store{db: db, schema: outbox.StateSchema, source: outbox.Source}.ledger()
 }
 
-// ledger also lets one part reach the others.
+// ledger returns all groups of operations on the same connection, so that one group can call another.
 func (s store) ledger() Ledger {
 	return Ledger{
 		store:     s,
@@ -57,7 +61,7 @@ func (s store) ledger() Ledger {
 		Cleanup:   Cleanup{s},
 		Holes:     Holes{s},
 		Source:    Source{s},
-		Sessions:  SlotHolds{s},
+		SlotHolds: SlotHolds{s},
 		Deletions: Deletions{s},
 		Reports:   Reports{s},
 	}
@@ -71,7 +75,7 @@ const eraseSQL = `
 	)
 	DELETE FROM {schema}.outbox_source WHERE source = $1`
 
-// Erase deletes everything that the ledger knows about the source.
+// Erase deletes everything that the ledger knows about the outbox.
 func (l Ledger) Erase(ctx context.Context) error {
 	return l.exec(ctx, "delete the receipts of source "+l.source, eraseSQL, l.source)
 }

@@ -141,7 +141,7 @@ func TestCopiesFollowWhatAFormerLeaderMaySend(t *testing.T) {
 	l.owe(ledger.ReasonReplay, 104, "replayed")
 	l.owe(ledger.ReasonRecover, 104, "recovered")
 
-	_, err := l.Ledger.Sessions.Resume(l.Context(), session, l.Fingerprint())
+	_, err := l.Ledger.SlotHolds.Resume(l.Context(), session, l.Fingerprint())
 	l.must(err)
 
 	l.expectPlaced(session, 103, copyOf("recovered", ledger.ReasonRecover))
@@ -252,7 +252,7 @@ func TestInterruptionsAreCertainSuspectedOrNone(t *testing.T) {
 	crash := func(leader, ledger.SlotHold) {}
 	stopAt := func(bytes pglogrepl.LSN) preparation {
 		return func(l leader, first ledger.SlotHold) {
-			l.must(l.Ledger.Sessions.Release(l.Context(), first, first.StartLSN+bytes))
+			l.must(l.Ledger.SlotHolds.Release(l.Context(), first, first.StartLSN+bytes))
 		}
 	}
 	stopAnd := func(sql string) preparation {
@@ -285,7 +285,7 @@ func TestInterruptionsAreCertainSuspectedOrNone(t *testing.T) {
 		{name: "stopped after a crashed successor began", want: ledger.Suspected, prepare: func(l leader, first ledger.SlotHold) {
 			successor := first
 			successor.WalsenderPID++
-			l.must(l.Ledger.Sessions.Acquire(l.Context(), successor))
+			l.must(l.Ledger.SlotHolds.Acquire(l.Context(), successor))
 
 			stopAt(0)(l, first)
 		}},
@@ -305,16 +305,16 @@ func TestInterruptionsAreCertainSuspectedOrNone(t *testing.T) {
 			l := newLeader(t)
 
 			first := ledger.SlotHold{WalsenderPID: 10, Timeline: 1, StartLSN: l.SlotLSN(), StartTimeline: 1}
-			l.must(l.Ledger.Sessions.Acquire(l.Context(), first))
+			l.must(l.Ledger.SlotHolds.Acquire(l.Context(), first))
 			tc.prepare(l, first)
 
 			next := ledger.SlotHold{WalsenderPID: 20, Timeline: 1, StartLSN: first.StartLSN + advance, StartTimeline: max(1, tc.startTimeline)}
 
 			// The second session shows that the first has not erased the evidence.
 			for range 2 {
-				l.must(l.Ledger.Sessions.Acquire(l.Context(), next))
+				l.must(l.Ledger.SlotHolds.Acquire(l.Context(), next))
 
-				_, err := l.Ledger.Sessions.Resume(l.Context(), next, l.Fingerprint())
+				_, err := l.Ledger.SlotHolds.Resume(l.Context(), next, l.Fingerprint())
 				l.must(err)
 
 				if state, err := l.Ledger.Source.State(l.Context()); err != nil || state.Interruption != tc.want {
@@ -331,10 +331,10 @@ func TestSessionsOfAnotherTimelineAreRefused(t *testing.T) {
 	l := newLeader(t)
 	session := ledger.SlotHold{Timeline: 2, StartLSN: l.SlotLSN()}
 
-	if err := l.Ledger.Sessions.Acquire(l.Context(), session); !errors.Is(err, ledger.ErrConflict) {
+	if err := l.Ledger.SlotHolds.Acquire(l.Context(), session); !errors.Is(err, ledger.ErrConflict) {
 		t.Errorf("Acquire: got %v, want a conflict", err)
 	}
-	if _, err := l.Ledger.Sessions.Resume(l.Context(), session, l.Fingerprint()); !errors.Is(err, ledger.ErrConflict) {
+	if _, err := l.Ledger.SlotHolds.Resume(l.Context(), session, l.Fingerprint()); !errors.Is(err, ledger.ErrConflict) {
 		t.Errorf("Resume: got %v, want a conflict", err)
 	}
 }

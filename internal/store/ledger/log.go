@@ -15,12 +15,18 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
-// Log is the leader's numbered series of receipts. Each ends in a [Mark], from which the next leader
-// continues. A receipt can only be appended directly after the one that its writer has seen, and on its
-// writer's timeline. That fences off a leader that was frozen while another one took over.
+// Log is the leader's record of deliveries: a numbered series of receipts, each of which lists events
+// that the stream has acknowledged. A receipt ends in a high-water [Mark], from which the next leader
+// continues.
+//
+// A receipt can only be appended with the next number, and on its writer's PostgreSQL timeline. If a
+// leader freezes after receipt 7 and its successor writes 8, the first leader's own 8 is rejected.
+//
+// Commands write unnumbered receipts to the same table, such as requests to publish events from the
+// outbox table; see [OwedQueue]. The column id orders the receipts of both kinds.
 type Log struct{ store }
 
-// Head is the end of a source's ledger.
+// Head describes the newest receipts, and the work that is queued for the leader.
 type Head struct {
 	// ID is that of the newest receipt. Receipts that are written later have higher IDs.
 	ID int64
@@ -107,12 +113,12 @@ func (l Log) readReceipt(ctx context.Context, statement string, args ...any) (Re
 	return r, nil
 }
 
-// appendSQL inserts a receipt if its number is the next one, and the timeline is right or not given.
-// It returns a row only then.
+// appendSQL inserts a receipt if its number is the next one, and @timeline is current or zero. It
+// returns a row only then.
 //
-// It also deletes the owed receipts that the new one supersedes: those that are placed, and end at or
-// before its mark. Should one of their events not have been republished, it is left without a receipt
-// and the audit reports it.
+// It also deletes the entries of the [OwedQueue] that end at or before the new mark, because the
+// leader has published them. Should it have missed an event, that row has no receipt, and the audit
+// reports it.
 const appendSQL = `
 	WITH appended AS (
 		INSERT INTO {schema}.outbox_receipt (
@@ -142,7 +148,7 @@ func (l Log) Append(ctx context.Context, r Receipt) error {
 func (l Log) insert(ctx context.Context, r Receipt) error {
 	ids, positions := packEvents(r.Events)
 
-	result, err := l.db.Exec(ctx, l.sql(appendSQL), binaryMode, pgx.StrictNamedArgs{
+	return l.execOrConflict(ctx, "write receipt", appendSQL, pgx.StrictNamedArgs{
 		"source":            l.source,
 		"number":            r.Number,
 		"event_ids":         ids,
@@ -161,14 +167,6 @@ func (l Log) insert(ctx context.Context, r Receipt) error {
 		"released_lsn":      r.ReleasedLSN.String(),
 		"timeline":          r.Timeline,
 	})
-	if err != nil {
-		return fmt.Errorf("write receipt: %w", err)
-	}
-	if result.RowsAffected() == 0 {
-		return ErrConflict
-	}
-
-	return nil
 }
 
 const lastIDBeforeSQL = `
@@ -178,8 +176,8 @@ const lastIDBeforeSQL = `
 	ORDER BY id DESC
 	LIMIT 1`
 
-// Recorded returns those of some events that have been stored, skipped or lost. None of them may precede the
-// position from, so only the newest receipts have to be read.
+// Recorded returns the subset of eventIDs that have been stored, skipped or lost. None of the events
+// may precede the position from, because older receipts are not read.
 func (l Log) Recorded(ctx context.Context, from decode.Position, eventIDs []string) (map[string]bool, error) {
 	var afterID int64
 	if err := l.scanFirst(ctx, lastIDBeforeSQL, []any{l.source, appendPosition(nil, from)}, &afterID); err != nil {
@@ -218,14 +216,15 @@ func (l Log) IDBefore(ctx context.Context, age time.Duration) (id int64, err err
 	return id, err
 }
 
-// RaiseMark appends an empty receipt to the newest one, which has number zero if there is none. It raises the
-// mark to the system ID and position of another.
+// RaiseMark advances the high-water mark to the system ID and position in to, by appending an empty
+// receipt after newest. newest is zero if the log is empty.
 //
-// After a restore from a backup, the stream may have a message for event 7 that no receipt names, while a
-// sequence issues ID 7 again. The raised mark tells the leader that the messages up to there may stem from
-// other rows, so that only a UUID proves anything.
+// After PostgreSQL is restored from a backup, the stream may have a message for event 7 that no
+// receipt lists, while a sequence issues ID 7 again. The raised mark tells the leader that the
+// messages up to there may stem from other rows, so that a matching ID proves delivery only if it is
+// a UUID.
 //
-// It does nothing if the mark would pass an owed event, or if a leader has just written a receipt.
+// The mark stays as it is if queued events have positions, or if a leader has just written a receipt.
 func (l Log) RaiseMark(ctx context.Context, newest Receipt, to Mark) error {
 	lastOwed, err := l.ledger().Owed.LastOwed(ctx)
 	if err != nil {

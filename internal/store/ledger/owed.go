@@ -9,16 +9,16 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-// OwedQueue has the events that the leader is to publish from the table.
+// OwedQueue is the durable queue of owed events: those that the leader has to publish from the outbox
+// table, because the replication slot will not send them. Its entries are receipts (rows of
+// outbox_receipt) in the state [Owed]. A replay of event 7, for example, takes three steps:
 //
-// An event is published again in three steps, and only the leader reads its row:
+//  1. The command calls [OwedQueue.Owe], which writes a request: an entry that lists event 7.
+//  2. The leader calls [OwedQueue.Place], which gives the request a position between two commits.
+//  3. On reaching that position, the leader reads row 7 and publishes it as if the slot had sent it.
+//     The receipt for that delivery replaces the entry.
 //
-//  1. A command writes a request: an owed receipt that names the event, but has no position.
-//  2. The leader places the request between two commits, and stores that position.
-//  3. The leader publishes the event there, as if the slot had sent it. The receipt for that replaces
-//     the owed one.
-//
-// The receipts that a rollback turns into owed ones keep their positions, and begin at step 3.
+// Events whose messages the stream has lost keep their original positions, and begin at step 3.
 type OwedQueue struct{ store }
 
 // Reason is why an event is requested. It determines the Outbox-Republished header of the message.
@@ -32,7 +32,7 @@ const (
 	ReasonReplay   Reason = "replay"
 	ReasonRetry    Reason = "retry"
 
-	// ReasonRelease is that of a request without events; see release.go. They are published as retries.
+	// ReasonRelease marks a request from [OwedQueue.RequestRelease]. Its events are published as retries.
 	ReasonRelease Reason = "release"
 )
 
@@ -48,11 +48,13 @@ type Request struct {
 	// been published in the meantime are not published again.
 	AfterID int64
 
-	// IsAfterCursor means that the audit has yet to check the rows.
+	// IsAfterCursor means that the audit, which searches the table for undelivered rows, has not
+	// reached these rows yet; see [AuditCursor].
 	IsAfterCursor bool
 }
 
 const (
+	// oweSQL is completed by insertChunks, which supplies event_ids.
 	oweSQL = `
 		INSERT INTO {schema}.outbox_receipt (source, state, system_id, reason, not_before, after_id, event_ids)
 		SELECT $1, 'owed', ` + systemIDSQL + `, $2, $3::text::pg_lsn, $4, event_ids`
@@ -60,54 +62,48 @@ const (
 	forgetCursorSQL = `UPDATE {schema}.outbox_source SET audit_cursor = NULL WHERE source = $1 AND audit_cursor IS NOT NULL`
 )
 
-// Owe has the leader publish the rows of events in the given order, and returns their number. DB should
-// be a transaction that is about to end.
+// Owe queues events in the given order, and returns their number. The ledger should be on a
+// transaction that is about to end.
+//
+// Unless the request is a replay or IsAfterCursor is set, Owe also makes the next audit check the
+// whole table, so that the audit finds the rows again if they are never delivered.
 func (q OwedQueue) Owe(ctx context.Context, request Request, ids IDs) (int64, error) {
 	count, err := q.insertChunks(ctx, "record owed events", ids, oweSQL, q.source, request.Reason, request.NotBefore.String(), request.AfterID)
 	if err != nil || count == 0 {
 		return count, err
 	}
 
-	return count, q.auditAgain(ctx, request)
-}
-
-// auditAgain clears the audit's cursor, so that the next audit checks the whole table. It then finds
-// the requested rows again if they never get a receipt, as in the scenario of
-// [OwedQueue.postponeCopies]. That is pointless for a replay, and for rows that follow the cursor
-// anyway.
-func (q OwedQueue) auditAgain(ctx context.Context, request Request) error {
 	if request.Reason == ReasonReplay || request.IsAfterCursor {
-		return nil
+		return count, nil
 	}
 
-	return q.exec(ctx, "reset the audit", forgetCursorSQL, q.source)
+	return count, q.exec(ctx, "reset the audit", forgetCursorSQL, q.source)
 }
 
-// postponeCopiesSQL selects the requests for copies that are not placed yet: their last_position is
-// empty.
+// postponeCopiesSQL affects only requests that have no position yet.
 const postponeCopiesSQL = `
 	UPDATE {schema}.outbox_receipt
 	SET not_before = pg_current_wal_lsn()
 	WHERE source = $1 AND state = 'owed' AND last_position = '' AND reason NOT IN ('recover', 'backfill')
 	  AND not_before < pg_current_wal_lsn()`
 
-// postponeCopies makes the requests for copies wait for the current end of the WAL. A new leader
-// calls it, because its predecessor may still be sending. Otherwise, with a replay that is due at LSN
-// 200:
+// postponeCopies makes the requests for additional messages, such as replays, wait for the current
+// end of the WAL. A new leader calls it, because its predecessor may still be sending. A replay that
+// is due at LSN 200 could otherwise be dropped:
 //
 //	leader A  sends the event at LSN 300, and freezes before the message is out
 //	leader B  takes over at LSN 150, and places the replay at 199
 //	leader A  resumes, and its message is stored
-//	leader B  finds that message, raises the mark to 300, and takes 199 for already stored
+//	leader B  finds that message, and concludes that everything up to 300 is published
 //
-// Nothing would notice, because the replayed row has the receipt of its first delivery. A recovery or
-// backfill is not postponed, because its rows should precede newer ones. If the same happens to them,
-// they are left without a receipt, and the audit finds them again.
+// No audit would notice, because the replayed row has the receipt of its first delivery. A recovery
+// or backfill is not postponed, because its rows should precede newer ones. If such rows are dropped
+// in this way, they have no receipt at all, and the audit finds them again.
 func (q OwedQueue) postponeCopies(ctx context.Context) error {
 	return q.exec(ctx, "postpone requests", postponeCopiesSQL, q.source)
 }
 
-// Debt counts the events that the leader has yet to publish from the table.
+// Debt is the number of events in the queue, by origin.
 type Debt struct {
 	// Requested events were chosen by a command.
 	Requested int64

@@ -9,9 +9,37 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// SyncPeriod is how long after its acknowledgement a message is assumed to be on disk. By default,
-// nats-server calls fsync every two minutes.
-const SyncPeriod = 5 * time.Minute
+// Receipt is the record in PostgreSQL that the stream has acknowledged some events. The leader stores
+// it before it lets the replication slot advance past those events. A row of the outbox table counts
+// as delivered only if a receipt lists it.
+//
+// This type represents the state [Stored], except in the results of [OwedQueue.OwedAfter].
+type Receipt struct {
+	// Number counts the leader's receipts for a source from 1.
+	Number int64
+
+	// Events are in stream order. Their messages lie between FirstSequence and Mark.Sequence.
+	Events        []Event
+	FirstSequence uint64
+	Mark          Mark
+
+	// IdleAt, if set, is a time at which the source had published nothing after Mark. In a shared
+	// stream, it spares the next leader the messages of others up to then; see [ScanStart].
+	IdleAt time.Time
+
+	// ReleasedLSN is the LSN to which the slot may advance once the receipt is stored, or zero.
+	ReleasedLSN pglogrepl.LSN
+
+	// Timeline, unless zero, is the only timeline on which the receipt may be stored. A server that has
+	// been promoted since may not have the rows.
+	Timeline uint32
+
+	// Pruned means that prune has deleted rows of the receipt, and that their absence is no loss.
+	Pruned bool
+
+	// StoredAt is set by PostgreSQL.
+	StoredAt time.Time
+}
 
 // Event identifies a published event. Together with its outbox row it determines the message.
 type Event struct {
@@ -25,7 +53,7 @@ type Event struct {
 	DeadLetter int64
 }
 
-// Mark is a high-water mark: how far a source has progressed, both in its log of events and in the
+// Mark is a high-water mark: how far an outbox has progressed, both in commit order and in the
 // stream. The zero value precedes everything.
 type Mark struct {
 	// Position and EventID identify the last event. Positions can be compared only within the
@@ -57,35 +85,6 @@ func (m Mark) IsOfStream(status sink.StreamStatus) bool {
 	return status.CreatedAt.Sub(m.StreamCreatedAt).Abs() < time.Millisecond
 }
 
-// Receipt is a receipt in the state [Stored], as the leader writes it: it names events that the
-// stream has acknowledged. Only [OwedQueue.OwedAfter] uses the type for another state.
-type Receipt struct {
-	// Number counts the leader's receipts for a source from 1.
-	Number int64
-
-	// Events are in stream order. Their messages lie between FirstSequence and Mark.Sequence.
-	Events        []Event
-	FirstSequence uint64
-	Mark          Mark
-
-	// IdleAt, if set, is a time at which the source had published nothing after Mark. In a shared
-	// stream, it spares the next leader the messages of others up to then; see [ScanStart].
-	IdleAt time.Time
-
-	// ReleasedLSN is the LSN to which the slot may advance once the receipt is stored, or zero.
-	ReleasedLSN pglogrepl.LSN
-
-	// Timeline, unless zero, is the only timeline on which the receipt may be stored. A server that has
-	// been promoted since may not have the rows.
-	Timeline uint32
-
-	// Pruned means that prune has deleted rows of the receipt, and that their absence is no loss.
-	Pruned bool
-
-	// StoredAt is set by PostgreSQL.
-	StoredAt time.Time
-}
-
 // State says what has become of the events of a receipt.
 type State string
 
@@ -105,3 +104,7 @@ const (
 	// Orphaned means that they were published, but that a failover has destroyed their transactions.
 	Orphaned State = "orphaned"
 )
+
+// SyncPeriod is how long after its acknowledgement a message is assumed to be on disk. By default,
+// nats-server calls fsync every two minutes.
+const SyncPeriod = 5 * time.Minute

@@ -121,12 +121,12 @@ func TestStaleAuditIsNotSaved(t *testing.T) {
 
 	stale, err := ledger.Source.State(t.Context())
 	must(t, err)
-	must(t, ledger.Source.SaveDecision(t.Context(), PhaseReady, "identity"))
+	must(t, ledger.Source.SaveDecision(t.Context(), StageReady, "identity"))
 
 	if err := ledger.Source.SaveAudit(t.Context(), stale); !errors.Is(err, ErrConflict) {
 		t.Errorf("got %v, want a conflict", err)
 	}
-	if state, err := ledger.Source.State(t.Context()); err != nil || state.Phase != PhaseReady {
+	if state, err := ledger.Source.State(t.Context()); err != nil || state.Stage != StageReady {
 		t.Errorf("got %+v, %v", state, err)
 	}
 }

@@ -10,26 +10,16 @@ import (
 	"github.com/jackc/pglogrepl"
 )
 
-const (
-	// maxReceiptBytes is the size in memory at which a receipt is due, about 5,000 events.
-	maxReceiptBytes = 512 << 10
-
-	// maxPendingBytes limits the receipts that accumulate while none can be written.
-	maxPendingBytes = 32 * maxReceiptBytes
-)
-
-// appender is the part of [Log] that a Recorder writes to.
-type appender interface {
-	Append(ctx context.Context, r Receipt) error
-}
-
-// Recorder collects acknowledged events into receipts, and holds back each LSN until the events
-// before it have a stored receipt. One goroutine may call Flush while another calls the other
-// methods, so that publishing does not wait for PostgreSQL.
+// Recorder keeps the replication slot from advancing past events whose delivery is not yet recorded
+// in PostgreSQL. It collects acknowledged events into such records, called receipts, and holds back
+// each LSN until the receipts before it are stored:
 //
 //	Add(mark, A, B)  the stream has acknowledged A and B
 //	Release(200)     their transaction ends at LSN 200, which is not confirmed yet
 //	Flush            stores the receipt for A and B, and then confirms 200
+//
+// One goroutine may call Flush while another calls the other methods, so that publishing does not
+// wait for PostgreSQL.
 type Recorder struct {
 	timeline uint32
 	confirm  func(pglogrepl.LSN)
@@ -41,6 +31,19 @@ type Recorder struct {
 	lastSequence uint64
 	pending      []*pendingReceipt
 	pendingBytes int
+}
+
+const (
+	// maxReceiptBytes is the size in memory at which a receipt is due, about 5,000 events.
+	maxReceiptBytes = 512 << 10
+
+	// maxPendingBytes limits the receipts that accumulate while none can be written.
+	maxPendingBytes = 32 * maxReceiptBytes
+)
+
+// appender is the part of [Log] that a Recorder writes to.
+type appender interface {
+	Append(ctx context.Context, r Receipt) error
 }
 
 // pendingReceipt is a receipt that has not been stored yet.
@@ -79,7 +82,7 @@ func (r *Recorder) Add(mark Mark, events ...Event) {
 	r.add(mark, events)
 }
 
-// add returns the receipt that it has extended.
+// add appends events to the open receipt, and returns that receipt. The caller must hold r.mu.
 func (r *Recorder) add(mark Mark, events []Event) *pendingReceipt {
 	bytes := 0
 	for _, event := range events {
@@ -253,6 +256,7 @@ func (r *Recorder) Verify(head Head) error {
 	return nil
 }
 
+// seal closes the open receipt to further events, and returns all pending receipts.
 func (r *Recorder) seal() []Receipt {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -270,6 +274,7 @@ func (r *Recorder) seal() []Receipt {
 	return receipts
 }
 
+// removeOldest drops the receipt that Flush has just stored, wakes its waiters, and confirms its LSN.
 func (r *Recorder) removeOldest() {
 	r.mu.Lock()
 	defer r.mu.Unlock()

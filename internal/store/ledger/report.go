@@ -11,7 +11,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Reports has what forwarders store about themselves, so that the status is the same on every machine.
+// Reports stores what the leader, which is the forwarder that holds the replication slot, knows about
+// its own state. The status command can thus show that state from any machine, even after the leader
+// has exited.
 type Reports struct{ store }
 
 // LeaderReport is what the process that held the slot last has reported about itself.
@@ -21,7 +23,7 @@ type LeaderReport struct {
 	State string    `json:"state"`
 	Since time.Time `json:"since"`
 
-	// WalsenderPID identifies its last hold on the slot.
+	// WalsenderPID is the server process through which the leader last held the slot.
 	WalsenderPID uint32 `json:"walsender_pid,omitempty"`
 
 	// Primary is the server that it was connected to.
@@ -93,16 +95,12 @@ const reportLeaderSQL = `
 	WHERE s.leader -> 'walsender_pid' = excluded.leader -> 'walsender_pid'
 	   OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $3 AND active_pid <> $4)`
 
-// ReportLeader stores a report. If another process holds the slot by now, it only replaces one from the same hold
-// on the slot: a leader can still say why it has given up, but never overwrites the report of its successor.
+// ReportLeader stores a report. If another process holds the slot by now, the report only replaces
+// one with the same WalsenderPID. A former leader can thus say why it has stopped, but never
+// overwrites the report of its successor.
 func (r Reports) ReportLeader(ctx context.Context, report LeaderReport) error {
-	_, err := r.db.Exec(ctx, r.sql(reportLeaderSQL), pgx.QueryExecModeDescribeExec,
+	return pg.Exec(ctx, r.db, "report leader state", r.sql(reportLeaderSQL), pgx.QueryExecModeDescribeExec,
 		r.source, report, report.Slot, report.WalsenderPID)
-	if err != nil {
-		return fmt.Errorf("report leader state: %w", err)
-	}
-
-	return nil
 }
 
 const lastReportSQL = `SELECT coalesce((SELECT leader FROM {schema}.outbox_source WHERE source = $1), '{}')`
@@ -122,14 +120,15 @@ const retractFailureSQL = `
 	SET leader = leader - ARRAY['state', 'code', 'reason', 'hint']
 	WHERE source = $1 AND leader ->> 'code' = $2`
 
-// RetractFailure removes a failure of one kind from the leader's report, once a command has resolved it. A
-// forwarder that has exited over it cannot do that itself.
+// RetractFailure removes the error with the given code from the stored report, once a command has
+// fixed its cause. The forwarder cannot do that itself if the error has made it exit.
 func (r Reports) RetractFailure(ctx context.Context, code fault.Code) error {
 	return pg.Exec(ctx, r.db, "update the leader's report", r.sql(retractFailureSQL), r.source, string(code))
 }
 
-// LastPrimary returns the server that the last leader was connected to, or the zero value. Until a
-// failover is complete, that is the old primary, so that a new process takes part in it.
+// LastPrimary returns the server that the last leader was connected to, or the zero value. While a
+// [Failover] is incomplete, it returns the old primary, so that a new process notices the failover
+// too.
 func (r Reports) LastPrimary(ctx context.Context) (Primary, error) {
 	summary, err := r.ledger().Summary(ctx)
 	if err != nil {

@@ -2,71 +2,21 @@ package ledger
 
 import (
 	"context"
-	"maps"
-	"slices"
 )
 
-// Suppose that receipts 1 to 9 are stored, and a power failure of NATS takes the messages of 8 and 9. The
-// [Continuity] then has 7 as Valid and 9 as Newest. The log never gets shorter, because its numbers fence
-// off former leaders. Instead, 8 and 9 become owed, and an empty receipt 10 repeats the mark of 7:
+// Rewind corrects the log after the stream has lost messages that it had acknowledged. The receipts
+// (delivery records) of those messages get the given state: [Owed] to have their events published
+// again, or [Skipped] to give the events up.
+//
+// Suppose that a power failure of NATS destroys the messages of receipts 8 and 9, so that c.Valid is
+// 7 and c.Newest is 9. Receipt numbers are never reused, because they fence off former leaders.
+// Rewind therefore appends an empty receipt with the high-water mark of 7, from which the leader
+// continues:
 //
 //	before  7 stored   8 stored   9 stored
 //	after   7 stored   8 owed     9 owed     10 stored, with the mark of 7
 //
-// The leader continues from that mark, and publishes the owed events at their former positions.
-
-// Rewound returns the empty receipt with which the log continues once the receipts after c.Valid
-// have become [Owed] or [Skipped].
-func (c Continuity) Rewound(state State) Receipt {
-	r := Receipt{Number: c.Newest.Number + 1, Mark: c.Valid.Mark, IdleAt: c.Valid.IdleAt}
-
-	// If the message of the mark is gone too, as after a purge, the ID of the server that has failed must
-	// not stay in the mark. The next check would find the message [Vanished], and rewind again.
-	//
-	// A message that is there keeps the ID, because it may not be on disk: a leader may have restored it a
-	// moment ago, before a failover of PostgreSQL lost the receipt for that.
-	if !c.isValidKept {
-		r.Mark.ServerID = ""
-	}
-
-	// An operator has given up the events of a recreated stream. The slot sends the last of them again if
-	// their leader did not confirm them, so the position must not go back.
-	if state == Skipped {
-		r.Mark.SystemID = c.Newest.Mark.SystemID
-		r.Mark.Position = c.Newest.Mark.Position
-		r.Mark.EventID = c.Newest.Mark.EventID
-	}
-
-	return r
-}
-
-const (
-	// The leader reports an owed event without a row as lost, unless its receipt is marked as pruned. That
-	// excuse holds when a new stream is filled ($5), which is expected to get only the remaining rows. It does
-	// not hold after a rollback, where the message that justified the deletion has been taken back.
-	rewindSQL = `
-		UPDATE {schema}.outbox_receipt
-		SET state = $2::text, pruned = pruned AND $5,
-		    accepted_at = CASE WHEN $2::text = 'skipped' THEN now() END,
-		    accepted_by = CASE WHEN $2::text = 'skipped' THEN session_user END
-		WHERE source = $1 AND state = 'stored' AND number > $3 AND number <= $4`
-
-	// The sequences after $2 are going to have other messages.
-	rewindSequencesSQL = `
-		UPDATE {schema}.outbox_source
-		SET rewinds = rewinds + 1, reported_holes = '{}',
-		    closed_holes = closed_holes * int8multirange(int8range(0, $2::bigint + 1)),
-		    rowless_sequences = rowless_sequences * int8multirange(int8range(0, $2::bigint + 1))
-		WHERE source = $1`
-
-	restartAuditSQL = `
-		UPDATE {schema}.outbox_source
-		SET audit_cursor = NULL, audit_revision = audit_revision + 1
-		WHERE source = $1`
-)
-
-// Rewind atomically makes the receipts after c.Valid [Owed] or [Skipped], and appends c.Rewound(state).
-// It returns [ErrConflict] if a receipt has been written since c was checked.
+// Rewind is atomic. It returns [ErrConflict] if a receipt has been appended since c was determined.
 func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 	return l.inTx(ctx, func(tx Ledger) error {
 		isRefill := c.Outcome == Recreated
@@ -74,7 +24,7 @@ func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 			return err
 		}
 
-		if err := tx.Log.narrowRefill(ctx); err != nil {
+		if err := tx.Log.preserveHoleDecisions(ctx); err != nil {
 			return err
 		}
 
@@ -90,83 +40,55 @@ func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 	})
 }
 
-const replaceEventsSQL = `UPDATE {schema}.outbox_receipt SET event_ids = $3, positions = $4 WHERE source = $1 AND id = $2`
+const (
+	// rewindSQL gives state $2 to the receipts after number $3 and up to $4.
+	//
+	// The flag pruned tells the leader that a missing row is no loss. The flag stays if a new stream is
+	// being filled ($5), which is expected to get only the remaining rows. After a rollback it is
+	// cleared: prune deleted the row because its message existed, and now both are gone.
+	rewindSQL = `
+		UPDATE {schema}.outbox_receipt
+		SET state = $2::text, pruned = pruned AND $5,
+		    accepted_at = CASE WHEN $2::text = 'skipped' THEN now() END,
+		    accepted_by = CASE WHEN $2::text = 'skipped' THEN session_user END
+		WHERE source = $1 AND state = 'stored' AND number > $3 AND number <= $4`
 
-// rewound selects the receipts that were once stored, and are owed again.
-const rewound filter = `state = 'owed' AND number IS NOT NULL`
+	// rewindSequencesSQL forgets what is known about the stream sequences after $2, because the stream
+	// is going to reuse them for other messages.
+	rewindSequencesSQL = `
+		UPDATE {schema}.outbox_source
+		SET rewinds = rewinds + 1, reported_holes = '{}',
+		    closed_holes = closed_holes * int8multirange(int8range(0, $2::bigint + 1)),
+		    rowless_sequences = rowless_sequences * int8multirange(int8range(0, $2::bigint + 1))
+		WHERE source = $1`
 
-// readFormerHoles returns the events that an operator has given up, with the ID of the receipt that says so, and
-// those that a rewound receipt has repaired, with zero.
-func (l Log) readFormerHoles(ctx context.Context) (acceptedIn map[string]int64, err error) {
-	const accepted filter = `state IN ('skipped', 'lost') AND accepted_at IS NOT NULL AND number IS NULL`
+	// restartAuditSQL makes the next search for undelivered rows check the whole table.
+	restartAuditSQL = `
+		UPDATE {schema}.outbox_source
+		SET audit_cursor = NULL, audit_revision = audit_revision + 1
+		WHERE source = $1`
+)
 
-	acceptedIn = map[string]int64{}
+// Rewound returns the empty receipt that [Log.Rewind] appends for the same state.
+func (c Continuity) Rewound(state State) Receipt {
+	r := Receipt{Number: c.Newest.Number + 1, Mark: c.Valid.Mark, IdleAt: c.Valid.IdleAt}
 
-	err = l.visitReceipts(ctx, exceptions+` AND (`+rewound+` AND has_copies OR `+accepted+`)`, nil, func(r foundReceipt, events []Event) error {
-		for i, id := range r.EventIDs {
-			_, isKnown := acceptedIn[id]
-
-			switch {
-			case r.State != Owed:
-				acceptedIn[id] = r.ID
-			case !isKnown && Reason(r.mentionAt(i, events).Republished) == ReasonRepair:
-				acceptedIn[id] = 0
-			}
-		}
-
-		return nil
-	})
-
-	return acceptedIn, err
-}
-
-// narrowRefill keeps a refill from undoing what an operator has decided about a hole. An event that was given up
-// stays away. One that recover has repaired returns only once, in its original place.
-func (l Log) narrowRefill(ctx context.Context) error {
-	acceptedIn, err := l.readFormerHoles(ctx)
-	if err != nil || len(acceptedIn) == 0 {
-		return err
+	// ServerID names a server that may have the mark's message only in memory. If that message is gone
+	// too, as after a purge, the next check would blame the server's restart and rewind again.
+	//
+	// If the message exists, ServerID stays, because the message may still not be on disk: a leader may
+	// have republished it a moment ago, and a failover of PostgreSQL may have lost the record of that.
+	if !c.isValidKept {
+		r.Mark.ServerID = ""
 	}
 
-	isOwed := map[string]bool{}
-	narrowed := map[int64][]Event{}
-	eventIDs := slices.Collect(maps.Keys(acceptedIn))
-
-	err = l.visitReceipts(ctx, rewound+` AND `+namesAnyEvent, []any{eventIDs}, func(r foundReceipt, events []Event) error {
-		var kept []Event
-
-		for _, event := range events {
-			acceptanceID, wasHole := acceptedIn[event.ID]
-
-			isRepeated := isOwed[event.ID] && Reason(event.Republished) == ReasonRepair
-			if acceptanceID > r.ID || isRepeated {
-				continue
-			}
-
-			if wasHole {
-				isOwed[event.ID] = true
-			}
-
-			kept = append(kept, event)
-		}
-
-		if len(kept) < len(events) {
-			narrowed[r.ID] = kept
-		}
-
-		return nil
-	})
-	if err != nil {
-		return err
+	// The slot may send the last skipped events again, if their LSN was never confirmed. Keeping the
+	// newest position makes the leader ignore them.
+	if state == Skipped {
+		r.Mark.SystemID = c.Newest.Mark.SystemID
+		r.Mark.Position = c.Newest.Mark.Position
+		r.Mark.EventID = c.Newest.Mark.EventID
 	}
 
-	for id, events := range narrowed {
-		ids, positions := packEvents(events)
-
-		if err := l.exec(ctx, "narrow receipt", replaceEventsSQL, l.source, id, ids, positions); err != nil {
-			return err
-		}
-	}
-
-	return nil
+	return r
 }

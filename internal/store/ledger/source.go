@@ -2,24 +2,23 @@ package ledger
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-// Source keeps the facts that concern an outbox as a whole rather than single events. They are in one
-// row of outbox_source, whose key is the source: the name of the outbox in messages and receipts.
+// Source stores the facts that concern an outbox as a whole, whereas receipts record what has become
+// of single events. The facts are in one row of outbox_source. Its key, the source, is the name that
+// the outbox has in its messages.
 type Source struct{ store }
 
 // SourceState is what the ledger knows about a source as a whole.
 type SourceState struct {
-	// Phase is how far setup has got.
-	Phase SetupStage
+	// Stage is how far setup has got.
+	Stage SetupStage
 
 	// Leader is what the last leader has reported about itself, or nil if none has yet.
 	Leader *LeaderReport
@@ -68,16 +67,16 @@ const sourceStateSQL = `
 	FROM {schema}.outbox_source
 	WHERE source = $1`
 
-// State reads the state of the source. Its phase is [PhaseNew] if it is unknown, and after an error.
+// State reads the state of the source. Its stage is [StageNew] if it is unknown, and after an error.
 func (s Source) State(ctx context.Context) (SourceState, error) {
-	state := SourceState{Phase: PhaseNew}
+	state := SourceState{Stage: StageNew}
 
 	err := s.db.QueryRow(ctx, s.sql(sourceStateSQL), s.source).Scan(
-		&state.Phase, &state.Leader, &state.Table.SystemID, &state.Table.OID, &state.Table.OriginalOID, &state.Table.IsInOtherDatabase,
+		&state.Stage, &state.Leader, &state.Table.SystemID, &state.Table.OID, &state.Table.OriginalOID, &state.Table.IsInOtherDatabase,
 		&state.Publication, &state.Timeline, &state.RowIdentity, &state.Interruption, &state.OthersDeleteRows,
 		&state.AuditCursor, &state.AuditRevision, &state.GapEvents)
 	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
-		return SourceState{Phase: PhaseNew}, fmt.Errorf("read state of source %q: %w", s.source, err)
+		return SourceState{Stage: StageNew}, fmt.Errorf("read state of source %q: %w", s.source, err)
 	}
 
 	return state, nil
@@ -90,30 +89,30 @@ func (s Source) create(ctx context.Context) error {
 	return s.exec(ctx, "register source "+s.source, createSourceSQL, s.source)
 }
 
-// An outbox is often set up on a table that has rows already. None of them has a receipt, yet a
-// poller may have published them all. They count as missed only once an operator has chosen a
-// backfill, and the phase records whether that has happened.
-
-// SetupStage is how far the setup of a source has got.
+// SetupStage is how far the setup of an outbox has got.
+//
+// An outbox is often set up on a table that has rows already. None of those rows has a receipt, yet a
+// poller may have published them all. They count as undelivered only once an operator has chosen
+// which of them to publish (the backfill).
 type SetupStage string
 
 const (
-	// PhaseNew means that no command has decided about the rows that predate the outbox. A row without a
+	// StageNew means that no command has decided about the rows that predate the outbox. A row without a
 	// receipt may be one that another program has published long ago.
-	PhaseNew SetupStage = "new"
+	StageNew SetupStage = "new"
 
-	// PhaseBackfillChosen means that every row without a receipt is to be published.
-	PhaseBackfillChosen SetupStage = "backfill-chosen"
+	// StageBackfillChosen means that every row without a receipt is to be published.
+	StageBackfillChosen SetupStage = "backfill-chosen"
 
-	// PhaseReady means that the source has also had a slot.
-	PhaseReady SetupStage = "ready"
+	// StageReady means that the source has also had a slot.
+	StageReady SetupStage = "ready"
 )
 
-// A receipt names a row by its event ID alone, so it holds only for the table in which it was issued. Another
-// table of the same name may have other rows under the same IDs, because its sequence has started over.
-
-// RecordedTable identifies the table whose rows the receipts name. It is zero until a slot or a session has
-// been recorded.
+// RecordedTable identifies the table whose rows the receipts list. It is zero until a slot has been
+// created or a leader has started.
+//
+// A receipt identifies a row by its event ID alone. If the table is dropped and created again, its
+// sequence starts over, and the receipt for the old row 7 must not count for the new row 7.
 type RecordedTable struct {
 	// SystemID is the system identifier of the cluster in which it was recorded.
 	SystemID string
@@ -170,36 +169,4 @@ func (l Log) ForgetEvents(ctx context.Context) error {
 	}
 
 	return l.exec(ctx, "reset the audit", restartAuditSQL, l.source)
-}
-
-const (
-	streamConfigSQL = `SELECT (SELECT stream_config FROM {schema}.outbox_source WHERE source = $1)`
-
-	// recordStreamConfigSQL neither writes nor locks the row if the configuration is unchanged.
-	recordStreamConfigSQL = `
-		INSERT INTO {schema}.outbox_source (source, stream_config)
-		SELECT $1, $2::text::jsonb
-		WHERE NOT EXISTS (SELECT FROM {schema}.outbox_source WHERE source = $1 AND stream_config = $2::text::jsonb)
-		ON CONFLICT (source) DO UPDATE SET stream_config = excluded.stream_config`
-)
-
-// StreamConfig returns the configuration that the stream was last seen with, or nil if it has never been seen.
-func (s Source) StreamConfig(ctx context.Context) (stream.Config, error) {
-	var config stream.Config
-	if err := s.db.QueryRow(ctx, s.sql(streamConfigSQL), s.source).Scan(&config); err != nil {
-		return nil, fmt.Errorf("read the recorded configuration of the stream: %w", err)
-	}
-
-	return config, nil
-}
-
-// RecordStreamConfig stores the configuration of the stream. That must be one which accepts events: a sealed
-// stream, for example, could not be created again.
-func (s Source) RecordStreamConfig(ctx context.Context, config stream.Config) error {
-	encoded, err := json.Marshal(config)
-	if err != nil {
-		return fmt.Errorf("encode the configuration of the stream: %w", err)
-	}
-
-	return s.exec(ctx, "record the configuration of the stream", recordStreamConfigSQL, s.source, string(encoded))
 }

@@ -11,6 +11,16 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// store runs statements on the ledger's tables for one outbox. Every part of a [Ledger] embeds it.
+// The main table is outbox_receipt, whose rows (receipts) each say what has become of some events.
+type store struct {
+	db     DB
+	schema string
+
+	// source is the name of the outbox in the stream, without the system identifier.
+	source string
+}
+
 // DB is a connection, pool or transaction.
 type DB interface {
 	Begin(ctx context.Context) (pgx.Tx, error)
@@ -20,20 +30,12 @@ type DB interface {
 	SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults
 }
 
-// store is what the parts of a [Ledger] share: where the records of the source are.
-type store struct {
-	db     DB
-	schema string
-
-	// source is the name of the outbox in the stream, without the system identifier.
-	source string
-}
-
 // Expressions that several statements share.
 const (
 	systemIDSQL = `(SELECT system_identifier::text FROM pg_control_system())`
 
-	// The control file reports a promotion only after the next checkpoint.
+	// timelineSQL takes the current timeline from the name of the WAL file, because the control file
+	// reports a promotion only after the next checkpoint.
 	timelineSQL = `('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint`
 
 	// amongIDsSQL selects the ascending IDs in $2. The range makes the planner use the primary key even
@@ -65,6 +67,19 @@ func (s store) exec(ctx context.Context, action, statement string, args ...any) 
 	return pg.Exec(ctx, s.db, action, s.sql(statement), append([]any{binaryMode}, args...)...)
 }
 
+// execOrConflict is like exec for a conditional write. It returns [ErrConflict] if no row is affected.
+func (s store) execOrConflict(ctx context.Context, action, statement string, args ...any) error {
+	result, err := s.db.Exec(ctx, s.sql(statement), append([]any{binaryMode}, args...)...)
+	if err != nil {
+		return fmt.Errorf("%s: %w", action, err)
+	}
+	if result.RowsAffected() == 0 {
+		return ErrConflict
+	}
+
+	return nil
+}
+
 // inTx calls work with a ledger whose parts all use the same transaction.
 func (s store) inTx(ctx context.Context, work func(Ledger) error) error {
 	return pgx.BeginFunc(ctx, s.db, func(tx pgx.Tx) error {
@@ -72,7 +87,8 @@ func (s store) inTx(ctx context.Context, work func(Ledger) error) error {
 	})
 }
 
-// binaryMode transfers arrays in binary format, and does not keep a plan made for an empty table.
+// binaryMode makes pgx transfer arrays in binary format without preparing the statement. A prepared
+// statement could keep a plan that was made while the table was empty.
 const binaryMode = pgx.QueryExecModeCacheDescribe
 
 // collect returns the rows of a query, whose columns are in the order of the fields of T.
@@ -89,8 +105,8 @@ func collect[T any](ctx context.Context, s store, statement string, args ...any)
 	return values, nil
 }
 
-// scanFirst scans the row of a query that selects the first receipts in some order. It leaves dest
-// unchanged if there is no row.
+// scanFirst scans the result of a query that returns at most one row. It leaves dest unchanged if
+// there is no row.
 func (s store) scanFirst(ctx context.Context, statement string, args []any, dest ...any) error {
 	err := pg.QueryInIndexOrder(ctx, s.db, s.sql(statement), args, func(rows pgx.Rows) error {
 		_, err := pgx.ForEachRow(rows, dest, func() error { return nil })

@@ -7,30 +7,37 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
-// Summary is what the status needs to know about a source.
+// Summary is the state of an outbox as PostgreSQL records it: what the leader has last reported, and
+// how much work waits for the leader or for an operator. The status is built from it.
 type Summary struct {
 	// Leader is zero if no leader has reported yet, and Failover is nil if there has been none.
 	Leader   LeaderReport
 	Failover *Failover
 
-	// IsInterrupted means that an [Interruption] is stored.
+	// IsInterrupted means that the slot may have missed rows, and the table has yet to be searched for them.
 	IsInterrupted bool
 
-	// GapEvents and Publication are as in [SourceState].
-	GapEvents   int64
+	// GapEvents counts the rows that the slot has missed, and that wait for an operator.
+	GapEvents int64
+
+	// Publication is the version of the publication that the last leader has seen.
 	Publication string
 
-	Debt        Debt
+	// Debt counts the events that are queued for publishing from the table.
+	Debt Debt
+
+	// HasIncident means that there are lost or orphaned events which no operator has accepted.
 	HasIncident bool
 
 	deadletter.Counts
 
-	// NewestNumber is that of the leader's newest receipt.
+	// NewestNumber is the number of the leader's newest [Receipt].
 	NewestNumber int64
 }
 
-// summarySQL starts from the debt, which always has a row, so that an unknown source gets zero
-// values. $2 and $3 belong to debtSQL, and are zero because the stream is not consulted.
+// summarySQL starts from two aggregates, which always return a row, so that an unknown outbox gets
+// zero values. $2 and $3 are the range of receipts that debtSQL counts as lost by the stream. The
+// range is empty here, because the stream is not consulted.
 const summarySQL = `
 	SELECT coalesce(leader, '{}'), failover, (interruption > 0) IS TRUE, coalesce(publication, ''),
 	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1),
@@ -43,7 +50,7 @@ const summarySQL = `
 	CROSS JOIN (` + deadletter.CountSQL + `) open (dead_letters, held_events)
 	LEFT JOIN {schema}.outbox_source s ON source = $1`
 
-// Summary takes one statement, which is cheap enough to be polled.
+// Summary reads the summary in one statement, which is cheap enough to be polled.
 func (l Ledger) Summary(ctx context.Context) (Summary, error) {
 	var s Summary
 

@@ -11,20 +11,17 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// An event that is published from its row must look as if the slot had sent it. So the rows of a
-// query are read in the slot's text format, and decoded by package decode.
-
 // maxPageBytes is the size after which a query returns no further events.
 const maxPageBytes = 8 << 20
 
-// QueryEvents runs a query for a column named ctid followed by the mapped columns, and decodes its first
-// rows, up to about 8 MiB. The event is nil where ctid is NULL.
+// QueryEvents runs a query and decodes its rows into events, exactly as if the replication slot had
+// sent them. It stops after about 8 MiB.
+//
+// The query must select a column named ctid, followed by the outbox's mapped columns. A NULL ctid
+// yields a nil event, which lets an outer join report that a requested row does not exist.
 func (t Table) QueryEvents(ctx context.Context, conn *pg.Conn, query string, args ...any) ([]*decode.Event, error) {
 	// This mode returns every value in text format, as pgoutput does.
-	rows, err := conn.Query(ctx, query, append([]any{pgx.QueryExecModeExec}, args...)...)
-	if err != nil {
-		return nil, fmt.Errorf("read rows of %s: %w", t.outbox.Table, err)
-	}
+	rows, _ := conn.Query(ctx, query, append([]any{pgx.QueryExecModeExec}, args...)...) // decodeRows returns the error.
 
 	events, err := decodeRows(t.outbox, rows)
 	if err != nil {

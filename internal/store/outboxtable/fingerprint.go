@@ -9,7 +9,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Fingerprint summarizes what determines which rows the slot delivers, and under which IDs.
+// Fingerprint summarizes the catalog entries that determine which rows the replication slot delivers,
+// and under which IDs. Each leader compares it with the fingerprint that its predecessor has
+// recorded. If, for example, the table was removed from the publication and added again, the slot has
+// skipped the rows in between, and only the changed fingerprint shows that.
 type Fingerprint struct {
 	// TableOID is zero if the table does not exist.
 	TableOID uint32

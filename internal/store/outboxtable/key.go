@@ -6,9 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
-
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
@@ -72,15 +69,6 @@ const keysSQL = `
 	ORDER BY is_sequence DESC, attname = 'id' DESC,
 	         (is_mapped OR name_rank IS NOT NULL) AND (attnotnull OR defaults_to_now) DESC, is_mapped DESC, name_rank, attnum`
 
-func readKeys(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) ([]Key, error) {
-	rows, err := conn.Query(ctx, keysSQL, outbox.Table.Sanitize(), outbox.Columns.Column(decode.FieldOccurredAt), definition.CreationTimeNames)
-	if err != nil {
-		return nil, err
-	}
-
-	return pgx.CollectRows(rows, pgx.RowToStructByPos[Key])
-}
-
 // Keys returns the columns by which rows are ordered when they are published from the table. Where all of them are
 // equal, or if there are none, the row that was last written earlier goes first.
 func (t Table) Keys() []Key {
@@ -103,7 +91,8 @@ func (t Table) order() string {
 	return strings.Join(append(terms, "age(o.xmin) DESC", "o.tableoid", "o.ctid"), ", ")
 }
 
-// AuditKey returns the column that the audit's cursor refers to, or nil if none is suitable.
+// AuditKey returns an indexed key by which the audit, a periodic search for undelivered rows, can
+// resume where it has stopped. It returns nil if there is none.
 func (t Table) AuditKey() *Key {
 	for _, key := range t.cursorKeys() {
 		if key.IsIndexed {

@@ -21,12 +21,11 @@ type Row struct {
 	XID uint64
 }
 
-// newestSQL also returns the transaction that wrote each row, so that the search of the ledger can begin at the
-// receipts that were written after it.
+// newestSQL returns the event ID of each row, and the 64-bit ID of the transaction that wrote it.
 //
-// Receipts have 64-bit transaction IDs, but xmin has only the lower 32 bits. Its distance from the next ID is
-// the same in both, modulo 2^32. If the next ID is 2^32 + 10, then an xmin of 4 stands for 2^32 + 4, and one of
-// 20 for 20. The result is at least 1, because the search takes zero to mean that there is no row.
+// xmin has only the lower 32 bits of that ID, but its distance from the next transaction ID is the
+// same modulo 2^32. If the next ID is 2^32 + 10, then an xmin of 4 stands for 2^32 + 4, and an xmin
+// of 20 for 20. The result is at least 1, so that callers can use zero for "no row".
 const newestSQL = `
 	WITH selected AS MATERIALIZED (
 		SELECT {event_id} AS event_id, o.xmin::text::numeric AS xid, row_number() OVER (ORDER BY {order}) AS n
@@ -38,7 +37,8 @@ const newestSQL = `
 	     CAST(pg_snapshot_xmax(pg_current_snapshot())::text AS numeric) next_xid
 	ORDER BY n`
 
-// Newest returns the last of the selected rows that the publication includes, oldest first.
+// Newest returns the newest limit rows of a selection, oldest first. It leaves out rows that the
+// publication does not include.
 func (t Table) Newest(ctx context.Context, conn *pg.Conn, s Selection, limit int) ([]Row, error) {
 	if len(s.EventIDs) > 0 {
 		// An ID that the column cannot hold, such as "abc" for a uuid, would fail the statement for all of them.

@@ -12,20 +12,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// readRowsSQL returns exactly one row per ID, in their order. Every stored row has a ctid, so that
-// column is NULL only for an ID without a row.
-const readRowsSQL = `
-	SELECT o.*
-	FROM unnest($1::text[]) WITH ORDINALITY wanted (id, n)
-	LEFT JOIN LATERAL (
-		SELECT o.ctid, {columns} FROM {outbox} o WHERE o.{id_column} = nullif(wanted.id, '')::{id_type} LIMIT 1
-	) o ON true
-	ORDER BY wanted.n`
-
-// ReadRows returns the events in the rows of the first event IDs: at least one, and about 8 MiB at most.
-// An event is nil if its row does not exist, and has no position. The remaining rows are transferred in
-// vain, so the caller should adapt the number of IDs to the length of the result. The payload of an
-// oversized row is never transferred.
+// ReadRows looks up outbox rows by event ID, and decodes them into events without positions. An event
+// is nil if its row does not exist. The payload of an oversized row is never transferred.
+//
+// The result corresponds to a prefix of eventIDs: at least one, and about 8 MiB at most. The server
+// sends the remaining rows in vain, so the caller should adapt the number of IDs to the length of the
+// result.
 func (t Table) ReadRows(ctx context.Context, conn *pg.Conn, eventIDs []string) ([]*decode.Event, error) {
 	query := t.SQL(readRowsSQL, "{columns}", t.ColumnList(qualifiedName))
 	events, err := t.queryWithinLimit(ctx, conn, query, textBytes, eventIDs)
@@ -50,6 +42,16 @@ func (t Table) ReadRows(ctx context.Context, conn *pg.Conn, eventIDs []string) (
 		return t.ReadRows(ctx, conn, eventIDs[:len(eventIDs)/2])
 	}
 }
+
+// readRowsSQL returns exactly one row per ID, in their order. Every stored row has a ctid, so that
+// column is NULL only for an ID without a row.
+const readRowsSQL = `
+	SELECT o.*
+	FROM unnest($1::text[]) WITH ORDINALITY wanted (id, n)
+	LEFT JOIN LATERAL (
+		SELECT o.ctid, {columns} FROM {outbox} o WHERE o.{id_column} = nullif(wanted.id, '')::{id_type} LIMIT 1
+	) o ON true
+	ORDER BY wanted.n`
 
 // existingSQL uses a lateral join, which the planner cannot turn into a scan of the table.
 const existingSQL = `
@@ -76,7 +78,9 @@ func Finder(conn *pg.Conn, outbox definition.Outbox) func(context.Context, []str
 	}
 }
 
-// addExisting bisects the list around an ID that the column cannot hold.
+// addExisting adds the event IDs that have a row to existing. An ID that the column cannot hold, such
+// as "abc" for a uuid, fails the whole statement, so the list is then halved until that ID is
+// isolated.
 func (t Table) addExisting(ctx context.Context, conn *pg.Conn, eventIDs []string, existing map[string]bool) error {
 	if len(eventIDs) == 0 {
 		return nil

@@ -13,27 +13,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// PostgreSQL stores values that it cannot print, because their text would exceed 1 GB. A row is therefore
-// measured on the server, which leaves out the large values of an oversized one.
-
-const (
-	// maxPrintableBytes is the limit of a value's text in PostgreSQL.
-	maxPrintableBytes = 1 << 30
-
-	// oversizedColumn follows the mapped columns. It has the size of an oversized row, and is NULL for any other.
-	oversizedColumn = "outbox_cdc_oversized_bytes"
-)
-
-// withinLimitSQL wraps the query {rows}. oversized_bytes is the size of a row if that exceeds the
-// limit, and NULL otherwise. Each row is measured once: OFFSET keeps the planner from copying the sum
-// into every column.
-const withinLimitSQL = `
-	SELECT o.ctid, {columns}, size.oversized_bytes AS ` + oversizedColumn + `
-	FROM ({rows}) o,
-	     LATERAL (SELECT nullif(greatest({row_bytes}, {limit}), {limit}) AS oversized_bytes OFFSET 0) size`
-
-// queryWithinLimit is [Table.QueryEvents], except that the payload and the other large values of a row above
-// [decode.MaxEventBytes] stay on the server. measure returns the expression for the size of a value.
+// queryWithinLimit is like [Table.QueryEvents], but does not transfer oversized rows in full.
+// PostgreSQL can store values whose text exceeds 1 GB, and selecting such a value fails the whole
+// query.
+//
+// The server therefore measures each row. Above [decode.MaxEventBytes], it returns NULL for the
+// payload and for any other large value, but keeps the short values that identify the event. measure
+// returns the SQL expression for the size of a column's value.
 func (t Table) queryWithinLimit(
 	ctx context.Context, conn *pg.Conn, query string, measure func(Column) string, args ...any,
 ) ([]*decode.Event, error) {
@@ -61,6 +47,22 @@ func (t Table) queryWithinLimit(
 	return t.QueryEvents(ctx, conn, statement, args...)
 }
 
+// withinLimitSQL wraps the query {rows}. oversized_bytes is the size of a row if that exceeds the
+// limit, and NULL otherwise. Each row is measured once: OFFSET keeps the planner from copying the sum
+// into every column.
+const withinLimitSQL = `
+	SELECT o.ctid, {columns}, size.oversized_bytes AS ` + oversizedColumn + `
+	FROM ({rows}) o,
+	     LATERAL (SELECT nullif(greatest({row_bytes}, {limit}), {limit}) AS oversized_bytes OFFSET 0) size`
+
+const (
+	// maxPrintableBytes is the limit of a value's text in PostgreSQL.
+	maxPrintableBytes = 1 << 30
+
+	// oversizedColumn follows the mapped columns. It has the size of an oversized row, and is NULL for any other.
+	oversizedColumn = "outbox_cdc_oversized_bytes"
+)
+
 // textBytes returns the expression for the size of a value in text format. For bytea and text, the server
 // does not even fetch the value.
 func textBytes(column Column) string {
@@ -71,8 +73,9 @@ func textBytes(column Column) string {
 	return "octet_length(" + qualifiedName(column) + "::text)::bigint"
 }
 
-// textBytesUnlessJSONB is textBytes for a row with an unprintable value. A jsonb value can be measured only by
-// printing it, so each is assumed to be that value.
+// textBytesUnlessJSONB replaces textBytes after a query has failed with isUnprintable. Measuring a
+// jsonb value requires printing it, which would fail again, so every jsonb value is assumed to be too
+// large.
 func textBytesUnlessJSONB(column Column) string {
 	if column.BaseType == "jsonb" {
 		return fmt.Sprintf("CASE WHEN %s IS NOT NULL THEN %d::bigint END", qualifiedName(column), maxPrintableBytes)

@@ -6,15 +6,14 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Table is an outbox table as the catalog describes it.
+// Table builds and runs SQL for an outbox table, whose columns are known only at run time: the outbox
+// maps each field of an event, such as its ID or payload, to a column. [Describe] returns a Table.
 type Table struct {
 	outbox definition.Outbox
 
@@ -48,12 +47,13 @@ type Column struct {
 
 // Describe reads the columns of an outbox table from the catalog.
 func Describe(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (Table, error) {
-	columns, err := readColumns(ctx, conn, outbox)
+	columns, err := pg.Collect[Column](ctx, conn, columnsSQL, outbox.Table.Sanitize(), outbox.MappedColumns())
 	if err != nil {
 		return Table{}, fmt.Errorf("read columns of %s: %w", outbox.Table, err)
 	}
 
-	keys, err := readKeys(ctx, conn, outbox)
+	keys, err := pg.Collect[Key](ctx, conn, keysSQL,
+		outbox.Table.Sanitize(), outbox.Columns.Column(decode.FieldOccurredAt), definition.CreationTimeNames)
 	if err != nil {
 		return Table{}, fmt.Errorf("read keys of %s: %w", outbox.Table, err)
 	}
@@ -71,6 +71,7 @@ func Describe(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (Tab
 	return table, err
 }
 
+// columnsSQL returns the fields of [Column], in order, for the columns $2 of table $1.
 const columnsSQL = `
 	SELECT a.attname::text AS name,
 	       quote_ident(a.attname) AS identifier,
@@ -82,15 +83,6 @@ const columnsSQL = `
 	JOIN pg_type t ON t.oid = a.atttypid
 	WHERE a.attrelid = $1::text::regclass AND a.attnum > 0 AND a.attname = ANY ($2::text[])
 	ORDER BY a.attnum`
-
-func readColumns(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) ([]Column, error) {
-	rows, err := conn.Query(ctx, columnsSQL, outbox.Table.Sanitize(), outbox.MappedColumns())
-	if err != nil {
-		return nil, err
-	}
-
-	return pgx.CollectRows(rows, pgx.RowToStructByName[Column])
-}
 
 // HasUUIDs reports whether the event ID column has type uuid.
 func (t Table) HasUUIDs() bool {

@@ -14,13 +14,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
-// The column of occurred_at may be a timestamptz, a timestamp in the producer's time zone, or a
-// number in the producer's unit. This file checks that the definition says which, and compares such a
-// column with a time.
-
-// CheckTimeColumn returns an error unless a column of the given base type can serve as occurred_at. Only
-// timestamptz identifies an instant. The time zone of a timestamp and the unit of a number are known to the writer
-// alone, and a wrong guess would let prune delete recent rows.
+// CheckTimeColumn returns an error unless a column of the given base type can serve as occurred_at,
+// the time of an event. A timestamptz always can. For a timestamp the outbox must specify the time
+// zone, and for a number the unit, because a wrong guess would let prune delete recent rows.
 func CheckTimeColumn(outbox definition.Outbox, column, baseType string) error {
 	format := outbox.Columns.Time
 	observed := fmt.Sprintf("column %s of %s has type %s", pg.ReadableIdentifier(column), outbox.Table, baseType)
@@ -73,8 +69,8 @@ const hasFutureValueSQL = `
 		FROM (SELECT o.{column} FROM {outbox} o {newest_first} LIMIT 100000) sample
 		WHERE {column} > $1)`
 
-// HasFutureValue reports whether a sample of the rows has a time after the given one in a column. That must be a
-// timestamp, or a number if the outbox has a time unit.
+// HasFutureValue reports whether any row in a sample has a time later than after. The column must be
+// a timestamp, or a number if the outbox has a time unit.
 func (t Table) HasFutureValue(ctx context.Context, conn *pg.Conn, column catalog.Column, after time.Time) (found bool, err error) {
 	var newestFirst string
 	if key := t.AuditKey(); key != nil {
@@ -90,16 +86,14 @@ func (t Table) HasFutureValue(ctx context.Context, conn *pg.Conn, column catalog
 	return found, nil
 }
 
-// A numeric time column does not say whether it counts seconds, milliseconds or microseconds. Its
-// values do: the same day in 2023 is about 1.7e9, 1.7e12 or 1.7e15.
-
 // sampleMedianSQL is not misled by a stray value, such as NaN.
 const sampleMedianSQL = `
 	SELECT (percentile_disc(0.5) WITHIN GROUP (ORDER BY value))::float8
 	FROM (SELECT %s AS value FROM %s LIMIT 1000) sample`
 
-// GuessTimeUnit returns the unit in which a sample of a numeric column is in this era, from 1973 to 5138. It
-// returns zero if there are no values.
+// GuessTimeUnit infers from a sample whether a numeric column counts seconds, milliseconds or
+// microseconds: the same day in 2023 is about 1.7e9, 1.7e12 or 1.7e15. The result is right for the
+// years 1973 to 5138, and zero if there are no values.
 func GuessTimeUnit(ctx context.Context, conn *pg.Conn, table decode.TableName, column string) (time.Duration, error) {
 	var median *float64
 

@@ -8,6 +8,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
+// Writers are the virtual IDs of transactions whose rows in the outbox table may not be visible yet.
+// That includes a transaction that has committed, but waits for a synchronous standby. Before a
+// caller concludes that a row does not exist, it notes the writers and waits until they have ended.
+type Writers []string
+
 // writersSQL lists the other transactions that hold the lock which an INSERT takes, on table $1 or
 // one of its partitions. They keep it until they have ended.
 const writersSQL = `
@@ -17,11 +22,7 @@ const writersSQL = `
 	  AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 	  AND (relation = $1::text::regclass OR relation IN (SELECT relid FROM pg_partition_tree($1::text::regclass)))`
 
-// Writers are transactions that may have rows in the table which are not visible yet. That includes one
-// that has committed, and waits for a synchronous standby.
-type Writers []string
-
-// Writers returns those that are open now.
+// Writers returns the transactions that are writing to the table now.
 func (t Table) Writers(ctx context.Context, conn *pg.Conn) (Writers, error) {
 	var writers []string
 	if err := conn.QueryRow(ctx, writersSQL, t.outbox.Table.Sanitize()).Scan(&writers); err != nil {
@@ -31,7 +32,7 @@ func (t Table) Writers(ctx context.Context, conn *pg.Conn) (Writers, error) {
 	return writers, nil
 }
 
-// HaveEnded reports whether none of the writers is among those that are open now.
+// HaveEnded reports whether all of w have ended, given a later result of [Table.Writers].
 func (w Writers) HaveEnded(now Writers) bool {
 	return !slices.ContainsFunc(w, func(writer string) bool { return slices.Contains(now, writer) })
 }

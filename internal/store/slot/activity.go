@@ -12,7 +12,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// Activity is a slot together with the forwarders that are connected for it.
+// Activity is a replication slot together with the forwarder processes that are connected for it. The
+// forwarder that holds the slot is the leader, and standby forwarders wait to take over from it.
 type Activity struct {
 	// Slot is nil if it does not exist.
 	Slot *Info
@@ -75,7 +76,7 @@ func ReadActivity(ctx context.Context, conn *pg.Conn, name string) (Activity, er
 
 	if activity.Slot != nil {
 		activity.Slot.writeLSN = writeLSN
-		activity.Slot.checkOwner(database)
+		activity.Slot.setForeign(database)
 	}
 
 	return activity, nil

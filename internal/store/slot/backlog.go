@@ -113,5 +113,5 @@ func readBacklog(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, a
 		"after_ordinal": int64(after.Ordinal),
 	}).Scan(&backlog.Events, &backlog.More, &backlog.PerSecond, &backlog.OldestSeconds)
 
-	return backlog, dc.decodingResult(outbox, err)
+	return backlog, dc.decodingError(outbox, err)
 }

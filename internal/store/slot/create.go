@@ -14,9 +14,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// Draft is a slot that does not have its name yet: a temporary slot, which [Draft.Persist] copies to
-// the permanent one. In between, the caller accounts for the rows that are older than the slot. No
-// forwarder can start from a draft, and it leaves nothing behind if its process dies.
+// Draft is a replication slot under construction: a temporary slot, which [Draft.Persist] copies to
+// the permanent one.
+//
+// A new slot does not deliver the rows that were committed before StartLSN, so the caller has to
+// record what becomes of those rows before it calls Persist. No forwarder can start from a draft. If
+// the process dies in between, the draft disappears instead of leaving a slot that silently omits
+// rows.
 type Draft struct {
 	StartLSN pglogrepl.LSN
 

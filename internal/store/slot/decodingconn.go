@@ -12,8 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// decodingConn is an additional connection that decodes a slot. PostgreSQL drops a temporary slot when
-// its session ends, and at any error in it.
+// decodingConn is a dedicated connection for decoding a replication slot, or a temporary copy of it,
+// through SQL. A temporary slot cannot live on the caller's connection, because PostgreSQL drops it
+// at any error in its session. Ending the session is also what removes the copy.
 type decodingConn struct {
 	*pg.Conn
 
@@ -26,9 +27,14 @@ type decodingConn struct {
 func openDecodingConn(ctx context.Context, conn *pg.Conn) (*decodingConn, error) {
 	dc := &decodingConn{}
 
-	// An SQL_ASCII database may contain invalid UTF-8, which the server would refuse to decode for
-	// a UTF-8 client.
-	keepEncoding := func(connConfig *pgx.ConnConfig) error {
+	configure := func(connConfig *pgx.ConnConfig) error {
+		connConfig.OnNotice = dc.handleNotice
+
+		// The planner expects a handful of messages. A nested loop over a real backlog takes minutes.
+		connConfig.RuntimeParams["enable_nestloop"] = "off"
+
+		// An SQL_ASCII database may contain invalid UTF-8, which the server would refuse to decode for
+		// a UTF-8 client.
 		if conn.PgConn().ParameterStatus("server_encoding") == "SQL_ASCII" {
 			connConfig.RuntimeParams["client_encoding"] = "SQL_ASCII"
 		}
@@ -37,25 +43,18 @@ func openDecodingConn(ctx context.Context, conn *pg.Conn) (*decodingConn, error)
 	}
 
 	var err error
-	if dc.Conn, err = conn.Another(ctx, dc.configure, keepEncoding); err != nil {
+	if dc.Conn, err = conn.Another(ctx, configure); err != nil {
 		return nil, err
 	}
 
 	return dc, nil
 }
 
-func (dc *decodingConn) configure(connConfig *pgx.ConnConfig) error {
-	connConfig.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
-		warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
-		if warning.SkipsPublication() {
-			dc.hasIgnoredPublication = true
-		}
+func (dc *decodingConn) handleNotice(_ *pgconn.PgConn, notice *pgconn.Notice) {
+	warning := replication.NoticeError{SQLState: notice.Code, SourceFile: notice.File}
+	if warning.SkipsPublication() {
+		dc.hasIgnoredPublication = true
 	}
-
-	// The planner expects a handful of messages. A nested loop over a real backlog takes minutes.
-	connConfig.RuntimeParams["enable_nestloop"] = "off"
-
-	return nil
 }
 
 // temporaryName returns a slot name that no other session uses.
@@ -75,8 +74,9 @@ func (dc *decodingConn) copyTemporarily(ctx context.Context, name string) (strin
 	return dc.temporaryName(), nil
 }
 
-// decodingResult explains the result of a statement that has decoded a slot.
-func (dc *decodingConn) decodingResult(outbox definition.Outbox, err error) error {
+// decodingError classifies the error of a statement that has decoded a slot. Even if err is nil, it
+// returns an error if the server has ignored the publication, because the result is then incomplete.
+func (dc *decodingConn) decodingError(outbox definition.Outbox, err error) error {
 	if dc.hasIgnoredPublication {
 		return tooOldError(outbox, nil)
 	}

@@ -11,18 +11,18 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// A slot can deliver some events although the server cannot decode all of it. If the third of five
-// waiting transactions is undecodable, the events of the first two are still deliverable.
-
 // receiveTick is the longest that a silent WAL sender delays cancellation.
 const receiveTick = 100 * time.Millisecond
 
-// ReadDeliverable calls visit with the position of each event that the outbox's slot can still deliver, and
-// returns the error that a leader would meet after them. That is nil if the server decodes all the WAL that it
-// has flushed, and [IsUnreadable] is true of it if the server cannot. Nothing is confirmed.
+// ReadDeliverable calls visit with the position of each event that a possibly damaged slot can still
+// deliver. If the server cannot decode the third of five waiting transactions, those are the events
+// of the first two. The slot does not advance.
 //
-// Unlike [Peek], it uses a replication connection, because a statement that fails returns no rows. The slot must
-// not be in use, or the error has SQLSTATE object_in_use.
+// It returns nil if the server decodes all flushed WAL, and an error that satisfies [IsUnreadable] if
+// decoding fails. The slot must not be in use, or the error has SQLSTATE object_in_use.
+//
+// Unlike [Peek], it uses a replication connection, because an SQL statement that fails returns no
+// rows.
 func ReadDeliverable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit func(decode.Position)) error {
 	sender, err := replication.Connect(ctx, replication.Config(conn.Target), "outbox-cdc")
 	if err != nil {

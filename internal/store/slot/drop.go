@@ -10,8 +10,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Drop drops the slot of an outbox, and with it the events that it has not delivered. It reports whether
-// there was one. It fails if the slot is foreign, and with SQLSTATE object_in_use if it is being read.
+// Drop drops the replication slot of an outbox, and with it the events that the slot has not
+// delivered. It refuses a [Foreign] slot, which has the same name but belongs to something else. If
+// the slot is being read, the error has SQLSTATE object_in_use.
 func Drop(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (existed bool, err error) {
 	info, err := Read(ctx, conn, outbox.Slot)
 	if err != nil || info == nil {
@@ -40,9 +41,5 @@ const terminateWalsenderSQL = `
 
 // Disconnect ends the session that reads a slot, if there is one. It does not wait for that.
 func Disconnect(ctx context.Context, conn *pg.Conn, name string) error {
-	if _, err := conn.Exec(ctx, terminateWalsenderSQL, name); err != nil {
-		return fmt.Errorf("disconnect the reader of slot %s: %w", name, err)
-	}
-
-	return nil
+	return pg.Exec(ctx, conn, "disconnect the reader of slot "+name, terminateWalsenderSQL, name)
 }

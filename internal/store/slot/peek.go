@@ -14,17 +14,16 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// This file lists the events that are waiting in a slot, without consuming them. That tells a row
-// which is about to be delivered from one that the slot has missed.
-
 // Visitor receives the ID of an event, and the LSN of its commit.
 type Visitor func(eventID string, commitLSN pglogrepl.LSN)
 
-// Peek calls visit with each event that the outbox's slot has yet to deliver, as far as the
-// WAL is flushed. visit may use conn. [IsUnreadable] may be true of the error.
+// Peek calls visit with each event that waits in the outbox's slot, as far as the WAL is flushed,
+// without consuming it. That tells a row which is about to be delivered from one that the slot has
+// missed. visit may use conn. If the server cannot decode the slot, the error satisfies
+// [IsUnreadable].
 //
-// The slot must not be in use, or the error has SQLSTATE object_in_use. No forwarder can start
-// until Peek returns.
+// The slot must not be in use, or the error has SQLSTATE object_in_use. No forwarder can start until
+// Peek returns.
 func Peek(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit Visitor) error {
 	dc, err := openDecodingConn(ctx, conn)
 	if err != nil {
@@ -82,14 +81,12 @@ func newIDDecoder(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 func (dc *decodingConn) peek(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, name string, upTo pglogrepl.LSN, visit Visitor) error {
 	decoder := newIDDecoder(ctx, conn, outbox, decode.Timelines{})
 
-	rows, err := dc.Query(ctx, peekSQL, name, pg.QuoteIdentifier(outbox.Publication), (upTo + 1).String())
-	if err != nil {
-		return dc.decodingResult(outbox, err)
-	}
+	// ForEachRow returns the error.
+	rows, _ := dc.Query(ctx, peekSQL, name, pg.QuoteIdentifier(outbox.Publication), (upTo + 1).String())
 
 	var data []byte
 
-	_, err = pgx.ForEachRow(rows, []any{&data}, func() error {
+	_, err := pgx.ForEachRow(rows, []any{&data}, func() error {
 		change, err := decoder.Decode(data)
 		if err != nil || change.Kind != decode.ChangeEvent {
 			return err
@@ -100,7 +97,7 @@ func (dc *decodingConn) peek(ctx context.Context, conn *pg.Conn, outbox definiti
 		return nil
 	})
 
-	return dc.decodingResult(outbox, err)
+	return dc.decodingError(outbox, err)
 }
 
 // An asynchronous commit is flushed within three times wal_writer_delay; see "Asynchronous Commit" in the manual.

@@ -9,8 +9,15 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// A WAL sender that sends nothing may be idle, busy with a large transaction, blocked or frozen. Its
-// client cannot tell these apart, so this file samples what the process waits for.
+// Sender describes what a WAL sender, the server process that streams a slot, is doing. A sender that
+// sends nothing may be idle, busy with a large transaction, blocked or frozen. Its client cannot tell
+// these cases apart, so [WatchSender] samples the wait events of the process.
+type Sender struct {
+	State SenderState
+
+	// IsAlive means that it was seen to change from one activity to another. A frozen process never does.
+	IsAlive bool
+}
 
 // SenderState is what a WAL sender spends its time on.
 type SenderState uint8
@@ -32,14 +39,6 @@ const (
 	// SenderAwaitsLock means that another session has locked a catalog.
 	SenderAwaitsLock
 )
-
-// Sender is the result of watching a WAL sender for a moment.
-type Sender struct {
-	State SenderState
-
-	// IsAlive means that it was seen to change from one activity to another. A frozen process never does.
-	IsAlive bool
-}
 
 // senderSQL samples the wait event of a process 50 times, if it holds the slot. Unlike sent_lsn, that is visible to
 // every session of the same role, and unlike the other columns of pg_stat_activity it is read anew in each call.

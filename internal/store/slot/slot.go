@@ -196,13 +196,13 @@ func Read(ctx context.Context, conn *pg.Conn, name string) (*Info, error) {
 		return nil, fmt.Errorf("read slot %q: %w", name, err)
 	}
 
-	info.checkOwner(database)
+	info.setForeign(database)
 
 	return &info, nil
 }
 
-// checkOwner sets isForeign, given the database of the outbox.
-func (s *Info) checkOwner(database string) {
+// setForeign sets isForeign, given the database of the outbox.
+func (s *Info) setForeign(database string) {
 	s.isForeign = s.Temporary || !hasValue(s.Plugin, OutputPlugin) || !hasValue(s.Database, database)
 }
 

@@ -16,11 +16,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// Standbys is how far the synchronous standby servers of a primary have got.
+// Standbys says how much of a primary's WAL its standby servers have flushed. A logical slot sends a
+// transaction without waiting for them, so a forwarder checks this in order not to publish an event
+// that a failover could still undo.
 type Standbys struct {
 	Names StandbyNames
 
-	// IsVisible means that Role has the privileges of pg_read_all_stats. It sees no standby server otherwise.
+	// Role is the current role. IsVisible means that it has the privileges of pg_read_all_stats, without
+	// which Connected is always zero.
 	Role      string
 	IsVisible bool
 

@@ -13,15 +13,21 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// A slot can look intact in pg_replication_slots although the server can never decode it. Only an
-// attempt to do so reveals that. This file classifies the errors of such attempts, whose SQLSTATEs
-// mean something else in any other statement:
+// IsUnreadable reports whether err shows that the server has failed to decode a slot. The slot may
+// still deliver the events before the failure; see [ReadDeliverable].
+//
+// Such a slot can look intact in pg_replication_slots, and the SQLSTATEs of a failed attempt mean
+// something else in other statements. So err must have passed through a function such as
+// [ClassifyStreamError], which assigns one of these codes:
 //   - CodeSlotTooOld: the publication was created after some of the slot's WAL, as when it has been
 //     dropped and created again. The server looks it up as of each change, and does not find it.
 //   - CodeSlotUnreadable: the slot, or WAL that it needs, is gone.
 //   - CodeSlotUndecodable: any other error that the contents of the slot may have caused.
 //
 // A forwarder replaces the slot automatically in the first two cases, but not in the third.
+func IsUnreadable(err error) bool {
+	return fault.Is(err, fault.CodeSlotTooOld) || fault.Is(err, fault.CodeSlotUnreadable) || fault.Is(err, fault.CodeSlotUndecodable)
+}
 
 // These source files of PostgreSQL tell errors with the same SQLSTATE apart.
 const (
@@ -155,10 +161,4 @@ func ClassifyDecoderError(outbox definition.Outbox, err error) error {
 	}
 
 	return err
-}
-
-// IsUnreadable reports whether err shows that the server has failed to decode a slot. The slot may still deliver
-// the events before the failure; see [ReadDeliverable].
-func IsUnreadable(err error) bool {
-	return fault.Is(err, fault.CodeSlotTooOld) || fault.Is(err, fault.CodeSlotUnreadable) || fault.Is(err, fault.CodeSlotUndecodable)
 }

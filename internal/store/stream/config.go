@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"strings"
 
 	"github.com/nats-io/nats.go/jetstream"
@@ -35,8 +36,9 @@ func (c Config) HasSources() bool {
 	return c["sources"] != nil
 }
 
-// Replacement returns the configuration of a stream that takes the place of this one. The subjects, replicas and
-// limits of changes apply unless they are zero. It has no sources, whose messages would get mixed into the refill.
+// Replacement returns the configuration for recreating this stream. The subjects, replicas and limits
+// in changes apply unless they are zero. Sources are removed, because their messages would get mixed
+// with the events that are published again to fill the new stream.
 func (c Config) Replacement(changes Spec) Config {
 	c = maps.Clone(c)
 	delete(c, "sources")
@@ -155,14 +157,7 @@ const (
 // HasTooFewServers reports whether a stream was rejected because its replicas cannot be placed.
 func HasTooFewServers(err error) bool {
 	apiErr, ok := errors.AsType[*jetstream.APIError](err)
-	if !ok {
-		return false
-	}
+	codes := []jetstream.ErrorCode{errorCodeNoPeers, errorCodeNoResources, errorCodeNotClustered}
 
-	switch apiErr.ErrorCode {
-	case errorCodeNoPeers, errorCodeNoResources, errorCodeNotClustered:
-		return true
-	default:
-		return false
-	}
+	return ok && slices.Contains(codes, apiErr.ErrorCode)
 }

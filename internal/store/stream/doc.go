@@ -2,7 +2,7 @@
 //   - client.go connects, and login.go takes the login for that from the variables of the nats CLI.
 //   - retry.go repeats a request during an election or a restart.
 //   - stream.go creates and lists streams, and account.go reads what the account allows.
-//   - reader.go reads stored messages back, and message.go interprets their headers.
+//   - reader.go and scan.go read stored messages back, and message.go interprets their headers.
 //   - consumer.go says how far the consumers of a stream have got.
 //
 // It never modifies an existing stream or acknowledges a message. Each attempt at a request has the timeout

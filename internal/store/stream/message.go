@@ -10,7 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
-// This file takes apart the headers that package sink has written. For the outbox "orders":
+// MessageInfo describes a stored message by the headers that package sink has written. A field is
+// empty if the message does not have its header. For the outbox "orders":
 //
 //	Outbox-Source    7301234567890123456/orders             <system identifier>/<source>
 //	Outbox-Position  1:0/16B3748:0                          <timeline>:<commit LSN>:<ordinal>
@@ -19,8 +20,6 @@ import (
 //
 // A UUID is followed by ~<position> too in a backfill, replay, retry or repair. Within a message ID,
 // the event ID is percent-encoded, so it contains neither "/" nor "~".
-
-// MessageInfo describes a stored message. A field is empty if the message does not have its header.
 type MessageInfo struct {
 	Sequence uint64    `json:"sequence"`
 	Subject  string    `json:"subject"`

@@ -13,15 +13,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// A command outlasts an election or a restart by repeating the one request that has failed, and never its other
-// steps. Every request of this package is idempotent, and should go through retry.
-
-// DefaultRetryTimeout is the [RetryPolicy.Timeout] of a command that has no timeout of its own.
-const DefaultRetryTimeout = 30 * time.Second
-
-const retryInterval = 250 * time.Millisecond
-
-// RetryPolicy says how a [Client] and its readers deal with an outage of NATS. The zero value reports it at once.
+// RetryPolicy lets a [Client] and its readers outlast an election or a restart of NATS. Only the
+// request that has failed is repeated, which is safe because every request of this package is
+// idempotent. The zero value reports an outage at once.
 type RetryPolicy struct {
 	// Timeout is how long after the start of an outage a request is still repeated.
 	Timeout time.Duration
@@ -30,8 +24,13 @@ type RetryPolicy struct {
 	Log *slog.Logger
 }
 
-// retrier applies a policy to one connection. Its requests share the timeout, so that a caller who can do without
-// one response does not wait all over again for the next.
+// DefaultRetryTimeout is the [RetryPolicy.Timeout] of a command that has no timeout of its own.
+const DefaultRetryTimeout = 30 * time.Second
+
+const retryInterval = 250 * time.Millisecond
+
+// retrier applies a policy to one connection. All requests share one deadline per outage. Otherwise,
+// a command that tolerates the failure of five requests would wait five times as long.
 type retrier struct {
 	RetryPolicy
 
@@ -49,8 +48,9 @@ func retry[T any](ctx context.Context, r *retrier, request func() (T, error)) (T
 	return result, err
 }
 
-// repeat is like retry, but its success does not end the outage. A restarted server accepts connections before it
-// has a leader.
+// repeat is like retry, but keeps the deadline after a success. It is for connecting: a restarted
+// server accepts connections before JetStream has a leader, so a new connection does not end the
+// outage.
 func repeat[T any](ctx context.Context, r *retrier, request func() (T, error)) (T, error) {
 	var lastErr error
 

@@ -8,8 +8,6 @@ import (
 	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
-
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Spec describes a stream to create. It always has file storage and limits retention, and
@@ -84,21 +82,20 @@ func (c *Client) requestStream(ctx context.Context, spec Spec) error {
 
 // StreamsCovering returns the names of the streams whose subjects overlap a filter.
 func (c *Client) StreamsCovering(ctx context.Context, filter string) ([]string, error) {
-	return retry(ctx, c.retrier, func() ([]string, error) { return c.listStreams(ctx, filter) })
-}
-
-func (c *Client) listStreams(ctx context.Context, filter string) ([]string, error) {
-	ctx, cancel := context.WithTimeout(ctx, sink.RequestTimeout)
-	defer cancel()
-
 	var names []string
 
-	lister := c.JetStream().StreamNames(ctx, jetstream.WithStreamListSubject(filter))
-	for name := range lister.Name() {
-		names = append(names, name)
-	}
-	if err := lister.Err(); err != nil {
-		return nil, c.WrapError(fmt.Sprintf("list streams on %q", filter), err)
+	err := c.Do(ctx, fmt.Sprintf("list streams on %q", filter), func(ctx context.Context, js jetstream.JetStream) error {
+		names = nil // An earlier attempt may have listed some.
+
+		lister := js.StreamNames(ctx, jetstream.WithStreamListSubject(filter))
+		for name := range lister.Name() {
+			names = append(names, name)
+		}
+
+		return lister.Err()
+	})
+	if err != nil {
+		return nil, err
 	}
 
 	return names, nil

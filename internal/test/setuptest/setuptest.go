@@ -106,7 +106,7 @@ func (o Outbox) Definition() definition.Outbox {
 
 	// The query fails before the first setup.
 	if stored, _ := testenv.TryQuery(o.Context(), o.adminURL, storedSQL, o.Slot); len(stored) > 0 {
-		o.Phase = definition.Stored
+		o.Lifecycle = definition.Stored
 	}
 
 	return o.Outbox

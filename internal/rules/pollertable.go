@@ -17,68 +17,15 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// An outbox can adopt a table that was designed for another program, such as a poller. This file
-// warns where that design assumes something that the forwarder does not do. A poller may hold a row
-// back until its send_at, for example, whereas the forwarder publishes it at its commit.
+// maxProducerClockSkew is how far a producer's clock may be ahead before a time counts as being in the future.
+const maxProducerClockSkew = time.Minute
 
-// futureSlack is how far a producer's clock may be ahead before a time counts as being in the future.
-const futureSlack = time.Minute
-
-// OccurredAt warns if an existing table has no column for occurred_at.
-func OccurredAt(inst *catalog.Installation) Findings {
-	mapping := inst.Outbox.Columns
-
-	// A field that the user has unmapped is left out deliberately.
-	if inst.Table == nil || mapping.IsSet(decode.FieldOccurredAt) || inst.Column(decode.FieldOccurredAt) != nil {
-		return nil
-	}
-
-	// A column that is added after setup is not used until the definition names it.
-	fix := AsOwner("ALTER TABLE %s ADD COLUMN occurred_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(inst.Outbox.Table)) +
-		", then run: " + timeColumnCommand(asStored(inst.Outbox), "occurred_at", catalog.TypeTimestampTZ)
-
-	if i := slices.IndexFunc(inst.Table.Columns, IsCreationTime); i >= 0 {
-		fix = timeColumnCommand(asStored(inst.Outbox), inst.Table.Columns[i].Name, inst.Table.Columns[i].BaseType)
-	}
-
-	var fs Findings
-	fs.Warn(fault.CodeTableNoTime, fix,
-		"no column of %s is mapped to occurred_at: messages have no time, and --since is unavailable", inst.Outbox.Table)
-
-	return fs
-}
-
-// asStored returns the outbox as it will be after setup, for the fix of a warning. A warning does not
-// stop setup, so by the time that the user reads the fix, it has to say "setup --update".
-func asStored(outbox definition.Outbox) definition.Outbox {
-	outbox.Phase = definition.Stored
-
-	return outbox
-}
-
-// IsCreationTime reports whether the name and the type of a column suggest that it is when the row was written.
-func IsCreationTime(column catalog.Column) bool {
-	hasFittingName := slices.Contains(definition.CreationTimeNames, definition.NormalizeName(column.Name))
-
-	return hasFittingName && (column.IsTimestamp() || catalog.IsNumber(column.BaseType))
-}
-
-// UnpublishedColumns returns the columns of the table that no message contains, quoted where SQL requires it.
-func UnpublishedColumns(inst *catalog.Installation) []string {
-	mapped := inst.Outbox.MappedColumns()
-	names := []string{}
-
-	for _, column := range inst.Table.Columns {
-		if !slices.Contains(mapped, column.Name) {
-			names = append(names, pg.ReadableIdentifier(column.Name))
-		}
-	}
-
-	return names
-}
-
-// Surprises reports a wrong time unit, a schedule in the table, and a way in which it can repeat or omit an insert. It is
-// best-effort: a table that cannot be read at the moment yields no finding.
+// Surprises checks a table that was designed for another program, such as a poller, for assumptions
+// that the forwarder does not meet. A poller may hold a row back until its send_at and then mark it as
+// sent, for example. The forwarder publishes each insert at its commit, and never updates a row.
+//
+// It reports a wrong time unit, a column that looks like a schedule, and a partition key or index that
+// would repeat or suppress an insert. A table that cannot be read at the moment yields no finding.
 func Surprises(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) Findings {
 	if inst.Table == nil || Columns(inst).Fault() != nil {
 		return nil
@@ -89,23 +36,6 @@ func Surprises(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) F
 	fs.checkPendingIndexes(ctx, conn, inst)
 
 	return append(fs, FutureTimes(ctx, conn, inst)...)
-}
-
-// TimeUnit fails if the rows contradict --time-unit. A table that cannot be read yields no finding.
-func TimeUnit(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (fs Findings) {
-	column := inst.Column(decode.FieldOccurredAt)
-	if column == nil {
-		return nil
-	}
-
-	ctx, cancel := context.WithTimeout(ctx, newestRowTimeout)
-	defer cancel()
-
-	if err := CheckTimeUnit(ctx, conn, inst.Outbox, column.Name, column.BaseType); fault.Is(err, fault.CodeTableColumnType) {
-		fs.AddError(err)
-	}
-
-	return fs
 }
 
 // checkPartitionKeys warns about a partition key that the application may update. If the table is
@@ -123,7 +53,7 @@ func (fs *Findings) checkPartitionKeys(inst *catalog.Installation) {
 			continue
 		}
 
-		isConstant := slices.Contains(mapped, name) || name == "id" || column.HasSequence || IsCreationTime(*column)
+		isConstant := slices.Contains(mapped, name) || name == "id" || column.HasSequence || isCreationTime(*column)
 		if isConstant {
 			continue
 		}
@@ -139,7 +69,7 @@ func (fs *Findings) checkPartitionKeys(inst *catalog.Installation) {
 // checkPendingIndexes warns about a unique index on the rows that a poller has yet to send. Without the
 // poller, no row ever leaves that index.
 func (fs *Findings) checkPendingIndexes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) {
-	ctx, cancel := context.WithTimeout(ctx, newestRowTimeout)
+	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
 	defer cancel()
 
 	indexes, err := catalog.ReadPartialIndexes(ctx, conn, inst.Outbox.Table)
@@ -185,7 +115,7 @@ func mayBePollerState(outbox definition.Outbox, column catalog.Column, predicate
 		return false // It is an optional key, or a new row is not in the index.
 	case isStateName(definition.NormalizeName(column.Name)):
 		return true
-	case slices.Contains(outbox.MappedColumns(), column.Name), column.HasSequence, IsCreationTime(column):
+	case slices.Contains(outbox.MappedColumns(), column.Name), column.HasSequence, isCreationTime(column):
 		return false
 	default:
 		return column.HasDefault || column.Category == catalog.CategoryBoolean || hasTest("IS NULL")
@@ -194,7 +124,7 @@ func mayBePollerState(outbox definition.Outbox, column catalog.Column, predicate
 
 // FutureTimes warns about a column that may be a schedule. A table that cannot be read yields no finding.
 func FutureTimes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (fs Findings) {
-	ctx, cancel := context.WithTimeout(ctx, newestRowTimeout)
+	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
 	defer cancel()
 
 	table, err := outboxtable.Describe(ctx, conn, inst.Outbox)
@@ -208,7 +138,7 @@ func FutureTimes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation)
 			continue
 		}
 
-		if isFuture, _ := table.HasFutureValue(ctx, conn, column, inst.Server.Now.Add(futureSlack)); !isFuture {
+		if isFuture, _ := table.HasFutureValue(ctx, conn, column, inst.Server.Now.Add(maxProducerClockSkew)); !isFuture {
 			continue
 		}
 
@@ -225,9 +155,10 @@ func FutureTimes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation)
 	return fs
 }
 
-// RequireBackfill fails if the table has rows, and no backfill has decided about those that predate setup.
-func RequireBackfill(outbox definition.Outbox, phase ledger.SetupStage, hasRows bool) error {
-	if phase != ledger.PhaseNew || !hasRows {
+// RequireBackfill fails if the table has rows from before setup, and the user has not chosen which of
+// them to publish. A poller may already have sent some.
+func RequireBackfill(outbox definition.Outbox, stage ledger.SetupStage, hasRows bool) error {
+	if stage != ledger.StageNew || !hasRows {
 		return nil
 	}
 

@@ -11,23 +11,22 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
-// A command cannot list the events that a dead letter holds, because more of them arrive until its request is
-// placed. So a request for a release names none. The leader lists them when it places the request, while no
-// event is on its way.
+// RequestRelease asks the leader to publish the dead letters that an operator has queued for a retry,
+// and the events that no dead letter blocks any longer.
 //
-// A release that has placed events is followed by another, until one finds nothing left to publish. Each
-// has an LSN of its own.
+// While an event of order 42 is a dead letter, the later events of that order are held: stored
+// instead of published. More may arrive until the leader acts, so the request lists no events. The
+// leader lists them itself in placeRelease, at a moment when no event is in flight.
+func (q OwedQueue) RequestRelease(ctx context.Context) error {
+	return q.exec(ctx, "request a release", requestReleaseSQL, q.source)
+}
 
 // requestReleaseSQL adds a request that follows every commit so far.
 const requestReleaseSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, state, system_id, reason, not_before)
 	SELECT $1::text, 'owed', ` + systemIDSQL + `, 'release', pg_current_wal_insert_lsn() + 1`
 
-// RequestRelease has the leader publish the dead letters and held events that need not wait any longer.
-func (q OwedQueue) RequestRelease(ctx context.Context) error {
-	return q.exec(ctx, "request a release", requestReleaseSQL, q.source)
-}
-
+// resumeReleaseSQL adds a request if dead letters or held events exist, and no request is waiting.
 const resumeReleaseSQL = `
 	WITH open (dead_letters, held_events) AS (` + deadletter.CountSQL + `
 	), requested AS (` + requestReleaseSQL + `
@@ -37,8 +36,8 @@ const resumeReleaseSQL = `
 	)
 	SELECT dead_letters + held_events > 0 FROM open`
 
-// ResumeRelease reports whether any dead letter or held event is open, and if so, makes sure that a release is
-// requested. It is for the leader, because a failover may have lost the request.
+// ResumeRelease reports whether any dead letter or held event is unresolved, and if so, makes sure
+// that a release is requested. The leader calls it because a failover may have lost the request.
 func (q OwedQueue) ResumeRelease(ctx context.Context) (hasOpen bool, err error) {
 	if err := q.db.QueryRow(ctx, q.sql(resumeReleaseSQL), q.source).Scan(&hasOpen); err != nil {
 		return false, fmt.Errorf("request a release: %w", err)
@@ -51,8 +50,11 @@ const placeReleasedSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, state, system_id, reason, event_ids, dead_letters, last_position)
 	VALUES ($1, 'owed', ` + systemIDSQL + `, 'retry', $2, $3, $4)`
 
-// placeRelease replaces requests for a release by the events that are free to go, and returns the last position,
-// or zero if there are none. DB must be a fenced transaction.
+// placeRelease replaces the requests by the events that may now be published, and gives those events
+// consecutive positions from first on. It returns the last position, or zero if there are no events.
+// It must run within inLeaderTx.
+//
+// A release is limited in size, so one that has found events requests another release at a later LSN.
 func (q OwedQueue) placeRelease(ctx context.Context, requests []dueRequest, first decode.Position) (last decode.Position, err error) {
 	for _, request := range requests {
 		if err := q.exec(ctx, "delete request", deleteRequestSQL, q.source, request.ID); err != nil {
@@ -89,8 +91,8 @@ func (q OwedQueue) placeRelease(ctx context.Context, requests []dueRequest, firs
 	return last, q.RequestRelease(ctx)
 }
 
-// withDeadLettersResolved runs write, which records what has become of some events. If any of them were released,
-// it resolves their dead letters in the same transaction.
+// withDeadLettersResolved runs write, which records the delivery or loss of events. If any of the
+// events come from a release, it resolves their dead letters in the same transaction.
 func (s store) withDeadLettersResolved(ctx context.Context, events []Event, resolution deadletter.Resolution, write func(Ledger) error) error {
 	var (
 		numbers []int64

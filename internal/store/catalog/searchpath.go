@@ -10,25 +10,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Our sessions have only pg_catalog in their search_path; package pg sets the user's aside. This
-// file consults the user's path for what the user has written: an unqualified table name, and the
-// names in an SQL condition.
-
-// resolveSchemaSQL takes the schemas of the search_path ($1) and the name of a table ($2).
-const resolveSchemaSQL = `
-	SELECT coalesce(
-		(SELECT nspname::text
-		 FROM unnest($1::text[]) WITH ORDINALITY AS path (schema_name, position)
-		 JOIN pg_namespace n ON nspname = schema_name
-		 JOIN pg_class ON relnamespace = n.oid AND relname = $2
-		 ORDER BY position
-		 LIMIT 1),
-		($1::text[])[1],
-		'public')`
-
 // ResolveTable qualifies a table name as psql would. It chooses the first schema in the user's
-// search_path that contains the table, or else the schema in which the table would be created.
-// A qualified name is returned unchanged.
+// search_path that contains the table, or else the schema in which the table would be created. A
+// qualified name is returned unchanged.
+//
+// The server cannot resolve the name: for safety, package pg restricts the search_path of each
+// session to pg_catalog, and saves the user's path in the setting [pg.UserSearchPath].
 func ResolveTable(ctx context.Context, conn *pg.Conn, table decode.TableName) (decode.TableName, error) {
 	if table.Schema != "" {
 		return table, nil
@@ -45,6 +32,18 @@ func ResolveTable(ctx context.Context, conn *pg.Conn, table decode.TableName) (d
 
 	return table, nil
 }
+
+// resolveSchemaSQL takes the schemas of the search_path ($1) and the name of a table ($2).
+const resolveSchemaSQL = `
+	SELECT coalesce(
+		(SELECT nspname::text
+		 FROM unnest($1::text[]) WITH ORDINALITY AS path (schema_name, position)
+		 JOIN pg_namespace n ON nspname = schema_name
+		 JOIN pg_class ON relnamespace = n.oid AND relname = $2
+		 ORDER BY position
+		 LIMIT 1),
+		($1::text[])[1],
+		'public')`
 
 // trustedPathSQL returns a search_path with those schemas of $1 that no other role controls.
 //   - other has the roles to beware of. Superusers and members of the current role are not among
@@ -125,17 +124,17 @@ const caseVariantSQL = `
 	ORDER BY c.oid IS NULL, nspname <> $1::text, 1, 2
 	LIMIT 1`
 
-// FindCaseVariant returns the name that the user has probably meant by that of a missing table, because an
-// existing table or schema differs from it only in case. It returns nil if there is none.
+// FindCaseVariant suggests a correction for the name of a missing table, such as "Outbox" for outbox.
+// It returns nil unless an existing table or schema differs from the name only in case.
 func FindCaseVariant(ctx context.Context, conn *pg.Conn, table decode.TableName) (*decode.TableName, error) {
 	schemas, err := readUserSchemas(ctx, conn)
 	if err != nil {
 		return nil, fmt.Errorf("read search_path: %w", err)
 	}
 
-	variant, err := queryOptional[decode.TableName](ctx, conn, caseVariantSQL, table.Schema, table.Name, schemas)
+	variant, err := queryOptional[decode.TableName](ctx, conn, "list similar tables", caseVariantSQL, table.Schema, table.Name, schemas)
 	if err != nil {
-		return nil, fmt.Errorf("list similar tables: %w", err)
+		return nil, err
 	}
 
 	// A concurrent setup may have just created the table itself.

@@ -8,27 +8,27 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// Say that NATS denies the subject of the next event. Each new session connects, acquires the slot and looks healthy,
-// until it gets to that event again. With two forwarders, they also take turns.
+// mayRecur reports whether a failure can happen again in a session that has started successfully. A
+// successful start only disproves that a server is unreachable, or that the slot needs replacing.
 //
-// A failure therefore remains the state of its forwarder, and the stored report, until a leader has got past it. That
-// is when it has stored a message or a dead letter, or has read all WAL that preceded its session and found nothing to do.
-
-// lastReportReadTimeout keeps a locked table from delaying a takeover.
-const lastReportReadTimeout = time.Second
-
-// mayRecur reports whether a failure can still lie ahead of a session that has begun. An unreachable server cannot,
-// nor can a slot that the forwarders replace.
+// Say that NATS denies the subject of the next event. Each new session connects, acquires the slot
+// and looks healthy until it gets to that event again, and two forwarders would take turns at that.
+// To keep the status from flapping, such a failure remains the forwarder's state, and stays in the
+// report that the leader stores in PostgreSQL. It is resolved once a leader has stored a message or a
+// dead letter, or has read all WAL that preceded its session and found nothing to do.
 func mayRecur(state State, code fault.Code) bool {
 	endsWithNewSession := code.IsUnreachable() || code.NeedsNewSlot()
 
 	return state == Failed || (state == Retrying && !endsWithNewSession)
 }
 
-// InheritedReport returns the failure in a former leader's report that applies to its successor, until that reports
-// for itself. The result is zero if there is none.
+// lastReportReadTimeout keeps a locked table from delaying a takeover.
+const lastReportReadTimeout = time.Second
+
+// InheritedReport returns a former leader's report if it has a failure that may recur, and otherwise
+// the zero value. The failure applies to the new leader until that leader stores a report of its own.
 func InheritedReport(former ledger.LeaderReport) ledger.LeaderReport {
-	// Only a failure that needs an operator remains after a shutdown.
+	// A leader that has shut down reports a reason only if it was in the state Failed before.
 	if former.Reason != "" && former.State != string(Retrying) {
 		former.State = string(Failed)
 	}
@@ -45,8 +45,8 @@ func (s Status) IsUntried() bool {
 	return s.State == Connecting || s.State == Standby
 }
 
-// facesFailure reports whether a leader has yet to get past a failure of its own, or one of its predecessor.
-func (s Status) facesFailure() bool {
+// hasUnresolvedFailure reports whether a leader has yet to get past a failure of its own, or one of its predecessor.
+func (s Status) hasUnresolvedFailure() bool {
 	if s.Fault != nil {
 		return mayRecur(s.State, s.Fault.Code)
 	}
@@ -59,16 +59,18 @@ func (d dependencies) lastReport(ctx context.Context) ledger.LeaderReport {
 	ctx, cancel := context.WithTimeout(ctx, lastReportReadTimeout)
 	defer cancel()
 
-	report, _ := d.ledger.LastReport(ctx) // See above.
+	report, _ := d.ledger.LastReport(ctx) // The report is only displayed.
 
 	return report
 }
 
-// sharesFailure reports whether this process has failed at something that the holder of the slot has yet to get past.
+// sharesFailure reports whether this process has an unresolved failure that the current leader, whose
+// WAL sender is holderPID, has not got past either. This process must then not report a healthy
+// Standby.
 func (f *Forwarder) sharesFailure(ctx context.Context, holderPID uint32) bool {
 	own := f.Status()
 
-	hasFailed := own.Fault != nil && own.facesFailure()
+	hasFailed := own.Fault != nil && own.hasUnresolvedFailure()
 	if !hasFailed || holderPID == own.WalsenderPID {
 		return false
 	}
@@ -79,9 +81,4 @@ func (f *Forwarder) sharesFailure(ctx context.Context, holderPID uint32) bool {
 	hasSameCause := last.Reason != "" && last.Code == own.Fault.Code
 
 	return isOwnReport || hasSameCause || last.State == string(Failed)
-}
-
-// isStreamLost reports whether a failure lasts until recover or accept has dealt with the stream.
-func isStreamLost(cause *fault.Error) bool {
-	return cause.Code == fault.CodeStreamMissing || cause.Code == fault.CodeStreamRecreated
 }

@@ -13,12 +13,19 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// An event that is given up is stored in inbox_dead_letter, and its message is acknowledged. An
-// operator has it handled again by setting retry_requested_at. Every process polls for the requests
-// of its stream, and rebuilds the event from the row.
+// retrier handles dead letters again at an operator's request. A dead letter is a row of
+// inbox_dead_letter with an event that the consumer has given up on. The operator sets its
+// retry_requested_at; every process polls for such rows, and rebuilds the event from the row.
 //
-// A retry is unfinished from the moment it is claimed, which sets retry_started_at, until its outcome is
-// stored. If its process dies, it stays so until an operator requests it again or resolves it.
+// A process claims a request by setting retry_started_at. The retry is then unfinished until its result
+// is stored. If the process dies first, an operator has to request the retry again, or resolve the row.
+type retrier struct {
+	cfg       *Config
+	store     *store
+	invoker   *invoker
+	metrics   *metrics
+	lockedLog *rate.Sometimes // shared with the workers
+}
 
 const (
 	deadLetterPollInterval = time.Second
@@ -50,68 +57,6 @@ func (d *deadLetter) event() (Event, error) {
 	event.StreamSequence = uint64(d.StreamSequence)
 
 	return event, nil
-}
-
-const insertDeadLetterSQL = `
-INSERT INTO {schema}.inbox_dead_letter (
-    consumer, event_id, event_type, aggregate_type, aggregate_id,
-    stream, stream_sequence, subject, headers, payload,
-    reason_code, reason, attempts)
-VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)`
-
-// storeDeadLetter stores a dead letter together with its inbox row, and sets j.result. If the inbox
-// row exists, another process has handled the event in the meantime and nothing is stored.
-func (s *store) storeDeadLetter(ctx context.Context, j *job, reason string, cause error, attempts int) error {
-	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
-	defer cancel()
-
-	event := &j.event
-	headers, err := json.Marshal(event.Header)
-	if err != nil {
-		return err
-	}
-
-	var first bool
-	err = s.inTx(ctx, func(tx pgx.Tx) (err error) {
-		first, err = s.cfg.Table.insertRow(ctx, tx, s.cfg.Name, event.ID)
-		if err != nil {
-			return err
-		}
-		if !first {
-			return nil // The event is already recorded.
-		}
-
-		_, err = tx.Exec(ctx, s.sql(insertDeadLetterSQL),
-			s.cfg.Name, event.ID, sanitize(event.Type), sanitize(event.AggregateType), sanitize(event.AggregateID),
-			event.Stream, int64(event.StreamSequence), sanitize(event.Subject), string(headers), event.body,
-			reason, sanitize(cause.Error()), attempts)
-		return err
-	})
-	if err != nil {
-		return err
-	}
-
-	if !first {
-		j.result = resultDuplicate
-		return nil
-	}
-
-	j.result = resultDead
-	s.cfg.logEvent(ctx, slog.LevelError, "dead letter", event,
-		slog.String("reason", reason),
-		slog.Any("error", cause),
-		slog.Int("attempts", attempts))
-
-	return nil
-}
-
-// retrier handles dead letters again at an operator's request.
-type retrier struct {
-	cfg       *Config
-	store     *store
-	invoker   *invoker
-	metrics   *metrics
-	lockedLog *rate.Sometimes // shared with the workers
 }
 
 // pollDeadLetters serves retry requests and reports on the dead letters until ctx is done.
@@ -197,7 +142,7 @@ func (r *retrier) serveRetryRequests(ctx, handlerCtx context.Context) {
 //
 // The NOT (...) condition keeps the retries of an aggregate in order, if $2 (Config.Ordered) is true.
 // Say that the dead letters 5 and 8 are both of order 7. Then 8 is passed over while 5 is requested
-// too, or its retry is unfinished. That does not expire: a process that has lost its database
+// too, or its retry is unfinished. There is no timeout, because a process that has lost its database
 // continues with 5 when the outage ends, however long it was.
 const claimDeadLetterSQL = `
 UPDATE {schema}.inbox_dead_letter
@@ -224,10 +169,8 @@ func (r *retrier) claimDeadLetter(ctx context.Context, afterID int64) (*deadLett
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
 	defer cancel()
 
-	rows, err := r.store.pool.Query(ctx, r.store.sql(claimDeadLetterSQL), unprepared, r.cfg.Name, r.cfg.Ordered, afterID, r.cfg.Stream)
-	if err != nil {
-		return nil, err
-	}
+	// CollectExactlyOneRow returns the error of Query too.
+	rows, _ := r.store.pool.Query(ctx, r.store.sql(claimDeadLetterSQL), unprepared, r.cfg.Name, r.cfg.Ordered, afterID, r.cfg.Stream)
 
 	return pgx.CollectExactlyOneRow(rows, pgx.RowToAddrOfStructByName[deadLetter])
 }

@@ -1,0 +1,30 @@
+package app
+
+import (
+	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+)
+
+// Prune deletes the delivered rows that are older than opts.Retention. See [prune.Run].
+func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, error) {
+	opts.Log = a.cfg.Log
+
+	return Run(ctx, a, Needs{Ledger: true, NATS: NATSRequired}, func(op *Operation) (prune.Result, error) {
+		return prune.Run(ctx, op.Conn, op.Stream(), op.Outbox, opts)
+	})
+}
+
+// pruneWhileLeading implements start --retention. Until ctx is canceled, it prunes periodically
+// whenever the forwarder is streaming. The forwarder learns of each failure, so that status can show it.
+func (a *App) pruneWhileLeading(ctx context.Context, fwd *forwarder.Forwarder, opts StartOptions) {
+	isStreaming := func() bool { return fwd.Status().State == forwarder.Streaming }
+
+	prune.Periodically(ctx, a.cfg.Log, opts.Retention, isStreaming, func(ctx context.Context) (prune.Result, error) {
+		result, err := a.Prune(ctx, prune.Options{Retention: opts.Retention, Archive: opts.Archive})
+		fwd.ReportRetention(err)
+
+		return result, err
+	})
+}

@@ -1,0 +1,68 @@
+package app
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+)
+
+// Wait blocks until all events committed so far are delivered. PostgreSQL has a record of the deliveries,
+// so Wait works without NATS; if NATS is reachable, that record is also checked against the stream.
+// After the timeout, the error gives the cause that the status reports.
+func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
+	_, err := Run(ctx, a, Needs{NATS: NATSOptional}, func(op *Operation) (any, error) {
+		if err := op.checkIdentity(ctx); err != nil {
+			return nil, err
+		}
+
+		var reader ledger.Stream
+		if op.nats != nil {
+			reader = op.Stream()
+		}
+
+		return nil, reconcile.Wait(ctx, op.Conn, reader, op.Outbox, op.TimeLeft(timeout))
+	})
+	if errors.Is(err, reconcile.ErrNotDelivered) {
+		return a.explainTimeout(ctx, fmt.Errorf("%w within %s", err, timeout))
+	}
+
+	return err
+}
+
+// explainTimeout reads the status to tell the user why [App.Wait] has timed out, and what to do next. If
+// waiting longer cannot help, because the stream or events are missing, it returns that error instead.
+func (a *App) explainTimeout(ctx context.Context, timeout error) error {
+	reader, err := a.NewStatusReader(ctx)
+	if err != nil {
+		return timeout
+	}
+	defer reader.Close()
+
+	observer := reader.newObserver(a.selector.loadStored)
+	defer observer.Close()
+
+	document := diagnose(ctx, observer)
+	verdict := document.Verdict
+
+	if verdict.Code == string(fault.CodeStreamMissing) {
+		return document.Fault()
+	}
+
+	if err := rules.DamageError(a.Outbox(), document.Damage.OfKind(ledger.Missing, ledger.Lost)); err != nil {
+		return err
+	}
+
+	// For an incident, the status suggests closing it, which would not deliver the awaited events.
+	hint := a.Outbox().Command("status")
+	if verdict.Next != nil && verdict.Code != string(fault.CodeIncident) {
+		hint = verdict.Next.Command
+	}
+
+	return fault.NewTransient(timeout.Error()+": "+verdict.Headline+" "+verdict.Detail, hint, nil)
+}

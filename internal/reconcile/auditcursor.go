@@ -1,0 +1,120 @@
+package reconcile
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+)
+
+// proposedCursor is a possible next value of the audit's cursor. The cursor spares the audit the rows
+// that it has already checked: with the cursor at ID 5000, a pass reads only the rows from 5001 on.
+// That requires an indexed column that grows with time. A row that is inserted below the cursor is
+// checked only when the whole table is compared again.
+//
+// A proposal is the end of the table at some moment. It can be used once the transactions that were
+// open at that moment have ended.
+type proposedCursor struct {
+	ledger.AuditCursor
+
+	// writers might still commit rows below the key.
+	writers outboxtable.Writers
+}
+
+const (
+	// minCursorAdvance is how many rows a pass must check before the cursor moves. Checking fewer
+	// rows again is cheap, and avoids a write.
+	minCursorAdvance = 10_000
+
+	// writerTimeout is how long a pass waits for open transactions, so that it can move the cursor.
+	writerTimeout = 500 * time.Millisecond
+
+	// maxKeyAge is how long before its row is inserted a timestamp may be taken, and by another clock.
+	maxKeyAge = 5 * time.Minute
+)
+
+const (
+	integerCursorSQL = `SELECT coalesce(max(o.{key}), 0)::text FROM {outbox} o`
+	timeCursorSQL    = `SELECT least(max(o.{key}), now() - make_interval(secs => $1))::text FROM {outbox} o`
+)
+
+// nextCursor returns a cursor below which every row is visible by now, or nil if there is none yet.
+//
+// The end of the table will not do. One transaction may have taken key 99 and still be open, while another has
+// committed key 100. So the end is only proposed, and counts once the transactions of that moment have ended:
+// within this call, or by a later pass.
+func (a *Auditor) nextCursor(ctx context.Context, base baseline) (*ledger.AuditCursor, error) {
+	key := base.table.AuditKey()
+	if key == nil {
+		return nil, nil
+	}
+
+	current, err := proposeCursor(ctx, base, *key)
+	if err != nil {
+		return nil, err
+	}
+
+	hasEnded, err := base.waitForWriters(ctx, current.writers, writerTimeout)
+	if err != nil {
+		return nil, err
+	}
+
+	earlier := a.proposed
+
+	switch {
+	// The transactions of this moment have ended already.
+	case hasEnded:
+		a.proposed = nil
+		return &current.AuditCursor, nil
+	case earlier == nil:
+		a.proposed = current
+		return nil, nil
+	// On a busy table some are always open, but those of an earlier pass have ended.
+	case earlier.writers.HaveEnded(current.writers):
+		a.proposed = current
+		return &earlier.AuditCursor, nil
+	default:
+		return nil, nil
+	}
+}
+
+// proposeCursor reads the present end of the table, and then the transactions that are writing to it.
+func proposeCursor(ctx context.Context, base baseline, key outboxtable.Key) (proposed *proposedCursor, err error) {
+	proposed = &proposedCursor{AuditCursor: ledger.AuditCursor{Column: key.Identifier, AfterID: base.head.ID}}
+
+	query := integerCursorSQL
+	var args []any
+
+	if key.IsTime {
+		query = timeCursorSQL
+		args = append(args, maxKeyAge.Seconds())
+
+		if proposed.AfterID, err = base.ledger.Log.IDBefore(ctx, maxKeyAge+time.Minute); err != nil {
+			return nil, err
+		}
+	}
+
+	if err := base.conn.QueryRow(ctx, base.table.SQL(query, "{key}", key.Identifier), args...).Scan(&proposed.Key); err != nil {
+		return nil, fmt.Errorf("read the end of %s: %w", base.outbox.Table, err)
+	}
+
+	proposed.writers, err = base.table.Writers(ctx, base.conn)
+
+	return proposed, err
+}
+
+// mayAdvanceTo reports whether the cursor should move to next after this pass. It stays while any row
+// is still in the slot or queued for the leader, because a later pass has to verify that row's
+// delivery.
+func (p pass) mayAdvanceTo(next *ledger.AuditCursor, counts eventCounts) bool {
+	isDecided := !p.gap.hasPending && !p.gap.base.head.IsOwing && counts.owed == 0
+	if next == nil || !isDecided || p.rows < minCursorAdvance {
+		return false
+	}
+
+	current := p.gap.base.state.AuditCursor
+
+	return current == nil || current.Column != next.Column || current.Key != next.Key
+}

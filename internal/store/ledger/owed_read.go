@@ -1,0 +1,179 @@
+package ledger
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+)
+
+// OwedAfter returns the next page of owed events: those that the leader has to publish from the
+// outbox table, because the slot will not send them. The leader merges them into the slot's events by
+// position, that is, in commit order.
+//
+// The events are grouped in receipts of two kinds. A numbered receipt once recorded a delivery that
+// the stream has lost since, and its events keep their original positions. A request comes from a
+// command such as replay, and is not returned until [OwedQueue.Place] has given it positions.
+//
+// The page has the receipts that end after the given position, in order, up to about 10,000 events.
+// Only Number, Events, Mark.Position, Pruned and StoredAt are set. Receipts overlap if the stream was
+// rolled back while events were owed.
+func (q OwedQueue) OwedAfter(ctx context.Context, after decode.Position) ([]Receipt, error) {
+	rows, err := collect[owedRow](ctx, q.store, owedAfterSQL, q.source, appendPosition(nil, after))
+	if err != nil {
+		return nil, err
+	}
+
+	receipts := make([]Receipt, len(rows))
+
+	for i, row := range rows {
+		events, err := row.events()
+		if err != nil {
+			return nil, err
+		}
+
+		receipts[i] = Receipt{
+			Number:   row.Number,
+			Events:   events,
+			Mark:     Mark{Position: parsePosition(row.LastPosition)},
+			Pruned:   row.Pruned,
+			StoredAt: row.StoredAt,
+		}
+	}
+
+	return receipts, nil
+}
+
+// owedAfterSQL returns one page of the owed receipts of source $1 after position $2. A page is limited
+// in both rows and events. It never separates receipts that end at the same position, because the next
+// page starts after that position.
+const owedAfterSQL = `
+	WITH next AS (
+		SELECT number, event_ids, positions, reason, dead_letters, last_position, pruned, stored_at,
+		       sum(events) OVER (ORDER BY last_position RANGE UNBOUNDED PRECEDING EXCLUDE GROUP) AS preceding_events
+		FROM {schema}.outbox_receipt
+		WHERE source = $1 AND state = 'owed' AND last_position > $2
+		ORDER BY last_position
+		FETCH FIRST 500 ROWS WITH TIES
+	)
+	SELECT coalesce(number, 0), event_ids, positions, reason, dead_letters, last_position, pruned, stored_at
+	FROM next
+	WHERE coalesce(preceding_events, 0) < 10000
+	ORDER BY last_position`
+
+// owedRow is a row of owedAfterSQL. Number is zero for a request.
+type owedRow struct {
+	Number       int64
+	EventIDs     []string
+	Positions    []byte
+	Reason       Reason
+	DeadLetters  []int64
+	LastPosition []byte
+	Pruned       bool
+	StoredAt     time.Time
+}
+
+// events returns the events with their positions. A numbered receipt stores the position of each
+// event, whereas a request stores only the last position.
+func (row owedRow) events() ([]Event, error) {
+	if row.Number > 0 {
+		return unpackEvents(row.EventIDs, row.Positions)
+	}
+
+	events, err := requestedEvents(row.EventIDs, row.Positions, row.Reason, row.DeadLetters)
+	if err != nil {
+		return nil, err
+	}
+
+	// The events of a request have consecutive ordinals.
+	position := parsePosition(row.LastPosition)
+	position.Ordinal -= uint64(len(events) - 1)
+
+	for i := range events {
+		events[i].Position = position
+		position.Ordinal++
+	}
+
+	return events, nil
+}
+
+// requestedEvents decodes the events of a request. The caller must assign their Position.
+//
+// Usually, all events have the reason of the request, and the column positions is empty. Otherwise
+// that column has a reason and a dead letter for each event (see packEvents), which take precedence.
+func requestedEvents(ids []string, positions []byte, reason Reason, deadLetters []int64) ([]Event, error) {
+	if len(positions) > 0 {
+		events, err := unpackEvents(ids, positions)
+
+		for i := range events {
+			events[i].Republished = cmp.Or(events[i].Republished, string(reason))
+		}
+
+		return events, err
+	}
+
+	events := make([]Event, len(ids))
+
+	for i, id := range ids {
+		events[i] = Event{ID: id, Republished: string(reason)}
+		if i < len(deadLetters) {
+			events[i].DeadLetter = deadLetters[i]
+		}
+	}
+
+	return events, nil
+}
+
+const lastOwedSQL = `
+	SELECT (SELECT last_position
+	        FROM {schema}.outbox_receipt
+	        WHERE source = $1 AND state = 'owed'
+	        ORDER BY last_position DESC
+	        LIMIT 1),
+	       EXISTS (SELECT FROM {schema}.outbox_receipt
+	               WHERE source = $1 AND state = 'owed' AND system_id <> ` + systemIDSQL + `)`
+
+// LastOwed returns the highest position at which an event is owed, or the zero position.
+//
+// After a move to another PostgreSQL cluster, it also writes. Positions from the former cluster
+// cannot be compared with current ones, so if it finds any, it calls [OwedQueue.Unplace] and returns
+// zero. All events lose their positions then, or newer events would overtake the older ones.
+func (q OwedQueue) LastOwed(ctx context.Context) (decode.Position, error) {
+	var (
+		position   []byte
+		hasForeign bool
+	)
+
+	if err := q.db.QueryRow(ctx, q.sql(lastOwedSQL), q.source).Scan(&position, &hasForeign); err != nil {
+		return decode.Position{}, fmt.Errorf("read owed receipts: %w", err)
+	}
+
+	if hasForeign {
+		return decode.Position{}, q.Unplace(ctx)
+	}
+
+	return parsePosition(position), nil
+}
+
+// unplaceSQL resets the owed receipts that have positions, or that stem from another cluster.
+//   - number and last_position are cleared, as in a new request.
+//   - positions is kept if it has the reasons of single events, so that a replay remains a replay.
+//   - after_id of a numbered receipt becomes its own ID, so only a later delivery cancels the
+//     request.
+//   - reason defaults to recover.
+const unplaceSQL = `
+	UPDATE {schema}.outbox_receipt
+	SET number = NULL, last_position = '', not_before = '0/0', system_id = ` + systemIDSQL + `,
+	    positions = CASE WHEN has_copies THEN positions ELSE '' END,
+	    after_id = CASE WHEN number IS NULL THEN after_id ELSE id END,
+	    reason = coalesce(nullif(reason, ''), 'recover')
+	WHERE source = $1 AND state = 'owed' AND (last_position <> '' OR system_id <> ` + systemIDSQL + `)`
+
+// Unplace discards the positions of all owed events, for use when they do not belong to this server's
+// WAL. Each receipt becomes a request, which the leader places as soon as possible and in the order
+// of writing. No leader may be publishing owed events.
+func (q OwedQueue) Unplace(ctx context.Context) error {
+	return q.exec(ctx, "turn owed receipts into requests", unplaceSQL, q.source)
+}

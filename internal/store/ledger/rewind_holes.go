@@ -1,0 +1,101 @@
+package ledger
+
+import (
+	"context"
+	"maps"
+	"slices"
+)
+
+// preserveHoleDecisions removes the events that must not be published again from the receipts
+// (delivery records) that [Log.Rewind] has just queued for republishing.
+//
+// Suppose that the message of event 7 was once deleted from the middle of the stream, which left a
+// hole, and that the whole stream now has to be refilled:
+//   - If the operator gave event 7 up, the refill must not bring it back.
+//   - If the operator had it repaired, two receipts list event 7: that of the original message and
+//     that of the replacement. Only the first keeps the event, so it returns once and in its original
+//     order.
+func (l Log) preserveHoleDecisions(ctx context.Context) error {
+	givenUpIn, err := l.readHoleDecisions(ctx)
+	if err != nil || len(givenUpIn) == 0 {
+		return err
+	}
+
+	isOwed := map[string]bool{}
+	narrowed := map[int64][]Event{}
+	eventIDs := slices.Collect(maps.Keys(givenUpIn))
+
+	err = l.visitReceipts(ctx, rewound+` AND `+namesAnyEvent, []any{eventIDs}, func(r foundReceipt, events []Event) error {
+		var kept []Event
+
+		for _, event := range events {
+			decisionID, wasHole := givenUpIn[event.ID]
+
+			isGivenUpSince := decisionID > r.ID
+			isRedundantRepair := isOwed[event.ID] && Reason(event.Republished) == ReasonRepair
+			if isGivenUpSince || isRedundantRepair {
+				continue
+			}
+
+			if wasHole {
+				isOwed[event.ID] = true
+			}
+
+			kept = append(kept, event)
+		}
+
+		if len(kept) < len(events) {
+			narrowed[r.ID] = kept
+		}
+
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+
+	for id, events := range narrowed {
+		ids, positions := packEvents(events)
+
+		if err := l.exec(ctx, "narrow receipt", replaceEventsSQL, l.source, id, ids, positions); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+const replaceEventsSQL = `UPDATE {schema}.outbox_receipt SET event_ids = $3, positions = $4 WHERE source = $1 AND id = $2`
+
+// rewound selects the receipts that a rewind has queued. Unlike a command's request to publish
+// events, which has the same state, they have a number.
+const rewound filter = `state = 'owed' AND number IS NOT NULL`
+
+// readHoleDecisions returns a map with an entry for each event that an operator has given up or
+// repaired. The value is the ID of the receipt that gave the event up, or zero if it was only
+// repaired.
+func (l Log) readHoleDecisions(ctx context.Context) (givenUpIn map[string]int64, err error) {
+	// The first condition lets PostgreSQL use a partial index.
+	const repairedOrGivenUp = exceptions + ` AND (
+		state = 'owed' AND number IS NOT NULL AND has_copies
+		OR state IN ('skipped', 'lost') AND accepted_at IS NOT NULL AND number IS NULL)`
+
+	givenUpIn = map[string]int64{}
+
+	err = l.visitReceipts(ctx, repairedOrGivenUp, nil, func(r foundReceipt, events []Event) error {
+		for i, id := range r.EventIDs {
+			_, isKnown := givenUpIn[id]
+
+			switch {
+			case r.State != Owed:
+				givenUpIn[id] = r.ID
+			case !isKnown && Reason(r.mentionAt(i, events).Republished) == ReasonRepair:
+				givenUpIn[id] = 0
+			}
+		}
+
+		return nil
+	})
+
+	return givenUpIn, err
+}

@@ -1,0 +1,43 @@
+package ledger
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+)
+
+const (
+	streamConfigSQL = `SELECT (SELECT stream_config FROM {schema}.outbox_source WHERE source = $1)`
+
+	// recordStreamConfigSQL neither writes nor locks the row if the configuration is unchanged.
+	recordStreamConfigSQL = `
+		INSERT INTO {schema}.outbox_source (source, stream_config)
+		SELECT $1, $2::text::jsonb
+		WHERE NOT EXISTS (SELECT FROM {schema}.outbox_source WHERE source = $1 AND stream_config = $2::text::jsonb)
+		ON CONFLICT (source) DO UPDATE SET stream_config = excluded.stream_config`
+)
+
+// StreamConfig returns the configuration that the outbox's stream was last seen with, or nil if it
+// has never been seen. PostgreSQL keeps this copy so that a deleted stream can be recreated as it
+// was.
+func (s Source) StreamConfig(ctx context.Context) (stream.Config, error) {
+	var config stream.Config
+	if err := s.db.QueryRow(ctx, s.sql(streamConfigSQL), s.source).Scan(&config); err != nil {
+		return nil, fmt.Errorf("read the recorded configuration of the stream: %w", err)
+	}
+
+	return config, nil
+}
+
+// RecordStreamConfig stores the configuration of the stream. That must be one which accepts events: a sealed
+// stream, for example, could not be created again.
+func (s Source) RecordStreamConfig(ctx context.Context, config stream.Config) error {
+	encoded, err := json.Marshal(config)
+	if err != nil {
+		return fmt.Errorf("encode the configuration of the stream: %w", err)
+	}
+
+	return s.exec(ctx, "record the configuration of the stream", recordStreamConfigSQL, s.source, string(encoded))
+}
