@@ -20,6 +20,9 @@ var (
 
 	// publicFiles matches the paths of what a user relies on.
 	publicFiles = regexp.MustCompile(`\.md$|^deploy/|^relay/`)
+
+	// stateVerdicts are the states that a forwarder reports as its verdict, if it is healthy but not streaming.
+	stateVerdicts = []string{string(forwarder.Connecting), string(forwarder.Standby), string(forwarder.Draining), string(forwarder.Stopped)}
 )
 
 func TestListedCodesAreTheStableOnes(t *testing.T) {
@@ -29,12 +32,8 @@ func TestListedCodesAreTheStableOnes(t *testing.T) {
 		findCodes(t, "internal/fault/code.go", declaredCode),
 		findCodes(t, "internal/status/diagnose.go", declaredCode),
 		findCodes(t, "sink/poison.go", declaredCode),
+		stateVerdicts,
 	)
-
-	// A forwarder that is healthy but not streaming reports its state as its verdict.
-	for _, state := range []forwarder.State{forwarder.Connecting, forwarder.Standby, forwarder.Draining, forwarder.Stopped} {
-		stable = append(stable, string(state))
-	}
 
 	for _, code := range listed {
 		if !slices.Contains(stable, code) {

@@ -76,10 +76,14 @@ func readCodeBlocks(tb testing.TB, page, title string) (blocks []codeBlock) {
 		tb.Fatal(err)
 	}
 
-	_, section, found := strings.Cut(string(text), "\n## "+title+"\n")
-	if !found {
+	heading := regexp.MustCompile(`\n(##+) ` + regexp.QuoteMeta(title) + `\n`).FindStringSubmatch(string(text))
+	if heading == nil {
 		tb.Fatalf("%s has no section %q", page, title)
 	}
+
+	// The section ends at the next heading of its own level, or of the top one.
+	_, section, _ := strings.Cut(string(text), heading[0])
+	section, _, _ = strings.Cut(section, "\n"+heading[1]+" ")
 	section, _, _ = strings.Cut(section, "\n## ")
 
 	for _, match := range fencedCode.FindAllStringSubmatch(section, -1) {

@@ -105,7 +105,8 @@ func TestRunbookMissingStream(t *testing.T) {
 
 	expectError(t, p.run("recover"), exitOperator, "may not create", "NATS administrator")
 
-	p.runbook("OPERATING", "Missing stream").rest()
+	p.succeed("recover", "--dry-run")
+	p.runbook("TROUBLESHOOTING", "The stream was deleted").rest()
 	p.expectStreamConfig(want)
 	p.expectAll()
 

@@ -237,7 +237,7 @@ func (p *pipeline) follow(step string) {
 
 // runbookPreparations are the steps that a runbook gives in prose, before its code blocks.
 var runbookPreparations = map[string]func(*site){
-	"Restore from a backup": func(s *site) {
+	"The database was restored from a backup": func(s *site) {
 		stopServer(s.t, s.primary, devstack.StopFast)
 		startInRecovery(s.t, s.primary, "")
 	},

@@ -211,7 +211,6 @@ func TestSecondOutboxWorksWithLeastPrivilege(t *testing.T) {
 
 	// The two forwarders share a machine here, so they cannot both have the documented port.
 	start := p.runbook("SECOND_OUTBOX", "4. Start two more forwarders")
-	start.next()
 	start.blocks[0].code = strings.Replace(start.blocks[0].code, "127.0.0.1:9478", "off", 1)
 	start.startTwoForwarders()
 
@@ -287,32 +286,28 @@ func TestEachWayToPublishAgainWorks(t *testing.T) {
 	p.insert("42", 3)
 	ids := p.idsOf("42")
 
-	poison := p.insertEvent("poison", "1", "not valid")
-	p.expectDeadLetters(poison)
-
-	retry := p.runbook("REPUBLISHING", "An event could not be published")
-	retry.next()
-	p.exec("UPDATE outbox SET topic = NULL")
-	retry.next()
-	expectIDs(t, p.republished("retry"), []string{poison})
+	p.runbook("TROUBLESHOOTING", "Delivery is behind").rest()
+	p.runbook("TROUBLESHOOTING", "Find the event").rest()
 
 	p.dropSlot()
 	missed := p.insertEvent("missed", "1")
-	p.runbook("REPUBLISHING", "Delivery has missed events").rest()
+	p.runbook("TROUBLESHOOTING", "The slot is lost").rest()
 	expectIDs(t, p.republished("recover"), []string{missed})
 
 	if err := p.openStream().DeleteMsg(t.Context(), 2); err != nil {
 		t.Fatal(err)
 	}
-	p.runbook("REPUBLISHING", "Messages were deleted").rest()
+	p.waitVerdict("missing", exitOperator)
+	p.runbook("TROUBLESHOOTING", "Events are missing").rest()
 	expectIDs(t, p.republished("repair"), ids[1:2])
 
-	p.runbook("REPUBLISHING", "A consumer needs events again").rest()
+	p.runbook("TROUBLESHOOTING", "A consumer needs events again").rest()
 	expectIDs(t, p.republished("replay"), ids)
 
 	// The forwarder's login also suffices to refill a stream.
 	p.recreateStream(func(*jetstream.StreamConfig) {})
-	p.runbook("REPUBLISHING", "Delivery has missed events").rest()
+	p.waitVerdict("stream-recreated", exitOperator)
+	p.runbook("TROUBLESHOOTING", "The stream was recreated").rest()
 	p.succeed("verify")
 }
 

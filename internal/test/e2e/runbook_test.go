@@ -21,37 +21,59 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 
 	o.dropSlot()
 	o.insert("lost", 3)
-	o.runbook("OPERATING", "Lost replication slot").next()
+	o.runbook("TROUBLESHOOTING", "The slot is lost").next()
 	o.expectAll()
 
-	broker := o.runbook("OPERATING", "Full stream")
+	broker := o.runbook("TROUBLESHOOTING", "The stream is full")
 	o.updateStream(rejectAfter(3))
 	o.insert("full", 3)
 	f.WaitLine("the stream is full.*nats stream edit OUTBOX", testenv.Timeout)
-	broker.next()
 	o.updateStream(rejectAfter(-1))
 	broker.next()
 	o.expectAll()
 
-	disk := o.runbook("OPERATING", "WAL disk usage")
 	f.stop()
 	o.insert("disk", 3)
-	for range 4 {
-		disk.next()
-	}
+	o.runbook("TROUBLESHOOTING", "The slot retains WAL").rest()
+	o.runbook("TROUBLESHOOTING", "The disk is almost full").rest()
 	o.startStreaming()
 	o.expectAll()
 
-	poison := o.runbook("OPERATING", "Dead letters")
+	poison := o.runbook("TROUBLESHOOTING", "An event could not be published")
 	o.expectDeadLetters(o.insertEvent("a", "1", "returns.eu"), o.insertEvent("b", "2", "not valid"))
 	poison.next()
 	o.replaceForwarderSubjects(forwarderSubjects + `, "returns.>"`)
 	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Subjects = append(cfg.Subjects, "returns.>") })
-	poison.next()
+	poison.rest()
 	o.waitConfirmed()
 	if got := o.republished("retry"); len(got) != 1 {
 		t.Errorf("retried %v, want one event", got)
 	}
+}
+
+func TestRunbookDeliversOversizedEventsInOrder(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	p := newProductionOutbox(t)
+	p.startStreaming()
+
+	insertAttachment := func(size int) string {
+		return p.insertEvent("42", fmt.Sprintf(`{"attachment": %q}`, strings.Repeat("x", size)))
+	}
+
+	// A higher limit is enough for the first of the two large events. The second has to shrink.
+	p.insertEvent("42", "1")
+	insertAttachment(2 << 20)
+	largest := insertAttachment(9 << 20)
+	p.insertEvent("42", "2")
+	p.run("wait").WaitExit(exitOperator, testenv.Timeout)
+
+	oversized := p.runbook("TROUBLESHOOTING", "An event is too large")
+	p.nats.Reload(p.natsConfig + oversized.nextNATSConfig())
+	oversized.rest("EVENT_ID=" + largest)
+
+	expectIDs(t, p.publishedIDs(), p.rows())
 }
 
 func TestRunbookErasesAnEvent(t *testing.T) {
@@ -93,9 +115,9 @@ func TestRunbookErasesAnEvent(t *testing.T) {
 	expectNoOutput(t, check, regexp.MustCompile("table-rows-deleted"))
 }
 
-func TestRunbooksForPromotionsWork(t *testing.T) {
-	testenv.Slow(t)
-	t.Parallel()
+// newProductionPair returns a primary and a standby server that have the documented roles.
+func newProductionPair(t *testing.T) *pair {
+	t.Helper()
 
 	p := newPairWith(t, func(primary *testenv.Cluster) *outbox {
 		servers := newProductionServers(t, primary)
@@ -105,6 +127,43 @@ func TestRunbooksForPromotionsWork(t *testing.T) {
 	})
 	p.logInAsForwarder()
 
+	return p
+}
+
+func TestRunbookForASynchronousFailoverEndsGreen(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	p := newProductionPair(t)
+	p.exec("ALTER ROLE CURRENT_USER SET synchronous_commit = local")
+
+	// Both servers have the setting, so the new primary waits for a standby server that it does not have.
+	for _, server := range []*testenv.Cluster{p.primary, p.standby} {
+		testenv.Exec(t, server.URL("postgres"), "ALTER SYSTEM SET synchronous_standby_names = '*'")
+		server.Reload(t)
+	}
+
+	p.startStreaming()
+	p.startStandby()
+	p.insert("before", 3)
+	p.expectAll()
+	p.waitStandby()
+
+	stopServer(t, p.primary, devstack.StopImmediate)
+	p.promote()
+	p.insert("after", 3)
+	p.waitVerdict("waiting-for-standby", exitFailed)
+
+	p.runbook("TROUBLESHOOTING", "Events wait for a standby server").rest()
+	p.runbook("TROUBLESHOOTING", "The primary has changed").rest()
+	p.expectAll()
+}
+
+func TestRunbooksForPromotionsWork(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	p := newProductionPair(t)
 	p.startStreaming()
 	p.insert("first", 3)
 	p.waitStandby()
@@ -114,6 +173,7 @@ func TestRunbooksForPromotionsWork(t *testing.T) {
 	planned.next(standbyURL)
 	stopServer(t, p.primary, devstack.StopFast)
 	planned.next(standbyURL)
+	p.runbook("TROUBLESHOOTING", "The primary has changed").rest()
 
 	p.primary, p.standby = p.standby, p.primary
 	p.follow()
@@ -123,7 +183,7 @@ func TestRunbooksForPromotionsWork(t *testing.T) {
 	stopServer(t, p.primary, devstack.StopImmediate)
 	p.promote()
 	p.insert("third", 3)
-	p.runbook("OPERATING", "Unplanned failover").next()
+	p.runbook("TROUBLESHOOTING", "The primary has changed").next()
 	p.expectAll()
 }
 
@@ -149,12 +209,12 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 	command(t, "mv", backup.DataDir(), server.DataDir())
 	startInRecovery(t, server, "")
 
-	restore := o.runbook("OPERATING", "Restore from a backup")
+	restore := o.runbook("TROUBLESHOOTING", "The database was restored from a backup")
 	restore.next()
 	o.insert("restored", 3)
 	f.WaitLine(`"failed".*"hint":"outbox-cdc recover`, testenv.Timeout)
 	restore.next()
-	restore.next("DAMAGE_ID=" + o.damageOf("orphaned").ID)
+	o.runbook("TROUBLESHOOTING", "Events are lost or orphaned").rest("DAMAGE_ID=" + o.damageOf("orphaned").ID)
 	o.expectStored(append(before, o.rows()[3:]...)...)
 }
 
