@@ -35,6 +35,10 @@ func newCheckCommand() command {
 		},
 		acceptsJSON: true,
 		run:         c.run,
+
+		examples: []example{
+			{"Check an outbox before starting its forwarder", "check --slot outbox"},
+		},
 	}
 }
 

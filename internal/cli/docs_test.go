@@ -2,6 +2,7 @@ package cli_test
 
 import (
 	"bytes"
+	"cmp"
 	"flag"
 	"fmt"
 	"os"
@@ -18,10 +19,17 @@ var update = flag.Bool("update", false, "write docs/FLAGS.md")
 
 const (
 	flagsPage       = "../../docs/FLAGS.md"
-	flagsPageHeader = "# Commands and flags\n\nThis is the output of `--help` for every command. `make golden` generates it.\n"
+	flagsPageHeader = "# Commands and flags\n\nThis is the output of `--help` for every command. `make golden` generates it.\n" +
+		"The [common flags](#common-flags) are listed once, at the end.\n"
+
+	commonFlagsHeading = "\nCommon flags:\n"
+	commonFlagsNotes   = "These flags are only allowed on the command line: `--yes`, `--accept`, `--update`, `--dry-run`, `--all`, `--number`,\n" +
+		"`--event-id`, `--aggregate`, `--since`, `--until` and `--limit`. A key of the `--config` file has the name of its flag.\n" +
+		"The key `rate` is that of `start`, not of `drill`. Durations accept days: `7d`, `1d12h`.\n"
 )
 
 var (
+	commandList    = regexp.MustCompile(`(?m)^(?:Commands|\w+ commands):\n((?:  .*\n)+)`)
 	listedCommand  = regexp.MustCompile(`(?m)^  ([a-z-]+) +`)
 	codeSample     = regexp.MustCompile("(?s)```.*?```|`[^`\n]+`")
 	commandLine    = regexp.MustCompile(`outbox-cdc ([a-z-][^#|&;)"\n` + "`" + `]*)`)
@@ -34,11 +42,18 @@ var (
 func TestGoldenFlagsPageIsTheHelp(t *testing.T) {
 	t.Parallel()
 
+	var commonFlags string
+
 	page := bytes.NewBufferString(flagsPageHeader)
 	walkHelp(t, "", func(command, help string) {
+		help, common, _ := strings.Cut(help, commonFlagsHeading)
+		commonFlags = cmp.Or(commonFlags, common)
+
 		heading := strings.TrimSpace("outbox-cdc " + command)
 		fmt.Fprintf(page, "\n## %s\n\n```\n%s\n```\n", heading, strings.TrimSpace(help))
 	})
+
+	fmt.Fprintf(page, "\n## Common flags\n\n```\n%s```\n\n%s", commonFlags, commonFlagsNotes)
 
 	if *update {
 		must(t, os.WriteFile(flagsPage, page.Bytes(), 0o600))
@@ -143,9 +158,9 @@ func (index helpIndex) accepts(command, word string) bool {
 		return len(listedCommands(index[command])) == 0
 	}
 
-	known := flagName.FindAllString(index[command]+index["outbox-cdc"], -1)
+	known := flagName.FindAllString(index[command]+index["Common flags"], -1)
 
-	return slices.Contains(known, name)
+	return slices.Contains(known, name) || slices.Contains(definitionFlags, name) || name == "--version"
 }
 
 // walkHelp calls visit with the help of a command, and then of each of its subcommands.
@@ -161,8 +176,7 @@ func walkHelp(t *testing.T, command string, visit func(command, help string)) {
 }
 
 func listedCommands(help string) []string {
-	_, list, _ := strings.Cut(help, "\nCommands:\n")
-	list, _, _ = strings.Cut(list, "\n\n")
+	list := strings.Join(submatches(commandList, help), "")
 
 	return submatches(listedCommand, list)
 }

@@ -2,50 +2,122 @@ package cli
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 )
 
-const helpTemplate = `{{.HelpName}} - {{.Usage}}
+// The functions of this file return templates for urfave/cli, which aligns the text after each tab.
+
+const helpHeader = `{{.HelpName}} - {{.Usage}}
 
 Usage: {{.HelpName}} {{.UsageText}}
-{{if .Description}}
+`
+
+const programHelpFooter = `
+Flags, before or after the command name:
+  --database-url URL  PostgreSQL URL (default: DATABASE_URL, else PG* variables)
+  --nats-url URLS     NATS servers (default: NATS_URL, else ` + defaultNATSURL + `)
+  --slot NAME         name of the outbox and of its replication slot (default: outbox)
+  --config FILE       YAML file whose keys are flag names
+  --help, -h          show a command's examples and flags, including those for logins and TLS
+
+Examples:
+  outbox-cdc dev                  # try it out on local servers
+  outbox-cdc setup                # define an outbox on your own servers
+  outbox-cdc start --slot outbox  # forward its events
+
+Exit codes:
+  0 success or graceful shutdown, 1 transient failure, 2 invalid flags or configuration,
+  3 operator action required, 130 shutdown forced by a second signal
+`
+
+const descriptionHelp = `{{if .Description}}
 {{.Description}}
 {{end}}{{if .VisibleCommands}}
 Commands:{{range .VisibleCommands}}
   {{.Name}}{{"\t"}}{{.Usage}}{{end}}
-{{end}}{{if .VisibleFlags}}
-Flags:{{range .VisibleFlags}}
-  {{.}}{{end}}
 {{end}}`
 
-const helpFooter = `
-setup stores the flags from --table to --source. Other commands need none of them, and exit with 2 if one
-differs from what is stored.
-
-Every flag has an environment variable (--max-in-flight: OUTBOX_CDC_MAX_IN_FLIGHT) and a key of the
-same name in the --config file. Flags override the environment, which overrides the file.
-Decisions and selections are only allowed on the command line: --yes, --accept, --update, --dry-run, --all,
---number, --event-id, --aggregate, --since, --until and --limit. The key rate is that of start, not of drill.
-Unless these settings give a login for NATS, NATS_USER and NATS_PASSWORD, NATS_TOKEN, NATS_CREDS
-or NATS_NKEY does.
-Durations accept days: 7d, 1d12h.
-
-Exit codes:
-  0    success, or graceful shutdown after a signal
-  1    transient failure
-  2    invalid flags or configuration
-  3    operator action required
-  130  shutdown forced by a second signal
+const flagsHelp = `
+Flags:{{range .VisibleFlags}}
+  {{.}}{{end}}
 `
 
-// commonHelp returns the part of the program's help that applies to all commands.
-func commonHelp() string {
-	var help strings.Builder
+const environmentHelp = `
+Flags can also be set in the environment (--log-level: OUTBOX_CDC_LOG_LEVEL) or in the --config
+file, in that order of precedence. Those that confirm an operation or select events cannot.
+NATS_USER and NATS_PASSWORD, NATS_TOKEN, NATS_CREDS or NATS_NKEY apply if no other login is given.
+`
 
-	help.WriteString("\nCommon flags, before or after the command name:\n")
-	for _, flag := range commonFlags() {
-		fmt.Fprintf(&help, "  %s\n", flag)
+// section is a heading of the program's help, with the commands under it.
+type section struct {
+	title    string
+	commands []command
+}
+
+func commandsOf(sections []section) (commands []command) {
+	for _, section := range sections {
+		commands = append(commands, section.commands...)
 	}
 
-	return help.String() + helpFooter
+	return commands
+}
+
+// example is a command line without the name of the program, and what it is for.
+type example struct {
+	purpose   string
+	arguments string
+}
+
+func programHelp(sections []section) string {
+	var help strings.Builder
+
+	for _, section := range sections {
+		fmt.Fprintf(&help, "\n%s:\n", section.title)
+
+		// A tab would align each section separately.
+		for _, cmd := range section.commands {
+			fmt.Fprintf(&help, "  %-12s %s\n", cmd.name, cmd.summary)
+		}
+	}
+
+	return helpHeader + help.String() + programHelpFooter
+}
+
+func (cmd command) help() string {
+	help := helpHeader + descriptionHelp + cmd.examplesHelp() + flagsHelp
+	if cmd.run == nil || cmd.ignoresServers {
+		return help
+	}
+
+	return help + commonFlagsHelp() + environmentHelp
+}
+
+// examplesHelp lists the examples of a command. A group shows the first one of each subcommand.
+func (cmd command) examplesHelp() string {
+	examples := slices.Clone(cmd.examples)
+	for _, subcommand := range cmd.subcommands {
+		examples = append(examples, subcommand.examples[0])
+	}
+
+	var help strings.Builder
+	for _, example := range examples {
+		fmt.Fprintf(&help, "\n  # %s\n  outbox-cdc %s\n", example.purpose, example.arguments)
+	}
+
+	return "\nExamples:" + help.String()
+}
+
+// commonFlagsHelp omits the flags of the definition, which other commands than setup accept but do not need.
+func commonFlagsHelp() string {
+	var help strings.Builder
+
+	omitted := definitionFlags()
+	for _, flag := range commonFlags() {
+		if !slices.Contains(omitted, flagName(flag)) {
+			fmt.Fprintf(&help, "  %s\n", flag)
+		}
+	}
+
+	return "\nCommon flags:\n" + help.String()
 }

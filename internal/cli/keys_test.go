@@ -39,7 +39,7 @@ func TestCommandsWithOneJobShareItsKeys(t *testing.T) {
 		"migrate up":         {"migrate sql", "migrate status"},
 	}
 
-	keys := keysOf("", commands())
+	keys := keysOf("", commandsOf(commands()))
 
 	// start --setup runs as the forwarder, which then owns what it creates.
 	delete(keys["setup"], "grant")
@@ -61,7 +61,7 @@ func TestEachKeyHasOneMeaning(t *testing.T) {
 
 	meanings := map[string]string{}
 
-	for _, usages := range keysOf("", commands()) {
+	for _, usages := range keysOf("", commandsOf(commands())) {
 		for key, usage := range usages {
 			if earlier := cmp.Or(meanings[key], usage); earlier != usage && !slices.Contains(reworded, key) {
 				t.Errorf("the key %s means both %q and %q", key, earlier, usage)

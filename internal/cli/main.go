@@ -41,29 +41,37 @@ func Main() int {
 }
 
 // commands returns all commands, in the order in which --help lists them.
-func commands() []command {
-	return []command{
-		newStartCommand(),
-		newSetupCommand(),
-		newCheckCommand(),
-		newStatusCommand(),
-		newShowCommand(),
-		newTailCommand(),
-		newVerifyCommand(),
-		newReplayCommand(),
-		newRecoverCommand(),
-		newAcceptCommand(),
-		newDeadLetterCommand(),
-		newPruneCommand(),
-		newWaitCommand(),
-		newDrillCommand(),
-		newSlotCommand(),
-		newPublicationCommand(),
-		newMigrateCommand(),
-		newUninstallCommand(),
-		newDevCommand(),
-		newCompletionCommand(),
-		newVersionCommand(),
+func commands() []section {
+	return []section{
+		{"Daily commands", []command{
+			newStartCommand(),
+			newStatusCommand(),
+			newShowCommand(),
+			newTailCommand(),
+			newWaitCommand(),
+		}},
+		{"Setup commands", []command{
+			newSetupCommand(),
+			newCheckCommand(),
+			newSlotCommand(),
+			newPublicationCommand(),
+			newMigrateCommand(),
+			newUninstallCommand(),
+		}},
+		{"Repair commands", []command{
+			newVerifyCommand(),
+			newRecoverCommand(),
+			newDeadLetterCommand(),
+			newReplayCommand(),
+			newAcceptCommand(),
+		}},
+		{"Other commands", []command{
+			newDevCommand(),
+			newDrillCommand(),
+			newPruneCommand(),
+			newCompletionCommand(),
+			newVersionCommand(),
+		}},
 	}
 }
 

@@ -111,7 +111,7 @@ func TestShellCompletesCommandsAndFlags(t *testing.T) {
 	script, _ := environment{}.run(t, 0, "completion", "bash")
 
 	completions := map[string]string{
-		"re":             "replay recover",
+		"re":             "recover replay",
 		"dead-letter sh": "show",
 		"status --wa":    "--watch",
 		"status --sl":    "--slot",

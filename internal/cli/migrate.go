@@ -34,6 +34,11 @@ func newMigrateCommand() command {
 				flags:       flags,
 				acceptsJSON: true,
 				run:         c.up,
+
+				examples: []example{
+					{"Update the schema after an upgrade", "migrate up"},
+					{"Create the inbox tables of a consumer", "migrate up --inbox"},
+				},
 			},
 			{
 				name:        "status",
@@ -42,6 +47,10 @@ func newMigrateCommand() command {
 				flags:       flags,
 				acceptsJSON: true,
 				run:         c.status,
+
+				examples: []example{
+					{"See whether a migration is pending", "migrate status"},
+				},
 			},
 			{
 				name:        "sql",
@@ -49,6 +58,10 @@ func newMigrateCommand() command {
 				description: migrateSQLDescription,
 				flags:       flags,
 				run:         c.sql,
+
+				examples: []example{
+					{"Write a file for your own migration tool", "migrate sql > outbox.sql"},
+				},
 			},
 		},
 	}

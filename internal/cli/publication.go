@@ -25,6 +25,10 @@ func newPublicationCommand() command {
 				summary:     "create the publication for the outbox table",
 				acceptsJSON: true,
 				run:         c.create,
+
+				examples: []example{
+					{"Create the publication of an outbox", "publication create --slot outbox"},
+				},
 			},
 			{
 				name:        "drop",
@@ -34,12 +38,20 @@ func newPublicationCommand() command {
 				flags:       []urfave.Flag{yesFlag(&c.yes)},
 				acceptsJSON: true,
 				run:         c.drop,
+
+				examples: []example{
+					{"Drop the publication after the slot", "publication drop --slot outbox --yes"},
+				},
 			},
 			{
 				name:        "show",
 				summary:     "show the publication",
 				acceptsJSON: true,
 				run:         c.show,
+
+				examples: []example{
+					{"See which tables are published", "publication show --slot outbox"},
+				},
 			},
 		},
 	}

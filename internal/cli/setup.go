@@ -17,6 +17,8 @@ import (
 const setupDescription = `Stores the definition of an outbox, creates whatever is missing, and is safe to repeat. It adopts a table,
 publication, stream or slot that exists. If one differs, it changes nothing, prints the difference and
 exits with 3. Another --slot sets up another outbox.
+The definition consists of the flags from --table to --source. Other commands need none of them, and exit
+with 2 if one differs from what is stored.
 The first setup of a table that has rows requires --backfill or --backfill-where. The chosen rows are
 published before newer ones, and the others count as delivered. Later runs keep that choice.
 For an existing table that needs more flags, it prints a complete command to review and run.
@@ -48,6 +50,12 @@ func newSetupCommand() command {
 		shownCommonFlags: definitionFlags(),
 		acceptsJSON:      true,
 		run:              c.run,
+
+		examples: []example{
+			{"Create an outbox whose stream keeps messages for a week", "setup --max-age 7d"},
+			{"See what adopting a table of Debezium's would do", "setup --table outbox_event --columns debezium --backfill all --dry-run"},
+			{"Give the forwarder's role its privileges", "setup --grant outbox_cdc --no-stream"},
+		},
 	}
 }
 

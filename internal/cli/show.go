@@ -12,7 +12,7 @@ import (
 const defaultShowLimit = 20
 
 const showDescription = `Prints the newest matching events, oldest first, without their payloads. The state is one of
-waiting, delivered, missing, dead-letter, held, gap, lost, orphaned and skipped. Exits with 3 if nothing matches.
+waiting, delivered, missing, dead-letter, held, lost, orphaned and skipped. Exits with 3 if nothing matches.
 An event whose row has been pruned is found only by its ID. If NATS is unreachable, it prints what
 PostgreSQL knows, and exits with 1. If the stream is missing, it does the same, but exits with 3.
 "acknowledged" does not mean that the handler succeeded: a consumer also acknowledges an event that it has
@@ -38,6 +38,11 @@ func newShowCommand() command {
 		flags:       append(c.events.flags(), limitFlag),
 
 		natsRetryTimeout: noNATSRetry,
+
+		examples: []example{
+			{"Find the events of one order", "show --aggregate order/42"},
+			{"Find one event", "show --event-id 0b7e4f0a-6c1d-4e52-9a37-5d2f8c1b9e64"},
+		},
 	}
 }
 

@@ -36,6 +36,11 @@ func newStatusCommand() command {
 		flags:       []urfave.Flag{boolFlag(&c.watch, "watch", "refresh every second")},
 		acceptsJSON: true,
 		run:         c.run,
+
+		examples: []example{
+			{"See whether events are being delivered", "status"},
+			{"Follow a failover", "status --watch"},
+		},
 	}
 }
 
@@ -143,7 +148,7 @@ func addProgressFields(fields *fieldList, doc status.Document) {
 	}
 
 	if owed := doc.OwedEvents; owed != nil && *owed > 0 {
-		fields.addf("owed", "%d", *owed)
+		fields.addf("queued", "%d, to be published from the table", *owed)
 	}
 	if isPositive(doc.OldestSeconds) {
 		fields.add("oldest", status.FormatSeconds(*doc.OldestSeconds))

@@ -32,6 +32,10 @@ func newTailCommand() command {
 		flags: []urfave.Flag{
 			valueFlag(&c.limit, "limit", "none", orNone(parseCount), "exit after `N` events"),
 		},
+
+		examples: []example{
+			{"Print the next ten events", "tail --limit 10"},
+		},
 	}
 }
 

@@ -37,6 +37,11 @@ func newUninstallCommand() command {
 			dryRunFlag(&c.options.DryRun),
 			yesFlag(&c.yes),
 		},
+
+		examples: []example{
+			{"See what would be removed", "uninstall --slot outbox --dry-run"},
+			{"Remove it", "uninstall --slot outbox --yes"},
+		},
 	}
 }
 

@@ -31,6 +31,10 @@ func newVersionCommand() command {
 		ignoresServers: true,
 		acceptsJSON:    true,
 		run:            runVersion,
+
+		examples: []example{
+			{"Print the version for a script", "version --json"},
+		},
 	}
 }
 

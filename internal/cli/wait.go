@@ -30,6 +30,10 @@ func newWaitCommand() command {
 		flags: []urfave.Flag{
 			valueFlag(&c.timeout, "timeout", "30s", parseDuration, "maximum `DURATION` to wait"),
 		},
+
+		examples: []example{
+			{"Wait for up to five minutes", "wait --timeout 5m"},
+		},
 	}
 }
 
