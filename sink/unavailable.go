@@ -9,6 +9,8 @@ import (
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 // This file tells apart why a request can go unserved: the server is unreachable, JetStream has no leader, or the
@@ -77,6 +79,8 @@ func (c *Client) explainSilence(ctx context.Context, op, stream string, cause er
 	switch {
 	case err == nil && status.Leader != "":
 		return &Error{op: op, kind: errSilentStream, cause: &silenceError{leader: status.Leader, err: cause}}
+	case fault.Is(err, fault.CodeStreamMissing):
+		return err
 	case errors.Is(err, errNoLeader):
 		return &Error{op: op, kind: errNoLeader, cause: cause}
 	default:

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -95,6 +96,11 @@ func (v *streamView) checkStream(ctx context.Context) (sink.StreamStatus, error)
 		return status, err
 	}
 	if messageState.IsLoss() {
+		// A stream that is being deleted loses its messages before it disappears.
+		if _, err := v.stream.Check(ctx); fault.Is(err, fault.CodeStreamMissing) {
+			return status, err
+		}
+
 		return status, ledger.ErrRolledBack
 	}
 

@@ -30,7 +30,10 @@ func (fs *report) checkRecoveryPrivileges(inst *catalog.Installation) {
 			"role %s is missing privileges on %s that recover, replay, verify and prune need", role, grant.Table)
 	}
 
-	fs.Append(rules.TemporaryTables(inst.Server)...)
+	for _, finding := range rules.TemporaryTables(inst.Server) {
+		finding.Fix = rules.ForForwarder(inst, finding.Fix)
+		fs.Append(finding)
+	}
 }
 
 // checkRestrictions reports what a hardened database denies to a role that has all the grants on the tables.
@@ -43,7 +46,7 @@ func (fs *report) checkRestrictions(ctx context.Context, conn *pg.Conn, inst *ca
 	role := pg.ReadableIdentifier(inst.Server.Role)
 
 	if functions := strings.Join(restricted.Functions, ", "); functions != "" {
-		fs.Fail(fault.CodePostgres, rules.AsSuperuser("GRANT EXECUTE ON FUNCTION %s TO %s", functions, role),
+		fs.Fail(fault.CodePostgres, rules.ForForwarder(inst, rules.AsSuperuser("GRANT EXECUTE ON FUNCTION %s TO %s", functions, role)),
 			"role %s may not execute %s", role, functions)
 	}
 

@@ -111,6 +111,8 @@ func TestNoFixWidensAnApplicationsRole(t *testing.T) {
 	o := setuptest.New(t)
 	role := testenv.UniqueName("app")
 	o.Exec("CREATE ROLE "+role+" LOGIN", "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY",
+		"REVOKE TEMPORARY ON DATABASE "+testenv.DatabaseName(t, o.URL)+" FROM PUBLIC",
+		"REVOKE EXECUTE ON FUNCTION pg_try_advisory_lock(int, int) FROM PUBLIC",
 		"GRANT USAGE ON SCHEMA outbox_cdc TO "+role, "GRANT SELECT ON ALL TABLES IN SCHEMA outbox_cdc TO "+role)
 
 	findings := checkAll(t, o.As(role), unreachableNATS)

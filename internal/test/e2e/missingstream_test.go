@@ -84,6 +84,24 @@ func TestRecoverCreatesTheStreamAsLastSeen(t *testing.T) {
 	}
 }
 
+func TestDeletedStreamIsNotLoggedAsAnOutage(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startStreaming()
+	o.insert("a", 5)
+	o.deliverAll()
+
+	o.deleteStream()
+	o.insert("b", 5)
+	f.waitFailed()
+	expectNoOutput(t, f.Program, regexp.MustCompile("nats-unreachable|stream-rolled-back"))
+
+	expectContains(t, o.expectBare("recover", "--slot", o.slot), "next: outbox-cdc wait")
+	o.expectAll()
+}
+
 func TestRunbookMissingStream(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
