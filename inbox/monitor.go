@@ -102,6 +102,6 @@ func (m *monitor) warnIfStalled(info *jetstream.ConsumerInfo) {
 	stuck := m.previous != nil && m.previous.Delivered.Stream == info.Delivered.Stream
 
 	if full && stuck {
-		m.cfg.Logger.Warn("max_ack_pending is reached: new events wait until earlier ones are settled", "limit", limit)
+		m.cfg.Logger.Warn("max_ack_pending is reached: new events wait until earlier ones are acknowledged", "limit", limit)
 	}
 }

@@ -110,7 +110,7 @@ func (l *observationLoop) reportHoles(ctx context.Context, process *status.Proce
 		cancel()
 
 		if err != nil {
-			l.log.Debug("cannot record the holes", "error", err.Error())
+			l.log.Debug("cannot record the deleted messages", "error", err.Error())
 		}
 	}
 

@@ -158,9 +158,9 @@ func (index helpIndex) accepts(command, word string) bool {
 		return len(listedCommands(index[command])) == 0
 	}
 
-	known := flagName.FindAllString(index[command]+index["Common flags"], -1)
+	known := flagName.FindAllString(index[command]+index["outbox-cdc"]+index["Common flags"], -1)
 
-	return slices.Contains(known, name) || slices.Contains(definitionFlags, name) || name == "--version"
+	return slices.Contains(known, name) || slices.Contains(definitionFlags, name)
 }
 
 // walkHelp calls visit with the help of a command, and then of each of its subcommands.

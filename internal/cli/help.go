@@ -20,6 +20,7 @@ Flags, before or after the command name:
   --slot NAME         name of the outbox and of its replication slot (default: outbox)
   --config FILE       YAML file whose keys are flag names
   --help, -h          show a command's examples and flags, including those for logins and TLS
+  --version, -v       print the version
 
 Examples:
   outbox-cdc dev                  # try it out on local servers
@@ -44,8 +45,8 @@ Flags:{{range .VisibleFlags}}
 `
 
 const environmentHelp = `
-Flags can also be set in the environment (--log-level: OUTBOX_CDC_LOG_LEVEL) or in the --config
-file, in that order of precedence. Those that confirm an operation or select events cannot.
+A flag overrides its environment variable (--log-level: OUTBOX_CDC_LOG_LEVEL), which overrides its
+key in the --config file. Flags that confirm an operation or select events have neither.
 NATS_USER and NATS_PASSWORD, NATS_TOKEN, NATS_CREDS or NATS_NKEY apply if no other login is given.
 `
 

@@ -61,7 +61,7 @@ var errReceiptsPending = &fault.Error{
 // errOvertaken ends a session during which another leader has published, as when this process was
 // frozen. That leader may have stored dead letters which this session does not know of, so to
 // continue could publish events that have to wait for them.
-var errOvertaken = fault.NewTransient("another leader has published events during this session", "", nil)
+var errOvertaken = fault.NewTransient("another leader has published events since this process acquired the slot", "", nil)
 
 // publisherState describes how the next event relates to the high-water mark. It changes only through
 // the publisher's become methods:
@@ -107,7 +107,7 @@ func (p *publisher) becomePublishing() {
 // failure.
 func (p *publisher) run(ctx, drainCtx context.Context) error {
 	defer p.logAlreadyStored()
-	defer p.gate.endWait("the session has ended, and the events are left to the next one")
+	defer p.gate.endWait("this process is releasing the slot, and the events are left to the next leader")
 
 	p.view.end.nextCheckAt = time.Now().Add(firstEventDelay)
 

@@ -188,7 +188,7 @@ func (p *publisher) finishPassed() {
 // logAlreadyStored logs one total for events that may have been finished in many steps.
 func (p *publisher) logAlreadyStored() {
 	if p.passed.unlogged > 0 {
-		p.log.Info("fast-forwarded past events that are already in the stream", "events_already_stored", p.passed.unlogged)
+		p.log.Info("passed over events that are already in the stream", "events_already_stored", p.passed.unlogged)
 		p.passed.unlogged = 0
 	}
 }

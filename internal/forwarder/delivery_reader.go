@@ -111,7 +111,7 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 		}
 
 		if err := restorer.queueAheadOf(ctx, c); err != nil {
-			return fmt.Errorf("publish owed events: %w", err)
+			return fmt.Errorf("publish events from the table: %w", err)
 		}
 
 		if c != (change{}) {

@@ -47,7 +47,7 @@ func (a *auditor) recoverRecent(ctx context.Context) {
 
 	recovered, err := a.table.recoverRecent(ctx)
 	if err != nil && ctx.Err() == nil {
-		a.log.Warn("audit failed", a.hints.failureAttrs(err, "the rows of a gap may follow newer events")...)
+		a.log.Warn("cannot search for missing events", a.hints.failureAttrs(err, "they may follow newer events")...)
 	}
 
 	a.logRecovered(recovered, "they are published before newer events")
@@ -82,7 +82,7 @@ func (a *auditor) run(ctx context.Context) {
 		case err == nil:
 			failures = 0
 		default:
-			a.log.Warn("audit failed", a.hints.failureAttrs(err, "a gap may remain undetected or open")...)
+			a.log.Warn("cannot search for missing events", a.hints.failureAttrs(err, "they may remain undetected or unpublished")...)
 
 			// One transient failure is no cause for concern.
 			if failures > 0 || !fault.IsTransient(err) {
@@ -124,14 +124,14 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 	a.tasks.setAuditError(nil)
 	a.board.announce()
 
-	a.log.Debug("audit", "rows", result.Rows, "full", result.Full, "duration_seconds", result.Duration.Seconds())
+	a.log.Debug("searched for missing events", "rows", result.Rows, "full", result.Full, "duration_seconds", result.Duration.Seconds())
 
 	a.logRecovered(result.Recovered, "they are published now, possibly after newer events")
 
 	if result.Lost > 0 {
 		a.counter.countLost(int(result.Lost))
 		a.log.Error("events lost", "code", fault.CodeIncident, "events", result.Lost,
-			"reason", "the rows of a gap have been deleted", "hint", a.hints.command("status"))
+			"reason", "rows that the slot had missed have been deleted", "hint", a.hints.command("status"))
 	}
 
 	if result.HasUnnamedLoss {

@@ -245,7 +245,7 @@ func (s *session) startReader(ctx context.Context, restorer *restorer) {
 		})
 
 		if err := restorer.start(ctx); err != nil {
-			return fmt.Errorf("publish owed events: %w", err)
+			return fmt.Errorf("publish events from the table: %w", err)
 		}
 
 		return s.queueReadError(ctx, s.reader.run(ctx, s.queue, restorer))

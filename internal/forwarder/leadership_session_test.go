@@ -91,7 +91,7 @@ func TestAlreadyStoredEventsAreLoggedOnce(t *testing.T) {
 		w.postgres.restart()
 	})
 
-	if lines := strings.Count(log, "fast-forwarded"); lines != 1 {
+	if lines := strings.Count(log, "passed over"); lines != 1 {
 		t.Errorf("logged %d lines, want 1", lines)
 	}
 }
@@ -233,7 +233,7 @@ func TestFailoverIsLoggedWithItsConsequences(t *testing.T) {
 		`msg="failover detected" .*` + change,
 		`lost in a failover" .*events=2 first_event_id="orphaned 1" .*last_event_id="orphaned 2"`,
 		`msg=streaming .*primary=db2:5432 outage=3\d\S*s`,
-		`msg="fast-forwarded[^"]*" .*events_already_stored=3\n`,
+		`msg="passed over[^"]*" .*events_already_stored=3\n`,
 		`msg="failover complete" .*` + change + ` events_already_stored=3 events_recovered=0 events_orphaned=2 outage=3\d\S*s`,
 	} {
 		if n := len(regexp.MustCompile(pattern).FindAllString(log, -1)); n != 1 {

@@ -133,7 +133,7 @@ func (m *stateMachine) enterStandby(slot replication.SlotState, name string) {
 
 	// A session has ended, but its WAL sender lives on. To stand by would look healthy, although no forwarder leads.
 	if slot.Holder == name && slot.ActivePID == m.board.snapshot().WalsenderPID {
-		message := fmt.Sprintf("the WAL sender of the last session (PID %d) has not released the slot", slot.ActivePID)
+		message := fmt.Sprintf("the WAL sender of the previous connection (PID %d) has not released the slot", slot.ActivePID)
 		hint := fmt.Sprintf("SELECT pg_terminate_backend(%d); -- if the process does not end, it is frozen", slot.ActivePID)
 		m.enterFailure(fault.NewTransient(message, hint, nil))
 

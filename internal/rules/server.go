@@ -67,7 +67,7 @@ func TemporaryTables(server catalog.Server) Findings {
 
 	var fs Findings
 	fs.Deny(Setup|Repair, fault.CodeServerTemporary, fix,
-		"role %s may not create the temporary tables that setup, recover, verify and the audit need", server.Role)
+		"role %s may not create the temporary tables that setup, recover, verify and the forwarder need", server.Role)
 
 	return fs
 }

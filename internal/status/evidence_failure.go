@@ -113,7 +113,7 @@ func (e *evidence) risk() *fault.Error {
 	case e.receiptFailure() != "":
 		return fault.NewOperator(fault.CodeReceiptsFailing, "receipts cannot be written: "+e.receiptFailure(), check, nil)
 	case isAuditFailing:
-		return fault.NewOperator(fault.CodeAuditFailing, "the audit keeps failing: "+e.report.AuditError, cmp.Or(e.report.AuditHint, check), nil)
+		return fault.NewOperator(fault.CodeAuditFailing, "the search for missing events keeps failing: "+e.report.AuditError, cmp.Or(e.report.AuditHint, check), nil)
 	case len(damage) > 0:
 		// Lost or orphaned events come last: they may be reported for days, and would hide the other risks.
 		return fault.Classify(rules.DamageError(e.Outbox, damage))

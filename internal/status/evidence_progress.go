@@ -104,13 +104,13 @@ func (e *evidence) describeStall() string {
 	case e.Sender.State == slot.SenderAwaitsLock:
 		return "the WAL sender waits for a lock on a system catalog"
 	case e.IsRestarting:
-		return "one session after another ends before any event reaches the stream"
+		return "the leader keeps reconnecting before any event reaches the stream"
 	case e.Sender.State == slot.SenderDecoding:
 		return "the WAL sender is not waiting for anything, but shows no sign of progress"
 	case e.receiptFailure() != "":
 		return "receipts cannot be written: " + e.receiptFailure()
 	case e.owedEvents() > 0:
-		return "the leader holds the slot, but the owed events do not reach the stream"
+		return "the leader holds the slot, but the events queued from the table do not reach the stream"
 	default:
 		return "the leader holds the slot, but no events reach the stream"
 	}

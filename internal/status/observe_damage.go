@@ -40,7 +40,7 @@ func (o *Observer) examineStream(ctx context.Context, s *Snapshot) {
 	}
 
 	if o.damage.err != nil {
-		s.LedgerErr = fmt.Errorf("examine the holes of stream %q: %w", o.Outbox.Stream, o.damage.err)
+		s.LedgerErr = fmt.Errorf("examine the deleted messages of stream %q: %w", o.Outbox.Stream, o.damage.err)
 
 		return
 	}

@@ -69,7 +69,7 @@ func failingVerdict(e *evidence) *Verdict {
 
 	case code == fault.CodeStreamRecreated:
 		v.Headline = notDelivering + " The stream was recreated."
-		v.Next.Text = "To refill the stream from the table:"
+		v.Next.Text = "To publish its events again from the table:"
 
 	case failure.IsElection():
 		v.Headline = sentences("JetStream is unavailable", describeBacklog(e))
@@ -197,7 +197,7 @@ func atRiskVerdict(e *evidence) *Verdict {
 		v.Since = incident.Since
 		v.Next = &NextStep{Text: "Once you have dealt with the consequences:", Command: e.Outbox.Command("accept " + incident.ID)}
 	case fault.CodeAuditFailing:
-		v.Headline = "A gap would not be detected."
+		v.Headline = "Missing events would not be detected."
 	default:
 		v.Headline = "Receipts cannot be written, so the slot retains WAL."
 	}

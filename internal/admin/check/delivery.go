@@ -74,7 +74,7 @@ func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox defin
 	}
 	if createIndex != "" {
 		fs.Warn(fault.CodeTableAuditIndex, rules.AsOwner("%s", createIndex),
-			"table %s has no index on a sequence or a timestamptz that grows with time: the larger it gets, the later a gap is detected",
+			"table %s has no index on a sequence or a timestamptz that grows with time: the larger it gets, the later missing events are detected",
 			outbox.Table)
 	}
 

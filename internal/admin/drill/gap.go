@@ -61,10 +61,10 @@ func missEvents(ctx context.Context, d *drill) (string, error) {
 	// The checker notices the missed events only once a later event has arrived.
 	noticed := func() bool { return d.nodes.gapFound.Load() && d.recorder.progress().highest > lastMissed }
 	if !waitUntil(ctx, noticed) {
-		return "no forwarder reports the gap and resumes delivery", nil
+		return "no forwarder reports the missing events and resumes delivery", nil
 	}
 
-	alert := fmt.Sprintf("+%.1f s %s reports the gap", time.Since(moved).Seconds(), d.nodes.leader().name)
+	alert := fmt.Sprintf("+%.1f s %s reports the missing events", time.Since(moved).Seconds(), d.nodes.leader().name)
 
 	if err := d.runRecover(); err != nil {
 		return fmt.Sprintf("%s; %s", alert, err), nil

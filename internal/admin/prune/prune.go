@@ -124,7 +124,7 @@ func (p *pruner) run(ctx context.Context) (err error) {
 		}
 	}
 
-	if err := pg.Exec(ctx, p.conn, "configure session", forceLookupsSQL+createKeptSQL); err != nil {
+	if err := pg.Exec(ctx, p.conn, "configure the connection", forceLookupsSQL+createKeptSQL); err != nil {
 		return err
 	}
 

@@ -142,7 +142,7 @@ func (out scrape) collectServers(s status.Servers) {
 		value *int64
 	}{
 		{"missing_events", "Events that have a row but no message, and that wait for recover or accept.", s.MissingEvents},
-		{"gap_events", "Rows that the slot has missed and that have no receipt, as of the last audit.", s.GapEvents},
+		{"gap_events", "Rows that the slot has missed and that have no receipt, as of the leader's last search.", s.GapEvents},
 		{"dead_letters", "Unresolved dead letters.", s.DeadLetters},
 		{"held_events", "Events that wait for an earlier dead letter of their aggregate.", s.HeldEvents},
 		{"slot_lag_bytes", "Replication lag: bytes of WAL that the slot has not confirmed.", s.Slot.LagBytes},

@@ -18,7 +18,7 @@ func (s Source) SaveAudit(ctx context.Context, state SourceState) error {
 		return err
 	}
 
-	return s.execOrConflict(ctx, "save audit result", saveAuditSQL,
+	return s.execOrConflict(ctx, "save the result of the search for missing events", saveAuditSQL,
 		s.source, state.AuditRevision, state.Stage, state.RowIdentity, state.Interruption, state.AuditCursor)
 }
 

@@ -186,7 +186,7 @@ func (c Continuity) holeDamage(kind State, absent []Mention, unnamed Sequences) 
 	item := DamageItem{
 		Kind:     kind,
 		Cause:    CauseHole,
-		Reason:   fmt.Sprintf("stream %q has a hole at %s", c.Stream.Name, holes),
+		Reason:   fmt.Sprintf("stream %q has a hole at %s, where messages were removed", c.Stream.Name, holes),
 		EventIDs: eventIDsOf(absent),
 		holes:    holes,
 		absent:   absent,

@@ -69,11 +69,11 @@ const (
 
 // SetGap replaces the gap. It takes two statements, so the ledger should be on a transaction.
 func (d Decisions) SetGap(ctx context.Context, ids IDs) error {
-	if err := d.exec(ctx, "clear the gap", clearGapSQL, d.source); err != nil {
+	if err := d.exec(ctx, "clear the list of missing events", clearGapSQL, d.source); err != nil {
 		return err
 	}
 
-	_, err := d.insertChunks(ctx, "record the gap", ids, extendGapSQL, d.source)
+	_, err := d.insertChunks(ctx, "record the missing events", ids, extendGapSQL, d.source)
 
 	return err
 }

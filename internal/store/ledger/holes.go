@@ -149,7 +149,7 @@ func (h Holes) Close(ctx context.Context, c Continuity, holes Sequences) error {
 		return nil
 	}
 
-	return h.exec(ctx, "close holes", closeHolesSQL, h.source, holes.multirange(), c.Stream.FirstSequence, c.Valid.Number)
+	return h.exec(ctx, "resolve deleted messages", closeHolesSQL, h.source, holes.multirange(), c.Stream.FirstSequence, c.Valid.Number)
 }
 
 // eventIDsOf returns each ID once, in order.

@@ -84,7 +84,7 @@ const reportHolesSQL = `
 // ID to accept the item. The ID would otherwise change whenever a hole ages out, which in a busy
 // stream can happen faster than an operator can react.
 func (h Holes) Report(ctx context.Context, item DamageItem) error {
-	return h.exec(ctx, "report holes", reportHolesSQL, h.source, string(item.Kind), item.ID, item.holes.multirange())
+	return h.exec(ctx, "record deleted messages", reportHolesSQL, h.source, string(item.Kind), item.ID, item.holes.multirange())
 }
 
 // reportedIDSQL returns the ID that was reported for kind $2, provided that it covers the holes $3.

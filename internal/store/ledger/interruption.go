@@ -94,7 +94,7 @@ func (s SlotHolds) Acquire(ctx context.Context, session SlotHold) error {
 		return err
 	}
 
-	return s.execOrConflict(ctx, "record the start of the session", acquireSQL, pgx.StrictNamedArgs{
+	return s.execOrConflict(ctx, "record the new leader", acquireSQL, pgx.StrictNamedArgs{
 		"source":         s.source,
 		"lsn":            session.StartLSN.String(),
 		"start_timeline": session.StartTimeline,
@@ -168,7 +168,7 @@ func (s SlotHolds) Resume(ctx context.Context, session SlotHold, current outboxt
 		return Resumption{}, ErrConflict
 	}
 	if err != nil {
-		return Resumption{}, fmt.Errorf("record the start of the session: %w", err)
+		return Resumption{}, fmt.Errorf("record the new leader: %w", err)
 	}
 
 	if err := s.ledger().Owed.postponeCopies(ctx); err != nil {

@@ -68,7 +68,7 @@ const (
 // Unless the request is a replay or IsAfterCursor is set, Owe also makes the next audit check the
 // whole table, so that the audit finds the rows again if they are never delivered.
 func (q OwedQueue) Owe(ctx context.Context, request Request, ids IDs) (int64, error) {
-	count, err := q.insertChunks(ctx, "record owed events", ids, oweSQL, q.source, request.Reason, request.NotBefore.String(), request.AfterID)
+	count, err := q.insertChunks(ctx, "queue events", ids, oweSQL, q.source, request.Reason, request.NotBefore.String(), request.AfterID)
 	if err != nil || count == 0 {
 		return count, err
 	}
@@ -77,7 +77,7 @@ func (q OwedQueue) Owe(ctx context.Context, request Request, ids IDs) (int64, er
 		return count, nil
 	}
 
-	return count, q.exec(ctx, "reset the audit", forgetCursorSQL, q.source)
+	return count, q.exec(ctx, "restart the search for missing events", forgetCursorSQL, q.source)
 }
 
 // postponeCopiesSQL affects only requests that have no position yet.
@@ -135,7 +135,7 @@ func (q OwedQueue) Debt(ctx context.Context, c Continuity) (Debt, error) {
 
 	err := q.db.QueryRow(ctx, q.sql(debtSQL), q.source, c.Valid.Number, c.Newest.Number).Scan(&debt.Requested, &debt.Restored)
 	if err != nil {
-		return Debt{}, fmt.Errorf("count owed events: %w", err)
+		return Debt{}, fmt.Errorf("count queued events: %w", err)
 	}
 
 	return debt, nil

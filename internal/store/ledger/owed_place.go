@@ -85,7 +85,7 @@ func (q OwedQueue) placeRequests(ctx context.Context, session SlotHold, requests
 			return err
 		})
 		if err != nil {
-			return decode.Position{}, fmt.Errorf("place owed events: %w", err)
+			return decode.Position{}, fmt.Errorf("assign positions to queued events: %w", err)
 		}
 
 		if events > 0 {

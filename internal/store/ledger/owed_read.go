@@ -147,7 +147,7 @@ func (q OwedQueue) LastOwed(ctx context.Context) (decode.Position, error) {
 	)
 
 	if err := q.db.QueryRow(ctx, q.sql(lastOwedSQL), q.source).Scan(&position, &hasForeign); err != nil {
-		return decode.Position{}, fmt.Errorf("read owed receipts: %w", err)
+		return decode.Position{}, fmt.Errorf("read queued events: %w", err)
 	}
 
 	if hasForeign {
@@ -175,5 +175,5 @@ const unplaceSQL = `
 // WAL. Each receipt becomes a request, which the leader places as soon as possible and in the order
 // of writing. No leader may be publishing owed events.
 func (q OwedQueue) Unplace(ctx context.Context) error {
-	return q.exec(ctx, "turn owed receipts into requests", unplaceSQL, q.source)
+	return q.exec(ctx, "queue events again", unplaceSQL, q.source)
 }

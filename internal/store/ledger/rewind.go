@@ -28,7 +28,7 @@ func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 			return err
 		}
 
-		if err := tx.exec(ctx, "forget the holes", rewindSequencesSQL, l.source, c.Valid.Mark.Sequence); err != nil {
+		if err := tx.exec(ctx, "forget the deleted messages", rewindSequencesSQL, l.source, c.Valid.Mark.Sequence); err != nil {
 			return err
 		}
 
@@ -36,7 +36,7 @@ func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 			return err
 		}
 
-		return tx.exec(ctx, "reset the audit", restartAuditSQL, l.source)
+		return tx.exec(ctx, "restart the search for missing events", restartAuditSQL, l.source)
 	})
 }
 

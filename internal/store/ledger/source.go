@@ -168,5 +168,5 @@ func (l Log) ForgetEvents(ctx context.Context) error {
 		return err
 	}
 
-	return l.exec(ctx, "reset the audit", restartAuditSQL, l.source)
+	return l.exec(ctx, "restart the search for missing events", restartAuditSQL, l.source)
 }

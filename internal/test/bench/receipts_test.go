@@ -37,7 +37,7 @@ func startAndDeliver(b *testing.B, p program, w workload) *run {
 }
 
 // auditLine matches the forwarder's debug log entry for an audit.
-const auditLine = `"msg":"audit"`
+const auditLine = `"msg":"searched for missing events"`
 
 // benchmarkRecover times the recover command after the loss of the slot, with a million rows delivered.
 func benchmarkRecover(b *testing.B) {

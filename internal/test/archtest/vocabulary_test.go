@@ -1,0 +1,107 @@
+package archtest
+
+import (
+	"go/scanner"
+	"go/token"
+	"path"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+)
+
+var (
+	// internalWord matches the terms of docs/ARCHITECTURE.md that a user does not have to learn.
+	internalWord = regexp.MustCompile(`(?i)\b(owe[sd]?|(un)?settle[sd]?|placed|interruptions?|ledgers?|audit(s|ed)?|continuity|` +
+		`refill\w*|high-water|fast-forward\w*|poison\w*|(this|last|next|new|one|forwarder's|leader's) session)\b`)
+
+	// gapOrHole is allowed only in a sentence that says what it is, or in a log message whose reason does.
+	gapOrHole   = regexp.MustCompile(`(?i)\b(gap|hole)s?\b`)
+	explanation = regexp.MustCompile(`^(gap|hole) found$|a gap: |a hole at %s, where `)
+
+	// otherMeaning matches error codes, which are stable, and the orders of the examples.
+	otherMeaning = regexp.MustCompile(`(?i)audit-failing|table-audit-index|placed (\S+ )?order|orders? (\w+ )?placed`)
+
+	sqlSyntax = regexp.MustCompile(`\b(SELECT|FROM|WHERE|SET|INTO)\b|state (=|<>) '`)
+
+	// markup matches HTML tags, the targets of links, and quoted names such as `refill`.
+	markup = regexp.MustCompile("<[^<>\n]+>|\\]\\([^)]+\\)|`[\\w-]+`|\\w+=\\w+")
+
+	scriptString = regexp.MustCompile("\"[^\"\n]*\"|`[^`]*`")
+)
+
+var pagesForEveryUser = []string{"README.md", "docs/TUTORIAL.md", "docs/PRODUCTION.md", "docs/TROUBLESHOOTING.md"}
+
+func TestMessagesUseNoInternalWords(t *testing.T) {
+	for name, text := range readTextFiles(t) {
+		if strings.HasSuffix(name, "_test.go") || strings.HasPrefix(name, "internal/test/") {
+			continue
+		}
+
+		for _, message := range stringsOf(name, text) {
+			// A single word is a name: a key, a code or a stored value.
+			if !strings.Contains(message, " ") || sqlSyntax.MatchString(message) {
+				continue
+			}
+
+			expectNoInternalWord(t, name, message)
+
+			if gapOrHole.MatchString(message) && !explanation.MatchString(message) {
+				t.Errorf("%s: say what the gap or hole is: %s", name, message)
+			}
+		}
+	}
+}
+
+func TestPagesForEveryUserUseNoInternalWords(t *testing.T) {
+	files := readTextFiles(t)
+
+	for _, name := range pagesForEveryUser {
+		if files[name] == "" {
+			t.Errorf("%s does not exist", name)
+		}
+
+		for line := range strings.Lines(files[name]) {
+			expectNoInternalWord(t, name, markup.ReplaceAllString(line, ""))
+		}
+	}
+}
+
+func expectNoInternalWord(t *testing.T, file, text string) {
+	t.Helper()
+
+	if word := internalWord.FindString(otherMeaning.ReplaceAllString(text, "")); word != "" {
+		t.Errorf("%s: instead of %q, say what happens: %s", file, word, strings.TrimSpace(text))
+	}
+}
+
+// stringsOf returns the text that a source file could show to a user.
+func stringsOf(name, source string) []string {
+	switch path.Ext(name) {
+	case ".go":
+		return goStrings(source)
+	case ".js":
+		return scriptString.FindAllString(source, -1)
+	case ".html":
+		return slices.Collect(strings.Lines(markup.ReplaceAllString(source, "")))
+	default:
+		return nil
+	}
+}
+
+func goStrings(source string) (values []string) {
+	var tokens scanner.Scanner
+	tokens.Init(token.NewFileSet().AddFile("", -1, len(source)), []byte(source), nil, 0)
+
+	for {
+		_, kind, literal := tokens.Scan()
+		if kind == token.EOF {
+			return values
+		}
+
+		if value, err := strconv.Unquote(literal); kind == token.STRING && err == nil {
+			values = append(values, value)
+		}
+	}
+}
