@@ -69,16 +69,16 @@ func TestReadmeLinksToFilesThatExist(t *testing.T) {
 	}
 }
 
-func TestReadmeLinksToEveryPage(t *testing.T) {
+func TestIndexLinksToEveryPage(t *testing.T) {
 	pages, err := filepath.Glob("../../../docs/*.md")
 	if err != nil || len(pages) == 0 {
 		t.Fatalf("found no pages in docs: %v", err)
 	}
 
-	readme := readReadme(t)
+	index := readPage(t, "docs/README.md")
 	for _, page := range pages {
-		if link := "docs/" + filepath.Base(page); !strings.Contains(readme, "("+link+")") {
-			t.Errorf("README.md does not link to %s", link)
+		if link := filepath.Base(page); link != "README.md" && !strings.Contains(index, "("+link+")") {
+			t.Errorf("docs/README.md does not link to %s", link)
 		}
 	}
 }

@@ -71,8 +71,12 @@ func BenchmarkLatency(b *testing.B) {
 	}
 
 	for i, c := range conditions {
-		// To preserve order, an event waits for the previous batch: half a round trip on average.
-		allowance := c.roundTrip/2 + 1500*time.Microsecond
+		// To preserve order, only one batch is in flight, and the median event waits for half of that flight.
+		// It lasts a round trip, plus the time to send and store the events that have gathered during the
+		// previous one. A quarter of a round trip is allowed for that.
+		flightTime := c.roundTrip + c.roundTrip/4
+		allowance := flightTime/2 + 1500*time.Microsecond
+
 		conditions[i].references = []program{barePlain}
 		conditions[i].targets = []target{{latencyP50, above, atMost, 1000 * allowance.Seconds()}}
 	}
