@@ -7,7 +7,6 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -24,9 +23,6 @@ type batcher struct {
 	// needsSingle means that the next message is published on its own, to get a response that
 	// concerns just that message.
 	needsSingle bool
-
-	// eventBuffer is reused by receiptEvents.
-	eventBuffer []ledger.Event
 }
 
 // newBatcher returns a batcher for at most maxRate events per second. Zero means no limit.
@@ -42,13 +38,13 @@ func newBatcher(maxInFlight int, maxRate float64) *batcher {
 	return &batcher{limiter: limiter, recent: recent}
 }
 
-// next returns the next batch, which is taken from entries[:end]. The other entries in that range
+// claimBatch returns the next batch, which is taken from entries[:end]. The other entries in that range
 // need no message: they are already dealt with (see [entry.isOmitted]), or repeat a recent UUID. The
 // IDs of the batch count as published until applyResult says otherwise.
 //
 // The range ends when the batch is full, or before an unpublishable event, whose dead letter has to
 // be stored before anything newer is published.
-func (b *batcher) next(entries []*entry, maxSize int, isUnpublishable func(*entry) bool) (batch []*entry, end int) {
+func (b *batcher) claimBatch(entries []*entry, maxSize int, isUnpublishable func(*entry) bool) (batch []*entry, end int) {
 	limit := min(len(entries), b.limiter.Burst(), maxSize)
 	if b.needsSingle {
 		limit = 1
@@ -92,17 +88,6 @@ func (b *batcher) applyResult(batch []*entry, ack sink.Ack, err error) {
 	b.needsSingle = err != nil || ack.Duplicate
 }
 
-// receiptEvents converts entries for a receipt, the record in PostgreSQL that the stream has stored
-// them. The result is valid until the next call.
-func (b *batcher) receiptEvents(entries []*entry) []ledger.Event {
-	b.eventBuffer = b.eventBuffer[:0]
-	for _, e := range entries {
-		b.eventBuffer = append(b.eventBuffer, e.receiptEvent())
-	}
-
-	return b.eventBuffer
-}
-
 const (
 	// recentGeneration is the number of event IDs after which recentIDs begins to forget the oldest.
 	recentGeneration = 1 << 14
@@ -110,8 +95,9 @@ const (
 	// maxRecentAge limits for how long an ID is remembered, even if the duplicate window is longer.
 	//
 	// An application inserts event A, deletes the row, and inserts A again. The second row is dropped here
-	// and gets no receipt, so it relies on that of the first. But a receipt whose rows are gone is normally
-	// deleted after an hour, and a second row that came later than that would look like a gap.
+	// and gets no receipt, the record of a delivery in PostgreSQL, so it relies on the first row's. But a
+	// receipt whose rows are gone is normally deleted after an hour, and a second row that came later
+	// would look undelivered.
 	maxRecentAge = 10 * time.Minute
 )
 

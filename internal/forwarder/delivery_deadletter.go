@@ -36,8 +36,8 @@ type deadLetterWriter struct {
 // heldPoison is the reason that is stored for a held event. It is compared by identity.
 var heldPoison = &sink.Poison{Code: deadletter.ReasonHeld, Reason: "an earlier event of its aggregate is a dead letter"}
 
-// storeUnpublishable stores those of the next entries that are poison or held, in one statement. Publishing can
-// then omit all of them without splitting a batch.
+// storeUnpublishable stores the poison and held events among the entries, in one statement. Publishing
+// can then omit all of them without splitting a batch.
 func (w *deadLetterWriter) storeUnpublishable(ctx context.Context, entries []*entry) error {
 	// Do not reject events on the basis of a stale stream configuration: an operator may just have raised
 	// the maximum message size.
@@ -60,7 +60,7 @@ func (w *deadLetterWriter) storeUnpublishable(ctx context.Context, entries []*en
 
 		if w.rejectIfUnpublishable(e) {
 			rejected = append(rejected, e)
-		} else if !e.isOmitted() && key != 0 {
+		} else if !e.isOmitted() && key != noAggregate {
 			hasUnpublished[key] = true
 		}
 	}
@@ -142,8 +142,8 @@ func (w *deadLetterWriter) write(ctx context.Context, rejected []*entry) error {
 // The entries must precede the stream's newest event. Each entry from before the failover has then
 // been either published, and has a receipt in PostgreSQL, or stored as a dead letter.
 //
-// inferred is not nil if messages were removed from the stream before they got a receipt. A missing
-// receipt proves nothing for the events that it covers, so they are validated as if they were new.
+// inferred covers the events whose messages may have been removed from the stream before they got a
+// receipt. A missing receipt proves nothing for those events, so they are validated as if they were new.
 func (w *deadLetterWriter) storeAgainAfterFailover(ctx context.Context, entries []*entry, inferred *inference) (err error) {
 	var lost []*entry
 
@@ -157,16 +157,14 @@ func (w *deadLetterWriter) storeAgainAfterFailover(ctx context.Context, entries 
 		return nil
 	}
 
-	if lost, err = w.withoutReceipt(ctx, lost); err != nil {
+	if lost, err = w.syncAndDropDelivered(ctx, lost); err != nil {
 		return err
 	}
 
-	if inferred != nil {
-		lost = inferred.withoutMessage(lost)
-	}
+	lost = inferred.withoutMessage(lost)
 
 	for _, e := range lost {
-		mayBePublished := inferred != nil && inferred.covers(e)
+		mayBePublished := inferred.covers(e)
 
 		// The event may look valid now, because the cause is gone or only the server can detect it. It is
 		// then stored as held, and the release that is requested below tries it again.
@@ -187,8 +185,8 @@ func (w *deadLetterWriter) storeAgainAfterFailover(ctx context.Context, entries 
 	return w.write(ctx, lost)
 }
 
-// withoutReceipt removes the entries that have a receipt.
-func (w *deadLetterWriter) withoutReceipt(ctx context.Context, entries []*entry) ([]*entry, error) {
+// syncAndDropDelivered waits until the pending receipts are stored, and removes the entries that have one.
+func (w *deadLetterWriter) syncAndDropDelivered(ctx context.Context, entries []*entry) ([]*entry, error) {
 	ctx, cancel := context.WithTimeout(ctx, resumeTimeout)
 	defer cancel()
 

@@ -1,7 +1,6 @@
 package forwarder
 
 import (
-	"strings"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -77,34 +76,4 @@ func (e *entry) receiptEvent() ledger.Event {
 		Republished: e.event.Republished,
 		DeadLetter:  e.deadLetter,
 	}
-}
-
-// displayID returns the event ID for log lines.
-func (e *entry) displayID() string {
-	return abbreviate(e.id)
-}
-
-// displayAggregate returns the aggregate of the event for log lines.
-func (e *entry) displayAggregate() string {
-	return formatAggregate(string(e.event.Value(decode.FieldAggregateType)), string(e.event.Value(decode.FieldAggregateID)))
-}
-
-// formatAggregate returns an aggregate as --aggregate takes it, or "" if there is none.
-func formatAggregate(aggregateType, id string) string {
-	if id == "" {
-		return ""
-	}
-
-	return abbreviate(aggregateType + "/" + id)
-}
-
-// abbreviate shortens a value of a poison event, which can have any length.
-func abbreviate(text string) string {
-	const maxBytes = 256
-
-	if len(text) <= maxBytes {
-		return text
-	}
-
-	return strings.ToValidUTF8(text[:maxBytes], "") + "..."
 }

@@ -123,9 +123,9 @@ func (f *feedback) send(ctx context.Context, kind updateKind) error {
 	status := replication.Status{ProcessedLSN: f.processedLSN(), ReplyRequested: kind == periodicUpdate}
 
 	if kind == periodicUpdate || status.ProcessedLSN != f.reportedLSN {
-		limit := f.standbys.readConfirmationLimit(ctx)
+		limit := f.standbys.refreshConfirmationLimit(ctx)
 
-		if lsn := f.chooseConfirmation(status.ProcessedLSN, limit); lsn > f.confirmedLSN {
+		if lsn := f.takeConfirmable(status.ProcessedLSN, limit); lsn > f.confirmedLSN {
 			status.ConfirmedLSN = lsn
 		}
 	}
@@ -141,9 +141,13 @@ func (f *feedback) send(ctx context.Context, kind updateKind) error {
 	return nil
 }
 
-// chooseConfirmation returns processedLSN or an earlier value of it that is within the limit, or else zero.
-// The limit itself will not do: it may lie between an event and the commit of its dead letter.
-func (f *feedback) chooseConfirmation(processedLSN, limit pglogrepl.LSN) pglogrepl.LSN {
+// confirmNothing is below every LSN, so it never advances the slot.
+const confirmNothing pglogrepl.LSN = 0
+
+// takeConfirmable returns a processed LSN, current or pending, that is within the limit, or else
+// confirmNothing. If it takes pendingLSN, then processedLSN becomes pending in turn. The limit itself
+// must not be confirmed: it may lie between an event and the commit of its dead letter.
+func (f *feedback) takeConfirmable(processedLSN, limit pglogrepl.LSN) pglogrepl.LSN {
 	if processedLSN <= limit {
 		return processedLSN
 	}
@@ -156,11 +160,11 @@ func (f *feedback) chooseConfirmation(processedLSN, limit pglogrepl.LSN) pglogre
 		return earlierLSN
 	}
 
-	return 0
+	return confirmNothing
 }
 
 // finish sends a last update and ends replication. The reader must have returned. Errors are
-// ignored: if PostgreSQL misses the update, the next session fast-forwards past a few more events.
+// ignored: if PostgreSQL misses the update, the next session skips a few more stored events.
 func (f *feedback) finish(ctx context.Context) {
 	if err := f.send(context.WithoutCancel(ctx), requestedUpdate); err == nil {
 		_ = f.slot.Finish(finishTimeout)

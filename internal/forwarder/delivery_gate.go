@@ -16,8 +16,8 @@ import (
 // transaction. The slot sends a commit as soon as the primary has flushed it. If the event were
 // published at once, a failover could destroy the transaction after consumers had seen it.
 //
-// The publisher calls admitted to learn which events may go. While there are none, it alternates
-// between pause and refresh. Only the publisher's goroutine uses the gate.
+// The publisher calls admitted to learn which of its waiting events may go. While there are none, it
+// calls [publisher.waitForStandbys]. Only the publisher's goroutine uses the gate.
 type replicationGate struct {
 	standbys *standbyWatcher
 	board    *statusBoard
@@ -84,6 +84,20 @@ func (e *entry) isReplicated(standbys *standbyReading) bool {
 	return !e.owed && standbys.HaveRecordAt(e.event.Position.CommitLSN)
 }
 
+// waitForStandbys takes one step of the wait for the head of the window to be replicated.
+func (p *publisher) waitForStandbys(ctx context.Context) error {
+	p.gate.reportWaiting(p.window.head())
+
+	if time.Now().After(p.view.end.nextCheckAt) {
+		return p.refreshWhileIdle(ctx)
+	}
+
+	p.gate.pause(ctx, p.window.head())
+	p.window.fill()
+
+	return p.gate.refresh(ctx, p.window.entries)
+}
+
 // pause blocks until the next read is due for an entry that is not admitted.
 func (g *replicationGate) pause(ctx context.Context, head *entry) {
 	if head.wait != nil {
@@ -103,7 +117,7 @@ func (g *replicationGate) refresh(ctx context.Context, entries []*entry) error {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
-	standbys, err := g.standbys.read(ctx)
+	standbys, err := g.standbys.refresh(ctx)
 	if err != nil {
 		return fmt.Errorf("%w: %w", errStandbysUnknown, err)
 	}

@@ -1,6 +1,8 @@
 package forwarder
 
 import (
+	"context"
+
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
@@ -29,10 +31,15 @@ type holds struct {
 	heldAfter map[deadletter.Key]decode.Position
 
 	// retryFailedAt maps an aggregate to the position at which a released event has failed again: 499:0
-	// if B does. For a failure that was loaded from PostgreSQL, the position is zero, which precedes
-	// every released event that is still to come.
+	// if B does. For a failure that was loaded from PostgreSQL, the position is failedBeforeLoad.
 	retryFailedAt map[deadletter.Key]decode.Position
 }
+
+// noAggregate is the key of an event without an aggregate ID. Such an event holds no other.
+const noAggregate deadletter.Key = 0
+
+// failedBeforeLoad precedes the position of every released event that is still to come.
+var failedBeforeLoad decode.Position
 
 // newHolds returns the holds that the unresolved rows of outbox_dead_letter impose.
 func newHolds(stored []deadletter.Hold) *holds {
@@ -45,7 +52,7 @@ func newHolds(stored []deadletter.Hold) *holds {
 		h.heldAfter[hold.Key] = hold.Since
 
 		if hold.PrecedesReleased {
-			h.retryFailedAt[hold.Key] = decode.Position{}
+			h.retryFailedAt[hold.Key] = failedBeforeLoad
 		}
 	}
 
@@ -68,8 +75,7 @@ func (h *holds) blocks(e *entry) bool {
 
 		// A restored event was in the stream until the stream lost it. The event could not have been
 		// published after a stored failure, so it came first, and may be published again.
-		isStoredFailure := retryFailedAt == decode.Position{}
-		precedesFailure := e.restored && isStoredFailure
+		precedesFailure := e.restored && retryFailedAt == failedBeforeLoad
 
 		return hasFailed && !precedesFailure && retryFailedAt.Compare(position) < 0
 	}
@@ -80,10 +86,10 @@ func (h *holds) blocks(e *entry) bool {
 }
 
 // add records that e cannot be published, so that the later events of its aggregate are held. It does
-// nothing if e is itself held, or has no aggregate ID, for which the key is zero.
+// nothing if e is itself held, or has no aggregate ID.
 func (h *holds) add(e *entry) {
 	key := deadletter.KeyOf(e.event)
-	if key == 0 || h.blocks(e) {
+	if key == noAggregate || h.blocks(e) {
 		return
 	}
 
@@ -104,5 +110,59 @@ func (h *holds) add(e *entry) {
 func (h *holds) omitIfStillHeld(e *entry) {
 	if e.isReleased() && !e.restored && h.blocks(e) {
 		e.hasDeadLetter = true
+	}
+}
+
+// resumeHolds tells the publisher which aggregates are blocked by the dead letters of earlier
+// sessions. It must be called before any event is queued.
+func (r *restorer) resumeHolds(ctx context.Context) error {
+	hasOpen, err := r.ledger.ResumeRelease(ctx)
+	if err != nil || !hasOpen {
+		return err
+	}
+
+	// The last leader may have published a retry without recording it. This session has found the
+	// message, but the dead letter counts as resolved only once that delivery is stored.
+	if err := r.receipts.Sync(ctx); err != nil {
+		return err
+	}
+
+	return r.reloadHolds(ctx)
+}
+
+// reloadHolds reads the blocked aggregates from PostgreSQL, and sends them to the publisher. No event
+// may be waiting in the restorer or in the queue.
+func (r *restorer) reloadHolds(ctx context.Context) error {
+	released, err := r.pendingReleases(ctx)
+	if err != nil {
+		return err
+	}
+
+	stored, err := r.deadLetters.readHolds(ctx, r.origin.source(), released)
+	if err != nil {
+		return err
+	}
+
+	r.queue.put(ctx, change{holds: newHolds(stored)})
+
+	return ctx.Err()
+}
+
+// pendingReleases returns the row numbers of the dead letters and held events that have been released
+// for another attempt, and have yet to be queued. They no longer block their aggregates.
+func (r *restorer) pendingReleases(ctx context.Context) (numbers []int64, err error) {
+	for after := r.loaded; ; {
+		receipts, err := r.ledger.OwedAfter(ctx, after)
+		if err != nil || len(receipts) == 0 {
+			return numbers, err
+		}
+
+		for _, event := range eventsAfter(receipts, after) {
+			if event.DeadLetter != 0 {
+				numbers = append(numbers, event.DeadLetter)
+			}
+		}
+
+		after = receipts[len(receipts)-1].Mark.Position
 	}
 }

@@ -25,6 +25,10 @@ import (
 // In no other case does an event get a receipt merely because the stream has a later one: the slot
 // may have missed the earlier event.
 type inference struct {
+	// isActive is true from the discovery of the missing messages until the publisher has reached C. An
+	// inactive inference is empty, and covers no event.
+	isActive bool
+
 	// after is the position of the last event before the missing messages: A.
 	after decode.Position
 
@@ -46,7 +50,7 @@ func (i *inference) add(e *entry) {
 
 // covers reports whether an event may have had one of the missing messages.
 func (i *inference) covers(e *entry) bool {
-	return e.event.Position.Compare(i.after) > 0
+	return i.isActive && e.event.Position.Compare(i.after) > 0
 }
 
 // withoutMessage removes the entries whose messages have been read back, and are waiting for their receipt.

@@ -50,8 +50,8 @@ func (o *origin) source() string {
 	return o.SystemID + "/" + o.outbox.Source
 }
 
-// slotHold returns the record by which the ledger identifies this acquisition of the slot.
-func (o *origin) slotHold() ledger.SlotHold {
+// acquisition returns the record by which the ledger identifies this acquisition of the slot.
+func (o *origin) acquisition() ledger.SlotHold {
 	return ledger.SlotHold{
 		Slot:         o.outbox.Slot,
 		WalsenderPID: o.WalsenderPID,
@@ -73,7 +73,7 @@ func (o *origin) slotPosition() decode.Position {
 
 // slotPredatesPromotion reports whether the slot has confirmed nothing of the current timeline.
 func (o *origin) slotPredatesPromotion() bool {
-	return o.slotHold().StartTimeline < o.Timeline
+	return o.acquisition().StartTimeline < o.Timeline
 }
 
 // lostInFailover reports whether a position lies on a branch that this server's history has left. If

@@ -29,8 +29,8 @@ type orphanFinder struct {
 	sequences []uint64
 }
 
-// record sets isOrphaned on the orphans in a page of messages, and opens an incident for them.
-func (f *orphanFinder) record(ctx context.Context, page []storedMessage) error {
+// flagAndRecord sets isOrphaned on the orphans in a page of messages, and opens an incident for them.
+func (f *orphanFinder) flagAndRecord(ctx context.Context, page []storedMessage) error {
 	const maxLoggedAggregates = 20
 
 	if len(page) == 0 {

@@ -2,13 +2,12 @@ package forwarder
 
 import (
 	"context"
-	"errors"
 	"log/slog"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // publisher publishes the events of one session in commit order, without repeating those that the
@@ -30,6 +29,9 @@ type publisher struct {
 	gate    *replicationGate
 	batcher *batcher
 	retry   *retryPolicy
+
+	// eventBuffer saves recordAck an allocation per batch.
+	eventBuffer []ledger.Event
 
 	// The remaining fields do not change during a session.
 	origin      origin
@@ -63,8 +65,56 @@ var errReceiptsPending = &fault.Error{
 // continue could publish events that have to wait for them.
 var errOvertaken = fault.NewTransient("another leader has published events since this process acquired the slot", "", nil)
 
-// publisherState describes how the next event relates to the high-water mark. It changes only through
-// the publisher's become methods:
+// newPublisher returns a publisher whose high-water mark is that of the newest receipt.
+func (s *session) newPublisher(window *window, newest ledger.Receipt, lastOwed decode.Position) *publisher {
+	receipts := ledger.NewRecorder(newest, s.origin.Timeline, s.feedback.advance)
+	batcher := newBatcher(s.cfg.MaxInFlight, s.cfg.MaxRate)
+
+	observer := &publishObserver{
+		reporting:  s.report,
+		log:        s.log,
+		tracer:     s.cfg.tracer(),
+		streamName: s.cfg.Stream,
+	}
+
+	view := &streamView{
+		mark:     highWaterMark{Mark: newest.Mark, localSystemID: s.origin.SystemID},
+		end:      streamEnd{idleAt: newest.IdleAt},
+		orphans:  orphanFinder{origin: s.origin, stream: s.stream, table: s.table, incidents: s.ledger},
+		lastOwed: lastOwed,
+		origin:   s.origin,
+		stream:   s.stream,
+		window:   window,
+		recent:   &batcher.recent,
+		receipts: receipts,
+		observer: observer,
+	}
+
+	return &publisher{
+		state:    synchronizing,
+		window:   window,
+		view:     view,
+		gate:     &replicationGate{standbys: s.feedback.standbys, board: s.report.board, hints: s.report.hints, log: s.log},
+		batcher:  batcher,
+		retry:    &retryPolicy{backoff: newBackoff()},
+		origin:   s.origin,
+		stream:   s.stream,
+		receipts: receipts,
+		deadLetters: &deadLetterWriter{
+			store:    s.deadLetters,
+			ledger:   s.ledger,
+			receipts: receipts,
+			stream:   s.stream,
+			window:   window,
+			origin:   s.origin,
+			observer: observer,
+		},
+		observer: observer,
+		log:      s.log,
+	}
+}
+
+// publisherState describes how the next event relates to the high-water mark. Its transitions are:
 //
 //	from             to               when
 //	synchronizing    publishing       the mark is before the next event
@@ -75,7 +125,8 @@ type publisherState uint8
 
 const (
 	// synchronizing means that the mark may be stale and has to be read from the stream. Every
-	// session starts in this state.
+	// session starts in this state, and returns to it after a failure: a failed publish may have stored
+	// part of its batch, and a server that has restarted may have lost messages.
 	synchronizing publisherState = iota
 
 	// fastForwarding means that the slot is resending events that are already stored.
@@ -84,23 +135,6 @@ const (
 	// publishing means that the next event is not in the stream.
 	publishing
 )
-
-// becomeSynchronizing stops trusting the mark. A failed publish may have stored part of its batch,
-// and a server that has restarted may have lost messages.
-func (p *publisher) becomeSynchronizing() {
-	p.state = synchronizing
-}
-
-// becomeFastForwarding starts to discard the events up to the mark, which must be up to date.
-func (p *publisher) becomeFastForwarding() {
-	p.state = fastForwarding
-}
-
-// becomePublishing starts to publish from the head of the window. The mark must be up to date and
-// precede the next event.
-func (p *publisher) becomePublishing() {
-	p.state = publishing
-}
 
 // run publishes queued events until ctx is canceled. A publish in progress is aborted only by
 // drainCtx. An error ends the session. If the reader fails, run first delivers the events before the
@@ -123,7 +157,7 @@ func (p *publisher) run(ctx, drainCtx context.Context) error {
 			continue
 		}
 
-		p.becomeSynchronizing()
+		p.state = synchronizing
 
 		if err := p.backOff(ctx, err, startedAt); err != nil {
 			return err
@@ -132,7 +166,7 @@ func (p *publisher) run(ctx, drainCtx context.Context) error {
 
 	// The commit of the last stored event may still be queued.
 	p.window.fill()
-	p.reportProgress()
+	p.allowSlotToAdvance()
 
 	return nil
 }
@@ -152,7 +186,7 @@ func (p *publisher) canEndFastForwarding() bool {
 // slot to be replaced, and rows without a receipt would then be published again. So it returns
 // errReceiptsPending instead if the receipts cannot be stored.
 func (p *publisher) finishAtReadError(ctx context.Context) error {
-	p.reportProgress()
+	p.allowSlotToAdvance()
 
 	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
 	defer cancel()
@@ -167,7 +201,7 @@ func (p *publisher) finishAtReadError(ctx context.Context) error {
 // step performs the next action of the current state, and the transition that results from it.
 func (p *publisher) step(ctx, drainCtx context.Context) error {
 	p.window.fill()
-	p.reportProgress()
+	p.allowSlotToAdvance()
 
 	// After a failover, the mark may never be reached, so the end of the backlog has to log the totals.
 	if caughtUp := p.window.tracker.ConfirmableLSN() >= p.origin.WALEndLSN; caughtUp {
@@ -177,7 +211,7 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 
 	select {
 	case <-p.stream.Changed():
-		p.becomeSynchronizing()
+		p.state = synchronizing
 	default:
 	}
 
@@ -212,6 +246,28 @@ func (p *publisher) start(ctx context.Context) error {
 	return nil
 }
 
+// clearOwedOrRewindWindow prepares a publisher that has just started for the owed events after a
+// position. Those are the events that the [restorer] supplies from the table, as for a replay.
+func (p *publisher) clearOwedOrRewindWindow(after decode.Position) {
+	switch {
+	case p.view.lastOwed == nothingOwed:
+		// There is nothing to prepare for.
+
+	case after.Compare(p.view.lastOwed) >= 0:
+		// An earlier leader has published all owed events. Any new receipt clears them from the ledger,
+		// and an active inference is going to add one anyway.
+		if !p.view.inference.isActive {
+			p.receipts.Add(p.view.mark.Mark)
+		}
+
+	case after.Compare(p.window.nextPosition) < 0:
+		// The stream has been rolled back to 100, say, and the slot is at 300. The window expects the
+		// slot's first event, but the owed one at 200 will arrive before it.
+		p.window.continueAfter(after)
+		p.resumeFromMark()
+	}
+}
+
 func (p *publisher) stepSynchronizing(ctx context.Context) error {
 	if err := p.view.refreshMark(ctx); err != nil {
 		return err
@@ -229,9 +285,9 @@ func (p *publisher) stepSynchronizing(ctx context.Context) error {
 // resumeFromMark enters the state that the mark calls for, which must be up to date.
 func (p *publisher) resumeFromMark() {
 	if p.view.mark.precedes(p.window.nextPosition) {
-		p.becomePublishing()
+		p.state = publishing
 	} else {
-		p.becomeFastForwarding()
+		p.state = fastForwarding
 	}
 }
 
@@ -246,7 +302,7 @@ func (p *publisher) stepPublishing(ctx, drainCtx context.Context) error {
 	head := p.window.head()
 
 	if hasRefreshed := p.deadLetters.refreshLimits(ctx, head); hasRefreshed {
-		p.becomeSynchronizing()
+		p.state = synchronizing
 
 		return nil
 	}
@@ -256,7 +312,7 @@ func (p *publisher) stepPublishing(ctx, drainCtx context.Context) error {
 			return err
 		}
 
-		p.reportHealthy()
+		p.recordSuccess()
 	}
 
 	if err := p.receipts.WaitForCapacity(ctx); err != nil {
@@ -264,20 +320,6 @@ func (p *publisher) stepPublishing(ctx, drainCtx context.Context) error {
 	}
 
 	return p.publishBatch(ctx, drainCtx, admitted)
-}
-
-// waitForStandbys takes one step of the wait for the head of the window to be replicated.
-func (p *publisher) waitForStandbys(ctx context.Context) error {
-	p.gate.reportWaiting(p.window.head())
-
-	if time.Now().After(p.view.end.nextCheckAt) {
-		return p.checkIdleStream(ctx)
-	}
-
-	p.gate.pause(ctx, p.window.head())
-	p.window.fill()
-
-	return p.gate.refresh(ctx, p.window.entries)
 }
 
 // waitForEvents blocks until the reader queues a change or the stream needs attention.
@@ -289,26 +331,27 @@ func (p *publisher) waitForEvents(ctx context.Context) error {
 	case c := <-p.window.queue.changes:
 		p.window.add(c)
 	case <-p.stream.Changed():
-		p.becomeSynchronizing()
+		p.state = synchronizing
 	case <-checkDue.C:
-		return p.checkIdleStream(ctx)
+		return p.refreshWhileIdle(ctx)
 	case <-ctx.Done():
 	}
 
 	return nil
 }
 
-// checkIdleStream detects an outage or a rollback while no publish would reveal it.
-func (p *publisher) checkIdleStream(ctx context.Context) error {
+// refreshWhileIdle detects an outage or a rollback while no publish would reveal it. It updates the
+// view of the stream and the forwarder's state, and schedules its own next call.
+func (p *publisher) refreshWhileIdle(ctx context.Context) error {
 	p.view.end.nextCheckAt = time.Now().Add(streamCheckInterval)
 
-	status, err := p.view.checkStream(ctx)
+	status, err := p.view.verifyAndRecordMark(ctx)
 	if err != nil {
 		return err
 	}
 
 	if isLate, err := p.view.endsInLateMessage(ctx, status); err != nil || isLate {
-		p.becomeSynchronizing()
+		p.state = synchronizing
 
 		return err
 	}
@@ -324,7 +367,7 @@ func (p *publisher) checkIdleStream(ctx context.Context) error {
 		return nil
 	}
 
-	p.reportHealthy()
+	p.recordSuccess()
 
 	return nil
 }
@@ -345,37 +388,15 @@ func (p *publisher) mayFailAgain() bool {
 	return !p.window.isEmpty() || readLSN < p.origin.WALEndLSN
 }
 
-// backOff pauses after a failed step. It returns an error if the session cannot continue.
-func (p *publisher) backOff(ctx context.Context, failure error, startedAt time.Time) error {
-	// If no event is waiting, only a check can show that the failure is over.
-	p.view.end.nextCheckAt = time.Now()
-
-	delay, err := p.retry.nextDelay(failure, startedAt)
-	if err != nil {
-		return err
-	}
-	if delay == 0 {
-		return nil
-	}
-
-	// A few resynchronizations are not worth a change of state.
-	if !errors.Is(failure, sink.ErrResync) || delay > time.Second {
-		p.observer.state.enterFailure(classify(failure))
-	}
-
-	sleepOrWake(ctx, delay, p.stream.Changed())
-
-	return nil
-}
-
-// reportHealthy records that events are being delivered, or that none are waiting.
-func (p *publisher) reportHealthy() {
+// recordSuccess resets the backoff and enters [Streaming]: events are being delivered, or none are waiting.
+func (p *publisher) recordSuccess() {
 	p.retry.reset()
 	p.observer.state.enterStreaming(p.stream.Mode(p.view.end.expectedSequence()), 0)
 }
 
-// reportProgress allows the slot to pass the finished events once their receipts are stored.
-func (p *publisher) reportProgress() {
+// allowSlotToAdvance allows the slot to pass the finished events once their receipts are stored.
+// It also updates the age of the backlog in the status.
+func (p *publisher) allowSlotToAdvance() {
 	p.window.tracker.Replicated(p.gate.standbys.durableLSN())
 	p.receipts.Release(p.window.tracker.ConfirmableLSN())
 	p.observer.board.setOldest(p.window.oldestCommitTime())

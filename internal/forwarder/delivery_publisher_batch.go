@@ -31,7 +31,7 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context, admitted []*entr
 	maxSize := p.stream.MaxBatch(p.view.end.expectedSequence())
 
 	// In the example, batchEnd is the index of F.
-	batch, batchEnd := p.batcher.next(admitted, maxSize, p.window.isUnpublishable)
+	batch, batchEnd := p.batcher.claimBatch(admitted, maxSize, p.window.isUnpublishable)
 	if len(batch) == 0 {
 		p.finish(batchEnd, 0)
 		return nil
@@ -62,7 +62,7 @@ func (p *publisher) publishBatch(ctx, drainCtx context.Context, admitted []*entr
 	p.view.end.applyAck(ack)
 
 	if ack.Stored > 0 {
-		p.reportHealthy()
+		p.recordSuccess()
 		p.view.mark.raiseToMessage(ack.Sequence, ack.MessageID, serverID, sentAt)
 		p.recordAck(drainCtx, batch[:ack.Stored], ack)
 	}
@@ -86,7 +86,7 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 
 	p.observer.counter.beginPublish(len(batch))
 	ack, err := p.stream.Publish(ctx, messages, p.view.end.expectedSequence())
-	retries := markSent(batch[:ack.Sent])
+	retries := flagSent(batch[:ack.Sent])
 	p.observer.counter.endPublish(retries)
 
 	// In a shared stream, no expected sequence guards against a rollback. If the mark is at sequence 50, a
@@ -94,7 +94,7 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 	// discarded duplicates, and only a check can tell which.
 	storedNewMessages := ack.Stored > 0 && !ack.Duplicate
 	if storedNewMessages && ack.Sequence < p.view.mark.Sequence+uint64(ack.Stored) {
-		if _, err := p.view.checkStream(ctx); err != nil {
+		if _, err := p.view.verifyAndRecordMark(ctx); err != nil {
 			return sink.Ack{Sent: ack.Sent}, err
 		}
 	}
@@ -102,8 +102,8 @@ func (p *publisher) send(ctx context.Context, batch []*entry) (sink.Ack, error) 
 	return ack, err
 }
 
-// markSent marks the entries as sent, and returns how many of them had been sent before.
-func markSent(entries []*entry) (retries int) {
+// flagSent marks the entries as sent, and returns how many of them had been sent before.
+func flagSent(entries []*entry) (retries int) {
 	for _, e := range entries {
 		if e.sent {
 			retries++
@@ -118,7 +118,12 @@ func markSent(entries []*entry) (retries int) {
 // recordAck raises the high-water mark to the acknowledged events, and adds them to the next receipt,
 // which records their delivery in the ledger.
 func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack) {
-	events := p.batcher.receiptEvents(stored)
+	events := p.eventBuffer[:0]
+	for _, e := range stored {
+		events = append(events, e.receiptEvent())
+	}
+
+	p.eventBuffer = events
 
 	p.view.mark.raiseToEvent(p.origin.SystemID, events[len(events)-1])
 	if ack.Duplicate {
@@ -127,14 +132,7 @@ func (p *publisher) recordAck(ctx context.Context, stored []*entry, ack sink.Ack
 		p.receipts.Add(p.view.mark.Mark, events...)
 	}
 
-	restored := 0
-	for _, e := range stored {
-		if e.restored {
-			restored++
-		}
-	}
-
-	p.observer.counter.countRestored(restored)
+	p.observer.counter.countRestored(stored)
 	p.observer.acknowledged(ctx, stored, ack)
 }
 
@@ -152,22 +150,22 @@ func (p *publisher) finish(n, acknowledged int) {
 		}
 
 		if position := e.event.Position; e.owed && p.view.mark.precedes(position) {
-			p.advancePast(position)
+			p.recordMarkAt(position)
 		}
 	}
 
 	p.observer.counter.countDuplicates(n - acknowledged - omitted)
-	p.observer.republishing.countFinished(p.log, p.window.entries[:n])
+	p.observer.republishing.logProgress(p.log, p.window.entries[:n])
 
 	p.window.tracker.Finish(n)
 	p.window.remove(n)
-	p.reportProgress()
+	p.allowSlotToAdvance()
 }
 
-// advancePast moves the high-water mark past an owed event that is not published, such as E above,
+// recordMarkAt moves the high-water mark past an owed event that is not published, such as E above,
 // and records the new mark in a receipt. An event stays owed until a recorded mark has passed it, so
 // on an idle outbox E would otherwise remain owed until the next event happens to arrive.
-func (p *publisher) advancePast(position decode.Position) {
+func (p *publisher) recordMarkAt(position decode.Position) {
 	p.view.mark.raiseToEvent(p.origin.SystemID, ledger.Event{Position: position})
 	p.receipts.Add(p.view.mark.Mark)
 }

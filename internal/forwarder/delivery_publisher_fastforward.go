@@ -23,7 +23,7 @@ import (
 func (p *publisher) stepFastForwarding(ctx context.Context) error {
 	beforeMark := p.window.before(p.view.mark.Position)
 
-	if err := p.deadLetters.storeAgainAfterFailover(ctx, beforeMark, p.view.inference); err != nil {
+	if err := p.deadLetters.storeAgainAfterFailover(ctx, beforeMark, &p.view.inference); err != nil {
 		return err
 	}
 
@@ -48,9 +48,9 @@ func (p *publisher) stepFastForwarding(ctx context.Context) error {
 	alreadyStored := 0
 	if reachedMark {
 		alreadyStored = p.passed.unlogged
-		p.view.inference = nil
+		p.view.inference = inference{isActive: false}
 		p.logAlreadyStored()
-		p.becomePublishing()
+		p.state = publishing
 	}
 
 	p.retry.reset()
@@ -120,14 +120,15 @@ func (p *publisher) passMark() (reachedMark bool, err error) {
 }
 
 // hasPassedOwedMark reports whether the reader is beyond a mark whose event need not arrive. Say that a
-// replay at 299 was the last message, and that the outbox is idle. Only a keepalive at 300 can end the
-// state then.
+// replay at 299 was the last message, and that the outbox is idle. Only a keepalive at 300 can end
+// fast-forwarding then.
 func (p *publisher) hasPassedOwedMark() bool {
 	return p.kindOfMark() == markOwed && p.hasReadBeyondMark()
 }
 
 // isEventAtMarkAbsent reports whether the slot is beyond the mark, and has not sent the event that should
-// be there. Another database has then filled the stream. To wait for the next event would look healthy.
+// be there. Another database has then filled the stream. Without this check, the forwarder would wait for
+// the next event and report itself healthy.
 func (p *publisher) isEventAtMarkAbsent() bool {
 	isWaitingForEvent := p.state == fastForwarding && p.kindOfMark() == markInSlot
 
@@ -147,11 +148,8 @@ func (p *publisher) passHead() {
 	p.passed.count++
 	p.passed.hasOwed = p.passed.hasOwed || head.owed
 
-	if inferred := p.view.inference; inferred != nil {
-		inferred.add(head)
-	}
-
-	p.observer.republishing.countFinished(p.log, p.window.entries[:1])
+	p.view.inference.add(head)
+	p.observer.republishing.logProgress(p.log, p.window.entries[:1])
 	p.window.remove(1)
 }
 
@@ -159,7 +157,7 @@ func (p *publisher) passHead() {
 // one. Most have had theirs since an earlier session, or since their messages were read back.
 func (p *publisher) recordPassed() {
 	switch {
-	case p.view.inference != nil:
+	case p.view.inference.isActive:
 		p.receipts.Add(p.view.mark.Mark, p.view.inference.take()...)
 
 	case p.passed.hasOwed:
@@ -182,7 +180,7 @@ func (p *publisher) finishPassed() {
 	p.window.tracker.Finish(count)
 	p.passed.count = 0
 	p.passed.hasOwed = false
-	p.reportProgress()
+	p.allowSlotToAdvance()
 }
 
 // logAlreadyStored logs one total for events that may have been finished in many steps.

@@ -9,13 +9,13 @@ import (
 )
 
 // queue carries changes from the reader to the publisher. It limits the memory of all events that
-// have been put and not yet released, which includes those in the publisher's window.
+// have been put and not yet freed, which includes those in the publisher's window.
 type queue struct {
 	changes  chan change
 	maxBytes int64
 	memory   *semaphore.Weighted
 
-	// recycled contains released entries, whose buffers the reader reuses. That saves about 2 µs per event.
+	// recycled contains freed entries, whose buffers the reader reuses. That saves about 2 µs per event.
 	recycled *sync.Pool
 }
 
@@ -41,6 +41,9 @@ type change struct {
 	// readErr is why the reader has stopped. It is the last change of a session.
 	readErr error
 }
+
+// noChange means that the slot has sent nothing that concerns the publisher.
+var noChange change
 
 func newQueue(maxBytes int64, recycled *sync.Pool) *queue {
 	return &queue{
@@ -69,7 +72,7 @@ func (q *queue) put(ctx context.Context, c change) {
 	}
 }
 
-// waitUntilEmpty blocks until every event that has been put is released. The only error is that of ctx.
+// waitUntilEmpty blocks until every event that has been put is freed. The only error is that of ctx.
 func (q *queue) waitUntilEmpty(ctx context.Context) error {
 	if err := q.memory.Acquire(ctx, q.maxBytes); err != nil {
 		return err
@@ -80,8 +83,8 @@ func (q *queue) waitUntilEmpty(ctx context.Context) error {
 	return nil
 }
 
-// release frees the memory of an entry, which must not be used afterwards.
-func (q *queue) release(e *entry) {
+// free gives back the memory of an entry, which must not be used afterwards.
+func (q *queue) free(e *entry) {
 	q.memory.Release(e.reservedBytes)
 
 	// A reservation of q.maxBytes may have been capped by put, so the entry could be of any size.

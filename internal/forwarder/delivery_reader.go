@@ -11,6 +11,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/replication"
@@ -35,9 +36,8 @@ type reader struct {
 	// any change of the table or the publication.
 	onRelation func(oid uint32, name decode.TableName) error
 
-	// formerTableLSN is zero unless the outbox table has been replaced by a new one. The reader then
-	// stops at this LSN, after which the slot has no events of the former table; see
-	// [errFormerTableEnded].
+	// formerTableLSN is usually tableNotReplaced. If the outbox table has been replaced by a new one, the
+	// reader stops at this LSN, after which the slot has no events of the former table.
 	formerTableLSN pglogrepl.LSN
 
 	// lastNotice was logged at lastNoticeAt.
@@ -47,6 +47,12 @@ type reader struct {
 	// recycled contains entries whose buffers can be reused.
 	recycled sync.Pool
 }
+
+const tableNotReplaced pglogrepl.LSN = 0
+
+// errFormerTableEnded ends a session that has published the last events of a table that was replaced. The ledger
+// has to adopt the new table before any event of that one gets a receipt; see [reconcile.AdoptTable].
+var errFormerTableEnded = fault.NewTransient("the table has been replaced", "", nil)
 
 // newReader returns a reader for a slot that has just been acquired.
 func (f *Forwarder) newReader(slot slotStream, timelines decode.Timelines, feedback *feedback) *reader {
@@ -114,12 +120,12 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 			return fmt.Errorf("publish events from the table: %w", err)
 		}
 
-		if c != (change{}) {
+		if c != noChange {
 			queue.put(ctx, c)
 		}
 
 		// The slot has no further events of a table that was replaced.
-		if r.formerTableLSN != 0 && c.endLSN >= r.formerTableLSN {
+		if r.formerTableLSN != tableNotReplaced && c.endLSN >= r.formerTableLSN {
 			return errFormerTableEnded
 		}
 	}
@@ -127,12 +133,12 @@ func (r *reader) run(ctx context.Context, queue *queue, restorer *restorer) erro
 	return nil
 }
 
-// receive processes one frame. It returns the zero change if the frame yields none, or if no frame
+// receive processes one frame. It returns noChange if the frame yields none, or if no frame
 // arrives within the current tick.
 func (r *reader) receive() (change, error) {
 	frame, err := r.slot.Receive(r.silence.tickEnd)
 	if err != nil {
-		return change{}, slot.ClassifyStreamError(r.outbox, err)
+		return noChange, slot.ClassifyStreamError(r.outbox, err)
 	}
 
 	if frame.Kind != replication.FrameNone {
@@ -145,22 +151,22 @@ func (r *reader) receive() (change, error) {
 	case replication.FrameKeepalive:
 		return r.handleKeepalive(frame), nil
 	case replication.FrameNotice:
-		return change{}, r.handleNotice(frame)
+		return noChange, r.handleNotice(frame)
 	case replication.FrameNone, replication.FramePartial:
-		return change{}, r.silence.nextTick()
+		return noChange, r.silence.nextTick()
 	}
 
-	return change{}, nil
+	return noChange, nil
 }
 
 func (r *reader) handleData(data []byte) (change, error) {
 	decoded, err := r.decoder.Decode(data)
 	if err != nil {
-		return change{}, slot.ClassifyDecoderError(r.outbox, fmt.Errorf("decode WAL: %w", err))
+		return noChange, slot.ClassifyDecoderError(r.outbox, fmt.Errorf("decode WAL: %w", err))
 	}
 
 	if r.onRelation != nil && pglogrepl.MessageType(data[0]) == pglogrepl.MessageTypeRelation {
-		return change{}, r.handleRelation(data)
+		return noChange, r.handleRelation(data)
 	}
 
 	switch decoded.Kind {
@@ -169,7 +175,7 @@ func (r *reader) handleData(data []byte) (change, error) {
 	case decode.ChangeCommit:
 		return change{endLSN: decoded.CommitEndLSN}, nil
 	default:
-		return change{}, nil
+		return noChange, nil
 	}
 }
 
@@ -190,7 +196,7 @@ func (r *reader) handleKeepalive(frame replication.Frame) change {
 	// A keepalive can arrive in the middle of a transaction. To confirm its LSN could pass events of
 	// that transaction which have yet to arrive.
 	if r.decoder.InTransaction() {
-		return change{}
+		return noChange
 	}
 
 	return change{endLSN: frame.SentLSN}

@@ -22,10 +22,10 @@ type receiptWriter struct {
 	feedback *feedback
 	tasks    *taskErrors
 
-	// onHead is called with the end of the ledger after each flush.
+	// onHead is called each time the head of the ledger has been read.
 	onHead func(ledger.Head)
 
-	// headReadAt is when the end of the ledger was last read, and headLSN how far the slot had got by then.
+	// headReadAt is when the head was last read, and headLSN how far the slot had got by then.
 	headReadAt time.Time
 	headLSN    pglogrepl.LSN
 
@@ -73,7 +73,7 @@ func (w *receiptWriter) run(ctx context.Context, done <-chan struct{}) error {
 		}
 
 		if err == nil {
-			err = w.readHead(ctx)
+			err = w.refreshHead(ctx)
 		}
 		if errors.Is(err, ledger.ErrConflict) {
 			return err
@@ -102,9 +102,9 @@ func (w *receiptWriter) isHeadReadDue() bool {
 	return elapsed >= idleHeadInterval || (hasWALGrown && elapsed >= headInterval)
 }
 
-// readHead passes the head of the ledger to onHead. It returns [ledger.ErrConflict] if the head is
+// refreshHead passes the head of the ledger to onHead. It returns [ledger.ErrConflict] if the head is
 // not what this session expects, as when a former leader's last receipt has committed late.
-func (w *receiptWriter) readHead(ctx context.Context) error {
+func (w *receiptWriter) refreshHead(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
 	defer cancel()
 

@@ -68,11 +68,14 @@ type restorer struct {
 	boundary      pglogrepl.LSN
 	inTransaction bool
 
-	// requestLSN is the lowest LSN at which a request can be placed, or zero if none is known.
+	// requestLSN is the lowest LSN at which a request can be placed, or noRequest.
 	requestLSN atomic.Uint64
 
 	rowsPerRead int
 }
+
+// nothingOwed is what the ledger returns as the position of the last owed event if there is none.
+var nothingOwed decode.Position
 
 // owedEvent is an event of an owed receipt, or a stand-in for the receipt's mark; see [eventsAfter].
 type owedEvent struct {
@@ -84,13 +87,30 @@ type owedEvent struct {
 	// isRestored means that the stream has had the message, as opposed to a command having requested it.
 	isRestored bool
 
-	// isPruned means that a recreated stream is being refilled, and that prune may have deleted the row.
+	// isPruned means that a recreated stream is being filled again, and that the prune command may have
+	// deleted the row.
 	isPruned bool
 }
 
 // isStandIn reports whether there is no event, only a position.
 func (e owedEvent) isStandIn() bool {
 	return e.ID == "" && e.DeadLetter == 0
+}
+
+func (s *session) newRestorer(receipts *ledger.Recorder) *restorer {
+	return &restorer{
+		ledger:      s.ledger,
+		table:       s.table,
+		deadLetters: s.deadLetters,
+		receipts:    receipts,
+		encoder:     s.reader.encoder,
+		queue:       s.queue,
+		origin:      s.origin,
+		counter:     s.report.counter,
+		hints:       s.report.hints,
+		log:         s.log,
+		rowsPerRead: initialRowsPerRead,
+	}
 }
 
 // start queues the events that are owed before the slot's position, such as the rows that a lost slot has
@@ -100,7 +120,7 @@ func (r *restorer) start(ctx context.Context) error {
 		return err
 	}
 
-	if err := r.readRequests(ctx); err != nil {
+	if err := r.refreshRequestLSN(ctx); err != nil {
 		return err
 	}
 
@@ -109,7 +129,7 @@ func (r *restorer) start(ctx context.Context) error {
 
 // queueAheadOf queues the owed events that come before a change of the slot.
 //
-// The change is the zero value if the slot has sent nothing for a moment. That lets a request be placed
+// The change is noChange if the slot has sent nothing for a moment. That lets a request be placed
 // at the last boundary while the outbox is idle.
 func (r *restorer) queueAheadOf(ctx context.Context, c change) error {
 	if c.entry != nil {
@@ -163,7 +183,7 @@ func (r *restorer) queueAheadOfEvent(ctx context.Context, e *entry) error {
 // transaction that committed before the LSN must have been queued, and no other.
 func (r *restorer) advanceTo(ctx context.Context, lsn pglogrepl.LSN) error {
 	requestLSN := pglogrepl.LSN(r.requestLSN.Load())
-	isRequestDue := requestLSN != 0 && requestLSN <= lsn
+	isRequestDue := requestLSN != noRequest && requestLSN <= lsn
 
 	if !isRequestDue && r.isDone() {
 		return nil

@@ -24,38 +24,42 @@ func (r *restorer) placeRequests(ctx context.Context, first decode.Position) err
 		return nil
 	}
 
-	if err := r.waitForReceipts(ctx, first); err != nil {
+	if err := r.drainAndSyncReceipts(ctx, first); err != nil {
 		return err
 	}
 
-	last, err := r.ledger.Place(ctx, r.origin.slotHold(), first)
+	last, err := r.ledger.Place(ctx, r.origin.acquisition(), first)
 	if err != nil {
 		return err
 	}
 
-	// last is zero if none of the events needed publishing any more.
-	if last != (decode.Position{}) {
+	// The requested events may all have been delivered in the meantime.
+	if last != nothingOwed {
 		r.lastOwed = last
 	}
 
+	// A request to retry a dead letter changes which aggregates are blocked.
 	if err := r.reloadHolds(ctx); err != nil {
 		return err
 	}
 
-	return r.readRequests(ctx)
+	return r.refreshRequestLSN(ctx)
 }
 
-// noteRequest makes the restorer place the requests that a head of the ledger shows. The receipt writer
-// calls it whenever it has read the head.
+// noRequest is the request LSN of a ledger in which no request is waiting.
+const noRequest = 0
+
+// noteRequest remembers from which LSN on a request is due. head is the summary of the ledger that the
+// [receiptWriter] polls.
 func (r *restorer) noteRequest(head ledger.Head) {
-	if head.RequestLSN != 0 {
+	if head.RequestLSN != noRequest {
 		r.requestLSN.Store(uint64(head.RequestLSN))
 	}
 }
 
-// readRequests replaces requestLSN by what the ledger says now.
-func (r *restorer) readRequests(ctx context.Context) error {
-	r.requestLSN.Store(0)
+// refreshRequestLSN replaces requestLSN by what the ledger says now.
+func (r *restorer) refreshRequestLSN(ctx context.Context) error {
+	r.requestLSN.Store(noRequest)
 
 	head, err := r.ledger.Head(ctx)
 	if err != nil {
@@ -77,8 +81,8 @@ func (r *restorer) firstFreePosition(first decode.Position) (_ decode.Position, 
 			first.Ordinal = max(first.Ordinal, taken.Ordinal+1)
 		}
 
-		// The slot is resending 200, say, while the mark is at 300. An event at 199 would be taken for
-		// one that is already stored.
+		// The slot is resending 200, say, while the stream's newest event is at 300. An event at 199
+		// would be taken for one that is already stored.
 		if first.Compare(taken) <= 0 {
 			return decode.Position{}, false
 		}
@@ -87,14 +91,15 @@ func (r *restorer) firstFreePosition(first decode.Position) (_ decode.Position, 
 	return first, true
 }
 
-// waitForReceipts blocks until the publisher has dealt with every queued event, and the ledger has
+// drainAndSyncReceipts blocks until the publisher has dealt with every queued event, and the ledger has
 // the receipts that record their delivery. next must follow those events and the stream's newest one.
 //
 // The recover command may have requested a row whose event is still in the queue. The ledger drops
 // that row from the request, but only if it can see the receipt.
-func (r *restorer) waitForReceipts(ctx context.Context, next decode.Position) error {
-	// A publisher that is fast-forwarding may hold receipts back until an entry after the mark arrives,
-	// and the reader is blocked here. This entry has only a position, and is not published.
+func (r *restorer) drainAndSyncReceipts(ctx context.Context, next decode.Position) error {
+	// While the publisher skips events that the stream already has, it may postpone their receipts until
+	// a newer entry arrives. None would, because the reader is blocked here. The marker is that entry: it
+	// has only a position, and is not published.
 	marker := &entry{event: &decode.Event{Position: next}, isPlaceholder: true}
 	r.queue.put(ctx, change{entry: marker})
 
@@ -103,57 +108,4 @@ func (r *restorer) waitForReceipts(ctx context.Context, next decode.Position) er
 	}
 
 	return r.receipts.Sync(ctx)
-}
-
-// resumeHolds tells the publisher which aggregates are blocked by the dead letters of earlier
-// sessions; see [holds]. It must be called before any event is queued.
-func (r *restorer) resumeHolds(ctx context.Context) error {
-	hasOpen, err := r.ledger.ResumeRelease(ctx)
-	if err != nil || !hasOpen {
-		return err
-	}
-
-	// The receipts of the messages that have been read back resolve their dead letters.
-	if err := r.receipts.Sync(ctx); err != nil {
-		return err
-	}
-
-	return r.reloadHolds(ctx)
-}
-
-// reloadHolds reads the blocked aggregates from PostgreSQL, and sends them to the publisher. A
-// request to retry a dead letter changes them. The queue and r.page must be empty.
-func (r *restorer) reloadHolds(ctx context.Context) error {
-	released, err := r.pendingReleases(ctx)
-	if err != nil {
-		return err
-	}
-
-	stored, err := r.deadLetters.readHolds(ctx, r.origin.source(), released)
-	if err != nil {
-		return err
-	}
-
-	r.queue.put(ctx, change{holds: newHolds(stored)})
-
-	return ctx.Err()
-}
-
-// pendingReleases returns the row numbers of the dead letters and held events that have been placed
-// for another attempt, and have yet to be queued. They no longer block their aggregates.
-func (r *restorer) pendingReleases(ctx context.Context) (numbers []int64, err error) {
-	for after := r.loaded; ; {
-		receipts, err := r.ledger.OwedAfter(ctx, after)
-		if err != nil || len(receipts) == 0 {
-			return numbers, err
-		}
-
-		for _, event := range eventsAfter(receipts, after) {
-			if event.DeadLetter != 0 {
-				numbers = append(numbers, event.DeadLetter)
-			}
-		}
-
-		after = receipts[len(receipts)-1].Mark.Position
-	}
 }

@@ -1,6 +1,7 @@
 package forwarder
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"time"
@@ -26,10 +27,11 @@ type retryPolicy struct {
 }
 
 const (
+	retryAtOnce    = 0
 	initialBackoff = 100 * time.Millisecond
 	maxBackoff     = 5 * time.Second
 
-	// maxNATSBackoff lets delivery resume within a second after NATS returns. An attempt costs it little.
+	// maxNATSBackoff lets delivery resume within a second after NATS returns. Attempts are cheap.
 	maxNATSBackoff = 300 * time.Millisecond
 
 	// maxLostStreamBackoff lets delivery resume soon after an operator has dealt with a deleted stream.
@@ -42,9 +44,32 @@ const (
 // backoffJitter is the fraction by which a delay varies. The simulator turns it off, because it cannot seed it.
 var backoffJitter = 0.3
 
-// nextDelay returns the delay after the failure of a step that began at startedAt, or an error if
-// the session has to end.
-func (r *retryPolicy) nextDelay(failure error, startedAt time.Time) (time.Duration, error) {
+// backOff pauses after a failed step. It returns an error if the session cannot continue.
+func (p *publisher) backOff(ctx context.Context, failure error, startedAt time.Time) error {
+	// If no event is waiting, only a check can show that the failure is over.
+	p.view.end.nextCheckAt = time.Now()
+
+	delay, err := p.retry.recordFailure(failure, startedAt)
+	if err != nil {
+		return err
+	}
+	if delay == retryAtOnce {
+		return nil
+	}
+
+	// A few resynchronizations are not worth a change of state.
+	if !errors.Is(failure, sink.ErrResync) || delay > time.Second {
+		p.observer.state.enterFailure(classify(failure))
+	}
+
+	sleepOrWake(ctx, delay, p.stream.Changed())
+
+	return nil
+}
+
+// recordFailure counts the failure of a step that began at startedAt. It returns the delay before the
+// next attempt, or an error if the session has to end.
+func (r *retryPolicy) recordFailure(failure error, startedAt time.Time) (time.Duration, error) {
 	// These failures are transient, but a retry cannot resolve them. If the stream has lost messages,
 	// for example, only the start of a session arranges for them to be published again.
 	needsNewSession := errors.Is(failure, ledger.ErrRolledBack) || errors.Is(failure, errStandbysUnknown) || errors.Is(failure, errOvertaken)
@@ -58,7 +83,7 @@ func (r *retryPolicy) nextDelay(failure error, startedAt time.Time) (time.Durati
 	// if that did not help.
 	r.failures++
 	if r.failures == 1 && errors.Is(failure, sink.ErrResync) {
-		return 0, nil
+		return retryAtOnce, nil
 	}
 
 	delay := limitDelay(r.backoff.NextBackOff(), cause)

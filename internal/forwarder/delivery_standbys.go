@@ -20,7 +20,7 @@ import (
 // waiting for a synchronous standby server. Until that server has it, a forwarder must do neither of two
 // things:
 //
-//   - Publish its events. A failover would destroy the transaction, and leave them orphaned.
+//   - Publish its events. A failover would destroy the transaction, but not its messages.
 //   - Confirm its LSN. If synchronous_standby_names is '*', PostgreSQL takes that for the acknowledgement
 //     of a standby server, and lets the commit return.
 //
@@ -44,8 +44,8 @@ type standbyReading struct {
 	at time.Time
 }
 
-// watchStandbys returns a watcher that has its first reading. It fails if the setting keeps this forwarder
-// from delivering.
+// watchStandbys returns a watcher that has its first reading. It fails if synchronous_standby_names
+// keeps this forwarder from delivering.
 func (f *Forwarder) watchStandbys(ctx context.Context, server replication.Server) (*standbyWatcher, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
@@ -57,14 +57,15 @@ func (f *Forwarder) watchStandbys(ctx context.Context, server replication.Server
 		waits:           !f.cfg.DisableStandbyWait,
 	}
 
-	if _, err := w.read(ctx); err != nil {
+	if _, err := w.refresh(ctx); err != nil {
 		return nil, err
 	}
 
 	return w, w.fault()
 }
 
-func (w *standbyWatcher) read(ctx context.Context) (slot.Standbys, error) {
+// refresh queries the primary, and makes the result the latest reading.
+func (w *standbyWatcher) refresh(ctx context.Context) (slot.Standbys, error) {
 	standbys, err := w.reader.readStandbys(ctx, w.server)
 	if err != nil {
 		return slot.Standbys{}, err
@@ -96,10 +97,10 @@ func (w *standbyWatcher) durableLSN() pglogrepl.LSN {
 	return standbys.StreamedLSN
 }
 
-// readConfirmationLimit returns the highest LSN that may be confirmed. The limit applies only to WAL
-// that was received before the call. It is zero if the server does not answer in time, because
-// synchronous_standby_names may have changed since the last reading.
-func (w *standbyWatcher) readConfirmationLimit(ctx context.Context) pglogrepl.LSN {
+// refreshConfirmationLimit returns the highest LSN that may be confirmed. The limit applies only to WAL
+// that was received before the call. It is confirmNothing if the server does not answer in time,
+// because synchronous_standby_names may have changed since the last reading.
+func (w *standbyWatcher) refreshConfirmationLimit(ctx context.Context) pglogrepl.LSN {
 	const (
 		// The status update waits for the answer, and must be sent well within senderTimeout.
 		timeout = 2 * time.Second
@@ -110,7 +111,7 @@ func (w *standbyWatcher) readConfirmationLimit(ctx context.Context) pglogrepl.LS
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	standbys, err := w.read(ctx)
+	standbys, err := w.refresh(ctx)
 
 	switch {
 	case err == nil && w.limitsConfirmations(standbys):
@@ -118,7 +119,7 @@ func (w *standbyWatcher) readConfirmationLimit(ctx context.Context) pglogrepl.LS
 	case err == nil, w.isShuttingDownWithoutLimit(ctx):
 		return noLimit
 	default:
-		return 0
+		return confirmNothing
 	}
 }
 

@@ -60,17 +60,17 @@ func (e *streamEnd) applyAck(ack sink.Ack) {
 }
 
 // applyStatus adopts the end that the stream reports. markSequence is the sequence of this outbox's
-// newest message, and must be up to date. endsInHole means that the message with the last sequence is
+// newest message, and must be up to date. isLastRemoved means that the message with the last sequence is
 // gone.
-func (e *streamEnd) applyStatus(status sink.StreamStatus, markSequence uint64, endsInHole bool) {
+func (e *streamEnd) applyStatus(status sink.StreamStatus, markSequence uint64, isLastRemoved bool) {
 	// Every message of this source has been read back, so a later one is another publisher's.
 	endsWithUnknownMessage := status.LastSequence != max(e.sequence, markSequence)
 
 	// A power failure can destroy the messages 48 to 50 and keep 50 as the last sequence. That is no sign
 	// of another publisher. On a work queue it may be, because consumers remove messages.
-	isOwnHole := endsInHole && status.Retention == "limits"
+	isOwnLoss := isLastRemoved && status.Retention == "limits"
 
-	if status.Messages > 0 && endsWithUnknownMessage && !isOwnHole {
+	if status.Messages > 0 && endsWithUnknownMessage && !isOwnLoss {
 		e.foreignAt = time.Now()
 	}
 

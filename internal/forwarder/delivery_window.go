@@ -62,8 +62,8 @@ func newWindow(queue *queue, capacity int, start decode.Position) *window {
 
 // omitDeadLetters names the events that an earlier session has stored as dead letters, so that they
 // are omitted when the slot resends them. storedLSN is at or after the commit of those dead letters.
-// The slot is held until it can advance that far, for the reason given in
-// [deadLetterWriter.write].
+// The slot waits until it can advance that far, so that a failover which loses a dead letter still
+// resends its event.
 func (w *window) omitDeadLetters(positions map[decode.Position]bool, storedLSN pglogrepl.LSN) {
 	if len(positions) > 0 {
 		w.deadLetters = positions
@@ -158,7 +158,7 @@ func (w *window) remove(n int) {
 	w.continueAfter(w.entries[n-1].event.Position)
 
 	for _, e := range w.entries[:n] {
-		w.queue.release(e)
+		w.queue.free(e)
 	}
 
 	clear(w.entries[:n])

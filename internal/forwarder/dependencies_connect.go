@@ -23,12 +23,13 @@ func newDependencies(cfg *Config, report reporting, log *slog.Logger) dependenci
 	db := cfg.DB
 	l := ledger.New(db, cfg.Outbox)
 	auditor := reconcile.Auditor{Recovers: cfg.ReplaceSlot != nil}
+	watcher := &sqlReplicationWatcher{db: db, outbox: &cfg.Outbox}
 
 	return dependencies{
 		connector:   &serverConnector{db: db, cfg: cfg, report: report, log: log},
 		setup:       &sqlSetupChecker{db: db, outbox: &cfg.Outbox},
-		slotWatcher: &sqlSlotWatcher{db: db, outbox: &cfg.Outbox},
-		standbys:    sqlStandbyReader{db: db},
+		slotWatcher: watcher,
+		standbys:    watcher,
 		table:       &sqlOutboxTable{db: db, outbox: &cfg.Outbox, auditor: auditor, log: log},
 		deadLetters: &sqlDeadLetterStore{db: db, outbox: &cfg.Outbox},
 		ledger:      sqlLedger{Log: l.Log, OwedQueue: l.Owed, IncidentLog: l.Incidents, SlotHolds: l.SlotHolds, Reports: l.Reports},
@@ -92,7 +93,7 @@ func (c *serverConnector) openReplication(ctx context.Context) (replicationConn,
 	conn, err := replication.Connect(ctx, replication.Config(c.db.Target), ApplicationName(c.cfg.Slot))
 
 	// After a failover, pooled connections may still lead to the former primary. They are closed only now, because
-	// the status takes a forwarder without any connection for one that has exited.
+	// the status command takes a forwarder without any connection for one that has exited.
 	c.db.Reset()
 	c.report.board.announce()
 

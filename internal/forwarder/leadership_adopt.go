@@ -12,7 +12,7 @@ import (
 
 // adoptStream prepares a session for a stream that has been restored from a backup, or copied. It
 // returns the receipt, the record of a delivery in PostgreSQL, from which the publisher continues.
-// That is newest if the stream has not been replaced.
+// If the stream has not been replaced, it returns its argument newest.
 //
 // Say that the events A, B and C are owed, which means that they have to be published again because
 // their stream was lost. An operator then supplies a copy that has only A and C. The publisher

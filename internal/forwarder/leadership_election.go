@@ -35,7 +35,7 @@ func (f *Forwarder) runSession(ctx context.Context) error {
 		return err
 	}
 
-	if err := f.detectFailover(ctx, server); err != nil {
+	if err := f.trackPrimary(ctx, server); err != nil {
 		return err
 	}
 

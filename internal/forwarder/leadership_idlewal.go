@@ -60,7 +60,7 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 	}
 
 	// Advancing the slot would destroy the evidence that it has survived a failover.
-	if err := f.detectFailover(ctx, server); err != nil {
+	if err := f.trackPrimary(ctx, server); err != nil {
 		return
 	}
 
@@ -82,7 +82,7 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		return
 	}
 
-	if err := f.ledger.Acquire(ctx, origin.slotHold()); err != nil {
+	if err := f.ledger.Acquire(ctx, origin.acquisition()); err != nil {
 		return
 	}
 

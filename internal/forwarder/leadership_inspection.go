@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
@@ -106,6 +107,31 @@ func (c inspections) faultSince(at time.Time, used definition.Outbox) error {
 			return inspection.fault(used)
 		}
 	default:
+	}
+
+	return nil
+}
+
+// errPublicationChanged ends a session whose slot may be missing rows.
+var errPublicationChanged = fault.NewTransient("the publication or the type of the event ID has changed", "", nil)
+
+// checkRelation is called when the slot describes a table, which it does before the first row after
+// any change of the table or the publication.
+//
+// Say that the table was out of the publication while A was inserted, and is back when B is. Ending
+// the session before B lets the next one find A and publish it first. If the fingerprint cannot be
+// read, delivery continues, and watchSetup notices the change.
+func (s *session) checkRelation(ctx context.Context, oid uint32, name decode.TableName) error {
+	// If the table has been replaced, the first row of the new one ends the events of the former one.
+	// Rows from before its rename do not count: the former table was still in use then.
+	isNewTable := oid == s.fingerprint.TableOID && name == s.cfg.Table
+	if isNewTable && s.reader.formerTableLSN != tableNotReplaced {
+		return errFormerTableEnded
+	}
+
+	current, err := s.table.readFingerprint(ctx)
+	if err == nil && current != s.fingerprint {
+		return errPublicationChanged
 	}
 
 	return nil

@@ -26,7 +26,7 @@ import (
 // each delivery in the ledger in PostgreSQL, and only then does the feedback let the slot advance.
 // The auditor searches the table for gaps: rows that the slot has missed.
 //
-// This file starts every goroutine of the package:
+// This file starts every goroutine of a session:
 //
 //	goroutine       owns                           ends when                       awaited by
 //	(caller)        status updates to the slot     the publisher has returned
@@ -35,7 +35,8 @@ import (
 //	receipt writer  flushing receipts              the publisher has returned      session.run
 //	setup watcher   receiving inspections          the session stops               session.run
 //	auditor         an SQL connection per audit    the session stops               session.run
-//	state reporter  the leader's stored state      the forwarder has stopped       Forwarder.run
+//
+// The only other goroutine of the package is that of the [stateReporter], which outlives sessions.
 type session struct {
 	dependencies
 	cfg           *Config
@@ -57,9 +58,8 @@ type session struct {
 	// may miss rows, so the session ends, and the next one looks for a gap.
 	fingerprint outboxtable.Fingerprint
 
-	// isRecorded means that the ledger knows of the session. It and resumption are set before the reader starts.
+	// isRecorded means that the ledger knows of the session. The publisher's goroutine sets it.
 	isRecorded bool
-	resumption ledger.Resumption
 
 	goroutines sync.WaitGroup
 
@@ -69,16 +69,6 @@ type session struct {
 	// publisherDone is closed when the publisher has returned.
 	publisherDone chan struct{}
 }
-
-// lastReportTimeout is how long a stopped forwarder waits for an unresponsive PostgreSQL.
-const lastReportTimeout = time.Second
-
-// errPublicationChanged ends a session whose slot may be missing rows.
-var errPublicationChanged = fault.NewTransient("the publication or the type of the event ID has changed", "", nil)
-
-// errFormerTableEnded ends a session that has published the last events of a table that was replaced. The ledger
-// has to adopt the new table before any event of that one gets a receipt; see [reconcile.AdoptTable].
-var errFormerTableEnded = fault.NewTransient("the table has been replaced", "", nil)
 
 func (f *Forwarder) newSession(ctx context.Context, slot slotStream, stream streamConn) (*session, error) {
 	startedAt := time.Now()
@@ -156,14 +146,15 @@ func (s *session) run(ctx context.Context) error {
 
 // deliver determines where delivery stopped, starts the other stages, and runs the publisher.
 func (s *session) deliver(ctx, drainCtx context.Context) error {
-	publisher, err := s.resumePublisher(ctx)
+	point, err := s.resume(ctx)
 	if err != nil {
 		return err
 	}
 
+	publisher := s.newPublisher(point.window, point.newest, point.lastOwed)
 	restorer := s.newRestorer(publisher.receipts)
 
-	// Synchronizing may read back more events than the recorder can buffer.
+	// The writer has to run first: publisher.start may add more receipts than can be buffered.
 	s.startReceiptWriter(drainCtx, restorer)
 
 	if err := publisher.start(ctx); err != nil {
@@ -172,12 +163,13 @@ func (s *session) deliver(ctx, drainCtx context.Context) error {
 
 	// Only now is it known which of the owed events an earlier leader has published.
 	restorer.markAtStart = publisher.view.mark.localPosition()
-	restorer.lastOwed = publisher.view.lastOwed
-	restorer.loaded = publisher.planRestore()
+	restorer.lastOwed = point.lastOwed
+	restorer.loaded = publisher.view.lastAccountedFor()
+	publisher.clearOwedOrRewindWindow(restorer.loaded)
 
 	s.report.board.setPredecessor(s.lastReport(ctx))
 
-	s.startReader(ctx, restorer)
+	s.startReader(ctx, restorer, point.Resumption)
 	defer publisher.observer.republishing.suspend(s.log)
 
 	return publisher.run(ctx, drainCtx)
@@ -201,26 +193,10 @@ func (s *session) startReceiptWriter(drainCtx context.Context, restorer *restore
 	})
 }
 
-func (s *session) newRestorer(receipts *ledger.Recorder) *restorer {
-	return &restorer{
-		ledger:      s.ledger,
-		table:       s.table,
-		deadLetters: s.deadLetters,
-		receipts:    receipts,
-		encoder:     s.reader.encoder,
-		queue:       s.queue,
-		origin:      s.origin,
-		counter:     s.report.counter,
-		hints:       s.report.hints,
-		log:         s.log,
-		rowsPerRead: initialRowsPerRead,
-	}
-}
-
 // startReader starts the goroutine that queues events, which in turn starts the auditor. If the slot
 // may have missed rows since the last session, it searches for them first, so that they precede newer
 // events.
-func (s *session) startReader(ctx context.Context, restorer *restorer) {
+func (s *session) startReader(ctx context.Context, restorer *restorer, resumption ledger.Resumption) {
 	auditor := &auditor{
 		reporting: s.report,
 		table:     s.table,
@@ -231,10 +207,10 @@ func (s *session) startReader(ctx context.Context, restorer *restorer) {
 
 	s.reader.silence.isServerWorking = func() bool { return s.slotWatcher.isSenderWorking(ctx, s.origin.WalsenderPID) }
 	s.reader.onRelation = func(oid uint32, name decode.TableName) error { return s.checkRelation(ctx, oid, name) }
-	s.reader.formerTableLSN = s.resumption.FormerTableLSN
+	s.reader.formerTableLSN = resumption.FormerTableLSN
 
 	s.start(func() error {
-		if s.resumption.IsInterrupted {
+		if resumption.IsInterrupted {
 			auditor.recoverRecent(ctx)
 		}
 
@@ -255,8 +231,8 @@ func (s *session) startReader(ctx context.Context, restorer *restorer) {
 // queueReadError makes an error of the reader take effect after the events that precede it. The slot may be
 // replaced next, and events whose rows have been deleted exist nowhere else.
 //
-// It returns a lost connection instead, which ends the session at once. The next one receives the same events
-// again, and another forwarder or another server may already have taken over.
+// The loss of the connection is returned instead, which ends the session at once. The next session receives
+// the same events again, and another forwarder or another server may already have taken over.
 func (s *session) queueReadError(ctx context.Context, err error) error {
 	if err == nil || isConnectionLoss(err) {
 		return err
@@ -275,28 +251,6 @@ func isConnectionLoss(err error) bool {
 	}
 
 	return errors.Is(err, replication.ErrStreamEnded) || classify(err).Code == fault.CodePostgresUnreachable
-}
-
-// checkRelation is called when the slot describes a table, which it does before the first row after
-// any change of the table or the publication.
-//
-// Say that the table was out of the publication while A was inserted, and is back when B is. Ending
-// the session before B lets the next one find A and publish it first. If the fingerprint cannot be
-// read, delivery continues, and the setup watcher notices the change.
-func (s *session) checkRelation(ctx context.Context, oid uint32, name decode.TableName) error {
-	// If the table has been replaced, the first row of the new one ends the events of the former one.
-	// Rows from before its rename do not count: the former table was still in use then.
-	isNewTable := oid == s.fingerprint.TableOID && name == s.cfg.Table
-	if isNewTable && s.resumption.FormerTableLSN != 0 {
-		return errFormerTableEnded
-	}
-
-	current, err := s.table.readFingerprint(ctx)
-	if err == nil && current != s.fingerprint {
-		return errPublicationChanged
-	}
-
-	return nil
 }
 
 // start runs a stage in a goroutine that run waits for.
@@ -323,38 +277,4 @@ func (s *session) runStage(stage func() error) {
 func (s *session) fail(err error) {
 	s.report.state.beginOutage(time.Now())
 	s.stop(err)
-}
-
-// startStateReporter starts the one goroutine that outlives sessions. The returned function stops it,
-// waiting for at most lastReportTimeout.
-func (f *Forwarder) startStateReporter(ctx context.Context) (stop func()) {
-	reporter := &stateReporter{
-		ledger: f.ledger,
-		host:   f.name,
-		slot:   f.cfg.Slot,
-		options: ledger.LeaderOptions{
-			Prunes:             f.cfg.Retention > 0,
-			DisableRecovery:    f.cfg.ReplaceSlot == nil,
-			DisableStandbyWait: f.cfg.DisableStandbyWait,
-		},
-		board:         f.report.board,
-		failover:      f.report.failover,
-		confirmations: f.confirmations,
-		log:           f.log,
-	}
-
-	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	stopping := make(chan struct{})
-
-	go func() {
-		defer cancel()
-
-		reporter.run(ctx, stopping)
-	}()
-
-	return func() {
-		close(stopping)
-		sleep(ctx, lastReportTimeout)
-		cancel()
-	}
 }

@@ -1,18 +1,15 @@
 package forwarder
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
-	"os"
-	"strings"
 	"sync/atomic"
-	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 // reporting bundles what a forwarder uses to maintain its [Status] and to write its log. The parts
@@ -46,19 +43,6 @@ func newReporting(outbox definition.Outbox, log *slog.Logger) reporting {
 		tasks:    &taskErrors{board: board, hints: hints, log: log},
 		hints:    hints,
 	}
-}
-
-// ApplicationName returns the application_name by which the status finds the connections of this process.
-func ApplicationName(slot string) string {
-	host, _ := os.Hostname() // The name is only displayed.
-
-	return replication.ApplicationName(slot, fmt.Sprintf("%s[%d]", host, os.Getpid()))
-}
-
-// processName returns the name of this process as "host[pid]", shortened as it is in the
-// application_name, so that logs and status agree.
-func processName(slot string) string {
-	return strings.TrimPrefix(ApplicationName(slot), replication.ApplicationName(slot, ""))
 }
 
 // hinter words errors and commands for the current definition of the outbox, which may change
@@ -99,45 +83,17 @@ func (h *hinter) failureAttrs(err error, effect string) []any {
 	return attrs
 }
 
-// taskErrors records the failures of two background tasks: writing receipts, which record deliveries
-// in PostgreSQL, and auditing the table for undelivered rows. Such a failure does not change the
-// forwarder's state, because events are still published.
-type taskErrors struct {
-	board *statusBoard
-	hints *hinter
-	log   *slog.Logger
+// classify is [rules.Classify] for the errors of a session, whose messages should name the server
+// that failed. The errors of NATS are classified where they arise, so any other is one of PostgreSQL.
+func classify(err error) *fault.Error {
+	err = pg.Explain(err)
 
-	// receiptErrorLoggedAt is guarded by the board's lock.
-	receiptErrorLoggedAt time.Time
-}
+	_, isClassified := errors.AsType[*fault.Error](err)
+	_, namesServer := errors.AsType[*pg.ConnectError](err)
 
-// setReceiptError records the result of writing receipts. It logs failures once per minute.
-func (e *taskErrors) setReceiptError(err error) {
-	e.board.mu.Lock()
-	defer e.board.mu.Unlock()
-
-	if err == nil {
-		e.board.status.ReceiptError = ""
-		return
+	if !isClassified && !namesServer {
+		err = fmt.Errorf("PostgreSQL: %w", err)
 	}
 
-	e.board.status.ReceiptError, _ = e.hints.describe(err)
-
-	if time.Since(e.receiptErrorLoggedAt) >= reminderInterval {
-		e.receiptErrorLoggedAt = time.Now()
-		e.log.Warn("cannot write receipts", e.hints.failureAttrs(err, "the slot does not advance, so it retains WAL")...)
-	}
-}
-
-// setAuditError records why the audit keeps failing, or nil if it has succeeded.
-func (e *taskErrors) setAuditError(err error) {
-	var reason, hint string
-	if err != nil {
-		reason, hint = e.hints.describe(err)
-	}
-
-	e.board.update(func(s *Status) {
-		s.AuditError = reason
-		s.AuditHint = hint
-	})
+	return rules.Classify(err)
 }

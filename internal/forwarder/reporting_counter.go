@@ -67,7 +67,15 @@ func (c *counter) countDuplicates(events int) {
 	c.board.update(func(s *Status) { s.Duplicates += events })
 }
 
-func (c *counter) countRestored(events int) {
+// countRestored counts the acknowledged events that the stream had lost before.
+func (c *counter) countRestored(stored []*entry) {
+	events := 0
+	for _, e := range stored {
+		if e.restored {
+			events++
+		}
+	}
+
 	c.board.update(func(s *Status) { s.Restored += events })
 }
 

@@ -1,140 +1,22 @@
 package forwarder
 
 import (
-	"context"
-	"fmt"
 	"log/slog"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize/english"
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
-	"github.com/outbox-cdc/outbox-cdc/replication"
 )
-
-// detectFailover reports a failover if the server's timeline descends from that of the previous
-// primary. Addresses prove nothing, because a proxy or a virtual IP address may hide the change.
-//
-// The detection only informs the operator: delivery resumes as after any other failure. Each
-// forwarder logs "failover detected", and adds what it observes to a shared record in PostgreSQL. It
-// logs "failover complete" once that record shows whether anything was lost; see [failoverSummary].
-func (f *Forwarder) detectFailover(ctx context.Context, server replication.Server) error {
-	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
-	defer cancel()
-
-	timelines, err := decode.ParseTimelineHistory(server.History, server.Timeline)
-	if err != nil {
-		return fmt.Errorf("read timelines: %w", err)
-	}
-
-	previous := f.primary
-	if previous == (ledger.Primary{}) {
-		// This process may have been started after the failover. Any problem with the ledger is reported later.
-		previous, _ = f.ledger.LastPrimary(ctx)
-	}
-
-	f.primary = ledger.Primary{Address: server.Address, SystemID: server.SystemID, Timeline: server.Timeline}
-	f.report.board.setPrimary(f.primary)
-
-	// The history lists the ancestors of the current timeline, so it has the previous one only after a
-	// promotion.
-	index := slices.IndexFunc(timelines.Switches, func(s decode.TimelineSwitch) bool {
-		return s.Timeline == previous.Timeline
-	})
-	if index < 0 || server.SystemID != previous.SystemID {
-		return nil
-	}
-
-	health, err := f.slotWatcher.readSlotHealth(ctx)
-	if err != nil {
-		// The next attempt has to detect the failover again.
-		f.primary = previous
-
-		return err
-	}
-
-	switchLSN := timelines.Switches[index].EndLSN
-
-	f.report.failover.begin(&failover{
-		Failover:  ledger.Failover{From: previous, To: f.primary, Slot: slotOutcome(health, server.ConfirmedLSN, switchLSN)},
-		switchLSN: switchLSN,
-	})
-
-	return nil
-}
-
-// slotOutcome tells what a failover has done to the slot. If the new timeline begins at 250, a usable
-// slot at 200 has survived. One at 300 has been advanced or created on the new primary, so it no
-// longer shows whether it had.
-func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) ledger.SlotOutcome {
-	switch {
-	case health != slot.Usable:
-		return ledger.SlotLost
-	case confirmedLSN == 0 || confirmedLSN > switchLSN:
-		// A slot has no confirmed LSN while it is being created.
-		return ledger.SlotUnknown
-	default:
-		return ledger.SlotSurvived
-	}
-}
-
-// failover is a promotion that this process has noticed, and what it has meant for events so far.
-type failover struct {
-	ledger.Failover
-
-	// switchLSN is where the new primary's history leaves the old primary's timeline.
-	switchLSN pglogrepl.LSN
-
-	// outage is the time until this process was streaming or standing by again.
-	outage time.Duration
-}
-
-func (f *failover) effect() string {
-	switch f.Slot {
-	case ledger.SlotSurvived:
-		return "the slot survived, and delivery resumes from it"
-	case ledger.SlotLost:
-		return "the slot did not survive; its replacement begins with the undelivered rows"
-	default:
-		return "the slot has been advanced or recreated since the promotion; the result follows once the leader has caught up"
-	}
-}
-
-func (f *failover) logAttrs() []any {
-	return []any{
-		"old_primary", f.From.Address,
-		"new_primary", f.To.Address,
-		"old_timeline", f.From.Timeline,
-		"timeline", f.To.Timeline,
-		"switch_lsn", f.switchLSN.String(),
-		"slot_outcome", string(f.Slot),
-	}
-}
-
-// describeLoss returns what the failover has done to events, or "" if it has done no harm.
-func (f *failover) describeLoss() string {
-	var clauses []string
-
-	if f.Lost > 0 {
-		clauses = append(clauses, "at least "+english.Plural(int(f.Lost), "event", "")+" may be lost: neither message nor row is left")
-	}
-	if f.Orphaned > 0 {
-		clauses = append(clauses, english.Plural(int(f.Orphaned), "event is", "events are")+" orphaned: published, but lost by PostgreSQL")
-	}
-	if f.Missing > 0 {
-		clauses = append(clauses, english.Plural(int(f.Missing), "event is", "events are")+" missing from the stream, but can be recovered")
-	}
-
-	return strings.Join(clauses, "; ")
-}
 
 // failoverSummary collects the consequences of a failover, from its detection until its result is
 // known. At other times, it ignores what it is told.
+//
+// After a PostgreSQL standby server is promoted, an operator wants to know whether events were lost.
+// No single forwarder can tell, because the leader may change meanwhile. Each one therefore adds its
+// findings to a shared record in PostgreSQL, and logs "failover complete" once that has the answer.
 type failoverSummary struct {
 	board *statusBoard
 	hints *hinter
@@ -176,7 +58,7 @@ func (s *failoverSummary) countAlreadyStored(events int) {
 	s.update(func(f *failover) { f.AlreadyStored += int64(events) })
 }
 
-// countRecovered counts the acknowledged events that recover has queued.
+// countRecovered counts the acknowledged events that the recover command has queued.
 func (s *failoverSummary) countRecovered(stored []*entry) {
 	s.update(func(f *failover) {
 		for _, e := range stored {
@@ -240,4 +122,54 @@ func (s *failoverSummary) logResult(f *failover) {
 	}
 
 	s.log.With("result", loss).Warn("failover complete", append(attrs, "hint", s.hints.command("status"))...)
+}
+
+// failover is a promotion that this process has noticed, and what it has meant for events so far.
+type failover struct {
+	ledger.Failover
+
+	// switchLSN is where the new primary's history leaves the old primary's timeline.
+	switchLSN pglogrepl.LSN
+
+	// outage is the time until this process was streaming or standing by again.
+	outage time.Duration
+}
+
+func (f *failover) effect() string {
+	switch f.Slot {
+	case ledger.SlotSurvived:
+		return "the slot survived, and delivery resumes from it"
+	case ledger.SlotLost:
+		return "the slot did not survive; its replacement begins with the undelivered rows"
+	default:
+		return "the slot has been advanced or recreated since the promotion; the result follows once the leader has caught up"
+	}
+}
+
+func (f *failover) logAttrs() []any {
+	return []any{
+		"old_primary", f.From.Address,
+		"new_primary", f.To.Address,
+		"old_timeline", f.From.Timeline,
+		"timeline", f.To.Timeline,
+		"switch_lsn", f.switchLSN.String(),
+		"slot_outcome", string(f.Slot),
+	}
+}
+
+// describeLoss returns what the failover has done to events, or "" if it has done no harm.
+func (f *failover) describeLoss() string {
+	var clauses []string
+
+	if f.Lost > 0 {
+		clauses = append(clauses, "at least "+english.Plural(int(f.Lost), "event", "")+" may be lost: neither message nor row is left")
+	}
+	if f.Orphaned > 0 {
+		clauses = append(clauses, english.Plural(int(f.Orphaned), "event is", "events are")+" orphaned: published, but lost by PostgreSQL")
+	}
+	if f.Missing > 0 {
+		clauses = append(clauses, english.Plural(int(f.Missing), "event is", "events are")+" missing from the stream, but can be recovered")
+	}
+
+	return strings.Join(clauses, "; ")
 }

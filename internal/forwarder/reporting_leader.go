@@ -30,6 +30,43 @@ type stateReporter struct {
 // reportRetryInterval is how often a failed state report is retried.
 const reportRetryInterval = 2 * time.Second
 
+// lastReportTimeout is how long a stopped forwarder waits for an unresponsive PostgreSQL.
+const lastReportTimeout = time.Second
+
+// startStateReporter starts the one goroutine that outlives sessions. The returned function stops it,
+// waiting for at most lastReportTimeout.
+func (f *Forwarder) startStateReporter(ctx context.Context) (stop func()) {
+	reporter := &stateReporter{
+		ledger: f.ledger,
+		host:   f.name,
+		slot:   f.cfg.Slot,
+		options: ledger.LeaderOptions{
+			Prunes:             f.cfg.Retention > 0,
+			DisableRecovery:    f.cfg.ReplaceSlot == nil,
+			DisableStandbyWait: f.cfg.DisableStandbyWait,
+		},
+		board:         f.report.board,
+		failover:      f.report.failover,
+		confirmations: f.confirmations,
+		log:           f.log,
+	}
+
+	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	stopping := make(chan struct{})
+
+	go func() {
+		defer cancel()
+
+		reporter.run(ctx, stopping)
+	}()
+
+	return func() {
+		close(stopping)
+		sleep(ctx, lastReportTimeout)
+		cancel()
+	}
+}
+
 // confirmation is the LSN to which a session had advanced the replication slot when it ended. Once
 // stored, it tells the next session that a forwarder has moved the slot, rather than an operator.
 type confirmation struct {
@@ -44,7 +81,7 @@ type confirmations chan confirmation
 
 func (c confirmations) report(o origin, confirmedLSN pglogrepl.LSN) {
 	select {
-	case c <- confirmation{session: o.slotHold(), lsn: confirmedLSN}:
+	case c <- confirmation{session: o.acquisition(), lsn: confirmedLSN}:
 	default:
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"maps"
+	"strings"
 	"time"
 
 	"go.opentelemetry.io/otel/attribute"
@@ -101,7 +102,7 @@ func (o *publishObserver) deadLetterStored(e *entry) {
 	}
 
 	effect := "the later events of its aggregate are held"
-	if deadletter.KeyOf(e.event) == 0 {
+	if deadletter.KeyOf(e.event) == noAggregate {
 		effect = "it has no aggregate ID, so it holds no other event"
 	}
 
@@ -113,4 +114,34 @@ func (o *publishObserver) deadLetterStored(e *entry) {
 		"reason", e.poison.Reason,
 		"effect", effect,
 		"hint", o.hints.retry(selector, e.poison.Code))
+}
+
+// displayID returns the event ID for log lines.
+func (e *entry) displayID() string {
+	return abbreviate(e.id)
+}
+
+// displayAggregate returns the aggregate of the event for log lines.
+func (e *entry) displayAggregate() string {
+	return formatAggregate(string(e.event.Value(decode.FieldAggregateType)), string(e.event.Value(decode.FieldAggregateID)))
+}
+
+// formatAggregate returns an aggregate as --aggregate takes it, or "" if there is none.
+func formatAggregate(aggregateType, id string) string {
+	if id == "" {
+		return ""
+	}
+
+	return abbreviate(aggregateType + "/" + id)
+}
+
+// abbreviate shortens a value of a poison event, which can have any length.
+func abbreviate(text string) string {
+	const maxBytes = 256
+
+	if len(text) <= maxBytes {
+		return text
+	}
+
+	return strings.ToValidUTF8(text[:maxBytes], "") + "..."
 }

@@ -21,9 +21,9 @@ type republishingLog struct {
 // reasonRefill is the reason of the events that the stream has lost, whether in a rollback or by being recreated.
 const reasonRefill = "refill"
 
-// countFinished takes entries that the publisher is done with, and adds the owed events that this
+// logProgress takes entries that the publisher is done with, and adds the owed events that this
 // session has sent to the run. It ends the run at the last owed event.
-func (r *republishingLog) countFinished(log *slog.Logger, entries []*entry) {
+func (r *republishingLog) logProgress(log *slog.Logger, entries []*entry) {
 	for _, e := range entries {
 		if e.owed && e.sent && !e.isOmitted() {
 			r.add(log, e)

@@ -11,91 +11,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// State is what a forwarder is doing. Its values appear in logs, health checks and metrics.
-//
-// A forwarder starts in Connecting, and then moves freely between Standby, Streaming, Retrying and
-// Failed. Shutdown leads from any of these through Draining to Stopped, and cannot be reversed.
-type State string
-
-const (
-	// Connecting means that the first session has neither succeeded nor failed yet.
-	Connecting State = "connecting"
-
-	// Standby means that another process holds the slot, and that this one is ready to take over.
-	Standby State = "standby"
-
-	// Streaming means that this process holds the slot and delivers events.
-	Streaming State = "streaming"
-
-	// Retrying means that a transient failure has stopped delivery.
-	Retrying State = "retrying"
-
-	// Failed means that operator action is required. Delivery resumes once the cause is fixed.
-	Failed State = "failed"
-
-	// Draining means that the process is shutting down and waiting for the events in flight.
-	Draining State = "draining"
-
-	// Stopped means that shutdown is complete.
-	Stopped State = "stopped"
-)
-
-// States returns all states.
-func States() []State {
-	return []State{Connecting, Standby, Streaming, Retrying, Draining, Stopped, Failed}
-}
-
-// String returns the name of the state.
-func (s State) String() string {
-	return string(s)
-}
-
-func (s State) isReady() bool {
-	return s == Streaming || s == Standby
-}
-
-func (s State) canBecome(next State) bool {
-	switch s {
-	case Stopped:
-		return false
-	case Draining:
-		return next == Stopped
-	default:
-		return true
-	}
-}
-
-// Change describes the transition into a state, or to another cause of the same state.
-type Change struct {
-	State State
-	Since time.Time
-
-	// At is when the present cause appeared. It is later than Since if the state had another cause before.
-	At time.Time
-
-	// Reason explains why the state was entered. It may be empty.
-	Reason string
-
-	// Effect explains what the state means for events.
-	Effect string
-
-	// Fault is the cause of Retrying or Failed, and nil in other states.
-	Fault *fault.Error
-}
-
-// continues reports whether a change has the same state and the same kind of cause as an earlier one.
-func (c Change) continues(earlier Change) bool {
-	if c.Fault != nil && earlier.Fault != nil {
-		return c.State == earlier.State && c.Fault.Code == earlier.Fault.Code
-	}
-
-	return c.State == earlier.State && c.Reason == earlier.Reason
-}
-
-// maxOlderChanges is how many changes are kept in addition to the current and the previous one.
-const maxOlderChanges = 50
-
-// stateMachine moves a forwarder between its states, and measures its outages.
+// stateMachine moves a forwarder from one [State] to the next. Each enter method updates the status on
+// the board, and logs the change. An outage lasts from a failure until the forwarder is ready again,
+// which means in Streaming or Standby.
 type stateMachine struct {
 	board    *statusBoard
 	hints    *hinter
@@ -116,6 +34,9 @@ type stateMachine struct {
 	lost   lostConnections
 	log    stateLog
 }
+
+// maxOlderChanges is how many changes are kept in addition to the current and the previous one.
+const maxOlderChanges = 50
 
 // keepRunning makes the forwarder wait for an operator from now on, as if it had been ready.
 func (m *stateMachine) keepRunning() {
@@ -222,7 +143,7 @@ func (m *stateMachine) hasUsedServerOf(cause *fault.Error) bool {
 
 // isFatal reports whether a failure ends the forwarder instead of being retried. A process that is
 // started with a wrong setup exits at once. One that has worked waits for the cause to be fixed. So does one
-// whose stream is lost, because recover only queues the events, and needs a forwarder to publish them.
+// whose stream is lost, because the recover command only queues the events for a forwarder to publish.
 func (m *stateMachine) isFatal(cause *fault.Error) bool {
 	if cause.Code == fault.CodeOutboxRemoved {
 		return true

@@ -1,0 +1,81 @@
+package forwarder
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+)
+
+// trackPrimary records server as the current primary, and reports a failover if its timeline descends
+// from the previous primary's. Addresses prove nothing, because a proxy or a virtual IP address may hide
+// the change.
+//
+// The detection only informs the operator: delivery resumes as after any other failure. Each
+// forwarder logs "failover detected", and adds what it observes to a shared record in PostgreSQL. It
+// logs "failover complete" once that record shows whether anything was lost; see [failoverSummary].
+func (f *Forwarder) trackPrimary(ctx context.Context, server replication.Server) error {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+
+	timelines, err := decode.ParseTimelineHistory(server.History, server.Timeline)
+	if err != nil {
+		return fmt.Errorf("read timelines: %w", err)
+	}
+
+	previous := f.primary
+	if isFirstConnection := previous == (ledger.Primary{}); isFirstConnection {
+		// This process may have been started after the failover. Any problem with the ledger is reported later.
+		previous, _ = f.ledger.LastPrimary(ctx)
+	}
+
+	f.primary = ledger.Primary{Address: server.Address, SystemID: server.SystemID, Timeline: server.Timeline}
+	f.report.board.setPrimary(f.primary)
+
+	// The history lists the ancestors of the current timeline, so it has the previous one only after a
+	// promotion.
+	index := slices.IndexFunc(timelines.Switches, func(s decode.TimelineSwitch) bool {
+		return s.Timeline == previous.Timeline
+	})
+	if index < 0 || server.SystemID != previous.SystemID {
+		return nil
+	}
+
+	health, err := f.slotWatcher.readSlotHealth(ctx)
+	if err != nil {
+		// The next attempt has to detect the failover again.
+		f.primary = previous
+
+		return err
+	}
+
+	switchLSN := timelines.Switches[index].EndLSN
+
+	f.report.failover.begin(&failover{
+		Failover:  ledger.Failover{From: previous, To: f.primary, Slot: slotOutcome(health, server.ConfirmedLSN, switchLSN)},
+		switchLSN: switchLSN,
+	})
+
+	return nil
+}
+
+// slotOutcome tells what a failover has done to the slot. If the new timeline begins at 250, a usable
+// slot at 200 has survived. One at 300 has been advanced or created on the new primary, so it no
+// longer shows whether it had.
+func slotOutcome(health slot.Health, confirmedLSN, switchLSN pglogrepl.LSN) ledger.SlotOutcome {
+	switch {
+	case health != slot.Usable:
+		return ledger.SlotLost
+	case confirmedLSN == 0 || confirmedLSN > switchLSN:
+		// A slot has no confirmed LSN while it is being created.
+		return ledger.SlotUnknown
+	default:
+		return ledger.SlotSurvived
+	}
+}
