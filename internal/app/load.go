@@ -34,7 +34,7 @@ func (s *selector) loadStored(ctx context.Context, conn *pg.Conn) (definition.Ou
 		return definition.Reload(ctx, conn, *selected)
 	}
 
-	outbox, err := s.selectOutbox(ctx, conn, s.request)
+	outbox, err := s.selectAndRemember(ctx, conn, s.request)
 	if err != nil {
 		return outbox, err
 	}
@@ -72,9 +72,9 @@ func (s *selector) loadOrPropose(rule proposalRule) loader {
 	}
 }
 
-// selectOutbox returns the stored outbox that a request means, even if that is being removed, and
+// selectAndRemember returns the stored outbox that a request means, even if that is being removed, and
 // remembers it for later operations.
-func (s *selector) selectOutbox(ctx context.Context, conn *pg.Conn, request definition.Request) (definition.Outbox, error) {
+func (s *selector) selectAndRemember(ctx context.Context, conn *pg.Conn, request definition.Request) (definition.Outbox, error) {
 	outboxes, err := definition.List(ctx, conn, request.Schema())
 	if err != nil {
 		return definition.Outbox{}, err

@@ -81,16 +81,16 @@ func (l *observationLoop) observe(ctx context.Context) {
 	l.forwarder.Review(snapshot.Inspection())
 	l.forwarder.SetProgress(document.Progress)
 
-	l.reportHoles(ctx, document.Process, snapshot)
+	l.logAndRecordHoles(ctx, document.Process, snapshot)
 
 	if err := l.recordStream(ctx, document.Process, snapshot); err != nil {
 		l.log.Debug("cannot record the configuration of the stream", "error", err.Error())
 	}
 }
 
-// reportHoles logs and records each new hole, if this process leads. A hole is left by messages that were
+// logAndRecordHoles logs and records each new hole, if this process leads. A hole is left by messages that were
 // deleted from the middle of the stream. The forwarder logs all other kinds of damage itself.
-func (l *observationLoop) reportHoles(ctx context.Context, process *status.Process, s status.Snapshot) {
+func (l *observationLoop) logAndRecordHoles(ctx context.Context, process *status.Process, s status.Snapshot) {
 	if s.StreamDamage == nil || !process.Leads {
 		return
 	}
@@ -117,8 +117,8 @@ func (l *observationLoop) reportHoles(ctx context.Context, process *status.Proce
 	l.loggedDamage = s.StreamDamage
 }
 
-// recordStream copies the stream's configuration to PostgreSQL while this process leads, so that recover
-// can recreate a deleted stream. The forwarder itself does not inspect the stream as long as it is busy.
+// recordStream copies the stream's configuration to PostgreSQL while this process leads, so that the
+// recover command can recreate a deleted stream. A busy forwarder does not inspect the stream itself.
 func (l *observationLoop) recordStream(ctx context.Context, process *status.Process, s status.Snapshot) error {
 	isLeader := process.Leads && process.Forwarder.State != forwarder.Failed
 	isReadable := s.PostgresErr == nil && s.NATSErr == nil && s.Stream != nil

@@ -21,10 +21,9 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 
 	var failures rules.Findings
 
-	// Before the first setup, what matters is whether a setup would succeed. Without a function to
-	// report to, SetUp only plans.
+	// Before the first setup, what matters is whether a setup would succeed.
 	if fault.Is(cause, fault.CodeNotSetUp) {
-		if plan, _ := a.SetUp(ctx, setup.Options{}, nil); plan != nil {
+		if plan, _ := a.withPlanner(ctx, setup.Options{}, planOnly); plan != nil {
 			failures = plan.EarlierFailures()
 
 			if err := plan.Fault(); err != nil {

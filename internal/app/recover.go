@@ -8,22 +8,11 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
-)
-
-const (
-	// resumeTimeout exceeds the longest pause between two attempts of a forwarder.
-	resumeTimeout      = 8 * time.Second
-	resumePollInterval = 50 * time.Millisecond
-
-	// reconnectTimeout is how long a running forwarder may have no connection, as after an error.
-	reconnectTimeout = 500 * time.Millisecond
 )
 
 // RecoverResult is the result of [App.Recover].
@@ -42,7 +31,7 @@ type NewStream struct {
 	Name   string          `json:"name"`
 	Config json.RawMessage `json:"config"`
 
-	// OmitsSources means that the former stream had sources.
+	// OmitsSources means that the former stream copied messages from other streams, and the new one does not.
 	OmitsSources bool `json:"omits_sources,omitempty"`
 }
 
@@ -53,7 +42,7 @@ func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (Recov
 	opts.Log = a.cfg.Log
 
 	result, err := Run(ctx, a, Needs{NATS: NATSRequired}, func(op *Operation) (result RecoverResult, err error) {
-		if result.NewStream, err = op.ensureStream(ctx, opts.DryRun); err != nil {
+		if result.NewStream, err = op.recreateOrRecordStream(ctx, opts.DryRun); err != nil {
 			return result, err
 		}
 
@@ -84,8 +73,8 @@ func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (Recov
 	return result, err
 }
 
-// ensureStream creates a missing stream. If the stream exists, it records its configuration, and returns nil.
-func (op *Operation) ensureStream(ctx context.Context, dryRun bool) (*NewStream, error) {
+// recreateOrRecordStream creates a missing stream. If the stream exists, it records its configuration, and returns nil.
+func (op *Operation) recreateOrRecordStream(ctx context.Context, dryRun bool) (*NewStream, error) {
 	if err := rules.Recoverable(ctx, op.Conn, op.Outbox); err != nil {
 		return nil, err
 	}
@@ -157,43 +146,6 @@ func (plannedStream) FirstFrom(context.Context, uint64) (*stream.MessageInfo, er
 
 func (plannedStream) FirstSince(context.Context, time.Time) (*stream.MessageInfo, error) {
 	return nil, nil
-}
-
-// waitForForwarder reports whether no forwarder is running. Otherwise it waits until one is streaming, for at most
-// resumeTimeout, and not at all in a dry run.
-func (op *Operation) waitForForwarder(ctx context.Context, dryRun bool) (isAbsent bool, err error) {
-	isAbsent = true
-	timeout := reconnectTimeout
-
-	for startedAt := time.Now(); time.Since(startedAt) < timeout; {
-		activity, err := slot.ReadActivity(ctx, op.Conn, op.Outbox.Slot)
-		if err != nil {
-			return false, err
-		}
-
-		report, err := ledger.New(op.Conn, op.Outbox).Reports.LastReport(ctx)
-		if err != nil {
-			return false, err
-		}
-
-		if len(activity.Connections) > 0 {
-			hasResumed := activity.Leader() != nil && report.State == string(forwarder.Streaming)
-			if hasResumed || dryRun {
-				return false, nil
-			}
-
-			isAbsent = false
-			timeout = resumeTimeout
-		}
-
-		select {
-		case <-time.After(resumePollInterval):
-		case <-ctx.Done():
-			return false, ctx.Err()
-		}
-	}
-
-	return isAbsent, nil
 }
 
 // Accept gives up the missing events, or closes the incident, that has the given ID. If the events were

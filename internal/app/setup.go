@@ -4,18 +4,28 @@ import (
 	"context"
 	"slices"
 
-	"github.com/jackc/pgerrcode"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
 // SetUp plans a setup and, unless opts.DryRun is set, applies it. It supplies opts.Outbox, IsStreamNamed and Log,
-// and calls report after each part; without report, it only plans. The plan is nil only if none could be made.
+// and calls report after each part. The plan is nil only if none could be made.
 func (a *App) SetUp(ctx context.Context, opts setup.Options, report func(setup.Action)) (*setup.Plan, error) {
+	if opts.DryRun {
+		return a.withPlanner(ctx, opts, planOnly)
+	}
+
+	return a.withPlanner(ctx, opts, func(planner *setup.Planner) error { return planner.Apply(ctx, report) })
+}
+
+// planOnly changes nothing, and returns the reason why the plan could not be applied, if any.
+func planOnly(planner *setup.Planner) error {
+	return planner.Plan.Fault()
+}
+
+// withPlanner plans a setup, and calls use while the planner's connections are open.
+func (a *App) withPlanner(ctx context.Context, opts setup.Options, use func(*setup.Planner) error) (*setup.Plan, error) {
 	if err := opts.Validate(); err != nil {
 		return nil, err
 	}
@@ -39,11 +49,7 @@ func (a *App) SetUp(ctx context.Context, opts setup.Options, report func(setup.A
 			return nil, err
 		}
 
-		if opts.DryRun || report == nil {
-			return planner.Plan, planner.Plan.Fault()
-		}
-
-		return planner.Plan, planner.Apply(ctx, report)
+		return planner.Plan, use(planner)
 	})
 }
 
@@ -84,7 +90,7 @@ func (a *App) Update(ctx context.Context, opts setup.Options) (setup.Update, err
 
 	// Select by name only. The other settings are meant to differ from the stored ones.
 	load := func(ctx context.Context, conn *pg.Conn) (definition.Outbox, error) {
-		outbox, err := a.selector.selectOutbox(ctx, conn, definition.Request{Slot: request.Slot, StateSchema: request.StateSchema})
+		outbox, err := a.selector.selectAndRemember(ctx, conn, definition.Request{Slot: request.Slot, StateSchema: request.StateSchema})
 		if err != nil {
 			return outbox, err
 		}
@@ -125,7 +131,7 @@ func (a *App) Uninstall(ctx context.Context, opts setup.UninstallOptions) ([]set
 			return definition.Outbox{}, definition.AmbiguityError(outboxes)
 		}
 
-		return a.selector.selectOutbox(ctx, conn, request)
+		return a.selector.selectAndRemember(ctx, conn, request)
 	}
 
 	return Run(ctx, a, Needs{load: load, NATS: NATSOptional}, func(op *Operation) ([]setup.Removal, error) {
@@ -136,43 +142,4 @@ func (a *App) Uninstall(ctx context.Context, opts setup.UninstallOptions) ([]set
 
 		return setup.Uninstall(ctx, op.Conn, op.optionalStream(ctx), op.Outbox, opts)
 	})
-}
-
-// CreateSlot creates the slot, and returns [setup.ResultCreated] or [setup.ResultExists].
-func (a *App) CreateSlot(ctx context.Context, noFailover bool) (string, error) {
-	return Run(ctx, a, Needs{NATS: NATSOptional}, func(op *Operation) (string, error) {
-		return setup.CreateSlot(ctx, op.Conn, op.nats, setup.Options{Outbox: op.Outbox, NoFailover: noFailover, Log: a.cfg.Log})
-	})
-}
-
-// DropSlot drops the slot, and returns [setup.ResultDropped]. It fails if the slot is missing or in use.
-func (a *App) DropSlot(ctx context.Context) (string, error) {
-	return Run(ctx, a, Needs{}, func(op *Operation) (string, error) {
-		existed, err := slot.Drop(ctx, op.Conn, op.Outbox)
-
-		switch {
-		case pg.SQLState(err) == pgerrcode.ObjectInUse:
-			return "", fault.NewTransient("", "stop its forwarders first, or remove the outbox with uninstall", err)
-		case err == nil && !existed:
-			return "", missingSlotError(op.Outbox)
-		default:
-			return setup.ResultDropped, err
-		}
-	})
-}
-
-// Slot describes the slot, and fails if it does not exist.
-func (a *App) Slot(ctx context.Context) (*slot.Info, error) {
-	return Run(ctx, a, Needs{}, func(op *Operation) (*slot.Info, error) {
-		info, err := slot.Read(ctx, op.Conn, op.Outbox.Slot)
-		if err == nil && info == nil {
-			return nil, missingSlotError(op.Outbox)
-		}
-
-		return info, err
-	})
-}
-
-func missingSlotError(outbox definition.Outbox) error {
-	return fault.NewOperator(fault.CodeSlotMissing, "slot "+outbox.Slot+" does not exist", outbox.Command("status"), nil)
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
@@ -98,18 +97,18 @@ func (a *App) Start(ctx context.Context, opts StartOptions) error {
 	attrs := []any{"forwarder", fwd.Name(), "version", opts.Version, "postgres", a.cfg.Postgres, "nats", a.cfg.NATS}
 	a.cfg.Log.Info("starting", append(attrs, opts.LogAttrs...)...)
 
-	// isPrepared tells a failure of prepare from a later one of the forwarder.
-	var isPrepared atomic.Bool
+	// isLoaded tells a failure of setUpAndLoad from a later one of the forwarder.
+	var isLoaded atomic.Bool
 
 	err = fwd.Run(ctx, func(ctx context.Context) (definition.Outbox, error) {
-		outbox, err := a.prepare(ctx, opts)
-		isPrepared.Store(err == nil)
+		outbox, err := a.setUpAndLoad(ctx, opts)
+		isLoaded.Store(err == nil)
 
 		return outbox, err
 	})
 
 	// A setup that has failed has reported its findings itself, and may have refused to touch the schema.
-	hasSetupFailed := opts.AutoSetup && !isPrepared.Load()
+	hasSetupFailed := opts.AutoSetup && !isLoaded.Load()
 	if fault.ExitCode(err) == fault.ExitOperator && !hasSetupFailed && !fault.Is(err, fault.CodeOutboxRemoved) {
 		a.reportObstacles(ctx, err, opts)
 	}
@@ -139,8 +138,8 @@ func (a *App) newForwarder(db *pg.Pool, opts StartOptions) (*forwarder.Forwarder
 	return forwarder.New(cfg, a.cfg.Log)
 }
 
-// prepare runs the setup if that was requested, and returns the definition with which the forwarder begins.
-func (a *App) prepare(ctx context.Context, opts StartOptions) (definition.Outbox, error) {
+// setUpAndLoad runs the setup if that was requested, and returns the definition with which the forwarder begins.
+func (a *App) setUpAndLoad(ctx context.Context, opts StartOptions) (definition.Outbox, error) {
 	if opts.AutoSetup {
 		// Whether a lost slot is replaced is up to the forwarder.
 		opts.Setup.NoReplacement = true
@@ -177,31 +176,4 @@ func (a *App) prepare(ctx context.Context, opts StartOptions) (definition.Outbox
 	}
 
 	return outbox, err
-}
-
-// createFirstSlot creates the slot that setup has left to the forwarder, which would otherwise report it as lost.
-func (a *App) createFirstSlot(ctx context.Context, opts StartOptions) {
-	// If this fails, the forwarder finds the slot missing, tries again, and reports the cause.
-	_, _ = Run(ctx, a, Needs{}, func(op *Operation) (any, error) {
-		return nil, setup.CreateFirstSlot(ctx, op.Conn, setup.Options{Outbox: op.Outbox, NoFailover: opts.Setup.NoFailover, Log: a.cfg.Log})
-	})
-}
-
-// replaceSlot is called by a forwarder whose slot is lost. It creates a new slot, and queues the
-// undelivered rows, which that slot will never see.
-func (a *App) replaceSlot(ctx context.Context, opts StartOptions) error {
-	result, err := Run(ctx, a, Needs{NATS: NATSRequired}, func(op *Operation) (reconcile.RecoverResult, error) {
-		return reconcile.CreateSlot(ctx, op.Conn, op.Stream(), op.Outbox, reconcile.SlotOptions{
-			NoFailover: opts.Setup.NoFailover,
-			Identity:   reconcile.IdentityOptions{RefuseNewCluster: !opts.AcceptNewCluster},
-			Log:        a.cfg.Log,
-		})
-	})
-
-	// Replaced is false if another forwarder was quicker.
-	if err == nil && result.Replaced {
-		a.cfg.Log.Info("recovered", "queued", result.Queued)
-	}
-
-	return err
 }

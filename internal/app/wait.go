@@ -7,9 +7,11 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
 // Wait blocks until all events committed so far are delivered. PostgreSQL has a record of the deliveries,
@@ -65,4 +67,51 @@ func (a *App) explainTimeout(ctx context.Context, timeout error) error {
 	}
 
 	return fault.NewTransient(timeout.Error()+": "+verdict.Headline+" "+verdict.Detail, hint, nil)
+}
+
+const (
+	// resumeTimeout exceeds the longest pause between two attempts of a forwarder.
+	resumeTimeout      = 8 * time.Second
+	resumePollInterval = 50 * time.Millisecond
+
+	// reconnectTimeout is how long a running forwarder may have no connection, as after an error.
+	reconnectTimeout = 500 * time.Millisecond
+)
+
+// waitForForwarder gives a forwarder up to resumeTimeout to resume streaming after a repair. Running out of
+// time is not an error. A dry run has repaired nothing, so it only looks for a forwarder. isAbsent means
+// that none has connected within reconnectTimeout.
+func (op *Operation) waitForForwarder(ctx context.Context, dryRun bool) (isAbsent bool, err error) {
+	isAbsent = true
+	timeout := reconnectTimeout
+
+	for startedAt := time.Now(); time.Since(startedAt) < timeout; {
+		activity, err := slot.ReadActivity(ctx, op.Conn, op.Outbox.Slot)
+		if err != nil {
+			return false, err
+		}
+
+		report, err := ledger.New(op.Conn, op.Outbox).Reports.LastReport(ctx)
+		if err != nil {
+			return false, err
+		}
+
+		if len(activity.Connections) > 0 {
+			hasResumed := activity.Leader() != nil && report.State == string(forwarder.Streaming)
+			if hasResumed || dryRun {
+				return false, nil
+			}
+
+			isAbsent = false
+			timeout = resumeTimeout
+		}
+
+		select {
+		case <-time.After(resumePollInterval):
+		case <-ctx.Done():
+			return false, ctx.Err()
+		}
+	}
+
+	return isAbsent, nil
 }

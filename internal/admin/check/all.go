@@ -3,7 +3,6 @@ package check
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -50,7 +49,7 @@ func All(ctx context.Context, cfg Config) (rules.Findings, error) {
 	c := &fullCheck{Config: cfg}
 	defer c.close(ctx)
 
-	if err := c.inspectServers(ctx); err != nil {
+	if err := c.connectAndInspect(ctx); err != nil {
 		return nil, err
 	}
 
@@ -58,6 +57,7 @@ func All(ctx context.Context, cfg Config) (rules.Findings, error) {
 	// A stage does nothing if a server that it needs could not be inspected.
 	c.checkPostgres(ctx)
 	c.checkStream(ctx)
+	c.checkDatabaseIdentity(ctx)
 	c.checkSlot(ctx)
 	c.reportWorkingParts()
 	c.checkDefined()
@@ -101,6 +101,14 @@ type report struct {
 	rules.Findings
 }
 
+func (c *fullCheck) isPostgresInspected() bool {
+	return c.inst != nil
+}
+
+func (c *fullCheck) isStreamInspected() bool {
+	return c.stream.Name != ""
+}
+
 // hasFailure reports whether a check has failed so far.
 func (c *fullCheck) hasFailure() bool {
 	return c.findings.For(requiredOperations).Fault() != nil
@@ -109,7 +117,7 @@ func (c *fullCheck) hasFailure() bool {
 // canCompareServers reports whether a check that reads both servers can run, and would not merely
 // repeat an earlier failure.
 func (c *fullCheck) canCompareServers() bool {
-	return c.inst != nil && c.nats != nil && !c.hasFailure()
+	return c.isPostgresInspected() && c.nats != nil && !c.hasFailure()
 }
 
 // addError adds err as a failure, unless it is nil.
@@ -134,13 +142,13 @@ func failure(err error, defaultFix string) rules.Finding {
 
 // reportWorkingParts reports each part that has been inspected, and has no findings.
 func (c *fullCheck) reportWorkingParts() {
-	if c.inst != nil {
+	if c.isPostgresInspected() {
 		c.reportWorking(fault.CodeTableOK, c.Outbox.Table.String())
 		c.reportWorking(fault.CodePublicationOK, c.Outbox.Publication)
 		c.reportWorking(fault.CodeSlotOK, c.Outbox.Slot)
 	}
 
-	if c.stream.Name != "" {
+	if c.isStreamInspected() {
 		c.reportWorking(fault.CodeStreamOK, c.Outbox.Stream)
 	}
 }
@@ -156,72 +164,24 @@ func (c *fullCheck) reportWorking(ok fault.Code, name string) {
 // checkDefined is for an outbox whose parts an administrator has created by hand. They pass every
 // other check, but no forwarder starts until setup has stored a definition.
 func (c *fullCheck) checkDefined() {
-	if c.inst != nil && c.Outbox.Lifecycle == definition.Proposed && !c.hasFailure() {
+	if c.isPostgresInspected() && c.Outbox.Lifecycle == definition.Proposed && !c.hasFailure() {
 		c.findings.Fail(fault.CodeNotSetUp, c.Outbox.Command("setup"), "outbox %s is not defined yet", c.Outbox.Slot)
 	}
 }
 
-// inspectServers opens the connections, and reads the PostgreSQL catalog and the status of the stream,
+// connectAndInspect opens the connections, and reads the PostgreSQL catalog and the status of the stream,
 // which most checks need. It returns only a usage error, such as a --slot that names no outbox. Any
 // other error becomes a finding.
-func (c *fullCheck) inspectServers(ctx context.Context) error {
-	err := c.inspectPostgres(ctx)
+func (c *fullCheck) connectAndInspect(ctx context.Context) error {
+	err := c.connectAndInspectPostgres(ctx)
 	if fault.ExitCode(err) == fault.ExitUsage {
 		return err
 	}
 
 	c.addError(err, fixPostgresConnection)
-	c.inspectNATS(ctx)
+	c.connectAndInspectNATS(ctx)
 
 	return nil
-}
-
-func (c *fullCheck) inspectPostgres(ctx context.Context) error {
-	var err error
-	if c.conn, err = pg.Connect(ctx, c.Postgres, applicationName); err != nil {
-		return err
-	}
-
-	// A locked table is a finding, not a reason to hang.
-	if _, err := c.conn.Exec(ctx, "SET lock_timeout = '3s'"); err != nil {
-		return fmt.Errorf("set lock_timeout: %w", err)
-	}
-
-	outbox, err := c.Load(ctx, c.conn)
-	if err != nil {
-		return err
-	}
-	c.Outbox = outbox
-
-	startedAt := time.Now()
-	if c.inst, err = catalog.Inspect(ctx, c.conn, c.Outbox); err != nil {
-		return err
-	}
-	c.postgresSkew = c.inst.Server.Now.Sub(startedAt)
-
-	return nil
-}
-
-func (c *fullCheck) inspectNATS(ctx context.Context) {
-	var err error
-	if c.nats, err = stream.Dial(ctx, c.NATS); err != nil {
-		c.natsFailure = rules.Findings{failure(err, fixNATSConnection)}
-		return
-	}
-
-	// Without a definition, the name of the stream would be a guess.
-	if c.Outbox.Stream == "" {
-		return
-	}
-
-	info, err := c.nats.StreamStatus(ctx, c.Outbox.Stream)
-	if err != nil {
-		c.natsFailure = rules.Findings{failure(err, fixJetStream)}
-		return
-	}
-
-	c.stream = info
-	c.natsSkew = time.Until(info.ServerTime)
 }
 
 func (c *fullCheck) close(ctx context.Context) {

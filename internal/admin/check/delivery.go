@@ -6,6 +6,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
@@ -29,6 +30,16 @@ func (c *fullCheck) checkDelivery(ctx context.Context) {
 	c.addError(c.findings.checkLastFailure(ctx, c.conn, c.Outbox, c.AcceptNewCluster), fixPostgres)
 }
 
+// checkDatabaseIdentity fails if the events in the stream were not delivered from this database, as after
+// a restore from an older backup. A restored database usually has no slot either, so this stage precedes
+// checkSlot: the operator has to learn of the restore before being told to replace the slot.
+func (c *fullCheck) checkDatabaseIdentity(ctx context.Context) {
+	if c.canCompareServers() {
+		identity := reconcile.IdentityOptions{RefuseNewCluster: !c.AcceptNewCluster}
+		c.addError(reconcile.CheckIdentity(ctx, c.conn, c.nats.Reader(c.Outbox.Stream), c.Outbox, identity), fixJetStream)
+	}
+}
+
 // checkPastDeliveries compares the receipts, which record each delivery in PostgreSQL, with the
 // stream. Events that are missing, lost, or published without a surviving transaction are failures.
 func (c *fullCheck) checkPastDeliveries(ctx context.Context) error {
@@ -50,13 +61,13 @@ func (c *fullCheck) checkPastDeliveries(ctx context.Context) error {
 		c.findings.AddError(rules.DamageError(c.Outbox, ledger.Damage{item}))
 	}
 
-	return c.findings.checkReceipts(ctx, c.conn, c.Outbox, continuity)
+	return c.findings.checkRecoverability(ctx, c.conn, c.Outbox, continuity)
 }
 
-// checkReceipts warns if the stream has lost its newest messages. It also warns about two obstacles to
+// checkRecoverability warns if the stream has lost its newest messages. It also warns about two obstacles to
 // recovering rows that the slot has missed: without a suitable index they are found late, and if the
 // application deletes rows they are not found at all.
-func (fs *report) checkReceipts(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, continuity ledger.Continuity) error {
+func (fs *report) checkRecoverability(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, continuity ledger.Continuity) error {
 	receipts := ledger.New(conn, outbox)
 
 	state, err := receipts.Source.State(ctx)

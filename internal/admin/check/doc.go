@@ -12,5 +12,5 @@
 //	failover.go    whether the slot would survive the promotion of a standby server
 //	stream.go      the two stages for NATS
 //	slot.go        the stage for the slot
-//	delivery.go    the stage for past deliveries; then deployment.go and leader.go
+//	delivery.go    the stages for past deliveries; then forwarders.go
 package check

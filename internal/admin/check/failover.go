@@ -146,7 +146,7 @@ func (fs *report) checkStandby(t topology, host standby) {
 			"it is unknown whether slot %s would survive a failover to %s: %s", name, host.address, host.err)
 
 	case host.slot == nil && !t.isFailoverSlot():
-		fs.reportReplacement(t, fault.CodeFailoverLosesSlot,
+		fs.reportUnavoidableSlotLoss(t, fault.CodeFailoverLosesSlot,
 			"slot %s would not survive a failover to %s, which has no copy of it", name, host.address)
 
 	case host.slot == nil:
@@ -162,7 +162,7 @@ func (fs *report) checkStandby(t topology, host standby) {
 			"standby server %s has a slot %s of its own, which retains WAL and prevents synchronization", host.address, name)
 
 	case host.slot.Health() == slot.Lost:
-		fs.reportReplacement(t, fault.CodeFailoverLosesSlot,
+		fs.reportUnavoidableSlotLoss(t, fault.CodeFailoverLosesSlot,
 			"slot %s would not survive a failover to %s, where its copy has been invalidated", name, host.address)
 
 	case isSynchronizing:
@@ -179,9 +179,9 @@ func (fs *report) checkStandby(t topology, host standby) {
 	}
 }
 
-// reportReplacement reports a loss of the slot that no setting of PostgreSQL prevents. That is a warning only if the
-// forwarders would not replace the slot.
-func (fs *report) reportReplacement(t topology, code fault.Code, format string, args ...any) {
+// reportUnavoidableSlotLoss reports a loss of the slot that no setting of PostgreSQL prevents.
+// That is a warning only if the forwarders would not replace the slot.
+func (fs *report) reportUnavoidableSlotLoss(t topology, code fault.Code, format string, args ...any) {
 	if t.leader.DisableRecovery {
 		fs.Warn(code, fixKeepRecovery, format, args...)
 
@@ -241,7 +241,7 @@ func (fs *report) checkUnlistedStandbys(t topology) {
 			observed+": slot %s survives a failover only to one with sync_replication_slots", t.slot.Name)
 
 	default:
-		fs.reportReplacement(t, fault.CodeFailoverUnknown,
+		fs.reportUnavoidableSlotLoss(t, fault.CodeFailoverUnknown,
 			observed+": PostgreSQL does not synchronize slot %s, so it survives a failover only if a program such as Patroni copies it", t.slot.Name)
 	}
 }

@@ -3,19 +3,50 @@ package check
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
+// connectAndInspectPostgres opens c.conn, and reads what the checks of PostgreSQL examine: the outbox's
+// definition (c.Outbox), and the catalog entries of its table, publication and slot (c.inst).
+func (c *fullCheck) connectAndInspectPostgres(ctx context.Context) error {
+	var err error
+	if c.conn, err = pg.Connect(ctx, c.Postgres, applicationName); err != nil {
+		return err
+	}
+
+	// A locked table is a finding, not a reason to hang.
+	if _, err := c.conn.Exec(ctx, "SET lock_timeout = '3s'"); err != nil {
+		return fmt.Errorf("set lock_timeout: %w", err)
+	}
+
+	outbox, err := c.Load(ctx, c.conn)
+	if err != nil {
+		return err
+	}
+	c.Outbox = outbox
+
+	startedAt := time.Now()
+	if c.inst, err = catalog.Inspect(ctx, c.conn, c.Outbox); err != nil {
+		return err
+	}
+	c.postgresSkew = c.inst.Server.Now.Sub(startedAt)
+
+	return nil
+}
+
 // checkPostgres checks the server's settings, the table, the publication, the role's privileges and
 // the standby servers. The state of the slot is left to checkSlot.
 func (c *fullCheck) checkPostgres(ctx context.Context) {
-	if c.inst == nil {
+	if !c.isPostgresInspected() {
 		return
 	}
 
@@ -25,17 +56,17 @@ func (c *fullCheck) checkPostgres(ctx context.Context) {
 	c.findings.checkExistingRows(ctx, c.conn, c.inst)
 
 	c.addError(c.checkPostgresRisks(ctx), fixPostgres)
-	c.checkReplicationConnection(ctx)
+	c.replication = c.openReplicationConnection(ctx)
 
 	leader := c.readLastLeader(ctx)
-	c.addError(c.checkStandbys(ctx, leader), fixPostgres)
+	c.addError(c.checkSynchronousStandbys(ctx, leader), fixPostgres)
 	c.addError(c.checkFailover(ctx, leader), fixPostgres)
 }
 
 // readLastLeader returns what the most recently active forwarder has stored about itself, including
 // its options. If there is no such report, the zero value stands for the default options.
 func (c *fullCheck) readLastLeader(ctx context.Context) ledger.LeaderReport {
-	// Other checks report why the ledger cannot be read.
+	// Other checks report why the forwarder's tables cannot be read.
 	state, err := ledger.New(c.conn, c.Outbox).Source.State(ctx)
 	if err != nil || state.Leader == nil {
 		return ledger.LeaderReport{}
@@ -44,8 +75,8 @@ func (c *fullCheck) readLastLeader(ctx context.Context) ledger.LeaderReport {
 	return *state.Leader
 }
 
-// checkStandbys reports what stops delivery under synchronous replication.
-func (c *fullCheck) checkStandbys(ctx context.Context, leader ledger.LeaderReport) error {
+// checkSynchronousStandbys reports what stops delivery under synchronous replication.
+func (c *fullCheck) checkSynchronousStandbys(ctx context.Context, leader ledger.LeaderReport) error {
 	if c.inst.Server.InRecovery {
 		return nil
 	}
@@ -68,7 +99,7 @@ func (c *fullCheck) checkStandbys(ctx context.Context, leader ledger.LeaderRepor
 
 // checkPostgresRisks reports the privileges and settings that a forwarder does not check when it starts.
 func (c *fullCheck) checkPostgresRisks(ctx context.Context) error {
-	if err := c.findings.listWriters(ctx, c.conn, c.Outbox.Table); err != nil {
+	if err := c.findings.reportWriters(ctx, c.conn, c.Outbox.Table); err != nil {
 		return err
 	}
 	if err := c.findings.checkExposure(ctx, c.conn, c.Outbox); err != nil {
@@ -96,14 +127,17 @@ func (c *fullCheck) checkPostgresRisks(ctx context.Context) error {
 	return c.findings.checkReplicaIdentity(ctx, c.conn, c.Outbox.Table)
 }
 
-// checkReplicationConnection opens the connection from which a forwarder streams.
-func (c *fullCheck) checkReplicationConnection(ctx context.Context) {
+// openReplicationConnection connects as a forwarder does in order to stream. If it returns nil, a
+// finding says why.
+func (c *fullCheck) openReplicationConnection(ctx context.Context) *replication.Conn {
 	if c.findings.Has(fault.CodeServerRole) || c.findings.Has(fault.CodeServerWALLevel) {
-		return // The attempt would fail with a less precise fix.
+		return nil // The attempt would fail with a less precise fix.
 	}
 
-	var err error
-	if c.replication, err = replication.Connect(ctx, replication.Config(c.Postgres), applicationName); err != nil {
+	conn, err := replication.Connect(ctx, replication.Config(c.Postgres), applicationName)
+	if err != nil {
 		c.addError(fmt.Errorf("open replication connection: %w", err), fixPostgres)
 	}
+
+	return conn
 }

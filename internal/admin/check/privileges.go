@@ -58,8 +58,8 @@ func (fs *report) checkRestrictions(ctx context.Context, conn *pg.Conn, inst *ca
 	return nil
 }
 
-// listWriters names the roles that can publish events by inserting into the outbox.
-func (fs *report) listWriters(ctx context.Context, conn *pg.Conn, outbox decode.TableName) error {
+// reportWriters names the roles that can publish events by inserting into the outbox.
+func (fs *report) reportWriters(ctx context.Context, conn *pg.Conn, outbox decode.TableName) error {
 	writers, err := catalog.ReadWriters(ctx, conn, outbox, outbox, "INSERT")
 	if err != nil {
 		return err
@@ -78,9 +78,9 @@ func (fs *report) listWriters(ctx context.Context, conn *pg.Conn, outbox decode.
 }
 
 // checkExposure warns if a role can write to the forwarder's own tables, but not to the outbox table.
-// Those tables hold the receipts, which record what has been delivered. A forged receipt lets prune
-// delete an undelivered row, or has the leader publish a forged dead letter. A deleted receipt makes
-// recover publish its rows again.
+// Those tables hold the receipts, which record what has been delivered. A forged receipt lets the prune
+// command delete an undelivered row, or has a forwarder publish a forged dead letter. A deleted receipt
+// makes the recover command publish its rows again.
 func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	for _, grant := range catalog.RequiredGrants(outbox).Internal() {
 		exposed, err := readExposure(ctx, conn, grant.Table, outbox.Table)
@@ -96,7 +96,8 @@ func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox defin
 		}
 	}
 
-	// A forged dead letter in an inbox reaches the handler. The grants in the state schema are reported with its version.
+	// Default privileges can likewise expose a consumer's inbox tables, where a forged dead letter would
+	// reach the consumer's handler.
 	grants, err := catalog.ReadInboxDefaultGrants(ctx, conn)
 	fs.Append(rules.DefaultGrants(grants)...)
 

@@ -9,7 +9,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
@@ -18,15 +17,8 @@ import (
 // checkSlot reports whether the replication slot can deliver events: it must exist, be decodable, keep
 // its WAL, and not be held by another program.
 func (c *fullCheck) checkSlot(ctx context.Context) {
-	if c.inst == nil {
+	if !c.isPostgresInspected() {
 		return
-	}
-
-	// A database that was restored from a backup usually has no slot. The operator has to learn that
-	// it is older than the stream before being told to replace the slot.
-	if c.canCompareServers() {
-		identity := reconcile.IdentityOptions{RefuseNewCluster: !c.AcceptNewCluster}
-		c.addError(reconcile.CheckIdentity(ctx, c.conn, c.nats.Reader(c.Outbox.Stream), c.Outbox, identity), fixJetStream)
 	}
 
 	c.findings.Append(rules.Slot(c.inst)...)
@@ -55,7 +47,7 @@ func (c *fullCheck) checkSlotHolder(ctx context.Context) error {
 		return err
 	}
 
-	// One of our commands holds the slot only briefly, and through SQL, which leaves Holder empty.
+	// Holder is empty if the slot is read through SQL, as other outbox-cdc commands do for a moment.
 	if state.Holder != "" && state.ActivePID == uint32(*activity.Slot.ActivePID) {
 		c.findings.Fail(fault.CodeSlotHeld, "stop that program, but do not let it drop the slot",
 			"no forwarder can acquire slot %s: process %d of application %q is reading it", c.Outbox.Slot, state.ActivePID, state.Holder)
@@ -83,14 +75,15 @@ func (fs *report) checkDecoding(ctx context.Context, conn *pg.Conn, inst *catalo
 		fs.Warn(fault.CodeSlotUnchecked, inst.Outbox.Command("status")+" # shows whether a leader can decode it",
 			"whether the server can decode slot %s is unknown: %v", inst.Outbox.Slot, err)
 	case pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded:
-		// A leader needs neither the free slot nor the temporary file of this attempt.
+		// The attempt has run out of slots or of temporary file space. A forwarder needs neither.
 	case err != nil && fs.For(requiredOperations).Fault() == nil:
 		fs.Append(failure(slot.ExplainPluginError(err), fixPostgres))
 	}
 }
 
-// checkSlotHeadroom warns once the slot has used half of max_slot_wal_keep_size. By the time it is
-// unreserved, the next checkpoint may already invalidate it.
+// checkSlotHeadroom warns once the slot has used half of max_slot_wal_keep_size. With a limit of
+// 10 GB, a slot that retains 6 GB has 4 GB left, and the fix suggests 24 GB. Waiting until PostgreSQL
+// shows the slot as unreserved would be too late: the next checkpoint may then invalidate it.
 func (fs *report) checkSlotHeadroom(inst *catalog.Installation) {
 	info := inst.Slot
 

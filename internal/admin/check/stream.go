@@ -17,11 +17,35 @@ const minDuplicateWindow = 30 * time.Second
 // maxAgeFlag is the limit that the fixes recommend.
 const maxAgeFlag = "--max-age 30d"
 
+// connectAndInspectNATS opens c.nats, and reads the stream's status into c.stream. An error is kept in
+// c.natsFailure, so that checkStream can list it after the findings about PostgreSQL.
+func (c *fullCheck) connectAndInspectNATS(ctx context.Context) {
+	var err error
+	if c.nats, err = stream.Dial(ctx, c.NATS); err != nil {
+		c.natsFailure = rules.Findings{failure(err, fixNATSConnection)}
+		return
+	}
+
+	// Without a definition, the name of the stream would be a guess.
+	if c.Outbox.Stream == "" {
+		return
+	}
+
+	info, err := c.nats.StreamStatus(ctx, c.Outbox.Stream)
+	if err != nil {
+		c.natsFailure = rules.Findings{failure(err, fixJetStream)}
+		return
+	}
+
+	c.stream = info
+	c.natsSkew = time.Until(info.ServerTime)
+}
+
 // checkStream reports whether NATS is reachable, and has a stream that fits the outbox.
 func (c *fullCheck) checkStream(ctx context.Context) {
 	c.findings.Append(c.natsFailure...)
 
-	if c.stream.Name == "" {
+	if !c.isStreamInspected() {
 		return
 	}
 
@@ -98,7 +122,7 @@ func (fs *report) checkRepublish(ctx context.Context, nats *stream.Client, info 
 		return
 	}
 
-	// Without the permission to list streams, one has to be assumed.
+	// Without the permission to list streams, assume that such a stream exists, and use a placeholder.
 	targets, err := nats.StreamsCovering(ctx, mappedToken.ReplaceAllString(info.RepublishTo, "*"))
 	if err != nil {
 		targets = []string{"STREAM"}

@@ -58,7 +58,7 @@ func (fs *report) checkExistingRows(ctx context.Context, conn *pg.Conn, inst *ca
 // checkAppendFunction checks outbox_append, the SQL function that producers call. It must run last:
 // several checks are skipped after a failure, and a broken function is no reason to skip them.
 func (c *fullCheck) checkAppendFunction(ctx context.Context) {
-	if c.inst == nil {
+	if !c.isPostgresInspected() {
 		return
 	}
 
@@ -156,6 +156,31 @@ func (fs *report) checkDefaultPartition(ctx context.Context, conn *pg.Conn, outb
 		fs.Warn(fault.CodeTableDefaultPartition,
 			"move them to a standalone table, and then attach that: see \"Rows in the default partition\" in docs/SCALING.md",
 			"the default partition %s has rows: moving them to an attached partition, as pg_partman does, publishes them again", name)
+	}
+
+	return nil
+}
+
+// checkTableUsers warns about foreign keys to the table, and about other outboxes that publish the
+// same rows. Outboxes may share a table only as shards, whose publications have disjoint row filters.
+func (fs *report) checkTableUsers(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
+	keys, err := rules.ForeignKeys(ctx, conn, outbox.Table)
+	if err != nil {
+		return err
+	}
+
+	fs.Append(keys...)
+
+	others, err := catalog.ReadTablePeers(ctx, conn, outbox)
+	if err != nil {
+		return err
+	}
+
+	for _, other := range others {
+		if !other.IsShard {
+			fs.Warn(fault.CodeTableShared, "give both publications row filters that do not overlap, or uninstall one of the outboxes",
+				"outbox %s also publishes rows of %s: they are delivered twice, and never pruned", other.Slot, outbox.Table)
+		}
 	}
 
 	return nil

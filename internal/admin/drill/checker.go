@@ -70,7 +70,7 @@ func (c *Checker) Add(number int64) {
 func (c *Checker) addLate(number int64) {
 	delete(c.missing, number)
 
-	// An event that an earlier fault lost still counts as lost when recover republishes it.
+	// An event that an earlier fault lost still counts as lost when the recover command republishes it.
 	if number <= c.highestBeforeGap {
 		return
 	}

@@ -2,8 +2,11 @@ package drill
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+
+	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -86,4 +89,47 @@ func leftovers(slot string, failovers []Failover, cleaned []string) []Leftover {
 	}
 
 	return list
+}
+
+const (
+	dropSlotSQL = `
+		SELECT pg_drop_replication_slot(slot_name)
+		FROM pg_replication_slots
+		WHERE slot_name = $1`
+
+	dropPublicationSQL = `DROP PUBLICATION IF EXISTS %s`
+	dropSchemaSQL      = `DROP SCHEMA IF EXISTS %s CASCADE`
+)
+
+// remove deletes whichever parts of the sandbox exist.
+func (s *sandbox) remove(ctx context.Context) error {
+	err := s.nats.Do(ctx, "delete stream "+s.name, func(ctx context.Context, js jetstream.JetStream) error {
+		if err := js.DeleteStream(ctx, s.name); !errors.Is(err, jetstream.ErrStreamNotFound) {
+			return err
+		}
+
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+
+	// The drill's first connection may not have survived the operator's faults.
+	conn, err := s.connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close(ctx) }()
+
+	if _, err := conn.Exec(ctx, terminateWalsenderSQL, s.name); err != nil {
+		return fmt.Errorf("release slot %s: %w", s.name, err)
+	}
+	if _, err := conn.Exec(ctx, dropSlotSQL, s.name); err != nil {
+		return fmt.Errorf("drop slot %s: %w", s.name, err)
+	}
+	if _, err := conn.Exec(ctx, s.sql(dropPublicationSQL)); err != nil {
+		return fmt.Errorf("drop publication %s: %w", s.name, err)
+	}
+
+	return pg.Exec(ctx, conn, "drop schema "+s.name, s.sql(dropSchemaSQL))
 }

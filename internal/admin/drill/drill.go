@@ -7,8 +7,6 @@ import (
 	"io"
 	"log/slog"
 	"os"
-	"os/exec"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -114,7 +112,7 @@ func Run(ctx context.Context, cfg Config) (Report, error) {
 	// Remove what a killed drill may have left, before anything is created. A user who may not delete the
 	// stream finds out now rather than during the cleanup.
 	if err := d.sandbox.remove(ctx); err != nil {
-		return Report{}, d.sandbox.explain(err)
+		return Report{}, d.sandbox.addPrivilegeHint(err)
 	}
 
 	report, err := d.runInSandbox(ctx, conn)
@@ -124,7 +122,7 @@ func Run(ctx context.Context, cfg Config) (Report, error) {
 			d.timeline.addf("%s", leftover)
 		}
 
-		return Report{}, d.sandbox.explain(err)
+		return Report{}, d.sandbox.addPrivilegeHint(err)
 	}
 
 	report.Failovers = d.failovers.list()
@@ -206,34 +204,6 @@ func (d *drill) runUnderLoad(ctx context.Context) error {
 
 func (d *drill) hasTimeLeft() bool {
 	return time.Since(d.startedAt) < d.cfg.Duration
-}
-
-// command returns an outbox-cdc command that operates on the sandbox.
-func (d *drill) command(args ...string) *exec.Cmd {
-	outbox := d.sandbox.outbox()
-	flags := []string{
-		"--slot", outbox.Slot,
-		"--state-schema", outbox.StateSchema,
-		"--log-format", "json",
-	}
-
-	return &exec.Cmd{
-		Path: d.executable,
-		Args: slices.Concat([]string{d.executable}, args, flags),
-		Env:  d.cfg.Environment,
-	}
-}
-
-func (d *drill) startCommand() *exec.Cmd {
-	args := []string{"start", "--http", "off"}
-
-	// The operator may promote a standby server that has no slot. With injected faults, however,
-	// automatic recovery would hide a loss.
-	if !d.cfg.Observe {
-		args = append(args, "--recover=false")
-	}
-
-	return d.command(args...)
 }
 
 // waitUntil polls a condition, and reports whether it became true within waitTimeout.

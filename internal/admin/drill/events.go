@@ -41,10 +41,7 @@ const (
 
 // writeEvents commits numbered events until ctx is canceled, and reconnects after every error.
 func (d *drill) writeEvents(ctx context.Context) {
-	for {
-		if err := d.writeSession(ctx); err == nil {
-			return
-		}
+	for d.writeSession(ctx) != nil {
 		if !sleep(ctx, reconnectInterval) {
 			return
 		}

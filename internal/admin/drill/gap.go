@@ -14,6 +14,7 @@ import (
 const (
 	lockOutboxSQL = `LOCK TABLE %s.outbox IN SHARE MODE`
 
+	// The drill numbers its events from 1, and stores the number as aggregate_version.
 	lastEventSQL = `
 		SELECT coalesce(max(aggregate_version), 0), pg_current_wal_insert_lsn()::text
 		FROM %s.outbox`

@@ -63,7 +63,7 @@ func (n *node) start() (err error) {
 		"--"+PostgresProxyFlag, n.postgres.Address(),
 		"--"+NATSProxyFlag, n.nats.Address(),
 	)
-	command.Stderr = &devstack.LineWriter{Each: n.readLogLine}
+	command.Stderr = &devstack.LineWriter{Each: n.applyLogLine}
 
 	n.status.Store(&nodeStatus{state: forwarder.Connecting})
 	n.process, err = devstack.StartProcess(command)
@@ -71,9 +71,9 @@ func (n *node) start() (err error) {
 	return err
 }
 
-// readLogLine updates the node and its pair from one log record. It relies only on the attributes,
+// applyLogLine updates the node and its pair from one log record. It relies only on the attributes,
 // because the wording of a message may change.
-func (n *node) readLogLine(line string) {
+func (n *node) applyLogLine(line string) {
 	n.relayLogLine(line)
 
 	var record struct {

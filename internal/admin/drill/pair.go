@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"os"
 	"os/exec"
+	"slices"
 	"sync/atomic"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -91,4 +92,33 @@ func (p *pair) close() {
 
 func (p *pair) String() string {
 	return fmt.Sprintf("%s, %s", p.nodes[0], p.nodes[1])
+}
+
+// startCommand returns the command that each process of the pair runs.
+func (d *drill) startCommand() *exec.Cmd {
+	args := []string{"start", "--http", "off"}
+
+	// The operator may promote a standby server that has no slot. With injected faults, however,
+	// automatic recovery would hide a loss.
+	if !d.cfg.Observe {
+		args = append(args, "--recover=false")
+	}
+
+	return d.command(args...)
+}
+
+// command returns an outbox-cdc command that operates on the drill's temporary outbox.
+func (d *drill) command(args ...string) *exec.Cmd {
+	outbox := d.sandbox.outbox()
+	flags := []string{
+		"--slot", outbox.Slot,
+		"--state-schema", outbox.StateSchema,
+		"--log-format", "json",
+	}
+
+	return &exec.Cmd{
+		Path: d.executable,
+		Args: slices.Concat([]string{d.executable}, args, flags),
+		Env:  d.cfg.Environment,
+	}
 }

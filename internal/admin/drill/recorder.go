@@ -17,7 +17,8 @@ type recorder struct {
 	newestEvent  time.Time
 	longestDelay time.Duration
 
-	// Latencies are sampled only for events written after healthySince, which is zero during a fault.
+	// Latencies are sampled only for events written after healthySince, and not during a fault.
+	isInFault    bool
 	healthySince time.Time
 	latencies    []time.Duration
 }
@@ -47,7 +48,7 @@ func (r *recorder) add(e event) {
 	latency := time.Since(r.newestEvent)
 	r.longestDelay = max(r.longestDelay, latency)
 
-	undisturbed := !r.healthySince.IsZero() && r.newestEvent.After(r.healthySince)
+	undisturbed := !r.isInFault && r.newestEvent.After(r.healthySince)
 	if undisturbed && len(r.latencies) < maxLatencySamples {
 		r.latencies = append(r.latencies, latency)
 	}
@@ -58,13 +59,14 @@ func (r *recorder) beginFault() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	r.healthySince = time.Time{}
+	r.isInFault = true
 }
 
 func (r *recorder) endFault() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
+	r.isInFault = false
 	r.healthySince = time.Now()
 }
 

@@ -13,7 +13,7 @@ type Report struct {
 	Events int64 `json:"events"`
 	Findings
 
-	// Repaired counts the events that the drill made the slot miss and that recover republished.
+	// Repaired counts the events that the drill made the slot miss and that the recover command republished.
 	Repaired int64 `json:"repaired"`
 
 	LongestDelay    float64 `json:"longest_delay_seconds"`

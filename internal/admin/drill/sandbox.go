@@ -2,12 +2,10 @@ package drill
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/jackc/pgerrcode"
-	"github.com/nats-io/nats.go/jetstream"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
@@ -35,24 +33,14 @@ const (
 // publishes twice.
 const duplicateWindow = 100 * time.Millisecond
 
-const (
-	// lockNameSQL derives the name of the sandbox from the database, and tries to lock that name.
-	lockNameSQL = `
-		WITH sandbox AS (
-			SELECT 'outbox_cdc_drill_' || left(md5(system_identifier || current_database()), 8) AS name
-			FROM pg_control_system()
-		)
-		SELECT name, pg_try_advisory_lock(hashtext(name))
-		FROM sandbox`
-
-	dropSlotSQL = `
-		SELECT pg_drop_replication_slot(slot_name)
-		FROM pg_replication_slots
-		WHERE slot_name = $1`
-
-	dropPublicationSQL = `DROP PUBLICATION IF EXISTS %s`
-	dropSchemaSQL      = `DROP SCHEMA IF EXISTS %s CASCADE`
-)
+// lockNameSQL derives the name of the sandbox from the database, and tries to lock that name.
+const lockNameSQL = `
+	WITH sandbox AS (
+		SELECT 'outbox_cdc_drill_' || left(md5(system_identifier || current_database()), 8) AS name
+		FROM pg_control_system()
+	)
+	SELECT name, pg_try_advisory_lock(hashtext(name))
+	FROM sandbox`
 
 // lockSandboxName returns the name of the sandbox, and locks it until conn is closed. The name is
 // derived from the database, so that a drill finds what a killed one has left.
@@ -149,41 +137,8 @@ func (s *sandbox) streamSize(ctx context.Context, replicas int) (int64, error) {
 	return size, nil
 }
 
-// remove deletes whichever parts of the sandbox exist.
-func (s *sandbox) remove(ctx context.Context) error {
-	err := s.nats.Do(ctx, "delete stream "+s.name, func(ctx context.Context, js jetstream.JetStream) error {
-		if err := js.DeleteStream(ctx, s.name); !errors.Is(err, jetstream.ErrStreamNotFound) {
-			return err
-		}
-
-		return nil
-	})
-	if err != nil {
-		return err
-	}
-
-	// The drill's first connection may not have survived the operator's faults.
-	conn, err := s.connect(ctx)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = conn.Close(ctx) }()
-
-	if _, err := conn.Exec(ctx, terminateWalsenderSQL, s.name); err != nil {
-		return fmt.Errorf("release slot %s: %w", s.name, err)
-	}
-	if _, err := conn.Exec(ctx, dropSlotSQL, s.name); err != nil {
-		return fmt.Errorf("drop slot %s: %w", s.name, err)
-	}
-	if _, err := conn.Exec(ctx, s.sql(dropPublicationSQL)); err != nil {
-		return fmt.Errorf("drop publication %s: %w", s.name, err)
-	}
-
-	return pg.Exec(ctx, conn, "drop schema "+s.name, s.sql(dropSchemaSQL))
-}
-
-// explain adds to the error for a missing privilege that a drill needs more of them than a forwarder.
-func (s *sandbox) explain(err error) error {
+// addPrivilegeHint adds to the error for a missing privilege that a drill needs more of them than a forwarder.
+func (s *sandbox) addPrivilegeHint(err error) error {
 	failure := *fault.Classify(err)
 
 	switch {

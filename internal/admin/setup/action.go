@@ -2,16 +2,11 @@ package setup
 
 import (
 	"encoding/json"
-	"errors"
 
-	"github.com/jackc/pgerrcode"
-
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
-// Part is something that setup creates.
+// Part is something that setup creates or uninstall removes.
 type Part string
 
 // The parts, in the order in which they are reported. The stream is created first; see apply.go.
@@ -23,13 +18,21 @@ const (
 	PartDefinition  Part = "definition"
 	PartBackfill    Part = "backfill"
 	PartSlot        Part = "slot"
+
+	// Only [Uninstall] reports these parts.
+	PartEvents  Part = "events"
+	PartRecords Part = "records"
+	PartSchema  Part = "schema"
 )
 
-// The values of Action.Result. Applying an action turns ResultMissing into one of the others.
+// The values of Action.Result and Removal.Result. Setup turns ResultMissing into ResultCreated, or into
+// ResultExists if a concurrent setup was first. An uninstall reports a part as missing, dropped or kept.
 const (
 	ResultExists  = "exists"
 	ResultMissing = "missing"
 	ResultCreated = "created"
+	ResultDropped = "dropped"
+	ResultKept    = "kept"
 )
 
 // Action describes what setup would do, or has done, about a part.
@@ -48,42 +51,17 @@ type Action struct {
 	Rows *reconcile.BackfillResult `json:"rows,omitempty"`
 }
 
-// errExists means that a concurrent setup has created a part since it was found missing.
-var errExists = errors.New("created concurrently")
-
 func existing(part Part, name string) *Action {
 	return &Action{Part: part, Name: name, Result: ResultExists}
 }
 
-// creationResult converts the error of an attempt to create a part into an Action.Result. Losing the
-// race against a concurrent setup is not an error.
-func creationResult(err error) (string, error) {
-	switch {
-	case err == nil:
-		return ResultCreated, nil
-	case errors.Is(err, errExists), isDuplicate(err):
-		return ResultExists, nil
-	default:
-		return ResultMissing, err
-	}
-}
+// Removal is what [Uninstall] has done, or would do, about a part.
+type Removal struct {
+	Part   Part   `json:"part"`
+	Name   string `json:"name"`
+	Result string `json:"result"`
 
-// isDuplicate reports whether a concurrent setup created the object first. If its transaction was
-// still open, the conflict surfaces in a unique index of the catalog.
-func isDuplicate(err error) bool {
-	state := pg.SQLState(err)
-
-	return state == pgerrcode.DuplicateObject || state == pgerrcode.UniqueViolation
-}
-
-// explainDenial gives a hint to the error of a DDL statement that the role may not run. The
-// forwarder's least-privilege role is not meant to.
-func explainDenial(err error) error {
-	if pg.SQLState(err) != pgerrcode.InsufficientPrivilege {
-		return err
-	}
-
-	const hint = "repeat the command as the owner of the outbox table and of the state schema: change the user in --database-url"
-
-	return fault.NewOperator(fault.CodePostgres, "", hint, err)
+	// Reason says why a part is kept. Command removes it, and is empty if something else may need it.
+	Reason  string `json:"reason,omitempty"`
+	Command string `json:"command,omitempty"`
 }

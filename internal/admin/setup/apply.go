@@ -2,8 +2,13 @@ package setup
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+
+	"github.com/jackc/pgerrcode"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Apply creates the missing parts, and calls report for each of the actions in order. It changes nothing if
@@ -28,7 +33,8 @@ func (p *Planner) Apply(ctx context.Context, report func(Action)) error {
 		return err
 	}
 
-	if err := after.Plan.Findings.Fault(); err != nil || p.stream.action == nil {
+	isStreamOmitted := p.stream.action == nil
+	if err := after.Plan.Findings.Fault(); err != nil || isStreamOmitted {
 		return err
 	}
 
@@ -81,8 +87,8 @@ func (p *Planner) applyAction(ctx context.Context, action *Action) (err error) {
 	case PartBackfill:
 		action.Rows, err = p.recordBackfill(ctx)
 	case PartSlot:
-		// Like the stage, the options are those from before this setup stored anything.
-		err = createSlot(ctx, p.conn, p.nats, p.Plan.opts, p.stage)
+		// Unlike p.opts, p.Plan.opts still show whether the outbox was defined before this setup.
+		err = createSlot(ctx, p.conn, p.nats, p.Plan.opts, p.prior.stage)
 	default:
 		err = fmt.Errorf("setup cannot create a part of kind %s", action.Part)
 	}
@@ -90,4 +96,28 @@ func (p *Planner) applyAction(ctx context.Context, action *Action) (err error) {
 	action.Result, err = creationResult(err)
 
 	return err
+}
+
+// errExists means that a concurrent setup has created a part since it was found missing.
+var errExists = errors.New("created concurrently")
+
+// creationResult converts the error of an attempt to create a part into an Action.Result. Losing the
+// race against a concurrent setup is not an error.
+func creationResult(err error) (string, error) {
+	switch {
+	case err == nil:
+		return ResultCreated, nil
+	case errors.Is(err, errExists), isDuplicate(err):
+		return ResultExists, nil
+	default:
+		return ResultMissing, err
+	}
+}
+
+// isDuplicate reports whether a concurrent setup created the object first. If its transaction was
+// still open, the conflict surfaces in a unique index of the catalog.
+func isDuplicate(err error) bool {
+	state := pg.SQLState(err)
+
+	return state == pgerrcode.DuplicateObject || state == pgerrcode.UniqueViolation
 }

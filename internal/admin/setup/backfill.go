@@ -46,6 +46,14 @@ func ParseBackfill(rows, condition string) (Backfill, error) {
 	}
 }
 
+// priorState is what a setup finds before it changes anything. A [Backfill] has to be chosen only if the
+// table has rows and no earlier setup has recorded a choice.
+type priorState struct {
+	// stage is how far earlier setups have got.
+	stage   ledger.SetupStage
+	hasRows bool
+}
+
 func readStage(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (ledger.SetupStage, error) {
 	state, err := ledger.New(conn, outbox).Source.State(ctx)
 	if pg.SQLState(err) == pgerrcode.UndefinedTable {
@@ -55,24 +63,27 @@ func readStage(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (le
 	return state.Stage, err
 }
 
-// readProgress reads whether the table has rows, and how far earlier setups have got.
-func (p *Planner) readProgress(ctx context.Context, inst *catalog.Installation) (err error) {
+const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`
+
+// readPriorState reads whether the table has rows, and how far earlier setups have got.
+func (p *Planner) readPriorState(ctx context.Context, inst *catalog.Installation) (prior priorState, err error) {
 	// The rows are read first. If a concurrent setup finishes and a producer inserts a row in
 	// between, the opposite order would see a new outbox with rows, and demand a backfill.
 	if inst.Table != nil {
-		if p.hasRows, err = p.readHasRows(ctx); err != nil {
-			return err
+		query := fmt.Sprintf(hasRowsSQL, p.opts.Table.Sanitize())
+		if err := p.conn.QueryRow(ctx, query).Scan(&prior.hasRows); err != nil {
+			return prior, fmt.Errorf("read %s: %w", p.opts.Table, err)
 		}
 	}
 
-	p.stage, err = readStage(ctx, p.conn, p.opts.Outbox)
+	prior.stage, err = readStage(ctx, p.conn, p.opts.Outbox)
 
-	return err
+	return prior, err
 }
 
 // planBackfill plans the decision about existing rows, unless an earlier setup has made it.
 func (p *Planner) planBackfill(ctx context.Context, inst *catalog.Installation) error {
-	if p.stage == ledger.StageNew {
+	if p.prior.stage == ledger.StageNew {
 		return p.planFirstBackfill(ctx, inst)
 	}
 
@@ -81,16 +92,6 @@ func (p *Planner) planBackfill(ctx context.Context, inst *catalog.Installation) 
 	}
 
 	return nil
-}
-
-const hasRowsSQL = `SELECT EXISTS (SELECT FROM %s)`
-
-func (p *Planner) readHasRows(ctx context.Context) (exists bool, err error) {
-	if err := p.conn.QueryRow(ctx, fmt.Sprintf(hasRowsSQL, p.opts.Table.Sanitize())).Scan(&exists); err != nil {
-		return false, fmt.Errorf("read %s: %w", p.opts.Table, err)
-	}
-
-	return exists, nil
 }
 
 func (p *Planner) planFirstBackfill(ctx context.Context, inst *catalog.Installation) error {
@@ -118,7 +119,7 @@ func (p *Planner) planFirstBackfill(ctx context.Context, inst *catalog.Installat
 	}
 
 	// The backfill of an empty table is recorded too, but is not shown to the user.
-	if !p.hasRows {
+	if !p.prior.hasRows {
 		return nil
 	}
 
@@ -133,7 +134,7 @@ func (p *Planner) recordBackfill(ctx context.Context) (*reconcile.BackfillResult
 	backfill := p.opts.Backfill
 
 	// If the table was empty when the plan was made, any row in it now is new, and must be published.
-	if !p.hasRows {
+	if !p.prior.hasRows {
 		backfill = BackfillAll
 	}
 

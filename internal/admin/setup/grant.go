@@ -37,7 +37,7 @@ func forwarderGrants(outbox definition.Outbox, server catalog.Server, role strin
 		}
 	}
 
-	// The name is as has_KIND_privilege takes it, and the identifier as GRANT does.
+	// For the kind "schema", name is app, as in has_schema_privilege, and identifier is SCHEMA app, as in GRANT.
 	onObject := func(kind, name, identifier string, privileges ...string) forwarderGrant {
 		grant := forwarderGrant{
 			sql:     fmt.Sprintf("GRANT %s ON %s TO %s;", strings.Join(privileges, ", "), identifier, grantee),
@@ -117,35 +117,20 @@ func createRoleSQL(server catalog.Server, role string) string {
 // roleMatchesSQL takes a condition (%s) and the name of a role ($1).
 const roleMatchesSQL = `SELECT EXISTS (SELECT FROM pg_roles WHERE rolname = $1::text AND %s)`
 
-// planGrants fails if the grantee does not exist, unless a script is going to create it.
-func (p *Planner) planGrants(ctx context.Context) error {
-	role := p.opts.Grant
-	if role == "" {
-		return nil
-	}
-
+// checkGrantee looks up the role that --grant names. A missing role is an error, except in a dry run,
+// whose script creates the role.
+func (p *Planner) checkGrantee(ctx context.Context, role string) (isMissing bool, err error) {
 	var exists bool
 	if err := p.conn.QueryRow(ctx, fmt.Sprintf(roleMatchesSQL, "true"), role).Scan(&exists); err != nil {
-		return fmt.Errorf("look up role %s: %w", role, err)
+		return false, fmt.Errorf("look up role %s: %w", role, err)
 	}
 
-	p.Plan.isGranteeMissing = !exists
-
-	if p.opts.DryRun {
-		return nil
-	}
-
-	if !exists {
-		return fault.NewUsage(fmt.Sprintf("--grant: role %q does not exist", role),
+	if !exists && !p.opts.DryRun {
+		return true, fault.NewUsage(fmt.Sprintf("--grant: role %q does not exist", role),
 			"correct the name, or have the PostgreSQL administrator create the role, with a password: "+createRoleSQL(p.Plan.Server, role))
 	}
 
-	// The grantee's forwarder creates the slot that this role may not.
-	if !p.Plan.Server.CanReplicate {
-		p.opts.NoSlot = true
-	}
-
-	return nil
+	return !exists, nil
 }
 
 // lockGrantsSQL precedes a grant in its transaction, because concurrent grants on one object fail.

@@ -7,12 +7,13 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
 // Options specify what to create.
 type Options struct {
-	// Outbox is stored unless it has been already.
+	// Outbox names the table, slot and stream. The first setup stores it in PostgreSQL as the definition.
 	definition.Outbox
 
 	// StreamSpec configures a new stream, and needs no name. Its batch settings, and Replicas if it is 0, are chosen to
@@ -23,11 +24,12 @@ type Options struct {
 	NoStream bool
 	NoSlot   bool
 
-	// NoReplacement leaves the slot of an outbox that has had one to a forwarder, which first makes sure that
-	// this database is the one that has filled the stream. It also leaves a stream that has been deleted to recover.
+	// NoReplacement keeps setup from recreating a slot or a stream that the outbox has lost. The slot is
+	// left to a forwarder, which first rules out that the database was restored from a backup. The stream
+	// is left to the recover command.
 	NoReplacement bool
 
-	// Backfill applies only to the first setup of a source.
+	// Backfill chooses which existing rows are published. Only the first setup of an outbox uses it.
 	Backfill Backfill
 
 	// NoFailover creates a slot that is not synchronized to standby servers. It is ignored before
@@ -37,16 +39,19 @@ type Options struct {
 	// Grant is the exact name of a role that receives the privileges of a forwarder. It may be empty.
 	Grant string
 
-	// NATSErr is why no client could be passed to [NewPlanner], although the plan needs one.
+	// NATSErr is the error of a failed attempt to connect to NATS. The plan reports it together with the
+	// problems in PostgreSQL.
 	NATSErr error
 
 	// DryRun means that the plan is only going to be printed.
 	DryRun bool
 
-	// IsStreamNamed means that the user has chosen the stream, which may then be shared.
+	// IsStreamNamed means that the user has passed --stream. Only then may a new outbox join a stream that
+	// has another publisher.
 	IsStreamNamed bool
 
-	// TypedFlags are those of the user's command that a suggested one has to keep.
+	// TypedFlags are flags that the user has typed. If setup fails and suggests a corrected command, that
+	// command repeats them.
 	TypedFlags []definition.Flag
 
 	// SlotTimeout is how long creating the slot may wait for open transactions. Defaults to 30s.
@@ -68,4 +73,13 @@ func (o Options) Validate() error {
 	default:
 		return nil
 	}
+}
+
+// streamSubjects returns the subjects of a new stream, or none if the options do not determine them.
+func (o Options) streamSubjects() []string {
+	if len(o.StreamSpec.Subjects) > 0 {
+		return o.StreamSpec.Subjects
+	}
+
+	return rules.DefaultSubjects(o.Subject)
 }

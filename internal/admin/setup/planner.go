@@ -35,10 +35,8 @@ type Planner struct {
 	// steps are what Apply runs: the Actions, and the backfill of an empty table, which is not worth reporting.
 	steps []*Action
 
-	// stage is how far earlier setups have got, and hasRows whether the outbox table has any. Both
-	// are zero if a failure has kept the tables from being read.
-	stage   ledger.SetupStage
-	hasRows bool
+	// prior is not read if the tables are unusable. The plan then has a failure, and cannot be applied.
+	prior priorState
 }
 
 // NewPlanner inspects both servers without changing them, and makes the plan. nats may be nil if opts.NoStream is set.
@@ -75,8 +73,15 @@ func NewPlanner(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 		return nil, err
 	}
 
-	if err := p.planGrants(ctx); err != nil {
-		return nil, err
+	if opts.Grant != "" {
+		if plan.isGranteeMissing, err = p.checkGrantee(ctx, opts.Grant); err != nil {
+			return nil, err
+		}
+
+		// If the current role may not create the slot, a forwarder does so later, as the grantee.
+		if !opts.DryRun && !inst.Server.CanReplicate {
+			p.opts.NoSlot = true
+		}
 	}
 
 	p.stream = p.planStream(ctx, inst)
@@ -121,21 +126,21 @@ func (p *Planner) findObstacles(ctx context.Context, inst *catalog.Installation)
 
 // planParts adds an action for each part. If the options do not suffice for an existing table, it
 // plans nothing, and suggests another command instead.
-func (p *Planner) planParts(ctx context.Context, inst *catalog.Installation) error {
+func (p *Planner) planParts(ctx context.Context, inst *catalog.Installation) (err error) {
 	if !mayReadTables(inst) {
 		return nil
 	}
 
-	if err := p.readProgress(ctx, inst); err != nil {
+	if p.prior, err = p.readPriorState(ctx, inst); err != nil {
 		return err
 	}
 
 	if inst.Table != nil {
 		if problem := p.findOptionProblem(ctx, inst); problem != nil {
-			return p.suggestCommand(ctx, inst, *problem)
+			return p.replaceFindingsWithSuggestion(ctx, inst, *problem)
 		}
 
-		if err := p.reviewTable(ctx, inst); err != nil {
+		if err := p.addTableReview(ctx, inst); err != nil {
 			return err
 		}
 	}
@@ -153,13 +158,13 @@ func (p *Planner) planParts(ctx context.Context, inst *catalog.Installation) err
 		return err
 	}
 
-	isSlotOmitted := p.opts.NoSlot || (p.opts.NoReplacement && p.stage == ledger.StageReady)
+	isSlotOmitted := p.opts.NoSlot || (p.opts.NoReplacement && p.prior.stage == ledger.StageReady)
 	if !isSlotOmitted {
 		p.add(p.planSlot(inst))
 	}
 
 	// If the slot cannot be decoded and the stream is missing too, setup must still create the stream,
-	// because recover needs a stream to replace the slot. So the slot is not checked in that case.
+	// because the recover command needs a stream to replace the slot. So the slot is not checked then.
 	if !isSlotOmitted && !p.stream.isNew {
 		p.addFindings(rules.SlotDecodes(ctx, p.conn, inst))
 	}
@@ -167,7 +172,8 @@ func (p *Planner) planParts(ctx context.Context, inst *catalog.Installation) err
 	return nil
 }
 
-// mayReadTables reports whether the outbox table and the ledger are what they should be, and so safe to query.
+// mayReadTables reports whether the outbox table and the forwarder's own tables can be queried. They
+// cannot if, for example, --table names a view.
 func mayReadTables(inst *catalog.Installation) bool {
 	isOtherRelation := inst.Table != nil && !inst.Table.IsTable
 

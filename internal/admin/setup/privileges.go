@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/jackc/pgerrcode"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -118,4 +120,16 @@ func (p *Planner) checkSlotCreation(ctx context.Context, inst *catalog.Installat
 	}
 
 	return append(rules.ReplicationRole(inst.Server), rules.FreeSlots(inst, limits)...), nil
+}
+
+// explainDenial gives a hint to the error of a DDL statement that the role may not run. The
+// forwarder's least-privilege role is not meant to.
+func explainDenial(err error) error {
+	if pg.SQLState(err) != pgerrcode.InsufficientPrivilege {
+		return err
+	}
+
+	const hint = "repeat the command as the owner of the outbox table and of the state schema: change the user in --database-url"
+
+	return fault.NewOperator(fault.CodePostgres, "", hint, err)
 }

@@ -7,14 +7,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/rules"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
 // RecordStream copies the configuration of the outbox's stream to PostgreSQL. If someone deletes the
-// stream, NATS forgets its limits and replicas, and recover or setup recreates it from this copy.
+// stream, NATS forgets its limits and replicas, and the recover or setup command recreates it from this copy.
 // Nothing is recorded if the stream is missing or would not accept the outbox's events.
 func RecordStream(ctx context.Context, conn *pg.Conn, nats *stream.Client, outbox definition.Outbox) error {
 	info, err := nats.StreamStatus(ctx, outbox.Stream)
@@ -64,41 +62,4 @@ func ReplaceStream(ctx context.Context, nats *stream.Client, outbox definition.O
 	default:
 		return err
 	}
-}
-
-// readFormerStream returns the recorded configuration of a missing stream, or nil if there is none.
-func (p *Planner) readFormerStream(ctx context.Context, inst *catalog.Installation) (stream.Config, error) {
-	hasLedger := rules.Schema(inst.Schema, "").Fault() == nil
-	if p.opts.Lifecycle == definition.Proposed || !hasLedger {
-		return nil, nil
-	}
-
-	return ledger.New(p.conn, p.opts.Outbox).Source.StreamConfig(ctx)
-}
-
-// planReplacement plans a stream that differs from the former one only in the settings that the options have.
-func (p *Planner) planReplacement(former stream.Config) (streamPlan, error) {
-	if p.opts.NoReplacement {
-		return streamPlan{}, nil
-	}
-
-	config := former.Replacement(p.opts.StreamSpec)
-
-	encoded, err := config.JSON()
-	if err != nil {
-		return streamPlan{}, err
-	}
-
-	action := &Action{
-		Part:   PartStream,
-		Name:   p.opts.Stream,
-		Result: ResultMissing,
-		Stream: encoded,
-	}
-
-	findings := rules.NewStreamSubjects(config.Subjects(), p.opts.Subject)
-	findings.Warn(fault.CodeStreamRecreated, p.opts.Command("recover"),
-		"the new stream %s gets the settings of the former one, whose messages, sources and consumers are gone", p.opts.Stream)
-
-	return streamPlan{action: action, findings: findings, subjects: config.Subjects(), isNew: true, replacement: config}, nil
 }

@@ -1,18 +1,23 @@
 package setup
 
 import (
+	"cmp"
 	"context"
+	"slices"
+	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// reviewTable shows the owner of an existing table what the outbox is going to make of it. Such a table
+// addTableReview shows the owner of an existing table what the outbox is going to make of it. Such a table
 // was designed for something else, usually a poller. The plan gets a sample message, the columns that
 // are left out, and warnings about what may be a surprise.
-func (p *Planner) reviewTable(ctx context.Context, inst *catalog.Installation) error {
+func (p *Planner) addTableReview(ctx context.Context, inst *catalog.Installation) error {
 	preview, warnings := rules.NewestRow(ctx, p.conn, inst, p.stream.subjects)
 	p.Plan.Preview = preview
 	p.addFindings(warnings)
@@ -29,15 +34,15 @@ func (p *Planner) reviewTable(ctx context.Context, inst *catalog.Installation) e
 	}
 
 	p.Plan.Table = use
-	p.checkOrder()
+	p.warnIfUnordered(use)
 
 	return nil
 }
 
-// checkOrder warns if no column gives the order of insertion. A backfill or a recovery reads the table
+// warnIfUnordered warns if no column gives the order of insertion. A backfill or a recovery reads the table
 // instead of the WAL, and could then sort the rows only by when they were last written.
-func (p *Planner) checkOrder() {
-	if p.Plan.Table == nil || len(p.Plan.Table.Order) > 0 {
+func (p *Planner) warnIfUnordered(use *TableUse) {
+	if use == nil || len(use.Order) > 0 {
 		return
 	}
 
@@ -45,4 +50,42 @@ func (p *Planner) checkOrder() {
 
 	p.Plan.Findings.Warn(fault.CodeTableNoOrder, fix,
 		"no column of %s shows the order of its rows: in a backfill or a recovery, a row that was updated follows newer ones", p.opts.Table)
+}
+
+// TableUse says what becomes of the columns of a table that exists. Names are quoted where SQL requires it.
+type TableUse struct {
+	// Unpublished lists the columns that no message contains.
+	Unpublished []string `json:"unpublished_columns"`
+
+	// Order lists the columns by which a backfill or a recovery sorts rows.
+	Order []string `json:"backfill_order"`
+}
+
+// Lines returns the description in sentences.
+func (u TableUse) Lines() []string {
+	const lastWrite = "when the row was last written"
+
+	return []string{
+		"columns that are not published: " + cmp.Or(strings.Join(u.Unpublished, ", "), "none"),
+		"order of the backfill: " + strings.Join(append(slices.Clone(u.Order), lastWrite), ", then "),
+	}
+}
+
+// describeTableUse returns nil if the table has no column for the event ID, which [rules.Columns] has
+// reported already.
+func describeTableUse(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) (*TableUse, error) {
+	table, err := outboxtable.Describe(ctx, conn, inst.Outbox)
+	if fault.Is(err, fault.CodeColumnMissing) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	use := &TableUse{Unpublished: rules.UnpublishedColumns(inst), Order: []string{}}
+	for _, key := range table.Keys() {
+		use.Order = append(use.Order, key.Identifier)
+	}
+
+	return use, nil
 }

@@ -6,13 +6,10 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
-	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -29,56 +26,8 @@ const (
 	createFailoverSlotSQL = `SELECT pg_catalog.pg_create_logical_replication_slot(%s, 'pgoutput', failover => true)`
 )
 
-// CreateSlot creates the outbox's slot, and returns [ResultCreated] or [ResultExists]. A new slot does not
-// see earlier commits, so the undelivered rows are queued too: see [reconcile.CreateSlot]. A missing
-// publication is an error, and so is an existing slot that cannot deliver events.
-//
-// PostgreSQL first waits for all transactions that have written, in any database. After
-// opts.SlotTimeout, CreateSlot returns a transient error that names one of them. nats may be nil.
-func CreateSlot(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Options) (string, error) {
-	inst, err := catalog.Inspect(ctx, conn, opts.Outbox)
-	if err != nil {
-		return "", err
-	}
-
-	if inst.Slot != nil {
-		return ResultExists, rules.Slot(inst).Fault()
-	}
-
-	if inst.Publication == nil {
-		message := fmt.Sprintf("publication %s does not exist", opts.Publication)
-
-		return "", fault.NewOperator(fault.CodePublicationMissing, message, opts.Command("publication create"), nil)
-	}
-
-	if err := rules.Recoverable(ctx, conn, opts.Outbox); err != nil {
-		return "", err
-	}
-
-	stage, err := readStage(ctx, conn, opts.Outbox)
-	if err != nil {
-		return "", err
-	}
-
-	return creationResult(createSlot(ctx, conn, nats, opts, stage))
-}
-
-// CreateFirstSlot is like [CreateSlot], but does nothing if the outbox has ever had a slot.
-func CreateFirstSlot(ctx context.Context, conn *pg.Conn, opts Options) error {
-	if info, err := slot.Read(ctx, conn, opts.Slot); err != nil || info != nil {
-		return err
-	}
-
-	state, err := ledger.New(conn, opts.Outbox).Source.State(ctx)
-	if err != nil || state.Stage == ledger.StageReady {
-		return err
-	}
-
-	_, err = CreateSlot(ctx, conn, nil, opts)
-
-	return err
-}
-
+// planSlot plans the replication slot. A new slot sees only later commits, so the action has SQL for a
+// printed script only if the table is empty and the outbox has never had a slot ([ledger.StageReady]).
 func (p *Planner) planSlot(inst *catalog.Installation) *Action {
 	if inst.Slot != nil {
 		return existing(PartSlot, p.opts.Slot)
@@ -87,7 +36,7 @@ func (p *Planner) planSlot(inst *catalog.Installation) *Action {
 	action := &Action{Part: PartSlot, Name: p.opts.Slot, Result: ResultMissing}
 
 	// A slot that is created by SQL would miss the existing rows.
-	if p.hasRows || p.stage == ledger.StageReady {
+	if p.prior.hasRows || p.prior.stage == ledger.StageReady {
 		action.SQL = "-- Only outbox-cdc can create a slot that begins with the undelivered rows.\n"
 
 		return action
@@ -103,7 +52,8 @@ func (p *Planner) planSlot(inst *catalog.Installation) *Action {
 	return action
 }
 
-// createSlot returns errExists if another process has created the slot first.
+// createSlot creates the slot, and queues the undelivered rows for the forwarder. nats may be nil.
+// It returns errExists if another process has created the slot first.
 func createSlot(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Options, stage ledger.SetupStage) error {
 	// If the outbox has had a slot before, this database may have been restored from a backup, which a
 	// comparison with the stream reveals. A new outbox has no history to compare.

@@ -5,8 +5,10 @@ import (
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -31,14 +33,15 @@ func (p *Planner) planStream(ctx context.Context, inst *catalog.Installation) st
 		return streamPlan{}
 	}
 
-	plan, err := p.inspectStream(ctx, inst)
+	plan, err := p.tryPlanStream(ctx, inst)
 	plan.findings.AddError(err)
 
 	return plan
 }
 
-// inspectStream returns what it has found so far together with an error.
-func (p *Planner) inspectStream(ctx context.Context, inst *catalog.Installation) (plan streamPlan, err error) {
+// tryPlanStream plans to adopt an existing stream, to replace a deleted one, or to create the first.
+// After an error, the plan still has the findings up to that point.
+func (p *Planner) tryPlanStream(ctx context.Context, inst *catalog.Installation) (plan streamPlan, err error) {
 	if p.opts.NATSErr != nil {
 		return plan, p.opts.NATSErr
 	}
@@ -108,15 +111,6 @@ func (p *Planner) inspectStream(ctx context.Context, inst *catalog.Installation)
 	return plan, nil
 }
 
-// streamSubjects returns the subjects of a new stream, or none if the options do not determine them.
-func (o Options) streamSubjects() []string {
-	if len(o.StreamSpec.Subjects) > 0 {
-		return o.StreamSpec.Subjects
-	}
-
-	return rules.DefaultSubjects(o.Subject)
-}
-
 // newStreamSpec returns the settings of a new stream, with every feature that the server offers.
 func (p *Planner) newStreamSpec(ctx context.Context, subjects []string) (stream.Spec, error) {
 	version := p.nats.JetStreamVersion(ctx)
@@ -165,4 +159,42 @@ func (p *Planner) createStream(ctx context.Context, action *Action) error {
 	action.Stream, err = spec.JSON()
 
 	return err
+}
+
+// readFormerStream returns the recorded configuration of a missing stream, or nil if there is none.
+func (p *Planner) readFormerStream(ctx context.Context, inst *catalog.Installation) (stream.Config, error) {
+	hasLedger := rules.Schema(inst.Schema, "").Fault() == nil
+	if p.opts.Lifecycle == definition.Proposed || !hasLedger {
+		return nil, nil
+	}
+
+	return ledger.New(p.conn, p.opts.Outbox).Source.StreamConfig(ctx)
+}
+
+// planReplacement plans to recreate a deleted stream with its former configuration. Flags such as
+// --replicas override single settings.
+func (p *Planner) planReplacement(former stream.Config) (streamPlan, error) {
+	if p.opts.NoReplacement {
+		return streamPlan{}, nil
+	}
+
+	config := former.Replacement(p.opts.StreamSpec)
+
+	encoded, err := config.JSON()
+	if err != nil {
+		return streamPlan{}, err
+	}
+
+	action := &Action{
+		Part:   PartStream,
+		Name:   p.opts.Stream,
+		Result: ResultMissing,
+		Stream: encoded,
+	}
+
+	findings := rules.NewStreamSubjects(config.Subjects(), p.opts.Subject)
+	findings.Warn(fault.CodeStreamRecreated, p.opts.Command("recover"),
+		"the new stream %s gets the settings of the former one, whose messages, sources and consumers are gone", p.opts.Stream)
+
+	return streamPlan{action: action, findings: findings, subjects: config.Subjects(), isNew: true, replacement: config}, nil
 }

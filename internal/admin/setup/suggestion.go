@@ -26,7 +26,7 @@ func (p *Planner) findOptionProblem(ctx context.Context, inst *catalog.Installat
 		problems = p.findMismatches(ctx, inst)
 	}
 
-	if err := rules.RequireBackfill(p.opts.Outbox, p.stage, p.hasRows); err != nil && p.opts.Backfill == "" {
+	if err := rules.RequireBackfill(p.opts.Outbox, p.prior.stage, p.prior.hasRows); err != nil && p.opts.Backfill == "" {
 		// Here the choice is a flag that the user has left out.
 		cause := fault.Classify(err)
 		problems.Append(rules.Finding{Code: cause.Code, Message: cause.What, Class: fault.Usage})
@@ -60,8 +60,9 @@ func (p *Planner) findMismatches(ctx context.Context, inst *catalog.Installation
 	return mismatches
 }
 
-// suggestCommand reports a problem with a complete command as its fix, after whatever would still block that command.
-func (p *Planner) suggestCommand(ctx context.Context, inst *catalog.Installation, problem rules.Finding) error {
+// replaceFindingsWithSuggestion rewrites the plan's findings for a corrected setup command. They list
+// what would still block that command, and then the problem, with the command as its fix.
+func (p *Planner) replaceFindingsWithSuggestion(ctx context.Context, inst *catalog.Installation, problem rules.Finding) error {
 	suggestion, err := suggest.Setup(ctx, p.conn, p.newRequest(inst, problem))
 	if err != nil {
 		return err
@@ -132,7 +133,8 @@ func (p *Planner) mayChooseSubjects() bool {
 	return p.stream.isNew && len(p.opts.StreamSpec.Subjects) == 0
 }
 
-// command returns the user's setup, with a publication of its own if the present one is unsuitable and not ours.
+// command returns the setup command that the user has typed. If that would adopt an unsuitable
+// publication of another program, the result has --publication with a new name.
 func (p *Planner) command(inst *catalog.Installation) definition.Command {
 	command := p.opts.CommandLine("setup")
 

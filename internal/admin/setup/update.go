@@ -32,8 +32,8 @@ type Update struct {
 }
 
 // PlanUpdate applies a request to a stored outbox, and verifies that a forwarder could follow. It changes
-// nothing. Of opts, it uses DryRun and the subjects of the stream. Those are what a new template is going to
-// produce, and default to all that it can.
+// nothing. Of opts, it uses only StreamSpec.Subjects: the subjects that the stream must capture if the
+// subject template changes. For the template orders.{event_type}, they default to orders.>.
 func PlanUpdate(
 	ctx context.Context, conn *pg.Conn, nats *stream.Client, stored definition.Outbox, request definition.Request, opts Options,
 ) (Update, error) {
@@ -58,14 +58,14 @@ func PlanUpdate(
 	}
 
 	changes := definition.Differences(stored, updated)
-	subjects := opts.StreamSpec.Subjects
 
 	inst, err := catalog.Inspect(ctx, conn, updated)
 	if err != nil {
 		return Update{}, err
 	}
 
-	// Any other fault is there with either definition, and its fix may need the update first.
+	// Check only how the columns are mapped. Other problems, such as a lost slot, are not caused by the
+	// update, and repairing them may require the update first.
 	if err := rules.Mapping(inst).Fault(); err != nil {
 		return Update{}, err
 	}
@@ -75,7 +75,7 @@ func PlanUpdate(
 	}
 
 	if updated.Subject != stored.Subject {
-		if err := checkCaptured(ctx, nats, updated, subjects); err != nil {
+		if err := requireStreamSubjects(ctx, nats, updated, opts.StreamSpec.Subjects); err != nil {
 			return Update{}, err
 		}
 	}
@@ -148,8 +148,8 @@ func checkBacklog(ctx context.Context, conn *pg.Conn, stored, outbox definition.
 	return findings
 }
 
-// checkCaptured fails if the subject template can produce a subject that the stream does not have.
-func checkCaptured(ctx context.Context, nats *stream.Client, outbox definition.Outbox, subjects []string) error {
+// requireStreamSubjects fails if the subject template can produce a subject that the stream does not have.
+func requireStreamSubjects(ctx context.Context, nats *stream.Client, outbox definition.Outbox, subjects []string) error {
 	info, err := nats.StreamStatus(ctx, outbox.Stream)
 	if err != nil {
 		return err

@@ -2,5 +2,5 @@
 // letters, the slot and the stream, and changes none of them.
 //
 // [Find] takes three steps: it selects the events (search.go and orphans.go), looks where each one is
-// (locate.go), and concludes the state of each (state.go). The result is in event.go.
+// (locate.go), and concludes the state of each (state.go and message.go). The result is in event.go.
 package show

@@ -16,13 +16,18 @@ import (
 type State string
 
 const (
-	// Waiting means that the event is in the slot, or owed.
+	// undetermined is the state of an event until the search has found out more. [Find] never returns it.
+	undetermined State = ""
+
+	// Waiting means that the event is in the replication slot, or queued to be published from the table.
 	Waiting State = "waiting"
 
-	// Delivered means that it has a receipt, and that its message is in the stream or has aged out.
+	// Delivered means that PostgreSQL has a record of its delivery (a receipt), and that its message is
+	// in the stream or has aged out.
 	Delivered State = "delivered"
 
-	// Missing means that it has a row but no message, because of a gap, a hole or a recreated stream.
+	// Missing means that it has a row but no message: the slot has skipped the row, the message was
+	// deleted, or the stream was recreated.
 	Missing State = "missing"
 
 	// DeadLetter means that it cannot be published as it is.
@@ -31,10 +36,11 @@ const (
 	// Held means that it waits for an earlier dead letter of its aggregate.
 	Held State = "held"
 
-	// Lost means that neither its message nor its row is left, and that the incident is open.
+	// Lost means that neither its message nor its row is left, and that no operator has accepted the loss.
 	Lost State = "lost"
 
-	// Orphaned means that a failover has destroyed its transaction, and that the incident is open.
+	// Orphaned means that it was published, but a failover has destroyed its transaction, and that no
+	// operator has accepted that.
 	Orphaned State = "orphaned"
 
 	// Skipped means that it was left out by the backfill, discarded or accepted.
@@ -118,11 +124,11 @@ func (e *Event) addAttributes(a stream.Attributes) {
 	e.OccurredAt = cmp.Or(e.OccurredAt, optional(a.OccurredAt))
 }
 
-// addReceipt substitutes for a message that cannot be read.
+// addReceipt takes the time and the sequence from the receipt, for a message that cannot be read.
 func (e *Event) addReceipt(m ledger.Mention) {
 	e.StoredAt = &m.StoredAt
 
-	// Unless other messages lie in between, the receipt has the sequence.
+	// A receipt covers a batch. If other messages were stored amid the batch, the event's sequence is unknown.
 	if m.HasExactSequence {
 		e.Sequence = &m.Sequence
 	}

@@ -27,19 +27,22 @@ const (
 // Reading the slot is expensive, so the receipts and the dead letters come first. An event can leave the slot
 // during the search, so they are read again after each look into the slot.
 func (s *search) locateEvents(ctx context.Context) (err error) {
+	s.mentions = ledger.Mentions{}
+	s.deadLetters = map[string]deadletter.Record{}
+
 	var ids []string
 
 	// xids has the transaction that wrote the row of each event, or zero.
 	xids := map[string]uint64{}
 
 	for _, event := range s.events {
-		if event.State == "" {
+		if event.State == undetermined {
 			ids = append(ids, event.EventID)
 			xids[event.EventID] = event.xid
 		}
 	}
 
-	if err := s.readRecords(ctx, ids); err != nil {
+	if err := s.loadRecords(ctx, ids); err != nil {
 		return err
 	}
 
@@ -68,13 +71,13 @@ func (s *search) searchSlotAndGap(ctx context.Context, ids []string, xids map[st
 		timeout = peekTimeout
 	}
 
-	s.peekSlot(ctx, ids, timeout)
+	s.inSlot = s.peekSlot(ctx, ids, timeout)
 
 	// If the slot has the event, any receipt found so far belongs to an earlier row.
 	maps.DeleteFunc(s.mentions, func(id string, _ ledger.Mention) bool { return s.inSlot[id] })
 	ids = slices.DeleteFunc(ids, func(id string) bool { return s.inSlot[id] })
 
-	err := s.readRecords(ctx, ids)
+	err := s.loadRecords(ctx, ids)
 	if err != nil {
 		return err
 	}
@@ -84,7 +87,7 @@ func (s *search) searchSlotAndGap(ctx context.Context, ids []string, xids map[st
 	}
 
 	isUnexplained := func(id string) bool { return xids[id] != 0 && !s.isLocated(id) && !s.inGap[id] }
-	if s.inSlot == nil || !slices.ContainsFunc(ids, isUnexplained) {
+	if !s.wasSlotSearched() || !slices.ContainsFunc(ids, isUnexplained) {
 		return nil
 	}
 
@@ -97,25 +100,25 @@ func (s *search) searchAfterFlush(ctx context.Context, ids []string) error {
 		return err
 	}
 
-	s.peekSlot(ctx, ids, peekTimeout)
+	s.inSlot = s.peekSlot(ctx, ids, peekTimeout)
 
-	return s.readRecords(ctx, ids)
+	return s.loadRecords(ctx, ids)
 }
 
-// readRecords reads the receipts that have not been searched yet, and then the dead letters.
-func (s *search) readRecords(ctx context.Context, ids []string) error {
+// loadRecords adds to s.mentions from the receipts that have not been searched yet, and then to s.deadLetters.
+func (s *search) loadRecords(ctx context.Context, ids []string) error {
 	head, err := s.ledger.Log.Head(ctx)
 	if err != nil {
 		return err
 	}
 
-	if err := s.ledger.Search.Find(ctx, s.mentions, ids, s.scannedID); err != nil {
+	if err := s.ledger.Search.Find(ctx, s.mentions, ids, s.lastSearchedReceipt); err != nil {
 		return err
 	}
 
-	s.scannedID = head.ID
+	s.lastSearchedReceipt = head.ID
 
-	return s.readDeadLetters(ctx, ids)
+	return s.loadDeadLetters(ctx, ids)
 }
 
 // isLocated reports whether the ledger, the dead letters or the slot have an event.
@@ -126,8 +129,8 @@ func (s *search) isLocated(id string) bool {
 	return isMentioned || isDeadLetter || s.inSlot[id]
 }
 
-// mention returns what the ledger says about an event. It ignores an incident if the table has a row
-// with that ID: after a failover has orphaned event 41, a sequence may issue 41 again.
+// mention returns what the receipts say about an event. It ignores a lost or orphaned event if the table has a
+// row with that ID: after a failover has orphaned event 41, a sequence may issue 41 again.
 func (s *search) mention(id string) (ledger.Mention, bool) {
 	m, isMentioned := s.mentions[id]
 	hasRow := slices.ContainsFunc(s.events, func(e *Event) bool { return e.EventID == id && e.hasRow() })
@@ -137,17 +140,13 @@ func (s *search) mention(id string) (ledger.Mention, bool) {
 	return m, isMentioned && !isAnotherEvent
 }
 
-// readDeadLetters adds the open dead letters of some events to s.deadLetters.
-func (s *search) readDeadLetters(ctx context.Context, ids []string) error {
+// loadDeadLetters adds the open dead letters of some events to s.deadLetters.
+func (s *search) loadDeadLetters(ctx context.Context, ids []string) error {
 	if len(ids) == 0 {
 		return nil
 	}
 
 	records, err := deadletter.List(ctx, s.conn, s.outbox, deadletter.Selection{EventIDs: ids}, len(ids))
-
-	if s.deadLetters == nil {
-		s.deadLetters = map[string]deadletter.Record{}
-	}
 
 	for _, record := range records {
 		s.deadLetters[*record.EventID] = record
@@ -161,12 +160,16 @@ func holdsNothing(info *slot.Info) bool {
 	return info.Health() != slot.Usable || (info.LagBytes != nil && *info.LagBytes <= 0)
 }
 
-// peekSlot adds to inSlot if the slot can be read in time, and otherwise sets it to nil.
-func (s *search) peekSlot(ctx context.Context, ids []string, timeout time.Duration) {
-	if info, err := slot.Read(ctx, s.conn, s.outbox.Slot); err == nil && holdsNothing(info) {
-		s.inSlot = map[string]bool{}
+// wasSlotSearched reports whether s.inSlot is conclusive. It is not if the slot could not be read.
+func (s *search) wasSlotSearched() bool {
+	return s.inSlot != nil
+}
 
-		return
+// peekSlot returns which of the events are in the slot, including those that an earlier call has found.
+// It returns nil if the slot cannot be read in time.
+func (s *search) peekSlot(ctx context.Context, ids []string, timeout time.Duration) map[string]bool {
+	if info, err := slot.Read(ctx, s.conn, s.outbox.Slot); err == nil && holdsNothing(info) {
+		return map[string]bool{}
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -174,14 +177,15 @@ func (s *search) peekSlot(ctx context.Context, ids []string, timeout time.Durati
 
 	inSlot := map[string]bool{}
 	maps.Copy(inSlot, s.inSlot)
-	s.inSlot = nil
 
 	err := slot.PeekCopy(ctx, s.conn, s.outbox, func(id string, _ pglogrepl.LSN) {
 		if slices.Contains(ids, id) {
 			inSlot[id] = true
 		}
 	})
-	if err == nil {
-		s.inSlot = inSlot
+	if err != nil {
+		return nil
 	}
+
+	return inSlot
 }

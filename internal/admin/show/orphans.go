@@ -56,7 +56,7 @@ func (e *Event) belongsTo(aggregate outboxtable.Selection) bool {
 // insertOrphan places an orphan before the first event that occurred later. Times in RFC 3339 sort as text.
 func (s *search) insertOrphan(orphan *Event) {
 	// selectEvents has listed each requested ID that has no row. The orphan takes the place of that entry.
-	isPlaceholder := func(e *Event) bool { return e.EventID == orphan.EventID && !e.hasRow() && e.State == "" }
+	isPlaceholder := func(e *Event) bool { return e.EventID == orphan.EventID && !e.hasRow() && e.State == undetermined }
 	s.events = slices.DeleteFunc(s.events, isPlaceholder)
 
 	i := slices.IndexFunc(s.events, func(e *Event) bool {
@@ -80,7 +80,7 @@ func (s *search) readOrphans(ctx context.Context, group []ledger.Mention) ([]*Ev
 
 	for i, mention := range group {
 		events[i] = &Event{EventID: mention.ID, Position: new(mention.Position.String())}
-		s.explainUnstored(events[i], mention)
+		s.setStateFromReceipt(events[i], mention)
 		byPosition[mention.Position.String()] = events[i]
 	}
 
@@ -103,12 +103,12 @@ func (s *search) readOrphans(ctx context.Context, group []ledger.Mention) ([]*Ev
 		}
 
 		if position, _ := decode.ParsePosition(message.Position); position.Compare(last) >= 0 {
-			return errFound
+			return errStopScan
 		}
 
 		return nil
 	})
-	if errors.Is(err, errFound) {
+	if errors.Is(err, errStopScan) {
 		err = nil
 	}
 

@@ -35,10 +35,12 @@ type search struct {
 	stream    stream.Reader
 	hasStream bool
 
-	// events are ordered oldest first. Their state is empty until it is known.
+	// events are ordered oldest first.
 	events []*Event
 
-	// locateEvents sets the remaining fields. The maps are by event ID.
+	// locateEvents sets the remaining fields. The maps are by event ID. mentions has what the
+	// receipts, PostgreSQL's record of deliveries, say about each event. inGap has the rows that the slot
+	// is known to have skipped. continuity says whether the stream still matches the receipts.
 	mentions    ledger.Mentions
 	deadLetters map[string]deadletter.Record
 	inGap       map[string]bool
@@ -47,8 +49,8 @@ type search struct {
 	// inSlot is nil if the slot has not been read.
 	inSlot map[string]bool
 
-	// scannedID is the receipt up to which the ledger has been searched.
-	scannedID int64
+	// lastSearchedReceipt is the ID of the newest receipt that has been searched.
+	lastSearchedReceipt int64
 }
 
 // Find returns the newest matching events, oldest first. It fails with [fault.CodeEventUnknown] if there are none.
@@ -58,7 +60,7 @@ type search struct {
 //
 // The client may be nil. A receipt then counts as a delivery, and the consumers are unknown.
 func Find(ctx context.Context, conn *pg.Conn, client *stream.Client, outbox definition.Outbox, opts Options) ([]*Event, error) {
-	s := &search{conn: conn, outbox: outbox, ledger: ledger.New(conn, outbox), mentions: ledger.Mentions{}}
+	s := &search{conn: conn, outbox: outbox, ledger: ledger.New(conn, outbox)}
 
 	if client != nil {
 		s.stream = client.Reader(outbox.Stream)
@@ -74,12 +76,12 @@ func Find(ctx context.Context, conn *pg.Conn, client *stream.Client, outbox defi
 	}
 
 	for _, event := range s.events {
-		if err := s.determineState(ctx, event); err != nil {
+		if err := s.setState(ctx, event); err != nil {
 			return nil, err
 		}
 	}
 
-	events := slices.DeleteFunc(s.events, func(e *Event) bool { return e.State == "" })
+	events := slices.DeleteFunc(s.events, func(e *Event) bool { return e.State == undetermined })
 	if len(events) == 0 {
 		return nil, s.noMatch(ctx, opts.Selection)
 	}
@@ -176,7 +178,7 @@ func (s *search) noMatch(ctx context.Context, selection outboxtable.Selection) e
 		return fault.NewOperator(fault.CodeEventUnknown, message, s.outbox.Command("show --aggregate "+definition.QuoteShell(ids[0])), nil)
 	}
 
-	if len(selection.EventIDs) > 0 && s.inSlot == nil {
+	if len(selection.EventIDs) > 0 && !s.wasSlotSearched() {
 		message := fmt.Sprintf("found no such event in table %s or the receipts, and the slot could not be searched for it", s.outbox.Table)
 
 		return fault.NewOperator(fault.CodeEventUnknown, message, s.outbox.Command("wait")+" # then try again", nil)

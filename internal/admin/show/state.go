@@ -2,28 +2,27 @@ package show
 
 import (
 	"context"
-	"errors"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-// determineState concludes the state of an event from where locateEvents has found it. An open dead letter takes
-// precedence, then the receipt that records what became of the event, and then the slot. The state stays empty
-// if nothing is known of the event.
-func (s *search) determineState(ctx context.Context, e *Event) error {
+// setState concludes the state of an event from where locateEvents has found it. An open dead letter takes
+// precedence, then the receipt that records what became of the event, and then the slot. The state stays
+// undetermined if nothing is known of the event.
+func (s *search) setState(ctx context.Context, e *Event) error {
 	mention, isMentioned := s.mention(e.EventID)
 	record, isDeadLetter := s.deadLetters[e.EventID]
 
-	if isMentioned && mention.Position != (decode.Position{}) && e.State == "" {
+	hasPosition := isMentioned && mention.Position != (decode.Position{})
+	if hasPosition && e.State == undetermined {
 		e.Position = new(mention.Position.String())
 	}
 
 	switch {
-	case e.State != "":
+	case e.State != undetermined:
 		// addOrphans has set the state already.
 
 	case isDeadLetter && record.IsHeld():
@@ -39,20 +38,22 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 		e.addReceipt(mention)
 
 	case isMentioned && mention.State == ledger.Stored:
-		return s.explainStored(ctx, e, mention)
+		return s.setStateFromStream(ctx, e, mention)
 
 	case isMentioned:
-		s.explainUnstored(e, mention)
+		s.setStateFromReceipt(e, mention)
 
 	case s.inSlot[e.EventID]:
 		e.set(Waiting, "it is in the slot", s.outbox.Command("status"))
+
+		// If the stream ends at sequence 105 and the receipts at 100, the event may be among the last five.
 		e.mayBePublished = s.continuity.Stream.LastSequence > s.continuity.Newest.Mark.Sequence
 
 	case !e.hasRow():
 		// There is no trace of it.
 
 	// Either the leader has reported the row as missed, or the slot was read and does not have it.
-	case s.inGap[e.EventID], s.inSlot != nil:
+	case s.inGap[e.EventID], s.wasSlotSearched():
 		e.set(Missing, "it is in a gap: its row has no receipt, and the slot will not deliver it", s.outbox.Command("recover"))
 
 	default:
@@ -63,8 +64,8 @@ func (s *search) determineState(ctx context.Context, e *Event) error {
 	return nil
 }
 
-// explainUnstored sets the state of an event whose receipt is not that of a delivery.
-func (s *search) explainUnstored(e *Event, mention ledger.Mention) {
+// setStateFromReceipt sets the state of an event whose receipt is not that of a delivery.
+func (s *search) setStateFromReceipt(e *Event, mention ledger.Mention) {
 	e.AcceptedAt = mention.AcceptedAt
 	e.AcceptedBy = mention.AcceptedBy
 
@@ -88,9 +89,9 @@ func (s *search) explainUnstored(e *Event, mention ledger.Mention) {
 	}
 }
 
-// explainStored sets the state of an event that was delivered according to its receipt, by whether
+// setStateFromStream sets the state of an event that was delivered according to its receipt, by whether
 // the stream still has its message.
-func (s *search) explainStored(ctx context.Context, e *Event, mention ledger.Mention) error {
+func (s *search) setStateFromStream(ctx context.Context, e *Event, mention ledger.Mention) error {
 	switch isConfirmed := mention.IsConfirmedBy(s.continuity); {
 	case !isConfirmed && s.continuity.Outcome == ledger.Recreated:
 		e.set(Missing, "the stream was recreated", s.outbox.Command("recover"))
@@ -118,11 +119,12 @@ func (s *search) explainStored(ctx context.Context, e *Event, mention ledger.Men
 	e.addReceipt(mention)
 	e.isRemoved = true
 
-	return s.explainRemoval(ctx, e, mention)
+	return s.setRemovedState(ctx, e, mention)
 }
 
-// explainRemoval tells a message that the stream's retention has removed from one that was deleted.
-func (s *search) explainRemoval(ctx context.Context, e *Event, mention ledger.Mention) (err error) {
+// setRemovedState tells a message that the stream's retention has removed from one that was deleted.
+// IsExcusedBy reports the former. It may refresh s.continuity, which has the status of the stream.
+func (s *search) setRemovedState(ctx context.Context, e *Event, mention ledger.Mention) (err error) {
 	// Retention may have removed the message since the stream's status was read.
 	if !mention.IsExcusedBy(s.continuity) {
 		if s.continuity, err = ledger.CheckContinuity(ctx, s.ledger.Log, s.stream); err != nil {
@@ -154,51 +156,4 @@ func (s *search) replayHint(e *Event) string {
 	}
 
 	return s.outbox.Command("replay --event-id "+definition.QuoteShell(e.EventID)) + " # publishes it"
-}
-
-// errFound ends a scan.
-var errFound = errors.New("found")
-
-// findMessage returns the message of a stored event, or nil.
-func (s *search) findMessage(ctx context.Context, mention ledger.Mention) (found *stream.MessageInfo, err error) {
-	// The stream may have deduplicated the event against the message of another outbox.
-	isEvent := func(message *stream.MessageInfo) bool {
-		return ledger.NormalizeID(message.EventID) == mention.ID && (message.HasUUID() || message.SourceName() == s.outbox.Source)
-	}
-
-	found, err = s.stream.Message(ctx, mention.Sequence)
-	if err != nil || (found != nil && isEvent(found)) {
-		return found, err
-	}
-
-	err = s.stream.Scan(ctx, mention.FirstSequence, mention.LastSequence, func(message *stream.MessageInfo) error {
-		if isEvent(message) {
-			found = message
-
-			return errFound
-		}
-
-		return nil
-	})
-	if errors.Is(err, errFound) {
-		return found, nil
-	}
-
-	return nil, err
-}
-
-func (s *search) addMessage(ctx context.Context, e *Event, message *stream.MessageInfo) error {
-	e.Subject = &message.Subject
-	e.Sequence = &message.Sequence
-	e.Position = &message.Position
-	e.StoredAt = &message.StoredAt
-
-	if e.hasRow() {
-		return nil
-	}
-
-	attributes, err := s.stream.Attributes(ctx, message.Sequence)
-	e.addAttributes(attributes)
-
-	return err
 }

@@ -41,7 +41,7 @@ func (s *suggester) chooseColumns(ctx context.Context) error {
 	}
 
 	for _, extra := range given.Extra() {
-		if err := s.Outbox.Columns.Set(extra.Name, s.correctSpelling(extra.Column)); err != nil {
+		if err := s.Outbox.Columns.Set(extra.Name, s.resolveOrAskForColumn(extra.Column)); err != nil {
 			return err
 		}
 	}
@@ -57,7 +57,7 @@ func (s *suggester) mapField(field decode.Field) error {
 	case name == "":
 		return s.setColumn(field, "")
 	case given.Explicit(field):
-		return s.Outbox.Columns.Set(field.String(), s.correctSpelling(name))
+		return s.Outbox.Columns.Set(field.String(), s.resolveOrAskForColumn(name))
 	}
 
 	if column := s.guessColumn(field); column != nil {
@@ -79,7 +79,8 @@ func (s *suggester) mapField(field decode.Field) error {
 	}
 }
 
-// setColumn maps a field to a column, or to none if that is empty. The suggested command omits a default.
+// setColumn maps a field to a column, or to none if column is empty. A column that has the name of its
+// field is used by default, and so is left out of --columns.
 func (s *suggester) setColumn(field decode.Field, column string) error {
 	if column == field.String() {
 		return nil
@@ -126,8 +127,9 @@ func canStore(column catalog.Column, field decode.Field) bool {
 	}
 }
 
-// correctSpelling returns the column that the user meant by a name.
-func (s *suggester) correctSpelling(name string) string {
+// resolveOrAskForColumn returns the column that the user meant by a possibly misspelled name. If no
+// column is similar, it returns a placeholder, and adds a note that asks for the column.
+func (s *suggester) resolveOrAskForColumn(name string) string {
 	if s.request.Table.Column(name) != nil {
 		return name
 	}
@@ -146,4 +148,17 @@ func (s *suggester) askForColumn(purpose string) string {
 	s.note("replace %s with the column for %s", unknownColumn, purpose)
 
 	return unknownColumn
+}
+
+// findColumn returns the first column that has one of the normalized names and is suitable, or nil.
+func (s *suggester) findColumn(names []string, isSuitable func(catalog.Column) bool) *catalog.Column {
+	for _, name := range names {
+		for _, column := range s.request.Table.Columns {
+			if definition.NormalizeName(column.Name) == name && isSuitable(column) {
+				return &column
+			}
+		}
+	}
+
+	return nil
 }

@@ -183,7 +183,8 @@ func (s *suggester) chooseStreamSubjects(ctx context.Context, topics topics) err
 		}
 	}
 
-	// The filter of a topic is at least as wide as any subject that it overlaps.
+	// A stream's subjects must not overlap. Of order.events and the topic filter order.>, keep the filter,
+	// which is never the narrower one.
 	subjects = slices.DeleteFunc(subjects, func(subject string) bool {
 		return slices.ContainsFunc(topics.filters, func(filter string) bool { return wire.SubjectsOverlap(filter, subject) })
 	})

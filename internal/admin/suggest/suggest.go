@@ -95,19 +95,6 @@ func (s *suggester) column(field decode.Field) *catalog.Column {
 	return s.request.Table.Column(s.Outbox.Columns.Column(field))
 }
 
-// findColumn returns the first column that has one of the normalized names and is suitable, or nil.
-func (s *suggester) findColumn(names []string, isSuitable func(catalog.Column) bool) *catalog.Column {
-	for _, name := range names {
-		for _, column := range s.request.Table.Columns {
-			if definition.NormalizeName(column.Name) == name && isSuitable(column) {
-				return &column
-			}
-		}
-	}
-
-	return nil
-}
-
 // sample runs a query for one text value per row, after substituting {table} and {column}.
 func (s *suggester) sample(ctx context.Context, query string, column *catalog.Column) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)

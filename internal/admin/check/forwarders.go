@@ -9,9 +9,48 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
+
+// checkDeployment warns if no second forwarder is ready to take over from the active one (the leader),
+// or if old rows are not being deleted.
+func (fs *report) checkDeployment(ctx context.Context, conn *pg.Conn, inst *catalog.Installation) error {
+	outbox := inst.Outbox
+
+	activity, err := slot.ReadActivity(ctx, conn, outbox.Slot)
+	if err != nil {
+		return err
+	}
+
+	if activity.Leader() != nil && len(activity.Standbys()) == 0 {
+		fs.Warn(fault.CodeFailoverOneForwarder, outbox.Command("start")+" # on another machine",
+			"the leader has no standby forwarder: delivery stops while it is down")
+	}
+
+	summary, err := ledger.New(conn, outbox).Summary(ctx)
+	if err != nil {
+		return err
+	}
+
+	if failure := summary.Leader.RetentionFailure; failure.Reason != "" && activity.Leader() != nil {
+		fs.Warn(fault.CodeRetentionFailing, failure.Hint, "the leader's retention is failing, so %s keeps growing: %s", outbox.Table, failure.Reason)
+	}
+
+	hasDeletions, err := catalog.HasDeletions(ctx, conn, outbox.Table)
+	if err != nil {
+		return err
+	}
+
+	// Dropping a partition does not count as a deletion, so the statistics say nothing about a partitioned table.
+	if !inst.Table.IsPartitioned && !summary.Leader.Prunes && !hasDeletions {
+		fs.Warn(fault.CodeTableUnpruned, outbox.Command("start --retention 7d")+" # or run prune periodically",
+			"nothing has deleted rows of %s, and no leader has --retention: the table grows without limit", outbox.Table)
+	}
+
+	return nil
+}
 
 const (
 	// retryTimeout is the time within which a running forwarder retries, and reports the result.
@@ -19,8 +58,8 @@ const (
 	reportPollInterval = 250 * time.Millisecond
 )
 
-// checkLastFailure reports the last failure of the active forwarder (the leader), if it needs an
-// operator. Some problems, such as a message that the stream rejects, show only in an attempt to
+// checkLastFailure reports the last failure of the leader, if it needs an operator.
+// Some problems, such as a message that the stream rejects, show only in an attempt to
 // deliver, which check never makes. The leader stores its last failure in PostgreSQL, so that it can
 // be reported here.
 //
@@ -37,7 +76,8 @@ func (fs *report) checkLastFailure(ctx context.Context, conn *pg.Conn, outbox de
 
 		last := summary.Leader
 
-		// A forwarder keeps retrying a silent stream, but that may take a restart of the stream's leader.
+		// A forwarder also retries if the stream has stopped answering, but an operator may have to restart
+		// a NATS server to end that.
 		isTransient := last.State == string(forwarder.Retrying) && last.Code != fault.CodeStalled
 
 		needsOperator := last.Reason != "" && !isTransient

@@ -1,0 +1,81 @@
+package app
+
+import (
+	"context"
+
+	"github.com/jackc/pgerrcode"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
+)
+
+// CreateSlot creates the slot, and returns [setup.ResultCreated] or [setup.ResultExists].
+func (a *App) CreateSlot(ctx context.Context, noFailover bool) (string, error) {
+	return Run(ctx, a, Needs{NATS: NATSOptional}, func(op *Operation) (string, error) {
+		return setup.CreateSlot(ctx, op.Conn, op.nats, setup.Options{Outbox: op.Outbox, NoFailover: noFailover, Log: a.cfg.Log})
+	})
+}
+
+// DropSlot drops the slot, and returns [setup.ResultDropped]. It fails if the slot is missing or in use.
+func (a *App) DropSlot(ctx context.Context) (string, error) {
+	return Run(ctx, a, Needs{}, func(op *Operation) (string, error) {
+		existed, err := slot.Drop(ctx, op.Conn, op.Outbox)
+
+		switch {
+		case pg.SQLState(err) == pgerrcode.ObjectInUse:
+			return "", fault.NewTransient("", "stop its forwarders first, or remove the outbox with uninstall", err)
+		case err == nil && !existed:
+			return "", missingSlotError(op.Outbox)
+		default:
+			return setup.ResultDropped, err
+		}
+	})
+}
+
+// Slot describes the slot, and fails if it does not exist.
+func (a *App) Slot(ctx context.Context) (*slot.Info, error) {
+	return Run(ctx, a, Needs{}, func(op *Operation) (*slot.Info, error) {
+		info, err := slot.Read(ctx, op.Conn, op.Outbox.Slot)
+		if err == nil && info == nil {
+			return nil, missingSlotError(op.Outbox)
+		}
+
+		return info, err
+	})
+}
+
+func missingSlotError(outbox definition.Outbox) error {
+	return fault.NewOperator(fault.CodeSlotMissing, "slot "+outbox.Slot+" does not exist", outbox.Command("status"), nil)
+}
+
+// createFirstSlot creates the slot at the first start if setup has not, as when its role did not have
+// REPLICATION. The forwarder would otherwise report the slot as lost.
+func (a *App) createFirstSlot(ctx context.Context, opts StartOptions) {
+	// If this fails, the forwarder finds the slot missing, tries again, and reports the cause.
+	_, _ = Run(ctx, a, Needs{}, func(op *Operation) (any, error) {
+		return nil, setup.CreateFirstSlot(ctx, op.Conn, setup.Options{Outbox: op.Outbox, NoFailover: opts.Setup.NoFailover, Log: a.cfg.Log})
+	})
+}
+
+// replaceSlot is called by a forwarder whose slot is lost. It creates a new slot, and queues the
+// undelivered rows, which that slot will never see.
+func (a *App) replaceSlot(ctx context.Context, opts StartOptions) error {
+	result, err := Run(ctx, a, Needs{NATS: NATSRequired}, func(op *Operation) (reconcile.RecoverResult, error) {
+		return reconcile.CreateSlot(ctx, op.Conn, op.Stream(), op.Outbox, reconcile.SlotOptions{
+			NoFailover: opts.Setup.NoFailover,
+			Identity:   reconcile.IdentityOptions{RefuseNewCluster: !opts.AcceptNewCluster},
+			Log:        a.cfg.Log,
+		})
+	})
+
+	// Replaced is false if another forwarder was quicker.
+	if err == nil && result.Replaced {
+		a.cfg.Log.Info("recovered", "queued", result.Queued)
+	}
+
+	return err
+}
