@@ -40,12 +40,13 @@ const (
 	timeCursorSQL    = `SELECT least(max(o.{key}), now() - make_interval(secs => $1))::text FROM {outbox} o`
 )
 
-// nextCursor returns a cursor below which every row is visible by now, or nil if there is none yet.
+// advanceProposal updates a.proposed. It returns a cursor below which every row is visible by now, or
+// nil if there is none yet.
 //
 // The end of the table will not do. One transaction may have taken key 99 and still be open, while another has
 // committed key 100. So the end is only proposed, and counts once the transactions of that moment have ended:
 // within this call, or by a later pass.
-func (a *Auditor) nextCursor(ctx context.Context, base baseline) (*ledger.AuditCursor, error) {
+func (a *Auditor) advanceProposal(ctx context.Context, base baseline) (*ledger.AuditCursor, error) {
 	key := base.table.AuditKey()
 	if key == nil {
 		return nil, nil

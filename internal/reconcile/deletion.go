@@ -8,14 +8,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// detectDeletions finds out whether something other than prune deletes rows of the outbox table, and
-// if so records that in the ledger. It matters when a slot is lost: undelivered events are then
+// detectAndRecordDeletions finds out whether something other than the prune command deletes outbox
+// rows, and records that in the ledger. It matters when a slot is lost: undelivered events are then
 // recovered from the table, which is impossible for deleted rows, so the operator has to be warned.
 //
 // The evidence is a recently delivered event whose row is gone. The result is inconclusive if an open
 // transaction may still be hiding that row. A caller that cannot leave the question to the next audit
 // uses recentlyDelivered and recordDeletions directly.
-func (b baseline) detectDeletions(ctx context.Context) (isConclusive bool, err error) {
+func (b baseline) detectAndRecordDeletions(ctx context.Context) (isConclusive bool, err error) {
 	delivered, err := b.recentlyDelivered(ctx)
 	if err != nil {
 		return false, err
@@ -27,7 +27,7 @@ func (b baseline) detectDeletions(ctx context.Context) (isConclusive bool, err e
 	}
 
 	// A commit that waits for a synchronous standby is published, but its rows are invisible until it has ended.
-	// No such commit is left in a former table, whose receipts are about to forget its rows.
+	// A table that has been replaced has no such commit left, and cannot be checked later; see [AdoptTable].
 	if !b.hasFormerTable() {
 		hasEnded, err := b.waitForCurrentWriters(ctx, writerTimeout)
 		if err != nil || !hasEnded {

@@ -51,14 +51,14 @@
 //	create.go      creates a slot; undecodable.go says when the former one may go
 //	audit.go       with pass.go, auditcursor.go and deletion.go; recent.go runs as a session starts
 //	wait.go        uses a pass too; undelivered.go only counts
-//	verify.go      searches the whole stream, with order.go
+//	verify.go      searches the whole stream, with verify_search.go and order.go
 //
 // When the receipts may be those of other rows:
 //
-//	identity.go    recognizes a restored database
+//	identity.go    recognizes a restored database, from what identity_read.go collects
 //	restored.go    puts it back into service; reusedids.go covers the restores that go unrecognized
 //	replaced.go    adopts a table that has replaced the former one
 //
-// replay.go and retry.go need no comparison, and write through request.go. join.go runs the statements that
-// may take minutes.
+// replay.go and deadletters.go need no comparison, and write through request.go. join.go runs the
+// statements that may take minutes.
 package reconcile

@@ -49,66 +49,65 @@ func (s selection) peekSlot(ctx context.Context, peek peekFunc) (examined, error
 	return examined{selection: s, pending: pending}, err
 }
 
-// withoutSlot skips the examination. The caller must know that the slot's contents cannot affect the
+// skipSlotExamination skips the examination. The caller must know that the slot's contents cannot affect the
 // result.
-func (s selection) withoutSlot() examined {
+func (s selection) skipSlotExamination() examined {
 	return examined{selection: s}
 }
 
-// narrowToGap removes the candidates that have been delivered or are going to be. What remains is a gap. If the
-// stream is not nil, a message counts even without its receipt.
-func (e examined) narrowToGap(ctx context.Context, stream ledger.Stream) (missingRows, error) {
-	if err := e.ruleOutUnreceipted(ctx, stream); err != nil {
-		return missingRows{}, err
-	}
-
+// narrowToGap removes the candidates that have been delivered or are going to be. What remains is a gap.
+func (e examined) narrowToGap(ctx context.Context) (missingRows, error) {
 	e.progress.Begin("comparing event IDs", 0)
 
 	if err := e.candidates.ruleOutListed(ctx, e.pending); err != nil {
 		return missingRows{}, err
 	}
 
-	gap, err := e.conclude(ctx)
-	if err != nil || e.scope.afterID == 0 {
-		return gap, err
-	}
-
-	// So far, only the receipts after scope.afterID have been searched. That is a guess: a row that
-	// is dated next year stays after the audit's cursor, while its receipt falls behind. So the
-	// candidates that are left, usually none, are checked against all receipts.
-	_, err = e.candidates.ruleOut(ctx, e.ledger.Events.Settled(0), found, deleted)
-
-	return gap, err
-}
-
-// markDeletedSQL marks the rows of the reported gap that the table no longer has.
-const markDeletedSQL = `
-		UPDATE pg_temp.outbox_candidate c
-		SET kind = 'deleted'
-		WHERE kind = 'reported' AND (SELECT true FROM {outbox} o WHERE o.{id_column} = c.event_id::{id_type} LIMIT 1) IS NULL`
-
-// conclude takes a last look at the ledger, for the receipts that the leader has written while the slot was
-// examined. It also tells which rows of the reported gap have been deleted since.
-func (e examined) conclude(ctx context.Context) (missingRows, error) {
+	// The leader has written more receipts while the slot was examined.
 	if err := e.ruleOutSettledSince(ctx); err != nil {
 		return missingRows{}, err
 	}
-
 	if e.candidates.count(reported) > 0 {
 		if _, err := e.candidates.modify(ctx, e.table.SQL(markDeletedSQL)); err != nil {
 			return missingRows{}, err
 		}
 	}
 
-	return missingRows{
+	gap := missingRows{
 		workspace:  e.workspace,
 		base:       e.base,
 		scope:      e.scope,
 		candidates: e.candidates,
 		hasPending: e.pending.count > 0,
 		needsSlot:  e.needsSlot,
-	}, nil
+	}
+	if e.scope.afterID == ledger.FromStart {
+		return gap, nil
+	}
+
+	// So far, only the receipts after scope.afterID have been searched. That is a guess: a row that
+	// is dated next year stays after the audit's cursor, while its receipt falls behind. So the
+	// candidates that are left, usually none, are checked against all receipts.
+	_, err := e.candidates.ruleOut(ctx, e.ledger.Events.Settled(ledger.FromStart), found, deleted)
+
+	return gap, err
 }
+
+// narrowToGapUsingStream is like narrowToGap, but a message in the stream counts as a delivery even
+// without its receipt. The stream may be nil.
+func (e examined) narrowToGapUsingStream(ctx context.Context, stream ledger.Stream) (missingRows, error) {
+	if err := e.ruleOutUnreceipted(ctx, stream); err != nil {
+		return missingRows{}, err
+	}
+	return e.narrowToGap(ctx)
+}
+
+// markDeletedSQL marks the candidates that an earlier search has reported to an operator, and whose rows
+// have been deleted since.
+const markDeletedSQL = `
+		UPDATE pg_temp.outbox_candidate c
+		SET kind = 'deleted'
+		WHERE kind = 'reported' AND (SELECT true FROM {outbox} o WHERE o.{id_column} = c.event_id::{id_type} LIMIT 1) IS NULL`
 
 // findGap takes all the steps from a baseline to a gap, for a command that also copes with an unusable slot.
 func (b baseline) findGap(ctx context.Context, rows scope, stream ledger.Stream) (missingRows, error) {
@@ -122,5 +121,5 @@ func (b baseline) findGap(ctx context.Context, rows scope, stream ledger.Stream)
 		return missingRows{}, err
 	}
 
-	return examinedRows.narrowToGap(ctx, stream)
+	return examinedRows.narrowToGapUsingStream(ctx, stream)
 }

@@ -5,7 +5,6 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -123,18 +122,4 @@ func (m missingRows) record(ctx context.Context, decided decision) error {
 	_, err := m.ledger.Owed.Owe(ctx, decided.request, m.candidates.ids(decided.publish...))
 
 	return err
-}
-
-// closeGap records an operator's decision to publish rows through the existing slot.
-func (m missingRows) closeGap(ctx context.Context, decided decision) (eventCounts, error) {
-	if err := rules.RequireBackfill(m.outbox, m.base.state.Stage, !m.candidates.isEmpty()); err != nil {
-		return eventCounts{}, err
-	}
-
-	// The receipts may be about to forget which rows a former table had.
-	if _, err := m.base.detectDeletions(ctx); err != nil {
-		return eventCounts{}, err
-	}
-
-	return m.commitExclusive(ctx, decided, m.base.state.Stage)
 }

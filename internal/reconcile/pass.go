@@ -51,7 +51,7 @@ func runPass(ctx context.Context, base baseline, access slotAccess) (p pass, err
 
 	// The rows of the reported gap stay in it until they are settled, whatever the slot holds. If there are no
 	// others, the barrier would only write WAL on an idle server.
-	examinedRows := selected.withoutSlot()
+	examinedRows := selected.skipSlotExamination()
 
 	if selected.candidates.count(found) > 0 {
 		waitingSince := time.Now()
@@ -62,7 +62,7 @@ func runPass(ctx context.Context, base baseline, access slotAccess) (p pass, err
 		p.waited = time.Since(waitingSince)
 	}
 
-	p.gap, err = examinedRows.narrowToGap(ctx, nil)
+	p.gap, err = examinedRows.narrowToGap(ctx)
 
 	return p, err
 }

@@ -47,3 +47,6 @@ func retryOn(err error, sqlState string) (bool, error) {
 
 	return true, err
 }
+
+// stallTimeout is how long a step that should take moments may make no progress.
+var stallTimeout = 30 * time.Second

@@ -2,6 +2,7 @@ package reconcile
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/jackc/pgerrcode"
@@ -34,14 +35,17 @@ func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox defin
 
 	// The search has taken too long, or the server has no free slot for a copy.
 	isPostponed := searchCtx.Err() != nil || pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded
-	if err != nil && isPostponed {
+	switch {
+	case errors.Is(err, errNeedsOperator):
+		return 0, nil
+	case err != nil && isPostponed:
+		// Leaving the gap to the audit is no failure, unless the caller itself has been canceled.
 		return 0, ctx.Err()
-	}
-	if err != nil {
+	case err != nil:
 		return 0, err
 	}
 
-	gap, err := examinedRows.narrowToGap(ctx, nil)
+	gap, err := examinedRows.narrowToGap(ctx)
 	if err != nil {
 		return 0, err
 	}
@@ -59,6 +63,9 @@ func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox defin
 	return counts.owed, err
 }
 
+// errNeedsOperator means that no search was made, because the leader could not act on the result.
+var errNeedsOperator = errors.New("missed rows are left to an operator")
+
 // recentGapTimeout limits how long [Auditor.RecoverRecent] searches.
 const recentGapTimeout = 5 * time.Second
 
@@ -72,7 +79,7 @@ func searchRecentRows(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 
 	// Do not delay delivery for a search if whatever it finds would be left to an operator.
 	if len(decideAfterInterruption(base).publish) == 0 || base.hasFormerTable() {
-		return base.selectNothing(scope{}).withoutSlot(), 0, nil
+		return examined{}, 0, errNeedsOperator
 	}
 
 	recent, err := base.recentRows(ctx)
@@ -86,7 +93,7 @@ func searchRecentRows(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 	}
 
 	if selected.candidates.count(found) == 0 {
-		return selected.withoutSlot(), 0, nil
+		return selected.skipSlotExamination(), 0, nil
 	}
 
 	// The caller holds the slot, so only a copy can be read.

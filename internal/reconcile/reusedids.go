@@ -11,8 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// guardAgainstReusedIDs keeps old messages from being mistaken for deliveries of new rows with the
-// same event IDs. lsn is where the slot begins.
+// recordPossibleIDReuse keeps old messages from being mistaken for deliveries of new rows with the
+// same event IDs, by writing to the ledger. lsn is where the slot begins.
 //
 // The leader records each delivery in PostgreSQL, as a receipt. If it finds a message without a
 // receipt, it assumes that it has crashed in between, and does not publish that row again. After a
@@ -21,7 +21,7 @@ import (
 //
 // [CheckIdentity] cannot always recognize a restore once the slot is gone. So whenever there may have
 // been one, this function calls [raiseMark], which prefers a duplicate to a loss.
-func guardAgainstReusedIDs(ctx context.Context, base baseline, lsn pglogrepl.LSN) error {
+func recordPossibleIDReuse(ctx context.Context, base baseline, lsn pglogrepl.LSN) error {
 	server, err := catalog.ReadServer(ctx, base.conn)
 	if err != nil {
 		return err

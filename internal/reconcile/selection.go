@@ -21,11 +21,6 @@ type selection struct {
 	candidates *candidates
 }
 
-// selectNothing returns a selection without candidates. It runs no statement.
-func (b baseline) selectNothing(rows scope) selection {
-	return selection{workspace: b.workspace, base: b, scope: rows, candidates: newCandidates(b.conn)}
-}
-
 const (
 	// rowsSQL omits a row without an event ID, which the forwarder turns into a dead letter. Unlike EXCEPT,
 	// NOT EXISTS spills to disk if there are more IDs than the planner expects.
@@ -60,7 +55,7 @@ func (b baseline) selectRows(ctx context.Context, rows scope, excluded ledger.ID
 		return selection{}, err
 	}
 
-	s := b.selectNothing(rows)
+	s := selection{workspace: b.workspace, base: b, scope: rows, candidates: newCandidates(b.conn)}
 
 	statement := b.table.SQL(selectRowsSQL, "{scope}", rows.condition, "{excluded}", string(excluded))
 	if _, err := s.candidates.modify(ctx, statement, rows.args...); err != nil {
@@ -107,19 +102,4 @@ func (s selection) ruleOutSettledSince(ctx context.Context) error {
 	_, err := s.candidates.ruleOut(ctx, s.ledger.Events.Settled(s.base.head.ID), found, reported)
 
 	return err
-}
-
-// ruleOutUnreceipted removes the candidates whose messages follow the newest valid receipt. A leader has
-// published them, but their receipt was not written or was lost in a failover. The stream may be nil.
-func (s selection) ruleOutUnreceipted(ctx context.Context, stream ledger.Stream) error {
-	if stream == nil || s.candidates.isEmpty() || s.base.hasFormerTable() {
-		return nil
-	}
-
-	published, err := listUnreceipted(ctx, s.workspace, stream)
-	if err != nil {
-		return err
-	}
-
-	return s.candidates.ruleOutListed(ctx, published)
 }

@@ -28,7 +28,7 @@ func (l Log) AdoptStream(ctx context.Context, newest Receipt, status sink.Stream
 	}
 
 	number, agedOut, err := l.receiptAt(ctx, Owed, oldest)
-	if err != nil || number == 0 {
+	if hasReceipt := number != 0; err != nil || !hasReceipt {
 		return newest, err
 	}
 
@@ -60,6 +60,7 @@ func (l Log) AdoptStream(ctx context.Context, newest Receipt, status sink.Stream
 const (
 	// ageOutReceiptsSQL skips the receipts that end before position $3 of PostgreSQL cluster $2. Positions
 	// of other clusters are not comparable, so their receipts are skipped if they precede number $4.
+	// Only the leader's receipts have a number, so the requests of commands stay queued.
 	ageOutReceiptsSQL = `
 		UPDATE {schema}.outbox_receipt
 		SET state = 'skipped', reason = 'aged-out'
@@ -70,7 +71,7 @@ const (
 		INSERT INTO {schema}.outbox_receipt (source, state, reason, event_ids)
 		SELECT $1, 'skipped', 'aged-out', event_ids`
 
-	// ignorePastDeletionsSQL is needed because the new receipts do not show which rows prune has deleted.
+	// ignorePastDeletionsSQL is needed because the new receipts do not show which rows were pruned.
 	// The absence of those rows must not be blamed on the application; see [Deletions].
 	ignorePastDeletionsSQL = `UPDATE {schema}.outbox_source SET deletions_lsn = pg_current_wal_lsn() WHERE source = $1`
 )

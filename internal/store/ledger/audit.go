@@ -52,3 +52,9 @@ func (s Source) SaveDecision(ctx context.Context, stage SetupStage, rowIdentity 
 
 	return s.exec(ctx, "save the state of source "+s.source, saveDecisionSQL, s.source, stage, rowIdentity)
 }
+
+// restartAuditSQL makes the next audit check the whole table, and the result of one in progress stale.
+const restartAuditSQL = `
+	UPDATE {schema}.outbox_source
+	SET audit_cursor = NULL, audit_revision = audit_revision + 1
+	WHERE source = $1`

@@ -17,20 +17,20 @@ const ObsoleteAge = time.Hour
 // RowFinder returns those of the event IDs that have a row in the outbox table.
 type RowFinder func(ctx context.Context, eventIDs []string) (map[string]bool, error)
 
-// oldReceiptsSQL returns the next 500 receipts of source $1 after ID $2: the ID, the last event, and
+// cleanupCandidatesSQL returns the next 500 receipts of source $1 after ID $2: the ID, the last event, and
 // whether the receipt may be deleted if its rows are gone. That has four conditions:
 //
 //  1. It is stored or skipped.
 //  2. It is older than $3 seconds.
-//  3. If it is the leader's, the next stored receipt is that old too. That leaves one to fall back
-//     to in a rollback.
+//  3. If the leader has written it (only then does it have a number), the next stored receipt is that
+//     old too. The leader thus has a receipt to resume from if the stream loses its newest messages.
 //  4. The transactions that are older than the receipt have ended. Rows are published at their
 //     commit, but stay invisible while it waits for a synchronous standby, and so seem to be gone.
 //     A transaction ID from the future stems from a dump of another cluster, and passes.
 //
 // The successors come from reading one page ahead. A lookup for each receipt would take quadratic
 // time while the table has no statistics, as after an upgrade.
-const oldReceiptsSQL = `
+const cleanupCandidatesSQL = `
 	WITH ahead AS (
 		SELECT id, state, number, event_ids, events, stored_at, stored_by
 		FROM {schema}.outbox_receipt
@@ -53,10 +53,11 @@ const oldReceiptsSQL = `
 	FROM page
 	ORDER BY id`
 
-type oldReceipt struct {
+// cleanupCandidate is a row of cleanupCandidatesSQL. IsEligible means that all four conditions hold.
+type cleanupCandidate struct {
 	ID          int64
 	LastEventID string
-	IsOld       bool
+	IsEligible  bool
 }
 
 type namedEvents struct {
@@ -77,9 +78,12 @@ const (
 		WHERE preceding_events < 10000
 		ORDER BY id`
 
-	// deleteReceiptsSQL checks the state, because a receipt may have become owed since it was read. It remembers
-	// the sequences that are certain to be ours, so that a hole among them is still noticed. In a stream of its
-	// own they form a single range. In a shared one, the newest 1,000 ranges are kept.
+	// deleteReceiptsSQL checks the state, because the events may have been queued for republishing since
+	// the receipt was read.
+	//
+	// A receipt for 3 events at stream sequences 10 to 12 shows that no other publisher's message is among
+	// them. Such ranges are added to rowless_sequences, so that a later deletion of message 11 is still
+	// noticed. Adjacent ranges merge, and the newest 1,000 are kept.
 	deleteReceiptsSQL = `
 		WITH deleted AS (
 			DELETE FROM {schema}.outbox_receipt
@@ -108,14 +112,14 @@ func (c Cleanup) DeleteObsolete(ctx context.Context, findRows RowFinder, afterID
 	minAge = min(max(minAge, SyncPeriod), ObsoleteAge)
 
 	for {
-		page, err := collect[oldReceipt](ctx, c.store, oldReceiptsSQL, c.source, afterID, minAge.Seconds())
+		page, err := collect[cleanupCandidate](ctx, c.store, cleanupCandidatesSQL, c.source, afterID, minAge.Seconds())
 		if err != nil || len(page) == 0 {
 			return 0, err
 		}
 
 		afterID = page[len(page)-1].ID
 
-		obsolete, err := c.findObsolete(ctx, findRows, slices.DeleteFunc(page, func(r oldReceipt) bool { return !r.IsOld }))
+		obsolete, err := c.findObsolete(ctx, findRows, slices.DeleteFunc(page, func(r cleanupCandidate) bool { return !r.IsEligible }))
 		if err != nil || len(obsolete) == 0 {
 			return afterID, err
 		}
@@ -127,7 +131,7 @@ func (c Cleanup) DeleteObsolete(ctx context.Context, findRows RowFinder, afterID
 }
 
 // findObsolete returns the IDs of those receipts of which no row is left.
-func (c Cleanup) findObsolete(ctx context.Context, findRows RowFinder, receipts []oldReceipt) ([]int64, error) {
+func (c Cleanup) findObsolete(ctx context.Context, findRows RowFinder, receipts []cleanupCandidate) ([]int64, error) {
 	// Rows are usually deleted oldest first, so one lookup shows that a receipt is still in use.
 	lastIDs := make([]string, len(receipts))
 	for i, r := range receipts {
@@ -148,7 +152,7 @@ func (c Cleanup) findObsolete(ctx context.Context, findRows RowFinder, receipts 
 	}
 
 	// The last row of each suspect is gone, but an earlier one may have been kept. Without its receipt, the audit
-	// would take that row for a gap.
+	// would report that row as undelivered.
 	var obsolete []int64
 
 	for len(suspects) > 0 {
@@ -178,23 +182,4 @@ func (c Cleanup) findObsolete(ctx context.Context, findRows RowFinder, receipts 
 	}
 
 	return obsolete, nil
-}
-
-const markPrunedSQL = `
-	UPDATE {schema}.outbox_receipt
-	SET pruned = true
-	WHERE source = $1 AND ` + amongIDsSQL + ` AND state <> 'owed' AND NOT pruned`
-
-// MarkPruned records that rows of some receipts are deleted, so that their absence is not mistaken for a loss.
-// The IDs must be ascending. DB should be the transaction that deletes the rows.
-func (c Cleanup) MarkPruned(ctx context.Context, receiptIDs []int64) error {
-	const receiptsPerStatement = 5000
-
-	for ids := range slices.Chunk(receiptIDs, receiptsPerStatement) {
-		if err := c.exec(ctx, "mark receipts as pruned", markPrunedSQL, c.source, ids); err != nil {
-			return err
-		}
-	}
-
-	return nil
 }

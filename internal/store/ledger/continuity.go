@@ -5,7 +5,6 @@ import (
 	"math"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -200,36 +199,4 @@ func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, survive
 	state, err := MessageStateOf(ctx, s.reader, s.status, good.Mark)
 
 	return good, state, err
-}
-
-// isDifferentStream reports whether the creation time suggests another stream than the mark's.
-// That alone proves nothing: nats-server 2.12 resets the time if a stream is updated between two
-// restarts.
-func isDifferentStream(status sink.StreamStatus, mark Mark) bool {
-	restoredFromBackup := status.Messages > 0 && status.FirstTime.Before(status.CreatedAt)
-
-	return !mark.IsOfStream(status) && !restoredFromBackup
-}
-
-// beganAfter reports whether the stream was recreated with a first_seq beyond the mark's
-// sequence. Raising first_seq on the same stream is merely a purge.
-func beganAfter(status sink.StreamStatus, mark Mark) bool {
-	return status.InitialSequence > mark.Sequence && isDifferentStream(status, mark)
-}
-
-// WillGetReceipt reports whether the next leader is certain to write a receipt for m, a message that
-// follows the mark of c.Valid. The system ID and timeline are those of the current primary.
-//
-// An ID other than a UUID can be issued again. If m stems from an earlier timeline, cluster or
-// installation, its ID may belong to a different row by now, which only the leader can tell.
-func (c Continuity) WillGetReceipt(m *stream.MessageInfo, systemID string, timeline uint32) bool {
-	if m.HasUUID() {
-		return true
-	}
-
-	position, err := decode.ParsePosition(m.Position)
-
-	isOnTimeline := err == nil && m.SystemID() == systemID && position.Timeline == timeline
-
-	return isOnTimeline && position.Compare(c.Valid.Mark.Position) > 0
 }

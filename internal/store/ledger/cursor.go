@@ -2,12 +2,16 @@ package ledger
 
 import (
 	"context"
+	"fmt"
 	"iter"
 	"slices"
 	"strings"
+
+	"github.com/jackc/pgx/v5"
 )
 
-// Cursor reads the receipts that meet a condition, oldest first. A ledger may name millions of events, so
+// Cursor reads the receipts that meet a condition, oldest first. A receipt is a row of outbox_receipt
+// that says what has become of a list of events. A ledger may name millions of events, so
 // each call reads only one page, in a statement of its own.
 type Cursor struct {
 	store
@@ -79,4 +83,55 @@ func (p Page) mentions() iter.Seq[Mention] {
 			}
 		}
 	}
+}
+
+// filter is an SQL condition that selects receipts.
+type filter string
+
+const (
+	allReceipts filter = `true`
+
+	// nonRoutine selects the few receipts that can name an event for a second time. They have a partial
+	// index. If event 7 is delivered and later replayed, its first receipt is an ordinary one. The
+	// request for the replay is selected because it is queued, and the receipt for the second
+	// message because of has_copies. Despite its name, that column is set for any [Reason], even for
+	// a recovery.
+	nonRoutine filter = `(state <> 'stored' OR has_copies)`
+)
+
+// namesAnyEvent selects the receipts that name one of the events $2.
+const namesAnyEvent filter = `EXISTS (SELECT FROM (SELECT unnest(event_ids)) event (id) WHERE event.id = ANY ($2::text[]))`
+
+const visitReceiptsSQL = `
+	SELECT ` + foundReceiptColumnsSQL + `
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND {filter}
+	ORDER BY id`
+
+// visitReceipts reads receipts one at a time, oldest first, and in one snapshot. The arguments of the filter begin at
+// $2. The events are nil for a receipt without positions, such as a request. visit must not use the connection.
+func (s store) visitReceipts(ctx context.Context, where filter, args []any, visit func(foundReceipt, []Event) error) error {
+	statement := strings.Replace(s.sql(visitReceiptsSQL), "{filter}", string(where), 1)
+
+	rows, _ := s.db.Query(ctx, statement, append([]any{binaryMode, s.source}, args...)...) // Err returns the error.
+	defer rows.Close()
+
+	for rows.Next() {
+		r, err := pgx.RowToStructByPos[foundReceipt](rows)
+		if err != nil {
+			return fmt.Errorf("read receipts: %w", err)
+		}
+
+		events, _ := unpackEvents(r.EventIDs, r.Positions)
+
+		if err := visit(r, events); err != nil {
+			return err
+		}
+	}
+
+	if err := rows.Err(); err != nil {
+		return fmt.Errorf("read receipts: %w", err)
+	}
+
+	return nil
 }

@@ -173,33 +173,6 @@ func (c Continuity) FormerStream() DamageItem {
 	}
 }
 
-// holeDamage returns one item for the absent events and for the unnamed holes, whose event IDs are no
-// longer known. It returns nil if there are neither.
-func (c Continuity) holeDamage(kind State, absent []Mention, unnamed Sequences) Damage {
-	holes := slices.Concat(sequencesOf(absent), unnamed)
-	if len(holes) == 0 {
-		return nil
-	}
-
-	slices.Sort(holes)
-
-	item := DamageItem{
-		Kind:     kind,
-		Cause:    CauseHole,
-		Reason:   fmt.Sprintf("stream %q has a hole at %s, where messages were removed", c.Stream.Name, holes),
-		EventIDs: eventIDsOf(absent),
-		holes:    holes,
-		absent:   absent,
-	}
-	item.Events = int64(len(item.EventIDs) + len(unnamed))
-
-	if kind == Lost {
-		item.Reason += ", and no row is left"
-	}
-
-	return Damage{item}
-}
-
 // RecordedDamage returns the damage that is recorded in PostgreSQL: the rows that the slot has
 // missed, and the incidents. Each item lists up to maxIDs events.
 func (l Ledger) RecordedDamage(ctx context.Context, maxIDs int) (Damage, error) {

@@ -177,3 +177,22 @@ func (d Deletions) IgnoreUpTo(ctx context.Context, lsn pglogrepl.LSN) error {
 
 	return d.exec(ctx, "save the state of source "+d.source, ignoreDeletionsSQL, d.source, lsn.String())
 }
+
+const markPrunedSQL = `
+	UPDATE {schema}.outbox_receipt
+	SET pruned = true
+	WHERE source = $1 AND ` + amongIDsSQL + ` AND state <> 'owed' AND NOT pruned`
+
+// MarkPruned records that rows of some receipts are deleted, so that their absence is not mistaken for a loss.
+// The IDs must be ascending. DB should be the transaction that deletes the rows.
+func (c Cleanup) MarkPruned(ctx context.Context, receiptIDs []int64) error {
+	const receiptsPerStatement = 5000
+
+	for ids := range slices.Chunk(receiptIDs, receiptsPerStatement) {
+		if err := c.exec(ctx, "mark receipts as pruned", markPrunedSQL, c.source, ids); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}

@@ -67,7 +67,7 @@
 //
 // The source as a whole:
 //
-//	source.go        [SourceState]; audit.go explains a part of it
+//	source.go        [SourceState]; audit.go and table.go explain parts of it
 //	interruption.go  [SlotHolds]: whether the slot may have missed rows
 //	deletion.go      [Deletions]: whether others delete rows
 //	report.go        [Reports]: what forwarders report about themselves; then failover.go

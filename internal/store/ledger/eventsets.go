@@ -14,6 +14,9 @@ import (
 // tables. Only [EventSets.Among] runs a query.
 type EventSets struct{ store }
 
+// FromStart is the afterID that includes all receipts.
+const FromStart = 0
+
 // Settled returns the events that need no repair: stored in the stream, queued to be published from the
 // table, skipped on purpose, or open dead letters. Only the receipts after afterID count.
 //
@@ -33,7 +36,8 @@ func (e EventSets) Skipped() IDs {
 	return e.named(`state = 'skipped' AND reason <> 'aged-out'`)
 }
 
-// Accepted returns the events of the gaps and holes that an operator has given up.
+// Accepted returns the events of the gaps and holes that an operator has given up. Their receipts are
+// written by a command, so unlike the leader's they have no number.
 func (e EventSets) Accepted() IDs {
 	return e.named(`state = 'skipped' AND accepted_at IS NOT NULL AND number IS NULL`)
 }
@@ -43,11 +47,15 @@ func (e EventSets) DeadLetters() IDs {
 	return e.selectIDs(deadletter.OpenEventIDsSQL)
 }
 
-// Owed returns the events that the leader has yet to publish from the table. That includes those of a
-// rollback that it has not noticed yet.
+// Queued returns the events that the leader has yet to publish from the table.
+func (e EventSets) Queued() IDs {
+	return e.named(`state = 'owed'`)
+}
+
+// Owed is like Queued, but includes the events of a rollback that the leader has not noticed yet.
 func (e EventSets) Owed(c Continuity) IDs {
 	if c.Outcome != RolledBack {
-		return e.named(`state = 'owed'`)
+		return e.Queued()
 	}
 
 	return e.named(`state = 'owed' OR state = 'stored' AND number > %d`, c.Valid.Number)
@@ -58,11 +66,6 @@ const gapSQL = `SELECT unnest(event_ids) AS event_id FROM {schema}.outbox_gap WH
 // Gap returns the events of the gap that has been reported and waits for an operator.
 func (e EventSets) Gap() IDs {
 	return e.selectIDs(gapSQL)
-}
-
-// needed returns the events whose rows must stay whatever their receipts say.
-func (e EventSets) needed() IDs {
-	return Union(e.Owed(Continuity{}), Union(e.Gap(), e.DeadLetters()))
 }
 
 // IDs is a query without parameters, whose only column is event_id. It becomes part of another statement, so
@@ -119,33 +122,4 @@ func (e EventSets) Among(ctx context.Context, eventIDs []string, ids IDs) (map[s
 	}
 
 	return found, nil
-}
-
-// chunkSize is the number of events in a receipt that a command writes.
-const chunkSize = 2000
-
-// insertChunksSQL completes an INSERT ... SELECT whose select list refers to event_ids.
-const insertChunksSQL = `
-	WITH chunk AS (
-		SELECT array_agg(event_id ORDER BY n) AS event_ids
-		FROM (SELECT event_id, row_number() OVER () - 1 AS n FROM (%[1]s) listed) numbered
-		GROUP BY n / %[2]d
-		ORDER BY n / %[2]d
-	), inserted AS (
-		%[3]s FROM chunk RETURNING events
-	)
-	SELECT coalesce(sum(events), 0) FROM inserted`
-
-// insertChunks inserts one row for each chunk of the IDs, in order, and returns the number of IDs.
-func (s store) insertChunks(ctx context.Context, action string, ids IDs, insert string, args ...any) (count int64, err error) {
-	if ids == None {
-		return 0, nil
-	}
-
-	statement := fmt.Sprintf(insertChunksSQL, ids, chunkSize, s.sql(insert))
-	if err := s.db.QueryRow(ctx, statement, append([]any{binaryMode}, args...)...).Scan(&count); err != nil {
-		return 0, fmt.Errorf("%s: %w", action, err)
-	}
-
-	return count, nil
 }

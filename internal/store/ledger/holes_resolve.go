@@ -1,7 +1,6 @@
 package ledger
 
 import (
-	"cmp"
 	"context"
 	"slices"
 )
@@ -75,42 +74,19 @@ func (i DamageItem) closableHoles() Sequences {
 	return i.holes.without(sequencesOf(uncertain))
 }
 
-const reportHolesSQL = `
+// closeHolesSQL forgets the holes that have left the stream, which begins at $3. It does nothing if receipt $4 has
+// been rewound, because the sequences may then be those of other messages.
+const closeHolesSQL = `
 	UPDATE {schema}.outbox_source
-	SET reported_holes = reported_holes || jsonb_build_object($2::text, jsonb_build_object('id', $3::text, 'holes', $4::text))
-	WHERE source = $1`
+	SET closed_holes = (closed_holes + $2::text::int8multirange) * int8multirange(int8range($3::bigint, NULL))
+	WHERE source = $1
+	  AND EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1 AND number = $4 AND state = 'stored')`
 
-// Report stores the ID under which an item with [CauseHole] is shown to the operator, who needs that
-// ID to accept the item. The ID would otherwise change whenever a hole ages out, which in a busy
-// stream can happen faster than an operator can react.
-func (h Holes) Report(ctx context.Context, item DamageItem) error {
-	return h.exec(ctx, "record deleted messages", reportHolesSQL, h.source, string(item.Kind), item.ID, item.holes.multirange())
-}
-
-// reportedIDSQL returns the ID that was reported for kind $2, provided that it covers the holes $3.
-const reportedIDSQL = `
-	SELECT CASE WHEN (reported_holes -> $2::text ->> 'holes')::int8multirange @> $3::text::int8multirange
-	            THEN reported_holes -> $2::text ->> 'id' ELSE '' END,
-	       rewinds
-	FROM {schema}.outbox_source
-	WHERE source = $1`
-
-// assignIDs sets the ID of each item in place. An item keeps the ID that [Holes.Report] has stored
-// unless it has gained holes since.
-func (h Holes) assignIDs(ctx context.Context, c Continuity, damage Damage) error {
-	for i, item := range damage {
-		var (
-			reportedID string
-			rewinds    int64
-		)
-
-		holes := item.holes.multirange()
-		if err := h.scanFirst(ctx, reportedIDSQL, []any{h.source, string(item.Kind), holes}, &reportedID, &rewinds); err != nil {
-			return err
-		}
-
-		damage[i].ID = cmp.Or(reportedID, damageID(item.Kind, c.Stream.CreatedAt.UnixMilli(), rewinds, holes))
+// Close records that holes need no more attention. c must be the value that was passed to Examine.
+func (h Holes) Close(ctx context.Context, c Continuity, holes Sequences) error {
+	if len(holes) == 0 {
+		return nil
 	}
 
-	return nil
+	return h.exec(ctx, "resolve deleted messages", closeHolesSQL, h.source, holes.multirange(), c.Stream.FirstSequence, c.Valid.Number)
 }

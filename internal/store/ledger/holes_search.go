@@ -145,7 +145,7 @@ func (s holeSearch) ruleOutHarmless(ctx context.Context, absent []Mention) (dama
 func (s holeSearch) readOtherReceipts(ctx context.Context, absent []Mention) (isHarmless, isOwed map[string]bool, err error) {
 	// Ordinary deliveries are the bulk of the receipts. They have to be searched only if an absent
 	// message was a republished one, whose original may still exist.
-	where := exceptions
+	where := nonRoutine
 	deliveredBy := make(map[string]int64, len(absent))
 
 	for _, m := range absent {

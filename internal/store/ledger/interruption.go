@@ -55,7 +55,8 @@ const (
 
 // recordedLSNSQL is how far a leader is known to have confirmed the slot, given the row s of
 // outbox_source. A session writes confirmed_lsn only as it starts and stops. In between, the LSN is
-// in its newest receipt. A receipt from another cluster is ignored.
+// in its newest receipt (only a leader's receipts have a number). A receipt from another cluster is
+// ignored.
 const recordedLSNSQL = `
 	greatest(s.confirmed_lsn, (
 		SELECT CASE WHEN system_id = ` + systemIDSQL + ` THEN released_lsn END
@@ -150,7 +151,8 @@ type Resumption struct {
 }
 
 // Resume continues after [SlotHolds.Acquire], for a session that is going to publish. It stores an
-// interruption if the fingerprint has changed.
+// interruption if the fingerprint has changed. It also postpones pending replays; see
+// [OwedQueue.postponeCopies].
 //
 // The caller must have checked the identity of the database. Resume records the table's current OID,
 // after which [RecordedTable.IsRestoredIn] no longer recognizes a restored dump.

@@ -41,9 +41,9 @@ type Head struct {
 	RequestLSN pglogrepl.LSN
 }
 
-// headSQL has one subquery for each field of [Head]. The last reads the requests that are not placed
-// yet. It turns a not_before of zero, which means at once, into 0/1, because zero stands for no
-// request.
+// headSQL has one subquery for each field of [Head]. The last reads the requests that the leader has
+// not scheduled yet, whose last_position is empty. It turns a not_before of zero, which means at once,
+// into 0/1, because zero stands for no request.
 const headSQL = `
 	SELECT (SELECT coalesce(max(id), 0) FROM {schema}.outbox_receipt WHERE source = $1),
 	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $1),
@@ -169,26 +169,6 @@ func (l Log) insert(ctx context.Context, r Receipt) error {
 	})
 }
 
-const lastIDBeforeSQL = `
-	SELECT id
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND state = 'stored' AND last_position < $2
-	ORDER BY id DESC
-	LIMIT 1`
-
-// Recorded returns the subset of eventIDs that have been stored, skipped or lost. None of the events
-// may precede the position from, because older receipts are not read.
-func (l Log) Recorded(ctx context.Context, from decode.Position, eventIDs []string) (map[string]bool, error) {
-	var afterID int64
-	if err := l.scanFirst(ctx, lastIDBeforeSQL, []any{l.source, appendPosition(nil, from)}, &afterID); err != nil {
-		return nil, err
-	}
-
-	events := l.ledger().Events
-
-	return events.Among(ctx, eventIDs, events.named(`id > %d AND state IN ('stored', 'skipped', 'lost')`, afterID))
-}
-
 // isRewrittenSQL compares the transaction that wrote the row with the one that wrote the receipt.
 const isRewrittenSQL = `
 	SELECT xmin <> stored_by::xid
@@ -232,7 +212,8 @@ func (l Log) RaiseMark(ctx context.Context, newest Receipt, to Mark) error {
 	}
 
 	isHighEnough := newest.Mark.SystemID == to.SystemID && newest.Mark.Position.Compare(to.Position) >= 0
-	if lastOwed != (decode.Position{}) || isHighEnough {
+	hasScheduledEvents := lastOwed != decode.Position{}
+	if hasScheduledEvents || isHighEnough {
 		return nil
 	}
 

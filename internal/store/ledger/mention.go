@@ -1,12 +1,8 @@
 package ledger
 
 import (
-	"context"
-	"fmt"
-	"strings"
+	"slices"
 	"time"
-
-	"github.com/jackc/pgx/v5"
 )
 
 // Mention is what one receipt says about one event. A receipt is a row of outbox_receipt that records the
@@ -101,36 +97,28 @@ func (r foundReceipt) mentionAt(i int, events []Event) Mention {
 	return m
 }
 
-const visitReceiptsSQL = `
-	SELECT ` + foundReceiptColumnsSQL + `
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND {filter}
-	ORDER BY id`
+// eventIDsOf returns each ID once, in order.
+func eventIDsOf(events []Mention) []string {
+	ids := make([]string, 0, len(events))
+	isListed := make(map[string]bool, len(events))
 
-// visitReceipts reads receipts one at a time, oldest first, and in one snapshot. The arguments of the filter begin at
-// $2. The events are nil for a receipt without positions, such as a request. visit must not use the connection.
-func (s store) visitReceipts(ctx context.Context, where filter, args []any, visit func(foundReceipt, []Event) error) error {
-	statement := strings.Replace(s.sql(visitReceiptsSQL), "{filter}", string(where), 1)
-
-	rows, _ := s.db.Query(ctx, statement, append([]any{binaryMode, s.source}, args...)...) // Err returns the error.
-	defer rows.Close()
-
-	for rows.Next() {
-		r, err := pgx.RowToStructByPos[foundReceipt](rows)
-		if err != nil {
-			return fmt.Errorf("read receipts: %w", err)
-		}
-
-		events, _ := unpackEvents(r.EventIDs, r.Positions)
-
-		if err := visit(r, events); err != nil {
-			return err
+	for _, event := range events {
+		if !isListed[event.ID] {
+			isListed[event.ID] = true
+			ids = append(ids, event.ID)
 		}
 	}
 
-	if err := rows.Err(); err != nil {
-		return fmt.Errorf("read receipts: %w", err)
+	return ids
+}
+
+func sequencesOf(events []Mention) Sequences {
+	sequences := make(Sequences, len(events))
+	for i, event := range events {
+		sequences[i] = event.Sequence
 	}
 
-	return nil
+	slices.Sort(sequences)
+
+	return slices.Compact(sequences)
 }

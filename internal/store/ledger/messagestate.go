@@ -137,3 +137,18 @@ func hasExpired(status sink.StreamStatus, mark Mark) bool {
 
 	return status.MaxAge > 0 && status.ServerTime.Sub(mark.MessageAt) >= status.MaxAge-slack
 }
+
+// isDifferentStream reports whether the creation time suggests another stream than the mark's.
+// That alone proves nothing: nats-server 2.12 resets the time if a stream is updated between two
+// restarts.
+func isDifferentStream(status sink.StreamStatus, mark Mark) bool {
+	restoredFromBackup := status.Messages > 0 && status.FirstTime.Before(status.CreatedAt)
+
+	return !mark.IsOfStream(status) && !restoredFromBackup
+}
+
+// beganAfter reports whether the stream was recreated with a first_seq beyond the mark's
+// sequence. Raising first_seq on the same stream is merely a purge.
+func beganAfter(status sink.StreamStatus, mark Mark) bool {
+	return status.InitialSequence > mark.Sequence && isDifferentStream(status, mark)
+}

@@ -10,8 +10,8 @@ import (
 // alreadyPublished has the events that a command has asked the leader to publish, but that have
 // reached the stream since. The leader drops them from the request to avoid duplicates. The key is
 // the reason of the request, which determines what kind of message satisfies it:
-//   - Any message satisfies a recovery or backfill. For example, recover may request a row that a
-//     leader published just before it crashed, and whose delivery only the next leader records.
+//   - Any message satisfies a recovery or backfill. For example, the recover command may request a
+//     row that a leader published just before it crashed. Only the next leader records that delivery.
 //   - A request for an additional message, such as a replay, is satisfied only by a message with the
 //     same reason from an earlier PostgreSQL timeline. In that case, a failover has kept the request
 //     but lost the record of its completion. On the current timeline, the message belongs to another

@@ -54,7 +54,8 @@ func (q OwedQueue) Place(ctx context.Context, session SlotHold, first decode.Pos
 	return last, nil
 }
 
-// dueRequestsSQL lists the requests of source $1 that may be placed at LSN $2.
+// dueRequestsSQL lists the requests of source $1 that may be placed at LSN $2. The column
+// last_position is empty until a request has been placed.
 const dueRequestsSQL = `
 	SELECT id, reason, after_id
 	FROM {schema}.outbox_receipt
@@ -182,4 +183,25 @@ func (q OwedQueue) placeRequest(ctx context.Context, request dueRequest, publish
 	last.Ordinal += uint64(len(kept) - 1)
 
 	return len(kept), q.exec(ctx, "store position", placeRequestSQL, q.source, request.ID, appendPosition(nil, last))
+}
+
+// unplaceSQL resets the owed receipts that have positions, or that stem from another cluster.
+//   - number and last_position are cleared, as in a new request.
+//   - positions is kept if it has the reasons of single events, so that a replay remains a replay.
+//   - after_id of a numbered receipt becomes its own ID, so only a later delivery cancels the
+//     request.
+//   - reason defaults to recover.
+const unplaceSQL = `
+	UPDATE {schema}.outbox_receipt
+	SET number = NULL, last_position = '', not_before = '0/0', system_id = ` + systemIDSQL + `,
+	    positions = CASE WHEN has_copies THEN positions ELSE '' END,
+	    after_id = CASE WHEN number IS NULL THEN after_id ELSE id END,
+	    reason = coalesce(nullif(reason, ''), 'recover')
+	WHERE source = $1 AND state = 'owed' AND (last_position <> '' OR system_id <> ` + systemIDSQL + `)`
+
+// Unplace discards the positions of all owed events, for use when they do not belong to this server's
+// WAL. Each receipt becomes a request, which the leader places as soon as possible and in the order
+// of writing. No leader may be publishing owed events.
+func (q OwedQueue) Unplace(ctx context.Context) error {
+	return q.exec(ctx, "queue events again", unplaceSQL, q.source)
 }

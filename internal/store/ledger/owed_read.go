@@ -156,24 +156,3 @@ func (q OwedQueue) LastOwed(ctx context.Context) (decode.Position, error) {
 
 	return parsePosition(position), nil
 }
-
-// unplaceSQL resets the owed receipts that have positions, or that stem from another cluster.
-//   - number and last_position are cleared, as in a new request.
-//   - positions is kept if it has the reasons of single events, so that a replay remains a replay.
-//   - after_id of a numbered receipt becomes its own ID, so only a later delivery cancels the
-//     request.
-//   - reason defaults to recover.
-const unplaceSQL = `
-	UPDATE {schema}.outbox_receipt
-	SET number = NULL, last_position = '', not_before = '0/0', system_id = ` + systemIDSQL + `,
-	    positions = CASE WHEN has_copies THEN positions ELSE '' END,
-	    after_id = CASE WHEN number IS NULL THEN after_id ELSE id END,
-	    reason = coalesce(nullif(reason, ''), 'recover')
-	WHERE source = $1 AND state = 'owed' AND (last_position <> '' OR system_id <> ` + systemIDSQL + `)`
-
-// Unplace discards the positions of all owed events, for use when they do not belong to this server's
-// WAL. Each receipt becomes a request, which the leader places as soon as possible and in the order
-// of writing. No leader may be publishing owed events.
-func (q OwedQueue) Unplace(ctx context.Context) error {
-	return q.exec(ctx, "queue events again", unplaceSQL, q.source)
-}

@@ -125,10 +125,6 @@ func (s store) readMessages(ctx context.Context, reader Stream, page Page) (map[
 	return sequences, nil
 }
 
-type sequenceRange struct {
-	first, last uint64
-}
-
 // sequenceRanges returns the ranges of the stored receipts, joining those that are close together.
 func sequenceRanges(page Page) []sequenceRange {
 	// Reading this many unneeded messages is cheaper than starting another scan.

@@ -294,7 +294,8 @@ func (l Ledger) NewProver(ctx context.Context, reader Stream, retention time.Dur
 		return nil, err
 	}
 
-	p := &Prover{store: l.store, stream: reader, Needed: Union(l.Events.needed(), missing)}
+	undelivered := Union(l.Events.Queued(), Union(l.Events.Gap(), l.Events.DeadLetters()))
+	p := &Prover{store: l.store, stream: reader, Needed: Union(undelivered, missing)}
 
 	var hourAgoID int64
 
@@ -313,12 +314,12 @@ func (l Ledger) NewProver(ctx context.Context, reader Stream, retention time.Dur
 		return &Cursor{store: p.store, where: filter(fmt.Sprintf(condition, args...)), afterID: afterID}
 	}
 
-	p.Old = cursor(0, `state IN ('stored', 'skipped') AND %s`, isOld)
-	p.YoungSkipped = cursor(0, `%s AND state = 'skipped' AND NOT %s`, exceptions, isOld)
+	p.Old = cursor(FromStart, `state IN ('stored', 'skipped') AND %s`, isOld)
+	p.YoungSkipped = cursor(FromStart, `%s AND state = 'skipped' AND NOT %s`, nonRoutine, isOld)
 
 	// These are the receipts of republished events up to an hour ago, and all receipts since.
 	p.later = []*Cursor{
-		cursor(0, `%s AND state = 'stored' AND id <= %d AND NOT (pruned AND %s)`, exceptions, hourAgoID, isOld),
+		cursor(FromStart, `%s AND state = 'stored' AND id <= %d AND NOT (pruned AND %s)`, nonRoutine, hourAgoID, isOld),
 		cursor(hourAgoID, `state = 'stored' AND NOT (pruned AND %s)`, isOld),
 	}
 

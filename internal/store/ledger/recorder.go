@@ -236,7 +236,7 @@ func (r *Recorder) Flush(ctx context.Context, ledger appender) (int, error) {
 			return i, err
 		}
 
-		r.removeOldest()
+		r.confirmOldest()
 	}
 
 	return len(sealed), nil
@@ -274,8 +274,8 @@ func (r *Recorder) seal() []Receipt {
 	return receipts
 }
 
-// removeOldest drops the receipt that Flush has just stored, wakes its waiters, and confirms its LSN.
-func (r *Recorder) removeOldest() {
+// confirmOldest drops the receipt that Flush has just stored, wakes its waiters, and confirms its LSN.
+func (r *Recorder) confirmOldest() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 

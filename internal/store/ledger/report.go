@@ -125,19 +125,3 @@ const retractFailureSQL = `
 func (r Reports) RetractFailure(ctx context.Context, code fault.Code) error {
 	return pg.Exec(ctx, r.db, "update the leader's report", r.sql(retractFailureSQL), r.source, string(code))
 }
-
-// LastPrimary returns the server that the last leader was connected to, or the zero value. While a
-// [Failover] is incomplete, it returns the old primary, so that a new process notices the failover
-// too.
-func (r Reports) LastPrimary(ctx context.Context) (Primary, error) {
-	summary, err := r.ledger().Summary(ctx)
-	if err != nil {
-		return Primary{}, err
-	}
-
-	if failover := summary.Failover; failover != nil && !failover.IsComplete {
-		return failover.From, nil
-	}
-
-	return summary.Leader.Primary, nil
-}

@@ -10,7 +10,7 @@ import (
 
 // IsExcusedBy reports whether the stream is not expected to have a message for the event, because the event was
 // skipped or the stream's retention may have removed the message. Any other absent message is damage.
-// This one rule serves verify, show, prune and the search for holes.
+// This one rule serves the verify, show and prune commands, and the search for holes.
 //
 // The continuity must be read after the search for the message. Otherwise a message that expires in between
 // would be neither found nor excused.
@@ -67,7 +67,8 @@ const purgedSQL = `
 	  AND last_seq >= %[1]d AND first_seq < %[2]d AND last_message_at > %[4]s`
 
 // Purged returns the events whose messages are gone from the beginning of the stream, although its present limits
-// would have kept them. They are excused, because a purge is an operator's decision, but verify reports them.
+// would have kept them. They are excused, because a purge is an operator's decision, but the verify command
+// reports them.
 func (e EventSets) Purged(c Continuity) IDs {
 	// A receipt has only the time of its last message, which follows the first by about a second.
 	const receiptSpan = 2 * time.Second

@@ -45,7 +45,7 @@ const (
 	//
 	// The flag pruned tells the leader that a missing row is no loss. The flag stays if a new stream is
 	// being filled ($5), which is expected to get only the remaining rows. After a rollback it is
-	// cleared: prune deleted the row because its message existed, and now both are gone.
+	// cleared: the row was pruned because its message existed, and now both are gone.
 	rewindSQL = `
 		UPDATE {schema}.outbox_receipt
 		SET state = $2::text, pruned = pruned AND $5,
@@ -60,12 +60,6 @@ const (
 		SET rewinds = rewinds + 1, reported_holes = '{}',
 		    closed_holes = closed_holes * int8multirange(int8range(0, $2::bigint + 1)),
 		    rowless_sequences = rowless_sequences * int8multirange(int8range(0, $2::bigint + 1))
-		WHERE source = $1`
-
-	// restartAuditSQL makes the next search for undelivered rows check the whole table.
-	restartAuditSQL = `
-		UPDATE {schema}.outbox_source
-		SET audit_cursor = NULL, audit_revision = audit_revision + 1
 		WHERE source = $1`
 )
 

@@ -75,8 +75,9 @@ const rewound filter = `state = 'owed' AND number IS NOT NULL`
 // repaired. The value is the ID of the receipt that gave the event up, or zero if it was only
 // repaired.
 func (l Log) readHoleDecisions(ctx context.Context) (givenUpIn map[string]int64, err error) {
-	// The first condition lets PostgreSQL use a partial index.
-	const repairedOrGivenUp = exceptions + ` AND (
+	// The first condition lets PostgreSQL use a partial index. Receipts with a number are the leader's,
+	// among which has_copies marks possible repairs. Those without one record an operator's acceptance.
+	const repairedOrGivenUp = nonRoutine + ` AND (
 		state = 'owed' AND number IS NOT NULL AND has_copies
 		OR state IN ('skipped', 'lost') AND accepted_at IS NOT NULL AND number IS NULL)`
 

@@ -4,6 +4,8 @@ import (
 	"context"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -40,4 +42,22 @@ func ScanStart(ctx context.Context, reader Stream, status sink.StreamStatus, aft
 	}
 
 	return max(start, afterSeq+1)
+}
+
+// WillGetReceipt reports whether the next leader is certain to write a receipt for m, a message that
+// such a search has found, and thereby to record its delivery. The system ID and timeline are those of
+// the current primary.
+//
+// An ID other than a UUID can be issued again. If m stems from an earlier timeline, cluster or
+// installation, its ID may belong to a different row by now, which only the leader can tell.
+func (c Continuity) WillGetReceipt(m *stream.MessageInfo, systemID string, timeline uint32) bool {
+	if m.HasUUID() {
+		return true
+	}
+
+	position, err := decode.ParsePosition(m.Position)
+
+	isOnTimeline := err == nil && m.SystemID() == systemID && position.Timeline == timeline
+
+	return isOnTimeline && position.Compare(c.Valid.Mark.Position) > 0
 }

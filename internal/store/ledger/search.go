@@ -3,6 +3,8 @@ package ledger
 import (
 	"context"
 	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
 )
 
 // Search finds what the receipts say about single events. The ledger has no index of event IDs, so
@@ -55,9 +57,6 @@ func (m Mention) isDeliveredOrGivenUp() bool {
 	return m.State == Stored || m.State != Orphaned && m.AcceptedAt != nil
 }
 
-// namesAnyEvent selects the receipts that name one of the events $2.
-const namesAnyEvent filter = `EXISTS (SELECT FROM (SELECT unnest(event_ids)) event (id) WHERE event.id = ANY ($2::text[]))`
-
 // orphansSQL returns the receipts of orphaned events, which have a message but no row because a failover has
 // destroyed their transaction. Such a receipt has no sequences, so first_seq is computed: the stream is in
 // commit order, and the orphaned messages follow those of the last stored receipt at an earlier position.
@@ -99,4 +98,24 @@ func (s Search) Orphans(ctx context.Context) (groups [][]Mention, err error) {
 	}
 
 	return groups, nil
+}
+
+const lastIDBeforeSQL = `
+	SELECT id
+	FROM {schema}.outbox_receipt
+	WHERE source = $1 AND state = 'stored' AND last_position < $2
+	ORDER BY id DESC
+	LIMIT 1`
+
+// Recorded returns the subset of eventIDs that have been stored, skipped or lost. None of the events
+// may precede the position from, because older receipts are not read.
+func (l Log) Recorded(ctx context.Context, from decode.Position, eventIDs []string) (map[string]bool, error) {
+	var afterID int64
+	if err := l.scanFirst(ctx, lastIDBeforeSQL, []any{l.source, appendPosition(nil, from)}, &afterID); err != nil {
+		return nil, err
+	}
+
+	events := l.ledger().Events
+
+	return events.Among(ctx, eventIDs, events.named(`id > %d AND state IN ('stored', 'skipped', 'lost')`, afterID))
 }

@@ -76,3 +76,7 @@ func (s Sequences) String() string {
 
 	return english.PluralWord(len(s), "sequence", "") + " " + strings.Join(parts, ", ")
 }
+
+type sequenceRange struct {
+	first, last uint64
+}

@@ -43,20 +43,6 @@ const (
 	amongIDsSQL = `id = ANY ($2::bigint[]) AND id BETWEEN ($2::bigint[])[1] AND ($2::bigint[])[cardinality($2::bigint[])]`
 )
 
-// filter is an SQL condition that selects receipts.
-type filter string
-
-const (
-	allReceipts filter = `true`
-
-	// exceptions are the few receipts that can name an event for a second time. They have a partial
-	// index. If event 7 is delivered and later replayed, its first receipt is an ordinary one. The
-	// request for the replay is an exception because it is owed, and the receipt for the second
-	// message because of has_copies. Despite its name, that column is set for any [Reason], even for
-	// a recovery.
-	exceptions filter = `(state <> 'stored' OR has_copies)`
-)
-
 // sql substitutes {schema} in a statement.
 func (s store) sql(statement string) string {
 	return strings.ReplaceAll(statement, "{schema}", pgx.Identifier{s.schema}.Sanitize())
@@ -118,4 +104,33 @@ func (s store) scanFirst(ctx context.Context, statement string, args []any, dest
 	}
 
 	return nil
+}
+
+// chunkSize is the number of events in a receipt that a command writes.
+const chunkSize = 2000
+
+// insertChunksSQL completes an INSERT ... SELECT whose select list refers to event_ids.
+const insertChunksSQL = `
+	WITH chunk AS (
+		SELECT array_agg(event_id ORDER BY n) AS event_ids
+		FROM (SELECT event_id, row_number() OVER () - 1 AS n FROM (%[1]s) listed) numbered
+		GROUP BY n / %[2]d
+		ORDER BY n / %[2]d
+	), inserted AS (
+		%[3]s FROM chunk RETURNING events
+	)
+	SELECT coalesce(sum(events), 0) FROM inserted`
+
+// insertChunks inserts one row for each chunk of the IDs, in order, and returns the number of IDs.
+func (s store) insertChunks(ctx context.Context, action string, ids IDs, insert string, args ...any) (count int64, err error) {
+	if ids == None {
+		return 0, nil
+	}
+
+	statement := fmt.Sprintf(insertChunksSQL, ids, chunkSize, s.sql(insert))
+	if err := s.db.QueryRow(ctx, statement, append([]any{binaryMode}, args...)...).Scan(&count); err != nil {
+		return 0, fmt.Errorf("%s: %w", action, err)
+	}
+
+	return count, nil
 }
