@@ -1,8 +1,6 @@
 package status
 
 import (
-	"cmp"
-	"context"
 	"slices"
 	"time"
 
@@ -35,11 +33,13 @@ type StateChange struct {
 func (m *Monitor) DocumentWithActivity(after int64) Document {
 	d := m.Document()
 	local := d.Process.Forwarder
+
+	// Events is an array of fixed size, which is not full until enough events have been published.
 	isUnused := func(event forwarder.Event) bool { return event.StoredAt.IsZero() }
 
 	// The page expects JSON arrays, so none of these slices may be nil.
 	d.Activity = &Activity{
-		History:           m.historyAfter(after),
+		History:           m.samplesAfter(after),
 		Changes:           stateChanges(local),
 		Events:            slices.DeleteFunc(local.Events[:], isUnused),
 		OldestDeadLetters: append([]deadletter.Record{}, orZero(m.lastSnapshot().Ledger).OldestDeadLetters...),
@@ -73,118 +73,4 @@ func levelOf(state forwarder.State) Level {
 	default:
 		return levelNeutral
 	}
-}
-
-// The status page plots the last 15 minutes.
-const (
-	sampleInterval = 2 * time.Second
-	maxSamples     = int(15 * time.Minute / sampleInterval)
-)
-
-// Sample is one point in each of the plots.
-type Sample struct {
-	// Time is in Unix seconds.
-	Time int64 `json:"time"`
-
-	EventsPerSecond *float64 `json:"events_per_second"`
-
-	// DelayP50 and DelayP99 are quantiles of the latency from commit to acknowledgement. While nothing
-	// is acknowledged, DelayP99 is the age of the oldest waiting event.
-	DelayP50 *float64 `json:"delay_p50_seconds"`
-	DelayP99 *float64 `json:"delay_p99_seconds"`
-
-	RetainedBytes *int64 `json:"retained_bytes"`
-}
-
-// RecordHistory takes a sample every sampleInterval until ctx is canceled. It reads only the monitor's
-// last snapshot and the forwarder's counters, so it puts no load on the servers.
-func (m *Monitor) RecordHistory(ctx context.Context) {
-	ticker := time.NewTicker(sampleInterval)
-	defer ticker.Stop()
-
-	var previous forwarder.Counters
-
-	for {
-		select {
-		case <-ticker.C:
-		case <-ctx.Done():
-			return
-		}
-
-		d := m.Document()
-		current := d.Process.Forwarder.Counters
-
-		m.appendSample(Sample{
-			Time:            d.At.Unix(),
-			EventsPerSecond: sampleRate(d, previous, current),
-			DelayP50:        latencyQuantile(0.5, previous, current),
-			DelayP99:        cmp.Or(latencyQuantile(0.99, previous, current), d.OldestSeconds),
-			RetainedBytes:   d.Slot.RetainedBytes,
-		})
-		previous = current
-	}
-}
-
-// sampleRate returns the events per second since the previous sample, or nil if that is unknown.
-func sampleRate(d Document, previous, current forwarder.Counters) *float64 {
-	ownRate := float64(current.Published-previous.Published) / sampleInterval.Seconds()
-
-	switch {
-	case d.Process.Leads:
-		// The leader has counted exactly the events of this interval.
-		return &ownRate
-
-	case d.Delivering, d.Verdict.Code == codeUnknown:
-		// A standby sees the leader's work only in the growth of the stream.
-		return d.EventsPerSecond
-
-	default:
-		// The stream's rate is an average over several seconds, and would extend into an outage. Our
-		// own is zero as soon as we publish nothing.
-		return &ownRate
-	}
-}
-
-// latencyQuantile estimates a latency quantile of the events published between two snapshots. Like
-// Prometheus's histogram_quantile, it interpolates within a bucket. It returns nil if there were no
-// events or if the quantile exceeds the highest bound.
-func latencyQuantile(quantile float64, previous, current forwarder.Counters) *float64 {
-	rank := quantile * float64(current.Published-previous.Published)
-	lowerBound := 0.0
-
-	for i, upperBound := range forwarder.DelayBounds {
-		count := float64(current.Delays[i] - previous.Delays[i])
-		if count > 0 && rank <= count {
-			return new(lowerBound + (upperBound-lowerBound)*rank/count)
-		}
-
-		rank -= count
-		lowerBound = upperBound
-	}
-
-	return nil
-}
-
-func (m *Monitor) appendSample(sample Sample) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-
-	m.history = append(m.history, sample)
-	if len(m.history) > maxSamples {
-		m.history = m.history[1:]
-	}
-}
-
-func (m *Monitor) historyAfter(after int64) []Sample {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-
-	samples := []Sample{}
-	for _, sample := range m.history {
-		if sample.Time > after {
-			samples = append(samples, sample)
-		}
-	}
-
-	return samples
 }

@@ -64,7 +64,7 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 
 	d.Progress = e.progress()
 	isBlocked := d.Progress.Stall != "" || e.isWaitingForStandby()
-	isUnhindered := e.leader != "" && failure == nil && !isBlocked
+	isUnhindered := e.hasLeader() && failure == nil && !isBlocked
 
 	d.Delivering = isUnhindered && d.Verdict.Code != codeUnknown
 	d.HasBacklog = !isUnhindered || e.mayHaveBacklog()
@@ -83,7 +83,7 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 // isReady decides what /readyz answers: whether this forwarder is delivering, or could take over.
 func (e *evidence) isReady(d *Document) bool {
 	switch {
-	case !e.isHealthy():
+	case !e.isStreamingOrStandby():
 		return false
 
 	case e.Findings.Has(fault.CodeSlotUnreserved):

@@ -6,5 +6,5 @@
 //
 // Neither writes to a server, or needs a running forwarder. Inside one, package app passes each snapshot
 // to a [Monitor], which adds the forwarder's own state; see leadership.go. The monitor also supplies the
-// lists and plots of the status page: see activity.go.
+// lists and plots of the status page: see activity.go and samples.go.
 package status

@@ -41,6 +41,40 @@ func newEvidence(now time.Time, s Snapshot, process *Process) *evidence {
 	return e
 }
 
+// measureFlow combines the count of the backlog with what this process knows of it.
+func (e *evidence) measureFlow() Flow {
+	flow := Flow{EventsPerSecond: e.EventsPerSecond}
+
+	if backlog := e.Backlog; backlog != nil {
+		flow.WaitingEvents = &backlog.Events
+		flow.WaitingMore = backlog.More
+		flow.OldestSeconds = backlog.OldestSeconds
+
+		if drainRate := orZero(e.EventsPerSecond) - backlog.PerSecond; drainRate > 0 && backlog.Events > 0 && !backlog.More {
+			flow.CatchUpSeconds = new(float64(backlog.Events) / drainRate)
+		}
+	}
+
+	// A forwarder knows of an event as soon as it has received it.
+	if local := e.own.Forwarder; !local.Oldest.IsZero() {
+		flow.OldestSeconds = new(max(0, e.now.Sub(local.Oldest).Seconds()))
+
+		// The snapshot is older than that event, and its count of zero no longer holds.
+		if flow.WaitingEvents != nil && *flow.WaitingEvents == 0 {
+			flow.WaitingEvents = new(max(1, int64(local.InFlight)))
+			flow.WaitingMore = *flow.OldestSeconds > backlogAge.Seconds()
+		}
+	}
+
+	return flow
+}
+
+// mayHaveBacklog reports whether events have yet to be republished from the table, have
+// waited in the slot for longer than backlogAge, or have not been counted.
+func (e *evidence) mayHaveBacklog() bool {
+	return e.eventsToRepublish() > 0 || e.flow.WaitingEvents == nil || orZero(e.flow.OldestSeconds) > backlogAge.Seconds()
+}
+
 // mayHaveMissedRows reports whether rows may have been committed that the slot will never send, as while
 // the table was not in the publication. Either a leader has recorded that possibility, or the publication
 // has changed since a leader last recorded it.

@@ -25,10 +25,10 @@ func (e *evidence) failure() *fault.Error {
 	// password.
 	postgresErr := e.PostgresErr
 	natsErr := e.NATSErr
-	if e.isHealthy() || e.isOwnProblem(postgresErr) {
+	if e.isStreamingOrStandby() || e.affectsOnlyThisCommand(postgresErr) {
 		postgresErr = nil
 	}
-	if e.isHealthy() || e.isFailingStandby() || e.isOwnProblem(natsErr) {
+	if e.isStreamingOrStandby() || e.isFailingStandby() || e.affectsOnlyThisCommand(natsErr) {
 		natsErr = nil
 	}
 
@@ -98,14 +98,14 @@ func (e *evidence) risk() *fault.Error {
 		if finding.Code == fault.CodeSlotUnreserved {
 			return fault.Classify(finding.Fault())
 		}
-		if finding.Code == fault.CodeReceiptPrivileges && e.leader != "" {
+		if finding.Code == fault.CodeReceiptPrivileges && e.hasLeader() {
 			return fault.NewOperator(fault.CodeReceiptsFailing, finding.Message, finding.Fix, nil)
 		}
 	}
 
 	// Whatever stalls delivery, such as a lock, usually also holds up the audit, the leader's search for
 	// rows without a receipt. The stall is then the better explanation.
-	isAuditFailing := e.leader != "" && e.report.AuditError != "" && e.progress().Stall == ""
+	isAuditFailing := e.hasLeader() && e.report.AuditError != "" && e.progress().Stall == ""
 
 	switch {
 	case len(damage.OfKind(ledger.Missing)) > 0:
@@ -126,7 +126,7 @@ func (e *evidence) risk() *fault.Error {
 // leader.
 func (e *evidence) receiptFailure() string {
 	switch {
-	case e.leader == "":
+	case !e.hasLeader():
 		return ""
 	case e.report.ReceiptError != "":
 		return e.report.ReceiptError
@@ -140,11 +140,11 @@ func (e *evidence) receiptFailure() string {
 	return ""
 }
 
-// awaitsFirstAttempt reports whether the next step for a slot that cannot be decoded is to start a
-// forwarder, which publishes the events before the failure. It is not if one is running, or if the
-// last one has failed with that code already. Nor is it with a recreated stream, where a forwarder
-// does not get as far as the slot until recover has allowed the refill.
-func (e *evidence) awaitsFirstAttempt(code fault.Code) bool {
+// needsForwarderBeforeRecover reports whether the next step for a slot that cannot be decoded is to start a
+// forwarder, which publishes the events before the failure. That would not help if a forwarder is running,
+// or if the last forwarder has failed with the same code. Nor would it with a recreated stream, where a
+// forwarder does not read the slot until an operator has run the recover command.
+func (e *evidence) needsForwarderBeforeRecover(code fault.Code) bool {
 	hasFailed := orZero(e.Ledger).Leader.Code == code
 
 	return len(e.Activity.Connections) == 0 && !hasFailed && e.Continuity.Outcome != ledger.Recreated

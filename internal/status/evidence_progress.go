@@ -25,7 +25,7 @@ const (
 
 // isWaitingForStandby reports whether events have waited too long for a synchronous standby server.
 func (e *evidence) isWaitingForStandby() bool {
-	if e.leader == "" {
+	if !e.hasLeader() {
 		return e.isSlotWaitingForStandby()
 	}
 
@@ -34,14 +34,14 @@ func (e *evidence) isWaitingForStandby() bool {
 	}
 
 	// With synchronized_standby_slots, the events do not get as far as the leader.
-	isHeldBySender := e.Server.SyncStandbyNames != "" && e.Sender.State == slot.SenderAwaitsStandby
+	senderAwaitsStandby := e.Server.SyncStandbyNames != "" && e.Sender.State == slot.SenderAwaitsStandby
 
 	waited := e.StillFor
 	if e.flow.WaitingEvents != nil {
 		waited = seconds(orZero(e.flow.OldestSeconds))
 	}
 
-	return isHeldBySender && waited >= forwarder.StandbyPatience
+	return senderAwaitsStandby && waited >= forwarder.StandbyPatience
 }
 
 // isSlotWaitingForStandby reports whether a forwarder would replace the slot, if only a synchronous standby server
@@ -55,7 +55,7 @@ func (e *evidence) isSlotWaitingForStandby() bool {
 // progress says whether delivery is stalled, and why. If the snapshot shows a backlog but no stall, a stall
 // that the leader has reported still counts, because the leader may have been watching for longer.
 func (e *evidence) progress() ledger.Progress {
-	if e.leader == "" || e.isWaitingForStandby() {
+	if !e.hasLeader() || e.isWaitingForStandby() {
 		return ledger.Progress{}
 	}
 
@@ -109,43 +109,9 @@ func (e *evidence) describeStall() string {
 		return "the WAL sender is not waiting for anything, but shows no sign of progress"
 	case e.receiptFailure() != "":
 		return "receipts cannot be written: " + e.receiptFailure()
-	case e.owedEvents() > 0:
+	case e.eventsToRepublish() > 0:
 		return "the leader holds the slot, but the events queued from the table do not reach the stream"
 	default:
 		return "the leader holds the slot, but no events reach the stream"
 	}
-}
-
-// mayHaveBacklog reports whether events have yet to be republished from the table (they are owed), have
-// waited in the slot for longer than backlogAge, or have not been counted.
-func (e *evidence) mayHaveBacklog() bool {
-	return e.owedEvents() > 0 || e.flow.WaitingEvents == nil || orZero(e.flow.OldestSeconds) > backlogAge.Seconds()
-}
-
-// measureFlow combines the count of the backlog with what this process knows of it.
-func (e *evidence) measureFlow() Flow {
-	flow := Flow{EventsPerSecond: e.EventsPerSecond}
-
-	if backlog := e.Backlog; backlog != nil {
-		flow.WaitingEvents = &backlog.Events
-		flow.WaitingMore = backlog.More
-		flow.OldestSeconds = backlog.OldestSeconds
-
-		if drainRate := orZero(e.EventsPerSecond) - backlog.PerSecond; drainRate > 0 && backlog.Events > 0 && !backlog.More {
-			flow.CatchUpSeconds = new(float64(backlog.Events) / drainRate)
-		}
-	}
-
-	// A forwarder knows of an event as soon as it has received it.
-	if local := e.own.Forwarder; !local.Oldest.IsZero() {
-		flow.OldestSeconds = new(max(0, e.now.Sub(local.Oldest).Seconds()))
-
-		// The snapshot is older than that event, and its count of zero no longer holds.
-		if flow.WaitingEvents != nil && *flow.WaitingEvents == 0 {
-			flow.WaitingEvents = new(max(1, int64(local.InFlight)))
-			flow.WaitingMore = *flow.OldestSeconds > backlogAge.Seconds()
-		}
-	}
-
-	return flow
 }

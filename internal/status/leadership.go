@@ -30,14 +30,14 @@ func newLeadership(s Snapshot, process *Process) leadership {
 	l := leadership{own: orZero(process), leader: orZero(s.Activity.Leader()).Forwarder}
 	local := l.own.Forwarder
 
-	holdsSlot := l.leader != "" && uint32(orZero(s.Activity.Slot.ActivePID)) == local.WalsenderPID
+	holdsSlot := l.hasLeader() && uint32(orZero(s.Activity.Slot.ActivePID)) == local.WalsenderPID
 	l.own.Leads = holdsSlot || local.State == forwarder.Streaming
 
 	if l.own.Leads {
 		l.leader = l.own.Host
 	}
 
-	if l.own.Leads || (l.leader == "" && local.Fault != nil) {
+	if l.own.Leads || (!l.hasLeader() && local.Fault != nil) {
 		l.report = local.Report(l.own.Host, s.Outbox.Slot)
 
 		// The monitor has derived the forwarder's progress from an earlier snapshot. As evidence, it
@@ -49,17 +49,21 @@ func newLeadership(s Snapshot, process *Process) leadership {
 
 	// A new leader may be about to fail as the former one did. Until it has tried, the former failure stands.
 	isUntried := l.report.State == "" || (l.own.Leads && local.IsUntried())
-	if l.leader != "" && isUntried {
+	if l.hasLeader() && isUntried {
 		l.report = cmp.Or(forwarder.InheritedReport(s.storedReport()), l.report)
 	}
 
 	return l
 }
 
+func (l *leadership) hasLeader() bool {
+	return l.leader != ""
+}
+
 // isCurrent reports whether a stored report still applies.
 func (l *leadership) isCurrent(report ledger.LeaderReport, activity slot.Activity) bool {
 	switch {
-	case l.leader != "":
+	case l.hasLeader():
 		return report.Host == l.leader
 	case report.Code == fault.CodeSlotUndecodable:
 		// The snapshot may miss this failure, because counting the backlog can stop before the undecodable WAL.
@@ -91,19 +95,19 @@ func isObservable(code fault.Code) bool {
 	}
 }
 
-// isHealthy reports whether this process is streaming or could take over.
-func (l *leadership) isHealthy() bool {
+// isStreamingOrStandby reports whether this process is streaming or could take over.
+func (l *leadership) isStreamingOrStandby() bool {
 	return l.own.Forwarder.State == forwarder.Streaming || l.own.Forwarder.State == forwarder.Standby
 }
 
 // isFailingStandby reports whether this process has a problem while another one holds the slot.
 func (l *leadership) isFailingStandby() bool {
-	return l.own.Forwarder.Fault != nil && l.leader != "" && !l.own.Leads
+	return l.own.Forwarder.Fault != nil && l.hasLeader() && !l.own.Leads
 }
 
-// isOwnProblem reports whether an error keeps a command from reading a server, but says nothing about the
+// affectsOnlyThisCommand reports whether an error keeps a command from reading a server, but says nothing about the
 // forwarders: they may have the right password, for instance.
-func (l *leadership) isOwnProblem(err error) bool {
+func (l *leadership) affectsOnlyThisCommand(err error) bool {
 	if isForwarder := l.own.Forwarder.State != ""; err == nil || isForwarder {
 		return false
 	}
@@ -124,7 +128,7 @@ func (l *leadership) isOwnProblem(err error) bool {
 // operation returns what has to work for events to be delivered: a leader only has to keep publishing,
 // but without one, a forwarder has to be able to start.
 func (l *leadership) operation() rules.Operations {
-	if l.leader != "" {
+	if l.hasLeader() {
 		return rules.Publish
 	}
 

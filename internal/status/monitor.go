@@ -2,11 +2,9 @@ package status
 
 import (
 	"log/slog"
-	"slices"
 	"sync"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
@@ -20,9 +18,6 @@ const (
 
 	// viewerTimeout is how long after a Refresh someone is assumed to be watching.
 	viewerTimeout = 10 * time.Second
-
-	// stallReminderInterval is how often a lasting stall is logged.
-	stallReminderInterval = time.Minute
 )
 
 // monitored is implemented by [forwarder.Forwarder].
@@ -51,7 +46,7 @@ type Monitor struct {
 	mu          sync.Mutex
 	snapshot    Snapshot
 	refreshedAt time.Time
-	history     []Sample
+	samples     []Sample
 }
 
 // NewMonitor returns a monitor for f. Until the first update, it shows the observer's outbox and addresses.
@@ -99,59 +94,10 @@ func (m *Monitor) Audience() Audience {
 	return Unattended
 }
 
-// logWarnings logs each warning about the setup when it appears.
-func (m *Monitor) logWarnings(s Snapshot) {
-	if s.Inspection().Err != nil {
-		return
-	}
-
-	for _, warning := range s.Findings.Warnings() {
-		if !slices.Contains(m.loggedWarnings, warning) {
-			m.log.Warn("check the setup", "finding", warning.Message, "code", warning.Code, "hint", warning.Fix)
-		}
-	}
-
-	m.loggedWarnings = s.Findings
-}
-
-// logStall logs a stall that the forwarder is not aware of. The forwarder logs its own failures.
-func (m *Monitor) logStall(d Document, s Snapshot) {
-	isStalled := d.IsStalled() && d.Process.Leads && d.Process.Forwarder.Fault == nil
-
-	switch {
-	case isStalled && time.Since(m.stallLoggedAt) >= stallReminderInterval:
-		m.stallLoggedAt = time.Now()
-		m.log.Error("stalled", "reason", d.Reason, "effect", "new events wait in PostgreSQL",
-			"hint", d.Verdict.Next.Command, "code", d.Verdict.Code)
-
-	case d.Delivering && s.StillFor < stallAfter && !m.stallLoggedAt.IsZero():
-		m.stallLoggedAt = time.Time{}
-		m.log.Info("the stall is over")
-	}
-}
-
-// logStandbyWait logs a wait for a standby server that the forwarder is not aware of, because PostgreSQL holds
-// back the events or the new slot.
-func (m *Monitor) logStandbyWait(d Document, s Snapshot) {
-	isWaiting := d.Verdict.Code == string(fault.CodeWaitingForStandby)
-	isUnaware := s.Activity.Slot == nil || (d.Process.Leads && d.Process.Forwarder.WaitingForStandbySince.IsZero())
-
-	switch {
-	case isWaiting && isUnaware && !m.hasLoggedStandbyWait:
-		m.hasLoggedStandbyWait = true
-		m.log.Warn("waiting for a synchronous standby", "effect", "new events wait in PostgreSQL",
-			"hint", s.Outbox.Command("status"), "code", d.Verdict.Code)
-
-	case d.Delivering && m.hasLoggedStandbyWait:
-		m.hasLoggedStandbyWait = false
-		m.log.Info("the wait for a synchronous standby is over", "effect", "delivery resumes")
-	}
-}
-
 // Refresh requests a new snapshot and waits up to two seconds for the result. It does nothing if the
 // previous refresh began less than a second ago.
 func (m *Monitor) Refresh() {
-	if !m.allowRefresh() {
+	if !m.tryBeginRefresh() {
 		return
 	}
 
@@ -170,7 +116,8 @@ func (m *Monitor) Refresh() {
 	}
 }
 
-func (m *Monitor) allowRefresh() bool {
+// tryBeginRefresh records the start of a refresh, or returns false if the previous one is too recent.
+func (m *Monitor) tryBeginRefresh() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 

@@ -14,13 +14,13 @@ import (
 // counting to about a fifth of one PostgreSQL backend's time.
 const countReuseFactor = 4
 
-// examineBacklog sets s.Sender and s.Backlog or s.BacklogErr for a slot that lags. The lag alone says
+// fillBacklog sets s.Sender and s.Backlog or s.BacklogErr for a slot that lags. The lag alone says
 // little: a gigabyte of WAL may contain a million events, or only writes to other tables.
 //
 // Counting the events makes PostgreSQL decode that WAL a second time. So they are counted only if an
 // operator is watching, or if a forwarder holds the slot but delivery has not advanced since the
 // previous observation (hasMoved is false).
-func (o *Observer) examineBacklog(ctx context.Context, s *Snapshot, audience Audience, hasMoved bool) {
+func (o *Observer) fillBacklog(ctx context.Context, s *Snapshot, audience Audience, hasMoved bool) {
 	hasLeader := s.Activity.Leader() != nil
 
 	if hasLeader {
@@ -44,7 +44,8 @@ func (o *Observer) examineBacklog(ctx context.Context, s *Snapshot, audience Aud
 		return
 	}
 
-	if o.count.isStale(s.Activity.Slot) {
+	hasLagHalved := orZero(s.Activity.Slot.LagBytes) < o.count.lagBytes/2
+	if time.Now().After(o.count.expiresAt) || hasLagHalved {
 		o.count = o.countBacklog(ctx, s)
 	}
 
@@ -64,11 +65,6 @@ type backlogCount struct {
 
 	// lagBytes is the replication lag at the time of the count.
 	lagBytes int64
-}
-
-// isStale reports whether the count has expired or the replication lag has halved since.
-func (c backlogCount) isStale(info *slot.Info) bool {
-	return time.Now().After(c.expiresAt) || orZero(info.LagBytes) < c.lagBytes/2
 }
 
 func (o *Observer) countBacklog(ctx context.Context, s *Snapshot) backlogCount {

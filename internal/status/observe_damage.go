@@ -27,10 +27,10 @@ func (o *Observer) maxEventIDs() int {
 	return cmp.Or(o.MaxEventIDs, ledger.FewIDs)
 }
 
-// examineStream sets s.StreamDamage, or s.LedgerErr if the search fails. It does nothing unless readNATS has
+// fillStreamDamage sets s.StreamDamage, or s.LedgerErr if the search fails. It does nothing unless fillFromNATS has
 // set s.Continuity. An intact stream without holes costs no request. The longer a search takes, the longer
 // its result is reused.
-func (o *Observer) examineStream(ctx context.Context, s *Snapshot) {
+func (o *Observer) fillStreamDamage(ctx context.Context, s *Snapshot) {
 	if s.NATSErr != nil || !s.Continuity.Stream.Exists {
 		return
 	}

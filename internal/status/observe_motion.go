@@ -2,7 +2,6 @@ package status
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/jackc/pglogrepl"
@@ -13,13 +12,14 @@ import (
 )
 
 const (
-	// A slot keeps up if it has reached the end that the WAL had this long ago. unattendedLag exceeds
-	// the interval between a forwarder's observations, so that the previous one is still within it.
+	// A slot keeps up if it has reached the end that the WAL had this long ago. viewerLag applies while an
+	// operator is watching. unattendedLag exceeds the interval between a forwarder's routine observations,
+	// so that there is always an earlier one to compare with.
 	unattendedLag = 8 * time.Second
 	viewerLag     = 3 * time.Second
 
 	// firstMoveTimeout is how long an observer without a history waits for the slot to move, if nothing else shows
-	// that it does. A leader confirms about once a second.
+	// that it does. The leader, which is the forwarder that holds the slot, advances it about once a second.
 	firstMoveTimeout  = 2500 * time.Millisecond
 	firstMoveInterval = 250 * time.Millisecond
 
@@ -29,25 +29,24 @@ const (
 	stableSenderAge = decodingStallAfter
 )
 
-// measureMotion sets s.Motion: whether the slot keeps up with the WAL and, if not, for how long delivery
+// fillMotion sets s.Motion: whether the slot keeps up with the WAL and, if not, for how long delivery
 // has made no progress. Values that cannot be read remain unknown.
 //
 // On a busy server, the slot is always behind the end of the WAL. So each observation notes where the WAL
 // ends, and later ones check whether the slot has got there. If the WAL ended at 0/500 two seconds ago and
 // the slot has reached 0/500 by now, it keeps up, however much has been written since.
-func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audience) {
-	isFirst := o.history.movedAt.IsZero()
+func (o *Observer) fillMotion(ctx context.Context, s *Snapshot, audience Audience) {
 	hasMoved := o.history.record(s)
 	isKeepingUp := o.isKeepingUp(s, audience)
 
 	if isKeepingUp {
 		s.Backlog = &slot.Backlog{}
 	} else {
-		o.examineBacklog(ctx, s, audience, hasMoved)
+		o.fillBacklog(ctx, s, audience, hasMoved)
 	}
 
-	// Owed events are republished from the table, so they can be stuck although the slot keeps up.
-	isMoving := hasMoved || (isKeepingUp && s.owedEvents() == 0)
+	// Events that are republished from the table can be stuck although the slot keeps up.
+	isMoving := hasMoved || (isKeepingUp && s.eventsToRepublish() == 0)
 	restarts := o.history.recordSender(s, isMoving)
 	s.IsRestarting = restarts > maxRestarts && s.leaderAge() < stableSenderAge
 
@@ -57,20 +56,29 @@ func (o *Observer) measureMotion(ctx context.Context, s *Snapshot, audience Audi
 	isWorking := isBusy && !s.IsRestarting
 
 	// The wait for a standby server must not count toward a stall once it is over.
-	isHeldBack := !s.storedReport().WaitingForStandbySince.IsZero()
+	awaitsStandbyServer := !s.storedReport().WaitingForStandbySince.IsZero()
+
+	isFirstObservation := o.history.movedAt.IsZero()
+	showsProgress := isMoving || isWorking || awaitsStandbyServer
+	mayBeStalled := !showsProgress && !isKeepingUp && !isDecoding
 
 	switch {
-	case isMoving, isWorking, isHeldBack:
-		o.history.movedAt = s.At
-	case isFirst && !isKeepingUp && !isDecoding:
-		o.history.movedAt = s.At.Add(-o.estimateTimeSinceProgress(ctx, s))
-	case isFirst:
+	case isFirstObservation && mayBeStalled:
+		stillFor, hasCaughtUp := o.probeForStall(ctx, s)
+		if hasCaughtUp {
+			s.Backlog = &slot.Backlog{}
+		}
+
+		o.history.movedAt = s.At.Add(-stillFor)
+
+	case isFirstObservation, showsProgress:
 		o.history.movedAt = s.At
 	}
 
 	s.StillFor = s.At.Sub(o.history.movedAt)
 
-	// The present sender may be the one that lasts, so only the time of its predecessors counts against it.
+	// The present WAL sender may succeed where its predecessors failed. If nothing has moved for 50 seconds
+	// and it has been decoding for the last 20, only 30 count toward a stall.
 	if isBusy && s.IsRestarting {
 		s.StillFor = max(0, s.StillFor-s.leaderAge())
 	}
@@ -91,42 +99,41 @@ func (o *Observer) isKeepingUp(s *Snapshot, audience Audience) bool {
 	return o.history.hasProcessedSince(s.At.Add(-lag))
 }
 
-// estimateTimeSinceProgress stands in for the history of a slot that is behind. The status command
-// observes only once, and still has to recognize a stall. A stall cannot be older than the oldest
-// waiting event, the last message, the leader's session, or its newest receipt (the record in
-// PostgreSQL of what the stream has stored).
-func (o *Observer) estimateTimeSinceProgress(ctx context.Context, s *Snapshot) time.Duration {
+// probeForStall estimates for how long a lagging slot has stood still, without an earlier observation to
+// compare with: the status command observes only once. It may poll the slot for firstMoveTimeout, and
+// reports whether the slot has caught up meanwhile.
+//
+// A stall cannot be older than the oldest waiting event, the last message, the leader's session, or its
+// newest receipt (the record in PostgreSQL of what the stream has stored).
+func (o *Observer) probeForStall(ctx context.Context, s *Snapshot) (stillFor time.Duration, hasCaughtUp bool) {
 	if s.Activity.Leader() == nil {
-		return 0
+		return 0, false
 	}
 
 	oldestEvent := seconds(orZero(orZero(s.Backlog).OldestSeconds))
 	newestReceipt := s.Activity.Now.Sub(orZero(s.Ledger).newest.StoredAt)
-	stillFor := min(oldestEvent, newestReceipt, s.messageAge(s.LastEvent), s.leaderAge())
+	stillFor = min(oldestEvent, newestReceipt, s.messageAge(s.LastEvent), s.leaderAge())
 
 	if s.Backlog != nil && stillFor < stallAfter {
-		return stillFor
+		return stillFor, false
 	}
 
 	// Watch the slot briefly before reporting a stall. The leader may be fast-forwarding past events that the
 	// stream already has, or the backlog may be unknown because the server has no free slot to count with.
-	processedLSN := o.waitForSlot(ctx, s.Activity.FlushedLSN)
-	if processedLSN >= s.Activity.FlushedLSN {
-		s.Backlog = &slot.Backlog{}
+	before := s.Activity.Slot.ProcessedLSN()
+
+	after := o.waitForSlot(ctx, before, s.Activity.FlushedLSN)
+	if after != before {
+		stillFor = 0
 	}
 
-	if processedLSN != s.Activity.Slot.ProcessedLSN() {
-		return 0
-	}
-
-	return stillFor
+	return stillFor, after >= s.Activity.FlushedLSN
 }
 
-// waitForSlot returns the slot's processed LSN once it has reached lsn, or after firstMoveTimeout.
-func (o *Observer) waitForSlot(ctx context.Context, lsn pglogrepl.LSN) pglogrepl.LSN {
-	processedLSN := o.history.counters.processedLSN
-
-	for deadline := time.Now().Add(firstMoveTimeout); processedLSN < lsn && time.Now().Before(deadline); {
+// waitForSlot polls a slot that was last seen at processedLSN, until it has reached targetLSN or
+// firstMoveTimeout has passed. It returns the last position that it could read.
+func (o *Observer) waitForSlot(ctx context.Context, processedLSN, targetLSN pglogrepl.LSN) pglogrepl.LSN {
+	for deadline := time.Now().Add(firstMoveTimeout); processedLSN < targetLSN && time.Now().Before(deadline); {
 		select {
 		case <-time.After(firstMoveInterval):
 		case <-ctx.Done():
@@ -144,107 +151,4 @@ func (o *Observer) waitForSlot(ctx context.Context, lsn pglogrepl.LSN) pglogrepl
 	}
 
 	return processedLSN
-}
-
-func (o *Observer) query(ctx context.Context, work func(context.Context, *pg.Conn) error) error {
-	ctx, cancel := context.WithTimeout(ctx, readTimeout)
-	defer cancel()
-
-	return o.DB.Shared(ctx, func(conn *pg.Conn) error { return work(ctx, conn) })
-}
-
-// history is what an [Observer] remembers of earlier observations, because a single one cannot tell a
-// slow slot from one that stands still.
-type history struct {
-	// walEnds has the end of the WAL at each observation of the last 8 seconds (unattendedLag), oldest first.
-	// On a busy server the slot is always behind the present end, but it keeps up if it has reached one of these.
-	walEnds []walEnd
-
-	counters progressCounters
-
-	// senderPID is the last WAL sender that held the slot. restarts counts its changes since delivery last moved.
-	// One that keeps dying in the same large transaction looks busy in every observation, yet gets nowhere.
-	senderPID int32
-	restarts  int
-
-	// movedAt is the last observation that showed progress, or nothing to do. Until there is one, it is an estimate.
-	// [Observer.measureMotion] maintains it.
-	movedAt time.Time
-}
-
-type walEnd struct {
-	lsn pglogrepl.LSN
-	at  time.Time
-}
-
-// progressCounters are the values that change while delivery makes progress. No single one always does.
-type progressCounters struct {
-	// processedLSN usually suffices, but stands still within a large transaction.
-	processedLSN pglogrepl.LSN
-
-	// owedEvents falls while events are published from the table rather than from the slot.
-	owedEvents int64
-
-	// lastSequence rises even while receipts cannot be written.
-	lastSequence uint64
-
-	// lastReceipt rises even on a work queue, whose messages may be consumed before an observation sees them.
-	lastReceipt int64
-}
-
-// record adds an observation, and reports whether delivery has made progress since the previous one.
-func (h *history) record(s *Snapshot) (hasMoved bool) {
-	h.walEnds = slices.DeleteFunc(h.walEnds, func(end walEnd) bool { return s.At.Sub(end.at) > unattendedLag })
-	h.walEnds = append(h.walEnds, walEnd{lsn: s.Activity.FlushedLSN, at: s.At})
-
-	previous := h.counters
-	h.counters.processedLSN = s.Activity.Slot.ProcessedLSN()
-
-	if s.LastEvent != nil {
-		h.counters.lastSequence = s.LastEvent.Sequence
-	}
-	if s.Ledger != nil {
-		h.counters.owedEvents = s.owedEvents()
-		h.counters.lastReceipt = s.Ledger.NewestNumber
-	}
-
-	// Only a fall in the owed events is progress. A rise, as from a new replay, must compare as
-	// equal.
-	previous.owedEvents = max(previous.owedEvents, h.counters.owedEvents)
-
-	return previous.processedLSN != 0 && previous != h.counters
-}
-
-// recordSender adds the WAL sender of an observation, and returns the restarts since delivery last moved.
-func (h *history) recordSender(s *Snapshot, isMoving bool) (restarts int) {
-	if pid := orZero(s.Activity.Slot.ActivePID); pid != 0 && pid != h.senderPID {
-		if h.senderPID != 0 {
-			h.restarts++
-		}
-
-		h.senderPID = pid
-	}
-
-	if isMoving {
-		h.restarts = 0
-	}
-
-	return h.restarts
-}
-
-// recordFailure adds an observation that could not read the slot, and returns the time since the last
-// progress. If none has read the slot yet, that counts from the first.
-func (h *history) recordFailure(now time.Time) time.Duration {
-	if h.movedAt.IsZero() {
-		h.movedAt = now
-	}
-
-	return now.Sub(h.movedAt)
-}
-
-// hasProcessedSince reports whether the slot has reached an end that the WAL had at or after a time.
-func (h *history) hasProcessedSince(at time.Time) bool {
-	return slices.ContainsFunc(h.walEnds, func(end walEnd) bool {
-		return !end.at.Before(at) && end.lsn <= h.counters.processedLSN
-	})
 }

@@ -17,10 +17,10 @@ import (
 // rateWindow is the period over which throughput is averaged.
 const rateWindow = 5 * time.Second
 
-// readNATS fills in the part of a snapshot that comes from JetStream: the state of the stream, this outbox's
-// last message, and the throughput. It must run after readPostgres, which supplies the outbox's definition
+// fillFromNATS fills in the part of a snapshot that comes from JetStream: the state of the stream, this outbox's
+// last message, and the throughput. It must run after fillFromPostgres, which supplies the outbox's definition
 // and its newest receipt. A receipt is a row in which the forwarder records what the stream has stored.
-func (o *Observer) readNATS(ctx context.Context, s *Snapshot) (err error) {
+func (o *Observer) fillFromNATS(ctx context.Context, s *Snapshot) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 
@@ -59,7 +59,7 @@ func (o *Observer) readNATS(ctx context.Context, s *Snapshot) (err error) {
 		return nil
 	}
 
-	return o.compareReceipts(ctx, s)
+	return o.fillContinuity(ctx, s)
 }
 
 // measureRate returns the messages stored per second during the last rateWindow, or nil if unknown.
@@ -82,10 +82,10 @@ func (o *Observer) measureRate(ctx context.Context, status sink.StreamStatus, la
 	return new(stored / rateWindow.Seconds())
 }
 
-// compareReceipts sets s.Continuity and s.Unreceipted. Say that the receipts end at sequence 100. If the
+// fillContinuity sets s.Continuity and s.Unreceipted. Say that the receipts end at sequence 100. If the
 // stream ends at 90, it has lost messages. If it ends at 110, message 101 is the oldest without a receipt.
 // Only errors of NATS are returned; an error of PostgreSQL is stored in s.LedgerErr.
-func (o *Observer) compareReceipts(ctx context.Context, s *Snapshot) (err error) {
+func (o *Observer) fillContinuity(ctx context.Context, s *Snapshot) (err error) {
 	reader := o.client.Reader(o.Outbox.Stream)
 
 	s.Continuity, err = ledger.CheckContinuityFrom(ctx, s.Ledger.newest, ledger.New(o.DB, o.Outbox).Log, reader)
@@ -119,14 +119,6 @@ const (
 	// deniedRetryInterval is long because nats-server logs every permission violation.
 	deniedRetryInterval = 5 * time.Minute
 )
-
-// Consumer describes a durable consumer of the outbox's stream.
-type Consumer struct {
-	Name string `json:"name"`
-
-	// Backlog is the number of messages that the consumer has yet to receive or to acknowledge.
-	Backlog uint64 `json:"backlog"`
-}
 
 // readConsumers returns the consumers with the largest backlogs, largest first, or nil if they cannot be listed.
 // That is no error, because no verdict depends on them.

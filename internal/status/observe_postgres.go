@@ -43,16 +43,16 @@ type setup struct {
 	at       time.Time
 }
 
-// readPostgres fills in the part of a snapshot that comes from PostgreSQL: the setup (table, publication,
+// fillFromPostgres fills in the part of a snapshot that comes from PostgreSQL: the setup (table, publication,
 // slot and privileges) and the ledger, the tables in which forwarders record what they have delivered.
 // If either is merely locked, the snapshot says so in SetupErr or LedgerErr, and the rest is still read.
-func (o *Observer) readPostgres(ctx context.Context, s *Snapshot, audience Audience) error {
-	err := o.tryPostgres(ctx, s, audience)
+func (o *Observer) fillFromPostgres(ctx context.Context, s *Snapshot, audience Audience) error {
+	err := o.fillFromPostgresOnce(ctx, s, audience)
 
 	// Only a new connection tells whether the server is shutting down, or someone has terminated idle sessions.
 	if pg.SQLState(err) == pgerrcode.AdminShutdown {
 		o.DB.Reset()
-		err = o.tryPostgres(ctx, s, audience)
+		err = o.fillFromPostgresOnce(ctx, s, audience)
 	}
 
 	err = pg.Explain(err)
@@ -64,7 +64,7 @@ func (o *Observer) readPostgres(ctx context.Context, s *Snapshot, audience Audie
 	return err
 }
 
-func (o *Observer) tryPostgres(ctx context.Context, s *Snapshot, audience Audience) error {
+func (o *Observer) fillFromPostgresOnce(ctx context.Context, s *Snapshot, audience Audience) error {
 	connectCtx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
@@ -76,11 +76,11 @@ func (o *Observer) tryPostgres(ctx context.Context, s *Snapshot, audience Audien
 			s.PostgresAddress = o.remoteAddress
 		}
 
-		if err := o.readSetup(ctx, conn, s, audience); err != nil {
+		if err := o.fillSetup(ctx, conn, s, audience); err != nil {
 			return err
 		}
 
-		return o.readLedger(ctx, conn, s)
+		return o.fillLedger(ctx, conn, s)
 	})
 	if err != nil {
 		o.setup = setup{}
@@ -89,7 +89,7 @@ func (o *Observer) tryPostgres(ctx context.Context, s *Snapshot, audience Audien
 	return err
 }
 
-func (o *Observer) readSetup(ctx context.Context, conn *pg.Conn, s *Snapshot, audience Audience) error {
+func (o *Observer) fillSetup(ctx context.Context, conn *pg.Conn, s *Snapshot, audience Audience) error {
 	err := o.refreshSetup(ctx, conn, audience)
 
 	// A lock on the catalog may hold up the WAL sender too, so the slot is read in spite of the timeout.
@@ -153,7 +153,7 @@ func (o *Observer) refreshSetup(ctx context.Context, conn *pg.Conn, audience Aud
 		return nil
 	}
 
-	if o.setup, err = o.inspect(ctx, conn); err != nil {
+	if o.setup, err = o.reloadAndInspect(ctx, conn); err != nil {
 		return err
 	}
 
@@ -162,8 +162,9 @@ func (o *Observer) refreshSetup(ctx context.Context, conn *pg.Conn, audience Aud
 	return nil
 }
 
-// inspect reloads o.Outbox, discards the receipt that was cached for the old definition, and reads the catalog.
-func (o *Observer) inspect(ctx context.Context, conn *pg.Conn) (setup, error) {
+// reloadAndInspect reloads o.Outbox, discards the receipt that was cached for the old definition, and
+// reads the catalog.
+func (o *Observer) reloadAndInspect(ctx context.Context, conn *pg.Conn) (setup, error) {
 	outbox, err := o.Load(ctx, conn)
 	if err != nil {
 		return setup{}, err
@@ -182,8 +183,8 @@ func (o *Observer) inspect(ctx context.Context, conn *pg.Conn) (setup, error) {
 	return setup{installation: installation, fingerprint: fingerprint, at: time.Now()}, err
 }
 
-// readLedger sets s.Ledger or s.LedgerErr. It returns an error only if the connection has failed.
-func (o *Observer) readLedger(ctx context.Context, conn *pg.Conn, s *Snapshot) error {
+// fillLedger sets s.Ledger or s.LedgerErr. It returns an error only if the connection has failed.
+func (o *Observer) fillLedger(ctx context.Context, conn *pg.Conn, s *Snapshot) error {
 	if s.Findings.About(fault.ComponentSchema).Fault() != nil {
 		return nil // The finding explains why the tables cannot be read.
 	}

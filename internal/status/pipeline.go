@@ -96,7 +96,7 @@ func describeForwarders(e *evidence, delivering bool, failure *fault.Error) Stag
 	switch {
 	case failure != nil:
 		stage.set(levelNeutral, "Not delivering")
-	case e.isOwnProblem(e.PostgresErr):
+	case e.affectsOnlyThisCommand(e.PostgresErr):
 		stage.set(levelNeutral, "Unknown")
 	case !delivering:
 		stage.set(levelCritical, "Not delivering")

@@ -19,7 +19,6 @@ import (
 
 const (
 	nextStepText  = "Next step:"
-	probeText     = "Check whether the server is reachable from your machine:"
 	notDelivering = "Not delivering."
 )
 
@@ -73,11 +72,11 @@ func failingVerdict(e *evidence) *Verdict {
 
 	case failure.IsElection():
 		v.Headline = sentences("JetStream is unavailable", describeBacklog(e))
-		v.Detail += " " + describeRetention(e) + " Delivery resumes, in order, when the stream has a leader."
+		v.Detail += " " + describeEventSafety(e) + " Delivery resumes, in order, when the stream has a leader."
 
 	case code == fault.CodeNATSUnreachable:
 		v.Headline = sentences("NATS is unreachable", describeBacklog(e))
-		v.Detail += " " + describeRetention(e) + " Delivery resumes, in order, when NATS is reachable again."
+		v.Detail += " " + describeEventSafety(e) + " Delivery resumes, in order, when NATS is reachable again."
 		v.Next = probe("nats server check connection --server "+e.NATSAddress, failure)
 
 	case code == fault.CodePostgresUnreachable:
@@ -87,7 +86,7 @@ func failingVerdict(e *evidence) *Verdict {
 		v.Detail += " Delivery resumes when PostgreSQL is reachable again."
 		v.Next = probe("pg_isready -h "+host+" -p "+port, failure)
 
-	case slot.IsUnreadable(failure) && e.awaitsFirstAttempt(code):
+	case slot.IsUnreadable(failure) && e.needsForwarderBeforeRecover(code):
 		v.Detail += " The slot is replaced only after a leader has published the events before the failure."
 		v.Next = &NextStep{
 			Text:    "Start a forwarder:",
@@ -121,7 +120,7 @@ func probe(command string, failure *fault.Error) *NextStep {
 		command += " # " + failure.Hint
 	}
 
-	return &NextStep{Text: probeText, Command: command}
+	return &NextStep{Text: "Check whether the server is reachable from your machine:", Command: command}
 }
 
 func waitingForStandbyVerdict(e *evidence) *Verdict {
@@ -136,7 +135,7 @@ func waitingForStandbyVerdict(e *evidence) *Verdict {
 		since = &e.report.WaitingForStandbySince
 	}
 
-	retention := describeRetention(e)
+	retention := describeEventSafety(e)
 	if e.Activity.Slot == nil {
 		retention = "The slot is missing, and a forwarder replaces it then."
 	}
@@ -163,7 +162,7 @@ func stalledVerdict(e *evidence) *Verdict {
 		Level:    levelCritical,
 		Headline: sentences("Not delivering", describeBacklog(e)),
 		Since:    new(e.At.Add(-max(e.StillFor, stallAfter))),
-		Detail:   sentences(cause) + " " + describeRetention(e),
+		Detail:   sentences(cause) + " " + describeEventSafety(e),
 		Next:     &NextStep{Text: "See the leader's log, and check both servers:", Command: e.Outbox.Command("check")},
 		reason:   cause,
 	}
@@ -207,16 +206,16 @@ func atRiskVerdict(e *evidence) *Verdict {
 
 func noForwarderVerdict(e *evidence) *Verdict {
 	// A standby forwarder may have seen a leader since the snapshot.
-	isOutdated := e.isHealthy() && (e.PostgresErr != nil || e.At.Before(e.own.Forwarder.Since))
-	if e.leader != "" || isOutdated || e.isOwnProblem(e.PostgresErr) {
+	isOutdated := e.isStreamingOrStandby() && (e.PostgresErr != nil || e.At.Before(e.own.Forwarder.Since))
+	if e.hasLeader() || isOutdated || e.affectsOnlyThisCommand(e.PostgresErr) {
 		return nil
 	}
 
 	const reason = "no forwarder holds the slot"
 
 	// A forwarder that is started with the same settings would fail in the same way.
-	detail := describeRetention(e)
-	if e.isOwnProblem(e.NATSErr) {
+	detail := describeEventSafety(e)
+	if e.affectsOnlyThisCommand(e.NATSErr) {
 		detail += " " + sentences("The stream cannot be read: "+e.NATSErr.Error())
 	}
 
@@ -254,7 +253,7 @@ func unknownVerdict(e *evidence) *Verdict {
 	hasReadPostgres := e.Ledger != nil && e.SetupErr == nil && e.LedgerErr == nil
 	hasReadNATS := e.Stream != nil && e.NATSErr == nil
 
-	if hasReadPostgres && hasReadNATS && e.leader != "" {
+	if hasReadPostgres && hasReadNATS && e.hasLeader() {
 		return nil
 	}
 
@@ -276,14 +275,14 @@ func unknownVerdict(e *evidence) *Verdict {
 	}
 }
 
-// restoringVerdict applies while events are owed: the leader has to publish them from the table, as after a
+// restoringVerdict applies while the leader has to publish events from the table, as after a
 // replay or a loss in the stream.
 func restoringVerdict(e *evidence) *Verdict {
 	detail := sentences(describeThroughput(e), "Newer events follow afterwards")
 
 	switch {
-	case e.owedEvents() > 0:
-		return warning(codeRestoring, "Republishing "+describeDebt(e)+".", detail)
+	case e.eventsToRepublish() > 0:
+		return warning(codeRestoring, "Republishing "+describeEventsToRepublish(e)+".", detail)
 	case e.Ledger.HeldEvents > 0:
 		return warning(codeRestoring, "Releasing "+formatEvents(e.Ledger.HeldEvents)+" that a dead letter has held.", detail)
 	default:

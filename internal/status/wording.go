@@ -63,8 +63,8 @@ func describeBacklog(e *evidence) string {
 	clause := formatEvents(count) + english.PluralWord(int(count), " is", " are") + " waiting"
 
 	switch {
-	case e.owedEvents() > 0:
-		return "the leader has yet to republish " + describeDebt(e)
+	case e.eventsToRepublish() > 0:
+		return "the leader has yet to republish " + describeEventsToRepublish(e)
 	case e.flow.WaitingEvents == nil:
 		return ""
 	case count == 0 && e.mayHaveMissedRows():
@@ -80,14 +80,14 @@ func describeBacklog(e *evidence) string {
 	}
 }
 
-// describeDebt describes the events that have yet to be republished from the table (the owed events),
+// describeEventsToRepublish describes the events that have yet to be republished from the table,
 // because that was requested or because the stream has lost them.
-func describeDebt(e *evidence) string {
+func describeEventsToRepublish(e *evidence) string {
 	if e.Ledger.Debt.Requested > 0 {
-		return formatEvents(e.owedEvents()) + " from the table"
+		return formatEvents(e.eventsToRepublish()) + " from the table"
 	}
 
-	return formatEvents(e.owedEvents()) + " that the stream has lost"
+	return formatEvents(e.eventsToRepublish()) + " that the stream has lost"
 }
 
 // describeOldestDeadLetter says what has to be corrected first, and where to find the rest.
@@ -102,8 +102,8 @@ func describeOldestDeadLetter(e *evidence) string {
 	return fmt.Sprintf("The oldest has the reason %s: %s. %s", oldest.ReasonCode, oldest.Fix, list)
 }
 
-// describeRetention tells the operator whether undelivered events are safe.
-func describeRetention(e *evidence) string {
+// describeEventSafety tells the operator whether undelivered events are safe.
+func describeEventSafety(e *evidence) string {
 	if risk := e.risk(); risk != nil && risk.Code != fault.CodeReceiptsFailing {
 		return sentences(risk.Error())
 	}

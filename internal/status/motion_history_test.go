@@ -6,7 +6,7 @@ func TestNewReceiptIsProgress(t *testing.T) {
 	s := newScene()
 	s.Activity.Slot.ConfirmedFlushLSN = new("0/10")
 
-	var h history
+	var h motionHistory
 	h.record(&s.Snapshot)
 
 	if h.record(&s.Snapshot) {
@@ -23,7 +23,7 @@ func TestNewReceiptIsProgress(t *testing.T) {
 func TestRestartsCountUntilDeliveryMoves(t *testing.T) {
 	s := newScene()
 
-	var h history
+	var h motionHistory
 
 	for i, step := range []struct {
 		senderPID int32
