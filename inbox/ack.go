@@ -55,7 +55,7 @@ func (s *source) acknowledge(ctx context.Context, msg delivery) error {
 		return msg.ack()
 	}
 
-	if err := s.refresh(ctx); err != nil {
+	if err := s.refreshInfoIfStale(ctx); err != nil {
 		return err
 	}
 
@@ -72,8 +72,8 @@ func (s *source) hasDelivered(msg delivery) bool {
 	return msg.sourceCreatedAt.Equal(s.consumer.CachedInfo().Created)
 }
 
-// refresh makes sure that the cached information about the JetStream consumer is recent.
-func (s *source) refresh(ctx context.Context) error {
+// refreshInfoIfStale makes sure that the cached information about the JetStream consumer is recent.
+func (s *source) refreshInfoIfStale(ctx context.Context) error {
 	check := &s.lastCheck
 
 	check.mu.Lock()
@@ -86,7 +86,7 @@ func (s *source) refresh(ctx context.Context) error {
 	check.expiresAt = time.Now().Add(sourceTrustPeriod)
 
 	// Handlers that finish during a shutdown still acknowledge their events.
-	_, check.err = s.info(context.WithoutCancel(ctx))
+	_, check.err = s.refreshInfo(context.WithoutCancel(ctx))
 
 	// During an outage, not every event of a batch should wait for a timeout of its own.
 	if check.err != nil {

@@ -3,11 +3,8 @@ package inbox
 import (
 	"context"
 	"errors"
-	"hash/fnv"
 	"log/slog"
 	"slices"
-	"strconv"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 )
@@ -51,6 +48,9 @@ RETURNING pg_try_advisory_xact_lock_shared($3::bigint) IS NOT FALSE`
 
 // claim inserts the inbox rows of jobs, and sets the result of each duplicate. It returns errLocked
 // if another transaction has locked one of the rows or aggregates.
+//
+// With Config.Ordered, the same statement takes a shared advisory lock on each event's aggregate, which
+// keeps the retry of a dead letter of that aggregate from running at the same time.
 func (s *store) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed claim, err error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
@@ -95,7 +95,7 @@ func (s *store) claim(ctx context.Context, tx pgx.Tx, jobs []*job) (claimed clai
 
 func (s *store) claimOne(ctx context.Context, tx pgx.Tx, event *Event) (inserted []string, err error) {
 	var lock *int64
-	if key, isNeeded := s.aggregateLock(event); isNeeded {
+	if key, isNeeded := s.aggregateLockKey(event); isNeeded {
 		lock = &key
 	}
 
@@ -118,7 +118,7 @@ func (s *store) claimMany(ctx context.Context, tx pgx.Tx, jobs []*job) (inserted
 	var locks []int64
 
 	for _, j := range jobs {
-		if key, isNeeded := s.aggregateLock(&j.event); isNeeded {
+		if key, isNeeded := s.aggregateLockKey(&j.event); isNeeded {
 			locks = append(locks, key)
 		}
 	}
@@ -133,44 +133,9 @@ func (s *store) claimMany(ctx context.Context, tx pgx.Tx, jobs []*job) (inserted
 	return inserted, xid, err
 }
 
-const (
-	// probeLockTimeout is for rows that may be locked. A frozen process may hold the rows of whole batches, and
-	// waiting for each of them in turn would occupy the workers for minutes.
-	probeLockTimeout = 20 * time.Millisecond
-
-	// aggregateLockTimeout is how long a retry waits for the running event of its aggregate, before it is
-	// postponed. The retries of other aggregates wait meanwhile. While the retry waits, no newer event of its
-	// aggregate gets the lock, so a steady flow of events cannot starve the retry.
-	aggregateLockTimeout = time.Second
-)
-
-const (
-	shortenLockTimeoutSQL = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', $1, true)"
-	restoreLockTimeoutSQL = "SELECT set_config('lock_timeout', $1, true)"
-)
-
-// withLockTimeout makes the statements of a function fail rather than wait longer than timeout for a lock.
-func withLockTimeout(ctx context.Context, tx pgx.Tx, timeout time.Duration, statements func() error) error {
-	milliseconds := strconv.FormatInt(timeout.Milliseconds(), 10)
-
-	var usual string
-	if err := tx.QueryRow(ctx, shortenLockTimeoutSQL, milliseconds).Scan(&usual, nil); err != nil {
-		return err
-	}
-
-	if err := statements(); err != nil {
-		return err
-	}
-
-	// The handler's statements run under the user's own setting.
-	_, err := tx.Exec(ctx, restoreLockTimeoutSQL, usual)
-
-	return err
-}
-
 const deleteInboxRowSQL = "DELETE FROM {schema}.inbox WHERE consumer = $1 AND event_id = $2 AND xmin = $3::text::xid"
 
-// unclaimIfCommitted cleans up after a handler that bypassed guardedTx with a COMMIT statement.
+// unclaimIfCommitted cleans up after a handler that has executed a COMMIT statement of its own.
 // That also commits the inbox rows of the rest of the batch, whose events would then be mistaken for
 // duplicates.
 //
@@ -192,52 +157,22 @@ func (s *store) unclaimIfCommitted(ctx context.Context, conn *pgx.Conn, xid stri
 	}
 }
 
-// aggregateLocks is the number of advisory locks that the aggregates of a consumer share. It bounds the entries in
-// PostgreSQL's lock table, whatever Config.Batch is.
-const aggregateLocks = 1024
+const findHandledSQL = "SELECT event_id FROM {schema}.inbox WHERE consumer = $1 AND event_id = ANY ($2)"
 
-// aggregateLock returns the key of the advisory lock for the event's aggregate, if it needs one.
-//
-// With Config.Ordered, two events of an aggregate must not run at once. Say that an operator retries
-// a dead letter of order 7 while a newer event of order 7 is being handled. Any process may read that
-// retry from the table, so only PostgreSQL can keep the two apart: a worker takes this lock in shared
-// mode, and a retry takes it exclusively.
-func (s *store) aggregateLock(event *Event) (key int64, isNeeded bool) {
-	if !s.cfg.Ordered || event.AggregateID == "" {
-		return 0, false
-	}
-
-	consumer := hashOf(s.cfg.Table.schema(), s.cfg.Name)
-	aggregate := hashOf(event.AggregateType, event.AggregateID) % aggregateLocks
-
-	// The high bits keep the locks of different consumers apart.
-	return int64(consumer)<<31 | int64(aggregate), true
-}
-
-func hashOf(first, second string) uint32 {
-	hash := fnv.New32a()
-	hash.Write([]byte(first + "\x00" + second))
-
-	return hash.Sum32()
-}
-
-const lockAggregateSQL = "SELECT pg_advisory_xact_lock($1::bigint)"
-
-// lockAggregate waits until no other event of the aggregate is running, and keeps it so until tx ends.
-// It returns errLocked after aggregateLockTimeout.
-func (s *store) lockAggregate(ctx context.Context, tx pgx.Tx, event *Event) error {
-	key, isNeeded := s.aggregateLock(event)
-	if !isNeeded {
-		return nil
-	}
-
+// findHandled returns the subset of ids that have an inbox row.
+func (s *store) findHandled(ctx context.Context, ids []string) (map[string]bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	err := withLockTimeout(ctx, tx, aggregateLockTimeout, func() error {
-		_, err := tx.Exec(ctx, lockAggregateSQL, key)
-		return err
+	// ForEachRow returns the error of Query too.
+	rows, _ := s.pool.Query(ctx, s.sql(findHandledSQL), unprepared, s.cfg.Name, ids)
+
+	var id string
+	handled := map[string]bool{}
+	_, err := pgx.ForEachRow(rows, []any{&id}, func() error {
+		handled[id] = true
+		return nil
 	})
 
-	return timeoutAsLocked(err)
+	return handled, err
 }

@@ -14,7 +14,8 @@ import (
 //
 // A crashed process cannot record anything, so a crash is counted before the handler runs, and
 // withdrawn if the process survives. That is done only for redelivered events: the first crash that
-// an event causes is free.
+// an event causes is not counted. The count is the column crashes of the event's row in inbox_attempt,
+// whose column attempts counts the errors of the handler.
 //
 // An event that is left with a count was running when a process died, possibly along with the one
 // that was to blame. It is a suspect, and runs alone from then on. For an event that crashes every
@@ -39,9 +40,9 @@ var (
 	errCrashSuspect = errors.New("a process has died while the event was being handled")
 )
 
-// countFirstCrashSQL sets the count of the events $2 to 1, and returns their IDs. It leaves out the
+// recordFirstCrashSQL sets the count of the events $2 to 1, and returns their IDs. It leaves out the
 // suspects, which have a count already.
-const countFirstCrashSQL = `
+const recordFirstCrashSQL = `
 INSERT INTO {schema}.inbox_attempt AS a (consumer, event_id, crashes)
 SELECT $1, unnest($2::text[]), 1
 ON CONFLICT (consumer, event_id) DO UPDATE
@@ -49,9 +50,9 @@ SET crashes = 1
 WHERE a.crashes = 0
 RETURNING event_id`
 
-// watchForCrash counts a crash for each redelivered job, calls handle, and withdraws the counts. If a
+// withCrashRecorded counts a crash for each redelivered job, calls handle, and withdraws the counts. If a
 // job has a count already, it returns errCrashSuspect without calling handle.
-func (s *store) watchForCrash(ctx context.Context, jobs []*job, handle func() error) error {
+func (s *store) withCrashRecorded(ctx context.Context, jobs []*job, handle func() error) error {
 	var redelivered []string
 
 	for _, j := range jobs {
@@ -71,7 +72,7 @@ func (s *store) watchForCrash(ctx context.Context, jobs []*job, handle func() er
 	var counted []string
 
 	err := s.retryTransient(ctx, func() (err error) {
-		counted, err = s.countFirstCrash(ctx, redelivered)
+		counted, err = s.recordFirstCrash(ctx, redelivered)
 		return err
 	})
 	if err != nil {
@@ -91,13 +92,13 @@ func (s *store) watchForCrash(ctx context.Context, jobs []*job, handle func() er
 	return err
 }
 
-// countFirstCrash counts a crash for those of the events that have none, and returns their IDs.
-func (s *store) countFirstCrash(ctx context.Context, eventIDs []string) ([]string, error) {
+// recordFirstCrash counts a crash for those of the events that have none, and returns their IDs.
+func (s *store) recordFirstCrash(ctx context.Context, eventIDs []string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
 	// CollectRows returns the error of Query too.
-	rows, _ := s.pool.Query(ctx, s.sql(countFirstCrashSQL), unprepared, s.cfg.Name, eventIDs)
+	rows, _ := s.pool.Query(ctx, s.sql(recordFirstCrashSQL), unprepared, s.cfg.Name, eventIDs)
 
 	counted, err := pgx.CollectRows(rows, pgx.RowTo[string])
 	if err != nil {
@@ -113,20 +114,20 @@ func (c *Consumer) attemptInQuarantine(ctx context.Context, j *job) error {
 	c.invoker.quarantine.Lock()
 	defer c.invoker.quarantine.Unlock()
 
-	if err := c.store.retryTransient(ctx, func() error { return c.store.countCrash(ctx, j) }); err != nil {
+	if err := c.store.retryTransient(ctx, func() error { return c.store.recordCrash(ctx, j) }); err != nil {
 		return err
 	}
 
 	err := c.store.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, []*job{j}) })
 
-	// As in watchForCrash, this call must not be deferred.
+	// As in withCrashRecorded, this call must not be deferred.
 	c.store.withdrawCrashes(ctx, []string{j.event.ID})
 
 	return err
 }
 
-// countCrashSQL affects no row once the count has reached $3.
-const countCrashSQL = `
+// recordCrashSQL affects no row once the count has reached $3.
+const recordCrashSQL = `
 INSERT INTO {schema}.inbox_attempt AS a (consumer, event_id, crashes)
 VALUES ($1, $2, 1)
 ON CONFLICT (consumer, event_id) DO UPDATE
@@ -134,12 +135,12 @@ SET crashes = a.crashes + 1,
     last_failed_at = now()
 WHERE a.crashes < $3`
 
-// countCrash increments an event's crash count, or returns errCrash if it has reached maxCrashes.
-func (s *store) countCrash(ctx context.Context, j *job) error {
+// recordCrash increments an event's crash count, or returns errCrash if it has reached maxCrashes.
+func (s *store) recordCrash(ctx context.Context, j *job) error {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
-	tag, err := s.pool.Exec(ctx, s.sql(countCrashSQL), unprepared, s.cfg.Name, j.event.ID, maxCrashes)
+	tag, err := s.pool.Exec(ctx, s.sql(recordCrashSQL), unprepared, s.cfg.Name, j.event.ID, maxCrashes)
 	if err != nil {
 		return fmt.Errorf("%w: count crash: %w", errDatabaseDown, err)
 	}

@@ -104,7 +104,7 @@ func TestLockedAggregatePostponesOnlyItsOwnRetries(t *testing.T) {
 	f := newRetryFixture(t)
 
 	billing := &store{cfg: &Config{Name: "billing", Ordered: true}}
-	key, _ := billing.aggregateLock(&Event{AggregateType: "order", AggregateID: "a0"})
+	key, _ := billing.aggregateLockKey(&Event{AggregateType: "order", AggregateID: "a0"})
 
 	frozen := f.begin()
 	_, err := frozen.Exec(f.ctx(), "SELECT pg_advisory_xact_lock_shared($1)", key)

@@ -142,7 +142,7 @@ func TestEventHandledElsewhereIsNotADeadLetter(t *testing.T) {
 	j := &job{event: Decode(msg), msg: delivery{conn: r.source.js.Conn(), reply: msg.Reply(), requestedAt: time.Now(), sourceCreatedAt: r.source.consumer.CachedInfo().Created}}
 	r.queue.add(j)
 
-	settled := r.fail(t.Context(), j, Permanent(errInjected))
+	settled := r.retryOrGiveUp(t.Context(), j, Permanent(errInjected))
 	if !settled || j.result != resultDuplicate {
 		t.Errorf("got settled=%t and result %q, want a settled duplicate", settled, j.result)
 	}

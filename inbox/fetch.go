@@ -1,7 +1,6 @@
 package inbox
 
 import (
-	"errors"
 	"fmt"
 	"time"
 
@@ -99,39 +98,9 @@ func withinLimit[T int | time.Duration](value, limit T) T {
 	return value
 }
 
-var errHeadersOnly = errors.New("headers_only is set, so events would have no payload")
-
 // isStripped reports whether JetStream has removed the body of a message, because an operator has set
 // headers_only since the consumer's settings were last checked.
 func isStripped(msg *nats.Msg) bool {
 	size := msg.Header.Get(headersOnlyHeader)
 	return len(msg.Data) == 0 && size != "" && size != "0"
-}
-
-// newJob decodes a message. origin describes the pull request, and is missing only the reply subject.
-func newJob(msg *nats.Msg, origin delivery) *job {
-	event := decode(msg.Subject, msg.Header, msg.Data)
-	if meta, err := msg.Metadata(); err == nil {
-		event.setDelivery(meta.Stream, meta.Sequence.Stream, meta.NumDelivered, meta.Timestamp)
-	}
-
-	// The payload of an envelope is a copy of part of the body.
-	size := headerSize(event.Header) + len(event.body)
-	if len(event.Payload) != len(event.body) {
-		size += len(event.Payload)
-	}
-
-	origin.reply = msg.Reply
-
-	return &job{event: event, size: size, msg: origin, extendedAt: origin.requestedAt}
-}
-
-func headerSize(header nats.Header) (size int) {
-	for name, values := range header {
-		for _, value := range values {
-			size += len(name) + len(value)
-		}
-	}
-
-	return size
 }

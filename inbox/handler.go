@@ -87,7 +87,7 @@ func (inv *invoker) callHandler(ctx context.Context, tx pgx.Tx, event Event) err
 	ctx, cancel := context.WithTimeout(ctx, inv.cfg.HandlerTimeout)
 	defer cancel()
 
-	stopWatching := inv.watchHandler(ctx, tx, &event)
+	stopWatching := inv.stopIfHandlerHangs(ctx, tx, &event)
 	defer stopWatching()
 
 	guarded := &guardedTx{Tx: tx}
@@ -107,8 +107,9 @@ func (inv *invoker) callHandler(ctx context.Context, tx pgx.Tx, event Event) err
 	return err
 }
 
-// watchHandler stops Run if a handler ignores its timeout. The caller must call done when the handler has returned.
-func (inv *invoker) watchHandler(ctx context.Context, tx pgx.Tx, event *Event) (done func()) {
+// stopIfHandlerHangs stops Run if a handler ignores its timeout. The caller must call done when
+// the handler has returned.
+func (inv *invoker) stopIfHandlerHangs(ctx context.Context, tx pgx.Tx, event *Event) (done func()) {
 	returned := make(chan struct{})
 	socket := tx.Conn().PgConn().Conn()
 

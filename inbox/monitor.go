@@ -40,7 +40,7 @@ func (m *monitor) inspect(ctx context.Context) error {
 		return fmt.Errorf("read stream %s: %w", m.cfg.Stream, err)
 	}
 
-	info, err := m.source.info(ctx)
+	info, err := m.source.refreshInfo(ctx)
 	if err != nil {
 		return err
 	}

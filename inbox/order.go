@@ -8,7 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/jackc/pgx/v5"
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 )
@@ -89,7 +88,7 @@ func (p *orderedPuller) next(ctx context.Context) error {
 		return nil
 	}
 
-	if p.missing, err = p.countMissing(ctx); err != nil {
+	if p.missing, err = p.reconcileUnacked(ctx); err != nil {
 		return err
 	}
 	if p.missing == 0 {
@@ -227,15 +226,16 @@ func (p *orderedPuller) unpin(ctx context.Context) error {
 	return nil
 }
 
-// countMissing returns how many of the messages that await an ack are not in the queue, or a lower
-// bound of that.
+// reconcileUnacked compares the queue with the messages for which JetStream awaits an ack, and returns how
+// many are not in the queue, or a lower bound of that. It acks or naks the queued messages that would
+// distort the comparison.
 //
 // JetStream reports only their number. Say that it counts two, 10 and 12, and that the queue holds 11
 // and 12, because the previous process acknowledged 11 just after its redelivery. The numbers agree
 // although 10 is missing. That can happen to any message that the previous process has seen and whose
 // event has an inbox row. Such messages are therefore acknowledged here instead of being counted.
-func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
-	info, err := p.source.info(ctx)
+func (p *orderedPuller) reconcileUnacked(ctx context.Context) (int, error) {
+	info, err := p.source.refreshInfo(ctx)
 	if err != nil {
 		return 0, err
 	}
@@ -278,24 +278,4 @@ func (p *orderedPuller) countMissing(ctx context.Context) (int, error) {
 	}
 
 	return max(missing, 0), nil
-}
-
-const findHandledSQL = "SELECT event_id FROM {schema}.inbox WHERE consumer = $1 AND event_id = ANY ($2)"
-
-// findHandled returns the subset of ids that have an inbox row.
-func (s *store) findHandled(ctx context.Context, ids []string) (map[string]bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
-	defer cancel()
-
-	// ForEachRow returns the error of Query too.
-	rows, _ := s.pool.Query(ctx, s.sql(findHandledSQL), unprepared, s.cfg.Name, ids)
-
-	var id string
-	handled := map[string]bool{}
-	_, err := pgx.ForEachRow(rows, []any{&id}, func() error {
-		handled[id] = true
-		return nil
-	})
-
-	return handled, err
 }

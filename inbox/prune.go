@@ -14,7 +14,7 @@ const (
 // pruneSQL deletes up to $3 inbox rows of consumer $1 that are older than $2, and returns their
 // number:
 //
-//   - expired selects and locks them, except for those of unresolved dead letters;
+//   - expired selects and locks them, except for those of open dead letters (resolved_at IS NULL);
 //   - deleted_attempts deletes the failure counts of that age;
 //   - removed_payloads empties the dead letters that have been resolved for that long;
 //   - deleted_rows deletes the expired rows.

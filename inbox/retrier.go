@@ -17,8 +17,9 @@ import (
 // inbox_dead_letter with an event that the consumer has given up on. The operator sets its
 // retry_requested_at; every process polls for such rows, and rebuilds the event from the row.
 //
-// A process claims a request by setting retry_started_at. The retry is then unfinished until its result
-// is stored. If the process dies first, an operator has to request the retry again, or resolve the row.
+// A process takes a request by setting retry_started_at. The retry is then unfinished until its result
+// is stored. Success sets resolved_at, which is NULL for an open dead letter. If the process dies first, an
+// operator has to request the retry again, or resolve the row.
 type retrier struct {
 	cfg       *Config
 	store     *store
@@ -110,7 +111,7 @@ func (r *retrier) serveRetryRequests(ctx, handlerCtx context.Context) {
 	var lastID int64
 
 	for ctx.Err() == nil {
-		dead, err := r.claimDeadLetter(ctx, lastID)
+		dead, err := r.startRetry(ctx, lastID)
 		if errors.Is(err, pgx.ErrNoRows) {
 			return
 		}
@@ -137,14 +138,14 @@ func (r *retrier) serveRetryRequests(ctx, handlerCtx context.Context) {
 	}
 }
 
-// claimDeadLetterSQL takes the first retry request of consumer $1 and stream $4 after ID $3 that no other process
+// startRetrySQL takes the first retry request of consumer $1 and stream $4 after ID $3 that no other process
 // is taking. On another stream, the same name may have another handler.
 //
 // The NOT (...) condition keeps the retries of an aggregate in order, if $2 (Config.Ordered) is true.
 // Say that the dead letters 5 and 8 are both of order 7. Then 8 is passed over while 5 is requested
 // too, or its retry is unfinished. There is no timeout, because a process that has lost its database
 // continues with 5 when the outage ends, however long it was.
-const claimDeadLetterSQL = `
+const startRetrySQL = `
 UPDATE {schema}.inbox_dead_letter
 SET retry_requested_at = NULL,
     retry_started_at = now()
@@ -162,20 +163,20 @@ WHERE id = (
     FOR UPDATE SKIP LOCKED)
 RETURNING id, event_id, stream, stream_sequence, subject, headers, payload`
 
-// claimDeadLetter returns the first dead letter after afterID with a retry request, or pgx.ErrNoRows. It clears
+// startRetry returns the first dead letter after afterID with a retry request, or pgx.ErrNoRows. It clears
 // the request before the handler runs, so that a retry cannot cause a crash loop.
-func (r *retrier) claimDeadLetter(ctx context.Context, afterID int64) (*deadLetter, error) {
+func (r *retrier) startRetry(ctx context.Context, afterID int64) (*deadLetter, error) {
 	// If a shutdown canceled the statement, it might still commit, and leave the retry unfinished.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
 	defer cancel()
 
 	// CollectExactlyOneRow returns the error of Query too.
-	rows, _ := r.store.pool.Query(ctx, r.store.sql(claimDeadLetterSQL), unprepared, r.cfg.Name, r.cfg.Ordered, afterID, r.cfg.Stream)
+	rows, _ := r.store.pool.Query(ctx, r.store.sql(startRetrySQL), unprepared, r.cfg.Name, r.cfg.Ordered, afterID, r.cfg.Stream)
 
 	return pgx.CollectExactlyOneRow(rows, pgx.RowToAddrOfStructByName[deadLetter])
 }
 
-// retryDeadLetter makes one attempt at a claimed dead letter.
+// retryDeadLetter makes one attempt at a dead letter that startRetry has returned.
 func (r *retrier) retryDeadLetter(ctx, handlerCtx context.Context, dead *deadLetter) error {
 	if !r.invoker.waitForRateLimit(ctx, 1) {
 		return ctx.Err()

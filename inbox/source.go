@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"slices"
 	"time"
 
@@ -156,9 +155,9 @@ func (c *Config) sourceConfig() jetstream.ConsumerConfig {
 	return config
 }
 
-// info refreshes the cached limits of the JetStream consumer. It returns ErrInvalidConfig if the
+// refreshInfo updates the cached limits of the JetStream consumer. It returns ErrInvalidConfig if the
 // package's guarantees would not hold with its settings, which an operator can change at any time.
-func (s *source) info(ctx context.Context) (*jetstream.ConsumerInfo, error) {
+func (s *source) refreshInfo(ctx context.Context) (*jetstream.ConsumerInfo, error) {
 	ctx, cancel := context.WithTimeout(ctx, infoTimeout)
 	defer cancel()
 
@@ -179,6 +178,8 @@ func (s *source) info(ctx context.Context) (*jetstream.ConsumerInfo, error) {
 
 	return info, nil
 }
+
+var errHeadersOnly = errors.New("headers_only is set, so events would have no payload")
 
 func (c *Config) validateSource(source *jetstream.ConsumerConfig) error {
 	filter := filterSubjects(source)
@@ -220,33 +221,4 @@ func uncoveredSubjects(subjects, filters []string) []string {
 	}
 
 	return slices.DeleteFunc(slices.Clone(subjects), isCovered)
-}
-
-// isFatalAtStart reports whether a JetStream request failed for a reason that waiting cannot fix.
-func isFatalAtStart(err error) bool {
-	if isFatal(err) {
-		return true
-	}
-
-	// The client's own errors, such as an invalid subject, have no API error.
-	jsErr, ok := errors.AsType[jetstream.JetStreamError](err)
-	if !ok {
-		return false
-	}
-
-	apiErr := jsErr.APIError()
-	if apiErr == nil || apiErr.ErrorCode == jetstream.JSErrCodeJetStreamNotEnabledForAccount {
-		return true
-	}
-
-	return apiErr.Code != http.StatusServiceUnavailable && apiErr.Code != http.StatusTooManyRequests
-}
-
-// isFatal reports whether a running consumer must stop. It is narrower than isFatalAtStart, because a
-// server that is restarting can return all kinds of errors.
-func isFatal(err error) bool {
-	return errors.Is(err, ErrInvalidConfig) ||
-		errors.Is(err, jetstream.ErrConsumerNotFound) ||
-		errors.Is(err, jetstream.ErrStreamNotFound) ||
-		errors.Is(err, nats.ErrConnectionClosed)
 }

@@ -44,6 +44,8 @@ const (
 	maxTransientTries = 10
 	transientBackoff  = 10 * time.Millisecond
 
+	// An unavailable database is probed at growing intervals, for as long as it takes.
+	unlimitedTries  = 0
 	minPingInterval = 50 * time.Millisecond
 	maxPingInterval = 5 * time.Second
 )
@@ -59,26 +61,16 @@ const (
 	txStatusFailed = 'E'
 )
 
-var (
-	errLocked         = errors.New("another transaction has locked the event or its aggregate")
-	errDatabaseDown   = errors.New("the database is unavailable")
-	errConnectionLost = errors.New("the connection was lost")
-	errTransient      = errors.New("transient failure")
-	errReadOnly       = errors.New("the session is read-only")
-
-	errPreparedStatements = fmt.Errorf("%w: the session does not keep prepared statements, as behind PgBouncer: "+
-		"add default_query_exec_mode=cache_describe to the database URL", ErrInvalidConfig)
-)
-
 // sql substitutes the consumer's schema in a statement.
 func (s *store) sql(statement string) string {
 	return s.cfg.Table.qualify(statement)
 }
 
-// waitForDatabase blocks until the database accepts writes. It returns false if ctx is done first.
+// waitForDatabase blocks until the database accepts writes, and sets databaseDown meanwhile.
+// It returns false if ctx is done first.
 func (s *store) waitForDatabase(ctx context.Context) bool {
-	err := retry(ctx, minPingInterval, 0, func() error {
-		err := s.probeDatabase(ctx)
+	err := retry(ctx, minPingInterval, unlimitedTries, func() error {
+		err := s.probeOrResetPool(ctx)
 
 		hasFailed := err != nil && ctx.Err() == nil
 		if hasFailed && s.databaseDown.CompareAndSwap(false, true) {
@@ -95,8 +87,8 @@ func (s *store) waitForDatabase(ctx context.Context) bool {
 	return err == nil
 }
 
-// retry calls fn until it succeeds, ctx is done, or it has been called maxTries times, unless that
-// is 0. The delay doubles each time.
+// retry calls fn until it succeeds, ctx is done, or it has been called maxTries times, which may be
+// unlimitedTries. The delay doubles each time.
 func retry(ctx context.Context, delay time.Duration, maxTries uint, fn func() error) error {
 	delays := &backoff.ExponentialBackOff{InitialInterval: delay, RandomizationFactor: 0.25, Multiplier: 2, MaxInterval: maxPingInterval}
 
@@ -106,10 +98,10 @@ func retry(ctx context.Context, delay time.Duration, maxTries uint, fn func() er
 	return err
 }
 
-// probeDatabase returns an error unless the pool leads to a writable database. A session stays
+// probeOrResetPool returns an error unless the pool leads to a writable database. A session stays
 // read-only, or connected to a demoted primary, after a failover. The probe then resets
 // the pool, because only a new connection can reach the new primary.
-func (s *store) probeDatabase(ctx context.Context) error {
+func (s *store) probeOrResetPool(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 
@@ -218,39 +210,6 @@ func (s *store) handleSessionError(ctx context.Context, conn *pgx.Conn, err erro
 
 	if conn.IsClosed() && !explained {
 		return fmt.Errorf("%w: %w", errConnectionLost, err)
-	}
-
-	return err
-}
-
-// isConflict reports whether PostgreSQL aborted a transaction in favor of a concurrent one.
-func isConflict(err error) bool {
-	code := pg.SQLState(err)
-	return code == pgerrcode.SerializationFailure || code == pgerrcode.DeadlockDetected
-}
-
-// isOutage reports whether err is due to the state of the database rather than to the statement.
-func isOutage(err error) bool {
-	if errors.Is(err, errDatabaseDown) || errors.Is(err, errConnectionLost) {
-		return true
-	}
-
-	switch code := pg.SQLState(err); code {
-	case pgerrcode.ReadOnlySQLTransaction, pgerrcode.AdminShutdown, pgerrcode.CrashShutdown, pgerrcode.CannotConnectNow:
-		return true
-	default:
-		return pgerrcode.IsConnectionException(code) || pgerrcode.IsInsufficientResources(code)
-	}
-}
-
-// timeoutAsLocked converts a client-side or server-side timeout to errLocked. It is meant for
-// statements so cheap that a row lock is the likely reason for any delay.
-func timeoutAsLocked(err error) error {
-	code := pg.SQLState(err)
-	serverTimeout := code == pgerrcode.LockNotAvailable || code == pgerrcode.QueryCanceled
-
-	if serverTimeout || errors.Is(err, context.DeadlineExceeded) {
-		return errLocked
 	}
 
 	return err

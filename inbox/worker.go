@@ -37,7 +37,7 @@ func (c *Consumer) process(ctx context.Context, jobs []*job) {
 	if len(jobs) > 1 {
 		if err := c.attempt(ctx, jobs...); err == nil {
 			for _, j := range jobs {
-				c.ack(ctx, j)
+				c.finish(ctx, j)
 			}
 			return
 		}
@@ -66,7 +66,7 @@ func (c *Consumer) processOne(ctx context.Context, j *job) (finished bool) {
 
 	switch {
 	case err == nil:
-		c.ack(ctx, j)
+		c.finish(ctx, j)
 		return true
 
 	case ctx.Err() != nil, errors.Is(err, errPreparedStatements):
@@ -79,7 +79,7 @@ func (c *Consumer) processOne(ctx context.Context, j *job) (finished bool) {
 		return false
 
 	default:
-		return c.fail(ctx, j, err)
+		return c.retryOrGiveUp(ctx, j, err)
 	}
 }
 
@@ -88,7 +88,7 @@ func (c *Consumer) attempt(ctx context.Context, jobs ...*job) error {
 	c.invoker.quarantine.RLock()
 	defer c.invoker.quarantine.RUnlock()
 
-	err := c.store.watchForCrash(ctx, jobs, func() error {
+	err := c.store.withCrashRecorded(ctx, jobs, func() error {
 		return c.store.inRetriedTx(ctx, func(tx pgx.Tx) error { return c.handleInTx(ctx, tx, jobs) })
 	})
 
@@ -119,8 +119,8 @@ func (c *Consumer) handleInTx(ctx context.Context, tx pgx.Tx, jobs []*job) error
 	return nil
 }
 
-// ack removes a finished job from the queue and acknowledges its message.
-func (c *Consumer) ack(ctx context.Context, j *job) {
+// finish counts a job that needs no further attempt, removes it from the queue, and acknowledges its message.
+func (c *Consumer) finish(ctx context.Context, j *job) {
 	c.metrics.count(j.result)
 	c.finished.Add(1)
 
