@@ -3,7 +3,6 @@ package rules
 import (
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -121,14 +120,6 @@ func (c requiredColumn) remapHint(outbox definition.Outbox) string {
 	return remapCommand(outbox, c.field, "COLUMN").String()
 }
 
-// remapCommand returns the command that maps a field to a column, or to none if column is "".
-func remapCommand(outbox definition.Outbox, field, column string) definition.Command {
-	mapping := outbox.Columns
-	_ = mapping.Set(field, column) // Callers add no new header, and unmap only optional fields.
-
-	return outbox.ChangeCommand().With(definition.SettingColumns, definition.FormatMapping(mapping))
-}
-
 // requiredColumns returns the columns that the table must have: those without which there is no
 // message, and those that the user has named in --columns or --subject.
 func requiredColumns(outbox definition.Outbox) []requiredColumn {
@@ -147,49 +138,6 @@ func requiredColumns(outbox definition.Outbox) []requiredColumn {
 	}
 
 	return columns
-}
-
-// checkUniqueID reports an event ID column without a unique index. Receipts and consumers identify an
-// event by its ID, so one event would pass for all rows that share it.
-func (fs *Findings) checkUniqueID(inst *catalog.Installation) {
-	column := inst.Column(decode.FieldEventID)
-	if column == nil || column.IsUnique {
-		return
-	}
-
-	// checkTable rejects a table with child tables, and no index would change that. A hypertable of
-	// TimescaleDB would even reject the suggested statement.
-	if inst.Table.HasChildren {
-		return
-	}
-
-	fs.Block(Forwarding, fault.CodeTableUniqueID, uniqueIndexFix(inst, column.Name),
-		"event ID column %s of table %s has no unique index: events that share an ID would be lost; "+
-			"if its values repeat, choose another column with --columns",
-		column.Name, inst.Outbox.Table)
-}
-
-// uniqueIndexFix returns the statement that creates a unique index on a column, if PostgreSQL
-// allows one.
-func uniqueIndexFix(inst *catalog.Installation, column string) string {
-	if slices.Contains(inst.Table.PartitionKeys, "") {
-		return "partition the table by columns: PostgreSQL allows no unique index if a partition key is an expression"
-	}
-
-	keys := []string{pg.ReadableIdentifier(column)}
-	for _, key := range inst.Table.PartitionKeys {
-		if key != column {
-			keys = append(keys, pg.ReadableIdentifier(key))
-		}
-	}
-
-	// PostgreSQL cannot build the index of a partitioned table concurrently.
-	command := "CREATE UNIQUE INDEX CONCURRENTLY"
-	if inst.Table.IsPartitioned {
-		command = "CREATE UNIQUE INDEX"
-	}
-
-	return AsOwner("%s ON %s (%s)", command, catalog.SQLName(inst.Outbox.Table), strings.Join(keys, ", "))
 }
 
 // UnpublishedColumns returns the columns of the table that no message contains, quoted where SQL requires it.

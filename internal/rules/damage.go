@@ -9,9 +9,9 @@ import (
 )
 
 // DamageError returns the most urgent item of damage as an error for the operator, or nil if there is
-// none.
+// none. An item is a group of events on which the outbox table and the stream disagree.
 //
-// Missing events come first, because they still have rows from which recover can publish them. The
+// Missing events come first, because the recover command can still publish them from their rows. The
 // other items are incidents, which can only be acknowledged: events that have neither a row nor a
 // message, or that were published although a failover or restore has undone their transaction.
 func DamageError(outbox definition.Outbox, damage ledger.Damage) error {

@@ -14,7 +14,7 @@
 //   - schema.go, privileges.go and slot.go;
 //   - table.go, with columns.go, occurredat.go and appendfunction.go;
 //   - publication.go, with publicationhints.go;
-//   - stream.go, where [Stream] is the counterpart of Installation for NATS;
+//   - stream.go, where [Stream] is the counterpart of Installation for NATS, with streamsubjects.go;
 //   - pollertable.go and newestrow.go, which also read rows of the table, and are not part of
 //     Installation. preview.go renders such a row as a message.
 //

@@ -24,7 +24,7 @@ type Finding struct {
 	// Blocks is empty for a mere warning.
 	Blocks Operations `json:"-"`
 
-	// IsMissingPart means that setup resolves the finding by creating something.
+	// IsMissingPart means that the setup command resolves the finding by creating something.
 	IsMissingPart bool `json:"-"`
 
 	// IsMissingPrivilege means that the finding applies only to the role that has inspected the catalog.
@@ -51,13 +51,14 @@ const (
 	// Start is the beginning of a forwarder's session.
 	Start Operations = 1 << iota
 
-	// Publish is what a leader does once its session has begun.
+	// Publish is what the active forwarder does once its session has begun.
 	Publish
 
 	// Setup is the command that creates the missing parts.
 	Setup
 
-	// Repair stands for the commands that compare the table with the ledger, such as recover and prune.
+	// Repair stands for the commands that compare the table with the ledger, the forwarder's record of
+	// delivered events. The recover and prune commands are examples.
 	Repair
 
 	// Forwarding is everything but a repair. A fault such as a lost slot stops delivery, but the
@@ -66,6 +67,9 @@ const (
 
 	// Everything is what [Findings.Fail] blocks.
 	Everything = Forwarding | Repair
+
+	// noOperations is what a warning blocks.
+	noOperations Operations = 0
 )
 
 // String returns one line for the message, and another for the fix if there is one.
@@ -146,14 +150,7 @@ func (fs Findings) ForAnotherRole() Findings {
 
 // filter never returns nil, which JSON would encode as null.
 func (fs Findings) filter(keep func(Finding) bool) Findings {
-	kept := Findings{}
-	for _, f := range fs {
-		if keep(f) {
-			kept = append(kept, f)
-		}
-	}
-
-	return kept
+	return slices.DeleteFunc(append(Findings{}, fs...), func(f Finding) bool { return !keep(f) })
 }
 
 // AddError adds err as a failure that blocks everything, unless it is nil.
@@ -185,7 +182,7 @@ func (fs *Findings) Fail(code fault.Code, fix, format string, args ...any) {
 
 // Warn adds a warning with a formatted message.
 func (fs *Findings) Warn(code fault.Code, fix, format string, args ...any) {
-	fs.Block(0, code, fix, format, args...)
+	fs.Block(noOperations, code, fix, format, args...)
 }
 
 // Block adds a finding that blocks some operations, with a formatted message.
@@ -224,14 +221,4 @@ func levelOf(blocks Operations) Level {
 	}
 
 	return LevelWarn
-}
-
-// AsOwner returns a statement as a fix. The forwarder's role usually may not run it.
-func AsOwner(format string, args ...any) string {
-	return fmt.Sprintf(format, args...) + "; -- as the owner"
-}
-
-// AsSuperuser is like [AsOwner], for a statement that needs a superuser.
-func AsSuperuser(format string, args ...any) string {
-	return fmt.Sprintf(format, args...) + "; -- as a superuser"
 }

@@ -26,7 +26,7 @@ func Installation(inst *catalog.Installation) Findings {
 	return append(WithoutSlot(inst), Slot(inst)...)
 }
 
-// WithoutSlot is [Installation] for a setup that leaves the slot to others.
+// WithoutSlot is like [Installation], but does not check the slot, as for "setup --no-slot".
 func WithoutSlot(inst *catalog.Installation) Findings {
 	var fs Findings
 
@@ -34,7 +34,7 @@ func WithoutSlot(inst *catalog.Installation) Findings {
 	fs.checkTable(inst)
 	fs.checkPublication(inst)
 	fs = append(fs, Schema(inst.Schema, inst.Outbox.Command("migrate up"))...)
-	fs.checkDeadLetterTable(inst)
+	fs.checkDeadLetterPrivileges(inst)
 	fs.checkReceiptPrivileges(inst)
 
 	return fs
@@ -47,7 +47,7 @@ func Mapping(inst *catalog.Installation) Findings {
 	fs.checkTable(inst)
 
 	if inst.Table != nil && inst.Publication != nil {
-		fs.checkColumnsPublished(inst)
+		fs.checkRequiredColumnsPublished(inst)
 	}
 
 	return fs
@@ -63,7 +63,7 @@ func Deliverable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) e
 	return cmp.Or(WithoutSlot(inst).For(Repair).Fault(), Slot(inst).Fault())
 }
 
-// Recoverable is like [Deliverable], but accepts a slot that recover would create or replace.
+// Recoverable is like [Deliverable], but accepts a slot that the recover command would create or replace.
 func Recoverable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	findings, err := Run(ctx, conn, outbox)
 	if err != nil {

@@ -39,14 +39,6 @@ func OccurredAt(inst *catalog.Installation) Findings {
 	return fs
 }
 
-// asStored returns the outbox as it will be after setup, for the fix of a warning. A warning does not
-// stop setup, so by the time that the user reads the fix, it has to say "setup --update".
-func asStored(outbox definition.Outbox) definition.Outbox {
-	outbox.Lifecycle = definition.Stored
-
-	return outbox
-}
-
 // isCreationTime reports whether the name and the type of a column suggest that it is when the row was written.
 func isCreationTime(column catalog.Column) bool {
 	hasFittingName := slices.Contains(definition.CreationTimeNames, definition.NormalizeName(column.Name))

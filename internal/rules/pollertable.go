@@ -78,16 +78,12 @@ func (fs *Findings) checkPendingIndexes(ctx context.Context, conn *pg.Conn, inst
 	}
 
 	for _, index := range indexes {
-		var testsState, hasUniqueKey bool
-
-		for _, column := range inst.Table.Columns {
-			if slices.Contains(index.Tested, column.Name) && mayBePollerState(inst.Outbox, column, index.Predicate) {
-				testsState = true
-			}
-			if slices.Contains(index.Keys, column.Name) && column.IsUnique {
-				hasUniqueKey = true
-			}
-		}
+		testsState := slices.ContainsFunc(inst.Table.Columns, func(column catalog.Column) bool {
+			return slices.Contains(index.Tested, column.Name) && mayBePollerState(inst.Outbox, column, index.Predicate)
+		})
+		hasUniqueKey := slices.ContainsFunc(inst.Table.Columns, func(column catalog.Column) bool {
+			return slices.Contains(index.Keys, column.Name) && column.IsUnique
+		})
 
 		// With a key that is unique anyway, such as the event ID, the index causes no further conflicts.
 		if !testsState || hasUniqueKey {

@@ -2,6 +2,7 @@ package rules
 
 import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 )
 
@@ -17,8 +18,8 @@ func ForForwarder(inst *catalog.Installation, fix string) string {
 	return "repeat the command as the forwarder's role; " + inst.Outbox.Command("setup --dry-run") + " prints the statements that create one"
 }
 
-// checkDeadLetterTable reports a role that cannot store the events that fail to be published.
-func (fs *Findings) checkDeadLetterTable(inst *catalog.Installation) {
+// checkDeadLetterPrivileges reports a role that cannot store the events that fail to be published.
+func (fs *Findings) checkDeadLetterPrivileges(inst *catalog.Installation) {
 	grant := catalog.RequiredGrants(inst.Outbox).DeadLetters
 
 	if inst.DeadLetters != nil && !inst.DeadLetters.Allows(grant.Privileges) {
@@ -34,4 +35,45 @@ func (fs *Findings) checkReceiptPrivileges(inst *catalog.Installation) {
 		fs.Deny(Start|Setup, fault.CodeReceiptPrivileges, ForForwarder(inst, AsOwner("%s", grant.SQL(inst.Server.Role))),
 			"role %s is missing privileges on table %s", inst.Server.Role, grant.Table)
 	}
+}
+
+// ReplicationRole reports a role that may not use a replication slot.
+func ReplicationRole(server catalog.Server) Findings {
+	var fs Findings
+
+	if !server.CanReplicate {
+		fs.Deny(Everything, fault.CodeServerRole, ReplicationHint(server), "role %s is not permitted to read a replication slot", server.Role)
+	}
+
+	return fs
+}
+
+// TemporaryTables reports a role that may not create temporary tables. They are needed to compare the
+// outbox table with the records of what has been delivered.
+func TemporaryTables(server catalog.Server) Findings {
+	if server.CanCreateTemporary {
+		return nil
+	}
+
+	fix := AsOwner("GRANT TEMPORARY ON DATABASE %s TO %s", pg.ReadableIdentifier(server.Database), pg.ReadableIdentifier(server.Role))
+
+	var fs Findings
+	fs.Deny(Setup|Repair, fault.CodeServerTemporary, fix,
+		"role %s may not create the temporary tables that setup, recover, verify and the forwarder need", server.Role)
+
+	return fs
+}
+
+// DefaultGrants warns about grants on our tables that probably stem from ALTER DEFAULT PRIVILEGES.
+// They may be deliberate, so revoking them is left to the user.
+func DefaultGrants(grants []catalog.DefaultGrant) Findings {
+	var fs Findings
+
+	for _, grant := range grants {
+		fix := AsOwner("REVOKE ALL ON %s FROM %s", grant.Tables, grant.Grantee) + ", unless that role needs them"
+
+		fs.Warn(fault.CodeSchemaExposed, fix, "the grants to %s on %s match default privileges", grant.Grantee, grant.Tables)
+	}
+
+	return fs
 }

@@ -59,10 +59,10 @@ func (fs *Findings) checkPublication(inst *catalog.Installation) {
 		return
 	}
 
-	fs.checkColumnsPublished(inst)
+	fs.checkRequiredColumnsPublished(inst)
 }
 
-func (fs *Findings) checkColumnsPublished(inst *catalog.Installation) {
+func (fs *Findings) checkRequiredColumnsPublished(inst *catalog.Installation) {
 	entry := inst.Publication.Find(inst.Outbox.Table)
 	if entry == nil {
 		return

@@ -147,3 +147,8 @@ func publishSuccessorHint(inst *catalog.Installation, formerEntry *catalog.Publi
 
 	return alterPublicationHint(inst, "ADD TABLE "+entry)
 }
+
+// ReplicaIdentityFix returns the statement that lets any publication replicate deletions from a table.
+func ReplicaIdentityFix(table decode.TableName) string {
+	return AsOwner("ALTER TABLE %s REPLICA IDENTITY FULL", catalog.SQLName(table))
+}

@@ -50,17 +50,3 @@ func Schema(schema catalog.Schema, migrate string) Findings {
 
 	return append(fs, DefaultGrants(schema.DefaultGrants)...)
 }
-
-// DefaultGrants warns about grants on our tables that probably stem from ALTER DEFAULT PRIVILEGES.
-// They may be deliberate, so revoking them is left to the user.
-func DefaultGrants(grants []catalog.DefaultGrant) Findings {
-	var fs Findings
-
-	for _, grant := range grants {
-		fix := AsOwner("REVOKE ALL ON %s FROM %s", grant.Tables, grant.Grantee) + ", unless that role needs them"
-
-		fs.Warn(fault.CodeSchemaExposed, fix, "the grants to %s on %s match default privileges", grant.Grantee, grant.Tables)
-	}
-
-	return fs
-}

@@ -4,7 +4,6 @@ import (
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
@@ -26,17 +25,6 @@ func (fs *Findings) checkServer(server catalog.Server) {
 	}
 }
 
-// ReplicationRole reports a role that may not use a replication slot.
-func ReplicationRole(server catalog.Server) Findings {
-	var fs Findings
-
-	if !server.CanReplicate {
-		fs.Deny(Everything, fault.CodeServerRole, ReplicationHint(server), "role %s is not permitted to read a replication slot", server.Role)
-	}
-
-	return fs
-}
-
 // FreeSlots reports if a slot cannot be created, or only after the outbox's own has been dropped.
 func FreeSlots(inst *catalog.Installation, limits catalog.ReplicationLimits) Findings {
 	if limits.FreeSlots >= slot.NeededToCreate {
@@ -46,28 +34,13 @@ func FreeSlots(inst *catalog.Installation, limits catalog.ReplicationLimits) Fin
 	// Replacing the outbox's slot frees that one first. If that makes enough room, this is a warning.
 	blocks := Setup | Repair
 	if inst.Slot != nil && limits.FreeSlots+1 >= slot.NeededToCreate {
-		blocks = 0
+		blocks = noOperations
 	}
 
 	var fs Findings
 	fs.Block(blocks, fault.CodeServerSlots, RaiseSlotsHint(inst.Server),
 		"%d of %d replication slots are free: creating or replacing one needs two free slots, and status needs one",
 		limits.FreeSlots, inst.Server.MaxSlots)
-
-	return fs
-}
-
-// TemporaryTables reports a role that cannot compare the table with the ledger.
-func TemporaryTables(server catalog.Server) Findings {
-	if server.CanCreateTemporary {
-		return nil
-	}
-
-	fix := AsOwner("GRANT TEMPORARY ON DATABASE %s TO %s", pg.ReadableIdentifier(server.Database), pg.ReadableIdentifier(server.Role))
-
-	var fs Findings
-	fs.Deny(Setup|Repair, fault.CodeServerTemporary, fix,
-		"role %s may not create the temporary tables that setup, recover, verify and the forwarder need", server.Role)
 
 	return fs
 }

@@ -15,7 +15,7 @@ func SettingHint(server catalog.Server, name, value string) string {
 
 	switch {
 	case !isManaged:
-		return fmt.Sprintf("ALTER SYSTEM SET %s = %s; -- as a superuser, then %s PostgreSQL", name, value, activation(name))
+		return fmt.Sprintf("ALTER SYSTEM SET %s = %s; -- as a superuser, then %s PostgreSQL", name, value, restartOrReload(name))
 	case name == "wal_level" && terms.enableLogical != "":
 		return terms.enableLogical
 	default:
@@ -23,8 +23,8 @@ func SettingHint(server catalog.Server, name, value string) string {
 	}
 }
 
-// activation returns what makes a change of the setting take effect.
-func activation(setting string) string {
+// restartOrReload returns what makes a change of the setting take effect.
+func restartOrReload(setting string) string {
 	switch setting {
 	case "wal_level", "max_replication_slots", "max_wal_senders":
 		return "restart"

@@ -2,7 +2,6 @@ package rules
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -41,7 +40,8 @@ func Slot(inst *catalog.Installation) Findings {
 	return fs
 }
 
-// missingSlot returns a finding that blocks neither setup nor a repair, because both create the slot.
+// missingSlot returns a finding that blocks neither the setup nor the recover command, because
+// both create the slot.
 func missingSlot(inst *catalog.Installation) Finding {
 	fix := inst.Outbox.Command("recover")
 	if inst.Outbox.Lifecycle == definition.Proposed {
@@ -67,17 +67,13 @@ func SlotDecodes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation)
 
 	var fs Findings
 
-	_, err := slot.ReadBacklog(ctx, conn, inst.Outbox, decode.Position{}, inst.Server.Now)
+	// Counting the backlog makes the server decode the slot. Only the error matters.
+	var nothingDelivered decode.Position
+
+	_, err := slot.ReadBacklog(ctx, conn, inst.Outbox, nothingDelivered, inst.Server.Now)
 	if slot.IsUnreadable(err) {
 		fs.BlockWith(Forwarding, err)
 	}
 
 	return fs
-}
-
-// MissingColumnHint returns the advice for rows in the slot that do not fit the mapping.
-func MissingColumnHint(outbox definition.Outbox) string {
-	return fmt.Sprintf("follow a renamed column, or leave out a new one until those rows are delivered, with %s; "+
-		"failing that, decide whether to give up the waiting events whose rows have been deleted, with: %s && %s",
-		outbox.FixCommand(definition.SettingColumns, "MAPPING"), outbox.Command("slot drop --yes"), outbox.Command("recover"))
 }

@@ -3,8 +3,6 @@ package rules
 import (
 	"context"
 	"fmt"
-	"math"
-	"slices"
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -61,29 +59,6 @@ func Stream(
 	return append(fs, StreamFeatures(info)...), nil
 }
 
-// DefaultSubjects returns the subjects of a stream for a template. It returns none if the template
-// begins with a placeholder, because no stream can have every subject.
-func DefaultSubjects(template string) []string {
-	return slices.DeleteFunc(sink.SubjectsFor(template), func(subject string) bool { return subject == ">" })
-}
-
-// NewStreamSubjects reports if a stream with these subjects would store no event of the template.
-func NewStreamSubjects(subjects []string, template string) Findings {
-	var fs Findings
-
-	switch info := (sink.StreamStatus{Subjects: subjects}); {
-	case len(subjects) == 0:
-		fs.Fail(fault.CodeStreamSubjects, "add --stream-subjects with the subjects of the events, such as 'order.>'",
-			"subject template %s begins with a placeholder, so it does not determine the stream's subjects", template)
-
-	case !info.CoversSome(template):
-		fs.Fail(fault.CodeStreamSubjects, "add "+sink.SubjectsFor(template)[0]+" to --stream-subjects, or change --subject",
-			"subject template %s matches none of the stream's subjects %s", template, strings.Join(subjects, ","))
-	}
-
-	return fs
-}
-
 // StreamFeatures warns if an existing stream is slower or less durable than it could be.
 func StreamFeatures(info sink.StreamStatus) Findings {
 	var fs Findings
@@ -91,70 +66,6 @@ func StreamFeatures(info sink.StreamStatus) Findings {
 	fs.checkDurability(info)
 
 	return fs
-}
-
-// overlappingStreams reports each wanted subject that belongs to another stream.
-func overlappingStreams(ctx context.Context, nats *stream.Client, want stream.Spec, outbox definition.Outbox) (Findings, error) {
-	var fs Findings
-
-	for _, subject := range want.Subjects {
-		others, err := nats.StreamsCovering(ctx, subject)
-		if err != nil {
-			return nil, err
-		}
-
-		// A concurrent setup may have just created the wanted stream.
-		others = slices.DeleteFunc(others, func(name string) bool { return name == want.Name })
-		if len(others) > 0 {
-			fs.Fail(fault.CodeStreamOverlap, overlapHint(outbox, want.Subjects, others[0]),
-				"stream %s already has subject %s, and a subject can belong to only one stream", others[0], subject)
-		}
-	}
-
-	return fs, nil
-}
-
-// overlapHint returns the fix for subjects that belong to another stream. If the user has chosen the
-// subjects but no stream, consumers probably rely on those subjects, so the fix is to use the other
-// stream. Otherwise it is to choose other subjects.
-func overlapHint(outbox definition.Outbox, subjects []string, other string) string {
-	hasChosenSubjects := !outbox.HasDefaultSubject() || !slices.Equal(subjects, DefaultSubjects(outbox.Subject))
-
-	switch {
-	case outbox.Lifecycle != definition.Proposed:
-		return ownSubjectHint(outbox)
-	case hasChosenSubjects && outbox.HasDefaultStream():
-		return outbox.FixCommand(definition.SettingStream, other) + " # or, for a stream of its own, with another --subject"
-	default:
-		return ownSubjectHint(outbox) + " # or, to serve the consumers of that stream, use --stream " + other + " and their --subject"
-	}
-}
-
-func ownSubjectHint(outbox definition.Outbox) string {
-	if subject := alternativeSubject(outbox); subject != "" {
-		return outbox.FixCommand(definition.SettingSubject, subject)
-	}
-
-	return "give the outbox a --subject that no other stream has"
-}
-
-// alternativeSubject returns another template for a proposed outbox whose subjects belong to another stream,
-// or "" if there is none. It begins with the name of the outbox's stream: for BILLING,
-// outbox.{event_type} becomes billing.{event_type}.
-//
-// Joining the other stream would work too, but would weaken the guarantees of the outbox that is there.
-func alternativeSubject(outbox definition.Outbox) string {
-	prefix := strings.ToLower(outbox.Stream)
-	first, rest, _ := strings.Cut(outbox.Subject, ".")
-
-	switch {
-	case outbox.Lifecycle != definition.Proposed, first == prefix:
-		return ""
-	case rest == "", strings.Contains(first, "{"):
-		rest = outbox.Subject
-	}
-
-	return prefix + "." + rest
 }
 
 // checkFixedSettings reports settings that setup would not have chosen, and that no edit can change.
@@ -228,23 +139,4 @@ func (fs *Findings) checkDurability(info sink.StreamStatus) {
 		fs.Warn(fault.CodeStreamReplicas, EditStream(info, "--replicas %d", RecommendedReplicas),
 			"stream %s has a single replica on a cluster: delivery stops while server %s is down", info.Name, info.Leader)
 	}
-}
-
-// EditStream returns the command of the nats CLI that applies the formatted flags to a stream.
-func EditStream(info sink.StreamStatus, format string, args ...any) string {
-	return "nats stream edit " + info.Name + " " + fmt.Sprintf(format, args...)
-}
-
-// NATSSize formats a size for the nats CLI, which rejects a number that exceeds 32 bits. A size that
-// needs a unit is rounded down to it.
-func NATSSize(bytes int64) string {
-	for _, unit := range []string{"", "KiB", "MiB"} {
-		if bytes <= math.MaxInt32 {
-			return fmt.Sprint(bytes) + unit
-		}
-
-		bytes >>= 10
-	}
-
-	return fmt.Sprint(bytes) + "GiB"
 }

@@ -3,6 +3,8 @@ package rules
 import (
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -69,12 +71,51 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 	fs.checkUniqueID(inst)
 }
 
-// ReplicaIdentityFix returns the statement that lets any publication replicate deletions from a table.
-func ReplicaIdentityFix(table decode.TableName) string {
-	return AsOwner("ALTER TABLE %s REPLICA IDENTITY FULL", catalog.SQLName(table))
+// checkUniqueID reports an event ID column without a unique index. Forwarders and consumers identify an
+// event by its ID, so one event would pass for all rows that share it.
+func (fs *Findings) checkUniqueID(inst *catalog.Installation) {
+	column := inst.Column(decode.FieldEventID)
+	if column == nil || column.IsUnique {
+		return
+	}
+
+	// checkTable rejects a table with child tables, and no index would change that. A hypertable of
+	// TimescaleDB would even reject the suggested statement.
+	if inst.Table.HasChildren {
+		return
+	}
+
+	fs.Block(Forwarding, fault.CodeTableUniqueID, uniqueIndexFix(inst, column.Name),
+		"event ID column %s of table %s has no unique index: events that share an ID would be lost; "+
+			"if its values repeat, choose another column with --columns",
+		column.Name, inst.Outbox.Table)
 }
 
-// followRenameHint returns the update that follows a table, and any columns that were renamed along with it.
+// uniqueIndexFix returns the statement that creates a unique index on a column, if PostgreSQL
+// allows one.
+func uniqueIndexFix(inst *catalog.Installation, column string) string {
+	if slices.Contains(inst.Table.PartitionKeys, "") {
+		return "partition the table by columns: PostgreSQL allows no unique index if a partition key is an expression"
+	}
+
+	keys := []string{pg.ReadableIdentifier(column)}
+	for _, key := range inst.Table.PartitionKeys {
+		if key != column {
+			keys = append(keys, pg.ReadableIdentifier(key))
+		}
+	}
+
+	// PostgreSQL cannot build the index of a partitioned table concurrently.
+	command := "CREATE UNIQUE INDEX CONCURRENTLY"
+	if inst.Table.IsPartitioned {
+		command = "CREATE UNIQUE INDEX"
+	}
+
+	return AsOwner("%s ON %s (%s)", command, catalog.SQLName(inst.Outbox.Table), strings.Join(keys, ", "))
+}
+
+// followRenameHint returns the command that points the outbox at the new name of its table, and of any
+// columns that were renamed along with it.
 func followRenameHint(outbox definition.Outbox, renamed *catalog.RenamedTable) string {
 	command := outbox.CommandLine("setup --update").With(definition.SettingTable, renamed.Name.String())
 
