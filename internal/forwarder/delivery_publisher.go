@@ -136,6 +136,23 @@ const (
 	publishing
 )
 
+// becomeSynchronizing stops trusting the mark. A failed publish may have stored part of its batch,
+// and a server that has restarted may have lost messages.
+func (p *publisher) becomeSynchronizing() {
+	p.state = synchronizing
+}
+
+// becomeFastForwarding starts to discard the events up to the mark, which must be up to date.
+func (p *publisher) becomeFastForwarding() {
+	p.state = fastForwarding
+}
+
+// becomePublishing starts to publish from the head of the window. The mark must be up to date and
+// precede the next event.
+func (p *publisher) becomePublishing() {
+	p.state = publishing
+}
+
 // run publishes queued events until ctx is canceled. A publish in progress is aborted only by
 // drainCtx. An error ends the session. If the reader fails, run first delivers the events before the
 // failure.
@@ -157,7 +174,7 @@ func (p *publisher) run(ctx, drainCtx context.Context) error {
 			continue
 		}
 
-		p.state = synchronizing
+		p.becomeSynchronizing()
 
 		if err := p.backOff(ctx, err, startedAt); err != nil {
 			return err
@@ -211,7 +228,7 @@ func (p *publisher) step(ctx, drainCtx context.Context) error {
 
 	select {
 	case <-p.stream.Changed():
-		p.state = synchronizing
+		p.becomeSynchronizing()
 	default:
 	}
 
@@ -285,9 +302,9 @@ func (p *publisher) stepSynchronizing(ctx context.Context) error {
 // resumeFromMark enters the state that the mark calls for, which must be up to date.
 func (p *publisher) resumeFromMark() {
 	if p.view.mark.precedes(p.window.nextPosition) {
-		p.state = publishing
+		p.becomePublishing()
 	} else {
-		p.state = fastForwarding
+		p.becomeFastForwarding()
 	}
 }
 
@@ -302,7 +319,7 @@ func (p *publisher) stepPublishing(ctx, drainCtx context.Context) error {
 	head := p.window.head()
 
 	if hasRefreshed := p.deadLetters.refreshLimits(ctx, head); hasRefreshed {
-		p.state = synchronizing
+		p.becomeSynchronizing()
 
 		return nil
 	}
@@ -331,7 +348,7 @@ func (p *publisher) waitForEvents(ctx context.Context) error {
 	case c := <-p.window.queue.changes:
 		p.window.add(c)
 	case <-p.stream.Changed():
-		p.state = synchronizing
+		p.becomeSynchronizing()
 	case <-checkDue.C:
 		return p.refreshWhileIdle(ctx)
 	case <-ctx.Done():
@@ -351,7 +368,7 @@ func (p *publisher) refreshWhileIdle(ctx context.Context) error {
 	}
 
 	if isLate, err := p.view.endsInLateMessage(ctx, status); err != nil || isLate {
-		p.state = synchronizing
+		p.becomeSynchronizing()
 
 		return err
 	}

@@ -50,7 +50,7 @@ func (p *publisher) stepFastForwarding(ctx context.Context) error {
 		alreadyStored = p.passed.unlogged
 		p.view.inference = inference{isActive: false}
 		p.logAlreadyStored()
-		p.state = publishing
+		p.becomePublishing()
 	}
 
 	p.retry.reset()

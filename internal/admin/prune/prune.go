@@ -323,7 +323,7 @@ func (p *pruner) cleanUp(ctx context.Context, findRows ledger.RowFinder) error {
 	}
 
 	// If an event has to be published again and its row is gone, the copy in its dead letter is used.
-	owed := p.ledger.Events.Owed(ledger.Continuity{})
+	owed := p.ledger.Events.Queued()
 	if err := deadletter.Prune(ctx, p.conn, p.outbox, p.Retention, string(owed)); err != nil {
 		return err
 	}
