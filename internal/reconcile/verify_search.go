@@ -6,7 +6,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -130,19 +129,12 @@ func ruleOutPresent(ctx context.Context, rows examined, c ledger.Continuity, cou
 		return err
 	}
 
-	// Usually every row has its message, and the receipts need not be read.
-	if rows.candidates.count(found) == 0 {
-		return nil
-	}
-
-	excused, err := listEvents(ctx, rows.conn, "outbox_excused", func(visit slot.Visitor) error {
-		return rows.ledger.Search.VisitExcused(ctx, c, func(eventID string) { visit(eventID, 0) })
-	})
+	excused, err := events.Excused(ctx, c)
 	if err != nil {
 		return err
 	}
 
-	counts.AgedOutCount, err = rows.candidates.ruleOut(ctx, excused.ids(), found)
+	counts.AgedOutCount, err = rows.candidates.ruleOut(ctx, excused, found)
 
 	return err
 }

@@ -272,7 +272,8 @@ func (p *pruner) prunePartitionsPage(ctx context.Context, page ledger.Page) erro
 
 // prunePartition deletes decided rows of one partition, or counts them toward dropping it.
 func (p *pruner) prunePartition(ctx context.Context, part *partition, rows []*ledger.Row) error {
-	if err := p.keepShared(ctx, part.Bounds, withAction(rows, ledger.Delete)); err != nil {
+	proven := withAction(rows, ledger.Delete)
+	if err := p.keepShared(ctx, part.Bounds, proven); err != nil {
 		return err
 	}
 
@@ -282,6 +283,11 @@ func (p *pruner) prunePartition(ctx context.Context, part *partition, rows []*le
 	if part.state == ended {
 		part.receipts.add(deletable)
 		part.hasKeptRow = part.hasKeptRow || len(withAction(rows, ledger.Keep)) > 0
+
+		// No later receipt can release a row that another outbox publishes.
+		if len(deletable) < len(proven) {
+			part.state = pinned
+		}
 
 		return nil
 	}

@@ -358,6 +358,12 @@ func TestPinnedPartitionIsNotProvenAgain(t *testing.T) {
 
 	l.expect(0, pageSize+5)
 
+	l.addOutbox("other")
+	l.expect(0, pageSize+5)
+	if l.stream.messages != pageSize {
+		t.Errorf("read %d messages, want only the first page with a shared row", l.stream.messages)
+	}
+
 	l.addDeadLetter(7)
 	l.expect(0, pageSize+5)
 	if l.stream.messages != 0 {

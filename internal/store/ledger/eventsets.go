@@ -11,7 +11,7 @@ import (
 
 // EventSets builds SQL queries that list event IDs by what the receipts say about them. Other packages embed the
 // queries in their own statements, and can so compare the outbox table with the ledger without knowing its
-// tables. Only [EventSets.Among] runs a query.
+// tables.
 type EventSets struct{ store }
 
 // FromStart is the afterID that includes all receipts.

@@ -401,9 +401,10 @@ func TestIncidentNeverSettlesItsID(t *testing.T) {
 			}
 
 			l.ExpectIDs(l.Ledger.Events.Settled(0))
-			l.must(l.Ledger.Search.VisitExcused(l.Context(), ledger.Continuity{}, func(id string) {
-				t.Errorf("%s: event %s is excused", kind, id)
-			}))
+
+			excused, err := l.Ledger.Events.Excused(l.Context(), ledger.Continuity{})
+			l.must(err)
+			l.ExpectIDs(excused)
 
 			prover, err := ledger.New(l.Connect(), l.Outbox).NewProver(l.Context(), stream, 0, ledger.None)
 			l.must(err)

@@ -3,7 +3,10 @@ package ledger
 import (
 	"context"
 	"fmt"
+	"sort"
 	"time"
+
+	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -39,23 +42,46 @@ func (m Mention) IsConfirmedBy(c Continuity) bool {
 	return m.State == Stored && m.number <= c.Valid.Number
 }
 
-// VisitExcused calls visit with each event for which [Mention.IsExcusedBy] holds. It reads all receipts, a page
-// at a time. visit may use the connection.
-func (s Search) VisitExcused(ctx context.Context, c Continuity, visit func(eventID string)) error {
-	cursor := Cursor{store: s.store, where: allReceipts}
+const receiptRangesSQL = `
+	SELECT id, state, coalesce(number, 0), first_seq, last_seq, events
+	FROM {schema}.outbox_receipt
+	WHERE source = $1
+	ORDER BY id`
 
-	for {
-		page, err := cursor.Next(ctx)
-		if err != nil || len(page) == 0 {
-			return err
+const firstEventsSQL = `SELECT unnest(event_ids[:%d]) AS event_id FROM {schema}.outbox_receipt WHERE source = $1 AND id = %d`
+
+// Excused returns the events for which [Mention.IsExcusedBy] holds. Those are always the first events of
+// a receipt, and usually all or none of them, so it reads only the sequences of each receipt.
+func (e EventSets) Excused(ctx context.Context, c Continuity) (IDs, error) {
+	var (
+		m      Mention
+		events int
+
+		wholeReceipts Sequences
+		partial       = None
+	)
+
+	rows, _ := e.db.Query(ctx, e.sql(receiptRangesSQL), e.source) // ForEachRow returns the error.
+	_, err := pgx.ForEachRow(rows, []any{&m.receiptID, &m.State, &m.number, &m.FirstSequence, &m.LastSequence, &events}, func() error {
+		excused := sort.Search(events, func(i int) bool {
+			m.Sequence = m.FirstSequence + uint64(i)
+
+			return !m.IsExcusedBy(c)
+		})
+
+		if excused == events {
+			wholeReceipts = append(wholeReceipts, uint64(m.receiptID))
+		} else if excused > 0 {
+			partial = Union(partial, e.selectIDs(fmt.Sprintf(firstEventsSQL, excused, m.receiptID)))
 		}
 
-		for m := range page.mentions() {
-			if m.IsExcusedBy(c) {
-				visit(m.ID)
-			}
-		}
+		return nil
+	})
+	if err != nil {
+		return None, fmt.Errorf("read receipts: %w", err)
 	}
+
+	return Union(e.named(`id <@ '%s'::int8multirange`, wholeReceipts.multirange()), partial), nil
 }
 
 // purgedSQL returns the stored events up to number %[3]d with sequences from %[1]d to before %[2]d, unless their
