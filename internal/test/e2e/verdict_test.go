@@ -296,11 +296,11 @@ func TestUnrelatedWALIsCatchingUp(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	// Each commit of a small catalog change costs the WAL sender far more than it costs the server.
+	// The WAL sender sends nothing while it decodes this transaction, which it has to spill to disk.
 	const slowToDecode = `
 		DO $$ BEGIN
-			FOR i IN 1..2500 LOOP
-				EXECUTE format('CREATE TABLE unrelated_%s (id int PRIMARY KEY)', i);
+			FOR i IN 1..%d LOOP
+				EXECUTE 'CREATE TABLE unrelated_' || i || ' (id int PRIMARY KEY)';
 			END LOOP;
 		END $$`
 
@@ -308,28 +308,43 @@ func TestUnrelatedWALIsCatchingUp(t *testing.T) {
 		"max_locks_per_transaction": "1024",
 		"logical_decoding_work_mem": "64kB",
 	}})
-	o := newOutboxOn(t, server, testenv.SharedNATS(t))
-	o.exec(slowToDecode)
-	o.insert("a", 1)
+	decoding := regexp.MustCompile(`(?s)Catching up: [\d.]+ \w*B of WAL is left.*PostgreSQL is decoding`)
 
-	f := o.startStreaming()
-	walsender := o.walsenderPID()
+	// The WAL sender may finish before the forwarder's first observation. The next backlog is then larger.
+	for tables := 2500; tables <= 20_000; tables *= 2 {
+		o := newOutboxOn(t, server, testenv.SharedNATS(t))
+		o.exec(fmt.Sprintf(slowToDecode, tables))
+		o.insert("a", 1)
 
-	testenv.Eventually(t, testenv.Timeout, func() error {
-		_, body := f.get("/readyz")
-		if !regexp.MustCompile(`(?s)Catching up: [\d.]+ \w*B of WAL is left.*PostgreSQL is decoding`).MatchString(body) {
-			return fmt.Errorf("GET /readyz: %s", body)
+		f := o.startStreaming()
+		walsender := o.walsenderPID()
+
+		var body string
+
+		testenv.Eventually(t, testenv.Timeout, func() error {
+			if _, body = f.get("/readyz"); !decoding.MatchString(body) && !strings.Contains(body, `"delivering"`) {
+				return fmt.Errorf("GET /readyz: %s", body)
+			}
+
+			return nil
+		})
+
+		o.expectAll()
+		expectNoOutput(t, f.Program, regexp.MustCompile(`"msg":"(stalled|retrying)"`))
+
+		if now := o.walsenderPID(); now != walsender {
+			t.Errorf("the WAL sender has changed from %s to %s", walsender, now)
 		}
 
-		return nil
-	})
+		if decoding.MatchString(body) {
+			return
+		}
 
-	o.expectAll()
-	expectNoOutput(t, f.Program, regexp.MustCompile(`"msg":"(stalled|retrying)"`))
-
-	if now := o.walsenderPID(); now != walsender {
-		t.Errorf("the WAL sender has changed from %s to %s", walsender, now)
+		t.Logf("%d tables were decoded too quickly", tables)
+		f.stop()
 	}
+
+	t.Error("the verdict has never said that PostgreSQL is decoding")
 }
 
 func TestTerminatedIdleSessionsLeaveTheWALSender(t *testing.T) {
