@@ -69,6 +69,7 @@ const (
 // Codes that concern a failover to a standby server.
 const (
 	CodeFailoverOK        Code = "failover-ok"
+	CodeSynchronousOK     Code = "synchronous-ok"
 	CodeFailoverNoStandby Code = "failover-no-standby"
 )
 

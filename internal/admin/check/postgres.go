@@ -94,6 +94,12 @@ func (c *fullCheck) checkSynchronousStandbys(ctx context.Context, leader ledger.
 
 	c.findings.Append(rules.StandbysConnected(standbys)...)
 
+	hasStandbys := standbys.Names.IsSet() && standbys.IsVisible && standbys.Connected >= standbys.Names.Required()
+	if hasStandbys && !leader.DisableStandbyWait {
+		c.findings.Add(rules.LevelOK, fault.CodeSynchronousOK, "",
+			"synchronous_standby_names is '%s': events are published once the standby servers have their commits", standbys.Names)
+	}
+
 	return nil
 }
 

@@ -267,6 +267,7 @@ func TestNewSlotWaitsForTheSynchronousStandby(t *testing.T) {
 	f.waitLog("waiting for a synchronous standby")
 	s.waitVerdict("waiting-for-standby", 1)
 	expectError(t, s.run("drill"), exitOperator, "too few standby servers", "pg_stat_replication")
+	expectError(t, s.run("wait", "--timeout", "6s"), exitFailed, "waiting for a synchronous standby", "pg_stat_replication")
 
 	s.require("")
 	waitForCommit()
@@ -286,6 +287,17 @@ func TestNoCommandWaitsForASynchronousStandby(t *testing.T) {
 	for _, command := range []string{"wait", "verify", "status", "recover", "setup", "prune --retention 1h", "replay --event-id " + s.rows()[0]} {
 		s.succeed(strings.Fields(command)...)
 	}
+}
+
+func TestCheckConfirmsTheSynchronousStandby(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	s := newSynchronous(t, "a")
+	s.require("a")
+	s.startStreaming()
+
+	expectContains(t, s.expectBare("check", "--slot", s.slot), "events are published once the standby servers have their commits")
 }
 
 func TestShutdownNeedsNoSynchronousStandby(t *testing.T) {
