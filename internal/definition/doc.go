@@ -9,5 +9,6 @@
 //   - request.go turns flags into a new one, with defaults.go, or checks them against a stored one.
 //   - table.go, mapping.go and time.go parse single settings.
 //   - setting.go compares definitions, and command.go writes the command lines that refer to one.
-//   - read.go, select.go, others.go and write.go are the only files that query PostgreSQL.
+//   - select.go finds the stored definition that a request names.
+//   - read.go, others.go and write.go are the only files that query PostgreSQL.
 package definition

@@ -152,3 +152,13 @@ func decodeMapping(encoded string) (mapping decode.Mapping, err error) {
 
 	return mapping, nil
 }
+
+// ParsePayloadType parses the value of --payload-type.
+func ParsePayloadType(text string) (decode.PayloadType, error) {
+	switch payloadType := decode.PayloadType(text); payloadType {
+	case decode.PayloadText, decode.PayloadJSON:
+		return payloadType, nil
+	default:
+		return "", errors.New("must be one of text, json")
+	}
+}

@@ -2,10 +2,7 @@ package definition
 
 import (
 	"context"
-	"fmt"
 	"slices"
-
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -58,12 +55,5 @@ const otherSchemasSQL = `
 	ORDER BY 1`
 
 func listOtherSchemas(ctx context.Context, conn *pg.Conn, outbox Outbox, readable bool) ([]string, error) {
-	rows, _ := conn.Query(ctx, otherSchemasSQL, outbox.StateSchema, readable) // CollectRows returns the error.
-
-	schemas, err := pgx.CollectRows(rows, pgx.RowTo[string])
-	if err != nil {
-		return nil, fmt.Errorf("list state schemas: %w", err)
-	}
-
-	return schemas, nil
+	return pg.QueryStrings(ctx, conn, "list state schemas", otherSchemasSQL, outbox.StateSchema, readable)
 }

@@ -2,13 +2,11 @@ package definition
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Select returns the outbox that a request names, or else the one with the default name. It fails if
@@ -64,43 +62,4 @@ func find(outboxes []Outbox, slot string) (Outbox, bool) {
 	}
 
 	return outboxes[i], true
-}
-
-// Reload returns the current definition of an outbox that was loaded earlier. If it has been removed
-// since, or is being removed, the error has the code [fault.CodeOutboxRemoved].
-func Reload(ctx context.Context, conn *pg.Conn, earlier Outbox) (Outbox, error) {
-	outboxes, err := List(ctx, conn, earlier.StateSchema)
-	if err != nil {
-		return earlier, err
-	}
-
-	current, found := find(outboxes, earlier.Slot)
-	if current.Unreadable != nil {
-		return earlier, current.Unreadable
-	}
-
-	// If a fixed setting differs, the outbox was uninstalled and another was set up under its name.
-	if _, isAnother := FixedDifference(earlier, current); !found || isAnother {
-		message := fmt.Sprintf("outbox %s has been uninstalled", earlier.Slot)
-		hint := Outbox{StateSchema: earlier.StateSchema, Lifecycle: Stored}.Command("status")
-
-		return earlier, fault.NewOperator(fault.CodeOutboxRemoved, message, hint, nil)
-	}
-
-	return current, RefuseUnusable(current)
-}
-
-// RefuseUnusable returns an error with the code [fault.CodeOutboxRemoved] if the outbox is being removed,
-// and otherwise why its definition is unreadable, if it is.
-func RefuseUnusable(outbox Outbox) error {
-	if outbox.Lifecycle != Removing {
-		return outbox.Unreadable
-	}
-
-	message := fmt.Sprintf("outbox %s is being uninstalled", outbox.Slot)
-
-	// With several outboxes, uninstall requires even the default name.
-	finish := outbox.CommandLine("uninstall --yes").With("slot", outbox.Slot)
-
-	return fault.NewOperator(fault.CodeOutboxRemoved, message, finish.String()+" # only if that was interrupted", nil)
 }

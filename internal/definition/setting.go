@@ -1,8 +1,6 @@
 package definition
 
 import (
-	"errors"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 )
 
@@ -85,14 +83,4 @@ func FixedDifference(before, after Outbox) (Difference, bool) {
 	}
 
 	return d, d.Old != d.New
-}
-
-// ParsePayloadType parses the value of --payload-type.
-func ParsePayloadType(text string) (decode.PayloadType, error) {
-	switch payloadType := decode.PayloadType(text); payloadType {
-	case decode.PayloadText, decode.PayloadJSON:
-		return payloadType, nil
-	default:
-		return "", errors.New("must be one of text, json")
-	}
 }

@@ -167,7 +167,7 @@ func (s *session) deliver(ctx, drainCtx context.Context) error {
 	restorer.loaded = publisher.view.lastAccountedFor()
 	publisher.clearOwedOrRewindWindow(restorer.loaded)
 
-	s.report.board.setPredecessor(s.lastReport(ctx))
+	s.report.board.inheritFailure(s.lastReport(ctx))
 
 	s.startReader(ctx, restorer, point.Resumption)
 	defer publisher.observer.republishing.suspend(s.log)

@@ -12,11 +12,8 @@ func sleep(ctx context.Context, duration time.Duration) bool {
 
 // sleepOrWake is like sleep, but returns early when wake is signaled.
 func sleepOrWake(ctx context.Context, duration time.Duration, wake <-chan struct{}) bool {
-	timer := time.NewTimer(duration)
-	defer timer.Stop()
-
 	select {
-	case <-timer.C:
+	case <-time.After(duration):
 	case <-wake:
 	case <-ctx.Done():
 	}

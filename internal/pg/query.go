@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 )
@@ -46,9 +47,54 @@ func Exec(ctx context.Context, db executor, action, sql string, args ...any) err
 	return nil
 }
 
+// querier is a connection, pool or transaction.
+type querier interface {
+	Query(ctx context.Context, sql string, args ...any) (pgx.Rows, error)
+	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
+}
+
+// QueryValue runs a query that returns one row with one column, and prefixes an error with the action.
+func QueryValue[T any](ctx context.Context, db querier, action, sql string, args ...any) (T, error) {
+	var value, zero T
+	if err := db.QueryRow(ctx, sql, args...).Scan(&value); err != nil {
+		return zero, fmt.Errorf("%s: %w", action, err)
+	}
+
+	return value, nil
+}
+
+// QueryStrings runs a query that returns one text column, and prefixes an error with the action.
+func QueryStrings(ctx context.Context, db querier, action, sql string, args ...any) ([]string, error) {
+	rows, _ := db.Query(ctx, sql, args...) // CollectRows returns the error.
+
+	values, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", action, err)
+	}
+
+	return values, nil
+}
+
+// QuerySet is like [QueryStrings], but returns the distinct values as a set.
+func QuerySet(ctx context.Context, db querier, action, sql string, args ...any) (map[string]bool, error) {
+	values, err := QueryStrings(ctx, db, action, sql, args...)
+
+	set := make(map[string]bool, len(values))
+	for _, value := range values {
+		set[value] = true
+	}
+
+	return set, err
+}
+
 // Collect returns the rows of a query, whose columns are in the order of the fields of T.
 func Collect[T any](ctx context.Context, conn *Conn, sql string, args ...any) ([]T, error) {
 	rows, _ := conn.Query(ctx, sql, args...) // CollectRows returns the error.
 
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[T])
+}
+
+// FlushedLSN returns an LSN at or after every flushed commit.
+func FlushedLSN(ctx context.Context, conn *Conn) (pglogrepl.LSN, error) {
+	return QueryValue[pglogrepl.LSN](ctx, conn, "read the end of the WAL", "SELECT pg_current_wal_flush_lsn()::text")
 }

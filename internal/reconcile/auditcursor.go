@@ -83,6 +83,8 @@ func (a *Auditor) advanceProposal(ctx context.Context, base baseline) (*ledger.A
 
 // proposeCursor reads the present end of the table, and then the transactions that are writing to it.
 func proposeCursor(ctx context.Context, base baseline, key outboxtable.Key) (proposed *proposedCursor, err error) {
+	// Later passes look for the receipts of the rows above the cursor after the receipt AfterID. With an
+	// integer key, those rows have yet to commit, so their receipts will follow the ledger's present head.
 	proposed = &proposedCursor{AuditCursor: ledger.AuditCursor{Column: key.Identifier, AfterID: base.head.ID}}
 
 	query := integerCursorSQL
@@ -92,6 +94,9 @@ func proposeCursor(ctx context.Context, base baseline, key outboxtable.Key) (pro
 		query = timeCursorSQL
 		args = append(args, maxKeyAge.Seconds())
 
+		// A time cursor lags by maxKeyAge, so rows above it may have receipts already, and AfterID has to
+		// lag too. The extra minute is a margin, as for a producer whose clock is ahead. If it is too
+		// short, the only cost is a search of all receipts; see [examined.narrowToGap].
 		if proposed.AfterID, err = base.ledger.Log.IDBefore(ctx, maxKeyAge+time.Minute); err != nil {
 			return nil, err
 		}

@@ -2,8 +2,6 @@ package reconcile
 
 import (
 	"context"
-	"fmt"
-	"math"
 	"time"
 
 	"github.com/jackc/pglogrepl"
@@ -45,7 +43,7 @@ func readIdentity(ctx context.Context, conn *pg.Conn, reader ledger.Stream, outb
 		return id, nil
 	}
 
-	if id.endLSN, err = readEndOfWAL(ctx, conn); err != nil {
+	if id.endLSN, err = pg.FlushedLSN(ctx, conn); err != nil {
 		return nil, err
 	}
 
@@ -85,14 +83,6 @@ func readIdentity(ctx context.Context, conn *pg.Conn, reader ledger.Stream, outb
 	}
 
 	return id, err
-}
-
-func readEndOfWAL(ctx context.Context, conn *pg.Conn) (lsn pglogrepl.LSN, err error) {
-	if err := conn.QueryRow(ctx, "SELECT pg_current_wal_flush_lsn()::text").Scan(&lsn); err != nil {
-		return 0, fmt.Errorf("read the end of the WAL: %w", err)
-	}
-
-	return lsn, nil
 }
 
 // addStreamEvidence reads the messages after the newest valid receipt. Among this cluster's events, it
@@ -194,7 +184,7 @@ func isUnrecordedAndReissuable(ctx context.Context, conn *pg.Conn, outbox defini
 	}
 
 	// A running leader may have recorded them just now.
-	newest, err := ledger.New(conn, outbox).Log.Latest(ctx, math.MaxInt64)
+	newest, err := ledger.New(conn, outbox).Log.Latest(ctx, ledger.AnyNumber)
 
 	return newest.Number > 0 && newest.Number == c.Valid.Number, err
 }

@@ -2,7 +2,6 @@ package reconcile
 
 import (
 	"context"
-	"math"
 
 	"github.com/jackc/pglogrepl"
 
@@ -27,7 +26,7 @@ func recordPossibleIDReuse(ctx context.Context, base baseline, lsn pglogrepl.LSN
 		return err
 	}
 
-	newest, err := base.ledger.Log.Latest(ctx, math.MaxInt64)
+	newest, err := base.ledger.Log.Latest(ctx, ledger.AnyNumber)
 	if err != nil {
 		return err
 	}
@@ -71,7 +70,7 @@ func raiseMark(ctx context.Context, w *workspace, lsn pglogrepl.LSN) error {
 		return err
 	}
 
-	newest, err := w.ledger.Log.Latest(ctx, math.MaxInt64)
+	newest, err := w.ledger.Log.Latest(ctx, ledger.AnyNumber)
 	if err != nil {
 		return err
 	}

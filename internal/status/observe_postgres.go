@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"time"
 
 	"github.com/jackc/pgerrcode"
@@ -224,29 +223,29 @@ func (o *Observer) readReport(ctx context.Context, conn *pg.Conn) ledger.LeaderR
 }
 
 func (o *Observer) queryLedger(ctx context.Context, conn *pg.Conn) (_ *Ledger, err error) {
-	receipts := ledger.New(conn, o.Outbox)
-	summary := &Ledger{}
+	store := ledger.New(conn, o.Outbox)
+	observed := &Ledger{}
 
-	if summary.Summary, err = receipts.Summary(ctx); err != nil {
+	if observed.Summary, err = store.Summary(ctx); err != nil {
 		return nil, err
 	}
 
-	if summary.NewestNumber != o.newest.Number {
-		if o.newest, err = receipts.Log.Latest(ctx, math.MaxInt64); err != nil {
+	if observed.NewestNumber != o.newest.Number {
+		if o.newest, err = store.Log.Latest(ctx, ledger.AnyNumber); err != nil {
 			return nil, err
 		}
 	}
-	summary.newest = o.newest
+	observed.newest = o.newest
 
-	if summary.HasIncident || summary.GapEvents > 0 {
-		if summary.RecordedDamage, err = receipts.RecordedDamage(ctx, o.maxEventIDs()); err != nil {
+	if observed.HasIncident || observed.GapEvents > 0 {
+		if observed.RecordedDamage, err = store.RecordedDamage(ctx, o.maxEventIDs()); err != nil {
 			return nil, err
 		}
 	}
 
-	if summary.DeadLetters > 0 {
-		summary.OldestDeadLetters, err = rules.DeadLettersWithFixes(ctx, conn, o.Outbox, deadletter.Selection{}, maxListedDeadLetters)
+	if observed.DeadLetters > 0 {
+		observed.OldestDeadLetters, err = rules.DeadLettersWithFixes(ctx, conn, o.Outbox, deadletter.Selection{}, maxListedDeadLetters)
 	}
 
-	return summary, err
+	return observed, err
 }

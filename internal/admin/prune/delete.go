@@ -67,7 +67,7 @@ func (d *deleter) deleteRows(ctx context.Context, bounds string, rows []*ledger.
 	}
 
 	err := pgx.BeginFunc(ctx, d.table.conn, func(tx pgx.Tx) error {
-		isDeleted, err := querySet(ctx, tx, statement, ledger.EventIDsOf(rows))
+		isDeleted, err := pg.QuerySet(ctx, tx, "delete rows of "+d.table.outbox.Table.String(), statement, ledger.EventIDsOf(rows))
 		if err != nil {
 			return err
 		}
@@ -80,7 +80,7 @@ func (d *deleter) deleteRows(ctx context.Context, bounds string, rows []*ledger.
 		return d.markPruned(ctx, tx, receipts)
 	})
 	if err != nil {
-		return nil, d.explainDeleteError(fmt.Errorf("delete rows of %s: %w", d.table.outbox.Table, err))
+		return nil, d.explainDeleteError(err)
 	}
 
 	d.count += int64(len(rows))

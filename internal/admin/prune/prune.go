@@ -207,17 +207,9 @@ func (p *pruner) pruneTable(ctx context.Context) error {
 	return p.cleanUp(ctx, p.table.findExisting)
 }
 
-func (p *pruner) pruneTablePage(ctx context.Context, page ledger.Page) error {
+func (p *pruner) pruneTablePage(ctx context.Context, rows []*ledger.Row) error {
 	const wholeTable = "true"
 
-	rows, err := p.table.findDue(ctx, page.EventIDs())
-	if err != nil {
-		return err
-	}
-
-	if rows, err = p.prover.Decide(ctx, page, rows); err != nil {
-		return err
-	}
 	if err := p.keepShared(ctx, wholeTable, withAction(rows, ledger.Delete)); err != nil {
 		return err
 	}
@@ -225,7 +217,7 @@ func (p *pruner) pruneTablePage(ctx context.Context, page ledger.Page) error {
 		return err
 	}
 
-	_, err = p.deleter.deleteRows(ctx, wholeTable, withAction(rows, ledger.Delete))
+	_, err := p.deleter.deleteRows(ctx, wholeTable, withAction(rows, ledger.Delete))
 
 	return err
 }
@@ -246,16 +238,7 @@ func (p *pruner) prunePartitions(ctx context.Context) error {
 	return p.cleanUp(ctx, p.partitions.findExisting)
 }
 
-func (p *pruner) prunePartitionsPage(ctx context.Context, page ledger.Page) error {
-	rows, err := p.partitions.findDue(ctx, page.EventIDs())
-	if err != nil {
-		return err
-	}
-
-	if rows, err = p.prover.Decide(ctx, page, rows); err != nil {
-		return err
-	}
-
+func (p *pruner) prunePartitionsPage(ctx context.Context, rows []*ledger.Row) error {
 	byOID := map[uint32][]*ledger.Row{}
 	for _, row := range rows {
 		byOID[row.Partition] = append(byOID[row.Partition], row)
@@ -304,15 +287,30 @@ func (p *pruner) prunePartition(ctx context.Context, part *partition, rows []*le
 	return p.partitions.noteDeleted(ctx, part, deleted)
 }
 
-// walk calls prunePage until the cursor ends, or until no partition has anything left to delete.
-func (p *pruner) walk(ctx context.Context, cursor *ledger.Cursor, prunePage func(context.Context, ledger.Page) error) error {
+// walk has the ledger decide the due rows of each page of receipts, and passes them to prunePage. It stops when
+// the cursor ends, or when no partition has anything left to delete.
+func (p *pruner) walk(ctx context.Context, cursor *ledger.Cursor, prunePage func(context.Context, []*ledger.Row) error) error {
+	findDue := p.table.findDue
+	if p.partitions != nil {
+		findDue = p.partitions.findDue
+	}
+
 	for p.partitions == nil || !p.partitions.isFinished() {
 		page, err := cursor.Next(ctx)
 		if err != nil || len(page) == 0 {
 			return err
 		}
 
-		if err := prunePage(ctx, page); err != nil {
+		rows, err := findDue(ctx, page.EventIDs())
+		if err != nil {
+			return err
+		}
+
+		if rows, err = p.prover.Decide(ctx, page, rows); err != nil {
+			return err
+		}
+
+		if err := prunePage(ctx, rows); err != nil {
 			return err
 		}
 

@@ -6,6 +6,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
@@ -78,10 +79,5 @@ func (p *pruner) findShared(ctx context.Context, other definition.Outbox, bounds
 	statement := table.SQL(sharedSQL,
 		"{pruned_column}", p.table.SQL("{id_column}"), "{pruned_type}", p.table.SQL("{id_type}"), "{bounds}", bounds)
 
-	isShared, err := querySet(ctx, p.conn, statement, eventIDs)
-	if err != nil {
-		return nil, fmt.Errorf("look up rows of outbox %s: %w", other.Slot, err)
-	}
-
-	return isShared, nil
+	return pg.QuerySet(ctx, p.conn, "look up rows of outbox "+other.Slot, statement, eventIDs)
 }

@@ -124,25 +124,6 @@ const hasOldRowSQL = `SELECT EXISTS (SELECT FROM {outbox} o WHERE {is_old} AND {
 
 // hasOldRow reports whether any row is older than the retention period. It scans the table unless the time
 // column has an index, which is still far cheaper than looking up each row.
-func (t *table) hasOldRow(ctx context.Context) (found bool, err error) {
-	if err := t.conn.QueryRow(ctx, t.sql(hasOldRowSQL)).Scan(&found); err != nil {
-		return false, fmt.Errorf("read %s: %w", t.outbox.Table, err)
-	}
-
-	return found, nil
-}
-
-// querySet returns the event IDs that a statement yields for the event IDs $1.
-func querySet(ctx context.Context, db ledger.DB, statement string, eventIDs []string) (map[string]bool, error) {
-	var id string
-
-	set := map[string]bool{}
-
-	rows, _ := db.Query(ctx, statement, eventIDs) // ForEachRow returns the error.
-	_, err := pgx.ForEachRow(rows, []any{&id}, func() error {
-		set[id] = true
-		return nil
-	})
-
-	return set, err
+func (t *table) hasOldRow(ctx context.Context) (bool, error) {
+	return pg.QueryValue[bool](ctx, t.conn, "read "+t.outbox.Table.String(), t.sql(hasOldRowSQL))
 }

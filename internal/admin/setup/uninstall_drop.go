@@ -166,11 +166,8 @@ func (u *uninstaller) dropSchema(ctx context.Context, tx pgx.Tx) error {
 	const dropSQL = `DROP TABLE IF EXISTS %s; DROP FUNCTION IF EXISTS %[2]s.outbox_advance_sequence(); DROP SCHEMA %[2]s`
 
 	script := fmt.Sprintf(dropSQL, strings.Join(tables, ", "), pg.QuoteIdentifier(u.outbox.StateSchema))
-	if _, err := tx.Exec(ctx, script); err != nil {
-		return fmt.Errorf("drop schema %s: %w", u.outbox.StateSchema, err)
-	}
 
-	return nil
+	return pg.Exec(ctx, tx, "drop schema "+u.outbox.StateSchema, script)
 }
 
 // reportTableAndStream leaves the objects that contain events to the operator.

@@ -102,10 +102,7 @@ func (s *suggester) sample(ctx context.Context, query string, column *catalog.Co
 
 	names := strings.NewReplacer("{table}", s.Outbox.Table.Sanitize(), "{column}", pg.QuoteIdentifier(column.Name))
 
-	rows, err := s.conn.Query(ctx, names.Replace(query))
-	if err != nil {
-		return nil, err
-	}
+	rows, _ := s.conn.Query(ctx, names.Replace(query)) // CollectRows returns the error.
 
 	return pgx.CollectRows(rows, pgx.RowTo[string])
 }

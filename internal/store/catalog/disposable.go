@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -13,13 +12,9 @@ import (
 // outbox-cdc's own tables and must exist. It may if the migrations have created the schema, and the
 // schema contains only their objects. A schema that existed before setup, or to which a user has
 // added a view, has to stay.
-func IsStateSchemaDisposable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (isDisposable bool, err error) {
-	row := conn.QueryRow(ctx, isDisposableSQL, outbox.StateSchema, stateschema.Outbox(outbox.StateSchema).Tables(), stateschema.Comment)
-	if err := row.Scan(&isDisposable); err != nil {
-		return false, fmt.Errorf("read schema %s: %w", outbox.StateSchema, err)
-	}
-
-	return isDisposable, nil
+func IsStateSchemaDisposable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (bool, error) {
+	return pg.QueryValue[bool](ctx, conn, "read schema "+outbox.StateSchema, isDisposableSQL,
+		outbox.StateSchema, stateschema.Outbox(outbox.StateSchema).Tables(), stateschema.Comment)
 }
 
 // isDisposableSQL is true if schema $1 has the comment $3, which marks it as ours, and contains

@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
@@ -101,12 +99,7 @@ const blockingPublicationSQL = `
 // FindBlockingPublication returns the name of a publication that makes UPDATE or DELETE fail
 // because the table has no replica identity. It returns an empty string if there is none.
 func FindBlockingPublication(ctx context.Context, conn *pg.Conn, table decode.TableName) (string, error) {
-	var name string
-	if err := conn.QueryRow(ctx, blockingPublicationSQL, table.Schema, table.Name).Scan(&name); err != nil {
-		return "", fmt.Errorf("read replica identity: %w", err)
-	}
-
-	return name, nil
+	return pg.QueryValue[string](ctx, conn, "read replica identity", blockingPublicationSQL, table.Schema, table.Name)
 }
 
 const publicationsOfSQL = `
@@ -123,12 +116,5 @@ func ListPublicationsOf(ctx context.Context, conn *pg.Conn, tables []decode.Tabl
 		names = append(names, table.Name)
 	}
 
-	rows, _ := conn.Query(ctx, publicationsOfSQL, schemas, names) // CollectRows returns the error.
-
-	publications, err := pgx.CollectRows(rows, pgx.RowTo[string])
-	if err != nil {
-		return nil, fmt.Errorf("list publications: %w", err)
-	}
-
-	return publications, nil
+	return pg.QueryStrings(ctx, conn, "list publications", publicationsOfSQL, schemas, names)
 }

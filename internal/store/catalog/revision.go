@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"context"
-	"fmt"
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -13,16 +12,11 @@ import (
 // ReadRevision returns an opaque value that changes when the server restarts, and when the tables,
 // privileges, publication or stored definition of an outbox change. A caller that polls can thus
 // repeat the more expensive [Inspect] only after a change. It fails if outbox.StateSchema is missing.
-func ReadRevision(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (revision string, err error) {
+func ReadRevision(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (string, error) {
 	statement := strings.Replace(revisionSQL, "{definitions}", outbox.DefinitionTable().Sanitize(), 1)
 
-	row := conn.QueryRow(ctx, statement,
+	return pg.QueryValue[string](ctx, conn, "read the catalog", statement,
 		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema, outbox.Publication, stateschema.Outbox(outbox.StateSchema).Tables())
-	if err := row.Scan(&revision); err != nil {
-		return "", fmt.Errorf("read the catalog: %w", err)
-	}
-
-	return revision, nil
 }
 
 // revisionSQL hashes the xmin of the catalog rows that describe an outbox. Every change of a row,

@@ -80,12 +80,7 @@ func TrustedSearchPath(ctx context.Context, conn *pg.Conn) (string, error) {
 		return "", fmt.Errorf("read search_path: %w", err)
 	}
 
-	var path string
-	if err := conn.QueryRow(ctx, trustedPathSQL, schemas).Scan(&path); err != nil {
-		return "", fmt.Errorf("read privileges on schemas: %w", err)
-	}
-
-	return path, nil
+	return pg.QueryValue[string](ctx, conn, "read privileges on schemas", trustedPathSQL, schemas)
 }
 
 const (

@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -142,12 +141,8 @@ func ReadTable(ctx context.Context, conn *pg.Conn, name decode.TableName) (*Tabl
 const hasDeletionsSQL = `SELECT pg_stat_get_tuples_deleted($1::text::regclass) > 0`
 
 // HasDeletions reports whether rows of a table have been deleted since its statistics were last reset.
-func HasDeletions(ctx context.Context, conn *pg.Conn, table decode.TableName) (hasDeletions bool, err error) {
-	if err := conn.QueryRow(ctx, hasDeletionsSQL, table.Sanitize()).Scan(&hasDeletions); err != nil {
-		return false, fmt.Errorf("read the statistics of %s: %w", table, err)
-	}
-
-	return hasDeletions, nil
+func HasDeletions(ctx context.Context, conn *pg.Conn, table decode.TableName) (bool, error) {
+	return pg.QueryValue[bool](ctx, conn, "read the statistics of "+table.String(), hasDeletionsSQL, table.Sanitize())
 }
 
 // SQLName returns a qualified table name for a statement that is suggested to an operator.

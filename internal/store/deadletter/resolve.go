@@ -34,11 +34,8 @@ func (s Selection) Len() int {
 // Resolution is why a row is no longer open.
 type Resolution string
 
-// The values of the column resolution.
+// The values of the column resolution, apart from "discarded", which [Discard] writes.
 const (
-	// Discarded means that an operator has given the event up.
-	Discarded Resolution = "discarded"
-
 	// Retried means that the event has been delivered, or has become a new dead letter.
 	Retried Resolution = "retried"
 

@@ -110,7 +110,7 @@ const storeSQL = `
 // [ErrNotLeader].
 func Store(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, batch Batch) (pglogrepl.LSN, error) {
 	if len(batch.Entries) == 0 {
-		return flushedLSN(ctx, conn)
+		return pg.FlushedLSN(ctx, conn)
 	}
 
 	args := storeArgs(outbox, batch)
@@ -130,7 +130,7 @@ func Store(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, batch B
 		return 0, fault.NewTransient("store dead letters of slot "+outbox.Slot, "", ErrNotLeader)
 	}
 
-	return flushedLSN(ctx, conn)
+	return pg.FlushedLSN(ctx, conn)
 }
 
 // storeArgs transposes a batch into the arrays that storeSQL takes.
@@ -241,19 +241,9 @@ func PositionsFrom(
 		return nil, 0, fmt.Errorf("read dead letters from %s: %w", fromLSN, err)
 	}
 
-	storedLSN, err = flushedLSN(ctx, conn)
+	storedLSN, err = pg.FlushedLSN(ctx, conn)
 
 	return positions, storedLSN, err
-}
-
-// flushedLSN returns an LSN at or after every flushed commit.
-func flushedLSN(ctx context.Context, conn *pg.Conn) (pglogrepl.LSN, error) {
-	var lsn pglogrepl.LSN
-	if err := conn.QueryRow(ctx, "SELECT pg_current_wal_flush_lsn()::text").Scan(&lsn); err != nil {
-		return 0, fmt.Errorf("read the end of the WAL: %w", err)
-	}
-
-	return lsn, nil
 }
 
 // withTable substitutes the placeholder {dead_letters} in a statement.

@@ -2,7 +2,6 @@ package ledger
 
 import (
 	"context"
-	"math"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -77,7 +76,7 @@ type Stream interface {
 // while a leader is publishing. The number of requests is logarithmic in the number of receipts.
 func CheckContinuity(ctx context.Context, receipts history, reader Stream) (Continuity, error) {
 	// Read the receipt first. One written after the stream's status would look like a rollback.
-	newest, err := receipts.Latest(ctx, math.MaxInt64)
+	newest, err := receipts.Latest(ctx, AnyNumber)
 	if err != nil {
 		return Continuity{}, err
 	}

@@ -52,15 +52,6 @@ func (e EventSets) Queued() IDs {
 	return e.named(`state = 'owed'`)
 }
 
-// Owed is like Queued, but includes the events of a rollback that the leader has not noticed yet.
-func (e EventSets) Owed(c Continuity) IDs {
-	if c.Outcome != RolledBack {
-		return e.Queued()
-	}
-
-	return e.named(`state = 'owed' OR state = 'stored' AND number > %d`, c.Valid.Number)
-}
-
 const gapSQL = `SELECT unnest(event_ids) AS event_id FROM {schema}.outbox_gap WHERE source = $1 ORDER BY id`
 
 // Gap returns the events of the gap that has been reported and waits for an operator.
@@ -109,17 +100,7 @@ func (e EventSets) Among(ctx context.Context, eventIDs []string, ids IDs) (map[s
 		return nil, nil
 	}
 
-	var members []string
+	query := "SELECT event_id FROM (" + string(ids) + ") event WHERE event_id = ANY ($1::text[])"
 
-	query := "SELECT array_agg(event_id) FROM (" + string(ids) + ") event WHERE event_id = ANY ($1::text[])"
-	if err := e.db.QueryRow(ctx, query, binaryMode, eventIDs).Scan(&members); err != nil {
-		return nil, fmt.Errorf("read receipts: %w", err)
-	}
-
-	found := make(map[string]bool, len(members))
-	for _, id := range members {
-		found[id] = true
-	}
-
-	return found, nil
+	return pg.QuerySet(ctx, e.db, "read receipts", query, binaryMode, eventIDs)
 }

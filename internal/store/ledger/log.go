@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -78,6 +79,9 @@ const (
 		ORDER BY number DESC
 		LIMIT 1`
 )
+
+// AnyNumber is the maxNumber that includes all receipts.
+const AnyNumber = math.MaxInt64
 
 // Latest returns the newest stored receipt up to a number, without its events. It returns the zero
 // Receipt if there is none.

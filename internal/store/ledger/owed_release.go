@@ -2,12 +2,12 @@ package ledger
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
@@ -39,11 +39,7 @@ const resumeReleaseSQL = `
 // ResumeRelease reports whether any dead letter or held event is unresolved, and if so, makes sure
 // that a release is requested. The leader calls it because a failover may have lost the request.
 func (q OwedQueue) ResumeRelease(ctx context.Context) (hasOpen bool, err error) {
-	if err := q.db.QueryRow(ctx, q.sql(resumeReleaseSQL), q.source).Scan(&hasOpen); err != nil {
-		return false, fmt.Errorf("request a release: %w", err)
-	}
-
-	return hasOpen, nil
+	return pg.QueryValue[bool](ctx, q.db, "request a release", q.sql(resumeReleaseSQL), q.source)
 }
 
 const placeReleasedSQL = `

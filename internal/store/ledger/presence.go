@@ -2,10 +2,10 @@ package ledger
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -68,17 +68,13 @@ const stillStoredSQL = `
 	WHERE source = $1 AND ` + amongIDsSQL + ` AND state = 'stored'`
 
 // stillStored returns the IDs of those receipts that are still [Stored].
-func (s store) stillStored(ctx context.Context, page Page) (stored map[int64]bool, err error) {
+func (s store) stillStored(ctx context.Context, page Page) (map[int64]bool, error) {
 	ids := make([]int64, len(page))
 	for i, r := range page {
 		ids[i] = r.ID
 	}
 
-	if err := s.db.QueryRow(ctx, s.sql(stillStoredSQL), binaryMode, s.source, ids).Scan(&stored); err != nil {
-		return nil, fmt.Errorf("read receipts: %w", err)
-	}
-
-	return stored, nil
+	return pg.QueryValue[map[int64]bool](ctx, s.db, "read receipts", s.sql(stillStoredSQL), binaryMode, s.source, ids)
 }
 
 // readMessages returns the sequences of this outbox's messages within the ranges of the receipts, by event ID.

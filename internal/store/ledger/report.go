@@ -2,7 +2,6 @@ package ledger
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -107,12 +106,7 @@ const lastReportSQL = `SELECT coalesce((SELECT leader FROM {schema}.outbox_sourc
 
 // LastReport returns the stored report, or the zero value.
 func (r Reports) LastReport(ctx context.Context) (LeaderReport, error) {
-	var report LeaderReport
-	if err := r.db.QueryRow(ctx, r.sql(lastReportSQL), r.source).Scan(&report); err != nil {
-		return LeaderReport{}, fmt.Errorf("read the leader's report: %w", err)
-	}
-
-	return report, nil
+	return pg.QueryValue[LeaderReport](ctx, r.db, "read the leader's report", r.sql(lastReportSQL), r.source)
 }
 
 const retractFailureSQL = `

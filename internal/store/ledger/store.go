@@ -122,15 +122,12 @@ const insertChunksSQL = `
 	SELECT coalesce(sum(events), 0) FROM inserted`
 
 // insertChunks inserts one row for each chunk of the IDs, in order, and returns the number of IDs.
-func (s store) insertChunks(ctx context.Context, action string, ids IDs, insert string, args ...any) (count int64, err error) {
+func (s store) insertChunks(ctx context.Context, action string, ids IDs, insert string, args ...any) (int64, error) {
 	if ids == None {
 		return 0, nil
 	}
 
 	statement := fmt.Sprintf(insertChunksSQL, ids, chunkSize, s.sql(insert))
-	if err := s.db.QueryRow(ctx, statement, append([]any{binaryMode}, args...)...).Scan(&count); err != nil {
-		return 0, fmt.Errorf("%s: %w", action, err)
-	}
 
-	return count, nil
+	return pg.QueryValue[int64](ctx, s.db, action, statement, append([]any{binaryMode}, args...)...)
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -23,12 +24,7 @@ const (
 // has never been seen. PostgreSQL keeps this copy so that a deleted stream can be recreated as it
 // was.
 func (s Source) StreamConfig(ctx context.Context) (stream.Config, error) {
-	var config stream.Config
-	if err := s.db.QueryRow(ctx, s.sql(streamConfigSQL), s.source).Scan(&config); err != nil {
-		return nil, fmt.Errorf("read the recorded configuration of the stream: %w", err)
-	}
-
-	return config, nil
+	return pg.QueryValue[stream.Config](ctx, s.db, "read the recorded configuration of the stream", s.sql(streamConfigSQL), s.source)
 }
 
 // RecordStreamConfig stores the configuration of the stream. That must be one which accepts events: a sealed

@@ -71,7 +71,7 @@ const hasFutureValueSQL = `
 
 // HasFutureValue reports whether any row in a sample has a time later than after. The column must be
 // a timestamp, or a number if the outbox has a time unit.
-func (t Table) HasFutureValue(ctx context.Context, conn *pg.Conn, column catalog.Column, after time.Time) (found bool, err error) {
+func (t Table) HasFutureValue(ctx context.Context, conn *pg.Conn, column catalog.Column, after time.Time) (bool, error) {
 	var newestFirst string
 	if key := t.AuditKey(); key != nil {
 		newestFirst = "ORDER BY o." + key.Identifier + " DESC"
@@ -79,11 +79,7 @@ func (t Table) HasFutureValue(ctx context.Context, conn *pg.Conn, column catalog
 
 	query := t.SQL(hasFutureValueSQL, "{column}", pg.QuoteIdentifier(column.Name), "{newest_first}", newestFirst)
 
-	if err := conn.QueryRow(ctx, query, formatTime(t.outbox.Columns.Time, column.BaseType, after)).Scan(&found); err != nil {
-		return false, fmt.Errorf("read %s: %w", t.outbox.Table, err)
-	}
-
-	return found, nil
+	return pg.QueryValue[bool](ctx, conn, "read "+t.outbox.Table.String(), query, formatTime(t.outbox.Columns.Time, column.BaseType, after))
 }
 
 // sampleMedianSQL is not misled by a stray value, such as NaN.

@@ -2,7 +2,6 @@ package outboxtable
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -24,12 +23,7 @@ const writersSQL = `
 
 // Writers returns the transactions that are writing to the table now.
 func (t Table) Writers(ctx context.Context, conn *pg.Conn) (Writers, error) {
-	var writers []string
-	if err := conn.QueryRow(ctx, writersSQL, t.outbox.Table.Sanitize()).Scan(&writers); err != nil {
-		return nil, fmt.Errorf("list writers of %s: %w", t.outbox.Table, err)
-	}
-
-	return writers, nil
+	return pg.QueryValue[[]string](ctx, conn, "list writers of "+t.outbox.Table.String(), writersSQL, t.outbox.Table.Sanitize())
 }
 
 // HaveEnded reports whether all of w have ended, given a later result of [Table.Writers].
