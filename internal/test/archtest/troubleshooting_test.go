@@ -80,9 +80,12 @@ func TestLinksToSectionsResolve(t *testing.T) {
 	files := readTextFiles(t)
 
 	for name, text := range files {
-		pattern, dir := linkInCode, "."
+		pattern := linkInCode
+		dir := "."
+
 		if path.Ext(name) == ".md" {
-			pattern, dir = linkInPage, path.Dir(name)
+			pattern = linkInPage
+			dir = path.Dir(name)
 		}
 
 		for _, link := range pattern.FindAllStringSubmatch(text, -1) {
