@@ -183,7 +183,7 @@ soak-operations: ## apply random operations and follow the hints, for SEEDS=20, 
 .PHONY: sim
 sim: SEEDS ?= 10000
 sim: ## run the forwarder simulation with SEEDS=10000, from a random seed or from FIRST_SEED=n
-	@OUTBOX_CDC_SIM_SEED=$(FIRST_SEED) OUTBOX_CDC_SIM_SEEDS=$(SEEDS) go test ./internal/forwarder -count=1 -timeout 60m -v -run Simulated
+	@.ci/sim $(FIRST_SEED) $(SEEDS)
 
 .PHONY: fuzz
 fuzz: ## run each fuzz test for FUZZTIME=10m

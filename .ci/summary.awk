@@ -8,6 +8,10 @@
 /^    [a-z0-9_]+\.go:[0-9]+: / && !/: end of the / { lastMessage[current] = $0 }
 /^ *--- FAIL: / && $3 in lastMessage { recap = recap "failed: " $3 "\n" lastMessage[$3] "\n" }
 
+# A randomized test has a subtest named seed=N for each seed.
+/^ *--- PASS: [^ ]*\/seed=[0-9]+ / { passedSeeds++ }
+/^ *--- FAIL: [^ ]*\/seed=[0-9]+ / { failedSeeds++; failingSeeds = failingSeeds " " substr($3, index($3, "/seed=") + 6) }
+
 /^--- PASS/ { passed++ }
 /^--- FAIL/ { failed++; failedHere = 1 }
 /^--- SKIP/ && lastMessage[$3] ~ /: slow test$/ { slow++; next }
@@ -27,5 +31,7 @@ END {
   if (skipped) printf ", %d skipped", skipped
   if (slow) printf "; make test-slow adds %d", slow
   printf "\n"
+  if (passedSeeds + failedSeeds) printf "seeds: %d passed, %d failed\n", passedSeeds, failedSeeds
+  if (failedSeeds) print "failing seeds:" failingSeeds
   exit failed + skipped > 0 || passed == 0
 }

@@ -233,7 +233,7 @@ func (t simTables) readCopies(_ context.Context, numbers []int64) ([]*decode.Eve
 	return copies, err
 }
 
-func (r simReceipt) isRelease() bool {
+func (r *simReceipt) isRelease() bool {
 	return r.request.Reason == ledger.ReasonRelease
 }
 
@@ -253,7 +253,7 @@ func (t simTables) ResumeRelease(ctx context.Context) (hasOpen bool, err error) 
 
 	err = t.readLedger(func(l *simLedger) {
 		hasOpen = len(t.postgres.openDeadLetters()) > 0
-		isRequested = slices.ContainsFunc(l.receipts, simReceipt.isRelease)
+		isRequested = slices.ContainsFunc(l.inState(ledger.Owed), (*simReceipt).isRelease)
 	})
 	if err != nil || !hasOpen || isRequested {
 		return hasOpen, err
@@ -263,7 +263,7 @@ func (t simTables) ResumeRelease(ctx context.Context) (hasOpen bool, err error) 
 }
 
 // placeRelease occasionally places only the first rows, as it would if there were too many.
-func (t simTables) placeRelease(session ledger.SlotHold, requests []simReceipt, first decode.Position) (last decode.Position, err error) {
+func (t simTables) placeRelease(session ledger.SlotHold, requests []*simReceipt, first decode.Position) (last decode.Position, err error) {
 	db := t.postgres
 
 	err = t.writeLedger(func(l *simLedger) error {
@@ -332,12 +332,12 @@ func (w *world) decide(selects func(*simDeadLetter) bool, apply func(*simLedger,
 		return
 	}
 
-	l := db.ledger()
+	l := db.beginLedger()
 	db.requestRelease(l)
 	db.commitLedger(l)
 
 	for _, d := range selected {
-		apply(&db.ledgerVersions[len(db.ledgerVersions)-1], d)
+		apply(db.ledger(), d)
 	}
 }
 
@@ -387,11 +387,15 @@ func (w *world) checkAggregateOrder(row string) {
 	}
 
 	for e := range w.postgres.events {
+		if e.aggregateID != aggregateID {
+			continue
+		}
+
 		if e.name == row {
 			return
 		}
 
-		if e.aggregateID != aggregateID || w.stream.has(delivery{row: e.name}) {
+		if w.stream.has(delivery{row: e.name}) {
 			continue
 		}
 

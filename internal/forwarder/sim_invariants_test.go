@@ -183,17 +183,15 @@ func (w *world) checkIncidents() {
 		}
 	}
 
-	rows := db.rows()
-
 	for _, event := range orphans {
-		_, hasRow := rows[event.ID]
+		_, hasRow := db.row(event.ID)
 		if !db.isLost(event.Position) || hasRow && db.ids == uuids {
 			w.violate(exactIncidents, "event %s at %s is not orphaned", event.ID, event.Position)
 		}
 	}
 
 	for _, event := range db.ledger().events(ledger.Lost) {
-		if _, hasRow := rows[event.ID]; hasRow {
+		if _, hasRow := db.row(event.ID); hasRow {
 			w.violate(exactIncidents, "event %s at %s is not lost", event.ID, event.Position)
 		}
 	}

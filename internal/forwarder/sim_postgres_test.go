@@ -47,6 +47,9 @@ type simPostgres struct {
 	wal    []simTransaction
 	endLSN pglogrepl.LSN
 
+	// inserted has the events of the WAL by ID.
+	inserted map[string]simEvent
+
 	// standby is nil unless replication is synchronous.
 	standby *simStandby
 
@@ -130,6 +133,7 @@ func newSimPostgres(w *world) *simPostgres {
 		confirmedLSN:    initialLSN,
 		persistedLSN:    initialLSN,
 		physicalSlotLSN: initialLSN,
+		inserted:        map[string]simEvent{},
 		deletions:       map[string]pglogrepl.LSN{},
 		replays:         map[string]pglogrepl.LSN{},
 		wasReplayed:     map[string]bool{},
@@ -165,17 +169,11 @@ func (db *simPostgres) issueID(name string) string {
 	}
 }
 
-// rows returns the outbox table by event ID.
-func (db *simPostgres) rows() map[string]simEvent {
-	rows := map[string]simEvent{}
+// row returns the row of the outbox table that has an event ID.
+func (db *simPostgres) row(id string) (_ simEvent, found bool) {
+	e, found := db.inserted[id]
 
-	for e := range db.events {
-		if !db.isDeleted(e) {
-			rows[e.id] = e
-		}
-	}
-
-	return rows
+	return e, found && !db.isDeleted(e)
 }
 
 func (db *simPostgres) isDeleted(e simEvent) bool {
@@ -226,7 +224,10 @@ func (db *simPostgres) commit(names ...string) {
 	tx := simTransaction{commitLSN: commitLSN, endLSN: db.endLSN, commitTime: time.Now()}
 	for i, name := range names {
 		position := decode.Position{Timeline: db.timeline, CommitLSN: commitLSN, Ordinal: uint64(i)}
-		tx.events = append(tx.events, simEvent{name: name, id: db.issueID(name), aggregateID: db.world.aggregateIDs[name], position: position})
+		e := simEvent{name: name, id: db.issueID(name), aggregateID: db.world.aggregateIDs[name], position: position}
+
+		tx.events = append(tx.events, e)
+		db.inserted[e.id] = e
 	}
 
 	db.wal = append(db.wal, tx)
@@ -306,6 +307,7 @@ func (db *simPostgres) promoteAt(replicatedLSN pglogrepl.LSN) {
 
 	for len(db.wal) > 0 && db.wal[len(db.wal)-1].endLSN > replicatedLSN {
 		for _, e := range db.wal[len(db.wal)-1].events {
+			delete(db.inserted, e.id)
 			db.world.lostInFailover[e.name] = true
 			db.world.abandoned[e.position] = true
 

@@ -40,10 +40,8 @@ func (t simTables) readRows(_ context.Context, eventIDs []string) ([]*decode.Eve
 			events = events[:1]
 		}
 
-		rows := t.postgres.rows()
-
 		for i := range events {
-			if row, found := rows[eventIDs[i]]; found {
+			if row, found := t.postgres.row(eventIDs[i]); found {
 				row.isCorrected = t.world.isCorrected[row.name]
 				events[i] = decoder.Decode(row.values())
 			}
@@ -55,12 +53,12 @@ func (t simTables) readRows(_ context.Context, eventIDs []string) ([]*decode.Eve
 	return events, err
 }
 
-func (t simTables) findRows(context.Context, []string) (map[string]bool, error) {
+func (t simTables) findRows(_ context.Context, eventIDs []string) (map[string]bool, error) {
 	hasRow := map[string]bool{}
 
 	return hasRow, t.process.postgresRequest(func() error {
-		for id := range t.postgres.rows() {
-			hasRow[id] = true
+		for _, id := range eventIDs {
+			_, hasRow[id] = t.postgres.row(id)
 		}
 
 		return nil
@@ -95,7 +93,7 @@ func (t simTables) audit(context.Context) (reconcile.AuditResult, error) {
 
 		result.Recovered = t.world.recoverGap()
 
-		l := t.postgres.ledger()
+		l := t.postgres.beginLedger()
 		l.interrupted = false
 		t.postgres.commitLedger(l)
 
@@ -108,23 +106,32 @@ func (t simTables) audit(context.Context) (reconcile.AuditResult, error) {
 // recoverGap requests the rows that the slot has passed and that are not settled, and returns their number.
 // It ignores those that no fault explains, so that it cannot make up for a bug.
 func (w *world) recoverGap() int64 {
+	if len(w.inGap) == 0 {
+		return 0
+	}
+
 	db := w.postgres
 	hasReceipt := db.ledger().eventIDs(ledger.Stored, ledger.Owed, ledger.Skipped)
 
 	var gap []simEvent
 
 	for e := range db.events {
+		if !w.inGap[e.name] {
+			continue
+		}
+
 		isPassed := e.position.CommitLSN < db.confirmedLSN
 		isSettled := hasReceipt[e.id] || db.hasOpenDeadLetter(e)
 
-		if w.inGap[e.name] && isPassed && !isSettled && !db.isDeleted(e) {
+		if isPassed && !isSettled && !db.isDeleted(e) {
 			gap = append(gap, e)
 			delete(w.inGap, e.name)
 		}
 	}
 
 	// A command that replaces the slot records where the new one starts.
-	if l := db.ledger(); len(gap) > 0 && l.recordedLSN < db.confirmedLSN {
+	if len(gap) > 0 && db.ledger().recordedLSN < db.confirmedLSN {
+		l := db.beginLedger()
 		l.recordedLSN = db.confirmedLSN
 		db.commitLedger(l)
 	}
