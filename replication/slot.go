@@ -82,7 +82,7 @@ func (c *Conn) SlotState(ctx context.Context, slot string) (SlotState, error) {
 // CreateTemporarySlot creates a pgoutput slot that is dropped when the connection closes, and
 // returns its name. It blocks until all transactions that are now writing have finished.
 func (c *Conn) CreateTemporarySlot(ctx context.Context) (string, error) {
-	name := fmt.Sprintf("outbox_cdc_%d", c.pgConn.PID())
+	name := c.temporarySlotName()
 	options := pglogrepl.CreateReplicationSlotOptions{
 		Temporary:      true,
 		Mode:           pglogrepl.LogicalReplication,
@@ -94,6 +94,26 @@ func (c *Conn) CreateTemporarySlot(ctx context.Context) (string, error) {
 	}
 
 	return name, nil
+}
+
+// CopySlot makes a copy of a logical slot that is dropped when the connection closes, and returns its name. The
+// slot may be in use. If the server has no free slot, the error has SQLSTATE 53400.
+func (c *Conn) CopySlot(ctx context.Context, slot string) (string, error) {
+	name := c.temporarySlotName()
+
+	// A replication connection does not support the parameters of the extended query protocol.
+	copySQL := fmt.Sprintf("SELECT pg_copy_logical_replication_slot(%s, %s, true)", pg.QuoteLiteral(slot), pg.QuoteLiteral(name))
+
+	if err := c.exec(ctx, copySQL); err != nil {
+		return "", err
+	}
+
+	return name, nil
+}
+
+// temporarySlotName returns a name that no other session uses.
+func (c *Conn) temporarySlotName() string {
+	return fmt.Sprintf("outbox_cdc_%d", c.pgConn.PID())
 }
 
 // SetFailover enables the synchronization of a slot to standby servers. It requires PostgreSQL 17

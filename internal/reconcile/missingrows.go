@@ -2,6 +2,7 @@ package reconcile
 
 import (
 	"context"
+	"math"
 
 	"github.com/jackc/pgx/v5"
 
@@ -119,7 +120,31 @@ func (m missingRows) record(ctx context.Context, decided decision) error {
 	// The leader does not publish an event again that has got a receipt since the baseline.
 	decided.request.AfterID = m.base.head.ID
 	decided.request.IsAfterCursor = m.scope.isPartial
-	_, err := m.ledger.Owed.Owe(ctx, decided.request, m.candidates.ids(decided.publish...))
 
-	return err
+	return m.queue(ctx, decided)
+}
+
+// queue writes the requests for the rows that a decision publishes.
+func (m missingRows) queue(ctx context.Context, decided decision) error {
+	if len(decided.ranges) == 0 {
+		_, err := m.ledger.Owed.Owe(ctx, decided.request, m.candidates.ids(decided.publish...))
+
+		return err
+	}
+
+	for i, current := range decided.ranges {
+		end := int64(math.MaxInt64)
+		if i+1 < len(decided.ranges) {
+			end = decided.ranges[i+1].First
+		}
+
+		request := decided.request
+		request.NotBefore = current.NotBefore
+
+		if _, err := m.ledger.Owed.Owe(ctx, request, m.candidates.idsInRange(current.First, end, decided.publish...)); err != nil {
+			return err
+		}
+	}
+
+	return nil
 }

@@ -3,12 +3,14 @@ package reconcile
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/jackc/pgerrcode"
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
@@ -31,7 +33,7 @@ func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox defin
 	searchCtx, cancel := context.WithTimeout(ctx, recentGapTimeout)
 	defer cancel()
 
-	examinedRows, notBefore, err := searchRecentRows(searchCtx, conn, outbox)
+	examinedRows, ranges, err := searchRecentRows(searchCtx, conn, outbox)
 
 	// The search has taken too long, or the server has no free slot for a copy.
 	isPostponed := searchCtx.Err() != nil || pg.SQLState(err) == pgerrcode.ConfigurationLimitExceeded
@@ -51,7 +53,7 @@ func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox defin
 	}
 
 	decided := decideAfterInterruption(gap.base)
-	decided.request.NotBefore = notBefore
+	decided.ranges = ranges
 
 	// Anything but publishing, such as reporting a gap, is left to the audit.
 	if gap.countEvents(decided).owed == 0 {
@@ -70,82 +72,136 @@ var errNeedsOperator = errors.New("missed rows are left to an operator")
 const recentGapTimeout = 5 * time.Second
 
 // searchRecentRows selects the recent rows whose delivery is not on record, and reads which of them
-// the slot still holds. It also returns the LSN at which the others belong; see [endOfOlderEvents].
-func searchRecentRows(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (examined, pglogrepl.LSN, error) {
+// the slot still holds. It also returns where the others belong among the events of the slot.
+func searchRecentRows(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (examined, []missedRange, error) {
 	base, err := beginExclusiveComparison(ctx, conn, outbox, new(progress.Reporter))
 	if err != nil {
-		return examined{}, 0, err
+		return examined{}, nil, err
 	}
 
 	// Do not delay delivery for a search if whatever it finds would be left to an operator.
 	if len(decideAfterInterruption(base).publish) == 0 || base.hasFormerTable() {
-		return examined{}, 0, errNeedsOperator
+		return examined{}, nil, errNeedsOperator
 	}
 
 	recent, err := base.recentRows(ctx)
 	if err != nil {
-		return examined{}, 0, err
+		return examined{}, nil, err
 	}
 
 	selected, err := base.selectUnsettled(ctx, recent)
 	if err != nil {
-		return examined{}, 0, err
+		return examined{}, nil, err
 	}
 
 	if selected.candidates.count(found) == 0 {
-		return selected.skipSlotExamination(), 0, nil
+		return selected.skipSlotExamination(), nil, nil
 	}
 
 	// The caller holds the slot, so only a copy can be read.
 	examinedRows, err := selected.peekSlot(ctx, slot.PeekCopy)
+	if fault.NeedsNewSlot(err) {
+		examinedRows, err = peekBrokenSlot(ctx, selected)
+	}
 	if err != nil {
-		return examined{}, 0, err
+		return examined{}, nil, err
 	}
 
-	notBefore, err := endOfOlderEvents(ctx, examinedRows)
+	ranges, err := findMissedRanges(ctx, examinedRows)
 
-	return examinedRows, notBefore, err
+	return examinedRows, ranges, err
 }
 
-// endOfOlderEvents returns the LSN at which the missed rows fit into the slot's backlog, or zero if
-// they come first. If the slot holds rows 1 to 3 and 7 to 9, rows 4 to 6 belong just after the commit
-// of row 3.
-func endOfOlderEvents(ctx context.Context, examinedRows examined) (pglogrepl.LSN, error) {
+// ruleOutNewerSQL removes the candidates that are newer than every event in the slot.
+const ruleOutNewerSQL = `
+	DELETE FROM pg_temp.outbox_candidate
+	WHERE kind = 'found'
+	  AND n > (SELECT coalesce(max(c.n), 0)
+	           FROM pg_temp.outbox_candidate c
+	           JOIN pg_temp.outbox_pending p USING (event_id)
+	           WHERE c.kind = 'found')`
+
+// peekBrokenSlot examines a slot that the server can decode only up to some point, as after its publication was
+// dropped. The leader publishes the events up to that point before the slot is replaced, so the rows that the slot
+// has missed earlier have to be queued now. Newer rows are left to the replacement.
+func peekBrokenSlot(ctx context.Context, selected selection) (examined, error) {
+	examinedRows, err := selected.peekSlot(ctx, func(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit slot.Visitor) error {
+		if err := slot.PeekDeliverableCopy(ctx, conn, outbox, visit); !fault.NeedsNewSlot(err) {
+			return err
+		}
+
+		return nil
+	})
+	if err != nil {
+		return examined{}, err
+	}
+
+	_, err = examinedRows.candidates.modify(ctx, ruleOutNewerSQL)
+
+	return examinedRows, err
+}
+
+// missedRange is a run of missed rows that belongs between two events of the slot. If the slot holds rows 1 to 3
+// and 7 to 9, then rows 4 to 6 are one range, and rows 10 to 12 are another.
+type missedRange struct {
+	// First is the column n of the first candidate in the range, which ends where the next one begins.
+	First int64
+
+	// NotBefore follows the commit of the event that precedes the range. It is zero if there is no such event.
+	NotBefore pglogrepl.LSN
+}
+
+// maxMissedRanges limits the work of the leader, which pauses at each range. The last range takes all remaining rows.
+const maxMissedRanges = 100
+
+// findMissedRanges returns the ranges of the missed rows, oldest first. It returns none if the slot is empty.
+func findMissedRanges(ctx context.Context, examinedRows examined) (ranges []missedRange, err error) {
 	if examinedRows.pending.count == 0 {
-		return 0, nil
+		return nil, nil
 	}
 
-	var end int64
-	_, err := join(ctx, examinedRows.conn, examinedRows.table.SQL(endOfOlderEventsSQL), nil, &end)
+	if _, err := join(ctx, examinedRows.conn, examinedRows.table.SQL(missedRangesSQL), []any{maxMissedRanges}, &ranges); err != nil {
+		return nil, fmt.Errorf("order the missed rows: %w", err)
+	}
 
-	return pglogrepl.LSN(end), err
+	return ranges, nil
 }
 
-// endOfOlderEventsSQL joins the candidates c, whose n is their place in the table, with the slot's
-// events p, whose n is their place in the slot. For the example of [endOfOlderEvents], missed is 4,
-// the first candidate that the slot does not hold, and event has:
+// missedRangesSQL returns up to $1 values of [missedRange] as JSON. It joins the candidates c, whose n is their
+// place in the table, with the slot's events p, whose n is their place in the slot. A missed row belongs just
+// before the first event that is newer. For the example of [missedRange], merged has:
 //
-//	row         1     2     3     7      8      9
-//	commit_lsn  104   112   120   200    208    216
-//	is_older    true  true  true  false  false  false
+//	n           1    2    3    4    5    6    7    8    9    10   11   12
+//	commit_lsn  104  112  120                 200  208  216
+//	not_before                 121  121  121                 217  217  217
 //
-// bool_and keeps is_older false from the first newer row on, even if an older one was committed
-// later. The result is 121: a request follows the commits before its LSN, and that has to include
-// 120.
+// A request follows the commits before its LSN, so 121 includes the commit at 120. An event counts as no older
+// than any event before it in the slot, because transactions can commit in another order than they insert.
 //
 // An event that has a row but is no candidate is left out. It either has a receipt already, as after
 // a crash, or was committed just now, and says nothing about the order. One without a row counts as
 // older, because it is taken to be from a table that this one has replaced.
-const endOfOlderEventsSQL = `
+const missedRangesSQL = `
 	WITH missed AS (
-		SELECT min(n) AS n
+		SELECT n
 		FROM pg_temp.outbox_candidate c
 		WHERE kind = 'found' AND NOT EXISTS (SELECT FROM pg_temp.outbox_pending p WHERE p.event_id = c.event_id)
 	), event AS (
-		SELECT commit_lsn, bool_and(c.n IS NULL OR c.n < (TABLE missed)) OVER (ORDER BY p.n) AS is_older
+		SELECT max(coalesce(c.n, 0)) OVER (ORDER BY p.n) AS n, commit_lsn
 		FROM pg_temp.outbox_pending p
 		LEFT JOIN pg_temp.outbox_candidate c ON c.event_id = p.event_id AND kind = 'found'
 		WHERE c.n IS NOT NULL
 		   OR (SELECT true FROM {outbox} o WHERE o.{id_column} = nullif(p.event_id, '')::{id_type} LIMIT 1) IS NULL
+	), merged AS (
+		SELECT n, commit_lsn, coalesce(max(commit_lsn) OVER (ORDER BY n) + 1, 0) AS not_before
+		FROM (SELECT n, commit_lsn FROM event UNION ALL SELECT n, NULL FROM missed) event_or_missed
+	), missed_range AS (
+		SELECT min(n) AS first, not_before
+		FROM merged
+		WHERE commit_lsn IS NULL
+		GROUP BY not_before
+		ORDER BY not_before
+		LIMIT $1
 	)
-	SELECT coalesce(max(commit_lsn) + 1, 0) FROM event WHERE is_older`
+	SELECT coalesce(jsonb_agg(jsonb_build_object('First', first, 'NotBefore', not_before) ORDER BY first), '[]')
+	FROM missed_range`

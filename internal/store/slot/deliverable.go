@@ -30,7 +30,33 @@ func ReadDeliverable(ctx context.Context, conn *pg.Conn, outbox definition.Outbo
 	}
 	defer sender.Close()
 
-	stream, err := sender.Start(ctx, replication.StartOptions{Slot: outbox.Slot, Publication: outbox.Publication})
+	return readDeliverable(ctx, sender, conn, outbox, outbox.Slot, func(event *decode.Event) { visit(event.Position) })
+}
+
+// PeekDeliverableCopy is like [ReadDeliverable], but reads a temporary copy, so the slot may be in use. If the
+// server has no free slot, the error has SQLSTATE configuration_limit_exceeded.
+func PeekDeliverableCopy(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, visit Visitor) error {
+	sender, err := replication.Connect(ctx, replication.Config(conn.Target), "outbox-cdc")
+	if err != nil {
+		return err
+	}
+	defer sender.Close()
+
+	name, err := sender.CopySlot(ctx, outbox.Slot)
+	if err != nil {
+		return err
+	}
+
+	return readDeliverable(ctx, sender, conn, outbox, name, func(event *decode.Event) {
+		visit(string(event.Value(decode.FieldEventID)), event.Position.CommitLSN)
+	})
+}
+
+// readDeliverable streams the named slot over sender, and looks up relations on conn.
+func readDeliverable(
+	ctx context.Context, sender *replication.Conn, conn *pg.Conn, outbox definition.Outbox, name string, visit func(*decode.Event),
+) error {
+	stream, err := sender.Start(ctx, replication.StartOptions{Slot: name, Publication: outbox.Publication})
 	if err != nil {
 		return ClassifyStartError(outbox, err)
 	}
@@ -59,7 +85,7 @@ func ReadDeliverable(ctx context.Context, conn *pg.Conn, outbox definition.Outbo
 			}
 
 			if change.Kind == decode.ChangeEvent {
-				visit(change.Event.Position)
+				visit(change.Event)
 			}
 
 		case replication.FrameNotice:

@@ -30,6 +30,22 @@ func TestMissedRowsArriveBeforeNewerOnes(t *testing.T) {
 			o.insert("older", 2)
 			missByChangingPublication(o)
 		}},
+		"publication changed twice during a backlog": {skip: func(o *outbox) {
+			for _, aggregate := range []string{"first", "second"} {
+				o.exec("ALTER PUBLICATION " + o.slot + " SET (publish = '')")
+				o.insert(aggregate+" missed", 2)
+				o.exec("ALTER PUBLICATION " + o.slot + " SET (publish = 'insert')")
+				o.insert(aggregate+" in the slot", 2)
+			}
+		}},
+		"slot advanced and publication recreated": {skip: func(o *outbox) {
+			skipByAdvancingSlot(o)
+			o.insert("decodable", 2)
+
+			o.exec("DROP PUBLICATION " + o.slot)
+			o.insert("undecodable", 2)
+			o.succeed("publication", "create")
+		}},
 		"publication changed after a crash": {skip: func(o *outbox) {
 			// The slot still holds events that have receipts.
 			o.query("SELECT pg_copy_logical_replication_slot($1, $2)::text", o.slot, o.slot+"_copy")
@@ -55,6 +71,7 @@ func TestMissedRowsArriveBeforeNewerOnes(t *testing.T) {
 			o.insert("after", 2)
 
 			o.startStreaming(test.flags...)
+			o.waitStored(len(o.rows()))
 			o.deliverAll()
 			o.expectAll()
 			o.waitVerdict("delivering", exitOK)
