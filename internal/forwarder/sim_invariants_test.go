@@ -74,14 +74,33 @@ func (s *simStream) checkOnceInOrder(m stream.MessageInfo) {
 	// A message from lost WAL proves nothing about a row unless its ID is a UUID, so the row is sent again.
 	isAmbiguous := w.postgres.ids != uuids && w.postgres.isLost(earlier)
 
+	// After a lost slot, the successor sends the former leader's events under later positions. If it has stored
+	// the first part of the former leader's last batch, the stream drops that part as duplicates, and accepts
+	// the rest. Positions then say nothing about the order, so the commits themselves are compared.
+	followsAll := position.Compare(s.newestPosition) > 0
+	isInOrder := followsAll || s.isLate[position] && !s.hasRowCommittedAfter(position)
+
 	switch {
 	case isDuplicate && !isAmbiguous && !s.isLate[earlier]:
 		w.violate(onceInOrder, "%+v is stored at %s and at %s", d, earlier, position)
-	case position.Compare(s.newestPosition) <= 0:
+	case !isInOrder:
 		w.violate(onceInOrder, "%+v at %s is stored after %s", d, position, s.newestPosition)
 	}
 
-	s.newestPosition = position
+	if followsAll {
+		s.newestPosition = position
+	}
+}
+
+// hasRowCommittedAfter reports whether the stream has the event of a row whose commit follows a position.
+func (s *simStream) hasRowCommittedAfter(position decode.Position) bool {
+	for e := range s.world.postgres.events {
+		if e.position.Compare(position) > 0 && s.has(delivery{row: e.name}) {
+			return true
+		}
+	}
+
+	return false
 }
 
 func (s *simStream) has(d delivery) bool {
@@ -159,8 +178,11 @@ func (w *world) firstUndelivered() (delivery, bool) {
 			return original, true
 		}
 
+		// A replay needs the row at the time, even if a failover undoes the deletion later.
 		_, isRequested := db.replays[e.name]
-		if isRequested && !db.isDeleted(e) && !w.stream.has(replayed) {
+		hadRow := !db.isDeleted(e) && !w.wasFoundDeleted[e.name]
+
+		if isRequested && hadRow && !w.stream.has(replayed) {
 			return replayed, true
 		}
 	}

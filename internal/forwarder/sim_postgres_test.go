@@ -169,7 +169,7 @@ func (db *simPostgres) issueID(name string) string {
 	}
 }
 
-// row returns the row of the outbox table that has an event ID.
+// row returns the row of the outbox table that has an event ID. It also returns a deleted row, with found false.
 func (db *simPostgres) row(id string) (_ simEvent, found bool) {
 	e, found := db.inserted[id]
 

@@ -41,10 +41,14 @@ func (t simTables) readRows(_ context.Context, eventIDs []string) ([]*decode.Eve
 		}
 
 		for i := range events {
-			if row, found := t.postgres.row(eventIDs[i]); found {
-				row.isCorrected = t.world.isCorrected[row.name]
-				events[i] = decoder.Decode(row.values())
+			row, found := t.postgres.row(eventIDs[i])
+			if !found {
+				t.world.wasFoundDeleted[row.name] = true
+				continue
 			}
+
+			row.isCorrected = t.world.isCorrected[row.name]
+			events[i] = decoder.Decode(row.values())
 		}
 
 		return nil
