@@ -13,7 +13,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
 // simDeadLetter is a row of outbox_dead_letter. The LSNs are the ends of the commits that have stored, queued and
@@ -449,46 +448,11 @@ func TestFailedRetryCopiesNoHeldEvent(t *testing.T) {
 		}
 		w.wait(time.Minute)
 
-		w.retry(func(*simDeadLetter) bool { return true }, false)
+		w.retry(allDeadLetters, false)
 		w.wait(time.Minute)
 
 		if rows := len(w.postgres.deadLetters); rows != heldEvents+2 {
 			w.t.Errorf("%d rows, want one for each held event and each attempt", rows)
 		}
-	})
-}
-
-// The failover loses the discard and all receipts since, and the hole makes the next leader infer receipts.
-func TestFailoverHoldsNoEventThatIsReadBack(t *testing.T) {
-	runScenario(t, func(w *world, p *process) {
-		db := w.postgres
-		everything := func(*simDeadLetter) bool { return true }
-
-		w.commitTo("1", poisonSuffix)
-		w.wait(time.Minute)
-
-		p.kill()
-		db.commit("removed")
-		w.commitTo("1", "read")
-		db.commit("last")
-
-		replicatedLSN := db.endLSN
-		slotLSN := db.confirmedLSN
-
-		w.discard(everything)
-		p = w.startProcess()
-		w.wait(time.Minute)
-
-		p.kill()
-		w.stream.messages[0] = stream.MessageInfo{}
-		db.confirmedLSN = slotLSN
-		db.promoteAt(replicatedLSN)
-
-		w.startProcess()
-		w.wait(time.Minute)
-
-		w.discard(everything)
-		w.wait(time.Minute)
-		w.checkConvergence()
 	})
 }

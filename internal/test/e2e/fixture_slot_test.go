@@ -243,6 +243,12 @@ const gapSize = 3
 
 func skipByAdvancingSlot(o *outbox) {
 	o.insert("skipped", gapSize)
+	o.advanceSlot()
+}
+
+// advanceSlot moves the slot to the end of the WAL.
+func (o *outbox) advanceSlot() {
+	o.tb.Helper()
 
 	// The walsender of a stopped forwarder may hold the slot a little longer.
 	const advance = "SELECT pg_replication_slot_advance($1, pg_current_wal_lsn())::text"

@@ -5,6 +5,8 @@ import (
 	"strconv"
 	"testing"
 
+	"github.com/nats-io/nats.go/jetstream"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -249,4 +251,84 @@ func TestPromotionKeepsHeldEventsInOrder(t *testing.T) {
 	p.insertUnversioned("a", 1)
 	p.deliverAll()
 	expectIDs(t, p.publishedIDs(), slices.Concat(flowing, p.idsOf("a")[1:]))
+}
+
+// prepareHoldAndSlotCopy leaves a dead letter of the aggregate "a" on both servers, and gives the standby server a copy of
+// the slot. It returns with no forwarder running.
+func (p *pair) prepareHoldAndSlotCopy() {
+	p.tb.Helper()
+
+	f := p.startStreaming()
+	p.insertHold("a", 0)
+	p.deliverAllButDeadLetters()
+	f.stop()
+
+	// A slot is written to disk when it is advanced by hand.
+	p.advanceSlot()
+	p.copySlot()
+}
+
+// The failover loses the record of the held event, and a consumer has removed the message before the newest one.
+// The next leader must not conclude that the held event was published and removed too.
+func TestPromotionLosesNoHeldEventOfAWorkQueue(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	p := newPair(t, testenv.SharedNATS(t), definedWith("--no-failover"))
+	p.recreateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.WorkQueuePolicy })
+	p.prepareHoldAndSlotCopy()
+
+	held := p.insertEvent("a", "{}")
+	consumed := p.insertEvent("other", "{}")
+	newest := p.insertEvent("other", "{}")
+
+	p.failOverLagging(func() {
+		lagging := p.startStreaming()
+		p.waitLastSequence(2)
+		lagging.Kill()
+	})
+
+	p.consume([]string{consumed})
+	p.succeed("dead-letter", "discard", "--all", "--yes")
+
+	p.startStreaming()
+	p.deliverAll()
+
+	// Nothing distinguishes the consumed event from the held one, so it is published again.
+	p.expectFetched("worker", []string{newest, held, consumed})
+}
+
+// The failover loses the record that an event was held and released. The stream then loses its message, so the event
+// is queued at the position of its release, and the slot sends it too.
+func TestPromotionAndRollbackRepeatNoReleasedEvent(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	p := newPair(t, testenv.SharedNATS(t), definedWith("--no-failover"))
+	p.prepareHoldAndSlotCopy()
+	p.insertEvent("a", "{}")
+	p.exec(correctTopicsSQL)
+
+	p.failOverLagging(func() {
+		lagging := p.startStreaming()
+		p.succeed("dead-letter", "retry", "--all")
+		p.waitStored(2)
+		lagging.Kill()
+	})
+
+	// This leader stores the receipts of both messages. The slot then falls back, as it does in a crash.
+	p.query("SELECT pg_copy_logical_replication_slot($1, $2)::text", p.slot, p.slot+"_copy")
+	f := p.startStreaming()
+	p.deliverAll()
+	f.Kill()
+
+	p.dropSlot()
+	p.query("SELECT pg_copy_logical_replication_slot($1, $2)::text", p.slot+"_copy", p.slot)
+
+	p.recreateStream(shortWindow)
+	p.succeed("recover")
+
+	p.startStreaming()
+	p.deliverAll()
+	expectIDs(t, p.publishedIDs(), p.rows())
 }

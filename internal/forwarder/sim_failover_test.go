@@ -1,0 +1,150 @@
+package forwarder
+
+import (
+	"testing"
+	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+)
+
+// In these scenarios, a failover keeps some events but loses the record of what a leader has done with them.
+
+func allDeadLetters(*simDeadLetter) bool {
+	return true
+}
+
+// failOverAfter lets a new leader run, and then promotes a standby server that has none of that leader's
+// writes. No forwarder is running afterwards.
+func (w *world) failOverAfter(lostWork func()) {
+	db := w.postgres
+	replicatedLSN := db.endLSN
+	slotLSN := db.confirmedLSN
+
+	leader := w.startProcess()
+	w.wait(time.Minute)
+
+	lostWork()
+	w.wait(time.Minute)
+	leader.kill()
+
+	db.confirmedLSN = slotLSN
+	db.promoteAt(replicatedLSN)
+}
+
+// consume removes a message, as the consumer of a work queue does. The invariants then allow its event to be
+// stored again, and require it unless the event has a receipt.
+func (s *simStream) consume(sequence uint64) {
+	delete(s.delivered, deliveryOf(s.messages[sequence-1]))
+	s.messages[sequence-1] = stream.MessageInfo{}
+}
+
+// The next leader finds a later message and a removed one. Nothing shows any longer that the event was held,
+// because its dead letter is discarded.
+func TestHeldEventIsNotTakenForARemovedMessage(t *testing.T) {
+	runScenario(t, func(w *world, p *process) {
+		w.commitTo("1", poisonSuffix)
+		w.wait(time.Minute)
+		p.kill()
+
+		w.commitTo("1", "held")
+		w.postgres.commit("consumed")
+		w.postgres.commit("later")
+
+		w.failOverAfter(func() { w.stream.consume(1) })
+		w.discard(allDeadLetters)
+
+		w.startProcess()
+		w.wait(time.Minute)
+		w.checkNoLoss()
+	})
+}
+
+// The failover loses the discard and all receipts since. The dead letter is open again, but the stream has the
+// event that it would hold.
+func TestFailoverHoldsNoEventThatIsReadBack(t *testing.T) {
+	runScenario(t, func(w *world, p *process) {
+		w.commitTo("1", poisonSuffix)
+		w.wait(time.Minute)
+		p.kill()
+
+		w.postgres.commit("consumed")
+		w.commitTo("1", "read")
+		w.postgres.commit("last")
+
+		w.failOverAfter(func() { w.discard(allDeadLetters) })
+		w.stream.consume(1)
+
+		w.startProcess()
+		w.wait(time.Minute)
+
+		w.discard(allDeadLetters)
+		w.wait(time.Minute)
+		w.checkConvergence()
+	})
+}
+
+// The event was held and then released, so the stream had it at a later position than that of its commit. After the
+// rollback, it is queued at that position, and the slot sends it too.
+func TestReleasedEventIsRefilledOnlyOnce(t *testing.T) {
+	runScenario(t, func(w *world, p *process) {
+		db := w.postgres
+		w.useUUIDs()
+
+		w.commitTo("1", poisonSuffix)
+		w.wait(time.Minute)
+		p.kill()
+
+		w.commitTo("1", "held")
+		w.failOverAfter(func() { w.retry(allDeadLetters, true) })
+
+		// This leader reads the messages back and stores their receipts, but receives nothing from the slot.
+		db.stallLSN = db.confirmedLSN
+		p = w.startProcess()
+		w.wait(time.Minute)
+		p.kill()
+
+		db.stallLSN = 0
+		w.stream.rollBack(0)
+
+		w.startProcess()
+		w.wait(time.Minute)
+		w.checkConvergence()
+	})
+}
+
+// The leader passes over the copy of a deleted row, and the next leader does not go back to it.
+func TestFailoverDoesNotReviveAPassedReplay(t *testing.T) {
+	runScenario(t, func(w *world, p *process) {
+		db := w.postgres
+		w.useUUIDs()
+
+		db.commit("deleted", "kept")
+		rows := db.lastTransaction().events
+
+		db.owe(ledger.Request{Reason: ledger.ReasonReplay, NotBefore: db.endLSN}, rows)
+		db.replays["deleted"] = db.endLSN
+		w.wait(time.Minute)
+		p.kill()
+
+		replicatedLSN := db.endLSN
+		db.commit()
+		db.deletions["deleted"] = db.endLSN
+		w.stream.rollBack(len(rows))
+
+		p = w.startProcess()
+		w.wait(time.Minute)
+		p.kill()
+
+		db.confirmedLSN = replicatedLSN
+		db.promoteAt(replicatedLSN)
+
+		w.startProcess()
+		w.wait(time.Minute)
+		w.checkConvergence()
+
+		if w.stream.has(delivery{row: "deleted", isCopy: true}) {
+			w.t.Error("the deleted row was replayed")
+		}
+	})
+}
