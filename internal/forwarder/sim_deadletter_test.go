@@ -62,8 +62,14 @@ func (db *simPostgres) hasOpenDeadLetter(e simEvent) bool {
 	return slices.ContainsFunc(db.deadLetters, func(d *simDeadLetter) bool { return d.row.name == e.name && d.resolvedLSN == 0 })
 }
 
-func (db *simPostgres) discardLostDeadLetters() {
-	db.deadLetters = slices.DeleteFunc(db.deadLetters, func(d *simDeadLetter) bool { return d.storedLSN > db.endLSN })
+// discardLostDeadLetters undoes the changes that were committed after the end of the WAL. It returns the rows that
+// are gone.
+func (db *simPostgres) discardLostDeadLetters() (lost []*simDeadLetter) {
+	// The rows are in the order of their commits.
+	if i := slices.IndexFunc(db.deadLetters, func(d *simDeadLetter) bool { return d.storedLSN > db.endLSN }); i >= 0 {
+		lost = slices.Clone(db.deadLetters[i:])
+		db.deadLetters = db.deadLetters[:i]
+	}
 
 	for _, d := range db.deadLetters {
 		if d.queuedLSN > db.endLSN {
@@ -73,6 +79,8 @@ func (db *simPostgres) discardLostDeadLetters() {
 			d.resolvedLSN = 0
 		}
 	}
+
+	return lost
 }
 
 // resolveDeadLetters resolves the rows of the released ones among some events, as part of the last commit.

@@ -148,3 +148,42 @@ func TestFailoverDoesNotReviveAPassedReplay(t *testing.T) {
 		}
 	})
 }
+
+// The stream loses an event, and a leader cannot publish it again but goes on with a later one. The failover loses
+// that leader's incident or dead letter. The next leader's first receipt removes the event from the queue.
+func TestFailoverHidesNoUnpublishedRefill(t *testing.T) {
+	deleteRow := func(w *world) {
+		w.postgres.commit()
+		w.postgres.deletions[poisonSuffix] = w.postgres.endLSN
+	}
+
+	enlargeRow := func(w *world) { w.isCorrected[poisonSuffix] = false }
+
+	for name, makeUnpublishable := range map[string]func(*world){"row deleted": deleteRow, "row too large": enlargeRow} {
+		t.Run(name, func(t *testing.T) {
+			runScenario(t, func(w *world, p *process) {
+				w.postgres.commit(poisonSuffix)
+				w.wait(time.Minute)
+				w.retry(allDeadLetters, true)
+				w.wait(time.Minute)
+				w.postgres.commit("later")
+				w.wait(time.Minute)
+				p.kill()
+
+				makeUnpublishable(w)
+				w.stream.rollBack(0)
+				w.failOverAfter(func() {})
+
+				w.startProcess()
+				w.wait(time.Minute)
+
+				w.recoverGap()
+				w.wait(time.Minute)
+
+				w.resolveAll()
+				w.wait(time.Minute)
+				w.checkNoLoss()
+			})
+		})
+	}
+}

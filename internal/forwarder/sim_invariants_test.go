@@ -219,6 +219,18 @@ func (w *world) checkIncidents() {
 	}
 }
 
+// recordUnpublishedRefill is called if a failover has lost the dead letter or the incident of a queued event. A leader
+// does not publish that event once the stream has later ones, so the audit has to find its row. If the row is gone,
+// the leader has to record an incident.
+func (w *world) recordUnpublishedRefill(e simEvent) {
+	w.hasLostItsTurn[e.name] = true
+	w.abandoned[e.position] = true
+
+	if !w.postgres.isDeleted(e) {
+		w.inGap[e.name] = true
+	}
+}
+
 // recordGap records the rows that a fault has left before the slot without a receipt in one of the states.
 func (w *world) recordGap(states ...ledger.State) {
 	if w.withoutReceipts {

@@ -343,7 +343,15 @@ func (db *simPostgres) discardLostCommits() {
 
 	maps.DeleteFunc(db.deletions, isLost)
 	maps.DeleteFunc(db.replays, isLost)
-	db.discardLostDeadLetters()
+
+	// A dead letter can stem from a refill, whose event has a receipt again now that the rollback is forgotten.
+	for _, d := range db.discardLostDeadLetters() {
+		isResent := !d.position.IsBetweenCommits() && d.position.CommitLSN >= db.confirmedLSN
+
+		if e, isKept := db.inserted[d.row.id]; isKept && !isResent && db.world.wasPublished[e.name] {
+			db.world.recordUnpublishedRefill(e)
+		}
+	}
 
 	versions := db.ledgerVersions
 	kept := slices.DeleteFunc(slices.Clone(versions), func(l simLedger) bool { return l.endLSN > db.endLSN })
@@ -359,14 +367,11 @@ func (db *simPostgres) discardLostCommits() {
 			}
 		}
 
-		// Nor does it look at an event again once the stream has later ones. Only the log has reported the loss.
 		isReported := lost.eventIDs(ledger.Lost)
 
 		for e := range db.events {
 			if isReported[e.id] {
-				db.world.inGap[e.name] = true
-				db.world.hasLostItsTurn[e.name] = true
-				db.world.abandoned[e.position] = true
+				db.world.recordUnpublishedRefill(e)
 			}
 		}
 	}

@@ -228,3 +228,52 @@ func (p *pair) drillSwitchover(afterPromotion func()) (report drillReport) {
 
 	return report
 }
+
+// A leader refills a new stream, but cannot publish the first event. The failover loses what it has recorded about
+// that event, and the stream has the second one.
+func TestPromotionHidesNoUnpublishedRefill(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	// failOverDuringRefill returns the next leader, and the ID of the first event.
+	failOverDuringRefill := func(p *pair, makeUnpublishableSQL string) (*forwarder, string) {
+		first := p.insertEvent("first", "{}")
+		p.deliverAndStop("second", 1)
+		p.advanceSlot()
+		p.copySlot()
+
+		p.recreateStream(shortWindow)
+		p.succeed("recover")
+		p.query(makeUnpublishableSQL, first)
+
+		p.failOverLagging(func() {
+			lagging := p.startStreaming()
+			p.waitStored(1)
+			lagging.Kill()
+		})
+
+		return p.startStreaming("--recover=false"), first
+	}
+
+	t.Run("row deleted", func(t *testing.T) {
+		t.Parallel()
+
+		p := newPair(t, testenv.SharedNATS(t), definedWith("--no-failover"))
+		f, first := failOverDuringRefill(p, "DELETE FROM outbox WHERE event_id = $1")
+
+		p.expectIncident(f, "lost", []string{first})
+	})
+
+	t.Run("row invalid", func(t *testing.T) {
+		t.Parallel()
+
+		p := newPair(t, testenv.SharedNATS(t), definedWith("--no-failover"))
+		_, first := failOverDuringRefill(p, "UPDATE outbox SET topic = 'elsewhere' WHERE event_id = $1")
+
+		p.waitVerdict("missing", exitOperator)
+		p.exec(correctTopicsSQL)
+		p.succeed("recover")
+		p.deliverAll()
+		expectIDs(t, p.publishedIDs(), append(p.idsOf("second"), first))
+	})
+}
