@@ -1,6 +1,7 @@
 package forwarder
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
@@ -32,36 +33,67 @@ func (w *world) failOverAfter(lostWork func()) {
 	db.promoteAt(replicatedLSN)
 }
 
-// consume removes a message, as the consumer of a work queue does. The invariants then allow its event to be
-// stored again, and require it unless the event has a receipt.
+// consume removes a message, as the consumer of a work queue does.
 func (s *simStream) consume(sequence uint64) {
-	delete(s.delivered, deliveryOf(s.messages[sequence-1]))
 	s.messages[sequence-1] = stream.MessageInfo{}
 }
 
 // The next leader finds a later message and a removed one. Nothing shows any longer that the event was held,
 // because its dead letter is discarded.
 func TestHeldEventIsNotTakenForARemovedMessage(t *testing.T) {
+	for name, rows := range map[string][]string{
+		"after the next message":  {"consumed", "next", "held", "last"},
+		"before the next message": {"held", "consumed", "next", "last"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runScenario(t, func(w *world, p *process) {
+				w.commitTo("1", poisonSuffix)
+				w.wait(time.Minute)
+				p.kill()
+
+				w.aggregateIDs["held"] = "1"
+				w.postgres.commit(rows...)
+
+				w.failOverAfter(func() { w.stream.consume(1) })
+				w.discard(allDeadLetters)
+
+				// Either event may have had the removed message, so both have to be published.
+				if rows[0] == "held" {
+					delete(w.stream.delivered, delivery{row: "consumed"})
+				}
+
+				w.startProcess()
+				w.wait(time.Minute)
+				w.checkNoLoss()
+			})
+		})
+	}
+}
+
+// The events do not fit into the window, and the newest message is an orphan, whose event never arrives.
+func TestFailoverRepeatsNoRemovedMessage(t *testing.T) {
+	const consumed = 50
+
 	runScenario(t, func(w *world, p *process) {
-		w.commitTo("1", poisonSuffix)
-		w.wait(time.Minute)
 		p.kill()
 
-		w.commitTo("1", "held")
-		w.postgres.commit("consumed")
-		w.postgres.commit("later")
+		for n := range consumed + 1 {
+			w.postgres.commit(fmt.Sprint("e", n))
+		}
 
-		w.failOverAfter(func() { w.stream.consume(1) })
-		w.discard(allDeadLetters)
+		w.failOverAfter(func() { w.postgres.commit("orphaned") })
+
+		for sequence := range uint64(consumed) {
+			w.stream.consume(sequence + 1)
+		}
 
 		w.startProcess()
 		w.wait(time.Minute)
-		w.checkNoLoss()
+		w.checkConvergence()
 	})
 }
 
-// The failover loses the discard and all receipts since. The dead letter is open again, but the stream has the
-// event that it would hold.
+// The failover loses the discard and all receipts since, and the hole makes the next leader infer receipts.
 func TestFailoverHoldsNoEventThatIsReadBack(t *testing.T) {
 	runScenario(t, func(w *world, p *process) {
 		w.commitTo("1", poisonSuffix)
@@ -72,8 +104,18 @@ func TestFailoverHoldsNoEventThatIsReadBack(t *testing.T) {
 		w.commitTo("1", "read")
 		w.postgres.commit("last")
 
-		w.failOverAfter(func() { w.discard(allDeadLetters) })
+		// The discard precedes the leader, so that the leader holds nothing.
+		replicatedLSN := w.postgres.endLSN
+		slotLSN := w.postgres.confirmedLSN
+
+		w.discard(allDeadLetters)
+		p = w.startProcess()
+		w.wait(time.Minute)
+		p.kill()
+
 		w.stream.consume(1)
+		w.postgres.confirmedLSN = slotLSN
+		w.postgres.promoteAt(replicatedLSN)
 
 		w.startProcess()
 		w.wait(time.Minute)

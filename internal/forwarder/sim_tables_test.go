@@ -164,6 +164,7 @@ func (w *world) replay() {
 	for _, e := range rows {
 		db.replays[e.name] = db.endLSN
 		db.wasReplayed[e.name] = true
+		delete(w.wasFoundDeleted, e.name)
 	}
 }
 

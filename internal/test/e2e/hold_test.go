@@ -294,7 +294,7 @@ func TestPromotionLosesNoHeldEventOfAWorkQueue(t *testing.T) {
 	p.startStreaming()
 	p.deliverAll()
 
-	// Nothing distinguishes the consumed event from the held one, so it is published again.
+	// Either event may have had the removed message, so both are published.
 	p.expectFetched("worker", []string{newest, held, consumed})
 }
 

@@ -38,6 +38,11 @@ func TestMissedRowsArriveBeforeNewerOnes(t *testing.T) {
 				o.insert(aggregate+" in the slot", 2)
 			}
 		}},
+		"slot advanced and table unpublished": {skip: func(o *outbox) {
+			skipByAdvancingSlot(o)
+			o.insert("in the slot", 2)
+			missByChangingPublication(o)
+		}},
 		"slot advanced and publication recreated": {skip: func(o *outbox) {
 			skipByAdvancingSlot(o)
 			o.insert("decodable", 2)
