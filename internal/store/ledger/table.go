@@ -55,13 +55,20 @@ func (s Source) RecordTable(ctx context.Context, current outboxtable.Fingerprint
 	return s.exec(ctx, "record the table", recordTableSQL, s.source, current.TableOID)
 }
 
+// forgetEventsSQL reads the receipts in a query of its own, because RETURNING would show them without their events.
 const forgetEventsSQL = `
-	UPDATE {schema}.outbox_receipt
-	SET event_ids = '{}', positions = '', last_event_id = ''
-	WHERE source = $1 AND state IN ('stored', 'skipped') AND events > 0`
+	WITH forgotten AS (
+		SELECT state, first_seq, last_seq, events
+		FROM {schema}.outbox_receipt
+		WHERE source = $1 AND state IN ('stored', 'skipped') AND events > 0
+	), cleared AS (
+		UPDATE {schema}.outbox_receipt
+		SET event_ids = '{}', positions = '', last_event_id = ''
+		WHERE source = $1 AND state IN ('stored', 'skipped') AND events > 0
+	)` + recordRowlessSQL
 
 // ForgetEvents removes the event IDs from the stored and skipped receipts, so that they cover no row of another
-// table. Their marks remain. The next audit checks the whole table.
+// table. Their marks remain, and a hole among their messages is still noticed. The next audit checks the whole table.
 func (l Log) ForgetEvents(ctx context.Context) error {
 	if err := l.exec(ctx, "clear the receipts of the former table", forgetEventsSQL, l.source); err != nil {
 		return err
