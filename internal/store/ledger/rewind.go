@@ -20,6 +20,13 @@ import (
 func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 	return l.inTx(ctx, func(tx Ledger) error {
 		isRefill := c.Outcome == Recreated
+
+		if !isRefill {
+			if err := tx.exec(ctx, "record that rows were pruned", ignorePrunedRowsSQL, l.source, c.Valid.Number); err != nil {
+				return err
+			}
+		}
+
 		if err := tx.exec(ctx, "rewind receipts", rewindSQL, l.source, state, c.Valid.Number, c.Newest.Number, isRefill); err != nil {
 			return err
 		}
@@ -41,6 +48,12 @@ func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 }
 
 const (
+	// ignorePrunedRowsSQL is needed if rows of a receipt after number $2 have been pruned. The stream may still have
+	// their messages, which then get a new receipt without that flag. The absence of those rows must not be blamed
+	// on the application; see [Deletions].
+	ignorePrunedRowsSQL = ignorePastDeletionsSQL + `
+		AND EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1 AND state = 'stored' AND number > $2 AND pruned)`
+
 	// rewindSQL gives state $2 to the receipts after number $3 and up to $4.
 	//
 	// The flag pruned tells the leader that a missing row is no loss. The flag stays if a new stream is

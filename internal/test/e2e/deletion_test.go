@@ -243,3 +243,40 @@ func TestCrashesAndOutagesAreNoIncidentIfRowsAreDeleted(t *testing.T) {
 		o.waitVerdict("delivering", exitOK)
 	}
 }
+
+// The backup ends in the middle of a receipt. The leader writes a new receipt for the part that the restored stream
+// has, and that receipt does not show that the rows were pruned.
+func TestRestoredStreamMakesNoDeletionOfPrunedRows(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("before", 1)
+
+	// The next leader reads both events back, so they share a receipt.
+	o.exec("ALTER TABLE outbox_cdc.outbox_receipt ADD CONSTRAINT unwritable CHECK (events = 0) NOT VALID")
+	f := o.startStreaming()
+	o.insert("in the backup", 1)
+	o.waitStored(2)
+	restore := o.backUpStream()
+	lost := o.insertEvent("after the backup", "{}")
+	o.waitStored(3)
+	f.Kill()
+	o.exec("ALTER TABLE outbox_cdc.outbox_receipt DROP CONSTRAINT unwritable")
+
+	f = o.startStreaming()
+	o.deliverAll()
+	f.stop()
+
+	o.expectPrune(pruned{Deleted: 3})
+	restore()
+
+	f = o.startStreaming()
+	o.expectIncident(f, "lost", []string{lost})
+	f.stop()
+
+	// The replacement of a slot looks for deleted rows.
+	o.dropSlot()
+	o.succeed("recover")
+	o.expectValue("false", "SELECT others_delete_rows::text FROM outbox_cdc.outbox_source")
+}
