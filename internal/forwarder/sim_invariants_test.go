@@ -78,7 +78,14 @@ func (s *simStream) checkOnceInOrder(m stream.MessageInfo) {
 	// the first part of the former leader's last batch, the stream drops that part as duplicates, and accepts
 	// the rest. Positions then say nothing about the order, so the commits themselves are compared.
 	followsAll := position.Compare(s.newestPosition) > 0
-	isInOrder := followsAll || s.isLate[position] && !s.hasRowCommittedAfter(position)
+	continuesRecovery := s.isLate[position] && !s.hasRowCommittedAfter(position)
+
+	// This is a documented limit. No expected sequence keeps a former leader's message out of a shared stream,
+	// nor tells its successor that the message has got ahead of a recovery.
+	isRecovery := ledger.Reason(m.Republished) == ledger.ReasonRecover
+	isOvertakenRecovery := s.shared && isRecovery && w.hasLateMessageAt(s.newestPosition)
+
+	isInOrder := followsAll || continuesRecovery || isOvertakenRecovery
 
 	switch {
 	case isDuplicate && !isAmbiguous && !s.isLate[earlier]:

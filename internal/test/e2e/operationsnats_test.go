@@ -199,11 +199,9 @@ func (s *site) consumedMessages() []arrival {
 
 	// In a shared stream, a hole within the receipt of the oldest message can pass for retention.
 	if s.orders.setup.isStreamShared && len(stored) > 0 {
-		const receiptSpan = 5 * time.Second
-
 		oldest := stored[0]
 
-		return slices.DeleteFunc(stored, func(a arrival) bool { return time.Duration(a.storedAt-oldest.storedAt) < receiptSpan })
+		return slices.DeleteFunc(stored, func(a arrival) bool { return time.Duration(a.storedAt-oldest.storedAt) < maxReceiptSpan })
 	}
 
 	// To delete the oldest message is to purge it.

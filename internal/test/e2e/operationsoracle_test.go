@@ -265,7 +265,8 @@ func (p *pipeline) readIncident(incident ledger.DamageItem) {
 
 	for _, entry := range p.entries() {
 		isNamed := slices.Contains(incident.EventIDs, entry.id)
-		isCovered := (isNamed && entry.hasNoRow()) || (incident.Unnamed && entry.isRowDeleted)
+		mayBeUnnamed := incident.Unnamed || entry.mayPassForPruned
+		isCovered := (isNamed && entry.hasNoRow()) || (mayBeUnnamed && entry.isRowDeleted)
 
 		switch {
 		case incident.Kind == ledger.Lost && isNamed && entry.fate == committed && !entry.hasNoRow() && p.setup.isStandard():

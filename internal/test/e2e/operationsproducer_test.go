@@ -52,6 +52,9 @@ type journalEntry struct {
 	// isPruned means that retention had deleted its row before the latest loss of messages.
 	isPruned bool
 
+	// mayPassForPruned means that its stream has been deleted, and that its receipt may have had a pruned row too.
+	mayPassForPruned bool
+
 	// isPurged and isInHole mean that an operator has purged or deleted a message of it.
 	isPurged bool
 	isInHole bool

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -21,6 +22,9 @@ import (
 
 // rowRetention is short enough for most rows to be gone by the next round.
 const rowRetention = "3s"
+
+// maxReceiptSpan is how far apart the messages of one receipt can be on a busy machine.
+const maxReceiptSpan = 5 * time.Second
 
 // readStored returns the outbox's messages that the stream has now. A work queue has none to speak of.
 func (p *pipeline) readStored() (stored []arrival) {
@@ -135,6 +139,30 @@ func (s *site) excusePrunedEvents() {
 	}
 
 	s.note("  %d pruned events are gone with the stream", excused)
+	s.orders.noteNeighborsOfPrunedEvents()
+}
+
+// noteNeighborsOfPrunedEvents allows for a limit in docs/GUARANTEES.md. A receipt records only that some of its rows were
+// pruned, so an incident does not name those that others have deleted.
+func (p *pipeline) noteNeighborsOfPrunedEvents() {
+	journal := p.entries()
+	arrivals := p.consumer.inStreamOrder()
+
+	for _, received := range arrivals {
+		if received.number < 0 || !journal[received.number].isRowDeleted {
+			continue
+		}
+
+		isPrunedNeighbor := func(other arrival) bool {
+			isNear := time.Duration(received.storedAt-other.storedAt).Abs() < maxReceiptSpan
+
+			return isNear && other.number >= 0 && journal[other.number].isPruned
+		}
+
+		if slices.ContainsFunc(arrivals, isPrunedNeighbor) {
+			journal[received.number].mayPassForPruned = true
+		}
+	}
 }
 
 // expectRowsPruned checks that the seed has put retention to the test.
