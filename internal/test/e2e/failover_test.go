@@ -246,7 +246,7 @@ func TestPromotionHidesNoUnpublishedRefill(t *testing.T) {
 		p.succeed("recover")
 		p.query(makeUnpublishableSQL, first)
 
-		p.failOverLagging(func() {
+		p.failOverUnsynchronized(func() {
 			lagging := p.startStreaming()
 			p.waitStored(1)
 			lagging.Kill()

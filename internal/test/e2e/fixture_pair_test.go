@@ -135,6 +135,14 @@ func (p *pair) failOverLagging(lag func()) {
 	p.tb.Helper()
 
 	p.waitStandby()
+	p.failOverUnsynchronized(lag)
+}
+
+// failOverUnsynchronized is like failOverLagging, but does not wait for PostgreSQL to synchronize the slot.
+func (p *pair) failOverUnsynchronized(lag func()) {
+	p.tb.Helper()
+
+	p.waitReplayed()
 	p.link.Cut()
 
 	lag()

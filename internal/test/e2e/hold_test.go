@@ -282,7 +282,7 @@ func TestPromotionLosesNoHeldEventOfAWorkQueue(t *testing.T) {
 	consumed := p.insertEvent("other", "{}")
 	newest := p.insertEvent("other", "{}")
 
-	p.failOverLagging(func() {
+	p.failOverUnsynchronized(func() {
 		lagging := p.startStreaming()
 		p.waitLastSequence(2)
 		lagging.Kill()
@@ -309,7 +309,7 @@ func TestPromotionAndRollbackRepeatNoReleasedEvent(t *testing.T) {
 	p.insertEvent("a", "{}")
 	p.exec(correctTopicsSQL)
 
-	p.failOverLagging(func() {
+	p.failOverUnsynchronized(func() {
 		lagging := p.startStreaming()
 		p.succeed("dead-letter", "retry", "--all")
 		p.waitStored(2)
