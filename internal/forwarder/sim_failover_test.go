@@ -229,3 +229,45 @@ func TestFailoverHidesNoUnpublishedRefill(t *testing.T) {
 		})
 	}
 }
+
+// A refill leaves out the first event, and a failover loses both the rewind and the incident. The next leader notices
+// that only because the newest receipt's message has moved. So the refill must not add an event in its place.
+func TestRefillAddsNoEventThatHidesALoss(t *testing.T) {
+	runScenario(t, func(w *world, p *process) {
+		db := w.postgres
+		w.useUUIDs()
+
+		deleteRow := func(name string) {
+			db.commit()
+			db.deletions[name] = db.endLSN
+		}
+
+		db.commit("first")
+		w.wait(time.Minute)
+
+		slotLSN := db.confirmedLSN
+		db.commit("only in the slot")
+		w.wait(time.Minute)
+
+		// The second event is lost. Its position remains as the mark of a receipt.
+		deleteRow("only in the slot")
+		w.stream.rollBack(1)
+		w.wait(time.Minute)
+
+		db.commit("last")
+		w.wait(time.Minute)
+		p.kill()
+
+		// A stale slot sends the lost event again.
+		deleteRow("first")
+		db.staleLSN = slotLSN
+		db.promoteWithStaleSlot()
+
+		w.stream.rollBack(0)
+		w.failOverAfter(func() {})
+
+		w.startProcess()
+		w.wait(time.Minute)
+		w.checkNoLoss()
+	})
+}
