@@ -140,7 +140,9 @@ func (t simTables) storeDeadLetters(_ context.Context, batch deadletter.Batch) (
 			}
 		}
 
-		if t.world.failsOneIn(10) {
+		if t.world.failsOneIn(10) || db.losesNextDeadLetterResponse {
+			db.losesNextDeadLetterResponse = false
+
 			return errConnectionLost
 		}
 

@@ -271,3 +271,26 @@ func TestRefillAddsNoEventThatHidesALoss(t *testing.T) {
 		w.checkNoLoss()
 	})
 }
+
+// The leader stores a lost dead letter again, but gets no response. Before it repeats the statement, an operator
+// discards that dead letter. The discard is no evidence yet, because the standby server has neither.
+func TestSlotWaitsForAnUnconfirmedDeadLetter(t *testing.T) {
+	runScenario(t, func(w *world, p *process) {
+		db := w.postgres
+		p.kill()
+
+		db.commit(poisonSuffix, "later")
+		w.failOverAfter(func() {})
+
+		db.addSynchronousStandby(0).stoppedUntil = time.Now().Add(time.Hour)
+		db.stallLSN = db.endLSN
+		db.losesNextDeadLetterResponse = true
+
+		w.startProcess()
+		for len(db.deadLetters) == 0 {
+			w.wait(time.Millisecond)
+		}
+
+		w.discard(allDeadLetters)
+	})
+}

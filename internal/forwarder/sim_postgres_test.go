@@ -83,6 +83,9 @@ type simPostgres struct {
 	deadLetterSequence int64
 	deadLetterDelay    time.Duration
 
+	// losesNextDeadLetterResponse fails the next write of dead letters after its commit.
+	losesNextDeadLetterResponse bool
+
 	// deletions and replays map the name of a row to the end of the commit that deleted or requested it.
 	deletions map[string]pglogrepl.LSN
 	replays   map[string]pglogrepl.LSN
