@@ -214,8 +214,12 @@ func TestRecoverReplacesAStaleSlotAfterFailback(t *testing.T) {
 	switchOver(second, first)
 	o.insert("c", 3)
 
-	o.start("--recover=false").WaitLine(`"hint":"outbox-cdc recover`, 2*testenv.Timeout)
+	failed := o.start("--recover=false")
+	failed.WaitLine(`"hint":"outbox-cdc recover`, 2*testenv.Timeout)
 	expectError(t, o.run("check"), exitOperator, "slot", "outbox-cdc recover")
+
+	// If this process is still retrying, it competes with the next one for the new slot.
+	failed.Kill()
 
 	o.run("recover").WaitExit(exitOK, 2*testenv.Timeout)
 	o.startStreaming("--recover=false")
