@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -92,7 +93,12 @@ func TestLastingFailureKeepsVerdictAndLogSteady(t *testing.T) {
 			o.insert("before", 1)
 			o.deliverAll()
 
-			failure.cause(o)
+			if failure.verdict == "slot-undecodable" {
+				o.failLeaderAlone(forwarders[1], failure.cause)
+			} else {
+				failure.cause(o)
+			}
+
 			o.insert("after", 1)
 
 			// The administrators' logins do not run into the failure themselves.
@@ -104,6 +110,21 @@ func TestLastingFailureKeepsVerdictAndLogSteady(t *testing.T) {
 			}
 		})
 	}
+}
+
+// failLeaderAlone causes a failure of decoding, and freezes the standby until the leader has reported it.
+//
+// The verdict is steady only from that report on. Before, the status command may find the row by itself while the
+// leader is still decoding. PostgreSQL also frees the slot before the leader learns of the failure, so the standby
+// could take over without knowing of it, and look healthy until it gets to the same row.
+func (o steadyOutbox) failLeaderAlone(standby *forwarder, cause func(steadyOutbox)) {
+	o.tb.Helper()
+
+	standby.Signal(syscall.SIGSTOP)
+	defer standby.Signal(syscall.SIGCONT)
+
+	cause(o)
+	o.expectValue("slot-undecodable", "SELECT coalesce(leader ->> 'code', '') FROM outbox_cdc.outbox_source")
 }
 
 // expectSteadyVerdict waits for a verdict, and then samples the status during several attempts to deliver.
