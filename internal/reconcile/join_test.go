@@ -56,10 +56,13 @@ func TestJoinGivesWayToDDL(t *testing.T) {
 func TestJoinNamesTheTempFileLimit(t *testing.T) {
 	t.Parallel()
 
-	// The IDs of this receipt exceed the memory of a hash join.
+	// The IDs of these receipts exceed the memory of a hash join. Without compression, they would take 200 MB of
+	// storage and as much WAL, which a busy machine does not write within the timeout.
 	const fillSQL = `
+		ALTER TABLE outbox_cdc.outbox_receipt ALTER event_ids SET STORAGE EXTENDED;
+
 		INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids)
-		SELECT 'shop', 'skipped', ARRAY(SELECT lpad(n || ':' || i, 1000) FROM generate_series(1, 2000) i)
+		SELECT 'shop', 'skipped', ARRAY(SELECT n || ':' || i || repeat(' ', 1000) FROM generate_series(1, 2000) i)
 		FROM generate_series(1, 100) n`
 
 	o := newOutbox(t, outboxtest.Options{})

@@ -201,7 +201,8 @@ func Exec(tb testing.TB, databaseURL string, statements ...string) {
 
 	for _, sql := range statements {
 		if _, err := conn.Exec(ctx, sql); err != nil {
-			tb.Fatalf("%s: %v", sql, err)
+			// The summary of a test run has only the first line.
+			tb.Fatalf("%v, in: %s", err, sql)
 		}
 	}
 }
