@@ -86,6 +86,9 @@ type simPostgres struct {
 	// losesNextDeadLetterResponse fails the next write of dead letters after its commit.
 	losesNextDeadLetterResponse bool
 
+	// rejectsReceipts fails every write of a leader's receipt.
+	rejectsReceipts bool
+
 	// deletions and replays map the name of a row to the end of the commit that deleted or requested it.
 	deletions map[string]pglogrepl.LSN
 	replays   map[string]pglogrepl.LSN
