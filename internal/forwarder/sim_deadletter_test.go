@@ -24,6 +24,7 @@ type simDeadLetter struct {
 	row      simEvent
 	key      deadletter.Key
 	isHeld   bool
+	isRetry  bool
 
 	storedLSN   pglogrepl.LSN
 	queuedLSN   pglogrepl.LSN
@@ -174,6 +175,7 @@ func (db *simPostgres) insertDeadLetter(e deadletter.Entry) {
 	}
 
 	if retried := db.deadLetterNumbered(e.Retried); retried != nil {
+		d.isRetry = true
 		d.turn = retried.turn
 		retried.resolvedLSN = cmp.Or(retried.resolvedLSN, db.endLSN)
 	}
@@ -215,6 +217,20 @@ func (t simTables) readHolds(_ context.Context, _ string, released []int64) (hol
 	})
 
 	return holds, err
+}
+
+func (t simTables) readFailedRetries(_ context.Context, _ string, releaseLSN pglogrepl.LSN) (failures []deadletter.FailedRetry, err error) {
+	err = t.process.postgresRequest(func() error {
+		for _, d := range t.postgres.deadLetters {
+			if d.isRetry && d.key != 0 && d.position.CommitLSN == releaseLSN {
+				failures = append(failures, deadletter.FailedRetry{Key: d.key, Position: d.position})
+			}
+		}
+
+		return nil
+	})
+
+	return failures, err
 }
 
 func (t simTables) readCopies(_ context.Context, numbers []int64) ([]*decode.Event, error) {
@@ -464,5 +480,40 @@ func TestFailedRetryCopiesNoHeldEvent(t *testing.T) {
 		if rows := len(w.postgres.deadLetters); rows != heldEvents+2 {
 			w.t.Errorf("%d rows, want one for each held event and each attempt", rows)
 		}
+	})
+}
+
+// A retry fails again, so the leader passes over the held event behind it. The next leader finds a later message
+// and a removed one, and must not conclude that the held event was published too.
+func TestDiscardDoesNotHideAFailedRetry(t *testing.T) {
+	runScenario(t, func(w *world, p *process) {
+		w.commitTo("1", poisonSuffix)
+		w.commitTo("2", "corrected"+poisonSuffix)
+		w.commitTo("2", "consumed")
+		w.commitTo("1", "held")
+		w.commitTo("2", "last")
+		w.wait(time.Minute)
+
+		// The rate limit leaves time for a receipt after the first message, which is the last that the leader stores.
+		p.kill()
+		w.isCorrected["corrected"+poisonSuffix] = true
+		w.retry(allDeadLetters, false)
+
+		leader := w.startProcess()
+		leader.forwarder.cfg.MaxRate = 0.2
+		w.wait(3 * time.Second)
+		w.postgres.rejectsReceipts = true
+		w.wait(time.Minute)
+
+		leader.kill()
+		w.postgres.rejectsReceipts = false
+
+		w.stream.consume(2)
+		w.discard(allDeadLetters)
+
+		w.startProcess()
+		w.wait(time.Minute)
+		w.checkConvergence()
+		w.checkNoLoss()
 	})
 }
