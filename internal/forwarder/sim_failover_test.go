@@ -70,6 +70,43 @@ func TestHeldEventIsNotTakenForARemovedMessage(t *testing.T) {
 	}
 }
 
+// The promoted slot has passed the event of the removed message, so one event remains for one removed sequence.
+func TestPassedEventDoesNotStandInForAnother(t *testing.T) {
+	for name, row := range map[string]string{"held": "held", "too large": "second" + poisonSuffix} {
+		t.Run(name, func(t *testing.T) {
+			runScenario(t, func(w *world, p *process) {
+				db := w.postgres
+
+				w.commitTo("1", poisonSuffix)
+				w.wait(time.Minute)
+				p.kill()
+
+				db.commit("consumed")
+				passedLSN := db.endLSN
+
+				w.aggregateIDs["held"] = "1"
+				db.commit(row, "last")
+
+				w.failOverAfter(func() { w.stream.consume(1) })
+				db.confirmedLSN = passedLSN
+
+				// The event has no receipt, so it is published again as part of a gap.
+				delete(w.stream.delivered, delivery{row: "consumed"})
+				w.recordGap(ledger.Stored)
+
+				w.startProcess()
+				w.wait(time.Minute)
+				w.resolveAll()
+				w.wait(time.Minute)
+
+				if !w.stream.has(delivery{row: row}) {
+					w.t.Errorf("row %s is lost", row)
+				}
+			})
+		})
+	}
+}
+
 // The events do not fit into the window, and the newest message is an orphan, whose event never arrives.
 func TestFailoverRepeatsNoRemovedMessage(t *testing.T) {
 	const consumed = 50

@@ -298,6 +298,35 @@ func TestPromotionLosesNoHeldEventOfAWorkQueue(t *testing.T) {
 	p.expectFetched("worker", []string{newest, held, consumed})
 }
 
+// This time, the promoted slot has passed the consumed event, so the held event is the only one that could account for
+// the removed message.
+func TestPromotedSlotHidesNoHeldEvent(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	p := newPair(t, testenv.SharedNATS(t), definedWith("--no-failover"))
+	p.recreateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.WorkQueuePolicy })
+	p.prepareHoldAndSlotCopy()
+
+	consumed := p.insertEvent("other", "{}")
+	passedLSN := p.value("SELECT pg_current_wal_lsn()::text")
+	held := p.insertEvent("a", "{}")
+	p.insertEvent("other", "{}")
+
+	p.failOverUnsynchronized(func() {
+		lagging := p.startStreaming()
+		p.waitLastSequence(2)
+		lagging.Kill()
+	})
+
+	// Patroni advances the slot of a standby server in this way.
+	p.query("SELECT pg_replication_slot_advance($1, $2::text::pg_lsn)::text", p.slot, passedLSN)
+	p.consume([]string{consumed})
+
+	p.startStreaming()
+	p.expectValue(held, "SELECT coalesce(max(event_id), '') FROM "+deadLetterTable+" WHERE reason_code = 'held'")
+}
+
 // The failover loses the record that an event was held and released. The stream then loses its message, so the event
 // is queued at the position of its release, and the slot sends it too.
 func TestPromotionAndRollbackRepeatNoReleasedEvent(t *testing.T) {
