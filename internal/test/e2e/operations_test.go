@@ -129,6 +129,9 @@ type site struct {
 	addedSlots []string
 
 	history []string
+
+	// replacedTable is the name that the table had when it was replaced in this round, or "".
+	replacedTable string
 }
 
 func newSite(t *testing.T, seed uint64, setup outboxSetup) *site {
@@ -163,6 +166,8 @@ func (s *site) pipelines() []*pipeline { return []*pipeline{s.orders, s.refunds}
 // play applies the operations, reacts to them, and checks the result.
 func (s *site) play(operations round) {
 	s.t.Helper()
+
+	s.replacedTable = ""
 
 	for _, operation := range operations {
 		s.endOutages(operation.cannotRunDuring...)

@@ -229,6 +229,10 @@ func (p *pipeline) follow(step string) {
 	case namedRunbook.MatchString(step):
 		p.followRunbook(step)
 
+	case p.site.replacedTable != "" && strings.Contains(step, "give its name to the one that has replaced it"):
+		// The new table was renamed before it was ever published, so only the operator knows its name.
+		p.site.renameTableTo(strings.TrimPrefix(p.site.replacedTable, "public."))
+
 	default:
 		// None of the operations should leave a decision to the operator.
 		p.site.failf("the hint is a sentence that names no runbook: %s", step)

@@ -327,8 +327,10 @@ func (s *site) dropPublication() {
 }
 
 func (s *site) renameTable() {
-	name := testenv.UniqueName("events")
+	s.renameTableTo(testenv.UniqueName("events"))
+}
 
+func (s *site) renameTableTo(name string) {
 	s.producer.paused(func() {
 		s.exec("ALTER TABLE " + s.table + " RENAME TO " + name)
 		s.table = "public." + name
@@ -377,6 +379,7 @@ func (s *site) replaceTable(fillSQL string) {
 	}
 
 	s.exec("BEGIN;" + strings.Join(statements, ";") + "; COMMIT")
+	s.replacedTable = s.table
 }
 
 func (s *site) addColumn() {
