@@ -114,7 +114,7 @@ func TestLastingFailureKeepsVerdictAndLogSteady(t *testing.T) {
 
 // failLeaderAlone causes a failure of decoding, and freezes the standby until the leader has reported it.
 //
-// The verdict is steady only from that report on. Before, the status command may find the row by itself while the
+// The verdict is steady only from that report on. Before, the status command may find the row in its own count while the
 // leader is still decoding. PostgreSQL also frees the slot before the leader learns of the failure, so the standby
 // could take over without knowing of it, and look healthy until it gets to the same row.
 func (o steadyOutbox) failLeaderAlone(standby *forwarder, cause func(steadyOutbox)) {
