@@ -324,9 +324,7 @@ func TestSlotWaitsForAnUnconfirmedDeadLetter(t *testing.T) {
 		db.losesNextDeadLetterResponse = true
 
 		w.startProcess()
-		for len(db.deadLetters) == 0 {
-			w.wait(time.Millisecond)
-		}
+		w.waitUntil(func() bool { return len(db.deadLetters) > 0 })
 
 		w.discard(allDeadLetters)
 	})

@@ -57,7 +57,7 @@ func TestJoinNamesTheTempFileLimit(t *testing.T) {
 	t.Parallel()
 
 	// The IDs of these receipts exceed the memory of a hash join. Without compression, they would take 200 MB of
-	// storage and as much WAL, which a busy machine does not write within the timeout.
+	// storage and as much WAL, which is slow on a busy machine.
 	const fillSQL = `
 		ALTER TABLE outbox_cdc.outbox_receipt ALTER event_ids SET STORAGE EXTENDED;
 
