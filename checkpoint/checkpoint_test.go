@@ -79,7 +79,7 @@ func must(t *testing.T, err error) {
 func TestConfirmationNeedsAckReceiptAndStandby(t *testing.T) {
 	server := &fakeServer{startLSN: 100, state: StandbyState{Names: "db2", ReplicatedLSN: 1000}}
 	confirmer := server.newConfirmer(true)
-	recorder := NewRecorder(confirmer, server, Receipt{Number: 7}, 1)
+	recorder := NewRecorder(confirmer, server, Receipt{Number: 7}, 1, 4242)
 	tracker := NewTracker(confirmer, recorder)
 
 	tracker.AddEvent()
@@ -162,7 +162,7 @@ func TestConfirmLimit(t *testing.T) {
 
 func TestPendingReceiptsHoldBackThePublisher(t *testing.T) {
 	server := &fakeServer{}
-	recorder := NewRecorder(server.newConfirmer(true), server, Receipt{}, 1)
+	recorder := NewRecorder(server.newConfirmer(true), server, Receipt{}, 1, 4242)
 	recorder.Add(Mark{}, Event{ID: string(make([]byte, maxPendingBytes))})
 
 	canceled, cancel := context.WithCancel(t.Context())

@@ -12,7 +12,7 @@ import (
 // Store keeps the receipts of one outbox.
 type Store interface {
 	// Append stores a receipt durably. It must fail unless r.Number directly follows the number of the
-	// newest stored receipt, which shuts out a former leader.
+	// newest stored receipt, and r.Timeline and r.WalsenderPID are current. That shuts out a former leader.
 	Append(ctx context.Context, r Receipt) error
 }
 
@@ -35,6 +35,10 @@ type Receipt struct {
 	// Timeline, unless zero, is the only timeline on which the receipt may be stored. A server that has
 	// been promoted since may not have the events.
 	Timeline uint32
+
+	// WalsenderPID, unless zero, identifies the session that writes the receipt. The receipt may not be
+	// stored after another session has begun, because that session has already decided where to resume.
+	WalsenderPID uint32
 
 	// IdleAt, if set, is a time at which the outbox had published nothing after Mark. The next leader
 	// need not read the messages that other publishers have stored before then.

@@ -30,7 +30,9 @@ const (
 type Recorder struct {
 	confirmer *Confirmer
 	store     Store
-	timeline  uint32
+
+	timeline     uint32
+	walsenderPID uint32
 
 	// flushNow wakes Run, and flushed wakes WaitForCapacity.
 	flushNow signal
@@ -66,12 +68,13 @@ type pendingReceipt struct {
 }
 
 // NewRecorder returns a recorder that continues after the newest stored receipt, which is zero if there
-// is none. timeline is the server's current one.
-func NewRecorder(confirmer *Confirmer, store Store, newest Receipt, timeline uint32) *Recorder {
+// is none. timeline and walsenderPID identify the session in each [Receipt].
+func NewRecorder(confirmer *Confirmer, store Store, newest Receipt, timeline, walsenderPID uint32) *Recorder {
 	return &Recorder{
 		confirmer:    confirmer,
 		store:        store,
 		timeline:     timeline,
+		walsenderPID: walsenderPID,
 		flushNow:     newSignal(),
 		flushed:      newSignal(),
 		storedNumber: newest.Number,
@@ -131,6 +134,7 @@ func (r *Recorder) addLocked(mark Mark, events ...Event) *pendingReceipt {
 				FirstSequence: r.lastSequence + 1,
 				FinishedLSN:   r.finishedLSN,
 				Timeline:      r.timeline,
+				WalsenderPID:  r.walsenderPID,
 			},
 			stored: make(chan struct{}),
 		}
