@@ -42,6 +42,9 @@ type trackedStream struct {
 	server          streamServer
 	duplicateWindow time.Duration
 
+	// clockTolerance is the margin in [checkpoint.Mark.MessageBefore].
+	clockTolerance time.Duration
+
 	// The remaining fields serve readback.go.
 	orphans orphanFinder
 
@@ -112,7 +115,7 @@ func (s *trackedStream) publish(ctx context.Context, messages []*sink.Message) (
 	}
 
 	s.end.applyAck(ack)
-	s.mark.raiseToMessage(ack.Sequence, ack.MessageID, serverID, sentAt)
+	s.mark.raiseToMessage(ack.Sequence, ack.MessageID, serverID, sentAt, s.server.latestNow().Add(s.clockTolerance))
 
 	return ack, err
 }
@@ -222,6 +225,8 @@ func (s *trackedStream) check(ctx context.Context) (sink.StreamStatus, error) {
 
 // verify fails unless the stream accepts events, and has not lost the message at the mark.
 func (s *trackedStream) verify(ctx context.Context) (sink.StreamStatus, error) {
+	requestedAt := time.Now()
+
 	status, err := s.conn.Check(ctx)
 	if err != nil {
 		return status, err
@@ -230,7 +235,7 @@ func (s *trackedStream) verify(ctx context.Context) (sink.StreamStatus, error) {
 	s.duplicateWindow = status.DuplicateWindow
 
 	// The ID is read before the message, so a message is never ascribed to a later process than its own.
-	server := streamServer{time: status.ServerTime, checkedAt: time.Now()}
+	server := streamServer{time: status.ServerTime, requestedAt: requestedAt, checkedAt: time.Now()}
 	if server.id, err = ledger.ServerAtRisk(ctx, s.conn, status); err != nil {
 		return status, err
 	}
@@ -261,6 +266,11 @@ func (s *trackedStream) reviseMark(status sink.StreamStatus, messageState ledger
 	// later purge would make the stream look like a new one that never had the mark's message.
 	hasStreamChanged := s.mark.Sequence > 0 && !s.mark.IsOfStream(status.CreatedAt)
 	s.mark.StreamCreatedAt = status.CreatedAt
+
+	// If the stream is a copy, the message has a new time.
+	if hasStreamChanged {
+		s.mark.MessageBefore = time.Time{}
+	}
 
 	if s.inference.isActive {
 		return
@@ -328,14 +338,15 @@ func (m *highWaterMark) raiseToEvent(systemID string, event checkpoint.Event) {
 	}
 }
 
-// raiseToMessage advances the mark's sequence, unless it is already past the message. serverID and storedAt
+// raiseToMessage advances the mark's sequence, unless it is already past the message. The other arguments
 // are as in [checkpoint.Mark].
-func (m *highWaterMark) raiseToMessage(sequence uint64, messageID, serverID string, storedAt time.Time) {
+func (m *highWaterMark) raiseToMessage(sequence uint64, messageID, serverID string, storedAt, storedBefore time.Time) {
 	if sequence > m.Sequence {
 		m.Sequence = sequence
 		m.MessageID = messageID
 		m.ServerID = serverID
 		m.MessageAt = storedAt
+		m.MessageBefore = storedBefore
 	}
 }
 
@@ -370,14 +381,21 @@ type streamServer struct {
 	// messages are ascribed to the former process. That errs toward republishing them.
 	id string
 
-	// time is what the server's clock showed at checkedAt.
-	time      time.Time
-	checkedAt time.Time
+	// time is what the server's clock showed at some moment between requestedAt and checkedAt.
+	time        time.Time
+	requestedAt time.Time
+	checkedAt   time.Time
 }
 
 // now estimates the server's clock, which dates the messages and may differ from that of this process.
+// The estimate is never too late.
 func (s streamServer) now() time.Time {
 	return s.time.Add(time.Since(s.checkedAt))
+}
+
+// latestNow is like now, but is never too early.
+func (s streamServer) latestNow() time.Time {
+	return s.time.Add(time.Since(s.requestedAt))
 }
 
 // streamEnd tracks the last sequence of the stream, and whether other publishers write to it too.

@@ -89,6 +89,8 @@ CREATE TABLE IF NOT EXISTS {schema}.outbox_receipt (
   last_message_id   text        NOT NULL DEFAULT '',
   last_message_at   timestamptz,
   stream_created_at timestamptz,
+  -- last_message_at may be too early. The last message was certainly stored before this time.
+  last_message_before timestamptz,
   -- The nats-server process that may have the last message only in memory, if any.
   server_id         text        NOT NULL DEFAULT '',
   -- If set, the source had published nothing after last_seq as of this time.

@@ -75,68 +75,104 @@ type Stream interface {
 // CheckContinuity finds the newest receipt that the stream agrees with. It changes nothing, and is safe
 // while a leader is publishing. The number of requests is logarithmic in the number of receipts.
 func CheckContinuity(ctx context.Context, receipts history, reader Stream) (Continuity, error) {
+	return CheckContinuityOnTimeline(ctx, receipts, reader, 0)
+}
+
+// CheckContinuityOnTimeline is [CheckContinuity] for a leader that resumes on a PostgreSQL timeline. It also
+// detects a rollback that an earlier leader has repaired, if a failover has lost the record of that repair.
+//
+// The repair may have left out an event whose row was deleted. If a message of another publisher has taken its
+// place, the following messages are back at their former sequences, and only their times give the rollback away.
+// Times are compared only for the events of earlier timelines, so that a wrong clock has no effect otherwise.
+func CheckContinuityOnTimeline(ctx context.Context, receipts history, reader Stream, timeline uint32) (Continuity, error) {
 	// Read the receipt first. One written after the stream's status would look like a rollback.
 	newest, err := receipts.Latest(ctx, AnyNumber)
 	if err != nil {
 		return Continuity{}, err
 	}
 
-	return CheckContinuityFrom(ctx, newest, receipts, reader)
+	return lossSearch{receipts: receipts, reader: reader, timeline: timeline}.run(ctx, newest)
 }
 
 // CheckContinuityFrom is [CheckContinuity] for a caller that has read the newest receipt. It queries
 // PostgreSQL only after a loss.
 func CheckContinuityFrom(ctx context.Context, newest Receipt, receipts history, reader Stream) (Continuity, error) {
-	status, err := reader.Status(ctx)
-	if err != nil {
+	return lossSearch{receipts: receipts, reader: reader}.run(ctx, newest)
+}
+
+// lossSearch looks for the last receipt from before a loss.
+type lossSearch struct {
+	receipts history
+	reader   Stream
+
+	// timeline is that of the resuming leader, or zero.
+	timeline uint32
+
+	// status is set by run.
+	status sink.StreamStatus
+}
+
+func (s lossSearch) run(ctx context.Context, newest Receipt) (c Continuity, err error) {
+	if s.status, err = s.reader.Status(ctx); err != nil {
 		return Continuity{}, err
 	}
 
-	c := Continuity{Stream: status, Newest: newest, Valid: newest}
+	c = Continuity{Stream: s.status, Newest: newest, Valid: newest}
 
-	state, err := MessageStateOf(ctx, reader, status, newest.Mark)
+	state, err := s.stateOf(ctx, newest.Mark)
 	if err != nil || !state.IsLoss() {
 		return c, err
 	}
-
-	search := lossSearch{receipts: receipts, reader: reader, status: status}
 
 	// One power failure can cause two kinds of loss. Suppose that the stream had reached sequence 100,
 	// its index on disk 90, and its messages on disk 80. Sequences 91 to 100 are then Revoked: the stream
 	// will use them again. Messages 81 to 90 have Vanished: their sequences stay taken, but are empty.
 	if state == Revoked {
-		if c.Valid, state, err = search.lastUnrevoked(ctx, newest); err != nil {
+		if c.Valid, state, err = s.lastUnrevoked(ctx, newest); err != nil {
 			return Continuity{}, err
 		}
 	}
 
 	if state == Vanished {
-		if c.Valid, state, err = search.lastSurviving(ctx, c.Valid, newest); err != nil {
+		if c.Valid, state, err = s.lastSurviving(ctx, c.Valid, newest); err != nil {
 			return Continuity{}, err
 		}
 	}
 
 	c.isValidKept = state == Kept
 	c.Outcome = RolledBack
-	if c.Valid.Mark.Sequence == 0 && isDifferentStream(status, newest.Mark) {
+	if c.Valid.Mark.Sequence == 0 && isDifferentStream(s.status, newest.Mark) {
 		c.Outcome = Recreated
 	}
 
 	return c, nil
 }
 
-// lossSearch looks for the last receipt from before a loss. Its methods return that receipt, and the
-// state of the receipt's last message.
-type lossSearch struct {
-	receipts history
-	reader   Stream
-	status   sink.StreamStatus
+// stateOf is [MessageStateOf], except that a message from before a failover is Revoked if it has been stored again.
+func (s lossSearch) stateOf(ctx context.Context, mark Mark) (MessageState, error) {
+	state, err := MessageStateOf(ctx, s.reader, s.status, mark)
+
+	// A copy of a stream gives all messages new times.
+	hasComparableTime := !mark.MessageBefore.IsZero() && !isDifferentStream(s.status, mark)
+	predatesFailover := mark.Position.Timeline < s.timeline
+
+	if err != nil || state != Kept || !predatesFailover || !hasComparableTime {
+		return state, err
+	}
+
+	message, err := s.reader.Message(ctx, mark.Sequence)
+	if err == nil && message != nil && !message.StoredAt.Before(mark.MessageBefore) {
+		return Revoked, nil
+	}
+
+	return state, err
 }
 
-// lastUnrevoked finds the newest receipt whose sequence the stream has not released for reuse.
+// lastUnrevoked finds the newest receipt whose sequence the stream has not released for reuse. Like the
+// following methods, it also returns the state of the last message of that receipt.
 func (s lossSearch) lastUnrevoked(ctx context.Context, revoked Receipt) (Receipt, MessageState, error) {
 	return s.bisect(ctx, Receipt{}, revoked.Number, func(mark Mark) (bool, error) {
-		state, err := MessageStateOf(ctx, s.reader, s.status, mark)
+		state, err := s.stateOf(ctx, mark)
 
 		return state != Revoked, err
 	})
@@ -195,7 +231,7 @@ func (s lossSearch) bisect(ctx context.Context, good Receipt, bad int64, survive
 		}
 	}
 
-	state, err := MessageStateOf(ctx, s.reader, s.status, good.Mark)
+	state, err := s.stateOf(ctx, good.Mark)
 
 	return good, state, err
 }

@@ -277,3 +277,36 @@ func TestPromotionHidesNoUnpublishedRefill(t *testing.T) {
 		expectIDs(t, p.publishedIDs(), append(p.idsOf("second"), first))
 	})
 }
+
+// A leader repairs a rollback, but the row of one event is gone. A message of another publisher takes its place, so
+// the stream again ends as the newest receipt says. The failover loses the record of the repair.
+func TestPromotionHidesNoRollbackOfASharedStream(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	server := testenv.NATS(t)
+	p := newPair(t, server.URL(), definedWith("--no-failover"))
+
+	p.deliverAndStop("kept", 1)
+	snapshot := testenv.SnapshotStores(t, server)
+
+	deleted := p.insertEvent("deleted", "{}")
+	p.deliverAndStop("last", 1)
+	p.advanceSlot()
+	p.copySlot()
+
+	snapshot.PowerFailure()
+	p.query("DELETE FROM outbox WHERE event_id = $1", deleted)
+
+	if _, err := testenv.JetStream(t, p.natsURL).Publish(t.Context(), p.stream+".foreign", nil); err != nil {
+		t.Fatal(err)
+	}
+
+	p.failOverUnsynchronized(func() {
+		lagging := p.startStreaming()
+		p.waitMessageCount(3)
+		lagging.Kill()
+	})
+
+	p.expectIncident(p.startStreaming("--recover=false"), "lost", []string{deleted})
+}
