@@ -84,6 +84,9 @@ func CheckContinuity(ctx context.Context, receipts history, reader Stream) (Cont
 // The repair may have left out an event whose row was deleted. If a message of another publisher has taken its
 // place, the following messages are back at their former sequences, and only their times give the rollback away.
 // Times are compared only for the events of earlier timelines, so that a wrong clock has no effect otherwise.
+//
+// A complete repair has new times too. It is rewound again, and its messages are read back. That is not possible
+// once consumers have removed them, so times are compared only in a stream that removes just its oldest messages.
 func CheckContinuityOnTimeline(ctx context.Context, receipts history, reader Stream, timeline uint32) (Continuity, error) {
 	// Read the receipt first. One written after the stream's status would look like a rollback.
 	newest, err := receipts.Latest(ctx, AnyNumber)
@@ -156,7 +159,7 @@ func (s lossSearch) stateOf(ctx context.Context, mark Mark) (MessageState, error
 	hasComparableTime := !mark.MessageBefore.IsZero() && !isDifferentStream(s.status, mark)
 	predatesFailover := mark.Position.Timeline < s.timeline
 
-	if err != nil || state != Kept || !predatesFailover || !hasComparableTime {
+	if err != nil || state != Kept || !predatesFailover || !hasComparableTime || !s.status.RemovesOnlyOldest() {
 		return state, err
 	}
 

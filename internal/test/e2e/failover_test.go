@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/nats-io/nats.go/jetstream"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -309,4 +311,36 @@ func TestPromotionHidesNoRollbackOfASharedStream(t *testing.T) {
 	})
 
 	p.expectIncident(p.startStreaming("--recover=false"), "lost", []string{deleted})
+}
+
+// The failover loses the record of a complete repair. The messages have new times, but a consumer has removed some,
+// so a second repair could not read them back.
+func TestPromotionRepeatsNoRepairOfAWorkQueue(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	server := testenv.NATS(t)
+	p := newPair(t, server.URL(), definedWith("--no-failover"))
+	p.recreateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.WorkQueuePolicy })
+
+	p.deliverAndStop("kept", 1)
+	snapshot := testenv.SnapshotStores(t, server)
+
+	p.deliverAndStop("repaired", 3)
+	p.advanceSlot()
+	p.copySlot()
+	snapshot.PowerFailure()
+
+	p.failOverUnsynchronized(func() {
+		lagging := p.startStreaming()
+		p.waitLastSequence(4)
+		lagging.Kill()
+	})
+
+	p.consume(p.rows()[:3])
+	p.startStreaming()
+	p.insert("new", 1)
+	p.deliverAll()
+
+	p.waitLastSequence(5)
 }
