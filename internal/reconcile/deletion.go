@@ -60,6 +60,18 @@ func (b baseline) recordDeletions(ctx context.Context, delivered []ledger.Delive
 	return b.ledger.Deletions.Record(ctx, deleted)
 }
 
+// recordDeletionsWithoutSlot is recordDeletions for an outbox whose slot is lost.
+//
+// If the table has been replaced too, the rows that the former one received last may be gone for good. The new
+// table may have issued the same IDs again by now, so a row with such an ID does not show that they were copied.
+func (b baseline) recordDeletionsWithoutSlot(ctx context.Context, delivered []ledger.DeliveredRow) error {
+	if b.hasFormerTable() && len(delivered) > 0 {
+		return b.ledger.Deletions.Record(ctx, delivered)
+	}
+
+	return b.recordDeletions(ctx, delivered)
+}
+
 // LogUnnamedLoss logs that events may be lost whose IDs are unknown, because neither a slot nor a row
 // is left to name them.
 func LogUnnamedLoss(log *slog.Logger, hint string) {
