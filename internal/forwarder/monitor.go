@@ -69,7 +69,7 @@ func (m *ledgerMonitor) isHeadReadDue() bool {
 }
 
 // readHead looks for new requests. It returns [ledger.ErrConflict] if the newest receipt
-// is not the expected one, as when a former leader's last write has committed late.
+// is not the expected one, as when a command has appended one.
 func (m *ledgerMonitor) readHead(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
 	defer cancel()
