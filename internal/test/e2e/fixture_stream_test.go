@@ -108,7 +108,11 @@ func (o *outbox) expectSerialIDs(ids ...int) {
 		want = append(want, fmt.Sprintf("%s/%d", o.slot, id))
 	}
 
+	// The slot's position alone does not show that delivery is complete. If the table has been replaced, the slot
+	// can pass the marker of waitConfirmed before the leader has searched the new table for unpublished rows.
+	o.waitStored(len(want))
 	o.waitConfirmed()
+
 	if got := qualifiedIDs(o.published()); !slices.Equal(got, want) {
 		o.tb.Fatalf("stream holds %q, want %q", got, want)
 	}
