@@ -12,7 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // Table identifies an inbox table and the tables that accompany it, such as inbox_dead_letter. The
@@ -56,7 +56,7 @@ func Migrate(ctx context.Context, db DB) error {
 
 // Migrate is like the function [Migrate], but for t. It creates the schema if necessary.
 func (t Table) Migrate(ctx context.Context, db DB) error {
-	if err := stateschema.Apply(ctx, db, t.pendingScript); err != nil {
+	if err := migrations.Apply(ctx, db, t.pendingScript); err != nil {
 		return fmt.Errorf("migrate inbox in schema %s: %w", t.schema(), err)
 	}
 
@@ -81,8 +81,8 @@ func (t Table) pendingScript(ctx context.Context, tx pgx.Tx) (string, error) {
 		}
 	}
 
-	set := stateschema.InboxMigrations(t.schema())
-	pending := slices.DeleteFunc(set.Migrations, func(m stateschema.Migration) bool { return m.Version <= version })
+	set := migrations.Inbox(t.schema())
+	pending := slices.DeleteFunc(set.Migrations, func(m migrations.Migration) bool { return m.Version <= version })
 
 	return set.PendingScript(pending, hasSchema), nil
 }
@@ -134,7 +134,7 @@ func (s *store) readSchemaVersion(ctx context.Context) (version int, err error) 
 }
 
 func (s *store) checkSchemaVersion(version int) error {
-	latest := stateschema.InboxMigrations("").Latest()
+	latest := migrations.Inbox("").Latest()
 	if version < latest {
 		return fmt.Errorf("%w: version %d, need %d: %s", ErrSchemaOutdated, version, latest, migrateHint)
 	}

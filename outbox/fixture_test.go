@@ -9,8 +9,8 @@ import (
 	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/lib/pq"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 	"github.com/outbox-cdc/outbox-cdc/outbox"
 )
 
@@ -34,7 +34,7 @@ func newDatabase(tb testing.TB, table outbox.Table) string {
 
 	url := testenv.Postgres(tb).NewDatabase(tb)
 	testenv.Exec(tb, url, "CREATE SCHEMA IF NOT EXISTS "+pgx.Identifier{table.Schema}.Sanitize())
-	testenv.Exec(tb, url, stateschema.OutboxMigrations(table.Schema, table.Name, "outbox_cdc").Migrations[0].SQL)
+	testenv.Exec(tb, url, migrations.OutboxWithState(table.Schema, table.Name, "outbox_cdc").Migrations[0].SQL)
 
 	return url
 }

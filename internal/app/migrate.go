@@ -9,8 +9,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // MigrateOptions configure [App.Migrate].
@@ -28,7 +28,7 @@ type SchemaState struct {
 	catalog.Schema
 
 	// JustApplied are the migrations that [MigrateOptions.Apply] has applied.
-	JustApplied []stateschema.Migration
+	JustApplied []migrations.Migration
 
 	// Findings has no failure if all migrations have been applied.
 	Findings rules.Findings
@@ -65,7 +65,7 @@ func readSchemaState(ctx context.Context, op *Operation, inbox bool) (state Sche
 
 	if inbox {
 		command += " --inbox"
-		state.Schema, err = catalog.ReadSchema(ctx, op.Conn, stateschema.InboxMigrations(op.Outbox.Table.Schema))
+		state.Schema, err = catalog.ReadSchema(ctx, op.Conn, migrations.Inbox(op.Outbox.Table.Schema))
 	} else {
 		state.Schema, err = catalog.ReadOutboxSchema(ctx, op.Conn, op.Outbox)
 	}
@@ -90,7 +90,7 @@ func (a *App) MigrationScript(inbox bool) string {
 
 	set := catalog.Migrations(outbox)
 	if inbox {
-		set = stateschema.InboxMigrations(outbox.Table.Schema)
+		set = migrations.Inbox(outbox.Table.Schema)
 	}
 
 	script := set.Script()

@@ -7,7 +7,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/app"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 const migrateSQLDescription = `The SQL is idempotent, records the schema version and has no transaction control.
@@ -104,7 +104,7 @@ func migrate(ctx context.Context, inv *invocation, options app.MigrateOptions) e
 	return findings.Fault()
 }
 
-func formatMigrationState(schema app.SchemaState, m stateschema.Migration, options app.MigrateOptions) string {
+func formatMigrationState(schema app.SchemaState, m migrations.Migration, options app.MigrateOptions) string {
 	switch {
 	case schema.MissingPrivilege != "":
 		return "unknown"

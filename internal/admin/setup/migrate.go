@@ -11,13 +11,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // Migrate applies the pending migrations in one transaction. Concurrent calls wait for each other.
-func Migrate(ctx context.Context, conn *pg.Conn, set stateschema.Set) error {
-	err := stateschema.Apply(ctx, conn, func(ctx context.Context, _ pgx.Tx) (string, error) {
+func Migrate(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
+	err := migrations.Apply(ctx, conn, func(ctx context.Context, _ pgx.Tx) (string, error) {
 		schema, err := catalog.ReadSchema(ctx, conn, set)
 		if err != nil {
 			return "", err

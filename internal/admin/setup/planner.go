@@ -8,10 +8,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // Planner makes a [Plan] and applies it. It keeps using the connections that were passed to [NewPlanner].
@@ -24,7 +24,7 @@ type Planner struct {
 
 	// stream and migrations are what Apply needs to create the stream and the tables.
 	stream     streamPlan
-	migrations stateschema.Set
+	migrations migrations.Set
 
 	conn *pg.Conn
 	nats *stream.Client

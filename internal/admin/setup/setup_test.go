@@ -15,7 +15,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/outboxtest"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/setuptest"
@@ -139,7 +138,7 @@ func TestConcurrentMigrationsCreateEachOutboxTable(t *testing.T) {
 
 		runners.Go(func() {
 			<-start
-			if err := setup.Migrate(t.Context(), conn, stateschema.OutboxMigrations("shop", table, migrations.DefaultStateSchema)); err != nil {
+			if err := setup.Migrate(t.Context(), conn, migrations.OutboxWithState("shop", table, migrations.DefaultStateSchema)); err != nil {
 				t.Error(err)
 			}
 		})

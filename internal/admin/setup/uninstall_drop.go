@@ -12,10 +12,10 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // eraseRecords deletes the outbox's record of deliveries and its dead letters. Like each step of an
@@ -158,7 +158,7 @@ func (u *uninstaller) reasonToKeepSchema(ctx context.Context) (reason string, er
 }
 
 func (u *uninstaller) dropSchema(ctx context.Context, tx pgx.Tx) error {
-	tables := stateschema.Outbox(u.outbox.StateSchema).Tables()
+	tables := migrations.OutboxState(u.outbox.StateSchema).Tables()
 	for i, name := range tables {
 		tables[i] = u.outbox.StateTable(name).Sanitize()
 	}

@@ -5,7 +5,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // IsStateSchemaDisposable reports whether uninstall may drop the state schema, which holds
@@ -14,7 +14,7 @@ import (
 // added a view, has to stay.
 func IsStateSchemaDisposable(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (bool, error) {
 	return pg.QueryValue[bool](ctx, conn, "read schema "+outbox.StateSchema, isDisposableSQL,
-		outbox.StateSchema, stateschema.Outbox(outbox.StateSchema).Tables(), stateschema.Comment)
+		outbox.StateSchema, migrations.OutboxState(outbox.StateSchema).Tables(), migrations.SchemaComment)
 }
 
 // isDisposableSQL is true if schema $1 has the comment $3, which marks it as ours, and contains

@@ -8,7 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // Grant is a set of privileges on a table.
@@ -47,7 +47,7 @@ func RequiredGrants(outbox definition.Outbox) Grants {
 		Receipts:    grant("outbox_receipt", "SELECT", "INSERT", "UPDATE", "DELETE"),
 		Gaps:        grant("outbox_gap", "SELECT", "INSERT", "DELETE"),
 		Sources:     grant("outbox_source", "SELECT", "INSERT", "UPDATE"),
-		Migrations:  grant(stateschema.OutboxHistory, "SELECT"),
+		Migrations:  grant(migrations.OutboxHistory, "SELECT"),
 	}
 }
 
@@ -132,8 +132,8 @@ type DefaultGrant struct {
 	Tables  string
 }
 
-func readDefaultGrants(ctx context.Context, conn *pg.Conn, state stateschema.Schema) ([]DefaultGrant, error) {
-	return queryAll[DefaultGrant](ctx, conn, "read privileges in schema "+state.Name, state.DefaultGrantsSQL())
+func readDefaultGrants(ctx context.Context, conn *pg.Conn, state migrations.State) ([]DefaultGrant, error) {
+	return queryAll[DefaultGrant](ctx, conn, "read privileges in schema "+state.Schema, state.DefaultGrantsSQL())
 }
 
 const inboxSchemasSQL = `SELECT ARRAY(SELECT schemaname::text FROM pg_tables WHERE tablename = $1 ORDER BY 1)`
@@ -141,14 +141,14 @@ const inboxSchemasSQL = `SELECT ARRAY(SELECT schemaname::text FROM pg_tables WHE
 // ReadInboxDefaultGrants returns each [DefaultGrant] on the tables of any inbox in the database.
 func ReadInboxDefaultGrants(ctx context.Context, conn *pg.Conn) ([]DefaultGrant, error) {
 	var schemas []string
-	if err := conn.QueryRow(ctx, inboxSchemasSQL, stateschema.InboxHistory).Scan(&schemas); err != nil {
+	if err := conn.QueryRow(ctx, inboxSchemasSQL, migrations.InboxHistory).Scan(&schemas); err != nil {
 		return nil, fmt.Errorf("list inboxes: %w", err)
 	}
 
 	var all []DefaultGrant
 
 	for _, name := range schemas {
-		grants, err := readDefaultGrants(ctx, conn, stateschema.Schema{Name: name, History: stateschema.InboxHistory})
+		grants, err := readDefaultGrants(ctx, conn, migrations.State{Schema: name, History: migrations.InboxHistory})
 		if err != nil {
 			return nil, err
 		}

@@ -6,7 +6,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // ReadRevision returns an opaque value that changes when the server restarts, and when the tables,
@@ -16,7 +16,7 @@ func ReadRevision(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) 
 	statement := strings.Replace(revisionSQL, "{definitions}", outbox.DefinitionTable().Sanitize(), 1)
 
 	return pg.QueryValue[string](ctx, conn, "read the catalog", statement,
-		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema, outbox.Publication, stateschema.Outbox(outbox.StateSchema).Tables())
+		outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema, outbox.Publication, migrations.OutboxState(outbox.StateSchema).Tables())
 }
 
 // revisionSQL hashes the xmin of the catalog rows that describe an outbox. Every change of a row,

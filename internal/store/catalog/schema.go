@@ -13,7 +13,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/stateschema"
+	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
 // Schema says which migrations of a set have been applied to a database.
@@ -23,7 +23,7 @@ import (
 // outbox_append. That function is what tells the standard table from a user's table in the catalog.
 type Schema struct {
 	// Set omits the standard table if the user has a table of their own, or if it has been dropped.
-	Set stateschema.Set
+	Set migrations.Set
 
 	// Exists and TableExists report whether Set.Schema and Set.Table exist.
 	Exists      bool
@@ -52,8 +52,8 @@ type Schema struct {
 
 // Migrations returns the migrations of an outbox. A column mapping describes a user's table, so
 // the standard table is then omitted.
-func Migrations(outbox definition.Outbox) stateschema.Set {
-	set := stateschema.OutboxMigrations(outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
+func Migrations(outbox definition.Outbox) migrations.Set {
+	set := migrations.OutboxWithState(outbox.Table.Schema, outbox.Table.Name, outbox.StateSchema)
 	if !outbox.Columns.IsZero() {
 		return set.WithoutStandardTable()
 	}
@@ -67,7 +67,7 @@ func (s Schema) Table() decode.TableName {
 }
 
 // IsApplied reports whether a migration of the set has been applied.
-func (s Schema) IsApplied(migration stateschema.Migration) bool {
+func (s Schema) IsApplied(migration migrations.Migration) bool {
 	if migration.Optional {
 		return s.TableExists
 	}
@@ -76,7 +76,7 @@ func (s Schema) IsApplied(migration stateschema.Migration) bool {
 }
 
 // Pending returns the migrations that are to be applied. There are none if the version is unreadable.
-func (s Schema) Pending() []stateschema.Migration {
+func (s Schema) Pending() []migrations.Migration {
 	if s.MissingPrivilege != "" {
 		return nil
 	}
@@ -99,7 +99,7 @@ func ReadOutboxSchema(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 }
 
 // ReadSchema reads the recorded version, and what the catalog says about the tables of a set.
-func ReadSchema(ctx context.Context, conn *pg.Conn, set stateschema.Set) (schema Schema, err error) {
+func ReadSchema(ctx context.Context, conn *pg.Conn, set migrations.Set) (schema Schema, err error) {
 	schema.Set = set
 	state := set.State()
 
@@ -108,7 +108,7 @@ func ReadSchema(ctx context.Context, conn *pg.Conn, set stateschema.Set) (schema
 	}
 
 	// The tables are read after the version, so that those of a concurrent migration do not seem to have been dropped.
-	row := conn.QueryRow(ctx, schemaObjectsSQL, set.Schema, set.Table, state.Name, state.Tables())
+	row := conn.QueryRow(ctx, schemaObjectsSQL, set.Schema, set.Table, state.Schema, state.Tables())
 	if err := row.Scan(&schema.Exists, &schema.TableExists, &schema.HasAppendFunction, &schema.MissingTables); err != nil {
 		return schema, fmt.Errorf("list tables: %w", err)
 	}
@@ -174,7 +174,7 @@ func (s *Schema) readVersion(ctx context.Context, conn *pg.Conn) error {
 }
 
 // CheckStateOwner fails if the state schema, or one of its tables, belongs to a role that the
-// current one has no reason to trust. owner.sql of package stateschema lists those that it trusts.
+// current one has no reason to trust. owner.sql of package migrations lists those that it trusts.
 //
 // Any role with CREATE on the database can create the schema outbox_cdc before setup does, and put
 // a table outbox_receipt with a trigger into it. If an administrator then wrote a receipt, that
@@ -182,7 +182,7 @@ func (s *Schema) readVersion(ctx context.Context, conn *pg.Conn) error {
 //
 // The check reads only the catalog, so it is safe to call before any statement on those tables.
 func CheckStateOwner(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
-	_, err := conn.Exec(ctx, stateschema.Outbox(outbox.StateSchema).CheckOwnerSQL(outbox.Table.Schema, outbox.Table.Name))
+	_, err := conn.Exec(ctx, migrations.OutboxState(outbox.StateSchema).CheckOwnerSQL(outbox.Table.Schema, outbox.Table.Name))
 
 	// The statement reports an untrusted owner by raising this SQLSTATE.
 	if serverErr, ok := errors.AsType[*pgconn.PgError](err); ok && serverErr.Code == pgerrcode.InvalidSchemaDefinition {

@@ -1,4 +1,4 @@
-package stateschema
+package migrations
 
 import (
 	_ "embed"
@@ -13,8 +13,8 @@ const (
 	InboxHistory  = "inbox_migration"
 )
 
-// Comment marks a state schema that a migration script has created.
-const Comment = "Created by outbox-cdc."
+// SchemaComment marks a state schema that a migration script has created.
+const SchemaComment = "Created by outbox-cdc."
 
 var (
 	//go:embed owner.sql
@@ -24,24 +24,25 @@ var (
 	defaultGrantsSQL string
 )
 
-// Schema is a PostgreSQL schema with the bookkeeping tables of the forwarder, or those of an inbox. It
+// State is a PostgreSQL schema with the bookkeeping tables of the forwarder, or those of an inbox. It
 // builds the queries that check who controls those tables. Both the migration scripts and the commands
 // run these queries, so that they reach the same result.
-type Schema struct {
-	Name string
+type State struct {
+	// Schema is the exact, unquoted name.
+	Schema string
 
 	// History is the table that records the applied migrations, [OutboxHistory] or [InboxHistory]. An
 	// outbox and an inbox can share a schema, so it also selects whose tables are meant.
 	History string
 }
 
-// Outbox returns the schema with the forwarder's tables.
-func Outbox(name string) Schema {
-	return Schema{Name: name, History: OutboxHistory}
+// OutboxState describes the schema with the forwarder's tables, given its exact, unquoted name.
+func OutboxState(schema string) State {
+	return State{Schema: schema, History: OutboxHistory}
 }
 
 // Tables returns the names of the tables as of the latest migration.
-func (s Schema) Tables() []string {
+func (s State) Tables() []string {
 	if s.History == InboxHistory {
 		return []string{"inbox", "inbox_attempt", "inbox_dead_letter", "inbox_version", InboxHistory}
 	}
@@ -52,29 +53,29 @@ func (s Schema) Tables() []string {
 // CheckOwnerSQL returns a statement that changes nothing, and fails with SQLSTATE
 // invalid_schema_definition if the schema or one of its tables belongs to a role that the current one
 // has no reason to trust. The owner of the given outbox table is trusted.
-func (s Schema) CheckOwnerSQL(tableSchema, table string) string {
+func (s State) CheckOwnerSQL(tableSchema, table string) string {
 	return s.render(checkOwnerSQL, "{outbox_schema_name}", pg.QuoteLiteral(tableSchema), "{outbox_name}", pg.QuoteLiteral(table))
 }
 
 // DefaultGrantsSQL returns a query for the grants on the tables that match default privileges. It has
 // one row per role, with the columns grantee and tables, both written as in SQL.
-func (s Schema) DefaultGrantsSQL() string {
+func (s State) DefaultGrantsSQL() string {
 	return s.render(defaultGrantsSQL)
 }
 
 // render substitutes the names of the schema and its tables in a template, and further pairs of a
 // placeholder and its text.
-func (s Schema) render(template string, pairs ...string) string {
+func (s State) render(template string, pairs ...string) string {
 	tables := s.Tables()
 	for i, name := range tables {
 		tables[i] = pg.QuoteLiteral(name)
 	}
 
 	own := []string{
-		"{schema}", pg.QuoteIdentifier(s.Name),
-		"{schema_name}", pg.QuoteLiteral(s.Name),
-		"{schema_comment}", pg.QuoteLiteral(Comment),
-		"{history}", pg.QuoteIdentifier(s.Name, s.History),
+		"{schema}", pg.QuoteIdentifier(s.Schema),
+		"{schema_name}", pg.QuoteLiteral(s.Schema),
+		"{schema_comment}", pg.QuoteLiteral(SchemaComment),
+		"{history}", pg.QuoteIdentifier(s.Schema, s.History),
 		"{history_name}", pg.QuoteLiteral(s.History),
 		"{table_names}", strings.Join(tables, ", "),
 	}

@@ -1,4 +1,4 @@
-package stateschema
+package migrations
 
 import (
 	"embed"
@@ -54,8 +54,17 @@ type Migration struct {
 	Optional bool
 }
 
-// OutboxMigrations returns the migrations for an outbox table. All names are exact and unquoted.
-func OutboxMigrations(schema, table, stateSchema string) Set {
+// DefaultStateSchema contains the forwarder's own tables, unless it is configured otherwise.
+const DefaultStateSchema = "outbox_cdc"
+
+// Outbox returns the migrations for an outbox table, given its exact, unquoted schema and name. The
+// forwarder's own tables are in [DefaultStateSchema].
+func Outbox(schema, table string) Set {
+	return OutboxWithState(schema, table, DefaultStateSchema)
+}
+
+// OutboxWithState is like [Outbox], but with the forwarder's own tables in another schema.
+func OutboxWithState(schema, table, stateSchema string) Set {
 	set := Set{Schema: schema, Table: table, StateSchema: stateSchema, History: OutboxHistory}
 	set.Migrations = set.load("outbox")
 	set.Migrations[0].Optional = true
@@ -63,16 +72,17 @@ func OutboxMigrations(schema, table, stateSchema string) Set {
 	return set
 }
 
-// InboxMigrations returns the migrations for consumers, given the exact, unquoted name of a schema. They do
-// not depend on those of an outbox.
-func InboxMigrations(schema string) Set {
+// Inbox returns the migrations for consumers, given the exact, unquoted name of a schema. They do
+// not depend on those of [Outbox].
+func Inbox(schema string) Set {
 	set := Set{Schema: schema, Table: "inbox", StateSchema: schema, History: InboxHistory}
 	set.Migrations = set.load("inbox")
 
 	return set
 }
 
-// WithoutStandardTable returns the set for an outbox whose table is the user's own.
+// WithoutStandardTable omits the outbox table and its append function, for an application that has a
+// table of its own.
 func (s Set) WithoutStandardTable() Set {
 	s.Migrations = slices.DeleteFunc(slices.Clone(s.Migrations), func(m Migration) bool { return m.Optional })
 
@@ -88,8 +98,9 @@ func (s Set) Latest() int {
 	return s.Migrations[len(s.Migrations)-1].Version
 }
 
-// Script returns SQL that applies and records the migrations. It is idempotent, and should be run in
-// one transaction. Schema must exist. The state schema of an outbox is created if necessary.
+// Script returns SQL that applies and records the migrations. It is idempotent, contains no transaction
+// control, and should be run in one transaction. Schema must exist.
+// The state schema of an outbox is created if necessary.
 //
 // The script passes over migrations that are already recorded, so setting up a second outbox does not
 // disturb the forwarders of the first. On the tables that it creates, except for the outbox table, it
@@ -120,8 +131,8 @@ func (s Set) Script() string {
 }
 
 // State returns the schema that contains the tables of the set, except for an outbox table.
-func (s Set) State() Schema {
-	return Schema{Name: s.StateSchema, History: s.History}
+func (s Set) State() State {
+	return State{Schema: s.StateSchema, History: s.History}
 }
 
 // uuidV7SQL makes a version 7 UUID (RFC 9562) without a function of our own; PostgreSQL has uuidv7 only since

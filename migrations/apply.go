@@ -1,4 +1,4 @@
-package stateschema
+package migrations
 
 import (
 	"context"
@@ -17,13 +17,15 @@ SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
 SELECT pg_advisory_xact_lock(%d);
 SET LOCAL lock_timeout = '3s'`
 
-type beginner interface {
+// DB begins transactions. A pgx connection and a pgx pool both implement it.
+type DB interface {
 	Begin(ctx context.Context) (pgx.Tx, error)
 }
 
 // Apply waits for concurrent migrations, and then runs the script that readPending returns, all in
-// one transaction.
-func Apply(ctx context.Context, db beginner, readPending func(context.Context, pgx.Tx) (string, error)) error {
+// one transaction. The script is usually the result of [Set.PendingScript], and may be empty. Apply fails if
+// a migration has to wait for more than 3 seconds to lock a table.
+func Apply(ctx context.Context, db DB, readPending func(context.Context, pgx.Tx) (string, error)) error {
 	return pgx.BeginFunc(ctx, db, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, fmt.Sprintf(lockMigrationsSQL, pg.MigrationLock)); err != nil {
 			return err
