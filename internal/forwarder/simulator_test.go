@@ -15,19 +15,8 @@ import (
 )
 
 // The simulator runs real forwarders against models of PostgreSQL and JetStream, on the fake clock
-// of testing/synctest.
-//
-//	sim_test.go             the script of a run, and the faults that it injects
-//	sim_invariants_test.go  what must hold regardless
-//	sim_world_test.go       the world and its forwarder processes
-//	sim_postgres_test.go    WAL, slot and failover
-//	sim_standby_test.go     a synchronous standby server
-//	sim_failover_test.go    failovers that lose the record of a held event
-//	sim_takeover_test.go    the late messages of a former leader
-//	sim_ledger_test.go      receipts and requests
-//	sim_deadletter_test.go  dead letters, held events, and the commands that release them
-//	sim_tables_test.go      outbox rows and the commands that request them
-//	sim_nats_test.go        the stream and its publishing modes
+// of testing/synctest. This file has the script of a random run, and the faults that it injects. A [world]
+// contains the models, and reports each [invariant] that a run breaks.
 //
 // In addition to the faults injected here, the models fail single requests while world.flaky is set.
 
