@@ -9,6 +9,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -120,7 +121,7 @@ func (l *observationLoop) logAndRecordHoles(ctx context.Context, process *status
 // recordStream copies the stream's configuration to PostgreSQL while this process leads, so that the
 // recover command can recreate a deleted stream. A busy forwarder does not inspect the stream itself.
 func (l *observationLoop) recordStream(ctx context.Context, process *status.Process, s status.Snapshot) error {
-	isLeader := process.Leads && process.Forwarder.State != forwarder.Failed
+	isLeader := process.Leads && process.Forwarder.State != reporting.Failed
 	isReadable := s.PostgresErr == nil && s.NATSErr == nil && s.Stream != nil
 	isUsable := isReadable && s.Stream.Validate(s.Outbox.Subject) == nil
 

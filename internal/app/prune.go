@@ -5,6 +5,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 )
 
 // Prune deletes the delivered rows that are older than opts.Retention. See [prune.Run].
@@ -19,7 +20,7 @@ func (a *App) Prune(ctx context.Context, opts prune.Options) (prune.Result, erro
 // pruneWhileLeading implements start --retention. Until ctx is canceled, it prunes periodically
 // whenever the forwarder is streaming. The forwarder learns of each failure, so that status can show it.
 func (a *App) pruneWhileLeading(ctx context.Context, fwd *forwarder.Forwarder, opts StartOptions) {
-	isStreaming := func() bool { return fwd.Status().State == forwarder.Streaming }
+	isStreaming := func() bool { return fwd.Status().State == reporting.Streaming }
 
 	prune.Periodically(ctx, a.cfg.Log, opts.Retention, isStreaming, func(ctx context.Context) (prune.Result, error) {
 		result, err := a.Prune(ctx, prune.Options{Retention: opts.Retention, Archive: opts.Archive})

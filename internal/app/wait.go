@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -97,7 +97,7 @@ func (op *Operation) waitForForwarder(ctx context.Context, dryRun bool) (isAbsen
 		}
 
 		if len(activity.Connections) > 0 {
-			hasResumed := activity.Leader() != nil && report.State == string(forwarder.Streaming)
+			hasResumed := activity.Leader() != nil && report.State == string(reporting.Streaming)
 			if hasResumed || dryRun {
 				return false, nil
 			}

@@ -12,7 +12,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
 
@@ -120,7 +120,7 @@ func (c *console) printFatal(err error) {
 		attrs = append(attrs, "code", code)
 	}
 
-	slog.New(slog.NewJSONHandler(c.stderr, nil)).Error("failed", append(attrs, "state", forwarder.Failed)...)
+	slog.New(slog.NewJSONHandler(c.stderr, nil)).Error("failed", append(attrs, "state", reporting.Failed)...)
 }
 
 func (c *console) logsJSON() bool {

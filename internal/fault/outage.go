@@ -5,6 +5,12 @@ func (c Code) IsUnreachable() bool {
 	return c == CodePostgresUnreachable || c == CodeNATSUnreachable
 }
 
+// IsStreamLost reports whether the code means that the stream has been deleted or recreated. That failure lasts
+// until an operator runs the recover or accept command.
+func (c Code) IsStreamLost() bool {
+	return c == CodeStreamMissing || c == CodeStreamRecreated
+}
+
 // HintElection accompanies [CodeNATSUnreachable] if the connection works, but JetStream appears to have no leader.
 const HintElection = "JetStream may be electing a leader; if this persists, start the servers of the NATS cluster that are down"
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 )
 
@@ -18,7 +19,7 @@ import (
 // comparing the table with the receipts. Package reconcile makes the comparison; the auditor schedules
 // it and reports the result.
 type auditor struct {
-	reporting
+	report   *reporting.Reporter
 	table    outboxTable
 	recorder *checkpoint.Recorder
 	log      *slog.Logger
@@ -47,7 +48,7 @@ func (a *auditor) recoverRecent(ctx context.Context) {
 
 	recovered, err := a.table.recoverRecent(ctx)
 	if err != nil && ctx.Err() == nil {
-		a.log.Warn("cannot search for missing events", a.hints.failureAttrs(err, "they may follow newer events")...)
+		a.log.Warn("cannot search for missing events", a.report.FailureAttrs(err, "they may follow newer events")...)
 	}
 
 	a.logRecovered(recovered, "they are published before newer events")
@@ -82,12 +83,11 @@ func (a *auditor) run(ctx context.Context) {
 		case err == nil:
 			failures = 0
 		default:
-			a.log.Warn("cannot search for missing events", a.hints.failureAttrs(err, "they may remain undetected or unpublished")...)
+			a.log.Warn("cannot search for missing events", a.report.FailureAttrs(err, "they may remain undetected or unpublished")...)
 
 			// One transient failure is no cause for concern.
 			if failures > 0 || !fault.IsTransient(err) {
-				a.tasks.setAuditError(err)
-				a.board.announce()
+				a.report.SetAuditError(err)
 			}
 
 			delay = min(time.Duration(failures+1)*auditRetryDelay, maxAuditRetryDelay)
@@ -121,27 +121,26 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 		return 0, err
 	}
 
-	a.tasks.setAuditError(nil)
-	a.board.announce()
+	a.report.SetAuditError(nil)
 
 	a.log.Debug("searched for missing events", "rows", result.Rows, "full", result.Full, "duration_seconds", result.Duration.Seconds())
 
 	a.logRecovered(result.Recovered, "they are published now, possibly after newer events")
 
 	if result.Lost > 0 {
-		a.counter.countLost(int(result.Lost))
+		a.report.CountLost(int(result.Lost))
 		a.log.Error("events lost", "code", fault.CodeIncident, "events", result.Lost,
-			"reason", "rows that the slot had missed have been deleted", "hint", a.hints.command("status"))
+			"reason", "rows that the slot had missed have been deleted", "hint", a.report.Command("status"))
 	}
 
 	if result.HasUnnamedLoss {
-		reconcile.LogUnnamedLoss(a.log, a.hints.command("status"))
+		reconcile.LogUnnamedLoss(a.log, a.report.Command("status"))
 	}
 
 	// The drill command recognizes this log line by its code.
 	if result.GapEvents > 0 {
 		a.log.Error("gap found", "code", fault.CodeMissing, "events", result.GapEvents,
-			"reason", "these rows have no receipt, and the slot will not deliver them", "hint", a.hints.command("recover"))
+			"reason", "these rows have no receipt, and the slot will not deliver them", "hint", a.report.Command("recover"))
 	}
 
 	return result.NextDelay, nil

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -19,7 +20,7 @@ const sqlTimeout = 5 * time.Second
 
 // newDependencies returns the dependencies that use real servers. They connect on demand, and refer
 // to cfg, so that they follow its definition.
-func newDependencies(cfg *Config, report reporting, log *slog.Logger) dependencies {
+func newDependencies(cfg *Config, report *reporting.Reporter, log *slog.Logger) dependencies {
 	db := cfg.DB
 	l := ledger.New(db, cfg.Outbox)
 	auditor := reconcile.Auditor{Recovers: cfg.ReplaceSlot != nil}
@@ -50,7 +51,7 @@ type sqlLedger struct {
 type serverConnector struct {
 	db     *pg.Pool
 	cfg    *Config
-	report reporting
+	report *reporting.Reporter
 	log    *slog.Logger
 
 	// hasWarned keeps the warning about batches from being repeated by each session.
@@ -63,14 +64,14 @@ func (c *serverConnector) openStream(ctx context.Context) (streamConn, error) {
 		Stream:      c.cfg.Stream,
 		Subject:     c.cfg.Subject,
 		AckTimeout:  c.cfg.AckTimeout,
-		OnReconnect: func() { c.report.state.noteLostConnection(fault.CodeNATSUnreachable) },
+		OnReconnect: func() { c.report.NoteLostConnection(fault.CodeNATSUnreachable) },
 		OnNoBatches: c.warnNoBatches,
 	})
 	if err != nil {
 		return nil, err
 	}
 
-	c.report.state.hasUsedNATS.Store(true)
+	c.report.NoteNATSConnection()
 
 	reader := stream.NewReader(publisher.Client(), c.cfg.Stream)
 
@@ -95,7 +96,7 @@ func (c *serverConnector) openReplication(ctx context.Context) (replicationConn,
 	// After a failover, pooled connections may still lead to the former primary. They are closed only now, because
 	// the status command takes a forwarder without any connection for one that has exited.
 	c.db.Reset()
-	c.report.board.announce()
+	c.report.Announce()
 
 	if err != nil {
 		return nil, err

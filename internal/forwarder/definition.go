@@ -56,7 +56,7 @@ func (f *Forwarder) define(outbox definition.Outbox) error {
 
 	f.cfg.Outbox = outbox
 	f.template = template
-	f.report.hints.setOutbox(outbox)
+	f.report.SetOutbox(outbox)
 
 	return nil
 }

@@ -19,7 +19,7 @@ import (
 //
 // The detection only informs the operator: delivery resumes as after any other failure. Each
 // forwarder logs "failover detected", and adds what it observes to a shared record in PostgreSQL. It
-// logs "failover complete" once that record shows whether anything was lost; see [failoverSummary].
+// logs "failover complete" once that record shows whether anything was lost; see [reporting.Reporter.BeginFailover].
 func (f *Forwarder) trackPrimary(ctx context.Context, server replication.Server) error {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
@@ -36,7 +36,7 @@ func (f *Forwarder) trackPrimary(ctx context.Context, server replication.Server)
 	}
 
 	f.primary = ledger.Primary{Address: server.Address, SystemID: server.SystemID, Timeline: server.Timeline}
-	f.report.board.setPrimary(f.primary)
+	f.report.SetPrimary(f.primary)
 
 	// The history lists the ancestors of the current timeline, so it has the previous one only after a
 	// promotion.
@@ -56,11 +56,9 @@ func (f *Forwarder) trackPrimary(ctx context.Context, server replication.Server)
 	}
 
 	switchLSN := timelines.Switches[index].EndLSN
+	outcome := slotOutcome(health, server.ConfirmedLSN, switchLSN)
 
-	f.report.failover.begin(&failover{
-		Failover:  ledger.Failover{From: previous, To: f.primary, Slot: slotOutcome(health, server.ConfirmedLSN, switchLSN)},
-		switchLSN: switchLSN,
-	})
+	f.report.BeginFailover(ledger.Failover{From: previous, To: f.primary, Slot: outcome}, switchLSN)
 
 	return nil
 }

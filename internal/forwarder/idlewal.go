@@ -44,7 +44,7 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		return
 	case state.Active:
 		// Another process is the leader, and reports the backlog.
-		f.report.board.setOldest(time.Time{})
+		f.report.SetOldest(time.Time{})
 		return
 	case state.InRecovery:
 		return
@@ -95,7 +95,7 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		return
 	}
 	if first != nil {
-		f.report.board.setOldest(first.event.CommitTime)
+		f.report.SetOldest(first.event.CommitTime)
 	}
 
 	f.sessionEnds.report(origin, confirmer.ProcessedLSN())

@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 )
 
 func TestLoginRejectedForAMinuteEndsTheForwarder(t *testing.T) {
@@ -54,7 +55,7 @@ func TestLoginRejectedForAMinuteEndsTheForwarder(t *testing.T) {
 				p.natsLoginErr = nil
 				w.wait(2 * rejectedLoginTimeout)
 
-				if state := p.forwarder.Status().State; p.exitErr != nil || state != Streaming {
+				if state := p.forwarder.Status().State; p.exitErr != nil || state != reporting.Streaming {
 					w.t.Errorf("state %s and error %v, want it to resume", state, p.exitErr)
 				}
 			})

@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/checkpoint"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -30,7 +31,7 @@ type ledgerMonitor struct {
 	recorder  *checkpoint.Recorder
 	confirmer *checkpoint.Confirmer
 	requests  *requestSignal
-	tasks     *taskErrors
+	report    *reporting.Reporter
 
 	// headReadAt is when the head was last read, and headLSN the processed LSN at that time.
 	headReadAt time.Time
@@ -55,7 +56,7 @@ func (m *ledgerMonitor) afterFlush(ctx context.Context, stored int, err error) e
 		return err
 	}
 
-	m.tasks.setReceiptError(err)
+	m.report.SetReceiptError(err)
 
 	return m.login.observe(err)
 }

@@ -297,7 +297,7 @@ func (s *session) recordLostIfRowDeleted(ctx context.Context, events []queuedEve
 	if len(lost) > 0 {
 		s.log.Error("events lost", "code", fault.CodeIncident, "events", len(lost),
 			"reason", "the stream does not have their messages, and their rows have been deleted",
-			"hint", s.report.hints.command("status"))
+			"hint", s.report.Command("status"))
 	}
 
 	return s.ledger.RecordIncident(ctx, ledger.Lost, lost)

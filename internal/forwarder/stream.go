@@ -26,7 +26,6 @@ type trackedStream struct {
 	conn     streamConn
 	origin   origin
 	recorder *checkpoint.Recorder
-	observer *publishObserver
 
 	// window is only read, to relate a message to the events of this session.
 	window *window
@@ -194,7 +193,7 @@ func (s *trackedStream) catchUp(ctx context.Context) error {
 	}
 
 	s.end.applyStatus(status, s.mark.Sequence, isLastRemoved)
-	s.orphans.report(ctx, s.observer)
+	s.orphans.logRecorded(ctx)
 
 	// The next receipt begins after the end of the stream, unless it is to name inferred events, whose
 	// messages were earlier.

@@ -21,14 +21,6 @@ func sleepOrWake(ctx context.Context, duration time.Duration, wake <-chan struct
 	return ctx.Err() == nil
 }
 
-// notify signals a channel of capacity one, unless a signal is already pending.
-func notify(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
 // withGracePeriod returns a context that is canceled the given period after its parent.
 func withGracePeriod(parent context.Context, period time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(parent))

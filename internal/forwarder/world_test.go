@@ -257,7 +257,7 @@ func (w *world) startProcess() *process {
 	}
 
 	// No supervisor would restart a process that exits at its first failure.
-	f.report.state.wasReady.Store(true)
+	f.report.KeepRunning()
 
 	ctx, stop := context.WithCancel(context.Background())
 
@@ -397,4 +397,12 @@ func (p *process) readDefinition(context.Context) (definition.Outbox, error) {
 
 func (p *process) readSlotHealth(context.Context) (slot.Health, error) {
 	return slot.Usable, p.postgresRequest(func() error { return nil })
+}
+
+// notify signals a channel of capacity one, unless a signal is already pending.
+func notify(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
 }

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
@@ -15,7 +15,7 @@ type Activity struct {
 
 	// Changes and Events are ordered newest first.
 	Changes []StateChange     `json:"changes"`
-	Events  []forwarder.Event `json:"events"`
+	Events  []reporting.Event `json:"events"`
 
 	OldestDeadLetters []deadletter.Record `json:"oldest_dead_letters"`
 }
@@ -23,7 +23,7 @@ type Activity struct {
 // StateChange records that the forwarder entered a state, or remained in it for another cause.
 type StateChange struct {
 	At    time.Time       `json:"at"`
-	State forwarder.State `json:"state"`
+	State reporting.State `json:"state"`
 	Level Level           `json:"level"`
 	Text  string          `json:"text"`
 }
@@ -35,7 +35,7 @@ func (m *Monitor) DocumentWithActivity(after int64) Document {
 	local := d.Process.Forwarder
 
 	// Events is an array of fixed size, which is not full until enough events have been published.
-	isUnused := func(event forwarder.Event) bool { return event.StoredAt.IsZero() }
+	isUnused := func(event reporting.Event) bool { return event.StoredAt.IsZero() }
 
 	// The page expects JSON arrays, so none of these slices may be nil.
 	d.Activity = &Activity{
@@ -49,10 +49,10 @@ func (m *Monitor) DocumentWithActivity(after int64) Document {
 }
 
 // stateChanges lists the forwarder's current state, and then its earlier ones.
-func stateChanges(local forwarder.Status) []StateChange {
+func stateChanges(local reporting.Status) []StateChange {
 	var changes []StateChange
 
-	for _, change := range append([]forwarder.Change{local.Change}, local.Earlier...) {
+	for _, change := range append([]reporting.Change{local.Change}, local.Earlier...) {
 		changes = append(changes, StateChange{
 			At:    change.At,
 			State: change.State,
@@ -64,11 +64,11 @@ func stateChanges(local forwarder.Status) []StateChange {
 	return changes
 }
 
-func levelOf(state forwarder.State) Level {
+func levelOf(state reporting.State) Level {
 	switch state {
-	case forwarder.Streaming:
+	case reporting.Streaming:
 		return levelOK
-	case forwarder.Retrying, forwarder.Failed:
+	case reporting.Retrying, reporting.Failed:
 		return levelCritical
 	default:
 		return levelNeutral

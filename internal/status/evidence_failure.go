@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
@@ -48,11 +48,11 @@ func (e *evidence) failure() *fault.Error {
 		postgresErr,
 		setupErr,
 		streamErr,
-		e.reportedFailure(forwarder.Failed),
+		e.reportedFailure(reporting.Failed),
 		e.BacklogErr,
 		natsErr,
 		rules.ContinuityError(e.Outbox, e.Continuity),
-		e.reportedFailure(forwarder.Retrying),
+		e.reportedFailure(reporting.Retrying),
 	}
 
 	if err := cmp.Or(byPriority...); err != nil {
@@ -63,7 +63,7 @@ func (e *evidence) failure() *fault.Error {
 }
 
 // reportedFailure returns the error that a forwarder has reported about itself, if it is in the given state.
-func (e *evidence) reportedFailure(state forwarder.State) error {
+func (e *evidence) reportedFailure(state reporting.State) error {
 	report := e.report
 
 	switch {
@@ -72,7 +72,7 @@ func (e *evidence) reportedFailure(state forwarder.State) error {
 	case report.Code.Component() == fault.ComponentStream && e.Continuity.Outcome == ledger.Recreated:
 		// The snapshot shows that the stream was recreated, and is more recent than the report.
 		return nil
-	case state == forwarder.Failed:
+	case state == reporting.Failed:
 		return fault.NewOperator(report.Code, "the forwarder on "+report.Host+" has stopped delivering: "+report.Reason, report.Hint, nil)
 	}
 

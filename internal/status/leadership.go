@@ -4,7 +4,7 @@ import (
 	"cmp"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
@@ -31,7 +31,7 @@ func newLeadership(s Snapshot, process *Process) leadership {
 	local := l.own.Forwarder
 
 	holdsSlot := l.hasLeader() && uint32(orZero(s.Activity.Slot.ActivePID)) == local.WalsenderPID
-	l.own.Leads = holdsSlot || local.State == forwarder.Streaming
+	l.own.Leads = holdsSlot || local.State == reporting.Streaming
 
 	if l.own.Leads {
 		l.leader = l.own.Host
@@ -50,7 +50,7 @@ func newLeadership(s Snapshot, process *Process) leadership {
 	// A new leader may be about to fail as the former one did. Until it has tried, the former failure stands.
 	isUntried := l.report.State == "" || (l.own.Leads && local.IsUntried())
 	if l.hasLeader() && isUntried {
-		l.report = cmp.Or(forwarder.InheritedReport(s.storedReport()), l.report)
+		l.report = cmp.Or(reporting.InheritedReport(s.storedReport()), l.report)
 	}
 
 	return l
@@ -71,12 +71,12 @@ func (l *leadership) isCurrent(report ledger.LeaderReport, activity slot.Activit
 	case report.Code == fault.CodeStandbyPrivileges, report.Code == fault.CodeStandbyMatchesForwarder:
 		// These failures depend on how the reporting process was started, so they end with it.
 		return activity.IsConnected(report.Host)
-	case report.State == string(forwarder.Failed):
+	case report.State == string(reporting.Failed):
 		// A running forwarder keeps its report up to date. Once it has exited, the report is used only if the
 		// snapshot cannot show whether the cause persists.
 		return activity.IsConnected(report.Host) || !isObservable(report.Code)
 	default:
-		return report.State == string(forwarder.Retrying) && activity.IsConnected(report.Host)
+		return report.State == string(reporting.Retrying) && activity.IsConnected(report.Host)
 	}
 }
 
@@ -97,7 +97,7 @@ func isObservable(code fault.Code) bool {
 
 // isStreamingOrStandby reports whether this process is streaming or could take over.
 func (l *leadership) isStreamingOrStandby() bool {
-	return l.own.Forwarder.State == forwarder.Streaming || l.own.Forwarder.State == forwarder.Standby
+	return l.own.Forwarder.State == reporting.Streaming || l.own.Forwarder.State == reporting.Standby
 }
 
 // isFailingStandby reports whether this process has a problem while another one holds the slot.

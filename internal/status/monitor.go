@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
 
@@ -22,7 +23,7 @@ const (
 
 // monitored is implemented by [forwarder.Forwarder].
 type monitored interface {
-	Status() forwarder.Status
+	Status() reporting.Status
 }
 
 // Monitor answers status requests inside a running forwarder. Its owner reads the servers periodically and

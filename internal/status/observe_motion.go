@@ -6,7 +6,7 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
@@ -91,7 +91,7 @@ func (o *Observer) isKeepingUp(s *Snapshot, audience Audience) bool {
 		lag = viewerLag
 	}
 
-	isStreaming := s.Activity.Leader() != nil && orZero(s.Ledger).Leader.State == string(forwarder.Streaming)
+	isStreaming := s.Activity.Leader() != nil && orZero(s.Ledger).Leader.State == string(reporting.Streaming)
 	if !isStreaming {
 		lag = 0
 	}

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 )
 
 // Sample is one point in each plot of the status page: throughput, latency and retained WAL. A nil value
@@ -37,7 +37,7 @@ func (m *Monitor) RecordHistory(ctx context.Context) {
 	ticker := time.NewTicker(sampleInterval)
 	defer ticker.Stop()
 
-	var previous forwarder.Counters
+	var previous reporting.Counters
 
 	for {
 		select {
@@ -61,7 +61,7 @@ func (m *Monitor) RecordHistory(ctx context.Context) {
 }
 
 // sampleRate returns the events per second since the previous sample, or nil if that is unknown.
-func sampleRate(d Document, previous, current forwarder.Counters) *float64 {
+func sampleRate(d Document, previous, current reporting.Counters) *float64 {
 	// A standby forwarder sees the work of the active one only in the growth of the stream. That rate is an
 	// average over several seconds, so it is not used during an outage, which should show as zero at once.
 	mayBeDelivering := d.Delivering || d.Verdict.Code == codeUnknown
@@ -76,11 +76,11 @@ func sampleRate(d Document, previous, current forwarder.Counters) *float64 {
 // counters. Like Prometheus's histogram_quantile, it interpolates within a bucket: if 40 of 100 events
 // took up to 10 ms and another 20 took up to 20 ms, the median is 15 ms. It returns nil if there were no
 // events or if the quantile exceeds the highest bound.
-func latencyQuantile(quantile float64, previous, current forwarder.Counters) *float64 {
+func latencyQuantile(quantile float64, previous, current reporting.Counters) *float64 {
 	rank := quantile * float64(current.Published-previous.Published)
 	lowerBound := 0.0
 
-	for i, upperBound := range forwarder.DelayBounds {
+	for i, upperBound := range reporting.DelayBounds {
 		count := float64(current.Delays[i] - previous.Delays[i])
 		if count > 0 && rank <= count {
 			return new(lowerBound + (upperBound-lowerBound)*rank/count)

@@ -3,7 +3,7 @@ package status
 import (
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 )
 
 func TestStandbyPlotsZeroOnlyDuringAnOutage(t *testing.T) {
@@ -14,7 +14,7 @@ func TestStandbyPlotsZeroOnlyDuringAnOutage(t *testing.T) {
 		d.Verdict.Code = code
 		d.EventsPerSecond = new(streamRate)
 
-		if got := *sampleRate(d, forwarder.Counters{}, forwarder.Counters{}); got != want {
+		if got := *sampleRate(d, reporting.Counters{}, reporting.Counters{}); got != want {
 			t.Errorf("%s: the rate is %v, want %v", code, got, want)
 		}
 	}

@@ -7,7 +7,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
@@ -24,7 +24,7 @@ const (
 
 func inTransitionVerdict(e *evidence) *Verdict {
 	switch local := e.own.Forwarder; local.State {
-	case forwarder.Connecting, forwarder.Draining, forwarder.Stopped:
+	case reporting.Connecting, reporting.Draining, reporting.Stopped:
 		return neutralVerdict(e, sentences(string(local.State)))
 	default:
 		return nil
@@ -355,7 +355,7 @@ func warning(code, headline, detail string) *Verdict {
 }
 
 func standingByVerdict(e *evidence) *Verdict {
-	if e.own.Forwarder.State != forwarder.Standby {
+	if e.own.Forwarder.State != reporting.Standby {
 		return nil
 	}
 

@@ -7,7 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -78,7 +78,7 @@ func (fs *report) checkLastFailure(ctx context.Context, conn *pg.Conn, outbox de
 
 		// A forwarder also retries if the stream has stopped answering, but an operator may have to restart
 		// a NATS server to end that.
-		isTransient := last.State == string(forwarder.Retrying) && last.Code != fault.CodeStalled
+		isTransient := last.State == string(reporting.Retrying) && last.Code != fault.CodeStalled
 
 		needsOperator := last.Reason != "" && !isTransient
 		isAccepted := last.Code == fault.CodeOtherSystem && acceptNewCluster

@@ -13,7 +13,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/proxy"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
@@ -25,7 +25,7 @@ const (
 )
 
 // killed is the state of a node whose process the drill has killed.
-const killed forwarder.State = "killed"
+const killed reporting.State = "killed"
 
 // node is one of the drill's two forwarder processes, with the proxies through which it reaches the
 // servers. The drill injects faults by signaling the process or by cutting its proxies, so the user's
@@ -41,7 +41,7 @@ type node struct {
 
 // nodeStatus is the last state that a forwarder logged.
 type nodeStatus struct {
-	state  forwarder.State
+	state  reporting.State
 	reason string
 }
 
@@ -65,7 +65,7 @@ func (n *node) start() (err error) {
 	)
 	command.Stderr = &devstack.LineWriter{Each: n.applyLogLine}
 
-	n.status.Store(&nodeStatus{state: forwarder.Connecting})
+	n.status.Store(&nodeStatus{state: reporting.Connecting})
 	n.process, err = devstack.StartProcess(command)
 
 	return err
@@ -77,7 +77,7 @@ func (n *node) applyLogLine(line string) {
 	n.relayLogLine(line)
 
 	var record struct {
-		State  forwarder.State `json:"state"`
+		State  reporting.State `json:"state"`
 		Code   fault.Code      `json:"code"`
 		Reason string          `json:"reason"`
 
@@ -94,10 +94,10 @@ func (n *node) applyLogLine(line string) {
 	if record.Code == fault.CodeMissing {
 		n.pair.gapFound.Store(true)
 	}
-	if record.State == forwarder.Streaming {
+	if record.State == reporting.Streaming {
 		n.pair.lastLeader.Store(n)
 	}
-	if slices.Contains(forwarder.States(), record.State) {
+	if slices.Contains(reporting.States(), record.State) {
 		n.status.Store(&nodeStatus{state: record.State, reason: record.Reason})
 	}
 }
@@ -131,7 +131,7 @@ func (n *node) relayLogLine(line string) {
 	n.pair.log.Log(ctx, header.Level, header.Message, attrs...) //nolint:sloglint // It is another process's record.
 }
 
-func (n *node) state() forwarder.State {
+func (n *node) state() reporting.State {
 	return n.status.Load().state
 }
 

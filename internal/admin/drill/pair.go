@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 )
 
 // pair is the two forwarder processes that compete for the drill's replication slot. The one that holds
@@ -68,7 +68,7 @@ func (p *pair) ready() bool {
 		return false
 	}
 
-	return p.leader().state() == forwarder.Streaming && p.standby().state() == forwarder.Standby
+	return p.leader().state() == reporting.Streaming && p.standby().state() == reporting.Standby
 }
 
 // repair undoes all injected faults, and restarts any process that has exited.

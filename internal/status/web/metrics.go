@@ -8,7 +8,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
@@ -73,7 +73,7 @@ func (c Collector) Collect(metrics chan<- prometheus.Metric) {
 // labels, so those must stay stable.
 type scrape chan<- prometheus.Metric
 
-func (out scrape) collectCounters(c forwarder.Counters) {
+func (out scrape) collectCounters(c reporting.Counters) {
 	out.counter(describe("events_published_total", "Events that the stream stored and acknowledged."), c.Published)
 	out.counter(describe("events_restored_total", "Events republished after the stream lost their messages."), c.Restored)
 	out.counter(describe("events_lost_total", "Events that this process should have published from rows that no longer exist."), c.Lost)
@@ -91,11 +91,11 @@ func (out scrape) collectCounters(c forwarder.Counters) {
 	}
 }
 
-func (out scrape) collectLatency(c forwarder.Counters) {
+func (out scrape) collectLatency(c reporting.Counters) {
 	buckets := make(map[float64]uint64)
 
 	var cumulative uint64
-	for i, upperBound := range forwarder.DelayBounds {
+	for i, upperBound := range reporting.DelayBounds {
 		cumulative += uint64(c.Delays[i])
 		buckets[upperBound] = cumulative
 	}
@@ -111,7 +111,7 @@ func (out scrape) collectProcess(d status.Document) {
 	out.gauge(build, 1, d.Process.Version, d.Process.Revision, runtime.Version())
 
 	states := describe("state", "1 for the forwarder's current state, 0 for the others.", "state")
-	for _, state := range forwarder.States() {
+	for _, state := range reporting.States() {
 		var isCurrent float64
 		if state == current.State {
 			isCurrent = 1

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
@@ -39,12 +39,12 @@ func fullDocument() status.Document {
 		Process: &status.Process{Version: "v1", Revision: "abc"},
 	}
 
-	d.Process.Forwarder = forwarder.Status{
-		Change:       forwarder.Change{State: forwarder.Retrying},
+	d.Process.Forwarder = reporting.Status{
+		Change:       reporting.Change{State: reporting.Retrying},
 		InFlight:     5,
 		Oldest:       time.Unix(40, 0),
 		ConfirmedLSN: 7,
-		Counters: forwarder.Counters{
+		Counters: reporting.Counters{
 			Published:          3,
 			Restored:           16,
 			Lost:               17,

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
+	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 )
 
 const codesPage = "docs/CODES.md"
@@ -22,7 +22,7 @@ var (
 	publicFiles = regexp.MustCompile(`\.md$|^deploy/|^relay/`)
 
 	// stateVerdicts are the states that a forwarder reports as its verdict, if it is healthy but not streaming.
-	stateVerdicts = []string{string(forwarder.Connecting), string(forwarder.Standby), string(forwarder.Draining), string(forwarder.Stopped)}
+	stateVerdicts = []string{string(reporting.Connecting), string(reporting.Standby), string(reporting.Draining), string(reporting.Stopped)}
 )
 
 func TestListedCodesAreTheStableOnes(t *testing.T) {

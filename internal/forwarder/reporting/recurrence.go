@@ -1,9 +1,6 @@
-package forwarder
+package reporting
 
 import (
-	"context"
-	"time"
-
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
@@ -21,9 +18,6 @@ func mayRecur(state State, code fault.Code) bool {
 
 	return state == Failed || (state == Retrying && !endsWithNewSession)
 }
-
-// lastReportReadTimeout keeps a locked table from delaying a takeover.
-const lastReportReadTimeout = time.Second
 
 // InheritedReport returns a former leader's report if it has a failure that may recur, and otherwise
 // the zero value. The failure applies to the new leader until that leader stores a report of its own.
@@ -54,28 +48,31 @@ func (s Status) hasUnresolvedFailure() bool {
 	return s.IsUntried() && s.hasInheritedFailure
 }
 
-// lastReport returns the stored report. It only affects what is displayed, so an error yields the zero value.
-func (d dependencies) lastReport(ctx context.Context) ledger.LeaderReport {
-	ctx, cancel := context.WithTimeout(ctx, lastReportReadTimeout)
-	defer cancel()
-
-	report, _ := d.ledger.LastReport(ctx) // The report is only displayed.
-
-	return report
+// InheritFailure takes the report of the previous leader, whose failure may recur in the session that begins.
+func (r *Reporter) InheritFailure(former ledger.LeaderReport) {
+	r.update(func(s *Status) { s.hasInheritedFailure = InheritedReport(former).Reason != "" })
 }
 
-// sharesFailure reports whether this process has an unresolved failure that the current leader, whose
+// ShowsEarlierFailure reports whether the status shows a failure that is not known to be resolved. A long
+// wait for a standby server takes precedence over such a failure.
+func (r *Reporter) ShowsEarlierFailure() bool {
+	status := r.Status()
+
+	return status.hasUnresolvedFailure() && status.WaitingForStandbySince.IsZero()
+}
+
+// SharesFailure reports whether this process has an unresolved failure that the current leader, whose
 // WAL sender is holderPID, has not got past either. This process must then not report a healthy
-// Standby.
-func (f *Forwarder) sharesFailure(ctx context.Context, holderPID uint32) bool {
-	own := f.Status()
+// Standby. readLastReport returns the stored report, and is called only if necessary.
+func (r *Reporter) SharesFailure(holderPID uint32, readLastReport func() ledger.LeaderReport) bool {
+	own := r.Status()
 
 	hasFailed := own.Fault != nil && own.hasUnresolvedFailure()
 	if !hasFailed || holderPID == own.WalsenderPID {
 		return false
 	}
 
-	last := f.lastReport(ctx)
+	last := readLastReport()
 
 	isOwnReport := own.WalsenderPID != 0 && last.WalsenderPID == own.WalsenderPID
 	hasSameCause := last.Reason != "" && last.Code == own.Fault.Code

@@ -1,4 +1,4 @@
-package forwarder
+package reporting
 
 import (
 	"time"
@@ -44,7 +44,7 @@ type Status struct {
 	// ReceiptError explains why deliveries cannot be recorded in PostgreSQL. It is empty if they can.
 	ReceiptError string
 
-	// RetentionFailure is set by [Forwarder.ReportRetention].
+	// RetentionFailure is set by [Reporter.SetRetentionError].
 	RetentionFailure ledger.RetentionFailure
 
 	// AuditError explains why the periodic search for undelivered rows keeps failing, and AuditHint
@@ -52,7 +52,7 @@ type Status struct {
 	AuditError string
 	AuditHint  string
 
-	// Progress is the last value passed to [Forwarder.SetProgress].
+	// Progress is the last value passed to [Reporter.SetProgress].
 	Progress ledger.Progress
 
 	// Primary is the PostgreSQL server that this process has last connected to, or zero.

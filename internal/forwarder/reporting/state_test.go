@@ -1,4 +1,4 @@
-package forwarder
+package reporting
 
 import (
 	"fmt"
@@ -9,14 +9,15 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
 func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 	var log strings.Builder
-	machine := newReporting(simConfig.Outbox, slog.New(slog.NewJSONHandler(&log, nil))).state
-	machine.enterStandby(replication.SlotState{Holder: "leader"}, "standby")
+	reporter := New(definition.Outbox{Slot: "s"}, slog.New(slog.NewJSONHandler(&log, nil)))
+	reporter.EnterStandby(replication.SlotState{Holder: "leader"}, "standby")
 
 	for _, step := range []struct {
 		code      fault.Code
@@ -27,12 +28,12 @@ func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 		{fault.CodeSlotMissing, "second", 1},
 		{fault.CodeMissing, "second", 2},
 	} {
-		machine.enterFailure(fault.NewOperator(step.code, "failure", step.hint, nil))
+		reporter.EnterFailure(fault.NewOperator(step.code, "failure", step.hint, nil))
 
 		if lines := strings.Count(log.String(), `"state":"failed"`); lines != step.wantLines {
 			t.Fatalf("after %+v, the log is:\n%s", step, &log)
 		}
-		if hint := machine.board.snapshot().Fault.Hint; hint != step.hint {
+		if hint := reporter.Status().Fault.Hint; hint != step.hint {
 			t.Fatalf("after %+v, the status has the hint %q", step, hint)
 		}
 	}
@@ -41,7 +42,7 @@ func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 func TestOutageCountsOneReconnectionForItsServer(t *testing.T) {
 	const postgres, nats = fault.CodePostgresUnreachable, fault.CodeNATSUnreachable
 
-	machine := newReporting(simConfig.Outbox, slog.New(slog.DiscardHandler)).state
+	reporter := New(definition.Outbox{Slot: "s"}, slog.New(slog.DiscardHandler))
 
 	for _, step := range []struct {
 		name         string
@@ -56,11 +57,11 @@ func TestOutageCountsOneReconnectionForItsServer(t *testing.T) {
 		{"an outage of both", []fault.Code{nats, postgres, nats}, 2, 2},
 	} {
 		for _, code := range step.failures {
-			machine.enterFailure(&fault.Error{Class: fault.Transient, Code: code})
+			reporter.EnterFailure(&fault.Error{Class: fault.Transient, Code: code})
 		}
-		machine.enterStreaming("", 0)
+		reporter.EnterStreaming("")
 
-		got := machine.board.snapshot()
+		got := reporter.Status()
 		if got.PostgresReconnects != step.wantPostgres || got.NATSReconnects != step.wantNATS {
 			t.Fatalf("after %s: %d reconnections to PostgreSQL and %d to NATS, want %d and %d",
 				step.name, got.PostgresReconnects, got.NATSReconnects, step.wantPostgres, step.wantNATS)
@@ -71,8 +72,8 @@ func TestOutageCountsOneReconnectionForItsServer(t *testing.T) {
 func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
-		machine := newReporting(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil))).state
-		machine.enterStandby(replication.SlotState{Holder: "leader"}, "standby")
+		reporter := New(definition.Outbox{Slot: "s"}, slog.New(slog.NewTextHandler(&log, nil)))
+		reporter.EnterStandby(replication.SlotState{Holder: "leader"}, "standby")
 
 		var loggedAt []int
 		for second := range 230 {
@@ -82,13 +83,13 @@ func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 			}
 
 			log.Reset()
-			machine.enterFailure(fault.NewTransient(reason, "", nil))
+			reporter.EnterFailure(fault.NewTransient(reason, "", nil))
 
 			if strings.Contains(log.String(), reason) {
 				loggedAt = append(loggedAt, second)
 			}
 
-			sleep(t.Context(), time.Second)
+			<-time.After(time.Second)
 		}
 
 		if want := []int{0, 10, 20, 40, 80, 140, 160, 220}; !slices.Equal(loggedAt, want) {
@@ -99,15 +100,15 @@ func TestLastingFailureRepeatsItsCurrentCause(t *testing.T) {
 
 func TestEachCauseKeepsItsOwnTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		machine := newReporting(simConfig.Outbox, slog.New(slog.DiscardHandler)).state
+		reporter := New(definition.Outbox{Slot: "s"}, slog.New(slog.DiscardHandler))
 		crashedAt := time.Now()
 
 		for _, code := range []fault.Code{fault.CodePostgresUnreachable, fault.CodePostgresUnreachable, fault.CodeSlotMissing} {
-			machine.enterFailure(&fault.Error{Class: fault.Transient, Code: code})
-			sleep(t.Context(), 4*time.Second)
+			reporter.EnterFailure(&fault.Error{Class: fault.Transient, Code: code})
+			<-time.After(4 * time.Second)
 		}
 
-		status := machine.board.snapshot()
+		status := reporter.Status()
 		if !status.Since.Equal(crashedAt) || status.At.Sub(crashedAt) != 8*time.Second {
 			t.Errorf("the state dates from %s and its cause from %s, want %s and 8 seconds later", status.Since, status.At, crashedAt)
 		}
@@ -119,11 +120,11 @@ func TestEachCauseKeepsItsOwnTime(t *testing.T) {
 
 func TestFatalErrorIsLeftToTheCaller(t *testing.T) {
 	var log strings.Builder
-	machine := newReporting(simConfig.Outbox, slog.New(slog.NewTextHandler(&log, nil))).state
+	reporter := New(definition.Outbox{Slot: "s"}, slog.New(slog.NewTextHandler(&log, nil)))
 
-	machine.enterFailure(fault.NewOperator(fault.CodeSlotMissing, "failure", "", nil))
+	reporter.EnterFailure(fault.NewOperator(fault.CodeSlotMissing, "failure", "", nil))
 
-	if state := machine.board.snapshot().State; state != Failed || log.Len() > 0 {
+	if state := reporter.Status().State; state != Failed || log.Len() > 0 {
 		t.Errorf("state %s, want failed and an empty log:\n%s", state, &log)
 	}
 }

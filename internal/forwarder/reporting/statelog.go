@@ -1,4 +1,4 @@
-package forwarder
+package reporting
 
 import (
 	"log/slog"
@@ -8,7 +8,7 @@ import (
 	"unicode"
 )
 
-// stateLog decides when a state is worth a log line, and words that line. The board's lock guards it.
+// stateLog decides when a state is worth a log line, and words that line. The lock of the [Reporter] guards it.
 type stateLog struct {
 	log   *slog.Logger
 	hints *hinter

@@ -1,0 +1,285 @@
+package reporting
+
+import (
+	"context"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/propagation"
+	"go.opentelemetry.io/otel/trace"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// Delivery turns the progress of one session into counters, log lines and trace spans. It is not safe for
+// concurrent use.
+type Delivery struct {
+	*Reporter
+
+	// tracer is nil if tracing is disabled.
+	tracer trace.Tracer
+
+	republishing republishingLog
+
+	// unloggedStored counts the events that were already stored, and have not been logged yet.
+	unloggedStored int
+}
+
+// Sent is an event whose message has been sent. The receiver retains neither pointer.
+type Sent struct {
+	Event   *decode.Event
+	Message *sink.Message
+
+	// IsRefill means that the stream has lost an earlier message of the event.
+	IsRefill bool
+}
+
+// NewDelivery returns a Delivery for a new session. tracer may be nil. The caller must call Close.
+func (r *Reporter) NewDelivery(tracer trace.Tracer) *Delivery {
+	return &Delivery{Reporter: r, tracer: tracer, republishing: republishingLog{log: r.log}}
+}
+
+// Close logs what is left at the end of the session.
+func (d *Delivery) Close() {
+	d.logAlreadyStored()
+	d.republishing.suspend()
+}
+
+// AlreadyStored counts events that were skipped because the stream had them.
+func (d *Delivery) AlreadyStored(events int) {
+	d.unloggedStored += events
+	d.update(func(s *Status) { s.AlreadyStored += events })
+	d.updateFailover(func(f *failover) { f.AlreadyStored += int64(events) })
+}
+
+// ApproachingMark reports that some stored events have been skipped, and that more may follow.
+func (d *Delivery) ApproachingMark(mode sink.Mode) {
+	d.enterStreamingUnlessFailed(mode, 0)
+}
+
+// ReachedMark reports that all stored events have been skipped.
+func (d *Delivery) ReachedMark(mode sink.Mode) {
+	total := d.unloggedStored
+
+	d.logAlreadyStored()
+	d.enterStreamingUnlessFailed(mode, total)
+}
+
+// CaughtUp reports that the session's initial backlog is finished. After a failover, the high-water mark may
+// never be reached, so CaughtUp logs the number of skipped events too.
+func (d *Delivery) CaughtUp() {
+	d.logAlreadyStored()
+	d.noteCaughtUp()
+}
+
+func (d *Delivery) logAlreadyStored() {
+	if d.unloggedStored > 0 {
+		d.log.Info("passed over events that are already in the stream", "events_already_stored", d.unloggedStored)
+		d.unloggedStored = 0
+	}
+}
+
+// BeginPublish reports that a batch is in flight.
+func (d *Delivery) BeginPublish(events int) {
+	d.update(func(s *Status) { s.InFlight = events })
+}
+
+// EndPublish reports that no batch is in flight. retries counts the messages that had been sent before.
+func (d *Delivery) EndPublish(retries int) {
+	d.update(func(s *Status) {
+		s.InFlight = 0
+		s.Retries += retries
+	})
+}
+
+// Duplicate counts an event that was deduplicated by its ID.
+func (d *Delivery) Duplicate() {
+	d.update(func(s *Status) { s.Duplicates++ })
+}
+
+// Acknowledged counts, logs and traces the events of an acknowledgement.
+func (d *Delivery) Acknowledged(ctx context.Context, stored []Sent, ack sink.Ack) {
+	d.countRefills(stored)
+
+	if ack.Duplicate {
+		d.Duplicate()
+		return
+	}
+
+	ackedAt := time.Now()
+	d.update(func(s *Status) { s.addPublished(stored, ackedAt) })
+	d.countRecovered(stored)
+
+	if d.log.Enabled(ctx, slog.LevelDebug) {
+		firstSequence := ack.Sequence - uint64(len(stored)-1)
+		for i, e := range stored {
+			d.logPublished(e, firstSequence+uint64(i))
+		}
+	}
+
+	if d.tracer != nil {
+		spanName := "publish " + d.hints.outbox().Stream
+		for _, e := range stored {
+			d.addSpan(ctx, spanName, e, ackedAt)
+		}
+	}
+}
+
+func (d *Delivery) countRefills(stored []Sent) {
+	refills := 0
+	for _, e := range stored {
+		if e.IsRefill {
+			refills++
+		}
+	}
+
+	d.update(func(s *Status) { s.Restored += refills })
+}
+
+// countRecovered attributes the events that the recover command has queued to the failover in progress.
+func (d *Delivery) countRecovered(stored []Sent) {
+	d.updateFailover(func(f *failover) {
+		for _, e := range stored {
+			if e.Event.Republished == string(ledger.ReasonRecover) {
+				f.Recovered++
+			}
+		}
+	})
+}
+
+// addPublished adds acknowledged events to the counters and to the list of recent events.
+func (s *Status) addPublished(stored []Sent, ackedAt time.Time) {
+	s.Published += len(stored)
+
+	for _, e := range stored {
+		delay := e.commitDelay(ackedAt).Seconds()
+		bucket, _ := slices.BinarySearch(DelayBounds[:], delay)
+
+		s.Delays[bucket]++
+		s.DelaySumSeconds += delay
+	}
+
+	recent := s.Events[:]
+	added := min(len(stored), len(recent))
+	copy(recent[added:], recent)
+
+	for i := range added {
+		e := stored[len(stored)-1-i]
+		recent[i] = Event{
+			EventID:      e.Message.EventID,
+			Subject:      e.Message.Subject,
+			StoredAt:     ackedAt,
+			Bytes:        len(e.Message.Body()),
+			DelaySeconds: e.commitDelay(ackedAt).Seconds(),
+		}
+	}
+}
+
+// commitDelay returns the time from commit to acknowledgement. The two are measured by different
+// clocks, so a negative difference counts as zero.
+func (e Sent) commitDelay(ackedAt time.Time) time.Duration {
+	return max(0, ackedAt.Sub(e.Event.CommitTime))
+}
+
+func (d *Delivery) logPublished(e Sent, sequence uint64) {
+	d.log.Debug("published",
+		"event_id", e.Message.EventID,
+		"aggregate_id", string(e.Event.Value(decode.FieldAggregateID)),
+		"trace_id", string(sink.TraceID(e.Event.Value(decode.FieldTraceparent))),
+		"subject", e.Message.Subject,
+		"position", e.Event.Position.String(),
+		"sequence", sequence)
+}
+
+// addSpan records a span from the commit to the acknowledgement. Like the consumer's span, it is a
+// child of the producer's.
+func (d *Delivery) addSpan(ctx context.Context, name string, e Sent, ackedAt time.Time) {
+	headers := propagation.MapCarrier(maps.Collect(e.Message.Headers))
+	ctx = propagation.TraceContext{}.Extract(ctx, headers)
+
+	committedAt := ackedAt.Add(-e.commitDelay(ackedAt))
+
+	_, span := d.tracer.Start(ctx, name,
+		trace.WithSpanKind(trace.SpanKindProducer),
+		trace.WithTimestamp(committedAt),
+		trace.WithAttributes(
+			attribute.String("messaging.system", "nats"),
+			attribute.String("messaging.destination.name", e.Message.Subject),
+			attribute.String("messaging.message.id", e.Message.EventID),
+			attribute.String("outbox.position", e.Event.Position.String()),
+		))
+	span.End(trace.WithTimestamp(ackedAt))
+}
+
+// Republished counts an event that has been published from the table. readAt is when its row was read.
+func (d *Delivery) Republished(e Sent, readAt time.Time) {
+	d.republishing.add(e, readAt)
+}
+
+// QueueEnded reports that no further event is waiting to be published from the table.
+func (d *Delivery) QueueEnded() {
+	d.republishing.finish()
+}
+
+// Held logs an event that waits behind a dead letter of its aggregate.
+func (d *Delivery) Held(eventID string, event *decode.Event) {
+	d.log.Debug("held", "event_id", abbreviate(eventID), "aggregate", aggregateOf(event), "position", event.Position.String())
+}
+
+// DeadLetter counts and logs an event that was stored in PostgreSQL because it cannot be published.
+func (d *Delivery) DeadLetter(eventID string, event *decode.Event, poison *sink.Poison) {
+	d.update(func(s *Status) { s.DeadLetters[poison.Code]++ })
+
+	displayID := abbreviate(eventID)
+
+	selector := "--event-id " + definition.QuoteShell(eventID)
+	if eventID == "" || displayID != eventID {
+		selector = "--all"
+	}
+
+	effect := "the later events of its aggregate are held"
+	if hasAggregate := deadletter.KeyOf(event) != 0; !hasAggregate {
+		effect = "it has no aggregate ID, so it holds no other event"
+	}
+
+	d.log.Warn("dead letter: the event was not published",
+		"event_id", displayID,
+		"aggregate", aggregateOf(event),
+		"position", event.Position.String(),
+		"reason_code", poison.Code,
+		"reason", poison.Reason,
+		"effect", effect,
+		"hint", d.hints.retry(selector, poison.Code))
+}
+
+func aggregateOf(event *decode.Event) string {
+	return FormatAggregate(string(event.Value(decode.FieldAggregateType)), string(event.Value(decode.FieldAggregateID)))
+}
+
+// FormatAggregate returns an aggregate as --aggregate takes it, or "" if there is none.
+func FormatAggregate(aggregateType, id string) string {
+	if id == "" {
+		return ""
+	}
+
+	return abbreviate(aggregateType + "/" + id)
+}
+
+// abbreviate shortens a value of a poison event, which can have any length.
+func abbreviate(text string) string {
+	const maxBytes = 256
+
+	if len(text) <= maxBytes {
+		return text
+	}
+
+	return strings.ToValidUTF8(text[:maxBytes], "") + "..."
+}
