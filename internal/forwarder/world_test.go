@@ -9,6 +9,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -121,8 +122,10 @@ func simulateWithLog(t *testing.T, seed uint64, log slog.Handler, script func(*w
 	restore := makeReproducible()
 	defer restore()
 
+	panics := panicDetector{Handler: log, first: new(atomic.Pointer[string])}
+
 	w := &world{
-		log:             slog.New(log),
+		log:             slog.New(panics),
 		rng:             rand.New(rand.NewPCG(seed, 0)),
 		lostInFailover:  map[string]bool{},
 		abandoned:       map[decode.Position]bool{},
@@ -148,7 +151,36 @@ func simulateWithLog(t *testing.T, seed uint64, log slog.Handler, script func(*w
 		script(w)
 	})
 
+	if value := panics.first.Load(); value != nil {
+		w.violate(convergence, "a session has panicked: %s", *value)
+	}
+
 	return w.violations
+}
+
+// panicDetector finds panics in the log. A session recovers from a panic, and the next session may well deliver
+// everything, so no other invariant would show it.
+type panicDetector struct {
+	slog.Handler
+	first *atomic.Pointer[string]
+}
+
+func (d panicDetector) Enabled(ctx context.Context, level slog.Level) bool {
+	return level >= slog.LevelError || d.Handler.Enabled(ctx, level)
+}
+
+func (d panicDetector) Handle(ctx context.Context, record slog.Record) error {
+	for attr := range record.Attrs {
+		if attr.Key == "panic" {
+			d.first.CompareAndSwap(nil, new(attr.Value.String()))
+		}
+	}
+
+	return d.Handler.Handle(ctx, record)
+}
+
+func (d panicDetector) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return panicDetector{Handler: d.Handler.WithAttrs(attrs), first: d.first}
 }
 
 // makeReproducible removes the randomness that a seed does not control: other threads, preemption by the garbage
