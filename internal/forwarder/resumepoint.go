@@ -10,7 +10,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -163,7 +162,7 @@ func (s *session) adoptStream(ctx context.Context, newest checkpoint.Receipt, st
 
 	refills := slices.DeleteFunc(absent, func(event queuedEvent) bool { return !event.isRefill })
 
-	if err := s.recordLostIfRowDeleted(ctx, refills); err != nil {
+	if err := s.lostRows().recordIfDeleted(ctx, refills); err != nil {
 		return checkpoint.Receipt{}, err
 	}
 
@@ -225,7 +224,7 @@ func (s *session) recordLossesBeforeFailover(ctx context.Context, point resumePo
 		}
 	}
 
-	return s.recordLostIfRowDeleted(ctx, inDoubt)
+	return s.lostRows().recordIfDeleted(ctx, inDoubt)
 }
 
 // findQueuedWithoutMessage returns the queued events that the publisher is going to skip, although no message from
@@ -267,38 +266,4 @@ func (s *session) findQueuedWithoutMessage(ctx context.Context, after decode.Pos
 	}
 
 	return absent, err
-}
-
-// recordLostIfRowDeleted opens an incident for the events whose rows are gone. It ignores replays,
-// which only repeat an event that has been delivered before.
-func (s *session) recordLostIfRowDeleted(ctx context.Context, events []queuedEvent) error {
-	var lost []checkpoint.Event
-
-	for len(events) > 0 {
-		ids := make([]string, min(len(events), maxRowsPerRead))
-		for i := range ids {
-			ids[i] = events[i].ID
-		}
-
-		rows, err := s.table.readRows(ctx, ids)
-		if err != nil {
-			return err
-		}
-
-		for i, row := range rows {
-			if row == nil && ledger.Reason(events[i].Republished) != ledger.ReasonReplay {
-				lost = append(lost, events[i].Event)
-			}
-		}
-
-		events = events[len(rows):]
-	}
-
-	if len(lost) > 0 {
-		s.log.Error("events lost", "code", fault.CodeIncident, "events", len(lost),
-			"reason", "the stream does not have their messages, and their rows have been deleted",
-			"hint", s.report.Command("status"))
-	}
-
-	return s.ledger.RecordIncident(ctx, ledger.Lost, lost)
 }
