@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pglogrepl"
 
 	"github.com/outbox-cdc/outbox-cdc/replication"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // fakeServer implements Slot, Primary and Store.
@@ -80,14 +81,14 @@ func TestConfirmationNeedsAckReceiptAndStandby(t *testing.T) {
 	server := &fakeServer{startLSN: 100, state: StandbyState{Names: "db2", ReplicatedLSN: 1000}}
 	confirmer := server.newConfirmer(true)
 	recorder := NewRecorder(confirmer, server, Receipt{Number: 7}, 1, 4242)
-	tracker := NewTracker(confirmer, recorder)
+	tracker := NewTracker(recorder)
 
-	tracker.AddEvent()
+	ticket := tracker.AddEvent(eventAt(190))
 	tracker.AddBoundary(200)
 	server.expectConfirmed(t, confirmer, 100)
 
-	recorder.Add(Mark{Sequence: 1}, Event{ID: "A"})
-	tracker.Finish(1)
+	tracker.Acknowledged(ticket, sink.Ack{Stored: 1, Sequence: 1})
+	tracker.Finish(markAt(190))
 	server.expectConfirmed(t, confirmer, 100)
 
 	server.appendErr = os.ErrClosed
@@ -113,7 +114,7 @@ func TestConfirmationNeedsAckReceiptAndStandby(t *testing.T) {
 func TestSlotFollowsAStandbyThatAlwaysLags(t *testing.T) {
 	server := &fakeServer{startLSN: 100, state: StandbyState{Names: "db2", ReplicatedLSN: 150}}
 	confirmer := server.newConfirmer(true)
-	tracker := NewTracker(confirmer, nil)
+	tracker := NewIdleTracker(confirmer)
 
 	tracker.AddBoundary(200)
 	server.expectConfirmed(t, confirmer, 100)
@@ -163,7 +164,7 @@ func TestConfirmLimit(t *testing.T) {
 func TestPendingReceiptsHoldBackThePublisher(t *testing.T) {
 	server := &fakeServer{}
 	recorder := NewRecorder(server.newConfirmer(true), server, Receipt{}, 1, 4242)
-	recorder.Add(Mark{}, Event{ID: string(make([]byte, maxPendingBytes))})
+	recorder.AddReadBack(Mark{}, Event{ID: string(make([]byte, maxPendingBytes))})
 
 	canceled, cancel := context.WithCancel(t.Context())
 	cancel()

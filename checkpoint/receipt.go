@@ -92,6 +92,16 @@ type Mark struct {
 	ServerID string
 }
 
+// PositionIn returns the mark's position in the WAL of a cluster. It is zero for the mark of a former cluster,
+// whose events precede all events of this one, even if their LSNs are higher.
+func (m Mark) PositionIn(systemID string) decode.Position {
+	if m.SystemID != systemID {
+		return decode.Position{}
+	}
+
+	return m.Position
+}
+
 // IsOfStream reports whether the mark refers to the stream with the given creation time.
 func (m Mark) IsOfStream(createdAt time.Time) bool {
 	// PostgreSQL stores only microseconds.

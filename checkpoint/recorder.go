@@ -8,6 +8,8 @@ import (
 	"unsafe"
 
 	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 const (
@@ -52,6 +54,9 @@ type Recorder struct {
 	// Invariant: it is the FinishedLSN of the newest pending receipt. If there is none, the confirmer has it.
 	finishedLSN pglogrepl.LSN
 
+	// mark is that of the newest receipt, whether pending or stored.
+	mark Mark
+
 	// lastSequence is the stream sequence after which the next receipt begins.
 	lastSequence uint64
 }
@@ -78,27 +83,37 @@ func NewRecorder(confirmer *Confirmer, store Store, newest Receipt, timeline, wa
 		flushNow:     newSignal(),
 		flushed:      newSignal(),
 		storedNumber: newest.Number,
+		mark:         newest.Mark,
 		lastSequence: newest.Mark.Sequence,
 	}
 }
 
-// Add adds acknowledged events to the next receipt. mark is the high-water mark after them. Without
-// events, it records only the mark. It never blocks; see WaitForCapacity.
-func (r *Recorder) Add(mark Mark, events ...Event) {
+// addAcknowledged adds the events of an acknowledgement to the next receipt. mark is the high-water mark after them.
+func (r *Recorder) addAcknowledged(mark Mark, events []Event, ack sink.Ack) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	receipt := r.addLocked(mark, events...)
+
+	// The stream has deduplicated the event against a message at an earlier sequence.
+	if ack.Duplicate {
+		receipt.FirstSequence = min(receipt.FirstSequence, ack.Sequence)
+	}
+}
+
+// AddReadBack adds events to the next receipt whose acknowledgement was lost, and that the client has found by reading
+// the stream. mark is the high-water mark after them. The slot may have yet to send those events, so AddReadBack
+// finishes none; see [Tracker.AlreadyInStream]. Like the following methods, it never blocks; see WaitForCapacity.
+func (r *Recorder) AddReadBack(mark Mark, events ...Event) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	r.addLocked(mark, events...)
 }
 
-// AddDuplicate is like Add for an event that the stream has deduplicated against the message at an
-// earlier sequence.
-func (r *Recorder) AddDuplicate(mark Mark, event Event, sequence uint64) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	receipt := r.addLocked(mark, event)
-	receipt.FirstSequence = min(receipt.FirstSequence, sequence)
+// AddMark records a change of the high-water mark that adds no event.
+func (r *Recorder) AddMark(mark Mark) {
+	r.AddReadBack(mark)
 }
 
 // AddIdle records that nothing had been published after mark as of the given time.
@@ -143,6 +158,7 @@ func (r *Recorder) addLocked(mark Mark, events ...Event) *pendingReceipt {
 
 	receipt.Mark = mark
 	receipt.Events = append(receipt.Events, events...)
+	r.mark = mark
 	r.lastSequence = max(r.lastSequence, mark.Sequence)
 
 	for _, event := range events {
@@ -290,6 +306,13 @@ func (r *Recorder) StoredNumber() int64 {
 	defer r.mu.Unlock()
 
 	return r.storedNumber
+}
+
+func (r *Recorder) newestMark() Mark {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	return r.mark
 }
 
 func (r *Recorder) isFull() bool {

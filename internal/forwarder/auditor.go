@@ -5,7 +5,6 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
@@ -21,7 +20,7 @@ import (
 type auditor struct {
 	report   *reporting.Reporter
 	table    outboxTable
-	recorder *checkpoint.Recorder
+	receipts receiptWaiter
 	log      *slog.Logger
 
 	// caughtUp reports whether the session's initial backlog has been delivered.
@@ -60,7 +59,7 @@ func (a *auditor) syncReceipts(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, sqlTimeout)
 	defer cancel()
 
-	return a.recorder.Sync(ctx) == nil
+	return a.receipts.Sync(ctx) == nil
 }
 
 func (a *auditor) logRecovered(events int64, effect string) {

@@ -105,9 +105,9 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 // passIdleWAL lets the slot pass WAL that has no events, while NATS is unreachable. It reads up to the
 // first event or endLSN, whichever comes first, and returns that event, or nil.
 func (r *reader) passIdleWAL(ctx context.Context, endLSN pglogrepl.LSN) (*entry, error) {
-	tracker := checkpoint.NewTracker(r.confirmer, nil)
+	tracker := checkpoint.NewIdleTracker(r.confirmer)
 
-	for ctx.Err() == nil && tracker.FinishedLSN() < endLSN {
+	for ctx.Err() == nil && r.confirmer.ProcessedLSN() < endLSN {
 		c, err := r.receive()
 		if err != nil || c.entry != nil {
 			return c.entry, err

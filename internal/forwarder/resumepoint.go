@@ -28,9 +28,23 @@ type resumePoint struct {
 	newest checkpoint.Receipt
 
 	earlier earlierWork
+}
 
-	// deadLetterLSN is at or after the commit of earlier.deadLetters.
+// earlierWork describes the events that may arrive again, although an earlier session has dealt with them
+// without publishing them.
+type earlierWork struct {
+	// deadLetters has the positions of dead letters and held events. deadLetterLSN is at or after their commits.
+	deadLetters   map[decode.Position]bool
 	deadLetterLSN pglogrepl.LSN
+
+	// supersededLSN is zero unless the slot predates a failover. Say that a promoted server has kept a slot
+	// at 100, although a replacement began at 300. The row that committed at 200 has then been published
+	// from the table, or given up. So the slot's events before supersededLSN are omitted.
+	supersededLSN pglogrepl.LSN
+
+	// lastQueued is the position of the last event that was queued when the session began, or nothingQueued. A
+	// leader has dealt with every event before it, even if the stream has lost the messages since.
+	lastQueued decode.Position
 }
 
 // findResumePoint records the session in the ledger, makes the ledger agree with the stream, and returns
@@ -51,7 +65,7 @@ func (s *session) findResumePoint(ctx context.Context) (point resumePoint, err e
 		return resumePoint{}, err
 	}
 
-	point.earlier.deadLetters, point.deadLetterLSN, err = s.loadDeadLetters(ctx, point.newest.Mark, point.earlier.lastQueued)
+	point.earlier.deadLetters, point.earlier.deadLetterLSN, err = s.loadDeadLetters(ctx, point.newest.Mark, point.earlier.lastQueued)
 	if err != nil {
 		return resumePoint{}, fmt.Errorf("read dead letters: %w", err)
 	}
@@ -132,8 +146,7 @@ func (s *session) loadDeadLetters(
 	// Queued events can precede the slot, but not the mark. If the mark is from a former cluster, its local
 	// position is zero, and all dead letters are loaded.
 	if lastQueued != nothingQueued {
-		local := highWaterMark{Mark: mark, localSystemID: s.origin.SystemID}
-		fromLSN = min(fromLSN, local.localPosition().CommitLSN, lastQueued.CommitLSN)
+		fromLSN = min(fromLSN, mark.PositionIn(s.origin.SystemID).CommitLSN, lastQueued.CommitLSN)
 	}
 
 	return s.deadLetters.loadDeadLetters(ctx, s.origin.source(), fromLSN)
@@ -180,15 +193,16 @@ func (s *session) recordLossesBeforeFailover(ctx context.Context, point resumePo
 		return nil
 	}
 
-	mark := highWaterMark{Mark: point.newest.Mark, localSystemID: s.origin.SystemID}
+	mark := point.newest.Mark
+	markPosition := mark.PositionIn(s.origin.SystemID)
 
-	page, err := s.ledger.OwedAfter(ctx, mark.localPosition())
+	page, err := s.ledger.OwedAfter(ctx, markPosition)
 	if err != nil {
 		return err
 	}
 
 	// The queue is in order, so its first event shows whether any is from before the failover.
-	queued := eventsAfter(page, mark.localPosition())
+	queued := eventsAfter(page, markPosition)
 	if len(queued) == 0 || !s.origin.predatesFailover(queued[0].Position) {
 		return nil
 	}
@@ -200,7 +214,7 @@ func (s *session) recordLossesBeforeFailover(ctx context.Context, point resumePo
 
 	firstSequence := ledger.ScanStart(ctx, s.stream, status, mark.Sequence, point.newest.IdleAt)
 
-	absent, err := s.findQueuedWithoutMessage(ctx, mark.localPosition(), firstSequence, status.LastSequence)
+	absent, err := s.findQueuedWithoutMessage(ctx, markPosition, firstSequence, status.LastSequence)
 	if err != nil {
 		return err
 	}

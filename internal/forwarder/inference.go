@@ -1,0 +1,222 @@
+package forwarder
+
+import (
+	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/checkpoint"
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+)
+
+// inference reconstructs the receipts of messages that were removed from the stream before they could be read back.
+// It does no I/O.
+//
+// Say that a leader publishes B and C to a work queue, and crashes before it writes their receipt. A
+// consumer then removes B:
+//
+//	event      A        B        C
+//	receipt    yes      no       no
+//	message    removed  removed  present
+//
+// The next leader reads C back. The stream is filled in order, so B was stored too, but its ID is
+// unknown until the slot sends it again. Without a receipt, B would be reported as undelivered, and
+// the recover command would publish it a second time.
+//
+// In no other case does an event get a receipt merely because the stream has a later one: the slot
+// may have missed the earlier event.
+type inference struct {
+	// after is the position of the last event before the removed messages: A.
+	after decode.Position
+
+	// survivors are the messages that follow a removed one: C. The receipt of C has to wait for that of B,
+	// because a leader resumes after the newest receipt.
+	survivors []survivor
+
+	// skipped are the events that the reader has supplied since: B and C. They need not include every survivor,
+	// because the slot may be past its event, or its row may be deleted.
+	skipped []skippedEvent
+
+	// blocked contains the aggregates of the skipped events that would be rejected now.
+	blocked map[deadletter.Key]bool
+}
+
+// survivor is a message that has been read back during an inference.
+type survivor struct {
+	checkpoint.Event
+	proof proof
+
+	// removedBefore is the number of removed messages since the previous message of this outbox.
+	removedBefore uint64
+}
+
+// skippedEvent is an event that an inference covers, and that is not known to be a dead letter or held.
+type skippedEvent struct {
+	checkpoint.Event
+
+	isPoison         bool
+	isRefill         bool
+	predatesFailover bool
+
+	// The remaining fields matter only if predatesFailover is set. wouldBeRejected means that the event would
+	// become a dead letter or be held if it were published now.
+	aggregate       deadletter.Key
+	wouldBeRejected bool
+}
+
+// errUnexplainedRemoval ends a session that has skipped events from before a failover, but cannot infer that they
+// were published. The next session has nothing to read back, and so looks for the record of each event.
+var errUnexplainedRemoval = fault.NewTransient(
+	"the removed messages do not account for all events from before the failover", "", nil)
+
+func newInference(after decode.Position) inference {
+	return inference{after: after, blocked: map[deadletter.Key]bool{}}
+}
+
+func (i *inference) addSurvivor(s survivor) {
+	i.survivors = append(i.survivors, s)
+}
+
+// addSkipped takes the skipped events in order. An event that would be rejected holds the later ones of its aggregate.
+func (i *inference) addSkipped(event skippedEvent) {
+	if event.wouldBeRejected && event.aggregate != noAggregate {
+		i.blocked[event.aggregate] = true
+	}
+
+	event.wouldBeRejected = event.wouldBeRejected || i.blocked[event.aggregate]
+	i.skipped = append(i.skipped, event)
+}
+
+// conclude returns the events that get a receipt, in order, and forgets what has been added so far. isComplete is
+// false if some skipped event is unexplained.
+func (i *inference) conclude() (delivered []checkpoint.Event, isComplete bool) {
+	sequences := newSequenceEvidence(i.survivors, i.skipped)
+	isComplete = true
+
+	for _, event := range i.skipped {
+		switch infer(event, sequences.about(event.Position)) {
+		case wasDelivered:
+			delivered = append(delivered, event.Event)
+		case unexplained:
+			isComplete = false
+		case leftToTheAudit:
+		}
+	}
+
+	for _, s := range i.survivors {
+		if s.proof == provesDelivery {
+			delivered = append(delivered, s.Event)
+		}
+	}
+
+	i.survivors = nil
+	i.skipped = nil
+
+	// An event that has been both read back and skipped is listed twice.
+	slices.SortStableFunc(delivered, func(a, b checkpoint.Event) int { return a.Position.Compare(b.Position) })
+	delivered = slices.CompactFunc(delivered, func(a, b checkpoint.Event) bool { return a.Position == b.Position })
+
+	return delivered, isComplete
+}
+
+// conclusion is the result of an inference for one skipped event.
+type conclusion uint8
+
+const (
+	// unexplained means that the event may have neither a message nor a record, so the slot must not pass it.
+	unexplained conclusion = iota
+
+	// leftToTheAudit means that the event is not inferred. Unless it has been read back, or has a record of
+	// another kind, the audit finds its row.
+	leftToTheAudit
+
+	// wasDelivered means that the event must have had a message.
+	wasDelivered
+)
+
+// infer decides whether a skipped event has had a message.
+//
+// An event from before a failover needs the evidence of the sequences. It may have been held instead of published,
+// and the failover may have lost that record. A receipt would then hide that the event is missing. The numbers can
+// agree by chance, as when the slot has passed the event of a removed message. They therefore do not count for an
+// event that would be rejected or held now.
+func infer(event skippedEvent, evidence sequenceMatch) conclusion {
+	isExplained := evidence == hasSurvived || (evidence == countsAgree && !event.wouldBeRejected)
+
+	switch {
+	case event.predatesFailover && !isExplained:
+		return unexplained
+
+	case event.isPoison:
+		return leftToTheAudit
+
+	// An earlier leader may have found the row of a refill deleted, and published only its neighbors. After a
+	// failover, the slot may send the event again while the record of that loss is gone.
+	case event.isRefill:
+		return leftToTheAudit
+
+	default:
+		return wasDelivered
+	}
+}
+
+// sequenceMatch is what the sequences of the stream show about a skipped event.
+type sequenceMatch uint8
+
+const (
+	// countsDiffer means that the sequences show nothing.
+	countsDiffer sequenceMatch = iota
+
+	// countsAgree means that there are as many events between the two nearest survivors as removed sequences.
+	countsAgree
+
+	// hasSurvived means that the message of the event is a survivor.
+	hasSurvived
+)
+
+// sequenceEvidence compares the number of skipped events before each survivor with that of the removed messages.
+type sequenceEvidence struct {
+	// survivors is in the order of positions.
+	survivors []survivor
+
+	// eventsBefore counts the skipped events without a message, by the index of the next survivor. Its last
+	// element counts those after the last survivor.
+	eventsBefore []uint64
+}
+
+func newSequenceEvidence(survivors []survivor, skipped []skippedEvent) sequenceEvidence {
+	byPosition := func(a, b survivor) int { return a.Position.Compare(b.Position) }
+
+	e := sequenceEvidence{
+		survivors:    slices.SortedStableFunc(slices.Values(survivors), byPosition),
+		eventsBefore: make([]uint64, len(survivors)+1),
+	}
+
+	for _, event := range skipped {
+		if next, isSurvivor := e.nextSurvivor(event.Position); !isSurvivor {
+			e.eventsBefore[next]++
+		}
+	}
+
+	return e
+}
+
+func (e sequenceEvidence) about(position decode.Position) sequenceMatch {
+	next, isSurvivor := e.nextSurvivor(position)
+
+	switch {
+	case isSurvivor:
+		return hasSurvived
+	case next < len(e.survivors) && e.eventsBefore[next] == e.survivors[next].removedBefore:
+		return countsAgree
+	default:
+		return countsDiffer
+	}
+}
+
+// nextSurvivor returns the index of the first survivor at or after a position, and whether it is at that position.
+func (e sequenceEvidence) nextSurvivor(position decode.Position) (index int, isSurvivor bool) {
+	return slices.BinarySearchFunc(e.survivors, position, func(s survivor, target decode.Position) int {
+		return s.Position.Compare(target)
+	})
+}

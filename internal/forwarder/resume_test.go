@@ -1,0 +1,293 @@
+package forwarder
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/checkpoint"
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
+	"github.com/outbox-cdc/outbox-cdc/replication"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+const (
+	localCluster  = "7001"
+	formerCluster = "6001"
+)
+
+func positionAt(lsn pglogrepl.LSN) decode.Position {
+	return decode.Position{Timeline: 1, CommitLSN: lsn}
+}
+
+func eventAt(lsn pglogrepl.LSN) checkpoint.Event {
+	return checkpoint.Event{ID: fmt.Sprint(uint64(lsn)), Position: positionAt(lsn)}
+}
+
+func markAt(systemID string, lsn pglogrepl.LSN) highWaterMark {
+	return highWaterMark{Mark: checkpoint.Mark{SystemID: systemID, Position: positionAt(lsn)}, localSystemID: localCluster}
+}
+
+func localOrigin() origin {
+	return origin{
+		Server:    replication.Server{SystemID: localCluster, Timeline: 1, WALEndLSN: 1000},
+		timelines: decode.Timelines{Current: 1},
+		outbox:    definition.Outbox{Source: "shop"},
+	}
+}
+
+func TestCheckRevisesTheMarkForAReason(t *testing.T) {
+	createdAt := time.Date(2026, time.March, 1, 0, 0, 0, 0, time.UTC)
+	storedAt := createdAt.Add(time.Hour)
+
+	tests := map[string]struct {
+		serverID     string
+		state        ledger.MessageState
+		age          time.Duration
+		isRestored   bool
+		wantServerID string
+		want         markRevision
+	}{
+		"nothing has changed":      {serverID: "n1", state: ledger.Kept, wantServerID: "n1", want: notRevised},
+		"the server has restarted": {serverID: "n2", state: ledger.Kept, wantServerID: "n2", want: riskChanged},
+		"the message is on disk":   {serverID: "n1", state: ledger.Kept, age: 2 * ledger.SyncPeriod, want: riskChanged},
+		"the message was purged":   {serverID: "n1", state: ledger.Removed, want: riskChanged},
+		"the stream was restored":  {serverID: "n1", state: ledger.Kept, isRestored: true, wantServerID: "n1", want: streamReplaced},
+	}
+
+	for name, test := range tests {
+		mark := highWaterMark{Mark: checkpoint.Mark{
+			Sequence: 50, ServerID: "n1", StreamCreatedAt: createdAt, MessageAt: storedAt, MessageBefore: storedAt.Add(time.Second),
+		}}
+
+		check := markCheck{
+			status:    sink.StreamStatus{CreatedAt: createdAt},
+			server:    streamServer{id: test.serverID, time: storedAt.Add(test.age), checkedAt: time.Now()},
+			markState: test.state,
+		}
+		if test.isRestored {
+			check.status.CreatedAt = storedAt
+		}
+
+		revised, revision := mark.revisedBy(check)
+		if revision != test.want || revised.ServerID != test.wantServerID {
+			t.Errorf("%s: got revision %d and server %q, want %d and %q", name, revision, revised.ServerID, test.want, test.wantServerID)
+		}
+		if !revised.IsOfStream(check.status.CreatedAt) || revised.MessageBefore.IsZero() != test.isRestored {
+			t.Errorf("%s: the revised mark is %+v", name, revised)
+		}
+	}
+}
+
+// listedStream can only be scanned.
+type listedStream struct {
+	streamReader
+	messages []*stream.MessageInfo
+}
+
+func (s listedStream) Scan(_ context.Context, _, _ uint64, visit func(*stream.MessageInfo) error) error {
+	for _, m := range s.messages {
+		if err := visit(m); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+func TestScanCountsRemovedMessages(t *testing.T) {
+	ours := func(sequence uint64) *stream.MessageInfo {
+		return &stream.MessageInfo{Sequence: sequence, Source: localCluster + "/shop", Position: positionAt(100).String()}
+	}
+	theirs := func(sequence uint64) *stream.MessageInfo {
+		return &stream.MessageInfo{Sequence: sequence, Source: localCluster + "/billing"}
+	}
+
+	reader := listedStream{messages: []*stream.MessageInfo{ours(52), theirs(53), ours(54), theirs(56), ours(57), ours(60)}}
+	want := []removals{
+		{sinceStart: 1, sinceOurs: 1, directlyBefore: 1},
+		{sinceStart: 1},
+		{sinceStart: 2, sinceOurs: 1},
+		{sinceStart: 4, sinceOurs: 2, directlyBefore: 2},
+	}
+
+	for lastSequence, wantLastRemoved := range map[uint64]bool{60: false, 61: true} {
+		var got []removals
+
+		isLastRemoved, err := sessionFacts{origin: localOrigin()}.scan(t.Context(), reader, 51, lastSequence, func(page []storedMessage) error {
+			for _, m := range page {
+				got = append(got, m.removed)
+			}
+
+			return nil
+		})
+		if err != nil || isLastRemoved != wantLastRemoved || !slices.Equal(got, want) {
+			t.Errorf("up to sequence %d: got %+v, %t and %v", lastSequence, got, isLastRemoved, err)
+		}
+	}
+}
+
+func TestReadBackFindsWhatAMessageShows(t *testing.T) {
+	// The mark is at 200, events are queued up to 300, and the slot continues at 500.
+	facts := sessionFacts{
+		origin:       localOrigin(),
+		lastQueued:   positionAt(300),
+		nextPosition: positionAt(500),
+		sent:         map[decode.Position]bool{positionAt(600): true},
+	}
+
+	tests := map[string]struct {
+		lsn      pglogrepl.LSN
+		cluster  string
+		hasUUID  bool
+		isOrphan bool
+		removed  uint64
+		want     finding
+	}{
+		"a lost acknowledgement":       {lsn: 600, want: finding{proof: provesDelivery}},
+		"not sent by this session":     {lsn: 700, want: finding{proof: provesDelivery, isFromOtherLeader: true}},
+		"a serial ID before the mark":  {lsn: 100, want: finding{proof: idMayBeReissued}},
+		"a serial ID at the mark":      {lsn: 200, want: finding{proof: idMayBeReissued}},
+		"a UUID before the mark":       {lsn: 100, hasUUID: true, want: finding{proof: provesDelivery}},
+		"an orphan":                    {lsn: 600, hasUUID: true, isOrphan: true, want: finding{proof: transactionIsLost}},
+		"another cluster":              {lsn: 700, cluster: formerCluster, removed: 1, want: finding{proof: idMayBeReissued}},
+		"removals before a slot event": {lsn: 600, removed: 1, want: finding{proof: provesDelivery, needsInference: true}},
+		"removals before a queued event": {
+			lsn: 300, removed: 1, want: finding{proof: provesDelivery, isFromOtherLeader: true, needsInference: true},
+		},
+		"removals before an event that the slot has passed": {
+			lsn: 400, removed: 1, want: finding{proof: provesDelivery, isFromOtherLeader: true},
+		},
+	}
+
+	for name, test := range tests {
+		m := storedMessage{
+			MessageInfo: &stream.MessageInfo{MessageID: "shop/42"},
+			systemID:    cmp.Or(test.cluster, localCluster),
+			event:       eventAt(test.lsn),
+			removed:     removals{sinceStart: test.removed},
+		}
+		if test.hasUUID {
+			m.MessageID = "0f0e0d0c-0b0a-4908-8706-050403020100"
+		}
+
+		if got := facts.examine(m, markAt(localCluster, 200), test.isOrphan); got != test.want {
+			t.Errorf("%s: got %+v, want %+v", name, got, test.want)
+		}
+	}
+}
+
+func TestEachKindOfMarkEndsFastForwarding(t *testing.T) {
+	tests := []struct {
+		kind  markKind
+		facts fastForwardFacts
+		want  fastForwardAction
+	}{
+		{markFromSlot, fastForwardFacts{hasUnfinished: true}, keepSkipping},
+		{markFromSlot, fastForwardFacts{hasNextEvent: true, hasReadPastMark: true}, verifyAndEnd},
+		{markFromSlot, fastForwardFacts{hasReadPastMark: true}, rejectMark},
+		{markFromSlot, fastForwardFacts{hasReadPastMark: true, hasReaderFailed: true}, keepSkipping},
+
+		{markFromTable, fastForwardFacts{hasUnfinished: true}, keepSkipping},
+		{markFromTable, fastForwardFacts{hasNextEvent: true}, end},
+		{markFromTable, fastForwardFacts{hasReadPastMark: true}, end},
+
+		{markLostInFailover, fastForwardFacts{hasReadPastMark: true}, keepSkipping},
+		{markLostInFailover, fastForwardFacts{hasUnfinished: true}, finishAndContinue},
+		{markLostInFailover, fastForwardFacts{hasUnfinished: true, isCountingRemovals: true}, keepSkipping},
+		{markLostInFailover, fastForwardFacts{hasNextEvent: true, isCountingRemovals: true}, end},
+	}
+
+	for _, test := range tests {
+		if got := test.kind.nextAction(test.facts); got != test.want {
+			t.Errorf("kind %d with %+v: got action %d, want %d", test.kind, test.facts, got, test.want)
+		}
+	}
+}
+
+func TestInferenceNamesOnlyDeliveredEvents(t *testing.T) {
+	// In each case, the events at 100 and 200 have no message, and that of the event at 300 has survived.
+	tests := map[string]struct {
+		first, second  skippedEvent
+		removed        uint64
+		isOrphan       bool
+		want           []string
+		wantIncomplete bool
+	}{
+		"a crash": {
+			removed: 5,
+			want:    []string{"100", "200", "300"},
+		},
+		"a refill and a poison event": {
+			first:  skippedEvent{isRefill: true},
+			second: skippedEvent{isPoison: true},
+			want:   []string{"300"},
+		},
+		"an orphan has survived": {
+			isOrphan: true,
+			want:     []string{"100", "200"},
+		},
+		"a failover, and the counts agree": {
+			first:   skippedEvent{predatesFailover: true},
+			second:  skippedEvent{predatesFailover: true},
+			removed: 2,
+			want:    []string{"100", "200", "300"},
+		},
+		"a failover, and the counts differ": {
+			first:          skippedEvent{predatesFailover: true},
+			second:         skippedEvent{predatesFailover: true},
+			removed:        1,
+			want:           []string{"300"},
+			wantIncomplete: true,
+		},
+		"a failover, and another aggregate would be rejected": {
+			first:          skippedEvent{predatesFailover: true, aggregate: 1, wouldBeRejected: true},
+			second:         skippedEvent{predatesFailover: true, aggregate: 2},
+			removed:        2,
+			want:           []string{"200", "300"},
+			wantIncomplete: true,
+		},
+		"a failover, and the event would be held": {
+			first:          skippedEvent{predatesFailover: true, aggregate: 1, wouldBeRejected: true},
+			second:         skippedEvent{predatesFailover: true, aggregate: 1},
+			removed:        2,
+			want:           []string{"300"},
+			wantIncomplete: true,
+		},
+	}
+
+	for name, test := range tests {
+		test.first.Event = eventAt(100)
+		test.second.Event = eventAt(200)
+
+		inference := newInference(positionAt(50))
+		inference.addSkipped(test.first)
+		inference.addSkipped(test.second)
+
+		if test.isOrphan {
+			inference.addSurvivor(survivor{Event: eventAt(300), proof: transactionIsLost, removedBefore: test.removed})
+		} else {
+			inference.addSurvivor(survivor{Event: eventAt(300), proof: provesDelivery, removedBefore: test.removed})
+			inference.addSkipped(skippedEvent{Event: eventAt(300), predatesFailover: test.first.predatesFailover})
+		}
+
+		delivered, isComplete := inference.conclude()
+
+		var got []string
+		for _, event := range delivered {
+			got = append(got, event.ID)
+		}
+
+		if !slices.Equal(got, test.want) || isComplete == test.wantIncomplete {
+			t.Errorf("%s: got %q, complete: %t", name, got, isComplete)
+		}
+	}
+}
