@@ -81,14 +81,13 @@ func TestConfirmationNeedsAckReceiptAndStandby(t *testing.T) {
 	server := &fakeServer{startLSN: 100, state: StandbyState{Names: "db2", ReplicatedLSN: 1000}}
 	confirmer := server.newConfirmer(true)
 	recorder := NewRecorder(confirmer, server, Receipt{Number: 7}, 1, 4242)
-	tracker := NewTracker(recorder)
+	tracker := NewTracker(server.Server(), confirmer.standbys, recorder)
 
 	ticket := tracker.AddEvent(eventAt(190))
 	tracker.AddBoundary(200)
 	server.expectConfirmed(t, confirmer, 100)
 
-	tracker.Acknowledged(ticket, sink.Ack{Stored: 1, Sequence: 1})
-	tracker.Finish(markAt(190))
+	tracker.FinishBatch([]Outcome{Acknowledged(ticket)}, sink.Ack{Stored: 1, Sequence: 1}, markAt(190))
 	server.expectConfirmed(t, confirmer, 100)
 
 	server.appendErr = os.ErrClosed

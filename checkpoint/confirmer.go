@@ -174,8 +174,8 @@ func (c *Confirmer) send(ctx context.Context, kind updateKind) error {
 // nextConfirmable returns a current or past processed LSN that is within the limit, or zero.
 //
 // It does not return min(processedLSN, limit), because the limit may lie between an event and the commit
-// of its dead letter. But on a busy server, the standby servers are always behind the current processed
-// LSN. So one value is kept as the candidate until they reach it, and is then replaced.
+// of its dead letter; see [deadLetterBarrier]. But on a busy server, the standby servers are always behind the
+// current processed LSN. So one value is kept as the candidate until they reach it, and is then replaced.
 func (c *Confirmer) nextConfirmable(processedLSN, limit pglogrepl.LSN) pglogrepl.LSN {
 	switch {
 	case processedLSN <= limit:

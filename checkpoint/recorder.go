@@ -88,10 +88,15 @@ func NewRecorder(confirmer *Confirmer, store Store, newest Receipt, timeline, wa
 	}
 }
 
-// addAcknowledged adds the events of an acknowledgement to the next receipt. mark is the high-water mark after them.
-func (r *Recorder) addAcknowledged(mark Mark, events []Event, ack sink.Ack) {
+// addBatch adds the events of an acknowledgement to the next receipt. mark is the high-water mark after them.
+func (r *Recorder) addBatch(mark Mark, events []Event, ack sink.Ack) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
+	// A batch without a message needs a receipt only if it has moved the mark.
+	if len(events) == 0 && mark.Position == r.mark.Position {
+		return
+	}
 
 	receipt := r.addLocked(mark, events...)
 
@@ -102,18 +107,15 @@ func (r *Recorder) addAcknowledged(mark Mark, events []Event, ack sink.Ack) {
 }
 
 // AddReadBack adds events to the next receipt whose acknowledgement was lost, and that the client has found by reading
-// the stream. mark is the high-water mark after them. The slot may have yet to send those events, so AddReadBack
-// finishes none; see [Tracker.AlreadyInStream]. Like the following methods, it never blocks; see WaitForCapacity.
+// the stream. mark is the high-water mark after them. Without events, only the mark is recorded.
+// The slot may have yet to send the events, so AddReadBack finishes none; see [Tracker.FinishAlreadyInStream].
+//
+// Like the following methods, it never blocks; see WaitForCapacity.
 func (r *Recorder) AddReadBack(mark Mark, events ...Event) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
 	r.addLocked(mark, events...)
-}
-
-// AddMark records a change of the high-water mark that adds no event.
-func (r *Recorder) AddMark(mark Mark) {
-	r.AddReadBack(mark)
 }
 
 // AddIdle records that nothing had been published after mark as of the given time.
@@ -182,6 +184,8 @@ func (r *Recorder) advance(finishedLSN pglogrepl.LSN) {
 
 	r.finishedLSN = finishedLSN
 
+	// If flush is storing a copy of the receipt just now, that copy keeps the lower LSN. The next leader then
+	// merely has to check whether the slot has missed rows.
 	if newest := r.newestLocked(); newest != nil {
 		newest.FinishedLSN = finishedLSN
 	} else {

@@ -40,17 +40,17 @@ type fastForwardFacts struct {
 type fastForwardAction uint8
 
 const (
-	// keepSkipping leaves the skipped events unfinished, and goes on to further ones.
-	keepSkipping fastForwardAction = iota
+	// waitForMore leaves the skipped events unfinished, and goes on to further ones.
+	waitForMore fastForwardAction = iota
 
-	// finishAndContinue finishes the skipped events, and goes on to further ones.
-	finishAndContinue
+	// finishSoFar finishes the skipped events, and goes on to further ones.
+	finishSoFar
 
-	// end finishes the skipped events, and lets publishing begin.
-	end
+	// finishAll finishes the skipped events, and lets publishing begin.
+	finishAll
 
-	// verifyAndEnd is like end, provided that the next event is the one that the mark names.
-	verifyAndEnd
+	// verifyAndFinish is like finishAll, provided that the next event is the one that the mark names.
+	verifyAndFinish
 
 	// rejectMark ends the session, because another database has filled the stream.
 	rejectMark
@@ -63,7 +63,7 @@ func (k markKind) nextAction(facts fastForwardFacts) fastForwardAction {
 		// No skipped event is finished until the event at the mark has proved that this database has filled the
 		// stream. If a clone had filled it, the skipped events would never have been published.
 		if facts.hasNextEvent {
-			return verifyAndEnd
+			return verifyAndFinish
 		}
 		if facts.hasReadPastMark && !facts.hasReaderFailed {
 			return rejectMark
@@ -72,19 +72,19 @@ func (k markKind) nextAction(facts fastForwardFacts) fastForwardAction {
 	case markFromTable:
 		// The slot does not send the event at the mark, so a keepalive beyond it is enough.
 		if facts.hasNextEvent || facts.hasReadPastMark {
-			return end
+			return finishAll
 		}
 
 	case markLostInFailover:
 		// Only the first event of the new timeline follows the mark, and it may be long in coming. There is no
 		// proof to wait for, so the slot advances in the meantime.
 		if facts.hasNextEvent {
-			return end
+			return finishAll
 		}
 		if facts.hasUnfinished && !facts.isCountingRemovals {
-			return finishAndContinue
+			return finishSoFar
 		}
 	}
 
-	return keepSkipping
+	return waitForMore
 }

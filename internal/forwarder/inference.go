@@ -5,7 +5,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 )
 
@@ -44,7 +43,7 @@ type inference struct {
 // survivor is a message that has been read back during an inference.
 type survivor struct {
 	checkpoint.Event
-	proof proof
+	kind messageKind
 
 	// removedBefore is the number of removed messages since the previous message of this outbox.
 	removedBefore uint64
@@ -64,13 +63,14 @@ type skippedEvent struct {
 	wouldBeRejected bool
 }
 
-// errUnexplainedRemoval ends a session that has skipped events from before a failover, but cannot infer that they
-// were published. The next session has nothing to read back, and so looks for the record of each event.
-var errUnexplainedRemoval = fault.NewTransient(
-	"the removed messages do not account for all events from before the failover", "", nil)
+func newInference(after decode.Position) *inference {
+	return &inference{after: after, blocked: map[deadletter.Key]bool{}}
+}
 
-func newInference(after decode.Position) inference {
-	return inference{after: after, blocked: map[deadletter.Key]bool{}}
+// covers reports whether the event at a position may have had one of the removed messages. A nil inference
+// covers nothing.
+func (i *inference) covers(position decode.Position) bool {
+	return i != nil && position.Compare(i.after) > 0
 }
 
 func (i *inference) addSurvivor(s survivor) {
@@ -87,24 +87,36 @@ func (i *inference) addSkipped(event skippedEvent) {
 	i.skipped = append(i.skipped, event)
 }
 
-// conclude returns the events that get a receipt, in order, and forgets what has been added so far. isComplete is
-// false if some skipped event is unexplained.
+// conclude returns the events that get a receipt, in order. isComplete is false if some skipped event may have
+// neither a message nor a record.
+//
+// conclude forgets the events and the survivors. Only events of the current timeline may be added afterwards,
+// because the others need the survivors as evidence; see [fastForwardFacts.isCountingRemovals].
 func (i *inference) conclude() (delivered []checkpoint.Event, isComplete bool) {
 	sequences := newSequenceEvidence(i.survivors, i.skipped)
 	isComplete = true
 
 	for _, event := range i.skipped {
-		switch infer(event, sequences.about(event.Position)) {
-		case wasDelivered:
-			delivered = append(delivered, event.Event)
-		case unexplained:
+		switch {
+		case event.predatesFailover && !sequences.showStored(event):
+			// The event may have been held instead of published, and the failover may have lost that record.
+			// A receipt would hide that the event is missing.
 			isComplete = false
-		case leftToTheAudit:
+
+		case event.isPoison:
+			// The event cannot have had a message. If it has no dead letter either, the audit finds its row.
+
+		case event.isRefill:
+			// An earlier leader may have found the row deleted, and published only its neighbors. After a
+			// failover, the slot may send the event again while the record of that loss is gone.
+
+		default:
+			delivered = append(delivered, event.Event)
 		}
 	}
 
 	for _, s := range i.survivors {
-		if s.proof == provesDelivery {
+		if s.kind == messageDelivered {
 			delivered = append(delivered, s.Event)
 		}
 	}
@@ -118,61 +130,6 @@ func (i *inference) conclude() (delivered []checkpoint.Event, isComplete bool) {
 
 	return delivered, isComplete
 }
-
-// conclusion is the result of an inference for one skipped event.
-type conclusion uint8
-
-const (
-	// unexplained means that the event may have neither a message nor a record, so the slot must not pass it.
-	unexplained conclusion = iota
-
-	// leftToTheAudit means that the event is not inferred. Unless it has been read back, or has a record of
-	// another kind, the audit finds its row.
-	leftToTheAudit
-
-	// wasDelivered means that the event must have had a message.
-	wasDelivered
-)
-
-// infer decides whether a skipped event has had a message.
-//
-// An event from before a failover needs the evidence of the sequences. It may have been held instead of published,
-// and the failover may have lost that record. A receipt would then hide that the event is missing. The numbers can
-// agree by chance, as when the slot has passed the event of a removed message. They therefore do not count for an
-// event that would be rejected or held now.
-func infer(event skippedEvent, evidence sequenceMatch) conclusion {
-	isExplained := evidence == hasSurvived || (evidence == countsAgree && !event.wouldBeRejected)
-
-	switch {
-	case event.predatesFailover && !isExplained:
-		return unexplained
-
-	case event.isPoison:
-		return leftToTheAudit
-
-	// An earlier leader may have found the row of a refill deleted, and published only its neighbors. After a
-	// failover, the slot may send the event again while the record of that loss is gone.
-	case event.isRefill:
-		return leftToTheAudit
-
-	default:
-		return wasDelivered
-	}
-}
-
-// sequenceMatch is what the sequences of the stream show about a skipped event.
-type sequenceMatch uint8
-
-const (
-	// countsDiffer means that the sequences show nothing.
-	countsDiffer sequenceMatch = iota
-
-	// countsAgree means that there are as many events between the two nearest survivors as removed sequences.
-	countsAgree
-
-	// hasSurvived means that the message of the event is a survivor.
-	hasSurvived
-)
 
 // sequenceEvidence compares the number of skipped events before each survivor with that of the removed messages.
 type sequenceEvidence struct {
@@ -201,17 +158,19 @@ func newSequenceEvidence(survivors []survivor, skipped []skippedEvent) sequenceE
 	return e
 }
 
-func (e sequenceEvidence) about(position decode.Position) sequenceMatch {
-	next, isSurvivor := e.nextSurvivor(position)
-
-	switch {
-	case isSurvivor:
-		return hasSurvived
-	case next < len(e.survivors) && e.eventsBefore[next] == e.survivors[next].removedBefore:
-		return countsAgree
-	default:
-		return countsDiffer
+// showStored reports whether the sequences show that a skipped event had a message. Either that message has
+// survived, or there are as many events between the two nearest survivors as removed sequences.
+func (e sequenceEvidence) showStored(event skippedEvent) bool {
+	next, isSurvivor := e.nextSurvivor(event.Position)
+	if isSurvivor {
+		return true
 	}
+
+	countsAgree := next < len(e.survivors) && e.eventsBefore[next] == e.survivors[next].removedBefore
+
+	// The counts can agree by chance, as when the slot has passed the event of a removed message. So they are
+	// not enough for an event that would be rejected or held now.
+	return countsAgree && !event.wouldBeRejected
 }
 
 // nextSurvivor returns the index of the first survivor at or after a position, and whether it is at that position.

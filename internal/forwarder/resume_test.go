@@ -152,19 +152,19 @@ func TestReadBackFindsWhatAMessageShows(t *testing.T) {
 		removed  uint64
 		want     finding
 	}{
-		"a lost acknowledgement":       {lsn: 600, want: finding{proof: provesDelivery}},
-		"not sent by this session":     {lsn: 700, want: finding{proof: provesDelivery, isFromOtherLeader: true}},
-		"a serial ID before the mark":  {lsn: 100, want: finding{proof: idMayBeReissued}},
-		"a serial ID at the mark":      {lsn: 200, want: finding{proof: idMayBeReissued}},
-		"a UUID before the mark":       {lsn: 100, hasUUID: true, want: finding{proof: provesDelivery}},
-		"an orphan":                    {lsn: 600, hasUUID: true, isOrphan: true, want: finding{proof: transactionIsLost}},
-		"another cluster":              {lsn: 700, cluster: formerCluster, removed: 1, want: finding{proof: idMayBeReissued}},
-		"removals before a slot event": {lsn: 600, removed: 1, want: finding{proof: provesDelivery, needsInference: true}},
+		"a lost acknowledgement":       {lsn: 600, want: finding{kind: messageDelivered}},
+		"not sent by this session":     {lsn: 700, want: finding{kind: messageDelivered, isFromOtherLeader: true}},
+		"a serial ID before the mark":  {lsn: 100, want: finding{kind: messageAmbiguous}},
+		"a serial ID at the mark":      {lsn: 200, want: finding{kind: messageAmbiguous}},
+		"a UUID before the mark":       {lsn: 100, hasUUID: true, want: finding{kind: messageDelivered}},
+		"an orphan":                    {lsn: 600, hasUUID: true, isOrphan: true, want: finding{kind: messageOrphaned}},
+		"another cluster":              {lsn: 700, cluster: formerCluster, removed: 1, want: finding{kind: messageAmbiguous}},
+		"removals before a slot event": {lsn: 600, removed: 1, want: finding{kind: messageDelivered, needsInference: true}},
 		"removals before a queued event": {
-			lsn: 300, removed: 1, want: finding{proof: provesDelivery, isFromOtherLeader: true, needsInference: true},
+			lsn: 300, removed: 1, want: finding{kind: messageDelivered, isFromOtherLeader: true, needsInference: true},
 		},
 		"removals before an event that the slot has passed": {
-			lsn: 400, removed: 1, want: finding{proof: provesDelivery, isFromOtherLeader: true},
+			lsn: 400, removed: 1, want: finding{kind: messageDelivered, isFromOtherLeader: true},
 		},
 	}
 
@@ -191,19 +191,19 @@ func TestEachKindOfMarkEndsFastForwarding(t *testing.T) {
 		facts fastForwardFacts
 		want  fastForwardAction
 	}{
-		{markFromSlot, fastForwardFacts{hasUnfinished: true}, keepSkipping},
-		{markFromSlot, fastForwardFacts{hasNextEvent: true, hasReadPastMark: true}, verifyAndEnd},
+		{markFromSlot, fastForwardFacts{hasUnfinished: true}, waitForMore},
+		{markFromSlot, fastForwardFacts{hasNextEvent: true, hasReadPastMark: true}, verifyAndFinish},
 		{markFromSlot, fastForwardFacts{hasReadPastMark: true}, rejectMark},
-		{markFromSlot, fastForwardFacts{hasReadPastMark: true, hasReaderFailed: true}, keepSkipping},
+		{markFromSlot, fastForwardFacts{hasReadPastMark: true, hasReaderFailed: true}, waitForMore},
 
-		{markFromTable, fastForwardFacts{hasUnfinished: true}, keepSkipping},
-		{markFromTable, fastForwardFacts{hasNextEvent: true}, end},
-		{markFromTable, fastForwardFacts{hasReadPastMark: true}, end},
+		{markFromTable, fastForwardFacts{hasUnfinished: true}, waitForMore},
+		{markFromTable, fastForwardFacts{hasNextEvent: true}, finishAll},
+		{markFromTable, fastForwardFacts{hasReadPastMark: true}, finishAll},
 
-		{markLostInFailover, fastForwardFacts{hasReadPastMark: true}, keepSkipping},
-		{markLostInFailover, fastForwardFacts{hasUnfinished: true}, finishAndContinue},
-		{markLostInFailover, fastForwardFacts{hasUnfinished: true, isCountingRemovals: true}, keepSkipping},
-		{markLostInFailover, fastForwardFacts{hasNextEvent: true, isCountingRemovals: true}, end},
+		{markLostInFailover, fastForwardFacts{hasReadPastMark: true}, waitForMore},
+		{markLostInFailover, fastForwardFacts{hasUnfinished: true}, finishSoFar},
+		{markLostInFailover, fastForwardFacts{hasUnfinished: true, isCountingRemovals: true}, waitForMore},
+		{markLostInFailover, fastForwardFacts{hasNextEvent: true, isCountingRemovals: true}, finishAll},
 	}
 
 	for _, test := range tests {
@@ -273,9 +273,9 @@ func TestInferenceNamesOnlyDeliveredEvents(t *testing.T) {
 		inference.addSkipped(test.second)
 
 		if test.isOrphan {
-			inference.addSurvivor(survivor{Event: eventAt(300), proof: transactionIsLost, removedBefore: test.removed})
+			inference.addSurvivor(survivor{Event: eventAt(300), kind: messageOrphaned, removedBefore: test.removed})
 		} else {
-			inference.addSurvivor(survivor{Event: eventAt(300), proof: provesDelivery, removedBefore: test.removed})
+			inference.addSurvivor(survivor{Event: eventAt(300), kind: messageDelivered, removedBefore: test.removed})
 			inference.addSkipped(skippedEvent{Event: eventAt(300), predatesFailover: test.first.predatesFailover})
 		}
 
@@ -289,5 +289,82 @@ func TestInferenceNamesOnlyDeliveredEvents(t *testing.T) {
 		if !slices.Equal(got, test.want) || isComplete == test.wantIncomplete {
 			t.Errorf("%s: got %q, complete: %t", name, got, isComplete)
 		}
+	}
+}
+
+// receiptStore stands in for PostgreSQL, and keeps the receipts that it is given.
+type receiptStore struct {
+	checkpoint.Slot
+	receipts []checkpoint.Receipt
+}
+
+func (*receiptStore) Server() replication.Server { return localOrigin().Server }
+
+func (s *receiptStore) Append(_ context.Context, r checkpoint.Receipt) error {
+	s.receipts = append(s.receipts, r)
+
+	return nil
+}
+
+// receiptsOf returns the receipts that a writer with the given mark stores for a script.
+func receiptsOf(t *testing.T, mark highWaterMark, script func(*receiptWriter)) []checkpoint.Receipt {
+	t.Helper()
+
+	store := new(receiptStore)
+	recorder := checkpoint.NewRecorder(checkpoint.NewConfirmer(store, nil, nil), store, checkpoint.Receipt{Mark: mark.Mark}, 1, 4242)
+
+	script(&receiptWriter{recorder: recorder, mark: mark})
+
+	done := make(chan struct{})
+	close(done)
+
+	if err := recorder.Run(t.Context(), done, nil); err != nil {
+		t.Fatal(err)
+	}
+
+	return store.receipts
+}
+
+func TestPurgeOfTheMarkIsRecorded(t *testing.T) {
+	mark := markAt(localCluster, 100).withMessage(markMessage{sequence: 50, serverID: "n1"})
+
+	receipts := receiptsOf(t, mark, func(w *receiptWriter) {
+		w.applyCheck(markCheck{markState: ledger.Removed})
+	})
+
+	if len(receipts) != 1 || receipts[0].Mark.ServerID != "" {
+		t.Errorf("got %+v, want one receipt without a server", receipts)
+	}
+}
+
+func TestOnlyTheInferenceRecordsItsMark(t *testing.T) {
+	mark := markAt(localCluster, 100).withMessage(markMessage{sequence: 50, serverID: "n1"})
+
+	// The message at sequence 51 has been removed.
+	readBack := func(w *receiptWriter) {
+		m := storedMessage{
+			MessageInfo: &stream.MessageInfo{Sequence: 52},
+			systemID:    localCluster,
+			event:       eventAt(300),
+			removed:     removals{directlyBefore: 1},
+		}
+
+		w.setState(receiptsInferring)
+		w.recordReadBack(m, messageDelivered, markMessage{sequence: 52, serverID: "n1"})
+		w.applyCheck(markCheck{markState: ledger.Removed})
+		w.recordIdle(sink.StreamStatus{LastSequence: 2 * ledger.CheapScan})
+	}
+
+	if receipts := receiptsOf(t, mark, readBack); len(receipts) > 0 {
+		t.Errorf("got %+v before the inference has concluded", receipts)
+	}
+
+	receipts := receiptsOf(t, mark, func(w *receiptWriter) {
+		readBack(w)
+		w.recordInferred([]checkpoint.Event{eventAt(200), eventAt(300)})
+	})
+
+	if len(receipts) != 1 || receipts[0].FirstSequence != 51 || receipts[0].Mark.Sequence != 52 {
+		t.Errorf("got %+v, want one receipt for the sequences 51 and 52", receipts)
 	}
 }

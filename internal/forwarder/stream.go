@@ -15,9 +15,6 @@ type trackedStream struct {
 	conn streamConn
 	end  streamEnd
 
-	// stale means that the stream may have messages after the high-water mark, or may have lost it.
-	stale bool
-
 	// server and duplicateWindow are as of the last check.
 	server          streamServer
 	duplicateWindow time.Duration
@@ -89,34 +86,10 @@ func (s *trackedStream) batchLimits() batchLimits {
 	return batchLimits{maxSize: s.conn.MaxBatch(s.end.expectedSequence()), duplicateWindow: s.duplicateWindow}
 }
 
-// reconnected is signaled when the NATS connection has changed. A caller that receives from it must
-// call invalidate.
+// reconnected is signaled when the NATS connection has changed. The stream may have lost
+// messages by then.
 func (s *trackedStream) reconnected() <-chan struct{} {
 	return s.conn.Changed()
-}
-
-// invalidate makes the high-water mark stale.
-func (s *trackedStream) invalidate() {
-	s.stale = true
-}
-
-// markFresh undoes invalidate, once the high-water mark has been read again.
-func (s *trackedStream) markFresh() {
-	s.stale = false
-}
-
-// noticeReconnection calls invalidate if the NATS connection has changed. It does not block.
-func (s *trackedStream) noticeReconnection() {
-	select {
-	case <-s.reconnected():
-		s.invalidate()
-	default:
-	}
-}
-
-// isStale reports whether the high-water mark has to be read again before it is used.
-func (s *trackedStream) isStale() bool {
-	return s.stale
 }
 
 // applyCheck adopts the server and the configuration that a check has found.

@@ -100,9 +100,9 @@ func (d *Delivery) EndPublish(retries int) {
 	})
 }
 
-// Duplicate counts an event that was deduplicated by its ID.
-func (d *Delivery) Duplicate() {
-	d.update(func(s *Status) { s.Duplicates++ })
+// Duplicates counts events that were deduplicated by their ID.
+func (d *Delivery) Duplicates(events int) {
+	d.update(func(s *Status) { s.Duplicates += events })
 }
 
 // Acknowledged counts, logs and traces the events of an acknowledgement.
@@ -110,7 +110,7 @@ func (d *Delivery) Acknowledged(ctx context.Context, stored []Sent, ack sink.Ack
 	d.countRefills(stored)
 
 	if ack.Duplicate {
-		d.Duplicate()
+		d.Duplicates(1)
 		return
 	}
 
