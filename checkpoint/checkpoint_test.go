@@ -123,6 +123,31 @@ func TestSlotFollowsAStandbyThatAlwaysLags(t *testing.T) {
 	server.expectConfirmed(t, confirmer, 200)
 }
 
+func TestIdleTrackerStopsAtTheFirstEvent(t *testing.T) {
+	server := &fakeServer{startLSN: 100}
+	confirmer := server.newConfirmer(true)
+	tracker := NewIdleTracker(confirmer)
+
+	tracker.AddBoundary(200)
+	tracker.AddEvent()
+	tracker.AddBoundary(300)
+	server.expectConfirmed(t, confirmer, 200)
+}
+
+func TestIdleTrackerCannotBypassARecorder(t *testing.T) {
+	server := &fakeServer{}
+	confirmer := server.newConfirmer(true)
+	NewRecorder(confirmer, server, Receipt{}, 1, 4242)
+
+	defer func() {
+		if recover() == nil {
+			t.Error("the confirmer has accepted both")
+		}
+	}()
+
+	NewIdleTracker(confirmer)
+}
+
 func TestConfirmLimit(t *testing.T) {
 	synchronous := StandbyState{Names: "db2", ReplicatedLSN: 150}
 	wildcard := StandbyState{Names: "*", MatchesClient: true, ReplicatedLSN: 150}

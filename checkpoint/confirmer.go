@@ -43,6 +43,9 @@ type Confirmer struct {
 
 	updateNow signal
 
+	// isAttached means that a Recorder or an IdleTracker supplies the processed LSN.
+	isAttached bool
+
 	// processedLSN is the highest LSN that the earlier stages have passed on.
 	processedLSN atomic.Uint64
 
@@ -52,7 +55,7 @@ type Confirmer struct {
 	// reportedLSN is the processed LSN of the last update.
 	reportedLSN pglogrepl.LSN
 
-	// candidateLSN is confirmed once the standby servers have it; see nextConfirmable.
+	// candidateLSN is confirmed once the standby servers have it; see takeConfirmable.
 	candidateLSN pglogrepl.LSN
 
 	// confirmedLSN is the highest LSN that has been confirmed.
@@ -72,6 +75,15 @@ func NewConfirmer(slot Slot, standbys *Standbys, onSent func(confirmedLSN pglogr
 	c.advance(c.confirmedLSN)
 
 	return c
+}
+
+// attach makes sure that only one earlier stage calls advance. A second one could bypass the first.
+func (c *Confirmer) attach() {
+	if c.isAttached {
+		panic("checkpoint: the confirmer already has a Recorder or an IdleTracker")
+	}
+
+	c.isAttached = true
 }
 
 // advance raises the processed LSN. Calls must not overlap.
@@ -155,7 +167,7 @@ func (c *Confirmer) send(ctx context.Context, kind updateKind) error {
 	if kind == heartbeat || status.ProcessedLSN != c.reportedLSN {
 		limit := c.standbys.confirmLimit(ctx)
 
-		if lsn := c.nextConfirmable(status.ProcessedLSN, limit); lsn > c.confirmedLSN {
+		if lsn := c.takeConfirmable(status.ProcessedLSN, limit); lsn > c.confirmedLSN {
 			status.ConfirmedLSN = lsn
 		}
 	}
@@ -171,12 +183,18 @@ func (c *Confirmer) send(ctx context.Context, kind updateKind) error {
 	return nil
 }
 
-// nextConfirmable returns a current or past processed LSN that is within the limit, or zero.
+// takeConfirmable returns a current or past processed LSN that is within the limit, or zero.
 //
-// It does not return min(processedLSN, limit), because the limit may lie between an event and the commit
-// of its dead letter; see [deadLetterBarrier]. But on a busy server, the standby servers are always behind the
-// current processed LSN. So one value is kept as the candidate until they reach it, and is then replaced.
-func (c *Confirmer) nextConfirmable(processedLSN, limit pglogrepl.LSN) pglogrepl.LSN {
+// It does not return min(processedLSN, limit), because the limit may lie between an event and the commit of its
+// dead letter; see [deadLetterBarrier]. But on a busy server, the standby servers are always behind the current
+// processed LSN. So one value is kept as the candidate until they reach it, and is then replaced:
+//
+//	processed  limit  result  candidate afterwards
+//	200        150    none    200
+//	300        180    none    200
+//	400        250    200     400
+//	400        400    400     400
+func (c *Confirmer) takeConfirmable(processedLSN, limit pglogrepl.LSN) pglogrepl.LSN {
 	switch {
 	case processedLSN <= limit:
 		return processedLSN

@@ -75,6 +75,8 @@ type pendingReceipt struct {
 // NewRecorder returns a recorder that continues after the newest stored receipt, which is zero if there
 // is none. timeline and walsenderPID identify the session in each [Receipt].
 func NewRecorder(confirmer *Confirmer, store Store, newest Receipt, timeline, walsenderPID uint32) *Recorder {
+	confirmer.attach()
+
 	return &Recorder{
 		confirmer:    confirmer,
 		store:        store,
@@ -106,9 +108,9 @@ func (r *Recorder) addBatch(mark Mark, events []Event, ack sink.Ack) {
 	}
 }
 
-// AddReadBack adds events to the next receipt whose acknowledgement was lost, and that the client has found by reading
-// the stream. mark is the high-water mark after them. Without events, only the mark is recorded.
-// The slot may have yet to send the events, so AddReadBack finishes none; see [Tracker.FinishAlreadyInStream].
+// AddReadBack adds events to the next receipt whose acknowledgement was lost, and whose delivery the client has
+// established by reading the stream. mark is the high-water mark after them. The slot may have yet to send the
+// events, so AddReadBack finishes none; see [Tracker.FinishAlreadyInStream].
 //
 // Like the following methods, it never blocks; see WaitForCapacity.
 func (r *Recorder) AddReadBack(mark Mark, events ...Event) {
@@ -116,6 +118,11 @@ func (r *Recorder) AddReadBack(mark Mark, events ...Event) {
 	defer r.mu.Unlock()
 
 	r.addLocked(mark, events...)
+}
+
+// AddMark records a change of the high-water mark that adds no event.
+func (r *Recorder) AddMark(mark Mark) {
+	r.AddReadBack(mark)
 }
 
 // AddIdle records that nothing had been published after mark as of the given time.
@@ -126,11 +133,11 @@ func (r *Recorder) AddIdle(mark Mark, at time.Time) {
 	r.addLocked(mark).IdleAt = at
 }
 
-// SkipSequences makes the next receipt begin after a stream sequence.
+// BeginAfter makes the next receipt begin after a stream sequence.
 //
 // Say that the mark is at 10, and that other publishers have filled the stream up to 500. If the next
 // receipt began at 11, its events would count as expired as soon as retention removes those messages.
-func (r *Recorder) SkipSequences(last uint64) {
+func (r *Recorder) BeginAfter(last uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 

@@ -109,8 +109,14 @@ func (r *reader) passIdleWAL(ctx context.Context, endLSN pglogrepl.LSN) (*entry,
 
 	for ctx.Err() == nil && r.confirmer.ProcessedLSN() < endLSN {
 		c, err := r.receive()
-		if err != nil || c.entry != nil {
-			return c.entry, err
+		if err != nil {
+			return nil, err
+		}
+
+		if c.entry != nil {
+			tracker.AddEvent()
+
+			return c.entry, nil
 		}
 
 		tracker.AddBoundary(c.endLSN)

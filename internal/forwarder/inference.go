@@ -24,6 +24,16 @@ import (
 //
 // In no other case does an event get a receipt merely because the stream has a later one: the slot
 // may have missed the earlier event.
+//
+// A PostgreSQL failover makes this harder. Say that B was held instead of published, and that the promoted server has
+// the commit of B, but not the later row that says that B is held. The slot then sends B again, and nothing in
+// PostgreSQL distinguishes it from an event whose message has been removed. The sequences do: if C directly follows
+// A, no message has been removed between them. So the result for a skipped event is:
+//
+//	the event                                                       result
+//	is from before a failover, and no sequence shows its message    the inference is incomplete
+//	cannot be encoded, or is a refill                               no receipt, unless it has been read back
+//	is any other                                                    a receipt
 type inference struct {
 	// after is the position of the last event before the removed messages: A.
 	after decode.Position
@@ -67,12 +77,6 @@ func newInference(after decode.Position) *inference {
 	return &inference{after: after, blocked: map[deadletter.Key]bool{}}
 }
 
-// covers reports whether the event at a position may have had one of the removed messages. A nil inference
-// covers nothing.
-func (i *inference) covers(position decode.Position) bool {
-	return i != nil && position.Compare(i.after) > 0
-}
-
 func (i *inference) addSurvivor(s survivor) {
 	i.survivors = append(i.survivors, s)
 }
@@ -89,9 +93,6 @@ func (i *inference) addSkipped(event skippedEvent) {
 
 // conclude returns the events that get a receipt, in order. isComplete is false if some skipped event may have
 // neither a message nor a record.
-//
-// conclude forgets the events and the survivors. Only events of the current timeline may be added afterwards,
-// because the others need the survivors as evidence; see [fastForwardFacts.isCountingRemovals].
 func (i *inference) conclude() (delivered []checkpoint.Event, isComplete bool) {
 	sequences := newSequenceEvidence(i.survivors, i.skipped)
 	isComplete = true
@@ -120,9 +121,6 @@ func (i *inference) conclude() (delivered []checkpoint.Event, isComplete bool) {
 			delivered = append(delivered, s.Event)
 		}
 	}
-
-	i.survivors = nil
-	i.skipped = nil
 
 	// An event that has been both read back and skipped is listed twice.
 	slices.SortStableFunc(delivered, func(a, b checkpoint.Event) int { return a.Position.Compare(b.Position) })

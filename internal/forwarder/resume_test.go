@@ -54,7 +54,7 @@ func TestCheckRevisesTheMarkForAReason(t *testing.T) {
 		age          time.Duration
 		isRestored   bool
 		wantServerID string
-		want         markRevision
+		want         revisionReason
 	}{
 		"nothing has changed":      {serverID: "n1", state: ledger.Kept, wantServerID: "n1", want: notRevised},
 		"the server has restarted": {serverID: "n2", state: ledger.Kept, wantServerID: "n2", want: riskChanged},
@@ -68,10 +68,10 @@ func TestCheckRevisesTheMarkForAReason(t *testing.T) {
 			Sequence: 50, ServerID: "n1", StreamCreatedAt: createdAt, MessageAt: storedAt, MessageBefore: storedAt.Add(time.Second),
 		}}
 
-		check := markCheck{
-			status:    sink.StreamStatus{CreatedAt: createdAt},
-			server:    streamServer{id: test.serverID, time: storedAt.Add(test.age), checkedAt: time.Now()},
-			markState: test.state,
+		check := streamCheck{
+			status:       sink.StreamStatus{CreatedAt: createdAt},
+			server:       streamServer{id: test.serverID, time: storedAt.Add(test.age), checkedAt: time.Now()},
+			messageState: test.state,
 		}
 		if test.isRestored {
 			check.status.CreatedAt = storedAt
@@ -122,7 +122,9 @@ func TestScanCountsRemovedMessages(t *testing.T) {
 	for lastSequence, wantLastRemoved := range map[uint64]bool{60: false, 61: true} {
 		var got []removals
 
-		isLastRemoved, err := sessionFacts{origin: localOrigin()}.scan(t.Context(), reader, 51, lastSequence, func(page []storedMessage) error {
+		scan := messageScan{reader: reader, origin: localOrigin(), firstSequence: 51, lastSequence: lastSequence}
+
+		isLastRemoved, err := scan.run(t.Context(), func(page []storedMessage) error {
 			for _, m := range page {
 				got = append(got, m.removed)
 			}
@@ -138,7 +140,7 @@ func TestScanCountsRemovedMessages(t *testing.T) {
 func TestReadBackFindsWhatAMessageShows(t *testing.T) {
 	// The mark is at 200, events are queued up to 300, and the slot continues at 500.
 	facts := sessionFacts{
-		origin:       localOrigin(),
+		systemID:     localCluster,
 		lastQueued:   positionAt(300),
 		nextPosition: positionAt(500),
 		sent:         map[decode.Position]bool{positionAt(600): true},
@@ -326,10 +328,10 @@ func receiptsOf(t *testing.T, mark highWaterMark, script func(*receiptWriter)) [
 }
 
 func TestPurgeOfTheMarkIsRecorded(t *testing.T) {
-	mark := markAt(localCluster, 100).withMessage(markMessage{sequence: 50, serverID: "n1"})
+	mark := markAt(localCluster, 100).withMessage(messageRef{sequence: 50, serverID: "n1"})
 
 	receipts := receiptsOf(t, mark, func(w *receiptWriter) {
-		w.applyCheck(markCheck{markState: ledger.Removed})
+		w.applyCheck(streamCheck{messageState: ledger.Removed})
 	})
 
 	if len(receipts) != 1 || receipts[0].Mark.ServerID != "" {
@@ -338,7 +340,7 @@ func TestPurgeOfTheMarkIsRecorded(t *testing.T) {
 }
 
 func TestOnlyTheInferenceRecordsItsMark(t *testing.T) {
-	mark := markAt(localCluster, 100).withMessage(markMessage{sequence: 50, serverID: "n1"})
+	mark := markAt(localCluster, 100).withMessage(messageRef{sequence: 50, serverID: "n1"})
 
 	// The message at sequence 51 has been removed.
 	readBack := func(w *receiptWriter) {
@@ -349,9 +351,10 @@ func TestOnlyTheInferenceRecordsItsMark(t *testing.T) {
 			removed:     removals{directlyBefore: 1},
 		}
 
-		w.setState(receiptsInferring)
-		w.recordReadBack(m, messageDelivered, markMessage{sequence: 52, serverID: "n1"})
-		w.applyCheck(markCheck{markState: ledger.Removed})
+		w.beginInference()
+		w.recordReadBack(m, messageDelivered, messageRef{sequence: 52, serverID: "n1"})
+		w.endReadBack(52)
+		w.applyCheck(streamCheck{messageState: ledger.Removed})
 		w.recordIdle(sink.StreamStatus{LastSequence: 2 * ledger.CheapScan})
 	}
 
@@ -361,10 +364,11 @@ func TestOnlyTheInferenceRecordsItsMark(t *testing.T) {
 
 	receipts := receiptsOf(t, mark, func(w *receiptWriter) {
 		readBack(w)
-		w.recordInferred([]checkpoint.Event{eventAt(200), eventAt(300)})
+		w.addToInference(skippedEvent{Event: eventAt(200)})
+		w.endInference()
 	})
 
-	if len(receipts) != 1 || receipts[0].FirstSequence != 51 || receipts[0].Mark.Sequence != 52 {
+	if len(receipts) != 1 || len(receipts[0].Events) != 2 || receipts[0].FirstSequence != 51 || receipts[0].Mark.Sequence != 52 {
 		t.Errorf("got %+v, want one receipt for the sequences 51 and 52", receipts)
 	}
 }

@@ -26,7 +26,7 @@ type trackedStream struct {
 // acknowledgement is the response to a batch. lastMessage is zero if no message has been stored.
 type acknowledgement struct {
 	sink.Ack
-	lastMessage markMessage
+	lastMessage messageRef
 }
 
 // publish appends messages to the stream after the given mark. The acknowledgement is valid even with an error.
@@ -44,7 +44,7 @@ func (s *trackedStream) publish(ctx context.Context, messages []*sink.Message, m
 
 	s.end.applyAck(ack)
 
-	lastMessage := markMessage{
+	lastMessage := messageRef{
 		sequence:     ack.Sequence,
 		id:           ack.MessageID,
 		serverID:     s.server.id,
@@ -66,7 +66,7 @@ func (s *trackedStream) checkAckSequence(ctx context.Context, ack sink.Ack, mark
 	}
 
 	check, err := checkMark(ctx, s.conn, mark)
-	if err == nil && check.markState.IsLoss() {
+	if err == nil && check.messageState.IsLoss() {
 		return ledger.ErrRolledBack
 	}
 
@@ -93,7 +93,7 @@ func (s *trackedStream) reconnected() <-chan struct{} {
 }
 
 // applyCheck adopts the server and the configuration that a check has found.
-func (s *trackedStream) applyCheck(check markCheck) {
+func (s *trackedStream) applyCheck(check streamCheck) {
 	s.server = check.server
 	s.duplicateWindow = check.status.DuplicateWindow
 }
@@ -104,8 +104,8 @@ func (s *trackedStream) applyEnd(status sink.StreamStatus, markSequence uint64, 
 }
 
 // describeStored returns what a mark records about a message that has been read back since the last check.
-func (s *trackedStream) describeStored(m storedMessage) markMessage {
-	return markMessage{
+func (s *trackedStream) describeStored(m storedMessage) messageRef {
+	return messageRef{
 		sequence:     m.Sequence,
 		id:           m.MessageID,
 		serverID:     s.server.id,

@@ -1,0 +1,55 @@
+package forwarder
+
+import (
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+)
+
+// inputProgress says how much the publisher has received from the reader. Only the publisher's goroutine uses it.
+type inputProgress struct {
+	// startLSN is where the slot began.
+	startLSN pglogrepl.LSN
+
+	// endLSN is the last boundary, before which the reader has sent every event. It is zero until the first.
+	endLSN pglogrepl.LSN
+
+	// newestLSN is the commit LSN of the newest event, or zero.
+	newestLSN pglogrepl.LSN
+
+	// readErr, if not nil, is why no further event will arrive.
+	readErr error
+}
+
+func (p *inputProgress) addEvent(position decode.Position) {
+	p.newestLSN = position.CommitLSN
+}
+
+func (p *inputProgress) addBoundary(lsn pglogrepl.LSN) {
+	p.endLSN = max(p.endLSN, lsn)
+}
+
+func (p *inputProgress) end(readErr error) {
+	p.readErr = readErr
+}
+
+// newestCommitLSN returns that of the newest event that has been received, or zero.
+func (p *inputProgress) newestCommitLSN() pglogrepl.LSN {
+	return p.newestLSN
+}
+
+// readLSN returns how far the slot has been read.
+func (p *inputProgress) readLSN() pglogrepl.LSN {
+	return max(p.startLSN, p.endLSN)
+}
+
+// hasReadPast reports whether every event up to and including a position has been received. Unlike readLSN, it ignores
+// where the slot began, because queued events from before that point are sent ahead of the first boundary.
+func (p *inputProgress) hasReadPast(position decode.Position) bool {
+	return p.endLSN > position.CommitLSN
+}
+
+// readError returns why the reader has stopped, or nil. Every event before the error has been received.
+func (p *inputProgress) readError() error {
+	return p.readErr
+}
