@@ -72,12 +72,12 @@ func NewConfirmer(slot Slot, standbys *Standbys, onSent func(confirmedLSN pglogr
 		updateNow:    newSignal(),
 		confirmedLSN: slot.Server().ConfirmedLSN,
 	}
-	c.advance(c.confirmedLSN)
+	c.raiseProcessedLSN(c.confirmedLSN)
 
 	return c
 }
 
-// attach makes sure that only one earlier stage calls advance. A second one could bypass the first.
+// attach makes sure that only one earlier stage calls raiseProcessedLSN. A second one could bypass the first.
 func (c *Confirmer) attach() {
 	if c.isAttached {
 		panic("checkpoint: the confirmer already has a Recorder or an IdleTracker")
@@ -86,8 +86,8 @@ func (c *Confirmer) attach() {
 	c.isAttached = true
 }
 
-// advance raises the processed LSN. Calls must not overlap.
-func (c *Confirmer) advance(lsn pglogrepl.LSN) {
+// raiseProcessedLSN takes the result of the earlier stage. Calls must not overlap.
+func (c *Confirmer) raiseProcessedLSN(lsn pglogrepl.LSN) {
 	if lsn > c.ProcessedLSN() {
 		c.processedLSN.Store(uint64(lsn))
 	}

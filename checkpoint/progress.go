@@ -18,7 +18,7 @@ type progress struct {
 	added    uint64
 	finished uint64
 
-	// boundaries lists the boundaries that advance has yet to take, oldest first.
+	// boundaries lists the boundaries that recompute has yet to take, oldest first.
 	// Invariant: precedingEvents is strictly increasing.
 	boundaries []boundary
 
@@ -56,8 +56,8 @@ func (p *progress) finishUpTo(number uint64, deadLetterLSN pglogrepl.LSN) {
 	p.barrier.addDeadLetter(deadLetterLSN)
 }
 
-// advance returns the new finished LSN. durableLSN is how much WAL survives a failover.
-func (p *progress) advance(durableLSN pglogrepl.LSN) pglogrepl.LSN {
+// recompute returns the new finished LSN. durableLSN is how much WAL survives a failover.
+func (p *progress) recompute(durableLSN pglogrepl.LSN) pglogrepl.LSN {
 	for len(p.boundaries) > 0 && p.boundaries[0].precedingEvents <= p.finished {
 		p.barrier.addBoundary(p.boundaries[0].lsn)
 		p.boundaries = p.boundaries[1:]

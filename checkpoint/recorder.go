@@ -184,8 +184,8 @@ func (r *Recorder) addLocked(mark Mark, events ...Event) *pendingReceipt {
 	return receipt
 }
 
-// advance passes the finished LSN to the confirmer as soon as everything added so far is stored.
-func (r *Recorder) advance(finishedLSN pglogrepl.LSN) {
+// passOnOnceStored passes the finished LSN to the confirmer as soon as everything added so far is stored.
+func (r *Recorder) passOnOnceStored(finishedLSN pglogrepl.LSN) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -196,7 +196,7 @@ func (r *Recorder) advance(finishedLSN pglogrepl.LSN) {
 	if newest := r.newestLocked(); newest != nil {
 		newest.FinishedLSN = finishedLSN
 	} else {
-		r.confirmer.advance(finishedLSN)
+		r.confirmer.raiseProcessedLSN(finishedLSN)
 	}
 }
 
@@ -270,7 +270,7 @@ func (r *Recorder) completeOldest() {
 	r.pendingBytes -= oldest.bytes
 	r.storedNumber = oldest.Number
 
-	r.confirmer.advance(oldest.FinishedLSN)
+	r.confirmer.raiseProcessedLSN(oldest.FinishedLSN)
 
 	close(oldest.stored)
 	r.flushed.notify()

@@ -1,5 +1,9 @@
 package forwarder
 
+import (
+	"github.com/outbox-cdc/outbox-cdc/checkpoint"
+)
+
 // markKind says whether the slot sends the event at the high-water mark, and thereby what ends
 // fast-forwarding.
 type markKind uint8
@@ -16,6 +20,18 @@ const (
 	// the old primary's WAL only up to 250.
 	markLostInFailover
 )
+
+// kindOfMark classifies a mark of this cluster.
+func (o *origin) kindOfMark(mark checkpoint.Mark) markKind {
+	switch {
+	case o.lostInFailover(mark.Position):
+		return markLostInFailover
+	case mark.Position.IsBetweenCommits(), mark.Position.Compare(o.slotPosition()) < 0:
+		return markFromTable
+	default:
+		return markFromSlot
+	}
+}
 
 // fastForwardFacts describes a session that has just skipped all waiting events before the mark.
 type fastForwardFacts struct {
