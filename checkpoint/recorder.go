@@ -96,7 +96,8 @@ func (r *Recorder) addBatch(mark Mark, events []Event, ack sink.Ack) {
 	defer r.mu.Unlock()
 
 	// A batch without a message needs a receipt only if it has moved the mark.
-	if len(events) == 0 && mark.Position == r.mark.Position {
+	hasMoved := mark.Position != r.mark.Position || mark.SystemID != r.mark.SystemID
+	if len(events) == 0 && !hasMoved {
 		return
 	}
 
