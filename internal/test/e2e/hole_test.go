@@ -270,13 +270,31 @@ func TestRemovalOfOldestMessagesIsNoDamage(t *testing.T) {
 func (c *natsCluster) makeLeader(name string) {
 	c.tb.Helper()
 
+	// A replica that is behind cannot lead, and asks the leader for its missing messages only every 5 seconds. If each
+	// new leader stepped down at once, none would answer. So after a failed attempt, the leader stays for longer than that.
+	const catchUpInterval = 6 * time.Second
+
 	request := fmt.Appendf(nil, `{"placement": {"preferred": %q}}`, name)
+
+	var (
+		hasSteppedDown bool
+		leaderSince    time.Time
+	)
 
 	testenv.Eventually(c.tb, 4*testenv.Timeout, func() error {
 		if c.leader() == c.servers[name] {
 			return nil
 		}
 
+		if hasSteppedDown {
+			hasSteppedDown = false
+			leaderSince = time.Now()
+		}
+		if time.Since(leaderSince) < catchUpInterval {
+			return fmt.Errorf("%s does not lead", name)
+		}
+
+		hasSteppedDown = true
 		_, err := c.js.Conn().Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.stream, request, 2*time.Second)
 
 		return errors.Join(fmt.Errorf("%s does not lead", name), err)
