@@ -65,10 +65,13 @@ func (s *session) findResumePoint(ctx context.Context) (point resumePoint, err e
 		return resumePoint{}, err
 	}
 
-	point.earlier.deadLetters, point.earlier.deadLetterLSN, err = s.loadDeadLetters(ctx, point.newest.Mark, point.earlier.lastQueued)
+	deadLetters, storedLSN, err := s.loadDeadLetters(ctx, point.newest.Mark, point.earlier.lastQueued)
 	if err != nil {
 		return resumePoint{}, fmt.Errorf("read dead letters: %w", err)
 	}
+
+	point.earlier.deadLetters = deadLetters
+	point.earlier.deadLetterLSN = storedLSN
 
 	if s.origin.slotPredatesPromotion() {
 		point.earlier.supersededLSN = point.RecordedLSN

@@ -3,8 +3,9 @@
 // PostgreSQL.
 //
 // The forwarder passes plain values to a [Reporter], and each session to a [Delivery]. Nothing in this package
-// affects which events are published, or when. The only decision that the forwarder takes from it is
-// [Reporter.IsFatal], which depends on whether the process has ever been ready.
+// affects which events are published. The forwarder asks it only about earlier states: whether a failure ends the
+// process ([Reporter.IsFatal]), and whether a failure is still unresolved ([Reporter.ShowsEarlierFailure] and
+// [Reporter.SharesFailure]).
 //
 // A forwarder is ready while it is in [Streaming] or [Standby]. An outage lasts from a failure until the
 // forwarder is ready again.
