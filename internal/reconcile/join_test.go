@@ -56,28 +56,24 @@ func TestJoinGivesWayToDDL(t *testing.T) {
 func TestJoinNamesTheTempFileLimit(t *testing.T) {
 	t.Parallel()
 
-	// The IDs of these receipts exceed the memory of a hash join. Without compression, they would take 200 MB of
-	// storage and as much WAL, which is slow on a busy machine.
-	const fillSQL = `
-		ALTER TABLE outbox_cdc.outbox_receipt ALTER event_ids SET STORAGE EXTENDED;
+	// This stands for a join that exceeds its memory. A real one would need over 100 MB of receipts, because a
+	// comparison sets work_mem for its own session.
+	const joinSQL = `SELECT count(*) FROM generate_series(1, 100000)`
 
-		INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids)
-		SELECT 'shop', 'skipped', ARRAY(SELECT n || ':' || i || repeat(' ', 1000) FROM generate_series(1, 2000) i)
-		FROM generate_series(1, 100) n`
+	f := outboxtest.New(t, outboxtest.Options{})
+	database := testenv.DatabaseName(t, f.URL)
+	f.Exec("ALTER DATABASE "+database+" SET work_mem = '64kB'", "ALTER DATABASE "+database+" SET temp_file_limit = '64kB'")
 
-	o := newOutbox(t, outboxtest.Options{})
-	o.miss(3)
-	o.Exec(fillSQL, "ALTER DATABASE "+testenv.DatabaseName(t, o.URL)+" SET temp_file_limit = '1MB'")
+	var rows int64
 
-	conn := o.Connect()
-	_, err := Recover(o.Context(), conn, o.stream, o.Outbox, RecoverOptions{})
-	must(t, conn.Close(o.Context()))
-
+	_, err := join(f.Context(), f.Connect(), joinSQL, nil, &rows)
 	if !fault.Is(err, fault.CodeServerTempFileLimit) || !strings.Contains(err.Error(), "temp_file_limit") {
 		t.Fatalf("got %v, want an error that names temp_file_limit", err)
 	}
 
-	o.Exec(fault.Classify(err).Hint)
-	o.recover()
-	o.expect("false", "true")
+	f.Exec(fault.Classify(err).Hint)
+
+	if _, err := join(f.Context(), f.Connect(), joinSQL, nil, &rows); err != nil || rows != 100000 {
+		t.Errorf("after the hint: got %d rows, %v, want 100000", rows, err)
+	}
 }
