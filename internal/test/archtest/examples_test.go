@@ -7,6 +7,19 @@ import (
 	"testing"
 )
 
+// Without Subjects, a consumer receives the whole stream, and a Mux makes a dead letter of every other event type.
+func TestExampleConsumersSelectTheirSubjects(t *testing.T) {
+	t.Parallel()
+
+	for _, name := range []string{"inbox/doc.go", "inbox/example_test.go", "examples/billing/main.go"} {
+		text := readPage(t, name)
+
+		if strings.Count(text, "Subjects: []string{") != strings.Count(text, "inbox.New(") {
+			t.Errorf("%s creates a consumer without Config.Subjects", name)
+		}
+	}
+}
+
 // Closing a pool waits for its connections, and after inbox.ErrHandlerStuck, one of them never comes back.
 func TestExampleConsumersExitWithoutClosingTheirPool(t *testing.T) {
 	t.Parallel()
