@@ -11,10 +11,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
 )
 
-const checkDescription = `Prints the definition, and each finding as ok, warn or fail, followed by what fixes it.
-Decodes a temporary copy of the slot, and repeats the last failure of the leader.
-Opens the connections of start, and checks the privileges that start and recover need.
-Changes nothing, and exits with 3 if a check fails. Run it as the forwarder's role.`
+const checkDescription = `Prints the settings of the outbox, and then each finding as ok, warn or fail, with its fix.
+It changes nothing, and exits with 3 if a check fails.
+
+Run check with the forwarder's credentials, because it tests the connections and the privileges that
+start and recover need. It also decodes a temporary copy of the slot, and prints the leader's last error.`
 
 type checkCommand struct {
 	acceptNewCluster bool
@@ -31,7 +32,7 @@ func newCheckCommand() command {
 		namesUncovered: true,
 
 		flags: []urfave.Flag{
-			boolFlag(&c.acceptNewCluster, "accept-new-cluster", "check as for a start with this flag"),
+			boolFlag(&c.acceptNewCluster, "accept-new-cluster", "check as if start were given --accept-new-cluster"),
 		},
 		acceptsJSON: true,
 		run:         c.run,

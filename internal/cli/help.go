@@ -24,7 +24,7 @@ Flags, before or after the command name:
 
 Examples:
   outbox-cdc dev                  # try it out on local servers
-  outbox-cdc setup                # define an outbox on your own servers
+  outbox-cdc setup                # create an outbox on your own servers
   outbox-cdc start --slot outbox  # forward its events
 
 Exit codes:
@@ -45,9 +45,10 @@ Flags:{{range .VisibleFlags}}
 `
 
 const environmentHelp = `
-A flag overrides its environment variable (--log-level: OUTBOX_CDC_LOG_LEVEL), which overrides its
-key in the --config file. Flags that confirm an operation or select events have neither.
-NATS_USER and NATS_PASSWORD, NATS_TOKEN, NATS_CREDS or NATS_NKEY apply if no other login is given.
+A flag overrides its environment variable, such as OUTBOX_CDC_LOG_LEVEL for --log-level. The variable
+overrides the --config file. Flags that confirm an operation or select events work only on the command line.
+If you give no NATS credentials, they are read from NATS_USER and NATS_PASSWORD, NATS_TOKEN, NATS_CREDS
+or NATS_NKEY.
 `
 
 // section is a heading of the program's help, with the commands under it.

@@ -44,7 +44,7 @@ func TestHelpListsExamplesAndOnlyRelevantFlags(t *testing.T) {
 			expectContains(t, help, "\n  --nats-creds ")
 		}
 
-		definesOutbox := name == "setup" || name == "dev"
+		definesOutbox := name == "setup"
 		for _, flag := range definitionFlags {
 			if isListed := strings.Contains(help, "\n  "+flag+" "); isListed != definesOutbox {
 				t.Errorf("the help of %q lists %s: %t, want %t", command, flag, isListed, definesOutbox)

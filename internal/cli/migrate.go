@@ -10,9 +10,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/migrations"
 )
 
-const migrateSQLDescription = `The SQL is idempotent, records the schema version and has no transaction control.
-It does not read the stored definition, so --slot has no effect: the table comes from --table, and the
-state schema from --state-schema. With --columns it does not create the outbox table.`
+const migrateSQLDescription = `The SQL is idempotent and records the schema version. It contains no BEGIN or COMMIT.
+
+This command does not read the settings that setup has stored, so --slot has no effect. Name the table
+with --table, and the state schema with --state-schema. If you give --columns, the SQL does not create
+the outbox table.`
 
 type migrateCommand struct {
 	inbox bool
@@ -25,8 +27,8 @@ func newMigrateCommand() command {
 	return command{
 		name:    "migrate",
 		summary: "apply, list or print the schema migrations",
-		description: "The outbox table and the inbox tables are created in the schema of --table, the others in --state-schema.\n" +
-			"The setup command also applies the migrations.",
+		description: "The outbox table and the inbox tables are created in the schema of --table. All other tables are created\n" +
+			"in --state-schema. The setup command also applies the migrations.",
 		subcommands: []command{
 			{
 				name:        "up",

@@ -31,9 +31,10 @@ func newPublicationCommand() command {
 				},
 			},
 			{
-				name:        "drop",
-				summary:     "drop the publication",
-				description: "Slots that use the publication break, even if it is recreated. Drop the slot first.\nIt is refused while a leader is running.",
+				name:    "drop",
+				summary: "drop the publication",
+				description: "Drop the slot first. A slot stops working when its publication is dropped, even if you create the\n" +
+					"publication again. This command fails while a leader is running.",
 				synopsis:    "--yes",
 				flags:       []urfave.Flag{yesFlag(&c.yes)},
 				acceptsJSON: true,

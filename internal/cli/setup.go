@@ -14,21 +14,27 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-const setupDescription = `Stores the definition of an outbox, creates whatever is missing, and is safe to repeat. It adopts a table,
-publication, stream or slot that exists. If one differs, it changes nothing, prints the difference and
-exits with 3. Another --slot sets up another outbox.
-The definition consists of the flags from --table to --source. Other commands need none of them, and exit
-with 2 if one differs from what is stored.
-The first setup of a table that has rows requires --backfill or --backfill-where. The chosen rows are
-published before newer ones, and the others count as delivered. Later runs keep that choice.
-For an existing table that needs more flags, it prints a complete command to review and run.
---grant gives an existing role the privileges of a forwarder, and prints those that you may not grant.
-If you may not create the slot, it leaves that to the forwarder.
---dry-run prints SQL for psql, the stream configuration, the grants for a least-privilege role, and the
+const setupDescription = `Creates whatever an outbox needs, and stores its settings in the database. It is safe to repeat.
+If the table, publication, stream or slot already exists, setup uses it. If one of them does not match
+the flags, setup prints the difference, changes nothing, and exits with 3. To set up a second outbox,
+choose another --slot.
+
+The stored settings are the flags from --table to --source below. Other commands read them from the
+database. If you pass one of these flags with a different value, the command exits with 2.
+
+If the table already has rows, the first setup requires --backfill or --backfill-where. The rows that you
+choose are published before new events, and the other rows count as delivered. Later runs keep that
+choice. If an existing table needs more flags, setup prints a complete command for you to review and run.
+
+--grant gives an existing role the privileges that a forwarder needs. If you may not grant one of them,
+setup prints the statement. If you may not create the slot, the forwarder creates it when it starts.
+
+--dry-run prints the SQL, the stream configuration, the grants for a least-privilege role, and the
 message that the newest row would become.
---update changes the given --columns, --payload-type, --time-zone, --time-unit, --subject or --format, and
-nothing else. --columns replaces the whole mapping. After a rename, it also accepts the new --table or event
-ID column. Running forwarders follow within 15 seconds, from one event to the next.`
+
+--update changes --columns, --payload-type, --time-zone, --time-unit, --subject or --format, and keeps
+the settings that you omit. --columns replaces the whole mapping. If you have renamed the table or its
+event ID column, --update also accepts the new name. Running forwarders apply a change within 15 seconds.`
 
 type setupCommand struct {
 	setup  setupFlags
@@ -40,11 +46,11 @@ type setupCommand struct {
 func newSetupCommand() command {
 	c := &setupCommand{}
 	grantFlag := valueFlag(&c.grant, "grant", "", nonEmptyText, "grant the privileges of a forwarder to `ROLE`")
-	updateFlag := boolFlag(&c.update, "update", "change the stored definition")
+	updateFlag := boolFlag(&c.update, "update", "change the stored settings of the outbox")
 
 	return command{
 		name:             "setup",
-		summary:          "define an outbox, and create its tables, publication, stream and slot",
+		summary:          "create the tables, publication, stream and slot of an outbox",
 		description:      setupDescription,
 		flags:            append(c.setup.flags(), grantFlag, updateFlag, dryRunFlag(&c.dryRun)),
 		shownCommonFlags: definitionFlags(),
@@ -53,7 +59,7 @@ func newSetupCommand() command {
 
 		examples: []example{
 			{"Create an outbox whose stream keeps messages for a week", "setup --max-age 7d"},
-			{"See what adopting a table of Debezium's would do", "setup --table outbox_event --columns debezium --backfill all --dry-run"},
+			{"Preview the setup for an existing Debezium outbox table", "setup --table outbox_event --columns debezium --backfill all --dry-run"},
 			{"Give the forwarder's role its privileges", "setup --grant outbox_cdc --no-stream"},
 		},
 	}
@@ -87,7 +93,7 @@ func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
 	if c.dryRun {
 		text.WriteString(plan.Script())
 	} else if plan.Table != nil && failure == nil {
-		text.WriteString(strings.Join(plan.Table.Lines(), "\n") + "\n")
+		text.WriteString(strings.Join(plan.TableNotes(), "\n") + "\n")
 	}
 
 	// The actions are printed even after a failure, to show which of them were completed.
@@ -140,9 +146,9 @@ func (c *setupCommand) runUpdate(ctx context.Context, inv *invocation, options s
 	for _, flag := range inv.typedFlags {
 		switch name := flag.Name; name {
 		case "replicas", "max-age", "max-bytes":
-			return fault.NewUsage("--update changes only the definition, not --"+name, "nats stream edit STREAM")
+			return fault.NewUsage("--update cannot change --"+name+", which is a setting of the stream", "nats stream edit STREAM")
 		case "grant":
-			return fault.NewUsage("--update changes only the definition, not privileges", "run setup --grant without --update")
+			return fault.NewUsage("--update cannot grant privileges", "run setup --grant without --update")
 		case "backfill", "backfill-where":
 			return fault.NewUsage("--"+name+" applies only to the first setup, not to --update", "outbox-cdc replay --help")
 		}

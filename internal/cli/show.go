@@ -11,12 +11,15 @@ import (
 
 const defaultShowLimit = 20
 
-const showDescription = `Prints the newest matching events, oldest first, without their payloads. The state is one of
-waiting, delivered, missing, dead-letter, held, lost, orphaned and skipped. Exits with 3 if nothing matches.
-An event whose row has been pruned is found only by its ID. If NATS is unreachable, it prints what
-PostgreSQL knows, and exits with 1. If the stream is missing, it does the same, but exits with 3.
-"acknowledged" does not mean that the handler succeeded: a consumer also acknowledges an event that it has
-stored as its own dead letter, as package inbox does in the table inbox_dead_letter.`
+const showDescription = `Prints the newest matching events without their payloads, oldest first. The state of an event is
+waiting, delivered, missing, dead-letter, held, lost, orphaned or skipped. If the row of an event has
+been pruned, you can find the event only by its ID.
+
+"acknowledged" does not mean that the consumer's handler succeeded. A consumer also acknowledges an
+event that it has set aside, as package inbox does in the table inbox_dead_letter.
+
+show exits with 3 if nothing matches. If it cannot read the stream, it prints what PostgreSQL knows.
+It then exits with 1 if NATS is unreachable, and with 3 if the stream is missing.`
 
 type showCommand struct {
 	events eventFlags
@@ -86,7 +89,6 @@ func formatEvent(event *show.Event) string {
 	fields.addKnown("event type", event.EventType)
 	fields.addKnown("occurred at", event.OccurredAt)
 	fields.addKnown("subject", event.Subject)
-	fields.addKnown("position", event.Position)
 
 	if event.StoredAt != nil {
 		fields.addf("stored", "%s, sequence %s", formatTime(*event.StoredAt), textOr(event.Sequence, "unknown"))

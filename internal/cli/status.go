@@ -11,16 +11,21 @@ import (
 	urfave "github.com/urfave/cli/v2"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/app"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/status"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 const watchInterval = time.Second
 
-const statusDescription = `Does not require a running forwarder. The exit code follows from the verdict: 0 if a leader is
-delivering events, 1 for no forwarder, an unreachable server, a stall and unknown, and 3 if operator
-action is required. --json includes the definition.
-If the database has several outboxes and no --slot is given, it prints one line for each, and exits with
-the highest code.`
+const statusDescription = `Reads PostgreSQL and NATS directly, so it also works if no forwarder is running. --json prints more
+details, such as LSNs, the publishing mode and the settings of the outbox.
+
+status exits with 0 if a leader is delivering events, and with 3 if an operator has to act. It exits
+with 1 if no forwarder is running, a server is unreachable, delivery has stalled, or the state is unknown.
+
+If the database has several outboxes and you omit --slot, status prints one line for each outbox, and
+exits with the highest of their codes.`
 
 type statusCommand struct {
 	watch bool
@@ -177,6 +182,9 @@ func addServerFields(fields *fieldList, doc status.Document) {
 	if doc.Slot.Exists {
 		addForwarderFields(fields, doc)
 		fields.add("slot", formatSlot(doc.Slot))
+	}
+
+	if fault.Code(doc.Verdict.Code).Component() == fault.ComponentPublication {
 		fields.addf("publication", "%s: %s", doc.Publication.Name, listOrNone(doc.Publication.Tables))
 	}
 
@@ -185,7 +193,10 @@ func addServerFields(fields *fieldList, doc status.Document) {
 		size := bytesOr(stream.Bytes, "?")
 
 		fields.addf("stream", "%s: %s, %s, last sequence %d", stream.Name, messages, size, *stream.LastSequence)
-		fields.addf("publishing", "%s mode", textOr(stream.Mode, "unknown"))
+	}
+
+	if mode := doc.Stream.Mode; mode != nil && *mode == sink.ModeSingle {
+		fields.addf("publishing", "%s mode: one event at a time, which is slow", *mode)
 	}
 
 	for _, consumer := range doc.Consumers {

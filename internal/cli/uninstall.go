@@ -10,12 +10,14 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 )
 
-const uninstallDescription = `Stops the forwarders. Then drops the slot, the receipts and dead letters, the definition, and the
-publication and the state schema if setup has created them and nothing else uses them.
-It never drops the outbox table or the stream, but prints the commands that do.
-Exits with 3 while there are undelivered events, open dead letters or incidents, unless given --accept.
-It is safe to interrupt and repeat. Run it as the owner of the state schema.
-If the database has several outboxes, it requires --slot.`
+const uninstallDescription = `Stops the forwarders, and drops the slot and the outbox's settings, receipts and dead letters. It also
+drops the publication and the state schema, if setup has created them and nothing else uses them.
+It never drops the outbox table or the stream, but prints the commands for that.
+
+If there are undelivered events, open dead letters or incidents, uninstall exits with 3, unless you
+pass --accept. If the database has several outboxes, you must pass --slot.
+
+Run uninstall as the owner of the state schema. It is safe to interrupt and repeat.`
 
 type uninstallCommand struct {
 	options setup.UninstallOptions
@@ -33,7 +35,7 @@ func newUninstallCommand() command {
 		acceptsJSON: true,
 		run:         c.run,
 		flags: []urfave.Flag{
-			boolFlag(&c.options.Accept, "accept", "give up undelivered events, open dead letters and incidents"),
+			boolFlag(&c.options.Accept, "accept", "uninstall even if there are undelivered events, open dead letters or incidents"),
 			dryRunFlag(&c.options.DryRun),
 			yesFlag(&c.yes),
 		},

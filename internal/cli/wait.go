@@ -7,9 +7,11 @@ import (
 	urfave "github.com/urfave/cli/v2"
 )
 
-const waitDescription = `A row counts as delivered when it has a receipt. Exits with 1 after --timeout, giving the cause that
-status reports. Exits with 3 if events are missing or lost or, once everything else is delivered, if a dead
-letter is open.`
+const waitDescription = `Exits with 0 once the delivery of every event that was committed before the call is recorded.
+After --timeout, wait prints the cause of the delay, and exits with 1.
+
+It exits with 3 if events are missing or lost. If a dead letter is open, it waits for all other events,
+and then exits with 3.`
 
 type waitCommand struct {
 	timeout time.Duration

@@ -49,7 +49,7 @@ func (p *Planner) warnIfUnordered(use *TableUse) {
 	fix := rules.AsOwner("ALTER TABLE %s ADD COLUMN inserted_at timestamptz NOT NULL DEFAULT now()", catalog.SQLName(p.opts.Table))
 
 	p.Plan.Findings.Warn(fault.CodeTableNoOrder, fix,
-		"no column of %s shows the order of its rows: in a backfill or a recovery, a row that was updated follows newer ones", p.opts.Table)
+		"no column of %s shows the order of its rows: a backfill or a recovery publishes an updated row after newer rows", p.opts.Table)
 }
 
 // TableUse says what becomes of the columns of a table that exists. Names are quoted where SQL requires it.
@@ -61,14 +61,22 @@ type TableUse struct {
 	Order []string `json:"backfill_order"`
 }
 
-// Lines returns the description in sentences.
-func (u TableUse) Lines() []string {
-	const lastWrite = "when the row was last written"
-
-	return []string{
-		"columns that are not published: " + cmp.Or(strings.Join(u.Unpublished, ", "), "none"),
-		"order of the backfill: " + strings.Join(append(slices.Clone(u.Order), lastWrite), ", then "),
+// TableNotes describes what becomes of a table that exists. The order of its rows is included only
+// if this setup has rows to backfill.
+func (p *Plan) TableNotes() []string {
+	if p.Table == nil {
+		return nil
 	}
+
+	notes := []string{"columns that are not published: " + cmp.Or(strings.Join(p.Table.Unpublished, ", "), "none")}
+
+	isNewBackfill := func(action *Action) bool { return action.Part == PartBackfill && action.Result != ResultExists }
+	if slices.ContainsFunc(p.Actions, isNewBackfill) {
+		order := cmp.Or(strings.Join(p.Table.Order, ", then "), "the time of their last update")
+		notes = append(notes, "the backfill sorts the existing rows by "+order)
+	}
+
+	return notes
 }
 
 // describeTableUse returns nil if the table has no column for the event ID, which [rules.Columns] has

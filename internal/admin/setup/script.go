@@ -22,11 +22,9 @@ func (p *Plan) Script() string {
 	var script strings.Builder
 	fmt.Fprintf(&script, "-- outbox-cdc setup: database %s, PostgreSQL %s\n", p.Server.Database, p.Server.Version)
 
-	if p.Table != nil {
-		// The name of a column may contain a line break.
-		for _, line := range p.Table.Lines() {
-			fmt.Fprintf(&script, "-- %s\n", strings.Join(strings.Fields(line), " "))
-		}
+	// The name of a column may contain a line break.
+	for _, note := range p.TableNotes() {
+		fmt.Fprintf(&script, "-- %s\n", strings.Join(strings.Fields(note), " "))
 	}
 
 	if p.Preview != nil {

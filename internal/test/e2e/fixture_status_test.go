@@ -63,10 +63,10 @@ func (o *outbox) expectMode(want sink.Mode) {
 	o.tb.Helper()
 
 	testenv.Eventually(o.tb, testenv.Timeout, func() error {
-		status := o.run("status")
+		status := o.run("status", "--json")
 		status.Wait(testenv.Timeout)
 
-		if !strings.Contains(status.Stdout(), string(want)+" mode") {
+		if !strings.Contains(status.Stdout(), `"publishing_mode": "`+string(want)+`"`) {
 			return fmt.Errorf("status does not report mode %s:\n%s", want, status.Stdout())
 		}
 
