@@ -129,7 +129,7 @@ func (e *streamError) Error() string {
 func (e *streamError) describeProblem() string {
 	switch e.Problem {
 	case streamMissing:
-		return "does not exist"
+		return "does not exist in this NATS account and JetStream domain"
 	case streamNoAck:
 		return "does not acknowledge messages (no_ack)"
 	case streamSealed:

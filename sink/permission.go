@@ -32,7 +32,7 @@ var creationSubjects = regexp.MustCompile(`\.STREAM\.(NAMES$|CREATE\.)`)
 func permissionHint(violation error) string {
 	match := violationPattern.FindStringSubmatch(violation.Error())
 	if match == nil {
-		return "allow this user the subject that the server's log names"
+		return "look up the denied subject in the server's log, and allow it for this user"
 	}
 
 	operation := "publish"
@@ -42,7 +42,7 @@ func permissionHint(violation error) string {
 
 	denied := match[2]
 	if creationSubjects.MatchString(denied) {
-		return "repeat the command with the login of the NATS administrator"
+		return "repeat the command with the credentials of the NATS administrator"
 	}
 
 	for _, pattern := range variableSubjects {

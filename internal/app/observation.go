@@ -103,7 +103,7 @@ func (l *observationLoop) logAndRecordHoles(ctx context.Context, process *status
 		}
 
 		cause := fault.Classify(rules.DamageError(s.Outbox, ledger.Damage{item}))
-		l.log.Error("hole found", "code", cause.Code, "events", item.Events, "event_ids", item.EventIDs,
+		l.log.Error("messages were deleted from the stream", "code", cause.Code, "events", item.Events, "event_ids", item.EventIDs,
 			"reason", item.Reason, "hint", cause.Hint)
 
 		recordCtx, cancel := context.WithTimeout(ctx, recordTimeout)

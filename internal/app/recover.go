@@ -102,7 +102,7 @@ func (op *Operation) replaceStream(ctx context.Context, dryRun bool) (*NewStream
 
 	if former == nil {
 		message := fmt.Sprintf("stream %q does not exist, and no configuration has been recorded for it", op.Outbox.Stream)
-		hint := op.Outbox.Command("setup") + " # with the login of the NATS administrator; choose its limits with --max-age and --max-bytes"
+		hint := op.Outbox.Command("setup") + " # as the NATS administrator; --max-age and --max-bytes limit the stream"
 
 		return nil, fault.NewOperator(fault.CodeStreamError, message, hint, nil)
 	}

@@ -58,10 +58,10 @@ func (a *App) SetUpAndLog(ctx context.Context, opts setup.Options) error {
 	log := a.cfg.Log
 
 	plan, err := a.SetUp(ctx, opts, func(action setup.Action) {
-		log.Info("setup", "part", action.Part, "name", action.Name, "result", action.Result)
+		log.Info("finished a setup step", "part", action.Part, "name", action.Name, "result", action.Result)
 
 		if rows := action.Rows; rows != nil {
-			log.Info("backfill", "chosen", rows.Chosen, "skipped", rows.Skipped)
+			log.Info("queued the rows of the backfill", "chosen", rows.Chosen, "skipped", rows.Skipped)
 		}
 	})
 	if plan != nil && err != nil {
@@ -77,7 +77,7 @@ func (a *App) SetUpAndLog(ctx context.Context, opts setup.Options) error {
 	}
 
 	for _, finding := range plan.Findings.Warnings() {
-		log.Warn("setup", "code", finding.Code, "warning", finding.Message, "hint", finding.Fix)
+		log.Warn("setup has finished with a warning", "code", finding.Code, "warning", finding.Message, "hint", finding.Fix)
 	}
 
 	return nil

@@ -74,7 +74,7 @@ func (a *App) replaceSlot(ctx context.Context, opts StartOptions) error {
 
 	// Replaced is false if another forwarder was quicker.
 	if err == nil && result.Replaced {
-		a.cfg.Log.Info("recovered", "queued", result.Queued)
+		a.cfg.Log.Info("queued the undelivered rows", "queued", result.Queued)
 	}
 
 	return err

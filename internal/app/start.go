@@ -163,9 +163,12 @@ func (a *App) setUpAndLoad(ctx context.Context, opts StartOptions) (definition.O
 
 	attrs := []any{"slot", outbox.Slot}
 	for _, setting := range outbox.Settings() {
-		attrs = append(attrs, strings.ReplaceAll(setting.Name, "-", "_"), setting.Value)
+		isDefaultMapping := setting.Name == definition.SettingColumns && outbox.Columns.IsZero()
+		if setting.Value != "" && !isDefaultMapping {
+			attrs = append(attrs, strings.ReplaceAll(setting.Name, "-", "_"), setting.Value)
+		}
 	}
-	a.cfg.Log.Info("definition loaded", attrs...)
+	a.cfg.Log.Info("loaded the settings of the outbox", attrs...)
 
 	if !opts.DisableRecovery {
 		a.createFirstSlot(ctx, opts)

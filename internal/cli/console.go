@@ -120,7 +120,7 @@ func (c *console) printFatal(err error) {
 		attrs = append(attrs, "code", code)
 	}
 
-	slog.New(slog.NewJSONHandler(c.stderr, nil)).Error("failed", append(attrs, "state", reporting.Failed)...)
+	slog.New(slog.NewJSONHandler(c.stderr, nil)).Error("exiting because of an error", append(attrs, "state", reporting.Failed)...)
 }
 
 func (c *console) logsJSON() bool {
@@ -133,9 +133,9 @@ func (c *console) printProblem(label, message, hint string) {
 		log := slog.New(slog.NewJSONHandler(c.stderr, nil))
 
 		if label == string(rules.LevelWarn) {
-			log.Warn("outbox-cdc", "warning", message, "hint", hint)
+			log.Warn("found a possible problem", "warning", message, "hint", hint)
 		} else {
-			log.Error("outbox-cdc", "error", message, "hint", hint)
+			log.Error("found a problem", "error", message, "hint", hint)
 		}
 
 		return

@@ -93,7 +93,8 @@ func TestDrillNamesAMissingPrivilege(t *testing.T) {
 	env := environment{"DATABASE_URL": testenv.Postgres(t).NewDatabase(t), "NATS_URL": testenv.WithUser(t, server.URL(), "fwd", "pw")}
 
 	_, stderr := env.run(t, 3, "drill")
-	expectContains(t, stderr, "allow this user to publish to $JS.API.STREAM.DELETE.outbox_cdc_drill_")
+	expectContains(t, stderr, "stream outbox_cdc_drill_")
+	expectContains(t, stderr, "credentials of the NATS administrator")
 
 	role := "drill_" + env.query(t, "SELECT current_database()::text")[0]
 	env.exec(t, "CREATE ROLE "+role+" LOGIN REPLICATION PASSWORD 'pw'")

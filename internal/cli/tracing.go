@@ -34,7 +34,7 @@ func startTracing(ctx context.Context, log *slog.Logger) (_ trace.TracerProvider
 	}
 
 	otel.SetLogger(logr.New(messageOnlySink{logr.FromSlogHandler(log.Handler()).GetSink()}))
-	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("tracing", "error", err.Error()) }))
+	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("cannot export spans", "error", err.Error()) }))
 
 	provider, err := newTracerProvider(ctx)
 	if err != nil {

@@ -130,5 +130,5 @@ func (o Outbox) MissingStreamHint() string {
 		return o.Command("setup")
 	}
 
-	return o.Command("recover") + " # as the NATS administrator, with that login in NATS_URL; it creates the stream, so first check that the URL leads to the right account and JetStream domain"
+	return o.Command("recover") + " # as the NATS administrator; it publishes the old events again"
 }

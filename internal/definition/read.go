@@ -74,7 +74,7 @@ func privilegeError(ctx context.Context, conn *pg.Conn, table decode.TableName, 
 
 	var canReplicate bool
 	if conn.QueryRow(ctx, canReplicateSQL).Scan(&canReplicate) == nil && canReplicate {
-		hint = GrantSQL(table, role) + ", who can grant all privileges at once by repeating setup with --grant " + QuoteShell(role)
+		hint = GrantSQL(table, role) + ", who can also grant all privileges with setup --grant " + QuoteShell(role)
 	}
 
 	return fault.NewOperator(fault.CodeSchemaPrivileges, fmt.Sprintf("role %s cannot read %s", role, table), hint, err)

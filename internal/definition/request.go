@@ -104,7 +104,7 @@ func (r Request) Assert(stored Outbox) error {
 		}
 
 		message := fmt.Sprintf("outbox %s has --%s %s, not %s", stored.Slot, d.Setting, QuoteShell(d.Old), QuoteShell(d.New))
-		hint := fmt.Sprintf("omit --%s: setup --update changes a definition, and another --slot names another outbox", d.Setting)
+		hint := fmt.Sprintf("omit --%s to use the stored value, or choose another outbox with --slot; setup --update changes some settings", d.Setting)
 
 		return fault.NewUsage(message, hint)
 	}

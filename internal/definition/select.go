@@ -23,7 +23,7 @@ func Select(outboxes []Outbox, request Request) (Outbox, error) {
 		}
 
 		message := fmt.Sprintf("no outbox is defined in schema %s of this database", request.Schema())
-		hint := request.Propose().Command("setup") + " # as the owner, with the login of the NATS administrator"
+		hint := request.Propose().Command("setup") + " # as the owner of the database, and as the NATS administrator"
 
 		return Outbox{}, fault.NewOperator(fault.CodeNotSetUp, message, hint, nil)
 	}

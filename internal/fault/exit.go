@@ -12,7 +12,7 @@ const (
 )
 
 // ErrForcedShutdown means that a second signal interrupted a graceful shutdown.
-var ErrForcedShutdown = errors.New("draining was cut short by a second signal")
+var ErrForcedShutdown = errors.New("a second signal has interrupted the shutdown")
 
 // ExitCode returns the exit code for the result of a command.
 func ExitCode(err error) int {

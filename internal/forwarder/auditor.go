@@ -64,8 +64,8 @@ func (a *auditor) syncReceipts(ctx context.Context) bool {
 
 func (a *auditor) logRecovered(events int64, effect string) {
 	if events > 0 {
-		a.log.Warn("gap found", "code", fault.CodeMissing, "events", events,
-			"reason", "the slot has missed these rows while it was moved or the publication was changed", "effect", effect)
+		a.log.Warn("the slot has skipped events", "code", fault.CodeMissing, "events", events,
+			"reason", "the slot skipped these rows because it was advanced or its publication was changed", "effect", effect)
 	}
 }
 
@@ -138,7 +138,7 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 
 	// The drill command recognizes this log line by its code.
 	if result.GapEvents > 0 {
-		a.log.Error("gap found", "code", fault.CodeMissing, "events", result.GapEvents,
+		a.log.Error("the slot has skipped events", "code", fault.CodeMissing, "events", result.GapEvents,
 			"reason", "these rows have no receipt, and the slot will not deliver them", "hint", a.report.Command("recover"))
 	}
 

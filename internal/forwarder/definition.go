@@ -41,7 +41,7 @@ func (f *Forwarder) runWithCurrentDefinition(ctx context.Context) error {
 		}
 
 		for _, d := range differences {
-			f.log.Info("definition changed", "setting", d.Setting, "from", d.Old, "to", d.New)
+			f.log.Info("a setting of the outbox has changed", "setting", d.Setting, "from", d.Old, "to", d.New)
 		}
 	}
 }

@@ -131,7 +131,7 @@ func (s *session) rewindToStream(ctx context.Context) (checkpoint.Receipt, error
 		return checkpoint.Receipt{}, err
 	}
 
-	s.log.Warn("stream rolled back",
+	s.log.Warn("the stream has lost its newest messages",
 		"stream", s.cfg.Stream,
 		"acknowledged_sequence", continuity.Newest.Mark.Sequence,
 		"last_sequence", continuity.Stream.LastSequence,

@@ -32,7 +32,7 @@ func Start(log *slog.Logger) *Reporter {
 		for {
 			select {
 			case <-time.After(logInterval):
-				log.Info("progress", r.attrs()...)
+				log.Info("still working", r.attrs()...)
 			case <-r.stopped:
 				return
 			}

@@ -92,7 +92,7 @@ func (c requiredColumn) missingHint(inst *catalog.Installation) string {
 		return outbox.FixCommand(definition.SettingColumns, definition.FormatMapping(mapping))
 
 	case isField && field == decode.FieldEventID:
-		return "restore the column, or set up another outbox: receipts name its values, so no other column can take its place"
+		return "restore the column, or set up another outbox; receipts refer to its values, so no other column can replace it"
 
 	case isOptional:
 		return c.remapHint(outbox) + " # or " + c.field + "= to publish events without it"

@@ -40,7 +40,7 @@ func DamageHint(outbox definition.Outbox, item ledger.DamageItem) string {
 	accept := outbox.Command("accept " + item.ID)
 
 	if item.Kind == ledger.Missing {
-		return outbox.Command("recover") + " # or, to give these events up: " + accept
+		return outbox.Command("recover") + " # or, to accept their loss: " + accept
 	}
 
 	return accept + " # once you have dealt with the consequences"

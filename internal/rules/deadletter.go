@@ -28,7 +28,7 @@ func DeadLettersError(outbox definition.Outbox, open deadletter.Counts) error {
 		message += "; " + english.Plural(int(open.HeldEvents), "later event is", "later events are") + " held"
 	}
 
-	hint := outbox.Command("dead-letter retry --all") + " # first correct the causes, which this shows: " + outbox.Command("dead-letter list")
+	hint := outbox.Command("dead-letter retry --all") + " # first fix the causes; see " + outbox.Command("dead-letter list")
 
 	return fault.NewOperator(fault.CodeDeadLetters, message, hint, nil)
 }
@@ -45,23 +45,22 @@ func DeadLetterHint(outbox definition.Outbox, record deadletter.Record) string {
 	}
 }
 
-// DeadLetterFix says what has to be done before a retry can succeed, and by whom.
+// DeadLetterFix says what has to be done before a retry can succeed.
 func DeadLetterFix(outbox definition.Outbox, reasonCode string) string {
 	switch reasonCode {
 	case deadletter.ReasonHeld:
 		return "retry or discard the dead letter of its aggregate"
 	case sink.PoisonTooLarge:
-		return "have the owner shrink the event's row, or the NATS administrator raise the server's max_payload or the stream's max_msg_size"
+		return "shrink the event's row, or raise the NATS server's max_payload or the stream's max_msg_size"
 	case sink.PoisonSubjectNotInStream:
-		return "have the owner correct the event's row, or the NATS administrator add the subject to the stream"
+		return "correct the event's row, or add the subject to the stream"
 	case sink.PoisonHeadersInvalid:
 		// A producer that writes something else into that column does so in every row.
-		return "have the owner correct the event's row, or publish all events without that column: " +
-			remapCommand(outbox, decode.FieldHeaders.String(), "").String()
+		return "correct the event's row, or publish all events without that column: " + remapCommand(outbox, decode.FieldHeaders.String(), "").String()
 	case sink.PoisonRejected:
-		return "have the NATS administrator change the setting of the stream or the server that the reason names"
+		return "change the setting of the stream or the NATS server that the reason names"
 	default:
-		return "have the owner correct the event's row in the outbox table"
+		return "correct the event's row in the outbox table"
 	}
 }
 

@@ -71,8 +71,8 @@ var hintsByCode = map[fault.Code]string{
 
 // MissingColumnHint returns the advice for rows in the slot that do not fit the mapping.
 func MissingColumnHint(outbox definition.Outbox) string {
-	return fmt.Sprintf("follow a renamed column, or leave out a new one until those rows are delivered, with %s; "+
-		"failing that, decide whether to give up the waiting events whose rows have been deleted, with: %s && %s",
+	return fmt.Sprintf("map a renamed column, or unmap a new column until those rows are delivered, with %s; "+
+		"otherwise decide whether to replace the slot, which loses any waiting event whose row is deleted: %s && %s",
 		outbox.FixCommand(definition.SettingColumns, "MAPPING"), outbox.Command("slot drop --yes"), outbox.Command("recover"))
 }
 

@@ -91,8 +91,8 @@ func (fs *Findings) checkPendingIndexes(ctx context.Context, conn *pg.Conn, inst
 		}
 
 		fs.Warn(fault.CodeTablePendingIndex, AsOwner("DROP INDEX %s", index.Name)+", after removing the producers' ON CONFLICT for it",
-			"unique index %s covers the rows where %s, which the forwarder never changes: "+
-				"a later event with the same key is rejected, or its upsert becomes an update, which is never published",
+			"unique index %s covers the rows where %s, and the forwarder never updates a row: "+
+				"a later event with the same key is rejected, or becomes an update and is never published",
 			index.Name, index.Predicate)
 	}
 }
@@ -144,7 +144,7 @@ func FutureTimes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation)
 		}
 
 		fs.Warn(fault.CodeTableFutureTime, fix,
-			"column %s of %s has values in the future: if that is a schedule, it is ignored, and each event is published at its commit",
+			"column %s of %s has values in the future: the forwarder does not delay such events, but publishes each one when it commits",
 			pg.ReadableIdentifier(column.Name), inst.Outbox.Table)
 	}
 

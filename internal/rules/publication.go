@@ -89,7 +89,7 @@ func (fs *Findings) checkPublishedOperations(inst *catalog.Installation) {
 
 		// Decoding the other operations costs less than the events that a new slot could lose.
 		if !hasDedicatedPublication(inst) {
-			fix = "keep it once the slot exists: others may use it, and a slot cannot use a newer publication"
+			fix = "keep this publication after the slot is created: others may use it, and a slot cannot switch to a newer one"
 		}
 	}
 
@@ -139,5 +139,5 @@ func describeSwap(inst *catalog.Installation) string {
 		return ""
 	}
 
-	return ", whose predecessor is now " + inst.Renamed.Name.String()
+	return ", and the former table is now " + inst.Renamed.Name.String()
 }

@@ -31,7 +31,7 @@ func Schema(schema catalog.Schema, migrate string) Findings {
 			"--columns describes an existing table, but %s does not exist", schema.Table())
 
 	case schema.Version == latest && len(schema.MissingTables) > 0:
-		fix := fmt.Sprintf("restore it from a backup; to give up its contents instead, delete the rows of %s and run %s",
+		fix := fmt.Sprintf("restore it from a backup; to recreate it empty instead, delete the rows of %s and run %s",
 			pg.ReadableIdentifier(set.StateSchema, set.History), migrate)
 
 		fs.Fail(fault.CodeSchemaDamaged, fix, "table %s.%s has been dropped", set.StateSchema, schema.MissingTables[0])

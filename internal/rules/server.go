@@ -21,7 +21,7 @@ func (fs *Findings) checkServer(server catalog.Server) {
 	if strings.Contains(server.SyncStandbyNames, "*") {
 		fs.Warn(fault.CodeServerSynchronousStandby, "replace * in synchronous_standby_names with the names of the standby servers",
 			"synchronous_standby_names is '%s', which also matches logical replication clients: "+
-				"a forwarder can delay a commit briefly, and any other client can stand in for a standby server", server.SyncStandbyNames)
+				"a forwarder can briefly delay commits, and other clients can count as standby servers", server.SyncStandbyNames)
 	}
 }
 

@@ -20,11 +20,11 @@ func StandbysVisible(standbys slot.Standbys) Findings {
 	var fs Findings
 
 	if standbys.Names.IsSet() && !standbys.IsVisible {
-		fix := "GRANT pg_read_all_stats TO " + pg.ReadableIdentifier(standbys.Role) +
-			"; -- as the PostgreSQL administrator; if that is impossible, start with --wait-for-standby=false, and risk orphaned events"
+		fix := "GRANT pg_read_all_stats TO " + pg.ReadableIdentifier(standbys.Role) + "; -- as the PostgreSQL administrator"
 
 		fs.Deny(Start, fault.CodeStandbyPrivileges, fix,
-			"synchronous_standby_names is '%s', and role %s needs pg_read_all_stats to see which commits the standby servers have",
+			"synchronous_standby_names is '%s', and role %s needs pg_read_all_stats to see which commits the standby servers have; "+
+				"--wait-for-standby=false avoids that, but a failover can then orphan events",
 			standbys.Names, standbys.Role)
 	}
 

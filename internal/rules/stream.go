@@ -33,7 +33,7 @@ func Stream(
 
 	if !info.Exists {
 		fs, err := overlappingStreams(ctx, nats, want, outbox)
-		fs.Missing(fault.CodeStreamMissing, outbox.MissingStreamHint(), "stream %s does not exist", info.Name)
+		fs.Missing(fault.CodeStreamMissing, outbox.MissingStreamHint(), "stream %s does not exist in this NATS account and JetStream domain", info.Name)
 
 		// The forwarder's user may not list streams, and has no need to.
 		if outbox.Lifecycle != definition.Proposed && fault.Is(err, fault.CodeNATSPermission) {

@@ -20,7 +20,7 @@ func (fs *Findings) checkTable(inst *catalog.Installation) {
 
 	if other := inst.Alternatives.ShadowingTable; other != "" {
 		fs.Warn(fault.CodeTableShadowed, "qualify the table in the statements of producers, or rename "+other,
-			"the search_path contains both %s and %s: one shadows the other, and only the former is forwarded", name, other)
+			"the search_path contains both %s and %s: one shadows the other, and only the first is forwarded", name, other)
 	}
 
 	if renamed := inst.Renamed; table == nil && renamed != nil {

@@ -19,7 +19,7 @@ func (m *Monitor) logWarnings(s Snapshot) {
 
 	for _, warning := range s.Findings.Warnings() {
 		if !slices.Contains(m.loggedWarnings, warning) {
-			m.log.Warn("check the setup", "finding", warning.Message, "code", warning.Code, "hint", warning.Fix)
+			m.log.Warn("found a problem in the setup", "finding", warning.Message, "code", warning.Code, "hint", warning.Fix)
 		}
 	}
 
@@ -34,7 +34,7 @@ func (m *Monitor) logStall(d Document, s Snapshot) {
 	switch {
 	case isStalled && time.Since(m.stallLoggedAt) >= stallReminderInterval:
 		m.stallLoggedAt = time.Now()
-		m.log.Error("stalled", "reason", d.Reason, "effect", "new events wait in PostgreSQL",
+		m.log.Error("delivery has stalled", "reason", d.Reason, "effect", "new events wait in PostgreSQL",
 			"hint", d.Verdict.Next.Command, "code", d.Verdict.Code)
 
 	case d.Delivering && s.StillFor < stallAfter && !m.stallLoggedAt.IsZero():

@@ -6,6 +6,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
@@ -63,8 +64,12 @@ func failingVerdict(e *evidence) *Verdict {
 	switch code := failure.Code; {
 	case code == fault.CodeStreamRolledBack:
 		v.Headline = "The stream has lost acknowledged messages."
-		v.Detail = "A running forwarder republishes them automatically, provided that their rows still exist."
+		v.Detail = "A running forwarder republishes the events automatically if their rows are still in the table."
 		v.Next = &NextStep{Text: "If no forwarder is running, start one:", Command: e.Outbox.Command("start")}
+
+	case code == fault.CodeStreamMissing && e.Outbox.Lifecycle != definition.Proposed:
+		v.Detail += " The recover command creates the stream and publishes the old events again, so every consumer receives them again."
+		v.Next.Text = "If NATS_URL is correct, create the stream:"
 
 	case code == fault.CodeStreamRecreated:
 		v.Headline = notDelivering + " The stream was recreated."
@@ -105,7 +110,7 @@ func failingVerdict(e *evidence) *Verdict {
 
 		v.Detail += " Undelivered events can be recovered only if their rows are still in the table."
 		v.Next = &NextStep{
-			Text:    "A forwarder replaces the slot unless it has --recover=false. To do so now:",
+			Text:    "A running forwarder replaces the slot automatically, unless it has --recover=false. To replace it now:",
 			Command: e.Outbox.Command("recover"),
 		}
 	}
@@ -137,7 +142,7 @@ func waitingForStandbyVerdict(e *evidence) *Verdict {
 
 	retention := describeEventSafety(e)
 	if e.Activity.Slot == nil {
-		retention = "The slot is missing, and a forwarder replaces it then."
+		retention = "The slot is missing, and a forwarder will replace it at that point."
 	}
 
 	return &Verdict{
@@ -145,7 +150,7 @@ func waitingForStandbyVerdict(e *evidence) *Verdict {
 		Level:    levelCritical,
 		Headline: sentences("Not delivering", reason),
 		Since:    since,
-		Detail:   "Delivery resumes once that server shows that a failover would keep them. " + retention,
+		Detail:   "Delivery resumes when the standby server confirms that it has their commits. " + retention,
 		Next:     &NextStep{Text: "See which standby servers are connected:", Command: rules.RestoreStandbyHint},
 		reason:   reason,
 	}
@@ -268,7 +273,7 @@ func unknownVerdict(e *evidence) *Verdict {
 	return &Verdict{
 		Code:     codeUnknown,
 		Level:    levelWarning,
-		Headline: "Whether all events are delivered cannot be determined.",
+		Headline: "Cannot tell whether all events are being delivered.",
 		Detail:   sentences(reason),
 		Next:     &NextStep{Text: nextStepText, Command: next},
 		reason:   reason,
@@ -342,8 +347,8 @@ func deadLettersVerdict(e *evidence) *Verdict {
 	}
 
 	v := warning(string(cause.Code), sentences(headline),
-		"A dead letter holds back the later events of its own aggregate, and no others. "+describeOldestDeadLetter(e))
-	v.Next = &NextStep{Text: "After correcting the causes, retry them:", Command: e.Outbox.Command("dead-letter retry --all")}
+		"A dead letter holds back only its own aggregate. "+describeOldestDeadLetter(e))
+	v.Next = &NextStep{Text: "Fix the cause, and then retry:", Command: e.Outbox.Command("dead-letter retry --all")}
 	v.reason = cause.Error()
 
 	return v

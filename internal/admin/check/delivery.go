@@ -85,7 +85,7 @@ func (fs *report) checkRecoverability(ctx context.Context, conn *pg.Conn, outbox
 	}
 	if createIndex != "" {
 		fs.Warn(fault.CodeTableAuditIndex, rules.AsOwner("%s", createIndex),
-			"table %s has no index on a sequence or a timestamptz that grows with time: the larger it gets, the later missing events are detected",
+			"table %s has no index on a sequence or a creation time: as the table grows, missing events take longer to detect",
 			outbox.Table)
 	}
 

@@ -122,8 +122,7 @@ func (fs *report) checkTopology(t topology) {
 			t.slot.Name, *t.slot.Database, slot.OutputPlugin)
 
 		fs.Warn(fault.CodeFailoverPatroni, fix,
-			"Patroni is connected to this server, and by default it drops unknown slots: "+
-				"slot %s is at risk unless Patroni's configuration names it", t.slot.Name)
+			"Patroni is connected to this server, and drops unknown slots by default: slot %s is at risk unless Patroni's configuration lists it", t.slot.Name)
 	}
 }
 
@@ -188,7 +187,7 @@ func (fs *report) reportUnavoidableSlotLoss(t topology, code fault.Code, format 
 		return
 	}
 
-	fs.Add(rules.LevelOK, code, "", format+"; a forwarder replaces a lost slot, and publishes the undelivered rows", args...)
+	fs.Add(rules.LevelOK, code, "", format+"; a forwarder replaces a lost slot automatically", args...)
 }
 
 // synchronizationFix names every requirement of slot synchronization that the host is missing.
@@ -224,7 +223,7 @@ func (t topology) predatesPromotion(info *slot.Info) bool {
 
 // checkUnlistedStandbys reports the standby servers that only the primary knows about.
 func (fs *report) checkUnlistedStandbys(t topology) {
-	const observed = "physical replication connections or slots suggest standby servers that are not in --database-url"
+	const observed = "a standby server seems to be missing from --database-url"
 
 	// A disconnected standby server may still have a slot.
 	known := max(t.primary.Standbys, len(t.primary.PhysicalSlots))
@@ -238,11 +237,11 @@ func (fs *report) checkUnlistedStandbys(t topology) {
 
 	case t.isFailoverSlot():
 		fs.Warn(fault.CodeFailoverUnknown, fixListHosts,
-			observed+": slot %s survives a failover only to one with sync_replication_slots", t.slot.Name)
+			observed+": slot %s survives a failover only if that server has sync_replication_slots", t.slot.Name)
 
 	default:
 		fs.reportUnavoidableSlotLoss(t, fault.CodeFailoverUnknown,
-			observed+": PostgreSQL does not synchronize slot %s, so it survives a failover only if a program such as Patroni copies it", t.slot.Name)
+			observed+": slot %s survives a failover only if a program such as Patroni copies it", t.slot.Name)
 	}
 }
 
@@ -260,8 +259,8 @@ func (fs *report) checkSynchronizedStandbySlots(t topology) {
 
 	if !eventsWait && len(active) > 0 {
 		fs.Warn(fault.CodeFailoverAhead, fix,
-			"synchronized_standby_slots is not set: a failover can lose rows whose events are already published; "+
-				"if it is set, delivery waits for those standby servers")
+			"synchronized_standby_slots is not set, so a failover can lose rows whose events are already published; "+
+				"setting it makes delivery wait for the standby servers")
 	}
 
 	for _, name := range t.primary.SynchronizedStandbySlots {

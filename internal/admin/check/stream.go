@@ -193,7 +193,7 @@ func (fs *report) checkStreamLimits(info sink.StreamStatus, maxBytesFlag string)
 
 	if info.DuplicateWindow < minDuplicateWindow {
 		fs.Warn(fault.CodeStreamWindow, rules.EditStream(info, "--dupe-window 2m"),
-			"stream %s has a duplicate window of %s: if it has other publishers, a late duplicate may be stored",
+			"stream %s has a duplicate window of %s: if the stream has other publishers, a duplicate that arrives later may be stored",
 			info.Name, info.DuplicateWindow)
 	}
 }

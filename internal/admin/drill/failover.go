@@ -12,8 +12,7 @@ import (
 
 // slotCaveat is part of every report with a failover. A failover manager such as Patroni preserves
 // the slots that its configuration names, so the drill's slot and the user's can fare differently.
-const slotCaveat = "This says nothing about the slot of your outbox, which may be configured differently: " +
-	"run outbox-cdc check for that."
+const slotCaveat = "The slot of your own outbox may be configured differently. To test it, run outbox-cdc check."
 
 // Failover is a promotion that the drill's forwarders have noticed.
 type Failover struct {

@@ -44,8 +44,8 @@ type Entry struct {
 func (r Report) String() string {
 	result := fmt.Sprintf("All %d events are in the stream, once and in order.", r.Events)
 	if r.Repaired > 0 {
-		result = fmt.Sprintf("All %d events are in the stream, once and in order, except that the %d that the slot was made "+
-			"to miss follow newer ones, as expected.", r.Events, r.Repaired)
+		result = fmt.Sprintf("All %d events are in the stream, once and in order, except "+
+			"that the %d that the drill made the slot skip follow newer ones, as expected.", r.Events, r.Repaired)
 	}
 	if !r.OK {
 		result = fmt.Sprintf("FAILED: of %d events, %s.", r.Events, r.Findings)

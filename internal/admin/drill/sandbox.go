@@ -143,7 +143,8 @@ func (s *sandbox) addPrivilegeHint(err error) error {
 
 	switch {
 	case failure.Code == fault.CodeNATSPermission:
-		failure.Hint = fmt.Sprintf("run the drill as a NATS user that may create, use and delete the stream %s, or %s", s.name, failure.Hint)
+		failure.What = "the drill needs to create, use and delete a temporary stream of its own: " + failure.Error()
+		failure.Hint = "run the drill with the credentials of the NATS administrator"
 	case pg.SQLState(err) == pgerrcode.InsufficientPrivilege:
 		failure.Hint = "run the drill as a role that has REPLICATION, and the CREATE privilege on the database"
 	default:

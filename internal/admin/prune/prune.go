@@ -17,7 +17,7 @@ import (
 )
 
 // KeptReason explains [Result.Kept] to an operator.
-const KeptReason = "they, or other rows of their partition, are not proven delivered or are still needed"
+const KeptReason = "these rows, or others in their partition, may be undelivered or are still needed"
 
 // Options configure [Run].
 type Options struct {

@@ -60,7 +60,7 @@ func Periodically(
 
 			if err.Error() != lastFailure {
 				lastFailure = err.Error()
-				log.Warn("prune", "error", lastFailure, "hint", rules.Classify(err).Hint)
+				log.Warn("cannot delete old rows", "error", lastFailure, "hint", rules.Classify(err).Hint)
 			}
 
 			continue
@@ -71,10 +71,10 @@ func Periodically(
 
 		switch {
 		case result.Kept > 0:
-			log.Warn("prune", "deleted", result.Deleted, "kept", result.Kept,
+			log.Warn("some old rows were not deleted", "deleted", result.Deleted, "kept", result.Kept,
 				"reason", KeptReason, "hint", result.Hint)
 		case result.Deleted > 0:
-			log.Info("prune", "deleted", result.Deleted)
+			log.Info("deleted old rows", "deleted", result.Deleted)
 		}
 	}
 }

@@ -28,7 +28,7 @@ func Migrate(ctx context.Context, conn *pg.Conn, set migrations.Set) error {
 
 	// The migration has left an existing table alone, and has then failed to index it.
 	if pg.SQLState(err) == pgerrcode.UndefinedColumn {
-		message := fmt.Sprintf("schema %s contains a table that has the name of one of ours, but other columns", set.StateSchema)
+		message := fmt.Sprintf("schema %s contains a table that has the name of an outbox-cdc table, but different columns", set.StateSchema)
 
 		return fault.NewOperator(fault.CodeSchemaConflict, message, "rename that table, or use another schema", err)
 	}

@@ -56,7 +56,7 @@ func (p *Plan) NextStep() string {
 	case p.opts.Grant != "":
 		return command + " # as role " + pg.ReadableIdentifier(p.opts.Grant)
 	case !p.Server.CanReplicate:
-		return command + " # as the forwarder's role, which gets its privileges from " + stored.Command("setup --grant ROLE")
+		return command + " # as the forwarder's role; to grant it privileges, run " + stored.Command("setup --grant ROLE")
 	default:
 		return command
 	}

@@ -41,14 +41,13 @@ func ReplaceStream(ctx context.Context, nats *stream.Client, outbox definition.O
 	switch {
 	case fault.Is(err, fault.CodeNATSPermission):
 		message := fmt.Sprintf("stream %q does not exist, and this NATS user may not create it", outbox.Stream)
-		hint := "repeat the command with the login of the NATS administrator, for example in NATS_URL"
+		hint := "repeat the command with the credentials of the NATS administrator, for example in NATS_URL"
 
 		return fault.NewOperator(fault.CodeNATSPermission, message, hint, nil)
 
 	case stream.HasTooFewServers(err) && config.Replicas() > 1:
-		message := fmt.Sprintf("NATS has too few servers for the %d replicas of the stream", config.Replicas())
-		hint := outbox.Command("setup --no-slot --replicas 1") +
-			" # or as many as it has, unless a server is only down; the other settings are kept. Then: " + recoverCommand
+		message := fmt.Sprintf("NATS has too few servers for the %d replicas of the stream: start any server that is down, or use fewer replicas", config.Replicas())
+		hint := outbox.Command("setup --no-slot --replicas 1") + " # then run " + recoverCommand
 
 		return fault.NewOperator(fault.CodeStreamError, message, hint, err)
 

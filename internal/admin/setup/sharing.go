@@ -23,8 +23,8 @@ func (p *Planner) checkSharing(ctx context.Context, info sink.StreamStatus) (fs 
 	case err != nil || sharing == "":
 	case p.opts.IsStreamNamed:
 		fs.Warn(fault.CodeStreamShared, "stop the other publisher if this outbox replaces it; otherwise prefer a --stream and a --subject of its own",
-			"stream %s %s: each outbox in it needs rows and a --source of its own, "+
-				"and only the duplicate window keeps a late duplicate out of a shared stream", info.Name, sharing)
+			"stream %s %s: outboxes that share a stream need different rows and a different --source, "+
+				"and duplicates are removed only within the duplicate window", info.Name, sharing)
 	default:
 		fs.Fail(fault.CodeStreamShared, "repeat the command with another --stream and --subject, or share it with --stream "+info.Name,
 			"stream %s %s", info.Name, sharing)

@@ -194,7 +194,7 @@ func (p *Planner) planReplacement(former stream.Config) (streamPlan, error) {
 
 	findings := rules.NewStreamSubjects(config.Subjects(), p.opts.Subject)
 	findings.Warn(fault.CodeStreamRecreated, p.opts.Command("recover"),
-		"the new stream %s gets the settings of the former one, whose messages, sources and consumers are gone", p.opts.Stream)
+		"the new stream %s gets the settings of the former stream, but not its messages, sources or consumers", p.opts.Stream)
 
 	return streamPlan{action: action, findings: findings, subjects: config.Subjects(), isNew: true, replacement: config}, nil
 }

@@ -131,7 +131,7 @@ func (u *uninstaller) cancelUnlessDelivered(ctx context.Context) error {
 
 	message := fmt.Sprintf("outbox %s has %s", u.outbox.Slot, english.WordSeries(open, "and"))
 
-	hint := u.outbox.Command("status") + " # resolve that with the producers stopped, or give it up with uninstall --accept"
+	hint := u.outbox.Command("status") + " # stop the producers and resolve this first, or pass --accept to uninstall anyway"
 
 	if u.outbox.Lifecycle == definition.Removing && !u.DryRun {
 		if err := definition.SetRemoving(ctx, u.conn, u.outbox, false); err != nil {
@@ -139,7 +139,7 @@ func (u *uninstaller) cancelUnlessDelivered(ctx context.Context) error {
 		}
 
 		message += "; an interrupted uninstall has stopped its forwarders, and its slot retains WAL"
-		hint = u.outbox.Command("start") + " # or give that up with uninstall --accept"
+		hint = u.outbox.Command("start") + " # or pass --accept to uninstall anyway"
 	}
 
 	return fault.NewOperator(fault.CodeUndelivered, message, hint, nil)

@@ -142,7 +142,7 @@ func checkBacklog(ctx context.Context, conn *pg.Conn, stored, outbox definition.
 		findings.Fail(fault.CodeColumnMissing, fix, "the slot still holds rows that were written without column %s", missing.Column)
 	} else if err != nil {
 		findings.Warn(fault.CodeColumnMissing, outbox.Command("wait")+" # if that fails, undo the update until the slot has caught up",
-			"delivery stops if the slot still holds rows that were written without a mapped column, which could not be checked: %s", err)
+			"cannot check whether the slot still holds rows that were written without a mapped column, which would stop delivery: %s", err)
 	}
 
 	return findings

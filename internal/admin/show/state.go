@@ -34,7 +34,7 @@ func (s *search) setState(ctx context.Context, e *Event) error {
 		e.set(DeadLetter, record.ReasonCode+": "+record.Reason, rules.DeadLetterHint(s.outbox, record))
 
 	case isMentioned && mention.State == ledger.Stored && !s.hasStream:
-		e.set(Delivered, "it has a receipt; the stream could not be searched for its message", "")
+		e.set(Delivered, "its delivery is recorded, but the stream could not be searched for its message", "")
 		e.addReceipt(mention)
 
 	case isMentioned && mention.State == ledger.Stored:
@@ -54,10 +54,10 @@ func (s *search) setState(ctx context.Context, e *Event) error {
 
 	// Either the leader has reported the row as missed, or the slot was read and does not have it.
 	case s.inGap[e.EventID], s.wasSlotSearched():
-		e.set(Missing, "it is in a gap: its row has no receipt, and the slot will not deliver it", s.outbox.Command("recover"))
+		e.set(Missing, "the slot has skipped its row, and will not deliver it", s.outbox.Command("recover"))
 
 	default:
-		e.set(Waiting, "it has no receipt yet; the slot could not be searched for it", s.outbox.Command("status"))
+		e.set(Waiting, "its delivery is not recorded yet, and the slot could not be searched for it", s.outbox.Command("status"))
 		e.mayBePublished = true
 	}
 
@@ -77,13 +77,13 @@ func (s *search) setStateFromReceipt(e *Event, mention ledger.Mention) {
 		e.set(Delivered, "its message had aged out when the stream was copied or backed up", "")
 		e.isRemoved = true
 	case mention.State == ledger.Skipped && mention.AcceptedAt != nil:
-		e.set(Skipped, "it was missing from the stream, and an operator has given it up", s.replayHint(e))
+		e.set(Skipped, "it was missing from the stream, and an operator has accepted that", s.replayHint(e))
 	case mention.State == ledger.Skipped:
 		e.set(Skipped, "it was left out by the backfill, or an operator has discarded it", s.replayHint(e))
 	case mention.AcceptedAt != nil:
 		e.set(Skipped, "it was "+string(mention.State)+", and an operator has accepted that", "")
 	case mention.State == ledger.Lost:
-		e.set(Lost, "neither its message nor its row is left", s.acceptHint())
+		e.set(Lost, "both its message and its row are gone", s.acceptHint())
 	default:
 		e.set(Orphaned, "it was published, but PostgreSQL has lost its transaction in a failover", s.acceptHint())
 	}

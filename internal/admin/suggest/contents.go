@@ -42,7 +42,8 @@ func (s *suggester) dropUnusableHeaders(ctx context.Context) error {
 	}
 
 	if !hasEvidence {
-		s.note("no row shows that column %s has message headers: if it will, as a JSON object, map headers to it", pg.ReadableIdentifier(column.Name))
+		s.note("column %s may be meant for message headers, but no row has any: "+
+			"if it will contain a JSON object, map headers to it", pg.ReadableIdentifier(column.Name))
 	}
 
 	return s.Outbox.Columns.Set(decode.FieldHeaders.String(), "")
@@ -100,8 +101,8 @@ func (s *suggester) chooseTimeFormat(ctx context.Context) error {
 	case column.BaseType == catalog.TypeTimestamp && format.Zone == nil:
 		format.Zone = time.UTC
 		s.Command = s.Command.With(definition.SettingTimeZone, format.Zone.String())
-		s.note("column %s has no time zone: correct --time-zone unless the producer writes UTC; "+
-			"now() writes the zone that SHOW timezone prints in its session", pg.ReadableIdentifier(column.Name))
+		s.note("column %s has no time zone: correct --time-zone unless the producer writes UTC "+
+			"(now() uses the time zone of the producer's session)", pg.ReadableIdentifier(column.Name))
 
 	case catalog.IsNumber(column.BaseType) && format.Unit == 0:
 		ctx, cancel := context.WithTimeout(ctx, sampleTimeout)

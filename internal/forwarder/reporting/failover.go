@@ -81,7 +81,7 @@ func (r *Reporter) concludeFailover(combined ledger.Failover) {
 }
 
 func (r *Reporter) logFailoverResult(f *failover) {
-	const noLoss = "nothing was lost: no event of the new primary is missing, and none is orphaned"
+	const noLoss = "no events are missing or orphaned"
 
 	loss := f.describeLoss()
 
@@ -116,7 +116,7 @@ func (f *failover) effect() string {
 	case ledger.SlotSurvived:
 		return "the slot survived, and delivery resumes from it"
 	case ledger.SlotLost:
-		return "the slot did not survive; its replacement begins with the undelivered rows"
+		return "the slot did not survive; a forwarder replaces it, and publishes the undelivered rows first"
 	default:
 		return "the slot has been advanced or recreated since the promotion; the result follows once the leader has caught up"
 	}
@@ -138,7 +138,7 @@ func (f *failover) describeLoss() string {
 	var clauses []string
 
 	if f.Lost > 0 {
-		clauses = append(clauses, "at least "+english.Plural(int(f.Lost), "event", "")+" may be lost: neither message nor row is left")
+		clauses = append(clauses, "at least "+english.Plural(int(f.Lost), "event", "")+" may be lost: both the message and the row are gone")
 	}
 	if f.Orphaned > 0 {
 		clauses = append(clauses, english.Plural(int(f.Orphaned), "event is", "events are")+" orphaned: published, but lost by PostgreSQL")

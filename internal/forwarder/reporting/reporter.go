@@ -148,7 +148,7 @@ func (r *Reporter) BeginStandbyWait(since time.Time, standbyNames string) {
 
 	r.log.Warn("waiting for a synchronous standby",
 		"synchronous_standby_names", standbyNames,
-		"effect", "events wait in PostgreSQL until a failover would keep them",
+		"effect", "events wait in PostgreSQL until a standby server has their commits",
 		"hint", r.Command("status"),
 		"code", fault.CodeWaitingForStandby)
 }

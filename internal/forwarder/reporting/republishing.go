@@ -27,15 +27,15 @@ const reasonRefill = "refill"
 // add counts an event in the current run, or begins another.
 func (r *republishingLog) add(e Sent, readAt time.Time) {
 	reason := e.Event.Republished
-	effect := "these rows go out in table order, and the events of the slot follow"
+	effect := "these rows are published in insert order, before new events"
 
 	if ledger.Reason(reason) == ledger.ReasonRetry {
-		effect = "dead letters and held events go out in their original order"
+		effect = "dead letters and held events are published in their original order"
 	}
 
 	if e.IsRefill {
 		reason = reasonRefill
-		effect = "the events that the stream has lost return in their original order"
+		effect = "the events that the stream has lost are published again in their original order"
 	}
 
 	// An ordinary event from the slot is flagged as queued if a range of queued events ends at its

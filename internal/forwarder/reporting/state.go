@@ -102,7 +102,7 @@ func (r *Reporter) EnterFailure(cause *fault.Error) {
 	switch {
 	case cause.Class != fault.Transient:
 		next.State = Failed
-		next.Effect = "this process delivers nothing until that is fixed"
+		next.Effect = "this process delivers nothing until the cause is fixed"
 	case cause.Code.NeedsNewSlot():
 		next.Effect = "one of the forwarders replaces the slot"
 	default:

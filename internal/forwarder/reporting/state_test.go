@@ -1,6 +1,8 @@
 package reporting
 
 import (
+	"bytes"
+	"encoding/json"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -35,6 +37,46 @@ func TestFailureIsLoggedAgainForANewCode(t *testing.T) {
 		}
 		if hint := reporter.Status().Fault.Hint; hint != step.hint {
 			t.Fatalf("after %+v, the status has the hint %q", step, hint)
+		}
+	}
+}
+
+func TestLogRecordSaysWhatHasHappened(t *testing.T) {
+	type record struct {
+		Msg   string
+		State State
+		Code  fault.Code
+	}
+
+	for _, want := range []record{
+		{"PostgreSQL is unreachable", Retrying, fault.CodePostgresUnreachable},
+		{"NATS is unreachable", Retrying, fault.CodeNATSUnreachable},
+		{"the replication slot is missing or unusable", Retrying, fault.CodeSlotLost},
+		{"delivery was interrupted", Retrying, ""},
+		{"the stream is missing or was recreated", Failed, fault.CodeStreamMissing},
+		{"delivery has stopped", Failed, fault.CodeTableMissing},
+	} {
+		var log bytes.Buffer
+		reporter := New(definition.Outbox{Slot: "s"}, slog.New(slog.NewJSONHandler(&log, nil)))
+		reporter.KeepRunning()
+
+		cause := fault.NewOperator(want.Code, "cause", "hint", nil)
+		if want.State == Retrying {
+			cause.Class = fault.Transient
+		}
+		reporter.EnterFailure(cause)
+
+		var got record
+		if err := json.Unmarshal(log.Bytes(), &got); err != nil || got != want {
+			t.Errorf("got %+v, %v; want %+v", got, err, want)
+		}
+	}
+}
+
+func TestEveryStateHasAMessage(t *testing.T) {
+	for _, state := range States() {
+		if messageOf(Change{State: state}) == "" {
+			t.Errorf("state %s has no message", state)
 		}
 	}
 }

@@ -6,6 +6,8 @@ import (
 	"strings"
 	"time"
 	"unicode"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
 // stateLog decides when a state is worth a log line, and words that line. The lock of the [Reporter] guards it.
@@ -104,7 +106,39 @@ func (l *stateLog) write(change Change, c logContext, extraAttrs []any) {
 		write = l.log.Info
 	}
 
-	write(change.State.String(), attrs...)
+	write(messageOf(change), attrs...)
+}
+
+// stateMessages says what has happened when a forwarder enters a state.
+var stateMessages = map[State]string{
+	Connecting: "connecting to PostgreSQL and NATS",
+	Standby:    "standing by",
+	Streaming:  "delivering events as the leader",
+	Retrying:   "delivery was interrupted",
+	Failed:     "delivery has stopped",
+	Draining:   "shutting down",
+	Stopped:    "shutdown complete",
+}
+
+// messageOf returns the message of a log record, which names the cause of a common failure. It is
+// always a constant, so that records can be grouped by it.
+func messageOf(change Change) string {
+	switch cause := change.Fault; {
+	case cause == nil:
+		return stateMessages[change.State]
+	case cause.IsElection():
+		return "JetStream is unavailable"
+	case cause.Code == fault.CodeNATSUnreachable:
+		return "NATS is unreachable"
+	case cause.Code == fault.CodePostgresUnreachable:
+		return "PostgreSQL is unreachable"
+	case cause.Code.NeedsNewSlot():
+		return "the replication slot is missing or unusable"
+	case cause.Code.IsStreamLost():
+		return "the stream is missing or was recreated"
+	default:
+		return stateMessages[change.State]
+	}
 }
 
 // levelOf returns the log level of a state. A transient failure deserves attention if it lasts, or

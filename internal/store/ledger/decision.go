@@ -36,7 +36,7 @@ func (d Decisions) Accept(ctx context.Context, ids IDs) error {
 }
 
 // GapReason explains [CauseGap].
-const GapReason = "a gap: no receipt names these rows, and the slot will not deliver them"
+const GapReason = "the slot has skipped these rows, and will not deliver them"
 
 // reportedGapSQL returns the size of the gap, its first $2 events, and the ID of its last row, which is new
 // whenever the gap changes. It returns no row if there is no gap.

@@ -53,7 +53,7 @@ func (l IncidentLog) Open(ctx context.Context, maxIDs int) (Damage, error) {
 	}
 
 	reasons := map[State]string{
-		Lost:     "neither message nor row is left",
+		Lost:     "both the message and the row are gone",
 		Orphaned: "published, but lost by PostgreSQL in a failover or restore",
 	}
 

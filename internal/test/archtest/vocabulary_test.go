@@ -16,9 +16,9 @@ var (
 	internalWord = regexp.MustCompile(`(?i)\b(owe[sd]?|(un)?settle[sd]?|placed|interruptions?|ledgers?|audit(s|ed)?|continuity|` +
 		`refill\w*|high-water|fast-forward\w*|poison\w*|(this|last|next|new|one|forwarder's|leader's) session)\b`)
 
-	// gapOrHole is allowed only in a sentence that says what it is, or in a log message whose reason does.
+	// gapOrHole is allowed only in a sentence that says what it is.
 	gapOrHole   = regexp.MustCompile(`(?i)\b(gap|hole)s?\b`)
-	explanation = regexp.MustCompile(`^(gap|hole) found$|a gap: |a hole at %s, where `)
+	explanation = regexp.MustCompile(`a hole at %s, where `)
 
 	// otherMeaning matches error codes, which are stable, and the orders of the examples.
 	otherMeaning = regexp.MustCompile(`(?i)audit-failing|table-audit-index|placed (\S+ )?order|orders? (\w+ )?placed`)

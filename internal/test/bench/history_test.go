@@ -210,7 +210,7 @@ func (h *history) lead(comparesAllRows bool) float64 {
 	h.start("--retention", h.retention.String(), "--log-level", "debug")
 
 	h.expectLog(auditLine, fmt.Sprintf(`"full":%t,`, comparesAllRows))
-	h.expectLog(`"msg":"prune"`, fmt.Sprintf(`"deleted":%d}`, rowsPerHour))
+	h.expectLog(`"msg":"deleted old rows"`, fmt.Sprintf(`"deleted":%d}`, rowsPerHour))
 	peak := peakMiB(h.tb, h.process.PID())
 
 	h.stop()

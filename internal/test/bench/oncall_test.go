@@ -70,7 +70,7 @@ func (n node) name() string {
 func (r *run) startWithHTTP(state string) node {
 	process := r.command("start", "--http", "127.0.0.1:0")
 	starting := process.WaitLine(`"msg":"starting"`, testenv.Timeout)
-	process.WaitLine(`"msg":"`+state+`"`, testenv.Timeout)
+	process.WaitLine(`"state":"`+state+`"`, testenv.Timeout)
 
 	return node{process, regexp.MustCompile(`http://[\d.:]+`).FindString(starting)}
 }

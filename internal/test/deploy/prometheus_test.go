@@ -90,7 +90,7 @@ func startForwarder(t *testing.T) forwarder {
 		"--database-url", f.databaseURL,
 		"--nats-url", testenv.NATS(t).URL(),
 		"--http", f.address)
-	f.WaitLine(`"msg":"streaming"`, timeout)
+	f.WaitLine(`"state":"streaming"`, timeout)
 
 	return f
 }

@@ -73,7 +73,7 @@ func TestDocumentedStepsStartTheUnitsCommand(t *testing.T) {
 		Args: []string{"-euxo", "pipefail", "-c", strings.ReplaceAll(script, configPath, config)},
 		Env:  []string{"ADMIN_URL=" + adminURL, "PATH=" + filepath.Dir(testenv.Binary(t)) + ":" + os.Getenv("PATH")},
 	})
-	forwarder.WaitLine(`"msg":"streaming"`, timeout)
+	forwarder.WaitLine(`"state":"streaming"`, timeout)
 
 	testenv.Exec(t, adminURL, appendEventSQL)
 	succeed(t, testenv.Binary(t), "wait", "--config", config, "--timeout", timeout.String())

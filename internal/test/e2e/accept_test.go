@@ -35,7 +35,7 @@ func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 				skipByAdvancingSlot(o)
 
 				f := o.startStreaming("--recover=false")
-				f.waitLog("gap found")
+				f.waitLog("the slot has skipped events")
 				f.stop()
 			},
 			item:    "gap",
@@ -126,7 +126,7 @@ func TestEachAcceptLeavesTheOtherDamage(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	o.startStreaming("--recover=false").waitLog("gap found")
+	o.startStreaming("--recover=false").waitLog("the slot has skipped events")
 
 	o.expectAccept("hole", 1)
 	o.expectAcceptedBy(o.idsOf("old")[1])

@@ -39,7 +39,7 @@ func TestOlderCopyOfTheDatabaseIsRejected(t *testing.T) {
 	o.expectSteadyVerdict("older-copy")
 	writes.end()
 
-	if n := strings.Count(f.Stderr(), `"msg":"failed"`); n > maxRepetitions {
+	if n := strings.Count(f.Stderr(), `"state":"failed"`); n > maxRepetitions {
 		t.Errorf("the failure was logged %d times", n)
 	}
 

@@ -161,7 +161,7 @@ func TestSubjectChangesExactlyOnceUnderLoad(t *testing.T) {
 	o.waitStored(1)
 
 	o.expectBare("setup", "--update", "--subject", "new"+o.stream+".{event_type}")
-	leader.waitLog("definition changed")
+	leader.waitLog("a setting of the outbox has changed")
 	load.waitWritten(200)
 
 	// Either process may lead by now, and the other may not have looked at the definition yet.
@@ -170,7 +170,7 @@ func TestSubjectChangesExactlyOnceUnderLoad(t *testing.T) {
 	load.end()
 
 	o.expectCommitOrder()
-	standby.waitLog("definition changed")
+	standby.waitLog("a setting of the outbox has changed")
 
 	var prefixes []string
 	for _, m := range o.published() {

@@ -33,11 +33,11 @@ func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotS
 
 	for _, f := range forwarders {
 		f.WaitLine(`"failover detected".*`+change, 2*testenv.Timeout)
-		f.WaitLine(`"failover complete".*"result":"(nothing was lost|\d+ events? \w+ orphaned).*`+change+".*"+outcome, 2*testenv.Timeout)
+		f.WaitLine(`"failover complete".*"result":"(no events are missing or orphaned|\d+ events? \w+ orphaned).*`+change+".*"+outcome, 2*testenv.Timeout)
 	}
 
 	logs := forwarders[0].Stderr() + forwarders[1].Stderr()
-	queued := sumOfAttribute(logs, "recovered", "queued")
+	queued := sumOfAttribute(logs, "queued the undelivered rows", "queued")
 
 	for _, f := range forwarders {
 		if recovered := sumOfAttribute(f.Stderr(), "failover complete", "events_recovered"); recovered != queued {
@@ -46,7 +46,7 @@ func (p *pair) expectFailoverLogged(forwarders []*forwarder, timeline int, slotS
 	}
 
 	for _, f := range forwarders {
-		if log := f.Stderr(); strings.Count(log, `"msg":"recovered"`) > strings.Count(log, `"msg":"slot replaced"`) {
+		if log := f.Stderr(); strings.Count(log, `"msg":"queued the undelivered rows"`) > strings.Count(log, `"msg":"slot replaced"`) {
 			p.tb.Error("a forwarder has logged a recovery without replacing the slot")
 		}
 	}

@@ -138,7 +138,8 @@ var (
 	noLossClaims = regexp.MustCompile(`(?i)(nothing|no event) (is |was )?lost`)
 
 	// repairMessages matches the log lines that an undamaged installation never prints.
-	repairMessages = regexp.MustCompile(`"msg":"(gap found|stream rolled back|events lost|recovered|slot replaced)"`)
+	repairMessages = regexp.MustCompile(`"msg":"(the slot has skipped events|the stream has lost its newest messages|` +
+		`events lost|queued the undelivered rows|slot replaced)"`)
 )
 
 func expectNoOutput(tb testing.TB, p *testenv.Program, unwanted *regexp.Regexp) {

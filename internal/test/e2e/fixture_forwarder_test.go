@@ -90,14 +90,20 @@ func (f *forwarder) stop() {
 // waitState waits for the next log line that names one of these states, such as "standby|streaming".
 func (f *forwarder) waitState(states string) map[string]any {
 	f.tb.Helper()
-	return f.waitLog(states)
+	return f.waitRecord(`"state":"(` + states + `)"`)
 }
 
 // waitLog waits for the next log record with this message and returns its fields.
 func (f *forwarder) waitLog(message string) map[string]any {
 	f.tb.Helper()
+	return f.waitRecord(`"msg":"(` + message + `)"`)
+}
 
-	line := f.WaitLine(`"msg":"(`+message+`)"`, 2*testenv.Timeout)
+// waitRecord waits for the next log record that matches a pattern, and returns its fields.
+func (f *forwarder) waitRecord(pattern string) map[string]any {
+	f.tb.Helper()
+
+	line := f.WaitLine(pattern, 2*testenv.Timeout)
 
 	var fields map[string]any
 	if err := json.Unmarshal([]byte(line), &fields); err != nil {
@@ -107,7 +113,7 @@ func (f *forwarder) waitLog(message string) map[string]any {
 	return fields
 }
 
-var stateLine = regexp.MustCompile(`"msg":"(connecting|standby|streaming|retrying|draining|stopped|failed)"`)
+var stateLine = regexp.MustCompile(`"state":"(connecting|standby|streaming|retrying|draining|stopped|failed)"`)
 
 // lastState returns the most recently logged state.
 func (f *forwarder) lastState() string {

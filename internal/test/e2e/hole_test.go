@@ -108,7 +108,7 @@ func TestRecoverFillsHolesOnce(t *testing.T) {
 	o.makeHoles(5, 30)
 	expectIDs(t, o.expectHole("missing", 2).EventIDs, missing)
 	f.waitMetric("outbox_cdc_missing_events", 2)
-	f.waitLog("hole found")
+	f.waitLog("messages were deleted from the stream")
 
 	o.expectRecover(recovered{Queued: 2})
 	o.expectRecover(recovered{})

@@ -102,7 +102,7 @@ func TestForwarderThatCannotPublishNeverTakesOver(t *testing.T) {
 		}
 
 		log := strings.Join(f.Lines(), "\n")
-		if strings.Contains(log, `"msg":"streaming"`) || strings.Contains(log, `"msg":"standby"`) {
+		if strings.Contains(log, `"state":"streaming"`) || strings.Contains(log, `"state":"standby"`) {
 			t.Errorf("an impaired forwarder became leader or standby:\n%s", log)
 		}
 	}

@@ -102,7 +102,7 @@ func TestLostTailIsRepublishedOnceInOrder(t *testing.T) {
 				f = o.start()
 			}
 
-			f.waitLog("stream rolled back")
+			f.waitLog("the stream has lost its newest messages")
 			rows = append(rows, o.insertEvent("new", "{}"))
 			o.deliverAll()
 			o.expectStored(rows...)
@@ -140,7 +140,7 @@ func TestForeignMessagesDoNotHideALostTail(t *testing.T) {
 			}
 			f.Signal(syscall.SIGCONT)
 
-			f.waitLog("stream rolled back")
+			f.waitLog("the stream has lost its newest messages")
 			o.expectRestored()
 		})
 	}
@@ -157,7 +157,7 @@ func TestRepublishedTailSurvivesASecondLoss(t *testing.T) {
 
 	for range 2 {
 		snapshot.CutMessages(testenv.NewerIndex)
-		f.waitLog("stream rolled back")
+		f.waitLog("the stream has lost its newest messages")
 		o.expectRestored()
 	}
 }
@@ -184,7 +184,7 @@ func TestTailLostOnAnotherServerIsRepublished(t *testing.T) {
 	f := o.startStreaming()
 	o.deliverAroundSnapshot(holder, 5).CutMessages(testenv.NewerIndex)
 
-	f.waitLog("stream rolled back")
+	f.waitLog("the stream has lost its newest messages")
 	o.expectRestored()
 }
 

@@ -75,7 +75,7 @@ func TestRecoverCreatesTheStreamAsLastSeen(t *testing.T) {
 			o.expectRecover(recovered{Queued: 5}, "--dry-run")
 			o.waitVerdict("stream-missing", exitOperator)
 
-			expectContains(t, o.expectBare("recover", "--slot", o.slot), "consumers are gone", "sources", "no forwarder is running")
+			expectContains(t, o.expectBare("recover", "--slot", o.slot), "consumers of the old stream are gone", "sources", "no forwarder is running")
 			o.expectStreamConfig(want)
 
 			o.start()
@@ -183,7 +183,7 @@ func TestForwarderStartedOnALostStreamWaits(t *testing.T) {
 			o.insert("new", 5)
 
 			f := o.start(c.flags...)
-			f.WaitLine(`"msg":"failed".*"hint":"outbox-cdc recover`, testenv.Timeout)
+			f.WaitLine(`"hint":"outbox-cdc recover.*"state":"failed"`, testenv.Timeout)
 
 			repair := o.run("recover")
 			repair.WaitExit(exitOK, testenv.Timeout)

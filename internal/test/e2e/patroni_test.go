@@ -145,8 +145,8 @@ func TestPatroniStrictModeLosesAndOrphansNothing(t *testing.T) {
 
 			for _, f := range forwarders {
 				result, _ := f.waitLog("failover complete")["result"].(string)
-				if !strings.HasPrefix(result, "nothing was lost") {
-					t.Errorf("the result of the failover is %q, want that nothing was lost", result)
+				if !strings.HasPrefix(result, "no events are missing or orphaned") {
+					t.Errorf("the result of the failover is %q, want that no events are missing or orphaned", result)
 				}
 
 				f.waitReady()
@@ -320,7 +320,7 @@ func TestPatroniRecreatingTheSlotLeavesAGap(t *testing.T) {
 	c.insert("after", 2)
 
 	f := c.startStreaming("--recover=false")
-	f.waitLog("gap found")
+	f.waitLog("the slot has skipped events")
 	c.expectGap(f)
 	f.stop()
 

@@ -77,7 +77,7 @@ func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServ
 			f = o.start("--ack-timeout", "2s")
 		case 2: // It is killed around the time it restores the stream.
 			powerFailure()
-			f.waitLog("stream rolled back")
+			f.waitLog("the stream has lost its newest messages")
 			pause(o.tb.Context(), rand.N(50*time.Millisecond))
 			f.Kill()
 			f = o.start("--ack-timeout", "2s")
@@ -85,7 +85,7 @@ func (o *outbox) survivePowerFailures(failures int, servers ...*testenv.NATSServ
 
 		// The next snapshot may catch the stream before, during or after its restoration.
 		if round%3 != 2 {
-			f.waitLog("stream rolled back")
+			f.waitLog("the stream has lost its newest messages")
 		}
 		pause(o.tb.Context(), rand.N(300*time.Millisecond))
 

@@ -151,7 +151,7 @@ func (r *runbook) startTwoForwarders() {
 
 	for _, state := range []string{"streaming", "standby"} {
 		r.blocks = remaining
-		r.begin().WaitLine(`"msg":"`+state+`"`, 2*testenv.Timeout)
+		r.begin().WaitLine(`"state":"`+state+`"`, 2*testenv.Timeout)
 	}
 }
 
@@ -262,7 +262,7 @@ func TestUpgradeByLogicalReplicationRepeatsNothing(t *testing.T) {
 	p.logInAsForwarder()
 
 	leader := p.runbook("LOGICAL_UPGRADE", "7. Switch to the new server").begin()
-	leader.WaitLine(`"msg":"streaming"`, 2*testenv.Timeout)
+	leader.WaitLine(`"state":"streaming"`, 2*testenv.Timeout)
 
 	const appendSQL = "SELECT outbox_append('order', 'upgraded', 'placed')::text"
 	want = append(want, testenv.Query(t, documentedURL(t, "APP_URL", newDatabaseURL), appendSQL)...)

@@ -65,10 +65,10 @@ func TestStatusShowsWhyTheLeaderStopped(t *testing.T) {
 
 	// Without HTTP, status can learn the reason only from the database, as on another machine.
 	leader := o.run("start", "--http", "off")
-	leader.WaitLine(`"msg":"streaming"`, testenv.Timeout)
+	leader.WaitLine(`"state":"streaming"`, testenv.Timeout)
 	undo := o.rejectDeadLetters()
 	o.insertEvent("a", "1", "elsewhere."+o.stream)
-	leader.WaitLine(`"msg":"failed"`, testenv.Timeout)
+	leader.WaitLine(`"state":"failed"`, testenv.Timeout)
 
 	testenv.Eventually(t, testenv.Timeout, func() error {
 		p := o.run("status")

@@ -138,7 +138,7 @@ func TestBackfillKeepsItsIDsThroughTakeoverAndRollback(t *testing.T) {
 	o.expectBackfill()
 
 	snapshot.PowerFailure()
-	f.waitLog("stream rolled back")
+	f.waitLog("the stream has lost its newest messages")
 	o.expectBackfill()
 }
 

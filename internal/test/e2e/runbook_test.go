@@ -212,7 +212,7 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 	restore := o.runbook("TROUBLESHOOTING", "The database was restored from a backup")
 	restore.next()
 	o.insert("restored", 3)
-	f.WaitLine(`"failed".*"hint":"outbox-cdc recover`, testenv.Timeout)
+	f.WaitLine(`"hint":"outbox-cdc recover.*"state":"failed"`, testenv.Timeout)
 	restore.next()
 	o.runbook("TROUBLESHOOTING", "Events are lost or orphaned").rest("DAMAGE_ID=" + o.damageOf("orphaned").ID)
 	o.expectStored(append(before, o.rows()[3:]...)...)

@@ -233,7 +233,7 @@ func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
 	admin.exec("ALTER ROLE a NOREPLICATION")
 	p := first.run("setup", "--update", "--columns", "tenant=aggregate_id")
 	p.WaitExit(exitOK, testenv.Timeout)
-	expectContains(t, p.Stderr(), "could not be checked")
+	expectContains(t, p.Stderr(), "cannot check whether")
 }
 
 func TestPruneRunsNoCodeOfAnotherStateSchema(t *testing.T) {

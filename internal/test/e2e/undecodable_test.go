@@ -53,7 +53,7 @@ func (o *outbox) insertUnconvertible() {
 func (o *outbox) expectUndecodable(f *forwarder) {
 	o.tb.Helper()
 
-	f.WaitLine(`"msg":"failed".*"hint":"outbox-cdc recover.*"code":"slot-undecodable"`, 4*testenv.Timeout)
+	f.WaitLine(`"hint":"outbox-cdc recover.*"code":"slot-undecodable","state":"failed"`, 4*testenv.Timeout)
 	o.waitVerdict("slot-undecodable", exitOperator)
 
 	for _, command := range []string{"status", "check"} {
@@ -103,7 +103,7 @@ func TestRecoverRefusesWhileTheSlotCanDeliver(t *testing.T) {
 
 	undo := o.rejectDeadLetters()
 	failed := o.start("--recover=false")
-	failed.WaitLine(`"msg":"failed".*obstacle`, 2*testenv.Timeout)
+	failed.WaitLine(`obstacle.*"state":"failed"`, 2*testenv.Timeout)
 	expectError(t, o.run("recover"), exitOperator, "can still deliver 1 event,", "outbox-cdc start")
 	failed.stop()
 	undo()
@@ -132,7 +132,7 @@ func TestOwedEventsDoNotBlockTheReadableOnes(t *testing.T) {
 	o.recreatePublication()
 
 	// The leader places the owed events after PostgreSQL has released the slot.
-	o.start().waitLog("recovered")
+	o.start().waitLog("queued the undelivered rows")
 	o.waitConfirmed()
 	o.expectAll()
 }

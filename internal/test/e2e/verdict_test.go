@@ -330,7 +330,7 @@ func TestUnrelatedWALIsCatchingUp(t *testing.T) {
 		})
 
 		o.expectAll()
-		expectNoOutput(t, f.Program, regexp.MustCompile(`"msg":"(stalled|retrying)"`))
+		expectNoOutput(t, f.Program, regexp.MustCompile(`"code":"stalled"|"state":"retrying"`))
 
 		if now := o.walsenderPID(); now != walsender {
 			t.Errorf("the WAL sender has changed from %s to %s", walsender, now)
@@ -423,7 +423,7 @@ func TestUsedServerGetsNoConfigurationHint(t *testing.T) {
 
 	// The proxy accepts connections and closes them, which is also what a server with handshake_first does.
 	nats.Cut()
-	f.WaitLine(`"level":"WARN","msg":"retrying".*closed the connection.*"hint"`, testenv.Timeout)
+	f.WaitLine(`"level":"WARN".*closed the connection.*"hint".*"state":"retrying"`, testenv.Timeout)
 
 	_, document := f.get("/status")
 	if output := f.Stderr() + document; regexp.MustCompile(`tls_first|--nats-url`).MatchString(output) {

@@ -188,7 +188,7 @@ function renderDeadLetters({ dead_letters: count, held_events: held, oldest_dead
     ...deadLetter,
     aggregate: [deadLetter.aggregate_type, deadLetter.aggregate_id].filter(Boolean).join("/"),
     held: deadLetter.held > 0 ? `It holds back ${describeHeld(deadLetter.held)} of its aggregate.` : "",
-    fix: `To fix it, ${deadLetter.fix}. Then:`,
+    fix: `To fix it, ${deadLetter.fix}. Then run:`,
     command: command(`dead-letter retry --number ${deadLetter.id}`),
   }));
   fillList(byId("dead-letters-list"), "dead-letter-row", rows);
