@@ -41,7 +41,7 @@ SOAK_TESTS := Fault|LeaderChanges|Killed|UnderLoad
 POSTGRES ?= 14 15 16 17 18
 NATS     ?= v2.12.15 v2.14.10 current unsupported
 DOCKER   ?= docker
-LANGUAGES ?= node python
+LANGUAGES ?= node python producers
 BENCH ?= .
 BENCH_EVENTS ?= 20000
 
@@ -113,10 +113,12 @@ test-power: ## simulate POWER_FAILURES=50 each for one NATS server and for a clu
 	@OUTBOX_CDC_POWER_FAILURES=$(POWER_FAILURES) TEST_TIMEOUT=90m TEST_FLAGS='-run TestPowerFailures' TEST_PACKAGES=./internal/test/e2e .ci/test
 
 .PHONY: test-examples
-test-examples: $(LANGUAGES:%=libraries-%) ## run the examples in LANGUAGES='node python' against outbox-cdc dev
+test-examples: $(LANGUAGES:%=libraries-%) ## run the examples and the producers' recipes with their libraries; LANGUAGES='node python producers'
 	@.ci/need
 	@for language in $(LANGUAGES); do \
-		PATH=$(CURDIR)/.bin/venv/bin:$$PATH go test ./examples -tags languages -count=1 -v -run TestLanguages/$$language; \
+		tests=TestLanguages/$$language; \
+		[ $$language != producers ] || tests=TestProducers; \
+		PATH=$(CURDIR)/.bin/venv/bin:$$PATH go test ./examples -tags languages -count=1 -timeout 20m -v -run $$tests; \
 	done
 
 .PHONY: libraries-node
@@ -127,6 +129,14 @@ libraries-node:
 libraries-python:
 	python3 -m venv .bin/venv
 	.bin/venv/bin/pip install --quiet --requirement examples/python/requirements.txt
+
+# The test downloads the Go modules. Prisma's installation script would download a program from outside npm.
+.PHONY: libraries-producers
+libraries-producers:
+	@.ci/need django
+	@.ci/need rails
+	@.ci/need node
+	cd examples/testdata/producers && npm install --no-package-lock --no-audit --no-fund --ignore-scripts
 
 .PHONY: screenshots
 screenshots: ## test the status page in Chromium and regenerate docs/page
@@ -154,7 +164,7 @@ vuln: ## scan reachable code for known vulnerabilities; VULN_REQUIRED=1 fails if
 	@.ci/vuln $(GOVULNCHECK)
 
 .PHONY: bench
-bench: bench-forwarder ## compare the forwarder, outbox and inbox with bare loops; see docs/PERFORMANCE.md
+bench: bench-forwarder ## compare the forwarder, outbox and inbox with bare loops; see docs/design/performance.md
 	@go test -run '^$$' -bench Append -benchtime 2s -timeout 10m ./outbox
 	@go test -run '^$$' -bench InsertCost -benchtime 1x -timeout 20m ./outbox
 	@BENCH_EVENTS=$(BENCH_EVENTS) go test -run '^$$' -bench Inbox -benchtime 1x -timeout 20m ./inbox
@@ -195,7 +205,7 @@ fuzz: ## run each fuzz test for FUZZTIME=10m
 	done
 
 .PHONY: golden
-golden: ## regenerate the golden files and docs/FLAGS.md
+golden: ## regenerate the golden files and docs/reference/cli.md
 	@.ci/need
 	go test ./decode -count=1 -run TestRecordings -update
 	go test ./internal/cli -count=1 -run TestGolden -update

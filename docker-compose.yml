@@ -3,7 +3,7 @@
 #   docker compose up --build --detach
 #   docker compose logs -f forwarder
 #   docker compose exec forwarder outbox-cdc status
-#   psql postgres://outbox:outbox@127.0.0.1:5432/app
+#   psql postgres://outbox:outbox@127.0.0.1:15432/app
 #   curl http://127.0.0.1:9477/readyz
 #
 # Do not use these credentials in production. Ports are published on the loopback interface only.
@@ -16,8 +16,9 @@ services:
       POSTGRES_USER: outbox
       POSTGRES_PASSWORD: outbox
       POSTGRES_DB: app
+    # A PostgreSQL server on the host usually has port 5432.
     ports:
-      - "127.0.0.1:5432:5432"
+      - "127.0.0.1:15432:5432"
     volumes:
       - postgres:/var/lib/postgresql/data
     # Probe over TCP, because the temporary server that initializes the database listens only on

@@ -20,7 +20,7 @@ var (
 // Error is the type of the errors of [Setup] and [Run].
 type Error struct {
 	// Code identifies the kind of failure as outbox-cdc check does, such as "slot-missing". It may be
-	// empty. Only the codes that docs/CODES.md lists are stable.
+	// empty. Only the codes that docs/reference/codes.md lists are stable.
 	Code string
 
 	// Message says what was observed. It contains no credentials.

@@ -7,7 +7,7 @@ import (
 
 // Poison is the reason why an event can never be published.
 type Poison struct {
-	// Code is one of those below, such as [PoisonTooLarge]. All are stable, and listed in docs/CODES.md.
+	// Code is one of those below, such as [PoisonTooLarge]. All are stable, and listed in docs/reference/codes.md.
 	Code string
 
 	// Reason names the offending column, subject or limit. It never includes the payload.

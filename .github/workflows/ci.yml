@@ -55,6 +55,9 @@ jobs:
       - run: sudo apt-get install -y prometheus
         if: matrix.target == 'test-deploy'
 
+      - run: sudo apt-get install -y python3-django python3-psycopg2 ruby-activerecord ruby-pg
+        if: matrix.target == 'test-examples'
+
       - run: make ${{ matrix.target }}
 
   compose:

@@ -52,7 +52,7 @@ tests:
             exp_annotations:
               summary: Events of orders are not being delivered
               description: "For the cause and the next step, run: outbox-cdc status"
-              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#the-outbox-needs-attention
+              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-outbox-needs-attention
 
   - name: missing events alert although the leader is streaming
     interval: 1m
@@ -115,7 +115,7 @@ tests:
             exp_annotations:
               summary: 7 events of orders are held behind dead letters
               description: "For the causes to correct before a retry, run: outbox-cdc dead-letter list"
-              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#an-event-could-not-be-published
+              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#an-event-could-not-be-published
       - alertname: OutboxCDCHeldEvents
         eval_time: 11m
         exp_alerts: []
@@ -136,7 +136,7 @@ tests:
             exp_annotations:
               summary: orders has lost events
               description: "To list them, run: outbox-cdc status"
-              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#events-are-lost-or-orphaned
+              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#events-are-lost-or-orphaned
       - alertname: OutboxCDCIncident
         eval_time: 2h
         exp_alerts: *lost
@@ -158,7 +158,7 @@ tests:
             exp_annotations:
               summary: Consumer billing holds events and makes no progress
               description: The reason is in its log, and in the label reason of outbox_cdc_inbox_stalled.
-              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#a-consumer-is-stuck
+              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#a-consumer-is-stuck
       - alertname: OutboxCDCConsumerStalled
         eval_time: 3m
         exp_alerts: []
@@ -169,7 +169,7 @@ tests:
             exp_annotations:
               summary: Consumer billing has 2 open dead letters
               description: "To list them, run: SELECT * FROM inbox_dead_letter WHERE resolved_at IS NULL"
-              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#a-consumer-could-not-handle-an-event
+              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#a-consumer-could-not-handle-an-event
 
   - name: consumers are told apart, and their alerts need a minute and end with the cause
     interval: 1m
@@ -281,7 +281,7 @@ tests:
           - exp_labels: {job: orders, side: nats, severity: warning}
             exp_annotations:
               summary: orders is reconnecting frequently to nats
-              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#a-server-is-unreachable
+              runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#a-server-is-unreachable
 
   - name: slow delivery alerts, and so does a Prometheus that scrapes no build_info
     interval: 1m

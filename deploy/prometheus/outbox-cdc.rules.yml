@@ -27,7 +27,7 @@ groups:
         annotations:
           summary: "Events of {{ or $labels.outbox $labels.job }} are not being delivered"
           description: "For the cause and the next step, run: outbox-cdc status"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#the-outbox-needs-attention
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-outbox-needs-attention
 
       - alert: OutboxCDCNoStandby
         expr: max by (job, namespace, outbox) (outbox_cdc_state{state="standby"}) == 0
@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: "{{ or $labels.outbox $labels.job }} has no standby forwarder"
           description: "Start a second forwarder. If one is running, its /readyz reports why it is not ready."
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#no-forwarder-could-take-over
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#no-forwarder-could-take-over
 
       # An outbox is expected if it has a labeled target, or was scraped within the last day. After
       # you remove an outbox, silence this alert for that long.
@@ -51,7 +51,7 @@ groups:
         annotations:
           summary: "No forwarder of {{ or $labels.outbox $labels.job }} is running"
           description: "The systemd unit does not restart after exit code 2 or 3. Check the last lines of the log."
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#no-forwarder-is-running
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#no-forwarder-is-running
 
       - alert: OutboxCDCAbsent
         expr: absent(outbox_cdc_build_info)
@@ -61,7 +61,7 @@ groups:
         annotations:
           summary: "No outbox-cdc instance is being scraped"
           description: "Check that the forwarders are running, and that Prometheus lists them as targets."
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#no-forwarder-is-running
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#no-forwarder-is-running
 
       - alert: OutboxCDCSlow
         expr: histogram_quantile(0.99, sum by (job, namespace, outbox, le) (rate(outbox_cdc_commit_to_ack_seconds_bucket[5m]))) > 5
@@ -70,7 +70,7 @@ groups:
           severity: warning
         annotations:
           summary: "The p99 commit-to-ack latency of {{ or $labels.outbox $labels.job }} is {{ $value | humanizeDuration }}"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#delivery-is-behind
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#delivery-is-behind
 
       # The slot has used three quarters of max_slot_wal_keep_size, or one quarter and will have used the
       # rest within an hour. The last term is 0 for any other slot, including one without a limit.
@@ -88,7 +88,7 @@ groups:
         annotations:
           summary: "The slot of {{ or $labels.outbox $labels.job }} is about to be lost"
           description: "Restore delivery or raise max_slot_wal_keep_size. For the cause, run: outbox-cdc status"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#the-slot-retains-wal
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-slot-retains-wal
 
       - alert: OutboxCDCSlotRetained
         expr: last_over_time(max by (job, namespace, outbox) (outbox_cdc_slot_retained_bytes)[1h:30s]) > 10737418240
@@ -98,7 +98,7 @@ groups:
         annotations:
           summary: "The slot of {{ or $labels.outbox $labels.job }} retains {{ $value | humanize1024 }}B of WAL"
           description: "Delivery is lagging, or a long-running transaction is open. Run: outbox-cdc slot show"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#the-slot-retains-wal
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-slot-retains-wal
 
       # An incident is read from the servers, so this alert outlasts restarts until an operator accepts it.
       - alert: OutboxCDCIncident
@@ -108,7 +108,7 @@ groups:
         annotations:
           summary: "{{ or $labels.outbox $labels.job }} has {{ $labels.kind }} events"
           description: "To list them, run: outbox-cdc status"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#events-are-lost-or-orphaned
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#events-are-lost-or-orphaned
 
       # After a power failure of the whole node, a new pod republishes before its first scrape. Its counter
       # never increases, so the second term covers a series that is less than an hour old.
@@ -123,7 +123,7 @@ groups:
         annotations:
           summary: "The stream of {{ or $labels.outbox $labels.job }} lost acknowledged messages, which have been republished"
           description: "Find out why nats-server lost them. Run: outbox-cdc verify"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#the-stream-has-lost-its-newest-messages
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#the-stream-has-lost-its-newest-messages
 
       - alert: OutboxCDCDeadLetters
         expr: last_over_time(max by (job, namespace, outbox) (outbox_cdc_dead_letters)[1h:30s]) > 0
@@ -133,7 +133,7 @@ groups:
         annotations:
           summary: "{{ $value }} events of {{ or $labels.outbox $labels.job }} could not be delivered"
           description: "They hold back the later events of their aggregates. Run: outbox-cdc dead-letter list"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#an-event-could-not-be-published
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#an-event-could-not-be-published
 
       # The delay leaves time for the held events to follow a retry.
       - alert: OutboxCDCHeldEvents
@@ -144,7 +144,7 @@ groups:
         annotations:
           summary: "{{ $value }} events of {{ or $labels.outbox $labels.job }} are held behind dead letters"
           description: "For the causes to correct before a retry, run: outbox-cdc dead-letter list"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#an-event-could-not-be-published
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#an-event-could-not-be-published
 
       - alert: OutboxCDCRetentionFailing
         expr: max by (job, namespace, outbox) (outbox_cdc_retention_failing) > 0
@@ -154,7 +154,7 @@ groups:
         annotations:
           summary: "The retention of {{ or $labels.outbox $labels.job }} is failing, so its table keeps growing"
           description: "For the cause, run: outbox-cdc status"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#old-rows-are-not-deleted
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#old-rows-are-not-deleted
 
       # These two use the metrics of package inbox, which the consuming service exports.
       - alert: OutboxCDCConsumerStalled
@@ -165,7 +165,7 @@ groups:
         annotations:
           summary: "Consumer {{ $labels.consumer }} holds events and makes no progress"
           description: "The reason is in its log, and in the label reason of outbox_cdc_inbox_stalled."
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#a-consumer-is-stuck
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#a-consumer-is-stuck
 
       - alert: OutboxCDCConsumerDeadLetters
         expr: sum without (stream) (max by (job, namespace, consumer, stream) (outbox_cdc_inbox_dead_letters)) > 0
@@ -175,7 +175,7 @@ groups:
         annotations:
           summary: "Consumer {{ $labels.consumer }} has {{ $value }} open dead letters"
           description: "To list them, run: SELECT * FROM inbox_dead_letter WHERE resolved_at IS NULL"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#a-consumer-could-not-handle-an-event
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#a-consumer-could-not-handle-an-event
 
       # Each forwarder counts an outage once, however long it lasts, so this means that a connection flaps.
       - alert: OutboxCDCReconnecting
@@ -185,4 +185,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ or $labels.outbox $labels.job }} is reconnecting frequently to {{ $labels.side }}"
-          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/TROUBLESHOOTING.md#a-server-is-unreachable
+          runbook_url: https://github.com/outbox-cdc/outbox-cdc/blob/main/docs/guides/troubleshooting.md#a-server-is-unreachable

@@ -64,7 +64,7 @@ func TestDocumentedStatementsRepairTheAppendFunction(t *testing.T) {
 	env := newEnvironment(t)
 	env.run(t, 0, "setup")
 	env.exec(t, "ALTER TABLE outbox RENAME TO events", "ALTER TABLE events RENAME payload TO body")
-	env.exec(t, submatches(block, readFile(t, "../../docs/OPERATING.md"))...)
+	env.exec(t, submatches(block, readFile(t, "../../docs/guides/change-an-outbox.md"))...)
 
 	env.exec(t, "SELECT outbox_append('order', '1', 'Placed', payload => '[7]')")
 	expectContains(t, env.query(t, "SELECT body::text FROM events")[0], "[7]")

@@ -3,7 +3,7 @@ package fault
 // Code identifies a kind of error or finding. Codes appear in JSON output and in logs. One that concerns a
 // [Component] begins with its name.
 //
-// Only the codes in this file are stable, and docs/CODES.md says what each of them means. A new code belongs in
+// Only the codes in this file are stable, and docs/reference/codes.md says what each of them means. A new code belongs in
 // code_unstable.go until the documentation, an alert or the dashboard needs to name it.
 type Code string
 

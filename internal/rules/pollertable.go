@@ -138,7 +138,7 @@ func FutureTimes(ctx context.Context, conn *pg.Conn, inst *catalog.Installation)
 			continue
 		}
 
-		fix := "keep delayed events in a table of their own until they are due (docs/RECIPES.md#delayed-events)"
+		fix := "keep delayed events in a table of their own until they are due (docs/guides/produce-events.md#delay-an-event)"
 		if column.BaseType != catalog.TypeTimestampTZ {
 			fix += "; or, if the values are not meant to be in the future, correct --time-zone or --time-unit"
 		}

@@ -6,7 +6,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// The codes of the verdicts that are not those of an error. All are stable, and listed in docs/CODES.md.
+// The codes of the verdicts that are not those of an error. All are stable, and listed in docs/reference/codes.md.
 const (
 	codeNoForwarder     = "no-forwarder"
 	codeStandbyNotReady = "standby-not-ready"

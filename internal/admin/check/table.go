@@ -77,7 +77,7 @@ func (fs *report) checkSequenceID(inst *catalog.Installation) {
 
 	integerTypes := []string{catalog.TypeSmallint, catalog.TypeInteger, catalog.TypeBigint}
 	if column.HasSequence || slices.Contains(integerTypes, column.BaseType) {
-		fs.Warn(fault.CodeTableSequenceID, "use a uuid column as the event ID (docs/MESSAGES.md#event-ids)",
+		fs.Warn(fault.CodeTableSequenceID, "use a uuid column as the event ID (docs/limitations.md#event-ids-can-repeat)",
 			"event ID column %s is not a UUID: a sequence can reissue IDs after a failover, "+
 				"and consumers that deduplicate by event ID would then ignore new events", column.Name)
 	}
@@ -154,7 +154,7 @@ func (fs *report) checkDefaultPartition(ctx context.Context, conn *pg.Conn, outb
 
 	if hasRows {
 		fs.Warn(fault.CodeTableDefaultPartition,
-			"move them to a standalone table, and then attach that: see \"Rows in the default partition\" in docs/SCALING.md",
+			"move them to a standalone table, and then attach that: see \"Empty the default partition\" in docs/guides/delete-old-events.md",
 			"the default partition %s has rows: moving them to an attached partition, as pg_partman does, publishes them again", name)
 	}
 

@@ -84,7 +84,7 @@ func refuseSharedRows(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 // replacementHint says how to replace an outbox without losing or repeating an event.
 func replacementHint(outbox definition.Outbox) string {
 	return fmt.Sprintf("to replace outbox %s: stop the producers, run %s, uninstall it, run setup --backfill none with the new settings, "+
-		"and resume (docs/OPERATING.md#replacing-an-outbox)", outbox.Slot, outbox.Command("wait"))
+		"and resume (docs/guides/change-an-outbox.md#replace-an-outbox)", outbox.Slot, outbox.Command("wait"))
 }
 
 // refuseUnknownOutboxes fails if the slot, or a publication of the table, may belong to an outbox whose

@@ -60,5 +60,5 @@ func refuseUnfilteredShard(ctx context.Context, conn *pg.Conn, outbox definition
 	message := fmt.Sprintf("publication %s needs a row filter, because outbox %s publishes rows of %s too",
 		outbox.Publication, others[0].Slot, outbox.Table)
 
-	return fault.NewUsage(message, "as the owner of the table, create it again with its former filter (docs/SCALING.md#shards)")
+	return fault.NewUsage(message, "as the owner of the table, create it again with its former filter (docs/guides/scale.md#shard-the-outbox)")
 }

@@ -9,11 +9,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 )
 
-const codesPage = "docs/CODES.md"
+const codesPage = "docs/reference/codes.md"
 
 var (
-	// listedCode captures the first cell of a table's row.
-	listedCode = regexp.MustCompile("(?m)^\\| `([^`]+)` \\|")
+	// listedCodes captures the first cell of a table's row, which can have several codes.
+	listedCodes = regexp.MustCompile("(?m)^\\| `([^|]+)` \\|")
 
 	// declaredCode captures the value of a constant such as CodeMissing, codeAuditing or PoisonTooLarge.
 	declaredCode = regexp.MustCompile(`(?m)^(?:\t|const )(?:[Cc]ode|[Pp]oison)\w+ +(?:Code )?= "([^"]+)"`)
@@ -26,7 +26,10 @@ var (
 )
 
 func TestListedCodesAreTheStableOnes(t *testing.T) {
-	listed := findCodes(t, codesPage, listedCode)
+	var listed []string
+	for _, cell := range findCodes(t, codesPage, listedCodes) {
+		listed = append(listed, strings.Split(cell, "`, `")...)
+	}
 
 	stable := slices.Concat(
 		findCodes(t, "internal/fault/code.go", declaredCode),

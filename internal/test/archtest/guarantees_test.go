@@ -25,18 +25,18 @@ func TestFailuresNameTestsThatExist(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	page, err := fs.ReadFile(root, "docs/FAILURES.md")
+	page, err := fs.ReadFile(root, "docs/design/testing.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	names := regexp.MustCompile(`\bTest[A-Z]\w*`).FindAllString(string(page), -1)
 	if len(names) == 0 {
-		t.Fatal("docs/FAILURES.md names no tests")
+		t.Fatal("docs/design/testing.md names no tests")
 	}
 	for _, name := range names {
 		if !strings.Contains(sources.String(), "\nfunc "+name+"(") {
-			t.Errorf("docs/FAILURES.md names %s, which does not exist", name)
+			t.Errorf("docs/design/testing.md names %s, which does not exist", name)
 		}
 	}
 }

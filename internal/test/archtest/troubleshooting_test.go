@@ -9,24 +9,20 @@ import (
 )
 
 const (
-	troubleshootingPage = "docs/TROUBLESHOOTING.md"
+	troubleshootingPage = "docs/guides/troubleshooting.md"
+	alertsPage          = "docs/reference/metrics-and-logs.md"
 	alertRulesFile      = "deploy/prometheus/outbox-cdc.rules.yml"
 )
 
-var (
-	markdownHeading = regexp.MustCompile(`(?m)^#+ (.+)$`)
-	notInAnchor     = regexp.MustCompile(`[^\w -]`)
-
-	// entryShape matches the three parts of an entry. The last names a role of docs/PRODUCTION.md.
-	entryShape = regexp.MustCompile(`(?s)^\n\*\*What you see\.\*\* .+` +
-		`\n\*\*Is anything lost\?\*\* .+` +
-		`\n\*\*What to do\*\*, as the (forwarder|owner|consumer|NATS administrator|PostgreSQL administrator)`)
-)
+// entryShape matches the three parts of an entry.
+var entryShape = regexp.MustCompile(`(?s)^\n\*\*What you see\.\*\* .+` +
+	`\n\*\*Is anything lost\?\*\* .+` +
+	`\n\*\*What to do\.\*\*`)
 
 func TestTroubleshootingEntriesHaveOneShape(t *testing.T) {
 	for title, text := range readEntries(t) {
 		if !entryShape.MatchString(text) {
-			t.Errorf("%q does not say what you see, whether anything is lost, and what to do as which role", title)
+			t.Errorf("%q does not say what you see, whether anything is lost, and what to do", title)
 		}
 	}
 }
@@ -43,17 +39,27 @@ func TestTroubleshootingCommandsAreRunByATest(t *testing.T) {
 	}
 
 	for title, text := range readEntries(t) {
-		if commandBlock.MatchString(text) && !strings.Contains(tests.String(), `runbook("TROUBLESHOOTING", "`+title+`")`) {
+		if commandBlock.MatchString(text) && !strings.Contains(tests.String(), `runbook("guides/troubleshooting", "`+title+`")`) {
 			t.Errorf("no test runs the commands of %q", title)
 		}
 	}
 }
 
 func TestEveryVerdictLeadsToAnEntry(t *testing.T) {
+	// These verdicts need no action.
+	healthy := []string{"delivering", "standby"}
+
 	verdicts := slices.Concat(findCodes(t, "internal/status/diagnose.go", declaredCode), stateVerdicts, findErrorCodes(t))
+	setupErrors := readSection(t, codesPage, "Setup errors")
+	warnings := readSection(t, codesPage, "Warnings")
 
 	for _, verdict := range verdicts {
-		findEntry(t, "Verdicts", verdict)
+		// The text above these two tables says what to do for all of their codes.
+		isExplained := strings.Contains(setupErrors+warnings, "| `"+verdict+"` |")
+
+		if !isExplained && !slices.Contains(healthy, verdict) {
+			findEntry(t, codesPage, "Verdicts and errors", verdict)
+		}
 	}
 }
 
@@ -65,39 +71,10 @@ func TestEveryAlertLeadsToAnEntry(t *testing.T) {
 
 	for _, rule := range rules {
 		alert, _, _ := strings.Cut(rule, "\n")
-		link := troubleshootingPage + "#" + findEntry(t, "An alert has fired", alert)
+		link := troubleshootingPage + "#" + findEntry(t, alertsPage, "Alerts", alert)
 
 		if !regexp.MustCompile(`runbook_url: https://\S+/` + link + "\n").MatchString(rule) {
 			t.Errorf("the runbook_url of %s does not lead to %s", alert, link)
-		}
-	}
-}
-
-func TestLinksToSectionsResolve(t *testing.T) {
-	linkInPage := regexp.MustCompile(`\]\(([\w./]+\.md)?#([\w-]+)\)`)
-	linkInCode := regexp.MustCompile(`(docs/\w+\.md)#([\w-]+)`)
-
-	files := readTextFiles(t)
-
-	for name, text := range files {
-		pattern := linkInCode
-		dir := "."
-
-		if path.Ext(name) == ".md" {
-			pattern = linkInPage
-			dir = path.Dir(name)
-		}
-
-		for _, link := range pattern.FindAllStringSubmatch(text, -1) {
-			page := name
-			if link[1] != "" {
-				page = path.Join(dir, link[1])
-			}
-
-			isTarget := func(heading []string) bool { return headingAnchor(heading[1]) == link[2] }
-			if !slices.ContainsFunc(markdownHeading.FindAllStringSubmatch(files[page], -1), isTarget) {
-				t.Errorf("%s links to %s#%s, which does not exist", name, page, link[2])
-			}
 		}
 	}
 }
@@ -131,24 +108,31 @@ func findErrorCodes(t *testing.T) (codes []string) {
 	return codes
 }
 
-// findEntry returns the anchor of the entry to which the table of a section leads for a name. The test
-// fails if there is none.
-func findEntry(t *testing.T, section, name string) string {
+// findEntry returns the anchor of the entry to which the table in a section of a page leads for a name.
+// The test fails if there is none.
+func findEntry(t *testing.T, page, section, name string) string {
 	t.Helper()
 
-	_, table, _ := strings.Cut(readPage(t, troubleshootingPage), "\n## "+section+"\n")
-	table, _, _ = strings.Cut(table, "\n##")
-	row := regexp.MustCompile("(?m)^\\|.*`" + name + "`.*").FindString(table)
+	row := regexp.MustCompile("(?m)^\\|[^|]*`" + name + "`.*").FindString(readSection(t, page, section))
 
 	for title := range readEntries(t) {
-		if anchor := headingAnchor(title); strings.Contains(row, "(#"+anchor+")") {
+		if anchor := headingAnchor(title); strings.Contains(row, "troubleshooting.md#"+anchor+")") {
 			return anchor
 		}
 	}
 
-	t.Errorf("%q in %s does not lead from %s to an entry", section, troubleshootingPage, name)
+	t.Errorf("%q in %s does not lead from %s to an entry", section, page, name)
 
 	return ""
+}
+
+func readSection(t *testing.T, page, title string) string {
+	t.Helper()
+
+	_, section, _ := strings.Cut(readPage(t, page), "\n## "+title+"\n")
+	section, _, _ = strings.Cut(section, "\n## ")
+
+	return section
 }
 
 // readEntries returns the text of each entry, by title.
@@ -163,9 +147,4 @@ func readEntries(t *testing.T) map[string]string {
 	}
 
 	return entries
-}
-
-// headingAnchor returns the fragment that GitHub gives a heading.
-func headingAnchor(title string) string {
-	return strings.ReplaceAll(notInAnchor.ReplaceAllString(strings.ToLower(title), ""), " ", "-")
 }

@@ -12,7 +12,7 @@ import (
 )
 
 var (
-	// internalWord matches the terms of docs/ARCHITECTURE.md that a user does not have to learn.
+	// internalWord matches the terms of docs/design/architecture.md that a user does not have to learn.
 	internalWord = regexp.MustCompile(`(?i)\b(owe[sd]?|(un)?settle[sd]?|placed|interruptions?|ledgers?|audit(s|ed)?|continuity|` +
 		`refill\w*|high-water|fast-forward\w*|poison\w*|(this|last|next|new|one|forwarder's|leader's) session)\b`)
 
@@ -30,8 +30,6 @@ var (
 
 	scriptString = regexp.MustCompile("\"[^\"\n]*\"|`[^`]*`")
 )
-
-var pagesForEveryUser = []string{"README.md", "docs/TUTORIAL.md", "docs/PRODUCTION.md", "docs/TROUBLESHOOTING.md"}
 
 func TestMessagesUseNoInternalWords(t *testing.T) {
 	for name, text := range readTextFiles(t) {
@@ -54,15 +52,13 @@ func TestMessagesUseNoInternalWords(t *testing.T) {
 	}
 }
 
-func TestPagesForEveryUserUseNoInternalWords(t *testing.T) {
-	files := readTextFiles(t)
-
-	for _, name := range pagesForEveryUser {
-		if files[name] == "" {
-			t.Errorf("%s does not exist", name)
+func TestPagesForUsersUseNoInternalWords(t *testing.T) {
+	for _, name := range append(documentationPages(t), "README.md") {
+		if strings.HasPrefix(name, "docs/design/") {
+			continue
 		}
 
-		for line := range strings.Lines(files[name]) {
+		for line := range strings.Lines(readPage(t, name)) {
 			expectNoInternalWord(t, name, markup.ReplaceAllString(line, ""))
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strings"
 	"testing"
 
 	"go.yaml.in/yaml/v3"
@@ -40,6 +41,19 @@ func TestComposeRestartsEveryServiceAfterReboot(t *testing.T) {
 		if got := project.Services[name].PullPolicy; got != "never" {
 			t.Errorf("%s has the pull policy %q, want never", name, got)
 		}
+	}
+}
+
+func TestComposeLeavesTheDefaultPostgreSQLPortFree(t *testing.T) {
+	t.Parallel()
+
+	config := succeedIn(t, root, condaTool(t, "docker-compose"), "config").Stdout()
+
+	if !strings.Contains(config, `published: "9477"`) {
+		t.Fatalf("found no published port in:\n%s", config)
+	}
+	if strings.Contains(config, `published: "5432"`) {
+		t.Error("Compose publishes port 5432, so it cannot start alongside a local PostgreSQL server")
 	}
 }
 

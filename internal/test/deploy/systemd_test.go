@@ -60,9 +60,9 @@ func TestDocumentedStepsStartTheUnitsCommand(t *testing.T) {
 	config := writeTempFile(t, "config.yaml", fmt.Sprintf("database-url: %s\nnats-url: %s\nhttp: %s\n",
 		testenv.WithUser(t, adminURL, "outbox_cdc", "secret"), testenv.NATS(t).URL(), freeAddress(t)))
 
-	steps := firstStart.FindStringSubmatch(readFile(t, "docs/OPERATING.md"))
+	steps := firstStart.FindStringSubmatch(readFile(t, "docs/guides/deploy.md"))
 	if steps == nil {
-		t.Fatal("OPERATING.md has no code block that enables the unit")
+		t.Fatal("docs/guides/deploy.md has no code block that enables the unit")
 	}
 
 	unitCommand := execStart.FindStringSubmatch(readFile(t, unitPath))[1]

@@ -57,7 +57,7 @@ func TestCloudEventsSDKReadsTheMessage(t *testing.T) {
 func documentedHeaders(t *testing.T) map[string]bool {
 	t.Helper()
 
-	page, err := os.ReadFile(filepath.Join(testenv.ModuleRoot(t), "docs", "MESSAGES.md"))
+	page, err := os.ReadFile(filepath.Join(testenv.ModuleRoot(t), "docs", "reference", "messages.md"))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -59,7 +59,7 @@ func TestMovingDefaultPartitionRowsPublishesNothing(t *testing.T) {
 	const warning = "the default partition public.outbox_rest has rows"
 
 	o := newProductionServers(t, testenv.CopyPostgres(t, nil))
-	table := o.runbook("SCALING", "Partitions")
+	table := o.runbook("guides/delete-old-events", "Partition the table")
 	table.next()
 	table.blocks = nil // The daily maintenance has been missed.
 	o.install()
@@ -68,7 +68,7 @@ func TestMovingDefaultPartitionRowsPublishesNothing(t *testing.T) {
 	o.insert("waiting", 2)
 	expectContains(t, o.expectBare("check"), warning)
 
-	o.runbook("SCALING", "Rows in the default partition").next()
+	o.runbook("guides/delete-old-events", "Empty the default partition").next()
 	o.expectValue("0", "SELECT count(*)::text FROM outbox_rest")
 
 	if findings := o.expectBare("check"); strings.Contains(findings, warning) {

@@ -34,7 +34,7 @@
 //	patroni    a Patroni cluster
 //	faults     crashes, freezes and broken connections
 //	runbook    running the code blocks of the documentation
-//	production servers with the least-privilege roles of docs/PRODUCTION.md, which a runbook needs
+//	production servers with the least-privilege roles of docs/guides/production.md, which a runbook needs
 //
 // # Build tags
 //

@@ -92,11 +92,11 @@ func startEtcd(tb testing.TB) string {
 
 var fencedYAML = regexp.MustCompile("(?s)```yaml\n(.*?)```")
 
-// documentedSettings returns the first YAML block after a heading in docs/HIGH_AVAILABILITY.md.
+// documentedSettings returns the first YAML block after a heading in docs/guides/high-availability.md.
 func documentedSettings(tb testing.TB, heading string) (settings map[string]any) {
 	tb.Helper()
 
-	page, err := os.ReadFile("../../../docs/HIGH_AVAILABILITY.md")
+	page, err := os.ReadFile("../../../docs/guides/high-availability.md")
 	if err != nil {
 		tb.Fatal(err)
 	}
@@ -104,7 +104,7 @@ func documentedSettings(tb testing.TB, heading string) (settings map[string]any)
 	_, section, _ := bytes.Cut(page, []byte("# "+heading+"\n"))
 	block := fencedYAML.FindSubmatch(section)
 	if block == nil {
-		tb.Fatalf("HIGH_AVAILABILITY has no settings under %q", heading)
+		tb.Fatalf("docs/guides/high-availability.md has no settings under %q", heading)
 	}
 
 	if err := yaml.Unmarshal(block[1], &settings); err != nil {

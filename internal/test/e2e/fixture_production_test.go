@@ -8,7 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// This file sets up servers from the text of docs/PRODUCTION.md, so that the recipes and runbooks are
+// This file sets up servers from the text of docs/guides/production.md, so that the recipes and runbooks are
 // tested with its least-privilege roles.
 
 // production is an outbox on dedicated servers that have the documented roles and NATS users.
@@ -58,13 +58,15 @@ func newProductionServers(t *testing.T, postgres *testenv.Cluster) *production {
 func prepareProductionPostgres(t *testing.T, server *testenv.Cluster) string {
 	t.Helper()
 
-	settings := readCodeBlocks(t, "PRODUCTION", "1. Configure PostgreSQL")
-	roles := readCodeBlocks(t, "PRODUCTION", "2. Create the roles and the database")
+	settings := readCodeBlocks(t, "guides/production", "1. Configure PostgreSQL")
+	roles := readCodeBlocks(t, "guides/production", "2. Create the roles and the database")
 
 	for _, block := range []codeBlock{settings[0], roles[0]} {
 		command(t, "env", "DATABASE_URL="+server.URL("postgres"), "bash", "-ec", block.script())
 	}
-	requireLogin(t, server, roles[1].code)
+
+	// Only the test of the certificates has a server with TLS.
+	requireLogin(t, server, strings.Replace(roles[1].code, "hostssl", "host", 1))
 
 	return server.URL("app")
 }
@@ -72,7 +74,7 @@ func prepareProductionPostgres(t *testing.T, server *testenv.Cluster) string {
 func documentedNATSConfig(tb testing.TB) (storage, users string) {
 	tb.Helper()
 
-	blocks := readCodeBlocks(tb, "PRODUCTION", "3. Configure NATS")
+	blocks := readCodeBlocks(tb, "guides/production", "3. Configure NATS")
 
 	return blocks[0].code, blocks[1].code
 }
@@ -81,7 +83,7 @@ func documentedNATSConfig(tb testing.TB) (storage, users string) {
 func (p *production) install() {
 	p.tb.Helper()
 
-	p.runbook("PRODUCTION", "5. Create the outbox").rest()
+	p.runbook("guides/production", "5. Create the outbox").rest()
 	p.grantAsDocumented()
 	p.succeed("slot", "create")
 }
@@ -90,7 +92,7 @@ func (p *production) install() {
 func (o *outbox) grantAsDocumented() {
 	o.tb.Helper()
 
-	grants := o.runbook("PRODUCTION", "6. Grant the privileges")
+	grants := o.runbook("guides/production", "6. Grant the privileges")
 	for i := range grants.blocks {
 		grants.blocks[i].code = strings.ReplaceAll(grants.blocks[i].code, "public.outbox ", o.table+" ")
 		grants.blocks[i].code = strings.ReplaceAll(grants.blocks[i].code, "--grant", "--slot "+o.slot+" --grant")
@@ -128,7 +130,7 @@ func (p *production) renameStream(stream string) {
 
 var (
 	// exportedURL matches a variable's name, and its URL's scheme and credentials.
-	exportedURL = regexp.MustCompile(`export (\w+)=(\w+)://([^@]+)@`)
+	exportedURL = regexp.MustCompile(`export (\w+)="(\w+)://([^@]+)@`)
 
 	// urlCredentials also matches each of several NATS URLs, and a URL that has none.
 	urlCredentials = regexp.MustCompile(`://([^@/,]*@)?`)
@@ -138,13 +140,13 @@ var (
 func documentedURLs(tb testing.TB, databaseURL, natsURL string) (env []string) {
 	tb.Helper()
 
-	exports := readCodeBlocks(tb, "PRODUCTION", "4. Set the URLs")[0].code
+	exports := readCodeBlocks(tb, "guides/production", "4. Set the URLs")[0].code
 
 	for _, match := range exportedURL.FindAllStringSubmatch(exports, -1) {
 		name, scheme, credentials := match[1], match[2], match[3]
 
 		server := databaseURL
-		if scheme == "nats" {
+		if scheme == "tls" {
 			server = natsURL
 		}
 
@@ -164,7 +166,7 @@ func documentedURL(tb testing.TB, name, serverURL string) string {
 		}
 	}
 
-	tb.Fatalf("docs/PRODUCTION.md does not set %s", name)
+	tb.Fatalf("docs/guides/production.md does not set %s", name)
 
 	return ""
 }

@@ -19,7 +19,7 @@ import (
 )
 
 // This file runs the code blocks of the documentation, including those for the nats CLI. They need
-// servers that have the roles of docs/PRODUCTION.md; see newProductionServers.
+// servers that have the roles of docs/guides/production.md; see newProductionServers.
 
 // runbook is a section of the documentation. A test must run all of its code blocks, in order.
 type runbook struct {

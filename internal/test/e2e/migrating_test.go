@@ -54,7 +54,7 @@ func TestRunbooksForPollerAndUninstallingWork(t *testing.T) {
 	writers := o.startLoad(2)
 	writers.waitWritten(1)
 
-	cutOver := o.runbook("MIGRATING", "From a poller")
+	cutOver := o.runbook("guides/migrate-from-a-poller", "Switch to the forwarder")
 	cutOver.keepExports()
 	cutOver.next()
 	cutOver.next()
@@ -85,7 +85,7 @@ func TestRunbooksForPollerAndUninstallingWork(t *testing.T) {
 	cutOver.next()
 	o.expectValue(fmt.Sprint(len(got)), "SELECT count(*) FROM outbox")
 
-	uninstall := o.runbook("MIGRATING", "Uninstalling")
+	uninstall := o.runbook("guides/change-an-outbox", "Uninstall")
 	uninstall.next("OUTBOX_CDC_COLUMNS=" + o.flags[1])
 	f.Kill()
 	o.expectValue("0", "SELECT count(*) FROM pg_replication_slots WHERE active")
@@ -133,7 +133,7 @@ func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
 			deleted := o.value(insertDebeziumRowSQL)
 			o.exec("DELETE FROM outboxevent WHERE id = '" + deleted + "'")
 
-			takeover := o.runbook("MIGRATING", "From Debezium")
+			takeover := o.runbook("guides/migrate-from-debezium", "Take over the slot")
 			takeover.keepExports()
 			takeover.next()
 			o.grantAsDocumented()
@@ -148,7 +148,7 @@ func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
 		o := newProductionServers(t, testenv.CopyPostgres(t, nil))
 		dir := t.TempDir()
 
-		tools := o.runbook("MIGRATING", "goose and Flyway")
+		tools := o.runbook("guides/produce-events", "With a migration tool")
 		for i := range tools.blocks {
 			tools.blocks[i].code = "cd " + dir + "\n" + tools.blocks[i].code
 		}
@@ -156,8 +156,8 @@ func TestRunbooksForDebeziumAndMigrationToolsWork(t *testing.T) {
 		owner := *o.outbox
 		owner.forwarderDatabaseURL = documentedURL(t, "OWNER_URL", o.databaseURL)
 
-		// Both tools run a file in one transaction.
-		for _, file := range []string{"00042_outbox_cdc.sql", "V42__outbox_cdc.sql"} {
+		// Both tools run a file in one transaction. `make test-examples` runs the tools themselves.
+		for _, file := range []string{"00042_outbox_cdc.sql", "00042_outbox_cdc.up.sql"} {
 			tools.next()
 
 			script, err := os.ReadFile(filepath.Join(dir, file))

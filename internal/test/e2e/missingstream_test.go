@@ -124,7 +124,7 @@ func TestRunbookMissingStream(t *testing.T) {
 	expectError(t, p.run("recover"), exitOperator, "may not create", "NATS administrator")
 
 	p.succeed("recover", "--dry-run")
-	p.runbook("TROUBLESHOOTING", "The stream was deleted").rest()
+	p.runbook("guides/troubleshooting", "The stream was deleted").rest()
 	p.expectStreamConfig(want)
 	p.expectAll()
 

@@ -281,7 +281,7 @@ func (s *site) restoreEarlierStream() {
 func (s *site) restoreFormerStream() {
 	const agedOutEvents = 300
 
-	// docs/GUARANTEES.md has this as a limit.
+	// docs/limitations.md has this as a limit.
 	if s.orders.setup.isWorkQueue {
 		return
 	}
@@ -315,7 +315,7 @@ func (s *site) takeStreamBackup() func() {
 	s.orders.consumer.drain()
 
 	replace := func() {
-		// docs/GUARANTEES.md requires that for a stream that others publish to.
+		// docs/limitations.md requires that for a stream that others publish to.
 		if s.orders.setup.isStreamShared {
 			s.stopAllForwarders()
 

@@ -204,7 +204,7 @@ var (
 	startCommand = regexp.MustCompile(`^outbox-cdc start( --slot \w+)?( #.*)?$`)
 	shellCommand = regexp.MustCompile(`^(outbox-cdc|pg_isready) `)
 	sqlStatement = regexp.MustCompile(`^(ALTER|CREATE|GRANT|SELECT) `)
-	namedRunbook = regexp.MustCompile(`"([^"]+)" in docs/(\w+)\.md`)
+	namedRunbook = regexp.MustCompile(`"([^"]+)" in docs/([\w/-]+)\.md`)
 )
 
 // follow takes a next step as it is printed.

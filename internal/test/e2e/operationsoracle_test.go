@@ -112,7 +112,7 @@ func (p *pipeline) expectDelivered(entries []*journalEntry) {
 	}
 }
 
-// expectOnce allows the duplicates that docs/GUARANTEES.md lists: a replay, the repair of a stream, and the
+// expectOnce allows the duplicates that docs/limitations.md lists: a replay, the repair of a stream, and the
 // recovery of an event whose message was purged before wait had succeeded.
 func (p *pipeline) expectOnce(arrivals []arrival, journal []*journalEntry) {
 	p.tb.Helper()
@@ -140,7 +140,7 @@ func (p *pipeline) expectOnce(arrivals []arrival, journal []*journalEntry) {
 	}
 }
 
-// expectInOrder allows the exceptions to commit order that docs/GUARANTEES.md lists. A released event may
+// expectInOrder allows the exceptions to commit order that docs/limitations.md lists. A released event may
 // follow newer events of other aggregates, but none of its own.
 func (p *pipeline) expectInOrder(arrivals []arrival, journal []*journalEntry) {
 	p.tb.Helper()
@@ -244,7 +244,7 @@ func (p *pipeline) readGap(rows int) {
 	entries := p.entries()
 	inDoubtEntries := slices.DeleteFunc(slices.Clone(entries), func(e *journalEntry) bool { return e.fate != inDoubt })
 
-	// docs/GUARANTEES.md allows a gap for an event whose message was removed before it had a receipt.
+	// docs/limitations.md allows a gap for an event whose message was removed before it had a receipt.
 	purged := slices.DeleteFunc(p.consumer.inStreamOrder(), func(a arrival) bool {
 		isRemoved := a.isPurgedEarly || a.isDestroyed
 

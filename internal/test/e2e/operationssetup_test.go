@@ -225,7 +225,7 @@ func (s *subscriber) expectEveryRow() {
 	s.unread = 0
 }
 
-// limits are the rounds that docs/GUARANTEES.md names as limits, and that are therefore not drawn.
+// limits are the rounds that docs/limitations.md names as limits, and that are therefore not drawn.
 var limits = [][]string{
 	// "A renamed table is followed only until it is replaced."
 	{"rename the table", "rebuild the table"},

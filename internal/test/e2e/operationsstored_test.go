@@ -142,7 +142,7 @@ func (s *site) excusePrunedEvents() {
 	s.orders.noteNeighborsOfPrunedEvents()
 }
 
-// noteNeighborsOfPrunedEvents allows for a limit in docs/GUARANTEES.md. A receipt records only that some of its rows were
+// noteNeighborsOfPrunedEvents allows for a limit in docs/limitations.md. A receipt records only that some of its rows were
 // pruned, so an incident does not name those that others have deleted.
 func (p *pipeline) noteNeighborsOfPrunedEvents() {
 	journal := p.entries()

@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/jackc/pgerrcode"
@@ -31,16 +30,16 @@ func TestProductionProcedureEndsWithoutWarnings(t *testing.T) {
 	// The test's server has this setting on its command line, which would hide a mistake in the text.
 	p.expectValue("logical", "SELECT max(setting) FROM pg_file_settings WHERE name = 'wal_level'")
 
-	p.runbook("PRODUCTION", "5. Create the outbox").rest()
-	p.runbook("PRODUCTION", "6. Grant the privileges").rest()
-	p.runbook("PRODUCTION", "7. Reject oversized events").rest()
+	p.runbook("guides/production", "5. Create the outbox").rest()
+	p.runbook("guides/production", "6. Grant the privileges").rest()
+	p.runbook("guides/production", "7. Reject oversized events").rest()
 
-	p.runbook("PRODUCTION", "8. Start two forwarders").startTwoForwarders()
+	p.runbook("guides/production", "8. Start two forwarders").startTwoForwarders()
 
-	p.runbook("PRODUCTION", "9. Check").rest()
+	p.runbook("guides/production", "9. Check the setup").rest()
 	p.expectNoWarning()
 
-	p.runbook("PRODUCTION", "10. Send an event").rest()
+	p.runbook("guides/production", "10. Send an event").rest()
 	p.expectSubjects("outbox.smoke.SmokeTested")
 	p.expectSizeLimits("outbox_append")
 
@@ -50,17 +49,9 @@ func TestProductionProcedureEndsWithoutWarnings(t *testing.T) {
 	p.succeed("dead-letter", "retry", "--all")
 	p.expectNoWarning()
 
-	consumer := p.runbook("PRODUCTION", "11. Add a consumer")
-	for len(consumer.blocks) > 1 {
-		consumer.next()
-	}
-	consumer.bookInvoice()
+	p.runbook("guides/production", "11. Add a consumer").rest()
 
-	// An ordered consumer needs more of the permissions than the example does.
-	if err := p.openStream().DeleteConsumer(t.Context(), "billing"); err != nil {
-		t.Fatal(err)
-	}
-
+	// An ordered consumer needs all of the documented permissions.
 	billing := *p.outbox
 	billing.databaseURL = documentedURL(t, "BILLING_URL", p.databaseURL)
 	billing.natsURL = documentedURL(t, "BILLING_NATS_URL", p.natsURL)
@@ -120,27 +111,6 @@ func TestHintsNameTheRoleInsteadOfAGrant(t *testing.T) {
 	p.install()
 	p.forwarderDatabaseURL = documentedURL(t, "APP_URL", p.databaseURL)
 	expectError(t, p.run("verify"), exitOperator, "cannot read", "as the forwarder's role")
-}
-
-// bookInvoice runs the next block, which starts examples/billing, until that has handled an order.
-func (r *runbook) bookInvoice() {
-	r.tb.Helper()
-
-	// Unlike go run, the program itself stops on a signal.
-	path := filepath.Join(r.tb.TempDir(), "billing")
-	if out, err := testenv.Go("build", "-o", path, "../../../examples/billing").CombinedOutput(); err != nil {
-		r.tb.Fatalf("build the example: %v\n%s", err, out)
-	}
-	r.blocks[0].code = strings.Replace(r.blocks[0].code, "go run ./examples/billing", "exec "+path, 1)
-
-	billing := r.begin()
-	billing.WaitLine("handling events", testenv.Timeout)
-
-	r.exec(`SELECT outbox_append('order', '1', 'OrderPlaced', '{"order": 1, "customer": "ada", "cents": 450}')`)
-	r.expectValue("450", "SELECT coalesce(sum(cents), 0) FROM invoices")
-
-	billing.Signal(syscall.SIGTERM)
-	billing.WaitExit(exitOK, testenv.Timeout)
 }
 
 // startTwoForwarders runs the next block twice, and waits for a leader and a standby.
@@ -203,18 +173,18 @@ func TestSecondOutboxWorksWithLeastPrivilege(t *testing.T) {
 	refunds.stream = "REFUNDS"
 	refunds.table = "public.refunds"
 
-	permissions := p.runbook("SECOND_OUTBOX", "1. Allow the new stream")
+	permissions := p.runbook("guides/scale", "1. Allow the new stream")
 	p.replaceForwarderSubjects(forwarderSubjects + "\n" + permissions.nextNATSConfig())
 
-	p.runbook("SECOND_OUTBOX", "2. Create the outbox").rest()
-	p.runbook("SECOND_OUTBOX", "3. Grant the privileges, and limit the size").rest()
+	p.runbook("guides/scale", "2. Create the outbox").rest()
+	p.runbook("guides/scale", "3. Grant the privileges, and limit the size").rest()
 
 	// The two forwarders share a machine here, so they cannot both have the documented port.
-	start := p.runbook("SECOND_OUTBOX", "4. Start two more forwarders")
+	start := p.runbook("guides/scale", "4. Start two more forwarders")
 	start.blocks[0].code = strings.Replace(start.blocks[0].code, "127.0.0.1:9478", "off", 1)
 	start.startTwoForwarders()
 
-	p.runbook("SECOND_OUTBOX", "5. Send an event, and check").rest()
+	p.runbook("guides/scale", "5. Send an event, and check").rest()
 	refunds.expectSubjects("refunds.smoke.SmokeTested")
 	refunds.expectSizeLimits("refunds_append")
 	refunds.expectNoWarning()
@@ -241,7 +211,7 @@ func TestUpgradeByLogicalReplicationRepeatsNothing(t *testing.T) {
 	path := strings.Join([]string{filepath.Dir(testenv.Binary(t)), newBinDir, os.Getenv("PATH")}, ":")
 
 	step := func(title string) {
-		p.runbook("LOGICAL_UPGRADE", title).rest("NEW_ADMIN_URL="+newDatabaseURL, "PATH="+path)
+		p.runbook("guides/upgrade", title).rest("NEW_ADMIN_URL="+newDatabaseURL, "PATH="+path)
 	}
 
 	step("1. Prepare the new server")
@@ -261,7 +231,7 @@ func TestUpgradeByLogicalReplicationRepeatsNothing(t *testing.T) {
 	p.databaseURL = newDatabaseURL
 	p.logInAsForwarder()
 
-	leader := p.runbook("LOGICAL_UPGRADE", "7. Switch to the new server").begin()
+	leader := p.runbook("guides/upgrade", "7. Switch to the new server").begin()
 	leader.WaitLine(`"state":"streaming"`, 2*testenv.Timeout)
 
 	const appendSQL = "SELECT outbox_append('order', 'upgraded', 'placed')::text"
@@ -286,28 +256,28 @@ func TestEachWayToPublishAgainWorks(t *testing.T) {
 	p.insert("42", 3)
 	ids := p.idsOf("42")
 
-	p.runbook("TROUBLESHOOTING", "Delivery is behind").rest()
-	p.runbook("TROUBLESHOOTING", "Find the event").rest()
+	p.runbook("guides/troubleshooting", "Delivery is behind").rest()
+	p.runbook("guides/troubleshooting", "Find the event").rest()
 
 	p.dropSlot()
 	missed := p.insertEvent("missed", "1")
-	p.runbook("TROUBLESHOOTING", "The slot is lost").rest()
+	p.runbook("guides/troubleshooting", "The slot is lost").rest()
 	expectIDs(t, p.republished("recover"), []string{missed})
 
 	if err := p.openStream().DeleteMsg(t.Context(), 2); err != nil {
 		t.Fatal(err)
 	}
 	p.waitVerdict("missing", exitOperator)
-	p.runbook("TROUBLESHOOTING", "Events are missing").rest()
+	p.runbook("guides/troubleshooting", "Events are missing").rest()
 	expectIDs(t, p.republished("repair"), ids[1:2])
 
-	p.runbook("TROUBLESHOOTING", "A consumer needs events again").rest()
+	p.runbook("guides/troubleshooting", "A consumer needs events again").rest()
 	expectIDs(t, p.republished("replay"), ids)
 
 	// The forwarder's login also suffices to refill a stream.
 	p.recreateStream(func(*jetstream.StreamConfig) {})
 	p.waitVerdict("stream-recreated", exitOperator)
-	p.runbook("TROUBLESHOOTING", "The stream was recreated").rest()
+	p.runbook("guides/troubleshooting", "The stream was recreated").rest()
 	p.succeed("verify")
 }
 
@@ -317,7 +287,7 @@ func TestRunbookForSetupByADBAWorks(t *testing.T) {
 
 	p := newProductionServers(t, testenv.CopyPostgres(t, nil))
 
-	dba := p.runbook("OPERATING", "Setup by a DBA")
+	dba := p.runbook("reference/configuration", "Setup by a DBA")
 	dba.blocks[0].code = "cd " + t.TempDir() + "\n" + dba.blocks[0].code
 	dba.next()
 

@@ -25,7 +25,7 @@ func TestRecipeForParallelConsumersKeepsOrder(t *testing.T) {
 	o := newProductionOutbox(t)
 	o.updateStream(shortWindow)
 
-	recipe := o.runbook("RECIPES", "Parallel consumers")
+	recipe := o.runbook("guides/consume-events", "Handle events in parallel")
 	recipe.next()
 	recipe.nextNATS()
 
@@ -105,6 +105,64 @@ func (o *outbox) handleWithRedelivery(name string) (handled []testenv.Message) {
 	return handled
 }
 
+const createOrderSQL = `
+	CREATE TABLE orders (id integer PRIMARY KEY, state text NOT NULL);
+	INSERT INTO orders VALUES (42, 'placed');
+	GRANT SELECT, UPDATE ON orders TO app`
+
+func TestRecipeForAppendingPublishesOnlyOnCommit(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newProductionOutbox(t)
+	o.exec(asOwnerSQL, createOrderSQL)
+	o.startStreaming()
+
+	recipe := o.runbook("guides/produce-events", "Append an event")
+	o.exec(strings.Replace(recipe.blocks[0].code, "COMMIT", "ROLLBACK", 1))
+	o.expectValue("placed", "SELECT state FROM orders")
+	o.expectSubjects()
+
+	recipe.next()
+	o.expectValue("paid", "SELECT state FROM orders")
+	o.expectSubjects("outbox.order.OrderPaid")
+	expectContains(t, string(o.stored()[0].Data), `"aggregateId":"42"`, `{"cents": 450}`)
+}
+
+func TestRecipeForOrderSurvivesALostSlot(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	const countBlockedSQL = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app' AND wait_event_type = 'Lock'"
+
+	o := newProductionOutbox(t)
+	o.exec(asOwnerSQL, createOrderSQL)
+	o.startStreaming().stop()
+
+	other := o.connect()
+	if _, err := other.Exec(t.Context(), "BEGIN; UPDATE orders SET state = 'paid'"); err != nil {
+		t.Fatal(err)
+	}
+
+	// If the recipe appended before it locked, its event would be inserted first and committed last.
+	recipe := o.runbook("guides/produce-events", "Keep an aggregate in order").begin()
+	testenv.Eventually(t, testenv.Timeout, func() error {
+		if o.value(countBlockedSQL) == "0" {
+			return errors.New("the recipe is not waiting for the order's row")
+		}
+		return nil
+	})
+
+	if _, err := other.Exec(t.Context(), "SELECT outbox_append('order', '42', 'OrderPaid'); COMMIT"); err != nil {
+		t.Fatal(err)
+	}
+	recipe.WaitExit(0, testenv.Timeout)
+
+	o.dropSlot()
+	o.startStreaming()
+	o.expectSubjects("outbox.order.OrderPaid", "outbox.order.ReminderSent")
+}
+
 func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
@@ -114,25 +172,17 @@ func TestRecipeForDelayedEventsPublishesWhenDue(t *testing.T) {
 	o := newProductionOutbox(t)
 	o.startStreaming()
 
-	recipe := o.runbook("RECIPES", "Delayed events")
+	recipe := o.runbook("guides/produce-events", "Delay an event")
 	recipe.next()
-	schedule := recipe.blocks[0].code
-	move := recipe.blocks[1].code
+	recipe.next()
 
-	recipe.next()
+	move := recipe.blocks[0].code
 	recipe.next()
 	o.expectSubjects()
 
 	o.exec(advanceOneHourSQL, move, move)
-	o.expectSubjects("outbox.order.payment_overdue")
-	expectContains(t, string(o.stored()[0].Data), `"aggregateId":"42"`, `"orderId"`)
-
-	// Canceling an event leaves that of another order.
-	o.exec(schedule, "UPDATE outbox_delayed SET aggregate_id = '43'", schedule)
-	recipe.next()
-	o.exec(advanceOneHourSQL, move)
-	o.expectSubjects("outbox.order.payment_overdue", "outbox.order.payment_overdue")
-	expectContains(t, string(o.stored()[1].Data), `"aggregateId":"43"`)
+	o.expectSubjects("outbox.order.PaymentOverdue")
+	expectContains(t, string(o.stored()[0].Data), `"aggregateId":"42"`, `{"cents": 450}`)
 }
 
 func TestRecipeForTenantsSeparatesTheirEvents(t *testing.T) {
@@ -143,7 +193,7 @@ func TestRecipeForTenantsSeparatesTheirEvents(t *testing.T) {
 	f := o.startStreaming()
 	o.insert("before", 1)
 
-	recipe := o.runbook("RECIPES", "Many tenants")
+	recipe := o.runbook("guides/scale", "Serve many tenants")
 	recipe.next()
 	recipe.next()
 
@@ -156,7 +206,7 @@ func TestRecipeForTenantsSeparatesTheirEvents(t *testing.T) {
 	o.exec(strings.Replace(produce, "acme", "globex", 1))
 	o.expectCheckViolation(strings.Replace(produce, "acme", "acme.eu", 1))
 
-	o.expectSubjects("outbox.order.placed", "outbox.acme.order.placed", "outbox.globex.order.placed")
+	o.expectSubjects("outbox.order.placed", "outbox.acme.order.OrderPaid", "outbox.globex.order.OrderPaid")
 	for i, m := range o.stored() {
 		if got, want := m.Header.Get("tenant"), []string{"", "acme", "globex"}[i]; got != want {
 			t.Errorf("message %d has the tenant %q, want %q", m.Sequence, got, want)
@@ -183,23 +233,21 @@ func TestRecipeForOversizedPayloadsDeliversThem(t *testing.T) {
 	const appendSQL = "SELECT outbox_append('order', '42', 'placed', to_jsonb(repeat('x', %d - 2)))"
 
 	o := newProductionOutbox(t)
-	o.startStreaming()
+	f := o.startStreaming()
 
-	o.exec(fmt.Sprintf(appendSQL, 3_000_000))
-	o.expectDeadLetters(o.rows()...)
-
-	recipe := o.runbook("RECIPES", "Oversized payloads")
+	recipe := o.runbook("guides/produce-events", "Send a large event")
 	o.nats.Reload(o.natsConfig, recipe.nextNATSConfig())
 
-	recipe.next()
-	o.expectSubjects("outbox.order.placed")
+	// A running forwarder would reject the event under the old limit.
+	f.stop()
+	o.startStreaming()
 
 	// The recipe raises the usual constraint. The largest payload that it then allows is delivered.
-	o.runbook("PRODUCTION", "7. Reject oversized events").rest()
+	o.runbook("guides/production", "7. Reject oversized events").rest()
 	recipe.next()
 	o.exec(fmt.Sprintf(appendSQL, 8_000_000))
 	o.expectCheckViolation(fmt.Sprintf(appendSQL, 8_000_001))
-	o.expectSubjects("outbox.order.placed", "outbox.order.placed")
+	o.expectSubjects("outbox.order.placed")
 	o.expectDeadLetters()
 }
 
@@ -242,7 +290,7 @@ func TestRecipeForChangingTheSubjectLosesNothing(t *testing.T) {
 	o.insert("before", 3)
 	o.expectAll()
 
-	recipe := o.runbook("RECIPES", "Changing the subject")
+	recipe := o.runbook("guides/change-an-outbox", "Change the subject")
 	o.replaceForwarderSubjects(recipe.nextNATSConfig())
 	recipe.nextNATS()
 	recipe.next()
@@ -269,7 +317,7 @@ func TestRecipeForPausingHoldsEventsBack(t *testing.T) {
 	o := newProductionOutbox(t)
 	billing := o.createBilling()
 	f := o.startStreaming()
-	recipe := o.runbook("RECIPES", "Pausing delivery")
+	recipe := o.runbook("guides/change-an-outbox", "Pause delivery")
 
 	// A paused consumer affects neither the slot nor the forwarder's health.
 	recipe.nextNATS()

@@ -21,10 +21,10 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 
 	o.dropSlot()
 	o.insert("lost", 3)
-	o.runbook("TROUBLESHOOTING", "The slot is lost").next()
+	o.runbook("guides/troubleshooting", "The slot is lost").next()
 	o.expectAll()
 
-	broker := o.runbook("TROUBLESHOOTING", "The stream is full")
+	broker := o.runbook("guides/troubleshooting", "The stream is full")
 	o.updateStream(rejectAfter(3))
 	o.insert("full", 3)
 	f.WaitLine("the stream is full.*nats stream edit OUTBOX", testenv.Timeout)
@@ -34,12 +34,12 @@ func TestRunbooksForASingleServerWork(t *testing.T) {
 
 	f.stop()
 	o.insert("disk", 3)
-	o.runbook("TROUBLESHOOTING", "The slot retains WAL").rest()
-	o.runbook("TROUBLESHOOTING", "The disk is almost full").rest()
+	o.runbook("guides/troubleshooting", "The slot retains WAL").rest()
+	o.runbook("guides/troubleshooting", "The disk is almost full").rest()
 	o.startStreaming()
 	o.expectAll()
 
-	poison := o.runbook("TROUBLESHOOTING", "An event could not be published")
+	poison := o.runbook("guides/troubleshooting", "An event could not be published")
 	o.expectDeadLetters(o.insertEvent("a", "1", "returns.eu"), o.insertEvent("b", "2", "not valid"))
 	poison.next()
 	o.replaceForwarderSubjects(forwarderSubjects + `, "returns.>"`)
@@ -69,7 +69,7 @@ func TestRunbookDeliversOversizedEventsInOrder(t *testing.T) {
 	p.insertEvent("42", "2")
 	p.run("wait").WaitExit(exitOperator, testenv.Timeout)
 
-	oversized := p.runbook("TROUBLESHOOTING", "An event is too large")
+	oversized := p.runbook("guides/troubleshooting", "An event is too large")
 	p.nats.Reload(p.natsConfig + oversized.nextNATSConfig())
 	oversized.rest("EVENT_ID=" + largest)
 
@@ -92,7 +92,7 @@ func TestRunbookErasesAnEvent(t *testing.T) {
 	o.insert("after", 2)
 	o.deliverAll()
 
-	erasure := o.runbook("OPERATING", "Erasing an event")
+	erasure := o.runbook("guides/delete-old-events", "Erase an event")
 	erasure.next("EVENT_ID=" + erased)
 	sequence := o.expectStates([]string{"delivered"}, "--event-id", erased)[0].Sequence
 
@@ -154,8 +154,8 @@ func TestRunbookForASynchronousFailoverEndsGreen(t *testing.T) {
 	p.insert("after", 3)
 	p.waitVerdict("waiting-for-standby", exitFailed)
 
-	p.runbook("TROUBLESHOOTING", "Events wait for a standby server").rest()
-	p.runbook("TROUBLESHOOTING", "The primary has changed").rest()
+	p.runbook("guides/troubleshooting", "Events wait for a standby server").rest()
+	p.runbook("guides/troubleshooting", "The primary has changed").rest()
 	p.expectAll()
 }
 
@@ -168,12 +168,12 @@ func TestRunbooksForPromotionsWork(t *testing.T) {
 	p.insert("first", 3)
 	p.waitStandby()
 
-	planned := p.runbook("OPERATING", "Planned failover")
+	planned := p.runbook("guides/high-availability", "Switch over to the standby")
 	standbyURL := "STANDBY_URL=" + p.standby.URL("postgres")
 	planned.next(standbyURL)
 	stopServer(t, p.primary, devstack.StopFast)
 	planned.next(standbyURL)
-	p.runbook("TROUBLESHOOTING", "The primary has changed").rest()
+	p.runbook("guides/troubleshooting", "The primary has changed").rest()
 
 	p.primary, p.standby = p.standby, p.primary
 	p.follow()
@@ -183,7 +183,7 @@ func TestRunbooksForPromotionsWork(t *testing.T) {
 	stopServer(t, p.primary, devstack.StopImmediate)
 	p.promote()
 	p.insert("third", 3)
-	p.runbook("TROUBLESHOOTING", "The primary has changed").next()
+	p.runbook("guides/troubleshooting", "The primary has changed").next()
 	p.expectAll()
 }
 
@@ -209,12 +209,12 @@ func TestRunbookRecoversAfterARestore(t *testing.T) {
 	command(t, "mv", backup.DataDir(), server.DataDir())
 	startInRecovery(t, server, "")
 
-	restore := o.runbook("TROUBLESHOOTING", "The database was restored from a backup")
+	restore := o.runbook("guides/troubleshooting", "The database was restored from a backup")
 	restore.next()
 	o.insert("restored", 3)
 	f.WaitLine(`"hint":"outbox-cdc recover.*"state":"failed"`, testenv.Timeout)
 	restore.next()
-	o.runbook("TROUBLESHOOTING", "Events are lost or orphaned").rest("DAMAGE_ID=" + o.damageOf("orphaned").ID)
+	o.runbook("guides/troubleshooting", "Events are lost or orphaned").rest("DAMAGE_ID=" + o.damageOf("orphaned").ID)
 	o.expectStored(append(before, o.rows()[3:]...)...)
 }
 
@@ -232,15 +232,16 @@ func TestRunbooksForCloneAndUpgradeWork(t *testing.T) {
 	baseBackup(t, server, staging.postgres)
 	startServer(t, staging.postgres)
 
-	cloning := staging.runbook("OPERATING", "Clone to staging")
+	cloning := staging.runbook("guides/change-an-outbox", "Clone to staging")
 	cloning.next()
 	cloning.next()
 	staging.grantAsDocumented()
 	cloning.begin().WaitLine("streaming", testenv.Timeout)
 	staging.expectStored(staging.insertEvent("staging", "1"))
 
-	upgrade := o.runbook("OPERATING", "Upgrade")
-	upgrade.next()
+	o.runbook("guides/upgrade", "Upgrade outbox-cdc").rest()
+
+	upgrade := o.runbook("guides/upgrade", "Upgrade PostgreSQL with pg_upgrade or a dump")
 	upgrade.next()
 	f.stop()
 
@@ -259,7 +260,7 @@ func TestRecipeForPartitionsWorks(t *testing.T) {
 	t.Parallel()
 
 	o := newProductionServers(t, testenv.CopyPostgres(t, nil))
-	recipe := o.runbook("SCALING", "Partitions")
+	recipe := o.runbook("guides/delete-old-events", "Partition the table")
 	recipe.next()
 	recipe.next()
 	o.install()
@@ -299,7 +300,7 @@ func TestFourShardsKeepEachAggregateInOrder(t *testing.T) {
 	o.databaseURL = prepareProductionPostgres(t, testenv.CopyPostgres(t, nil))
 	o.logInAsForwarder()
 
-	recipe := o.runbook("SCALING", "Shards")
+	recipe := o.runbook("guides/scale", "Shard the outbox")
 	recipe.next()
 
 	first := *o

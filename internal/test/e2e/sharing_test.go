@@ -81,7 +81,7 @@ func TestRunbookReplacesAnOutbox(t *testing.T) {
 	f := o.startStreaming()
 	o.insert("before", 3)
 
-	replacement := o.runbook("OPERATING", "Replacing an outbox")
+	replacement := o.runbook("guides/change-an-outbox", "Replace an outbox")
 	replacement.next()
 	f.WaitExit(exitOperator, testenv.Timeout)
 

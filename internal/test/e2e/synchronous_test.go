@@ -18,7 +18,7 @@ const (
 )
 
 // synchronous is an outbox on a primary with standby servers that its commits can be made to wait for. The
-// forwarder has the role of docs/PRODUCTION.md. The test's own statements do not wait, except in beginCommit.
+// forwarder has the role of docs/guides/production.md. The test's own statements do not wait, except in beginCommit.
 type synchronous struct {
 	*outbox
 	primary  *testenv.Cluster

@@ -47,8 +47,9 @@ func TestUpgradeRunbookWorksWithPgUpgrade(t *testing.T) {
 	f := o.startStreaming()
 	o.insert("before", 100)
 
-	upgrade := o.runbook("OPERATING", "Upgrade")
-	upgrade.next()
+	o.runbook("guides/upgrade", "Upgrade outbox-cdc").rest()
+
+	upgrade := o.runbook("guides/upgrade", "Upgrade PostgreSQL with pg_upgrade or a dump")
 	upgrade.next()
 
 	// The server keeps writing WAL after the producers have stopped.

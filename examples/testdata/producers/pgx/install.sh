@@ -1,0 +1,3 @@
+# Insert block 1 of "Install the table".
+
+go build -mod=mod -o produce .

@@ -1,0 +1,1 @@
+# Insert block 1 of "Rails".
