@@ -140,9 +140,9 @@ type Config struct {
 	// AutoSetup makes [Run] begin with [Setup], and retry it while a server is unreachable.
 	AutoSetup bool // --setup
 
-	// DisableRecovery leaves a lost slot and every gap to an operator, who runs outbox-cdc recover. By
-	// default, [Run] replaces a missing or unusable slot, and publishes the rows that a moved slot or a
-	// changed publication has missed, before newer ones.
+	// DisableRecovery turns off automatic repairs, so that an operator has to run outbox-cdc recover. By
+	// default, [Run] replaces a slot that is missing or unusable. If the slot has skipped rows, for
+	// example because someone has advanced it, Run also publishes those rows from the table.
 	DisableRecovery bool // --recover=false
 
 	// DisableStandbyWait publishes an event without waiting for the synchronous standby servers to have its

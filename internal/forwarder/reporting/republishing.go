@@ -27,7 +27,7 @@ const reasonRefill = "refill"
 // add counts an event in the current run, or begins another.
 func (r *republishingLog) add(e Sent, readAt time.Time) {
 	reason := e.Event.Republished
-	effect := "these rows are published in insert order, before new events"
+	effect := "these rows are published in insert order, and new events wait meanwhile"
 
 	if ledger.Reason(reason) == ledger.ReasonRetry {
 		effect = "dead letters and held events are published in their original order"
