@@ -84,7 +84,7 @@ func TestProductionURLsVerifyBothCertificates(t *testing.T) {
 	verifyWith := func(postgresCA, natsCA string) *testenv.Program {
 		urls := p.runbook("guides/production", "4. Set the URLs")
 		urls.blocks[0].code = strings.NewReplacer(
-			"db.example.com", hostOf(t, p.databaseURL),
+			"db1.example.com,db2.example.com", hostOf(t, p.databaseURL),
 			"nats.example.com", hostOf(t, p.natsURL),
 			"/etc/outbox-cdc/postgres-ca.pem", postgresCA,
 			"/etc/outbox-cdc/nats-ca.pem", natsCA,
