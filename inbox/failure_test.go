@@ -142,9 +142,9 @@ func TestEventHandledElsewhereIsNotADeadLetter(t *testing.T) {
 	j := &job{event: Decode(msg), msg: delivery{conn: r.source.js.Conn(), reply: msg.Reply(), requestedAt: time.Now(), sourceCreatedAt: r.source.consumer.CachedInfo().Created}}
 	r.queue.add(j)
 
-	settled := r.retryOrGiveUp(t.Context(), j, Permanent(errInjected))
-	if !settled || j.result != resultDuplicate {
-		t.Errorf("got settled=%t and result %q, want a settled duplicate", settled, j.result)
+	finished := r.retryOrGiveUp(t.Context(), j, Permanent(errInjected))
+	if !finished || j.result != resultDuplicate {
+		t.Errorf("got finished=%t and result %q, want a finished duplicate", finished, j.result)
 	}
 	r.expectNotLogged("dead letter")
 	f.expectAcked()

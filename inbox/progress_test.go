@@ -342,7 +342,7 @@ func TestLateAcksSpareARecreatedStream(t *testing.T) {
 
 	waitUntil(t, "the acks would be late", func() bool { return time.Since(heldSince) > sourceTrustPeriod })
 	first.open()
-	waitUntil(t, "the former messages are settled", func() bool { return r.queue.size() == 0 })
+	waitUntil(t, "the former messages are accounted for", func() bool { return r.queue.size() == 0 })
 
 	// Only a message that has not been acknowledged is redelivered.
 	for _, msg := range others {

@@ -89,8 +89,8 @@ func (l *observationLoop) observe(ctx context.Context) {
 	}
 }
 
-// logAndRecordHoles logs and records each new hole, if this process leads. A hole is left by messages that were
-// deleted from the middle of the stream. The forwarder logs all other kinds of damage itself.
+// logAndRecordHoles logs and records each new hole, if this process leads. The forwarder logs all other
+// kinds of damage itself.
 func (l *observationLoop) logAndRecordHoles(ctx context.Context, process *status.Process, s status.Snapshot) {
 	if s.StreamDamage == nil || !process.Leads {
 		return

@@ -42,7 +42,7 @@ func Run[T any](ctx context.Context, a *App, needs Needs, work func(*Operation) 
 			return result, err
 		}
 
-		if err := reconcile.WaitForAdoption(ctx, op.Conn, op.Outbox); err != nil {
+		if err := reconcile.WaitForTableSwitch(ctx, op.Conn, op.Outbox); err != nil {
 			return result, err
 		}
 	}

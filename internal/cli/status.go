@@ -152,8 +152,8 @@ func addProgressFields(fields *fieldList, doc status.Document) {
 		fields.add("waiting", textOr(count, "unknown"))
 	}
 
-	if owed := doc.OwedEvents; owed != nil && *owed > 0 {
-		fields.addf("queued", "%d, to be published from the table", *owed)
+	if queued := doc.QueuedEvents; queued != nil && *queued > 0 {
+		fields.addf("queued", "%d, to be published from the table", *queued)
 	}
 	if isPositive(doc.OldestSeconds) {
 		fields.add("oldest", status.FormatSeconds(*doc.OldestSeconds))

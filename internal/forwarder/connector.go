@@ -33,16 +33,16 @@ func newDependencies(cfg *Config, report *reporting.Reporter, log *slog.Logger) 
 		standbys:    watcher,
 		table:       &sqlOutboxTable{db: db, outbox: &cfg.Outbox, auditor: auditor, log: log},
 		deadLetters: &sqlDeadLetterStore{db: db, outbox: &cfg.Outbox},
-		ledger:      sqlLedger{Log: l.Log, OwedQueue: l.Owed, IncidentLog: l.Incidents, SlotHolds: l.SlotHolds, Reports: l.Reports},
+		ledger:      sqlLedger{Log: l.Log, Queue: l.Queue, IncidentLog: l.Incidents, Sessions: l.Sessions, Reports: l.Reports},
 	}
 }
 
 // sqlLedger is the ledgerStore for a real server: the parts of the ledger that a leader uses.
 type sqlLedger struct {
 	ledger.Log
-	ledger.OwedQueue
+	ledger.Queue
 	ledger.IncidentLog
-	ledger.SlotHolds
+	ledger.Sessions
 	ledger.Reports
 }
 

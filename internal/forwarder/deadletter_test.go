@@ -263,7 +263,7 @@ func (r *simReceipt) isRelease() bool {
 }
 
 func (db *simPostgres) requestRelease(l *simLedger) {
-	l.insert(simReceipt{state: ledger.Owed, request: ledger.Request{Reason: ledger.ReasonRelease, NotBefore: db.endLSN + 1}})
+	l.insert(simReceipt{state: ledger.Queued, request: ledger.Request{Reason: ledger.ReasonRelease, NotBefore: db.endLSN + 1}})
 }
 
 func (t simTables) RequestRelease(context.Context) error {
@@ -278,7 +278,7 @@ func (t simTables) ResumeRelease(ctx context.Context) (hasOpen bool, err error) 
 
 	err = t.readLedger(func(l *simLedger) {
 		hasOpen = len(t.postgres.openDeadLetters()) > 0
-		isRequested = slices.ContainsFunc(l.inState(ledger.Owed), (*simReceipt).isRelease)
+		isRequested = slices.ContainsFunc(l.inState(ledger.Queued), (*simReceipt).isRelease)
 	})
 	if err != nil || !hasOpen || isRequested {
 		return hasOpen, err
@@ -287,8 +287,8 @@ func (t simTables) ResumeRelease(ctx context.Context) (hasOpen bool, err error) 
 	return true, t.RequestRelease(ctx)
 }
 
-// placeRelease occasionally places only the first rows, as it would if there were too many.
-func (t simTables) placeRelease(session ledger.SlotHold, requests []*simReceipt, first decode.Position) (last decode.Position, err error) {
+// scheduleRelease occasionally schedules only the first rows, as it would if there were too many.
+func (t simTables) scheduleRelease(session ledger.Session, requests []*simReceipt, first decode.Position) (last decode.Position, err error) {
 	db := t.postgres
 
 	err = t.writeLedger(func(l *simLedger) error {
@@ -300,12 +300,12 @@ func (t simTables) placeRelease(session ledger.SlotHold, requests []*simReceipt,
 			l.receipts = slices.DeleteFunc(l.receipts, func(r simReceipt) bool { return r.id == request.id })
 		}
 
-		placed := simReceipt{state: ledger.Owed, request: ledger.Request{Reason: ledger.ReasonRetry}}
+		scheduled := simReceipt{state: ledger.Queued, request: ledger.Request{Reason: ledger.ReasonRetry}}
 		next := first
 
 		for _, d := range db.releasable() {
 			event := ledger.Event{ID: d.row.id, Position: next, Republished: string(ledger.ReasonRetry), DeadLetter: d.number}
-			placed.Events = append(placed.Events, event)
+			scheduled.Events = append(scheduled.Events, event)
 
 			last = next
 			next.Ordinal++
@@ -315,12 +315,12 @@ func (t simTables) placeRelease(session ledger.SlotHold, requests []*simReceipt,
 			}
 		}
 
-		if len(placed.Events) > 0 {
-			placed.Mark.Position = last
-			l.insert(placed)
+		if len(scheduled.Events) > 0 {
+			scheduled.Mark.Position = last
+			l.insert(scheduled)
 			db.requestRelease(l)
 
-			t.world.log.Debug("released", "first", first, "events", len(placed.Events), "end_lsn", db.endLSN)
+			t.world.log.Debug("released", "first", first, "events", len(scheduled.Events), "end_lsn", db.endLSN)
 		}
 
 		return nil
@@ -424,7 +424,7 @@ func (w *world) checkAggregateOrder(row string) {
 			continue
 		}
 
-		if isExcused := w.wasDiscarded[e.name] || w.hasLostItsTurn[e.name] || w.wasLost[e.id]; !isExcused {
+		if mayBeAbsent := w.wasDiscarded[e.name] || w.hasLostItsTurn[e.name] || w.wasLost[e.id]; !mayBeAbsent {
 			w.violate(aggregateOrder, "row %s has overtaken row %s", row, e.name)
 
 			return

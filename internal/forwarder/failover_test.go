@@ -201,7 +201,7 @@ func TestFailoverDoesNotReviveAPassedReplay(t *testing.T) {
 		db.commit("deleted", "kept")
 		rows := db.lastTransaction().events
 
-		db.owe(ledger.Request{Reason: ledger.ReasonReplay, NotBefore: db.endLSN}, rows)
+		db.enqueue(ledger.Request{Reason: ledger.ReasonReplay, NotBefore: db.endLSN}, rows)
 		db.replays["deleted"] = db.endLSN
 		w.wait(time.Minute)
 		p.kill()

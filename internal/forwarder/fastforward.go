@@ -22,11 +22,11 @@ const (
 )
 
 // kindOfMark classifies a mark of this cluster.
-func (o *origin) kindOfMark(mark checkpoint.Mark) markKind {
+func (p *primary) kindOfMark(mark checkpoint.Mark) markKind {
 	switch {
-	case o.lostInFailover(mark.Position):
+	case p.lostInFailover(mark.Position):
 		return markLostInFailover
-	case mark.Position.IsBetweenCommits(), mark.Position.Compare(o.slotPosition()) < 0:
+	case mark.Position.IsBetweenCommits(), mark.Position.Compare(p.slotPosition()) < 0:
 		return markFromTable
 	default:
 		return markFromSlot

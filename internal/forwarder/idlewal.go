@@ -71,7 +71,7 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 	}
 	defer slot.Close()
 
-	origin, err := newOrigin(&f.cfg, slot.Server())
+	primary, err := newPrimary(&f.cfg, slot.Server())
 	if err != nil {
 		return
 	}
@@ -79,11 +79,11 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 	// A new timeline may mean a restore from a backup, which only a comparison with the stream can
 	// reveal. That check relies on no session having been recorded on the new timeline, so none may be
 	// recorded here.
-	if origin.slotPredatesPromotion() {
+	if primary.slotPredatesPromotion() {
 		return
 	}
 
-	if err := f.ledger.Acquire(ctx, origin.acquisition()); err != nil {
+	if err := f.ledger.Acquire(ctx, primary.acquisition()); err != nil {
 		return
 	}
 
@@ -98,7 +98,7 @@ func (f *Forwarder) confirmIdleWAL(ctx context.Context) {
 		f.report.SetOldest(first.event.CommitTime)
 	}
 
-	f.sessionEnds.report(origin, confirmer.ProcessedLSN())
+	f.sessionEnds.report(primary, confirmer.ProcessedLSN())
 	confirmer.Close(ctx)
 }
 

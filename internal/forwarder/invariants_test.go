@@ -61,7 +61,7 @@ func (s *simStream) checkOnceInOrder(m stream.MessageInfo) {
 	s.delivered[d] = position
 
 	// Nothing stops a former leader's late message that no other leader would send, except for the
-	// expected sequence. Even that cannot withdraw a request that has been placed in the meantime.
+	// expected sequence. Even that cannot withdraw a request that has been scheduled in the meantime.
 	if w.abandoned[position] {
 		s.isLate[position] = true
 	}
@@ -124,7 +124,7 @@ func (w *world) checkConfirmOnlyFinished(lsn pglogrepl.LSN) {
 		return
 	}
 
-	hasReceipt := w.postgres.ledger().eventIDs(ledger.Stored, ledger.Owed, ledger.Lost)
+	hasReceipt := w.postgres.ledger().eventIDs(ledger.Stored, ledger.Queued, ledger.Lost)
 
 	for e := range w.postgres.events {
 		isPassed := from <= e.position.CommitLSN && e.position.CommitLSN < lsn
@@ -150,8 +150,8 @@ func (w *world) checkNoLoss() {
 
 func (w *world) checkConvergence() {
 	if !w.hasConverged() {
-		w.violate(convergence, "confirmed %s of %s, with %d owed receipts",
-			w.postgres.confirmedLSN, w.postgres.endLSN, len(w.postgres.ledger().inState(ledger.Owed)))
+		w.violate(convergence, "confirmed %s of %s, with %d queued receipts",
+			w.postgres.confirmedLSN, w.postgres.endLSN, len(w.postgres.ledger().inState(ledger.Queued)))
 	}
 }
 
@@ -160,7 +160,7 @@ func (w *world) hasConverged() bool {
 		return false
 	}
 
-	return w.postgres.confirmedLSN == w.postgres.endLSN && !w.postgres.ledger().head().IsOwing
+	return w.postgres.confirmedLSN == w.postgres.endLSN && !w.postgres.ledger().head().HasQueued
 }
 
 // firstUndelivered returns an event or a requested copy that is missing from the stream without a trace.
@@ -244,7 +244,7 @@ func (w *world) recordGap(states ...ledger.State) {
 		return
 	}
 
-	// A replay settles a row too, but does not report that it has been deleted.
+	// A replay accounts for a row too, but does not report that it has been deleted.
 	hasReceipt := map[string]bool{}
 	for _, event := range w.postgres.ledger().events(states...) {
 		if ledger.Reason(event.Republished) != ledger.ReasonReplay {
@@ -253,8 +253,8 @@ func (w *world) recordGap(states ...ledger.State) {
 	}
 
 	for e := range w.postgres.events {
-		isSettled := hasReceipt[e.id] || w.postgres.hasOpenDeadLetter(e)
-		if e.position.CommitLSN < w.postgres.confirmedLSN && !isSettled {
+		isAccountedFor := hasReceipt[e.id] || w.postgres.hasOpenDeadLetter(e)
+		if e.position.CommitLSN < w.postgres.confirmedLSN && !isAccountedFor {
 			w.hasLostItsTurn[e.name] = true
 			w.inGap[e.name] = true
 			w.abandoned[e.position] = true

@@ -72,7 +72,7 @@ func (f *Forwarder) storeState(ctx context.Context, writer *reporting.LeaderWrit
 // sessionEnd has the processed LSN of a session that has ended, beyond which it has confirmed nothing. Once
 // stored, it tells the next session that a forwarder has moved the slot, rather than an operator.
 type sessionEnd struct {
-	session ledger.SlotHold
+	session ledger.Session
 	lsn     pglogrepl.LSN
 }
 
@@ -81,7 +81,7 @@ type sessionEnd struct {
 // missed rows.
 type sessionEnds chan sessionEnd
 
-func (c sessionEnds) report(o origin, processedLSN pglogrepl.LSN) {
+func (c sessionEnds) report(o primary, processedLSN pglogrepl.LSN) {
 	select {
 	case c <- sessionEnd{session: o.acquisition(), lsn: processedLSN}:
 	default:

@@ -40,11 +40,11 @@ type simReceipt struct {
 	state   ledger.State
 	request ledger.Request
 
-	// placedBy is the walsender of the session that has placed the request.
-	placedBy uint32
+	// scheduledBy is the walsender of the session that has scheduled the request.
+	scheduledBy uint32
 }
 
-// isRequest reports whether a command has written the receipt, and it has yet to be placed.
+// isRequest reports whether a command has written the receipt, and it has yet to be scheduled.
 func (r *simReceipt) isRequest() bool {
 	return r.request.Reason != "" && r.Mark.Position == decode.Position{}
 }
@@ -72,8 +72,8 @@ func (db *simPostgres) commitLedger(l *simLedger) {
 	db.ledgerVersions = append(db.ledgerVersions, *l)
 }
 
-// owe commits a request, as a command does.
-func (db *simPostgres) owe(request ledger.Request, rows []simEvent) {
+// enqueue commits a request, as a command does.
+func (db *simPostgres) enqueue(request ledger.Request, rows []simEvent) {
 	if len(rows) == 0 {
 		return
 	}
@@ -81,7 +81,7 @@ func (db *simPostgres) owe(request ledger.Request, rows []simEvent) {
 	l := db.beginLedger()
 	request.AfterID = l.head().ID
 
-	r := simReceipt{state: ledger.Owed, request: request}
+	r := simReceipt{state: ledger.Queued, request: request}
 	for _, row := range rows {
 		r.Events = append(r.Events, ledger.Event{ID: row.id, Republished: string(request.Reason)})
 	}
@@ -140,7 +140,7 @@ func (l *simLedger) head() (head ledger.Head) {
 	for _, r := range l.receipts {
 		head.ID = max(head.ID, r.id)
 		head.Number = max(head.Number, r.Number)
-		head.IsOwing = head.IsOwing || r.state == ledger.Owed
+		head.HasQueued = head.HasQueued || r.state == ledger.Queued
 
 		if lsn := max(r.request.NotBefore, 1); r.isRequest() {
 			head.RequestLSN = min(cmp.Or(head.RequestLSN, lsn), lsn)
@@ -150,12 +150,12 @@ func (l *simLedger) head() (head ledger.Head) {
 	return head
 }
 
-// placed returns the owed receipts that have a position, in its order.
-func (l *simLedger) placed() []*simReceipt {
-	owed := slices.DeleteFunc(l.inState(ledger.Owed), (*simReceipt).isRequest)
-	slices.SortStableFunc(owed, func(a, b *simReceipt) int { return a.Mark.Position.Compare(b.Mark.Position) })
+// scheduled returns the queued receipts that have a position, in its order.
+func (l *simLedger) scheduled() []*simReceipt {
+	queued := slices.DeleteFunc(l.inState(ledger.Queued), (*simReceipt).isRequest)
+	slices.SortStableFunc(queued, func(a, b *simReceipt) int { return a.Mark.Position.Compare(b.Mark.Position) })
 
-	return owed
+	return queued
 }
 
 func (t simTables) readLedger(read func(*simLedger)) error {
@@ -201,7 +201,7 @@ func (t simTables) Head(context.Context) (head ledger.Head, err error) {
 	return head, err
 }
 
-func (t simTables) Acquire(_ context.Context, session ledger.SlotHold) error {
+func (t simTables) Acquire(_ context.Context, session ledger.Session) error {
 	return t.writeLedger(func(l *simLedger) error {
 		isTakenOver := t.postgres.slotHolder != nil && !t.postgres.isHeldBy(session.WalsenderPID)
 		if isTakenOver || session.Timeline != t.postgres.timeline {
@@ -217,7 +217,7 @@ func (t simTables) Acquire(_ context.Context, session ledger.SlotHold) error {
 }
 
 func (t simTables) Resume(
-	_ context.Context, session ledger.SlotHold, _ outboxtable.Fingerprint,
+	_ context.Context, session ledger.Session, _ outboxtable.Fingerprint,
 ) (resumption ledger.Resumption, err error) {
 	err = t.writeLedger(func(l *simLedger) error {
 		if session.Timeline != t.postgres.timeline {
@@ -239,7 +239,7 @@ func (t simTables) Resume(
 	return resumption, err
 }
 
-func (t simTables) EndSession(_ context.Context, session ledger.SlotHold, confirmedLSN pglogrepl.LSN) error {
+func (t simTables) EndSession(_ context.Context, session ledger.Session, confirmedLSN pglogrepl.LSN) error {
 	return t.writeLedger(func(l *simLedger) error {
 		if session.WalsenderPID != l.walsenderPID || session.Timeline != t.postgres.timeline {
 			return ledger.ErrConflict
@@ -281,9 +281,9 @@ func (t simTables) append(l *simLedger, r ledger.Receipt) error {
 	l.recordedLSN = max(l.recordedLSN, r.FinishedLSN)
 
 	l.receipts = slices.DeleteFunc(l.receipts, func(old simReceipt) bool {
-		isPlaced := old.state == ledger.Owed && !old.isRequest()
+		isScheduled := old.state == ledger.Queued && !old.isRequest()
 
-		isPassed := isPlaced && old.Mark.Position.Compare(r.Mark.Position) <= 0
+		isPassed := isScheduled && old.Mark.Position.Compare(r.Mark.Position) <= 0
 		if isPassed {
 			t.world.recordOvertaken(old)
 		}
@@ -297,14 +297,14 @@ func (t simTables) append(l *simLedger, r ledger.Receipt) error {
 	return nil
 }
 
-func (t simTables) AdoptStream(context.Context, ledger.Receipt, sink.StreamStatus, ledger.OldestEvent) (ledger.Receipt, error) {
+func (t simTables) ResumeInCopy(context.Context, ledger.Receipt, sink.StreamStatus, ledger.OldestEvent) (ledger.Receipt, error) {
 	panic("the simulated stream is never replaced")
 }
 
 func (t simTables) Rewind(_ context.Context, c ledger.Continuity, state ledger.State) error {
 	return t.writeLedger(func(l *simLedger) error {
 		for i, r := range l.receipts {
-			isRolledBack := c.Valid.Number < r.Number && r.Number <= c.Newest.Number
+			isRolledBack := c.LastIntact.Number < r.Number && r.Number <= c.Newest.Number
 			if r.state == ledger.Stored && isRolledBack {
 				l.receipts[i].state = state
 			}
@@ -340,9 +340,9 @@ func (t simTables) Recorded(context.Context, decode.Position, []string) (ids map
 	return ids, err
 }
 
-func (t simTables) LastOwed(context.Context) (last decode.Position, err error) {
+func (t simTables) LastQueued(context.Context) (last decode.Position, err error) {
 	err = t.readLedger(func(l *simLedger) {
-		for _, r := range l.placed() {
+		for _, r := range l.scheduled() {
 			last = r.Mark.Position
 		}
 	})
@@ -350,10 +350,10 @@ func (t simTables) LastOwed(context.Context) (last decode.Position, err error) {
 	return last, err
 }
 
-// OwedAfter returns the smallest possible page: the receipts that end at the next position.
-func (t simTables) OwedAfter(_ context.Context, after decode.Position) (page []ledger.Receipt, err error) {
+// QueuedAfter returns the smallest possible page: the receipts that end at the next position.
+func (t simTables) QueuedAfter(_ context.Context, after decode.Position) (page []ledger.Receipt, err error) {
 	err = t.readLedger(func(l *simLedger) {
-		for _, r := range l.placed() {
+		for _, r := range l.scheduled() {
 			fitsPage := len(page) == 0 || page[0].Mark.Position == r.Mark.Position
 			if fitsPage && r.Mark.Position.Compare(after) > 0 {
 				page = append(page, r.Receipt)
@@ -364,20 +364,20 @@ func (t simTables) OwedAfter(_ context.Context, after decode.Position) (page []l
 	return page, err
 }
 
-// Place reads the ledger once, and then uses one transaction per request.
-func (t simTables) Place(_ context.Context, session ledger.SlotHold, first decode.Position) (last decode.Position, err error) {
+// Schedule reads the ledger once, and then uses one transaction per request.
+func (t simTables) Schedule(_ context.Context, session ledger.Session, first decode.Position) (last decode.Position, err error) {
 	var before *simLedger
 	if err := t.readLedger(func(*simLedger) { before = t.postgres.beginLedger() }); err != nil {
 		return last, err
 	}
 
-	due := slices.DeleteFunc(before.inState(ledger.Owed), func(r *simReceipt) bool {
+	due := slices.DeleteFunc(before.inState(ledger.Queued), func(r *simReceipt) bool {
 		return !r.isRequest() || r.request.NotBefore > first.CommitLSN+1
 	})
 
 	others := slices.DeleteFunc(slices.Clone(due), (*simReceipt).isRelease)
 	if len(due) > 0 && len(others) == 0 {
-		return t.placeRelease(session, due, first)
+		return t.scheduleRelease(session, due, first)
 	}
 
 	next := first
@@ -390,7 +390,7 @@ func (t simTables) Place(_ context.Context, session ledger.SlotHold, first decod
 			next.Ordinal++
 		}
 
-		if err := t.writeLedger(func(l *simLedger) error { return t.storePlacement(l, session, request.id, events) }); err != nil {
+		if err := t.writeLedger(func(l *simLedger) error { return t.storeSchedule(l, session, request.id, events) }); err != nil {
 			return decode.Position{}, err
 		}
 	}
@@ -415,7 +415,7 @@ func (l *simLedger) unserved(request *simReceipt, afterID int64, timeline uint32
 	return slices.DeleteFunc(slices.Clone(request.Events), func(e ledger.Event) bool { return served[e.ID] })
 }
 
-func (t simTables) storePlacement(l *simLedger, session ledger.SlotHold, id int64, events []ledger.Event) error {
+func (t simTables) storeSchedule(l *simLedger, session ledger.Session, id int64, events []ledger.Event) error {
 	if !t.postgres.isHeldBy(session.WalsenderPID) || session.Timeline != t.postgres.timeline {
 		return ledger.ErrConflict
 	}
@@ -428,7 +428,7 @@ func (t simTables) storePlacement(l *simLedger, session ledger.SlotHold, id int6
 	}
 
 	l.receipts[i].Events = events
-	l.receipts[i].placedBy = session.WalsenderPID
+	l.receipts[i].scheduledBy = session.WalsenderPID
 	l.receipts[i].Mark.Position = events[len(events)-1].Position
 
 	t.world.log.Debug("placed", "first", events[0].Position, "events", len(events), "end_lsn", t.postgres.endLSN)

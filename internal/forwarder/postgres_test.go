@@ -289,7 +289,7 @@ func (db *simPostgres) recreateSlot() {
 	db.staleLSN = db.confirmedLSN
 	db.confirmedLSN = db.endLSN
 	db.persistedLSN = db.endLSN
-	db.world.recordGap(ledger.Stored, ledger.Owed)
+	db.world.recordGap(ledger.Stored, ledger.Queued)
 }
 
 // promote fails over to a standby server that may be missing the last transactions.
@@ -334,7 +334,7 @@ func (db *simPostgres) promoteAt(replicatedLSN pglogrepl.LSN) {
 	db.persistedLSN = db.confirmedLSN
 	db.discardLostCommits()
 
-	// An owed event is passed over if the stream has later ones, and its dead letter or incident is lost.
+	// A queued event is passed over if the stream has later ones, and its dead letter or incident is lost.
 	db.world.recordGap(ledger.Stored)
 	db.world.log.Debug("promoted", "switch_lsn", db.endLSN, "confirmed_lsn", db.confirmedLSN)
 
@@ -363,11 +363,11 @@ func (db *simPostgres) discardLostCommits() {
 	kept := slices.DeleteFunc(slices.Clone(versions), func(l simLedger) bool { return l.endLSN > db.endLSN })
 	db.ledgerVersions = kept
 
-	// The next leader knows nothing of the placements that are lost.
-	stillKnown := db.ledger().events(ledger.Stored, ledger.Owed)
+	// The next leader does not know that the lost requests were scheduled.
+	stillKnown := db.ledger().events(ledger.Stored, ledger.Queued)
 
 	for _, lost := range versions[len(kept):] {
-		for _, event := range lost.events(ledger.Owed) {
+		for _, event := range lost.events(ledger.Queued) {
 			if event.Position.IsBetweenCommits() && !slices.Contains(stillKnown, event) {
 				db.world.abandoned[event.Position] = true
 			}

@@ -36,8 +36,8 @@ func markAt(systemID string, lsn pglogrepl.LSN) highWaterMark {
 	return highWaterMark{Mark: checkpoint.Mark{SystemID: systemID, Position: positionAt(lsn)}, localSystemID: localCluster}
 }
 
-func localOrigin() origin {
-	return origin{
+func localPrimary() primary {
+	return primary{
 		Server:    replication.Server{SystemID: localCluster, Timeline: 1, WALEndLSN: 1000},
 		timelines: decode.Timelines{Current: 1},
 		outbox:    definition.Outbox{Source: "shop"},
@@ -122,7 +122,7 @@ func TestScanCountsRemovedMessages(t *testing.T) {
 	for lastSequence, wantLastRemoved := range map[uint64]bool{60: false, 61: true} {
 		var got []removals
 
-		scan := messageScan{reader: reader, origin: localOrigin(), firstSequence: 51, lastSequence: lastSequence}
+		scan := messageScan{reader: reader, primary: localPrimary(), firstSequence: 51, lastSequence: lastSequence}
 
 		isLastRemoved, err := scan.run(t.Context(), func(page []storedMessage) error {
 			for _, m := range page {
@@ -300,7 +300,7 @@ type receiptStore struct {
 	receipts []checkpoint.Receipt
 }
 
-func (*receiptStore) Server() replication.Server { return localOrigin().Server }
+func (*receiptStore) Server() replication.Server { return localPrimary().Server }
 
 func (s *receiptStore) Append(_ context.Context, r checkpoint.Receipt) error {
 	s.receipts = append(s.receipts, r)

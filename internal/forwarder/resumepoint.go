@@ -61,7 +61,7 @@ func (s *session) findResumePoint(ctx context.Context) (point resumePoint, err e
 		return resumePoint{}, err
 	}
 
-	if point.earlier.lastQueued, err = s.ledger.LastOwed(ctx); err != nil {
+	if point.earlier.lastQueued, err = s.ledger.LastQueued(ctx); err != nil {
 		return resumePoint{}, err
 	}
 
@@ -73,7 +73,7 @@ func (s *session) findResumePoint(ctx context.Context) (point resumePoint, err e
 	point.earlier.deadLetters = deadLetters
 	point.earlier.deadLetterLSN = storedLSN
 
-	if s.origin.slotPredatesPromotion() {
+	if s.primary.slotPredatesPromotion() {
 		point.earlier.supersededLSN = point.RecordedLSN
 	}
 
@@ -95,19 +95,19 @@ func (s *session) recordSessionStart(ctx context.Context) (ledger.Resumption, er
 		return ledger.Resumption{}, err
 	}
 
-	if err := s.ledger.Acquire(ctx, s.origin.acquisition()); err != nil {
+	if err := s.ledger.Acquire(ctx, s.primary.acquisition()); err != nil {
 		return ledger.Resumption{}, err
 	}
 
 	s.isRecorded = true
 
-	return s.ledger.Resume(ctx, s.origin.acquisition(), s.fingerprint)
+	return s.ledger.Resume(ctx, s.primary.acquisition(), s.fingerprint)
 }
 
 // rewindToStream returns the newest receipt that agrees with the stream. If the stream has been
 // rolled back, it queues the events of the lost messages before their sequences can be reused.
 func (s *session) rewindToStream(ctx context.Context) (checkpoint.Receipt, error) {
-	continuity, err := ledger.CheckContinuityOnTimeline(ctx, s.ledger, s.stream, s.origin.Timeline)
+	continuity, err := ledger.CheckContinuityOnTimeline(ctx, s.ledger, s.stream, s.primary.Timeline)
 	if err != nil {
 		return checkpoint.Receipt{}, err
 	}
@@ -117,7 +117,7 @@ func (s *session) rewindToStream(ctx context.Context) (checkpoint.Receipt, error
 	}
 
 	if continuity.Outcome == ledger.Intact {
-		return s.adoptStream(ctx, continuity.Newest, continuity.Stream)
+		return s.resumeInCopy(ctx, continuity.Newest, continuity.Stream)
 	}
 
 	// The new messages must be distinguishable from the lost ones by their times. NATS has usually been down for
@@ -127,7 +127,7 @@ func (s *session) rewindToStream(ctx context.Context) (checkpoint.Receipt, error
 		return checkpoint.Receipt{}, ctx.Err()
 	}
 
-	if err := s.ledger.Rewind(ctx, continuity, ledger.Owed); err != nil {
+	if err := s.ledger.Rewind(ctx, continuity, ledger.Queued); err != nil {
 		return checkpoint.Receipt{}, err
 	}
 
@@ -137,31 +137,31 @@ func (s *session) rewindToStream(ctx context.Context) (checkpoint.Receipt, error
 		"last_sequence", continuity.Stream.LastSequence,
 		"effect", "the missing events are republished from the table before newer ones")
 
-	return s.adoptStream(ctx, continuity.Rewound(ledger.Owed), continuity.Stream)
+	return s.resumeInCopy(ctx, continuity.Rewound(ledger.Queued), continuity.Stream)
 }
 
 // loadDeadLetters returns the dead letters of all events that may arrive again.
 func (s *session) loadDeadLetters(
 	ctx context.Context, mark checkpoint.Mark, lastQueued decode.Position,
 ) (map[decode.Position]bool, pglogrepl.LSN, error) {
-	fromLSN := s.origin.ConfirmedLSN
+	fromLSN := s.primary.ConfirmedLSN
 
 	// Queued events can precede the slot, but not the mark. If the mark is from a former cluster, its local
 	// position is zero, and all dead letters are loaded.
 	if lastQueued != nothingQueued {
-		fromLSN = min(fromLSN, mark.PositionIn(s.origin.SystemID).CommitLSN, lastQueued.CommitLSN)
+		fromLSN = min(fromLSN, mark.PositionIn(s.primary.SystemID).CommitLSN, lastQueued.CommitLSN)
 	}
 
-	return s.deadLetters.loadDeadLetters(ctx, s.origin.source(), fromLSN)
+	return s.deadLetters.loadDeadLetters(ctx, s.primary.source(), fromLSN)
 }
 
-// adoptStream prepares a session for a stream that has been restored from a backup, or copied. It returns
+// resumeInCopy prepares a session for a stream that has been restored from a backup, or copied. It returns
 // the receipt from which the publisher continues, which is newest if the stream has not been replaced.
 //
 // Say that the events A, B and C are queued for a refill. An operator then supplies a copy of the stream
 // that has only A and C. The publisher resumes after C, and never sends B. If B still has a row, the audit
 // finds it. If the row is gone, this is the last chance to notice the loss.
-func (s *session) adoptStream(ctx context.Context, newest checkpoint.Receipt, status sink.StreamStatus) (checkpoint.Receipt, error) {
+func (s *session) resumeInCopy(ctx context.Context, newest checkpoint.Receipt, status sink.StreamStatus) (checkpoint.Receipt, error) {
 	if newest.Mark.IsOfStream(status.CreatedAt) || !status.RemovesOnlyOldest() {
 		return newest, nil
 	}
@@ -182,7 +182,7 @@ func (s *session) adoptStream(ctx context.Context, newest checkpoint.Receipt, st
 		return checkpoint.Receipt{}, err
 	}
 
-	return s.ledger.AdoptStream(ctx, newest, status, oldest)
+	return s.ledger.ResumeInCopy(ctx, newest, status, oldest)
 }
 
 // recordLossesBeforeFailover examines the queued events that a leader has passed before a failover, without
@@ -191,22 +191,22 @@ func (s *session) adoptStream(ctx context.Context, newest checkpoint.Receipt, st
 // The stream has later messages, so this session's first receipt removes those events from the queue. If an event
 // still has its row, the audit finds it. If the row is gone, this is the last chance to notice the loss.
 func (s *session) recordLossesBeforeFailover(ctx context.Context, point resumePoint) error {
-	hasHadFailover := s.origin.Timeline > 1
+	hasHadFailover := s.primary.Timeline > 1
 	if !hasHadFailover || point.earlier.lastQueued == nothingQueued {
 		return nil
 	}
 
 	mark := point.newest.Mark
-	markPosition := mark.PositionIn(s.origin.SystemID)
+	markPosition := mark.PositionIn(s.primary.SystemID)
 
-	page, err := s.ledger.OwedAfter(ctx, markPosition)
+	page, err := s.ledger.QueuedAfter(ctx, markPosition)
 	if err != nil {
 		return err
 	}
 
 	// The queue is in order, so its first event shows whether any is from before the failover.
 	queued := eventsAfter(page, markPosition)
-	if len(queued) == 0 || !s.origin.predatesFailover(queued[0].Position) {
+	if len(queued) == 0 || !s.primary.predatesFailover(queued[0].Position) {
 		return nil
 	}
 
@@ -232,11 +232,11 @@ func (s *session) recordLossesBeforeFailover(ctx context.Context, point resumePo
 		hasDeadLetter := isReleased || point.earlier.deadLetters[position]
 
 		// The publisher deals with the events that the slot sends again.
-		firstResentLSN := max(s.origin.ConfirmedLSN, point.earlier.supersededLSN)
+		firstResentLSN := max(s.primary.ConfirmedLSN, point.earlier.supersededLSN)
 		isResent := !position.IsBetweenCommits() && position.CommitLSN >= firstResentLSN
 
 		isAccountedFor := hasDeadLetter || isResent || event.isPruned
-		if s.origin.predatesFailover(position) && !isAccountedFor {
+		if s.primary.predatesFailover(position) && !isAccountedFor {
 			inDoubt = append(inDoubt, event)
 		}
 	}
@@ -247,7 +247,7 @@ func (s *session) recordLossesBeforeFailover(ctx context.Context, point resumePo
 // findQueuedWithoutMessage returns the queued events that the publisher is going to skip, although no message from
 // firstSequence to lastSequence has their ID. It ignores the events up to the position after.
 func (s *session) findQueuedWithoutMessage(ctx context.Context, after decode.Position, firstSequence, lastSequence uint64) ([]queuedEvent, error) {
-	page, err := s.ledger.OwedAfter(ctx, after)
+	page, err := s.ledger.QueuedAfter(ctx, after)
 	if err != nil || len(page) == 0 {
 		return nil, err
 	}
@@ -263,7 +263,7 @@ func (s *session) findQueuedWithoutMessage(ctx context.Context, after decode.Pos
 			present.Add(m.EventID)
 		}
 
-		if m.Source == s.origin.source() {
+		if m.Source == s.primary.source() {
 			last, _ = decode.ParsePosition(m.Position) // The session fails later if it is invalid.
 		}
 
@@ -279,7 +279,7 @@ func (s *session) findQueuedWithoutMessage(ctx context.Context, after decode.Pos
 		}
 
 		after = page[len(page)-1].Mark.Position
-		page, err = s.ledger.OwedAfter(ctx, after)
+		page, err = s.ledger.QueuedAfter(ctx, after)
 	}
 
 	return absent, err

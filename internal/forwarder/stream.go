@@ -92,13 +92,13 @@ func (s *trackedStream) reconnected() <-chan struct{} {
 	return s.conn.Changed()
 }
 
-// applyCheck adopts the server and the configuration that a check has found.
+// applyCheck records the server and the configuration that a check has found.
 func (s *trackedStream) applyCheck(check streamCheck) {
 	s.server = check.server
 	s.duplicateWindow = check.status.DuplicateWindow
 }
 
-// applyEnd adopts the end of a stream that has been read back; see [streamEnd.applyStatus].
+// applyEnd records the end of a stream that has been read back; see [streamEnd.applyStatus].
 func (s *trackedStream) applyEnd(status sink.StreamStatus, markSequence uint64, isLastRemoved bool) {
 	s.end.applyStatus(status, markSequence, isLastRemoved)
 }
@@ -190,7 +190,7 @@ func (e *streamEnd) applyAck(ack sink.Ack) {
 	e.sequence = ack.Sequence
 }
 
-// applyStatus adopts the end that the stream reports. markSequence is the sequence of this outbox's
+// applyStatus records the end that the stream reports. markSequence is the sequence of this outbox's
 // newest message, and must be up to date. isLastRemoved means that the message with the last sequence is
 // gone.
 func (e *streamEnd) applyStatus(status sink.StreamStatus, markSequence uint64, isLastRemoved bool) {

@@ -26,7 +26,7 @@ type sqlOutboxTable struct {
 }
 
 const (
-	// auditTimeout is long because an audit, or the adoption of a table, may read every row.
+	// auditTimeout is long because an audit, or the switch to a new table, may read every row.
 	auditTimeout = 6 * time.Hour
 
 	// minWriteBytesPerSecond extends the timeout for storing large dead letters.
@@ -77,12 +77,12 @@ func (t *sqlOutboxTable) findRows(ctx context.Context, eventIDs []string) (map[s
 	})
 }
 
-func (t *sqlOutboxTable) adopt(ctx context.Context) error {
+func (t *sqlOutboxTable) switchTable(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, auditTimeout)
 	defer cancel()
 
 	return t.db.Dedicated(ctx, func(conn *pg.Conn) error {
-		return reconcile.AdoptTable(ctx, conn, *t.outbox, t.log)
+		return reconcile.SwitchTable(ctx, conn, *t.outbox, t.log)
 	})
 }
 

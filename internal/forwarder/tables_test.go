@@ -69,7 +69,7 @@ func (t simTables) findRows(_ context.Context, eventIDs []string) (map[string]bo
 	})
 }
 
-func (simTables) adopt(context.Context) error {
+func (simTables) switchTable(context.Context) error {
 	return errors.ErrUnsupported
 }
 
@@ -107,7 +107,7 @@ func (t simTables) audit(context.Context) (reconcile.AuditResult, error) {
 	return result, err
 }
 
-// recoverGap requests the rows that the slot has passed and that are not settled, and returns their number.
+// recoverGap requests the rows that the slot has passed and that are not accounted for, and returns their number.
 // It ignores those that no fault explains, so that it cannot make up for a bug.
 func (w *world) recoverGap() int64 {
 	if len(w.inGap) == 0 {
@@ -115,7 +115,7 @@ func (w *world) recoverGap() int64 {
 	}
 
 	db := w.postgres
-	hasReceipt := db.ledger().eventIDs(ledger.Stored, ledger.Owed, ledger.Skipped)
+	hasReceipt := db.ledger().eventIDs(ledger.Stored, ledger.Queued, ledger.Skipped)
 
 	var gap []simEvent
 
@@ -125,9 +125,9 @@ func (w *world) recoverGap() int64 {
 		}
 
 		isPassed := e.position.CommitLSN < db.confirmedLSN
-		isSettled := hasReceipt[e.id] || db.hasOpenDeadLetter(e)
+		isAccountedFor := hasReceipt[e.id] || db.hasOpenDeadLetter(e)
 
-		if isPassed && !isSettled && !db.isDeleted(e) {
+		if isPassed && !isAccountedFor && !db.isDeleted(e) {
 			gap = append(gap, e)
 			delete(w.inGap, e.name)
 		}
@@ -140,7 +140,7 @@ func (w *world) recoverGap() int64 {
 		db.commitLedger(l)
 	}
 
-	db.owe(ledger.Request{Reason: ledger.ReasonRecover}, gap)
+	db.enqueue(ledger.Request{Reason: ledger.ReasonRecover}, gap)
 
 	return int64(len(gap))
 }
@@ -159,7 +159,7 @@ func (w *world) replay() {
 		}
 	}
 
-	db.owe(ledger.Request{Reason: ledger.ReasonReplay, NotBefore: db.endLSN}, rows)
+	db.enqueue(ledger.Request{Reason: ledger.ReasonReplay, NotBefore: db.endLSN}, rows)
 
 	for _, e := range rows {
 		db.replays[e.name] = db.endLSN

@@ -32,14 +32,14 @@ func (w *world) hasLateMessageAt(position decode.Position) bool {
 	return slices.ContainsFunc(w.lateMessages, func(m lateMessage) bool { return m.position == position })
 }
 
-// recordOvertaken is called with each placed receipt that the high-water mark has passed.
+// recordOvertaken is called with each scheduled receipt that the high-water mark has passed.
 //
-// This is a documented limit. A recovery is placed ahead of the slot's events, which a former leader may still be
+// This is a documented limit. A recovery is scheduled ahead of the slot's events, which a former leader may still be
 // sending. If the message of such an event arrives first, the rows are a gap again, and the audit reports them.
 // TestAuditFindsRowsOfAnOvertakenRecovery in package reconcile shows that for the real audit.
 func (w *world) recordOvertaken(r simReceipt) {
 	isOvertaken := slices.ContainsFunc(w.lateMessages, func(m lateMessage) bool {
-		wasUnforeseen := m.sentBy < r.placedBy && r.placedBy <= m.storedDuring
+		wasUnforeseen := m.sentBy < r.scheduledBy && r.scheduledBy <= m.storedDuring
 
 		return wasUnforeseen && m.position.Compare(r.Mark.Position) > 0
 	})
@@ -48,7 +48,7 @@ func (w *world) recordOvertaken(r simReceipt) {
 	}
 
 	for e := range w.postgres.events {
-		if slices.ContainsFunc(r.Events, func(owed ledger.Event) bool { return owed.ID == e.id }) {
+		if slices.ContainsFunc(r.Events, func(queued ledger.Event) bool { return queued.ID == e.id }) {
 			w.inGap[e.name] = true
 		}
 	}

@@ -97,9 +97,9 @@ func (f *Forwarder) watchStandbys(ctx context.Context, server replication.Server
 	defer cancel()
 
 	wait := !f.cfg.DisableStandbyWait
-	primary := primaryServer{reader: f.standbys, server: server, applicationName: ApplicationName(f.cfg.Slot), wait: wait}
+	watch := standbyWatch{reader: f.standbys, server: server, applicationName: ApplicationName(f.cfg.Slot), wait: wait}
 
-	standbys, err := checkpoint.WatchStandbys(ctx, primary, wait)
+	standbys, err := checkpoint.WatchStandbys(ctx, watch, wait)
 	if err != nil {
 		return nil, err
 	}
@@ -107,8 +107,8 @@ func (f *Forwarder) watchStandbys(ctx context.Context, server replication.Server
 	return standbys, standbys.State().Err
 }
 
-// primaryServer implements [checkpoint.Primary].
-type primaryServer struct {
+// standbyWatch implements [checkpoint.Primary].
+type standbyWatch struct {
 	reader standbyReader
 	server replication.Server
 
@@ -117,7 +117,7 @@ type primaryServer struct {
 	wait            bool
 }
 
-func (p primaryServer) ReadStandbys(ctx context.Context) (checkpoint.StandbyState, error) {
+func (p standbyWatch) ReadStandbys(ctx context.Context) (checkpoint.StandbyState, error) {
 	standbys, err := p.reader.readStandbys(ctx, p.server)
 	if err != nil {
 		return checkpoint.StandbyState{}, err
@@ -138,6 +138,6 @@ func (p primaryServer) ReadStandbys(ctx context.Context) (checkpoint.StandbyStat
 	}, nil
 }
 
-func (p primaryServer) IsShuttingDown(ctx context.Context) bool {
+func (p standbyWatch) IsShuttingDown(ctx context.Context) bool {
 	return p.reader.isShuttingDown(ctx, p.server)
 }

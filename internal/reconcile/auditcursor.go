@@ -115,7 +115,7 @@ func proposeCursor(ctx context.Context, base baseline, key outboxtable.Key) (pro
 // is still in the slot or queued for the leader, because a later pass has to verify that row's
 // delivery.
 func (p pass) mayAdvanceTo(next *ledger.AuditCursor, counts eventCounts) bool {
-	isDecided := !p.gap.hasPending && !p.gap.base.head.IsOwing && counts.owed == 0
+	isDecided := !p.gap.hasPending && !p.gap.base.head.HasQueued && counts.queued == 0
 	if next == nil || !isDecided || p.rows < minCursorAdvance {
 		return false
 	}

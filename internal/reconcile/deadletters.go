@@ -15,10 +15,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// Retry has the leader attempt dead letters again, and waits for the outcome. A dead letter is an
-// event that could not be published, for example because it was too large. Later events of its
-// aggregate are held back until it is delivered, or given up with [Discard]. Reaching the timeout is
-// no error, and leaves the events queued.
+// Retry has the leader attempt dead letters again, and waits for the outcome. Reaching the timeout is no
+// error, and leaves the events queued.
 //
 // The leader uses an event's current row if there is one, and otherwise the copy in the dead letter.
 // Retry fails and changes nothing if neither has the payload, or if the slot is not usable. An event
@@ -43,7 +41,7 @@ func Retry(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, opts Re
 			return err
 		}
 
-		return ledger.New(tx, outbox).Owed.RequestRelease(ctx)
+		return ledger.New(tx, outbox).Queue.RequestRelease(ctx)
 	})
 	if err != nil {
 		return RetryResult{}, err
@@ -90,7 +88,7 @@ func awaitRetries(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 	isLeaderDone, err := poll(ctx, timeout, slotPollInterval, func() (bool, error) {
 		head, err := ledger.New(conn, outbox).Log.Head(ctx)
 
-		return !head.IsOwing, err
+		return !head.HasQueued, err
 	})
 	if err != nil {
 		return RetryResult{}, err
@@ -143,7 +141,7 @@ func Discard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selec
 			return err
 		}
 
-		return receipts.Owed.RequestRelease(ctx)
+		return receipts.Queue.RequestRelease(ctx)
 	})
 	if err != nil {
 		return 0, err

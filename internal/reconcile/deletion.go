@@ -27,7 +27,7 @@ func (b baseline) detectAndRecordDeletions(ctx context.Context) (isConclusive bo
 	}
 
 	// A commit that waits for a synchronous standby is published, but its rows are invisible until it has ended.
-	// A table that has been replaced has no such commit left, and cannot be checked later; see [AdoptTable].
+	// A table that has been replaced has no such commit left, and cannot be checked later; see [SwitchTable].
 	if !b.hasFormerTable() {
 		hasEnded, err := b.waitForCurrentWriters(ctx, writerTimeout)
 		if err != nil || !hasEnded {

@@ -1,12 +1,12 @@
 // Package reconcile compares the outbox table with the ledger, the slot and the stream, and has the
 // leader publish what is missing.
 //
-// [Auditor] and [Wait] detect a gap: rows that are not settled and that the slot will not deliver.
+// [Auditor] and [Wait] detect a gap: rows that are not accounted for and that the slot will not deliver.
 // [Recover] closes it, and [CreateSlot] keeps a new slot from leaving one. [Verify] also reads the
 // stream, so it finds messages that were deleted after delivery. [Replay] and [Retry] repeat selected
 // events, and [Backfill] decides which of the rows that predate the outbox are published at all.
 //
-// Nothing here publishes, reads a payload or blocks a producer. Commands name event IDs in owed receipts,
+// Nothing here publishes, reads a payload or blocks a producer. Commands name event IDs in queued receipts,
 // and the leader reads the rows.
 //
 // # A comparison
@@ -57,7 +57,7 @@
 //
 //	identity.go    recognizes a restored database, from what identity_read.go collects
 //	restored.go    puts it back into service; reusedids.go covers the restores that go unrecognized
-//	replaced.go    adopts a table that has replaced the former one
+//	replaced.go    switches to a table that has replaced the former one
 //
 // replay.go and deadletters.go need no comparison, and write through request.go. join.go runs the
 // statements that may take minutes.

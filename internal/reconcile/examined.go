@@ -64,7 +64,7 @@ func (e examined) narrowToGap(ctx context.Context) (missingRows, error) {
 	}
 
 	// The leader has written more receipts while the slot was examined.
-	if err := e.ruleOutSettledSince(ctx); err != nil {
+	if err := e.ruleOutAccountedForSince(ctx); err != nil {
 		return missingRows{}, err
 	}
 	if e.candidates.count(reported) > 0 {
@@ -88,7 +88,7 @@ func (e examined) narrowToGap(ctx context.Context) (missingRows, error) {
 	// So far, only the receipts after scope.afterID have been searched. That is a guess: a row that
 	// is dated next year stays after the audit's cursor, while its receipt falls behind. So the
 	// candidates that are left, usually none, are checked against all receipts.
-	_, err := e.candidates.ruleOut(ctx, e.ledger.Events.Settled(ledger.FromStart), found, deleted)
+	_, err := e.candidates.ruleOut(ctx, e.ledger.Events.AccountedFor(ledger.FromStart), found, deleted)
 
 	return gap, err
 }
@@ -111,7 +111,7 @@ const markDeletedSQL = `
 
 // findGap takes all the steps from a baseline to a gap, for a command that also copes with an unusable slot.
 func (b baseline) findGap(ctx context.Context, rows scope, stream ledger.Stream) (missingRows, error) {
-	selected, err := b.selectUnsettled(ctx, rows)
+	selected, err := b.selectUnaccounted(ctx, rows)
 	if err != nil {
 		return missingRows{}, err
 	}

@@ -93,7 +93,7 @@ func (id *identity) addStreamEvidence(ctx context.Context, reader ledger.Stream,
 	id.continuity = c
 
 	localSystemID := id.server.SystemIdentifier
-	mark := c.Valid.Mark
+	mark := c.LastIntact.Mark
 
 	if mark.Sequence > 0 && mark.SystemID != localSystemID {
 		id.otherSystemID = mark.SystemID
@@ -133,7 +133,7 @@ func (id *identity) eventAfterMark(m *stream.MessageInfo) (_ ledger.Event, isAft
 		return ledger.Event{}, false
 	}
 
-	mark := id.continuity.Valid.Mark
+	mark := id.continuity.LastIntact.Mark
 	isAtOrBeforeMark := mark.SystemID == m.SystemID() && position.Compare(mark.Position) <= 0
 
 	return ledger.Event{ID: m.EventID, Position: position}, !isAtOrBeforeMark
@@ -186,5 +186,5 @@ func isUnrecordedAndReissuable(ctx context.Context, conn *pg.Conn, outbox defini
 	// A running leader may have recorded them just now.
 	newest, err := ledger.New(conn, outbox).Log.Latest(ctx, ledger.AnyNumber)
 
-	return newest.Number > 0 && newest.Number == c.Valid.Number, err
+	return newest.Number > 0 && newest.Number == c.LastIntact.Number, err
 }

@@ -34,7 +34,7 @@ func (b baseline) noGap(rows scope) missingRows {
 
 // eventCounts counts the events of a decision.
 type eventCounts struct {
-	owed    int64 // queued for the leader to publish
+	queued  int64 // queued for the leader to publish
 	skipped int64 // never to be published
 	gap     int64 // left to an operator
 	lost    int64 // deleted from the table without having been published
@@ -43,7 +43,7 @@ type eventCounts struct {
 // countEvents returns what recording a decision would do.
 func (m missingRows) countEvents(decided decision) eventCounts {
 	return eventCounts{
-		owed:    m.candidates.count(decided.publish...),
+		queued:  m.candidates.count(decided.publish...),
 		skipped: m.candidates.count(decided.skip...) + m.candidates.count(decided.accept...),
 		gap:     m.candidates.count(decided.report...),
 		lost:    m.candidates.count(deleted),
@@ -63,9 +63,9 @@ func (m missingRows) changesLedger(decided decision) bool {
 func (m missingRows) commit(ctx context.Context, decided decision, finish func() error) (eventCounts, error) {
 	// The transaction covers every use of the connection.
 	err := pgx.BeginFunc(ctx, m.conn, func(pgx.Tx) error {
-		// Adoption empties the skipped receipts, so it has to precede those that the decision writes.
+		// Switching the table empties the skipped receipts, so it has to precede those that the decision writes.
 		if m.base.hasFormerTable() {
-			if err := m.adoptTable(ctx); err != nil {
+			if err := m.switchTable(ctx); err != nil {
 				return err
 			}
 		}
@@ -127,7 +127,7 @@ func (m missingRows) record(ctx context.Context, decided decision) error {
 // queue writes the requests for the rows that a decision publishes.
 func (m missingRows) queue(ctx context.Context, decided decision) error {
 	if len(decided.ranges) == 0 {
-		_, err := m.ledger.Owed.Owe(ctx, decided.request, m.candidates.ids(decided.publish...))
+		_, err := m.ledger.Queue.Enqueue(ctx, decided.request, m.candidates.ids(decided.publish...))
 
 		return err
 	}
@@ -141,7 +141,7 @@ func (m missingRows) queue(ctx context.Context, decided decision) error {
 		request := decided.request
 		request.NotBefore = current.NotBefore
 
-		if _, err := m.ledger.Owed.Owe(ctx, request, m.candidates.idsInRange(current.First, end, decided.publish...)); err != nil {
+		if _, err := m.ledger.Queue.Enqueue(ctx, request, m.candidates.idsInRange(current.First, end, decided.publish...)); err != nil {
 			return err
 		}
 	}

@@ -14,9 +14,8 @@ type Inversion struct {
 	Sequences []uint64 `json:"sequences"`
 }
 
-// orderChecker finds messages that are out of commit order while the stream is read. Each message has
-// a position, which is essentially the LSN of its commit. The positions of one source must rise from
-// message to message: in 104, 120, 112, the last is an inversion.
+// orderChecker finds messages that are out of commit order while the stream is read. The positions of one
+// source must rise from message to message: in 104, 120, 112, the last is an inversion.
 type orderChecker struct {
 	// highest is the message with the highest position so far, by source.
 	highest map[string]ledger.Mark

@@ -33,23 +33,23 @@ func runPass(ctx context.Context, base baseline, access slotAccess) (p pass, err
 		}
 	}
 
-	var isSettled bool
-	if p.rows, isSettled, err = probe(ctx, base, rows); err != nil {
+	var isAccountedFor bool
+	if p.rows, isAccountedFor, err = probe(ctx, base, rows); err != nil {
 		return pass{}, err
 	}
 
-	if isSettled {
+	if isAccountedFor {
 		p.gap = base.noGap(rows)
 
 		return p, nil
 	}
 
-	selected, err := base.selectUnsettled(ctx, rows)
+	selected, err := base.selectUnaccounted(ctx, rows)
 	if err != nil {
 		return pass{}, err
 	}
 
-	// The rows of the reported gap stay in it until they are settled, whatever the slot holds. If there are no
+	// The rows of the reported gap stay in it until they are accounted for, whatever the slot holds. If there are no
 	// others, the barrier would only write WAL on an idle server.
 	examinedRows := selected.skipSlotExamination()
 
@@ -72,10 +72,10 @@ const (
 	anyRowSQL    = `SELECT` + rowsSQL + ` LIMIT 1`
 )
 
-// probe counts the rows of a scope, and reports whether they are all known to be settled: recorded in
+// probe counts the rows of a scope, and reports whether they are all known to be accounted for: recorded in
 // the ledger or among the dead letters. It is a read-only shortcut. The full comparison creates a
 // temporary table, and so writes WAL on an idle server.
-func probe(ctx context.Context, base baseline, rows scope) (count int64, isSettled bool, err error) {
+func probe(ctx context.Context, base baseline, rows scope) (count int64, isAccountedFor bool, err error) {
 	if err := rows.configurePlanner(ctx, base.conn); err != nil {
 		return 0, false, err
 	}
@@ -89,14 +89,14 @@ func probe(ctx context.Context, base baseline, rows scope) (count int64, isSettl
 		return count, false, nil
 	}
 
-	statement := base.table.SQL(anyRowSQL, "{scope}", rows.condition, "{excluded}", string(base.ledger.Events.Settled(rows.afterID)))
+	statement := base.table.SQL(anyRowSQL, "{scope}", rows.condition, "{excluded}", string(base.ledger.Events.AccountedFor(rows.afterID)))
 
-	unsettled, err := join(ctx, base.conn, statement, rows.args)
+	unaccounted, err := join(ctx, base.conn, statement, rows.args)
 	if err != nil {
 		return 0, false, fmt.Errorf("compare event IDs: %w", err)
 	}
 
-	return count, unsettled == 0, nil
+	return count, unaccounted == 0, nil
 }
 
 // commit records a decision and the new state of the outbox. hasUnnamedLoss reports that it has opened

@@ -56,13 +56,13 @@ func (a *Auditor) RecoverRecent(ctx context.Context, conn *pg.Conn, outbox defin
 	decided.ranges = ranges
 
 	// Anything but publishing, such as reporting a gap, is left to the audit.
-	if gap.countEvents(decided).owed == 0 {
+	if gap.countEvents(decided).queued == 0 {
 		return 0, nil
 	}
 
 	counts, err := gap.commitExclusive(ctx, decided, gap.base.state.Stage)
 
-	return counts.owed, err
+	return counts.queued, err
 }
 
 // errNeedsOperator means that no search was made, because the leader could not act on the result.
@@ -89,7 +89,7 @@ func searchRecentRows(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 		return examined{}, nil, err
 	}
 
-	selected, err := base.selectUnsettled(ctx, recent)
+	selected, err := base.selectUnaccounted(ctx, recent)
 	if err != nil {
 		return examined{}, nil, err
 	}

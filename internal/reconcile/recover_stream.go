@@ -34,7 +34,7 @@ func recoverStream(ctx context.Context, base baseline, stream ledger.Stream, dry
 		continuity.Outcome = ledger.RolledBack
 	}
 
-	return count, base.ledger.Log.Rewind(ctx, continuity, ledger.Owed)
+	return count, base.ledger.Log.Rewind(ctx, continuity, ledger.Queued)
 }
 
 // countRefill counts the events that a refill of the stream publishes. It leaves out events whose rows

@@ -82,7 +82,7 @@ func raiseMark(ctx context.Context, w *workspace, lsn pglogrepl.LSN) error {
 	}
 
 	// No commit has an odd LSN, so those are used for positions that the slot never sends. If the new
-	// slot begins at 104, the request for the rows before it is placed at 103. The mark has to stay
+	// slot begins at 104, the request for the rows before it is scheduled at 103. The mark has to stay
 	// below that, or they would count as already stored, so it gets the odd LSN before: 101.
 	position := decode.Position{Timeline: server.Timeline, CommitLSN: (lsn - 3) | 1}
 

@@ -7,7 +7,7 @@ import (
 )
 
 // selection is the second step in the search for undelivered rows. Its candidates are usually the rows
-// that are not settled: they have no receipt in the ledger, and are neither dead letters nor held
+// that are not accounted for: they have no receipt in the ledger, and are neither dead letters nor held
 // behind one. The rows that an earlier search has left to an operator, the reported gap, are
 // candidates again.
 //
@@ -76,30 +76,30 @@ func (b baseline) selectRows(ctx context.Context, rows scope, excluded ledger.ID
 	return s, err
 }
 
-// selectUnsettled selects the rows of a scope that are not settled.
-func (b baseline) selectUnsettled(ctx context.Context, rows scope) (selection, error) {
+// selectUnaccounted selects the rows of a scope that are not accounted for.
+func (b baseline) selectUnaccounted(ctx context.Context, rows scope) (selection, error) {
 	if b.hasFormerTable() {
-		return b.selectUnsettledInNewTable(ctx)
+		return b.selectUnaccountedInNewTable(ctx)
 	}
 
-	s, err := b.selectRows(ctx, rows, b.ledger.Events.Settled(rows.afterID))
+	s, err := b.selectRows(ctx, rows, b.ledger.Events.AccountedFor(rows.afterID))
 	if err != nil {
 		return selection{}, err
 	}
 
 	// Most candidates were merely in flight, and have got their receipts while the table was read.
-	return s, s.ruleOutSettledSince(ctx)
+	return s, s.ruleOutAccountedForSince(ctx)
 }
 
-// ruleOutSettledSince removes the candidates that have been settled since the baseline.
-func (s selection) ruleOutSettledSince(ctx context.Context) error {
+// ruleOutAccountedForSince removes the candidates that have been accounted for since the baseline.
+func (s selection) ruleOutAccountedForSince(ctx context.Context) error {
 	// A leader may be publishing the last events of the former table. A receipt for its event 7 says nothing
 	// about row 7 of this one.
 	if s.base.hasFormerTable() {
 		return nil
 	}
 
-	_, err := s.candidates.ruleOut(ctx, s.ledger.Events.Settled(s.base.head.ID), found, reported)
+	_, err := s.candidates.ruleOut(ctx, s.ledger.Events.AccountedFor(s.base.head.ID), found, reported)
 
 	return err
 }

@@ -164,7 +164,7 @@ func newestValidReceipt(ctx context.Context, log ledger.Log, stream ledger.Strea
 	if stream != nil {
 		continuity, err := ledger.CheckContinuity(ctx, log, stream)
 
-		return continuity.Valid, err
+		return continuity.LastIntact, err
 	}
 
 	head, err := log.Head(ctx)

@@ -26,7 +26,7 @@ func searchStream(ctx context.Context, rows examined, stream ledger.Stream) (Ver
 	counts.Inversions = order.inversions
 	counts.InversionCount = order.count
 
-	// This follows the search, so that it excuses a message which has aged out just before the search got there.
+	// This follows the search, so that it tolerates a message which has aged out just before the search got there.
 	damage, continuity, err := rows.readDamage(ctx, stream)
 	if err != nil {
 		return VerifyResult{}, err
@@ -114,7 +114,7 @@ const ruleOutInStreamSQL = `
 func ruleOutPresent(ctx context.Context, rows examined, c ledger.Continuity, counts *VerifyResult) (err error) {
 	events := rows.ledger.Events
 
-	// If a purged event was replayed and that copy is deleted, its first receipt must not excuse it.
+	// If a purged event was replayed and that copy is deleted, its first receipt must not hide that.
 	if err := rows.candidates.mark(ctx, counts.Damage.MissingInHoles(), inHole); err != nil {
 		return err
 	}
@@ -129,12 +129,12 @@ func ruleOutPresent(ctx context.Context, rows examined, c ledger.Continuity, cou
 		return err
 	}
 
-	excused, err := events.Excused(ctx, c)
+	mayBeAbsent, err := events.MayBeAbsent(ctx, c)
 	if err != nil {
 		return err
 	}
 
-	counts.AgedOutCount, err = rows.candidates.ruleOut(ctx, excused, found)
+	counts.AgedOutCount, err = rows.candidates.ruleOut(ctx, mayBeAbsent, found)
 
 	return err
 }
@@ -151,8 +151,8 @@ func ruleOutUnderway(ctx context.Context, rows examined) error {
 		return err
 	}
 
-	// The gap is as of the last audit. Some of its rows may have been settled since.
-	_, err := rows.candidates.ruleOut(ctx, events.Settled(ledger.FromStart), reported)
+	// The gap is as of the last audit. Some of its rows may have been accounted for since.
+	_, err := rows.candidates.ruleOut(ctx, events.AccountedFor(ledger.FromStart), reported)
 
 	return err
 }

@@ -138,7 +138,7 @@ func readBaseline(ctx context.Context, w *workspace) (base baseline, err error) 
 }
 
 // hasFormerTable reports whether the table has been replaced, while the ledger still describes the
-// rows of the former one; see [AdoptTable].
+// rows of the former one; see [SwitchTable].
 func (b baseline) hasFormerTable() bool {
 	return b.state.NamesFormerTable(b.fingerprint)
 }

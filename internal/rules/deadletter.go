@@ -15,9 +15,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// DeadLettersError returns an error for the operator if there are dead letters, and nil otherwise. A
-// dead letter is an event that cannot be published as it is, for example because it is too large. To
-// preserve their order, later events of the same aggregate are held until it is retried or discarded.
+// DeadLettersError returns an error for the operator if there are dead letters, and nil otherwise.
 func DeadLettersError(outbox definition.Outbox, open deadletter.Counts) error {
 	if open.DeadLetters == 0 {
 		return nil

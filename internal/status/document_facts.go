@@ -43,7 +43,7 @@ func newDocument(e *evidence) Document {
 		d.DeadLetters = &summary.DeadLetters
 		d.HeldEvents = &summary.HeldEvents
 		d.GapEvents = &summary.GapEvents
-		d.OwedEvents = new(e.eventsToRepublish())
+		d.QueuedEvents = new(e.eventsToRepublish())
 		d.Damage = append(ledger.Damage{}, e.damage()...)
 		d.Incidents = d.Damage.Incidents()
 

@@ -7,9 +7,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 
-// evidence is the input of a diagnosis: a snapshot of both servers, and the state of the leader, which is
-// the forwarder that holds the slot. Its methods answer questions such as "is delivery stalled?", and
-// verdicts.go and pipeline.go put the answers into words.
+// evidence is the input of a diagnosis: a snapshot of both servers, and the state of the leader. Its
+// methods answer questions such as "is delivery stalled?", and verdicts.go and pipeline.go put the answers
+// into words.
 type evidence struct {
 	Snapshot
 	leadership

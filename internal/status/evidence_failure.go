@@ -11,9 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
-// receiptOverdue is how long a message may be without a receipt while a leader is running. A receipt is
-// the row in PostgreSQL in which the leader records that the stream has stored some events. The slot
-// cannot advance past those events without it.
+// receiptOverdue is how long a message may be without a receipt while a leader is running. The slot cannot
+// advance until the receipt is stored.
 const receiptOverdue = 15 * time.Second
 
 // failure returns the error that prevents delivery, or nil. One cause often yields several errors: if the

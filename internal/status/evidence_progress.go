@@ -8,8 +8,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
-// The leader, which is the forwarder that holds the slot, can report no error and still deliver nothing,
-// as when its WAL sender waits for a lock. These limits tell such a stall from a backlog that is shrinking.
+// The leader can report no error and still deliver nothing, as when its WAL sender waits for a lock. These
+// limits tell such a stall from a backlog that is shrinking.
 const (
 	// backlogAge is the age above which an undelivered event counts as waiting rather than in transit.
 	backlogAge = 2 * time.Second

@@ -74,7 +74,7 @@ func (o *Observer) countBacklog(ctx context.Context, s *Snapshot) backlogCount {
 
 	// The stream may have removed the last event once it was consumed. The forwarder has recorded its
 	// position in PostgreSQL too.
-	if mark := s.Continuity.Valid.Mark; s.LastEvent == nil && mark.SystemID == s.Server.SystemIdentifier {
+	if mark := s.Continuity.LastIntact.Mark; s.LastEvent == nil && mark.SystemID == s.Server.SystemIdentifier {
 		lastDelivered = mark.Position
 	}
 

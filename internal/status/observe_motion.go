@@ -18,8 +18,8 @@ const (
 	unattendedLag = 8 * time.Second
 	viewerLag     = 3 * time.Second
 
-	// firstMoveTimeout is how long an observer without a history waits for the slot to move, if nothing else shows
-	// that it does. The leader, which is the forwarder that holds the slot, advances it about once a second.
+	// firstMoveTimeout is how long an observer without a history waits for the slot to move, if nothing
+	// else shows that it does. The leader advances it about once a second.
 	firstMoveTimeout  = 2500 * time.Millisecond
 	firstMoveInterval = 250 * time.Millisecond
 

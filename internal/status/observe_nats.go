@@ -17,9 +17,9 @@ import (
 // rateWindow is the period over which throughput is averaged.
 const rateWindow = 5 * time.Second
 
-// fillFromNATS fills in the part of a snapshot that comes from JetStream: the state of the stream, this outbox's
-// last message, and the throughput. It must run after fillFromPostgres, which supplies the outbox's definition
-// and its newest receipt. A receipt is a row in which the forwarder records what the stream has stored.
+// fillFromNATS fills in the part of a snapshot that comes from JetStream: the state of the stream, this
+// outbox's last message, and the throughput. It must run after fillFromPostgres, which supplies the
+// outbox's definition and its newest receipt.
 func (o *Observer) fillFromNATS(ctx context.Context, s *Snapshot) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()

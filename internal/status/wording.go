@@ -83,7 +83,7 @@ func describeBacklog(e *evidence) string {
 // describeEventsToRepublish describes the events that have yet to be republished from the table,
 // because that was requested or because the stream has lost them.
 func describeEventsToRepublish(e *evidence) string {
-	if e.Ledger.Debt.Requested > 0 {
+	if e.Ledger.Queued.Requested > 0 {
 		return formatEvents(e.eventsToRepublish()) + " from the table"
 	}
 

@@ -40,8 +40,8 @@ func (c *fullCheck) checkDatabaseIdentity(ctx context.Context) {
 	}
 }
 
-// checkPastDeliveries compares the receipts, which record each delivery in PostgreSQL, with the
-// stream. Events that are missing, lost, or published without a surviving transaction are failures.
+// checkPastDeliveries compares the receipts with the stream. Events that are missing, lost, or published
+// without a surviving transaction are failures.
 func (c *fullCheck) checkPastDeliveries(ctx context.Context) error {
 	reader := c.nats.Reader(c.Outbox.Stream)
 

@@ -77,10 +77,9 @@ func (fs *report) reportWriters(ctx context.Context, conn *pg.Conn, outbox decod
 	return nil
 }
 
-// checkExposure warns if a role can write to the forwarder's own tables, but not to the outbox table.
-// Those tables hold the receipts, which record what has been delivered. A forged receipt lets the prune
-// command delete an undelivered row, or has a forwarder publish a forged dead letter. A deleted receipt
-// makes the recover command publish its rows again.
+// checkExposure warns if a role can write to the forwarder's own tables, but not to the outbox table. A
+// forged receipt lets the prune command delete an undelivered row, or has a forwarder publish a forged
+// dead letter. A deleted receipt makes the recover command publish its rows again.
 func (fs *report) checkExposure(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	for _, grant := range catalog.RequiredGrants(outbox).Internal() {
 		exposed, err := readExposure(ctx, conn, grant.Table, outbox.Table)

@@ -33,7 +33,7 @@ type deleter struct {
 	lastReceiptID int64
 }
 
-// These statements find rows by the ID that was proven, which unlike a row's location survives a rewrite of
+// These statements find rows by the ID that was checked, which unlike a row's location survives a rewrite of
 // the table.
 const (
 	deleteSQL = `

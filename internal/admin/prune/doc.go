@@ -1,7 +1,7 @@
 // Package prune deletes or archives old rows of the outbox table, once or periodically.
 //
 // A row is the only source from which a lost message can be published again. Whether a row may be deleted is
-// therefore decided by a [ledger.Prover], from the receipts that record each delivery. A run reads those from the
+// therefore decided by a [ledger.Eligibility], from the receipts that record each delivery. A run reads those from the
 // oldest on. For each page of receipts, it
 //  1. finds the rows that they name and that are due: older than the retention period, or without a time;
 //  2. has the ledger decide which of those may be deleted;

@@ -41,7 +41,7 @@ type Result struct {
 	Deleted  int64 `json:"deleted"`
 	Archived int64 `json:"archived"`
 
-	// Kept counts the rows that are old enough and have a receipt, but are unproven or still needed. A partition
+	// Kept counts the rows that are old enough and have a receipt, but are ineligible or still needed. A partition
 	// that stays because of a kept or needed row counts in full.
 	Kept int64 `json:"kept"`
 
@@ -89,8 +89,8 @@ func Run(ctx context.Context, conn *pg.Conn, stream ledger.Stream, outbox defini
 	return result, err
 }
 
-// pruner is the state of one Run. It reads the receipts, which record the delivery of each event, from the
-// oldest on, and prunes the rows that they name.
+// pruner is the state of one Run. It reads the receipts from the oldest on, and prunes the rows that they
+// name.
 type pruner struct {
 	Options
 
@@ -99,12 +99,12 @@ type pruner struct {
 	ledger ledger.Ledger
 	stream ledger.Stream
 
-	table    *table
-	prover   *ledger.Prover
-	deleter  *deleter
-	kept     *keptCounter
-	keptHint string
-	progress *progress.Reporter
+	table       *table
+	eligibility *ledger.Eligibility
+	deleter     *deleter
+	kept        *keptCounter
+	keptHint    string
+	progress    *progress.Reporter
 
 	// partitions is nil unless the table is partitioned by time.
 	partitions *partitions
@@ -128,13 +128,13 @@ func (p *pruner) run(ctx context.Context) (err error) {
 		return err
 	}
 
-	if p.prover, err = p.newProver(ctx); err != nil {
+	if p.eligibility, err = p.newEligibility(ctx); err != nil {
 		return err
 	}
 
 	p.progress.Begin("reading partitions", 0)
 
-	if p.partitions, err = listPartitions(ctx, p.table, p.prover.Needed); err != nil {
+	if p.partitions, err = listPartitions(ctx, p.table, p.eligibility.Needed); err != nil {
 		return err
 	}
 
@@ -147,9 +147,8 @@ func (p *pruner) run(ctx context.Context) (err error) {
 	return p.pruneTable(ctx)
 }
 
-// newProver first looks for holes, which are messages that are gone from the middle of the stream. The rows of
-// their events must stay.
-func (p *pruner) newProver(ctx context.Context) (*ledger.Prover, error) {
+// newEligibility first looks for holes. The rows of their events must stay.
+func (p *pruner) newEligibility(ctx context.Context) (*ledger.Eligibility, error) {
 	// The leader writes receipts with a short delay. With a tiny retention period, the rows that were delivered
 	// just now would otherwise stay until the next run.
 	if p.Retention < time.Minute {
@@ -175,18 +174,18 @@ func (p *pruner) newProver(ctx context.Context) (*ledger.Prover, error) {
 		}
 	}
 
-	return p.ledger.NewProver(ctx, p.stream, p.Retention, holes.Damage.MissingInHoles())
+	return p.ledger.NewEligibility(ctx, p.stream, p.Retention, holes.Damage.MissingInHoles())
 }
 
 // pruneTable prunes a table that is not partitioned by time.
 func (p *pruner) pruneTable(ctx context.Context) error {
-	if err := p.walk(ctx, p.prover.Old, p.pruneTablePage); err != nil {
+	if err := p.walk(ctx, p.eligibility.Old, p.pruneTablePage); err != nil {
 		return err
 	}
 
 	// A backfill may have skipped millions of rows just now, of which none is old enough. One query can spare
 	// looking up each of them. It cannot if rows were kept: an operator may have given those up since.
-	page, err := p.prover.YoungSkipped.Peek(ctx)
+	page, err := p.eligibility.YoungSkipped.Peek(ctx)
 	if err != nil {
 		return err
 	}
@@ -199,7 +198,7 @@ func (p *pruner) pruneTable(ctx context.Context) error {
 	}
 
 	if isWorthwhile {
-		if err := p.walk(ctx, p.prover.YoungSkipped, p.pruneTablePage); err != nil {
+		if err := p.walk(ctx, p.eligibility.YoungSkipped, p.pruneTablePage); err != nil {
 			return err
 		}
 	}
@@ -229,7 +228,7 @@ func (p *pruner) prunePartitions(ctx context.Context) error {
 		return err
 	}
 
-	for _, cursor := range []*ledger.Cursor{p.prover.Old, p.prover.YoungSkipped} {
+	for _, cursor := range []*ledger.Cursor{p.eligibility.Old, p.eligibility.YoungSkipped} {
 		if err := p.walk(ctx, cursor, p.prunePartitionsPage); err != nil {
 			return err
 		}
@@ -255,8 +254,8 @@ func (p *pruner) prunePartitionsPage(ctx context.Context, rows []*ledger.Row) er
 
 // prunePartition deletes decided rows of one partition, or counts them toward dropping it.
 func (p *pruner) prunePartition(ctx context.Context, part *partition, rows []*ledger.Row) error {
-	proven := withAction(rows, ledger.Delete)
-	if err := p.keepShared(ctx, part.Bounds, proven); err != nil {
+	eligible := withAction(rows, ledger.Delete)
+	if err := p.keepShared(ctx, part.Bounds, eligible); err != nil {
 		return err
 	}
 
@@ -268,7 +267,7 @@ func (p *pruner) prunePartition(ctx context.Context, part *partition, rows []*le
 		part.hasKeptRow = part.hasKeptRow || len(withAction(rows, ledger.Keep)) > 0
 
 		// No later receipt can release a row that another outbox publishes.
-		if len(deletable) < len(proven) {
+		if len(deletable) < len(eligible) {
 			part.state = pinned
 		}
 
@@ -306,7 +305,7 @@ func (p *pruner) walk(ctx context.Context, cursor *ledger.Cursor, prunePage func
 			return err
 		}
 
-		if rows, err = p.prover.Decide(ctx, page, rows); err != nil {
+		if rows, err = p.eligibility.Decide(ctx, page, rows); err != nil {
 			return err
 		}
 
@@ -327,8 +326,8 @@ func (p *pruner) cleanUp(ctx context.Context, findRows ledger.RowFinder) error {
 	}
 
 	// If an event has to be published again and its row is gone, the copy in its dead letter is used.
-	owed := p.ledger.Events.Queued()
-	if err := deadletter.Prune(ctx, p.conn, p.outbox, p.Retention, string(owed)); err != nil {
+	queued := p.ledger.Events.Queued()
+	if err := deadletter.Prune(ctx, p.conn, p.outbox, p.Retention, string(queued)); err != nil {
 		return err
 	}
 

@@ -97,7 +97,7 @@ func expectPruned(t *testing.T, f *outboxtest.Fixture, conn *pg.Conn, reader led
 	}
 }
 
-func TestRewrittenTableLosesOnlyProvenRows(t *testing.T) {
+func TestRewrittenTableLosesOnlyEligibleRows(t *testing.T) {
 	t.Parallel()
 
 	const createTable = `
@@ -112,7 +112,7 @@ func TestRewrittenTableLosesOnlyProvenRows(t *testing.T) {
 			f.Insert(7)
 			f.Exec("DELETE FROM outbox WHERE id <= 2")
 
-			// The rewrite moves rows 5 and 6, which have no message, to where proven rows were.
+			// The rewrite moves rows 5 and 6, which have no message, to where eligible rows were.
 			stored := slices.Delete(f.Deliver(), 4, 6)
 			f.Exec(ageReceiptsSQL)
 
@@ -155,7 +155,7 @@ func TestOneHoleDoesNotMakePruneReadEverything(t *testing.T) {
 	const (
 		laterReceipts = 10_000
 
-		// One page for the proof, and one in which obsolete receipts are sought.
+		// One page for the decision, and one in which obsolete receipts are sought.
 		maxReceiptsRead = 2000
 
 		extendLedgerSQL = `

@@ -218,7 +218,7 @@ func TestNeededRowsStayDespiteTheirReceipts(t *testing.T) {
 		l.store("shop", old, 1, 3)
 		l.store("shop", old, 4, 5)
 
-		l.record("shop", "owed", young, 1, 1)
+		l.record("shop", "queued", young, 1, 1)
 		l.addDeadLetter(2)
 		l.Exec("INSERT INTO outbox_cdc.outbox_gap (source, event_ids) VALUES ('shop', '{3}')")
 
@@ -243,12 +243,12 @@ func TestLeadingRowsHoldUpNoOthers(t *testing.T) {
 
 	for name, c := range map[string]struct {
 		at                   string
-		isOwed               bool
+		isQueued             bool
 		deleted, kept, stays int64
 	}{
 		"without a time": {at: "NULL", deleted: leadingRows + 5},
 		"in the future":  {at: "'8000-01-01'", deleted: 5, stays: 600},
-		"owed":           {at: inRest, isOwed: true, deleted: 5, kept: leadingRows, stays: 600},
+		"queued":         {at: inRest, isQueued: true, deleted: 5, kept: leadingRows, stays: 600},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -261,8 +261,8 @@ func TestLeadingRowsHoldUpNoOthers(t *testing.T) {
 			l.record("shop", "skipped", old, leadingRows+1, leadingRows+5)
 			l.Exec("UPDATE outbox_cdc.outbox_receipt SET stored_by = '1'")
 
-			if c.isOwed {
-				l.record("shop", "owed", young, 1, leadingRows)
+			if c.isQueued {
+				l.record("shop", "queued", young, 1, leadingRows)
 			}
 
 			l.expect(c.deleted, c.kept)
@@ -348,7 +348,7 @@ func TestKeptRowHoldsUpOnlyItsPartition(t *testing.T) {
 	}
 }
 
-func TestPinnedPartitionIsNotProvenAgain(t *testing.T) {
+func TestPinnedPartitionIsNotCheckedAgain(t *testing.T) {
 	t.Parallel()
 
 	l := newLedgerTest(t, partitionedSQL)
@@ -601,12 +601,12 @@ func TestRollbackDuringARunKeepsItsRows(t *testing.T) {
 	l.store("shop", old, pageSize+1, pageSize+1)
 	l.store("shop", young, -1, -1)
 
-	// With this many owed events, the run does not read them again for its second page.
-	l.record("shop", "owed", young, -100, -2)
+	// With this many queued events, the run does not read them again for its second page.
+	l.record("shop", "queued", young, -100, -2)
 
 	_, err := l.run(l.Context(), outboxtest.Hooks{Before: func(string) {
 		if l.stream.messages > pageSize {
-			l.Exec("UPDATE outbox_cdc.outbox_receipt SET state = 'owed' WHERE number = 3")
+			l.Exec("UPDATE outbox_cdc.outbox_receipt SET state = 'queued' WHERE number = 3")
 		}
 	}}, false)
 	if err != nil {
@@ -626,7 +626,7 @@ func TestLateReplaySavesItsPartition(t *testing.T) {
 
 	got, err := l.run(l.Context(), outboxtest.Hooks{Before: func(sql string) {
 		if strings.Contains(sql, "LOCK TABLE public.first") {
-			l.record("shop", "owed", young, 1, 1)
+			l.record("shop", "queued", young, 1, 1)
 		}
 	}}, false)
 	if err != nil || got.Deleted != 1 || got.Kept != 2 {

@@ -45,7 +45,7 @@ func TestIntervalFollowsTheRetentionWithinBounds(t *testing.T) {
 	}
 }
 
-func TestOnlyUnprovenRowsCauseAWarning(t *testing.T) {
+func TestOnlyIneligibleRowsCauseAWarning(t *testing.T) {
 	t.Parallel()
 
 	for result, want := range map[Result]string{

@@ -125,7 +125,7 @@ func (e *Event) addAttributes(a stream.Attributes) {
 }
 
 // addReceipt takes the time and the sequence from the receipt, for a message that cannot be read.
-func (e *Event) addReceipt(m ledger.Mention) {
+func (e *Event) addReceipt(m ledger.EventRecord) {
 	e.StoredAt = &m.StoredAt
 
 	// A receipt covers a batch. If other messages were stored amid the batch, the event's sequence is unknown.

@@ -27,7 +27,7 @@ const (
 // Reading the slot is expensive, so the receipts and the dead letters come first. An event can leave the slot
 // during the search, so they are read again after each look into the slot.
 func (s *search) locateEvents(ctx context.Context) (err error) {
-	s.mentions = ledger.Mentions{}
+	s.records = ledger.EventRecords{}
 	s.deadLetters = map[string]deadletter.Record{}
 
 	var ids []string
@@ -48,7 +48,7 @@ func (s *search) locateEvents(ctx context.Context) (err error) {
 
 	// A receipt that predates its row is inconclusive. The row may have been updated since, but after
 	// TRUNCATE ... RESTART IDENTITY, the receipt for ID 7 is that of an earlier row 7.
-	ids = slices.DeleteFunc(ids, func(id string) bool { return s.isLocated(id) && !s.mentions[id].IsStoredBefore(xids[id]) })
+	ids = slices.DeleteFunc(ids, func(id string) bool { return s.isLocated(id) && !s.records[id].IsStoredBefore(xids[id]) })
 	if len(ids) > 0 {
 		if err := s.searchSlotAndGap(ctx, ids, xids); err != nil {
 			return err
@@ -74,7 +74,7 @@ func (s *search) searchSlotAndGap(ctx context.Context, ids []string, xids map[st
 	s.inSlot = s.peekSlot(ctx, ids, timeout)
 
 	// If the slot has the event, any receipt found so far belongs to an earlier row.
-	maps.DeleteFunc(s.mentions, func(id string, _ ledger.Mention) bool { return s.inSlot[id] })
+	maps.DeleteFunc(s.records, func(id string, _ ledger.EventRecord) bool { return s.inSlot[id] })
 	ids = slices.DeleteFunc(ids, func(id string) bool { return s.inSlot[id] })
 
 	err := s.loadRecords(ctx, ids)
@@ -105,14 +105,14 @@ func (s *search) searchAfterFlush(ctx context.Context, ids []string) error {
 	return s.loadRecords(ctx, ids)
 }
 
-// loadRecords adds to s.mentions from the receipts that have not been searched yet, and then to s.deadLetters.
+// loadRecords adds to s.records from the receipts that have not been searched yet, and then to s.deadLetters.
 func (s *search) loadRecords(ctx context.Context, ids []string) error {
 	head, err := s.ledger.Log.Head(ctx)
 	if err != nil {
 		return err
 	}
 
-	if err := s.ledger.Search.Find(ctx, s.mentions, ids, s.lastSearchedReceipt); err != nil {
+	if err := s.ledger.Search.Find(ctx, s.records, ids, s.lastSearchedReceipt); err != nil {
 		return err
 	}
 
@@ -123,21 +123,21 @@ func (s *search) loadRecords(ctx context.Context, ids []string) error {
 
 // isLocated reports whether the ledger, the dead letters or the slot have an event.
 func (s *search) isLocated(id string) bool {
-	_, isMentioned := s.mention(id)
+	_, isRecorded := s.record(id)
 	_, isDeadLetter := s.deadLetters[id]
 
-	return isMentioned || isDeadLetter || s.inSlot[id]
+	return isRecorded || isDeadLetter || s.inSlot[id]
 }
 
-// mention returns what the receipts say about an event. It ignores a lost or orphaned event if the table has a
+// record returns what the receipts say about an event. It ignores a lost or orphaned event if the table has a
 // row with that ID: after a failover has orphaned event 41, a sequence may issue 41 again.
-func (s *search) mention(id string) (ledger.Mention, bool) {
-	m, isMentioned := s.mentions[id]
+func (s *search) record(id string) (ledger.EventRecord, bool) {
+	m, isRecorded := s.records[id]
 	hasRow := slices.ContainsFunc(s.events, func(e *Event) bool { return e.EventID == id && e.hasRow() })
 	isIncident := m.State == ledger.Lost || m.State == ledger.Orphaned
 	isAnotherEvent := isIncident && hasRow
 
-	return m, isMentioned && !isAnotherEvent
+	return m, isRecorded && !isAnotherEvent
 }
 
 // loadDeadLetters adds the open dead letters of some events to s.deadLetters.

@@ -10,21 +10,21 @@ import (
 
 // findMessage returns the message of a delivered event, or nil if the stream no longer has it.
 //
-// The mention comes from PostgreSQL's record of the batch in which the event was published. If a batch
+// The record comes from PostgreSQL's record of the batch in which the event was published. If a batch
 // occupies the sequences 100 to 109, its third event is normally at 102. Another publisher's messages may
 // lie in between, so the whole range is scanned if that guess is wrong.
-func (s *search) findMessage(ctx context.Context, mention ledger.Mention) (found *stream.MessageInfo, err error) {
+func (s *search) findMessage(ctx context.Context, record ledger.EventRecord) (found *stream.MessageInfo, err error) {
 	// The stream may have deduplicated the event against the message of another outbox.
 	isEvent := func(message *stream.MessageInfo) bool {
-		return ledger.NormalizeID(message.EventID) == mention.ID && (message.HasUUID() || message.SourceName() == s.outbox.Source)
+		return ledger.NormalizeID(message.EventID) == record.ID && (message.HasUUID() || message.SourceName() == s.outbox.Source)
 	}
 
-	found, err = s.stream.Message(ctx, mention.Sequence)
+	found, err = s.stream.Message(ctx, record.Sequence)
 	if err != nil || (found != nil && isEvent(found)) {
 		return found, err
 	}
 
-	err = s.stream.Scan(ctx, mention.FirstSequence, mention.LastSequence, func(message *stream.MessageInfo) error {
+	err = s.stream.Scan(ctx, record.FirstSequence, record.LastSequence, func(message *stream.MessageInfo) error {
 		if isEvent(message) {
 			found = message
 

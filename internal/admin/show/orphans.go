@@ -27,7 +27,7 @@ func (s *search) addOrphans(ctx context.Context, selection outboxtable.Selection
 
 	for _, group := range slices.Backward(groups) {
 		if len(selection.EventIDs) > 0 {
-			group = slices.DeleteFunc(group, func(mention ledger.Mention) bool { return !slices.Contains(selection.EventIDs, mention.ID) })
+			group = slices.DeleteFunc(group, func(record ledger.EventRecord) bool { return !slices.Contains(selection.EventIDs, record.ID) })
 		}
 
 		group = group[max(0, len(group)-remaining):]
@@ -70,7 +70,7 @@ func (s *search) insertOrphan(orphan *Event) {
 }
 
 // readOrphans returns the events of a group, with what their messages say if the stream still has them.
-func (s *search) readOrphans(ctx context.Context, group []ledger.Mention) ([]*Event, error) {
+func (s *search) readOrphans(ctx context.Context, group []ledger.EventRecord) ([]*Event, error) {
 	if len(group) == 0 {
 		return nil, nil
 	}
@@ -78,10 +78,10 @@ func (s *search) readOrphans(ctx context.Context, group []ledger.Mention) ([]*Ev
 	events := make([]*Event, len(group))
 	byPosition := map[string]*Event{}
 
-	for i, mention := range group {
-		events[i] = &Event{EventID: mention.ID, Position: new(mention.Position.String())}
-		s.setStateFromReceipt(events[i], mention)
-		byPosition[mention.Position.String()] = events[i]
+	for i, record := range group {
+		events[i] = &Event{EventID: record.ID, Position: new(record.Position.String())}
+		s.setStateFromReceipt(events[i], record)
+		byPosition[record.Position.String()] = events[i]
 	}
 
 	if !s.hasStream {

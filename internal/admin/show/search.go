@@ -38,10 +38,10 @@ type search struct {
 	// events are ordered oldest first.
 	events []*Event
 
-	// locateEvents sets the remaining fields. The maps are by event ID. mentions has what the
+	// locateEvents sets the remaining fields. The maps are by event ID. records has what the
 	// receipts, PostgreSQL's record of deliveries, say about each event. inGap has the rows that the slot
 	// is known to have skipped. continuity says whether the stream still matches the receipts.
-	mentions    ledger.Mentions
+	records     ledger.EventRecords
 	deadLetters map[string]deadletter.Record
 	inGap       map[string]bool
 	continuity  ledger.Continuity

@@ -13,35 +13,35 @@ import (
 // precedence, then the receipt that records what became of the event, and then the slot. The state stays
 // undetermined if nothing is known of the event.
 func (s *search) setState(ctx context.Context, e *Event) error {
-	mention, isMentioned := s.mention(e.EventID)
-	record, isDeadLetter := s.deadLetters[e.EventID]
+	record, isRecorded := s.record(e.EventID)
+	deadLetter, isDeadLetter := s.deadLetters[e.EventID]
 
-	hasPosition := isMentioned && mention.Position != (decode.Position{})
+	hasPosition := isRecorded && record.Position != (decode.Position{})
 	if hasPosition && e.State == undetermined {
-		e.Position = new(mention.Position.String())
+		e.Position = new(record.Position.String())
 	}
 
 	switch {
 	case e.State != undetermined:
 		// addOrphans has set the state already.
 
-	case isDeadLetter && record.IsHeld():
-		e.addDeadLetter(record)
-		e.set(Held, record.Reason, rules.DeadLetterHint(s.outbox, record))
+	case isDeadLetter && deadLetter.IsHeld():
+		e.addDeadLetter(deadLetter)
+		e.set(Held, deadLetter.Reason, rules.DeadLetterHint(s.outbox, deadLetter))
 
 	case isDeadLetter:
-		e.addDeadLetter(record)
-		e.set(DeadLetter, record.ReasonCode+": "+record.Reason, rules.DeadLetterHint(s.outbox, record))
+		e.addDeadLetter(deadLetter)
+		e.set(DeadLetter, deadLetter.ReasonCode+": "+deadLetter.Reason, rules.DeadLetterHint(s.outbox, deadLetter))
 
-	case isMentioned && mention.State == ledger.Stored && !s.hasStream:
+	case isRecorded && record.State == ledger.Stored && !s.hasStream:
 		e.set(Delivered, "its delivery is recorded, but the stream could not be searched for its message", "")
-		e.addReceipt(mention)
+		e.addReceipt(record)
 
-	case isMentioned && mention.State == ledger.Stored:
-		return s.setStateFromStream(ctx, e, mention)
+	case isRecorded && record.State == ledger.Stored:
+		return s.setStateFromStream(ctx, e, record)
 
-	case isMentioned:
-		s.setStateFromReceipt(e, mention)
+	case isRecorded:
+		s.setStateFromReceipt(e, record)
 
 	case s.inSlot[e.EventID]:
 		e.set(Waiting, "it is in the slot", s.outbox.Command("status"))
@@ -65,24 +65,24 @@ func (s *search) setState(ctx context.Context, e *Event) error {
 }
 
 // setStateFromReceipt sets the state of an event whose receipt is not that of a delivery.
-func (s *search) setStateFromReceipt(e *Event, mention ledger.Mention) {
-	e.AcceptedAt = mention.AcceptedAt
-	e.AcceptedBy = mention.AcceptedBy
+func (s *search) setStateFromReceipt(e *Event, record ledger.EventRecord) {
+	e.AcceptedAt = record.AcceptedAt
+	e.AcceptedBy = record.AcceptedBy
 
 	switch {
-	case mention.State == ledger.Owed:
+	case record.State == ledger.Queued:
 		e.set(Waiting, "the leader has yet to publish it from the table", s.outbox.Command("status"))
 		e.mayBePublished = true
-	case mention.HasAgedOut:
+	case record.HasAgedOut:
 		e.set(Delivered, "its message had aged out when the stream was copied or backed up", "")
 		e.isRemoved = true
-	case mention.State == ledger.Skipped && mention.AcceptedAt != nil:
+	case record.State == ledger.Skipped && record.AcceptedAt != nil:
 		e.set(Skipped, "it was missing from the stream, and an operator has accepted that", s.replayHint(e))
-	case mention.State == ledger.Skipped:
+	case record.State == ledger.Skipped:
 		e.set(Skipped, "it was left out by the backfill, or an operator has discarded it", s.replayHint(e))
-	case mention.AcceptedAt != nil:
-		e.set(Skipped, "it was "+string(mention.State)+", and an operator has accepted that", "")
-	case mention.State == ledger.Lost:
+	case record.AcceptedAt != nil:
+		e.set(Skipped, "it was "+string(record.State)+", and an operator has accepted that", "")
+	case record.State == ledger.Lost:
 		e.set(Lost, "both its message and its row are gone", s.acceptHint())
 	default:
 		e.set(Orphaned, "it was published, but PostgreSQL has lost its transaction in a failover", s.acceptHint())
@@ -91,8 +91,8 @@ func (s *search) setStateFromReceipt(e *Event, mention ledger.Mention) {
 
 // setStateFromStream sets the state of an event that was delivered according to its receipt, by whether
 // the stream still has its message.
-func (s *search) setStateFromStream(ctx context.Context, e *Event, mention ledger.Mention) error {
-	switch isConfirmed := mention.IsConfirmedBy(s.continuity); {
+func (s *search) setStateFromStream(ctx context.Context, e *Event, record ledger.EventRecord) error {
+	switch isConfirmed := record.IsConfirmedBy(s.continuity); {
 	case !isConfirmed && s.continuity.Outcome == ledger.Recreated:
 		e.set(Missing, "the stream was recreated", s.outbox.Command("recover"))
 
@@ -105,7 +105,7 @@ func (s *search) setStateFromStream(ctx context.Context, e *Event, mention ledge
 		return nil
 	}
 
-	message, err := s.findMessage(ctx, mention)
+	message, err := s.findMessage(ctx, record)
 	if err != nil {
 		return err
 	}
@@ -116,26 +116,26 @@ func (s *search) setStateFromStream(ctx context.Context, e *Event, mention ledge
 		return s.addMessage(ctx, e, message)
 	}
 
-	e.addReceipt(mention)
+	e.addReceipt(record)
 	e.isRemoved = true
 
-	return s.setRemovedState(ctx, e, mention)
+	return s.setRemovedState(ctx, e, record)
 }
 
 // setRemovedState tells a message that the stream's retention has removed from one that was deleted.
-// IsExcusedBy reports the former. It may refresh s.continuity, which has the status of the stream.
-func (s *search) setRemovedState(ctx context.Context, e *Event, mention ledger.Mention) (err error) {
+// MayBeAbsent reports the former. It may refresh s.continuity, which has the status of the stream.
+func (s *search) setRemovedState(ctx context.Context, e *Event, record ledger.EventRecord) (err error) {
 	// Retention may have removed the message since the stream's status was read.
-	if !mention.IsExcusedBy(s.continuity) {
+	if !record.MayBeAbsent(s.continuity) {
 		if s.continuity, err = ledger.CheckContinuity(ctx, s.ledger.Log, s.stream); err != nil {
 			return err
 		}
 	}
 
 	switch {
-	case !mention.IsExcusedBy(s.continuity) && e.hasRow():
+	case !record.MayBeAbsent(s.continuity) && e.hasRow():
 		e.set(Missing, "its message was deleted from the stream", s.outbox.Command("recover"))
-	case !mention.IsExcusedBy(s.continuity):
+	case !record.MayBeAbsent(s.continuity):
 		e.set(Lost, "its message was deleted from the stream, and its row is gone", s.acceptHint())
 	case s.continuity.Stream.Retention != "limits":
 		e.set(Delivered, "the stream keeps a message only until it has been consumed", "")

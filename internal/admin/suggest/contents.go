@@ -16,7 +16,7 @@ import (
 )
 
 // sampleValuesSQL reads a few values of a column, for the guesses that its name and type do not
-// settle, such as whether a text column holds JSON.
+// decide, such as whether a text column holds JSON.
 const sampleValuesSQL = `SELECT {column}::text FROM {table} WHERE {column} IS NOT NULL LIMIT 20`
 
 // dropUnusableHeaders unmaps a guessed headers column unless there is evidence that it has headers. A wrong guess

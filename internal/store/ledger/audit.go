@@ -4,8 +4,8 @@ import (
 	"context"
 )
 
-// SaveAudit stores the result of an audit, which is the leader's periodic search of the outbox table
-// for undelivered rows. It saves the fields Stage, RowIdentity, Interruption and AuditCursor.
+// SaveAudit stores the result of an audit. It saves the fields Stage, RowIdentity, Interruption and
+// AuditCursor.
 //
 // An audit holds no lock while it reads, so SaveAudit uses state.AuditRevision for optimistic
 // locking, and returns [ErrConflict] if the result is stale:

@@ -6,9 +6,8 @@ import (
 	"time"
 )
 
-// Cleanup keeps the ledger from growing forever. A receipt records the delivery of some rows of the outbox
-// table, and is obsolete once all of those are gone. Deleting it any earlier would make the remaining rows look
-// undelivered.
+// Cleanup keeps the ledger from growing forever. A receipt is obsolete once all of its rows are gone.
+// Deleting it any earlier would make the remaining rows look undelivered.
 type Cleanup struct{ store }
 
 // ObsoleteAge is the age at which a receipt is deleted at the latest, if none of its rows remain.

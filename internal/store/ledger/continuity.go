@@ -17,7 +17,7 @@ import (
 // [CheckContinuity] therefore looks for the last message of the newest receipt. If that message is
 // lost, a binary search finds the last receipt from before the loss.
 //
-// Newest and Valid have no Events, and are zero if no such receipt exists.
+// Newest and LastIntact have no Events, and are zero if no such receipt exists.
 type Continuity struct {
 	Outcome StreamHistory
 	Stream  sink.StreamStatus
@@ -25,11 +25,11 @@ type Continuity struct {
 	// Newest is the newest receipt.
 	Newest Receipt
 
-	// Valid is the newest receipt that the stream agrees with.
-	Valid Receipt
+	// LastIntact is the newest receipt that the stream agrees with.
+	LastIntact Receipt
 
-	// isValidKept is set after a loss if the stream has the message of Valid's mark.
-	isValidKept bool
+	// isLastIntactKept is set after a loss if the stream has the message of LastIntact's mark.
+	isLastIntactKept bool
 }
 
 // StreamHistory describes how a stream relates to the receipts.
@@ -120,7 +120,7 @@ func (s lossSearch) run(ctx context.Context, newest Receipt) (c Continuity, err 
 		return Continuity{}, err
 	}
 
-	c = Continuity{Stream: s.status, Newest: newest, Valid: newest}
+	c = Continuity{Stream: s.status, Newest: newest, LastIntact: newest}
 
 	state, err := s.stateOf(ctx, newest.Mark)
 	if err != nil || !state.IsLoss() {
@@ -128,30 +128,30 @@ func (s lossSearch) run(ctx context.Context, newest Receipt) (c Continuity, err 
 	}
 
 	// One power failure can cause two kinds of loss. Suppose that the stream had reached sequence 100,
-	// its index on disk 90, and its messages on disk 80. Sequences 91 to 100 are then Revoked: the stream
-	// will use them again. Messages 81 to 90 have Vanished: their sequences stay taken, but are empty.
-	if state == Revoked {
-		if c.Valid, state, err = s.lastUnrevoked(ctx, newest); err != nil {
+	// its index on disk 90, and its messages on disk 80. Sequences 91 to 100 are then Truncated: the stream
+	// will use them again. Messages 81 to 90 have LostUnsynced: their sequences stay taken, but are empty.
+	if state == Truncated {
+		if c.LastIntact, state, err = s.lastBeforeTruncation(ctx, newest); err != nil {
 			return Continuity{}, err
 		}
 	}
 
-	if state == Vanished {
-		if c.Valid, state, err = s.lastSurviving(ctx, c.Valid, newest); err != nil {
+	if state == LostUnsynced {
+		if c.LastIntact, state, err = s.lastSurviving(ctx, c.LastIntact, newest); err != nil {
 			return Continuity{}, err
 		}
 	}
 
-	c.isValidKept = state == Kept
+	c.isLastIntactKept = state == Kept
 	c.Outcome = RolledBack
-	if c.Valid.Mark.Sequence == 0 && isDifferentStream(s.status, newest.Mark) {
+	if c.LastIntact.Mark.Sequence == 0 && isDifferentStream(s.status, newest.Mark) {
 		c.Outcome = Recreated
 	}
 
 	return c, nil
 }
 
-// stateOf is [MessageStateOf], except that a message from before a failover is Revoked if it has been stored again.
+// stateOf is [MessageStateOf], except that a message from before a failover is Truncated if it has been stored again.
 func (s lossSearch) stateOf(ctx context.Context, mark Mark) (MessageState, error) {
 	state, err := MessageStateOf(ctx, s.reader, s.status, mark)
 
@@ -165,33 +165,33 @@ func (s lossSearch) stateOf(ctx context.Context, mark Mark) (MessageState, error
 
 	message, err := s.reader.Message(ctx, mark.Sequence)
 	if err == nil && message != nil && !message.StoredAt.Before(mark.MessageBefore) {
-		return Revoked, nil
+		return Truncated, nil
 	}
 
 	return state, err
 }
 
-// lastUnrevoked finds the newest receipt whose sequence the stream has not released for reuse. Like the
+// lastBeforeTruncation finds the newest receipt whose sequence the stream has not released for reuse. Like the
 // following methods, it also returns the state of the last message of that receipt.
-func (s lossSearch) lastUnrevoked(ctx context.Context, revoked Receipt) (Receipt, MessageState, error) {
-	return s.bisect(ctx, Receipt{}, revoked.Number, func(mark Mark) (bool, error) {
+func (s lossSearch) lastBeforeTruncation(ctx context.Context, truncated Receipt) (Receipt, MessageState, error) {
+	return s.bisect(ctx, Receipt{}, truncated.Number, func(mark Mark) (bool, error) {
 		state, err := s.stateOf(ctx, mark)
 
-		return state != Revoked, err
+		return state != Truncated, err
 	})
 }
 
-// lastSurviving finds the newest receipt before vanished whose messages have survived the power
+// lastSurviving finds the newest receipt before lost whose messages have survived the power
 // failure. The search starts at the last receipt that was on disk when the power failed. That time is
 // estimated from the newest receipt rather than from the clock, because the outage may have been
 // long.
-func (s lossSearch) lastSurviving(ctx context.Context, vanished, newest Receipt) (Receipt, MessageState, error) {
-	onDisk, err := s.receipts.LatestOnDisk(ctx, vanished.Number-1, newest.Mark.MessageAt.Add(-SyncPeriod))
+func (s lossSearch) lastSurviving(ctx context.Context, lost, newest Receipt) (Receipt, MessageState, error) {
+	onDisk, err := s.receipts.LatestOnDisk(ctx, lost.Number-1, newest.Mark.MessageAt.Add(-SyncPeriod))
 	if err != nil {
 		return Receipt{}, 0, err
 	}
 
-	return s.bisect(ctx, onDisk, vanished.Number, func(mark Mark) (bool, error) {
+	return s.bisect(ctx, onDisk, lost.Number, func(mark Mark) (bool, error) {
 		if hasExpired(s.status, mark) {
 			return true, nil
 		}
@@ -200,7 +200,7 @@ func (s lossSearch) lastSurviving(ctx context.Context, vanished, newest Receipt)
 		// it too, even if an operator has deleted that one.
 		survivor, err := s.reader.FirstFrom(ctx, mark.Sequence)
 
-		return survivor != nil && survivor.Sequence <= vanished.Mark.Sequence, err
+		return survivor != nil && survivor.Sequence <= lost.Mark.Sequence, err
 	})
 }
 

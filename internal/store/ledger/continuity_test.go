@@ -132,15 +132,15 @@ func TestContinuityNeedsLogarithmicallyManyRequests(t *testing.T) {
 	for _, tc := range []struct {
 		name       string
 		kept, last int
-		wantValid  int64
+		wantIntact int64
 	}{
-		{name: "revoked", kept: 100, last: 100, wantValid: 100},
-		{name: "revoked among missing numbers", kept: 500, last: 500, wantValid: 398},
-		{name: "revoked entirely", wantValid: 0},
-		{name: "vanished", kept: 601, last: newest, wantValid: 601},
-		{name: "vanished among missing numbers", kept: 600, last: newest, wantValid: 398},
-		{name: "vanished entirely", last: newest, wantValid: 0},
-		{name: "revoked and vanished", kept: 99, last: 700, wantValid: 98},
+		{name: "truncated", kept: 100, last: 100, wantIntact: 100},
+		{name: "truncated among missing numbers", kept: 500, last: 500, wantIntact: 398},
+		{name: "truncated entirely", wantIntact: 0},
+		{name: "unsynced", kept: 601, last: newest, wantIntact: 601},
+		{name: "unsynced among missing numbers", kept: 600, last: newest, wantIntact: 398},
+		{name: "unsynced entirely", last: newest, wantIntact: 0},
+		{name: "truncated and unsynced", kept: 99, last: 700, wantIntact: 98},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			ledger, _ := newLedger(t)
@@ -155,8 +155,8 @@ func TestContinuityNeedsLogarithmicallyManyRequests(t *testing.T) {
 			got, err := CheckContinuity(t.Context(), counter, counter)
 			must(t, err)
 
-			if got.Outcome != RolledBack || got.Valid.Number != tc.wantValid {
-				t.Errorf("got outcome %d after receipt %d, want a rollback to %d", got.Outcome, got.Valid.Number, tc.wantValid)
+			if got.Outcome != RolledBack || got.LastIntact.Number != tc.wantIntact {
+				t.Errorf("got outcome %d after receipt %d, want a rollback to %d", got.Outcome, got.LastIntact.Number, tc.wantIntact)
 			}
 			if counter.requests > maxRequests {
 				t.Errorf("made %d requests, want at most %d", counter.requests, maxRequests)

@@ -10,8 +10,7 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// Cursor reads the receipts that meet a condition, oldest first. A receipt is a row of outbox_receipt
-// that says what has become of a list of events. A ledger may name millions of events, so
+// Cursor reads the receipts that meet a condition, oldest first. A ledger may name millions of events, so
 // each call reads only one page, in a statement of its own.
 type Cursor struct {
 	store
@@ -72,12 +71,12 @@ func (p Page) EventIDs() []string {
 	return slices.Compact(ids)
 }
 
-// mentions yields what each receipt says about each of its events. A replayed event may occur twice.
-func (p Page) mentions() iter.Seq[Mention] {
-	return func(yield func(Mention) bool) {
+// records yields what each receipt says about each of its events. A replayed event may occur twice.
+func (p Page) records() iter.Seq[EventRecord] {
+	return func(yield func(EventRecord) bool) {
 		for _, r := range p {
 			for i := range r.EventIDs {
-				if !yield(r.mentionAt(i, nil)) {
+				if !yield(r.recordAt(i, nil)) {
 					return
 				}
 			}

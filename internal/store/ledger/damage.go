@@ -79,7 +79,7 @@ type DamageItem struct {
 
 	// For CauseHole, these are all the holes, and all their events that still have receipts.
 	holes  Sequences
-	absent []Mention
+	absent []EventRecord
 }
 
 // damageID derives an ID from values that no other occurrence of damage has.
@@ -190,10 +190,10 @@ func (l Ledger) RecordedDamage(ctx context.Context, maxIDs int) (Damage, error) 
 // If c shows neither, it makes no request to PostgreSQL or NATS.
 func (l Ledger) StreamDamage(ctx context.Context, reader Stream, c Continuity, findRows RowFinder, maxIDs int) (Damage, error) {
 	if c.Outcome == Recreated {
-		debt, err := l.Owed.Debt(ctx, c)
+		queued, err := l.Queue.Len(ctx, c)
 
 		item := c.FormerStream()
-		item.Events = debt.Restored
+		item.Events = queued.Refills
 
 		return Damage{item}, err
 	}

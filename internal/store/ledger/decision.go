@@ -10,7 +10,7 @@ import (
 //   - The gap is the set of rows that the replication slot has passed without their being delivered.
 //     It is listed in outbox_gap until an operator has the rows published or gives them up.
 //
-// Rows that are to be published go to the [OwedQueue] instead. The INSERT statements here have no
+// Rows that are to be published go to the [Queue] instead. The INSERT statements here have no
 // FROM clause: insertChunks adds one that supplies event_ids.
 type Decisions struct{ store }
 

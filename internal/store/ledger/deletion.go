@@ -181,7 +181,7 @@ func (d Deletions) IgnoreUpTo(ctx context.Context, lsn pglogrepl.LSN) error {
 const markPrunedSQL = `
 	UPDATE {schema}.outbox_receipt
 	SET pruned = true
-	WHERE source = $1 AND ` + amongIDsSQL + ` AND state <> 'owed' AND NOT pruned`
+	WHERE source = $1 AND ` + amongIDsSQL + ` AND state <> 'queued' AND NOT pruned`
 
 // MarkPruned records that rows of some receipts are deleted, so that their absence is not mistaken for a loss.
 // The IDs must be ascending. DB should be the transaction that deletes the rows.

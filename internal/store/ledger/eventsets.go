@@ -17,12 +17,12 @@ type EventSets struct{ store }
 // FromStart is the afterID that includes all receipts.
 const FromStart = 0
 
-// Settled returns the events that need no repair: stored in the stream, queued to be published from the
+// AccountedFor returns the events that need no repair: stored in the stream, queued to be published from the
 // table, skipped on purpose, or open dead letters. Only the receipts after afterID count.
 //
-// Lost and orphaned events are not settled. If a failover destroys row 7 after it was published, the new
+// Lost and orphaned events are not accounted for. If a failover destroys row 7 after it was published, the new
 // primary may issue ID 7 again, and that row has yet to be delivered.
-func (e EventSets) Settled(afterID int64) IDs {
+func (e EventSets) AccountedFor(afterID int64) IDs {
 	return Union(e.named(`id > %d AND state NOT IN ('lost', 'orphaned')`, afterID), e.DeadLetters())
 }
 
@@ -49,7 +49,7 @@ func (e EventSets) DeadLetters() IDs {
 
 // Queued returns the events that the leader has yet to publish from the table.
 func (e EventSets) Queued() IDs {
-	return e.named(`state = 'owed'`)
+	return e.named(`state = 'queued'`)
 }
 
 const gapSQL = `SELECT unnest(event_ids) AS event_id FROM {schema}.outbox_gap WHERE source = $1 ORDER BY id`

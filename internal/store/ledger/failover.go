@@ -111,7 +111,7 @@ func (r Reports) addLedgerState(ctx context.Context, f *Failover) error {
 		return err
 	}
 
-	hasNoWorkLeft := !summary.IsInterrupted && summary.Debt.Events() == 0
+	hasNoWorkLeft := !summary.IsInterrupted && summary.Queued.Events() == 0
 
 	f.IsComplete = f.HasCaughtUp && hasNoWorkLeft
 	f.Missing = summary.GapEvents

@@ -11,9 +11,8 @@ import (
 
 // Holes finds out which events are affected when messages disappear from the middle of the stream.
 //
-// A hole is a sequence without a message in a stream that removes only its oldest messages. An
-// operator has deleted the message, or a replica has lost it. The receipts, which record the events
-// and sequences of each delivery, tell which event was there:
+// A hole is a sequence without a message in a stream that removes only its oldest messages. An operator
+// has deleted the message, or a replica has lost it. The receipts tell which event was there:
 //
 //	if the event                               the hole is
 //	belongs to another publisher               harmless
@@ -69,7 +68,7 @@ func (h Holes) Examine(ctx context.Context, reader Stream, c Continuity, findRow
 	}
 
 	// Later messages have no receipts yet, or are going to be restored after a rollback.
-	open, err := h.selectHoles(ctx, openHolesSQL, holes.between(0, c.Valid.Mark.Sequence))
+	open, err := h.selectHoles(ctx, openHolesSQL, holes.between(0, c.LastIntact.Mark.Sequence))
 	if err != nil || len(open) == 0 {
 		return HoleReport{}, err
 	}
@@ -118,7 +117,7 @@ func (h Holes) selectHoles(ctx context.Context, statement string, holes Sequence
 }
 
 // splitByRow divides events by whether the outbox table still has their rows.
-func splitByRow(ctx context.Context, findRows RowFinder, events []Mention) (withRow, withoutRow []Mention, err error) {
+func splitByRow(ctx context.Context, findRows RowFinder, events []EventRecord) (withRow, withoutRow []EventRecord, err error) {
 	for chunk := range slices.Chunk(events, chunkSize) {
 		hasRow, err := findRows(ctx, eventIDsOf(chunk))
 		if err != nil {
@@ -139,7 +138,7 @@ func splitByRow(ctx context.Context, findRows RowFinder, events []Mention) (with
 
 // holeDamage returns one item for the absent events and for the unnamed holes, whose event IDs are no
 // longer known. It returns nil if there are neither.
-func (c Continuity) holeDamage(kind State, absent []Mention, unnamed Sequences) Damage {
+func (c Continuity) holeDamage(kind State, absent []EventRecord, unnamed Sequences) Damage {
 	holes := slices.Concat(sequencesOf(absent), unnamed)
 	if len(holes) == 0 {
 		return nil

@@ -5,9 +5,8 @@ import (
 	"slices"
 )
 
-// Fill repairs holes, which are sequences whose messages have disappeared from the middle of the
-// stream. It queues the events that still have outbox rows for publishing, so their new messages
-// follow newer events. It also closes the holes, which keeps them from being reported again.
+// Fill repairs holes. It queues the events that still have outbox rows for publishing, so their new
+// messages follow newer events. It also closes the holes, which keeps them from being reported again.
 //
 // damage must be the result of [Holes.Examine] for the same c.
 func (h Holes) Fill(ctx context.Context, c Continuity, damage Damage) error {
@@ -22,7 +21,7 @@ func (h Holes) Fill(ctx context.Context, c Continuity, damage Damage) error {
 			return err
 		}
 
-		if _, err := tx.Owed.Owe(ctx, Request{Reason: ReasonRepair, AfterID: head.ID}, missing.MissingInHoles()); err != nil {
+		if _, err := tx.Queue.Enqueue(ctx, Request{Reason: ReasonRepair, AfterID: head.ID}, missing.MissingInHoles()); err != nil {
 			return err
 		}
 
@@ -69,7 +68,7 @@ func (h Holes) Accept(ctx context.Context, c Continuity, item DamageItem) error 
 // damage of another item. Such a hole stays open until Examine finds that its event was repaired or
 // given up.
 func (i DamageItem) closableHoles() Sequences {
-	uncertain := slices.DeleteFunc(slices.Clone(i.absent), func(m Mention) bool { return m.HasExactSequence })
+	uncertain := slices.DeleteFunc(slices.Clone(i.absent), func(m EventRecord) bool { return m.HasExactSequence })
 
 	return i.holes.without(sequencesOf(uncertain))
 }
@@ -88,5 +87,5 @@ func (h Holes) Close(ctx context.Context, c Continuity, holes Sequences) error {
 		return nil
 	}
 
-	return h.exec(ctx, "resolve deleted messages", closeHolesSQL, h.source, holes.multirange(), c.Stream.FirstSequence, c.Valid.Number)
+	return h.exec(ctx, "resolve deleted messages", closeHolesSQL, h.source, holes.multirange(), c.Stream.FirstSequence, c.LastIntact.Number)
 }

@@ -6,13 +6,11 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-// holeSearch maps holes, which are sequences whose messages have disappeared from the middle of the
-// stream, to events. It serves one call of [Holes.Examine].
+// holeSearch maps holes to events. It serves one call of [Holes.Examine].
 //
-// A receipt records a delivery as a list of events and a range of sequences. If events A, B and C
-// were stored at 10 to 12, a hole at 11 means that B is absent. If the range is 10 to 19, other
-// publishers have written in between, and the remaining messages have to be read. Each absent event
-// is returned as a [Mention]: the event together with what its receipt says about it.
+// If events A, B and C were stored at 10 to 12, a hole at 11 means that B is absent. If the range is 10 to
+// 19, other publishers have written in between, and the remaining messages have to be read. Each absent
+// event is returned as an [EventRecord].
 type holeSearch struct {
 	store
 
@@ -30,15 +28,15 @@ const coversHole filter = `
 	AND int8range(least(first_seq, last_seq), last_seq + 1) && (SELECT $2::text::int8multirange)`
 
 // absentEvents returns the events whose messages were in some holes, in the order of the stream.
-func (s holeSearch) absentEvents(ctx context.Context, open Sequences) (absent []Mention, err error) {
-	args := []any{open.multirange(), s.continuity.Valid.Number}
+func (s holeSearch) absentEvents(ctx context.Context, open Sequences) (absent []EventRecord, err error) {
+	args := []any{open.multirange(), s.continuity.LastIntact.Number}
 
 	err = s.visitReceipts(ctx, coversHole, args, func(r foundReceipt, events []Event) error {
 		holes := open.between(min(r.FirstSeq, r.LastSeq), r.LastSeq)
 
 		if r.hasExactSequences() {
 			for _, sequence := range holes {
-				absent = append(absent, r.mentionAt(int(sequence-r.FirstSeq), events))
+				absent = append(absent, r.recordAt(int(sequence-r.FirstSeq), events))
 			}
 
 			return nil
@@ -55,7 +53,7 @@ func (s holeSearch) absentEvents(ctx context.Context, open Sequences) (absent []
 
 // absentInSharedRange returns the absent events of a receipt whose range also has messages of other
 // publishers. Nothing tells which event was in which hole, so events and holes are paired in order.
-func (s holeSearch) absentInSharedRange(ctx context.Context, r foundReceipt, events []Event, holes Sequences) ([]Mention, error) {
+func (s holeSearch) absentInSharedRange(ctx context.Context, r foundReceipt, events []Event, holes Sequences) ([]EventRecord, error) {
 	hasMessage, err := s.eventsWithMessages(ctx, r)
 	if err != nil {
 		return nil, err
@@ -67,10 +65,10 @@ func (s holeSearch) absentInSharedRange(ctx context.Context, r foundReceipt, eve
 		return nil, err
 	}
 
-	var absent []Mention
+	var absent []EventRecord
 
 	for i, id := range r.EventIDs {
-		if m := r.mentionAt(i, events); !hasMessage[id] && !m.IsExcusedBy(current) {
+		if m := r.recordAt(i, events); !hasMessage[id] && !m.MayBeAbsent(current) {
 			m.Sequence = holes[min(len(absent), len(holes)-1)]
 			absent = append(absent, m)
 		}
@@ -109,12 +107,12 @@ func (s holeSearch) eventsWithMessages(ctx context.Context, r foundReceipt) (map
 // ruleOutHarmless drops the absent events that have another message or were given up. Of the rest,
 // the undecided events may yet be published, because they are queued or are dead letters. The damaged
 // events need an operator.
-func (s holeSearch) ruleOutHarmless(ctx context.Context, absent []Mention) (damaged, undecided []Mention, err error) {
+func (s holeSearch) ruleOutHarmless(ctx context.Context, absent []EventRecord) (damaged, undecided []EventRecord, err error) {
 	if len(absent) == 0 {
 		return nil, nil, nil
 	}
 
-	isHarmless, isOwed, err := s.readOtherReceipts(ctx, absent)
+	isHarmless, isQueued, err := s.readOtherReceipts(ctx, absent)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -129,7 +127,7 @@ func (s holeSearch) ruleOutHarmless(ctx context.Context, absent []Mention) (dama
 	for _, m := range absent {
 		switch {
 		case isHarmless[m.ID]:
-		case isOwed[m.ID], isDeadLetter[m.ID]:
+		case isQueued[m.ID], isDeadLetter[m.ID]:
 			undecided = append(undecided, m)
 		default:
 			damaged = append(damaged, m)
@@ -139,10 +137,10 @@ func (s holeSearch) ruleOutHarmless(ctx context.Context, absent []Mention) (dama
 	return damaged, undecided, nil
 }
 
-// readOtherReceipts searches the receipts for further mentions of the absent events. isHarmless has
-// the events that need no new message. isOwed has the events that are queued for publishing, or whose
+// readOtherReceipts searches the receipts for further records of the absent events. isHarmless has
+// the events that need no new message. isQueued has the events that are queued for publishing, or whose
 // new delivery has not been checked against the stream yet.
-func (s holeSearch) readOtherReceipts(ctx context.Context, absent []Mention) (isHarmless, isOwed map[string]bool, err error) {
+func (s holeSearch) readOtherReceipts(ctx context.Context, absent []EventRecord) (isHarmless, isQueued map[string]bool, err error) {
 	// Ordinary deliveries are the bulk of the receipts. They have to be searched only if an absent
 	// message was a republished one, whose original may still exist.
 	where := nonRoutine
@@ -157,10 +155,10 @@ func (s holeSearch) readOtherReceipts(ctx context.Context, absent []Mention) (is
 	}
 
 	isHarmless = map[string]bool{}
-	isOwed = map[string]bool{}
+	isQueued = map[string]bool{}
 
 	err = s.visitReceipts(ctx, where+` AND `+namesAnyEvent, []any{eventIDsOf(absent)}, func(r foundReceipt, _ []Event) (err error) {
-		isConfirmed := r.State == Stored && r.Number <= s.continuity.Valid.Number
+		isConfirmed := r.State == Stored && r.Number <= s.continuity.LastIntact.Number
 
 		var hasMessage map[string]bool
 		if isConfirmed {
@@ -172,8 +170,8 @@ func (s holeSearch) readOtherReceipts(ctx context.Context, absent []Mention) (is
 			case !isAbsent:
 			case isConfirmed:
 				isHarmless[id] = isHarmless[id] || hasMessage[id]
-			case r.State == Owed, r.State == Stored:
-				isOwed[id] = true
+			case r.State == Queued, r.State == Stored:
+				isQueued[id] = true
 			case r.ID > receiptID:
 				// The event has been given up since its delivery, or has an incident of its own.
 				isHarmless[id] = true
@@ -183,5 +181,5 @@ func (s holeSearch) readOtherReceipts(ctx context.Context, absent []Mention) (is
 		return err
 	})
 
-	return isHarmless, isOwed, err
+	return isHarmless, isQueued, err
 }

@@ -14,8 +14,8 @@ import (
 // nor its outbox row is left. It is [Orphaned] if it was published, but a failover has destroyed its
 // row.
 //
-// Such events are listed in receipts (rows of outbox_receipt) with that state. All receipts of one
-// kind form an incident, which stays open, and is reported, until an operator accepts it.
+// Such events are listed in receipts with that state. All receipts of one kind form an incident, which
+// stays open, and is reported, until an operator accepts it.
 type IncidentLog struct{ store }
 
 // incidentsSQL returns one row for each kind of open incident. Receipts without events come from

@@ -18,7 +18,7 @@ type Ledger struct {
 
 	// These write receipts.
 	Log       Log
-	Owed      OwedQueue
+	Queue     Queue
 	Decisions Decisions
 	Incidents IncidentLog
 
@@ -30,7 +30,7 @@ type Ledger struct {
 
 	// These keep the source's row in outbox_source, which names no event.
 	Source    Source
-	SlotHolds SlotHolds
+	Sessions  Sessions
 	Deletions Deletions
 	Reports   Reports
 }
@@ -53,7 +53,7 @@ func (s store) ledger() Ledger {
 	return Ledger{
 		store:     s,
 		Log:       Log{s},
-		Owed:      OwedQueue{s},
+		Queue:     Queue{s},
 		Decisions: Decisions{s},
 		Incidents: IncidentLog{s},
 		Events:    EventSets{s},
@@ -61,7 +61,7 @@ func (s store) ledger() Ledger {
 		Cleanup:   Cleanup{s},
 		Holes:     Holes{s},
 		Source:    Source{s},
-		SlotHolds: SlotHolds{s},
+		Sessions:  Sessions{s},
 		Deletions: Deletions{s},
 		Reports:   Reports{s},
 	}

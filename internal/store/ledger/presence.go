@@ -9,7 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
-// checkPresence returns the mentions of some events by the receipts of a page, and whether each event is
+// checkPresence returns the records of some events by the receipts of a page, and whether each event is
 // present: the stream still has the message that the receipt refers to, or is not expected to have it.
 //
 // A receipt alone does not show that. An operator may have deleted the message since, or a disk may have
@@ -38,7 +38,7 @@ func (s store) checkPresence(ctx context.Context, reader Stream, page Page, isWa
 
 	var results []presence
 
-	for m := range page.mentions() {
+	for m := range page.records() {
 		// An empty ID stands for NULL, and identifies no row.
 		if m.ID == "" || !isWanted[m.ID] {
 			continue
@@ -50,7 +50,7 @@ func (s store) checkPresence(ctx context.Context, reader Stream, page Page, isWa
 		})
 		isValid := m.IsConfirmedBy(continuity) && isStillStored[m.receiptID]
 
-		results = append(results, presence{mention: m, isPresent: isValid && (hasMessage || m.IsExcusedBy(continuity))})
+		results = append(results, presence{record: m, isPresent: isValid && (hasMessage || m.MayBeAbsent(continuity))})
 	}
 
 	return results, nil
@@ -58,7 +58,7 @@ func (s store) checkPresence(ctx context.Context, reader Stream, page Page, isWa
 
 // presence says whether the stream bears out what a receipt records about an event.
 type presence struct {
-	mention   Mention
+	record    EventRecord
 	isPresent bool
 }
 

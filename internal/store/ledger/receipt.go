@@ -7,7 +7,7 @@ import (
 )
 
 // Package checkpoint defines what the leader records. A Receipt represents the state [Stored], except
-// in the results of [OwedQueue.OwedAfter].
+// in the results of [Queue.QueuedAfter].
 type (
 	// Receipt records that the stream has acknowledged some events.
 	Receipt = checkpoint.Receipt
@@ -26,8 +26,8 @@ const (
 	// Stored means that the stream has acknowledged them.
 	Stored State = "stored"
 
-	// Owed means that the leader is to publish them from the table.
-	Owed State = "owed"
+	// Queued means that the leader is to publish them from the table.
+	Queued State = "queued"
 
 	// Skipped means that a backfill or an operator has chosen not to publish them.
 	Skipped State = "skipped"

@@ -10,9 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Reports stores what the leader, which is the forwarder that holds the replication slot, knows about
-// its own state. The status command can thus show that state from any machine, even after the leader
-// has exited.
+// Reports stores what the leader knows about its own state. The status command can thus show that state
+// from any machine, even after the leader has exited.
 type Reports struct{ store }
 
 // LeaderReport is what the process that held the slot last has reported about itself.

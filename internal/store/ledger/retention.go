@@ -11,13 +11,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// IsExcusedBy reports whether the stream is not expected to have a message for the event, because the event was
+// MayBeAbsent reports whether the stream is not expected to have a message for the event, because the event was
 // skipped or the stream's retention may have removed the message. Any other absent message is damage.
 // This one rule serves the verify, show and prune commands, and the search for holes.
 //
 // The continuity must be read after the search for the message. Otherwise a message that expires in between
-// would be neither found nor excused.
-func (m Mention) IsExcusedBy(c Continuity) bool {
+// would be reported as damage.
+func (m EventRecord) MayBeAbsent(c Continuity) bool {
 	switch {
 	case m.State == Skipped:
 		return true
@@ -38,8 +38,8 @@ func (m Mention) IsExcusedBy(c Continuity) bool {
 }
 
 // IsConfirmedBy reports whether the event is stored, and the stream has not been rolled back over its receipt.
-func (m Mention) IsConfirmedBy(c Continuity) bool {
-	return m.State == Stored && m.number <= c.Valid.Number
+func (m EventRecord) IsConfirmedBy(c Continuity) bool {
+	return m.State == Stored && m.number <= c.LastIntact.Number
 }
 
 const receiptRangesSQL = `
@@ -50,11 +50,11 @@ const receiptRangesSQL = `
 
 const firstEventsSQL = `SELECT unnest(event_ids[:%d]) AS event_id FROM {schema}.outbox_receipt WHERE source = $1 AND id = %d`
 
-// Excused returns the events for which [Mention.IsExcusedBy] holds. Those are always the first events of
+// MayBeAbsent returns the events for which [EventRecord.MayBeAbsent] holds. Those are always the first events of
 // a receipt, and usually all or none of them, so it reads only the sequences of each receipt.
-func (e EventSets) Excused(ctx context.Context, c Continuity) (IDs, error) {
+func (e EventSets) MayBeAbsent(ctx context.Context, c Continuity) (IDs, error) {
 	var (
-		m      Mention
+		m      EventRecord
 		events int
 
 		wholeReceipts Sequences
@@ -63,16 +63,16 @@ func (e EventSets) Excused(ctx context.Context, c Continuity) (IDs, error) {
 
 	rows, _ := e.db.Query(ctx, e.sql(receiptRangesSQL), e.source) // ForEachRow returns the error.
 	_, err := pgx.ForEachRow(rows, []any{&m.receiptID, &m.State, &m.number, &m.FirstSequence, &m.LastSequence, &events}, func() error {
-		excused := sort.Search(events, func(i int) bool {
+		mayBeAbsent := sort.Search(events, func(i int) bool {
 			m.Sequence = m.FirstSequence + uint64(i)
 
-			return !m.IsExcusedBy(c)
+			return !m.MayBeAbsent(c)
 		})
 
-		if excused == events {
+		if mayBeAbsent == events {
 			wholeReceipts = append(wholeReceipts, uint64(m.receiptID))
-		} else if excused > 0 {
-			partial = Union(partial, e.selectIDs(fmt.Sprintf(firstEventsSQL, excused, m.receiptID)))
+		} else if mayBeAbsent > 0 {
+			partial = Union(partial, e.selectIDs(fmt.Sprintf(firstEventsSQL, mayBeAbsent, m.receiptID)))
 		}
 
 		return nil
@@ -93,7 +93,7 @@ const purgedSQL = `
 	  AND last_seq >= %[1]d AND first_seq < %[2]d AND last_message_at > %[4]s`
 
 // Purged returns the events whose messages are gone from the beginning of the stream, although its present limits
-// would have kept them. They are excused, because a purge is an operator's decision, but the verify command
+// would have kept them. Their absence is no damage, because a purge is an operator's decision, but the verify command
 // reports them.
 func (e EventSets) Purged(c Continuity) IDs {
 	// A receipt has only the time of its last message, which follows the first by about a second.
@@ -120,5 +120,5 @@ func (e EventSets) Purged(c Continuity) IDs {
 
 	cutoff := pg.QuoteLiteral(expiredAt.UTC().Format(time.RFC3339Nano))
 
-	return e.selectIDs(fmt.Sprintf(purgedSQL, firstKept, status.FirstSequence, c.Valid.Number, cutoff))
+	return e.selectIDs(fmt.Sprintf(purgedSQL, firstKept, status.FirstSequence, c.LastIntact.Number, cutoff))
 }

@@ -4,17 +4,17 @@ import (
 	"context"
 )
 
-// Rewind corrects the log after the stream has lost messages that it had acknowledged. The receipts
-// (delivery records) of those messages get the given state: [Owed] to have their events published
-// again, or [Skipped] to give the events up.
+// Rewind corrects the log after the stream has lost messages that it had acknowledged. The receipts of
+// those messages get the given state: [Queued] to have their events published again, or [Skipped] to give
+// the events up.
 //
-// Suppose that a power failure of NATS destroys the messages of receipts 8 and 9, so that c.Valid is
+// Suppose that a power failure of NATS destroys the messages of receipts 8 and 9, so that c.LastIntact is
 // 7 and c.Newest is 9. Receipt numbers are never reused, because they fence off former leaders.
 // Rewind therefore appends an empty receipt with the high-water mark of 7, from which the leader
 // continues:
 //
 //	before  7 stored   8 stored   9 stored
-//	after   7 stored   8 owed     9 owed     10 stored, with the mark of 7
+//	after   7 stored   8 queued   9 queued   10 stored, with the mark of 7
 //
 // Rewind is atomic. It returns [ErrConflict] if a receipt has been appended since c was determined.
 func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
@@ -22,12 +22,12 @@ func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 		isRefill := c.Outcome == Recreated
 
 		if !isRefill {
-			if err := tx.exec(ctx, "record that rows were pruned", ignorePrunedRowsSQL, l.source, c.Valid.Number); err != nil {
+			if err := tx.exec(ctx, "record that rows were pruned", ignorePrunedRowsSQL, l.source, c.LastIntact.Number); err != nil {
 				return err
 			}
 		}
 
-		if err := tx.exec(ctx, "rewind receipts", rewindSQL, l.source, state, c.Valid.Number, c.Newest.Number, isRefill); err != nil {
+		if err := tx.exec(ctx, "rewind receipts", rewindSQL, l.source, state, c.LastIntact.Number, c.Newest.Number, isRefill); err != nil {
 			return err
 		}
 
@@ -35,7 +35,7 @@ func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 			return err
 		}
 
-		if err := tx.exec(ctx, "forget the deleted messages", rewindSequencesSQL, l.source, c.Valid.Mark.Sequence); err != nil {
+		if err := tx.exec(ctx, "forget the deleted messages", rewindSequencesSQL, l.source, c.LastIntact.Mark.Sequence); err != nil {
 			return err
 		}
 
@@ -78,20 +78,20 @@ const (
 
 // Rewound returns the empty receipt that [Log.Rewind] appends for the same state.
 func (c Continuity) Rewound(state State) Receipt {
-	r := Receipt{Number: c.Newest.Number + 1, Mark: c.Valid.Mark, IdleAt: c.Valid.IdleAt}
+	r := Receipt{Number: c.Newest.Number + 1, Mark: c.LastIntact.Mark, IdleAt: c.LastIntact.IdleAt}
 
 	// ServerID names a server that may have the mark's message only in memory. If that message is gone
 	// too, as after a purge, the next check would blame the server's restart and rewind again.
 	//
 	// If the message exists, ServerID stays, because the message may still not be on disk: a leader may
 	// have republished it a moment ago, and a failover of PostgreSQL may have lost the record of that.
-	if !c.isValidKept {
+	if !c.isLastIntactKept {
 		r.Mark.ServerID = ""
 	}
 
 	// Everything in a stream that is empty now is going to come from a leader. Without its creation time, the
 	// stream would look like a copy if the leader's first receipt were lost, and the events before its oldest
-	// message would count as aged out; see [Log.AdoptStream].
+	// message would count as aged out; see [Log.ResumeInCopy].
 	if c.Stream.LastSequence == 0 {
 		r.Mark.StreamCreatedAt = c.Stream.CreatedAt
 	}

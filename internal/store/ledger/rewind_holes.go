@@ -6,8 +6,8 @@ import (
 	"slices"
 )
 
-// preserveHoleDecisions removes the events that must not be published again from the receipts
-// (delivery records) that [Log.Rewind] has just queued for republishing.
+// preserveHoleDecisions removes the events that must not be published again from the receipts that
+// [Log.Rewind] has just queued for republishing.
 //
 // Suppose that the message of event 7 was once deleted from the middle of the stream, which left a
 // hole, and that the whole stream now has to be refilled:
@@ -21,7 +21,7 @@ func (l Log) preserveHoleDecisions(ctx context.Context) error {
 		return err
 	}
 
-	isOwed := map[string]bool{}
+	isQueued := map[string]bool{}
 	narrowed := map[int64][]Event{}
 	eventIDs := slices.Collect(maps.Keys(givenUpIn))
 
@@ -32,13 +32,13 @@ func (l Log) preserveHoleDecisions(ctx context.Context) error {
 			decisionID, wasHole := givenUpIn[event.ID]
 
 			isGivenUpSince := decisionID > r.ID
-			isRedundantRepair := isOwed[event.ID] && Reason(event.Republished) == ReasonRepair
+			isRedundantRepair := isQueued[event.ID] && Reason(event.Republished) == ReasonRepair
 			if isGivenUpSince || isRedundantRepair {
 				continue
 			}
 
 			if wasHole {
-				isOwed[event.ID] = true
+				isQueued[event.ID] = true
 			}
 
 			kept = append(kept, event)
@@ -69,7 +69,7 @@ const replaceEventsSQL = `UPDATE {schema}.outbox_receipt SET event_ids = $3, pos
 
 // rewound selects the receipts that a rewind has queued. Unlike a command's request to publish
 // events, which has the same state, they have a number.
-const rewound filter = `state = 'owed' AND number IS NOT NULL`
+const rewound filter = `state = 'queued' AND number IS NOT NULL`
 
 // readHoleDecisions returns a map with an entry for each event that an operator has given up or
 // repaired. The value is the ID of the receipt that gave the event up, or zero if it was only
@@ -78,7 +78,7 @@ func (l Log) readHoleDecisions(ctx context.Context) (givenUpIn map[string]int64,
 	// The first condition lets PostgreSQL use a partial index. Receipts with a number are the leader's,
 	// among which has_copies marks possible repairs. Those without one record an operator's acceptance.
 	const repairedOrGivenUp = nonRoutine + ` AND (
-		state = 'owed' AND number IS NOT NULL AND has_copies
+		state = 'queued' AND number IS NOT NULL AND has_copies
 		OR state IN ('skipped', 'lost') AND accepted_at IS NOT NULL AND number IS NULL)`
 
 	givenUpIn = map[string]int64{}
@@ -88,9 +88,9 @@ func (l Log) readHoleDecisions(ctx context.Context) (givenUpIn map[string]int64,
 			_, isKnown := givenUpIn[id]
 
 			switch {
-			case r.State != Owed:
+			case r.State != Queued:
 				givenUpIn[id] = r.ID
-			case !isKnown && Reason(r.mentionAt(i, events).Republished) == ReasonRepair:
+			case !isKnown && Reason(r.recordAt(i, events).Republished) == ReasonRepair:
 				givenUpIn[id] = 0
 			}
 		}

@@ -59,5 +59,5 @@ func (c Continuity) WillGetReceipt(m *stream.MessageInfo, systemID string, timel
 
 	isOnTimeline := err == nil && m.SystemID() == systemID && position.Timeline == timeline
 
-	return isOnTimeline && position.Compare(c.Valid.Mark.Position) > 0
+	return isOnTimeline && position.Compare(c.LastIntact.Mark.Position) > 0
 }

@@ -11,12 +11,12 @@ import (
 // a search scans the receipts.
 type Search struct{ store }
 
-// Mentions has the mention that gives the current state of each event, by event ID.
-type Mentions map[string]Mention
+// EventRecords has the record that gives the current state of each event, by event ID.
+type EventRecords map[string]EventRecord
 
 // Find updates found with what the receipts say about the events. It reads only the receipts after afterID, so
 // that a caller can catch up with new ones without scanning the others again.
-func (s Search) Find(ctx context.Context, found Mentions, eventIDs []string, afterID int64) error {
+func (s Search) Find(ctx context.Context, found EventRecords, eventIDs []string, afterID int64) error {
 	if len(eventIDs) == 0 {
 		return nil
 	}
@@ -27,8 +27,8 @@ func (s Search) Find(ctx context.Context, found Mentions, eventIDs []string, aft
 				continue
 			}
 
-			if mention := r.mentionAt(i, events); mention.supersedes(found[id]) {
-				found[id] = mention
+			if record := r.recordAt(i, events); record.supersedes(found[id]) {
+				found[id] = record
 			}
 		}
 
@@ -36,11 +36,11 @@ func (s Search) Find(ctx context.Context, found Mentions, eventIDs []string, aft
 	})
 }
 
-// supersedes reports whether a mention replaces that of an earlier receipt.
-func (m Mention) supersedes(earlier Mention) bool {
-	// An event that is owed has yet to be published, whatever else has happened to it.
-	if m.State == Owed || earlier.State == Owed {
-		return m.State == Owed
+// supersedes reports whether a record replaces that of an earlier receipt.
+func (m EventRecord) supersedes(earlier EventRecord) bool {
+	// An event that is queued has yet to be published, whatever else has happened to it.
+	if m.State == Queued || earlier.State == Queued {
+		return m.State == Queued
 	}
 
 	// The delivery may have been that of an earlier row with the same ID.
@@ -53,7 +53,7 @@ func (m Mention) supersedes(earlier Mention) bool {
 	return m.isDeliveredOrGivenUp() || !earlier.isDeliveredOrGivenUp()
 }
 
-func (m Mention) isDeliveredOrGivenUp() bool {
+func (m EventRecord) isDeliveredOrGivenUp() bool {
 	return m.State == Stored || m.State != Orphaned && m.AcceptedAt != nil
 }
 
@@ -77,7 +77,7 @@ const orphansSQL = `
 
 // Orphans returns the orphaned events, accepted or not, in groups whose messages follow one another.
 // Only FirstSequence is set, from which a search for them can start.
-func (s Search) Orphans(ctx context.Context) (groups [][]Mention, err error) {
+func (s Search) Orphans(ctx context.Context) (groups [][]EventRecord, err error) {
 	receipts, err := collect[foundReceipt](ctx, s.store, orphansSQL, s.source)
 	if err != nil {
 		return nil, err
@@ -89,9 +89,9 @@ func (s Search) Orphans(ctx context.Context) (groups [][]Mention, err error) {
 			return nil, err
 		}
 
-		group := make([]Mention, len(events))
+		group := make([]EventRecord, len(events))
 		for i := range events {
-			group[i] = r.mentionAt(i, events)
+			group[i] = r.recordAt(i, events)
 		}
 
 		groups = append(groups, group)

@@ -27,7 +27,7 @@ func newLongLedger(t *testing.T) (ledger Ledger, start time.Time) {
 func TestSearchReadsTheWholeLedger(t *testing.T) {
 	ledger, start := newLongLedger(t)
 
-	found := Mentions{}
+	found := EventRecords{}
 	must(t, ledger.Search.Find(t.Context(), found, []string{"1-1", "150-1", "300-1", "unknown"}, 0))
 
 	if len(found) != 3 || !found["150-1"].StoredAt.Equal(start.Add(150*time.Hour)) {
@@ -40,7 +40,7 @@ func TestSkippedRowIsNotTakenForEarlierOne(t *testing.T) {
 	must(t, ledger.Log.Append(t.Context(), Receipt{Number: 1, Events: []Event{{ID: "7"}}}))
 	must(t, ledger.Decisions.Skip(t.Context(), Listed([]string{"7"})))
 
-	found := Mentions{}
+	found := EventRecords{}
 	must(t, ledger.Search.Find(t.Context(), found, []string{"7"}, 0))
 
 	if got := found["7"].State; got != Skipped {

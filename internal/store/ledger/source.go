@@ -10,9 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// Source stores the facts that concern an outbox as a whole, whereas receipts record what has become
-// of single events. The facts are in one row of outbox_source. Its key, the source, is the name that
-// the outbox has in its messages.
+// Source stores the facts that concern an outbox as a whole, whereas receipts record what has become of
+// single events. The facts are in one row of outbox_source.
 type Source struct{ store }
 
 // SourceState is what the ledger knows about a source as a whole.

@@ -12,7 +12,6 @@ import (
 )
 
 // store runs statements on the ledger's tables for one outbox. Every part of a [Ledger] embeds it.
-// The main table is outbox_receipt, whose rows (receipts) each say what has become of some events.
 type store struct {
 	db     DB
 	schema string

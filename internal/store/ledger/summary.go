@@ -23,8 +23,8 @@ type Summary struct {
 	// Publication is the version of the publication that the last leader has seen.
 	Publication string
 
-	// Debt counts the events that are queued for publishing from the table.
-	Debt Debt
+	// Queued counts the events that are queued for publishing from the table.
+	Queued QueueLen
 
 	// HasIncident means that there are lost or orphaned events which no operator has accepted.
 	HasIncident bool
@@ -36,17 +36,17 @@ type Summary struct {
 }
 
 // summarySQL starts from two aggregates, which always return a row, so that an unknown outbox gets
-// zero values. $2 and $3 are the range of receipts that debtSQL counts as lost by the stream. The
+// zero values. $2 and $3 are the range of receipts that queueLenSQL counts as lost by the stream. The
 // range is empty here, because the stream is not consulted.
 const summarySQL = `
 	SELECT coalesce(leader, '{}'), failover, (interruption > 0) IS TRUE, coalesce(publication, ''),
 	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1),
-	       debt.requested, debt.restored,
+	       queued.requested, queued.restored,
 	       EXISTS (SELECT FROM {schema}.outbox_receipt
 	               WHERE source = $1 AND state IN ('lost', 'orphaned') AND accepted_at IS NULL),
 	       open.dead_letters, open.held_events,
 	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $1)
-	FROM (` + debtSQL + `) debt (requested, restored)
+	FROM (` + queueLenSQL + `) queued (requested, restored)
 	CROSS JOIN (` + deadletter.CountSQL + `) open (dead_letters, held_events)
 	LEFT JOIN {schema}.outbox_source s ON source = $1`
 
@@ -55,7 +55,7 @@ func (l Ledger) Summary(ctx context.Context) (Summary, error) {
 	var s Summary
 
 	err := l.db.QueryRow(ctx, l.sql(summarySQL), l.source, 0, 0).Scan(&s.Leader, &s.Failover, &s.IsInterrupted, &s.Publication,
-		&s.GapEvents, &s.Debt.Requested, &s.Debt.Restored, &s.HasIncident, &s.DeadLetters, &s.HeldEvents, &s.NewestNumber)
+		&s.GapEvents, &s.Queued.Requested, &s.Queued.Refills, &s.HasIncident, &s.DeadLetters, &s.HeldEvents, &s.NewestNumber)
 	if err != nil {
 		return Summary{}, fmt.Errorf("read receipts: %w", err)
 	}

@@ -6,8 +6,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
 
-// RecordedTable identifies the table whose rows the receipts (the records of deliveries) list. It is
-// zero until a slot has been created or a leader has started.
+// RecordedTable identifies the table whose rows the receipts list. It is zero until a slot has been
+// created or a leader has started.
 //
 // A receipt identifies a row by its event ID alone. If the table is dropped and created again, its
 // sequence starts over, and the receipt for the old row 7 must not count for the new row 7.

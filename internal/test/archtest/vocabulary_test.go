@@ -13,15 +13,15 @@ import (
 
 var (
 	// internalWord matches the terms of docs/design/architecture.md that a user does not have to learn.
-	internalWord = regexp.MustCompile(`(?i)\b(owe[sd]?|(un)?settle[sd]?|placed|interruptions?|ledgers?|audit(s|ed)?|continuity|` +
+	internalWord = regexp.MustCompile(`(?i)\b(interruptions?|ledgers?|audit(s|ed)?|continuity|` +
 		`refill\w*|high-water|fast-forward\w*|poison\w*|(this|last|next|new|one|forwarder's|leader's) session)\b`)
 
 	// gapOrHole is allowed only in a sentence that says what it is.
 	gapOrHole   = regexp.MustCompile(`(?i)\b(gap|hole)s?\b`)
 	explanation = regexp.MustCompile(`a hole at %s, where `)
 
-	// otherMeaning matches error codes, which are stable, and the orders of the examples.
-	otherMeaning = regexp.MustCompile(`(?i)audit-failing|table-audit-index|placed (\S+ )?order|orders? (\w+ )?placed`)
+	// otherMeaning matches error codes, which are stable.
+	otherMeaning = regexp.MustCompile(`(?i)audit-failing|table-audit-index`)
 
 	sqlSyntax = regexp.MustCompile(`\b(SELECT|FROM|WHERE|SET|INTO)\b|state (=|<>) '`)
 

@@ -142,7 +142,7 @@ func TestLogTellsWhatIsPublishedFromTheTable(t *testing.T) {
 	t.Parallel()
 
 	// Each function leaves 5 events to be published from the table.
-	for reason, owe := range map[string]func(*outbox){
+	for reason, enqueue := range map[string]func(*outbox){
 		"refill": func(o *outbox) {
 			o.recreateStream(func(*jetstream.StreamConfig) {})
 			o.succeed("recover")
@@ -160,7 +160,7 @@ func TestLogTellsWhatIsPublishedFromTheTable(t *testing.T) {
 
 			o := newOutbox(t, testenv.SharedNATS(t))
 			expectNoOutput(t, o.deliverAndStop("old", 5).Program, regexp.MustCompile(`"msg":"[^"]*from the table`))
-			owe(o)
+			enqueue(o)
 
 			f := o.start()
 

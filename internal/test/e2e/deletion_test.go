@@ -88,7 +88,7 @@ func TestCertainInterruptionsAreIncidentsIfRowsAreDeleted(t *testing.T) {
 }
 
 // The adoption of the new table erases the evidence, so it cannot leave the question to a later audit.
-func TestOpenTransactionHidesNoDeletionFromAnAdoption(t *testing.T) {
+func TestOpenTransactionHidesNoDeletionFromATableSwitch(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 

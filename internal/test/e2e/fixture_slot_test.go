@@ -20,7 +20,7 @@ import (
 const emitMarkerSQL = "SELECT pg_logical_emit_message(true, 'test', '')::text"
 
 // waitConfirmed waits until the slot has confirmed every transaction committed so far, and no event is
-// owed. Unlike deliverAll, it tolerates a gap and a slot that is being replaced.
+// queued. Unlike deliverAll, it tolerates a gap and a slot that is being replaced.
 func (o *outbox) waitConfirmed() {
 	o.tb.Helper()
 
@@ -37,12 +37,12 @@ func (o *outbox) waitConfirmed() {
 			return fmt.Errorf("slot %s has not confirmed %s: %v", o.slot, markerLSN, confirmed)
 		}
 
-		return o.checkNothingOwed(ctx)
+		return o.checkNothingQueued(ctx)
 	})
 }
 
-// checkNothingOwed returns an error while any leader has yet to publish events from a table.
-func (o *outbox) checkNothingOwed(ctx context.Context) error {
+// checkNothingQueued returns an error while any leader has yet to publish events from a table.
+func (o *outbox) checkNothingQueued(ctx context.Context) error {
 	const ledgersSQL = "SELECT oid::regclass::text FROM pg_class WHERE relname = 'outbox_receipt'"
 
 	ledgers, err := testenv.TryQuery(ctx, o.databaseURL, ledgersSQL)
@@ -51,12 +51,12 @@ func (o *outbox) checkNothingOwed(ctx context.Context) error {
 	}
 
 	for _, ledger := range ledgers {
-		owed, err := testenv.TryQuery(ctx, o.databaseURL, "SELECT id::text FROM "+ledger+" WHERE state = 'owed'")
+		queued, err := testenv.TryQuery(ctx, o.databaseURL, "SELECT id::text FROM "+ledger+" WHERE state = 'queued'")
 		if err != nil {
 			return err
 		}
-		if len(owed) > 0 {
-			return fmt.Errorf("%s has %d owed receipts", ledger, len(owed))
+		if len(queued) > 0 {
+			return fmt.Errorf("%s has %d queued receipts", ledger, len(queued))
 		}
 	}
 

@@ -205,7 +205,7 @@ func TestHoleIsHarmlessWithAnotherMessage(t *testing.T) {
 	o.expectUndamaged()
 }
 
-func TestPurgeDoesNotExcuseDeletedReplay(t *testing.T) {
+func TestPurgeDoesNotHideADeletedReplay(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 

@@ -117,7 +117,7 @@ func TestLostEventsAreAnIncidentUntilAccepted(t *testing.T) {
 
 			return lost
 		},
-		"deleted while owed": func(o *outbox, _ *testenv.NATSServer) []string {
+		"deleted while queued": func(o *outbox, _ *testenv.NATSServer) []string {
 			o.insert("lost", 3)
 			o.insert("recovered", 2)
 			lost := o.idsOf("lost")
@@ -186,7 +186,7 @@ func TestRefillMissesOnlyRowsThatWereNotPruned(t *testing.T) {
 	o.expectIncident(f, "lost", deleted)
 }
 
-func TestAcceptNeverGivesUpOwedOrUnseenRows(t *testing.T) {
+func TestAcceptNeverGivesUpQueuedOrUnseenRows(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
@@ -195,8 +195,8 @@ func TestAcceptNeverGivesUpOwedOrUnseenRows(t *testing.T) {
 	delivered := o.rows()
 	o.exec("DELETE FROM outbox")
 
-	// Replacing the slot opens an incident without IDs, and leaves the new rows owed.
-	o.insert("owed", 3)
+	// Replacing the slot opens an incident without IDs, and leaves the new rows queued.
+	o.insert("queued", 3)
 	o.dropSlot()
 	o.expectRecover(recovered{Queued: 3})
 
@@ -215,7 +215,7 @@ func TestAcceptNeverGivesUpOwedOrUnseenRows(t *testing.T) {
 
 	o.startStreaming()
 	o.deliverAllButLost()
-	o.expectStored(slices.Concat(delivered, o.idsOf("owed"), o.idsOf("skipped"))...)
+	o.expectStored(slices.Concat(delivered, o.idsOf("queued"), o.idsOf("skipped"))...)
 
 	// The moved slot is another interruption.
 	o.waitVerdict("incident", exitOperator)

@@ -153,7 +153,7 @@ func (s *site) replaceStream() {
 		func() {},
 		func() { s.recreateStream(func(*jetstream.StreamConfig) {}) },
 	)
-	s.excusePrunedEvents()
+	s.allowPrunedEvents()
 }
 
 // deleteStream leaves it to the hints to create another one.
@@ -163,7 +163,7 @@ func (s *site) deleteStream() {
 	}
 
 	s.unconsumed(func() {}, s.removeStream)
-	s.excusePrunedEvents()
+	s.allowPrunedEvents()
 }
 
 // purgeStream removes what has been consumed. That includes the newest message, unless the forwarders are behind.
@@ -180,7 +180,7 @@ func (s *site) purgeStream() {
 
 		// The sequence 1 would purge everything.
 		if consumed > 0 {
-			s.excusePurgedEvents(consumed)
+			s.allowPurgedEvents(consumed)
 			s.purge(jetstream.WithPurgeSequence(consumed + 1))
 			s.orders.consumer.notePurged(consumed, s.orders.journal)
 		}

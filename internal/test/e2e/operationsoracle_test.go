@@ -28,7 +28,7 @@ type pipeline struct {
 	payloadColumn string
 	journal       []*journalEntry
 
-	// These facts excuse what would otherwise be a fault of the standard setup.
+	// These facts explain what would otherwise be a fault of the standard setup.
 	hasLostRows     bool
 	hasBeenReplayed bool
 

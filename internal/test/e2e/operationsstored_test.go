@@ -13,7 +13,7 @@ import (
 )
 
 // This part of the oracle looks at the stream and the table. While an outbox is damaged, an event needs a message or
-// a row. Once it is green, a row does not suffice: the event needs a message, or one of these excuses:
+// a row. Once it is green, a row does not suffice: the event needs a message, or one of these explanations:
 //
 //   - An operator has purged it.
 //   - An incident covers it, and its row was gone when the message was destroyed.
@@ -88,7 +88,7 @@ func (p *pipeline) withoutRows(entries []*journalEntry) []*journalEntry {
 }
 
 // notePrunedRows is called only when something is destroyed. So a row that is pruned after its message has been
-// destroyed is not marked, and no incident can excuse that.
+// destroyed is not marked, and no incident can explain that.
 func (p *pipeline) notePrunedRows() {
 	for _, entry := range p.withoutRows(p.entries()) {
 		if !entry.isRowDeleted {
@@ -111,8 +111,8 @@ func (s *site) pipelinesOfStream() []*pipeline {
 	return slices.DeleteFunc(s.pipelines(), func(p *pipeline) bool { return p.stream != s.stream })
 }
 
-// excusePurgedEvents precedes a purge up to a sequence, which also removes the holes. It requires the producer's lock.
-func (s *site) excusePurgedEvents(lastSequence uint64) {
+// allowPurgedEvents precedes a purge up to a sequence, which also removes the holes. It requires the producer's lock.
+func (s *site) allowPurgedEvents(lastSequence uint64) {
 	for _, p := range s.pipelinesOfStream() {
 		for _, message := range p.readStored() {
 			if message.sequence <= lastSequence {
@@ -126,19 +126,19 @@ func (s *site) excusePurgedEvents(lastSequence uint64) {
 	}
 }
 
-// excusePrunedEvents follows the deletion of the stream. Its successor gets only the rows that remain, and no
+// allowPrunedEvents follows the deletion of the stream. Its successor gets only the rows that remain, and no
 // incident names the others.
-func (s *site) excusePrunedEvents() {
-	excused := 0
+func (s *site) allowPrunedEvents() {
+	allowed := 0
 
 	for _, entry := range s.orders.entries() {
 		if entry.isPruned && entry.coveredBy == "" && !entry.isPurged {
 			entry.coveredBy = "the deletion of its stream"
-			excused++
+			allowed++
 		}
 	}
 
-	s.note("  %d pruned events are gone with the stream", excused)
+	s.note("  %d pruned events are gone with the stream", allowed)
 	s.orders.noteNeighborsOfPrunedEvents()
 }
 

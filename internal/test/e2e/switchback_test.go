@@ -7,12 +7,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
-// The rows are placed on the second primary, but a full stream takes none of them. The first one has kept its slot.
+// The rows are scheduled on the second primary, but a full stream takes none of them. The first one has kept its slot.
 func TestPromotionWithAStaleSlotRepeatsNothing(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	const placedSQL = "SELECT sum(events)::text FROM outbox_cdc.outbox_receipt WHERE state = 'owed' AND last_position <> ''"
+	const scheduledSQL = "SELECT sum(events)::text FROM outbox_cdc.outbox_receipt WHERE state = 'queued' AND last_position <> ''"
 
 	p := newPair(t, testenv.SharedNATS(t), definedWith("--no-failover"))
 
@@ -24,7 +24,7 @@ func TestPromotionWithAStaleSlotRepeatsNothing(t *testing.T) {
 	p.updateStream(rejectAfter(3))
 	p.insert("waiting", 30)
 	p.switchOver()
-	p.expectValue("30", placedSQL)
+	p.expectValue("30", scheduledSQL)
 
 	p.waitReplayed()
 	stopServer(t, p.primary, devstack.StopFast)

@@ -119,19 +119,19 @@ func TestRecoverRefusesWhileTheSlotCanDeliver(t *testing.T) {
 	o.expectDeadLetters(poison)
 }
 
-func TestOwedEventsDoNotBlockTheReadableOnes(t *testing.T) {
+func TestQueuedEventsDoNotBlockTheReadableOnes(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.insert("owed", 3)
+	o.insert("queued", 3)
 	o.run("slot", "drop", "--yes").WaitExit(exitOK, testenv.Timeout)
 	o.run("recover").WaitExit(exitOK, testenv.Timeout)
 
 	o.insert("readable", 3)
 	o.recreatePublication()
 
-	// The leader places the owed events after PostgreSQL has released the slot.
+	// The leader schedules the queued events after PostgreSQL has released the slot.
 	o.start().waitLog("queued the undelivered rows")
 	o.waitConfirmed()
 	o.expectAll()

@@ -73,7 +73,7 @@ func TestUninstallRefusesToGiveUpEvents(t *testing.T) {
 			},
 			want: "has 3 undelivered events",
 		},
-		"owed": {
+		"queued": {
 			prepare: func(o *outbox) {
 				o.deliverAndStop("a", 3)
 				o.expectBare("replay", "--since", "1h")

@@ -219,7 +219,7 @@ func TestStallShowsWithNoOneWatching(t *testing.T) {
 		f.waitReady()
 	})
 
-	t.Run("owed rows are locked", func(t *testing.T) {
+	t.Run("queued rows are locked", func(t *testing.T) {
 		t.Parallel()
 
 		o := newOutboxOn(t, testenv.NewPostgres(t, devstack.PostgresOptions{}), testenv.SharedNATS(t))

@@ -42,7 +42,7 @@ function render() {
   renderPipeline(status.pipeline);
   updatePlots(status, isStandby() ? "Only the leader measures this" : "No events in this period");
   renderDamage(status.damage ?? []);
-  renderOwed(status.owed_events ?? 0);
+  renderQueued(status.queued_events ?? 0);
   renderFailover(status.last_failover);
   renderDeadLetters(status);
   renderEvents(status.events);
@@ -160,9 +160,9 @@ function countEvents(count) {
   return `${formatCount(count)} ${count === 1 ? "event" : "events"}`;
 }
 
-function renderOwed(count) {
-  byId("owed").hidden = !count;
-  setText(byId("owed-count"), formatCount(count));
+function renderQueued(count) {
+  byId("queued").hidden = !count;
+  setText(byId("queued-count"), formatCount(count));
 }
 
 function renderFailover(failover) {

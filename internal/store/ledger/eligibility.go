@@ -11,16 +11,16 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
-// Prover decides which rows of the outbox table may be deleted. A row is the only source from which its event
+// Eligibility decides which rows of the outbox table may be deleted. A row is the only source from which its event
 // can be published again, so it may go only if a receipt has outlived the retention period, the stream bears
 // that receipt out, and nothing still needs the row.
 //
 // The caller reads pages of receipts from the two cursors, looks up the rows that they name, and passes those
-// to [Prover.Decide].
+// to [Eligibility.Decide].
 //
-// Several receipts can name one event, as after a replay, and the ledger has no index of event IDs. A Prover
+// Several receipts can name one event, as after a replay, and the ledger has no index of event IDs. An Eligibility
 // therefore remembers what it has read in indexed temporary tables, and needs a connection of its own.
-type Prover struct {
+type Eligibility struct {
 	store
 
 	// Old reads the receipts that have outlived the retention period. YoungSkipped reads the newer receipts
@@ -53,11 +53,11 @@ type Row struct {
 	// Partition is the OID of the row's partition, or zero. The ledger does not use it.
 	Partition uint32
 
-	// [Prover.Decide] sets the remaining fields. ReceiptIDs are for [Cleanup.MarkPruned].
+	// [Eligibility.Decide] sets the remaining fields. ReceiptIDs are for [Cleanup.MarkPruned].
 	Action     Action
 	ReceiptIDs []int64
 
-	isProven bool
+	isEligible bool
 }
 
 // Action is what to do with a [Row].
@@ -74,49 +74,49 @@ const (
 	Delete
 )
 
-// proof is what one receipt says about deleting a row. Among several receipts, the highest counts.
-type proof = int16
+// rowStatus is what one receipt says about deleting a row. Among several receipts, the highest counts.
+type rowStatus = int16
 
 const (
-	// unproven: the receipt is old enough, but its message is gone without an explanation.
-	unproven proof = iota
+	// ineligible: the receipt is old enough, but its message is gone without an explanation.
+	ineligible rowStatus = iota
 
 	// tooYoung: the receipt is younger than the retention period.
 	tooYoung
 
-	// provenIfDated: the event was skipped recently, so only the row's own time can show that it is old.
-	provenIfDated
+	// eligibleIfDated: the event was skipped recently, so only the row's own time can show that it is old.
+	eligibleIfDated
 
-	// proven: the receipt is old enough, and its event was skipped or is present in the stream.
-	proven
+	// eligible: the receipt is old enough, and its event was skipped or is present in the stream.
+	eligible
 )
 
-func (p *Prover) proofOf(event presence) proof {
-	isOld := event.mention.StoredAt.Before(p.cutoff)
-	isSkipped := event.mention.State == Skipped
+func (p *Eligibility) statusOf(event presence) rowStatus {
+	isOld := event.record.StoredAt.Before(p.cutoff)
+	isSkipped := event.record.State == Skipped
 
 	switch {
 	case isOld && (isSkipped || event.isPresent):
-		return proven
+		return eligible
 	case isSkipped:
-		return provenIfDated
+		return eligibleIfDated
 	case !isOld:
 		return tooYoung
 	default:
-		return unproven
+		return ineligible
 	}
 }
 
 // Decide sets the action of rows that a page names, and returns them. It reads their messages from the stream.
 //
-// It leaves out the rows that an earlier page has proven. Those still exist in a dry run, or in a partition
+// It leaves out the rows that an earlier page has found eligible. Those still exist in a dry run, or in a partition
 // that has yet to be dropped, and must not be counted twice.
-func (p *Prover) Decide(ctx context.Context, page Page, rows []*Row) ([]*Row, error) {
+func (p *Eligibility) Decide(ctx context.Context, page Page, rows []*Row) ([]*Row, error) {
 	if err := p.setActions(ctx, rows); err != nil {
 		return nil, err
 	}
 
-	rows = slices.DeleteFunc(rows, func(row *Row) bool { return row.isProven })
+	rows = slices.DeleteFunc(rows, func(row *Row) bool { return row.isEligible })
 	if len(rows) == 0 {
 		return nil, nil
 	}
@@ -131,7 +131,7 @@ func (p *Prover) Decide(ctx context.Context, page Page, rows []*Row) ([]*Row, er
 		return nil, err
 	}
 
-	if err := p.addProofs(ctx, events); err != nil {
+	if err := p.addStatuses(ctx, events); err != nil {
 		return nil, err
 	}
 
@@ -150,24 +150,24 @@ func (p *Prover) Decide(ctx context.Context, page Page, rows []*Row) ([]*Row, er
 	return rows, p.setActions(ctx, rows)
 }
 
-const addProofsSQL = `INSERT INTO pg_temp.outbox_proof SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::smallint[])`
+const addStatusesSQL = `INSERT INTO pg_temp.outbox_row_status SELECT unnest($1::text[]), unnest($2::bigint[]), unnest($3::smallint[])`
 
-func (p *Prover) addProofs(ctx context.Context, events []presence) error {
+func (p *Eligibility) addStatuses(ctx context.Context, events []presence) error {
 	eventIDs := make([]string, len(events))
 	receiptIDs := make([]int64, len(events))
-	proofs := make([]proof, len(events))
+	statuses := make([]rowStatus, len(events))
 
 	for i, event := range events {
-		eventIDs[i] = event.mention.ID
-		receiptIDs[i] = event.mention.receiptID
-		proofs[i] = p.proofOf(event)
+		eventIDs[i] = event.record.ID
+		receiptIDs[i] = event.record.receiptID
+		statuses[i] = p.statusOf(event)
 	}
 
-	return p.exec(ctx, "list receipts", addProofsSQL, eventIDs, receiptIDs, proofs)
+	return p.exec(ctx, "list receipts", addStatusesSQL, eventIDs, receiptIDs, statuses)
 }
 
 // addReceipts remembers the remaining receipts of a cursor, without reading their messages.
-func (p *Prover) addReceipts(ctx context.Context, cursor *Cursor) error {
+func (p *Eligibility) addReceipts(ctx context.Context, cursor *Cursor) error {
 	for {
 		page, err := cursor.Next(ctx)
 		if err != nil || len(page) == 0 {
@@ -175,11 +175,11 @@ func (p *Prover) addReceipts(ctx context.Context, cursor *Cursor) error {
 		}
 
 		var events []presence
-		for m := range page.mentions() {
-			events = append(events, presence{mention: m})
+		for m := range page.records() {
+			events = append(events, presence{record: m})
 		}
 
-		if err := p.addProofs(ctx, events); err != nil {
+		if err := p.addStatuses(ctx, events); err != nil {
 			return err
 		}
 	}
@@ -190,8 +190,8 @@ const (
 	copyNeededSQL  = `INSERT INTO pg_temp.outbox_needed (event_id) `
 )
 
-// refreshNeeded renews the copy of [Prover.Needed] before a number of rows is decided.
-func (p *Prover) refreshNeeded(ctx context.Context, rows int) error {
+// refreshNeeded renews the copy of [Eligibility.Needed] before a number of rows is decided.
+func (p *Eligibility) refreshNeeded(ctx context.Context, rows int) error {
 	// A backfill can need millions of rows. Copying their IDs for each page would take quadratic time, so
 	// the copy is renewed only once as many rows have been decided as it holds.
 	p.decidedSince += int64(rows)
@@ -216,35 +216,35 @@ func (p *Prover) refreshNeeded(ctx context.Context, rows int) error {
 	return nil
 }
 
-// lookUpProofsSQL returns for each of the events $1 its index in $1, its highest proof, the receipts that name
+// lookUpStatusesSQL returns for each of the events $1 its index in $1, its highest status, the receipts that name
 // it, and whether its row is needed.
-const lookUpProofsSQL = `
-	SELECT wanted.n - 1, coalesce(known.proof, 0::smallint), known.receipt_ids,
+const lookUpStatusesSQL = `
+	SELECT wanted.n - 1, coalesce(known.status, 0::smallint), known.receipt_ids,
 	       (SELECT true FROM pg_temp.outbox_needed n WHERE n.event_id = wanted.id LIMIT 1) IS NOT NULL
 	FROM unnest($1::text[]) WITH ORDINALITY wanted (id, n),
-	     LATERAL (SELECT max(proof) AS proof, array_agg(receipt_id) AS receipt_ids
-	              FROM pg_temp.outbox_proof p
+	     LATERAL (SELECT max(status) AS status, array_agg(receipt_id) AS receipt_ids
+	              FROM pg_temp.outbox_row_status p
 	              WHERE p.event_id = wanted.id) known`
 
 // setActions decides rows by the receipts that have been read so far.
-func (p *Prover) setActions(ctx context.Context, rows []*Row) error {
+func (p *Eligibility) setActions(ctx context.Context, rows []*Row) error {
 	var (
 		index      int
-		highest    proof
+		highest    rowStatus
 		receiptIDs []int64
 		isNeeded   bool
 	)
 
-	result, _ := p.db.Query(ctx, lookUpProofsSQL, binaryMode, EventIDsOf(rows)) // ForEachRow returns the error.
+	result, _ := p.db.Query(ctx, lookUpStatusesSQL, binaryMode, EventIDsOf(rows)) // ForEachRow returns the error.
 	_, err := pgx.ForEachRow(result, []any{&index, &highest, &receiptIDs, &isNeeded}, func() error {
 		row := rows[index]
 		row.ReceiptIDs = slices.Clone(receiptIDs)
-		row.isProven = highest == proven || (highest == provenIfDated && row.HasTime)
+		row.isEligible = highest == eligible || (highest == eligibleIfDated && row.HasTime)
 
 		switch {
-		case isNeeded || highest == unproven:
+		case isNeeded || highest == ineligible:
 			row.Action = Keep
-		case row.isProven:
+		case row.isEligible:
 			row.Action = Delete
 		default:
 			row.Action = Wait
@@ -270,9 +270,9 @@ func EventIDsOf(rows []*Row) []string {
 }
 
 const (
-	createProverTablesSQL = `
-		CREATE TABLE pg_temp.outbox_proof (event_id text COLLATE "C", receipt_id bigint, proof smallint);
-		CREATE INDEX ON pg_temp.outbox_proof (event_id);
+	createEligibilityTablesSQL = `
+		CREATE TABLE pg_temp.outbox_row_status (event_id text COLLATE "C", receipt_id bigint, status smallint);
+		CREATE INDEX ON pg_temp.outbox_row_status (event_id);
 
 		CREATE TABLE pg_temp.outbox_needed (event_id text COLLATE "C");
 		CREATE INDEX ON pg_temp.outbox_needed (event_id)`
@@ -287,15 +287,15 @@ const (
 		                 LIMIT 1), 0)`
 )
 
-// NewProver returns a Prover for a retention period that ends now, on the clock of PostgreSQL. missing has the
-// events whose messages are known to be deleted. It fails if the connection has had another Prover.
-func (l Ledger) NewProver(ctx context.Context, reader Stream, retention time.Duration, missing IDs) (*Prover, error) {
-	if err := pg.Exec(ctx, l.db, "create temporary tables", createProverTablesSQL); err != nil {
+// NewEligibility returns an Eligibility for a retention period that ends now, on the clock of PostgreSQL. missing has the
+// events whose messages are known to be deleted. It fails if the connection has had another Eligibility.
+func (l Ledger) NewEligibility(ctx context.Context, reader Stream, retention time.Duration, missing IDs) (*Eligibility, error) {
+	if err := pg.Exec(ctx, l.db, "create temporary tables", createEligibilityTablesSQL); err != nil {
 		return nil, err
 	}
 
 	undelivered := Union(l.Events.Queued(), Union(l.Events.Gap(), l.Events.DeadLetters()))
-	p := &Prover{store: l.store, stream: reader, Needed: Union(undelivered, missing)}
+	p := &Eligibility{store: l.store, stream: reader, Needed: Union(undelivered, missing)}
 
 	var hourAgoID int64
 
@@ -334,7 +334,7 @@ const lastOldSQL = `
 // lastOldID returns the ID of the last receipt from before the cutoff, so that the later ones need not be read.
 // It stops only after 1,000 young receipts in a row, because an old receipt can follow a young one if the
 // server's clock has been set back.
-func (p *Prover) lastOldID(ctx context.Context) (int64, error) {
+func (p *Eligibility) lastOldID(ctx context.Context) (int64, error) {
 	for lastID := int64(0); ; {
 		var nextID int64
 		if err := p.scanFirst(ctx, lastOldSQL, []any{p.source, lastID, p.cutoff}, &nextID); err != nil {

@@ -52,7 +52,7 @@ const storedAfterSQL = `
 
 // readAlreadyPublished reads the deliveries that have been recorded since the oldest of the requests
 // chose its events.
-func (q OwedQueue) readAlreadyPublished(ctx context.Context, session SlotHold, requests []dueRequest) (alreadyPublished, error) {
+func (q Queue) readAlreadyPublished(ctx context.Context, session Session, requests []dueRequest) (alreadyPublished, error) {
 	type row struct {
 		ID        int64
 		EventIDs  []string

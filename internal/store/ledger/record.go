@@ -5,10 +5,9 @@ import (
 	"time"
 )
 
-// Mention is what one receipt says about one event. A receipt is a row of outbox_receipt that records the
-// same thing for many events, such as that the stream has stored them. Several receipts may name the same
-// event, for example that of its delivery and that of a replay.
-type Mention struct {
+// EventRecord is what one receipt says about one event. Several receipts may name the same event, for
+// example that of its delivery and that of a replay.
+type EventRecord struct {
 	Event
 	State State
 
@@ -38,7 +37,7 @@ type Mention struct {
 }
 
 // IsStoredBefore reports whether the event was delivered before a transaction began.
-func (m Mention) IsStoredBefore(xid uint64) bool {
+func (m EventRecord) IsStoredBefore(xid uint64) bool {
 	return m.State == Stored && m.writer < xid
 }
 
@@ -51,7 +50,7 @@ const foundReceiptColumnsSQL = `
 	id, coalesce(number, 0), state, accepted_at, accepted_by, first_seq, last_seq, stored_at, event_ids, positions,
 	` + writerSQL + `, reason = 'aged-out'`
 
-// foundReceipt is a row of outbox_receipt, with the columns from which its mentions are derived.
+// foundReceipt is a row of outbox_receipt, with the columns from which its records are derived.
 type foundReceipt struct {
 	ID, Number        int64
 	State             State
@@ -71,9 +70,9 @@ func (r foundReceipt) hasExactSequences() bool {
 	return r.FirstSeq+uint64(len(r.EventIDs)) == r.LastSeq+1
 }
 
-// mentionAt returns what the receipt says about its ith event. events are its unpacked events, or nil.
-func (r foundReceipt) mentionAt(i int, events []Event) Mention {
-	m := Mention{
+// recordAt returns what the receipt says about its ith event. events are its unpacked events, or nil.
+func (r foundReceipt) recordAt(i int, events []Event) EventRecord {
+	m := EventRecord{
 		Event:         Event{ID: r.EventIDs[i]},
 		State:         r.State,
 		HasAgedOut:    r.HasAgedOut,
@@ -98,7 +97,7 @@ func (r foundReceipt) mentionAt(i int, events []Event) Mention {
 }
 
 // eventIDsOf returns each ID once, in order.
-func eventIDsOf(events []Mention) []string {
+func eventIDsOf(events []EventRecord) []string {
 	ids := make([]string, 0, len(events))
 	isListed := make(map[string]bool, len(events))
 
@@ -112,7 +111,7 @@ func eventIDsOf(events []Mention) []string {
 	return ids
 }
 
-func sequencesOf(events []Mention) Sequences {
+func sequencesOf(events []EventRecord) Sequences {
 	sequences := make(Sequences, len(events))
 	for i, event := range events {
 		sequences[i] = event.Sequence

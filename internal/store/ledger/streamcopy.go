@@ -7,27 +7,26 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
-// AdoptStream lets the leader continue in a stream that was restored or copied, and whose oldest
+// ResumeInCopy lets the leader continue in a stream that was restored or copied, and whose oldest
 // messages have aged out.
 //
-// Such a stream does not match the receipts, which record earlier deliveries, so [Log.Rewind] has
-// made their events owed, that is, queued them for publishing:
+// Such a stream does not match the receipts, so [Log.Rewind] has queued their events:
 //
-//	owed            A   B   C   D   E
+//	queued          A   B   C   D   E
 //	in the stream           C   D
 //
 // The leader writes new receipts for C and D from their messages, and publishes E. Publishing A and B
-// would break the order, and forgetting them would make their rows look undelivered. AdoptStream
+// would break the order, and forgetting them would make their rows look undelivered. ResumeInCopy
 // therefore records them as skipped, with the reason "aged-out".
 //
 // It returns the receipt from which the leader continues, which is newest if nothing had to be
 // recorded.
-func (l Log) AdoptStream(ctx context.Context, newest Receipt, status sink.StreamStatus, oldest OldestEvent) (Receipt, error) {
+func (l Log) ResumeInCopy(ctx context.Context, newest Receipt, status sink.StreamStatus, oldest OldestEvent) (Receipt, error) {
 	if oldest.sequence <= newest.Mark.Sequence {
 		return newest, nil
 	}
 
-	number, agedOut, err := l.receiptAt(ctx, Owed, oldest)
+	number, agedOut, err := l.receiptAt(ctx, Queued, oldest)
 	if hasReceipt := number != 0; err != nil || !hasReceipt {
 		return newest, err
 	}
@@ -64,7 +63,7 @@ const (
 	ageOutReceiptsSQL = `
 		UPDATE {schema}.outbox_receipt
 		SET state = 'skipped', reason = 'aged-out'
-		WHERE source = $1 AND state = 'owed' AND number IS NOT NULL
+		WHERE source = $1 AND state = 'queued' AND number IS NOT NULL
 		  AND CASE WHEN system_id = $2 THEN last_position < $3 ELSE number < $4 END`
 
 	ageOutEventsSQL = `
@@ -76,7 +75,7 @@ const (
 	ignorePastDeletionsSQL = `UPDATE {schema}.outbox_source SET deletions_lsn = pg_current_wal_lsn() WHERE source = $1`
 )
 
-// OldestEvent is the first event of an outbox in a stream: C in the example of [Log.AdoptStream].
+// OldestEvent is the first event of an outbox in a stream: C in the example of [Log.ResumeInCopy].
 type OldestEvent struct {
 	// sequence is where the stream begins, which may be with the message of another publisher.
 	sequence uint64
@@ -152,10 +151,10 @@ func (s store) receiptAt(ctx context.Context, state State, oldest OldestEvent) (
 }
 
 // Unconfirmed returns the events whose receipts do not match the stream. It leaves out the events
-// that [Log.AdoptStream] would record as aged out.
+// that [Log.ResumeInCopy] would record as aged out.
 func (e EventSets) Unconfirmed(ctx context.Context, c Continuity, oldest OldestEvent) (IDs, error) {
 	number, agedOut, err := e.receiptAt(ctx, Stored, oldest)
-	events := e.named(`state = 'stored' AND number BETWEEN %d AND %d`, max(number, c.Valid.Number+1), c.Newest.Number)
+	events := e.named(`state = 'stored' AND number BETWEEN %d AND %d`, max(number, c.LastIntact.Number+1), c.Newest.Number)
 
 	return "SELECT event_id FROM (" + events + ") event WHERE event_id NOT IN (" + Listed(agedOut) + ")", err
 }

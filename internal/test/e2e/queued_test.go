@@ -46,15 +46,15 @@ func TestRecoveryFitsTheWALLimitThatLostTheSlot(t *testing.T) {
 	o.expectAll()
 }
 
-func TestKilledLeadersPublishOwedEventsOnce(t *testing.T) {
+func TestKilledLeadersPublishQueuedEventsOnce(t *testing.T) {
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.updateStream(shortWindow)
-	o.insertTx("owed", 5000)
+	o.insertTx("queued", 5000)
 
 	for _, stored := range []int{500, 2500, 3500} {
-		// The slot is lost again while events are owed.
+		// The slot is lost again while events are queued.
 		if stored != 2500 {
 			o.dropSlot()
 		}
@@ -72,7 +72,7 @@ func TestKilledLeadersPublishOwedEventsOnce(t *testing.T) {
 }
 
 // The standby has the request, but not the position at which the leader has published its events.
-func TestFailoverWhileOwedPublishesNothingTwice(t *testing.T) {
+func TestFailoverWhileQueuedPublishesNothingTwice(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
@@ -102,12 +102,12 @@ func TestFailoverWhileOwedPublishesNothingTwice(t *testing.T) {
 	expectIDs(t, p.publishedIDs(), slices.Concat(p.rows(), replayed))
 }
 
-func TestOwedEventsHoldNoLockUnderBackpressure(t *testing.T) {
+func TestQueuedEventsHoldNoLockUnderBackpressure(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
-	o.insertPaddedTx("owed", 300, 100_000)
+	o.insertPaddedTx("queued", 300, 100_000)
 	o.dropSlot()
 	o.updateStream(rejectAfter(20))
 

@@ -16,15 +16,15 @@ import (
 //
 // While an event of order 42 is a dead letter, the later events of that order are held: stored
 // instead of published. More may arrive until the leader acts, so the request lists no events. The
-// leader lists them itself in placeRelease, at a moment when no event is in flight.
-func (q OwedQueue) RequestRelease(ctx context.Context) error {
+// leader lists them itself in scheduleRelease, at a moment when no event is in flight.
+func (q Queue) RequestRelease(ctx context.Context) error {
 	return q.exec(ctx, "request a release", requestReleaseSQL, q.source)
 }
 
 // requestReleaseSQL adds a request that follows every commit so far.
 const requestReleaseSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, state, system_id, reason, not_before)
-	SELECT $1::text, 'owed', ` + systemIDSQL + `, 'release', pg_current_wal_insert_lsn() + 1`
+	SELECT $1::text, 'queued', ` + systemIDSQL + `, 'release', pg_current_wal_insert_lsn() + 1`
 
 // resumeReleaseSQL adds a request if dead letters or held events exist, and no request is waiting.
 const resumeReleaseSQL = `
@@ -32,26 +32,26 @@ const resumeReleaseSQL = `
 	), requested AS (` + requestReleaseSQL + `
 		FROM open
 		WHERE dead_letters + held_events > 0
-		  AND NOT EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1 AND state = 'owed' AND reason = 'release')
+		  AND NOT EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1 AND state = 'queued' AND reason = 'release')
 	)
 	SELECT dead_letters + held_events > 0 FROM open`
 
 // ResumeRelease reports whether any dead letter or held event is unresolved, and if so, makes sure
 // that a release is requested. The leader calls it because a failover may have lost the request.
-func (q OwedQueue) ResumeRelease(ctx context.Context) (hasOpen bool, err error) {
+func (q Queue) ResumeRelease(ctx context.Context) (hasOpen bool, err error) {
 	return pg.QueryValue[bool](ctx, q.db, "request a release", q.sql(resumeReleaseSQL), q.source)
 }
 
-const placeReleasedSQL = `
+const scheduleReleasedSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, state, system_id, reason, event_ids, dead_letters, last_position)
-	VALUES ($1, 'owed', ` + systemIDSQL + `, 'retry', $2, $3, $4)`
+	VALUES ($1, 'queued', ` + systemIDSQL + `, 'retry', $2, $3, $4)`
 
-// placeRelease replaces the requests by the events that may now be published, and gives those events
+// scheduleRelease replaces the requests by the events that may now be published, and gives those events
 // consecutive positions from first on. It returns the last position, or zero if there are no events.
 // It must run within inLeaderTx.
 //
 // A release is limited in size, so one that has found events requests another release at a later LSN.
-func (q OwedQueue) placeRelease(ctx context.Context, requests []dueRequest, first decode.Position) (last decode.Position, err error) {
+func (q Queue) scheduleRelease(ctx context.Context, requests []dueRequest, first decode.Position) (last decode.Position, err error) {
 	for _, request := range requests {
 		if err := q.exec(ctx, "delete request", deleteRequestSQL, q.source, request.ID); err != nil {
 			return last, err
@@ -79,7 +79,7 @@ func (q OwedQueue) placeRelease(ctx context.Context, requests []dueRequest, firs
 			next.Ordinal++
 		}
 
-		if err := q.exec(ctx, "record released events", placeReleasedSQL, q.source, ids, numbers, appendPosition(nil, last)); err != nil {
+		if err := q.exec(ctx, "record released events", scheduleReleasedSQL, q.source, ids, numbers, appendPosition(nil, last)); err != nil {
 			return last, err
 		}
 	}

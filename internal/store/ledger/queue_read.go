@@ -9,19 +9,17 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 )
 
-// OwedAfter returns the next page of owed events: those that the leader has to publish from the
-// outbox table, because the slot will not send them. The leader merges them into the slot's events by
-// position, that is, in commit order.
+// QueuedAfter returns the next page of queued events.
 //
 // The events are grouped in receipts of two kinds. A numbered receipt once recorded a delivery that
 // the stream has lost since, and its events keep their original positions. A request comes from a
-// command such as replay, and is not returned until [OwedQueue.Place] has given it positions.
+// command such as replay, and is not returned until [Queue.Schedule] has given it positions.
 //
 // The page has the receipts that end after the given position, in order, up to about 10,000 events.
 // Only Number, Events, Mark.Position, Pruned and StoredAt are set. Receipts overlap if the stream was
-// rolled back while events were owed.
-func (q OwedQueue) OwedAfter(ctx context.Context, after decode.Position) ([]Receipt, error) {
-	rows, err := collect[owedRow](ctx, q.store, owedAfterSQL, q.source, appendPosition(nil, after))
+// rolled back while events were queued.
+func (q Queue) QueuedAfter(ctx context.Context, after decode.Position) ([]Receipt, error) {
+	rows, err := collect[queuedRow](ctx, q.store, queuedAfterSQL, q.source, appendPosition(nil, after))
 	if err != nil {
 		return nil, err
 	}
@@ -46,15 +44,15 @@ func (q OwedQueue) OwedAfter(ctx context.Context, after decode.Position) ([]Rece
 	return receipts, nil
 }
 
-// owedAfterSQL returns one page of the owed receipts of source $1 after position $2. A page is limited
+// queuedAfterSQL returns one page of the queued receipts of source $1 after position $2. A page is limited
 // in both rows and events. It never separates receipts that end at the same position, because the next
 // page starts after that position.
-const owedAfterSQL = `
+const queuedAfterSQL = `
 	WITH next AS (
 		SELECT number, event_ids, positions, reason, dead_letters, last_position, pruned, stored_at,
 		       sum(events) OVER (ORDER BY last_position RANGE UNBOUNDED PRECEDING EXCLUDE GROUP) AS preceding_events
 		FROM {schema}.outbox_receipt
-		WHERE source = $1 AND state = 'owed' AND last_position > $2
+		WHERE source = $1 AND state = 'queued' AND last_position > $2
 		ORDER BY last_position
 		FETCH FIRST 500 ROWS WITH TIES
 	)
@@ -63,8 +61,8 @@ const owedAfterSQL = `
 	WHERE coalesce(preceding_events, 0) < 10000
 	ORDER BY last_position`
 
-// owedRow is a row of owedAfterSQL. Number is zero for a request.
-type owedRow struct {
+// queuedRow is a row of queuedAfterSQL. Number is zero for a request.
+type queuedRow struct {
 	Number       int64
 	EventIDs     []string
 	Positions    []byte
@@ -77,7 +75,7 @@ type owedRow struct {
 
 // events returns the events with their positions. A numbered receipt stores the position of each
 // event, whereas a request stores only the last position.
-func (row owedRow) events() ([]Event, error) {
+func (row queuedRow) events() ([]Event, error) {
 	if row.Number > 0 {
 		return unpackEvents(row.EventIDs, row.Positions)
 	}
@@ -126,32 +124,32 @@ func requestedEvents(ids []string, positions []byte, reason Reason, deadLetters 
 	return events, nil
 }
 
-const lastOwedSQL = `
+const lastQueuedSQL = `
 	SELECT (SELECT last_position
 	        FROM {schema}.outbox_receipt
-	        WHERE source = $1 AND state = 'owed'
+	        WHERE source = $1 AND state = 'queued'
 	        ORDER BY last_position DESC
 	        LIMIT 1),
 	       EXISTS (SELECT FROM {schema}.outbox_receipt
-	               WHERE source = $1 AND state = 'owed' AND system_id <> ` + systemIDSQL + `)`
+	               WHERE source = $1 AND state = 'queued' AND system_id <> ` + systemIDSQL + `)`
 
-// LastOwed returns the highest position at which an event is owed, or the zero position.
+// LastQueued returns the highest position at which an event is queued, or the zero position.
 //
 // After a move to another PostgreSQL cluster, it also writes. Positions from the former cluster
-// cannot be compared with current ones, so if it finds any, it calls [OwedQueue.Unplace] and returns
+// cannot be compared with current ones, so if it finds any, it calls [Queue.Unschedule] and returns
 // zero. All events lose their positions then, or newer events would overtake the older ones.
-func (q OwedQueue) LastOwed(ctx context.Context) (decode.Position, error) {
+func (q Queue) LastQueued(ctx context.Context) (decode.Position, error) {
 	var (
 		position   []byte
 		hasForeign bool
 	)
 
-	if err := q.db.QueryRow(ctx, q.sql(lastOwedSQL), q.source).Scan(&position, &hasForeign); err != nil {
+	if err := q.db.QueryRow(ctx, q.sql(lastQueuedSQL), q.source).Scan(&position, &hasForeign); err != nil {
 		return decode.Position{}, fmt.Errorf("read queued events: %w", err)
 	}
 
 	if hasForeign {
-		return decode.Position{}, q.Unplace(ctx)
+		return decode.Position{}, q.Unschedule(ctx)
 	}
 
 	return parsePosition(position), nil

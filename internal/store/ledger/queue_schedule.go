@@ -8,8 +8,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 )
 
-// Place schedules the requests that are due. A request lists events that a command, such as replay,
-// wants to have published from the table. Placing it gives each event a position in commit order.
+// Schedule schedules the requests that are due. A request lists events that a command, such as replay,
+// wants to have published from the table. Scheduling it gives each event a position in commit order.
 //
 // The stream must stay ordered by position, because its newest message tells the next leader where to
 // resume. WAL records are aligned, so the leader uses an odd LSN, at which no transaction commits:
@@ -23,10 +23,10 @@ import (
 // requested event, its successor finds that message in the stream, and publishes only the second.
 //
 // Positions are consecutive from first, which must follow everything that has been published or
-// placed. All deliveries so far must be recorded, so that Place can leave out what is
+// scheduled. All deliveries so far must be recorded, so that Schedule can leave out what is
 // [alreadyPublished]. It returns the last position used, or zero, and [ErrConflict] if the session
 // has lost the slot.
-func (q OwedQueue) Place(ctx context.Context, session SlotHold, first decode.Position) (last decode.Position, err error) {
+func (q Queue) Schedule(ctx context.Context, session Session, first decode.Position) (last decode.Position, err error) {
 	// A request that has to follow every commit before LSN 104 is due at 103 already.
 	nextCommitLSN := first.CommitLSN + 1
 
@@ -39,11 +39,11 @@ func (q OwedQueue) Place(ctx context.Context, session SlotHold, first decode.Pos
 	// add held events, or may stem from an earlier release whose dead letters are not resolved yet.
 	others := slices.DeleteFunc(slices.Clone(requests), func(r dueRequest) bool { return r.Reason == ReasonRelease })
 	if len(others) > 0 {
-		return q.placeRequests(ctx, session, others, first)
+		return q.scheduleRequests(ctx, session, others, first)
 	}
 
 	err = q.inLeaderTx(ctx, session, func(tx Ledger) (err error) {
-		last, err = tx.Owed.placeRelease(ctx, requests, first)
+		last, err = tx.Queue.scheduleRelease(ctx, requests, first)
 
 		return err
 	})
@@ -54,12 +54,12 @@ func (q OwedQueue) Place(ctx context.Context, session SlotHold, first decode.Pos
 	return last, nil
 }
 
-// dueRequestsSQL lists the requests of source $1 that may be placed at LSN $2. The column
-// last_position is empty until a request has been placed.
+// dueRequestsSQL lists the requests of source $1 that may be scheduled at LSN $2. The column
+// last_position is empty until a request has been scheduled.
 const dueRequestsSQL = `
 	SELECT id, reason, after_id
 	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND state = 'owed' AND last_position = '' AND not_before <= $2::text::pg_lsn
+	WHERE source = $1 AND state = 'queued' AND last_position = '' AND not_before <= $2::text::pg_lsn
 	ORDER BY id`
 
 type dueRequest struct {
@@ -68,8 +68,8 @@ type dueRequest struct {
 	AfterID int64
 }
 
-// placeRequests places each request in a transaction of its own, and returns the last position used.
-func (q OwedQueue) placeRequests(ctx context.Context, session SlotHold, requests []dueRequest, first decode.Position) (last decode.Position, err error) {
+// scheduleRequests schedules each request in a transaction of its own, and returns the last position used.
+func (q Queue) scheduleRequests(ctx context.Context, session Session, requests []dueRequest, first decode.Position) (last decode.Position, err error) {
 	published, err := q.readAlreadyPublished(ctx, session, requests)
 	if err != nil {
 		return last, err
@@ -81,7 +81,7 @@ func (q OwedQueue) placeRequests(ctx context.Context, session SlotHold, requests
 		var events int
 
 		err := q.inLeaderTx(ctx, session, func(tx Ledger) (err error) {
-			events, err = tx.Owed.placeRequest(ctx, request, published, next)
+			events, err = tx.Queue.scheduleRequest(ctx, request, published, next)
 
 			return err
 		})
@@ -114,13 +114,13 @@ const (
 )
 
 // inLeaderTx runs work in a transaction, or returns [ErrConflict] if the session has lost the slot. A
-// leader that was frozen might otherwise place a request at a position that its successor has already
+// leader that was frozen might otherwise schedule a request at a position that its successor has already
 // passed, and the events would never be published.
 //
 // The lock covers a takeover just after the check. The successor updates the same row in
-// [SlotHolds.Resume] before it reads the queue, so it waits for this transaction and sees the
+// [Sessions.Resume] before it reads the queue, so it waits for this transaction and sees the
 // positions.
-func (q OwedQueue) inLeaderTx(ctx context.Context, session SlotHold, work func(Ledger) error) error {
+func (q Queue) inLeaderTx(ctx context.Context, session Session, work func(Ledger) error) error {
 	return q.inTx(ctx, func(tx Ledger) error {
 		if err := tx.exec(ctx, "lock the source", lockSourceSQL, q.source); err != nil {
 			return err
@@ -142,14 +142,14 @@ func (q OwedQueue) inLeaderTx(ctx context.Context, session SlotHold, work func(L
 const (
 	requestSQL = `SELECT event_ids, positions, dead_letters FROM {schema}.outbox_receipt WHERE source = $1 AND id = $2`
 
-	narrowRequestSQL = `UPDATE {schema}.outbox_receipt SET event_ids = $3, positions = $4, has_copies = true WHERE source = $1 AND id = $2`
-	placeRequestSQL  = `UPDATE {schema}.outbox_receipt SET last_position = $3 WHERE source = $1 AND id = $2`
-	deleteRequestSQL = `DELETE FROM {schema}.outbox_receipt WHERE source = $1 AND id = $2`
+	narrowRequestSQL   = `UPDATE {schema}.outbox_receipt SET event_ids = $3, positions = $4, has_copies = true WHERE source = $1 AND id = $2`
+	scheduleRequestSQL = `UPDATE {schema}.outbox_receipt SET last_position = $3 WHERE source = $1 AND id = $2`
+	deleteRequestSQL   = `DELETE FROM {schema}.outbox_receipt WHERE source = $1 AND id = $2`
 )
 
-// placeRequest places the events of a request that still have to be published, and returns their
+// scheduleRequest schedules the events of a request that still have to be published, and returns their
 // number. If there are none, it deletes the request.
-func (q OwedQueue) placeRequest(ctx context.Context, request dueRequest, published alreadyPublished, first decode.Position) (int, error) {
+func (q Queue) scheduleRequest(ctx context.Context, request dueRequest, published alreadyPublished, first decode.Position) (int, error) {
 	var (
 		ids         []string
 		positions   []byte
@@ -182,26 +182,26 @@ func (q OwedQueue) placeRequest(ctx context.Context, request dueRequest, publish
 	last := first
 	last.Ordinal += uint64(len(kept) - 1)
 
-	return len(kept), q.exec(ctx, "store position", placeRequestSQL, q.source, request.ID, appendPosition(nil, last))
+	return len(kept), q.exec(ctx, "store position", scheduleRequestSQL, q.source, request.ID, appendPosition(nil, last))
 }
 
-// unplaceSQL resets the owed receipts that have positions, or that stem from another cluster.
+// unscheduleSQL resets the queued receipts that have positions, or that stem from another cluster.
 //   - number and last_position are cleared, as in a new request.
 //   - positions is kept if it has the reasons of single events, so that a replay remains a replay.
 //   - after_id of a numbered receipt becomes its own ID, so only a later delivery cancels the
 //     request.
 //   - reason defaults to recover.
-const unplaceSQL = `
+const unscheduleSQL = `
 	UPDATE {schema}.outbox_receipt
 	SET number = NULL, last_position = '', not_before = '0/0', system_id = ` + systemIDSQL + `,
 	    positions = CASE WHEN has_copies THEN positions ELSE '' END,
 	    after_id = CASE WHEN number IS NULL THEN after_id ELSE id END,
 	    reason = coalesce(nullif(reason, ''), 'recover')
-	WHERE source = $1 AND state = 'owed' AND (last_position <> '' OR system_id <> ` + systemIDSQL + `)`
+	WHERE source = $1 AND state = 'queued' AND (last_position <> '' OR system_id <> ` + systemIDSQL + `)`
 
-// Unplace discards the positions of all owed events, for use when they do not belong to this server's
-// WAL. Each receipt becomes a request, which the leader places as soon as possible and in the order
-// of writing. No leader may be publishing owed events.
-func (q OwedQueue) Unplace(ctx context.Context) error {
-	return q.exec(ctx, "queue events again", unplaceSQL, q.source)
+// Unschedule discards the positions of all queued events, for use when they do not belong to this server's
+// WAL. Each receipt becomes a request, which the leader schedules as soon as possible and in the order
+// of writing. No leader may be publishing queued events.
+func (q Queue) Unschedule(ctx context.Context) error {
+	return q.exec(ctx, "queue events again", unscheduleSQL, q.source)
 }

@@ -15,13 +15,13 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
 
-// origin is the database that a session reads, as of the moment it acquired the slot. Its methods
+// primary is the database that a session reads, as of the moment it acquired the slot. Its methods
 // verify that the messages in the stream have come from this database.
 //
 // The publisher skips all events up to the high-water mark, but a position is meaningless in any other
 // database. Say that the mark is at 900, and that the database is a backup whose WAL ends at 500.
 // Without these checks, the publisher would take all new events up to 900 for already stored.
-type origin struct {
+type primary struct {
 	replication.Server
 	timelines decode.Timelines
 
@@ -29,13 +29,13 @@ type origin struct {
 	acceptNewCluster bool
 }
 
-func newOrigin(cfg *Config, server replication.Server) (origin, error) {
+func newPrimary(cfg *Config, server replication.Server) (primary, error) {
 	timelines, err := decode.ParseTimelineHistory(server.History, server.Timeline)
 	if err != nil {
-		return origin{}, fmt.Errorf("read timelines: %w", err)
+		return primary{}, fmt.Errorf("read timelines: %w", err)
 	}
 
-	return origin{
+	return primary{
 		Server:           server,
 		timelines:        timelines,
 		outbox:           cfg.Outbox,
@@ -44,47 +44,47 @@ func newOrigin(cfg *Config, server replication.Server) (origin, error) {
 }
 
 // source returns the value of the Outbox-Source header.
-func (o *origin) source() string {
-	return o.SystemID + "/" + o.outbox.Source
+func (p *primary) source() string {
+	return p.SystemID + "/" + p.outbox.Source
 }
 
 // acquisition returns the record by which the ledger identifies this acquisition of the slot.
-func (o *origin) acquisition() ledger.SlotHold {
-	return ledger.SlotHold{
-		Slot:         o.outbox.Slot,
-		WalsenderPID: o.WalsenderPID,
-		Timeline:     o.Timeline,
-		StartLSN:     o.ConfirmedLSN,
+func (p *primary) acquisition() ledger.Session {
+	return ledger.Session{
+		Slot:         p.outbox.Slot,
+		WalsenderPID: p.WalsenderPID,
+		Timeline:     p.Timeline,
+		StartLSN:     p.ConfirmedLSN,
 
 		// A slot that is exactly at a switch point has read only the old timeline.
-		StartTimeline: o.timelines.At(o.ConfirmedLSN - 1),
+		StartTimeline: p.timelines.At(p.ConfirmedLSN - 1),
 	}
 }
 
 // slotPosition returns the position from which the slot sends events.
-func (o *origin) slotPosition() decode.Position {
+func (p *primary) slotPosition() decode.Position {
 	return decode.Position{
-		Timeline:  o.timelines.At(o.ConfirmedLSN),
-		CommitLSN: o.ConfirmedLSN,
+		Timeline:  p.timelines.At(p.ConfirmedLSN),
+		CommitLSN: p.ConfirmedLSN,
 	}
 }
 
 // slotPredatesPromotion reports whether the slot has confirmed nothing of the current timeline.
-func (o *origin) slotPredatesPromotion() bool {
-	return o.acquisition().StartTimeline < o.Timeline
+func (p *primary) slotPredatesPromotion() bool {
+	return p.acquisition().StartTimeline < p.Timeline
 }
 
 // predatesFailover reports whether a position is on an earlier timeline. A failover may then have lost the
 // record of what a leader has done with its event.
-func (o *origin) predatesFailover(position decode.Position) bool {
-	return position.Timeline != o.Timeline
+func (p *primary) predatesFailover(position decode.Position) bool {
+	return position.Timeline != p.Timeline
 }
 
 // lostInFailover reports whether a position lies on a branch that this server's history has left. If
 // timeline 2 begins at 250, then LSN 200 of timeline 1 has survived, and LSN 300 of timeline 1 has not. Nor has
 // LSN 200 of timeline 2, which must be another timeline with the same number.
-func (o *origin) lostInFailover(position decode.Position) bool {
-	return position.Timeline <= o.timelines.Current && o.timelines.At(position.CommitLSN) != position.Timeline
+func (p *primary) lostInFailover(position decode.Position) bool {
+	return position.Timeline <= p.timelines.Current && p.timelines.At(position.CommitLSN) != position.Timeline
 }
 
 // validateMessage returns the position of a message with this source's name, or an error if the
@@ -93,30 +93,30 @@ func (o *origin) lostInFailover(position decode.Position) bool {
 //
 // receivedLSN is the newest commit that the slot has sent. The position is zero for a message of an
 // accepted former cluster.
-func (o *origin) validateMessage(m *stream.MessageInfo, receivedLSN pglogrepl.LSN) (decode.Position, error) {
-	if systemID := m.SystemID(); systemID != o.SystemID {
-		if o.acceptNewCluster {
+func (p *primary) validateMessage(m *stream.MessageInfo, receivedLSN pglogrepl.LSN) (decode.Position, error) {
+	if systemID := m.SystemID(); systemID != p.SystemID {
+		if p.acceptNewCluster {
 			return decode.Position{}, nil
 		}
 
-		return decode.Position{}, reconcile.OtherClusterError(o.outbox, systemID, o.SystemID)
+		return decode.Position{}, reconcile.OtherClusterError(p.outbox, systemID, p.SystemID)
 	}
 
 	position, err := decode.ParsePosition(m.Position)
 	if err != nil {
-		message := fmt.Sprintf("message %d of stream %q: %v", m.Sequence, o.outbox.Stream, err)
+		message := fmt.Sprintf("message %d of stream %q: %v", m.Sequence, p.outbox.Stream, err)
 
-		return position, fault.NewOperator(fault.CodePositionInvalid, message, reconcile.OwnStreamHint(o.outbox), nil)
+		return position, fault.NewOperator(fault.CodePositionInvalid, message, reconcile.OwnStreamHint(p.outbox), nil)
 	}
 
 	// Only this session can have published an event that was committed after it acquired the slot.
-	knownEndLSN := max(o.WALEndLSN, receivedLSN)
+	knownEndLSN := max(p.WALEndLSN, receivedLSN)
 
-	if reconcile.IsBeyondWAL(position, o.timelines.Current, knownEndLSN) {
+	if reconcile.IsBeyondWAL(position, p.timelines.Current, knownEndLSN) {
 		evidence := fmt.Sprintf("stream %q contains event %q at position %s, but the WAL ended at %s on timeline %d",
-			o.outbox.Stream, m.EventID, position, o.WALEndLSN, o.timelines.Current)
+			p.outbox.Stream, m.EventID, position, p.WALEndLSN, p.timelines.Current)
 
-		return position, reconcile.OlderCopyError(o.outbox, evidence)
+		return position, reconcile.OlderCopyError(p.outbox, evidence)
 	}
 
 	return position, nil
@@ -124,7 +124,7 @@ func (o *origin) validateMessage(m *stream.MessageInfo, receivedLSN pglogrepl.LS
 
 // validateEventAtMark verifies that the first event at or after the mark is the one that the mark
 // names. A clone of the database has the same system identifier, but different events.
-func (o *origin) validateEventAtMark(e *entry, mark checkpoint.Mark) error {
+func (p *primary) validateEventAtMark(e *entry, mark checkpoint.Mark) error {
 	// The mark has no ID if it has passed an event without publishing it, and a noop may have none.
 	idIsUnknown := mark.EventID == "" || e.isNoop()
 	idMatches := idIsUnknown || ledger.NormalizeID(e.id) == ledger.NormalizeID(mark.EventID)
@@ -136,15 +136,15 @@ func (o *origin) validateEventAtMark(e *entry, mark checkpoint.Mark) error {
 	message := fmt.Sprintf(
 		"stream %q contains event %q at position %s, but this server has event %q at %s: "+
 			"another database has filled this stream",
-		o.outbox.Stream, mark.EventID, mark.Position, e.id, e.position())
+		p.outbox.Stream, mark.EventID, mark.Position, e.id, e.position())
 
-	return fault.NewOperator(fault.CodePositionConflict, message, reconcile.OwnStreamHint(o.outbox), nil)
+	return fault.NewOperator(fault.CodePositionConflict, message, reconcile.OwnStreamHint(p.outbox), nil)
 }
 
 // missingEventError reports that the slot has passed the mark without sending any event at or after it.
-func (o *origin) missingEventError(mark checkpoint.Mark) error {
+func (p *primary) missingEventError(mark checkpoint.Mark) error {
 	message := fmt.Sprintf("stream %q contains event %q at position %s, but this server has no event there: "+
-		"another database has filled this stream", o.outbox.Stream, mark.EventID, mark.Position)
+		"another database has filled this stream", p.outbox.Stream, mark.EventID, mark.Position)
 
-	return fault.NewOperator(fault.CodePositionConflict, message, reconcile.OwnStreamHint(o.outbox), nil)
+	return fault.NewOperator(fault.CodePositionConflict, message, reconcile.OwnStreamHint(p.outbox), nil)
 }
