@@ -62,7 +62,10 @@ func TestDrainingStopsOnTimeoutOrSecondSignal(t *testing.T) {
 			f := o.startStreaming("--shutdown-timeout", c.timeout, "--ack-timeout", "9s", "--rate", "20")
 			o.waitStored(5)
 
+			// An acknowledgement may just have passed the proxy. Its event counts as in flight until the
+			// forwarder has read it, so let the forwarder run for a while first.
 			nats.Hold()
+			o.waitStatusUpdates(2)
 			f.waitMetricBetween("outbox_cdc_in_flight_events", 1, 20)
 
 			f.Signal(syscall.SIGTERM)
