@@ -169,7 +169,7 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 			sql:   []string{"DROP PUBLICATION {name}", "CREATE PUBLICATION {name} FOR ALL TABLES"},
 			level: rules.LevelWarn,
 			code:  fault.CodePublicationPublish,
-			fix:   "keep it",
+			fix:   "keep this publication",
 		},
 		{
 			name: "asynchronous persistence",

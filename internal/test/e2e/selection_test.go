@@ -36,7 +36,7 @@ func TestDefaultOutboxNeverDependsOnTheOthers(t *testing.T) {
 	for _, command := range []string{"wait", "verify", "check"} {
 		p := o.runBare(command)
 		p.WaitExit(exitOK, 2*testenv.Timeout)
-		expectContains(t, p.Stderr(), "not outbox refunds", "outbox-cdc "+command+" --slot refunds")
+		expectContains(t, p.Stderr(), "not for outbox refunds", "outbox-cdc "+command+" --slot refunds")
 	}
 
 	refunds.startStreaming()
