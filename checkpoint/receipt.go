@@ -44,10 +44,8 @@ type Receipt struct {
 	// need not read the messages that other publishers have stored before then.
 	IdleAt time.Time
 
-	// StoredAt and Pruned are set only in a receipt that has been read from the store. Pruned means that
-	// rows of its events have been deleted from the outbox table on purpose.
+	// StoredAt is set only in a receipt that has been read from the store.
 	StoredAt time.Time
-	Pruned   bool
 }
 
 // Event identifies a published event.

@@ -47,7 +47,7 @@ func (s State) Tables() []string {
 		return []string{"inbox", "inbox_attempt", "inbox_dead_letter", "inbox_version", InboxHistory}
 	}
 
-	return []string{"outbox_definition", "outbox_dead_letter", "outbox_receipt", "outbox_gap", "outbox_source", OutboxHistory}
+	return []string{"outbox_definition", "outbox_dead_letter", "outbox_receipt", "outbox_request", "outbox_gap", "outbox_source", OutboxHistory}
 }
 
 // CheckOwnerSQL returns a statement that changes nothing, and fails with SQLSTATE

@@ -15,7 +15,7 @@ func TestUnversionedSchemaIsRejectedUntilMigrated(t *testing.T) {
 	env.run(t, 0, "setup")
 
 	for _, upgrade := range []string{"migrate up", "setup"} {
-		env.exec(t, "DROP TABLE outbox_cdc.outbox_migration, outbox_cdc.outbox_receipt, outbox_cdc.outbox_gap, outbox_cdc.outbox_source")
+		env.exec(t, "DROP TABLE outbox_cdc.outbox_migration, outbox_cdc.outbox_receipt, outbox_cdc.outbox_request, outbox_cdc.outbox_gap, outbox_cdc.outbox_source")
 
 		for _, command := range []string{"start --http off", "check", "status", "wait", "verify", "recover", "dead-letter list"} {
 			if _, stderr := env.run(t, 3, strings.Fields(command)...); !strings.Contains(stderr, "outbox-cdc migrate up") {

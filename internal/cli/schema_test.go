@@ -36,7 +36,7 @@ func TestAddingAnOutboxLeavesTheStateTablesAlone(t *testing.T) {
 	const lockSQL = `
 		BEGIN;
 		LOCK outbox_cdc.outbox_definition, outbox_cdc.outbox_dead_letter, outbox_cdc.outbox_receipt,
-		     outbox_cdc.outbox_gap, outbox_cdc.outbox_source, outbox_cdc.outbox_migration IN ROW EXCLUSIVE MODE`
+		     outbox_cdc.outbox_request, outbox_cdc.outbox_gap, outbox_cdc.outbox_source, outbox_cdc.outbox_migration IN ROW EXCLUSIVE MODE`
 
 	const versionsSQL = `
 		SELECT xmin::text FROM pg_class WHERE relnamespace = 'outbox_cdc'::regnamespace
@@ -87,7 +87,7 @@ func TestDroppedStateTableHasAWayOut(t *testing.T) {
 	env := newEnvironment(t)
 	env.run(t, 0, "setup")
 
-	for _, table := range []string{"outbox_gap", "outbox_dead_letter", "outbox_receipt", "outbox_source", "outbox_definition"} {
+	for _, table := range []string{"outbox_gap", "outbox_request", "outbox_dead_letter", "outbox_receipt", "outbox_source", "outbox_definition"} {
 		env.exec(t, "DROP TABLE outbox_cdc."+table)
 
 		for _, command := range []string{"setup", "migrate up", "check"} {

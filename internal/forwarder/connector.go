@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -40,7 +41,7 @@ func newDependencies(cfg *Config, report *reporting.Reporter, log *slog.Logger) 
 // sqlLedger is the ledgerStore for a real server: the parts of the ledger that a leader uses.
 type sqlLedger struct {
 	ledger.Log
-	ledger.Queue
+	republish.Queue
 	ledger.IncidentLog
 	ledger.Sessions
 	ledger.Reports

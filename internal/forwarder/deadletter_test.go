@@ -13,6 +13,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // simDeadLetter is a row of outbox_dead_letter. The LSNs are the ends of the commits that have stored, queued and
@@ -87,7 +89,7 @@ func (db *simPostgres) discardLostDeadLetters() (lost []*simDeadLetter) {
 // resolveDeadLetters resolves the rows of the released ones among some events, as part of the last commit.
 func (db *simPostgres) resolveDeadLetters(events []ledger.Event) {
 	for _, event := range events {
-		if ledger.Reason(event.Republished) != ledger.ReasonRetry {
+		if republish.Reason(event.Republished) != republish.ReasonRetry {
 			continue
 		}
 
@@ -259,11 +261,11 @@ func (t simTables) readCopies(_ context.Context, numbers []int64) ([]*decode.Eve
 }
 
 func (r *simReceipt) isRelease() bool {
-	return r.request.Reason == ledger.ReasonRelease
+	return r.request.Reason == republish.ReasonRelease
 }
 
 func (db *simPostgres) requestRelease(l *simLedger) {
-	l.insert(simReceipt{state: ledger.Queued, request: ledger.Request{Reason: ledger.ReasonRelease, NotBefore: db.endLSN + 1}})
+	l.insert(simReceipt{state: ledger.Queued, request: republish.Request{Reason: republish.ReasonRelease, NotBefore: db.endLSN + 1}})
 }
 
 func (t simTables) RequestRelease(context.Context) error {
@@ -273,7 +275,7 @@ func (t simTables) RequestRelease(context.Context) error {
 	})
 }
 
-func (t simTables) ResumeRelease(ctx context.Context) (hasOpen bool, err error) {
+func (t simTables) EnsureRelease(ctx context.Context) (hasOpen bool, err error) {
 	var isRequested bool
 
 	err = t.readLedger(func(l *simLedger) {
@@ -288,23 +290,23 @@ func (t simTables) ResumeRelease(ctx context.Context) (hasOpen bool, err error) 
 }
 
 // scheduleRelease occasionally schedules only the first rows, as it would if there were too many.
-func (t simTables) scheduleRelease(session ledger.Session, requests []*simReceipt, first decode.Position) (last decode.Position, err error) {
+func (t simTables) scheduleRelease(session statedb.Session, requests []*simReceipt, first decode.Position) (last decode.Position, err error) {
 	db := t.postgres
 
 	err = t.writeLedger(func(l *simLedger) error {
 		if !db.isHeldBy(session.WalsenderPID) || session.Timeline != db.timeline {
-			return ledger.ErrConflict
+			return statedb.ErrConflict
 		}
 
 		for _, request := range requests {
 			l.receipts = slices.DeleteFunc(l.receipts, func(r simReceipt) bool { return r.id == request.id })
 		}
 
-		scheduled := simReceipt{state: ledger.Queued, request: ledger.Request{Reason: ledger.ReasonRetry}}
+		scheduled := simReceipt{state: ledger.Queued, request: republish.Request{Reason: republish.ReasonRetry}}
 		next := first
 
 		for _, d := range db.releasable() {
-			event := ledger.Event{ID: d.row.id, Position: next, Republished: string(ledger.ReasonRetry), DeadLetter: d.number}
+			event := ledger.Event{ID: d.row.id, Position: next, Republished: string(republish.ReasonRetry), DeadLetter: d.number}
 			scheduled.Events = append(scheduled.Events, event)
 
 			last = next

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -201,7 +202,7 @@ func TestFailoverDoesNotReviveAPassedReplay(t *testing.T) {
 		db.commit("deleted", "kept")
 		rows := db.lastTransaction().events
 
-		db.enqueue(ledger.Request{Reason: ledger.ReasonReplay, NotBefore: db.endLSN}, rows)
+		db.enqueue(republish.Request{Reason: republish.ReasonReplay, NotBefore: db.endLSN}, rows)
 		db.replays["deleted"] = db.endLSN
 		w.wait(time.Minute)
 		p.kill()

@@ -8,6 +8,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -43,7 +44,7 @@ type delivery struct {
 }
 
 func deliveryOf(m stream.MessageInfo) delivery {
-	return delivery{row: strings.TrimPrefix(m.Subject, simSubjectPrefix), isCopy: ledger.Reason(m.Republished) == ledger.ReasonReplay}
+	return delivery{row: strings.TrimPrefix(m.Subject, simSubjectPrefix), isCopy: republish.Reason(m.Republished) == republish.ReasonReplay}
 }
 
 // checkOnceInOrder is called for each event that the stream stores, and adds it to its index.
@@ -82,7 +83,7 @@ func (s *simStream) checkOnceInOrder(m stream.MessageInfo) {
 
 	// This is a documented limit. No expected sequence keeps a former leader's message out of a shared stream,
 	// nor tells its successor that the message has got ahead of a recovery.
-	isRecovery := ledger.Reason(m.Republished) == ledger.ReasonRecover
+	isRecovery := republish.Reason(m.Republished) == republish.ReasonRecover
 	isOvertakenRecovery := s.shared && isRecovery && w.hasLateMessageAt(s.newestPosition)
 
 	isInOrder := followsAll || continuesRecovery || isOvertakenRecovery
@@ -247,7 +248,7 @@ func (w *world) recordGap(states ...ledger.State) {
 	// A replay accounts for a row too, but does not report that it has been deleted.
 	hasReceipt := map[string]bool{}
 	for _, event := range w.postgres.ledger().events(states...) {
-		if ledger.Reason(event.Republished) != ledger.ReasonReplay {
+		if republish.Reason(event.Republished) != republish.ReasonReplay {
 			hasReceipt[event.ID] = true
 		}
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 const (
@@ -72,7 +73,7 @@ func (f *Forwarder) storeState(ctx context.Context, writer *reporting.LeaderWrit
 // sessionEnd has the processed LSN of a session that has ended, beyond which it has confirmed nothing. Once
 // stored, it tells the next session that a forwarder has moved the slot, rather than an operator.
 type sessionEnd struct {
-	session ledger.Session
+	session statedb.Session
 	lsn     pglogrepl.LSN
 }
 

@@ -11,6 +11,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -38,7 +40,7 @@ type simReceipt struct {
 
 	id      int64
 	state   ledger.State
-	request ledger.Request
+	request republish.Request
 
 	// scheduledBy is the walsender of the session that has scheduled the request.
 	scheduledBy uint32
@@ -73,7 +75,7 @@ func (db *simPostgres) commitLedger(l *simLedger) {
 }
 
 // enqueue commits a request, as a command does.
-func (db *simPostgres) enqueue(request ledger.Request, rows []simEvent) {
+func (db *simPostgres) enqueue(request republish.Request, rows []simEvent) {
 	if len(rows) == 0 {
 		return
 	}
@@ -201,11 +203,11 @@ func (t simTables) Head(context.Context) (head ledger.Head, err error) {
 	return head, err
 }
 
-func (t simTables) Acquire(_ context.Context, session ledger.Session) error {
+func (t simTables) Acquire(_ context.Context, session statedb.Session) error {
 	return t.writeLedger(func(l *simLedger) error {
 		isTakenOver := t.postgres.slotHolder != nil && !t.postgres.isHeldBy(session.WalsenderPID)
 		if isTakenOver || session.Timeline != t.postgres.timeline {
-			return ledger.ErrConflict
+			return statedb.ErrConflict
 		}
 
 		l.interrupted = l.interrupted || session.StartLSN > l.recordedLSN
@@ -217,18 +219,18 @@ func (t simTables) Acquire(_ context.Context, session ledger.Session) error {
 }
 
 func (t simTables) Resume(
-	_ context.Context, session ledger.Session, _ outboxtable.Fingerprint,
+	_ context.Context, session statedb.Session, _ outboxtable.Fingerprint,
 ) (resumption ledger.Resumption, err error) {
 	err = t.writeLedger(func(l *simLedger) error {
 		if session.Timeline != t.postgres.timeline {
-			return ledger.ErrConflict
+			return statedb.ErrConflict
 		}
 
 		resumption.IsInterrupted = l.interrupted
 		resumption.RecordedLSN = l.recordedLSN
 
 		for i, r := range l.receipts {
-			if r.isRequest() && r.request.Reason != ledger.ReasonRecover {
+			if r.isRequest() && r.request.Reason != republish.ReasonRecover {
 				l.receipts[i].request.NotBefore = max(r.request.NotBefore, t.postgres.endLSN)
 			}
 		}
@@ -239,10 +241,10 @@ func (t simTables) Resume(
 	return resumption, err
 }
 
-func (t simTables) EndSession(_ context.Context, session ledger.Session, confirmedLSN pglogrepl.LSN) error {
+func (t simTables) EndSession(_ context.Context, session statedb.Session, confirmedLSN pglogrepl.LSN) error {
 	return t.writeLedger(func(l *simLedger) error {
 		if session.WalsenderPID != l.walsenderPID || session.Timeline != t.postgres.timeline {
-			return ledger.ErrConflict
+			return statedb.ErrConflict
 		}
 
 		l.recordedLSN = max(l.recordedLSN, confirmedLSN)
@@ -267,7 +269,7 @@ func (t simTables) append(l *simLedger, r ledger.Receipt) error {
 	isFromLatestSession := r.WalsenderPID == 0 || r.WalsenderPID == l.walsenderPID
 
 	if r.Number != l.head().Number+1 || !isOnTimeline || !isFromLatestSession {
-		return ledger.ErrConflict
+		return statedb.ErrConflict
 	}
 
 	// Dead letters are resolved even without receipts, or else they would be retried without end.
@@ -340,7 +342,10 @@ func (t simTables) Recorded(context.Context, decode.Position, []string) (ids map
 	return ids, err
 }
 
-func (t simTables) LastQueued(context.Context) (last decode.Position, err error) {
+// UnscheduleAfterUpgrade has nothing to do, because the simulated cluster is never upgraded.
+func (simTables) UnscheduleAfterUpgrade(context.Context) error { return nil }
+
+func (t simTables) LastPosition(context.Context) (last decode.Position, err error) {
 	err = t.readLedger(func(l *simLedger) {
 		for _, r := range l.scheduled() {
 			last = r.Mark.Position
@@ -350,13 +355,14 @@ func (t simTables) LastQueued(context.Context) (last decode.Position, err error)
 	return last, err
 }
 
-// QueuedAfter returns the smallest possible page: the receipts that end at the next position.
-func (t simTables) QueuedAfter(_ context.Context, after decode.Position) (page []ledger.Receipt, err error) {
+// EntriesAfter returns the smallest possible page: the receipts that end at the next position.
+func (t simTables) EntriesAfter(_ context.Context, after decode.Position) (page []republish.Entry, err error) {
 	err = t.readLedger(func(l *simLedger) {
 		for _, r := range l.scheduled() {
-			fitsPage := len(page) == 0 || page[0].Mark.Position == r.Mark.Position
+			fitsPage := len(page) == 0 || page[0].Last == r.Mark.Position
 			if fitsPage && r.Mark.Position.Compare(after) > 0 {
-				page = append(page, r.Receipt)
+				origin := republish.Origin{QueuedAt: r.StoredAt, IsRefill: r.Number > 0}
+				page = append(page, republish.Entry{Events: r.Events, Last: r.Mark.Position, Origin: origin})
 			}
 		}
 	})
@@ -365,7 +371,7 @@ func (t simTables) QueuedAfter(_ context.Context, after decode.Position) (page [
 }
 
 // Schedule reads the ledger once, and then uses one transaction per request.
-func (t simTables) Schedule(_ context.Context, session ledger.Session, first decode.Position) (last decode.Position, err error) {
+func (t simTables) Schedule(_ context.Context, session statedb.Session, first decode.Position) (last decode.Position, err error) {
 	var before *simLedger
 	if err := t.readLedger(func(*simLedger) { before = t.postgres.beginLedger() }); err != nil {
 		return last, err
@@ -415,9 +421,9 @@ func (l *simLedger) unserved(request *simReceipt, afterID int64, timeline uint32
 	return slices.DeleteFunc(slices.Clone(request.Events), func(e ledger.Event) bool { return served[e.ID] })
 }
 
-func (t simTables) storeSchedule(l *simLedger, session ledger.Session, id int64, events []ledger.Event) error {
+func (t simTables) storeSchedule(l *simLedger, session statedb.Session, id int64, events []ledger.Event) error {
 	if !t.postgres.isHeldBy(session.WalsenderPID) || session.Timeline != t.postgres.timeline {
-		return ledger.ErrConflict
+		return statedb.ErrConflict
 	}
 
 	i := slices.IndexFunc(l.receipts, func(r simReceipt) bool { return r.id == id })
@@ -431,7 +437,7 @@ func (t simTables) storeSchedule(l *simLedger, session ledger.Session, id int64,
 	l.receipts[i].scheduledBy = session.WalsenderPID
 	l.receipts[i].Mark.Position = events[len(events)-1].Position
 
-	t.world.log.Debug("placed", "first", events[0].Position, "events", len(events), "end_lsn", t.postgres.endLSN)
+	t.world.log.Debug("scheduled", "first", events[0].Position, "events", len(events), "end_lsn", t.postgres.endLSN)
 
 	return nil
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 )
 
 // lostRows reports the queued events that can no longer be published, because their rows have been deleted.
@@ -23,7 +24,7 @@ func (s *session) lostRows() lostRows {
 }
 
 // record opens an incident for events whose rows are known to be gone.
-func (l lostRows) record(ctx context.Context, events []queuedEvent) error {
+func (l lostRows) record(ctx context.Context, events []republish.Event) error {
 	const maxLoggedIDs = 100
 
 	var (
@@ -34,7 +35,7 @@ func (l lostRows) record(ctx context.Context, events []queuedEvent) error {
 
 	for _, event := range events {
 		// A replay only repeats an event, so nothing is lost if it cannot.
-		if ledger.Reason(event.Republished) == ledger.ReasonReplay {
+		if republish.Reason(event.Republished) == republish.ReasonReplay {
 			unreplayed++
 			continue
 		}
@@ -67,8 +68,8 @@ func (l lostRows) record(ctx context.Context, events []queuedEvent) error {
 }
 
 // recordIfDeleted looks up the rows of the events, and calls record for those that are gone.
-func (l lostRows) recordIfDeleted(ctx context.Context, events []queuedEvent) error {
-	var deleted []queuedEvent
+func (l lostRows) recordIfDeleted(ctx context.Context, events []republish.Event) error {
+	var deleted []republish.Event
 
 	for len(events) > 0 {
 		rows, err := l.table.readRows(ctx, idsOf(events[:min(len(events), maxRowsPerRead)]))
@@ -88,7 +89,7 @@ func (l lostRows) recordIfDeleted(ctx context.Context, events []queuedEvent) err
 	return l.record(ctx, deleted)
 }
 
-func idsOf(events []queuedEvent) []string {
+func idsOf(events []republish.Event) []string {
 	ids := make([]string, len(events))
 	for i, event := range events {
 		ids[i] = event.ID

@@ -9,7 +9,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 const (
@@ -52,7 +52,7 @@ func (m *ledgerMonitor) afterFlush(ctx context.Context, stored int, err error) e
 		err = m.readHead(ctx)
 	}
 
-	if errors.Is(err, ledger.ErrConflict) {
+	if errors.Is(err, statedb.ErrConflict) {
 		return err
 	}
 
@@ -69,7 +69,7 @@ func (m *ledgerMonitor) isHeadReadDue() bool {
 	return elapsed >= idleHeadInterval || (hasWALGrown && elapsed >= headInterval)
 }
 
-// readHead looks for new requests. It returns [ledger.ErrConflict] if the newest receipt
+// readHead looks for new requests. It returns [statedb.ErrConflict] if the newest receipt
 // is not the expected one, as when a command has appended one.
 func (m *ledgerMonitor) readHead(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, receiptTimeout)
@@ -89,7 +89,7 @@ func (m *ledgerMonitor) readHead(ctx context.Context) error {
 	m.requests.note(head)
 
 	if head.Number != m.recorder.StoredNumber() {
-		return ledger.ErrConflict
+		return statedb.ErrConflict
 	}
 
 	return nil

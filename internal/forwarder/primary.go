@@ -10,7 +10,8 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/replication"
 )
@@ -49,8 +50,8 @@ func (p *primary) source() string {
 }
 
 // acquisition returns the record by which the ledger identifies this acquisition of the slot.
-func (p *primary) acquisition() ledger.Session {
-	return ledger.Session{
+func (p *primary) acquisition() statedb.Session {
+	return statedb.Session{
 		Slot:         p.outbox.Slot,
 		WalsenderPID: p.WalsenderPID,
 		Timeline:     p.Timeline,
@@ -127,7 +128,7 @@ func (p *primary) validateMessage(m *stream.MessageInfo, receivedLSN pglogrepl.L
 func (p *primary) validateEventAtMark(e *entry, mark checkpoint.Mark) error {
 	// The mark has no ID if it has passed an event without publishing it, and a noop may have none.
 	idIsUnknown := mark.EventID == "" || e.isNoop()
-	idMatches := idIsUnknown || ledger.NormalizeID(e.id) == ledger.NormalizeID(mark.EventID)
+	idMatches := idIsUnknown || eventid.Normalize(e.id) == eventid.Normalize(mark.EventID)
 
 	if e.position() == mark.Position && idMatches {
 		return nil

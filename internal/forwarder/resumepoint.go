@@ -12,7 +12,9 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
@@ -61,7 +63,11 @@ func (s *session) findResumePoint(ctx context.Context) (point resumePoint, err e
 		return resumePoint{}, err
 	}
 
-	if point.earlier.lastQueued, err = s.ledger.LastQueued(ctx); err != nil {
+	if err := s.ledger.UnscheduleAfterUpgrade(ctx); err != nil {
+		return resumePoint{}, err
+	}
+
+	if point.earlier.lastQueued, err = s.ledger.LastPosition(ctx); err != nil {
 		return resumePoint{}, err
 	}
 
@@ -176,7 +182,7 @@ func (s *session) resumeInCopy(ctx context.Context, newest checkpoint.Receipt, s
 		return checkpoint.Receipt{}, err
 	}
 
-	refills := slices.DeleteFunc(absent, func(event queuedEvent) bool { return !event.isRefill })
+	refills := slices.DeleteFunc(absent, func(event republish.Event) bool { return !event.IsRefill })
 
 	if err := s.lostRows().recordIfDeleted(ctx, refills); err != nil {
 		return checkpoint.Receipt{}, err
@@ -199,14 +205,13 @@ func (s *session) recordLossesBeforeFailover(ctx context.Context, point resumePo
 	mark := point.newest.Mark
 	markPosition := mark.PositionIn(s.primary.SystemID)
 
-	page, err := s.ledger.QueuedAfter(ctx, markPosition)
+	page, err := republish.ReadPage(ctx, s.ledger, markPosition)
 	if err != nil {
 		return err
 	}
 
 	// The queue is in order, so its first event shows whether any is from before the failover.
-	queued := eventsAfter(page, markPosition)
-	if len(queued) == 0 || !s.primary.predatesFailover(queued[0].Position) {
+	if len(page.Events) == 0 || !s.primary.predatesFailover(page.Events[0].Position) {
 		return nil
 	}
 
@@ -222,20 +227,20 @@ func (s *session) recordLossesBeforeFailover(ctx context.Context, point resumePo
 		return err
 	}
 
-	var inDoubt []queuedEvent
+	var inDoubt []republish.Event
 
 	for _, event := range absent {
 		position := event.Position
 
 		// A released event keeps its dead letter until it has a receipt.
-		isReleased := event.DeadLetter != 0 && !event.isRefill
+		isReleased := event.DeadLetter != 0 && !event.IsRefill
 		hasDeadLetter := isReleased || point.earlier.deadLetters[position]
 
 		// The publisher deals with the events that the slot sends again.
 		firstResentLSN := max(s.primary.ConfirmedLSN, point.earlier.supersededLSN)
 		isResent := !position.IsBetweenCommits() && position.CommitLSN >= firstResentLSN
 
-		isAccountedFor := hasDeadLetter || isResent || event.isPruned
+		isAccountedFor := hasDeadLetter || isResent || event.IsPruned
 		if s.primary.predatesFailover(position) && !isAccountedFor {
 			inDoubt = append(inDoubt, event)
 		}
@@ -246,16 +251,16 @@ func (s *session) recordLossesBeforeFailover(ctx context.Context, point resumePo
 
 // findQueuedWithoutMessage returns the queued events that the publisher is going to skip, although no message from
 // firstSequence to lastSequence has their ID. It ignores the events up to the position after.
-func (s *session) findQueuedWithoutMessage(ctx context.Context, after decode.Position, firstSequence, lastSequence uint64) ([]queuedEvent, error) {
-	page, err := s.ledger.QueuedAfter(ctx, after)
-	if err != nil || len(page) == 0 {
+func (s *session) findQueuedWithoutMessage(ctx context.Context, after decode.Position, firstSequence, lastSequence uint64) ([]republish.Event, error) {
+	page, err := republish.ReadPage(ctx, s.ledger, after)
+	if err != nil || len(page.Events) == 0 {
 		return nil, err
 	}
 
 	var (
-		present ledger.IDSet
+		present eventid.Set
 		last    decode.Position
-		absent  []queuedEvent
+		absent  []republish.Event
 	)
 
 	err = s.stream.Scan(ctx, firstSequence, lastSequence, func(m *stream.MessageInfo) error {
@@ -270,16 +275,16 @@ func (s *session) findQueuedWithoutMessage(ctx context.Context, after decode.Pos
 		return nil
 	})
 
-	for err == nil && len(page) > 0 && after.Compare(last) < 0 {
-		for _, event := range eventsAfter(page, after) {
-			isPassed := !event.isNoop() && event.Position.Compare(last) < 0
+	for err == nil && len(page.Events) > 0 && after.Compare(last) < 0 {
+		for _, event := range page.Events {
+			isPassed := !event.IsNoop() && event.Position.Compare(last) < 0
 			if isPassed && !present.Contains(event.ID) {
 				absent = append(absent, event)
 			}
 		}
 
-		after = page[len(page)-1].Mark.Position
-		page, err = s.ledger.QueuedAfter(ctx, after)
+		after = page.End
+		page, err = republish.ReadPage(ctx, s.ledger, after)
 	}
 
 	return absent, err

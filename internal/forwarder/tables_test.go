@@ -9,6 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 )
 
 // simTables is one process's SQL access. It implements ledger, deadLetterStore and outboxTable.
@@ -140,7 +141,7 @@ func (w *world) recoverGap() int64 {
 		db.commitLedger(l)
 	}
 
-	db.enqueue(ledger.Request{Reason: ledger.ReasonRecover}, gap)
+	db.enqueue(republish.Request{Reason: republish.ReasonRecover}, gap)
 
 	return int64(len(gap))
 }
@@ -159,7 +160,7 @@ func (w *world) replay() {
 		}
 	}
 
-	db.enqueue(ledger.Request{Reason: ledger.ReasonReplay, NotBefore: db.endLSN}, rows)
+	db.enqueue(republish.Request{Reason: republish.ReasonReplay, NotBefore: db.endLSN}, rows)
 
 	for _, e := range rows {
 		db.replays[e.name] = db.endLSN

@@ -8,6 +8,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -43,7 +44,7 @@ func (w *world) recordOvertaken(r simReceipt) {
 
 		return wasUnforeseen && m.position.Compare(r.Mark.Position) > 0
 	})
-	if !isOvertaken || r.request.Reason != ledger.ReasonRecover {
+	if !isOvertaken || r.request.Reason != republish.ReasonRecover {
 		return
 	}
 

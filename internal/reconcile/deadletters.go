@@ -11,6 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
@@ -137,7 +138,7 @@ func Discard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selec
 		}
 
 		receipts := ledger.New(tx, outbox)
-		if err := receipts.Decisions.Skip(ctx, ledger.Listed(ids)); err != nil {
+		if err := receipts.Decisions.Skip(ctx, eventid.Listed(ids)); err != nil {
 			return err
 		}
 

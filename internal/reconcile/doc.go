@@ -6,7 +6,7 @@
 // stream, so it finds messages that were deleted after delivery. [Replay] and [Retry] repeat selected
 // events, and [Backfill] decides which of the rows that predate the outbox are published at all.
 //
-// Nothing here publishes, reads a payload or blocks a producer. Commands name event IDs in queued receipts,
+// Nothing here publishes, reads a payload or blocks a producer. Commands name event IDs in requests,
 // and the leader reads the rows.
 //
 // # A comparison

@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
 
@@ -41,7 +41,7 @@ func listEvents(ctx context.Context, conn *pg.Conn, table string, read func(slot
 
 		// A visitor cannot fail, so the events after a failed write are discarded.
 		if writeErr == nil {
-			writeErr = events.add(ctx, count, ledger.NormalizeID(eventID), int64(commitLSN))
+			writeErr = events.add(ctx, count, eventid.Normalize(eventID), int64(commitLSN))
 		}
 	})
 	if err != nil {
@@ -58,12 +58,12 @@ func listEvents(ctx context.Context, conn *pg.Conn, table string, read func(slot
 	return eventList{table: table, count: count}, nil
 }
 
-func (l eventList) ids() ledger.IDs {
+func (l eventList) ids() eventid.Query {
 	if l.count == 0 {
-		return ledger.None
+		return eventid.None
 	}
 
-	return ledger.IDs("SELECT event_id FROM pg_temp." + l.table)
+	return eventid.Query("SELECT event_id FROM pg_temp." + l.table)
 }
 
 // copyBatchSize is the number of rows that a copier holds in memory.

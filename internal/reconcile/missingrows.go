@@ -7,6 +7,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 )
 
 // missingRows is the result of comparing the outbox table with the ledger: the rows that have no
@@ -113,15 +114,23 @@ func (m missingRows) record(ctx context.Context, decided decision) error {
 
 	// Until the source has had a slot, the rows without a receipt are its backfill, whichever command or
 	// leader finds them.
-	if m.base.state.Stage != ledger.StageReady && decided.request.Reason == ledger.ReasonRecover {
-		decided.request.Reason = ledger.ReasonBackfill
+	if m.base.state.Stage != ledger.StageReady && decided.request.Reason == republish.ReasonRecover {
+		decided.request.Reason = republish.ReasonBackfill
 	}
 
 	// The leader does not publish an event again that has got a receipt since the baseline.
 	decided.request.AfterID = m.base.head.ID
-	decided.request.IsAfterCursor = m.scope.isPartial
 
-	return m.queue(ctx, decided)
+	if err := m.queue(ctx, decided); err != nil {
+		return err
+	}
+
+	// The rows of a partial scope are after the audit's cursor, so the next audit checks them anyway.
+	if m.scope.isPartial || m.candidates.count(decided.publish...) == 0 {
+		return nil
+	}
+
+	return m.ledger.Source.ForgetAuditCursor(ctx)
 }
 
 // queue writes the requests for the rows that a decision publishes.

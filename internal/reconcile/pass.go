@@ -7,6 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // pass is one search for rows that the slot has missed, as the audit and the wait command make it. It
@@ -101,7 +102,7 @@ func probe(ctx context.Context, base baseline, rows scope) (count int64, isAccou
 
 // commit records a decision and the new state of the outbox. hasUnnamedLoss reports that it has opened
 // an incident for missed rows that may have been deleted, and whose IDs are therefore unknown. It
-// returns [ledger.ErrConflict] if the result of the pass may be stale.
+// returns [statedb.ErrConflict] if the result of the pass may be stale.
 func (p pass) commit(ctx context.Context, decided decision, after ledger.SourceState) (hasUnnamedLoss bool, err error) {
 	base := p.gap.base
 
@@ -122,13 +123,13 @@ func (p pass) commit(ctx context.Context, decided decision, after ledger.SourceS
 
 		// A command such as recover is running, and may be deciding about the same rows.
 		if !locked {
-			return ledger.ErrConflict
+			return statedb.ErrConflict
 		}
 
 		// A change that the leader has yet to notice may explain the gap. Its next session then publishes the
 		// rows, which it would not do once they have been reported.
 		if hasChangedPublication(after, current) || !after.Identifies(current) {
-			return ledger.ErrConflict
+			return statedb.ErrConflict
 		}
 
 		// The pass has found the missed rows that still exist. It cannot find any that were deleted.

@@ -3,7 +3,7 @@ package reconcile
 import (
 	"context"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 )
 
 // selection is the second step in the search for undelivered rows. Its candidates are usually the rows
@@ -48,7 +48,7 @@ const (
 )
 
 // selectRows selects the rows of a scope that are not excluded, oldest first.
-func (b baseline) selectRows(ctx context.Context, rows scope, excluded ledger.IDs) (selection, error) {
+func (b baseline) selectRows(ctx context.Context, rows scope, excluded eventid.Query) (selection, error) {
 	b.progress.Begin("reading the table", 0)
 
 	if err := rows.configurePlanner(ctx, b.conn); err != nil {

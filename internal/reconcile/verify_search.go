@@ -5,6 +5,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
@@ -91,7 +92,7 @@ func copyMessages(ctx context.Context, w *workspace, reader ledger.Stream, obser
 		// An invalid position is zero, which no event has.
 		position, _ := decode.ParsePosition(m.Position)
 
-		return messages.add(ctx, ledger.NormalizeID(m.EventID), int64(m.Sequence), !m.IsRequestedCopy(), orphans[position])
+		return messages.add(ctx, eventid.Normalize(m.EventID), int64(m.Sequence), !m.IsRequestedCopy(), orphans[position])
 	})
 	if err != nil {
 		return err
@@ -147,7 +148,7 @@ func ruleOutUnderway(ctx context.Context, rows examined) error {
 		return err
 	}
 
-	if _, err := rows.candidates.ruleOut(ctx, ledger.Union(events.Queued(), events.DeadLetters()), found); err != nil {
+	if _, err := rows.candidates.ruleOut(ctx, eventid.Union(events.Queued(), events.DeadLetters()), found); err != nil {
 		return err
 	}
 

@@ -43,6 +43,7 @@ func TestFixesOfMissingPrivilegesWork(t *testing.T) {
 		fault.CodeReceiptPrivileges,
 		fault.CodeReceiptPrivileges,
 		fault.CodeReceiptPrivileges,
+		fault.CodeReceiptPrivileges,
 		fault.CodeTablePrivileges,
 	}
 

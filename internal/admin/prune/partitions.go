@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
 
@@ -20,7 +21,7 @@ type partitions struct {
 	table *table
 
 	// needed has the events whose rows must stay, such as open dead letters.
-	needed ledger.IDs
+	needed eventid.Query
 
 	// byOID leaves out the partitions whose range has not ended.
 	byOID map[uint32]*partition
@@ -97,7 +98,7 @@ const createListSQL = `
 	CREATE INDEX ON pg_temp.outbox_listed (event_id)`
 
 // listPartitions lists the rows that are old enough. It returns nil if the table is not partitioned by time.
-func listPartitions(ctx context.Context, t *table, needed ledger.IDs) (*partitions, error) {
+func listPartitions(ctx context.Context, t *table, needed eventid.Query) (*partitions, error) {
 	if t.cutoff == "" {
 		return nil, nil
 	}

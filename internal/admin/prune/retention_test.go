@@ -100,7 +100,10 @@ func (l *ledgerTest) store(source, age string, first, last int, holes ...int) {
 // republish is like store for events that are published from the table.
 func (l *ledgerTest) republish(source, age string, first, last int) {
 	l.store(source, age, first, last)
-	l.Exec("UPDATE outbox_cdc.outbox_receipt SET has_copies = true WHERE id = (SELECT max(id) FROM outbox_cdc.outbox_receipt)")
+	l.Exec(`
+		UPDATE outbox_cdc.outbox_receipt
+		SET reasons = array_fill('replay'::text, ARRAY[events])
+		WHERE id = (SELECT max(id) FROM outbox_cdc.outbox_receipt)`)
 }
 
 // record writes a receipt that has no messages.

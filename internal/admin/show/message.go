@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
@@ -16,7 +17,7 @@ import (
 func (s *search) findMessage(ctx context.Context, record ledger.EventRecord) (found *stream.MessageInfo, err error) {
 	// The stream may have deduplicated the event against the message of another outbox.
 	isEvent := func(message *stream.MessageInfo) bool {
-		return ledger.NormalizeID(message.EventID) == record.ID && (message.HasUUID() || message.SourceName() == s.outbox.Source)
+		return eventid.Normalize(message.EventID) == record.ID && (message.HasUUID() || message.SourceName() == s.outbox.Source)
 	}
 
 	found, err = s.stream.Message(ctx, record.Sequence)

@@ -10,6 +10,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
@@ -142,7 +143,7 @@ func (s *search) selectEvents(ctx context.Context, opts Options) error {
 		}
 
 		if !slices.ContainsFunc(s.events, func(e *Event) bool { return e.EventID == id }) {
-			s.events = slices.Insert(s.events, 0, &Event{EventID: ledger.NormalizeID(id)})
+			s.events = slices.Insert(s.events, 0, &Event{EventID: eventid.Normalize(id)})
 		}
 	}
 

@@ -15,7 +15,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -148,7 +148,7 @@ func (d *Delivery) countRefills(stored []Sent) {
 func (d *Delivery) countRecovered(stored []Sent) {
 	d.updateFailover(func(f *failover) {
 		for _, e := range stored {
-			if e.Event.Republished == string(ledger.ReasonRecover) {
+			if e.Event.Republished == string(republish.ReasonRecover) {
 				f.Recovered++
 			}
 		}

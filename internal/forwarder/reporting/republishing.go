@@ -4,7 +4,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 )
 
 // republishingLog logs the progress of queued events.
@@ -29,7 +29,7 @@ func (r *republishingLog) add(e Sent, readAt time.Time) {
 	reason := e.Event.Republished
 	effect := "these rows are published in insert order, and new events wait meanwhile"
 
-	if ledger.Reason(reason) == ledger.ReasonRetry {
+	if republish.Reason(reason) == republish.ReasonRetry {
 		effect = "dead letters and held events are published in their original order"
 	}
 

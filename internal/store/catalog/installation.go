@@ -89,7 +89,7 @@ func Inspect(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (*Ins
 	}
 
 	grants := RequiredGrants(outbox)
-	if inst.MissingReceiptGrants, err = missingGrants(ctx, conn, grants.Receipts, grants.Gaps, grants.Sources); err != nil {
+	if inst.MissingReceiptGrants, err = missingGrants(ctx, conn, grants.Receipts, grants.Requests, grants.Gaps, grants.Sources); err != nil {
 		return nil, err
 	}
 

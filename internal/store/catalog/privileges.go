@@ -29,6 +29,7 @@ type Grants struct {
 	Definitions Grant
 	DeadLetters Grant
 	Receipts    Grant
+	Requests    Grant
 	Gaps        Grant
 	Sources     Grant
 	Migrations  Grant
@@ -45,6 +46,7 @@ func RequiredGrants(outbox definition.Outbox) Grants {
 		Definitions: grant(outbox.DefinitionTable().Name, "SELECT"),
 		DeadLetters: grant(outbox.DeadLetterTable().Name, "SELECT", "INSERT", "UPDATE"),
 		Receipts:    grant("outbox_receipt", "SELECT", "INSERT", "UPDATE", "DELETE"),
+		Requests:    grant("outbox_request", "SELECT", "INSERT", "UPDATE", "DELETE"),
 		Gaps:        grant("outbox_gap", "SELECT", "INSERT", "DELETE"),
 		Sources:     grant("outbox_source", "SELECT", "INSERT", "UPDATE"),
 		Migrations:  grant(migrations.OutboxHistory, "SELECT"),
@@ -53,7 +55,7 @@ func RequiredGrants(outbox definition.Outbox) Grants {
 
 // Internal returns the grants on the forwarder's own tables, which excludes the outbox.
 func (g Grants) Internal() []Grant {
-	return []Grant{g.DeadLetters, g.Definitions, g.Gaps, g.Migrations, g.Receipts, g.Sources}
+	return []Grant{g.DeadLetters, g.Definitions, g.Gaps, g.Migrations, g.Receipts, g.Requests, g.Sources}
 }
 
 // isGrantMissingSQL reports whether any of the privileges $3 on table $1.$2 is missing. It takes no lock, and is

@@ -148,11 +148,11 @@ type Ref struct {
 	EventID string
 }
 
-// ReleasableSQL selects a [Ref] for each row that can be released, in the order of publishing. Such a
+// ReleasableSQL selects the number and the event ID of each row that can be released, in the order of publishing. Such a
 // row is queued, and so are all earlier unresolved rows of its aggregate. The limit bounds the
 // leader's memory.
 //
-// The statement is exported because package ledger runs it within a transaction of its own. {schema}
+// The statement is exported because package republish runs it within a transaction of its own. {schema}
 // stands for the table's schema, and $1 is the outbox's source name.
 const ReleasableSQL = `
 	WITH open AS (
@@ -168,7 +168,7 @@ const ReleasableSQL = `
 	LIMIT 200000`
 
 // FinishSQL gives released rows the [Resolution] $2. They are named by their IDs ($3) or, if only
-// their messages are known, by their event IDs ($4). Package ledger runs it like [ReleasableSQL], in
+// their messages are known, by their event IDs ($4). Package republish runs it like [ReleasableSQL], in
 // the transaction that records the delivery or loss of the events.
 const FinishSQL = `
 	UPDATE {schema}.outbox_dead_letter

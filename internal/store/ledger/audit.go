@@ -8,17 +8,17 @@ import (
 // AuditCursor.
 //
 // An audit holds no lock while it reads, so SaveAudit uses state.AuditRevision for optimistic
-// locking, and returns [ErrConflict] if the result is stale:
+// locking, and returns [statedb.ErrConflict] if the result is stale:
 //
 //	audit    reads revision 5, and finds that row 7 is undelivered
 //	recover  queues row 7 for publishing, and raises the revision to 6
-//	audit    tries to report row 7 under revision 5, and gets ErrConflict
+//	audit    tries to report row 7 under revision 5, and gets statedb.ErrConflict
 func (s Source) SaveAudit(ctx context.Context, state SourceState) error {
 	if err := s.create(ctx); err != nil {
 		return err
 	}
 
-	return s.execOrConflict(ctx, "save the result of the search for missing events", saveAuditSQL,
+	return s.db.ExecOrConflict(ctx, "save the result of the search for missing events", saveAuditSQL,
 		s.source, state.AuditRevision, state.Stage, state.RowIdentity, state.Interruption, state.AuditCursor)
 }
 
@@ -50,7 +50,7 @@ func (s Source) SaveDecision(ctx context.Context, stage SetupStage, rowIdentity 
 		return err
 	}
 
-	return s.exec(ctx, "save the state of source "+s.source, saveDecisionSQL, s.source, stage, rowIdentity)
+	return s.db.Exec(ctx, "save the state of source "+s.source, saveDecisionSQL, s.source, stage, rowIdentity)
 }
 
 // restartAuditSQL makes the next audit check the whole table, and the result of one in progress stale.
@@ -58,3 +58,11 @@ const restartAuditSQL = `
 	UPDATE {schema}.outbox_source
 	SET audit_cursor = NULL, audit_revision = audit_revision + 1
 	WHERE source = $1`
+
+const forgetCursorSQL = `UPDATE {schema}.outbox_source SET audit_cursor = NULL WHERE source = $1 AND audit_cursor IS NOT NULL`
+
+// ForgetAuditCursor makes the next audit check the whole table. Call it after queuing rows that precede the cursor, so
+// that the audit finds those rows again if they are never delivered.
+func (s Source) ForgetAuditCursor(ctx context.Context) error {
+	return s.db.Exec(ctx, "restart the search for missing events", forgetCursorSQL, s.source)
+}

@@ -126,7 +126,7 @@ func (c Cleanup) DeleteObsolete(ctx context.Context, findRows RowFinder, afterID
 			return afterID, err
 		}
 
-		if err := c.exec(ctx, "delete obsolete receipts", deleteReceiptsSQL, c.source, obsolete); err != nil {
+		if err := c.db.Exec(ctx, "delete obsolete receipts", deleteReceiptsSQL, c.source, obsolete); err != nil {
 			return 0, err
 		}
 	}

@@ -30,7 +30,7 @@ func TestContinuityTellsRecreatedFromPurgedStreams(t *testing.T) {
 	original := time.Unix(1000, 0)
 	later := time.Unix(2000, 0)
 
-	ledger, _ := newLedger(t)
+	ledger, _ := newTestLedger(t)
 	must(t, ledger.Log.Append(t.Context(), Receipt{Number: 1, Mark: Mark{Sequence: 10, StreamCreatedAt: original}}))
 	must(t, ledger.Log.Append(t.Context(), Receipt{Number: 2, Mark: Mark{Sequence: 20, StreamCreatedAt: original}}))
 
@@ -143,13 +143,13 @@ func TestContinuityNeedsLogarithmicallyManyRequests(t *testing.T) {
 		{name: "truncated and unsynced", kept: 99, last: 700, wantIntact: 98},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			ledger, _ := newLedger(t)
+			ledger, _ := newTestLedger(t)
 			counter := &requestCounter{history: ledger.Log, Stream: newStream(t, tc.kept, tc.last)}
 
 			status, err := counter.Status(t.Context())
 			must(t, err)
 
-			_, err = ledger.db.Exec(t.Context(), insertSQL, newest, status.CreatedAt)
+			_, err = ledger.db.Conn.Exec(t.Context(), insertSQL, newest, status.CreatedAt)
 			must(t, err)
 
 			got, err := CheckContinuity(t.Context(), counter, counter)

@@ -8,6 +8,9 @@ import (
 	"strings"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Cursor reads the receipts that meet a condition, oldest first. A ledger may name millions of events, so
@@ -63,7 +66,7 @@ type Page []foundReceipt
 func (p Page) EventIDs() []string {
 	var ids []string
 	for _, r := range p {
-		ids = append(ids, r.EventIDs...)
+		ids = append(ids, r.IDs...)
 	}
 
 	slices.Sort(ids)
@@ -75,7 +78,7 @@ func (p Page) EventIDs() []string {
 func (p Page) records() iter.Seq[EventRecord] {
 	return func(yield func(EventRecord) bool) {
 		for _, r := range p {
-			for i := range r.EventIDs {
+			for i := range r.IDs {
 				if !yield(r.recordAt(i, nil)) {
 					return
 				}
@@ -91,28 +94,33 @@ const (
 	allReceipts filter = `true`
 
 	// nonRoutine selects the few receipts that can name an event for a second time. They have a partial
-	// index. If event 7 is delivered and later replayed, its first receipt is an ordinary one. The
-	// request for the replay is selected because it is queued, and the receipt for the second
-	// message because of has_copies. Despite its name, that column is set for any [Reason], even for
-	// a recovery.
-	nonRoutine filter = `(state <> 'stored' OR has_copies)`
+	// index. If event 7 is delivered and later replayed, its first receipt is an ordinary one, and the
+	// receipt for the second message has a reason.
+	nonRoutine filter = `(state <> 'stored' OR reasons IS NOT NULL)`
 )
 
 // namesAnyEvent selects the receipts that name one of the events $2.
 const namesAnyEvent filter = `EXISTS (SELECT FROM (SELECT unnest(event_ids)) event (id) WHERE event.id = ANY ($2::text[]))`
 
+// visitReceiptsSQL presents each request as a receipt that is queued.
 const visitReceiptsSQL = `
 	SELECT ` + foundReceiptColumnsSQL + `
-	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND {filter}
+	FROM (SELECT id, state, number, event_ids, events, stored_at, positions, reasons, dead_letters, first_seq, last_seq,
+	             accepted_at, accepted_by, system_id, stored_by, reason
+	      FROM {schema}.outbox_receipt
+	      WHERE source = $1
+	      UNION ALL
+	      SELECT id, 'queued', NULL, event_ids, events, requested_at, '', NULL, NULL, 0, 0, NULL, NULL, '', '0', ''
+	      FROM (` + republish.RequestsSQL + `) request) receipt
+	WHERE {filter}
 	ORDER BY id`
 
-// visitReceipts reads receipts one at a time, oldest first, and in one snapshot. The arguments of the filter begin at
-// $2. The events are nil for a receipt without positions, such as a request. visit must not use the connection.
+// visitReceipts reads receipts and requests one at a time, oldest first, and in one snapshot. The arguments of the
+// filter begin at $2. visit must not use the connection.
 func (s store) visitReceipts(ctx context.Context, where filter, args []any, visit func(foundReceipt, []Event) error) error {
-	statement := strings.Replace(s.sql(visitReceiptsSQL), "{filter}", string(where), 1)
+	statement := strings.Replace(s.db.SQL(visitReceiptsSQL), "{filter}", string(where), 1)
 
-	rows, _ := s.db.Query(ctx, statement, append([]any{binaryMode, s.source}, args...)...) // Err returns the error.
+	rows, _ := s.db.Conn.Query(ctx, statement, append([]any{statedb.BinaryMode, s.source}, args...)...) // Err returns the error.
 	defer rows.Close()
 
 	for rows.Next() {
@@ -121,7 +129,10 @@ func (s store) visitReceipts(ctx context.Context, where filter, args []any, visi
 			return fmt.Errorf("read receipts: %w", err)
 		}
 
-		events, _ := unpackEvents(r.EventIDs, r.Positions)
+		events, err := r.Decode()
+		if err != nil {
+			return err
+		}
 
 		if err := visit(r, events); err != nil {
 			return err

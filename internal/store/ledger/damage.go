@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize/english"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 )
 
 // Damage lists the problems with events that need an operator. There are three kinds:
@@ -152,14 +154,14 @@ func (d Damage) Events(kind State) (count int64) {
 }
 
 // MissingInHoles returns all the events that holes have made [Missing], in the order of the stream.
-func (d Damage) MissingInHoles() IDs {
+func (d Damage) MissingInHoles() eventid.Query {
 	for _, item := range d.OfKind(Missing) {
 		if item.Cause == CauseHole {
-			return Listed(eventIDsOf(item.absent))
+			return eventid.Listed(eventIDsOf(item.absent))
 		}
 	}
 
-	return None
+	return eventid.None
 }
 
 // FormerStream returns the item for a stream that was [Recreated]. It leaves Events zero.
@@ -190,7 +192,7 @@ func (l Ledger) RecordedDamage(ctx context.Context, maxIDs int) (Damage, error) 
 // If c shows neither, it makes no request to PostgreSQL or NATS.
 func (l Ledger) StreamDamage(ctx context.Context, reader Stream, c Continuity, findRows RowFinder, maxIDs int) (Damage, error) {
 	if c.Outcome == Recreated {
-		queued, err := l.Queue.Len(ctx, c)
+		queued, err := l.QueueLen(ctx, c)
 
 		item := c.FormerStream()
 		item.Events = queued.Refills

@@ -2,6 +2,8 @@ package ledger
 
 import (
 	"context"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 )
 
 // Decisions records the outbox rows that are not going to be published, for now or forever:
@@ -10,15 +12,14 @@ import (
 //   - The gap is the set of rows that the replication slot has passed without their being delivered.
 //     It is listed in outbox_gap until an operator has the rows published or gives them up.
 //
-// Rows that are to be published go to the [Queue] instead. The INSERT statements here have no
-// FROM clause: insertChunks adds one that supplies event_ids.
+// Rows that are to be published go to the [republish.Queue] instead.
 type Decisions struct{ store }
 
 const skipSQL = `INSERT INTO {schema}.outbox_receipt (source, state, event_ids) SELECT $1, 'skipped', event_ids`
 
 // Skip records that events are not to be published.
-func (d Decisions) Skip(ctx context.Context, ids IDs) error {
-	_, err := d.insertChunks(ctx, "record skipped events", ids, skipSQL, d.source)
+func (d Decisions) Skip(ctx context.Context, ids eventid.Query) error {
+	_, err := d.db.InsertChunks(ctx, "record skipped events", ids, skipSQL, d.source)
 
 	return err
 }
@@ -29,8 +30,8 @@ const acceptSQL = `
 
 // Accept records that an operator has given events up. It is like [Decisions.Skip], but also stores
 // the role and the time.
-func (d Decisions) Accept(ctx context.Context, ids IDs) error {
-	_, err := d.insertChunks(ctx, "record accepted events", ids, acceptSQL, d.source)
+func (d Decisions) Accept(ctx context.Context, ids eventid.Query) error {
+	_, err := d.db.InsertChunks(ctx, "record accepted events", ids, acceptSQL, d.source)
 
 	return err
 }
@@ -68,12 +69,12 @@ const (
 )
 
 // SetGap replaces the gap. It takes two statements, so the ledger should be on a transaction.
-func (d Decisions) SetGap(ctx context.Context, ids IDs) error {
-	if err := d.exec(ctx, "clear the list of missing events", clearGapSQL, d.source); err != nil {
+func (d Decisions) SetGap(ctx context.Context, ids eventid.Query) error {
+	if err := d.db.Exec(ctx, "clear the list of missing events", clearGapSQL, d.source); err != nil {
 		return err
 	}
 
-	_, err := d.insertChunks(ctx, "record the missing events", ids, extendGapSQL, d.source)
+	_, err := d.db.InsertChunks(ctx, "record the missing events", ids, extendGapSQL, d.source)
 
 	return err
 }

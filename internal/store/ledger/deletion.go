@@ -7,6 +7,7 @@ import (
 
 	"github.com/jackc/pglogrepl"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
@@ -34,7 +35,7 @@ const sampledReceiptsSQL = `
 		FROM {schema}.outbox_receipt
 		WHERE source = $1 AND id > $2 AND state = 'stored' AND events > 0 AND NOT pruned
 	)
-	SELECT id, event_ids, positions,
+	SELECT id, ` + statedb.EventColumnsSQL + `,
 	       coalesce((SELECT deletions_lsn FROM {schema}.outbox_source WHERE source = $1), '0/0')::text
 	FROM {schema}.outbox_receipt
 	WHERE source = $1 AND id > $2
@@ -50,10 +51,9 @@ type DeliveredRow struct {
 // has touched. Up to 5,000 rows are returned in full. A row may not be visible yet.
 func (d Deletions) RecentlyDelivered(ctx context.Context) ([]DeliveredRow, error) {
 	type sampled struct {
-		ID        int64
-		EventIDs  []string
-		Positions []byte
-		AfterLSN  pglogrepl.LSN
+		ID int64
+		statedb.EventColumns
+		AfterLSN pglogrepl.LSN
 	}
 
 	afterID, err := d.ledger().Log.IDBefore(ctx, deletionWindow)
@@ -69,7 +69,7 @@ func (d Deletions) RecentlyDelivered(ctx context.Context) ([]DeliveredRow, error
 	var rows []DeliveredRow
 
 	for _, r := range receipts {
-		events, err := unpackEvents(r.EventIDs, r.Positions)
+		events, err := r.Decode()
 		if err != nil {
 			return nil, err
 		}
@@ -117,7 +117,7 @@ func (d Deletions) Record(ctx context.Context, absent []DeliveredRow) error {
 		receiptIDs[i] = row.receiptID
 	}
 
-	return d.exec(ctx, "record that rows are deleted", recordDeletionSQL, d.source, slices.Compact(receiptIDs))
+	return d.db.Exec(ctx, "record that rows are deleted", recordDeletionSQL, d.source, slices.Compact(receiptIDs))
 }
 
 const (
@@ -164,9 +164,9 @@ func (d Deletions) Forget(ctx context.Context, findRows RowFinder, erased []stri
 		return nil
 	}
 
-	lsn := parsePosition(position).CommitLSN
+	lsn := statedb.DecodePosition(position).CommitLSN
 
-	return d.exec(ctx, "record that rows are kept", forgetDeletionsSQL, d.source, lsn.String())
+	return d.db.Exec(ctx, "record that rows are kept", forgetDeletionsSQL, d.source, lsn.String())
 }
 
 // IgnoreUpTo keeps the absence of the rows up to an LSN from counting as a deletion.
@@ -175,7 +175,7 @@ func (d Deletions) IgnoreUpTo(ctx context.Context, lsn pglogrepl.LSN) error {
 		return err
 	}
 
-	return d.exec(ctx, "save the state of source "+d.source, ignoreDeletionsSQL, d.source, lsn.String())
+	return d.db.Exec(ctx, "save the state of source "+d.source, ignoreDeletionsSQL, d.source, lsn.String())
 }
 
 const markPrunedSQL = `
@@ -189,7 +189,7 @@ func (c Cleanup) MarkPruned(ctx context.Context, receiptIDs []int64) error {
 	const receiptsPerStatement = 5000
 
 	for ids := range slices.Chunk(receiptIDs, receiptsPerStatement) {
-		if err := c.exec(ctx, "mark receipts as pruned", markPrunedSQL, c.source, ids); err != nil {
+		if err := c.db.Exec(ctx, "mark receipts as pruned", markPrunedSQL, c.source, ids); err != nil {
 			return err
 		}
 	}

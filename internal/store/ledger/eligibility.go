@@ -9,6 +9,8 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Eligibility decides which rows of the outbox table may be deleted. A row is the only source from which its event
@@ -28,7 +30,7 @@ type Eligibility struct {
 	Old, YoungSkipped *Cursor
 
 	// Needed has the events whose rows must stay whatever their receipts say, such as open dead letters.
-	Needed IDs
+	Needed eventid.Query
 
 	stream Stream
 
@@ -163,7 +165,7 @@ func (p *Eligibility) addStatuses(ctx context.Context, events []presence) error 
 		statuses[i] = p.statusOf(event)
 	}
 
-	return p.exec(ctx, "list receipts", addStatusesSQL, eventIDs, receiptIDs, statuses)
+	return p.db.Exec(ctx, "list receipts", addStatusesSQL, eventIDs, receiptIDs, statuses)
 }
 
 // addReceipts remembers the remaining receipts of a cursor, without reading their messages.
@@ -200,12 +202,12 @@ func (p *Eligibility) refreshNeeded(ctx context.Context, rows int) error {
 	}
 
 	if p.neededCount > 0 {
-		if err := pg.Exec(ctx, p.db, "list needed events", clearNeededSQL); err != nil {
+		if err := pg.Exec(ctx, p.db.Conn, "list needed events", clearNeededSQL); err != nil {
 			return err
 		}
 	}
 
-	result, err := p.db.Exec(ctx, copyNeededSQL+string(p.Needed))
+	result, err := p.db.Conn.Exec(ctx, copyNeededSQL+string(p.Needed))
 	if err != nil {
 		return fmt.Errorf("list needed events: %w", err)
 	}
@@ -235,7 +237,7 @@ func (p *Eligibility) setActions(ctx context.Context, rows []*Row) error {
 		isNeeded   bool
 	)
 
-	result, _ := p.db.Query(ctx, lookUpStatusesSQL, binaryMode, EventIDsOf(rows)) // ForEachRow returns the error.
+	result, _ := p.db.Conn.Query(ctx, lookUpStatusesSQL, statedb.BinaryMode, EventIDsOf(rows)) // ForEachRow returns the error.
 	_, err := pgx.ForEachRow(result, []any{&index, &highest, &receiptIDs, &isNeeded}, func() error {
 		row := rows[index]
 		row.ReceiptIDs = slices.Clone(receiptIDs)
@@ -289,13 +291,13 @@ const (
 
 // NewEligibility returns an Eligibility for a retention period that ends now, on the clock of PostgreSQL. missing has the
 // events whose messages are known to be deleted. It fails if the connection has had another Eligibility.
-func (l Ledger) NewEligibility(ctx context.Context, reader Stream, retention time.Duration, missing IDs) (*Eligibility, error) {
-	if err := pg.Exec(ctx, l.db, "create temporary tables", createEligibilityTablesSQL); err != nil {
+func (l Ledger) NewEligibility(ctx context.Context, reader Stream, retention time.Duration, missing eventid.Query) (*Eligibility, error) {
+	if err := pg.Exec(ctx, l.db.Conn, "create temporary tables", createEligibilityTablesSQL); err != nil {
 		return nil, err
 	}
 
-	undelivered := Union(l.Events.Queued(), Union(l.Events.Gap(), l.Events.DeadLetters()))
-	p := &Eligibility{store: l.store, stream: reader, Needed: Union(undelivered, missing)}
+	undelivered := eventid.Union(l.Events.Queued(), eventid.Union(l.Events.Gap(), l.Events.DeadLetters()))
+	p := &Eligibility{store: l.store, stream: reader, Needed: eventid.Union(undelivered, missing)}
 
 	var hourAgoID int64
 

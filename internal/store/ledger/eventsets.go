@@ -3,10 +3,11 @@ package ledger
 import (
 	"context"
 	"fmt"
-	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // EventSets builds SQL queries that list event IDs by what the receipts say about them. Other packages embed the
@@ -18,89 +19,65 @@ type EventSets struct{ store }
 const FromStart = 0
 
 // AccountedFor returns the events that need no repair: stored in the stream, queued to be published from the
-// table, skipped on purpose, or open dead letters. Only the receipts after afterID count.
+// table, skipped on purpose, or open dead letters. Only the receipts and requests after afterID count.
 //
 // Lost and orphaned events are not accounted for. If a failover destroys row 7 after it was published, the new
 // primary may issue ID 7 again, and that row has yet to be delivered.
-func (e EventSets) AccountedFor(afterID int64) IDs {
-	return Union(e.named(`id > %d AND state NOT IN ('lost', 'orphaned')`, afterID), e.DeadLetters())
+func (e EventSets) AccountedFor(afterID int64) eventid.Query {
+	recorded := e.named(`id > %d AND state NOT IN ('lost', 'orphaned')`, afterID)
+	requested := e.ledger().Queue.RequestedAfter(afterID)
+
+	return eventid.Union(eventid.Union(recorded, requested), e.DeadLetters())
 }
 
 // Stored returns the events that a stream has acknowledged, whether or not it still has them.
-func (e EventSets) Stored() IDs {
+func (e EventSets) Stored() eventid.Query {
 	return e.named(`state = 'stored'`)
 }
 
 // Skipped returns the events that a backfill has left out, or that an operator has given up.
-func (e EventSets) Skipped() IDs {
+func (e EventSets) Skipped() eventid.Query {
 	return e.named(`state = 'skipped' AND reason <> 'aged-out'`)
 }
 
 // Accepted returns the events of the gaps and holes that an operator has given up. Their receipts are
 // written by a command, so unlike the leader's they have no number.
-func (e EventSets) Accepted() IDs {
+func (e EventSets) Accepted() eventid.Query {
 	return e.named(`state = 'skipped' AND accepted_at IS NOT NULL AND number IS NULL`)
 }
 
 // DeadLetters returns the events that have an open dead letter.
-func (e EventSets) DeadLetters() IDs {
-	return e.selectIDs(deadletter.OpenEventIDsSQL)
+func (e EventSets) DeadLetters() eventid.Query {
+	return e.db.EventIDs(deadletter.OpenEventIDsSQL)
 }
 
 // Queued returns the events that the leader has yet to publish from the table.
-func (e EventSets) Queued() IDs {
-	return e.named(`state = 'queued'`)
+func (e EventSets) Queued() eventid.Query {
+	return e.ledger().Queue.EventIDs()
 }
 
 const gapSQL = `SELECT unnest(event_ids) AS event_id FROM {schema}.outbox_gap WHERE source = $1 ORDER BY id`
 
 // Gap returns the events of the gap that has been reported and waits for an operator.
-func (e EventSets) Gap() IDs {
-	return e.selectIDs(gapSQL)
-}
-
-// IDs is a query without parameters, whose only column is event_id. It becomes part of another statement, so
-// that PostgreSQL does the join, in one snapshot.
-type IDs string
-
-// None has no IDs.
-const None IDs = `SELECT NULL::text AS event_id WHERE false`
-
-// Listed returns the given IDs.
-func Listed(ids []string) IDs {
-	literals := make([]string, len(ids))
-	for i, id := range ids {
-		literals[i] = pg.QuoteLiteral(id)
-	}
-
-	return IDs("SELECT unnest(ARRAY[" + strings.Join(literals, ", ") + "]::text[]) AS event_id")
-}
-
-// Union returns the IDs of each query in turn.
-func Union(first, second IDs) IDs {
-	return "(" + first + ") UNION ALL (" + second + ")"
-}
-
-// selectIDs completes a query in which $1 is the source.
-func (e EventSets) selectIDs(query string) IDs {
-	return IDs(strings.NewReplacer("{schema}", e.sql("{schema}"), "$1", pg.QuoteLiteral(e.source)).Replace(query))
+func (e EventSets) Gap() eventid.Query {
+	return e.db.EventIDs(gapSQL)
 }
 
 const namedSQL = `SELECT unnest(event_ids) AS event_id FROM {schema}.outbox_receipt WHERE source = $1 AND (%s)`
 
 // named returns the events of the receipts that meet a condition, which is a format for args. They are in
 // no particular order.
-func (e EventSets) named(condition string, args ...any) IDs {
-	return e.selectIDs(fmt.Sprintf(namedSQL, fmt.Sprintf(condition, args...)))
+func (e EventSets) named(condition string, args ...any) eventid.Query {
+	return e.db.EventIDs(fmt.Sprintf(namedSQL, fmt.Sprintf(condition, args...)))
 }
 
 // Among returns those of the events that are among the IDs.
-func (e EventSets) Among(ctx context.Context, eventIDs []string, ids IDs) (map[string]bool, error) {
+func (e EventSets) Among(ctx context.Context, eventIDs []string, ids eventid.Query) (map[string]bool, error) {
 	if len(eventIDs) == 0 {
 		return nil, nil
 	}
 
 	query := "SELECT event_id FROM (" + string(ids) + ") event WHERE event_id = ANY ($1::text[])"
 
-	return pg.QuerySet(ctx, e.db, "read receipts", query, binaryMode, eventIDs)
+	return pg.QuerySet(ctx, e.db.Conn, "read receipts", query, statedb.BinaryMode, eventIDs)
 }

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Failover is the last promotion of a PostgreSQL standby server and its effect on events, as the
@@ -64,7 +66,7 @@ func (r Reports) RecordFailover(ctx context.Context, f Failover) (Failover, erro
 		}
 
 		var stored *Failover
-		if err := tx.db.QueryRow(ctx, r.sql(lockFailoverSQL), r.source).Scan(&stored, &f.At); err != nil {
+		if err := tx.db.QueryRow(ctx, lockFailoverSQL, r.source).Scan(&stored, &f.At); err != nil {
 			return fmt.Errorf("read the last failover: %w", err)
 		}
 
@@ -86,7 +88,7 @@ func (r Reports) RecordFailover(ctx context.Context, f Failover) (Failover, erro
 			return err
 		}
 
-		return tx.exec(ctx, "record the failover", recordFailoverSQL, r.source, f)
+		return tx.db.Exec(ctx, "record the failover", recordFailoverSQL, r.source, f)
 	})
 
 	return f, err
@@ -98,7 +100,7 @@ const failoverIncidentsSQL = `
 	SELECT coalesce(sum(events) FILTER (WHERE state = 'orphaned'), 0),
 	       coalesce(sum(greatest(events, 1)) FILTER (WHERE state = 'lost'), 0)
 	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND state IN ('lost', 'orphaned') AND system_id = ` + systemIDSQL + `
+	WHERE source = $1 AND state IN ('lost', 'orphaned') AND system_id = ` + statedb.SystemIDSQL + `
 	  AND opened_on_timeline > $2::bigint`
 
 // addLedgerState sets the fields of f that come from the ledger: IsComplete, Missing, Orphaned and
@@ -116,7 +118,7 @@ func (r Reports) addLedgerState(ctx context.Context, f *Failover) error {
 	f.IsComplete = f.HasCaughtUp && hasNoWorkLeft
 	f.Missing = summary.GapEvents
 
-	if err := r.db.QueryRow(ctx, r.sql(failoverIncidentsSQL), r.source, f.From.Timeline).Scan(&f.Orphaned, &f.Lost); err != nil {
+	if err := r.db.QueryRow(ctx, failoverIncidentsSQL, r.source, f.From.Timeline).Scan(&f.Orphaned, &f.Lost); err != nil {
 		return fmt.Errorf("read the incidents of the failover: %w", err)
 	}
 

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -118,7 +119,7 @@ func (h Holes) selectHoles(ctx context.Context, statement string, holes Sequence
 
 // splitByRow divides events by whether the outbox table still has their rows.
 func splitByRow(ctx context.Context, findRows RowFinder, events []EventRecord) (withRow, withoutRow []EventRecord, err error) {
-	for chunk := range slices.Chunk(events, chunkSize) {
+	for chunk := range slices.Chunk(events, statedb.ChunkSize) {
 		hasRow, err := findRows(ctx, eventIDsOf(chunk))
 		if err != nil {
 			return nil, nil, err
@@ -172,7 +173,7 @@ const reportHolesSQL = `
 // ID to accept the item. The ID would otherwise change whenever a hole ages out, which in a busy
 // stream can happen faster than an operator can react.
 func (h Holes) Report(ctx context.Context, item DamageItem) error {
-	return h.exec(ctx, "record deleted messages", reportHolesSQL, h.source, string(item.Kind), item.ID, item.holes.multirange())
+	return h.db.Exec(ctx, "record deleted messages", reportHolesSQL, h.source, string(item.Kind), item.ID, item.holes.multirange())
 }
 
 // reportedIDSQL returns the ID that was reported for kind $2, provided that it covers the holes $3.

@@ -3,6 +3,10 @@ package ledger
 import (
 	"context"
 	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Fill repairs holes. It queues the events that still have outbox rows for publishing, so their new
@@ -21,7 +25,12 @@ func (h Holes) Fill(ctx context.Context, c Continuity, damage Damage) error {
 			return err
 		}
 
-		if _, err := tx.Queue.Enqueue(ctx, Request{Reason: ReasonRepair, AfterID: head.ID}, missing.MissingInHoles()); err != nil {
+		request := republish.Request{Reason: republish.ReasonRepair, AfterID: head.ID}
+		if _, err := tx.Queue.Enqueue(ctx, request, missing.MissingInHoles()); err != nil {
+			return err
+		}
+
+		if err := tx.Source.ForgetAuditCursor(ctx); err != nil {
 			return err
 		}
 
@@ -31,7 +40,7 @@ func (h Holes) Fill(ctx context.Context, c Continuity, damage Damage) error {
 
 const acceptLostSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, state, event_ids, positions, last_position, system_id, accepted_at, accepted_by)
-	VALUES ($1, 'lost', $2, $3, $4, ` + systemIDSQL + `, now(), session_user)`
+	VALUES ($1, 'lost', $2, $3, $4, ` + statedb.SystemIDSQL + `, now(), session_user)`
 
 // Accept is the alternative to [Holes.Fill]: it records that an operator has given up the events of
 // an item, and closes their holes. item must be a result of [Holes.Examine] for the same c.
@@ -42,19 +51,19 @@ func (h Holes) Accept(ctx context.Context, c Continuity, item DamageItem) error 
 		}
 
 		if item.Kind == Missing {
-			return tx.Decisions.Accept(ctx, Listed(eventIDsOf(item.absent)))
+			return tx.Decisions.Accept(ctx, eventid.Listed(eventIDsOf(item.absent)))
 		}
 
-		for chunk := range slices.Chunk(item.absent, chunkSize) {
+		for chunk := range slices.Chunk(item.absent, statedb.ChunkSize) {
 			events := make([]Event, len(chunk))
 			for i, m := range chunk {
 				events[i] = m.Event
 			}
 
-			ids, positions := packEvents(events)
-			last := appendPosition(nil, events[len(events)-1].Position)
+			columns := statedb.EncodeEvents(events)
+			last := statedb.EncodePosition(events[len(events)-1].Position)
 
-			if err := tx.exec(ctx, "record accepted events", acceptLostSQL, h.source, ids, positions, last); err != nil {
+			if err := tx.db.Exec(ctx, "record accepted events", acceptLostSQL, h.source, columns.IDs, columns.Positions, last); err != nil {
 				return err
 			}
 		}
@@ -87,5 +96,5 @@ func (h Holes) Close(ctx context.Context, c Continuity, holes Sequences) error {
 		return nil
 	}
 
-	return h.exec(ctx, "resolve deleted messages", closeHolesSQL, h.source, holes.multirange(), c.Stream.FirstSequence, c.LastIntact.Number)
+	return h.db.Exec(ctx, "resolve deleted messages", closeHolesSQL, h.source, holes.multirange(), c.Stream.FirstSequence, c.LastIntact.Number)
 }

@@ -3,6 +3,7 @@ package ledger
 import (
 	"context"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -67,7 +68,7 @@ func (s holeSearch) absentInSharedRange(ctx context.Context, r foundReceipt, eve
 
 	var absent []EventRecord
 
-	for i, id := range r.EventIDs {
+	for i, id := range r.IDs {
 		if m := r.recordAt(i, events); !hasMessage[id] && !m.MayBeAbsent(current) {
 			m.Sequence = holes[min(len(absent), len(holes)-1)]
 			absent = append(absent, m)
@@ -88,7 +89,7 @@ func (s holeSearch) eventsWithMessages(ctx context.Context, r foundReceipt) (map
 	}
 
 	if r.hasExactSequences() {
-		for i, id := range r.EventIDs {
+		for i, id := range r.IDs {
 			add(id, r.FirstSeq+uint64(i))
 		}
 
@@ -97,7 +98,7 @@ func (s holeSearch) eventsWithMessages(ctx context.Context, r foundReceipt) (map
 
 	return found, s.reader.Scan(ctx, r.FirstSeq, r.LastSeq, func(m *stream.MessageInfo) error {
 		if m.SourceName() == s.source {
-			add(NormalizeID(m.EventID), m.Sequence)
+			add(eventid.Normalize(m.EventID), m.Sequence)
 		}
 
 		return nil
@@ -165,7 +166,7 @@ func (s holeSearch) readOtherReceipts(ctx context.Context, absent []EventRecord)
 			hasMessage, err = s.eventsWithMessages(ctx, r)
 		}
 
-		for _, id := range r.EventIDs {
+		for _, id := range r.IDs {
 			switch receiptID, isAbsent := deliveredBy[id]; {
 			case !isAbsent:
 			case isConfirmed:

@@ -8,6 +8,9 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // IncidentLog records the damage that nothing can repair. An event is [Lost] if neither its message
@@ -83,19 +86,19 @@ const acceptIncidentsSQL = `
 
 // Accept closes an incident that [IncidentLog.Open] has returned. The events keep their state.
 func (l IncidentLog) Accept(ctx context.Context, incident DamageItem) error {
-	return l.exec(ctx, "accept the incident", acceptIncidentsSQL, l.source, incident.Kind, incident.lastReceiptID)
+	return l.db.Exec(ctx, "accept the incident", acceptIncidentsSQL, l.source, incident.Kind, incident.lastReceiptID)
 }
 
 const (
 	incidentEventsSQL = `
-		SELECT event_ids, positions
+		SELECT ` + statedb.EventColumnsSQL + `
 		FROM {schema}.outbox_receipt
 		WHERE source = $1 AND state IN ('lost', 'orphaned') AND state = $2 AND last_position >= $3
-		  AND system_id = ` + systemIDSQL
+		  AND system_id = ` + statedb.SystemIDSQL
 
 	insertIncidentSQL = `
 		INSERT INTO {schema}.outbox_receipt (source, state, event_ids, positions, last_position, system_id, opened_on_timeline)
-		VALUES ($1, $2, $3, $4, $5, ` + systemIDSQL + `, ` + timelineSQL + `)`
+		VALUES ($1, $2, $3, $4, $5, ` + statedb.SystemIDSQL + `, ` + statedb.TimelineSQL + `)`
 )
 
 // RecordIncident records events, which are ordered by position, as [Lost] or [Orphaned]. It omits those
@@ -118,19 +121,19 @@ func (l IncidentLog) RecordIncident(ctx context.Context, kind State, events []Ev
 		return nil
 	}
 
-	ids, positions := packEvents(events)
-	last := appendPosition(nil, events[len(events)-1].Position)
+	columns := statedb.EncodeEvents(events)
+	last := statedb.EncodePosition(events[len(events)-1].Position)
 
-	insert := func(tx Ledger) error {
-		return tx.exec(ctx, "record "+string(kind)+" events", insertIncidentSQL, l.source, kind, ids, positions, last)
+	insert := func(db statedb.DB) error {
+		return db.Exec(ctx, "record "+string(kind)+" events", insertIncidentSQL, l.source, kind, columns.IDs, columns.Positions, last)
 	}
 
 	// An orphaned message says nothing about a dead letter with the same ID.
 	if kind == Orphaned {
-		return insert(l.ledger())
+		return insert(l.db)
 	}
 
-	return l.withDeadLettersResolved(ctx, events, deadletter.Lost, insert)
+	return republish.WithDeadLettersResolved(ctx, l.db, events, deadletter.Lost, insert)
 }
 
 // OrphanPositions returns the positions of the orphaned messages, accepted or not. Such a message proves
@@ -141,7 +144,7 @@ func (l IncidentLog) OrphanPositions(ctx context.Context) (map[decode.Position]b
 
 // positions returns the positions in the receipts of a kind that end at or after a position.
 func (l IncidentLog) positions(ctx context.Context, kind State, from decode.Position) (map[decode.Position]bool, error) {
-	receipts, err := collect[packedEvents](ctx, l.store, incidentEventsSQL, l.source, kind, appendPosition(nil, from))
+	receipts, err := collect[statedb.EventColumns](ctx, l.store, incidentEventsSQL, l.source, kind, statedb.EncodePosition(from))
 	if err != nil {
 		return nil, err
 	}
@@ -149,7 +152,7 @@ func (l IncidentLog) positions(ctx context.Context, kind State, from decode.Posi
 	positions := map[decode.Position]bool{}
 
 	for _, r := range receipts {
-		events, err := unpackEvents(r.IDs, r.Positions)
+		events, err := r.Decode()
 		if err != nil {
 			return nil, err
 		}
@@ -164,18 +167,18 @@ func (l IncidentLog) positions(ctx context.Context, kind State, from decode.Posi
 
 const loseSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, state, system_id, opened_on_timeline, event_ids)
-	SELECT $1, 'lost', ` + systemIDSQL + `, ` + timelineSQL + `, event_ids`
+	SELECT $1, 'lost', ` + statedb.SystemIDSQL + `, ` + statedb.TimelineSQL + `, event_ids`
 
 // Lose records events as [Lost] whose positions in commit order are unknown.
-func (l IncidentLog) Lose(ctx context.Context, ids IDs) error {
-	_, err := l.insertChunks(ctx, "record lost events", ids, loseSQL, l.source)
+func (l IncidentLog) Lose(ctx context.Context, ids eventid.Query) error {
+	_, err := l.db.InsertChunks(ctx, "record lost events", ids, loseSQL, l.source)
 
 	return err
 }
 
 const recordUnnamedLossSQL = `
 	INSERT INTO {schema}.outbox_receipt (source, state, system_id, opened_on_timeline)
-	SELECT source, 'lost', ` + systemIDSQL + `, ` + timelineSQL + `
+	SELECT source, 'lost', ` + statedb.SystemIDSQL + `, ` + statedb.TimelineSQL + `
 	FROM {schema}.outbox_source
 	WHERE source = $1 AND others_delete_rows
 `
@@ -186,7 +189,7 @@ const recordUnnamedLossSQL = `
 // Call it in the transaction that clears a [Certain] interruption of the slot. If the slot has missed
 // row 7 and the application has deleted the row since, no search of the table can find it.
 func (l IncidentLog) RecordUnnamedLoss(ctx context.Context) (bool, error) {
-	result, err := l.db.Exec(ctx, l.sql(recordUnnamedLossSQL), l.source)
+	result, err := l.db.Conn.Exec(ctx, l.db.SQL(recordUnnamedLossSQL), l.source)
 	if err != nil {
 		return false, fmt.Errorf("record lost events: %w", err)
 	}

@@ -4,21 +4,24 @@ import (
 	"context"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Ledger is the record in PostgreSQL of what has become of the events of one outbox. Most of it
 // consists of receipts: rows that list some event IDs together with a [State], such as "stored by the
 // stream" or "skipped".
 //
-// The operations are grouped by job, as in l.Log.Append. All groups use the same [DB], and are safe
-// for concurrent use if the DB is.
+// The operations are grouped by job, as in l.Log.Append. All groups use the same connection, and are
+// safe for concurrent use if the connection is.
 type Ledger struct {
 	store
 
+	// Queue has the events that are to be published from the table.
+	Queue republish.Queue
+
 	// These write receipts.
 	Log       Log
-	Queue     Queue
 	Decisions Decisions
 	Incidents IncidentLog
 
@@ -35,25 +38,23 @@ type Ledger struct {
 	Reports   Reports
 }
 
-// ErrConflict reports that the ledger has changed since the caller read it, or that the caller is no
-// longer the leader.
-var ErrConflict error = &fault.Error{
-	Class: fault.Transient,
-	Code:  fault.CodeReceiptConflict,
-	What:  "the receipts of this source were changed concurrently",
-}
-
 // New returns the ledger of an outbox.
-func New(db DB, outbox definition.Outbox) Ledger {
-	return store{db: db, schema: outbox.StateSchema, source: outbox.Source}.ledger()
+func New(conn statedb.Conn, outbox definition.Outbox) Ledger {
+	return newLedger(statedb.New(conn, outbox))
 }
 
 // ledger returns all groups of operations on the same connection, so that one group can call another.
 func (s store) ledger() Ledger {
+	return newLedger(s.db)
+}
+
+func newLedger(db statedb.DB) Ledger {
+	s := store{db: db, source: db.Source}
+
 	return Ledger{
 		store:     s,
+		Queue:     republish.NewQueue(db, Log{s}),
 		Log:       Log{s},
-		Queue:     Queue{s},
 		Decisions: Decisions{s},
 		Incidents: IncidentLog{s},
 		Events:    EventSets{s},
@@ -70,6 +71,7 @@ func (s store) ledger() Ledger {
 const eraseSQL = `
 	WITH receipts AS (
 		DELETE FROM {schema}.outbox_receipt WHERE source = $1
+	), requests AS (` + republish.DeleteRequestsSQL + `
 	), gap AS (
 		DELETE FROM {schema}.outbox_gap WHERE source = $1
 	)
@@ -77,5 +79,5 @@ const eraseSQL = `
 
 // Erase deletes everything that the ledger knows about the outbox.
 func (l Ledger) Erase(ctx context.Context) error {
-	return l.exec(ctx, "delete the receipts of source "+l.source, eraseSQL, l.source)
+	return l.db.Exec(ctx, "delete the receipts of source "+l.source, eraseSQL, l.source)
 }

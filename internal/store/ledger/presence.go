@@ -6,6 +6,8 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/stream"
 )
 
@@ -16,7 +18,7 @@ import (
 // corrupted it, which leaves the row as the only copy of the event. The messages are therefore read back.
 func (s store) checkPresence(ctx context.Context, reader Stream, page Page, isWanted map[string]bool) ([]presence, error) {
 	page = slices.DeleteFunc(slices.Clone(page), func(r foundReceipt) bool {
-		return !slices.ContainsFunc(r.EventIDs, func(id string) bool { return isWanted[id] })
+		return !slices.ContainsFunc(r.IDs, func(id string) bool { return isWanted[id] })
 	})
 
 	sequences, err := s.readMessages(ctx, reader, page)
@@ -74,7 +76,7 @@ func (s store) stillStored(ctx context.Context, page Page) (map[int64]bool, erro
 		ids[i] = r.ID
 	}
 
-	return pg.QueryValue[map[int64]bool](ctx, s.db, "read receipts", s.sql(stillStoredSQL), binaryMode, s.source, ids)
+	return pg.QueryValue[map[int64]bool](ctx, s.db.Conn, "read receipts", s.db.SQL(stillStoredSQL), statedb.BinaryMode, s.source, ids)
 }
 
 // readMessages returns the sequences of this outbox's messages within the ranges of the receipts, by event ID.
@@ -105,7 +107,7 @@ func (s store) readMessages(ctx context.Context, reader Stream, page Page) (map[
 
 		isProof := m.SourceName() == s.source && !orphans[position] && !holes.Contains(m.Sequence)
 		if isProof {
-			id := NormalizeID(m.EventID)
+			id := eventid.Normalize(m.EventID)
 			sequences[id] = append(sequences[id], m.Sequence)
 		}
 

@@ -6,13 +6,12 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 )
 
-// Package checkpoint defines what the leader records. A Receipt represents the state [Stored], except
-// in the results of [Queue.QueuedAfter].
+// Package checkpoint defines what the leader records. A Receipt represents the state [Stored].
 type (
 	// Receipt records that the stream has acknowledged some events.
 	Receipt = checkpoint.Receipt
 
-	// Event identifies a published event. Its field Republished is a [Reason].
+	// Event identifies a published event. Its field Republished is a [republish.Reason].
 	Event = checkpoint.Event
 
 	// Mark is a high-water mark. Its field ServerID comes from [ServerAtRisk].
@@ -26,7 +25,8 @@ const (
 	// Stored means that the stream has acknowledged them.
 	Stored State = "stored"
 
-	// Queued means that the leader is to publish them from the table.
+	// Queued means that the stream has lost their messages, and that the leader is to publish them again. In an
+	// [EventRecord], it can also mean that a command has requested the event.
 	Queued State = "queued"
 
 	// Skipped means that a backfill or an operator has chosen not to publish them.

@@ -3,6 +3,8 @@ package ledger
 import (
 	"slices"
 	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // EventRecord is what one receipt says about one event. Several receipts may name the same event, for
@@ -43,12 +45,12 @@ func (m EventRecord) IsStoredBefore(xid uint64) bool {
 
 // writerSQL is the ID of the transaction that wrote a receipt. It is zero for a receipt of a former
 // cluster, which precedes every transaction of this one.
-const writerSQL = `CASE WHEN system_id IN ('', ` + systemIDSQL + `) THEN stored_by::text::numeric ELSE 0 END`
+const writerSQL = `CASE WHEN system_id IN ('', ` + statedb.SystemIDSQL + `) THEN stored_by::text::numeric ELSE 0 END`
 
 // foundReceiptColumnsSQL is the select list for a [foundReceipt].
 const foundReceiptColumnsSQL = `
-	id, coalesce(number, 0), state, accepted_at, accepted_by, first_seq, last_seq, stored_at, event_ids, positions,
-	` + writerSQL + `, reason = 'aged-out'`
+	id, coalesce(number, 0), state, accepted_at, accepted_by, first_seq, last_seq, stored_at,
+	` + statedb.EventColumnsSQL + `, ` + writerSQL + `, reason = 'aged-out'`
 
 // foundReceipt is a row of outbox_receipt, with the columns from which its records are derived.
 type foundReceipt struct {
@@ -58,22 +60,21 @@ type foundReceipt struct {
 	AcceptedBy        *string
 	FirstSeq, LastSeq uint64
 	StoredAt          time.Time
-	EventIDs          []string
-	Positions         []byte
-	Writer            uint64
-	HasAgedOut        bool
+	statedb.EventColumns
+	Writer     uint64
+	HasAgedOut bool
 }
 
 // hasExactSequences reports whether the sequence of each event is certain. In a shared stream, three events may lie
 // anywhere in sequences 10 to 19. In 10 to 12, they cannot.
 func (r foundReceipt) hasExactSequences() bool {
-	return r.FirstSeq+uint64(len(r.EventIDs)) == r.LastSeq+1
+	return r.FirstSeq+uint64(len(r.IDs)) == r.LastSeq+1
 }
 
-// recordAt returns what the receipt says about its ith event. events are its unpacked events, or nil.
+// recordAt returns what the receipt says about its ith event. events are its decoded events, or nil.
 func (r foundReceipt) recordAt(i int, events []Event) EventRecord {
 	m := EventRecord{
-		Event:         Event{ID: r.EventIDs[i]},
+		Event:         Event{ID: r.IDs[i]},
 		State:         r.State,
 		HasAgedOut:    r.HasAgedOut,
 		AcceptedAt:    r.AcceptedAt,

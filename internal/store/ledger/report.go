@@ -97,7 +97,7 @@ const reportLeaderSQL = `
 // one with the same WalsenderPID. A former leader can thus say why it has stopped, but never
 // overwrites the report of its successor.
 func (r Reports) ReportLeader(ctx context.Context, report LeaderReport) error {
-	return pg.Exec(ctx, r.db, "report leader state", r.sql(reportLeaderSQL), pgx.QueryExecModeDescribeExec,
+	return pg.Exec(ctx, r.db.Conn, "report leader state", r.db.SQL(reportLeaderSQL), pgx.QueryExecModeDescribeExec,
 		r.source, report, report.Slot, report.WalsenderPID)
 }
 
@@ -105,7 +105,7 @@ const lastReportSQL = `SELECT coalesce((SELECT leader FROM {schema}.outbox_sourc
 
 // LastReport returns the stored report, or the zero value.
 func (r Reports) LastReport(ctx context.Context) (LeaderReport, error) {
-	return pg.QueryValue[LeaderReport](ctx, r.db, "read the leader's report", r.sql(lastReportSQL), r.source)
+	return pg.QueryValue[LeaderReport](ctx, r.db.Conn, "read the leader's report", r.db.SQL(lastReportSQL), r.source)
 }
 
 const retractFailureSQL = `
@@ -116,5 +116,5 @@ const retractFailureSQL = `
 // RetractFailure removes the error with the given code from the stored report, once a command has
 // fixed its cause. The forwarder cannot do that itself if the error has made it exit.
 func (r Reports) RetractFailure(ctx context.Context, code fault.Code) error {
-	return pg.Exec(ctx, r.db, "update the leader's report", r.sql(retractFailureSQL), r.source, string(code))
+	return pg.Exec(ctx, r.db.Conn, "update the leader's report", r.db.SQL(retractFailureSQL), r.source, string(code))
 }

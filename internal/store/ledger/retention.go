@@ -9,6 +9,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 )
 
 // MayBeAbsent reports whether the stream is not expected to have a message for the event, because the event was
@@ -52,16 +53,16 @@ const firstEventsSQL = `SELECT unnest(event_ids[:%d]) AS event_id FROM {schema}.
 
 // MayBeAbsent returns the events for which [EventRecord.MayBeAbsent] holds. Those are always the first events of
 // a receipt, and usually all or none of them, so it reads only the sequences of each receipt.
-func (e EventSets) MayBeAbsent(ctx context.Context, c Continuity) (IDs, error) {
+func (e EventSets) MayBeAbsent(ctx context.Context, c Continuity) (eventid.Query, error) {
 	var (
 		m      EventRecord
 		events int
 
 		wholeReceipts Sequences
-		partial       = None
+		partial       = eventid.None
 	)
 
-	rows, _ := e.db.Query(ctx, e.sql(receiptRangesSQL), e.source) // ForEachRow returns the error.
+	rows, _ := e.db.Conn.Query(ctx, e.db.SQL(receiptRangesSQL), e.source) // ForEachRow returns the error.
 	_, err := pgx.ForEachRow(rows, []any{&m.receiptID, &m.State, &m.number, &m.FirstSequence, &m.LastSequence, &events}, func() error {
 		mayBeAbsent := sort.Search(events, func(i int) bool {
 			m.Sequence = m.FirstSequence + uint64(i)
@@ -72,16 +73,16 @@ func (e EventSets) MayBeAbsent(ctx context.Context, c Continuity) (IDs, error) {
 		if mayBeAbsent == events {
 			wholeReceipts = append(wholeReceipts, uint64(m.receiptID))
 		} else if mayBeAbsent > 0 {
-			partial = Union(partial, e.selectIDs(fmt.Sprintf(firstEventsSQL, mayBeAbsent, m.receiptID)))
+			partial = eventid.Union(partial, e.db.EventIDs(fmt.Sprintf(firstEventsSQL, mayBeAbsent, m.receiptID)))
 		}
 
 		return nil
 	})
 	if err != nil {
-		return None, fmt.Errorf("read receipts: %w", err)
+		return eventid.None, fmt.Errorf("read receipts: %w", err)
 	}
 
-	return Union(e.named(`id <@ '%s'::int8multirange`, wholeReceipts.multirange()), partial), nil
+	return eventid.Union(e.named(`id <@ '%s'::int8multirange`, wholeReceipts.multirange()), partial), nil
 }
 
 // purgedSQL returns the stored events up to number %[3]d with sequences from %[1]d to before %[2]d, unless their
@@ -95,7 +96,7 @@ const purgedSQL = `
 // Purged returns the events whose messages are gone from the beginning of the stream, although its present limits
 // would have kept them. Their absence is no damage, because a purge is an operator's decision, but the verify command
 // reports them.
-func (e EventSets) Purged(c Continuity) IDs {
+func (e EventSets) Purged(c Continuity) eventid.Query {
 	// A receipt has only the time of its last message, which follows the first by about a second.
 	const receiptSpan = 2 * time.Second
 
@@ -105,7 +106,7 @@ func (e EventSets) Purged(c Continuity) IDs {
 	// The sizes of the removed messages are unknown, so a stream that is half full may have had to remove any.
 	isFull := status.MaxBytes > 0 && int64(status.Bytes) >= status.MaxBytes/2
 	if !status.RemovesOnlyOldest() || evicts && isFull {
-		return None
+		return eventid.None
 	}
 
 	var firstKept int64
@@ -120,5 +121,5 @@ func (e EventSets) Purged(c Continuity) IDs {
 
 	cutoff := pg.QuoteLiteral(expiredAt.UTC().Format(time.RFC3339Nano))
 
-	return e.selectIDs(fmt.Sprintf(purgedSQL, firstKept, status.FirstSequence, c.LastIntact.Number, cutoff))
+	return e.db.EventIDs(fmt.Sprintf(purgedSQL, firstKept, status.FirstSequence, c.LastIntact.Number, cutoff))
 }

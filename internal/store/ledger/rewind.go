@@ -16,18 +16,18 @@ import (
 //	before  7 stored   8 stored   9 stored
 //	after   7 stored   8 queued   9 queued   10 stored, with the mark of 7
 //
-// Rewind is atomic. It returns [ErrConflict] if a receipt has been appended since c was determined.
+// Rewind is atomic. It returns [statedb.ErrConflict] if a receipt has been appended since c was determined.
 func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 	return l.inTx(ctx, func(tx Ledger) error {
-		isRefill := c.Outcome == Recreated
+		isRecreated := c.Outcome == Recreated
 
-		if !isRefill {
-			if err := tx.exec(ctx, "record that rows were pruned", ignorePrunedRowsSQL, l.source, c.LastIntact.Number); err != nil {
+		if !isRecreated {
+			if err := tx.db.Exec(ctx, "record that rows were pruned", ignorePrunedRowsSQL, l.source, c.LastIntact.Number); err != nil {
 				return err
 			}
 		}
 
-		if err := tx.exec(ctx, "rewind receipts", rewindSQL, l.source, state, c.LastIntact.Number, c.Newest.Number, isRefill); err != nil {
+		if err := tx.db.Exec(ctx, "rewind receipts", rewindSQL, l.source, state, c.LastIntact.Number, c.Newest.Number, isRecreated); err != nil {
 			return err
 		}
 
@@ -35,7 +35,7 @@ func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 			return err
 		}
 
-		if err := tx.exec(ctx, "forget the deleted messages", rewindSequencesSQL, l.source, c.LastIntact.Mark.Sequence); err != nil {
+		if err := tx.db.Exec(ctx, "forget the deleted messages", rewindSequencesSQL, l.source, c.LastIntact.Mark.Sequence); err != nil {
 			return err
 		}
 
@@ -43,7 +43,7 @@ func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 			return err
 		}
 
-		return tx.exec(ctx, "restart the search for missing events", restartAuditSQL, l.source)
+		return tx.db.Exec(ctx, "restart the search for missing events", restartAuditSQL, l.source)
 	})
 }
 

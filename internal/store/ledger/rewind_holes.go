@@ -4,6 +4,9 @@ import (
 	"context"
 	"maps"
 	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // preserveHoleDecisions removes the events that must not be published again from the receipts that
@@ -32,7 +35,7 @@ func (l Log) preserveHoleDecisions(ctx context.Context) error {
 			decisionID, wasHole := givenUpIn[event.ID]
 
 			isGivenUpSince := decisionID > r.ID
-			isRedundantRepair := isQueued[event.ID] && Reason(event.Republished) == ReasonRepair
+			isRedundantRepair := isQueued[event.ID] && republish.Reason(event.Republished) == republish.ReasonRepair
 			if isGivenUpSince || isRedundantRepair {
 				continue
 			}
@@ -55,9 +58,10 @@ func (l Log) preserveHoleDecisions(ctx context.Context) error {
 	}
 
 	for id, events := range narrowed {
-		ids, positions := packEvents(events)
+		kept := statedb.EncodeEvents(events)
 
-		if err := l.exec(ctx, "narrow receipt", replaceEventsSQL, l.source, id, ids, positions); err != nil {
+		err := l.db.Exec(ctx, "narrow receipt", replaceEventsSQL, l.source, id, kept.IDs, kept.Positions, kept.Reasons, kept.DeadLetters)
+		if err != nil {
 			return err
 		}
 	}
@@ -65,7 +69,10 @@ func (l Log) preserveHoleDecisions(ctx context.Context) error {
 	return nil
 }
 
-const replaceEventsSQL = `UPDATE {schema}.outbox_receipt SET event_ids = $3, positions = $4 WHERE source = $1 AND id = $2`
+const replaceEventsSQL = `
+	UPDATE {schema}.outbox_receipt
+	SET event_ids = $3, positions = $4, reasons = $5, dead_letters = $6
+	WHERE source = $1 AND id = $2`
 
 // rewound selects the receipts that a rewind has queued. Unlike a command's request to publish
 // events, which has the same state, they have a number.
@@ -76,21 +83,21 @@ const rewound filter = `state = 'queued' AND number IS NOT NULL`
 // repaired.
 func (l Log) readHoleDecisions(ctx context.Context) (givenUpIn map[string]int64, err error) {
 	// The first condition lets PostgreSQL use a partial index. Receipts with a number are the leader's,
-	// among which has_copies marks possible repairs. Those without one record an operator's acceptance.
+	// of which only those with reasons can have repairs. Those without one record an operator's acceptance.
 	const repairedOrGivenUp = nonRoutine + ` AND (
-		state = 'queued' AND number IS NOT NULL AND has_copies
+		state = 'queued' AND number IS NOT NULL AND reasons IS NOT NULL
 		OR state IN ('skipped', 'lost') AND accepted_at IS NOT NULL AND number IS NULL)`
 
 	givenUpIn = map[string]int64{}
 
 	err = l.visitReceipts(ctx, repairedOrGivenUp, nil, func(r foundReceipt, events []Event) error {
-		for i, id := range r.EventIDs {
+		for i, id := range r.IDs {
 			_, isKnown := givenUpIn[id]
 
 			switch {
 			case r.State != Queued:
 				givenUpIn[id] = r.ID
-			case !isKnown && Reason(r.recordAt(i, events).Republished) == ReasonRepair:
+			case !isKnown && republish.Reason(r.recordAt(i, events).Republished) == republish.ReasonRepair:
 				givenUpIn[id] = 0
 			}
 		}

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Search finds what the receipts say about single events. The ledger has no index of event IDs, so
@@ -22,7 +23,7 @@ func (s Search) Find(ctx context.Context, found EventRecords, eventIDs []string,
 	}
 
 	return s.visitReceipts(ctx, `id > $3 AND `+namesAnyEvent, []any{eventIDs, afterID}, func(r foundReceipt, events []Event) error {
-		for i, id := range r.EventIDs {
+		for i, id := range r.IDs {
 			if !slices.Contains(eventIDs, id) {
 				continue
 			}
@@ -71,7 +72,7 @@ const orphansSQL = `
 	                       AND last_position < substr(orphaned.positions, 1, length(orphaned.last_position))
 	                     ORDER BY id DESC
 	                     LIMIT 1), 0),
-	       0, stored_at, event_ids, positions, 0, false
+	       0, stored_at, ` + statedb.EventColumnsSQL + `, 0, false
 	FROM {schema}.outbox_receipt orphaned
 	WHERE source = $1 AND state IN ('lost', 'orphaned') AND state = 'orphaned'`
 
@@ -84,7 +85,7 @@ func (s Search) Orphans(ctx context.Context) (groups [][]EventRecord, err error)
 	}
 
 	for _, r := range receipts {
-		events, err := unpackEvents(r.EventIDs, r.Positions)
+		events, err := r.Decode()
 		if err != nil {
 			return nil, err
 		}
@@ -111,7 +112,7 @@ const lastIDBeforeSQL = `
 // may precede the position from, because older receipts are not read.
 func (l Log) Recorded(ctx context.Context, from decode.Position, eventIDs []string) (map[string]bool, error) {
 	var afterID int64
-	if err := l.scanFirst(ctx, lastIDBeforeSQL, []any{l.source, appendPosition(nil, from)}, &afterID); err != nil {
+	if err := l.scanFirst(ctx, lastIDBeforeSQL, []any{l.source, statedb.EncodePosition(from)}, &afterID); err != nil {
 		return nil, err
 	}
 

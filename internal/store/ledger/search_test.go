@@ -3,6 +3,8 @@ package ledger
 import (
 	"testing"
 	"time"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 )
 
 // newLongLedger has 300 receipts, one per hour, of which number n names the events "n-1" to "n-5000".
@@ -15,10 +17,10 @@ func newLongLedger(t *testing.T) (ledger Ledger, start time.Time) {
 		       ARRAY(SELECT n || '-' || i FROM generate_series(1, 5000) i)
 		FROM generate_series(1, 300) n`
 
-	ledger, _ = newLedger(t)
+	ledger, _ = newTestLedger(t)
 	start = time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)
 
-	_, err := ledger.db.Exec(t.Context(), fillSQL, ledger.source, start)
+	_, err := ledger.db.Conn.Exec(t.Context(), fillSQL, ledger.source, start)
 	must(t, err)
 
 	return ledger, start
@@ -36,9 +38,9 @@ func TestSearchReadsTheWholeLedger(t *testing.T) {
 }
 
 func TestSkippedRowIsNotTakenForEarlierOne(t *testing.T) {
-	ledger, _ := newLedger(t)
+	ledger, _ := newTestLedger(t)
 	must(t, ledger.Log.Append(t.Context(), Receipt{Number: 1, Events: []Event{{ID: "7"}}}))
-	must(t, ledger.Decisions.Skip(t.Context(), Listed([]string{"7"})))
+	must(t, ledger.Decisions.Skip(t.Context(), eventid.Listed([]string{"7"})))
 
 	found := EventRecords{}
 	must(t, ledger.Search.Find(t.Context(), found, []string{"7"}, 0))

@@ -70,7 +70,7 @@ const sourceStateSQL = `
 func (s Source) State(ctx context.Context) (SourceState, error) {
 	state := SourceState{Stage: StageNew}
 
-	err := s.db.QueryRow(ctx, s.sql(sourceStateSQL), s.source).Scan(
+	err := s.db.QueryRow(ctx, sourceStateSQL, s.source).Scan(
 		&state.Stage, &state.Leader, &state.Table.SystemID, &state.Table.OID, &state.Table.OriginalOID, &state.Table.IsInOtherDatabase,
 		&state.Publication, &state.Timeline, &state.RowIdentity, &state.Interruption, &state.OthersDeleteRows,
 		&state.AuditCursor, &state.AuditRevision, &state.GapEvents)
@@ -85,7 +85,7 @@ const createSourceSQL = `INSERT INTO {schema}.outbox_source (source) VALUES ($1)
 
 // create adds the row of the source unless it exists.
 func (s Source) create(ctx context.Context) error {
-	return s.exec(ctx, "register source "+s.source, createSourceSQL, s.source)
+	return s.db.Exec(ctx, "register source "+s.source, createSourceSQL, s.source)
 }
 
 // SetupStage is how far the setup of an outbox has got.

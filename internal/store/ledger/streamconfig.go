@@ -24,7 +24,7 @@ const (
 // has never been seen. PostgreSQL keeps this copy so that a deleted stream can be recreated as it
 // was.
 func (s Source) StreamConfig(ctx context.Context) (stream.Config, error) {
-	return pg.QueryValue[stream.Config](ctx, s.db, "read the recorded configuration of the stream", s.sql(streamConfigSQL), s.source)
+	return pg.QueryValue[stream.Config](ctx, s.db.Conn, "read the recorded configuration of the stream", s.db.SQL(streamConfigSQL), s.source)
 }
 
 // RecordStreamConfig stores the configuration of the stream. That must be one which accepts events: a sealed
@@ -35,5 +35,5 @@ func (s Source) RecordStreamConfig(ctx context.Context, config stream.Config) er
 		return fmt.Errorf("encode the configuration of the stream: %w", err)
 	}
 
-	return s.exec(ctx, "record the configuration of the stream", recordStreamConfigSQL, s.source, string(encoded))
+	return s.db.Exec(ctx, "record the configuration of the stream", recordStreamConfigSQL, s.source, string(encoded))
 }

@@ -4,6 +4,8 @@ import (
 	"context"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
@@ -42,13 +44,13 @@ func (l Log) ResumeInCopy(ctx context.Context, newest Receipt, status sink.Strea
 	return next, l.inTx(ctx, func(tx Ledger) error {
 		const action = "record the events that have aged out"
 
-		if err := tx.exec(ctx, action, ageOutReceiptsSQL, l.source, oldest.systemID, appendPosition(nil, oldest.position), number); err != nil {
+		if err := tx.db.Exec(ctx, action, ageOutReceiptsSQL, l.source, oldest.systemID, statedb.EncodePosition(oldest.position), number); err != nil {
 			return err
 		}
-		if _, err := tx.insertChunks(ctx, action, Listed(agedOut), ageOutEventsSQL, l.source); err != nil {
+		if _, err := tx.db.InsertChunks(ctx, action, eventid.Listed(agedOut), ageOutEventsSQL, l.source); err != nil {
 			return err
 		}
-		if err := tx.exec(ctx, action, ignorePastDeletionsSQL, l.source); err != nil {
+		if err := tx.db.Exec(ctx, action, ignorePastDeletionsSQL, l.source); err != nil {
 			return err
 		}
 
@@ -59,11 +61,10 @@ func (l Log) ResumeInCopy(ctx context.Context, newest Receipt, status sink.Strea
 const (
 	// ageOutReceiptsSQL skips the receipts that end before position $3 of PostgreSQL cluster $2. Positions
 	// of other clusters are not comparable, so their receipts are skipped if they precede number $4.
-	// Only the leader's receipts have a number, so the requests of commands stay queued.
 	ageOutReceiptsSQL = `
 		UPDATE {schema}.outbox_receipt
 		SET state = 'skipped', reason = 'aged-out'
-		WHERE source = $1 AND state = 'queued' AND number IS NOT NULL
+		WHERE source = $1 AND state = 'queued'
 		  AND CASE WHEN system_id = $2 THEN last_position < $3 ELSE number < $4 END`
 
 	ageOutEventsSQL = `
@@ -125,21 +126,21 @@ func ReadOldestEvent(ctx context.Context, reader Stream, source string) (OldestE
 const receiptAtSQL = `
 	SELECT number, event_ids, positions
 	FROM {schema}.outbox_receipt
-	WHERE source = $1 AND state = $2 AND number IS NOT NULL AND system_id = $3 AND last_position >= $4
+	WHERE source = $1 AND state = $2 AND system_id = $3 AND last_position >= $4
 	ORDER BY last_position
 	LIMIT 1`
 
 // receiptAt finds the first receipt in a state that ends at or after the oldest event. It returns the
 // number of the receipt, or zero, and the IDs of its events that precede the oldest event.
 func (s store) receiptAt(ctx context.Context, state State, oldest OldestEvent) (number int64, earlier []string, err error) {
-	var packed packedEvents
+	var columns statedb.EventColumns
 
-	args := []any{s.source, string(state), oldest.systemID, appendPosition(nil, oldest.position)}
-	if err := s.scanFirst(ctx, receiptAtSQL, args, &number, &packed.IDs, &packed.Positions); err != nil {
+	args := []any{s.source, string(state), oldest.systemID, statedb.EncodePosition(oldest.position)}
+	if err := s.scanFirst(ctx, receiptAtSQL, args, &number, &columns.IDs, &columns.Positions); err != nil {
 		return 0, nil, err
 	}
 
-	events, err := unpackEvents(packed.IDs, packed.Positions)
+	events, err := columns.Decode()
 
 	for _, event := range events {
 		if event.Position.Compare(oldest.position) < 0 {
@@ -152,9 +153,9 @@ func (s store) receiptAt(ctx context.Context, state State, oldest OldestEvent) (
 
 // Unconfirmed returns the events whose receipts do not match the stream. It leaves out the events
 // that [Log.ResumeInCopy] would record as aged out.
-func (e EventSets) Unconfirmed(ctx context.Context, c Continuity, oldest OldestEvent) (IDs, error) {
+func (e EventSets) Unconfirmed(ctx context.Context, c Continuity, oldest OldestEvent) (eventid.Query, error) {
 	number, agedOut, err := e.receiptAt(ctx, Stored, oldest)
 	events := e.named(`state = 'stored' AND number BETWEEN %d AND %d`, max(number, c.LastIntact.Number+1), c.Newest.Number)
 
-	return "SELECT event_id FROM (" + events + ") event WHERE event_id NOT IN (" + Listed(agedOut) + ")", err
+	return "SELECT event_id FROM (" + events + ") event WHERE event_id NOT IN (" + eventid.Listed(agedOut) + ")", err
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
 )
 
 // Summary is the state of an outbox as PostgreSQL records it: what the leader has last reported, and
@@ -24,7 +25,7 @@ type Summary struct {
 	Publication string
 
 	// Queued counts the events that are queued for publishing from the table.
-	Queued QueueLen
+	Queued republish.Len
 
 	// HasIncident means that there are lost or orphaned events which no operator has accepted.
 	HasIncident bool
@@ -36,17 +37,16 @@ type Summary struct {
 }
 
 // summarySQL starts from two aggregates, which always return a row, so that an unknown outbox gets
-// zero values. $2 and $3 are the range of receipts that queueLenSQL counts as lost by the stream. The
-// range is empty here, because the stream is not consulted.
+// zero values.
 const summarySQL = `
 	SELECT coalesce(leader, '{}'), failover, (interruption > 0) IS TRUE, coalesce(publication, ''),
 	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1),
-	       queued.requested, queued.restored,
+	       queue.requested, queue.refills,
 	       EXISTS (SELECT FROM {schema}.outbox_receipt
 	               WHERE source = $1 AND state IN ('lost', 'orphaned') AND accepted_at IS NULL),
 	       open.dead_letters, open.held_events,
 	       (SELECT coalesce(max(number), 0) FROM {schema}.outbox_receipt WHERE source = $1)
-	FROM (` + queueLenSQL + `) queued (requested, restored)
+	FROM (` + republish.LenSQL + `) queue
 	CROSS JOIN (` + deadletter.CountSQL + `) open (dead_letters, held_events)
 	LEFT JOIN {schema}.outbox_source s ON source = $1`
 
@@ -54,11 +54,32 @@ const summarySQL = `
 func (l Ledger) Summary(ctx context.Context) (Summary, error) {
 	var s Summary
 
-	err := l.db.QueryRow(ctx, l.sql(summarySQL), l.source, 0, 0).Scan(&s.Leader, &s.Failover, &s.IsInterrupted, &s.Publication,
+	err := l.db.QueryRow(ctx, summarySQL, l.source).Scan(&s.Leader, &s.Failover, &s.IsInterrupted, &s.Publication,
 		&s.GapEvents, &s.Queued.Requested, &s.Queued.Refills, &s.HasIncident, &s.DeadLetters, &s.HeldEvents, &s.NewestNumber)
 	if err != nil {
 		return Summary{}, fmt.Errorf("read receipts: %w", err)
 	}
 
 	return s, nil
+}
+
+// queueLenSQL adds the stored receipts after number $2 and up to $3 to the refills.
+const queueLenSQL = `
+	SELECT requested,
+	       refills + (SELECT coalesce(sum(events), 0)
+	                  FROM {schema}.outbox_receipt
+	                  WHERE source = $1 AND state = 'stored' AND number > $2 AND number <= $3)
+	FROM (` + republish.LenSQL + `) queue`
+
+// QueueLen counts the queued events. It includes those that c shows the stream to have lost, although no leader
+// has queued them yet.
+func (l Ledger) QueueLen(ctx context.Context, c Continuity) (republish.Len, error) {
+	var queued republish.Len
+
+	err := l.db.QueryRow(ctx, queueLenSQL, l.source, c.LastIntact.Number, c.Newest.Number).Scan(&queued.Requested, &queued.Refills)
+	if err != nil {
+		return republish.Len{}, fmt.Errorf("count queued events: %w", err)
+	}
+
+	return queued, nil
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // RecordedTable identifies the table whose rows the receipts list. It is zero until a slot has been
@@ -42,8 +43,8 @@ const databaseOIDSQL = `(SELECT oid FROM pg_database WHERE datname = current_dat
 // a restore updates it, but not table_oid. deletions_lsn is reset if it stems from another cluster.
 const recordTableSQL = `
 	UPDATE {schema}.outbox_source
-	SET deletions_lsn = CASE WHEN system_id IN ('', ` + systemIDSQL + `) THEN deletions_lsn ELSE '0/0' END,
-	    system_id = ` + systemIDSQL + `,
+	SET deletions_lsn = CASE WHEN system_id IN ('', ` + statedb.SystemIDSQL + `) THEN deletions_lsn ELSE '0/0' END,
+	    system_id = ` + statedb.SystemIDSQL + `,
 	    database_oid = ` + databaseOIDSQL + `,
 	    table_class = $2::oid,
 	    table_oid = $2::oid
@@ -52,7 +53,7 @@ const recordTableSQL = `
 // RecordTable records that the receipts name rows of the table as it is now. If they name those of a former
 // table, the caller must call [Log.ForgetEvents] in the same transaction.
 func (s Source) RecordTable(ctx context.Context, current outboxtable.Fingerprint) error {
-	return s.exec(ctx, "record the table", recordTableSQL, s.source, current.TableOID)
+	return s.db.Exec(ctx, "record the table", recordTableSQL, s.source, current.TableOID)
 }
 
 // forgetEventsSQL reads the receipts in a query of its own, because RETURNING would show them without their events.
@@ -63,16 +64,16 @@ const forgetEventsSQL = `
 		WHERE source = $1 AND state IN ('stored', 'skipped') AND events > 0
 	), cleared AS (
 		UPDATE {schema}.outbox_receipt
-		SET event_ids = '{}', positions = '', last_event_id = ''
+		SET event_ids = '{}', positions = '', reasons = NULL, dead_letters = NULL, last_event_id = ''
 		WHERE source = $1 AND state IN ('stored', 'skipped') AND events > 0
 	)` + recordRowlessSQL
 
 // ForgetEvents removes the event IDs from the stored and skipped receipts, so that they cover no row of another
 // table. Their marks remain, and a hole among their messages is still noticed. The next audit checks the whole table.
 func (l Log) ForgetEvents(ctx context.Context) error {
-	if err := l.exec(ctx, "clear the receipts of the former table", forgetEventsSQL, l.source); err != nil {
+	if err := l.db.Exec(ctx, "clear the receipts of the former table", forgetEventsSQL, l.source); err != nil {
 		return err
 	}
 
-	return l.exec(ctx, "restart the search for missing events", restartAuditSQL, l.source)
+	return l.db.Exec(ctx, "restart the search for missing events", restartAuditSQL, l.source)
 }

@@ -79,6 +79,7 @@ const createFillSQL = `
 var stateTables = []string{
 	"outbox_cdc.outbox_receipt",
 	"outbox_cdc.outbox_source",
+	"outbox_cdc.outbox_request",
 	"outbox_cdc.outbox_gap",
 	"outbox_cdc.outbox_dead_letter",
 }

@@ -84,12 +84,12 @@ const (
 			first_seq, last_seq, last_message_id, last_message_at, stream_created_at)
 		SELECT 'outbox', 'stored', number, event_ids, positions,
 		       (SELECT system_identifier::text FROM pg_control_system()),
-		       substring(positions FROM 9 * 21 + 1 FOR 20), event_ids[10], occurred_at,
+		       substring(positions FROM 9 * 20 + 1 FOR 20), event_ids[10], occurred_at,
 		       number * 10 - 9, number * 10, event_ids[10], occurred_at, $2
 		FROM generate_series(1, $1::bigint / 10) number,
 		LATERAL (
 			SELECT array_agg(event_id::text ORDER BY id) AS event_ids,
-			       string_agg(int4send(1) || int8send(number * 8) || int8send((id - 1) % 10) || '\x00'::bytea, ''
+			       string_agg(int4send(1) || int8send(number * 8) || int8send((id - 1) % 10), ''
 			                  ORDER BY id) AS positions,
 			       max(occurred_at) AS occurred_at
 			FROM generate_series(number * 10 - 9, number * 10) wanted,

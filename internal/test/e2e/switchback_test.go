@@ -12,7 +12,7 @@ func TestPromotionWithAStaleSlotRepeatsNothing(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	const scheduledSQL = "SELECT sum(events)::text FROM outbox_cdc.outbox_receipt WHERE state = 'queued' AND last_position <> ''"
+	const scheduledSQL = "SELECT sum(events)::text FROM outbox_cdc.outbox_request WHERE last_position IS NOT NULL"
 
 	p := newPair(t, testenv.SharedNATS(t), definedWith("--no-failover"))
 

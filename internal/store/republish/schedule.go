@@ -1,0 +1,187 @@
+package republish
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/outbox-cdc/outbox-cdc/checkpoint"
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
+)
+
+// Schedule gives positions to the events of the requests that are due. It returns the last position used, or
+// the zero position if there were no such events.
+//
+// The stream must stay ordered by position, because its newest message tells the next leader where to
+// resume. WAL records are aligned, so the leader uses an odd LSN, at which no transaction commits:
+//
+//	LSN 96, ordinal 0    an event from the slot
+//	LSN 103, ordinal 0   the first requested event
+//	LSN 103, ordinal 1   the second requested event
+//	LSN 104, ordinal 0   the next event from the slot
+//
+// The positions are stored before anything is published. If the leader crashes after the first
+// requested event, its successor finds that message in the stream, and publishes only the second.
+//
+// The caller must ensure that:
+//
+//  1. first is at an odd LSN, and follows everything that has been published or scheduled.
+//  2. No event is in flight, and every delivery so far has its receipt.
+//
+// Schedule returns [statedb.ErrConflict] if the session has lost the slot. A leader that was frozen might
+// otherwise use a position that its successor has already passed, and the events would never be published.
+func (q Queue) Schedule(ctx context.Context, session statedb.Session, first decode.Position) (decode.Position, error) {
+	// A request that has to follow every commit before LSN 104 is due at 103 already.
+	nextCommitLSN := first.CommitLSN + 1
+
+	due, err := statedb.Collect[dueRequest](ctx, q.db, "read requests", dueRequestsSQL, q.db.Source, nextCommitLSN.String())
+	if err != nil || len(due) == 0 {
+		return decode.Position{}, err
+	}
+
+	// A release waits until the other requests have been published. Those may add held events, or may stem
+	// from an earlier release whose dead letters are not resolved yet.
+	others := slices.DeleteFunc(slices.Clone(due), func(r dueRequest) bool { return r.Reason == ReasonRelease })
+	if len(others) == 0 {
+		return q.scheduleRelease(ctx, session, due, first)
+	}
+
+	return q.scheduleRequests(ctx, session, others, first)
+}
+
+const dueRequestsSQL = `
+	SELECT id, reason, after_id
+	FROM {schema}.outbox_request
+	WHERE source = $1 AND last_position IS NULL AND not_before <= $2::text::pg_lsn
+	ORDER BY id`
+
+// dueRequest is a row of dueRequestsSQL. It has no events, because a backfill can have millions.
+type dueRequest struct {
+	ID      int64
+	Reason  Reason
+	AfterID int64
+}
+
+// scheduleRequests schedules each request in a transaction of its own.
+func (q Queue) scheduleRequests(
+	ctx context.Context, session statedb.Session, requests []dueRequest, first decode.Position,
+) (last decode.Position, err error) {
+	published, err := q.readPublished(ctx, requests, session.Timeline)
+	if err != nil {
+		return decode.Position{}, err
+	}
+
+	next := first
+
+	for _, request := range requests {
+		var events []checkpoint.Event
+
+		err := q.db.InLeaderTx(ctx, session, func(tx statedb.DB) (err error) {
+			events, err = scheduleRequest(ctx, tx, request, published, next)
+
+			return err
+		})
+		if err != nil {
+			return decode.Position{}, fmt.Errorf("assign positions to queued events: %w", err)
+		}
+
+		if len(events) > 0 {
+			last = events[len(events)-1].Position
+			next.Ordinal = last.Ordinal + 1
+		}
+	}
+
+	return last, nil
+}
+
+const (
+	readRequestSQL     = `SELECT event_ids, reasons, dead_letters FROM {schema}.outbox_request WHERE source = $1 AND id = $2`
+	replaceEventsSQL   = `UPDATE {schema}.outbox_request SET event_ids = $3, reasons = $4, dead_letters = $5 WHERE source = $1 AND id = $2`
+	setLastPositionSQL = `UPDATE {schema}.outbox_request SET last_position = $3 WHERE source = $1 AND id = $2`
+	deleteRequestSQL   = `DELETE FROM {schema}.outbox_request WHERE source = $1 AND id = $2`
+)
+
+// scheduleRequest returns the events of a request that still have to be published, with their new positions.
+// If there are none, it deletes the request.
+func scheduleRequest(
+	ctx context.Context, tx statedb.DB, request dueRequest, published *publishedEvents, first decode.Position,
+) ([]checkpoint.Event, error) {
+	var stored statedb.EventColumns
+
+	row := tx.QueryRow(ctx, readRequestSQL, statedb.BinaryMode, tx.Source, request.ID)
+	if err := row.Scan(&stored.IDs, &stored.Reasons, &stored.DeadLetters); err != nil {
+		return nil, fmt.Errorf("read request: %w", err)
+	}
+
+	events, err := decodeEvents(stored, request.Reason)
+	if err != nil {
+		return nil, err
+	}
+
+	events = slices.DeleteFunc(events, published.satisfies)
+	if len(events) == 0 {
+		return nil, tx.Exec(ctx, "delete request", deleteRequestSQL, tx.Source, request.ID)
+	}
+
+	// A position is derived from the event's index, so the published events must leave the row too.
+	if len(events) < len(stored.IDs) {
+		kept := statedb.EncodeEvents(events)
+
+		err := tx.Exec(ctx, "narrow request", replaceEventsSQL, tx.Source, request.ID, kept.IDs, kept.Reasons, kept.DeadLetters)
+		if err != nil {
+			return nil, err
+		}
+	}
+
+	assignPositions(events, first)
+	last := statedb.EncodePosition(events[len(events)-1].Position)
+
+	return events, tx.Exec(ctx, "store position", setLastPositionSQL, tx.Source, request.ID, last)
+}
+
+// unscheduleSQL makes every entry that has a position, or that stems from another cluster, a waiting request.
+//
+// A refill keeps its ID, and so its turn. That ID also becomes its after_id, so that its lost delivery does
+// not satisfy the request. Events that had no reason of their own are recovered, and a replay
+// remains a replay.
+const unscheduleSQL = `
+	WITH refill AS (
+		DELETE FROM {schema}.outbox_receipt
+		WHERE source = $1 AND state = 'queued'
+		RETURNING id, event_ids, reasons, dead_letters, pruned, stored_at
+	), converted AS (
+		INSERT INTO {schema}.outbox_request (
+			source, system_id, reason, after_id,
+			id, event_ids, reasons, dead_letters, pruned, requested_at)
+		SELECT $1, ` + statedb.SystemIDSQL + `, 'recover', id,
+		       id, event_ids, reasons, dead_letters, pruned, stored_at
+		FROM refill
+	)
+	UPDATE {schema}.outbox_request
+	SET last_position = NULL, not_before = '0/0', system_id = ` + statedb.SystemIDSQL + `
+	WHERE source = $1 AND (last_position IS NOT NULL OR system_id <> ` + statedb.SystemIDSQL + `)`
+
+// Unschedule discards the positions of all queued events, for use when they do not belong to this server's
+// WAL. The leader then schedules the events again as soon as possible, in the order in which they were
+// queued. No leader may be publishing queued events meanwhile.
+func (q Queue) Unschedule(ctx context.Context) error {
+	return q.db.Exec(ctx, "queue events again", unscheduleSQL, q.db.Source)
+}
+
+const hasOtherClusterSQL = `SELECT EXISTS (` + entriesSQL + ` AND system_id <> ` + statedb.SystemIDSQL + `)`
+
+// UnscheduleAfterUpgrade calls [Queue.Unschedule] if any entry stems from another PostgreSQL cluster. The
+// entries of this cluster lose their positions too, or they would overtake the older events.
+func (q Queue) UnscheduleAfterUpgrade(ctx context.Context) error {
+	var hasOtherCluster bool
+	if err := q.db.QueryRow(ctx, hasOtherClusterSQL, q.db.Source).Scan(&hasOtherCluster); err != nil {
+		return fmt.Errorf("read queued events: %w", err)
+	}
+
+	if !hasOtherCluster {
+		return nil
+	}
+
+	return q.Unschedule(ctx)
+}
