@@ -80,7 +80,7 @@ var remedies = map[string]remedy{
 		steps: []step{{"uninstall --yes", "outbox-cdc start.*"}},
 	},
 	"incident": {
-		sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
+		sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, kind, state, event_ids) VALUES ('{name}', 'incident', 'orphaned', '{a}')"},
 		steps: []step{{"check", "outbox-cdc accept [0-9a-f]{8}.*"}},
 	},
 	"dropped slot": {

@@ -15,7 +15,7 @@ func TestStatusReportsAnIncidentUntilAccepted(t *testing.T) {
 	env := newEnvironment(t)
 	env["OUTBOX_CDC_SOURCE"] = "shop"
 	env.run(t, 0, "setup")
-	env.exec(t, "INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) VALUES ('shop', 'lost', '{first, second}')")
+	env.exec(t, "INSERT INTO outbox_cdc.outbox_receipt (source, kind, state, event_ids) VALUES ('shop', 'incident', 'lost', '{first, second}')")
 
 	stdout, _ := env.run(t, 3, "status")
 	expectContains(t, stdout, "first, second")

@@ -159,7 +159,7 @@ func TestCheckFindsWhatStopsEventsLater(t *testing.T) {
 		},
 		{
 			name:  "open incident",
-			sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) VALUES ('{name}', 'orphaned', '{a}')"},
+			sql:   []string{"INSERT INTO outbox_cdc.outbox_receipt (source, kind, state, event_ids) VALUES ('{name}', 'incident', 'orphaned', '{a}')"},
 			level: rules.LevelFail,
 			code:  fault.CodeIncident,
 			fix:   "outbox-cdc accept ",

@@ -106,13 +106,25 @@ func (l *ledgerTest) republish(source, age string, first, last int) {
 		WHERE id = (SELECT max(id) FROM outbox_cdc.outbox_receipt)`)
 }
 
-// record writes a receipt that has no messages.
+// record writes a request, a skip or an incident for some events, depending on the state.
 func (l *ledgerTest) record(source, state, age string, first, last int) {
-	const recordSQL = `
-		INSERT INTO outbox_cdc.outbox_receipt (source, state, stored_at, event_ids)
-		VALUES ('%s', '%s', now() - interval '%s', ARRAY(SELECT generate_series(%d, %d)::text))`
+	const (
+		requestSQL = `
+			INSERT INTO outbox_cdc.outbox_request (source, reason, requested_at, event_ids)
+			VALUES ('%[1]s', 'replay', now() - interval '%[3]s', ARRAY(SELECT generate_series(%[4]d, %[5]d)::text))`
 
-	l.Exec(fmt.Sprintf(recordSQL, source, state, age, first, last))
+		receiptSQL = `
+			INSERT INTO outbox_cdc.outbox_receipt (source, kind, state, stored_at, event_ids)
+			VALUES ('%[1]s', CASE '%[2]s' WHEN 'skipped' THEN 'skip' ELSE 'incident' END, '%[2]s',
+			        now() - interval '%[3]s', ARRAY(SELECT generate_series(%[4]d, %[5]d)::text))`
+	)
+
+	statement := receiptSQL
+	if state == "queued" {
+		statement = requestSQL
+	}
+
+	l.Exec(fmt.Sprintf(statement, source, state, age, first, last))
 }
 
 func (l *ledgerTest) addDeadLetter(id int) {
@@ -239,8 +251,8 @@ func TestLeadingRowsHoldUpNoOthers(t *testing.T) {
 		leadingRows = 600 * 20
 
 		leadingReceiptsSQL = `
-			INSERT INTO outbox_cdc.outbox_receipt (source, state, stored_at, event_ids)
-			SELECT 'shop', 'skipped', now() - interval '1 day', ARRAY(SELECT generate_series(n * 20 - 19, n * 20)::text)
+			INSERT INTO outbox_cdc.outbox_receipt (source, kind, state, stored_at, event_ids)
+			SELECT 'shop', 'skip', 'skipped', now() - interval '1 day', ARRAY(SELECT generate_series(n * 20 - 19, n * 20)::text)
 			FROM generate_series(1, 600) n`
 	)
 

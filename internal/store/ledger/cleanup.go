@@ -21,7 +21,7 @@ type RowFinder func(ctx context.Context, eventIDs []string) (map[string]bool, er
 //
 //  1. It is stored or skipped.
 //  2. It is older than $3 seconds.
-//  3. If the leader has written it (only then does it have a number), the next stored receipt is that
+//  3. If it is a delivery, the next stored receipt is that
 //     old too. The leader thus has a receipt to resume from if the stream loses its newest messages.
 //  4. The transactions that are older than the receipt have ended. Rows are published at their
 //     commit, but stay invisible while it waits for a synchronous standby, and so seem to be gone.
@@ -31,7 +31,7 @@ type RowFinder func(ctx context.Context, eventIDs []string) (map[string]bool, er
 // time while the table has no statistics, as after an upgrade.
 const cleanupCandidatesSQL = `
 	WITH ahead AS (
-		SELECT id, state, number, event_ids, events, stored_at, stored_by
+		SELECT id, kind, state, event_ids, events, stored_at, stored_by
 		FROM {schema}.outbox_receipt
 		WHERE source = $1 AND id > $2
 		ORDER BY id
@@ -47,7 +47,7 @@ const cleanupCandidatesSQL = `
 	       coalesce(event_ids[events], ''),
 	       state IN ('stored', 'skipped')
 	       AND stored_at < now() - make_interval(secs => $3)
-	       AND (number IS NULL OR (successor_at < now() - make_interval(secs => $3)) IS TRUE)
+	       AND (kind <> 'delivery' OR (successor_at < now() - make_interval(secs => $3)) IS TRUE)
 	       AND (stored_by < pg_snapshot_xmin(pg_current_snapshot()) OR stored_by > pg_snapshot_xmax(pg_current_snapshot()))
 	FROM page
 	ORDER BY id`

@@ -15,7 +15,7 @@ import (
 // Rows that are to be published go to the [republish.Queue] instead.
 type Decisions struct{ store }
 
-const skipSQL = `INSERT INTO {schema}.outbox_receipt (source, state, event_ids) SELECT $1, 'skipped', event_ids`
+const skipSQL = `INSERT INTO {schema}.outbox_receipt (source, kind, state, event_ids) SELECT $1, 'skip', 'skipped', event_ids`
 
 // Skip records that events are not to be published.
 func (d Decisions) Skip(ctx context.Context, ids eventid.Query) error {
@@ -25,8 +25,8 @@ func (d Decisions) Skip(ctx context.Context, ids eventid.Query) error {
 }
 
 const acceptSQL = `
-	INSERT INTO {schema}.outbox_receipt (source, state, accepted_at, accepted_by, event_ids)
-	SELECT $1, 'skipped', now(), session_user, event_ids`
+	INSERT INTO {schema}.outbox_receipt (source, kind, state, accepted_at, accepted_by, event_ids)
+	SELECT $1, 'acceptance', 'skipped', now(), session_user, event_ids`
 
 // Accept records that an operator has given events up. It is like [Decisions.Skip], but also stores
 // the role and the time.

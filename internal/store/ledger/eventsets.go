@@ -37,13 +37,12 @@ func (e EventSets) Stored() eventid.Query {
 
 // Skipped returns the events that a backfill has left out, or that an operator has given up.
 func (e EventSets) Skipped() eventid.Query {
-	return e.named(`state = 'skipped' AND reason <> 'aged-out'`)
+	return e.named(`state = 'skipped' AND NOT aged_out`)
 }
 
-// Accepted returns the events of the gaps and holes that an operator has given up. Their receipts are
-// written by a command, so unlike the leader's they have no number.
+// Accepted returns the events of the gaps and holes that an operator has given up.
 func (e EventSets) Accepted() eventid.Query {
-	return e.named(`state = 'skipped' AND accepted_at IS NOT NULL AND number IS NULL`)
+	return e.named(`kind = 'acceptance' AND state = 'skipped'`)
 }
 
 // DeadLetters returns the events that have an open dead letter.

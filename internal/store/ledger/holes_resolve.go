@@ -39,8 +39,8 @@ func (h Holes) Fill(ctx context.Context, c Continuity, damage Damage) error {
 }
 
 const acceptLostSQL = `
-	INSERT INTO {schema}.outbox_receipt (source, state, event_ids, positions, last_position, system_id, accepted_at, accepted_by)
-	VALUES ($1, 'lost', $2, $3, $4, ` + statedb.SystemIDSQL + `, now(), session_user)`
+	INSERT INTO {schema}.outbox_receipt (source, kind, state, event_ids, positions, last_position, system_id, accepted_at, accepted_by)
+	VALUES ($1, 'acceptance', 'lost', $2, $3, $4, ` + statedb.SystemIDSQL + `, now(), session_user)`
 
 // Accept is the alternative to [Holes.Fill]: it records that an operator has given up the events of
 // an item, and closes their holes. item must be a result of [Holes.Examine] for the same c.

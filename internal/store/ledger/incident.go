@@ -97,8 +97,8 @@ const (
 		  AND system_id = ` + statedb.SystemIDSQL
 
 	insertIncidentSQL = `
-		INSERT INTO {schema}.outbox_receipt (source, state, event_ids, positions, last_position, system_id, opened_on_timeline)
-		VALUES ($1, $2, $3, $4, $5, ` + statedb.SystemIDSQL + `, ` + statedb.TimelineSQL + `)`
+		INSERT INTO {schema}.outbox_receipt (source, kind, state, event_ids, positions, last_position, system_id, opened_on_timeline)
+		VALUES ($1, 'incident', $2, $3, $4, $5, ` + statedb.SystemIDSQL + `, ` + statedb.TimelineSQL + `)`
 )
 
 // RecordIncident records events, which are ordered by position, as [Lost] or [Orphaned]. It omits those
@@ -166,8 +166,8 @@ func (l IncidentLog) positions(ctx context.Context, kind State, from decode.Posi
 }
 
 const loseSQL = `
-	INSERT INTO {schema}.outbox_receipt (source, state, system_id, opened_on_timeline, event_ids)
-	SELECT $1, 'lost', ` + statedb.SystemIDSQL + `, ` + statedb.TimelineSQL + `, event_ids`
+	INSERT INTO {schema}.outbox_receipt (source, kind, state, system_id, opened_on_timeline, event_ids)
+	SELECT $1, 'incident', 'lost', ` + statedb.SystemIDSQL + `, ` + statedb.TimelineSQL + `, event_ids`
 
 // Lose records events as [Lost] whose positions in commit order are unknown.
 func (l IncidentLog) Lose(ctx context.Context, ids eventid.Query) error {
@@ -177,8 +177,8 @@ func (l IncidentLog) Lose(ctx context.Context, ids eventid.Query) error {
 }
 
 const recordUnnamedLossSQL = `
-	INSERT INTO {schema}.outbox_receipt (source, state, system_id, opened_on_timeline)
-	SELECT source, 'lost', ` + statedb.SystemIDSQL + `, ` + statedb.TimelineSQL + `
+	INSERT INTO {schema}.outbox_receipt (source, kind, state, system_id, opened_on_timeline)
+	SELECT source, 'incident', 'lost', ` + statedb.SystemIDSQL + `, ` + statedb.TimelineSQL + `
 	FROM {schema}.outbox_source
 	WHERE source = $1 AND others_delete_rows
 `

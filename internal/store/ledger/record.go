@@ -50,7 +50,7 @@ const writerSQL = `CASE WHEN system_id IN ('', ` + statedb.SystemIDSQL + `) THEN
 // foundReceiptColumnsSQL is the select list for a [foundReceipt].
 const foundReceiptColumnsSQL = `
 	id, coalesce(number, 0), state, accepted_at, accepted_by, first_seq, last_seq, stored_at,
-	` + statedb.EventColumnsSQL + `, ` + writerSQL + `, reason = 'aged-out'`
+	` + statedb.EventColumnsSQL + `, ` + writerSQL + `, aged_out`
 
 // foundReceipt is a row of outbox_receipt, with the columns from which its records are derived.
 type foundReceipt struct {

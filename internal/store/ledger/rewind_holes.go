@@ -74,19 +74,17 @@ const replaceEventsSQL = `
 	SET event_ids = $3, positions = $4, reasons = $5, dead_letters = $6
 	WHERE source = $1 AND id = $2`
 
-// rewound selects the receipts that a rewind has queued. Unlike a command's request to publish
-// events, which has the same state, they have a number.
-const rewound filter = `state = 'queued' AND number IS NOT NULL`
+// rewound selects the receipts that a rewind has queued, but no requests.
+const rewound filter = `kind = 'delivery' AND state = 'queued'`
 
 // readHoleDecisions returns a map with an entry for each event that an operator has given up or
 // repaired. The value is the ID of the receipt that gave the event up, or zero if it was only
 // repaired.
 func (l Log) readHoleDecisions(ctx context.Context) (givenUpIn map[string]int64, err error) {
-	// The first condition lets PostgreSQL use a partial index. Receipts with a number are the leader's,
-	// of which only those with reasons can have repairs. Those without one record an operator's acceptance.
+	// The first condition lets PostgreSQL use a partial index. Only a delivery with reasons can have repairs.
 	const repairedOrGivenUp = nonRoutine + ` AND (
-		state = 'queued' AND number IS NOT NULL AND reasons IS NOT NULL
-		OR state IN ('skipped', 'lost') AND accepted_at IS NOT NULL AND number IS NULL)`
+		` + rewound + ` AND reasons IS NOT NULL
+		OR kind IN ('acceptance', 'incident') AND state <> 'orphaned' AND accepted_at IS NOT NULL)`
 
 	givenUpIn = map[string]int64{}
 

@@ -19,7 +19,7 @@ import (
 //
 // The leader writes new receipts for C and D from their messages, and publishes E. Publishing A and B
 // would break the order, and forgetting them would make their rows look undelivered. ResumeInCopy
-// therefore records them as skipped, with the reason "aged-out".
+// therefore records them as skipped because they have aged out.
 //
 // It returns the receipt from which the leader continues, which is newest if nothing had to be
 // recorded.
@@ -63,13 +63,13 @@ const (
 	// of other clusters are not comparable, so their receipts are skipped if they precede number $4.
 	ageOutReceiptsSQL = `
 		UPDATE {schema}.outbox_receipt
-		SET state = 'skipped', reason = 'aged-out'
+		SET state = 'skipped', aged_out = true
 		WHERE source = $1 AND state = 'queued'
 		  AND CASE WHEN system_id = $2 THEN last_position < $3 ELSE number < $4 END`
 
 	ageOutEventsSQL = `
-		INSERT INTO {schema}.outbox_receipt (source, state, reason, event_ids)
-		SELECT $1, 'skipped', 'aged-out', event_ids`
+		INSERT INTO {schema}.outbox_receipt (source, kind, state, aged_out, event_ids)
+		SELECT $1, 'skip', 'skipped', true, event_ids`
 
 	// ignorePastDeletionsSQL is needed because the new receipts do not show which rows were pruned.
 	// The absence of those rows must not be blamed on the application; see [Deletions].

@@ -25,7 +25,7 @@ func TestRepeatedAcceptOrDiscardLosesNoWaitingRow(t *testing.T) {
 	}{
 		"incidents": {
 			damage: func(o *outbox) {
-				o.exec("INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids) SELECT source, 'lost', '{a}' FROM outbox_cdc.outbox_source")
+				o.exec("INSERT INTO outbox_cdc.outbox_receipt (source, kind, state, event_ids) SELECT source, 'incident', 'lost', '{a}' FROM outbox_cdc.outbox_source")
 			},
 			item:   "lost",
 			output: "1 event lost",

@@ -38,8 +38,8 @@ func TestAuditPruneAndLostSlotRaiseNoIncident(t *testing.T) {
 		// Each receipt of the backfill is split, so that there are more of them than fit into a page.
 		splitReceiptsSQL = `
 			WITH whole AS (DELETE FROM outbox_cdc.outbox_receipt WHERE state = 'skipped' RETURNING source, event_ids)
-			INSERT INTO outbox_cdc.outbox_receipt (source, state, event_ids)
-			SELECT source, 'skipped', ARRAY[unnest(event_ids)] FROM whole`
+			INSERT INTO outbox_cdc.outbox_receipt (source, kind, state, event_ids)
+			SELECT source, 'skip', 'skipped', ARRAY[unnest(event_ids)] FROM whole`
 	)
 
 	o := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL, "ALTER TABLE outbox ADD occurred_at timestamptz DEFAULT now()"),
