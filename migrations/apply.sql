@@ -18,6 +18,7 @@ BEGIN
       version    integer     PRIMARY KEY,
       applied_at timestamptz NOT NULL DEFAULT now()
     );
+    COMMENT ON TABLE {history} IS 'The migrations of outbox-cdc that have been applied to this schema.';
   END IF;
 {migrations}
   -- The new tables lose what ALTER DEFAULT PRIVILEGES has granted. Otherwise, a role that has no access

@@ -42,3 +42,18 @@ func TestReceiptsMustFitTheirKind(t *testing.T) {
 		}
 	}
 }
+
+func TestEveryStateTableHasAComment(t *testing.T) {
+	t.Parallel()
+
+	url := newStateSchema(t)
+
+	const uncommentedSQL = `
+		SELECT relname::text
+		FROM pg_class
+		WHERE relnamespace = 'outbox_cdc'::regnamespace AND relkind = 'r' AND obj_description(oid, 'pg_class') IS NULL`
+
+	if tables := testenv.Query(t, url, uncommentedSQL); len(tables) > 0 {
+		t.Errorf("tables without a comment: %v", tables)
+	}
+}
