@@ -57,3 +57,25 @@ func TestEveryStateTableHasAComment(t *testing.T) {
 		t.Errorf("tables without a comment: %v", tables)
 	}
 }
+
+// Only PostgreSQL 18 rejects the statements, so the test also looks for their cause.
+func TestStateTablesWorkWithReplicaIdentityFull(t *testing.T) {
+	t.Parallel()
+
+	url := newStateSchema(t)
+	testenv.Exec(t, url, "CREATE PUBLICATION warehouse FOR ALL TABLES")
+
+	for _, table := range migrations.OutboxState(migrations.DefaultStateSchema).Tables() {
+		testenv.Exec(t, url, "ALTER TABLE outbox_cdc."+table+" REPLICA IDENTITY FULL")
+		testenv.Exec(t, url, "DELETE FROM outbox_cdc."+table)
+	}
+
+	const generatedSQL = `
+		SELECT table_name || '.' || column_name
+		FROM information_schema.columns
+		WHERE table_schema = 'outbox_cdc' AND is_generated = 'ALWAYS'`
+
+	if columns := testenv.Query(t, url, generatedSQL); len(columns) > 0 {
+		t.Errorf("generated columns: %v", columns)
+	}
+}

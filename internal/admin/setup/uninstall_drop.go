@@ -163,7 +163,10 @@ func (u *uninstaller) dropSchema(ctx context.Context, tx pgx.Tx) error {
 		tables[i] = u.outbox.StateTable(name).Sanitize()
 	}
 
-	const dropSQL = `DROP TABLE IF EXISTS %s; DROP FUNCTION IF EXISTS %[2]s.outbox_advance_sequence(); DROP SCHEMA %[2]s`
+	const dropSQL = `
+		DROP TABLE IF EXISTS %s;
+		DROP FUNCTION IF EXISTS %[2]s.outbox_advance_sequence(), %[2]s.outbox_set_derived_column();
+		DROP SCHEMA %[2]s`
 
 	script := fmt.Sprintf(dropSQL, strings.Join(tables, ", "), pg.QuoteIdentifier(u.outbox.StateSchema))
 

@@ -18,7 +18,7 @@ func IsStateSchemaDisposable(ctx context.Context, conn *pg.Conn, outbox definiti
 }
 
 // isDisposableSQL is true if schema $1 has the comment $3, which marks it as ours, and contains
-// nothing but our tables, $2, and our function.
+// nothing but our tables, $2, and our functions.
 //
 // pg_depend has a row for each object in the schema. Indexes, identity sequences and row types
 // depend on their tables instead. The subquery sets our objects aside, so any row that remains is
@@ -31,9 +31,10 @@ const isDisposableSQL = `
 	           WHERE d.refclassid = 'pg_namespace'::regclass AND d.refobjid = n.oid AND d.deptype = 'n'
 	             -- Set aside our tables,
 	             AND (c.relname = ANY ($2::name[])) IS NOT TRUE
-	             -- our trigger function,
+	             -- our trigger functions,
 	             AND (d.classid = 'pg_proc'::regclass
-	                  AND d.objid = to_regprocedure(format('%I.outbox_advance_sequence()', nspname))) IS NOT TRUE
+	                  AND d.objid IN (to_regprocedure(format('%I.outbox_advance_sequence()', nspname)),
+	                                  to_regprocedure(format('%I.outbox_set_derived_column()', nspname)))) IS NOT TRUE
 	             -- and whatever is an internal part of another object.
 	             AND NOT EXISTS (SELECT FROM pg_depend
 	                             WHERE classid = d.classid AND objid = d.objid AND deptype = 'i')
