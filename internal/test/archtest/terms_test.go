@@ -54,7 +54,7 @@ var standardTerms = map[string]string{
 	"live page":       "status page",
 }
 
-var textExtensions = []string{".go", ".md", ".sql", ".js", ".py", ".html", ".yml", ".yaml", ".service", ".golden", ".txt"}
+var textExtensions = []string{".go", ".md", ".sql", ".js", ".py", ".html", ".css", ".yml", ".yaml", ".service", ".golden", ".txt"}
 
 // exemptPaths matches hidden, generated and third-party files, and this one.
 var exemptPaths = regexp.MustCompile(`(^|/)\.|^dist/|/node_modules/|/uplot\.js$|/terms_test\.go$`)

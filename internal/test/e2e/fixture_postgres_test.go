@@ -98,7 +98,8 @@ func grantAllSQL(role string) string {
 
 // ledgerSQL summarizes what a refused session or command must leave as it is.
 const ledgerSQL = `
-	SELECT concat_ws(' ', (SELECT count(*) FROM outbox_cdc.outbox_receipt), table_oid, publication, confirmed_lsn)
+	SELECT concat_ws(' ', (SELECT count(*) FROM outbox_cdc.outbox_receipt), (SELECT count(*) FROM outbox_cdc.outbox_request),
+	                 table_oid, publication, confirmed_lsn)
 	FROM outbox_cdc.outbox_source`
 
 func stopServer(tb testing.TB, server *testenv.Cluster, mode devstack.StopMode) {

@@ -43,20 +43,26 @@ func (o *outbox) waitConfirmed() {
 
 // checkNothingQueued returns an error while any leader has yet to publish events from a table.
 func (o *outbox) checkNothingQueued(ctx context.Context) error {
-	const ledgersSQL = "SELECT oid::regclass::text FROM pg_class WHERE relname = 'outbox_receipt'"
+	const (
+		schemasSQL = "SELECT relnamespace::regnamespace::text FROM pg_class WHERE relname = 'outbox_receipt'"
+		queuedSQL  = `
+			SELECT id::text FROM %s.outbox_receipt WHERE state = 'queued'
+			UNION ALL
+			SELECT id::text FROM %[1]s.outbox_request`
+	)
 
-	ledgers, err := testenv.TryQuery(ctx, o.databaseURL, ledgersSQL)
+	schemas, err := testenv.TryQuery(ctx, o.databaseURL, schemasSQL)
 	if err != nil {
 		return err
 	}
 
-	for _, ledger := range ledgers {
-		queued, err := testenv.TryQuery(ctx, o.databaseURL, "SELECT id::text FROM "+ledger+" WHERE state = 'queued'")
+	for _, schema := range schemas {
+		queued, err := testenv.TryQuery(ctx, o.databaseURL, fmt.Sprintf(queuedSQL, schema))
 		if err != nil {
 			return err
 		}
 		if len(queued) > 0 {
-			return fmt.Errorf("%s has %d queued receipts", ledger, len(queued))
+			return fmt.Errorf("the queue in schema %s has %d entries", schema, len(queued))
 		}
 	}
 
