@@ -55,6 +55,11 @@ func (fs *report) checkRestrictions(ctx context.Context, conn *pg.Conn, inst *ca
 			"table %s has row-level security, which role %s cannot bypass", table, role)
 	}
 
+	for _, table := range restricted.UntriggeredTables {
+		fs.Fail(fault.CodePostgres, rules.AsOwner("ALTER TABLE %s ENABLE TRIGGER USER", table),
+			"a trigger of table %s is disabled, so the forwarder cannot write to that table", table)
+	}
+
 	return nil
 }
 

@@ -158,6 +158,7 @@ func TestPrintedGrantsSufficeWithoutPublicPrivileges(t *testing.T) {
 		{"REVOKE TEMPORARY ON DATABASE " + database + " FROM " + role, fault.CodeServerTemporary, "GRANT TEMPORARY"},
 		{"REVOKE EXECUTE ON FUNCTION pg_try_advisory_lock(int, int) FROM PUBLIC", fault.CodePostgres, "GRANT EXECUTE"},
 		{"ALTER TABLE outbox_cdc.outbox_gap ENABLE ROW LEVEL SECURITY", fault.CodePostgres, "DISABLE ROW LEVEL SECURITY"},
+		{"ALTER TABLE outbox_cdc.outbox_receipt DISABLE TRIGGER ALL", fault.CodePostgres, "ENABLE TRIGGER"},
 	} {
 		o.Exec(test.sql)
 		findings := checkAll(t, o.As(role), unreachableNATS)

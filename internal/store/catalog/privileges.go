@@ -92,6 +92,9 @@ type Restrictions struct {
 
 	// Tables are the state tables in which row-level security applies to the role, without any policy.
 	Tables []string
+
+	// UntriggeredTables are the state tables in which a trigger that every insert needs is disabled.
+	UntriggeredTables []string
 }
 
 const restrictionsSQL = `
@@ -106,6 +109,12 @@ const restrictionsSQL = `
 	             FROM pg_class
 	             WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = ANY ($2) AND row_security_active(oid)
 	               AND NOT EXISTS (SELECT FROM pg_policy WHERE polrelid = pg_class.oid)
+	             ORDER BY 1),
+	       ARRAY(SELECT DISTINCT tgrelid::regclass::text
+	             FROM pg_trigger
+	             JOIN pg_class c ON c.oid = tgrelid
+	             WHERE relnamespace = to_regnamespace(quote_ident($1)) AND relname = ANY ($2)
+	               AND tgname IN ('advance_sequence', 'set_derived_column') AND tgenabled = 'D'
 	             ORDER BY 1)`
 
 // ReadRestrictions returns the restrictions that would make a forwarder or a recovery fail.
@@ -116,7 +125,7 @@ func ReadRestrictions(ctx context.Context, conn *pg.Conn, outbox definition.Outb
 	}
 
 	var r Restrictions
-	if err := conn.QueryRow(ctx, restrictionsSQL, outbox.StateSchema, tables).Scan(&r.Functions, &r.Tables); err != nil {
+	if err := conn.QueryRow(ctx, restrictionsSQL, outbox.StateSchema, tables).Scan(&r.Functions, &r.Tables, &r.UntriggeredTables); err != nil {
 		return r, fmt.Errorf("read restrictions of the role: %w", err)
 	}
 
