@@ -234,7 +234,13 @@ func TestLockedBacklogDoesNotStarveOtherAggregates(t *testing.T) {
 	f.publishVersions(locked, 2, 3*orderedPrefetch/locked)
 	f.publishRange(900001, 900010)
 
-	f.run(writeEffect, Config{Workers: 1, Batch: locked})
+	r := f.run(writeEffect, Config{Workers: 1, Batch: locked})
+
+	// On a busy machine, one attempt at each locked event takes longer than a single wait allows.
+	for attempts := 10; attempts <= locked; attempts += 10 {
+		waitUntil(t, "locked events are postponed", func() bool { return r.countLogged("msg=postponed") >= attempts })
+	}
+
 	f.eventually("10", "SELECT count(*) FROM effect")
 }
 

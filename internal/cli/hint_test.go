@@ -206,10 +206,13 @@ func TestHintsOnAmazonRDSNeedNoSuperuser(t *testing.T) {
 		"CREATE ROLE master LOGIN CREATEROLE",
 		"CREATE ROLE rds_superuser ROLE master",
 		"GRANT rds_replication TO rds_superuser WITH ADMIN OPTION",
-		"CREATE ROLE app LOGIN")
+	)
 
 	admin := environment{"DATABASE_URL": cluster.NewDatabase(t, "OWNER master"), "NATS_URL": testenv.SharedNATS(t)}
 	master := admin.as(t, "master")
+
+	// From PostgreSQL 16, the master user may grant only the roles that it has created.
+	master.exec(t, "CREATE ROLE app LOGIN")
 	app := admin.as(t, "app")
 
 	findings, _ := app.run(t, 3, "check")
