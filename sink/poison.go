@@ -42,6 +42,7 @@ const (
 // Poison codes that a [Publisher] reports. [Encoder.Encode] also reports [PoisonTooLarge].
 const (
 	PoisonSubjectNotInStream = "subject-not-in-stream" // The stream does not cover the subject.
+	PoisonSubjectDenied      = "subject-denied"        // The user may not publish to the subject.
 	PoisonTooLarge           = "message-too-large"     // The message exceeds a size limit.
 	PoisonRejected           = "rejected"              // The server or nats.go rejected this message.
 )

@@ -2,7 +2,9 @@ package forwarder
 
 import (
 	"fmt"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/jackc/pglogrepl"
 
@@ -22,6 +24,7 @@ const (
 	confirmOnlyReplicated invariant = "only replicated LSNs are confirmed"
 	noLoss                invariant = "no event is lost silently"
 	exactIncidents        invariant = "incidents name exactly the lost and orphaned events"
+	othersFlow            invariant = "a bad event stops only its own aggregate"
 	convergence           invariant = "delivery catches up after the last fault"
 )
 
@@ -144,9 +147,44 @@ func (w *world) checkConfirmOnlyFinished(lsn pglogrepl.LSN) {
 }
 
 func (w *world) checkNoLoss() {
-	if d, found := w.firstUndelivered(); found {
+	if d, found := w.firstUndelivered(nil); found {
 		w.violate(noLoss, "%+v is not delivered", d)
 	}
+}
+
+// checkOtherAggregatesFlow lets time pass, in which no operator attends to a dead letter. Every event must then
+// be delivered, except for the dead letters and the events of their aggregates.
+func (w *world) checkOtherAggregatesFlow() {
+	deadline := time.Now().Add(convergenceTimeout)
+
+	for {
+		d, found := w.firstUndelivered(w.postgres.rowsAwaitingAnOperator())
+		if !found {
+			return
+		}
+
+		if time.Now().After(deadline) {
+			w.violate(othersFlow, "%+v is not delivered", d)
+
+			return
+		}
+
+		w.wait(time.Second)
+		w.stream.receiveDelayed()
+		w.recoverGap()
+	}
+}
+
+// rowsAwaitingAnOperator returns the names of the open dead letters that are not queued, and of the rows that they hold.
+func (db *simPostgres) rowsAwaitingAnOperator() map[string]bool {
+	releasable := db.releasable()
+	names := map[string]bool{}
+
+	for _, d := range db.openDeadLetters() {
+		names[d.row.name] = !slices.Contains(releasable, d)
+	}
+
+	return names
 }
 
 func (w *world) checkConvergence() {
@@ -157,21 +195,26 @@ func (w *world) checkConvergence() {
 }
 
 func (w *world) hasConverged() bool {
-	if _, found := w.firstUndelivered(); found {
+	if _, found := w.firstUndelivered(nil); found {
 		return false
 	}
 
 	return w.postgres.confirmedLSN == w.postgres.endLSN && !w.postgres.ledger().head().HasQueued
 }
 
-// firstUndelivered returns an event or a requested copy that is missing from the stream without a trace.
-func (w *world) firstUndelivered() (delivery, bool) {
+// firstUndelivered returns an event or a requested copy that is missing from the stream without a trace. It
+// ignores the rows whose names are in mayWait.
+func (w *world) firstUndelivered(mayWait map[string]bool) (delivery, bool) {
 	db := w.postgres
 	hasReceipt := db.ledger().eventIDs(ledger.Stored)
 	isLost := db.ledger().eventIDs(ledger.Lost)
 	isDiscarded := db.ledger().eventIDs(ledger.Skipped)
 
 	for e := range db.events {
+		if mayWait[e.name] {
+			continue
+		}
+
 		original := delivery{row: e.name}
 		replayed := delivery{row: e.name, isCopy: true}
 

@@ -19,8 +19,10 @@ import (
 )
 
 // poisonSuffix ends the name of a row that the stream rejects as too large, until it has correctedPayload.
+// deniedSuffix is similar, but only sending the message reveals that the server denies its subject.
 const (
 	poisonSuffix     = "large"
+	deniedSuffix     = "denied"
 	correctedPayload = `"corrected"`
 )
 
@@ -358,11 +360,15 @@ func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSeq
 	if poison := c.Validate(messages[0]); poison != nil {
 		return sink.Ack{}, poison
 	}
-	if i := slices.IndexFunc(messages, isPoison); i >= 0 {
+	if i := slices.IndexFunc(messages, isTooLarge); i >= 0 {
 		messages = messages[:i]
 	}
 
 	elapse(c.drawLatency())
+
+	if i := slices.IndexFunc(messages, isDenied); i >= 0 {
+		return sink.Ack{Sent: len(messages)}, c.deny(messages, i, lastSequence)
+	}
 
 	var failureDelay time.Duration
 
@@ -388,6 +394,24 @@ func (c *simClient) Publish(_ context.Context, messages []*sink.Message, lastSeq
 	}
 
 	return ack, err
+}
+
+// deny handles a batch in which the server drops message i. A fast batch stores the messages before that one,
+// but only the denial of a single message can be attributed.
+func (c *simClient) deny(messages []*sink.Message, i int, lastSequence uint64) error {
+	return c.request(func() error {
+		if len(messages) == 1 && !c.stream.world.withoutDeniedDeadLetters {
+			return &sink.Poison{Code: sink.PoisonSubjectDenied}
+		}
+
+		if mode := c.Mode(lastSequence); i > 0 && mode == sink.ModeFastBatch {
+			_, _ = c.transmit(c.newBatch(messages[:i], lastSequence), mode) // The client stops waiting for the response.
+		}
+
+		c.suspects = max(c.suspects, len(messages))
+
+		return sink.ErrResync
+	})
 }
 
 func (c *simClient) drawLatency() time.Duration {
@@ -444,16 +468,24 @@ func (c *simClient) transmit(batch []simMessage, mode sink.Mode) (ack sink.Ack, 
 	}
 }
 
-func isPoison(m *sink.Message) bool {
-	return isPoisonRow(m.Subject) && !bytes.Contains(m.Body(), []byte(correctedPayload))
+func isTooLarge(m *sink.Message) bool {
+	return strings.HasSuffix(m.Subject, poisonSuffix) && !isCorrected(m)
+}
+
+func isDenied(m *sink.Message) bool {
+	return strings.HasSuffix(m.Subject, deniedSuffix) && !isCorrected(m)
+}
+
+func isCorrected(m *sink.Message) bool {
+	return bytes.Contains(m.Body(), []byte(correctedPayload))
 }
 
 func isPoisonRow(name string) bool {
-	return strings.HasSuffix(name, poisonSuffix)
+	return strings.HasSuffix(name, poisonSuffix) || strings.HasSuffix(name, deniedSuffix)
 }
 
 func (c *simClient) Validate(m *sink.Message) *sink.Poison {
-	if isPoison(m) {
+	if isTooLarge(m) {
 		return &sink.Poison{Code: sink.PoisonTooLarge}
 	}
 

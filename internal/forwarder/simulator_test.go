@@ -95,6 +95,10 @@ func TestSimulatorFindsLossWithoutReceipts(t *testing.T) {
 	expectViolation(t, noLoss, func(w *world) { w.withoutReceipts = true })
 }
 
+func TestSimulatorFindsAStallAtADeniedSubject(t *testing.T) {
+	expectViolation(t, othersFlow, func(w *world) { w.withoutDeniedDeadLetters = true })
+}
+
 func TestSimulatorFindsLossWithoutNewServerIDs(t *testing.T) {
 	expectViolation(t, noLoss, func(w *world) { w.withoutNewServerIDs = true })
 }
@@ -209,6 +213,8 @@ func (w *world) runRandomFaults() {
 	w.heal()
 	load.commit()
 
+	w.checkOtherAggregatesFlow()
+
 	deadline := time.Now().Add(convergenceTimeout)
 	for !w.hasConverged() && time.Now().Before(deadline) {
 		w.wait(time.Second)
@@ -245,7 +251,7 @@ func (l *workload) commit() {
 	for i := range names {
 		names[i] = fmt.Sprintf("e%d", l.events+i)
 		if l.world.oneIn(l.poisonOneIn) {
-			names[i] += poisonSuffix
+			names[i] += []string{poisonSuffix, deniedSuffix}[l.world.rng.IntN(2)]
 		}
 
 		if l.aggregates > 0 && !l.world.oneIn(4) {

@@ -73,6 +73,8 @@ type world struct {
 	withoutOrderedRelease bool
 	withoutSuspects       bool
 
+	withoutDeniedDeadLetters bool
+
 	// aggregateIDs has the aggregate of each row that has one, by name.
 	aggregateIDs map[string]string
 
