@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -108,6 +109,8 @@ func (p *Publisher) exchange(ctx context.Context, b batch) (response, error) {
 	// Batch IDs must be unique among all publishers of the stream.
 	batchID := nuid.Next()
 
+	p.denials.forgetReports()
+
 	if err := p.send(b, batchID); err != nil {
 		return response{}, sendError(b, err)
 	}
@@ -132,6 +135,11 @@ func (p *Publisher) exchange(ctx context.Context, b batch) (response, error) {
 				return response{}, p.client.explainSilence(ctx, "publish", p.cfg.Stream, err)
 			default:
 				return r, nil
+			}
+
+		case denied := <-p.denials.reported:
+			if slices.ContainsFunc(b.messages, func(m *Message) bool { return m.Subject == denied.subject }) {
+				return response{}, &Error{op: "publish", kind: errPermission, cause: denied}
 			}
 
 		case <-leaderPoll.C:

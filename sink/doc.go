@@ -30,7 +30,7 @@ package sink
 // The files, in reading order:
 //
 //	encoding    encode.go, then template.go, envelope.go, headers.go and messageid.go
-//	publishing  publisher.go, publish.go, batch.go and outcome.go; mode.go and tuner.go choose the batch
+//	publishing  publisher.go, publish.go, batch.go, outcome.go and denial.go; mode.go and tuner.go choose the batch
 //	the stream  stream.go, subjects.go and serverid.go
 //	connecting  config.go, dial.go and client.go
 //	failures    poison.go and errors.go; fault*.go adds codes and hints

@@ -2,6 +2,7 @@ package sink
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"time"
@@ -71,6 +72,10 @@ func (p *Publisher) Publish(ctx context.Context, messages []*Message, lastSeq ui
 		}
 	}
 
+	if p.denials.takeSingle() {
+		messages = messages[:1]
+	}
+
 	b := p.newBatch(ctx, messages, lastSeq)
 	ack := Ack{Sent: len(b.messages)}
 
@@ -78,7 +83,9 @@ func (p *Publisher) Publish(ctx context.Context, messages []*Message, lastSeq ui
 	response, err := p.exchange(ctx, b)
 	duration := time.Since(startedAt)
 
-	if err == nil {
+	if _, isDenied := errors.AsType[*denial](err); isDenied {
+		err = p.attributeDenial(ctx, b)
+	} else if err == nil {
 		ack, err = p.interpret(ctx, b, response)
 	}
 

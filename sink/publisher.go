@@ -66,6 +66,7 @@ type Publisher struct {
 	// inbox is the prefix of all reply subjects.
 	inbox     string
 	responses chan response
+	denials   *denials
 	changed   chan struct{}
 }
 
@@ -90,6 +91,7 @@ func NewPublisher(ctx context.Context, cfg PublisherConfig) (*Publisher, error) 
 		tuner:     newTuner(),
 		inbox:     client.nc.NewInbox(),
 		responses: make(chan response, 2*maxFastBatch),
+		denials:   newDenials(),
 		changed:   make(chan struct{}, 1),
 	}
 
@@ -103,6 +105,7 @@ func NewPublisher(ctx context.Context, cfg PublisherConfig) (*Publisher, error) 
 
 func (p *Publisher) start(ctx context.Context) error {
 	p.watchConnection()
+	p.client.denials.Store(p.denials)
 
 	sub, err := p.client.nc.Subscribe(p.inbox+".>", p.receive)
 	if err != nil {

@@ -51,7 +51,9 @@ func DeadLetterFix(outbox definition.Outbox, reasonCode string) string {
 	case sink.PoisonTooLarge:
 		return "shrink the event's row, or raise the NATS server's max_payload or the stream's max_msg_size"
 	case sink.PoisonSubjectNotInStream:
-		return "correct the event's row, or add the subject to the stream"
+		return "correct the event's row, or add the subject to the stream and to the permissions of the forwarder's NATS user"
+	case sink.PoisonSubjectDenied:
+		return "correct the event's row, or add the subject to the permissions of the forwarder's NATS user"
 	case sink.PoisonHeadersInvalid:
 		// A producer that writes something else into that column does so in every row.
 		return "correct the event's row, or publish all events without that column: " + remapCommand(outbox, decode.FieldHeaders.String(), "").String()

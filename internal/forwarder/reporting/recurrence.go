@@ -8,7 +8,7 @@ import (
 // mayRecur reports whether a failure can happen again in a session that has started successfully. A
 // successful start only disproves that a server is unreachable, or that the slot needs replacing.
 //
-// Say that NATS denies the subject of the next event. Each new session connects, acquires the slot
+// Say that the stream rejects the next event, because it is full. Each new session connects, acquires the slot
 // and looks healthy until it gets to that event again, and two forwarders would take turns at that.
 // To keep the status from flapping, such a failure remains the forwarder's state, and stays in the
 // report that the leader stores in PostgreSQL. It is resolved once a leader has stored a message or a

@@ -18,7 +18,7 @@ import (
 var deadLetterReasons = []string{
 	"row-too-large", "message-too-large", "rejected",
 	"event-id-null", "event-id-empty", "event-type-missing",
-	"subject-invalid", "subject-reserved", "subject-too-long", "subject-not-in-stream",
+	"subject-invalid", "subject-reserved", "subject-too-long", "subject-not-in-stream", "subject-denied",
 	"headers-invalid", "headers-too-large",
 	"not-utf8", "not-json", "not-a-number", "bytea-invalid",
 }

@@ -59,7 +59,6 @@ var lastingFailures = map[string]struct {
 		})
 	}},
 	"all subjects denied": {"nats-permission", func(o steadyOutbox) { o.denyPublish(o.stream + ".>") }},
-	"one subject denied":  {"nats-permission", func(o steadyOutbox) { o.denyPublish(o.stream + ".order.>") }},
 	"undecodable row":     {"slot-undecodable", func(o steadyOutbox) { o.insertUnconvertible() }},
 	"undecodable row after a long silence": {"slot-undecodable", func(o steadyOutbox) {
 		o.exec("ALTER TABLE outbox ADD COLUMN note text", `

@@ -1,0 +1,67 @@
+package e2e
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
+	"github.com/outbox-cdc/outbox-cdc/sink"
+)
+
+// This file tests the refusals that only the NATS server can make. Each must stop only one aggregate.
+
+func TestDeniedSubjectStopsOnlyItsAggregate(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	for _, mode := range []sink.Mode{sink.ModeFastBatch, sink.ModeAtomicBatch} {
+		t.Run(string(mode), func(t *testing.T) {
+			t.Parallel()
+
+			o := newSteadyOutbox(t)
+			o.updateStream(onlyMode(mode))
+			o.denyPublish(o.stream + ".billing.>")
+
+			// The backlog puts the denied events in the middle and at the end of a batch.
+			o.insertTx("before", 50)
+			first := o.insertEvent("a", "{}", o.stream+`.billing."é"`)
+			o.insertUnversioned("a", 1)
+			o.insertTx("after", 300)
+			last := o.insertEvent("b", "{}", o.stream+".billing.x")
+
+			o.startStreaming()
+			o.deliverAllButDeadLetters()
+			o.expectListedDeadLetters(first, last)
+			o.expectOutput("subject-denied", "dead-letter", "list")
+
+			flowing := slices.Concat(o.idsOf("before"), o.idsOf("after"))
+			expectIDs(t, o.publishedIDs(), flowing)
+
+			o.denyPublish("unrelated")
+			o.succeed("dead-letter", "retry", "--all")
+			o.deliverAll()
+			expectIDs(t, o.publishedIDs(), slices.Concat(flowing, o.idsOf("a"), o.idsOf("b")))
+		})
+	}
+}
+
+func TestFixOfASubjectNamesThePermission(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newProductionOutbox(t)
+	o.startStreaming()
+	o.insertHold("a", 1)
+	o.deliverAllButDeadLetters()
+	o.expectOutput("permissions", "dead-letter", "show", "--number", "1")
+
+	// The operator takes only the first of the two steps.
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Subjects = append(cfg.Subjects, "elsewhere") })
+	expectError(t, o.run("dead-letter", "retry", "--all"), exitOperator, "subject-denied", "permissions")
+
+	o.insert("other", 1)
+	o.deliverAllButDeadLetters()
+	expectIDs(t, o.publishedIDs(), o.idsOf("other"))
+}
