@@ -118,7 +118,6 @@ func TestEncoderReportsEachKindOfPoison(t *testing.T) {
 		"null type":      {row: row{"event_id": testID}, format: FormatCloudEvents, want: poisonNoType},
 		"empty type":     {row: rowWith("event_type", ""), format: FormatCloudEvents, want: poisonNoType},
 		"wildcard topic": {row: rowWith("topic", "a.*"), want: poisonSubjectInvalid},
-		"empty topic":    {row: rowWith("topic", ""), want: poisonSubjectInvalid},
 		"empty token":    {row: rowWith("topic", "a..b"), want: poisonSubjectInvalid},
 		"API topic":      {row: rowWith("topic", "$JS.API.STREAM.PURGE.x"), want: poisonSubjectReserved},
 		"inbox topic":    {row: rowWith("topic", "_INBOX.a"), want: poisonSubjectReserved},

@@ -98,15 +98,9 @@ func classifyPublish(err *publishError) *fault.Error {
 	failure := classifyJetStream(fault.CodeStreamRejected, err.Code, err)
 	if err.Code == errorCodeStreamFull {
 		// The server has one error code for all limits.
-		var limit string
-
-		switch {
-		case strings.Contains(err.Description, "maximum messages per subject"):
-			limit = "--max-msgs-per-subject COUNT"
-		case strings.Contains(err.Description, "maximum messages"):
+		limit := "--max-bytes BYTES"
+		if strings.Contains(err.Description, "maximum messages") {
 			limit = "--max-msgs COUNT"
-		default:
-			limit = "--max-bytes BYTES"
 		}
 
 		failure.Hint = "nats stream edit " + err.Stream + " " + limit

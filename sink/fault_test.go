@@ -35,7 +35,6 @@ func TestNATSErrorsGetAClassCodeAndHint(t *testing.T) {
 		{apiError(65535), fault.Operator, fault.CodeStreamError, ""},
 		{&publishError{Stream: "S", Code: 10077}, fault.Transient, fault.CodeStreamRejected, "nats stream edit S --max-bytes"},
 		{streamFull("maximum messages exceeded"), fault.Transient, fault.CodeStreamRejected, "--max-msgs COUNT"},
-		{streamFull("maximum messages per subject exceeded"), fault.Transient, fault.CodeStreamRejected, "--max-msgs-per-subject COUNT"},
 		{StreamStatus{}.Validate("a"), fault.Operator, fault.CodeStreamMissing, ""},
 		{otherSubjects.Validate("a.{topic}"), fault.Operator, fault.CodeStreamUnusable, "nats stream edit S --subjects 'other.>,a.>'"},
 		{LegacyVersion.CheckReplicas("S", 3), fault.Operator, fault.CodeStreamVersion, "upgrade"},

@@ -3,6 +3,7 @@ package sink
 import (
 	"context"
 	"errors"
+	"strings"
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
@@ -103,10 +104,29 @@ func (p *Publisher) rejection(b batch, cause jetstream.APIError) error {
 	switch code {
 	case jetstream.JSErrCodeStreamWrongLastSequence, codeDuplicateInProgress, codeFastBatchDisabled, codeFastBatchUnknown:
 		return ErrResync
-	case jetstream.JSErrCodeStreamMessageExceedsMaximum, codeHeadersTooLarge:
-		return &Poison{Code: PoisonRejected, Subject: b.messages[0].Subject, Reason: err.Error()}
+
 	default:
+		if isDueToMessage(cause) {
+			return &Poison{Code: PoisonRejected, Subject: b.messages[0].Subject, Reason: err.Error()}
+		}
+
 		return err
+	}
+}
+
+// isDueToMessage reports whether a stream that has rejected a message would accept other messages.
+func isDueToMessage(rejection jetstream.APIError) bool {
+	switch rejection.ErrorCode {
+	case jetstream.JSErrCodeStreamMessageExceedsMaximum, codeHeadersTooLarge:
+		return true
+
+	// The server has one code for every failure to store a message, so only the description tells these two from a
+	// full stream. The file store accepts at most 32 MiB, whatever max_payload is.
+	case errorCodeStreamFull:
+		return strings.Contains(rejection.Description, "per subject") || strings.Contains(rejection.Description, "too large")
+
+	default:
+		return false
 	}
 }
 

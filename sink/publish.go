@@ -103,7 +103,6 @@ func (p *Publisher) Publish(ctx context.Context, messages []*Message, lastSeq ui
 // newBatch returns the longest prefix of the messages that can be sent together.
 func (p *Publisher) newBatch(ctx context.Context, messages []*Message, lastSeq uint64) batch {
 	mode, limit := p.tuner.choose(p.status, lastSeq == AnySequence, len(messages))
-	maxSize := p.maxMessageSize()
 
 	maxBytes := maxAtomicBytes
 	if mode == ModeAtomicBatch && limit > 1 {
@@ -114,6 +113,7 @@ func (p *Publisher) newBatch(ctx context.Context, messages []*Message, lastSeq u
 
 	for i, m := range messages[:limit] {
 		size := m.wireSize(p.cfg.Stream)
+		maxSize := p.maxMessageSize(m.Subject)
 
 		// A message that leaves no space for the batch headers is published on its own.
 		exceedsAtomic := size+atomicHeaderBytes > maxSize || b.bytes+size > maxBytes
@@ -139,7 +139,7 @@ func (p *Publisher) newBatch(ctx context.Context, messages []*Message, lastSeq u
 // It returns nil if they can.
 func (p *Publisher) Validate(m *Message) *Poison {
 	size := m.wireSize(p.cfg.Stream)
-	if maxSize := p.maxMessageSize(); size > maxSize {
+	if maxSize := p.maxMessageSize(m.Subject); size > maxSize {
 		reason := fmt.Sprintf("%d bytes with headers, but the limit of server and stream %q is %d", size, p.cfg.Stream, maxSize)
 
 		return &Poison{Code: PoisonTooLarge, Subject: m.Subject, Reason: reason}
@@ -154,17 +154,21 @@ func (p *Publisher) Validate(m *Message) *Poison {
 	return nil
 }
 
-// maxMessageSize returns the limit in bytes, including headers.
-func (p *Publisher) maxMessageSize() int {
+// storageOverhead is what a file store adds to the subject, the headers and the body of a message, in bytes.
+const storageOverhead = 34
+
+// maxMessageSize returns the limit for a message on a subject, in bytes and including headers.
+func (p *Publisher) maxMessageSize(subject string) int {
 	limit := int(p.client.nc.MaxPayload())
 
 	if p.status.MaxMsgSize > 0 {
 		limit = min(limit, int(p.status.MaxMsgSize))
 	}
 
-	// A message that exceeds the stream's capacity is acknowledged and then discarded.
-	if p.status.Discard == discardOld && p.status.MaxBytes > 0 {
-		limit = min(limit, int(p.status.MaxBytes))
+	// A message that exceeds the stream's capacity is either acknowledged and then discarded, or rejected even by
+	// an empty stream.
+	if p.status.MaxBytes > 0 {
+		limit = min(limit, int(p.status.MaxBytes)-storageOverhead-len(subject))
 	}
 
 	return limit

@@ -49,7 +49,7 @@ func DeadLetterFix(outbox definition.Outbox, reasonCode string) string {
 	case deadletter.ReasonHeld:
 		return "retry or discard the dead letter of its aggregate"
 	case sink.PoisonTooLarge:
-		return "shrink the event's row, or raise the NATS server's max_payload or the stream's max_msg_size"
+		return "shrink the event's row, or raise the NATS server's max_payload or the stream's max_msg_size or max_bytes"
 	case sink.PoisonSubjectNotInStream:
 		return "correct the event's row, or add the subject to the stream and to the permissions of the forwarder's NATS user"
 	case sink.PoisonSubjectDenied:

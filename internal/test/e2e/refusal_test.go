@@ -65,3 +65,49 @@ func TestFixOfASubjectNamesThePermission(t *testing.T) {
 	o.deliverAllButDeadLetters()
 	expectIDs(t, o.publishedIDs(), o.idsOf("other"))
 }
+
+func TestLimitsOfOneMessageStopOnlyItsAggregate(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	for name, test := range map[string]struct {
+		limit   func(*jetstream.StreamConfig)
+		payload string
+	}{
+		"messages per subject": {payload: "{}", limit: func(cfg *jetstream.StreamConfig) {
+			cfg.MaxMsgsPerSubject = 1
+			cfg.DiscardNewPerSubject = true
+		}},
+		"larger than the stream": {payload: jsonString(20_000), limit: func(cfg *jetstream.StreamConfig) { cfg.MaxBytes = 10_000 }},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			o.updateStream(func(cfg *jetstream.StreamConfig) {
+				cfg.Discard = jetstream.DiscardNew
+				test.limit(cfg)
+			})
+
+			first := o.insertEvent("a", "{}", o.stream+".a")
+			refused := o.insertEvent("a", test.payload, o.stream+".a")
+			other := o.insertEvent("b", "{}", o.stream+".b")
+
+			o.startStreaming()
+			o.expectDeadLetters(refused)
+			o.expectStored(first, other)
+		})
+	}
+}
+
+func TestEmptyTopicMeansTheTemplate(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.exec("SELECT outbox_append('order', '1', 'placed', topic => '')")
+
+	o.startStreaming()
+	o.deliverAll()
+	o.expectAll()
+}
