@@ -3,6 +3,7 @@ package reconcile
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -21,7 +22,7 @@ import (
 //
 // The leader uses an event's current row if there is one, and otherwise the copy in the dead letter.
 // Retry fails and changes nothing if neither has the payload, or if the slot is not usable. An event
-// that still cannot be published becomes a new dead letter.
+// that still cannot be published remains a dead letter.
 func Retry(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, opts RetryOptions) (RetryResult, error) {
 	if err := rules.Deliverable(ctx, conn, outbox); err != nil {
 		return RetryResult{}, err
@@ -67,7 +68,12 @@ type RetryResult struct {
 	Queued    int `json:"queued"`
 	Delivered int `json:"delivered"`
 
-	// Failed has the new dead letters of the events that have failed again.
+	// Discarded counts those that another operator has discarded in the meantime, and Lost those whose row
+	// and copy were both gone.
+	Discarded int `json:"discarded"`
+	Lost      int `json:"lost"`
+
+	// Failed has the dead letters that have failed again.
 	Failed []deadletter.Record `json:"failed"`
 
 	// Waiting counts those that are still queued. IsBlocked means that they wait for earlier dead letters of their
@@ -95,17 +101,18 @@ func awaitRetries(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 		return RetryResult{}, err
 	}
 
-	var retried deadletter.Selection
-	for _, row := range queued {
-		retried.Numbers = append(retried.Numbers, row.FirstNumber)
-	}
+	retried := deadletter.Selection{Numbers: deadletter.NumbersOf(queued)}
 
 	open, err := rules.DeadLettersWithFixes(ctx, conn, outbox, retried, noLimit)
 	if err != nil {
 		return RetryResult{}, err
 	}
 
+	isOpen := map[int64]bool{}
+
 	for _, record := range open {
+		isOpen[record.ID] = true
+
 		if record.IsQueued {
 			result.Waiting++
 		} else {
@@ -113,10 +120,37 @@ func awaitRetries(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, 
 		}
 	}
 
-	result.Delivered = len(queued) - len(open)
 	result.IsBlocked = isLeaderDone && result.Waiting > 0
 
+	resolved := slices.DeleteFunc(slices.Clone(queued), func(row deadletter.Decided) bool { return isOpen[row.Number] })
+
+	attempts, err := deadletter.ReadAttempts(ctx, conn, outbox, resolved)
+	if err != nil {
+		return RetryResult{}, err
+	}
+
+	for _, row := range resolved {
+		result.countResolved(attempts[row.Number])
+	}
+
 	return result, nil
+}
+
+// countResolved counts a dead letter by its last attempt. There is none if the event has been discarded and erased.
+func (r *RetryResult) countResolved(attempts []deadletter.Attempt) {
+	resolution := deadletter.Discarded
+	if len(attempts) > 0 {
+		resolution = attempts[len(attempts)-1].Resolution
+	}
+
+	switch resolution {
+	case deadletter.Retried:
+		r.Delivered++
+	case deadletter.Lost:
+		r.Lost++
+	default:
+		r.Discarded++
+	}
 }
 
 // Discard resolves open dead letters without publishing their events, and returns their number. The logger may

@@ -140,14 +140,6 @@ func ReadFailedRetries(
 	return failures, nil
 }
 
-// Ref names the row of a dead letter or of a held event.
-type Ref struct {
-	Number int64
-
-	// EventID is empty if the event has none.
-	EventID string
-}
-
 // ReleasableSQL selects the number and the event ID of each row that can be released, in the order of publishing. Such a
 // row is queued, and so are all earlier unresolved rows of its aggregate. The limit bounds the
 // leader's memory.

@@ -18,6 +18,7 @@ import (
 // not to overtake it. A row is open until it is resolved, as by a retry or a discard. The column turn
 // orders the rows of an aggregate.
 type Record struct {
+	// ID is the number of the dead letter, which is the column turn. It stays the same if a retry fails.
 	ID         int64     `json:"id"`
 	EventID    *string   `json:"event_id"`
 	Subject    *string   `json:"subject"`
@@ -88,7 +89,7 @@ const OpenEventIDsSQL = `
 // recordColumnsSQL describes the row d. It truncates the event's attributes, because a huge one may be the very
 // reason for the dead letter.
 const recordColumnsSQL = `
-	id, event_id, subject, position, reason_code, reason, dead_at, is_queued,
+	turn AS id, event_id, subject, position, reason_code, reason, dead_at, is_queued,
 	left(event->>@event_type_column::text, 256) AS event_type,
 	left(event->>@aggregate_type_column::text, 256) AS aggregate_type,
 	left(event->>@aggregate_id_column::text, 256) AS aggregate_id,
@@ -145,7 +146,8 @@ func (r Record) IsHeld() bool {
 const listSQL = `
 	SELECT ` + recordColumnsSQL + `
 	FROM {dead_letters} d
-	WHERE id = ANY (ARRAY(` + selectedSQL + ` ORDER BY id LIMIT nullif(@limit::int, 0)))
+	WHERE id = ANY (ARRAY(
+		SELECT id FROM {dead_letters} WHERE id IN (` + selectedSQL + `) ORDER BY turn LIMIT nullif(@limit::int, 0)))
 	ORDER BY turn`
 
 // List returns the open rows of a selection, oldest first. A limit of zero returns all of them.
@@ -172,8 +174,8 @@ func OfAggregate(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, a
 const getSQL = `
 	SELECT ` + recordColumnsSQL + `, attempts, resolved_at, resolution, event, event->>@payload_column::text AS payload
 	FROM {dead_letters} d
-	WHERE split_part(source, '/', 2) = @source::text AND (id = ANY (@numbers::bigint[]) OR event_id = ANY (@event_ids::text[]))
-	ORDER BY id DESC
+	WHERE split_part(source, '/', 2) = @source::text AND (turn = ANY (@numbers::bigint[]) OR event_id = ANY (@event_ids::text[]))
+	ORDER BY d.id DESC
 	LIMIT 1`
 
 // Get returns the newest row that the selection names by number or event ID, whether open or resolved.

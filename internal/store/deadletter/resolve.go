@@ -15,8 +15,7 @@ import (
 // selects all that are open, that is, unresolved. A held event, which merely waits behind a dead
 // letter of its aggregate, is selected only by its number or its event ID.
 type Selection struct {
-	// Numbers are row IDs. An event that fails again gets a new row, but keeps the ID of its first row
-	// in the column turn, and can be selected by either.
+	// Numbers are values of the column turn. An event that fails again gets a new row with the same number.
 	Numbers []int64
 
 	// An event ID stands for the oldest open row of that event.
@@ -34,10 +33,13 @@ func (s Selection) Len() int {
 // Resolution is why a row is no longer open.
 type Resolution string
 
-// The values of the column resolution, apart from "discarded", which [Discard] writes.
+// The values of the column resolution.
 const (
 	// Retried means that the event has been delivered, or has become a new dead letter.
 	Retried Resolution = "retried"
+
+	// Discarded means that an operator has given the event up.
+	Discarded Resolution = "discarded"
 
 	// Lost means that neither the outbox row nor the dead letter's copy of it could be published.
 	Lost Resolution = "lost"
@@ -71,7 +73,7 @@ const selectedSQL = `
 	SELECT id
 	FROM {dead_letters}
 	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text
-	  AND @is_named::boolean AND (id = ANY (@numbers::bigint[]) OR turn = ANY (@numbers::bigint[]))
+	  AND @is_named::boolean AND turn = ANY (@numbers::bigint[])
 	UNION
 	SELECT (array_agg(id ORDER BY turn))[1]
 	FROM {dead_letters}
@@ -91,10 +93,13 @@ func (s Selection) args(outbox definition.Outbox) pgx.NamedArgs {
 
 // Decided is a row that an operator has just queued or discarded.
 type Decided struct {
-	Ref
+	RowID int64
 
-	// FirstNumber selects the event even after it has failed again.
-	FirstNumber int64
+	// EventID is empty if the event has none.
+	EventID string
+
+	// Number selects the event even after it has failed again.
+	Number int64
 }
 
 // requireMatches fails unless each number, event ID and aggregate in the selection matches one of the
@@ -105,7 +110,6 @@ func (s Selection) requireMatches(outbox definition.Outbox, rows []Decided) erro
 
 	for _, row := range rows {
 		hasNumber[row.Number] = true
-		hasNumber[row.FirstNumber] = true
 		hasEventID[row.EventID] = true
 	}
 
@@ -167,6 +171,50 @@ func decide(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, selection 
 	}
 
 	return decided, selection.requireMatches(outbox, decided)
+}
+
+// Attempt is one row of a dead letter. Each failed retry adds one.
+type Attempt struct {
+	RowID  int64
+	Number int64
+
+	// Source has the form of [Batch.Source].
+	Source   string
+	Position string
+
+	// Resolution is empty while the row is open.
+	Resolution Resolution
+}
+
+const attemptsSQL = `
+	SELECT id, turn, source, position, coalesce(resolution, '')
+	FROM {dead_letters}
+	WHERE turn = ANY ($1::bigint[])
+	ORDER BY id`
+
+// ReadAttempts returns all rows of some dead letters by number, oldest first. conn may be in a transaction.
+func ReadAttempts(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, deadLetters []Decided) (map[int64][]Attempt, error) {
+	attempts, err := pg.Collect[Attempt](ctx, conn, withTable(attemptsSQL, outbox), pgx.QueryExecModeCacheDescribe, NumbersOf(deadLetters))
+	if err != nil {
+		return nil, fmt.Errorf("read dead letters: %w", err)
+	}
+
+	byNumber := map[int64][]Attempt{}
+	for _, attempt := range attempts {
+		byNumber[attempt.Number] = append(byNumber[attempt.Number], attempt)
+	}
+
+	return byNumber, nil
+}
+
+// NumbersOf returns the number of each dead letter.
+func NumbersOf(deadLetters []Decided) []int64 {
+	numbers := make([]int64, len(deadLetters))
+	for i, deadLetter := range deadLetters {
+		numbers[i] = deadLetter.Number
+	}
+
+	return numbers
 }
 
 const eraseSQL = `DELETE FROM {dead_letters} WHERE split_part(source, '/', 2) = $1::text`

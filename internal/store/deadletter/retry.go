@@ -28,13 +28,13 @@ func CheckRetryable(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, ta
 		return err
 	}
 
-	numbers := make([]int64, len(deadLetters))
+	rowIDs := make([]int64, len(deadLetters))
 	for i, deadLetter := range deadLetters {
-		numbers[i] = deadLetter.Number
+		rowIDs[i] = deadLetter.RowID
 	}
 
 	var unretryable []int64
-	if err := tx.QueryRow(ctx, query, numbers, outbox.MappedColumns()).Scan(&unretryable); err != nil {
+	if err := tx.QueryRow(ctx, query, rowIDs, outbox.MappedColumns()).Scan(&unretryable); err != nil {
 		return fmt.Errorf("find the rows of dead letters: %w", err)
 	}
 
@@ -111,10 +111,10 @@ const hasCompleteCopySQL = `
 	(d.event->>{payload_key} IS NOT NULL OR coalesce(NOT d.event ? {payload_key} AND d.event - $2::text[] = '{}', true))`
 
 const (
-	// unretryableSQL selects those of the dead letters $1 that have neither a complete copy nor a
+	// unretryableSQL selects the numbers of the rows $1 that have neither a complete copy nor a
 	// usable row. A row is of no use if the event had a payload, and the row no longer does.
 	unretryableSQL = `
-		SELECT array_agg(d.id ORDER BY d.id)
+		SELECT array_agg(d.turn ORDER BY d.turn)
 		FROM {dead_letters} d
 		WHERE d.id = ANY ($1::bigint[])
 		  AND NOT ` + hasCompleteCopySQL + `
@@ -140,7 +140,8 @@ const (
 
 // withCurrentNamesSQL takes a JSON object from former to current names, and the table of dead letters.
 const withCurrentNamesSQL = `(
-	SELECT ctid, id, resolved_at, (SELECT jsonb_object_agg(coalesce(%s::jsonb->>key, key), value) FROM jsonb_each(event)) AS event
+	SELECT ctid, id, turn, resolved_at,
+	       (SELECT jsonb_object_agg(coalesce(%s::jsonb->>key, key), value) FROM jsonb_each(event)) AS event
 	FROM %s)`
 
 // withCurrentNames returns the dead letters as a subquery whose copies have today's column names. If
