@@ -383,10 +383,23 @@ func (w *world) retry(selects func(*simDeadLetter) bool, corrects bool) {
 	})
 }
 
+// discard leaves out the events that may be on their way to the stream, as the command refuses them.
 func (w *world) discard(selects func(*simDeadLetter) bool) {
-	w.decide(selects, func(l *simLedger, d *simDeadLetter) {
-		d.resolvedLSN = w.postgres.endLSN
-		l.insert(simReceipt{Receipt: ledger.Receipt{Events: []ledger.Event{{ID: d.row.id}}}, state: ledger.Skipped})
+	db := w.postgres
+
+	isAccepted := func(d *simDeadLetter) bool {
+		return selects(d) && (w.withoutFinalDiscards || !db.ledger().hasScheduled(d.row.id))
+	}
+
+	w.decide(isAccepted, func(l *simLedger, d *simDeadLetter) {
+		for _, open := range db.openDeadLetters() {
+			if open.row.name == d.row.name {
+				open.resolvedLSN = db.endLSN
+			}
+		}
+
+		events := []ledger.Event{{ID: d.row.id}}
+		l.insert(simReceipt{Receipt: ledger.Receipt{Events: events}, state: ledger.Skipped, discardedRow: d.row.name})
 
 		w.wasDiscarded[d.row.name] = true
 		w.log.Debug("discard", "row", d.row.name, "end_lsn", d.resolvedLSN)
@@ -400,7 +413,11 @@ func (w *world) someDeadLetters(*simDeadLetter) bool {
 // resolveAll corrects and retries every dead letter that waits for an operator, or discards it if its row is gone.
 func (w *world) resolveAll() {
 	w.discard(func(d *simDeadLetter) bool { return d.queuedLSN == 0 && w.postgres.isDeleted(d.row) })
-	w.retry(func(d *simDeadLetter) bool { return !w.isCorrected[d.row.name] || d.queuedLSN == 0 }, true)
+
+	// A retry cannot succeed without a row, and would keep the next discard from being accepted.
+	w.retry(func(d *simDeadLetter) bool {
+		return !w.postgres.isDeleted(d.row) && (!w.isCorrected[d.row.name] || d.queuedLSN == 0)
+	}, true)
 }
 
 // checkAggregateOrder is called when the stream stores the event of a row. The earlier events of its aggregate must
@@ -437,6 +454,10 @@ func (w *world) checkAggregateOrder(row string) {
 func TestSimulatorFindsABrokenHoldOrRelease(t *testing.T) {
 	expectViolation(t, aggregateOrder, func(w *world) { w.withoutStoredHolds = true })
 	expectViolation(t, aggregateOrder, func(w *world) { w.withoutOrderedRelease = true })
+}
+
+func TestSimulatorFindsARevivedDiscard(t *testing.T) {
+	expectViolation(t, discardIsFinal, func(w *world) { w.withoutFinalDiscards = true })
 }
 
 // commitTo commits a row of an aggregate.
@@ -511,9 +532,14 @@ func TestDiscardDoesNotHideAFailedRetry(t *testing.T) {
 		w.postgres.rejectsReceipts = false
 
 		w.stream.consume(2)
+
+		// The first discard is refused, because the release is still queued.
 		w.discard(allDeadLetters)
 
 		w.startProcess()
+		w.wait(time.Minute)
+
+		w.discard(allDeadLetters)
 		w.wait(time.Minute)
 		w.checkConvergence()
 		w.checkNoLoss()

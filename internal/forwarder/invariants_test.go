@@ -25,6 +25,7 @@ const (
 	noLoss                invariant = "no event is lost silently"
 	exactIncidents        invariant = "incidents name exactly the lost and orphaned events"
 	othersFlow            invariant = "a bad event stops only its own aggregate"
+	discardIsFinal        invariant = "a discarded event is not published"
 	convergence           invariant = "delivery catches up after the last fault"
 )
 
@@ -59,6 +60,10 @@ func (s *simStream) checkOnceInOrder(m stream.MessageInfo) {
 	if err != nil {
 		w.violate(onceInOrder, "%+v: %v", d, err)
 		return
+	}
+
+	if w.postgres.ledger().hasDiscarded(d.row) {
+		w.violate(discardIsFinal, "%+v is stored at %s", d, position)
 	}
 
 	earlier, isDuplicate := s.delivered[d]
@@ -219,11 +224,13 @@ func (w *world) firstUndelivered(mayWait map[string]bool) (delivery, bool) {
 		replayed := delivery{row: e.name, isCopy: true}
 
 		// A recovery is dropped if a replay has delivered the row.
-		hasMessage := w.stream.has(original) || w.abandoned[e.position] && w.stream.has(replayed)
+		// So is the original of a discarded event that has been replayed by its ID.
+		mayBeReplaced := w.abandoned[e.position] || w.wasDiscarded[e.name]
+		hasMessage := w.stream.has(original) || mayBeReplaced && w.stream.has(replayed)
 		isDelivered := hasMessage && (hasReceipt[e.id] || w.withoutReceipts)
 
 		// Nothing is left of a row that is deleted while it is in a gap.
-		isGone := db.isDeleted(e) && (isLost[e.id] || w.inGap[e.name] && !hasReceipt[e.id])
+		isGone := db.isDeleted(e) && (isLost[e.id] || w.wasDiscarded[e.name] || w.inGap[e.name] && !hasReceipt[e.id])
 
 		if !isDelivered && !isGone && !isDiscarded[e.id] {
 			return original, true
@@ -233,7 +240,7 @@ func (w *world) firstUndelivered(mayWait map[string]bool) (delivery, bool) {
 		_, isRequested := db.replays[e.name]
 		hadRow := !db.isDeleted(e) && !w.wasFoundDeleted[e.name]
 
-		if isRequested && hadRow && !w.stream.has(replayed) {
+		if isRequested && hadRow && !isDiscarded[e.id] && !w.stream.has(replayed) {
 			return replayed, true
 		}
 	}

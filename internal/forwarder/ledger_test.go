@@ -44,6 +44,9 @@ type simReceipt struct {
 
 	// scheduledBy is the walsender of the session that has scheduled the request.
 	scheduledBy uint32
+
+	// discardedRow is the name of the row if the receipt records a discard.
+	discardedRow string
 }
 
 // isRequest reports whether a command has written the receipt, and it has yet to be scheduled.
@@ -150,6 +153,24 @@ func (l *simLedger) head() (head ledger.Head) {
 	}
 
 	return head
+}
+
+// withoutDiscarded returns the events that no operator has discarded.
+func (l *simLedger) withoutDiscarded(events []ledger.Event) []ledger.Event {
+	isDiscarded := l.eventIDs(ledger.Skipped)
+
+	return slices.DeleteFunc(slices.Clone(events), func(e ledger.Event) bool { return isDiscarded[e.ID] })
+}
+
+func (l *simLedger) hasDiscarded(row string) bool {
+	return slices.ContainsFunc(l.receipts, func(r simReceipt) bool { return r.discardedRow == row })
+}
+
+// hasScheduled reports whether an event is queued at a position.
+func (l *simLedger) hasScheduled(eventID string) bool {
+	return slices.ContainsFunc(l.scheduled(), func(r *simReceipt) bool {
+		return slices.ContainsFunc(r.Events, func(e ledger.Event) bool { return e.ID == eventID })
+	})
 }
 
 // scheduled returns the queued receipts that have a position, in its order.
@@ -309,6 +330,7 @@ func (t simTables) Rewind(_ context.Context, c ledger.Continuity, state ledger.S
 			isRolledBack := c.LastIntact.Number < r.Number && r.Number <= c.Newest.Number
 			if r.state == ledger.Stored && isRolledBack {
 				l.receipts[i].state = state
+				l.receipts[i].Events = l.withoutDiscarded(r.Events)
 			}
 		}
 
@@ -390,13 +412,21 @@ func (t simTables) Schedule(_ context.Context, session statedb.Session, first de
 
 	for _, request := range others {
 		events := before.unserved(request, others[0].request.AfterID, session.Timeline)
-		for i := range events {
-			events[i].Position = next
-			last = next
-			next.Ordinal++
-		}
 
-		if err := t.writeLedger(func(l *simLedger) error { return t.storeSchedule(l, session, request.id, events) }); err != nil {
+		err := t.writeLedger(func(l *simLedger) error {
+			if !t.world.withoutFinalDiscards {
+				events = l.withoutDiscarded(events)
+			}
+
+			for i := range events {
+				events[i].Position = next
+				last = next
+				next.Ordinal++
+			}
+
+			return t.storeSchedule(l, session, request.id, events)
+		})
+		if err != nil {
 			return decode.Position{}, err
 		}
 	}

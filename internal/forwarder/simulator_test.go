@@ -338,6 +338,11 @@ var faults = []struct {
 	{"discard dead letters", 4, func(w *world, _ *process) {
 		w.discard(w.someDeadLetters)
 	}},
+	{"replay a discarded event", 3, func(w *world, _ *process) {
+		if !w.withoutReceipts {
+			w.replayDiscarded()
+		}
+	}},
 	{"delete rows", 1, func(w *world, _ *process) {
 		w.deleteRows()
 	}},

@@ -3,6 +3,7 @@ package forwarder
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -148,24 +149,59 @@ func (w *world) recoverGap() int64 {
 
 // replay requests some rows that have not been replayed yet. It leaves out those of aggregates: a copy that is
 // held and released could not be told from a duplicate.
+//
+// The request also names the discarded rows, as it does if they are discarded while the command runs.
 func (w *world) replay() {
 	db := w.postgres
 
-	var rows []simEvent
+	var rows, discarded []simEvent
 
 	for e := range db.events {
+		if w.wasDiscarded[e.name] && db.ledger().hasDiscarded(e.name) && !db.wasReplayed[e.name] {
+			discarded = append(discarded, e)
+			continue
+		}
+
 		isEligible := !db.wasReplayed[e.name] && !isPoisonRow(e.name) && e.aggregateID == ""
 		if isEligible && w.oneIn(5) {
 			rows = append(rows, e)
 		}
 	}
 
-	db.enqueue(republish.Request{Reason: republish.ReasonReplay, NotBefore: db.endLSN}, rows)
+	db.enqueue(republish.Request{Reason: republish.ReasonReplay, NotBefore: db.endLSN}, slices.Concat(rows, discarded))
 
 	for _, e := range rows {
-		db.replays[e.name] = db.endLSN
-		db.wasReplayed[e.name] = true
-		delete(w.wasFoundDeleted, e.name)
+		w.expectReplay(e)
+	}
+}
+
+func (w *world) expectReplay(e simEvent) {
+	w.postgres.replays[e.name] = w.postgres.endLSN
+	w.postgres.wasReplayed[e.name] = true
+	delete(w.wasFoundDeleted, e.name)
+}
+
+// replayDiscarded corrects a discarded row without an aggregate, and replays it by its ID, which ends the discard.
+func (w *world) replayDiscarded() {
+	db := w.postgres
+
+	// A waiting replay of a range would publish the event too, which could not be told from a duplicate.
+	isQueued := db.ledger().eventIDs(ledger.Queued)
+
+	for e := range db.events {
+		isEligible := e.aggregateID == "" && !db.wasReplayed[e.name] && !isQueued[e.id] && !db.isDeleted(e)
+		if !isEligible || !db.ledger().hasDiscarded(e.name) {
+			continue
+		}
+
+		w.isCorrected[e.name] = true
+		db.enqueue(republish.Request{Reason: republish.ReasonReplay, NotBefore: db.endLSN}, []simEvent{e})
+
+		l := db.ledger()
+		l.receipts = slices.DeleteFunc(l.receipts, func(r simReceipt) bool { return r.discardedRow == e.name })
+		w.expectReplay(e)
+
+		return
 	}
 }
 

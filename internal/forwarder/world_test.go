@@ -74,6 +74,7 @@ type world struct {
 	withoutSuspects       bool
 
 	withoutDeniedDeadLetters bool
+	withoutFinalDiscards     bool
 
 	// aggregateIDs has the aggregate of each row that has one, by name.
 	aggregateIDs map[string]string
