@@ -12,6 +12,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
@@ -115,7 +116,16 @@ func (s *sqlDeadLetterStore) loadDeadLetters(
 	defer cancel()
 
 	err = s.db.Dedicated(ctx, func(conn *pg.Conn) error {
-		positions, storedLSN, err = deadletter.PositionsFrom(ctx, conn, *s.outbox, source, from)
+		if positions, storedLSN, err = deadletter.PositionsFrom(ctx, conn, *s.outbox, source, from); err != nil {
+			return err
+		}
+
+		// Erasing a discarded event deletes its dead letter.
+		discarded, err := ledger.New(conn, *s.outbox).Discards.Positions(ctx, from)
+		for _, position := range discarded {
+			positions[position] = true
+		}
+
 		return err
 	})
 

@@ -59,6 +59,6 @@
 //	restored.go    puts it back into service; reusedids.go covers the restores that go unrecognized
 //	replaced.go    switches to a table that has replaced the former one
 //
-// replay.go and deadletters.go need no comparison, and write through request.go. join.go runs the
+// replay.go, retry.go and discard.go need no comparison, and write through request.go. join.go runs the
 // statements that may take minutes.
 package reconcile

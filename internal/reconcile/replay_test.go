@@ -38,7 +38,7 @@ func TestSelectedEventsAreFoundByIndex(t *testing.T) {
 
 		var plan string
 
-		explain := "EXPLAIN (FORMAT YAML) " + table.SQL(countSelectedSQL, "{selection}", condition)
+		explain := "EXPLAIN (FORMAT YAML) " + table.SQL(countSelectedSQL+namedRowsSQL, "{selection}", condition)
 		if err := f.Conn.QueryRow(f.Context(), explain, args...).Scan(&plan); err != nil {
 			t.Fatal(err)
 		}

@@ -76,10 +76,12 @@ func (s *search) setStateFromReceipt(e *Event, record ledger.EventRecord) {
 	case record.HasAgedOut:
 		e.set(Delivered, "its message had aged out when the stream was copied or backed up", "")
 		e.isRemoved = true
+	case record.IsDiscarded:
+		e.set(Skipped, "it could not be published, and an operator has discarded it", s.replayHint(e))
 	case record.State == ledger.Skipped && record.AcceptedAt != nil:
 		e.set(Skipped, "it was missing from the stream, and an operator has accepted that", s.replayHint(e))
 	case record.State == ledger.Skipped:
-		e.set(Skipped, "it was left out by the backfill, or an operator has discarded it", s.replayHint(e))
+		e.set(Skipped, "it was left out by the backfill", s.replayHint(e))
 	case record.AcceptedAt != nil:
 		e.set(Skipped, "it was "+string(record.State)+", and an operator has accepted that", "")
 	case record.State == ledger.Lost:

@@ -100,6 +100,20 @@ func ReadHolds(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, sou
 	return holds, nil
 }
 
+// blockedAggregatesSQL takes the keys of the two columns in a copy, the table, and the source.
+const blockedAggregatesSQL = `
+	SELECT DISTINCT coalesce(event->>%s, ''), event->>%s
+	FROM %s d
+	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = %s AND aggregate_key IS NOT NULL`
+
+// BlockedAggregatesSQL returns a query without parameters for the type and the ID of each aggregate that has an open
+// dead letter or a held event.
+func BlockedAggregatesSQL(outbox definition.Outbox) string {
+	return fmt.Sprintf(blockedAggregatesSQL,
+		pg.QuoteLiteral(outbox.Columns.Column(decode.FieldAggregateType)), pg.QuoteLiteral(outbox.Columns.Column(decode.FieldAggregateID)),
+		withCurrentNames(outbox), pg.QuoteLiteral(outbox.Source))
+}
+
 // FailedRetry is a released event that has become a dead letter again.
 type FailedRetry struct {
 	Key Key

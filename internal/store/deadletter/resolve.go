@@ -3,12 +3,15 @@ package deadletter
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Selection names the dead letters that an operator wants to list, retry or discard. The zero value
@@ -144,10 +147,19 @@ const (
 		WHERE resolved_at IS NULL AND id = ANY (ARRAY(` + selectedSQL + `))
 		RETURNING id, coalesce(event_id, ''), turn`
 
+	// discardSQL includes the other open rows of the selected events, which a replay can have added.
 	discardSQL = `
+		WITH selected AS (` + selectedSQL + `)
 		UPDATE {dead_letters}
 		SET resolved_at = now(), resolution = 'discarded'
-		WHERE resolved_at IS NULL AND id = ANY (ARRAY(` + selectedSQL + `))
+		WHERE resolved_at IS NULL AND id = ANY (ARRAY(
+			SELECT id FROM selected
+			UNION
+			SELECT other.id
+			FROM selected
+			JOIN {dead_letters} d USING (id)
+			JOIN {dead_letters} other ON other.event_id = d.event_id AND other.aggregate_key IS NOT DISTINCT FROM d.aggregate_key
+			WHERE split_part(other.source, '/', 2) = @source::text))
 		RETURNING id, coalesce(event_id, ''), turn`
 )
 
@@ -186,15 +198,27 @@ type Attempt struct {
 	Resolution Resolution
 }
 
+// PositionIn returns the position of the attempt, or the zero position if it was made in another cluster.
+func (a Attempt) PositionIn(systemID string) decode.Position {
+	position, err := decode.ParsePosition(a.Position)
+	if err != nil || !strings.HasPrefix(a.Source, systemID+"/") {
+		return decode.Position{}
+	}
+
+	return position
+}
+
 const attemptsSQL = `
 	SELECT id, turn, source, position, coalesce(resolution, '')
 	FROM {dead_letters}
 	WHERE turn = ANY ($1::bigint[])
 	ORDER BY id`
 
-// ReadAttempts returns all rows of some dead letters by number, oldest first. conn may be in a transaction.
-func ReadAttempts(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, deadLetters []Decided) (map[int64][]Attempt, error) {
-	attempts, err := pg.Collect[Attempt](ctx, conn, withTable(attemptsSQL, outbox), pgx.QueryExecModeCacheDescribe, NumbersOf(deadLetters))
+// ReadAttempts returns all rows of some dead letters by number, oldest first.
+func ReadAttempts(ctx context.Context, conn statedb.Conn, outbox definition.Outbox, deadLetters []Decided) (map[int64][]Attempt, error) {
+	rows, _ := conn.Query(ctx, withTable(attemptsSQL, outbox), statedb.BinaryMode, NumbersOf(deadLetters)) // CollectRows returns the error.
+
+	attempts, err := pgx.CollectRows(rows, pgx.RowToStructByPos[Attempt])
 	if err != nil {
 		return nil, fmt.Errorf("read dead letters: %w", err)
 	}

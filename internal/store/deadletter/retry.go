@@ -140,7 +140,7 @@ const (
 
 // withCurrentNamesSQL takes a JSON object from former to current names, and the table of dead letters.
 const withCurrentNamesSQL = `(
-	SELECT ctid, id, turn, resolved_at,
+	SELECT ctid, id, turn, source, event_id, aggregate_key, resolved_at,
 	       (SELECT jsonb_object_agg(coalesce(%s::jsonb->>key, key), value) FROM jsonb_each(event)) AS event
 	FROM %s)`
 

@@ -40,9 +40,9 @@ func (e EventSets) Skipped() eventid.Query {
 	return e.named(`state = 'skipped' AND NOT aged_out`)
 }
 
-// Accepted returns the events of the gaps and holes that an operator has given up.
+// Accepted returns the events that an operator has given up: those of gaps and holes, and discarded ones.
 func (e EventSets) Accepted() eventid.Query {
-	return e.named(`kind = 'acceptance' AND state = 'skipped'`)
+	return e.named(`kind IN ('acceptance', 'discard') AND state = 'skipped'`)
 }
 
 // DeadLetters returns the events that have an open dead letter.
@@ -79,4 +79,9 @@ func (e EventSets) Among(ctx context.Context, eventIDs []string, ids eventid.Que
 	query := "SELECT event_id FROM (" + string(ids) + ") event WHERE event_id = ANY ($1::text[])"
 
 	return pg.QuerySet(ctx, e.db.Conn, "read receipts", query, statedb.BinaryMode, eventIDs)
+}
+
+// intersect returns the events that are in both lists.
+func (e EventSets) intersect(ctx context.Context, first, second eventid.Query) (map[string]bool, error) {
+	return pg.QuerySet(ctx, e.db.Conn, "read receipts", "("+string(first)+") INTERSECT ("+string(second)+")")
 }

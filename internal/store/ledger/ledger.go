@@ -23,6 +23,7 @@ type Ledger struct {
 	// These write receipts.
 	Log       Log
 	Decisions Decisions
+	Discards  Discards
 	Incidents IncidentLog
 
 	// These ask the receipts about events.
@@ -53,9 +54,10 @@ func newLedger(db statedb.DB) Ledger {
 
 	return Ledger{
 		store:     s,
-		Queue:     republish.NewQueue(db, Log{s}),
+		Queue:     republish.NewQueue(db, Log{s}, Discards{s}),
 		Log:       Log{s},
 		Decisions: Decisions{s},
+		Discards:  Discards{s},
 		Incidents: IncidentLog{s},
 		Events:    EventSets{s},
 		Search:    Search{s},

@@ -16,6 +16,9 @@ type EventRecord struct {
 	// HasAgedOut means that the event is [Skipped] only because it precedes a restored or copied stream.
 	HasAgedOut bool
 
+	// IsDiscarded means that the event is [Skipped] because an operator has discarded its dead letter.
+	IsDiscarded bool
+
 	// AcceptedAt is when an operator accepted the incident or gave up the event, and AcceptedBy is the role.
 	// Both are nil otherwise.
 	AcceptedAt *time.Time
@@ -50,7 +53,7 @@ const writerSQL = `CASE WHEN system_id IN ('', ` + statedb.SystemIDSQL + `) THEN
 // foundReceiptColumnsSQL is the select list for a [foundReceipt].
 const foundReceiptColumnsSQL = `
 	id, coalesce(number, 0), state, accepted_at, accepted_by, first_seq, last_seq, stored_at,
-	` + statedb.EventColumnsSQL + `, ` + writerSQL + `, aged_out`
+	` + statedb.EventColumnsSQL + `, ` + writerSQL + `, aged_out, kind = 'discard'`
 
 // foundReceipt is a row of outbox_receipt, with the columns from which its records are derived.
 type foundReceipt struct {
@@ -63,6 +66,7 @@ type foundReceipt struct {
 	statedb.EventColumns
 	Writer     uint64
 	HasAgedOut bool
+	IsDiscard  bool
 }
 
 // hasExactSequences reports whether the sequence of each event is certain. In a shared stream, three events may lie
@@ -77,6 +81,7 @@ func (r foundReceipt) recordAt(i int, events []Event) EventRecord {
 		Event:         Event{ID: r.IDs[i]},
 		State:         r.State,
 		HasAgedOut:    r.HasAgedOut,
+		IsDiscarded:   r.IsDiscard,
 		AcceptedAt:    r.AcceptedAt,
 		AcceptedBy:    r.AcceptedBy,
 		FirstSequence: r.FirstSeq,

@@ -19,6 +19,10 @@ import (
 // Rewind is atomic. It returns [statedb.ErrConflict] if a receipt has been appended since c was determined.
 func (l Log) Rewind(ctx context.Context, c Continuity, state State) error {
 	return l.inTx(ctx, func(tx Ledger) error {
+		if err := tx.Discards.Lock(ctx); err != nil {
+			return err
+		}
+
 		isRecreated := c.Outcome == Recreated
 
 		if !isRecreated {

@@ -3,6 +3,7 @@ package ledger
 import (
 	"context"
 	"maps"
+	"math"
 	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
@@ -14,7 +15,7 @@ import (
 //
 // Suppose that the message of event 7 was once deleted from the middle of the stream, which left a
 // hole, and that the whole stream now has to be refilled:
-//   - If the operator gave event 7 up, the refill must not bring it back.
+//   - If the operator gave event 7 up, the refill must not bring it back. The same applies to a discard.
 //   - If the operator had it repaired, two receipts list event 7: that of the original message and
 //     that of the replacement. Only the first keeps the event, so it returns once and in its original
 //     order.
@@ -57,10 +58,15 @@ func (l Log) preserveHoleDecisions(ctx context.Context) error {
 		return err
 	}
 
+	return l.replaceEvents(ctx, narrowed)
+}
+
+// replaceEvents gives some receipts, by ID, another list of events.
+func (s store) replaceEvents(ctx context.Context, narrowed map[int64][]Event) error {
 	for id, events := range narrowed {
 		kept := statedb.EncodeEvents(events)
 
-		err := l.db.Exec(ctx, "narrow receipt", replaceEventsSQL, l.source, id, kept.IDs, kept.Positions, kept.Reasons, kept.DeadLetters)
+		err := s.db.Exec(ctx, "narrow receipt", replaceEventsSQL, s.source, id, kept.IDs, kept.Positions, kept.Reasons, kept.DeadLetters)
 		if err != nil {
 			return err
 		}
@@ -79,12 +85,12 @@ const rewound filter = `kind = 'delivery' AND state = 'queued'`
 
 // readHoleDecisions returns a map with an entry for each event that an operator has given up or
 // repaired. The value is the ID of the receipt that gave the event up, or zero if it was only
-// repaired.
+// repaired. A discard applies to all receipts, so its value is the highest possible one.
 func (l Log) readHoleDecisions(ctx context.Context) (givenUpIn map[string]int64, err error) {
 	// The first condition lets PostgreSQL use a partial index. Only a delivery with reasons can have repairs.
 	const repairedOrGivenUp = nonRoutine + ` AND (
 		` + rewound + ` AND reasons IS NOT NULL
-		OR kind IN ('acceptance', 'incident') AND state <> 'orphaned' AND accepted_at IS NOT NULL)`
+		OR kind IN ('acceptance', 'discard', 'incident') AND state <> 'orphaned' AND accepted_at IS NOT NULL)`
 
 	givenUpIn = map[string]int64{}
 
@@ -93,8 +99,10 @@ func (l Log) readHoleDecisions(ctx context.Context) (givenUpIn map[string]int64,
 			_, isKnown := givenUpIn[id]
 
 			switch {
+			case r.IsDiscard:
+				givenUpIn[id] = math.MaxInt64
 			case r.State != Queued:
-				givenUpIn[id] = r.ID
+				givenUpIn[id] = max(givenUpIn[id], r.ID)
 			case !isKnown && republish.Reason(r.recordAt(i, events).Republished) == republish.ReasonRepair:
 				givenUpIn[id] = 0
 			}

@@ -147,21 +147,31 @@ func (t Table) Column(field decode.Field) (Column, error) {
 func (t Table) SQL(statement string, pairs ...string) string {
 	id, _ := t.Column(decode.FieldEventID) // Describe has found it.
 
-	idValue := "o." + id.Identifier
-	if id.IsPadded {
-		idValue += "::pg_catalog.text"
-	}
-
 	pairs = append(pairs,
 		"{outbox}", t.outbox.Table.Sanitize(),
 		"{id_column}", id.Identifier,
 		"{id_type}", id.Type,
-		"{event_id}", "pg_catalog.concat("+idValue+")",
+		"{event_id}", t.Text(decode.FieldEventID),
 		"{row_filter}", t.rowFilter,
 		"{order}", t.order(),
 	)
 
 	return strings.NewReplacer(pairs...).Replace(statement)
+}
+
+// Text returns the expression for a field of row o as the decoder returns it. The text is empty for NULL, and if
+// the table has no such column.
+func (t Table) Text(field decode.Field) string {
+	column, err := t.Column(field)
+
+	switch {
+	case err != nil:
+		return "''"
+	case column.IsPadded:
+		return "pg_catalog.concat(" + qualifiedName(column) + "::pg_catalog.text)"
+	default:
+		return "pg_catalog.concat(" + qualifiedName(column) + ")"
+	}
 }
 
 // ColumnList returns one SQL expression per mapped column, separated by commas.

@@ -17,11 +17,17 @@ import (
 type Queue struct {
 	db       statedb.DB
 	receipts receiptReader
+	discards discardLister
 }
 
-// NewQueue returns the queue of an outbox. Only [Queue.Schedule] reads the receipts.
-func NewQueue(db statedb.DB, receipts receiptReader) Queue {
-	return Queue{db: db, receipts: receipts}
+// discardLister lists the events that an operator has discarded.
+type discardLister interface {
+	EventIDs() eventid.Query
+}
+
+// NewQueue returns the queue of an outbox. Only [Queue.Schedule] reads the receipts and the discards.
+func NewQueue(db statedb.DB, receipts receiptReader, discards discardLister) Queue {
+	return Queue{db: db, receipts: receipts, discards: discards}
 }
 
 // entriesSQL selects the entries of both kinds. last_position is NULL for a request that is waiting.
@@ -82,6 +88,21 @@ const eventIDsSQL = `SELECT unnest(event_ids) AS event_id FROM (` + entriesSQL +
 // EventIDs returns all queued events, in no particular order.
 func (q Queue) EventIDs() eventid.Query {
 	return q.db.EventIDs(eventIDsSQL)
+}
+
+const hasPositionSQL = `
+	WITH entry AS NOT MATERIALIZED (` + entriesSQL + ` AND last_position IS NOT NULL)
+	SELECT EXISTS (SELECT unnest(event_ids) FROM entry INTERSECT SELECT unnest($2::text[]))
+	    OR EXISTS (SELECT unnest(dead_letters) FROM entry INTERSECT SELECT unnest($3::bigint[]))`
+
+// HasPosition reports whether the queue has a position for any of some events, so that the leader may be
+// publishing that event at this moment. The events are named by their IDs, or by rows of their dead letters.
+func (q Queue) HasPosition(ctx context.Context, eventIDs []string, deadLetters []int64) (hasPosition bool, err error) {
+	if err := q.db.QueryRow(ctx, hasPositionSQL, statedb.BinaryMode, q.db.Source, eventIDs, deadLetters).Scan(&hasPosition); err != nil {
+		return false, fmt.Errorf("read queued events: %w", err)
+	}
+
+	return hasPosition, nil
 }
 
 const lastPositionSQL = `

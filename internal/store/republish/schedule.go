@@ -7,11 +7,12 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
 // Schedule gives positions to the events of the requests that are due. It returns the last position used, or
-// the zero position if there were no such events.
+// the zero position if there were no such events. Events that have been discarded since their request are dropped.
 //
 // The stream must stay ordered by position, because its newest message tells the next leader where to
 // resume. WAL records are aligned, so the leader uses an odd LSN, at which no transaction commits:
@@ -78,7 +79,7 @@ func (q Queue) scheduleRequests(
 		var events []checkpoint.Event
 
 		err := q.db.InLeaderTx(ctx, session, func(tx statedb.DB) (err error) {
-			events, err = scheduleRequest(ctx, tx, request, published, next)
+			events, err = q.scheduleRequest(ctx, tx, request, published, next)
 
 			return err
 		})
@@ -102,9 +103,12 @@ const (
 	deleteRequestSQL   = `DELETE FROM {schema}.outbox_request WHERE source = $1 AND id = $2`
 )
 
+// amongSQL returns those of the events $1 that a query lists. An empty ID stands for NULL, and identifies no event.
+const amongSQL = `SELECT event_id FROM (%s) event WHERE event_id = ANY ($1::text[]) AND event_id <> ''`
+
 // scheduleRequest returns the events of a request that still have to be published, with their new positions.
 // If there are none, it deletes the request.
-func scheduleRequest(
+func (q Queue) scheduleRequest(
 	ctx context.Context, tx statedb.DB, request dueRequest, published *publishedEvents, first decode.Position,
 ) ([]checkpoint.Event, error) {
 	var stored statedb.EventColumns
@@ -119,7 +123,12 @@ func scheduleRequest(
 		return nil, err
 	}
 
-	events = slices.DeleteFunc(events, published.satisfies)
+	isDiscarded, err := pg.QuerySet(ctx, tx.Conn, "read discarded events", fmt.Sprintf(amongSQL, q.discards.EventIDs()), statedb.BinaryMode, stored.IDs)
+	if err != nil {
+		return nil, err
+	}
+
+	events = slices.DeleteFunc(events, func(e checkpoint.Event) bool { return isDiscarded[e.ID] || published.satisfies(e) })
 	if len(events) == 0 {
 		return nil, tx.Exec(ctx, "delete request", deleteRequestSQL, tx.Source, request.ID)
 	}

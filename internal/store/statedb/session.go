@@ -32,13 +32,18 @@ const (
 		       AND $3::bigint = ` + TimelineSQL
 )
 
+// LockSource locks the row of the source until the end of the transaction.
+func (db DB) LockSource(ctx context.Context) error {
+	return db.Exec(ctx, "lock the source", lockSourceSQL, db.Source)
+}
+
 // InLeaderTx runs work in a transaction, or returns [ErrConflict] if the session has lost the slot.
 //
 // Another forwarder may take over just after that check. Every new leader updates the row of the source
 // before it reads anything else, so the lock on that row makes it wait until the work is visible.
 func (db DB) InLeaderTx(ctx context.Context, session Session, work func(tx DB) error) error {
 	return db.InTx(ctx, func(tx DB) error {
-		if err := tx.Exec(ctx, "lock the source", lockSourceSQL, db.Source); err != nil {
+		if err := tx.LockSource(ctx); err != nil {
 			return err
 		}
 

@@ -3,6 +3,8 @@ package e2e
 import (
 	"testing"
 
+	"github.com/nats-io/nats.go/jetstream"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
 
@@ -51,4 +53,137 @@ func TestRetryOfADiscardedEventFails(t *testing.T) {
 	o.startStreaming()
 	expectError(t, retry, exitOperator, "discarded in the meantime", "replay")
 	o.expectStored(held)
+}
+
+func TestDiscardIsRefusedOnceTheRetryHasBegun(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o, poison, held := newOutboxWithHold(t)
+	o.exec(correctTopicsSQL)
+	o.insertEvent("other", "{}")
+	o.updateStream(rejectAfter(1))
+
+	// The full stream keeps the leader from finishing the release.
+	o.startStreaming()
+	o.run("dead-letter", "retry", "--all", "--timeout", "100ms").WaitExit(exitFailed, testenv.Timeout)
+	o.expectValue("1", "SELECT count(*)::text FROM outbox_cdc.outbox_request WHERE last_position IS NOT NULL")
+
+	for _, id := range []string{poison, held} {
+		expectError(t, o.run("dead-letter", "discard", id, "--yes"), exitFailed, "on its way", "status")
+	}
+
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxMsgs = -1 })
+	o.deliverAll()
+	expectIDs(t, o.publishedIDs(), append(o.idsOf("other"), poison, held))
+}
+
+func TestDiscardOutlastsAWaitingReplay(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o, poison, held := newOutboxWithHold(t)
+	o.exec(correctTopicsSQL)
+
+	o.succeed("replay", "--event-id", poison)
+	o.expectOutput("a failover can undo it", "dead-letter", "discard", "--all", "--yes")
+
+	o.startStreaming()
+	o.deliverAll()
+	o.expectStored(held)
+}
+
+func TestErasedDiscardIsNotSentAgainByTheSlot(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("before", 1)
+	o.query("SELECT pg_copy_logical_replication_slot($1, $2)::text", o.slot, o.slot+"_copy")
+
+	f := o.startStreaming()
+	o.insertHold("a", 0)
+	o.deliverAllButDeadLetters()
+	o.succeed("dead-letter", "discard", "--all", "--yes")
+	o.deliverAll()
+	f.stop()
+
+	o.exec("DELETE FROM outbox WHERE aggregate_id = 'a'", "DELETE FROM "+deadLetterTable)
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Subjects = append(cfg.Subjects, "elsewhere") })
+
+	// The slot falls back, as it does in a crash.
+	o.dropSlot()
+	o.query("SELECT pg_copy_logical_replication_slot($1, $2)::text", o.slot+"_copy", o.slot)
+	o.query("SELECT pg_drop_replication_slot($1)::text", o.slot+"_copy")
+
+	o.startStreaming()
+	o.deliverAll()
+	o.expectAll()
+}
+
+func TestOnlyAReplayByIDEndsADiscard(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	type counts struct {
+		Queued    int
+		Discarded int `json:"left_out_discarded"`
+		Blocked   int `json:"left_out_blocked"`
+	}
+
+	o, poison, held := newOutboxWithHold(t)
+	o.startStreaming()
+	o.succeed("dead-letter", "discard", "--all", "--yes")
+	o.deliverAll()
+	o.exec(correctTopicsSQL)
+
+	// One dead letter has an aggregate with a delivered and a held event, and the other has no aggregate.
+	delivered := o.insertEvent("b", "{}")
+	o.insertHold("b", 1)
+	o.insertEvent("", "{}", "elsewhere")
+	o.deliverAllButDeadLetters()
+
+	if got := documentOf[counts](o, exitOK, "replay", "--since", "1h"); got != (counts{Queued: 1, Discarded: 1, Blocked: 4}) {
+		t.Errorf("the replay of a range reports %+v", got)
+	}
+
+	o.expectOutput("left out 1 discarded event", "replay", "--aggregate", "order/a", "--dry-run")
+	o.deliverAllButDeadLetters()
+	expectIDs(t, o.publishedIDs(), []string{held, delivered, held})
+
+	o.succeed("replay", "--event-id", poison)
+	o.deliverAllButDeadLetters()
+
+	o.recreateStream(shortWindow)
+	o.succeed("recover")
+	o.waitStored(4)
+	expectIDs(t, o.publishedIDs(), []string{held, delivered, held, poison})
+}
+
+// The event has been delivered, and only its replay has become a dead letter.
+func TestRefillLeavesOutADiscardedEvent(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.startStreaming()
+
+	discarded := o.insertEvent("a", "{}")
+	kept := o.insertEvent("a", "{}")
+	o.deliverAll()
+
+	o.exec("UPDATE outbox SET topic = 'elsewhere'")
+	o.succeed("replay", "--event-id", discarded)
+	o.succeed("replay", "--event-id", discarded)
+	o.deliverAllButDeadLetters()
+
+	o.exec(correctTopicsSQL)
+	o.succeed("dead-letter", "discard", "--number", "1", "--yes")
+	o.deliverAll()
+	expectIDs(t, o.publishedIDs(), []string{discarded, kept})
+
+	o.recreateStream(shortWindow)
+	o.succeed("recover")
+	o.deliverAll()
+	expectIDs(t, o.publishedIDs(), []string{kept})
 }

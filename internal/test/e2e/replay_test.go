@@ -99,7 +99,7 @@ func TestDeadLettersAreListedRetriedAndDiscarded(t *testing.T) {
 
 	// Discarding requires confirmation and cannot be repeated.
 	o.run("dead-letter", "discard", "--all").WaitExit(2, testenv.Timeout)
-	if got := documentOf[map[string]int](o, exitOK, "dead-letter", "discard", "--all", "--yes"); got["discarded"] != 1 {
+	if got := documentOf[map[string]any](o, exitOK, "dead-letter", "discard", "--all", "--yes"); got["discarded"] != 1.0 {
 		t.Errorf("discard: %v, want 1 discarded", got)
 	}
 	o.expectListedDeadLetters()

@@ -12,7 +12,6 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
-	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
@@ -35,7 +34,7 @@ func Retry(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, opts Re
 
 	var queued []deadletter.Decided
 
-	err = commitRequest(ctx, conn, opts.Log, func(tx pgx.Tx) (err error) {
+	_, err = commitRequest(ctx, conn, opts.Log, func(tx pgx.Tx) (err error) {
 		if queued, err = deadletter.Queue(ctx, tx, outbox, opts.Selection); err != nil || len(queued) == 0 {
 			return err
 		}
@@ -151,36 +150,4 @@ func (r *RetryResult) countResolved(attempts []deadletter.Attempt) {
 	default:
 		r.Discarded++
 	}
-}
-
-// Discard resolves open dead letters without publishing their events, and returns their number. The logger may
-// be nil.
-func Discard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selection deadletter.Selection, log *slog.Logger) (int, error) {
-	var discarded []deadletter.Decided
-
-	err := commitRequest(ctx, conn, log, func(tx pgx.Tx) (err error) {
-		if discarded, err = deadletter.Discard(ctx, tx, outbox, selection); err != nil || len(discarded) == 0 {
-			return err
-		}
-
-		var ids []string
-
-		for _, row := range discarded {
-			if row.EventID != "" {
-				ids = append(ids, row.EventID)
-			}
-		}
-
-		receipts := ledger.New(tx, outbox)
-		if err := receipts.Decisions.Skip(ctx, eventid.Listed(ids)); err != nil {
-			return err
-		}
-
-		return receipts.Queue.RequestRelease(ctx)
-	})
-	if err != nil {
-		return 0, err
-	}
-
-	return len(discarded), nil
 }

@@ -1,0 +1,104 @@
+package ledger
+
+import (
+	"context"
+	"slices"
+
+	"github.com/jackc/pglogrepl"
+
+	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
+)
+
+// Discards records the dead letters that an operator has given up.
+//
+// A discard is final. An event can be published only once it has a position, and there are three ways to get one:
+//
+//	way                         what keeps a discarded event out
+//	a request is scheduled      republish.Queue.Schedule drops the event from the request
+//	a receipt becomes a refill  Log.Rewind drops the event from the receipt
+//	the slot sends it again     the leader passes over the positions of Discards.Positions
+//
+// The first two, and [Discards.Add], lock the row of the source. So an event either has its discard before it
+// gets a position, or has a position when the command looks, which then refuses the discard.
+//
+// The record is a receipt, because erasing an event deletes its dead letter.
+type Discards struct{ store }
+
+// Lock must precede the check that [Discards.Add] requires, in the same transaction.
+func (d Discards) Lock(ctx context.Context) error {
+	return d.db.LockSource(ctx)
+}
+
+const discardSQL = `
+	INSERT INTO {schema}.outbox_receipt (source, kind, state, event_ids, positions, system_id, accepted_at, accepted_by)
+	VALUES ($1, 'discard', 'skipped', $2, $3, ` + statedb.SystemIDSQL + `, now(), session_user)`
+
+// Add records the discard of events. Each has the position at which it became a dead letter, or the zero
+// position if that was in another cluster. The caller must have checked that none of them is scheduled.
+func (d Discards) Add(ctx context.Context, events []Event) error {
+	for chunk := range slices.Chunk(events, statedb.ChunkSize) {
+		columns := statedb.EncodeEvents(chunk)
+
+		if err := d.db.Exec(ctx, "record discarded events", discardSQL, d.source, columns.IDs, columns.Positions); err != nil {
+			return err
+		}
+	}
+
+	return nil
+}
+
+// discards selects the receipts of discards.
+const discards filter = `kind = 'discard'`
+
+// EventIDs returns the discarded events.
+func (d Discards) EventIDs() eventid.Query {
+	return d.ledger().Events.named(string(discards))
+}
+
+// Positions returns the positions of the discarded events that were committed in this cluster, at or after an LSN.
+func (d Discards) Positions(ctx context.Context, fromLSN pglogrepl.LSN) (positions []decode.Position, err error) {
+	const inThisCluster = discards + ` AND system_id = ` + statedb.SystemIDSQL
+
+	err = d.visitReceipts(ctx, inThisCluster, nil, func(_ foundReceipt, events []Event) error {
+		for _, event := range events {
+			if event.Position.CommitLSN >= fromLSN {
+				positions = append(positions, event.Position)
+			}
+		}
+
+		return nil
+	})
+
+	return positions, err
+}
+
+// End removes events from the record of discards. It belongs into the transaction that requests them, because their
+// rows are not accounted for otherwise.
+func (d Discards) End(ctx context.Context, ids eventid.Query) error {
+	// Two commands must not each write back a receipt that still has the other's event.
+	if err := d.Lock(ctx); err != nil {
+		return err
+	}
+
+	isEnded, err := d.ledger().Events.intersect(ctx, ids, d.EventIDs())
+	if err != nil || len(isEnded) == 0 {
+		return err
+	}
+
+	narrowed := map[int64][]Event{}
+
+	err = d.visitReceipts(ctx, discards, nil, func(r foundReceipt, events []Event) error {
+		if kept := slices.DeleteFunc(events, func(e Event) bool { return isEnded[e.ID] }); len(kept) < len(r.IDs) {
+			narrowed[r.ID] = kept
+		}
+
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+
+	return d.replaceEvents(ctx, narrowed)
+}
