@@ -26,7 +26,6 @@ type simDeadLetter struct {
 	row      simEvent
 	key      deadletter.Key
 	isHeld   bool
-	isRetry  bool
 
 	storedLSN   pglogrepl.LSN
 	queuedLSN   pglogrepl.LSN
@@ -177,7 +176,6 @@ func (db *simPostgres) insertDeadLetter(e deadletter.Entry) {
 	}
 
 	if retried := db.deadLetterNumbered(e.Retried); retried != nil {
-		d.isRetry = true
 		d.turn = retried.turn
 		retried.resolvedLSN = cmp.Or(retried.resolvedLSN, db.endLSN)
 	}
@@ -219,20 +217,6 @@ func (t simTables) readHolds(_ context.Context, _ string, released []int64) (hol
 	})
 
 	return holds, err
-}
-
-func (t simTables) readFailedRetries(_ context.Context, _ string, releaseLSN pglogrepl.LSN) (failures []deadletter.FailedRetry, err error) {
-	err = t.process.postgresRequest(func() error {
-		for _, d := range t.postgres.deadLetters {
-			if d.isRetry && d.key != 0 && d.position.CommitLSN == releaseLSN {
-				failures = append(failures, deadletter.FailedRetry{Key: d.key, Position: d.position})
-			}
-		}
-
-		return nil
-	})
-
-	return failures, err
 }
 
 func (t simTables) readCopies(_ context.Context, numbers []int64) ([]*decode.Event, error) {

@@ -138,12 +138,6 @@ func (s *sqlDeadLetterStore) readHolds(ctx context.Context, source string, relea
 	})
 }
 
-func (s *sqlDeadLetterStore) readFailedRetries(ctx context.Context, source string, releaseLSN pglogrepl.LSN) ([]deadletter.FailedRetry, error) {
-	return query(ctx, s.db.Shared, func(conn *pg.Conn) ([]deadletter.FailedRetry, error) {
-		return deadletter.ReadFailedRetries(ctx, conn, *s.outbox, source, releaseLSN)
-	})
-}
-
 func (s *sqlDeadLetterStore) readCopies(ctx context.Context, numbers []int64) ([]*decode.Event, error) {
 	return queryTable(ctx, s.db, *s.outbox, func(conn *pg.Conn, table outboxtable.Table) ([]*decode.Event, error) {
 		return deadletter.ReadCopies(ctx, conn, *s.outbox, table, numbers)

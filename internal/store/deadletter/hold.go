@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"hash/fnv"
 
-	"github.com/jackc/pglogrepl"
 	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -112,46 +111,6 @@ func BlockedAggregatesSQL(outbox definition.Outbox) string {
 	return fmt.Sprintf(blockedAggregatesSQL,
 		pg.QuoteLiteral(outbox.Columns.Column(decode.FieldAggregateType)), pg.QuoteLiteral(outbox.Columns.Column(decode.FieldAggregateID)),
 		withCurrentNames(outbox), pg.QuoteLiteral(outbox.Source))
-}
-
-// FailedRetry is a released event that has become a dead letter again.
-type FailedRetry struct {
-	Key Key
-
-	// Position is the one that the release has given to the event.
-	Position decode.Position
-}
-
-// failedRetriesSQL takes the source ($1) and the LSN of a release ($2). Only the row of a retry has a first_id.
-const failedRetriesSQL = `
-	SELECT aggregate_key, position
-	FROM {dead_letters}
-	WHERE source = $1::text AND split_part(position, ':', 2)::pg_lsn = $2::text::pg_lsn
-	  AND first_id IS NOT NULL AND aggregate_key IS NOT NULL
-	ORDER BY id`
-
-// ReadFailedRetries returns the events that have failed in the release at an LSN, oldest first. It includes the
-// events that have been discarded since, and leaves out those without an aggregate ID. source is as for [ReadHolds].
-func ReadFailedRetries(
-	ctx context.Context, conn *pg.Conn, outbox definition.Outbox, source string, releaseLSN pglogrepl.LSN,
-) ([]FailedRetry, error) {
-	rows, _ := conn.Query(ctx, withTable(failedRetriesSQL, outbox), source, releaseLSN.String()) // CollectRows returns the error.
-
-	failures, err := pgx.CollectRows(rows, func(row pgx.CollectableRow) (failure FailedRetry, err error) {
-		var position string
-		if err := row.Scan(&failure.Key, &position); err != nil {
-			return failure, err
-		}
-
-		failure.Position, err = decode.ParsePosition(position)
-
-		return failure, err
-	})
-	if err != nil {
-		return nil, fmt.Errorf("read failed retries: %w", err)
-	}
-
-	return failures, nil
 }
 
 // ReleasableSQL selects the number and the event ID of each row that can be released, in the order of publishing. Such a
