@@ -219,6 +219,11 @@ func (t simTables) readHolds(_ context.Context, _ string, released []int64) (hol
 	return holds, err
 }
 
+// discardDeleted has nothing to do. To the leader, its effect is that of an operator's discard.
+func (simTables) discardDeleted(context.Context) (int, error) {
+	return 0, nil
+}
+
 func (t simTables) readCopies(_ context.Context, numbers []int64) ([]*decode.Event, error) {
 	decoder, err := decode.NewRowDecoder(simConfig.Table, simConfig.Columns, t.postgres.columns())
 	if err != nil {

@@ -144,6 +144,15 @@ func (s *sqlDeadLetterStore) readCopies(ctx context.Context, numbers []int64) ([
 	})
 }
 
+func (s *sqlDeadLetterStore) discardDeleted(ctx context.Context) (int, error) {
+	ctx, cancel := context.WithTimeout(ctx, resumeTimeout)
+	defer cancel()
+
+	return query(ctx, s.db.Shared, func(conn *pg.Conn) (int, error) {
+		return reconcile.DiscardDeleted(ctx, conn, *s.outbox)
+	})
+}
+
 func (s *sqlDeadLetterStore) storeDeadLetters(
 	ctx context.Context, batch deadletter.Batch,
 ) (pglogrepl.LSN, error) {

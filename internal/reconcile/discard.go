@@ -2,6 +2,7 @@ package reconcile
 
 import (
 	"context"
+	"slices"
 
 	"github.com/jackc/pgx/v5"
 
@@ -10,6 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
@@ -36,6 +38,46 @@ func Discard(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selec
 	}
 
 	return result, nil
+}
+
+// DiscardDeleted discards the dead letters that someone has deleted with SQL, provided that the rows of their events are
+// gone too, and returns their number. While its row exists, such an event remains a dead letter. DiscardDeleted writes
+// nothing unless it finds one to discard.
+func DiscardDeleted(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (count int, err error) {
+	deleted, err := deadletter.ListDeleted(ctx, conn, outbox)
+	if err != nil || len(deleted) == 0 {
+		return 0, err
+	}
+
+	eventIDs := make([]string, len(deleted))
+	for i, row := range deleted {
+		eventIDs[i] = row.EventID
+	}
+
+	hasRow, err := outboxtable.Finder(conn, outbox)(ctx, eventIDs)
+	if err != nil {
+		return 0, err
+	}
+
+	deleted = slices.DeleteFunc(deleted, func(row deadletter.Decided) bool { return hasRow[row.EventID] })
+	if len(deleted) == 0 {
+		return 0, nil
+	}
+
+	numbers := deadletter.NumbersOf(deleted)
+
+	_, err = commitRequest(ctx, conn, nil, func(tx pgx.Tx) (err error) {
+		if count, err = discard(ctx, tx, outbox, deadletter.Selection{Numbers: numbers}); err != nil {
+			return err
+		}
+
+		return deadletter.RemoveCopies(ctx, tx, outbox, numbers)
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	return count, nil
 }
 
 // discard returns the number of dead letters. After an error, the caller must roll tx back.

@@ -165,7 +165,8 @@ func (u *uninstaller) dropSchema(ctx context.Context, tx pgx.Tx) error {
 
 	const dropSQL = `
 		DROP TABLE IF EXISTS %s;
-		DROP FUNCTION IF EXISTS %[2]s.outbox_advance_sequence(), %[2]s.outbox_set_derived_column();
+		DROP FUNCTION IF EXISTS %[2]s.outbox_advance_sequence(), %[2]s.outbox_set_derived_column(),
+		                        %[2]s.outbox_keep_open_dead_letters();
 		DROP SCHEMA %[2]s`
 
 	script := fmt.Sprintf(dropSQL, strings.Join(tables, ", "), pg.QuoteIdentifier(u.outbox.StateSchema))

@@ -34,7 +34,8 @@ const isDisposableSQL = `
 	             -- our trigger functions,
 	             AND (d.classid = 'pg_proc'::regclass
 	                  AND d.objid IN (to_regprocedure(format('%I.outbox_advance_sequence()', nspname)),
-	                                  to_regprocedure(format('%I.outbox_set_derived_column()', nspname)))) IS NOT TRUE
+	                                  to_regprocedure(format('%I.outbox_set_derived_column()', nspname)),
+	                                  to_regprocedure(format('%I.outbox_keep_open_dead_letters()', nspname)))) IS NOT TRUE
 	             -- and whatever is an internal part of another object.
 	             AND NOT EXISTS (SELECT FROM pg_depend
 	                             WHERE classid = d.classid AND objid = d.objid AND deptype = 'i')

@@ -94,7 +94,7 @@ func (s Selection) args(outbox definition.Outbox) pgx.NamedArgs {
 	}
 }
 
-// Decided is a row that an operator has just queued or discarded.
+// Decided is a row that an operator has just queued, discarded or deleted.
 type Decided struct {
 	RowID int64
 
@@ -241,9 +241,44 @@ func NumbersOf(deadLetters []Decided) []int64 {
 	return numbers
 }
 
-const eraseSQL = `DELETE FROM {dead_letters} WHERE split_part(source, '/', 2) = $1::text`
+const (
+	// resolveAllSQL is needed because a trigger keeps an open row from being deleted.
+	resolveAllSQL = `UPDATE {dead_letters} SET resolved_at = now() WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text`
+
+	eraseSQL = `DELETE FROM {dead_letters} WHERE split_part(source, '/', 2) = $1::text`
+)
 
 // Erase deletes the dead letters of an outbox, whether open or resolved.
 func Erase(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
-	return pg.Exec(ctx, conn, "delete dead letters", withTable(eraseSQL, outbox), outbox.Source)
+	return pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
+		if err := pg.Exec(ctx, tx, "close dead letters", withTable(resolveAllSQL, outbox), outbox.Source); err != nil {
+			return err
+		}
+
+		return pg.Exec(ctx, tx, "delete dead letters", withTable(eraseSQL, outbox), outbox.Source)
+	})
+}
+
+const (
+	deletedSQL = `
+		SELECT id, coalesce(event_id, ''), turn
+		FROM {dead_letters}
+		WHERE resolved_at IS NULL AND is_deleted AND split_part(source, '/', 2) = $1::text`
+
+	removeCopiesSQL = `UPDATE {dead_letters} SET event = NULL WHERE turn = ANY ($1::bigint[]) AND event IS NOT NULL`
+)
+
+// ListDeleted returns the open rows that someone has tried to delete with SQL. A trigger has put them back.
+func ListDeleted(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) ([]Decided, error) {
+	deleted, err := pg.Collect[Decided](ctx, conn, withTable(deletedSQL, outbox), outbox.Source)
+	if err != nil {
+		return nil, fmt.Errorf("read dead letters: %w", err)
+	}
+
+	return deleted, nil
+}
+
+// RemoveCopies removes the copies of the events from some dead letters, by number.
+func RemoveCopies(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, numbers []int64) error {
+	return pg.Exec(ctx, tx, "remove the payloads of dead letters", withTable(removeCopiesSQL, outbox), numbers)
 }

@@ -1,7 +1,9 @@
 package e2e
 
 import (
+	"errors"
 	"testing"
+	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
 
@@ -186,4 +188,35 @@ func TestRefillLeavesOutADiscardedEvent(t *testing.T) {
 	o.succeed("recover")
 	o.deliverAll()
 	expectIDs(t, o.publishedIDs(), []string{kept})
+}
+
+func TestDeletedDeadLetterStaysUntilItsRowIsGone(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o, poison, held := newOutboxWithHold(t)
+
+	if _, err := testenv.TryQuery(t.Context(), o.databaseURL, "TRUNCATE "+deadLetterTable); err == nil {
+		t.Fatal("the open dead letters can be truncated")
+	}
+
+	// A new leader looks for deleted dead letters at once, and requests a release.
+	o.exec("DELETE FROM " + deadLetterTable + " WHERE event_id = '" + poison + "'")
+	o.startStreaming()
+	o.deliverAllButDeadLetters()
+	o.waitVerdict("dead-letters", exitOperator)
+	expectIDs(t, o.publishedIDs(), nil)
+
+	o.exec("DELETE FROM outbox WHERE event_id = '" + poison + "'")
+	testenv.Eventually(t, time.Minute, func() error {
+		if len(o.published()) == 0 {
+			return errors.New("the held event is not released")
+		}
+
+		return nil
+	})
+
+	o.deliverAll()
+	o.expectStored(held)
+	o.expectValue("0", "SELECT count(event)::text FROM "+deadLetterTable+" WHERE event_id = '"+poison+"'")
 }
