@@ -282,3 +282,14 @@ func ListDeleted(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (
 func RemoveCopies(ctx context.Context, tx pgx.Tx, outbox definition.Outbox, numbers []int64) error {
 	return pg.Exec(ctx, tx, "remove the payloads of dead letters", withTable(removeCopiesSQL, outbox), numbers)
 }
+
+const forgetEventIDsSQL = `
+	UPDATE {dead_letters}
+	SET event_id = NULL
+	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = $1::text`
+
+// ForgetEventIDs separates the open rows from the outbox table, after that has been replaced by one that issues the
+// same IDs again. A retry then uses the copy instead of an unrelated row, and a discard gives up no such row.
+func ForgetEventIDs(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
+	return pg.Exec(ctx, conn, "update the dead letters of the former table", withTable(forgetEventIDsSQL, outbox), outbox.Source)
+}

@@ -79,13 +79,8 @@ func ReadCopies(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, ta
 
 // retrySQL substitutes the placeholders of unretryableSQL or readCopiesSQL. In both, d is a dead
 // letter and $2 lists the mapped columns. {payload_column} is an identifier, whereas {payload_key}
-// and {id_key} are column names as keys of d.event.
+// is the column's name as a key of d.event.
 func retrySQL(statement string, outbox definition.Outbox, table outboxtable.Table) (string, error) {
-	id, err := table.Column(decode.FieldEventID)
-	if err != nil {
-		return "", err
-	}
-
 	payload, err := table.Column(decode.FieldPayload)
 	if err != nil {
 		return "", err
@@ -94,7 +89,6 @@ func retrySQL(statement string, outbox definition.Outbox, table outboxtable.Tabl
 	return table.SQL(statement,
 		"{dead_letters}", withCurrentNames(outbox),
 		"{columns}", table.ColumnList(copiedValue),
-		"{id_key}", id.Literal,
 		"{payload_column}", payload.Identifier,
 		"{payload_key}", payload.Literal,
 	), nil
@@ -121,7 +115,7 @@ const (
 		  AND NOT EXISTS (
 			SELECT
 			FROM {outbox} o
-			WHERE o.{id_column} = (d.event->>{id_key})::{id_type}
+			WHERE o.{id_column} = d.event_id::{id_type}
 			  AND (o.{payload_column} IS NOT NULL OR NOT d.event ? {payload_key}))`
 
 	// readCopiesSQL selects the copy in each of the dead letters $1 as if it were a row of the outbox table. The

@@ -220,3 +220,26 @@ func TestDeletedDeadLetterStaysUntilItsRowIsGone(t *testing.T) {
 	o.expectStored(held)
 	o.expectValue("0", "SELECT count(event)::text FROM "+deadLetterTable+" WHERE event_id = '"+poison+"'")
 }
+
+func TestDiscardSparesANewTablesRowWithTheSameID(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t), withTable(createSerialTableSQL))
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.MaxMsgSize = 2048 })
+
+	f := o.startStreaming()
+	o.insertPaddedTx("former", 1, 3000)
+	o.deliverAllButDeadLetters()
+	f.stop()
+
+	o.exec("DROP TABLE outbox", createSerialTableSQL)
+	o.insert("new", 1)
+	o.publishTable()
+	o.start().waitLog("table replaced")
+
+	o.succeed("dead-letter", "discard", "--all", "--yes")
+	o.succeed("recover")
+	o.deliverAll()
+	expectIDs(t, o.publishedIDs(), o.rows())
+}
