@@ -28,6 +28,7 @@ type Delivery struct {
 	tracer trace.Tracer
 
 	republishing republishingLog
+	deadLetters  deadLetterLog
 
 	// unloggedStored counts the events that were already stored, and have not been logged yet.
 	unloggedStored int
@@ -44,13 +45,22 @@ type Sent struct {
 
 // NewDelivery returns a Delivery for a new session. tracer may be nil. The caller must call Close.
 func (r *Reporter) NewDelivery(tracer trace.Tracer) *Delivery {
-	return &Delivery{Reporter: r, tracer: tracer, republishing: republishingLog{log: r.log}}
+	return &Delivery{Reporter: r, tracer: tracer, republishing: republishingLog{log: r.log}, deadLetters: newDeadLetterLog()}
 }
 
 // Close logs what is left at the end of the session.
 func (d *Delivery) Close() {
 	d.logAlreadyStored()
 	d.republishing.suspend()
+	d.deadLetters.logTotals(d.log, d.Command("dead-letter list"))
+}
+
+// LogTotals logs the totals of the dead letters that have had no line of their own, once those are due. The caller
+// must call it every few seconds.
+func (d *Delivery) LogTotals() {
+	if d.deadLetters.areTotalsDue() {
+		d.deadLetters.logTotals(d.log, d.Command("dead-letter list"))
+	}
 }
 
 // AlreadyStored counts events that were skipped because the stream had them.
@@ -237,6 +247,10 @@ func (d *Delivery) Held(eventID string, event *decode.Event) {
 // DeadLetter counts and logs an event that was stored in PostgreSQL because it cannot be published.
 func (d *Delivery) DeadLetter(eventID string, event *decode.Event, poison *sink.Poison) {
 	d.update(func(s *Status) { s.DeadLetters[poison.Code]++ })
+
+	if !d.deadLetters.admit(poison.Code) {
+		return
+	}
 
 	displayID := abbreviate(eventID)
 

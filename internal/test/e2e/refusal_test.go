@@ -1,7 +1,9 @@
 package e2e
 
 import (
+	"reflect"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/nats-io/nats.go/jetstream"
@@ -110,4 +112,24 @@ func TestEmptyTopicMeansTheTemplate(t *testing.T) {
 	o.startStreaming()
 	o.deliverAll()
 	o.expectAll()
+}
+
+func TestManyDeadLettersAreLoggedAsTotals(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startStreaming()
+
+	o.exec(`SELECT outbox_append('order', n::text, 'placed', topic => CASE WHEN n <= 1000 THEN 'elsewhere' ELSE 'a b' END)
+	        FROM generate_series(1, 3000) n`)
+
+	totals := f.waitLog("further events have become dead letters")
+	if want := map[string]any{"subject-not-in-stream": 990.0, "subject-invalid": 2000.0}; !reflect.DeepEqual(totals["reasons"], want) {
+		t.Errorf("the totals are %v, want %v", totals, want)
+	}
+
+	if lines := strings.Count(f.Stderr(), "dead letter:"); lines != 10 {
+		t.Errorf("%d dead letters have a line of their own, want 10", lines)
+	}
 }
