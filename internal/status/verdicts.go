@@ -347,7 +347,7 @@ func deadLettersVerdict(e *evidence) *Verdict {
 	}
 
 	v := warning(string(cause.Code), sentences(headline),
-		"A dead letter holds back only its own aggregate. "+describeOldestDeadLetter(e))
+		describeOldestDeadLetter(e))
 	v.Next = &NextStep{Text: "Fix the cause, and then retry:", Command: e.Outbox.Command("dead-letter retry --all")}
 	v.reason = cause.Error()
 

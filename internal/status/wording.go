@@ -92,14 +92,15 @@ func describeEventsToRepublish(e *evidence) string {
 
 // describeOldestDeadLetter says what has to be corrected first, and where to find the rest.
 func describeOldestDeadLetter(e *evidence) string {
-	list := "For details, run: " + e.Outbox.Command("dead-letter list")
+	list := "Other aggregates are not affected. For details, run: " + e.Outbox.Command("dead-letter list")
 	if len(e.Ledger.OldestDeadLetters) == 0 {
 		return list
 	}
 
 	oldest := e.Ledger.OldestDeadLetters[0]
 
-	return fmt.Sprintf("The oldest has the reason %s. To fix it, %s. %s", oldest.ReasonCode, oldest.Fix, list)
+	return fmt.Sprintf("The oldest dead letter has the aggregate %s and the reason %s: %s. To fix it, %s. %s",
+		cmp.Or(oldest.Aggregate(), "none"), oldest.ReasonCode, oldest.Reason, oldest.Fix, list)
 }
 
 // describeEventSafety tells the operator whether undelivered events are safe.

@@ -3,6 +3,7 @@ package e2e
 import (
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 
 	"github.com/nats-io/nats.go/jetstream"
@@ -92,6 +93,12 @@ func TestDeadLettersAreNeverGreen(t *testing.T) {
 	if got := o.waitVerdict("dead-letters", exitOperator); got.DeadLetters != 500 || got.HeldEvents != 2 {
 		t.Errorf("status: %+v, want 500 dead letters and 2 held events", got)
 	}
+
+	status := o.run("status")
+	status.WaitExit(exitOperator, testenv.Timeout)
+
+	firstLines, _, _ := strings.Cut(status.Stdout(), "\n\n")
+	expectContains(t, firstLines, "order/1 ", "subject-not-in-stream")
 
 	o.expectStates([]string{"dead-letter", "held", "held"}, "--aggregate", "order/1")
 	f.waitMetric("outbox_cdc_dead_letters", 500)
