@@ -49,8 +49,11 @@ func (s *search) addOrphans(ctx context.Context, selection outboxtable.Selection
 }
 
 func (e *Event) belongsTo(aggregate outboxtable.Selection) bool {
-	return e.AggregateType != nil && *e.AggregateType == aggregate.AggregateType &&
-		e.AggregateID != nil && *e.AggregateID == aggregate.AggregateID
+	if e.AggregateType == nil || e.AggregateID == nil {
+		return false
+	}
+
+	return *e.AggregateType+"/"+*e.AggregateID == aggregate.AggregateType+"/"+aggregate.AggregateID
 }
 
 // insertOrphan places an orphan before the first event that occurred later. Times in RFC 3339 sort as text.

@@ -112,7 +112,11 @@ func (s *search) selectEvents(ctx context.Context, opts Options) error {
 	}
 
 	s.table = table
-	selection := opts.Selection
+
+	selection, err := table.Resolve(ctx, s.conn, opts.Selection)
+	if err != nil {
+		return err
+	}
 
 	rows, err := table.Newest(ctx, s.conn, selection, max(opts.Limit, len(selection.EventIDs)))
 	if err != nil {

@@ -161,7 +161,7 @@ func List(ctx context.Context, conn *pg.Conn, outbox definition.Outbox, selectio
 const ofAggregateSQL = `
 	SELECT ` + recordColumnsSQL + `
 	FROM {dead_letters} d
-	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text AND aggregate_key = @key::bigint
+	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text AND aggregate_key = ANY (@keys::bigint[])
 	ORDER BY turn`
 
 // OfAggregate returns the open dead letters and the held events of an aggregate, oldest first.

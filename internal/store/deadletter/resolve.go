@@ -11,6 +11,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
@@ -66,12 +67,13 @@ func notFoundError(outbox definition.Outbox, message string) error {
 }
 
 // selectedSQL selects the IDs of the open rows of a [Selection], given its args. The three branches
-// select by aggregate (or all, if @key is zero), by number, and by event ID.
+// select by aggregate (or all, if @keys is NULL), by number, and by event ID.
 const selectedSQL = `
 	SELECT id
 	FROM {dead_letters}
 	WHERE resolved_at IS NULL AND split_part(source, '/', 2) = @source::text
-	  AND NOT @is_named::boolean AND reason_code <> 'held' AND @key::bigint IN (0, aggregate_key)
+	  AND NOT @is_named::boolean AND reason_code <> 'held'
+	  AND (@keys::bigint[] IS NULL OR aggregate_key = ANY (@keys::bigint[]))
 	UNION
 	SELECT id
 	FROM {dead_letters}
@@ -85,10 +87,20 @@ const selectedSQL = `
 	GROUP BY event_id`
 
 func (s Selection) args(outbox definition.Outbox) pgx.NamedArgs {
+	var keys []int64
+
+	if s.AggregateID != "" {
+		aggregate := outboxtable.Selection{AggregateType: s.AggregateType, AggregateID: s.AggregateID}
+
+		for _, reading := range aggregate.Readings() {
+			keys = append(keys, int64(keyOf([]byte(reading.AggregateType), []byte(reading.AggregateID))))
+		}
+	}
+
 	return pgx.NamedArgs{
 		"source":    outbox.Source,
 		"is_named":  s.Len() > 0,
-		"key":       int64(keyOf([]byte(s.AggregateType), []byte(s.AggregateID))),
+		"keys":      keys,
 		"numbers":   s.Numbers,
 		"event_ids": s.EventIDs,
 	}

@@ -1,9 +1,12 @@
 package outboxtable
 
 import (
+	"context"
+	"strings"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 )
 
 // Selection chooses outbox rows in exactly one way: by event ID, by aggregate or by time.
@@ -16,6 +19,39 @@ type Selection struct {
 	// Since and Until refer to the occurred_at column. A zero time is unbounded.
 	Since time.Time
 	Until time.Time
+}
+
+// Readings returns the selection for each way to divide its aggregate into a type and an ID. Commands print and take
+// an aggregate as TYPE/ID, and either part may contain slashes, so a/b/c can also be the ID c of the type a/b.
+func (s Selection) Readings() []Selection {
+	readings := []Selection{s}
+
+	for {
+		before, after, hasSlash := strings.Cut(s.AggregateID, "/")
+		if !hasSlash {
+			return readings
+		}
+
+		s.AggregateType += "/" + before
+		s.AggregateID = after
+		readings = append(readings, s)
+	}
+}
+
+// Resolve returns the first of [Selection.Readings] that has a row, or else the selection itself.
+func (t Table) Resolve(ctx context.Context, conn *pg.Conn, s Selection) (Selection, error) {
+	readings := s.Readings()
+	if len(readings) == 1 {
+		return s, nil
+	}
+
+	for _, reading := range readings {
+		if rows, err := t.Newest(ctx, conn, reading, 1); err != nil || len(rows) > 0 {
+			return reading, err
+		}
+	}
+
+	return s, nil
 }
 
 // These conditions cast the arguments rather than the columns, so that PostgreSQL can use an index.

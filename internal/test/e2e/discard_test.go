@@ -243,3 +243,18 @@ func TestDiscardSparesANewTablesRowWithTheSameID(t *testing.T) {
 	o.deliverAll()
 	expectIDs(t, o.publishedIDs(), o.rows())
 }
+
+func TestAggregateTypeMayContainASlash(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.startStreaming()
+	o.exec("SELECT outbox_append('a/b', 'c', 'placed')", "SELECT outbox_append('a/b', 'c', 'paid', topic => 'elsewhere')")
+	o.deliverAllButDeadLetters()
+
+	o.expectOutput("1 open", "dead-letter", "list", "--aggregate", "a/b/c")
+	o.expectStates([]string{"delivered", "dead-letter"}, "--aggregate", "a/b/c")
+	o.succeed("dead-letter", "discard", "--aggregate", "a/b/c", "--yes")
+	o.expectOutput("queued 1 of 2", "replay", "--aggregate", "a/b/c")
+}
