@@ -130,12 +130,8 @@ type Config struct {
 	ShutdownTimeout time.Duration // --shutdown-timeout
 
 	// Retention makes the leader periodically delete rows that were delivered longer ago than this. By
-	// default, no row is deleted.
+	// default, no row is deleted. If outbox-cdc setup has stored an archive, each row is copied there first.
 	Retention time.Duration // --retention
-
-	// ArchiveTo is a table, in SQL syntax, that receives a copy of each row that Retention deletes. Its schema
-	// defaults to that of Table. It is created if it does not exist. By default, no copy is kept.
-	ArchiveTo string // --archive-to
 
 	// AutoSetup makes [Run] begin with [Setup], and retry it while a server is unreachable.
 	AutoSetup bool // --setup

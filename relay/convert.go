@@ -6,7 +6,6 @@ import (
 	"runtime/debug"
 	"strings"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/app"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
@@ -114,13 +113,6 @@ func (c Config) startOptions() (opts app.StartOptions, err error) {
 		Retention:       c.Retention,
 		Version:         moduleVersion(),
 		Revision:        "unknown",
-	}
-
-	if c.ArchiveTo != "" {
-		opts.Archive = &decode.TableName{}
-		if err := parseField(opts.Archive, "ArchiveTo", c.ArchiveTo, definition.ParseTableName); err != nil {
-			return opts, err
-		}
 	}
 
 	opts.Setup, err = c.Setup.options()

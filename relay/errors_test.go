@@ -41,7 +41,6 @@ func TestInvalidConfigNamesTheFieldOrItsFlag(t *testing.T) {
 		"Format":                  func(c *relay.Config) { c.Format = "avro" },
 		"--max-in-flight":         func(c *relay.Config) { c.MaxInFlight = 1 << 20 },
 		"--retention":             func(c *relay.Config) { c.Retention = -1 },
-		"--archive-to":            func(c *relay.Config) { c.ArchiveTo = "history" },
 		"--backfill":              func(c *relay.Config) { c.Setup = relay.SetupConfig{Backfill: "all", BackfillWhere: "sent"} },
 		"Setup.StreamSubjects":    func(c *relay.Config) { c.Setup.StreamSubjects = []string{">"} },
 	}

@@ -111,7 +111,8 @@ func (s *selector) resolveRequest(ctx context.Context, conn *pg.Conn) (outbox de
 	outbox = s.request.Propose()
 	outbox.Table, err = catalog.ResolveTable(ctx, conn, outbox.Table)
 
-	return outbox, err
+	// The schema of the archive defaults to the one that has just been resolved.
+	return definition.Request{}.Apply(outbox), err
 }
 
 // checkStateOwner must precede a command that typically runs with an administrator's privileges. Any

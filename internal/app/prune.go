@@ -23,7 +23,7 @@ func (a *App) pruneWhileLeading(ctx context.Context, fwd *forwarder.Forwarder, o
 	isStreaming := func() bool { return fwd.Status().State == reporting.Streaming }
 
 	prune.Periodically(ctx, a.cfg.Log, opts.Retention, isStreaming, func(ctx context.Context) (prune.Result, error) {
-		result, err := a.Prune(ctx, prune.Options{Retention: opts.Retention, Archive: opts.Archive})
+		result, err := a.Prune(ctx, prune.Options{Retention: opts.Retention})
 		fwd.ReportRetention(err)
 
 		return result, err

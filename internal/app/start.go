@@ -7,8 +7,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
-	"github.com/outbox-cdc/outbox-cdc/internal/admin/prune"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -32,9 +30,6 @@ type StartOptions struct {
 
 	// Retention, if not zero, makes the leader periodically delete delivered rows that are older.
 	Retention time.Duration
-
-	// Archive, if not nil, receives a copy of each row that Retention deletes. See [prune.Options].
-	Archive *decode.TableName
 
 	// Expose, if not nil, is called before the first connection. It makes the monitor available until
 	// withdraw is called.
@@ -121,10 +116,6 @@ func (a *App) newForwarder(db *pg.Pool, opts StartOptions) (*forwarder.Forwarder
 		return nil, fault.NewUsage("--retention must not be negative", "outbox-cdc start --help")
 	}
 
-	if opts.Archive != nil && opts.Retention == 0 {
-		return nil, fault.NewUsage("--archive-to requires --retention", "add one, such as --retention 7d")
-	}
-
 	if err := opts.Setup.Validate(); err != nil {
 		return nil, err
 	}
@@ -149,14 +140,7 @@ func (a *App) setUpAndLoad(ctx context.Context, opts StartOptions) (definition.O
 		}
 	}
 
-	outbox, err := Run(ctx, a, Needs{}, func(op *Operation) (_ definition.Outbox, err error) {
-		// Reject an unsuitable archive table now, rather than when rows are first pruned.
-		if opts.Archive != nil {
-			_, err = prune.ResolveArchive(ctx, op.Conn, op.Outbox, *opts.Archive)
-		}
-
-		return op.Outbox, err
-	})
+	outbox, err := Run(ctx, a, Needs{}, func(op *Operation) (definition.Outbox, error) { return op.Outbox, nil })
 	if err != nil {
 		return outbox, err
 	}

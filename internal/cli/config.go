@@ -11,6 +11,7 @@ import (
 	urfave "github.com/urfave/cli/v2"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/drill"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
@@ -25,6 +26,9 @@ var commandLineOnly = []string{
 	"yes", "accept", "dry-run", "update",
 	"all", "number", "event-id", "aggregate", "since", "until", "limit",
 	drill.PostgresProxyFlag, drill.NATSProxyFlag,
+
+	// Only setup has this flag, so start --setup would ignore such a key, and would delete rows without archiving them.
+	definition.SettingArchive,
 }
 
 // isHomonym reports whether a command's flag only shares its name with a setting, and must not take its value. The

@@ -46,7 +46,8 @@ Flags:{{range .VisibleFlags}}
 
 const environmentHelp = `
 A flag overrides its environment variable, such as OUTBOX_CDC_LOG_LEVEL for --log-level. The variable
-overrides the --config file. Flags that confirm an operation or select events work only on the command line.
+overrides the --config file. Flags that confirm an operation or select events work only on the command line,
+and so does --archive-to.
 If you give no NATS credentials, they are read from NATS_USER and NATS_PASSWORD, NATS_TOKEN, NATS_CREDS
 or NATS_NKEY.
 `

@@ -8,6 +8,7 @@ import (
 
 	urfave "github.com/urfave/cli/v2"
 
+	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/setup"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
@@ -19,8 +20,8 @@ If the table, publication, stream or slot already exists, setup uses it. If one 
 the flags, setup prints the difference, changes nothing, and exits with 3. To set up a second outbox,
 choose another --slot.
 
-The stored settings are the flags from --table to --source below. Other commands read them from the
-database. If you pass one of these flags with a different value, the command exits with 2.
+The stored settings are --archive-to, and the flags from --table to --source below. Other commands read
+them from the database. If you pass one of these flags with a different value, the command exits with 2.
 
 If the table already has rows, the first setup requires --backfill or --backfill-where. The rows that you
 choose are published before new events, and the other rows count as delivered. Later runs keep that
@@ -32,27 +33,30 @@ setup prints the statement. If you may not create the slot, the forwarder create
 --dry-run prints the SQL, the stream configuration, the grants for a least-privilege role, and the
 message that the newest row would become.
 
---update changes --columns, --payload-type, --time-zone, --time-unit, --subject or --format, and keeps
-the settings that you omit. --columns replaces the whole mapping. If you have renamed the table or its
-event ID column, --update also accepts the new name. Running forwarders apply a change within 15 seconds.`
+--update changes --columns, --payload-type, --time-zone, --time-unit, --subject, --format or --archive-to,
+and keeps the settings that you omit. --columns replaces the whole mapping, and --archive-to '' stops
+archiving. If you have renamed the table or its event ID column, --update also accepts the new name.
+Running forwarders apply a change within 15 seconds.`
 
 type setupCommand struct {
-	setup  setupFlags
-	grant  string
-	update bool
-	dryRun bool
+	setup   setupFlags
+	archive *decode.TableName
+	grant   string
+	update  bool
+	dryRun  bool
 }
 
 func newSetupCommand() command {
 	c := &setupCommand{}
 	grantFlag := valueFlag(&c.grant, "grant", "", nonEmptyText, "grant the privileges of a forwarder to `ROLE`")
+	archiveFlag := valueFlag(&c.archive, definition.SettingArchive, "", parseArchive, "copy old rows to `TABLE` before they are deleted")
 	updateFlag := boolFlag(&c.update, "update", "change the stored settings of the outbox")
 
 	return command{
 		name:             "setup",
 		summary:          "create the tables, publication, stream and slot of an outbox",
 		description:      setupDescription,
-		flags:            append(c.setup.flags(), grantFlag, updateFlag, dryRunFlag(&c.dryRun)),
+		flags:            append(c.setup.flags(), archiveFlag, grantFlag, updateFlag, dryRunFlag(&c.dryRun)),
 		shownCommonFlags: definitionFlags(),
 		acceptsJSON:      true,
 		run:              c.run,
@@ -65,7 +69,26 @@ func newSetupCommand() command {
 	}
 }
 
+// parseArchive returns the zero name for the empty string, which removes the archive from the definition.
+func parseArchive(text string) (*decode.TableName, error) {
+	if text == "" {
+		return new(decode.TableName), nil
+	}
+
+	table, err := definition.ParseTableName(text)
+
+	return &table, err
+}
+
 func (c *setupCommand) run(ctx context.Context, inv *invocation) error {
+	// Unlike the other stored settings, the archive is no flag of other commands.
+	config := inv.config
+	config.Request.Archive = c.archive
+
+	if err := inv.configure(config); err != nil {
+		return err
+	}
+
 	options, err := c.setup.options(inv)
 	if err != nil {
 		return err

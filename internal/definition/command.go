@@ -84,7 +84,10 @@ func (o Outbox) CommandLine(command string) Command {
 	}
 
 	for _, difference := range Differences(Request{Slot: o.Slot}.Propose(), o) {
-		line = line.With(difference.Setting, difference.New)
+		// No other command takes the archive.
+		if difference.Setting != SettingArchive || strings.HasPrefix(command, "setup") {
+			line = line.With(difference.Setting, difference.New)
+		}
 	}
 
 	// --columns is kept even if it repeats the defaults: any mapping means that the table is the user's.

@@ -30,6 +30,9 @@ type Outbox struct {
 	// Source is the name of the outbox in the stream, without the system identifier.
 	Source string
 
+	// Archive receives a copy of each row before the row is deleted. It is zero if rows are not archived.
+	Archive decode.TableName
+
 	// Lifecycle says whether setup has stored this definition.
 	Lifecycle Lifecycle
 
@@ -50,6 +53,11 @@ const (
 	// Removing means that the definition is stored, but that uninstall has begun to remove the outbox.
 	Removing
 )
+
+// HasArchive reports whether rows are archived.
+func (o Outbox) HasArchive() bool {
+	return o.Archive.Name != ""
+}
 
 // StateTable returns the name of one of the forwarder's own tables.
 func (o Outbox) StateTable(name string) decode.TableName {

@@ -21,7 +21,7 @@ import (
 // evaluates no index expression, so it cannot run that role's code.
 const listSQL = `
 	COPY %s (slot, table_schema, table_name, columns, payload_type, publication, stream, subject, format, source, removing,
-	         time_zone, time_unit, table_columns, former_columns)
+	         time_zone, time_unit, table_columns, former_columns, archive_schema, archive_name)
 	TO STDOUT (FORMAT csv)`
 
 // List returns the outboxes that are defined in a state schema, ordered by name. There are none if the
@@ -103,6 +103,8 @@ const (
 	columnTimeUnit
 	columnTableColumns
 	columnFormerColumns
+	columnArchiveSchema
+	columnArchiveName
 )
 
 // parseRecord parses a row of listSQL.
@@ -115,6 +117,7 @@ func parseRecord(schema string, record []string) (Outbox, error) {
 		Stream:      record[columnStream],
 		Subject:     record[columnSubject],
 		Source:      record[columnSource],
+		Archive:     decode.TableName{Schema: record[columnArchiveSchema], Name: record[columnArchiveName]},
 		Lifecycle:   Stored,
 	}
 

@@ -31,6 +31,10 @@ type Request struct {
 	Subject     string
 	Format      sink.Format
 	Source      string
+
+	// Archive says nothing if it is nil, and that there is no archive if it points to the zero value. Its schema
+	// defaults to that of the table.
+	Archive *decode.TableName
 }
 
 // Schema returns the schema in which to look for definitions.
@@ -91,6 +95,14 @@ func (r Request) Apply(o Outbox) Outbox {
 	o.Subject = cmp.Or(r.Subject, o.Subject)
 	o.Format = cmp.Or(r.Format, o.Format)
 	o.Source = cmp.Or(r.Source, o.Source)
+
+	if r.Archive != nil {
+		o.Archive = *r.Archive
+	}
+
+	if o.HasArchive() {
+		o.Archive.Schema = cmp.Or(o.Archive.Schema, o.Table.Schema)
+	}
 
 	return o
 }

@@ -16,6 +16,7 @@ const (
 	SettingSubject     = "subject"
 	SettingFormat      = "format"
 	SettingSource      = "source"
+	SettingArchive     = "archive-to"
 )
 
 // SettingEventID names the column of the event ID in a [Difference]. It has no flag of its own, but
@@ -30,6 +31,11 @@ type Setting struct {
 
 // Settings returns the definition as text. Definitions with the same effect have the same text.
 func (o Outbox) Settings() []Setting {
+	var archive string
+	if o.HasArchive() {
+		archive = o.Archive.String()
+	}
+
 	return []Setting{
 		{SettingTable, o.Table.String()},
 		{SettingColumns, FormatMapping(o.Columns)},
@@ -41,6 +47,7 @@ func (o Outbox) Settings() []Setting {
 		{SettingSubject, o.Subject},
 		{SettingFormat, o.Format.String()},
 		{SettingSource, o.Source},
+		{SettingArchive, archive},
 	}
 }
 

@@ -39,7 +39,8 @@ SET (table_schema, table_name) = (%s)
 WHERE slot <> %s AND source IN (SELECT source FROM %s WHERE table_class::oid = pg_catalog.to_regclass(%s)::oid);
 `
 
-	changeableColumns = `table_schema, table_name, columns, former_columns, payload_type, time_zone, time_unit, subject, format`
+	changeableColumns = `table_schema, table_name, columns, former_columns, payload_type, time_zone, time_unit, subject, format,
+  archive_schema, archive_name`
 )
 
 // InsertSQL returns the statement that stores a new definition, with the columns that its table has by then. It
@@ -87,11 +88,13 @@ func changeableValues(o Outbox) string {
 		quote(FormatTimeUnit(o.Columns.Time.Unit)),
 		quote(o.Subject),
 		quote(o.Format.String()),
+		quote(o.Archive.Schema),
+		quote(o.Archive.Name),
 	}, ", ")
 }
 
-// Update changes the name of the table, the columns, how they are read, the subject and the format. It fails with
-// a transient error if the definition has changed since it was read.
+// Update changes the name of the table, the columns, how they are read, the subject, the format and the archive. It
+// fails with a transient error if the definition has changed since it was read.
 func Update(ctx context.Context, conn *pg.Conn, before, after Outbox) error {
 	result, err := conn.Exec(ctx, UpdateSQL(before, after))
 	if err != nil {

@@ -61,6 +61,9 @@ const (
 	// delivered events. The recover and prune commands are examples.
 	Repair
 
+	// Prune is the deletion of old rows. It is also a repair, so this stands only for what else it needs.
+	Prune
+
 	// Forwarding is everything but a repair. A fault such as a lost slot stops delivery, but the
 	// table can still be compared with the ledger.
 	Forwarding = Start | Publish | Setup

@@ -36,6 +36,7 @@ func WithoutSlot(inst *catalog.Installation) Findings {
 	fs = append(fs, Schema(inst.Schema, inst.Outbox.Command("migrate up"))...)
 	fs.checkDeadLetterPrivileges(inst)
 	fs.checkReceiptPrivileges(inst)
+	fs.checkArchive(inst)
 
 	return fs
 }

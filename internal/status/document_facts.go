@@ -6,6 +6,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -26,6 +27,11 @@ func newDocument(e *evidence) Document {
 		if failure := e.report.RetentionFailure; failure.Reason != "" {
 			d.RetentionFailure = &failure
 		}
+	}
+
+	// This also applies to a scheduled prune, of which no leader knows.
+	for _, failure := range e.Findings.ForAnotherRole().For(rules.Prune).Failures() {
+		d.RetentionFailure = &ledger.RetentionFailure{Reason: failure.Message, Hint: failure.Fix}
 	}
 
 	d.Slot = *cmp.Or(e.Activity.Slot, &slot.Info{Name: e.Outbox.Slot})
@@ -108,6 +114,10 @@ func NewDefinition(outbox definition.Outbox) *Definition {
 
 	if !outbox.Columns.IsZero() {
 		result.Columns = definition.FormatMapping(outbox.Columns)
+	}
+
+	if outbox.HasArchive() {
+		result.Archive = outbox.Archive.String()
 	}
 
 	return result

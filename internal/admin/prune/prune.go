@@ -6,12 +6,12 @@ import (
 	"slices"
 	"time"
 
-	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/catalog"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/deadletter"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 )
@@ -24,10 +24,6 @@ type Options struct {
 	// Retention is how old both a row's receipt and its occurred_at, if it has one, must be. For a skipped row
 	// with an occurred_at, the age of the receipt does not matter.
 	Retention time.Duration
-
-	// Archive, if not nil, receives a copy of each row. It is created if it does not exist. Its
-	// schema defaults to that of the outbox table.
-	Archive *decode.TableName
 
 	// DryRun only counts the rows.
 	DryRun bool
@@ -49,12 +45,24 @@ type Result struct {
 	Hint string `json:"-"`
 }
 
-// Run deletes the outbox's old rows that it has delivered or skipped.
+// Run deletes the outbox's old rows that it has delivered or skipped, and copies them to its archive if it has one.
 // It uses short transactions, so an interrupted run keeps its progress. A time partition is dropped whole
 // once its range has ended. Each call needs a connection of its own.
 func Run(ctx context.Context, conn *pg.Conn, stream ledger.Stream, outbox definition.Outbox, opts Options) (Result, error) {
-	if err := rules.Recoverable(ctx, conn, outbox); err != nil {
+	inst, err := catalog.Inspect(ctx, conn, outbox)
+	if err != nil {
 		return Result{}, err
+	}
+
+	// The archive is checked even if no row is old enough yet, so that a mistake does not take a retention period to show.
+	if err := rules.Installation(inst).For(rules.Repair | rules.Prune).Fault(); err != nil {
+		return Result{}, err
+	}
+
+	if outbox.HasArchive() {
+		if err := rules.ArchiveIsUnpublished(ctx, conn, outbox); err != nil {
+			return Result{}, err
+		}
 	}
 
 	table, err := describeTable(ctx, conn, outbox, opts.Retention)
@@ -69,7 +77,7 @@ func Run(ctx context.Context, conn *pg.Conn, stream ledger.Stream, outbox defini
 		ledger:   ledger.New(conn, outbox),
 		stream:   stream,
 		table:    table,
-		deleter:  &deleter{table: table, isDryRun: opts.DryRun},
+		deleter:  &deleter{table: table, isDryRun: opts.DryRun, archive: newArchive(table, inst.Archive)},
 		kept:     &keptCounter{conn: conn},
 		keptHint: outbox.Command("verify"),
 		progress: progress.Start(opts.Log),
@@ -79,7 +87,7 @@ func Run(ctx context.Context, conn *pg.Conn, stream ledger.Stream, outbox defini
 	err = p.run(ctx)
 
 	result := Result{Deleted: p.deleter.count, Kept: p.kept.count, Hint: p.keptHint}
-	if opts.Archive != nil && !opts.DryRun {
+	if outbox.HasArchive() && !opts.DryRun {
 		result.Archived = result.Deleted
 	}
 	if p.partitions != nil {
@@ -117,13 +125,6 @@ const forceLookupsSQL = `
 	SET enable_bitmapscan = off;`
 
 func (p *pruner) run(ctx context.Context) (err error) {
-	if p.Archive != nil {
-		p.deleter.archive = &archive{name: *p.Archive, table: p.table, log: p.Log}
-		if err := p.deleter.archive.prepare(ctx, p.DryRun); err != nil {
-			return err
-		}
-	}
-
 	if err := pg.Exec(ctx, p.conn, "configure the connection", forceLookupsSQL+createKeptSQL); err != nil {
 		return err
 	}

@@ -13,6 +13,7 @@ type Part string
 const (
 	PartOutboxTable Part = "table"
 	PartTables      Part = "tables"
+	PartArchive     Part = "archive"
 	PartPublication Part = "publication"
 	PartStream      Part = "stream"
 	PartDefinition  Part = "definition"

@@ -78,6 +78,8 @@ func (p *Planner) applyAction(ctx context.Context, action *Action) (err error) {
 	switch action.Part {
 	case PartTables:
 		err = Migrate(ctx, p.conn, p.migrations)
+	case PartArchive:
+		err = createArchive(ctx, p.conn, p.opts.Outbox)
 	case PartPublication:
 		err = createPublication(ctx, p.conn, p.opts.Outbox)
 	case PartStream:

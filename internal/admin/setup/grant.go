@@ -76,6 +76,17 @@ func forwarderGrants(outbox definition.Outbox, server catalog.Server, role strin
 		grants = append(grants, onObject("table", table, table, grant.Privileges...))
 	}
 
+	if outbox.HasArchive() {
+		schema := outbox.Archive.Schema
+		table := catalog.SQLName(outbox.Archive)
+
+		if schema != outbox.Table.Schema {
+			grants = append(grants, onObject("schema", schema, "SCHEMA "+pg.ReadableIdentifier(schema), "USAGE"))
+		}
+
+		grants = append(grants, onObject("table", table, table, "INSERT"))
+	}
+
 	return grants
 }
 

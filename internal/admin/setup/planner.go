@@ -57,6 +57,10 @@ func NewPlanner(ctx context.Context, conn *pg.Conn, nats *stream.Client, opts Op
 		if err := refuseConflicts(ctx, conn, inst, others); err != nil {
 			return nil, err
 		}
+
+		if err := rules.NewArchive(ctx, conn, inst); err != nil {
+			return nil, err
+		}
 	}
 
 	plan := &Plan{
@@ -146,6 +150,12 @@ func (p *Planner) planParts(ctx context.Context, inst *catalog.Installation) (er
 	}
 
 	p.add(planTables(inst)...)
+
+	// The role of a forwarder may not be able to create the archive, and must deliver without it.
+	if archive := planArchive(inst); archive != nil && !p.opts.NoReplacement {
+		p.add(archive)
+	}
+
 	p.add(planPublication(inst))
 
 	if p.stream.action != nil {

@@ -29,6 +29,9 @@ type Update struct {
 	Warnings rules.Findings
 
 	before, after definition.Outbox
+
+	// createsArchive means that the new archive does not exist yet.
+	createsArchive bool
 }
 
 // PlanUpdate applies a request to a stored outbox, and verifies that a forwarder could follow. It changes
@@ -84,6 +87,19 @@ func PlanUpdate(
 
 	if definition.FormatMapping(updated.Columns) != definition.FormatMapping(stored.Columns) {
 		update.Warnings = slices.Concat(checkDroppedColumns(stored, updated, inst.Table), checkBacklog(ctx, conn, stored, updated))
+	}
+
+	if updated.HasArchive() && updated.Archive != stored.Archive {
+		if err := rules.NewArchive(ctx, conn, inst); err != nil {
+			return Update{}, err
+		}
+
+		update.createsArchive = !inst.Archive.Exists
+	}
+
+	if update.createsArchive {
+		update.Warnings.Warn(fault.CodeTableArchive, stored.Command("setup --no-slot --no-stream --grant ROLE"),
+			"archive %s is a new table: if the forwarder has a role of its own, it needs the privilege to insert", updated.Archive)
 	}
 
 	broken, err := rules.AppendFunction(ctx, conn, inst)
@@ -183,6 +199,10 @@ func (u Update) Script() string {
 		return ""
 	}
 
+	if u.createsArchive {
+		return createArchiveSQL(u.after) + definition.UpdateSQL(u.before, u.after)
+	}
+
 	return definition.UpdateSQL(u.before, u.after)
 }
 
@@ -190,6 +210,12 @@ func (u Update) Script() string {
 func (u Update) Apply(ctx context.Context, conn *pg.Conn) error {
 	if len(u.Changes) == 0 {
 		return nil
+	}
+
+	if u.createsArchive {
+		if err := createArchive(ctx, conn, u.after); err != nil {
+			return err
+		}
 	}
 
 	if err := definition.Update(ctx, conn, u.before, u.after); err != nil {

@@ -23,6 +23,9 @@ type Installation struct {
 	Publication *Publication
 	Slot        *slot.Info
 
+	// Archive is nil if the outbox has none.
+	Archive *Archive
+
 	// Renamed is the table that the outbox has delivered from, if that has another name now. It is looked up
 	// only if Table is missing or is not in the publication.
 	Renamed *RenamedTable
@@ -85,6 +88,10 @@ func Inspect(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) (*Ins
 		return nil, err
 	}
 	if inst.Schema, err = ReadOutboxSchema(ctx, conn, outbox); err != nil {
+		return nil, err
+	}
+
+	if inst.Archive, err = readArchive(ctx, conn, outbox); err != nil {
 		return nil, err
 	}
 

@@ -90,7 +90,8 @@ func TestEveryCommandQuotesKeywords(t *testing.T) {
 	}
 
 	// This drops one partition and deletes rows from the other.
-	o.expectPrune(pruned{Deleted: 3, Archived: 3}, "--archive-to", `"user"."check"`)
+	o.update("--archive-to", `"user"."check"`)
+	o.expectPrune(pruned{Deleted: 3, Archived: 3})
 	o.expectValue("t", `SELECT to_regclass('"user"."end"') IS NULL`)
 }
 

@@ -24,64 +24,96 @@ func (o *outbox) waitCheckReports(code string, isWanted bool) (finding rules.Fin
 	return finding
 }
 
+// newArchivedOutbox follows the guide, which archives to the table outbox_archive.
+func newArchivedOutbox(t *testing.T) *production {
+	t.Helper()
+
+	o := newProductionOutbox(t)
+	o.runbook("guides/delete-old-events", "Archive the rows").rest()
+
+	return o
+}
+
 func TestFailingRetentionShowsUntilItsHintIsFollowed(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	// The forwarder's role cannot create the archive.
-	o := newProductionOutbox(t)
-	o.env = append(o.env, "OUTBOX_CDC_RETENTION=1ms", "OUTBOX_CDC_ARCHIVE_TO=audit.history")
-	o.exec("CREATE SCHEMA audit", `CREATE TABLE "History" (LIKE outbox)`)
-	expectError(t, o.run("prune", "--dry-run"), exitOperator, "create archive", "CREATE TABLE")
-	expectError(t, o.run("prune", "--archive-to", "History"), exitUsage, "only in case", `"History"`)
+	o := newArchivedOutbox(t)
+	o.exec("REVOKE INSERT ON outbox_archive FROM outbox_cdc")
 	o.deliverAndStop("a", 3)
 
-	f := o.startStreaming()
+	f := o.startStreaming("--retention", "1ms")
 	f.waitMetric("outbox_cdc_retention_failing", 1)
 	finding := o.waitCheckReports("retention-failing", true)
 	o.waitVerdict("delivering", exitOK)
-	expectContains(t, o.expectBare("status"), "failing: create archive", finding.Fix)
+	expectContains(t, o.expectBare("status"), "may not insert into archive", finding.Fix)
 
 	o.exec(finding.Fix)
-	o.expectValue("3", "SELECT count(*)::text FROM audit.history")
+	o.expectValue("3", "SELECT count(*)::text FROM outbox_archive")
 	f.waitMetric("outbox_cdc_retention_failing", 0)
 	o.waitCheckReports("retention-failing", false)
 }
 
-func TestArchiveSurvivesANewColumn(t *testing.T) {
+func TestOnlySetupNamesTheArchive(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
-	o := newProductionOutbox(t)
-	o.exec("CREATE TABLE history (LIKE outbox)", "GRANT INSERT ON history TO outbox_cdc", "ALTER TABLE outbox ADD note text DEFAULT 'new'")
+	o := newOutbox(t, testenv.SharedNATS(t), definedWith("--archive-to", "history"))
 	o.deliverAndStop("a", 2)
 
-	p := o.run("prune", "--retention", "1ms", "--archive-to", "history")
-	p.WaitExit(exitOK, testenv.Timeout)
-	expectContains(t, p.Stderr(), "ADD COLUMN IF NOT EXISTS note text")
+	for _, command := range []string{"start", "prune"} {
+		expectError(t, o.run(command, "--retention", "1h", "--archive-to", "other"), exitUsage, "unknown flag", ".")
+	}
 
-	o.exec("ALTER TABLE history OWNER TO outbox_cdc")
-	o.deliverAndStop("b", 1)
-	o.expectPrune(pruned{Deleted: 1, Archived: 1}, "--archive-to", "history")
-	o.expectValue("3 1", "SELECT count(*) || ' ' || count(note) FROM history")
+	o.expectPrune(pruned{Deleted: 2, Archived: 2})
+	o.expectValue("2", "SELECT count(*)::text FROM history")
 
-	o.exec("ALTER TABLE history DROP payload")
-	expectError(t, o.run("prune", "--retention", "1ms", "--archive-to", "history"), exitOperator, "no column payload", "ADD COLUMN")
+	// A dropped archive stops the deletion until setup has created it again.
+	o.exec("DROP TABLE history")
+	expectError(t, o.run("prune", "--retention", "1ms"), exitOperator, "does not exist", "setup")
+	o.succeed("setup")
+	o.expectPrune(pruned{})
 }
 
-func TestPublishedArchiveIsRefused(t *testing.T) {
+func TestArchiveNeedsOnlyTheColumnsOfTheEvent(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newArchivedOutbox(t)
+	o.exec("ALTER TABLE outbox ADD note text DEFAULT 'new'")
+	o.deliverAndStop("a", 2)
+
+	expectContains(t, o.waitCheckReports("table-archive", true).Fix, "ADD COLUMN IF NOT EXISTS note text")
+	o.expectPrune(pruned{Deleted: 2, Archived: 2})
+
+	o.exec("ALTER TABLE outbox_archive DROP payload")
+	o.startStreaming()
+	o.insert("b", 1)
+	o.deliverAll()
+
+	expectError(t, o.run("prune", "--retention", "1ms"), exitOperator, "no column payload", "ADD COLUMN")
+	expectContains(t, o.expectBare("status"), "no column payload")
+
+	o.exec(o.waitCheckReports("table-archive", true).Fix)
+	o.expectPrune(pruned{Deleted: 1, Archived: 1})
+	o.expectValue("3 1", "SELECT count(*) || ' ' || count(note) FROM outbox_archive")
+}
+
+func TestUnsuitableArchiveIsRefused(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
 
 	o := newOutbox(t, testenv.SharedNATS(t))
 	o.sibling(inTable("refunds"), definedWith("--state-schema", "team"))
+	o.exec(`CREATE TABLE "History" (LIKE outbox)`, "CREATE TABLE customers (id int)")
 
 	for _, archive := range []string{"outbox", "public.refunds"} {
-		for _, command := range [][]string{{"prune"}, {"prune", "--dry-run"}, {"start", "--http", "off"}} {
-			p := o.run(append(command, "--retention", "1h", "--archive-to", archive)...)
-			expectError(t, p, exitUsage, "an event again", "--archive-to")
-		}
+		expectError(t, o.run("setup", "--update", "--archive-to", archive), exitUsage, "an event again", "--archive-to")
 	}
+
+	expectError(t, o.run("setup", "--update", "--archive-to", "History"), exitUsage, "only in case", `"History"`)
+	expectError(t, o.run("setup", "--update", "--archive-to", "customers"), exitOperator, "no column event_id", "ADD COLUMN")
+	expectError(t, o.run("setup", "--update", "--archive-to", "audit.history"), exitOperator, "create archive", "CREATE SCHEMA")
 }
 
 func TestForeignKeysAreNamedBeforePruning(t *testing.T) {

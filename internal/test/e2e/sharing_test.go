@@ -131,7 +131,8 @@ func TestSecondOutboxLeavesTheFirstAlone(t *testing.T) {
 	f.stop()
 
 	// The publication includes the archive too, but no outbox has that as its table.
-	first.expectPrune(pruned{Deleted: 7, Archived: 7}, "--archive-to", "history")
+	first.update("--archive-to", "history")
+	first.expectPrune(pruned{Deleted: 7, Archived: 7})
 }
 
 func TestSetupRefusesAConflictWithAnotherOutbox(t *testing.T) {
@@ -222,7 +223,7 @@ func TestTeamsWithSeparateRolesCannotShareATable(t *testing.T) {
 	expectError(t, intruder.run("setup"), exitOperator, "may belong to an outbox in schema state_a", "GRANT USAGE")
 
 	second := admin.sibling(as("b"), inTable("b.payments"))
-	expectError(t, second.run("prune", "--retention", "1h", "--archive-to", "a.orders"), exitUsage, "an event again", "--archive-to")
+	expectError(t, second.run("setup", "--update", "--archive-to", "a.orders"), exitUsage, "an event again", "--archive-to")
 
 	// Neither team owns the database, so a superuser has to say whose schema it trusts.
 	update := []string{"setup", "--update", "--format", "payload", "--state-schema", "state_a", "--slot", first.slot}
