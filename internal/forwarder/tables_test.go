@@ -89,7 +89,7 @@ func (t simTables) recoverRecent(context.Context) (recovered int64, err error) {
 }
 
 // audit closes the gap after an interruption. Any other gap waits for an operator.
-func (t simTables) audit(context.Context) (reconcile.AuditResult, error) {
+func (t simTables) audit(context.Context, ledger.Stream) (reconcile.AuditResult, error) {
 	result := reconcile.AuditResult{NextDelay: time.Hour}
 
 	err := t.process.postgresRequest(func() error {

@@ -39,10 +39,10 @@ func (b baseline) detectAndRecordDeletions(ctx context.Context) (isConclusive bo
 }
 
 // recentlyDelivered returns a sample of recently delivered rows to look for, or none if deletions are
-// already on record.
+// already certain.
 func (b baseline) recentlyDelivered(ctx context.Context) ([]ledger.DeliveredRow, error) {
 	// After a change of the event ID's type, no receipt may match a row.
-	if b.state.OthersDeleteRows || !b.hasSameRowIdentity() {
+	if b.state.AreDeletionsCertain || !b.hasSameRowIdentity() {
 		return nil, nil
 	}
 
@@ -70,6 +70,15 @@ func (b baseline) recordDeletionsWithoutSlot(ctx context.Context, delivered []le
 	}
 
 	return b.recordDeletions(ctx, delivered)
+}
+
+// dismissErasures must follow the search for deleted rows, wherever an incident depends on its result. The stream may be nil.
+func (b baseline) dismissErasures(ctx context.Context, stream ledger.Stream) error {
+	if stream == nil {
+		return nil
+	}
+
+	return b.ledger.Deletions.DismissErased(ctx, stream)
 }
 
 // LogUnnamedLoss logs that events may be lost whose IDs are unknown, because neither a slot nor a row

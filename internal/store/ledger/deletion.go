@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -19,6 +20,7 @@ import (
 //
 // The caller takes a sample with [Deletions.RecentlyDelivered], looks the rows up with [Absent], and
 // passes the result to [Deletions.Record]. That sets a flag which outlasts the receipts.
+// [Deletions.DismissErased] withdraws the flag if the rows turn out to belong to erased events.
 type Deletions struct{ store }
 
 // deletionWindow is how long after its delivery a row is expected to exist, unless prune deletes it.
@@ -35,7 +37,7 @@ const sampledReceiptsSQL = `
 		FROM {schema}.outbox_receipt
 		WHERE source = $1 AND id > $2 AND state = 'stored' AND events > 0 AND NOT pruned
 	)
-	SELECT id, ` + statedb.EventColumnsSQL + `,
+	SELECT id, ` + statedb.EventColumnsSQL + `, first_seq, last_seq, coalesce(last_message_at, stored_at),
 	       coalesce((SELECT deletions_lsn FROM {schema}.outbox_source WHERE source = $1), '0/0')::text
 	FROM {schema}.outbox_receipt
 	WHERE source = $1 AND id > $2
@@ -45,15 +47,24 @@ const sampledReceiptsSQL = `
 type DeliveredRow struct {
 	EventID   string
 	receiptID int64
+	message   deliveredMessage
 }
 
 // RecentlyDelivered returns a sample of the rows that were delivered within the last hour, and that no prune
-// has touched. Up to 5,000 rows are returned in full. A row may not be visible yet.
+// has touched. Up to 5,000 rows are returned in full. A row may not be visible yet. Rows whose deletion is on
+// record are left out.
 func (d Deletions) RecentlyDelivered(ctx context.Context) ([]DeliveredRow, error) {
 	type sampled struct {
 		ID int64
 		statedb.EventColumns
-		AfterLSN pglogrepl.LSN
+		FirstSeq, LastSeq uint64
+		MessageAt         time.Time
+		AfterLSN          pglogrepl.LSN
+	}
+
+	known, err := d.readDeletedRows(ctx)
+	if err != nil {
+		return nil, err
 	}
 
 	afterID, err := d.ledger().Log.IDBefore(ctx, deletionWindow)
@@ -74,12 +85,17 @@ func (d Deletions) RecentlyDelivered(ctx context.Context) ([]DeliveredRow, error
 			return nil, err
 		}
 
-		for _, event := range events {
+		for i, event := range events {
+			if _, isKnown := known[event.ID]; isKnown {
+				continue
+			}
+
 			// The absence of a row proves nothing up to the LSN of [Deletions.IgnoreUpTo]. Nor does
 			// it for a copy: prune may delete a row on the strength of last month's receipt, just
 			// after its replay.
 			if event.Position.CommitLSN > r.AfterLSN && !wire.IsRequestedCopy(event.Republished) {
-				rows = append(rows, DeliveredRow{EventID: event.ID, receiptID: r.ID})
+				message := deliveredMessage{FirstSeq: r.FirstSeq, LastSeq: r.LastSeq, StoredAt: r.MessageAt}
+				rows = append(rows, DeliveredRow{EventID: event.ID, receiptID: r.ID, message: message.narrowedTo(i, len(events))})
 			}
 		}
 	}
@@ -102,12 +118,8 @@ func Absent(ctx context.Context, findRows RowFinder, rows []DeliveredRow) ([]Del
 	return slices.DeleteFunc(slices.Clone(rows), func(row DeliveredRow) bool { return hasRow[row.EventID] }), nil
 }
 
-// recordDeletionSQL reads the receipts again, because prune may have deleted the rows since they were sampled.
-const recordDeletionSQL = `
-	UPDATE {schema}.outbox_source
-	SET others_delete_rows = true
-	WHERE source = $1
-	  AND EXISTS (SELECT FROM {schema}.outbox_receipt WHERE source = $1 AND id = ANY ($2::bigint[]) AND NOT pruned)`
+// unprunedSQL reads the receipts again, because prune may have deleted the rows since they were sampled.
+const unprunedSQL = `SELECT ARRAY(SELECT id FROM {schema}.outbox_receipt WHERE source = $1 AND id = ANY ($2::bigint[]) AND NOT pruned)`
 
 // Record sets [SourceState.OthersDeleteRows], unless prune may have deleted all the absent rows. The
 // transactions that inserted the rows must have ended, or the rows might merely be invisible.
@@ -117,7 +129,32 @@ func (d Deletions) Record(ctx context.Context, absent []DeliveredRow) error {
 		receiptIDs[i] = row.receiptID
 	}
 
-	return d.db.Exec(ctx, "record that rows are deleted", recordDeletionSQL, d.source, slices.Compact(receiptIDs))
+	var unpruned []int64
+	if err := d.db.QueryRow(ctx, unprunedSQL, statedb.BinaryMode, d.source, slices.Compact(receiptIDs)).Scan(&unpruned); err != nil {
+		return fmt.Errorf("read receipts: %w", err)
+	}
+
+	if len(unpruned) == 0 {
+		return nil
+	}
+
+	return d.updateDeletedRows(ctx, func(_ Ledger, rows deletedRows) (deletedRows, error) {
+		if rows == nil {
+			return nil, nil
+		}
+
+		for _, row := range absent {
+			if _, isKnown := rows[row.EventID]; !isKnown && slices.Contains(unpruned, row.receiptID) {
+				rows[row.EventID] = deletedRow{Message: row.message, FoundAt: time.Now()}
+			}
+		}
+
+		if len(rows.unexplained()) > maxErasures {
+			return nil, nil
+		}
+
+		return rows, nil
+	})
 }
 
 const (
@@ -130,7 +167,7 @@ const (
 
 	forgetDeletionsSQL = `
 		UPDATE {schema}.outbox_source
-		SET others_delete_rows = false, deletions_lsn = $2::text::pg_lsn
+		SET others_delete_rows = false, deleted_rows = '{}', deletions_lsn = $2::text::pg_lsn
 		WHERE source = $1`
 
 	ignoreDeletionsSQL = `UPDATE {schema}.outbox_source SET deletions_lsn = $2::text::pg_lsn WHERE source = $1`

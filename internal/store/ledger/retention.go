@@ -10,6 +10,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // MayBeAbsent reports whether the stream is not expected to have a message for the event, because the event was
@@ -97,29 +98,42 @@ const purgedSQL = `
 // would have kept them. Their absence is no damage, because a purge is an operator's decision, but the verify command
 // reports them.
 func (e EventSets) Purged(c Continuity) eventid.Query {
+	kept, isKnown := keptByLimits(c.Stream)
+	if !isKnown {
+		return eventid.None
+	}
+
+	cutoff := pg.QuoteLiteral(kept.after.UTC().Format(time.RFC3339Nano))
+
+	return e.db.EventIDs(fmt.Sprintf(purgedSQL, kept.fromSequence, c.Stream.FirstSequence, c.LastIntact.Number, cutoff))
+}
+
+// keptMessages are those that the limits of a stream keep: from a sequence on, if their receipt has ended after a time.
+type keptMessages struct {
+	fromSequence uint64
+	after        time.Time
+}
+
+// keptByLimits returns false if the stream may have removed any of its messages automatically.
+func keptByLimits(status sink.StreamStatus) (kept keptMessages, isKnown bool) {
 	// A receipt has only the time of its last message, which follows the first by about a second.
 	const receiptSpan = 2 * time.Second
 
-	status := c.Stream
 	evicts := status.Discard == "old"
 
 	// The sizes of the removed messages are unknown, so a stream that is half full may have had to remove any.
 	isFull := status.MaxBytes > 0 && int64(status.Bytes) >= status.MaxBytes/2
 	if !status.RemovesOnlyOldest() || evicts && isFull {
-		return eventid.None
+		return keptMessages{}, false
 	}
 
-	var firstKept int64
 	if evicts && status.MaxMsgs > 0 {
-		firstKept = max(0, int64(status.LastSequence)-status.MaxMsgs+1)
+		kept.fromSequence = uint64(max(0, int64(status.LastSequence)-status.MaxMsgs+1))
 	}
 
-	var expiredAt time.Time
 	if status.MaxAge > 0 {
-		expiredAt = status.ServerTime.Add(receiptSpan - status.MaxAge)
+		kept.after = status.ServerTime.Add(receiptSpan - status.MaxAge)
 	}
 
-	cutoff := pg.QuoteLiteral(expiredAt.UTC().Format(time.RFC3339Nano))
-
-	return e.db.EventIDs(fmt.Sprintf(purgedSQL, firstKept, status.FirstSequence, c.LastIntact.Number, cutoff))
+	return kept, true
 }

@@ -46,6 +46,9 @@ type SourceState struct {
 	// delivery. A row that the slot misses may then vanish without a trace.
 	OthersDeleteRows bool
 
+	// AreDeletionsCertain means that OthersDeleteRows is not due to a few rows that may belong to erased events.
+	AreDeletionsCertain bool
+
 	// AuditCursor is where the next audit begins, or nil if it has to check the whole table.
 	AuditCursor *AuditCursor
 
@@ -61,7 +64,8 @@ func (s SourceState) Identifies(current outboxtable.Fingerprint) bool {
 
 const sourceStateSQL = `
 	SELECT phase, leader, system_id, coalesce(table_class::oid, 0), table_oid, database_oid <> ` + databaseOIDSQL + `,
-	       publication, timeline, row_identity, interruption, others_delete_rows, audit_cursor, audit_revision,
+	       publication, timeline, row_identity, interruption, others_delete_rows, deleted_rows IS NULL,
+	       audit_cursor, audit_revision,
 	       (SELECT coalesce(sum(events), 0) FROM {schema}.outbox_gap WHERE source = $1)
 	FROM {schema}.outbox_source
 	WHERE source = $1`
@@ -73,7 +77,7 @@ func (s Source) State(ctx context.Context) (SourceState, error) {
 	err := s.db.QueryRow(ctx, sourceStateSQL, s.source).Scan(
 		&state.Stage, &state.Leader, &state.Table.SystemID, &state.Table.OID, &state.Table.OriginalOID, &state.Table.IsInOtherDatabase,
 		&state.Publication, &state.Timeline, &state.RowIdentity, &state.Interruption, &state.OthersDeleteRows,
-		&state.AuditCursor, &state.AuditRevision, &state.GapEvents)
+		&state.AreDeletionsCertain, &state.AuditCursor, &state.AuditRevision, &state.GapEvents)
 	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
 		return SourceState{Stage: StageNew}, fmt.Errorf("read state of source %q: %w", s.source, err)
 	}

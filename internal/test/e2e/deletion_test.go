@@ -4,6 +4,8 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/nats-io/nats.go/jetstream"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -279,4 +281,56 @@ func TestRestoredStreamMakesNoDeletionOfPrunedRows(t *testing.T) {
 	o.dropSlot()
 	o.succeed("recover")
 	o.expectValue("false", "SELECT others_delete_rows::text FROM outbox_cdc.outbox_source")
+}
+
+// Each case deletes the row of the oldest event, and removes its message in another way.
+func TestOnlyAnErasureExcusesADeletedRow(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	for name, test := range map[string]struct {
+		removeMessage func(*outbox)
+		verdict       string
+		exitCode      int
+	}{
+		"erased": {func(o *outbox) { o.purge(jetstream.WithPurgeSequence(2)) }, "delivering", exitOK},
+		"kept":   {func(*outbox) {}, "incident", exitOperator},
+		"limit of the stream": {func(o *outbox) {
+			o.updateStream(func(cfg *jetstream.StreamConfig) {
+				cfg.Discard = jetstream.DiscardOld
+				cfg.MaxMsgs = 2
+			})
+		}, "incident", exitOperator},
+		"consumed": {func(o *outbox) {
+			o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Retention = jetstream.InterestPolicy })
+			o.purge()
+		}, "incident", exitOperator},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			f := o.startStreaming()
+			o.insert("a", 3)
+			o.deliverAll()
+
+			// The deletion is noticed before the message is removed.
+			o.exec("DELETE FROM outbox WHERE id = 1")
+			o.deliverAll()
+			o.expectValue("true", "SELECT others_delete_rows::text FROM outbox_cdc.outbox_source")
+			f.stop()
+
+			test.removeMessage(o)
+			o.dropSlot()
+			o.startStreaming()
+			o.run("wait").WaitExit(test.exitCode, testenv.Timeout)
+			o.waitVerdict(test.verdict, test.exitCode)
+
+			if test.exitCode == exitOK {
+				o.recreateStream(shortWindow)
+				o.succeed("recover")
+				o.deliverAll()
+			}
+		})
+	}
 }
