@@ -1,22 +1,34 @@
 package cli
 
 import (
+	"cmp"
 	"context"
+	"io"
+	"os"
 	"strconv"
 	"strings"
 
+	"github.com/schollz/progressbar/v3"
+	"golang.org/x/term"
+
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/show"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/internal/store/republish"
+	"github.com/outbox-cdc/outbox-cdc/internal/wire"
 )
 
 const defaultShowLimit = 20
 
-const showDescription = `Prints the newest matching events without their payloads, oldest first. The state of an event is
-waiting, delivered, missing, dead-letter, held, lost, orphaned or skipped. If the row of an event has
-been pruned, you can find the event only by its ID.
+const showDescription = `Prints the newest matching events without their payloads, oldest first, each with all its known
+messages. The state of an event is waiting, delivered, missing, dead-letter, held, lost, orphaned or
+skipped.
 
-"acknowledged" does not mean that the consumer's handler succeeded. A consumer also acknowledges an
-event that it has set aside, as package inbox does in the table inbox_dead_letter.
+If the row of an event has been deleted, you can find the event only by its ID. If its receipt is gone
+too, show searches the stream, beginning with the newest message, for at most 30 seconds.
+
+"acknowledged" does not mean that the consumer's handler succeeded, because a consumer also acknowledges
+an event that it has set aside. If the consumer uses package inbox in the same database, and you may read
+its table inbox_dead_letter, show prints the consumer's dead letter instead.
 
 show exits with 3 if nothing matches. If it cannot read the stream, it prints what PostgreSQL knows.
 It then exits with 1 if NATS is unreachable, and with 3 if the stream is missing.`
@@ -34,7 +46,7 @@ func newShowCommand() command {
 		name:        "show",
 		summary:     "show where an event is, and which consumers have acknowledged it",
 		description: showDescription,
-		synopsis:    "(--event-id ID... | --aggregate TYPE/ID)",
+		synopsis:    "(EVENT-ID... | TYPE/ID)",
 		acceptsIDs:  true,
 		acceptsJSON: true,
 		run:         c.run,
@@ -43,8 +55,8 @@ func newShowCommand() command {
 		natsRetryTimeout: noNATSRetry,
 
 		examples: []example{
-			{"Find the events of one order", "show --aggregate order/42"},
-			{"Find one event", "show --event-id 0b7e4f0a-6c1d-4e52-9a37-5d2f8c1b9e64"},
+			{"Find the events of one order", "show order/42"},
+			{"Find one event", "show 0b7e4f0a-6c1d-4e52-9a37-5d2f8c1b9e64"},
 		},
 	}
 }
@@ -52,10 +64,13 @@ func newShowCommand() command {
 func (c *showCommand) run(ctx context.Context, inv *invocation) error {
 	selection := c.events.selection(inv)
 	if byID := len(selection.EventIDs) > 0; byID == (selection.AggregateType != "") {
-		return fault.NewUsage("show requires either --event-id or --aggregate", "outbox-cdc show --help")
+		return fault.NewUsage("show requires either event IDs or one aggregate, such as order/42", "outbox-cdc show --help")
 	}
 
-	events, showErr := inv.app.Show(ctx, show.Options{Selection: selection, Limit: c.limit})
+	bar := newSearchBar(inv.out.stderr)
+	events, showErr := inv.app.Show(ctx, show.Options{Selection: selection, Limit: c.limit, OnProgress: bar.update})
+	bar.clear()
+
 	if len(events) == 0 {
 		return showErr
 	}
@@ -90,8 +105,8 @@ func formatEvent(event *show.Event) string {
 	fields.addKnown("occurred at", event.OccurredAt)
 	fields.addKnown("subject", event.Subject)
 
-	if event.StoredAt != nil {
-		fields.addf("stored", "%s, sequence %s", formatTime(*event.StoredAt), textOr(event.Sequence, "unknown"))
+	for _, message := range event.Messages {
+		fields.add("stored", formatMessage(message))
 	}
 
 	if event.AcceptedAt != nil {
@@ -99,7 +114,7 @@ func formatEvent(event *show.Event) string {
 	}
 
 	for _, consumer := range event.Consumers {
-		fields.addf("consumer", "%s: %s", consumer.Name, formatAcknowledged(consumer.Acknowledged))
+		fields.addf("consumer", "%s: %s", consumer.Name, formatConsumer(consumer))
 	}
 
 	if event.Hint != "" {
@@ -109,13 +124,74 @@ func formatEvent(event *show.Event) string {
 	return printable(event.EventID) + ": " + string(event.State) + "\n" + fields.String()
 }
 
-func formatAcknowledged(acknowledged *bool) string {
-	switch {
-	case acknowledged == nil:
+// republishedBy explains the reasons for which an event is published from its row.
+var republishedBy = map[string]string{
+	wire.ReasonRecover:             "recovered from the table",
+	wire.ReasonBackfill:            "published by a backfill",
+	string(republish.ReasonRepair): "published again to repair the stream",
+	string(republish.ReasonReplay): "published again by a replay",
+	string(republish.ReasonRetry):  "published by a retry, after it was a dead letter or held",
+}
+
+func formatMessage(message show.Message) string {
+	text := formatTime(message.StoredAt) + ", sequence " + textOr(message.Sequence, "unknown")
+
+	if reason := message.Republished; reason != nil {
+		text += ", " + cmp.Or(republishedBy[*reason], *reason)
+	}
+
+	if message.IsRemoved {
+		text += " (no longer in the stream)"
+	}
+
+	return text
+}
+
+func formatConsumer(consumer show.Consumer) string {
+	switch deadLetter := consumer.DeadLetter; {
+	case deadLetter != nil:
+		return "consumer's dead letter in " + deadLetter.Table + ": " + deadLetter.Reason
+	case consumer.Acknowledged == nil:
 		return "unknown"
-	case *acknowledged:
-		return "acknowledged"
+	case *consumer.Acknowledged:
+		return "acknowledged (the consumer may have set the event aside)"
 	default:
 		return "not acknowledged"
+	}
+}
+
+// searchBar shows the progress of a search of the stream. It prints nothing unless its output is a terminal.
+type searchBar struct {
+	terminal *os.File
+	bar      *progressbar.ProgressBar
+}
+
+func newSearchBar(output io.Writer) *searchBar {
+	if file, ok := output.(*os.File); ok && term.IsTerminal(int(file.Fd())) {
+		return &searchBar{terminal: file}
+	}
+
+	return &searchBar{}
+}
+
+func (b *searchBar) update(done, total uint64) {
+	if b.terminal == nil {
+		return
+	}
+
+	if b.bar == nil {
+		b.bar = progressbar.NewOptions64(int64(total),
+			progressbar.OptionSetWriter(b.terminal),
+			progressbar.OptionSetDescription("searching the stream"),
+			progressbar.OptionSetPredictTime(false),
+			progressbar.OptionSetRenderBlankState(true))
+	}
+
+	_ = b.bar.Set64(int64(done)) // The search goes on without the bar.
+}
+
+func (b *searchBar) clear() {
+	if b.bar != nil {
+		_ = b.bar.Clear() // Printing the result reports a broken terminal.
 	}
 }

@@ -2,6 +2,7 @@ package show
 
 import (
 	"cmp"
+	"slices"
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
@@ -67,6 +68,9 @@ type Event struct {
 	Position *string    `json:"position"`
 	StoredAt *time.Time `json:"stored_at"`
 
+	// Messages are all known messages of the event, oldest first. The fields above describe the newest one.
+	Messages []Message `json:"messages"`
+
 	// AcceptedBy is the role that has given up the event or closed its incident, and AcceptedAt is when.
 	AcceptedBy *string    `json:"accepted_by"`
 	AcceptedAt *time.Time `json:"accepted_at"`
@@ -84,16 +88,42 @@ type Event struct {
 	mayBePublished bool
 }
 
+// Message is one message of an event.
+type Message struct {
+	// Sequence is nil if the message cannot be read, and its receipt gives only a range.
+	Sequence *uint64   `json:"sequence"`
+	StoredAt time.Time `json:"stored_at"`
+
+	// Republished is why the event was published from its row, such as "replay". It is nil if the slot has delivered the event.
+	Republished *string `json:"republished"`
+
+	// IsRemoved means that the stream no longer has the message.
+	IsRemoved bool `json:"removed"`
+}
+
 // Consumer says whether a consumer has acknowledged an event.
 type Consumer struct {
 	Name string `json:"name"`
 
 	// Acknowledged is nil if that cannot be told.
 	Acknowledged *bool `json:"acknowledged"`
+
+	// DeadLetter is nil unless the consumer is known to have set the event aside.
+	DeadLetter *deadletter.OfConsumer `json:"dead_letter"`
 }
 
 func (e *Event) hasRow() bool {
 	return e.xid != 0
+}
+
+func (e *Event) origin() ledger.Origin {
+	origin := ledger.Origin{EventID: e.EventID, XID: e.xid}
+
+	if e.OccurredAt != nil {
+		origin.OccurredAt, _ = time.Parse(time.RFC3339, *e.OccurredAt) // The time only speeds up the search.
+	}
+
+	return origin
 }
 
 func (e *Event) set(state State, reason, hint string) {
@@ -142,7 +172,7 @@ func (e *Event) addDeadLetter(record deadletter.Record) {
 	e.Position = &record.Position
 }
 
-func (e *Event) addConsumers(consumers []stream.Consumer) {
+func (e *Event) addConsumers(consumers []stream.Consumer, deadLetters []deadletter.OfConsumer) {
 	e.Consumers = []Consumer{}
 
 	for _, consumer := range consumers {
@@ -164,6 +194,21 @@ func (e *Event) addConsumers(consumers []stream.Consumer) {
 		}
 
 		e.Consumers = append(e.Consumers, Consumer{Name: consumer.Name(), Acknowledged: acknowledged})
+	}
+
+	for _, deadLetter := range deadLetters {
+		if deadLetter.EventID != e.EventID {
+			continue
+		}
+
+		// The consumer may read a mirror of the stream, or may have been deleted.
+		i := slices.IndexFunc(e.Consumers, func(c Consumer) bool { return c.Name == deadLetter.Consumer })
+		if i < 0 {
+			i = len(e.Consumers)
+			e.Consumers = append(e.Consumers, Consumer{Name: deadLetter.Consumer})
+		}
+
+		e.Consumers[i].DeadLetter = &deadLetter
 	}
 }
 

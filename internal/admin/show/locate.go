@@ -24,33 +24,47 @@ const (
 // locateEvents finds out where the selected events are. An event starts in the replication slot. The leader then
 // publishes it and writes a receipt, or stores it as a dead letter.
 //
-// Reading the slot is expensive, so the receipts and the dead letters come first. An event can leave the slot
-// during the search, so they are read again after each look into the slot.
+// The places are searched from the cheapest to the most expensive: the receipts near each row, the dead letters,
+// the slot, and finally all receipts. An event can leave the slot during the search, so the new receipts and the
+// dead letters are read again after each look into the slot.
 func (s *search) locateEvents(ctx context.Context) (err error) {
 	s.records = ledger.EventRecords{}
 	s.deadLetters = map[string]deadletter.Record{}
 
-	var ids []string
+	var (
+		ids     []string
+		origins []ledger.Origin
+	)
 
 	// xids has the transaction that wrote the row of each event, or zero.
 	xids := map[string]uint64{}
 
 	for _, event := range s.events {
-		if event.State == undetermined {
-			ids = append(ids, event.EventID)
-			xids[event.EventID] = event.xid
+		if event.State != undetermined {
+			continue
+		}
+
+		ids = append(ids, event.EventID)
+		xids[event.EventID] = event.xid
+
+		if event.hasRow() {
+			origins = append(origins, event.origin())
 		}
 	}
 
-	if err := s.loadRecords(ctx, ids); err != nil {
+	if err := s.loadNearRecords(ctx, ids, origins); err != nil {
 		return err
 	}
 
 	// A receipt that predates its row is inconclusive. The row may have been updated since, but after
 	// TRUNCATE ... RESTART IDENTITY, the receipt for ID 7 is that of an earlier row 7.
-	ids = slices.DeleteFunc(ids, func(id string) bool { return s.isLocated(id) && !s.records[id].IsStoredBefore(xids[id]) })
+	ids = slices.DeleteFunc(ids, func(id string) bool {
+		record, _ := s.records.Current(id)
+
+		return s.isAccountedFor(id) && !record.IsStoredBefore(xids[id])
+	})
 	if len(ids) > 0 {
-		if err := s.searchSlotAndGap(ctx, ids, xids); err != nil {
+		if err := s.searchRemainingPlaces(ctx, ids, xids); err != nil {
 			return err
 		}
 	}
@@ -62,9 +76,32 @@ func (s *search) locateEvents(ctx context.Context) (err error) {
 	return err
 }
 
-// searchSlotAndGap is for the events without a conclusive receipt. They are either still in the slot, or in
-// the gap: the rows that the slot has passed without delivering them.
-func (s *search) searchSlotAndGap(ctx context.Context, ids []string, xids map[string]uint64) error {
+// loadNearRecords reads the receipts that are likely to name the rows, and the dead letters of all events.
+func (s *search) loadNearRecords(ctx context.Context, ids []string, origins []ledger.Origin) error {
+	head, err := s.ledger.Log.Head(ctx)
+	if err != nil {
+		return err
+	}
+
+	s.lastSearchedReceipt = head.ID
+
+	if err := s.ledger.Search.FindNear(ctx, s.records, origins); err != nil {
+		return err
+	}
+
+	return s.loadDeadLetters(ctx, ids)
+}
+
+// isAccountedFor reports whether a scan of all receipts would add nothing to the state of an event.
+func (s *search) isAccountedFor(id string) bool {
+	_, isDeadLetter := s.deadLetters[id]
+
+	return isDeadLetter || s.records.HasFirstDelivery(id)
+}
+
+// searchRemainingPlaces is for the events without a conclusive receipt near their rows. They are still in the
+// slot, or in another receipt, or in the gap: the rows that the slot has passed without delivering them.
+func (s *search) searchRemainingPlaces(ctx context.Context, ids []string, xids map[string]uint64) error {
 	// The slot also has the events whose rows were deleted at once.
 	timeout := rowlessPeekTimeout
 	if slices.ContainsFunc(ids, func(id string) bool { return xids[id] != 0 }) {
@@ -74,19 +111,30 @@ func (s *search) searchSlotAndGap(ctx context.Context, ids []string, xids map[st
 	s.inSlot = s.peekSlot(ctx, ids, timeout)
 
 	// If the slot has the event, any receipt found so far belongs to an earlier row.
-	maps.DeleteFunc(s.records, func(id string, _ ledger.EventRecord) bool { return s.inSlot[id] })
-	ids = slices.DeleteFunc(ids, func(id string) bool { return s.inSlot[id] })
+	maps.DeleteFunc(s.records, func(id string, _ []ledger.EventRecord) bool { return s.inSlot[id] })
 
-	err := s.loadRecords(ctx, ids)
+	// The slot keeps an event until its delivery has been confirmed, so an event without a row may have a receipt too.
+	ids = slices.DeleteFunc(ids, func(id string) bool { return s.inSlot[id] && xids[id] != 0 })
+
+	err := s.loadNewRecords(ctx, ids)
 	if err != nil {
 		return err
+	}
+
+	if err := s.ledger.Search.Find(ctx, s.records, slices.DeleteFunc(slices.Clone(ids), s.isAccountedFor), 0); err != nil {
+		return err
+	}
+
+	ids = slices.DeleteFunc(ids, s.isLocated)
+	if len(ids) == 0 {
+		return nil
 	}
 
 	if s.inGap, err = s.ledger.Events.Among(ctx, ids, s.ledger.Events.Gap()); err != nil {
 		return err
 	}
 
-	isUnexplained := func(id string) bool { return xids[id] != 0 && !s.isLocated(id) && !s.inGap[id] }
+	isUnexplained := func(id string) bool { return xids[id] != 0 && !s.inGap[id] }
 	if !s.wasSlotSearched() || !slices.ContainsFunc(ids, isUnexplained) {
 		return nil
 	}
@@ -102,11 +150,11 @@ func (s *search) searchAfterFlush(ctx context.Context, ids []string) error {
 
 	s.inSlot = s.peekSlot(ctx, ids, peekTimeout)
 
-	return s.loadRecords(ctx, ids)
+	return s.loadNewRecords(ctx, ids)
 }
 
-// loadRecords adds to s.records from the receipts that have not been searched yet, and then to s.deadLetters.
-func (s *search) loadRecords(ctx context.Context, ids []string) error {
+// loadNewRecords adds to s.records from the receipts that were written during the search, and then to s.deadLetters.
+func (s *search) loadNewRecords(ctx context.Context, ids []string) error {
 	head, err := s.ledger.Log.Head(ctx)
 	if err != nil {
 		return err
@@ -132,7 +180,7 @@ func (s *search) isLocated(id string) bool {
 // record returns what the receipts say about an event. It ignores a lost or orphaned event if the table has a
 // row with that ID: after a failover has orphaned event 41, a sequence may issue 41 again.
 func (s *search) record(id string) (ledger.EventRecord, bool) {
-	m, isRecorded := s.records[id]
+	m, isRecorded := s.records.Current(id)
 	hasRow := slices.ContainsFunc(s.events, func(e *Event) bool { return e.EventID == id && e.hasRow() })
 	isIncident := m.State == ledger.Lost || m.State == ledger.Orphaned
 	isAnotherEvent := isIncident && hasRow

@@ -3,6 +3,7 @@ package show
 import (
 	"context"
 	"errors"
+	"slices"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/store/eventid"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
@@ -60,4 +61,38 @@ func (s *search) addMessage(ctx context.Context, e *Event, message *stream.Messa
 	e.addAttributes(attributes)
 
 	return err
+}
+
+// listMessages sets the messages of an event from its receipts.
+func (s *search) listMessages(ctx context.Context, e *Event) error {
+	for _, record := range s.records.Deliveries(e.EventID) {
+		message := Message{StoredAt: record.StoredAt, Republished: optional(record.Republished)}
+		if record.HasExactSequence {
+			message.Sequence = &record.Sequence
+		}
+
+		if s.hasStream {
+			found, err := s.findMessage(ctx, record)
+			if err != nil {
+				return err
+			}
+
+			message.IsRemoved = found == nil
+			if found != nil {
+				message = messageOf(found)
+			}
+		}
+
+		// Two receipts lead to the same message if the stream has deduplicated the second delivery.
+		isListed := slices.ContainsFunc(e.Messages, func(m Message) bool { return m.StoredAt.Equal(message.StoredAt) })
+		if !isListed {
+			e.Messages = append(e.Messages, message)
+		}
+	}
+
+	return nil
+}
+
+func messageOf(info *stream.MessageInfo) Message {
+	return Message{Sequence: &info.Sequence, StoredAt: info.StoredAt, Republished: optional(info.Republished)}
 }

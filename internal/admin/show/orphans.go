@@ -100,6 +100,8 @@ func (s *search) readOrphans(ctx context.Context, group []ledger.EventRecord) ([
 		}
 
 		if event := byPosition[message.Position]; event != nil {
+			event.Messages = append(event.Messages, messageOf(message))
+
 			if err := s.addMessage(ctx, event, message); err != nil {
 				return err
 			}

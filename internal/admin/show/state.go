@@ -16,15 +16,11 @@ func (s *search) setState(ctx context.Context, e *Event) error {
 	record, isRecorded := s.record(e.EventID)
 	deadLetter, isDeadLetter := s.deadLetters[e.EventID]
 
-	hasPosition := isRecorded && record.Position != (decode.Position{})
-	if hasPosition && e.State == undetermined {
+	if isRecorded && record.Position != (decode.Position{}) {
 		e.Position = new(record.Position.String())
 	}
 
 	switch {
-	case e.State != undetermined:
-		// addOrphans has set the state already.
-
 	case isDeadLetter && deadLetter.IsHeld():
 		e.addDeadLetter(deadLetter)
 		e.set(Held, deadLetter.Reason, rules.DeadLetterHint(s.outbox, deadLetter))

@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"cmp"
 	"context"
 	"slices"
 
@@ -9,27 +10,79 @@ import (
 )
 
 // Search finds what the receipts say about single events. The ledger has no index of event IDs, so
-// a search scans the receipts.
+// a search scans receipts: either all of them, or those that were written soon after the event's row.
 type Search struct{ store }
 
-// EventRecords has the record that gives the current state of each event, by event ID.
-type EventRecords map[string]EventRecord
+// EventRecords has the records of each event by event ID, in the order of their receipts.
+type EventRecords map[string][]EventRecord
 
-// Find updates found with what the receipts say about the events. It reads only the receipts after afterID, so
-// that a caller can catch up with new ones without scanning the others again.
+// Current returns the record that gives the current state of an event. The result is false if there is none.
+func (f EventRecords) Current(eventID string) (current EventRecord, ok bool) {
+	for _, record := range f[eventID] {
+		if record.supersedes(current) {
+			current = record
+		}
+	}
+
+	return current, len(f[eventID]) > 0
+}
+
+// Deliveries returns one record for each time that an event was published, oldest first.
+func (f EventRecords) Deliveries(eventID string) []EventRecord {
+	var deliveries []EventRecord
+
+	for _, record := range f[eventID] {
+		// The slot delivers a row only once, so any earlier delivery was that of another row with the same ID.
+		if record.isFromSlot() {
+			deliveries = nil
+		}
+
+		if record.State == Stored {
+			deliveries = append(deliveries, record)
+		}
+	}
+
+	return deliveries
+}
+
+// HasFirstDelivery reports whether the records include the delivery of an event by the slot.
+func (f EventRecords) HasFirstDelivery(eventID string) bool {
+	return slices.ContainsFunc(f[eventID], EventRecord.isFromSlot)
+}
+
+func (m EventRecord) isFromSlot() bool {
+	return m.State == Stored && m.Republished == ""
+}
+
+// add inserts a record in order. It replaces the records that an earlier search has taken from the same receipt.
+func (f EventRecords) add(record EventRecord) {
+	records := slices.DeleteFunc(f[record.ID], func(other EventRecord) bool {
+		return other.receiptID == record.receiptID && other.Position == record.Position
+	})
+
+	records = append(records, record)
+	slices.SortStableFunc(records, func(a, b EventRecord) int { return cmp.Compare(a.receiptID, b.receiptID) })
+	f[record.ID] = records
+}
+
+// Find adds to found what the receipts after afterID say about the events. With an afterID of zero, it
+// scans the whole ledger, which takes about a second for every four million events.
 func (s Search) Find(ctx context.Context, found EventRecords, eventIDs []string, afterID int64) error {
+	return s.find(ctx, found, eventIDs, `id > $3`, afterID)
+}
+
+// find adds the records from the receipts that match a filter, whose arguments begin at $3.
+func (s Search) find(ctx context.Context, found EventRecords, eventIDs []string, where filter, args ...any) error {
 	if len(eventIDs) == 0 {
 		return nil
 	}
 
-	return s.visitReceipts(ctx, `id > $3 AND `+namesAnyEvent, []any{eventIDs, afterID}, func(r foundReceipt, events []Event) error {
-		for i, id := range r.IDs {
-			if !slices.Contains(eventIDs, id) {
-				continue
-			}
+	args = append([]any{eventIDs}, args...)
 
-			if record := r.recordAt(i, events); record.supersedes(found[id]) {
-				found[id] = record
+	return s.visitReceipts(ctx, where+` AND `+namesAnyEvent, args, func(r foundReceipt, events []Event) error {
+		for i, id := range r.IDs {
+			if slices.Contains(eventIDs, id) {
+				found.add(r.recordAt(i, events))
 			}
 		}
 

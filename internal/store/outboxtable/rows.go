@@ -111,6 +111,27 @@ func (t Table) addExisting(ctx context.Context, conn *pg.Conn, eventIDs []string
 	return t.addExisting(ctx, conn, eventIDs[half:], existing)
 }
 
+// PossibleIDs returns those of the event IDs that the column could hold. A uuid cannot hold "abc", for example.
+// PostgreSQL accepts several spellings of a UUID, so the result has the one that is published.
+func (t Table) PossibleIDs(ctx context.Context, conn *pg.Conn, eventIDs []string) ([]string, error) {
+	var possible []string
+
+	for _, id := range eventIDs {
+		var canonical string
+
+		switch err := conn.QueryRow(ctx, t.SQL(`SELECT $1::text::{id_type}::text`), id).Scan(&canonical); {
+		case err == nil && t.HasUUIDs():
+			possible = append(possible, canonical)
+		case err == nil:
+			possible = append(possible, id)
+		case !IsInvalidValue(err):
+			return nil, fmt.Errorf("check an event ID of %s: %w", t.outbox.Table, err)
+		}
+	}
+
+	return possible, nil
+}
+
 // IsInvalidValue reports whether a statement has failed because text could not be cast to the type of a
 // column. That happens to recorded values after the type has changed. No row has such a value.
 func IsInvalidValue(err error) bool {

@@ -47,7 +47,7 @@ func BenchmarkHistory(b *testing.B) {
 			target{temporaryFiles, absolute, atMost, 0},
 			target{periodicBuffers, percentOf, atMost, 200},
 			target{idlePruneTime, absolute, atMost, 1000},
-			target{showTime, absolute, atMost, 3000},
+			target{showTime, absolute, atMost, 1000},
 			target{slotLossTime, absolute, atMost, 5},
 			target{peakMemory, absolute, atMost, 128})
 	}

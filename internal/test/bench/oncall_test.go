@@ -180,7 +180,8 @@ func BenchmarkResume(b *testing.B) {
 		target{resumeTime, absolute, atMost, 1000})
 }
 
-// slowestShow returns the milliseconds that show takes for the worst of several kinds of event.
+// slowestShow returns the milliseconds that show takes for the worst of several events that have a row.
+// It also prints the time for an unknown ID, for which all receipts are scanned.
 func (h *history) slowestShow() (millis float64) {
 	const idSQL = `SELECT event_id::text FROM outbox WHERE id >= (SELECT min(id) + $1::float8 * (max(id) - min(id)) FROM outbox) ORDER BY id LIMIT 1`
 
@@ -197,12 +198,16 @@ func (h *history) slowestShow() (millis float64) {
 		code := show.Wait(stepTimeout)
 		elapsed := time.Since(startedAt)
 
-		if isUnknown := strings.HasPrefix(question[1], "00000000-"); (code != 0) != isUnknown {
+		isUnknown := strings.HasPrefix(question[1], "00000000-")
+		if (code != 0) != isUnknown {
 			h.tb.Fatalf("show %s exits with %d: %s", question, code, show.Stderr())
 		}
 
 		fmt.Printf("%s: show %s: %s\n", h.name, question, elapsed.Round(time.Millisecond))
-		millis = max(millis, 1000*elapsed.Seconds())
+
+		if !isUnknown {
+			millis = max(millis, 1000*elapsed.Seconds())
+		}
 	}
 
 	h.db.exec(h.tb, "UPDATE outbox SET aggregate_id = id WHERE aggregate_type = 'order' AND aggregate_id = 'waiting'")

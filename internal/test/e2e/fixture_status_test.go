@@ -333,7 +333,11 @@ type shownEvent struct {
 	Hint        string
 	AcceptedBy  string `json:"accepted_by"`
 	AcceptedAt  string `json:"accepted_at"`
-	Consumers   []struct {
+	Messages    []struct {
+		Sequence    uint64
+		Republished string
+	}
+	Consumers []struct {
 		Name         string
 		Acknowledged *bool
 	}

@@ -1,12 +1,17 @@
 package e2e
 
 import (
+	"context"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"strings"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/nats-io/nats.go/jetstream"
 
+	"github.com/outbox-cdc/outbox-cdc/inbox"
 	"github.com/outbox-cdc/outbox-cdc/internal/devstack"
 	"github.com/outbox-cdc/outbox-cdc/internal/test/testenv"
 )
@@ -249,7 +254,7 @@ func TestMistakenEventIDGetsAWorkingHint(t *testing.T) {
 	o.startStreaming()
 	o.deliverAllButDeadLetters()
 
-	for _, args := range [][]string{{"show", "order/42"}, {"dead-letter", "show", "1"}, {"dead-letter", "discard", "1", "--yes"}} {
+	for _, args := range [][]string{{"dead-letter", "show", "1"}, {"dead-letter", "discard", "1", "--yes"}} {
 		if output := o.runHint(args...); !strings.Contains(output, id) {
 			t.Errorf("the hint of %s does not show %s: %s", args, id, output)
 		}
@@ -258,6 +263,102 @@ func TestMistakenEventIDGetsAWorkingHint(t *testing.T) {
 	o.exec("UPDATE outbox SET topic = NULL")
 	o.runHint("dead-letter", "retry", "1")
 	o.waitStored(1)
+}
+
+func TestShowNeedsNoFlag(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.deliverAndStop("42", 2)
+
+	o.expectStates([]string{"delivered", "delivered"}, "order/42")
+	o.expectStates([]string{"delivered"}, o.rows()[0])
+
+	const bothForms = "--aggregate TYPE/ID.*--event-id ID"
+
+	expectError(t, o.run("show", "order/43"), exitOperator, "no event of aggregate order/43$", bothForms)
+	expectError(t, o.run("show", "42"), exitOperator, `can have the ID "42"`, bothForms)
+	expectError(t, o.run("show", "00000000-0000-0000-0000-000000000000"), exitOperator, "stream "+o.stream, "--event-id ID")
+}
+
+func TestShowListsEveryMessageOfAnEvent(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.startStreaming()
+	o.insert("42", 1)
+	o.waitConfirmed()
+	id := o.rows()[0]
+
+	o.succeed("replay", id)
+	o.succeed("wait")
+
+	expectBothMessages := func() {
+		t.Helper()
+
+		got, _ := json.Marshal(o.expectStates([]string{"delivered"}, id)[0].Messages)
+		if want := `[{"Sequence":1,"Republished":""},{"Sequence":2,"Republished":"replay"}]`; string(got) != want {
+			t.Errorf("the messages are %s, want %s", got, want)
+		}
+	}
+
+	expectBothMessages()
+	o.expectOutput("sequence 2, published again by a replay", "show", id)
+
+	// Pruning leaves only the messages, and the receipts of newer events.
+	o.insert("other", 1)
+	o.succeed("wait")
+	o.exec("DELETE FROM outbox WHERE aggregate_id = '42'")
+	expectBothMessages()
+
+	o.exec("DELETE FROM outbox_cdc.outbox_receipt WHERE '" + id + "' = ANY (event_ids)")
+	expectBothMessages()
+}
+
+func TestShowPrintsAConsumersDeadLetter(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	for name, table := range map[string]string{
+		"uuid":   "CREATE TABLE outbox (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregate_type text, aggregate_id text, event_type text, payload jsonb)",
+		"serial": "CREATE TABLE outbox (event_id bigserial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text, payload jsonb)",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t), withTable(table))
+			o.succeed("migrate", "up", "--inbox")
+			o.startStreaming()
+
+			o.runInbox(inbox.Config{Name: "billing"}, func(_ context.Context, _ pgx.Tx, event inbox.Event) error {
+				if event.AggregateID == "bad" {
+					return inbox.Permanent(errors.New("no such customer"))
+				}
+
+				return nil
+			})
+
+			o.exec("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', 'bad', 'placed'), ('order', 'good', 'placed')")
+
+			for aggregate, want := range map[string]string{
+				"order/bad":  "billing: consumer's dead letter in public.inbox_dead_letter: no such customer",
+				"order/good": "billing: acknowledged (the consumer may have set the event aside)",
+			} {
+				testenv.Eventually(t, testenv.Timeout, func() error {
+					shown := o.run("show", aggregate)
+					shown.WaitExit(exitOK, testenv.Timeout)
+
+					if !strings.Contains(shown.Stdout(), want) {
+						return fmt.Errorf("show does not print %q: %s", want, shown.Stdout())
+					}
+
+					return nil
+				})
+			}
+		})
+	}
 }
 
 func TestShowWithoutNATSPrintsWhatPostgreSQLKnows(t *testing.T) {
