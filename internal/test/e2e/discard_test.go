@@ -54,7 +54,7 @@ func TestRetryOfADiscardedEventFails(t *testing.T) {
 
 	o.startStreaming()
 	expectError(t, retry, exitOperator, "discarded in the meantime", "replay")
-	o.expectStored(held)
+	expectIDs(t, o.publishedIDs(), []string{held})
 }
 
 func TestDiscardIsRefusedOnceTheRetryHasBegun(t *testing.T) {
@@ -92,7 +92,7 @@ func TestDiscardOutlastsAWaitingReplay(t *testing.T) {
 
 	o.startStreaming()
 	o.deliverAll()
-	o.expectStored(held)
+	expectIDs(t, o.publishedIDs(), []string{held})
 }
 
 func TestErasedDiscardIsNotSentAgainByTheSlot(t *testing.T) {
@@ -217,7 +217,7 @@ func TestDeletedDeadLetterStaysUntilItsRowIsGone(t *testing.T) {
 	})
 
 	o.deliverAll()
-	o.expectStored(held)
+	expectIDs(t, o.publishedIDs(), []string{held})
 	o.expectValue("0", "SELECT count(event)::text FROM "+deadLetterTable+" WHERE event_id = '"+poison+"'")
 }
 
@@ -241,7 +241,7 @@ func TestDiscardSparesANewTablesRowWithTheSameID(t *testing.T) {
 	o.succeed("dead-letter", "discard", "--all", "--yes")
 	o.succeed("recover")
 	o.deliverAll()
-	expectIDs(t, o.publishedIDs(), o.rows())
+	expectIDs(t, o.publishedIDs(), o.query("SELECT event_id::text FROM outbox"))
 }
 
 func TestAggregateTypeMayContainASlash(t *testing.T) {
