@@ -19,7 +19,7 @@ import (
 )
 
 // The files operations*_test.go are one test. A seed chooses a setup (operationssetup) and a sequence of
-// operations (operationstable, operationsnats). After each round, someone on call follows the hints
+// operations (operationstable, operationsnats, operationsdiscard). After each round, someone on call follows the hints
 // (operationsoncall), and the oracle compares what the producer has committed with what a consumer has received
 // (operationsoracle), and with what the stream still has (operationsstored).
 
@@ -96,8 +96,10 @@ func drawPlan(seed uint64) (outboxSetup, []round) {
 
 	// Consecutive seeds take these in turn, so that a few seeds cover them all.
 	loss := messageLosses[seed%uint64(len(messageLosses))]
+	rounds = slices.Insert(rounds, random.IntN(len(rounds)+1), round{loss})
 
-	return setup, slices.Insert(rounds, random.IntN(len(rounds)+1), round{loss})
+	// Every seed discards an event in its first half, so that later repairs and replays have to pass it.
+	return setup, slices.Insert(rounds, random.IntN(len(rounds)/2+1), round{discardOperation})
 }
 
 // site is what one seed runs: the servers, the outbox under test, and the bystanders.
@@ -129,6 +131,9 @@ type site struct {
 	addedSlots []string
 
 	history []string
+
+	// isSubjectUpdated means that the subject may no longer contain the event type.
+	isSubjectUpdated bool
 
 	// replacedTable is the name that the table had when it was replaced in this round, or "".
 	replacedTable string

@@ -17,12 +17,12 @@ import (
 // setUpNATS starts the servers, and returns their URLs.
 func (s *site) setUpNATS(setup outboxSetup) (url string) {
 	if setup.isReplicated {
-		s.nats, url = testenv.NATSCluster(s.t, "", 3, "")
+		s.nats, url = testenv.NATSCluster(s.t, "", 3, denyOneEventType)
 
 		return url
 	}
 
-	server := testenv.NATS(s.t)
+	server := testenv.NATS(s.t, denyOneEventType)
 	s.nats = map[string]*testenv.NATSServer{"n1": server}
 
 	return server.URL()

@@ -96,6 +96,10 @@ func (p *pipeline) correctPoison() {
 	p.parse(p.shell("outbox-cdc dead-letter list --json --slot "+p.slot), &listed)
 
 	for _, letter := range listed.DeadLetters {
+		if letter.EventID == "" {
+			p.discardOfFormerTable(letter.ID)
+		}
+
 		for _, entry := range p.entries() {
 			isBeyondRepair := entry.isPoison && entry.isRowDeleted
 
@@ -103,6 +107,17 @@ func (p *pipeline) correctPoison() {
 				p.try("outbox-cdc dead-letter discard --yes --event-id " + entry.id + " --slot " + p.slot)
 				entry.coveredBy = "a discard"
 			}
+		}
+	}
+}
+
+// discardOfFormerTable discards a dead letter whose serial ID has been given up together with its table.
+func (p *pipeline) discardOfFormerTable(number int) {
+	p.try(fmt.Sprintf("outbox-cdc dead-letter discard --yes --number %d --slot %s", number, p.slot))
+
+	for _, entry := range p.entries() {
+		if entry.isPoison && entry.isRowDeleted {
+			entry.coveredBy = "a discard"
 		}
 	}
 }

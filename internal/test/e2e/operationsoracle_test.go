@@ -105,6 +105,7 @@ func (p *pipeline) expectDelivered(entries []*journalEntry) {
 	}
 
 	p.expectStored(entries)
+	p.expectDiscardsFinal(arrivals, journal)
 
 	if p.setup.isStandard() {
 		p.expectOnce(arrivals, journal)

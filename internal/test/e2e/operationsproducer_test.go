@@ -46,6 +46,9 @@ type journalEntry struct {
 	// isPoison means that it was written too large to be published.
 	isPoison bool
 
+	// isDiscarded means that dead-letter discard has succeeded for it.
+	isDiscarded bool
+
 	// isRowDeleted means that the producer or a migration has deleted its row.
 	isRowDeleted bool
 
@@ -71,8 +74,10 @@ func (e *journalEntry) String() string { return fmt.Sprintf("%d (%s)", e.number,
 // hasNoRow reports whether the row is known to be gone, for a good reason.
 func (e *journalEntry) hasNoRow() bool { return e.isRowDeleted || e.isPruned }
 
-// aggregateID spreads the events over a few aggregates, so that some flow while one is held.
-func (e *journalEntry) aggregateID() string { return strconv.Itoa(e.number % 3) }
+// aggregates is how many aggregates the events are spread over, so that some flow while one is held.
+const aggregates = 3
+
+func (e *journalEntry) aggregateID() string { return strconv.Itoa(e.number % aggregates) }
 
 // steadyProducer writes to each outbox in turn, one transaction at a time, so that it knows the commit order.
 type steadyProducer struct {
@@ -143,7 +148,7 @@ func (p *steadyProducer) writeEach(ctx context.Context) (err error) {
 	}
 
 	for _, target := range p.pipelines {
-		entry, tx, err := target.beginEvent(ctx, p.conn, 0)
+		entry, tx, err := target.beginEvent(ctx, p.conn, "placed", 0)
 		if err == nil {
 			err = p.commitEvent(ctx, entry, tx)
 		}
@@ -193,11 +198,11 @@ func (p *steadyProducer) disconnect() {
 }
 
 // beginEvent inserts an event with some padding, and leaves its transaction open. It requires the producer's lock.
-func (p *pipeline) beginEvent(ctx context.Context, conn *pgx.Conn, paddingBytes int) (*journalEntry, pgx.Tx, error) {
+func (p *pipeline) beginEvent(ctx context.Context, conn *pgx.Conn, eventType string, paddingBytes int) (*journalEntry, pgx.Tx, error) {
 	const (
 		insertSQL = `
 			INSERT INTO %s (aggregate_type, aggregate_id, event_type, %s)
-			VALUES ($1, $4, 'placed', jsonb_build_object('number', $2::int, 'padding', repeat('x', $3::int)))
+			VALUES ($1, $4, $5, jsonb_build_object('number', $2::int, 'padding', repeat('x', $3::int)))
 			RETURNING %s::text`
 
 		deleteSQL = `DELETE FROM %s WHERE %s = $1`
@@ -213,7 +218,8 @@ func (p *pipeline) beginEvent(ctx context.Context, conn *pgx.Conn, paddingBytes 
 
 	// A prepared statement would not survive the changes of the table.
 	insert := fmt.Sprintf(insertSQL, p.table, p.payloadColumn, p.idColumn)
-	err = tx.QueryRow(ctx, insert, pgx.QueryExecModeExec, p.aggregateType, entry.number, paddingBytes, entry.aggregateID()).Scan(&entry.id)
+	err = tx.QueryRow(ctx, insert, pgx.QueryExecModeExec, p.aggregateType, entry.number, paddingBytes, entry.aggregateID(), eventType).
+		Scan(&entry.id)
 
 	if err == nil && p.setup.areRowsDeleted {
 		_, err = tx.Exec(ctx, fmt.Sprintf(deleteSQL, p.table, p.idColumn), pgx.QueryExecModeExec, entry.id)

@@ -395,13 +395,14 @@ func (s *site) renameColumn() {
 	})
 }
 
-func (s *site) writePoison() {
-	const beyondMaxPayload = 1 << 21
+// beyondMaxPayload is a number of bytes that makes an event too large to be published.
+const beyondMaxPayload = 1 << 21
 
+func (s *site) writePoison() {
 	conn := s.connect()
 
 	s.producer.paused(func() {
-		entry, tx, err := s.orders.beginEvent(s.t.Context(), conn, beyondMaxPayload)
+		entry, tx, err := s.orders.beginEvent(s.t.Context(), conn, "placed", beyondMaxPayload)
 		if err == nil {
 			entry.isPoison = true
 			err = s.producer.commitEvent(s.t.Context(), entry, tx)
@@ -417,7 +418,7 @@ func (s *site) keepTransactionOpen() {
 	conn := s.connect()
 
 	s.producer.paused(func() {
-		entry, tx, err := s.orders.beginEvent(s.t.Context(), conn, 0)
+		entry, tx, err := s.orders.beginEvent(s.t.Context(), conn, "placed", 0)
 		if err != nil {
 			s.t.Fatal(err)
 		}
@@ -444,6 +445,7 @@ func (s *site) replay() {
 }
 
 func (s *site) updateSubject() {
+	s.isSubjectUpdated = true
 	s.orders.try(fmt.Sprintf("outbox-cdc setup --update --subject '%s.{aggregate_type}.%s'", s.stream, testenv.UniqueName("v")))
 }
 
