@@ -155,13 +155,6 @@ func (c *Conn) readStartTime(ctx context.Context) (time.Time, error) {
 }
 
 func (c *Conn) configureSender(ctx context.Context, timeout time.Duration) error {
-	// An SQL_ASCII database may contain invalid UTF-8, on which the server would abort the stream.
-	if c.pgConn.ParameterStatus("server_encoding") == "SQL_ASCII" {
-		if err := c.exec(ctx, "SET client_encoding = 'SQL_ASCII'"); err != nil {
-			return err
-		}
-	}
-
 	return c.exec(ctx, fmt.Sprintf("SET wal_sender_timeout = %d", timeout.Milliseconds()))
 }
 

@@ -58,11 +58,18 @@ const disableJITSQL = `SET jit = off;`
 
 const disableTransactionTimeoutSQL = `SET transaction_timeout = 0;`
 
+// rawBytesSQL is for an SQL_ASCII database, whose text may be invalid UTF-8. The server would refuse to send such a
+// value to a UTF-8 client, so that one row would fail a whole statement, or end a replication stream.
+const rawBytesSQL = `SET client_encoding = 'SQL_ASCII';`
+
 // configureSession applies, in one round trip, the settings that cannot be in the startup packet.
 func configureSession(ctx context.Context, conn *pgconn.PgConn) error {
 	script := restrictSearchPathSQL + disableJITSQL
 	if supportsTransactionTimeout(conn) {
 		script += disableTransactionTimeoutSQL
+	}
+	if conn.ParameterStatus("server_encoding") == "SQL_ASCII" {
+		script += rawBytesSQL
 	}
 
 	if _, err := conn.Exec(ctx, script).ReadAll(); err != nil {

@@ -33,12 +33,6 @@ func openDecodingConn(ctx context.Context, conn *pg.Conn) (*decodingConn, error)
 		// The planner expects a handful of messages. A nested loop over a real backlog takes minutes.
 		connConfig.RuntimeParams["enable_nestloop"] = "off"
 
-		// An SQL_ASCII database may contain invalid UTF-8, which the server would refuse to decode for
-		// a UTF-8 client.
-		if conn.PgConn().ParameterStatus("server_encoding") == "SQL_ASCII" {
-			connConfig.RuntimeParams["client_encoding"] = "SQL_ASCII"
-		}
-
 		return nil
 	}
 

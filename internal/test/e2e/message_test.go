@@ -308,6 +308,12 @@ func TestOtherEncodingsAreConvertedToUTF8(t *testing.T) {
 
 		o := forward(t, "SQL_ASCII", "SQL_ASCII", `E'\xff'`)
 		o.expectDeadLetters(o.rows()[0])
+
+		// The row can be read from the table too, so a premature retry loses nothing.
+		expectError(t, o.run("dead-letter", "retry", "--all"), exitOperator, "not-utf8", ".")
+		o.exec("UPDATE outbox SET payload = 'corrected'")
+		o.succeed("dead-letter", "retry", "--all")
+		expectIDs(t, o.publishedIDs(), o.rows())
 	})
 }
 
