@@ -56,16 +56,22 @@ func (s Source) RecordTable(ctx context.Context, current outboxtable.Fingerprint
 	return s.db.Exec(ctx, "record the table", recordTableSQL, s.source, current.TableOID)
 }
 
+// isForgottenSQL selects the receipts that must not cover a row of another table. A discard stays in force unless it
+// names a number, because only a number is likely to be issued again for another event.
+const isForgottenSQL = `
+	source = $1 AND state IN ('stored', 'skipped') AND events > 0
+	AND (kind <> 'discard' OR EXISTS (SELECT FROM unnest(event_ids) event_id WHERE event_id ~ '^[0-9]+$'))`
+
 // forgetEventsSQL reads the receipts in a query of its own, because RETURNING would show them without their events.
 const forgetEventsSQL = `
 	WITH forgotten AS (
 		SELECT state, first_seq, last_seq, events
 		FROM {schema}.outbox_receipt
-		WHERE source = $1 AND state IN ('stored', 'skipped') AND events > 0
+		WHERE ` + isForgottenSQL + `
 	), cleared AS (
 		UPDATE {schema}.outbox_receipt
 		SET event_ids = '{}', positions = '', reasons = NULL, dead_letters = NULL, last_event_id = ''
-		WHERE source = $1 AND state IN ('stored', 'skipped') AND events > 0
+		WHERE ` + isForgottenSQL + `
 	)` + recordRowlessSQL
 
 // ForgetEvents removes the event IDs from the stored and skipped receipts, so that they cover no row of another

@@ -244,6 +244,30 @@ func TestDiscardSparesANewTablesRowWithTheSameID(t *testing.T) {
 	expectIDs(t, o.publishedIDs(), o.query("SELECT event_id::text FROM outbox"))
 }
 
+func TestDiscardOfATextIDOutlastsItsTable(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t),
+		withTable("CREATE TABLE outbox (event_id text PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text, payload jsonb, topic text)"))
+
+	f := o.startStreaming()
+	o.exec("INSERT INTO outbox VALUES ('discarded', 'order', 'a', 'placed', '{}', 'elsewhere')")
+	o.deliverAllButDeadLetters()
+	o.succeed("dead-letter", "discard", "--all", "--yes")
+	o.deliverAll()
+	f.stop()
+
+	o.exec(correctTopicsSQL, "CREATE TABLE successor (LIKE outbox INCLUDING ALL)", "INSERT INTO successor SELECT * FROM outbox",
+		"DROP TABLE outbox", "ALTER TABLE successor RENAME TO outbox")
+	o.publishTable()
+	o.start().waitLog("table replaced")
+
+	o.succeed("recover")
+	o.deliverAll()
+	expectIDs(t, o.publishedIDs(), nil)
+}
+
 func TestAggregateTypeMayContainASlash(t *testing.T) {
 	testenv.Slow(t)
 	t.Parallel()
