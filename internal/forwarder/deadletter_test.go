@@ -121,10 +121,10 @@ func (t simTables) loadDeadLetters(
 	return positions, storedLSN, err
 }
 
-func (t simTables) storeDeadLetters(_ context.Context, batch deadletter.Batch) (storedLSN pglogrepl.LSN, err error) {
+func (t simTables) storeDeadLetters(ctx context.Context, batch deadletter.Batch) (storedLSN pglogrepl.LSN, err error) {
 	db := t.postgres
 
-	err = t.process.postgresRequest(func() error {
+	err = t.process.postgresRequest(ctx, func() error {
 		if db.deadLetterDelay > 0 {
 			t.world.wait(db.deadLetterDelay)
 		}
@@ -193,8 +193,8 @@ func (db *simPostgres) insertDeadLetter(e deadletter.Entry) {
 	db.world.log.Debug("dead letter stored", "row", d.row.name, "position", d.position, "end_lsn", db.endLSN)
 }
 
-func (t simTables) readHolds(_ context.Context, _ string, released []int64) (holds []deadletter.Hold, err error) {
-	err = t.process.postgresRequest(func() error {
+func (t simTables) readHolds(ctx context.Context, _ string, released []int64) (holds []deadletter.Hold, err error) {
+	err = t.process.postgresRequest(ctx, func() error {
 		byKey := map[deadletter.Key][]*simDeadLetter{}
 		for _, d := range t.postgres.openDeadLetters() {
 			if d.key != 0 && !t.world.withoutStoredHolds {
@@ -224,7 +224,7 @@ func (simTables) discardDeleted(context.Context) (int, error) {
 	return 0, nil
 }
 
-func (t simTables) readCopies(_ context.Context, numbers []int64) ([]*decode.Event, error) {
+func (t simTables) readCopies(ctx context.Context, numbers []int64) ([]*decode.Event, error) {
 	decoder, err := decode.NewRowDecoder(simConfig.Table, simConfig.Columns, t.postgres.columns())
 	if err != nil {
 		return nil, err
@@ -232,7 +232,7 @@ func (t simTables) readCopies(_ context.Context, numbers []int64) ([]*decode.Eve
 
 	copies := make([]*decode.Event, len(numbers))
 
-	err = t.process.postgresRequest(func() error {
+	err = t.process.postgresRequest(ctx, func() error {
 		if t.world.failsOneIn(10) {
 			copies = copies[:1]
 		}
@@ -257,8 +257,8 @@ func (db *simPostgres) requestRelease(l *simLedger) {
 	l.insert(simReceipt{state: ledger.Queued, request: republish.Request{Reason: republish.ReasonRelease, NotBefore: db.endLSN + 1}})
 }
 
-func (t simTables) RequestRelease(context.Context) error {
-	return t.writeLedger(func(l *simLedger) error {
+func (t simTables) RequestRelease(ctx context.Context) error {
+	return t.writeLedger(ctx, func(l *simLedger) error {
 		t.postgres.requestRelease(l)
 		return nil
 	})
@@ -267,7 +267,7 @@ func (t simTables) RequestRelease(context.Context) error {
 func (t simTables) EnsureRelease(ctx context.Context) (hasOpen bool, err error) {
 	var isRequested bool
 
-	err = t.readLedger(func(l *simLedger) {
+	err = t.readLedger(ctx, func(l *simLedger) {
 		hasOpen = len(t.postgres.openDeadLetters()) > 0
 		isRequested = slices.ContainsFunc(l.inState(ledger.Queued), (*simReceipt).isRelease)
 	})
@@ -279,10 +279,12 @@ func (t simTables) EnsureRelease(ctx context.Context) (hasOpen bool, err error) 
 }
 
 // scheduleRelease occasionally schedules only the first rows, as it would if there were too many.
-func (t simTables) scheduleRelease(session statedb.Session, requests []*simReceipt, first decode.Position) (last decode.Position, err error) {
+func (t simTables) scheduleRelease(
+	ctx context.Context, session statedb.Session, requests []*simReceipt, first decode.Position,
+) (last decode.Position, err error) {
 	db := t.postgres
 
-	err = t.writeLedger(func(l *simLedger) error {
+	err = t.writeLedger(ctx, func(l *simLedger) error {
 		if !db.isHeldBy(session.WalsenderPID) || session.Timeline != db.timeline {
 			return statedb.ErrConflict
 		}

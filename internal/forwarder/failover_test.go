@@ -357,3 +357,40 @@ func TestSlotWaitsForAnUnconfirmedDeadLetter(t *testing.T) {
 		w.discard(allDeadLetters)
 	})
 }
+
+func TestDeliveryResumesAfterThePrimaryHangs(t *testing.T) {
+	for name, isReplaying := range map[string]bool{"streaming": false, "replaying": true} {
+		t.Run(name, func(t *testing.T) {
+			runScenario(t, func(w *world, _ *process) {
+				db := w.postgres
+				limit := 25 * time.Second
+
+				for n := range 2000 {
+					db.commit(fmt.Sprint("e", n))
+				}
+				w.wait(10 * time.Second)
+
+				if isReplaying {
+					limit = time.Minute
+					delivered := len(w.stream.messages)
+
+					w.replay()
+					w.waitUntil(func() bool { return len(w.stream.messages) > delivered })
+				}
+
+				db.beginHang(time.Hour)
+				w.wait(time.Second)
+
+				db.promoteAt(db.endLSN)
+				db.commit("afterwards")
+				w.wait(limit)
+
+				if !w.wasPublished["afterwards"] {
+					w.t.Errorf("the event of the new primary is not published after %s", limit)
+				}
+
+				w.checkConvergence()
+			})
+		})
+	}
+}

@@ -181,16 +181,16 @@ func (l *simLedger) scheduled() []*simReceipt {
 	return queued
 }
 
-func (t simTables) readLedger(read func(*simLedger)) error {
-	return t.process.postgresRequest(func() error {
+func (t simTables) readLedger(ctx context.Context, read func(*simLedger)) error {
+	return t.process.postgresRequest(ctx, func() error {
 		read(t.postgres.ledger())
 		return nil
 	})
 }
 
 // writeLedger runs a transaction. The connection may fail before or after the commit.
-func (t simTables) writeLedger(modify func(*simLedger) error) error {
-	return t.process.postgresRequest(func() error {
+func (t simTables) writeLedger(ctx context.Context, modify func(*simLedger) error) error {
+	return t.process.postgresRequest(ctx, func() error {
 		if t.world.failsOneIn(15) {
 			return errConnectionLost
 		}
@@ -218,14 +218,14 @@ func (t simTables) writeLedger(modify func(*simLedger) error) error {
 	})
 }
 
-func (t simTables) Head(context.Context) (head ledger.Head, err error) {
-	err = t.readLedger(func(l *simLedger) { head = l.head() })
+func (t simTables) Head(ctx context.Context) (head ledger.Head, err error) {
+	err = t.readLedger(ctx, func(l *simLedger) { head = l.head() })
 
 	return head, err
 }
 
-func (t simTables) Acquire(_ context.Context, session statedb.Session) error {
-	return t.writeLedger(func(l *simLedger) error {
+func (t simTables) Acquire(ctx context.Context, session statedb.Session) error {
+	return t.writeLedger(ctx, func(l *simLedger) error {
 		isTakenOver := t.postgres.slotHolder != nil && !t.postgres.isHeldBy(session.WalsenderPID)
 		if isTakenOver || session.Timeline != t.postgres.timeline {
 			return statedb.ErrConflict
@@ -240,9 +240,9 @@ func (t simTables) Acquire(_ context.Context, session statedb.Session) error {
 }
 
 func (t simTables) Resume(
-	_ context.Context, session statedb.Session, _ outboxtable.Fingerprint,
+	ctx context.Context, session statedb.Session, _ outboxtable.Fingerprint,
 ) (resumption ledger.Resumption, err error) {
-	err = t.writeLedger(func(l *simLedger) error {
+	err = t.writeLedger(ctx, func(l *simLedger) error {
 		if session.Timeline != t.postgres.timeline {
 			return statedb.ErrConflict
 		}
@@ -262,8 +262,8 @@ func (t simTables) Resume(
 	return resumption, err
 }
 
-func (t simTables) EndSession(_ context.Context, session statedb.Session, confirmedLSN pglogrepl.LSN) error {
-	return t.writeLedger(func(l *simLedger) error {
+func (t simTables) EndSession(ctx context.Context, session statedb.Session, confirmedLSN pglogrepl.LSN) error {
+	return t.writeLedger(ctx, func(l *simLedger) error {
 		if session.WalsenderPID != l.walsenderPID || session.Timeline != t.postgres.timeline {
 			return statedb.ErrConflict
 		}
@@ -275,8 +275,8 @@ func (t simTables) EndSession(_ context.Context, session statedb.Session, confir
 	})
 }
 
-func (t simTables) Append(_ context.Context, r ledger.Receipt) error {
-	return t.writeLedger(func(l *simLedger) error {
+func (t simTables) Append(ctx context.Context, r ledger.Receipt) error {
+	return t.writeLedger(ctx, func(l *simLedger) error {
 		if t.postgres.rejectsReceipts {
 			return errConnectionLost
 		}
@@ -324,8 +324,8 @@ func (t simTables) ResumeInCopy(context.Context, ledger.Receipt, sink.StreamStat
 	panic("the simulated stream is never replaced")
 }
 
-func (t simTables) Rewind(_ context.Context, c ledger.Continuity, state ledger.State) error {
-	return t.writeLedger(func(l *simLedger) error {
+func (t simTables) Rewind(ctx context.Context, c ledger.Continuity, state ledger.State) error {
+	return t.writeLedger(ctx, func(l *simLedger) error {
 		for i, r := range l.receipts {
 			isRolledBack := c.LastIntact.Number < r.Number && r.Number <= c.Newest.Number
 			if r.state == ledger.Stored && isRolledBack {
@@ -338,16 +338,16 @@ func (t simTables) Rewind(_ context.Context, c ledger.Continuity, state ledger.S
 	})
 }
 
-func (t simTables) Latest(_ context.Context, maxNumber int64) (ledger.Receipt, error) {
-	return t.latest(maxNumber, func(ledger.Mark) bool { return true })
+func (t simTables) Latest(ctx context.Context, maxNumber int64) (ledger.Receipt, error) {
+	return t.latest(ctx, maxNumber, func(ledger.Mark) bool { return true })
 }
 
-func (t simTables) LatestOnDisk(_ context.Context, maxNumber int64, syncedAt time.Time) (ledger.Receipt, error) {
-	return t.latest(maxNumber, func(mark ledger.Mark) bool { return mark.ServerID == "" || mark.MessageAt.Before(syncedAt) })
+func (t simTables) LatestOnDisk(ctx context.Context, maxNumber int64, syncedAt time.Time) (ledger.Receipt, error) {
+	return t.latest(ctx, maxNumber, func(mark ledger.Mark) bool { return mark.ServerID == "" || mark.MessageAt.Before(syncedAt) })
 }
 
-func (t simTables) latest(maxNumber int64, matches func(ledger.Mark) bool) (latest ledger.Receipt, err error) {
-	err = t.readLedger(func(l *simLedger) {
+func (t simTables) latest(ctx context.Context, maxNumber int64, matches func(ledger.Mark) bool) (latest ledger.Receipt, err error) {
+	err = t.readLedger(ctx, func(l *simLedger) {
 		for _, r := range l.inState(ledger.Stored) {
 			if r.Number <= maxNumber && matches(r.Mark) {
 				latest = r.Receipt
@@ -358,8 +358,8 @@ func (t simTables) latest(maxNumber int64, matches func(ledger.Mark) bool) (late
 	return latest, err
 }
 
-func (t simTables) Recorded(context.Context, decode.Position, []string) (ids map[string]bool, err error) {
-	err = t.readLedger(func(l *simLedger) { ids = l.eventIDs(ledger.Stored, ledger.Skipped, ledger.Lost) })
+func (t simTables) Recorded(ctx context.Context, _ decode.Position, _ []string) (ids map[string]bool, err error) {
+	err = t.readLedger(ctx, func(l *simLedger) { ids = l.eventIDs(ledger.Stored, ledger.Skipped, ledger.Lost) })
 
 	return ids, err
 }
@@ -367,8 +367,8 @@ func (t simTables) Recorded(context.Context, decode.Position, []string) (ids map
 // UnscheduleAfterUpgrade has nothing to do, because the simulated cluster is never upgraded.
 func (simTables) UnscheduleAfterUpgrade(context.Context) error { return nil }
 
-func (t simTables) LastPosition(context.Context) (last decode.Position, err error) {
-	err = t.readLedger(func(l *simLedger) {
+func (t simTables) LastPosition(ctx context.Context) (last decode.Position, err error) {
+	err = t.readLedger(ctx, func(l *simLedger) {
 		for _, r := range l.scheduled() {
 			last = r.Mark.Position
 		}
@@ -378,8 +378,8 @@ func (t simTables) LastPosition(context.Context) (last decode.Position, err erro
 }
 
 // EntriesAfter returns the smallest possible page: the receipts that end at the next position.
-func (t simTables) EntriesAfter(_ context.Context, after decode.Position) (page []republish.Entry, err error) {
-	err = t.readLedger(func(l *simLedger) {
+func (t simTables) EntriesAfter(ctx context.Context, after decode.Position) (page []republish.Entry, err error) {
+	err = t.readLedger(ctx, func(l *simLedger) {
 		for _, r := range l.scheduled() {
 			fitsPage := len(page) == 0 || page[0].Last == r.Mark.Position
 			if fitsPage && r.Mark.Position.Compare(after) > 0 {
@@ -393,9 +393,9 @@ func (t simTables) EntriesAfter(_ context.Context, after decode.Position) (page 
 }
 
 // Schedule reads the ledger once, and then uses one transaction per request.
-func (t simTables) Schedule(_ context.Context, session statedb.Session, first decode.Position) (last decode.Position, err error) {
+func (t simTables) Schedule(ctx context.Context, session statedb.Session, first decode.Position) (last decode.Position, err error) {
 	var before *simLedger
-	if err := t.readLedger(func(*simLedger) { before = t.postgres.beginLedger() }); err != nil {
+	if err := t.readLedger(ctx, func(*simLedger) { before = t.postgres.beginLedger() }); err != nil {
 		return last, err
 	}
 
@@ -405,7 +405,7 @@ func (t simTables) Schedule(_ context.Context, session statedb.Session, first de
 
 	others := slices.DeleteFunc(slices.Clone(due), (*simReceipt).isRelease)
 	if len(due) > 0 && len(others) == 0 {
-		return t.scheduleRelease(session, due, first)
+		return t.scheduleRelease(ctx, session, due, first)
 	}
 
 	next := first
@@ -413,7 +413,7 @@ func (t simTables) Schedule(_ context.Context, session statedb.Session, first de
 	for _, request := range others {
 		events := before.unserved(request, others[0].request.AfterID, session.Timeline)
 
-		err := t.writeLedger(func(l *simLedger) error {
+		err := t.writeLedger(ctx, func(l *simLedger) error {
 			if !t.world.withoutFinalDiscards {
 				events = l.withoutDiscarded(events)
 			}
@@ -472,9 +472,9 @@ func (t simTables) storeSchedule(l *simLedger, session statedb.Session, id int64
 	return nil
 }
 
-func (t simTables) RecordIncident(_ context.Context, kind ledger.State, events []ledger.Event) error {
+func (t simTables) RecordIncident(ctx context.Context, kind ledger.State, events []ledger.Event) error {
 	var known []ledger.Event
-	if err := t.readLedger(func(l *simLedger) { known = l.events(kind) }); err != nil {
+	if err := t.readLedger(ctx, func(l *simLedger) { known = l.events(kind) }); err != nil {
 		return err
 	}
 
@@ -483,7 +483,7 @@ func (t simTables) RecordIncident(_ context.Context, kind ledger.State, events [
 		return nil
 	}
 
-	return t.writeLedger(func(l *simLedger) error {
+	return t.writeLedger(ctx, func(l *simLedger) error {
 		l.insert(simReceipt{Receipt: ledger.Receipt{Events: events}, state: kind})
 
 		if kind == ledger.Lost {
@@ -516,10 +516,10 @@ func (simTables) LastReport(context.Context) (ledger.LeaderReport, error) {
 	return ledger.LeaderReport{}, nil
 }
 
-func (t simTables) OrphanPositions(context.Context) (map[decode.Position]bool, error) {
+func (t simTables) OrphanPositions(ctx context.Context) (map[decode.Position]bool, error) {
 	positions := map[decode.Position]bool{}
 
-	return positions, t.readLedger(func(l *simLedger) {
+	return positions, t.readLedger(ctx, func(l *simLedger) {
 		for _, event := range l.events(ledger.Orphaned) {
 			positions[event.Position] = true
 		}
@@ -527,8 +527,8 @@ func (t simTables) OrphanPositions(context.Context) (map[decode.Position]bool, e
 }
 
 // RecordFailover does not combine the findings of several forwarders.
-func (t simTables) RecordFailover(_ context.Context, f ledger.Failover) (ledger.Failover, error) {
-	err := t.readLedger(func(l *simLedger) {
+func (t simTables) RecordFailover(ctx context.Context, f ledger.Failover) (ledger.Failover, error) {
+	err := t.readLedger(ctx, func(l *simLedger) {
 		f.Orphaned = int64(len(l.events(ledger.Orphaned)))
 		f.IsComplete = f.HasCaughtUp
 	})

@@ -50,6 +50,9 @@ type simPostgres struct {
 	// inserted has the events of the WAL by ID.
 	inserted map[string]simEvent
 
+	// hang is the last time that this server has stopped responding, or nil.
+	hang *simHang
+
 	// standby is nil unless replication is synchronous.
 	standby *simStandby
 
@@ -277,6 +280,44 @@ func (db *simPostgres) terminateWalsender() {
 	}
 }
 
+// simHang is a period in which a server accepts requests, but does not respond.
+type simHang struct {
+	until time.Time
+}
+
+func (h *simHang) isActive() bool {
+	return h != nil && time.Now().Before(h.until)
+}
+
+// beginHang makes the server stop responding for a while.
+func (db *simPostgres) beginHang(duration time.Duration) {
+	if !db.hang.isActive() {
+		db.hang = &simHang{until: time.Now().Add(duration)}
+	}
+}
+
+func (db *simPostgres) endHang() {
+	if db.hang != nil {
+		db.hang.until = time.Now()
+	}
+}
+
+// abandonHungServer leaves the requests that are waiting, and the replication connection, without a response
+// forever. New requests reach the server that is promoted next.
+func (db *simPostgres) abandonHungServer() {
+	if !db.hang.isActive() {
+		return
+	}
+
+	db.hang.until = time.Now().Add(24 * time.Hour)
+	db.hang = nil
+
+	if db.slotHolder != nil {
+		db.slotHolder.isAbandoned = true
+		db.slotHolder = nil
+	}
+}
+
 // restart forgets what was confirmed recently, as PostgreSQL 14 to 16 do.
 func (db *simPostgres) restart() {
 	db.terminateWalsender()
@@ -309,6 +350,7 @@ func (db *simPostgres) promoteWithStaleSlot() {
 
 // promoteAt fails over to a standby server that has the WAL up to an LSN.
 func (db *simPostgres) promoteAt(replicatedLSN pglogrepl.LSN) {
+	db.abandonHungServer()
 	db.terminateWalsender()
 
 	for len(db.wal) > 0 && db.wal[len(db.wal)-1].endLSN > replicatedLSN {
@@ -407,6 +449,9 @@ type simWalsender struct {
 	closed       bool
 	lastStatusAt time.Time
 
+	// isAbandoned means that the server has hung until another one was promoted.
+	isAbandoned bool
+
 	// nextTransaction is an index into the WAL. pending contains the unsent pgoutput messages of
 	// the transaction before it.
 	nextTransaction int
@@ -426,8 +471,24 @@ func (s *simWalsender) connectionError() error {
 	return nil
 }
 
-func (s *simWalsender) SlotState(context.Context, string) (state replication.SlotState, err error) {
-	err = s.process.request(func() error {
+// isSilent reports whether the server neither sends nor reads.
+func (s *simWalsender) isSilent() bool {
+	return s.isAbandoned || s.postgres.hang.isActive()
+}
+
+// request waits while the server hangs.
+func (s *simWalsender) request(ctx context.Context, work func() error) error {
+	return s.process.request(func() error {
+		if err := s.process.waitForResponse(ctx, s.postgres.hang); err != nil {
+			return err
+		}
+
+		return work()
+	})
+}
+
+func (s *simWalsender) SlotState(ctx context.Context, _ string) (state replication.SlotState, err error) {
+	err = s.request(ctx, func() error {
 		state = replication.SlotState{
 			Exists:       true,
 			Active:       s.postgres.slotHolder != nil,
@@ -440,8 +501,8 @@ func (s *simWalsender) SlotState(context.Context, string) (state replication.Slo
 	return state, err
 }
 
-func (s *simWalsender) Identify(context.Context, string) (server replication.Server, err error) {
-	err = s.process.request(func() error {
+func (s *simWalsender) Identify(ctx context.Context, _ string) (server replication.Server, err error) {
+	err = s.request(ctx, func() error {
 		server = s.postgres.identify()
 		return s.connectionError()
 	})
@@ -449,8 +510,8 @@ func (s *simWalsender) Identify(context.Context, string) (server replication.Ser
 	return server, err
 }
 
-func (s *simWalsender) Start(context.Context, replication.StartOptions) (slotStream, error) {
-	return s, s.process.request(s.acquireSlot)
+func (s *simWalsender) Start(ctx context.Context, _ replication.StartOptions) (slotStream, error) {
+	return s, s.request(ctx, s.acquireSlot)
 }
 
 func (s *simWalsender) acquireSlot() error {
@@ -506,7 +567,7 @@ func (s *simWalsender) nextFrame() replication.Frame {
 	if s.world.failsOneIn(100) {
 		s.busyUntil = time.Now().Add(time.Duration(s.world.rng.IntN(4000)) * time.Millisecond)
 	}
-	if time.Now().Before(s.busyUntil) {
+	if time.Now().Before(s.busyUntil) || s.isSilent() {
 		return replication.Frame{}
 	}
 
@@ -558,6 +619,11 @@ func (s *simWalsender) encode(tx simTransaction) [][]byte {
 
 func (s *simWalsender) SendStatus(status replication.Status) error {
 	return s.process.request(func() error {
+		// The update fits into the buffer of the socket.
+		if s.isSilent() {
+			return nil
+		}
+
 		if s.postgres.slotHolder != s || s.connectionError() != nil {
 			return errConnectionLost
 		}

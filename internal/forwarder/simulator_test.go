@@ -346,6 +346,9 @@ var faults = []struct {
 	{"delete rows", 1, func(w *world, _ *process) {
 		w.deleteRows()
 	}},
+	{"hang PostgreSQL", 2, func(w *world, _ *process) {
+		w.postgres.beginHang(time.Duration(w.rng.IntN(30)) * time.Second)
+	}},
 }
 
 // injectFault injects at most one fault.

@@ -54,8 +54,8 @@ func (s *simStandby) flushLSN() pglogrepl.LSN {
 	return s.commitEndLSN
 }
 
-func (p *process) readStandbys(_ context.Context, server replication.Server) (standbys slot.Standbys, err error) {
-	err = p.postgresRequest(func() error {
+func (p *process) readStandbys(ctx context.Context, server replication.Server) (standbys slot.Standbys, err error) {
+	err = p.postgresRequest(ctx, func() error {
 		db := p.world.postgres
 		if server.Timeline != db.timeline || p.world.failsOneIn(200) {
 			return errConnectionLost

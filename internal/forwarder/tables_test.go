@@ -29,7 +29,7 @@ func (simTables) readFingerprint(context.Context) (outboxtable.Fingerprint, erro
 }
 
 // readRows occasionally returns only the first row, as it would if that were large.
-func (t simTables) readRows(_ context.Context, eventIDs []string) ([]*decode.Event, error) {
+func (t simTables) readRows(ctx context.Context, eventIDs []string) ([]*decode.Event, error) {
 	decoder, err := decode.NewRowDecoder(simConfig.Table, simConfig.Columns, t.postgres.columns())
 	if err != nil {
 		return nil, err
@@ -37,7 +37,7 @@ func (t simTables) readRows(_ context.Context, eventIDs []string) ([]*decode.Eve
 
 	events := make([]*decode.Event, len(eventIDs))
 
-	err = t.process.postgresRequest(func() error {
+	err = t.process.postgresRequest(ctx, func() error {
 		if t.world.failsOneIn(10) {
 			events = events[:1]
 		}
@@ -59,10 +59,10 @@ func (t simTables) readRows(_ context.Context, eventIDs []string) ([]*decode.Eve
 	return events, err
 }
 
-func (t simTables) findRows(_ context.Context, eventIDs []string) (map[string]bool, error) {
+func (t simTables) findRows(ctx context.Context, eventIDs []string) (map[string]bool, error) {
 	hasRow := map[string]bool{}
 
-	return hasRow, t.process.postgresRequest(func() error {
+	return hasRow, t.process.postgresRequest(ctx, func() error {
 		for _, id := range eventIDs {
 			_, hasRow[id] = t.postgres.row(id)
 		}
@@ -76,8 +76,8 @@ func (simTables) switchTable(context.Context) error {
 }
 
 // recoverRecent occasionally leaves the gap to the audit, as it would if the search took too long.
-func (t simTables) recoverRecent(context.Context) (recovered int64, err error) {
-	err = t.process.postgresRequest(func() error {
+func (t simTables) recoverRecent(ctx context.Context) (recovered int64, err error) {
+	err = t.process.postgresRequest(ctx, func() error {
 		if !t.world.failsOneIn(3) {
 			recovered = t.world.recoverGap()
 		}
@@ -89,10 +89,10 @@ func (t simTables) recoverRecent(context.Context) (recovered int64, err error) {
 }
 
 // audit closes the gap after an interruption. Any other gap waits for an operator.
-func (t simTables) audit(context.Context, ledger.Stream) (reconcile.AuditResult, error) {
+func (t simTables) audit(ctx context.Context, _ ledger.Stream) (reconcile.AuditResult, error) {
 	result := reconcile.AuditResult{NextDelay: time.Hour}
 
-	err := t.process.postgresRequest(func() error {
+	err := t.process.postgresRequest(ctx, func() error {
 		if !t.postgres.ledger().interrupted {
 			return nil
 		}

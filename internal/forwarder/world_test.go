@@ -2,6 +2,7 @@ package forwarder
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -16,6 +17,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/decode"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
+	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 	"github.com/outbox-cdc/outbox-cdc/sink"
@@ -44,6 +46,7 @@ var simConfig = Config{
 var (
 	errKilled         = errors.New("killed")
 	errConnectionLost = errors.New("connection lost")
+	errServerSilent   = &fault.Error{Class: fault.Transient, Code: fault.CodePostgresUnreachable, What: "no response"}
 )
 
 // world is one PostgreSQL server, one stream, and the processes that forward between them.
@@ -249,6 +252,7 @@ func (w *world) failsOneIn(n int) bool {
 // heal ends all faults.
 func (w *world) heal() {
 	w.flaky = false
+	w.postgres.endHang()
 
 	for _, p := range w.processes {
 		p.natsUnreachable = false
@@ -372,8 +376,8 @@ func (p *process) request(work func() error) error {
 	return work()
 }
 
-// postgresRequest is a request that fails while PostgreSQL is unreachable.
-func (p *process) postgresRequest(work func() error) error {
+// postgresRequest is a request that fails while PostgreSQL is unreachable, and waits while PostgreSQL hangs.
+func (p *process) postgresRequest(ctx context.Context, work func() error) error {
 	return p.request(func() error {
 		if p.postgresUnreachable {
 			return errConnectionLost
@@ -382,8 +386,42 @@ func (p *process) postgresRequest(work func() error) error {
 			return p.postgresLoginErr
 		}
 
+		hang := p.world.postgres.hang
+
+		// The server may have carried out the request just before it stopped responding.
+		if hang.isActive() && p.world.failsOneIn(4) {
+			return cmp.Or(work(), p.waitForResponse(ctx, hang))
+		}
+
+		if err := p.waitForResponse(ctx, hang); err != nil {
+			return err
+		}
+
 		return work()
 	})
+}
+
+// simSilenceLimit is how long package pg waits for a server that has stopped responding.
+const simSilenceLimit = 13 * time.Second
+
+// waitForResponse blocks while a hang, which may be nil, lasts. It fails if ctx or the client gives up first.
+func (p *process) waitForResponse(ctx context.Context, hang *simHang) error {
+	for giveUpAt := time.Now().Add(simSilenceLimit); hang.isActive(); {
+		if time.Now().After(giveUpAt) {
+			return errServerSilent
+		}
+
+		p.world.wait(100 * time.Millisecond)
+
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		if p.killed {
+			return errKilled
+		}
+	}
+
+	return nil
 }
 
 func (p *process) openStream(ctx context.Context) (streamConn, error) {
@@ -396,8 +434,9 @@ func (p *process) openStream(ctx context.Context) (streamConn, error) {
 	return p.nats, p.nats.Probe(ctx)
 }
 
-func (p *process) openReplication(context.Context) (replicationConn, error) {
-	if err := p.request(func() error { return p.postgresLoginErr }); err != nil {
+func (p *process) openReplication(ctx context.Context) (replicationConn, error) {
+	login := func() error { return cmp.Or(p.postgresLoginErr, p.waitForResponse(ctx, p.world.postgres.hang)) }
+	if err := p.request(login); err != nil {
 		return nil, err
 	}
 
@@ -415,8 +454,8 @@ func (*process) checkIdentity(context.Context, streamReader, reconcile.IdentityO
 	return nil
 }
 
-func (p *process) isSenderWorking(_ context.Context, pid uint32) (isWorking bool) {
-	_ = p.postgresRequest(func() error {
+func (p *process) isSenderWorking(ctx context.Context, pid uint32) (isWorking bool) {
+	_ = p.postgresRequest(ctx, func() error {
 		db := p.world.postgres
 		isWorking = db.isHeldBy(pid) && time.Now().Before(db.slotHolder.busyUntil)
 
@@ -430,8 +469,8 @@ func (p *process) readDefinition(context.Context) (definition.Outbox, error) {
 	return simConfig.Outbox, nil
 }
 
-func (p *process) readSlotHealth(context.Context) (slot.Health, error) {
-	return slot.Usable, p.postgresRequest(func() error { return nil })
+func (p *process) readSlotHealth(ctx context.Context) (slot.Health, error) {
+	return slot.Usable, p.postgresRequest(ctx, func() error { return nil })
 }
 
 // notify signals a channel of capacity one, unless a signal is already pending.
