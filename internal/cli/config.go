@@ -11,8 +11,8 @@ import (
 	urfave "github.com/urfave/cli/v2"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/admin/drill"
+	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 )
 

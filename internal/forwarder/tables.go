@@ -26,13 +26,8 @@ type sqlOutboxTable struct {
 	log     *slog.Logger
 }
 
-const (
-	// auditTimeout is long because an audit, or the switch to a new table, may read every row.
-	auditTimeout = 6 * time.Hour
-
-	// minWriteBytesPerSecond extends the timeout for storing large dead letters.
-	minWriteBytesPerSecond = 1 << 20
-)
+// minWriteBytesPerSecond extends the timeout for storing large dead letters.
+const minWriteBytesPerSecond = 1 << 20
 
 // acceptRelation accepts partitions of the table, and the table itself under a former name.
 func (t *sqlOutboxTable) acceptRelation(relation decode.Relation) (bool, error) {
@@ -79,9 +74,6 @@ func (t *sqlOutboxTable) findRows(ctx context.Context, eventIDs []string) (map[s
 }
 
 func (t *sqlOutboxTable) switchTable(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, auditTimeout)
-	defer cancel()
-
 	return t.db.Dedicated(ctx, func(conn *pg.Conn) error {
 		return reconcile.SwitchTable(ctx, conn, *t.outbox, t.log)
 	})
@@ -94,9 +86,6 @@ func (t *sqlOutboxTable) recoverRecent(ctx context.Context) (int64, error) {
 }
 
 func (t *sqlOutboxTable) audit(ctx context.Context, stream ledger.Stream) (reconcile.AuditResult, error) {
-	ctx, cancel := context.WithTimeout(ctx, auditTimeout)
-	defer cancel()
-
 	// The audit creates temporary tables and changes settings, so it cannot use the pool.
 	return query(ctx, t.db.Dedicated, func(conn *pg.Conn) (reconcile.AuditResult, error) {
 		return t.auditor.Run(ctx, conn, stream, *t.outbox)

@@ -10,7 +10,6 @@ import (
 	"net"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/jackc/pgx/v5"
@@ -65,9 +64,9 @@ func (c Config) String() string {
 func (c Config) LogValue() slog.Value { return slog.StringValue(c.String()) }
 
 func addresses(parsed *pgx.ConnConfig) []string {
-	list := []string{net.JoinHostPort(parsed.Host, strconv.Itoa(int(parsed.Port)))}
-	for _, fallback := range parsed.Fallbacks {
-		list = append(list, net.JoinHostPort(fallback.Host, strconv.Itoa(int(fallback.Port))))
+	var list []string
+	for _, attempt := range attemptsOf(parsed) {
+		list = append(list, addressOf(attempt))
 	}
 
 	// With sslmode=prefer, each host appears twice.

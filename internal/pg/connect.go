@@ -7,7 +7,6 @@ import (
 	"maps"
 	"net"
 	"slices"
-	"strconv"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -43,20 +42,15 @@ type Option func(*pgx.ConnConfig) error
 // Connect opens a connection, blocking for at most 15 seconds. Of several hosts, it chooses the one
 // that accepts writes. It returns the errors of [Config.Validate], or a [*ConnectError].
 //
-// Canceling the context of a statement also cancels the statement on the server.
+// Canceling the context of a statement also cancels the statement on the server. If the server stops
+// responding, a statement fails after about 13 seconds, and may have been committed nevertheless.
 func Connect(ctx context.Context, cfg Config, applicationName string, options ...Option) (*Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
-	connConfig, err := cfg.configure(ctx, applicationName)
+	connConfig, err := cfg.configure(ctx, applicationName, options...)
 	if err != nil {
 		return nil, err
-	}
-
-	for _, option := range options {
-		if err := option(connConfig); err != nil {
-			return nil, err
-		}
 	}
 
 	conn, err := pgx.ConnectConfig(ctx, connConfig)
@@ -107,31 +101,70 @@ func AsProducer(connConfig *pgx.ConnConfig) error {
 // Host selects one of [Config.Addresses], even if that server does not accept writes.
 func Host(address string) Option {
 	return func(connConfig *pgx.ConnConfig) error {
-		// A host has several attempts if TLS is optional.
-		first := &pgconn.FallbackConfig{Host: connConfig.Host, Port: connConfig.Port, TLSConfig: connConfig.TLSConfig}
-		attempts := slices.Insert(connConfig.Fallbacks, 0, first)
-		attempts = slices.DeleteFunc(attempts, func(attempt *pgconn.FallbackConfig) bool {
-			return net.JoinHostPort(attempt.Host, strconv.Itoa(int(attempt.Port))) != address
+		attempts := slices.DeleteFunc(attemptsOf(connConfig), func(attempt *pgconn.FallbackConfig) bool {
+			return addressOf(attempt) != address
 		})
 
 		if len(attempts) == 0 {
 			return &ConnectError{Err: fmt.Errorf("the connection string does not list %s", address)}
 		}
 
-		connConfig.Host = attempts[0].Host
-		connConfig.Port = attempts[0].Port
-		connConfig.TLSConfig = attempts[0].TLSConfig
-		connConfig.Fallbacks = attempts[1:]
+		setAttempts(connConfig, attempts)
 		connConfig.ValidateConnect = nil
 
 		return nil
 	}
 }
 
-// configure returns the configuration of one new connection. It parses the connection string anew,
-// which rereads password files and certificates. Parts of two results must never be combined: pgx
-// ties a client certificate to the configuration that it was parsed into.
-func (c Config) configure(ctx context.Context, applicationName string) (*pgx.ConnConfig, error) {
+// configure returns the configuration of one new connection, and must be called again for the next.
+func (c Config) configure(ctx context.Context, applicationName string, options ...Option) (*pgx.ConnConfig, error) {
+	connConfig, err := c.baseConfig(ctx, applicationName)
+	if err != nil {
+		return nil, err
+	}
+
+	connConfig.BuildContextWatcherHandler = func(conn *pgconn.PgConn) ctxwatch.Handler {
+		return &pgconn.CancelRequestContextWatcherHandler{Conn: conn, DeadlineDelay: cancelTimeout}
+	}
+
+	for _, option := range options {
+		if err := option(connConfig); err != nil {
+			return nil, err
+		}
+	}
+
+	routes := recordRoute(connConfig)
+
+	dog := new(watchdog)
+	connConfig.BuildFrontend = dog.watch(connConfig.BuildFrontend)
+
+	connConfig.AfterConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
+		// A pool detaches this context from that of its caller.
+		ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+		defer cancel()
+
+		pid, err := BackendPID(ctx, conn)
+		if err != nil {
+			return err
+		}
+
+		// A pooler would pass our settings on to the application's next transaction.
+		if err := rejectPooler(ctx, conn, pid, applicationName); err != nil {
+			return err
+		}
+
+		dog.start(watchedSession{target: c, route: routes.current(), pid: pid})
+
+		return configureSession(ctx, conn)
+	}
+
+	return connConfig, nil
+}
+
+// baseConfig returns what it takes to log in. It parses the connection string anew, which rereads password
+// files and certificates. Parts of two results must never be combined: pgx ties a client certificate to the
+// configuration that it was parsed into.
+func (c Config) baseConfig(ctx context.Context, applicationName string) (*pgx.ConnConfig, error) {
 	connConfig, err := c.parse()
 	if err != nil {
 		return nil, err
@@ -148,19 +181,6 @@ func (c Config) configure(ctx context.Context, applicationName string) (*pgx.Con
 	maps.Copy(connConfig.RuntimeParams, startupSettings)
 	connConfig.RuntimeParams["application_name"] = applicationName
 	connConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
-
-	connConfig.BuildContextWatcherHandler = func(conn *pgconn.PgConn) ctxwatch.Handler {
-		return &pgconn.CancelRequestContextWatcherHandler{Conn: conn, DeadlineDelay: cancelTimeout}
-	}
-
-	connConfig.AfterConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
-		// A pooler would pass our settings on to the application's next transaction.
-		if err := rejectPooler(ctx, conn, applicationName); err != nil {
-			return err
-		}
-
-		return configureSession(ctx, conn)
-	}
 
 	hasSeveralHosts := len(addresses(connConfig)) > 1
 	if hasSeveralHosts && connConfig.ValidateConnect == nil {

@@ -4,8 +4,8 @@
 // formats, no server-side statement timeout, and only pg_catalog in the search_path. A connection
 // pooler shares sessions between clients, so it is rejected before any setting is changed.
 //
-// Errors never repeat the connection string, and a [Config] prints without its credentials.
+// No request waits forever for a server that has stopped responding, so callers need a deadline only
+// to limit how long they wait for a healthy one; see watchdog.go.
 //
-// Start with connect.go, which uses config.go, pooler.go and session.go. errors.go classifies a
-// failure, and connecterror.go words it. The other files are independent helpers.
+// Errors never repeat the connection string, and a [Config] prints without its credentials.
 package pg

@@ -22,12 +22,8 @@ const (
 
 // rejectPooler returns [ErrPooler] unless the session belongs to this connection alone. A pooler
 // answers the handshake itself and invents a process ID, whereas a TCP proxy relays the server's.
-func rejectPooler(ctx context.Context, conn *pgconn.PgConn, applicationName string) error {
-	pid, err := BackendPID(ctx, conn)
-	if err != nil {
-		return err
-	}
-	if pid == conn.PID() {
+func rejectPooler(ctx context.Context, conn *pgconn.PgConn, backendPID uint32, applicationName string) error {
+	if backendPID == conn.PID() {
 		return nil
 	}
 

@@ -1,0 +1,107 @@
+package pg
+
+import (
+	"context"
+	"net"
+	"slices"
+	"strconv"
+	"sync/atomic"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+)
+
+// route is the way by which a connection has reached its server.
+type route struct {
+	// address is one of [Config.Addresses], and resolved is the IP address of its host, or the directory of its
+	// Unix socket.
+	address  string
+	resolved string
+
+	socket net.Conn
+}
+
+// follow makes another connection take the same route, even if the host name now resolves differently.
+func (r route) follow(connConfig *pgx.ConnConfig) error {
+	connConfig.LookupFunc = func(context.Context, string) ([]string, error) { return []string{r.resolved}, nil }
+
+	return Host(r.address)(connConfig)
+}
+
+// routeRecorder finds out which route pgx has chosen for one connection, which pgx does not report.
+type routeRecorder struct {
+	// routes has the possible routes, without their sockets, by the address that pgx dials. pgx resolves all
+	// hosts before it dials the first.
+	routes map[string]route
+
+	// last is the route of the latest attempt. A request to cancel a statement dials too, and may do so concurrently.
+	last atomic.Pointer[route]
+}
+
+// recordRoute makes a connection with this configuration report to the result.
+func recordRoute(connConfig *pgx.ConnConfig) *routeRecorder {
+	recorder := &routeRecorder{routes: map[string]route{}}
+	attempts := attemptsOf(connConfig)
+	lookUp := connConfig.LookupFunc
+	dial := connConfig.DialFunc
+
+	// A Unix socket is not looked up.
+	for _, attempt := range attempts {
+		recorder.add(attempt, attempt.Host)
+	}
+
+	connConfig.LookupFunc = func(ctx context.Context, host string) ([]string, error) {
+		ips, err := lookUp(ctx, host)
+
+		for _, attempt := range attempts {
+			if attempt.Host == host {
+				recorder.add(attempt, ips...)
+			}
+		}
+
+		return ips, err
+	}
+
+	connConfig.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
+		socket, err := dial(ctx, network, address)
+
+		taken := recorder.routes[address]
+		taken.socket = socket
+		recorder.last.Store(&taken)
+
+		return socket, err
+	}
+
+	return recorder
+}
+
+func (r *routeRecorder) add(attempt *pgconn.FallbackConfig, resolved ...string) {
+	for _, host := range resolved {
+		_, dialed := pgconn.NetworkAddress(host, attempt.Port)
+		r.routes[dialed] = route{address: addressOf(attempt), resolved: host}
+	}
+}
+
+// current returns the route of the attempt that is in progress or has succeeded.
+func (r *routeRecorder) current() route {
+	return *r.last.Load()
+}
+
+// attemptsOf returns the attempts that pgx makes, in order. A host has several if TLS is optional.
+func attemptsOf(connConfig *pgx.ConnConfig) []*pgconn.FallbackConfig {
+	first := &pgconn.FallbackConfig{Host: connConfig.Host, Port: connConfig.Port, TLSConfig: connConfig.TLSConfig}
+
+	return slices.Concat([]*pgconn.FallbackConfig{first}, connConfig.Fallbacks)
+}
+
+// setAttempts is the inverse of attemptsOf. There must be at least one attempt.
+func setAttempts(connConfig *pgx.ConnConfig, attempts []*pgconn.FallbackConfig) {
+	connConfig.Host = attempts[0].Host
+	connConfig.Port = attempts[0].Port
+	connConfig.TLSConfig = attempts[0].TLSConfig
+	connConfig.Fallbacks = attempts[1:]
+}
+
+func addressOf(attempt *pgconn.FallbackConfig) string {
+	return net.JoinHostPort(attempt.Host, strconv.Itoa(int(attempt.Port)))
+}
