@@ -40,7 +40,7 @@ type Conn struct {
 type Option func(*pgx.ConnConfig) error
 
 // Connect opens a connection, blocking for at most 15 seconds. Of several hosts, it chooses the one
-// that accepts writes. It returns the errors of [Config.Validate], or a [*ConnectError].
+// that accepts writes, and begins with the one that has last done so. It returns the errors of [Config.Validate], or a [*ConnectError].
 //
 // Canceling the context of a statement also cancels the statement on the server. If the server stops
 // responding, a statement fails after about 13 seconds, and may have been committed nevertheless.
@@ -134,6 +134,9 @@ func (c Config) configure(ctx context.Context, applicationName string, options .
 	}
 
 	routes := recordRoute(connConfig)
+	if hasChoice := len(addresses(connConfig)) > 1; hasChoice {
+		preferLastGoodHost(connConfig, routes)
+	}
 
 	dog := new(watchdog)
 	connConfig.BuildFrontend = dog.watch(connConfig.BuildFrontend)

@@ -36,6 +36,9 @@ type routeRecorder struct {
 
 	// last is the route of the latest attempt. A request to cancel a statement dials too, and may do so concurrently.
 	last atomic.Pointer[route]
+
+	// onDial, if not nil, is called after each attempt to dial.
+	onDial func(route)
 }
 
 // recordRoute makes a connection with this configuration report to the result.
@@ -68,6 +71,10 @@ func recordRoute(connConfig *pgx.ConnConfig) *routeRecorder {
 		taken := recorder.routes[address]
 		taken.socket = socket
 		recorder.last.Store(&taken)
+
+		if recorder.onDial != nil {
+			recorder.onDial(taken)
+		}
 
 		return socket, err
 	}
