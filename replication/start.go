@@ -35,9 +35,6 @@ type Server struct {
 	// DialedAddress is the remote address of the connection.
 	DialedAddress string
 
-	// StartedAt is pg_postmaster_start_time(). It shows whether another connection has reached the same server.
-	StartedAt time.Time
-
 	// SystemID identifies the cluster. A primary and its physical standbys share it.
 	SystemID string
 
@@ -117,15 +114,9 @@ func (c *Conn) Identify(ctx context.Context, slot string) (Server, error) {
 		return Server{}, err
 	}
 
-	startedAt, err := c.readStartTime(ctx)
-	if err != nil {
-		return Server{}, fmt.Errorf("read the server's start time: %w", err)
-	}
-
 	server := Server{
 		Address:       address,
 		DialedAddress: c.pgConn.Conn().RemoteAddr().String(),
-		StartedAt:     startedAt,
 		SystemID:      system.SystemID,
 		Timeline:      uint32(system.Timeline),
 		WALEndLSN:     system.XLogPos,
@@ -145,13 +136,9 @@ func (c *Conn) Identify(ctx context.Context, slot string) (Server, error) {
 	return server, nil
 }
 
-func (c *Conn) readStartTime(ctx context.Context) (time.Time, error) {
-	results, err := c.pgConn.Exec(ctx, "SELECT pg_postmaster_start_time()").ReadAll()
-	if err != nil {
-		return time.Time{}, err
-	}
-
-	return time.Parse(time.DateTime+"-07", string(results[0].Rows[0][0]))
+// StartTime returns pg_postmaster_start_time(). It shows whether another connection has reached the same server.
+func (c *Conn) StartTime(ctx context.Context) (time.Time, error) {
+	return pg.StartTime(ctx, c.pgConn)
 }
 
 func (c *Conn) configureSender(ctx context.Context, timeout time.Duration) error {

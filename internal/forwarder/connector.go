@@ -91,24 +91,50 @@ func (c *serverConnector) warnNoBatches(status sink.StreamStatus) {
 		"hint", status.BatchHint())
 }
 
+// openReplication also pins the pool to the server of the replication connection, until that is closed.
 func (c *serverConnector) openReplication(ctx context.Context) (replicationConn, error) {
-	conn, err := replication.Connect(ctx, replication.Config(c.db.Target), ApplicationName(c.cfg.Slot))
+	defer c.report.Announce()
 
-	// After a failover, pooled connections may still lead to the former primary. They are closed only now, because
-	// the status command takes a forwarder without any connection for one that has exited.
-	c.db.Reset()
-	c.report.Announce()
-
+	conn, startedAt, err := c.connect(ctx)
 	if err != nil {
+		// After a failover, pooled connections may still lead to the former primary. They are closed only now, because
+		// the status command takes a forwarder without any connection for one that has exited.
+		c.db.Reset()
+
 		return nil, err
 	}
 
-	return replicationAdapter{conn}, nil
+	c.db.Pin(startedAt)
+
+	return replicationAdapter{Conn: conn, db: c.db}, nil
+}
+
+// connect returns a replication connection, and the start time of its server.
+func (c *serverConnector) connect(ctx context.Context) (*replication.Conn, time.Time, error) {
+	conn, err := replication.Connect(ctx, replication.Config(c.db.Target), ApplicationName(c.cfg.Slot))
+	if err != nil {
+		return nil, time.Time{}, err
+	}
+
+	startedAt, err := conn.StartTime(ctx)
+	if err != nil {
+		conn.Close()
+
+		return nil, time.Time{}, err
+	}
+
+	return conn, startedAt, nil
 }
 
 // replicationAdapter implements replicationConn, whose Start returns an interface.
 type replicationAdapter struct {
 	*replication.Conn
+	db *pg.Pool
+}
+
+func (a replicationAdapter) Close() {
+	a.db.Unpin()
+	a.Conn.Close()
 }
 
 func (a replicationAdapter) Start(ctx context.Context, opts replication.StartOptions) (slotStream, error) {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
+	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/statedb"
 )
 
@@ -52,7 +53,8 @@ func (m *ledgerMonitor) afterFlush(ctx context.Context, stored int, err error) e
 		err = m.readHead(ctx)
 	}
 
-	if errors.Is(err, statedb.ErrConflict) {
+	// Another leader, or another primary, has taken over.
+	if errors.Is(err, statedb.ErrConflict) || errors.Is(err, pg.ErrOtherServer) {
 		return err
 	}
 

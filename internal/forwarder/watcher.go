@@ -6,7 +6,6 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/checkpoint"
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
@@ -48,31 +47,16 @@ func (w *sqlReplicationWatcher) isSenderWorking(ctx context.Context, pid uint32)
 	return err == nil && (sender.State == slot.SenderDecoding || sender.State == slot.SenderAwaitsLock)
 }
 
-var errOtherServer = &fault.Error{
-	Class: fault.Transient,
-	Code:  fault.CodePostgresUnreachable,
-	What:  "PostgreSQL: queries reach another server than the replication connection",
-}
-
-// readStandbys returns how far the synchronous standby servers of primary have got. If the pooled
-// connection is dead, or leads to another server, it resets the pool and tries once more.
-func (w *sqlReplicationWatcher) readStandbys(ctx context.Context, primary replication.Server) (standbys slot.Standbys, err error) {
+// readStandbys returns how far the synchronous standby servers have got. The pool is pinned to the primary. If
+// the pooled connection is dead, readStandbys resets the pool and tries once more.
+func (w *sqlReplicationWatcher) readStandbys(ctx context.Context, _ replication.Server) (standbys slot.Standbys, err error) {
 	var isStale bool
 
 	read := func(conn *pg.Conn) error {
-		if standbys, err = slot.ReadStandbys(ctx, conn); err != nil {
-			isStale = conn.IsClosed()
+		standbys, err = slot.ReadStandbys(ctx, conn)
+		isStale = conn.IsClosed()
 
-			return err
-		}
-
-		if !standbys.PrimaryStartedAt.Equal(primary.StartedAt) {
-			isStale = true
-
-			return errOtherServer
-		}
-
-		return nil
+		return err
 	}
 
 	err = w.db.Shared(ctx, read)

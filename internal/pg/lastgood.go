@@ -2,9 +2,11 @@ package pg
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -17,9 +19,11 @@ var lastGoodHosts sync.Map
 // preferLastGoodHost makes a connection begin with the host that has last accepted writes. After a failover,
 // the first host of the list may not respond at all, which would delay every connection by the timeout.
 //
-// The host is forgotten as soon as a connection has to try another one.
+// The host is forgotten as soon as a connection has to look for another one that accepts writes.
 func preferLastGoodHost(connConfig *pgx.ConnConfig, routes *routeRecorder) {
 	hosts := strings.Join(addresses(connConfig), ",")
+
+	var hasFound atomic.Bool
 
 	if lastGood, isKnown := lastGoodHosts.Load(hosts); isKnown {
 		isOther := func(attempt *pgconn.FallbackConfig) bool { return addressOf(attempt) != lastGood }
@@ -30,7 +34,7 @@ func preferLastGoodHost(connConfig *pgx.ConnConfig, routes *routeRecorder) {
 		setAttempts(connConfig, slices.Concat(first, rest))
 
 		routes.onDial = func(taken route) {
-			if taken.address != lastGood {
+			if taken.address != lastGood && !hasFound.Load() {
 				lastGoodHosts.CompareAndDelete(hosts, lastGood)
 			}
 		}
@@ -39,12 +43,14 @@ func preferLastGoodHost(connConfig *pgx.ConnConfig, routes *routeRecorder) {
 	acceptsWrites := connConfig.ValidateConnect
 
 	connConfig.ValidateConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
-		if err := acceptsWrites(ctx, conn); err != nil {
-			return err
+		err := acceptsWrites(ctx, conn)
+
+		// A pinned pool rejects a new primary, which the next session is going to need.
+		if err == nil || errors.Is(err, ErrOtherServer) {
+			hasFound.Store(true)
+			lastGoodHosts.Store(hosts, routes.current().address)
 		}
 
-		lastGoodHosts.Store(hosts, routes.current().address)
-
-		return nil
+		return err
 	}
 }

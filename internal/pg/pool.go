@@ -2,6 +2,7 @@ package pg
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -25,6 +26,9 @@ type Pool struct {
 
 	Target          Config
 	applicationName func() string
+
+	// pinned is the start time of the only server that connections may go to, or nil.
+	pinned atomic.Pointer[time.Time]
 }
 
 // NewPool returns a pool whose connections are configured like those of [Connect]. It calls applicationName
@@ -34,6 +38,8 @@ func NewPool(ctx context.Context, cfg Config, applicationName func() string) (*P
 	if err != nil {
 		return nil, invalidURLError{safeParseError(err)}
 	}
+
+	p := &Pool{Target: cfg, applicationName: applicationName}
 
 	poolConfig.MinConns = 0
 	poolConfig.MaxConns = maxPoolConns
@@ -46,7 +52,7 @@ func NewPool(ctx context.Context, cfg Config, applicationName func() string) (*P
 		ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 		defer cancel()
 
-		fresh, err := cfg.configure(ctx, applicationName())
+		fresh, err := cfg.configure(ctx, applicationName(), p.requirePinned)
 		if err != nil {
 			return err
 		}
@@ -59,12 +65,11 @@ func NewPool(ctx context.Context, cfg Config, applicationName func() string) (*P
 		return nil
 	}
 
-	pool, err := pgxpool.NewWithConfig(ctx, poolConfig)
-	if err != nil {
+	if p.Pool, err = pgxpool.NewWithConfig(ctx, poolConfig); err != nil {
 		return nil, err
 	}
 
-	return &Pool{Pool: pool, Target: cfg, applicationName: applicationName}, nil
+	return p, nil
 }
 
 // Close closes the connections. It waits for at most a second, because pgx takes much longer to close
@@ -92,12 +97,12 @@ func (p *Pool) Shared(ctx context.Context, work func(*Conn) error) error {
 	}
 	defer conn.Release()
 
-	return work(&Conn{Conn: conn.Conn(), Target: p.Target, ApplicationName: p.applicationName()})
+	return work(&Conn{Conn: conn.Conn(), Target: p.Target, ApplicationName: p.applicationName(), options: []Option{p.requirePinned}})
 }
 
 // Dedicated runs work on a connection of its own, outside the pool.
 func (p *Pool) Dedicated(ctx context.Context, work func(*Conn) error) error {
-	conn, err := Connect(ctx, p.Target, p.applicationName())
+	conn, err := Connect(ctx, p.Target, p.applicationName(), p.requirePinned)
 	if err != nil {
 		return err
 	}
