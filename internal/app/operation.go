@@ -21,6 +21,29 @@ import (
 // definition of the outbox, checks the preconditions in needs, and calls work. The connections are
 // closed when work returns.
 func Run[T any](ctx context.Context, a *App, needs Needs, work func(*Operation) (T, error)) (result T, err error) {
+	if needs.Timeout == 0 {
+		return run(ctx, a, needs, work)
+	}
+
+	limited, cancel := context.WithTimeout(ctx, needs.Timeout+timeoutGrace)
+	defer cancel()
+
+	result, err = run(limited, a, needs, work)
+	if err != nil && errors.Is(limited.Err(), context.DeadlineExceeded) {
+		message := fmt.Sprintf("--timeout %s", needs.Timeout)
+
+		return result, fault.NewTransient(message, a.Outbox().Command("status"), errTimedOut)
+	}
+
+	return result, err
+}
+
+// timeoutGrace lets an operation that has waited for all of [Needs.Timeout] read and report its result.
+const timeoutGrace = 5 * time.Second
+
+var errTimedOut = errors.New("timed out")
+
+func run[T any](ctx context.Context, a *App, needs Needs, work func(*Operation) (T, error)) (result T, err error) {
 	op := &Operation{startedAt: time.Now()}
 
 	if op.Conn, err = pg.Connect(ctx, a.cfg.Postgres, a.applicationName()); err != nil {
@@ -66,6 +89,9 @@ type Needs struct {
 
 	// NATS says whether to connect to NATS.
 	NATS NATSUse
+
+	// Timeout, unless zero, ends the operation a few seconds after that time, whatever it is waiting for.
+	Timeout time.Duration
 
 	// trustedOwner requires that the state schema belongs to a trusted role. It protects the operations
 	// that an administrator runs; see [selector.checkStateOwner].

@@ -18,7 +18,7 @@ import (
 // so Wait works without NATS; if NATS is reachable, that record is also checked against the stream.
 // After the timeout, the error gives the cause that the status reports.
 func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
-	_, err := Run(ctx, a, Needs{NATS: NATSOptional}, func(op *Operation) (any, error) {
+	_, err := Run(ctx, a, Needs{NATS: NATSOptional, Timeout: timeout}, func(op *Operation) (any, error) {
 		if err := op.checkIdentity(ctx); err != nil {
 			return nil, err
 		}
@@ -30,8 +30,8 @@ func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
 
 		return nil, reconcile.Wait(ctx, op.Conn, reader, op.Outbox, op.TimeLeft(timeout))
 	})
-	if errors.Is(err, reconcile.ErrNotDelivered) {
-		return a.explainTimeout(ctx, fmt.Errorf("%w within %s", err, timeout))
+	if errors.Is(err, reconcile.ErrNotDelivered) || errors.Is(err, errTimedOut) {
+		return a.explainTimeout(ctx, fmt.Errorf("%w within %s", reconcile.ErrNotDelivered, timeout))
 	}
 
 	return err

@@ -54,3 +54,48 @@ func TestScanOmitsDeletedMessages(t *testing.T) {
 		t.Errorf("got %q, %v; want %q", got, err, want)
 	}
 }
+
+// Another account exports the JetStream API, so requests work, but the messages of a push consumer do not arrive.
+func TestScanAbandonsASilentConsumer(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	const (
+		messages = 100
+		accounts = `accounts {
+			OWNER { jetstream: enabled, users: [{user: owner, password: x}], exports: [{service: "$JS.API.>", response_type: stream}] }
+			GUEST { users: [{user: guest, password: x}], imports: [{service: {account: OWNER, subject: "$JS.API.>"}, to: "$JS.owner.API.>"}] }
+		}`
+	)
+
+	ctx := testenv.Context(t, testenv.Timeout)
+	server := testenv.NATS(t, accounts)
+	owner := testenv.JetStream(t, testenv.WithUser(t, server.URL(), "owner", "x"))
+
+	if _, err := owner.CreateStream(ctx, jetstream.StreamConfig{Name: "EVENTS", Subjects: []string{"events"}}); err != nil {
+		t.Fatal(err)
+	}
+
+	for range messages {
+		if _, err := owner.Publish(ctx, "events", nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	guest, err := stream.Dial(ctx, sink.ClientConfig{URL: testenv.WithUser(t, server.URL(), "guest", "x"), Domain: "owner"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer guest.Close()
+
+	visited := 0
+
+	err = guest.Reader("EVENTS").Scan(ctx, 1, messages, func(*stream.MessageInfo) error {
+		visited++
+
+		return nil
+	})
+	if err != nil || visited != messages {
+		t.Errorf("visited %d messages with error %v, want %d", visited, err, messages)
+	}
+}

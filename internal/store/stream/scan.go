@@ -18,13 +18,14 @@ const (
 	consumerIdleTimeout = 3 * time.Second
 )
 
-var errConsumerRejected = errors.New("the server rejected the consumer")
+var errNoConsumer = errors.New("the server has rejected the consumer, or its messages do not arrive")
 
 // Scan calls visit, in order, with the messages from firstSeq through lastSeq that the stream still
 // contains. It stops at the first error of visit and returns it.
 //
 // Scan uses a temporary consumer. Where the server rejects that, as on a work queue or at an
-// account's consumer limit, it requests the messages one at a time.
+// account's consumer limit, it requests the messages one at a time. It does the same if no message of the
+// consumer arrives, as when the stream is in another account that exports only the JetStream API.
 //
 // The consumer may read any replica. If that replica is missing a message, Scan asks the stream's leader
 // for it. Scan may also visit messages that only the replica has; see [Reader.Holes].
@@ -59,7 +60,7 @@ func (r Reader) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*
 		}
 
 		err = r.consume(ctx, nextSeq, lastSeq, advance)
-		if errors.Is(err, errConsumerRejected) {
+		if errors.Is(err, errNoConsumer) {
 			useConsumer = false
 		} else if err != nil {
 			return err
@@ -75,7 +76,7 @@ func (r Reader) Scan(ctx context.Context, firstSeq, lastSeq uint64, visit func(*
 func (r Reader) consume(ctx context.Context, firstSeq, lastSeq uint64, visit func(*MessageInfo) error) error {
 	sub, err := retry(ctx, r.client.retrier, func() (*nats.Subscription, error) { return r.subscribe(firstSeq) })
 	if _, rejected := errors.AsType[*jetstream.APIError](err); rejected {
-		return errConsumerRejected
+		return errNoConsumer
 	}
 	if err != nil {
 		return err
@@ -84,6 +85,9 @@ func (r Reader) consume(ctx context.Context, firstSeq, lastSeq uint64, visit fun
 
 	for nextSeq := firstSeq; ctx.Err() == nil; {
 		msg, err := sub.NextMsg(consumerIdleTimeout)
+		if errors.Is(err, nats.ErrTimeout) && nextSeq == firstSeq {
+			return errNoConsumer
+		}
 		if err != nil {
 			return nil // The consumer is silent, or has not survived an outage.
 		}
@@ -145,7 +149,7 @@ func (r Reader) subscribe(firstSeq uint64) (*nats.Subscription, error) {
 	// The legacy API has an error type of its own.
 	if apiErr, ok := errors.AsType[*nats.APIError](err); ok {
 		if apiErr.Code != statusUnavailable {
-			return nil, errConsumerRejected
+			return nil, errNoConsumer
 		}
 
 		err = &jetstream.APIError{Code: apiErr.Code, ErrorCode: jetstream.ErrorCode(apiErr.ErrorCode), Description: apiErr.Description}

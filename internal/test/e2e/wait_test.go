@@ -34,3 +34,17 @@ func TestWaitGivesTheCauseOfTheVerdict(t *testing.T) {
 	nats.Cut()
 	expectError(t, o.run("wait", "--timeout", "100ms"), exitFailed, "NATS is unreachable", "nats server check")
 }
+
+func TestTimeoutCoversTheWholeCommand(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	o.begin("LOCK outbox_cdc.outbox_definition")
+
+	wait := o.run("wait", "--timeout", "1s")
+	retry := o.run("dead-letter", "retry", "--all", "--timeout", "1s")
+
+	expectError(t, wait, exitFailed, "not everything was delivered within 1s", "")
+	expectError(t, retry, exitFailed, "--timeout 1s: timed out", "outbox-cdc status")
+}
