@@ -96,7 +96,7 @@ func proposeCursor(ctx context.Context, base baseline, key outboxtable.Key) (pro
 
 		// A time cursor lags by maxKeyAge, so rows above it may have receipts already, and AfterID has to
 		// lag too. The extra minute is a margin, as for a producer whose clock is ahead. If it is too
-		// short, the only cost is a search of all receipts; see [examined.narrowToGap].
+		// short, the only cost is that later passes search more receipts; see [verifyAfterID].
 		if proposed.AfterID, err = base.ledger.Log.IDBefore(ctx, maxKeyAge+time.Minute); err != nil {
 			return nil, err
 		}
@@ -123,4 +123,38 @@ func (p pass) mayAdvanceTo(next *ledger.AuditCursor, counts eventCounts) bool {
 	current := p.gap.base.state.AuditCursor
 
 	return current == nil || current.Column != next.Column || current.Key != next.Key
+}
+
+const hasEarlyReceiptSQL = `
+	SELECT FROM {outbox} o
+	WHERE o.{key} > $1
+	  AND EXISTS (SELECT FROM ({recorded}) event WHERE event.event_id = {event_id} COLLATE "default")
+	LIMIT 1`
+
+// verifyAfterID returns the next cursor with an AfterID that precedes the receipts of all rows after its key.
+//
+// The proposed AfterID usually does. But a row that is dated next year stays after every cursor, and a commit that
+// waits for a standby server can get its receipt before its row is visible. If there is such a row, the cursor
+// keeps the AfterID of the pass, which has been verified in the same way.
+func verifyAfterID(ctx context.Context, p pass, next ledger.AuditCursor) (*ledger.AuditCursor, error) {
+	base := p.gap.base
+	recorded := base.ledger.Events.RecordedBetween(p.gap.scope.afterID, next.AfterID)
+
+	// The rows after a cursor are few, and have to be found by the index.
+	if err := (scope{isPartial: true}).configurePlanner(ctx, base.conn); err != nil {
+		return nil, err
+	}
+
+	statement := base.table.SQL(hasEarlyReceiptSQL, "{key}", next.Column, "{recorded}", string(recorded))
+
+	rows, err := join(ctx, base.conn, statement, []any{next.Key})
+	if err != nil {
+		return nil, fmt.Errorf("compare event IDs: %w", err)
+	}
+
+	if rows > 0 {
+		next.AfterID = p.gap.scope.afterID
+	}
+
+	return &next, p.gap.scope.configurePlanner(ctx, base.conn)
 }

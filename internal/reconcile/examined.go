@@ -81,12 +81,12 @@ func (e examined) narrowToGap(ctx context.Context) (missingRows, error) {
 		hasPending: e.pending.count > 0,
 		needsSlot:  e.needsSlot,
 	}
-	if e.scope.afterID == ledger.FromStart {
+	if e.scope.afterID == ledger.FromStart || e.scope.trustsAfterID {
 		return gap, nil
 	}
 
-	// So far, only the receipts after scope.afterID have been searched. That is a guess: a row that
-	// is dated next year stays after the audit's cursor, while its receipt falls behind. So the
+	// So far, only the receipts after scope.afterID have been searched. But an UPDATE can move
+	// a row from before the audit's cursor to after it, while its receipt stays behind. So the
 	// candidates that are left, usually none, are checked against all receipts.
 	_, err := e.candidates.ruleOut(ctx, e.ledger.Events.AccountedFor(ledger.FromStart), found, deleted)
 

@@ -19,8 +19,10 @@ type scope struct {
 	condition string
 	args      []any
 
-	// afterID spares a search the older receipts: those of the rows are expected to have higher IDs.
-	afterID int64
+	// afterID spares a search the older receipts: those of the rows are expected to have higher IDs. A row that
+	// has none of these is still looked up in all receipts, unless trustsAfterID is set.
+	afterID       int64
+	trustsAfterID bool
 
 	// isPartial means that there may be rows outside the scope.
 	isPartial bool

@@ -33,7 +33,7 @@ type AuditCursor struct {
 	Column string `json:"column"`
 	Key    string `json:"key"`
 
-	// AfterID is a receipt ID. The deliveries of the newer rows are expected in later receipts.
+	// AfterID is a receipt ID. The deliveries of the newer rows are recorded in later receipts.
 	AfterID int64 `json:"after_id"`
 }
 

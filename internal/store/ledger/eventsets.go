@@ -30,6 +30,11 @@ func (e EventSets) AccountedFor(afterID int64) eventid.Query {
 	return eventid.Union(eventid.Union(recorded, requested), e.DeadLetters())
 }
 
+// RecordedBetween returns the events of the receipts after afterID, up to and including lastID.
+func (e EventSets) RecordedBetween(afterID, lastID int64) eventid.Query {
+	return e.named(`id > %d AND id <= %d`, afterID, lastID)
+}
+
 // Stored returns the events that a stream has acknowledged, whether or not it still has them.
 func (e EventSets) Stored() eventid.Query {
 	return e.named(`state = 'stored'`)

@@ -48,7 +48,7 @@ func BenchmarkHistory(b *testing.B) {
 			target{periodicBuffers, percentOf, atMost, 200},
 			target{idlePruneTime, absolute, atMost, 1000},
 			target{showTime, absolute, atMost, 1000},
-			target{slotLossTime, absolute, atMost, 5},
+			target{slotLossTime, absolute, atMost, 2},
 			target{peakMemory, absolute, atMost, 128})
 	}
 
