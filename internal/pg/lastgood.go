@@ -12,7 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 )
 
-// lastGoodHosts maps a list of hosts to the address of the one that has last accepted writes. It belongs to the
+// lastGoodHosts maps a list of hosts to the address of the one to try first. It belongs to the
 // process, so that the pool, the replication connection and each repair benefit from what any of them has found.
 var lastGoodHosts sync.Map
 
@@ -21,7 +21,7 @@ var lastGoodHosts sync.Map
 //
 // The host is forgotten as soon as a connection has to look for another one that accepts writes.
 func preferLastGoodHost(connConfig *pgx.ConnConfig, routes *routeRecorder) {
-	hosts := strings.Join(addresses(connConfig), ",")
+	hosts := hostListKey(addresses(connConfig))
 
 	var hasFound atomic.Bool
 
@@ -53,4 +53,16 @@ func preferLastGoodHost(connConfig *pgx.ConnConfig, routes *routeRecorder) {
 
 		return err
 	}
+}
+
+// avoidHost makes new connections begin with the host after one that has stopped responding.
+func avoidHost(target Config, address string) {
+	hosts := target.Addresses()
+	if i := slices.Index(hosts, address); i >= 0 {
+		lastGoodHosts.CompareAndSwap(hostListKey(hosts), address, hosts[(i+1)%len(hosts)])
+	}
+}
+
+func hostListKey(addresses []string) string {
+	return strings.Join(addresses, ",")
 }

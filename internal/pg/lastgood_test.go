@@ -56,3 +56,27 @@ func TestLastGoodHostIsTriedFirst(t *testing.T) {
 	second.Heal()
 	expectDials(first.Address())
 }
+
+func TestSilentHostIsTriedLast(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	url := testenv.Postgres(t).NewDatabase(t)
+	first := testenv.NewProxy(t, testenv.AddressOf(t, url))
+	second := testenv.NewProxy(t, testenv.AddressOf(t, url))
+	cfg := pg.Config{URL: withHosts(t, url, first.Address(), second.Address())}
+
+	conn := open(t, cfg)
+
+	// Only the existing connection is stalled, so the first host would accept another one.
+	first.Hold()
+	first.Heal()
+
+	if err := conn.Ping(t.Context()); err == nil {
+		t.Fatal("the stalled connection has responded")
+	}
+
+	if got := open(t, cfg).PgConn().Conn().RemoteAddr().String(); got != second.Address() {
+		t.Errorf("connected to %s, want the second host, %s", got, second.Address())
+	}
+}

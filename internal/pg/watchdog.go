@@ -104,9 +104,15 @@ func (w *watchdog) transfer(readOrWrite func([]byte) (int, error), data []byte) 
 	defer cancel()
 
 	timer := time.AfterFunc(firstInquiryAfter, func() { w.inquireUntilDone(ctx) })
-	defer timer.Stop()
 
 	n, err := readOrWrite(data)
+	hasWaited := !timer.Stop()
+
+	// The deadline of the caller, too, may have ended the wait.
+	if session := w.session.Load(); session != nil && hasWaited && err != nil {
+		avoidHost(session.target, session.route.address)
+	}
+
 	if err != nil && w.hasClosed.Load() {
 		return n, noResponseError{}
 	}
