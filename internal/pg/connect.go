@@ -140,6 +140,7 @@ func (c Config) configure(ctx context.Context, applicationName string, options .
 
 	dog := new(watchdog)
 	connConfig.BuildFrontend = dog.watch(connConfig.BuildFrontend)
+	connConfig.DialFunc = dog.limitCancelRequests(connConfig.DialFunc)
 
 	connConfig.AfterConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
 		// A pool detaches this context from that of its caller.

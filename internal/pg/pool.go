@@ -47,6 +47,14 @@ func NewPool(ctx context.Context, cfg Config, applicationName func() string) (*P
 	poolConfig.HealthCheckPeriod = poolIdleTimeout
 	poolConfig.ShouldPing = func(_ context.Context, conn pgxpool.ShouldPingParams) bool { return conn.IdleDuration > pingAfter }
 
+	// A failed connection keeps its place in the pool while pgx waits for the server to close it. Those to a frozen
+	// primary would leave no room for connections to the new one.
+	poolConfig.BeforeClose = func(conn *pgx.Conn) {
+		if conn.IsClosed() {
+			_ = conn.PgConn().Conn().Close() // The socket may be closed already.
+		}
+	}
+
 	poolConfig.BeforeConnect = func(ctx context.Context, connConfig *pgx.ConnConfig) error {
 		// The pool detaches this context from that of its caller.
 		ctx, cancel := context.WithTimeout(ctx, connectTimeout)

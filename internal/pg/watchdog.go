@@ -3,6 +3,7 @@ package pg
 import (
 	"context"
 	"io"
+	"net"
 	"strconv"
 	"sync/atomic"
 	"time"
@@ -74,6 +75,30 @@ func (w *watchdog) watch(build pgconn.BuildFrontendFunc) pgconn.BuildFrontendFun
 		watched := watchedStream{watchdog: w, reader: reader, writer: writer}
 
 		return build(watched, watched)
+	}
+}
+
+// limitCancelRequests returns a function like dial for which a request to cancel a statement, which is what
+// pgx dials for once the connection is established, ends after cancelTimeout. pgx itself would wait 15 seconds.
+func (w *watchdog) limitCancelRequests(dial pgconn.DialFunc) pgconn.DialFunc {
+	return func(ctx context.Context, network, address string) (net.Conn, error) {
+		if w.session.Load() == nil {
+			return dial(ctx, network, address)
+		}
+
+		deadline := time.Now().Add(cancelTimeout)
+
+		ctx, cancel := context.WithDeadline(ctx, deadline)
+		defer cancel()
+
+		socket, err := dial(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+
+		_ = socket.SetDeadline(deadline) // A socket that rejects this is closed already.
+
+		return socket, nil
 	}
 }
 
