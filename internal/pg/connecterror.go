@@ -110,6 +110,8 @@ func describeAttempt(err error) attempt {
 		a.cause = fmt.Sprintf("%s (SQLSTATE %s)", serverErr.Message, serverErr.Code)
 	case isCertErr:
 		a.cause = "the server's certificate is not accepted: " + certErr.Err.Error()
+	case errors.Is(err, errNotTried):
+		a.cause = errNotTried.Error()
 	case errors.Is(err, ErrOtherServer):
 		a.cause = ErrOtherServer.Error()
 	case strings.HasSuffix(a.cause, readOnlyText):

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -12,6 +14,9 @@ import (
 
 // ErrOtherServer means that a connection of a pinned [Pool] has found another primary than the pinned one.
 var ErrOtherServer = errors.New("not the server that the replication connection has reached")
+
+// errNotTried is the cause for a host that a connection leaves out on purpose.
+var errNotTried = errors.New("not tried")
 
 // Pin restricts the pool to one server until [Pool.Unpin], and closes the connections that the pool has. The
 // server is identified by its [StartTime], because a proxy or a virtual IP address may lead to another one at any time.
@@ -36,6 +41,19 @@ func (p *Pool) requirePinned(connConfig *pgx.ConnConfig) error {
 	}
 
 	acceptsWrites := connConfig.ValidateConnect
+	dial := connConfig.DialFunc
+
+	// The pinned server is the last good host, so another one is tried only after it has failed. If that one
+	// is a primary, waiting for the remaining hosts would only delay the failover.
+	var hasFoundOther atomic.Bool
+
+	connConfig.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
+		if hasFoundOther.Load() {
+			return nil, errNotTried
+		}
+
+		return dial(ctx, network, address)
+	}
 
 	connConfig.ValidateConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
 		if acceptsWrites != nil {
@@ -49,6 +67,8 @@ func (p *Pool) requirePinned(connConfig *pgx.ConnConfig) error {
 			return err
 		}
 		if !startedAt.Equal(*pinned) {
+			hasFoundOther.Store(true)
+
 			return ErrOtherServer
 		}
 

@@ -20,10 +20,7 @@ func TestPinnedPoolUsesNoOtherServer(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	pool := openPool(t, pg.Config{URL: withHosts(t, otherURL, testenv.AddressOf(t, otherURL), link.Address())})
-	if err := pool.Ping(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	pool := openPool(t, pg.Config{URL: withHosts(t, otherURL, link.Address(), testenv.AddressOf(t, otherURL))})
 
 	expectPinned := func(conn *pg.Conn) error {
 		startedAt, err := pg.StartTime(t.Context(), conn.PgConn())
@@ -41,9 +38,12 @@ func TestPinnedPoolUsesNoOtherServer(t *testing.T) {
 	}
 
 	link.Cut()
+	pool.Reset()
 
-	if err := pool.Dedicated(t.Context(), expectPinned); !errors.Is(err, pg.ErrOtherServer) {
-		t.Errorf("without the pinned server: %v, want ErrOtherServer", err)
+	for _, err := range []error{pool.Shared(t.Context(), expectPinned), pool.Dedicated(t.Context(), expectPinned)} {
+		if !errors.Is(err, pg.ErrOtherServer) {
+			t.Errorf("without the pinned server: %v, want ErrOtherServer", err)
+		}
 	}
 
 	pool.Unpin()

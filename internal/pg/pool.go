@@ -48,10 +48,12 @@ func NewPool(ctx context.Context, cfg Config, applicationName func() string) (*P
 	poolConfig.ShouldPing = func(_ context.Context, conn pgxpool.ShouldPingParams) bool { return conn.IdleDuration > pingAfter }
 
 	// A failed connection keeps its place in the pool while pgx waits for the server to close it. Those to a frozen
-	// primary would leave no room for connections to the new one.
+	// primary would leave no room for connections to the new one. The idle connections have probably failed too.
 	poolConfig.BeforeClose = func(conn *pgx.Conn) {
 		if conn.IsClosed() {
 			_ = conn.PgConn().Conn().Close() // The socket may be closed already.
+
+			p.Reset()
 		}
 	}
 

@@ -2,7 +2,6 @@ package pg
 
 import (
 	"context"
-	"errors"
 	"net"
 	"time"
 
@@ -11,8 +10,6 @@ import (
 )
 
 const shutdownProbeTimeout = 2 * time.Second
-
-var errNotAsked = errors.New("not the server in question")
 
 // IsShuttingDown reports whether the server at the remote address of an earlier connection refuses new ones
 // because it is stopping, or starting again. The error of a connection to several hosts may be that of any of
@@ -26,7 +23,7 @@ func (p *Pool) IsShuttingDown(ctx context.Context, remoteAddress string) bool {
 
 		connConfig.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
 			if address != remoteAddress {
-				return nil, errNotAsked
+				return nil, errNotTried
 			}
 
 			return dial(ctx, network, address)
