@@ -3,6 +3,7 @@
 package e2e
 
 import (
+	"errors"
 	"fmt"
 	"path/filepath"
 	"slices"
@@ -53,6 +54,8 @@ var operations = slices.Concat(messageLosses, []operation{
 	{"switch over", (*site).switchOver, nil},
 	{"switch over and back", (*site).switchOverAndBack, nil},
 	{"fail over to a lagging standby", (*site).failOverWithLag, nil},
+	{"fail over from a frozen primary", (*site).failOverFromFrozen, nil},
+	{"promote the standby while the primary keeps running", (*site).promoteBesidePrimary, nil},
 	{"restore a dump in place", (*site).restoreDump, needsLocks},
 	{"restore a base backup", func(s *site) { s.restoreBaseBackup(s.produce) }, needsLocks},
 	{"restore a base backup from before a switchover", func(s *site) { s.restoreBaseBackup(s.switchOver) }, needsLocks},
@@ -182,6 +185,54 @@ func (s *site) failOverWithLag() {
 	})
 
 	s.promote()
+	s.rebuildStandby()
+}
+
+// failOverFromFrozen leaves the former primary frozen until the forwarders have had time to give up on it.
+func (s *site) failOverFromFrozen() {
+	s.producer.paused(func() {
+		s.waitReplayed()
+		thaw := s.primary.Freeze(s.t)
+		s.promote()
+
+		s.waitForForwardersToMove()
+
+		thaw()
+		stopServer(s.t, s.standby, devstack.StopImmediate)
+	})
+
+	s.rebuildStandby()
+}
+
+// waitForForwardersToMove waits until a forwarder has connected to the new primary. That of the
+// bystander is always running.
+func (s *site) waitForForwardersToMove() {
+	const isConnectedSQL = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE application_name LIKE 'outbox-cdc % %[%]')"
+
+	testenv.Eventually(s.t, 2*testenv.Timeout, func() error {
+		if testenv.Query(s.t, s.primary.URL("postgres"), isConnectedSQL)[0] != "t" {
+			return errors.New("no forwarder has connected to the new primary")
+		}
+
+		return nil
+	})
+}
+
+// promoteBesidePrimary fences the former primary only after the commands have reported it.
+func (s *site) promoteBesidePrimary() {
+	s.producer.paused(func() {
+		s.waitReplayed()
+		s.promote()
+
+		s.orders.waitVerdict("two-primaries", exitOperator)
+		stopServer(s.t, s.standby, devstack.StopImmediate)
+	})
+
+	s.rebuildStandby()
+}
+
+// rebuildStandby makes the stopped former primary a standby of the new one.
+func (s *site) rebuildStandby() {
 	baseBackup(s.t, s.primary, s.standby)
 	s.follow()
 	s.resubscribe()
