@@ -52,7 +52,7 @@ func (a *App) reportObstacles(ctx context.Context, cause error, opts StartOption
 // assumes the options of the last leader, which may have been different.
 func preventsStart(failure rules.Finding, opts StartOptions) bool {
 	switch failure.Code {
-	case fault.CodeStandbyMissing, fault.CodeAppendFunction:
+	case fault.CodeStandbyMissing, fault.CodeAppendFunction, fault.CodeTwoPrimaries:
 		return false
 	case fault.CodeStandbyPrivileges:
 		return !opts.DisableStandbyWait

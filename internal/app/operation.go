@@ -46,6 +46,12 @@ var errTimedOut = errors.New("timed out")
 func run[T any](ctx context.Context, a *App, needs Needs, work func(*Operation) (T, error)) (result T, err error) {
 	op := &Operation{startedAt: time.Now()}
 
+	if needs.OnePrimary {
+		if err := rules.OnePrimary(ctx, a.cfg.Postgres); err != nil {
+			return result, err
+		}
+	}
+
 	if op.Conn, err = pg.Connect(ctx, a.cfg.Postgres, a.applicationName()); err != nil {
 		return result, err
 	}
@@ -86,6 +92,10 @@ type Needs struct {
 	// Ledger requires that the ledger, which records the delivered events, describes this database and
 	// this table. It may not after a restore from a backup, or after the table has been replaced.
 	Ledger bool
+
+	// OnePrimary requires that no other host of the URL accepts writes. It is for an operation whose
+	// success means that all events have been delivered.
+	OnePrimary bool
 
 	// NATS says whether to connect to NATS.
 	NATS NATSUse

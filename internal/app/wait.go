@@ -18,7 +18,7 @@ import (
 // so Wait works without NATS; if NATS is reachable, that record is also checked against the stream.
 // After the timeout, the error gives the cause that the status reports.
 func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
-	_, err := Run(ctx, a, Needs{NATS: NATSOptional, Timeout: timeout}, func(op *Operation) (any, error) {
+	_, err := Run(ctx, a, Needs{OnePrimary: true, NATS: NATSOptional, Timeout: timeout}, func(op *Operation) (any, error) {
 		if err := op.checkIdentity(ctx); err != nil {
 			return nil, err
 		}
@@ -38,7 +38,7 @@ func (a *App) Wait(ctx context.Context, timeout time.Duration) error {
 }
 
 // explainTimeout reads the status to tell the user why [App.Wait] has timed out, and what to do next. If
-// waiting longer cannot help, because the stream or events are missing, it returns that error instead.
+// waiting longer cannot help, as when the stream or events are missing, it returns that error instead.
 func (a *App) explainTimeout(ctx context.Context, timeout error) error {
 	reader, err := a.NewStatusReader(ctx)
 	if err != nil {
@@ -52,7 +52,7 @@ func (a *App) explainTimeout(ctx context.Context, timeout error) error {
 	document := diagnose(ctx, observer)
 	verdict := document.Verdict
 
-	if verdict.Code == string(fault.CodeStreamMissing) {
+	if verdict.Code == string(fault.CodeStreamMissing) || verdict.Code == string(fault.CodeTwoPrimaries) {
 		return document.Fault()
 	}
 

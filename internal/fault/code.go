@@ -19,6 +19,7 @@ const (
 	CodeAuditFailing        Code = "audit-failing"
 	CodeOlderCopy           Code = "older-copy"
 	CodePositionConflict    Code = "position-conflict"
+	CodeTwoPrimaries        Code = "two-primaries"
 )
 
 // Stable codes that concern the PostgreSQL server.

@@ -44,6 +44,7 @@ func (e *evidence) failure() *fault.Error {
 	}
 
 	byPriority := []error{
+		e.PrimariesErr,
 		postgresErr,
 		setupErr,
 		streamErr,

@@ -43,6 +43,7 @@ type Monitor struct {
 	loggedWarnings       rules.Findings
 	stallLoggedAt        time.Time
 	hasLoggedStandbyWait bool
+	hasLoggedPrimaries   bool
 
 	mu          sync.Mutex
 	snapshot    Snapshot
@@ -70,6 +71,7 @@ func (m *Monitor) Update(snapshot Snapshot) Document {
 	d := m.Document()
 
 	m.logWarnings(snapshot)
+	m.logPrimaries(snapshot)
 	m.logStall(d, snapshot)
 	m.logStandbyWait(d, snapshot)
 

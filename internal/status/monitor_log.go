@@ -26,6 +26,23 @@ func (m *Monitor) logWarnings(s Snapshot) {
 	m.loggedWarnings = s.Findings
 }
 
+// logPrimaries logs when a second primary appears, and when it is gone.
+func (m *Monitor) logPrimaries(s Snapshot) {
+	hasRivals := s.PrimariesErr != nil
+
+	switch {
+	case hasRivals && !m.hasLoggedPrimaries:
+		cause := fault.Classify(s.PrimariesErr)
+		m.log.Error("found more than one primary", "reason", cause.Error(), "effect", "the events of only one server are delivered",
+			"hint", cause.Hint, "code", cause.Code)
+
+	case !hasRivals && m.hasLoggedPrimaries:
+		m.log.Info("no longer found more than one primary")
+	}
+
+	m.hasLoggedPrimaries = hasRivals
+}
+
 // logStall logs the beginning and the end of a stall: events are waiting, but none is delivered. If the WAL
 // sender waits for a lock, for example, the forwarder gets no error that it could log itself.
 func (m *Monitor) logStall(d Document, s Snapshot) {

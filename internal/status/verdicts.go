@@ -62,6 +62,10 @@ func failingVerdict(e *evidence) *Verdict {
 	}
 
 	switch code := failure.Code; {
+	case code == fault.CodeTwoPrimaries:
+		v.Headline = "There is more than one primary."
+		v.Detail += " A forwarder delivers the events of only one server."
+
 	case code == fault.CodeStreamRolledBack:
 		v.Headline = "The stream has lost acknowledged messages."
 		v.Detail = "A running forwarder republishes the events automatically if their rows are still in the table."

@@ -49,6 +49,8 @@ func All(ctx context.Context, cfg Config) (rules.Findings, error) {
 	c := &fullCheck{Config: cfg}
 	defer c.close(ctx)
 
+	c.addError(rules.OnePrimary(ctx, cfg.Postgres), fixPostgres)
+
 	if err := c.connectAndInspect(ctx); err != nil {
 		return nil, err
 	}
