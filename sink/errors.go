@@ -3,6 +3,7 @@ package sink
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/nats-io/nats.go/jetstream"
@@ -106,6 +107,7 @@ const (
 	streamNoAck                                   // It does not acknowledge messages.
 	streamSealed                                  // It is sealed.
 	streamMirror                                  // It mirrors another stream.
+	streamCounter                                 // It accepts only increments.
 	streamWrongSubjects                           // It has none of the template's subjects.
 	streamUnsafeReplicas                          // See [ServerVersion.SupportsReplicas].
 )
@@ -126,6 +128,13 @@ func (e *streamError) Error() string {
 	return fmt.Sprintf("stream %q %s", e.Stream.Name, e.describeProblem())
 }
 
+// NeedsNewStream reports whether err is a result of [StreamStatus.Validate] that no edit of the stream can fix.
+func NeedsNewStream(err error) bool {
+	cause, ok := errors.AsType[*streamError](err)
+
+	return ok && slices.Contains([]streamProblem{streamSealed, streamMirror, streamCounter}, cause.Problem)
+}
+
 func (e *streamError) describeProblem() string {
 	switch e.Problem {
 	case streamMissing:
@@ -136,6 +145,8 @@ func (e *streamError) describeProblem() string {
 		return "is sealed"
 	case streamMirror:
 		return "is a mirror"
+	case streamCounter:
+		return "is a counter"
 	case streamWrongSubjects:
 		return fmt.Sprintf("does not cover the subjects of %s (it has: %s)", e.Template, strings.Join(e.Stream.Subjects, ", "))
 	case streamUnsafeReplicas:

@@ -122,7 +122,10 @@ func classifyStream(err *streamError) *fault.Error {
 		code = fault.CodeStreamVersion
 		hint = hintUpgradeNATS
 
-	case streamNoAck, streamSealed:
+	case streamNoAck:
+		hint = "nats stream edit " + err.Stream.Name + " --ack"
+
+	case streamSealed, streamCounter:
 		hint = hintAnotherStream
 
 	case streamMirror:

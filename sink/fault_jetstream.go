@@ -116,7 +116,6 @@ var jetStreamPolicies = map[jetstream.ErrorCode]jetStreamPolicy{
 	10109: {
 		class:   fault.Operator,
 		meaning: "the stream is sealed",
-		hint:    hintAnotherStream,
 	},
 	10113: {
 		class:   fault.Operator,
@@ -139,7 +138,6 @@ var jetStreamPolicies = map[jetstream.ErrorCode]jetStreamPolicy{
 	10169: {
 		class:   fault.Operator,
 		meaning: "the stream is a counter",
-		hint:    hintAnotherStream,
 	},
 	10211: {
 		class:   fault.Transient,

@@ -37,6 +37,7 @@ func TestNATSErrorsGetAClassCodeAndHint(t *testing.T) {
 		{streamFull("maximum messages exceeded"), fault.Transient, fault.CodeStreamRejected, "--max-msgs COUNT"},
 		{StreamStatus{}.Validate("a"), fault.Operator, fault.CodeStreamMissing, ""},
 		{otherSubjects.Validate("a.{topic}"), fault.Operator, fault.CodeStreamUnusable, "nats stream edit S --subjects 'other.>,a.>'"},
+		{StreamStatus{Exists: true, isCounter: true}.Validate("a"), fault.Operator, fault.CodeStreamUnusable, "another --stream"},
 		{LegacyVersion.CheckReplicas("S", 3), fault.Operator, fault.CodeStreamVersion, "upgrade"},
 	} {
 		got := fault.Classify(fmt.Errorf("wrapped: %w", tc.err))

@@ -59,7 +59,12 @@ func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (Recov
 	// Wait on a new connection: closing the first one has released a lock that the forwarder may need.
 	if err == nil {
 		result.NoForwarder, err = Run(ctx, a, Needs{}, func(op *Operation) (bool, error) {
-			return op.waitForForwarder(ctx, opts.DryRun)
+			isAbsent, err := op.waitForForwarder(ctx, opts.DryRun)
+			if err != nil || isAbsent || opts.DryRun {
+				return isAbsent, err
+			}
+
+			return false, op.checkStreamAccepts(ctx)
 		})
 	}
 
@@ -74,6 +79,7 @@ func (a *App) Recover(ctx context.Context, opts reconcile.RecoverOptions) (Recov
 }
 
 // recreateOrRecordStream creates a missing stream. If the stream exists, it records its configuration, and returns nil.
+// It fails if that configuration rules out publishing.
 func (op *Operation) recreateOrRecordStream(ctx context.Context, dryRun bool) (*NewStream, error) {
 	if err := rules.Recoverable(ctx, op.Conn, op.Outbox); err != nil {
 		return nil, err
@@ -86,11 +92,23 @@ func (op *Operation) recreateOrRecordStream(ctx context.Context, dryRun bool) (*
 		return nil, err
 	case !info.Exists:
 		return op.replaceStream(ctx, dryRun)
-	case dryRun:
-		return nil, nil
-	default:
-		return nil, setup.RecordStream(ctx, op.Conn, op.nats, op.Outbox)
 	}
+
+	if err := info.Validate(op.Outbox.Subject); err != nil || dryRun {
+		return nil, err
+	}
+
+	return nil, setup.RecordStream(ctx, op.Conn, op.nats, op.Outbox)
+}
+
+// checkStreamAccepts fails if a running forwarder reports that the stream rejects its messages, as a full stream does.
+func (op *Operation) checkStreamAccepts(ctx context.Context) error {
+	report, err := ledger.New(op.Conn, op.Outbox).Reports.LastReport(ctx)
+	if err != nil || report.Code != fault.CodeStreamRejected {
+		return err
+	}
+
+	return fault.NewTransient("any missing events are queued, but cannot be published yet: "+report.Reason, report.Hint, nil)
 }
 
 // replaceStream creates the stream from the copy of its configuration that is kept in PostgreSQL.

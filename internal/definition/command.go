@@ -1,11 +1,13 @@
 package definition
 
 import (
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
+	"github.com/outbox-cdc/outbox-cdc/sink"
 )
 
 // Command is a command line that an error message suggests as a hint. A hint has to work as printed:
@@ -114,15 +116,23 @@ func (o Outbox) FixCommand(setting, value string) string {
 	return o.ChangeCommand().With(setting, value).String()
 }
 
-// CompleteHint gives the error for a missing stream its hint, which package sink cannot, because it does not know
-// the outbox. It returns any other error unchanged.
+// CompleteHint gives the error for a missing or permanently unusable stream its hint, which package sink cannot,
+// because it does not know the outbox. It returns any other error unchanged.
 func (o Outbox) CompleteHint(err error) error {
-	if !fault.Is(err, fault.CodeStreamMissing) {
+	var hint string
+
+	switch {
+	case fault.Is(err, fault.CodeStreamMissing):
+		hint = o.MissingStreamHint()
+	case sink.NeedsNewStream(err) && o.Lifecycle != Proposed:
+		// The stream of a stored outbox cannot be changed to another one.
+		hint = fmt.Sprintf("nats stream backup %[1]s %[1]s.backup && nats stream rm %[1]s && %[2]s", QuoteShell(o.Stream), o.MissingStreamHint())
+	default:
 		return err
 	}
 
 	failure := *fault.Classify(err)
-	failure.Hint = o.MissingStreamHint()
+	failure.Hint = hint
 
 	return &failure
 }

@@ -44,7 +44,7 @@ func Stream(
 	}
 
 	var fs Findings
-	fs.AddError(info.Validate(template))
+	fs.AddError(outbox.CompleteHint(info.Validate(template)))
 
 	// A failure already reports a stream that has none of the template's subjects.
 	if fs.Fault() == nil && !info.CoversAll(want.Subjects...) {

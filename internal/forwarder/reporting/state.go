@@ -89,8 +89,9 @@ func (r *Reporter) EnterFailure(cause *fault.Error) {
 
 	if cause.Code.IsStreamLost() {
 		r.KeepRunning()
-		cause = fault.Classify(r.hints.outbox().CompleteHint(cause))
 	}
+
+	cause = fault.Classify(r.hints.outbox().CompleteHint(cause))
 
 	// If the server has worked before, the hint must not suggest that its address is wrong.
 	if r.hasUsedServerOf(cause) {

@@ -194,3 +194,50 @@ func TestForwarderStartedOnALostStreamWaits(t *testing.T) {
 		})
 	}
 }
+
+func TestSealedStreamIsReplacedLikeADeletedOne(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startWithEvents(3)
+
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.Sealed = true })
+	o.insert("later", 2)
+
+	hint := fmt.Sprintf("nats stream backup %[1]s %[1]s.backup && nats stream rm %[1]s && outbox-cdc recover --slot %s", o.stream, o.slot)
+
+	for _, args := range [][]string{{"recover"}, {"recover", "--dry-run"}, {"status"}, {"check"}} {
+		expectError(t, o.run(args...), exitOperator, "is sealed", hint)
+	}
+
+	f.WaitLine("nats stream rm "+o.stream, testenv.Timeout)
+
+	o.deleteStream()
+	o.succeed("recover")
+	o.deliverAll()
+	o.expectAll()
+}
+
+func TestRecoverFailsWhileTheStreamRejectsMessages(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	o := newOutbox(t, testenv.SharedNATS(t))
+	f := o.startWithEvents(3)
+
+	o.updateStream(rejectAfter(3))
+	o.insert("later", 2)
+	f.waitState("retrying")
+	expectError(t, o.run("recover"), exitFailed, "the stream is full", "--max-msgs")
+
+	o.updateStream(rejectAfter(-1))
+	o.succeed("recover")
+	o.expectAll()
+
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.NoAck = true })
+	expectError(t, o.run("recover"), exitOperator, "does not acknowledge", "nats stream edit "+o.stream+" --ack")
+
+	o.updateStream(func(cfg *jetstream.StreamConfig) { cfg.NoAck = false })
+	o.succeed("recover")
+}
