@@ -27,6 +27,9 @@ type auditor struct {
 
 	// caughtUp reports whether the session's initial backlog has been delivered.
 	caughtUp func() bool
+
+	// loggedBlocker keeps the same delay of a repair from being logged after each pass.
+	loggedBlocker string
 }
 
 const (
@@ -122,7 +125,8 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 		return 0, err
 	}
 
-	a.report.SetAuditError(nil)
+	a.report.SetAuditError(result.Blocked)
+	a.logBlocker(result.Blocked)
 
 	a.log.Debug("searched for missing events", "rows", result.Rows, "full", result.Full, "duration_seconds", result.Duration.Seconds())
 
@@ -145,4 +149,19 @@ func (a *auditor) audit(ctx context.Context) (time.Duration, error) {
 	}
 
 	return result.NextDelay, nil
+}
+
+// logBlocker logs what delays a repair, unless that is nil or unchanged.
+func (a *auditor) logBlocker(blocked error) {
+	if blocked == nil {
+		a.loggedBlocker = ""
+
+		return
+	}
+
+	if cause := fault.Classify(blocked); cause.Error() != a.loggedBlocker {
+		a.loggedBlocker = cause.Error()
+		a.log.Warn("cannot search for missing events", "code", fault.CodeAuditFailing, "reason", cause.Error(),
+			"effect", "they may remain undetected or unpublished", "hint", cause.Hint)
+	}
 }

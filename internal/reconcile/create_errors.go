@@ -2,12 +2,10 @@ package reconcile
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/jackc/pgerrcode"
-	"github.com/jackc/pgx/v5"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
@@ -41,40 +39,9 @@ func explainSlotError(ctx context.Context, w *workspace, err error, timeout time
 	}
 }
 
-// oldestWriterSQL describes the oldest transaction that has written, and how to end it. It orders
-// by transaction ID because the start times of other roles' transactions may be hidden.
-const oldestWriterSQL = `
-	WITH writer AS (
-		SELECT transactionid AS xid,
-		       format('pid %s, role %s, application %s, open for %s',
-		              pid, usename, application_name, date_trunc('second', clock_timestamp() - xact_start)) AS description,
-		       format('SELECT pg_terminate_backend(%s); -- as %s, if you cannot wait for it', pid, usename) AS fix
-		FROM pg_locks
-		LEFT JOIN pg_stat_activity USING (pid)
-		WHERE locktype = 'transactionid' AND granted AND pid <> pg_backend_pid()
-		UNION ALL
-		SELECT transaction,
-		       format('prepared transaction %L of %s, open for %s',
-		              gid, owner, date_trunc('second', clock_timestamp() - prepared)),
-		       format('ROLLBACK PREPARED %L; -- as %I, only if it was abandoned', gid, owner)
-		FROM pg_prepared_xacts
-	)
-	SELECT description, fix
-	FROM writer
-	ORDER BY age(xid) DESC
-	LIMIT 1`
-
 // slotTimeoutError names the transaction that has kept the slot from being created in time.
 func slotTimeoutError(ctx context.Context, w *workspace, timeout time.Duration) error {
-	var blocker, fix string
+	blocker := findTransaction(ctx, w.conn, w.outbox, lockOwner.wouldDelayDraft)
 
-	// The transaction may have ended in the meantime.
-	err := w.conn.QueryRow(ctx, oldestWriterSQL).Scan(&blocker, &fix)
-	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
-		return fmt.Errorf("list open transactions: %w", err)
-	}
-
-	message := fmt.Sprintf("slot %s was not created within %s: blocked by an open transaction: %s", w.outbox.Slot, timeout, blocker)
-
-	return fault.NewTransient(message, fix, nil)
+	return blocker.explain(fmt.Sprintf("slot %s was not created within %s", w.outbox.Slot, timeout))
 }

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
-	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
 	"github.com/outbox-cdc/outbox-cdc/internal/progress"
 )
@@ -27,7 +26,7 @@ func beginExclusiveComparison(ctx context.Context, conn *pg.Conn, outbox definit
 
 	reporter.Begin("waiting for another recovery", 0)
 
-	if err := LockSlot(ctx, conn, outbox.Slot); err != nil {
+	if err := LockSlot(ctx, conn, outbox); err != nil {
 		return baseline{}, err
 	}
 
@@ -74,18 +73,18 @@ func compareExclusively(
 
 // LockSlot keeps recoveries and repairs away from a slot until conn is closed. It waits up to 30 seconds
 // for one that is running.
-func LockSlot(ctx context.Context, conn *pg.Conn, name string) error {
+func LockSlot(ctx context.Context, conn *pg.Conn, outbox definition.Outbox) error {
 	locked, err := poll(ctx, stallTimeout, 100*time.Millisecond, func() (locked bool, err error) {
-		err = conn.QueryRow(ctx, tryLockSQL, name).Scan(&locked)
+		err = conn.QueryRow(ctx, tryLockSQL, outbox.Slot).Scan(&locked)
 
 		return locked, err
 	})
 	if err != nil {
-		return fmt.Errorf("lock slot %s: %w", name, err)
+		return fmt.Errorf("lock slot %s: %w", outbox.Slot, err)
 	}
 
 	if !locked {
-		return fault.NewTransient("another recovery or repair is running for slot "+name, "wait until it has finished", nil)
+		return FindBlocker(ctx, conn, outbox).explain(fmt.Sprintf("slot %s could not be locked within %s", outbox.Slot, stallTimeout))
 	}
 
 	return nil

@@ -60,6 +60,8 @@ func Diagnose(now time.Time, s Snapshot, process *Process) Document {
 		}
 	}
 
+	d.Verdict.nameBlocker(e.Blocker)
+
 	failure := e.failure()
 
 	d.Progress = e.progress()

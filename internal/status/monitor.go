@@ -7,6 +7,7 @@ import (
 
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 )
 
@@ -44,6 +45,7 @@ type Monitor struct {
 	stallLoggedAt        time.Time
 	hasLoggedStandbyWait bool
 	hasLoggedPrimaries   bool
+	loggedBlocker        reconcile.Blocker
 
 	mu          sync.Mutex
 	snapshot    Snapshot
@@ -72,6 +74,7 @@ func (m *Monitor) Update(snapshot Snapshot) Document {
 
 	m.logWarnings(snapshot)
 	m.logPrimaries(snapshot)
+	m.logBlocker(snapshot)
 	m.logStall(d, snapshot)
 	m.logStandbyWait(d, snapshot)
 

@@ -43,6 +43,17 @@ func (m *Monitor) logPrimaries(s Snapshot) {
 	m.hasLoggedPrimaries = hasRivals
 }
 
+// logBlocker logs each session that delays a repair, except for another repair.
+func (m *Monitor) logBlocker(s Snapshot) {
+	blocker := orZero(s.Blocker)
+
+	if blocker.Fix != "" && blocker != m.loggedBlocker {
+		m.log.Warn("a repair is delayed", "reason", blocker.Reason, "effect", "events wait in PostgreSQL", "hint", blocker.Fix)
+	}
+
+	m.loggedBlocker = blocker
+}
+
 // logStall logs the beginning and the end of a stall: events are waiting, but none is delivered. If the WAL
 // sender waits for a lock, for example, the forwarder gets no error that it could log itself.
 func (m *Monitor) logStall(d Document, s Snapshot) {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/outbox-cdc/outbox-cdc/internal/pg"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/ledger"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/outboxtable"
 )
@@ -67,4 +68,23 @@ func (o *Observer) findRows(ctx context.Context, eventIDs []string) (hasRow map[
 	})
 
 	return hasRow, err
+}
+
+// fillBlocker sets s.Blocker. A new slot also waits for the commits that wait for a missing standby server, but
+// those are not to blame.
+func (o *Observer) fillBlocker(ctx context.Context, s *Snapshot) {
+	isSlotUnreadable := s.Activity.Leader() == nil && s.storedReport().Code.NeedsNewSlot()
+	needsSlot := isSlotUnreadable || s.Activity.Slot.Health().NeedsReplacement()
+	isRepairDue := needsSlot || len(s.damage().OfKind(ledger.Missing)) > 0
+
+	if !isRepairDue || s.PostgresErr != nil || s.IsStandbyMissing {
+		return
+	}
+
+	// Without a connection, the blocker remains unknown.
+	_ = o.query(ctx, func(ctx context.Context, conn *pg.Conn) error {
+		s.Blocker = reconcile.FindBlocker(ctx, conn, o.Outbox)
+
+		return nil
+	})
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/outbox-cdc/outbox-cdc/internal/definition"
 	"github.com/outbox-cdc/outbox-cdc/internal/fault"
 	"github.com/outbox-cdc/outbox-cdc/internal/forwarder/reporting"
+	"github.com/outbox-cdc/outbox-cdc/internal/reconcile"
 	"github.com/outbox-cdc/outbox-cdc/internal/rules"
 	"github.com/outbox-cdc/outbox-cdc/internal/store/slot"
 )
@@ -120,6 +121,22 @@ func failingVerdict(e *evidence) *Verdict {
 	}
 
 	return v
+}
+
+// nameBlocker adds what delays the repair that a verdict calls for. The blocker may be nil.
+func (v *Verdict) nameBlocker(blocker *reconcile.Blocker) {
+	code := fault.Code(v.Code)
+
+	if needsRepair := code.NeedsNewSlot() || code == fault.CodeMissing; !needsRepair || blocker == nil {
+		return
+	}
+
+	v.Detail += " " + sentences(blocker.Reason)
+
+	// The recover command would have to wait too.
+	if blocker.Fix != "" {
+		v.Next = &NextStep{Text: "The repair waits until that has ended:", Command: blocker.Fix}
+	}
 }
 
 // probe returns the next step for an unreachable server. The failure's hint is only a possible cause: behind a

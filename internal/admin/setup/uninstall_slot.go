@@ -34,7 +34,7 @@ func (u *uninstaller) stopForwarders(ctx context.Context) error {
 	}
 	u.outbox.Lifecycle = definition.Removing
 
-	if err := reconcile.LockSlot(ctx, u.conn, u.outbox.Slot); err != nil {
+	if err := reconcile.LockSlot(ctx, u.conn, u.outbox); err != nil {
 		return err
 	}
 
