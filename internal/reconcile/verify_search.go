@@ -69,7 +69,7 @@ func copyMessages(ctx context.Context, w *workspace, reader ledger.Stream, obser
 		return err
 	}
 
-	holes, err := ledger.ReadHoles(ctx, reader, status)
+	holes, err := w.ledger.Holes.Read(ctx, reader, status)
 	if err != nil {
 		return err
 	}

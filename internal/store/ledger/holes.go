@@ -26,13 +26,49 @@ import (
 // holes that have been dealt with, and those are never examined again.
 type Holes struct{ store }
 
-// ReadHoles returns the holes of the stream's leader. It makes no request unless the status shows that there are any.
-func ReadHoles(ctx context.Context, reader Stream, status sink.StreamStatus) (Sequences, error) {
+// ManyHoles is the number of holes above which their list is worth avoiding. NATS sends the list in one
+// response, and drops the connection if that exceeds max_pending.
+const ManyHoles = 1000
+
+// Read returns the holes of the stream's leader. It makes no request unless the status shows that there are any.
+// If there are many, and all of them are closed, it returns none.
+func (h Holes) Read(ctx context.Context, reader Stream, status sink.StreamStatus) (Sequences, error) {
 	if !status.RemovesOnlyOldest() || status.Holes() == 0 {
 		return nil, nil
 	}
 
+	if status.Holes() > ManyHoles {
+		if areClosed, err := h.areAllClosed(ctx, reader, status); err != nil || areClosed {
+			return nil, err
+		}
+	}
+
 	return reader.Holes(ctx)
+}
+
+// closedHolesSQL returns the number of closed holes from sequence $2 through $3, and the first and last of them.
+const closedHolesSQL = `
+	SELECT coalesce(sum(upper(part) - lower(part)), 0)::bigint, coalesce(min(lower(part)), 0), coalesce(max(upper(part)) - 1, 0)
+	FROM {schema}.outbox_source, unnest(closed_holes * int8multirange(int8range($2::bigint, $3::bigint, '[]'))) part
+	WHERE source = $1`
+
+// areAllClosed compares the number of the stream's holes with that of the closed ones.
+func (h Holes) areAllClosed(ctx context.Context, reader Stream, status sink.StreamStatus) (bool, error) {
+	var count, first, last uint64
+
+	err := h.scanFirst(ctx, closedHolesSQL, []any{h.source, status.FirstSequence, status.LastSequence}, &count, &first, &last)
+	if err != nil || count != status.Holes() {
+		return false, err
+	}
+
+	// Another replica may lead by now, and be missing as many messages elsewhere.
+	for _, sequence := range []uint64{first, last} {
+		if message, err := reader.Message(ctx, sequence); err != nil || message != nil {
+			return false, err
+		}
+	}
+
+	return true, nil
 }
 
 // HoleReport is the result of [Holes.Examine].
@@ -63,7 +99,7 @@ const (
 // Examine classifies the holes that have not been closed. It changes nothing, and is safe while a
 // leader is publishing. It reads messages only if the stream has other publishers.
 func (h Holes) Examine(ctx context.Context, reader Stream, c Continuity, findRows RowFinder) (HoleReport, error) {
-	holes, err := ReadHoles(ctx, reader, c.Stream)
+	holes, err := h.Read(ctx, reader, c.Stream)
 	if err != nil {
 		return HoleReport{}, err
 	}

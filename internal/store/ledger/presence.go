@@ -95,7 +95,7 @@ func (s store) readMessages(ctx context.Context, reader Stream, page Page) (map[
 
 	// A follower may answer with a message that the stream's leader does not have. That message does not
 	// count, because the follower deletes it when it catches up from a snapshot.
-	holes, err := ReadHoles(ctx, reader, status)
+	holes, err := s.ledger().Holes.Read(ctx, reader, status)
 	if err != nil {
 		return nil, err
 	}

@@ -416,3 +416,93 @@ func TestRefillLeavesOutAcceptedEvents(t *testing.T) {
 	o.expectUndamaged()
 	o.expectStored(slices.Delete(o.rows(), 4, 5)...)
 }
+
+// countHoleLists counts the requests for the list of deleted messages from now on.
+func (o *outbox) countHoleLists() (count func() int) {
+	o.tb.Helper()
+
+	conn := testenv.ConnectNATS(o.tb, o.natsURL)
+
+	requests, err := conn.SubscribeSync("$JS.API.STREAM.INFO." + o.stream)
+	if err = errors.Join(err, conn.Flush()); err != nil {
+		o.tb.Fatal(err)
+	}
+
+	return func() (lists int) {
+		if err := conn.Flush(); err != nil {
+			o.tb.Fatal(err)
+		}
+
+		for {
+			request, err := requests.NextMsg(0)
+			if err != nil {
+				return lists
+			}
+
+			if strings.Contains(string(request.Data), `"deleted_details":true`) {
+				lists++
+			}
+		}
+	}
+}
+
+func TestManyClosedHolesAreNotListedAgain(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	const purged = 1500
+
+	for _, publisher := range []string{"outbox", "another program"} {
+		t.Run(publisher, func(t *testing.T) {
+			t.Parallel()
+
+			o := newOutbox(t, testenv.SharedNATS(t))
+			f := o.startWithEvents(3)
+			subject := o.stream + ".telemetry.sampled"
+
+			if publisher == "outbox" {
+				o.query("SELECT count(outbox_append('telemetry', n::text, 'sampled', '{}'))::text FROM generate_series(1, $1::int) n", purged)
+			} else {
+				js := testenv.JetStream(t, o.natsURL)
+
+				for range purged {
+					if _, err := js.Publish(t.Context(), subject, []byte("{}")); err != nil {
+						t.Fatal(err)
+					}
+				}
+			}
+
+			o.insert("last", 1)
+			o.deliverAll()
+			f.stop()
+			o.purge(jetstream.WithPurgeSubject(subject))
+
+			o.startStreaming()
+
+			if publisher == "outbox" {
+				o.succeed("accept", o.expectHole("missing", purged).ID)
+			}
+
+			o.expectValue("false", "SELECT isempty(closed_holes)::text FROM outbox_cdc.outbox_source")
+
+			// The forwarder may have been in the middle of an observation.
+			o.expectUndamaged()
+
+			countLists := o.countHoleLists()
+			o.expectUndamaged()
+			o.succeed("check")
+			o.succeed("prune", "--retention", "1ms", "--dry-run")
+
+			if lists := countLists(); lists > 0 {
+				t.Errorf("the holes were listed %d times", lists)
+			}
+
+			o.makeHoles(2)
+			o.expectHole("missing", 1)
+
+			if countLists() == 0 {
+				t.Error("the test has not noticed the requests for the new hole")
+			}
+		})
+	}
+}
