@@ -111,3 +111,19 @@ func TestDelayedSearchForDeletedRowsIsNotGreen(t *testing.T) {
 
 	o.waitVerdict("incident", exitOperator)
 }
+
+func TestPreparedTransactionThatDelaysANewSlotIsNamed(t *testing.T) {
+	testenv.Slow(t)
+	t.Parallel()
+
+	server := testenv.CopyPostgres(t, map[string]string{"max_prepared_transactions": "1"})
+	o := newOutboxOn(t, server, testenv.SharedNATS(t))
+	f := o.startWithEvents(3)
+
+	o.block("BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'abandoned'")
+	o.dropSlot()
+	o.insert("later", 2)
+
+	o.endBlocker(f, "role stranger_")
+	o.expectAll()
+}
